@@ -7,7 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={root}/{file}");
     }
     let descriptors = protox::compile(files, [root])?;
-    // The client side is for our own tests, which play Terraform.
+    // The client code is for our tests, which act as Terraform.
     tonic_prost_build::configure().compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,41 +1,41 @@
-//! Webhooks and policies against the real binary: by URL, through a node, and in CEL.
+//! Tests admission with the real binary: webhooks by URL, webhooks through a node, and CEL policies.
 //!
-//! Needs root for the part that goes through a node (`cargo xtask packages`).
+//! The part that goes through a node requires root (`cargo xtask packages`).
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
-use dev_testkit::{Fleet, Kubectl, Options, WebhookServer, free_port, is_root};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, WebhookServer, free_port, is_root};
 use serde_json::{Value, json};
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn what_a_clusters_owner_configured_decides() -> Result<()> {
+fn webhooks_and_policies_control_admission() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces: run it as root");
     let port = free_port()?.port();
     let listen = format!("0.0.0.0:{port}").parse()?;
     let names = ["127.0.0.1", "hook.default.svc"];
-    let server = WebhookServer::start(listen, &names, answer)?;
+    let server = WebhookServer::start(listen, &names, handle_review)?;
     let allowed = format!("127.0.0.1:{port}");
     let env = vec![("ROADSTEAD_EGRESS_ALLOW", allowed.clone())];
-    let fleet = Fleet::start(Options { nodes: 1, env, ..Options::default() })?;
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, env, ..FleetOptions::default() })?;
     let kubectl = fleet.kubectl();
-    fleet.explain(session(&kubectl, &server, &allowed))
+    fleet.with_diagnostics(run_steps(&kubectl, &server, &allowed))
 }
 
-fn session(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
-    by_url(kubectl, server, url).context("webhooks by URL")?;
-    nowhere(kubectl).context("addresses that are not allowed")?;
+fn run_steps(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
+    webhooks_by_url(kubectl, server, url).context("webhooks by URL")?;
+    blocked_addresses(kubectl).context("addresses that are not allowed")?;
     policies(kubectl).context("policies")?;
-    through_a_node(kubectl, server).context("webhook behind a Service")?;
-    an_api_through_a_node(kubectl, server).context("aggregated API behind a Service")?;
+    webhook_through_a_node(kubectl, server).context("webhook behind a Service")?;
+    aggregated_api_through_a_node(kubectl, server).context("aggregated API behind a Service")?;
     Ok(())
 }
 
-/// Denies ConfigMaps with `data.bad`, and adds `data.added` where it may.
-fn answer(path: &str, review: &Value) -> Value {
+/// The webhook handler. It denies ConfigMaps with `data.bad`, and adds `data.added` on the mutating path.
+fn handle_review(path: &str, review: &Value) -> Value {
     let request = &review["request"];
     let mut response = json!({"uid": request["uid"], "allowed": true});
     match path {
@@ -58,7 +58,7 @@ fn answer(path: &str, review: &Value) -> Value {
             let command = request.pointer("/object/command").cloned().unwrap_or_default();
             response["status"] = json!({"message": format!("not {command}")});
         }
-        // There is nothing to patch when something is deleted.
+        // A delete has no object to patch.
         "/mutate" if request["operation"] != "DELETE" => {
             let patch = json!([{"op": "add", "path": "/data/added", "value": request["operation"]}]);
             let encoded = base64::engine::general_purpose::STANDARD.encode(patch.to_string());
@@ -94,13 +94,16 @@ fn configuration(
     json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "webhooks": [webhook]})
 }
 
-fn refused(kubectl: &Kubectl, words: &str, wanted: &str) -> Result<()> {
-    let ran = kubectl.run(words)?;
-    ensure!(!ran.success && ran.stderr.contains(wanted), "`{words}` should fail with {wanted:?}: {ran:?}");
+fn expect_failure(kubectl: &Kubectl, args: &str, expected: &str) -> Result<()> {
+    let output = kubectl.run(args)?;
+    ensure!(
+        !output.success && output.stderr.contains(expected),
+        "`{args}` should fail with {expected:?}: {output:?}"
+    );
     Ok(())
 }
 
-fn by_url(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
+fn webhooks_by_url(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
     let client = |path: &str| json!({"url": format!("https://{url}{path}"), "caBundle": server.ca_base64});
     let (validating, mutating) = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration");
     apply(
@@ -108,21 +111,21 @@ fn by_url(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
         &configuration(validating, "check", client("/validate"), "CREATE", "configmaps", json!({})),
     )?;
     apply(kubectl, &configuration(mutating, "change", client("/mutate"), "*", "configmaps", json!({})))?;
-    refused(
+    expect_failure(
         kubectl,
         "create configmap bad --from-literal=bad=1",
         "admission webhook \"check.example.com\" denied the request: no bad data here",
     )?;
-    let made = kubectl.run("create configmap good --from-literal=a=1")?;
-    ensure!(made.success && made.stderr.contains("Warning: looked at"), "{made:?}");
+    let created = kubectl.run("create configmap good --from-literal=a=1")?;
+    ensure!(created.success && created.stderr.contains("Warning: looked at"), "{created:?}");
     ensure!(kubectl.ok("get configmap good -o jsonpath={.data.added}")? == "CREATE");
     kubectl.ok("label configmap good x=y")?;
     ensure!(kubectl.ok("get configmap good -o jsonpath={.data.added}")? == "UPDATE");
-    let asked = server.asked();
+    let requests = server.take_requests();
     let update =
-        asked.iter().find(|(_, review)| review.pointer("/request/operation") == Some(&json!("UPDATE")));
+        requests.iter().find(|(_, review)| review.pointer("/request/operation") == Some(&json!("UPDATE")));
     let (_, review) = update.context("the webhook received no update")?;
-    for (pointer, wanted) in [
+    for (pointer, expected) in [
         ("/request/kind/kind", json!("ConfigMap")),
         ("/request/namespace", json!("default")),
         ("/request/name", json!("good")),
@@ -130,12 +133,12 @@ fn by_url(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
         ("/request/oldObject/data/added", json!("CREATE")),
         ("/request/object/metadata/labels/x", json!("y")),
     ] {
-        ensure!(review.pointer(pointer) == Some(&wanted), "{pointer}: {review}");
+        ensure!(review.pointer(pointer) == Some(&expected), "{pointer}: {review}");
     }
     let groups = review.pointer("/request/userInfo/groups").and_then(Value::as_array).context("no groups")?;
     ensure!(groups.contains(&json!("system:authenticated")), "{review}");
 
-    // Match conditions leave requests out, and a mistake in one is told at once.
+    // Match conditions exclude requests. An invalid condition is rejected when it is written.
     let conditions =
         json!({"matchConditions": [{"name": "not-mine", "expression": "object.metadata.name != 'mine'"}]});
     apply(
@@ -145,11 +148,11 @@ fn by_url(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
     kubectl.ok("create configmap mine --from-literal=bad=1")?;
     let mistake = json!({"matchConditions": [{"name": "x", "expression": "... []bad"}]});
     let wrong = configuration(validating, "wrong", client("/validate"), "CREATE", "configmaps", mistake);
-    let ran = kubectl.run_with(&["apply", "-f", "-"], &wrong.to_string())?;
-    ensure!(!ran.success && ran.stderr.contains("compilation failed"), "{ran:?}");
+    let output = kubectl.run_with(&["apply", "-f", "-"], &wrong.to_string())?;
+    ensure!(!output.success && output.stderr.contains("compilation failed"), "{output:?}");
 
     apply(kubectl, &configuration(validating, "keep", client("/delete"), "DELETE", "configmaps", json!({})))?;
-    refused(
+    expect_failure(
         kubectl,
         "delete configmap good",
         "admission webhook \"keep.example.com\" denied the request: good stays",
@@ -160,8 +163,8 @@ fn by_url(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
     Ok(())
 }
 
-fn nowhere(kubectl: &Kubectl) -> Result<()> {
-    for (url, wanted) in [
+fn blocked_addresses(kubectl: &Kubectl) -> Result<()> {
+    for (url, expected) in [
         ("https://127.0.0.1:1/x", "dial tcp 127.0.0.1:1: address not allowed"),
         ("https://169.254.169.254/latest", "dial tcp 169.254.169.254:443: address not allowed"),
         ("https://[::ffff:127.0.0.1]/x", "dial tcp 127.0.0.1:443: address not allowed"),
@@ -176,13 +179,13 @@ fn nowhere(kubectl: &Kubectl) -> Result<()> {
             json!({}),
         );
         apply(kubectl, &hook)?;
-        refused(
+        expect_failure(
             kubectl,
             "create secret generic s --from-literal=a=b",
             "failed calling webhook \"dead.example.com\"",
         )?;
-        refused(kubectl, "create secret generic s --from-literal=a=b", wanted)?;
-        // Nothing that is broken keeps itself from being removed.
+        expect_failure(kubectl, "create secret generic s --from-literal=a=b", expected)?;
+        // A broken webhook cannot block its own deletion.
         kubectl.ok("delete validatingwebhookconfiguration dead")?;
     }
     kubectl.ok("create secret generic s --from-literal=a=b")?;
@@ -213,18 +216,18 @@ fn policies(kubectl: &Kubectl) -> Result<()> {
         kubectl,
         &json!({"apiVersion": group, "kind": "ValidatingAdmissionPolicyBinding", "metadata": {"name": "few"}, "spec": bound}),
     )?;
-    refused(
+    expect_failure(
         kubectl,
         "create deployment many --image=i --replicas=3",
         "ValidatingAdmissionPolicy 'few' with binding 'few' denied request: at most 2 replicas",
     )?;
     kubectl.ok("create deployment some --image=i --replicas=1")?;
-    refused(kubectl, "patch deployment some -p {\"spec\":{\"replicas\":5}}", "at most 2 replicas")?;
-    // What is wrong with an expression is told to whoever writes it.
+    expect_failure(kubectl, "patch deployment some -p {\"spec\":{\"replicas\":5}}", "at most 2 replicas")?;
+    // An invalid expression is rejected when the policy is written.
     let wrong =
         policy("ValidatingAdmissionPolicy", "wrong", json!({"validations": [{"expression": "object.x =="}]}));
-    let ran = kubectl.run_with(&["apply", "-f", "-"], &wrong.to_string())?;
-    ensure!(!ran.success && ran.stderr.contains("spec.validations[0].expression"), "{ran:?}");
+    let output = kubectl.run_with(&["apply", "-f", "-"], &wrong.to_string())?;
+    ensure!(!output.success && output.stderr.contains("spec.validations[0].expression"), "{output:?}");
 
     let side = "Object{metadata: Object.metadata{labels: {'team': 'blue'}}, spec: Object.spec{template: Object.spec.template{metadata: Object.spec.template.metadata{labels: {'team': 'blue'}}}}}";
     let change = json!({
@@ -240,18 +243,18 @@ fn policies(kubectl: &Kubectl) -> Result<()> {
     )?;
     kubectl.ok("create deployment ours --image=i --replicas=1")?;
     let path = "jsonpath={.metadata.labels.team}{.spec.template.metadata.labels.team}{.metadata.annotations.by}{.spec.template.metadata.labels.app}";
-    let seen = kubectl.ok(&format!("get deployment ours -o {path}"))?;
-    ensure!(seen == "bluebluepolicyours", "{seen}");
+    let actual = kubectl.ok(&format!("get deployment ours -o {path}"))?;
+    ensure!(actual == "bluebluepolicyours", "{actual}");
     kubectl.ok("delete validatingadmissionpolicy few")?;
     kubectl.ok("delete mutatingadmissionpolicy team")?;
     kubectl.ok("delete deployment some ours")?;
     Ok(())
 }
 
-/// A pod that passes bytes on to the server on this machine: the API server reaches it through its node's tunnel,
-/// which leads to pods and nowhere else.
-fn through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
-    kubectl.until("get nodes", " Ready ", SOON)?;
+/// Runs a pod that relays connections to the webhook server on this machine. The API server reaches the pod
+/// through the node's tunnel, which leads only to pods.
+fn webhook_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
+    kubectl.wait_for_output("get nodes", " Ready ", WAIT_TIMEOUT)?;
     let node = kubectl
         .ok("get nodes -o jsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}")?;
     let (net, _) = node.rsplit_once('.').context("the node has no IPv4 address")?;
@@ -267,21 +270,25 @@ fn through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
         &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "hook"},
         "spec": {"selector": {"app": "relay"}, "ports": [{"port": 443, "targetPort": 8443}]}}),
     )?;
-    kubectl.until("get endpointslices -l kubernetes.io/service-name=hook", "10.244.", SOON)?;
+    kubectl.wait_for_output(
+        "get endpointslices -l kubernetes.io/service-name=hook",
+        "10.244.",
+        WAIT_TIMEOUT,
+    )?;
     let client = |path: &str| json!({"service": {"namespace": "default", "name": "hook", "path": path}, "caBundle": server.ca_base64});
     let kind = "ValidatingWebhookConfiguration";
     apply(kubectl, &configuration(kind, "inside", client("/validate"), "CREATE", "configmaps", json!({})))?;
-    refused(
+    expect_failure(
         kubectl,
         "create configmap bad --from-literal=bad=1",
         "admission webhook \"inside.example.com\" denied the request: no bad data here",
     )?;
 
-    // Exec is asked about before a kubelet is.
+    // Exec goes through admission before it reaches a kubelet.
     apply(kubectl, &configuration(kind, "shell", client("/connect"), "CONNECT", "pods/exec", json!({})))?;
     kubectl.ok("run sleeper --image=roadstead.local/demo:1 --restart=Never -- sleep 600")?;
-    kubectl.until("get pod sleeper", "Running", SOON)?;
-    refused(
+    kubectl.wait_for_output("get pod sleeper", "Running", WAIT_TIMEOUT)?;
+    expect_failure(
         kubectl,
         "exec sleeper -- ls",
         "admission webhook \"shell.example.com\" denied the request: not [\"ls\"]",
@@ -290,26 +297,30 @@ fn through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
     kubectl.ok("exec sleeper -- ls")?;
     kubectl.ok("delete pod sleeper --now --wait=false")?;
 
-    // What somebody wrote into an endpoint does not lead back to where the provider is.
+    // A user-written endpoint must not lead into the operator's network.
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"name": "hook-1", "labels": {"kubernetes.io/service-name": "hook"}},
         "ports": [{"name": "", "port": 8443, "protocol": "TCP"}], "endpoints": [{"addresses": ["127.0.0.1"]}]});
-    let ran = kubectl.run_with(&["apply", "-f", "-"], &slice.to_string())?;
-    ensure!(!ran.success, "an endpoint on loopback was stored: {ran:?}");
+    let output = kubectl.run_with(&["apply", "-f", "-"], &slice.to_string())?;
+    ensure!(!output.success, "an endpoint on loopback was stored: {output:?}");
     kubectl.ok("delete pod relay --now")?;
-    kubectl.until(
+    kubectl.wait_for_output(
         "get endpointslices -l kubernetes.io/service-name=hook -o jsonpath=[{.items[*].endpoints}]",
         "[]",
-        SOON,
+        WAIT_TIMEOUT,
     )?;
-    refused(kubectl, "create configmap c --from-literal=a=b", "no endpoints available for service \"hook\"")?;
+    expect_failure(
+        kubectl,
+        "create configmap c --from-literal=a=b",
+        "no endpoints available for service \"hook\"",
+    )?;
     kubectl.ok("delete validatingwebhookconfiguration inside")?;
     kubectl.ok("create configmap c --from-literal=a=b")?;
     Ok(())
 }
 
-/// The same Service as an aggregated API server's.
-fn an_api_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
+/// Uses the same Service for an aggregated API server.
+fn aggregated_api_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
     let node = kubectl
         .ok("get nodes -o jsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}")?;
     let (net, _) = node.rsplit_once('.').context("the node has no IPv4 address")?;
@@ -322,5 +333,7 @@ fn an_api_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()
             "service": {"namespace": "default", "name": "hook"}, "caBundle": server.ca_base64},
     });
     apply(kubectl, &service)?;
-    kubectl.until("get --raw /apis/far.example.com/v1/things", "beyond the tunnel", SOON).map(drop)
+    kubectl
+        .wait_for_output("get --raw /apis/far.example.com/v1/things", "beyond the tunnel", WAIT_TIMEOUT)
+        .map(drop)
 }

@@ -1,5 +1,5 @@
-//! Backup and history through the real binary: restore, fork, undo and view, and what they do when a cell dies or
-//! the archive is damaged.
+//! Tests backups and history with the real binary: restore, fork, undelete and view, including cell crashes
+//! and corrupt backups.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,23 +7,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Kubectl, Options};
-use fleet_model::archive::Point;
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
+use fleet_model::backup::RestoreTarget;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const LONG_TIMEOUT: Duration = Duration::from_secs(90);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const WEBHOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Result<()> {
-    let mut fleet = Fleet::start(Options::default())?;
-    let demo = Cluster::open(&fleet, "demo")?;
+async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
+    let demo = TestCluster::open(&fleet, "demo")?;
     demo.api.create(ACCOUNTS, &named("robot")).await?;
     demo.bind("robot", "cluster-admin").await?;
     let token = demo.token("robot").await?;
@@ -32,11 +32,11 @@ async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Re
     demo.api.create(WEBHOOKS, &named("hook")).await?;
     let then = demo.create("old").await?;
     let name: Slug = "demo".parse()?;
-    let time = fleet.client()?.restore_point(&name, &name, Point::Revision(then)).await?.time;
+    let time = fleet.client()?.restore_point(&name, &name, RestoreTarget::Revision(then)).await?.time;
     demo.delete(&format!("{CONFIG_MAPS}/old")).await?;
     let later = demo.create("new").await?;
 
-    // The past is read with any client, by the rights of today.
+    // Any client can read history, with the caller's current permissions.
     let view = fleet.data().join("view.kubeconfig");
     fs::write(&view, cli(&fleet, &format!("view demo --at {time}"))?)?;
     let listed = Kubectl::new(&view).ok("get configmaps")?;
@@ -51,7 +51,7 @@ async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Re
     assert_eq!((demo.code_for(&token, CONFIG_MAPS).await?, demo.code_for(&token, &past).await?), (200, 403));
 
     cli(&fleet, &format!("fork demo copy --at {then}"))?;
-    let copy = Cluster::open(&fleet, "copy")?;
+    let copy = TestCluster::open(&fleet, "copy")?;
     assert_eq!(copy.names().await?, ["old"]);
     assert_ne!(copy.config.ca_pem, demo.config.ca_pem);
     assert_eq!(copy.code_for(&token, CONFIG_MAPS).await?, 401);
@@ -60,7 +60,7 @@ async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Re
         assert_eq!(copy.api.get(path).await?["items"], json!([]), "{path}");
     }
     let root = format!("{CONFIG_MAPS}/kube-root-ca.crt");
-    until("the fork to publish its own CA", async || {
+    wait_until("the fork to publish its own CA", async || {
         Ok(copy.api.get(&root).await?["data"]["ca.crt"] == *copy.config.ca_pem)
     })
     .await?;
@@ -69,8 +69,8 @@ async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Re
     demo.delete("/api/v1/namespaces/kube-system/secrets").await?;
     let done = json(&fleet, &format!("restore demo --to {time}"))?;
     fleet.kill()?;
-    fleet.start_again()?;
-    let demo = Cluster::open(&fleet, "demo")?;
+    fleet.restart()?;
+    let demo = TestCluster::open(&fleet, "demo")?;
     assert_eq!(demo.names().await?, ["old"]);
     ensure!(revision(&demo.api.get(&format!("{CONFIG_MAPS}/old")).await?)? > later, "revisions decreased");
     let watched = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=1&resourceVersion={later}");
@@ -83,13 +83,13 @@ async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Re
     assert_eq!(demo.code_for(&demo.token("robot").await?, &past).await?, 200);
     assert_eq!(demo.code_for(&token, CONFIG_MAPS).await?, 401);
 
-    // A restore is history like any other.
+    // A restore is an ordinary part of history, so it can be undone.
     cli(&fleet, &format!("restore demo --to {}", done["previous_revision"]))?;
     assert_eq!(demo.names().await?, ["new"]);
-    a_deleted_namespace_comes_back(&fleet, &demo).await
+    undelete_restores_a_namespace(&fleet, &demo).await
 }
 
-async fn a_deleted_namespace_comes_back(fleet: &Fleet, demo: &Cluster) -> Result<()> {
+async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) -> Result<()> {
     const SHOP: &str = "/api/v1/namespaces/shop";
     let kubectl = fleet.kubectl();
     kubectl.ok("create namespace shop")?;
@@ -98,15 +98,15 @@ async fn a_deleted_namespace_comes_back(fleet: &Fleet, demo: &Cluster) -> Result
     let service = json!({"metadata": {"name": "web"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
     let service = demo.api.create(&services, &service).await?;
     let has_pods = async || Ok(demo.api.get(&format!("{SHOP}/pods")).await?["items"][1].is_object());
-    until("pods", &has_pods).await?;
-    refused(fleet, "undelete demo namespace shop", "no deletion to undo")?;
+    wait_until("pods", &has_pods).await?;
+    expect_failure(fleet, "undelete demo namespace shop", "no deletion to undo")?;
     demo.delete(SHOP).await?;
-    until("the namespace to be deleted", async || Ok(demo.code(SHOP).await? == 404)).await?;
+    wait_until("the namespace to be deleted", async || Ok(demo.code(SHOP).await? == 404)).await?;
     demo.delete(&format!("{CONFIG_MAPS}/new")).await?;
     demo.create("since").await?;
 
     cli(fleet, "undelete demo namespace shop")?;
-    until("new pods", &has_pods).await?;
+    wait_until("new pods", &has_pods).await?;
     assert_eq!(demo.api.get(&format!("{services}/web")).await?["spec"], service["spec"]);
     let rival = json!({"metadata": {"name": "rival"}, "spec": service["spec"]});
     assert_eq!(
@@ -121,84 +121,88 @@ async fn a_deleted_namespace_comes_back(fleet: &Fleet, demo: &Cluster) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bad_archive_harms_nothing_and_a_good_one_outlives_the_cell() -> Result<()> {
-    let mut fleet = Fleet::start(Options::default())?;
-    let demo = Cluster::open(&fleet, "demo")?;
+async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
+    let demo = TestCluster::open(&fleet, "demo")?;
     let then = demo.create("first").await?;
     demo.create("second").await?;
     cli(&fleet, "fork demo other")?;
-    let all_refused = |why: &str| {
-        refused(&fleet, &format!("restore demo --to {then}"), why)?;
-        refused(&fleet, &format!("fork demo never --at {then}"), why)
+    let expect_all_fail = |message: &str| {
+        expect_failure(&fleet, &format!("restore demo --to {then}"), message)?;
+        expect_failure(&fleet, &format!("fork demo never --at {then}"), message)
     };
-    refused(&fleet, "restore demo --to 99999999", "is not in the backup, which contains revisions")?;
-    refused(&fleet, "restore demo --to 3", "is not in the backup")?;
-    refused(&fleet, "fork demo never --at 2001-01-01T00:00:00Z", "is not in the backup")?;
-    refused(&fleet, "restore demo --to 2999-01-01T00:00:00Z", "is in the future")?;
+    expect_failure(&fleet, "restore demo --to 99999999", "is not in the backup, which contains revisions")?;
+    expect_failure(&fleet, "restore demo --to 3", "is not in the backup")?;
+    expect_failure(&fleet, "fork demo never --at 2001-01-01T00:00:00Z", "is not in the backup")?;
+    expect_failure(&fleet, "restore demo --to 2999-01-01T00:00:00Z", "is in the future")?;
 
-    // Hibernating flushes, and then nothing writes to the files.
-    let other = Cluster::open(&fleet, "other")?;
+    // Hibernation flushes the backup, and nothing writes to its files afterwards.
+    let other = TestCluster::open(&fleet, "other")?;
     let last = other.create("last").await?;
     cli(&fleet, "hibernate other")?;
-    ensure!(archived(&fleet, "other")? >= last, "hibernated with changes that are not backed up");
-    let (archive, other_archive) = (folder(&fleet, "demo")?, folder(&fleet, "other")?);
-    let mut files = fs::read_dir(&archive)?.flatten().map(|file| file.path());
+    ensure!(backed_up_revision(&fleet, "other")? >= last, "hibernated with changes that are not backed up");
+    let (backup, other_backup) = (dir_path(&fleet, "demo")?, dir_path(&fleet, "other")?);
+    let mut files = fs::read_dir(&backup)?.flatten().map(|file| file.path());
     let snapshot = files.find(|file| file.to_string_lossy().contains("snapshot")).context("no snapshot")?;
     let mut altered = fs::read(&snapshot)?;
     let truncated = altered[..altered.len() / 2].to_vec();
     altered[100] ^= 1;
-    for (file, bytes, why) in [
-        (&archive.join("key"), fs::read(other_archive.join("key"))?, "a key that this fleet does not have"),
+    for (file, bytes, message) in [
+        (&backup.join("key"), fs::read(other_backup.join("key"))?, "a key that this fleet does not have"),
         (&snapshot, altered, "was altered or truncated"),
         (&snapshot, truncated, "was altered or truncated"),
     ] {
         let whole = fs::read(file)?;
         fs::write(file, bytes)?;
-        all_refused(why)?;
+        expect_all_fail(message)?;
         fs::write(file, whole)?;
     }
     fs::rename(fleet.data().join("archive"), fleet.data().join("away"))?;
-    all_refused("backup store is unreachable")?;
+    expect_all_fail("backup store is unreachable")?;
     demo.create("third").await?;
     fs::rename(fleet.data().join("away"), fleet.data().join("archive"))?;
     assert_eq!(demo.names().await?, ["first", "second", "third"]);
-    refused(&fleet, "get never", "no such cluster")?;
+    expect_failure(&fleet, "get never", "no such cluster")?;
 
     cli(&fleet, "delete other")?;
     let receipts = json(&fleet, "receipts")?;
     ensure!(
-        !other_archive.exists() && receipts["items"][0]["resources"][1]["kind"] == "archive",
+        !other_backup.exists() && receipts["items"][0]["resources"][1]["kind"] == "archive",
         "{receipts}"
     );
 
     let (last, written) = (demo.create("very-last").await?, Instant::now());
-    until("the automatic backup", async || Ok(archived(&fleet, "demo")? >= last)).await?;
-    // Twice what is promised, for a debug build on a busy machine; the bench has the figure.
+    wait_until("the automatic backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;
+    // Allow twice the promised lag, for a debug build on a busy machine. The benchmark measures the real
+    // value.
     ensure!(written.elapsed() < Duration::from_secs(20), "backed up after {:?}", written.elapsed());
     fleet.kill()?;
     fs::remove_dir_all(fleet.data().join("cells/cell-1/store"))?;
     fs::remove_file(fleet.data().join("cells/cell-1/provider.key"))?;
-    fleet.start_again()?;
-    refused(&fleet, "restore demo --to latest", "fork it from its backup")?;
+    fleet.restart()?;
+    expect_failure(&fleet, "restore demo --to latest", "fork it from its backup")?;
     cli(&fleet, "fork demo rescued")?;
-    assert_eq!(Cluster::open(&fleet, "rescued")?.names().await?, ["first", "second", "third", "very-last"]);
+    assert_eq!(
+        TestCluster::open(&fleet, "rescued")?.names().await?,
+        ["first", "second", "third", "very-last"]
+    );
 
-    until("the cluster to be reported as unavailable", async || {
+    wait_until("the cluster to be reported as unavailable", async || {
         Ok(cli(&fleet, "get demo")?.contains("unavailable"))
     })
     .await?;
     cli(&fleet, "delete demo --timeout 90s")?;
     let receipts = json(&fleet, "receipts")?.to_string();
-    ensure!(!archive.exists() && receipts.contains("remain at the cloud provider"), "{receipts}");
+    ensure!(!backup.exists() && receipts.contains("remain at the cloud provider"), "{receipts}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_that_its_cells_die_in_is_finished_by_the_next_leader() -> Result<()> {
-    // Several commands' worth.
+async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
+    // Enough data that the restore needs several store commands.
     const LARGE: usize = 24;
-    let fleet = Fleet::start(Options { cells: 3, ..Options::default() })?;
-    let demo = Cluster::open(&fleet, "demo")?;
+    let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
+    let demo = TestCluster::open(&fleet, "demo")?;
     let empty = demo.create("small").await?;
     let mut full = empty;
     for number in 10..10 + LARGE {
@@ -211,10 +215,11 @@ async fn a_restore_that_its_cells_die_in_is_finished_by_the_next_leader() -> Res
             |cell| fs::read_to_string(fleet.data().join(format!("logs/cell-{cell}.log"))).unwrap_or_default();
         (1..=3).any(|cell| log(cell).contains("finishing an interrupted restore"))
     };
-    // Until a kill has come in time.
+    // Repeat until a kill interrupts the restore.
     for attempt in 0.. {
-        until("a restore", async || cli(&fleet, &format!("restore demo --to {empty}")).map(|_| true)).await?;
-        // Which also archives the deletions: rings have no room for both them and the restore.
+        wait_until("a restore", async || cli(&fleet, &format!("restore demo --to {empty}")).map(|_| true))
+            .await?;
+        // This also backs up the deletions. The event rings cannot hold both them and the restore.
         cli(&fleet, "view demo --at latest")?;
         let cells = fleet.children("cell")?;
         let first = format!("{CONFIG_MAPS}?watch=1&fieldSelector=metadata.name=large-10");
@@ -226,7 +231,9 @@ async fn a_restore_that_its_cells_die_in_is_finished_by_the_next_leader() -> Res
         cells.into_iter().try_for_each(|cell| kill(Pid::from_raw(cell), Signal::SIGKILL))?;
         restore.wait()?;
         let last = format!("{CONFIG_MAPS}/large-{}", 9 + LARGE);
-        fleet.explain(until("the restore to finish", async || Ok(demo.code(&last).await? == 200)).await)?;
+        fleet.with_diagnostics(
+            wait_until("the restore to finish", async || Ok(demo.code(&last).await? == 200)).await,
+        )?;
         if was_resumed() {
             break;
         }
@@ -235,27 +242,27 @@ async fn a_restore_that_its_cells_die_in_is_finished_by_the_next_leader() -> Res
     assert_eq!(demo.names().await?.len(), LARGE + 1);
     let last = revision(&demo.api.create("/api/v1/namespaces", &named("after")).await?)?;
     let account = "/api/v1/namespaces/after/serviceaccounts/default";
-    until("the controllers", async || Ok(demo.code(account).await? == 200)).await?;
-    until("the new leader's backup", async || Ok(archived(&fleet, "demo")? >= last)).await?;
+    wait_until("the controllers", async || Ok(demo.code(account).await? == 200)).await?;
+    wait_until("the new leader's backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;
     let windows = json(&fleet, "restore-points demo")?;
     ensure!(windows["items"][1].is_null(), "history has a gap: {windows}");
     cli(&fleet, &format!("fork demo copy --replicas 3 --at {empty}"))?;
-    assert_eq!(Cluster::open(&fleet, "copy")?.names().await?, ["small"]);
+    assert_eq!(TestCluster::open(&fleet, "copy")?.names().await?, ["small"]);
     Ok(())
 }
 
-struct Cluster {
+struct TestCluster {
     config: Kubeconfig,
     api: ApiClient,
 }
 
-impl Cluster {
-    fn open(fleet: &Fleet, name: &str) -> Result<Cluster> {
+impl TestCluster {
+    fn open(fleet: &TestFleet, name: &str) -> Result<TestCluster> {
         let config = Kubeconfig::parse(&cli(fleet, &format!("kubeconfig {name}"))?)?;
-        Ok(Cluster { api: ApiClient::new(&config)?, config })
+        Ok(TestCluster { api: ApiClient::new(&config)?, config })
     }
 
-    /// The revision of a new ConfigMap.
+    /// Creates a ConfigMap and returns its revision.
     async fn create(&self, name: &str) -> Result<u64> {
         revision(&self.api.create(CONFIG_MAPS, &named(name)).await?)
     }
@@ -266,7 +273,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Of the ConfigMaps that the test has made.
+    /// Returns the names of the ConfigMaps that the test created.
     async fn names(&self) -> Result<Vec<String>> {
         let list =
             self.api.get(&format!("{CONFIG_MAPS}?fieldSelector=metadata.name!=kube-root-ca.crt")).await?;
@@ -291,31 +298,31 @@ impl Cluster {
     }
 
     async fn token(&self, account: &str) -> Result<String> {
-        let made = self.api.create(&format!("{ACCOUNTS}/{account}/token"), &json!({"spec": {}})).await?;
-        Ok(made["status"]["token"].as_str().context("no token")?.to_owned())
+        let created = self.api.create(&format!("{ACCOUNTS}/{account}/token"), &json!({"spec": {}})).await?;
+        Ok(created["status"]["token"].as_str().context("no token")?.to_owned())
     }
 }
 
-/// `roadstead cluster WORDS`
-fn cli(fleet: &Fleet, words: &str) -> Result<String> {
+/// Runs `roadstead cluster ARGS`.
+fn cli(fleet: &TestFleet, args: &str) -> Result<String> {
     fleet
-        .roadstead(&["cluster"].into_iter().chain(words.split(' ')).collect::<Vec<_>>())
-        .context(words.to_owned())
+        .roadstead(&["cluster"].into_iter().chain(args.split(' ')).collect::<Vec<_>>())
+        .context(args.to_owned())
 }
 
-fn json(fleet: &Fleet, words: &str) -> Result<Value> {
-    Ok(serde_json::from_str(&cli(fleet, &format!("{words} -o json"))?)?)
+fn json(fleet: &TestFleet, args: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&cli(fleet, &format!("{args} -o json"))?)?)
 }
 
-fn refused(fleet: &Fleet, words: &str, why: &str) -> Result<()> {
-    match cli(fleet, words) {
-        Err(error) if format!("{error:#}").contains(why) => Ok(()),
-        outcome => bail!("`{words}` should fail with {why:?}: {outcome:?}"),
+fn expect_failure(fleet: &TestFleet, args: &str, message: &str) -> Result<()> {
+    match cli(fleet, args) {
+        Err(error) if format!("{error:#}").contains(message) => Ok(()),
+        outcome => bail!("`{args}` should fail with {message:?}: {outcome:?}"),
     }
 }
 
-/// The newest revision in a cluster's archive.
-fn archived(fleet: &Fleet, name: &str) -> Result<u64> {
+/// Returns the newest revision in a cluster's backup.
+fn backed_up_revision(fleet: &TestFleet, name: &str) -> Result<u64> {
     let windows = json(fleet, &format!("restore-points {name}"))?;
     windows["items"]
         .as_array()
@@ -323,7 +330,8 @@ fn archived(fleet: &Fleet, name: &str) -> Result<u64> {
         .context("nothing is backed up")
 }
 
-fn folder(fleet: &Fleet, name: &str) -> Result<PathBuf> {
+/// Returns the directory of a cluster's backup.
+fn dir_path(fleet: &TestFleet, name: &str) -> Result<PathBuf> {
     Ok(fleet
         .data()
         .join("archive")
@@ -338,12 +346,12 @@ fn revision(object: &Value) -> Result<u64> {
     Ok(object["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.parse()?)
 }
 
-async fn until(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + LONG_TIMEOUT;
     loop {
-        match holds().await {
+        match condition().await {
             Ok(true) => return Ok(()),
-            last => ensure!(Instant::now() < deadline, "timed out waiting for {what}: {last:?}"),
+            last => ensure!(Instant::now() < deadline, "timed out waiting for {description}: {last:?}"),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

@@ -1,4 +1,4 @@
-//! The client verbs against a real fleet: a whole life, and everything people get wrong.
+//! Tests the client subcommands against a real fleet: the full lifecycle, and common user errors.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -7,18 +7,18 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use serde_json::Value;
 
-/// What a verb ended in.
+/// The exit code and output of one CLI command.
 #[derive(Debug)]
-struct Ran {
+struct CliOutput {
     code: i32,
     out: String,
     err: String,
 }
 
-impl Ran {
+impl CliOutput {
     fn ok(self) -> Result<String> {
         ensure!(self.code == 0, "exit code {}: {}", self.code, self.err);
         Ok(self.out)
@@ -26,59 +26,59 @@ impl Ran {
     fn json(self) -> Result<Value> {
         Ok(serde_json::from_str(&self.ok()?)?)
     }
-    /// Exactly this exit code, and one line that has `word` in it.
-    fn fails(self, code: i32, word: &str) -> Result<()> {
+    /// Checks that the command exited with `code` and printed one error line that contains `expected`.
+    fn fails(self, code: i32, expected: &str) -> Result<()> {
         ensure!(self.code == code, "exit code {} instead of {code}: {} {}", self.code, self.out, self.err);
-        ensure!(self.err.contains(word), "{word:?} is not in {:?}", self.err);
-        // clap adds its usage; ours is one line.
+        ensure!(self.err.contains(expected), "{expected:?} is not in {:?}", self.err);
+        // clap's errors (code 2) include the usage text. Our own errors are one line.
         ensure!(code == 2 || self.err.trim().lines().count() == 1, "more than one line: {:?}", self.err);
         ensure!(!self.err.contains("panicked"), "{}", self.err);
         Ok(())
     }
 }
 
-/// A person at a shell of their own: an empty folder, and a configuration folder.
-struct Person<'a> {
-    fleet: &'a Fleet,
+/// A CLI user with a separate home directory and configuration directory.
+struct CliUser<'a> {
+    fleet: &'a TestFleet,
     home: PathBuf,
 }
 
-impl<'a> Person<'a> {
-    fn new(fleet: &'a Fleet, name: &str) -> Result<Person<'a>> {
+impl<'a> CliUser<'a> {
+    fn new(fleet: &'a TestFleet, name: &str) -> Result<CliUser<'a>> {
         let home = fleet.data().join("people").join(name);
         std::fs::create_dir_all(&home)?;
-        Ok(Person { fleet, home })
+        Ok(CliUser { fleet, home })
     }
 
     fn config(&self) -> PathBuf {
         self.home.join("config")
     }
 
-    fn run(&self, line: &str) -> Result<Ran> {
+    fn run(&self, line: &str) -> Result<CliOutput> {
         self.run_with(line, None)
     }
 
-    /// With its output where nothing comes back from.
-    fn run_into(&self, line: &str, stdout: Stdio) -> Result<Ran> {
+    /// Runs a command with its standard output redirected to `stdout`.
+    fn run_into(&self, line: &str, stdout: Stdio) -> Result<CliOutput> {
         let mut command = self.command(line)?;
         let output = command.stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).output()?;
-        Ok(Ran {
+        Ok(CliOutput {
             code: output.status.code().unwrap_or(-1),
             out: String::new(),
             err: String::from_utf8(output.stderr)?,
         })
     }
 
-    fn run_with(&self, line: &str, stdin: Option<&str>) -> Result<Ran> {
+    fn run_with(&self, line: &str, stdin: Option<&str>) -> Result<CliOutput> {
         let mut command = self.command(line)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;
         let mut input = child.stdin.take().context("no input")?;
-        // One that never reads has ended already, and says why.
+        // A command that does not read its input has already exited, and its output explains why.
         let _ = input.write_all(stdin.unwrap_or_default().as_bytes());
         drop(input);
         let output = child.wait_with_output()?;
-        Ok(Ran {
+        Ok(CliOutput {
             code: output.status.code().unwrap_or(-1),
             out: String::from_utf8(output.stdout)?,
             err: String::from_utf8(output.stderr)?,
@@ -86,10 +86,10 @@ impl<'a> Person<'a> {
     }
 
     fn command(&self, line: &str) -> Result<Command> {
-        let mut words = line.split(' ');
-        let verb = words.next().context("no verb")?;
+        let mut args = line.split(' ');
+        let verb = args.next().context("no verb")?;
         let mut command = self.fleet.bare_command(verb);
-        command.args(words).current_dir(&self.home).env("ROADSTEAD_CONFIG", self.config());
+        command.args(args).current_dir(&self.home).env("ROADSTEAD_CONFIG", self.config());
         for name in [
             "ROADSTEAD_DATA",
             "ROADSTEAD_SERVER",
@@ -102,7 +102,7 @@ impl<'a> Person<'a> {
         Ok(command)
     }
 
-    fn login(&self, email: &str, password: &str) -> Result<Ran> {
+    fn login(&self, email: &str, password: &str) -> Result<CliOutput> {
         let ca = self.fleet.data().join("fleet-ca.pem");
         let line = format!(
             "login https://{} --email {email} --password-stdin --ca-file {}",
@@ -114,40 +114,40 @@ impl<'a> Person<'a> {
 }
 
 #[test]
-fn a_fleet_is_run_from_the_command_line() -> Result<()> {
-    let words = vec!["--local-machines-for=acme".to_owned()];
-    let fleet = Fleet::start(Options { demo: false, words, ..Options::default() })?;
+fn manages_a_fleet_from_the_command_line() -> Result<()> {
+    let extra_args = vec!["--local-machines-for=acme".to_owned()];
+    let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
     let outcome = signing_in(&fleet)
-        .and_then(|()| clusters_live_and_die(&fleet))
-        .and_then(|()| a_kubeconfig_ends_with_its_person(&fleet))
+        .and_then(|()| cluster_lifecycle(&fleet))
+        .and_then(|()| kubeconfig_is_revoked_with_its_owner(&fleet))
         .and_then(|()| pools_and_operations(&fleet))
-        .and_then(|()| mistakes_are_told(&fleet));
-    fleet.explain(outcome)
+        .and_then(|()| user_errors_are_reported(&fleet));
+    fleet.with_diagnostics(outcome)
 }
 
-fn operator(fleet: &Fleet) -> Result<Person<'_>> {
-    let operator = Person::new(fleet, "operator")?;
+fn operator(fleet: &TestFleet) -> Result<CliUser<'_>> {
+    let operator = CliUser::new(fleet, "operator")?;
     let password = std::fs::read_to_string(fleet.data().join("admin.password"))?;
     operator.login("admin@roadstead.local", password.trim())?.ok()?;
     Ok(operator)
 }
 
-fn signing_in(fleet: &Fleet) -> Result<()> {
-    let nobody = Person::new(fleet, "nobody")?;
-    nobody.run("cluster list")?.fails(4, "roadstead login")?;
-    nobody.run("logout")?.ok()?;
-    nobody.login("admin@roadstead.local", "not the password\n")?.fails(4, "try again")?;
-    nobody.login("who@example.com", "not the password\n")?.fails(4, "try again")?;
-    ensure!(!nobody.config().join("login.json").exists(), "a failed login was stored");
+fn signing_in(fleet: &TestFleet) -> Result<()> {
+    let anonymous = CliUser::new(fleet, "nobody")?;
+    anonymous.run("cluster list")?.fails(4, "roadstead login")?;
+    anonymous.run("logout")?.ok()?;
+    anonymous.login("admin@roadstead.local", "not the password\n")?.fails(4, "try again")?;
+    anonymous.login("who@example.com", "not the password\n")?.fails(4, "try again")?;
+    ensure!(!anonymous.config().join("login.json").exists(), "a failed login was stored");
     let server = fleet.manager;
-    nobody
+    anonymous
         .run(&format!("login https://{server} --email a@b.c --password-stdin --ca-file /nowhere/ca.pem"))?
         .fails(1, "--ca-file")?;
 
     let operator = operator(fleet)?;
-    let kept = operator.config().join("login.json");
+    let stored = operator.config().join("login.json");
     ensure!(
-        kept.metadata()?.permissions().mode() & 0o777 == 0o600,
+        stored.metadata()?.permissions().mode() & 0o777 == 0o600,
         "the login file is readable by other users"
     );
     let me = operator.run("whoami -o json")?.json()?;
@@ -159,7 +159,7 @@ fn signing_in(fleet: &Fleet) -> Result<()> {
     let invited =
         operator.run("member create Ann@Example.com --role developer --org acme -o json")?.json()?;
     let invitation = invited["invitation"].as_str().context("no invitation")?;
-    let ann = Person::new(fleet, "ann")?;
+    let ann = CliUser::new(fleet, "ann")?;
     let file = ann.home.join("invitation");
     std::fs::write(&file, invitation)?;
     let ca = fleet.data().join("fleet-ca.pem");
@@ -173,7 +173,7 @@ fn signing_in(fleet: &Fleet) -> Result<()> {
     ann.run_with(&accept, Some("correct horse battery staple\n"))?.fails(3, "invitation")?;
     let me = ann.run("whoami")?.ok()?;
     ensure!(me.contains("ann@example.com") && me.contains("developer"), "{me}");
-    // Her only organisation is the one that is meant.
+    // A user with only one organization does not need `--org`.
     ensure!(ann.run("cluster list -o json")?.json()?["items"] == serde_json::json!([]));
     ann.run("member list")?.fails(4, "admin")?;
     ann.run("org create evil")?.fails(3, "no such")?;
@@ -183,7 +183,7 @@ fn signing_in(fleet: &Fleet) -> Result<()> {
     operator.run("member update ann@example.com --role developer --org acme")?.ok()?;
     operator.run("member delete who@example.com --org acme")?.fails(3, "not a member")?;
 
-    // An API token signs in as well, and a session that has ended says so.
+    // An API token can also sign in, and an ended session gives a clear error.
     let secret = operator.run("token create ci --role viewer --org acme")?.ok()?;
     ensure!(secret.starts_with("rs_") && secret.lines().count() == 1, "{secret}");
     let other = operator.run("token create other --role viewer --org acme -o json")?.json()?;
@@ -200,30 +200,30 @@ fn signing_in(fleet: &Fleet) -> Result<()> {
     ensure!(listed.matches("(expired)").count() == 1, "{listed}");
     operator.run(&format!("token delete {id}"))?.ok()?;
     operator.run(&format!("token get {id}"))?.fails(3, "no such token")?;
-    let ci = Person::new(fleet, "ci")?;
+    let ci = CliUser::new(fleet, "ci")?;
     std::fs::write(ci.home.join("token"), secret)?;
     ci.run(&format!("login https://{server} --token-file token --ca-file {}", ca.display()))?.ok()?;
     ensure!(ci.run("whoami")?.ok()?.contains("viewer"));
-    let ended = Person::new(fleet, "ended")?;
+    let ended = CliUser::new(fleet, "ended")?;
     ended.login("ann@example.com", "correct horse battery staple")?.ok()?;
-    let kept = std::fs::read(ended.config().join("login.json"))?;
+    let stored = std::fs::read(ended.config().join("login.json"))?;
     ended.run("logout")?.ok()?;
-    std::fs::write(ended.config().join("login.json"), kept)?;
+    std::fs::write(ended.config().join("login.json"), stored)?;
     ended.run("whoami")?.fails(4, "roadstead login")
 }
 
-fn clusters_live_and_die(fleet: &Fleet) -> Result<()> {
-    let ann = Person::new(fleet, "ann")?;
-    let made = ann.run("cluster create demo --label team=a --label env=test -o json")?.json()?;
-    ensure!(made["state"] == "ready" && made["labels"]["team"] == "a", "{made}");
-    let id = made["id"].as_str().context("no id")?.to_owned();
+fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
+    let ann = CliUser::new(fleet, "ann")?;
+    let created = ann.run("cluster create demo --label team=a --label env=test -o json")?.json()?;
+    ensure!(created["state"] == "ready" && created["labels"]["team"] == "a", "{created}");
+    let id = created["id"].as_str().context("no id")?.to_owned();
     ann.run("cluster create demo")?.fails(5, "demo")?;
     let kubeconfig = ann.run("cluster kubeconfig demo")?.ok()?;
     let api = ApiClient::new(&Kubeconfig::parse(&kubeconfig)?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(api.get("/api/v1/namespaces/default"))?;
 
-    // Renamed in place: who has a kubeconfig notices nothing.
+    // Renaming a cluster does not affect existing kubeconfigs.
     let changed =
         ann.run("cluster update demo --name renamed --label team=b --remove-label env -o json")?.json()?;
     ensure!(
@@ -248,9 +248,9 @@ fn clusters_live_and_die(fleet: &Fleet) -> Result<()> {
     ann.run("cluster delete-join-token renamed ../../x")?.fails(3, "no such join token")?;
     ensure!(ann.run("cluster versions")?.ok()?.contains("v1.36"));
 
-    let said = ann.run("cluster delete renamed")?;
-    ensure!(said.err.contains("cluster.delete renamed"), "no progress: {}", said.err);
-    ensure!(said.ok()?.contains("renamed deleted"));
+    let output = ann.run("cluster delete renamed")?;
+    ensure!(output.err.contains("cluster.delete renamed"), "no progress: {}", output.err);
+    ensure!(output.ok()?.contains("renamed deleted"));
     ann.run("cluster delete renamed")?.fails(3, "no such cluster")?;
     let receipt = ann.run(&format!("cluster receipts {id} -o json"))?.json()?;
     ensure!(receipt["name"] == "renamed" && receipt["resources"][0]["kind"] == "replica", "{receipt}");
@@ -259,14 +259,15 @@ fn clusters_live_and_die(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// Removed, demoted, or the token deleted: what they have downloaded is a 401. Who comes back gets another one.
-fn a_kubeconfig_ends_with_its_person(fleet: &Fleet) -> Result<()> {
+/// A kubeconfig gets 401 after its member is removed or demoted, or its token is deleted. A member who
+/// rejoins needs a new one.
+fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     let operator = operator(fleet)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let namespaces = "/api/v1/namespaces";
     let api = |text: &str| ApiClient::new(&Kubeconfig::parse(text)?);
     let allowed = |text: &str| runtime.block_on(api(text)?.get(namespaces));
-    let refused = |text: &str| -> Result<()> {
+    let expect_unauthorized = |text: &str| -> Result<()> {
         let api = api(text)?;
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
@@ -279,10 +280,10 @@ fn a_kubeconfig_ends_with_its_person(fleet: &Fleet) -> Result<()> {
             std::thread::sleep(Duration::from_millis(50));
         }
     };
-    let join = |person: &Person<'_>, email: &str, role: &str, password: &str| -> Result<()> {
+    let join = |user: &CliUser<'_>, email: &str, role: &str, password: &str| -> Result<()> {
         let invited =
             operator.run(&format!("member create {email} --role {role} --org acme -o json"))?.json()?;
-        let file = person.home.join("invitation");
+        let file = user.home.join("invitation");
         std::fs::write(&file, invited["invitation"].as_str().context("no invitation")?)?;
         let ca = fleet.data().join("fleet-ca.pem");
         let line = format!(
@@ -291,44 +292,44 @@ fn a_kubeconfig_ends_with_its_person(fleet: &Fleet) -> Result<()> {
             file.display(),
             ca.display()
         );
-        person.run_with(&line, Some(password))?.ok().map(drop)
+        user.run_with(&line, Some(password))?.ok().map(drop)
     };
     let password = "correct horse battery staple\n";
     operator.run("cluster create kept --org acme")?.ok()?;
     let others = operator.run("cluster kubeconfig kept --org acme")?.ok()?;
-    // Somebody has to stay an admin.
-    let cat = Person::new(fleet, "cat")?;
+    // The organization must keep at least one admin.
+    let cat = CliUser::new(fleet, "cat")?;
     join(&cat, "cat@example.com", "admin", password)?;
-    let bob = Person::new(fleet, "bob")?;
+    let bob = CliUser::new(fleet, "bob")?;
     join(&bob, "bob@example.com", "admin", password)?;
-    let said = bob.run("cluster kubeconfig kept --expires-in 1h")?;
-    ensure!(said.err.contains("valid until 20"), "{}", said.err);
-    let first = said.ok()?;
+    let output = bob.run("cluster kubeconfig kept --expires-in 1h")?;
+    ensure!(output.err.contains("valid until 20"), "{}", output.err);
+    let first = output.ok()?;
     allowed(&first)?;
     bob.run("cluster kubeconfig kept --expires-in 10s")?.fails(2, "expires_in_seconds")?;
 
-    // A token of his, and one that is deleted while he stays.
+    // Bob has two tokens. One of them is deleted while he is still a member.
     let mut by_token = Vec::new();
     for name in ["stays", "goes"] {
-        let made = bob.run(&format!("token create {name} --role developer --org acme -o json"))?.json()?;
-        let program = Person::new(fleet, name)?;
-        std::fs::write(program.home.join("token"), made["secret"].as_str().context("no secret")?)?;
+        let created = bob.run(&format!("token create {name} --role developer --org acme -o json"))?.json()?;
+        let program = CliUser::new(fleet, name)?;
+        std::fs::write(program.home.join("token"), created["secret"].as_str().context("no secret")?)?;
         let ca = fleet.data().join("fleet-ca.pem");
         let login = format!("login https://{} --token-file token --ca-file {}", fleet.manager, ca.display());
         program.run(&login)?.ok()?;
         let kubeconfig = program.run("cluster kubeconfig kept --org acme")?.ok()?;
         allowed(&kubeconfig)?;
-        by_token.push((made["id"].as_str().context("no id")?.to_owned(), kubeconfig));
+        by_token.push((created["id"].as_str().context("no id")?.to_owned(), kubeconfig));
     }
     bob.run(&format!("token delete {}", by_token[1].0))?.ok()?;
-    refused(&by_token[1].1)?;
+    expect_unauthorized(&by_token[1].1)?;
     allowed(&first)?;
     allowed(&by_token[0].1)?;
 
-    // Less than before: a new one, with less.
+    // A demotion revokes the old kubeconfigs. A new one has fewer permissions.
     operator.run("member update bob@example.com --role viewer --org acme")?.ok()?;
-    refused(&first)?;
-    refused(&by_token[0].1)?;
+    expect_unauthorized(&first)?;
+    expect_unauthorized(&by_token[0].1)?;
     let viewing = bob.run("cluster kubeconfig kept")?.ok()?;
     let (pods, secrets) = ("/api/v1/namespaces/default/pods", "/api/v1/namespaces/default/secrets");
     runtime.block_on(api(&viewing)?.get(pods))?;
@@ -339,32 +340,32 @@ fn a_kubeconfig_ends_with_its_person(fleet: &Fleet) -> Result<()> {
     );
 
     operator.run("member delete bob@example.com --org acme")?.ok()?;
-    refused(&viewing)?;
+    expect_unauthorized(&viewing)?;
     join(&bob, "bob@example.com", "developer", password)?;
     let again = bob.run("cluster kubeconfig kept")?.ok()?;
     allowed(&again)?;
-    refused(&first)?;
-    refused(&viewing)?;
+    expect_unauthorized(&first)?;
+    expect_unauthorized(&viewing)?;
     allowed(&others)?;
     operator.run("cluster delete kept --org acme")?.ok().map(drop)
 }
 
-fn pools_and_operations(fleet: &Fleet) -> Result<()> {
-    let ann = Person::new(fleet, "ann")?;
+fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
+    let ann = CliUser::new(fleet, "ann")?;
     ann.run("cluster create pools")?.ok()?;
-    // A pool of none needs no machines, so it settles with every provider and without root.
-    let made = ann.run("nodepool create empty --cluster pools --size 0 --label tier=none -o json")?;
-    if made.code != 0 {
-        // Without root there is no provider, and that is said at once.
-        return made.fails(2, "provider");
+    // An empty pool needs no machines, so it becomes ready with any cloud provider.
+    let created = ann.run("nodepool create empty --cluster pools --size 0 --label tier=none -o json")?;
+    if created.code != 0 {
+        // Without root there is no cloud provider, and the command fails immediately.
+        return created.fails(2, "provider");
     }
-    let made = made.json()?;
-    ensure!(made["state"] == "ready" && made["labels"]["tier"] == "none", "{made}");
+    let created = created.json()?;
+    ensure!(created["state"] == "ready" && created["labels"]["tier"] == "none", "{created}");
     ann.run("nodepool create empty --cluster pools --size 0")?.fails(5, "empty")?;
     ann.run("nodepool create huge --cluster pools --size 1 --machine-type nosuch")?.fails(2, "nosuch")?;
     ann.run("nodepool get nosuch --cluster pools")?.fails(3, "no such node pool")?;
 
-    // A change that is taken back goes back, and says who did.
+    // A canceled change is rolled back, and the operation names the user who canceled it.
     let growing = ann.run("nodepool resize empty --cluster pools --size 3 --wait=false -o json")?.json()?;
     let operation = growing["operation"].as_str().context("no operation")?.to_owned();
     ensure!(ann.run("operation list --state running")?.ok()?.contains(&operation));
@@ -385,7 +386,7 @@ fn pools_and_operations(fleet: &Fleet) -> Result<()> {
     ann.run("nodepool delete other --cluster pools")?.fails(3, "no such node pool")?;
     ensure!(ann.run("nodepool list --cluster pools -o json")?.json()?["items"] == serde_json::json!([]));
 
-    // Deleting twice is deleting once.
+    // Without waiting, the deletion completes in the background.
     ann.run("cluster delete pools --wait=false")?.ok()?;
     let deadline = Instant::now() + Duration::from_secs(60);
     while ann.run("cluster get pools")?.code == 0 {
@@ -395,16 +396,16 @@ fn pools_and_operations(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-fn mistakes_are_told(fleet: &Fleet) -> Result<()> {
-    let ann = Person::new(fleet, "ann")?;
-    for (line, code, word) in [
+fn user_errors_are_reported(fleet: &TestFleet) -> Result<()> {
+    let ann = CliUser::new(fleet, "ann")?;
+    for (line, code, expected) in [
         ("cluster create ../x", 2, "not a name"),
         ("cluster create x --org ../y", 2, "not a name"),
         ("cluster get x%2Fy", 2, "not a name"),
         ("cluster create 0190163d-8694-739b-aea5-966c26f8ad91", 2, "not a name"),
         ("cluster create a190163d-8694-739b-aea5-966c26f8ad91", 2, "looks like an ID"),
         ("cluster create three --replicas 2", 2, "1, 3 or 5"),
-        // One line names both fields that are wrong.
+        // One line names both invalid fields.
         (
             "cluster create a190163d-8694-739b-aea5-966c26f8ad91 --kubernetes-version v1.2.3",
             2,
@@ -419,46 +420,46 @@ fn mistakes_are_told(fleet: &Fleet) -> Result<()> {
         ("cluster list --server https://127.0.0.1:1", 4, "roadstead login"),
         ("completion bash", 0, ""),
     ] {
-        let ran = ann.run(line)?;
+        let result = ann.run(line)?;
         if code == 0 {
-            ran.ok().context(line)?;
+            result.ok().context(line)?;
         } else {
-            ran.fails(code, word).context(line)?;
+            result.fails(code, expected).context(line)?;
         }
     }
-    output_is_checked(&ann)?;
-    wrong_authorities(fleet)?;
-    // A fleet that is away.
-    let away = Person::new(fleet, "away")?;
+    output_errors_are_handled(&ann)?;
+    invalid_ca_files(fleet)?;
+    // An unreachable fleet.
+    let away = CliUser::new(fleet, "away")?;
     std::fs::create_dir_all(away.config())?;
-    let mut kept: Value = serde_json::from_slice(&std::fs::read(ann.config().join("login.json"))?)?;
-    kept["server"] = "https://127.0.0.1:1".into();
-    std::fs::write(away.config().join("login.json"), kept.to_string())?;
+    let mut stored: Value = serde_json::from_slice(&std::fs::read(ann.config().join("login.json"))?)?;
+    stored["server"] = "https://127.0.0.1:1".into();
+    std::fs::write(away.config().join("login.json"), stored.to_string())?;
     away.run("cluster list")?.fails(6, "is not responding")?;
     std::fs::write(away.config().join("login.json"), "{")?;
     away.run("cluster list")?.fails(1, "sign in again")
 }
 
-/// Readers that leave, and a disk that is full.
-fn output_is_checked(ann: &Person<'_>) -> Result<()> {
+/// Tests writing to a closed pipe and to a full disk.
+fn output_errors_are_handled(ann: &CliUser<'_>) -> Result<()> {
     for line in ["completion bash", "cluster list", "cluster versions -o json", "whoami -o yaml"] {
         let (reader, writer) = std::io::pipe()?;
         drop(reader);
-        let ran = ann.run_into(line, writer.into())?;
-        ensure!(ran.code == 141 && ran.err.is_empty(), "{line} into a closed pipe: {ran:?}");
+        let result = ann.run_into(line, writer.into())?;
+        ensure!(result.code == 141 && result.err.is_empty(), "{line} into a closed pipe: {result:?}");
         let full = std::fs::File::options().write(true).open("/dev/full")?;
         ann.run_into(line, full.into())?.fails(1, "No space left").context(line)?;
     }
     Ok(())
 }
 
-fn wrong_authorities(fleet: &Fleet) -> Result<()> {
-    let one = Person::new(fleet, "mistaken")?;
+fn invalid_ca_files(fleet: &TestFleet) -> Result<()> {
+    let one = CliUser::new(fleet, "mistaken")?;
     std::fs::write(one.home.join("rubbish"), "rubbish")?;
     let data = fleet.data();
     let other = data.join("cells").join("cell-1").join("config.json");
     let config: Value = serde_json::from_slice(&std::fs::read(other)?)?;
-    // A certificate, though not the authority of the manager's.
+    // A valid certificate, but not the manager's CA.
     std::fs::write(one.home.join("other.pem"), config["cert_pem"].as_str().context("no certificate")?)?;
     let server = format!("https://{}", fleet.manager);
     let token = data.join("admin.token");

@@ -1,10 +1,11 @@
-//! Programs of tenants against the real binary: what `tests/clients` does with kube-rs and the official clients for
-//! Python and JavaScript, unchanged and from their registries.
+//! Runs the programs in `tests/clients` against the real binary. They use kube-rs and the official Python and
+//! JavaScript clients, unmodified from their registries.
 //!
-//! Needs what `cargo xtask test` installs. As root the cluster has a node, and the scripts also run commands in a
-//! pod of it.
+//! Requires the tools that `cargo xtask test` installs. As root, the cluster has a node, and the scripts also
+//! run commands in a pod.
 //!
-//! Not here: kubectl, which most other tests use; what the server answers in detail (`custom_resources`, `streams`).
+//! Not here: kubectl, which most other tests use, and the details of the server's responses
+//! (`custom_resources`, `streams`).
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{Fleet, Options, bound, is_root, output_of, tool};
+use dev_testkit::{FleetOptions, TestFleet, command_with_death_signal, is_root, output_of, tool};
 use kube::config::Kubeconfig;
 use nix::sys::signal::Signal;
 
@@ -32,49 +33,49 @@ spec:
 "#;
 
 #[test]
-fn official_clients_notice_nothing() -> Result<()> {
+fn official_clients_work_unmodified() -> Result<()> {
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
     let packages = scripts.join("node/node_modules/@kubernetes/client-node");
     ensure!(packages.exists(), "{} is missing; run `cargo xtask packages`", packages.display());
     let python = tool("kubernetes", "python")?;
-    let fleet = Fleet::start(Options { nodes: u8::from(is_root()), ..Options::default() })?;
-    let pod = pod(&fleet)?;
+    let fleet = TestFleet::start(FleetOptions { nodes: u8::from(is_root()), ..FleetOptions::default() })?;
+    let pod = start_pod(&fleet)?;
     let outcome = [(python, "python/journey.py"), (PathBuf::from("node"), "node/journey.mjs")]
         .into_iter()
         .try_for_each(|(program, script)| {
-            let mut journey = bound(program, Signal::SIGKILL);
+            let mut journey = command_with_death_signal(program, Signal::SIGKILL);
             journey.arg(scripts.join(script)).args(pod).env("KUBECONFIG", fleet.demo_kubeconfig());
-            walk(journey).with_context(|| script.to_owned())
+            run_script(journey).with_context(|| script.to_owned())
         });
     let outcome = outcome.and_then(|()| {
         let kubeconfig = Kubeconfig::read_from(fleet.demo_kubeconfig())?;
-        let journey = journey::walk(kubeconfig, pod.and_then(OsStr::to_str));
+        let journey = journey::run(kubeconfig, pod.and_then(OsStr::to_str));
         tokio::runtime::Runtime::new()?.block_on(journey).context("kube-rs")
     });
-    fleet.explain(outcome)
+    fleet.with_diagnostics(outcome)
 }
 
-/// One that a command can be run in, where there can be one.
-fn pod(fleet: &Fleet) -> Result<Option<&'static OsStr>> {
+/// Starts a pod for exec and returns its name, or `None` without root.
+fn start_pod(fleet: &TestFleet) -> Result<Option<&'static OsStr>> {
     if !is_root() {
         eprintln!("SKIPPED: exec in a pod needs a node, which needs root");
         return Ok(None);
     }
     let kubectl = fleet.kubectl();
     kubectl.ok_with(&["apply", "-f", "-"], POD)?;
-    kubectl.until("logs box", "ready", Duration::from_secs(60))?;
+    kubectl.wait_for_output("logs box", "ready", Duration::from_secs(60))?;
     Ok(Some(OsStr::new("box")))
 }
 
-/// Every step says so, and the last one is `done`: a script that ends early has not passed.
-fn walk(journey: Command) -> Result<()> {
-    let walked = output_of(journey).context("failed to start the script")?;
-    let said = String::from_utf8_lossy(&walked.stdout);
-    println!("{said}");
+/// Runs a script that prints each step. Its last line must be `done`, so that an early exit fails the test.
+fn run_script(journey: Command) -> Result<()> {
+    let finished = output_of(journey).context("failed to start the script")?;
+    let output = String::from_utf8_lossy(&finished.stdout);
+    println!("{output}");
     ensure!(
-        walked.status.success() && said.lines().last() == Some("done"),
-        "{said}{}",
-        String::from_utf8_lossy(&walked.stderr)
+        finished.status.success() && output.lines().last() == Some("done"),
+        "{output}{}",
+        String::from_utf8_lossy(&finished.stderr)
     );
     Ok(())
 }

@@ -1,52 +1,52 @@
-//! Machines and balancers on a real fleet, with the provider `local`, and what is left of them when its
-//! processes are killed.
+//! Tests machines and load balancers on a real fleet with the `local` cloud provider, including recovery
+//! after its processes are killed.
 //!
-//! Needs root and Debian's packages (`cargo xtask packages`); nothing is pulled from anywhere.
+//! Requires root and Debian's packages (`cargo xtask packages`). No images are pulled.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use dev_testkit::{Fleet, Kubectl, Options, is_root};
-use fleet_client::Client;
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
+use fleet_client::ManagerClient;
 use fleet_model::{CreateNodePool, MachineState, NodePool, NodePoolState, UpdateNodePool};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const SOON: Duration = Duration::from_secs(60);
-/// Drains wait for pods, and a machine that starts imports images.
-const PATIENCE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for slow steps. Drains wait for pods, and a new machine imports images.
+const LONG_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_gets_machines_and_balancers_and_gives_them_back() -> Result<()> {
+async fn creates_and_deletes_machines_and_load_balancers() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
-    let fleet = Fleet::start(Options { nodes: 1, ..Options::default() })?;
-    let thread = Thread { kubectl: fleet.kubectl(), client: fleet.client()?, fleet: &fleet };
-    let outcome = thread.all().await;
-    fleet.explain(outcome)
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
+    let scenario = CloudScenario { kubectl: fleet.kubectl(), client: fleet.client()?, fleet: &fleet };
+    let outcome = scenario.run().await;
+    fleet.with_diagnostics(outcome)
 }
 
-struct Thread<'a> {
-    fleet: &'a Fleet,
+struct CloudScenario<'a> {
+    fleet: &'a TestFleet,
     kubectl: Kubectl,
-    client: Client,
+    client: ManagerClient,
 }
 
-impl Thread<'_> {
-    async fn all(&self) -> Result<()> {
-        self.a_service_gets_an_address_that_answers().context("balancer")?;
-        self.a_pool_gets_nodes().await.context("pool")?;
-        self.its_nodes_run_pods_behind_the_balancer().context("pods of the pool")?;
-        self.a_killed_provider_finds_everything_again().await.context("provider killed")?;
-        self.a_killed_cell_makes_no_twins().await.context("cell killed")?;
-        self.a_smaller_pool_lets_machines_go().await.context("resize")?;
-        self.a_provider_that_hangs_is_said().await.context("provider hangs")?;
-        self.a_service_may_change_its_mind().context("type change")?;
-        self.a_deleted_cluster_leaves_a_receipt_and_nothing_else().await.context("delete")
+impl CloudScenario<'_> {
+    async fn run(&self) -> Result<()> {
+        self.service_gets_a_working_address().context("balancer")?;
+        self.pool_gets_nodes().await.context("pool")?;
+        self.pool_nodes_serve_load_balancer_traffic().context("pods of the pool")?;
+        self.killed_provider_recovers_its_resources().await.context("provider killed")?;
+        self.killed_cell_creates_no_duplicates().await.context("cell killed")?;
+        self.shrinking_a_pool_deletes_machines().await.context("resize")?;
+        self.unresponsive_provider_is_reported().await.context("provider hangs")?;
+        self.changing_service_type_deletes_the_load_balancer().context("type change")?;
+        self.deleting_the_cluster_leaves_only_a_receipt().await.context("delete")
     }
 
-    fn a_service_gets_an_address_that_answers(&self) -> Result<()> {
+    fn service_gets_a_working_address(&self) -> Result<()> {
         self.kubectl.ok("create deployment web --image=roadstead.local/demo:1 --replicas=2")?;
         self.kubectl.ok("rollout status deployment/web --timeout=90s")?;
         let started = Instant::now();
@@ -54,32 +54,32 @@ impl Thread<'_> {
         let address = self.address("web")?;
         println!("Service to address: {} ms", started.elapsed().as_millis());
         ensure!(address.starts_with("127.77."), "{address} is not from the pool");
-        self.until_it_answers(&address, "web-")?;
+        self.wait_for_response(&address, "web-")?;
         let service = self.kubectl.ok("get service web -o json")?;
-        for wanted in ["service.kubernetes.io/load-balancer-cleanup", "\"ipMode\": \"VIP\""] {
-            ensure!(service.contains(wanted), "{wanted} is not in {service}");
+        for expected in ["service.kubernetes.io/load-balancer-cleanup", "\"ipMode\": \"VIP\""] {
+            ensure!(service.contains(expected), "{expected} is not in {service}");
         }
-        self.kubectl.until("get events", "EnsuredLoadBalancer", SOON)?;
+        self.kubectl.wait_for_output("get events", "EnsuredLoadBalancer", WAIT_TIMEOUT)?;
 
-        // Somebody else's class is somebody else's.
+        // A Service with another load balancer class is ignored.
         self.kubectl.ok_with(
             &["apply", "-f", "-"],
             "apiVersion: v1\nkind: Service\nmetadata: {name: theirs}\nspec: {type: LoadBalancer, \
              loadBalancerClass: example.com/theirs, selector: {app: web}, ports: [{port: 80}]}\n",
         )?;
 
-        // Only those who may connect.
+        // Source ranges restrict which clients can connect.
         let only = |range: &str| format!(r#"{{"spec":{{"loadBalancerSourceRanges":["{range}"]}}}}"#);
         self.kubectl.ok(&format!("patch service web -p {}", only("10.0.0.0/8")))?;
-        self.until("a source outside the ranges is rejected", || Ok(ask(&address).is_err()))?;
+        self.wait_until("a source outside the ranges is rejected", || Ok(http_get(&address).is_err()))?;
         self.kubectl.ok(&format!("patch service web -p {}", only("127.0.0.0/8")))?;
-        self.until_it_answers(&address, "web-")?;
+        self.wait_for_response(&address, "web-")?;
         ensure!(self.kubectl.ok("get service theirs")?.contains("<pending>"));
         self.kubectl.ok("delete service theirs")?;
         Ok(())
     }
 
-    async fn a_pool_gets_nodes(&self) -> Result<()> {
+    async fn pool_gets_nodes(&self) -> Result<()> {
         let started = Instant::now();
         let request = CreateNodePool {
             name: "workers".parse()?,
@@ -91,25 +91,25 @@ impl Thread<'_> {
         };
         let demo = "demo".parse()?;
         self.client.create_node_pool(&demo, &demo, &request).await?;
-        let pool = self.until_pool(2).await?;
+        let pool = self.wait_for_pool(2).await?;
         println!("pool of 2 to Ready: {} ms", started.elapsed().as_millis());
         ensure!(pool.provider == "local" || pool.provider.is_empty(), "{pool:?}");
         for machine in &pool.machines {
             let node = self.kubectl.ok(&format!("get node {} -o json", machine.name))?;
-            for wanted in [
+            for expected in [
                 format!("\"providerID\": \"local:///{}\"", machine.id),
                 "\"team\": \"blue\"".to_owned(),
                 "\"roadstead.dev/node-pool\": \"workers\"".to_owned(),
                 "\"topology.kubernetes.io/zone\": \"local-1\"".to_owned(),
                 "\"key\": \"dedicated\"".to_owned(),
             ] {
-                ensure!(node.contains(&wanted), "{wanted} is not in {node}");
+                ensure!(node.contains(&expected), "{expected} is not in {node}");
             }
         }
         Ok(())
     }
 
-    fn its_nodes_run_pods_behind_the_balancer(&self) -> Result<()> {
+    fn pool_nodes_serve_load_balancer_traffic(&self) -> Result<()> {
         let manifest = r#"
 apiVersion: apps/v1
 kind: Deployment
@@ -129,59 +129,60 @@ spec:
         let on = self.kubectl.ok("get pods -l app=blue -o jsonpath={.items[*].spec.nodeName}")?;
         ensure!(on.split(' ').all(|node| node.starts_with("workers-")), "{on}");
         self.kubectl.ok("expose deployment blue --type=LoadBalancer --port=80 --target-port=8080")?;
-        self.until_it_answers(&self.address("blue")?, "blue-")
+        self.wait_for_response(&self.address("blue")?, "blue-")
     }
 
-    async fn a_killed_provider_finds_everything_again(&self) -> Result<()> {
+    async fn killed_provider_recovers_its_resources(&self) -> Result<()> {
         let before = self.pool().await?;
         let (web, blue) = (self.address("web")?, self.address("blue")?);
         for pid in self.fleet.children("cloud-local")? {
             kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         }
-        self.until_it_answers(&web, "web-")?;
-        let after = self.until_pool(2).await?;
-        let who = |pool: &NodePool| -> Vec<(String, String)> {
+        self.wait_for_response(&web, "web-")?;
+        let after = self.wait_for_pool(2).await?;
+        let machine_ids = |pool: &NodePool| -> Vec<(String, String)> {
             pool.machines.iter().map(|one| (one.id.clone(), one.name.clone())).collect()
         };
-        ensure!(who(&before) == who(&after), "{before:?} became {after:?}");
+        ensure!(machine_ids(&before) == machine_ids(&after), "{before:?} became {after:?}");
         self.kubectl.ok("wait node --all --for=condition=Ready --timeout=90s")?;
-        self.until_it_answers(&blue, "blue-")?;
-        self.there_are_machines(2)
+        self.wait_for_response(&blue, "blue-")?;
+        self.check_machine_count(2)
     }
 
-    /// Killed at moments that fall between intent, call and outcome.
-    async fn a_killed_cell_makes_no_twins(&self) -> Result<()> {
+    /// Kills the cell at different points between recording the intent, calling the provider and recording
+    /// the result.
+    async fn killed_cell_creates_no_duplicates(&self) -> Result<()> {
         for (size, wait_ms) in [(3, 0), (4, 30), (5, 120)] {
             self.resize(size).await?;
             tokio::time::sleep(Duration::from_millis(wait_ms)).await;
             for pid in self.fleet.children("cell")? {
                 kill(Pid::from_raw(pid), Signal::SIGKILL)?;
             }
-            self.until_pool(size as usize).await.with_context(|| format!("killed after {wait_ms} ms"))?;
-            self.there_are_machines(size as usize)?;
+            self.wait_for_pool(size as usize).await.with_context(|| format!("killed after {wait_ms} ms"))?;
+            self.check_machine_count(size as usize)?;
         }
         Ok(())
     }
 
-    async fn a_smaller_pool_lets_machines_go(&self) -> Result<()> {
+    async fn shrinking_a_pool_deletes_machines(&self) -> Result<()> {
         self.resize(1).await?;
-        self.until_pool(1).await?;
-        self.until("one machine is left", || self.there_are_machines(1).map(|()| true).or(Ok(false)))?;
+        self.wait_for_pool(1).await?;
+        self.wait_until("one machine is left", || self.check_machine_count(1).map(|()| true).or(Ok(false)))?;
         let nodes = self.kubectl.ok("get nodes -o name")?;
         ensure!(nodes.matches("workers-").count() == 1, "{nodes}");
-        // Its pods were asked to leave, and run where there is room.
+        // The evicted pods run on the remaining node.
         self.kubectl.ok("rollout status deployment/blue --timeout=90s")?;
-        self.until_it_answers(&self.address("blue")?, "blue-")
+        self.wait_for_response(&self.address("blue")?, "blue-")
     }
 
-    async fn a_provider_that_hangs_is_said(&self) -> Result<()> {
+    async fn unresponsive_provider_is_reported(&self) -> Result<()> {
         let pids = self.fleet.children("cloud-local")?;
         for pid in &pids {
             kill(Pid::from_raw(*pid), Signal::SIGSTOP)?;
         }
-        let said = async {
+        let reported = async {
             self.resize(2).await?;
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + LONG_TIMEOUT;
             loop {
                 let pool = self.pool().await?;
                 if pool.message.as_deref().is_some_and(|message| message.contains("not available")) {
@@ -191,24 +192,24 @@ spec:
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         };
-        let said: Result<()> = said.await;
+        let reported: Result<()> = reported.await;
         for pid in &pids {
             kill(Pid::from_raw(*pid), Signal::SIGCONT)?;
         }
-        said?;
-        let pool = self.until_pool(2).await?;
+        reported?;
+        let pool = self.wait_for_pool(2).await?;
         ensure!(pool.state == NodePoolState::Ready, "{pool:?}");
-        self.there_are_machines(2)
+        self.check_machine_count(2)
     }
 
-    fn a_service_may_change_its_mind(&self) -> Result<()> {
+    fn changing_service_type_deletes_the_load_balancer(&self) -> Result<()> {
         let address = self.address("web")?;
         self.kubectl
             .ok(r#"patch service web -p {"spec":{"type":"ClusterIP","loadBalancerSourceRanges":null}}"#)?;
-        self.until("the finalizer is removed", || {
+        self.wait_until("the finalizer is removed", || {
             Ok(!self.kubectl.ok("get service web -o json")?.contains("load-balancer-cleanup"))
         })?;
-        ensure!(ask(&address).is_err(), "{address} still responds");
+        ensure!(http_get(&address).is_err(), "{address} still responds");
         self.kubectl.ok("delete service web")?;
         self.kubectl.ok(r#"delete service blue --wait=true --timeout=30s"#)?;
         let left = std::fs::read_dir(self.fleet.data().join("cloud-local/balancers"))?.count();
@@ -216,23 +217,24 @@ spec:
         Ok(())
     }
 
-    async fn a_deleted_cluster_leaves_a_receipt_and_nothing_else(&self) -> Result<()> {
+    async fn deleting_the_cluster_leaves_only_a_receipt(&self) -> Result<()> {
         self.kubectl
             .ok("expose deployment web --name=last --type=LoadBalancer --port=80 --target-port=8080")?;
         let address = self.address("last")?;
         let demo = "demo".parse()?;
         let cluster = self.client.cluster(&demo, &demo).await?;
         let operation = self.client.delete_cluster(&demo, &demo).await?;
-        self.client.finished(&demo, operation.id, PATIENCE, |_| ()).await?;
-        ensure!(ask(&address).is_err(), "{address} still responds");
-        self.there_are_machines(0)?;
-        for folder in ["machines", "balancers"] {
-            let left = std::fs::read_dir(self.fleet.data().join("cloud-local").join(folder))?.count();
-            ensure!(left == 0, "{left} {folder} are left on disk");
+        self.client.wait_for_operation(&demo, operation.id, LONG_TIMEOUT, |_| ()).await?;
+        ensure!(http_get(&address).is_err(), "{address} still responds");
+        self.check_machine_count(0)?;
+        for dir in ["machines", "balancers"] {
+            let left = std::fs::read_dir(self.fleet.data().join("cloud-local").join(dir))?.count();
+            ensure!(left == 0, "{left} {dir} are left on disk");
         }
         let receipt = self.client.receipt(&demo, cluster.id).await?;
         let count = |kind: &str| receipt.resources.iter().filter(|one| one.kind == kind).count();
-        // Two Services, and the last one; five machines at most at a time, one of them twice.
+        // Three Services in total. There were up to five machines at once, and one more was created after the
+        // pool shrank.
         ensure!(count("load-balancer") == 3 && count("machine") >= 6, "{receipt:?}");
         ensure!(receipt.resources.iter().all(|one| one.created_at <= one.deleted_at), "{receipt:?}");
         Ok(())
@@ -252,9 +254,9 @@ spec:
         Ok(self.client.node_pool(&demo, &demo, pool).await?)
     }
 
-    /// So many machines, all of them Ready nodes.
-    async fn until_pool(&self, size: usize) -> Result<NodePool> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until the pool has `size` machines and all of them are Ready nodes.
+    async fn wait_for_pool(&self, size: usize) -> Result<NodePool> {
+        let deadline = Instant::now() + LONG_TIMEOUT;
         loop {
             let pool = self.pool().await?;
             let joined = pool.machines.iter().filter(|one| one.state == MachineState::Joined).count();
@@ -266,11 +268,11 @@ spec:
         }
     }
 
-    /// In the kernel: namespaces beside the one of `node-1`.
-    fn there_are_machines(&self, wanted: usize) -> Result<()> {
+    /// Checks the number of machine network namespaces in the kernel, not counting that of `node-1`.
+    fn check_machine_count(&self, expected: usize) -> Result<()> {
         let bridge = std::process::Command::new("ip").args(["-brief", "address", "show"]).output()?;
         let bridges = String::from_utf8_lossy(&bridge.stdout).into_owned();
-        // The run's own bridge is the one that its gateway also listens on.
+        // This run's bridge is the one that has the gateway's address.
         let state = std::fs::read_to_string(self.fleet.data().join("cloud-local/config.json"))?;
         let state: serde_json::Value = serde_json::from_str(&state)?;
         let gateway = state["gateway"].as_str().and_then(|at| at.split(':').next()).unwrap_or_default();
@@ -285,48 +287,51 @@ spec:
             .filter_map(|line| line.split(' ').next()?.strip_prefix(own.as_str())?.parse::<u8>().ok())
             .filter(|number| *number >= 20)
             .count();
-        ensure!(found == wanted, "{found} namespaces of machines, not {wanted}:\n{listed}");
+        ensure!(found == expected, "{found} namespaces of machines, not {expected}:\n{listed}");
         Ok(())
     }
 
     fn address(&self, service: &str) -> Result<String> {
         let path = "-o jsonpath={.status.loadBalancer.ingress[0].ip}";
-        self.kubectl.until(&format!("get service {service} {path}"), "127.", SOON)
+        self.kubectl.wait_for_output(&format!("get service {service} {path}"), "127.", WAIT_TIMEOUT)
     }
 
-    fn until(&self, what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-        let deadline = Instant::now() + SOON;
-        while !holds()? {
-            ensure!(Instant::now() < deadline, "timed out after {SOON:?} waiting until {what}");
+    fn wait_until(&self, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !condition()? {
+            ensure!(
+                Instant::now() < deadline,
+                "timed out after {WAIT_TIMEOUT:?} waiting until {description}"
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }
 
-    fn until_it_answers(&self, address: &str, wanted: &str) -> Result<()> {
-        self.until(&format!("{address} responds with {wanted}"), || {
-            Ok(ask(address).is_ok_and(|answer| answer.contains(wanted)))
+    fn wait_for_response(&self, address: &str, expected: &str) -> Result<()> {
+        self.wait_until(&format!("{address} responds with {expected}"), || {
+            Ok(http_get(address).is_ok_and(|response| response.contains(expected)))
         })
     }
 }
 
-/// A GET of `/` on port 80.
-fn ask(address: &str) -> Result<String> {
+/// Sends `GET /` to port 80 and returns the response.
+fn http_get(address: &str) -> Result<String> {
     let mut stream = TcpStream::connect_timeout(&format!("{address}:80").parse()?, Duration::from_secs(2))?;
     stream.set_read_timeout(Some(Duration::from_secs(3)))?;
     stream.write_all(b"GET / HTTP/1.0\r\nHost: web\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    ensure!(answer.contains("200"), "{answer:?}");
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    ensure!(response.contains("200"), "{response:?}");
+    Ok(response)
 }
 
 /// A pod on a local machine can become root on the host, so each organization needs the operator's consent.
 #[test]
 fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
-    let words = vec!["--local-machines-for".to_owned(), "trusted".to_owned()];
-    let mut fleet = Fleet::start(Options { demo: false, words, ..Options::default() })?;
-    let run = |fleet: &Fleet, line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let extra_args = vec!["--local-machines-for".to_owned(), "trusted".to_owned()];
+    let mut fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
+    let run = |fleet: &TestFleet, line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
     for organization in ["trusted", "demo"] {
         run(&fleet, &format!("org create {organization}"))?;
         run(&fleet, &format!("cluster create blue --org {organization}"))?;
@@ -339,9 +344,9 @@ fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
     // The cell enforces the rule too: an existing pool cannot grow once the consent is withdrawn.
     fleet.stop()?;
     fleet.clear_extra_args();
-    fleet.start_again()?;
+    fleet.restart()?;
     run(&fleet, "nodepool resize workers --cluster blue --org trusted --size 1")?;
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let pools = run(&fleet, "nodepool list --cluster blue --org trusted -o json")?;
         if pools.contains("has not enabled its machines") {

@@ -1,33 +1,33 @@
-//! One fleet without nodes: what kubectl and the CLI do with control planes alone.
+//! Tests kubectl and the CLI against control planes, on a fleet without nodes.
 //!
-//! One test with sections, since they share the fleet; each section cleans up after itself.
+//! The sections are in one test because they share the fleet. Each section cleans up after itself.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Kubectl, Options};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn control_planes_serve_kubectl_and_the_cli() -> Result<()> {
-    let mut fleet = Fleet::start(Options::default())?;
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
     readiness(&fleet).context("readiness")?;
     objects(&fleet.kubectl()).context("objects")?;
     apply_and_patch(&fleet.kubectl()).context("apply and patch")?;
     discovery(&fleet.kubectl()).context("discovery")?;
-    namespaces_empty_themselves(&fleet.kubectl()).context("namespaces")?;
+    namespace_deletion(&fleet.kubectl()).context("namespaces")?;
     controllers(&fleet.kubectl()).context("controllers")?;
     access(&fleet).context("access")?;
     bad_input(&fleet).context("bad input")?;
-    the_cli(&fleet).context("the CLI")?;
-    the_wall(&fleet).context("tenant isolation")?;
-    everything_is_there_after_a_restart(&mut fleet).context("restart")?;
+    cli_commands(&fleet).context("the CLI")?;
+    tenant_isolation(&fleet).context("tenant isolation")?;
+    data_survives_restart(&mut fleet).context("restart")?;
     Ok(())
 }
 
-fn readiness(fleet: &Fleet) -> Result<()> {
+fn readiness(fleet: &TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
     ensure!(kubectl.ok("get --raw /livez")? == "ok");
     ensure!(kubectl.ok("get --raw /healthz")? == "ok");
@@ -52,8 +52,8 @@ fn objects(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("create secret generic key --from-literal=a=b")?;
     ensure!(kubectl.ok("get secret key -o jsonpath={.data.a}")? == "Yg==");
     kubectl.ok("delete configmap/settings secret/key")?;
-    let gone = kubectl.run("get configmap settings")?;
-    ensure!(gone.stderr.contains("configmaps \"settings\" not found"), "{}", gone.stderr);
+    let deleted = kubectl.run("get configmap settings")?;
+    ensure!(deleted.stderr.contains("configmaps \"settings\" not found"), "{}", deleted.stderr);
     Ok(())
 }
 
@@ -68,14 +68,14 @@ fn apply_and_patch(kubectl: &Kubectl) -> Result<()> {
     let diff = kubectl.run_with(&["diff", "-f", "-"], &manifest("green"))?;
     ensure!(diff.stdout.contains("-  colour: red") && diff.stdout.contains("+  colour: green"), "{diff:?}");
     ensure!(kubectl.ok_with(&["apply", "-f", "-"], &manifest("green"))?.contains("configured"));
-    for (kind, patch, wanted) in [
+    for (kind, patch, expected) in [
         ("merge", r#"{"data":{"colour":"one"}}"#, "one"),
         ("json", r#"[{"op":"replace","path":"/data/colour","value":"two"}]"#, "two"),
         ("strategic", r#"{"data":{"colour":"three"}}"#, "three"),
     ] {
         kubectl.ok_with(&["patch", "configmap", "applied", "--type", kind, "-p", patch], "")?;
         let got = kubectl.ok("get configmap applied -o jsonpath={.data.colour}")?;
-        ensure!(got == wanted, "{kind}: {got}");
+        ensure!(got == expected, "{kind}: {got}");
     }
     ensure!(kubectl.ok("get configmap applied -o jsonpath={.data.kept}")? == "yes-it-is");
     let unknown = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: applied\nspecc: {}\n";
@@ -87,7 +87,7 @@ fn apply_and_patch(kubectl: &Kubectl) -> Result<()> {
 
 fn discovery(kubectl: &Kubectl) -> Result<()> {
     let resources = kubectl.ok("api-resources")?;
-    for wanted in [
+    for expected in [
         "deployments                         deploy",
         "pods                                po",
         "leases",
@@ -95,7 +95,7 @@ fn discovery(kubectl: &Kubectl) -> Result<()> {
         "resourceclaims",
         "customresourcedefinitions           crd,crds",
     ] {
-        ensure!(resources.contains(wanted), "{wanted:?} is missing from:\n{resources}");
+        ensure!(resources.contains(expected), "{expected:?} is missing from:\n{resources}");
     }
     let explained = kubectl.ok("explain pod.spec.containers.image")?;
     ensure!(explained.contains("FIELD: image <string>"), "{explained}");
@@ -104,39 +104,47 @@ fn discovery(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn namespaces_empty_themselves(kubectl: &Kubectl) -> Result<()> {
+fn namespace_deletion(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("create namespace short-lived")?;
-    kubectl.until("-n short-lived get serviceaccount", "default", SOON)?;
-    kubectl.until("-n short-lived get configmap", "kube-root-ca.crt", SOON)?;
+    kubectl.wait_for_output("-n short-lived get serviceaccount", "default", WAIT_TIMEOUT)?;
+    kubectl.wait_for_output("-n short-lived get configmap", "kube-root-ca.crt", WAIT_TIMEOUT)?;
     kubectl.ok("-n short-lived create configmap inside")?;
     kubectl.ok("delete namespace short-lived --timeout=60s")?;
     ensure!(!kubectl.run("get namespace short-lived")?.success);
     Ok(())
 }
 
-/// No node, so pods stay Pending; everything above them works.
+/// Without a node, pods stay Pending, but all controllers above them work.
 fn controllers(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("create deployment web --image=roadstead.local/demo:1 --replicas=3")?;
-    kubectl.until("get replicaset -l app=web -o jsonpath={.items[*].status.replicas}", "3", SOON)?;
-    kubectl.until("get pods -l app=web", "Pending", SOON)?;
-    let described = kubectl.until("describe pods -l app=web", "FailedScheduling", SOON)?;
+    kubectl.wait_for_output(
+        "get replicaset -l app=web -o jsonpath={.items[*].status.replicas}",
+        "3",
+        WAIT_TIMEOUT,
+    )?;
+    kubectl.wait_for_output("get pods -l app=web", "Pending", WAIT_TIMEOUT)?;
+    let described = kubectl.wait_for_output("describe pods -l app=web", "FailedScheduling", WAIT_TIMEOUT)?;
     ensure!(described.contains("no nodes available to schedule pods"), "{described}");
     kubectl.ok("scale deployment web --replicas=1")?;
-    kubectl.until("get deployment web -o jsonpath={.status.replicas}", "1", SOON)?;
+    kubectl.wait_for_output("get deployment web -o jsonpath={.status.replicas}", "1", WAIT_TIMEOUT)?;
     kubectl.ok("set image deployment/web demo=roadstead.local/demo:2")?;
-    kubectl.until("rollout history deployment/web", "2", SOON)?;
+    kubectl.wait_for_output("rollout history deployment/web", "2", WAIT_TIMEOUT)?;
     kubectl.ok("rollout undo deployment/web")?;
-    kubectl.until(
+    kubectl.wait_for_output(
         "get deployment web -o jsonpath={.spec.template.spec.containers[0].image}",
         "demo:1",
-        SOON,
+        WAIT_TIMEOUT,
     )?;
     kubectl.ok("expose deployment web --port=80 --target-port=8080")?;
     ensure!(kubectl.ok("get service web -o jsonpath={.spec.clusterIP}")?.starts_with("10.96."));
-    kubectl.until("get endpointslices -l kubernetes.io/service-name=web", "web-", SOON)?;
+    kubectl.wait_for_output("get endpointslices -l kubernetes.io/service-name=web", "web-", WAIT_TIMEOUT)?;
     kubectl.ok("delete service/web deployment/web")?;
-    kubectl.until("get pods -l app=web --no-headers --ignore-not-found -o name", "", SOON)?;
-    let deadline = std::time::Instant::now() + SOON;
+    kubectl.wait_for_output(
+        "get pods -l app=web --no-headers --ignore-not-found -o name",
+        "",
+        WAIT_TIMEOUT,
+    )?;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !kubectl.ok("get replicasets,pods -l app=web -o name")?.trim().is_empty() {
         ensure!(std::time::Instant::now() < deadline, "the garbage collector did not delete all dependents");
         std::thread::sleep(Duration::from_millis(200));
@@ -144,12 +152,12 @@ fn controllers(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn access(fleet: &Fleet) -> Result<()> {
+fn access(fleet: &TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
     ensure!(kubectl.ok("auth can-i delete nodes")?.trim() == "yes");
     kubectl.ok("create serviceaccount robot")?;
     let token = kubectl.ok("create token robot")?.trim().to_owned();
-    // Not through kubectl: the kubeconfig's client certificate would win over the token.
+    // Do not use kubectl, because the kubeconfig's client certificate would take precedence over the token.
     let config = fleet.kubeconfig()?;
     let api = ApiClient::anonymous(&config)?;
     let runtime = runtime()?;
@@ -175,8 +183,8 @@ fn access(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// Rows: what is sent, and the code, reason and message of the Status that comes back.
-fn bad_input(fleet: &Fleet) -> Result<()> {
+/// Each row is a request, followed by the code, reason and message of the expected Status.
+fn bad_input(fleet: &TestFleet) -> Result<()> {
     let config = fleet.kubeconfig()?;
     let api = ApiClient::new(&config)?;
     let runtime = runtime()?;
@@ -260,19 +268,19 @@ fn bad_input(fleet: &Fleet) -> Result<()> {
             "{shown}: {status}"
         );
     }
-    let stranger = ApiClient::anonymous(&config)?;
-    let (code, status) = runtime.block_on(stranger.call(reqwest::Method::GET, maps, None))?;
+    let anonymous = ApiClient::anonymous(&config)?;
+    let (code, status) = runtime.block_on(anonymous.call(reqwest::Method::GET, maps, None))?;
     ensure!(code == 403, "{status}");
     ensure!(status["message"].as_str().is_some_and(|text| text.contains("system:anonymous")), "{status}");
-    let request = stranger.request(reqwest::Method::GET, maps).bearer_auth("nonsense");
+    let request = anonymous.request(reqwest::Method::GET, maps).bearer_auth("nonsense");
     let code = runtime.block_on(async { request.send().await })?.status();
     ensure!(code == 401, "{code}");
     Ok(())
 }
 
-fn the_cli(fleet: &Fleet) -> Result<()> {
-    let made = fleet.roadstead(&["cluster", "create", "acme", "--org", "demo"])?;
-    ensure!(made.contains("acme") && made.contains("ready"), "{made}");
+fn cli_commands(fleet: &TestFleet) -> Result<()> {
+    let created = fleet.roadstead(&["cluster", "create", "acme", "--org", "demo"])?;
+    ensure!(created.contains("acme") && created.contains("ready"), "{created}");
     let kubeconfig = fleet.roadstead(&["cluster", "kubeconfig", "acme"])?;
     let path = fleet.data().join("acme.kubeconfig");
     std::fs::write(&path, kubeconfig)?;
@@ -282,14 +290,14 @@ fn the_cli(fleet: &Fleet) -> Result<()> {
     ensure!(listed.contains("acme") && listed.contains("demo"), "{listed}");
     let json: Value = serde_json::from_str(&fleet.roadstead(&["cluster", "list", "-o", "json"])?)?;
     ensure!(json["items"].as_array().is_some_and(|items| items.len() == 2), "{json}");
-    for (words, wanted) in [
+    for (args, expected) in [
         (vec!["cluster", "create", "acme"], "has a cluster named acme"),
         (vec!["cluster", "get", "none"], "there is no such cluster"),
         (vec!["cluster", "list", "--org", "strangers"], "there is no such organization"),
         (vec!["org", "delete", "demo"], "still has clusters"),
     ] {
-        let error = fleet.roadstead(&words).unwrap_err().to_string();
-        ensure!(error.contains(wanted), "{words:?}: {error}");
+        let error = fleet.roadstead(&args).unwrap_err().to_string();
+        ensure!(error.contains(expected), "{args:?}: {error}");
     }
     fleet.roadstead(&["cluster", "delete", "acme"])?;
     ensure!(!kubectl.run("get configmap first")?.success, "a deleted cluster still responds");
@@ -297,21 +305,21 @@ fn the_cli(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// Credentials of one cluster are worth nothing at another, whoever signed them.
-fn the_wall(fleet: &Fleet) -> Result<()> {
+/// Credentials of one cluster are not valid for any other cluster.
+fn tenant_isolation(fleet: &TestFleet) -> Result<()> {
     fleet.roadstead(&["org", "create", "red"])?;
     fleet.roadstead(&["cluster", "create", "red", "--org", "red"])?;
     let red = Kubeconfig::parse(&fleet.roadstead(&["cluster", "kubeconfig", "red", "--org", "red"])?)?;
     let blue = fleet.kubeconfig()?;
     let runtime = runtime()?;
 
-    // Red's certificate at blue's door: TLS itself refuses it.
+    // Blue rejects red's client certificate in the TLS handshake.
     let mixed = Kubeconfig { cert_pem: red.cert_pem.clone(), key_pem: red.key_pem.clone(), ..blue.clone() };
-    let answer =
+    let response =
         runtime.block_on(ApiClient::new(&mixed)?.call(reqwest::Method::GET, "/api/v1/namespaces", None));
-    ensure!(answer.is_err(), "blue accepted red's certificate: {answer:?}");
+    ensure!(response.is_err(), "blue accepted red's certificate: {response:?}");
 
-    // A token of red's ServiceAccount at blue's door.
+    // Blue rejects a token of red's ServiceAccount.
     let path = fleet.data().join("red.kubeconfig");
     std::fs::write(&path, fleet.roadstead(&["cluster", "kubeconfig", "red", "--org", "red"])?)?;
     let token = Kubectl::new(&path).ok("-n kube-system create token default")?;
@@ -321,40 +329,40 @@ fn the_wall(fleet: &Fleet) -> Result<()> {
     let code = runtime.block_on(async { request.send().await })?.status();
     ensure!(code == 401, "blue accepted red's token: {code}");
 
-    // An organisation's token sees that organisation and nothing else.
+    // An organization's token can access only that organization.
     let secret = fleet.roadstead(&["token", "create", "test", "--role", "admin", "--org", "red"])?;
     let file = fleet.data().join("red.token");
     std::fs::write(&file, secret)?;
-    let as_red = |words: &[&str]| {
+    let as_red = |args: &[&str]| {
         let file = file.display().to_string();
-        fleet.roadstead(&[words, &["--token-file", &file]].concat())
+        fleet.roadstead(&[args, &["--token-file", &file]].concat())
     };
     ensure!(as_red(&["cluster", "list", "--org", "red"])?.contains("red"));
     ensure!(!as_red(&["org", "list"])?.contains("demo"));
-    for words in [
+    for args in [
         vec!["cluster", "list", "--org", "demo"],
         vec!["cluster", "kubeconfig", "demo", "--org", "demo"],
         vec!["cluster", "delete", "demo", "--org", "demo"],
         vec!["org", "create", "mine"],
     ] {
-        let error = as_red(&words).unwrap_err().to_string();
-        ensure!(error.contains("Not found"), "{words:?}: {error}");
+        let error = as_red(&args).unwrap_err().to_string();
+        ensure!(error.contains("Not found"), "{args:?}: {error}");
     }
     fleet.roadstead(&["cluster", "delete", "red", "--org", "red"])?;
     fleet.roadstead(&["org", "delete", "red"])?;
     Ok(())
 }
 
-fn everything_is_there_after_a_restart(fleet: &mut Fleet) -> Result<()> {
+fn data_survives_restart(fleet: &mut TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
     kubectl.ok("create configmap survivor --from-literal=a=b")?;
     let before: Value = serde_json::from_str(&kubectl.ok("get configmap survivor -o json")?)?;
     fleet.stop()?;
-    fleet.start_again()?;
+    fleet.restart()?;
     let after: Value = serde_json::from_str(&kubectl.ok("get configmap survivor -o json")?)?;
     ensure!(before == after, "{before} became {after}");
     fleet.kill()?;
-    fleet.start_again()?;
+    fleet.restart()?;
     let after: Value = serde_json::from_str(&kubectl.ok("get configmap survivor -o json")?)?;
     ensure!(before == after, "{before} became {after} after kill -9");
     Ok(())
@@ -365,10 +373,10 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 #[test]
-fn a_busy_port_and_a_busy_folder_are_named() -> Result<()> {
-    let fleet = Fleet::start(Options { demo: false, ..Options::default() })?;
-    let same_folder = fleet.command("up").args(["--nodes", "0"]).output()?;
-    let error = String::from_utf8_lossy(&same_folder.stderr).into_owned();
+fn reports_a_port_or_data_directory_that_is_in_use() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
+    let same_dir = fleet.command("up").args(["--nodes", "0"]).output()?;
+    let error = String::from_utf8_lossy(&same_dir.stderr).into_owned();
     ensure!(error.contains("is in use by process"), "{error}");
     ensure!(error.trim().lines().count() == 1, "more than one line: {error}");
 

@@ -1,47 +1,47 @@
-//! Custom resources on a whole fleet: from `kubectl apply -f crd.yaml` to the end of the definition.
+//! Tests custom resources on a whole fleet, from `kubectl apply -f crd.yaml` to the deletion of the CRD.
 //!
-//! One test with sections, since they share the fleet; each section cleans up after itself.
+//! The sections are in one test because they share the fleet. Each section cleans up after itself.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Kubectl, Options};
+use dev_testkit::{ApiClient, FleetOptions, Kubectl, TestFleet};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 #[test]
-fn custom_resources_work_as_upstreams() -> Result<()> {
-    let fleet = Fleet::start(Options::default())?;
+fn custom_resources_behave_like_upstream() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions::default())?;
     let run = || -> Result<()> {
         let kubectl = fleet.kubectl();
-        let api = Api::new(&fleet)?;
-        soon_after_its_definition(&api).context("time until usable")?;
-        what_kubectl_shows(&kubectl).context("kubectl")?;
-        what_is_written(&kubectl).context("writes")?;
+        let api = TestClient::new(&fleet)?;
+        usable_soon_after_creation(&api).context("time until usable")?;
+        kubectl_output(&kubectl).context("kubectl")?;
+        writes_and_validation(&kubectl).context("writes")?;
         server_side_apply(&api).context("apply")?;
-        what_depends_on_custom_objects(&kubectl).context("dependents")?;
-        who_may(&kubectl).context("authorization")?;
+        controllers_handle_custom_objects(&kubectl).context("dependents")?;
+        rbac(&kubectl).context("authorization")?;
         names_and_conditions(&kubectl).context("names")?;
-        documents_follow(&api).context("documents")?;
+        discovery_and_openapi(&api).context("documents")?;
         many_objects(&api).context("many")?;
-        the_end(&kubectl).context("CRD deletion")
+        crd_deletion(&kubectl).context("CRD deletion")
     };
-    fleet.explain(run())
+    fleet.with_diagnostics(run())
 }
 
-struct Api {
+struct TestClient {
     client: ApiClient,
     runtime: tokio::runtime::Runtime,
 }
 
-impl Api {
-    fn new(fleet: &Fleet) -> Result<Api> {
+impl TestClient {
+    fn new(fleet: &TestFleet) -> Result<TestClient> {
         let client = ApiClient::new(&fleet.kubeconfig()?)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Api { client, runtime })
+        Ok(TestClient { client, runtime })
     }
     fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<(u16, Value)> {
         self.runtime.block_on(self.client.call(method, path, body))
@@ -59,8 +59,8 @@ impl Api {
             .header("content-type", "application/apply-patch+yaml")
             .body(body.to_owned());
         self.runtime.block_on(async {
-            let answer = request.send().await?;
-            Ok((answer.status().as_u16(), answer.json().await?))
+            let response = request.send().await?;
+            Ok((response.status().as_u16(), response.json().await?))
         })
     }
 }
@@ -72,35 +72,36 @@ fn definition(plural: &str, kind: &str, version: Value) -> Value {
             "versions": [version]}})
 }
 
-fn open(name: &str) -> Value {
+fn schemaless_version(name: &str) -> Value {
     json!({"name": name, "served": true, "storage": true, "schema": {"openAPIV3Schema":
         {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}})
 }
 
-fn soon_after_its_definition(api: &Api) -> Result<()> {
+fn usable_soon_after_creation(api: &TestClient) -> Result<()> {
     let mut fastest = Duration::MAX;
     for round in 0..5 {
         let plural = format!("quick{round}s");
-        let definition = definition(&plural, &format!("Quick{round}"), open("v1"));
+        let definition = definition(&plural, &format!("Quick{round}"), schemaless_version("v1"));
         let object = json!({"apiVersion": "example.com/v1", "kind": format!("Quick{round}"),
             "metadata": {"name": "first"}, "spec": {"a": 1}});
         let path = format!("/apis/example.com/v1/namespaces/default/{plural}");
-        let begun = Instant::now();
-        let (code, made) = api.call(Method::POST, DEFINITIONS, Some(&definition))?;
-        ensure!(code == 201, "{made}");
+        let started = Instant::now();
+        let (code, created) = api.call(Method::POST, DEFINITIONS, Some(&definition))?;
+        ensure!(code == 201, "{created}");
         loop {
-            let (code, answer) = api.call(Method::POST, &path, Some(&object))?;
+            let (code, response) = api.call(Method::POST, &path, Some(&object))?;
             if code == 201 {
                 break;
             }
-            ensure!(code == 404 && begun.elapsed() < SOON, "{answer}");
+            ensure!(code == 404 && started.elapsed() < WAIT_TIMEOUT, "{response}");
         }
-        fastest = fastest.min(begun.elapsed());
-        let (code, gone) = api.call(Method::DELETE, &format!("{DEFINITIONS}/{plural}.example.com"), None)?;
-        ensure!(code == 200, "{gone}");
+        fastest = fastest.min(started.elapsed());
+        let (code, deleted) =
+            api.call(Method::DELETE, &format!("{DEFINITIONS}/{plural}.example.com"), None)?;
+        ensure!(code == 200, "{deleted}");
     }
     println!("definition to first object: {fastest:?}");
-    // What a busy machine makes of it is not the promise's fault; the fastest of a few is.
+    // Use the fastest of several rounds, so that a busy machine does not fail the test.
     ensure!(fastest < Duration::from_millis(100), "a CRD took {fastest:?} to become usable");
     Ok(())
 }
@@ -160,7 +161,7 @@ fn crontab(name: &str, spec: &str) -> String {
     format!("apiVersion: stable.example.com/v1\nkind: CronTab\nmetadata: {{name: {name}}}\nspec: {spec}\n")
 }
 
-fn what_kubectl_shows(kubectl: &Kubectl) -> Result<()> {
+fn kubectl_output(kubectl: &Kubectl) -> Result<()> {
     ensure!(kubectl.ok_with(&["apply", "-f", "-"], CRONTABS)?.contains("created"));
     ensure!(kubectl.ok_with(&["apply", "-f", "-"], CRONTABS)?.contains("unchanged"));
     kubectl.ok("wait --for=condition=established --timeout=30s crd/crontabs.stable.example.com")?;
@@ -170,7 +171,7 @@ fn what_kubectl_shows(kubectl: &Kubectl) -> Result<()> {
     let head: Vec<&str> = lines.next().unwrap_or_default().split_whitespace().collect();
     ensure!(head == ["NAME", "SPEC", "REPLICAS", "AGE"], "{table}");
     ensure!(lines.next().is_some_and(|row| row.starts_with("mine   * * * * */5   2")), "{table}");
-    for (words, wanted) in [
+    for (args, expected) in [
         (
             "api-resources --api-group=stable.example.com",
             "crontabs   ct           stable.example.com/v1   true         CronTab",
@@ -188,8 +189,8 @@ fn what_kubectl_shows(kubectl: &Kubectl) -> Result<()> {
         ),
         ("describe ct mine", "Cron Spec:  * * * * */5"),
     ] {
-        let shown = kubectl.ok(words)?;
-        ensure!(shown.contains(wanted), "{words}: {shown}");
+        let shown = kubectl.ok(args)?;
+        ensure!(shown.contains(expected), "{args}: {shown}");
     }
     let old = kubectl.run("get crontabs.v1beta1.stable.example.com")?;
     ensure!(
@@ -202,8 +203,8 @@ fn what_kubectl_shows(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn what_is_written(kubectl: &Kubectl) -> Result<()> {
-    for (spec, wanted) in [
+fn writes_and_validation(kubectl: &Kubectl) -> Result<()> {
+    for (spec, expected) in [
         ("{cronSpec: '* * * * *', foo: true}", "unknown field \"spec.foo\""),
         ("{replicas: 1}", "spec.cronSpec: Required value"),
         (
@@ -217,7 +218,11 @@ fn what_is_written(kubectl: &Kubectl) -> Result<()> {
     ] {
         for verb in ["create", "apply"] {
             let refused = kubectl.run_with(&[verb, "-f", "-"], &crontab("refused", spec))?;
-            ensure!(!refused.success && refused.stderr.contains(wanted), "{verb} {spec}: {}", refused.stderr);
+            ensure!(
+                !refused.success && refused.stderr.contains(expected),
+                "{verb} {spec}: {}",
+                refused.stderr
+            );
         }
     }
     kubectl.ok_with(&["patch", "ct", "mine", "--type=merge", "-p", r#"{"spec":{"image":"demo"}}"#], "")?;
@@ -243,11 +248,11 @@ fn what_is_written(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn server_side_apply(api: &Api) -> Result<()> {
+fn server_side_apply(api: &TestClient) -> Result<()> {
     let path = "/apis/stable.example.com/v1/namespaces/default/crontabs/applied";
     let body = |ports: &str| crontab("applied", &format!("{{cronSpec: '* * * * *', ports: [{ports}]}}"));
-    let (code, made) = api.apply(path, "ann", &body("{port: 80, name: web}"))?;
-    ensure!(code == 201, "{made}");
+    let (code, created) = api.apply(path, "ann", &body("{port: 80, name: web}"))?;
+    ensure!(code == 201, "{created}");
     let (code, both) = api.apply(path, "bob", &body("{port: 443, name: tls}"))?;
     ensure!(code == 200 && both["spec"]["ports"].as_array().is_some_and(|ports| ports.len() == 2), "{both}");
     let managers = both["metadata"]["managedFields"].as_array().map_or(0, Vec::len);
@@ -258,21 +263,24 @@ fn server_side_apply(api: &Api) -> Result<()> {
             && conflict["message"].as_str().is_some_and(|text| text.contains("conflict with \"ann\"")),
         "{conflict}"
     );
-    for (body, wanted) in [
+    for (body, expected) in [
         (body("").replace("spec:", "unknownField: x\nspec:"), ".unknownField: field not declared in schema"),
         (body("").replace("{name: applied}", "{name: applied, odd: x}"), ".metadata.odd: field not declared in schema"),
         ("\napiVersion: stable.example.com/v1\nkind: CronTab\nmetadata:\n  name: applied\nspec:\n  image: a\n  image: b\n".to_owned(), "line 8: key \"image\" already set in map"),
     ] {
         let (code, refused) = api.apply(path, "eve", &body)?;
-        ensure!(code >= 400 && refused["message"].as_str().is_some_and(|text| text.contains(wanted)), "{wanted}: {refused}");
+        ensure!(code >= 400 && refused["message"].as_str().is_some_and(|text| text.contains(expected)), "{expected}: {refused}");
     }
-    let (code, gone) = api.call(Method::DELETE, path, None)?;
-    ensure!(code == 200 && gone["status"] == "Success" && gone["details"]["kind"] == "crontabs", "{gone}");
+    let (code, deleted) = api.call(Method::DELETE, path, None)?;
+    ensure!(
+        code == 200 && deleted["status"] == "Success" && deleted["details"]["kind"] == "crontabs",
+        "{deleted}"
+    );
     Ok(())
 }
 
-/// The collector, quotas and namespaces know custom resources as they know the others.
-fn what_depends_on_custom_objects(kubectl: &Kubectl) -> Result<()> {
+/// The garbage collector, quotas and namespace deletion handle custom resources like built-in ones.
+fn controllers_handle_custom_objects(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("create namespace nest")?;
     kubectl.ok_with(&["-n", "nest", "apply", "-f", "-"], &crontab("owner", "{cronSpec: '* * * * *'}"))?;
     let uid = kubectl.ok("-n nest get ct owner -o jsonpath={.metadata.uid}")?;
@@ -284,36 +292,36 @@ fn what_depends_on_custom_objects(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("-n nest wait --for=delete configmap/owned --timeout=30s")?;
     let hard = "apiVersion: v1\nkind: ResourceQuota\nmetadata: {name: few}\nspec: {hard: {count/crontabs.stable.example.com: '1'}}\n";
     kubectl.ok_with(&["-n", "nest", "create", "-f", "-"], hard)?;
-    kubectl.until(
+    kubectl.wait_for_output(
         "-n nest get quota few -o jsonpath={.status.used}",
         "\"count/crontabs.stable.example.com\":\"0\"",
-        SOON,
+        WAIT_TIMEOUT,
     )?;
     kubectl.ok_with(&["-n", "nest", "create", "-f", "-"], &crontab("one", "{cronSpec: '* * * * *'}"))?;
     let over =
         kubectl.run_with(&["-n", "nest", "create", "-f", "-"], &crontab("two", "{cronSpec: '* * * * *'}"))?;
     ensure!(over.stderr.contains("exceeded quota: few"), "{}", over.stderr);
     kubectl.ok("-n nest delete ct one")?;
-    kubectl.until(
+    kubectl.wait_for_output(
         "-n nest get quota few -o jsonpath={.status.used}",
         "\"count/crontabs.stable.example.com\":\"0\"",
-        SOON,
+        WAIT_TIMEOUT,
     )?;
     kubectl.ok_with(&["-n", "nest", "create", "-f", "-"], &crontab("left", "{cronSpec: '* * * * *'}"))?;
     kubectl.ok("delete namespace nest --timeout=60s")?;
     Ok(())
 }
 
-fn who_may(kubectl: &Kubectl) -> Result<()> {
+fn rbac(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("create serviceaccount reader")?;
     kubectl.ok("create role crontab-reader --verb=get,list --resource=crontabs.stable.example.com")?;
     kubectl.ok("create rolebinding crontab-reader --role=crontab-reader --serviceaccount=default:reader")?;
-    let may = |verb: &str| {
+    let can_i = |verb: &str| {
         kubectl.run(&format!(
             "auth can-i {verb} crontabs.stable.example.com --as=system:serviceaccount:default:reader"
         ))
     };
-    ensure!(may("list")?.stdout.trim() == "yes" && may("create")?.stdout.trim() == "no");
+    ensure!(can_i("list")?.stdout.trim() == "yes" && can_i("create")?.stdout.trim() == "no");
     let list = kubectl.run("get ct --as=system:serviceaccount:default:reader")?;
     ensure!(list.success, "{}", list.stderr);
     kubectl.ok("delete rolebinding/crontab-reader role/crontab-reader serviceaccount/reader")?;
@@ -321,18 +329,19 @@ fn who_may(kubectl: &Kubectl) -> Result<()> {
 }
 
 fn names_and_conditions(kubectl: &Kubectl) -> Result<()> {
-    let rival =
-        definition("rivals", "CronTab", open("v1")).to_string().replace("example.com", "stable.example.com");
+    let rival = definition("rivals", "CronTab", schemaless_version("v1"))
+        .to_string()
+        .replace("example.com", "stable.example.com");
     kubectl.ok_with(&["create", "-f", "-"], &rival)?;
     let path = "jsonpath={.status.conditions[?(@.type=='NamesAccepted')].message}";
-    kubectl.until(
+    kubectl.wait_for_output(
         &format!("get crd rivals.stable.example.com -o {path}"),
         "\"CronTabList\" is already in use",
-        SOON,
+        WAIT_TIMEOUT,
     )?;
     ensure!(!kubectl.run("get rivals.stable.example.com")?.success);
     kubectl.ok("delete crd rivals.stable.example.com --timeout=30s")?;
-    for (change, wanted) in [
+    for (change, expected) in [
         (
             ("\"storage\":true", "\"storage\":false"),
             "must have exactly one version marked as storage version",
@@ -346,15 +355,15 @@ fn names_and_conditions(kubectl: &Kubectl) -> Result<()> {
             "must not be empty for specified object fields",
         ),
     ] {
-        let bad = definition("bads", "Bad", open("v1")).to_string().replace(change.0, change.1);
+        let bad = definition("bads", "Bad", schemaless_version("v1")).to_string().replace(change.0, change.1);
         let refused = kubectl.run_with(&["create", "-f", "-"], &bad)?;
-        ensure!(refused.stderr.contains(wanted), "{wanted}: {}", refused.stderr);
+        ensure!(refused.stderr.contains(expected), "{expected}: {}", refused.stderr);
     }
     Ok(())
 }
 
-/// Discovery and OpenAPI say what is served, as soon as it is.
-fn documents_follow(api: &Api) -> Result<()> {
+/// Discovery and OpenAPI reflect a CRD as soon as it is served.
+fn discovery_and_openapi(api: &TestClient) -> Result<()> {
     let group = api.get("/apis/stable.example.com")?;
     ensure!(
         group["preferredVersion"]["version"] == "v1"
@@ -408,25 +417,25 @@ fn documents_follow(api: &Api) -> Result<()> {
     Ok(())
 }
 
-fn many_objects(api: &Api) -> Result<()> {
+fn many_objects(api: &TestClient) -> Result<()> {
     let path = "/apis/stable.example.com/v1/namespaces/default/crontabs";
     let bodies: Vec<Value> = (0..1000)
         .map(|n| json!({"apiVersion": "stable.example.com/v1", "kind": "CronTab", "metadata": {"name": format!("n{n}")},
             "spec": {"cronSpec": "* * * * *", "replicas": 1 + n % 10, "ports": [{"port": 80, "name": "web"}]}}))
         .collect();
     for chunk in bodies.chunks(50) {
-        let made = api.runtime.block_on(futures::future::join_all(
+        let created = api.runtime.block_on(futures::future::join_all(
             chunk.iter().map(|body| api.client.call(Method::POST, path, Some(body))),
         ));
-        for made in made {
-            ensure!(made?.0 == 201);
+        for created in created {
+            ensure!(created?.0 == 201);
         }
     }
     let mut took = Vec::new();
     for _ in 0..5 {
-        let begun = Instant::now();
+        let started = Instant::now();
         let list = api.get(path)?;
-        took.push(begun.elapsed());
+        took.push(started.elapsed());
         ensure!(
             list["kind"] == "CronTabList"
                 && list["items"].as_array().is_some_and(|items| items.len() == 1000)
@@ -438,22 +447,26 @@ fn many_objects(api: &Api) -> Result<()> {
     Ok(())
 }
 
-/// With a definition go its objects, the watches on them and every trace in documents.
-fn the_end(kubectl: &Kubectl) -> Result<()> {
+/// Deleting a CRD removes its objects, ends their watches and removes it from discovery.
+fn crd_deletion(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok_with(
         &["patch", "ct", "n1", "--type=merge", "-p", r#"{"metadata":{"finalizers":["example.com/wait"]}}"#],
         "",
     )?;
     kubectl.ok("delete crd crontabs.stable.example.com --wait=false")?;
     let path = "jsonpath={.status.conditions[?(@.type=='Terminating')].status}";
-    kubectl.until(&format!("get crd crontabs.stable.example.com -o {path}"), "True", SOON)?;
+    kubectl.wait_for_output(
+        &format!("get crd crontabs.stable.example.com -o {path}"),
+        "True",
+        WAIT_TIMEOUT,
+    )?;
     let refused = kubectl.run_with(&["create", "-f", "-"], &crontab("late", "{cronSpec: '* * * * *'}"))?;
     ensure!(
         refused.stderr.contains("create not allowed while custom resource definition is terminating"),
         "{}",
         refused.stderr
     );
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while kubectl.ok("get ct -o name")?.trim() != "crontab.stable.example.com/n1" {
         ensure!(Instant::now() < deadline, "objects are left");
         std::thread::sleep(Duration::from_millis(200));
@@ -461,7 +474,11 @@ fn the_end(kubectl: &Kubectl) -> Result<()> {
     kubectl
         .ok_with(&["patch", "ct", "n1", "--type=merge", "-p", r#"{"metadata":{"finalizers":null}}"#], "")?;
     kubectl.ok("wait --for=delete crd/crontabs.stable.example.com --timeout=30s")?;
-    let gone = kubectl.run("get --raw /apis/stable.example.com/v1")?;
-    ensure!(gone.stderr.contains("the server could not find the requested resource"), "{}", gone.stderr);
+    let deleted = kubectl.run("get --raw /apis/stable.example.com/v1")?;
+    ensure!(
+        deleted.stderr.contains("the server could not find the requested resource"),
+        "{}",
+        deleted.stderr
+    );
     Ok(())
 }

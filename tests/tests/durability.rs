@@ -1,4 +1,5 @@
-//! Nothing acknowledged is ever lost: kill -9 in the middle of writes, look after each restart.
+//! Checks that no acknowledged write is lost. The cell is killed with SIGKILL during writes, and the data is
+//! verified after each restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Options};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use futures::stream::{self, StreamExt};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -14,19 +15,19 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 const ROUNDS: usize = 20;
-/// Creates in flight at once, so that the kill always finds some in every stage of a write.
-const CONCURRENT: usize = 1000;
+/// Number of concurrent creates. It is high so that the kill finds some in every stage of a write.
+const CONCURRENT_CREATES: usize = 1000;
 
 #[test]
 fn acknowledged_objects_survive_kill_9() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let fleet = Fleet::start(Options::default())?;
+    let fleet = TestFleet::start(FleetOptions::default())?;
     runtime.block_on(async {
         let api = ApiClient::new(&fleet.kubeconfig()?)?;
         let mut acknowledged = BTreeSet::new();
         for round in 0..ROUNDS {
             acknowledged.append(&mut round_of_creates(&fleet, &api, round).await?);
-            serving_again(&api).await?;
+            wait_until_serving(&api).await?;
             let found = names(&api).await?;
             let lost: Vec<_> = acknowledged.difference(&found).collect();
             ensure!(lost.is_empty(), "round {round}: {} acknowledged objects are lost: {lost:?}", lost.len());
@@ -37,14 +38,14 @@ fn acknowledged_objects_survive_kill_9() -> Result<()> {
     })
 }
 
-/// Starts the creates, kills the cell while they run, and says which were acknowledged.
-async fn round_of_creates(fleet: &Fleet, api: &ApiClient, round: usize) -> Result<BTreeSet<String>> {
+/// Starts the creates, kills the cell while they run, and returns the names that were acknowledged.
+async fn round_of_creates(fleet: &TestFleet, api: &ApiClient, round: usize) -> Result<BTreeSet<String>> {
     let cells = fleet.children("cell")?;
     let cell = *cells.first().context("no cell is running")?;
     let killed = Arc::new(AtomicBool::new(false));
     let killer = {
         let killed = killed.clone();
-        // A different moment each round: early ones find the first batch, late ones a full pipeline.
+        // Vary the delay between rounds. Early kills hit the first batch, and late ones a full pipeline.
         let delay = Duration::from_millis(20 + 17 * round as u64);
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
@@ -52,27 +53,28 @@ async fn round_of_creates(fleet: &Fleet, api: &ApiClient, round: usize) -> Resul
             kill(Pid::from_raw(cell), Signal::SIGKILL)
         })
     };
-    let creates = stream::iter(0..CONCURRENT).map(|number| {
+    let creates = stream::iter(0..CONCURRENT_CREATES).map(|number| {
         let api = api.clone();
         async move {
             let name = format!("r{round}-{number}");
             let body = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"n": name}});
             let request = api.request(Method::POST, "/api/v1/namespaces/default/configmaps").json(&body);
-            let answer = request.timeout(Duration::from_secs(10)).send().await;
-            answer.is_ok_and(|answer| answer.status() == 201).then_some(name)
+            let response = request.timeout(Duration::from_secs(10)).send().await;
+            response.is_ok_and(|response| response.status() == 201).then_some(name)
         }
     });
-    let acknowledged = creates.buffer_unordered(CONCURRENT).filter_map(std::future::ready).collect().await;
+    let acknowledged =
+        creates.buffer_unordered(CONCURRENT_CREATES).filter_map(std::future::ready).collect().await;
     killer.await??;
     ensure!(killed.load(Ordering::SeqCst));
     Ok(acknowledged)
 }
 
-async fn serving_again(api: &ApiClient) -> Result<()> {
+async fn wait_until_serving(api: &ApiClient) -> Result<()> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let request = api.request(Method::GET, "/readyz").timeout(Duration::from_secs(2));
-        if request.send().await.is_ok_and(|answer| answer.status() == 200) {
+        if request.send().await.is_ok_and(|response| response.status() == 200) {
             return Ok(());
         }
         ensure!(Instant::now() < deadline, "the cell did not restart");
@@ -89,21 +91,21 @@ async fn names(api: &ApiClient) -> Result<BTreeSet<String>> {
 #[test]
 fn a_deleted_object_stays_deleted_and_revisions_only_grow() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let fleet = Fleet::start(Options::default())?;
+    let fleet = TestFleet::start(FleetOptions::default())?;
     runtime.block_on(async {
         let api = ApiClient::new(&fleet.kubeconfig()?)?;
         let path = "/api/v1/namespaces/default/configmaps";
-        let made = api.create(path, &json!({"metadata": {"name": "gone"}})).await?;
+        let created = api.create(path, &json!({"metadata": {"name": "gone"}})).await?;
         let (code, _) = api.call(Method::DELETE, &format!("{path}/gone"), None).await?;
         ensure!(code == 200);
         let cell = *fleet.children("cell")?.first().context("no cell is running")?;
         kill(Pid::from_raw(cell), Signal::SIGKILL)?;
         tokio::time::sleep(Duration::from_millis(100)).await;
-        serving_again(&api).await?;
+        wait_until_serving(&api).await?;
         let (code, _) = api.call(Method::GET, &format!("{path}/gone"), None).await?;
         ensure!(code == 404, "a deleted object reappeared");
         let next = api.create(path, &json!({"metadata": {"name": "next"}})).await?;
-        ensure!(revision(&next)? > revision(&made)? + 1, "{next} after {made}");
+        ensure!(revision(&next)? > revision(&created)? + 1, "{next} after {created}");
         Ok(())
     })
 }

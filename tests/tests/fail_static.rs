@@ -1,19 +1,19 @@
-//! What runs goes on running when the manager is away.
+//! Checks that clusters keep working while the manager is down.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Options, bound};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet, command_with_death_signal};
 use nix::sys::signal::Signal;
 use reqwest::Method;
 use serde_json::json;
 
-/// A child that is ended with the test.
-struct Running(Child);
+/// A child process that is killed on drop.
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -22,10 +22,10 @@ impl Drop for Running {
 
 #[test]
 fn cell_and_gateway_serve_without_a_manager() -> Result<()> {
-    let mut fleet = Fleet::start(Options::default())?;
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
     fleet.kubectl().ok("create configmap before")?;
     fleet.stop()?;
-    // The same two processes as `up` starts, and nothing else.
+    // Start the cell and the gateway as `up` does, but no manager.
     let _cell = start(&fleet, "cell", "cells/cell-1/config.json")?;
     let _gateway = start(&fleet, "gateway", "gateway/config.json")?;
 
@@ -45,15 +45,15 @@ fn cell_and_gateway_serve_without_a_manager() -> Result<()> {
     Ok(())
 }
 
-fn start(fleet: &Fleet, verb: &str, config: &str) -> Result<Running> {
+fn start(fleet: &TestFleet, verb: &str, config: &str) -> Result<ChildGuard> {
     let program = fleet.bare_command(verb).get_program().to_owned();
-    let mut command = bound(program, Signal::SIGTERM);
+    let mut command = command_with_death_signal(program, Signal::SIGTERM);
     command.args([verb, "--config"]).arg(fleet.data().join(config)).stdout(Stdio::piped());
-    let mut child = dev_testkit::start(command).with_context(|| format!("failed to start {verb}"))?;
+    let mut child = dev_testkit::spawn_child(command).with_context(|| format!("failed to start {verb}"))?;
     let stdout = child.stdout.take().context("no output")?;
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line)?;
-    let running = Running(child);
+    let running = ChildGuard(child);
     ensure!(line.starts_with('{'), "{verb} printed {line:?} instead of its ready line");
     Ok(running)
 }

@@ -1,4 +1,4 @@
-//! The life of clusters over REST: the live stream, the proxy, keyed requests, and sudden deaths.
+//! Tests the cluster lifecycle over REST: the event stream, the proxy, idempotent requests and crashes.
 
 use std::time::{Duration, Instant};
 
@@ -6,11 +6,11 @@ use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options, is_root};
-use fleet_client::{Client, ClientError};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, is_root};
+use fleet_client::{ClientError, ManagerClient};
 use fleet_model::{
-    Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateNodePool, CreateToken, Event, NodePoolState,
-    OperationState, Role, UpdateNodePool,
+    Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateNodePool, CreateToken, NodePoolState,
+    OperationState, OrganizationEvent, Role, UpdateNodePool,
 };
 use futures::StreamExt;
 use reqwest::{Method, StatusCode};
@@ -27,104 +27,111 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 #[test]
-fn pages_stay_live_and_reach_into_clusters() -> Result<()> {
-    let fleet = Fleet::start(Options::default())?;
+fn event_stream_proxy_and_idempotency_keys_work() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions::default())?;
     let outcome = runtime()?.block_on(async {
-        the_stream_tells_everything(&fleet).await?;
-        the_proxy_speaks_for_people(&fleet).await?;
-        a_key_makes_one_of_everything(&fleet).await
+        event_stream_reports_changes(&fleet).await?;
+        proxy_uses_the_callers_identity(&fleet).await?;
+        idempotency_key_prevents_duplicates(&fleet).await
     });
-    fleet.explain(outcome)
+    fleet.with_diagnostics(outcome)
 }
 
-async fn the_stream_tells_everything(fleet: &Fleet) -> Result<()> {
+async fn event_stream_reports_changes(fleet: &TestFleet) -> Result<()> {
     let (client, demo) = (fleet.client()?, slug("demo"));
     let mut events = Box::pin(client.events(&demo).await?);
     let mut before = Vec::new();
     loop {
         match next(&mut events).await? {
-            Event::Synced => break,
+            OrganizationEvent::Synced => break,
             event => before.push(event),
         }
     }
-    let demo_is_there =
-        |event: &Event| matches!(event, Event::Cluster(cluster) if cluster.name.as_str() == "demo");
+    let demo_is_there = |event: &OrganizationEvent| matches!(event, OrganizationEvent::Cluster(cluster) if cluster.name.as_str() == "demo");
     ensure!(before.iter().any(demo_is_there), "{before:?}");
 
-    // A stream shows what is, not every moment in between: each step is waited for before the next.
-    let made = client.create_cluster(&demo, &CreateCluster::named(slug("live"))).await?;
-    seen(&mut events, "ready", |event| {
-        matches!(event, Event::Cluster(cluster) if cluster.id == made.id && cluster.state == ClusterState::Ready)
+    // The stream reports current state and may skip intermediate states, so wait for each step before the
+    // next.
+    let created = client.create_cluster(&demo, &CreateCluster::named(slug("live"))).await?;
+    wait_for_event(&mut events, "ready", |event| {
+        matches!(event, OrganizationEvent::Cluster(cluster) if cluster.id == created.id && cluster.state == ClusterState::Ready)
     })
     .await?;
-    let operation = client.delete_cluster(&demo, made.id).await?;
-    let (mut finished, mut gone) = (false, false);
-    seen(&mut events, "deleted", |event| {
+    let operation = client.delete_cluster(&demo, created.id).await?;
+    let (mut finished, mut deleted) = (false, false);
+    wait_for_event(&mut events, "deleted", |event| {
         match event {
-            Event::Operation(seen) if seen.id == operation.id => {
-                finished |= seen.state == OperationState::Succeeded;
+            OrganizationEvent::Operation(reported) if reported.id == operation.id => {
+                finished |= reported.state == OperationState::Succeeded;
             }
-            Event::Deleted(what) => gone |= what.kind == "cluster" && what.id == made.id.to_string(),
+            OrganizationEvent::Deleted(resource) => {
+                deleted |= resource.kind == "cluster" && resource.id == created.id.to_string()
+            }
             _ => {}
         }
-        finished && gone
+        finished && deleted
     })
     .await?;
-    let nobody = Client::new(client.server(), &ca(fleet)?, "rs_0_0")?;
-    ensure!(nobody.events(&demo).await.err().and_then(|error| error.status()) == Some(401));
+    let unauthenticated = ManagerClient::new(client.server(), &ca(fleet)?, "rs_0_0")?;
+    ensure!(unauthenticated.events(&demo).await.err().and_then(|error| error.status()) == Some(401));
     ensure!(client.events(&slug("nosuch")).await.err().and_then(|error| error.status()) == Some(404));
     Ok(())
 }
 
-/// Reads on until `is_it` holds for an event.
-async fn seen(
-    events: &mut (impl futures::Stream<Item = Result<Event, fleet_client::events::EventsError>> + Unpin),
-    what: &str,
-    mut is_it: impl FnMut(&Event) -> bool,
+/// Reads events until one matches `predicate`.
+async fn wait_for_event(
+    events: &mut (
+             impl futures::Stream<Item = Result<OrganizationEvent, fleet_client::events::EventsError>> + Unpin
+         ),
+    description: &str,
+    mut predicate: impl FnMut(&OrganizationEvent) -> bool,
 ) -> Result<()> {
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     loop {
-        let event =
-            next(events).await.with_context(|| format!("no event for {what}; received: {heard:?}"))?;
-        if is_it(&event) {
+        let event = next(events)
+            .await
+            .with_context(|| format!("no event for {description}; received: {received:?}"))?;
+        if predicate(&event) {
             return Ok(());
         }
-        heard.push(event);
+        received.push(event);
     }
 }
 
 async fn next(
-    events: &mut (impl futures::Stream<Item = Result<Event, fleet_client::events::EventsError>> + Unpin),
-) -> Result<Event> {
+    events: &mut (
+             impl futures::Stream<Item = Result<OrganizationEvent, fleet_client::events::EventsError>> + Unpin
+         ),
+) -> Result<OrganizationEvent> {
     let event =
         tokio::time::timeout(PATIENCE, events.next()).await.context("timed out waiting for an event")?;
     Ok(event.context("the stream ended")??)
 }
 
-fn ca(fleet: &Fleet) -> Result<String> {
+fn ca(fleet: &TestFleet) -> Result<String> {
     Ok(std::fs::read_to_string(fleet.data().join("fleet-ca.pem"))?)
 }
 
-/// Plain requests to the manager.
-struct Plain {
+/// A plain HTTP client for the manager.
+struct RawClient {
     http: reqwest::Client,
     base: String,
 }
 
-impl Plain {
-    fn new(fleet: &Fleet) -> Result<Plain> {
+impl RawClient {
+    fn new(fleet: &TestFleet) -> Result<RawClient> {
         let http = reqwest::Client::builder()
             .tls_certs_only([reqwest::Certificate::from_pem(ca(fleet)?.as_bytes())?])
             .build()?;
-        Ok(Plain { http, base: format!("https://{}/api/v1/organizations/demo", fleet.manager) })
+        Ok(RawClient { http, base: format!("https://{}/api/v1/organizations/demo", fleet.manager) })
     }
     fn request(&self, method: Method, path: &str, token: &str) -> reqwest::RequestBuilder {
         self.http.request(method, format!("{}{path}", self.base)).bearer_auth(token.trim())
     }
 }
 
-async fn the_proxy_speaks_for_people(fleet: &Fleet) -> Result<()> {
-    let (client, plain) = (fleet.client()?, Plain::new(fleet)?);
+async fn proxy_uses_the_callers_identity(fleet: &TestFleet) -> Result<()> {
+    let (client, raw) = (fleet.client()?, RawClient::new(fleet)?);
     let admin = std::fs::read_to_string(fleet.data().join("admin.token"))?;
     let request = |role| CreateToken {
         description: "proxy".to_owned(),
@@ -136,10 +143,10 @@ async fn the_proxy_speaks_for_people(fleet: &Fleet) -> Result<()> {
     let viewer = client.create_token(&request(Role::Viewer)).await?.secret;
     let maps = "/clusters/demo/proxy/api/v1/namespaces/default/configmaps";
 
-    // Who they are in the cluster, and that nothing by which they were let in goes on.
+    // Check the caller's identity in the cluster, and that identity headers and cookies are not forwarded.
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
     let path = "/clusters/demo/proxy/apis/authentication.k8s.io/v1/selfsubjectreviews";
-    let answer = plain
+    let response = raw
         .request(Method::POST, path, &admin)
         .header("impersonate-user", "system:admin")
         .header("x-remote-user", "system:admin")
@@ -147,28 +154,29 @@ async fn the_proxy_speaks_for_people(fleet: &Fleet) -> Result<()> {
         .json(&review)
         .send()
         .await?;
-    ensure!(answer.status() == StatusCode::CREATED, "{}", answer.text().await?);
-    let me: Value = answer.json().await?;
+    ensure!(response.status() == StatusCode::CREATED, "{}", response.text().await?);
+    let me: Value = response.json().await?;
     let name = me["status"]["userInfo"]["username"].as_str().unwrap_or_default().to_owned();
     ensure!(name.starts_with("token:"), "{me}");
     ensure!(me["status"]["userInfo"]["groups"].to_string().contains("system:masters"), "{me}");
 
-    // A watch comes as it happens.
-    let list: Value = plain.request(Method::GET, maps, &admin).send().await?.json().await?;
+    // Watch events are streamed without buffering.
+    let list: Value = raw.request(Method::GET, maps, &admin).send().await?.json().await?;
     let revision = list["metadata"]["resourceVersion"].as_str().context("no revision")?.to_owned();
-    let mut watch = plain
+    let mut watch = raw
         .request(Method::GET, &format!("{maps}?watch=true&resourceVersion={revision}"), &viewer)
         .send()
         .await?;
     ensure!(watch.status() == StatusCode::OK);
-    for (header, wanted) in [("content-security-policy", "sandbox"), ("x-content-type-options", "nosniff")] {
+    for (header, expected) in [("content-security-policy", "sandbox"), ("x-content-type-options", "nosniff")]
+    {
         let value = watch.headers().get(header).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        ensure!(value.contains(wanted), "{header}: {value:?}");
+        ensure!(value.contains(expected), "{header}: {value:?}");
     }
     for number in 0..3 {
         let map = json!({"metadata": {"name": format!("watched-{number}")}});
-        let made = plain.request(Method::POST, maps, &admin).json(&map).send().await?;
-        ensure!(made.status() == StatusCode::CREATED, "{}", made.text().await?);
+        let created = raw.request(Method::POST, maps, &admin).json(&map).send().await?;
+        ensure!(created.status() == StatusCode::CREATED, "{}", created.text().await?);
         let chunk = tokio::time::timeout(PATIENCE, watch.chunk())
             .await
             .context("timed out waiting for a watch event")??;
@@ -177,41 +185,41 @@ async fn the_proxy_speaks_for_people(fleet: &Fleet) -> Result<()> {
     }
     drop(watch);
 
-    // A viewer reads, and hears Kubernetes' own refusal.
+    // A viewer can only read. A write gets Kubernetes' own Forbidden status.
     let map = json!({"metadata": {"name": "not-by-a-viewer"}});
-    let refused = plain.request(Method::POST, maps, &viewer).json(&map).send().await?;
+    let refused = raw.request(Method::POST, maps, &viewer).json(&map).send().await?;
     ensure!(refused.status() == StatusCode::FORBIDDEN);
     let status: Value = refused.json().await?;
     ensure!(status["kind"] == "Status" && status["reason"] == "Forbidden", "{status}");
     let secrets = "/clusters/demo/proxy/api/v1/namespaces/kube-system/secrets";
-    ensure!(plain.request(Method::GET, secrets, &viewer).send().await?.status() == StatusCode::FORBIDDEN);
+    ensure!(raw.request(Method::GET, secrets, &viewer).send().await?.status() == StatusCode::FORBIDDEN);
 
-    // More than a request body of the manager's own may have, there and back.
+    // The proxy allows bodies larger than the manager's own limit, in both directions.
     let big = json!({"metadata": {"name": "big"}, "data": {"text": "x".repeat(300_000)}});
-    let made = plain.request(Method::POST, maps, &admin).json(&big).send().await?;
-    ensure!(made.status() == StatusCode::CREATED, "{}", made.status());
-    let back = plain.request(Method::GET, &format!("{maps}/big"), &admin).send().await?.text().await?;
+    let created = raw.request(Method::POST, maps, &admin).json(&big).send().await?;
+    ensure!(created.status() == StatusCode::CREATED, "{}", created.status());
+    let back = raw.request(Method::GET, &format!("{maps}/big"), &admin).send().await?.text().await?;
     ensure!(back.len() > 300_000);
 
-    for (path, token, wanted) in [
+    for (path, token, expected) in [
         ("/clusters/nosuch/proxy/api", admin.as_str(), 404),
         ("/clusters/demo/proxy/api", "rs_0_0", 401),
         ("/clusters/demo/proxy/nosuch", &admin, 404),
     ] {
-        let code = plain.request(Method::GET, path, token).send().await?.status().as_u16();
-        ensure!(code == wanted, "{path}: {code}");
+        let code = raw.request(Method::GET, path, token).send().await?.status().as_u16();
+        ensure!(code == expected, "{path}: {code}");
     }
     Ok(())
 }
 
-async fn a_key_makes_one_of_everything(fleet: &Fleet) -> Result<()> {
+async fn idempotency_key_prevents_duplicates(fleet: &TestFleet) -> Result<()> {
     let (client, demo) = (fleet.client()?, slug("demo"));
     let request = CreateCluster::named(slug("keyed"));
-    let keyed = client.with_key("the-one-key")?;
+    let keyed = client.with_idempotency_key("the-one-key")?;
     let (first, second) =
         tokio::join!(keyed.create_cluster(&demo, &request), keyed.create_cluster(&demo, &request));
     let first = first?;
-    // The second may have been told to ask again while the first one ran.
+    // The second request may have got a 409 while the first was still running.
     let second = match second {
         Err(ClientError::Problem(problem)) if problem.status == 409 => {
             keyed.create_cluster(&demo, &request).await?
@@ -224,76 +232,77 @@ async fn a_key_makes_one_of_everything(fleet: &Fleet) -> Result<()> {
     let without = client.create_cluster(&demo, &request).await;
     ensure!(without.as_ref().err().and_then(ClientError::status) == Some(409), "{without:?}");
     let operation = client.delete_cluster(&demo, first.id).await?;
-    client.finished(&demo, operation.id, PATIENCE, |_| {}).await?;
+    client.wait_for_operation(&demo, operation.id, PATIENCE, |_| {}).await?;
     Ok(())
 }
 
-/// Machines for real: a pool, a pod on it, its log followed through the proxy, and a receipt that names it all.
+/// Tests real machines: creates a pool, runs a pod on it, follows its log through the proxy, and checks the
+/// deletion receipt.
 #[test]
-fn a_pool_s_machines_come_and_go() -> Result<()> {
+fn pool_machines_are_created_and_deleted() -> Result<()> {
     if !is_root() {
         println!("skipped: machines are made of namespaces, which needs root");
         return Ok(());
     }
-    let fleet = Fleet::start(Options::default())?;
+    let fleet = TestFleet::start(FleetOptions::default())?;
     let outcome = runtime()?.block_on(async {
-        let (client, demo, plain) = (fleet.client()?, slug("demo"), Plain::new(&fleet)?);
+        let (client, demo, raw) = (fleet.client()?, slug("demo"), RawClient::new(&fleet)?);
         let admin = std::fs::read_to_string(fleet.data().join("admin.token"))?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let request: CreateNodePool =
             serde_json::from_value(json!({"name": "workers", "size": 1, "labels": {"tier": "w"}}))?;
         let pool = client.create_node_pool(&demo, &demo, &request).await?;
-        finish(&client, pool.operation).await?;
+        wait_for_operation(&client, pool.operation).await?;
         let pool = client.node_pool(&demo, &demo, pool.id).await?;
-        println!("pool machine to Ready: {} ms", begun.elapsed().as_millis());
+        println!("pool machine to Ready: {} ms", started.elapsed().as_millis());
         ensure!(pool.state == NodePoolState::Ready && pool.ready == 1, "{pool:?}");
         let machine = pool.machines.first().context("no machine")?;
-        let node: Value = plain
+        let node: Value = raw
             .request(Method::GET, &format!("/clusters/demo/proxy/api/v1/nodes/{}", machine.name), &admin)
             .send()
             .await?
             .json()
             .await?;
         ensure!(node["metadata"]["labels"]["tier"] == "w", "{node}");
-        // Nothing is started on a disk that is almost full, and waiting does not help.
+        // No pod starts on a node with disk pressure, so fail immediately instead of waiting.
         let taints = node["spec"]["taints"].to_string();
         ensure!(
             !taints.contains("disk-pressure"),
             "this machine's disk is almost full; make room and try again"
         );
 
-        follow_a_log(&plain, &admin).await.context("log")?;
+        follow_a_log(&raw, &admin).await.context("log")?;
 
         let change = UpdateNodePool { size: Some(0), ..UpdateNodePool::default() };
         let pool = client.update_node_pool(&demo, &demo, pool.id, &change).await?;
-        finish(&client, pool.operation).await?;
+        wait_for_operation(&client, pool.operation).await?;
         ensure!(client.node_pool(&demo, &demo, pool.id).await?.machines.is_empty());
 
-        // Another one, so that the cluster's end has something to drain.
+        // Add another machine, so that the cluster's deletion has a node to drain.
         let change = UpdateNodePool { size: Some(1), ..UpdateNodePool::default() };
         let pool = client.update_node_pool(&demo, &demo, pool.id, &change).await?;
-        finish(&client, pool.operation).await?;
+        wait_for_operation(&client, pool.operation).await?;
         let cluster = client.cluster(&demo, &demo).await?;
         let operation = client.delete_cluster(&demo, cluster.id).await?;
-        finish(&client, Some(operation.id)).await?;
+        wait_for_operation(&client, Some(operation.id)).await?;
         let receipt = client.receipt(&demo, cluster.id).await?;
         let machines = receipt.resources.iter().filter(|one| one.kind == "machine").count();
         ensure!(machines == 2, "{receipt:?}");
         ensure!(receipt.resources.iter().all(|one| one.created_at <= one.deleted_at), "{receipt:?}");
         anyhow::Ok(())
     });
-    fleet.explain(outcome)
+    fleet.with_diagnostics(outcome)
 }
 
-async fn finish(client: &Client, operation: Option<base_ids::OperationId>) -> Result<()> {
-    // One that has ended by the time it is looked at is none that runs.
+async fn wait_for_operation(client: &ManagerClient, operation: Option<base_ids::OperationId>) -> Result<()> {
+    // There is no operation if it finished before the response was built.
     if let Some(id) = operation {
-        client.finished(&slug("demo"), id, 3 * PATIENCE, |_| {}).await?;
+        client.wait_for_operation(&slug("demo"), id, 3 * PATIENCE, |_| {}).await?;
     }
     Ok(())
 }
 
-async fn follow_a_log(plain: &Plain, admin: &str) -> Result<()> {
+async fn follow_a_log(raw: &RawClient, admin: &str) -> Result<()> {
     let pods = "/clusters/demo/proxy/api/v1/namespaces/default/pods";
     let pod = json!({
         "metadata": {"name": "ticking"},
@@ -302,17 +311,16 @@ async fn follow_a_log(plain: &Plain, admin: &str) -> Result<()> {
             "command": ["sh", "-c", "n=0; while true; do n=$((n+1)); echo tick-$n; sleep 1; done"],
         }]},
     });
-    let made = plain.request(Method::POST, pods, admin).json(&pod).send().await?;
-    ensure!(made.status() == StatusCode::CREATED, "{}", made.text().await?);
+    let created = raw.request(Method::POST, pods, admin).json(&pod).send().await?;
+    ensure!(created.status() == StatusCode::CREATED, "{}", created.text().await?);
     until(|| async {
-        let found = plain.request(Method::GET, &format!("{pods}/ticking"), admin).send().await?;
+        let found = raw.request(Method::GET, &format!("{pods}/ticking"), admin).send().await?;
         let found: Value = found.json().await?;
         Ok(found["status"]["phase"] == "Running")
     })
     .await
     .context("the pod is not running")?;
-    let mut log =
-        plain.request(Method::GET, &format!("{pods}/ticking/log?follow=true"), admin).send().await?;
+    let mut log = raw.request(Method::GET, &format!("{pods}/ticking/log?follow=true"), admin).send().await?;
     ensure!(log.status() == StatusCode::OK, "{}", log.status());
     let mut text = String::new();
     while !text.contains("tick-4") {
@@ -322,33 +330,34 @@ async fn follow_a_log(plain: &Plain, admin: &str) -> Result<()> {
         text += std::str::from_utf8(&chunk.context("the log ended")?)?;
     }
     drop(log);
-    plain.request(Method::DELETE, &format!("{pods}/ticking"), admin).send().await?;
+    raw.request(Method::DELETE, &format!("{pods}/ticking"), admin).send().await?;
     Ok(())
 }
 
-/// Whatever is killed and whenever, what was accepted comes to be, once, and what was deleted goes entirely.
+/// Whenever the fleet is killed, an accepted create completes exactly once, and an accepted delete removes
+/// everything.
 #[test]
-fn nothing_half_made_survives_a_sudden_death() -> Result<()> {
-    let mut fleet = Fleet::start(Options { demo: false, ..Options::default() })?;
+fn creates_and_deletes_complete_after_a_crash() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let runtime = runtime()?;
     let acme = slug("acme");
     runtime.block_on(async { fleet.client()?.create_organization(&acme).await.context("acme") })?;
     for (round, delay_ms) in [3, 12, 40, 120].into_iter().enumerate() {
-        let outcome = one_death(&mut fleet, &runtime, &acme, round, Duration::from_millis(delay_ms));
-        fleet.explain(outcome)?;
+        let outcome = crash_round(&mut fleet, &runtime, &acme, round, Duration::from_millis(delay_ms));
+        fleet.with_diagnostics(outcome)?;
     }
     Ok(())
 }
 
-fn one_death(
-    fleet: &mut Fleet,
+fn crash_round(
+    fleet: &mut TestFleet,
     runtime: &tokio::runtime::Runtime,
     acme: &Slug,
     round: usize,
     delay: Duration,
 ) -> Result<()> {
     let name = slug(&format!("round-{round}"));
-    let client = fleet.client()?.with_key(&format!("create {name}"))?;
+    let client = fleet.client()?.with_idempotency_key(&format!("create {name}"))?;
     let create = {
         let (client, acme, name) = (client.clone(), acme.clone(), name.clone());
         runtime.spawn(async move { client.create_cluster(&acme, &CreateCluster::named(name)).await })
@@ -356,17 +365,17 @@ fn one_death(
     std::thread::sleep(delay);
     fleet.kill()?;
     let _ = runtime.block_on(create)?;
-    fleet.start_again()?;
+    fleet.restart()?;
 
-    // The program that lost its answer asks again with the same key, and there is one.
+    // The client lost its response and retries with the same key. Exactly one cluster must exist.
     let cluster = runtime.block_on(async {
         let deadline = Instant::now() + PATIENCE;
         loop {
             match client.create_cluster(acme, &CreateCluster::named(name.clone())).await {
                 Ok(cluster) => return anyhow::Ok(cluster),
                 Err(error) if Instant::now() < deadline => {
-                    let passing = matches!(error.status(), Some(409 | 503) | None);
-                    ensure!(passing, "round {round}: {error}");
+                    let is_transient = matches!(error.status(), Some(409 | 503) | None);
+                    ensure!(is_transient, "round {round}: {error}");
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
                 Err(error) => bail!("round {round}: {error}"),
@@ -385,10 +394,10 @@ fn one_death(
         .with_context(|| format!("round {round}: created"))
     })?;
 
-    a_join_token_is_one(fleet, runtime, acme, &cluster, delay)
+    join_token_is_created_once(fleet, runtime, acme, &cluster, delay)
         .with_context(|| format!("round {round}: join token"))?;
 
-    // And the same for its end.
+    // Repeat the crash for the deletion.
     let delete = {
         let (client, acme) = (fleet.client()?, acme.clone());
         runtime.spawn(async move { client.delete_cluster(&acme, cluster.id).await })
@@ -396,7 +405,7 @@ fn one_death(
     std::thread::sleep(delay);
     fleet.kill()?;
     let accepted = runtime.block_on(delete)?;
-    fleet.start_again()?;
+    fleet.restart()?;
     runtime.block_on(async {
         let client = fleet.client()?;
         if accepted.is_err() {
@@ -415,23 +424,23 @@ fn one_death(
         until(|| async { Ok(client.cells().await?.iter().all(|cell| cell.clusters == 0)) }).await?;
         anyhow::Ok(())
     })?;
-    // The cell has nothing of it either.
+    // The cell must have no assignment left.
     let assignments = fleet.data().join("cells/cell-1/assignments");
     let left: Vec<_> = std::fs::read_dir(&assignments)?.filter_map(Result::ok).collect();
     ensure!(left.is_empty(), "round {round}: {left:?}");
     Ok(())
 }
 
-/// A join token whose answer the manager's death swallowed: asked for again with its key there is one, and the
-/// secret that is told in the end is the one that lets a machine in.
-fn a_join_token_is_one(
-    fleet: &mut Fleet,
+/// The manager crashes before it returns a join token. After a retry with the same key there must be exactly
+/// one token, and the returned secret must be the valid one.
+fn join_token_is_created_once(
+    fleet: &mut TestFleet,
     runtime: &tokio::runtime::Runtime,
     acme: &Slug,
     cluster: &Cluster,
     delay: Duration,
 ) -> Result<()> {
-    let client = fleet.client()?.with_key(&format!("join {}", cluster.name))?;
+    let client = fleet.client()?.with_idempotency_key(&format!("join {}", cluster.name))?;
     let (id, request) = (cluster.id, CreateJoinToken::default());
     let create = {
         let (client, acme, request) = (client.clone(), acme.clone(), request.clone());
@@ -440,43 +449,43 @@ fn a_join_token_is_one(
     std::thread::sleep(delay);
     fleet.kill()?;
     let _ = runtime.block_on(create)?;
-    fleet.start_again()?;
+    fleet.restart()?;
     runtime.block_on(async {
         let deadline = Instant::now() + PATIENCE;
-        let told = loop {
+        let token = loop {
             match client.create_join_token(acme, id, &request).await {
-                Ok(told) => break told,
+                Ok(token) => break token,
                 Err(error) if Instant::now() < deadline => {
-                    let passing = matches!(error.status(), Some(409 | 503) | None);
-                    ensure!(passing, "{error}");
+                    let is_transient = matches!(error.status(), Some(409 | 503) | None);
+                    ensure!(is_transient, "{error}");
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
                 Err(error) => bail!("{error}"),
             }
         };
-        // The key was for that one request.
+        // Use a new client, because the idempotency key was only for that request.
         let client = fleet.client()?;
         let listed = client.join_tokens(acme, id).await?;
-        ensure!(listed.len() == 1 && listed[0].id == told.id, "{listed:?}, returned {}", told.id);
+        ensure!(listed.len() == 1 && listed[0].id == token.id, "{listed:?}, returned {}", token.id);
         let api = ApiClient::new(&Kubeconfig::parse(&client.kubeconfig(acme, id).await?.kubeconfig)?)?;
-        let secret = format!("/api/v1/namespaces/kube-system/secrets/bootstrap-token-{}", told.id);
-        let kept = api.get(&secret).await?;
-        let kept = STANDARD.decode(kept["data"]["token-secret"].as_str().unwrap_or_default())?;
+        let secret = format!("/api/v1/namespaces/kube-system/secrets/bootstrap-token-{}", token.id);
+        let stored = api.get(&secret).await?;
+        let stored = STANDARD.decode(stored["data"]["token-secret"].as_str().unwrap_or_default())?;
         ensure!(
-            told.token == format!("{}.{}", told.id, String::from_utf8(kept)?),
+            token.token == format!("{}.{}", token.id, String::from_utf8(stored)?),
             "the returned secret differs from the stored one"
         );
         anyhow::Ok(())
     })
 }
 
-async fn until<F>(mut holds: impl FnMut() -> F) -> Result<()>
+async fn until<F>(mut condition: impl FnMut() -> F) -> Result<()>
 where
     F: Future<Output = Result<bool>>,
 {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let outcome = holds().await;
+        let outcome = condition().await;
         if matches!(outcome, Ok(true)) {
             return Ok(());
         }

@@ -1,5 +1,6 @@
-//! Clusters of three replicas on real processes: a cell dies by kill -9, the cluster goes on; it comes back and
-//! catches up. Nothing that was acknowledged is lost, and a watch goes on elsewhere where it was.
+//! Tests three-replica clusters with real processes. The cluster keeps working when a cell is killed, and the
+//! cell catches up after its restart. No acknowledged write is lost, and watches resume on another replica
+//! without a gap.
 
 mod membership;
 
@@ -10,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Kubectl, Options, is_root};
-use fleet_client::Client;
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, is_root};
+use fleet_client::ManagerClient;
 use fleet_model::{Cluster, CreateCluster};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -21,16 +22,17 @@ use tokio::sync::Mutex;
 
 const CELLS: u8 = 3;
 const WRITERS: usize = 6;
-/// Each cell twice.
+/// Each cell is killed twice.
 const ROUNDS: usize = 6;
-/// A leader's cell is missed for 0.6 s before others stand for election; a busy machine gets some more.
-const USABLE_AGAIN: Duration = Duration::from_secs(4);
+/// Time limit for a failover. An election starts 0.6 s after the leader's cell goes silent. The rest is a
+/// margin for a busy machine.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[test]
-fn a_cluster_of_three_outlives_any_of_its_cells() -> Result<()> {
+fn three_replicas_survive_the_loss_of_any_cell() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let fleet = Fleet::start(Options { cells: CELLS, demo: false, ..Options::default() })?;
+    let fleet = TestFleet::start(FleetOptions { cells: CELLS, demo: false, ..FleetOptions::default() })?;
     runtime.block_on(async {
         let (client, cluster) = create(&fleet, 3).await?;
         let distinct: BTreeSet<_> = cluster.cells.iter().collect();
@@ -38,7 +40,7 @@ fn a_cluster_of_three_outlives_any_of_its_cells() -> Result<()> {
         let kubeconfig = kubeconfig(&client, &cluster).await?;
         let api = ApiClient::new(&kubeconfig)?;
 
-        let work = Arc::new(Work::default());
+        let work = Arc::new(LoadState::default());
         let first = api.get(CONFIG_MAPS).await?;
         let from = first["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
         let watcher = tokio::spawn(watch(ApiClient::new(&kubeconfig)?, from, work.clone()));
@@ -50,7 +52,7 @@ fn a_cluster_of_three_outlives_any_of_its_cells() -> Result<()> {
         for round in 0..ROUNDS {
             tokio::time::sleep(Duration::from_millis(700)).await;
             let cell = 1 + (round % usize::from(CELLS)) as u8;
-            pauses.push(kill_and_come_back(&fleet, cell, &kubeconfig, &work).await.context(format!("cell {cell}"))?);
+            pauses.push(kill_and_wait_for_recovery(&fleet, cell, &kubeconfig, &work).await.context(format!("cell {cell}"))?);
         }
         work.stop.store(true, Ordering::SeqCst);
         for writer in writers {
@@ -59,19 +61,19 @@ fn a_cluster_of_three_outlives_any_of_its_cells() -> Result<()> {
         let acknowledged = work.acknowledged.lock().await.clone();
         ensure!(acknowledged.len() > 100, "only {} writes went through", acknowledged.len());
 
-        // Every replica has everything, asked directly.
+        // Query each replica directly to check that it has all writes.
         for cell in 1..=CELLS {
-            let found = names(&directly(&fleet, cell, &kubeconfig)?).await.context(format!("cell {cell}"))?;
+            let found = names(&direct_client(&fleet, cell, &kubeconfig)?).await.context(format!("cell {cell}"))?;
             let lost: Vec<_> = acknowledged.keys().filter(|name| !found.contains(*name)).collect();
             ensure!(lost.is_empty(), "cell {cell}: acknowledged and lost: {lost:?}");
         }
-        // The watcher saw all of it, each once and in order, over all its reconnections.
+        // The watcher must have received every event once and in order, across reconnections.
         api.create(CONFIG_MAPS, &config_map("the-last-one")).await?;
-        let seen = tokio::time::timeout(Duration::from_secs(20), watcher).await???;
-        let versions: Vec<u64> = seen.iter().map(|(_, version)| *version).collect();
+        let events = tokio::time::timeout(Duration::from_secs(20), watcher).await???;
+        let versions: Vec<u64> = events.iter().map(|(_, version)| *version).collect();
         ensure!(versions.is_sorted_by(|a, b| a < b), "events are out of order or duplicated");
-        let seen: BTreeSet<&String> = seen.iter().map(|(name, _)| name).collect();
-        let missed: Vec<_> = acknowledged.keys().filter(|name| !seen.contains(name)).collect();
+        let events: BTreeSet<&String> = events.iter().map(|(name, _)| name).collect();
+        let missed: Vec<_> = acknowledged.keys().filter(|name| !events.contains(name)).collect();
         ensure!(missed.is_empty(), "the watch never saw {missed:?}");
         let slowest = pauses.iter().max().copied().unwrap_or_default();
         println!(
@@ -79,7 +81,7 @@ fn a_cluster_of_three_outlives_any_of_its_cells() -> Result<()> {
             acknowledged.len(),
             work.resumed.load(Ordering::SeqCst)
         );
-        ensure!(slowest < USABLE_AGAIN, "a write took {slowest:?} after a cell was killed");
+        ensure!(slowest < FAILOVER_TIMEOUT, "a write took {slowest:?} after a cell was killed");
         ensure!(work.resumed.load(Ordering::SeqCst) > 0, "no watch was ever cut; was the right cell killed?");
         Ok(())
     })
@@ -88,14 +90,14 @@ fn a_cluster_of_three_outlives_any_of_its_cells() -> Result<()> {
 #[test]
 fn three_replicas_need_three_cells() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let fleet = Fleet::start(Options { cells: 2, demo: false, ..Options::default() })?;
+    let fleet = TestFleet::start(FleetOptions { cells: 2, demo: false, ..FleetOptions::default() })?;
     runtime.block_on(async {
         let failed = create(&fleet, 3).await.err().context("the cluster was created unexpectedly")?;
-        let said = format!("{failed:#}");
-        ensure!(said.contains("3 replicas need 3 cells, and the fleet has 2"), "{said}");
+        let output = format!("{failed:#}");
+        ensure!(output.contains("3 replicas need 3 cells, and the fleet has 2"), "{output}");
         let failed = create(&fleet, 2).await.err().context("the cluster was created unexpectedly")?;
         ensure!(format!("{failed:#}").contains("1, 3 or 5"), "{failed:#}");
-        // A cluster of one is as before.
+        // A single-replica cluster still works.
         let (client, cluster) = create(&fleet, 1).await?;
         let api = ApiClient::new(&kubeconfig(&client, &cluster).await?)?;
         api.create(CONFIG_MAPS, &config_map("one")).await?;
@@ -103,30 +105,32 @@ fn three_replicas_need_three_cells() -> Result<()> {
     })
 }
 
-/// Also where the machine has little disk left, which a node says of itself: that is not what is tried here.
+/// The pod tolerates all taints, so that disk pressure on the test machine does not affect this test.
 const POD: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, "spec": {
     "tolerations": [{"operator": "Exists"}],
     "containers": [{"name": "web", "image": "roadstead.local/demo:1"}]}}"#;
 
-/// A node has one tunnel, to one cell. It stays Ready and reachable through every replica, whichever cell dies.
+/// A node has one tunnel, to one cell. It stays Ready and reachable through every replica, whichever cell is
+/// killed.
 #[test]
 fn a_node_stays_ready_when_a_cell_dies() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
-    let fleet = Fleet::start(Options { cells: CELLS, nodes: 1, ..Options::default() })?;
+    let fleet = TestFleet::start(FleetOptions { cells: CELLS, nodes: 1, ..FleetOptions::default() })?;
     let kubectl = fleet.kubectl();
-    fleet.explain(node_session(&fleet, &kubectl))
+    fleet.with_diagnostics(node_session(&fleet, &kubectl))
 }
 
-fn node_session(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
-    kubectl.until("get nodes", " Ready ", Duration::from_secs(60))?;
+fn node_session(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
+    kubectl.wait_for_output("get nodes", " Ready ", Duration::from_secs(60))?;
     kubectl.ok_with(&["create", "-f", "-"], POD)?;
-    kubectl.until("get pod web", "Running", Duration::from_secs(60))?;
+    kubectl.wait_for_output("get pod web", "Running", Duration::from_secs(60))?;
     for cell in 1..=CELLS {
         reaches_the_node(fleet, cell).context(format!("through cell {cell}"))?;
     }
     for cell in 1..=CELLS {
         kill(pid_of(fleet, cell)?, Signal::SIGKILL)?;
-        // The first time longer than a node may be silent: it must never have been.
+        // In the first round, wait longer than the node's grace period, to show that its heartbeats
+        // continued.
         let seconds = if cell == 1 { 45 } else { 10 };
         let until = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < until {
@@ -143,14 +147,15 @@ fn node_session(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
             reaches_the_node(fleet, through).context(format!("through cell {through}, after {cell}"))?;
         }
     }
-    a_replica_that_leaves_sends_its_node_on(fleet, kubectl)
+    removed_replica_redirects_its_node(fleet, kubectl)
 }
 
-fn a_replica_that_leaves_sends_its_node_on(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
-    let is_reached = || kubectl.until("exec web -- echo through", "through", Duration::from_secs(30));
+fn removed_replica_redirects_its_node(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
+    let is_reached =
+        || kubectl.wait_for_output("exec web -- echo through", "through", Duration::from_secs(30));
     fleet.roadstead(&["cluster", "resize", "demo", "--replicas", "1"])?;
     is_reached()?;
-    // Only one of them has it.
+    // Only one cell has the replica, so try each.
     let leaves = |cell| fleet.roadstead(&["cluster", "move", "demo", "--from", &format!("cell-{cell}")]);
     (1..=CELLS).find_map(|cell| leaves(cell).ok()).context("the replica was not moved")?;
     is_reached()?;
@@ -159,8 +164,8 @@ fn a_replica_that_leaves_sends_its_node_on(fleet: &Fleet, kubectl: &Kubectl) -> 
     Ok(())
 }
 
-/// `exec` through one cell's replica, wherever the node's tunnel ends.
-fn reaches_the_node(fleet: &Fleet, cell: u8) -> Result<()> {
+/// Runs `exec` through one cell's replica, regardless of which cell has the node's tunnel.
+fn reaches_the_node(fleet: &TestFleet, cell: u8) -> Result<()> {
     let text = std::fs::read_to_string(fleet.demo_kubeconfig())?;
     let server = text.lines().find(|line| line.trim_start().starts_with("server:")).context("no server")?;
     let path = fleet.data().join(format!("through-cell-{cell}.kubeconfig"));
@@ -178,71 +183,71 @@ fn reaches_the_node(fleet: &Fleet, cell: u8) -> Result<()> {
     }
 }
 
-// ---- what the load does ----
+// ---- load generation ----
 
 #[derive(Default)]
-struct Work {
+struct LoadState {
     stop: AtomicBool,
-    /// Name and resource version of what was answered with 201.
+    /// Names and resource versions of the creates that returned 201.
     acknowledged: Mutex<BTreeMap<String, u64>>,
     resumed: AtomicU64,
 }
 
-/// Creates one object after the other; what is not answered is another one's name next time.
-async fn write(api: ApiClient, writer: usize, work: Arc<Work>) -> Result<()> {
+/// Creates objects one at a time. After a request without a response, it continues with a new name.
+async fn write(api: ApiClient, writer: usize, work: Arc<LoadState>) -> Result<()> {
     for number in 0.. {
         if work.stop.load(Ordering::SeqCst) {
             break;
         }
         let name = format!("w{writer}-{number}");
         let request = api.request(Method::POST, CONFIG_MAPS).json(&config_map(&name));
-        let answer = match request.timeout(Duration::from_secs(6)).send().await {
-            Ok(answer) => answer,
+        let response = match request.timeout(Duration::from_secs(6)).send().await {
+            Ok(response) => response,
             Err(_) => continue,
         };
-        match answer.status().as_u16() {
+        match response.status().as_u16() {
             201 => {
-                let body: Value = answer.json().await?;
+                let body: Value = response.json().await?;
                 let version = body["metadata"]["resourceVersion"].as_str().context("no version")?.parse()?;
                 work.acknowledged.lock().await.insert(name, version);
             }
-            // What a cluster may say while it has no leader (DESIGN §5).
+            // Allowed while the cluster has no leader (see `docs/architecture.md`).
             503 | 504 => {
-                ensure!(answer.headers().contains_key("retry-after"), "no Retry-After: {answer:?}");
+                ensure!(response.headers().contains_key("retry-after"), "no Retry-After: {response:?}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
-            other => return Err(anyhow!("{name}: {other} {}", answer.text().await.unwrap_or_default())),
+            other => return Err(anyhow!("{name}: {other} {}", response.text().await.unwrap_or_default())),
         }
     }
     Ok(())
 }
 
-/// Follows the ConfigMaps until `the-last-one`; reconnects with the last resource version it has seen.
-async fn watch(api: ApiClient, from: String, work: Arc<Work>) -> Result<Vec<(String, u64)>> {
+/// Watches ConfigMaps until `the-last-one` appears. Reconnects with the last received resource version.
+async fn watch(api: ApiClient, from: String, work: Arc<LoadState>) -> Result<Vec<(String, u64)>> {
     let mut version = from;
-    let mut seen = Vec::new();
+    let mut events = Vec::new();
     let mut connected = 0;
     loop {
         let path = format!("{CONFIG_MAPS}?watch=1&resourceVersion={version}");
-        let mut answer = match api.request(Method::GET, &path).timeout(Duration::from_secs(120)).send().await
-        {
-            Ok(answer) if answer.status() == 200 => answer,
-            Ok(answer) => {
-                ensure!(answer.status() != 410, "the watch cannot resume at {version}");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-            Err(_) => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-        };
+        let mut response =
+            match api.request(Method::GET, &path).timeout(Duration::from_secs(120)).send().await {
+                Ok(response) if response.status() == 200 => response,
+                Ok(response) => {
+                    ensure!(response.status() != 410, "the watch cannot resume at {version}");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+                Err(_) => {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            };
         connected += 1;
         if connected > 1 {
             work.resumed.fetch_add(1, Ordering::SeqCst);
         }
         let mut buffer = Vec::new();
-        while let Ok(Some(chunk)) = answer.chunk().await {
+        while let Ok(Some(chunk)) = response.chunk().await {
             buffer.extend_from_slice(&chunk);
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                 let event: Value = serde_json::from_slice(&buffer[..end])?;
@@ -255,63 +260,63 @@ async fn watch(api: ApiClient, from: String, work: Arc<Work>) -> Result<Vec<(Str
                     continue;
                 }
                 let last = name == "the-last-one";
-                seen.push((name, version.parse()?));
+                events.push((name, version.parse()?));
                 if last {
-                    return Ok(seen);
+                    return Ok(events);
                 }
             }
         }
     }
 }
 
-/// Kills a cell, and waits until it is back with all of the cluster. How long writes did not go through.
-async fn kill_and_come_back(
-    fleet: &Fleet,
+/// Kills a cell and waits until it has restarted and caught up. Returns the time for which writes failed.
+async fn kill_and_wait_for_recovery(
+    fleet: &TestFleet,
     cell: u8,
     kubeconfig: &Kubeconfig,
-    work: &Work,
+    work: &LoadState,
 ) -> Result<Duration> {
     let before = pid_of(fleet, cell)?;
     kill(before, Signal::SIGKILL)?;
     let killed = Instant::now();
-    // Through a fresh connection, as somebody would who comes now.
+    // Use a new connection, as a new client would.
     let api = ApiClient::new(kubeconfig)?;
     let name = format!("probe-{cell}-{}", killed.elapsed().as_nanos());
     let pause = loop {
         ensure!(killed.elapsed() < Duration::from_secs(30), "the cluster did not accept writes again");
         let request = api.request(Method::POST, CONFIG_MAPS).json(&config_map(&name));
         match request.timeout(Duration::from_secs(5)).send().await {
-            Ok(answer) if matches!(answer.status().as_u16(), 201 | 409) => break killed.elapsed(),
+            Ok(response) if matches!(response.status().as_u16(), 201 | 409) => break killed.elapsed(),
             _ => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     };
-    let wanted = work.acknowledged.lock().await.len();
+    let expected = work.acknowledged.lock().await.len();
     loop {
         ensure!(killed.elapsed() < Duration::from_secs(60), "the cell did not recover");
         tokio::time::sleep(Duration::from_millis(100)).await;
         if pid_of(fleet, cell).map_or(true, |pid| pid == before) {
             continue;
         }
-        let api = directly(fleet, cell, kubeconfig)?;
-        if names(&api).await.is_ok_and(|found| found.len() >= wanted) {
+        let api = direct_client(fleet, cell, kubeconfig)?;
+        if names(&api).await.is_ok_and(|found| found.len() >= expected) {
             return Ok(pause);
         }
     }
 }
 
-// ---- the fleet ----
+// ---- fleet helpers ----
 
-async fn create(fleet: &Fleet, replicas: u8) -> Result<(Client, Cluster)> {
+async fn create(fleet: &TestFleet, replicas: u8) -> Result<(ManagerClient, Cluster)> {
     let client = fleet.client()?;
     let org = "acme".parse()?;
     if client.organization(&org).await.is_err() {
         client.create_organization(&org).await?;
     }
     let request = CreateCluster { replicas: Some(replicas), ..CreateCluster::named("blue".parse()?) };
-    let made = client.create_cluster(&org, &request).await?;
+    let created = client.create_cluster(&org, &request).await?;
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let cluster = client.cluster(&org, &made.name).await?;
+        let cluster = client.cluster(&org, &created.name).await?;
         if cluster.state == fleet_model::ClusterState::Ready {
             return Ok((client, cluster));
         }
@@ -320,26 +325,26 @@ async fn create(fleet: &Fleet, replicas: u8) -> Result<(Client, Cluster)> {
     }
 }
 
-async fn kubeconfig(client: &Client, cluster: &Cluster) -> Result<Kubeconfig> {
+async fn kubeconfig(client: &ManagerClient, cluster: &Cluster) -> Result<Kubeconfig> {
     Kubeconfig::parse(&client.kubeconfig(&cluster.organization, &cluster.name).await?.kubeconfig)
 }
 
-fn config_path(fleet: &Fleet, cell: u8) -> String {
+fn config_path(fleet: &TestFleet, cell: u8) -> String {
     fleet.data().join(format!("cells/cell-{cell}/config.json")).display().to_string()
 }
 
-fn pid_of(fleet: &Fleet, cell: u8) -> Result<Pid> {
+fn pid_of(fleet: &TestFleet, cell: u8) -> Result<Pid> {
     let pids = fleet.children(&config_path(fleet, cell))?;
     Ok(Pid::from_raw(*pids.first().context("the cell is not running")?))
 }
 
-fn api_address(fleet: &Fleet, cell: u8) -> Result<SocketAddr> {
+fn api_address(fleet: &TestFleet, cell: u8) -> Result<SocketAddr> {
     let config: Value = serde_json::from_str(&std::fs::read_to_string(config_path(fleet, cell))?)?;
     Ok(config["api_listen"].as_str().context("no api_listen")?.parse()?)
 }
 
-/// The cluster as one cell serves it, without the gateway.
-fn directly(fleet: &Fleet, cell: u8, kubeconfig: &Kubeconfig) -> Result<ApiClient> {
+/// Returns a client that connects directly to one cell, without the gateway.
+fn direct_client(fleet: &TestFleet, cell: u8, kubeconfig: &Kubeconfig) -> Result<ApiClient> {
     ApiClient::new(&Kubeconfig { address: api_address(fleet, cell)?, ..kubeconfig.clone() })
 }
 

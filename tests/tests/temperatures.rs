@@ -1,61 +1,62 @@
-//! Clusters doze and hibernate when they are idle, and nobody who uses them can tell.
+//! Tests that unused clusters become idle and then hibernate, without any effect on their users.
 //!
-//! One fleet and a cluster for each story, side by side: most of the time is waiting for a CronJob's minute and for a
-//! node's grace period.
+//! The scenarios run concurrently on one fleet, each with its own cluster. Most of the time is spent waiting
+//! for a CronJob's next minute and for a node's grace period.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options};
-use fleet_client::Client;
-use fleet_model::Temperature::{self, Active, Dozing, Hibernated};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
+use fleet_client::ManagerClient;
+use fleet_model::Temperature::{self, Active, Hibernated, Idle};
 use fleet_model::{CreateCluster, UpdateCluster};
 use reqwest::{Method, Response};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 const PATIENCE: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 #[test]
-fn idle_clusters_cool_down_and_miss_nothing() -> Result<()> {
+fn unused_clusters_idle_and_hibernate_transparently() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let words = ["--doze-after", "1s", "--hibernate-after", "2s"].map(str::to_owned).into();
+    let extra_args = ["--doze-after", "1s", "--hibernate-after", "2s"].map(str::to_owned).into();
     let env = vec![("ROADSTEAD_LOG", "info,openraft=error,fleet_cell=debug".to_owned())];
-    let mut fleet = Fleet::start(Options { cells: 3, demo: false, words, env, ..Options::default() })?;
+    let mut fleet =
+        TestFleet::start(FleetOptions { cells: 3, demo: false, extra_args, env, ..FleetOptions::default() })?;
     let outcome = runtime.block_on(async {
         fleet.client()?.create_organization(&"cool".parse()?).await?;
         let (idle, held, ..) = tokio::try_join!(
-            only_its_own_clients_wake_it(&fleet),
-            a_person_hibernates_three_replicas(&fleet),
+            only_authenticated_clients_wake_it(&fleet),
+            manual_hibernation_of_three_replicas(&fleet),
             a_cron_job_wakes_it(&fleet),
-            an_io_error_at_a_wake_passes(&fleet),
-            no_request_fails_while_it_comes_and_goes(&fleet),
-            it_dozes_with_a_node_and_notices_its_death(&fleet),
-            what_is_packed_is_read_back(&fleet),
+            wake_recovers_from_io_error(&fleet),
+            no_request_fails_during_hibernation_and_wake(&fleet),
+            idles_with_a_node_and_detects_its_failure(&fleet),
+            compressed_objects_are_readable(&fleet),
         )?;
         fleet.kill()?;
-        fleet.start_again()?;
+        fleet.restart()?;
         a_restart_changes_nothing(&fleet, idle, held).await
     });
     outcome.with_context(|| fleet.logs())
 }
 
-async fn only_its_own_clients_wake_it(fleet: &Fleet) -> Result<Cluster> {
+async fn only_authenticated_clients_wake_it(fleet: &TestFleet) -> Result<Cluster> {
     let cluster = Cluster::create(fleet, "idle", 1).await?;
     let before = cluster.write("before").await?;
     let token = cluster.manager.join_token(&cluster.org, &cluster.name).await?.token;
-    let stranger = ApiClient::anonymous(&cluster.config)?;
-    let ask = async |path: &str, token: &str| -> Result<u16> {
-        Ok(stranger.request(Method::GET, path).bearer_auth(token).send().await?.status().as_u16())
+    let anonymous = ApiClient::anonymous(&cluster.config)?;
+    let status_of = async |path: &str, token: &str| -> Result<u16> {
+        Ok(anonymous.request(Method::GET, path).bearer_auth(token).send().await?.status().as_u16())
     };
-    let knocked_at =
-        async || Ok(ask("/readyz", "").await? == 200 && cluster.temperature().await? == Hibernated);
+    let stays_hibernated =
+        async || Ok(status_of("/readyz", "").await? == 200 && cluster.activity().await? == Hibernated);
     sleep(Duration::from_secs(2)).await;
-    until("it hibernates despite anonymous requests", knocked_at).await?;
+    until("it hibernates despite anonymous requests", stays_hibernated).await?;
 
     let wakes = cluster.logged(fleet, "woken")?;
     let guessed = format!("{}.0123456789abcdef", &token[..6]);
@@ -66,9 +67,9 @@ async fn only_its_own_clients_wake_it(fleet: &Fleet) -> Result<Cluster> {
         ("/version", "nonsense", 401),
         ("/api", &guessed, 401),
     ] {
-        ensure!(ask(path, token).await? == code, "{path} with {token:?}");
+        ensure!(status_of(path, token).await? == code, "{path} with {token:?}");
     }
-    let info = stranger.get("/api/v1/namespaces/kube-public/configmaps/cluster-info").await?;
+    let info = anonymous.get("/api/v1/namespaces/kube-public/configmaps/cluster-info").await?;
     ensure!(
         info["data"][format!("jws-kubeconfig-{}", &token[..6])].is_string(),
         "no node could join: {info}"
@@ -77,50 +78,50 @@ async fn only_its_own_clients_wake_it(fleet: &Fleet) -> Result<Cluster> {
     cluster.manager.update_cluster(&cluster.org, &cluster.name, &labels).await?;
     sleep(Duration::from_secs(1)).await;
     ensure!(cluster.logged(fleet, "woken")? == wakes, "an anonymous request or a label change woke it");
-    ensure!(ask("/api", &token).await? == 200);
+    ensure!(status_of("/api", &token).await? == 200);
     until("the token woke it", async || Ok(cluster.logged(fleet, "woken")? == wakes + 1)).await?;
 
-    cluster.hibernates().await?;
+    cluster.wait_until_hibernated().await?;
     let mut watch = cluster.watch(&format!("{MAPS}?watch=1&resourceVersion={}", revision(&before)?)).await?;
     sleep(Duration::from_secs(5)).await;
     cluster.write("after").await?;
-    shows(&mut watch, "\"after\"").await?;
+    wait_for_text(&mut watch, "\"after\"").await?;
     drop(watch);
-    cluster.hibernates().await?;
+    cluster.wait_until_hibernated().await?;
     Ok(cluster)
 }
 
-async fn a_person_hibernates_three_replicas(fleet: &Fleet) -> Result<Cluster> {
+async fn manual_hibernation_of_three_replicas(fleet: &TestFleet) -> Result<Cluster> {
     let cluster = Cluster::create(fleet, "held", 3).await?;
     cluster.write("before").await?;
-    cluster.hibernates().await?;
+    cluster.wait_until_hibernated().await?;
     cluster.write("after").await?;
     let watch = cluster.watch(&format!("{MAPS}?watch=1")).await?;
-    let said =
+    let output =
         fleet.roadstead(&["cluster", "hibernate", "held", "--org", "cool", "--reason", "over budget"])?;
-    ensure!(said.contains("hibernated"), "{said}");
+    ensure!(output.contains("hibernated"), "{output}");
     watch.bytes().await.context("the watch did not end")?;
-    is_refused(&cluster).await?;
-    // This needs its keys, and so opens it.
+    check_requests_rejected(&cluster).await?;
+    // Issuing a kubeconfig needs the cluster's keys, so it opens the cluster.
     cluster.manager.kubeconfig(&cluster.org, &cluster.name).await?;
-    is_refused(&cluster).await?;
+    check_requests_rejected(&cluster).await?;
     let closed = async || Ok(cluster.logged(fleet, "hibernated")? == cluster.logged(fleet, "woken")? + 3);
     until("all replicas are closed again", closed).await?;
     Ok(cluster)
 }
 
-async fn is_refused(cluster: &Cluster) -> Result<()> {
-    for (api, hears_why) in [(&cluster.api, true), (&ApiClient::anonymous(&cluster.config)?, false)] {
+async fn check_requests_rejected(cluster: &Cluster) -> Result<()> {
+    for (api, sees_reason) in [(&cluster.api, true), (&ApiClient::anonymous(&cluster.config)?, false)] {
         let (code, status) = api.call(Method::GET, MAPS, None).await?;
-        ensure!(code == 503 && status.to_string().contains("over budget") == hears_why, "{code} {status}");
+        ensure!(code == 503 && status.to_string().contains("over budget") == sees_reason, "{code} {status}");
     }
     Ok(())
 }
 
-async fn an_io_error_at_a_wake_passes(fleet: &Fleet) -> Result<()> {
+async fn wake_recovers_from_io_error(fleet: &TestFleet) -> Result<()> {
     let cluster = Cluster::create(fleet, "unlucky", 1).await?;
     cluster.write("before").await?;
-    cluster.hibernates().await?;
+    cluster.wait_until_hibernated().await?;
     let on =
         |cell| fleet.data().join(format!("cells/cell-{cell}/store/checkpoints/{}.checkpoint", cluster.id));
     let checkpoint = (1..=3).map(on).find(|file| file.exists()).context("no checkpoint")?;
@@ -134,36 +135,36 @@ async fn an_io_error_at_a_wake_passes(fleet: &Fleet) -> Result<()> {
     until("it serves again", serves).await
 }
 
-async fn a_cron_job_wakes_it(fleet: &Fleet) -> Result<()> {
+async fn a_cron_job_wakes_it(fleet: &TestFleet) -> Result<()> {
     let cluster = Cluster::create(fleet, "cron", 3).await?;
     let pod = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}});
     let spec = json!({"schedule": "* * * * *", "jobTemplate": {"spec": {"template": pod}}});
     let cron_job = json!({"metadata": {"name": "tick"}, "spec": spec});
     cluster.api.create("/apis/batch/v1/namespaces/default/cronjobs", &cron_job).await?;
-    cluster.hibernates().await?;
-    until("it wakes by itself", async || Ok(cluster.temperature().await? != Hibernated)).await?;
+    cluster.wait_until_hibernated().await?;
+    until("it wakes by itself", async || Ok(cluster.activity().await? != Hibernated)).await?;
     let has_job = async || Ok(cluster.api.get("/apis/batch/v1/jobs").await?["items"][0].is_object());
     until("there is a Job", has_job).await
 }
 
-async fn no_request_fails_while_it_comes_and_goes(fleet: &Fleet) -> Result<()> {
+async fn no_request_fails_during_hibernation_and_wake(fleet: &TestFleet) -> Result<()> {
     let cluster = Cluster::create(fleet, "racing", 1).await?;
     let mut last = 0;
     for round in 0..9 {
-        // Around the moment at which it is closed, which is once the last write is archived.
+        // Write at about the time of hibernation, which happens once the last write is backed up.
         sleep(Duration::from_millis(4200 + 100 * round)).await;
         let written = revision(&cluster.write(&format!("m{round}")).await?)?;
         ensure!(written > last, "{written} after {last}");
         last = written;
     }
-    cluster.hibernates().await?;
-    let kept = cluster.api.get(&format!("{MAPS}?fieldSelector=metadata.name!%3Dkube-root-ca.crt")).await?;
-    ensure!(kept["items"].as_array().map(Vec::len) == Some(9), "{kept}");
+    cluster.wait_until_hibernated().await?;
+    let stored = cluster.api.get(&format!("{MAPS}?fieldSelector=metadata.name!%3Dkube-root-ca.crt")).await?;
+    ensure!(stored["items"].as_array().map(Vec::len) == Some(9), "{stored}");
     cluster.manager.hibernate_cluster(&cluster.org, &cluster.name, &Default::default()).await?;
     fleet.roadstead(&["cluster", "delete", "racing", "--org", "cool", "--wait"]).map(drop)
 }
 
-async fn it_dozes_with_a_node_and_notices_its_death(fleet: &Fleet) -> Result<()> {
+async fn idles_with_a_node_and_detects_its_failure(fleet: &TestFleet) -> Result<()> {
     let cluster = Cluster::create(fleet, "dozing", 3).await?;
     let api = &cluster.api;
     let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
@@ -171,31 +172,31 @@ async fn it_dozes_with_a_node_and_notices_its_death(fleet: &Fleet) -> Result<()>
     let mut lease = api.create(LEASES, &json!({"metadata": {"name": "n"}})).await?;
     let mut accounts = cluster.watch("/api/v1/namespaces/later/serviceaccounts?watch=1").await?;
     let mut nodes = cluster.watch("/api/v1/nodes?watch=1").await?;
-    let mut dozes_after_renewal = async || {
+    let mut is_idle_after_renewal = async || {
         let before = revision(&lease)?;
         lease["spec"] = json!({"renewTime": format!("2026-01-01T00:00:00.{before:06}Z")});
         lease = api.call(Method::PUT, &format!("{LEASES}/n"), Some(&lease)).await?.1;
         ensure!(revision(&lease)? > before, "{lease}");
-        Ok(cluster.temperature().await? == Dozing)
+        Ok(cluster.activity().await? == Idle)
     };
-    until("it is idle", &mut dozes_after_renewal).await?;
-    let dozed = cluster.logged(fleet, "cluster is idle")?;
+    until("it is idle", &mut is_idle_after_renewal).await?;
+    let idle_count = cluster.logged(fleet, "cluster is idle")?;
     api.create("/api/v1/namespaces", &json!({"metadata": {"name": "later"}})).await?;
-    shows(&mut accounts, "\"default\"").await.context("the controllers did not start")?;
+    wait_for_text(&mut accounts, "\"default\"").await.context("the controllers did not start")?;
     let again =
-        async || Ok(dozes_after_renewal().await? && cluster.logged(fleet, "cluster is idle")? > dozed);
+        async || Ok(is_idle_after_renewal().await? && cluster.logged(fleet, "cluster is idle")? > idle_count);
     until("it is idle again", again).await?;
 
     let died = Instant::now();
-    until("the missing heartbeats are detected", async || Ok(cluster.temperature().await? == Active)).await?;
-    shows(&mut nodes, "NodeStatusUnknown").await?;
+    until("the missing heartbeats are detected", async || Ok(cluster.activity().await? == Active)).await?;
+    wait_for_text(&mut nodes, "NodeStatusUnknown").await?;
     ensure!(died.elapsed() > Duration::from_secs(35), "it had no grace period: {:?}", died.elapsed());
     Ok(())
 }
 
-/// Cells do not say whose objects they pack, but no other cluster here has enough. One replica, since followers pack
-/// without dozing.
-async fn what_is_packed_is_read_back(fleet: &Fleet) -> Result<()> {
+/// The log does not name the cluster whose objects are compressed, but no other cluster here has enough data.
+/// Use one replica, because followers compress without becoming idle.
+async fn compressed_objects_are_readable(fleet: &TestFleet) -> Result<()> {
     let cluster = Cluster::create(fleet, "packing", 1).await?;
     let _no_hibernation = cluster.watch("/api/v1/nodes?watch=1").await?;
     let (path, first) = (format!("{MAPS}/large"), revision(&cluster.write("large").await?)?);
@@ -206,8 +207,8 @@ async fn what_is_packed_is_read_back(fleet: &Fleet) -> Result<()> {
         ensure!(code == 200, "{written}");
         versions.push(written);
     }
-    for said in ["compressed unused objects", "compressed event history"] {
-        until(said, async || Ok(logged(fleet, &[said])? > 0)).await?;
+    for message in ["compressed unused objects", "compressed event history"] {
+        until(message, async || Ok(logged(fleet, &[message])? > 0)).await?;
     }
     ensure!(
         Some(&cluster.api.get(&path).await?) == versions.last(),
@@ -215,11 +216,11 @@ async fn what_is_packed_is_read_back(fleet: &Fleet) -> Result<()> {
     );
 
     let from_first = format!("{MAPS}?watch=1&fieldSelector=metadata.name%3Dlarge&resourceVersion={first}");
-    let (mut watch, mut seen) = (cluster.watch(&from_first).await?, String::new());
-    while seen.matches('\n').count() < versions.len() {
-        seen += &String::from_utf8_lossy(&watch.chunk().await?.context("the watch ended")?);
+    let (mut watch, mut received) = (cluster.watch(&from_first).await?, String::new());
+    while received.matches('\n').count() < versions.len() {
+        received += &String::from_utf8_lossy(&watch.chunk().await?.context("the watch ended")?);
     }
-    for (line, version) in seen.lines().zip(versions) {
+    for (line, version) in received.lines().zip(versions) {
         let event: Value = serde_json::from_str(line)?;
         ensure!(
             event == json!({"type": "MODIFIED", "object": version}),
@@ -229,23 +230,24 @@ async fn what_is_packed_is_read_back(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-async fn a_restart_changes_nothing(fleet: &Fleet, mut idle: Cluster, mut held: Cluster) -> Result<()> {
+async fn a_restart_changes_nothing(fleet: &TestFleet, mut idle: Cluster, mut held: Cluster) -> Result<()> {
     for cluster in [&mut idle, &mut held] {
         (cluster.manager, cluster.api) = (fleet.client()?, ApiClient::new(&cluster.config)?);
     }
-    // An open cluster would say 403.
+    // An open cluster would return 403.
     let (code, _) = ApiClient::anonymous(&idle.config)?.call(Method::GET, MAPS, None).await?;
     ensure!(code == 401, "the cell opened it at start: {code}");
     idle.api.get(&format!("{MAPS}/after")).await?;
-    is_refused(&held).await?;
+    check_requests_rejected(&held).await?;
     fleet.roadstead(&["cluster", "wake", "held", "--org", "cool"])?;
     until("it serves", async || Ok(held.api.get(&format!("{MAPS}/after")).await.is_ok())).await?;
     held.api.create("/api/v1/namespaces", &json!({"metadata": {"name": "later"}})).await?;
-    shows(&mut held.watch("/api/v1/namespaces/later/serviceaccounts?watch=1").await?, "\"default\"").await
+    wait_for_text(&mut held.watch("/api/v1/namespaces/later/serviceaccounts?watch=1").await?, "\"default\"")
+        .await
 }
 
 struct Cluster {
-    manager: Client,
+    manager: ManagerClient,
     org: Slug,
     name: Slug,
     id: String,
@@ -254,7 +256,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn create(fleet: &Fleet, name: &str, replicas: u8) -> Result<Cluster> {
+    async fn create(fleet: &TestFleet, name: &str, replicas: u8) -> Result<Cluster> {
         let (manager, org, name): (_, Slug, Slug) = (fleet.client()?, "cool".parse()?, name.parse()?);
         let request = CreateCluster { replicas: Some(replicas), ..CreateCluster::named(name.clone()) };
         let id = manager.create_cluster(&org, &request).await?.id.to_string();
@@ -262,19 +264,18 @@ impl Cluster {
         Ok(Cluster { api: ApiClient::new(&config)?, manager, org, name, id, config })
     }
 
-    async fn temperature(&self) -> Result<Temperature> {
-        Ok(self.manager.cluster(&self.org, &self.name).await?.temperature)
+    async fn activity(&self) -> Result<Temperature> {
+        Ok(self.manager.cluster(&self.org, &self.name).await?.activity)
     }
 
-    async fn hibernates(&self) -> Result<()> {
-        // What the manager knows may be from before the last request.
+    async fn wait_until_hibernated(&self) -> Result<()> {
+        // The manager's view may be older than the last request.
         sleep(Duration::from_secs(2)).await;
-        until(&format!("{} hibernates", self.name), async || Ok(self.temperature().await? == Hibernated))
-            .await
+        until(&format!("{} hibernates", self.name), async || Ok(self.activity().await? == Hibernated)).await
     }
 
-    /// How often its cells have said so.
-    fn logged(&self, fleet: &Fleet, word: &str) -> Result<usize> {
+    /// Returns the number of cell log lines about this cluster that contain `word`.
+    fn logged(&self, fleet: &TestFleet, word: &str) -> Result<usize> {
         logged(fleet, &[&self.id, word])
     }
 
@@ -287,12 +288,12 @@ impl Cluster {
     }
 }
 
-/// Lines in the cells' logs that have all of `words`.
-fn logged(fleet: &Fleet, words: &[&str]) -> Result<usize> {
+/// Returns the number of cell log lines that contain all `fragments`.
+fn logged(fleet: &TestFleet, fragments: &[&str]) -> Result<usize> {
     let mut count = 0;
     for cell in 1..=3 {
         let log = std::fs::read_to_string(fleet.data().join(format!("logs/cell-{cell}.log")))?;
-        count += log.lines().filter(|line| words.iter().all(|word| line.contains(word))).count();
+        count += log.lines().filter(|line| fragments.iter().all(|word| line.contains(word))).count();
     }
     Ok(count)
 }
@@ -301,22 +302,22 @@ fn revision(object: &Value) -> Result<u64> {
     Ok(object["metadata"]["resourceVersion"].as_str().with_context(|| object.to_string())?.parse()?)
 }
 
-async fn shows(watch: &mut Response, text: &str) -> Result<()> {
-    let mut seen = String::new();
+async fn wait_for_text(watch: &mut Response, text: &str) -> Result<()> {
+    let mut received = String::new();
     while let Some(chunk) = watch.chunk().await.with_context(|| format!("waiting for {text}"))? {
-        seen += &String::from_utf8_lossy(&chunk);
-        if seen.contains(text) {
+        received += &String::from_utf8_lossy(&chunk);
+        if received.contains(text) {
             return Ok(());
         }
     }
-    bail!("the watch ended without {text}: {seen}")
+    bail!("the watch ended without {text}: {received}")
 }
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+async fn until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let started = Instant::now();
-    while !holds().await.context(what.to_owned())? {
-        ensure!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
-        sleep(POLL).await;
+    while !condition().await.context(description.to_owned())? {
+        ensure!(started.elapsed() < PATIENCE, "timed out waiting until {description}");
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

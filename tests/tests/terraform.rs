@@ -1,6 +1,6 @@
-//! The real terraform and the real provider against a real fleet: the quickstart's road, from nothing to
-//! kubectl and back to nothing, with machines of a pool, and with either side killed on the way. What else
-//! goes wrong is tried in `terraform/provider/tests`, where a manager in memory can be told to.
+//! Runs the real Terraform and the real provider against a real fleet. Covers the quickstart from creation
+//! through kubectl to destruction, node pools with machines, and kills of either side.
+//! `terraform/provider/tests` covers other failures with an in-memory manager.
 
 use std::io::Write;
 use std::path::Path;
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{Fleet, Kubectl, Options, Terraform, is_root};
+use dev_testkit::{FleetOptions, Kubectl, TerraformWorkspace, TestFleet, is_root};
 use fleet_model::{Cluster, ClusterState, MachineState, NodePool};
 
-/// A machine boots in seconds; a busy one gets some more.
+/// A machine boots in seconds. The rest is a margin for a busy host.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 fn configuration() -> Result<String> {
@@ -22,25 +22,26 @@ fn configuration() -> Result<String> {
 
 #[test]
 fn the_quickstart_works() -> Result<()> {
-    let fleet = Fleet::start(Options::default())?;
-    let mut terraform = Terraform::new(&Terraform::provider()?)?;
-    // As somebody who ran `up` and has no login: the data folder alone says where and who.
-    terraform.set("ROADSTEAD_DATA", &fleet.data().display().to_string());
-    terraform.set("HOME", &terraform.folder().display().to_string());
-    // The example itself; machines of a pool are the cloud's own tests' matter, and need root.
-    terraform.set("TF_VAR_machines", "0");
+    let fleet = TestFleet::start(FleetOptions::default())?;
+    let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
+    // Act as a user who ran `up` and has not logged in. The data directory provides the address and the
+    // token.
+    terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
+    terraform.set_env("HOME", &terraform.work_dir().display().to_string());
+    // Use the example without machines, which need root and are covered by the cloud tests.
+    terraform.set_env("TF_VAR_machines", "0");
     let configuration = configuration()?;
-    let main = terraform.folder().join("main.tf");
+    let main = terraform.work_dir().join("main.tf");
     std::fs::write(&main, &configuration)?;
     terraform.init()?;
     terraform.apply()?;
     ensure!(terraform.plan()?.is_empty(), "second plan: {:?}", terraform.plan()?);
 
-    let kubeconfig = terraform.folder().join("kubeconfig");
+    let kubeconfig = terraform.work_dir().join("kubeconfig");
     std::fs::write(&kubeconfig, terraform.output("kubeconfig")?)?;
     ensure!(Kubectl::new(&kubeconfig).ok("get namespaces")?.contains("kube-system"));
 
-    // In place.
+    // Update in place.
     let id = terraform.attribute("roadstead_cluster.quickstart", "id")?;
     let renamed = configuration.replace("\"quickstart\"\n  labels", "\"renamed\"\n  labels");
     ensure!(renamed != configuration);
@@ -54,23 +55,23 @@ fn the_quickstart_works() -> Result<()> {
         "the kubeconfig stopped working after the rename"
     );
 
-    // Taken out and brought back.
+    // Remove from the state and import again.
     terraform.ok(&["state", "rm", "roadstead_node_pool.workers"])?;
     terraform.ok(&["state", "rm", "roadstead_cluster.quickstart"])?;
     terraform.ok(&["import", "-no-color", "roadstead_cluster.quickstart", "demo/renamed"])?;
     terraform.ok(&["import", "-no-color", "roadstead_node_pool.workers", "demo/renamed/workers"])?;
     ensure!(terraform.plan()?.is_empty(), "after import: {:?}", terraform.plan()?);
 
-    // Gone behind Terraform's back.
+    // Delete outside Terraform.
     fleet.roadstead(&["cluster", "delete", "renamed", "--org", "demo", "--wait"])?;
     ensure!(terraform.plan()?.contains(&"roadstead_cluster.quickstart: create".to_owned()));
     terraform.apply()?;
     assert_ne!(terraform.attribute("roadstead_cluster.quickstart", "id")?, id);
 
-    terraform.set("ROADSTEAD_TOKEN", "rs_wrong");
-    let said = terraform.complaint(&["plan", "-no-color"])?;
-    ensure!(said.contains("The token is invalid or has expired"), "{said}");
-    terraform.set("ROADSTEAD_TOKEN", "");
+    terraform.set_env("ROADSTEAD_TOKEN", "rs_wrong");
+    let output = terraform.error_output(&["plan", "-no-color"])?;
+    ensure!(output.contains("The token is invalid or has expired"), "{output}");
+    terraform.set_env("ROADSTEAD_TOKEN", "");
 
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
     ensure!(!fleet.roadstead(&["cluster", "list", "--org", "demo"])?.contains("renamed"));
@@ -79,9 +80,9 @@ fn the_quickstart_works() -> Result<()> {
 
 #[test]
 fn replicas_change_in_place() -> Result<()> {
-    let fleet = Fleet::start(Options { cells: 3, ..Options::default() })?;
-    let mut terraform = Terraform::new(&Terraform::provider()?)?;
-    terraform.set("ROADSTEAD_DATA", &fleet.data().display().to_string());
+    let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
+    let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
+    terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
     let one = "resource \"roadstead_cluster\" \"it\" {\n organization = \"demo\"\n name = \"it\"\n replicas = 1\n}\n";
     terraform.write(one)?;
     terraform.init()?;
@@ -94,25 +95,26 @@ fn replicas_change_in_place() -> Result<()> {
     Ok(())
 }
 
-/// What the provider knows without being told, each alone: the login that `roadstead login` keeps, and the
-/// folder of `roadstead up` above the working directory.
+/// The provider finds its settings without configuration, either from `roadstead login` or from the data
+/// directory of `roadstead up` in or above the working directory.
 #[test]
-fn a_login_or_the_folder_of_up_is_enough() -> Result<()> {
-    let fleet = Fleet::start(Options::default())?;
+fn stored_login_or_data_directory_is_enough() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions::default())?;
     let configuration = "provider \"roadstead\" {\n  organization = \"demo\"\n}\n\
                          resource \"roadstead_cluster\" \"it\" {\n  name = \"NAME\"\n}\n";
-    for (name, prepare) in [("by-login", log_in as fn(&Fleet, &Path) -> Result<()>), ("by-folder", link_data)]
+    for (name, prepare) in
+        [("by-login", log_in as fn(&TestFleet, &Path) -> Result<()>), ("by-folder", link_data)]
     {
-        let mut terraform = Terraform::new(&Terraform::provider()?)?;
-        let home = terraform.folder();
-        terraform.set("HOME", &home.display().to_string());
-        terraform.set("XDG_CONFIG_HOME", "");
+        let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
+        let home = terraform.work_dir();
+        terraform.set_env("HOME", &home.display().to_string());
+        terraform.set_env("XDG_CONFIG_HOME", "");
         terraform.write(&configuration.replace("NAME", name))?;
         terraform.init()?;
-        let said = terraform.complaint(&["plan", "-no-color"])?;
+        let output = terraform.error_output(&["plan", "-no-color"])?;
         ensure!(
-            said.contains("Missing manager address") && said.contains("`roadstead login`"),
-            "{name}: {said}"
+            output.contains("Missing manager address") && output.contains("`roadstead login`"),
+            "{name}: {output}"
         );
         prepare(&fleet, &home).context(name)?;
         terraform.apply()?;
@@ -123,8 +125,8 @@ fn a_login_or_the_folder_of_up_is_enough() -> Result<()> {
     Ok(())
 }
 
-/// As a person does at their own shell, with their own home.
-fn log_in(fleet: &Fleet, home: &Path) -> Result<()> {
+/// Runs `roadstead login` with `home` as the home directory.
+fn log_in(fleet: &TestFleet, home: &Path) -> Result<()> {
     let mut login = fleet.bare_command("login");
     login
         .arg(format!("https://{}", fleet.manager))
@@ -141,68 +143,68 @@ fn log_in(fleet: &Fleet, home: &Path) -> Result<()> {
     Ok(())
 }
 
-/// As if `up` had been run in this folder.
-fn link_data(fleet: &Fleet, home: &Path) -> Result<()> {
+/// Makes it look as if `up` had been run in this directory.
+fn link_data(fleet: &TestFleet, home: &Path) -> Result<()> {
     Ok(std::os::unix::fs::symlink(fleet.data(), home.join(".roadstead"))?)
 }
 
-/// When an apply is killed, by what the manager has by then.
+/// The point at which an apply is killed: when the manager first has this resource.
 #[derive(Debug, Clone, Copy)]
-enum Moment {
+enum KillPoint {
     Cluster,
     Pool,
-    /// One of two.
+    /// The first of two machines.
     Machine,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Victim {
+enum KillTarget {
     Terraform,
-    /// With its cells, gateway and provider, which do not outlive `up`.
+    /// The manager together with its cells, gateway and cloud provider, which exit with `up`.
     Manager,
 }
 
 #[test]
-fn a_killed_apply_converges_and_leaves_nothing_twice() -> Result<()> {
+fn killed_apply_converges_without_duplicates() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let mut fleet = Fleet::start(Options::default())?;
-    for (victim, moment) in [
-        (Victim::Terraform, Moment::Cluster),
-        (Victim::Terraform, Moment::Pool),
-        (Victim::Terraform, Moment::Machine),
-        (Victim::Manager, Moment::Cluster),
-        (Victim::Manager, Moment::Pool),
-        (Victim::Manager, Moment::Machine),
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
+    for (victim, kill_point) in [
+        (KillTarget::Terraform, KillPoint::Cluster),
+        (KillTarget::Terraform, KillPoint::Pool),
+        (KillTarget::Terraform, KillPoint::Machine),
+        (KillTarget::Manager, KillPoint::Cluster),
+        (KillTarget::Manager, KillPoint::Pool),
+        (KillTarget::Manager, KillPoint::Machine),
     ] {
-        let tried = killed(&mut fleet, &runtime, victim, moment);
-        fleet.explain(tried.with_context(|| format!("{victim:?} killed at {moment:?}")))?;
+        let tried = kill_and_reapply(&mut fleet, &runtime, victim, kill_point);
+        fleet.with_diagnostics(tried.with_context(|| format!("{victim:?} killed at {kill_point:?}")))?;
     }
     Ok(())
 }
 
-fn killed(
-    fleet: &mut Fleet,
+fn kill_and_reapply(
+    fleet: &mut TestFleet,
     runtime: &tokio::runtime::Runtime,
-    victim: Victim,
-    moment: Moment,
+    victim: KillTarget,
+    kill_point: KillPoint,
 ) -> Result<()> {
-    let mut terraform = Terraform::new(&Terraform::provider()?)?;
-    terraform.set("ROADSTEAD_DATA", &fleet.data().display().to_string());
-    terraform.set("HOME", &terraform.folder().display().to_string());
-    terraform.set("TF_VAR_machines", "2");
-    std::fs::write(terraform.folder().join("main.tf"), configuration()?)?;
+    let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
+    terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
+    terraform.set_env("HOME", &terraform.work_dir().display().to_string());
+    terraform.set_env("TF_VAR_machines", "2");
+    std::fs::write(terraform.work_dir().join("main.tf"), configuration()?)?;
     terraform.init()?;
 
     let mut apply = terraform.start_apply()?;
     let deadline = Instant::now() + PATIENCE;
     let (clusters_before, pools_before) = loop {
-        let (clusters, pools) = runtime.block_on(look(fleet))?;
+        let (clusters, pools) = runtime.block_on(list_resources(fleet))?;
         let machines: Vec<_> = pools.iter().flat_map(|pool| &pool.machines).collect();
-        let reached = match moment {
-            Moment::Cluster => !clusters.is_empty(),
-            Moment::Pool => !pools.is_empty(),
-            Moment::Machine => machines.iter().any(|one| one.state != MachineState::Pending),
+        let reached = match kill_point {
+            KillPoint::Cluster => !clusters.is_empty(),
+            KillPoint::Pool => !pools.is_empty(),
+            KillPoint::Machine => machines.iter().any(|one| one.state != MachineState::Pending),
         };
         if reached {
             break (clusters, pools);
@@ -211,22 +213,22 @@ fn killed(
         std::thread::sleep(Duration::from_millis(2));
     };
     match victim {
-        Victim::Terraform => apply.kill()?,
-        Victim::Manager => {
+        KillTarget::Terraform => apply.kill()?,
+        KillTarget::Manager => {
             fleet.kill()?;
-            fleet.start_again()?;
+            fleet.restart()?;
         }
     }
-    // Where the manager was killed the apply may have waited for it, and come to its end, or not.
+    // If the manager was killed, the apply may either wait for it and succeed, or fail.
     while apply.try_wait()?.is_none() {
         ensure!(Instant::now() < deadline, "the first apply did not finish");
         std::thread::sleep(Duration::from_millis(50));
     }
     terraform.apply()?;
 
-    let (clusters, pools) = runtime.block_on(look(fleet))?;
+    let (clusters, pools) = runtime.block_on(list_resources(fleet))?;
     ensure!(clusters.len() == 1 && pools.len() == 1, "{clusters:?} {pools:?}");
-    // What was there has been gone on with, not made anew.
+    // Existing resources must have been adopted, not recreated.
     ensure!(clusters_before.iter().all(|one| one.id == clusters[0].id), "{clusters_before:?} {clusters:?}");
     ensure!(pools_before.iter().all(|one| one.id == pools[0].id), "{pools_before:?} {pools:?}");
     assert_eq!(terraform.attribute("roadstead_cluster.quickstart", "id")?, clusters[0].id.to_string());
@@ -234,21 +236,21 @@ fn killed(
     let joined = pools[0].machines.iter().filter(|one| one.state == MachineState::Joined).count();
     ensure!(joined == 2 && pools[0].machines.len() == 2, "{pools:?}");
     ensure!(terraform.plan()?.is_empty(), "{:?}", terraform.plan()?);
-    let kubeconfig = terraform.folder().join("kubeconfig");
+    let kubeconfig = terraform.work_dir().join("kubeconfig");
     std::fs::write(&kubeconfig, terraform.output("kubeconfig")?)?;
     let nodes = Kubectl::new(&kubeconfig).ok("get nodes --no-headers")?;
     ensure!(nodes.lines().count() == 2 && !nodes.contains("NotReady"), "{nodes}");
 
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
-    let (clusters, _) = runtime.block_on(look(fleet))?;
+    let (clusters, _) = runtime.block_on(list_resources(fleet))?;
     ensure!(clusters.is_empty(), "{clusters:?}");
     let left = std::fs::read_dir(fleet.data().join("cloud-local/machines"))?.count();
     ensure!(left == 0, "{left} machines are left on disk");
     Ok(())
 }
 
-/// The quickstart's clusters and pools, as the manager has them.
-async fn look(fleet: &Fleet) -> Result<(Vec<Cluster>, Vec<NodePool>)> {
+/// Returns the quickstart's clusters and pools from the manager.
+async fn list_resources(fleet: &TestFleet) -> Result<(Vec<Cluster>, Vec<NodePool>)> {
     let client = fleet.client()?;
     let demo: Slug = "demo".parse()?;
     let mut clusters = client.clusters(&demo).await?;

@@ -1,35 +1,36 @@
-//! kubectl and helm against the real binary, word for word, in the versions that tenants have: what is said and what
-//! comes back is in `tests/transcripts`.
+//! Compares the exact output of kubectl and Helm, in the versions that tenants use, with the transcripts in
+//! `tests/transcripts`.
 //!
-//! Each kubectl gets a cluster of its own, all at once, and a machine when it comes to what needs one. A version that
-//! is not on this machine is skipped, and that is said.
+//! All kubectl versions run concurrently. Each gets its own cluster, and a machine for the commands that need
+//! one. A version that is not installed is skipped with a notice.
 //!
-//! - `ROADSTEAD_GOLDEN=write` takes the answers for right.
-//! - `ROADSTEAD_KUBECTL=1.36` plays one version alone.
-//! - `ROADSTEAD_KUBECONFIG=FILE` plays what needs no node against another cluster, an empty one of upstream's say, and
-//!   shows what is different there.
+//! - `ROADSTEAD_GOLDEN=write` records the actual output as the expected output.
+//! - `ROADSTEAD_KUBECTL=1.36` runs only one version.
+//! - `ROADSTEAD_KUBECONFIG=FILE` runs the commands that need no node against another cluster, such as an
+//!   empty upstream cluster, and shows the differences.
 //!
-//! Needs root and what `cargo xtask packages` installs.
+//! Requires root and the tools that `cargo xtask packages` installs.
 //!
-//! Not here: bytes that no shell prints, and more of them than a pipe holds (`streams`).
+//! Not here: binary data, and more data than a pipe holds (`streams`).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use dev_testkit::{Fleet, Options, Stage, Transcript, is_root, tool};
+use dev_testkit::{FleetOptions, TestFleet, Transcript, TranscriptRunner, is_root, tool};
 
-/// Debian 12's, with SPDY and OpenAPI v2 in protobuf; one in between; and the server's own.
+/// The kubectl versions: Debian 12's (with SPDY and OpenAPI v2 in protobuf), an intermediate one, and the
+/// server's own.
 const KUBECTLS: &[&str] = &["1.20", "1.32", "1.36"];
 
-/// Each is played in the cluster of the kubectl that its time had.
+/// Each Helm version runs in the cluster of the kubectl version from the same period.
 const HELMS: &[(&str, &str)] = &[("3", "1.32"), ("4", "1.36")];
 
 const HELM_VERSIONS: &[&str] = &["3", "4"];
 
 #[test]
-fn kubectl_and_helm_hear_what_they_always_heard() -> Result<()> {
+fn kubectl_and_helm_output_matches_transcripts() -> Result<()> {
     let chosen = std::env::var("ROADSTEAD_KUBECTL").ok();
     let is_chosen = |version: &&&str| chosen.as_deref().is_none_or(|chosen| chosen == **version);
     let kubectls: Vec<&str> = KUBECTLS
@@ -42,35 +43,40 @@ fn kubectl_and_helm_hear_what_they_always_heard() -> Result<()> {
         let kubeconfig = std::fs::read_to_string(kubeconfig)?;
         let homes =
             Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("transcripts-{}", std::process::id()));
-        let play = |version| Person::new(&homes, version, &kubeconfig)?.says(&KUBECTL_ALONE, version);
-        return judge(kubectls.into_iter().map(play).collect::<Result<_>>()?);
+        let play = |version| {
+            Person::new(&homes, version, &kubeconfig)?.run_transcript(&KUBECTL_WITHOUT_A_NODE, version)
+        };
+        return check_results(kubectls.into_iter().map(play).collect::<Result<_>>()?);
     }
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
-    let words = vec!["--local-machines-for=acme".to_owned()];
-    let fleet = Fleet::start(Options { demo: false, words, ..Options::default() })?;
+    let extra_args = vec!["--local-machines-for=acme".to_owned()];
+    let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
     fleet.roadstead(&["org", "create", "acme"])?;
-    let played = std::thread::scope(|scope| {
+    let results = std::thread::scope(|scope| {
         let started: Vec<_> =
             kubectls.into_iter().map(|version| scope.spawn(|| session(&fleet, version))).collect();
         let ended = started.into_iter().map(|one| one.join().map_err(|_| anyhow!("a session panicked"))?);
         ended.collect::<Result<Vec<_>>>()
     });
-    played.and_then(|played| judge(played.into_iter().flatten().collect())).with_context(|| fleet.logs())
+    results
+        .and_then(|results| check_results(results.into_iter().flatten().collect()))
+        .with_context(|| fleet.logs())
 }
 
-/// A program, the file with what is said to it, and the versions that the file tells apart.
-struct Script {
+/// A program, its transcript file, and the versions that the file distinguishes.
+struct TranscriptFile {
     program: &'static str,
     file: &'static str,
     versions: &'static [&'static str],
 }
 
-const KUBECTL_ALONE: Script = Script { program: "kubectl", file: "kubectl.txt", versions: KUBECTLS };
-const KUBECTL_WITH_A_NODE: Script =
-    Script { program: "kubectl", file: "kubectl-node.txt", versions: KUBECTLS };
-const HELM: Script = Script { program: "helm", file: "helm.txt", versions: HELM_VERSIONS };
+const KUBECTL_WITHOUT_A_NODE: TranscriptFile =
+    TranscriptFile { program: "kubectl", file: "kubectl.txt", versions: KUBECTLS };
+const KUBECTL_WITH_A_NODE: TranscriptFile =
+    TranscriptFile { program: "kubectl", file: "kubectl-node.txt", versions: KUBECTLS };
+const HELM: TranscriptFile = TranscriptFile { program: "helm", file: "helm.txt", versions: HELM_VERSIONS };
 
-impl Script {
+impl TranscriptFile {
     fn path(&self) -> PathBuf {
         folder().join(self.file)
     }
@@ -82,57 +88,62 @@ impl Script {
     }
 }
 
+/// Returns the directory of the transcripts.
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("transcripts")
 }
 
-/// What one version answered.
-struct Played {
-    script: &'static Script,
+/// The output of one program version for one transcript.
+struct TranscriptResult {
+    script: &'static TranscriptFile,
     version: &'static str,
-    answers: Vec<String>,
+    outputs: Vec<String>,
 }
 
-/// A cluster from its beginning, with one kubectl.
-fn session(fleet: &Fleet, version: &'static str) -> Result<Vec<Played>> {
+/// Creates a cluster and runs all transcripts with one kubectl version.
+fn session(fleet: &TestFleet, version: &'static str) -> Result<Vec<TranscriptResult>> {
     let cluster = format!("with-{}", version.replace('.', "-"));
     fleet.roadstead(&["cluster", "create", &cluster, "--org", "acme"])?;
     let kubeconfig = fleet.roadstead(&["cluster", "kubeconfig", &cluster, "--org", "acme"])?;
-    let person = Person::new(&fleet.data().join("people"), version, &kubeconfig)?;
-    let mut played = vec![person.says(&KUBECTL_ALONE, version)?];
+    let user = Person::new(&fleet.data().join("people"), version, &kubeconfig)?;
+    let mut results = vec![user.run_transcript(&KUBECTL_WITHOUT_A_NODE, version)?];
     let pool = ["nodepool", "create", "workers", "--cluster", &cluster, "--size", "1", "--org", "acme"];
     fleet.roadstead(&pool)?;
-    played.push(person.says(&KUBECTL_WITH_A_NODE, version)?);
+    results.push(user.run_transcript(&KUBECTL_WITH_A_NODE, version)?);
     for (helm, _) in HELMS.iter().filter(|(_, kubectl)| *kubectl == version) {
-        if person.takes("helm", helm)? {
-            played.push(person.says(&HELM, helm)?);
+        if user.use_program("helm", helm)? {
+            results.push(user.run_transcript(&HELM, helm)?);
         }
     }
-    Ok(played)
+    Ok(results)
 }
 
-/// Somebody at a shell, with a kubectl and a home of their own.
+/// A shell user with a separate home directory and kubectl.
 struct Person {
     home: PathBuf,
 }
 
 impl Person {
     fn new(homes: &Path, kubectl: &str, kubeconfig: &str) -> Result<Person> {
-        let person = Person { home: homes.join(kubectl) };
-        std::fs::create_dir_all(person.home.join("programs"))?;
-        std::fs::write(person.home.join("kubeconfig"), kubeconfig)?;
-        person.takes("kubectl", kubectl)?;
-        Ok(person)
+        let user = Person { home: homes.join(kubectl) };
+        std::fs::create_dir_all(user.home.join("programs"))?;
+        std::fs::write(user.home.join("kubeconfig"), kubeconfig)?;
+        user.use_program("kubectl", kubectl)?;
+        Ok(user)
     }
 
-    /// Puts this version of a program on the path, if it is on this machine.
-    fn takes(&self, program: &str, version: &str) -> Result<bool> {
+    /// Adds this version of a program to `PATH`. Returns false if it is not installed.
+    fn use_program(&self, program: &str, version: &str) -> Result<bool> {
         let Some(found) = find(&format!("{program}-{version}")) else { return Ok(false) };
         std::os::unix::fs::symlink(found, self.home.join("programs").join(program))?;
         Ok(true)
     }
 
-    fn says(&self, script: &'static Script, version: &'static str) -> Result<Played> {
+    fn run_transcript(
+        &self,
+        script: &'static TranscriptFile,
+        version: &'static str,
+    ) -> Result<TranscriptResult> {
         let home = self.home.display().to_string();
         let path = std::env::var("PATH").unwrap_or_default();
         let env = vec![
@@ -140,29 +151,29 @@ impl Person {
             ("KUBECONFIG", format!("{home}/kubeconfig")),
             ("PATH", format!("{home}/programs:{path}")),
         ];
-        let stage = Stage::new(folder(), env, &[(home, "HOME")])?;
-        let answers = stage.play(&script.read()?).with_context(|| format!("{} {version}", script.program))?;
-        Ok(Played { script, version, answers })
+        let runner = TranscriptRunner::new(folder(), env, &[(home, "HOME")])?;
+        let outputs = runner.run(&script.read()?).with_context(|| format!("{} {version}", script.program))?;
+        Ok(TranscriptResult { script, version, outputs })
     }
 }
 
-/// A program that was installed for the tests; says so when it is missing.
+/// Returns a program that was installed for the tests, or prints a notice if it is missing.
 fn find(program: &str) -> Option<PathBuf> {
     tool("kubectl", program).inspect_err(|error| eprintln!("SKIPPED: no {program}: {error}")).ok()
 }
 
-fn judge(played: Vec<Played>) -> Result<()> {
+fn check_results(results: Vec<TranscriptResult>) -> Result<()> {
     if std::env::var_os("ROADSTEAD_GOLDEN").is_some_and(|value| value == "write") {
-        for one in &played {
+        for one in &results {
             let mut transcript = one.script.read()?;
-            transcript.record(one.version, &one.answers);
+            transcript.record(one.version, &one.outputs);
             std::fs::write(one.script.path(), transcript.to_string())?;
         }
         return Ok(());
     }
     let mut all = String::new();
-    for one in &played {
-        for difference in one.script.read()?.differences(one.version, &one.answers) {
+    for one in &results {
+        for difference in one.script.read()?.differences(one.version, &one.outputs) {
             all += &format!("{} {}: {difference}\n", one.script.program, one.version);
         }
     }
@@ -170,25 +181,26 @@ fn judge(played: Vec<Played>) -> Result<()> {
     Ok(())
 }
 
-/// No verb of the newest kubectl is without a line in a transcript.
+/// Every subcommand of the newest kubectl must appear in a transcript.
 #[test]
-fn every_verb_is_tried() -> Result<()> {
+fn transcripts_cover_every_kubectl_subcommand() -> Result<()> {
     let Some(kubectl) = KUBECTLS.last().and_then(|version| find(&format!("kubectl-{version}"))) else {
         return Ok(());
     };
-    let scripts = [KUBECTL_ALONE.read()?, KUBECTL_WITH_A_NODE.read()?];
-    let said: Vec<String> =
+    let scripts = [KUBECTL_WITHOUT_A_NODE.read()?, KUBECTL_WITH_A_NODE.read()?];
+    let commands: Vec<String> =
         scripts.iter().flat_map(Transcript::commands).map(|command| format!("{command} ")).collect();
     let mut verbs = BTreeSet::new();
     collect_verbs(&kubectl, &[], &mut verbs)?;
     ensure!(verbs.len() > 90, "failed to parse `kubectl --help`: {verbs:?}");
-    let is_tried = |verb: &String| said.iter().any(|said| said.contains(&format!("kubectl {verb} ")));
+    let is_tried =
+        |verb: &String| commands.iter().any(|commands| commands.contains(&format!("kubectl {verb} ")));
     let untried: Vec<&String> = verbs.iter().filter(|verb| !is_tried(verb)).collect();
     ensure!(untried.is_empty(), "no transcript runs {untried:?}");
     Ok(())
 }
 
-/// What `kubectl --help` lists, and what each of these lists in turn.
+/// Recursively collects the subcommands that `kubectl --help` lists.
 fn collect_verbs(kubectl: &Path, above: &[&str], verbs: &mut BTreeSet<String>) -> Result<()> {
     let help = Command::new(kubectl).args(above).arg("--help").output()?;
     let help = String::from_utf8(help.stdout)?;

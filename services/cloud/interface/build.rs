@@ -1,4 +1,4 @@
-//! Compiles `proto/cloud/v1` without needing protoc on the machine.
+//! Compiles `proto/cloud/v1` without requiring `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = "../../../proto";

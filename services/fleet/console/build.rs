@@ -1,8 +1,8 @@
-//! Turns `web/dist`, where `cargo xtask console` puts the built console, into a table of embedded files.
+//! Generates a table of embedded files from `web/dist`, where `cargo xtask console` puts the built console.
 //!
-//! Node is not needed to build Roadstead: without a built console the table is empty and the console's
-//! pages say how to build it. A table made here rather than by an embedding crate, because it is forty
-//! lines, the compressed twins belong to their file, and entity tags are known before the program runs.
+//! Building Roadstead does not require Node. Without a built console the table is empty, and the console's
+//! pages explain how to build it. This script replaces an embedding crate because it is short, keeps the
+//! compressed variants with their file, and computes entity tags at build time.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hasher};
@@ -12,7 +12,7 @@ fn main() {
     let root = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it"));
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets it"));
     let dist = root.join("web/dist");
-    // The folder is in the repository, with nothing in it, so that watching it is cheap either way.
+    // The directory is checked in empty, so watching it is cheap whether or not the console is built.
     println!("cargo::rerun-if-changed=web/dist");
     println!("cargo::rerun-if-changed=build.rs");
     let mut files = Vec::new();
@@ -33,9 +33,9 @@ fn main() {
              gzip: {}, brotli: {} }},",
             content_type(name),
             hasher.finish(),
-            kept(file, &out.join(format!("{nth}"))),
-            twin(file, "gz", &out.join(format!("{nth}.gz"))),
-            twin(file, "br", &out.join(format!("{nth}.br"))),
+            copy_to_out_dir(file, &out.join(format!("{nth}"))),
+            compressed_variant(file, "gz", &out.join(format!("{nth}.gz"))),
+            compressed_variant(file, "br", &out.join(format!("{nth}.br"))),
         )
         .expect("writing to a String cannot fail");
     }
@@ -43,8 +43,9 @@ fn main() {
     std::fs::write(out.join("files.rs"), table).expect("OUT_DIR can be written");
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
-    let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
+    let entries =
+        std::fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     for entry in entries {
         let path = entry.expect("the directory is readable").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -56,17 +57,21 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// A copy beside the table. A target folder may serve several checkouts, and a table that names files of one
-/// that is gone would not compile in the next.
-fn kept(file: &Path, copy: &Path) -> PathBuf {
+/// Copies a file next to the table. Several checkouts may share a target directory, and a table that refers
+/// to files of a deleted checkout would not compile.
+fn copy_to_out_dir(file: &Path, copy: &Path) -> PathBuf {
     std::fs::copy(file, copy).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     copy.to_owned()
 }
 
-/// The same file compressed, if the build found that worth it.
-fn twin(file: &Path, suffix: &str, copy: &Path) -> String {
-    let twin = PathBuf::from(format!("{}.{suffix}", file.display()));
-    if twin.exists() { format!("Some(include_bytes!({:?}))", kept(&twin, copy)) } else { "None".to_owned() }
+/// Returns the expression for the file's compressed variant, if the console build produced one.
+fn compressed_variant(file: &Path, suffix: &str, copy: &Path) -> String {
+    let compressed = PathBuf::from(format!("{}.{suffix}", file.display()));
+    if compressed.exists() {
+        format!("Some(include_bytes!({:?}))", copy_to_out_dir(&compressed, copy))
+    } else {
+        "None".to_owned()
+    }
 }
 
 fn content_type(name: &str) -> &'static str {
@@ -78,7 +83,7 @@ fn content_type(name: &str) -> &'static str {
         "png" => "image/png",
         "woff2" => "font/woff2",
         "txt" => "text/plain; charset=utf-8",
-        // Guessing would leave a browser, told not to sniff, with a file it does not run.
+        // Do not guess: with `nosniff`, a browser refuses to run a file that has the wrong type.
         _ => panic!("{name}: add its content type to build.rs"),
     }
 }

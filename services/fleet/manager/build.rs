@@ -1,4 +1,5 @@
-//! Builds again when a migration is added: the macro that embeds them sees only those it already knows.
+//! Triggers a rebuild when a migration is added. The macro that embeds migrations tracks only the files that
+//! it already knows.
 fn main() {
     println!("cargo:rerun-if-changed=../../../migrations");
 }

@@ -1,4 +1,4 @@
-//! Compiles `proto/fleet/v1` without needing protoc on the machine.
+//! Compiles `proto/fleet/v1` without requiring `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = "../../../proto";
@@ -12,7 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={root}/{file}");
     }
     let descriptors = protox::compile(files, [root])?;
-    // Messages between replicas are long and many: no copy of each.
+    // Use `Bytes` to avoid copying the many large messages between replicas.
     tonic_prost_build::configure().bytes(".roadstead.fleet.v1").compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Generates the protocols of CSI drivers and of their registration.
+//! Generates the gRPC code for CSI drivers and plug-in registration.
 
 use std::path::PathBuf;
 

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 /// Messages that are part of a checkpoint.
-const KEPT: [&str; 6] = ["Allocation", "Mount", "DeviceFile", "CdiDevice", "dra.v1.Claim", "dra.v1.Device"];
+const CHECKPOINTED_MESSAGES: [&str; 6] =
+    ["Allocation", "Mount", "DeviceFile", "CdiDevice", "dra.v1.Claim", "dra.v1.Device"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
@@ -12,7 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo::rerun-if-changed={}", file.display());
     }
     let mut generator = tonic_prost_build::configure().btree_map(".");
-    for message in KEPT {
+    for message in CHECKPOINTED_MESSAGES {
         generator = generator.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]");
     }
     generator.compile_fds(protox::compile(files, [&protos])?)?;

@@ -1,4 +1,4 @@
-//! What a person is told: what is wrong, where in their configuration, and what to do about it.
+//! Errors and warnings for the user: the problem, its location in the configuration, and how to fix it.
 
 use std::fmt;
 
@@ -7,11 +7,11 @@ use crate::proto;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnostic {
     pub warning: bool,
-    /// One line without a full stop.
+    /// One line without a final period.
     pub summary: String,
-    /// Sentences; the last one says what to do.
+    /// Full sentences. The last one tells the user how to fix the problem.
     pub detail: String,
-    /// Where: one of the resource's attributes.
+    /// The attribute that the diagnostic refers to.
     pub attribute: Option<String>,
 }
 
@@ -24,7 +24,7 @@ impl Diagnostic {
         Diagnostic { warning: true, ..Diagnostic::error(summary, detail) }
     }
 
-    /// The same, about one attribute.
+    /// Attaches the diagnostic to an attribute.
     pub fn at(mut self, attribute: &str) -> Diagnostic {
         self.attribute = Some(attribute.to_owned());
         self

@@ -1,12 +1,14 @@
-//! How Terraform starts a plugin and the two come to trust each other.
+//! The plug-in handshake, in which Terraform and the provider authenticate each other.
 //!
-//! Terraform starts us with a cookie, the protocols it speaks and a certificate in the environment. We
-//! listen on a socket of our own and answer with one line: versions, socket, and *our* certificate. Both
-//! are made for this run alone, so each side accepts exactly the other's one.
+//! Terraform passes a magic cookie, its protocol versions and its certificate in the environment. The
+//! provider listens on its own socket and prints one line with the versions, the socket and the provider's
+//! certificate. Both certificates are generated for this run, and each side accepts only the other's.
 //!
-//! Facts from go-plugin: the line is `1|6|unix|PATH|grpc|CERT`, the certificate is unpadded base64 of DER
-//! and must be a CA for `localhost`; Terraform's is an ECDSA P-521 CA too, which no ordinary verifier takes
-//! for a client. Not here: what is served (`server`).
+//! Details from go-plugin: the line is `1|6|unix|PATH|grpc|CERT`. The certificate is DER in unpadded base64
+//! and must be a CA for `localhost`. Terraform's certificate is also a CA, with an ECDSA P-521 key, which
+//! ordinary verifiers reject as a client certificate.
+//!
+//! Not here: the gRPC service (`server`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,11 +27,11 @@ use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureSc
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 
-/// Not a secret: it keeps people from starting a plugin by hand and wondering.
+/// The magic cookie is not a secret. It only lets the plug-in detect that it was started by hand.
 pub const COOKIE: (&str, &str) =
     ("TF_PLUGIN_MAGIC_COOKIE", "d602bf8f470bc67ca7faa0386276bbdd4330efaf76d1a219cb4d6991ca9872b2");
 
-/// The one protocol we speak.
+/// The only supported plug-in protocol version.
 const PROTOCOL: &str = "6";
 
 #[derive(Debug, thiserror::Error)]
@@ -49,29 +51,29 @@ pub enum HandshakeError {
     #[error("failed to parse Terraform's certificate")]
     Certificate(#[source] rustls::pki_types::pem::Error),
     #[error("failed to generate a certificate")]
-    Make(#[source] rcgen::Error),
+    GenerateCertificate(#[source] rcgen::Error),
     #[error("failed to set up TLS")]
     Tls(#[source] rustls::Error),
-    #[error("failed to create a socket in {folder}")]
+    #[error("failed to create a socket in {dir}")]
     Socket {
-        folder: String,
+        dir: String,
         #[source]
         cause: std::io::Error,
     },
 }
 
-/// What Terraform says through the environment.
+/// The handshake parameters that Terraform passes in the environment.
 #[derive(Debug, Default)]
-pub struct Offer {
+pub struct HandshakeOffer {
     cookie: Option<String>,
     protocols: Option<String>,
     client_cert: Option<String>,
     socket_dir: Option<PathBuf>,
 }
 
-impl Offer {
-    pub fn from_env(lookup: impl Fn(&str) -> Option<String>) -> Offer {
-        Offer {
+impl HandshakeOffer {
+    pub fn from_env(lookup: impl Fn(&str) -> Option<String>) -> HandshakeOffer {
+        HandshakeOffer {
             cookie: lookup(COOKIE.0),
             protocols: lookup("PLUGIN_PROTOCOL_VERSIONS"),
             client_cert: lookup("PLUGIN_CLIENT_CERT"),
@@ -79,7 +81,7 @@ impl Offer {
         }
     }
 
-    /// Terraform's certificate, if this is Terraform and we understand each other.
+    /// Checks the cookie and the protocol version, and returns Terraform's certificate.
     fn accept(&self) -> Result<CertificateDer<'static>, HandshakeError> {
         if self.cookie.as_deref() != Some(COOKIE.1) {
             return Err(HandshakeError::NotTerraform);
@@ -94,65 +96,67 @@ impl Offer {
     }
 }
 
-/// Listening, and what is needed to go on.
+/// The result of a successful handshake: the listening socket and its TLS configuration.
 #[derive(Debug)]
-pub struct Agreed {
+pub struct PluginListener {
     pub listener: UnixListener,
     pub tls: Arc<ServerConfig>,
-    /// What Terraform reads from our standard output.
+    /// The handshake line to print on standard output for Terraform.
     pub line: String,
-    /// Holds the socket; removed when dropped.
-    pub folder: TempDir,
+    /// The directory of the socket. It is removed on drop.
+    pub socket_dir: TempDir,
 }
 
-/// Answers an offer with a socket that only this user reaches and only Terraform's certificate opens.
-pub fn shake(offer: &Offer) -> Result<Agreed, HandshakeError> {
+/// Accepts an offer and opens a socket that only this user can reach and that requires Terraform's
+/// certificate.
+pub fn perform(offer: &HandshakeOffer) -> Result<PluginListener, HandshakeError> {
     let client = offer.accept()?;
     let (certificate, key) = identity()?;
     let mut tls = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(HandshakeError::Tls)?
-        .with_client_cert_verifier(Arc::new(Pinned::new(client)))
+        .with_client_cert_verifier(Arc::new(PinnedCertVerifier::new(client)))
         .with_single_cert(vec![certificate.clone()], key)
         .map_err(HandshakeError::Tls)?;
     tls.alpn_protocols = vec![b"h2".to_vec()];
 
     let parent = offer.socket_dir.clone().unwrap_or_else(std::env::temp_dir);
-    let failed = |cause| HandshakeError::Socket { folder: parent.display().to_string(), cause };
-    // Short names: a socket's path has a hundred bytes.
-    let folder = tempfile::Builder::new().prefix("tf-").tempdir_in(&parent).map_err(failed)?;
-    let path = folder.path().join("s");
+    let failed = |cause| HandshakeError::Socket { dir: parent.display().to_string(), cause };
+    // Use short names, because a socket path is limited to about 100 bytes.
+    let dir = tempfile::Builder::new().prefix("tf-").tempdir_in(&parent).map_err(failed)?;
+    let path = dir.path().join("s");
     let listener = UnixListener::bind(&path).map_err(failed)?;
     let line = format!("1|{PROTOCOL}|unix|{}|grpc|{}", path.display(), STANDARD_NO_PAD.encode(&certificate));
-    Ok(Agreed { listener, tls: Arc::new(tls), line, folder })
+    Ok(PluginListener { listener, tls: Arc::new(tls), line, socket_dir: dir })
 }
 
 fn identity() -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), HandshakeError> {
-    let key = KeyPair::generate().map_err(HandshakeError::Make)?;
-    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).map_err(HandshakeError::Make)?;
+    let key = KeyPair::generate().map_err(HandshakeError::GenerateCertificate)?;
+    let mut params =
+        CertificateParams::new(vec!["localhost".to_owned()]).map_err(HandshakeError::GenerateCertificate)?;
     params.distinguished_name.push(DnType::CommonName, "localhost");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let certificate = params.self_signed(&key).map_err(HandshakeError::Make)?;
+    let certificate = params.self_signed(&key).map_err(HandshakeError::GenerateCertificate)?;
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     Ok((certificate.der().clone(), key.into()))
 }
 
-/// Accepts one certificate, byte by byte; the handshake itself proves that the peer has its key.
+/// Accepts only one exact certificate. The TLS handshake proves that the peer has its private key.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedCertVerifier {
     certificate: CertificateDer<'static>,
     crypto: CryptoProvider,
 }
 
-impl Pinned {
-    fn new(certificate: CertificateDer<'static>) -> Pinned {
-        Pinned { certificate, crypto: aws_lc_rs::default_provider() }
+impl PinnedCertVerifier {
+    fn new(certificate: CertificateDer<'static>) -> PinnedCertVerifier {
+        PinnedCertVerifier { certificate, crypto: aws_lc_rs::default_provider() }
     }
 }
 
-impl ClientCertVerifier for Pinned {
+impl ClientCertVerifier for PinnedCertVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -198,10 +202,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_terraform_we_understand_is_answered() {
+    fn accepts_only_a_compatible_terraform() {
         let cert = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap().cert.pem();
         let cookie = Some(COOKIE.1);
-        for (cookie, protocols, cert, wanted) in [
+        for (cookie, protocols, cert, expected) in [
             (cookie, Some("5,6"), Some(cert.as_str()), "fine"),
             (cookie, Some("6"), Some(&cert), "fine"),
             (None, Some("6"), Some(&cert), "this is a Terraform plug-in"),
@@ -211,7 +215,7 @@ mod tests {
             (cookie, Some("6"), None, "Terraform did not pass a certificate"),
             (cookie, Some("6"), Some("---"), "failed to parse Terraform's certificate"),
         ] {
-            let offer = Offer::from_env(|name| {
+            let offer = HandshakeOffer::from_env(|name| {
                 let value = match name {
                     "PLUGIN_PROTOCOL_VERSIONS" => protocols,
                     "PLUGIN_CLIENT_CERT" => cert,
@@ -220,19 +224,19 @@ mod tests {
                 };
                 value.map(str::to_owned)
             });
-            let said = offer.accept().map_or_else(|error| error.to_string(), |_| "fine".to_owned());
-            assert!(said.starts_with(wanted), "{said}");
+            let actual = offer.accept().map_or_else(|error| error.to_string(), |_| "fine".to_owned());
+            assert!(actual.starts_with(expected), "{actual}");
         }
     }
 
     #[test]
-    fn no_certificate_but_the_pinned_one_is_taken() {
+    fn accepts_only_the_pinned_certificate() {
         let make = || {
             let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
             made.cert.der().clone()
         };
         let (own, other) = (make(), make());
-        let pinned = Pinned::new(own.clone());
+        let pinned = PinnedCertVerifier::new(own.clone());
         assert!(pinned.verify_client_cert(&own, &[], UnixTime::now()).is_ok());
         assert!(pinned.verify_client_cert(&other, &[own], UnixTime::now()).is_err());
         assert!(pinned.client_auth_mandatory());

@@ -1,9 +1,11 @@
-//! The Terraform provider `roadstead`, a process that Terraform starts and talks to over a private socket.
+//! The `roadstead` Terraform provider. Terraform starts this process and calls it over a private socket.
 //!
-//! `handshake` is how the two meet, `server` answers the calls, `plan` decides, `resources` and `data` do.
-//! Start at `resource` for what a resource is, at `resources/cluster.rs` for one.
+//! `handshake` sets up the connection, `server` handles the gRPC calls, `plan` computes changes, and
+//! `resources` and `data` call the manager. Start reading at `resource` for the interface of a resource, and
+//! at `resources/cluster.rs` for an example.
 //!
-//! Not here: anything a manager could do for every client; this is its REST API in Terraform's words.
+//! Not here: logic that the manager could provide for every client. The provider only maps the REST API to
+//! Terraform.
 
 mod data;
 mod diagnostic;

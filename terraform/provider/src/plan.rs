@@ -1,90 +1,93 @@
-//! Decides what an apply will do: keep, change in place, replace, or refuse.
+//! Decides whether an apply keeps, updates or replaces a resource, or rejects the change.
 //!
-//! [`plan`] is a function of schema, present state and configuration; it reaches nobody. Terraform calls it
-//! several times (with values unknown at first, without a present state once it has decided to replace) and
-//! wants answers that agree.
+//! [`plan`] is a pure function of the schema, the prior state and the configuration. Terraform calls it
+//! several times, first with unknown values, and without a prior state once it has decided to replace. The
+//! results must be consistent.
 
 use crate::diagnostic::Diagnostic;
-use crate::schema::{Attribute, From, OnChange, Schema};
-use crate::value::{Object, Value};
+use crate::schema::{Attribute, AttributeSource, OnChange, Schema};
+use crate::value::{AttributeMap, TerraformValue};
 
-/// What is going to be.
+/// The planned change to one resource.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
-    pub state: Object,
-    /// Attributes whose change makes it another thing.
-    pub replaced_by: Vec<&'static str>,
-    pub refused: Vec<Diagnostic>,
+pub struct PlannedChange {
+    pub state: AttributeMap,
+    /// The attributes whose change forces a replacement.
+    pub requires_replace: Vec<&'static str>,
+    pub errors: Vec<Diagnostic>,
 }
 
-/// `present` is `None` when there is nothing yet.
-pub fn plan(schema: &Schema, present: Option<&Object>, config: &Object) -> Plan {
-    let mut state = Object::default();
+/// Plans the change from the `prior` state to `config`. `prior` is `None` if the resource does not exist yet.
+pub fn plan(schema: &Schema, prior: Option<&AttributeMap>, config: &AttributeMap) -> PlannedChange {
+    let mut state = AttributeMap::default();
     for attribute in &schema.attributes {
-        state.set(attribute.name, planned(attribute, present, config));
+        state.set(attribute.name, planned_value(attribute, prior, config));
     }
-    let Some(present) = present else {
-        return Plan { state, replaced_by: Vec::new(), refused: Vec::new() };
+    let Some(prior) = prior else {
+        return PlannedChange { state, requires_replace: Vec::new(), errors: Vec::new() };
     };
     let changed: Vec<&Attribute> = schema
         .attributes
         .iter()
         .filter(|attribute| {
-            attribute.is_configurable() && state.get(attribute.name) != present.get(attribute.name)
+            attribute.is_configurable() && state.get(attribute.name) != prior.get(attribute.name)
         })
         .collect();
     if !changed.is_empty() {
-        for attribute in schema.attributes.iter().filter(|attribute| attribute.from == From::Reported) {
-            state.set(attribute.name, Value::Unknown);
+        for attribute in
+            schema.attributes.iter().filter(|attribute| attribute.source == AttributeSource::Volatile)
+        {
+            state.set(attribute.name, TerraformValue::Unknown);
         }
     }
-    let matters = |attribute: &&&Attribute| {
+    let is_real_change = |attribute: &&&Attribute| {
         let new = state.get(attribute.name);
-        !attribute.same_as.iter().any(|other| *new != Value::Null && present.get(other) == new)
+        !attribute.same_as.iter().any(|other| *new != TerraformValue::Null && prior.get(other) == new)
     };
-    let replaced_by: Vec<&'static str> = changed
+    let requires_replace: Vec<&'static str> = changed
         .iter()
         .filter(|attribute| attribute.on_change == OnChange::Replace)
-        .filter(matters)
+        .filter(is_real_change)
         .map(|attribute| attribute.name)
         .collect();
-    // What is replaced anyway may become anything.
-    let refused = if replaced_by.is_empty() {
-        changed.iter().filter_map(|attribute| refusal(attribute, present, &state)).collect()
+    // If the resource is replaced anyway, no change needs to be rejected.
+    let errors = if requires_replace.is_empty() {
+        changed.iter().filter_map(|attribute| immutable_error(attribute, prior, &state)).collect()
     } else {
         Vec::new()
     };
-    Plan { state, replaced_by, refused }
+    PlannedChange { state, requires_replace, errors }
 }
 
-fn planned(attribute: &Attribute, present: Option<&Object>, config: &Object) -> Value {
+fn planned_value(
+    attribute: &Attribute,
+    prior: Option<&AttributeMap>,
+    config: &AttributeMap,
+) -> TerraformValue {
     let configured = config.get(attribute.name);
-    let kept = || present.map_or(Value::Unknown, |present| present.get(attribute.name).clone());
-    match &attribute.from {
-        From::Required | From::Optional => configured.clone(),
-        From::Default(value) if configured.is_null() => value.clone(),
-        From::Chosen if configured.is_null() => kept(),
-        From::Default(_) | From::Chosen => configured.clone(),
-        From::Computed | From::Reported => kept(),
+    let preserved = || prior.map_or(TerraformValue::Unknown, |prior| prior.get(attribute.name).clone());
+    match &attribute.source {
+        AttributeSource::Required | AttributeSource::Optional => configured.clone(),
+        AttributeSource::Default(value) if configured.is_null() => value.clone(),
+        AttributeSource::OptionalComputed if configured.is_null() => preserved(),
+        AttributeSource::Default(_) | AttributeSource::OptionalComputed => configured.clone(),
+        AttributeSource::Computed | AttributeSource::Volatile => preserved(),
     }
 }
 
-/// A value that is still unknown may turn out to be the present one; that is judged at apply.
-fn refusal(attribute: &Attribute, present: &Object, state: &Object) -> Option<Diagnostic> {
-    let OnChange::Refuse(why) = attribute.on_change else { return None };
+/// Returns an error if the attribute is immutable. An unknown value may turn out to equal the prior one, so
+/// it is checked at apply time.
+fn immutable_error(attribute: &Attribute, prior: &AttributeMap, state: &AttributeMap) -> Option<Diagnostic> {
+    let OnChange::Reject(reason) = attribute.on_change else { return None };
     let new = state.known(attribute.name)?;
-    let show = |value: &Value| match value {
-        Value::Text(text) => text.clone(),
-        Value::Bool(yes) => yes.to_string(),
+    let show = |value: &TerraformValue| match value {
+        TerraformValue::Text(text) => text.clone(),
+        TerraformValue::Bool(yes) => yes.to_string(),
         other => format!("{other:?}"),
     };
-    let summary = format!(
-        "{} cannot change from {} to {}",
-        attribute.name,
-        show(present.get(attribute.name)),
-        show(new)
-    );
-    Some(Diagnostic::error(summary, why).at(attribute.name))
+    let summary =
+        format!("{} cannot change from {} to {}", attribute.name, show(prior.get(attribute.name)), show(new));
+    Some(Diagnostic::error(summary, reason).at(attribute.name))
 }
 
 #[cfg(test)]
@@ -96,113 +99,117 @@ mod tests {
             description: "",
             attributes: vec![
                 Attribute::text("name", "").required(),
-                Attribute::text("place", "").chosen().replaces(),
-                Attribute::text("of", "").replaces().same_as(&["of_id"]),
+                Attribute::text("place", "").optional_computed().requires_replace(),
+                Attribute::text("of", "").requires_replace().same_as(&["of_id"]),
                 Attribute::number("size", "").default(1u32),
-                Attribute::text("version", "").chosen().refuses("Make another one."),
+                Attribute::text("version", "").optional_computed().immutable("Make another one."),
                 Attribute::text("id", "").computed(),
                 Attribute::text("of_id", "").computed(),
-                Attribute::text("state", "").reported(),
+                Attribute::text("state", "").volatile(),
             ],
         }
     }
 
-    fn object(text: &str) -> Object {
-        text.split_whitespace().fold(Object::default(), |object, word| {
+    fn object(text: &str) -> AttributeMap {
+        text.split_whitespace().fold(AttributeMap::default(), |object, word| {
             let (name, value) = word.split_once('=').unwrap();
             match (value, value.parse::<u32>()) {
-                ("?", _) => object.with(name, Value::Unknown),
+                ("?", _) => object.with(name, TerraformValue::Unknown),
                 (_, Ok(number)) => object.with(name, number),
                 _ => object.with(name, value),
             }
         })
     }
 
-    fn show(plan: &Plan) -> String {
-        let value = |value: &Value| match value {
-            Value::Unknown => "?".to_owned(),
-            Value::Number(number) => number.to_string(),
-            Value::Text(text) => text.clone(),
+    fn show(plan: &PlannedChange) -> String {
+        let value = |value: &TerraformValue| match value {
+            TerraformValue::Unknown => "?".to_owned(),
+            TerraformValue::Number(number) => number.to_string(),
+            TerraformValue::Text(text) => text.clone(),
             other => format!("{other:?}"),
         };
         let known = plan.state.0.iter().filter(|(_, value)| !value.is_null());
-        let mut words: Vec<String> = known.map(|(name, found)| format!("{name}={}", value(found))).collect();
-        words.extend(plan.replaced_by.iter().map(|name| format!("!{name}")));
-        words.extend(plan.refused.iter().map(|finding| format!("X{}", finding.summary.replace(' ', "_"))));
-        words.join(" ")
+        let mut parts: Vec<String> = known.map(|(name, found)| format!("{name}={}", value(found))).collect();
+        parts.extend(plan.requires_replace.iter().map(|name| format!("!{name}")));
+        parts.extend(plan.errors.iter().map(|finding| format!("X{}", finding.summary.replace(' ', "_"))));
+        parts.join(" ")
     }
 
     #[test]
-    fn plans() {
-        let present = "id=7 name=a of=web of_id=9 place=here size=1 state=fine version=1.36";
-        for (present, config, wanted) in [
-            // Making.
+    fn plans_creates_updates_replacements_and_rejections() {
+        let prior = "id=7 name=a of=web of_id=9 place=here size=1 state=fine version=1.36";
+        for (prior, config, expected) in [
+            // Create.
             ("", "name=a", "id=? name=a of_id=? place=? size=1 state=? version=?"),
             ("", "name=? size=3 place=x", "id=? name=? of_id=? place=x size=3 state=? version=?"),
-            // Nothing to do, whether the defaults are spelt out or not.
-            (present, "name=a of=web", present),
-            (present, "name=a of=web size=1 place=here version=1.36", present),
-            // In place: what is reported may be another one afterwards.
-            (present, "name=b of=web", "id=7 name=b of=web of_id=9 place=here size=1 state=? version=1.36"),
+            // No change, whether or not the defaults are written out.
+            (prior, "name=a of=web", prior),
+            (prior, "name=a of=web size=1 place=here version=1.36", prior),
+            // Update in place. Volatile attributes become unknown.
+            (prior, "name=b of=web", "id=7 name=b of=web of_id=9 place=here size=1 state=? version=1.36"),
             (
-                present,
+                prior,
                 "name=a of=web size=?",
                 "id=7 name=a of=web of_id=9 place=here size=? state=? version=1.36",
             ),
-            // Replacing; a value that is not known yet may be another one, so it replaces too.
+            // Replace. An unknown value may differ from the prior one, so it also forces a replacement.
             (
-                present,
+                prior,
                 "name=a of=web place=there",
                 "id=7 name=a of=web of_id=9 place=there size=1 state=? version=1.36 !place",
             ),
-            (present, "name=a of=?", "id=7 name=a of=? of_id=9 place=here size=1 state=? version=1.36 !of"),
-            // The same thing by another name.
-            (present, "name=a of=9x", "id=7 name=a of=9x of_id=9 place=here size=1 state=? version=1.36 !of"),
-            // Refusing, unless it is replaced anyway.
+            (prior, "name=a of=?", "id=7 name=a of=? of_id=9 place=here size=1 state=? version=1.36 !of"),
+            // A value that does not match the `same_as` attribute forces a replacement.
+            (prior, "name=a of=9x", "id=7 name=a of=9x of_id=9 place=here size=1 state=? version=1.36 !of"),
+            // Reject, unless the resource is replaced anyway.
             (
-                present,
+                prior,
                 "name=a of=web version=1.35x",
                 "id=7 name=a of=web of_id=9 place=here size=1 state=? version=1.35x \
                  Xversion_cannot_change_from_1.36_to_1.35x",
             ),
             (
-                present,
+                prior,
                 "name=a of=web version=?",
                 "id=7 name=a of=web of_id=9 place=here size=1 state=? version=?",
             ),
             (
-                present,
+                prior,
                 "name=a of=web version=1.35x place=there",
                 "id=7 name=a of=web of_id=9 place=there size=1 state=? version=1.35x !place",
             ),
         ] {
-            let before = Some(object(present)).filter(|object| !object.0.is_empty());
+            let before = Some(object(prior)).filter(|object| !object.0.is_empty());
             let plan = plan(&schema(), before.as_ref(), &object(config));
-            assert_eq!(show(&plan), wanted, "{present} | {config}");
+            assert_eq!(show(&plan), expected, "{prior} | {config}");
         }
     }
 
     #[test]
-    fn another_spelling_does_not_replace() {
-        let present = object("id=7 name=a of=web of_id=u9 place=here size=1 state=fine version=v");
-        let plan = plan(&schema(), Some(&present), &object("name=a of=u9"));
-        assert_eq!(plan.replaced_by, Vec::<&str>::new());
+    fn equivalent_reference_does_not_replace() {
+        let prior = object("id=7 name=a of=web of_id=u9 place=here size=1 state=fine version=v");
+        let plan = plan(&schema(), Some(&prior), &object("name=a of=u9"));
+        assert_eq!(plan.requires_replace, Vec::<&str>::new());
         assert_eq!(plan.state.text("of"), Some("u9"));
     }
 
-    /// Terraform plans again after a replacement was decided, and once more before it applies.
+    /// Terraform plans again after it decides to replace, and once more before it applies.
     #[test]
-    fn a_plan_of_a_plan_is_the_same_plan() {
+    fn planning_again_after_apply_changes_nothing() {
         for config in ["name=a", "name=a size=4 place=x of=y version=z"] {
             let first = plan(&schema(), None, &object(config));
-            let mut made = first.state.clone();
-            for (name, value) in &mut made.0 {
-                if *value == Value::Unknown {
+            let mut created = first.state.clone();
+            for (name, value) in &mut created.0 {
+                if *value == TerraformValue::Unknown {
                     *value = format!("made-{name}").into();
                 }
             }
-            let again = plan(&schema(), Some(&made), &object(config));
-            assert_eq!(again, Plan { state: made, replaced_by: vec![], refused: vec![] }, "{config}");
+            let again = plan(&schema(), Some(&created), &object(config));
+            assert_eq!(
+                again,
+                PlannedChange { state: created, requires_replace: vec![], errors: vec![] },
+                "{config}"
+            );
         }
     }
 }

@@ -1,105 +1,118 @@
-//! What a resource and a data source are, to the rest of the provider.
+//! The interfaces of resources and data sources, and their shared helpers.
 //!
-//! A resource says what its attributes are ([`Schema`]) and how one is made, read, changed and removed.
-//! Planning needs no code of a resource's own: it follows from the schema. To add one, copy
-//! `resources/node_pool.rs`, and name it in `resources/mod.rs`.
+//! A resource declares its attributes ([`Schema`]) and implements create, read, update and delete. Planning
+//! needs no resource-specific code, because it follows from the schema. To add a resource, copy
+//! `resources/node_pool.rs` and register it in `resources/mod.rs`.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use base_ids::Slug;
-use fleet_client::{Client, ClientError};
+use fleet_client::{ClientError, ManagerClient};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::diagnostic::Diagnostic;
-use crate::journal::Journal;
+use crate::journal::CreationJournal;
 use crate::schema::Schema;
-use crate::value::Object;
+use crate::value::AttributeMap;
 
+/// A Terraform resource type that is backed by the manager's REST API.
 #[async_trait]
 pub trait Resource: Send + Sync {
-    /// `roadstead_…`
+    /// Returns the type name, which starts with `roadstead_`.
     fn type_name(&self) -> &'static str;
     fn schema(&self) -> Schema;
-    /// How long [`create`](Resource::create), `update` and `delete` may take unless `timeouts` says otherwise.
-    fn patience(&self) -> Duration {
+    /// Returns the time limit for [`create`](Resource::create), `update` and `delete` if `timeouts` does not
+    /// set one.
+    fn default_timeout(&self) -> Duration {
         Duration::from_secs(5 * 60)
     }
-    /// What is wrong in ways that one attribute alone doesn't show. Values may be unknown.
-    fn validate(&self, _config: &Object) -> Vec<Diagnostic> {
+    /// Validates rules that involve several attributes. Values may be unknown.
+    fn validate(&self, _config: &AttributeMap) -> Vec<Diagnostic> {
         Vec::new()
     }
 
-    /// Makes what was planned; the answer has every value.
-    async fn create(&self, call: &Call, planned: &Object) -> Result<Object, Failed>;
-    /// The state as it is now; `None` when it is gone.
-    async fn read(&self, call: &Call, state: &Object) -> Result<Option<Object>, Diagnostic>;
-    /// Makes `planned` of `state` without replacing it.
-    async fn update(&self, call: &Call, state: &Object, planned: &Object) -> Result<Object, Failed>;
-    /// Gone when it returns; nothing to do when it is gone already.
-    async fn delete(&self, call: &Call, state: &Object) -> Result<(), Diagnostic>;
-    /// As much of a state as `read` needs, from what a person gave `terraform import`.
-    async fn import(&self, call: &Call, id: &str) -> Result<Object, Diagnostic>;
+    /// Creates the planned resource and returns its state, in which every value is known.
+    async fn create(&self, call: &RequestContext, planned: &AttributeMap)
+    -> Result<AttributeMap, ApplyError>;
+    /// Returns the current state, or `None` if the resource no longer exists.
+    async fn read(
+        &self,
+        call: &RequestContext,
+        state: &AttributeMap,
+    ) -> Result<Option<AttributeMap>, Diagnostic>;
+    /// Updates the resource in place from `state` to `planned`.
+    async fn update(
+        &self,
+        call: &RequestContext,
+        state: &AttributeMap,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError>;
+    /// Deletes the resource and waits until it is deleted. Succeeds if it does not exist.
+    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic>;
+    /// Returns enough state for `read`, given the ID that the user passed to `terraform import`.
+    async fn import(&self, call: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic>;
 }
 
 #[async_trait]
 pub trait DataSource: Send + Sync {
     fn type_name(&self) -> &'static str;
     fn schema(&self) -> Schema;
-    async fn read(&self, call: &Call, config: &Object) -> Result<Object, Diagnostic>;
+    async fn read(&self, call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic>;
 }
 
-/// A change that did not come to its end.
+/// A create or update that did not complete.
 #[derive(Debug)]
-pub struct Failed {
-    /// What is there all the same; Terraform must write it down to find it again.
-    pub left: Option<Object>,
-    pub why: Diagnostic,
+pub struct ApplyError {
+    /// The state of the resource, if it exists despite the error. Terraform must save it to find the resource
+    /// again.
+    pub partial_state: Option<AttributeMap>,
+    pub diagnostic: Diagnostic,
 }
 
-impl From<Diagnostic> for Failed {
-    fn from(why: Diagnostic) -> Failed {
-        Failed { left: None, why }
+impl From<Diagnostic> for ApplyError {
+    fn from(diagnostic: Diagnostic) -> ApplyError {
+        ApplyError { partial_state: None, diagnostic }
     }
 }
 
 impl Diagnostic {
-    /// The same, when `state` is there all the same.
-    pub fn leaving(self, state: Object) -> Failed {
-        Failed { left: Some(state), why: self }
+    /// Converts the diagnostic into an error for a resource that exists with `state`.
+    pub fn with_partial_state(self, state: AttributeMap) -> ApplyError {
+        ApplyError { partial_state: Some(state), diagnostic: self }
     }
 }
 
-/// The configured provider: whom to ask, and for which organisation.
+/// The configured provider: the manager client and the default organization.
 #[derive(Debug, Clone)]
-pub struct Api {
-    pub client: Client,
-    /// For resources that name none.
+pub struct ProviderContext {
+    pub client: ManagerClient,
+    /// The default for resources that do not set `organization`.
     pub organization: Option<Slug>,
-    pub journal: Journal,
-    /// Cancelled when Terraform is interrupted.
+    pub journal: CreationJournal,
+    /// Canceled when Terraform is interrupted.
     pub stop: CancellationToken,
 }
 
-/// One request of Terraform's, with what bounds it.
+/// The context of one request from Terraform, with its deadline.
 #[derive(Debug, Clone)]
-pub struct Call {
-    pub api: Api,
-    pub until: Instant,
-    /// Chosen when the creation was planned; a saved plan that is applied twice sends the same one.
-    pub key: String,
+pub struct RequestContext {
+    pub provider: ProviderContext,
+    pub deadline: Instant,
+    /// The idempotency key, chosen at plan time. A saved plan that is applied twice sends the same key.
+    pub idempotency_key: String,
 }
 
-impl Call {
-    pub fn client(&self) -> &Client {
-        &self.api.client
+impl RequestContext {
+    pub fn client(&self) -> &ManagerClient {
+        &self.provider.client
     }
 
-    /// The organisation that an object names, else the provider's.
-    pub fn organization(&self, object: &Object) -> Result<Slug, Diagnostic> {
+    /// Returns the object's `organization`, or else the provider's default.
+    pub fn organization(&self, object: &AttributeMap) -> Result<Slug, Diagnostic> {
         match object.text("organization") {
             Some(text) => text.parse().map_err(|_| {
                 Diagnostic::error(
@@ -108,53 +121,56 @@ impl Call {
                 )
                 .at("organization")
             }),
-            None => self.api.organization.clone().ok_or_else(no_organization),
+            None => self.provider.organization.clone().ok_or_else(no_organization),
         }
     }
 
-    /// Makes something once, however often Terraform or we are killed on the way (see `journal`).
+    /// Creates a resource exactly once, even if Terraform or the provider is killed in between (see
+    /// `journal`).
     ///
-    /// `request` is everything that is asked for, and `place` where. `send` sends it with the client it is
-    /// given. `is_there` looks whether an answer that was given before still holds: what was made then may
-    /// have been deleted since. `id` is the made thing's.
+    /// `request` is the request body and `scope` identifies the parent resource. `send` sends the request
+    /// with the given client. `exists` checks that the resource in a replayed response has not been deleted
+    /// since. `id` returns the ID of the created resource.
     pub async fn create_once<T, S, SF, L, LF>(
         &self,
         type_name: &str,
-        place: &str,
+        scope: &str,
         request: &impl Serialize,
         send: S,
-        is_there: L,
+        exists: L,
         id: impl Fn(&T) -> String,
     ) -> Result<T, CreateError>
     where
-        S: Fn(Client) -> SF,
+        S: Fn(ManagerClient) -> SF,
         SF: Future<Output = Result<T, ClientError>>,
-        L: Fn(Client, String) -> LF,
+        L: Fn(ManagerClient, String) -> LF,
         LF: Future<Output = Result<bool, ClientError>>,
     {
-        let journal = &self.api.journal;
+        let journal = &self.provider.journal;
         let body = serde_json::to_string(request).map_err(CreateError::Request)?;
-        let digest = Journal::digest(&[self.client().server(), type_name, place, &body]);
-        let mut fresh = self.key.clone();
+        let digest = CreationJournal::digest(&[self.client().server(), type_name, scope, &body]);
+        let mut fresh = self.idempotency_key.clone();
         loop {
-            let ticket = journal.begin(&digest, &fresh, Timestamp::now()).map_err(CreateError::Journal)?;
-            let keyed = self.client().with_key(&ticket.key)?;
+            let creation_key =
+                journal.begin(&digest, &fresh, Timestamp::now()).map_err(CreateError::Journal)?;
+            let keyed = self.client().with_idempotency_key(&creation_key.key)?;
             match send(keyed).await {
-                Ok(made) => {
-                    let id = id(&made);
-                    if ticket.repeated && !is_there(self.client().clone(), id.clone()).await? {
-                        journal.forget(&ticket.key).map_err(CreateError::Journal)?;
-                        fresh = new_key();
+                Ok(created) => {
+                    let id = id(&created);
+                    if creation_key.repeated && !exists(self.client().clone(), id.clone()).await? {
+                        journal.forget(&creation_key.key).map_err(CreateError::Journal)?;
+                        fresh = new_idempotency_key();
                         continue;
                     }
-                    journal.made(&ticket.key, &id).map_err(CreateError::Journal)?;
-                    return Ok(made);
+                    journal.record_created(&creation_key.key, &id).map_err(CreateError::Journal)?;
+                    return Ok(created);
                 }
                 Err(error) => {
-                    // A refusal made nothing. Without an answer nobody knows, and whoever is not let in hears
-                    // nothing of an earlier try; the note stays then.
-                    if error.status().is_some_and(is_judgement) {
-                        journal.forget(&ticket.key).map_err(CreateError::Journal)?;
+                    // A rejected request created nothing, so its entry is removed. Keep the entry if there
+                    // was no response or the request was not authorized, because an earlier attempt may have
+                    // succeeded.
+                    if error.status().is_some_and(is_definite_rejection) {
+                        journal.forget(&creation_key.key).map_err(CreateError::Journal)?;
                     }
                     return Err(error.into());
                 }
@@ -162,52 +178,53 @@ impl Call {
         }
     }
 
-    /// Asks again, with growing pauses, until `look` has an answer. A manager that is away for a moment is
-    /// waited for as well.
-    pub async fn wait_for<T, F: Future<Output = Result<Looked<T>, ClientError>>>(
+    /// Polls with exponential backoff until `poll` reports a final result. Temporary failures of the manager
+    /// are retried.
+    pub async fn wait_for<T, F: Future<Output = Result<PollResult<T>, ClientError>>>(
         &self,
-        mut look: impl FnMut() -> F,
+        mut poll: impl FnMut() -> F,
     ) -> Result<T, WaitError> {
-        let mut pause = Duration::from_millis(100);
+        let mut delay = Duration::from_millis(100);
         loop {
-            let last = match look().await {
-                Ok(Looked::Done(value)) => return Ok(value),
-                Ok(Looked::Failed(why)) => return Err(WaitError::Failed(why)),
-                Ok(Looked::NotYet(state)) => state,
-                Err(error) if is_passing(&error) => error.to_string(),
+            let last = match poll().await {
+                Ok(PollResult::Done(value)) => return Ok(value),
+                Ok(PollResult::Failed(reason)) => return Err(WaitError::Failed(reason)),
+                Ok(PollResult::Pending(state)) => state,
+                Err(error) if is_transient(&error) => error.to_string(),
                 Err(error) => return Err(WaitError::Client(error)),
             };
-            if Instant::now() + pause > self.until {
-                return Err(WaitError::Late(last));
+            if Instant::now() + delay > self.deadline {
+                return Err(WaitError::TimedOut(last));
             }
             tokio::select! {
-                () = self.api.stop.cancelled() => return Err(WaitError::Stopped(last)),
-                () = tokio::time::sleep(pause) => {}
+                () = self.provider.stop.cancelled() => return Err(WaitError::Interrupted(last)),
+                () = tokio::time::sleep(delay) => {}
             }
-            pause = (pause * 2).min(Duration::from_secs(2));
+            delay = (delay * 2).min(Duration::from_secs(2));
         }
     }
 }
 
-pub fn new_key() -> String {
+pub fn new_idempotency_key() -> String {
     format!("terraform-{}", uuid::Uuid::new_v4())
 }
 
-/// Whether a status says that the request itself was looked at, and nothing made of it.
-fn is_judgement(status: u16) -> bool {
+/// Returns true if the status means that the manager evaluated the request and rejected it without any
+/// effect.
+fn is_definite_rejection(status: u16) -> bool {
     (400..500).contains(&status) && !matches!(status, 401 | 403 | 408 | 429)
 }
 
-fn is_passing(error: &ClientError) -> bool {
+fn is_transient(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable { .. }) || error.status().is_some_and(|status| status >= 500)
 }
 
-/// What a look at something showed.
+/// The result of one poll.
 #[derive(Debug)]
-pub enum Looked<T> {
+pub enum PollResult<T> {
     Done(T),
-    /// In words, for the message when time is over.
-    NotYet(String),
+    /// Still in progress. The text describes the progress for the timeout message.
+    Pending(String),
     Failed(String),
 }
 
@@ -232,19 +249,19 @@ impl CreateError {
         }
     }
 
-    /// In a person's words: what was tried, why not, what to do.
-    pub fn told(&self, doing: &str) -> Diagnostic {
+    /// Converts the error into a diagnostic with the failed action, the cause and a remedy.
+    pub fn to_diagnostic(&self, action: &str) -> Diagnostic {
         match self {
-            CreateError::Client(error) => client_refused(doing, error),
-            CreateError::Journal(_) | CreateError::Request(_) => refused(doing, self, None),
+            CreateError::Client(error) => client_diagnostic(action, error),
+            CreateError::Journal(_) | CreateError::Request(_) => request_diagnostic(action, self, None),
         }
     }
 }
 
 #[derive(Debug)]
 pub enum WaitError {
-    Late(String),
-    Stopped(String),
+    TimedOut(String),
+    Interrupted(String),
     Failed(String),
     Client(ClientError),
 }
@@ -258,14 +275,18 @@ pub fn no_organization() -> Diagnostic {
     .at("organization")
 }
 
-/// The manager's refusal in a person's words: what was tried, why not, what to do.
-fn refused(doing: &str, error: &(dyn std::error::Error + 'static), status: Option<u16>) -> Diagnostic {
-    let mut why = error.to_string();
+/// Builds a diagnostic with the failed action, the chain of causes and a remedy for the HTTP status.
+fn request_diagnostic(
+    action: &str,
+    error: &(dyn std::error::Error + 'static),
+    status: Option<u16>,
+) -> Diagnostic {
+    let mut reason = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
         let text = inner.to_string();
-        if !why.contains(&text) {
-            why += &format!(": {text}");
+        if !reason.contains(&text) {
+            reason += &format!(": {text}");
         }
         cause = inner.source();
     }
@@ -283,70 +304,72 @@ fn refused(doing: &str, error: &(dyn std::error::Error + 'static), status: Optio
         Some(_) => " See the manager's log for details, and apply again when the problem is resolved.",
         None => " Check that the manager is running and that `server` and `ca_cert_file` match it.",
     };
-    let stop = if why.ends_with('.') { "" } else { "." };
-    Diagnostic::error(format!("Cannot {doing}"), format!("{why}{stop}{hint}"))
+    let stop = if reason.ends_with('.') { "" } else { "." };
+    Diagnostic::error(format!("Cannot {action}"), format!("{reason}{stop}{hint}"))
 }
 
-/// [`refused`] for the client's own error, at the attribute that the manager names.
-pub fn client_refused(doing: &str, error: &ClientError) -> Diagnostic {
-    let told = refused(doing, error, error.status());
+/// Like [`request_diagnostic`], for a client error. The diagnostic points to the attribute that the manager
+/// reports.
+pub fn client_diagnostic(action: &str, error: &ClientError) -> Diagnostic {
+    let diagnostic = request_diagnostic(action, error, error.status());
     match error.fields() {
         [field, ..] => match field.member() {
-            Some(attribute) => told.at(attribute),
-            None => told,
+            Some(attribute) => diagnostic.at(attribute),
+            None => diagnostic,
         },
-        [] => told,
+        [] => diagnostic,
     }
 }
 
 impl WaitError {
-    /// For something that was accepted and has not come to its end.
-    pub fn told(self, doing: &str) -> Diagnostic {
+    /// Converts the error into a diagnostic for a request that was accepted but did not complete.
+    pub fn into_diagnostic(self, action: &str) -> Diagnostic {
         match self {
-            WaitError::Late(last) => Diagnostic::error(
-                format!("Timed out waiting to {doing}"),
+            WaitError::TimedOut(last) => Diagnostic::error(
+                format!("Timed out waiting to {action}"),
                 format!("The operation is still in progress: {last}. Increase the limit in `timeouts`."),
             ),
-            WaitError::Stopped(last) => Diagnostic::error(
-                format!("Interrupted while waiting to {doing}"),
+            WaitError::Interrupted(last) => Diagnostic::error(
+                format!("Interrupted while waiting to {action}"),
                 format!("The operation continues without Terraform: {last}. Apply again to see its result."),
             ),
-            WaitError::Failed(why) => Diagnostic::error(
-                format!("Failed to {doing}"),
-                format!("{why}. Fix the cause and apply again."),
+            WaitError::Failed(reason) => Diagnostic::error(
+                format!("Failed to {action}"),
+                format!("{reason}. Fix the cause and apply again."),
             ),
-            WaitError::Client(error) => client_refused(doing, &error),
+            WaitError::Client(error) => client_diagnostic(action, &error),
         }
     }
 }
 
-/// Creates; where a thing of the same name is still being deleted, waits for its end first.
-pub async fn create_when_free<T, C, CF, L, LF>(
-    call: &Call,
+/// Creates a resource. If another one with the same name is still being deleted, waits for that deletion
+/// first.
+pub async fn create_when_name_is_free<T, C, CF, L, LF>(
+    call: &RequestContext,
     create: C,
-    is_leaving: L,
+    is_deleting: L,
 ) -> Result<T, CreateError>
 where
-    C: Fn(Call) -> CF,
+    C: Fn(RequestContext) -> CF,
     CF: Future<Output = Result<T, CreateError>>,
-    L: Fn(Client) -> LF,
+    L: Fn(ManagerClient) -> LF,
     LF: Future<Output = Result<bool, ClientError>>,
 {
     let mut call = call.clone();
     loop {
-        let refused = match create(call.clone()).await {
+        let conflict = match create(call.clone()).await {
             Err(error) if error.status() == Some(409) => error,
             other => return other,
         };
-        if !is_leaving(call.client().clone()).await? || call.api.stop.is_cancelled() {
-            return Err(refused);
+        if !is_deleting(call.client().clone()).await? || call.provider.stop.is_cancelled() {
+            return Err(conflict);
         }
-        if Instant::now() >= call.until {
-            return Err(refused);
+        if Instant::now() >= call.deadline {
+            return Err(conflict);
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
-        // The manager keeps its answer to the old key, and that was no.
-        call.key = new_key();
+        // Use a new key, because the manager would replay the conflict for the old one.
+        call.idempotency_key = new_idempotency_key();
     }
 }
 
@@ -356,8 +379,8 @@ mod tests {
     use fleet_model::{FieldProblem, Problem};
 
     #[test]
-    fn a_refusal_is_shown_at_the_attribute_it_is_about() {
-        for (fields, wanted) in [
+    fn diagnostic_points_to_the_rejected_attribute() {
+        for (fields, expected) in [
             (&["/size"][..], Some("size")),
             (&["/labels/example.com~1team", "/size"][..], Some("labels")),
             (&[""][..], None),
@@ -370,9 +393,9 @@ mod tests {
                 detail: "no".to_owned(),
                 errors: fields.iter().map(|field| FieldProblem::new(*field, "no")).collect(),
             };
-            let told = CreateError::Client(ClientError::Problem(problem)).told("make it");
-            assert_eq!(told.attribute.as_deref(), wanted, "{fields:?}");
-            assert!(told.detail.ends_with("Correct the configuration."), "{told}");
+            let diagnostic = CreateError::Client(ClientError::Problem(problem)).to_diagnostic("make it");
+            assert_eq!(diagnostic.attribute.as_deref(), expected, "{fields:?}");
+            assert!(diagnostic.detail.ends_with("Correct the configuration."), "{diagnostic}");
         }
     }
 }

@@ -1,15 +1,16 @@
-//! What attributes a resource, a data source or the provider has, and how each behaves when it changes.
+//! Schemas of resources, data sources and the provider: their attributes, and the effect of changing each
+//! one.
 //!
-//! A schema is data: [`plan`](crate::plan) reads it to decide, `server` shows it to Terraform. Start at
-//! [`Attribute`]; a resource's own schema is in its file.
+//! A schema is data. [`plan`](crate::plan) uses it to plan changes, and `server` sends it to Terraform. Start
+//! reading at [`Attribute`]. Each resource defines its schema in its own file.
 //!
-//! Not here: nested blocks. Nesting is by attributes, which is what protocol 6 brought.
+//! Not here: nested blocks. Nesting uses nested attributes, which protocol 6 introduced.
 
 use std::collections::BTreeMap;
 
 use crate::diagnostic::Diagnostic;
 use crate::proto;
-use crate::value::{Object, Value, ValueError};
+use crate::value::{AttributeMap, TerraformValue, ValueError};
 
 #[derive(Debug)]
 pub struct Schema {
@@ -23,21 +24,21 @@ pub struct Attribute {
     pub name: &'static str,
     /// Markdown.
     pub description: &'static str,
-    pub kind: Kind,
-    pub from: From,
+    pub kind: AttributeType,
+    pub source: AttributeSource,
     pub on_change: OnChange,
     pub sensitive: bool,
-    /// What a known value must look like, in words if it doesn't.
-    pub check: Option<Check>,
-    /// Attributes of the state that name the same thing in other words: a change to one of these values
-    /// is a change of spelling alone, whatever [`OnChange`] says.
+    /// Validates a known value and returns a message if it is invalid.
+    pub check: Option<ValueValidator>,
+    /// State attributes that are other references to the same object, such as its ID. Changing this attribute
+    /// to one of their values never forces a replacement, regardless of [`OnChange`].
     pub same_as: &'static [&'static str],
 }
 
-pub type Check = fn(&Value) -> Result<(), String>;
+pub type ValueValidator = fn(&TerraformValue) -> Result<(), String>;
 
 #[derive(Debug)]
-pub enum Kind {
+pub enum AttributeType {
     Bool,
     Number,
     Text,
@@ -45,42 +46,42 @@ pub enum Kind {
     TextList,
     /// One object.
     Single(Vec<Attribute>),
-    /// Objects whose order does not matter.
+    /// An unordered set of objects.
     Set(Vec<Attribute>),
 }
 
-/// Where a value comes from.
+/// The source of an attribute's value.
 #[derive(Debug, Clone, PartialEq)]
-pub enum From {
+pub enum AttributeSource {
     Required,
-    /// Null when it is not configured.
+    /// Null if it is not configured.
     Optional,
-    /// This when it is not configured.
-    Default(Value),
-    /// Chosen when the thing is made, unless it is configured; it stays then.
-    Chosen,
-    /// Never configured; stays while the thing lives.
+    /// This value if it is not configured.
+    Default(TerraformValue),
+    /// If it is not configured, the value is chosen at creation and then stays the same.
+    OptionalComputed,
+    /// Not configurable. The value stays the same for the life of the resource.
     Computed,
-    /// Never configured; may be another one after each change.
-    Reported,
+    /// Not configurable. The value may differ after every update.
+    Volatile,
 }
 
-/// What becomes of the thing when the attribute's planned value differs from the present one.
+/// The effect on the resource when an attribute's planned value differs from its prior value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnChange {
     InPlace,
     Replace,
-    /// An error with these words: replacing would lose too much to be done unasked.
-    Refuse(&'static str),
+    /// Fails with this message, because an implicit replacement would lose too much data.
+    Reject(&'static str),
 }
 
 impl Attribute {
-    fn new(name: &'static str, kind: Kind, description: &'static str) -> Attribute {
+    fn new(name: &'static str, kind: AttributeType, description: &'static str) -> Attribute {
         Attribute {
             name,
             description,
             kind,
-            from: From::Optional,
+            source: AttributeSource::Optional,
             on_change: OnChange::InPlace,
             sensitive: false,
             check: None,
@@ -88,59 +89,59 @@ impl Attribute {
         }
     }
     pub fn bool(name: &'static str, description: &'static str) -> Attribute {
-        Attribute::new(name, Kind::Bool, description)
+        Attribute::new(name, AttributeType::Bool, description)
     }
     pub fn number(name: &'static str, description: &'static str) -> Attribute {
-        Attribute::new(name, Kind::Number, description)
+        Attribute::new(name, AttributeType::Number, description)
     }
     pub fn text(name: &'static str, description: &'static str) -> Attribute {
-        Attribute::new(name, Kind::Text, description)
+        Attribute::new(name, AttributeType::Text, description)
     }
     pub fn text_map(name: &'static str, description: &'static str) -> Attribute {
-        Attribute::new(name, Kind::TextMap, description)
+        Attribute::new(name, AttributeType::TextMap, description)
     }
     pub fn text_list(name: &'static str, description: &'static str) -> Attribute {
-        Attribute::new(name, Kind::TextList, description)
+        Attribute::new(name, AttributeType::TextList, description)
     }
-    pub fn single(name: &'static str, description: &'static str, of: Vec<Attribute>) -> Attribute {
-        Attribute::new(name, Kind::Single(of), description)
+    pub fn single(name: &'static str, description: &'static str, attributes: Vec<Attribute>) -> Attribute {
+        Attribute::new(name, AttributeType::Single(attributes), description)
     }
-    pub fn set(name: &'static str, description: &'static str, of: Vec<Attribute>) -> Attribute {
-        Attribute::new(name, Kind::Set(of), description)
+    pub fn set(name: &'static str, description: &'static str, attributes: Vec<Attribute>) -> Attribute {
+        Attribute::new(name, AttributeType::Set(attributes), description)
     }
     pub fn required(mut self) -> Attribute {
-        self.from = From::Required;
+        self.source = AttributeSource::Required;
         self
     }
-    pub fn default(mut self, value: impl Into<Value>) -> Attribute {
-        self.from = From::Default(value.into());
+    pub fn default(mut self, value: impl Into<TerraformValue>) -> Attribute {
+        self.source = AttributeSource::Default(value.into());
         self
     }
-    pub fn chosen(mut self) -> Attribute {
-        self.from = From::Chosen;
+    pub fn optional_computed(mut self) -> Attribute {
+        self.source = AttributeSource::OptionalComputed;
         self
     }
     pub fn computed(mut self) -> Attribute {
-        self.from = From::Computed;
+        self.source = AttributeSource::Computed;
         self
     }
-    pub fn reported(mut self) -> Attribute {
-        self.from = From::Reported;
+    pub fn volatile(mut self) -> Attribute {
+        self.source = AttributeSource::Volatile;
         self
     }
-    pub fn replaces(mut self) -> Attribute {
+    pub fn requires_replace(mut self) -> Attribute {
         self.on_change = OnChange::Replace;
         self
     }
-    pub fn refuses(mut self, why: &'static str) -> Attribute {
-        self.on_change = OnChange::Refuse(why);
+    pub fn immutable(mut self, reason: &'static str) -> Attribute {
+        self.on_change = OnChange::Reject(reason);
         self
     }
     pub fn sensitive(mut self) -> Attribute {
         self.sensitive = true;
         self
     }
-    pub fn checked(mut self, check: Check) -> Attribute {
+    pub fn with_validator(mut self, check: ValueValidator) -> Attribute {
         self.check = Some(check);
         self
     }
@@ -149,54 +150,66 @@ impl Attribute {
         self
     }
 
-    /// Whether a person may write it.
+    /// Returns true if the user can set this attribute.
     pub fn is_configurable(&self) -> bool {
-        !matches!(self.from, From::Computed | From::Reported)
+        !matches!(self.source, AttributeSource::Computed | AttributeSource::Volatile)
     }
 
-    fn fit(&self, value: Value) -> Result<Value, ValueError> {
+    fn conform(&self, value: TerraformValue) -> Result<TerraformValue, ValueError> {
         match (&self.kind, value) {
-            (_, Value::Null) => Ok(Value::Null),
-            (_, Value::Unknown) => Ok(Value::Unknown),
-            (Kind::Bool, value @ Value::Bool(_)) | (Kind::Number, value @ Value::Number(_)) => Ok(value),
-            // Numbers that are no double travel as text.
-            (Kind::Number, Value::Text(text)) => match text.parse() {
-                Ok(number) => Ok(Value::Number(number)),
+            (_, TerraformValue::Null) => Ok(TerraformValue::Null),
+            (_, TerraformValue::Unknown) => Ok(TerraformValue::Unknown),
+            (AttributeType::Bool, value @ TerraformValue::Bool(_))
+            | (AttributeType::Number, value @ TerraformValue::Number(_)) => Ok(value),
+            // Terraform sends numbers as text if a double cannot represent them.
+            (AttributeType::Number, TerraformValue::Text(text)) => match text.parse() {
+                Ok(number) => Ok(TerraformValue::Number(number)),
                 Err(_) => Err(ValueError::Number(text)),
             },
-            (Kind::Text, value @ Value::Text(_)) => Ok(value),
-            (Kind::TextMap, Value::Map(items)) if items.values().all(is_text) => Ok(Value::Map(items)),
-            (Kind::TextList, Value::List(items)) if items.iter().all(is_text) => Ok(Value::List(items)),
-            (Kind::Single(of), value @ Value::Map(_)) => fit_all(of, value),
-            (Kind::Set(of), Value::List(items)) => {
-                Ok(Value::List(items.into_iter().map(|item| fit_all(of, item)).collect::<Result<_, _>>()?))
+            (AttributeType::Text, value @ TerraformValue::Text(_)) => Ok(value),
+            (AttributeType::TextMap, TerraformValue::Map(items)) if items.values().all(is_text) => {
+                Ok(TerraformValue::Map(items))
             }
+            (AttributeType::TextList, TerraformValue::List(items)) if items.iter().all(is_text) => {
+                Ok(TerraformValue::List(items))
+            }
+            (AttributeType::Single(attributes), value @ TerraformValue::Map(_)) => {
+                conform_object(attributes, value)
+            }
+            (AttributeType::Set(attributes), TerraformValue::List(items)) => Ok(TerraformValue::List(
+                items.into_iter().map(|item| conform_object(attributes, item)).collect::<Result<_, _>>()?,
+            )),
             _ => Err(ValueError::Unexpected(self.name)),
         }
     }
 
     fn to_proto(&self) -> proto::Attribute {
-        let nested = |of: &[Attribute], nesting: proto::nested::Nesting| proto::Nested {
-            attributes: of.iter().map(Attribute::to_proto).collect(),
+        let nested = |attributes: &[Attribute], nesting: proto::nested::Nesting| proto::Nested {
+            attributes: attributes.iter().map(Attribute::to_proto).collect(),
             nesting: nesting.into(),
         };
         let (kind, nested) = match &self.kind {
-            Kind::Bool => (r#""bool""#, None),
-            Kind::Number => (r#""number""#, None),
-            Kind::Text => (r#""string""#, None),
-            Kind::TextMap => (r#"["map","string"]"#, None),
-            Kind::TextList => (r#"["list","string"]"#, None),
-            Kind::Single(of) => ("", Some(nested(of, proto::nested::Nesting::Single))),
-            Kind::Set(of) => ("", Some(nested(of, proto::nested::Nesting::Set))),
+            AttributeType::Bool => (r#""bool""#, None),
+            AttributeType::Number => (r#""number""#, None),
+            AttributeType::Text => (r#""string""#, None),
+            AttributeType::TextMap => (r#"["map","string"]"#, None),
+            AttributeType::TextList => (r#"["list","string"]"#, None),
+            AttributeType::Single(attributes) => {
+                ("", Some(nested(attributes, proto::nested::Nesting::Single)))
+            }
+            AttributeType::Set(attributes) => ("", Some(nested(attributes, proto::nested::Nesting::Set))),
         };
         proto::Attribute {
             name: self.name.to_owned(),
             r#type: kind.as_bytes().to_vec(),
             description: self.description.to_owned(),
             description_kind: proto::TextKind::Markdown.into(),
-            required: self.from == From::Required,
-            optional: matches!(self.from, From::Optional | From::Default(_) | From::Chosen),
-            computed: !matches!(self.from, From::Required | From::Optional),
+            required: self.source == AttributeSource::Required,
+            optional: matches!(
+                self.source,
+                AttributeSource::Optional | AttributeSource::Default(_) | AttributeSource::OptionalComputed
+            ),
+            computed: !matches!(self.source, AttributeSource::Required | AttributeSource::Optional),
             sensitive: self.sensitive,
             deprecated: false,
             nested,
@@ -204,25 +217,25 @@ impl Attribute {
     }
 }
 
-fn is_text(value: &Value) -> bool {
-    matches!(value, Value::Text(_) | Value::Null | Value::Unknown)
+fn is_text(value: &TerraformValue) -> bool {
+    matches!(value, TerraformValue::Text(_) | TerraformValue::Null | TerraformValue::Unknown)
 }
 
-/// The members of `value` that the schema knows, null where there is none. What an older version of this
-/// provider wrote and this one no longer has is dropped here.
-fn fit_all(attributes: &[Attribute], value: Value) -> Result<Value, ValueError> {
+/// Returns the members of `value` that the schema defines, with null for missing ones. Attributes that only
+/// an older provider version had are dropped.
+fn conform_object(attributes: &[Attribute], value: TerraformValue) -> Result<TerraformValue, ValueError> {
     let mut items = match value {
-        Value::Map(items) => items,
-        Value::Null => return Ok(Value::Null),
-        Value::Unknown => return Ok(Value::Unknown),
+        TerraformValue::Map(items) => items,
+        TerraformValue::Null => return Ok(TerraformValue::Null),
+        TerraformValue::Unknown => return Ok(TerraformValue::Unknown),
         _ => return Err(ValueError::Unexpected("a value that is not an object")),
     };
-    let mut fitting = BTreeMap::new();
+    let mut conformed = BTreeMap::new();
     for attribute in attributes {
-        let value = items.remove(attribute.name).unwrap_or(Value::Null);
-        fitting.insert(attribute.name.to_owned(), attribute.fit(value)?);
+        let value = items.remove(attribute.name).unwrap_or(TerraformValue::Null);
+        conformed.insert(attribute.name.to_owned(), attribute.conform(value)?);
     }
-    Ok(Value::Map(fitting))
+    Ok(TerraformValue::Map(conformed))
 }
 
 impl Schema {
@@ -230,17 +243,18 @@ impl Schema {
         self.attributes.iter().find(|attribute| attribute.name == name)
     }
 
-    /// A value from Terraform as an object of this schema; `None` for null.
-    pub fn fit(&self, value: Value) -> Result<Option<Object>, ValueError> {
-        match fit_all(&self.attributes, value)? {
-            Value::Map(items) => Ok(Some(Object(items))),
+    /// Converts a value from Terraform into an object of this schema. Returns `None` for null.
+    pub fn conform(&self, value: TerraformValue) -> Result<Option<AttributeMap>, ValueError> {
+        match conform_object(&self.attributes, value)? {
+            TerraformValue::Map(items) => Ok(Some(AttributeMap(items))),
             _ => Ok(None),
         }
     }
 
-    /// For Terraform: every attribute there, null where there is no value.
-    pub fn complete(&self, object: &Object) -> Value {
-        Value::Map(
+    /// Converts an object into a value for Terraform, in which every attribute is present and unset ones are
+    /// null.
+    pub fn complete(&self, object: &AttributeMap) -> TerraformValue {
+        TerraformValue::Map(
             self.attributes
                 .iter()
                 .map(|attribute| (attribute.name.to_owned(), object.get(attribute.name).clone()))
@@ -248,14 +262,14 @@ impl Schema {
         )
     }
 
-    /// What is wrong with the values that are known already.
-    pub fn check(&self, config: &Object) -> Vec<Diagnostic> {
-        let finding = |attribute: &Attribute| {
+    /// Validates the values that are already known.
+    pub fn check(&self, config: &AttributeMap) -> Vec<Diagnostic> {
+        let diagnostic = |attribute: &Attribute| {
             let value = config.known(attribute.name)?;
-            let why = attribute.check?(value).err()?;
-            Some(Diagnostic::error(format!("Invalid {}", attribute.name), why).at(attribute.name))
+            let reason = attribute.check?(value).err()?;
+            Some(Diagnostic::error(format!("Invalid {}", attribute.name), reason).at(attribute.name))
         };
-        self.attributes.iter().filter_map(finding).collect()
+        self.attributes.iter().filter_map(diagnostic).collect()
     }
 
     pub(crate) fn to_proto(&self) -> proto::Schema {
@@ -288,8 +302,8 @@ mod tests {
     }
 
     #[test]
-    fn state_of_any_age_fits_or_is_refused() {
-        for (json, wanted) in [
+    fn conforms_old_states_and_rejects_wrong_types() {
+        for (json, expected) in [
             (r#"{"name":"a"}"#, Some(r#"{"labels": Null, "name": Text("a"), "size": Null, "taints": Null}"#)),
             (
                 r#"{"name":"a","gone":[1],"size":"3"}"#,
@@ -307,10 +321,10 @@ mod tests {
             (r#"{"taints":[1]}"#, None),
             (r#"[]"#, None),
         ] {
-            let fitted = Value::from_json(json.as_bytes()).and_then(|value| schema().fit(value));
-            let said = fitted.ok().flatten().map(|object| format!("{:?}", object.0));
-            assert_eq!(said.as_deref(), wanted, "{json}");
+            let fitted = TerraformValue::from_json(json.as_bytes()).and_then(|value| schema().conform(value));
+            let actual = fitted.ok().flatten().map(|object| format!("{:?}", object.0));
+            assert_eq!(actual.as_deref(), expected, "{json}");
         }
-        assert_eq!(schema().fit(Value::Null).unwrap(), None);
+        assert_eq!(schema().conform(TerraformValue::Null).unwrap(), None);
     }
 }

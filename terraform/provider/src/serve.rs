@@ -1,6 +1,6 @@
-//! The process: listens, serves, and knows when to end.
+//! The provider process: accepts connections, serves gRPC and shuts down.
 //!
-//! Not here: what is answered (`server`), how trust is made (`handshake`).
+//! Not here: the request handlers (`server`) and authentication (`handshake`).
 
 use std::io::Write;
 use std::time::Duration;
@@ -15,19 +15,19 @@ use tonic::{Request, Response, Status};
 
 use crate::controller::Nothing;
 use crate::controller::grpc_controller_server::{GrpcController, GrpcControllerServer};
-use crate::handshake::{Agreed, HandshakeError, Offer, shake};
+use crate::handshake::{HandshakeError, HandshakeOffer, PluginListener, perform};
 use crate::proto::provider_server::ProviderServer;
-use crate::server::Server;
+use crate::server::ProviderService;
 
-/// Terraform opens one connection; a few more are waiting room enough.
-const CONNECTIONS: usize = 4;
+/// Maximum number of queued connections. Terraform opens only one.
+const MAX_QUEUED_CONNECTIONS: usize = 4;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A configuration with thousands of labels is still far below it.
+/// Maximum size of a gRPC message. A configuration with thousands of labels is still far smaller.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
-/// How long calls in flight may take once it is over.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// Time for in-flight calls to finish after shutdown starts.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -41,53 +41,53 @@ pub enum ServeError {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// Serves Terraform until it says `Shutdown`, or is gone.
+/// Serves Terraform until it calls `Shutdown` or exits.
 pub async fn run(
     env: impl Fn(&str) -> Option<String> + Clone + Send + Sync + 'static,
 ) -> Result<(), ServeError> {
-    let Agreed { listener, tls, line, folder } = shake(&Offer::from_env(&env))?;
+    let PluginListener { listener, tls, line, socket_dir: dir } = perform(&HandshakeOffer::from_env(&env))?;
     let working_dir = std::env::current_dir().map_err(ServeError::WorkingDir)?;
     {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{line}").and_then(|()| out.flush()).map_err(ServeError::Line)?;
     }
 
-    let (over, interrupted) = (CancellationToken::new(), CancellationToken::new());
-    let (arrived, incoming) = mpsc::channel(CONNECTIONS);
+    let (shutdown, interrupted) = (CancellationToken::new(), CancellationToken::new());
+    let (connections, incoming) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
     let acceptor = TlsAcceptor::from(tls);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            // One at a time is enough, and a peer that is not Terraform gets no further than this.
+            // One handshake at a time is enough. Any peer other than Terraform is rejected here.
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await
             else {
                 continue;
             };
             let stream: Result<TlsStream<tokio::net::UnixStream>, std::io::Error> = Ok(stream);
-            if arrived.send(stream).await.is_err() {
+            if connections.send(stream).await.is_err() {
                 return;
             }
         }
     });
-    tokio::spawn(watch_the_world(over.clone()));
+    tokio::spawn(watch_signals_and_parent(shutdown.clone()));
 
-    let provider = ProviderServer::new(Server::new(env, working_dir, interrupted))
+    let provider = ProviderServer::new(ProviderService::new(env, working_dir, interrupted))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let serving = tonic::transport::Server::builder()
         .add_service(provider)
-        .add_service(GrpcControllerServer::new(Controller { over: over.clone() }))
-        .serve_with_incoming_shutdown(ReceiverStream::new(incoming), over.clone().cancelled_owned());
+        .add_service(GrpcControllerServer::new(PluginController { shutdown: shutdown.clone() }))
+        .serve_with_incoming_shutdown(ReceiverStream::new(incoming), shutdown.clone().cancelled_owned());
     let served = tokio::select! {
         served = serving => served.map_err(ServeError::Serve),
-        () = async { over.cancelled().await; tokio::time::sleep(FAREWELL).await } => Ok(()),
+        () = async { shutdown.cancelled().await; tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await } => Ok(()),
     };
-    drop(folder);
+    drop(dir);
     served
 }
 
-/// Ends us when asked to, or when Terraform is gone without a word (it was killed). Ctrl-C reaches the whole
-/// process group; it is Terraform that then says what to do, so here it is taken and ignored.
-async fn watch_the_world(over: CancellationToken) {
+/// Triggers shutdown on SIGTERM or when Terraform exits without notice. SIGINT is ignored, because Ctrl-C
+/// reaches the whole process group and Terraform decides how to stop.
+async fn watch_signals_and_parent(shutdown: CancellationToken) {
     let parent = rustix::process::getppid();
     let (Ok(mut interrupt), Ok(mut terminate)) =
         (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
@@ -100,20 +100,20 @@ async fn watch_the_world(over: CancellationToken) {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => break,
             _ = tick.tick() => if rustix::process::getppid() != parent { break },
-            () = over.cancelled() => return,
+            () = shutdown.cancelled() => return,
         }
     }
-    over.cancel();
+    shutdown.cancel();
 }
 
-struct Controller {
-    over: CancellationToken,
+struct PluginController {
+    shutdown: CancellationToken,
 }
 
 #[tonic::async_trait]
-impl GrpcController for Controller {
+impl GrpcController for PluginController {
     async fn shutdown(&self, _: Request<Nothing>) -> Result<Response<Nothing>, Status> {
-        self.over.cancel();
+        self.shutdown.cancel();
         Ok(Response::new(Nothing {}))
     }
 }

@@ -1,10 +1,10 @@
-//! Which manager, and who we are to it: the provider's configuration, with everything it may leave out.
+//! Resolves the provider's configuration: the manager's address, credentials and defaults.
 //!
-//! Each item is taken from the first place that has it: the `provider` block, `ROADSTEAD_*` in the
-//! environment, the login that `roadstead login` stored, the folder of a `roadstead up` above the working
-//! directory. A token that was stored *for* a server goes to that server and to no other.
+//! Each setting comes from the first source that has it: the `provider` block, the `ROADSTEAD_*` environment
+//! variables, the login stored by `roadstead login`, or the data directory of a `roadstead up` in or above
+//! the working directory. A stored token is sent only to the server for which it was stored.
 //!
-//! Not here: talking to the manager.
+//! Not here: calls to the manager.
 
 use std::path::{Path, PathBuf};
 
@@ -13,10 +13,10 @@ use base_ids::Slug;
 use crate::diagnostic::Diagnostic;
 use crate::resources::checks;
 use crate::schema::{Attribute, Schema};
-use crate::value::Object;
+use crate::value::AttributeMap;
 
-/// Where `roadstead up` keeps its data unless it is told otherwise.
-const DATA_FOLDER: &str = ".roadstead";
+/// The default data directory of `roadstead up`.
+const DATA_DIR: &str = ".roadstead";
 
 pub fn schema() -> Schema {
     Schema {
@@ -28,7 +28,7 @@ pub fn schema() -> Schema {
                 "server",
                 "Address of the manager, as `https://HOST:PORT`. Can also be set with `ROADSTEAD_SERVER`.",
             )
-            .checked(check_server),
+            .with_validator(check_server),
             Attribute::text(
                 "token",
                 "API token. Can also be set with `ROADSTEAD_TOKEN`. Prefer `token_file`.",
@@ -50,19 +50,19 @@ pub fn schema() -> Schema {
                 "organization",
                 "Default organization for resources and data sources. Can also be set with `ROADSTEAD_ORG`.",
             )
-            .checked(checks::name),
+            .with_validator(checks::name),
         ],
     }
 }
 
-fn check_server(value: &crate::value::Value) -> Result<(), String> {
+fn check_server(value: &crate::value::TerraformValue) -> Result<(), String> {
     match value {
-        crate::value::Value::Text(text) => server_from(text).map(drop),
+        crate::value::TerraformValue::Text(text) => parse_server_url(text).map(drop),
         _ => Ok(()),
     }
 }
 
-fn server_from(text: &str) -> Result<String, String> {
+fn parse_server_url(text: &str) -> Result<String, String> {
     let host = text.trim().trim_end_matches('/').strip_prefix("https://");
     match host {
         Some(host) if !host.is_empty() && !host.contains(['/', '@', '?', '#', ' ']) => {
@@ -73,14 +73,14 @@ fn server_from(text: &str) -> Result<String, String> {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct ProviderSettings {
     pub server: String,
     pub ca_pem: String,
     pub token: String,
     pub organization: Option<Slug>,
 }
 
-impl std::fmt::Debug for Settings {
+impl std::fmt::Debug for ProviderSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ProviderSettings")
             .field("server", &self.server)
@@ -89,15 +89,15 @@ impl std::fmt::Debug for Settings {
     }
 }
 
-/// What surrounds the process, as values.
-pub struct Surroundings<'a> {
+/// The process environment, passed in so that tests can replace it.
+pub struct ProcessEnvironment<'a> {
     pub env: &'a (dyn Fn(&str) -> Option<String> + Sync),
     pub working_dir: PathBuf,
 }
 
-/// A server with what is needed to use it, stored by somebody else: what `login.json` holds.
+/// A server and its credentials, as stored by `roadstead login` (`login.json`) or `roadstead up`.
 #[derive(serde::Deserialize)]
-struct Stored {
+struct StoredLogin {
     server: String,
     token: String,
     ca_pem: String,
@@ -105,29 +105,33 @@ struct Stored {
     organization: Option<Slug>,
 }
 
-impl Settings {
-    /// Everything resolved, or what is missing and how to give it. Unknown values are the caller's matter.
-    pub fn resolve(config: &Object, around: &Surroundings<'_>) -> Result<Settings, Vec<Diagnostic>> {
-        let mut wrong = Vec::new();
-        let env = |name: &str| (around.env)(name).filter(|value| !value.is_empty());
+impl ProviderSettings {
+    /// Resolves all settings, or returns diagnostics for those that are missing or invalid. The caller must
+    /// handle unknown values first.
+    pub fn resolve(
+        config: &AttributeMap,
+        environment: &ProcessEnvironment<'_>,
+    ) -> Result<ProviderSettings, Vec<Diagnostic>> {
+        let mut diagnostics = Vec::new();
+        let env = |name: &str| (environment.env)(name).filter(|value| !value.is_empty());
         let given = |attribute: &str, variable: &str| {
             config.text(attribute).map(str::to_owned).or_else(|| env(variable))
         };
 
-        let server = match given("server", "ROADSTEAD_SERVER").map(|text| server_from(&text)) {
+        let server = match given("server", "ROADSTEAD_SERVER").map(|text| parse_server_url(&text)) {
             Some(Ok(server)) => Some(server),
-            Some(Err(why)) => {
-                wrong.push(Diagnostic::error("Invalid server", why).at("server"));
+            Some(Err(reason)) => {
+                diagnostics.push(Diagnostic::error("Invalid server", reason).at("server"));
                 None
             }
             None => None,
         };
-        let stored = stored(around, &env).filter(|stored| {
-            // Somebody else's server does not get this token.
+        let stored = find_stored_login(environment, &env).filter(|stored| {
+            // Never send the stored token to a different server.
             server.as_ref().is_none_or(|server| *server == stored.server)
         });
         let read = |path: &str, attribute: &str| {
-            let path = around.working_dir.join(path);
+            let path = environment.working_dir.join(path);
             std::fs::read_to_string(&path).map_err(|error| {
                 Diagnostic::error(
                     format!("Cannot read {attribute}"),
@@ -136,18 +140,19 @@ impl Settings {
                 .at(attribute)
             })
         };
-        // The block wins over the environment whole: `token_file` there is not overruled by ROADSTEAD_TOKEN.
+        // Any setting in the block overrides the environment. For example, `token_file` overrides
+        // `ROADSTEAD_TOKEN`.
         let mut secret = |value: &str, file: &str, value_env: &str, file_env: &str| {
-            let places = [
+            let sources = [
                 config.text(value).map(|text| Ok(text.to_owned())),
                 config.text(file).map(|path| read(path, file)),
                 env(value_env).map(Ok),
                 env(file_env).map(|path| read(&path, file)),
             ];
-            match places.into_iter().flatten().next()? {
+            match sources.into_iter().flatten().next()? {
                 Ok(text) => Some(text),
-                Err(finding) => {
-                    wrong.push(finding);
+                Err(diagnostic) => {
+                    diagnostics.push(diagnostic);
                     None
                 }
             }
@@ -157,13 +162,13 @@ impl Settings {
         let mut organization = given("organization", "ROADSTEAD_ORG").and_then(|text| {
             let parsed: Result<Slug, _> = text.parse();
             if parsed.is_err() {
-                let why = format!("{text:?} is not a valid organization name.");
-                wrong.push(Diagnostic::error("Invalid organization", why).at("organization"));
+                let reason = format!("{text:?} is not a valid organization name.");
+                diagnostics.push(Diagnostic::error("Invalid organization", reason).at("organization"));
             }
             parsed.ok()
         });
-        if !wrong.is_empty() {
-            return Err(wrong);
+        if !diagnostics.is_empty() {
+            return Err(diagnostics);
         }
 
         let server = server.or_else(|| stored.as_ref().map(|stored| stored.server.clone()));
@@ -172,13 +177,13 @@ impl Settings {
             organization = stored.as_ref().and_then(|stored| stored.organization.clone());
         }
         let ca = ca.or_else(|| stored.map(|stored| stored.ca_pem));
-        let mut missing = |what: &str, attribute: &str, variables: &str| {
+        let mut missing = |setting: &str, attribute: &str, variables: &str| {
             let detail = format!(
                 "Set `{attribute}` in the provider block or {variables} in the environment, sign in with \
                  `roadstead login`, or run Terraform in or below the directory of a running `roadstead \
                  up`."
             );
-            wrong.push(Diagnostic::error(format!("Missing {what}"), detail).at(attribute));
+            diagnostics.push(Diagnostic::error(format!("Missing {setting}"), detail).at(attribute));
         };
         let empty = |value: &Option<String>| value.as_deref().is_none_or(|text| text.trim().is_empty());
         if empty(&server) {
@@ -192,53 +197,56 @@ impl Settings {
             }
         }
         match (server, token, ca) {
-            (Some(server), Some(token), Some(ca_pem)) if wrong.is_empty() => {
-                Ok(Settings { server, ca_pem, token: token.trim().to_owned(), organization })
+            (Some(server), Some(token), Some(ca_pem)) if diagnostics.is_empty() => {
+                Ok(ProviderSettings { server, ca_pem, token: token.trim().to_owned(), organization })
             }
-            _ => Err(wrong),
+            _ => Err(diagnostics),
         }
     }
 }
 
-/// The folder of a `roadstead up` that is named, else the login, else the nearest such folder above the
-/// working directory that this user owns (another's could hand us a manager of theirs).
-fn stored(around: &Surroundings<'_>, env: &dyn Fn(&str) -> Option<String>) -> Option<Stored> {
-    if let Some(folder) = env("ROADSTEAD_DATA") {
-        return from_folder(&around.working_dir.join(folder));
+/// Returns the credentials from `ROADSTEAD_DATA` if it is set, or else the stored login, or else the nearest
+/// `.roadstead` directory that this user owns. Another user's directory could point to a malicious manager.
+fn find_stored_login(
+    environment: &ProcessEnvironment<'_>,
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Option<StoredLogin> {
+    if let Some(dir) = env("ROADSTEAD_DATA") {
+        return from_data_dir(&environment.working_dir.join(dir));
     }
     if let Some(login) = from_login(env) {
         return Some(login);
     }
-    around
+    environment
         .working_dir
         .ancestors()
-        .map(|folder| folder.join(DATA_FOLDER))
-        .filter(|folder| is_ours(folder))
-        .find_map(|folder| from_folder(&folder))
+        .map(|dir| dir.join(DATA_DIR))
+        .filter(|dir| is_owned_by_current_user(dir))
+        .find_map(|dir| from_data_dir(&dir))
 }
 
-fn from_folder(folder: &Path) -> Option<Stored> {
-    let read = |name: &str| std::fs::read_to_string(folder.join(name)).ok();
-    Some(Stored {
-        server: server_from(&read("manager.url")?).ok()?,
+fn from_data_dir(dir: &Path) -> Option<StoredLogin> {
+    let read = |name: &str| std::fs::read_to_string(dir.join(name)).ok();
+    Some(StoredLogin {
+        server: parse_server_url(&read("manager.url")?).ok()?,
         token: read("admin.token")?,
         ca_pem: read("fleet-ca.pem")?,
         organization: None,
     })
 }
 
-/// What `roadstead login` keeps; one that is damaged is none.
-fn from_login(env: &dyn Fn(&str) -> Option<String>) -> Option<Stored> {
-    let folder = env("ROADSTEAD_CONFIG")
+/// Reads the login stored by `roadstead login`. A corrupt file is ignored.
+fn from_login(env: &dyn Fn(&str) -> Option<String>) -> Option<StoredLogin> {
+    let dir = env("ROADSTEAD_CONFIG")
         .map(PathBuf::from)
         .or_else(|| env("XDG_CONFIG_HOME").map(|config| Path::new(&config).join("roadstead")))
         .or_else(|| env("HOME").map(|home| Path::new(&home).join(".config/roadstead")))?;
-    let text = std::fs::read(folder.join("login.json")).ok()?;
-    let stored: Stored = serde_json::from_slice(&text).ok()?;
-    Some(Stored { server: server_from(&stored.server).ok()?, ..stored })
+    let text = std::fs::read(dir.join("login.json")).ok()?;
+    let stored: StoredLogin = serde_json::from_slice(&text).ok()?;
+    Some(StoredLogin { server: parse_server_url(&stored.server).ok()?, ..stored })
 }
 
-fn is_ours(path: &Path) -> bool {
+fn is_owned_by_current_user(path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
     std::fs::metadata(path).is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw())
 }
@@ -250,10 +258,10 @@ mod tests {
 
     use super::*;
 
-    /// A working directory two levels below a folder of `roadstead up`.
+    /// Creates a project with a `roadstead up` data directory, and a working directory two levels below it.
     fn project() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join(DATA_FOLDER);
+        let data = dir.path().join(DATA_DIR);
         fs::create_dir_all(&data).unwrap();
         for (name, text) in
             [("manager.url", "https://up:1\n"), ("admin.token", "rs_up\n"), ("fleet-ca.pem", "CA-up")]
@@ -270,37 +278,40 @@ mod tests {
 
     fn resolve(below: &str, config: &[(&str, &str)], env: &[(&str, &str)]) -> String {
         let dir = project();
-        let config = config.iter().fold(Object::default(), |object, (name, value)| object.with(name, *value));
+        let config =
+            config.iter().fold(AttributeMap::default(), |object, (name, value)| object.with(name, *value));
         let env: BTreeMap<&str, &str> = env.iter().copied().collect();
         let here = dir.path().display().to_string();
         let lookup = |name: &str| env.get(name).map(|value| value.replace("HERE", &here));
-        let around = Surroundings { env: &lookup, working_dir: dir.path().join(below) };
-        match Settings::resolve(&config, &around) {
+        let environment = ProcessEnvironment { env: &lookup, working_dir: dir.path().join(below) };
+        match ProviderSettings::resolve(&config, &environment) {
             Ok(settings) => {
                 let organization = settings.organization.map_or_else(String::new, |org| format!(" {org}"));
                 format!("{} {} {}{organization}", settings.server, settings.token, settings.ca_pem)
             }
-            Err(wrong) => wrong.iter().map(|one| one.summary.clone()).collect::<Vec<_>>().join(", "),
+            Err(diagnostics) => {
+                diagnostics.iter().map(|one| one.summary.clone()).collect::<Vec<_>>().join(", ")
+            }
         }
     }
 
     #[test]
-    fn each_item_comes_from_the_first_place_that_has_it() {
+    fn each_setting_comes_from_the_first_source_that_has_it() {
         let block = [("server", "https://block:1/"), ("token", "rs_block"), ("ca_cert", "CA-block")];
         let env = [
             ("ROADSTEAD_SERVER", "https://env:1"),
             ("ROADSTEAD_TOKEN", "rs_env"),
             ("ROADSTEAD_CA_CERT", "CA-env"),
         ];
-        for (config, env, wanted) in [
+        for (config, env, expected) in [
             (&block[..], &env[..], "https://block:1 rs_block CA-block"),
             (&[], &env, "https://env:1 rs_env CA-env"),
             (&[], &[], "https://up:1 rs_up CA-up"),
             (&[("organization", "acme")], &[], "https://up:1 rs_up CA-up acme"),
             (&[], &[("ROADSTEAD_ORG", "blue")], "https://up:1 rs_up CA-up blue"),
-            // The block's file wins over the environment's value.
+            // A file in the block overrides a value in the environment.
             (&[("token_file", "token")], &[("ROADSTEAD_TOKEN", "rs_env")], "https://up:1 rs_file CA-up"),
-            // The stored token is for the stored server alone.
+            // The stored token is used only for the stored server.
             (&[("server", "https://up:1")], &[], "https://up:1 rs_up CA-up"),
             (&[("server", "https://evil:1")], &[], "Missing API token, Missing manager CA certificate"),
             (&[], &[("ROADSTEAD_DATA", "nowhere")], "Missing manager address"),
@@ -312,13 +323,13 @@ mod tests {
             (&[("token_file", "missing")], &[], "Cannot read token_file"),
             (&[("organization", "../x")], &[], "Invalid organization"),
         ] {
-            assert_eq!(resolve("a/b", config, env), wanted, "{config:?} {env:?}");
+            assert_eq!(resolve("a/b", config, env), expected, "{config:?} {env:?}");
         }
     }
 
     #[test]
     fn secrets_are_not_printed() {
-        let settings = Settings {
+        let settings = ProviderSettings {
             server: "https://up:1".to_owned(),
             ca_pem: "CA".to_owned(),
             token: "rs_secret".to_owned(),

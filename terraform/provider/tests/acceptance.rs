@@ -1,5 +1,5 @@
-//! The real terraform and the real provider, against a manager in memory: what a person sees at each step,
-//! and what is left when something dies in the middle.
+//! Runs the real Terraform and the real provider against an in-memory manager. Checks the output of each
+//! step, and the state after a process is killed.
 
 mod fake;
 
@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{Terraform, children_of, words_of};
-use fake::{Fake, TOKEN};
+use dev_testkit::{TerraformWorkspace, children_of, command_line_of};
+use fake::{FakeManager, TOKEN};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
@@ -30,37 +30,38 @@ resource "roadstead_node_pool" "workers" {
 }
 "#;
 
-struct Stage {
-    // Dropped first: the provider's last calls should find a manager.
-    terraform: Terraform,
-    fake: Fake,
+struct TestSetup {
+    // Dropped first, so that the provider's last calls still reach the manager.
+    terraform: TerraformWorkspace,
+    fake: FakeManager,
     _runtime: tokio::runtime::Runtime,
 }
 
-fn stage() -> Result<Stage> {
+fn start_setup() -> Result<TestSetup> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let fake = Fake::start(&runtime)?;
-    let mut terraform = Terraform::new(Path::new(env!("CARGO_BIN_EXE_terraform-provider-roadstead")))?;
+    let fake = FakeManager::start(&runtime)?;
+    let mut terraform =
+        TerraformWorkspace::new(Path::new(env!("CARGO_BIN_EXE_terraform-provider-roadstead")))?;
     for (name, value) in [
         ("ROADSTEAD_SERVER", fake.server.as_str()),
         ("ROADSTEAD_TOKEN", TOKEN),
         ("ROADSTEAD_CA_CERT", &fake.ca_pem),
         ("ROADSTEAD_ORG", "acme"),
     ] {
-        terraform.set(name, value);
+        terraform.set_env(name, value);
     }
-    Ok(Stage { terraform, fake, _runtime: runtime })
+    Ok(TestSetup { terraform, fake, _runtime: runtime })
 }
 
-fn written(configuration: &str) -> Result<Stage> {
-    let stage = stage()?;
-    stage.terraform.write(configuration)?;
-    stage.terraform.init()?;
-    Ok(stage)
+fn setup_with(configuration: &str) -> Result<TestSetup> {
+    let setup = start_setup()?;
+    setup.terraform.write(configuration)?;
+    setup.terraform.init()?;
+    Ok(setup)
 }
 
 #[test]
-fn a_life_of_everything() -> Result<()> {
+fn creates_updates_replaces_and_destroys_all_resources() -> Result<()> {
     let rest = r#"
 resource "roadstead_join_token" "rack" {
   cluster     = roadstead_cluster.web.id
@@ -88,7 +89,7 @@ output "name" {
   value = data.roadstead_cluster.web.name
 }
 "#;
-    let Stage { terraform, fake, _runtime } = written(&format!("{WEB}{POOL}{rest}"))?;
+    let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{POOL}{rest}"))?;
     terraform.ok(&["validate"])?;
     let planned = terraform.plan()?;
     ensure!(planned.contains(&"roadstead_node_pool.workers: create".to_owned()), "{planned:?}");
@@ -99,13 +100,13 @@ output "name" {
     ensure!(terraform.output("kubeconfig")?.contains("client-key-data"));
     let id = terraform.attribute("roadstead_cluster.web", "id")?;
     assert_eq!(terraform.attribute("roadstead_node_pool.workers", "cluster_id")?, id);
-    assert_eq!(fake.world().pools[0]["taints"], json!([{"key": "gpu", "value": "", "effect": "NoSchedule"}]));
+    assert_eq!(fake.state().pools[0]["taints"], json!([{"key": "gpu", "value": "", "effect": "NoSchedule"}]));
     assert_eq!(terraform.attribute("roadstead_api_token.ci", "secret")?, "rs_secret1");
     // Secrets are not shown.
     let shown = terraform.ok(&["show", "-no-color"])?;
     ensure!(!shown.contains("rs_secret1") && !shown.contains("0123456789abcdef"), "{shown}");
 
-    // In place: names, labels, sizes.
+    // Update names, labels and sizes in place.
     let changed = format!("{WEB}{POOL}{rest}")
         .replace("name   = \"web\"", "name   = \"shop\"")
         .replace("team = \"red\"", "team = \"blue\"")
@@ -117,48 +118,48 @@ output "name" {
         ["roadstead_cluster.web: update", "roadstead_node_pool.workers: update"]
     );
     terraform.apply()?;
-    // `name` of the data source is read before the change is applied, and follows with the next apply.
+    // The data source reads `name` before the change is applied, so it catches up in the next apply.
     terraform.apply()?;
     ensure!(terraform.plan()?.is_empty(), "after a change in place: {:?}", terraform.plan()?);
     assert_eq!(terraform.attribute("roadstead_cluster.web", "id")?, id);
-    assert_eq!(fake.world().clusters[0]["name"], "shop");
-    assert_eq!(fake.world().pools[0]["size"], 3);
+    assert_eq!(fake.state().clusters[0]["name"], "shop");
+    assert_eq!(fake.state().pools[0]["size"], 3);
 
-    // Replacing.
+    // Replace.
     terraform.write(&changed.replace("effect = \"NoSchedule\"", "effect = \"NoExecute\""))?;
     assert_eq!(terraform.plan()?, ["roadstead_node_pool.workers: delete+create"]);
 
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
-    let world = fake.world();
-    ensure!(world.clusters.is_empty() && world.pools.is_empty());
-    ensure!(world.tokens.is_empty() && world.join_tokens.is_empty());
+    let state = fake.state();
+    ensure!(state.clusters.is_empty() && state.pools.is_empty());
+    ensure!(state.tokens.is_empty() && state.join_tokens.is_empty());
     Ok(())
 }
 
 #[test]
-fn what_changes_outside_is_planned_back() -> Result<()> {
-    let Stage { terraform, fake, _runtime } = written(&format!("{WEB}{POOL}"))?;
+fn corrects_drift() -> Result<()> {
+    let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{POOL}"))?;
     terraform.apply()?;
-    fake.world().clusters[0]["labels"] = json!({"team": "green", "hand": "made"});
-    fake.world().pools[0]["size"] = 7.into();
+    fake.state().clusters[0]["labels"] = json!({"team": "green", "hand": "made"});
+    fake.state().pools[0]["size"] = 7.into();
     assert_eq!(terraform.plan()?, ["roadstead_cluster.web: update", "roadstead_node_pool.workers: update"]);
     terraform.apply()?;
-    assert_eq!(fake.world().clusters[0]["labels"], json!({"team": "red"}));
-    assert_eq!(fake.world().pools[0]["size"], 2);
+    assert_eq!(fake.state().clusters[0]["labels"], json!({"team": "red"}));
+    assert_eq!(fake.state().pools[0]["size"], 2);
 
-    fake.world().pools.clear();
+    fake.state().pools.clear();
     assert_eq!(terraform.plan()?, ["roadstead_node_pool.workers: create"]);
-    fake.world().clusters.clear();
+    fake.state().clusters.clear();
     assert_eq!(terraform.plan()?, ["roadstead_cluster.web: create", "roadstead_node_pool.workers: create"]);
     terraform.apply()?;
-    assert_eq!(fake.world().clusters.len(), 1);
+    assert_eq!(fake.state().clusters.len(), 1);
     ensure!(terraform.plan()?.is_empty());
     Ok(())
 }
 
 #[test]
-fn what_exists_is_imported() -> Result<()> {
-    let Stage { terraform, fake, _runtime } = written(&format!("{WEB}{POOL}"))?;
+fn imports_existing_resources() -> Result<()> {
+    let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{POOL}"))?;
     terraform.apply()?;
     for address in ["roadstead_node_pool.workers", "roadstead_cluster.web"] {
         terraform.ok(&["state", "rm", address])?;
@@ -166,8 +167,8 @@ fn what_exists_is_imported() -> Result<()> {
     terraform.ok(&["import", "-no-color", "roadstead_cluster.web", "acme/web"])?;
     terraform.ok(&["import", "-no-color", "roadstead_node_pool.workers", "acme/web/workers"])?;
     ensure!(terraform.plan()?.is_empty(), "{:?}", terraform.plan()?);
-    assert_eq!(fake.world().changes.len(), 2, "an import changes nothing: {:?}", fake.world().changes);
-    for (address, id, wanted) in [
+    assert_eq!(fake.state().changes.len(), 2, "an import changes nothing: {:?}", fake.state().changes);
+    for (address, id, expected) in [
         ("roadstead_cluster.two", "web", "does not have the form ORGANIZATION/CLUSTER"),
         ("roadstead_cluster.two", "acme/none", "no such cluster"),
         ("roadstead_cluster.two", "other/web", "no such organization"),
@@ -175,22 +176,22 @@ fn what_exists_is_imported() -> Result<()> {
         terraform.write(&format!(
             "{WEB}{POOL}resource \"roadstead_cluster\" \"two\" {{\n  name = \"two\"\n}}\n"
         ))?;
-        let said = terraform.complaint(&["import", "-no-color", address, id])?;
-        ensure!(said.contains(wanted), "{id}: {said}");
+        let stderr = terraform.error_output(&["import", "-no-color", address, id])?;
+        ensure!(stderr.contains(expected), "{id}: {stderr}");
     }
     Ok(())
 }
 
 #[test]
-fn what_is_wrong_is_said_where_it_is() -> Result<()> {
-    let Stage { terraform, fake, _runtime } = written("")?;
+fn errors_name_the_problem_and_its_location() -> Result<()> {
+    let TestSetup { terraform, fake, _runtime } = setup_with("")?;
     let cluster = |rest: &str| format!("resource \"roadstead_cluster\" \"x\" {{\n{rest}\n}}\n");
     let pool = |rest: &str| {
         format!(
             "resource \"roadstead_node_pool\" \"x\" {{\n  cluster = \"web\"\n  name = \"p\"\n{rest}\n}}\n"
         )
     };
-    for (configuration, wanted) in [
+    for (configuration, expected) in [
         (cluster("name = \"../x\""), "with roadstead_cluster.x, on main.tf line 7"),
         (cluster("name = \"../x\""), "\"../x\" is not a valid name"),
         (cluster("name = \"x\"\nreplicas = 2"), "The number of replicas must be 1, 3 or 5, not 2."),
@@ -223,79 +224,80 @@ fn what_is_wrong_is_said_where_it_is() -> Result<()> {
         ),
     ] {
         terraform.write(&configuration)?;
-        let said = terraform.complaint(&["apply", "-auto-approve", "-no-color"])?;
-        ensure!(said.contains(wanted), "{configuration}\n{said}");
+        let stderr = terraform.error_output(&["apply", "-auto-approve", "-no-color"])?;
+        ensure!(stderr.contains(expected), "{configuration}\n{stderr}");
     }
-    ensure!(fake.world().clusters.is_empty() && fake.world().pools.is_empty());
+    ensure!(fake.state().clusters.is_empty() && fake.state().pools.is_empty());
 
-    // The manager says no, or is not there.
+    // The manager rejects the request or fails.
     terraform.write(WEB)?;
-    for (status, wanted) in
+    for (status, expected) in
         [(403, "role does not allow this action"), (500, "See the manager's log for details")]
     {
-        fake.world().refuse = Some(status);
-        let said = terraform.complaint(&["apply", "-auto-approve", "-no-color"])?;
-        ensure!(said.contains("not today") && said.contains(wanted), "{status}: {said}");
+        fake.state().reject_with = Some(status);
+        let stderr = terraform.error_output(&["apply", "-auto-approve", "-no-color"])?;
+        ensure!(stderr.contains("not today") && stderr.contains(expected), "{status}: {stderr}");
     }
-    fake.world().refuse = None;
-    fake.world().clusters.push(json!({
+    fake.state().reject_with = None;
+    fake.state().clusters.push(json!({
         "id": "01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10", "organization": "acme", "name": "web", "state": "ready",
         "kubernetes_version": "v1.36.0", "server_name": "x", "created_at": "2026-01-01T00:00:00Z",
     }));
-    let said = terraform.complaint(&["apply", "-auto-approve", "-no-color"])?;
-    ensure!(said.contains("terraform import"), "{said}");
+    let stderr = terraform.error_output(&["apply", "-auto-approve", "-no-color"])?;
+    ensure!(stderr.contains("terraform import"), "{stderr}");
     Ok(())
 }
 
 #[test]
-fn a_version_is_not_changed_by_losing_the_cluster() -> Result<()> {
-    let Stage { terraform, fake, _runtime } = written(WEB)?;
+fn version_change_is_rejected_instead_of_replacing_the_cluster() -> Result<()> {
+    let TestSetup { terraform, fake, _runtime } = setup_with(WEB)?;
     terraform.apply()?;
     terraform.write(&WEB.replace("name ", "kubernetes_version = \"v1.35.0\"\n  name "))?;
-    let said = terraform.complaint(&["plan", "-no-color"])?;
-    ensure!(said.contains("cannot change from v1.36.0 to v1.35.0") && said.contains("taint"), "{said}");
-    assert_eq!(fake.world().clusters.len(), 1);
+    let stderr = terraform.error_output(&["plan", "-no-color"])?;
+    ensure!(stderr.contains("cannot change from v1.36.0 to v1.35.0") && stderr.contains("taint"), "{stderr}");
+    assert_eq!(fake.state().clusters.len(), 1);
     Ok(())
 }
 
 #[test]
-fn a_provider_configured_by_what_is_not_made_yet_is_tolerated() -> Result<()> {
-    // The organisation is known only after the apply of something else.
+fn tolerates_unknown_provider_configuration() -> Result<()> {
+    // The organization is known only after another resource has been applied.
     let configuration = format!(
         "resource \"terraform_data\" \"org\" {{\n  input = \"acme\"\n}}\n\
          provider \"roadstead\" {{\n  organization = terraform_data.org.output\n}}\n{WEB}"
     );
-    let Stage { terraform, fake, _runtime } = written(&configuration)?;
+    let TestSetup { terraform, fake, _runtime } = setup_with(&configuration)?;
     let planned = terraform.plan()?;
     ensure!(planned.contains(&"roadstead_cluster.web: create".to_owned()), "{planned:?}");
     terraform.apply()?;
-    assert_eq!(fake.world().clusters[0]["organization"], "acme");
+    assert_eq!(fake.state().clusters[0]["organization"], "acme");
     ensure!(terraform.plan()?.is_empty());
     Ok(())
 }
 
 #[test]
-fn waiting_ends_and_leaves_nothing_unknown() -> Result<()> {
+fn timed_out_creation_leaves_a_tainted_resource() -> Result<()> {
     let pool = POOL.replace("size    = 2", "size = 2\n  timeouts = { create = \"2s\", update = \"2s\" }");
-    let Stage { terraform, fake, _runtime } = written(&format!("{WEB}{pool}"))?;
-    fake.world().pool_state = Some(("provisioning", "no room at the inn"));
-    let said = terraform.complaint(&["apply", "-auto-approve", "-no-color"])?;
-    ensure!(said.contains("0 of 2 nodes are Ready no room at the inn"), "{said}");
-    ensure!(said.contains("terraform untaint"), "{said}");
-    // It is in the state, and can be kept.
+    let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{pool}"))?;
+    fake.state().pool_state = Some(("provisioning", "no room at the inn"));
+    let stderr = terraform.error_output(&["apply", "-auto-approve", "-no-color"])?;
+    ensure!(stderr.contains("0 of 2 nodes are Ready no room at the inn"), "{stderr}");
+    ensure!(stderr.contains("terraform untaint"), "{stderr}");
+    // The pool is in the state, so it can be kept.
     terraform.ok(&["untaint", "roadstead_node_pool.workers"])?;
-    fake.world().pool_state = None;
-    fake.world().pools[0]["state"] = "ready".into();
-    fake.world().pools[0]["ready"] = 2.into();
+    fake.state().pool_state = None;
+    fake.state().pools[0]["state"] = "ready".into();
+    fake.state().pools[0]["ready"] = 2.into();
     terraform.apply()?;
-    assert_eq!(fake.world().pools.len(), 1);
+    assert_eq!(fake.state().pools.len(), 1);
     ensure!(terraform.plan()?.is_empty(), "{:?}", terraform.plan()?);
     Ok(())
 }
 
-/// The apply is killed when the manager has made the things and Terraform does not know; then it is run again.
+/// Kills the apply after the manager has created the resources but before Terraform knows, and then applies
+/// again.
 #[test]
-fn a_killed_apply_makes_no_twins() -> Result<()> {
+fn killed_apply_creates_no_duplicates() -> Result<()> {
     let tokens = r#"
 resource "roadstead_api_token" "one" {
   description = "twin"
@@ -306,93 +308,94 @@ resource "roadstead_api_token" "two" {
   role        = "viewer"
 }
 "#;
-    for who in ["provider", "terraform and provider"] {
-        let Stage { terraform, fake, _runtime } = written(&format!("{WEB}{tokens}"))?;
-        fake.world().silent = true;
+    for killed in ["provider", "terraform and provider"] {
+        let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{tokens}"))?;
+        fake.state().drop_responses = true;
         let mut apply = terraform.start_apply()?;
         let deadline = Instant::now() + Duration::from_secs(60);
-        while fake.world().clusters.is_empty() || fake.world().tokens.len() < 2 {
-            ensure!(Instant::now() < deadline, "nothing was created: {:?}", fake.world().changes);
+        while fake.state().clusters.is_empty() || fake.state().tokens.len() < 2 {
+            ensure!(Instant::now() < deadline, "nothing was created: {:?}", fake.state().changes);
             std::thread::sleep(Duration::from_millis(10));
         }
         let parent = i32::try_from(apply.id())?;
         let provider = children_of(parent)?
             .into_iter()
-            .find(|pid| words_of(*pid)[0].contains("terraform-provider-roadstead"))
+            .find(|pid| command_line_of(*pid)[0].contains("terraform-provider-roadstead"))
             .context("no provider process is running")?;
-        if who != "provider" {
+        if killed != "provider" {
             apply.kill()?;
         }
         kill(Pid::from_raw(provider), Signal::SIGKILL)?;
         ensure!(!apply.wait()?.success());
         ensure!(terraform.state()?.is_empty(), "{:?}", terraform.state()?);
 
-        fake.world().silent = false;
-        let made = fake.world().clusters[0]["id"].clone();
+        fake.state().drop_responses = false;
+        let created = fake.state().clusters[0]["id"].clone();
         terraform.apply()?;
-        let world = fake.world();
-        assert_eq!(world.clusters.len(), 1, "{who}: {:?}", world.changes);
-        assert_eq!(world.tokens.len(), 2, "{who}: {:?}", world.changes);
-        drop(world);
-        assert_eq!(made, *terraform.attribute("roadstead_cluster.web", "id")?);
+        let state = fake.state();
+        assert_eq!(state.clusters.len(), 1, "{killed}: {:?}", state.changes);
+        assert_eq!(state.tokens.len(), 2, "{killed}: {:?}", state.changes);
+        drop(state);
+        assert_eq!(created, *terraform.attribute("roadstead_cluster.web", "id")?);
         assert_ne!(
             terraform.attribute("roadstead_api_token.one", "id")?,
             terraform.attribute("roadstead_api_token.two", "id")?
         );
         ensure!(terraform.plan()?.is_empty());
 
-        // A note that is left does not bring back what was deleted since.
-        fake.world().clusters.clear();
+        // A leftover journal entry must not bring back a resource that has since been deleted.
+        fake.state().clusters.clear();
         terraform.apply()?;
-        assert_ne!(made, *terraform.attribute("roadstead_cluster.web", "id")?);
+        assert_ne!(created, *terraform.attribute("roadstead_cluster.web", "id")?);
     }
     Ok(())
 }
 
-/// A manager that died in the middle of a creation and is back says for some seconds that it is at it still. That
-/// is no refusal: taken for one, the next apply would find the name taken, by what this one had made.
+/// A manager that crashed during a creation reports it as in progress for a few seconds after restarting.
+/// This must not be treated as a rejection, or the next apply would conflict with the resource that this one
+/// created.
 #[test]
-fn a_creation_that_goes_on_is_waited_for() -> Result<()> {
-    let Stage { terraform, fake, _runtime } = written(WEB)?;
-    fake.world().still_running = 8;
+fn waits_for_a_creation_that_is_still_in_progress() -> Result<()> {
+    let TestSetup { terraform, fake, _runtime } = setup_with(WEB)?;
+    fake.state().still_running = 8;
     terraform.apply()?;
-    assert_eq!(fake.world().changes, ["POST /api/v1/organizations/acme/clusters"]);
-    assert_eq!(fake.world().still_running, 0);
+    assert_eq!(fake.state().changes, ["POST /api/v1/organizations/acme/clusters"]);
+    assert_eq!(fake.state().still_running, 0);
     ensure!(terraform.plan()?.is_empty(), "{:?}", terraform.plan()?);
     Ok(())
 }
 
 #[test]
-fn a_provider_alone_says_what_it_is() -> Result<()> {
+fn running_the_provider_directly_prints_an_explanation() -> Result<()> {
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_terraform-provider-roadstead")).output()?;
     ensure!(!output.status.success());
-    let said = String::from_utf8(output.stderr)?;
-    ensure!(said.contains("cannot be run directly"), "{said}");
+    let stderr = String::from_utf8(output.stderr)?;
+    ensure!(stderr.contains("cannot be run directly"), "{stderr}");
     Ok(())
 }
 
-/// A provider whose Terraform was killed goes too, and takes its socket along.
+/// If Terraform is killed, the provider exits and removes its socket.
 #[test]
-fn nothing_stays_behind_a_killed_terraform() -> Result<()> {
-    let Stage { mut terraform, fake, _runtime } = written(WEB)?;
-    let sockets = terraform.folder().join("sockets");
+fn provider_exits_and_cleans_up_when_terraform_is_killed() -> Result<()> {
+    let TestSetup { mut terraform, fake, _runtime } = setup_with(WEB)?;
+    let sockets = terraform.work_dir().join("sockets");
     std::fs::create_dir(&sockets)?;
-    terraform.set("TMPDIR", &sockets.display().to_string());
-    fake.world().silent = true;
+    terraform.set_env("TMPDIR", &sockets.display().to_string());
+    fake.state().drop_responses = true;
     let mut apply = terraform.start_apply()?;
     let deadline = Instant::now() + Duration::from_secs(60);
-    while fake.world().clusters.is_empty() {
+    while fake.state().clusters.is_empty() {
         ensure!(Instant::now() < deadline, "nothing was created");
         std::thread::sleep(Duration::from_millis(10));
     }
     let providers: Vec<i32> = children_of(i32::try_from(apply.id())?)?
         .into_iter()
-        .filter(|pid| words_of(*pid)[0].contains("terraform-provider-roadstead"))
+        .filter(|pid| command_line_of(*pid)[0].contains("terraform-provider-roadstead"))
         .collect();
     ensure!(!providers.is_empty());
     apply.kill()?;
     apply.wait()?;
-    let ended = |pid: &i32| !words_of(*pid)[0].contains("terraform-provider");
+    let ended = |pid: &i32| !command_line_of(*pid)[0].contains("terraform-provider");
     let left = || std::fs::read_dir(&sockets).map(|found| found.count()).unwrap_or_default();
     while !providers.iter().all(ended) || left() > 0 {
         ensure!(Instant::now() < deadline, "still there: {providers:?}, {} sockets", left());

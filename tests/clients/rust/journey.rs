@@ -1,6 +1,7 @@
-//! What people do with kube-rs, against a cluster of ours: the same steps as the journeys in the other languages.
+//! Typical use of kube-rs against a Roadstead cluster. The steps match the client tests in the other
+//! languages.
 //!
-//! Not here: the server's every rule; this is about what the client makes of its answers.
+//! Not here: the server's detailed rules. This tests how the client handles the responses.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -30,8 +31,8 @@ use tokio::task::JoinHandle;
 
 const NAMESPACE: &str = "rust";
 
-/// `pod` is one whose first container has a shell.
-pub async fn walk(kubeconfig: Kubeconfig, pod: Option<&str>) -> Result<()> {
+/// Runs all steps. `pod` names a pod whose first container has a shell.
+pub async fn run(kubeconfig: Kubeconfig, pod: Option<&str>) -> Result<()> {
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     let client = Client::try_from(config)?;
     let namespaces: Api<Namespace> = Api::all(client.clone());
@@ -67,9 +68,9 @@ fn map(name: &str, data: Value) -> Result<ConfigMap> {
     from(json!({"metadata": {"name": name, "labels": {"made": "here"}}, "data": data}))
 }
 
-/// The call must fail with this code; gives the message.
-fn refused<T>(code: u16, answer: Result<T, kube::Error>) -> Result<String> {
-    match answer {
+/// Checks that the call failed with this status code, and returns the message.
+fn expect_status<T>(code: u16, result: Result<T, kube::Error>) -> Result<String> {
+    match result {
         Err(kube::Error::Api(status)) if status.code == code => Ok(status.message.clone()),
         Err(other) => bail!("{other} instead of {code}"),
         Ok(_) => bail!("expected status {code}, but the request succeeded"),
@@ -81,8 +82,8 @@ async fn create_and_replace(client: &Client) -> Result<()> {
     for number in 0..5 {
         api.create(&PostParams::default(), &map(&format!("c{number}"), json!({"n": "1"}))?).await?;
     }
-    refused(409, api.create(&PostParams::default(), &map("c0", json!({}))?).await)?;
-    refused(422, api.create(&PostParams::default(), &map("Not A Name", json!({}))?).await)?;
+    expect_status(409, api.create(&PostParams::default(), &map("c0", json!({}))?).await)?;
+    expect_status(422, api.create(&PostParams::default(), &map("Not A Name", json!({}))?).await)?;
     let (mut names, mut pages) = (Vec::new(), ListParams::default().labels("made").limit(2));
     loop {
         let page = api.list(&pages).await?;
@@ -96,43 +97,43 @@ async fn create_and_replace(client: &Client) -> Result<()> {
     let mut read = api.get("c0").await?;
     read.data = Some(BTreeMap::from([("n".to_owned(), "2".to_owned())]));
     api.replace("c0", &PostParams::default(), &read).await?;
-    let why = refused(409, api.replace("c0", &PostParams::default(), &read).await)?;
-    ensure!(why.contains("the object has been modified"), "{why}");
+    let message = expect_status(409, api.replace("c0", &PostParams::default(), &read).await)?;
+    ensure!(message.contains("the object has been modified"), "{message}");
     Ok(())
 }
 
 async fn watch(client: &Client) -> Result<()> {
     let api = maps(client);
-    // Both ways that informers begin: a list and then a watch, and a watch that streams the list.
+    // Informers start in two ways: a list followed by a watch, or a watch that streams the list.
     for (name, config) in
         [("listed", watcher::Config::default()), ("streamed", watcher::Config::default().streaming_lists())]
     {
         let mut events = watcher::watcher(api.clone(), config.labels("made")).boxed();
-        let mut seen = 0;
+        let mut initial_count = 0;
         loop {
             match events.try_next().await?.ok_or_else(|| anyhow!("the watch ended"))? {
                 watcher::Event::Init => {}
-                watcher::Event::InitApply(_) => seen += 1,
+                watcher::Event::InitApply(_) => initial_count += 1,
                 watcher::Event::InitDone => break,
                 other => bail!("{other:?} before the list has ended"),
             }
         }
-        ensure!(seen == 5, "{name}: {seen} initial objects");
+        ensure!(initial_count == 5, "{name}: {initial_count} initial objects");
         api.create(&PostParams::default(), &map(name, json!({}))?).await?;
         api.delete(name, &DeleteParams::default()).await?;
-        let made = events.try_next().await?;
+        let created = events.try_next().await?;
         ensure!(
-            matches!(&made, Some(watcher::Event::Apply(made)) if made.metadata.name.as_deref() == Some(name))
+            matches!(&created, Some(watcher::Event::Apply(created)) if created.metadata.name.as_deref() == Some(name))
         );
-        let gone = events.try_next().await?;
-        ensure!(matches!(gone, Some(watcher::Event::Delete(_))), "{gone:?}");
+        let deleted = events.try_next().await?;
+        ensure!(matches!(deleted, Some(watcher::Event::Delete(_))), "{deleted:?}");
     }
     Ok(())
 }
 
 async fn patches(client: &Client) -> Result<()> {
     let api = maps(client);
-    let changed = |made: ConfigMap| serde_json::to_value(made.data).unwrap_or_default();
+    let changed = |created: ConfigMap| serde_json::to_value(created.data).unwrap_or_default();
     api.create(&PostParams::default(), &map("patched", json!({"a": "1", "b": "2"}))?).await?;
     let plain = PatchParams::default();
     let merged = api.patch("patched", &plain, &Patch::Merge(json!({"data": {"a": null, "c": "3"}}))).await?;
@@ -147,8 +148,8 @@ async fn patches(client: &Client) -> Result<()> {
         api.patch("applied", &params, &Patch::Apply(config)).await
     };
     apply("ann", json!({"a": "1", "b": "1"}), false).await?;
-    let why = refused(409, apply("bob", json!({"a": "2"}), false).await)?;
-    ensure!(why == "Apply failed with 1 conflict: conflict with \"ann\": .data.a", "{why}");
+    let message = expect_status(409, apply("bob", json!({"a": "2"}), false).await)?;
+    ensure!(message == "Apply failed with 1 conflict: conflict with \"ann\": .data.a", "{message}");
     apply("bob", json!({"a": "2"}), true).await?;
     let left = apply("ann", json!({}), false).await?;
     ensure!(changed(left) == json!({"a": "2"}), "fields that a manager no longer applies must be removed");
@@ -167,16 +168,16 @@ async fn custom_objects(client: &Client) -> Result<()> {
                 "status": {"type": "object", "properties": {"ready": {"type": "boolean"}}}}}}}]}});
     definitions.create(&PostParams::default(), &from(definition)?).await?;
     await_condition(definitions.clone(), name, conditions::is_crd_established()).await?;
-    let of = ApiResource::from_gvk_with_plural(
+    let resource = ApiResource::from_gvk_with_plural(
         &GroupVersionKind::gvk("rust.example.com", "v1", "Widget"),
         "widgets",
     );
-    let api: Api<DynamicObject> = Api::namespaced_with(client.clone(), NAMESPACE, &of);
-    let made = DynamicObject::new("w", &of).data(json!({"spec": {"size": 3}}));
-    let made = api.create(&PostParams::default(), &made).await?;
-    ensure!(made.data["spec"] == json!({"size": 3, "colour": "red"}), "{}", made.data);
+    let api: Api<DynamicObject> = Api::namespaced_with(client.clone(), NAMESPACE, &resource);
+    let created = DynamicObject::new("w", &resource).data(json!({"spec": {"size": 3}}));
+    let created = api.create(&PostParams::default(), &created).await?;
+    ensure!(created.data["spec"] == json!({"size": 3, "colour": "red"}), "{}", created.data);
     let plain = PatchParams::default();
-    refused(422, api.patch("w", &plain, &Patch::Merge(json!({"spec": {"size": 0}}))).await)?;
+    expect_status(422, api.patch("w", &plain, &Patch::Merge(json!({"spec": {"size": 0}}))).await)?;
     let status = Patch::Merge(json!({"status": {"ready": true}, "spec": {"size": 9}}));
     let patched = api.patch_status("w", &plain, &status).await?;
     ensure!((&patched.data["spec"]["size"], &patched.data["status"]["ready"]) == (&json!(3), &json!(true)));
@@ -184,8 +185,8 @@ async fn custom_objects(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Two who want to lead, by client-go's rules: the holder writes the Lease again and again, a conflict says that somebody
-/// was faster, and who stops lets go of it.
+/// Two candidates follow client-go's rules: the holder keeps renewing the Lease, a conflict means that
+/// another writer was first, and a candidate releases the Lease when it stops.
 async fn leader_election(client: &Client) -> Result<()> {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
     let lease = json!({"metadata": {"name": "election"}, "spec": {"leaseDurationSeconds": 60}});
@@ -203,11 +204,11 @@ async fn leader_election(client: &Client) -> Result<()> {
     };
     let (stop_first, first) = candidate(&leases, "first");
     ensure!(next_after(None).await?.as_deref() == Some("first"));
-    refused(409, write(&leases, &free, Some("late")).await)?;
+    expect_status(409, write(&leases, &free, Some("late")).await)?;
     let (stop_second, second) = candidate(&leases, "second");
     drop(stop_first);
     first.await??;
-    // Nobody takes it from its holder: between the two it was free.
+    // The Lease is never taken from its holder, so it is free between the two.
     ensure!(next_after(Some("first")).await?.is_none());
     ensure!(next_after(None).await?.as_deref() == Some("second"));
     drop(stop_second);
@@ -220,15 +221,15 @@ fn holder(lease: &Lease) -> Option<String> {
     lease.spec.as_ref()?.holder_identity.clone()
 }
 
-async fn write(leases: &Api<Lease>, seen: &Lease, holder: Option<&str>) -> Result<Lease, kube::Error> {
-    let mut lease = seen.clone();
+async fn write(leases: &Api<Lease>, observed: &Lease, holder: Option<&str>) -> Result<Lease, kube::Error> {
+    let mut lease = observed.clone();
     let spec = lease.spec.get_or_insert_default();
     spec.holder_identity = holder.map(str::to_owned);
     spec.renew_time = Some(MicroTime(Timestamp::now()));
     leases.replace("election", &PostParams::default(), &lease).await
 }
 
-/// Leads when it can, until the sender is dropped.
+/// Runs a candidate that acquires the Lease when it is free, until the sender is dropped.
 fn candidate(leases: &Api<Lease>, name: &'static str) -> (oneshot::Sender<()>, JoinHandle<Result<()>>) {
     let (stop, mut stopped) = oneshot::channel();
     let leases = leases.clone();
@@ -255,14 +256,14 @@ fn candidate(leases: &Api<Lease>, name: &'static str) -> (oneshot::Sender<()>, J
 
 async fn execute(client: &Client, pod: &str) -> Result<()> {
     let pods: Api<Pod> = Api::default_namespaced(client.clone());
-    let words = ["sh", "-c", "echo out; echo err >&2; exit 3"];
-    let mut session = pods.exec(pod, words, &AttachParams::default().stderr(true)).await?;
-    let (mut said, mut complained) = (String::new(), String::new());
-    let stdout = session.stdout().ok_or_else(|| anyhow!("no output"))?.read_to_string(&mut said).await;
+    let command = ["sh", "-c", "echo out; echo err >&2; exit 3"];
+    let mut session = pods.exec(pod, command, &AttachParams::default().stderr(true)).await?;
+    let (mut out, mut err) = (String::new(), String::new());
+    let stdout = session.stdout().ok_or_else(|| anyhow!("no output"))?.read_to_string(&mut out).await;
     let status = session.take_status().ok_or_else(|| anyhow!("no status"))?;
-    session.stderr().ok_or_else(|| anyhow!("no stderr stream"))?.read_to_string(&mut complained).await?;
+    session.stderr().ok_or_else(|| anyhow!("no stderr stream"))?.read_to_string(&mut err).await?;
     stdout?;
-    ensure!((said.as_str(), complained.as_str()) == ("out\n", "err\n"), "{said:?} {complained:?}");
+    ensure!((out.as_str(), err.as_str()) == ("out\n", "err\n"), "{out:?} {err:?}");
     let status = status.await.ok_or_else(|| anyhow!("no exit status was received"))?;
     let causes = status.details.and_then(|details| details.causes).unwrap_or_default();
     let code = causes.into_iter().find(|cause| cause.reason.as_deref() == Some("ExitCode"));

@@ -1,8 +1,8 @@
-//! Three cells with one cluster on all of them, and the means to harm each.
+//! Three cells that host one cluster, with fault injection for each cell.
 //!
-//! `up` founds the cluster and is stopped; the cells are then started one by one, without manager or gateway. Each
-//! has a file system, a wall clock, and a group id by which the packet filter knows it. All of that is in
-//! namespaces that end with the test.
+//! `up` creates the cluster and is then stopped. The cells are started individually, without a manager or
+//! gateway. Each has its own file system, wall clock and group ID, by which the packet filter identifies it.
+//! Everything runs in namespaces that end with the test.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options, alone};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, rerun_in_namespaces};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -22,28 +22,29 @@ use crate::eventually;
 pub const ALL: [usize; 3] = [0, 1, 2];
 const FIRST_GID: u32 = 61_000;
 
-pub struct Cells {
+pub struct TestCells {
     processes: [Option<Child>; 3],
-    fleet: Fleet,
-    /// The cluster's id.
+    fleet: TestFleet,
+    /// The cluster's ID.
     pub cluster: String,
 }
 
-/// Runs `test`, whose full name is `name`, on cells that serve. Needs root.
-pub fn with_cells(name: &str, test: impl AsyncFnOnce(&mut Cells) -> Result<()>) -> Result<()> {
-    // The shell stays process 1: a cell takes that parent for a sign that its own has died.
-    let first = r#"ip link set lo up && "$0" --exact "$1" --nocapture; exit; "#;
+/// Runs `test`, whose full name is `name`, once all cells are serving. Requires root.
+pub fn with_cells(name: &str, test: impl AsyncFnOnce(&mut TestCells) -> Result<()>) -> Result<()> {
+    // The shell must remain PID 1, because a cell whose parent is PID 1 assumes that its real parent has
+    // died.
+    let setup_script = r#"ip link set lo up && "$0" --exact "$1" --nocapture; exit; "#;
     ensure!(std::thread::current().name().is_none_or(|own| own == name || own == "main"), "no test {name}");
-    if let Some(status) = alone(name, &["--net"], first)? {
+    if let Some(status) = rerun_in_namespaces(name, &["--net"], setup_script)? {
         ensure!(status.success(), "{status}");
         return Ok(());
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
-        let mut cells = Cells::found().await?;
+        let mut cells = TestCells::bootstrap().await?;
         let outcome = async {
             for cell in ALL {
-                cells.serves(cell).await?;
+                cells.wait_until_serving(cell).await?;
             }
             test(&mut cells).await
         };
@@ -51,13 +52,13 @@ pub fn with_cells(name: &str, test: impl AsyncFnOnce(&mut Cells) -> Result<()>) 
     })
 }
 
-impl Cells {
-    async fn found() -> Result<Cells> {
-        let mut fleet = Fleet::start(Options { cells: 3, ..Options::default() })?;
+impl TestCells {
+    async fn bootstrap() -> Result<TestCells> {
+        let mut fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
         let demo: base_ids::Slug = "demo".parse()?;
         let cluster = fleet.client()?.cluster(&demo, &demo).await?.id.to_string();
         fleet.stop()?;
-        let mut cells = Cells { processes: [None, None, None], fleet, cluster };
+        let mut cells = TestCells { processes: [None, None, None], fleet, cluster };
         for cell in ALL {
             let own_disk = r#"mv "$0" "$0.old"; mkdir "$0"; mount -t tmpfs -o size=192m disk "$0"
                 cp -a --sparse=never "$0.old/." "$0"; rm -r "$0.old""#;
@@ -87,11 +88,11 @@ impl Cells {
             ])
             .stdout(Stdio::null())
             .stderr(File::options().append(true).open(self.log_path(cell))?);
-        self.processes[cell] = Some(dev_testkit::start(command)?);
+        self.processes[cell] = Some(dev_testkit::spawn_child(command)?);
         Ok(())
     }
 
-    /// kill -9.
+    /// Kills the cell with SIGKILL.
     pub fn kill(&mut self, cell: usize) -> Result<()> {
         let mut process = self.processes[cell].take().context("the cell is not running")?;
         process.kill()?;
@@ -104,7 +105,8 @@ impl Cells {
         Ok(kill(Pid::from_raw(i32::try_from(process.id())?), signal)?)
     }
 
-    /// Every sync of the cell's log fails from a moment later on. The process that is returned ends with the cell.
+    /// Makes every sync of the cell's log fail, starting shortly after this call. The returned process exits
+    /// with the cell.
     pub fn fail_syncs(&self, cell: usize) -> Result<Child> {
         let process = self.processes[cell].as_ref().context("the cell is not running")?;
         let writer = fs::read_dir(format!("/proc/{}/task", process.id()))?
@@ -118,29 +120,29 @@ impl Cells {
             .context("failed to start strace; `cargo xtask packages` installs it")
     }
 
-    /// Whether the cell has ended by itself, with an error.
+    /// Returns true if the cell has exited by itself with an error.
     pub fn has_failed(&mut self, cell: usize) -> Result<bool> {
         let process = self.processes[cell].as_mut().context("the cell is not running")?;
         Ok(process.try_wait()?.is_some_and(|status| !status.success()))
     }
 
-    /// Applies an nftables statement to what `from` sends on the connection that it has dialled to `to`.
+    /// Applies an nftables statement to the packets that `from` sends on its outgoing connection to `to`.
     pub fn filter(&self, from: usize, to: usize, statement: &str) -> Result<()> {
         let (gid, port) = (FIRST_GID + from as u32, self.address(to, "rpc_listen")?.port());
         nft(&format!("add rule ip faults out meta skgid {gid} tcp dport {port} {statement}"))
     }
 
-    pub fn mend_links(&self) -> Result<()> {
+    pub fn heal_links(&self) -> Result<()> {
         nft("flush chain ip faults out")
     }
 
-    /// The cell's wall clock jumps there within a second or two.
+    /// Sets the offset of the cell's wall clock. It takes effect within two seconds.
     pub fn set_clock(&self, cell: usize, offset_seconds: i64) -> Result<()> {
         fs::write(self.path(cell, "clock.next"), format!("{offset_seconds:+}\n"))?;
         Ok(fs::rename(self.path(cell, "clock.next"), self.path(cell, "clock"))?)
     }
 
-    /// Changes the newest segment of the cell's log; returns the file's name.
+    /// Modifies the newest segment of the cell's log, and returns its file name.
     pub fn edit_log(&self, cell: usize, edit: impl FnOnce(&mut [u8])) -> Result<String> {
         let names = fs::read_dir(self.path(cell, "store/log"))?
             .filter_map(|file| file.ok()?.file_name().into_string().ok());
@@ -152,18 +154,18 @@ impl Cells {
         Ok(name)
     }
 
-    /// The cluster as this cell serves it.
+    /// Returns a client that connects directly to this cell's API server.
     pub fn api(&self, cell: usize) -> Result<ApiClient> {
         ApiClient::new(&Kubeconfig { address: self.address(cell, "api_listen")?, ..self.fleet.kubeconfig()? })
     }
 
-    /// Waits until the cell answers a linearizable read.
-    pub async fn serves(&self, cell: usize) -> Result<()> {
+    /// Waits until the cell serves a linearizable read.
+    pub async fn wait_until_serving(&self, cell: usize) -> Result<()> {
         let (api, path) = (self.api(cell)?, format!("{CONFIG_MAPS}?limit=1"));
         eventually(&format!("cell {cell} serves"), async || api.get(&path).await.map(drop)).await
     }
 
-    /// Every term in which a cell has begun to lead, and that cell, in order.
+    /// Returns each term in which a cell became leader, with that cell, in order.
     pub fn terms(&self) -> Vec<(u64, usize)> {
         let mut terms = Vec::new();
         for cell in ALL {
@@ -180,11 +182,11 @@ impl Cells {
         eventually("there is a leader", async || Ok(self.terms().last().context("no term")?.1)).await
     }
 
-    /// Waits for a line with all of `words` in the cell's log, behind its first `after` bytes.
-    pub async fn says(&self, cell: usize, after: usize, words: &[&str]) -> Result<()> {
-        eventually(&format!("cell {cell} logs {words:?}"), async || {
+    /// Waits for a line that contains all `fragments` in the cell's log, after its first `after` bytes.
+    pub async fn wait_for_log(&self, cell: usize, after: usize, fragments: &[&str]) -> Result<()> {
+        eventually(&format!("cell {cell} logs {fragments:?}"), async || {
             let log = self.log(cell);
-            let line = log[after..].lines().find(|line| words.iter().all(|word| line.contains(word)));
+            let line = log[after..].lines().find(|line| fragments.iter().all(|word| line.contains(word)));
             println!("cell {cell}: {}", line.context("no such line yet")?);
             Ok(())
         })
@@ -212,17 +214,18 @@ impl Cells {
     }
 }
 
-impl Drop for Cells {
+impl Drop for TestCells {
     fn drop(&mut self) {
         for cell in ALL {
-            // So that the folder can be removed; it may have ended, or never have been mounted.
+            // Unmount so that the directory can be removed. The cell may have exited, or the mount may not
+            // exist.
             let _ = self.kill(cell);
             let _ = nix::mount::umount(&self.path(cell, "store"));
         }
     }
 }
 
-/// The two cells that are not `cell`.
+/// Returns the two cells other than `cell`.
 pub fn others(cell: usize) -> [usize; 2] {
     [(cell + 1) % 3, (cell + 2) % 3]
 }

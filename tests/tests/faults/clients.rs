@@ -1,67 +1,72 @@
-//! Writers, readers and watchers on every cell, who contend for a few ConfigMaps and record a [`History`].
+//! Writers, readers and watchers on every cell. They contend for a few ConfigMaps and record a
+//! [`ClusterHistory`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use dev_invariants::{Event, Expect, History, Key, Request, Response, State, Version};
+use dev_invariants::{
+    ClientRequest, ClientResponse, ClusterHistory, HistoryKey, KeyValueState, MutationEvent, VersionedValue,
+    WritePrecondition,
+};
 use dev_testkit::ApiClient;
 use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::cells::{ALL, Cells};
+use crate::cells::{ALL, TestCells};
 use crate::eventually;
 
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const KEYS: Key = 4;
+const KEYS: HistoryKey = 4;
 const CLIENTS_PER_CELL: usize = 2;
-/// Writes that a cell has to acknowledge for [`Load::progress`].
-const PROGRESS: u64 = 8;
-/// Long enough for a request to a stopped cell to be answered when it goes on.
+/// Number of writes that a cell must acknowledge for [`ClientLoad::wait_for_progress`].
+const PROGRESS_WRITES: u64 = 8;
+/// Long enough for a paused cell to respond after it resumes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The clients of one round, whose objects carry its number.
-pub struct Load {
-    round: Arc<Round>,
+/// The clients of one round. Their objects are labeled with the round number.
+pub struct ClientLoad {
+    round: Arc<RoundState>,
     clients: JoinSet<Result<()>>,
     watchers: JoinSet<Result<()>>,
 }
 
-struct Round {
+struct RoundState {
     number: usize,
     apis: Vec<ApiClient>,
-    /// The revision before its first write.
+    /// The revision before the round's first write.
     start: u64,
-    history: Mutex<History>,
+    history: Mutex<ClusterHistory>,
     acknowledged: [AtomicU64; 3],
     stop: AtomicBool,
 }
 
-impl Load {
-    /// Every cell has acknowledged writes when it returns.
-    pub async fn start(cells: &Cells, number: usize) -> Result<Load> {
+impl ClientLoad {
+    /// Starts the clients, and returns once every cell has acknowledged writes.
+    pub async fn start(cells: &TestCells, number: usize) -> Result<ClientLoad> {
         let apis = ALL.iter().map(|cell| cells.api(*cell)).collect::<Result<Vec<_>>>()?;
-        let start =
-            revision(&eventually("a list succeeds", async || apis[0].get(&selected(number)).await).await?)?;
+        let start = revision(
+            &eventually("a list succeeds", async || apis[0].get(&round_list_path(number)).await).await?,
+        )?;
         let (history, acknowledged, stop) = Default::default();
-        let round = Arc::new(Round { number, apis, start, history, acknowledged, stop });
+        let round = Arc::new(RoundState { number, apis, start, history, acknowledged, stop });
         let clients =
             ALL.repeat(CLIENTS_PER_CELL).into_iter().map(|cell| round.clone().client(cell)).collect();
         let watchers = ALL.into_iter().map(|watcher| round.clone().watcher(watcher)).collect();
-        let mut load = Load { round, clients, watchers };
-        load.progress(&ALL).await?;
+        let mut load = ClientLoad { round, clients, watchers };
+        load.wait_for_progress(&ALL).await?;
         Ok(load)
     }
 
     /// Waits until each of `cells` has acknowledged some more writes.
-    pub async fn progress(&mut self, cells: &[usize]) -> Result<()> {
+    pub async fn wait_for_progress(&mut self, cells: &[usize]) -> Result<()> {
         let count = |cell: usize| self.round.acknowledged[cell].load(Ordering::Relaxed);
         let before = ALL.map(count);
         let waited = eventually("writes make progress", async || {
-            match cells.iter().find(|cell| count(**cell) < before[**cell] + PROGRESS) {
+            match cells.iter().find(|cell| count(**cell) < before[**cell] + PROGRESS_WRITES) {
                 Some(cell) => bail!("no progress through cell {cell}"),
                 None => Ok(()),
             }
@@ -73,32 +78,33 @@ impl Load {
         }
     }
 
-    /// Ends the round, whose faults must be healed, and checks its history.
-    pub async fn check(mut self, cells: &Cells) -> Result<History> {
-        self.progress(&ALL).await?;
+    /// Ends the round and checks its history. All faults must be healed first.
+    pub async fn check(mut self, cells: &TestCells) -> Result<ClusterHistory> {
+        self.wait_for_progress(&ALL).await?;
         let round = self.round;
         round.stop.store(true, Ordering::Relaxed);
         self.clients.join_all().await.into_iter().collect::<Result<()>>()?;
-        // All writes have preconditions, so after this none that is still on its way can succeed.
+        // Overwrite every key. All writes have preconditions, so none that is still in flight can succeed
+        // afterwards.
         let mut end = 0;
         for key in 0..KEYS {
             end = eventually("a final write succeeds", async || {
-                round.ask(0, |_| Request::List).await?;
-                match round.ask(0, |history| put(history, key)).await? {
-                    Response::Put { revision } => Ok(revision),
+                round.send(0, |_| ClientRequest::List).await?;
+                match round.send(0, |history| put(history, key)).await? {
+                    ClientResponse::Put { revision } => Ok(revision),
                     other => bail!("{other:?}"),
                 }
             })
             .await?;
         }
-        // A watcher that begins only now tells what was committed.
-        let latecomer = ALL.len();
-        self.watchers.spawn(round.clone().watcher(latecomer));
+        // A watcher that starts only now receives exactly the committed events.
+        let final_watcher = ALL.len();
+        self.watchers.spawn(round.clone().watcher(final_watcher));
         let arrived = eventually("all watchers have the last write", async || {
             let history = round.history.lock();
             let arrived =
                 history.watches.values().filter(|events| events.iter().any(|event| event.revision == end));
-            ensure!(arrived.count() == latecomer + 1);
+            ensure!(arrived.count() == final_watcher + 1);
             Ok(())
         });
         tokio::select! {
@@ -106,7 +112,7 @@ impl Load {
             Some(failed) = self.watchers.join_next() => failed??,
         }
         let mut history = round.history.lock().clone();
-        history.committed = history.watches[&latecomer].clone();
+        history.committed = history.watches[&final_watcher].clone();
         history.leaders =
             cells.terms().into_iter().map(|(term, cell)| (term, format!("cell {cell}"))).collect();
         check_against_replicas(cells, round.number, &mut history).await?;
@@ -114,40 +120,48 @@ impl Load {
     }
 }
 
-/// Checks the history of a round with what the replicas hold of it now.
-pub async fn check_against_replicas(cells: &Cells, round: usize, history: &mut History) -> Result<()> {
+/// Checks a round's history together with the current state of the replicas.
+pub async fn check_against_replicas(
+    cells: &TestCells,
+    round: usize,
+    history: &mut ClusterHistory,
+) -> Result<()> {
     for cell in ALL {
         let api = cells.api(cell)?;
-        let list = eventually("a list succeeds", async || api.get(&selected(round)).await).await?;
+        let list = eventually("a list succeeds", async || api.get(&round_list_path(round)).await).await?;
         history.replicas.insert(format!("cell {cell}"), state(&list)?);
     }
     dev_invariants::check(history).map_err(|violations| anyhow!(violations))
 }
 
-impl Round {
-    async fn client(self: Arc<Round>, cell: usize) -> Result<()> {
+impl RoundState {
+    async fn client(self: Arc<RoundState>, cell: usize) -> Result<()> {
         while !self.stop.load(Ordering::Relaxed) {
             let key = rand::random_range(0..KEYS);
-            let choose = |history: &History| match (rand::random_range(0..8), history.last_seen(key)) {
-                (0 | 1, _) => Request::Get { key },
-                (2, _) => Request::List,
-                (3, Some(revision)) => Request::Delete { key, revision },
+            let choose = |history: &ClusterHistory| match (rand::random_range(0..8), history.last_seen(key)) {
+                (0 | 1, _) => ClientRequest::Get { key },
+                (2, _) => ClientRequest::List,
+                (3, Some(revision)) => ClientRequest::Delete { key, revision },
                 _ => put(history, key),
             };
-            let pause_ms = match self.ask(cell, choose).await? {
-                Response::Put { .. } | Response::Deleted => {
+            let pause_ms = match self.send(cell, choose).await? {
+                ClientResponse::Put { .. } | ClientResponse::Deleted => {
                     self.acknowledged[cell].fetch_add(1, Ordering::Relaxed);
                     10
                 }
-                Response::Conflict | Response::Got(_) | Response::Listed { .. } => 10,
-                Response::Refused | Response::Unknown => 100,
+                ClientResponse::Conflict | ClientResponse::Got(_) | ClientResponse::Listed { .. } => 10,
+                ClientResponse::Refused | ClientResponse::Unknown => 100,
             };
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
         Ok(())
     }
 
-    async fn ask(&self, cell: usize, choose: impl FnOnce(&History) -> Request) -> Result<Response> {
+    async fn send(
+        &self,
+        cell: usize,
+        choose: impl FnOnce(&ClusterHistory) -> ClientRequest,
+    ) -> Result<ClientResponse> {
         let (request, number) = {
             let mut history = self.history.lock();
             let request = choose(&history);
@@ -161,29 +175,29 @@ impl Round {
                 Ok(Ok((code, body))) => {
                     decode(request, code, &body).with_context(|| format!("cell {cell}"))?
                 }
-                Ok(Err(_)) | Err(_) => Response::Unknown,
+                Ok(Err(_)) | Err(_) => ClientResponse::Unknown,
             };
         self.history.lock().complete(number, response.clone());
         Ok(response)
     }
 
-    fn encode(&self, request: Request) -> (Method, String, Option<Value>) {
+    fn encode(&self, request: ClientRequest) -> (Method, String, Option<Value>) {
         let name = |key| format!("round-{}-key-{key}", self.number);
         let path = |key| format!("{CONFIG_MAPS}/{}", name(key));
         match request {
-            Request::Get { key } => (Method::GET, path(key), None),
-            Request::List => (Method::GET, selected(self.number), None),
-            Request::Delete { key, revision } => (
+            ClientRequest::Get { key } => (Method::GET, path(key), None),
+            ClientRequest::List => (Method::GET, round_list_path(self.number), None),
+            ClientRequest::Delete { key, revision } => (
                 Method::DELETE,
                 path(key),
                 Some(json!({"preconditions": {"resourceVersion": revision.to_string()}})),
             ),
-            Request::Put { key, value, expect, .. } => {
+            ClientRequest::Put { key, value, expect, .. } => {
                 let mut object = json!({
                     "metadata": {"name": name(key), "labels": {"round": self.number.to_string()}},
                     "data": {"key": key.to_string(), "value": value.to_string()},
                 });
-                let Expect::At(revision) = expect else {
+                let WritePrecondition::At(revision) = expect else {
                     return (Method::POST, CONFIG_MAPS.to_owned(), Some(object));
                 };
                 object["metadata"]["resourceVersion"] = revision.to_string().into();
@@ -192,18 +206,18 @@ impl Round {
         }
     }
 
-    /// Goes from cell to cell, each time resuming at the last revision that it has received.
-    async fn watcher(self: Arc<Round>, watcher: usize) -> Result<()> {
+    /// Cycles through the cells, and resumes on each from the last received revision.
+    async fn watcher(self: Arc<RoundState>, watcher: usize) -> Result<()> {
         let mut after = self.start;
         for api in self.apis.iter().cycle().skip(watcher) {
-            let path = format!("{}&watch=1&resourceVersion={after}", selected(self.number));
-            let answer = api.request(Method::GET, &path).timeout(Duration::from_secs(2)).send().await;
-            let Ok(mut answer) = answer.and_then(reqwest::Response::error_for_status) else {
+            let path = format!("{}&watch=1&resourceVersion={after}", round_list_path(self.number));
+            let response = api.request(Method::GET, &path).timeout(Duration::from_secs(2)).send().await;
+            let Ok(mut response) = response.and_then(reqwest::Response::error_for_status) else {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
             let mut buffer = Vec::new();
-            while let Ok(Some(chunk)) = answer.chunk().await {
+            while let Ok(Some(chunk)) = response.chunk().await {
                 buffer.extend_from_slice(&chunk);
                 while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                     let event: Value = serde_json::from_slice(buffer.drain(..=end).as_slice())?;
@@ -211,9 +225,9 @@ impl Round {
                         ensure!(event["object"]["code"] != 410, "a watch cannot resume at {after}: {event}");
                         continue;
                     }
-                    let (key, Version { value, revision }) = version(&event["object"])?;
+                    let (key, VersionedValue { value, revision }) = version(&event["object"])?;
                     let value = (event["type"] != "DELETED").then_some(value);
-                    self.history.lock().watches.entry(watcher).or_default().push(Event {
+                    self.history.lock().watches.entry(watcher).or_default().push(MutationEvent {
                         revision,
                         key,
                         value,
@@ -226,38 +240,43 @@ impl Round {
     }
 }
 
-fn put(history: &History, key: Key) -> Request {
-    let expect = history.last_seen(key).map_or(Expect::Absent, Expect::At);
-    Request::Put { key, value: history.operations.len() as u64, expect, fence: None }
+fn put(history: &ClusterHistory, key: HistoryKey) -> ClientRequest {
+    let expect = history.last_seen(key).map_or(WritePrecondition::Absent, WritePrecondition::At);
+    ClientRequest::Put { key, value: history.operations.len() as u64, expect, fence: None }
 }
 
-/// An answer that no fault excuses is an error.
-fn decode(request: Request, code: u16, body: &Value) -> Result<Response> {
-    let says = |words| body["message"].as_str().is_some_and(|message| message.contains(words));
+/// Decodes an HTTP response. A response that no fault can explain is an error.
+fn decode(request: ClientRequest, code: u16, body: &Value) -> Result<ClientResponse> {
+    let message_contains = |text| body["message"].as_str().is_some_and(|message| message.contains(text));
     Ok(match (request, code) {
-        (Request::Get { .. }, 200) => Response::Got(Some(version(body)?.1)),
-        (Request::Get { .. }, 404) => Response::Got(None),
-        (Request::List, 200) => Response::Listed { revision: revision(body)?, state: state(body)? },
-        (Request::Put { .. }, 200 | 201) => Response::Put { revision: revision(body)? },
-        (Request::Delete { .. }, 200) => Response::Deleted,
-        (Request::Put { .. } | Request::Delete { .. }, 404 | 409) => Response::Conflict,
-        (_, 503) if says("no leader") || says("is full") => Response::Refused,
-        (_, 503 | 504) => Response::Unknown,
+        (ClientRequest::Get { .. }, 200) => ClientResponse::Got(Some(version(body)?.1)),
+        (ClientRequest::Get { .. }, 404) => ClientResponse::Got(None),
+        (ClientRequest::List, 200) => {
+            ClientResponse::Listed { revision: revision(body)?, state: state(body)? }
+        }
+        (ClientRequest::Put { .. }, 200 | 201) => ClientResponse::Put { revision: revision(body)? },
+        (ClientRequest::Delete { .. }, 200) => ClientResponse::Deleted,
+        (ClientRequest::Put { .. } | ClientRequest::Delete { .. }, 404 | 409) => ClientResponse::Conflict,
+        (_, 503) if message_contains("no leader") || message_contains("is full") => ClientResponse::Refused,
+        (_, 503 | 504) => ClientResponse::Unknown,
         _ => bail!("{request:?}: {code} {body}"),
     })
 }
 
-fn selected(round: usize) -> String {
+fn round_list_path(round: usize) -> String {
     format!("{CONFIG_MAPS}?labelSelector=round%3D{round}")
 }
 
-fn state(list: &Value) -> Result<State> {
+fn state(list: &Value) -> Result<KeyValueState> {
     list["items"].as_array().context("no items")?.iter().map(version).collect()
 }
 
-fn version(object: &Value) -> Result<(Key, Version)> {
+fn version(object: &Value) -> Result<(HistoryKey, VersionedValue)> {
     let field = |name: &str| object["data"][name].as_str().with_context(|| format!("no {name} in {object}"));
-    Ok((field("key")?.parse()?, Version { value: field("value")?.parse()?, revision: revision(object)? }))
+    Ok((
+        field("key")?.parse()?,
+        VersionedValue { value: field("value")?.parse()?, revision: revision(object)? },
+    ))
 }
 
 pub fn revision(object: &Value) -> Result<u64> {

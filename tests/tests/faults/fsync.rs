@@ -1,26 +1,26 @@
-//! The kernel tells a leader under load that its log could not be synced.
+//! Makes fsync of the leader's log fail under load.
 //!
-//! Not here: the loss of the pages that were not synced, which only a simulated disk does (`dev/simulator`).
+//! Not here: the loss of unsynced pages, which only a simulated disk can produce (`dev/simulator`).
 
 use anyhow::{Context, Result};
 
 use crate::cells::{others, with_cells};
-use crate::clients::Load;
+use crate::clients::ClientLoad;
 use crate::eventually;
 
 #[test]
 fn a_failed_fsync_ends_the_cell_and_loses_nothing() -> Result<()> {
     with_cells("fsync::a_failed_fsync_ends_the_cell_and_loses_nothing", async |cells| {
-        let mut load = Load::start(cells, 0).await?;
+        let mut load = ClientLoad::start(cells, 0).await?;
         let leader = cells.leader().await?;
         let mut strace = cells.fail_syncs(leader)?;
-        cells.says(leader, 0, &["the cell's disk failed", ".segment failed at offset"]).await?;
+        cells.wait_for_log(leader, 0, &["the cell's disk failed", ".segment failed at offset"]).await?;
         eventually("the cell exits", async || {
             cells.has_failed(leader)?.then_some(()).context("it is still running")
         })
         .await?;
         strace.wait()?;
-        load.progress(&others(leader)).await?;
+        load.wait_for_progress(&others(leader)).await?;
         cells.start(leader)?;
         load.check(cells).await.map(drop)
     })

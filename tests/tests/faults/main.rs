@@ -1,8 +1,8 @@
-//! The store on real processes, under real faults: signals, packet filters, full file systems, wrong clocks and
-//! damaged files. Histories go to the same invariants as the simulator's.
+//! Tests the store with real processes and real faults: signals, packet filters, full file systems, clock
+//! skew and corrupt files. Histories are checked against the same invariants as in the simulator.
 //!
-//! Not here: orders of events that take thousands of tries to meet (`dev/simulator`), and the gateway's part in a
-//! failover (`replicas.rs`).
+//! Not here: event orders that take thousands of attempts to occur (`dev/simulator`), and the gateway's role
+//! in a failover (`replicas.rs`).
 
 mod cells;
 mod clients;
@@ -17,16 +17,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-/// For anything to come true; far more than it takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Time limit for any wait. It is far longer than a busy machine needs.
+const LONG_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Tries until it succeeds; the last error is the one that is reported.
-async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+/// Retries `attempt` until it succeeds. On timeout, returns the last error.
+async fn eventually<T>(description: &str, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + LONG_TIMEOUT;
     loop {
         match attempt().await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
-            outcome => return outcome.with_context(|| format!("timed out waiting until {what}")),
+            outcome => return outcome.with_context(|| format!("timed out waiting until {description}")),
         }
     }
 }

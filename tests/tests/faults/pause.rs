@@ -1,4 +1,5 @@
-//! A leader is stopped in the middle of its controllers' work, and goes on half a minute later as if it still led.
+//! Pauses a leader while its controllers are working. It resumes 30 seconds later and still believes that it
+//! is the leader.
 
 use std::time::Duration;
 
@@ -10,23 +11,23 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::cells::{ALL, others, with_cells};
-use crate::clients::{Load, revision};
+use crate::clients::{ClientLoad, revision};
 use crate::eventually;
 
 const PAUSE: Duration = Duration::from_secs(30);
 const REPLICA_SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-/// More than it can make before it is stopped.
-const WANTED_PODS: usize = 2_000;
+/// More pods than the leader can create before it is paused.
+const DESIRED_PODS: usize = 2_000;
 
 #[test]
 fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
     with_cells("pause::a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns", async |cells| {
-        let mut load = Load::start(cells, 0).await?;
+        let mut load = ClientLoad::start(cells, 0).await?;
         let old = cells.leader().await?;
         let api = cells.api(others(old)[0])?;
-        scale(&api, WANTED_PODS).await?;
+        scale(&api, DESIRED_PODS).await?;
         eventually("the leader creates pods", async || {
             api.get(PODS).await?["items"].get(0).map(drop).context("none")
         })
@@ -35,7 +36,7 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
         cells.signal(old, Signal::SIGSTOP)?;
 
         scale(&api, 0).await?;
-        load.progress(&others(old)).await?;
+        load.wait_for_progress(&others(old)).await?;
         tokio::time::sleep_until(resume_at).await;
         let before = eventually("the new leader has deleted the pods", async || {
             let set = api.get(&format!("{REPLICA_SETS}/web")).await?;
@@ -48,9 +49,9 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
         let terms = cells.terms().len();
 
         cells.signal(old, Signal::SIGCONT)?;
-        cells.says(old, logged, &["leadership lost"]).await?;
-        // Its clients have waited all this time, and what it tells them now is part of the history.
-        load.progress(&ALL).await?;
+        cells.wait_for_log(old, logged, &["leadership lost"]).await?;
+        // Its clients have been waiting all this time, and its responses to them become part of the history.
+        load.wait_for_progress(&ALL).await?;
         load.check(cells).await?;
         let (pods, sets, leases) = tokio::try_join!(
             events(&api, PODS, before),
@@ -61,7 +62,7 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
             pods.is_empty() && sets.is_empty(),
             "the old leader made changes after it resumed: {pods}{sets}"
         );
-        // On a busy machine it may have won an election since, and then the Leases are its own again.
+        // On a busy machine it may have won a new election, and then it rightly holds the Leases again.
         let elected = cells.terms()[terms..].iter().any(|(_, cell)| *cell == old);
         let holder = format!(r#""holderIdentity":{}"#, cells.config(old)?["id"]);
         ensure!(elected || !leases.contains(&holder), "the old leader took a Lease back: {leases}");
@@ -85,7 +86,7 @@ async fn scale(api: &ApiClient, replicas: usize) -> Result<()> {
     .await
 }
 
-/// All events since `after`, so that a change is seen even if it was undone.
+/// Returns all events since `after`, which reveals a change even if it was undone.
 async fn events(api: &ApiClient, path: &str, after: u64) -> Result<String> {
     let request =
         api.request(Method::GET, &format!("{path}?watch=1&timeoutSeconds=1&resourceVersion={after}"));

@@ -1,7 +1,9 @@
-//! A deleted cluster leaves no key, file or secret anywhere in the fleet's folder, and its neighbours as they were.
+//! Checks that a deleted cluster leaves no key, file or secret in the fleet's data directory, and that other
+//! clusters are unchanged.
 //!
-//! Its sealed frames stay in the shared log until their segment is recycled; the scan shows that their key does not.
-//! Ids that are prefixes of one another, and one tenant's failure beside another, are in `store/raft`'s suite.
+//! Its encrypted frames stay in the shared log until their segment is recycled, but the scan shows that their
+//! key is deleted. The test suite of `store/raft` covers IDs that are prefixes of each other, and the
+//! isolation of one tenant's failure.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,17 +11,17 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use base_ids::Slug;
 use base64::Engine;
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::CreateCluster;
 use serde_json::json;
 
-use crate::{PATIENCE, eventually};
+use crate::{LONG_TIMEOUT, eventually};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 #[tokio::test]
-async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
-    let mut fleet = Fleet::start(Options { cells: 3, demo: false, ..Options::default() })?;
+async fn deleted_cluster_leaves_nothing_and_other_clusters_are_unchanged() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
     let (client, org) = (fleet.client()?, "acme".parse::<Slug>()?);
     client.create_organization(&org).await?;
     let mut clusters = Vec::new();
@@ -35,8 +37,8 @@ async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
         let held = eventually("a read succeeds", async || api.get(SECRETS).await).await?["items"].take();
         clusters.push((cluster, api, password, held));
     }
-    let (gone, _, password, _) = clusters.remove(1);
-    let id = gone.id.to_string();
+    let (deleted, _, password, _) = clusters.remove(1);
+    let id = deleted.id.to_string();
     eventually("the cluster is backed up", async || {
         ensure!(!files(&fleet.data().join("archive").join(&id))?.is_empty());
         Ok(())
@@ -57,8 +59,8 @@ async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
         "the scan should find just its keys: {found:?}"
     );
 
-    let operation = client.delete_cluster(&org, &gone.name).await?;
-    client.finished(&org, operation.id, PATIENCE, |_| {}).await?;
+    let operation = client.delete_cluster(&org, &deleted.name).await?;
+    client.wait_for_operation(&org, operation.id, LONG_TIMEOUT, |_| {}).await?;
     fleet.kill()?;
     let mut left = scan(fleet.data(), &traces)?;
     left.extend(files(fleet.data())?.into_iter().filter(|path| path.to_string_lossy().contains(&id)));
@@ -66,7 +68,7 @@ async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
     for (key, path) in keys_of_others {
         ensure!(fs::read(&path)? == key, "{} has changed", path.display());
     }
-    fleet.start_again()?;
+    fleet.restart()?;
     for (cluster, api, _, held) in clusters {
         let now = eventually("a read succeeds", async || api.get(SECRETS).await).await?;
         ensure!(now["items"] == held, "{} has changed: {now}", cluster.name);
@@ -74,16 +76,16 @@ async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
     Ok(())
 }
 
-/// The files below `folder` that hold any of `traces`.
-fn scan(folder: &Path, traces: &[Vec<u8>]) -> Result<Vec<PathBuf>> {
+/// Returns the files under `dir` that contain any of `traces`.
+fn scan(dir: &Path, traces: &[Vec<u8>]) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for path in files(folder)? {
+    for path in files(dir)? {
         let bytes = match fs::read(&path) {
-            // A fleet that runs renames what it has finished.
+            // A running fleet renames temporary files.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             bytes => bytes?,
         };
-        // Most of a segment is room that was never written.
+        // Skip the unwritten space that makes up most of a segment.
         let empty = bytes.rchunks_exact(4096).take_while(|block| *block == [0; 4096]).count();
         let written = &bytes[..bytes.len() - 4096 * empty.saturating_sub(1)];
         if traces.iter().any(|trace| memchr::memmem::find(written, trace).is_some()) {
@@ -93,9 +95,9 @@ fn scan(folder: &Path, traces: &[Vec<u8>]) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-fn files(folder: &Path) -> Result<Vec<PathBuf>> {
+fn files(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(files(&path)?);

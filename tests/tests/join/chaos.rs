@@ -1,33 +1,35 @@
-//! The agent as a real process: killed while pods start and stop, worn by `kubectl cp`, and pressed by a pod.
+//! Stress tests of the real agent process: it is killed while pods start and stop, handles many `kubectl cp`
+//! calls, and is flooded with connections.
 //!
-//! `ROADSTEAD_KILL_ROUNDS=20` and `ROADSTEAD_COPIES=1000` make a search of what is a sample otherwise.
+//! Set `ROADSTEAD_KILL_ROUNDS=20` and `ROADSTEAD_COPIES=1000` for a thorough run.
 
 use std::io::Read;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{Fleet, Kubectl, Machine};
+use dev_testkit::{Kubectl, TestFleet, TestMachine};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::{JoinCommand, Joined, SOON};
+use crate::{AgentProcess, JoinCommand, SOON};
 
-/// Between the beginnings of a round's pods, so that one blow finds each in another phase.
+/// Delay between the pods of a round, so that one kill hits each pod in a different phase.
 const STAGGER: Duration = Duration::from_millis(120);
 const PODS_PER_ROUND: usize = 3;
 
-/// Each round starts pods and deletes those of the round before. The pod `there` stands by.
-pub fn the_agent_is_killed(
-    fleet: &Fleet,
-    machine: &Machine,
+/// Each round starts pods, deletes those of the previous round and kills the agent. The pod `there` must not
+/// be affected.
+pub fn agent_survives_kills(
+    fleet: &TestFleet,
+    machine: &TestMachine,
     join: &JoinCommand,
-    mut agent: Joined,
-) -> Result<Joined> {
+    mut agent: AgentProcess,
+) -> Result<AgentProcess> {
     let kubectl = fleet.kubectl();
     let bystander = || kubectl.ok("get pod there -o jsonpath={..containerID}{..restartCount}{..podIP}");
-    let (before, held_before) = (bystander()?, held(machine)?);
+    let (before, resources_before) = (bystander()?, pod_resources(machine)?);
     for round in 0..setting("ROADSTEAD_KILL_ROUNDS", 3)? {
         for at in 0..PODS_PER_ROUND {
             std::thread::sleep(STAGGER);
@@ -37,14 +39,17 @@ pub fn the_agent_is_killed(
         std::thread::sleep(Duration::from_millis(round * 170 % 700));
         kill(agent.pid()?, Signal::SIGKILL)?;
         agent.child.wait()?;
-        let log = machine.folder("log-killed");
-        agent = Joined::start(join.on(machine, fleet.binary(), &machine.folder("data"), &[]), &log)?;
-        settles(|| victims_run(&kubectl)).with_context(|| {
+        let log = machine.dir_path("log-killed");
+        agent = AgentProcess::start(
+            join.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]),
+            &log,
+        )?;
+        eventually(|| check_victims_run(&kubectl)).with_context(|| {
             format!("round {round}:\n{}", std::fs::read_to_string(&log).unwrap_or_default())
         })?;
         for at in 0..PODS_PER_ROUND {
             let steps = format!("exec victim-{round}-{at} -c main -- cat /work/steps");
-            kubectl.until(&steps, "init\nmain\n", SOON)?;
+            kubectl.wait_for_output(&steps, "init\nmain\n", SOON)?;
             let restarts =
                 kubectl.ok(&format!("get pod victim-{round}-{at} -o jsonpath={{..restartCount}}"))?;
             let (steps, counted) = (kubectl.ok(&steps)?, 2 + restarts.matches('1').count());
@@ -55,21 +60,23 @@ pub fn the_agent_is_killed(
         }
     }
     kubectl.ok("delete pods -l victim --timeout=60s")?;
-    settles(|| {
-        let now = held(machine)?;
-        ensure!(now == held_before, "the machine's resources changed from\n{held_before}to\n{now}");
+    eventually(|| {
+        let now = pod_resources(machine)?;
+        ensure!(now == resources_before, "the machine's resources changed from\n{resources_before}to\n{now}");
         Ok(())
     })?;
     ensure!(bystander()? == before, "an unrelated pod was affected");
     Ok(agent)
 }
 
-/// In the agent and in the cell, which are the tunnel's two ends.
-pub fn copies_leave_nothing(fleet: &Fleet, machine: &Machine, agent: &Joined) -> Result<()> {
-    /// Less than the copies of the shortest run carry, and 16 KiB for each of a thousand.
+/// Checks that `kubectl cp` leaks no memory or file descriptors in the agent or the cell, the two ends of the
+/// tunnel.
+pub fn copies_do_not_leak(fleet: &TestFleet, machine: &TestMachine, agent: &AgentProcess) -> Result<()> {
+    /// Allowed memory growth. It is less than the data of the shortest run, and 16 KiB per copy in a run of
+    /// 1,000.
     const GROWTH_KIB: u64 = 16 << 10;
     const SPARE_DESCRIPTORS: usize = 4;
-    let (kubectl, sent, back) = (fleet.kubectl(), machine.folder("sent"), machine.folder("back"));
+    let (kubectl, sent, back) = (fleet.kubectl(), machine.dir_path("sent"), machine.dir_path("back"));
     let copy = |copies: u64| {
         for round in 0..copies / 2 {
             let bytes = round.to_be_bytes().repeat(1 << 17);
@@ -86,33 +93,35 @@ pub fn copies_leave_nothing(fleet: &Fleet, machine: &Machine, agent: &Joined) ->
     copy(setting("ROADSTEAD_COPIES", 20)?)?;
     for (name, pid, before) in ends {
         let before = before?;
-        settles(|| {
+        eventually(|| {
             let now = usage(pid)?;
-            let told = format!("the {name}'s descriptors and KiB went from {before:?} to {now:?}");
-            ensure!(now.0 <= before.0 + SPARE_DESCRIPTORS && now.1 <= before.1 + GROWTH_KIB, told);
-            eprintln!("{told}");
+            let summary = format!("the {name}'s descriptors and KiB went from {before:?} to {now:?}");
+            ensure!(now.0 <= before.0 + SPARE_DESCRIPTORS && now.1 <= before.1 + GROWTH_KIB, summary);
+            eprintln!("{summary}");
             Ok(())
         })?;
     }
     Ok(())
 }
 
-/// The machine itself opens more connections to the Service `kubernetes` than there are, and a pod still gets one.
-pub fn nobody_takes_the_whole_tunnel(kubectl: &Kubectl, machine: &Machine) -> Result<()> {
+/// The host opens more connections to the `kubernetes` Service than the tunnel allows. A pod must still get
+/// one.
+pub fn one_client_cannot_exhaust_the_tunnel(kubectl: &Kubectl, machine: &TestMachine) -> Result<()> {
     let script = "for _ in {1..450}; do exec {one}<>/dev/tcp/10.96.0.1/443; done; echo; read";
     let mut greedy =
         machine.command("bash").args(["-ec", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     greedy.stdout.take().context("no output")?.read_exact(&mut [0])?;
-    // One that is refused ends at once; one that is carried waits for a word of TLS.
+    // A rejected connection closes immediately. A forwarded one stays open and waits for the TLS handshake.
     let script = "timeout 2 nc 10.96.0.1 443 -e cat; echo $?";
-    let said = kubectl.ok_with(&["exec", "there", "--", "sh", "-c", script], "")?;
+    let output = kubectl.ok_with(&["exec", "there", "--", "sh", "-c", script], "")?;
     greedy.wait()?;
-    ensure!(said.trim() == "143", "the pod's connection was closed: {said}");
+    ensure!(output.trim() == "143", "the pod's connection was closed: {output}");
     Ok(())
 }
 
-/// None was restarted, unless the blow fell while its process was being let go: that may have run, and so counts.
-fn victims_run(kubectl: &Kubectl) -> Result<()> {
+/// Checks that all pods run without restarts. One restart is allowed if the kill hit while the container's
+/// process was being started, because that process may have run.
+fn check_victims_run(kubectl: &Kubectl) -> Result<()> {
     let list: Value = serde_json::from_str(&kubectl.ok("get pods -l victim -o json")?)?;
     let pods = list["items"].as_array().context("no list")?;
     ensure!(pods.len() == PODS_PER_ROUND, "{}", kubectl.ok("get pods")?);
@@ -145,8 +154,8 @@ fn victim(round: u64, at: usize) -> Value {
     })
 }
 
-/// All of the machine that pods take: processes, links, addresses, mounts and folders.
-fn held(machine: &Machine) -> Result<String> {
+/// Lists the machine's resources that pods use: processes, links, addresses, mounts and directories.
+fn pod_resources(machine: &TestMachine) -> Result<String> {
     let script = r#"
         grep -hE '\((pause|sleep|containerd|containerd-shim|runc.*)\) [^Z]' /proc/[0-9]*/stat | cut -d' ' -f2 | sort
         ip -o link | cut -d' ' -f2
@@ -154,18 +163,18 @@ fn held(machine: &Machine) -> Result<String> {
         ls "$0/kubelet/pods" "$0/cni/state/roadstead"
     "#;
     Ok(String::from_utf8(
-        machine.command("sh").args(["-c", script]).arg(machine.folder("data")).output()?.stdout,
+        machine.command("sh").args(["-c", script]).arg(machine.dir_path("data")).output()?.stdout,
     )?)
 }
 
-/// Open descriptors, and KiB of memory that no file backs.
+/// Returns the number of open file descriptors and the anonymous memory in KiB.
 fn usage(pid: Pid) -> Result<(usize, u64)> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let memory = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
     Ok((std::fs::read_dir(format!("/proc/{pid}/fd"))?.count(), memory.context("no RssAnon")?.parse()?))
 }
 
-fn settles(check: impl Fn() -> Result<()>) -> Result<()> {
+fn eventually(check: impl Fn() -> Result<()>) -> Result<()> {
     let began = Instant::now();
     loop {
         match check() {

@@ -1,4 +1,4 @@
-//! An HTTP proxy that wants a password, and alone knows where `gateway.invalid` is.
+//! An HTTP proxy that requires a password. Only the proxy can resolve `gateway.invalid`.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -12,8 +12,8 @@ use crate::JoinCommand;
 
 pub const PASSWORD: &str = "open-sesame";
 
-/// `command` for a machine that has no other way to the gateway.
-pub fn through(command: &JoinCommand, password: &str) -> Result<JoinCommand> {
+/// Starts the proxy, and returns a variant of `command` that can reach the gateway only through it.
+pub fn via_proxy(command: &JoinCommand, password: &str) -> Result<JoinCommand> {
     let listener = TcpListener::bind((command.gateway()?, 0))?;
     let url = format!("http://ann:{password}@{}", listener.local_addr()?);
     let gateway = command.value("--server")?.trim_start_matches("https://").to_owned();
@@ -23,7 +23,7 @@ pub fn through(command: &JoinCommand, password: &str) -> Result<JoinCommand> {
             thread::spawn(move || serve(&client, &gateway));
         }
     });
-    Ok(command.with("--server", "https://gateway.invalid:6443")?.and("--proxy", &url))
+    Ok(command.with("--server", "https://gateway.invalid:6443")?.with_extra("--proxy", &url))
 }
 
 fn serve(mut client: &TcpStream, gateway: &str) -> io::Result<()> {

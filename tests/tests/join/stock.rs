@@ -1,18 +1,18 @@
-//! Our side of a node with stock kubeadm and kubelet; neither program runs here.
+//! Tests the server side of joining with upstream's kubeadm and kubelet. Neither program runs here.
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{Fleet, Kubectl, Machine};
+use dev_testkit::{Kubectl, TestFleet, TestMachine};
 use serde_json::{Value, json};
 
-use crate::{JoinCommand, Joined, SOON};
+use crate::{AgentProcess, JoinCommand, SOON};
 
-pub fn kubeadm_finds_what_it_reads(fleet: &Fleet, machine: &Machine) -> Result<()> {
+pub fn kubeadm_config_is_published(fleet: &TestFleet, machine: &TestMachine) -> Result<()> {
     let printed = fleet.roadstead(&["cluster", "join-command", "demo", "--kubeadm"])?;
-    let command = JoinCommand { words: printed.split_whitespace().map(str::to_owned).collect() };
+    let command = JoinCommand { args: printed.split_whitespace().map(str::to_owned).collect() };
     let mut config: Value = serde_yaml::from_str(&std::fs::read_to_string(fleet.demo_kubeconfig())?)?;
     config["users"][0]["user"] = json!({"token": command.value("--token")?});
-    std::fs::write(machine.folder("token.conf"), config.to_string())?;
-    let with_token = Kubectl::new(&machine.folder("token.conf"));
+    std::fs::write(machine.dir_path("token.conf"), config.to_string())?;
+    let with_token = Kubectl::new(&machine.dir_path("token.conf"));
     let read = |kubectl: &Kubectl, map: &str, key: &str| -> Result<Value> {
         Ok(serde_yaml::from_str(&kubectl.ok(&format!("get configmap {map} -o jsonpath={{.data.{key}}}"))?)?)
     };
@@ -20,7 +20,7 @@ pub fn kubeadm_finds_what_it_reads(fleet: &Fleet, machine: &Machine) -> Result<(
     ensure!(cluster["networking"]["serviceSubnet"] == "10.96.0.0/16", "{cluster}");
     ensure!(read(&with_token, "-n kube-system kubelet-config", "kubelet")?["serverTLSBootstrap"] == true);
 
-    // The kubelet is given this server and no other name for it.
+    // The kubelet gets only this URL and no separate TLS server name.
     let name = config["clusters"][0]["cluster"]["tls-server-name"].as_str().context("no name")?;
     let endpoint = command.value("join")?;
     let info = read(&fleet.kubectl(), "-n kube-public cluster-info", "kubeconfig")?;
@@ -29,8 +29,12 @@ pub fn kubeadm_finds_what_it_reads(fleet: &Fleet, machine: &Machine) -> Result<(
     Ok(())
 }
 
-/// The agent is stopped and has left what a kubelet would have: a Node, a certificate, a running pod.
-pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &JoinCommand) -> Result<()> {
+/// The agent is stopped and has left the same state as a kubelet: a Node, a certificate and a running pod.
+pub fn companion_provides_the_tunnel(
+    fleet: &TestFleet,
+    machine: &TestMachine,
+    join: &JoinCommand,
+) -> Result<()> {
     let (kubectl, pod) = (fleet.kubectl(), "get --raw /api/v1/namespaces/default/pods/there:8080/proxy/");
     let identity = "data/pki/client.pem";
     let kubeconfig = json!({
@@ -43,7 +47,7 @@ pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &J
         }}],
         "users": [{"name": "a", "user": {"client-certificate": identity, "client-key": identity}}],
     });
-    std::fs::write(machine.folder("kubelet.conf"), kubeconfig.to_string())?;
+    std::fs::write(machine.dir_path("kubelet.conf"), kubeconfig.to_string())?;
     ensure!(kubectl.ok(pod).is_err(), "the pod is reachable without a tunnel");
     let start = || {
         let mut command = machine.command(fleet.binary());
@@ -51,37 +55,41 @@ pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &J
         for (option, path) in
             [("--kubeconfig", "kubelet.conf"), ("--cni-conf-dir", "net.d"), ("--data", "beside")]
         {
-            command.arg(option).arg(machine.folder(path));
+            command.arg(option).arg(machine.dir_path(path));
         }
-        Joined::start(command, &machine.folder("companion.log"))
+        AgentProcess::start(command, &machine.dir_path("companion.log"))
     };
     let companion = start()?;
-    kubectl.until(pod, "there", SOON)?;
+    kubectl.wait_for_output(pod, "there", SOON)?;
     let began = std::time::Instant::now();
-    while !machine.folder("net.d/10-roadstead.conflist").exists() {
+    while !machine.dir_path("net.d/10-roadstead.conflist").exists() {
         ensure!(began.elapsed() < SOON, "the companion wrote no CNI configuration");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     companion.stop()?;
-    it_leaves(fleet, machine, start()?)
+    companion_leaves(fleet, machine, start()?)
 }
 
-fn it_leaves(fleet: &Fleet, machine: &Machine, companion: Joined) -> Result<()> {
-    for (option, words) in [
+fn companion_leaves(fleet: &TestFleet, machine: &TestMachine, companion: AgentProcess) -> Result<()> {
+    for (option, expected) in [
         ("--timeout=1s", "pod default/there has no controller"),
         ("--no-drain", "node second has left"),
         ("--no-drain", "no node has joined"),
     ] {
         let mut command = machine.command(fleet.binary());
-        let ran = command.args(["node", "leave", option, "--data"]).arg(machine.folder("beside")).output()?;
-        let said = String::from_utf8([ran.stdout, ran.stderr].concat())?;
-        ensure!(said.contains(words), "{option}: {said}");
+        let result =
+            command.args(["node", "leave", option, "--data"]).arg(machine.dir_path("beside")).output()?;
+        let output = String::from_utf8([result.stdout, result.stderr].concat())?;
+        ensure!(output.contains(expected), "{option}: {output}");
     }
-    companion.ends()?;
-    let look = "nft list tables; ip link; ip route show protocol 82; ls $0";
-    let seen = machine.command("sh").args(["-ec", look]).arg(machine.folder("net.d")).output()?.stdout;
-    let seen = String::from_utf8(seen)?;
-    ensure!(seen.contains("veth") && !seen.contains("roadstead") && !seen.contains("10.244."), "{seen}");
-    ensure!(machine.folder("kubelet.conf").exists(), "the kubelet's kubeconfig was deleted too");
+    companion.wait_for_exit()?;
+    let script = "nft list tables; ip link; ip route show protocol 82; ls $0";
+    let listing = machine.command("sh").args(["-ec", script]).arg(machine.dir_path("net.d")).output()?.stdout;
+    let listing = String::from_utf8(listing)?;
+    ensure!(
+        listing.contains("veth") && !listing.contains("roadstead") && !listing.contains("10.244."),
+        "{listing}"
+    );
+    ensure!(machine.dir_path("kubelet.conf").exists(), "the kubelet's kubeconfig was deleted too");
     Ok(())
 }

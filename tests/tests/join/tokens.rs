@@ -1,7 +1,7 @@
-//! Join tokens are tried before they are handed out, are good for joining alone, and can be taken back.
+//! Join tokens are verified before they are returned, allow only joining, and can be revoked.
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{Fleet, Kubectl, Options};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 use crate::JoinCommand;
 
 #[test]
-fn a_token_is_tried_first_scoped_and_revocable() -> Result<()> {
-    let fleet = Fleet::start(Options::default())?;
+fn token_is_verified_scoped_and_revocable() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions::default())?;
     let secrets = || fleet.kubectl().ok("-n kube-system get secrets -o name");
     let before = secrets()?;
     let gateway = Pid::from_raw(*fleet.children("gateway")?.first().context("no gateway")?);
     kill(gateway, Signal::SIGSTOP)?;
     let refused = JoinCommand::print(&fleet);
     kill(gateway, Signal::SIGCONT)?;
-    let said =
+    let output =
         format!("{:#}", refused.err().context("a token was returned although the gateway is unreachable")?);
-    ensure!(said.contains("the cluster is not reachable through the gateway"), "{said}");
+    ensure!(output.contains("the cluster is not reachable through the gateway"), "{output}");
     ensure!(secrets()? == before, "the token that failed was not revoked");
 
     let command = JoinCommand::print(&fleet)?;
@@ -30,12 +30,12 @@ fn a_token_is_tried_first_scoped_and_revocable() -> Result<()> {
     std::fs::write(&file, config.to_string())?;
     let holder = Kubectl::new(&file);
     holder.ok("get csr")?;
-    for words in ["get secrets -n kube-system", "get pods", "create configmap mine", "delete node any"] {
-        let ran = holder.run(words)?;
-        ensure!(ran.stderr.contains("forbidden"), "{words}: {ran:?}");
+    for args in ["get secrets -n kube-system", "get pods", "create configmap mine", "delete node any"] {
+        let result = holder.run(args)?;
+        ensure!(result.stderr.contains("forbidden"), "{args}: {result:?}");
     }
     fleet.roadstead(&["cluster", "delete-join-token", "demo", &token[..6]])?;
-    let ran = holder.run("get csr")?;
-    ensure!(ran.stderr.contains("Unauthorized"), "{ran:?}");
+    let result = holder.run("get csr")?;
+    ensure!(result.stderr.contains("Unauthorized"), "{result:?}");
     Ok(())
 }

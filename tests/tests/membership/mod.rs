@@ -1,33 +1,35 @@
-//! Replicas come and go under load, by the commands that people use; and what is done when cells are gone for good.
+//! Adds, moves and removes replicas under load with the CLI, and recovers from permanently lost cells.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Options};
-use fleet_client::Client;
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
+use fleet_client::ManagerClient;
 use fleet_model::{Cluster, CreateCluster};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use reqwest::Method;
 
-use crate::{CONFIG_MAPS, Work, config_map, config_path, create, directly, kubeconfig, names, pid_of, watch};
+use crate::{
+    CONFIG_MAPS, LoadState, config_map, config_path, create, direct_client, kubeconfig, names, pid_of, watch,
+};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_come_and_go_under_a_writer_and_a_watcher() -> Result<()> {
-    let fleet = Fleet::start(Options { cells: 5, demo: false, ..Options::default() })?;
-    come_and_go(&fleet).await.with_context(|| fleet.logs())
+async fn replicas_change_under_a_writer_and_a_watcher() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { cells: 5, demo: false, ..FleetOptions::default() })?;
+    change_replicas(&fleet).await.with_context(|| fleet.logs())
 }
 
-async fn come_and_go(fleet: &Fleet) -> Result<()> {
+async fn change_replicas(fleet: &TestFleet) -> Result<()> {
     let (client, cluster) = create(fleet, 1).await?;
     let config = kubeconfig(&client, &cluster).await?;
     let list = ApiClient::new(&config)?.get(CONFIG_MAPS).await?;
     let from = list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
-    let work = Arc::new(Work::default());
+    let work = Arc::new(LoadState::default());
     let watcher = tokio::spawn(watch(ApiClient::new(&config)?, from, work.clone()));
     let writer = tokio::spawn(write_with_one_retry(ApiClient::new(&config)?, work.clone()));
     for (command, replicas) in [
@@ -39,17 +41,20 @@ async fn come_and_go(fleet: &Fleet) -> Result<()> {
         ("cell drain FIRST", 3),
         ("cluster resize blue --org acme --replicas 1", 1),
     ] {
-        let first = settled(&client, &cluster).await?[0];
+        let first = settled_cells(&client, &cluster).await?[0];
         run(fleet, &format!("{} --timeout 90s", command.replace("FIRST", &format!("cell-{first}"))))?;
-        let now = settled(&client, &cluster).await?;
+        let now = settled_cells(&client, &cluster).await?;
         ensure!(now.len() == replicas, "{command}: {now:?}");
         ensure!(!(command.contains("FIRST") && now.contains(&first)), "{command}: {now:?}");
         let acknowledged = work.acknowledged.lock().await.clone();
         for cell in 1..=5 {
-            ensure!(holds(fleet, cell, &cluster)? == now.contains(&cell), "{command}: files of cell {cell}");
+            ensure!(
+                has_cluster_files(fleet, cell, &cluster)? == now.contains(&cell),
+                "{command}: files of cell {cell}"
+            );
         }
         for cell in now {
-            let found = names(&directly(fleet, cell, &config)?).await?;
+            let found = names(&direct_client(fleet, cell, &config)?).await?;
             ensure!(acknowledged.keys().all(|name| found.contains(name)), "{command}: lost on cell {cell}");
         }
     }
@@ -60,23 +65,26 @@ async fn come_and_go(fleet: &Fleet) -> Result<()> {
     work.stop.store(true, Ordering::SeqCst);
     writer.await??;
     ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("the-last-one")).await?;
-    let seen = tokio::time::timeout(PATIENCE, watcher).await???;
-    ensure!(seen.is_sorted_by(|a, b| a.1 < b.1), "events are out of order or duplicated");
+    let events = tokio::time::timeout(TIMEOUT, watcher).await???;
+    ensure!(events.is_sorted_by(|a, b| a.1 < b.1), "events are out of order or duplicated");
     let acknowledged = work.acknowledged.lock().await;
     ensure!(!acknowledged.is_empty() && work.resumed.load(Ordering::SeqCst) > 0);
-    ensure!(acknowledged.keys().all(|name| seen.iter().any(|(one, _)| one == name)), "events were missed");
+    ensure!(acknowledged.keys().all(|name| events.iter().any(|(one, _)| one == name)), "events were missed");
     Ok(())
 }
 
-/// A write may get one retryable answer, and no second.
-async fn write_with_one_retry(api: ApiClient, work: Arc<Work>) -> Result<()> {
+/// Writes continuously. Each write may get one retryable error, but not two.
+async fn write_with_one_retry(api: ApiClient, work: Arc<LoadState>) -> Result<()> {
     for number in (0..).take_while(|_| !work.stop.load(Ordering::SeqCst)) {
         let name = format!("w{number}");
         let send = || api.request(Method::POST, CONFIG_MAPS).json(&config_map(&name)).send();
         match send().await {
-            Ok(answer) if answer.status() == 201 => {}
+            Ok(response) if response.status() == 201 => {}
             first => {
-                ensure!(first.iter().all(|answer| answer.headers().contains_key("retry-after")), "{first:?}");
+                ensure!(
+                    first.iter().all(|response| response.headers().contains_key("retry-after")),
+                    "{first:?}"
+                );
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 let second = send().await?;
                 ensure!(matches!(second.status().as_u16(), 201 | 409), "{first:?}, then {second:?}");
@@ -89,50 +97,51 @@ async fn write_with_one_retry(api: ApiClient, work: Arc<Work>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_outlives_a_wiped_cell_a_dead_cell_and_the_loss_of_its_quorum() -> Result<()> {
-    let mut fleet = Fleet::start(Options { cells: 4, demo: false, ..Options::default() })?;
-    losses(&mut fleet).await.with_context(|| fleet.logs())
+async fn cluster_survives_a_wiped_cell_a_dead_cell_and_quorum_loss() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { cells: 4, demo: false, ..FleetOptions::default() })?;
+    lose_cells(&mut fleet).await.with_context(|| fleet.logs())
 }
 
-async fn losses(fleet: &mut Fleet) -> Result<()> {
+async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
     let (client, cluster) = create(fleet, 3).await?;
     let config = kubeconfig(&client, &cluster).await?;
-    let made = ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("kept")).await?;
-    let serves = async |fleet: &Fleet, cell: u8| {
-        let has_it = async || Ok(names(&directly(fleet, cell, &config)?).await?.contains("kept"));
+    let created = ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("kept")).await?;
+    let serves = async |fleet: &TestFleet, cell: u8| {
+        let has_it = async || Ok(names(&direct_client(fleet, cell, &config)?).await?.contains("kept"));
         eventually(&format!("cell {cell} serves"), has_it).await
     };
-    let cells = settled(&client, &cluster).await?;
+    let cells = settled_cells(&client, &cluster).await?;
     let (wiped, dead) = (cells[0], cells[1]);
 
-    let paused = Paused::cell(fleet, wiped)?;
+    let paused = PausedCell::cell(fleet, wiped)?;
     std::fs::remove_dir_all(fleet.data().join(format!("cells/cell-{wiped}/store")))?;
     kill(paused.0, Signal::SIGKILL)?;
     drop(paused);
     serves(fleet, wiped).await?;
 
-    // Only with the rebuilt replica's vote is there a quorum for this.
-    let paused = Paused::cell(fleet, dead)?;
+    // The replacement has a quorum only if the rebuilt replica votes.
+    let paused = PausedCell::cell(fleet, dead)?;
     run(fleet, &format!("cell replace cell-{dead} --timeout 90s"))?;
-    let cells = settled(&client, &cluster).await?;
+    let cells = settled_cells(&client, &cluster).await?;
     ensure!(cells.len() == 3 && !cells.contains(&dead), "{cells:?}");
     drop(paused);
-    eventually("the returned cell deletes its copy", async || Ok(!holds(fleet, dead, &cluster)?)).await?;
+    eventually("the returned cell deletes its copy", async || Ok(!has_cluster_files(fleet, dead, &cluster)?))
+        .await?;
     run(fleet, &format!("cell resume cell-{dead}"))?;
 
-    let survivor = directly(fleet, cells[2], &config)?;
+    let survivor = direct_client(fleet, cells[2], &config)?;
     serves(fleet, cells[2]).await?;
-    let running = survivor.request(Method::GET, &format!("{CONFIG_MAPS}?watch=1")).timeout(PATIENCE);
+    let running = survivor.request(Method::GET, &format!("{CONFIG_MAPS}?watch=1")).timeout(TIMEOUT);
     let running = running.send().await?.error_for_status()?;
-    let paused = [Paused::cell(fleet, cells[0])?, Paused::cell(fleet, cells[1])?];
+    let paused = [PausedCell::cell(fleet, cells[0])?, PausedCell::cell(fleet, cells[1])?];
     let (read, write, ready) = tokio::try_join!(
         survivor.request(Method::GET, CONFIG_MAPS).send(),
         survivor.request(Method::POST, CONFIG_MAPS).json(&config_map("refused")).send(),
         survivor.request(Method::GET, "/readyz").send(),
     )?;
-    for answer in [read, write] {
-        let is_retryable = answer.headers().contains_key("retry-after");
-        ensure!(matches!(answer.status().as_u16(), 503 | 504) && is_retryable, "{answer:?}");
+    for response in [read, write] {
+        let is_retryable = response.headers().contains_key("retry-after");
+        ensure!(matches!(response.status().as_u16(), 503 | 504) && is_retryable, "{response:?}");
     }
     ensure!(ready.text().await?.contains("[-]raft failed"));
     ensure!(survivor.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await?.to_string().contains("kept"));
@@ -148,44 +157,46 @@ async fn losses(fleet: &mut Fleet) -> Result<()> {
     fleet.kill()?;
     drop(paused);
     eventually("recovered", async || Ok(run(fleet, &recover)?.contains("the cluster is recovered"))).await?;
-    // The old members come back too, and would be a majority.
-    fleet.start_again()?;
+    // The old members restart too, and would form a majority.
+    fleet.restart()?;
     let client = fleet.client()?;
-    // The gateway's file still names them: a write that they acknowledged would be lost.
+    // The gateway's route file still lists them. A write that they acknowledged would be lost.
     let written =
         async || ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("after")).await.map(|_| true);
     eventually("a write succeeds", written).await?;
-    eventually("there are three replicas again", async || Ok(settled(&client, &cluster).await?.len() == 3))
-        .await?;
-    for cell in settled(&client, &cluster).await? {
+    eventually("there are three replicas again", async || {
+        Ok(settled_cells(&client, &cluster).await?.len() == 3)
+    })
+    .await?;
+    for cell in settled_cells(&client, &cluster).await? {
         serves(fleet, cell).await?;
-        ensure!(names(&directly(fleet, cell, &config)?).await?.contains("after"));
+        ensure!(names(&direct_client(fleet, cell, &config)?).await?.contains("after"));
     }
-    // Whoever watched may have seen what is lost, and has to list again.
-    let version = made["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
+    // A watcher may have seen writes that are now lost, so it must list again.
+    let version = created["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
     let resumed = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=5&resourceVersion={version}");
-    let said = ApiClient::new(&config)?.request(Method::GET, &resumed).send().await?.text().await?;
-    ensure!(said.contains("Expired"), "{said}");
+    let output = ApiClient::new(&config)?.request(Method::GET, &resumed).send().await?.text().await?;
+    ensure!(output.contains("Expired"), "{output}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_leave_a_draining_cell_and_come_back_to_it() -> Result<()> {
-    let fleet = Fleet::start(Options { cells: 3, demo: false, ..Options::default() })?;
+async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
     let (client, cluster) = create(&fleet, 3).await?;
     for number in 1..6 {
         let request =
             CreateCluster { replicas: Some(3), ..CreateCluster::named(format!("c{number}").parse()?) };
         client.create_cluster(&cluster.organization, &request).await?;
     }
-    let led = async |wanted: fn(&[u32]) -> bool| {
+    let led = async |expected: fn(&[u32]) -> bool| {
         let leaders: Vec<u32> = client.cells().await?.iter().map(|cell| cell.leaders).collect();
-        Ok(leaders.iter().sum::<u32>() == 6 && wanted(&leaders))
+        Ok(leaders.iter().sum::<u32>() == 6 && expected(&leaders))
     };
     let spread = |leaders: &[u32]| !leaders.contains(&0);
     eventually("leaders are spread", async || led(spread).await).await?;
-    let said = run(&fleet, "cell drain cell-1 --leaders --timeout 90s")?;
-    ensure!(said.contains("6 replicas and 0 leaders"), "{said}");
+    let output = run(&fleet, "cell drain cell-1 --leaders --timeout 90s")?;
+    ensure!(output.contains("6 replicas and 0 leaders"), "{output}");
     eventually("cell-1 has no leaders", async || led(|leaders| leaders[0] == 0).await).await?;
     ensure!(run(&fleet, "cell list")?.contains("draining"));
     run(&fleet, "cell resume cell-1")?;
@@ -193,65 +204,73 @@ async fn leaders_leave_a_draining_cell_and_come_back_to_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_whose_only_cell_is_lost_is_deleted_and_its_receipt_says_what_is_left() -> Result<()> {
-    let fleet = Fleet::start(Options { cells: 2, demo: false, ..Options::default() })?;
+async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { cells: 2, demo: false, ..FleetOptions::default() })?;
     let (client, cluster) = create(&fleet, 1).await?;
     run(&fleet, "cluster view blue --org acme --at latest")?;
-    let archive = fleet.data().join(format!("archive/{}", cluster.id));
-    let cell = settled(&client, &cluster).await?[0];
-    let paused = Paused::cell(&fleet, cell)?;
+    let backup_dir = fleet.data().join(format!("archive/{}", cluster.id));
+    let cell = settled_cells(&client, &cluster).await?[0];
+    let paused = PausedCell::cell(&fleet, cell)?;
     eventually("the cell is unreachable", async || {
         Ok(client.cells().await?.iter().any(|cell| !cell.reachable))
     })
     .await?;
     run(&fleet, "cluster delete blue --org acme --wait=false")?;
-    ensure!(archive.exists(), "deletion must wait for a cell that is only unreachable");
+    ensure!(backup_dir.exists(), "deletion must wait for a cell that is only unreachable");
     run(&fleet, &format!("cell replace cell-{cell} --timeout 90s"))?;
     let receipts = || run(&fleet, "cluster receipts --org acme -o json");
-    fleet.explain(eventually("there is a receipt", async || Ok(receipts()?.contains("blue"))).await)?;
-    let said = receipts()?;
-    ensure!(said.contains("on the lost cell") && said.contains("remain at the cloud provider"), "{said}");
-    ensure!(!said.contains("\"replica\"") && !archive.exists(), "{said}");
+    fleet.with_diagnostics(
+        eventually("there is a receipt", async || Ok(receipts()?.contains("blue"))).await,
+    )?;
+    let output = receipts()?;
+    ensure!(
+        output.contains("on the lost cell") && output.contains("remain at the cloud provider"),
+        "{output}"
+    );
+    ensure!(!output.contains("\"replica\"") && !backup_dir.exists(), "{output}");
     drop(paused);
-    eventually("nothing is left", async || Ok(!holds(&fleet, cell, &cluster)? && !archive.exists())).await
+    eventually("nothing is left", async || {
+        Ok(!has_cluster_files(&fleet, cell, &cluster)? && !backup_dir.exists())
+    })
+    .await
 }
 
-/// A cell that does nothing until this is dropped.
-struct Paused(Pid);
+/// A cell that is paused with SIGSTOP until this is dropped.
+struct PausedCell(Pid);
 
-impl Paused {
-    fn cell(fleet: &Fleet, cell: u8) -> Result<Paused> {
+impl PausedCell {
+    fn cell(fleet: &TestFleet, cell: u8) -> Result<PausedCell> {
         let pid = pid_of(fleet, cell)?;
         kill(pid, Signal::SIGSTOP)?;
-        Ok(Paused(pid))
+        Ok(PausedCell(pid))
     }
 }
 
-impl Drop for Paused {
+impl Drop for PausedCell {
     fn drop(&mut self) {
-        // It may have been killed.
+        // The cell may have been killed.
         let _ = kill(self.0, Signal::SIGCONT);
     }
 }
 
-fn run(fleet: &Fleet, command: &str) -> Result<String> {
+fn run(fleet: &TestFleet, command: &str) -> Result<String> {
     fleet.roadstead(&command.split(' ').collect::<Vec<_>>())
 }
 
-async fn eventually(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+async fn eventually(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match holds().await {
+        match condition().await {
             Ok(true) => return Ok(()),
-            other => ensure!(Instant::now() < deadline, "timed out waiting until {what}: {other:?}"),
+            other => ensure!(Instant::now() < deadline, "timed out waiting until {description}: {other:?}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// The numbers of a cluster's cells, once no operation runs on it.
-async fn settled(client: &Client, cluster: &Cluster) -> Result<Vec<u8>> {
-    let deadline = Instant::now() + PATIENCE;
+/// Waits until the cluster has no running operation, and returns the numbers of its cells.
+async fn settled_cells(client: &ManagerClient, cluster: &Cluster) -> Result<Vec<u8>> {
+    let deadline = Instant::now() + TIMEOUT;
     let ids = loop {
         let now = client.cluster(&cluster.organization, cluster.id).await?;
         if now.operation.is_none() {
@@ -264,8 +283,8 @@ async fn settled(client: &Client, cluster: &Cluster) -> Result<Vec<u8>> {
     Ok(ids.iter().filter_map(|id| Some((1..).zip(&cells).find(|(_, cell)| cell.id == *id)?.0)).collect())
 }
 
-/// Whether a cell has a key or a checkpoint of the cluster.
-fn holds(fleet: &Fleet, cell: u8, cluster: &Cluster) -> Result<bool> {
+/// Returns true if a cell has a key or a checkpoint of the cluster.
+fn has_cluster_files(fleet: &TestFleet, cell: u8, cluster: &Cluster) -> Result<bool> {
     let files = std::fs::read_dir(fleet.data().join(format!("cells/cell-{cell}/store/checkpoints")))?;
     Ok(files.flatten().any(|file| file.file_name().to_string_lossy().contains(&cluster.id.to_string())))
 }

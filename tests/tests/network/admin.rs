@@ -1,14 +1,14 @@
-//! AdminNetworkPolicies, from the day their definitions are installed to the day those are deleted.
+//! Tests AdminNetworkPolicies, from the installation of their CRDs to their deletion.
 
 use anyhow::Result;
-use dev_testkit::{Fleet, Kubectl};
+use dev_testkit::{Kubectl, TestFleet};
 use serde_json::{Value, json};
 
-use super::{SOON, apply, no_trace, reaches, until};
+use super::{SOON, apply, until, wait_for_no_trace, wait_for_reachability};
 
 const GROUP: &str = "policy.networking.k8s.io";
 
-pub fn policies_hold_while_they_are_defined(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
+pub fn enforced_while_crds_exist(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let pods =
         |app: &str| json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": app}}}});
     for (kind, action) in [("BaselineAdminNetworkPolicy", "Deny"), ("AdminNetworkPolicy", "Allow")] {
@@ -20,13 +20,13 @@ pub fn policies_hold_while_they_are_defined(fleet: &Fleet, kubectl: &Kubectl) ->
             kubectl,
             &json!({"apiVersion": version, "kind": kind, "metadata": {"name": "default"}, "spec": spec}),
         )?;
-        reaches(kubectl, "web 80", action == "Allow")?;
+        wait_for_reachability(kubectl, "web 80", action == "Allow")?;
     }
     kubectl.ok("delete crds --all")?;
     until(SOON, "the EndpointSlices still exist", || {
         Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy"))
     })?;
-    no_trace(fleet, &["roadstead-policies"])
+    wait_for_no_trace(fleet, &["roadstead-policies"])
 }
 
 fn definition(kind: &str) -> Value {

@@ -1,5 +1,5 @@
-//! The network of two real nodes, by kubectl. What each part does with packets is in that part's own tests; this
-//! is about the way from the API to the kernel.
+//! Tests the network of two real nodes with kubectl. Each component's own tests cover packet handling. These
+//! tests cover the path from the API to the kernel.
 
 mod admin;
 mod dual_stack;
@@ -7,36 +7,36 @@ mod dual_stack;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{Fleet, Kubectl, Options, is_root};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
 use serde_json::{Value, json};
 
 use super::{SOON, until};
 
 #[test]
-fn services_names_and_policies_hold_between_two_nodes() -> Result<()> {
+fn services_dns_and_policies_work_between_two_nodes() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
-    let fleet = Fleet::start(Options { nodes: 2, ..Options::default() })?;
-    fleet.explain(session(&fleet, &fleet.kubectl()))
+    let fleet = TestFleet::start(FleetOptions { nodes: 2, ..FleetOptions::default() })?;
+    fleet.with_diagnostics(run_steps(&fleet, &fleet.kubectl()))
 }
 
-fn session(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
-    // First, since it takes the nodes a while to give up on it.
+fn run_steps(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
+    // Do this first, because the nodes take a while to report it as unreachable.
     add_silent_node(kubectl)?;
-    pods_meet(fleet, kubectl).context("Services and host ports")?;
+    services_and_host_ports_work(fleet, kubectl).context("Services and host ports")?;
     dns_follows_its_config_map(kubectl).context("DNS")?;
-    policies_hold(fleet, kubectl).context("policies")?;
-    admin::policies_hold_while_they_are_defined(fleet, kubectl).context("the administrator's policies")?;
+    policies_are_enforced(fleet, kubectl).context("policies")?;
+    admin::enforced_while_crds_exist(fleet, kubectl).context("the administrator's policies")?;
     the_silent_node_is_reported(fleet, kubectl).context("silent node")?;
     kubectl.ok("delete pod web")?;
-    no_trace(fleet, &["bwp", "CNI-DN"])
+    wait_for_no_trace(fleet, &["bwp", "CNI-DN"])
 }
 
-fn pods_meet(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
+fn services_and_host_ports_work(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let mut web = pod("web", "node-1");
     web["metadata"]["annotations"] = json!({"kubernetes.io/egress-bandwidth": "70M"});
     web["spec"]["containers"][0]["ports"] =
         json!([{"name": "http", "containerPort": 8080, "hostPort": 8088}]);
-    kubectl.until("get serviceaccounts", "default", SOON)?;
+    kubectl.wait_for_output("get serviceaccounts", "default", SOON)?;
     apply(kubectl, &web)?;
     apply(kubectl, &pod("client", "node-2"))?;
     kubectl.ok("expose pod web --port=80 --target-port=8080 --type=NodePort")?;
@@ -44,9 +44,9 @@ fn pods_meet(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
     let node_port = kubectl.ok("get service web -o jsonpath={.spec.ports[0].nodePort}")?;
     let (first, second) = (address(kubectl, "node-1")?, address(kubectl, "node-2")?);
     for target in ["web 80".to_owned(), format!("{second} {node_port}"), format!("{first} 8088")] {
-        reaches(kubectl, &target, true)?;
+        wait_for_reachability(kubectl, &target, true)?;
     }
-    ensure!(kernels(fleet)?.contains("rate 70Mbit"), "no limit on the pod's bandwidth");
+    ensure!(kernel_state(fleet)?.contains("rate 70Mbit"), "no limit on the pod's bandwidth");
     Ok(())
 }
 
@@ -61,12 +61,12 @@ fn dns_follows_its_config_map(kubectl: &Kubectl) -> Result<()> {
         "--from-literal=hosts=192.0.2.7 given.cluster.local",
     ];
     kubectl.ok_with(&create, "")?;
-    kubectl.until(lookup, "192.0.2.7", SOON)?;
+    kubectl.wait_for_output(lookup, "192.0.2.7", SOON)?;
     kubectl.ok("-n kube-system delete configmap kube-dns")?;
     until(SOON, "the name still resolves", || Ok(kubectl.run(lookup)?.stdout.contains("NXDOMAIN")))
 }
 
-fn policies_hold(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
+fn policies_are_enforced(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let policy = |name: &str, spec: Value| {
         apply(
             kubectl,
@@ -76,41 +76,41 @@ fn policies_hold(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
     let label = |key: &str, value: &str| json!({"matchLabels": {key: value}});
     let friends = json!([{"from": [{"podSelector": label("friend", "yes")}], "ports": [{"port": "http"}]}]);
     policy("web", json!({"podSelector": label("app", "web"), "ingress": friends}))?;
-    reaches(kubectl, "web 80", false)?;
+    wait_for_reachability(kubectl, "web 80", false)?;
     kubectl.ok("label pod client friend=yes")?;
-    reaches(kubectl, "web 80", true)?;
+    wait_for_reachability(kubectl, "web 80", true)?;
 
-    reaches(kubectl, "10.96.0.1 443", true)?;
+    wait_for_reachability(kubectl, "10.96.0.1 443", true)?;
     let system = label("kubernetes.io/metadata.name", "kube-system");
     let dns = json!({"to": [{"namespaceSelector": system, "podSelector": label("k8s-app", "kube-dns")}]});
     policy(
         "out",
         json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [dns, {"ports": [{"port": "http"}]}]}),
     )?;
-    reaches(kubectl, "10.96.0.1 443", false)?;
-    reaches(kubectl, "web 80", true)?;
+    wait_for_reachability(kubectl, "10.96.0.1 443", false)?;
+    wait_for_reachability(kubectl, "web 80", true)?;
 
-    // From its first instruction, a pod has what it may have and nothing else.
+    // Policies apply to a new pod before its first instruction runs.
     let mut new = pod("new", "node-2");
     let script =
         "nc -w 1 10.96.0.1 443 -e true && echo open; nc -w 20 10.96.0.10 53 -e true && echo dns; echo end";
     new["spec"]["containers"][0]["command"] =
         json!(["sh", "-c", format!("exec 2>/dev/null; {script}; sleep 600")]);
     apply(kubectl, &new)?;
-    let said = kubectl.until("logs new", "end\n", SOON)?;
-    ensure!(said == "dns\nend\n", "{said}");
+    let output = kubectl.wait_for_output("logs new", "end\n", SOON)?;
+    ensure!(output == "dns\nend\n", "{output}");
 
     kubectl.ok("delete networkpolicies --all")?;
     until(SOON, "the EndpointSlices still exist", || {
         Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy-peers"))
     })?;
-    no_trace(fleet, &["roadstead-policies"])
+    wait_for_no_trace(fleet, &["roadstead-policies"])
 }
 
-/// A Node on the nodes' bridge whose address is nobody's.
+/// Adds a Node with an unused address on the nodes' bridge.
 fn add_silent_node(kubectl: &Kubectl) -> Result<()> {
-    let neighbour = address(kubectl, "node-1")?;
-    let (subnet, _) = neighbour.rsplit_once('.').context("no address")?;
+    let neighbor = address(kubectl, "node-1")?;
+    let (subnet, _) = neighbor.rsplit_once('.').context("no address")?;
     let status = json!({
         "addresses": [{"type": "InternalIP", "address": format!("{subnet}.250")}],
         "conditions": [{"type": "Ready", "status": "True"}],
@@ -122,11 +122,11 @@ fn add_silent_node(kubectl: &Kubectl) -> Result<()> {
     )
 }
 
-fn the_silent_node_is_reported(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
+fn the_silent_node_is_reported(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let condition = r#"get node node-1 -o jsonpath={.status.conditions[?(@.type=="PodNetworkUnreachable")]}"#;
     let mut year = 2100;
     until(SOON * 2, "no condition", || {
-        // A heartbeat: only Ready nodes are missed.
+        // Send a heartbeat, because only Ready nodes are probed.
         year += 1;
         let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": format!("{year}-01-01T00:00:00Z")});
         kubectl.ok(&format!(
@@ -135,10 +135,10 @@ fn the_silent_node_is_reported(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
         ))?;
         Ok(kubectl.ok(condition)?.contains("no answer from the pod network of silent:"))
     })?;
-    ensure!(kernels(fleet)?.contains("10.244.200.0/24"));
+    ensure!(kernel_state(fleet)?.contains("10.244.200.0/24"));
     kubectl.ok("delete node silent")?;
-    kubectl.until(condition, "NodesAnswer", SOON)?;
-    no_trace(fleet, &["10.244.200."])
+    kubectl.wait_for_output(condition, "NodesAnswer", SOON)?;
+    wait_for_no_trace(fleet, &["10.244.200."])
 }
 
 fn pod(name: &str, node: &str) -> Value {
@@ -154,23 +154,24 @@ fn apply(kubectl: &Kubectl, object: &Value) -> Result<()> {
 }
 
 fn address(kubectl: &Kubectl, node: &str) -> Result<String> {
-    kubectl.until(
+    kubectl.wait_for_output(
         &format!(r#"get node {node} -o jsonpath={{.status.addresses[?(@.type=="InternalIP")].address}}"#),
         ".",
         SOON,
     )
 }
 
-/// Waits until the pod `client` can connect to `HOST PORT`, or until its attempts time out.
-fn reaches(kubectl: &Kubectl, target: &str, wanted: bool) -> Result<()> {
-    until(SOON, &format!("reachability of {target} is not {wanted}"), || {
-        let ran = kubectl.run(&format!("exec client -- nc -w 2 {target} -e true"))?;
-        Ok(if wanted { ran.success } else { ran.stderr.contains("nc: timed out") })
+/// Waits until connections from the pod `client` to `HOST PORT` succeed if `expected` is true, or time out
+/// otherwise.
+fn wait_for_reachability(kubectl: &Kubectl, target: &str, expected: bool) -> Result<()> {
+    until(SOON, &format!("reachability of {target} is not {expected}"), || {
+        let result = kubectl.run(&format!("exec client -- nc -w 2 {target} -e true"))?;
+        Ok(if expected { result.success } else { result.stderr.contains("nc: timed out") })
     })
 }
 
-/// Links, routes, queues and rules of both nodes.
-fn kernels(fleet: &Fleet) -> Result<String> {
+/// Returns the links, routes, queueing disciplines and rules of both nodes.
+fn kernel_state(fleet: &TestFleet) -> Result<String> {
     let mut all = String::new();
     for node in fleet.children("node")? {
         let script = "PATH=$PATH:/usr/sbin; ip link; ip route; ip neigh show nud permanent; tc qdisc; nft list ruleset";
@@ -182,9 +183,9 @@ fn kernels(fleet: &Fleet) -> Result<String> {
     Ok(all)
 }
 
-fn no_trace(fleet: &Fleet, traces: &[&str]) -> Result<()> {
+fn wait_for_no_trace(fleet: &TestFleet, traces: &[&str]) -> Result<()> {
     until(SOON, &format!("{traces:?} still exist"), || {
-        let all = kernels(fleet)?;
+        let all = kernel_state(fleet)?;
         Ok(all.contains("roadstead-services") && !traces.iter().any(|trace| all.contains(trace)))
     })
 }

@@ -1,4 +1,5 @@
-//! A KMS v2 plug-in on a Unix socket, written from upstream's protocol and sharing nothing with the cell's client.
+//! A KMS v2 plug-in on a Unix socket. It is written from upstream's protocol and shares no code with the
+//! cell's client.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -13,58 +14,62 @@ use tonic::codegen::http;
 use tonic::{Request, Response, Status};
 use tower::service_fn;
 
-/// Stops listening, and hangs up, when dropped.
-pub struct Plugin {
+/// A running plug-in. Dropping it closes the socket and all connections.
+pub struct KmsPlugin {
     _runtime: Runtime,
     socket: PathBuf,
 }
 
-/// The service behind it. A ciphertext is a place in a list, so nothing can be decrypted without asking.
+/// The key service behind the plug-in. A ciphertext is an index into a list, so only this service can decrypt
+/// it.
 #[derive(Default)]
-pub struct Kms {
-    /// The one that encrypts first.
+pub struct FakeKms {
+    /// The available keys. The first one is used for encryption.
     pub keys: Vec<&'static str>,
-    encrypted: Vec<(Encrypted, Vec<u8>)>,
+    encrypted: Vec<(EncryptResponse, Vec<u8>)>,
 }
 
-impl Plugin {
-    pub fn start(socket: &Path, kms: &Arc<Mutex<Kms>>) -> Result<Plugin> {
+impl KmsPlugin {
+    pub fn start(socket: &Path, kms: &Arc<Mutex<FakeKms>>) -> Result<KmsPlugin> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let listener = runtime.block_on(async { tokio::net::UnixListener::bind(socket) })?;
         let kms = kms.clone();
-        let service = service_fn(move |request| answer(kms.clone(), request));
+        let service = service_fn(move |request| handle(kms.clone(), request));
         runtime.spawn(
             tonic::transport::Server::builder()
                 .serve_with_incoming(service, UnixListenerStream::new(listener)),
         );
-        Ok(Plugin { _runtime: runtime, socket: socket.to_owned() })
+        Ok(KmsPlugin { _runtime: runtime, socket: socket.to_owned() })
     }
 }
 
-impl Drop for Plugin {
+impl Drop for KmsPlugin {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.socket);
     }
 }
 
-impl Kms {
-    fn status(&mut self, (): ()) -> Result<Health, Status> {
-        Ok(Health { version: "v2".into(), healthz: "ok".into(), key_id: self.keys[0].into() })
+impl FakeKms {
+    fn status(&mut self, (): ()) -> Result<StatusResponse, Status> {
+        Ok(StatusResponse { version: "v2".into(), healthz: "ok".into(), key_id: self.keys[0].into() })
     }
 
-    fn encrypt(&mut self, asked: Plain) -> Result<Encrypted, Status> {
+    fn encrypt(&mut self, request: PlaintextMessage) -> Result<EncryptResponse, Status> {
         let ciphertext = self.encrypted.len().to_string().into_bytes();
         let annotations = HashMap::from([("serial.kms.example.com".to_owned(), ciphertext.clone())]);
-        let encrypted = Encrypted { ciphertext, key_id: self.keys[0].into(), annotations };
-        self.encrypted.push((encrypted.clone(), asked.plaintext));
+        let encrypted = EncryptResponse { ciphertext, key_id: self.keys[0].into(), annotations };
+        self.encrypted.push((encrypted.clone(), request.plaintext));
         Ok(encrypted)
     }
 
-    fn decrypt(&mut self, Decrypt { ciphertext, key_id, annotations }: Decrypt) -> Result<Plain, Status> {
-        let asked = Encrypted { ciphertext, key_id, annotations };
-        match self.encrypted.iter().find(|(known, _)| *known == asked) {
-            Some((_, plaintext)) if self.keys.contains(&asked.key_id.as_str()) => {
-                Ok(Plain { plaintext: plaintext.clone() })
+    fn decrypt(
+        &mut self,
+        DecryptRequest { ciphertext, key_id, annotations }: DecryptRequest,
+    ) -> Result<PlaintextMessage, Status> {
+        let requested = EncryptResponse { ciphertext, key_id, annotations };
+        match self.encrypted.iter().find(|(known, _)| *known == requested) {
+            Some((_, plaintext)) if self.keys.contains(&requested.key_id.as_str()) => {
+                Ok(PlaintextMessage { plaintext: plaintext.clone() })
             }
             Some(_) => Err(Status::not_found("that key is destroyed")),
             None => Err(Status::invalid_argument("unknown ciphertext")),
@@ -72,25 +77,27 @@ impl Kms {
     }
 }
 
-async fn answer(
-    kms: Arc<Mutex<Kms>>,
+async fn handle(
+    kms: Arc<Mutex<FakeKms>>,
     request: http::Request<Body>,
 ) -> Result<http::Response<Body>, Infallible> {
     Ok(match request.uri().path() {
-        "/v2.KeyManagementService/Status" => unary(kms, request, Kms::status).await,
-        "/v2.KeyManagementService/Encrypt" => unary(kms, request, Kms::encrypt).await,
-        "/v2.KeyManagementService/Decrypt" => unary(kms, request, Kms::decrypt).await,
+        "/v2.KeyManagementService/Status" => unary(kms, request, FakeKms::status).await,
+        "/v2.KeyManagementService/Encrypt" => unary(kms, request, FakeKms::encrypt).await,
+        "/v2.KeyManagementService/Decrypt" => unary(kms, request, FakeKms::decrypt).await,
         other => Status::unimplemented(other).into_http(),
     })
 }
 
 async fn unary<A: prost::Message + Default + 'static, B: prost::Message + 'static>(
-    kms: Arc<Mutex<Kms>>,
+    kms: Arc<Mutex<FakeKms>>,
     request: http::Request<Body>,
-    method: fn(&mut Kms, A) -> Result<B, Status>,
+    method: fn(&mut FakeKms, A) -> Result<B, Status>,
 ) -> http::Response<Body> {
-    let call = move |asked: Request<A>| {
-        std::future::ready(method(&mut kms.lock().expect("no panic"), asked.into_inner()).map(Response::new))
+    let call = move |incoming: Request<A>| {
+        std::future::ready(
+            method(&mut kms.lock().expect("no panic"), incoming.into_inner()).map(Response::new),
+        )
     };
     tonic::server::Grpc::new(tonic_prost::ProstCodec::<B, A>::default())
         .unary(service_fn(call), request)
@@ -98,7 +105,7 @@ async fn unary<A: prost::Message + Default + 'static, B: prost::Message + 'stati
 }
 
 #[derive(prost::Message)]
-struct Health {
+struct StatusResponse {
     #[prost(string, tag = "1")]
     version: String,
     #[prost(string, tag = "2")]
@@ -108,13 +115,13 @@ struct Health {
 }
 
 #[derive(prost::Message)]
-struct Plain {
+struct PlaintextMessage {
     #[prost(bytes = "vec", tag = "1")]
     plaintext: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Encrypted {
+struct EncryptResponse {
     #[prost(bytes = "vec", tag = "1")]
     ciphertext: Vec<u8>,
     #[prost(string, tag = "2")]
@@ -124,7 +131,7 @@ struct Encrypted {
 }
 
 #[derive(prost::Message)]
-struct Decrypt {
+struct DecryptRequest {
     #[prost(bytes = "vec", tag = "1")]
     ciphertext: Vec<u8>,
     #[prost(string, tag = "3")]

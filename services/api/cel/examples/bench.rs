@@ -1,8 +1,8 @@
-//! How long an evaluation takes: `cargo run --release -p api-cel --example bench`.
+//! Measures CEL compilation and evaluation time: `cargo run --release -p api-cel --example bench`.
 
 use std::time::Instant;
 
-use api_cel::{Budget, Decl, Env, Value, compile, explain};
+use api_cel::{CostBudget, DeclType, Env, Value, compile, format_issues};
 use serde_json::json;
 
 const ROUNDS: u32 = 200_000;
@@ -13,10 +13,10 @@ fn main() {
         "name": {"type": "string"},
         "ports": {"type": "array", "items": {"type": "object", "properties": {"port": {"type": "integer"}}}},
     }});
-    let Some(decl) = Decl::from_schema(&schema, false, "selfType") else { return };
+    let Some(decl) = DeclType::from_schema(&schema, false, "selfType") else { return };
     let ports: Vec<_> = (1..=10).map(|port| json!({"port": port})).collect();
     let data = json!({"replicas": 3, "name": "web-1", "ports": ports});
-    let env = Env::kubernetes().declared("self", decl.clone().into());
+    let env = Env::kubernetes().schema_variable("self", decl.clone().into());
     for source in [
         "true",
         "has(self.replicas)",
@@ -28,19 +28,19 @@ fn main() {
         "self.ports.map(p, p.port).sum() > 0",
         "quantity('1Gi').isLessThan(quantity('2Gi'))",
     ] {
-        let begun = Instant::now();
+        let started = Instant::now();
         let program = match compile(&env, source) {
             Ok(program) => program,
-            Err(issues) => return println!("{}", explain(&issues)),
+            Err(issues) => return println!("{}", format_issues(&issues)),
         };
-        let compiled = begun.elapsed();
-        let begun = Instant::now();
+        let compiled = started.elapsed();
+        let started = Instant::now();
         for _ in 0..ROUNDS {
             let Ok(value) = Value::typed(&data, &decl) else { return };
-            let outcome = program.eval(&[("self", value)], &mut Budget::new(10_000_000));
+            let outcome = program.eval(&[("self", value)], &mut CostBudget::new(10_000_000));
             assert_eq!(outcome.as_ref().map(Value::as_bool), Ok(Some(true)), "{source}");
         }
-        let each = begun.elapsed() / ROUNDS;
+        let each = started.elapsed() / ROUNDS;
         println!("{source:<55} compile {compiled:>9.1?}  eval {each:>8.0?}");
     }
 }

@@ -1,28 +1,28 @@
-//! The tree an expression is parsed into, and checked as.
+//! The abstract syntax tree, which the parser produces and the type checker annotates.
 //!
-//! Every node has an id; places, types and resolved overloads are kept in tables by id. A node also knows
-//! how deep it is: everything that walks the tree recurses, and an expression comes from a stranger.
+//! Every node has an ID. Source offsets, types and resolved overloads are stored in tables indexed by that
+//! ID. Each node also records its depth, because tree traversals are recursive and expressions are untrusted.
 
 use std::sync::Arc;
 
 use crate::value::Value;
 
-pub(crate) type Id = u32;
+pub(crate) type ExprId = u32;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Expr {
-    pub id: Id,
-    /// Levels below and including this node.
+    pub id: ExprId,
+    /// Height of the subtree, including this node.
     pub depth: u16,
-    /// As `depth`, but counting what cel-go counts towards its own limit.
+    /// Like `depth`, but counts only the levels that cel-go counts toward its recursion limit.
     pub visits: u16,
-    pub kind: Kind,
+    pub kind: ExprKind,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Kind {
-    /// Stands where an issue was reported.
-    Broken,
+pub(crate) enum ExprKind {
+    /// Placeholder for a subexpression for which an issue was reported.
+    Invalid,
     Literal(Value<'static>),
     Ident(Arc<str>),
     Select {
@@ -39,16 +39,16 @@ pub(crate) enum Kind {
         items: Vec<Expr>,
         optional: Vec<bool>,
     },
-    Map(Vec<Entry>),
+    Map(Vec<MapEntry>),
     Struct {
         name: Arc<str>,
         fields: Vec<StructField>,
     },
-    Fold(Box<Fold>),
+    Comprehension(Box<Comprehension>),
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Entry {
+pub(crate) struct MapEntry {
     pub key: Expr,
     pub value: Expr,
     pub optional: bool,
@@ -56,15 +56,15 @@ pub(crate) struct Entry {
 
 #[derive(Debug, Clone)]
 pub(crate) struct StructField {
-    pub id: Id,
+    pub id: ExprId,
     pub name: Arc<str>,
     pub value: Expr,
     pub optional: bool,
 }
 
-/// What all macros that loop or bind become.
+/// A comprehension. Every macro that iterates or binds a variable expands to one.
 #[derive(Debug, Clone)]
-pub(crate) struct Fold {
+pub(crate) struct Comprehension {
     pub range: Expr,
     pub var: Arc<str>,
     pub var2: Option<Arc<str>>,
@@ -75,53 +75,56 @@ pub(crate) struct Fold {
     pub result: Expr,
 }
 
-impl Fold {
-    /// `cel.bind`, `optMap` and the like: no loop, only a name for a value.
+impl Comprehension {
+    /// Returns true if the comprehension only binds a name and does not iterate, as in `cel.bind` and
+    /// `optMap`.
     pub fn is_bind(&self) -> bool {
-        matches!(&self.range.kind, Kind::List { items, .. } if items.is_empty())
-            && matches!(self.condition.kind, Kind::Literal(Value::Bool(false)))
+        matches!(&self.range.kind, ExprKind::List { items, .. } if items.is_empty())
+            && matches!(self.condition.kind, ExprKind::Literal(Value::Bool(false)))
             && &*self.accu != ACCUMULATOR
     }
 }
 
-/// The accumulator of looping macros. No identifier can be spelt like it, so none can collide with it.
+/// Name of the accumulator in iterating macros. It is not a valid identifier, so it cannot collide with a
+/// user's variable.
 pub(crate) const ACCUMULATOR: &str = "@result";
 
 impl Expr {
-    pub fn new(id: Id, kind: Kind) -> Expr {
+    pub fn new(id: ExprId, kind: ExprKind) -> Expr {
         let (mut depth, mut visits) = (0u16, 0u16);
-        let mut see = |child: &Expr| {
+        let mut include_child = |child: &Expr| {
             depth = depth.max(child.depth);
             visits = visits.max(child.visits);
         };
         match &kind {
-            Kind::Broken | Kind::Literal(_) | Kind::Ident(_) => {}
-            Kind::Select { operand, .. } => see(operand),
-            Kind::Call { target, args, .. } => {
-                target.iter().for_each(|target| see(target));
-                args.iter().for_each(see);
+            ExprKind::Invalid | ExprKind::Literal(_) | ExprKind::Ident(_) => {}
+            ExprKind::Select { operand, .. } => include_child(operand),
+            ExprKind::Call { target, args, .. } => {
+                target.iter().for_each(|target| include_child(target));
+                args.iter().for_each(include_child);
             }
-            Kind::List { items, .. } => items.iter().for_each(see),
-            Kind::Map(entries) => entries.iter().for_each(|entry| {
-                see(&entry.key);
-                see(&entry.value);
+            ExprKind::List { items, .. } => items.iter().for_each(include_child),
+            ExprKind::Map(entries) => entries.iter().for_each(|entry| {
+                include_child(&entry.key);
+                include_child(&entry.value);
             }),
-            Kind::Struct { fields, .. } => fields.iter().for_each(|field| see(&field.value)),
-            Kind::Fold(fold) => {
+            ExprKind::Struct { fields, .. } => fields.iter().for_each(|field| include_child(&field.value)),
+            ExprKind::Comprehension(fold) => {
                 for part in [&fold.range, &fold.init, &fold.condition, &fold.step, &fold.result] {
-                    see(part);
+                    include_child(part);
                 }
             }
         }
         Expr { id, depth: depth.saturating_add(1), visits, kind }
     }
 
-    /// `a.b.c` as one name, if it is nothing but names.
+    /// Returns `a.b.c` as a single name, if the expression consists only of an identifier and field
+    /// selections.
     pub fn qualified_name(&self) -> Option<String> {
         match &self.kind {
-            Kind::Ident(name) => Some(name.to_string()),
-            Kind::Select { operand, field, test: false } => {
-                let mut name = crate::stack::deep(|| operand.qualified_name())?;
+            ExprKind::Ident(name) => Some(name.to_string()),
+            ExprKind::Select { operand, field, test: false } => {
+                let mut name = crate::stack::ensure_stack(|| operand.qualified_name())?;
                 name.push('.');
                 name.push_str(field);
                 Some(name)
@@ -130,28 +133,28 @@ impl Expr {
         }
     }
 
-    /// Calls `visit` for this node and all below it.
+    /// Calls `visit` for this node and all its descendants, in pre-order.
     pub fn walk<'e>(&'e self, visit: &mut dyn FnMut(&'e Expr)) {
-        crate::stack::deep(|| self.walked(visit));
+        crate::stack::ensure_stack(|| self.walk_inner(visit));
     }
-    fn walked<'e>(&'e self, visit: &mut dyn FnMut(&'e Expr)) {
+    fn walk_inner<'e>(&'e self, visit: &mut dyn FnMut(&'e Expr)) {
         visit(self);
         match &self.kind {
-            Kind::Broken | Kind::Literal(_) | Kind::Ident(_) => {}
-            Kind::Select { operand, .. } => operand.walk(visit),
-            Kind::Call { target, args, .. } => {
+            ExprKind::Invalid | ExprKind::Literal(_) | ExprKind::Ident(_) => {}
+            ExprKind::Select { operand, .. } => operand.walk(visit),
+            ExprKind::Call { target, args, .. } => {
                 if let Some(target) = target {
                     target.walk(visit);
                 }
                 args.iter().for_each(|arg| arg.walk(visit));
             }
-            Kind::List { items, .. } => items.iter().for_each(|item| item.walk(visit)),
-            Kind::Map(entries) => entries.iter().for_each(|entry| {
+            ExprKind::List { items, .. } => items.iter().for_each(|item| item.walk(visit)),
+            ExprKind::Map(entries) => entries.iter().for_each(|entry| {
                 entry.key.walk(visit);
                 entry.value.walk(visit);
             }),
-            Kind::Struct { fields, .. } => fields.iter().for_each(|field| field.value.walk(visit)),
-            Kind::Fold(fold) => {
+            ExprKind::Struct { fields, .. } => fields.iter().for_each(|field| field.value.walk(visit)),
+            ExprKind::Comprehension(fold) => {
                 for part in [&fold.range, &fold.init, &fold.condition, &fold.step, &fold.result] {
                     part.walk(visit);
                 }
@@ -160,7 +163,7 @@ impl Expr {
     }
 }
 
-/// Operators under the names that cel-go gives their functions: messages name them so.
+/// cel-go's function names for the operators. These names appear in error messages.
 pub(crate) mod op {
     pub const CONDITIONAL: &str = "_?_:_";
     pub const AND: &str = "_&&_";

@@ -1,70 +1,73 @@
-//! The `authorizer` of policies and match conditions: asking whether somebody may do something.
+//! The `authorizer` variable of admission policies and match conditions, which performs authorization checks.
 //!
-//! Whoever evaluates gives an [`Authorize`]; the chain of calls in the expression gathers the [`Question`].
+//! The caller supplies a [`CelAuthorizer`]. The chain of calls in the expression builds an [`AuthzRequest`].
 
 use std::sync::Arc;
 
-/// Answers questions about permissions. Must not block: it is called in the middle of an evaluation.
-pub trait Authorize: Send + Sync {
-    fn check(&self, question: &Question) -> Decision;
+/// Performs the authorization checks that an expression requests. Implementations must not block, because
+/// they are called during evaluation.
+pub trait CelAuthorizer: Send + Sync {
+    fn check(&self, request: &AuthzRequest) -> AuthzDecision;
 }
 
-/// Who wants to do what. Fields that the expression left open are empty.
+/// The attributes of one authorization check. Attributes that the expression did not set are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Question {
+pub struct AuthzRequest {
     pub verb: String,
-    /// Asked on behalf of this service account (namespace, name), and not of the one who made the request.
+    /// The service account (namespace, name) to check. `None` checks the user who sent the API request.
     pub service_account: Option<(String, String)>,
-    pub what: What,
+    pub target: AuthzTarget,
 }
 
+/// The target of an authorization check: a resource or a non-resource path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum What {
-    /// A path that is no resource's: `/healthz`.
+pub enum AuthzTarget {
+    /// A non-resource path, such as `/healthz`.
     Path(String),
-    Resource(ResourceQuestion),
+    Resource(ResourceCheck),
 }
 
-impl Default for What {
-    fn default() -> What {
-        What::Path(String::new())
+impl Default for AuthzTarget {
+    fn default() -> AuthzTarget {
+        AuthzTarget::Path(String::new())
     }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ResourceQuestion {
+pub struct ResourceCheck {
     pub group: String,
     pub resource: String,
     pub subresource: String,
     pub namespace: String,
     pub name: String,
-    /// As written; one that cannot be read counts as none.
+    /// The selector as written in the expression. An invalid selector is treated as no selector.
     pub field_selector: String,
     pub label_selector: String,
 }
 
+/// The result of an authorization check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Decision {
+pub struct AuthzDecision {
     pub allowed: bool,
     pub reason: String,
     pub error: Option<String>,
 }
 
-/// An authorizer, or a question on its way.
+/// The CEL value for an authorizer, a partly built authorization check, or its decision.
 #[derive(Clone)]
 pub struct AuthorizerValue {
-    pub(crate) by: Arc<dyn Authorize>,
+    pub(crate) authorizer: Arc<dyn CelAuthorizer>,
     pub(crate) service_account: Option<(String, String)>,
-    pub(crate) stage: Stage,
+    pub(crate) stage: CheckStage,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum CheckStage {
     Authorizer,
     Path(String),
     Group(String),
-    Resource(ResourceQuestion),
-    Decision(Decision),
+    Resource(ResourceCheck),
+    Decision(AuthzDecision),
 }
 
 impl std::fmt::Debug for AuthorizerValue {
@@ -74,26 +77,26 @@ impl std::fmt::Debug for AuthorizerValue {
 }
 
 impl AuthorizerValue {
-    /// What the variable `authorizer` stands for.
-    pub fn new(by: Arc<dyn Authorize>) -> AuthorizerValue {
-        AuthorizerValue { by, service_account: None, stage: Stage::Authorizer }
+    /// Creates the value of the `authorizer` variable.
+    pub fn new(authorizer: Arc<dyn CelAuthorizer>) -> AuthorizerValue {
+        AuthorizerValue { authorizer, service_account: None, stage: CheckStage::Authorizer }
     }
-    /// What the variable `authorizer.requestResource` stands for.
-    pub fn of_resource(by: Arc<dyn Authorize>, resource: ResourceQuestion) -> AuthorizerValue {
-        AuthorizerValue { by, service_account: None, stage: Stage::Resource(resource) }
+    /// Creates the value of the `authorizer.requestResource` variable.
+    pub fn for_resource(authorizer: Arc<dyn CelAuthorizer>, resource: ResourceCheck) -> AuthorizerValue {
+        AuthorizerValue { authorizer, service_account: None, stage: CheckStage::Resource(resource) }
     }
 
     pub(crate) fn type_name(&self) -> &'static str {
         match self.stage {
-            Stage::Authorizer => "kubernetes.authorization.Authorizer",
-            Stage::Path(_) => "kubernetes.authorization.PathCheck",
-            Stage::Group(_) => "kubernetes.authorization.GroupCheck",
-            Stage::Resource(_) => "kubernetes.authorization.ResourceCheck",
-            Stage::Decision(_) => "kubernetes.authorization.Decision",
+            CheckStage::Authorizer => "kubernetes.authorization.Authorizer",
+            CheckStage::Path(_) => "kubernetes.authorization.PathCheck",
+            CheckStage::Group(_) => "kubernetes.authorization.GroupCheck",
+            CheckStage::Resource(_) => "kubernetes.authorization.ResourceCheck",
+            CheckStage::Decision(_) => "kubernetes.authorization.Decision",
         }
     }
-    pub(crate) fn same(&self, other: &AuthorizerValue) -> bool {
-        Arc::ptr_eq(&self.by, &other.by)
+    pub(crate) fn equals(&self, other: &AuthorizerValue) -> bool {
+        Arc::ptr_eq(&self.authorizer, &other.authorizer)
             && self.stage == other.stage
             && self.service_account == other.service_account
     }

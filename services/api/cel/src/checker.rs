@@ -1,48 +1,49 @@
-//! Does the expression make sense? Gives each node a type and each call its overloads.
+//! The type checker: assigns a type to each node and resolves the overloads of each call.
 //!
-//! The rules and the messages are cel-go's (`checker/checker.go`). Names that turn out to be qualified
-//! (`ip.isCanonical`) are rewritten in the tree.
+//! The rules and messages follow cel-go (`checker/checker.go`). Selections that resolve to qualified names,
+//! such as `ip.isCanonical`, are rewritten in the tree.
 
 use std::sync::Arc;
 
-use crate::ast::{Expr, Fold, Id, Kind, StructField, op};
+use crate::ast::{Comprehension, Expr, ExprId, ExprKind, StructField, op};
 use crate::env::Env;
-use crate::issue::{Issue, MAX_ISSUES, Source};
+use crate::issue::{CompileIssue, MAX_ISSUES, SourceText};
 use crate::overloads::{Overload, functions};
 use crate::types::Type;
 use crate::unify::{Unifier, instantiate, most_general};
 use crate::value::Value;
 
-/// Types of more parts than this are refused: they could double with each name given to a value.
+/// Limits the number of nodes in a type. Without a limit, a type could double in size with each variable
+/// binding.
 const MAX_TYPE_WEIGHT: usize = 500;
 
-/// What a name or call turned out to mean.
+/// The declaration that an identifier or call resolved to.
 #[derive(Debug, Clone)]
-pub(crate) enum Meaning {
+pub(crate) enum ResolvedReference {
     Variable,
-    /// A type's name, as a value.
+    /// A type name used as a value.
     Type(Type),
     Overloads(Vec<&'static str>),
 }
 
-pub(crate) struct Checked {
+pub(crate) struct CheckedExpr {
     pub expr: Expr,
-    pub places: Vec<u32>,
-    /// By id.
+    pub offsets: Vec<u32>,
+    /// Indexed by expression ID.
     pub types: Vec<Type>,
-    pub meanings: Vec<Option<Meaning>>,
+    pub references: Vec<Option<ResolvedReference>>,
 }
 
-impl Checked {
-    pub fn type_of(&self, id: Id) -> &Type {
+impl CheckedExpr {
+    pub fn type_of(&self, id: ExprId) -> &Type {
         self.types.get(id as usize).unwrap_or(&Type::Dyn)
     }
-    pub fn meaning(&self, id: Id) -> Option<&Meaning> {
-        self.meanings.get(id as usize)?.as_ref()
+    pub fn reference(&self, id: ExprId) -> Option<&ResolvedReference> {
+        self.references.get(id as usize)?.as_ref()
     }
-    pub fn overloads(&self, id: Id) -> &[&'static str] {
-        match self.meaning(id) {
-            Some(Meaning::Overloads(ids)) => ids,
+    pub fn overloads(&self, id: ExprId) -> &[&'static str] {
+        match self.reference(id) {
+            Some(ResolvedReference::Overloads(ids)) => ids,
             _ => &[],
         }
     }
@@ -50,104 +51,104 @@ impl Checked {
 
 pub(crate) fn check(
     env: &Env,
-    source: &Arc<Source>,
+    source: &Arc<SourceText>,
     mut expr: Expr,
-    places: Vec<u32>,
-) -> Result<Checked, Vec<Issue>> {
-    let mut checker = Checker {
+    offsets: Vec<u32>,
+) -> Result<CheckedExpr, Vec<CompileIssue>> {
+    let mut checker = TypeChecker {
         env,
         source,
-        types: vec![Type::Error; places.len()],
-        meanings: vec![None; places.len()],
-        places: &places,
+        types: vec![Type::Error; offsets.len()],
+        references: vec![None; offsets.len()],
+        offsets: &offsets,
         scopes: Vec::new(),
         unifier: Unifier::default(),
         issues: Vec::new(),
     };
     checker.check(&mut expr);
-    let Checker { types, meanings, unifier, issues, .. } = checker;
+    let TypeChecker { types, references, unifier, issues, .. } = checker;
     if !issues.is_empty() {
         return Err(issues);
     }
     let types = types.iter().map(|ty| unifier.resolve(ty, true)).collect();
-    Ok(Checked { expr, places, types, meanings })
+    Ok(CheckedExpr { expr, offsets, types, references })
 }
 
-struct Checker<'e> {
+struct TypeChecker<'e> {
     env: &'e Env,
-    source: &'e Arc<Source>,
-    places: &'e [u32],
+    source: &'e Arc<SourceText>,
+    offsets: &'e [u32],
     types: Vec<Type>,
-    meanings: Vec<Option<Meaning>>,
-    /// Names of macros, innermost last.
+    references: Vec<Option<ResolvedReference>>,
+    /// Variables bound by macros, innermost last.
     scopes: Vec<(Arc<str>, Type)>,
     unifier: Unifier,
-    issues: Vec<Issue>,
+    issues: Vec<CompileIssue>,
 }
 
-impl Checker<'_> {
-    fn report(&mut self, id: Id, message: String) {
+impl TypeChecker<'_> {
+    fn report(&mut self, id: ExprId, message: String) {
         if self.issues.len() < MAX_ISSUES {
-            let place = self.places.get(id as usize).copied().unwrap_or(0);
-            self.issues.push(Issue::at(self.source, place, message));
+            let offset = self.offsets.get(id as usize).copied().unwrap_or(0);
+            self.issues.push(CompileIssue::at(self.source, offset, message));
         }
     }
-    fn undeclared(&mut self, id: Id, name: &str) -> Type {
+    fn undeclared(&mut self, id: ExprId, name: &str) -> Type {
         self.report(id, format!("undeclared reference to '{name}' (in container '')"));
         Type::Error
     }
-    fn mismatch(&mut self, id: Id, expected: &Type, actual: &Type) {
-        let (expected, actual) = (self.shown(expected), self.shown(actual));
+    fn mismatch(&mut self, id: ExprId, expected: &Type, actual: &Type) {
+        let (expected, actual) = (self.display_type(expected), self.display_type(actual));
         self.report(id, format!("expected type '{expected}' but found '{actual}'"));
     }
-    fn shown(&self, ty: &Type) -> Type {
+    fn display_type(&self, ty: &Type) -> Type {
         self.unifier.resolve(ty, false)
     }
-    fn get(&self, id: Id) -> Type {
+    fn type_of(&self, id: ExprId) -> Type {
         self.types.get(id as usize).cloned().unwrap_or(Type::Error)
     }
-    fn mean(&mut self, id: Id, meaning: Meaning) {
-        if let Some(slot) = self.meanings.get_mut(id as usize) {
-            *slot = Some(meaning);
+    fn set_reference(&mut self, id: ExprId, reference: ResolvedReference) {
+        if let Some(slot) = self.references.get_mut(id as usize) {
+            *slot = Some(reference);
         }
     }
 
     fn check(&mut self, expr: &mut Expr) {
-        crate::stack::deep(|| self.checked(expr));
+        crate::stack::ensure_stack(|| self.check_inner(expr));
     }
-    fn checked(&mut self, expr: &mut Expr) {
+    fn check_inner(&mut self, expr: &mut Expr) {
         let id = expr.id;
         let ty = match &mut expr.kind {
-            Kind::Broken => Type::Error,
-            Kind::Literal(value) => literal_type(value),
-            Kind::Ident(name) => {
+            ExprKind::Invalid => Type::Error,
+            ExprKind::Literal(value) => literal_type(value),
+            ExprKind::Ident(name) => {
                 let name = name.clone();
                 match self.lookup(id, &name) {
                     Some((found, full)) => {
-                        expr.kind = Kind::Ident(full);
+                        expr.kind = ExprKind::Ident(full);
                         found
                     }
                     None => self.undeclared(id, name.strip_prefix('.').unwrap_or(&name)),
                 }
             }
-            Kind::Select { test, .. } => {
+            ExprKind::Select { test, .. } => {
                 let test = *test;
                 self.select(expr, test)
             }
-            Kind::Call { .. } => self.call(expr),
-            Kind::List { items, optional } => {
+            ExprKind::Call { .. } => self.call(expr),
+            ExprKind::List { items, optional } => {
                 let optional = std::mem::take(optional);
                 let ty = self.list(items, &optional);
-                if let Kind::List { optional: slot, .. } = &mut expr.kind {
+                if let ExprKind::List { optional: slot, .. } = &mut expr.kind {
                     *slot = optional;
                 }
                 ty
             }
-            Kind::Map(_) => self.map(expr),
-            Kind::Struct { .. } => self.message(expr),
-            Kind::Fold(fold) => self.fold(fold),
+            ExprKind::Map(_) => self.map(expr),
+            ExprKind::Struct { .. } => self.message(expr),
+            ExprKind::Comprehension(fold) => self.fold(fold),
         };
-        let ty = if ty.weight(MAX_TYPE_WEIGHT) >= MAX_TYPE_WEIGHT {
+        let ty = if ty.node_count(MAX_TYPE_WEIGHT) >= MAX_TYPE_WEIGHT {
             self.report(id, "type of expression is too complex".to_owned());
             Type::Error
         } else {
@@ -158,21 +159,22 @@ impl Checker<'_> {
         }
     }
 
-    /// The type of a name, and the name without the dot that only says where to look.
-    fn lookup(&mut self, id: Id, name: &str) -> Option<(Type, Arc<str>)> {
+    /// Resolves a name. Returns its type and the name without the leading dot, which only selects the root
+    /// scope.
+    fn lookup(&mut self, id: ExprId, name: &str) -> Option<(Type, Arc<str>)> {
         let name = name.strip_prefix('.').unwrap_or(name);
         if let Some((_, ty)) = self.scopes.iter().rev().find(|(scoped, _)| &**scoped == name) {
             let ty = ty.clone();
-            self.mean(id, Meaning::Variable);
+            self.set_reference(id, ResolvedReference::Variable);
             return Some((ty, name.into()));
         }
         if let Some(variable) = self.env.find(name) {
             let ty = variable.ty.clone();
-            self.mean(id, Meaning::Variable);
+            self.set_reference(id, ResolvedReference::Variable);
             return Some((ty, name.into()));
         }
         let ty = self.env.type_named(name)?;
-        self.mean(id, Meaning::Type(ty.clone()));
+        self.set_reference(id, ResolvedReference::Type(ty.clone()));
         Some((Type::type_of(ty), name.into()))
     }
 
@@ -180,21 +182,22 @@ impl Checker<'_> {
         let id = expr.id;
         if !test
             && let Some(name) = expr.qualified_name()
-            // The first part may be a local name, which hides what is declared under the whole.
+            // The first segment may be a local variable, which shadows a declaration of the whole qualified
+            // name.
             && let Some((ty, full)) = self.lookup(id, &name)
         {
-            expr.kind = Kind::Ident(full);
+            expr.kind = ExprKind::Ident(full);
             return ty;
         }
-        let Kind::Select { operand, field, .. } = &mut expr.kind else { return Type::Error };
+        let ExprKind::Select { operand, field, .. } = &mut expr.kind else { return Type::Error };
         let field = field.clone();
         let ty = self.field(id, operand, &field, false);
         if test { Type::Bool } else { self.unifier.resolve(&ty, false) }
     }
 
-    fn field(&mut self, id: Id, operand: &mut Expr, field: &str, optional: bool) -> Type {
+    fn field(&mut self, id: ExprId, operand: &mut Expr, field: &str, optional: bool) -> Type {
         self.check(operand);
-        let operand = self.get(operand.id);
+        let operand = self.type_of(operand.id);
         let operand = self.unifier.resolve(&operand, false);
         let (target, is_optional) = match &operand {
             Type::Optional(of) => ((**of).clone(), true),
@@ -225,17 +228,17 @@ impl Checker<'_> {
 
     fn call(&mut self, expr: &mut Expr) -> Type {
         let id = expr.id;
-        let Kind::Call { function, target, args } = &mut expr.kind else { return Type::Error };
+        let ExprKind::Call { function, target, args } = &mut expr.kind else { return Type::Error };
         let function = function.clone();
         if &*function == op::OPT_SELECT {
             let [operand, field] = args.as_mut_slice() else { return Type::Error };
-            let Kind::Literal(Value::String(name)) = &field.kind else { return Type::Error };
+            let ExprKind::Literal(Value::String(name)) = &field.kind else { return Type::Error };
             let name = name.as_str().to_owned();
             if let Some(slot) = self.types.get_mut(field.id as usize) {
                 *slot = Type::String;
             }
             let ty = self.field(id, operand, &name, true);
-            self.mean(id, Meaning::Overloads(vec!["select_optional_field"]));
+            self.set_reference(id, ResolvedReference::Overloads(vec!["select_optional_field"]));
             return self.unifier.resolve(&ty, false);
         }
         for arg in args.iter_mut() {
@@ -250,39 +253,39 @@ impl Checker<'_> {
             let Some((name, overloads)) = find(&function) else {
                 return self.undeclared(id, function.strip_prefix('.').unwrap_or(&function));
             };
-            let types: Vec<Type> = args.iter().map(|arg| self.get(arg.id)).collect();
-            let ids: Vec<Id> = args.iter().map(|arg| arg.id).collect();
+            let types: Vec<Type> = args.iter().map(|arg| self.type_of(arg.id)).collect();
+            let ids: Vec<ExprId> = args.iter().map(|arg| arg.id).collect();
             if function.starts_with('.')
-                && let Kind::Call { function, .. } = &mut expr.kind
+                && let ExprKind::Call { function, .. } = &mut expr.kind
             {
                 *function = (*name).into();
             }
             return self.overload(id, name, overloads, types, &ids, false);
         };
-        // Either a function upon a value, or one whose name has dots.
+        // This is either a member call or a global function with a qualified name.
         if let Some(prefix) = target.qualified_name()
             && let Some((name, overloads)) = find(&format!("{prefix}.{function}"))
         {
             let args = std::mem::take(args);
-            let types: Vec<Type> = args.iter().map(|arg| self.get(arg.id)).collect();
-            let ids: Vec<Id> = args.iter().map(|arg| arg.id).collect();
-            expr.kind = Kind::Call { function: (*name).into(), target: None, args };
+            let types: Vec<Type> = args.iter().map(|arg| self.type_of(arg.id)).collect();
+            let ids: Vec<ExprId> = args.iter().map(|arg| arg.id).collect();
+            expr.kind = ExprKind::Call { function: (*name).into(), target: None, args };
             return self.overload(id, name, overloads, types, &ids, false);
         }
         self.check(target);
         let Some((name, overloads)) = find(&function) else { return self.undeclared(id, &function) };
         let types: Vec<Type> =
-            std::iter::once(&**target).chain(args.iter()).map(|arg| self.get(arg.id)).collect();
+            std::iter::once(&**target).chain(args.iter()).map(|arg| self.type_of(arg.id)).collect();
         self.overload(id, name, overloads, types, &[], true)
     }
 
     fn overload(
         &mut self,
-        id: Id,
+        id: ExprId,
         name: &str,
         overloads: &'static [Overload],
         args: Vec<Type>,
-        arg_ids: &[Id],
+        arg_ids: &[ExprId],
         member: bool,
     ) -> Type {
         if matches!(name, op::AND | op::OR) {
@@ -293,43 +296,46 @@ impl Checker<'_> {
                     fits = false;
                 }
             }
-            self.mean(id, Meaning::Overloads(overloads.iter().map(|overload| overload.id).collect()));
+            self.set_reference(
+                id,
+                ResolvedReference::Overloads(overloads.iter().map(|overload| overload.id).collect()),
+            );
             return if fits { Type::Bool } else { Type::Error };
         }
         let mut result: Option<Type> = None;
-        let mut fitting = Vec::new();
+        let mut matching = Vec::new();
         for overload in overloads.iter().filter(|overload| overload.member == member) {
             if overload.args.len() != args.len() {
                 continue;
             }
             let fresh: Vec<Type> = (0..overload.params).map(|_| self.unifier.fresh()).collect();
-            let wanted: Vec<Type> = overload.args.iter().map(|arg| instantiate(arg, &fresh)).collect();
-            if !self.unifier.all_assignable(&args, &wanted) {
+            let expected: Vec<Type> = overload.args.iter().map(|arg| instantiate(arg, &fresh)).collect();
+            if !self.unifier.all_assignable(&args, &expected) {
                 continue;
             }
-            fitting.push(overload.id);
+            matching.push(overload.id);
             let this = self.unifier.resolve(&instantiate(&overload.result, &fresh), false);
             result = Some(match result {
                 None => this,
-                Some(before) if before.is_dyn() || before.same(&this, true) => before,
+                Some(before) if before.is_dyn() || before.is_same(&this, true) => before,
                 Some(_) => Type::Dyn,
             });
         }
         let Some(result) = result else {
-            let shown: Vec<String> =
+            let displayed: Vec<String> =
                 args.iter().map(|arg| self.unifier.resolve(arg, true).to_string()).collect();
-            let signature = match (member, shown.split_first()) {
+            let signature = match (member, displayed.split_first()) {
                 (true, Some((target, rest))) => format!("{target}.({})", rest.join(", ")),
-                _ => format!("({})", shown.join(", ")),
+                _ => format!("({})", displayed.join(", ")),
             };
             self.report(id, format!("found no matching overload for '{name}' applied to '{signature}'"));
             return Type::Error;
         };
-        self.mean(id, Meaning::Overloads(fitting));
+        self.set_reference(id, ResolvedReference::Overloads(matching));
         result
     }
 
-    /// The type of both; dyn if they have nothing in common.
+    /// Returns the common type of both arguments, or `dyn` if there is none.
     fn join(&mut self, before: Option<Type>, this: Type) -> Type {
         match before {
             None => this,
@@ -338,8 +344,8 @@ impl Checker<'_> {
         }
     }
 
-    /// What an optional element holds.
-    fn unwrapped(&mut self, id: Id, ty: Type) -> Type {
+    /// Returns the inner type of an optional element, and reports an issue if the element is not optional.
+    fn unwrap_optional(&mut self, id: ExprId, ty: Type) -> Type {
         match &self.unifier.resolve(&ty, false) {
             Type::Optional(of) => (**of).clone(),
             Type::Dyn => Type::Dyn,
@@ -355,9 +361,9 @@ impl Checker<'_> {
         let mut all = None;
         for (at, item) in items.iter_mut().enumerate() {
             self.check(item);
-            let mut ty = self.get(item.id);
+            let mut ty = self.type_of(item.id);
             if optional.get(at) == Some(&true) {
-                ty = self.unwrapped(item.id, ty);
+                ty = self.unwrap_optional(item.id, ty);
             }
             all = Some(self.join(all, ty));
         }
@@ -365,16 +371,16 @@ impl Checker<'_> {
     }
 
     fn map(&mut self, expr: &mut Expr) -> Type {
-        let Kind::Map(entries) = &mut expr.kind else { return Type::Error };
+        let ExprKind::Map(entries) = &mut expr.kind else { return Type::Error };
         let (mut keys, mut values) = (None, None);
         for entry in entries {
             self.check(&mut entry.key);
-            let key = self.get(entry.key.id);
+            let key = self.type_of(entry.key.id);
             keys = Some(self.join(keys, key));
             self.check(&mut entry.value);
-            let mut value = self.get(entry.value.id);
+            let mut value = self.type_of(entry.value.id);
             if entry.optional {
-                value = self.unwrapped(entry.value.id, value);
+                value = self.unwrap_optional(entry.value.id, value);
             }
             values = Some(self.join(values, value));
         }
@@ -386,7 +392,7 @@ impl Checker<'_> {
 
     fn message(&mut self, expr: &mut Expr) -> Type {
         let id = expr.id;
-        let Kind::Struct { name, fields } = &mut expr.kind else { return Type::Error };
+        let ExprKind::Struct { name, fields } = &mut expr.kind else { return Type::Error };
         let full = name.strip_prefix('.').unwrap_or(name).to_owned();
         let ty = match self.env.type_named(&full) {
             Some(ty) => ty,
@@ -414,8 +420,8 @@ impl Checker<'_> {
 
     fn message_field(&mut self, ty: &Type, field: &mut StructField) {
         self.check(&mut field.value);
-        let mut value = self.get(field.value.id);
-        let wanted = match ty {
+        let mut value = self.type_of(field.value.id);
+        let expected = match ty {
             Type::Object(object) if object.open => Type::Dyn,
             Type::Object(object) => match object.field(&field.name) {
                 Some(known) => known.decl.ty.clone(),
@@ -427,23 +433,23 @@ impl Checker<'_> {
             _ => Type::Error,
         };
         if field.optional {
-            value = self.unwrapped(field.value.id, value);
+            value = self.unwrap_optional(field.value.id, value);
         }
-        if !self.unifier.assignable(&wanted, &value) {
-            let shown = self.shown(&value);
+        if !self.unifier.assignable(&expected, &value) {
+            let displayed = self.display_type(&value);
             let name = &field.name;
             let message =
-                format!("expected type of field '{name}' is '{wanted}' but provided type is '{shown}'");
+                format!("expected type of field '{name}' is '{expected}' but provided type is '{displayed}'");
             self.report(field.id, message);
         }
     }
 
-    fn fold(&mut self, fold: &mut Fold) -> Type {
+    fn fold(&mut self, fold: &mut Comprehension) -> Type {
         self.check(&mut fold.range);
         self.check(&mut fold.init);
-        let range = self.get(fold.range.id);
+        let range = self.type_of(fold.range.id);
         let range = self.unifier.resolve(&range, false);
-        let accu = self.get(fold.init.id);
+        let accu = self.type_of(fold.init.id);
         let outer = self.scopes.len();
         self.scopes.push((fold.accu.clone(), accu.clone()));
         let (first, second) = match (&range, fold.var2.is_some()) {
@@ -470,20 +476,20 @@ impl Checker<'_> {
             self.scopes.push((name.clone(), ty));
         }
         self.check(&mut fold.condition);
-        self.wants(fold.condition.id, &Type::Bool);
+        self.expect_type(fold.condition.id, &Type::Bool);
         self.check(&mut fold.step);
-        self.wants(fold.step.id, &accu);
+        self.expect_type(fold.step.id, &accu);
         self.scopes.truncate(inner);
         self.check(&mut fold.result);
         self.scopes.truncate(outer);
-        let result = self.get(fold.result.id);
+        let result = self.type_of(fold.result.id);
         self.unifier.resolve(&result, false)
     }
 
-    fn wants(&mut self, id: Id, wanted: &Type) {
-        let found = self.get(id);
-        if !self.unifier.assignable(wanted, &found) {
-            self.mismatch(id, wanted, &found);
+    fn expect_type(&mut self, id: ExprId, expected: &Type) {
+        let found = self.type_of(id);
+        if !self.unifier.assignable(expected, &found) {
+            self.mismatch(id, expected, &found);
         }
     }
 }

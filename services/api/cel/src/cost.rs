@@ -1,7 +1,7 @@
-//! What an expression may cost, estimated from what is declared of the sizes of its data.
+//! Static cost estimation, based on the declared sizes of the input data.
 //!
-//! The rules for which of a CustomResourceDefinition is refused go by these numbers, so they are cel-go's
-//! (`checker/cost.go`) to the unit; what Kubernetes adds by function is in `call`.
+//! These estimates decide whether a CustomResourceDefinition is rejected, so they must match cel-go
+//! (`checker/cost.go`) exactly. The per-function estimates that Kubernetes adds are in `call`.
 
 mod call;
 mod range;
@@ -9,20 +9,20 @@ mod range;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::ast::{ACCUMULATOR, Expr, Fold, Id, Kind, op};
-use crate::checker::Checked;
-use crate::decl::{Decl, Shape};
+use crate::ast::{ACCUMULATOR, Comprehension, Expr, ExprId, ExprKind, op};
+use crate::checker::CheckedExpr;
+use crate::decl::{DeclShape, DeclType};
 use crate::env::Env;
 use crate::types::Type;
 use crate::value::Value;
 
 pub use range::CostRange;
-use range::{Size, fixed};
+use range::{SizeRange, fixed};
 
-type Path = Option<Arc<Vec<String>>>;
+type FieldPath = Option<Arc<Vec<String>>>;
 
-pub(crate) fn estimate(checked: &Checked, env: &Env) -> CostRange {
-    let mut coster = Coster {
+pub(crate) fn estimate(checked: &CheckedExpr, env: &Env) -> CostRange {
+    let mut estimator = CostEstimator {
         checked,
         env,
         paths: HashMap::new(),
@@ -30,15 +30,15 @@ pub(crate) fn estimate(checked: &Checked, env: &Env) -> CostRange {
         sizes: HashMap::new(),
         entries: HashMap::new(),
     };
-    coster.cost(&checked.expr)
+    estimator.cost(&checked.expr)
 }
 
 /// Sizes of the keys (or indices) and values of a container.
 #[derive(Debug, Clone, Copy)]
 struct EntrySize {
     is_list: bool,
-    key: Size,
-    value: Size,
+    key: SizeRange,
+    value: SizeRange,
 }
 
 impl EntrySize {
@@ -52,52 +52,52 @@ impl EntrySize {
     }
 }
 
-/// A name of a macro.
-struct Local {
+/// A variable bound by a macro.
+struct LocalVariable {
     name: Arc<str>,
-    path: Path,
-    size: Option<Size>,
+    path: FieldPath,
+    size: Option<SizeRange>,
     entry: Option<EntrySize>,
 }
 
-struct Coster<'c> {
-    checked: &'c Checked,
+struct CostEstimator<'c> {
+    checked: &'c CheckedExpr,
     env: &'c Env,
-    paths: HashMap<Id, Arc<Vec<String>>>,
-    locals: Vec<Local>,
-    sizes: HashMap<Id, Size>,
-    entries: HashMap<Id, EntrySize>,
+    paths: HashMap<ExprId, Arc<Vec<String>>>,
+    locals: Vec<LocalVariable>,
+    sizes: HashMap<ExprId, SizeRange>,
+    entries: HashMap<ExprId, EntrySize>,
 }
 
-/// An expression, or the elements of one, as functions look at it.
-struct Node<'c> {
+/// An expression, or its elements, as input to the cost estimate of a function.
+struct CostNode<'c> {
     expr: Option<&'c Expr>,
     ty: Type,
-    path: Path,
-    /// Known from the expression itself.
-    computed: Option<Size>,
+    path: FieldPath,
+    /// The size computed from the expression itself.
+    computed: Option<SizeRange>,
 }
 
-fn extended(path: &Path, part: &str) -> Path {
+fn extend_path(path: &FieldPath, part: &str) -> FieldPath {
     let mut parts = path.as_ref().map(|path| path.to_vec()).unwrap_or_default();
     parts.push(part.to_owned());
     Some(Arc::new(parts))
 }
 
-impl<'c> Coster<'c> {
-    fn local(&self, name: &str) -> Option<&Local> {
+impl<'c> CostEstimator<'c> {
+    fn local(&self, name: &str) -> Option<&LocalVariable> {
         self.locals.iter().rev().find(|local| &*local.name == name)
     }
 
-    fn path(&self, expr: &Expr) -> Path {
-        if let Kind::Ident(name) = &expr.kind
+    fn path(&self, expr: &Expr) -> FieldPath {
+        if let ExprKind::Ident(name) = &expr.kind
             && let Some(local) = self.local(name)
         {
             return local.path.clone();
         }
         self.paths.get(&expr.id).cloned()
     }
-    fn set_path(&mut self, expr: &Expr, path: Path) {
+    fn set_path(&mut self, expr: &Expr, path: FieldPath) {
         match path {
             Some(path) => {
                 self.paths.insert(expr.id, path);
@@ -108,78 +108,80 @@ impl<'c> Coster<'c> {
         }
     }
 
-    fn node(&mut self, expr: &'c Expr) -> Node<'c> {
-        // Only what leads back to a variable is a path; accumulators do not.
+    fn node(&mut self, expr: &'c Expr) -> CostNode<'c> {
+        // A path must start at a declared variable. Accumulators have no path.
         let path = self.path(expr).filter(|path| path.first().is_none_or(|first| first != ACCUMULATOR));
         let computed = self.size(expr);
-        Node { expr: Some(expr), ty: self.checked.type_of(expr.id).clone(), path, computed }
+        CostNode { expr: Some(expr), ty: self.checked.type_of(expr.id).clone(), path, computed }
     }
 
-    /// The elements of a list.
-    fn elements(&self, list: &Node<'c>) -> Option<Node<'c>> {
+    /// Returns a node that represents the elements of a list.
+    fn elements(&self, list: &CostNode<'c>) -> Option<CostNode<'c>> {
         let ty = match &list.ty {
             Type::List(item) => (**item).clone(),
             Type::Map(key, _) => (**key).clone(),
             Type::Optional(of) => (**of).clone(),
             _ => return None,
         };
-        let path = list.path.as_ref().and_then(|_| extended(&list.path, "@items"));
-        Some(Node { expr: None, ty, path, computed: None })
+        let path = list.path.as_ref().and_then(|_| extend_path(&list.path, "@items"));
+        Some(CostNode { expr: None, ty, path, computed: None })
     }
 
-    /// What is declared of the data at a path.
-    fn declared(&self, path: &Path) -> Option<Size> {
+    /// Returns the declared size of the data at `path`.
+    fn declared_size(&self, path: &FieldPath) -> Option<SizeRange> {
         let path = path.as_ref()?;
         let (variable, rest) = path.split_first()?;
         let own = self.env.find(variable).and_then(|variable| variable.decl.as_deref());
-        let mut decl: &Decl = own.or_else(|| self.env.root())?;
+        let mut decl: &DeclType = own.or_else(|| self.env.root())?;
         for part in rest {
             decl = match (part.as_str(), &decl.shape) {
-                ("@items" | "@values", Shape::List { items, .. }) => items,
-                ("@items" | "@values", Shape::Map { values }) => values,
+                ("@items" | "@values", DeclShape::List { items, .. }) => items,
+                ("@items" | "@values", DeclShape::Map { values }) => values,
                 ("@items" | "@values", _) => return None,
-                // Keys have no declaration of their own, and are as long as any text may be of nought.
-                ("@keys", Shape::Map { .. }) => return Some(Size { min: 0, max: 0 }),
-                (field, Shape::Object(object)) => &object.field(field)?.decl,
+                // Map keys have no declaration of their own, so their declared size is zero.
+                ("@keys", DeclShape::Map { .. }) => return Some(SizeRange { min: 0, max: 0 }),
+                (field, DeclShape::Object(object)) => &object.field(field)?.decl,
                 _ => return None,
             };
         }
-        Some(Size { min: 0, max: decl.max_elements })
+        Some(SizeRange { min: 0, max: decl.max_elements })
     }
 
-    /// The size a node is known to have, from wherever.
-    fn size_of(&self, node: &Node<'c>) -> Size {
-        node.computed.or_else(|| self.declared(&node.path)).unwrap_or(Size::UNKNOWN)
+    /// Returns the computed size of a node, or else its declared size, or else the unknown size.
+    fn size_of(&self, node: &CostNode<'c>) -> SizeRange {
+        node.computed.or_else(|| self.declared_size(&node.path)).unwrap_or(SizeRange::UNKNOWN)
     }
-    fn size_or_unknown(&mut self, expr: &Expr) -> Size {
-        self.size(expr).unwrap_or(Size::UNKNOWN)
+    fn size_or_unknown(&mut self, expr: &Expr) -> SizeRange {
+        self.size(expr).unwrap_or(SizeRange::UNKNOWN)
     }
 
-    fn size(&mut self, expr: &Expr) -> Option<Size> {
+    fn size(&mut self, expr: &Expr) -> Option<SizeRange> {
         if let Some(size) = self.sizes.get(&expr.id) {
             return Some(*size);
         }
         match &expr.kind {
-            Kind::Literal(Value::String(text)) => return Some(Size::fixed(text.chars().count() as u64)),
-            Kind::Literal(Value::Bytes(bytes)) => return Some(Size::fixed(bytes.len() as u64)),
-            Kind::Literal(_) => return Some(Size::fixed(1)),
-            Kind::List { items, .. } => return Some(Size::fixed(items.len() as u64)),
-            Kind::Map(entries) => return Some(Size::fixed(entries.len() as u64)),
+            ExprKind::Literal(Value::String(text)) => {
+                return Some(SizeRange::fixed(text.chars().count() as u64));
+            }
+            ExprKind::Literal(Value::Bytes(bytes)) => return Some(SizeRange::fixed(bytes.len() as u64)),
+            ExprKind::Literal(_) => return Some(SizeRange::fixed(1)),
+            ExprKind::List { items, .. } => return Some(SizeRange::fixed(items.len() as u64)),
+            ExprKind::Map(entries) => return Some(SizeRange::fixed(entries.len() as u64)),
             _ => {}
         }
-        if let Some(size) = self.declared(&self.path(expr)) {
+        if let Some(size) = self.declared_size(&self.path(expr)) {
             self.sizes.insert(expr.id, size);
             return Some(size);
         }
         if is_scalar(self.checked.type_of(expr.id)) {
-            return Some(Size::fixed(1));
+            return Some(SizeRange::fixed(1));
         }
         match &expr.kind {
-            Kind::Ident(name) => self.local(name).and_then(|local| local.size),
+            ExprKind::Ident(name) => self.local(name).and_then(|local| local.size),
             _ => None,
         }
     }
-    fn set_size(&mut self, expr: &Expr, size: Option<Size>) {
+    fn set_size(&mut self, expr: &Expr, size: Option<SizeRange>) {
         if let Some(size) = size {
             self.sizes.insert(expr.id, size);
         }
@@ -190,7 +192,7 @@ impl<'c> Coster<'c> {
             return Some(*entry);
         }
         match &expr.kind {
-            Kind::Ident(name) => self.local(name).and_then(|local| local.entry),
+            ExprKind::Ident(name) => self.local(name).and_then(|local| local.entry),
             _ => None,
         }
     }
@@ -201,12 +203,12 @@ impl<'c> Coster<'c> {
     }
 
     fn cost(&mut self, expr: &'c Expr) -> CostRange {
-        crate::stack::deep(|| self.cost_of(expr))
+        crate::stack::ensure_stack(|| self.cost_of(expr))
     }
     fn cost_of(&mut self, expr: &'c Expr) -> CostRange {
         match &expr.kind {
-            Kind::Broken | Kind::Literal(_) => fixed(0),
-            Kind::Ident(name) => {
+            ExprKind::Invalid | ExprKind::Literal(_) => fixed(0),
+            ExprKind::Ident(name) => {
                 let path = match self.local(name) {
                     Some(local) => local.path.clone(),
                     None => Some(Arc::new(vec![name.to_string()])),
@@ -214,7 +216,7 @@ impl<'c> Coster<'c> {
                 self.set_path(expr, path);
                 fixed(1)
             }
-            Kind::Select { operand, field, test } => {
+            ExprKind::Select { operand, field, test } => {
                 let cost = self.cost(operand);
                 if *test {
                     return cost;
@@ -223,39 +225,43 @@ impl<'c> Coster<'c> {
                     Type::Map(..) | Type::Object(_) => 1,
                     _ => 0,
                 };
-                let path = extended(&self.path(operand), field);
+                let path = extend_path(&self.path(operand), field);
                 self.set_path(expr, path);
                 cost.add(fixed(own))
             }
-            Kind::Call { function, target, args } => self.call(expr, function, target.as_deref(), args),
-            Kind::List { items, .. } => {
+            ExprKind::Call { function, target, args } => self.call(expr, function, target.as_deref(), args),
+            ExprKind::List { items, .. } => {
                 let mut sum = fixed(0);
-                let mut size = Size { min: if items.is_empty() { 0 } else { u64::MAX }, max: 0 };
+                let mut size = SizeRange { min: if items.is_empty() { 0 } else { u64::MAX }, max: 0 };
                 for item in items {
                     sum = sum.add(self.cost(item));
                     size = size.union(self.size_or_unknown(item));
                 }
-                self.set_entry(expr, Some(EntrySize { is_list: true, key: Size::fixed(1), value: size }));
-                sum.add(fixed(crate::runtime_cost::LIST))
+                self.set_entry(
+                    expr,
+                    Some(EntrySize { is_list: true, key: SizeRange::fixed(1), value: size }),
+                );
+                sum.add(fixed(crate::runtime_cost::LIST_CREATE_COST))
             }
-            Kind::Map(entries) => {
+            ExprKind::Map(entries) => {
                 let mut sum = fixed(0);
-                let least = if entries.is_empty() { 0 } else { u64::MAX };
-                let (mut keys, mut values) = (Size { min: least, max: 0 }, Size { min: least, max: 0 });
+                let min_size = if entries.is_empty() { 0 } else { u64::MAX };
+                let (mut keys, mut values) =
+                    (SizeRange { min: min_size, max: 0 }, SizeRange { min: min_size, max: 0 });
                 for entry in entries {
                     sum = sum.add(self.cost(&entry.key)).add(self.cost(&entry.value));
                     keys = keys.union(self.size_or_unknown(&entry.key));
                     values = values.union(self.size_or_unknown(&entry.value));
                 }
                 self.set_entry(expr, Some(EntrySize { is_list: false, key: keys, value: values }));
-                sum.add(fixed(crate::runtime_cost::MAP))
+                sum.add(fixed(crate::runtime_cost::MAP_CREATE_COST))
             }
-            Kind::Struct { fields, .. } => {
+            ExprKind::Struct { fields, .. } => {
                 let sum = fields.iter().fold(fixed(0), |sum, field| sum.add(self.cost(&field.value)));
-                sum.add(fixed(crate::runtime_cost::STRUCT))
+                sum.add(fixed(crate::runtime_cost::STRUCT_CREATE_COST))
             }
-            Kind::Fold(fold) if fold.is_bind() => self.bind(expr, fold),
-            Kind::Fold(fold) => self.fold(expr, fold),
+            ExprKind::Comprehension(fold) if fold.is_bind() => self.bind(expr, fold),
+            ExprKind::Comprehension(fold) => self.fold(expr, fold),
         }
     }
 
@@ -263,14 +269,14 @@ impl<'c> Coster<'c> {
         let path = self.path(value);
         let entry = self.entry(value);
         let size = self.size(value);
-        self.locals.push(Local { name: name.clone(), path, size, entry });
+        self.locals.push(LocalVariable { name: name.clone(), path, size, entry });
     }
 
-    fn bind(&mut self, expr: &'c Expr, fold: &'c Fold) -> CostRange {
+    fn bind(&mut self, expr: &'c Expr, fold: &'c Comprehension) -> CostRange {
         let cost = self.cost(&fold.range).add(self.cost(&fold.init));
         self.push(&fold.accu, &fold.init);
         let cost = cost.add(self.cost(&fold.result));
-        // While the name still means something.
+        // Read the sizes while the variable is still in scope.
         let (size, entry) = (self.size(&fold.result), self.entry(&fold.result));
         self.locals.pop();
         self.set_size(expr, size);
@@ -278,7 +284,7 @@ impl<'c> Coster<'c> {
         cost
     }
 
-    fn fold(&mut self, expr: &'c Expr, fold: &'c Fold) -> CostRange {
+    fn fold(&mut self, expr: &'c Expr, fold: &'c Comprehension) -> CostRange {
         let cost = self.cost(&fold.range).add(self.cost(&fold.init));
         self.push(&fold.accu, &fold.init);
         let entry = self.entry(&fold.range);
@@ -288,9 +294,9 @@ impl<'c> Coster<'c> {
             None => matches!(self.checked.type_of(fold.range.id), Type::List(_)),
         };
         let (keys, values) = (entry.map(|entry| entry.key), entry.map(|entry| entry.value));
-        let local = |name: &Arc<str>, part: &str, size| Local {
+        let local = |name: &Arc<str>, part: &str, size| LocalVariable {
             name: name.clone(),
-            path: extended(&path, part),
+            path: extend_path(&path, part),
             size,
             entry: None,
         };
@@ -308,17 +314,17 @@ impl<'c> Coster<'c> {
         let each = self.cost(&fold.step).add(each);
         self.locals.truncate(outer);
         let cost = cost.add(self.cost(&fold.result));
-        // The accumulator's name is known only up to here, and so is what the step makes of it.
+        // Read the step's entry size now, before the accumulator goes out of scope.
         let step_entry = self.entry(&fold.step);
         self.locals.pop();
         let count = self.size_or_unknown(&fold.range);
         let cost = cost.add(count.times_cost(each));
         match &fold.init.kind {
-            Kind::Literal(_) => {
+            ExprKind::Literal(_) => {
                 let size = self.size(&fold.init);
                 self.set_size(expr, size);
             }
-            Kind::List { .. } | Kind::Map(_) => {
+            ExprKind::List { .. } | ExprKind::Map(_) => {
                 self.set_size(expr, Some(count));
                 self.set_entry(expr, step_entry);
             }
@@ -353,7 +359,7 @@ impl<'c> Coster<'c> {
         let target = target.map(|target| self.node(target));
         let overloads = self.checked.overloads(expr.id);
         let mut whole = CostRange { min: u64::MAX, max: 0 };
-        let mut size: Option<Size> = None;
+        let mut size: Option<SizeRange> = None;
         for overload in overloads {
             let estimate = self.overload(expr, function, overload, target.as_ref(), &nodes, &costs);
             whole = whole.union(estimate.cost);
@@ -363,7 +369,7 @@ impl<'c> Coster<'c> {
             if let ("index_list" | "index_map", Some(of)) = (*overload, args.first()) {
                 size = self.entry(of).map(|entry| entry.value);
                 let part = if *overload == "index_list" { "@items" } else { "@values" };
-                let path = extended(&self.path(of), part);
+                let path = extend_path(&self.path(of), part);
                 self.set_path(expr, path);
             }
             if size.is_none() {
@@ -383,7 +389,7 @@ fn is_scalar(ty: &Type) -> bool {
     }
 }
 
-/// Operators whose cost is that of what they look at.
+/// Returns true for the logical operators, which cost only as much as the operands that they evaluate.
 fn is_logic(function: &str) -> bool {
     matches!(function, op::AND | op::OR)
 }

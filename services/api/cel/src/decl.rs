@@ -1,9 +1,10 @@
-//! What is known of data beforehand: its type, how large it may become, and how lists of it compare.
+//! Static declarations of data: its type, its maximum size and the comparison semantics of its lists.
 //!
-//! A [`Decl`] is made from the schema of a custom resource ([`Decl::from_schema`]) and serves three: the
-//! checker (its [`Type`]), the estimate of costs (its sizes), and the evaluator, which reads JSON by it, so
-//! that a string of format `date-time` is a timestamp and lists of type `set` compare as sets.
-//! Source: `k8s.io/apiserver/pkg/cel/common/schemas.go` and `values*.go`.
+//! A [`DeclType`] is built from the schema of a custom resource ([`DeclType::from_schema`]). The type checker
+//! uses its [`Type`], and the cost estimator uses its sizes. The evaluator uses it to interpret JSON: for
+//! example, a string with format `date-time` becomes a timestamp, and lists of type `set` compare as sets.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/common/schemas.go` and `values*.go`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,21 +18,23 @@ use crate::types::Type;
 /// Schemas nested deeper than this are not visible to expressions.
 const MAX_SCHEMA_DEPTH: usize = 128;
 
-/// One place in the data.
+/// The declaration of one node of the data: its CEL type, its JSON representation and its size bounds.
 #[derive(Debug, Clone)]
-pub struct Decl {
+pub struct DeclType {
     pub ty: Type,
-    pub shape: Shape,
-    /// The most elements, entries, characters or bytes there can be. Nought for what has no size, as upstream.
+    pub shape: DeclShape,
+    /// Maximum number of elements, entries, characters or bytes. Zero for types without a size, as in
+    /// upstream.
     pub max_elements: u64,
-    /// The least bytes it takes in JSON.
+    /// Minimum size of the value in serialized JSON, in bytes.
     pub min_size: u64,
     pub nullable: bool,
 }
 
+/// Determines how a JSON value is converted to a CEL value.
 #[derive(Debug, Clone)]
-pub enum Shape {
-    /// JSON as it comes.
+pub enum DeclShape {
+    /// Any JSON value, converted without a schema.
     Dyn,
     Bool,
     Int,
@@ -43,11 +46,11 @@ pub enum Shape {
     DateTime,
     IntOrString,
     List {
-        items: Arc<Decl>,
+        items: Arc<DeclType>,
         kind: ListKind,
     },
     Map {
-        values: Arc<Decl>,
+        values: Arc<DeclType>,
     },
     Object(Arc<ObjectType>),
 }
@@ -57,7 +60,7 @@ pub enum Shape {
 pub enum ListKind {
     Atomic,
     Set,
-    /// Elements are told apart by these fields (JSON names).
+    /// Elements are identified by these key fields (JSON names).
     Map(Vec<String>),
 }
 
@@ -65,83 +68,89 @@ pub enum ListKind {
 #[derive(Debug)]
 pub struct ObjectType {
     pub name: String,
-    /// By the name in JSON.
-    pub fields: BTreeMap<String, Field>,
-    /// Has whatever field is asked for, of any type: `Object` of mutating policies.
+    /// Keyed by the JSON field name.
+    pub fields: BTreeMap<String, DeclField>,
+    /// If true, the object accepts any field of any type. Used for `Object` in mutating admission policies.
     pub open: bool,
 }
 
 #[derive(Debug, Clone)]
-pub struct Field {
-    pub decl: Arc<Decl>,
+pub struct DeclField {
+    pub decl: Arc<DeclType>,
     pub required: bool,
 }
 
 impl ObjectType {
-    /// The field that an expression means: reserved words may be spelt escaped or plain.
-    pub(crate) fn field(&self, ident: &str) -> Option<&Field> {
+    /// Returns the field that `ident` refers to. A reserved word may be written escaped or unescaped.
+    pub(crate) fn field(&self, ident: &str) -> Option<&DeclField> {
         let name = unescape(ident)?;
         let field = self.fields.get(&*name)?;
-        let spelt = escape(&name)?;
-        (spelt == ident || (name == ident && is_reserved(ident))).then_some(field)
+        let escaped = escape(&name)?;
+        (escaped == ident || (name == ident && is_reserved(ident))).then_some(field)
     }
 }
 
-impl Decl {
-    fn new(ty: Type, shape: Shape, max_elements: u64, min_size: u64) -> Decl {
-        Decl { ty, shape, max_elements, min_size, nullable: false }
+impl DeclType {
+    fn new(ty: Type, shape: DeclShape, max_elements: u64, min_size: u64) -> DeclType {
+        DeclType { ty, shape, max_elements, min_size, nullable: false }
     }
-    pub fn dynamic() -> Decl {
-        Decl::new(Type::Dyn, Shape::Dyn, 0, 1)
+    pub fn dynamic() -> DeclType {
+        DeclType::new(Type::Dyn, DeclShape::Dyn, 0, 1)
     }
-    /// Data of which only the type is known: results of other expressions.
-    pub fn of_type(ty: Type) -> Decl {
-        Decl { ty, ..Decl::dynamic() }
+    /// Declares data for which only the type is known, such as the result of another expression.
+    pub fn from_type(ty: Type) -> DeclType {
+        DeclType { ty, ..DeclType::dynamic() }
     }
-    pub fn boolean() -> Decl {
-        Decl::new(Type::Bool, Shape::Bool, 0, 4)
+    pub fn boolean() -> DeclType {
+        DeclType::new(Type::Bool, DeclShape::Bool, 0, 4)
     }
-    pub fn integer() -> Decl {
-        Decl::new(Type::Int, Shape::Int, 0, 1)
+    pub fn integer() -> DeclType {
+        DeclType::new(Type::Int, DeclShape::Int, 0, 1)
     }
-    pub fn number() -> Decl {
-        Decl::new(Type::Double, Shape::Double, 0, 1)
+    pub fn number() -> DeclType {
+        DeclType::new(Type::Double, DeclShape::Double, 0, 1)
     }
-    /// `max_length` in characters, which may take four bytes each.
-    pub fn string(max_length: Option<u64>) -> Decl {
+    /// Declares a string. `max_length` counts characters, each of which may take four bytes.
+    pub fn string(max_length: Option<u64>) -> DeclType {
         let max = max_length.map_or(MAX_REQUEST_BYTES - 2, |max| max.saturating_mul(4));
-        Decl::new(Type::String, Shape::Text, max, 2)
+        DeclType::new(Type::String, DeclShape::Text, max, 2)
     }
-    pub fn list(items: Decl, kind: ListKind, max_items: Option<u64>) -> Decl {
+    pub fn list(items: DeclType, kind: ListKind, max_items: Option<u64>) -> DeclType {
         let max = max_items.unwrap_or((MAX_REQUEST_BYTES - 2) / (items.min_size + 1));
         let items = Arc::new(items);
-        Decl::new(Type::list(items.ty.clone()), Shape::List { items, kind }, max, 2)
+        DeclType::new(Type::list(items.ty.clone()), DeclShape::List { items, kind }, max, 2)
     }
-    pub fn map(values: Decl, max_properties: Option<u64>) -> Decl {
+    pub fn map(values: DeclType, max_properties: Option<u64>) -> DeclType {
         let max = max_properties.unwrap_or((MAX_REQUEST_BYTES - 2) / (values.min_size + 6));
         let values = Arc::new(values);
-        Decl::new(Type::map(Type::String, values.ty.clone()), Shape::Map { values }, max, 2)
+        DeclType::new(Type::map(Type::String, values.ty.clone()), DeclShape::Map { values }, max, 2)
     }
     pub fn object(
         name: impl Into<String>,
-        fields: impl IntoIterator<Item = (String, Field)>,
+        fields: impl IntoIterator<Item = (String, DeclField)>,
         min_size: u64,
-    ) -> Decl {
+    ) -> DeclType {
         let object =
             Arc::new(ObjectType { name: name.into(), fields: fields.into_iter().collect(), open: false });
-        Decl::new(Type::Object(object.clone()), Shape::Object(object), 0, min_size)
+        DeclType::new(Type::Object(object.clone()), DeclShape::Object(object), 0, min_size)
     }
 
-    /// The declaration for an OpenAPI v3 (structural) schema in JSON; none where expressions see nothing.
+    /// Builds the declaration for a structural OpenAPI v3 schema, given as JSON. Returns `None` if the data
+    /// is not accessible from CEL, for example because the schema has no type.
     ///
-    /// `root` says that the schema is of a whole resource, whose apiVersion, kind, metadata.name and
-    /// metadata.generateName are always there. `name` is what messages call the type.
-    pub fn from_schema(schema: &Json, root: bool, name: &str) -> Option<Decl> {
-        from_schema(schema, root || is(schema, "x-kubernetes-embedded-resource"), name, MAX_SCHEMA_DEPTH)
+    /// Set `root` if the schema describes a whole resource, so that `apiVersion`, `kind`, `metadata.name` and
+    /// `metadata.generateName` are always accessible. `name` is the type name in error messages.
+    pub fn from_schema(schema: &Json, root: bool, name: &str) -> Option<DeclType> {
+        from_schema(
+            schema,
+            root || has_flag(schema, "x-kubernetes-embedded-resource"),
+            name,
+            MAX_SCHEMA_DEPTH,
+        )
     }
 }
 
-fn is(schema: &Json, flag: &str) -> bool {
+fn has_flag(schema: &Json, flag: &str) -> bool {
     schema.get(flag).and_then(Json::as_bool).unwrap_or(false)
 }
 
@@ -153,16 +162,16 @@ fn limit(schema: &Json, name: &str) -> Option<u64> {
     }
 }
 
-fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<Decl> {
+fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<DeclType> {
     let levels = levels.checked_sub(1)?;
     let nested = |schema: &Json, name: &str| {
-        from_schema(schema, is(schema, "x-kubernetes-embedded-resource"), name, levels)
+        from_schema(schema, has_flag(schema, "x-kubernetes-embedded-resource"), name, levels)
     };
-    let nullable = is(schema, "nullable");
+    let nullable = has_flag(schema, "nullable");
     let longest = || limit(schema, "maxLength").map(|max| max.saturating_mul(4));
-    if is(schema, "x-kubernetes-int-or-string") {
+    if has_flag(schema, "x-kubernetes-int-or-string") {
         let max = longest().unwrap_or(MAX_REQUEST_BYTES - 2);
-        return Some(Decl { nullable, ..Decl::new(Type::Dyn, Shape::IntOrString, max, 1) });
+        return Some(DeclType { nullable, ..DeclType::new(Type::Dyn, DeclShape::IntOrString, max, 1) });
     }
     let kind = schema.get("type").and_then(Json::as_str).unwrap_or(if root { "object" } else { "" });
     let decl = match kind {
@@ -177,14 +186,14 @@ fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<D
                 }
                 _ => ListKind::Atomic,
             };
-            Decl::list(items, kind, limit(schema, "maxItems"))
+            DeclType::list(items, kind, limit(schema, "maxItems"))
         }
         "object" => {
             if let Some(values @ Json::Object(_)) = schema.get("additionalProperties")
                 && !root
             {
                 let values = nested(values, &format!("{name}.@elem"))?;
-                Decl::map(values, limit(schema, "maxProperties"))
+                DeclType::map(values, limit(schema, "maxProperties"))
             } else {
                 object(schema, root, name, &nested)
             }
@@ -194,30 +203,35 @@ fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<D
             match format {
                 "byte" => {
                     let max = limit(schema, "maxLength").unwrap_or(MAX_REQUEST_BYTES - 2);
-                    Decl::new(Type::Bytes, Shape::Bytes, max, 2)
+                    DeclType::new(Type::Bytes, DeclShape::Bytes, max, 2)
                 }
-                "duration" => Decl::new(Type::Duration, Shape::Duration, 32, 3),
-                "date" => Decl::new(Type::Timestamp, Shape::Date, 12, 12),
-                "date-time" => Decl::new(Type::Timestamp, Shape::DateTime, 32, 21),
+                "duration" => DeclType::new(Type::Duration, DeclShape::Duration, 32, 3),
+                "date" => DeclType::new(Type::Timestamp, DeclShape::Date, 12, 12),
+                "date-time" => DeclType::new(Type::Timestamp, DeclShape::DateTime, 32, 21),
                 _ => {
                     let longest_of_enum = || {
                         let values = schema.get("enum")?.as_array().filter(|values| !values.is_empty())?;
                         values.iter().map(|value| value.as_str().map_or(0, |text| text.len() as u64)).max()
                     };
                     let max = longest().or_else(longest_of_enum).unwrap_or(MAX_REQUEST_BYTES - 2);
-                    Decl::new(Type::String, Shape::Text, max, 2)
+                    DeclType::new(Type::String, DeclShape::Text, max, 2)
                 }
             }
         }
-        "boolean" => Decl::boolean(),
-        "number" => Decl::number(),
-        "integer" => Decl::integer(),
+        "boolean" => DeclType::boolean(),
+        "number" => DeclType::number(),
+        "integer" => DeclType::integer(),
         _ => return None,
     };
-    Some(Decl { nullable, ..decl })
+    Some(DeclType { nullable, ..decl })
 }
 
-fn object(schema: &Json, root: bool, name: &str, nested: &dyn Fn(&Json, &str) -> Option<Decl>) -> Decl {
+fn object(
+    schema: &Json,
+    root: bool,
+    name: &str,
+    nested: &dyn Fn(&Json, &str) -> Option<DeclType>,
+) -> DeclType {
     let required = |field: &str| {
         let names = schema.get("required").and_then(Json::as_array);
         names.is_some_and(|names| names.iter().any(|one| one.as_str() == Some(field)))
@@ -225,29 +239,30 @@ fn object(schema: &Json, root: bool, name: &str, nested: &dyn Fn(&Json, &str) ->
     let mut fields = BTreeMap::new();
     let mut min_size = 2;
     for (field, property) in schema.get("properties").and_then(Json::as_object).into_iter().flatten() {
-        let shown = escape(field).unwrap_or_else(|| field.clone());
-        let Some(decl) = nested(property, &format!("{name}.{shown}")) else { continue };
+        let displayed = escape(field).unwrap_or_else(|| field.clone());
+        let Some(decl) = nested(property, &format!("{name}.{displayed}")) else { continue };
         let required = required(field);
         if required && property.get("default").is_none_or(Json::is_null) {
             min_size += field.len() as u64 + decl.min_size + 4;
         }
         if escape(field).is_some() {
-            fields.insert(field.clone(), Field { decl: Arc::new(decl), required });
+            fields.insert(field.clone(), DeclField { decl: Arc::new(decl), required });
         }
     }
     if root && !has_meta(schema) {
-        // What every resource has, and nothing else of its metadata.
-        let text = || Field { decl: Arc::new(Decl::string(None)), required: false };
+        // Add the fields that every resource has. No other metadata is accessible.
+        let text = || DeclField { decl: Arc::new(DeclType::string(None)), required: false };
         let metadata = ["name", "generateName"].map(|field| (field.to_owned(), text()));
-        let decl = Arc::new(Decl::object(format!("{name}.metadata"), metadata, 2));
+        let decl = Arc::new(DeclType::object(format!("{name}.metadata"), metadata, 2));
         fields.insert("kind".to_owned(), text());
         fields.insert("apiVersion".to_owned(), text());
-        fields.insert("metadata".to_owned(), Field { decl, required: required("metadata") });
+        fields.insert("metadata".to_owned(), DeclField { decl, required: required("metadata") });
     }
-    Decl::object(name, fields, min_size)
+    DeclType::object(name, fields, min_size)
 }
 
-/// Whether the schema speaks of apiVersion, kind, and the metadata that every resource has.
+/// Returns true if the schema already declares `apiVersion`, `kind`, `metadata.name` and
+/// `metadata.generateName`.
 fn has_meta(schema: &Json) -> bool {
     let is_a = |pointer: &str, kind: &str| schema.pointer(pointer).and_then(Json::as_str) == Some(kind);
     is_a("/properties/kind/type", "string")

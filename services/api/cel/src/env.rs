@@ -1,110 +1,117 @@
-//! What an expression may speak of.
+//! The compilation environment: the declarations that an expression may use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::decl::{Decl, Field, ObjectType};
-use crate::parser::Dialect;
+use crate::decl::{DeclField, DeclType, ObjectType};
+use crate::parser::ParserOptions;
 use crate::types::Type;
 
-/// Variables, functions and types of an expression. Cheap to clone; each step of building makes a new one.
+/// The variables, functions and types that are available to an expression.
+///
+/// Start with [`Env::kubernetes`], add variables with the builder methods, and pass the result to `compile`.
+/// It is cheap to clone, and the builder methods do not affect other clones.
 #[derive(Debug, Clone)]
-pub struct Env(Arc<Inner>);
+pub struct Env(Arc<EnvInner>);
 
 #[derive(Debug, Clone)]
-struct Inner {
-    variables: BTreeMap<String, Variable>,
-    dialect: Dialect,
-    /// `Object{...}`, `JSONPatch{...}` and `jsonpatch.escapeKey` of mutating policies.
+struct EnvInner {
+    variables: BTreeMap<String, VariableDecl>,
+    dialect: ParserOptions,
+    /// Enables `Object{...}`, `JSONPatch{...}` and `jsonpatch.escapeKey` for mutating admission policies.
     mutation: bool,
-    /// Constants are computed when the program is made, and then cost nothing. Upstream does so everywhere
-    /// but in some of its own tests of costs.
+    /// Enables constant folding: constants are computed at compile time and cost nothing at run time.
+    /// Upstream always folds constants, except in some of its cost tests.
     folds_constants: bool,
     json_patch: Arc<ObjectType>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Variable {
+pub(crate) struct VariableDecl {
     pub ty: Type,
-    pub decl: Option<Arc<Decl>>,
+    pub decl: Option<Arc<DeclType>>,
 }
 
 impl Env {
-    /// All that Kubernetes 1.36 gives to every expression: the standard functions and its libraries.
-    /// Source: `k8s.io/apiserver/pkg/cel/environment/base.go`.
+    /// Returns the base environment of Kubernetes 1.36: the standard functions and the Kubernetes libraries,
+    /// without variables.
+    ///
+    /// Upstream: `k8s.io/apiserver/pkg/cel/environment/base.go`.
     pub fn kubernetes() -> Env {
-        let field = |decl: Decl| Field { decl: Arc::new(decl), required: false };
+        let field = |decl: DeclType| DeclField { decl: Arc::new(decl), required: false };
         let fields = [
-            ("op".to_owned(), field(Decl::string(None))),
-            ("path".to_owned(), field(Decl::string(None))),
-            ("from".to_owned(), field(Decl::string(None))),
-            ("value".to_owned(), field(Decl::dynamic())),
+            ("op".to_owned(), field(DeclType::string(None))),
+            ("path".to_owned(), field(DeclType::string(None))),
+            ("from".to_owned(), field(DeclType::string(None))),
+            ("value".to_owned(), field(DeclType::dynamic())),
         ];
         let json_patch = ObjectType { name: "JSONPatch".to_owned(), fields: fields.into(), open: false };
-        Env(Arc::new(Inner {
+        Env(Arc::new(EnvInner {
             variables: BTreeMap::new(),
-            dialect: Dialect { bindings: false },
+            dialect: ParserOptions { bindings: false },
             mutation: false,
             folds_constants: true,
             json_patch: Arc::new(json_patch),
         }))
     }
 
-    fn with(self, change: impl FnOnce(&mut Inner)) -> Env {
+    fn with(self, change: impl FnOnce(&mut EnvInner)) -> Env {
         let mut inner = Arc::unwrap_or_clone(self.0);
         change(&mut inner);
         Env(Arc::new(inner))
     }
 
+    /// Declares a variable of type `ty` whose size is unknown.
     pub fn variable(self, name: &str, ty: Type) -> Env {
         self.with(|inner| {
-            inner.variables.insert(name.to_owned(), Variable { ty, decl: None });
+            inner.variables.insert(name.to_owned(), VariableDecl { ty, decl: None });
         })
     }
-    /// A variable of which also the sizes are known, for the estimate of costs.
-    pub fn declared(self, name: &str, decl: Arc<Decl>) -> Env {
+    /// Declares a variable with a schema, whose size bounds are used for cost estimates.
+    pub fn schema_variable(self, name: &str, decl: Arc<DeclType>) -> Env {
         let ty = decl.ty.clone();
-        self.declared_as(name, ty, decl)
+        self.schema_variable_with_type(name, ty, decl)
     }
-    /// As `declared`, with a type of its own: an optional of it.
-    pub fn declared_as(self, name: &str, ty: Type, decl: Arc<Decl>) -> Env {
+    /// Like `schema_variable`, but with an explicit type, such as an optional of the declared type.
+    pub fn schema_variable_with_type(self, name: &str, ty: Type, decl: Arc<DeclType>) -> Env {
         self.with(|inner| {
-            inner.variables.insert(name.to_owned(), Variable { ty, decl: Some(decl) });
+            inner.variables.insert(name.to_owned(), VariableDecl { ty, decl: Some(decl) });
         })
     }
-    /// Adds what mutating policies have: `Object{...}`, `JSONPatch{...}`, `jsonpatch.escapeKey`.
-    pub fn mutation(self) -> Env {
+    /// Adds the features of mutating admission policies: `Object{...}`, `JSONPatch{...}` and
+    /// `jsonpatch.escapeKey`.
+    pub fn with_mutation(self) -> Env {
         self.with(|inner| inner.mutation = true)
     }
-    /// Adds `cel.bind`, which Kubernetes does not have.
-    pub fn bindings(self) -> Env {
+    /// Adds `cel.bind`, which is not part of the Kubernetes base environment.
+    pub fn with_bindings(self) -> Env {
         self.with(|inner| inner.dialect.bindings = true)
     }
-    /// Leaves constants to be computed at each evaluation, and charged: only to compare costs with those
-    /// upstream's tests note.
+    /// Disables constant folding, so constants are computed and charged in every evaluation. Only used to
+    /// compare costs with the values in upstream's tests.
     pub fn without_folded_constants(self) -> Env {
         self.with(|inner| inner.folds_constants = false)
     }
 
-    pub(crate) fn dialect(&self) -> Dialect {
+    pub(crate) fn dialect(&self) -> ParserOptions {
         self.0.dialect
     }
     pub(crate) fn folds_constants(&self) -> bool {
         self.0.folds_constants
     }
-    pub(crate) fn find(&self, name: &str) -> Option<&Variable> {
+    pub(crate) fn find(&self, name: &str) -> Option<&VariableDecl> {
         self.0.variables.get(name)
     }
-    /// What upstream's estimate takes the sizes of names from that have no declaration: that of the root,
-    /// whichever name it is.
-    pub(crate) fn root(&self) -> Option<&Decl> {
+    /// Returns the root declaration, regardless of its variable name. Upstream's cost estimator uses it for
+    /// variables that have no declaration of their own.
+    pub(crate) fn root(&self) -> Option<&DeclType> {
         self.0.variables.values().find_map(|variable| variable.decl.as_deref())
     }
     pub(crate) fn has_function(&self, name: &str) -> bool {
         self.0.mutation || name != "jsonpatch.escapeKey"
     }
 
-    /// The type that a name stands for.
+    /// Resolves a type name.
     pub(crate) fn type_named(&self, name: &str) -> Option<Type> {
         Some(match name {
             "bool" => Type::Bool,

@@ -1,5 +1,6 @@
-//! Field names as identifiers: what CEL could not spell is escaped (`a-b` is `a__dash__b`).
-//! Source: `k8s.io/apiserver/pkg/cel/escaping.go`.
+//! Escapes field names that are not valid CEL identifiers: `a-b` becomes `a__dash__b`.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/escaping.go`.
 
 use std::borrow::Cow;
 
@@ -27,12 +28,12 @@ const RESERVED: &[&str] = &[
     "while",
 ];
 
-/// Whether CEL keeps the word for itself, so that no variable can be called it.
+/// Returns true if `name` is a CEL reserved word, which cannot be a variable name.
 pub fn is_reserved(name: &str) -> bool {
     RESERVED.contains(&name)
 }
 
-/// The identifier for a field, or none if the field cannot be named in an expression.
+/// Returns the identifier for a field name, or `None` if the field is not accessible from an expression.
 pub fn escape(name: &str) -> Option<String> {
     if name.is_empty() || name.as_bytes()[0].is_ascii_digit() {
         return None;
@@ -60,7 +61,7 @@ pub fn escape(name: &str) -> Option<String> {
     Some(out)
 }
 
-/// The field that an identifier names, or none if it holds an escape there is not.
+/// Returns the field name for an identifier, or `None` if it contains an unknown escape sequence.
 pub fn unescape(ident: &str) -> Option<Cow<'_, str>> {
     if !ident.contains("__") {
         return Some(Cow::Borrowed(ident));
@@ -68,7 +69,7 @@ pub fn unescape(ident: &str) -> Option<Cow<'_, str>> {
     let mut out = String::with_capacity(ident.len());
     let mut rest = ident;
     while let Some(start) = rest.find("__") {
-        // An escape is two underscores, text without any, and two again.
+        // An escape sequence is `__`, then text without underscores, then `__`.
         let inner = &rest[start + 2..];
         let end = inner.find('_').unwrap_or(inner.len());
         if end == 0 || !inner[end..].starts_with("__") {

@@ -1,25 +1,32 @@
-//! Runs a plan over data, and counts what it costs.
+//! The interpreter: evaluates a plan and tracks its runtime cost.
 //!
-//! The cost of each step is cel-go's (`interpreter/runtimecost.go`): people write budgets against it. Beside
-//! it the meter counts work that cel-go does not charge for (comparing lists that share parts, copying); that
-//! has a limit of its own, far above what any honest expression does.
+//! The cost of each step matches cel-go (`interpreter/runtimecost.go`), because users write their rules to
+//! fit those budgets. The meter also counts work that cel-go does not charge for, such as copying or
+//! comparing lists with shared parts. That work has a separate limit, far above the needs of any legitimate
+//! expression.
 
 use std::sync::Arc;
 
 use crate::go_regex;
-use crate::library::{self, MAX_TEXT_BYTES, Pattern};
+use crate::library::{self, CompiledRegex, MAX_TEXT_BYTES};
 use crate::limits::PER_CALL_LIMIT;
-use crate::plan::{Attr, Base, Call, Fold, FoldKind, Node, Qualifier, QualifierKind};
+use crate::plan::{
+    AttributeBase, AttributePath, FoldKind, PlanNode, PlannedCall, PlannedFold, Qualifier, QualifierKind,
+};
 use crate::runtime_cost;
-use crate::stack::deep;
-use crate::value::{List, Map, Text, Value, equal};
+use crate::stack::ensure_stack;
+use crate::value::{CelString, ListValue, MapValue, Value, equal};
 
-/// What variables stand for. Asked when, and only if, the expression gets there.
+/// Supplies the values of variables during evaluation.
+///
+/// A variable is looked up only when evaluation reaches it. An array of `(name, value)` pairs implements this
+/// trait.
 pub trait Activation<'a> {
     fn get(&self, name: &str) -> Option<Value<'a>>;
 
-    /// A field of a variable, for variables that have no value as a whole because each of their fields is
-    /// computed when it is asked for. None leaves it to `get`.
+    /// Returns one field of a variable whose fields are computed on demand, so that it has no value as a
+    /// whole. Called only if `get` returned `None` for the variable. Returns `None` if there is no such
+    /// field.
     fn field(&self, _variable: &str, _field: &str) -> Option<Result<Value<'a>, EvalError>> {
         None
     }
@@ -31,29 +38,32 @@ impl<'a, const N: usize> Activation<'a> for [(&str, Value<'a>); N] {
     }
 }
 
-/// What evaluations may still cost. One is made for all rules of an object and handed to each in turn.
+/// The remaining runtime cost budget, in CEL cost units.
+///
+/// Create one budget for all rules of an object and pass it to each evaluation in turn.
 #[derive(Debug, Clone)]
-pub struct Budget {
-    pub left: u64,
-    /// What one evaluation may cost at most.
+pub struct CostBudget {
+    pub remaining: u64,
+    /// Maximum cost of a single evaluation.
     pub per_call: u64,
 }
 
-impl Budget {
-    pub fn new(left: u64) -> Budget {
-        Budget { left, per_call: PER_CALL_LIMIT }
+impl CostBudget {
+    pub fn new(remaining: u64) -> CostBudget {
+        CostBudget { remaining, per_call: PER_CALL_LIMIT }
     }
 }
 
+/// The reason why an evaluation failed. The messages match upstream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EvalError {
-    /// The one evaluation cost more than one may.
+    /// This evaluation exceeded the per-call cost limit.
     #[error("operation cancelled: actual cost limit exceeded")]
-    CallCost,
-    /// The budget is used up: nothing further is to be evaluated.
+    CostLimitExceeded,
+    /// The budget is exhausted. The caller must not evaluate further expressions.
     #[error("running out of cost budget")]
-    Budget,
-    /// The expression failed, in cel-go's words.
+    BudgetExhausted,
+    /// The expression failed at run time. Holds cel-go's error message.
     #[error("{0}")]
     Failed(Arc<str>),
 }
@@ -68,59 +78,68 @@ impl EvalError {
     pub(crate) fn no_such_key(key: impl std::fmt::Display) -> EvalError {
         EvalError::failed(format!("no such key: {key}"))
     }
-    /// Cannot be made up for by the other side of an `||`.
-    pub(crate) fn is_final(&self) -> bool {
+    /// Returns true if the error aborts the evaluation, so that the other operand of `||` or `&&` cannot
+    /// absorb it.
+    pub(crate) fn is_fatal(&self) -> bool {
         !matches!(self, EvalError::Failed(_))
     }
 }
 
-/// Steps that may be made for each unit that may be charged, whether they are charged for or not. Comparing
-/// lists makes ten; at upstream's limit it is about a second's worth.
+/// Work steps allowed per cost unit of the limit, whether or not the steps are charged. List comparison takes
+/// ten steps per unit. At upstream's cost limit, this allows about one second of work.
 pub(crate) const STEPS_PER_UNIT: u64 = 20;
 
-/// Counts cost and work of one evaluation.
+/// Tracks the cost and the uncharged work of one evaluation.
 #[derive(Debug)]
-pub(crate) struct Meter {
+pub(crate) struct CostMeter {
     pub cost: u64,
     limit: u64,
     work: u64,
-    /// Patterns that were no constants, compiled: a loop asks for the same one again and again.
-    patterns: Vec<(String, Pattern)>,
+    /// Cache of compiled non-constant regular expressions, because a loop often uses the same one repeatedly.
+    patterns: Vec<(String, CompiledRegex)>,
 }
 
-/// Patterns kept during one evaluation.
-const MAX_PATTERNS: usize = 16;
+/// Maximum number of regular expressions cached during one evaluation.
+const MAX_CACHED_PATTERNS: usize = 16;
 
-impl Meter {
-    pub fn new(limit: u64) -> Meter {
-        Meter { cost: 0, limit, work: 0, patterns: Vec::new() }
+impl CostMeter {
+    pub fn new(limit: u64) -> CostMeter {
+        CostMeter { cost: 0, limit, work: 0, patterns: Vec::new() }
     }
     pub fn charge(&mut self, cost: u64) -> Result<(), EvalError> {
         self.cost = self.cost.saturating_add(cost);
-        if self.cost > self.limit { Err(EvalError::CallCost) } else { Ok(()) }
+        if self.cost > self.limit { Err(EvalError::CostLimitExceeded) } else { Ok(()) }
     }
-    pub fn work(&mut self, steps: u64) -> Result<(), EvalError> {
+    pub fn count_work(&mut self, steps: u64) -> Result<(), EvalError> {
         self.work = self.work.saturating_add(steps);
-        if self.work > self.limit.saturating_mul(STEPS_PER_UNIT) { Err(EvalError::CallCost) } else { Ok(()) }
+        if self.work > self.limit.saturating_mul(STEPS_PER_UNIT) {
+            Err(EvalError::CostLimitExceeded)
+        } else {
+            Ok(())
+        }
     }
     pub fn limit(&self) -> u64 {
         self.limit
     }
-    /// Makes a text of so many bytes, where that is not charged for by its length.
-    pub fn produce(&mut self, bytes: usize) -> Result<(), EvalError> {
+    /// Counts the work of producing a string of `bytes` bytes, for functions whose cost does not depend on
+    /// the result's length.
+    pub fn count_output(&mut self, bytes: usize) -> Result<(), EvalError> {
         if bytes > MAX_TEXT_BYTES {
             return Err(EvalError::failed("resulting text is too long"));
         }
-        self.work(bytes as u64 / 2)
+        self.count_work(bytes as u64 / 2)
     }
-    /// Compiling takes far longer than matching does, and nothing is charged for it.
-    pub fn pattern(&mut self, text: &str) -> Result<Pattern, EvalError> {
+    /// Compiles a regular expression or returns it from the cache. Compilation is much slower than matching
+    /// and has no CEL cost, so it counts as work.
+    pub fn compile_regex(&mut self, text: &str) -> Result<CompiledRegex, EvalError> {
         if let Some((_, pattern)) = self.patterns.iter().find(|(known, _)| known == text) {
             return Ok(pattern.clone());
         }
-        self.work(go_regex::weight(text).saturating_mul(10).saturating_add(1000 + 10 * text.len() as u64))?;
-        let pattern = Pattern::new(text)?;
-        if self.patterns.len() >= MAX_PATTERNS {
+        self.count_work(
+            go_regex::estimate_states(text).saturating_mul(10).saturating_add(1000 + 10 * text.len() as u64),
+        )?;
+        let pattern = CompiledRegex::new(text)?;
+        if self.patterns.len() >= MAX_CACHED_PATTERNS {
             self.patterns.remove(0);
         }
         self.patterns.push((text.to_owned(), pattern.clone()));
@@ -128,80 +147,83 @@ impl Meter {
     }
 }
 
-pub(crate) type Outcome<'a> = Result<Value<'a>, EvalError>;
+pub(crate) type EvalResult<'a> = Result<Value<'a>, EvalError>;
 
-/// Evaluates, and says what it cost.
+/// Evaluates `node` and returns the result and its cost.
 pub(crate) fn run<'a>(
-    node: &'a Node,
+    node: &'a PlanNode,
     slots: usize,
     activation: &dyn Activation<'a>,
     limit: u64,
-) -> (Outcome<'a>, u64) {
-    let mut machine =
-        Machine { activation, meter: Meter::new(limit), slots: (0..slots).map(|_| Slot::Empty).collect() };
-    let outcome = machine.eval(node);
-    (outcome, machine.meter.cost)
+) -> (EvalResult<'a>, u64) {
+    let mut interpreter = Interpreter {
+        activation,
+        meter: CostMeter::new(limit),
+        slots: (0..slots).map(|_| VariableSlot::Empty).collect(),
+    };
+    let outcome = interpreter.eval(node);
+    (outcome, interpreter.meter.cost)
 }
 
-/// What a name of a macro stands for.
-enum Slot<'a> {
+/// The value of a variable bound by a macro.
+enum VariableSlot<'a> {
     Empty,
-    /// Not yet evaluated: a name that is not used costs nothing.
-    Lazy(&'a Node),
-    Ready(Outcome<'a>),
+    /// Not evaluated yet. An unused variable costs nothing.
+    Lazy(&'a PlanNode),
+    Ready(EvalResult<'a>),
 }
 
-struct Machine<'m, 'a> {
+struct Interpreter<'m, 'a> {
     activation: &'m dyn Activation<'a>,
-    meter: Meter,
-    slots: Vec<Slot<'a>>,
+    meter: CostMeter,
+    slots: Vec<VariableSlot<'a>>,
 }
 
-impl<'a> Machine<'_, 'a> {
-    fn eval(&mut self, node: &'a Node) -> Outcome<'a> {
+impl<'a> Interpreter<'_, 'a> {
+    fn eval(&mut self, node: &'a PlanNode) -> EvalResult<'a> {
         match node {
-            Node::Const(value) => Ok(value.clone()),
-            other => deep(|| self.eval_deep(other)),
+            PlanNode::Const(value) => Ok(value.clone()),
+            other => ensure_stack(|| self.eval_inner(other)),
         }
     }
 
-    fn eval_deep(&mut self, node: &'a Node) -> Outcome<'a> {
+    fn eval_inner(&mut self, node: &'a PlanNode) -> EvalResult<'a> {
         match node {
-            Node::Const(value) => Ok(value.clone()),
-            Node::Attr(attr) => {
-                self.meter.charge(u64::from(!matches!(attr.base, Base::Conditional(_))))?;
+            PlanNode::Const(value) => Ok(value.clone()),
+            PlanNode::Attr(attr) => {
+                self.meter.charge(u64::from(!matches!(attr.base, AttributeBase::Conditional(_))))?;
                 self.attr(attr)
             }
-            Node::Test(attr) => self.attr(attr),
-            Node::And(terms) => self.logic(terms, false),
-            Node::Or(terms) => self.logic(terms, true),
-            Node::Equal { args, negated } => self.equality(args, *negated),
-            Node::Call(call) => self.call(call),
-            Node::Member { arg, set } => {
+            PlanNode::Test(attr) => self.attr(attr),
+            PlanNode::And(terms) => self.logic(terms, false),
+            PlanNode::Or(terms) => self.logic(terms, true),
+            PlanNode::Equal { args, negated } => self.equality(args, *negated),
+            PlanNode::Call(call) => self.call(call),
+            PlanNode::Member { arg, set } => {
                 let value = self.eval(arg)?;
                 Ok(Value::Bool(set.contains(&value, &mut self.meter)?))
             }
-            Node::OrElse { optional, other, unwraps } => self.or_else(optional, other, *unwraps),
-            Node::List { items, optional } => {
-                let made = self.list(items, optional);
-                self.made(made, runtime_cost::LIST)
+            PlanNode::OrElse { optional, other, unwraps } => self.or_else(optional, other, *unwraps),
+            PlanNode::List { items, optional } => {
+                let result = self.list(items, optional);
+                self.charge_literal(result, runtime_cost::LIST_CREATE_COST)
             }
-            Node::Map(entries) => {
-                let made = self.map(entries);
-                self.made(made, runtime_cost::MAP)
+            PlanNode::Map(entries) => {
+                let result = self.map(entries);
+                self.charge_literal(result, runtime_cost::MAP_CREATE_COST)
             }
-            Node::Struct { name, fields } => {
-                let made = self.message(name, fields);
-                self.made(made, runtime_cost::STRUCT)
+            PlanNode::Struct { name, fields } => {
+                let result = self.message(name, fields);
+                self.charge_literal(result, runtime_cost::STRUCT_CREATE_COST)
             }
-            Node::Fold(fold) => self.fold(fold),
+            PlanNode::Fold(fold) => self.fold(fold),
         }
     }
 
-    fn slot(&mut self, at: usize) -> Outcome<'a> {
+    fn slot(&mut self, at: usize) -> EvalResult<'a> {
         match self.slots.get(at) {
-            Some(Slot::Ready(outcome)) => outcome.clone(),
-            Some(Slot::Lazy(node)) => {
+            Some(VariableSlot::Ready(outcome)) => outcome.clone(),
+            Some(VariableSlot::Lazy(node)) => {
                 let node = *node;
                 let outcome = self.eval(node);
                 self.set(at, outcome.clone());
@@ -210,34 +232,34 @@ impl<'a> Machine<'_, 'a> {
             _ => Err(EvalError::failed("no such attribute(s): name is not bound")),
         }
     }
-    fn name(&mut self, at: usize, meaning: Slot<'a>) {
+    fn bind_slot(&mut self, at: usize, state: VariableSlot<'a>) {
         if let Some(slot) = self.slots.get_mut(at) {
-            *slot = meaning;
+            *slot = state;
         }
     }
-    fn set(&mut self, at: usize, outcome: Outcome<'a>) {
-        self.name(at, Slot::Ready(outcome));
+    fn set(&mut self, at: usize, outcome: EvalResult<'a>) {
+        self.bind_slot(at, VariableSlot::Ready(outcome));
     }
 
-    /// The value of an attribute, without the cost of the attribute itself.
-    fn attr(&mut self, attr: &'a Attr) -> Outcome<'a> {
+    /// Resolves an attribute without charging for the attribute itself.
+    fn attr(&mut self, attr: &'a AttributePath) -> EvalResult<'a> {
         match attr.base {
-            // Conditionals nest without a node in between.
-            Base::Conditional(_) => deep(|| self.attr_deep(attr)),
-            _ => self.attr_deep(attr),
+            // Conditionals can nest without passing through `eval`, so the stack is checked here.
+            AttributeBase::Conditional(_) => ensure_stack(|| self.attr_inner(attr)),
+            _ => self.attr_inner(attr),
         }
     }
 
-    fn attr_deep(&mut self, attr: &'a Attr) -> Outcome<'a> {
+    fn attr_inner(&mut self, attr: &'a AttributePath) -> EvalResult<'a> {
         let base = match &attr.base {
-            Base::Variable(name) => match self.activation.get(name) {
-                None if !attr.qualifiers.is_empty() => return self.computed(name, &attr.qualifiers),
+            AttributeBase::Variable(name) => match self.activation.get(name) {
+                None if !attr.qualifiers.is_empty() => return self.computed_field(name, &attr.qualifiers),
                 Some(value) => value,
                 None => return Err(EvalError::failed(format!("no such attribute(s): {name}"))),
             },
-            Base::Slot(at) => self.slot(*at)?,
-            Base::Node(node) => self.eval(node)?,
-            Base::Conditional(parts) => match self.eval(&parts.0)? {
+            AttributeBase::Slot(at) => self.slot(*at)?,
+            AttributeBase::Node(node) => self.eval(node)?,
+            AttributeBase::Conditional(parts) => match self.eval(&parts.0)? {
                 Value::Bool(true) => self.attr(&parts.1)?,
                 Value::Bool(false) => self.attr(&parts.2)?,
                 _ => return Err(EvalError::no_such_overload()),
@@ -249,8 +271,8 @@ impl<'a> Machine<'_, 'a> {
         self.qualify(base, &attr.qualifiers)
     }
 
-    /// A field that the activation computes, and what is asked of it.
-    fn computed(&mut self, name: &str, qualifiers: &'a [Qualifier]) -> Outcome<'a> {
+    /// Gets a field that the activation computes on demand, and applies the remaining qualifiers to it.
+    fn computed_field(&mut self, name: &str, qualifiers: &'a [Qualifier]) -> EvalResult<'a> {
         let field = match qualifiers.first() {
             Some(Qualifier { kind: QualifierKind::Field { name, .. }, .. }) => Some(name),
             _ => None,
@@ -270,29 +292,29 @@ impl<'a> Machine<'_, 'a> {
         }
     }
 
-    fn qualify(&mut self, base: Value<'a>, qualifiers: &'a [Qualifier]) -> Outcome<'a> {
-        // Of nothing, `has()` is false and everything else nothing.
+    fn qualify(&mut self, base: Value<'a>, qualifiers: &'a [Qualifier]) -> EvalResult<'a> {
+        // On an empty optional, `has()` returns false and any other selection returns an empty optional.
         let tests = qualifiers.last().is_some_and(|last| last.test);
-        let nothing = if tests { Value::Bool(false) } else { Value::Optional(None) };
+        let absent = if tests { Value::Bool(false) } else { Value::Optional(None) };
         let (mut value, mut optional) = match base {
-            Value::Optional(None) => return Ok(nothing),
+            Value::Optional(None) => return Ok(absent),
             Value::Optional(Some(value)) => ((*value).clone(), true),
             other => (other, false),
         };
         for qualifier in qualifiers {
             optional |= qualifier.optional;
             let lenient = optional || qualifier.test;
-            // What is asked for and not there costs nothing, unless its absence is an error or the answer.
+            // A missing field is charged only if its absence is an error or the result of `has()`.
             if !lenient || qualifier.test {
                 self.meter.charge(1)?;
             }
-            let found = self.qualified(&value, qualifier, lenient)?;
+            let found = self.apply_qualifier(&value, qualifier, lenient)?;
             if qualifier.test {
                 return Ok(Value::Bool(found.is_some()));
             }
             match found {
                 Some(found) => value = found,
-                None => return Ok(nothing),
+                None => return Ok(absent),
             }
             if lenient {
                 self.meter.charge(1)?;
@@ -301,16 +323,17 @@ impl<'a> Machine<'_, 'a> {
         Ok(if optional { Value::some(value) } else { value })
     }
 
-    /// None if there is no such thing and `lenient`.
-    fn qualified(
+    /// Applies one qualifier. If the field or index is missing, returns `None` when `lenient` and an error
+    /// otherwise.
+    fn apply_qualifier(
         &mut self,
-        of: &Value<'a>,
+        operand: &Value<'a>,
         qualifier: &'a Qualifier,
         lenient: bool,
     ) -> Result<Option<Value<'a>>, EvalError> {
         let key = match &qualifier.kind {
             QualifierKind::Field { name, json_name } => {
-                let found = match of {
+                let found = match operand {
                     Value::Map(map) => map.field(name, Some(json_name)).transpose()?,
                     Value::Struct(value) => value.get(name).cloned(),
                     Value::List(_) => {
@@ -325,10 +348,10 @@ impl<'a> Machine<'_, 'a> {
                 };
             }
             QualifierKind::Const(key) => key.clone(),
-            QualifierKind::Attr(attr) => deep(|| self.attr(attr))?,
+            QualifierKind::Attr(attr) => ensure_stack(|| self.attr(attr))?,
             QualifierKind::Node(node) => self.eval(node)?,
         };
-        let found = match of {
+        let found = match operand {
             Value::Map(map) => map.get(&key).transpose()?,
             Value::Struct(value) => key.as_str().and_then(|name| value.get(name).cloned()),
             Value::List(list) => {
@@ -348,54 +371,59 @@ impl<'a> Machine<'_, 'a> {
         }
     }
 
-    /// `&&` and `||`: an error counts only if no other term decides.
-    fn logic(&mut self, terms: &'a [Node], decides: bool) -> Outcome<'a> {
+    /// Evaluates `&&` or `||`. An error is returned only if no other operand determines the result.
+    fn logic(&mut self, terms: &'a [PlanNode], short_circuit_value: bool) -> EvalResult<'a> {
         let mut failed = None;
         for term in terms {
             match self.eval(term) {
-                Ok(Value::Bool(value)) if value == decides => return Ok(Value::Bool(decides)),
+                Ok(Value::Bool(value)) if value == short_circuit_value => {
+                    return Ok(Value::Bool(short_circuit_value));
+                }
                 Ok(Value::Bool(_)) => {}
                 Ok(_) => failed = failed.or(Some(EvalError::no_such_overload())),
-                Err(err) if err.is_final() => return Err(err),
+                Err(err) if err.is_fatal() => return Err(err),
                 Err(err) => failed = failed.or(Some(err)),
             }
         }
         match failed {
             Some(err) => Err(err),
-            None => Ok(Value::Bool(!decides)),
+            None => Ok(Value::Bool(!short_circuit_value)),
         }
     }
 
-    fn equality(&mut self, args: &'a [Node; 2], negated: bool) -> Outcome<'a> {
+    fn equality(&mut self, args: &'a [PlanNode; 2], negated: bool) -> EvalResult<'a> {
         let (one, two) = (self.argument(&args[0])?, self.argument(&args[1])?);
-        let shown = |value: &Outcome<'a>| value.clone().unwrap_or(Value::Null);
+        let or_null = |value: &EvalResult<'a>| value.clone().unwrap_or(Value::Null);
         if one.is_err() || two.is_err() {
-            self.meter.charge(runtime_cost::equality(&shown(&one), &shown(&two), negated))?;
+            self.meter.charge(runtime_cost::equality(&or_null(&one), &or_null(&two), negated))?;
         }
         let (one, two) = (one?, two?);
         self.meter.charge(runtime_cost::equality(&one, &two, negated))?;
         Ok(Value::Bool(equal(&one, &two, &mut self.meter)? != negated))
     }
 
-    /// The argument of a call that is charged for even if it failed. Final errors are outside.
-    fn argument(&mut self, node: &'a Node) -> Result<Outcome<'a>, EvalError> {
+    /// Evaluates an argument of a call that is charged even if the argument fails. Fatal errors are returned
+    /// in the outer `Result`.
+    fn argument(&mut self, node: &'a PlanNode) -> Result<EvalResult<'a>, EvalError> {
         match self.eval(node) {
-            Err(err) if err.is_final() => Err(err),
+            Err(err) if err.is_fatal() => Err(err),
             outcome => Ok(outcome),
         }
     }
 
     #[inline(never)]
-    fn call(&mut self, call: &'a Call) -> Outcome<'a> {
+    fn call(&mut self, call: &'a PlannedCall) -> EvalResult<'a> {
         match call.args.as_slice() {
             [one] => match self.argument(one)? {
                 Ok(one) => self.invoke(call, &[one]),
-                Err(err) => self.failed(call, &[Value::Null], err),
+                Err(err) => self.charge_failed_call(call, &[Value::Null], err),
             },
             [one, two] => match (self.argument(one)?, self.argument(two)?) {
                 (Ok(one), Ok(two)) => self.invoke(call, &[one, two]),
-                (Err(err), two) => self.failed(call, &[Value::Null, two.unwrap_or(Value::Null)], err),
-                (Ok(one), Err(err)) => self.failed(call, &[one, Value::Null], err),
+                (Err(err), two) => {
+                    self.charge_failed_call(call, &[Value::Null, two.unwrap_or(Value::Null)], err)
+                }
+                (Ok(one), Err(err)) => self.charge_failed_call(call, &[one, Value::Null], err),
             },
             all => {
                 let mut args = Vec::with_capacity(all.len());
@@ -407,27 +435,33 @@ impl<'a> Machine<'_, 'a> {
         }
     }
 
-    /// A call of one or two arguments costs something though one of them failed: an error is of size one.
+    /// Charges for a call with one or two arguments, one of which failed. An error counts as size one.
     #[cold]
-    fn failed(&mut self, call: &'a Call, args: &[Value<'a>], err: EvalError) -> Outcome<'a> {
-        self.meter.charge(runtime_cost::of_call(call, args, self.meter.limit()).unwrap_or(1))?;
+    fn charge_failed_call(
+        &mut self,
+        call: &'a PlannedCall,
+        args: &[Value<'a>],
+        err: EvalError,
+    ) -> EvalResult<'a> {
+        self.meter.charge(runtime_cost::call_cost(call, args, self.meter.limit()).unwrap_or(1))?;
         Err(err)
     }
 
-    fn invoke(&mut self, call: &'a Call, args: &[Value<'a>]) -> Outcome<'a> {
-        // Before anything is done, since it may be long; only what depends on the result comes after.
-        let before = runtime_cost::of_call(call, args, self.meter.limit());
+    fn invoke(&mut self, call: &'a PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
+        // Charge before the call, because the call may be slow. Only costs that depend on the result are
+        // charged afterward.
+        let before = runtime_cost::call_cost(call, args, self.meter.limit());
         if let Some(cost) = before {
             self.meter.charge(cost)?;
         }
         let result = (call.body)(&mut self.meter, call, args)?;
         if before.is_none() {
-            self.meter.charge(runtime_cost::of_result(call, &result))?;
+            self.meter.charge(runtime_cost::result_cost(call, &result))?;
         }
         Ok(result)
     }
 
-    fn or_else(&mut self, optional: &'a Node, other: &'a Node, unwraps: bool) -> Outcome<'a> {
+    fn or_else(&mut self, optional: &'a PlanNode, other: &'a PlanNode, unwraps: bool) -> EvalResult<'a> {
         match self.eval(optional)? {
             Value::Optional(Some(value)) if unwraps => Ok((*value).clone()),
             Value::Optional(None) => self.eval(other),
@@ -435,16 +469,16 @@ impl<'a> Machine<'_, 'a> {
         }
     }
 
-    /// Lists and the like cost the same when a part of them failed.
-    fn made(&mut self, made: Outcome<'a>, cost: u64) -> Outcome<'a> {
-        if !made.as_ref().is_err_and(EvalError::is_final) {
+    /// Charges for building a list, map or struct. The cost is the same if an element failed.
+    fn charge_literal(&mut self, result: EvalResult<'a>, cost: u64) -> EvalResult<'a> {
+        if !result.as_ref().is_err_and(EvalError::is_fatal) {
             self.meter.charge(cost)?;
         }
-        made
+        result
     }
 
     #[inline(never)]
-    fn list(&mut self, items: &'a [Node], optional: &[bool]) -> Outcome<'a> {
+    fn list(&mut self, items: &'a [PlanNode], optional: &[bool]) -> EvalResult<'a> {
         let mut values = Vec::with_capacity(items.len());
         for (at, item) in items.iter().enumerate() {
             let value = self.eval(item)?;
@@ -462,12 +496,12 @@ impl<'a> Machine<'_, 'a> {
                 }
             }
         }
-        Ok(Value::List(List::new(values)?))
+        Ok(Value::List(ListValue::new(values)?))
     }
 
     #[inline(never)]
-    fn map(&mut self, entries: &'a [(Node, Node, bool)]) -> Outcome<'a> {
-        let mut all = crate::value::Entries::default();
+    fn map(&mut self, entries: &'a [(PlanNode, PlanNode, bool)]) -> EvalResult<'a> {
+        let mut all = crate::value::MapEntries::default();
         for (key, value, optional) in entries {
             let key = self.eval(key)?;
             let value = self.eval(value)?;
@@ -482,11 +516,11 @@ impl<'a> Machine<'_, 'a> {
                 }
             }
         }
-        Ok(Value::Map(Map::new(all)))
+        Ok(Value::Map(MapValue::new(all)))
     }
 
     #[inline(never)]
-    fn message(&mut self, name: &'a Arc<str>, fields: &'a [(Arc<str>, Node, bool)]) -> Outcome<'a> {
+    fn message(&mut self, name: &'a Arc<str>, fields: &'a [(Arc<str>, PlanNode, bool)]) -> EvalResult<'a> {
         let mut all: Vec<(Arc<str>, Value<'a>)> = Vec::with_capacity(fields.len());
         for (field, value, optional) in fields {
             let value = self.eval(value)?;
@@ -505,7 +539,7 @@ impl<'a> Machine<'_, 'a> {
                 all.push((field.clone(), value));
             }
         }
-        // Only a dynamic value can be of a wrong type here.
+        // Only a dynamically typed value can have the wrong type here.
         if &**name == "JSONPatch"
             && let Some((field, value)) =
                 all.iter().find(|(field, value)| &**field != "value" && value.as_str().is_none())
@@ -515,15 +549,15 @@ impl<'a> Machine<'_, 'a> {
                 "unexpected type {given} for JSONPatchType '{field}' field"
             )));
         }
-        crate::value::Struct::new(name.clone(), all).map(|value| Value::Struct(Arc::new(value)))
+        crate::value::StructValue::new(name.clone(), all).map(|value| Value::Struct(Arc::new(value)))
     }
 
     #[inline(never)]
-    fn fold(&mut self, fold: &'a Fold) -> Outcome<'a> {
+    fn fold(&mut self, fold: &'a PlannedFold) -> EvalResult<'a> {
         if let FoldKind::Bind = fold.kind {
-            // The range is an empty list, which costs as much as any.
+            // The range is an empty list, but creating it is still charged.
             self.eval(&fold.range)?;
-            self.name(fold.accu, Slot::Lazy(&fold.init));
+            self.bind_slot(fold.accu, VariableSlot::Lazy(&fold.init));
             return self.eval(&fold.result);
         }
         let range = self.eval(&fold.range)?;
@@ -539,7 +573,7 @@ impl<'a> Machine<'_, 'a> {
             Value::Map(map) => {
                 let two = fold.var2.is_some();
                 let keys = map.keys();
-                self.meter.work(keys.len() as u64)?;
+                self.meter.count_work(keys.len() as u64)?;
                 let each = keys.into_iter().map(|key| {
                     let value = match two {
                         true => Some(map.get(&key).ok_or_else(|| EvalError::no_such_key(&key))??),
@@ -558,15 +592,15 @@ impl<'a> Machine<'_, 'a> {
 
     fn fold_over(
         &mut self,
-        fold: &'a Fold,
+        fold: &'a PlannedFold,
         each: impl Iterator<Item = Result<(Value<'a>, Option<Value<'a>>), EvalError>>,
-    ) -> Outcome<'a> {
+    ) -> EvalResult<'a> {
         match &fold.kind {
             FoldKind::Bind => Err(EvalError::no_such_overload()),
             FoldKind::General { condition, step } => {
-                self.name(fold.accu, Slot::Lazy(&fold.init));
+                self.bind_slot(fold.accu, VariableSlot::Lazy(&fold.init));
                 for one in each {
-                    self.enter(fold, one?);
+                    self.bind_iteration_vars(fold, one?);
                     if let Ok(Value::Bool(false)) = self.eval_absorbing(condition)? {
                         break;
                     }
@@ -578,16 +612,18 @@ impl<'a> Machine<'_, 'a> {
             FoldKind::Append { filter, value, item_cost } => {
                 self.eval(&fold.init)?;
                 let mut values = Vec::new();
-                // What one step fails with is the accumulator of the next, which costs as much.
+                // An error in one step becomes the accumulator of the next step, which is still charged in
+                // full.
                 let mut failed = None;
                 for one in each {
-                    self.enter(fold, one?);
+                    self.bind_iteration_vars(fold, one?);
                     if let Some(filter) = filter
-                        && !self.passes(filter, &mut failed)?
+                        && !self.passes_filter(filter, &mut failed)?
                     {
                         continue;
                     }
-                    // The accumulator, the list of one, and adding the two.
+                    // Charge for reading the accumulator, building a one-element list and concatenating the
+                    // two.
                     self.meter.charge(2 + item_cost)?;
                     match self.argument(value)? {
                         Ok(value) if failed.is_none() => values.push(value),
@@ -598,27 +634,27 @@ impl<'a> Machine<'_, 'a> {
                 self.meter.charge(1)?;
                 match failed {
                     Some(err) => Err(err),
-                    None => Ok(Value::List(List::new(values)?)),
+                    None => Ok(Value::List(ListValue::new(values)?)),
                 }
             }
             FoldKind::Insert { filter, key, value } => {
                 self.eval(&fold.init)?;
-                let mut entries = crate::value::Entries::default();
+                let mut entries = crate::value::MapEntries::default();
                 let mut failed = None;
                 for one in each {
-                    self.enter(fold, one?);
+                    self.bind_iteration_vars(fold, one?);
                     if let Some(filter) = filter
-                        && !self.passes(filter, &mut failed)?
+                        && !self.passes_filter(filter, &mut failed)?
                     {
                         continue;
                     }
                     self.meter.charge(1)?;
-                    // A call of three is given up with the first that fails.
+                    // A call with three arguments stops at the first argument that fails.
                     if key.is_some() && failed.is_some() {
                         continue;
                     }
                     match self.insert(&mut entries, key.as_ref(), value) {
-                        Err(err) if err.is_final() => return Err(err),
+                        Err(err) if err.is_fatal() => return Err(err),
                         Err(err) => failed = failed.or(Some(err)),
                         Ok(()) => {}
                     }
@@ -626,24 +662,24 @@ impl<'a> Machine<'_, 'a> {
                 self.meter.charge(1)?;
                 match failed {
                     Some(err) => Err(err),
-                    None => Ok(Value::Map(Map::new(entries))),
+                    None => Ok(Value::Map(MapValue::new(entries))),
                 }
             }
         }
     }
 
-    /// One more entry, or with no key all of a map's.
+    /// Inserts one entry. Without a key, inserts all entries of the map that `value` evaluates to.
     fn insert(
         &mut self,
-        entries: &mut crate::value::Entries<'a>,
-        key: Option<&'a Node>,
-        value: &'a Node,
+        entries: &mut crate::value::MapEntries<'a>,
+        key: Option<&'a PlanNode>,
+        value: &'a PlanNode,
     ) -> Result<(), EvalError> {
         let Some(key) = key else {
             let added = self.argument(value)?;
             self.meter.charge(1)?;
             let Value::Map(map) = added? else { return Err(EvalError::no_such_overload()) };
-            self.meter.work(map.len() as u64)?;
+            self.meter.count_work(map.len() as u64)?;
             for key in map.keys() {
                 if let Some(value) = map.get(&key) {
                     library::insert(entries, key, value?)?;
@@ -656,15 +692,19 @@ impl<'a> Machine<'_, 'a> {
         library::insert(entries, key, value)
     }
 
-    fn enter(&mut self, fold: &Fold, (first, second): (Value<'a>, Option<Value<'a>>)) {
+    fn bind_iteration_vars(&mut self, fold: &PlannedFold, (first, second): (Value<'a>, Option<Value<'a>>)) {
         self.set(fold.var, Ok(first));
         if let (Some(at), Some(second)) = (fold.var2, second) {
             self.set(at, Ok(second));
         }
     }
 
-    /// Whether the step is made. A condition that fails is what the accumulator becomes.
-    fn passes(&mut self, filter: &'a Node, failed: &mut Option<EvalError>) -> Result<bool, EvalError> {
+    /// Returns true if the element passes the filter. If the filter fails, its error becomes the accumulator.
+    fn passes_filter(
+        &mut self,
+        filter: &'a PlanNode,
+        failed: &mut Option<EvalError>,
+    ) -> Result<bool, EvalError> {
         match self.argument(filter)? {
             Ok(Value::Bool(value)) => return Ok(value),
             Ok(_) => *failed = Some(EvalError::no_such_overload()),
@@ -673,16 +713,16 @@ impl<'a> Machine<'_, 'a> {
         Ok(false)
     }
 
-    /// Errors that a later step may make up for are inside, final ones outside.
-    fn eval_absorbing(&mut self, node: &'a Node) -> Result<Outcome<'a>, EvalError> {
+    /// Returns fatal errors in the outer `Result`, and errors that a later step may absorb in the inner one.
+    fn eval_absorbing(&mut self, node: &'a PlanNode) -> Result<EvalResult<'a>, EvalError> {
         match self.eval(node) {
-            Err(err) if err.is_final() => Err(err),
+            Err(err) if err.is_fatal() => Err(err),
             outcome => Ok(outcome),
         }
     }
 }
 
-/// What Go calls the type of such a value, which is all that cel-go says of it here.
+/// Returns the Go type name of a value, which cel-go prints in these error messages.
 fn go_type(value: &Value<'_>) -> &'static str {
     match value {
         Value::Null => "types.Null",
@@ -700,12 +740,12 @@ fn go_type(value: &Value<'_>) -> &'static str {
     }
 }
 
-/// A bool as a value, for bodies of functions.
-pub(crate) fn bool_value<'a>(value: bool) -> Outcome<'a> {
+/// Wraps a bool as the result of a library function.
+pub(crate) fn bool_value<'a>(value: bool) -> EvalResult<'a> {
     Ok(Value::Bool(value))
 }
 
-/// A text as a value, for bodies of functions.
-pub(crate) fn text_value<'a>(text: impl Into<Arc<str>>) -> Outcome<'a> {
-    Ok(Value::String(Text::Shared(text.into())))
+/// Wraps a string as the result of a library function.
+pub(crate) fn text_value<'a>(text: impl Into<Arc<str>>) -> EvalResult<'a> {
+    Ok(Value::String(CelString::Shared(text.into())))
 }

@@ -1,31 +1,35 @@
-//! Regular expressions as Go reads them.
+//! Regular expressions with Go's syntax and semantics.
 //!
-//! Go's (RE2) and ours agree on nearly everything, both run in linear time, and differ in small things that
-//! people do use: for Go `\d`, `\w`, `\s` and `\b` are ASCII, `{` that starts no count is itself, inside
-//! brackets only `^`, `-`, `\` and `]` mean something, and no repetition is repeated.
+//! Go's RE2 and the `regex` crate agree on almost everything, and both run in linear time. This module
+//! translates the differences that occur in practice. In Go, `\d`, `\w`, `\s` and `\b` match ASCII only. A
+//! `{` that does not start a repeat count is a literal. Only `^`, `-`, `\` and `]` are special inside a
+//! character class. A repetition operator cannot follow another one.
 
 use regex::{Regex, RegexBuilder};
 
-/// Bytes a compiled pattern may take. Counts multiply (`(a{1000}){1000}`), so this needs an end; Go's is of
-/// the same order (it refuses counts beyond 1000 and programs of more than some 128 MB).
-const COMPILED_BYTES: usize = 8 << 20;
-/// Bytes that each thread may keep for a pattern to be quick with. Most take a few KiB.
-const CACHE_BYTES: usize = 256 << 10;
+/// Maximum size of a compiled pattern. Nested repeat counts multiply, as in `(a{1000}){1000}`, so a limit is
+/// needed. Go has comparable limits: it rejects counts above 1000 and programs above about 128 MB.
+const MAX_COMPILED_BYTES: usize = 8 << 20;
+/// Maximum size of the per-thread lazy DFA cache of one pattern. Most patterns need a few KiB.
+const MAX_DFA_CACHE_BYTES: usize = 256 << 10;
 
-/// The error is worded as Go's where that can be told.
+/// Compiles a pattern in Go syntax.
+///
+/// # Errors
+/// Returns a message that matches Go's wherever the cause can be identified.
 pub fn compile(text: &str) -> Result<Regex, String> {
-    let parsing = |why: String| format!("error parsing regexp: {why}");
+    let parsing = |reason: String| format!("error parsing regexp: {reason}");
     let translated = translate(text).map_err(parsing)?;
     RegexBuilder::new(&translated)
-        .size_limit(COMPILED_BYTES)
-        .dfa_size_limit(CACHE_BYTES)
+        .size_limit(MAX_COMPILED_BYTES)
+        .dfa_size_limit(MAX_DFA_CACHE_BYTES)
         .nest_limit(250)
         .build()
         .map_err(|error| {
             parsing(match &error {
                 regex::Error::CompiledTooBig(_) => format!("expression too large: `{text}`"),
-                _ if unbalanced(text) > 0 => format!("missing closing ): `{text}`"),
-                _ if unbalanced(text) < 0 => format!("unexpected ): `{text}`"),
+                _ if open_paren_count(text) > 0 => format!("missing closing ): `{text}`"),
+                _ if open_paren_count(text) < 0 => format!("unexpected ): `{text}`"),
                 _ => {
                     let message = error.to_string();
                     let last = message.lines().last().unwrap_or_default().trim();
@@ -35,11 +39,11 @@ pub fn compile(text: &str) -> Result<Regex, String> {
         })
 }
 
-/// Roughly how many states the compiled pattern has: what compiling it takes in time and memory. Counts
-/// multiply what they stand behind, and classes of Unicode are large.
-pub fn weight(text: &str) -> u64 {
+/// Estimates the number of states in the compiled pattern, which determines compile time and memory. A repeat
+/// count multiplies its operand, and Unicode classes are large.
+pub fn estimate_states(text: &str) -> u64 {
     let chars: Vec<char> = text.chars().collect();
-    // What each open group holds so far, and the weight of what came last in it.
+    // For each open group: the total so far, and the weight of its last element.
     let mut groups: Vec<(u64, u64)> = vec![(0, 0)];
     let mut at = 0;
     while at < chars.len() {
@@ -80,7 +84,7 @@ pub fn weight(text: &str) -> u64 {
                 }
             }
             _ => {
-                if let Some(after) = repetition(&chars, at) {
+                if let Some(after) = repetition_end(&chars, at) {
                     let counts: String = chars[at..after].iter().collect();
                     let times = counts
                         .split(|char: char| !char.is_ascii_digit())
@@ -103,8 +107,9 @@ pub fn weight(text: &str) -> u64 {
     groups.iter().fold(0u64, |all, (sum, last)| all.saturating_add(*sum).saturating_add(*last))
 }
 
-/// Parentheses left open, brackets and escapes taken into account; below zero as soon as one closes nothing.
-fn unbalanced(text: &str) -> i64 {
+/// Returns the number of unclosed parentheses, ignoring character classes and escapes. Returns a negative
+/// number at the first unmatched `)`.
+fn open_paren_count(text: &str) -> i64 {
     let mut open = 0;
     let mut in_class = false;
     let mut chars = text.chars();
@@ -128,17 +133,17 @@ fn translate(text: &str) -> Result<String, String> {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len() + 16);
     let mut at = 0;
-    // Where the repetition before this place began, if one ended here: Go takes no second one.
+    // Start of the repetition operator that ends at this position, if any. Go rejects a second one.
     let mut repeated: Option<usize> = None;
     while at < chars.len() {
-        if let Some(end) = repetition(&chars, at) {
+        if let Some(end) = repetition_end(&chars, at) {
             if let Some(start) = repeated {
-                let shown: String = chars[start..end].iter().collect();
-                return Err(format!("invalid nested repetition operator: `{shown}`"));
+                let fragment: String = chars[start..end].iter().collect();
+                return Err(format!("invalid nested repetition operator: `{fragment}`"));
             }
-            if at == 0 || opens(&chars, at) {
-                let shown: String = chars[at..end].iter().collect();
-                return Err(format!("missing argument to repetition operator: `{shown}`"));
+            if at == 0 || is_missing_operand(&chars, at) {
+                let fragment: String = chars[at..end].iter().collect();
+                return Err(format!("missing argument to repetition operator: `{fragment}`"));
             }
             let counts: String = chars[at..end].iter().collect();
             let too_many =
@@ -161,9 +166,9 @@ fn translate(text: &str) -> Result<String, String> {
             }
             '(' if chars[at..].starts_with(&['(', '?']) => {
                 let rest: String = chars[at..].iter().take(4).collect();
-                for (start, shown) in [("(?=", "(?="), ("(?!", "(?!"), ("(?<=", "(?<"), ("(?<!", "(?<")] {
+                for (start, fragment) in [("(?=", "(?="), ("(?!", "(?!"), ("(?<=", "(?<"), ("(?<!", "(?<")] {
                     if rest.starts_with(start) {
-                        return Err(format!("invalid or unsupported Perl syntax: `{shown}`"));
+                        return Err(format!("invalid or unsupported Perl syntax: `{fragment}`"));
                     }
                 }
                 out.push('(');
@@ -178,8 +183,8 @@ fn translate(text: &str) -> Result<String, String> {
     Ok(out)
 }
 
-/// Whether nothing stands before this place that could be repeated. The `?` of `(?:` is no repetition.
-fn opens(chars: &[char], at: usize) -> bool {
+/// Returns true if there is no operand to repeat before `at`. The `?` in `(?:` is not a repetition operator.
+fn is_missing_operand(chars: &[char], at: usize) -> bool {
     let escaped = chars[..at - 1].iter().rev().take_while(|&&char| char == '\\').count() % 2 == 1;
     match chars[at - 1] {
         '|' => !escaped,
@@ -188,8 +193,8 @@ fn opens(chars: &[char], at: usize) -> bool {
     }
 }
 
-/// Where a repetition that starts here ends, with the `?` that makes it lazy.
-fn repetition(chars: &[char], at: usize) -> Option<usize> {
+/// Returns the end of the repetition operator that starts at `at`, including a `?` that makes it lazy.
+fn repetition_end(chars: &[char], at: usize) -> Option<usize> {
     let end = match chars[at] {
         '*' | '+' | '?' => at + 1,
         '{' if is_count(&chars[at..]) => at + 1 + chars[at..].iter().position(|&char| char == '}')?,
@@ -198,7 +203,7 @@ fn repetition(chars: &[char], at: usize) -> Option<usize> {
     Some(if chars.get(end) == Some(&'?') { end + 1 } else { end })
 }
 
-/// `{2}`, `{2,}`, `{2,3}`
+/// Returns true if `chars` starts with a repeat count: `{2}`, `{2,}` or `{2,3}`.
 fn is_count(chars: &[char]) -> bool {
     let end = chars.iter().position(|&char| char == '}');
     let Some(inside) = end.map(|end| &chars[1..end]) else { return false };
@@ -209,8 +214,8 @@ fn is_count(chars: &[char]) -> bool {
     !first.is_empty() && digits(first) && second.is_none_or(digits) && parts.next().is_none()
 }
 
-/// Perl's shorthands, as members of brackets.
-fn shorthand(char: char) -> Option<(&'static str, bool)> {
+/// Returns the members of a Perl character class such as `\d`, and whether the class is negated.
+fn perl_class(char: char) -> Option<(&'static str, bool)> {
     Some(match char {
         'd' | 'D' => ("0-9", char == 'D'),
         'w' | 'W' => ("0-9A-Za-z_", char == 'W'),
@@ -219,10 +224,10 @@ fn shorthand(char: char) -> Option<(&'static str, bool)> {
     })
 }
 
-/// Writes the escape that starts at `at`, outside brackets; gives where it ends.
+/// Translates the escape sequence at `at`, outside a character class. Returns its end position.
 fn escape(chars: &[char], at: usize, out: &mut String) -> Result<usize, String> {
     let next = chars.get(at + 1).copied();
-    if let Some((members, negated)) = next.and_then(shorthand) {
+    if let Some((members, negated)) = next.and_then(perl_class) {
         out.push_str(&format!("[{}{members}]", if negated { "^" } else { "" }));
         return Ok(at + 2);
     }
@@ -231,7 +236,7 @@ fn escape(chars: &[char], at: usize, out: &mut String) -> Result<usize, String> 
         Some(char @ ('A' | 'z')) => out.extend(['\\', char]),
         Some('C') => out.push('.'),
         Some('p' | 'P') => return unicode(chars, at, out),
-        // Everything up to \E is itself.
+        // Everything up to `\E` is literal text.
         Some('Q') => {
             let rest = &chars[at + 2..];
             let end = rest.windows(2).position(|two| two == ['\\', 'E']);
@@ -240,7 +245,7 @@ fn escape(chars: &[char], at: usize, out: &mut String) -> Result<usize, String> 
             return Ok(end.map_or(chars.len(), |end| at + 2 + end + 2));
         }
         _ => {
-            let (char, end) = single(chars, at)?;
+            let (char, end) = parse_char(chars, at)?;
             push(char, out);
             return Ok(end);
         }
@@ -248,7 +253,7 @@ fn escape(chars: &[char], at: usize, out: &mut String) -> Result<usize, String> 
     Ok(at + 2)
 }
 
-/// `\pL` and `\p{Greek}` are written as they are.
+/// Copies a Unicode class such as `\pL` or `\p{Greek}` unchanged.
 fn unicode(chars: &[char], at: usize, out: &mut String) -> Result<usize, String> {
     let end = match chars.get(at + 2) {
         Some('{') => at + 2 + chars[at + 2..].iter().position(|&char| char == '}').unwrap_or(chars.len()),
@@ -266,11 +271,11 @@ fn push(char: char, out: &mut String) {
     out.push_str(&format!("\\x{{{:x}}}", u32::from(char)));
 }
 
-/// The one character that stands at `at`, escaped or not, and where it ends.
-fn single(chars: &[char], at: usize) -> Result<(char, usize), String> {
-    let invalid = |shown: &[char]| {
-        let shown: String = shown.iter().collect();
-        format!("invalid escape sequence: `{shown}`")
+/// Parses one literal or escaped character at `at`. Returns it with its end position.
+fn parse_char(chars: &[char], at: usize) -> Result<(char, usize), String> {
+    let invalid = |fragment: &[char]| {
+        let fragment: String = fragment.iter().collect();
+        format!("invalid escape sequence: `{fragment}`")
     };
     if chars[at] != '\\' {
         return Ok((chars[at], at + 1));
@@ -286,7 +291,7 @@ fn single(chars: &[char], at: usize) -> Result<(char, usize), String> {
         't' => '\t',
         'v' => '\x0b',
         '0'..='7' => {
-            // Octal, unless a digit that would be a reference.
+            // An octal escape. A single nonzero digit would be a backreference, which is invalid.
             let digits: String =
                 chars[at + 1..].iter().take(3).take_while(|c| ('0'..='7').contains(c)).collect();
             if char != '0' && digits.len() < 2 {
@@ -318,7 +323,7 @@ fn single(chars: &[char], at: usize) -> Result<(char, usize), String> {
     Ok((plain, at + 2))
 }
 
-/// Writes the brackets that open at `start`; gives where they end.
+/// Translates the character class that opens at `start`. Returns its end position.
 fn class(chars: &[char], start: usize, out: &mut String) -> Result<usize, String> {
     let missing = || {
         let rest: String = chars[start..].iter().collect();
@@ -351,7 +356,7 @@ fn class(chars: &[char], start: usize, out: &mut String) -> Result<usize, String
                 continue;
             }
             Some('\\') => {
-                if let Some((members, negated)) = next.and_then(shorthand) {
+                if let Some((members, negated)) = next.and_then(perl_class) {
                     out.push_str(&if negated { format!("[^{members}]") } else { members.to_owned() });
                     at += 2;
                     continue;
@@ -359,14 +364,14 @@ fn class(chars: &[char], start: usize, out: &mut String) -> Result<usize, String
             }
             Some(_) => {}
         }
-        let (low, end) = single(chars, at)?;
+        let (low, end) = parse_char(chars, at)?;
         push(low, out);
         at = end;
         if chars.get(at) == Some(&'-') && chars.get(at + 1).is_some_and(|&char| char != ']') {
-            let (high, end) = single(chars, at + 1)?;
+            let (high, end) = parse_char(chars, at + 1)?;
             if high < low {
-                let shown: String = chars[end - (end - at) - 1..end].iter().collect();
-                return Err(format!("invalid character class range: `{shown}`"));
+                let fragment: String = chars[end - (end - at) - 1..end].iter().collect();
+                return Err(format!("invalid character class range: `{fragment}`"));
             }
             out.push('-');
             push(high, out);
@@ -380,8 +385,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_go_means() {
-        for (pattern, text, fits) in [
+    fn patterns_match_as_in_go() {
+        for (pattern, text, expected) in [
             ("^[a-z]+$", "abc", true),
             ("^\\d+$", "12", true),
             ("^\\d+$", "١٢", false),
@@ -411,14 +416,14 @@ mod tests {
             ("^.$", "é", true),
             ("^(?i)abc$", "ABC", true),
         ] {
-            let compiled = compile(pattern).unwrap_or_else(|why| panic!("{pattern}: {why}"));
-            assert_eq!(compiled.is_match(text), fits, "{pattern} {text}");
+            let compiled = compile(pattern).unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
+            assert_eq!(compiled.is_match(text), expected, "{pattern} {text}");
         }
     }
 
     #[test]
-    fn weight_is_about_the_states() {
-        for (pattern, least, most) in [
+    fn estimates_number_of_states() {
+        for (pattern, min, max) in [
             ("", 0, 0),
             ("abc", 3, 3),
             ("^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", 30, 90),
@@ -430,14 +435,14 @@ mod tests {
             ("[", 0, 20),
             ("a\\", 0, 10),
         ] {
-            let weight = weight(pattern);
-            assert!((least..=most).contains(&weight), "{pattern} {weight}");
+            let weight = estimate_states(pattern);
+            assert!((min..=max).contains(&weight), "{pattern} {weight}");
         }
     }
 
     #[test]
-    fn what_go_refuses_is_refused_in_its_words() {
-        for (pattern, why) in [
+    fn rejects_invalid_patterns_with_go_messages() {
+        for (pattern, reason) in [
             ("[a", "error parsing regexp: missing closing ]: `[a`"),
             ("(a", "error parsing regexp: missing closing ): `(a`"),
             ("a)", "error parsing regexp: unexpected ): `a)`"),
@@ -451,15 +456,15 @@ mod tests {
             ("\\y", "error parsing regexp: invalid escape sequence: `\\y`"),
             ("a\\", "error parsing regexp: trailing backslash at end of expression: ``"),
         ] {
-            assert_eq!(compile(pattern).unwrap_err(), why, "{pattern}");
+            assert_eq!(compile(pattern).unwrap_err(), reason, "{pattern}");
         }
         assert!(compile("((a{999}){999}){999}").is_err());
     }
 
     proptest::proptest! {
-        /// Whatever a pattern is, it compiles or is refused, and what is only letters means itself.
+        /// Arbitrary input never causes a panic, and a pattern of only letters matches itself.
         #[test]
-        fn any_text_is_a_pattern_or_not(text in "[-\\\\\\[\\]^$.|?*+(){}:,<>!=&~abdwspPQExzDSW0-9é ]{0,12}", plain in "[a-z]{1,8}") {
+        fn arbitrary_patterns_do_not_panic(text in "[-\\\\\\[\\]^$.|?*+(){}:,<>!=&~abdwspPQExzDSW0-9é ]{0,12}", plain in "[a-z]{1,8}") {
             if let Ok(compiled) = compile(&text) {
                 compiled.is_match(&plain);
             }

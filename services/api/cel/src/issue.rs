@@ -1,24 +1,26 @@
-//! What is wrong with an expression, and where: rendered as cel-go renders it, since users compare and
-//! Kubernetes puts the whole text into its field errors.
+//! Compilation errors and their positions.
+//!
+//! They are formatted exactly as in cel-go, because users compare them and Kubernetes includes the full text
+//! in field errors.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Issues beyond this many are counted, not kept.
+/// Maximum number of issues reported for one expression. Further issues are dropped.
 pub(crate) const MAX_ISSUES: usize = 100;
-/// Longer source lines are not repeated under the message.
+/// Source lines longer than this are not printed below the message.
 const MAX_SNIPPET_BYTES: usize = 16_384;
 
-/// The text of one expression with its line starts, in code points as cel-go counts.
+/// The text of an expression and its line offsets. Offsets count code points, as in cel-go.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct SourceText {
     pub text: String,
     /// Code point offset at which each line begins.
     lines: Vec<u32>,
 }
 
-impl Source {
-    pub fn new(text: &str) -> Source {
+impl SourceText {
+    pub fn new(text: &str) -> SourceText {
         let mut lines = vec![0];
         let mut at = 0u32;
         for c in text.chars() {
@@ -27,52 +29,65 @@ impl Source {
                 lines.push(at);
             }
         }
-        Source { text: text.to_owned(), lines }
+        SourceText { text: text.to_owned(), lines }
     }
 
-    /// Line from one and column from nought, of an offset in code points.
-    pub fn place(&self, offset: u32) -> (i32, i32) {
+    /// Converts a code point offset to a 1-based line and a 0-based column.
+    pub fn line_and_column(&self, offset: u32) -> (i32, i32) {
         let line = self.lines.partition_point(|start| *start <= offset).max(1);
         let start = self.lines.get(line - 1).copied().unwrap_or(0);
         (i32::try_from(line).unwrap_or(i32::MAX), i32::try_from(offset - start).unwrap_or(i32::MAX))
     }
 }
 
-/// One complaint about an expression. `Display` gives the message with the line it is about.
+/// One compilation error. `Display` prints the message and the source line that it refers to.
 #[derive(Debug, Clone)]
-pub struct Issue {
-    /// From one; -1 when the issue is about the whole.
+pub struct CompileIssue {
+    /// 1-based line, or -1 if the issue has no position.
     pub line: i32,
-    /// From nought; -1 when the issue is about the whole.
+    /// 0-based column, or -1 if the issue has no position.
     pub column: i32,
     pub message: String,
-    pub stage: Stage,
-    pub(crate) source: Arc<Source>,
+    pub stage: CompileStage,
+    pub(crate) source: Arc<SourceText>,
 }
 
-/// How far the expression got.
+/// The stage at which an expression was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
-    /// It could not be read, or makes no sense. Upstream says "compilation failed: " and the issues.
+pub enum CompileStage {
+    /// Parsing or type checking failed. Upstream reports "compilation failed: ", followed by the issues.
     Compile,
-    /// A constant in it fails. Upstream says "program instantiation failed: " and the message alone.
+    /// Evaluating a constant failed. Upstream reports "program instantiation failed: ", followed by the
+    /// message without a position.
     Instantiate,
 }
 
-impl Issue {
-    pub(crate) fn at(source: &Arc<Source>, offset: u32, message: impl Into<String>) -> Issue {
-        let (line, column) = source.place(offset);
-        Issue { line, column, message: message.into(), stage: Stage::Compile, source: source.clone() }
+impl CompileIssue {
+    pub(crate) fn at(source: &Arc<SourceText>, offset: u32, message: impl Into<String>) -> CompileIssue {
+        let (line, column) = source.line_and_column(offset);
+        CompileIssue {
+            line,
+            column,
+            message: message.into(),
+            stage: CompileStage::Compile,
+            source: source.clone(),
+        }
     }
-    /// About no particular place.
-    pub(crate) fn whole(source: &Arc<Source>, message: impl Into<String>) -> Issue {
-        Issue { line: -1, column: -1, message: message.into(), stage: Stage::Compile, source: source.clone() }
+    /// Creates an issue that applies to the whole expression.
+    pub(crate) fn without_position(source: &Arc<SourceText>, message: impl Into<String>) -> CompileIssue {
+        CompileIssue {
+            line: -1,
+            column: -1,
+            message: message.into(),
+            stage: CompileStage::Compile,
+            source: source.clone(),
+        }
     }
 }
 
-impl fmt::Display for Issue {
+impl fmt::Display for CompileIssue {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.stage == Stage::Instantiate {
+        if self.stage == CompileStage::Instantiate {
             return out.write_str(&self.message);
         }
         write!(out, "ERROR: <input>:{}:{}: {}", self.line, self.column + 1, self.message)?;
@@ -94,18 +109,18 @@ impl fmt::Display for Issue {
     }
 }
 
-/// All issues with what upstream puts before them: "compilation failed: ERROR: <input>:1:1: …".
-pub fn explain(issues: &[Issue]) -> String {
-    let what = match issues.first().map(|issue| issue.stage) {
-        Some(Stage::Instantiate) => "program instantiation failed",
+/// Formats all issues with upstream's prefix, for example `compilation failed: ERROR: <input>:1:1: ...`.
+pub fn format_issues(issues: &[CompileIssue]) -> String {
+    let prefix = match issues.first().map(|issue| issue.stage) {
+        Some(CompileStage::Instantiate) => "program instantiation failed",
         _ => "compilation failed",
     };
-    format!("{what}: {}", render(issues))
+    format!("{prefix}: {}", join_issues(issues))
 }
 
-/// All issues as cel-go prints them together: in order of place, one under the other.
-pub fn render(issues: &[Issue]) -> String {
-    let mut sorted: Vec<&Issue> = issues.iter().collect();
+/// Formats all issues as cel-go does: sorted by position, separated by newlines and without a prefix.
+pub fn join_issues(issues: &[CompileIssue]) -> String {
+    let mut sorted: Vec<&CompileIssue> = issues.iter().collect();
     sorted.sort_by_key(|issue| (issue.line, issue.column));
     sorted.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }

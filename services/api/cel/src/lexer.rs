@@ -1,14 +1,14 @@
-//! Text to tokens. Positions are code points, as cel-go counts them.
+//! The lexer: splits an expression into tokens. Positions count code points, as in cel-go.
 //!
-//! What is no token is reported and stepped over, the way the grammar's generated lexer does it, so that one
-//! stray character gives one message. Literals keep their spelling here; the parser reads them.
+//! Invalid input is reported and skipped in the same way as in cel-go's generated lexer, so one stray
+//! character produces one message. Literals are kept as source text, and the parser decodes them.
 
 use std::sync::Arc;
 
-use crate::issue::{Issue, Source};
+use crate::issue::{CompileIssue, SourceText};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Token {
+pub(crate) enum TokenKind {
     Int,
     Uint,
     Float,
@@ -16,27 +16,27 @@ pub(crate) enum Token {
     Bytes,
     Ident,
     EscapedIdent,
-    /// Operators and punctuation, by their spelling.
-    Sign(&'static str),
+    /// An operator or punctuation mark, identified by its text.
+    Symbol(&'static str),
     End,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Lexeme<'s> {
-    pub token: Token,
+pub(crate) struct SpannedToken<'s> {
+    pub token: TokenKind,
     pub text: &'s str,
-    /// Code points before it.
+    /// Offset in code points.
     pub at: u32,
 }
 
-/// Longer ones first.
-const SIGNS: &[&str] = &[
+/// Operators and punctuation. Longer symbols come first, so that the longest match wins.
+const SYMBOLS: &[&str] = &[
     "==", "!=", "<=", ">=", "&&", "||", "<", ">", "[", "]", "{", "}", "(", ")", ".", ",", "-", "!", "?", ":",
     "+", "*", "/", "%",
 ];
 
-/// All tokens, the last of them `End`, and what could not be read.
-pub(crate) fn lex<'s>(source: &'s Arc<Source>) -> (Vec<Lexeme<'s>>, Vec<Issue>) {
+/// Returns all tokens, terminated by `End`, and the issues for invalid input.
+pub(crate) fn lex<'s>(source: &'s Arc<SourceText>) -> (Vec<SpannedToken<'s>>, Vec<CompileIssue>) {
     let text = source.text.as_str();
     let bytes = text.as_bytes();
     let mut tokens = Vec::new();
@@ -52,8 +52,8 @@ pub(crate) fn lex<'s>(source: &'s Arc<Source>) -> (Vec<Lexeme<'s>>, Vec<Issue>) 
             b'0'..=b'9' => number(rest),
             b'.' if rest.get(1).is_some_and(u8::is_ascii_digit) => number(rest),
             b'`' => match escaped_ident(rest) {
-                Some(len) => (Some(Token::EscapedIdent), len),
-                None => unknown(text, pos, at, source, &mut issues),
+                Some(len) => (Some(TokenKind::EscapedIdent), len),
+                None => skip_invalid(text, pos, at, source, &mut issues),
             },
             _ => match literal(rest) {
                 Some((token, len)) => (Some(token), len),
@@ -62,22 +62,25 @@ pub(crate) fn lex<'s>(source: &'s Arc<Source>) -> (Vec<Lexeme<'s>>, Vec<Issue>) 
                         .iter()
                         .position(|b| !b.is_ascii_alphanumeric() && *b != b'_')
                         .unwrap_or(rest.len());
-                    (Some(if &rest[..len] == b"in" { Token::Sign("in") } else { Token::Ident }), len)
+                    (
+                        Some(if &rest[..len] == b"in" { TokenKind::Symbol("in") } else { TokenKind::Ident }),
+                        len,
+                    )
                 }
-                None => match SIGNS.iter().find(|sign| rest.starts_with(sign.as_bytes())) {
-                    Some(sign) => (Some(Token::Sign(sign)), sign.len()),
-                    None => unknown(text, pos, at, source, &mut issues),
+                None => match SYMBOLS.iter().find(|sign| rest.starts_with(sign.as_bytes())) {
+                    Some(sign) => (Some(TokenKind::Symbol(sign)), sign.len()),
+                    None => skip_invalid(text, pos, at, source, &mut issues),
                 },
             },
         };
-        let spelt = &text[pos..pos + len];
+        let raw_text = &text[pos..pos + len];
         if let Some(token) = token {
-            tokens.push(Lexeme { token, text: spelt, at });
+            tokens.push(SpannedToken { token, text: raw_text, at });
         }
-        at += u32::try_from(spelt.chars().count()).unwrap_or(0);
+        at += u32::try_from(raw_text.chars().count()).unwrap_or(0);
         pos += len;
     }
-    tokens.push(Lexeme { token: Token::End, text: "<EOF>", at });
+    tokens.push(SpannedToken { token: TokenKind::End, text: "<EOF>", at });
     (tokens, issues)
 }
 
@@ -85,14 +88,14 @@ fn digits(rest: &[u8]) -> usize {
     rest.iter().position(|b| !b.is_ascii_digit()).unwrap_or(rest.len())
 }
 
-fn number(rest: &[u8]) -> (Option<Token>, usize) {
+fn number(rest: &[u8]) -> (Option<TokenKind>, usize) {
     if rest.starts_with(b"0x") {
         let hex = rest[2..].iter().position(|b| !b.is_ascii_hexdigit()).unwrap_or(rest.len() - 2);
         if hex > 0 {
             let len = 2 + hex;
             return match rest.get(len) {
-                Some(b'u' | b'U') => (Some(Token::Uint), len + 1),
-                _ => (Some(Token::Int), len),
+                Some(b'u' | b'U') => (Some(TokenKind::Uint), len + 1),
+                _ => (Some(TokenKind::Int), len),
             };
         }
     }
@@ -112,11 +115,11 @@ fn number(rest: &[u8]) -> (Option<Token>, usize) {
         }
     }
     if float {
-        return (Some(Token::Float), len);
+        return (Some(TokenKind::Float), len);
     }
     match rest.get(len) {
-        Some(b'u' | b'U') => (Some(Token::Uint), len + 1),
-        _ => (Some(Token::Int), len),
+        Some(b'u' | b'U') => (Some(TokenKind::Uint), len + 1),
+        _ => (Some(TokenKind::Int), len),
     }
 }
 
@@ -126,15 +129,15 @@ fn escaped_ident(rest: &[u8]) -> Option<usize> {
 }
 
 /// A string or bytes literal at the start of `rest`.
-fn literal(rest: &[u8]) -> Option<(Token, usize)> {
+fn literal(rest: &[u8]) -> Option<(TokenKind, usize)> {
     let bytes = usize::from(matches!(rest[0], b'b' | b'B'));
     let raw = usize::from(matches!(rest.get(bytes), Some(b'r' | b'R')));
     let start = bytes + raw;
     let len = quoted(rest.get(start..)?, raw == 1).ok()?;
-    Some((if bytes == 1 { Token::Bytes } else { Token::String }, start + len))
+    Some((if bytes == 1 { TokenKind::Bytes } else { TokenKind::String }, start + len))
 }
 
-/// How long the quoted text is, or how far it could be read.
+/// Returns the length of the quoted literal. On error, returns the number of valid bytes.
 fn quoted(rest: &[u8], raw: bool) -> Result<usize, usize> {
     let quote = match rest.first() {
         Some(quote @ (b'"' | b'\'')) => *quote,
@@ -155,7 +158,7 @@ fn quoted(rest: &[u8], raw: bool) -> Result<usize, usize> {
                 _ => 1,
             };
         }
-        // No such end: it is an empty string, and the rest something else.
+        // Without a closing triple quote, the first two quotes form an empty string.
         return Ok(2);
     }
     let mut at = 1;
@@ -189,15 +192,15 @@ fn escape(rest: &[u8]) -> Option<usize> {
     }
 }
 
-/// Reports what begins no token and says how much of it to step over: up to and with the character at which
-/// no token was possible any more.
-fn unknown(
+/// Reports input that starts no valid token, and returns the number of bytes to skip. This includes the first
+/// character that no token can match.
+fn skip_invalid(
     text: &str,
     pos: usize,
     at: u32,
-    source: &Arc<Source>,
-    issues: &mut Vec<Issue>,
-) -> (Option<Token>, usize) {
+    source: &Arc<SourceText>,
+    issues: &mut Vec<CompileIssue>,
+) -> (Option<TokenKind>, usize) {
     let rest = &text[pos..];
     let good = match rest.as_bytes()[0] {
         b'=' | b'&' | b'|' => 1,
@@ -205,10 +208,14 @@ fn unknown(
         _ => 0,
     };
     let failing = rest[good..].chars().next().map_or(0, char::len_utf8);
-    let spelt = &rest[..good + failing];
-    let shown = spelt.replace('\n', "\\n").replace('\r', "\\r").replace('\t', "\\t");
+    let raw_text = &rest[..good + failing];
+    let fragment = raw_text.replace('\n', "\\n").replace('\r', "\\r").replace('\t', "\\t");
     if issues.len() < crate::issue::MAX_ISSUES {
-        issues.push(Issue::at(source, at, format!("Syntax error: token recognition error at: '{shown}'")));
+        issues.push(CompileIssue::at(
+            source,
+            at,
+            format!("Syntax error: token recognition error at: '{fragment}'"),
+        ));
     }
-    (None, spelt.len().max(1))
+    (None, raw_text.len().max(1))
 }

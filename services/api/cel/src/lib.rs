@@ -1,25 +1,26 @@
-//! CEL as Kubernetes 1.36 speaks it.
+//! The Common Expression Language (CEL), with the libraries and cost model of Kubernetes 1.36.
 //!
 //! ```
-//! use api_cel::{Budget, Env, Type, Value, compile};
+//! use api_cel::{CostBudget, Env, Type, Value, compile};
 //!
 //! let env = Env::kubernetes().variable("object", Type::Dyn);
 //! let program = compile(&env, "object.spec.replicas <= 10").unwrap();
 //! let object = serde_json::json!({"spec": {"replicas": 3}});
-//! let outcome = program.eval(&[("object", Value::from_json(&object))], &mut Budget::new(1_000_000));
+//! let outcome = program.eval(&[("object", Value::from_json(&object))], &mut CostBudget::new(1_000_000));
 //! assert_eq!(outcome.unwrap().as_bool(), Some(true));
 //! ```
 //!
-//! [`Env`] says what an expression may speak of, [`compile`] makes a [`Program`] of it once, and
-//! [`Program::eval`] runs that over data, which is borrowed. The road of an expression is a file a step:
-//! `lexer`, `parser` (with `macros`), `checker`, `validate`, `cost` (the estimate), `plan`, `eval`; the
-//! functions are in `library`, listed in `overloads.txt`.
+//! [`Env`] declares the variables and functions that an expression may use. [`compile`] turns the expression
+//! into a reusable [`Program`], and [`Program::eval`] evaluates it on borrowed data. Each stage has its own
+//! module: `lexer`, `parser` (with `macros`), `checker`, `validate`, `cost` (static estimate), `plan` and
+//! `eval`. Functions are implemented in `library` and declared in `overloads.txt`.
 //!
-//! Expressions come from strangers. Brackets, trees, values and types are bounded in depth and size, work is
-//! counted even where upstream does not charge for it, and nothing here panics on any text or data.
+//! Expressions are untrusted input. Nesting, syntax trees, values and types are limited in depth and size.
+//! Work is counted even where upstream does not charge for it. No expression or data may cause a panic.
 //!
-//! Not here: what rules, policies or conditions mean (`api-structural`, `tenant-admission`); any I/O. Compared
-//! with cel-go: no protocol buffers, no partial evaluation, and errors of syntax end at the first.
+//! Not here: the semantics of validation rules, policies and match conditions (`api-structural`,
+//! `tenant-admission`), and any I/O. Unlike cel-go, this crate has no protocol buffer support and no partial
+//! evaluation, and parsing stops at the first syntax error.
 
 mod ast;
 mod authorize;
@@ -50,110 +51,129 @@ mod value;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use authorize::{Authorize, AuthorizerValue, Decision, Question, ResourceQuestion, What};
+pub use authorize::{
+    AuthorizerValue, AuthzDecision, AuthzRequest, AuthzTarget, CelAuthorizer, ResourceCheck,
+};
 pub use cost::CostRange;
-pub use decl::{Decl, Field, ListKind, ObjectType, Shape};
+pub use decl::{DeclField, DeclShape, DeclType, ListKind, ObjectType};
 pub use env::Env;
 pub use escape::{escape, is_reserved, unescape};
-pub use eval::{Activation, Budget, EvalError};
-pub use issue::{Issue, Stage, explain, render};
-pub use library::url_problem;
-pub use parser::MAX_SOURCE;
+pub use eval::{Activation, CostBudget, EvalError};
+pub use issue::{CompileIssue, CompileStage, format_issues, join_issues};
+pub use library::url_parse_error;
+pub use parser::MAX_SOURCE_CHARS;
 pub use types::Type;
-pub use value::{ConvertError, Key, List, ListIter, Map, Opaque, Struct, Text, Time, Value};
+pub use value::{
+    CelString, CelTimestamp, ConvertError, ListIter, ListValue, MapKey, MapValue, OpaqueValue, StructValue,
+    Value,
+};
 
-/// An expression, checked and ready to run. Cheap to clone.
+/// A type-checked CEL expression, ready for evaluation.
+///
+/// Create it with [`compile`]. A program is immutable and cheap to clone, so callers compile once and
+/// evaluate many times.
 #[derive(Debug, Clone)]
-pub struct Program(Arc<Compiled>);
+pub struct Program(Arc<CompiledProgram>);
 
 #[derive(Debug)]
-struct Compiled {
-    node: plan::Node,
+struct CompiledProgram {
+    node: plan::PlanNode,
     slots: usize,
     output: Type,
     cost: CostRange,
     names: BTreeSet<String>,
 }
 
-impl Drop for Compiled {
+impl Drop for CompiledProgram {
     fn drop(&mut self) {
-        let node = std::mem::replace(&mut self.node, plan::Node::Const(Value::Null));
-        stack::with_room(|| drop(node));
+        let node = std::mem::replace(&mut self.node, plan::PlanNode::Const(Value::Null));
+        stack::with_large_stack(|| drop(node));
     }
 }
 
-/// Parses, checks and plans. The issues are to be shown with [`explain`].
-pub fn compile(env: &Env, source: &str) -> Result<Program, Vec<Issue>> {
-    stack::with_room(|| compiled(env, source))
+/// Parses, type-checks and plans the expression `source`, and estimates its cost.
+///
+/// # Errors
+/// Returns the issues from the first stage that failed. Use [`format_issues`] to display them in cel-go's
+/// format.
+pub fn compile(env: &Env, source: &str) -> Result<Program, Vec<CompileIssue>> {
+    stack::with_large_stack(|| compile_inner(env, source))
 }
 
-fn compiled(env: &Env, source: &str) -> Result<Program, Vec<Issue>> {
-    let source = Arc::new(issue::Source::new(source));
-    let parser::Parsed { expr, places } = parser::parse(&source, env.dialect())?;
-    let checked = checker::check(env, &source, expr, places)?;
+fn compile_inner(env: &Env, source: &str) -> Result<Program, Vec<CompileIssue>> {
+    let source = Arc::new(issue::SourceText::new(source));
+    let parser::ParsedExpr { expr, offsets } = parser::parse(&source, env.dialect())?;
+    let checked = checker::check(env, &source, expr, offsets)?;
     let issues = validate::validate(&checked, &source);
     if !issues.is_empty() {
         return Err(issues);
     }
     let cost = cost::estimate(&checked, env);
     let (node, slots) = plan::plan(&checked, env.folds_constants()).map_err(|err| {
-        let issue = Issue::whole(&source, err.to_string());
-        vec![Issue { stage: Stage::Instantiate, ..issue }]
+        let issue = CompileIssue::without_position(&source, err.to_string());
+        vec![CompileIssue { stage: CompileStage::Instantiate, ..issue }]
     })?;
     let mut names = BTreeSet::new();
     checked.expr.walk(&mut |expr| {
-        if let ast::Kind::Ident(name) = &expr.kind
-            && matches!(checked.meaning(expr.id), Some(checker::Meaning::Variable))
+        if let ast::ExprKind::Ident(name) = &expr.kind
+            && matches!(checked.reference(expr.id), Some(checker::ResolvedReference::Variable))
         {
             names.insert(name.to_string());
         }
     });
     let output = checked.type_of(checked.expr.id).clone();
-    Ok(Program(Arc::new(Compiled { node, slots, output, cost, names })))
+    Ok(Program(Arc::new(CompiledProgram { node, slots, output, cost, names })))
 }
 
 impl Program {
-    /// The type of what it comes to.
+    /// Returns the static type of the expression's result.
     pub fn output(&self) -> &Type {
         &self.0.output
     }
-    /// The least and the most that it is estimated to cost.
+    /// Returns the estimated minimum and maximum cost of one evaluation, in CEL cost units.
     pub fn cost(&self) -> CostRange {
         self.0.cost
     }
-    /// Whether the variable is spoken of.
+    /// Returns true if the expression refers to `variable`.
     pub fn references(&self, variable: &str) -> bool {
         self.0.names.contains(variable)
     }
-    /// All names spoken of that stand for values, variables of macros included.
+    /// Returns the names of all variables that the expression refers to, including variables bound by macros.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.names.iter().map(String::as_str)
     }
 
-    /// Runs it. What it cost is taken from the budget, also where it failed.
+    /// Evaluates the program with the variables in `activation`. The cost is deducted from `budget`, even if
+    /// evaluation fails.
+    ///
+    /// # Errors
+    /// Returns an [`EvalError`] if the expression fails at run time, exceeds the per-call cost limit or
+    /// exhausts the budget.
     pub fn eval<'a>(
         &'a self,
         activation: &dyn Activation<'a>,
-        budget: &mut Budget,
+        budget: &mut CostBudget,
     ) -> Result<Value<'a>, EvalError> {
-        self.eval_counted(activation, budget).0
+        self.eval_with_cost(activation, budget).0
     }
 
-    /// As `eval`, and says what it cost.
-    pub fn eval_counted<'a>(
+    /// Like [`Program::eval`], but also returns the cost of this evaluation.
+    pub fn eval_with_cost<'a>(
         &'a self,
         activation: &dyn Activation<'a>,
-        budget: &mut Budget,
+        budget: &mut CostBudget,
     ) -> (Result<Value<'a>, EvalError>, u64) {
-        let limit = budget.per_call.min(budget.left);
+        let limit = budget.per_call.min(budget.remaining);
         let (outcome, cost) = eval::run(&self.0.node, self.0.slots, activation, limit);
         let outcome = match outcome {
-            Err(EvalError::CallCost) if cost > budget.left && budget.left < budget.per_call => {
-                Err(EvalError::Budget)
+            Err(EvalError::CostLimitExceeded)
+                if cost > budget.remaining && budget.remaining < budget.per_call =>
+            {
+                Err(EvalError::BudgetExhausted)
             }
             outcome => outcome,
         };
-        budget.left = budget.left.saturating_sub(cost);
+        budget.remaining = budget.remaining.saturating_sub(cost);
         (outcome, cost)
     }
 }

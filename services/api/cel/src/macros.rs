@@ -1,53 +1,54 @@
-//! Macros: what looks like a call and becomes something else before anything is checked.
+//! Macro expansion. A macro looks like a call, but the parser rewrites it before type checking.
 //!
-//! `has`, the loops of the standard, their forms of two variables, `optMap` and `optFlatMap`, `sortBy`, and
-//! `cel.bind` where the dialect has it. All loops become a [`Fold`], shaped exactly as cel-go shapes it,
-//! since both cost models count its parts.
+//! The macros are `has`, the standard comprehensions, their two-variable forms, `optMap`, `optFlatMap`,
+//! `sortBy` and, if enabled, `cel.bind`. Every loop becomes a `Comprehension` with exactly cel-go's
+//! structure, because both the estimated and the runtime cost count its parts.
 
 use std::sync::Arc;
 
-use crate::ast::{ACCUMULATOR, Expr, Fold, Id, Kind, op};
-use crate::parser::{Parser, Stop};
+use crate::ast::{ACCUMULATOR, Comprehension, Expr, ExprId, ExprKind, op};
+use crate::parser::{ParseAborted, Parser};
 use crate::value::Value;
 
-/// Names that nothing reads; cel-go's own.
+/// Internal variable names, the same as in cel-go. Expressions cannot refer to them.
 const UNUSED: &str = "#unused";
 const SORT_INPUT: &str = "@__sortBy_input__";
 
-/// The call, or what it expands to. A wrong use of a macro is reported and leaves a broken node.
+/// Returns the expansion if the call is a macro, and the call itself otherwise. Invalid use of a macro is
+/// reported and produces an `Invalid` node.
 pub(crate) fn expand(
     parser: &mut Parser<'_>,
-    id: Id,
+    id: ExprId,
     function: &Arc<str>,
     target: Option<Expr>,
     args: Vec<Expr>,
-) -> Result<Expr, Stop> {
-    let mut maker = Maker { at: parser.place(id), parser };
+) -> Result<Expr, ParseAborted> {
+    let mut expander = MacroExpander { at: parser.offset_of(id), parser };
     match (&**function, target, args.len()) {
-        ("has", None, 1) => maker.has(args),
-        ("all", Some(range), 2) => maker.quantifier(range, args, Quantifier::All),
-        ("exists", Some(range), 2) => maker.quantifier(range, args, Quantifier::Exists),
-        ("exists_one" | "existsOne", Some(range), 2) => maker.quantifier(range, args, Quantifier::One),
-        ("map", Some(range), 2 | 3) => maker.map(range, args),
-        ("filter", Some(range), 2) => maker.filter(range, args),
-        ("all", Some(range), 3) => maker.quantifier(range, args, Quantifier::All),
-        ("exists", Some(range), 3) => maker.quantifier(range, args, Quantifier::Exists),
-        ("existsOne" | "exists_one", Some(range), 3) => maker.quantifier(range, args, Quantifier::One),
-        ("transformList", Some(range), 3 | 4) => maker.transform(range, args, Transform::List),
-        ("transformMap", Some(range), 3 | 4) => maker.transform(range, args, Transform::Map),
-        ("transformMapEntry", Some(range), 3 | 4) => maker.transform(range, args, Transform::Entry),
-        ("optMap", Some(target), 2) => maker.opt_map(target, args, true),
-        ("optFlatMap", Some(target), 2) => maker.opt_map(target, args, false),
-        ("sortBy", Some(target), 2) => maker.sort_by(target, args),
+        ("has", None, 1) => expander.has(args),
+        ("all", Some(range), 2) => expander.quantifier(range, args, Quantifier::All),
+        ("exists", Some(range), 2) => expander.quantifier(range, args, Quantifier::Exists),
+        ("exists_one" | "existsOne", Some(range), 2) => expander.quantifier(range, args, Quantifier::One),
+        ("map", Some(range), 2 | 3) => expander.map(range, args),
+        ("filter", Some(range), 2) => expander.filter(range, args),
+        ("all", Some(range), 3) => expander.quantifier(range, args, Quantifier::All),
+        ("exists", Some(range), 3) => expander.quantifier(range, args, Quantifier::Exists),
+        ("existsOne" | "exists_one", Some(range), 3) => expander.quantifier(range, args, Quantifier::One),
+        ("transformList", Some(range), 3 | 4) => expander.transform(range, args, TransformKind::List),
+        ("transformMap", Some(range), 3 | 4) => expander.transform(range, args, TransformKind::Map),
+        ("transformMapEntry", Some(range), 3 | 4) => expander.transform(range, args, TransformKind::Entry),
+        ("optMap", Some(target), 2) => expander.opt_map(target, args, true),
+        ("optFlatMap", Some(target), 2) => expander.opt_map(target, args, false),
+        ("sortBy", Some(target), 2) => expander.sort_by(target, args),
         ("bind", Some(target), 3)
-            if maker.parser.dialect().bindings
-                && matches!(&target.kind, Kind::Ident(name) if &**name == "cel") =>
+            if expander.parser.dialect().bindings
+                && matches!(&target.kind, ExprKind::Ident(name) if &**name == "cel") =>
         {
-            maker.bind(args)
+            expander.bind(args)
         }
         (_, target, _) => {
             let target = target.map(Box::new);
-            maker.parser.node(id, Kind::Call { function: function.clone(), target, args })
+            expander.parser.node(id, ExprKind::Call { function: function.clone(), target, args })
         }
     }
 }
@@ -60,70 +61,71 @@ enum Quantifier {
 }
 
 #[derive(Clone, Copy)]
-enum Transform {
+enum TransformKind {
     List,
     Map,
     Entry,
 }
 
-struct Maker<'p, 's> {
+struct MacroExpander<'p, 's> {
     parser: &'p mut Parser<'s>,
     at: u32,
 }
 
-impl Maker<'_, '_> {
-    fn make(&mut self, kind: Kind) -> Result<Expr, Stop> {
+impl MacroExpander<'_, '_> {
+    fn make(&mut self, kind: ExprKind) -> Result<Expr, ParseAborted> {
         let id = self.parser.id_at(self.at);
         self.parser.node(id, kind)
     }
-    fn literal(&mut self, value: Value<'static>) -> Result<Expr, Stop> {
-        self.make(Kind::Literal(value))
+    fn literal(&mut self, value: Value<'static>) -> Result<Expr, ParseAborted> {
+        self.make(ExprKind::Literal(value))
     }
-    fn ident(&mut self, name: &str) -> Result<Expr, Stop> {
-        self.make(Kind::Ident(name.into()))
+    fn ident(&mut self, name: &str) -> Result<Expr, ParseAborted> {
+        self.make(ExprKind::Ident(name.into()))
     }
-    fn accu(&mut self) -> Result<Expr, Stop> {
+    fn accu(&mut self) -> Result<Expr, ParseAborted> {
         self.ident(ACCUMULATOR)
     }
-    fn call(&mut self, function: &str, args: Vec<Expr>) -> Result<Expr, Stop> {
-        self.make(Kind::Call { function: function.into(), target: None, args })
+    fn call(&mut self, function: &str, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        self.make(ExprKind::Call { function: function.into(), target: None, args })
     }
-    fn member(&mut self, function: &str, target: Expr, args: Vec<Expr>) -> Result<Expr, Stop> {
-        self.make(Kind::Call { function: function.into(), target: Some(Box::new(target)), args })
+    fn member(&mut self, function: &str, target: Expr, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        self.make(ExprKind::Call { function: function.into(), target: Some(Box::new(target)), args })
     }
-    fn list(&mut self, items: Vec<Expr>) -> Result<Expr, Stop> {
-        self.make(Kind::List { optional: vec![false; items.len()], items })
+    fn list(&mut self, items: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        self.make(ExprKind::List { optional: vec![false; items.len()], items })
     }
-    fn wrong(&mut self, id: Id, message: &str) -> Result<Expr, Stop> {
-        let at = self.parser.place(id);
+    fn report_invalid(&mut self, id: ExprId, message: &str) -> Result<Expr, ParseAborted> {
+        let at = self.parser.offset_of(id);
         self.parser.report(at, message);
-        self.make(Kind::Broken)
+        self.make(ExprKind::Invalid)
     }
-    fn fold(&mut self, fold: Fold) -> Result<Expr, Stop> {
-        self.make(Kind::Fold(Box::new(fold)))
+    fn fold(&mut self, fold: Comprehension) -> Result<Expr, ParseAborted> {
+        self.make(ExprKind::Comprehension(Box::new(fold)))
     }
 
-    fn has(&mut self, mut args: Vec<Expr>) -> Result<Expr, Stop> {
-        let Some(arg) = args.pop() else { return Err(Stop) };
+    fn has(&mut self, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        let Some(arg) = args.pop() else { return Err(ParseAborted) };
         let id = arg.id;
         match arg.kind {
-            Kind::Select { operand, field, test: false } => {
-                self.make(Kind::Select { operand, field, test: true })
+            ExprKind::Select { operand, field, test: false } => {
+                self.make(ExprKind::Select { operand, field, test: true })
             }
-            _ => self.wrong(id, "invalid argument to has() macro"),
+            _ => self.report_invalid(id, "invalid argument to has() macro"),
         }
     }
 
-    /// The loop variables at the front of `args`: one, or two of which the message differs.
+    /// Returns the `count` iteration variables at the start of `args`. `not_ident_message` is the error for
+    /// an argument that is not an identifier.
     fn variables(
         &mut self,
         args: &[Expr],
         count: usize,
-        wording: &str,
-    ) -> Result<Vec<Arc<str>>, (Id, String)> {
+        not_ident_message: &str,
+    ) -> Result<Vec<Arc<str>>, (ExprId, String)> {
         let mut names: Vec<Arc<str>> = Vec::new();
         for arg in args.iter().take(count) {
-            let Kind::Ident(name) = &arg.kind else { return Err((arg.id, wording.to_owned())) };
+            let ExprKind::Ident(name) = &arg.kind else { return Err((arg.id, not_ident_message.to_owned())) };
             if names.contains(name) {
                 return Err((arg.id, format!("duplicate variable name: {name}")));
             }
@@ -135,13 +137,18 @@ impl Maker<'_, '_> {
         Ok(names)
     }
 
-    fn quantifier(&mut self, range: Expr, mut args: Vec<Expr>, kind: Quantifier) -> Result<Expr, Stop> {
+    fn quantifier(
+        &mut self,
+        range: Expr,
+        mut args: Vec<Expr>,
+        kind: Quantifier,
+    ) -> Result<Expr, ParseAborted> {
         let count = args.len() - 1;
         let names = match self.variables(&args, count, "argument must be a simple name") {
             Ok(names) => names,
-            Err((id, message)) => return self.wrong(id, &message),
+            Err((id, message)) => return self.report_invalid(id, &message),
         };
-        let Some(predicate) = args.pop() else { return Err(Stop) };
+        let Some(predicate) = args.pop() else { return Err(ParseAborted) };
         let (init, condition, step, result) = match kind {
             Quantifier::All => {
                 let init = self.literal(Value::Bool(true))?;
@@ -169,10 +176,10 @@ impl Maker<'_, '_> {
                 (init, condition, step, self.call(op::EQUALS, vec![accu, one])?)
             }
         };
-        self.looped(range, names, init, condition, step, result)
+        self.build_loop(range, names, init, condition, step, result)
     }
 
-    fn looped(
+    fn build_loop(
         &mut self,
         range: Expr,
         names: Vec<Arc<str>>,
@@ -180,21 +187,21 @@ impl Maker<'_, '_> {
         condition: Expr,
         step: Expr,
         result: Expr,
-    ) -> Result<Expr, Stop> {
+    ) -> Result<Expr, ParseAborted> {
         let mut names = names.into_iter();
-        let Some(var) = names.next() else { return Err(Stop) };
+        let Some(var) = names.next() else { return Err(ParseAborted) };
         let var2 = names.next();
-        self.fold(Fold { range, var, var2, accu: ACCUMULATOR.into(), init, condition, step, result })
+        self.fold(Comprehension { range, var, var2, accu: ACCUMULATOR.into(), init, condition, step, result })
     }
 
-    /// `accu + [value]`, if `filter` holds.
-    fn append(&mut self, value: Expr, filter: Option<Expr>) -> Result<Expr, Stop> {
+    /// Builds the step `accu + [value]`, which is applied only if `filter` is true.
+    fn append(&mut self, value: Expr, filter: Option<Expr>) -> Result<Expr, ParseAborted> {
         let accu = self.accu()?;
         let one = self.list(vec![value])?;
         let step = self.call(op::ADD, vec![accu, one])?;
         self.filtered(step, filter)
     }
-    fn filtered(&mut self, step: Expr, filter: Option<Expr>) -> Result<Expr, Stop> {
+    fn filtered(&mut self, step: Expr, filter: Option<Expr>) -> Result<Expr, ParseAborted> {
         match filter {
             None => Ok(step),
             Some(filter) => {
@@ -204,68 +211,74 @@ impl Maker<'_, '_> {
         }
     }
 
-    fn map(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, Stop> {
+    fn map(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
         let names = match self.variables(&args, 1, "argument is not an identifier") {
             Ok(names) => names,
-            Err((id, message)) => return self.wrong(id, &message),
+            Err((id, message)) => return self.report_invalid(id, &message),
         };
-        let Some(transform) = args.pop() else { return Err(Stop) };
+        let Some(transform) = args.pop() else { return Err(ParseAborted) };
         let filter = if args.len() == 2 { args.pop() } else { None };
         let init = self.list(Vec::new())?;
         let condition = self.literal(Value::Bool(true))?;
         let step = self.append(transform, filter)?;
         let result = self.accu()?;
-        self.looped(range, names, init, condition, step, result)
+        self.build_loop(range, names, init, condition, step, result)
     }
 
-    fn filter(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, Stop> {
+    fn filter(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
         let names = match self.variables(&args, 1, "argument is not an identifier") {
             Ok(names) => names,
-            Err((id, message)) => return self.wrong(id, &message),
+            Err((id, message)) => return self.report_invalid(id, &message),
         };
-        let (Some(predicate), Some(var)) = (args.pop(), args.pop()) else { return Err(Stop) };
+        let (Some(predicate), Some(var)) = (args.pop(), args.pop()) else { return Err(ParseAborted) };
         let init = self.list(Vec::new())?;
         let condition = self.literal(Value::Bool(true))?;
         let step = self.append(var, Some(predicate))?;
         let result = self.accu()?;
-        self.looped(range, names, init, condition, step, result)
+        self.build_loop(range, names, init, condition, step, result)
     }
 
-    fn transform(&mut self, range: Expr, mut args: Vec<Expr>, kind: Transform) -> Result<Expr, Stop> {
+    fn transform(
+        &mut self,
+        range: Expr,
+        mut args: Vec<Expr>,
+        kind: TransformKind,
+    ) -> Result<Expr, ParseAborted> {
         let names = match self.variables(&args, 2, "argument must be a simple name") {
             Ok(names) => names,
-            Err((id, message)) => return self.wrong(id, &message),
+            Err((id, message)) => return self.report_invalid(id, &message),
         };
-        let Some(transform) = args.pop() else { return Err(Stop) };
+        let Some(transform) = args.pop() else { return Err(ParseAborted) };
         let filter = if args.len() == 3 { args.pop() } else { None };
         let init = match kind {
-            Transform::List => self.list(Vec::new())?,
-            Transform::Map | Transform::Entry => self.make(Kind::Map(Vec::new()))?,
+            TransformKind::List => self.list(Vec::new())?,
+            TransformKind::Map | TransformKind::Entry => self.make(ExprKind::Map(Vec::new()))?,
         };
         let condition = self.literal(Value::Bool(true))?;
         let step = match kind {
-            Transform::List => self.append(transform, filter)?,
-            Transform::Map => {
+            TransformKind::List => self.append(transform, filter)?,
+            TransformKind::Map => {
                 let (accu, key) = (self.accu()?, self.ident(&names[0])?);
                 let step = self.call(op::MAP_INSERT, vec![accu, key, transform])?;
                 self.filtered(step, filter)?
             }
-            Transform::Entry => {
+            TransformKind::Entry => {
                 let accu = self.accu()?;
                 let step = self.call(op::MAP_INSERT, vec![accu, transform])?;
                 self.filtered(step, filter)?
             }
         };
         let result = self.accu()?;
-        self.looped(range, names, init, condition, step, result)
+        self.build_loop(range, names, init, condition, step, result)
     }
 
-    /// A name for a value: a fold over nothing, whose accumulator is the value.
-    fn named(&mut self, name: Arc<str>, value: Expr, body: Expr) -> Result<Expr, Stop> {
+    /// Binds `name` to `value` in `body`, using a comprehension over an empty list whose accumulator is the
+    /// value.
+    fn build_binding(&mut self, name: Arc<str>, value: Expr, body: Expr) -> Result<Expr, ParseAborted> {
         let range = self.list(Vec::new())?;
         let condition = self.literal(Value::Bool(false))?;
         let step = self.ident(&name)?;
-        let fold = Fold {
+        let fold = Comprehension {
             range,
             var: UNUSED.into(),
             var2: None,
@@ -278,16 +291,17 @@ impl Maker<'_, '_> {
         self.fold(fold)
     }
 
-    fn opt_map(&mut self, target: Expr, mut args: Vec<Expr>, wraps: bool) -> Result<Expr, Stop> {
-        let (Some(body), Some(var)) = (args.pop(), args.pop()) else { return Err(Stop) };
-        let Kind::Ident(name) = var.kind else {
+    fn opt_map(&mut self, target: Expr, mut args: Vec<Expr>, wraps: bool) -> Result<Expr, ParseAborted> {
+        let (Some(body), Some(var)) = (args.pop(), args.pop()) else { return Err(ParseAborted) };
+        let ExprKind::Ident(name) = var.kind else {
             let which = if wraps { "optMap" } else { "optFlatMap" };
-            return self.wrong(var.id, &format!("{which}() variable name must be a simple identifier"));
+            return self
+                .report_invalid(var.id, &format!("{which}() variable name must be a simple identifier"));
         };
         let copy = self.copy(&target)?;
         let present = self.member("hasValue", target, Vec::new())?;
         let value = self.member("value", copy, Vec::new())?;
-        let mut mapped = self.named(name, value, body)?;
+        let mut mapped = self.build_binding(name, value, body)?;
         if wraps {
             mapped = self.call("optional.of", vec![mapped])?;
         }
@@ -295,66 +309,66 @@ impl Maker<'_, '_> {
         self.call(op::CONDITIONAL, vec![present, mapped, none])
     }
 
-    fn sort_by(&mut self, target: Expr, args: Vec<Expr>) -> Result<Expr, Stop> {
+    fn sort_by(&mut self, target: Expr, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
         let names = match self.variables(&args, 1, "argument is not an identifier") {
             Ok(names) => names,
-            Err((id, message)) => return self.wrong(id, &message),
+            Err((id, message)) => return self.report_invalid(id, &message),
         };
         drop(names);
-        if matches!(target.kind, Kind::Literal(_) | Kind::Map(_) | Kind::Struct { .. }) {
+        if matches!(target.kind, ExprKind::Literal(_) | ExprKind::Map(_) | ExprKind::Struct { .. }) {
             let message =
                 "sortBy can only be applied to a list, identifier, comprehension, call or select expression";
-            return self.wrong(target.id, message);
+            return self.report_invalid(target.id, message);
         }
         let input = self.ident(SORT_INPUT)?;
         let keys = self.map(input, args)?;
         let input = self.ident(SORT_INPUT)?;
         let sorted = self.member("@sortByAssociatedKeys", input, vec![keys])?;
-        self.named(SORT_INPUT.into(), target, sorted)
+        self.build_binding(SORT_INPUT.into(), target, sorted)
     }
 
-    fn bind(&mut self, mut args: Vec<Expr>) -> Result<Expr, Stop> {
+    fn bind(&mut self, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
         let (Some(body), Some(value), Some(var)) = (args.pop(), args.pop(), args.pop()) else {
-            return Err(Stop);
+            return Err(ParseAborted);
         };
         match var.kind {
-            Kind::Ident(name) => self.named(name, value, body),
-            _ => self.wrong(var.id, "cel.bind() variable names must be simple identifiers"),
+            ExprKind::Ident(name) => self.build_binding(name, value, body),
+            _ => self.report_invalid(var.id, "cel.bind() variable names must be simple identifiers"),
         }
     }
 
-    /// The same tree with ids of its own.
-    fn copy(&mut self, expr: &Expr) -> Result<Expr, Stop> {
-        crate::stack::deep(|| self.copied(expr))
+    /// Copies a subtree and assigns new IDs.
+    fn copy(&mut self, expr: &Expr) -> Result<Expr, ParseAborted> {
+        crate::stack::ensure_stack(|| self.copy_inner(expr))
     }
-    fn copied(&mut self, expr: &Expr) -> Result<Expr, Stop> {
-        let at = self.parser.place(expr.id);
+    fn copy_inner(&mut self, expr: &Expr) -> Result<Expr, ParseAborted> {
+        let at = self.parser.offset_of(expr.id);
         let id = self.parser.id_at(at);
         let kind = match &expr.kind {
-            Kind::Broken | Kind::Literal(_) | Kind::Ident(_) => expr.kind.clone(),
-            Kind::Select { operand, field, test } => {
-                Kind::Select { operand: Box::new(self.copy(operand)?), field: field.clone(), test: *test }
+            ExprKind::Invalid | ExprKind::Literal(_) | ExprKind::Ident(_) => expr.kind.clone(),
+            ExprKind::Select { operand, field, test } => {
+                ExprKind::Select { operand: Box::new(self.copy(operand)?), field: field.clone(), test: *test }
             }
-            Kind::Call { function, target, args } => Kind::Call {
+            ExprKind::Call { function, target, args } => ExprKind::Call {
                 function: function.clone(),
                 target: target.as_ref().map(|target| self.copy(target).map(Box::new)).transpose()?,
-                args: self.copies(args)?,
+                args: self.copy_all(args)?,
             },
-            Kind::List { items, optional } => {
-                Kind::List { items: self.copies(items)?, optional: optional.clone() }
+            ExprKind::List { items, optional } => {
+                ExprKind::List { items: self.copy_all(items)?, optional: optional.clone() }
             }
-            Kind::Map(entries) => {
+            ExprKind::Map(entries) => {
                 let mut copies = Vec::with_capacity(entries.len());
                 for entry in entries {
                     let (key, value) = (self.copy(&entry.key)?, self.copy(&entry.value)?);
-                    copies.push(crate::ast::Entry { key, value, optional: entry.optional });
+                    copies.push(crate::ast::MapEntry { key, value, optional: entry.optional });
                 }
-                Kind::Map(copies)
+                ExprKind::Map(copies)
             }
-            Kind::Struct { name, fields } => {
+            ExprKind::Struct { name, fields } => {
                 let mut copies = Vec::with_capacity(fields.len());
                 for field in fields {
-                    let at = self.parser.place(field.id);
+                    let at = self.parser.offset_of(field.id);
                     copies.push(crate::ast::StructField {
                         id: self.parser.id_at(at),
                         name: field.name.clone(),
@@ -362,9 +376,9 @@ impl Maker<'_, '_> {
                         optional: field.optional,
                     });
                 }
-                Kind::Struct { name: name.clone(), fields: copies }
+                ExprKind::Struct { name: name.clone(), fields: copies }
             }
-            Kind::Fold(fold) => Kind::Fold(Box::new(Fold {
+            ExprKind::Comprehension(fold) => ExprKind::Comprehension(Box::new(Comprehension {
                 range: self.copy(&fold.range)?,
                 var: fold.var.clone(),
                 var2: fold.var2.clone(),
@@ -379,7 +393,7 @@ impl Maker<'_, '_> {
         copy.visits = expr.visits;
         Ok(copy)
     }
-    fn copies(&mut self, exprs: &[Expr]) -> Result<Vec<Expr>, Stop> {
+    fn copy_all(&mut self, exprs: &[Expr]) -> Result<Vec<Expr>, ParseAborted> {
         exprs.iter().map(|expr| self.copy(expr)).collect()
     }
 }

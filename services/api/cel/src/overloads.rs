@@ -1,4 +1,4 @@
-//! Which functions there are: read once from `overloads.txt`, which is the list to look at.
+//! Function declarations, parsed once from `overloads.txt`. That file lists every available function.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -8,11 +8,11 @@ use crate::types::Type;
 #[derive(Debug)]
 pub(crate) struct Overload {
     pub id: &'static str,
-    /// Called upon a value, which is the first argument.
+    /// True for a member function, whose receiver is the first argument.
     pub member: bool,
     pub args: Vec<Type>,
     pub result: Type,
-    /// How many type variables it has; they are `Param(0)` and up.
+    /// Number of type parameters. They are numbered from `Param(0)`.
     pub params: u32,
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn functions() -> &'static Functions {
     FUNCTIONS.get_or_init(|| {
         let mut functions = Functions::new();
         for line in include_str!("overloads.txt").lines() {
-            if let Some((function, overload)) = read(line) {
+            if let Some((function, overload)) = parse_line(line) {
                 functions.entry(function).or_default().push(overload);
             }
         }
@@ -31,8 +31,9 @@ pub(crate) fn functions() -> &'static Functions {
     })
 }
 
-/// None for empty lines and comments. The tests see to it that every other line can be read.
-fn read(line: &'static str) -> Option<(&'static str, Overload)> {
+/// Parses one declaration. Returns `None` for empty lines and comments. A test checks that all other lines
+/// parse.
+fn parse_line(line: &'static str) -> Option<(&'static str, Overload)> {
     if line.starts_with('#') {
         return None;
     }
@@ -46,13 +47,13 @@ fn read(line: &'static str) -> Option<(&'static str, Overload)> {
     let mut head = head.split_whitespace();
     let (function, id) = (head.next()?, head.next()?);
     let member = head.next() == Some(".");
-    let args: Vec<Type> = split(args).iter().map(|arg| read_type(arg)).collect::<Option<_>>()?;
-    let result = read_type(result.trim())?;
+    let args: Vec<Type> = split(args).iter().map(|arg| parse_type(arg)).collect::<Option<_>>()?;
+    let result = parse_type(result.trim())?;
     let params = args.iter().chain([&result]).map(params).max().unwrap_or(0);
     Some((function, Overload { id, member, args, result, params }))
 }
 
-/// At commas outside of brackets.
+/// Splits at commas outside parentheses.
 fn split(list: &str) -> Vec<&str> {
     let (mut parts, mut depth, mut start) = (Vec::new(), 0i32, 0);
     for (at, c) in list.char_indices() {
@@ -82,10 +83,10 @@ fn params(ty: &Type) -> u32 {
     }
 }
 
-fn read_type(text: &'static str) -> Option<Type> {
+fn parse_type(text: &'static str) -> Option<Type> {
     if let Some((outer, inner)) = text.split_once('(') {
         let inner = split(inner.strip_suffix(')')?);
-        let mut inner = inner.into_iter().map(read_type);
+        let mut inner = inner.into_iter().map(parse_type);
         let first = Arc::new(inner.next()??);
         return Some(match outer {
             "list" => Type::List(first),
@@ -117,11 +118,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_is_read() {
+    fn every_declaration_parses() {
         for line in include_str!("overloads.txt").lines() {
-            assert!(line.is_empty() || line.starts_with('#') || read(line).is_some(), "{line}");
+            assert!(line.is_empty() || line.starts_with('#') || parse_line(line).is_some(), "{line}");
         }
-        let spelt = |function: &str, at: usize| {
+        let signature = |function: &str, at: usize| {
             let overload = &functions()[function][at];
             format!(
                 "{:?} {:?} {}",
@@ -130,16 +131,16 @@ mod tests {
                 overload.result
             )
         };
-        assert_eq!(spelt("_[_]", 1), r#"["map(_var0, _var1)", "_var0"] false _var1"#);
-        assert_eq!(spelt("getQuery", 0), r#"["kubernetes.URL"] true map(string, list(string))"#);
-        assert_eq!(spelt("optional.none", 0), r#"[] false optional_type(_var0)"#);
+        assert_eq!(signature("_[_]", 1), r#"["map(_var0, _var1)", "_var0"] false _var1"#);
+        assert_eq!(signature("getQuery", 0), r#"["kubernetes.URL"] true map(string, list(string))"#);
+        assert_eq!(signature("optional.none", 0), r#"[] false optional_type(_var0)"#);
     }
 
-    /// What is declared can also be called.
+    /// Every declared function has an implementation.
     #[test]
-    fn every_function_has_a_body() {
+    fn every_function_is_implemented() {
         for function in functions().keys() {
-            assert!(crate::plan::is_known(function), "{function}");
+            assert!(crate::plan::is_implemented(function), "{function}");
         }
     }
 }

@@ -1,29 +1,29 @@
-//! Tokens to a tree, macros expanded on the way.
+//! The parser: builds the syntax tree from tokens and expands macros.
 //!
-//! One pass of operator precedence with a stack of its own, so that the machine's stack grows only with
-//! brackets, of which there is a limit. The first syntax error ends the parse; what the grammar allows but
-//! the language does not (a reserved word as a name) is reported and parsed on.
+//! It is a single-pass operator-precedence parser with an explicit stack, so the call stack grows only with
+//! bracket nesting, which is limited. Parsing stops at the first syntax error. Input that the grammar accepts
+//! but the language forbids, such as a reserved word used as a name, is reported and parsing continues.
 
 use std::sync::Arc;
 
-use crate::ast::{Entry, Expr, Id, Kind, StructField, op};
-use crate::issue::{Issue, MAX_ISSUES, Source};
-use crate::lexer::{Lexeme, Token, lex};
+use crate::ast::{Expr, ExprId, ExprKind, MapEntry, StructField, op};
+use crate::issue::{CompileIssue, MAX_ISSUES, SourceText};
+use crate::lexer::{SpannedToken, TokenKind, lex};
 use crate::macros;
-use crate::stack::deep;
+use crate::stack::ensure_stack;
 use crate::unescape::unescape;
-use crate::value::{Text, Value};
+use crate::value::{CelString, Value};
 
-/// Code points of the longest expression, as cel-go.
-pub const MAX_SOURCE: usize = 100_000;
-/// Brackets within brackets, and operators upon operators, as cel-go.
+/// Maximum length of an expression in code points, as in cel-go.
+pub const MAX_SOURCE_CHARS: usize = 100_000;
+/// Maximum nesting of brackets and of operators, as in cel-go.
 const MAX_RECURSION: u16 = 250;
-/// Levels of the tree with macros expanded. What people write has a few dozen.
+/// Maximum depth of the tree after macro expansion. Real expressions have a few dozen levels.
 pub(crate) const MAX_DEPTH: u16 = 500;
-/// Nodes of the tree: `optMap` repeats its target, so a chain of them would double without end.
+/// Maximum number of nodes. `optMap` duplicates its target, so a chain of such calls grows exponentially.
 const MAX_NODES: usize = 200_000;
 
-const STARTS: &str = "'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER";
+const EXPR_START_TOKENS: &str = "'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER";
 
 const RESERVED: &[&str] = &[
     "as",
@@ -49,58 +49,63 @@ const RESERVED: &[&str] = &[
     "while",
 ];
 
-/// Which macros there are.
+/// Selects the optional macros.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Dialect {
-    /// `cel.bind`, which Kubernetes does not have.
+pub(crate) struct ParserOptions {
+    /// Enables `cel.bind`, which is not part of the Kubernetes base environment.
     pub bindings: bool,
 }
 
-pub(crate) struct Parsed {
+pub(crate) struct ParsedExpr {
     pub expr: Expr,
-    /// Where each node is, by id, in code points.
-    pub places: Vec<u32>,
+    /// Source offset of each node in code points, indexed by expression ID.
+    pub offsets: Vec<u32>,
 }
 
-/// Nothing sensible can follow: the issue is noted already.
-pub(crate) struct Stop;
+/// Signals that parsing cannot continue. The issue has already been recorded.
+pub(crate) struct ParseAborted;
 
 pub(crate) struct Parser<'s> {
-    source: &'s Arc<Source>,
-    tokens: Vec<Lexeme<'s>>,
+    source: &'s Arc<SourceText>,
+    tokens: Vec<SpannedToken<'s>>,
     next: usize,
     nesting: u16,
-    places: Vec<u32>,
-    issues: Vec<Issue>,
-    dialect: Dialect,
+    offsets: Vec<u32>,
+    issues: Vec<CompileIssue>,
+    dialect: ParserOptions,
 }
 
-pub(crate) fn parse(source: &Arc<Source>, dialect: Dialect) -> Result<Parsed, Vec<Issue>> {
+pub(crate) fn parse(
+    source: &Arc<SourceText>,
+    dialect: ParserOptions,
+) -> Result<ParsedExpr, Vec<CompileIssue>> {
     let size = source.text.chars().count();
-    if size > MAX_SOURCE {
-        let message = format!("expression code point size exceeds limit: size: {size}, limit {MAX_SOURCE}");
-        return Err(vec![Issue::whole(source, message)]);
+    if size > MAX_SOURCE_CHARS {
+        let message =
+            format!("expression code point size exceeds limit: size: {size}, limit {MAX_SOURCE_CHARS}");
+        return Err(vec![CompileIssue::without_position(source, message)]);
     }
     let (tokens, issues) = lex(source);
-    let mut parser = Parser { source, tokens, next: 0, nesting: 0, places: vec![0], issues, dialect };
+    let mut parser = Parser { source, tokens, next: 0, nesting: 0, offsets: vec![0], issues, dialect };
     let expr = parser.expr(false).and_then(|expr| {
         let left = parser.peek();
-        if left.token == Token::End {
+        if left.token == TokenKind::End {
             return Ok(expr);
         }
-        let single = parser.tokens.get(parser.next + 1).is_none_or(|after| after.token == Token::End);
-        let what = if single { "extraneous" } else { "mismatched" };
-        Err(parser.syntax(left, format!("{what} input '{}' expecting <EOF>", left.text)))
+        let single = parser.tokens.get(parser.next + 1).is_none_or(|after| after.token == TokenKind::End);
+        let kind = if single { "extraneous" } else { "mismatched" };
+        Err(parser.syntax_error(left, format!("{kind} input '{}' expecting <EOF>", left.text)))
     });
     match expr {
-        Ok(expr) if parser.issues.is_empty() => Ok(Parsed { expr, places: parser.places }),
+        Ok(expr) if parser.issues.is_empty() => Ok(ParsedExpr { expr, offsets: parser.offsets }),
         _ => Err(parser.issues),
     }
 }
 
-/// Binds tighter the higher. The three of logic and comparison are one level each, as in the grammar.
-fn precedence(sign: &str) -> Option<(u8, &'static str)> {
-    Some(match sign {
+/// Returns the precedence and function name of a binary operator. A higher level binds more tightly. `||`,
+/// `&&` and the relations each have one level, as in the grammar.
+fn precedence(symbol: &str) -> Option<(u8, &'static str)> {
+    Some(match symbol {
         "||" => (1, op::OR),
         "&&" => (2, op::AND),
         "<" => (3, op::LESS),
@@ -119,126 +124,127 @@ fn precedence(sign: &str) -> Option<(u8, &'static str)> {
     })
 }
 
-struct Pending {
+struct PendingOperator {
     level: u8,
     function: &'static str,
-    id: Id,
+    id: ExprId,
 }
 
 impl<'s> Parser<'s> {
-    fn peek(&self) -> Lexeme<'s> {
+    fn peek(&self) -> SpannedToken<'s> {
         self.tokens[self.next.min(self.tokens.len() - 1)]
     }
-    fn is(&self, sign: &str) -> bool {
-        matches!(self.peek().token, Token::Sign(found) if found == sign)
+    fn is(&self, symbol: &str) -> bool {
+        matches!(self.peek().token, TokenKind::Symbol(found) if found == symbol)
     }
-    fn take(&mut self) -> Lexeme<'s> {
+    fn take(&mut self) -> SpannedToken<'s> {
         let lexeme = self.peek();
         self.next += 1;
         lexeme
     }
-    fn eat(&mut self, sign: &str) -> Option<Lexeme<'s>> {
-        self.is(sign).then(|| self.take())
+    fn eat(&mut self, symbol: &str) -> Option<SpannedToken<'s>> {
+        self.is(symbol).then(|| self.take())
     }
-    /// The bracket that must come now.
-    fn close(&mut self, sign: &str) -> Result<(), Stop> {
-        if self.eat(sign).is_some() {
+    /// Consumes the required closing bracket or separator, or reports a syntax error.
+    fn expect_symbol(&mut self, symbol: &str) -> Result<(), ParseAborted> {
+        if self.eat(symbol).is_some() {
             return Ok(());
         }
         let found = self.peek();
         let after = self.tokens.get(self.next + 1).map(|after| after.token);
-        let message = if found.token == Token::End {
-            format!("missing '{sign}' at '<EOF>'")
-        } else if matches!(after, Some(Token::Sign(next)) if next == sign) {
-            format!("extraneous input '{}' expecting '{sign}'", found.text)
+        let message = if found.token == TokenKind::End {
+            format!("missing '{symbol}' at '<EOF>'")
+        } else if matches!(after, Some(TokenKind::Symbol(next)) if next == symbol) {
+            format!("extraneous input '{}' expecting '{symbol}'", found.text)
         } else {
-            format!("mismatched input '{}' expecting '{sign}'", found.text)
+            format!("mismatched input '{}' expecting '{symbol}'", found.text)
         };
-        Err(self.syntax(found, message))
+        Err(self.syntax_error(found, message))
     }
 
-    pub fn id_at(&mut self, offset: u32) -> Id {
-        self.places.push(offset);
-        Id::try_from(self.places.len() - 1).unwrap_or(Id::MAX)
+    pub fn id_at(&mut self, offset: u32) -> ExprId {
+        self.offsets.push(offset);
+        ExprId::try_from(self.offsets.len() - 1).unwrap_or(ExprId::MAX)
     }
-    pub fn place(&self, id: Id) -> u32 {
-        self.places.get(id as usize).copied().unwrap_or(0)
+    pub fn offset_of(&self, id: ExprId) -> u32 {
+        self.offsets.get(id as usize).copied().unwrap_or(0)
     }
-    pub fn dialect(&self) -> Dialect {
+    pub fn dialect(&self) -> ParserOptions {
         self.dialect
     }
     pub fn report(&mut self, offset: u32, message: impl Into<String>) {
         if self.issues.len() < MAX_ISSUES {
-            self.issues.push(Issue::at(self.source, offset, message));
+            self.issues.push(CompileIssue::at(self.source, offset, message));
         }
     }
-    fn syntax(&mut self, at: Lexeme<'s>, message: String) -> Stop {
+    fn syntax_error(&mut self, at: SpannedToken<'s>, message: String) -> ParseAborted {
         self.report(at.at, format!("Syntax error: {message}"));
-        Stop
+        ParseAborted
     }
-    /// A node, unless the tree has become too large.
-    pub fn node(&mut self, id: Id, kind: Kind) -> Result<Expr, Stop> {
+    /// Creates a node. Fails if the tree has become too large.
+    pub fn node(&mut self, id: ExprId, kind: ExprKind) -> Result<Expr, ParseAborted> {
         let expr = Expr::new(id, kind);
-        if expr.depth > MAX_DEPTH || self.places.len() > MAX_NODES {
-            self.issues.push(Issue::whole(self.source, "max recursion depth exceeded"));
-            return Err(Stop);
+        if expr.depth > MAX_DEPTH || self.offsets.len() > MAX_NODES {
+            self.issues.push(CompileIssue::without_position(self.source, "max recursion depth exceeded"));
+            return Err(ParseAborted);
         }
         Ok(expr)
     }
-    /// As `node`, for what cel-go counts towards its limit.
-    fn counted(&mut self, id: Id, kind: Kind) -> Result<Expr, Stop> {
+    /// Like `node`, but also counts the node toward cel-go's recursion limit.
+    fn counted_node(&mut self, id: ExprId, kind: ExprKind) -> Result<Expr, ParseAborted> {
         let mut expr = self.node(id, kind)?;
         self.count(&mut expr)?;
         Ok(expr)
     }
-    fn count(&mut self, expr: &mut Expr) -> Result<(), Stop> {
+    fn count(&mut self, expr: &mut Expr) -> Result<(), ParseAborted> {
         expr.visits += 1;
         if expr.visits > MAX_RECURSION {
-            self.issues.push(Issue::whole(self.source, "max recursion depth exceeded"));
-            return Err(Stop);
+            self.issues.push(CompileIssue::without_position(self.source, "max recursion depth exceeded"));
+            return Err(ParseAborted);
         }
         Ok(())
     }
 
-    /// `closes`: whether a closing bracket could have come instead, which the message then says.
-    fn expr(&mut self, closes: bool) -> Result<Expr, Stop> {
+    /// Parses an expression. If `may_close` is true, a closing parenthesis is also valid here, and error
+    /// messages list it.
+    fn expr(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
         self.nesting += 1;
         if self.nesting > MAX_RECURSION {
             let message = format!("expression recursion limit exceeded: {MAX_RECURSION}");
-            self.issues.push(Issue::whole(self.source, message));
-            return Err(Stop);
+            self.issues.push(CompileIssue::without_position(self.source, message));
+            return Err(ParseAborted);
         }
-        let expr = deep(|| self.whole(closes));
+        let expr = ensure_stack(|| self.conditional(may_close));
         self.nesting -= 1;
         expr
     }
 
-    fn whole(&mut self, closes: bool) -> Result<Expr, Stop> {
-        let condition = self.binary(closes)?;
+    fn conditional(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
+        let condition = self.binary(may_close)?;
         match self.eat("?") {
             None => Ok(condition),
             Some(mark) => {
                 let id = self.id_at(mark.at);
                 let truthy = self.binary(false)?;
-                self.close(":")?;
+                self.expect_symbol(":")?;
                 let falsy = self.expr(false)?;
                 let args = vec![condition, truthy, falsy];
-                self.counted(id, Kind::Call { function: op::CONDITIONAL.into(), target: None, args })
+                self.counted_node(id, ExprKind::Call { function: op::CONDITIONAL.into(), target: None, args })
             }
         }
     }
 
-    fn binary(&mut self, closes: bool) -> Result<Expr, Stop> {
-        let mut operands = vec![self.unary(closes)?];
-        let mut pending: Vec<Pending> = Vec::new();
+    fn binary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
+        let mut operands = vec![self.unary(may_close)?];
+        let mut pending: Vec<PendingOperator> = Vec::new();
         loop {
             let found = match self.peek().token {
-                Token::Sign(sign) => precedence(sign),
+                TokenKind::Symbol(symbol) => precedence(symbol),
                 _ => None,
             };
             let level = found.map_or(0, |(level, _)| level);
             while let Some(top) = pending.last() {
-                // A run of && or || is kept together, to be balanced when it ends.
+                // A chain of `&&` or `||` stays on the stack until it ends, and is then balanced.
                 let in_run = found.is_some_and(|(_, function)| level <= 2 && function == top.function);
                 if top.level < level || in_run || (top.level == level && level == 0) {
                     break;
@@ -248,28 +254,32 @@ impl<'s> Parser<'s> {
             let Some((level, function)) = found else { break };
             let at = self.take().at;
             let id = self.id_at(at);
-            pending.push(Pending { level, function, id });
+            pending.push(PendingOperator { level, function, id });
             operands.push(self.unary(false)?);
         }
-        operands.pop().ok_or(Stop)
+        operands.pop().ok_or(ParseAborted)
     }
 
-    fn reduce(&mut self, operands: &mut Vec<Expr>, pending: &mut Vec<Pending>) -> Result<(), Stop> {
+    fn reduce(
+        &mut self,
+        operands: &mut Vec<Expr>,
+        pending: &mut Vec<PendingOperator>,
+    ) -> Result<(), ParseAborted> {
         let Some(last) = pending.last() else { return Ok(()) };
         let function = last.function;
         let run = match last.level {
             1 | 2 => pending.iter().rev().take_while(|one| one.function == function).count(),
             _ => 1,
         };
-        let ids: Vec<Id> = pending.split_off(pending.len() - run).into_iter().map(|one| one.id).collect();
+        let ids: Vec<ExprId> = pending.split_off(pending.len() - run).into_iter().map(|one| one.id).collect();
         let mut terms = operands.split_off(operands.len() - run - 1).into_iter();
         let whole = if run == 1 {
             let args: Vec<Expr> = terms.collect();
-            let call = Kind::Call { function: function.into(), target: None, args };
+            let call = ExprKind::Call { function: function.into(), target: None, args };
             if matches!(function, op::AND | op::OR) {
                 self.node(ids[0], call)?
             } else {
-                self.counted(ids[0], call)?
+                self.counted_node(ids[0], call)?
             }
         } else {
             self.balance(&function.into(), &ids, &mut terms)?
@@ -278,38 +288,41 @@ impl<'s> Parser<'s> {
         Ok(())
     }
 
-    /// `a && b && c && d` as a tree no deeper than it must be.
+    /// Builds a balanced tree for a chain such as `a && b && c && d`.
     fn balance(
         &mut self,
         function: &Arc<str>,
-        ids: &[Id],
+        ids: &[ExprId],
         terms: &mut dyn Iterator<Item = Expr>,
-    ) -> Result<Expr, Stop> {
+    ) -> Result<Expr, ParseAborted> {
         if ids.is_empty() {
-            return terms.next().ok_or(Stop);
+            return terms.next().ok_or(ParseAborted);
         }
         let mid = ids.len() / 2;
         let left = self.balance(function, &ids[..mid], terms)?;
         let right = self.balance(function, &ids[mid + 1..], terms)?;
-        self.node(ids[mid], Kind::Call { function: function.clone(), target: None, args: vec![left, right] })
+        self.node(
+            ids[mid],
+            ExprKind::Call { function: function.clone(), target: None, args: vec![left, right] },
+        )
     }
 
-    fn unary(&mut self, closes: bool) -> Result<Expr, Stop> {
+    fn unary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
         let first = self.peek();
         let function = match first.token {
-            Token::Sign("!") => op::NOT,
-            Token::Sign("-") => op::NEGATE,
+            TokenKind::Symbol("!") => op::NOT,
+            TokenKind::Symbol("-") => op::NEGATE,
             _ => {
-                let primary = self.primary(closes)?;
+                let primary = self.primary(may_close)?;
                 return self.members(primary);
             }
         };
-        let Token::Sign(sign) = first.token else { return Err(Stop) };
+        let TokenKind::Symbol(symbol) = first.token else { return Err(ParseAborted) };
         let mut count = 0usize;
-        while self.eat(sign).is_some() {
+        while self.eat(symbol).is_some() {
             count += 1;
         }
-        if sign == "-" && count == 1 && matches!(self.peek().token, Token::Int | Token::Float) {
+        if symbol == "-" && count == 1 && matches!(self.peek().token, TokenKind::Int | TokenKind::Float) {
             let number = self.take();
             let literal = self.number(number, Some(first))?;
             return self.members(literal);
@@ -320,46 +333,47 @@ impl<'s> Parser<'s> {
             return Ok(operand);
         }
         let id = self.id_at(first.at);
-        self.node(id, Kind::Call { function: function.into(), target: None, args: vec![operand] })
+        self.node(id, ExprKind::Call { function: function.into(), target: None, args: vec![operand] })
     }
 
-    /// What may follow a value: selections, calls upon it, indices.
-    fn members(&mut self, mut expr: Expr) -> Result<Expr, Stop> {
+    /// Parses the field selections, member calls and indexes that follow a value.
+    fn members(&mut self, mut expr: Expr) -> Result<Expr, ParseAborted> {
         loop {
             if let Some(dot) = self.eat(".") {
                 let optional = self.eat("?").is_some();
                 let name = self.take();
                 let field: Arc<str> = match name.token {
-                    Token::Ident if matches!(name.text, "true" | "false" | "null") => {
+                    TokenKind::Ident if matches!(name.text, "true" | "false" | "null") => {
                         let message = format!("mismatched input '{}' expecting IDENTIFIER", name.text);
-                        return Err(self.syntax(name, message));
+                        return Err(self.syntax_error(name, message));
                     }
-                    Token::Ident => name.text.into(),
-                    Token::Sign("in") => {
-                        return Err(self.syntax(name, "no viable alternative at input '.in'".into()));
+                    TokenKind::Ident => name.text.into(),
+                    TokenKind::Symbol("in") => {
+                        return Err(self.syntax_error(name, "no viable alternative at input '.in'".into()));
                     }
-                    // As in upstream's environment, which leaves this syntax off.
-                    Token::EscapedIdent => {
+                    // Upstream's environment does not enable backtick-quoted identifiers either.
+                    TokenKind::EscapedIdent => {
                         self.report(name.at, "unsupported syntax: '`'");
                         "".into()
                     }
-                    Token::End => {
-                        return Err(self.syntax(name, "no viable alternative at input '.'".into()));
+                    TokenKind::End => {
+                        return Err(self.syntax_error(name, "no viable alternative at input '.'".into()));
                     }
                     _ => {
                         let message = format!("no viable alternative at input '.{}'", name.text);
-                        return Err(self.syntax(name, message));
+                        return Err(self.syntax_error(name, message));
                     }
                 };
                 if optional {
                     let id = self.id_at(dot.at);
                     let field_id = self.id_at(name.at);
-                    let field = self.node(field_id, Kind::Literal(Value::String(Text::Shared(field))))?;
+                    let field =
+                        self.node(field_id, ExprKind::Literal(Value::String(CelString::Shared(field))))?;
                     let args = vec![expr, field];
-                    expr =
-                        self.node(id, Kind::Call { function: op::OPT_SELECT.into(), target: None, args })?;
+                    expr = self
+                        .node(id, ExprKind::Call { function: op::OPT_SELECT.into(), target: None, args })?;
                     self.count(&mut expr)?;
-                } else if let Some(open) = if name.token == Token::Ident { self.eat("(") } else { None } {
+                } else if let Some(open) = if name.token == TokenKind::Ident { self.eat("(") } else { None } {
                     let id = self.id_at(open.at);
                     let args = self.args()?;
                     let visits = args.iter().map(|arg| arg.visits).max().unwrap_or(0).max(expr.visits);
@@ -368,17 +382,18 @@ impl<'s> Parser<'s> {
                     self.count(&mut expr)?;
                 } else {
                     let id = self.id_at(dot.at);
-                    expr = self.counted(id, Kind::Select { operand: Box::new(expr), field, test: false })?;
+                    expr = self
+                        .counted_node(id, ExprKind::Select { operand: Box::new(expr), field, test: false })?;
                 }
             } else if let Some(open) = self.eat("[") {
                 let optional = self.eat("?").is_some();
                 let id = self.id_at(open.at);
                 let index = self.expr(false)?;
-                self.close("]")?;
+                self.expect_symbol("]")?;
                 let function = if optional { op::OPT_INDEX } else { op::INDEX };
-                expr = self.counted(
+                expr = self.counted_node(
                     id,
-                    Kind::Call { function: function.into(), target: None, args: vec![expr, index] },
+                    ExprKind::Call { function: function.into(), target: None, args: vec![expr, index] },
                 )?;
             } else {
                 return Ok(expr);
@@ -386,7 +401,7 @@ impl<'s> Parser<'s> {
         }
     }
 
-    fn args(&mut self) -> Result<Vec<Expr>, Stop> {
+    fn args(&mut self) -> Result<Vec<Expr>, ParseAborted> {
         let mut args = Vec::new();
         if self.eat(")").is_some() {
             return Ok(args);
@@ -394,59 +409,74 @@ impl<'s> Parser<'s> {
         loop {
             args.push(self.expr(args.is_empty())?);
             if self.eat(",").is_none() {
-                self.close(")")?;
+                self.expect_symbol(")")?;
                 return Ok(args);
             }
         }
     }
 
-    fn primary(&mut self, closes: bool) -> Result<Expr, Stop> {
+    fn primary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
         let first = self.take();
         match first.token {
-            Token::Int | Token::Uint | Token::Float => self.number(first, None),
-            Token::String | Token::Bytes => self.text(first),
-            Token::Ident => self.name(first, None),
-            Token::Sign(".") if self.peek().token == Token::Ident => {
+            TokenKind::Int | TokenKind::Uint | TokenKind::Float => self.number(first, None),
+            TokenKind::String | TokenKind::Bytes => self.text(first),
+            TokenKind::Ident => self.name(first, None),
+            TokenKind::Symbol(".") if self.peek().token == TokenKind::Ident => {
                 let name = self.take();
                 self.name(name, Some(first))
             }
-            Token::Sign("(") => {
+            TokenKind::Symbol("(") => {
                 let expr = self.expr(false)?;
-                self.close(")")?;
+                self.expect_symbol(")")?;
                 Ok(expr)
             }
-            Token::Sign("[") => self.list(first),
-            Token::Sign("{") => self.map(first),
+            TokenKind::Symbol("[") => self.list(first),
+            TokenKind::Symbol("{") => self.map(first),
             _ => {
                 self.next -= 1;
-                Err(self.unexpected(first, closes))
+                Err(self.unexpected(first, may_close))
             }
         }
     }
 
-    fn unexpected(&mut self, found: Lexeme<'s>, closes: bool) -> Stop {
+    fn unexpected(&mut self, found: SpannedToken<'s>, may_close: bool) -> ParseAborted {
         let after = self.tokens.get(self.next + 1).map(|after| after.token);
-        let helps = matches!(
+        let next_starts_expr = matches!(
             after,
-            Some(Token::Int | Token::Uint | Token::Float | Token::String | Token::Bytes | Token::Ident)
-                | Some(Token::Sign("[" | "{" | "(" | "." | "-" | "!"))
+            Some(
+                TokenKind::Int
+                    | TokenKind::Uint
+                    | TokenKind::Float
+                    | TokenKind::String
+                    | TokenKind::Bytes
+                    | TokenKind::Ident
+            ) | Some(TokenKind::Symbol("[" | "{" | "(" | "." | "-" | "!"))
         );
-        let what = if helps && found.token != Token::End { "extraneous" } else { "mismatched" };
-        let starts = if closes { STARTS.replace("'(', ", "'(', ')', ") } else { STARTS.to_owned() };
-        self.syntax(found, format!("{what} input '{}' expecting {{{starts}}}", found.text))
+        let kind =
+            if next_starts_expr && found.token != TokenKind::End { "extraneous" } else { "mismatched" };
+        let starts = if may_close {
+            EXPR_START_TOKENS.replace("'(', ", "'(', ')', ")
+        } else {
+            EXPR_START_TOKENS.to_owned()
+        };
+        self.syntax_error(found, format!("{kind} input '{}' expecting {{{starts}}}", found.text))
     }
 
-    fn literal(&mut self, at: u32, value: Value<'static>) -> Result<Expr, Stop> {
+    fn literal(&mut self, at: u32, value: Value<'static>) -> Result<Expr, ParseAborted> {
         let id = self.id_at(at);
-        self.node(id, Kind::Literal(value))
+        self.node(id, ExprKind::Literal(value))
     }
-    fn broken(&mut self, at: u32, message: impl Into<String>) -> Result<Expr, Stop> {
+    fn invalid_node(&mut self, at: u32, message: impl Into<String>) -> Result<Expr, ParseAborted> {
         self.report(at, message);
         let id = self.id_at(at);
-        self.node(id, Kind::Broken)
+        self.node(id, ExprKind::Invalid)
     }
 
-    fn number(&mut self, number: Lexeme<'s>, sign: Option<Lexeme<'s>>) -> Result<Expr, Stop> {
+    fn number(
+        &mut self,
+        number: SpannedToken<'s>,
+        sign: Option<SpannedToken<'s>>,
+    ) -> Result<Expr, ParseAborted> {
         let at = sign.map_or(number.at, |sign| sign.at);
         let minus = if sign.is_some() { "-" } else { "" };
         let (radix, digits) = match number.text.strip_prefix("0x") {
@@ -454,36 +484,36 @@ impl<'s> Parser<'s> {
             None => (10, number.text),
         };
         match number.token {
-            Token::Float => match format!("{minus}{}", number.text).parse::<f64>() {
+            TokenKind::Float => match format!("{minus}{}", number.text).parse::<f64>() {
                 Ok(value) if value.is_finite() => self.literal(at, Value::Double(value)),
-                _ => self.broken(at, "invalid double literal"),
+                _ => self.invalid_node(at, "invalid double literal"),
             },
-            Token::Uint => match u64::from_str_radix(digits.trim_end_matches(['u', 'U']), radix) {
+            TokenKind::Uint => match u64::from_str_radix(digits.trim_end_matches(['u', 'U']), radix) {
                 Ok(value) => self.literal(at, Value::Uint(value)),
-                Err(_) => self.broken(at, "invalid uint literal"),
+                Err(_) => self.invalid_node(at, "invalid uint literal"),
             },
             _ => match i64::from_str_radix(&format!("{minus}{digits}"), radix) {
                 Ok(value) => self.literal(at, Value::Int(value)),
-                Err(_) => self.broken(at, "invalid int literal"),
+                Err(_) => self.invalid_node(at, "invalid int literal"),
             },
         }
     }
 
-    fn text(&mut self, found: Lexeme<'s>) -> Result<Expr, Stop> {
-        let is_bytes = found.token == Token::Bytes;
-        let spelt = if is_bytes { &found.text[1..] } else { found.text };
-        match unescape(spelt, is_bytes) {
-            Err(message) => self.broken(found.at, message),
+    fn text(&mut self, found: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
+        let is_bytes = found.token == TokenKind::Bytes;
+        let raw_text = if is_bytes { &found.text[1..] } else { found.text };
+        match unescape(raw_text, is_bytes) {
+            Err(message) => self.invalid_node(found.at, message),
             Ok(bytes) if is_bytes => self.literal(found.at, Value::Bytes(bytes.into())),
             Ok(bytes) => match String::from_utf8(bytes) {
-                Ok(text) => self.literal(found.at, Value::String(Text::Shared(text.into()))),
-                Err(_) => self.broken(found.at, "unable to unescape string"),
+                Ok(text) => self.literal(found.at, Value::String(CelString::Shared(text.into()))),
+                Err(_) => self.invalid_node(found.at, "unable to unescape string"),
             },
         }
     }
 
-    /// A name, a call of it, or a message built of it.
-    fn name(&mut self, name: Lexeme<'s>, dot: Option<Lexeme<'s>>) -> Result<Expr, Stop> {
+    /// Parses an identifier, a global call or a message literal.
+    fn name(&mut self, name: SpannedToken<'s>, dot: Option<SpannedToken<'s>>) -> Result<Expr, ParseAborted> {
         let start = dot.map_or(name.at, |dot| dot.at);
         if dot.is_none() {
             let value = match name.text {
@@ -500,39 +530,40 @@ impl<'s> Parser<'s> {
             let id = self.id_at(open.at);
             let fields = self.fields()?;
             let full = if dot.is_some() { format!(".{full}") } else { full };
-            return self.node(id, Kind::Struct { name: full.into(), fields });
+            return self.node(id, ExprKind::Struct { name: full.into(), fields });
         }
         let reserved = RESERVED.contains(&name.text);
-        let spelt: Arc<str> = if dot.is_some() { format!(".{}", name.text).into() } else { name.text.into() };
+        let raw_text: Arc<str> =
+            if dot.is_some() { format!(".{}", name.text).into() } else { name.text.into() };
         if let Some(open) = self.eat("(") {
             let id = self.id_at(open.at);
             let args = self.args()?;
             if reserved {
-                return self.broken(start, format!("reserved identifier: {}", name.text));
+                return self.invalid_node(start, format!("reserved identifier: {}", name.text));
             }
-            return macros::expand(self, id, &spelt, None, args);
+            return macros::expand(self, id, &raw_text, None, args);
         }
         if reserved {
-            return self.broken(start, format!("reserved identifier: {}", name.text));
+            return self.invalid_node(start, format!("reserved identifier: {}", name.text));
         }
         let id = self.id_at(name.at);
-        self.node(id, Kind::Ident(spelt))
+        self.node(id, ExprKind::Ident(raw_text))
     }
 
-    /// Looks ahead for `a.b.c {`, which makes the names one type's.
-    fn message_name(&mut self, first: Lexeme<'s>) -> Option<(String, Lexeme<'s>)> {
+    /// Looks ahead for `a.b.c {`, in which case the identifiers form a message type name.
+    fn message_name(&mut self, first: SpannedToken<'s>) -> Option<(String, SpannedToken<'s>)> {
         let mut at = self.next;
         let mut full = first.text.to_owned();
         loop {
-            let sign = self.tokens.get(at)?;
-            match sign.token {
-                Token::Sign("{") => {
-                    let open = *sign;
+            let symbol = self.tokens.get(at)?;
+            match symbol.token {
+                TokenKind::Symbol("{") => {
+                    let open = *symbol;
                     self.next = at + 1;
                     return Some((full, open));
                 }
-                Token::Sign(".") => {
-                    let part = self.tokens.get(at + 1).filter(|part| part.token == Token::Ident)?;
+                TokenKind::Symbol(".") => {
+                    let part = self.tokens.get(at + 1).filter(|part| part.token == TokenKind::Ident)?;
                     full.push('.');
                     full.push_str(part.text);
                     at += 2;
@@ -542,81 +573,81 @@ impl<'s> Parser<'s> {
         }
     }
 
-    fn list(&mut self, open: Lexeme<'s>) -> Result<Expr, Stop> {
+    fn list(&mut self, open: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
         let id = self.id_at(open.at);
         let (mut items, mut optional) = (Vec::new(), Vec::new());
         loop {
-            // A comma may also end the list, or be all there is in it.
-            if self.is("]") || (self.peek().token == Token::End && !items.is_empty()) {
-                self.close("]")?;
+            // A trailing comma is allowed, even in an empty list.
+            if self.is("]") || (self.peek().token == TokenKind::End && !items.is_empty()) {
+                self.expect_symbol("]")?;
                 break;
             }
             if items.is_empty() && self.eat(",").is_some() {
-                self.close("]")?;
+                self.expect_symbol("]")?;
                 break;
             }
             optional.push(self.eat("?").is_some());
             items.push(self.expr(false)?);
             if self.eat(",").is_none() {
-                self.close("]")?;
+                self.expect_symbol("]")?;
                 break;
             }
         }
-        self.node(id, Kind::List { items, optional })
+        self.node(id, ExprKind::List { items, optional })
     }
 
-    fn map(&mut self, open: Lexeme<'s>) -> Result<Expr, Stop> {
+    fn map(&mut self, open: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
         let id = self.id_at(open.at);
         let mut entries = Vec::new();
         loop {
-            if self.is("}") || (self.peek().token == Token::End && !entries.is_empty()) {
-                self.close("}")?;
+            if self.is("}") || (self.peek().token == TokenKind::End && !entries.is_empty()) {
+                self.expect_symbol("}")?;
                 break;
             }
             if entries.is_empty() && self.eat(",").is_some() {
-                self.close("}")?;
+                self.expect_symbol("}")?;
                 break;
             }
             let optional = self.eat("?").is_some();
             let key = self.expr(false)?;
-            self.close(":")?;
+            self.expect_symbol(":")?;
             let value = self.expr(false)?;
-            entries.push(Entry { key, value, optional });
+            entries.push(MapEntry { key, value, optional });
             if self.eat(",").is_none() {
-                self.close("}")?;
+                self.expect_symbol("}")?;
                 break;
             }
         }
-        self.node(id, Kind::Map(entries))
+        self.node(id, ExprKind::Map(entries))
     }
 
-    fn fields(&mut self) -> Result<Vec<StructField>, Stop> {
+    fn fields(&mut self) -> Result<Vec<StructField>, ParseAborted> {
         let mut fields = Vec::new();
         loop {
             if self.eat("}").is_some() {
                 return Ok(fields);
             }
             if fields.is_empty() && self.eat(",").is_some() {
-                self.close("}")?;
+                self.expect_symbol("}")?;
                 return Ok(fields);
             }
             let optional = self.eat("?").is_some();
             let name = self.take();
             match name.token {
-                Token::Ident => {}
-                Token::EscapedIdent => self.report(name.at, "unsupported syntax: '`'"),
+                TokenKind::Ident => {}
+                TokenKind::EscapedIdent => self.report(name.at, "unsupported syntax: '`'"),
                 _ => {
                     let message = format!("mismatched input '{}' expecting IDENTIFIER", name.text);
-                    return Err(self.syntax(name, message));
+                    return Err(self.syntax_error(name, message));
                 }
             }
             let colon = self.peek();
-            self.close(":")?;
+            self.expect_symbol(":")?;
             let id = self.id_at(colon.at);
             let value = self.expr(false)?;
             fields.push(StructField { id, name: name.text.into(), value, optional });
             if self.eat(",").is_none() {
-                self.close("}")?;
+                self.expect_symbol("}")?;
                 return Ok(fields);
             }
         }

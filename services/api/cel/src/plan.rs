@@ -1,71 +1,72 @@
-//! A checked tree made ready to run, once, so that it can be run often.
+//! The planner: converts a type-checked tree into a plan that can be evaluated many times.
 //!
-//! Names become slots, calls the functions that do them, fields the names that JSON has for them; regular
-//! expressions are compiled. Constants are computed here: as upstream has it, they cost nothing afterwards.
+//! It resolves macro variables to slots, calls to their implementations and fields to their JSON names. It
+//! also compiles regular expressions and folds constants, which then cost nothing at run time, as in
+//! upstream.
 //!
-//! Chains of selections and indices are kept together as an [`Attr`], since cel-go charges for them as one:
-//! a unit for the whole and one for each step.
+//! A chain of selections and indexes becomes one `AttributePath`, because cel-go charges for it as a whole:
+//! one unit for the attribute and one for each step.
 
 use std::sync::Arc;
 
-use crate::ast::{ACCUMULATOR, Expr, Kind, op};
-use crate::checker::{Checked, Meaning};
+use crate::ast::{ACCUMULATOR, Expr, ExprKind, op};
+use crate::checker::{CheckedExpr, ResolvedReference};
 use crate::escape::unescape;
-use crate::eval::{EvalError, Meter, run};
+use crate::eval::{CostMeter, EvalError, run};
 use crate::go_regex;
-use crate::library::{self, Body, MAX_WEIGHT, Pattern};
+use crate::library::{self, CompiledRegex, FunctionImpl, MAX_REGEX_STATES};
 use crate::runtime_cost::{self, CallCost};
-use crate::value::{Key, Text, Value};
+use crate::value::{CelString, MapKey, Value};
 
 #[derive(Debug)]
-pub(crate) enum Node {
+pub(crate) enum PlanNode {
     Const(Value<'static>),
-    Attr(Attr),
-    /// `has()`: the last qualifier is only tested.
-    Test(Attr),
-    And(Vec<Node>),
-    Or(Vec<Node>),
+    Attr(AttributePath),
+    /// `has()`: the last qualifier is only tested for presence.
+    Test(AttributePath),
+    And(Vec<PlanNode>),
+    Or(Vec<PlanNode>),
     Equal {
-        args: Box<[Node; 2]>,
+        args: Box<[PlanNode; 2]>,
         negated: bool,
     },
-    Call(Box<Call>),
+    Call(Box<PlannedCall>),
     /// `x in [constants]`.
     Member {
-        arg: Box<Node>,
-        set: Box<Set>,
+        arg: Box<PlanNode>,
+        set: Box<ConstantSet>,
     },
     /// `or` and `orValue` of optionals.
     OrElse {
-        optional: Box<Node>,
-        other: Box<Node>,
+        optional: Box<PlanNode>,
+        other: Box<PlanNode>,
         unwraps: bool,
     },
     List {
-        items: Vec<Node>,
+        items: Vec<PlanNode>,
         optional: Vec<bool>,
     },
-    Map(Vec<(Node, Node, bool)>),
+    Map(Vec<(PlanNode, PlanNode, bool)>),
     Struct {
         name: Arc<str>,
-        fields: Vec<(Arc<str>, Node, bool)>,
+        fields: Vec<(Arc<str>, PlanNode, bool)>,
     },
-    Fold(Box<Fold>),
+    Fold(Box<PlannedFold>),
 }
 
 #[derive(Debug)]
-pub(crate) struct Attr {
-    pub base: Base,
+pub(crate) struct AttributePath {
+    pub base: AttributeBase,
     pub qualifiers: Vec<Qualifier>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Base {
+pub(crate) enum AttributeBase {
     Variable(Arc<str>),
     Slot(usize),
-    Node(Box<Node>),
-    /// Condition, and the value either way.
-    Conditional(Box<(Node, Attr, Attr)>),
+    Node(Box<PlanNode>),
+    /// The condition, the value if it is true, and the value if it is false.
+    Conditional(Box<(PlanNode, AttributePath, AttributePath)>),
 }
 
 #[derive(Debug)]
@@ -79,70 +80,71 @@ pub(crate) struct Qualifier {
 pub(crate) enum QualifierKind {
     Field { name: Arc<str>, json_name: Arc<str> },
     Const(Value<'static>),
-    Attr(Attr),
-    Node(Box<Node>),
+    Attr(AttributePath),
+    Node(Box<PlanNode>),
 }
 
 #[derive(Debug)]
-pub(crate) struct Call {
+pub(crate) struct PlannedCall {
     pub function: &'static str,
-    pub body: Body,
-    pub args: Vec<Node>,
+    pub body: FunctionImpl,
+    pub args: Vec<PlanNode>,
     pub cost: CallCost,
-    /// The type of what `sum` is of an empty list.
-    pub zero: &'static str,
-    /// Where the pattern is a constant.
-    pub pattern: Option<Pattern>,
+    /// The type of the zero value that `sum` returns for an empty list.
+    pub zero_type: &'static str,
+    /// The precompiled regular expression, if the pattern is a constant.
+    pub pattern: Option<CompiledRegex>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Fold {
-    pub range: Node,
+pub(crate) struct PlannedFold {
+    pub range: PlanNode,
     pub var: usize,
     pub var2: Option<usize>,
     pub accu: usize,
-    pub init: Node,
+    pub init: PlanNode,
     pub kind: FoldKind,
-    pub result: Node,
+    pub result: PlanNode,
 }
 
 #[derive(Debug)]
 pub(crate) enum FoldKind {
     General {
-        condition: Node,
-        step: Node,
+        condition: PlanNode,
+        step: PlanNode,
     },
-    /// `map`, `filter`, `transformList`: the list grows in place, where adding lists would copy it each time.
+    /// `map`, `filter` and `transformList`. Appends in place, because list concatenation would copy the list
+    /// in every step.
     Append {
-        filter: Option<Node>,
-        value: Node,
+        filter: Option<PlanNode>,
+        value: PlanNode,
         item_cost: u64,
     },
-    /// `transformMap`; without a key, `transformMapEntry`.
+    /// `transformMap`, or `transformMapEntry` if there is no key.
     Insert {
-        filter: Option<Node>,
-        key: Option<Node>,
-        value: Node,
+        filter: Option<PlanNode>,
+        key: Option<PlanNode>,
+        value: PlanNode,
     },
-    /// A name for a value.
+    /// Binds a variable without iterating.
     Bind,
 }
 
-/// Constants to look a value up in.
+/// The constant right-hand side of `in`, prepared for fast lookups.
 #[derive(Debug)]
-pub(crate) struct Set {
-    keys: std::collections::BTreeSet<Key<'static>>,
+pub(crate) struct ConstantSet {
+    keys: std::collections::BTreeSet<MapKey<'static>>,
     others: Vec<Value<'static>>,
 }
 
-impl Set {
-    pub fn contains(&self, value: &Value<'_>, meter: &mut Meter) -> Result<bool, EvalError> {
-        if let Some(key) = Key::of(value)
+impl ConstantSet {
+    pub fn contains(&self, value: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
+        if let Some(key) = MapKey::from_value(value)
             && self.keys.contains(&key)
         {
             return Ok(true);
         }
-        // Doubles, and integers that only a double equals.
+        // Compare with the constants that cannot be keys, such as doubles, which may equal an integer.
         for other in &self.others {
             if crate::value::equal(other, value, meter)? {
                 return Ok(true);
@@ -151,8 +153,8 @@ impl Set {
         if matches!(value, Value::Double(_)) {
             for key in &self.keys {
                 let key = match key {
-                    Key::Int(whole) => Value::Int(*whole),
-                    Key::Uint(whole) => Value::Uint(*whole),
+                    MapKey::Int(whole) => Value::Int(*whole),
+                    MapKey::Uint(whole) => Value::Uint(*whole),
                     _ => continue,
                 };
                 if crate::value::equal(&key, value, meter)? {
@@ -165,7 +167,7 @@ impl Set {
 }
 
 #[cfg(test)]
-pub(crate) fn is_known(function: &str) -> bool {
+pub(crate) fn is_implemented(function: &str) -> bool {
     matches!(
         function,
         op::CONDITIONAL
@@ -177,39 +179,39 @@ pub(crate) fn is_known(function: &str) -> bool {
             | op::OPT_INDEX
             | op::OPT_SELECT
     ) || matches!(function, "or" | "orValue")
-        || library::body(function).is_some()
+        || library::find_function(function).is_some()
 }
 
-/// The plan and how many slots it needs; or why a constant could not be computed.
-pub(crate) fn plan(checked: &Checked, folds_constants: bool) -> Result<(Node, usize), EvalError> {
-    let mut planner = Planner { checked, folds_constants, scopes: Vec::new(), slots: 0, weight: 0 };
+/// Returns the plan and the number of variable slots that it needs. Fails if a constant cannot be evaluated.
+pub(crate) fn plan(checked: &CheckedExpr, folds_constants: bool) -> Result<(PlanNode, usize), EvalError> {
+    let mut planner = Planner { checked, folds_constants, scopes: Vec::new(), slots: 0, regex_states: 0 };
     let node = planner.node(&checked.expr)?;
     Ok((node, planner.slots))
 }
 
 struct Planner<'c> {
-    checked: &'c Checked,
+    checked: &'c CheckedExpr,
     folds_constants: bool,
     scopes: Vec<(Arc<str>, usize)>,
     slots: usize,
-    /// Of the constant patterns so far.
-    weight: u64,
+    /// Estimated total states of the constant regular expressions so far.
+    regex_states: u64,
 }
 
 impl Planner<'_> {
-    fn nodes(&mut self, exprs: &[Expr]) -> Result<Vec<Node>, EvalError> {
+    fn nodes(&mut self, exprs: &[Expr]) -> Result<Vec<PlanNode>, EvalError> {
         exprs.iter().map(|expr| self.node(expr)).collect()
     }
 
-    fn node(&mut self, expr: &Expr) -> Result<Node, EvalError> {
-        crate::stack::deep(|| self.planned(expr))
+    fn node(&mut self, expr: &Expr) -> Result<PlanNode, EvalError> {
+        crate::stack::ensure_stack(|| self.node_inner(expr))
     }
-    fn planned(&mut self, expr: &Expr) -> Result<Node, EvalError> {
+    fn node_inner(&mut self, expr: &Expr) -> Result<PlanNode, EvalError> {
         Ok(match &expr.kind {
-            Kind::Broken => return Err(EvalError::failed("expression has issues")),
-            Kind::Literal(value) => Node::Const(value.clone()),
-            Kind::Ident(name) => self.ident(expr, name),
-            Kind::Select { operand, field, test } => {
+            ExprKind::Invalid => return Err(EvalError::failed("expression has issues")),
+            ExprKind::Literal(value) => PlanNode::Const(value.clone()),
+            ExprKind::Ident(name) => self.ident(expr, name),
+            ExprKind::Select { operand, field, test } => {
                 let operand = self.node(operand)?;
                 let mut attr = into_attr(operand);
                 attr.qualifiers.push(Qualifier {
@@ -217,60 +219,60 @@ impl Planner<'_> {
                     optional: false,
                     test: *test,
                 });
-                if *test { Node::Test(attr) } else { Node::Attr(attr) }
+                if *test { PlanNode::Test(attr) } else { PlanNode::Attr(attr) }
             }
-            Kind::Call { function, target, args } => {
+            ExprKind::Call { function, target, args } => {
                 let all: Vec<&Expr> = target.iter().map(|target| &**target).chain(args).collect();
                 self.call(expr, function, &all)?
             }
-            Kind::List { items, optional } => {
+            ExprKind::List { items, optional } => {
                 let items = self.nodes(items)?;
-                self.fold_constant(Node::List { items, optional: optional.clone() })
+                self.fold_constant(PlanNode::List { items, optional: optional.clone() })
             }
-            Kind::Map(entries) => {
+            ExprKind::Map(entries) => {
                 let mut planned = Vec::with_capacity(entries.len());
                 for entry in entries {
                     planned.push((self.node(&entry.key)?, self.node(&entry.value)?, entry.optional));
                 }
-                self.fold_constant(Node::Map(planned))
+                self.fold_constant(PlanNode::Map(planned))
             }
-            Kind::Struct { name, fields } => {
+            ExprKind::Struct { name, fields } => {
                 let mut planned = Vec::with_capacity(fields.len());
                 for field in fields {
                     planned.push((field.name.clone(), self.node(&field.value)?, field.optional));
                 }
-                Node::Struct { name: name.clone(), fields: planned }
+                PlanNode::Struct { name: name.clone(), fields: planned }
             }
-            Kind::Fold(fold) => self.fold(fold)?,
+            ExprKind::Comprehension(fold) => self.fold(fold)?,
         })
     }
 
-    fn ident(&self, expr: &Expr, name: &Arc<str>) -> Node {
-        let plain = |base| Node::Attr(Attr { base, qualifiers: Vec::new() });
-        if let Some(Meaning::Type(ty)) = self.checked.meaning(expr.id) {
-            return Node::Const(Value::Type(Text::Shared(ty.runtime_name().into())));
+    fn ident(&self, expr: &Expr, name: &Arc<str>) -> PlanNode {
+        let plain = |base| PlanNode::Attr(AttributePath { base, qualifiers: Vec::new() });
+        if let Some(ResolvedReference::Type(ty)) = self.checked.reference(expr.id) {
+            return PlanNode::Const(Value::Type(CelString::Shared(ty.runtime_name().into())));
         }
         match self.scopes.iter().rev().find(|(scoped, _)| scoped == name) {
-            Some((_, slot)) => plain(Base::Slot(*slot)),
-            None => plain(Base::Variable(name.clone())),
+            Some((_, slot)) => plain(AttributeBase::Slot(*slot)),
+            None => plain(AttributeBase::Variable(name.clone())),
         }
     }
 
-    /// A list or map of constants is one.
-    fn fold_constant(&self, node: Node) -> Node {
-        let is_const = |node: &Node| matches!(node, Node::Const(_));
+    /// Folds a list or map of constants into one constant.
+    fn fold_constant(&self, node: PlanNode) -> PlanNode {
+        let is_const = |node: &PlanNode| matches!(node, PlanNode::Const(_));
         let all = match &node {
-            Node::List { items, .. } => items.iter().all(is_const),
-            Node::Map(entries) => entries.iter().all(|(key, value, _)| is_const(key) && is_const(value)),
+            PlanNode::List { items, .. } => items.iter().all(is_const),
+            PlanNode::Map(entries) => entries.iter().all(|(key, value, _)| is_const(key) && is_const(value)),
             _ => false,
         };
         if !all || !self.folds_constants {
             return node;
         }
-        compute(&node).map_or(node, Node::Const)
+        eval_constant(&node).map_or(node, PlanNode::Const)
     }
 
-    fn call(&mut self, expr: &Expr, function: &str, exprs: &[&Expr]) -> Result<Node, EvalError> {
+    fn call(&mut self, expr: &Expr, function: &str, exprs: &[&Expr]) -> Result<PlanNode, EvalError> {
         let mut args = Vec::with_capacity(exprs.len());
         for arg in exprs {
             args.push(self.node(arg)?);
@@ -280,14 +282,17 @@ impl Planner<'_> {
             _ => None,
         };
         match function {
-            op::AND => return Ok(Node::And(args)),
-            op::OR => return Ok(Node::Or(args)),
+            op::AND => return Ok(PlanNode::And(args)),
+            op::OR => return Ok(PlanNode::Or(args)),
             _ => {}
         }
-        let mut args = match (function, <[Node; 3]>::try_from(args)) {
+        let mut args = match (function, <[PlanNode; 3]>::try_from(args)) {
             (op::CONDITIONAL, Ok([condition, truthy, falsy])) => {
                 let parts = Box::new((condition, into_attr(truthy), into_attr(falsy)));
-                return Ok(Node::Attr(Attr { base: Base::Conditional(parts), qualifiers: Vec::new() }));
+                return Ok(PlanNode::Attr(AttributePath {
+                    base: AttributeBase::Conditional(parts),
+                    qualifiers: Vec::new(),
+                }));
             }
             (_, Ok(args)) => Vec::from(args),
             (_, Err(args)) => args,
@@ -297,56 +302,65 @@ impl Planner<'_> {
         match function {
             op::EQUALS | op::NOT_EQUALS if two => {
                 let Some((one, other)) = last_two() else { return Err(EvalError::no_such_overload()) };
-                return Ok(Node::Equal { args: Box::new([one, other]), negated: function == op::NOT_EQUALS });
+                return Ok(PlanNode::Equal {
+                    args: Box::new([one, other]),
+                    negated: function == op::NOT_EQUALS,
+                });
             }
             op::INDEX | op::OPT_INDEX | op::OPT_SELECT if two => {
                 let Some((operand, index)) = last_two() else { return Err(EvalError::no_such_overload()) };
                 let mut attr = into_attr(operand);
                 let kind = match index {
-                    Node::Const(Value::String(name)) if function == op::OPT_SELECT => field_qualifier(&name),
-                    Node::Const(value) => QualifierKind::Const(value),
-                    Node::Attr(attr) => QualifierKind::Attr(attr),
+                    PlanNode::Const(Value::String(name)) if function == op::OPT_SELECT => {
+                        field_qualifier(&name)
+                    }
+                    PlanNode::Const(value) => QualifierKind::Const(value),
+                    PlanNode::Attr(attr) => QualifierKind::Attr(attr),
                     other => QualifierKind::Node(Box::new(other)),
                 };
                 attr.qualifiers.push(Qualifier { kind, optional: function != op::INDEX, test: false });
-                return Ok(Node::Attr(attr));
+                return Ok(PlanNode::Attr(attr));
             }
             "or" | "orValue" if two => {
                 let Some((optional, other)) = last_two() else { return Err(EvalError::no_such_overload()) };
                 let unwraps = function == "orValue";
-                return Ok(Node::OrElse { optional: Box::new(optional), other: Box::new(other), unwraps });
+                return Ok(PlanNode::OrElse {
+                    optional: Box::new(optional),
+                    other: Box::new(other),
+                    unwraps,
+                });
             }
             op::IN if two && overload == Some("in_list") && self.folds_constants => {
-                if let Node::Const(Value::List(list)) = &args[1] {
+                if let PlanNode::Const(Value::List(list)) = &args[1] {
                     if list.is_empty() {
-                        return Ok(Node::Const(Value::Bool(false)));
+                        return Ok(PlanNode::Const(Value::Bool(false)));
                     }
                     if let Some(set) = set_of(list) {
-                        return Ok(Node::Member { arg: Box::new(args.remove(0)), set: Box::new(set) });
+                        return Ok(PlanNode::Member { arg: Box::new(args.remove(0)), set: Box::new(set) });
                     }
                 }
             }
             _ => {}
         }
-        let Some((name, body)) = library::body(function) else {
+        let Some((name, body)) = library::find_function(function) else {
             return Err(EvalError::failed(format!("no such overload: {function}")));
         };
         let pattern = match (name, args.get(1)) {
-            ("matches" | "find" | "findAll", Some(Node::Const(Value::String(pattern))))
+            ("matches" | "find" | "findAll", Some(PlanNode::Const(Value::String(pattern))))
                 if self.folds_constants =>
             {
-                self.weight = self.weight.saturating_add(go_regex::weight(pattern));
-                if self.weight > MAX_WEIGHT {
+                self.regex_states = self.regex_states.saturating_add(go_regex::estimate_states(pattern));
+                if self.regex_states > MAX_REGEX_STATES {
                     return Err(EvalError::failed(format!(
                         "error parsing regexp: expression too large: `{}`",
                         &**pattern
                     )));
                 }
-                Some(Pattern::new(pattern)?)
+                Some(CompiledRegex::new(pattern)?)
             }
             _ => None,
         };
-        let cost = CallCost::of(name, overload);
+        let cost = CallCost::for_function(name, overload);
         let zero = overload.and_then(|id| id.rsplit_once("_sum_")).map_or("int", |(_, ty)| ty);
         let converts = matches!(
             name,
@@ -361,12 +375,19 @@ impl Planner<'_> {
                 | "type"
                 | "uint"
         );
-        let constant = converts && self.folds_constants && matches!(args.as_slice(), [Node::Const(_)]);
-        let node = Node::Call(Box::new(Call { function: name, body, args, cost, zero, pattern }));
-        if constant { compute(&node).map(Node::Const) } else { Ok(node) }
+        let constant = converts && self.folds_constants && matches!(args.as_slice(), [PlanNode::Const(_)]);
+        let node = PlanNode::Call(Box::new(PlannedCall {
+            function: name,
+            body,
+            args,
+            cost,
+            zero_type: zero,
+            pattern,
+        }));
+        if constant { eval_constant(&node).map(PlanNode::Const) } else { Ok(node) }
     }
 
-    fn fold(&mut self, fold: &crate::ast::Fold) -> Result<Node, EvalError> {
+    fn fold(&mut self, fold: &crate::ast::Comprehension) -> Result<PlanNode, EvalError> {
         let range = self.node(&fold.range)?;
         let init = self.node(&fold.init)?;
         let first = self.slots;
@@ -384,26 +405,27 @@ impl Planner<'_> {
         self.scopes.truncate(inner);
         let result = self.node(&fold.result)?;
         self.scopes.truncate(outer);
-        Ok(Node::Fold(Box::new(Fold { range, var, var2, accu, init, kind, result })))
+        Ok(PlanNode::Fold(Box::new(PlannedFold { range, var, var2, accu, init, kind, result })))
     }
 
-    fn fold_kind(&mut self, fold: &crate::ast::Fold) -> Result<FoldKind, EvalError> {
-        let is_accu = |expr: &Expr| matches!(&expr.kind, Kind::Ident(name) if &**name == ACCUMULATOR);
-        let always = matches!(fold.condition.kind, Kind::Literal(Value::Bool(true))) && is_accu(&fold.result);
+    fn fold_kind(&mut self, fold: &crate::ast::Comprehension) -> Result<FoldKind, EvalError> {
+        let is_accu = |expr: &Expr| matches!(&expr.kind, ExprKind::Ident(name) if &**name == ACCUMULATOR);
+        let always =
+            matches!(fold.condition.kind, ExprKind::Literal(Value::Bool(true))) && is_accu(&fold.result);
         let (filter, step) = match &fold.step.kind {
-            Kind::Call { function, args, .. } if &**function == op::CONDITIONAL && args.len() == 3 => {
+            ExprKind::Call { function, args, .. } if &**function == op::CONDITIONAL && args.len() == 3 => {
                 (Some(&args[0]), &args[1])
             }
             _ => (None, &fold.step),
         };
-        if always && let Kind::Call { function, args, .. } = &step.kind {
+        if always && let ExprKind::Call { function, args, .. } = &step.kind {
             match (&**function, args.as_slice()) {
-                (op::ADD, [accu, Expr { kind: Kind::List { items, .. }, .. }]) if is_accu(accu) => {
+                (op::ADD, [accu, Expr { kind: ExprKind::List { items, .. }, .. }]) if is_accu(accu) => {
                     if let [item] = items.as_slice() {
                         let filter = filter.map(|filter| self.node(filter)).transpose()?;
                         let value = self.node(item)?;
-                        let constant = self.folds_constants && matches!(value, Node::Const(_));
-                        let item_cost = if constant { 0 } else { runtime_cost::LIST };
+                        let constant = self.folds_constants && matches!(value, PlanNode::Const(_));
+                        let item_cost = if constant { 0 } else { runtime_cost::LIST_CREATE_COST };
                         return Ok(FoldKind::Append { filter, value, item_cost });
                     }
                 }
@@ -424,10 +446,10 @@ impl Planner<'_> {
     }
 }
 
-fn into_attr(node: Node) -> Attr {
+fn into_attr(node: PlanNode) -> AttributePath {
     match node {
-        Node::Attr(attr) | Node::Test(attr) => attr,
-        other => Attr { base: Base::Node(Box::new(other)), qualifiers: Vec::new() },
+        PlanNode::Attr(attr) | PlanNode::Test(attr) => attr,
+        other => AttributePath { base: AttributeBase::Node(Box::new(other)), qualifiers: Vec::new() },
     }
 }
 
@@ -440,23 +462,23 @@ fn field_qualifier(name: &str) -> QualifierKind {
     QualifierKind::Field { name, json_name }
 }
 
-/// The value of a node of constants.
-fn compute(node: &Node) -> Result<Value<'static>, EvalError> {
-    struct Nothing;
-    impl<'a> crate::eval::Activation<'a> for Nothing {
+/// Evaluates a node that contains only constants.
+fn eval_constant(node: &PlanNode) -> Result<Value<'static>, EvalError> {
+    struct EmptyActivation;
+    impl<'a> crate::eval::Activation<'a> for EmptyActivation {
         fn get(&self, _: &str) -> Option<Value<'a>> {
             None
         }
     }
-    let (outcome, _) = run(node, 0, &Nothing, crate::limits::PER_CALL_LIMIT);
-    owned(&outcome?).ok_or_else(EvalError::no_such_overload)
+    let (outcome, _) = run(node, 0, &EmptyActivation, crate::limits::PER_CALL_LIMIT);
+    to_static(&outcome?).ok_or_else(EvalError::no_such_overload)
 }
 
-/// A value that borrows from nothing; constants never do, but the compiler cannot know.
-fn owned(value: &Value<'_>) -> Option<Value<'static>> {
-    crate::stack::deep(|| owned_parts(value))
+/// Converts a value to `'static`. Constants never borrow input data, but the compiler cannot prove that.
+fn to_static(value: &Value<'_>) -> Option<Value<'static>> {
+    crate::stack::ensure_stack(|| to_static_inner(value))
 }
-fn owned_parts(value: &Value<'_>) -> Option<Value<'static>> {
+fn to_static_inner(value: &Value<'_>) -> Option<Value<'static>> {
     Some(match value {
         Value::Null => Value::Null,
         Value::Bool(value) => Value::Bool(*value),
@@ -467,33 +489,33 @@ fn owned_parts(value: &Value<'_>) -> Option<Value<'static>> {
         Value::Bytes(bytes) => Value::Bytes(bytes.clone()),
         Value::Timestamp(time) => Value::Timestamp(*time),
         Value::Duration(nanos) => Value::Duration(*nanos),
-        Value::Type(name) => Value::Type(Text::Shared(name.as_str().into())),
+        Value::Type(name) => Value::Type(CelString::Shared(name.as_str().into())),
         Value::List(list) => {
             let mut items = Vec::with_capacity(list.len());
             for item in list.iter() {
-                items.push(owned(&item.ok()?)?);
+                items.push(to_static(&item.ok()?)?);
             }
-            Value::List(crate::value::List::new(items).ok()?)
+            Value::List(crate::value::ListValue::new(items).ok()?)
         }
         Value::Map(map) => {
-            let mut entries = crate::value::Entries::default();
+            let mut entries = crate::value::MapEntries::default();
             for key in map.keys() {
-                entries.set(owned(&key)?, owned(&map.get(&key)?.ok()?)?).ok()?;
+                entries.set(to_static(&key)?, to_static(&map.get(&key)?.ok()?)?).ok()?;
             }
-            Value::Map(crate::value::Map::new(entries))
+            Value::Map(crate::value::MapValue::new(entries))
         }
         Value::Optional(None) => Value::Optional(None),
-        Value::Optional(Some(value)) => Value::some(owned(value)?),
+        Value::Optional(Some(value)) => Value::some(to_static(value)?),
         Value::Struct(_) => return None,
         Value::Opaque(value) => Value::Opaque(value.clone()),
     })
 }
 
-fn set_of(list: &crate::value::List<'static>) -> Option<Set> {
-    let mut set = Set { keys: Default::default(), others: Vec::new() };
+fn set_of(list: &crate::value::ListValue<'static>) -> Option<ConstantSet> {
+    let mut set = ConstantSet { keys: Default::default(), others: Vec::new() };
     for item in list.iter() {
         let item = item.ok()?;
-        match (Key::of(&item), item) {
+        match (MapKey::from_value(&item), item) {
             (Some(key), _) => {
                 set.keys.insert(key);
             }

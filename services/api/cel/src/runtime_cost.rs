@@ -1,33 +1,35 @@
-//! What calls cost when they run.
+//! Runtime costs of function calls.
 //!
-//! Sources: cel-go's `interpreter/runtimecost.go` and, first, `k8s.io/apiserver/pkg/cel/library/cost.go`;
-//! for lists and sets `ext/lists.go` and `ext/sets.go`. Kubernetes goes by the function's name, cel-go by the
-//! overload, which is unknown where types are dynamic: a call then costs one.
+//! Kubernetes selects a cost by function name, and cel-go by overload. With dynamic types the overload is
+//! unknown, and the call then costs one unit.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/library/cost.go`, which takes precedence, and cel-go's
+//! `interpreter/runtimecost.go`. The costs for lists and sets are from `ext/lists.go` and `ext/sets.go`.
 
 use crate::eval::STEPS_PER_UNIT;
-use crate::plan::Call;
-use crate::stack::deep;
-use crate::value::{Opaque, Value};
+use crate::plan::PlannedCall;
+use crate::stack::ensure_stack;
+use crate::value::{OpaqueValue, Value};
 
-pub(crate) const LIST: u64 = 10;
-pub(crate) const MAP: u64 = 30;
-pub(crate) const STRUCT: u64 = 40;
+pub(crate) const LIST_CREATE_COST: u64 = 10;
+pub(crate) const MAP_CREATE_COST: u64 = 30;
+pub(crate) const STRUCT_CREATE_COST: u64 = 40;
 pub(crate) const STRING_FACTOR: f64 = 0.1;
 pub(crate) const REGEX_FACTOR: f64 = 0.25;
-/// Allows for two checks in an expression, as upstream.
-pub(crate) const AUTHORIZE: u64 = 350_000;
+/// Cost of an authorization check. It allows two checks per expression, as in upstream.
+pub(crate) const AUTHZ_CHECK_COST: u64 = 350_000;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum CallCost {
     One,
     Authorize,
     Selector,
-    /// All of the data in the first argument.
+    /// Proportional to all the data in the first argument.
     Traverse,
-    /// Reading the first argument so many times.
+    /// Proportional to the length of the first argument, times this number of passes.
     Read(u8),
-    /// Writing the result.
-    Written,
+    /// Proportional to the length of the result.
+    ResultLength,
     Regex,
     ContainsIp {
         parses: bool,
@@ -38,10 +40,10 @@ pub(crate) enum CallCost {
     Validate,
     /// The size of the second argument.
     SizeOfSecond,
-    Shorter,
-    Both,
+    ShorterLength,
+    SumOfLengths,
     Product,
-    /// A list as long as the result.
+    /// The cost of allocating a list of the result's length.
     Slice,
     Range,
     Reverse,
@@ -55,7 +57,7 @@ pub(crate) enum CallCost {
 }
 
 impl CallCost {
-    pub fn of(function: &str, overload: Option<&str>) -> CallCost {
+    pub fn for_function(function: &str, overload: Option<&str>) -> CallCost {
         let overload = overload.unwrap_or("");
         match overload {
             "list_slice" => return CallCost::Slice,
@@ -88,7 +90,7 @@ impl CallCost {
             | "isSemver" => return CallCost::Read(1),
             "ip" if overload != "cidr_ip" => return CallCost::Read(1),
             "replace" | "split" | "ip.isCanonical" => return CallCost::Read(2),
-            "join" => return CallCost::Written,
+            "join" => return CallCost::ResultLength,
             "find" | "findAll" => return CallCost::Regex,
             "containsIP" => return CallCost::ContainsIp { parses: overload == "cidr_contains_ip_string" },
             "containsCIDR" => {
@@ -108,8 +110,8 @@ impl CallCost {
             | "less_bytes"
             | "greater_bytes"
             | "less_equals_bytes"
-            | "greater_equals_bytes" => CallCost::Shorter,
-            "add_string" | "add_bytes" => CallCost::Both,
+            | "greater_equals_bytes" => CallCost::ShorterLength,
+            "add_string" | "add_bytes" => CallCost::SumOfLengths,
             "matches_string" => CallCost::Regex,
             "contains_string" => CallCost::Product,
             _ => CallCost::One,
@@ -117,7 +119,7 @@ impl CallCost {
     }
 }
 
-fn part(size: u64, factor: f64) -> u64 {
+fn scaled(size: u64, factor: f64) -> u64 {
     (size as f64 * factor).ceil() as u64
 }
 
@@ -125,70 +127,71 @@ fn size(args: &[Value<'_>], at: usize) -> u64 {
     args.get(at).map_or(1, Value::size)
 }
 
-/// `==` and `!=`.
+/// Returns the cost of `==` or `!=`.
 pub(crate) fn equality(one: &Value<'_>, two: &Value<'_>, negated: bool) -> u64 {
     match one {
-        // Kubernetes' own types have a price for `==` only.
+        // The Kubernetes library types define a special cost only for `==`.
         Value::Opaque(_) if !negated => 1,
-        _ => part(one.size().min(two.size()), STRING_FACTOR),
+        _ => scaled(one.size().min(two.size()), STRING_FACTOR),
     }
 }
 
-/// The price of a selector of so many characters.
+/// Returns the cost of parsing a selector of `length` characters.
 pub(crate) fn selector(length: u64) -> u64 {
-    let requirements = part(length, 0.5);
-    LIST + part(length, STRING_FACTOR) + requirements * (LIST + STRUCT)
+    let requirements = scaled(length, 0.5);
+    LIST_CREATE_COST + scaled(length, STRING_FACTOR) + requirements * (LIST_CREATE_COST + STRUCT_CREATE_COST)
 }
 
 fn allocating(factor: f64, size: u64) -> u64 {
-    ((size as f64 * factor) as u64).saturating_add(1 + LIST)
+    ((size as f64 * factor) as u64).saturating_add(1 + LIST_CREATE_COST)
 }
 
-/// What the call costs, if it can be said beforehand. Beyond `limit` it is not counted on.
-pub(crate) fn of_call(call: &Call, args: &[Value<'_>], limit: u64) -> Option<u64> {
+/// Returns the cost of a call, or `None` if it depends on the result. Counting stops once the cost exceeds
+/// `limit`.
+pub(crate) fn call_cost(call: &PlannedCall, args: &[Value<'_>], limit: u64) -> Option<u64> {
     Some(match call.cost {
         CallCost::One => 1,
-        CallCost::Authorize => AUTHORIZE,
+        CallCost::Authorize => AUTHZ_CHECK_COST,
         CallCost::Selector => selector(size(args, 1)),
         CallCost::Traverse => args.first().map_or(0, |all| traverse(all, limit)),
-        CallCost::Read(times) => part(size(args, 0), f64::from(times) * STRING_FACTOR),
-        CallCost::Written => return None,
+        CallCost::Read(times) => scaled(size(args, 0), f64::from(times) * STRING_FACTOR),
+        CallCost::ResultLength => return None,
         CallCost::Regex => {
             let text = ((1.0 + size(args, 0) as f64) * STRING_FACTOR).ceil() as u64;
-            text.saturating_mul(part(size(args, 1), REGEX_FACTOR))
+            text.saturating_mul(scaled(size(args, 1), REGEX_FACTOR))
         }
         CallCost::ContainsIp { parses } => {
             let cidr = size(args, 0);
-            part(2 * cidr, STRING_FACTOR) + if parses { part(size(args, 1), STRING_FACTOR) } else { 0 }
+            scaled(2 * cidr, STRING_FACTOR) + if parses { scaled(size(args, 1), STRING_FACTOR) } else { 0 }
         }
         CallCost::ContainsCidr { parses } => {
             let cidr = size(args, 0);
-            let parsed = if parses { part(size(args, 1), STRING_FACTOR) } else { 0 };
-            part(2 * cidr, STRING_FACTOR) + part(cidr, STRING_FACTOR) + 1 + parsed
+            let parsed = if parses { scaled(size(args, 1), STRING_FACTOR) } else { 0 };
+            scaled(2 * cidr, STRING_FACTOR) + scaled(cidr, STRING_FACTOR) + 1 + parsed
         }
         CallCost::Validate => {
             let pattern = match args.first() {
                 Some(Value::Opaque(value)) => match &**value {
-                    Opaque::Format(format) => format.pattern_size,
+                    OpaqueValue::Format(format) => format.pattern_size,
                     _ => 1,
                 },
                 _ => 1,
             };
             let text = ((1.0 + size(args, 1) as f64) * STRING_FACTOR).ceil() as u64;
-            text.saturating_mul(part(pattern, REGEX_FACTOR))
+            text.saturating_mul(scaled(pattern, REGEX_FACTOR))
         }
         CallCost::SizeOfSecond => size(args, 1),
-        CallCost::Shorter => part(size(args, 0).min(size(args, 1)), STRING_FACTOR),
-        CallCost::Both => part(size(args, 0).saturating_add(size(args, 1)), STRING_FACTOR),
+        CallCost::ShorterLength => scaled(size(args, 0).min(size(args, 1)), STRING_FACTOR),
+        CallCost::SumOfLengths => scaled(size(args, 0).saturating_add(size(args, 1)), STRING_FACTOR),
         CallCost::Product => {
-            part(size(args, 0), STRING_FACTOR).saturating_mul(part(size(args, 1), STRING_FACTOR))
+            scaled(size(args, 0), STRING_FACTOR).saturating_mul(scaled(size(args, 1), STRING_FACTOR))
         }
         CallCost::Slice => match (args.get(1), args.get(2)) {
             (Some(Value::Int(start)), Some(Value::Int(end))) => {
-                let (of, to) = (u64::try_from(*start), u64::try_from(*end));
-                match (of, to) {
-                    (Ok(of), Ok(to)) if of <= to && to <= size(args, 0) => allocating(1.0, to - of),
-                    // An error, which is of size one as all that has none.
+                let (from, to) = (u64::try_from(*start), u64::try_from(*end));
+                match (from, to) {
+                    (Ok(from), Ok(to)) if from <= to && to <= size(args, 0) => allocating(1.0, to - from),
+                    // The call returns an error, which has size one like every value without a size.
                     _ => allocating(1.0, 1),
                 }
             }
@@ -205,8 +208,9 @@ pub(crate) fn of_call(call: &Call, args: &[Value<'_>], limit: u64) -> Option<u64
                 _ => 1.0,
             };
             match size(args, 0) as f64 * depth {
-                // An error, but what it costs is counted as for any depth, and below zero goes round.
-                less if less < 0.0 => (less as i64).wrapping_add(1 + LIST as i64) as u64,
+                // A negative depth is an error, but the usual formula still applies. A negative cost wraps
+                // around.
+                less if less < 0.0 => (less as i64).wrapping_add(1 + LIST_CREATE_COST as i64) as u64,
                 _ => allocating(depth, size(args, 0)),
             }
         }
@@ -226,42 +230,43 @@ pub(crate) fn of_call(call: &Call, args: &[Value<'_>], limit: u64) -> Option<u64
     })
 }
 
-/// What a call costs of which only the result tells.
-pub(crate) fn of_result(_: &Call, result: &Value<'_>) -> u64 {
-    part(result.size(), 2.0 * STRING_FACTOR)
+/// Returns the cost of a call whose cost depends on its result.
+pub(crate) fn result_cost(_: &PlannedCall, result: &Value<'_>) -> u64 {
+    scaled(result.size(), 2.0 * STRING_FACTOR)
 }
 
-/// All that is in a value. Lists may share parts that cost nothing to look at, and be endless.
+/// Returns the cost of traversing a whole value. Steps are limited too, because lists with shared parts can
+/// be huge while their elements cost nothing.
 fn traverse(value: &Value<'_>, limit: u64) -> u64 {
-    let mut walk = Walk { cost: 0, steps: 0, limit };
+    let mut walk = CostTraversal { cost: 0, steps: 0, limit };
     walk.value(value);
-    if walk.is_over() { limit.saturating_add(1) } else { walk.cost }
+    if walk.exceeds_limit() { limit.saturating_add(1) } else { walk.cost }
 }
 
-struct Walk {
+struct CostTraversal {
     cost: u64,
     steps: u64,
     limit: u64,
 }
 
-impl Walk {
-    fn is_over(&self) -> bool {
+impl CostTraversal {
+    fn exceeds_limit(&self) -> bool {
         self.cost > self.limit || self.steps > self.limit.saturating_mul(STEPS_PER_UNIT)
     }
 
     fn value(&mut self, value: &Value<'_>) {
         self.steps += 1;
         match value {
-            _ if self.is_over() => {}
+            _ if self.exceeds_limit() => {}
             Value::String(text) => self.cost += (text.len() as f64 * STRING_FACTOR) as u64,
             Value::Bytes(bytes) => self.cost += (bytes.len() as f64 * STRING_FACTOR) as u64,
             Value::List(items) => {
                 for item in items.iter() {
                     match item {
-                        Ok(item) => deep(|| self.value(&item)),
+                        Ok(item) => ensure_stack(|| self.value(&item)),
                         Err(_) => self.cost += 1,
                     }
-                    if self.is_over() {
+                    if self.exceeds_limit() {
                         return;
                     }
                 }
@@ -270,7 +275,7 @@ impl Walk {
                 for key in map.keys() {
                     self.value(&key);
                     if let Some(Ok(value)) = map.get(&key) {
-                        deep(|| self.value(&value));
+                        ensure_stack(|| self.value(&value));
                     }
                 }
             }

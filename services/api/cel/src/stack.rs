@@ -1,21 +1,23 @@
-//! Room on the stack.
+//! Stack overflow protection.
 //!
-//! Expressions and values are bounded in depth, but how much of the stack is left when we are called is not
-//! ours to know, and running out of it ends the process with every cluster in it. So what recurses asks for
-//! room first and goes on in a fresh piece if there is little; that check is a comparison of two numbers.
+//! The depth of expressions and values is limited, but the caller's remaining stack space is unknown. A stack
+//! overflow would abort the process and every cluster in it. Recursive functions therefore check the
+//! remaining space first, and continue on a new stack segment if it is low. The check only compares two
+//! numbers.
 
-/// Less than this and a fresh piece is taken. One level takes a few KiB at most, even unoptimised.
+/// A new segment is allocated when less than this remains. One recursion level needs at most a few KiB, even
+/// in debug builds.
 const RED_ZONE_BYTES: usize = 128 * 1024;
-const PIECE_BYTES: usize = 1024 * 1024;
-/// What dropping the deepest tree may take, which cannot ask on its way.
+const SEGMENT_BYTES: usize = 1024 * 1024;
+/// Stack space needed to drop the deepest allowed tree. The drop code cannot check the stack as it recurses.
 const DROP_BYTES: usize = 512 * 1024;
 
 #[inline]
-pub(crate) fn deep<R>(run: impl FnOnce() -> R) -> R {
-    stacker::maybe_grow(RED_ZONE_BYTES, PIECE_BYTES, run)
+pub(crate) fn ensure_stack<R>(run: impl FnOnce() -> R) -> R {
+    stacker::maybe_grow(RED_ZONE_BYTES, SEGMENT_BYTES, run)
 }
 
-/// For work that recurses where it cannot ask.
-pub(crate) fn with_room<R>(run: impl FnOnce() -> R) -> R {
-    stacker::maybe_grow(DROP_BYTES, 2 * PIECE_BYTES, run)
+/// Reserves a large amount of stack for recursive code that cannot check the stack at each level.
+pub(crate) fn with_large_stack<R>(run: impl FnOnce() -> R) -> R {
+    stacker::maybe_grow(DROP_BYTES, 2 * SEGMENT_BYTES, run)
 }

@@ -1,4 +1,4 @@
-//! Types as the checker knows them.
+//! Static types for the type checker.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use crate::decl::ObjectType;
 /// The type of an expression.
 #[derive(Debug, Clone)]
 pub enum Type {
-    /// Anything: what it is shows when it is evaluated.
+    /// Any type. The actual type is known only at run time.
     Dyn,
     Null,
     Bool,
@@ -25,11 +25,11 @@ pub enum Type {
     Optional(Arc<Type>),
     /// The type of a type.
     Type(Arc<Type>),
-    /// One of the libraries', which have functions and no fields: `kubernetes.URL`, `net.IP`, …
+    /// A library type that has functions but no fields, such as `kubernetes.URL` or `net.IP`.
     Opaque(&'static str),
     /// A type variable.
     Param(u32),
-    /// Stands where an issue was reported; fits everywhere, so that there is no second one.
+    /// The type of an invalid expression. It is compatible with every type, which prevents follow-up errors.
     Error,
 }
 
@@ -40,11 +40,11 @@ impl Type {
     pub fn map(key: Type, value: Type) -> Type {
         Type::Map(Arc::new(key), Arc::new(value))
     }
-    pub fn optional(of: Type) -> Type {
-        Type::Optional(Arc::new(of))
+    pub fn optional(inner: Type) -> Type {
+        Type::Optional(Arc::new(inner))
     }
-    pub(crate) fn type_of(of: Type) -> Type {
-        Type::Type(Arc::new(of))
+    pub(crate) fn type_of(inner: Type) -> Type {
+        Type::Type(Arc::new(inner))
     }
 
     pub fn is_dyn(&self) -> bool {
@@ -54,7 +54,7 @@ impl Type {
         matches!(self, Type::Dyn | Type::Error)
     }
 
-    /// What `type(x)` of such a value is.
+    /// Returns the name that `type(x)` reports for values of this type.
     pub(crate) fn runtime_name(&self) -> &str {
         match self {
             Type::Dyn | Type::Param(_) => "dyn",
@@ -77,40 +77,41 @@ impl Type {
         }
     }
 
-    /// As cel-go prints a type by itself, which is not how its messages spell it.
-    pub fn declared(&self) -> String {
+    /// Formats the type as cel-go prints it on its own. This differs from the form in error messages.
+    pub fn declared_name(&self) -> String {
         match self {
-            Type::List(item) => format!("list({})", item.declared()),
-            Type::Map(key, value) => format!("map({}, {})", key.declared(), value.declared()),
-            Type::Optional(of) => format!("optional_type({})", of.declared()),
+            Type::List(item) => format!("list({})", item.declared_name()),
+            Type::Map(key, value) => format!("map({}, {})", key.declared_name(), value.declared_name()),
+            Type::Optional(inner) => format!("optional_type({})", inner.declared_name()),
             other => other.runtime_name().to_owned(),
         }
     }
 
-    /// The same type, parameters and all. `named` says whether type variables must be the same ones.
-    pub(crate) fn same(&self, other: &Type, named: bool) -> bool {
+    /// Returns true if both types are the same, including their parameters. If `match_variables` is true,
+    /// type variables must also be identical.
+    pub(crate) fn is_same(&self, other: &Type, match_variables: bool) -> bool {
         match (self, other) {
             (Type::List(one), Type::List(two))
             | (Type::Optional(one), Type::Optional(two))
-            | (Type::Type(one), Type::Type(two)) => one.same(two, named),
+            | (Type::Type(one), Type::Type(two)) => one.is_same(two, match_variables),
             (Type::Map(key1, value1), Type::Map(key2, value2)) => {
-                key1.same(key2, named) && value1.same(value2, named)
+                key1.is_same(key2, match_variables) && value1.is_same(value2, match_variables)
             }
             (Type::Object(one), Type::Object(two)) => Arc::ptr_eq(one, two) || one.name == two.name,
             (Type::Opaque(one), Type::Opaque(two)) => one == two,
-            (Type::Param(one), Type::Param(two)) => !named || one == two,
+            (Type::Param(one), Type::Param(two)) => !match_variables || one == two,
             _ => std::mem::discriminant(self) == std::mem::discriminant(other),
         }
     }
 
-    /// Nodes of the type, counted no further than `cap`.
-    pub(crate) fn weight(&self, cap: usize) -> usize {
+    /// Counts the nodes of the type, and stops at `cap`.
+    pub(crate) fn node_count(&self, cap: usize) -> usize {
         match self {
             _ if cap == 0 => 0,
-            Type::List(one) | Type::Optional(one) | Type::Type(one) => 1 + one.weight(cap - 1),
+            Type::List(one) | Type::Optional(one) | Type::Type(one) => 1 + one.node_count(cap - 1),
             Type::Map(key, value) => {
-                let keys = key.weight(cap - 1);
-                1 + keys + value.weight((cap - 1).saturating_sub(keys))
+                let keys = key.node_count(cap - 1);
+                1 + keys + value.node_count((cap - 1).saturating_sub(keys))
             }
             _ => 1,
         }
@@ -119,12 +120,12 @@ impl Type {
 
 impl PartialEq for Type {
     fn eq(&self, other: &Type) -> bool {
-        self.same(other, true)
+        self.is_same(other, true)
     }
 }
 impl Eq for Type {}
 
-/// As cel-go's messages spell types.
+/// Formats the type as in cel-go's error messages.
 impl fmt::Display for Type {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -134,9 +135,9 @@ impl fmt::Display for Type {
             Type::Param(id) => write!(out, "_var{id}"),
             Type::List(item) => write!(out, "list({item})"),
             Type::Map(key, value) => write!(out, "map({key}, {value})"),
-            Type::Optional(of) => write!(out, "optional_type({of})"),
-            Type::Type(of) if matches!(**of, Type::Error) => out.write_str("type"),
-            Type::Type(of) => write!(out, "type({of})"),
+            Type::Optional(inner) => write!(out, "optional_type({inner})"),
+            Type::Type(inner) if matches!(**inner, Type::Error) => out.write_str("type"),
+            Type::Type(inner) => write!(out, "type({inner})"),
             other => out.write_str(other.runtime_name()),
         }
     }

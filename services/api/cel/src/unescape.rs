@@ -1,12 +1,13 @@
-//! What a quoted literal stands for. Escapes as cel-go reads them, its messages included.
+//! Decodes string and bytes literals, with cel-go's escape sequences and error messages.
 
-/// Takes the literal as spelt, quotes and the `r` of raw ones included, without the `b` of bytes.
-pub(crate) fn unescape(spelt: &str, is_bytes: bool) -> Result<Vec<u8>, &'static str> {
-    const UNABLE: &str = "unable to unescape string";
-    let spelt = spelt.replace("\r\n", "\n").replace('\r', "\n");
-    let (raw, quoted) = match spelt.strip_prefix(['r', 'R']) {
+/// Decodes a literal. The input includes the quotes and the `r` prefix of a raw literal, but not the `b`
+/// prefix of a bytes literal.
+pub(crate) fn unescape(raw_text: &str, is_bytes: bool) -> Result<Vec<u8>, &'static str> {
+    const UNESCAPE_ERROR: &str = "unable to unescape string";
+    let raw_text = raw_text.replace("\r\n", "\n").replace('\r', "\n");
+    let (raw, quoted) = match raw_text.strip_prefix(['r', 'R']) {
         Some(quoted) => (true, quoted),
-        None => (false, spelt.as_str()),
+        None => (false, raw_text.as_str()),
     };
     let inner = ["'''", "\"\"\"", "'", "\""]
         .iter()
@@ -14,7 +15,7 @@ pub(crate) fn unescape(spelt: &str, is_bytes: bool) -> Result<Vec<u8>, &'static 
             quoted.len() >= 2 * quote.len() && quoted.starts_with(**quote) && quoted.ends_with(**quote)
         })
         .map(|quote| &quoted[quote.len()..quoted.len() - quote.len()])
-        .ok_or(UNABLE)?;
+        .ok_or(UNESCAPE_ERROR)?;
     if raw || !inner.contains('\\') {
         return Ok(inner.as_bytes().to_vec());
     }
@@ -22,7 +23,7 @@ pub(crate) fn unescape(spelt: &str, is_bytes: bool) -> Result<Vec<u8>, &'static 
     let mut rest = inner.chars();
     let put = |out: &mut Vec<u8>, code: u32| -> Result<(), &'static str> {
         if is_bytes {
-            out.push(u8::try_from(code).map_err(|_| UNABLE)?);
+            out.push(u8::try_from(code).map_err(|_| UNESCAPE_ERROR)?);
         } else {
             let c = char::from_u32(code).ok_or("invalid unicode code point")?;
             out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
@@ -45,15 +46,15 @@ pub(crate) fn unescape(spelt: &str, is_bytes: bool) -> Result<Vec<u8>, &'static 
             'r' => out.push(b'\r'),
             't' => out.push(b'\t'),
             'v' => out.push(0x0b),
-            '\\' | '\'' | '"' | '`' | '?' => out.push(u8::try_from(c).map_err(|_| UNABLE)?),
-            'x' | 'X' => put(&mut out, number(&mut rest, 2, 16).ok_or(UNABLE)?)?,
-            'u' if !is_bytes => put(&mut out, number(&mut rest, 4, 16).ok_or(UNABLE)?)?,
-            'U' if !is_bytes => put(&mut out, number(&mut rest, 8, 16).ok_or(UNABLE)?)?,
+            '\\' | '\'' | '"' | '`' | '?' => out.push(u8::try_from(c).map_err(|_| UNESCAPE_ERROR)?),
+            'x' | 'X' => put(&mut out, number(&mut rest, 2, 16).ok_or(UNESCAPE_ERROR)?)?,
+            'u' if !is_bytes => put(&mut out, number(&mut rest, 4, 16).ok_or(UNESCAPE_ERROR)?)?,
+            'U' if !is_bytes => put(&mut out, number(&mut rest, 8, 16).ok_or(UNESCAPE_ERROR)?)?,
             '0'..='3' => {
                 let low = number(&mut rest, 2, 8).ok_or("unable to unescape octal sequence in string")?;
                 put(&mut out, c.to_digit(8).unwrap_or(0) * 64 + low)?;
             }
-            _ => return Err(UNABLE),
+            _ => return Err(UNESCAPE_ERROR),
         }
     }
     Ok(out)

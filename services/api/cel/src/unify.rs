@@ -1,7 +1,7 @@
-//! Fitting types to types, with type variables.
+//! Type unification.
 //!
-//! What a variable stands for is written down as it shows; an attempt that fails is undone. The rules are
-//! cel-go's (`checker/types.go`), including which of two types is kept as the more general one.
+//! Substitutions for type variables are recorded as they are found, and rolled back if unification fails. The
+//! rules follow cel-go (`checker/types.go`), including the choice of the more general type.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,12 +11,13 @@ use crate::types::Type;
 #[derive(Default)]
 pub(crate) struct Unifier {
     subs: Vec<Option<Type>>,
-    /// What to put back, newest last.
+    /// Undo log of substitutions, newest last.
     trail: Vec<(u32, Option<Type>)>,
     fuel: Cell<u32>,
 }
 
-/// Parts of types looked at in one go. Variables can stand for types that share parts and grow without end.
+/// Maximum number of type nodes visited in one operation. Substitutions can share parts, so types can grow
+/// exponentially.
 const FUEL: u32 = 20_000;
 
 impl Unifier {
@@ -25,8 +26,8 @@ impl Unifier {
         Type::Param(u32::try_from(self.subs.len() - 1).unwrap_or(u32::MAX))
     }
 
-    /// Whether there is nothing left to spend.
-    fn spend(&self) -> bool {
+    /// Consumes one unit of fuel. Returns true if none was left.
+    fn out_of_fuel(&self) -> bool {
         let left = self.fuel.get();
         self.fuel.set(left.saturating_sub(1));
         left == 0
@@ -41,7 +42,7 @@ impl Unifier {
         }
     }
 
-    /// Whether a value of `one` can stand where `two` is wanted; learns from it if so.
+    /// Returns true if type `one` is assignable to type `two`. On success, keeps the new substitutions.
     pub fn assignable(&mut self, one: &Type, two: &Type) -> bool {
         self.all_assignable(std::slice::from_ref(one), std::slice::from_ref(two))
     }
@@ -49,7 +50,7 @@ impl Unifier {
     pub fn all_assignable(&mut self, ones: &[Type], twos: &[Type]) -> bool {
         let mark = self.trail.len();
         self.fuel.set(FUEL);
-        let fits = ones.len() == twos.len() && ones.iter().zip(twos).all(|(one, two)| self.fits(one, two));
+        let fits = ones.len() == twos.len() && ones.iter().zip(twos).all(|(one, two)| self.unify(one, two));
         if !fits {
             while self.trail.len() > mark {
                 if let Some((id, old)) = self.trail.pop()
@@ -63,12 +64,12 @@ impl Unifier {
         fits
     }
 
-    fn fits(&mut self, one: &Type, two: &Type) -> bool {
-        if self.spend() {
+    fn unify(&mut self, one: &Type, two: &Type) -> bool {
+        if self.out_of_fuel() {
             return false;
         }
         if let Type::Param(id) = two {
-            let (valid, known) = self.substitutes(one, *id);
+            let (valid, known) = self.try_substitute(one, *id);
             if valid {
                 return true;
             }
@@ -77,7 +78,7 @@ impl Unifier {
             }
         }
         if let Type::Param(id) = one {
-            return self.substitutes(two, *id).0;
+            return self.try_substitute(two, *id).0;
         }
         if one.is_dyn_or_error() || two.is_dyn_or_error() {
             return true;
@@ -94,25 +95,26 @@ impl Unifier {
             ),
             (Type::Type(_), Type::Type(_)) => true,
             (Type::List(one), Type::List(two)) | (Type::Optional(one), Type::Optional(two)) => {
-                self.fits(one, two)
+                self.unify(one, two)
             }
             (Type::Map(key1, value1), Type::Map(key2, value2)) => {
-                self.fits(key1, key2) && self.fits(value1, value2)
+                self.unify(key1, key2) && self.unify(value1, value2)
             }
-            _ => one.same(two, true),
+            _ => one.is_same(two, true),
         }
     }
 
-    /// Whether `ty` may stand for the variable, and whether something already did.
-    fn substitutes(&mut self, ty: &Type, id: u32) -> (bool, bool) {
+    /// Tries to substitute `ty` for variable `id`. Returns whether that is valid, and whether the variable
+    /// already had a substitution.
+    fn try_substitute(&mut self, ty: &Type, id: u32) -> (bool, bool) {
         if matches!(ty, Type::Param(other) if *other == id) {
             return (true, true);
         }
         if let Some(known) = self.get(id).cloned() {
-            if ty.same(&known, true) {
+            if ty.is_same(&known, true) {
                 return (true, true);
             }
-            if self.fits(ty, &known) {
+            if self.unify(ty, &known) {
                 let general = most_general(ty, &known);
                 if !self.occurs(id, &general) {
                     self.set(id, general);
@@ -129,7 +131,7 @@ impl Unifier {
     }
 
     fn occurs(&self, id: u32, within: &Type) -> bool {
-        if self.spend() {
+        if self.out_of_fuel() {
             return true;
         }
         match within {
@@ -142,39 +144,41 @@ impl Unifier {
         }
     }
 
-    /// The type with what is known of its variables; those of which nothing is are kept, or become dyn.
+    /// Applies all known substitutions. Unresolved variables become `dyn` if `to_dyn` is true, and are kept
+    /// otherwise.
     pub fn resolve(&self, ty: &Type, to_dyn: bool) -> Type {
         self.fuel.set(FUEL);
-        self.resolved(ty, to_dyn)
+        self.resolve_inner(ty, to_dyn)
     }
-    fn resolved(&self, ty: &Type, to_dyn: bool) -> Type {
-        if self.spend() {
+    fn resolve_inner(&self, ty: &Type, to_dyn: bool) -> Type {
+        if self.out_of_fuel() {
             return Type::Dyn;
         }
         match ty {
             Type::Param(id) => match self.get(*id) {
-                Some(known) => self.resolved(known, to_dyn),
+                Some(known) => self.resolve_inner(known, to_dyn),
                 None if to_dyn => Type::Dyn,
                 None => ty.clone(),
             },
-            Type::List(item) => Type::List(Arc::new(self.resolved(item, to_dyn))),
-            Type::Optional(of) => Type::Optional(Arc::new(self.resolved(of, to_dyn))),
-            Type::Type(of) => Type::Type(Arc::new(self.resolved(of, to_dyn))),
-            Type::Map(key, value) => {
-                Type::Map(Arc::new(self.resolved(key, to_dyn)), Arc::new(self.resolved(value, to_dyn)))
-            }
+            Type::List(item) => Type::List(Arc::new(self.resolve_inner(item, to_dyn))),
+            Type::Optional(inner) => Type::Optional(Arc::new(self.resolve_inner(inner, to_dyn))),
+            Type::Type(inner) => Type::Type(Arc::new(self.resolve_inner(inner, to_dyn))),
+            Type::Map(key, value) => Type::Map(
+                Arc::new(self.resolve_inner(key, to_dyn)),
+                Arc::new(self.resolve_inner(value, to_dyn)),
+            ),
             other => other.clone(),
         }
     }
 }
 
-/// An overload's type with its variables replaced by these.
+/// Replaces the type parameters in an overload's type with the types in `with`.
 pub(crate) fn instantiate(ty: &Type, with: &[Type]) -> Type {
     match ty {
         Type::Param(id) => with.get(*id as usize).cloned().unwrap_or(Type::Dyn),
         Type::List(item) => Type::List(Arc::new(instantiate(item, with))),
-        Type::Optional(of) => Type::Optional(Arc::new(instantiate(of, with))),
-        Type::Type(of) => Type::Type(Arc::new(instantiate(of, with))),
+        Type::Optional(inner) => Type::Optional(Arc::new(instantiate(inner, with))),
+        Type::Type(inner) => Type::Type(Arc::new(instantiate(inner, with))),
         Type::Map(key, value) => {
             Type::Map(Arc::new(instantiate(key, with)), Arc::new(instantiate(value, with)))
         }
@@ -197,6 +201,6 @@ fn equal_or_less_specific(one: &Type, two: &Type) -> bool {
             equal_or_less_specific(key1, key2) && equal_or_less_specific(value1, value2)
         }
         (Type::Type(_), Type::Type(_)) => true,
-        _ => one.same(two, true),
+        _ => one.is_same(two, true),
     }
 }

@@ -1,154 +1,161 @@
-//! What is wrong though the types are right: literals that cannot be read, mixed lists, formats that do not
-//! fit their arguments. Source: cel-go's `cel/validator.go` and `ext/formatting.go`.
+//! Checks that run after type checking: invalid literals, lists and maps with mixed types, and format strings
+//! that do not match their arguments.
+//!
+//! Upstream: cel-go's `cel/validator.go` and `ext/formatting.go`.
 
 use std::sync::Arc;
 
 use api_machinery::go;
 
-use crate::ast::{Expr, Id, Kind};
-use crate::checker::Checked;
+use crate::ast::{Expr, ExprId, ExprKind};
+use crate::checker::CheckedExpr;
 use crate::go_regex;
-use crate::issue::{Issue, MAX_ISSUES, Source};
-use crate::library::{Clause, MAX_WEIGHT, Pattern, Piece, pieces, refusal, time};
+use crate::issue::{CompileIssue, MAX_ISSUES, SourceText};
+use crate::library::{
+    CompiledRegex, FormatClause, FormatPart, MAX_REGEX_STATES, parse_format, time, type_error_message,
+};
 use crate::types::Type;
 use crate::value::Value;
 
-pub(crate) fn validate(checked: &Checked, source: &Arc<Source>) -> Vec<Issue> {
-    let mut validator = Validator { checked, source, issues: Vec::new(), weight: 0 };
-    validator.mixed(&checked.expr, false);
+pub(crate) fn validate(checked: &CheckedExpr, source: &Arc<SourceText>) -> Vec<CompileIssue> {
+    let mut validator = AstValidator { checked, source, issues: Vec::new(), regex_states: 0 };
+    validator.check_homogeneous(&checked.expr, false);
     checked.expr.walk(&mut |expr| validator.literal(expr));
     checked.expr.walk(&mut |expr| validator.format(expr));
     validator.issues
 }
 
-struct Validator<'c> {
-    checked: &'c Checked,
-    source: &'c Arc<Source>,
-    issues: Vec<Issue>,
-    /// Of the constant patterns so far.
-    weight: u64,
+struct AstValidator<'c> {
+    checked: &'c CheckedExpr,
+    source: &'c Arc<SourceText>,
+    issues: Vec<CompileIssue>,
+    /// Estimated total states of the constant regular expressions so far.
+    regex_states: u64,
 }
 
-impl Validator<'_> {
-    fn report(&mut self, id: Id, message: String) {
+impl AstValidator<'_> {
+    fn report(&mut self, id: ExprId, message: String) {
         if self.issues.len() < MAX_ISSUES {
-            let place = self.checked.places.get(id as usize).copied().unwrap_or(0);
-            self.issues.push(Issue::at(self.source, place, message));
+            let offset = self.checked.offsets.get(id as usize).copied().unwrap_or(0);
+            self.issues.push(CompileIssue::at(self.source, offset, message));
         }
     }
-    fn mismatch(&mut self, id: Id, expected: &Type, found: &Type) {
+    fn mismatch(&mut self, id: ExprId, expected: &Type, found: &Type) {
         self.report(id, format!("expected type '{expected}' but found '{found}'"));
     }
 
-    /// Lists and maps whose elements are of several types; in the arguments of `format` they may be.
-    fn mixed(&mut self, expr: &Expr, exempt: bool) {
-        crate::stack::deep(|| self.is_mixed(expr, exempt));
+    /// Reports list and map literals whose elements have different types. The arguments of `format` are
+    /// exempt.
+    fn check_homogeneous(&mut self, expr: &Expr, exempt: bool) {
+        crate::stack::ensure_stack(|| self.check_homogeneous_inner(expr, exempt));
     }
-    fn is_mixed(&mut self, expr: &Expr, exempt: bool) {
+    fn check_homogeneous_inner(&mut self, expr: &Expr, exempt: bool) {
         let checked = self.checked;
         let ty = |expr: &Expr, optional: bool| match checked.type_of(expr.id) {
             Type::Optional(of) if optional => (**of).clone(),
             ty => ty.clone(),
         };
         match &expr.kind {
-            Kind::Broken | Kind::Literal(_) | Kind::Ident(_) => {}
-            Kind::Select { operand, .. } => self.mixed(operand, exempt),
-            Kind::Call { function, target, args } => {
+            ExprKind::Invalid | ExprKind::Literal(_) | ExprKind::Ident(_) => {}
+            ExprKind::Select { operand, .. } => self.check_homogeneous(operand, exempt),
+            ExprKind::Call { function, target, args } => {
                 let exempt = exempt || &**function == "format";
                 if let Some(target) = target {
-                    self.mixed(target, exempt);
+                    self.check_homogeneous(target, exempt);
                 }
-                args.iter().for_each(|arg| self.mixed(arg, exempt));
+                args.iter().for_each(|arg| self.check_homogeneous(arg, exempt));
             }
-            Kind::List { items, optional } => {
+            ExprKind::List { items, optional } => {
                 if !exempt && let Some((first, rest)) = items.split_first() {
                     let is_optional = |at: usize| optional.get(at) == Some(&true);
                     let first = ty(first, is_optional(0));
                     for (at, item) in rest.iter().enumerate() {
                         let found = ty(item, is_optional(at + 1));
-                        if !first.same(&found, false) {
+                        if !first.is_same(&found, false) {
                             self.mismatch(item.id, &first, &found);
                             break;
                         }
                     }
                 }
-                items.iter().for_each(|item| self.mixed(item, exempt));
+                items.iter().for_each(|item| self.check_homogeneous(item, exempt));
             }
-            Kind::Map(entries) => {
+            ExprKind::Map(entries) => {
                 if !exempt && let Some((first, rest)) = entries.split_first() {
                     let (key, value) = (ty(&first.key, false), ty(&first.value, first.optional));
                     for entry in rest {
                         let found = ty(&entry.key, false);
-                        if !key.same(&found, false) {
+                        if !key.is_same(&found, false) {
                             self.mismatch(entry.key.id, &key, &found);
                         }
                         let found = ty(&entry.value, entry.optional);
-                        if !value.same(&found, false) {
+                        if !value.is_same(&found, false) {
                             self.mismatch(entry.value.id, &value, &found);
                         }
                     }
                 }
                 for entry in entries {
-                    self.mixed(&entry.key, exempt);
-                    self.mixed(&entry.value, exempt);
+                    self.check_homogeneous(&entry.key, exempt);
+                    self.check_homogeneous(&entry.value, exempt);
                 }
             }
-            Kind::Struct { fields, .. } => fields.iter().for_each(|field| self.mixed(&field.value, exempt)),
-            Kind::Fold(fold) => {
+            ExprKind::Struct { fields, .. } => {
+                fields.iter().for_each(|field| self.check_homogeneous(&field.value, exempt))
+            }
+            ExprKind::Comprehension(fold) => {
                 for part in [&fold.range, &fold.init, &fold.condition, &fold.step, &fold.result] {
-                    self.mixed(part, exempt);
+                    self.check_homogeneous(part, exempt);
                 }
             }
         }
     }
 
     fn literal(&mut self, expr: &Expr) {
-        let Kind::Call { function, args, .. } = &expr.kind else { return };
+        let ExprKind::Call { function, args, .. } = &expr.kind else { return };
         let Some(first) = args.first() else { return };
-        let Kind::Literal(value) = &first.kind else { return };
-        let fine = match (&**function, value) {
-            ("duration", Value::String(text)) => go::duration(text).is_ok(),
+        let ExprKind::Literal(value) = &first.kind else { return };
+        let valid = match (&**function, value) {
+            ("duration", Value::String(text)) => go::parse_duration(text).is_ok(),
             ("timestamp", Value::String(text)) => time::parse_rfc3339(text).is_some(),
-            ("timestamp", Value::Int(seconds)) => time::at(*seconds, 0, 0).is_some(),
+            ("timestamp", Value::Int(seconds)) => time::from_unix(*seconds, 0, 0).is_some(),
             ("matches", Value::String(pattern)) => {
-                self.weight = self.weight.saturating_add(go_regex::weight(pattern));
-                self.weight <= MAX_WEIGHT && Pattern::new(pattern).is_ok()
+                self.regex_states = self.regex_states.saturating_add(go_regex::estimate_states(pattern));
+                self.regex_states <= MAX_REGEX_STATES && CompiledRegex::new(pattern).is_ok()
             }
             _ => true,
         };
-        if !fine {
+        if !valid {
             self.report(first.id, format!("invalid {function} argument"));
         }
     }
 
     fn format(&mut self, expr: &Expr) {
-        let Kind::Call { function, target: Some(target), args } = &expr.kind else { return };
+        let ExprKind::Call { function, target: Some(target), args } = &expr.kind else { return };
         if &**function != "format" || !self.checked.overloads(expr.id).contains(&"string_format") {
             return;
         }
-        let (Kind::Literal(Value::String(text)), [Expr { kind: Kind::List { items, .. }, .. }]) =
+        let (ExprKind::Literal(Value::String(text)), [Expr { kind: ExprKind::List { items, .. }, .. }]) =
             (&target.kind, args.as_slice())
         else {
             return;
         };
-        let (pieces, wrong) = pieces(text);
-        let clauses: Vec<Clause> = pieces
+        let (parts, parse_error) = parse_format(text);
+        let clauses: Vec<FormatClause> = parts
             .iter()
             .filter_map(|piece| match piece {
-                Piece::Clause(clause) => Some(*clause),
-                Piece::Text(_) => None,
+                FormatPart::Clause(clause) => Some(*clause),
+                FormatPart::Text(_) => None,
             })
             .collect();
         for (at, clause) in clauses.iter().enumerate() {
             let Some(arg) = items.get(at) else {
                 return self.report(expr.id, format!("index {at} out of range"));
             };
-            if let Some(bad) = self.refused(*clause, arg) {
-                let message = refusal(clause.verb, self.checked.type_of(bad).runtime_name());
+            if let Some(bad) = self.find_unformattable(*clause, arg) {
+                let message = type_error_message(clause.verb, self.checked.type_of(bad).runtime_name());
                 return self.report(bad, format!("error during formatting: {message}"));
             }
         }
-        if let Some(message) = wrong {
+        if let Some(message) = parse_error {
             let message = match items.get(clauses.len()) {
                 None => format!("index {} out of range", clauses.len()),
                 Some(_) => message,
@@ -163,11 +170,11 @@ impl Validator<'_> {
         }
     }
 
-    /// The part of an argument that the clause cannot take.
-    fn refused(&self, clause: Clause, arg: &Expr) -> Option<Id> {
-        crate::stack::deep(|| self.is_refused(clause, arg))
+    /// Returns the subexpression of `arg` that the clause cannot format, if any.
+    fn find_unformattable(&self, clause: FormatClause, arg: &Expr) -> Option<ExprId> {
+        crate::stack::ensure_stack(|| self.find_unformattable_inner(clause, arg))
     }
-    fn is_refused(&self, clause: Clause, arg: &Expr) -> Option<Id> {
+    fn find_unformattable_inner(&self, clause: FormatClause, arg: &Expr) -> Option<ExprId> {
         let ty = self.checked.type_of(arg.id);
         let fits = matches!(ty, Type::Dyn)
             || match clause.verb {
@@ -184,9 +191,12 @@ impl Validator<'_> {
             return None;
         }
         match &arg.kind {
-            Kind::List { items, .. } => items.iter().find_map(|item| self.refused(clause, item)),
-            Kind::Map(entries) => entries.iter().find_map(|entry| {
-                self.refused(clause, &entry.key).or_else(|| self.refused(clause, &entry.value))
+            ExprKind::List { items, .. } => {
+                items.iter().find_map(|item| self.find_unformattable(clause, item))
+            }
+            ExprKind::Map(entries) => entries.iter().find_map(|entry| {
+                self.find_unformattable(clause, &entry.key)
+                    .or_else(|| self.find_unformattable(clause, &entry.value))
             }),
             _ => None,
         }

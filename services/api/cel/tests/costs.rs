@@ -1,18 +1,18 @@
-//! What expressions cost: at run time, and estimated beforehand.
+//! Tests of runtime costs and estimated costs.
 //!
-//! The numbers are upstream's (its tests of cost stability have the same forms). They decide which rules may
-//! be written and which may run, so none may change.
+//! The numbers come from upstream, whose cost stability tests use the same forms of expression. They decide
+//! which rules are accepted and which may run, so they must not change.
 
 use std::sync::Arc;
 
 use api_cel::{
-    Authorize, AuthorizerValue, Budget, CostRange, Decision, Decl, Env, Opaque, Question, Type, Value,
-    compile, explain,
+    AuthorizerValue, AuthzDecision, AuthzRequest, CelAuthorizer, CostBudget, CostRange, DeclType, Env,
+    OpaqueValue, Type, Value, compile, format_issues,
 };
 use serde_json::{Value as Json, json};
 
-/// Expression, cost when run, most it is estimated at.
-type Row = (&'static str, u64, u64);
+/// The expression, its runtime cost and its maximum estimated cost.
+type CostCase = (&'static str, u64, u64);
 
 fn schema() -> Json {
     let text = || json!({"type": "string"});
@@ -41,33 +41,34 @@ fn data() -> Json {
 }
 
 #[track_caller]
-fn check(rows: &[Row]) {
-    let decl = Decl::from_schema(&schema(), true, "selfType").unwrap();
-    let env = Env::kubernetes().declared("self", decl.clone().into());
+fn check(rows: &[CostCase]) {
+    let decl = DeclType::from_schema(&schema(), true, "selfType").unwrap();
+    let env = Env::kubernetes().schema_variable("self", decl.clone().into());
     let data = data();
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for (source, cost, estimate) in rows {
-        let program = compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", explain(&issues)));
+        let program =
+            compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", format_issues(&issues)));
         let value = Value::typed(&data, &decl).unwrap();
-        let (outcome, spent) = program.eval_counted(&[("self", value)], &mut Budget::new(10_000_000));
+        let (outcome, spent) = program.eval_with_cost(&[("self", value)], &mut CostBudget::new(10_000_000));
         assert_eq!(outcome.as_ref().map(Value::as_bool), Ok(Some(true)), "{source}");
         if (spent, program.cost().max) != (*cost, *estimate) {
-            wrong.push(format!("({source:?}, {spent}, {}),", program.cost().max));
+            mismatches.push(format!("({source:?}, {spent}, {}),", program.cost().max));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
-/// Upstream's figures for expressions that fail: what comes after the failure is computed, and costs, all the same.
+/// Upstream's costs for failing expressions. Steps after the failure are still evaluated and charged.
 #[test]
-fn failures_cost_as_much() {
+fn failing_expressions_cost_as_in_upstream() {
     let text = json!({"type": "string"});
     let part = json!({"type": "object", "properties": {"key": text, "extra": text}});
     let schema = json!({"type": "object", "properties": {"parts": {"type": "array", "items": part}}});
-    let decl = Decl::from_schema(&schema, true, "selfType").unwrap();
-    let env = Env::kubernetes().declared("self", decl.clone().into());
+    let decl = DeclType::from_schema(&schema, true, "selfType").unwrap();
+    let env = Env::kubernetes().schema_variable("self", decl.clone().into());
     let data = json!({"parts": [{"key": "a"}, {"key": "b"}, {"key": "c", "extra": "z"}]});
-    for (source, cost, wanted) in [
+    for (source, cost, expected) in [
         ("self.parts.map(p, p.extra == 'z', p.extra).size() == 1", 28, "no such key: extra"),
         ("self.parts.filter(p, p.extra == 'z').size() == 1", 27, "no such key: extra"),
         ("self.parts.map(p, p.extra).size() == 1", 47, "no such key: extra"),
@@ -76,11 +77,12 @@ fn failures_cost_as_much() {
         ("[1, 2, 3, 4].slice(-5, -3) != [1, 2]", 13, "cannot slice(-5, -3)"),
         ("[[1], [2], [3, 4]].flatten(-1) == [1, 2, 3, 4]", 9, "level must be non-negative"),
     ] {
-        let program = compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", explain(&issues)));
+        let program =
+            compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", format_issues(&issues)));
         let value = Value::typed(&data, &decl).unwrap();
-        let (outcome, spent) = program.eval_counted(&[("self", value)], &mut Budget::new(10_000_000));
-        let told = outcome.map(|value| value.to_string()).unwrap_err().to_string();
-        assert!(told.contains(wanted), "{source}: {told}");
+        let (outcome, spent) = program.eval_with_cost(&[("self", value)], &mut CostBudget::new(10_000_000));
+        let message = outcome.map(|value| value.to_string()).unwrap_err().to_string();
+        assert!(message.contains(expected), "{source}: {message}");
         assert_eq!(spent, cost, "{source}");
     }
 }
@@ -197,33 +199,33 @@ fn maps_and_objects() {
     ]);
 }
 
-/// A name that comes of no declared data is taken to be as large as the whole: what upstream accepts of rules
-/// that take texts apart hangs on it.
+/// A variable that does not come from declared data is assumed to be as large as the root. This determines
+/// which string-splitting rules upstream accepts.
 #[test]
-fn parts_of_results_are_as_large_as_the_root() {
-    let decl = Decl::from_schema(&json!({"type": "string", "maxLength": 20}), false, "selfType").unwrap();
-    let env = Env::kubernetes().declared("self", decl.into());
+fn undeclared_values_use_root_size_in_estimates() {
+    let decl = DeclType::from_schema(&json!({"type": "string", "maxLength": 20}), false, "selfType").unwrap();
+    let env = Env::kubernetes().schema_variable("self", decl.into());
     let estimate = |source: &str| {
-        compile(&env, source).unwrap_or_else(|issues| panic!("{}", explain(&issues))).cost().max
+        compile(&env, source).unwrap_or_else(|issues| panic!("{}", format_issues(&issues))).cost().max
     };
     assert_eq!(estimate("!self.split('.').exists(x, x.matches('^0[0-9]+$'))"), 2579);
     assert_eq!(estimate("self.split('.').all(x, int(x) < 256)"), 498);
 }
 
-struct Everybody;
-impl Authorize for Everybody {
-    fn check(&self, question: &Question) -> Decision {
-        Decision { allowed: question.verb != "delete", reason: "because".into(), error: None }
+struct FakeAuthorizer;
+impl CelAuthorizer for FakeAuthorizer {
+    fn check(&self, request: &AuthzRequest) -> AuthzDecision {
+        AuthzDecision { allowed: request.verb != "delete", reason: "because".into(), error: None }
     }
 }
 
-/// Estimate (least and most) and cost at run time, with constants left to be computed then, as upstream's
-/// tests of its libraries do.
+/// Checks the minimum and maximum estimate and the runtime cost without constant folding, as upstream's
+/// library tests do.
 #[test]
 fn libraries() {
     let authorizer = "kubernetes.authorization.Authorizer";
     let env = Env::kubernetes()
-        .mutation()
+        .with_mutation()
         .without_folded_constants()
         .variable("authorizer", Type::Opaque(authorizer));
     for (source, min, max, cost) in [
@@ -269,9 +271,12 @@ fn libraries() {
         ("[1, 2].transformList(i, v, v + 1)", 49, 49, 49),
         ("[1, 2].existsOne(i, v, v > 0)", 18, 20, 20),
     ] {
-        let program = compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", explain(&issues)));
-        let by = Value::Opaque(Arc::new(Opaque::Authorizer(AuthorizerValue::new(Arc::new(Everybody)))));
-        let (outcome, spent) = program.eval_counted(&[("authorizer", by)], &mut Budget::new(10_000_000));
+        let program =
+            compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", format_issues(&issues)));
+        let authorizer_value =
+            Value::Opaque(Arc::new(OpaqueValue::Authorizer(AuthorizerValue::new(Arc::new(FakeAuthorizer)))));
+        let (outcome, spent) =
+            program.eval_with_cost(&[("authorizer", authorizer_value)], &mut CostBudget::new(10_000_000));
         assert!(outcome.is_ok(), "{source}: {outcome:?}");
         assert_eq!((program.cost(), spent), (CostRange { min, max }, cost), "{source}");
     }

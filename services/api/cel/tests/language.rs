@@ -1,11 +1,11 @@
-//! What expressions come to. Each row is one that must be true, or how it fails.
+//! Evaluation tests. Each case is an expression that must be true, or an expression with its expected error.
 
-use api_cel::{Budget, Decl, Env, EvalError, Type, Value, compile, render};
+use api_cel::{CostBudget, DeclType, Env, EvalError, Type, Value, compile, join_issues};
 use serde_json::{Value as Json, json};
 
 fn run(env: &Env, source: &str, object: &Json) -> Result<String, String> {
-    let program = compile(env, source).map_err(|issues| render(&issues))?;
-    let outcome = program.eval(&[("object", Value::from_json(object))], &mut Budget::new(10_000_000));
+    let program = compile(env, source).map_err(|issues| join_issues(&issues))?;
+    let outcome = program.eval(&[("object", Value::from_json(object))], &mut CostBudget::new(10_000_000));
     match outcome {
         Ok(value) => Ok(value.to_string()),
         Err(err) => Err(err.to_string()),
@@ -25,7 +25,7 @@ fn object() -> Json {
 }
 
 #[track_caller]
-fn holds(sources: &[&str]) {
+fn assert_true(sources: &[&str]) {
     let object = object();
     for source in sources {
         assert_eq!(run(&env(), source, &object), Ok("true".to_owned()), "{source}");
@@ -33,7 +33,7 @@ fn holds(sources: &[&str]) {
 }
 
 #[track_caller]
-fn fails(rows: &[(&str, &str)]) {
+fn assert_errors(rows: &[(&str, &str)]) {
     let object = object();
     for (source, message) in rows {
         assert_eq!(run(&env(), source, &object), Err((*message).to_owned()), "{source}");
@@ -42,7 +42,7 @@ fn fails(rows: &[(&str, &str)]) {
 
 #[test]
 fn literals() {
-    holds(&[
+    assert_true(&[
         "1 + 2 * 3 == 7",
         "(1 + 2) * 3 == 9",
         "-2 - -3 == 1",
@@ -67,7 +67,7 @@ fn literals() {
 
 #[test]
 fn comparisons_cross_types() {
-    holds(&[
+    assert_true(&[
         "1 < 2u && 1u < 1.5 && 2.5 > 2 && 1 <= 1.0",
         "dyn(1) == 1.0 && dyn(1u) == dyn(1) && !(dyn(1) == '1')",
         "[1] == [dyn(1.0)] && {'a': dyn(1)} == {'a': dyn(1u)}",
@@ -83,7 +83,7 @@ fn comparisons_cross_types() {
 
 #[test]
 fn data() {
-    holds(&[
+    assert_true(&[
         "object.spec.replicas == 3 && object.spec.ratio == 1.5",
         "object.metadata.labels['tier/x'] == 'front'",
         "has(object.spec.replicas) && !has(object.spec.x) && !has(object.status)",
@@ -99,7 +99,7 @@ fn data() {
         "object.spec.containers.exists(c, c.image.endsWith(':1'))",
         "size(object.metadata.labels) == 2",
     ]);
-    fails(&[
+    assert_errors(&[
         ("object.spec.x == 1", "no such key: x"),
         ("object.spec.ports[5] == 1", "index out of bounds: 5"),
         ("object.spec.ports[-1] == 1", "index out of bounds: -1"),
@@ -117,20 +117,23 @@ fn data() {
 }
 
 #[test]
-fn logic_takes_what_decides() {
-    holds(&[
+fn logical_operators_absorb_errors() {
+    assert_true(&[
         "true || object.spec.x",
         "object.spec.x || true",
         "!(false && object.spec.x) && !(object.spec.x && false)",
         "[1, 0].exists(x, 1 / x > 0) && ![1, 0].all(x, 1 / x > 5)",
         "[0, 1].exists(x, 1 / x > 0)",
     ]);
-    fails(&[("object.spec.x || false", "no such key: x"), ("[1, 0].all(x, 1 / x > 0)", "division by zero")]);
+    assert_errors(&[
+        ("object.spec.x || false", "no such key: x"),
+        ("[1, 0].all(x, 1 / x > 0)", "division by zero"),
+    ]);
 }
 
 #[test]
 fn arithmetic_overflows() {
-    fails(&[
+    assert_errors(&[
         ("9223372036854775807 + object.spec.replicas", "integer overflow"),
         ("-(-9223372036854775808)", "integer overflow"),
         ("-9223372036854775808 / -1", "integer overflow"),
@@ -150,7 +153,7 @@ fn arithmetic_overflows() {
 
 #[test]
 fn macros() {
-    holds(&[
+    assert_true(&[
         "[1, 2, 3].all(x, x > 0) && [1, 2].exists(x, x == 2) && [1, 2, 2].exists_one(x, x == 1)",
         "[1, 2, 3].map(x, x * 2) == [2, 4, 6] && [1, 2, 3].map(x, x > 1, x * 2) == [4, 6]",
         "[1, 2, 3].filter(x, x != 2) == [1, 3]",
@@ -171,7 +174,7 @@ fn macros() {
         "optional.ofNonZeroValue('').hasValue() == false && [1, 2].first().value() == 1 && [].last().hasValue() == false",
         "[3, 1, 2].sortBy(x, -x) == [3, 2, 1]",
     ]);
-    fails(&[
+    assert_errors(&[
         ("['a', 'a'].transformMapEntry(i, v, {v: i})", "insert failed: key a already exists"),
         ("object.spec.replicas.all(x, true)", "got 'types.Int', expected iterable type"),
         ("object.spec.replicas.all(k, v, true)", "unsupported comprehension range type: types.Int"),
@@ -179,17 +182,17 @@ fn macros() {
 }
 
 #[test]
-fn binding_is_not_kubernetes() {
+fn bind_macro_is_not_in_base_environment() {
     let object = object();
     let bind = "cel.bind(x, object.spec.replicas, x + x) == 6";
-    assert_eq!(run(&env().bindings(), bind, &object), Ok("true".to_owned()));
+    assert_eq!(run(&env().with_bindings(), bind, &object), Ok("true".to_owned()));
     let message = run(&env(), bind, &object).unwrap_err();
     assert!(message.contains("undeclared reference to 'cel' (in container '')"), "{message}");
 }
 
 #[test]
 fn conversions() {
-    holds(&[
+    assert_true(&[
         "int('12') == 12 && int(12.9) == 12 && int(5u) == 5 && int(timestamp('1970-01-01T00:00:10Z')) == 10",
         "uint(3) == 3u && uint('7') == 7u && double('1.5') == 1.5 && double(2) == 2.0",
         "string(1.0) == '1' && string(1e21) == '1e+21' && string(0.000001) == '1e-06' && string(true) == 'true'",
@@ -209,7 +212,7 @@ fn conversions() {
         "timestamp('2024-07-01T00:00:00Z').getHours('America/New_York') == 20 && timestamp('2024-01-01T00:00:00Z').getHours('America/New_York') == 19",
         "duration('3h2m').getMinutes() == 182 && duration('1s').getMilliseconds() == 1000",
     ]);
-    fails(&[
+    assert_errors(&[
         ("int(object.metadata.name)", "type conversion error from 'string' to 'int'"),
         (
             "object.spec.ratio == 1.5 && timestamp(object.metadata.name) > timestamp(0)",
@@ -220,8 +223,8 @@ fn conversions() {
 }
 
 #[test]
-fn texts() {
-    holds(&[
+fn strings() {
+    assert_true(&[
         "'hello'.contains('ell') && 'hello'.startsWith('he') && 'hello'.endsWith('lo') && 'hello'.matches('^h.*o$')",
         "matches('hello', 'l+')",
         "'tacocat'.charAt(3) == 'o' && 'abc'.charAt(3) == ''",
@@ -238,7 +241,7 @@ fn texts() {
         "'abc 123'.find('[0-9]+') == '123' && 'a1b22'.findAll('[0-9]+') == ['1', '22'] && 'a1b22'.findAll('[0-9]+', 1) == ['1'] && 'x'.find('y') == ''",
         "object.metadata.name.matches('^w' + 'eb$')",
     ]);
-    fails(&[
+    assert_errors(&[
         ("'abc'.charAt(4)", "index out of range: 4"),
         ("'abc'.substring(2, 1)", "invalid substring range. start: 2, end: 1"),
         ("'abc'.substring(5)", "index out of range: 5"),
@@ -252,14 +255,14 @@ fn texts() {
 
 #[test]
 fn lists_and_sets() {
-    holds(&[
+    assert_true(&[
         "[1, 2, 2].isSorted() && !['b', 'a'].isSorted() && [1, 2].sum() == 3 && [1.5].sum() == 1.5 && [duration('1s'), duration('1m')].sum() == duration('61s')",
         "[1, 3, 2].max() == 3 && ['b', 'a'].min() == 'a' && [1, 2, 1].indexOf(1) == 0 && [1, 2, 1].lastIndexOf(1) == 2 && [1].indexOf(5) == -1",
         "[1, 2] + [3] == [1, 2, 3] && [1, 2, 3, 4].slice(1, 3) == [2, 3] && [[1], [2, 3]].flatten() == [1, 2, 3]",
         "lists.range(3) == [0, 1, 2] && [1, 2].reverse() == [2, 1] && [1, 1, 2].distinct() == [1, 2] && [2, 1].sort() == [1, 2]",
         "sets.contains([1, 2], [2]) && sets.equivalent([1, 2], [2, 1, 1]) && sets.intersects([1], [1, 2]) && !sets.intersects([], [1])",
     ]);
-    fails(&[
+    assert_errors(&[
         ("[].max() == 1", "max called on empty list"),
         ("[1, 2].slice(1, 5)", "cannot slice(1, 5), list is length 2"),
         ("lists.range(100000000) == []", "operation cancelled: actual cost limit exceeded"),
@@ -268,7 +271,7 @@ fn lists_and_sets() {
 
 #[test]
 fn kubernetes_libraries() {
-    holds(&[
+    assert_true(&[
         "url('https://user@example.com:80/a%20b?x=1&x=2&y').getScheme() == 'https'",
         "url('https://user@example.com:80/a').getHost() == 'example.com:80' && url('https://[::1]:80/').getHostname() == '::1' && url('https://example.com:80/').getPort() == '80'",
         "url('https://example.com/a%20b').getEscapedPath() == '/a%20b' && url('https://example.com/a b').getEscapedPath() == '/a%20b'",
@@ -286,7 +289,7 @@ fn kubernetes_libraries() {
         "format.named('uuid').value().validate('123e4567-e89b-12d3-a456-426614174000') == optional.none() && format.named('nope') == optional.none()",
         "type(ip('::1')) == net.IP",
     ]);
-    fails(&[
+    assert_errors(&[
         (
             "ip('1.2.3.4.5')",
             "IP Address \"1.2.3.4.5\" parse error during conversion from string: ParseAddr(\"1.2.3.4.5\"): IPv4 address too long",
@@ -306,7 +309,7 @@ fn kubernetes_libraries() {
 }
 
 #[test]
-fn declared_data_is_read_by_its_schema() {
+fn declared_data_is_converted_by_schema() {
     let schema = json!({"type": "object", "properties": {
         "when": {"type": "string", "format": "date-time"}, "day": {"type": "string", "format": "date"},
         "for": {"type": "string", "format": "duration"}, "blob": {"type": "string", "format": "byte"},
@@ -317,8 +320,8 @@ fn declared_data_is_read_by_its_schema() {
         "map": {"type": "object", "additionalProperties": {"type": "integer"}},
         "a-b": {"type": "string"}, "namespace": {"type": "string"}, "unset": {"type": "string", "nullable": true},
     }});
-    let decl = Decl::from_schema(&schema, true, "selfType").unwrap();
-    let env = Env::kubernetes().declared("self", decl.clone().into());
+    let decl = DeclType::from_schema(&schema, true, "selfType").unwrap();
+    let env = Env::kubernetes().schema_variable("self", decl.clone().into());
     let data = json!({"kind": "X", "metadata": {"name": "n"}, "when": "2020-01-01T00:00:00Z", "day": "2020-01-01",
         "for": "1h", "blob": "QUI=", "number": 10, "either": "25%", "set": ["a", "b"],
         "keyed": [{"k": "x", "v": 1}, {"k": "y", "v": 2}], "map": {"q": 1}, "a-b": "c", "namespace": "d", "unset": null});
@@ -331,21 +334,23 @@ fn declared_data_is_read_by_its_schema() {
         "self.map.q == 1 && self.map.all(k, v, v == 1) && self.kind == 'X' && self.metadata.name == 'n'",
         "self.a__dash__b == 'c' && self.__namespace__ == 'd' && self.namespace == 'd' && !has(self.unset)",
     ] {
-        let program = compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", render(&issues)));
+        let program =
+            compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", join_issues(&issues)));
         let value = Value::typed(&data, &decl).unwrap();
-        let outcome = program.eval(&[("self", value)], &mut Budget::new(1_000_000));
+        let outcome = program.eval(&[("self", value)], &mut CostBudget::new(1_000_000));
         assert_eq!(outcome.as_ref().map(Value::as_bool), Ok(Some(true)), "{source}");
     }
 }
 
 #[test]
-fn patches_and_configurations_are_built() {
-    let env = env().mutation();
+fn builds_json_patches_and_apply_configurations() {
+    let env = env().with_mutation();
     let object = object();
     let json = |source: &str| {
-        let program = compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", render(&issues)));
+        let program =
+            compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", join_issues(&issues)));
         let value =
-            program.eval(&[("object", Value::from_json(&object))], &mut Budget::new(1_000_000)).unwrap();
+            program.eval(&[("object", Value::from_json(&object))], &mut CostBudget::new(1_000_000)).unwrap();
         value.to_json().unwrap()
     };
     assert_eq!(
@@ -361,9 +366,10 @@ fn patches_and_configurations_are_built() {
         json!([{"op": "add", "path": "/metadata/labels/a~1b~0", "value": [80, 443]}])
     );
 
-    let evaluated = |source: &str, see: &dyn Fn(Result<Value<'_>, EvalError>)| {
-        let program = compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", render(&issues)));
-        see(program.eval(&[("object", Value::from_json(&object))], &mut Budget::new(1_000_000)));
+    let evaluated = |source: &str, inspect: &dyn Fn(Result<Value<'_>, EvalError>)| {
+        let program =
+            compile(&env, source).unwrap_or_else(|issues| panic!("{source}: {}", join_issues(&issues)));
+        inspect(program.eval(&[("object", Value::from_json(&object))], &mut CostBudget::new(1_000_000)));
     };
     evaluated("JSONPatch{op: object.spec.paused}", &|outcome| {
         assert_eq!(outcome.unwrap_err().to_string(), "unexpected type bool for JSONPatchType 'op' field");
@@ -378,14 +384,14 @@ fn patches_and_configurations_are_built() {
 }
 
 #[test]
-fn budgets_end_evaluations() {
+fn cost_limits_abort_evaluation() {
     let program = compile(&env(), "lists.range(1000).all(x, lists.range(1000).all(y, x + y >= 0))").unwrap();
     let object = object();
     let activation = [("object", Value::from_json(&object))];
-    let mut budget = Budget::new(10_000_000);
-    assert_eq!(program.eval(&activation, &mut budget).map(|_| ()), Err(EvalError::CallCost));
-    assert!(budget.left < 9_000_001);
-    let mut budget = Budget::new(1000);
-    assert_eq!(program.eval(&activation, &mut budget).map(|_| ()), Err(EvalError::Budget));
-    assert_eq!(budget.left, 0);
+    let mut budget = CostBudget::new(10_000_000);
+    assert_eq!(program.eval(&activation, &mut budget).map(|_| ()), Err(EvalError::CostLimitExceeded));
+    assert!(budget.remaining < 9_000_001);
+    let mut budget = CostBudget::new(1000);
+    assert_eq!(program.eval(&activation, &mut budget).map(|_| ()), Err(EvalError::BudgetExhausted));
+    assert_eq!(budget.remaining, 0);
 }

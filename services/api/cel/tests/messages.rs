@@ -1,21 +1,21 @@
-//! What is said of expressions that make no sense, in upstream's words.
+//! Tests that compilation errors match upstream's wording.
 
-use api_cel::{Decl, Env, Field, Type, compile, explain};
+use api_cel::{DeclField, DeclType, Env, Type, compile, format_issues};
 
 fn env() -> Env {
-    let inner = Decl::object("selfType.spec", [("n".to_owned(), field(Decl::integer()))], 2);
+    let inner = DeclType::object("selfType.spec", [("n".to_owned(), field(DeclType::integer()))], 2);
     let fields = [
         ("spec".to_owned(), field(inner)),
-        ("name".to_owned(), field(Decl::string(None))),
-        ("l".to_owned(), field(Decl::list(Decl::integer(), api_cel::ListKind::Atomic, None))),
-        ("m".to_owned(), field(Decl::map(Decl::string(None), None))),
+        ("name".to_owned(), field(DeclType::string(None))),
+        ("l".to_owned(), field(DeclType::list(DeclType::integer(), api_cel::ListKind::Atomic, None))),
+        ("m".to_owned(), field(DeclType::map(DeclType::string(None), None))),
     ];
-    let decl = Decl::object("selfType", fields, 2);
-    Env::kubernetes().declared("self", decl.into()).variable("object", Type::Dyn)
+    let decl = DeclType::object("selfType", fields, 2);
+    Env::kubernetes().schema_variable("self", decl.into()).variable("object", Type::Dyn)
 }
 
-fn field(decl: Decl) -> Field {
-    Field { decl: decl.into(), required: false }
+fn field(decl: DeclType) -> DeclField {
+    DeclField { decl: decl.into(), required: false }
 }
 
 #[track_caller]
@@ -23,19 +23,19 @@ fn check(rows: &[(&str, &str)]) {
     for (source, message) in rows {
         match compile(&env(), source) {
             Ok(_) => panic!("expected {source} to fail to compile"),
-            Err(issues) => assert_eq!(explain(&issues), *message, "{source}"),
+            Err(issues) => assert_eq!(format_issues(&issues), *message, "{source}"),
         }
     }
 }
 
-/// The first line alone.
+/// Compares only the first line of each message.
 #[track_caller]
 fn check_first(rows: &[(&str, &str)]) {
     for (source, message) in rows {
         match compile(&env(), source) {
             Ok(_) => panic!("expected {source} to fail to compile"),
             Err(issues) => {
-                let text = explain(&issues);
+                let text = format_issues(&issues);
                 let first = text.lines().next().unwrap_or_default();
                 assert_eq!(
                     first.strip_prefix("compilation failed: ERROR: <input>:").unwrap_or(first),
@@ -48,7 +48,7 @@ fn check_first(rows: &[(&str, &str)]) {
 }
 
 #[test]
-fn the_place_is_shown() {
+fn errors_show_source_position() {
     check(&[
         (
             "noSuchVar",
@@ -140,7 +140,7 @@ fn types() {
 }
 
 #[test]
-fn literals_are_tried() {
+fn invalid_literals_fail_at_compile_time() {
     check_first(&[
         ("duration('1d') == duration('1h')", "1:10: invalid duration argument"),
         ("timestamp('1000-00-00T00:00:00Z') == timestamp(0)", "1:11: invalid timestamp argument"),
@@ -163,9 +163,9 @@ fn literals_are_tried() {
 }
 
 #[test]
-fn what_a_program_knows_of_itself() {
+fn program_reports_output_type_and_variables() {
     let program =
-        |source: &str| compile(&env(), source).unwrap_or_else(|issues| panic!("{}", explain(&issues)));
+        |source: &str| compile(&env(), source).unwrap_or_else(|issues| panic!("{}", format_issues(&issues)));
     for (source, output) in [
         ("self.spec.n", "int"),
         ("self.l.map(x, string(x))", "list(string)"),

@@ -1,26 +1,30 @@
-//! Nothing a stranger writes may panic, overflow the stack, or take for ever.
+//! Untrusted expressions must not panic, overflow the stack or run without limit.
 
 use std::time::{Duration, Instant};
 
-use api_cel::{Budget, Decl, Env, EvalError, Type, Value, compile, explain};
+use api_cel::{CostBudget, DeclType, Env, EvalError, Type, Value, compile, format_issues};
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 
 fn env() -> Env {
-    Env::kubernetes().variable("x", Type::Dyn).variable("l", Type::list(Type::Int)).mutation().bindings()
+    Env::kubernetes()
+        .variable("x", Type::Dyn)
+        .variable("l", Type::list(Type::Int))
+        .with_mutation()
+        .with_bindings()
 }
 
-/// Compiles and, if it can be, evaluates. Says what became of it.
+/// Compiles and evaluates `source`. Returns the result or the error as text.
 fn run(source: &str) -> String {
     let program = match compile(&env(), source) {
         Ok(program) => program,
-        Err(issues) => return explain(&issues),
+        Err(issues) => return format_issues(&issues),
     };
     let data = json!({"a": [1, 2, {"b": "c"}], "d": 1.5, "e": null, "f": "text"});
     let numbers = json!([1, 2, 3]);
     let activation = [("x", Value::from_json(&data)), ("l", Value::from_json(&numbers))];
-    // A fiftieth of what upstream allows, since this runs unoptimised.
-    match program.eval(&activation, &mut Budget { left: 10_000_000, per_call: 20_000 }) {
+    // Use 1/50 of upstream's limit, because tests run without optimization.
+    match program.eval(&activation, &mut CostBudget { remaining: 10_000_000, per_call: 20_000 }) {
         Ok(value) => {
             let _ = value.to_json();
             value.to_string()
@@ -65,20 +69,20 @@ fn depth_is_bounded() {
             nested("has(", "x.a", ")", times),
             nested("'%s'.format([", "1", "])", times),
         ] {
-            let begun = Instant::now();
+            let started = Instant::now();
             run(&source);
             assert!(
-                begun.elapsed() < Duration::from_secs(20),
+                started.elapsed() < Duration::from_secs(20),
                 "{} took {:?}",
                 &source[..40.min(source.len())],
-                begun.elapsed()
+                started.elapsed()
             );
         }
     }
 }
 
 #[test]
-fn limits_are_upstreams() {
+fn limits_match_upstream() {
     for (source, message) in [
         (nested("(", "1", ")", 300), "expression recursion limit exceeded: 250"),
         ("1".to_owned() + &" + 1".repeat(300), "max recursion depth exceeded"),
@@ -100,11 +104,11 @@ fn limits_are_upstreams() {
     assert_eq!(run(&long), "true");
 }
 
-/// Lists that hold themselves many times over grow without end while they cost next to nothing.
+/// Lists that contain another list many times grow exponentially at almost no CEL cost.
 #[test]
 fn growth_is_bounded() {
-    let doubled = |what: &str, times: usize, last: &str| {
-        let mut source = String::from("cel.bind(a0, ") + what + ", ";
+    let doubled = |initial: &str, times: usize, last: &str| {
+        let mut source = String::from("cel.bind(a0, ") + initial + ", ";
         for at in 1..=times {
             source += &format!("cel.bind(a{at}, a{0} + a{0}, ", at - 1);
         }
@@ -162,20 +166,24 @@ fn growth_is_bounded() {
         "duration('-9223372036854775808ns') + duration('-1ns')".to_owned(),
         "[duration('9223372036854775807ns'), duration('1ns')].sum()".to_owned(),
     ] {
-        let begun = Instant::now();
+        let started = Instant::now();
         let outcome = run(&source);
-        assert!(begun.elapsed() < Duration::from_secs(20), "{source} took {:?}: {outcome}", begun.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(20), "{source} took {:?}: {outcome}", started.elapsed());
     }
 }
 
 #[test]
-fn budgets_hold_whatever_is_evaluated() {
+fn exhausted_budget_always_stops_evaluation() {
     let program = compile(&env(), "l.all(y, lists.range(100).all(z, z >= 0))").unwrap();
     let numbers = json!([1, 2, 3]);
-    for left in [0, 1, 10, 100, 1000] {
-        let mut budget = Budget::new(left);
+    for remaining in [0, 1, 10, 100, 1000] {
+        let mut budget = CostBudget::new(remaining);
         let outcome = program.eval(&[("l", Value::from_json(&numbers))], &mut budget);
-        assert_eq!((outcome.map(|_| ()), budget.left), (Err(EvalError::Budget), 0), "{left}");
+        assert_eq!(
+            (outcome.map(|_| ()), budget.remaining),
+            (Err(EvalError::BudgetExhausted), 0),
+            "{remaining}"
+        );
     }
 }
 
@@ -198,7 +206,7 @@ fn any_json() -> impl Strategy<Value = Json> {
     })
 }
 
-const PIECES: &[&str] = &[
+const FRAGMENTS: &[&str] = &[
     "x",
     "l",
     "a",
@@ -277,18 +285,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn any_text_is_answered(source in "\\PC{0,60}") {
+    fn arbitrary_text_does_not_panic(source in "\\PC{0,60}") {
         run(&source);
     }
 
     #[test]
-    fn any_soup_of_pieces_is_answered(pieces in prop::collection::vec(prop::sample::select(PIECES), 0..25)) {
+    fn arbitrary_fragments_do_not_panic(pieces in prop::collection::vec(prop::sample::select(FRAGMENTS), 0..25)) {
         run(&pieces.concat());
         run(&pieces.join(" "));
     }
 
     #[test]
-    fn any_data_is_read_by_any_schema(schema in any_json(), data in any_json(), at in 0usize..8) {
+    fn arbitrary_data_and_schema_do_not_panic(schema in any_json(), data in any_json(), at in 0usize..8) {
         let kinds = [
             json!({"type": "object", "properties": {"a": {"type": "integer"}, "b": schema}}),
             json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": "set"}),
@@ -300,8 +308,8 @@ proptest! {
             json!({"type": "string", "format": "byte", "nullable": true}),
             schema,
         ];
-        if let Some(decl) = Decl::from_schema(&kinds[at], at == 0, "t") {
-            let env = Env::kubernetes().declared("self", decl.clone().into());
+        if let Some(decl) = DeclType::from_schema(&kinds[at], at == 0, "t") {
+            let env = Env::kubernetes().schema_variable("self", decl.clone().into());
             for source in [
                 "self == self", "[self] == [self]", "type(self) == type(self)", "dyn(self).a == 1", "dyn(self)[0] == 1",
                 "dyn(self).all(k, k == k)", "dyn(self).all(k, v, v == v)", "dyn(self) + dyn(self) == dyn(self)", "self in [self]",
@@ -310,7 +318,7 @@ proptest! {
                 if let Ok(program) = compile(&env, source)
                     && let Ok(value) = Value::typed(&data, &decl)
                 {
-                    let _ = program.eval(&[("self", value)], &mut Budget::new(1_000_000));
+                    let _ = program.eval(&[("self", value)], &mut CostBudget::new(1_000_000));
                 }
             }
         }

@@ -8,7 +8,7 @@ fn main() {
     let all: Vec<_> = kinds().resources().iter().collect();
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let document = match parts[..] {
-        ["aggregated"] => Some(discovery::aggregated(&all, discovery::Root::Apis)),
+        ["aggregated"] => Some(discovery::aggregated(&all, discovery::DiscoveryRoot::Apis)),
         ["api"] => Some(discovery::api_versions("127.0.0.1:6443")),
         ["api", version] => discovery::resource_list(&all, "", version),
         ["apis"] => Some(discovery::group_list(&all)),

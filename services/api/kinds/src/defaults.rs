@@ -1,24 +1,24 @@
-//! Defaults the table knows.
+//! Applies the defaults that are recorded in the kind table.
 //!
-//! OpenAPI states only a few (`protocol: TCP`, `fsType: ext4`), and what Go writes even when it is zero
-//! (`resources: {}`, `replicas: 0`). Everything that needs a thought is written by hand in the registry's
-//! strategies, which run after this.
+//! These are the few defaults that OpenAPI declares (`protocol: TCP`, `fsType: ext4`) and the zero values
+//! that Go always serializes (`resources: {}`, `replicas: 0`). Defaults that need logic are hand-written in
+//! the registry's strategies, which run afterward.
 
 use api_machinery::Document;
 use serde_json::{Map, Value};
 
 use crate::{Cardinality, FieldInfo, FieldKind, MessageId, kinds};
 
-/// Deeper bodies than this are refused by decoding; going no further here keeps the stack bounded anyway.
+/// Recursion limit that bounds stack use. Decoding already rejects deeper bodies.
 const MAX_DEPTH: usize = 64;
 
-/// Fills absent and null fields that have a default, in objects that are there. Of the parents it makes only
-/// those that are always there.
+/// Sets absent and null fields to their defaults, in all objects that exist in the document. A missing parent
+/// object is created only if Go always serializes it.
 pub fn apply(message: MessageId, document: &mut Document) {
     fill(message, &mut document.0, 0);
 }
 
-/// [`apply`], in one top-level field only.
+/// Like [`apply`], but only inside the top-level field `name`.
 pub fn apply_to(message: MessageId, document: &mut Document, name: &str) {
     let field = kinds().message(message).field(name);
     if let (Some(field), Some(value)) = (field, document.0.get_mut(name)) {
@@ -33,7 +33,7 @@ fn fill(message: MessageId, object: &mut Map<String, Value>, depth: usize) {
     for field in kinds().message(message).json_fields() {
         match object.get_mut(field.json) {
             None | Some(Value::Null) => {
-                let zero = field.stated.zero_default.as_ref().filter(|_| field.always);
+                let zero = field.openapi_hints.zero_default.as_ref().filter(|_| field.always_serialized);
                 if let Some(default) = field.default.as_ref().or(zero) {
                     let mut default = default.clone();
                     descend(field, &mut default, depth);
@@ -66,15 +66,15 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_what_is_there_is_filled_in() {
-        for (gvk, pointer, body, wanted) in [
+    fn fills_defaults_only_in_existing_objects() {
+        for (gvk, pointer, body, expected) in [
             (
                 Gvk::new("", "v1", "Service"),
                 "/spec/ports",
                 json!({"spec": {"ports": [{"port": 80}, {"port": 53, "protocol": "UDP"}, {"port": 1, "protocol": null}]}}),
                 json!([{"port": 80, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}, {"port": 1, "protocol": "TCP"}]),
             ),
-            // Go writes structs that are no pointers, and what has no `omitempty`.
+            // Go always serializes non-pointer structs and fields without `omitempty`.
             (Gvk::new("", "v1", "Service"), "/status", json!({}), json!({"loadBalancer": {}})),
             (
                 Gvk::new("apps", "v1", "ReplicaSet"),
@@ -91,20 +91,20 @@ mod tests {
             (
                 Gvk::new("apps", "v1", "Deployment"),
                 "/spec/template/spec/volumes/0/azureDisk",
-                // Through a struct that JSON flattens.
+                // The path passes through a struct that is inlined in JSON.
                 json!({"spec": {"template": {"spec": {"volumes": [{"name": "v", "azureDisk": {"kind": "Dedicated"}}]}}}}),
                 json!({
                     "diskName": "", "diskURI": "", "kind": "Dedicated", "cachingMode": "ReadWrite", "fsType": "ext4",
                     "readOnly": false,
                 }),
             ),
-            // A body of the wrong shape is somebody else's to refuse.
+            // Defaulting leaves a body of the wrong shape unchanged; it is rejected elsewhere.
             (Gvk::new("", "v1", "Service"), "/spec", json!({"spec": [1]}), json!([1])),
         ] {
             let message = kinds().kind_message(&gvk).expect("a built-in kind").id;
             let mut document = Document::from_value(body).expect("an object");
             apply(message, &mut document);
-            assert_eq!(document.pointer(pointer).cloned().unwrap_or_default(), wanted, "{gvk} {pointer}");
+            assert_eq!(document.pointer(pointer).cloned().unwrap_or_default(), expected, "{gvk} {pointer}");
         }
     }
 }

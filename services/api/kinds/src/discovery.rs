@@ -1,7 +1,8 @@
-//! Discovery documents, made from [`ResourceInfo`]s: built-in ones and those of custom resources alike.
+//! Builds discovery documents from [`ResourceInfo`]s, for both built-in and custom resources.
 //!
-//! Every function takes the resources a cluster serves, built-in ones first (`kinds().resources()`), in the
-//! order their groups should appear. Versions of a group are sorted here, the preferred one first.
+//! The functions take the resources that a cluster serves, built-in ones first (`kinds().resources()`), in
+//! the order in which their groups should appear. The versions of a group are sorted here, with the preferred
+//! version first.
 
 use std::cmp::Reverse;
 
@@ -35,8 +36,8 @@ pub fn groups<'a>(resources: &[&'a ResourceInfo]) -> Vec<(&'a str, Vec<&'a str>)
     groups
 }
 
-/// Orders versions as clients prefer them: `v2`, `v1`, `v1beta2`, `v1alpha1`, then everything that does not
-/// look like one, backwards by name.
+/// Returns a sort key for a version; a higher key is preferred. The order of preference is `v2`, `v1`,
+/// `v1beta2`, `v1alpha1`, then all other names alphabetically.
 pub fn version_priority(version: &str) -> (u8, u64, u64, Reverse<String>) {
     let parsed = version.strip_prefix('v').and_then(|rest| {
         let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -56,7 +57,7 @@ pub fn version_priority(version: &str) -> (u8, u64, u64, Reverse<String>) {
     (stage, major, minor, Reverse(version.to_owned()))
 }
 
-/// `/api`. `server_address` is `host:port` as clients reach this server.
+/// Returns the document for `/api`. `server_address` is the `host:port` at which clients reach this server.
 pub fn api_versions(server_address: &str) -> Value {
     json!({
         "kind": "APIVersions",
@@ -65,7 +66,7 @@ pub fn api_versions(server_address: &str) -> Value {
     })
 }
 
-/// `/apis`
+/// Returns the document for `/apis`.
 pub fn group_list(resources: &[&ResourceInfo]) -> Value {
     let groups = groups(resources);
     let named = groups.iter().filter(|(name, _)| !name.is_empty());
@@ -73,7 +74,8 @@ pub fn group_list(resources: &[&ResourceInfo]) -> Value {
     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
 }
 
-/// `/apis/GROUP`; `None` for a group nobody serves (the core one has no such document).
+/// Returns the document for `/apis/GROUP`, or `None` if the group is not served. The core group has no such
+/// document.
 pub fn group(resources: &[&ResourceInfo], group: &str) -> Option<Value> {
     let groups = groups(resources);
     let (name, versions) = groups.iter().find(|(name, _)| *name == group && !name.is_empty())?;
@@ -91,12 +93,12 @@ fn group_body(name: &str, versions: &[&str]) -> Value {
     json!({"name": name, "preferredVersion": all.first(), "versions": all})
 }
 
-/// `/api/v1` and `/apis/GROUP/VERSION`; `None` for one nobody serves.
+/// Returns the document for `/api/v1` or `/apis/GROUP/VERSION`, or `None` if that version is not served.
 pub fn resource_list(resources: &[&ResourceInfo], group: &str, version: &str) -> Option<Value> {
     let mut list: Vec<Value> = Vec::new();
     for info in resources.iter().filter(|info| info.gvr.group == group && info.gvr.version == version) {
-        list.push(plain(info));
-        list.extend(info.subresources.iter().map(|sub| plain_subresource(info, sub)));
+        list.push(legacy_resource(info));
+        list.extend(info.subresources.iter().map(|sub| legacy_subresource(info, sub)));
     }
     let group_version = match resources.iter().find(|i| i.gvr.group == group && i.gvr.version == version) {
         Some(info) => info.gvr.api_version(),
@@ -104,13 +106,13 @@ pub fn resource_list(resources: &[&ResourceInfo], group: &str, version: &str) ->
     };
     let mut body = json!({"kind": "APIResourceList", "groupVersion": group_version, "resources": list});
     if !group.is_empty() {
-        // Upstream's core list is older than the field.
+        // Upstream's core list predates this field and omits it.
         body["apiVersion"] = "v1".into();
     }
     Some(body)
 }
 
-fn plain(info: &ResourceInfo) -> Value {
+fn legacy_resource(info: &ResourceInfo) -> Value {
     let mut body = json!({
         "name": info.gvr.resource,
         "singularName": info.singular,
@@ -130,7 +132,7 @@ fn plain(info: &ResourceInfo) -> Value {
     body
 }
 
-fn plain_subresource(info: &ResourceInfo, sub: &Subresource) -> Value {
+fn legacy_subresource(info: &ResourceInfo, sub: &Subresource) -> Value {
     let mut body = json!({
         "name": format!("{}/{}", info.gvr.resource, sub.name),
         "singularName": "",
@@ -138,28 +140,28 @@ fn plain_subresource(info: &ResourceInfo, sub: &Subresource) -> Value {
         "kind": sub.gvk.kind,
         "verbs": sub.verbs,
     });
-    if is_foreign(info, sub) {
+    if has_other_group_version(info, sub) {
         body["group"] = json!(sub.gvk.group);
         body["version"] = json!(sub.gvk.version);
     }
     body
 }
 
-fn is_foreign(info: &ResourceInfo, sub: &Subresource) -> bool {
+fn has_other_group_version(info: &ResourceInfo, sub: &Subresource) -> bool {
     sub.gvk.group != info.gvk.group || sub.gvk.version != info.gvk.version
 }
 
-/// Which of the two aggregated documents: `/api` shows the core group, `/apis` all others.
+/// Selects one of the two aggregated documents: `/api` lists the core group, and `/apis` lists all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Root {
+pub enum DiscoveryRoot {
     Api,
     Apis,
 }
 
-/// The aggregated document.
-pub fn aggregated(resources: &[&ResourceInfo], root: Root) -> Value {
+/// Returns the aggregated discovery document (`apidiscovery.k8s.io/v2`) for `root`.
+pub fn aggregated(resources: &[&ResourceInfo], root: DiscoveryRoot) -> Value {
     let groups = groups(resources);
-    let shown = groups.iter().filter(|(name, _)| name.is_empty() == (root == Root::Api));
+    let shown = groups.iter().filter(|(name, _)| name.is_empty() == (root == DiscoveryRoot::Api));
     let items: Vec<Value> = shown
         .map(|(name, versions)| {
             let versions: Vec<Value> =
@@ -184,15 +186,16 @@ pub fn aggregated_version(resources: &[&ResourceInfo], group: &str, version: &st
 }
 
 fn aggregated_resource(info: &ResourceInfo) -> Value {
-    // Built-in resources leave group and version out where they follow from the place; custom ones do not.
-    let says_all = info.message == kinds().custom();
-    let response_kind = |gvk: &Gvk, says_all: bool| {
-        let (group, version) = if says_all { (&*gvk.group, &*gvk.version) } else { ("", "") };
+    // Built-in resources omit the group and version if they equal those of the enclosing entry. Custom
+    // resources always include them.
+    let include_group_version = info.message == kinds().custom();
+    let response_kind = |gvk: &Gvk, include_group_version: bool| {
+        let (group, version) = if include_group_version { (&*gvk.group, &*gvk.version) } else { ("", "") };
         json!({"group": group, "version": version, "kind": gvk.kind})
     };
     let mut body = json!({
         "resource": info.gvr.resource,
-        "responseKind": response_kind(&info.gvk, says_all),
+        "responseKind": response_kind(&info.gvk, include_group_version),
         "scope": if info.namespaced { "Namespaced" } else { "Cluster" },
         "singularResource": info.singular,
         "verbs": info.verbs,
@@ -207,7 +210,7 @@ fn aggregated_resource(info: &ResourceInfo) -> Value {
         let subresources = info.subresources.iter().map(|sub| {
             json!({
                 "subresource": sub.name,
-                "responseKind": response_kind(&sub.gvk, says_all || is_foreign(info, sub)),
+                "responseKind": response_kind(&sub.gvk, include_group_version || has_other_group_version(info, sub)),
                 "verbs": sub.verbs,
             })
         });
@@ -238,19 +241,19 @@ mod tests {
             subresources: Vec::new(),
             collection: "example.com/widgets".into(),
             storage: Gvr::new("example.com", "v1beta1", "widgets"),
-            hashed: Some(Gvk::new("example.com", "v1beta1", "Widget")),
+            storage_hash_gvk: Some(Gvk::new("example.com", "v1beta1", "Widget")),
             message: kinds().custom(),
         }
     }
 
     #[test]
-    fn documents_say_what_upstreams_do() {
+    fn documents_match_upstream() {
         let all = built_in();
         let core = resource_list(&all, "", "v1").expect("the core group");
         let apps = resource_list(&all, "apps", "v1").expect("apps");
         let autoscaling = group(&all, "autoscaling").expect("autoscaling");
-        let aggregated = aggregated(&all, Root::Apis);
-        for (document, pointer, wanted) in [
+        let aggregated = aggregated(&all, DiscoveryRoot::Apis);
+        for (document, pointer, expected) in [
             (&core, "/groupVersion", json!("v1")),
             (&core, "/apiVersion", Value::Null),
             (&core, "/resources/0/name", json!("bindings")),
@@ -266,18 +269,18 @@ mod tests {
                 json!("autoscaling"),
             ),
         ] {
-            assert_eq!(document.pointer(pointer).cloned().unwrap_or_default(), wanted, "{pointer}");
+            assert_eq!(document.pointer(pointer).cloned().unwrap_or_default(), expected, "{pointer}");
         }
         assert_eq!(group(&all, "nobody"), None);
         assert_eq!(resource_list(&all, "apps", "v2"), None);
     }
 
     #[test]
-    fn custom_resources_come_last_and_say_their_group() {
+    fn custom_resources_come_last_and_include_their_group() {
         let custom = custom();
         let mut all = built_in();
         all.push(&custom);
-        let aggregated = aggregated(&all, Root::Apis);
+        let aggregated = aggregated(&all, DiscoveryRoot::Apis);
         let last = aggregated["items"].as_array().and_then(|items| items.last()).expect("groups");
         assert_eq!(last["metadata"]["name"], "example.com");
         let resource = &last["versions"][0]["resources"][0];

@@ -1,13 +1,14 @@
-//! Every built-in kind of Kubernetes 1.36, as data.
+//! Metadata for every built-in kind of Kubernetes 1.36.
 //!
-//! [`kinds`] is the whole table: resources (what URLs name and discovery shows) and messages (what the
-//! bodies are made of: JSON names, protobuf numbers, list types, merge keys). Start at [`Kinds::resource`]
-//! to go from a URL to a [`ResourceInfo`], and at [`Kinds::message`] to walk a body. The table is parsed
-//! once, from text under `data/` that `services/dev/tablegen` writes and git keeps.
+//! [`kinds`] returns the whole table. It holds resources (as named in URLs and listed by discovery) and
+//! messages (the schemas of bodies: JSON names, protobuf numbers, list types, merge keys). Use
+//! [`KindTable::resource`] to get from a URL to a [`ResourceInfo`], and [`KindTable::message`] to walk a
+//! body. The table is parsed once from the text files in `data/`, which `services/dev/tablegen` generates and
+//! which are checked in.
 //!
-//! Not here: what a kind *does* (strategies and hand-written defaults are `tenant-registry`'s), descriptions
-//! (`api-schema`), and custom resources, which come with their own [`ResourceInfo`] and share the functions
-//! that take one.
+//! Not here: the behavior of kinds (strategies and hand-written defaults are in `tenant-registry`),
+//! descriptions (`api-schema`), and custom resources, which have their own [`ResourceInfo`] and share the
+//! functions that take one.
 
 pub mod defaults;
 pub mod discovery;
@@ -15,6 +16,8 @@ mod load;
 mod resource;
 mod table;
 
-pub use load::{Kinds, kinds};
-pub use resource::{ResourceInfo, Scope, Subresource, Text};
-pub use table::{Cardinality, FieldInfo, FieldKind, ListType, Message, MessageId, Patch, Stated};
+pub use load::{KindTable, kinds};
+pub use resource::{ResourceInfo, ResourceScope, StaticStr, Subresource};
+pub use table::{
+    Cardinality, FieldInfo, FieldKind, ListType, MessageId, MessageInfo, OpenApiHints, PatchStrategy,
+};

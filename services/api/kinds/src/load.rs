@@ -1,7 +1,7 @@
-//! Reading the generated text into the table.
+//! Parses the generated text files into the kind table.
 //!
-//! The files of `data` are part of the program, so a line that makes no sense is a bug of ours and stops the
-//! process at its first use; a test reads them all.
+//! The files in `data` are embedded in the binary, so a malformed line is a bug and panics on first use. A
+//! test parses all of them.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -9,9 +9,10 @@ use std::sync::OnceLock;
 
 use api_machinery::{Gvk, Gvr};
 
-use crate::table::{Place, Stated};
+use crate::table::{FieldPosition, OpenApiHints};
 use crate::{
-    Cardinality, FieldInfo, FieldKind, ListType, Message, MessageId, Patch, ResourceInfo, Subresource,
+    Cardinality, FieldInfo, FieldKind, ListType, MessageId, MessageInfo, PatchStrategy, ResourceInfo,
+    Subresource,
 };
 
 const RESOURCES: &str = include_str!("../data/resources.txt");
@@ -20,73 +21,79 @@ const MESSAGES: &str = include_str!("../data/messages.txt");
 const OPTIONAL: &str = include_str!("../data/optional.txt");
 /// `MESSAGE FIELD=TYPE...`: see [`FieldInfo::go_type`].
 const NAMED: &str = include_str!("../data/named.txt");
-/// OpenAPI states a zero default for these too, but Go leaves them out when they are zero.
-const LEFT_OUT: &[(&str, &str)] = &[
+/// Fields that Go omits when they are zero, although OpenAPI declares a zero default for them.
+const OMITTED_WHEN_ZERO: &[(&str, &str)] = &[
     (".ScaleSpec", "replicas"),
     (".LocalObjectReference", "name"),
     (".localObjectReference", "name"),
     (".ReplicationControllerSpec", "minReadySeconds"),
 ];
 
-/// Everything built in.
+/// The table of all built-in resources and their message schemas.
+///
+/// There is one immutable instance per process, returned by [`kinds`]. Lookups by resource, kind or OpenAPI
+/// name use hash maps.
 #[derive(Debug)]
-pub struct Kinds {
+pub struct KindTable {
     resources: Vec<ResourceInfo>,
-    messages: Vec<Message>,
+    messages: Vec<MessageInfo>,
     by_gvr: HashMap<(&'static str, &'static str, &'static str), usize>,
     by_gvk: HashMap<(&'static str, &'static str, &'static str), usize>,
     by_name: HashMap<&'static str, MessageId>,
-    /// Kinds that are no resource of their own (lists, options, scale, reviews) have a message too.
+    /// Includes kinds that are not resources, such as lists, options, scale and reviews.
     kind_messages: HashMap<(&'static str, &'static str, &'static str), MessageId>,
     custom: MessageId,
 }
 
-/// The table, parsed at first use.
-pub fn kinds() -> &'static Kinds {
-    static KINDS: OnceLock<Kinds> = OnceLock::new();
-    KINDS.get_or_init(|| Kinds::parse([RESOURCES, MESSAGES, OPTIONAL, NAMED]))
+/// Returns the table of built-in kinds, which is parsed on first use.
+pub fn kinds() -> &'static KindTable {
+    static KINDS: OnceLock<KindTable> = OnceLock::new();
+    KINDS.get_or_init(|| KindTable::parse([RESOURCES, MESSAGES, OPTIONAL, NAMED]))
 }
 
-impl Kinds {
+impl KindTable {
     pub fn resource(&self, gvr: &Gvr) -> Option<&ResourceInfo> {
         self.find(&gvr.group, &gvr.version, &gvr.resource)
     }
-    /// [`Kinds::resource`] for parts of a URL that are not put together yet.
+    /// Like [`KindTable::resource`], but takes the URL segments separately.
     pub fn find(&self, group: &str, version: &str, resource: &str) -> Option<&ResourceInfo> {
         self.by_gvr.get(&(group, version, resource)).map(|&at| &self.resources[at])
     }
-    /// The resource whose objects have this kind. Kinds that only bodies of subresources have (`Scale`,
-    /// `Eviction`, `DeleteOptions`) are no resource: see [`Kinds::kind_message`].
+    /// Returns the resource whose objects have this kind. Kinds that occur only in subresource or option
+    /// bodies (`Scale`, `Eviction`, `DeleteOptions`) are not resources; use [`KindTable::kind_message`] for
+    /// them.
     pub fn by_kind(&self, gvk: &Gvk) -> Option<&ResourceInfo> {
         let key: (&str, &str, &str) = (&gvk.group, &gvk.version, &gvk.kind);
         self.by_gvk.get(&key).map(|&at| &self.resources[at])
     }
-    /// Every resource in every version, in the order discovery shows groups and resources.
+    /// Returns every resource in every version, in discovery order.
     pub fn resources(&self) -> &[ResourceInfo] {
         &self.resources
     }
-    /// Groups in discovery's order, the core group (`""`) first, each with its versions, preferred first.
+    /// Returns the groups in discovery order, starting with the core group (`""`). Each has its versions,
+    /// preferred version first.
     pub fn groups(&self) -> Vec<(&str, Vec<&str>)> {
         let all: Vec<&ResourceInfo> = self.resources.iter().collect();
         crate::discovery::groups(&all)
     }
-    /// The resource in the version it is stored in.
+    /// Returns the storage version of `resource`.
     pub fn stored(&self, resource: &ResourceInfo) -> Option<&ResourceInfo> {
         self.resource(&resource.storage)
     }
 
-    pub fn message(&self, id: MessageId) -> &Message {
+    pub fn message(&self, id: MessageId) -> &MessageInfo {
         &self.messages[usize::from(id.0)]
     }
-    pub fn messages(&self) -> &[Message] {
+    pub fn messages(&self) -> &[MessageInfo] {
         &self.messages
     }
-    /// By OpenAPI name: `io.k8s.api.core.v1.PodSpec`.
-    pub fn message_named(&self, name: &str) -> Option<&Message> {
+    /// Looks up a message by its OpenAPI name, such as `io.k8s.api.core.v1.PodSpec`.
+    pub fn message_named(&self, name: &str) -> Option<&MessageInfo> {
         self.by_name.get(name).map(|&id| self.message(id))
     }
-    /// The shape of any kind the server speaks, be it a resource or not: `PodList`, `Scale`, `Status`.
-    pub fn kind_message(&self, gvk: &Gvk) -> Option<&Message> {
+    /// Returns the schema of any built-in kind, including those that are not resources: `PodList`, `Scale`,
+    /// `Status`.
+    pub fn kind_message(&self, gvk: &Gvk) -> Option<&MessageInfo> {
         let key: (&str, &str, &str) = (&gvk.group, &gvk.version, &gvk.kind);
         // These two exist in every group, those of custom resources included.
         let everywhere = matches!(&*gvk.kind, "DeleteOptions" | "WatchEvent");
@@ -94,19 +101,21 @@ impl Kinds {
         let found = found.or_else(|| self.kind_messages.get(&("", "v1", key.2)).filter(|_| everywhere));
         found.map(|&id| self.message(id))
     }
-    /// The texts the table was read from, resources and messages: for hashes of what is made from it.
+    /// Returns the source texts of the resources and messages, for computing hashes of documents derived from
+    /// them.
     pub fn sources(&self) -> (&'static str, &'static str) {
         (RESOURCES, MESSAGES)
     }
-    /// The shell of custom resources: `apiVersion`, `kind`, `metadata`, and anything else.
+    /// Returns the generic schema of custom resources: `apiVersion`, `kind`, `metadata` and arbitrary other
+    /// fields.
     pub fn custom(&self) -> MessageId {
         self.custom
     }
 
-    fn parse([resources, messages, optional, named]: [&'static str; 4]) -> Kinds {
-        let mut messages = Messages::parse(messages);
-        messages.tell_optional(optional);
-        messages.tell_names(named);
+    fn parse([resources, messages, optional, named]: [&'static str; 4]) -> KindTable {
+        let mut messages = MessageTable::parse(messages);
+        messages.load_optional(optional);
+        messages.load_go_types(named);
         let by_name = messages.by_name;
         let kind_messages = messages.kinds;
         let messages = messages.list;
@@ -115,7 +124,7 @@ impl Kinds {
             match line.strip_prefix(' ') {
                 None => list.push(parse_resource(line, &by_name)),
                 Some(line) => {
-                    let parent = list.last_mut().unwrap_or_else(|| bad(line));
+                    let parent = list.last_mut().unwrap_or_else(|| malformed_line(line));
                     parent.subresources.push(parse_subresource(line));
                 }
             }
@@ -134,17 +143,17 @@ impl Kinds {
             );
         }
         let custom = by_name["dev.roadstead.CustomResource"];
-        Kinds { resources: list, messages, by_gvr, by_gvk, by_name, kind_messages, custom }
+        KindTable { resources: list, messages, by_gvr, by_gvk, by_name, kind_messages, custom }
     }
 }
 
-/// Lines that say something.
+/// Returns the lines that are neither empty nor comments.
 fn lines(text: &'static str) -> impl Iterator<Item = &'static str> {
     text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// The generated files are part of the program: see the module's first lines.
-fn bad(line: &str) -> ! {
+/// Panics. The generated files are embedded in the binary, so a malformed line is a bug.
+fn malformed_line(line: &str) -> ! {
     panic!("generated table: cannot read {line:?}")
 }
 
@@ -152,17 +161,17 @@ fn bad(line: &str) -> ! {
 fn borrowed(text: Cow<'static, str>) -> &'static str {
     match text {
         Cow::Borrowed(text) => text,
-        Cow::Owned(text) => bad(&text),
+        Cow::Owned(text) => malformed_line(&text),
     }
 }
 
 /// `PLURAL KIND GROUP/VERSION MESSAGE n|c key=value...`
 fn parse_resource(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -> ResourceInfo {
-    let mut words = line.split(' ');
-    let mut word = || words.next().unwrap_or_else(|| bad(line));
+    let mut tokens = line.split(' ');
+    let mut word = || tokens.next().unwrap_or_else(|| malformed_line(line));
     let (plural, kind) = (word(), word());
-    let (group, version) = word().split_once('/').unwrap_or_else(|| bad(line));
-    let message = *by_name.get(word()).unwrap_or_else(|| bad(line));
+    let (group, version) = word().split_once('/').unwrap_or_else(|| malformed_line(line));
+    let message = *by_name.get(word()).unwrap_or_else(|| malformed_line(line));
     let namespaced = word() == "n";
     let gvr = Gvr::new(group, version, plural);
     let mut resource = ResourceInfo {
@@ -177,24 +186,24 @@ fn parse_resource(line: &'static str, by_name: &HashMap<&'static str, MessageId>
         verbs: Vec::new(),
         subresources: Vec::new(),
         collection: Cow::Borrowed(plural),
-        hashed: None,
+        storage_hash_gvk: None,
         message,
     };
-    for word in words {
-        match word.split_once('=').unwrap_or_else(|| bad(line)) {
+    for word in tokens {
+        match word.split_once('=').unwrap_or_else(|| malformed_line(line)) {
             ("singular", name) => resource.singular = Cow::Borrowed(name),
             ("verbs", names) => resource.verbs = split(names),
             ("short", names) => resource.short_names = split(names),
             ("categories", names) => resource.categories = split(names),
             ("storage", at) => {
-                let (group, version) = at.split_once('/').unwrap_or_else(|| bad(line));
+                let (group, version) = at.split_once('/').unwrap_or_else(|| malformed_line(line));
                 resource.storage = Gvr::new(group, version, plural);
             }
             ("hash", at) => {
-                let (group, version) = at.split_once('/').unwrap_or_else(|| bad(line));
-                resource.hashed = Some(Gvk::new(group, version, kind));
+                let (group, version) = at.split_once('/').unwrap_or_else(|| malformed_line(line));
+                resource.storage_hash_gvk = Some(Gvk::new(group, version, kind));
             }
-            _ => bad(line),
+            _ => malformed_line(line),
         }
     }
     resource
@@ -202,9 +211,9 @@ fn parse_resource(line: &'static str, by_name: &HashMap<&'static str, MessageId>
 
 /// ` NAME KIND GROUP/VERSION verbs`
 fn parse_subresource(line: &'static str) -> Subresource {
-    let words: Vec<&'static str> = line.split(' ').collect();
-    let [name, kind, at, verbs] = words[..] else { bad(line) };
-    let (group, version) = at.split_once('/').unwrap_or_else(|| bad(line));
+    let tokens: Vec<&'static str> = line.split(' ').collect();
+    let [name, kind, at, verbs] = tokens[..] else { malformed_line(line) };
+    let (group, version) = at.split_once('/').unwrap_or_else(|| malformed_line(line));
     Subresource { name: Cow::Borrowed(name), gvk: Gvk::new(group, version, kind), verbs: split(verbs) }
 }
 
@@ -212,54 +221,54 @@ fn split(names: &'static str) -> Vec<Cow<'static, str>> {
     names.split(',').filter(|name| !name.is_empty()).map(Cow::Borrowed).collect()
 }
 
-struct Messages {
-    list: Vec<Message>,
+struct MessageTable {
+    list: Vec<MessageInfo>,
     by_name: HashMap<&'static str, MessageId>,
     kinds: HashMap<(&'static str, &'static str, &'static str), MessageId>,
 }
 
-impl Messages {
-    fn parse(text: &'static str) -> Messages {
-        // Fields name messages that come later: number them first.
+impl MessageTable {
+    fn parse(text: &'static str) -> MessageTable {
+        // Fields can refer to messages that are defined later, so assign all IDs first.
         let mut by_name: HashMap<&'static str, MessageId> = HashMap::new();
         for line in lines(text).filter(|line| !line.starts_with(' ')) {
             let name = line.split(' ').next().unwrap_or(line);
-            let id = u16::try_from(by_name.len()).unwrap_or_else(|_| bad(line));
+            let id = u16::try_from(by_name.len()).unwrap_or_else(|_| malformed_line(line));
             by_name.insert(name, MessageId(id));
         }
-        let mut list: Vec<Message> = Vec::with_capacity(by_name.len());
+        let mut list: Vec<MessageInfo> = Vec::with_capacity(by_name.len());
         let mut kinds = HashMap::new();
         for line in lines(text) {
             if let Some(line) = line.strip_prefix(' ') {
-                let message = list.last_mut().unwrap_or_else(|| bad(line));
+                let message = list.last_mut().unwrap_or_else(|| malformed_line(line));
                 message.fields.push(parse_field(line, &by_name));
                 continue;
             }
-            let mut words = line.split(' ');
-            let name = words.next().unwrap_or_else(|| bad(line));
+            let mut tokens = line.split(' ');
+            let name = tokens.next().unwrap_or_else(|| malformed_line(line));
             let id = by_name[name];
-            let mut message = Message {
+            let mut message = MessageInfo {
                 id,
                 name,
                 fields: Vec::new(),
                 map_atomic: false,
-                open: false,
+                preserves_unknown_fields: false,
                 kinds: Vec::new(),
                 unions: Vec::new(),
                 by_json: HashMap::new(),
                 json_order: Vec::new(),
             };
-            for word in words {
+            for word in tokens {
                 match word {
                     "atomic" => message.map_atomic = true,
-                    "open" => message.open = true,
+                    "open" => message.preserves_unknown_fields = true,
                     word if word.starts_with("union=") => {
                         let union = serde_json::from_str(&word["union=".len()..]);
-                        message.unions.push(union.unwrap_or_else(|_| bad(line)));
+                        message.unions.push(union.unwrap_or_else(|_| malformed_line(line)));
                     }
                     kind => {
                         let parts: Vec<&'static str> = kind.split('/').collect();
-                        let [group, version, kind] = parts[..] else { bad(line) };
+                        let [group, version, kind] = parts[..] else { malformed_line(line) };
                         kinds.insert((group, version, kind), id);
                         message.kinds.push(Gvk::new(group, version, kind));
                     }
@@ -269,59 +278,64 @@ impl Messages {
         }
         for at in 0..list.len() {
             let mut found = Vec::new();
-            places(&list[at], &list, &mut found);
-            list[at].json_order = found.iter().map(|(_, place)| *place).collect();
+            collect_positions(&list[at], &list, &mut found);
+            list[at].json_order = found.iter().map(|(_, position)| *position).collect();
             list[at].by_json = found.into_iter().collect();
         }
-        Messages { list, by_name, kinds }
+        MessageTable { list, by_name, kinds }
     }
 
-    /// Calls `tell` with each field that `text` names, and what it says of it.
-    fn tell(&mut self, text: &'static str, tell: impl Fn(&mut FieldInfo, &'static str)) {
+    /// Calls `apply` with each field that `text` names and the value given for it.
+    fn annotate_fields(&mut self, text: &'static str, apply: impl Fn(&mut FieldInfo, &'static str)) {
         for line in lines(text) {
-            let (message, fields) = line.split_once(' ').unwrap_or_else(|| bad(line));
-            let Some(&MessageId(at)) = self.by_name.get(message) else { bad(line) };
-            for said in fields.split(' ') {
-                let (name, said) = said.split_once('=').unwrap_or((said, ""));
+            let (message, fields) = line.split_once(' ').unwrap_or_else(|| malformed_line(line));
+            let Some(&MessageId(at)) = self.by_name.get(message) else { malformed_line(line) };
+            for entry in fields.split(' ') {
+                let (name, entry) = entry.split_once('=').unwrap_or((entry, ""));
                 let mut fields = self.list[usize::from(at)].fields.iter_mut();
-                tell(fields.find(|field| field.json == name).unwrap_or_else(|| bad(line)), said);
+                apply(fields.find(|field| field.json == name).unwrap_or_else(|| malformed_line(line)), entry);
             }
         }
     }
 
-    fn tell_names(&mut self, text: &'static str) {
-        self.tell(text, |field, name| field.go_type = Some(name));
+    fn load_go_types(&mut self, text: &'static str) {
+        self.annotate_fields(text, |field, name| field.go_type = Some(name));
     }
 
-    /// Says of each field what becomes of its zero value.
-    fn tell_optional(&mut self, text: &'static str) {
-        self.tell(text, |field, _| field.optional = true);
+    /// Sets `optional` and `always_serialized` for each field, which determine how its zero value is treated.
+    fn load_optional(&mut self, text: &'static str) {
+        self.annotate_fields(text, |field, _| field.optional = true);
         for message in &mut self.list {
             for field in &mut message.fields {
-                let left_out =
-                    LEFT_OUT.iter().any(|(of, name)| message.name.ends_with(of) && field.json == *name);
-                field.always = field.stated.zero_default.is_some() && !left_out;
+                let omitted = OMITTED_WHEN_ZERO
+                    .iter()
+                    .any(|(of, name)| message.name.ends_with(of) && field.json == *name);
+                field.always_serialized = field.openapi_hints.zero_default.is_some() && !omitted;
             }
         }
     }
 }
 
-/// Where each field with a JSON name is, inline messages flattened.
-fn places(message: &Message, all: &[Message], found: &mut Vec<(&'static str, Place)>) {
+/// Collects the position of each field that has a JSON name, flattening inline messages.
+fn collect_positions(
+    message: &MessageInfo,
+    all: &[MessageInfo],
+    found: &mut Vec<(&'static str, FieldPosition)>,
+) {
     for (at, field) in (0u16..).zip(&message.fields) {
         match field.kind {
-            FieldKind::Message(id) if field.inline => places(&all[usize::from(id.0)], all, found),
-            _ => found.push((field.json, Place { message: message.id, field: at })),
+            FieldKind::Message(id) if field.inline => collect_positions(&all[usize::from(id.0)], all, found),
+            _ => found.push((field.json, FieldPosition { message: message.id, field: at })),
         }
     }
 }
 
 /// `JSON NUMBER TYPE flags...`, where JSON is `-` for an inline field and TYPE may begin with `[]` or `{}`.
 fn parse_field(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -> FieldInfo {
-    let mut words = line.split(' ');
-    let mut word = || words.next().unwrap_or_else(|| bad(line));
+    let mut tokens = line.split(' ');
+    let mut word = || tokens.next().unwrap_or_else(|| malformed_line(line));
     let json = word();
-    let number = word().parse().unwrap_or_else(|_| bad(line));
+    let number = word().parse().unwrap_or_else(|_| malformed_line(line));
     let typ = word();
     let (cardinality, typ) = if let Some(item) = typ.strip_prefix("[]") {
         (Cardinality::List, item)
@@ -349,7 +363,7 @@ fn parse_field(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -
         "schema-or-array" => FieldKind::SchemaOrArray,
         "schema-or-bool" => FieldKind::SchemaOrBool,
         "schema-or-strings" => FieldKind::SchemaOrStrings,
-        name => FieldKind::Message(*by_name.get(name).unwrap_or_else(|| bad(line))),
+        name => FieldKind::Message(*by_name.get(name).unwrap_or_else(|| malformed_line(line))),
     };
     let mut field = FieldInfo {
         inline: json == "-",
@@ -360,20 +374,20 @@ fn parse_field(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -
         list_type: ListType::Atomic,
         map_atomic: false,
         map_granular: false,
-        patch: Patch::default(),
+        patch: PatchStrategy::default(),
         default: None,
         required: false,
         optional: false,
-        always: false,
+        always_serialized: false,
         go_type: None,
-        stated: Stated::default(),
+        openapi_hints: OpenApiHints::default(),
     };
-    for word in words {
+    for word in tokens {
         match word.split_once('=').unwrap_or((word, "")) {
             ("required", _) => field.required = true,
             ("atomic", _) => field.map_atomic = true,
             ("granular", _) => field.map_granular = true,
-            ("list-atomic", _) => field.stated.atomic = true,
+            ("list-atomic", _) => field.openapi_hints.atomic = true,
             ("set", _) => field.list_type = ListType::Set,
             ("keys", keys) => field.list_type = ListType::Map { keys: keys.split(',').collect() },
             ("merge", "") => field.patch.merge = true,
@@ -385,19 +399,20 @@ fn parse_field(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -
             ("retain-keys", _) => field.patch.retain_keys = true,
             ("key", key) => field.patch.merge_key = Some(key),
             ("default", value) => {
-                let value: serde_json::Value = serde_json::from_str(value).unwrap_or_else(|_| bad(line));
+                let value: serde_json::Value =
+                    serde_json::from_str(value).unwrap_or_else(|_| malformed_line(line));
                 match is_zero(&value) {
-                    true => field.stated.zero_default = Some(value),
+                    true => field.openapi_hints.zero_default = Some(value),
                     false => field.default = Some(value),
                 }
             }
-            _ => bad(line),
+            _ => malformed_line(line),
         }
     }
     field
 }
 
-/// What Go leaves out anyway, so that nobody has to fill it in.
+/// Returns true for a Go zero value. Go omits these anyway, so they need no defaulting.
 fn is_zero(value: &serde_json::Value) -> bool {
     match value {
         serde_json::Value::String(text) => text.is_empty(),
@@ -414,8 +429,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_generated_table_says_what_upstream_says() {
-        for (message, field, wanted) in [
+    fn generated_table_matches_upstream() {
+        for (message, field, expected) in [
             ("core.v1.Pod", "spec", "2 Message One"),
             ("core.v1.Pod", "apiVersion", "0 String One"),
             ("core.v1.PodSpec", "containers", "2 Message List map[name] merge(name) required"),
@@ -433,8 +448,8 @@ mod tests {
             ("apps.v1.DeploymentSpec", "strategy", "4 Message One retain-keys"),
         ] {
             let message = kinds().message_named(&format!("io.k8s.api.{message}")).expect(message);
-            let got = describe(message.field(field).expect(field));
-            assert_eq!(got, wanted, "{} {field}", message.name);
+            let actual = describe(message.field(field).expect(field));
+            assert_eq!(actual, expected, "{} {field}", message.name);
         }
     }
 
@@ -465,8 +480,8 @@ mod tests {
     }
 
     #[test]
-    fn resources_are_where_clients_look() {
-        for (gvr, wanted) in [
+    fn finds_resources_by_gvr_and_kind() {
+        for (gvr, expected) in [
             (Gvr::core("pods"), "Pod pods v1 n 10"),
             (Gvr::core("nodes"), "Node nodes v1 c 2"),
             (Gvr::new("apps", "v1", "deployments"), "Deployment deployments apps/v1 n 2"),
@@ -478,34 +493,34 @@ mod tests {
         ] {
             let found = kinds().resource(&gvr).expect("a built-in resource");
             let scope = if found.namespaced { "n" } else { "c" };
-            let got = format!(
+            let actual = format!(
                 "{} {} {} {scope} {}",
                 found.gvk.kind,
                 found.collection,
                 found.storage.api_version(),
                 found.subresources.len()
             );
-            assert_eq!(got, wanted);
+            assert_eq!(actual, expected);
             assert_eq!(kinds().by_kind(&found.gvk).map(|found| &found.gvr), Some(&gvr));
             assert!(kinds().stored(found).is_some());
         }
     }
 
     #[test]
-    fn options_of_any_group_are_understood() {
-        for (gvk, wanted) in [
+    fn finds_messages_for_kinds_that_are_not_resources() {
+        for (gvk, expected) in [
             (Gvk::new("example.com", "v1", "DeleteOptions"), Some("DeleteOptions")),
             (Gvk::new("", "v1", "PodList"), Some("PodList")),
             (Gvk::new("autoscaling", "v1", "Scale"), Some("Scale")),
             (Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"), Some("PartialObjectMetadata")),
             (Gvk::new("example.com", "v1", "Pod"), None),
         ] {
-            assert_eq!(kinds().kind_message(&gvk).map(Message::short_name), wanted, "{gvk}");
+            assert_eq!(kinds().kind_message(&gvk).map(MessageInfo::short_name), expected, "{gvk}");
         }
     }
 
     #[test]
-    fn every_body_can_be_walked() {
+    fn every_resource_and_subresource_has_a_message() {
         for resource in kinds().resources() {
             let message = kinds().message(resource.message);
             assert!(message.json_fields().count() > 0, "{}", message.name);

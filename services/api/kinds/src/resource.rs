@@ -1,4 +1,4 @@
-//! What the API serves: resources and their subresources.
+//! Metadata of the resources and subresources that the API serves.
 
 use std::borrow::Cow;
 
@@ -6,48 +6,52 @@ use api_machinery::{Gvk, Gvr};
 
 use crate::MessageId;
 
-/// Borrowed for what is built in, owned for custom resources.
-pub type Text = Cow<'static, str>;
+/// A string that is borrowed for built-in resources and owned for custom resources.
+pub type StaticStr = Cow<'static, str>;
 
-/// One resource in one version.
+/// Metadata of one resource in one API version: names, scope, verbs, subresources and storage location.
+///
+/// Built-in resources come from [`crate::kinds`]. Custom resources get one value for each served version of
+/// their CustomResourceDefinition.
 #[derive(Debug, Clone)]
 pub struct ResourceInfo {
     pub gvr: Gvr,
-    /// Kind of its objects.
+    /// The kind of the resource's objects.
     pub gvk: Gvk,
-    /// Kind of a list of them where it is not `<Kind>List`, as a custom resource may have it; else empty.
-    pub list_kind: Text,
-    pub singular: Text,
-    pub short_names: Vec<Text>,
-    pub categories: Vec<Text>,
+    /// The list kind if it differs from `<Kind>List`, which is possible for custom resources. Otherwise
+    /// empty.
+    pub list_kind: StaticStr,
+    pub singular: StaticStr,
+    pub short_names: Vec<StaticStr>,
+    pub categories: Vec<StaticStr>,
     pub namespaced: bool,
-    pub verbs: Vec<Text>,
+    pub verbs: Vec<StaticStr>,
     pub subresources: Vec<Subresource>,
-    /// Where the store keeps it. The plural for what is built in, `<group>/<plural>` for custom resources.
-    /// Versions of one resource share it, and so do both faces of events.
-    pub collection: Text,
-    /// The version its bodies are stored in. Differs from `gvr` in version, and for events in group.
+    /// The store collection: the plural name for built-in resources, `<group>/<plural>` for custom resources.
+    /// All versions of a resource share it, as do the two Event APIs.
+    pub collection: StaticStr,
+    /// The storage version. It can differ from `gvr` in version and, for Events, in group.
     pub storage: Gvr,
-    /// What `storageVersionHash` is made of; `None` for what is never stored (reviews, bindings). Upstream
-    /// stores a few kinds in an older version than we do, and clients compare the hash.
-    pub hashed: Option<Gvk>,
-    /// The shape of its bodies; [`crate::Kinds::custom`] for custom resources.
+    /// The input of `storageVersionHash`, or `None` for resources that are never stored (reviews, bindings).
+    /// Upstream stores a few kinds in an older version than we do, and clients compare the hash.
+    pub storage_hash_gvk: Option<Gvk>,
+    /// The schema of the resource's bodies; [`crate::KindTable::custom`] for custom resources.
     pub message: MessageId,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub enum ResourceScope {
     Cluster,
     Namespaced,
 }
 
-/// `pods/exec`, `deployments/scale`.
+/// A subresource, such as `pods/exec` or `deployments/scale`.
 #[derive(Debug, Clone)]
 pub struct Subresource {
-    pub name: Text,
-    /// Kind of the body it takes and gives.
+    pub name: StaticStr,
+    /// The kind of its request and response bodies.
     pub gvk: Gvk,
-    pub verbs: Vec<Text>,
+    pub verbs: Vec<StaticStr>,
 }
 
 impl ResourceInfo {
@@ -57,12 +61,12 @@ impl ResourceInfo {
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|one| one.name == name)
     }
-    pub fn scope(&self) -> Scope {
-        if self.namespaced { Scope::Namespaced } else { Scope::Cluster }
+    pub fn scope(&self) -> ResourceScope {
+        if self.namespaced { ResourceScope::Namespaced } else { ResourceScope::Cluster }
     }
-    /// Whether deleting answers with the object as it was, as upstream does for a few resources, and not with
-    /// a `Status`.
-    pub fn answers_with_deleted(&self) -> bool {
+    /// Returns true if a delete responds with the deleted object instead of a `Status` (`ReturnDeletedObject`
+    /// upstream).
+    pub fn returns_deleted_object(&self) -> bool {
         match &*self.gvr.group {
             "" => [
                 "persistentvolumeclaims",
@@ -79,17 +83,17 @@ impl ResourceInfo {
             _ => false,
         }
     }
-    /// `PodList`
+    /// Returns the list kind, such as `PodList`.
     pub fn list_kind(&self) -> String {
         if self.list_kind.is_empty() { format!("{}List", self.gvk.kind) } else { self.list_kind.to_string() }
     }
-    /// Comes from a CustomResourceDefinition of the cluster's, not from the table.
+    /// Returns true if the resource is defined by a CustomResourceDefinition.
     pub fn is_custom(&self) -> bool {
         self.message == crate::kinds().custom()
     }
-    /// The storage hash discovery shows, so that clients notice when a stored version moves.
+    /// Returns the hash that discovery publishes so that clients can detect a change of storage version.
     pub fn storage_version_hash(&self) -> Option<String> {
-        self.hashed.as_ref().map(crate::discovery::storage_version_hash)
+        self.storage_hash_gvk.as_ref().map(crate::discovery::storage_version_hash)
     }
 }
 

@@ -1,53 +1,54 @@
-//! The shape of bodies: messages and their fields.
+//! Schemas of API bodies: messages and their fields.
 
 use std::collections::HashMap;
 
 use api_machinery::Gvk;
 use serde_json::Value;
 
-/// Names one [`Message`]; look it up with [`crate::Kinds::message`].
+/// Identifies a [`MessageInfo`]. Look it up with [`crate::KindTable::message`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId(pub(crate) u16);
 
-/// One struct of the API.
+/// The schema of one API struct, such as `PodSpec`. It describes both the JSON and the protobuf encoding.
 #[derive(Debug)]
-pub struct Message {
+pub struct MessageInfo {
     pub id: MessageId,
     /// Its name in OpenAPI: `io.k8s.api.core.v1.PodSpec`.
     pub name: &'static str,
-    /// As protobuf has them. An *inline* field (see [`FieldInfo::inline`]) has no JSON name of its own;
-    /// [`Message::json_fields`] is the JSON view.
+    /// The fields in protobuf layout. An inline field (see [`FieldInfo::inline`]) has no JSON name of its
+    /// own; use [`MessageInfo::json_fields`] for the JSON layout.
     pub fields: Vec<FieldInfo>,
     /// `x-kubernetes-map-type: atomic` on the struct: server-side apply owns it as a whole.
     pub map_atomic: bool,
-    /// Fields not listed here are kept, not refused: the outer shell of custom resources.
-    pub open: bool,
-    /// The kinds this is the body of.
+    /// True if unlisted fields are preserved instead of rejected, as at the top level of custom resources.
+    pub preserves_unknown_fields: bool,
+    /// The kinds that have this message as their body.
     pub kinds: Vec<Gvk>,
     /// `x-kubernetes-unions`, as OpenAPI shows them.
     pub unions: Vec<Value>,
-    pub(crate) by_json: HashMap<&'static str, Place>,
-    pub(crate) json_order: Vec<Place>,
+    pub(crate) by_json: HashMap<&'static str, FieldPosition>,
+    pub(crate) json_order: Vec<FieldPosition>,
 }
 
-/// Where a field is: in the message itself or in one it flattens.
+/// The position of a field, either in the message itself or in a message that it inlines.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct FieldPosition {
     pub message: MessageId,
     pub field: u16,
 }
 
-impl Message {
+impl MessageInfo {
     /// The field with this JSON name, found through inline messages too.
     pub fn field(&self, json: &str) -> Option<&'static FieldInfo> {
-        let place = self.by_json.get(json)?;
-        crate::kinds().message(place.message).fields.get(usize::from(place.field))
+        let position = self.by_json.get(json)?;
+        crate::kinds().message(position.message).fields.get(usize::from(position.field))
     }
-    /// What Go calls the struct that this field is flattened out of; `None` for a field of the message's own.
+    /// Returns the Go name of the embedded struct that declares this field, or `None` if the message declares
+    /// it directly.
     pub fn embedded(&self, json: &str) -> Option<String> {
-        let place = self.by_json.get(json).filter(|place| place.message != self.id)?;
-        let name = crate::kinds().message(place.message).short_name();
-        // The only one that protobuf calls otherwise.
+        let position = self.by_json.get(json).filter(|position| position.message != self.id)?;
+        let name = crate::kinds().message(position.message).short_name();
+        // The only struct whose protobuf name differs from its Go name.
         let name = if name == "handler" { "ProbeHandler" } else { name };
         let (first, rest) = name.split_at(1);
         Some(first.to_uppercase() + rest)
@@ -55,55 +56,56 @@ impl Message {
     /// Every field that has a JSON name, inline ones flattened.
     pub fn json_fields(&self) -> impl Iterator<Item = &'static FieldInfo> + use<> {
         let kinds = crate::kinds();
-        let places = &kinds.message(self.id).json_order;
-        places.iter().map(|place| &kinds.message(place.message).fields[usize::from(place.field)])
+        let positions = &kinds.message(self.id).json_order;
+        positions.iter().map(|position| &kinds.message(position.message).fields[usize::from(position.field)])
     }
-    /// The field with this protobuf number; 0 is nobody's.
+    /// Returns the field with this protobuf number. The number 0 matches no field.
     pub fn by_number(&self, number: u32) -> Option<&FieldInfo> {
         self.fields.iter().find(|field| field.number == number && number != 0)
     }
-    /// `PodSpec`
+    /// Returns the name without its package, such as `PodSpec`.
     pub fn short_name(&self) -> &'static str {
         self.name.rsplit('.').next().unwrap_or(self.name)
     }
 }
 
+/// The schema of one field: its names, type, default and merge behavior.
 #[derive(Debug)]
 pub struct FieldInfo {
-    /// Empty for an inline field.
+    /// The JSON name. Empty for an inline field.
     pub json: &'static str,
-    /// Protobuf field number; 0 where none is known (the field then travels in JSON only).
+    /// The protobuf field number, or 0 if none is known (the field is then encoded only in JSON).
     pub number: u32,
-    /// Of one element, for lists and maps.
+    /// The field's type, or the element type for lists and maps.
     pub kind: FieldKind,
     pub cardinality: Cardinality,
     /// How server-side apply merges a list. `Atomic` for everything that is not a list.
     pub list_type: ListType,
     /// A map or struct that server-side apply owns as a whole.
     pub map_atomic: bool,
-    /// The opposite, said of this one use of a struct that is atomic elsewhere.
+    /// Overrides atomicity for this field, whose struct type is atomic elsewhere.
     pub map_granular: bool,
-    /// How strategic merge treats it.
-    pub patch: Patch,
-    /// OpenAPI's default. Only meaningful ones: zero values are left out.
+    /// The strategic merge patch behavior.
+    pub patch: PatchStrategy,
+    /// The OpenAPI default, unless it is the zero value.
     pub default: Option<Value>,
     pub required: bool,
-    /// A scalar that can tell zero from absent: a pointer in Go. Any other scalar is absent when it is zero,
-    /// unless it is [always there](FieldInfo::always).
+    /// True for a scalar that distinguishes zero from absent (a pointer in Go). Any other scalar is omitted
+    /// when it is zero, unless it is [always serialized](FieldInfo::always_serialized).
     pub optional: bool,
-    /// Encoded even when it is zero: what Go writes without `omitempty`, and structs that are no pointers.
-    pub always: bool,
-    /// A message of its own in protobuf, flattened into its parent in JSON.
+    /// True if the field is encoded even when zero: Go fields without `omitempty`, and non-pointer structs.
+    pub always_serialized: bool,
+    /// True if the field is a nested message in protobuf but is flattened into its parent in JSON.
     pub inline: bool,
-    /// What Go calls the field's type, where that has a name and is no struct: `v1.ResourceList`. Errors say it.
+    /// The Go type name for named non-struct types, such as `v1.ResourceList`. Used in error messages.
     pub go_type: Option<&'static str>,
-    /// What OpenAPI states although nothing follows from it.
-    pub stated: Stated,
+    /// OpenAPI annotations that have no effect on behavior.
+    pub openapi_hints: OpenApiHints,
 }
 
 impl FieldInfo {
-    /// Whether this value says no more than that the field is absent.
-    pub fn says_nothing(&self, value: &Value) -> bool {
+    /// Returns true if `value` is equivalent to omitting the field.
+    pub fn is_unset_value(&self, value: &Value) -> bool {
         !self.optional
             && match self.kind {
                 FieldKind::String | FieldKind::Bytes => value == "",
@@ -116,12 +118,12 @@ impl FieldInfo {
     }
 }
 
-/// Details that only matter for showing the same OpenAPI documents as upstream.
+/// Details that are needed only to serve the same OpenAPI documents as upstream.
 #[derive(Debug, Clone, Default)]
-pub struct Stated {
-    /// `x-kubernetes-list-type: atomic` said aloud.
+pub struct OpenApiHints {
+    /// True if `x-kubernetes-list-type: atomic` is declared explicitly.
     pub atomic: bool,
-    /// A default that is the zero value anyway.
+    /// A declared default that equals the zero value.
     pub zero_default: Option<Value>,
 }
 
@@ -149,7 +151,7 @@ pub enum FieldKind {
     FieldsV1,
     /// Any JSON (`apiextensions.JSON`): a message with raw bytes in protobuf.
     Json,
-    /// A list of strings in a message of its own in protobuf (`ExtraValue`, `items = 1`): the values of a map.
+    /// A list of strings that protobuf wraps in a message (`ExtraValue`, `items = 1`). Used for map values.
     Strings,
     /// `JSONSchemaPropsOrArray`; protobuf: `schema = 1`, `jSONSchemas = 2`.
     SchemaOrArray,
@@ -172,7 +174,7 @@ pub enum Cardinality {
 pub enum ListType {
     Atomic,
     Set,
-    /// Items are objects; these fields of an item say which it is.
+    /// Items are objects, identified by these key fields.
     Map {
         keys: Vec<&'static str>,
     },
@@ -181,7 +183,7 @@ pub enum ListType {
 /// `x-kubernetes-patch-strategy` and `-patch-merge-key`. All false and no key is the default: lists are
 /// replaced, maps and structs merged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Patch {
+pub struct PatchStrategy {
     /// Lists: merge by `merge_key`, or as a set of scalars without one.
     pub merge: bool,
     pub replace: bool,

@@ -1,4 +1,4 @@
-//! An object being worked on, as JSON.
+//! The mutable JSON representation of an object.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,25 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use crate::object::{BODY_START, OwnerReference, Stamp};
+use crate::object::{BODY_START, ObjectStamp, OwnerReference};
 
-/// The JSON of one object. Nothing a client sent is dropped here; what a kind allows is checked elsewhere.
+/// One Kubernetes object as a mutable JSON tree, similar to upstream's `Unstructured`.
+///
+/// A document keeps every field that the client sent; pruning and validation happen elsewhere. Most accessors
+/// take a dot-separated path such as `spec.nodeName`. Metadata accessors return an empty or zero value if the
+/// field is missing. Use [`Document::to_stored`] to get the compact stored form.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Document(pub Map<String, Value>);
 
-/// Levels of lists and objects that a document may have.
+/// Maximum nesting depth of arrays and objects in a document.
 ///
-/// Recursive walks and parsers meet it everywhere, most of all after it is stored: JSON parsers stop at 128,
-/// and lists and watch events add a few levels of their own.
+/// Many recursive walks and parsers process a document, especially after it is stored. JSON parsers stop at
+/// depth 128, and lists and watch events add a few levels of their own.
 pub const MAX_DEPTH: usize = 100;
 
-/// Whether lists and objects are nested more than `levels` deep in `value`. Looks no deeper than that.
+/// Returns true if arrays and objects in `value` are nested more than `levels` deep. Recurses no deeper than
+/// that.
 pub fn is_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
         Value::Array(items) => levels == 0 || items.iter().any(|inner| is_deeper_than(inner, levels - 1)),
@@ -33,7 +38,7 @@ pub fn is_deeper_than(value: &Value, levels: usize) -> bool {
 }
 
 impl Document {
-    /// From a value that must be an object.
+    /// Wraps a JSON object. Returns `None` for any other JSON value.
     pub fn from_value(value: Value) -> Option<Document> {
         match value {
             Value::Object(map) => Some(Document(map)),
@@ -43,14 +48,18 @@ impl Document {
     pub fn into_value(self) -> Value {
         Value::Object(self.0)
     }
-    /// A typed, read-only view; fails where a field has another JSON type than the struct says.
+    /// Deserializes a copy of the document into a typed struct.
+    ///
+    /// # Errors
+    /// Fails if a field's JSON type does not match the struct.
     pub fn view<T: serde::de::DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         T::deserialize(Value::Object(self.0.clone()))
     }
 
-    // ---- anywhere in the document ----
+    // ---- Access by path ----
 
-    /// `get("spec.template.metadata")`; keys with dots in them need [`Document::pointer`].
+    /// Returns the value at a dot-separated path such as `spec.template.metadata`. Use [`Document::pointer`]
+    /// for keys that contain dots.
     pub fn get(&self, path: &str) -> Option<&Value> {
         let mut parts = path.split('.');
         let mut at = self.0.get(parts.next()?)?;
@@ -59,7 +68,7 @@ impl Document {
         }
         Some(at)
     }
-    /// RFC 6901.
+    /// Returns the value at a JSON Pointer (RFC 6901).
     pub fn pointer(&self, pointer: &str) -> Option<&Value> {
         let rest = pointer.strip_prefix('/')?;
         let (first, rest) = rest.split_once('/').unwrap_or((rest, ""));
@@ -75,7 +84,8 @@ impl Document {
     pub fn get_array(&self, path: &str) -> &[Value] {
         self.get(path).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
-    /// The object at `path`, made on the way where absent or null. A scalar in the way is replaced.
+    /// Returns the object at `path`. Missing objects along the path are created, and non-object values are
+    /// replaced.
     pub fn object_mut(&mut self, path: &str) -> &mut Map<String, Value> {
         let mut at = &mut self.0;
         for part in path.split('.') {
@@ -101,7 +111,7 @@ impl Document {
             None => self.0.insert(path.to_owned(), value.into()),
         };
     }
-    /// Sets `path` unless something (not null) is there.
+    /// Sets `path` if it is missing or null.
     pub fn set_default(&mut self, path: &str, value: impl Into<Value>) {
         if self.get(path).is_none_or(Value::is_null) {
             self.set(path, value);
@@ -114,7 +124,7 @@ impl Document {
         }
     }
 
-    // ---- what every object has ----
+    // ---- Fields common to all objects ----
 
     pub fn api_version(&self) -> &str {
         self.get_str("apiVersion").unwrap_or_default()
@@ -174,7 +184,8 @@ impl Document {
     pub fn status(&self) -> Option<&Value> {
         self.0.get("status")
     }
-    /// For `prepare_for_update` of a main resource: only the status subresource changes status.
+    /// Replaces `status` with the status of `old`. Used in `prepare_for_update` of a main resource, because
+    /// only the status subresource may change the status.
     pub fn keep_status_of(&mut self, old: &Document) {
         match old.0.get("status") {
             Some(status) => self.0.insert("status".to_owned(), status.clone()),
@@ -185,11 +196,12 @@ impl Document {
         self.0.remove("status");
     }
 
-    // ---- storing ----
+    // ---- Storage ----
 
-    /// Body and stamp (see `object.rs`). A document without a uid gets the nil one: stamp it first.
-    pub fn to_stored(&self) -> (Bytes, Stamp) {
-        let stamp = Stamp {
+    /// Converts the document to its stored form, a body and a stamp (see `object.rs`). Set the UID first: a
+    /// document without one gets the nil UUID.
+    pub fn to_stored(&self) -> (Bytes, ObjectStamp) {
+        let stamp = ObjectStamp {
             uid: Uuid::parse_str(self.uid()).unwrap_or_default(),
             created: self
                 .get_str("metadata.creationTimestamp")
@@ -213,7 +225,7 @@ impl Document {
             }
         }
         out.push(b'}');
-        // Kept for long, so without the room that `out` grew beyond its end.
+        // The body is long-lived, so release the spare capacity of `out`.
         (out.into_boxed_slice().into(), stamp)
     }
 }
@@ -222,7 +234,7 @@ fn write_member(out: &mut Vec<u8>, first: &mut bool, key: &str, value: &Value) {
     if !std::mem::replace(first, false) {
         out.push(b',');
     }
-    // Writing JSON values to memory cannot fail: their keys are strings and a Vec takes every byte.
+    // Serialization cannot fail: JSON keys are strings, and writing to a `Vec` always succeeds.
     serde_json::to_writer(&mut *out, key).expect("serializing a string cannot fail");
     out.push(b':');
     serde_json::to_writer(out, value).expect("serializing a JSON value cannot fail");
@@ -240,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back_as_they_were_sent() {
+    fn numbers_round_trip_exactly() {
         for number in ["2.638344616030823e-256", "0.1", "122.416294033786585", "9007199254740993", "1e23"] {
             let value: serde_json::Value = serde_json::from_str(number).unwrap();
             let float: f64 = number.parse().unwrap();
@@ -249,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_those_of_lists_and_objects() {
+    fn depth_counts_arrays_and_objects() {
         for (value, levels) in [
             (json!(1), 0),
             (json!({}), 1),

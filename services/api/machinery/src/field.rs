@@ -1,7 +1,7 @@
-//! Paths to fields, and what is wrong there.
+//! Field paths and field validation errors.
 //!
-//! Wording follows upstream's `k8s.io/apimachinery/pkg/util/validation/field`, since people and tests
-//! read it.
+//! The wording follows upstream's `k8s.io/apimachinery/pkg/util/validation/field`, because users and tests
+//! depend on it.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,13 +9,13 @@ use std::fmt;
 use serde_json::Value;
 
 use crate::go;
-use crate::status::Cause;
+use crate::status::StatusCause;
 
-/// No field that anybody wrote is further away.
+/// Maximum length of a field path. Longer paths are truncated; no realistic path is this long.
 const MAX_PATH_BYTES: usize = 4096;
 
-/// `text`, or its beginning and a sign that there was more.
-pub fn shortened(text: &str, bytes: usize) -> Cow<'_, str> {
+/// Truncates `text` to at most `bytes` bytes at a character boundary, and appends `…` if it was truncated.
+pub fn truncate_text(text: &str, bytes: usize) -> Cow<'_, str> {
     if text.len() <= bytes {
         return Cow::Borrowed(text);
     }
@@ -23,49 +23,55 @@ pub fn shortened(text: &str, bytes: usize) -> Cow<'_, str> {
     Cow::Owned(format!("{}…", &text[..end]))
 }
 
-/// What an error shows of a value: all of it, unless nobody would read that. Errors about a thousand places may
-/// all show the same large value.
-pub fn shown(value: &Value) -> Value {
+/// Returns `value` for use in an error message, truncated or replaced by `…` if it exceeds about 4 KiB. The
+/// limit matters because a thousand errors may all include the same large value.
+pub fn truncate_value(value: &Value) -> Value {
     const MAX_BYTES: usize = 4096;
-    /// What brackets, commas and short values take, about.
+    /// Approximate serialized size of brackets, commas and short scalars.
     const NODE_BYTES: usize = 4;
-    fn rest(value: &Value, bytes: usize) -> Option<usize> {
+    fn remaining_budget(value: &Value, bytes: usize) -> Option<usize> {
         let bytes = bytes.checked_sub(NODE_BYTES)?;
         match value {
             Value::String(text) => bytes.checked_sub(text.len()),
-            Value::Array(items) => items.iter().try_fold(bytes, |bytes, item| rest(item, bytes)),
-            Value::Object(members) => members
-                .iter()
-                .try_fold(bytes, |bytes, (name, member)| rest(member, bytes.checked_sub(name.len())?)),
+            Value::Array(items) => items.iter().try_fold(bytes, |bytes, item| remaining_budget(item, bytes)),
+            Value::Object(members) => members.iter().try_fold(bytes, |bytes, (name, member)| {
+                remaining_budget(member, bytes.checked_sub(name.len())?)
+            }),
             _ => Some(bytes),
         }
     }
     match value {
-        Value::String(text) => shortened(text, MAX_BYTES).into(),
-        _ if rest(value, MAX_BYTES).is_some() => value.clone(),
+        Value::String(text) => truncate_text(text, MAX_BYTES).into(),
+        _ if remaining_budget(value, MAX_BYTES).is_some() => value.clone(),
         _ => Value::from("…"),
     }
 }
 
-/// `spec.containers[0].name`
+/// The path to a field, such as `spec.containers[0].name`.
+///
+/// Build a path with `child`, `index` and `key`. Then call `required`, `invalid`, `forbidden` or a similar
+/// method to create a [`FieldError`] for that field.
+///
+/// Upstream: `field.Path` in `apimachinery/pkg/util/validation/field/path.go`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct Field(String);
+pub struct FieldPath(String);
 
-impl Field {
-    pub fn new(root: &str) -> Field {
-        Field(root.to_owned())
+impl FieldPath {
+    pub fn new(root: &str) -> FieldPath {
+        FieldPath(root.to_owned())
     }
-    pub fn child(&self, name: &str) -> Field {
-        if self.0.is_empty() { self.with(["", name, ""]) } else { self.with([".", name, ""]) }
+    pub fn child(&self, name: &str) -> FieldPath {
+        if self.0.is_empty() { self.append(["", name, ""]) } else { self.append([".", name, ""]) }
     }
-    pub fn index(&self, index: usize) -> Field {
-        self.with(["[", &index.to_string(), "]"])
+    pub fn index(&self, index: usize) -> FieldPath {
+        self.append(["[", &index.to_string(), "]"])
     }
-    pub fn key(&self, key: &str) -> Field {
-        self.with(["[", key, "]"])
+    pub fn key(&self, key: &str) -> FieldPath {
+        self.append(["[", key, "]"])
     }
-    /// A path has an end, since keys are as long as requests and every error repeats them.
-    fn with(&self, parts: [&str; 3]) -> Field {
+    /// Appends `parts` to the path. The length is limited because a key can be as long as the request, and
+    /// every error repeats it.
+    fn append(&self, parts: [&str; 3]) -> FieldPath {
         let length = self.0.len() + parts.iter().map(|part| part.len()).sum::<usize>();
         if self.0.len() >= MAX_PATH_BYTES {
             return self.clone();
@@ -73,9 +79,9 @@ impl Field {
         let mut path = String::with_capacity(length.min(MAX_PATH_BYTES + 8));
         path.push_str(&self.0);
         for part in parts {
-            path.push_str(shortened(part, MAX_PATH_BYTES - path.len().min(MAX_PATH_BYTES)).as_ref());
+            path.push_str(truncate_text(part, MAX_PATH_BYTES - path.len().min(MAX_PATH_BYTES)).as_ref());
         }
-        Field(path)
+        FieldPath(path)
     }
     pub fn as_str(&self) -> &str {
         &self.0
@@ -87,13 +93,14 @@ impl Field {
     pub fn invalid(&self, value: impl Into<Value>, detail: impl Into<String>) -> FieldError {
         self.error(FieldErrorKind::Invalid, value.into(), detail)
     }
-    /// [`Field::invalid`] where the value is too large to show, or says nothing.
-    pub fn invalid_unshown(&self, detail: impl Into<String>) -> FieldError {
-        self.error(FieldErrorKind::InvalidUnshown, Value::Null, detail)
+    /// Like [`FieldPath::invalid`], but omits the value. Use it when the value is too large or not
+    /// informative.
+    pub fn invalid_without_value(&self, detail: impl Into<String>) -> FieldError {
+        self.error(FieldErrorKind::InvalidWithoutValue, Value::Null, detail)
     }
-    /// [`Field::invalid`] with the value as it is to be read: a struct as Go prints it.
-    pub fn invalid_as(&self, shown: impl Into<String>, detail: impl Into<String>) -> FieldError {
-        self.error(FieldErrorKind::InvalidAs, Value::from(shown.into()), detail)
+    /// Like [`FieldPath::invalid`], but takes an already formatted value, such as a struct in Go syntax.
+    pub fn invalid_formatted(&self, formatted: impl Into<String>, detail: impl Into<String>) -> FieldError {
+        self.error(FieldErrorKind::InvalidFormatted, Value::from(formatted.into()), detail)
     }
     pub fn forbidden(&self, detail: impl Into<String>) -> FieldError {
         self.error(FieldErrorKind::Forbidden, Value::Null, detail)
@@ -101,9 +108,9 @@ impl Field {
     pub fn duplicate(&self, value: impl Into<Value>) -> FieldError {
         self.error(FieldErrorKind::Duplicate, value.into(), "")
     }
-    /// [`Field::duplicate`] where the value is too large to show.
-    pub fn duplicate_unshown(&self) -> FieldError {
-        self.error(FieldErrorKind::DuplicateUnshown, Value::Null, "")
+    /// Like [`FieldPath::duplicate`], but omits the value. Use it when the value is too large.
+    pub fn duplicate_without_value(&self) -> FieldError {
+        self.error(FieldErrorKind::DuplicateWithoutValue, Value::Null, "")
     }
     pub fn not_found(&self, value: impl Into<Value>) -> FieldError {
         self.error(FieldErrorKind::NotFound, value.into(), "")
@@ -135,7 +142,7 @@ impl Field {
     }
 }
 
-impl fmt::Display for Field {
+impl fmt::Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -146,12 +153,12 @@ pub enum FieldErrorKind {
     NotFound,
     Required,
     Duplicate,
-    DuplicateUnshown,
+    DuplicateWithoutValue,
     Invalid,
-    /// As `Invalid`, the value left out (`field.OmitValueType` upstream).
-    InvalidUnshown,
-    /// As `Invalid`, the value a text that stands for itself.
-    InvalidAs,
+    /// Like `Invalid`, but the value is omitted (`field.OmitValueType` upstream).
+    InvalidWithoutValue,
+    /// Like `Invalid`, but the value is a string that is printed verbatim, without quotes.
+    InvalidFormatted,
     NotSupported,
     Forbidden,
     TooLong,
@@ -166,10 +173,10 @@ impl FieldErrorKind {
         match self {
             FieldErrorKind::NotFound => "FieldValueNotFound",
             FieldErrorKind::Required => "FieldValueRequired",
-            FieldErrorKind::Duplicate | FieldErrorKind::DuplicateUnshown => "FieldValueDuplicate",
-            FieldErrorKind::Invalid | FieldErrorKind::InvalidUnshown | FieldErrorKind::InvalidAs => {
-                "FieldValueInvalid"
-            }
+            FieldErrorKind::Duplicate | FieldErrorKind::DuplicateWithoutValue => "FieldValueDuplicate",
+            FieldErrorKind::Invalid
+            | FieldErrorKind::InvalidWithoutValue
+            | FieldErrorKind::InvalidFormatted => "FieldValueInvalid",
             FieldErrorKind::NotSupported => "FieldValueNotSupported",
             FieldErrorKind::Forbidden => "FieldValueForbidden",
             FieldErrorKind::TooLong => "FieldValueTooLong",
@@ -179,14 +186,14 @@ impl FieldErrorKind {
         }
     }
 
-    fn words(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             FieldErrorKind::NotFound => "Not found",
             FieldErrorKind::Required => "Required value",
-            FieldErrorKind::Duplicate | FieldErrorKind::DuplicateUnshown => "Duplicate value",
+            FieldErrorKind::Duplicate | FieldErrorKind::DuplicateWithoutValue => "Duplicate value",
             FieldErrorKind::Invalid
-            | FieldErrorKind::InvalidUnshown
-            | FieldErrorKind::InvalidAs
+            | FieldErrorKind::InvalidWithoutValue
+            | FieldErrorKind::InvalidFormatted
             | FieldErrorKind::TypeInvalid => "Invalid value",
             FieldErrorKind::NotSupported => "Unsupported value",
             FieldErrorKind::Forbidden => "Forbidden",
@@ -197,7 +204,9 @@ impl FieldErrorKind {
     }
 }
 
-/// One thing wrong with one field.
+/// A validation error for one field. It becomes one cause of an `Invalid` (422) status.
+///
+/// Upstream: `field.Error`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FieldError {
     pub kind: FieldErrorKind,
@@ -207,37 +216,39 @@ pub struct FieldError {
 }
 
 impl FieldError {
-    /// The message without the field: what a `StatusCause` carries beside it.
+    /// Returns the message without the field path, as used in a `StatusCause`.
     pub fn body(&self) -> String {
-        let words = self.kind.words();
-        let shown = match self.kind {
+        let description = self.kind.description();
+        let formatted = match self.kind {
             FieldErrorKind::Required
-            | FieldErrorKind::DuplicateUnshown
-            | FieldErrorKind::InvalidUnshown
+            | FieldErrorKind::DuplicateWithoutValue
+            | FieldErrorKind::InvalidWithoutValue
             | FieldErrorKind::Forbidden
             | FieldErrorKind::TooLong
-            | FieldErrorKind::Internal => words.to_owned(),
-            FieldErrorKind::InvalidAs => format!("{words}: {}", self.value.as_str().unwrap_or_default()),
-            _ => format!("{words}: {}", print_value(&self.value)),
+            | FieldErrorKind::Internal => description.to_owned(),
+            FieldErrorKind::InvalidFormatted => {
+                format!("{description}: {}", self.value.as_str().unwrap_or_default())
+            }
+            _ => format!("{description}: {}", print_value(&self.value)),
         };
-        if self.detail.is_empty() { shown } else { format!("{shown}: {}", self.detail) }
+        if self.detail.is_empty() { formatted } else { format!("{formatted}: {}", self.detail) }
     }
 
-    pub fn to_cause(&self) -> Cause {
-        Cause { reason: self.kind.cause().to_owned(), message: self.body(), field: self.field.clone() }
+    pub fn to_cause(&self) -> StatusCause {
+        StatusCause { reason: self.kind.cause().to_owned(), message: self.body(), field: self.field.clone() }
     }
 }
 
-/// Strings quoted, everything else as JSON: what Go's `%q` and `json.Marshal` come to.
+/// Formats strings with quotes and other values as JSON, like Go's `%q` and `json.Marshal`.
 fn print_value(value: &Value) -> String {
     match value {
         Value::String(text) => format!("{text:?}"),
-        // Go leaves a fraction of nothing out.
+        // Go omits a fractional part of zero.
         Value::Number(number) if number.is_f64() => match number.as_f64() {
             Some(float) if float.fract() == 0.0 && float.abs() < 1e21 => format!("{float:.0}"),
             _ => number.to_string(),
         },
-        Value::Array(_) | Value::Object(_) => go::json(&value.to_string()),
+        Value::Array(_) | Value::Object(_) => go::escape_json(&value.to_string()),
         other => other.to_string(),
     }
 }
@@ -255,22 +266,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_have_an_end() {
-        let at = Field::new("spec").child("a").index(3).key("x/y");
+    fn path_length_is_limited() {
+        let at = FieldPath::new("spec").child("a").index(3).key("x/y");
         assert_eq!(at.as_str(), "spec.a[3][x/y]");
-        assert_eq!(Field::default().child("a").as_str(), "a");
+        assert_eq!(FieldPath::default().child("a").as_str(), "a");
         let long = at.key(&"é".repeat(1 << 20));
         assert!(long.as_str().len() <= MAX_PATH_BYTES + 8 && long.as_str().starts_with("spec.a[3][x/y][éé"));
         assert_eq!(long.child("b").index(1), long);
     }
 
     #[test]
-    fn large_values_are_not_shown_whole() {
+    fn large_values_are_truncated() {
         for small in [json!("a"), json!({"a": [1, null, "b"]}), json!(vec![1; 1000])] {
-            assert_eq!(shown(&small), small);
+            assert_eq!(truncate_value(&small), small);
         }
         for large in [json!("é".repeat(1 << 20)), json!(vec!["a"; 1 << 20]), json!({"a".repeat(5000): 1})] {
-            assert!(shown(&large).to_string().len() <= 4200, "{}", shown(&large));
+            assert!(truncate_value(&large).to_string().len() <= 4200, "{}", truncate_value(&large));
         }
     }
 }

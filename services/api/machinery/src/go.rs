@@ -1,10 +1,13 @@
-//! Values and their types as Go's `fmt` and `encoding/json` name them, which some of upstream's errors do, and
-//! durations as Go writes them.
+//! Go-compatible formatting and parsing.
+//!
+//! Some upstream error messages contain values and type names as printed by Go's `fmt` and `encoding/json`.
+//! This module reproduces that output, and parses Go durations.
 
 use serde_json::{Number, Value};
 
-/// JSON as Go writes it: fit to stand in HTML. These characters are only found in strings.
-pub fn json(json: &str) -> String {
+/// Escapes HTML-sensitive characters in serialized JSON, as Go does. These characters can occur only inside
+/// strings.
+pub fn escape_json(json: &str) -> String {
     if !json.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
         return json.to_owned();
     }
@@ -12,37 +15,39 @@ pub fn json(json: &str) -> String {
     escaped.replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029")
 }
 
-/// `%v`: `map[a:1 b:[x y]]`
-pub fn plain(value: &Value) -> String {
+/// Formats a value like Go's `%v`: `map[a:1 b:[x y]]`.
+pub fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::Bool(flag) => flag.to_string(),
         Value::Number(number) => self::number(number),
         Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", join(items.iter().map(plain), " ")),
+        Value::Array(items) => format!("[{}]", join(items.iter().map(format_value), " ")),
         Value::Object(members) => {
-            let members = members.iter().map(|(key, value)| format!("{key}:{}", plain(value)));
+            let members = members.iter().map(|(key, value)| format!("{key}:{}", format_value(value)));
             format!("map[{}]", join(members, " "))
         }
     }
 }
 
-/// `%#v`: `map[string]interface {}{"a":1, "b":[]interface {}{"x", "y"}}`
-pub fn as_source(value: &Value) -> String {
+/// Formats a value like Go's `%#v`: `map[string]interface {}{"a":1, "b":[]interface {}{"x", "y"}}`.
+pub fn format_go_syntax(value: &Value) -> String {
     match value {
         Value::Null => "interface {}(nil)".to_owned(),
         Value::Bool(flag) => flag.to_string(),
         Value::Number(number) => self::number(number),
         Value::String(text) => format!("{text:?}"),
-        Value::Array(items) => format!("[]interface {{}}{{{}}}", join(items.iter().map(as_source), ", ")),
+        Value::Array(items) => {
+            format!("[]interface {{}}{{{}}}", join(items.iter().map(format_go_syntax), ", "))
+        }
         Value::Object(members) => {
-            let members = members.iter().map(|(key, value)| format!("{key:?}:{}", as_source(value)));
+            let members = members.iter().map(|(key, value)| format!("{key:?}:{}", format_go_syntax(value)));
             format!("map[string]interface {{}}{{{}}}", join(members, ", "))
         }
     }
 }
 
-/// `%T`
+/// Returns the Go type name of a value, like `%T`.
 pub fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "<nil>",
@@ -55,7 +60,7 @@ pub fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// What `encoding/json` calls a value that does not fit.
+/// Returns the type name that `encoding/json` uses in type mismatch errors.
 pub fn json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -67,20 +72,20 @@ pub fn json_type(value: &Value) -> &'static str {
     }
 }
 
-fn join(parts: impl Iterator<Item = String>, between: &str) -> String {
-    parts.collect::<Vec<String>>().join(between)
+fn join(parts: impl Iterator<Item = String>, separator: &str) -> String {
+    parts.collect::<Vec<String>>().join(separator)
 }
 
 fn number(number: &Number) -> String {
     match number.as_f64().filter(|_| number.is_f64()) {
-        Some(float) => general(&format!("{float:e}"), float.to_string()),
+        Some(float) => format_float(&format!("{float:e}"), float.to_string()),
         None => number.to_string(),
     }
 }
 
-/// `%g` of a float in its shortest forms, `1.5e3` and `1500`: with an exponent from a million on, and below a
-/// ten-thousandth.
-pub fn general(scientific: &str, plain: String) -> String {
+/// Formats a float like Go's `%g`, given its shortest scientific (`1.5e3`) and plain (`1500`) forms. The
+/// exponent form is used for magnitudes of at least 1e6 or below 1e-4.
+pub fn format_float(scientific: &str, plain: String) -> String {
     let parts =
         scientific.split_once('e').and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?)));
     match parts {
@@ -92,8 +97,11 @@ pub fn general(scientific: &str, plain: String) -> String {
     }
 }
 
-/// Nanoseconds of `1h30m`, `-1.5s`: `time.ParseDuration`, and its words for what is none.
-pub fn duration(text: &str) -> Result<i64, String> {
+/// Parses a duration such as `1h30m` or `-1.5s` into nanoseconds, like Go's `time.ParseDuration`.
+///
+/// # Errors
+/// Returns Go's error message if the text is malformed or the result does not fit an `i64`.
+pub fn parse_duration(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {text:?}");
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     if unsigned == "0" {
@@ -108,14 +116,14 @@ pub fn duration(text: &str) -> Result<i64, String> {
         let (number, after) = rest.split_at(rest.find(|c: char| !is_number(c)).unwrap_or(rest.len()));
         let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        // A second point begins where a unit is expected.
+        // A second decimal point is treated as a missing unit.
         let unit = if fraction.contains('.') { "" } else { unit };
         if whole.is_empty() && !fraction.starts_with(|c: char| c.is_ascii_digit()) {
             return Err(invalid());
         }
         let unit_ns: u64 = match unit {
             "ns" => 1,
-            // The micro sign and the Greek letter.
+            // U+00B5 is the micro sign, U+03BC is the Greek letter mu.
             "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
             "ms" => 1_000_000,
             "s" => 1_000_000_000,
@@ -125,7 +133,7 @@ pub fn duration(text: &str) -> Result<i64, String> {
             _ => return Err(format!("time: unknown unit {unit:?} in duration {text:?}")),
         };
         let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
-        // Further digits of an hour are below a nanosecond.
+        // Digits after the 15th are below one nanosecond, even when the unit is hours.
         let digits = &fraction[..fraction.len().min(15)];
         let parts = digits.parse().unwrap_or(0u128) * u128::from(unit_ns) / 10u128.pow(digits.len() as u32);
         let length_ns = whole.checked_mul(unit_ns).and_then(|ns| ns.checked_add(u64::try_from(parts).ok()?));
@@ -143,8 +151,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_as_go_writes_them() {
-        for (text, wanted) in [
+    fn parses_durations_like_go() {
+        for (text, expected) in [
             ("32s", Ok(32_000_000_000)),
             ("1m30s", Ok(90_000_000_000)),
             ("-1.5s", Ok(-1_500_000_000)),
@@ -167,13 +175,13 @@ mod tests {
             ("5x", Err("unknown unit \"x\" in duration \"5x\"")),
             ("1s-1s", Err("unknown unit \"s-\" in duration \"1s-1s\"")),
         ] {
-            assert_eq!(duration(text), wanted.map_err(|why| format!("time: {why}")), "{text}");
+            assert_eq!(parse_duration(text), expected.map_err(|reason| format!("time: {reason}")), "{text}");
         }
     }
 
     #[test]
-    fn values_look_as_go_prints_them() {
-        for (value, wanted, source) in [
+    fn formats_values_like_go() {
+        for (value, expected, source) in [
             (json!(null), "<nil>", "interface {}(nil)"),
             (json!("a\"b"), "a\"b", r#""a\"b""#),
             (json!(1000000), "1000000", "1000000"),
@@ -187,7 +195,10 @@ mod tests {
                 r#"map[string]interface {}{"a":true, "b":[]interface {}{1, "x", map[string]interface {}{}}}"#,
             ),
         ] {
-            assert_eq!((plain(&value).as_str(), as_source(&value).as_str()), (wanted, source));
+            assert_eq!(
+                (format_value(&value).as_str(), format_go_syntax(&value).as_str()),
+                (expected, source)
+            );
         }
     }
 }

@@ -1,26 +1,27 @@
-//! An object's labels, in the memory they need.
+//! Compact storage for an object's labels.
 
 use std::collections::BTreeMap;
 use std::ops::Index;
 
 use serde::Deserialize;
 
-/// Labels of one object, by key.
+/// The immutable labels of one object, sorted by key.
 ///
-/// Every object keeps its own for as long as it is stored, so they lie in one piece of text: as strings, three
-/// labels would take four times their letters. To work on them, take them out into a map.
+/// Every stored object keeps its labels in memory, so they share a single string buffer. As separate strings,
+/// three labels would take four times the size of their text. To modify labels, convert them with
+/// [`Labels::to_map`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<String, String>")]
 pub struct Labels {
-    /// Key, value, key, value, in the order of keys.
+    /// Alternating keys and values, concatenated and sorted by key.
     text: Box<str>,
-    /// Where each of them ends in `text`.
+    /// The end offset in `text` of each key and value.
     ends: Box<[u32]>,
 }
 
 impl Labels {
     pub fn get(&self, key: &str) -> Option<&str> {
-        // Quicker than to search by halves, for as many as an object has.
+        // A linear scan is faster than a binary search for typical label counts.
         self.iter().find(|(known, _)| *known == key).map(|(_, value)| value)
     }
     pub fn contains_key(&self, key: &str) -> bool {
@@ -32,8 +33,8 @@ impl Labels {
     pub fn len(&self) -> usize {
         self.ends.len() / 2
     }
-    pub fn iter(&self) -> Iter<'_> {
-        Iter { text: &self.text, ends: &self.ends, start: 0 }
+    pub fn iter(&self) -> LabelsIter<'_> {
+        LabelsIter { text: &self.text, ends: &self.ends, start: 0 }
     }
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.iter().map(|(key, _)| key)
@@ -43,15 +44,15 @@ impl Labels {
     }
 }
 
-/// Keys and values, in the order of keys.
+/// Iterator over key-value pairs, sorted by key.
 #[derive(Debug, Clone)]
-pub struct Iter<'a> {
+pub struct LabelsIter<'a> {
     text: &'a str,
     ends: &'a [u32],
     start: usize,
 }
 
-impl<'a> Iterator for Iter<'a> {
+impl<'a> Iterator for LabelsIter<'a> {
     type Item = (&'a str, &'a str);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -89,13 +90,13 @@ impl Index<&str> for Labels {
 
 impl<'a> IntoIterator for &'a Labels {
     type Item = (&'a str, &'a str);
-    type IntoIter = Iter<'a>;
-    fn into_iter(self) -> Iter<'a> {
+    type IntoIter = LabelsIter<'a>;
+    fn into_iter(self) -> LabelsIter<'a> {
         self.iter()
     }
 }
 
-/// What a selector can be held against.
+/// A collection of labels that a selector can match.
 pub trait LabelSet {
     fn label(&self, key: &str) -> Option<&str>;
 }
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_what_they_were_made_of() {
+    fn labels_round_trip_through_a_map() {
         let rows: [&[(&str, &str)]; 4] =
             [&[], &[("", "")], &[("app", "web")], &[("a", ""), ("grün", "größer"), ("z", "1")]];
         for row in rows {

@@ -1,17 +1,20 @@
-//! Kubernetes objects as data.
+//! Core API types: Kubernetes objects, selectors, quantities and errors.
 //!
-//! Two shapes of an object, on purpose. A [`Document`] is JSON being worked on: decoded from a request,
-//! defaulted, patched, validated, then stored and forgotten. An [`Object`] is what is kept: the bytes
-//! most clients will be sent and a small parsed [`Header`]; it is never taken apart unless somebody asks
-//! (a parsed 1.6 KB pod costs 25 KB). Errors leave as a [`Status`], worded as upstream words them.
+//! An object has two representations. A [`Document`] is a mutable JSON tree that lives for one request: it is
+//! decoded, defaulted, patched, validated, stored and dropped. An [`Object`] is the stored form: the JSON
+//! bytes that most clients receive, plus a small parsed [`ObjectHeader`]. Its body is parsed only on demand,
+//! because a 1.6 KB pod takes 25 KB when parsed. Errors are returned as a [`Status`], with upstream's
+//! wording.
 //!
-//! Not here: I/O, what any particular kind means (`api-kinds`), other encodings than JSON (`api-wire`).
+//! Upstream: `k8s.io/apimachinery`.
+//!
+//! Not here: I/O, the meaning of individual kinds (`api-kinds`), encodings other than JSON (`api-wire`).
 
 mod document;
 mod field;
 pub mod go;
+pub mod label_bloom;
 mod labels;
-pub mod mark;
 mod names;
 mod object;
 mod quantity;
@@ -21,11 +24,11 @@ mod status;
 pub mod validation;
 
 pub use document::{Document, MAX_DEPTH, is_deeper_than};
-pub use field::{Field, FieldError, FieldErrorKind, shortened, shown};
+pub use field::{FieldError, FieldErrorKind, FieldPath, truncate_text, truncate_value};
 pub use labels::{LabelSet, Labels};
 pub use names::{Gvk, Gvr};
-pub use object::{Header, Object, ObjectError, OwnerReference, Stamp};
+pub use object::{Object, ObjectError, ObjectHeader, ObjectStamp, OwnerReference};
 pub use quantity::{Quantity, QuantityError};
-pub use schedule::Schedule;
-pub use selector::{FieldSelector, LabelSelector, Requirement, SelectorError};
-pub use status::{Cause, Details, Reason, Status};
+pub use schedule::CronSchedule;
+pub use selector::{FieldSelector, LabelRequirement, LabelSelector, SelectorError};
+pub use status::{Status, StatusCause, StatusDetails, StatusReason};

@@ -1,24 +1,24 @@
-//! What a resource and a kind are called.
+//! Identifiers for resources and kinds.
 
 use std::borrow::Cow;
 use std::fmt;
 
-type Text = Cow<'static, str>;
+type StaticStr = Cow<'static, str>;
 
-/// Group, version and resource (plural, lower case): what a URL names. The core group is `""`.
+/// Group, version and resource (plural, lowercase), as they appear in a URL. The core group is `""`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Gvr {
-    pub group: Text,
-    pub version: Text,
-    pub resource: Text,
+    pub group: StaticStr,
+    pub version: StaticStr,
+    pub resource: StaticStr,
 }
 
-/// Group, version and kind: what `apiVersion` and `kind` name.
+/// Group, version and kind, as given by an object's `apiVersion` and `kind`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Gvk {
-    pub group: Text,
-    pub version: Text,
-    pub kind: Text,
+    pub group: StaticStr,
+    pub version: StaticStr,
+    pub kind: StaticStr,
 }
 
 impl Gvr {
@@ -32,7 +32,7 @@ impl Gvr {
             resource: Cow::Borrowed(resource),
         }
     }
-    /// `pods`, `deployments.apps`: how upstream's messages name a resource.
+    /// Returns the resource name used in upstream's messages, such as `pods` or `deployments.apps`.
     pub fn group_resource(&self) -> String {
         if self.group.is_empty() {
             self.resource.to_string()
@@ -40,7 +40,7 @@ impl Gvr {
             format!("{}.{}", self.resource, self.group)
         }
     }
-    /// `v1`, `apps/v1`.
+    /// Returns the `apiVersion` string, such as `v1` or `apps/v1`.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)
     }
@@ -50,7 +50,7 @@ impl Gvk {
     pub const fn new(group: &'static str, version: &'static str, kind: &'static str) -> Gvk {
         Gvk { group: Cow::Borrowed(group), version: Cow::Borrowed(version), kind: Cow::Borrowed(kind) }
     }
-    /// From `apiVersion` and `kind`; `None` when `apiVersion` has more than one slash.
+    /// Parses `apiVersion` and `kind`. Returns `None` if `apiVersion` has more than one slash.
     pub fn parse(api_version: &str, kind: &str) -> Option<Gvk> {
         let (group, version) = match api_version.split_once('/') {
             Some((_, version)) if version.contains('/') => return None,
@@ -78,7 +78,7 @@ impl fmt::Display for Gvr {
     }
 }
 
-/// As Go prints it, since that is what users have learnt to search for: `apps/v1, Kind=Deployment`.
+/// Uses upstream's format, because users search for it: `apps/v1, Kind=Deployment`.
 impl fmt::Display for Gvk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, Kind={}", self.api_version(), self.kind)

@@ -1,9 +1,10 @@
-//! An object as it is kept and served.
+//! The stored, immutable representation of an object.
 //!
-//! Stored form: a body and a [`Stamp`]. The body is compact JSON that begins with `{"metadata":{` and has
-//! neither `apiVersion` and `kind` (the request's version decides them; items of typed lists have none)
-//! nor `uid`, `creationTimestamp` and `resourceVersion`. Those differ between tenants for objects that are
-//! otherwise the same everywhere, or are known only when a write is applied; serving splices them in.
+//! The stored form is a body and an [`ObjectStamp`]. The body is compact JSON that begins with
+//! `{"metadata":{`. It omits `apiVersion` and `kind`, which depend on the requested version and are absent
+//! from items of typed lists. It also omits `uid`, `creationTimestamp` and `resourceVersion`. These either
+//! differ between tenants for otherwise identical objects, or are known only when a write is applied. They
+//! are spliced in when the object is served.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -17,7 +18,7 @@ use uuid::Uuid;
 use crate::names::Gvk;
 use crate::{Document, Labels};
 
-/// How every stored body begins; the splice goes right behind it.
+/// The prefix of every stored body. The omitted metadata fields are spliced in directly after it.
 pub(crate) const BODY_START: &[u8] = b"{\"metadata\":{";
 
 #[derive(Debug, thiserror::Error)]
@@ -30,17 +31,17 @@ pub enum ObjectError {
     Stamp(Bytes),
 }
 
-/// What is stored beside the body: who this object is, since when, and in which version it is written.
+/// The metadata stored next to the body: the object's UID, creation time and storage version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stamp {
+pub struct ObjectStamp {
     pub uid: Uuid,
     pub created: Timestamp,
-    /// `apps/v1`: the version the body is written in.
+    /// The API version of the body, such as `apps/v1`.
     pub api_version: String,
 }
 
-impl Stamp {
-    /// `uid(16 bytes) seconds(i64, big endian) apiVersion(rest)`
+impl ObjectStamp {
+    /// Encodes the stamp as `uid(16 bytes) seconds(i64, big endian) apiVersion(rest)`.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(24 + self.api_version.len());
         out.extend_from_slice(self.uid.as_bytes());
@@ -48,22 +49,22 @@ impl Stamp {
         out.extend_from_slice(self.api_version.as_bytes());
         out.into()
     }
-    pub fn decode(bytes: &Bytes) -> Result<Stamp, ObjectError> {
-        let wrong = || ObjectError::Stamp(bytes.clone());
-        let uid = bytes.get(..16).and_then(|uid| Uuid::from_slice(uid).ok()).ok_or_else(wrong)?;
+    pub fn decode(bytes: &Bytes) -> Result<ObjectStamp, ObjectError> {
+        let invalid = || ObjectError::Stamp(bytes.clone());
+        let uid = bytes.get(..16).and_then(|uid| Uuid::from_slice(uid).ok()).ok_or_else(invalid)?;
         let seconds: [u8; 8] =
-            bytes.get(16..24).and_then(|seconds| seconds.try_into().ok()).ok_or_else(wrong)?;
-        let created = Timestamp::from_second(i64::from_be_bytes(seconds)).map_err(|_| wrong())?;
-        let api_version = std::str::from_utf8(&bytes[24..]).map_err(|_| wrong())?.to_owned();
-        Ok(Stamp { uid, created, api_version })
+            bytes.get(16..24).and_then(|seconds| seconds.try_into().ok()).ok_or_else(invalid)?;
+        let created = Timestamp::from_second(i64::from_be_bytes(seconds)).map_err(|_| invalid())?;
+        let api_version = std::str::from_utf8(&bytes[24..]).map_err(|_| invalid())?.to_owned();
+        Ok(ObjectStamp { uid, created, api_version })
     }
 }
 
-/// What lists, watches, selectors and controllers ask of every object, parsed once.
+/// The metadata that lists, watches, selectors and controllers need from every object, parsed once.
 ///
-/// Kept beside every stored object, so nothing in it has room to grow.
+/// Every stored object has a header in memory, so the fields use boxed types without spare capacity.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Header {
+pub struct ObjectHeader {
     pub namespace: Option<Box<str>>,
     pub name: Box<str>,
     pub uid: Uuid,
@@ -75,7 +76,7 @@ pub struct Header {
     pub owners: Box<[OwnerReference]>,
     pub finalizers: Box<[Box<str>]>,
     pub deleting_since: Option<Timestamp>,
-    /// The version the body is written in.
+    /// The API version of the body.
     pub api_version: Box<str>,
 }
 
@@ -92,24 +93,30 @@ pub struct OwnerReference {
     pub block_owner_deletion: Option<bool>,
 }
 
-/// One object: header and bytes. Cheap to clone through an `Arc`; never changes.
+/// An immutable stored object: a parsed [`ObjectHeader`] and the JSON body as bytes.
+///
+/// Objects are usually shared through an `Arc`. Use [`Object::write_json`] to serve one without parsing it,
+/// [`Object::field`] to read a single field, and [`Object::to_document`] to modify a copy.
 #[derive(Debug, Clone)]
 pub struct Object {
-    pub header: Header,
+    pub header: ObjectHeader,
     body: Bytes,
 }
 
 impl Object {
-    /// From its stored form. `revision` is where the store says it was last modified.
+    /// Builds an object from its stored form. `revision` is the store revision of its last modification.
+    ///
+    /// # Errors
+    /// Fails if the body is not valid JSON that begins with its metadata, or if the stamp is malformed.
     pub fn from_stored(body: Bytes, stamp: &Bytes, revision: u64) -> Result<Object, ObjectError> {
         #[derive(Deserialize)]
-        struct Outer {
-            metadata: Meta,
+        struct StoredBody {
+            metadata: StoredMetadata,
         }
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase", default)]
         #[derive(Default)]
-        struct Meta {
+        struct StoredMetadata {
             namespace: Option<Box<str>>,
             name: Box<str>,
             generation: i64,
@@ -121,9 +128,9 @@ impl Object {
         if !body.starts_with(BODY_START) {
             return Err(ObjectError::NoMetadata);
         }
-        let Outer { metadata } = serde_json::from_slice(&body).map_err(ObjectError::Json)?;
-        let stamp = Stamp::decode(stamp)?;
-        let header = Header {
+        let StoredBody { metadata } = serde_json::from_slice(&body).map_err(ObjectError::Json)?;
+        let stamp = ObjectStamp::decode(stamp)?;
+        let header = ObjectHeader {
             namespace: metadata.namespace,
             name: metadata.name,
             uid: stamp.uid,
@@ -139,34 +146,36 @@ impl Object {
         Ok(Object { header, body })
     }
 
-    /// From a document with full metadata, as a remote API server sent it or a test wrote it.
+    /// Builds an object from a document with complete metadata, such as one from a remote API server or a
+    /// test.
     pub fn from_document(document: &Document) -> Result<Object, ObjectError> {
         let (body, stamp) = document.to_stored();
         let revision = document.resource_version().parse().unwrap_or(0);
         Object::from_stored(body, &stamp.encode(), revision)
     }
 
-    /// The stored bytes: see the module's first lines for what is missing from them.
+    /// Returns the stored JSON, which omits `apiVersion`, `kind`, `uid`, `creationTimestamp` and
+    /// `resourceVersion`.
     pub fn body(&self) -> &Bytes {
         &self.body
     }
 
-    /// Appends the object as JSON. With `gvk`, as a single object or an item of an untyped list; without,
-    /// as an item of a typed list, which upstream sends without `apiVersion` and `kind`.
+    /// Appends the object to `out` as JSON. Pass `gvk` for a single object or an item of an untyped list.
+    /// Pass `None` for an item of a typed list, which upstream sends without `apiVersion` and `kind`.
     pub fn write_json(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
         out.reserve(self.body.len() + 192);
         let rest = self.write_json_head(gvk, out);
         out.extend_from_slice(&self.body[self.body.len() - rest..]);
     }
 
-    /// [`Object::write_json`] without copying most of it: what is appended differs from the stored bytes, what
-    /// is returned are their end.
+    /// Like [`Object::write_json`], but avoids copying the body. Appends the generated prefix to `out` and
+    /// returns the remainder as a slice of the stored bytes.
     pub fn split_json(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) -> Bytes {
         let rest = self.write_json_head(gvk, out);
         self.body.slice(self.body.len() - rest..)
     }
 
-    /// All but the end of the body, whose length in bytes is returned.
+    /// Writes the generated prefix. Returns the number of trailing body bytes that must follow it.
     fn write_json_head(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) -> usize {
         out.push(b'{');
         if let Some(gvk) = gvk {
@@ -181,10 +190,10 @@ impl Object {
             out.extend_from_slice(b"\",");
         }
         out.extend_from_slice(&BODY_START[1..]);
-        // Once for each object of each list: nothing here takes memory of its own.
+        // This runs for every object in every list, so it must not allocate.
         out.extend_from_slice(b"\"creationTimestamp\":\"");
         write!(out, "{}\",", self.header.created).expect("writing to a Vec cannot fail");
-        // What is not stored, as a dry run would have made it, has none.
+        // An object that is not stored, such as a dry-run result, has no resource version.
         if self.header.revision != 0 {
             write!(out, "\"resourceVersion\":\"{}\",", self.header.revision)
                 .expect("writing to a Vec cannot fail");
@@ -208,19 +217,22 @@ impl Object {
         out
     }
 
-    /// Taken apart, to be worked on; has uid, creationTimestamp and resourceVersion but no apiVersion or kind.
+    /// Parses the object into a mutable document. It has `uid`, `creationTimestamp` and `resourceVersion`,
+    /// but no `apiVersion` or `kind`.
     pub fn to_document(&self) -> Result<Document, ObjectError> {
         let mut out = Vec::new();
         self.write_json(None, &mut out);
         serde_json::from_slice(&out).map(Document).map_err(ObjectError::Json)
     }
 
-    /// A typed, read-only view (`k8s_openapi` structs); unknown fields are dropped in the view alone.
+    /// Deserializes the object into a typed struct, such as one from `k8s_openapi`. Unknown fields are
+    /// dropped from the result only.
     pub fn view<T: serde::de::DeserializeOwned>(&self, gvk: &Gvk) -> Result<T, ObjectError> {
         serde_json::from_slice(&self.to_json(gvk)).map_err(ObjectError::Json)
     }
 
-    /// One field by path (`spec.nodeName`), without building the rest; `None` when absent.
+    /// Returns the field at a dot-separated path such as `spec.nodeName`, without building the rest of the
+    /// tree. Returns `None` if it is absent.
     pub fn field(&self, path: &str) -> Option<Value> {
         let mut raw: &serde_json::value::RawValue = serde_json::from_slice(&self.body).ok()?;
         for part in path.split('.') {
@@ -231,7 +243,7 @@ impl Object {
         serde_json::from_str(raw.get()).ok()
     }
 
-    /// The owner that manages this object, if one does.
+    /// Returns the owner reference with `controller: true`, if any.
     pub fn controller(&self) -> Option<&OwnerReference> {
         self.header.owners.iter().find(|owner| owner.controller == Some(true))
     }
@@ -258,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_lost_between_document_and_object() {
+    fn document_round_trips_through_object() {
         let before = document();
         let object = Object::from_document(&before).unwrap();
         let served: Value = serde_json::from_slice(&object.to_json(&Gvk::new("", "v1", "Pod"))).unwrap();
@@ -271,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_knows_what_selectors_ask() {
+    fn header_has_the_fields_that_selectors_need() {
         let object = Object::from_document(&document()).unwrap();
         assert_eq!(&*object.header.name, "web");
         assert_eq!(object.header.revision, 7);
@@ -282,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_make_the_whole() {
+    fn split_json_matches_write_json() {
         let object = Object::from_document(&document()).unwrap();
         let gvk = Gvk::new("", "v1", "Pod");
         for gvk in [None, Some(&gvk)] {
@@ -302,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_stamp_is_refused() {
-        assert!(Stamp::decode(&Bytes::from_static(b"short")).is_err());
+    fn rejects_malformed_stamp() {
+        assert!(ObjectStamp::decode(&Bytes::from_static(b"short")).is_err());
     }
 }

@@ -1,8 +1,10 @@
-//! `resource.Quantity`: amounts of CPU, memory and the like.
+//! Resource quantities, such as amounts of CPU and memory.
 //!
-//! Exact to a billionth, capped where upstream caps (2^63-1), and printed in upstream's canonical form, since
-//! clients compare what they read back: `1000m` is `1`, `1024Mi` is `1Gi`. Everything that reads an amount,
-//! from admission to the kubelet, reads it here.
+//! Quantities are exact to 1e-9 and capped at 2^63-1, as upstream. They print in upstream's canonical form
+//! because clients compare the values they read back: `1000m` becomes `1`, and `1024Mi` becomes `1Gi`. All
+//! components, from admission to the kubelet, use this parser.
+//!
+//! Upstream: `apimachinery/pkg/api/resource/quantity.go`.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -10,7 +12,7 @@ use std::fmt;
 use serde_json::Value;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Format {
+enum QuantityFormat {
     /// Ki, Mi, …
     Binary,
     /// m, k, M, …
@@ -20,35 +22,41 @@ enum Format {
     Exponent,
 }
 
-/// Equal and ordered by amount, whatever the form it was written in.
+/// A fixed-point amount such as `500m`, `1.5Gi` or `1e3`.
+///
+/// Equality and ordering use only the amount, not the notation. The notation (binary, decimal or exponent) is
+/// remembered for printing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Quantity {
     nanos: i128,
-    format: Format,
+    format: QuantityFormat,
 }
 
-/// Why a text is no quantity, in upstream's words.
+/// An error from parsing a quantity, with upstream's wording.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
-    Form,
+    InvalidFormat,
     #[error("unable to parse quantity's suffix")]
-    Suffix,
+    InvalidSuffix,
 }
 
-/// Amounts are counted in these: a billionth, which is as fine as quantities get.
+/// Nano-units per whole unit. A billionth is the finest precision of a quantity.
 const NANO: i128 = 1_000_000_000;
-/// Upstream caps what does not fit an int64.
+/// Upstream caps amounts that do not fit an int64.
 const MAX_NANOS: i128 = (i64::MAX as i128) * NANO;
 
 impl Quantity {
-    pub const ZERO: Quantity = Quantity { nanos: 0, format: Format::Decimal };
+    pub const ZERO: Quantity = Quantity { nanos: 0, format: QuantityFormat::Decimal };
 
     pub fn whole(amount: i64) -> Quantity {
-        Quantity { nanos: i128::from(amount) * NANO, format: Format::Decimal }
+        Quantity { nanos: i128::from(amount) * NANO, format: QuantityFormat::Decimal }
     }
 
-    /// Rounds to billionths, away from zero.
+    /// Parses a quantity. Rounds away from zero to a multiple of 1e-9, and caps the magnitude at 2^63-1.
+    ///
+    /// # Errors
+    /// Fails if the number is malformed or the suffix is unknown.
     pub fn parse(text: &str) -> Result<Quantity, QuantityError> {
         let text = text.trim();
         let (negative, rest) = match text.as_bytes().first() {
@@ -60,12 +68,12 @@ impl Quantity {
         let (number, suffix) = rest.split_at(end);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
-            return Err(QuantityError::Form);
+            return Err(QuantityError::InvalidFormat);
         }
-        let (base, exponent, format) = scale(suffix).ok_or(QuantityError::Suffix)?;
+        let (base, exponent, format) = parse_suffix(suffix).ok_or(QuantityError::InvalidSuffix)?;
 
-        // digits × 10^-places × base^exponent, all in one integer. More digits than an i128 holds are either
-        // beyond the cap or below a billionth.
+        // Compute digits × 10^-places × base^exponent in one integer. Digits that do not fit an `i128` are
+        // either above the cap or below 1e-9.
         let mut digits: i128 = 0;
         let mut places: i32 = 0;
         let mut round_up = false;
@@ -73,7 +81,8 @@ impl Quantity {
             let after_point = at >= whole.len();
             if digits > i128::MAX / 100 {
                 round_up |= digit != b'0';
-                // Far beyond the cap already; a text of a gigabyte must not overflow the count.
+                // The amount is already far above the cap. Saturate so that a gigabyte of digits cannot
+                // overflow the count.
                 places = places.saturating_sub(i32::from(!after_point));
                 continue;
             }
@@ -87,7 +96,8 @@ impl Quantity {
         } else {
             tens = tens.saturating_add(exponent);
         }
-        // Either ends after some forty rounds: an amount of zero, or one at the cap, stays what it is.
+        // Each loop ends within about 40 iterations, because it stops when the amount reaches zero or the
+        // cap.
         while tens > 0 && nanos != 0 && nanos < MAX_NANOS {
             nanos = nanos.saturating_mul(10);
             tens -= 1;
@@ -104,12 +114,12 @@ impl Quantity {
         Ok(Quantity { nanos: if negative { -nanos } else { nanos }, format })
     }
 
-    /// From JSON: a string, or a number as YAML writers leave it.
+    /// Parses a JSON string or number. Numbers occur when a quantity is not quoted in YAML.
     pub fn from_json(value: &Value) -> Result<Quantity, QuantityError> {
         match value {
             Value::String(text) => Quantity::parse(text),
             Value::Number(number) => Quantity::parse(&number.to_string()),
-            _ => Err(QuantityError::Form),
+            _ => Err(QuantityError::InvalidFormat),
         }
     }
 
@@ -119,19 +129,19 @@ impl Quantity {
     pub fn is_negative(&self) -> bool {
         self.nanos < 0
     }
-    /// No thousandths or smaller: what countable resources require.
+    /// Returns true if the amount is an integer, as countable resources require.
     pub fn is_whole(&self) -> bool {
         self.nanos % NANO == 0
     }
-    /// Thousandths, rounded away from zero.
+    /// Returns the amount in thousandths, rounded away from zero.
     pub fn milli(&self) -> i64 {
         saturate(div_up(self.nanos, NANO / 1000))
     }
-    /// Whole units, rounded away from zero.
+    /// Returns the amount in whole units, rounded away from zero.
     pub fn value(&self) -> i64 {
         saturate(div_up(self.nanos, NANO))
     }
-    /// Rounded up to whole thousandths, which is as fine as amounts of resources get.
+    /// Rounds up to a multiple of 1/1000, the finest precision for resource amounts.
     pub fn to_milli(self) -> Quantity {
         const MILLI: i128 = NANO / 1000;
         Quantity { nanos: div_up(self.nanos, MILLI).saturating_mul(MILLI), format: self.format }
@@ -158,10 +168,10 @@ fn saturate(amount: i128) -> i64 {
     i64::try_from(amount).unwrap_or(if amount < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Base, exponent and the family a suffix belongs to.
-fn scale(suffix: &str) -> Option<(i32, i32, Format)> {
-    let decimal = |exponent| Some((10, exponent, Format::Decimal));
-    let binary = |exponent| Some((2, exponent, Format::Binary));
+/// Returns the base, exponent and format of a suffix.
+fn parse_suffix(suffix: &str) -> Option<(i32, i32, QuantityFormat)> {
+    let decimal = |exponent| Some((10, exponent, QuantityFormat::Decimal));
+    let binary = |exponent| Some((2, exponent, QuantityFormat::Binary));
     match suffix {
         "n" => decimal(-9),
         "u" => decimal(-6),
@@ -181,8 +191,8 @@ fn scale(suffix: &str) -> Option<(i32, i32, Format)> {
         "Ei" => binary(60),
         _ => {
             let exponent = suffix.strip_prefix(['e', 'E'])?.parse::<i32>().ok()?;
-            // Beyond this everything is capped or rounded anyway.
-            Some((10, exponent.clamp(-60, 60), Format::Exponent))
+            // Larger exponents are capped or rounded to the same result anyway.
+            Some((10, exponent.clamp(-60, 60), QuantityFormat::Exponent))
         }
     }
 }
@@ -204,13 +214,13 @@ impl Ord for Quantity {
     }
 }
 
-/// The canonical form: no fraction, and the largest suffix that allows it.
+/// Prints the canonical form: an integer with the largest possible suffix.
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nanos == 0 {
             return f.write_str("0");
         }
-        if self.format == Format::Binary && self.nanos.abs() >= 1024 * NANO {
+        if self.format == QuantityFormat::Binary && self.nanos.abs() >= 1024 * NANO {
             let mut mantissa = div_up(self.nanos, NANO);
             let mut times = 0;
             while mantissa % 1024 == 0 && times < 6 {
@@ -226,8 +236,8 @@ impl fmt::Display for Quantity {
             times += 1;
         }
         match (self.format, times) {
-            (Format::Exponent, 3) => write!(f, "{mantissa}"),
-            (Format::Exponent, _) => write!(f, "{mantissa}e{}", 3 * times as i32 - 9),
+            (QuantityFormat::Exponent, 3) => write!(f, "{mantissa}"),
+            (QuantityFormat::Exponent, _) => write!(f, "{mantissa}e{}", 3 * times as i32 - 9),
             _ => write!(f, "{mantissa}{}", ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"][times]),
         }
     }
@@ -238,9 +248,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_are_written_in_one_way() {
-        use QuantityError::{Form, Suffix};
-        for (given, wanted) in [
+    fn prints_canonical_form() {
+        use QuantityError::{InvalidFormat, InvalidSuffix};
+        for (given, expected) in [
             ("0", Ok("0")),
             ("0Ki", Ok("0")),
             ("1", Ok("1")),
@@ -284,19 +294,19 @@ mod tests {
             ("99999999999999999999", Ok("9223372036854775807")),
             ("99999999999999999999999999999999999999999999", Ok("9223372036854775807")),
             ("0.00000000000000000000000000000000000000000001", Ok("1n")),
-            ("", Err(Form)),
-            ("-", Err(Form)),
-            ("1.2.3", Err(Form)),
-            ("x", Err(Form)),
-            ("1 Gi", Err(Suffix)),
-            ("1Q", Err(Suffix)),
-            ("1X", Err(Suffix)),
-            ("1mi", Err(Suffix)),
-            ("1mm", Err(Suffix)),
-            ("1e", Err(Suffix)),
+            ("", Err(InvalidFormat)),
+            ("-", Err(InvalidFormat)),
+            ("1.2.3", Err(InvalidFormat)),
+            ("x", Err(InvalidFormat)),
+            ("1 Gi", Err(InvalidSuffix)),
+            ("1Q", Err(InvalidSuffix)),
+            ("1X", Err(InvalidSuffix)),
+            ("1mi", Err(InvalidSuffix)),
+            ("1mm", Err(InvalidSuffix)),
+            ("1e", Err(InvalidSuffix)),
         ] {
             let printed = Quantity::parse(given).map(|amount| amount.to_string());
-            assert_eq!(printed, wanted.map(str::to_owned), "{given:?}");
+            assert_eq!(printed, expected.map(str::to_owned), "{given:?}");
         }
     }
 
@@ -320,11 +330,11 @@ mod tests {
     }
 
     #[test]
-    fn thousandths_are_the_finest_amounts_of_resources() {
-        for (text, wanted) in
+    fn to_milli_rounds_up_to_thousandths() {
+        for (text, expected) in
             [("0.5m", "1m"), ("1.2345", "1235m"), ("1Gi", "1Gi"), ("1n", "1m"), ("0", "0"), ("-1u", "-1m")]
         {
-            assert_eq!(Quantity::parse(text).unwrap().to_milli().to_string(), wanted, "{text:?}");
+            assert_eq!(Quantity::parse(text).unwrap().to_milli().to_string(), expected, "{text:?}");
         }
     }
 

@@ -1,4 +1,5 @@
-//! Cron schedules: read, and refused, as by the library that upstream reads them with (`github.com/robfig/cron`).
+//! Cron schedules. Accepts and rejects the same input as `github.com/robfig/cron`, the library that upstream
+//! uses.
 
 use std::num::IntErrorKind;
 
@@ -8,56 +9,61 @@ use jiff::{SignedDuration, Span, Timestamp, ToSpan};
 
 use crate::go;
 
-/// `minute hour day-of-month month day-of-week`, `@daily` or `@every 1h30m`.
+/// A parsed CronJob schedule: `minute hour day-of-month month day-of-week`, a descriptor such as `@daily`, or
+/// an interval such as `@every 1h30m`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Schedule {
-    /// From a `TZ=…` in front, which only objects of old have.
+pub struct CronSchedule {
+    /// The time zone from a `TZ=…` prefix. Only legacy objects have one.
     zone: Option<TimeZone>,
-    times: Times,
+    times: CronRecurrence,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Times {
+enum CronRecurrence {
     EverySeconds(i64),
-    At(Fields),
+    At(CronFields),
 }
 
 #[derive(Debug, Clone, PartialEq)]
-struct Fields {
-    minutes: Choice,
-    hours: Choice,
-    days: Choice,
-    months: Choice,
-    weekdays: Choice,
+struct CronFields {
+    minutes: CronField,
+    hours: CronField,
+    days: CronField,
+    months: CronField,
+    weekdays: CronField,
 }
 
-/// What one field allows.
+/// The set of values that one cron field allows.
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Choice {
-    /// A bit for each number.
+struct CronField {
+    /// One bit for each allowed value.
     numbers: u64,
-    /// Written as `*`: the other kind of day alone decides.
-    open: bool,
+    /// True if the field is `*`. For a day field, the other day field then decides alone.
+    is_wildcard: bool,
 }
 
-/// Lowest and highest value, and names from the lowest on.
-type Bounds = (i64, i64, &'static [&'static str]);
+/// A field's minimum, its maximum, and the names of its values starting at the minimum.
+type FieldBounds = (i64, i64, &'static [&'static str]);
 
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-const FIELDS: [Bounds; 5] = [(0, 59, &[]), (0, 23, &[]), (1, 31, &[]), (1, 12, &MONTHS), (0, 6, &WEEKDAYS)];
+const FIELDS: [FieldBounds; 5] =
+    [(0, 59, &[]), (0, 23, &[]), (1, 31, &[]), (1, 12, &MONTHS), (0, 6, &WEEKDAYS)];
 
-impl Schedule {
-    /// An error is in upstream's words.
-    pub fn parse(text: &str) -> Result<Schedule, String> {
+impl CronSchedule {
+    /// Parses a schedule.
+    ///
+    /// # Errors
+    /// Returns upstream's error message if the schedule is invalid.
+    pub fn parse(text: &str) -> Result<CronSchedule, String> {
         let zoned = ["TZ=", "CRON_TZ="].iter().find_map(|prefix| text.strip_prefix(prefix));
         let (zone, text) = match zoned.map(|rest| rest.split_once(' ')) {
             None => (None, text),
-            // Here upstream's library breaks down, and is caught.
+            // Upstream's library panics on this input, and upstream reports the recovered panic.
             Some(None) => {
-                let why = "invalid schedule format: runtime error: slice bounds out of range [:-1]";
-                return Err(why.to_owned());
+                let reason = "invalid schedule format: runtime error: slice bounds out of range [:-1]";
+                return Err(reason.to_owned());
             }
             Some(Some((name, rest))) => {
                 let unknown = |_| format!("provided bad location {name}: unknown time zone {name}");
@@ -69,33 +75,33 @@ impl Schedule {
             }
         };
         let times = match text {
-            "@yearly" | "@annually" => at("0 0 1 1 *"),
-            "@monthly" => at("0 0 1 * *"),
-            "@weekly" => at("0 0 * * 0"),
-            "@daily" | "@midnight" => at("0 0 * * *"),
-            "@hourly" => at("0 * * * *"),
-            word if word.starts_with('@') => every(word),
-            fields => at(fields),
+            "@yearly" | "@annually" => parse_fields("0 0 1 1 *"),
+            "@monthly" => parse_fields("0 0 1 * *"),
+            "@weekly" => parse_fields("0 0 * * 0"),
+            "@daily" | "@midnight" => parse_fields("0 0 * * *"),
+            "@hourly" => parse_fields("0 * * * *"),
+            word if word.starts_with('@') => parse_interval(word),
+            fields => parse_fields(fields),
         };
-        Ok(Schedule { zone, times: times? })
+        Ok(CronSchedule { zone, times: times? })
     }
 
-    /// The first time after `after`, by the clocks of `zone`; `None` when there is none in five years (the 30th of
-    /// February).
+    /// Returns the first scheduled time after `after`, in the time zone `zone`. Returns `None` if there is
+    /// none within five years (for example, February 30).
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         match &self.times {
-            Times::EverySeconds(seconds) => {
+            CronRecurrence::EverySeconds(seconds) => {
                 Timestamp::from_second(after.as_second().checked_add(*seconds)?).ok()
             }
-            Times::At(fields) => fields.next(after, self.zone.as_ref().unwrap_or(zone)),
+            CronRecurrence::At(fields) => fields.next(after, self.zone.as_ref().unwrap_or(zone)),
         }
     }
 
-    /// The last time after `after` and not after `now`. However long ago `after` is, few of those between are
-    /// looked at.
+    /// Returns the most recent scheduled time in `(after, now]`. Searches backward in growing windows, so the
+    /// cost does not depend on how old `after` is.
     pub fn last(&self, after: Timestamp, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         const HOURS: [i64; 5] = [1, 24, 7 * 24, 31 * 24, 5 * 366 * 24];
-        if let Times::EverySeconds(seconds) = self.times {
+        if let CronRecurrence::EverySeconds(seconds) = self.times {
             let times = now.as_second().checked_sub(after.as_second())? / seconds;
             return (times > 0).then(|| Timestamp::from_second(after.as_second() + times * seconds).ok())?;
         }
@@ -115,22 +121,22 @@ impl Schedule {
     }
 }
 
-impl Fields {
+impl CronFields {
     fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let start = zone.to_datetime(after);
         let mut time = step(start.date().at(start.hour(), start.minute(), 0, 0), 1.minute())?;
         let last_year = start.year().checked_add(5)?;
         while time.year() <= last_year {
-            if !self.months.has(time.month()) {
+            if !self.months.contains(time.month()) {
                 time = step(time.date().first_of_month().at(0, 0, 0, 0), 1.month())?;
-            } else if !self.is_day(&time) {
+            } else if !self.matches_day(&time) {
                 time = step(time.date().at(0, 0, 0, 0), 1.day())?;
-            } else if !self.hours.has(time.hour()) {
+            } else if !self.hours.contains(time.hour()) {
                 time = step(time.date().at(time.hour(), 0, 0, 0), 1.hour())?;
-            } else if !self.minutes.has(time.minute()) {
+            } else if !self.minutes.contains(time.minute()) {
                 time = step(time, 1.minute())?;
             } else {
-                // An hour that a clock change skips or repeats is taken as people would.
+                // Resolve times that a daylight saving change skips or repeats in the conventional way.
                 let found = zone.to_ambiguous_zoned(time).compatible().ok()?.timestamp();
                 if found > after {
                     return Some(found);
@@ -141,16 +147,16 @@ impl Fields {
         None
     }
 
-    /// Where both kinds of day are restricted, either will do.
-    fn is_day(&self, time: &DateTime) -> bool {
-        let day = self.days.has(time.day());
-        let weekday = self.weekdays.has(time.weekday().to_sunday_zero_offset());
-        if self.days.open || self.weekdays.open { day && weekday } else { day || weekday }
+    /// If both day-of-month and day-of-week are restricted, a match on either is enough.
+    fn matches_day(&self, time: &DateTime) -> bool {
+        let day = self.days.contains(time.day());
+        let weekday = self.weekdays.contains(time.weekday().to_sunday_zero_offset());
+        if self.days.is_wildcard || self.weekdays.is_wildcard { day && weekday } else { day || weekday }
     }
 }
 
-impl Choice {
-    fn has(&self, number: i8) -> bool {
+impl CronField {
+    fn contains(&self, number: i8) -> bool {
         self.numbers & (1 << number) != 0
     }
 }
@@ -159,72 +165,73 @@ fn step(time: DateTime, by: Span) -> Option<DateTime> {
     time.checked_add(by).ok()
 }
 
-fn every(word: &str) -> Result<Times, String> {
+fn parse_interval(word: &str) -> Result<CronRecurrence, String> {
     let Some(duration) = word.strip_prefix("@every ") else {
         return Err(format!("unrecognized descriptor: {word}"));
     };
-    let nanos = go::duration(duration).map_err(|why| format!("failed to parse duration {word}: {why}"))?;
-    Ok(Times::EverySeconds((nanos / 1_000_000_000).max(1)))
+    let nanos = go::parse_duration(duration)
+        .map_err(|reason| format!("failed to parse duration {word}: {reason}"))?;
+    Ok(CronRecurrence::EverySeconds((nanos / 1_000_000_000).max(1)))
 }
 
-fn at(text: &str) -> Result<Times, String> {
+fn parse_fields(text: &str) -> Result<CronRecurrence, String> {
     let fields: Vec<&str> = text.split_whitespace().collect();
     let [minute, hour, day, month, weekday] = fields[..] else {
-        let (wanted, found) = (FIELDS.len(), fields.len());
-        return Err(format!("expected exactly {wanted} fields, found {found}: [{}]", fields.join(" ")));
+        let (expected, found) = (FIELDS.len(), fields.len());
+        return Err(format!("expected exactly {expected} fields, found {found}: [{}]", fields.join(" ")));
     };
     let [minutes, hours, days, months, weekdays] = FIELDS;
-    Ok(Times::At(Fields {
-        minutes: choice(minute, minutes)?,
-        hours: choice(hour, hours)?,
-        days: choice(day, days)?,
-        months: choice(month, months)?,
-        weekdays: choice(weekday, weekdays)?,
+    Ok(CronRecurrence::At(CronFields {
+        minutes: parse_field(minute, minutes)?,
+        hours: parse_field(hour, hours)?,
+        days: parse_field(day, days)?,
+        months: parse_field(month, months)?,
+        weekdays: parse_field(weekday, weekdays)?,
     }))
 }
 
-fn choice(field: &str, bounds: Bounds) -> Result<Choice, String> {
-    let mut all = Choice { numbers: 0, open: false };
+fn parse_field(field: &str, bounds: FieldBounds) -> Result<CronField, String> {
+    let mut all = CronField { numbers: 0, is_wildcard: false };
     for part in field.split(',').filter(|part| !part.is_empty()) {
-        let Choice { numbers, open } = range(part, bounds)?;
-        all = Choice { numbers: all.numbers | numbers, open: all.open || open };
+        let CronField { numbers, is_wildcard } = parse_range(part, bounds)?;
+        all = CronField { numbers: all.numbers | numbers, is_wildcard: all.is_wildcard || is_wildcard };
     }
     Ok(all)
 }
 
-/// `*/5`, `1-5`, `mon-fri/2`
-fn range(text: &str, (least, most, names): Bounds) -> Result<Choice, String> {
+/// Parses a range such as `*/5`, `1-5` or `mon-fri/2`.
+fn parse_range(text: &str, (min, max, names): FieldBounds) -> Result<CronField, String> {
     let mut parts = text.split('/');
     let (limits, step, more) = (parts.next().unwrap_or_default(), parts.next(), parts.next());
     let limits: Vec<&str> = limits.split('-').collect();
     let number = |text: &str| match names.iter().position(|name| text.eq_ignore_ascii_case(name)) {
-        Some(at) => Ok(least + i64::try_from(at).unwrap_or(0)),
-        None => integer(text),
+        Some(at) => Ok(min + i64::try_from(at).unwrap_or(0)),
+        None => parse_integer(text),
     };
-    let open = matches!(limits[..], ["*" | "?", ..]);
+    let is_wildcard = matches!(limits[..], ["*" | "?", ..]);
     let (from, mut to) = match limits[..] {
-        _ if open => (least, most),
+        _ if is_wildcard => (min, max),
         [one] => number(one).map(|one| (one, one))?,
         [from, to] => (number(from)?, number(to)?),
         [first, ..] => {
             number(first)?;
             return Err(format!("too many hyphens: {text}"));
         }
-        [] => (least, most),
+        [] => (min, max),
     };
     if more.is_some() {
         return Err(format!("too many slashes: {text}"));
     }
-    // `5/15` means from 5 on.
+    // `5/15` means every 15 from 5 to the maximum.
     if step.is_some() && limits.len() == 1 {
-        to = most;
+        to = max;
     }
-    let step = step.map_or(Ok(1), integer)?;
-    if from < least {
-        return Err(format!("beginning of range ({from}) below minimum ({least}): {text}"));
+    let step = step.map_or(Ok(1), parse_integer)?;
+    if from < min {
+        return Err(format!("beginning of range ({from}) below minimum ({min}): {text}"));
     }
-    if to > most {
-        return Err(format!("end of range ({to}) above maximum ({most}): {text}"));
+    if to > max {
+        return Err(format!("end of range ({to}) above maximum ({max}): {text}"));
     }
     if from > to {
         return Err(format!("beginning of range ({from}) beyond end of range ({to}): {text}"));
@@ -233,19 +240,19 @@ fn range(text: &str, (least, most, names): Bounds) -> Result<Choice, String> {
         return Err(format!("step of range should be a positive number: {text}"));
     }
     let numbers = (from..=to).filter(|number| (number - from) % step == 0).fold(0, |all, one| all | 1 << one);
-    Ok(Choice { numbers, open: open && step == 1 })
+    Ok(CronField { numbers, is_wildcard: is_wildcard && step == 1 })
 }
 
-fn integer(text: &str) -> Result<i64, String> {
+fn parse_integer(text: &str) -> Result<i64, String> {
     match text.parse::<i64>() {
         Ok(number) if number < 0 => Err(format!("negative number ({number}) not allowed: {text}")),
         Ok(number) => Ok(number),
         Err(cause) => {
-            let why = match cause.kind() {
+            let reason = match cause.kind() {
                 IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
                 _ => "invalid syntax",
             };
-            Err(format!("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: {why}"))
+            Err(format!("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: {reason}"))
         }
     }
 }
@@ -255,8 +262,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_told_as_upstream_tells_them() {
-        for (text, wanted) in [
+    fn parse_errors_match_upstream() {
+        for (text, expected) in [
             ("*/5 * * * *", ""),
             ("0 0 1 jan sun", ""),
             ("@hourly", ""),
@@ -282,14 +289,14 @@ mod tests {
             ("TZ=Nowhere * * * * *", "provided bad location Nowhere: unknown time zone Nowhere"),
             ("TZ=UTC", "invalid schedule format: runtime error: slice bounds out of range [:-1]"),
         ] {
-            assert_eq!(Schedule::parse(text).err().unwrap_or_default(), wanted, "{text:?}");
+            assert_eq!(CronSchedule::parse(text).err().unwrap_or_default(), expected, "{text:?}");
         }
     }
 
     #[test]
     fn the_next_time_is_found() {
         let utc = TimeZone::UTC;
-        for (schedule, after, wanted) in [
+        for (schedule, after, expected) in [
             ("* * * * *", "2026-11-30T21:05:48Z", "2026-11-30T21:06:00Z"),
             ("*/15 * * * *", "2026-11-30T21:45:00Z", "2026-11-30T22:00:00Z"),
             ("0 0 * * *", "2026-11-30T21:05:48Z", "2026-12-01T00:00:00Z"),
@@ -298,22 +305,22 @@ mod tests {
             ("@every 1ns", "2026-11-30T21:00:07Z", "2026-11-30T21:00:08Z"),
             ("30 4 1,15 * fri", "2026-11-30T21:00:00Z", "2026-12-01T04:30:00Z"),
             ("30 4 * * MON-WED", "2026-12-02T05:00:00Z", "2026-12-07T04:30:00Z"),
-            // Every other day is a restriction, and so is a Monday: either will do.
+            // Both day fields are restricted (every second day, Monday), so either may match.
             ("0 0 */2 * mon", "2026-12-13T12:00:00Z", "2026-12-14T00:00:00Z"),
             ("0 12 29 feb *", "2026-11-30T21:00:00Z", "2028-02-29T12:00:00Z"),
             ("TZ=Asia/Tokyo 0 9 * * *", "2026-11-30T21:00:00Z", "2026-12-01T00:00:00Z"),
         ] {
-            let next = Schedule::parse(schedule).unwrap().next(after.parse().unwrap(), &utc);
-            assert_eq!(next, wanted.parse().ok(), "{schedule}");
+            let next = CronSchedule::parse(schedule).unwrap().next(after.parse().unwrap(), &utc);
+            assert_eq!(next, expected.parse().ok(), "{schedule}");
         }
-        let never = Schedule::parse("0 0 30 2 *").unwrap();
+        let never = CronSchedule::parse("0 0 30 2 *").unwrap();
         assert_eq!(never.next("2026-11-30T21:00:00Z".parse().unwrap(), &utc), None);
     }
 
     #[test]
     fn the_last_time_is_found_however_many_were_missed() {
         let now = "2026-12-21T21:05:48Z".parse().unwrap();
-        for (schedule, after, wanted) in [
+        for (schedule, after, expected) in [
             ("* * * * *", "2026-12-21T21:05:00Z", None),
             ("* * * * *", "2026-12-21T21:04:59Z", Some("2026-12-21T21:05:00Z")),
             ("* * * * *", "0001-01-01T00:00:00Z", Some("2026-12-21T21:05:00Z")),
@@ -325,8 +332,9 @@ mod tests {
             ("@every 1h", "2026-12-21T20:05:49Z", None),
             ("* * * * *", "2030-01-01T00:00:00Z", None),
         ] {
-            let last = Schedule::parse(schedule).unwrap().last(after.parse().unwrap(), now, &TimeZone::UTC);
-            assert_eq!(last, wanted.map(|at| at.parse().unwrap()), "{schedule} since {after}");
+            let last =
+                CronSchedule::parse(schedule).unwrap().last(after.parse().unwrap(), now, &TimeZone::UTC);
+            assert_eq!(last, expected.map(|at| at.parse().unwrap()), "{schedule} since {after}");
         }
     }
 }

@@ -10,14 +10,14 @@ use crate::LabelSet;
 #[error("{0}")]
 pub struct SelectorError(pub String);
 
-/// All requirements must hold. An empty selector selects everything.
+/// A label selector: a list of requirements that must all hold. An empty selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LabelSelector {
-    pub requirements: Vec<Requirement>,
+    pub requirements: Vec<LabelRequirement>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Requirement {
+pub enum LabelRequirement {
     In(String, Vec<String>),
     NotIn(String, Vec<String>),
     Exists(String),
@@ -33,16 +33,20 @@ impl LabelSelector {
     pub fn is_everything(&self) -> bool {
         self.requirements.is_empty()
     }
-    /// `spec.selector` of the old kinds (Service, ReplicationController): equality only.
+    /// Builds an equality-only selector from a label map, as in `spec.selector` of a Service or
+    /// ReplicationController.
     pub fn from_map<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> LabelSelector {
         let requirements = labels
             .into_iter()
-            .map(|(key, value)| Requirement::In(key.clone(), vec![value.clone()]))
+            .map(|(key, value)| LabelRequirement::In(key.clone(), vec![value.clone()]))
             .collect();
         LabelSelector { requirements }
     }
 
-    /// Parses `a=b,c!=d,e in (x,y),f notin (z),g,!h,i>1`.
+    /// Parses a selector such as `a=b,c!=d,e in (x,y),f notin (z),g,!h,i>1`.
+    ///
+    /// # Errors
+    /// Returns upstream's message for a syntax error or an invalid label key or value.
     pub fn parse(text: &str) -> Result<LabelSelector, SelectorError> {
         parse::label_selector(text).map_err(SelectorError)
     }
@@ -52,44 +56,47 @@ impl LabelSelector {
     }
 }
 
-impl Requirement {
+impl LabelRequirement {
     pub fn matches(&self, labels: &impl LabelSet) -> bool {
         let number = |key: &String| labels.label(key).and_then(|value| value.parse::<i64>().ok());
         match self {
-            Requirement::In(key, values) => {
+            LabelRequirement::In(key, values) => {
                 labels.label(key).is_some_and(|value| values.iter().any(|one| one == value))
             }
-            // Absent counts as "not in": upstream's semantics for both != and notin.
-            Requirement::NotIn(key, values) => {
+            // A missing label matches both `!=` and `notin`, as upstream.
+            LabelRequirement::NotIn(key, values) => {
                 labels.label(key).is_none_or(|value| !values.iter().any(|one| one == value))
             }
-            Requirement::Exists(key) => labels.label(key).is_some(),
-            Requirement::NotExists(key) => labels.label(key).is_none(),
-            Requirement::GreaterThan(key, bound) => number(key).is_some_and(|value| value > *bound),
-            Requirement::LessThan(key, bound) => number(key).is_some_and(|value| value < *bound),
+            LabelRequirement::Exists(key) => labels.label(key).is_some(),
+            LabelRequirement::NotExists(key) => labels.label(key).is_none(),
+            LabelRequirement::GreaterThan(key, bound) => number(key).is_some_and(|value| value > *bound),
+            LabelRequirement::LessThan(key, bound) => number(key).is_some_and(|value| value < *bound),
         }
     }
 }
 
-/// `metadata.name=x,status.phase!=Running`: path, wanted value, whether it must equal.
+/// A field selector such as `metadata.name=x,status.phase!=Running`. Each term is `(path, value,
+/// must_equal)`, and all terms must hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSelector {
     pub terms: Vec<(String, String, bool)>,
 }
 
 impl FieldSelector {
-    /// Parses `a=b,c==d,e!=f`; `\\` makes the next `,`, `=` or `\\` part of a value.
+    /// Parses a selector such as `a=b,c==d,e!=f`. A backslash escapes `,`, `=` or another backslash in a
+    /// value.
     pub fn parse(text: &str) -> Result<FieldSelector, SelectorError> {
         parse::field_selector(text).map(|terms| FieldSelector { terms }).map_err(SelectorError)
     }
     pub fn is_everything(&self) -> bool {
         self.terms.is_empty()
     }
-    /// `field` gives a field's value as text, empty when absent.
+    /// Returns true if all terms hold. `field` returns the value at a path as text, or an empty string if it
+    /// is absent.
     pub fn matches(&self, mut field: impl FnMut(&str) -> String) -> bool {
-        self.terms.iter().all(|(path, wanted, equal)| (field(path) == *wanted) == *equal)
+        self.terms.iter().all(|(path, expected, equal)| (field(path) == *expected) == *equal)
     }
-    /// The name this selector pins down, if it does.
+    /// Returns the name if the selector requires `metadata.name` to equal one value.
     pub fn single_name(&self) -> Option<&str> {
         self.terms
             .iter()
@@ -108,7 +115,7 @@ mod tests {
     fn label_selectors_select_as_documented() {
         let labels: BTreeMap<String, String> =
             [("app", "web"), ("tier", "front"), ("n", "5")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
-        for (text, wanted) in [
+        for (text, expected) in [
             ("", Some(true)),
             ("app=web", Some(true)),
             ("app==web,tier!=back", Some(true)),
@@ -128,21 +135,21 @@ mod tests {
             ("app=web,", None),
             ("n>x", None),
         ] {
-            let got = LabelSelector::parse(text).ok().map(|selector| selector.matches(&labels));
-            assert_eq!(got, wanted, "{text:?}");
+            let actual = LabelSelector::parse(text).ok().map(|selector| selector.matches(&labels));
+            assert_eq!(actual, expected, "{text:?}");
         }
     }
 
     #[test]
     fn field_selectors_compare_text() {
         let field = |path: &str| if path == "status.phase" { "Running".to_owned() } else { String::new() };
-        for (text, wanted) in [
+        for (text, expected) in [
             ("status.phase=Running", Some(true)),
             ("status.phase==Running,spec.nodeName=", Some(true)),
             ("status.phase!=Running", Some(false)),
             ("status.phase", None),
         ] {
-            assert_eq!(FieldSelector::parse(text).ok().map(|s| s.matches(field)), wanted, "{text:?}");
+            assert_eq!(FieldSelector::parse(text).ok().map(|s| s.matches(field)), expected, "{text:?}");
         }
     }
 }

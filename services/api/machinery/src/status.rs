@@ -1,6 +1,6 @@
-//! `metav1.Status`: every error a client of Kubernetes sees.
+//! `metav1.Status`, the type of every error that a Kubernetes client receives.
 //!
-//! Constructors word their messages as upstream's `k8s.io/apimachinery/pkg/api/errors` does.
+//! The constructors use the same messages as upstream's `k8s.io/apimachinery/pkg/api/errors`.
 
 use std::collections::HashSet;
 
@@ -9,6 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::field::FieldError;
 use crate::names::Gvr;
 
+/// The body of an API error response, and of some successful deletes.
+///
+/// `code` is the HTTP status code, `reason` is the machine-readable category, and `message` is shown to
+/// users. Build one with a named constructor such as [`Status::not_found`] or [`Status::invalid`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
@@ -23,13 +27,13 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Reason>,
-    /// In the place of `reason`: a word of somebody else's.
+    pub reason: Option<StatusReason>,
+    /// A reason from outside this server, such as a webhook. Serialized in place of `reason`.
     #[serde(rename = "reason", skip_deserializing, skip_serializing_if = "Option::is_none")]
     foreign_reason: Option<Box<str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub details: Option<Details>,
-    /// Left out when it is 0, as a successful delete has it.
+    pub details: Option<StatusDetails>,
+    /// The HTTP status code. Omitted when 0, as in the response to a successful delete.
     #[serde(default, skip_serializing_if = "has_none")]
     pub code: u16,
 }
@@ -38,19 +42,21 @@ fn has_none(code: &u16) -> bool {
     *code == 0
 }
 
-/// `ListMeta` of a status: empty but for the fresh token of an expired `continue`.
+/// The `ListMeta` of a status. It is empty except for the new token that replaces an expired `continue`
+/// token.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct StatusMeta {
     #[serde(default, rename = "continue", skip_serializing_if = "Option::is_none")]
     continue_token: Option<String>,
 }
 
-/// The cause by which clients know a revision that is still to come.
-const TOO_LARGE: &str = "ResourceVersionTooLarge";
+/// The cause that tells clients that the requested revision is in the future.
+const RESOURCE_VERSION_TOO_LARGE: &str = "ResourceVersionTooLarge";
 
-/// `metav1.StatusReason`. An open set on the wire, closed for what this server says.
+/// `metav1.StatusReason`. This server produces only the listed reasons; any other value deserializes as
+/// `Unknown`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
+pub enum StatusReason {
     Unauthorized,
     Forbidden,
     NotFound,
@@ -76,7 +82,7 @@ pub enum Reason {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Details {
+pub struct StatusDetails {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -86,7 +92,7 @@ pub struct Details {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub causes: Vec<Cause>,
+    pub causes: Vec<StatusCause>,
     #[serde(skip_serializing_if = "is_zero")]
     pub retry_after_seconds: u32,
 }
@@ -97,7 +103,7 @@ fn is_zero(value: &u32) -> bool {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Cause {
+pub struct StatusCause {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -114,8 +120,8 @@ impl Status {
         "v1".to_owned()
     }
 
-    /// A failure in words of the caller's own. Prefer the named constructors.
-    pub fn failure(code: u16, reason: Reason, message: impl Into<String>) -> Status {
+    /// Creates a failure with a custom message. Prefer the named constructors.
+    pub fn failure(code: u16, reason: StatusReason, message: impl Into<String>) -> Status {
         Status {
             kind: Status::kind(),
             api_version: Status::api_version(),
@@ -129,195 +135,200 @@ impl Status {
         }
     }
 
-    /// With a reason that is none of ours: clients show whatever a webhook gives.
-    pub fn because(self, reason: &str) -> Status {
+    /// Replaces the reason with an arbitrary string, so that clients see the reason that a webhook returned.
+    pub fn with_custom_reason(self, reason: &str) -> Status {
         Status { reason: None, foreign_reason: Some(reason.into()), ..self }
     }
 
-    /// What a delete answers once the object is gone for good.
-    pub fn success(details: Details) -> Status {
+    /// The response to a delete that removed the object permanently.
+    pub fn success(details: StatusDetails) -> Status {
         Status {
             status: "Success".to_owned(),
             reason: None,
             details: Some(details),
-            ..Status::failure(200, Reason::Unknown, "")
+            ..Status::failure(200, StatusReason::Unknown, "")
         }
     }
 
-    pub fn not_found(of: &Gvr, name: &str) -> Status {
-        Status::failure(404, Reason::NotFound, format!("{} {name:?} not found", of.group_resource()))
-            .about(of, name)
+    pub fn not_found(gvr: &Gvr, name: &str) -> Status {
+        Status::failure(404, StatusReason::NotFound, format!("{} {name:?} not found", gvr.group_resource()))
+            .with_object(gvr, name)
     }
-    pub fn already_exists(of: &Gvr, name: &str) -> Status {
+    pub fn already_exists(gvr: &Gvr, name: &str) -> Status {
         Status::failure(
             409,
-            Reason::AlreadyExists,
-            format!("{} {name:?} already exists", of.group_resource()),
+            StatusReason::AlreadyExists,
+            format!("{} {name:?} already exists", gvr.group_resource()),
         )
-        .about(of, name)
+        .with_object(gvr, name)
     }
-    pub fn conflict(of: &Gvr, name: &str, why: &str) -> Status {
-        let message = format!("Operation cannot be fulfilled on {} {name:?}: {why}", of.group_resource());
-        Status::failure(409, Reason::Conflict, message).about(of, name)
+    pub fn conflict(gvr: &Gvr, name: &str, reason: &str) -> Status {
+        let message = format!("Operation cannot be fulfilled on {} {name:?}: {reason}", gvr.group_resource());
+        Status::failure(409, StatusReason::Conflict, message).with_object(gvr, name)
     }
-    /// A stale resourceVersion.
-    pub fn stale(of: &Gvr, name: &str) -> Status {
+    /// A conflict caused by an outdated `resourceVersion`.
+    pub fn stale(gvr: &Gvr, name: &str) -> Status {
         Status::conflict(
-            of,
+            gvr,
             name,
             "the object has been modified; please apply your changes to the latest version and try again",
         )
     }
-    pub fn forbidden(of: &Gvr, name: &str, why: &str) -> Status {
-        let what = of.group_resource();
+    pub fn forbidden(gvr: &Gvr, name: &str, reason: &str) -> Status {
+        let subject = gvr.group_resource();
         let message = if name.is_empty() {
-            format!("{what} is forbidden: {why}")
+            format!("{subject} is forbidden: {reason}")
         } else {
-            format!("{what} {name:?} is forbidden: {why}")
+            format!("{subject} {name:?} is forbidden: {reason}")
         };
-        Status::failure(403, Reason::Forbidden, message).about(of, name)
+        Status::failure(403, StatusReason::Forbidden, message).with_object(gvr, name)
     }
-    /// `kind` and `group` of the object, and everything wrong with it.
+    /// An `Invalid` (422) status for the object with this group, kind and name, with one cause per error.
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Status {
-        // Each text once, though every error is a cause. There may be as many as a request has bytes.
-        let mut told = HashSet::new();
-        let mut shown: Vec<String> = errors.iter().map(FieldError::to_string).collect();
-        shown.retain(|text| told.insert(text.clone()));
-        let list = if shown.len() == 1 { shown[0].clone() } else { format!("[{}]", shown.join(", ")) };
-        let what = if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
-        let mut status = Status::failure(422, Reason::Invalid, format!("{what} {name:?} is invalid: {list}"));
-        status.details = Some(Details {
+        // The message lists each distinct error once, but every error becomes a cause. Use a set, because the
+        // number of errors can grow with the request size.
+        let mut unique = HashSet::new();
+        let mut messages: Vec<String> = errors.iter().map(FieldError::to_string).collect();
+        messages.retain(|text| unique.insert(text.clone()));
+        let list =
+            if messages.len() == 1 { messages[0].clone() } else { format!("[{}]", messages.join(", ")) };
+        let subject = if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
+        let mut status =
+            Status::failure(422, StatusReason::Invalid, format!("{subject} {name:?} is invalid: {list}"));
+        status.details = Some(StatusDetails {
             name: name.to_owned(),
             group: group.to_owned(),
             kind: kind.to_owned(),
             causes: errors.iter().map(FieldError::to_cause).collect(),
-            ..Details::default()
+            ..StatusDetails::default()
         });
         status
     }
     pub fn bad_request(message: impl Into<String>) -> Status {
-        Status::failure(400, Reason::BadRequest, message)
+        Status::failure(400, StatusReason::BadRequest, message)
     }
     pub fn unauthorized() -> Status {
-        Status::failure(401, Reason::Unauthorized, "Unauthorized")
+        Status::failure(401, StatusReason::Unauthorized, "Unauthorized")
     }
-    /// No such route.
+    /// A 404 for a URL that matches no route.
     pub fn no_route() -> Status {
         let mut status =
-            Status::failure(404, Reason::NotFound, "the server could not find the requested resource");
-        status.details = Some(Details::default());
+            Status::failure(404, StatusReason::NotFound, "the server could not find the requested resource");
+        status.details = Some(StatusDetails::default());
         status
     }
     pub fn method_not_allowed() -> Status {
         let mut status = Status::failure(
             405,
-            Reason::MethodNotAllowed,
+            StatusReason::MethodNotAllowed,
             "the server does not allow this method on the requested resource",
         );
-        status.details = Some(Details::default());
+        status.details = Some(StatusDetails::default());
         status
     }
     pub fn not_acceptable(message: impl Into<String>) -> Status {
-        Status::failure(406, Reason::NotAcceptable, message)
+        Status::failure(406, StatusReason::NotAcceptable, message)
     }
-    /// Upstream doesn't repeat what was given.
+    /// The message does not include the given media type, as upstream.
     pub fn unsupported_media_type(_given: &str, supported: &[&str]) -> Status {
         let message = format!(
             "the body of the request was in an unknown format - accepted media types include: {}",
             supported.join(", ")
         );
-        Status::failure(415, Reason::UnsupportedMediaType, message)
+        Status::failure(415, StatusReason::UnsupportedMediaType, message)
     }
     pub fn too_large(message: impl Into<String>) -> Status {
-        Status::failure(413, Reason::RequestEntityTooLarge, message)
+        Status::failure(413, StatusReason::RequestEntityTooLarge, message)
     }
     pub fn gone(message: impl Into<String>) -> Status {
-        Status::failure(410, Reason::Gone, message)
+        Status::failure(410, StatusReason::Gone, message)
     }
     pub fn expired(message: impl Into<String>) -> Status {
-        Status::failure(410, Reason::Expired, message)
+        Status::failure(410, StatusReason::Expired, message)
     }
-    /// Expired, with a token to go on from (inconsistently).
+    /// An `Expired` status with a token that continues the list at a newer revision, without consistency.
     pub fn expired_with_continue(message: impl Into<String>, token: String) -> Status {
         let mut status = Status::expired(message);
         status.metadata.continue_token = Some(token);
         status
     }
-    /// A resourceVersion this server has not reached yet.
-    pub fn too_large_resource_version(asked: u64, current: u64) -> Status {
-        let message = format!("Too large resource version: {asked}, current: {current}");
-        let mut status = Status::failure(504, Reason::Timeout, format!("Timeout: {message}"));
-        status.details = Some(Details {
-            causes: vec![Cause {
-                reason: TOO_LARGE.to_owned(),
+    /// The requested `resourceVersion` is newer than this server's current revision.
+    pub fn too_large_resource_version(requested: u64, current: u64) -> Status {
+        let message = format!("Too large resource version: {requested}, current: {current}");
+        let mut status = Status::failure(504, StatusReason::Timeout, format!("Timeout: {message}"));
+        status.details = Some(StatusDetails {
+            causes: vec![StatusCause {
+                reason: RESOURCE_VERSION_TOO_LARGE.to_owned(),
                 message: "Too large resource version".to_owned(),
                 field: String::new(),
             }],
             retry_after_seconds: 1,
-            ..Details::default()
+            ..StatusDetails::default()
         });
         status
     }
     pub fn timeout(message: impl Into<String>) -> Status {
-        Status::failure(504, Reason::Timeout, message)
+        Status::failure(504, StatusReason::Timeout, message)
     }
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Status {
-        Status::failure(429, Reason::TooManyRequests, message).retry_after(retry_after_seconds)
+        Status::failure(429, StatusReason::TooManyRequests, message).retry_after(retry_after_seconds)
     }
     pub fn unavailable(message: impl Into<String>) -> Status {
-        Status::failure(503, Reason::ServiceUnavailable, message)
+        Status::failure(503, StatusReason::ServiceUnavailable, message)
     }
-    /// The operator's detail belongs in the log, not in `message`.
+    /// An internal error (500). Clients see `message`, so details for the operator belong in the log instead.
     pub fn internal(message: impl Into<String>) -> Status {
         let message = message.into();
         let mut status =
-            Status::failure(500, Reason::InternalError, format!("Internal error occurred: {message}"));
-        status.details =
-            Some(Details { causes: vec![Cause { message, ..Cause::default() }], ..Details::default() });
+            Status::failure(500, StatusReason::InternalError, format!("Internal error occurred: {message}"));
+        status.details = Some(StatusDetails {
+            causes: vec![StatusCause { message, ..StatusCause::default() }],
+            ..StatusDetails::default()
+        });
         status
     }
 
-    /// A failure that upstream has no reason for: whatever some other program said, in its own words.
+    /// A failure (500) without a reason, used to pass on another program's error message unchanged.
     pub fn unclassified(message: impl Into<String>) -> Status {
-        Status { reason: None, ..Status::failure(500, Reason::Unknown, message) }
+        Status { reason: None, ..Status::failure(500, StatusReason::Unknown, message) }
     }
 
     pub fn retry_after(mut self, seconds: u32) -> Status {
         self.details.get_or_insert_default().retry_after_seconds = seconds;
         self
     }
-    pub fn with_cause(mut self, cause: Cause) -> Status {
+    pub fn with_cause(mut self, cause: StatusCause) -> Status {
         self.details.get_or_insert_default().causes.push(cause);
         self
     }
 
-    fn about(mut self, of: &Gvr, name: &str) -> Status {
-        self.details = Some(Details {
+    fn with_object(mut self, gvr: &Gvr, name: &str) -> Status {
+        self.details = Some(StatusDetails {
             name: name.to_owned(),
-            group: of.group.to_string(),
+            group: gvr.group.to_string(),
             // Upstream puts the resource here, not the kind, for these errors.
-            kind: of.resource.to_string(),
-            ..Details::default()
+            kind: gvr.resource.to_string(),
+            ..StatusDetails::default()
         });
         self
     }
 
-    pub fn is(&self, reason: Reason) -> bool {
+    pub fn is(&self, reason: StatusReason) -> bool {
         self.reason == Some(reason)
     }
     pub fn is_not_found(&self) -> bool {
-        self.is(Reason::NotFound)
+        self.is(StatusReason::NotFound)
     }
     pub fn is_conflict(&self) -> bool {
-        self.is(Reason::Conflict)
+        self.is(StatusReason::Conflict)
     }
     pub fn is_already_exists(&self) -> bool {
-        self.is(Reason::AlreadyExists)
+        self.is(StatusReason::AlreadyExists)
     }
     pub fn is_too_large_resource_version(&self) -> bool {
-        self.details
-            .as_ref()
-            .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == TOO_LARGE))
+        self.details.as_ref().is_some_and(|details| {
+            details.causes.iter().any(|cause| cause.reason == RESOURCE_VERSION_TOO_LARGE)
+        })
     }
 }
 
@@ -331,12 +342,12 @@ impl std::error::Error for Status {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Field;
+    use crate::FieldPath;
 
     #[test]
-    fn a_mistake_is_told_once_however_many_there_are() {
+    fn invalid_message_lists_duplicate_errors_once() {
         let errors = |count: usize| -> Vec<FieldError> {
-            (0..count).map(|at| Field::new("data").index(at / 2).required("")).collect()
+            (0..count).map(|at| FieldPath::new("data").index(at / 2).required("")).collect()
         };
         let status = Status::invalid("apps", "Deployment", "web", &errors(3));
         assert_eq!(
@@ -344,7 +355,7 @@ mod tests {
             "Deployment.apps \"web\" is invalid: [data[0]: Required value, data[1]: Required value]"
         );
         assert_eq!(status.details.unwrap().causes.len(), 3);
-        // As many as a body has room for. Comparing each with all others would take minutes.
+        // As many errors as a maximum-size body can cause. Quadratic deduplication would take minutes.
         assert!(
             Status::invalid("", "ConfigMap", "web", &errors(400_000)).message.ends_with("Required value]")
         );

@@ -1,5 +1,9 @@
-//! What names, label keys and values may look like, wherever a kind comes from. Each check gives the reasons
-//! against, in upstream's words (`k8s.io/apimachinery/pkg/util/validation`); none means fine.
+//! Syntax checks for names, label keys and label values, shared by all kinds.
+//!
+//! Each check returns a list of violations in upstream's wording; an empty list means that the input is
+//! valid.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/util/validation`.
 
 const SUBDOMAIN: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
 const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
@@ -7,14 +11,15 @@ const LABEL_1035: &str = "a DNS-1035 label must consist of lower case alphanumer
 const QUALIFIED: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
 const LABEL_VALUE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 
-pub type Reasons = Vec<String>;
+pub type Violations = Vec<String>;
 
-/// What is said of a name that has too many bytes. (Of labels' keys and values, upstream says "bytes".)
+/// Returns the message for a name that is too long. (For label keys and values, upstream writes "bytes"
+/// instead.)
 pub fn too_long(max: usize) -> String {
     format!("must be no more than {max} characters")
 }
 
-/// Letters, digits and dashes, whatever their number.
+/// Returns true if `text` has the syntax of a DNS label. Does not check the length.
 pub fn is_dns_label(text: &str) -> bool {
     let bytes = text.as_bytes();
     let inner = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
@@ -23,13 +28,13 @@ pub fn is_dns_label(text: &str) -> bool {
         && bytes.iter().all(|b| inner(b) || *b == b'-')
 }
 
-/// Labels with dots between them, whatever their number.
+/// Returns true if `text` consists of dot-separated DNS labels. Does not check the length.
 pub fn is_dns_subdomain(text: &str) -> bool {
     text.split('.').all(is_dns_label)
 }
 
-/// RFC 1123: names of most objects.
-pub fn dns_subdomain(name: &str) -> Reasons {
+/// Validates an RFC 1123 subdomain, the name format of most objects.
+pub fn dns_subdomain(name: &str) -> Violations {
     let mut reasons = Vec::new();
     if name.len() > 253 {
         reasons.push(too_long(253));
@@ -40,15 +45,15 @@ pub fn dns_subdomain(name: &str) -> Reasons {
     reasons
 }
 
-/// RFC 1123: names that become part of a host name.
-pub fn dns_label(name: &str) -> Reasons {
+/// Validates an RFC 1123 label, the format of names that become part of a host name.
+pub fn dns_label(name: &str) -> Violations {
     let mut reasons = Vec::new();
     if name.len() > 63 {
         reasons.push(too_long(63));
     }
     if !is_dns_label(name) {
         if is_dns_subdomain(name) {
-            // A subdomain where a label is wanted: upstream points at the dots.
+            // Upstream has a specific message for a subdomain in place of a label.
             reasons.push("must not contain dots".to_owned());
         } else {
             reasons.push(LABEL.to_owned());
@@ -57,8 +62,8 @@ pub fn dns_label(name: &str) -> Reasons {
     reasons
 }
 
-/// RFC 1035: as RFC 1123, and a letter comes first.
-pub fn dns_1035_label(name: &str) -> Reasons {
+/// Validates an RFC 1035 label: an RFC 1123 label that starts with a letter.
+pub fn dns_1035_label(name: &str) -> Violations {
     let mut reasons = Vec::new();
     if name.len() > 63 {
         reasons.push(too_long(63));
@@ -69,8 +74,8 @@ pub fn dns_1035_label(name: &str) -> Reasons {
     reasons
 }
 
-/// Anything that can stand between two slashes. `prefix`: a suffix will follow.
-pub fn path_segment(name: &str, prefix: bool) -> Reasons {
+/// Validates a URL path segment. Set `prefix` if a suffix will be appended to `name`.
+pub fn path_segment(name: &str, prefix: bool) -> Violations {
     let mut reasons = Vec::new();
     if !prefix && (name == "." || name == "..") {
         reasons.push(format!("may not be '{name}'"));
@@ -83,16 +88,18 @@ pub fn path_segment(name: &str, prefix: bool) -> Reasons {
     reasons
 }
 
-/// At most 63 letters, digits, `-`, `_`, `.`, with a letter or digit at both ends.
-fn name_part(text: &str) -> bool {
+/// Returns true if `text` has only letters, digits, `-`, `_` and `.`, and starts and ends with a letter or
+/// digit. Callers check the 63-byte limit.
+fn is_name_part(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.first().is_some_and(u8::is_ascii_alphanumeric)
         && bytes.last().is_some_and(u8::is_ascii_alphanumeric)
         && bytes.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
 }
 
-/// `example.com/name`, or `name`: label keys, annotation keys, resources, taints.
-pub fn qualified_name(name: &str) -> Reasons {
+/// Validates `example.com/name` or `name`, the format of label keys, annotation keys, resource names and
+/// taint keys.
+pub fn qualified_name(name: &str) -> Violations {
     let mut reasons = Vec::new();
     let part = match name.split_once('/') {
         None => name,
@@ -116,19 +123,19 @@ pub fn qualified_name(name: &str) -> Reasons {
     } else if part.len() > 63 {
         reasons.push("name part must be no more than 63 bytes".to_owned());
     }
-    if !name_part(part) {
+    if !is_name_part(part) {
         reasons.push(format!("name part {QUALIFIED}"));
     }
     reasons
 }
 
-/// What a label may say.
-pub fn label_value(value: &str) -> Reasons {
+/// Validates a label value.
+pub fn label_value(value: &str) -> Violations {
     let mut reasons = Vec::new();
     if value.len() > 63 {
         reasons.push("must be no more than 63 bytes".to_owned());
     }
-    if !value.is_empty() && !name_part(value) {
+    if !value.is_empty() && !is_name_part(value) {
         reasons.push(LABEL_VALUE.to_owned());
     }
     reasons
@@ -139,8 +146,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_of_labels() {
-        for (key, fine) in [
+    fn validates_label_keys_and_values() {
+        for (key, valid) in [
             ("app", true),
             ("example.com/app", true),
             ("", false),
@@ -148,10 +155,10 @@ mod tests {
             ("a/b/c", false),
             ("a b", false),
         ] {
-            assert_eq!(qualified_name(key).is_empty(), fine, "{key:?}");
+            assert_eq!(qualified_name(key).is_empty(), valid, "{key:?}");
         }
-        for (value, fine) in [("", true), ("v1.2_x", true), ("-x", false), ("a b", false)] {
-            assert_eq!(label_value(value).is_empty(), fine, "{value:?}");
+        for (value, valid) in [("", true), ("v1.2_x", true), ("-x", false), ("a b", false)] {
+            assert_eq!(label_value(value).is_empty(), valid, "{value:?}");
         }
     }
 }

@@ -1,47 +1,53 @@
-//! From bytes to a document that is what its kind says.
+//! Decodes a request body into a document that matches its kind.
 //!
-//! Three things at once, since each needs the same walk: values of the wrong type are refused as Go's
-//! decoder words it; unknown and duplicate fields are dropped and reported, for the request's
-//! `fieldValidation` to decide about; and values with several spellings (quantities, times, nulls) take
-//! the one that upstream's types would print.
+//! Three tasks share one traversal. Values of the wrong type are rejected with the messages of Go's decoder.
+//! Unknown and duplicate fields are dropped and reported, so that the caller can apply the request's
+//! `fieldValidation`. Values with several representations (quantities, times and nulls) are converted to the
+//! form that upstream's types would serialize.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, Message, MessageId, kinds};
-use api_machinery::{Document, MAX_DEPTH, Quantity, go, is_deeper_than, shortened};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
+use api_machinery::{Document, MAX_DEPTH, Quantity, go, is_deeper_than, truncate_text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-use crate::time::{self, Layout};
+use crate::time::{self, TimeLayout};
 use crate::{PatchError, syntax_error};
 
-/// Unknown and duplicate fields reported, at most. A body of nothing else would make a message as large.
-const MAX_PROBLEMS: usize = 100;
-/// No field that anybody wrote is further away. Keys are as long as requests, and whatever is below one repeats it.
+/// Maximum number of unknown and duplicate fields reported. Without a limit, the message could be as large as
+/// the body.
+const MAX_STRICT_ERRORS: usize = 100;
+/// Maximum length of a path in a message. Real paths are shorter. A key can be as large as a request, and
+/// every path below it repeats it.
 const MAX_PATH_BYTES: usize = 4096;
 
-/// A body, decoded.
+/// A decoded request body.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Decoded {
+pub struct DecodedBody {
     pub document: Document,
-    /// `unknown field "spec.x"`, `duplicate field "spec.y"`: errors when validation is strict, warnings
-    /// when it warns.
-    pub problems: Vec<String>,
+    /// Messages such as `unknown field "spec.x"` and `duplicate field "spec.y"`. They are errors with
+    /// `fieldValidation=Strict` and warnings with `Warn`.
+    pub strict_errors: Vec<String>,
 }
 
-/// The error of `fieldValidation: Strict`: `strict decoding error: unknown field "spec.x", …`.
+/// Formats the error for `fieldValidation=Strict`, such as `strict decoding error: unknown field "spec.x",
+/// ...`.
 pub fn strict_error(problems: &[String]) -> String {
     format!("strict decoding error: {}", problems.join(", "))
 }
 
-/// Decodes the JSON of an object whose body is `message`.
+/// Decodes a JSON body as the type `message`. Canonicalizes its values, and drops and reports unknown and
+/// duplicate fields.
 ///
-/// The error is what upstream puts behind `Pod in version "v1" cannot be handled as a Pod: `.
-pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<Decoded, PatchError> {
+/// # Errors
+/// Returns `Malformed` for invalid JSON or a value of the wrong type. The message is the part that upstream
+/// prints after `Pod in version "v1" cannot be handled as a Pod: `.
+pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<DecodedBody, PatchError> {
     let (value, duplicates) =
-        read(bytes).map_err(|why| PatchError::Malformed(format!("json parse error: {why}")))?;
+        read(bytes).map_err(|reason| PatchError::Malformed(format!("json parse error: {reason}")))?;
     let Value::Object(object) = value else {
         let message = kinds().message(message);
         return Err(PatchError::Malformed(format!(
@@ -53,164 +59,184 @@ pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<Decoded, PatchE
     let mut document = Document(object);
     let mut problems = duplicates;
     problems.extend(walk(message, &mut document, false)?);
-    problems.truncate(MAX_PROBLEMS);
-    let problems = if problems.len() > 1 { in_order(bytes, problems) } else { texts(problems) };
-    Ok(Decoded { document, problems })
+    problems.truncate(MAX_STRICT_ERRORS);
+    let problems = if problems.len() > 1 { sort_by_position(bytes, problems) } else { texts(problems) };
+    Ok(DecodedBody { document, strict_errors: problems })
 }
 
-/// Any JSON, with the duplicate fields in it: `duplicate field "spec.y"`. An error is in the words of Go.
+/// Parses any JSON value. Also returns a message for each duplicate field, such as `duplicate field
+/// "spec.y"`.
+///
+/// # Errors
+/// Returns the syntax error with Go's wording.
 pub fn parse(bytes: &[u8]) -> Result<(Value, Vec<String>), String> {
     read(bytes).map(|(value, duplicates)| (value, texts(duplicates)))
 }
 
-fn read(bytes: &[u8]) -> Result<(Value, Vec<Problem>), String> {
-    let mut parser = Parser::default();
+fn read(bytes: &[u8]) -> Result<(Value, Vec<StrictError>), String> {
+    let mut parser = ParserState::default();
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    let value = Node(&mut parser)
+    let value = ValueSeed(&mut parser)
         .deserialize(&mut deserializer)
         .and_then(|value| deserializer.end().map(|()| value))
         .map_err(|cause| syntax_error(bytes).unwrap_or_else(|| cause.to_string()))?;
     Ok((value, parser.duplicates))
 }
 
-/// The same for a document that is parsed already (the outcome of a patch, a YAML body): drops unknown
-/// fields and gives them, brings values into canonical form, refuses wrong types.
-pub fn check(message: MessageId, document: &mut Document) -> Result<Vec<String>, PatchError> {
+/// Like [`decode_strict`], for a document that is already parsed, such as a patch result or a YAML body.
+/// Changes `document` in place and returns a message for each unknown field.
+///
+/// # Errors
+/// Returns `Malformed` for a value of the wrong type or excessive nesting.
+pub fn canonicalize(message: MessageId, document: &mut Document) -> Result<Vec<String>, PatchError> {
     walk(message, document, false).map(texts)
 }
 
-/// [`check`] for what a patch has made: upstream doesn't decode it but converts it, which takes whole numbers
-/// written as fractions, and has other words for what is wrong.
-pub fn restore(message: MessageId, document: &mut Document) -> Result<Vec<String>, PatchError> {
+/// Like [`canonicalize`], for the result of a patch. Upstream converts such a result from unstructured data
+/// instead of decoding it. That accepts integers written as floats and has different error messages.
+pub fn canonicalize_unstructured(
+    message: MessageId,
+    document: &mut Document,
+) -> Result<Vec<String>, PatchError> {
     walk(message, document, true).map(texts)
 }
 
-fn walk(message: MessageId, document: &mut Document, restoring: bool) -> Result<Vec<Problem>, PatchError> {
+fn walk(
+    message: MessageId,
+    document: &mut Document,
+    from_unstructured: bool,
+) -> Result<Vec<StrictError>, PatchError> {
     // The document itself is the first level.
     if document.0.values().any(|value| is_deeper_than(value, MAX_DEPTH - 1)) {
         return Err(PatchError::Malformed("exceeded max depth".to_owned()));
     }
-    let of = kinds().message(message);
-    let mut walk = Walk { of, path: Path::default(), problems: Vec::new(), restoring };
-    walk.object(of, &mut document.0)?;
+    let root = kinds().message(message);
+    let mut walk = Canonicalizer { root, path: JsonPath::default(), problems: Vec::new(), from_unstructured };
+    walk.object(root, &mut document.0)?;
     Ok(walk.problems)
 }
 
-/// `problems` in the order of the body, as upstream's decoder meets them. A second look at the body: more
-/// than one problem is rare.
-fn in_order(bytes: &[u8], problems: Vec<Problem>) -> Vec<String> {
-    let mut parser = Parser { waiting: problems, ..Parser::default() };
+/// Sorts `problems` by their position in the body, which is the order in which upstream's decoder finds them.
+/// This parses the body again, but more than one problem is rare.
+fn sort_by_position(bytes: &[u8], problems: Vec<StrictError>) -> Vec<String> {
+    let mut parser = ParserState { unlocated: problems, ..ParserState::default() };
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    // It parsed before. Should it not now, what was not met follows in the order it had.
-    let _parsed = Node(&mut parser).deserialize(&mut deserializer);
-    parser.met.extend(parser.waiting);
-    texts(parser.met)
+    // The body has already parsed once. If parsing fails now, the remaining problems keep their order.
+    let _parsed = ValueSeed(&mut parser).deserialize(&mut deserializer);
+    parser.located.extend(parser.unlocated);
+    texts(parser.located)
 }
 
-/// A field that is there twice, or that the kind doesn't have.
-struct Problem {
-    again: bool,
-    /// See [`Path::number`].
-    at: u64,
+/// A duplicate or unknown field.
+struct StrictError {
+    is_duplicate: bool,
+    /// The hash of the field's path. See `JsonPath::path_hash`.
+    path_hash: u64,
     text: String,
 }
 
-fn texts(problems: Vec<Problem>) -> Vec<String> {
+fn texts(problems: Vec<StrictError>) -> Vec<String> {
     problems.into_iter().map(|problem| problem.text).collect()
 }
 
-// ---- parsing with an eye on duplicates ----
+// Parsing with duplicate detection.
 
 #[derive(Default)]
-struct Parser {
-    path: Path,
-    duplicates: Vec<Problem>,
-    /// Problems that are known but for their order, and those met so far.
-    waiting: Vec<Problem>,
-    met: Vec<Problem>,
+struct ParserState {
+    path: JsonPath,
+    duplicates: Vec<StrictError>,
+    /// When sorting errors by position: the errors not yet located, and those located so far.
+    unlocated: Vec<StrictError>,
+    located: Vec<StrictError>,
 }
 
-impl Parser {
-    /// The parser stands at a key; `again` where its object had it before.
-    fn meet(&mut self, again: bool) {
-        if self.waiting.is_empty() {
+impl ParserState {
+    /// Called at each key. `is_duplicate` is true if the object already has that key.
+    fn visit_key(&mut self, is_duplicate: bool) {
+        if self.unlocated.is_empty() {
             return;
         }
-        let here = self.path.number();
-        if let Some(at) = self.waiting.iter().position(|one| one.at == here && one.again == again) {
-            self.met.push(self.waiting.remove(at));
+        let here = self.path.path_hash();
+        if let Some(at) =
+            self.unlocated.iter().position(|one| one.path_hash == here && one.is_duplicate == is_duplicate)
+        {
+            self.located.push(self.unlocated.remove(at));
         }
     }
 }
 
 #[derive(Debug, Clone, Hash)]
-enum Step {
+enum PathStep {
     Field(String),
     Index(usize),
 }
 
-/// The way to a value.
+/// The path to a value.
 #[derive(Default)]
-struct Path {
-    steps: Vec<Step>,
-    /// Of the first steps, the number of the path up to each.
-    numbers: Vec<u64>,
+struct JsonPath {
+    steps: Vec<PathStep>,
+    /// Cached hashes of the path's prefixes.
+    prefix_hashes: Vec<u64>,
 }
 
-impl Path {
-    fn push(&mut self, step: Step) {
+impl JsonPath {
+    fn push(&mut self, step: PathStep) {
         self.steps.push(step);
     }
-    fn pop(&mut self) -> Option<Step> {
+    fn pop(&mut self) -> Option<PathStep> {
         let last = self.steps.pop();
-        self.numbers.truncate(self.steps.len());
+        self.prefix_hashes.truncate(self.steps.len());
         last
     }
 
-    /// Tells paths apart. Every step is looked at once, while a path in words is as long as the keys in it: told at
-    /// each of a hundred thousand fields below a long key, it would keep the machine busy for minutes.
-    fn number(&mut self) -> u64 {
-        for step in &self.steps[self.numbers.len()..] {
+    /// Returns a hash that identifies the path. Each step is hashed only once. Formatting the path instead
+    /// would take minutes for 100,000 fields below a long key.
+    fn path_hash(&mut self) -> u64 {
+        for step in &self.steps[self.prefix_hashes.len()..] {
             let mut hasher = DefaultHasher::new();
-            (self.numbers.last(), step).hash(&mut hasher);
-            self.numbers.push(hasher.finish());
+            (self.prefix_hashes.last(), step).hash(&mut hasher);
+            self.prefix_hashes.push(hasher.finish());
         }
-        self.numbers.last().copied().unwrap_or_default()
+        self.prefix_hashes.last().copied().unwrap_or_default()
     }
 
-    /// What is wrong here.
-    fn problem(&mut self, again: bool) -> Problem {
-        let what = if again { "duplicate" } else { "unknown" };
-        Problem { again, at: self.number(), text: format!("{what} field {:?}", self.show()) }
+    /// Creates the error for the field at this path.
+    fn strict_error(&mut self, is_duplicate: bool) -> StrictError {
+        let kind = if is_duplicate { "duplicate" } else { "unknown" };
+        StrictError {
+            is_duplicate,
+            path_hash: self.path_hash(),
+            text: format!("{kind} field {:?}", self.show()),
+        }
     }
 
-    /// `spec.containers[0].name`
+    /// Formats the path, for example `spec.containers[0].name`.
     fn show(&self) -> String {
         let mut shown = String::new();
         for step in &self.steps {
             match step {
-                Step::Field(name) if shown.is_empty() => shown.push_str(name),
-                Step::Field(name) => {
+                PathStep::Field(name) if shown.is_empty() => shown.push_str(name),
+                PathStep::Field(name) => {
                     shown.push('.');
                     shown.push_str(name);
                 }
-                Step::Index(index) => shown.push_str(&format!("[{index}]")),
+                PathStep::Index(index) => shown.push_str(&format!("[{index}]")),
             }
         }
-        shortened(&shown, MAX_PATH_BYTES).into_owned()
+        truncate_text(&shown, MAX_PATH_BYTES).into_owned()
     }
 }
 
-struct Node<'a>(&'a mut Parser);
+struct ValueSeed<'a>(&'a mut ParserState);
 
-impl<'de> DeserializeSeed<'de> for Node<'_> {
+impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
     type Value = Value;
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
         from.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Node<'_> {
+impl<'de> Visitor<'de> for ValueSeed<'_> {
     type Value = Value;
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("JSON")
@@ -239,8 +265,8 @@ impl<'de> Visitor<'de> for Node<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
         loop {
-            self.0.path.push(Step::Index(list.len()));
-            let item = items.next_element_seed(Node(self.0));
+            self.0.path.push(PathStep::Index(list.len()));
+            let item = items.next_element_seed(ValueSeed(self.0));
             self.0.path.pop();
             match item? {
                 Some(item) => list.push(item),
@@ -251,59 +277,59 @@ impl<'de> Visitor<'de> for Node<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         while let Some(key) = members.next_key::<String>()? {
-            let again = map.contains_key(&key);
-            self.0.path.push(Step::Field(key));
-            self.0.meet(again);
-            let value = members.next_value_seed(Node(self.0));
-            if again && self.0.duplicates.len() < MAX_PROBLEMS {
-                let here = self.0.path.number();
-                if !self.0.duplicates.iter().any(|one| one.at == here) {
-                    let problem = self.0.path.problem(true);
+            let is_duplicate = map.contains_key(&key);
+            self.0.path.push(PathStep::Field(key));
+            self.0.visit_key(is_duplicate);
+            let value = members.next_value_seed(ValueSeed(self.0));
+            if is_duplicate && self.0.duplicates.len() < MAX_STRICT_ERRORS {
+                let here = self.0.path.path_hash();
+                if !self.0.duplicates.iter().any(|one| one.path_hash == here) {
+                    let problem = self.0.path.strict_error(true);
                     self.0.duplicates.push(problem);
                 }
             }
-            let Some(Step::Field(key)) = self.0.path.pop() else { continue };
+            let Some(PathStep::Field(key)) = self.0.path.pop() else { continue };
             map.insert(key, value?);
         }
         Ok(Value::Object(map))
     }
 }
 
-// ---- checking against the table ----
+// Checking against the field table.
 
-struct Walk {
-    of: &'static Message,
-    path: Path,
-    problems: Vec<Problem>,
-    /// See [`restore`].
-    restoring: bool,
+struct Canonicalizer {
+    root: &'static MessageInfo,
+    path: JsonPath,
+    problems: Vec<StrictError>,
+    /// See `canonicalize_unstructured`.
+    from_unstructured: bool,
 }
 
-impl Walk {
+impl Canonicalizer {
     fn object(
         &mut self,
-        message: &'static Message,
+        message: &'static MessageInfo,
         object: &mut Map<String, Value>,
     ) -> Result<(), PatchError> {
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         for (key, value) in object.iter_mut() {
-            self.path.push(Step::Field(key.clone()));
+            self.path.push(PathStep::Field(key.clone()));
             match message.field(key) {
-                // Go takes null for absent.
-                Some(_) if value.is_null() => gone.push(key.clone()),
+                // Go treats null as absent.
+                Some(_) if value.is_null() => removed.push(key.clone()),
                 Some(field) => self.field(message, field, value)?,
-                None if message.open => {}
+                None if message.preserves_unknown_fields => {}
                 None => {
-                    if self.problems.len() < MAX_PROBLEMS {
-                        let problem = self.path.problem(false);
+                    if self.problems.len() < MAX_STRICT_ERRORS {
+                        let problem = self.path.strict_error(false);
                         self.problems.push(problem);
                     }
-                    gone.push(key.clone());
+                    removed.push(key.clone());
                 }
             }
             self.path.pop();
         }
-        for key in gone {
+        for key in removed {
             object.remove(&key);
         }
         Ok(())
@@ -311,32 +337,32 @@ impl Walk {
 
     fn field(
         &mut self,
-        of: &'static Message,
+        parent: &'static MessageInfo,
         field: &'static FieldInfo,
         value: &mut Value,
     ) -> Result<(), PatchError> {
         match field.cardinality {
-            Cardinality::One => self.element(of, field, value),
+            Cardinality::One => self.element(parent, field, value),
             Cardinality::List => {
                 let Value::Array(items) = value else {
-                    return Err(self.wrong(of, value, &collection_type(field, "[]")));
+                    return Err(self.type_error(parent, value, &collection_type(field, "[]")));
                 };
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.path.push(Step::Index(index));
+                    self.path.push(PathStep::Index(index));
                     zero_if_null(field.kind, item);
-                    self.element(of, field, item)?;
+                    self.element(parent, field, item)?;
                     self.path.pop();
                 }
                 Ok(())
             }
             Cardinality::Map => {
                 let Value::Object(members) = value else {
-                    return Err(self.wrong(of, value, &collection_type(field, "map[string]")));
+                    return Err(self.type_error(parent, value, &collection_type(field, "map[string]")));
                 };
                 for (key, member) in members.iter_mut() {
-                    self.path.push(Step::Field(key.clone()));
+                    self.path.push(PathStep::Field(key.clone()));
                     zero_if_null(field.kind, member);
-                    let result = self.element(of, field, member);
+                    let result = self.element(parent, field, member);
                     self.path.pop();
                     result?;
                 }
@@ -347,16 +373,17 @@ impl Walk {
 
     fn element(
         &mut self,
-        of: &'static Message,
+        parent: &'static MessageInfo,
         field: &'static FieldInfo,
         value: &mut Value,
     ) -> Result<(), PatchError> {
-        let wrong = |walk: &Walk, value: &Value| Err(walk.wrong(of, value, &item_type(field)));
-        if self.restoring
+        let mismatch =
+            |walk: &Canonicalizer, value: &Value| Err(walk.type_error(parent, value, &item_type(field)));
+        if self.from_unstructured
             && matches!(field.kind, FieldKind::Int32 | FieldKind::Int64)
             && let Some(whole) = value.as_f64().filter(|number| value.is_f64() && number.fract() == 0.0)
         {
-            // Beyond what 64 bits hold it stays as large as they can say.
+            // The cast saturates for values outside the 64-bit range.
             *value = Value::from(whole as i64);
         }
         match field.kind {
@@ -364,22 +391,22 @@ impl Walk {
                 let message = kinds().message(id);
                 match value {
                     Value::Object(object) => self.object(message, object),
-                    other => Err(self.wrong(of, other, &go_name(message))),
+                    other => Err(self.type_error(parent, other, &go_name(message))),
                 }
             }
-            FieldKind::String if !value.is_string() => wrong(self, value),
-            FieldKind::Bool if !value.is_boolean() => wrong(self, value),
+            FieldKind::String if !value.is_string() => mismatch(self, value),
+            FieldKind::Bool if !value.is_boolean() => mismatch(self, value),
             FieldKind::Int32 if value.as_i64().is_none_or(|number| i32::try_from(number).is_err()) => {
-                wrong(self, value)
+                mismatch(self, value)
             }
-            FieldKind::Int64 if value.as_i64().is_none() => wrong(self, value),
-            FieldKind::Double if !value.is_number() => wrong(self, value),
+            FieldKind::Int64 if value.as_i64().is_none() => mismatch(self, value),
+            FieldKind::Double if !value.is_number() => mismatch(self, value),
             FieldKind::String | FieldKind::Bool | FieldKind::Int32 | FieldKind::Int64 | FieldKind::Double => {
                 Ok(())
             }
             FieldKind::Bytes => match value {
                 Value::String(text) => {
-                    // Go skips line breaks within base64, and prints none.
+                    // Go ignores line breaks in base64, and never writes them.
                     if text.contains(['\n', '\r']) {
                         text.retain(|c| !matches!(c, '\n' | '\r'));
                     }
@@ -388,29 +415,29 @@ impl Walk {
                         Err(cause) => Err(PatchError::Malformed(illegal_base64(text, &cause))),
                     }
                 }
-                other => wrong(self, other),
+                other => mismatch(self, other),
             },
             FieldKind::Quantity => {
                 let amount =
-                    Quantity::from_json(value).map_err(|why| PatchError::Malformed(why.to_string()))?;
+                    Quantity::from_json(value).map_err(|reason| PatchError::Malformed(reason.to_string()))?;
                 *value = Value::String(amount.to_string());
                 Ok(())
             }
             FieldKind::IntOrString => match &*value {
                 Value::String(_) => Ok(()),
                 Value::Number(number) if number.as_i64().is_some_and(|n| i32::try_from(n).is_ok()) => Ok(()),
-                other => wrong(self, other),
+                other => mismatch(self, other),
             },
-            FieldKind::Time => self.time(of, field, value, Layout::Seconds),
-            FieldKind::MicroTime => self.time(of, field, value, Layout::Microseconds),
+            FieldKind::Time => self.time(parent, field, value, TimeLayout::Seconds),
+            FieldKind::MicroTime => self.time(parent, field, value, TimeLayout::Microseconds),
             FieldKind::Duration => match value {
                 Value::String(_) => Ok(()),
-                other => wrong(self, other),
+                other => mismatch(self, other),
             },
             FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => Ok(()),
             FieldKind::Strings => match value {
                 Value::Array(items) if items.iter().all(Value::is_string) => Ok(()),
-                other => Err(self.wrong(of, other, "[]string")),
+                other => Err(self.type_error(parent, other, "[]string")),
             },
             FieldKind::SchemaOrBool if !value.is_object() && !value.is_boolean() => {
                 Err(PatchError::Malformed("boolean or JSON schema expected".to_owned()))
@@ -421,7 +448,8 @@ impl Walk {
         }
     }
 
-    /// A schema, or the one other thing its place allows: a list of schemas or strings, or a boolean.
+    /// Checks a field that holds a schema or its alternative: a list of schemas, a list of strings or a
+    /// boolean.
     fn schema(&mut self, value: &mut Value) -> Result<(), PatchError> {
         let name = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
         let Some(schema) = kinds().message_named(name) else { return Ok(()) };
@@ -429,7 +457,7 @@ impl Walk {
             Value::Object(object) => self.object(schema, object),
             Value::Array(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.path.push(Step::Index(index));
+                    self.path.push(PathStep::Index(index));
                     if let Value::Object(object) = item {
                         self.object(schema, object)?;
                     }
@@ -443,30 +471,33 @@ impl Walk {
 
     fn time(
         &mut self,
-        of: &'static Message,
+        parent: &'static MessageInfo,
         field: &'static FieldInfo,
         value: &mut Value,
-        layout: Layout,
+        layout: TimeLayout,
     ) -> Result<(), PatchError> {
-        let Value::String(text) = &*value else { return Err(self.wrong(of, value, &go_type(field.kind))) };
+        let Value::String(text) = &*value else {
+            return Err(self.type_error(parent, value, &go_type(field.kind)));
+        };
         let at = time::parse(text, layout).map_err(PatchError::Malformed)?;
         let shown = match layout {
-            Layout::Seconds => at.strftime("%Y-%m-%dT%H:%M:%SZ"),
-            Layout::Microseconds => at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ"),
+            TimeLayout::Seconds => at.strftime("%Y-%m-%dT%H:%M:%SZ"),
+            TimeLayout::Microseconds => at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ"),
         };
         *value = Value::String(shown.to_string());
         Ok(())
     }
 
-    fn wrong(&self, of: &Message, value: &Value, wanted: &str) -> PatchError {
-        if self.restoring {
-            return PatchError::Malformed(not_restored(value, wanted));
+    fn type_error(&self, parent: &MessageInfo, value: &Value, expected: &str) -> PatchError {
+        if self.from_unstructured {
+            return PatchError::Malformed(conversion_error(value, expected));
         }
-        // Go's errors name lists and maps, not what is in them, and structs that JSON does not show.
+        // Go's error path omits list indexes and map keys, and includes embedded structs that JSON does not
+        // show.
         let mut fields = Vec::new();
-        let (mut within, mut is_key) = (Some(self.of), false);
+        let (mut within, mut is_key) = (Some(self.root), false);
         for step in &self.path.steps {
-            let Step::Field(name) = step else { continue };
+            let PathStep::Field(name) = step else { continue };
             if std::mem::take(&mut is_key) {
                 continue;
             }
@@ -480,36 +511,36 @@ impl Walk {
             });
         }
         let found = match value {
-            Value::Number(number) if wanted.starts_with("int") => format!("number {number}"),
+            Value::Number(number) if expected.starts_with("int") => format!("number {number}"),
             other => go::json_type(other).to_owned(),
         };
         PatchError::Malformed(format!(
-            "json: cannot unmarshal {found} into Go struct field {}.{} of type {wanted}",
-            of.short_name(),
+            "json: cannot unmarshal {found} into Go struct field {}.{} of type {expected}",
+            parent.short_name(),
             fields.join(".")
         ))
     }
 }
 
-/// Why a value can't become one of Go's type `wanted`.
-fn not_restored(value: &Value, wanted: &str) -> String {
+/// Returns the error of upstream's unstructured converter for a value that is not of the Go type `expected`.
+fn conversion_error(value: &Value, expected: &str) -> String {
     let found = match value {
         Value::Array(_) => "slice",
         Value::Object(_) => "map",
         other => go::type_name(other),
     };
-    match (found, wanted) {
-        (_, wanted) if wanted.starts_with("[]") => format!("cannot restore slice from {found}"),
-        (_, wanted) if wanted.starts_with("map[") => format!("cannot restore map from {found}"),
-        (_, wanted) if wanted.contains('.') => format!("cannot restore struct from: {found}"),
+    match (found, expected) {
+        (_, expected) if expected.starts_with("[]") => format!("cannot restore slice from {found}"),
+        (_, expected) if expected.starts_with("map[") => format!("cannot restore map from {found}"),
+        (_, expected) if expected.contains('.') => format!("cannot restore struct from: {found}"),
         ("float64", "int32" | "int64") | ("int64", "int32" | "string") => {
-            format!("cannot convert {found} to {wanted}")
+            format!("cannot convert {found} to {expected}")
         }
-        _ => format!("unrecognized type: {wanted}"),
+        _ => format!("unrecognized type: {expected}"),
     }
 }
 
-/// In lists and maps Go makes a zero value of null.
+/// Go decodes null in a list or map as the zero value.
 fn zero_if_null(kind: FieldKind, value: &mut Value) {
     if !value.is_null() {
         return;
@@ -525,31 +556,31 @@ fn zero_if_null(kind: FieldKind, value: &mut Value) {
     }
 }
 
-/// What is wrong with `text`, in the words of Go's `encoding/base64`.
+/// Returns the error message of Go's `encoding/base64` for `text`.
 pub fn illegal_base64(text: &str, cause: &base64::DecodeError) -> String {
     use base64::DecodeError::{InvalidByte, InvalidLastSymbol, InvalidLength, InvalidPadding};
     let at = match cause {
         InvalidByte(at, _) | InvalidLastSymbol(at, _) => *at,
-        // The padding ends too early, or the last four letters are not four.
+        // The padding is incomplete, or the last group has fewer than four characters.
         InvalidLength(_) | InvalidPadding if text.ends_with('=') => text.len(),
         InvalidLength(_) | InvalidPadding => text.len() - text.len() % 4,
     };
     format!("illegal base64 data at input byte {at}")
 }
 
-/// `v1.PodSpec`
-fn go_name(message: &Message) -> String {
+/// Returns the Go name of a message, such as `v1.PodSpec`.
+fn go_name(message: &MessageInfo) -> String {
     let mut parts = message.name.rsplit('.');
     let name = parts.next().unwrap_or_default();
     format!("{}.{name}", parts.next().unwrap_or_default())
 }
 
-/// What Go calls the type of a list or map.
-fn collection_type(field: &FieldInfo, of: &str) -> String {
-    field.go_type.map_or_else(|| format!("{of}{}", go_type(field.kind)), str::to_owned)
+/// Returns the Go type name of a list or map field.
+fn collection_type(field: &FieldInfo, prefix: &str) -> String {
+    field.go_type.map_or_else(|| format!("{prefix}{}", go_type(field.kind)), str::to_owned)
 }
 
-/// What Go calls the type of a field's value, or of each of its values.
+/// Returns the Go type name of a field's value, or of its elements.
 fn item_type(field: &FieldInfo) -> String {
     let named = field.go_type.and_then(|name| match field.cardinality {
         Cardinality::One => Some(name),
@@ -559,7 +590,8 @@ fn item_type(field: &FieldInfo) -> String {
     named.map_or_else(|| go_type(field.kind), str::to_owned)
 }
 
-/// Of what reads itself, Go says what it takes it for.
+/// Returns the Go type name for error messages. For a type with a custom unmarshaler, this is the type that
+/// it decodes into.
 fn go_type(kind: FieldKind) -> String {
     match kind {
         FieldKind::String => "string".to_owned(),
@@ -589,7 +621,7 @@ mod tests {
 
     use super::*;
 
-    fn decode(kind: (&'static str, &'static str, &'static str), text: &str) -> Result<Decoded, String> {
+    fn decode(kind: (&'static str, &'static str, &'static str), text: &str) -> Result<DecodedBody, String> {
         let message = kinds().kind_message(&Gvk::new(kind.0, kind.1, kind.2)).unwrap().id;
         decode_strict(message, text.as_bytes()).map_err(|error| error.to_string())
     }
@@ -597,7 +629,7 @@ mod tests {
     const DEPLOYMENT: (&str, &str, &str) = ("apps", "v1", "Deployment");
 
     #[test]
-    fn unknown_and_duplicate_fields_are_dropped_and_told() {
+    fn unknown_and_duplicate_fields_are_dropped_and_reported() {
         let got = decode(
             DEPLOYMENT,
             r#"{"apiVersion":"apps/v1","kind":"Deployment","foo":1,"metadata":{"name":"a","labels":{"x":"1","x":"2"}},
@@ -605,7 +637,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            got.problems,
+            got.strict_errors,
             [
                 "unknown field \"foo\"",
                 "duplicate field \"metadata.labels.x\"",
@@ -624,9 +656,9 @@ mod tests {
         );
     }
 
-    /// Below a long key, a field that comes again and again, and many that are met on the way to the last one.
+    /// Uses a long key, with many duplicate or distinct fields below it.
     #[test]
-    fn long_keys_are_not_repeated_for_all_that_is_below_them() {
+    fn long_keys_do_not_cause_quadratic_work() {
         let long = "k".repeat(1 << 20);
         let fields: String = (0..100_000).map(|number| format!(r#""a{number}":0,"#)).collect();
         for (below, problems) in [
@@ -635,14 +667,14 @@ mod tests {
             (fields + r#""z":0,"z":0"#, 2),
         ] {
             let decoded = decode(DEPLOYMENT, &format!(r#"{{"{long}":{{{below}}}}}"#)).unwrap();
-            assert_eq!(decoded.problems.len(), problems);
-            assert!(decoded.problems.iter().all(|problem| problem.len() < 5000));
+            assert_eq!(decoded.strict_errors.len(), problems);
+            assert!(decoded.strict_errors.iter().all(|problem| problem.len() < 5000));
         }
     }
 
     #[test]
-    fn wrong_types_are_refused_in_the_words_of_go() {
-        for (text, wanted) in [
+    fn wrong_types_are_rejected_with_go_messages() {
+        for (text, expected) in [
             (
                 r#"{"spec":{"replicas":"3"}}"#,
                 "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32",
@@ -701,7 +733,7 @@ mod tests {
             ),
             ("[]", "json: cannot unmarshal array into Go value of type v1.Deployment"),
         ] {
-            assert_eq!(decode(DEPLOYMENT, text), Err(wanted.to_owned()), "{text}");
+            assert_eq!(decode(DEPLOYMENT, text), Err(expected.to_owned()), "{text}");
         }
         for text in ["", "{", "{}x", "nul", "\u{1}", &"[".repeat(1000), &r#"{"a":"#.repeat(1000)] {
             assert!(decode(DEPLOYMENT, text).unwrap_err().starts_with("json parse error"), "{text}");
@@ -709,10 +741,10 @@ mod tests {
     }
 
     #[test]
-    fn values_take_their_canonical_form() {
+    fn values_are_canonicalized() {
         let pod = ("", "v1", "Pod");
         let secret = ("", "v1", "Secret");
-        for (kind, given, wanted) in [
+        for (kind, given, expected) in [
             (
                 pod,
                 r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"1000m","memory":1024}}}]}}"#,
@@ -735,9 +767,9 @@ mod tests {
             ),
             (secret, "{\"data\":{\"a\":\"aGVs\\nbG8=\"}}", json!({"data": {"a": "aGVsbG8="}})),
         ] {
-            assert_eq!(decode(kind, given).unwrap().document.into_value(), wanted, "{given}");
+            assert_eq!(decode(kind, given).unwrap().document.into_value(), expected, "{given}");
         }
-        // As Go 1.26 says it of each.
+        // The offsets match Go 1.26.
         for (text, at) in [
             ("!", 0),
             ("abc", 0),

@@ -1,47 +1,48 @@
-//! What can be wrong with a patch or a body.
+//! Errors from decoding and patching.
 
-use api_machinery::{Cause, Details, Reason, Status};
+use api_machinery::{Status, StatusCause, StatusDetails, StatusReason};
 
-/// Why a patch or body can't be used. The variants are what a client may do about it.
+/// The reason why a patch or body was rejected. Each variant maps to one HTTP status.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum PatchError {
-    /// Not what its content type says: 400.
+    /// The body is not valid for its content type (400).
     #[error("{0}")]
     Malformed(String),
-    /// What upstream has no status of its own for, though the client may be at fault: 500, with no reason.
+    /// An error for which upstream has no specific status, although the client may have caused it (500,
+    /// without a reason).
     #[error("{0}")]
     Internal(String),
-    /// Fine as such, but doesn't fit the object: 422.
+    /// The patch is valid but cannot be applied to the object (422).
     #[error("{0}")]
     DoesNotApply(String),
-    /// More work than one request may ask for: 413.
+    /// The patch needs more work than one request is allowed (413).
     #[error("{0}")]
     TooLarge(String),
-    /// Somebody else owns these fields: 409.
+    /// Another manager owns fields that the patch would change (409).
     #[error("{message}")]
-    Conflict { message: String, causes: Vec<Cause> },
+    Conflict { message: String, causes: Vec<StatusCause> },
 }
 
 impl PatchError {
-    /// The error as a client is sent it.
+    /// Converts the error to the `Status` that is sent to the client.
     pub fn to_status(&self) -> Status {
         match self {
             PatchError::Malformed(message) => Status::bad_request(message.clone()),
             PatchError::Internal(message) => {
-                let mut status = Status::failure(500, Reason::Unknown, message.clone());
+                let mut status = Status::failure(500, StatusReason::Unknown, message.clone());
                 status.reason = None;
                 status
             }
-            // Upstream keeps the cause to itself.
+            // Upstream does not include the cause in the response.
             PatchError::DoesNotApply(_) => {
                 let text = "the server rejected our request due to an error in our request";
-                let mut status = Status::failure(422, Reason::Invalid, text);
-                status.details = Some(Details::default());
+                let mut status = Status::failure(422, StatusReason::Invalid, text);
+                status.details = Some(StatusDetails::default());
                 status
             }
             PatchError::TooLarge(message) => Status::too_large(message.clone()),
             PatchError::Conflict { message, causes } => {
-                let mut status = Status::failure(409, Reason::Conflict, message.clone());
+                let mut status = Status::failure(409, StatusReason::Conflict, message.clone());
                 for cause in causes {
                     status = status.with_cause(cause.clone());
                 }

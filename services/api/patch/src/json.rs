@@ -1,7 +1,7 @@
-//! JSON patch and JSON merge patch.
+//! JSON Patch and JSON Merge Patch.
 //!
-//! Written here rather than taken from a crate, since upstream's rules go beyond RFC 6902: negative
-//! indices count from the end, and copies may not add up to more than a bound, or a short patch could
+//! These are implemented here instead of using a crate, because upstream's rules go beyond RFC 6902. Negative
+//! indexes count from the end. The total size of copies is limited, because otherwise a short patch could
 //! double an object twenty times.
 
 use api_machinery::{MAX_DEPTH, is_deeper_than};
@@ -9,20 +9,25 @@ use serde_json::Value;
 
 use crate::PatchError;
 
-/// Upstream's bound.
+/// Maximum number of operations in one patch, as in upstream.
 const MAX_OPERATIONS: usize = 10_000;
 
-/// What `copy` operations of one patch may duplicate together, in bytes of JSON. Upstream's bound.
+/// Maximum total JSON size that the `copy` operations of one patch may duplicate, as in upstream.
 const MAX_COPIED_BYTES: usize = 3 * 1024 * 1024;
 
-/// What `move` operations of one patch may put further down together, in bytes of JSON: how deep it then is has to be
-/// looked at each time.
-const MAX_SUNK_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum total JSON size that the `move` operations of one patch may move to a deeper level. Each such move
+/// requires a depth check of the whole value.
+const MAX_MOVED_DEEPER_BYTES: usize = 64 * 1024 * 1024;
 
-/// Items of lists that one patch may push aside to put others in front of them, or take them out.
-const MAX_PUSHED: usize = 100_000_000;
+/// Maximum total number of list items that one patch may shift by inserting or removing items before them.
+const MAX_SHIFTED_ITEMS: usize = 100_000_000;
 
-/// RFC 6902: applies the operations in order, all or none.
+/// Applies a JSON Patch (RFC 6902) to a copy of `current`. The operations are applied in order, and either
+/// all succeed or none.
+///
+/// # Errors
+/// `Malformed` if `patch` is not an array, `DoesNotApply` if an operation fails, and `TooLarge` if a limit is
+/// exceeded.
 pub fn json_patch(current: &Value, patch: &Value) -> Result<Value, PatchError> {
     let operations = patch.as_array().ok_or_else(|| {
         PatchError::Malformed("json: cannot unmarshal into Go value of type jsonpatch.Patch".to_owned())
@@ -34,22 +39,22 @@ pub fn json_patch(current: &Value, patch: &Value) -> Result<Value, PatchError> {
         )));
     }
     let mut document = current.clone();
-    let mut work = Work::default();
+    let mut work = JsonPatchWork::default();
     for operation in operations {
         run(&mut document, operation, &mut work)?;
     }
     Ok(document)
 }
 
-/// What the operations of one patch have cost beyond their own length.
+/// Tracks the work of one patch that is not proportional to its own size.
 #[derive(Default)]
-struct Work {
+struct JsonPatchWork {
     copied: usize,
-    sunk: usize,
-    pushed: usize,
+    moved_deeper: usize,
+    shifted: usize,
 }
 
-impl Work {
+impl JsonPatchWork {
     fn copy(&mut self, value: &Value) -> Result<(), PatchError> {
         self.copied += value.to_string().len();
         if self.copied > MAX_COPIED_BYTES {
@@ -60,17 +65,17 @@ impl Work {
         }
         Ok(())
     }
-    fn sink(&mut self, value: &Value) -> Result<(), PatchError> {
-        self.sunk += value.to_string().len();
-        if self.sunk > MAX_SUNK_BYTES {
+    fn move_deeper(&mut self, value: &Value) -> Result<(), PatchError> {
+        self.moved_deeper += value.to_string().len();
+        if self.moved_deeper > MAX_MOVED_DEEPER_BYTES {
             Err(PatchError::TooLarge("the patch moves too much data".to_owned()))
         } else {
             Ok(())
         }
     }
-    fn push(&mut self, items: usize) -> Result<(), PatchError> {
-        self.pushed += items;
-        if self.pushed > MAX_PUSHED {
+    fn shift(&mut self, items: usize) -> Result<(), PatchError> {
+        self.shifted += items;
+        if self.shifted > MAX_SHIFTED_ITEMS {
             Err(PatchError::TooLarge("the patch makes too many changes to long lists".to_owned()))
         } else {
             Ok(())
@@ -78,7 +83,8 @@ impl Work {
     }
 }
 
-/// RFC 7396: members of objects are merged, null removes, everything else replaces.
+/// Applies a JSON Merge Patch (RFC 7396) to a copy of `current`. Objects are merged, null removes a member,
+/// and any other value replaces it.
 pub fn merge_patch(current: &Value, patch: &Value) -> Value {
     let Value::Object(patch) = patch else { return patch.clone() };
     let mut merged = current.as_object().cloned().unwrap_or_default();
@@ -93,16 +99,16 @@ pub fn merge_patch(current: &Value, patch: &Value) -> Value {
     Value::Object(merged)
 }
 
-fn run(document: &mut Value, operation: &Value, work: &mut Work) -> Result<(), PatchError> {
+fn run(document: &mut Value, operation: &Value, work: &mut JsonPatchWork) -> Result<(), PatchError> {
     let text = |name: &str| operation.get(name).and_then(Value::as_str);
     let kind = text("op").unwrap_or_default();
     let missing =
-        |what: &str| PatchError::DoesNotApply(format!("{kind} operation does not apply: missing {what}"));
+        |member: &str| PatchError::DoesNotApply(format!("{kind} operation does not apply: missing {member}"));
     let path = text("path").ok_or_else(|| missing("path"))?;
     if !path.is_empty() && !path.starts_with('/') {
-        return Err(lost(kind, path));
+        return Err(missing_path(kind, path));
     }
-    // One that is absent is null.
+    // A missing `value` is treated as null.
     let value = || operation.get("value").cloned().unwrap_or_default();
     let from = || text("from").ok_or_else(|| missing("from"));
     match kind {
@@ -119,12 +125,12 @@ fn run(document: &mut Value, operation: &Value, work: &mut Work) -> Result<(), P
                 *document = value;
                 return Ok(());
             };
-            // A field that is not there yet comes to be, as upstream has it; an item doesn't.
+            // As in upstream, `replace` creates a missing object member, but not a missing list item.
             if let Some(Value::Object(members)) = find_mut(document, parent) {
                 members.insert(last, value);
                 return Ok(());
             }
-            *find_mut(document, path).ok_or_else(|| lost(kind, path))? = value;
+            *find_mut(document, path).ok_or_else(|| missing_path(kind, path))? = value;
             Ok(())
         }
         "move" => {
@@ -135,8 +141,8 @@ fn run(document: &mut Value, operation: &Value, work: &mut Work) -> Result<(), P
                 )));
             }
             let value = remove(document, from, kind, work)?;
-            if above(path) > above(from) {
-                work.sink(&value)?;
+            if depth_of(path) > depth_of(from) {
+                work.move_deeper(&value)?;
                 check_depth(path, &value, kind)?;
             }
             add(document, path, value, kind, work)
@@ -145,21 +151,21 @@ fn run(document: &mut Value, operation: &Value, work: &mut Work) -> Result<(), P
             let from = from()?;
             let value = match (find(document, from), split(from)) {
                 (Some(value), _) => value.clone(),
-                // What an object doesn't have is copied as null.
+                // A missing object member is copied as null.
                 (None, Some((parent, _))) if find(document, parent).is_some_and(Value::is_object) => {
                     Value::Null
                 }
-                _ => return Err(lost(kind, from)),
+                _ => return Err(missing_path(kind, from)),
             };
             work.copy(&value)?;
             check_depth(path, &value, kind)?;
             add(document, path, value, kind, work)
         }
         "test" => {
-            let wanted = operation.get("value").unwrap_or(&Value::Null);
+            let expected = operation.get("value").unwrap_or(&Value::Null);
             match find(document, path) {
-                Some(found) if found == wanted => Ok(()),
-                None if wanted.is_null() => Ok(()),
+                Some(found) if found == expected => Ok(()),
+                None if expected.is_null() => Ok(()),
                 _ => Err(PatchError::DoesNotApply(format!("testing value {path} failed: test failed"))),
             }
         }
@@ -167,13 +173,13 @@ fn run(document: &mut Value, operation: &Value, work: &mut Work) -> Result<(), P
     }
 }
 
-fn lost(kind: &str, path: &str) -> PatchError {
+fn missing_path(kind: &str, path: &str) -> PatchError {
     PatchError::DoesNotApply(format!(
         "{kind} operation does not apply: doc is missing path: {path:?}: missing value"
     ))
 }
 
-/// Parent path and last token; `None` for the whole document.
+/// Splits a path into its parent and its last token. Returns `None` for the root.
 fn split(path: &str) -> Option<(&str, String)> {
     let (parent, last) = path.rsplit_once('/')?;
     Some((parent, unescape(last)))
@@ -183,7 +189,7 @@ fn unescape(token: &str) -> String {
     token.replace("~1", "/").replace("~0", "~")
 }
 
-/// `None` for what is no JSON pointer.
+/// Splits a JSON Pointer into tokens. Returns `None` if it is not a valid pointer.
 fn tokens(path: &str) -> Option<Vec<String>> {
     if path.is_empty() {
         return Some(Vec::new());
@@ -191,7 +197,7 @@ fn tokens(path: &str) -> Option<Vec<String>> {
     path.strip_prefix('/').map(|rest| rest.split('/').map(unescape).collect())
 }
 
-/// An index into a list of `length` items, negative ones counted from its end.
+/// Parses an index into a list of `length` items. Negative indexes count from the end.
 fn index(token: &str, length: usize) -> Option<usize> {
     match token.strip_prefix('-') {
         Some(back) => length.checked_sub(back.parse().ok().filter(|&back| back > 0)?),
@@ -226,14 +232,15 @@ fn find_mut<'a>(document: &'a mut Value, path: &str) -> Option<&'a mut Value> {
     Some(at)
 }
 
-/// How many values are around the one at `path`.
-fn above(path: &str) -> usize {
+/// Returns the nesting depth of the value at `path`.
+fn depth_of(path: &str) -> usize {
     path.matches('/').count()
 }
 
-/// Checked at every step and not at the end: operations could build a tower that can't even be dropped.
+/// Checks the depth after every operation instead of only at the end. Otherwise a patch could build a value
+/// so deep that dropping it overflows the stack.
 fn check_depth(path: &str, value: &Value, kind: &str) -> Result<(), PatchError> {
-    if MAX_DEPTH.checked_sub(above(path)).is_none_or(|left| is_deeper_than(value, left)) {
+    if MAX_DEPTH.checked_sub(depth_of(path)).is_none_or(|left| is_deeper_than(value, left)) {
         return Err(PatchError::DoesNotApply(format!("{kind} operation does not apply: exceeded max depth")));
     }
     Ok(())
@@ -244,7 +251,7 @@ fn add(
     path: &str,
     value: Value,
     kind: &str,
-    work: &mut Work,
+    work: &mut JsonPatchWork,
 ) -> Result<(), PatchError> {
     let Some((parent, last)) = split(path) else {
         *document = value;
@@ -257,21 +264,26 @@ fn add(
         }
         Some(Value::Array(list)) => {
             let length = list.len();
-            // One past the end is where an item may be added, counted from either side.
+            // An item may be added one position past the end, with a positive or a negative index.
             let at = if last == "-" { Some(length) } else { index(&last, length + 1) };
             let at = at.filter(|&at| at <= length).ok_or_else(|| {
                 PatchError::DoesNotApply(format!("{kind} operation does not apply: Unable to access invalid index: {last}: invalid index referenced"))
             })?;
-            work.push(length - at)?;
+            work.shift(length - at)?;
             list.insert(at, value);
             Ok(())
         }
-        _ => Err(lost(kind, path)),
+        _ => Err(missing_path(kind, path)),
     }
 }
 
-fn remove(document: &mut Value, path: &str, kind: &str, work: &mut Work) -> Result<Value, PatchError> {
-    let (parent, last) = split(path).ok_or_else(|| lost(kind, path))?;
+fn remove(
+    document: &mut Value,
+    path: &str,
+    kind: &str,
+    work: &mut JsonPatchWork,
+) -> Result<Value, PatchError> {
+    let (parent, last) = split(path).ok_or_else(|| missing_path(kind, path))?;
     let removed = match find_mut(document, parent) {
         Some(Value::Object(map)) => {
             return map.remove(&last).ok_or_else(|| {
@@ -282,14 +294,14 @@ fn remove(document: &mut Value, path: &str, kind: &str, work: &mut Work) -> Resu
         }
         Some(Value::Array(list)) => match index(&last, list.len()).filter(|&at| at < list.len()) {
             Some(at) => {
-                work.push(list.len() - at)?;
+                work.shift(list.len() - at)?;
                 Some(list.remove(at))
             }
             None => None,
         },
         _ => None,
     };
-    removed.ok_or_else(|| lost(kind, path))
+    removed.ok_or_else(|| missing_path(kind, path))
 }
 
 #[cfg(test)]
@@ -301,7 +313,7 @@ mod tests {
     #[test]
     fn json_patches_follow_the_rfc() {
         let start = json!({"a": 1, "list": [1, 2, 3], "o": {"x/y": 1, "m~n": 2}});
-        for (patch, wanted) in [
+        for (patch, expected) in [
             (json!([]), Some(start.clone())),
             (
                 json!([{"op": "add", "path": "/b", "value": null}]),
@@ -354,12 +366,12 @@ mod tests {
             (json!([{"op": "remove", "path": "a"}]), None),
             (json!({"a": 1}), None),
         ] {
-            assert_eq!(json_patch(&start, &patch).ok(), wanted, "{patch}");
+            assert_eq!(json_patch(&start, &patch).ok(), expected, "{patch}");
         }
     }
 
     #[test]
-    fn copies_can_not_blow_an_object_up() {
+    fn total_size_of_copies_is_limited() {
         let start = json!({"a": "x".repeat(1000)});
         let double = |n: usize| json!({"op": "copy", "from": "", "path": format!("/b{n}")});
         let patch = Value::Array((0..40).map(double).collect());
@@ -367,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn short_patches_ask_for_little_work() {
+    fn work_of_moves_and_shifts_is_limited() {
         let start = json!({"long": vec![0; 200_000], "large": "x".repeat(1 << 20), "o": {}});
         let shift = json!({"op": "remove", "path": "/long/0"});
         let sink = json!({"op": "move", "from": "/large", "path": "/o/large"});
@@ -382,8 +394,8 @@ mod tests {
     }
 
     #[test]
-    fn towers_are_refused_while_they_are_built() {
-        // Each copy of the whole into its own deepest place doubles the depth.
+    fn depth_is_checked_after_each_operation() {
+        // Copying the whole document to its deepest position doubles the depth each time.
         let deepen = |n: usize| json!({"op": "copy", "from": "", "path": "/a".repeat(1 << n)});
         let patch = Value::Array((0..20).map(deepen).collect());
         assert!(matches!(json_patch(&json!({}), &patch), Err(PatchError::DoesNotApply(_))));
@@ -395,7 +407,7 @@ mod tests {
 
     #[test]
     fn merge_patches_follow_the_rfc() {
-        for (start, patch, wanted) in [
+        for (start, patch, expected) in [
             (json!({"a": "b"}), json!({"a": "c"}), json!({"a": "c"})),
             (json!({"a": "b"}), json!({"b": "c"}), json!({"a": "b", "b": "c"})),
             (json!({"a": "b"}), json!({"a": null}), json!({})),
@@ -406,7 +418,7 @@ mod tests {
             (json!([1, 2]), json!({"a": "b", "c": null}), json!({"a": "b"})),
             (json!({}), json!({"a": {"bb": {"ccc": null}}}), json!({"a": {"bb": {}}})),
         ] {
-            assert_eq!(merge_patch(&start, &patch), wanted, "{start} {patch}");
+            assert_eq!(merge_patch(&start, &patch), expected, "{start} {patch}");
         }
     }
 }

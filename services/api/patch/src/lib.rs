@@ -1,13 +1,13 @@
-//! Changing objects: the four patch types, and decoding strictly.
+//! The four patch types, and strict decoding.
 //!
-//! [`json_patch`] (RFC 6902), [`merge_patch`] (RFC 7396), [`strategic_merge`] (by the field table's merge
-//! keys) and [`apply()`] (server-side apply: by its list types, with who owns which field). [`track_update`]
-//! keeps the ownership true under every other write. [`decode_strict`] is how a body becomes a document:
-//! it brings values into their canonical form, drops fields the kind doesn't have and says which.
+//! [`json_patch`] implements RFC 6902 and [`merge_patch`] implements RFC 7396. [`strategic_merge`] uses the
+//! merge keys of the field table. [`apply()`] implements server-side apply, with list types and field
+//! ownership, and [`track_update`] updates the ownership for all other writes. [`decode_strict`] turns a
+//! request body into a document: it canonicalizes values, and drops and reports unknown fields.
 //!
-//! Everything is a function from documents to a document. Depth is bounded by the JSON parser (128).
+//! Everything here is a pure function on documents. The JSON parser limits the depth to 128.
 //!
-//! Not here: what a kind's fields mean, defaults, conversion between versions, HTTP.
+//! Not here: the meaning of a kind's fields, defaulting, version conversion and HTTP.
 
 pub mod apply;
 mod decode;
@@ -18,11 +18,13 @@ mod syntax;
 mod time;
 
 pub use apply::{
-    Converted, Manager, Tracking, Versions, apply, managers_problem, merge, same_but_for_times, scale,
-    track_update,
+    ConvertedObject, FieldManager, FieldManagerContext, VersionConverter, apply,
+    managed_fields_equal_ignoring_time, managed_fields_error, merge, scale, track_update,
 };
-pub use decode::{Decoded, check, decode_strict, illegal_base64, parse, restore, strict_error};
+pub use decode::{
+    DecodedBody, canonicalize, canonicalize_unstructured, decode_strict, illegal_base64, parse, strict_error,
+};
 pub use error::PatchError;
 pub use json::{json_patch, merge_patch};
 pub use strategic::strategic_merge;
-pub use syntax::{mended, syntax_error};
+pub use syntax::{replace_lone_surrogates, syntax_error};

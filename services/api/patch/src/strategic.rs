@@ -1,12 +1,14 @@
-//! Strategic merge patch: like a merge patch, but lists merge by the field table's keys.
+//! Strategic merge patch: like a merge patch, but lists are merged by the merge keys in the field table.
 //!
-//! Directives: `$patch` (replace, delete, merge), `$retainKeys`, `$setElementOrder/<list>`,
-//! `$deleteFromPrimitiveList/<list>`. A field that the table doesn't know merges as plain JSON does; the
-//! decoder that comes after says it is unknown.
+//! The directives are `$patch` (replace, delete, merge), `$retainKeys`, `$setElementOrder/<list>` and
+//! `$deleteFromPrimitiveList/<list>`. A field that is not in the table is merged as plain JSON, and the
+//! decoder later reports it as unknown.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go`.
 
 use std::collections::{HashMap, HashSet};
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, Message, MessageId, kinds};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
 use api_machinery::go;
 use serde_json::{Map, Value};
 
@@ -17,34 +19,41 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const ORDER: &str = "$setElementOrder";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList";
 
-/// `current`, of the kind whose body is `message`, with `patch` merged in. Both must be objects.
+/// Applies a strategic merge patch to a copy of `current`, an object of the type `message`. `patch` must be
+/// an object.
+///
+/// # Errors
+/// `Malformed` for custom resources and invalid directives, `DoesNotApply` for lists of lists, and `TooLarge`
+/// if the patch needs too much work. Other errors, such as a missing merge key, are `Internal`, as in
+/// upstream.
 pub fn strategic_merge(message: MessageId, current: &Value, patch: &Value) -> Result<Value, PatchError> {
     let message = kinds().message(message);
-    if message.open {
+    if message.preserves_unknown_fields {
         return Err(malformed("strategic merge patch format is not supported"));
     }
     let Value::Object(patch) = patch else { return Err(malformed("invalid JSON document")) };
     let current = current.as_object().cloned().unwrap_or_default();
-    let mut work = Work { left_bytes: MAX_NAME_BYTES };
-    merge_object(Some(Shape::Struct(message)), current, patch.clone(), &mut work).map(Value::Object)
+    let mut work = MergeBudget { remaining_bytes: MAX_IDENTITY_BYTES };
+    merge_object(Some(ObjectShape::Struct(message)), current, patch.clone(), &mut work).map(Value::Object)
 }
 
-/// Names by which one patch may have items of lists told apart. What can be stored has a third of it, but a patch can
-/// name one item a hundred thousand times, whose own lists are then merged as often.
-const MAX_NAME_BYTES: usize = 32 * 1024 * 1024;
-/// What an item costs however short its name is.
+/// Maximum total size of the list item identities that one patch may compute. A storable object needs a third
+/// of this. A patch, however, can name one item 100,000 times, and that item's lists are then merged each
+/// time.
+const MAX_IDENTITY_BYTES: usize = 32 * 1024 * 1024;
+/// Fixed cost per item, in addition to the length of its identity.
 const ITEM_BYTES: usize = 16;
 
-struct Work {
-    left_bytes: usize,
+struct MergeBudget {
+    remaining_bytes: usize,
 }
 
-impl Work {
-    /// What [`identity`] gives, as text.
-    fn name(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
+impl MergeBudget {
+    /// Returns the item's `identity` as text, and charges it to the budget.
+    fn identity_text(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
         let name = identity(item, key)?.to_string();
-        let left = self.left_bytes.checked_sub(name.len() + ITEM_BYTES);
-        self.left_bytes = left.ok_or_else(|| {
+        let left = self.remaining_bytes.checked_sub(name.len() + ITEM_BYTES);
+        self.remaining_bytes = left.ok_or_else(|| {
             PatchError::TooLarge("the patch makes too many changes to long lists".to_owned())
         })?;
         Ok(name)
@@ -55,57 +64,57 @@ fn malformed(message: impl Into<String>) -> PatchError {
     PatchError::Malformed(message.into())
 }
 
-/// Most mistakes have no status of their own upstream.
-fn mistaken(message: impl Into<String>) -> PatchError {
+/// Upstream has no specific status for most invalid patches.
+fn internal_error(message: impl Into<String>) -> PatchError {
     PatchError::Internal(message.into())
 }
 
 fn not_a_list(found: &Value) -> PatchError {
     let found = if found.is_null() { "%!s(<nil>)" } else { go::type_name(found) };
-    mistaken(format!("expected a []interface {{}}, but received a {found}"))
+    internal_error(format!("expected a []interface {{}}, but received a {found}"))
 }
 
-/// What an object's members are.
+/// The type of an object's members.
 #[derive(Clone, Copy)]
-enum Shape {
-    Struct(&'static Message),
-    /// Values of one kind; the field that is the map.
+enum ObjectShape {
+    Struct(&'static MessageInfo),
+    /// A map field, whose values all have the same type.
     Map(&'static FieldInfo),
 }
 
-/// What is known of one member.
-struct Known {
+/// The type information for one member.
+struct MemberInfo {
     field: Option<&'static FieldInfo>,
-    /// What the member is, when it is an object; what its items are, when it is a list of objects.
-    shape: Option<Shape>,
+    /// The shape of the member if it is an object, or of its items if it is a list of objects.
+    shape: Option<ObjectShape>,
 }
 
-fn look_up(shape: Option<Shape>, key: &str) -> Known {
+fn look_up(shape: Option<ObjectShape>, key: &str) -> MemberInfo {
     match shape {
-        Some(Shape::Struct(message)) => match message.field(key) {
+        Some(ObjectShape::Struct(message)) => match message.field(key) {
             Some(field) if field.cardinality == Cardinality::Map => {
-                Known { field: Some(field), shape: Some(Shape::Map(field)) }
+                MemberInfo { field: Some(field), shape: Some(ObjectShape::Map(field)) }
             }
-            Some(field) => Known { field: Some(field), shape: element(field) },
-            None => Known { field: None, shape: None },
+            Some(field) => MemberInfo { field: Some(field), shape: element(field) },
+            None => MemberInfo { field: None, shape: None },
         },
-        Some(Shape::Map(field)) => Known { field: None, shape: element(field) },
-        None => Known { field: None, shape: None },
+        Some(ObjectShape::Map(field)) => MemberInfo { field: None, shape: element(field) },
+        None => MemberInfo { field: None, shape: None },
     }
 }
 
-fn element(field: &FieldInfo) -> Option<Shape> {
+fn element(field: &FieldInfo) -> Option<ObjectShape> {
     match field.kind {
-        FieldKind::Message(id) => Some(Shape::Struct(kinds().message(id))),
+        FieldKind::Message(id) => Some(ObjectShape::Struct(kinds().message(id))),
         _ => None,
     }
 }
 
 fn merge_object(
-    shape: Option<Shape>,
+    shape: Option<ObjectShape>,
     mut original: Map<String, Value>,
     mut patch: Map<String, Value>,
-    work: &mut Work,
+    work: &mut MergeBudget,
 ) -> Result<Map<String, Value>, PatchError> {
     if let Some(directive) = patch.get(DIRECTIVE) {
         return match directive.as_str() {
@@ -121,8 +130,8 @@ fn merge_object(
     set_orders(shape, &mut original, &mut patch, work)?;
     for (key, value) in patch {
         if let Some(key) = key.strip_prefix(DELETE_FROM) {
-            let wrong = || malformed("invalid patch format of primitive list");
-            delete_from(&mut original, key.strip_prefix('/').ok_or_else(wrong)?, &value, work)?;
+            let invalid = || malformed("invalid patch format of primitive list");
+            delete_from(&mut original, key.strip_prefix('/').ok_or_else(invalid)?, &value, work)?;
             continue;
         }
         if value.is_null() {
@@ -146,7 +155,7 @@ fn merge_object(
                     Some(Value::Array(patch))
                 }
             }
-            // New, or of another type than before: as it is, but for what only made sense in a patch.
+            // The member is new or changes its type. Use the patch's value without nulls and directives.
             (_, value) => without_directives(without_nulls(value)),
         };
         if let Some(merged) = merged {
@@ -159,20 +168,23 @@ fn merge_object(
 fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> PatchError {
     let named = match directive {
         Value::String(name) => name.clone(),
-        other => format!("%!s({}={})", go::type_name(other), go::plain(other)),
+        other => format!("%!s({}={})", go::type_name(other), go::format_value(other)),
     };
-    mistaken(format!("unknown patch type: {named} in map: {}", go::plain(&Value::Object(patch.clone()))))
+    internal_error(format!(
+        "unknown patch type: {named} in map: {}",
+        go::format_value(&Value::Object(patch.clone()))
+    ))
 }
 
-/// `$retainKeys`: everything else in the original goes, and the patch may not say more than it retains.
+/// Handles `$retainKeys`: removes all other keys from the original. The patch may set only the retained keys.
 fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Result<(), PatchError> {
     let Some(keys) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
-    let wrong = || malformed("invalid patch format of retainKeys");
-    let keys: HashSet<&str> = keys.as_array().ok_or_else(wrong)?.iter().filter_map(Value::as_str).collect();
+    let invalid = || malformed("invalid patch format of retainKeys");
+    let keys: HashSet<&str> = keys.as_array().ok_or_else(invalid)?.iter().filter_map(Value::as_str).collect();
     for (key, value) in patch.iter() {
         let directive = key.starts_with(DELETE_FROM) || key.starts_with(ORDER);
         if !value.is_null() && !directive && !keys.contains(key.as_str()) {
-            return Err(wrong());
+            return Err(invalid());
         }
     }
     original.retain(|key, _| keys.contains(key.as_str()));
@@ -182,14 +194,14 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>
 fn delete_from(
     original: &mut Map<String, Value>,
     key: &str,
-    gone: &Value,
-    work: &mut Work,
+    removed: &Value,
+    work: &mut MergeBudget,
 ) -> Result<(), PatchError> {
-    if let (Some(Value::Array(list)), Value::Array(gone)) = (original.get_mut(key), gone) {
-        let gone: HashSet<String> = gone.iter().map(Value::to_string).collect();
+    if let (Some(Value::Array(list)), Value::Array(removed)) = (original.get_mut(key), removed) {
+        let removed: HashSet<String> = removed.iter().map(Value::to_string).collect();
         let mut kept = Vec::with_capacity(list.len());
         for item in std::mem::take(list) {
-            if !gone.contains(&work.name(&item, None)?) {
+            if !removed.contains(&work.identity_text(&item, None)?) {
                 kept.push(item);
             }
         }
@@ -198,13 +210,13 @@ fn delete_from(
     Ok(())
 }
 
-/// `$setElementOrder/<list>`: merges the list it is about, then brings it into the order given. Items that
-/// only the server has keep their places relative to those that the order names, as far as that can be.
+/// Handles `$setElementOrder/<list>`: merges the list, then sorts it into the given order. Items that exist
+/// only on the server keep their position relative to the named items where possible.
 fn set_orders(
-    shape: Option<Shape>,
+    shape: Option<ObjectShape>,
     original: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
-    work: &mut Work,
+    work: &mut MergeBudget,
 ) -> Result<(), PatchError> {
     let directives: Vec<String> = patch.keys().filter(|key| key.starts_with(ORDER)).cloned().collect();
     for directive in directives {
@@ -223,9 +235,9 @@ fn set_orders(
         let before = list(original.remove(key))?;
         let changes = list(patch.remove(key))?;
         let known = look_up(shape, key);
-        if let (None, Some(Shape::Struct(of))) = (known.field, shape) {
-            let name = of.short_name();
-            return Err(mistaken(format!(
+        if let (None, Some(ObjectShape::Struct(message))) = (known.field, shape) {
+            let name = message.short_name();
+            return Err(internal_error(format!(
                 "unable to find api field in struct {name} for the json field {key:?}"
             )));
         }
@@ -233,7 +245,7 @@ fn set_orders(
         if let Some(changes) = &changes {
             check_order(changes, &order, strategy.merge_key)?;
         }
-        let server_order = places(before.as_deref().unwrap_or_default(), strategy.merge_key, work)?;
+        let server_order = first_positions(before.as_deref().unwrap_or_default(), strategy.merge_key, work)?;
         let merged = match (before, changes) {
             (None, None) => continue,
             (Some(before), None) => before,
@@ -246,55 +258,58 @@ fn set_orders(
             }
             (Some(_), Some(changes)) => changes,
         };
-        let order = places(&order, strategy.merge_key, work)?;
+        let order = first_positions(&order, strategy.merge_key, work)?;
         let ordered = in_order(merged, &order, &server_order, strategy.merge_key, work)?;
         original.insert(key.to_owned(), Value::Array(ordered));
     }
     Ok(())
 }
 
-/// The patch's items must come in the order given, and each be named by it.
+/// Checks that the patch's items all appear in `order`, in the same sequence.
 fn check_order(changes: &[Value], order: &[Value], key: Option<&str>) -> Result<(), PatchError> {
     if order.is_empty() || changes.is_empty() {
         return Ok(());
     }
     let mut rest = order.iter();
     for change in changes.iter().filter(|change| change.get(DIRECTIVE).is_none()) {
-        let wanted = identity(change, key)?;
+        let expected = identity(change, key)?;
         let mut found = false;
         for named in rest.by_ref() {
-            if identity(named, key)? == wanted {
+            if identity(named, key)? == expected {
                 found = true;
                 break;
             }
         }
         if !found {
-            return Err(mistaken(format!(
+            return Err(internal_error(format!(
                 "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
-                go::plain(&Value::from(changes.to_vec())),
-                go::plain(&Value::from(order.to_vec()))
+                go::format_value(&Value::from(changes.to_vec())),
+                go::format_value(&Value::from(order.to_vec()))
             )));
         }
     }
     Ok(())
 }
 
-/// What two items have to share to be the same item.
+/// Returns the value that identifies an item: its merge key, or else the item itself.
 fn identity<'a>(item: &'a Value, key: Option<&str>) -> Result<&'a Value, PatchError> {
     match key {
         None => Ok(item),
         Some(key) => item.get(key).ok_or_else(|| {
-            mistaken(format!("map: {} does not contain declared merge key: {key}", go::plain(item)))
+            internal_error(format!(
+                "map: {} does not contain declared merge key: {key}",
+                go::format_value(item)
+            ))
         }),
     }
 }
 
 fn merge_list(
-    items: Option<Shape>,
+    items: Option<ObjectShape>,
     key: Option<&str>,
     mut original: Vec<Value>,
     patch: Vec<Value>,
-    work: &mut Work,
+    work: &mut MergeBudget,
 ) -> Result<Vec<Value>, PatchError> {
     if original.is_empty() && patch.is_empty() {
         return Ok(original);
@@ -306,23 +321,28 @@ fn merge_list(
     }
     if types.any(|other| other != first) {
         let lists = Value::from(vec![Value::from(original), Value::from(patch)]);
-        return Err(mistaken(format!("list element types are not identical: {}", go::plain(&lists))));
+        return Err(internal_error(format!(
+            "list element types are not identical: {}",
+            go::format_value(&lists)
+        )));
     }
     if first != "map[string]interface {}" {
         return merge_scalars(original, patch, work);
     }
-    let key = key.ok_or_else(|| mistaken("cannot merge lists without merge key for struct"))?;
+    let key = key.ok_or_else(|| internal_error("cannot merge lists without merge key for struct"))?;
 
     let mut changes = Vec::with_capacity(patch.len());
-    let mut gone = HashSet::new();
+    let mut removed = HashSet::new();
     let mut replace = false;
     for item in patch {
         let directive = item.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or_default());
         match directive {
             None => changes.push(item),
-            Some("delete") => drop(gone.insert(identity(&item, Some(key))?.to_string())),
+            Some("delete") => drop(removed.insert(identity(&item, Some(key))?.to_string())),
             Some("replace") => replace = true,
-            Some("merge") => return Err(mistaken("merging lists cannot yet be specified in the patch")),
+            Some("merge") => {
+                return Err(internal_error("merging lists cannot yet be specified in the patch"));
+            }
             Some(_) => {
                 let map = item.as_object().cloned().unwrap_or_default();
                 return Err(unknown_directive(&item[DIRECTIVE], &map));
@@ -332,17 +352,18 @@ fn merge_list(
     if replace {
         return Ok(changes);
     }
-    if !gone.is_empty() {
-        original.retain(|one| !one.get(key).is_some_and(|name| gone.contains(&name.to_string())));
+    if !removed.is_empty() {
+        original.retain(|one| !one.get(key).is_some_and(|name| removed.contains(&name.to_string())));
     }
-    let order = places(&changes, Some(key), work)?;
-    let mut known = places(&original, Some(key), work)?;
+    let order = first_positions(&changes, Some(key), work)?;
+    let mut known = first_positions(&original, Some(key), work)?;
     let from_server = original.len();
     for change in changes {
-        let name = work.name(&change, Some(key))?;
+        let name = work.identity_text(&change, Some(key))?;
         match (known.get(&name).copied(), change) {
             (Some(at), Value::Object(change)) => {
-                // Taken and not copied, since it may be as large as the object and be changed many times.
+                // Move the item instead of cloning it. It may be as large as the object and may be patched
+                // many times.
                 let Value::Object(before) = original[at].take() else { continue };
                 original[at] = Value::Object(merge_object(items, before, change, work)?);
             }
@@ -352,59 +373,69 @@ fn merge_list(
             }
         }
     }
-    known.retain(|_, place| *place < from_server);
+    known.retain(|_, position| *position < from_server);
     in_order(original, &order, &known, Some(key), work)
 }
 
-fn merge_scalars(original: Vec<Value>, patch: Vec<Value>, work: &mut Work) -> Result<Vec<Value>, PatchError> {
-    let (order, server_order) = (places(&patch, None, work)?, places(&original, None, work)?);
-    let mut seen = HashSet::new();
-    let merged = original.into_iter().chain(patch).filter(|item| seen.insert(item.to_string())).collect();
+fn merge_scalars(
+    original: Vec<Value>,
+    patch: Vec<Value>,
+    work: &mut MergeBudget,
+) -> Result<Vec<Value>, PatchError> {
+    let (order, server_order) =
+        (first_positions(&patch, None, work)?, first_positions(&original, None, work)?);
+    let mut unique = HashSet::new();
+    let merged = original.into_iter().chain(patch).filter(|item| unique.insert(item.to_string())).collect();
     in_order(merged, &order, &server_order, None, work)
 }
 
-/// Where each item is first, by what names it. Lists may be as long as a request, so nothing here may look for
-/// an item by going through them.
-fn places(items: &[Value], key: Option<&str>, work: &mut Work) -> Result<HashMap<String, usize>, PatchError> {
-    let mut places = HashMap::with_capacity(items.len());
+/// Maps each item's identity to its first position. Lists can be as large as a request, so linear searches
+/// must be avoided.
+fn first_positions(
+    items: &[Value],
+    key: Option<&str>,
+    work: &mut MergeBudget,
+) -> Result<HashMap<String, usize>, PatchError> {
+    let mut positions = HashMap::with_capacity(items.len());
     for (at, item) in items.iter().enumerate() {
-        places.entry(work.name(item, key)?).or_insert(at);
+        positions.entry(work.identity_text(item, key)?).or_insert(at);
     }
-    Ok(places)
+    Ok(positions)
 }
 
-/// Items that `order` names in its order, woven with the others, which keep the server's.
+/// Sorts the items named in `order` into that order, and interleaves them with the other items, which keep
+/// the server's order.
 fn in_order(
     items: Vec<Value>,
     order: &HashMap<String, usize>,
     server_order: &HashMap<String, usize>,
     key: Option<&str>,
-    work: &mut Work,
+    work: &mut MergeBudget,
 ) -> Result<Vec<Value>, PatchError> {
     let (mut named, mut others) = (Vec::new(), Vec::new());
     for item in items {
-        let name = work.name(&item, key)?;
+        let name = work.identity_text(&item, key)?;
         let server = server_order.get(&name).copied();
         match order.get(&name) {
-            Some(place) => named.push((*place, server, item)),
+            Some(position) => named.push((*position, server, item)),
             None => others.push((server.unwrap_or(usize::MAX), server, item)),
         }
     }
-    named.sort_by_key(|(place, ..)| *place);
-    others.sort_by_key(|(place, ..)| *place);
+    named.sort_by_key(|(position, ..)| *position);
+    others.sort_by_key(|(position, ..)| *position);
 
-    let mut woven = Vec::with_capacity(named.len() + others.len());
+    let mut interleaved = Vec::with_capacity(named.len() + others.len());
     let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
     while let (Some((_, other, _)), Some((_, one, _))) = (others.peek(), named.peek()) {
         let before = matches!((other, one), (Some(other), Some(one)) if other < one);
-        woven.extend(if before { others.next() } else { named.next() });
+        interleaved.extend(if before { others.next() } else { named.next() });
     }
-    woven.extend(others);
-    woven.extend(named);
-    Ok(woven.into_iter().map(|(_, _, item)| item).collect())
+    interleaved.extend(others);
+    interleaved.extend(named);
+    Ok(interleaved.into_iter().map(|(_, _, item)| item).collect())
 }
 
-/// Null members of objects mean deletion, and there is nothing to delete in what is new.
+/// Removes null members. Null means deletion, and a new value has nothing to delete.
 fn without_nulls(value: Value) -> Value {
     match value {
         Value::Object(map) => {
@@ -416,7 +447,7 @@ fn without_nulls(value: Value) -> Value {
     }
 }
 
-/// `None` when the value as a whole was a directive.
+/// Removes directives from a value. Returns `None` if the whole value is a directive.
 fn without_directives(value: Value) -> Option<Value> {
     match value {
         Value::Object(map) if map.contains_key(DIRECTIVE) => None,
@@ -444,14 +475,14 @@ mod tests {
         kind: (&'static str, &'static str, &'static str),
         current: Value,
         patch: Value,
-        wanted: Result<Value, &str>,
+        expected: Result<Value, &str>,
     ) {
         let message = kinds().kind_message(&Gvk::new(kind.0, kind.1, kind.2)).unwrap().id;
         let got = strategic_merge(message, &current, &patch);
-        match (got, wanted) {
-            (Ok(got), Ok(wanted)) => assert_eq!(got, wanted, "{patch}"),
-            (Err(got), Err(wanted)) => assert!(got.to_string().contains(wanted), "{patch}: {got}"),
-            (got, wanted) => panic!("{patch}: got {got:?}, expected {wanted:?}"),
+        match (got, expected) {
+            (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{patch}"),
+            (Err(got), Err(expected)) => assert!(got.to_string().contains(expected), "{patch}: {got}"),
+            (got, expected) => panic!("{patch}: got {got:?}, expected {expected:?}"),
         }
     }
 
@@ -461,7 +492,7 @@ mod tests {
     fn lists_of_objects_merge_by_key() {
         let containers = |list: Value| json!({"spec": {"containers": list}});
         let two = || containers(json!([{"name": "a", "image": "1"}, {"name": "b", "image": "1"}]));
-        for (patch, wanted) in [
+        for (patch, expected) in [
             (
                 json!([{"name": "b", "image": "2"}]),
                 Ok(json!([{"name": "a", "image": "1"}, {"name": "b", "image": "2"}])),
@@ -480,12 +511,12 @@ mod tests {
             (json!([{"name": "a", "$patch": "smash"}]), Err("unknown patch type: smash")),
             (json!(["a"]), Err("not identical")),
         ] {
-            check(POD, two(), containers(patch), wanted.map(containers));
+            check(POD, two(), containers(patch), expected.map(containers));
         }
     }
 
     #[test]
-    fn nested_lists_and_maps_know_their_own_strategy() {
+    fn nested_lists_and_maps_use_their_own_strategy() {
         let deployment = ("apps", "v1", "Deployment");
         let template = |spec: Value| json!({"spec": {"template": {"spec": spec}}});
         check(
@@ -524,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn directives_do_what_they_say() {
+    fn applies_directives() {
         let deployment = ("apps", "v1", "Deployment");
         check(
             deployment,
@@ -554,7 +585,7 @@ mod tests {
             POD,
             json!({"spec": {"containers": [{"name": "a"}, {"name": "server"}, {"name": "b"}]}}),
             json!({"spec": {"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}], "containers": [{"name": "a", "image": "2"}]}}),
-            // The server's own item was in front of `b`, and stays there.
+            // The server-only item preceded `b`, and still does.
             Ok(
                 json!({"spec": {"containers": [{"name": "server"}, {"name": "b"}, {"name": "a", "image": "2"}]}}),
             ),
@@ -567,9 +598,9 @@ mod tests {
         );
     }
 
-    /// Looking for each item by going through all others would take hours.
+    /// A linear search per item would take hours.
     #[test]
-    fn long_lists_take_no_longer_than_they_are() {
+    fn long_lists_merge_in_linear_time() {
         let list = |from: usize| -> Value { (from..from + 40_000).map(|n| format!("x/{n}")).collect() };
         let named = |from: usize| -> Value {
             (from..from + 8_000).map(|n| json!({"name": format!("c{n}")})).collect()
@@ -582,20 +613,20 @@ mod tests {
         assert_eq!(merged["spec"]["containers"].as_array().unwrap().len(), 12_000);
     }
 
-    /// Each time with all that is in it: copied, or its lists gone through.
+    /// Each repetition must not copy the item, and traversals of its lists must be limited.
     #[test]
-    fn an_item_that_is_named_again_and_again_is_not_copied_each_time() {
+    fn repeated_patches_to_one_item_have_bounded_cost() {
         let pod = kinds().kind_message(&Gvk::new("", "v1", "Pod")).unwrap().id;
-        let again = |change: Value, times: usize| json!({"spec": {"containers": vec![change; times]}});
+        let repeated = |change: Value, times: usize| json!({"spec": {"containers": vec![change; times]}});
         let many: Vec<Value> = (0..50_000).map(|n| json!({"name": format!("e{n}")})).collect();
-        for (of, change, fits) in [
+        for (container, change, fits) in [
             (json!({"name": "a", "image": "x".repeat(1 << 20)}), json!({"name": "a", "tty": true}), true),
             (json!({"name": "a", "env": many}), json!({"name": "a", "env": [{"name": "e1"}]}), false),
         ] {
-            let current = json!({"spec": {"containers": [of]}});
-            let merged = strategic_merge(pod, &current, &again(change.clone(), 50_000));
+            let current = json!({"spec": {"containers": [container]}});
+            let merged = strategic_merge(pod, &current, &repeated(change.clone(), 50_000));
             assert_eq!(merged.is_ok(), fits, "{change}");
-            assert!(strategic_merge(pod, &current, &again(change, 5)).is_ok());
+            assert!(strategic_merge(pod, &current, &repeated(change, 5)).is_ok());
         }
     }
 }

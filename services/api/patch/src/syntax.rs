@@ -1,64 +1,67 @@
-//! What is wrong with JSON that can't be parsed, in the words of Go's `encoding/json`, which clients get to see.
+//! JSON syntax errors with the wording of Go's `encoding/json`, which clients see.
 //!
-//! A second, slower look at what the parser has refused. It keeps no values, so depth costs a byte a level.
-//! [`mended`] is a first look, at what Go's parser does not refuse.
+//! The scanner runs as a second, slower pass over input that the parser rejected. It stores no values, so
+//! nesting costs one byte per level. [`replace_lone_surrogates`] runs before parsing, and repairs input that
+//! Go's parser accepts.
 
-/// Nested deeper than Go's decoder goes.
+/// The maximum nesting depth of Go's decoder.
 const MAX_DEPTH: usize = 10_000;
 
-/// `None` when there is nothing wrong with the syntax: the parser has bounds that Go's hasn't.
+/// Returns Go's message for the first syntax error in `json`. Returns `None` if the syntax is valid, which
+/// can happen because our parser has limits that Go's does not.
 pub fn syntax_error(json: &[u8]) -> Option<String> {
-    Scanner { json, at: 0 }.document().err()
+    SyntaxScanner { json, at: 0 }.document().err()
 }
 
-/// `json` without escapes that stand for half a character: `\ud800` alone is U+FFFD to Go. `None` if it has none.
-pub fn mended(json: &[u8]) -> Option<Vec<u8>> {
-    let mut mended: Option<Vec<u8>> = None;
+/// Replaces escapes of lone surrogates, such as `\ud800`, with U+FFFD, as Go does. Returns `None` if there
+/// are none.
+pub fn replace_lone_surrogates(json: &[u8]) -> Option<Vec<u8>> {
+    let mut repaired: Option<Vec<u8>> = None;
     let mut at = 0;
     while let Some(found) = json.get(at..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
         at += found;
-        at += match (surrogate(json, at), surrogate(json, at + ESCAPE)) {
-            (Some(0xd800..0xdc00), Some(0xdc00..)) => 2 * ESCAPE,
+        at += match (surrogate(json, at), surrogate(json, at + ESCAPE_LEN)) {
+            (Some(0xd800..0xdc00), Some(0xdc00..)) => 2 * ESCAPE_LEN,
             (Some(_), _) => {
-                let into = mended.get_or_insert_with(|| json.to_vec());
-                into[at..at + ESCAPE].copy_from_slice(b"\\ufffd");
-                ESCAPE
+                let into = repaired.get_or_insert_with(|| json.to_vec());
+                into[at..at + ESCAPE_LEN].copy_from_slice(b"\\ufffd");
+                ESCAPE_LEN
             }
             (None, _) => 2,
         };
     }
-    mended
+    repaired
 }
 
-/// Bytes of `\u0000`.
-const ESCAPE: usize = 6;
+/// Length of an escape such as `\u0000`.
+const ESCAPE_LEN: usize = 6;
 
-/// The escape at `at`, if it is half of a pair.
+/// Returns the code unit of the escape at `at`, if it is a surrogate.
 fn surrogate(json: &[u8], at: usize) -> Option<u16> {
-    let digits = json.get(at..at + ESCAPE)?.strip_prefix(b"\\u")?;
+    let digits = json.get(at..at + ESCAPE_LEN)?.strip_prefix(b"\\u")?;
     let digits = std::str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?;
     u16::from_str_radix(digits, 16).ok().filter(|unit| (0xd800..0xe000).contains(unit))
 }
 
-/// What may come next.
+/// The token that may come next.
 #[derive(Clone, Copy, PartialEq)]
-enum Expected {
+enum ExpectedToken {
     Value,
-    /// Or the end of an empty list.
+    /// A value or the end of an empty list.
     Item,
     Key,
-    /// Or the end of an empty object.
+    /// A key or the end of an empty object.
     Member,
     Colon,
     End,
 }
 
-struct Scanner<'a> {
+struct SyntaxScanner<'a> {
     json: &'a [u8],
     at: usize,
 }
 
-impl Scanner<'_> {
+impl SyntaxScanner<'_> {
     fn next(&mut self) -> Result<u8, String> {
         let next = self.json.get(self.at).copied();
         self.at += 1;
@@ -73,34 +76,34 @@ impl Scanner<'_> {
 
     fn document(&mut self) -> Result<(), String> {
         let mut open = Vec::new();
-        let mut expected = Expected::Value;
+        let mut expected = ExpectedToken::Value;
         loop {
             self.skip(|next| matches!(next, b' ' | b'\t' | b'\r' | b'\n'));
-            if expected == Expected::End && open.is_empty() && self.at >= self.json.len() {
+            if expected == ExpectedToken::End && open.is_empty() && self.at >= self.json.len() {
                 return Ok(());
             }
             let next = self.next()?;
             expected = match (expected, next) {
-                (Expected::Item, b']') | (Expected::Member, b'}') => {
+                (ExpectedToken::Item, b']') | (ExpectedToken::Member, b'}') => {
                     open.pop();
-                    Expected::End
+                    ExpectedToken::End
                 }
-                (Expected::Value | Expected::Item, _) => self.value(next, &mut open)?,
-                (Expected::Key | Expected::Member, b'"') => {
+                (ExpectedToken::Value | ExpectedToken::Item, _) => self.value(next, &mut open)?,
+                (ExpectedToken::Key | ExpectedToken::Member, b'"') => {
                     self.string()?;
-                    Expected::Colon
+                    ExpectedToken::Colon
                 }
-                (Expected::Key | Expected::Member, _) => {
+                (ExpectedToken::Key | ExpectedToken::Member, _) => {
                     return Err(invalid(next, "looking for beginning of object key string"));
                 }
-                (Expected::Colon, b':') => Expected::Value,
-                (Expected::Colon, _) => return Err(invalid(next, "after object key")),
-                (Expected::End, _) => match (open.last(), next) {
-                    (Some(b'{'), b',') => Expected::Key,
-                    (Some(b'['), b',') => Expected::Value,
+                (ExpectedToken::Colon, b':') => ExpectedToken::Value,
+                (ExpectedToken::Colon, _) => return Err(invalid(next, "after object key")),
+                (ExpectedToken::End, _) => match (open.last(), next) {
+                    (Some(b'{'), b',') => ExpectedToken::Key,
+                    (Some(b'['), b',') => ExpectedToken::Value,
                     (Some(b'{'), b'}') | (Some(b'['), b']') => {
                         open.pop();
-                        Expected::End
+                        ExpectedToken::End
                     }
                     (Some(b'{'), _) => return Err(invalid(next, "after object key:value pair")),
                     (Some(_), _) => return Err(invalid(next, "after array element")),
@@ -110,14 +113,14 @@ impl Scanner<'_> {
         }
     }
 
-    fn value(&mut self, first: u8, open: &mut Vec<u8>) -> Result<Expected, String> {
+    fn value(&mut self, first: u8, open: &mut Vec<u8>) -> Result<ExpectedToken, String> {
         match first {
             b'{' | b'[' => {
                 open.push(first);
                 if open.len() > MAX_DEPTH {
                     return Err("exceeded max depth".to_owned());
                 }
-                return Ok(if first == b'{' { Expected::Member } else { Expected::Item });
+                return Ok(if first == b'{' { ExpectedToken::Member } else { ExpectedToken::Item });
             }
             b'"' => self.string()?,
             b'-' | b'0'..=b'9' => self.number(first)?,
@@ -126,7 +129,7 @@ impl Scanner<'_> {
             b'n' => self.word("null")?,
             other => return Err(invalid(other, "looking for beginning of value")),
         }
-        Ok(Expected::End)
+        Ok(ExpectedToken::End)
     }
 
     fn string(&mut self) -> Result<(), String> {
@@ -170,24 +173,24 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    fn digit(&mut self, place: &str) -> Result<u8, String> {
+    fn digit(&mut self, context: &str) -> Result<u8, String> {
         let digit = self.next()?;
-        if digit.is_ascii_digit() { Ok(digit) } else { Err(invalid(digit, place)) }
+        if digit.is_ascii_digit() { Ok(digit) } else { Err(invalid(digit, context)) }
     }
 
     fn word(&mut self, word: &str) -> Result<(), String> {
-        for wanted in word.bytes().skip(1) {
+        for expected in word.bytes().skip(1) {
             let next = self.next()?;
-            if next != wanted {
-                let place = format!("in literal {word} (expecting '{}')", char::from(wanted));
-                return Err(invalid(next, &place));
+            if next != expected {
+                let context = format!("in literal {word} (expecting '{}')", char::from(expected));
+                return Err(invalid(next, &context));
             }
         }
         Ok(())
     }
 }
 
-fn invalid(found: u8, place: &str) -> String {
+fn invalid(found: u8, context: &str) -> String {
     let shown = match found {
         b'\'' => "\\'".to_owned(),
         b'"' => "\"".to_owned(),
@@ -198,7 +201,7 @@ fn invalid(found: u8, place: &str) -> String {
         control @ (0..0x20 | 0x7f) => format!("\\x{control:02x}"),
         other => char::from(other).to_string(),
     };
-    format!("invalid character '{shown}' {place}")
+    format!("invalid character '{shown}' {context}")
 }
 
 #[cfg(test)]
@@ -206,8 +209,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_a_character_is_none() {
-        for (json, wanted) in [
+    fn lone_surrogates_are_replaced() {
+        for (json, expected) in [
             (r#"{"a":"b\n"}"#, None),
             (r#""\ud83d\ude00""#, None),
             (r#""\\ud800""#, None),
@@ -218,14 +221,14 @@ mod tests {
             (r#""\ud8"#, None),
             ("\\", None),
         ] {
-            let wanted = wanted.map(|wanted| wanted.as_bytes().to_vec());
-            assert_eq!(mended(json.as_bytes()), wanted, "{json}");
+            let expected = expected.map(|expected| expected.as_bytes().to_vec());
+            assert_eq!(replace_lone_surrogates(json.as_bytes()), expected, "{json}");
         }
     }
 
     #[test]
-    fn mistakes_are_told_as_go_tells_them() {
-        for (json, wanted) in [
+    fn syntax_errors_match_go() {
+        for (json, expected) in [
             (r#" {"a": [1, -2.5e+3, true, null, "\u00e9\n"], "b": {}} "#, None),
             ("", Some("unexpected end of JSON input")),
             ("{", Some("unexpected end of JSON input")),
@@ -248,7 +251,7 @@ mod tests {
             ("\"\u{1}\"", Some("invalid character '\\x01' in string literal")),
             (&"[".repeat(20_000), Some("exceeded max depth")),
         ] {
-            assert_eq!(syntax_error(json.as_bytes()).as_deref(), wanted, "{}", &json[..json.len().min(30)]);
+            assert_eq!(syntax_error(json.as_bytes()).as_deref(), expected, "{}", &json[..json.len().min(30)]);
         }
     }
 }

@@ -1,29 +1,29 @@
-//! Times as Go's `time.Parse` takes them, and its words for those it does not.
+//! Parses timestamps like Go's `time.Parse`, with the same error messages.
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-/// How a time is written: a layout of Go's.
+/// A Go time layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Layout {
-    /// Fractions of a second may follow.
+pub(crate) enum TimeLayout {
+    /// Fractional seconds are optional.
     Seconds,
-    /// Six digits of them must.
+    /// Exactly six fractional digits are required.
     Microseconds,
 }
 
-impl Layout {
+impl TimeLayout {
     fn text(self) -> &'static str {
         match self {
-            Layout::Seconds => "2006-01-02T15:04:05Z07:00",
-            Layout::Microseconds => "2006-01-02T15:04:05.000000Z07:00",
+            TimeLayout::Seconds => "2006-01-02T15:04:05Z07:00",
+            TimeLayout::Microseconds => "2006-01-02T15:04:05.000000Z07:00",
         }
     }
 }
 
-pub(crate) fn parse(text: &str, layout: Layout) -> Result<Timestamp, String> {
-    let mut parser = Parser { text, rest: text, layout };
+pub(crate) fn parse(text: &str, layout: TimeLayout) -> Result<Timestamp, String> {
+    let mut parser = TimeParser { text, rest: text, layout };
     let year = parser.digits("2006", 4, 4)?;
     parser.literal("-")?;
     let month = parser.within("01", 2, 1..=12, "month")?;
@@ -38,28 +38,28 @@ pub(crate) fn parse(text: &str, layout: Layout) -> Result<Timestamp, String> {
     let nanosecond = parser.fraction()?;
     let offset = parser.offset()?;
     if !parser.rest.is_empty() {
-        return Err(parser.wrong(&format!(": extra text: {}", quoted(parser.rest))));
+        return Err(parser.error(&format!(": extra text: {}", quoted(parser.rest))));
     }
     let date = Date::new(year as i16, month as i8, day as i8);
-    let date = date.map_err(|_| parser.wrong(": day out of range"))?;
-    let there = date.at(hour as i8, minute as i8, second as i8, nanosecond);
-    // What no clock of ours will ever show is the last moment that it could.
-    let moment = TimeZone::UTC.to_timestamp(there).unwrap_or(Timestamp::MAX);
-    Ok(moment.saturating_sub(offset).unwrap_or(moment))
+    let date = date.map_err(|_| parser.error(": day out of range"))?;
+    let local = date.at(hour as i8, minute as i8, second as i8, nanosecond);
+    // Clamp times beyond the range of `jiff` to its maximum.
+    let timestamp = TimeZone::UTC.to_timestamp(local).unwrap_or(Timestamp::MAX);
+    Ok(timestamp.saturating_sub(offset).unwrap_or(timestamp))
 }
 
-struct Parser<'a> {
+struct TimeParser<'a> {
     text: &'a str,
     rest: &'a str,
-    layout: Layout,
+    layout: TimeLayout,
 }
 
-impl<'a> Parser<'a> {
-    /// A number of at least `least` and at most `most` digits, which the layout calls `element`.
-    fn digits(&mut self, element: &str, least: usize, most: usize) -> Result<u32, String> {
-        let count = self.rest.bytes().take(most).take_while(u8::is_ascii_digit).count();
-        if count < least {
-            return Err(self.cannot(element, self.rest));
+impl<'a> TimeParser<'a> {
+    /// Parses a number with `min` to `max` digits. `element` is its placeholder in the layout.
+    fn digits(&mut self, element: &str, min: usize, max: usize) -> Result<u32, String> {
+        let count = self.rest.bytes().take(max).take_while(u8::is_ascii_digit).count();
+        if count < min {
+            return Err(self.parse_error(element, self.rest));
         }
         Ok(self.take(count).parse().unwrap_or_default())
     }
@@ -67,28 +67,28 @@ impl<'a> Parser<'a> {
     fn within(
         &mut self,
         element: &str,
-        least: usize,
+        min: usize,
         range: std::ops::RangeInclusive<u32>,
-        what: &str,
+        field: &str,
     ) -> Result<u32, String> {
-        let number = self.digits(element, least, 2)?;
-        if range.contains(&number) { Ok(number) } else { Err(self.wrong(&format!(": {what} out of range"))) }
+        let number = self.digits(element, min, 2)?;
+        if range.contains(&number) { Ok(number) } else { Err(self.error(&format!(": {field} out of range"))) }
     }
 
     fn literal(&mut self, literal: &str) -> Result<(), String> {
-        self.rest = self.rest.strip_prefix(literal).ok_or_else(|| self.cannot(literal, self.rest))?;
+        self.rest = self.rest.strip_prefix(literal).ok_or_else(|| self.parse_error(literal, self.rest))?;
         Ok(())
     }
 
-    /// In nanoseconds. Digits beyond those are no matter.
+    /// Parses fractional seconds into nanoseconds. Further digits are ignored.
     fn fraction(&mut self) -> Result<i32, String> {
         let digits = self.rest.strip_prefix(['.', ',']).unwrap_or_default();
         let count = digits.bytes().take_while(u8::is_ascii_digit).count();
         let count = match self.layout {
-            Layout::Seconds if count == 0 => return Ok(0),
-            Layout::Seconds => count,
-            Layout::Microseconds if count < 6 => return Err(self.cannot(".000000", self.rest)),
-            Layout::Microseconds => 6,
+            TimeLayout::Seconds if count == 0 => return Ok(0),
+            TimeLayout::Seconds => count,
+            TimeLayout::Microseconds if count < 6 => return Err(self.parse_error(".000000", self.rest)),
+            TimeLayout::Microseconds => 6,
         };
         let digits = &self.take(count + 1)[1..];
         Ok(format!("{:0<9}", &digits[..count.min(9)]).parse().unwrap_or_default())
@@ -100,7 +100,7 @@ impl<'a> Parser<'a> {
             self.rest = rest;
             return Ok(SignedDuration::ZERO);
         }
-        let bad = self.cannot(ELEMENT, self.rest);
+        let bad = self.parse_error(ELEMENT, self.rest);
         let number = |tens: u8, ones: u8| {
             let is_number = tens.is_ascii_digit() && ones.is_ascii_digit();
             is_number.then(|| i64::from(tens - b'0') * 10 + i64::from(ones - b'0'))
@@ -111,34 +111,34 @@ impl<'a> Parser<'a> {
         };
         let (Some(hours), Some(minutes)) = (number(h1, h2), number(m1, m2)) else { return Err(bad) };
         self.take(6);
-        for (number, most, what) in [(hours, 24, "hour"), (minutes, 60, "minute")] {
-            if number > most {
-                return Err(self.wrong(&format!(": time zone offset {what} out of range")));
+        for (number, max, field) in [(hours, 24, "hour"), (minutes, 60, "minute")] {
+            if number > max {
+                return Err(self.error(&format!(": time zone offset {field} out of range")));
             }
         }
         let offset = SignedDuration::from_mins(hours * 60 + minutes);
         Ok(if sign == b'-' { -offset } else { offset })
     }
 
-    /// All of it is ASCII.
+    /// Consumes `count` bytes, which must all be ASCII.
     fn take(&mut self, count: usize) -> &'a str {
         let (taken, rest) = self.rest.split_at(count);
         self.rest = rest;
         taken
     }
 
-    fn cannot(&self, element: &str, found: &str) -> String {
+    fn parse_error(&self, element: &str, found: &str) -> String {
         let layout = self.layout.text();
         let (text, found) = (quoted(self.text), quoted(found));
         format!("parsing time {text} as \"{layout}\": cannot parse {found} as \"{element}\"")
     }
 
-    fn wrong(&self, why: &str) -> String {
-        format!("parsing time {}{why}", quoted(self.text))
+    fn error(&self, reason: &str) -> String {
+        format!("parsing time {}{reason}", quoted(self.text))
     }
 }
 
-/// As Go's package for times does it, byte by byte.
+/// Quotes a string like Go's `time` package, which escapes non-ASCII text byte by byte.
 fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {
@@ -156,12 +156,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_upstream_reads_them() {
+    fn parses_times_like_upstream() {
         let cannot = |found: &str, element: &str| {
             Err(format!(" as \"2006-01-02T15:04:05Z07:00\": cannot parse \"{found}\" as \"{element}\""))
         };
-        let wrong = |why: &str| Err(format!(": {why}"));
-        for (text, wanted) in [
+        let wrong = |reason: &str| Err(format!(": {reason}"));
+        for (text, expected) in [
             ("2026-11-30T22:05:48.5+01:00", Ok("2026-11-30T21:05:48.5Z")),
             ("2026-01-01T00:00:00,25Z", Ok("2026-01-01T00:00:00.25Z")),
             ("2026-01-01T0:00:00Z", Ok("2026-01-01T00:00:00Z")),
@@ -186,22 +186,23 @@ mod tests {
             ("2026-01-01T00:00:00+25:00", wrong("time zone offset hour out of range")),
             ("2026-01-01T00:00:00Zx", wrong("extra text: \"x\"")),
         ] {
-            let wanted = wanted.map(str::to_owned).map_err(|why| format!("parsing time \"{text}\"{why}"));
-            assert_eq!(parse(text, Layout::Seconds).map(|time| time.to_string()), wanted, "{text}");
+            let expected =
+                expected.map(str::to_owned).map_err(|reason| format!("parsing time \"{text}\"{reason}"));
+            assert_eq!(parse(text, TimeLayout::Seconds).map(|time| time.to_string()), expected, "{text}");
         }
-        let micro = |text: &str| parse(text, Layout::Microseconds).map(|time| time.to_string());
+        let micro = |text: &str| parse(text, TimeLayout::Microseconds).map(|time| time.to_string());
         let cannot = |text: &str, found: &str, element: &str| {
             Err(format!(
                 "parsing time \"{text}\" as \"2006-01-02T15:04:05.000000Z07:00\": cannot parse \"{found}\" as \"{element}\""
             ))
         };
-        for (text, wanted) in [
+        for (text, expected) in [
             ("2026-11-30T21:05:48.123456+01:00", Ok("2026-11-30T20:05:48.123456Z".to_owned())),
             ("2026-11-30T21:05:48.1Z", cannot("2026-11-30T21:05:48.1Z", ".1Z", ".000000")),
             ("2026-11-30T21:05:48Z", cannot("2026-11-30T21:05:48Z", "Z", ".000000")),
             ("2026-11-30T21:05:48.1234567Z", cannot("2026-11-30T21:05:48.1234567Z", "7Z", "Z07:00")),
         ] {
-            assert_eq!(micro(text), wanted, "{text}");
+            assert_eq!(micro(text), expected, "{text}");
         }
         assert!(micro("é\"\n").unwrap_err().starts_with(r#"parsing time "\xc3\xa9\"\x0a" as"#));
     }

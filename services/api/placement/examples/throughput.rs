@@ -1,11 +1,13 @@
-//! Decisions per second over 5,000 nodes, without an API in between.
+//! Benchmark: scheduling decisions per second on 5,000 nodes, without an API server.
 //!
 //! `cargo run --release -p api-placement --example throughput`
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use api_placement::{Cluster, NodeFacts, Owners, PodInfo, Profile, place, preempt};
+use api_placement::{
+    NodeProperties, OwnerSelectors, PodInfo, SchedulerCache, SchedulerProfile, preempt, schedule_pod,
+};
 use serde_json::{Value, json};
 
 const NODES: usize = 5_000;
@@ -17,14 +19,14 @@ fn main() {
     let (zone, host) = ("topology.kubernetes.io/zone", "kubernetes.io/hostname");
     let required = "requiredDuringSchedulingIgnoredDuringExecution";
     let spread = json!([{"maxSkew": 5, "topologyKey": zone, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": app("web")}]);
-    for (what, more) in [
+    for (scenario, more) in [
         ("basic", json!({})),
         ("anti-affinity", json!({"affinity": {"podAntiAffinity": {required: term(host, "web")}}})),
         ("affinity", json!({"affinity": {"podAffinity": {required: term(zone, "web")}}})),
         ("topology spreading", json!({"topologySpreadConstraints": spread})),
     ] {
         let mut cluster = cluster();
-        run(what, PODS, |number| {
+        run(scenario, PODS, |number| {
             let pod = pod(&format!("p{number}"), "100m", 0, &more);
             decide(&mut cluster, pod, number);
         });
@@ -32,48 +34,51 @@ fn main() {
 
     let mut full = cluster();
     for number in 0..NODES * 4 {
-        let there = pod(&format!("low{number}"), "900m", 0, &json!({}));
-        full.put(Arc::new(PodInfo { node: format!("n{}", number / 4), ..there }));
+        let existing = pod(&format!("low{number}"), "900m", 0, &json!({}));
+        full.add_pod(Arc::new(PodInfo { node: format!("n{}", number / 4), ..existing }));
     }
-    let profile = Profile::default();
+    let profile = SchedulerProfile::default();
     run("preemption", 2_000, |number| {
-        let asks = pod(&format!("high{number}"), "3", 10, &json!({}));
-        let mut why = place(&asks, &mut full, &profile, number as u64).expect_err("the nodes are full");
-        let found = preempt(&asks, &mut full, &profile, &mut why, number as u64)
+        let preemptor = pod(&format!("high{number}"), "3", 10, &json!({}));
+        let mut reason =
+            schedule_pod(&preemptor, &mut full, &profile, number as u64).expect_err("the nodes are full");
+        let found = preempt(&preemptor, &mut full, &profile, &mut reason, number as u64)
             .expect("preemption should find victims");
-        found.victims.iter().for_each(|victim| full.take(victim));
-        decide(&mut full, PodInfo { nominated: found.node, ..asks }, number);
+        found.victims.iter().for_each(|victim| full.remove_pod(victim));
+        decide(&mut full, PodInfo { nominated: found.node, ..preemptor }, number);
     });
     run("unschedulable", 2_000, |number| {
-        let asks = pod(&format!("huge{number}"), "100", 0, &json!({}));
-        let mut why = place(&asks, &mut full, &profile, number as u64).expect_err("it fits nowhere");
-        assert!(preempt(&asks, &mut full, &profile, &mut why, number as u64).is_none());
+        let preemptor = pod(&format!("huge{number}"), "100", 0, &json!({}));
+        let mut reason =
+            schedule_pod(&preemptor, &mut full, &profile, number as u64).expect_err("it fits nowhere");
+        assert!(preempt(&preemptor, &mut full, &profile, &mut reason, number as u64).is_none());
     });
 }
 
-fn run(what: &str, times: usize, mut each: impl FnMut(usize)) {
+fn run(scenario: &str, times: usize, mut each: impl FnMut(usize)) {
     let started = Instant::now();
     (0..times).for_each(&mut each);
-    println!("{what}: {:.0} pods/s", times as f64 / started.elapsed().as_secs_f64());
+    println!("{scenario}: {:.0} pods/s", times as f64 / started.elapsed().as_secs_f64());
 }
 
-fn decide(cluster: &mut Cluster, pod: PodInfo, number: usize) {
-    let placed = place(&pod, cluster, &Profile::default(), number as u64).expect("there is room");
-    cluster.put(Arc::new(PodInfo { node: placed.node, ..pod }));
+fn decide(cluster: &mut SchedulerCache, pod: PodInfo, number: usize) {
+    let placed =
+        schedule_pod(&pod, cluster, &SchedulerProfile::default(), number as u64).expect("there is room");
+    cluster.add_pod(Arc::new(PodInfo { node: placed.node, ..pod }));
 }
 
-fn cluster() -> Cluster {
-    let mut cluster = Cluster::default();
+fn cluster() -> SchedulerCache {
+    let mut cluster = SchedulerCache::default();
     for number in 0..NODES {
         let name = format!("n{number}");
         let zone = format!("z{}", number % 3);
         let node = json!({
             "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone}},
             "status": {"allocatable": {"cpu": "4", "memory": "32Gi", "pods": "110"}}});
-        cluster.see_node(NodeFacts::of(&serde_json::from_value(node).expect("a node")));
+        cluster.update_node(NodeProperties::from_node(&serde_json::from_value(node).expect("a node")));
     }
     let labels = [("app".to_owned(), "web".to_owned())].into();
-    cluster.owners.see("Service", "default", "web", Some(Owners::from_labels(&labels)));
+    cluster.owners.update("Service", "default", "web", Some(OwnerSelectors::from_labels(&labels)));
     cluster
 }
 
@@ -84,5 +89,5 @@ fn pod(name: &str, cpu: &str, priority: i32, more: &Value) -> PodInfo {
         spec.extend(more.clone());
     }
     let pod = json!({"metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"app": "web"}}, "spec": spec});
-    PodInfo::of(&serde_json::from_value(pod).expect("a pod"))
+    PodInfo::from_pod(&serde_json::from_value(pod).expect("a pod"))
 }

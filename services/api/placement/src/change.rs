@@ -1,59 +1,66 @@
-//! What may happen in a cluster that matters to pods which wait.
+//! Cluster events that may make a pending pod schedulable.
 
-use crate::model::{NodeFacts, PodInfo};
-use crate::plugins::{Plugin, Plugins};
+use crate::model::{NodeProperties, PodInfo};
+use crate::plugins::{PluginSet, SchedulerPlugin};
 
 #[derive(Debug)]
-pub enum Change<'a> {
-    NodeAdded(&'a NodeFacts),
-    /// Before and after.
-    NodeChanged(&'a NodeFacts, &'a NodeFacts),
-    NodeGone(&'a NodeFacts),
-    /// A pod is on a node now.
-    PodPlaced(&'a PodInfo),
-    /// A pod on a node has other labels, or asks for less. Before and after.
+pub enum ClusterEvent<'a> {
+    NodeAdded(&'a NodeProperties),
+    /// The old and the new state.
+    NodeChanged(&'a NodeProperties, &'a NodeProperties),
+    NodeDeleted(&'a NodeProperties),
+    /// A pod was assigned to a node.
+    PodAssigned(&'a PodInfo),
+    /// An assigned pod changed its labels or lowered its requests. Holds the old and the new state.
     PodChanged(&'a PodInfo, &'a PodInfo),
-    /// It was on a node.
-    PodGone(&'a PodInfo),
-    /// Labels of a namespace, which affinity terms may select by.
+    /// An assigned pod was removed from its node.
+    PodDeleted(&'a PodInfo),
+    /// The labels of a namespace changed. Affinity terms can select namespaces by label.
     Namespace,
-    /// A claim, by namespace and name.
+    /// A PersistentVolumeClaim changed. Holds its namespace and name.
     Claim(&'a str, &'a str),
-    /// Anything else about volumes.
+    /// Any other storage object changed.
     Storage,
-    /// A ResourceClaim, by namespace and name.
+    /// A ResourceClaim changed. Holds its namespace and name.
     DeviceClaim(&'a str, &'a str),
     /// Devices became free, or slices or classes changed.
     Devices,
 }
 
-impl Change<'_> {
-    /// Whose refusals it may change at all. Whoever waits because of others need not be looked at.
-    pub fn concerns(&self) -> Plugins {
-        let company = [Plugin::PodTopologySpread, Plugin::InterPodAffinity];
+impl ClusterEvent<'_> {
+    /// Returns the plug-ins whose rejections this event can affect. Pods that were rejected only by other
+    /// plug-ins need no retry.
+    pub fn affected_plugins(&self) -> PluginSet {
+        let inter_pod_plugins = [SchedulerPlugin::PodTopologySpread, SchedulerPlugin::InterPodAffinity];
         match self {
-            Change::NodeAdded(_) | Change::NodeChanged(..) | Change::NodeGone(_) | Change::PodGone(_) => {
-                Plugins::all()
+            ClusterEvent::NodeAdded(_)
+            | ClusterEvent::NodeChanged(..)
+            | ClusterEvent::NodeDeleted(_)
+            | ClusterEvent::PodDeleted(_) => PluginSet::all(),
+            ClusterEvent::PodAssigned(_) => inter_pod_plugins.into_iter().collect(),
+            ClusterEvent::PodChanged(..) => {
+                inter_pod_plugins.into_iter().chain([SchedulerPlugin::NodeResourcesFit]).collect()
             }
-            Change::PodPlaced(_) => company.into_iter().collect(),
-            Change::PodChanged(..) => company.into_iter().chain([Plugin::NodeResourcesFit]).collect(),
-            Change::Claim(..) | Change::Storage => [
-                Plugin::VolumeRestrictions,
-                Plugin::NodeVolumeLimits,
-                Plugin::VolumeBinding,
-                Plugin::VolumeZone,
+            ClusterEvent::Claim(..) | ClusterEvent::Storage => [
+                SchedulerPlugin::VolumeRestrictions,
+                SchedulerPlugin::NodeVolumeLimits,
+                SchedulerPlugin::VolumeBinding,
+                SchedulerPlugin::VolumeZone,
             ]
             .into_iter()
             .collect(),
-            Change::DeviceClaim(..) | Change::Devices => [Plugin::DynamicResources].into_iter().collect(),
-            Change::Namespace => [Plugin::InterPodAffinity].into_iter().collect(),
+            ClusterEvent::DeviceClaim(..) | ClusterEvent::Devices => {
+                [SchedulerPlugin::DynamicResources].into_iter().collect()
+            }
+            ClusterEvent::Namespace => [SchedulerPlugin::InterPodAffinity].into_iter().collect(),
         }
     }
-    /// For rules about what nodes say of themselves: true when a node holds now that didn't.
-    pub(crate) fn opens_node(&self, holds: impl Fn(&NodeFacts) -> bool) -> bool {
+    /// Returns true if the event adds a node that satisfies `predicate`, or changes a node so that it newly
+    /// satisfies it.
+    pub(crate) fn makes_node_eligible(&self, predicate: impl Fn(&NodeProperties) -> bool) -> bool {
         match self {
-            Change::NodeAdded(node) => holds(node),
-            Change::NodeChanged(before, after) => !holds(before) && holds(after),
+            ClusterEvent::NodeAdded(node) => predicate(node),
+            ClusterEvent::NodeChanged(before, after) => !predicate(before) && predicate(after),
             _ => false,
         }
     }

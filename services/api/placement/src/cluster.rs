@@ -1,91 +1,96 @@
-//! The cluster as last observed, told of every change.
+//! The scheduler's cache of the observed cluster state. It must be updated on every change.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use crate::counts::Counts;
-use crate::devices::Devices;
-use crate::model::{Labels, Needs, NodeFacts, NodeInfo, PodInfo};
-use crate::owners::Owners;
-use crate::plugins::default_preemption::Budget;
-use crate::results::Results;
-use crate::storage::Storage;
+use crate::counts::PodCounts;
+use crate::devices::DeviceCache;
+use crate::model::{Labels, NodeInfo, NodeProperties, PodInfo, PodRequirements};
+use crate::owners::OwnerSelectors;
+use crate::plugins::default_preemption::DisruptionBudget;
+use crate::results::ResultCache;
+use crate::storage::StorageCache;
 
+/// The state that scheduling decisions are based on: nodes, assigned pods, storage, devices and disruption
+/// budgets.
+///
+/// The caller updates it from watch events and from its own decisions. It also holds incremental pod counts
+/// and cached results, which is why scheduling needs `&mut` access.
 #[derive(Debug, Default)]
-pub struct Cluster {
-    pub(crate) nodes: Nodes,
-    pub(crate) counts: Counts,
-    pub(crate) results: Results,
-    pub owners: Owners,
-    pub storage: Storage,
-    pub devices: Devices,
-    /// By namespace and name.
-    pub budgets: HashMap<(String, String), Budget>,
-    /// Pods whose node is not known (yet).
-    homeless: HashMap<String, Vec<Arc<PodInfo>>>,
-    /// Pods on nodes by priority: tells quickly that nobody can be asked to leave.
+pub struct SchedulerCache {
+    pub(crate) nodes: NodeTable,
+    pub(crate) counts: PodCounts,
+    pub(crate) results: ResultCache,
+    pub owners: OwnerSelectors,
+    pub storage: StorageCache,
+    pub devices: DeviceCache,
+    /// PodDisruptionBudgets by namespace and name.
+    pub budgets: HashMap<(String, String), DisruptionBudget>,
+    /// Assigned pods whose node is not in the cache (yet), by node name.
+    pods_on_unknown_nodes: HashMap<String, Vec<Arc<PodInfo>>>,
+    /// The number of assigned pods per priority. Shows quickly when preemption has no possible victims.
     pub(crate) priorities: BTreeMap<i32, usize>,
-    /// What recent pods asked for, so that equal ones share it.
-    recent: VecDeque<Arc<Needs>>,
+    /// The requirements of recent pods, so that pods with equal requirements share one copy.
+    recent_requirements: VecDeque<Arc<PodRequirements>>,
 }
 
-/// Distinct pods remembered for sharing; more templates than this are rarely scaled up at a time.
-const RECENT: usize = 32;
+/// Maximum distinct requirements kept for sharing. More pod templates than this are rarely scaled up at once.
+const MAX_RECENT_REQUIREMENTS: usize = 32;
 
-impl Cluster {
-    pub fn see_node(&mut self, facts: NodeFacts) -> Seen {
+impl SchedulerCache {
+    pub fn update_node(&mut self, facts: NodeProperties) -> NodeUpdate {
         let name = facts.name.clone();
         let facts = Arc::new(facts);
         let Some(slot) = self.nodes.slot(&name) else {
-            let pods = self.homeless.remove(&name).unwrap_or_default();
-            let mut node = NodeInfo { facts: facts.clone(), ..NodeInfo::default() };
+            let pods = self.pods_on_unknown_nodes.remove(&name).unwrap_or_default();
+            let mut node = NodeInfo { properties: facts.clone(), ..NodeInfo::default() };
             pods.into_iter().for_each(|pod| node.add(pod));
             let slot = self.nodes.insert(node);
-            self.counts.enter(slot, &self.nodes);
-            return Seen::New(facts);
+            self.counts.add_node(slot, &self.nodes);
+            return NodeUpdate::New(facts);
         };
-        let before = self.nodes.slots[slot].as_ref().map(|node| node.facts.clone()).unwrap_or_default();
+        let before = self.nodes.slots[slot].as_ref().map(|node| node.properties.clone()).unwrap_or_default();
         if before == facts {
-            return Seen::Same;
+            return NodeUpdate::Unchanged;
         }
         let moved = before.labels != facts.labels || before.taints != facts.taints;
         if moved {
-            self.counts.leave(slot, &self.nodes);
+            self.counts.remove_node(slot, &self.nodes);
         }
         self.nodes.change(slot, facts.clone());
         if moved {
-            self.counts.enter(slot, &self.nodes);
+            self.counts.add_node(slot, &self.nodes);
         }
-        Seen::Changed(before, facts)
+        NodeUpdate::Changed(before, facts)
     }
 
-    pub fn lose_node(&mut self, name: &str) -> Option<Arc<NodeFacts>> {
+    pub fn remove_node(&mut self, name: &str) -> Option<Arc<NodeProperties>> {
         let slot = self.nodes.slot(name)?;
-        self.counts.leave(slot, &self.nodes);
+        self.counts.remove_node(slot, &self.nodes);
         let node = self.nodes.remove(slot)?;
         if !node.pods.is_empty() {
-            self.homeless.insert(name.to_owned(), node.pods);
+            self.pods_on_unknown_nodes.insert(name.to_owned(), node.pods);
         }
-        Some(node.facts)
+        Some(node.properties)
     }
     pub fn node_names(&self) -> Vec<String> {
         self.nodes.by_name.keys().cloned().collect()
     }
 
-    /// The pod is on its node, or will be soon.
-    pub fn put(&mut self, pod: Arc<PodInfo>) {
+    /// Adds a pod that is bound to its node, or assumed to be.
+    pub fn add_pod(&mut self, pod: Arc<PodInfo>) {
         *self.priorities.entry(pod.priority()).or_default() += 1;
-        self.storage.use_claims(&pod, 1);
+        self.storage.adjust_claim_usage(&pod, 1);
         match self.nodes.slot(&pod.node) {
             Some(slot) => {
-                self.counts.shift(&pod, slot, 1, &self.nodes);
+                self.counts.adjust(&pod, slot, 1, &self.nodes);
                 self.nodes.edit(slot, |node| node.add(pod));
             }
-            None => self.homeless.entry(pod.node.clone()).or_default().push(pod),
+            None => self.pods_on_unknown_nodes.entry(pod.node.clone()).or_default().push(pod),
         }
     }
-    pub fn take(&mut self, pod: &PodInfo) {
-        self.storage.use_claims(pod, -1);
+    pub fn remove_pod(&mut self, pod: &PodInfo) {
+        self.storage.adjust_claim_usage(pod, -1);
         if let Some(count) = self.priorities.get_mut(&pod.priority()) {
             *count -= 1;
             if *count == 0 {
@@ -93,93 +98,94 @@ impl Cluster {
             }
         }
         if let Some(slot) = self.nodes.slot(&pod.node) {
-            if let Some(Some(gone)) = self.nodes.edit(slot, |node| node.remove(&pod.uid)) {
-                self.counts.shift(&gone, slot, -1, &self.nodes);
+            if let Some(Some(removed)) = self.nodes.edit(slot, |node| node.remove(&pod.uid)) {
+                self.counts.adjust(&removed, slot, -1, &self.nodes);
             }
-        } else if let Some(pods) = self.homeless.get_mut(&pod.node) {
+        } else if let Some(pods) = self.pods_on_unknown_nodes.get_mut(&pod.node) {
             pods.retain(|one| one.uid != pod.uid);
             if pods.is_empty() {
-                self.homeless.remove(&pod.node);
+                self.pods_on_unknown_nodes.remove(&pod.node);
             }
         }
     }
 
-    /// Room on `node` is being made for the pod: less important ones leave it alone.
+    /// Nominates the pod for `node`. Pods of lower priority cannot use the room that preemption frees for it.
     pub fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
         if let Some(slot) = self.nodes.slot(node) {
             self.nodes.edit(slot, |node| node.nominees.push(pod));
             self.nodes.nominees += 1;
         }
     }
-    pub fn withdraw(&mut self, uid: &str, node: &str) {
+    pub fn remove_nomination(&mut self, uid: &str, node: &str) {
         let Some(slot) = self.nodes.slot(node) else { return };
-        let gone = self.nodes.edit(slot, |node| {
+        let removed = self.nodes.edit(slot, |node| {
             let before = node.nominees.len();
             node.nominees.retain(|pod| pod.uid != uid);
             before - node.nominees.len()
         });
-        self.nodes.nominees -= gone.unwrap_or(0);
+        self.nodes.nominees -= removed.unwrap_or(0);
     }
-    /// Less important pods that count on room on this node.
+    /// Returns the pods nominated for `node` whose priority is below `priority`.
     pub fn nominees_below(&self, node: &str, priority: i32) -> Vec<Arc<PodInfo>> {
         let node = self.nodes.slot(node).and_then(|slot| self.nodes.at(slot));
         let nominees = node.into_iter().flat_map(|node| &node.nominees);
         nominees.filter(|pod| pod.priority() < priority).cloned().collect()
     }
 
-    /// True when its labels are news.
-    pub fn see_namespace(&mut self, name: &str, labels: Option<&Labels>) -> bool {
-        self.counts.see_namespace(name, labels)
+    /// Updates a namespace's labels (`None` if it was deleted). Returns true if they changed.
+    pub fn update_namespace(&mut self, name: &str, labels: Option<&Labels>) -> bool {
+        self.counts.update_namespace(name, labels)
     }
     pub fn namespace_names(&self) -> Vec<String> {
         self.counts.namespaces.keys().cloned().collect()
     }
 
-    /// The profiles changed.
-    pub fn forget_results(&mut self) {
-        self.results.forget();
+    /// Clears the cached filter and score results. Call this when the profiles change.
+    pub fn clear_results(&mut self) {
+        self.results.clear();
     }
 
-    /// Lets equal pods have one copy of what they ask for.
-    pub fn share(&mut self, pod: &mut PodInfo) {
-        if let Some(known) = self.recent.iter().find(|known| ***known == *pod.needs) {
-            pod.needs = known.clone();
+    /// Makes the pod share its requirements with a recent equal pod, to save memory.
+    pub fn intern_requirements(&mut self, pod: &mut PodInfo) {
+        if let Some(known) = self.recent_requirements.iter().find(|known| ***known == *pod.requirements) {
+            pod.requirements = known.clone();
             return;
         }
-        if self.recent.len() == RECENT {
-            self.recent.pop_front();
+        if self.recent_requirements.len() == MAX_RECENT_REQUIREMENTS {
+            self.recent_requirements.pop_front();
         }
-        self.recent.push_back(pod.needs.clone());
+        self.recent_requirements.push_back(pod.requirements.clone());
     }
 }
 
-/// What a node's event said.
+/// The effect of a node update on the cache.
 #[derive(Debug)]
-pub enum Seen {
-    New(Arc<NodeFacts>),
-    /// Before and after.
-    Changed(Arc<NodeFacts>, Arc<NodeFacts>),
-    Same,
+pub enum NodeUpdate {
+    New(Arc<NodeProperties>),
+    /// The old and the new state.
+    Changed(Arc<NodeProperties>, Arc<NodeProperties>),
+    Unchanged,
 }
 
-/// Nodes in numbered slots, and which of them changed lately.
+/// Nodes in numbered slots, with a log of recently changed slots.
 #[derive(Debug, Default)]
-pub(crate) struct Nodes {
+pub(crate) struct NodeTable {
     slots: Vec<Option<NodeInfo>>,
     by_name: HashMap<String, usize>,
     free: Vec<usize>,
-    /// Slots in the order of their changes; the first is change number `forgotten`.
+    /// The changed slots, oldest first. The first entry has change number `dropped_changes`.
     changes: VecDeque<usize>,
-    forgotten: u64,
-    /// Pods that room is made for, on all nodes: mostly none, and then nobody has to look for them.
+    dropped_changes: u64,
+    /// The number of nominated pods on all nodes. It is usually zero, which lets the scheduler skip the
+    /// search for them.
     pub nominees: usize,
-    /// Nodes by name of an image they have.
+    /// The number of nodes that have each image, by image name.
     pub images: HashMap<String, usize>,
-    /// Goes up when images are elsewhere: their value depends on all nodes.
-    pub images_moved: u64,
+    /// Incremented when the distribution of images changes, because an image's score depends on all nodes.
+    pub images_generation: u64,
 }
 
-impl Nodes {
+impl NodeTable {
     pub fn len(&self) -> usize {
         self.by_name.len()
     }
@@ -196,16 +202,17 @@ impl Nodes {
         self.slots.iter().enumerate().filter_map(|(slot, node)| Some((slot, node.as_ref()?)))
     }
     pub fn labels(&self) -> impl Iterator<Item = (usize, &Labels)> {
-        self.iter().map(|(slot, node)| (slot, &node.facts.labels))
+        self.iter().map(|(slot, node)| (slot, &node.properties.labels))
     }
 
-    /// The slots that changed after change number `seen`, or `None` when that is too long ago.
-    pub fn changed_since(&self, seen: u64) -> Option<impl Iterator<Item = usize>> {
-        let skip = usize::try_from(seen.checked_sub(self.forgotten)?).ok()?;
+    /// Returns the slots that changed after change number `since`, or `None` if the log no longer reaches
+    /// back that far.
+    pub fn changed_since(&self, since: u64) -> Option<impl Iterator<Item = usize>> {
+        let skip = usize::try_from(since.checked_sub(self.dropped_changes)?).ok()?;
         Some(self.changes.range(skip..).copied())
     }
     pub fn changes(&self) -> u64 {
-        self.forgotten + self.changes.len() as u64
+        self.dropped_changes + self.changes.len() as u64
     }
 
     fn insert(&mut self, node: NodeInfo) -> usize {
@@ -213,24 +220,24 @@ impl Nodes {
         if slot == self.slots.len() {
             self.slots.push(None);
         }
-        self.by_name.insert(node.facts.name.clone(), slot);
-        self.count_images(&node.facts, 1);
+        self.by_name.insert(node.properties.name.clone(), slot);
+        self.count_images(&node.properties, 1);
         self.slots[slot] = Some(node);
         self.touch(slot);
         slot
     }
     fn remove(&mut self, slot: usize) -> Option<NodeInfo> {
         let node = self.slots.get_mut(slot)?.take()?;
-        self.by_name.remove(&node.facts.name);
+        self.by_name.remove(&node.properties.name);
         self.nominees -= node.nominees.len();
-        self.count_images(&node.facts, -1);
+        self.count_images(&node.properties, -1);
         self.free.push(slot);
         self.touch(slot);
         Some(node)
     }
-    fn change(&mut self, slot: usize, facts: Arc<NodeFacts>) {
+    fn change(&mut self, slot: usize, facts: Arc<NodeProperties>) {
         let Some(node) = self.slots.get_mut(slot).and_then(Option::as_mut) else { return };
-        let before = std::mem::replace(&mut node.facts, facts.clone());
+        let before = std::mem::replace(&mut node.properties, facts.clone());
         if before.images != facts.images {
             self.count_images(&before, -1);
             self.count_images(&facts, 1);
@@ -244,15 +251,15 @@ impl Nodes {
     }
 
     fn touch(&mut self, slot: usize) {
-        // Looking at every node again is then no dearer than following the changes.
-        let most = self.slots.len() / 2 + 64;
-        if self.changes.len() >= most {
+        // Beyond this length, re-evaluating every node costs no more than replaying the changes.
+        let max = self.slots.len() / 2 + 64;
+        if self.changes.len() >= max {
             self.changes.pop_front();
-            self.forgotten += 1;
+            self.dropped_changes += 1;
         }
         self.changes.push_back(slot);
     }
-    fn count_images(&mut self, facts: &NodeFacts, by: isize) {
+    fn count_images(&mut self, facts: &NodeProperties, by: isize) {
         for image in facts.images.keys() {
             let count = self.images.entry(image.clone()).or_default();
             *count = count.saturating_add_signed(by);
@@ -261,7 +268,7 @@ impl Nodes {
             }
         }
         if !self.images.is_empty() || !facts.images.is_empty() {
-            self.images_moved += 1;
+            self.images_generation += 1;
         }
     }
 }

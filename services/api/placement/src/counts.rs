@@ -1,46 +1,48 @@
-//! Where pods are, by topology domain: the numbers that affinity and spreading ask for.
+//! Pod counts per topology domain, as needed by inter-pod affinity and topology spreading.
 //!
-//! Every event changes them by one pod; nothing is counted anew for a pod that is placed. Two kinds: what pods
-//! that wait have *asked* (how many match my selector, in each zone?), and what pods that are there *hold*
-//! against or for others. [`Counts::ask`] answers a new question by counting once; from then on it is kept.
+//! Counts are updated incrementally on each pod event, so scheduling a pod does not recount. There are two
+//! kinds. *Queries* come from pending pods ("how many pods match my selector in each zone?"). *Term counts*
+//! come from the affinity terms of assigned pods, which attract or repel other pods. [`PodCounts::query`]
+//! counts once for a new query and maintains the result from then on.
 
 use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::Toleration;
 
-use crate::cluster::Nodes;
-use crate::model::{Labels, NodeFacts, NodeInfo, PodInfo, Term};
-use crate::plugins::node_affinity::Drawn;
+use crate::cluster::NodeTable;
+use crate::model::{AffinityTerm, Labels, NodeInfo, NodeProperties, PodInfo};
+use crate::plugins::node_affinity::NodeAffinityMatcher;
 use crate::plugins::taint_toleration;
-use crate::selector::{Namespaces, Whom};
-use crate::topology::{Domain, Tally, Topology};
+use crate::selector::{NamespaceLabels, PodSelector};
+use crate::topology::{DomainCounts, DomainId, TopologyIndex};
 
-/// Questions remembered per cluster. Each costs a comparison per pod event; a forgotten one costs a count.
-const REMEMBERED: usize = 256;
+/// Maximum cached queries per cluster. Each costs one comparison per pod event; an evicted query costs a full
+/// recount.
+const MAX_CACHED_QUERIES: usize = 256;
 
-/// How many pods that all of `whom` match are in each domain of `key`?
+/// A query for the number of pods that match all `selectors`, in each domain of the topology `key`.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Question {
+pub(crate) struct CountQuery {
     pub key: String,
-    pub whom: Vec<Whom>,
-    /// Pods that are being deleted don't count.
-    pub living: bool,
-    pub ground: Ground,
+    pub selectors: Vec<PodSelector>,
+    /// If true, terminating pods are not counted.
+    pub skip_terminating: bool,
+    pub node_filter: NodeFilter,
 }
 
-/// Which nodes count.
+/// Selects the nodes that a query includes.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Ground {
-    /// Labels they must have.
+pub(crate) struct NodeFilter {
+    /// Label keys that a node must have.
     pub keys: Vec<String>,
-    pub drawn: Option<Drawn>,
+    pub node_affinity: Option<NodeAffinityMatcher>,
     pub tolerations: Option<Vec<Toleration>>,
 }
 
-impl Ground {
-    fn includes(&self, node: &NodeFacts) -> bool {
+impl NodeFilter {
+    fn includes(&self, node: &NodeProperties) -> bool {
         self.keys.iter().all(|key| node.labels.contains_key(key))
-            && self.drawn.as_ref().is_none_or(|drawn| drawn.admits(node))
+            && self.node_affinity.as_ref().is_none_or(|node_affinity| node_affinity.matches(node))
             && self
                 .tolerations
                 .as_ref()
@@ -49,99 +51,101 @@ impl Ground {
 }
 
 #[derive(Debug)]
-struct Asked {
-    question: Question,
+struct CachedQuery {
+    query: CountQuery,
     key: usize,
-    pods: Tally,
-    /// Nodes that count, by domain and by slot.
-    nodes: Tally,
-    counts: Vec<bool>,
+    pods: DomainCounts,
+    /// The included nodes: a count per domain, and a flag per slot.
+    nodes: DomainCounts,
+    included: Vec<bool>,
     last_used: u64,
 }
 
-/// What pods with the same term say about others, where they are.
+/// Per-domain counts of the assigned pods that have the same affinity term.
 #[derive(Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct TermCounts {
     pub key: usize,
     pods: usize,
-    /// Pods that refuse company.
-    pub away: Tally,
-    /// Pods that insist on it.
-    pub towards: Tally,
-    /// Weights of those that prefer or shun it.
-    pub preferred: Tally,
+    /// Pods that have the term as required anti-affinity.
+    pub anti_affinity: DomainCounts,
+    /// Pods that have the term as required affinity.
+    pub affinity: DomainCounts,
+    /// The sum of weights of pods that have the term as preferred affinity (positive) or anti-affinity
+    /// (negative).
+    pub preferred: DomainCounts,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
-    topology: Topology,
-    asked: Vec<Asked>,
-    held: HashMap<Term, Held>,
-    pub namespaces: Namespaces,
+pub(crate) struct PodCounts {
+    topology: TopologyIndex,
+    queries: Vec<CachedQuery>,
+    terms: HashMap<AffinityTerm, TermCounts>,
+    pub namespaces: NamespaceLabels,
     now: u64,
 }
 
-impl Counts {
-    // ---- events ----
+impl PodCounts {
+    // ---- Events ----
 
-    /// The node in `slot` is there, with its pods.
-    pub fn enter(&mut self, slot: usize, nodes: &Nodes) {
+    /// Adds the node in `slot` and its pods to the counts.
+    pub fn add_node(&mut self, slot: usize, nodes: &NodeTable) {
         let Some(node) = nodes.at(slot) else { return };
-        self.topology.enter(slot, &node.labels);
-        for asked in &mut self.asked {
-            asked.enter(slot, node, &self.topology);
+        self.topology.add_node(slot, &node.labels);
+        for cached in &mut self.queries {
+            cached.add_node(slot, node, &self.topology);
         }
-        node.pods.iter().for_each(|pod| self.shift(pod, slot, 1, nodes));
+        node.pods.iter().for_each(|pod| self.adjust(pod, slot, 1, nodes));
     }
-    /// The node in `slot` is about to go or to change.
-    pub fn leave(&mut self, slot: usize, nodes: &Nodes) {
+    /// Removes the node in `slot` and its pods from the counts. Call this before the node is deleted or
+    /// changed.
+    pub fn remove_node(&mut self, slot: usize, nodes: &NodeTable) {
         let Some(node) = nodes.at(slot) else { return };
-        node.pods.iter().for_each(|pod| self.shift(pod, slot, -1, nodes));
-        for asked in &mut self.asked {
-            asked.leave(slot, &self.topology);
+        node.pods.iter().for_each(|pod| self.adjust(pod, slot, -1, nodes));
+        for cached in &mut self.queries {
+            cached.remove_node(slot, &self.topology);
         }
-        self.topology.leave(slot, &node.labels);
+        self.topology.remove_node(slot, &node.labels);
     }
-    /// A pod came to the node in `slot` (`by` 1), or left it (-1).
-    pub fn shift(&mut self, pod: &PodInfo, slot: usize, by: i64, nodes: &Nodes) {
-        for asked in &mut self.asked {
-            if asked.counts.get(slot) == Some(&true) && asked.question.is_about(pod, &self.namespaces) {
-                asked.pods.add(self.topology.domain(asked.key, slot), by);
+    /// Counts a pod that was added to (`by` = 1) or removed from (`by` = -1) the node in `slot`.
+    pub fn adjust(&mut self, pod: &PodInfo, slot: usize, by: i64, nodes: &NodeTable) {
+        for cached in &mut self.queries {
+            if cached.included.get(slot) == Some(&true) && cached.query.matches(pod, &self.namespaces) {
+                cached.pods.add(self.topology.domain(cached.key, slot), by);
             }
         }
-        if pod.relations.has_terms() {
-            self.shift_held(pod, slot, by, nodes);
+        if pod.inter_pod.has_terms() {
+            self.adjust_terms(pod, slot, by, nodes);
         }
     }
 
-    fn shift_held(&mut self, pod: &PodInfo, slot: usize, by: i64, nodes: &Nodes) {
-        let relations = &pod.relations;
-        let away = relations.away.iter().map(|term| (term, Kind::Away));
-        let towards = relations.towards.iter().map(|term| (term, Kind::Towards));
-        let preferred = relations.preferred.iter().map(|(term, weight)| (term, Kind::Preferred(*weight)));
-        for (term, kind) in away.chain(towards).chain(preferred) {
-            let held = match self.held.get_mut(term) {
-                Some(held) => held,
+    fn adjust_terms(&mut self, pod: &PodInfo, slot: usize, by: i64, nodes: &NodeTable) {
+        let relations = &pod.inter_pod;
+        let anti_affinity = relations.anti_affinity.iter().map(|term| (term, TermKind::AntiAffinity));
+        let affinity = relations.affinity.iter().map(|term| (term, TermKind::Affinity));
+        let preferred = relations.preferred.iter().map(|(term, weight)| (term, TermKind::Preferred(*weight)));
+        for (term, kind) in anti_affinity.chain(affinity).chain(preferred) {
+            let term_counts = match self.terms.get_mut(term) {
+                Some(term_counts) => term_counts,
                 None => {
-                    let key = self.topology.hold(&term.key, nodes.labels());
-                    self.held.entry(term.clone()).or_insert(Held { key, ..Held::default() })
+                    let key = self.topology.acquire(&term.key, nodes.labels());
+                    self.terms.entry(term.clone()).or_insert(TermCounts { key, ..TermCounts::default() })
                 }
             };
-            let domain = self.topology.domain(held.key, slot);
+            let domain = self.topology.domain(term_counts.key, slot);
             match kind {
-                Kind::Away => held.away.add(domain, by),
-                Kind::Towards => held.towards.add(domain, by),
-                Kind::Preferred(weight) => held.preferred.add(domain, by * weight),
+                TermKind::AntiAffinity => term_counts.anti_affinity.add(domain, by),
+                TermKind::Affinity => term_counts.affinity.add(domain, by),
+                TermKind::Preferred(weight) => term_counts.preferred.add(domain, by * weight),
             }
-            held.pods = held.pods.saturating_add_signed(by as isize);
-            if held.pods == 0 {
-                self.topology.release(held.key);
-                self.held.remove(term);
+            term_counts.pods = term_counts.pods.saturating_add_signed(by as isize);
+            if term_counts.pods == 0 {
+                self.topology.release(term_counts.key);
+                self.terms.remove(term);
             }
         }
     }
 
-    pub fn see_namespace(&mut self, name: &str, labels: Option<&Labels>) -> bool {
+    pub fn update_namespace(&mut self, name: &str, labels: Option<&Labels>) -> bool {
         let before = self.namespaces.get(name);
         if before == labels {
             return false;
@@ -150,117 +154,123 @@ impl Counts {
             Some(labels) => drop(self.namespaces.insert(name.to_owned(), labels.clone())),
             None => drop(self.namespaces.remove(name)),
         }
-        // Answers that looked at namespaces' labels are found anew when they are asked for.
+        // Drop the queries that depend on namespace labels. They are recounted on their next use.
         let topology = &mut self.topology;
-        self.asked.retain(|asked| {
-            let keep = asked.question.whom.iter().all(|whom| whom.namespace_selector.is_none());
+        self.queries.retain(|cached| {
+            let keep = cached.query.selectors.iter().all(|selector| selector.namespace_selector.is_none());
             if !keep {
-                topology.release(asked.key);
+                topology.release(cached.key);
             }
             keep
         });
         true
     }
 
-    // ---- questions ----
+    // ---- Queries ----
 
-    /// The number under which the answer is found until the next event.
-    pub fn ask(&mut self, question: Question, nodes: &Nodes) -> usize {
+    /// Registers a query and returns the index of its result. The index is valid until the next event.
+    pub fn query(&mut self, query: CountQuery, nodes: &NodeTable) -> usize {
         self.now += 1;
-        if let Some(at) = self.asked.iter().position(|asked| asked.question == question) {
-            self.asked[at].last_used = self.now;
+        if let Some(at) = self.queries.iter().position(|cached| cached.query == query) {
+            self.queries[at].last_used = self.now;
             return at;
         }
-        let key = self.topology.hold(&question.key, nodes.labels());
-        let mut asked = Asked::new(question, key, self.now);
+        let key = self.topology.acquire(&query.key, nodes.labels());
+        let mut cached = CachedQuery::new(query, key, self.now);
         for (slot, node) in nodes.iter() {
-            asked.enter(slot, node, &self.topology);
-            if asked.counts[slot] {
-                let here = node.pods.iter().filter(|pod| asked.question.is_about(pod, &self.namespaces));
+            cached.add_node(slot, node, &self.topology);
+            if cached.included[slot] {
+                let here = node.pods.iter().filter(|pod| cached.query.matches(pod, &self.namespaces));
                 let here = i64::try_from(here.count()).unwrap_or(i64::MAX);
-                asked.pods.add(self.topology.domain(key, slot), here);
+                cached.pods.add(self.topology.domain(key, slot), here);
             }
         }
-        self.asked.push(asked);
-        self.asked.len() - 1
+        self.queries.push(cached);
+        self.queries.len() - 1
     }
-    /// Forgets what was asked longest ago. Not between a question and the use of its answer.
-    pub fn tidy(&mut self) {
-        while self.asked.len() > REMEMBERED {
-            let oldest = self.asked.iter().enumerate().min_by_key(|(_, asked)| asked.last_used);
+    /// Evicts the least recently used queries. This invalidates indexes, so do not call it between a query
+    /// and the use of its result.
+    pub fn evict_old_queries(&mut self) {
+        while self.queries.len() > MAX_CACHED_QUERIES {
+            let oldest = self.queries.iter().enumerate().min_by_key(|(_, cached)| cached.last_used);
             let Some((at, _)) = oldest else { return };
-            self.topology.release(self.asked.swap_remove(at).key);
+            self.topology.release(self.queries.swap_remove(at).key);
         }
     }
 
-    /// Domains by slot and pods by domain, for whoever goes through many nodes.
-    pub fn column(&self, asked: usize) -> (&[Domain], &Tally) {
-        let asked = &self.asked[asked];
-        (self.topology.domains(asked.key), &asked.pods)
+    /// Returns the domain of each slot and the pod count of each domain, for callers that iterate over many
+    /// nodes.
+    pub fn column(&self, query: usize) -> (&[DomainId], &DomainCounts) {
+        let query = &self.queries[query];
+        (self.topology.domains(query.key), &query.pods)
     }
-    pub fn domain(&self, asked: usize, slot: usize) -> Domain {
-        self.topology.domain(self.asked[asked].key, slot)
+    pub fn domain(&self, query: usize, slot: usize) -> DomainId {
+        self.topology.domain(self.queries[query].key, slot)
     }
-    pub fn pods(&self, asked: usize) -> &Tally {
-        &self.asked[asked].pods
+    pub fn pods(&self, query: usize) -> &DomainCounts {
+        &self.queries[query].pods
     }
-    /// How many domains have nodes that count, and the smallest number of pods in one.
-    pub fn spread_of(&self, asked: usize) -> (i64, i64) {
-        let Asked { pods, nodes, .. } = &self.asked[asked];
+    /// Returns the number of domains with included nodes, and the smallest pod count among them.
+    pub fn domain_count_and_min(&self, query: usize) -> (i64, i64) {
+        let CachedQuery { pods, nodes, .. } = &self.queries[query];
         let present = nodes.domains().filter(|domain| nodes.at(*domain) > 0);
-        let (mut domains, mut least) = (0, i64::MAX);
+        let (mut domains, mut min) = (0, i64::MAX);
         for domain in present {
             domains += 1;
-            least = least.min(pods.at(domain));
+            min = min.min(pods.at(domain));
         }
-        (domains, if domains == 0 { 0 } else { least })
+        (domains, if domains == 0 { 0 } else { min })
     }
-    /// What pods that are there hold for or against this one.
-    pub fn held_about<'a>(&'a self, pod: &'a PodInfo) -> impl Iterator<Item = &'a Held> {
-        self.held.iter().filter(|(term, _)| term.whom.matches(pod, &self.namespaces)).map(|(_, held)| held)
+    /// Returns the counts of the assigned pods' affinity terms that match `pod`.
+    pub fn terms_matching<'a>(&'a self, pod: &'a PodInfo) -> impl Iterator<Item = &'a TermCounts> {
+        self.terms
+            .iter()
+            .filter(|(term, _)| term.pod_selector.matches(pod, &self.namespaces))
+            .map(|(_, term_counts)| term_counts)
     }
-    pub fn domain_of_key(&self, key: usize, slot: usize) -> Domain {
+    pub fn domain_of_key(&self, key: usize, slot: usize) -> DomainId {
         self.topology.domain(key, slot)
     }
-    pub fn key_of(&self, asked: usize) -> usize {
-        self.asked[asked].key
+    pub fn key_of(&self, query: usize) -> usize {
+        self.queries[query].key
     }
 }
 
-enum Kind {
-    Away,
-    Towards,
+enum TermKind {
+    AntiAffinity,
+    Affinity,
     Preferred(i64),
 }
 
-impl Question {
-    fn is_about(&self, pod: &PodInfo, namespaces: &Namespaces) -> bool {
-        !(self.living && pod.is_deleting) && self.whom.iter().all(|whom| whom.matches(pod, namespaces))
+impl CountQuery {
+    fn matches(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
+        !(self.skip_terminating && pod.is_deleting)
+            && self.selectors.iter().all(|selector| selector.matches(pod, namespaces))
     }
 }
 
-impl Asked {
-    fn new(question: Question, key: usize, now: u64) -> Asked {
-        Asked {
-            question,
+impl CachedQuery {
+    fn new(query: CountQuery, key: usize, now: u64) -> CachedQuery {
+        CachedQuery {
+            query,
             key,
-            pods: Tally::default(),
-            nodes: Tally::default(),
-            counts: Vec::new(),
+            pods: DomainCounts::default(),
+            nodes: DomainCounts::default(),
+            included: Vec::new(),
             last_used: now,
         }
     }
-    fn enter(&mut self, slot: usize, node: &NodeInfo, topology: &Topology) {
-        if self.counts.len() <= slot {
-            self.counts.resize(slot + 1, false);
+    fn add_node(&mut self, slot: usize, node: &NodeInfo, topology: &TopologyIndex) {
+        if self.included.len() <= slot {
+            self.included.resize(slot + 1, false);
         }
-        self.counts[slot] = self.question.ground.includes(node);
-        if self.counts[slot] {
+        self.included[slot] = self.query.node_filter.includes(node);
+        if self.included[slot] {
             self.nodes.add(topology.domain(self.key, slot), 1);
         }
     }
-    fn leave(&mut self, slot: usize, topology: &Topology) {
-        if std::mem::take(&mut self.counts[slot]) {
+    fn remove_node(&mut self, slot: usize, topology: &TopologyIndex) {
+        if std::mem::take(&mut self.included[slot]) {
             self.nodes.add(topology.domain(self.key, slot), -1);
         }
     }

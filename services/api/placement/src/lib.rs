@@ -1,14 +1,16 @@
-//! The scheduler's pure rules.
+//! Pod scheduling logic, as pure functions.
 //!
-//! [`place`] takes a pod and the [`Cluster`] as last observed and returns the best node, or why none will do, in
-//! upstream's words; [`preempt`] says who could make room. No I/O, no clock, no randomness but the tie-breaking
-//! number the caller gives: a placement can be replayed from a bug report.
+//! [`schedule_pod`] takes a pod and the observed state in a [`SchedulerCache`]. It returns the best node, or
+//! the reasons why no node fits, in upstream's wording. [`preempt`] selects victims whose removal would make
+//! room. There is no I/O, no clock and no randomness except the caller's tie-breaking seed, so a decision can
+//! be replayed from a bug report.
 //!
-//! Start at `place`. `plugins` has the rules, a file each; `cluster` is told of every event; `counts` and
-//! `results` are what makes thousands of pods a second possible: numbers kept up to date instead of counted, and
-//! answers shared by pods of one kind. `reference` is the slow model that tests hold all of that against.
+//! Start reading at `schedule`. `plugins` has one file per plug-in, and `cluster` receives every cluster
+//! event. Two modules make thousands of pods per second possible: `counts` maintains pod counts
+//! incrementally, and `results` shares filter and score results between equivalent pods. `reference` is a
+//! slow, simple model against which tests check all of this.
 //!
-//! Not here: queues, binding, what happens after a decision (`tenant-scheduler`).
+//! Not here: queues, binding and everything else after the decision (`tenant-scheduler`).
 
 mod change;
 mod cluster;
@@ -17,27 +19,29 @@ mod counts;
 mod devices;
 mod model;
 mod owners;
-mod place;
 mod plugins;
 mod profile;
 #[cfg(test)]
 mod reference;
 mod results;
+mod schedule;
 mod selector;
 mod storage;
 mod topology;
 
-pub use change::Change;
-pub use cluster::{Cluster, Seen};
-pub use configuration::Configuration;
-pub use devices::{DeviceKind, Devices, Reservation};
-pub use model::{Labels, Needs, NodeFacts, NodeInfo, PodInfo, Port};
-pub use owners::Owners;
-pub use place::{Admission, Placement, Unschedulable, admits, is_gated, place};
-pub use plugins::default_preemption::{Budget, Preemption, preempt};
+pub use change::ClusterEvent;
+pub use cluster::{NodeUpdate, SchedulerCache};
+pub use configuration::SchedulerConfiguration;
+pub use devices::{ClaimReservation, DeviceCache, DeviceKind};
+pub use model::{HostPort, Labels, NodeInfo, NodeProperties, PodInfo, PodRequirements};
+pub use owners::OwnerSelectors;
+pub use plugins::default_preemption::{DisruptionBudget, PreemptionCandidate, preempt};
 pub use plugins::dynamic_resources::DeviceClaim;
-pub use plugins::resources_fit::Resources;
+pub use plugins::resources_fit::ResourceAmounts;
 pub use plugins::volume_binding::VolumeWrite;
-pub use plugins::{Plugin, Plugins};
-pub use profile::Profile;
-pub use storage::{Storage, Stored};
+pub use plugins::{PluginSet, SchedulerPlugin};
+pub use profile::SchedulerProfile;
+pub use schedule::{
+    DaemonEligibility, FitError, ScheduleResult, check_daemon_eligibility, is_gated, schedule_pod,
+};
+pub use storage::{StorageCache, StorageKind};

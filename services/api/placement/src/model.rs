@@ -1,4 +1,4 @@
-//! Pods and nodes as the rules see them.
+//! The scheduler's view of pods and nodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
@@ -10,108 +10,111 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::plugins::dynamic_resources::DeviceClaim;
-use crate::plugins::node_affinity::Drawn;
+use crate::plugins::node_affinity::NodeAffinityMatcher;
 use crate::plugins::node_declared_features;
-use crate::plugins::resources_fit::Resources;
-use crate::selector::{Whom, compile, narrow};
+use crate::plugins::resources_fit::ResourceAmounts;
+use crate::selector::{PodSelector, compile, merge_label_keys};
 
 pub type Labels = BTreeMap<String, String>;
 
-/// A host port a pod takes: address (`0.0.0.0` for all), protocol, number.
+/// A host port that a pod uses: address (`0.0.0.0` for all), protocol and number.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Port {
+pub struct HostPort {
     pub ip: String,
     pub protocol: String,
     pub port: i32,
 }
 
+/// The parts of a Pod that scheduling needs, with selectors compiled and resource requests summed. Build one
+/// with [`PodInfo::from_pod`].
 #[derive(Debug, Clone, Default)]
 pub struct PodInfo {
     pub namespace: String,
     pub name: String,
     pub uid: String,
     pub labels: Labels,
-    /// Empty until assigned.
+    /// The assigned node. Empty until the pod is assigned.
     pub node: String,
-    /// Where others were asked to make room for it.
+    /// `status.nominatedNodeName`: the node on which other pods were preempted for this pod.
     pub nominated: String,
     pub scheduler: String,
-    /// Not to be placed before its gates are gone.
+    /// True if the pod has scheduling gates, which block scheduling.
     pub gated: bool,
     pub is_deleting: bool,
-    /// It leaves to make room for a more important one.
+    /// True if the pod is terminating because the scheduler preempted it.
     pub is_victim: bool,
-    /// Its node is changing what it gives it.
+    /// True if an in-place resize is pending or in progress.
     pub is_resizing: bool,
     pub generation: i64,
-    /// Seconds since 1970; `i64::MAX` for one that did not start.
+    /// The start time in Unix seconds, or `i64::MAX` if the pod has not started.
     pub started: i64,
-    /// Kind and name of what controls it.
+    /// The kind and name of the pod's controller.
     pub owner: Option<(String, String)>,
-    /// What it asks of a node by itself. Pods of one template share it, and with it what was found out.
-    pub needs: Arc<Needs>,
-    /// What it asks because of other pods.
-    pub relations: Arc<Relations>,
-    /// Not among its `needs`, since pods of one template differ in them.
+    /// The requirements that do not depend on other pods. Pods from the same template share them, and so
+    /// share cached results.
+    pub requirements: Arc<PodRequirements>,
+    /// The constraints that refer to other pods.
+    pub inter_pod: Arc<InterPodConstraints>,
+    /// Not part of `requirements`, because pods from the same template have different claims.
     pub device_claims: Vec<DeviceClaim>,
 }
 
-/// What a pod asks of a node, whoever else is there.
+/// A pod's requirements for a node, excluding constraints that refer to other pods.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Needs {
-    pub requests: Resources,
-    /// The same for scoring: see [`Resources::scored_for`].
-    pub scored: Resources,
-    /// By number.
-    pub ports: Vec<Port>,
+pub struct PodRequirements {
+    pub requests: ResourceAmounts,
+    /// The requests as used for scoring; see [`ResourceAmounts::scored_for`].
+    pub scored: ResourceAmounts,
+    /// Sorted by port number.
+    pub ports: Vec<HostPort>,
     pub tolerations: Vec<Toleration>,
-    pub(crate) drawn: Drawn,
+    pub(crate) node_affinity: NodeAffinityMatcher,
     pub images: Vec<String>,
     pub containers: usize,
-    pub claims: Vec<Claim>,
-    /// By id.
-    pub disks: Vec<Disk>,
-    /// What its node has to declare.
+    pub claims: Vec<VolumeClaimRef>,
+    /// Sorted by ID.
+    pub disks: Vec<InlineDisk>,
+    /// The features that the node must declare.
     pub features: Vec<&'static str>,
     pub priority: i32,
     pub may_preempt: bool,
 }
 
-/// A PersistentVolumeClaim of the pod's namespace.
+/// A PersistentVolumeClaim in the pod's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Claim {
+pub struct VolumeClaimRef {
     pub name: String,
-    /// Made for this pod alone, after it.
+    /// True for a generic ephemeral volume, whose claim is created for this pod after the pod exists.
     pub ephemeral: bool,
 }
 
-/// A disk named in the pod itself, which one machine can have at a time.
+/// An inline disk volume, which can be attached to one machine at a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Disk {
+pub struct InlineDisk {
     pub id: String,
-    /// Several may read.
+    /// Several pods can share a disk if all of them mount it read-only.
     pub read_only: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Relations {
-    pub(crate) towards: Vec<Term>,
-    pub(crate) away: Vec<Term>,
-    /// With weights, which are negative for pods to be kept away from.
-    pub(crate) preferred: Vec<(Term, i64)>,
-    pub(crate) spread: Vec<Constraint>,
+pub struct InterPodConstraints {
+    pub(crate) affinity: Vec<AffinityTerm>,
+    pub(crate) anti_affinity: Vec<AffinityTerm>,
+    /// Preferred terms with their weights, which are negative for anti-affinity.
+    pub(crate) preferred: Vec<(AffinityTerm, i64)>,
+    pub(crate) spread: Vec<SpreadConstraint>,
 }
 
 /// One term of inter-pod affinity.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Term {
+pub(crate) struct AffinityTerm {
     pub key: String,
-    pub whom: Whom,
+    pub pod_selector: PodSelector,
 }
 
 /// One topology spread constraint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Constraint {
+pub(crate) struct SpreadConstraint {
     pub key: String,
     pub max_skew: i64,
     pub hard: bool,
@@ -122,7 +125,7 @@ pub(crate) struct Constraint {
 }
 
 impl PodInfo {
-    pub fn of(pod: &Pod) -> PodInfo {
+    pub fn from_pod(pod: &Pod) -> PodInfo {
         let empty = PodSpec::default();
         let spec = pod.spec.as_ref().unwrap_or(&empty);
         let meta = &pod.metadata;
@@ -152,39 +155,39 @@ impl PodInfo {
             owner: owners
                 .find(|owner| owner.controller == Some(true))
                 .map(|owner| (owner.kind.clone(), owner.name.clone())),
-            device_claims: DeviceClaim::all_of(pod, spec),
-            needs: Arc::new(Needs::of(pod, spec)),
-            relations: Arc::new(Relations::of(spec, &namespace, &labels)),
+            device_claims: DeviceClaim::from_pod(pod, spec),
+            requirements: Arc::new(PodRequirements::from_pod(pod, spec)),
+            inter_pod: Arc::new(InterPodConstraints::from_spec(spec, &namespace, &labels)),
             namespace,
             labels,
         }
     }
     pub fn priority(&self) -> i32 {
-        self.needs.priority
+        self.requirements.priority
     }
-    /// It says nothing of where its like should be, so that profiles do.
+    /// Returns true if the pod has no topology spread constraints, so that the profile's defaults apply.
     pub fn spreads_by_default(&self) -> bool {
-        self.relations.spread.is_empty()
+        self.inter_pod.spread.is_empty()
     }
-    /// Whose loss weighs more: higher priority first, then who runs longer.
+    /// Returns a sort key that puts more important pods first: higher priority, then earlier start time.
     pub(crate) fn importance(&self) -> (std::cmp::Reverse<i32>, i64) {
         (std::cmp::Reverse(self.priority()), self.started)
     }
 }
 
-impl Needs {
-    fn of(pod: &Pod, spec: &PodSpec) -> Needs {
+impl PodRequirements {
+    fn from_pod(pod: &Pod, spec: &PodSpec) -> PodRequirements {
         let volumes = || spec.volumes.iter().flatten();
         let containers = || spec.init_containers.iter().flatten().chain(&spec.containers);
         let mounted = volumes().filter_map(|volume| volume.image.as_ref()?.reference.clone());
-        let mut disks: Vec<Disk> = volumes().flat_map(disks).collect();
+        let mut disks: Vec<InlineDisk> = volumes().flat_map(disks).collect();
         disks.sort_by(|one, other| one.id.cmp(&other.id));
-        Needs {
-            requests: Resources::requested_by(pod, spec),
-            scored: Resources::scored_for(pod, spec),
+        PodRequirements {
+            requests: ResourceAmounts::requested_by(pod, spec),
+            scored: ResourceAmounts::scored_for(pod, spec),
             ports: ports(spec),
             tolerations: spec.tolerations.clone().unwrap_or_default(),
-            drawn: Drawn::of(spec),
+            node_affinity: NodeAffinityMatcher::from_pod_spec(spec),
             images: containers().filter_map(|container| container.image.clone()).chain(mounted).collect(),
             containers: containers().count(),
             claims: volumes().filter_map(|volume| claim(pod, volume)).collect(),
@@ -196,36 +199,36 @@ impl Needs {
     }
 }
 
-fn ports(spec: &PodSpec) -> Vec<Port> {
+fn ports(spec: &PodSpec) -> Vec<HostPort> {
     let sidecars = spec.init_containers.iter().flatten();
     let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
     let containers = spec.containers.iter().chain(sidecars);
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    let mut ports: Vec<Port> = ports
+    let mut ports: Vec<HostPort> = ports
         .filter_map(|port| {
             let number = port.host_port.filter(|number| *number > 0)?;
             let ip = port.host_ip.clone().filter(|ip| !ip.is_empty()).unwrap_or_else(|| "0.0.0.0".to_owned());
             let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-            Some(Port { ip, protocol, port: number })
+            Some(HostPort { ip, protocol, port: number })
         })
         .collect();
     ports.sort_by_key(|port| port.port);
     ports
 }
 
-fn claim(pod: &Pod, volume: &Volume) -> Option<Claim> {
+fn claim(pod: &Pod, volume: &Volume) -> Option<VolumeClaimRef> {
     if let Some(claim) = &volume.persistent_volume_claim {
-        return Some(Claim { name: claim.claim_name.clone(), ephemeral: false });
+        return Some(VolumeClaimRef { name: claim.claim_name.clone(), ephemeral: false });
     }
     volume.ephemeral.as_ref()?;
     let name = format!("{}-{}", pod.metadata.name.as_deref().unwrap_or_default(), volume.name);
-    Some(Claim { name, ephemeral: true })
+    Some(VolumeClaimRef { name, ephemeral: true })
 }
 
-fn disks(volume: &Volume) -> Vec<Disk> {
+fn disks(volume: &Volume) -> Vec<InlineDisk> {
     let mut disks = Vec::new();
     let mut add = |id: String, read_only: Option<bool>| {
-        disks.push(Disk { id, read_only: read_only.unwrap_or(false) });
+        disks.push(InlineDisk { id, read_only: read_only.unwrap_or(false) });
     };
     if let Some(disk) = &volume.gce_persistent_disk {
         add(format!("gce/{}", disk.pd_name), disk.read_only);
@@ -237,7 +240,7 @@ fn disks(volume: &Volume) -> Vec<Disk> {
         add(format!("iscsi/{}", disk.iqn), disk.read_only);
     }
     if let Some(disk) = &volume.rbd {
-        // One monitor in common makes it the same image.
+        // Two volumes refer to the same image if they have any monitor in common.
         let pool = disk.pool.as_deref().unwrap_or("rbd");
         for monitor in &disk.monitors {
             add(format!("rbd/{monitor}/{pool}/{}", disk.image), disk.read_only);
@@ -246,64 +249,67 @@ fn disks(volume: &Volume) -> Vec<Disk> {
     disks
 }
 
-impl Relations {
-    fn of(spec: &PodSpec, namespace: &str, labels: &Labels) -> Relations {
+impl InterPodConstraints {
+    fn from_spec(spec: &PodSpec, namespace: &str, labels: &Labels) -> InterPodConstraints {
         let affinity = spec.affinity.as_ref();
-        let towards = affinity.and_then(|one| one.pod_affinity.as_ref());
-        let away = affinity.and_then(|one| one.pod_anti_affinity.as_ref());
-        let term = |term: &PodAffinityTerm| Term::of(term, namespace, labels);
-        let wished = towards.iter().flat_map(|one| {
+        let pod_affinity = affinity.and_then(|one| one.pod_affinity.as_ref());
+        let pod_anti_affinity = affinity.and_then(|one| one.pod_anti_affinity.as_ref());
+        let term = |term: &PodAffinityTerm| AffinityTerm::from_api(term, namespace, labels);
+        let preferred_affinity = pod_affinity.iter().flat_map(|one| {
             one.preferred_during_scheduling_ignored_during_execution.iter().flatten().map(|term| (term, 1))
         });
-        let shunned = away.iter().flat_map(|one| {
+        let preferred_anti_affinity = pod_anti_affinity.iter().flat_map(|one| {
             one.preferred_during_scheduling_ignored_during_execution.iter().flatten().map(|term| (term, -1))
         });
-        let required = towards.iter().flat_map(|one| {
+        let required = pod_affinity.iter().flat_map(|one| {
             one.required_during_scheduling_ignored_during_execution.iter().flatten().map(term)
         });
-        let refused = away.iter().flat_map(|one| {
+        let required_anti_affinity = pod_anti_affinity.iter().flat_map(|one| {
             one.required_during_scheduling_ignored_during_execution.iter().flatten().map(term)
         });
-        Relations {
-            towards: required.collect(),
-            away: refused.collect(),
-            preferred: wished
-                .chain(shunned)
+        InterPodConstraints {
+            affinity: required.collect(),
+            anti_affinity: required_anti_affinity.collect(),
+            preferred: preferred_affinity
+                .chain(preferred_anti_affinity)
                 .map(|(one, sign)| (term(&one.pod_affinity_term), i64::from(one.weight) * sign))
                 .collect(),
             spread: spec
                 .topology_spread_constraints
                 .iter()
                 .flatten()
-                .map(|one| Constraint::of(one, labels))
+                .map(|one| SpreadConstraint::from_api(one, labels))
                 .collect(),
         }
     }
     pub(crate) fn has_terms(&self) -> bool {
-        !(self.towards.is_empty() && self.away.is_empty() && self.preferred.is_empty())
+        !(self.affinity.is_empty() && self.anti_affinity.is_empty() && self.preferred.is_empty())
     }
 }
 
-impl Term {
-    fn of(term: &PodAffinityTerm, namespace: &str, labels: &Labels) -> Term {
+impl AffinityTerm {
+    fn from_api(term: &PodAffinityTerm, namespace: &str, labels: &Labels) -> AffinityTerm {
         let mut namespaces = term.namespaces.clone().unwrap_or_default();
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.push(namespace.to_owned());
         }
         namespaces.sort_unstable();
         let mut selector = term.label_selector.as_ref().map(compile);
-        narrow(&mut selector, term.match_label_keys.as_ref(), labels, true);
-        narrow(&mut selector, term.mismatch_label_keys.as_ref(), labels, false);
+        merge_label_keys(&mut selector, term.match_label_keys.as_ref(), labels, true);
+        merge_label_keys(&mut selector, term.mismatch_label_keys.as_ref(), labels, false);
         let namespace_selector = term.namespace_selector.as_ref().map(compile);
-        Term { key: term.topology_key.clone(), whom: Whom { namespaces, namespace_selector, selector } }
+        AffinityTerm {
+            key: term.topology_key.clone(),
+            pod_selector: PodSelector { namespaces, namespace_selector, selector },
+        }
     }
 }
 
-impl Constraint {
-    pub fn of(one: &TopologySpreadConstraint, labels: &Labels) -> Constraint {
+impl SpreadConstraint {
+    pub fn from_api(one: &TopologySpreadConstraint, labels: &Labels) -> SpreadConstraint {
         let mut selector = one.label_selector.as_ref().map(compile);
-        narrow(&mut selector, one.match_label_keys.as_ref(), labels, true);
-        Constraint {
+        merge_label_keys(&mut selector, one.match_label_keys.as_ref(), labels, true);
+        SpreadConstraint {
             key: one.topology_key.clone(),
             max_skew: i64::from(one.max_skew),
             hard: one.when_unsatisfiable == "DoNotSchedule",
@@ -315,22 +321,22 @@ impl Constraint {
     }
 }
 
-/// What a node says of itself.
+/// The parts of a Node that scheduling needs, without its pods.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct NodeFacts {
+pub struct NodeProperties {
     pub name: String,
     pub labels: Labels,
     pub taints: Vec<Taint>,
     pub unschedulable: bool,
-    pub allocatable: Resources,
-    /// Size in bytes by every name of the image.
+    pub allocatable: ResourceAmounts,
+    /// Image sizes in bytes, under every name of each image.
     pub images: HashMap<String, i64>,
     /// `status.declaredFeatures`
     pub features: Vec<String>,
 }
 
-impl NodeFacts {
-    pub fn of(node: &Node) -> NodeFacts {
+impl NodeProperties {
+    pub fn from_node(node: &Node) -> NodeProperties {
         let (spec, status) = (node.spec.as_ref(), node.status.as_ref());
         let allocatable = status.and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
         let images = status.into_iter().flat_map(|status| status.images.iter().flatten());
@@ -338,51 +344,51 @@ impl NodeFacts {
             let size = image.size_bytes.unwrap_or(0);
             image.names.iter().flatten().map(move |name| (name.clone(), size))
         });
-        NodeFacts {
+        NodeProperties {
             name: node.metadata.name.clone().unwrap_or_default(),
             labels: node.metadata.labels.clone().unwrap_or_default(),
             taints: spec.and_then(|spec| spec.taints.clone()).unwrap_or_default(),
             unschedulable: spec.and_then(|spec| spec.unschedulable).unwrap_or(false),
-            allocatable: allocatable.map(Resources::from_list).unwrap_or_default(),
+            allocatable: allocatable.map(ResourceAmounts::from_list).unwrap_or_default(),
             images: images.collect(),
             features: status.and_then(|status| status.declared_features.clone()).unwrap_or_default(),
         }
     }
 }
 
-/// A node with the pods on it. Cheap to clone: preemption tries things out on copies.
+/// A node and its pods. Cloning is cheap, because preemption simulates evictions on copies.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
-    pub facts: Arc<NodeFacts>,
-    /// On this node, or assumed to be on it soon.
+    pub properties: Arc<NodeProperties>,
+    /// The pods that are bound to this node or assumed to be.
     pub pods: Vec<Arc<PodInfo>>,
-    /// Those that others make room for here.
+    /// The pods that are nominated for this node and wait for preemption to finish.
     pub nominees: Vec<Arc<PodInfo>>,
-    pub requested: Resources,
-    pub scored: Resources,
+    pub requested: ResourceAmounts,
+    pub scored: ResourceAmounts,
 }
 
 impl Deref for NodeInfo {
-    type Target = NodeFacts;
-    fn deref(&self) -> &NodeFacts {
-        &self.facts
+    type Target = NodeProperties;
+    fn deref(&self) -> &NodeProperties {
+        &self.properties
     }
 }
 
 impl NodeInfo {
-    pub fn of(node: &Node) -> NodeInfo {
-        NodeInfo { facts: Arc::new(NodeFacts::of(node)), ..NodeInfo::default() }
+    pub fn from_node(node: &Node) -> NodeInfo {
+        NodeInfo { properties: Arc::new(NodeProperties::from_node(node)), ..NodeInfo::default() }
     }
     pub fn add(&mut self, pod: Arc<PodInfo>) {
-        self.requested.add(&pod.needs.requests);
-        self.scored.add(&pod.needs.scored);
+        self.requested.add(&pod.requirements.requests);
+        self.scored.add(&pod.requirements.scored);
         self.pods.push(pod);
     }
     pub fn remove(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
         let at = self.pods.iter().position(|pod| pod.uid == uid)?;
         let pod = self.pods.swap_remove(at);
-        self.requested.subtract(&pod.needs.requests);
-        self.scored.subtract(&pod.needs.scored);
+        self.requested.subtract(&pod.requirements.requests);
+        self.scored.subtract(&pod.requirements.scored);
         Some(pod)
     }
 }
@@ -390,10 +396,11 @@ impl NodeInfo {
 #[cfg(test)]
 pub(crate) mod testing {
     use super::*;
-    use crate::cluster::Cluster;
+    use crate::cluster::SchedulerCache;
     use serde_json::{Value, json};
 
-    /// A pod in namespace `d` with this spec; `labels`, `namespace`, `owner` and `status` may stand in it too.
+    /// Returns a pod in namespace `d` with this spec. The spec may also contain `labels`, `namespace`,
+    /// `owner` and `status`.
     pub fn pod(name: &str, mut spec: Value) -> PodInfo {
         let mut take = |key: &str, otherwise: Value| {
             spec.as_object_mut().and_then(|spec| spec.remove(key)).unwrap_or(otherwise)
@@ -407,35 +414,36 @@ pub(crate) mod testing {
         }
         let value = json!({"metadata": {"name": name, "namespace": namespace, "uid": name, "labels": labels,
             "ownerReferences": owners}, "spec": spec, "status": status});
-        PodInfo::of(&serde_json::from_value(value).unwrap())
+        PodInfo::from_pod(&serde_json::from_value(value).unwrap())
     }
-    pub fn asks(cpu: &str) -> Value {
+    pub fn cpu_request(cpu: &str) -> Value {
         json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]})
     }
-    /// `labels`, `taints`, `unschedulable`, `allocatable`, `images`, `features`; roomy unless it says otherwise.
-    pub fn node(name: &str, what: Value) -> NodeInfo {
-        let mut labels = what.get("labels").cloned().unwrap_or(json!({}));
+    /// Returns a node. `fields` may set `labels`, `taints`, `unschedulable`, `allocatable`, `images` and
+    /// `features`. By default the node has ample resources.
+    pub fn node(name: &str, fields: Value) -> NodeInfo {
+        let mut labels = fields.get("labels").cloned().unwrap_or(json!({}));
         if labels.get("kubernetes.io/hostname").is_none() {
             labels["kubernetes.io/hostname"] = json!(name);
         }
         let room = json!({"cpu": "100", "memory": "100Gi", "pods": "110"});
         let value = json!({
             "metadata": {"name": name, "labels": labels},
-            "spec": {"taints": what.get("taints").cloned().unwrap_or(json!([])),
-                "unschedulable": what.get("unschedulable").cloned().unwrap_or(json!(false))},
-            "status": {"allocatable": what.get("allocatable").cloned().unwrap_or(room),
-                "declaredFeatures": what["features"],
-                "images": what.get("images").cloned().unwrap_or(json!([]))},
+            "spec": {"taints": fields.get("taints").cloned().unwrap_or(json!([])),
+                "unschedulable": fields.get("unschedulable").cloned().unwrap_or(json!(false))},
+            "status": {"allocatable": fields.get("allocatable").cloned().unwrap_or(room),
+                "declaredFeatures": fields["features"],
+                "images": fields.get("images").cloned().unwrap_or(json!([]))},
         });
-        NodeInfo::of(&serde_json::from_value(value).unwrap())
+        NodeInfo::from_node(&serde_json::from_value(value).unwrap())
     }
-    /// With the pods that were added to the nodes.
-    pub fn cluster(nodes: Vec<NodeInfo>) -> Cluster {
-        let mut cluster = Cluster::default();
+    /// Returns a cache with these nodes and their pods.
+    pub fn cluster(nodes: Vec<NodeInfo>) -> SchedulerCache {
+        let mut cluster = SchedulerCache::default();
         for node in nodes {
-            cluster.see_node((*node.facts).clone());
+            cluster.update_node((*node.properties).clone());
             for pod in node.pods {
-                cluster.put(Arc::new(PodInfo { node: node.facts.name.clone(), ..(*pod).clone() }));
+                cluster.add_pod(Arc::new(PodInfo { node: node.properties.name.clone(), ..(*pod).clone() }));
             }
         }
         cluster

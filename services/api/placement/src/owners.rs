@@ -1,25 +1,26 @@
-//! Which pods belong together when nobody says so: those of one Service, ReplicaSet, ….
+//! Derives the selector for default topology spreading from a pod's Services and its controller, such as a
+//! ReplicaSet.
 
 use std::collections::HashMap;
 
-use api_machinery::{LabelSelector as Selector, Requirement};
+use api_machinery::{LabelRequirement, LabelSelector as Selector};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::model::{Labels, PodInfo};
 use crate::selector::compile;
 
-/// Selectors of Services and of what controls pods, by namespace.
+/// The selectors of Services and pod controllers, by namespace.
 #[derive(Debug, Default)]
-pub struct Owners {
+pub struct OwnerSelectors {
     by_namespace: HashMap<String, HashMap<(String, String), Selector>>,
 }
 
-/// The kind that selects pods without controlling them.
+/// The only kind here that selects pods without controlling them.
 const SERVICE: &str = "Service";
 
-impl Owners {
-    /// `selector` as the kind writes it: labels, or a label selector. `None` when it is gone or has none.
-    pub fn see(&mut self, kind: &str, namespace: &str, name: &str, selector: Option<Selector>) {
+impl OwnerSelectors {
+    /// Sets an object's selector. Pass `None` if the object was deleted or has no selector.
+    pub fn update(&mut self, kind: &str, namespace: &str, name: &str, selector: Option<Selector>) {
         let key = (kind.to_owned(), name.to_owned());
         match selector {
             Some(selector) => {
@@ -43,11 +44,11 @@ impl Owners {
     /// Namespace and name of every object of a kind.
     pub fn names(&self, kind: &str) -> impl Iterator<Item = (&str, &str)> {
         let all = self.by_namespace.iter();
-        let all = all.flat_map(|(space, known)| known.keys().map(move |key| (space.as_str(), key)));
-        all.filter(move |(_, (of, _))| of == kind).map(|(space, (_, name))| (space, name.as_str()))
+        let all = all.flat_map(|(namespace, known)| known.keys().map(move |key| (namespace.as_str(), key)));
+        all.filter(move |(_, (of, _))| of == kind).map(|(namespace, (_, name))| (namespace, name.as_str()))
     }
 
-    /// What selects the pod's like; `None` when nothing does.
+    /// Returns the selector for the pod's peers, or `None` if no Service or controller selects the pod.
     pub(crate) fn selector_of(&self, pod: &PodInfo) -> Option<Selector> {
         let known = self.by_namespace.get(&pod.namespace)?;
         let services = known.iter().filter(|((kind, _), selector)| {
@@ -55,9 +56,9 @@ impl Owners {
         });
         let owner = pod.owner.as_ref().and_then(|owner| known.get(owner));
         let all = services.map(|(_, selector)| selector).chain(owner);
-        let mut requirements: Vec<Requirement> =
+        let mut requirements: Vec<LabelRequirement> =
             all.flat_map(|selector| &selector.requirements).cloned().collect();
-        // In one order, so that the same question is known again.
+        // Use a canonical order, so that equal selectors hit the same cached query.
         requirements.sort_by_cached_key(|one| format!("{one:?}"));
         requirements.dedup();
         let selector = Selector { requirements };
@@ -72,25 +73,25 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn services_and_controllers_say_who_belongs_together() {
-        let mut owners = Owners::default();
-        let selector = |labels: Value| Owners::from_labels(&serde_json::from_value(labels).unwrap());
-        owners.see(SERVICE, "d", "web", Some(selector(json!({"app": "web"}))));
-        owners.see(SERVICE, "d", "all", Some(selector(json!({}))));
-        owners.see(SERVICE, "other", "web", Some(selector(json!({"app": "web", "x": "y"}))));
-        owners.see("ReplicaSet", "d", "web-1", Some(selector(json!({"app": "web", "hash": "1"}))));
+    fn combines_service_and_controller_selectors() {
+        let mut owners = OwnerSelectors::default();
+        let selector = |labels: Value| OwnerSelectors::from_labels(&serde_json::from_value(labels).unwrap());
+        owners.update(SERVICE, "d", "web", Some(selector(json!({"app": "web"}))));
+        owners.update(SERVICE, "d", "all", Some(selector(json!({}))));
+        owners.update(SERVICE, "other", "web", Some(selector(json!({"app": "web", "x": "y"}))));
+        owners.update("ReplicaSet", "d", "web-1", Some(selector(json!({"app": "web", "hash": "1"}))));
         let owned = json!([{"kind": "ReplicaSet", "name": "web-1", "controller": true, "apiVersion": "apps/v1", "uid": "u"}]);
-        for (labels, owner, wanted) in [
+        for (labels, owner, expected) in [
             (json!({"app": "db"}), json!([]), None),
             (json!({"app": "web"}), json!([]), Some(json!({"app": "web"}))),
             (json!({"app": "web", "hash": "1"}), owned.clone(), Some(json!({"app": "web", "hash": "1"}))),
             (json!({"app": "db"}), owned, Some(json!({"app": "web", "hash": "1"}))),
         ] {
-            let asks = pod("p", json!({"labels": labels, "owner": owner}));
-            assert_eq!(owners.selector_of(&asks), wanted.map(selector), "{labels}");
+            let pending = pod("p", json!({"labels": labels, "owner": owner}));
+            assert_eq!(owners.selector_of(&pending), expected.map(selector), "{labels}");
         }
         assert_eq!(owners.names("ReplicaSet").collect::<Vec<_>>(), [("d", "web-1")]);
-        owners.see(SERVICE, "d", "web", None);
+        owners.update(SERVICE, "d", "web", None);
         assert_eq!(owners.selector_of(&pod("p", json!({"labels": {"app": "web"}}))), None);
     }
 }

@@ -1,85 +1,86 @@
-//! How one scheduler name decides: which plug-ins take part, and how much each counts.
+//! Scheduler profiles: the enabled plug-ins, weights and arguments for one scheduler name.
 
 use std::time::Duration;
 
 use crate::devices::STEPS_PER_NODE;
-use crate::model::Constraint;
-use crate::plugins::node_affinity::Drawn;
-use crate::plugins::resources_fit::{Amount, Strategy};
-use crate::plugins::{Plugin, Plugins};
+use crate::model::SpreadConstraint;
+use crate::plugins::node_affinity::NodeAffinityMatcher;
+use crate::plugins::resources_fit::{FitStrategy, ScoredResource};
+use crate::plugins::{PluginSet, SchedulerPlugin};
 
+/// The validated settings of one scheduler name. `Default` gives upstream's default profile.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Profile {
-    /// `spec.schedulerName` of its pods.
+pub struct SchedulerProfile {
+    /// The `spec.schedulerName` of the pods that use this profile.
     pub scheduler: String,
-    /// Plug-ins that are not turned off, by extension point.
-    pub(crate) gates: Plugins,
-    pub(crate) post_filters: Plugins,
-    pub(crate) pre_binds: Plugins,
-    pub(crate) filters: Plugins,
-    pub(crate) weights: [i64; Plugin::ALL.len()],
-    /// Affinity that every pod has in addition.
-    pub(crate) added: Option<Drawn>,
-    pub(crate) fit: Strategy,
-    pub(crate) fit_resources: Vec<(Amount, i64)>,
-    /// Extended resources, and groups of them, that are somebody else's business.
+    /// The enabled plug-ins, by extension point.
+    pub(crate) pre_enqueue: PluginSet,
+    pub(crate) post_filters: PluginSet,
+    pub(crate) pre_binds: PluginSet,
+    pub(crate) filters: PluginSet,
+    pub(crate) weights: [i64; SchedulerPlugin::ALL.len()],
+    /// Node affinity that is added to every pod.
+    pub(crate) added_affinity: Option<NodeAffinityMatcher>,
+    pub(crate) fit: FitStrategy,
+    pub(crate) fit_resources: Vec<(ScoredResource, i64)>,
+    /// Extended resources, and groups of them, that NodeResourcesFit ignores.
     pub(crate) ignored_resources: Vec<String>,
     pub(crate) ignored_groups: Vec<String>,
-    pub(crate) balanced_resources: Vec<Amount>,
-    /// What a required affinity of a pod that is there counts as preference for others.
+    pub(crate) balanced_resources: Vec<ScoredResource>,
+    /// The score weight of an existing pod's required affinity term that matches the pending pod.
     pub(crate) hard_affinity_weight: i64,
     pub(crate) ignores_preferences_of_others: bool,
-    /// For pods that have no spread constraints; `None`: upstream's own.
-    pub(crate) spread: Option<Vec<Constraint>>,
-    /// Nodes that preemption looks at: this share of them in percent, and at least so many.
-    pub(crate) candidates: (usize, usize),
-    /// Of the nodes, for pods with devices; others are placed by all nodes.
+    /// The constraints for pods that have none. `None` selects upstream's system defaults.
+    pub(crate) default_spread_constraints: Option<Vec<SpreadConstraint>>,
+    /// The minimum number of preemption candidates, as a percentage of nodes and as an absolute number.
+    pub(crate) min_candidates: (usize, usize),
+    /// The percentage of nodes to score for pods with device claims. All nodes are scored for other pods.
     pub(crate) percentage_to_score: usize,
-    /// What the search for devices may cost on one node.
+    /// The step budget of the device search on one node.
     pub(crate) device_steps: usize,
-    /// How long a pod waits for its volumes, and for the binding conditions of its devices.
+    /// The timeouts for volume binding and for the binding conditions of devices.
     pub volumes_timeout: Duration,
     pub devices_timeout: Duration,
 }
 
-impl Profile {
-    pub(crate) fn weight(&self, plugin: Plugin) -> i64 {
+impl SchedulerProfile {
+    pub(crate) fn weight(&self, plugin: SchedulerPlugin) -> i64 {
         self.weights[plugin as usize]
     }
 }
 
-impl Default for Profile {
-    fn default() -> Profile {
-        let mut weights = [0; Plugin::ALL.len()];
+impl Default for SchedulerProfile {
+    fn default() -> SchedulerProfile {
+        let mut weights = [0; SchedulerPlugin::ALL.len()];
         for (plugin, weight) in [
-            (Plugin::TaintToleration, 3),
-            (Plugin::NodeAffinity, 2),
-            (Plugin::NodeResourcesFit, 1),
-            (Plugin::PodTopologySpread, 2),
-            (Plugin::InterPodAffinity, 2),
-            (Plugin::NodeResourcesBalancedAllocation, 1),
-            (Plugin::DynamicResources, 2),
-            (Plugin::ImageLocality, 1),
+            (SchedulerPlugin::TaintToleration, 3),
+            (SchedulerPlugin::NodeAffinity, 2),
+            (SchedulerPlugin::NodeResourcesFit, 1),
+            (SchedulerPlugin::PodTopologySpread, 2),
+            (SchedulerPlugin::InterPodAffinity, 2),
+            (SchedulerPlugin::NodeResourcesBalancedAllocation, 1),
+            (SchedulerPlugin::DynamicResources, 2),
+            (SchedulerPlugin::ImageLocality, 1),
         ] {
             weights[plugin as usize] = weight;
         }
-        Profile {
+        SchedulerProfile {
             scheduler: "default-scheduler".to_owned(),
-            filters: Plugins::all(),
+            filters: PluginSet::all(),
             weights,
-            gates: Plugins::all(),
-            post_filters: Plugins::all(),
-            pre_binds: Plugins::all(),
-            added: None,
-            fit: Strategy::LeastAllocated,
-            fit_resources: vec![(Amount::Cpu, 1), (Amount::Memory, 1)],
+            pre_enqueue: PluginSet::all(),
+            post_filters: PluginSet::all(),
+            pre_binds: PluginSet::all(),
+            added_affinity: None,
+            fit: FitStrategy::LeastAllocated,
+            fit_resources: vec![(ScoredResource::Cpu, 1), (ScoredResource::Memory, 1)],
             ignored_resources: Vec::new(),
             ignored_groups: Vec::new(),
-            balanced_resources: vec![Amount::Cpu, Amount::Memory],
+            balanced_resources: vec![ScoredResource::Cpu, ScoredResource::Memory],
             hard_affinity_weight: 1,
             ignores_preferences_of_others: false,
-            spread: None,
-            candidates: (10, 100),
+            default_spread_constraints: None,
+            min_candidates: (10, 100),
             percentage_to_score: 0,
             device_steps: STEPS_PER_NODE,
             volumes_timeout: Duration::from_secs(600),

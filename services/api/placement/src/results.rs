@@ -1,225 +1,246 @@
-//! What the rules said about recent pods on each node, so that the next pod of the same kind need not ask.
+//! Caches per-node filter and score results, so that equivalent pods can reuse them.
 //!
-//! A result holds until the node changes. Placing thousands of equal pods then costs a look at the one or two
-//! nodes that changed since the last, and a pass over numbers.
+//! A result is valid until its node changes. When thousands of equivalent pods are scheduled, each one
+//! re-evaluates only the one or two nodes that changed since the previous pod, and then scans the cached
+//! numbers.
 
 use std::sync::Arc;
 
-use crate::model::{Needs, NodeInfo, PodInfo};
-use crate::plugins::default_preemption::Trialled;
+use crate::model::{NodeInfo, PodInfo, PodRequirements};
+use crate::plugins::default_preemption::DryRunResult;
 use crate::plugins::{
-    Ask, Plugin, Refusal, balanced_allocation, filter, image_locality, node_affinity, resources_fit,
-    taint_toleration,
+    FilterRejection, PluginContext, SchedulerPlugin, balanced_allocation, filter, image_locality,
+    node_affinity, resources_fit, taint_toleration,
 };
 
-/// Kinds of pods remembered per cluster, at 24 bytes a node each.
-const KINDS: usize = 16;
+/// Maximum cached equivalence classes per cluster. Each takes 24 bytes per node.
+const MAX_CLASSES: usize = 16;
 
-/// What one node is to one pod.
+/// The filter and score result of one pod on one node.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Cell {
-    /// 0 for a node that fits, `ABSENT` for a slot without one, else the refusal's number.
-    refusal: u16,
-    /// Taints that the pod would rather not have.
-    pub disliked: i16,
-    /// Weights of the node affinity's preferences.
+pub(crate) struct NodeResult {
+    /// 0 if the node fits, `ABSENT` if the slot is empty, otherwise the number of the rejection.
+    rejection: u16,
+    /// The number of untolerated `PreferNoSchedule` taints.
+    pub untolerated_soft_taints: i16,
+    /// The summed weights of the matching preferred node affinity terms.
     pub preference: i32,
-    /// The other scores about this node alone, weighed.
+    /// The weighted sum of the other scores that depend only on this node.
     pub score: i64,
 }
 
 const ABSENT: u16 = u16::MAX;
 
 #[derive(Debug, Default)]
-pub(crate) struct Results {
-    kinds: Vec<Kind>,
+pub(crate) struct ResultCache {
+    classes: Vec<EquivalenceClass>,
     uses: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Kind {
-    needs: Arc<Needs>,
+pub(crate) struct EquivalenceClass {
+    requirements: Arc<PodRequirements>,
     scheduler: String,
-    cells: Vec<Cell>,
-    refusals: Vec<(Plugin, Refusal)>,
-    /// Who would have to leave, by slot, where that was tried out.
-    trials: Vec<Option<Trialled>>,
-    /// On some node `disliked` or `preference` was not 0.
+    results: Vec<NodeResult>,
+    rejections: Vec<(SchedulerPlugin, FilterRejection)>,
+    /// Cached preemption dry runs, by slot.
+    dry_runs: Vec<Option<DryRunResult>>,
+    /// True if `untolerated_soft_taints` or `preference` was non-zero on some node.
     pub has_preferences: bool,
-    /// Changes of nodes and images that are taken into account.
-    seen: u64,
-    images_seen: u64,
+    /// The node change number and the image generation that the results reflect.
+    last_change: u64,
+    images_generation: u64,
     last_used: u64,
 }
 
-impl Results {
-    /// False for a pod like no other: volumes change without the node, and a nominee alone may have its room.
-    pub fn hold_for(pod: &PodInfo) -> bool {
-        pod.needs.claims.is_empty() && pod.nominated.is_empty()
+impl ResultCache {
+    /// Returns false if the pod cannot share results. Volumes change independently of nodes, and a nominated
+    /// pod may use room that is reserved for it alone.
+    pub fn is_cacheable(pod: &PodInfo) -> bool {
+        pod.requirements.claims.is_empty() && pod.nominated.is_empty()
     }
-    /// Up to date with all nodes.
-    pub fn of(&mut self, ask: &Ask<'_>) -> &Kind {
-        self.known(ask)
+    /// Returns the results for the pod's equivalence class, updated for all node changes.
+    pub fn results_for(&mut self, context: &PluginContext<'_>) -> &EquivalenceClass {
+        self.find_or_insert(context)
     }
-    /// What preemption found out about pods of this kind, where nothing changed since.
-    pub fn trials(&mut self, ask: &Ask<'_>) -> &mut [Option<Trialled>] {
-        let trials = &mut self.known(ask).trials;
-        trials.resize(ask.nodes.slots(), None);
-        trials
+    /// Returns the cached preemption dry runs of the pod's class. Entries for changed nodes are `None`.
+    pub fn dry_runs(&mut self, context: &PluginContext<'_>) -> &mut [Option<DryRunResult>] {
+        let dry_runs = &mut self.find_or_insert(context).dry_runs;
+        dry_runs.resize(context.nodes.slots(), None);
+        dry_runs
     }
-    fn known(&mut self, ask: &Ask<'_>) -> &mut Kind {
+    fn find_or_insert(&mut self, context: &PluginContext<'_>) -> &mut EquivalenceClass {
         self.uses += 1;
-        let needs = &ask.pod.needs;
-        let is_same = |kind: &Kind| {
-            (Arc::ptr_eq(&kind.needs, needs) || *kind.needs == **needs)
-                && kind.scheduler == ask.profile.scheduler
+        let requirements = &context.pod.requirements;
+        let is_same = |class: &EquivalenceClass| {
+            (Arc::ptr_eq(&class.requirements, requirements) || *class.requirements == **requirements)
+                && class.scheduler == context.profile.scheduler
         };
-        let at = match self.kinds.iter().position(is_same) {
+        let at = match self.classes.iter().position(is_same) {
             Some(at) => at,
             None => {
-                if self.kinds.len() == KINDS {
-                    let oldest = self.kinds.iter().enumerate().min_by_key(|(_, kind)| kind.last_used);
+                if self.classes.len() == MAX_CLASSES {
+                    let oldest = self.classes.iter().enumerate().min_by_key(|(_, class)| class.last_used);
                     let oldest = oldest.map_or(0, |(at, _)| at);
-                    self.kinds.swap_remove(oldest);
+                    self.classes.swap_remove(oldest);
                 }
-                self.kinds.push(Kind::new(ask));
-                self.kinds.len() - 1
+                self.classes.push(EquivalenceClass::new(context));
+                self.classes.len() - 1
             }
         };
-        let kind = &mut self.kinds[at];
-        kind.last_used = self.uses;
-        kind.catch_up(ask);
-        kind
+        let class = &mut self.classes[at];
+        class.last_used = self.uses;
+        class.catch_up(context);
+        class
     }
-    pub fn forget(&mut self) {
-        self.kinds.clear();
+    pub fn clear(&mut self) {
+        self.classes.clear();
     }
 }
 
-impl Kind {
-    /// For one use, of `only` these slots or of all.
-    pub fn once(ask: &Ask<'_>, only: Option<&[usize]>) -> Kind {
-        let mut kind = Kind::new(ask);
+impl EquivalenceClass {
+    /// Computes results without caching them, for the slots in `only` or for all nodes.
+    pub fn uncached(context: &PluginContext<'_>, only: Option<&[usize]>) -> EquivalenceClass {
+        let mut class = EquivalenceClass::new(context);
         match only {
-            None => kind.catch_up(ask),
+            None => class.catch_up(context),
             Some(slots) => {
-                kind.cells.resize(ask.nodes.slots(), Cell { refusal: ABSENT, ..Cell::default() });
-                slots.iter().for_each(|slot| kind.look(ask, *slot));
+                class
+                    .results
+                    .resize(context.nodes.slots(), NodeResult { rejection: ABSENT, ..NodeResult::default() });
+                slots.iter().for_each(|slot| class.evaluate_slot(context, *slot));
             }
         }
-        kind
+        class
     }
 
-    fn new(ask: &Ask<'_>) -> Kind {
-        Kind {
-            needs: ask.pod.needs.clone(),
-            scheduler: ask.profile.scheduler.clone(),
-            cells: Vec::new(),
-            refusals: Vec::new(),
-            trials: Vec::new(),
+    fn new(context: &PluginContext<'_>) -> EquivalenceClass {
+        EquivalenceClass {
+            requirements: context.pod.requirements.clone(),
+            scheduler: context.profile.scheduler.clone(),
+            results: Vec::new(),
+            rejections: Vec::new(),
+            dry_runs: Vec::new(),
             has_preferences: false,
-            seen: 0,
-            images_seen: ask.nodes.images_moved,
+            last_change: 0,
+            images_generation: context.nodes.images_generation,
             last_used: 0,
         }
     }
 
-    fn catch_up(&mut self, ask: &Ask<'_>) {
-        let nodes = ask.nodes;
-        let images_moved = self.images_seen != nodes.images_moved && !self.needs.images.is_empty();
-        let first = self.cells.is_empty();
-        self.cells.resize(nodes.slots(), Cell { refusal: ABSENT, ..Cell::default() });
-        match nodes.changed_since(self.seen) {
-            Some(slots) if !first && !images_moved => slots.for_each(|slot| self.look(ask, slot)),
+    fn catch_up(&mut self, context: &PluginContext<'_>) {
+        let nodes = context.nodes;
+        let images_moved =
+            self.images_generation != nodes.images_generation && !self.requirements.images.is_empty();
+        let first = self.results.is_empty();
+        self.results.resize(nodes.slots(), NodeResult { rejection: ABSENT, ..NodeResult::default() });
+        match nodes.changed_since(self.last_change) {
+            Some(slots) if !first && !images_moved => {
+                slots.for_each(|slot| self.evaluate_slot(context, slot))
+            }
             _ => {
-                self.refusals.clear();
-                self.trials.clear();
-                (0..nodes.slots()).for_each(|slot| self.look(ask, slot));
+                self.rejections.clear();
+                self.dry_runs.clear();
+                (0..nodes.slots()).for_each(|slot| self.evaluate_slot(context, slot));
             }
         }
-        (self.seen, self.images_seen) = (nodes.changes(), nodes.images_moved);
+        (self.last_change, self.images_generation) = (nodes.changes(), nodes.images_generation);
     }
-    fn look(&mut self, ask: &Ask<'_>, slot: usize) {
-        if let Some(trial) = self.trials.get_mut(slot) {
+    fn evaluate_slot(&mut self, context: &PluginContext<'_>, slot: usize) {
+        if let Some(trial) = self.dry_runs.get_mut(slot) {
             *trial = None;
         }
-        self.cells[slot] = match ask.nodes.at(slot).map(|node| judge(ask, node)) {
-            None => Cell { refusal: ABSENT, ..Cell::default() },
-            Some(Ok(cell)) => {
-                self.has_preferences |= cell.disliked != 0 || cell.preference != 0;
-                cell
+        self.results[slot] = match context.nodes.at(slot).map(|node| evaluate_node(context, node)) {
+            None => NodeResult { rejection: ABSENT, ..NodeResult::default() },
+            Some(Ok(result)) => {
+                self.has_preferences |= result.untolerated_soft_taints != 0 || result.preference != 0;
+                result
             }
-            Some(Err(refusal)) => Cell { refusal: self.number(refusal), ..Cell::default() },
+            Some(Err(rejection)) => {
+                NodeResult { rejection: self.intern_rejection(rejection), ..NodeResult::default() }
+            }
         };
     }
-    /// Refusals are few and often the same.
-    fn number(&mut self, refusal: (Plugin, Refusal)) -> u16 {
-        let at = self.refusals.iter().position(|known| *known == refusal).unwrap_or_else(|| {
-            self.refusals.push(refusal);
-            self.refusals.len() - 1
+    /// Returns the number of this rejection. Rejections are deduplicated because there are few distinct ones.
+    fn intern_rejection(&mut self, rejection: (SchedulerPlugin, FilterRejection)) -> u16 {
+        let at = self.rejections.iter().position(|known| *known == rejection).unwrap_or_else(|| {
+            self.rejections.push(rejection);
+            self.rejections.len() - 1
         });
-        // More different ones than fit would need as many extended resources; they then share a text.
+        // Overflowing a `u16` would need as many distinct extended resources. The excess rejections then
+        // share one message.
         u16::try_from(at + 1).unwrap_or(ABSENT - 1).min(ABSENT - 1)
     }
 
-    /// The slots of the nodes that no rule refuses.
-    pub fn fitting(&self) -> Vec<usize> {
-        let mut slots = Vec::with_capacity(self.cells.len());
+    /// Returns the slots of the nodes that pass all filters.
+    pub fn feasible_slots(&self) -> Vec<usize> {
+        let mut slots = Vec::with_capacity(self.results.len());
         slots.extend(
-            self.cells.iter().enumerate().filter(|(_, cell)| cell.refusal == 0).map(|(slot, _)| slot),
+            self.results.iter().enumerate().filter(|(_, result)| result.rejection == 0).map(|(slot, _)| slot),
         );
         slots
     }
-    pub fn cell(&self, slot: usize) -> &Cell {
-        &self.cells[slot]
+    pub fn result(&self, slot: usize) -> &NodeResult {
+        &self.results[slot]
     }
-    /// Every refusal with the slots it holds for.
-    pub fn refused(&self) -> impl Iterator<Item = (&(Plugin, Refusal), Vec<usize>)> {
-        let mut slots = vec![Vec::new(); self.refusals.len()];
-        for (slot, cell) in
-            self.cells.iter().enumerate().filter(|(_, cell)| !matches!(cell.refusal, 0 | ABSENT))
+    /// Returns each rejection with the slots that it applies to.
+    pub fn rejected_slots(&self) -> impl Iterator<Item = (&(SchedulerPlugin, FilterRejection), Vec<usize>)> {
+        let mut slots = vec![Vec::new(); self.rejections.len()];
+        for (slot, result) in
+            self.results.iter().enumerate().filter(|(_, result)| !matches!(result.rejection, 0 | ABSENT))
         {
-            slots[usize::from(cell.refusal) - 1].push(slot);
+            slots[usize::from(result.rejection) - 1].push(slot);
         }
-        self.refusals.iter().zip(slots).filter(|(_, slots)| !slots.is_empty())
+        self.rejections.iter().zip(slots).filter(|(_, slots)| !slots.is_empty())
     }
 }
 
-/// The rules about this one node, asked.
-fn judge(ask: &Ask<'_>, node: &NodeInfo) -> Result<Cell, (Plugin, Refusal)> {
-    // Room that is made for pods at least as important is not free: with them, and should they not come,
-    // without them.
-    if let Some(crowded) = with_nominees(ask, node) {
-        filter(ask, &crowded)?;
+/// Runs the per-node filter and score plug-ins.
+fn evaluate_node(
+    context: &PluginContext<'_>,
+    node: &NodeInfo,
+) -> Result<NodeResult, (SchedulerPlugin, FilterRejection)> {
+    // Room that is reserved for nominated pods of equal or higher priority is not free. The pod must fit with
+    // them, and also without them in case they never arrive.
+    if let Some(crowded) = with_nominees(context, node) {
+        filter(context, &crowded)?;
     }
-    filter(ask, node)?;
-    let weigh = |plugin: Plugin, score: fn(&Ask<'_>, &NodeInfo) -> i64| match ask.profile.weight(plugin) {
+    filter(context, node)?;
+    let weigh = |plugin: SchedulerPlugin, score: fn(&PluginContext<'_>, &NodeInfo) -> i64| match context
+        .profile
+        .weight(plugin)
+    {
         0 => 0,
-        weight => weight * score(ask, node),
+        weight => weight * score(context, node),
     };
     let narrow = |value: i64| i32::try_from(value).unwrap_or(i32::MAX);
-    Ok(Cell {
-        refusal: 0,
-        disliked: i16::try_from(taint_toleration::disliked(ask.pod, node)).unwrap_or(i16::MAX),
-        preference: narrow(node_affinity::preference(ask, node)),
-        score: weigh(Plugin::NodeResourcesFit, resources_fit::score)
-            + weigh(Plugin::NodeResourcesBalancedAllocation, balanced_allocation::score)
-            + weigh(Plugin::ImageLocality, image_locality::score),
+    Ok(NodeResult {
+        rejection: 0,
+        untolerated_soft_taints: i16::try_from(taint_toleration::count_untolerated_soft_taints(
+            context.pod,
+            node,
+        ))
+        .unwrap_or(i16::MAX),
+        preference: narrow(node_affinity::preference(context, node)),
+        score: weigh(SchedulerPlugin::NodeResourcesFit, resources_fit::score)
+            + weigh(SchedulerPlugin::NodeResourcesBalancedAllocation, balanced_allocation::score)
+            + weigh(SchedulerPlugin::ImageLocality, image_locality::score),
     })
 }
 
-/// The node as if those were there that others make room for; `None` when there are none to respect.
-pub(crate) fn with_nominees(ask: &Ask<'_>, node: &NodeInfo) -> Option<NodeInfo> {
-    let respected = || nominees(ask, node);
+/// Returns a copy of the node with its nominated pods of equal or higher priority added, or `None` if there
+/// are none.
+pub(crate) fn with_nominees(context: &PluginContext<'_>, node: &NodeInfo) -> Option<NodeInfo> {
+    let respected = || nominees(context, node);
     respected().next()?;
     let mut crowded = node.clone();
     respected().for_each(|pod| crowded.add(pod.clone()));
     Some(crowded)
 }
 pub(crate) fn nominees<'a>(
-    ask: &Ask<'a>,
+    context: &PluginContext<'a>,
     node: &'a NodeInfo,
 ) -> impl Iterator<Item = &'a Arc<PodInfo>> + use<'a> {
-    let pod = ask.pod;
+    let pod = context.pod;
     node.nominees.iter().filter(move |other| other.priority() >= pod.priority() && other.uid != pod.uid)
 }

@@ -1,14 +1,14 @@
-//! Selectors of the API, ready to be matched, compared and hashed.
+//! Compiles API selectors into a form that can be matched, compared and hashed.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 
-use api_machinery::{LabelSelector as Selector, Requirement};
+use api_machinery::{LabelRequirement, LabelSelector as Selector};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::model::{Labels, PodInfo};
 
-pub(crate) type Namespaces = HashMap<String, Labels>;
+pub(crate) type NamespaceLabels = HashMap<String, Labels>;
 
 pub(crate) fn compile(selector: &LabelSelector) -> Selector {
     let mut compiled = Selector::from_map(selector.match_labels.iter().flatten());
@@ -19,68 +19,67 @@ pub(crate) fn compile(selector: &LabelSelector) -> Selector {
     compiled
 }
 
-/// What cannot be understood matches nothing; validation keeps such things out.
-pub(crate) fn requirement(key: &str, operator: &str, values: Option<&[String]>) -> Requirement {
+/// Compiles one requirement. An invalid one matches nothing; API validation normally rejects it earlier.
+pub(crate) fn requirement(key: &str, operator: &str, values: Option<&[String]>) -> LabelRequirement {
     let (key, values) = (key.to_owned(), values.unwrap_or_default().to_vec());
     let number = || values.first().and_then(|value| value.parse().ok());
     match operator {
-        "In" => Requirement::In(key, values),
-        "NotIn" => Requirement::NotIn(key, values),
-        "Exists" => Requirement::Exists(key),
-        "DoesNotExist" => Requirement::NotExists(key),
-        "Gt" => {
-            number().map_or(Requirement::In(key.clone(), Vec::new()), |it| Requirement::GreaterThan(key, it))
-        }
-        "Lt" => {
-            number().map_or(Requirement::In(key.clone(), Vec::new()), |it| Requirement::LessThan(key, it))
-        }
-        _ => Requirement::In(key, Vec::new()),
+        "In" => LabelRequirement::In(key, values),
+        "NotIn" => LabelRequirement::NotIn(key, values),
+        "Exists" => LabelRequirement::Exists(key),
+        "DoesNotExist" => LabelRequirement::NotExists(key),
+        "Gt" => number().map_or(LabelRequirement::In(key.clone(), Vec::new()), |it| {
+            LabelRequirement::GreaterThan(key, it)
+        }),
+        "Lt" => number()
+            .map_or(LabelRequirement::In(key.clone(), Vec::new()), |it| LabelRequirement::LessThan(key, it)),
+        _ => LabelRequirement::In(key, Vec::new()),
     }
 }
 
-/// `matchLabelKeys` narrow a selector to the pod's own values. The API server does the same when a pod is
-/// made, so that mostly nothing is left to do.
-pub(crate) fn narrow(
+/// Adds `matchLabelKeys` or `mismatchLabelKeys` to a selector, using the pod's own label values. The API
+/// server does the same when the pod is created, so usually nothing changes.
+pub(crate) fn merge_label_keys(
     selector: &mut Option<Selector>,
     keys: Option<&Vec<String>>,
     labels: &Labels,
-    alike: bool,
+    must_match: bool,
 ) {
     let Some(selector) = selector else { return };
     for key in keys.into_iter().flatten() {
         let Some(value) = labels.get(key) else { continue };
         let values = vec![value.clone()];
-        let wanted = if alike {
-            Requirement::In(key.clone(), values)
+        let requirement = if must_match {
+            LabelRequirement::In(key.clone(), values)
         } else {
-            Requirement::NotIn(key.clone(), values)
+            LabelRequirement::NotIn(key.clone(), values)
         };
-        if !selector.requirements.contains(&wanted) {
-            selector.requirements.push(wanted);
+        if !selector.requirements.contains(&requirement) {
+            selector.requirements.push(requirement);
         }
     }
 }
 
-/// Which pods are meant: by namespace and labels.
+/// Selects pods by namespace and labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Whom {
+pub(crate) struct PodSelector {
     pub namespaces: Vec<String>,
     pub namespace_selector: Option<Selector>,
     /// `None` selects nothing, an empty selector everything.
     pub selector: Option<Selector>,
 }
 
-impl Whom {
-    pub fn matches(&self, pod: &PodInfo, namespaces: &Namespaces) -> bool {
+impl PodSelector {
+    pub fn matches(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
         self.is_in(&pod.namespace, namespaces)
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
-    /// Whatever labels namespaces have.
+    /// Like `matches`, but assumes that a namespace selector matches every namespace.
     pub fn may_match(&self, pod: &PodInfo) -> bool {
         (self.namespace_selector.is_some() || self.namespaces.contains(&pod.namespace))
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
-    fn is_in(&self, namespace: &str, namespaces: &Namespaces) -> bool {
+    fn is_in(&self, namespace: &str, namespaces: &NamespaceLabels) -> bool {
         if self.namespaces.iter().any(|one| one == namespace) {
             return true;
         }
@@ -92,15 +91,17 @@ impl Whom {
     }
 }
 
-/// Enough to tell most apart; equality does the rest.
-impl Hash for Whom {
+/// Hashes enough fields to distinguish most selectors; `Eq` distinguishes the rest.
+impl Hash for PodSelector {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.namespaces.hash(state);
         for requirement in self.selector.iter().flat_map(|selector| &selector.requirements) {
             match requirement {
-                Requirement::In(key, values) | Requirement::NotIn(key, values) => (key, values).hash(state),
-                Requirement::Exists(key) | Requirement::NotExists(key) => key.hash(state),
-                Requirement::GreaterThan(key, bound) | Requirement::LessThan(key, bound) => {
+                LabelRequirement::In(key, values) | LabelRequirement::NotIn(key, values) => {
+                    (key, values).hash(state)
+                }
+                LabelRequirement::Exists(key) | LabelRequirement::NotExists(key) => key.hash(state),
+                LabelRequirement::GreaterThan(key, bound) | LabelRequirement::LessThan(key, bound) => {
                     (key, bound).hash(state);
                 }
             }

@@ -1,4 +1,5 @@
-//! Claims, volumes and what says where they can be.
+//! The scheduler's cache of PersistentVolumeClaims, PersistentVolumes and the objects that restrict their
+//! topology.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,17 +10,17 @@ use k8s_openapi::api::storage::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use crate::model::{Labels, NodeFacts, PodInfo};
-use crate::plugins::node_affinity::Drawn;
+use crate::model::{Labels, NodeProperties, PodInfo};
+use crate::plugins::node_affinity::NodeAffinityMatcher;
 use crate::plugins::volume_binding::VolumeWrite;
 use crate::selector::compile;
 
 /// Namespace and name.
-pub type Name = (String, String);
+pub type NamespacedName = (String, String);
 
-/// The kinds that are known here.
+/// The kinds of objects in the storage cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Stored {
+pub enum StorageKind {
     Claims,
     Volumes,
     Classes,
@@ -29,39 +30,40 @@ pub enum Stored {
     Attachments,
 }
 
-impl Stored {
-    pub const ALL: [Stored; 7] = [
-        Stored::Claims,
-        Stored::Volumes,
-        Stored::Classes,
-        Stored::CsiNodes,
-        Stored::Drivers,
-        Stored::Capacities,
-        Stored::Attachments,
+impl StorageKind {
+    pub const ALL: [StorageKind; 7] = [
+        StorageKind::Claims,
+        StorageKind::Volumes,
+        StorageKind::Classes,
+        StorageKind::CsiNodes,
+        StorageKind::Drivers,
+        StorageKind::Capacities,
+        StorageKind::Attachments,
     ];
 }
 
 #[derive(Debug, Default)]
-pub struct Storage {
-    pub(crate) claims: HashMap<Name, ClaimInfo>,
+pub struct StorageCache {
+    pub(crate) claims: HashMap<NamespacedName, ClaimInfo>,
     pub(crate) volumes: HashMap<String, VolumeInfo>,
     pub(crate) classes: HashMap<String, ClassInfo>,
     pub(crate) csi_nodes: HashMap<String, CsiNode>,
     pub(crate) drivers: HashMap<String, DriverInfo>,
-    pub(crate) capacities: HashMap<Name, CapacityInfo>,
-    pub(crate) attachments: HashMap<String, Attachment>,
-    /// How many pods with a node use a claim.
-    pub(crate) uses: HashMap<Name, usize>,
-    /// Decided about, and not yet seen in the API: volume by claim, and node by claim.
-    pub(crate) assumed_volumes: HashMap<String, Name>,
-    pub(crate) assumed_nodes: HashMap<Name, String>,
+    pub(crate) capacities: HashMap<NamespacedName, CapacityInfo>,
+    pub(crate) attachments: HashMap<String, AttachmentInfo>,
+    /// The number of assigned pods that use each claim.
+    pub(crate) uses: HashMap<NamespacedName, usize>,
+    /// Decisions that are not yet observed in the API: the claim for each volume, and the selected node for
+    /// each claim.
+    pub(crate) assumed_volumes: HashMap<String, NamespacedName>,
+    pub(crate) assumed_nodes: HashMap<NamespacedName, String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ClaimInfo {
     pub uid: String,
     pub owners: Vec<String>,
-    /// The volume's name; empty while there is none.
+    /// The name of the bound volume, or empty if there is none.
     pub volume: String,
     pub is_bound: bool,
     pub is_lost: bool,
@@ -78,9 +80,9 @@ pub(crate) struct ClaimInfo {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct VolumeInfo {
     pub labels: Labels,
-    pub drawn: Option<Drawn>,
-    /// Namespace, name and uid (which may be missing) of whom it is for.
-    pub claim: Option<(Name, String)>,
+    pub node_affinity: Option<NodeAffinityMatcher>,
+    /// The `claimRef`: namespace and name, and the UID, which may be empty.
+    pub claim: Option<(NamespacedName, String)>,
     pub class: String,
     pub size: i64,
     pub modes: Vec<String>,
@@ -95,9 +97,9 @@ pub(crate) struct VolumeInfo {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ClassInfo {
     pub provisioner: String,
-    /// Volumes come when the first pod that uses them has its node.
-    pub waits: Option<bool>,
-    /// Terms of label keys and values; no term: anywhere.
+    /// True for `WaitForFirstConsumer`: volumes are bound only after the first pod that uses them has a node.
+    pub waits_for_consumer: Option<bool>,
+    /// `allowedTopologies`, as terms of label keys and values. An empty list allows all nodes.
     pub topologies: Vec<Vec<(String, Vec<String>)>>,
 }
 
@@ -117,11 +119,11 @@ pub(crate) struct DriverInfo {
 pub(crate) struct CapacityInfo {
     pub class: String,
     pub nodes: Option<Selector>,
-    pub most: Option<i64>,
+    pub max_volume_size: Option<i64>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Attachment {
+pub(crate) struct AttachmentInfo {
     pub node: String,
     pub attacher: String,
     pub volume: String,
@@ -131,8 +133,8 @@ const BOUND: &str = "pv.kubernetes.io/bind-completed";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-impl Storage {
-    pub fn see_claim(&mut self, claim: &PersistentVolumeClaim) {
+impl StorageCache {
+    pub fn update_claim(&mut self, claim: &PersistentVolumeClaim) {
         let meta = &claim.metadata;
         let spec = claim.spec.clone().unwrap_or_default();
         let annotation = |name: &str| meta.annotations.as_ref().and_then(|all| all.get(name)).cloned();
@@ -160,7 +162,7 @@ impl Storage {
         }
         self.claims.insert(name, info);
     }
-    pub fn see_volume(&mut self, volume: &PersistentVolume) {
+    pub fn update_volume(&mut self, volume: &PersistentVolume) {
         let meta = &volume.metadata;
         let spec = volume.spec.clone().unwrap_or_default();
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -169,7 +171,7 @@ impl Storage {
         let name = meta.name.clone().unwrap_or_default();
         let info = VolumeInfo {
             labels: meta.labels.clone().unwrap_or_default(),
-            drawn: required.as_ref().map(Drawn::to),
+            node_affinity: required.as_ref().map(NodeAffinityMatcher::from_node_selector),
             claim: spec.claim_ref.map(|claim| {
                 let name = (claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
                 (name, claim.uid.unwrap_or_default())
@@ -188,15 +190,15 @@ impl Storage {
         }
         self.volumes.insert(name, info);
     }
-    pub fn see_class(&mut self, class: &StorageClass) {
+    pub fn update_class(&mut self, class: &StorageClass) {
         let info = ClassInfo {
             provisioner: class.provisioner.clone(),
-            waits: class.volume_binding_mode.as_ref().map(|mode| mode == "WaitForFirstConsumer"),
+            waits_for_consumer: class.volume_binding_mode.as_ref().map(|mode| mode == "WaitForFirstConsumer"),
             topologies: class.allowed_topologies.iter().flatten().map(topology).collect(),
         };
         self.classes.insert(class.metadata.name.clone().unwrap_or_default(), info);
     }
-    pub fn see_csi_node(&mut self, node: &CSINode) {
+    pub fn update_csi_node(&mut self, node: &CSINode) {
         let drivers = &node.spec.drivers;
         let limit =
             |one: &CSINodeDriver| Some((one.name.clone(), i64::from(one.allocatable.as_ref()?.count?)));
@@ -206,32 +208,32 @@ impl Storage {
         };
         self.csi_nodes.insert(node.metadata.name.clone().unwrap_or_default(), info);
     }
-    pub fn see_driver(&mut self, driver: &CSIDriver) {
+    pub fn update_driver(&mut self, driver: &CSIDriver) {
         let info = DriverInfo {
             reports_capacity: driver.spec.storage_capacity.unwrap_or(false),
             must_be_on_node: driver.spec.prevent_pod_scheduling_if_missing.unwrap_or(false),
         };
         self.drivers.insert(driver.metadata.name.clone().unwrap_or_default(), info);
     }
-    pub fn see_capacity(&mut self, capacity: &CSIStorageCapacity) {
+    pub fn update_capacity(&mut self, capacity: &CSIStorageCapacity) {
         let meta = &capacity.metadata;
-        let most = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
+        let max = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
         let info = CapacityInfo {
             class: capacity.storage_class_name.clone(),
             nodes: capacity.node_topology.as_ref().map(compile),
-            most: most.map(|most| bytes(Some(most))),
+            max_volume_size: max.map(|max| bytes(Some(max))),
         };
         let name = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
         self.capacities.insert(name, info);
     }
-    pub fn see_attachment(&mut self, attachment: &VolumeAttachment) {
+    pub fn update_attachment(&mut self, attachment: &VolumeAttachment) {
         let spec = &attachment.spec;
         let Some(volume) = spec.source.persistent_volume_name.clone() else { return };
-        let info = Attachment { node: spec.node_name.clone(), attacher: spec.attacher.clone(), volume };
+        let info = AttachmentInfo { node: spec.node_name.clone(), attacher: spec.attacher.clone(), volume };
         self.attachments.insert(attachment.metadata.name.clone().unwrap_or_default(), info);
     }
 
-    /// What the API will say once these are written.
+    /// Records the writes as if the API had already applied them.
     pub fn assume(&mut self, writes: &[VolumeWrite]) {
         for write in writes {
             match write {
@@ -244,7 +246,7 @@ impl Storage {
             }
         }
     }
-    /// They came to nothing.
+    /// Reverts `assume` for writes that failed.
     pub fn forget(&mut self, writes: &[VolumeWrite]) {
         for write in writes {
             match write {
@@ -254,36 +256,36 @@ impl Storage {
         }
     }
 
-    pub fn lose(&mut self, of: Stored, namespace: &str, name: &str) {
+    pub fn remove(&mut self, kind: StorageKind, namespace: &str, name: &str) {
         let full = (namespace.to_owned(), name.to_owned());
-        match of {
-            Stored::Claims => drop(self.claims.remove(&full)),
-            Stored::Volumes => drop(self.volumes.remove(name)),
-            Stored::Classes => drop(self.classes.remove(name)),
-            Stored::CsiNodes => drop(self.csi_nodes.remove(name)),
-            Stored::Drivers => drop(self.drivers.remove(name)),
-            Stored::Capacities => drop(self.capacities.remove(&full)),
-            Stored::Attachments => drop(self.attachments.remove(name)),
+        match kind {
+            StorageKind::Claims => drop(self.claims.remove(&full)),
+            StorageKind::Volumes => drop(self.volumes.remove(name)),
+            StorageKind::Classes => drop(self.classes.remove(name)),
+            StorageKind::CsiNodes => drop(self.csi_nodes.remove(name)),
+            StorageKind::Drivers => drop(self.drivers.remove(name)),
+            StorageKind::Capacities => drop(self.capacities.remove(&full)),
+            StorageKind::Attachments => drop(self.attachments.remove(name)),
         }
     }
-    pub fn names(&self, of: Stored) -> Vec<Name> {
-        fn global<T>(map: &HashMap<String, T>) -> Vec<Name> {
+    pub fn names(&self, kind: StorageKind) -> Vec<NamespacedName> {
+        fn global<T>(map: &HashMap<String, T>) -> Vec<NamespacedName> {
             map.keys().map(|name| (String::new(), name.clone())).collect()
         }
-        match of {
-            Stored::Claims => self.claims.keys().cloned().collect(),
-            Stored::Capacities => self.capacities.keys().cloned().collect(),
-            Stored::Volumes => global(&self.volumes),
-            Stored::Classes => global(&self.classes),
-            Stored::CsiNodes => global(&self.csi_nodes),
-            Stored::Drivers => global(&self.drivers),
-            Stored::Attachments => global(&self.attachments),
+        match kind {
+            StorageKind::Claims => self.claims.keys().cloned().collect(),
+            StorageKind::Capacities => self.capacities.keys().cloned().collect(),
+            StorageKind::Volumes => global(&self.volumes),
+            StorageKind::Classes => global(&self.classes),
+            StorageKind::CsiNodes => global(&self.csi_nodes),
+            StorageKind::Drivers => global(&self.drivers),
+            StorageKind::Attachments => global(&self.attachments),
         }
     }
 
-    /// A pod got a node, or left it.
-    pub(crate) fn use_claims(&mut self, pod: &PodInfo, by: isize) {
-        for claim in &pod.needs.claims {
+    /// Updates claim usage when a pod is added to (`by` = 1) or removed from (`by` = -1) a node.
+    pub(crate) fn adjust_claim_usage(&mut self, pod: &PodInfo, by: isize) {
+        for claim in &pod.requirements.claims {
             let name = (pod.namespace.clone(), claim.name.clone());
             let uses = self.uses.entry(name.clone()).or_default();
             *uses = uses.saturating_add_signed(by);
@@ -293,8 +295,9 @@ impl Storage {
         }
     }
 
-    /// Driver and a name that is the volume's own, for a claim's volume, or the one it will get.
-    pub(crate) fn attachable(&self, name: &Name) -> Option<(&str, String)> {
+    /// Returns the CSI driver and a unique ID for the claim's volume, or for the volume that will be
+    /// provisioned for it.
+    pub(crate) fn attachable(&self, name: &NamespacedName) -> Option<(&str, String)> {
         let claim = self.claims.get(name)?;
         match self.volumes.get(&claim.volume) {
             Some(volume) => volume.csi.as_ref().map(|(driver, handle)| (driver.as_str(), handle.clone())),
@@ -307,7 +310,7 @@ impl Storage {
 }
 
 impl ClassInfo {
-    pub fn reaches(&self, node: &NodeFacts) -> bool {
+    pub fn allows_node(&self, node: &NodeProperties) -> bool {
         let holds = |(key, values): &(String, Vec<String>)| {
             node.labels.get(key).is_some_and(|value| values.contains(value))
         };

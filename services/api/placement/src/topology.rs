@@ -1,22 +1,22 @@
-//! Topology domains as small numbers: which value of a label key each node has.
+//! Maps each node's value of a topology label to a small integer.
 
 use std::collections::HashMap;
 
 use crate::model::Labels;
 
-/// By node slot, 0 for a node without the label.
-pub(crate) type Domain = u32;
+/// The number of a topology domain. 0 means that the node lacks the label.
+pub(crate) type DomainId = u32;
 
-/// Numbers by domain.
+/// A count for each domain.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Tally(Vec<i64>);
+pub(crate) struct DomainCounts(Vec<i64>);
 
-impl Tally {
-    pub fn at(&self, domain: Domain) -> i64 {
+impl DomainCounts {
+    pub fn at(&self, domain: DomainId) -> i64 {
         self.0.get(domain as usize).copied().unwrap_or(0)
     }
-    /// Nothing is counted where there is no domain.
-    pub fn add(&mut self, domain: Domain, amount: i64) {
+    /// Adds `amount` to the domain's count. Domain 0 (no label) is ignored.
+    pub fn add(&mut self, domain: DomainId, amount: i64) {
         if domain == 0 {
             return;
         }
@@ -26,8 +26,8 @@ impl Tally {
         }
         self.0[domain] += amount;
     }
-    /// Adds the other `times` over.
-    pub fn add_all(&mut self, other: &Tally, times: i64) {
+    /// Adds `other` multiplied by `times`.
+    pub fn add_all(&mut self, other: &DomainCounts, times: i64) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
         }
@@ -36,42 +36,43 @@ impl Tally {
     pub fn is_zero(&self) -> bool {
         self.0.iter().all(|amount| *amount == 0)
     }
-    /// Every domain that may have a number, beginning with 1.
-    pub fn domains(&self) -> impl Iterator<Item = Domain> {
-        1..self.0.len() as Domain
+    /// Returns every domain that may have a count, starting at 1.
+    pub fn domains(&self) -> impl Iterator<Item = DomainId> {
+        1..self.0.len() as DomainId
     }
 }
 
-/// The label keys that somebody asks about. Others cost nothing.
+/// The domain numbers of the topology keys that are in use. Other label keys cost nothing.
 #[derive(Debug, Default)]
-pub(crate) struct Topology {
-    keys: Vec<Key>,
+pub(crate) struct TopologyIndex {
+    keys: Vec<TopologyKey>,
     by_name: HashMap<String, usize>,
 }
 
 #[derive(Debug, Default)]
-struct Key {
+struct TopologyKey {
     name: String,
     users: usize,
-    /// With how many nodes are in each: a domain without nodes gives its number back.
-    domains: HashMap<String, (Domain, usize)>,
-    free: Vec<Domain>,
-    of_slot: Vec<Domain>,
+    /// The domain number and node count of each label value. The number is freed when its last node is
+    /// removed.
+    domains: HashMap<String, (DomainId, usize)>,
+    free: Vec<DomainId>,
+    of_slot: Vec<DomainId>,
 }
 
-impl Topology {
-    /// The number of a key, which counts as used until [`Topology::release`].
-    pub fn hold<'a>(&mut self, name: &str, nodes: impl Iterator<Item = (usize, &'a Labels)>) -> usize {
+impl TopologyIndex {
+    /// Returns the index of a topology key, and keeps the key indexed until [`TopologyIndex::release`].
+    pub fn acquire<'a>(&mut self, name: &str, nodes: impl Iterator<Item = (usize, &'a Labels)>) -> usize {
         if let Some(at) = self.by_name.get(name) {
             self.keys[*at].users += 1;
             return *at;
         }
         let at = self.keys.iter().position(|key| key.users == 0).unwrap_or(self.keys.len());
         if at == self.keys.len() {
-            self.keys.push(Key::default());
+            self.keys.push(TopologyKey::default());
         }
-        let mut key = Key { name: name.to_owned(), users: 1, ..Key::default() };
-        nodes.for_each(|(slot, labels)| key.enter(slot, labels));
+        let mut key = TopologyKey { name: name.to_owned(), users: 1, ..TopologyKey::default() };
+        nodes.for_each(|(slot, labels)| key.add_node(slot, labels));
         self.by_name.insert(name.to_owned(), at);
         self.keys[at] = key;
         at
@@ -81,26 +82,26 @@ impl Topology {
         key.users -= 1;
         if key.users == 0 {
             self.by_name.remove(&key.name);
-            *key = Key::default();
+            *key = TopologyKey::default();
         }
     }
-    pub fn enter(&mut self, slot: usize, labels: &Labels) {
-        self.keys.iter_mut().filter(|key| key.users > 0).for_each(|key| key.enter(slot, labels));
+    pub fn add_node(&mut self, slot: usize, labels: &Labels) {
+        self.keys.iter_mut().filter(|key| key.users > 0).for_each(|key| key.add_node(slot, labels));
     }
-    pub fn leave(&mut self, slot: usize, labels: &Labels) {
-        self.keys.iter_mut().filter(|key| key.users > 0).for_each(|key| key.leave(slot, labels));
+    pub fn remove_node(&mut self, slot: usize, labels: &Labels) {
+        self.keys.iter_mut().filter(|key| key.users > 0).for_each(|key| key.remove_node(slot, labels));
     }
-    /// By slot; slots beyond the end have none.
-    pub fn domains(&self, key: usize) -> &[Domain] {
+    /// Returns the domain of each slot. Slots beyond the end have no domain.
+    pub fn domains(&self, key: usize) -> &[DomainId] {
         &self.keys[key].of_slot
     }
-    pub fn domain(&self, key: usize, slot: usize) -> Domain {
+    pub fn domain(&self, key: usize, slot: usize) -> DomainId {
         self.keys[key].of_slot.get(slot).copied().unwrap_or(0)
     }
 }
 
-impl Key {
-    fn enter(&mut self, slot: usize, labels: &Labels) {
+impl TopologyKey {
+    fn add_node(&mut self, slot: usize, labels: &Labels) {
         let Some(value) = labels.get(&self.name) else { return };
         let domain = match self.domains.get_mut(value) {
             Some((domain, nodes)) => {
@@ -108,7 +109,7 @@ impl Key {
                 *domain
             }
             None => {
-                let next = self.domains.len() as Domain + 1;
+                let next = self.domains.len() as DomainId + 1;
                 let domain = self.free.pop().unwrap_or(next);
                 self.domains.insert(value.clone(), (domain, 1));
                 domain
@@ -119,7 +120,7 @@ impl Key {
         }
         self.of_slot[slot] = domain;
     }
-    fn leave(&mut self, slot: usize, labels: &Labels) {
+    fn remove_node(&mut self, slot: usize, labels: &Labels) {
         let Some(value) = labels.get(&self.name) else { return };
         if let Some(domain) = self.of_slot.get_mut(slot) {
             *domain = 0;
@@ -138,20 +139,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_given_back_and_never_shared() {
+    fn domain_numbers_are_reused_and_stay_unique() {
         let labels = |zone: &str| Labels::from([("zone".to_owned(), zone.to_owned())]);
-        let mut topology = Topology::default();
-        let zone = topology.hold("zone", std::iter::empty());
+        let mut topology = TopologyIndex::default();
+        let zone = topology.acquire("zone", std::iter::empty());
         for (slot, value) in ["a", "b", "a", "c"].into_iter().enumerate() {
-            topology.enter(slot, &labels(value));
+            topology.add_node(slot, &labels(value));
         }
         let numbers =
-            |topology: &Topology| (0..5).map(|slot| topology.domain(zone, slot)).collect::<Vec<_>>();
+            |topology: &TopologyIndex| (0..5).map(|slot| topology.domain(zone, slot)).collect::<Vec<_>>();
         assert_eq!(numbers(&topology), [1, 2, 1, 3, 0]);
-        topology.leave(1, &labels("b"));
-        topology.leave(0, &labels("a"));
-        topology.enter(0, &labels("d"));
-        topology.enter(1, &labels("e"));
+        topology.remove_node(1, &labels("b"));
+        topology.remove_node(0, &labels("a"));
+        topology.add_node(0, &labels("d"));
+        topology.add_node(1, &labels("e"));
         assert_eq!(numbers(&topology), [2, 4, 1, 3, 0]);
         topology.release(zone);
         assert_eq!(numbers(&topology), [0; 5]);

@@ -1,31 +1,31 @@
-//! How long to wait before the next try.
+//! Exponential backoff for retries.
 
 use std::time::Duration;
 
-/// Doubles from `first` to `most`; upstream's controllers use 5 ms and 1000 s.
+/// An exponential backoff policy. The delay starts at `initial` and doubles with each failure up to `max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    pub first: Duration,
-    pub most: Duration,
+    pub initial: Duration,
+    pub max: Duration,
 }
 
 impl Backoff {
-    /// What upstream's rate limiter gives a controller's keys.
+    /// The per-key backoff of upstream's default controller rate limiter.
     pub const CONTROLLER: Backoff =
-        Backoff { first: Duration::from_millis(5), most: Duration::from_secs(1000) };
-    /// What upstream's scheduler gives a pod that did not fit.
-    pub const SCHEDULER: Backoff = Backoff { first: Duration::from_secs(1), most: Duration::from_secs(10) };
+        Backoff { initial: Duration::from_millis(5), max: Duration::from_secs(1000) };
+    /// The backoff of upstream's scheduler for an unschedulable pod.
+    pub const SCHEDULER: Backoff = Backoff { initial: Duration::from_secs(1), max: Duration::from_secs(10) };
 
-    /// The wait after `failures` failures in a row; none after none.
+    /// Returns the delay after `failures` consecutive failures, or zero if there were none.
     pub fn after(&self, failures: u32) -> Duration {
         if failures == 0 {
             return Duration::ZERO;
         }
-        // 2^63 times anything is beyond `most`; the cap keeps the shift defined.
+        // The delay exceeds `max` long before a factor of 2^63. The cap prevents a shift overflow.
         let factor = 1u64 << (failures - 1).min(62);
-        let nanos = (self.first.as_nanos()).saturating_mul(u128::from(factor));
-        let most = self.most.as_nanos();
-        Duration::from_nanos(u64::try_from(nanos.min(most)).unwrap_or(u64::MAX))
+        let nanos = (self.initial.as_nanos()).saturating_mul(u128::from(factor));
+        let max = self.max.as_nanos();
+        Duration::from_nanos(u64::try_from(nanos.min(max)).unwrap_or(u64::MAX))
     }
 }
 
@@ -34,8 +34,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_a_limit() {
-        for (failures, wanted_ms) in [
+    fn delay_doubles_up_to_the_maximum() {
+        for (failures, expected_ms) in [
             (0, 0),
             (1, 5),
             (2, 10),
@@ -45,8 +45,8 @@ mod tests {
             (19, 1_000_000),
             (u32::MAX, 1_000_000),
         ] {
-            let got = Backoff::CONTROLLER.after(failures);
-            assert_eq!(got, Duration::from_millis(wanted_ms), "after {failures}");
+            let actual = Backoff::CONTROLLER.after(failures);
+            assert_eq!(actual, Duration::from_millis(expected_ms), "after {failures}");
         }
     }
 }

@@ -1,12 +1,11 @@
-//! Plans, queues, backoff and event counting as values.
+//! Building blocks for reconcilers: plans, work queues, backoff and Event correlation.
 //!
-//! A reconciler is told *that* it should look at a key, reads the world and answers with a
-//! [`Plan`]: what to write, and when to look again without being told. This crate has the words for that
-//! and the three pure machines every loop needs: the [`Queue`] of keys to look at, its [`Backoff`], and the
-//! [`Correlator`] that keeps Events from flooding anybody. Time comes in as a value everywhere.
-//! Start at `plan`.
+//! A reconciler receives a key, reads the observed state and returns a [`ReconcilePlan`]: the writes to make,
+//! and when to reconcile again without a new event. This crate defines those types and three pure state
+//! machines that every control loop needs: the [`WorkQueue`] of keys, its [`Backoff`], and the
+//! [`EventCorrelator`] that rate-limits Events. Time is always passed in as a value. Start reading at `plan`.
 //!
-//! Not here: caches, tasks, the API (`tenant-controllers`, `tenant-scheduler` do the acting).
+//! Not here: caches, tasks and API calls (`tenant-controllers` and `tenant-scheduler` execute the plans).
 
 mod backoff;
 mod events;
@@ -14,6 +13,8 @@ mod plan;
 mod queue;
 
 pub use backoff::Backoff;
-pub use events::{Correlator, EventText, Recorded, Regarding};
-pub use plan::{Action, Deletion, PatchKind, Plan, Reported, Spread, Subject};
-pub use queue::Queue;
+pub use events::{CorrelatedEvent, EventCorrelator, EventText, InvolvedObject};
+pub use plan::{
+    ActionWithEvents, DeleteRequest, PatchKind, ReconcileAction, ReconcilePlan, ReviewSubject, SlowStartBatch,
+};
+pub use queue::WorkQueue;

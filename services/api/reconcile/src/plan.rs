@@ -1,133 +1,149 @@
-//! What a reconciler decided.
+//! The result of one reconcile: a list of actions and an optional requeue delay.
 
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr};
 use serde_json::Value;
 
-use crate::events::{EventText, Regarding};
+use crate::events::{EventText, InvolvedObject};
 
-/// What to do about one key, and when to look again without being told.
+/// The actions to take for one key, and when to reconcile it again without a new event.
+///
+/// A plan is plain data. Reconcilers return it from a pure function, and an executor applies it through the
+/// API, so tests can compare plans without a server.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Plan {
-    /// Applied in order; the first that fails ends the round, and the next round is the retry.
-    pub actions: Vec<Action>,
-    pub again_after: Option<Duration>,
+pub struct ReconcilePlan {
+    /// Applied in order. The first failure ends this reconcile, and the next reconcile is the retry.
+    pub actions: Vec<ReconcileAction>,
+    pub requeue_after: Option<Duration>,
 }
 
-/// One write. Each is applied through the API under the reconciler's own identity.
+/// One step of a plan. It is executed through the API with the reconciler's own identity.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action {
-    /// An object that exists already is no failure: somebody was quicker, and the next look will see it.
+pub enum ReconcileAction {
+    /// Creates an object. `AlreadyExists` is not a failure: the next reconcile observes the existing object.
     Create {
-        of: Gvr,
+        gvr: Gvr,
         namespace: Option<String>,
         object: Document,
     },
-    /// `pods/binding` and the like.
-    CreateSub {
-        of: Gvr,
+    /// Creates a subresource, such as `pods/binding`.
+    CreateSubresource {
+        gvr: Gvr,
         namespace: Option<String>,
         name: String,
         subresource: &'static str,
         object: Document,
     },
-    /// Replaces; the document's resourceVersion makes it optimistic.
+    /// Replaces an object, with optimistic concurrency on the document's `resourceVersion`.
     Update {
-        of: Gvr,
+        gvr: Gvr,
         subresource: Option<&'static str>,
         object: Document,
     },
     Patch {
-        of: Gvr,
+        gvr: Gvr,
         subresource: Option<&'static str>,
         namespace: Option<String>,
         name: String,
         kind: PatchKind,
         patch: Value,
     },
-    Delete(Deletion),
-    /// Many independent creates or deletes: slowly first (1, 2, 4, …), so that a quota or a broken webhook
-    /// costs one refused request and not a thousand.
-    Spread(Spread),
-    /// Independent actions, at the same time and as slowly at first as a [`Spread`]. An object that is gone is no
-    /// failure, and a conflict fails the round only after all were tried.
-    Each(Vec<Action>),
-    /// An action with an Event about its outcome; see [`Action::reported`].
-    Reported(Box<Reported>),
-    /// Ends the round with a conflict unless the API has the object with this uid, and is not deleting it.
-    Require {
-        of: Gvr,
+    Delete(DeleteRequest),
+    /// Runs many independent creates or deletes in batches of 1, 2, 4, … (slow start), so that a quota or a
+    /// broken webhook costs one rejected request instead of a thousand.
+    SlowStart(SlowStartBatch),
+    /// Runs independent actions concurrently, with the same slow start as a [`SlowStartBatch`]. `NotFound` is
+    /// not a failure, and a conflict fails the reconcile only after all actions were tried.
+    Concurrent(Vec<ReconcileAction>),
+    /// Runs an action and records an Event about its outcome; see [`ReconcileAction::with_events`].
+    WithEvents(Box<ActionWithEvents>),
+    /// Ends the reconcile with a conflict unless the object with this UID exists in the API and is not being
+    /// deleted.
+    RequireLive {
+        gvr: Gvr,
         namespace: Option<String>,
         name: String,
         uid: String,
     },
-    /// Best effort: an Event that cannot be written fails nobody.
-    Event(Regarding, EventText),
-    /// Ask the API whether the object with this uid still exists, and tell the reconciler.
-    Verify {
-        of: Gvr,
+    /// Records an Event on a best-effort basis: a failed write does not fail the plan.
+    Event(InvolvedObject, EventText),
+    /// Checks in the API whether the object with this UID still exists, and reports the result to the
+    /// reconciler.
+    CheckExists {
+        gvr: Gvr,
         namespace: Option<String>,
         name: String,
         uid: String,
     },
-    /// Ask the API whether a user may do something, and tell the reconciler.
-    Review {
-        user: Subject,
-        of: Gvr,
+    /// Checks whether a user is authorized for a request, and reports the result to the reconciler.
+    ReviewAccess {
+        user: ReviewSubject,
+        gvr: Gvr,
         verb: &'static str,
         subresource: &'static str,
     },
-    /// Write every object of a resource as it is, which stores it in today's storage version.
+    /// Rewrites every object of a resource unchanged, which migrates it to the current storage version.
     Rewrite {
-        of: Gvr,
+        gvr: Gvr,
     },
-    /// GET `path` and tell the reconciler the answer, be it an error.
+    /// Sends a GET request for `path` and reports the response or error to the reconciler.
     Read {
         path: String,
     },
-    /// Ask what aggregated API servers have, and tell the reconciler.
+    /// Fetches the discovery data of aggregated API servers and reports it to the reconciler.
     Discover,
-    /// Delete everything of one resource in one namespace, and tell the reconciler how much is left.
+    /// Deletes all objects of one resource in one namespace, and reports to the reconciler how many remain.
     Purge {
-        of: Gvr,
+        gvr: Gvr,
         namespace: String,
     },
-    /// Ask what the objects of one resource use of a ResourceQuota, and tell the reconciler.
-    Count {
-        of: Gvr,
+    /// Computes the ResourceQuota usage of one resource and reports it to the reconciler.
+    CountQuotaUsage {
+        gvr: Gvr,
         quota: Document,
     },
-    /// Sign the certificate request of a CertificateSigningRequest; `object` is the request as last seen.
+    /// Signs a CertificateSigningRequest. `object` is its last observed state.
     Sign {
         object: Document,
         profile: &'static str,
     },
 }
 
-impl Action {
-    /// Says `done` if the action works, and `failed` followed by the API's message if it is refused.
-    pub fn reported(self, regarding: &Regarding, done: Option<EventText>, failed: EventText) -> Action {
-        Action::Reported(Box::new(Reported { action: self, regarding: regarding.clone(), done, failed }))
+impl ReconcileAction {
+    /// Wraps the action so that it records the Event `done` on success, and `failed` followed by the API's
+    /// message on failure.
+    pub fn with_events(
+        self,
+        regarding: &InvolvedObject,
+        done: Option<EventText>,
+        failed: EventText,
+    ) -> ReconcileAction {
+        ReconcileAction::WithEvents(Box::new(ActionWithEvents {
+            action: self,
+            regarding: regarding.clone(),
+            done,
+            failed,
+        }))
     }
 }
 
-/// See [`Action::reported`].
+/// An action and the Events for its outcome; see [`ReconcileAction::with_events`].
 #[derive(Debug, Clone, PartialEq)]
-pub struct Reported {
-    pub action: Action,
-    pub regarding: Regarding,
+pub struct ActionWithEvents {
+    pub action: ReconcileAction,
+    pub regarding: InvolvedObject,
     pub done: Option<EventText>,
     pub failed: EventText,
 }
 
-/// Somebody whom an [`Action::Review`] asks about.
+/// The user that a [`ReconcileAction::ReviewAccess`] checks.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Subject {
+pub struct ReviewSubject {
     pub name: String,
     pub uid: String,
     pub groups: Vec<String>,
-    /// As JSON: names to lists of strings.
+    /// A JSON object that maps names to lists of strings.
     pub extra: Value,
 }
 
@@ -138,59 +154,59 @@ pub enum PatchKind {
     Strategic,
 }
 
-/// A delete; gone already is no failure.
+/// A delete request. `NotFound` is not a failure.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Deletion {
-    pub of: Gvr,
+pub struct DeleteRequest {
+    pub gvr: Gvr,
     pub namespace: Option<String>,
     pub name: String,
-    /// Only this very object, not a namesake made since.
+    /// A precondition that protects a newer object with the same name from being deleted.
     pub uid: String,
     pub resource_version: Option<String>,
     pub grace_period_seconds: Option<i64>,
-    /// `Background`, `Foreground`, `Orphan`; `None` leaves it to the kind.
+    /// `Background`, `Foreground` or `Orphan`. `None` uses the kind's default.
     pub propagation: Option<&'static str>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Spread {
-    pub regarding: Option<Regarding>,
+pub struct SlowStartBatch {
+    pub regarding: Option<InvolvedObject>,
     pub creates: Vec<(Gvr, Option<String>, Document)>,
-    pub deletes: Vec<Deletion>,
-    /// The Event for each that worked, by reason and the words before the object's name, and for each that
-    /// failed.
+    pub deletes: Vec<DeleteRequest>,
+    /// The Events for each successful or failed request, as `(reason, message prefix)`. On success, the
+    /// object's name follows the prefix.
     pub created: (&'static str, &'static str),
     pub create_failed: (&'static str, &'static str),
     pub deleted: (&'static str, &'static str),
     pub delete_failed: (&'static str, &'static str),
 }
 
-impl Plan {
-    pub fn nothing() -> Plan {
-        Plan::default()
+impl ReconcilePlan {
+    pub fn empty() -> ReconcilePlan {
+        ReconcilePlan::default()
     }
-    pub fn of(actions: Vec<Action>) -> Plan {
-        Plan { actions, again_after: None }
+    pub fn from_actions(actions: Vec<ReconcileAction>) -> ReconcilePlan {
+        ReconcilePlan { actions, requeue_after: None }
     }
-    /// Nothing now, and another look after `wait`.
-    pub fn after(wait: Duration) -> Plan {
-        Plan { actions: Vec::new(), again_after: Some(wait) }
+    /// Returns a plan with no actions that requeues the key after `wait`.
+    pub fn after(wait: Duration) -> ReconcilePlan {
+        ReconcilePlan { actions: Vec::new(), requeue_after: Some(wait) }
     }
-    /// Adds an [`Action::Each`], unless it would be empty.
-    pub fn each(&mut self, actions: impl IntoIterator<Item = Action>) {
-        let actions: Vec<Action> = actions.into_iter().collect();
+    /// Adds a [`ReconcileAction::Concurrent`], unless `actions` is empty.
+    pub fn push_concurrent(&mut self, actions: impl IntoIterator<Item = ReconcileAction>) {
+        let actions: Vec<ReconcileAction> = actions.into_iter().collect();
         if !actions.is_empty() {
-            self.push(Action::Each(actions));
+            self.push(ReconcileAction::Concurrent(actions));
         }
     }
-    pub fn push(&mut self, action: Action) {
+    pub fn push(&mut self, action: ReconcileAction) {
         self.actions.push(action);
     }
-    /// Looks again after `wait` at the latest.
-    pub fn again(&mut self, wait: Duration) {
-        self.again_after = Some(self.again_after.map_or(wait, |known| known.min(wait)));
+    /// Requeues the key after at most `wait`. An earlier requeue time is kept.
+    pub fn requeue_within(&mut self, wait: Duration) {
+        self.requeue_after = Some(self.requeue_after.map_or(wait, |known| known.min(wait)));
     }
-    pub fn is_nothing(&self) -> bool {
+    pub fn has_no_actions(&self) -> bool {
         self.actions.is_empty()
     }
 }

@@ -1,9 +1,11 @@
-//! The keys a reconciler should look at.
+//! The work queue of keys to reconcile.
 //!
-//! The promises of upstream's work queue: a key waits once however often it is added, is never worked on
-//! twice at a time, and one that is added while it is worked on is looked at again afterwards. A delayed
-//! key keeps its earliest moment. Nothing here knows a clock or a task: moments are durations since any
-//! fixed start.
+//! It gives the guarantees of upstream's work queue. A key is queued at most once, however often it is added.
+//! It is never processed twice concurrently. If it is added while being processed, it is processed again
+//! afterward. A delayed key keeps its earliest due time. The queue has no clock and no tasks: times are
+//! durations since an arbitrary fixed start.
+//!
+//! Upstream: `client-go/util/workqueue`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
@@ -11,80 +13,84 @@ use std::time::Duration;
 
 use crate::Backoff;
 
+/// A deduplicating FIFO queue of keys, with delays and per-key backoff.
+///
+/// Call `pop` to get a key and `done` after processing it. Call `retry` if processing failed, or `forget` to
+/// reset the key's backoff.
 #[derive(Debug)]
-pub struct Queue<K> {
+pub struct WorkQueue<K> {
     ready: VecDeque<K>,
-    /// In `ready`, or to be put there once done.
+    /// Keys that are in `ready`, or that return to it when their processing is done.
     dirty: HashSet<K>,
-    working: HashSet<K>,
-    later: BTreeSet<(Duration, K)>,
-    later_of: BTreeMap<K, Duration>,
+    processing: HashSet<K>,
+    delayed: BTreeSet<(Duration, K)>,
+    due_times: BTreeMap<K, Duration>,
     failures: HashMap<K, u32>,
     backoff: Backoff,
 }
 
-impl<K: Clone + Ord + Hash> Queue<K> {
-    pub fn new(backoff: Backoff) -> Queue<K> {
-        Queue {
+impl<K: Clone + Ord + Hash> WorkQueue<K> {
+    pub fn new(backoff: Backoff) -> WorkQueue<K> {
+        WorkQueue {
             ready: VecDeque::new(),
             dirty: HashSet::new(),
-            working: HashSet::new(),
-            later: BTreeSet::new(),
-            later_of: BTreeMap::new(),
+            processing: HashSet::new(),
+            delayed: BTreeSet::new(),
+            due_times: BTreeMap::new(),
             failures: HashMap::new(),
             backoff,
         }
     }
 
-    /// Look at `key` as soon as possible.
+    /// Queues `key` for immediate processing.
     pub fn add(&mut self, key: K) {
         if !self.dirty.insert(key.clone()) {
             return;
         }
-        if !self.working.contains(&key) {
+        if !self.processing.contains(&key) {
             self.ready.push_back(key);
         }
     }
 
-    /// Look at `key` at `when` at the latest.
+    /// Queues `key` for processing no later than `when`.
     pub fn add_at(&mut self, key: K, when: Duration) {
-        if let Some(known) = self.later_of.get(&key).copied() {
+        if let Some(known) = self.due_times.get(&key).copied() {
             if known <= when {
                 return;
             }
-            self.later.remove(&(known, key.clone()));
+            self.delayed.remove(&(known, key.clone()));
         }
-        self.later_of.insert(key.clone(), when);
-        self.later.insert((when, key));
+        self.due_times.insert(key.clone(), when);
+        self.delayed.insert((when, key));
     }
 
-    /// The next key to work on; call [`Queue::done`] with it afterwards.
+    /// Returns the next key to process. Call [`WorkQueue::done`] with it afterward.
     pub fn pop(&mut self, now: Duration) -> Option<K> {
-        while let Some((when, _)) = self.later.first() {
+        while let Some((when, _)) = self.delayed.first() {
             if *when > now {
                 break;
             }
-            if let Some((_, key)) = self.later.pop_first() {
-                self.later_of.remove(&key);
+            if let Some((_, key)) = self.delayed.pop_first() {
+                self.due_times.remove(&key);
                 self.add(key);
             }
         }
         let key = self.ready.pop_front()?;
         self.dirty.remove(&key);
-        self.working.insert(key.clone());
+        self.processing.insert(key.clone());
         Some(key)
     }
 
-    /// `key` has been worked on.
+    /// Marks `key` as no longer being processed.
     pub fn done(&mut self, key: &K) {
-        self.working.remove(key);
+        self.processing.remove(key);
         if self.dirty.contains(key) {
             self.ready.push_back(key.clone());
         }
         self.shrink();
     }
 
-    /// Work on `key` failed: look again after its backoff. Returns the wait.
+    /// Records a failure and requeues `key` after its backoff. Returns the delay.
     pub fn retry(&mut self, key: &K, now: Duration) -> Duration {
         let failures = self.failures.entry(key.clone()).or_insert(0);
         *failures = failures.saturating_add(1);
@@ -93,7 +99,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         wait
     }
 
-    /// Work on `key` went well: its next failure is a first one.
+    /// Resets the backoff of `key` after a success.
     pub fn forget(&mut self, key: &K) {
         self.failures.remove(key);
     }
@@ -102,32 +108,32 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.failures.get(key).copied().unwrap_or(0)
     }
 
-    /// When the first delayed key becomes ready; `None` when none waits. Ready keys don't count.
+    /// Returns the due time of the earliest delayed key, or `None` if no key is delayed. Ignores ready keys.
     pub fn next_at(&self) -> Option<Duration> {
-        self.later.first().map(|(when, _)| *when)
+        self.delayed.first().map(|(when, _)| *when)
     }
 
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
-    pub fn working(&self) -> usize {
-        self.working.len()
+    pub fn processing_count(&self) -> usize {
+        self.processing.len()
     }
-    /// Ready and delayed keys.
+    /// Returns the number of ready and delayed keys.
     pub fn len(&self) -> usize {
-        self.ready.len() + self.later.len()
+        self.ready.len() + self.delayed.len()
     }
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// A burst must not leave its buffers behind in a tenant that is idle for the rest of the day.
+    /// Frees the buffers after a burst, so that an idle tenant does not keep the memory.
     fn shrink(&mut self) {
-        const WORTH_FREEING: usize = 64;
-        if self.ready.is_empty() && self.working.is_empty() && self.ready.capacity() > WORTH_FREEING {
+        const SHRINK_THRESHOLD: usize = 64;
+        if self.ready.is_empty() && self.processing.is_empty() && self.ready.capacity() > SHRINK_THRESHOLD {
             self.ready.shrink_to_fit();
             self.dirty.shrink_to_fit();
-            self.working.shrink_to_fit();
+            self.processing.shrink_to_fit();
             self.failures.shrink_to_fit();
         }
     }
@@ -142,8 +148,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_waits_once_and_is_worked_on_once() {
-        let mut queue = Queue::new(Backoff::CONTROLLER);
+    fn keys_are_deduplicated_and_not_processed_concurrently() {
+        let mut queue = WorkQueue::new(Backoff::CONTROLLER);
         queue.add("a");
         queue.add("b");
         queue.add("a");
@@ -160,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn a_delayed_key_keeps_its_earliest_moment() {
-        let mut queue = Queue::new(Backoff::CONTROLLER);
+    fn delayed_key_keeps_earliest_due_time() {
+        let mut queue = WorkQueue::new(Backoff::CONTROLLER);
         queue.add_at("a", ms(50));
         queue.add_at("a", ms(20));
         queue.add_at("a", ms(90));
@@ -174,7 +180,7 @@ mod tests {
 
     #[test]
     fn failures_back_off_until_forgotten() {
-        let mut queue = Queue::new(Backoff::CONTROLLER);
+        let mut queue = WorkQueue::new(Backoff::CONTROLLER);
         assert_eq!(queue.retry(&"a", ms(0)), ms(5));
         assert_eq!(queue.pop(ms(5)), Some("a"));
         assert_eq!(queue.retry(&"a", ms(5)), ms(10));

@@ -1,4 +1,5 @@
-//! Prints one OpenAPI document, to compare with another server's: `apis/apps/v1`, `v2`, `index`.
+//! Prints one OpenAPI document, for comparison with another server's. The argument is a path such as
+//! `apis/apps/v1`, `v2` or `index`.
 
 use std::io::Write;
 

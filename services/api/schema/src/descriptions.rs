@@ -1,30 +1,30 @@
-//! What kinds and fields are for: sentences that `kubectl explain` shows.
+//! Descriptions of kinds and fields, which `kubectl explain` shows.
 //!
-//! Upstream's words, taken from the doc comments of the k8s-openapi crate (Apache-2.0) by `tablegen`.
-//! They are a megabyte of text, so they stay compressed in the program and are unpacked only while a document
-//! is being made.
+//! The text is upstream's. `tablegen` extracts it from the doc comments of the k8s-openapi crate
+//! (Apache-2.0). It is about one megabyte, so it is embedded in compressed form and decompressed only while a
+//! document is generated.
 
 use std::collections::HashMap;
 use std::io::Read;
 
-const PACKED: &[u8] = include_bytes!("../data/descriptions.txt.gz");
+const COMPRESSED: &[u8] = include_bytes!("../data/descriptions.txt.gz");
 
-/// The bytes documents are made from besides the table, for hashing.
-pub(crate) fn packed() -> &'static [u8] {
-    PACKED
+/// Returns the compressed descriptions, which are part of the document hash.
+pub(crate) fn compressed() -> &'static [u8] {
+    COMPRESSED
 }
 
-pub(crate) struct Descriptions {
+pub(crate) struct FieldDescriptions {
     text: String,
-    /// Message name to the range of its lines.
+    /// Maps a message name to the byte range of its lines.
     by_message: HashMap<String, std::ops::Range<usize>>,
 }
 
-impl Descriptions {
-    /// Unpacks them. They are part of the program: text that cannot be read counts as absent.
-    pub fn load() -> Descriptions {
+impl FieldDescriptions {
+    /// Decompresses the embedded descriptions. If that fails, all descriptions are empty.
+    pub fn load() -> FieldDescriptions {
         let mut text = String::new();
-        if flate2::read::GzDecoder::new(PACKED).read_to_string(&mut text).is_err() {
+        if flate2::read::GzDecoder::new(COMPRESSED).read_to_string(&mut text).is_err() {
             text.clear();
         }
         let mut by_message: HashMap<String, std::ops::Range<usize>> = HashMap::new();
@@ -41,11 +41,11 @@ impl Descriptions {
         if !name.is_empty() {
             by_message.insert(name.to_owned(), start..at);
         }
-        Descriptions { text, by_message }
+        FieldDescriptions { text, by_message }
     }
 
-    /// Of the message itself, and of its fields by JSON name.
-    pub fn of(&self, message: &str) -> (String, HashMap<&str, String>) {
+    /// Returns the description of a message, and those of its fields by JSON name.
+    pub fn for_message(&self, message: &str) -> (String, HashMap<&str, String>) {
         let lines = self.by_message.get(message).map_or("", |range| &self.text[range.clone()]);
         let mut lines = lines.lines().filter_map(|line| line.trim_start_matches(' ').split_once('\t'));
         let own = lines.next().map(|(_, text)| unescape(text)).unwrap_or_default();
@@ -62,7 +62,8 @@ fn unescape(text: &str) -> String {
                 chars.next();
                 out.push('\n');
             }
-            // The comments are Markdown, where punctuation is escaped; what upstream publishes is not.
+            // The doc comments are Markdown with escaped punctuation. Upstream publishes the text without
+            // those escapes.
             '\\' if escapes_punctuation(chars.as_str()) => {
                 chars.next();
             }
@@ -83,25 +84,25 @@ mod tests {
 
     #[test]
     fn fields_are_described() {
-        let all = Descriptions::load();
-        for (message, field, wanted) in [
+        let all = FieldDescriptions::load();
+        for (message, field, expected) in [
             ("io.k8s.api.core.v1.PodSpec", "nodeName", "NodeName indicates in which node"),
             ("io.k8s.api.apps.v1.Deployment", "kind", "Kind is a string value"),
             ("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta", "labels", "Map of string keys"),
         ] {
-            let (own, fields) = all.of(message);
+            let (own, fields) = all.for_message(message);
             assert!(!own.is_empty(), "{message}");
-            assert!(fields[field].starts_with(wanted), "{message} {field}: {}", fields[field]);
+            assert!(fields[field].starts_with(expected), "{message} {field}: {}", fields[field]);
         }
-        assert!(all.of("nobody").1.is_empty());
+        assert!(all.for_message("nobody").1.is_empty());
     }
 
     #[test]
-    fn escapes_come_back() {
-        for (packed, wanted) in
+    fn unescapes_descriptions() {
+        for (escaped, expected) in
             [("a\\nb", "a\nb"), ("a\\\\nb", "a\\nb"), ("plain", "plain"), ("f:\\\\<name\\\\>", "f:<name>")]
         {
-            assert_eq!(unescape(packed), wanted);
+            assert_eq!(unescape(escaped), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Whole documents, and keeping them.
+//! Generates and caches complete OpenAPI documents.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{Read, Write};
@@ -10,72 +10,74 @@ use flate2::Crc;
 use serde_json::{Value, json};
 use sha2::Digest;
 
-use crate::descriptions::{self, Descriptions};
-use crate::foreign::{self, Foreign, Said};
+use crate::aggregated::{self, AggregatedSpec, DefinitionDigest};
+use crate::descriptions::{self, FieldDescriptions};
 use crate::gnostic;
-use crate::paths::{self, Path};
-use crate::schema::{Dialect, is_shown, schema, special};
+use crate::paths::{self, PathItem};
+use crate::schema::{OpenApiVersion, is_published, schema, special};
 
-/// Raised when documents made from the same table come out differently, since clients keep what they read
-/// under its hash.
-const EDITION: u32 = 3;
+/// Increment this when the generator's output changes for the same table, because clients cache documents by
+/// hash.
+const GENERATOR_VERSION: u32 = 3;
 
-/// One document as it is kept.
+/// One OpenAPI document, stored in gzip form. It is cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Document {
-    /// For URLs (`?hash=`) and entity tags: differs when the document does.
+pub struct OpenApiDocument {
+    /// Identifies the content. Used in URLs (`?hash=`) and entity tags.
     pub hash: Arc<str>,
     gzip: Bytes,
     len: usize,
 }
 
-/// A custom resource to show beside what is built in.
+/// A custom resource to publish in addition to the built-in resources.
 #[derive(Debug, Clone)]
-pub struct Custom<'a> {
+pub struct CustomResourceSchema<'a> {
     pub info: &'a ResourceInfo,
-    /// Schema of one object, as this dialect shows it: `apiVersion`, `kind` and `metadata` included.
+    /// The schema of one object in the document's OpenAPI version, including `apiVersion`, `kind` and
+    /// `metadata`.
     pub schema: &'a Value,
 }
 
-impl Document {
-    pub(crate) fn new(hash: Arc<str>, json: &[u8]) -> Document {
+impl OpenApiDocument {
+    pub(crate) fn new(hash: Arc<str>, json: &[u8]) -> OpenApiDocument {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-        // A Vec takes every byte; what cannot fail is not worth an error type.
+        // Writing to a `Vec` cannot fail, so no error is returned.
         let written = encoder.write_all(json).and_then(|()| encoder.finish());
         let gzip = written.map(Bytes::from).unwrap_or_default();
-        Document { hash, gzip, len: json.len() }
+        OpenApiDocument { hash, gzip, len: json.len() }
     }
-    /// Of pieces that were packed one by one.
-    fn joined(hash: Arc<str>, pieces: &[&Packed]) -> Document {
-        // Deflated, no name, no time, made wherever; and in the end the last block, which is empty.
+    /// Builds a document from separately compressed chunks.
+    fn from_chunks(hash: Arc<str>, chunks: &[&DeflateChunk]) -> OpenApiDocument {
+        // The gzip header: deflate, no file name, no timestamp, unknown OS. An empty final block follows the
+        // chunks.
         let mut gzip = vec![0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
         let (mut crc, mut len) = (Crc::new(), 0);
-        for piece in pieces {
-            gzip.extend_from_slice(&piece.deflated);
-            crc.combine(&piece.crc);
-            len += piece.len;
+        for chunk in chunks {
+            gzip.extend_from_slice(&chunk.deflated);
+            crc.combine(&chunk.crc);
+            len += chunk.len;
         }
         gzip.extend_from_slice(&[3, 0]);
         gzip.extend_from_slice(&crc.sum().to_le_bytes());
         gzip.extend_from_slice(&crc.amount().to_le_bytes());
-        Document { hash, gzip: gzip.into(), len }
+        OpenApiDocument { hash, gzip: gzip.into(), len }
     }
-    /// Named by what it says, for documents with parts that are not built in.
-    pub(crate) fn by_content(json: &[u8]) -> Document {
-        Document::new(digest(&[json]), json)
+    /// Creates a document whose hash is computed from its content. Used for documents that are not built in.
+    pub(crate) fn by_content(json: &[u8]) -> OpenApiDocument {
+        OpenApiDocument::new(digest(&[json]), json)
     }
-    /// `Content-Encoding: gzip`
+    /// Returns the body for a response with `Content-Encoding: gzip`.
     pub fn gzip(&self) -> &Bytes {
         &self.gzip
     }
-    /// The document itself, for the rare client that does not take gzip.
+    /// Returns the decompressed document, for the rare client that does not accept gzip.
     pub fn json(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.len);
         let read = flate2::read::GzDecoder::new(&self.gzip[..]).read_to_end(&mut out);
-        // Packed by `new` and never changed since.
+        // The data was compressed by this type and is immutable, so decompression cannot fail.
         read.map(|_| out).unwrap_or_default()
     }
-    /// Length of [`Document::json`].
+    /// Returns the uncompressed length in bytes.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -84,26 +86,26 @@ impl Document {
     }
 }
 
-/// A piece of a document, compressed on its own: it refers to nothing before it and ends with a whole byte, so that
-/// documents are made by putting such pieces one behind the other.
-struct Packed {
+/// A separately compressed part of a document. It has no back-references to earlier data and ends on a byte
+/// boundary, so chunks can be concatenated.
+struct DeflateChunk {
     deflated: Vec<u8>,
     crc: Crc,
     len: usize,
 }
 
-impl Packed {
-    fn new(text: &[u8]) -> Packed {
+impl DeflateChunk {
+    fn new(text: &[u8]) -> DeflateChunk {
         let mut crc = Crc::new();
         crc.update(text);
         if text.is_empty() {
-            return Packed { deflated: Vec::new(), crc, len: 0 };
+            return DeflateChunk { deflated: Vec::new(), crc, len: 0 };
         }
         let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::default());
-        // A Vec takes every byte. Without an end: more is to follow.
+        // Writing to a `Vec` cannot fail. Flush without finishing the stream, because more chunks follow.
         let written = encoder.write_all(text).and_then(|()| encoder.flush());
         let deflated = written.map(|()| std::mem::take(encoder.get_mut())).unwrap_or_default();
-        Packed { deflated, crc, len: text.len() }
+        DeflateChunk { deflated, crc, len: text.len() }
     }
 }
 
@@ -113,35 +115,44 @@ fn digest(parts: &[&[u8]]) -> Arc<str> {
     hex::encode_upper(hasher.finalize()).into()
 }
 
-/// The hash of a built-in document without making it: everything it is made from, and its name.
+/// Returns the hash of a built-in document without generating it. The hash covers the generator's inputs and
+/// the document's path.
 fn built_in_hash(path: &str) -> Arc<str> {
     static SOURCES: OnceLock<Arc<str>> = OnceLock::new();
     let sources = SOURCES.get_or_init(|| {
         let (resources, messages) = kinds().sources();
-        digest(&[resources.as_bytes(), messages.as_bytes(), descriptions::packed(), &EDITION.to_be_bytes()])
+        digest(&[
+            resources.as_bytes(),
+            messages.as_bytes(),
+            descriptions::compressed(),
+            &GENERATOR_VERSION.to_be_bytes(),
+        ])
     });
     digest(&[sources.as_bytes(), path.as_bytes()])
 }
 
-/// Documents made so far. A handful in practice: clients read those of the kinds they use.
-static MADE: Mutex<BTreeMap<String, Document>> = Mutex::new(BTreeMap::new());
+/// The documents generated so far. In practice there are few, because clients request only those for the
+/// kinds that they use.
+static DOCUMENT_CACHE: Mutex<BTreeMap<String, OpenApiDocument>> = Mutex::new(BTreeMap::new());
 
-fn made(path: &str, make: impl FnOnce() -> Document) -> Document {
-    let lock = || MADE.lock().unwrap_or_else(PoisonError::into_inner);
+fn get_or_generate(path: &str, make: impl FnOnce() -> OpenApiDocument) -> OpenApiDocument {
+    let lock = || DOCUMENT_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(document) = lock().get(path) {
         return document.clone();
     }
-    // Made outside the lock: two who ask at once both make it, and the same one.
+    // Generate outside the lock. Concurrent callers may each generate the document, and their results are
+    // identical.
     let document = make();
     lock().entry(path.to_owned()).or_insert(document).clone()
 }
 
-/// What the server says about itself.
-const SERVER: [&str; 3] = ["version", ".well-known/openid-configuration", "openid/v1/jwks"];
+/// The non-resource endpoints that describe the server itself.
+const SERVER_PATHS: [&str; 3] = ["version", ".well-known/openid-configuration", "openid/v1/jwks"];
 
-/// The paths of `/openapi/v3` that need no custom resource: `api/v1`, `apis/apps`, `apis/apps/v1`, `version`.
+/// Returns the built-in paths below `/openapi/v3`, such as `api/v1`, `apis/apps`, `apis/apps/v1` and
+/// `version`.
 fn v3_paths() -> Vec<String> {
-    let mut all: Vec<String> = ["api", "apis"].into_iter().chain(SERVER).map(str::to_owned).collect();
+    let mut all: Vec<String> = ["api", "apis"].into_iter().chain(SERVER_PATHS).map(str::to_owned).collect();
     for (group, versions) in kinds().groups() {
         match group {
             "" => all.extend(versions.iter().map(|version| format!("api/{version}"))),
@@ -154,8 +165,10 @@ fn v3_paths() -> Vec<String> {
     all
 }
 
-/// `/openapi/v3`: where each document is. `more` are paths and hashes of documents with custom resources;
-/// they take the place of built-in ones of the same path.
+/// Returns the JSON for `/openapi/v3`, which lists the URL of each document.
+///
+/// `more` holds the paths and hashes of the documents with custom resources. They replace built-in documents
+/// with the same path.
 pub fn v3_index(more: &[(String, Arc<str>)]) -> Vec<u8> {
     let mut hashes: BTreeMap<String, Arc<str>> =
         v3_paths().into_iter().map(|path| (path.clone(), built_in_hash(&path))).collect();
@@ -170,28 +183,32 @@ pub fn v3_index(more: &[(String, Arc<str>)]) -> Vec<u8> {
     json!({"paths": paths}).to_string().into_bytes()
 }
 
-/// One built-in document, by the path behind `/openapi/v3/`; `None` for one nobody has.
-pub fn v3(path: &str) -> Option<Document> {
+/// Returns the built-in v3 document for `path`, the part of the URL after `/openapi/v3/`. Returns `None` for
+/// an unknown path.
+pub fn v3(path: &str) -> Option<OpenApiDocument> {
     if !v3_paths().iter().any(|known| known == path) {
         return None;
     }
-    Some(made(path, || Document::new(built_in_hash(path), &v3_json(path, &[]))))
+    Some(get_or_generate(path, || OpenApiDocument::new(built_in_hash(path), &v3_json(path, &[]))))
 }
 
-/// The document of a group and version with custom resources, made anew: whoever has them keeps it.
-/// `path` is as for [`v3`], and of the form `apis/GROUP/VERSION`; `hash` names what it is made from, so that an
-/// index can show it before the document is made (see [`hash_of`]).
-pub fn v3_with(path: &str, custom: &[Custom<'_>], hash: Arc<str>) -> Document {
-    Document::new(hash, &v3_json(path, custom))
+/// Generates the v3 document of a group version with custom resources. The result is not cached, so the
+/// caller should cache it.
+///
+/// `path` has the form `apis/GROUP/VERSION`. `hash` identifies the inputs, so that the index can list the
+/// document before it is generated. See [`custom_hash`].
+pub fn v3_with(path: &str, custom: &[CustomResourceSchema<'_>], hash: Arc<str>) -> OpenApiDocument {
+    OpenApiDocument::new(hash, &v3_json(path, custom))
 }
 
-/// The hash of a document with custom resources, from whatever text tells their states apart.
-pub fn hash_of(custom: &[u8]) -> Arc<str> {
+/// Returns the hash for a document with custom resources. `custom` is any data that changes whenever those
+/// resources change.
+pub fn custom_hash(custom: &[u8]) -> Arc<str> {
     let built_in = built_in_hash("custom");
     digest(&[built_in.as_bytes(), custom])
 }
 
-fn v3_json(path: &str, custom: &[Custom<'_>]) -> Vec<u8> {
+fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>]) -> Vec<u8> {
     let parts: Vec<&str> = path.split('/').collect();
     let (group, version) = match parts[..] {
         ["api", version] => ("", version),
@@ -200,8 +217,8 @@ fn v3_json(path: &str, custom: &[Custom<'_>]) -> Vec<u8> {
     };
     let all: Vec<&ResourceInfo> =
         kinds().resources().iter().chain(custom.iter().map(|one| one.info)).collect();
-    let mut paths: Vec<Path> = match parts[..] {
-        _ if SERVER.contains(&path) => paths::of_server(path).into_iter().collect(),
+    let mut paths: Vec<PathItem> = match parts[..] {
+        _ if SERVER_PATHS.contains(&path) => paths::for_server_endpoint(path).into_iter().collect(),
         ["api"] => vec![paths::discovery(Some(""), "")],
         ["apis"] => vec![paths::discovery(None, "")],
         ["apis", group] => vec![paths::discovery(Some(group), "")],
@@ -209,7 +226,7 @@ fn v3_json(path: &str, custom: &[Custom<'_>]) -> Vec<u8> {
     };
     if !version.is_empty() {
         let here = all.iter().filter(|info| info.gvr.group == group && info.gvr.version == version);
-        paths.extend(here.flat_map(|info| paths::of_resource(info, true)));
+        paths.extend(here.flat_map(|info| paths::for_resource(info, true)));
     }
     paths.sort_by(|a, b| a.url.cmp(&b.url));
 
@@ -218,117 +235,127 @@ fn v3_json(path: &str, custom: &[Custom<'_>]) -> Vec<u8> {
         b"{\"openapi\":\"3.0.0\",\"info\":{\"title\":\"Kubernetes\",\"version\":\"v1.36.0\"},\"paths\":{",
     );
     for path in &paths {
-        member(&mut out, &path.url, &path.render(Dialect::V3));
+        member(&mut out, &path.url, &path.render(OpenApiVersion::V3));
     }
     out.extend_from_slice(b"},\"components\":{\"securitySchemes\":{\"BearerToken\":");
     write(&mut out, &bearer());
     out.extend_from_slice(b"},\"schemas\":{");
-    let wanted = paths.iter().flat_map(Path::schemas).collect();
+    let roots = paths.iter().flat_map(PathItem::schemas).collect();
     let group_version = format!("{group}/{version}");
     let put = |name: &str, schema: &Value| member(&mut out, name, schema);
-    each_schema(Dialect::V3, wanted, custom, Some(&group_version), put);
+    each_schema(OpenApiVersion::V3, roots, custom, Some(&group_version), put);
     out.extend_from_slice(b"}}}");
     out
 }
 
-/// `/openapi/v2`, built-in kinds only.
-pub fn v2() -> Document {
-    made("v2", || v2_of(Form::Json, &[], &[]))
+/// Returns `/openapi/v2` with only the built-in kinds.
+pub fn v2() -> OpenApiDocument {
+    get_or_generate("v2", || build_v2(V2Encoding::Json, &[], &[]))
 }
 
-/// [`v2`] as `application/com.github.proto-openapi.spec.v2.v1.0+protobuf`; [`Document::json`] gives those
-/// bytes then.
-pub fn v2_protobuf() -> Document {
-    made("v2.pb", || v2_of(Form::Protobuf, &[], &[]))
+/// Returns [`v2`] encoded as `application/com.github.proto-openapi.spec.v2.v1.0+protobuf`. For this document,
+/// [`OpenApiDocument::json`] returns the protobuf bytes.
+pub fn v2_protobuf() -> OpenApiDocument {
+    get_or_generate("v2.pb", || build_v2(V2Encoding::Protobuf, &[], &[]))
 }
 
-/// `/openapi/v2` with custom resources and what other servers have, made anew: whoever has them keeps it. What is
-/// built in, nearly all of it, is taken as it lies there.
-pub fn v2_with(custom: &[Custom<'_>], foreign: &[Arc<Foreign>]) -> Document {
-    v2_of(Form::Json, custom, foreign)
+/// Generates `/openapi/v2` with custom resources and aggregated APIs. The result is not cached, so the caller
+/// should cache it.
+///
+/// The built-in part, which is most of the document, is reused in its compressed form.
+pub fn v2_with(custom: &[CustomResourceSchema<'_>], foreign: &[Arc<AggregatedSpec>]) -> OpenApiDocument {
+    build_v2(V2Encoding::Json, custom, foreign)
 }
 
-/// [`v2_with`] as protobuf.
-pub fn v2_protobuf_with(custom: &[Custom<'_>], foreign: &[Arc<Foreign>]) -> Document {
-    v2_of(Form::Protobuf, custom, foreign)
+/// Like [`v2_with`], but encoded as protobuf.
+pub fn v2_protobuf_with(
+    custom: &[CustomResourceSchema<'_>],
+    foreign: &[Arc<AggregatedSpec>],
+) -> OpenApiDocument {
+    build_v2(V2Encoding::Protobuf, custom, foreign)
 }
 
-/// How a version 2 document is written.
+/// The encoding of a v2 document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum V2Encoding {
     Json,
     Protobuf,
 }
 
-/// Where a piece of a version 2 document goes.
-pub(crate) enum Part<'a> {
-    /// Everything that is none of the others.
+/// Identifies the position of a value in a v2 document.
+pub(crate) enum V2Part<'a> {
+    /// All top-level fields other than paths, definitions and parameters.
     Head,
     Path(&'a str),
     Definition(&'a str),
     Parameter(&'a str),
 }
 
-/// The three lists of a version 2 document: paths (behind the head), definitions, parameters. Another's may follow on
-/// each.
-struct Lists {
-    form: Form,
+/// The three encoded sections of a v2 document: paths (preceded by the head), definitions and parameters.
+/// Each can be followed by the same section of another instance.
+struct V2Sections {
+    encoding: V2Encoding,
     texts: [Vec<u8>; 3],
 }
 
-impl Lists {
-    /// To follow on others.
-    fn new(form: Form) -> Lists {
-        Lists { form, texts: Default::default() }
+impl V2Sections {
+    /// Creates empty sections, which can be appended to existing ones.
+    fn new(encoding: V2Encoding) -> V2Sections {
+        V2Sections { encoding, texts: Default::default() }
     }
 
-    fn put(&mut self, part: &Part<'_>, value: &Value) {
+    fn put(&mut self, part: &V2Part<'_>, value: &Value) {
         let (list, key) = match part {
-            Part::Head => (0, ""),
-            Part::Path(url) => (0, *url),
-            Part::Definition(name) => (1, *name),
-            Part::Parameter(name) => (2, *name),
+            V2Part::Head => (0, ""),
+            V2Part::Path(url) => (0, *url),
+            V2Part::Definition(name) => (1, *name),
+            V2Part::Parameter(name) => (2, *name),
         };
         let text = &mut self.texts[list];
-        match self.form {
-            Form::Protobuf => gnostic::append(text, part, value),
-            Form::Json => member(text, key, value),
+        match self.encoding {
+            V2Encoding::Protobuf => gnostic::append(text, part, value),
+            V2Encoding::Json => member(text, key, value),
         }
     }
 }
 
-fn v2_of(form: Form, custom: &[Custom<'_>], foreign: &[Arc<Foreign>]) -> Document {
-    static BUILT_IN: [OnceLock<[Packed; 3]>; 2] = [OnceLock::new(), OnceLock::new()];
-    let [paths, definitions, parameters] = BUILT_IN[form as usize]
-        .get_or_init(|| v2_built_in(form).texts.each_ref().map(|text| Packed::new(text)));
-    let own = v2_own(form, custom, foreign);
+fn build_v2(
+    encoding: V2Encoding,
+    custom: &[CustomResourceSchema<'_>],
+    foreign: &[Arc<AggregatedSpec>],
+) -> OpenApiDocument {
+    static BUILT_IN: [OnceLock<[DeflateChunk; 3]>; 2] = [OnceLock::new(), OnceLock::new()];
+    let [paths, definitions, parameters] = BUILT_IN[encoding as usize]
+        .get_or_init(|| v2_built_in(encoding).texts.each_ref().map(|text| DeflateChunk::new(text)));
+    let own = v2_cluster_specific(encoding, custom, foreign);
     let [own_paths, own_definitions, own_parameters] = &own.texts;
-    let built_in = built_in_hash(if form == Form::Json { "v2" } else { "v2.pb" });
+    let built_in = built_in_hash(if encoding == V2Encoding::Json { "v2" } else { "v2.pb" });
     let hash = match own.texts.iter().all(Vec::is_empty) {
         true => built_in,
         false => digest(&[built_in.as_bytes(), own_paths, own_definitions, own_parameters]),
     };
-    let [own_paths, own_definitions, own_parameters] = own.texts.each_ref().map(|text| Packed::new(text));
-    let end = Packed::new(if form == Form::Json { b"}}" } else { b"" });
-    Document::joined(
+    let [own_paths, own_definitions, own_parameters] =
+        own.texts.each_ref().map(|text| DeflateChunk::new(text));
+    let end = DeflateChunk::new(if encoding == V2Encoding::Json { b"}}" } else { b"" });
+    OpenApiDocument::from_chunks(
         hash,
         &[paths, &own_paths, definitions, &own_definitions, parameters, &own_parameters, &end],
     )
 }
 
-/// What all clusters have.
-fn v2_built_in(form: Form) -> Lists {
-    let mut lists = Lists::new(form);
+/// Generates the sections that all clusters share.
+fn v2_built_in(encoding: V2Encoding) -> V2Sections {
+    let mut sections = V2Sections::new(encoding);
     let head = json!({
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": "v1.36.0"},
         "security": [{"BearerToken": []}],
         "securityDefinitions": {"BearerToken": bearer()},
     });
-    match form {
-        Form::Protobuf => lists.put(&Part::Head, &head),
-        Form::Json => {
-            let [paths, definitions, parameters] = &mut lists.texts;
+    match encoding {
+        V2Encoding::Protobuf => sections.put(&V2Part::Head, &head),
+        V2Encoding::Json => {
+            let [paths, definitions, parameters] = &mut sections.texts;
             paths.push(b'{');
             head.as_object().into_iter().flatten().for_each(|(key, value)| member(paths, key, value));
             paths.extend_from_slice(b",\"paths\":{");
@@ -338,74 +365,78 @@ fn v2_built_in(form: Form) -> Lists {
     }
     let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
     let own_paths = v2_discovery(&built_in);
-    let of_resources = built_in.iter().flat_map(|info| paths::of_resource(info, false));
-    for path in own_paths.iter().chain(&of_resources.collect::<Vec<Path>>()) {
-        lists.put(&Part::Path(&path.url), &path.render(Dialect::V2));
+    let of_resources = built_in.iter().flat_map(|info| paths::for_resource(info, false));
+    for path in own_paths.iter().chain(&of_resources.collect::<Vec<PathItem>>()) {
+        sections.put(&V2Part::Path(&path.url), &path.render(OpenApiVersion::V2));
     }
-    v2_schemas(&own_paths, |name, schema| lists.put(&Part::Definition(name), schema));
+    v2_schemas(&own_paths, |name, schema| sections.put(&V2Part::Definition(name), schema));
     for name in shared_parameters() {
-        lists.put(&Part::Parameter(name), &paths::parameter(name, Dialect::V2));
+        sections.put(&V2Part::Parameter(name), &paths::parameter(name, OpenApiVersion::V2));
     }
-    lists
+    sections
 }
 
-/// What one cluster has beside it.
-fn v2_own(form: Form, custom: &[Custom<'_>], foreign: &[Arc<Foreign>]) -> Lists {
-    let mut lists = Lists::new(form);
+/// Generates the sections for one cluster's custom resources and aggregated APIs.
+fn v2_cluster_specific(
+    encoding: V2Encoding,
+    custom: &[CustomResourceSchema<'_>],
+    foreign: &[Arc<AggregatedSpec>],
+) -> V2Sections {
+    let mut sections = V2Sections::new(encoding);
     if custom.is_empty() && foreign.is_empty() {
-        return lists;
+        return sections;
     }
     let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
     let known: BTreeSet<String> = v2_discovery(&built_in).into_iter().map(|path| path.url).collect();
     let infos: Vec<&ResourceInfo> = custom.iter().map(|one| one.info).collect();
     let discovery = v2_discovery(&infos).into_iter().filter(|path| !known.contains(&path.url));
-    for path in discovery.chain(infos.iter().flat_map(|info| paths::of_resource(info, false))) {
-        lists.put(&Part::Path(&path.url), &path.render(Dialect::V2));
+    for path in discovery.chain(infos.iter().flat_map(|info| paths::for_resource(info, false))) {
+        sections.put(&V2Part::Path(&path.url), &path.render(OpenApiVersion::V2));
     }
-    let mut taken: HashMap<String, Said> = HashMap::new();
+    let mut taken: HashMap<String, DefinitionDigest> = HashMap::new();
     for one in custom {
         let name = paths::schema_name(&one.info.gvk);
-        let list = list_schema(one.info, &name, Dialect::V2);
+        let list = list_schema(one.info, &name, OpenApiVersion::V2);
         for (name, schema) in [(paths::list_name(one.info), &list), (name, one.schema)] {
-            lists.put(&Part::Definition(&name), schema);
+            sections.put(&V2Part::Definition(&name), schema);
             if !foreign.is_empty() {
-                taken.insert(name, foreign::said(schema));
+                taken.insert(name, aggregated::definition_digest(schema));
             }
         }
     }
     if foreign.is_empty() {
-        return lists;
+        return sections;
     }
     let joined =
-        foreign::join(foreign, &|name| taken.get(name).or_else(|| said_of_built_in().get(name)).copied());
-    joined.paths.iter().for_each(|(url, path)| lists.put(&Part::Path(url), path));
-    joined.definitions.iter().for_each(|(name, schema)| lists.put(&Part::Definition(name), schema));
+        aggregated::join(foreign, &|name| taken.get(name).or_else(|| built_in_digests().get(name)).copied());
+    joined.paths.iter().for_each(|(url, path)| sections.put(&V2Part::Path(url), path));
+    joined.definitions.iter().for_each(|(name, schema)| sections.put(&V2Part::Definition(name), schema));
     let shared = shared_parameters();
     let others = joined.parameters.iter().filter(|(name, _)| !shared.contains(name.as_str()));
-    others.for_each(|(name, parameter)| lists.put(&Part::Parameter(name), parameter));
-    lists
+    others.for_each(|(name, parameter)| sections.put(&V2Part::Parameter(name), parameter));
+    sections
 }
 
-/// What our own definitions say, for comparison with others'.
-fn said_of_built_in() -> &'static HashMap<String, Said> {
-    static SAID: OnceLock<HashMap<String, Said>> = OnceLock::new();
-    SAID.get_or_init(|| {
+/// Returns the digests of the built-in definitions, for comparison with those of aggregated API servers.
+fn built_in_digests() -> &'static HashMap<String, DefinitionDigest> {
+    static DIGESTS: OnceLock<HashMap<String, DefinitionDigest>> = OnceLock::new();
+    DIGESTS.get_or_init(|| {
         let mut all = HashMap::new();
         let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
         v2_schemas(&v2_discovery(&built_in), |name, schema| {
-            all.insert(name.to_owned(), foreign::said(schema));
+            all.insert(name.to_owned(), aggregated::definition_digest(schema));
         });
         all
     })
 }
 
-fn v2_schemas(own_paths: &[Path], put: impl FnMut(&str, &Value)) {
-    each_schema(Dialect::V2, v2_wanted(own_paths), &[], None, put);
+fn v2_schemas(own_paths: &[PathItem], put: impl FnMut(&str, &Value)) {
+    each_schema(OpenApiVersion::V2, v2_root_schemas(own_paths), &[], None, put);
 }
 
-/// The paths of what the server says about itself and about the groups of these resources.
-fn v2_discovery(resources: &[&ResourceInfo]) -> Vec<Path> {
-    let mut all: Vec<Path> = SERVER.into_iter().filter_map(paths::of_server).collect();
+/// Returns the server's own paths and the discovery paths for the groups of `resources`.
+fn v2_discovery(resources: &[&ResourceInfo]) -> Vec<PathItem> {
+    let mut all: Vec<PathItem> = SERVER_PATHS.into_iter().filter_map(paths::for_server_endpoint).collect();
     all.extend([paths::discovery(Some(""), ""), paths::discovery(None, "")]);
     for (group, versions) in discovery::groups(resources) {
         if !group.is_empty() {
@@ -421,19 +452,19 @@ fn shared_parameters() -> BTreeSet<&'static str> {
     [LIST, DELETE_COLLECTION, PATCH, LOG].concat().into_iter().collect()
 }
 
-/// The schemas of a version 2 document, but for what they refer to.
-fn v2_wanted(own_paths: &[Path]) -> BTreeSet<String> {
-    let mut wanted: BTreeSet<String> = kinds()
+/// Returns the schema names that a v2 document starts from. Referenced schemas are added later.
+fn v2_root_schemas(own_paths: &[PathItem]) -> BTreeSet<String> {
+    let mut roots: BTreeSet<String> = kinds()
         .messages()
         .iter()
-        .filter(|message| is_shown(message))
+        .filter(|message| is_published(message))
         .map(|one| one.name.to_owned())
         .collect();
     let fields = kinds().messages().iter().flat_map(|message| &message.fields);
-    wanted.extend(fields.filter_map(|field| special(field.kind)));
-    wanted.extend(own_paths.iter().flat_map(Path::schemas));
-    wanted.insert(format!("{META}.Patch"));
-    wanted
+    roots.extend(fields.filter_map(|field| special(field.kind)));
+    roots.extend(own_paths.iter().flat_map(PathItem::schemas));
+    roots.insert(format!("{META}.Patch"));
+    roots
 }
 
 fn bearer() -> Value {
@@ -445,44 +476,44 @@ fn bearer() -> Value {
     })
 }
 
-/// The wanted schemas and all they refer to.
+/// Calls `put` for each schema in `roots` and for every schema that they refer to.
 fn each_schema(
-    dialect: Dialect,
-    wanted: BTreeSet<String>,
-    custom: &[Custom<'_>],
+    openapi_version: OpenApiVersion,
+    roots: BTreeSet<String>,
+    custom: &[CustomResourceSchema<'_>],
     group: Option<&str>,
     mut put: impl FnMut(&str, &Value),
 ) {
-    let descriptions = Descriptions::load();
+    let descriptions = FieldDescriptions::load();
     let mut own: HashMap<String, Value> = HashMap::new();
     for one in custom {
         let name = paths::schema_name(&one.info.gvk);
-        own.insert(paths::list_name(one.info), list_schema(one.info, &name, dialect));
+        own.insert(paths::list_name(one.info), list_schema(one.info, &name, openapi_version));
         own.insert(name, one.schema.clone());
     }
-    // Writing in the order they are found keeps one schema in memory, not all.
+    // Writing each schema as it is found keeps only one in memory at a time.
     let mut done: BTreeSet<String> = BTreeSet::new();
-    let mut left: Vec<String> = wanted.into_iter().collect();
-    left.extend(own.keys().cloned());
-    while let Some(name) = left.pop() {
+    let mut pending: Vec<String> = roots.into_iter().collect();
+    pending.extend(own.keys().cloned());
+    while let Some(name) = pending.pop() {
         if !done.insert(name.clone()) {
             continue;
         }
         if let Some(schema) = own.get(&name) {
             let refers = [format!("{META}.ObjectMeta"), format!("{META}.ListMeta")];
-            left.extend(refers.into_iter().filter(|name| !done.contains(name)));
+            pending.extend(refers.into_iter().filter(|name| !done.contains(name)));
             put(&name, schema);
             continue;
         }
-        let (schema, needed) = schema(&name, dialect, &descriptions, group);
-        left.extend(needed.into_iter().filter(|name| !done.contains(name)));
+        let (schema, needed) = schema(&name, openapi_version, &descriptions, group);
+        pending.extend(needed.into_iter().filter(|name| !done.contains(name)));
         put(&name, &schema);
     }
 }
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
-fn list_schema(info: &ResourceInfo, item: &str, dialect: Dialect) -> Value {
+fn list_schema(info: &ResourceInfo, item: &str, openapi_version: OpenApiVersion) -> Value {
     json!({
         "description": format!("{} is a list of {}", info.list_kind(), info.gvk.kind),
         "type": "object",
@@ -490,15 +521,15 @@ fn list_schema(info: &ResourceInfo, item: &str, dialect: Dialect) -> Value {
         "properties": {
             "apiVersion": {"type": "string"},
             "kind": {"type": "string"},
-            "metadata": dialect.reference(&format!("{META}.ListMeta")),
-            "items": {"type": "array", "items": dialect.reference(item)},
+            "metadata": openapi_version.reference(&format!("{META}.ListMeta")),
+            "items": {"type": "array", "items": openapi_version.reference(item)},
         },
         "x-kubernetes-group-version-kind":
             [{"group": info.gvk.group, "version": info.gvk.version, "kind": info.list_kind()}],
     })
 }
 
-/// One more member of the object that `text` is in the middle of.
+/// Appends a member to the JSON object that is currently open in `text`.
 fn member(text: &mut Vec<u8>, key: &str, value: &Value) {
     if !text.ends_with(b"{") {
         text.push(b',');
@@ -509,7 +540,7 @@ fn member(text: &mut Vec<u8>, key: &str, value: &Value) {
 }
 
 fn write(text: &mut Vec<u8>, value: &Value) {
-    // Values have string keys and a Vec takes every byte.
+    // Serialization cannot fail: a `Value` has string keys, and writing to a `Vec` always succeeds.
     serde_json::to_writer(text, value).expect("a JSON value always serializes");
 }
 
@@ -518,13 +549,13 @@ mod tests {
     use super::*;
     use api_machinery::{Gvk, Gvr};
 
-    fn parsed(document: &Document) -> Value {
+    fn parsed(document: &OpenApiDocument) -> Value {
         let json = document.json();
         assert_eq!(json.len(), document.len());
         serde_json::from_slice(&json).expect("JSON")
     }
 
-    /// Every `$ref` leads somewhere.
+    /// Checks that every `$ref` resolves.
     fn check_references(value: &Value, root: &Value) {
         match value {
             Value::Object(map) => {
@@ -540,13 +571,13 @@ mod tests {
     }
 
     #[test]
-    fn kubectl_finds_what_it_looks_for() {
+    fn v3_has_fields_that_kubectl_needs() {
         let apps = parsed(&v3("apis/apps/v1").expect("apps"));
         check_references(&apps, &apps);
         let deployment = "/components/schemas/io.k8s.api.apps.v1.Deployment";
         let template = "/components/schemas/io.k8s.api.core.v1.PodSpec/properties/containers";
         let item = "/paths/~1apis~1apps~1v1~1namespaces~1{namespace}~1deployments~1{name}";
-        for (pointer, wanted) in [
+        for (pointer, expected) in [
             (
                 format!("{deployment}/x-kubernetes-group-version-kind"),
                 json!([{"group": "apps", "version": "v1", "kind": "Deployment"}]),
@@ -564,19 +595,19 @@ mod tests {
             ),
             (format!("{item}/put/operationId"), json!("replaceAppsV1NamespacedDeployment")),
         ] {
-            assert_eq!(apps.pointer(&pointer), Some(&wanted), "{pointer}");
+            assert_eq!(apps.pointer(&pointer), Some(&expected), "{pointer}");
         }
     }
 
     #[test]
-    fn every_document_is_whole() {
+    fn all_v3_documents_have_valid_references() {
         let index: Value = serde_json::from_slice(&v3_index(&[])).expect("JSON");
         let paths = index["paths"].as_object().expect("paths");
-        // As many as upstream has.
+        // Upstream has the same number of documents.
         assert_eq!(paths.len(), 47);
-        for (path, place) in paths {
+        for (path, entry) in paths {
             let document = v3(path).expect("the index lists only existing documents");
-            let url = place["serverRelativeURL"].as_str().expect("a URL");
+            let url = entry["serverRelativeURL"].as_str().expect("a URL");
             assert_eq!(url, format!("/openapi/v3/{path}?hash={}", document.hash));
             let parsed = parsed(&document);
             check_references(&parsed, &parsed);
@@ -585,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn version_two_is_whole_too() {
+    fn v2_document_has_valid_references() {
         let document = parsed(&v2());
         check_references(&document, &document);
         let parts = v2_protobuf();
@@ -595,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_resources_join_in() {
+    fn custom_resources_are_included() {
         let info = ResourceInfo {
             gvr: Gvr::new("example.com", "v1", "widgets"),
             gvk: Gvk::new("example.com", "v1", "Widget"),
@@ -608,13 +639,13 @@ mod tests {
             subresources: Vec::new(),
             collection: "example.com/widgets".into(),
             storage: Gvr::new("example.com", "v1", "widgets"),
-            hashed: None,
+            storage_hash_gvk: None,
             message: kinds().custom(),
         };
         let schema = json!({"type": "object", "properties": {"metadata":
             {"$ref": "#/components/schemas/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"}}});
-        let custom = [Custom { info: &info, schema: &schema }];
-        let document = v3_with("apis/example.com/v1", &custom, hash_of(b"one"));
+        let custom = [CustomResourceSchema { info: &info, schema: &schema }];
+        let document = v3_with("apis/example.com/v1", &custom, custom_hash(b"one"));
         let parsed = parsed(&document);
         check_references(&parsed, &parsed);
         assert_eq!(parsed["components"]["schemas"]["com.example.v1.Widget"], schema);
@@ -623,11 +654,11 @@ mod tests {
         assert!(String::from_utf8_lossy(&index).contains(&*document.hash));
         let old = schema.to_string().replace("#/components/schemas", "#/definitions");
         let old: Value = serde_json::from_str(&old).expect("JSON");
-        let both = v2_with(&[Custom { info: &info, schema: &old }], &[]).json();
+        let both = v2_with(&[CustomResourceSchema { info: &info, schema: &old }], &[]).json();
         let both: Value = serde_json::from_slice(&both).expect("JSON");
         check_references(&both, &both);
         assert!(both["definitions"]["com.example.v1.WidgetList"].is_object());
-        let with = |schema: &Value| v2_protobuf_with(&[Custom { info: &info, schema }], &[]);
+        let with = |schema: &Value| v2_protobuf_with(&[CustomResourceSchema { info: &info, schema }], &[]);
         let (first, second) = (with(&old), with(&json!({"type": "object"})));
         assert_eq!(first.json().len(), first.len());
         assert!(first.hash != second.hash && first.hash != v2_protobuf().hash);

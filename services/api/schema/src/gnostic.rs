@@ -1,20 +1,20 @@
-//! OpenAPI 2 as protobuf (`openapi.v2.Document`), for clients that read nothing else.
+//! Encodes OpenAPI v2 as protobuf (`openapi.v2.Document`), for clients that accept no other encoding.
 //!
-//! Written piece by piece from the JSON of each part, by hand: the format is frozen, and only what our
-//! documents contain has to be said. A part may be appended at any time, since protobuf joins the pieces of a
-//! message that come apart.
+//! The encoder is handwritten, because the format is frozen and only the fields that our documents use are
+//! needed. It encodes one part at a time from its JSON. Parts can be appended in any order, because protobuf
+//! merges repeated occurrences of a message.
 
 use serde_json::{Map, Value};
 
-use crate::document::Part;
+use crate::document::V2Part;
 
 /// Appends one part of a document.
-pub(crate) fn append(out: &mut Vec<u8>, part: &Part<'_>, value: &Value) {
+pub(crate) fn append(out: &mut Vec<u8>, part: &V2Part<'_>, value: &Value) {
     match part {
-        Part::Head => head(out, value),
-        Part::Path(url) => message(out, 8, |out| named(out, 2, url, |out| path_item(out, value))),
-        Part::Definition(name) => message(out, 9, |out| named(out, 1, name, |out| schema(out, value))),
-        Part::Parameter(name) => message(out, 10, |out| named(out, 1, name, |out| parameter(out, value))),
+        V2Part::Head => head(out, value),
+        V2Part::Path(url) => message(out, 8, |out| named(out, 2, url, |out| path_item(out, value))),
+        V2Part::Definition(name) => message(out, 9, |out| named(out, 1, name, |out| schema(out, value))),
+        V2Part::Parameter(name) => message(out, 10, |out| named(out, 1, name, |out| parameter(out, value))),
     }
 }
 
@@ -97,7 +97,7 @@ fn parameter(out: &mut Vec<u8>, value: &Value) {
             message(out, 5, |out| schema(out, &value["schema"]));
         });
     }
-    // Query parameters have one field more, so everything behind it is numbered differently.
+    // Query parameters have one extra field, which shifts the later field numbers by one.
     let (kind, shift) = if value["in"] == "path" { (4, 0) } else { (3, 1) };
     message(out, 2, |out| {
         message(out, kind, |out| {
@@ -149,7 +149,7 @@ fn schema(out: &mut Vec<u8>, value: &Value) {
     }
     match &value["additionalProperties"] {
         Value::Bool(allowed) => message(out, 21, |out| {
-            // A member of a choice: false must be said too.
+            // This field is part of a `oneof`, so `false` must be written too.
             varint(out, 2 << 3);
             varint(out, u64::from(*allowed));
         }),
@@ -183,7 +183,7 @@ fn schema(out: &mut Vec<u8>, value: &Value) {
     extensions(out, 31, value);
 }
 
-/// Everything that begins with `x-`. Their values travel as YAML.
+/// Encodes the vendor extensions (keys that start with `x-`). Their values are encoded as YAML.
 fn extensions(out: &mut Vec<u8>, number: u64, value: &Value) {
     for (name, extension) in members(value).filter(|(name, _)| name.starts_with("x-")) {
         message(out, number, |out| named_fields(out, name, |out| any(out, extension)));
@@ -194,7 +194,7 @@ fn any(out: &mut Vec<u8>, value: &Value) {
     bytes(out, 2, api_wire::yaml::from_json(value).as_bytes());
 }
 
-// ---- the wire ----
+// Wire format helpers.
 
 fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
@@ -243,7 +243,7 @@ fn message(out: &mut Vec<u8>, number: u64, fill: impl FnOnce(&mut Vec<u8>)) {
     bytes(out, number, &inner);
 }
 
-/// `NamedX { name = 1; value = 2 }` as field `number`.
+/// Encodes `NamedX { name = 1; value = 2 }` as field `number`.
 fn named(out: &mut Vec<u8>, number: u64, name: &str, fill: impl FnOnce(&mut Vec<u8>)) {
     message(out, number, |out| named_fields(out, name, fill));
 }
@@ -259,13 +259,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn numbers_are_those_of_the_format() {
+    fn field_numbers_match_gnostic() {
         let schema_of = |value: Value| {
             let mut out = Vec::new();
             schema(&mut out, &value);
             out
         };
-        for (value, wanted) in [
+        for (value, expected) in [
             (json!({"$ref": "#/a"}), &b"\x0a\x03#/a"[..]),
             (json!({"type": "string"}), &b"\xb2\x01\x08\x0a\x06string"[..]),
             (json!({"required": ["a", "b"]}), &b"\x9a\x01\x01a\x9a\x01\x01b"[..]),
@@ -273,7 +273,7 @@ mod tests {
             (json!({"maximum": 1}), &b"\x39\x00\x00\x00\x00\x00\x00\xf0\x3f"[..]),
             (json!({"x-y": "z"}), &b"\xfa\x01\x0b\x0a\x03x-y\x12\x04\x12\x02z\n"[..]),
         ] {
-            assert_eq!(schema_of(value.clone()), wanted, "{value}");
+            assert_eq!(schema_of(value.clone()), expected, "{value}");
         }
     }
 }

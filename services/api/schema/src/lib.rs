@@ -1,26 +1,29 @@
-//! OpenAPI documents, made from the table of kinds.
+//! OpenAPI documents, generated from the table of kinds.
 //!
-//! [`v3_index`] is `/openapi/v3`, [`v3`] one of the documents it names, [`v2`] `/openapi/v2`. Each document
-//! is made the first time somebody asks, kept gzipped (which is how clients want it) and shared by all
-//! clusters of the process; no document is ever held as a tree. A cluster with custom resources asks
-//! [`v3_with`] and [`v2_with`] for documents of its own and keeps those itself.
+//! [`v3_index`] returns `/openapi/v3`, [`v3`] returns one of the documents that it lists, and [`v2`] returns
+//! `/openapi/v2`. Each document is generated on first request, cached in gzip form (which clients prefer) and
+//! shared by all clusters in the process. No built-in document is ever held as a complete JSON tree. A
+//! cluster with custom resources gets its own documents from [`v3_with`] and [`v2_with`], and caches them
+//! itself.
 //!
-//! `schema` says what a body looks like, `paths` what can be done with it; both know the two dialects. `gnostic`
-//! is version 2 as protobuf, `foreign` takes in what other servers say of themselves, `converted` puts that into
-//! version 3.
+//! `schema` generates the schemas and `paths` generates the operations, for both OpenAPI versions. `gnostic`
+//! encodes v2 as protobuf. `aggregated` merges the documents of aggregated API servers, and `v3_conversion`
+//! converts them to v3.
 //!
-//! Not here: HTTP (content negotiation, `If-None-Match`), structural schemas and CEL of custom resources.
+//! Not here: HTTP (content negotiation, `If-None-Match`), and the structural schemas and CEL rules of custom
+//! resources.
 
-mod converted;
+mod aggregated;
 mod descriptions;
 mod document;
-mod foreign;
 mod gnostic;
 mod parameters;
 mod paths;
 mod schema;
+mod v3_conversion;
 
+pub use aggregated::AggregatedSpec;
 pub use document::{
-    Custom, Document, hash_of, v2, v2_protobuf, v2_protobuf_with, v2_with, v3, v3_index, v3_with,
+    CustomResourceSchema, OpenApiDocument, custom_hash, v2, v2_protobuf, v2_protobuf_with, v2_with, v3,
+    v3_index, v3_with,
 };
-pub use foreign::Foreign;

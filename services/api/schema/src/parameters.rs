@@ -1,6 +1,6 @@
-//! Query and path parameters, each with its type and a sentence.
+//! The type and description of each query and path parameter.
 
-/// `(type, in, description)`; `None` for a name no operation has.
+/// Returns `(type, in, description)` for a parameter, or `None` if no operation uses that name.
 pub(crate) fn describe(name: &str) -> Option<(&'static str, &'static str, &'static str)> {
     Some(match name {
         "name" => ("string", "path", "Name of the object."),
@@ -168,7 +168,7 @@ pub(crate) const LOG: &[&str] = &[
     "timestamps",
 ];
 
-/// Parameters of a connecting subresource.
+/// Returns the parameters of a connect subresource, such as `exec`.
 pub(crate) fn connect(subresource: &str) -> &'static [&'static str] {
     match subresource {
         "attach" => &["container", "stderr", "stdin", "stdout", "tty"],

@@ -1,57 +1,58 @@
-//! What can be done with resources, as OpenAPI paths.
+//! Generates the OpenAPI paths and operations of resources.
 
 use api_kinds::{ResourceInfo, Subresource, kinds};
 use api_machinery::Gvk;
 use serde_json::{Map, Value, json};
 
 use crate::parameters::{self, DELETE, DELETE_COLLECTION, LIST, LOG, PATCH, WRITE};
-use crate::schema::Dialect;
+use crate::schema::OpenApiVersion;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
-/// One URL.
-pub(crate) struct Path {
+/// One URL and its operations.
+pub(crate) struct PathItem {
     pub url: String,
     parameters: Vec<&'static str>,
-    operations: Vec<Operation>,
+    operations: Vec<PathOperation>,
 }
 
-struct Operation {
+struct PathOperation {
     method: &'static str,
-    /// `x-kubernetes-action`; empty for what is no resource.
+    /// `x-kubernetes-action`. Empty for non-resource paths.
     action: &'static str,
     id: String,
     description: String,
     tag: String,
     gvk: Option<Gvk>,
     parameters: &'static [&'static str],
-    body: Body,
-    answers: &'static [u16],
-    answer: Answer,
-    /// Whether it can be a watch.
+    body: RequestBody,
+    status_codes: &'static [u16],
+    response: ResponseBody,
+    /// True if the operation can be a watch.
     streams: bool,
-    /// Custom resources have no protobuf and no strategic merge patch.
+    /// True for custom resources, which support neither protobuf nor strategic merge patch.
     custom: bool,
 }
 
-enum Body {
+enum RequestBody {
     None,
     Options,
     Object(String),
     Patch,
 }
 
-enum Answer {
+enum ResponseBody {
     Schema(String),
-    /// Text of any type.
+    /// Text with any media type.
     Text,
-    /// A log.
+    /// A container log.
     PlainText,
-    /// Documents that exist in one media type only; the schema if there is one.
+    /// A document with exactly one media type, and its schema if it has one.
     Only(&'static str, Option<&'static str>),
 }
 
-/// Schema names of a kind: `io.k8s.api.apps.v1.Deployment`, for custom ones the group backwards.
+/// Returns the schema name of a kind, such as `io.k8s.api.apps.v1.Deployment`. For custom resources the name
+/// starts with the reversed group.
 pub(crate) fn schema_name(gvk: &Gvk) -> String {
     if let Some(message) = kinds().kind_message(gvk) {
         return message.name.to_owned();
@@ -79,7 +80,7 @@ fn capital(word: &str) -> String {
     chars.next().map_or_else(String::new, |first| first.to_ascii_uppercase().to_string() + chars.as_str())
 }
 
-/// `apps_v1`, `rbacAuthorization_v1`
+/// Returns the operation tag, such as `apps_v1` or `rbacAuthorization_v1`.
 pub(crate) fn tag(group: &str, version: &str) -> String {
     let joined = camel(group, "");
     let mut chars = joined.chars();
@@ -88,7 +89,7 @@ pub(crate) fn tag(group: &str, version: &str) -> String {
     if version.is_empty() { group } else { format!("{group}_{version}") }
 }
 
-struct Maker<'a> {
+struct OperationBuilder<'a> {
     info: &'a ResourceInfo,
     group_version: String,
     schema: String,
@@ -96,11 +97,11 @@ struct Maker<'a> {
     custom: bool,
 }
 
-/// All paths of one resource, with the old ones for watching if `watch_paths`.
-pub(crate) fn of_resource(info: &ResourceInfo, watch_paths: bool) -> Vec<Path> {
+/// Returns all paths of a resource. If `watch_paths` is true, includes the deprecated `/watch/` paths.
+pub(crate) fn for_resource(info: &ResourceInfo, watch_paths: bool) -> Vec<PathItem> {
     let root = if info.gvr.group.is_empty() { "/api" } else { "/apis" };
     let base = format!("{root}/{}", info.gvr.api_version());
-    let maker = Maker {
+    let builder = OperationBuilder {
         info,
         group_version: camel(&info.gvr.group, &info.gvr.version),
         schema: schema_name(&info.gvk),
@@ -117,24 +118,24 @@ pub(crate) fn of_resource(info: &ResourceInfo, watch_paths: bool) -> Vec<Path> {
     let named: Vec<&'static str> = [&["name"], namespace].concat();
 
     let mut paths = vec![
-        path(collection.clone(), namespace, maker.collection(scoped)),
-        path(item.clone(), &named, maker.item(scoped)),
+        path(collection.clone(), namespace, builder.collection(scoped)),
+        path(item.clone(), &named, builder.item(scoped)),
     ];
     if info.namespaced && info.allows("list") {
         let list =
-            maker.list_operation(format!("list{}{}ForAllNamespaces", maker.group_version, info.gvk.kind));
+            builder.list_operation(format!("list{}{}ForAllNamespaces", builder.group_version, info.gvk.kind));
         paths.push(path(format!("{base}/{}", info.gvr.resource), &[], vec![list]));
     }
     for sub in &info.subresources {
         let url = format!("{item}/{}", sub.name);
-        paths.push(path(url.clone(), &named, maker.subresource(sub, scoped, "")));
+        paths.push(path(url.clone(), &named, builder.subresource(sub, scoped, "")));
         if sub.name == "proxy" {
             let named = [named.clone(), vec!["path-segment"]].concat();
-            paths.push(path(format!("{url}/{{path}}"), &named, maker.subresource(sub, scoped, "WithPath")));
+            paths.push(path(format!("{url}/{{path}}"), &named, builder.subresource(sub, scoped, "WithPath")));
         }
     }
     if watch_paths && info.allows("watch") {
-        let watch = |id: &str, action| maker.watch_operation(id, action);
+        let watch = |id: &str, action| builder.watch_operation(id, action);
         let kind = &info.gvk.kind;
         let old = |rest: &str| format!("{base}/watch{rest}");
         let rest = collection[base.len()..].to_owned();
@@ -153,14 +154,15 @@ pub(crate) fn of_resource(info: &ResourceInfo, watch_paths: bool) -> Vec<Path> {
     paths
 }
 
-fn path(url: String, parameters: &[&'static str], operations: Vec<Operation>) -> Path {
+fn path(url: String, parameters: &[&'static str], operations: Vec<PathOperation>) -> PathItem {
     let mut parameters = parameters.to_vec();
     if !operations.iter().any(|operation| operation.action == "connect") {
         parameters.push("pretty");
     }
-    // Upstream lifts what all operations share; only a single operation ever shares more than the names.
+    // Upstream moves parameters that all operations share to the path. Beyond the path parameters, that
+    // happens only with a single operation or with connect operations.
     let lifted = operations.len() == 1 || operations.iter().all(|one| one.action == "connect");
-    let mut path = Path { url, parameters, operations };
+    let mut path = PathItem { url, parameters, operations };
     if lifted && let Some(first) = path.operations.first() {
         path.parameters.extend(first.parameters);
         path.operations.iter_mut().for_each(|operation| operation.parameters = &[]);
@@ -170,15 +172,15 @@ fn path(url: String, parameters: &[&'static str], operations: Vec<Operation>) ->
     path
 }
 
-impl Maker<'_> {
+impl OperationBuilder<'_> {
     fn operation(
         &self,
         method: &'static str,
         action: &'static str,
         id: String,
         description: String,
-    ) -> Operation {
-        Operation {
+    ) -> PathOperation {
+        PathOperation {
             method,
             action,
             id,
@@ -186,39 +188,39 @@ impl Maker<'_> {
             tag: tag(&self.info.gvr.group, &self.info.gvr.version),
             gvk: Some(self.info.gvk.clone()),
             parameters: &[],
-            body: Body::None,
-            answers: &[200],
-            answer: Answer::Schema(self.schema.clone()),
+            body: RequestBody::None,
+            status_codes: &[200],
+            response: ResponseBody::Schema(self.schema.clone()),
             streams: false,
             custom: self.custom,
         }
     }
 
-    fn list_operation(&self, id: String) -> Operation {
+    fn list_operation(&self, id: String) -> PathOperation {
         let description = format!("list or watch objects of kind {}", self.info.gvk.kind);
-        Operation {
+        PathOperation {
             parameters: LIST,
-            answer: Answer::Schema(self.list.clone()),
+            response: ResponseBody::Schema(self.list.clone()),
             streams: true,
             ..self.operation("get", "list", id, description)
         }
     }
 
-    fn watch_operation(&self, what: &str, action: &'static str) -> Operation {
+    fn watch_operation(&self, id_suffix: &str, action: &'static str) -> PathOperation {
         let kind = &self.info.gvk.kind;
-        let what_for =
+        let subject =
             if action == "watch" { format!("an object of kind {kind}") } else { format!("a list of {kind}") };
         let description =
-            format!("watch changes to {what_for}; deprecated, use the 'watch' parameter of a list");
-        Operation {
+            format!("watch changes to {subject}; deprecated, use the 'watch' parameter of a list");
+        PathOperation {
             parameters: LIST,
-            answer: Answer::Schema(format!("{META}.WatchEvent")),
+            response: ResponseBody::Schema(format!("{META}.WatchEvent")),
             streams: true,
-            ..self.operation("get", action, format!("watch{}{what}", self.group_version), description)
+            ..self.operation("get", action, format!("watch{}{id_suffix}", self.group_version), description)
         }
     }
 
-    fn collection(&self, scoped: &str) -> Vec<Operation> {
+    fn collection(&self, scoped: &str) -> Vec<PathOperation> {
         let (info, gv) = (self.info, &self.group_version);
         let kind = &info.gvk.kind;
         let mut operations = Vec::new();
@@ -235,10 +237,10 @@ impl Maker<'_> {
             operations.push(self.writing(create, &[200, 201, 202]));
         }
         if info.allows("deletecollection") {
-            operations.push(Operation {
+            operations.push(PathOperation {
                 parameters: DELETE_COLLECTION,
-                body: Body::Options,
-                answer: Answer::Schema(format!("{META}.Status")),
+                body: RequestBody::Options,
+                response: ResponseBody::Schema(format!("{META}.Status")),
                 ..self.operation(
                     "delete",
                     "deletecollection",
@@ -250,11 +252,16 @@ impl Maker<'_> {
         operations
     }
 
-    fn writing(&self, operation: Operation, answers: &'static [u16]) -> Operation {
-        Operation { parameters: WRITE, body: Body::Object(self.schema.clone()), answers, ..operation }
+    fn writing(&self, operation: PathOperation, status_codes: &'static [u16]) -> PathOperation {
+        PathOperation {
+            parameters: WRITE,
+            body: RequestBody::Object(self.schema.clone()),
+            status_codes,
+            ..operation
+        }
     }
 
-    fn item(&self, scoped: &str) -> Vec<Operation> {
+    fn item(&self, scoped: &str) -> Vec<PathOperation> {
         let (info, gv) = (self.info, &self.group_version);
         let kind = &info.gvk.kind;
         let id = |verb: &str| format!("{verb}{gv}{scoped}{kind}");
@@ -274,36 +281,36 @@ impl Maker<'_> {
                 id("patch"),
                 format!("partially update the specified {kind}"),
             );
-            operations.push(Operation {
+            operations.push(PathOperation {
                 parameters: PATCH,
-                body: Body::Patch,
-                answers: &[200, 201],
+                body: RequestBody::Patch,
+                status_codes: &[200, 201],
                 ..patch
             });
         }
         if info.allows("delete") {
-            let answer = match info.answers_with_deleted() {
+            let response = match info.returns_deleted_object() {
                 true => self.schema.clone(),
                 false => format!("{META}.Status"),
             };
-            operations.push(Operation {
+            operations.push(PathOperation {
                 parameters: DELETE,
-                body: Body::Options,
-                answers: &[200, 202],
-                answer: Answer::Schema(answer),
+                body: RequestBody::Options,
+                status_codes: &[200, 202],
+                response: ResponseBody::Schema(response),
                 ..self.operation("delete", "delete", id("delete"), format!("delete a {kind}"))
             });
         }
         operations
     }
 
-    fn subresource(&self, sub: &Subresource, scoped: &str, suffix: &str) -> Vec<Operation> {
+    fn subresource(&self, sub: &Subresource, scoped: &str, suffix: &str) -> Vec<PathOperation> {
         let (info, gv) = (self.info, &self.group_version);
         let (kind, name) = (&info.gvk.kind, &sub.name);
         let id = |verb: &str| format!("{verb}{gv}{scoped}{kind}{}{suffix}", capital(name));
-        let own = |operation: Operation| Operation {
+        let own = |operation: PathOperation| PathOperation {
             gvk: Some(sub.gvk.clone()),
-            answer: Answer::Schema(schema_name(&sub.gvk)),
+            response: ResponseBody::Schema(schema_name(&sub.gvk)),
             ..operation
         };
         if sub.gvk.kind.ends_with("Options") {
@@ -322,9 +329,9 @@ impl Maker<'_> {
             let connect = methods.iter().map(|(method, word)| {
                 let id = format!("connect{gv}{word}{scoped}{kind}{}{suffix}", capital(name));
                 let description = format!("connect {} requests to {name} of {kind}", method.to_uppercase());
-                Operation {
+                PathOperation {
                     parameters: parameters::connect(name),
-                    answer: Answer::Text,
+                    response: ResponseBody::Text,
                     ..own(self.operation(method, "connect", id, description))
                 }
             });
@@ -335,17 +342,17 @@ impl Maker<'_> {
             let read =
                 own(self.operation("get", "get", id("read"), format!("read {name} of the specified {kind}")));
             operations.push(match &**name {
-                "log" => Operation { parameters: LOG, answer: Answer::PlainText, ..read },
+                "log" => PathOperation { parameters: LOG, response: ResponseBody::PlainText, ..read },
                 _ => read,
             });
         }
-        let body = || Body::Object(schema_name(&sub.gvk));
+        let body = || RequestBody::Object(schema_name(&sub.gvk));
         if sub.allows("create") {
             let create = self.operation("post", "post", id("create"), format!("create {name} of a {kind}"));
-            operations.push(Operation {
+            operations.push(PathOperation {
                 parameters: WRITE,
                 body: body(),
-                answers: &[200, 201, 202],
+                status_codes: &[200, 201, 202],
                 ..own(create)
             });
         }
@@ -356,10 +363,10 @@ impl Maker<'_> {
                 id("replace"),
                 format!("replace {name} of the specified {kind}"),
             );
-            operations.push(Operation {
+            operations.push(PathOperation {
                 parameters: WRITE,
                 body: body(),
-                answers: &[200, 201],
+                status_codes: &[200, 201],
                 ..own(replace)
             });
         }
@@ -370,10 +377,10 @@ impl Maker<'_> {
                 id("patch"),
                 format!("partially update {name} of the specified {kind}"),
             );
-            operations.push(Operation {
+            operations.push(PathOperation {
                 parameters: PATCH,
-                body: Body::Patch,
-                answers: &[200, 201],
+                body: RequestBody::Patch,
+                status_codes: &[200, 201],
                 ..own(patch)
             });
         }
@@ -381,8 +388,14 @@ impl Maker<'_> {
     }
 }
 
-fn own(url: &str, id: &str, description: &str, tag: String, answer: Answer) -> Path {
-    let operation = Operation {
+fn non_resource_path(
+    url: &str,
+    id: &str,
+    description: &str,
+    tag: String,
+    response: ResponseBody,
+) -> PathItem {
+    let operation = PathOperation {
         method: "get",
         action: "",
         id: id.to_owned(),
@@ -390,17 +403,17 @@ fn own(url: &str, id: &str, description: &str, tag: String, answer: Answer) -> P
         tag,
         gvk: None,
         parameters: &[],
-        body: Body::None,
-        answers: &[200],
-        answer,
+        body: RequestBody::None,
+        status_codes: &[200],
+        response,
         streams: false,
         custom: false,
     };
-    Path { url: url.to_owned(), parameters: Vec::new(), operations: vec![operation] }
+    PathItem { url: url.to_owned(), parameters: Vec::new(), operations: vec![operation] }
 }
 
-/// Documents of the server itself, by their path in the index of OpenAPI 3.
-pub(crate) fn of_server(path: &str) -> Option<Path> {
+/// Returns the path item for one of the server's own endpoints, given its path in the OpenAPI v3 index.
+pub(crate) fn for_server_endpoint(path: &str) -> Option<PathItem> {
     const INFO: &str = "io.k8s.apimachinery.pkg.version.Info";
     let (id, description, tag, media_type, schema) = match path {
         "version" => {
@@ -423,12 +436,18 @@ pub(crate) fn of_server(path: &str) -> Option<Path> {
         ),
         _ => return None,
     };
-    Some(own(&format!("/{path}/"), id, description, tag.to_owned(), Answer::Only(media_type, schema)))
+    Some(non_resource_path(
+        &format!("/{path}/"),
+        id,
+        description,
+        tag.to_owned(),
+        ResponseBody::Only(media_type, schema),
+    ))
 }
 
-/// `/api/`, `/apis/`, `/apis/GROUP/` or `/apis/GROUP/VERSION/`: what can be discovered there.
-pub(crate) fn discovery(group: Option<&str>, version: &str) -> Path {
-    let (url, kind, what) = match (group, version) {
+/// Returns the discovery path `/api/`, `/apis/`, `/apis/GROUP/` or `/apis/GROUP/VERSION/`.
+pub(crate) fn discovery(group: Option<&str>, version: &str) -> PathItem {
+    let (url, kind, subject) = match (group, version) {
         (None, _) => ("/apis/".to_owned(), "APIGroupList", "available API versions"),
         (Some(""), "") => ("/api/".to_owned(), "APIVersions", "available API versions"),
         (Some(""), version) => (format!("/api/{version}/"), "APIResourceList", "available resources"),
@@ -440,45 +459,51 @@ pub(crate) fn discovery(group: Option<&str>, version: &str) -> Path {
     let (id, tag) = match (group, version) {
         (None, _) => ("getAPIVersions".to_owned(), "apis".to_owned()),
         (Some(group), "") => {
-            let what = if group.is_empty() { "APIVersions" } else { "APIGroup" };
-            (format!("get{}{what}", camel(group, "")), tag(group, ""))
+            let subject = if group.is_empty() { "APIVersions" } else { "APIGroup" };
+            (format!("get{}{subject}", camel(group, "")), tag(group, ""))
         }
         (Some(group), version) => (format!("get{}APIResources", camel(group, version)), tag(group, version)),
     };
-    own(&url, &id, &format!("get {what}"), tag, Answer::Schema(format!("{META}.{kind}")))
+    non_resource_path(
+        &url,
+        &id,
+        &format!("get {subject}"),
+        tag,
+        ResponseBody::Schema(format!("{META}.{kind}")),
+    )
 }
 
-impl Path {
-    /// Schemas the operations name.
+impl PathItem {
+    /// Returns the names of the schemas that the operations refer to.
     pub fn schemas(&self) -> Vec<String> {
         let mut names = Vec::new();
         for operation in &self.operations {
             match &operation.body {
-                Body::None => {}
-                Body::Options => names.push(format!("{META}.DeleteOptions")),
-                Body::Patch => names.push(format!("{META}.Patch")),
-                Body::Object(name) => names.push(name.clone()),
+                RequestBody::None => {}
+                RequestBody::Options => names.push(format!("{META}.DeleteOptions")),
+                RequestBody::Patch => names.push(format!("{META}.Patch")),
+                RequestBody::Object(name) => names.push(name.clone()),
             }
-            match &operation.answer {
-                Answer::Schema(name) => names.push(name.clone()),
-                Answer::Only(_, Some(name)) => names.push((*name).to_owned()),
-                Answer::Only(_, None) | Answer::Text | Answer::PlainText => {}
+            match &operation.response {
+                ResponseBody::Schema(name) => names.push(name.clone()),
+                ResponseBody::Only(_, Some(name)) => names.push((*name).to_owned()),
+                ResponseBody::Only(_, None) | ResponseBody::Text | ResponseBody::PlainText => {}
             }
         }
         names
     }
 
-    pub fn render(&self, dialect: Dialect) -> Value {
+    pub fn render(&self, openapi_version: OpenApiVersion) -> Value {
         let mut out = Map::new();
         if !self.parameters.is_empty() {
             let parameters: Vec<Value> =
-                self.parameters.iter().map(|name| parameter(name, dialect)).collect();
+                self.parameters.iter().map(|name| parameter(name, openapi_version)).collect();
             out.insert("parameters".to_owned(), parameters.into());
         }
         for operation in &self.operations {
-            let rendered = match dialect {
-                Dialect::V2 => operation.render_v2(),
-                Dialect::V3 => operation.render_v3(),
+            let rendered = match openapi_version {
+                OpenApiVersion::V2 => operation.render_v2(),
+                OpenApiVersion::V3 => operation.render_v3(),
             };
             out.insert(operation.method.to_owned(), rendered);
         }
@@ -486,18 +511,19 @@ impl Path {
     }
 }
 
-/// One parameter in full.
-pub(crate) fn parameter(name: &str, dialect: Dialect) -> Value {
-    let Some((typ, place, description)) = parameters::describe(name) else { return Value::Null };
-    // The path of a proxied request is told from its query parameter of the same name.
+/// Returns the full definition of a parameter.
+pub(crate) fn parameter(name: &str, openapi_version: OpenApiVersion) -> Value {
+    let Some((typ, location, description)) = parameters::describe(name) else { return Value::Null };
+    // `path-segment` is an internal name. It distinguishes the proxy's path parameter from its query
+    // parameter, which is also called `path`.
     let shown = if name == "path-segment" { "path" } else { name };
-    let mut out = json!({"name": shown, "in": place, "description": description});
-    if place == "path" {
+    let mut out = json!({"name": shown, "in": location, "description": description});
+    if location == "path" {
         out["required"] = true.into();
     }
-    match dialect {
-        Dialect::V3 => out["schema"] = json!({"type": typ, "uniqueItems": true}),
-        Dialect::V2 => {
+    match openapi_version {
+        OpenApiVersion::V3 => out["schema"] = json!({"type": typ, "uniqueItems": true}),
+        OpenApiVersion::V2 => {
             out["type"] = typ.into();
             out["uniqueItems"] = true.into();
         }
@@ -507,15 +533,15 @@ pub(crate) fn parameter(name: &str, dialect: Dialect) -> Value {
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
-impl Operation {
+impl PathOperation {
     fn media_types(&self) -> Vec<String> {
-        match self.answer {
-            Answer::Text => return vec!["*/*".to_owned()],
-            Answer::Only(media_type, _) => return vec![media_type.to_owned()],
-            Answer::Schema(_) | Answer::PlainText => {}
+        match self.response {
+            ResponseBody::Text => return vec!["*/*".to_owned()],
+            ResponseBody::Only(media_type, _) => return vec![media_type.to_owned()],
+            ResponseBody::Schema(_) | ResponseBody::PlainText => {}
         }
         let mut types = vec!["application/json".to_owned(), "application/yaml".to_owned()];
-        if matches!(self.answer, Answer::PlainText) {
+        if matches!(self.response, ResponseBody::PlainText) {
             types.push("text/plain".to_owned());
         }
         if !self.custom {
@@ -542,20 +568,22 @@ impl Operation {
         types
     }
 
-    fn body_schema(&self, dialect: Dialect) -> Option<Value> {
+    fn body_schema(&self, openapi_version: OpenApiVersion) -> Option<Value> {
         match &self.body {
-            Body::None => None,
-            Body::Options => Some(dialect.reference(&format!("{META}.DeleteOptions"))),
-            Body::Patch => Some(dialect.reference(&format!("{META}.Patch"))),
-            Body::Object(name) => Some(dialect.reference(name)),
+            RequestBody::None => None,
+            RequestBody::Options => Some(openapi_version.reference(&format!("{META}.DeleteOptions"))),
+            RequestBody::Patch => Some(openapi_version.reference(&format!("{META}.Patch"))),
+            RequestBody::Object(name) => Some(openapi_version.reference(name)),
         }
     }
 
-    fn answer_schema(&self, dialect: Dialect) -> Value {
-        match &self.answer {
-            Answer::Schema(name) => dialect.reference(name),
-            Answer::Only(_, Some(name)) => dialect.reference(name),
-            Answer::Text | Answer::PlainText | Answer::Only(_, None) => json!({"type": "string"}),
+    fn response_schema(&self, openapi_version: OpenApiVersion) -> Value {
+        match &self.response {
+            ResponseBody::Schema(name) => openapi_version.reference(name),
+            ResponseBody::Only(_, Some(name)) => openapi_version.reference(name),
+            ResponseBody::Text | ResponseBody::PlainText | ResponseBody::Only(_, None) => {
+                json!({"type": "string"})
+            }
         }
     }
 
@@ -571,7 +599,7 @@ impl Operation {
         out
     }
 
-    fn words(code: u16) -> &'static str {
+    fn status_text(code: u16) -> &'static str {
         match code {
             201 => "Created",
             202 => "Accepted",
@@ -582,26 +610,27 @@ impl Operation {
     fn render_v3(&self) -> Value {
         let mut out = self.common();
         if !self.parameters.is_empty() {
-            out["parameters"] = self.parameters.iter().map(|name| parameter(name, Dialect::V3)).collect();
+            out["parameters"] =
+                self.parameters.iter().map(|name| parameter(name, OpenApiVersion::V3)).collect();
         }
         let content = |types: &[String], schema: &Value| -> Value {
             types.iter().map(|typ| (typ.clone(), json!({"schema": schema}))).collect::<Map<_, _>>().into()
         };
-        if let Some(schema) = self.body_schema(Dialect::V3) {
+        if let Some(schema) = self.body_schema(OpenApiVersion::V3) {
             let types: Vec<String> = match self.body {
-                Body::Patch => self.patch_types().iter().map(|typ| (*typ).to_owned()).collect(),
+                RequestBody::Patch => self.patch_types().iter().map(|typ| (*typ).to_owned()).collect(),
                 _ => vec!["*/*".to_owned()],
             };
             out["requestBody"] = json!({"content": content(&types, &schema)});
-            if !matches!(self.body, Body::Options) {
+            if !matches!(self.body, RequestBody::Options) {
                 out["requestBody"]["required"] = true.into();
             }
         }
         let types = self.media_types();
-        let schema = self.answer_schema(Dialect::V3);
-        for &code in self.answers {
+        let schema = self.response_schema(OpenApiVersion::V3);
+        for &code in self.status_codes {
             out["responses"][code.to_string()] =
-                json!({"description": Operation::words(code), "content": content(&types, &schema)});
+                json!({"description": PathOperation::status_text(code), "content": content(&types, &schema)});
         }
         out["responses"]["401"] = json!({"description": "Unauthorized"});
         out
@@ -609,16 +638,17 @@ impl Operation {
 
     fn render_v2(&self) -> Value {
         let mut out = self.common();
-        // Written out once, at the end of the document; but those that upstream writes out each time, as kubectl
-        // before 1.27 looks for `dryRun` in a patch's own parameters and follows no reference.
+        // Most parameters are defined once at the end of the document. `dryRun` and `fieldValidation` are
+        // inlined, as in upstream, because kubectl before 1.27 looks for `dryRun` in the patch operation's
+        // own parameters and does not follow references.
         let shared = |name: &&str| match *name {
-            "dryRun" | "fieldValidation" => parameter(name, Dialect::V2),
+            "dryRun" | "fieldValidation" => parameter(name, OpenApiVersion::V2),
             name => json!({"$ref": format!("#/parameters/{name}")}),
         };
         let mut all: Vec<Value> = Vec::new();
-        if let Some(schema) = self.body_schema(Dialect::V2) {
+        if let Some(schema) = self.body_schema(OpenApiVersion::V2) {
             let mut body = json!({"in": "body", "name": "body", "schema": schema});
-            if !matches!(self.body, Body::Options) {
+            if !matches!(self.body, RequestBody::Options) {
                 body["required"] = true.into();
             }
             all.push(body);
@@ -627,18 +657,20 @@ impl Operation {
         if !all.is_empty() {
             out["parameters"] = all.into();
         }
-        out["consumes"] = match (&self.body, &self.answer) {
-            (Body::Patch, _) => json!(self.patch_types()),
-            // Discovery says here what it produces, as it always has.
-            (Body::None, Answer::Schema(_)) if self.action.is_empty() => json!(self.media_types()),
+        out["consumes"] = match (&self.body, &self.response) {
+            (RequestBody::Patch, _) => json!(self.patch_types()),
+            // For historical reasons, discovery operations list their response types under `consumes`.
+            (RequestBody::None, ResponseBody::Schema(_)) if self.action.is_empty() => {
+                json!(self.media_types())
+            }
             _ => json!(["*/*"]),
         };
         out["produces"] = json!(self.media_types());
         out["schemes"] = json!(["https"]);
-        let schema = self.answer_schema(Dialect::V2);
-        for &code in self.answers {
+        let schema = self.response_schema(OpenApiVersion::V2);
+        for &code in self.status_codes {
             out["responses"][code.to_string()] =
-                json!({"description": Operation::words(code), "schema": schema});
+                json!({"description": PathOperation::status_text(code), "schema": schema});
         }
         out["responses"]["401"] = json!({"description": "Unauthorized"});
         out

@@ -1,34 +1,35 @@
-//! Bodies as JSON schemas.
+//! Generates the JSON schemas of request and response bodies.
 
 use std::collections::BTreeSet;
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, ListType, Message, kinds};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, ListType, MessageInfo, kinds};
 use serde_json::{Map, Value, json};
 
-use crate::descriptions::Descriptions;
+use crate::descriptions::FieldDescriptions;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 const APIEXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
 
-/// OpenAPI 2 has another place for schemas, no `default` (clients of that age never saw one) and lets a
-/// reference have siblings.
+/// The OpenAPI version to generate. v2 stores schemas in a different section, omits `default` (its clients
+/// never received one) and allows `$ref` to have sibling keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum OpenApiVersion {
     V2,
     V3,
 }
 
-impl Dialect {
+impl OpenApiVersion {
     pub fn reference(self, name: &str) -> Value {
         json!({"$ref": match self {
-            Dialect::V2 => format!("#/definitions/{name}"),
-            Dialect::V3 => format!("#/components/schemas/{name}"),
+            OpenApiVersion::V2 => format!("#/definitions/{name}"),
+            OpenApiVersion::V3 => format!("#/components/schemas/{name}"),
         }})
     }
 }
 
-/// `PartialObjectMetadata`, the shells of inline structs and what discovery says are no schemas of their own.
-pub(crate) fn is_shown(message: &Message) -> bool {
+/// Returns true if a message gets its own schema. `PartialObjectMetadata`, wrappers of inline structs and
+/// aggregated discovery types do not.
+pub(crate) fn is_published(message: &MessageInfo) -> bool {
     !message.name.starts_with("dev.roadstead.")
         && !message.short_name().starts_with(|c: char| c.is_ascii_lowercase())
         && !message.short_name().starts_with("PartialObjectMetadata")
@@ -36,12 +37,13 @@ pub(crate) fn is_shown(message: &Message) -> bool {
         && !is_unstable(message.name)
 }
 
-/// Of a version that is not served. Messages of such are there since bodies may name them.
+/// Returns true for a message of an alpha or beta version. Those are not served, but are in the table because
+/// request bodies may name them.
 fn is_unstable(name: &str) -> bool {
     name.split('.').any(|part| part.starts_with('v') && (part.contains("alpha") || part.contains("beta")))
 }
 
-/// Values with a schema of their own that are no messages.
+/// Returns the schema name for a type that has its own schema but is not a message.
 pub(crate) fn special(kind: FieldKind) -> Option<String> {
     let (package, name) = match kind {
         FieldKind::Quantity => ("io.k8s.apimachinery.pkg.api.resource", "Quantity"),
@@ -59,30 +61,30 @@ pub(crate) fn special(kind: FieldKind) -> Option<String> {
     Some(format!("{package}.{name}"))
 }
 
-fn special_schema(name: &str, dialect: Dialect) -> Value {
-    match (name.rsplit('.').next().unwrap_or_default(), dialect) {
-        ("Quantity", Dialect::V3) => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
-        ("Quantity", Dialect::V2) => json!({"type": "string"}),
-        ("IntOrString", Dialect::V3) => {
+fn special_schema(name: &str, openapi_version: OpenApiVersion) -> Value {
+    match (name.rsplit('.').next().unwrap_or_default(), openapi_version) {
+        ("Quantity", OpenApiVersion::V3) => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
+        ("Quantity", OpenApiVersion::V2) => json!({"type": "string"}),
+        ("IntOrString", OpenApiVersion::V3) => {
             json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]})
         }
-        ("IntOrString", Dialect::V2) => json!({"format": "int-or-string", "type": "string"}),
+        ("IntOrString", OpenApiVersion::V2) => json!({"format": "int-or-string", "type": "string"}),
         ("Time" | "MicroTime", _) => json!({"format": "date-time", "type": "string"}),
         ("RawExtension" | "FieldsV1" | "Patch", _) => json!({"type": "object"}),
         _ => json!({}),
     }
 }
 
-/// The schema of that name and the names of those it refers to.
+/// Returns the schema with this name, and the names of the schemas that it refers to.
 pub(crate) fn schema(
     name: &str,
-    dialect: Dialect,
-    descriptions: &Descriptions,
+    openapi_version: OpenApiVersion,
+    descriptions: &FieldDescriptions,
     group: Option<&str>,
 ) -> (Value, BTreeSet<String>) {
-    let (mut own, mut fields) = descriptions.of(name);
+    let (mut own, mut fields) = descriptions.for_message(name);
     if let Some(item) = name.rsplit('.').next().and_then(|name| name.strip_suffix("List")) {
-        // Nobody describes lists one by one.
+        // Most list types have no description, so generate one.
         if own.is_empty() {
             own = format!("{item}List is a list of {item}.");
         }
@@ -91,13 +93,16 @@ pub(crate) fn schema(
     }
     let mut needed = BTreeSet::new();
     let mut out = match kinds().message_named(name) {
-        None => special_schema(name, dialect),
+        None => special_schema(name, openapi_version),
         Some(message) => {
             let mut properties = Map::new();
             let mut required = Vec::new();
             for field in message.json_fields() {
                 let description = fields.get(field.json).map_or("", String::as_str);
-                properties.insert(field.json.to_owned(), property(field, dialect, description, &mut needed));
+                properties.insert(
+                    field.json.to_owned(),
+                    property(field, openapi_version, description, &mut needed),
+                );
                 if field.required {
                     required.push(field.json);
                 }
@@ -128,9 +133,9 @@ pub(crate) fn schema(
     (out, needed)
 }
 
-/// Bodies that exist in every group (`DeleteOptions`, `WatchEvent`) name the core one and that of the
-/// document.
-fn group_version_kinds(message: &Message, group: Option<&str>) -> Vec<Value> {
+/// Types that exist in every group, such as `DeleteOptions` and `WatchEvent`, list only the core group and
+/// the document's own group.
+fn group_version_kinds(message: &MessageInfo, group: Option<&str>) -> Vec<Value> {
     let everywhere = message.kinds.len() > 10;
     let shown = message.kinds.iter().filter(|gvk| match group {
         Some(group) if everywhere => {
@@ -142,19 +147,24 @@ fn group_version_kinds(message: &Message, group: Option<&str>) -> Vec<Value> {
     shown.map(|gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind})).collect()
 }
 
-fn property(field: &FieldInfo, dialect: Dialect, description: &str, needed: &mut BTreeSet<String>) -> Value {
-    let value = value(field.kind, dialect, needed);
+fn property(
+    field: &FieldInfo,
+    openapi_version: OpenApiVersion,
+    description: &str,
+    needed: &mut BTreeSet<String>,
+) -> Value {
+    let value = value(field.kind, openapi_version, needed);
     let mut out = match field.cardinality {
         Cardinality::List => json!({"type": "array", "items": value}),
         Cardinality::Map => json!({"type": "object", "additionalProperties": value}),
         Cardinality::One => value,
     };
-    let default = match dialect {
-        Dialect::V2 => None,
-        Dialect::V3 => field.default.as_ref().or(field.stated.zero_default.as_ref()),
+    let default = match openapi_version {
+        OpenApiVersion::V2 => None,
+        OpenApiVersion::V3 => field.default.as_ref().or(field.openapi_hints.zero_default.as_ref()),
     };
     let has_siblings = !description.is_empty() || default.is_some() || field.map_granular;
-    if dialect == Dialect::V3 && has_siblings && out["$ref"].is_string() {
+    if openapi_version == OpenApiVersion::V3 && has_siblings && out["$ref"].is_string() {
         out = json!({"allOf": [out]});
     }
     if !description.is_empty() {
@@ -169,7 +179,7 @@ fn property(field: &FieldInfo, dialect: Dialect, description: &str, needed: &mut
             out["x-kubernetes-list-type"] = "map".into();
             out["x-kubernetes-list-map-keys"] = json!(keys);
         }
-        ListType::Atomic if field.stated.atomic => out["x-kubernetes-list-type"] = "atomic".into(),
+        ListType::Atomic if field.openapi_hints.atomic => out["x-kubernetes-list-type"] = "atomic".into(),
         ListType::Atomic => {}
     }
     if field.map_atomic {
@@ -190,12 +200,12 @@ fn property(field: &FieldInfo, dialect: Dialect, description: &str, needed: &mut
     out
 }
 
-fn value(kind: FieldKind, dialect: Dialect, needed: &mut BTreeSet<String>) -> Value {
+fn value(kind: FieldKind, openapi_version: OpenApiVersion, needed: &mut BTreeSet<String>) -> Value {
     let (typ, format) = match kind {
         FieldKind::Message(id) => {
             let name = kinds().message(id).name;
             needed.insert(name.to_owned());
-            return dialect.reference(name);
+            return openapi_version.reference(name);
         }
         FieldKind::Strings => return json!({"type": "array", "items": {"type": "string"}}),
         FieldKind::String | FieldKind::Duration => ("string", ""),
@@ -206,7 +216,7 @@ fn value(kind: FieldKind, dialect: Dialect, needed: &mut BTreeSet<String>) -> Va
         FieldKind::Bytes => ("string", "byte"),
         kind => {
             let name = special(kind).unwrap_or_default();
-            let reference = dialect.reference(&name);
+            let reference = openapi_version.reference(&name);
             needed.insert(name);
             return reference;
         }

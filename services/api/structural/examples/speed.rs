@@ -1,9 +1,9 @@
-//! What schemas cost: `cargo run --release -p api-structural --example speed`.
+//! Benchmarks schema operations: `cargo run --release -p api-structural --example speed`.
 
 use std::hint::black_box;
 use std::time::Instant;
 
-use api_structural::{Part, Prune, Structural, default_definition, validate_definition};
+use api_structural::{PruneOptions, StructuralSchema, UpdateScope, default_definition, validate_definition};
 use serde_json::{Value, json};
 
 fn main() {
@@ -22,7 +22,7 @@ fn main() {
         "replicas": 3, "image": "registry.example.com/a/b:1", "port": "http", "unknown": true,
         "ports": [{"name": "a", "number": 1}, {"name": "b", "number": 2}, {"name": "c", "number": 3}],
     }});
-    // As large as the largest that people install.
+    // About the size of the largest CRDs in real use.
     let member = |index: usize| {
         let mut spec = widget["properties"]["spec"].clone();
         spec["description"] = "What this part is for, in a sentence or two as they are written there.".into();
@@ -30,40 +30,46 @@ fn main() {
     };
     let parts: serde_json::Map<String, Value> = (0..400).map(member).collect();
     let large = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": parts}}});
-    for (what, schema) in [("widget", &widget), ("400 parts", &large)] {
-        println!("{what}: {} bytes of schema", schema.to_string().len());
+    for (label, schema) in [("widget", &widget), ("400 parts", &large)] {
+        println!("{label}: {} bytes of schema", schema.to_string().len());
         let mut definition = json!({"metadata": {"name": "widgets.example.com"}, "spec": {"group": "example.com",
             "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"}, "versions": [{"name": "v1",
                 "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
         default_definition(&mut definition);
         time("validate the definition", 20, || assert!(validate_definition(&definition, None).is_empty()));
-        time("parse the schema", 20, || Structural::parse(schema).map(|_| ()).unwrap_or_default());
-        let structural = Structural::parse(schema).unwrap_or_else(|errors| panic!("{errors:?}"));
-        time("look up the cached schema", 20, || drop(black_box(Structural::parse(schema))));
+        time("parse the schema", 20, || StructuralSchema::parse(schema).map(|_| ()).unwrap_or_default());
+        let structural = StructuralSchema::parse(schema).unwrap_or_else(|errors| panic!("{errors:?}"));
+        time("look up the cached schema", 20, || drop(black_box(StructuralSchema::parse(schema))));
         let start = Instant::now();
-        structural.validate(&object, None, Part::Whole);
+        structural.validate(&object, None, UpdateScope::Whole);
         println!(
             "  {:<34} {:>9.1} µs",
             "first object (rules are compiled)",
             start.elapsed().as_secs_f64() * 1e6
         );
     }
-    let structural = Structural::parse(&widget).unwrap_or_else(|errors| panic!("{errors:?}"));
+    let structural = StructuralSchema::parse(&widget).unwrap_or_else(|errors| panic!("{errors:?}"));
     println!("object of {} bytes", object.to_string().len());
     time("copy (for comparison)", 2000, || drop(black_box(object.clone())));
     time("copy, prune, default", 2000, || {
         let mut object = object.clone();
-        assert!(structural.prune(&mut object, Prune { unknown: true, ..Prune::default() }).is_ok());
-        black_box(structural.default(&mut object));
+        assert!(
+            structural
+                .prune(&mut object, PruneOptions { report_unknown: true, ..PruneOptions::default() })
+                .is_ok()
+        );
+        black_box(structural.apply_defaults(&mut object));
     });
-    time("validate", 2000, || assert!(structural.validate(&object, None, Part::Whole).errors.is_empty()));
+    time("validate", 2000, || {
+        assert!(structural.validate(&object, None, UpdateScope::Whole).errors.is_empty())
+    });
     time("validate an update", 2000, || {
-        assert!(structural.validate(&object, Some(&object), Part::Whole).errors.is_empty());
+        assert!(structural.validate(&object, Some(&object), UpdateScope::Whole).errors.is_empty());
     });
 }
 
 /// Prints the median.
-fn time(what: &str, times: usize, mut work: impl FnMut()) {
+fn time(label: &str, times: usize, mut work: impl FnMut()) {
     let mut taken: Vec<f64> = (0..times)
         .map(|_| {
             let start = Instant::now();
@@ -72,5 +78,5 @@ fn time(what: &str, times: usize, mut work: impl FnMut()) {
         })
         .collect();
     taken.sort_by(f64::total_cmp);
-    println!("  {what:<34} {:>9.1} µs", taken[times / 2]);
+    println!("  {label:<34} {:>9.1} µs", taken[times / 2]);
 }

@@ -1,42 +1,44 @@
-//! How much is said about one object, and how much is done to find it out.
+//! Limits on the errors reported for one object, and on the work spent to validate it.
 //!
-//! A cell serves many clusters, and both schemas and objects are strangers': errors repeat paths, values and
-//! lists of what would be right, and schemas multiply what there is to check. Upstream has no such bounds; none
-//! is reached by anything that people write.
+//! A cell serves many clusters, and both schemas and objects are untrusted. Errors repeat paths, values and
+//! lists of allowed values, and a schema can multiply the number of checks. Upstream has no such limits.
+//! Realistic schemas and objects do not reach them.
 
 use std::cell::Cell;
 
-use api_cel::Budget;
-use api_machinery::{FieldError, shortened};
+use api_cel::CostBudget;
+use api_machinery::{FieldError, truncate_text};
 use serde_json::Value;
 
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 
-/// Errors about one object. Nobody reads more.
+/// Maximum number of errors for one object. More would not help the user.
 pub(crate) const MAX_ERRORS: usize = 1000;
 
-/// What these errors may take together.
+/// Maximum total size of the errors for one object.
 pub(crate) const MAX_ERROR_BYTES: usize = 4 << 20;
 
-/// The largest value or list that an error shows whole.
-pub(crate) const MAX_SHOWN_BYTES: usize = 16 << 10;
+/// Maximum size of a value or list in an error. Larger ones are truncated.
+pub(crate) const MAX_DISPLAY_BYTES: usize = 16 << 10;
 
-/// Checks of a value against a schema, or what takes as long: seconds of work.
+/// Maximum number of steps in one validation, which takes a few seconds. A step is one check of a value
+/// against a schema, or equivalent work.
 const MAX_STEPS: u64 = 20_000_000;
 
-/// The same for somebody who holds up others: some milliseconds. Of rules, as much of their cost.
-const LITTLE: u64 = 50_000;
+/// Step limit for inline validation, which blocks other work. It allows a few milliseconds. Also used as the
+/// CEL cost budget in that case.
+const MAX_INLINE_STEPS: u64 = 50_000;
 
-/// Patterns of one schema, and its rules: each is compiled and kept. The largest definitions people write have
-/// some hundred.
+/// Maximum number of patterns, and of rules, in one schema. Each is compiled and cached. The largest real
+/// CRDs have a few hundred.
 const MAX_PATTERNS: usize = 5000;
 const MAX_RULES: usize = 5000;
 
-/// What all patterns of a schema may come to, in states of an automaton: about 100 MB.
+/// Maximum total number of automaton states for all patterns of a schema. This is about 100 MB.
 const MAX_PATTERN_STATES: u64 = 1_000_000;
 
-/// Why a schema is too much to compile, if it is.
-pub(crate) fn too_much_to_compile(schema: &Schema) -> Option<String> {
+/// Returns an error message if the schema is too expensive to compile.
+pub(crate) fn compile_limit_error(schema: &SchemaNode) -> Option<String> {
     let (mut patterns, mut rules, mut states) = (0, 0, 0_u64);
     schema.any(&mut |schema| {
         rules += schema.rules.len();
@@ -57,15 +59,17 @@ pub(crate) fn too_much_to_compile(schema: &Schema) -> Option<String> {
     }
 }
 
-/// Roughly: what is repeated counts as often as it may be.
+/// Estimates the number of automaton states of a pattern. A repeated element counts as often as its maximum
+/// repeat count.
 pub(crate) fn pattern_states(pattern: &str) -> u64 {
-    /// Sums up to here, and the last thing, which a count may follow.
+    /// The states of a group so far. The last element is kept separately, because a repeat count may follow
+    /// it.
     #[derive(Default)]
-    struct Group {
+    struct GroupStates {
         before: u64,
         last: u64,
     }
-    impl Group {
+    impl GroupStates {
         fn add(&mut self, states: u64) {
             self.before = self.before.saturating_add(self.last);
             self.last = states;
@@ -74,13 +78,13 @@ pub(crate) fn pattern_states(pattern: &str) -> u64 {
             self.before.saturating_add(self.last).saturating_add(2)
         }
     }
-    let mut groups = vec![Group::default()];
+    let mut groups = vec![GroupStates::default()];
     let mut chars = pattern.chars().peekable();
     let mut in_class = false;
     while let Some(char) = chars.next() {
         let top = groups.len() - 1;
         match char {
-            // Classes of Unicode are hundreds of ranges.
+            // A Unicode class has hundreds of ranges.
             '\\' => {
                 let is_unicode = matches!(chars.next(), Some('p' | 'P'));
                 if is_unicode && chars.peek() == Some(&'{') {
@@ -99,14 +103,14 @@ pub(crate) fn pattern_states(pattern: &str) -> u64 {
                 in_class = true;
                 groups[top].add(if chars.peek() == Some(&'^') { 10 } else { 2 });
             }
-            '(' => groups.push(Group::default()),
+            '(' => groups.push(GroupStates::default()),
             ')' if top > 0 => {
                 let states = groups.pop().map_or(0, |group| group.states());
                 groups[top - 1].add(states);
             }
             '{' => {
                 let mut count = 0_u64;
-                let mut most = 1;
+                let mut max = 1;
                 while let Some(&next) = chars.peek()
                     && (next.is_ascii_digit() || next == ',')
                 {
@@ -115,47 +119,47 @@ pub(crate) fn pattern_states(pattern: &str) -> u64 {
                         Some(digit) => count = count.saturating_mul(10).saturating_add(digit.into()),
                         None => count = 0,
                     }
-                    most = most.max(count);
+                    max = max.max(count);
                 }
                 chars.next_if_eq(&'}');
-                groups[top].last = groups[top].last.saturating_mul(most);
+                groups[top].last = groups[top].last.saturating_mul(max);
             }
             '.' => groups[top].add(5),
             _ => groups[top].add(1),
         }
     }
-    groups.iter().map(Group::states).fold(0, u64::saturating_add)
+    groups.iter().map(GroupStates::states).fold(0, u64::saturating_add)
 }
 
-/// What is left to do at most.
-pub(crate) struct Work(Cell<u64>);
+/// The number of steps that a validation may still take.
+pub(crate) struct StepBudget(Cell<u64>);
 
-impl Work {
-    pub fn new() -> Work {
-        Work(Cell::new(MAX_STEPS))
+impl StepBudget {
+    pub fn new() -> StepBudget {
+        StepBudget(Cell::new(MAX_STEPS))
     }
-    pub fn little() -> Work {
-        Work(Cell::new(LITTLE))
+    pub fn inline() -> StepBudget {
+        StepBudget(Cell::new(MAX_INLINE_STEPS))
     }
-    /// Whether that many steps may still be taken.
-    pub fn take(&self, steps: usize) -> bool {
-        let left = self.0.get().saturating_sub(steps as u64);
-        self.0.set(left);
-        left > 0
+    /// Consumes `steps` steps. Returns false if the budget is now exhausted.
+    pub fn consume(&self, steps: usize) -> bool {
+        let remaining = self.0.get().saturating_sub(steps as u64);
+        self.0.set(remaining);
+        remaining > 0
     }
-    pub fn is_over(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.0.get() == 0
     }
 }
 
-/// What rules may cost where [`Work::little`] is all that may be done.
-pub(crate) fn little_budget() -> Budget {
-    Budget::new(LITTLE)
+/// Returns the CEL cost budget for inline validation. See `StepBudget::inline`.
+pub(crate) fn inline_cost_budget() -> CostBudget {
+    CostBudget::new(MAX_INLINE_STEPS)
 }
 
-/// A value for an error to show: large ones as the beginning of their text.
-pub(crate) fn shown(value: &Value) -> Value {
-    if fits(value, &mut (MAX_SHOWN_BYTES as i64)) {
+/// Returns a value for use in an error. A large value is converted to text and truncated.
+pub(crate) fn truncate_value(value: &Value) -> Value {
+    if fits(value, &mut (MAX_DISPLAY_BYTES as i64)) {
         return value.clone();
     }
     match value {
@@ -165,28 +169,28 @@ pub(crate) fn shown(value: &Value) -> Value {
 }
 
 pub(crate) fn text_shown(text: &str) -> String {
-    shortened(text, MAX_SHOWN_BYTES).into_owned()
+    truncate_text(text, MAX_DISPLAY_BYTES).into_owned()
 }
 
-/// Looks no further than it has to.
-fn fits(value: &Value, left: &mut i64) -> bool {
-    *left -= match value {
+/// Returns true if the value fits in `remaining` bytes. Stops as soon as the limit is exceeded.
+fn fits(value: &Value, remaining: &mut i64) -> bool {
+    *remaining -= match value {
         Value::String(text) => text.len() as i64,
         _ => 4,
     };
-    *left >= 0
+    *remaining >= 0
         && match value {
-            Value::Array(items) => items.iter().all(|item| fits(item, left)),
+            Value::Array(items) => items.iter().all(|item| fits(item, remaining)),
             Value::Object(members) => members.iter().all(|(key, value)| {
-                *left -= key.len() as i64;
-                fits(value, left)
+                *remaining -= key.len() as i64;
+                fits(value, remaining)
             }),
             _ => true,
         }
 }
 
-/// What an error takes.
-pub(crate) fn bytes(error: &FieldError) -> usize {
+/// Returns the approximate size of an error in bytes.
+pub(crate) fn error_size(error: &FieldError) -> usize {
     let value = error.value.as_str().map_or(64, str::len);
     error.field.len() + error.detail.len() + value + 128
 }
@@ -199,7 +203,7 @@ mod tests {
 
     #[test]
     fn repetitions_multiply() {
-        for (pattern, least, most) in [
+        for (pattern, min, max) in [
             ("^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$", 100, 300),
             ("a{3}", 3, 10),
             ("(a{10}){10}", 100, 200),
@@ -209,19 +213,19 @@ mod tests {
             ("))((", 1, 20),
         ] {
             let states = pattern_states(pattern);
-            assert!((least..=most).contains(&states), "{pattern}: {states}");
+            assert!((min..=max).contains(&states), "{pattern}: {states}");
         }
     }
 
     #[test]
-    fn schemas_to_compile_have_an_end() {
+    fn rejects_schemas_too_expensive_to_compile() {
         let schema = |count: usize, member: serde_json::Value| {
             let properties: serde_json::Map<String, Value> =
                 (0..count).map(|key| (key.to_string(), member.clone())).collect();
-            Schema::read(&json!({"properties": properties})).unwrap()
+            SchemaNode::from_props(&json!({"properties": properties})).unwrap()
         };
         let rules = json!({"x-kubernetes-validations": [{"rule": "true"}]});
-        for (count, member, fine) in [
+        for (count, member, accepted) in [
             (
                 200,
                 json!({"pattern": "^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$"}),
@@ -232,18 +236,18 @@ mod tests {
             (MAX_RULES, rules.clone(), true),
             (MAX_RULES + 1, rules, false),
         ] {
-            assert_eq!(too_much_to_compile(&schema(count, member)).is_none(), fine);
+            assert_eq!(compile_limit_error(&schema(count, member)).is_none(), accepted);
         }
     }
 
     #[test]
-    fn what_is_shown_has_an_end() {
+    fn large_values_are_truncated() {
         for small in [json!(null), json!("a"), json!({"a": [1, 2]})] {
-            assert_eq!(shown(&small), small);
+            assert_eq!(truncate_value(&small), small);
         }
         for large in [json!("a".repeat(1 << 20)), json!(vec!["a"; 1 << 20]), json!({"a".repeat(1 << 20): 1})]
         {
-            assert!(shown(&large).as_str().is_some_and(|text| text.len() <= MAX_SHOWN_BYTES + 8));
+            assert!(truncate_value(&large).as_str().is_some_and(|text| text.len() <= MAX_DISPLAY_BYTES + 8));
         }
     }
 }

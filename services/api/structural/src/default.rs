@@ -1,31 +1,33 @@
-//! Defaults put in. After `apiserver/schema/defaulting/algorithm.go` of `k8s.io/apiextensions-apiserver`.
+//! Applies schema defaults.
+//!
+//! Upstream: `apiserver/schema/defaulting/algorithm.go` in `k8s.io/apiextensions-apiserver`.
 
 use serde_json::Value;
 
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 
-/// What defaults may add to one object. It could not be stored by far; without an end, a list of nothing but
-/// nulls and one large default would take all memory there is.
+/// Maximum number of bytes that defaults may add to one object. This is far more than can be stored. Without
+/// a limit, a list of nulls and one large default could exhaust memory.
 const MAX_ADDED_BYTES: usize = 8 << 20;
 
-/// Fills in defaults, from the outside in: a default may bring fields that have defaults of their own.
-/// Expects that [`crate::prune::prune_nulls`] was there before. Gives whether all of them had room.
-pub(crate) fn default(value: &mut Value, schema: &Schema) -> bool {
-    let mut room = Room(MAX_ADDED_BYTES);
-    room.fill(value, schema);
-    room.0 > 0
+/// Applies defaults from the top down, because a default may contain fields that have their own defaults.
+/// Call `prune_nulls` first. Returns false if the defaults exceeded the size limit.
+pub(crate) fn apply_defaults(value: &mut Value, schema: &SchemaNode) -> bool {
+    let mut defaulter = Defaulter(MAX_ADDED_BYTES);
+    defaulter.fill(value, schema);
+    defaulter.0 > 0
 }
 
-/// Bytes that may still be added.
-struct Room(usize);
+/// Applies defaults, and holds the number of bytes that may still be added.
+struct Defaulter(usize);
 
-impl Room {
+impl Defaulter {
     fn take(&mut self, default: &Value) -> Option<Value> {
         self.0 = self.0.saturating_sub(size(default));
         (self.0 > 0).then(|| default.clone())
     }
 
-    fn fill(&mut self, value: &mut Value, schema: &Schema) {
+    fn fill(&mut self, value: &mut Value, schema: &SchemaNode) {
         match value {
             Value::Object(members) => {
                 for (key, property) in &schema.properties {
@@ -56,7 +58,7 @@ impl Room {
         }
     }
 
-    fn fill_null(&mut self, value: &mut Value, schema: &Schema) {
+    fn fill_null(&mut self, value: &mut Value, schema: &SchemaNode) {
         if value.is_null()
             && !schema.nullable
             && let Some(default) = schema.default.as_ref().and_then(|default| self.take(default))
@@ -66,7 +68,7 @@ impl Room {
     }
 }
 
-/// Roughly what a value takes in memory.
+/// Returns the approximate memory size of a value in bytes.
 fn size(value: &Value) -> usize {
     32 + match value {
         Value::String(text) => text.len(),
@@ -99,17 +101,17 @@ mod tests {
             (&nullable, json!({"a": null}), json!({"a": null})),
             (&nullable, json!({}), json!({"a": 1})),
         ] {
-            default(&mut value, &Schema::read(schema).unwrap());
+            apply_defaults(&mut value, &SchemaNode::from_props(schema).unwrap());
             assert_eq!(value, filled, "{schema}");
         }
     }
 
     #[test]
-    fn defaults_do_not_fill_the_memory() {
+    fn size_of_defaults_is_limited() {
         let large = json!("x".repeat(1 << 20));
         let schema = json!({"properties": {"l": {"items": {"default": large}}}});
         let mut value = json!({"l": vec![Value::Null; 1000]});
-        assert!(!default(&mut value, &Schema::read(&schema).unwrap()));
+        assert!(!apply_defaults(&mut value, &SchemaNode::from_props(&schema).unwrap()));
         assert!(size(&value) < 2 * MAX_ADDED_BYTES);
     }
 }

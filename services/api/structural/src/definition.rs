@@ -1,40 +1,44 @@
-//! Whether a CustomResourceDefinition may be.
+//! Defaulting and validation of CustomResourceDefinitions (CRDs).
 //!
-//! [`default_definition`] fills in what its author left to the server, [`validate_definition`] says what is
-//! wrong, on creation and on update; an update is never held to more than what was there before already
-//! broke. After `apis/apiextensions/{v1/defaults,validation/validation}.go` of
-//! `k8s.io/apiextensions-apiserver`.
+//! [`default_definition`] applies the server-side defaults. [`validate_definition`] validates a create or an
+//! update. An update skips the checks that the existing CRD already fails.
 //!
-//! Errors name fields as upstream's internal form has them: what is the same in all versions stands in
-//! `spec.validation`, `spec.subresources` and so on, which is where users find it in messages. `spec` is about
-//! all of it, `schema` about one schema, `defaults` about the defaults in it.
+//! Errors use the field paths of upstream's internal form, because users know those from upstream's messages.
+//! Settings that all versions share are reported under `spec.validation`, `spec.subresources` and so on. The
+//! `spec` module validates the whole spec, `schema` validates one schema, and `defaults` validates its
+//! default values.
+//!
+//! Upstream: `apis/apiextensions/{v1/defaults,validation/validation}.go` in `k8s.io/apiextensions-apiserver`.
 //!
 //! Not here: metadata other than the name, and conditions (`tenant-controllers`).
 
 mod conversion;
 mod defaults;
-mod form;
+mod internal_form;
 mod schema;
 mod spec;
 
 use std::collections::BTreeSet;
 
-use api_machinery::{Field, FieldError};
+use api_machinery::{FieldError, FieldPath};
 use serde_json::{Value, json};
 
 use crate::bounds::MAX_ERRORS;
 use crate::nonstructural;
 use crate::publish::has_unknown_types;
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 use crate::value;
 pub use conversion::validate_client_config;
-use form::{Form, text};
+use internal_form::{InternalCrd, text};
 
-/// Upstream has no such bound. Here every version is a resource of its own, with all names of the kind, and its
-/// author shares a process with others.
+/// Maximum number of versions. Upstream has no such limit. Here each version is a separate resource with a
+/// copy of all names, and tenants share a process.
 const MAX_VERSIONS: usize = 100;
 
-/// What defaulting does to a definition.
+/// Applies defaults to a CRD, given as `apiextensions.k8s.io/v1` JSON.
+///
+/// Sets `spec.names.singular`, `spec.names.listKind`, the conversion strategy, the webhook service port and
+/// `status.storedVersions` if they are missing.
 pub fn default_definition(definition: &mut Value) {
     let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let storage: Option<Value> = spec
@@ -76,12 +80,12 @@ pub fn default_definition(definition: &mut Value) {
     }
 }
 
-/// For `Warning` headers: formats that nobody knows, which are not looked at in values. Those that `old` had
-/// already are not mentioned again.
+/// Returns `Warning` header texts for unknown formats, which are ignored when values are validated. Formats
+/// that `old` already used are not reported again.
 pub fn definition_warnings(definition: &Value, old: Option<&Value>) -> Vec<String> {
     let unknown = |definition: &Value| {
         let mut formats = Vec::new();
-        for schema in Form::of(definition).schemas() {
+        for schema in InternalCrd::from_json(definition).schemas() {
             schema.any(&mut |schema| {
                 let format = &schema.format;
                 if value::effective_format(schema) != format && !formats.contains(format) {
@@ -97,8 +101,9 @@ pub fn definition_warnings(definition: &Value, old: Option<&Value>) -> Vec<Strin
     new.map(|format| format!("unrecognized format {format:?}")).collect()
 }
 
-/// How strict to be: all of it for a new definition, less for one that was already otherwise.
-struct Options {
+/// Selects the checks to apply. A new CRD gets all of them. An update skips the checks that the existing CRD
+/// already fails.
+struct ValidationOptions {
     recognized_review_version: bool,
     immutable_names: bool,
     openapi_schema: bool,
@@ -108,62 +113,66 @@ struct Options {
     atomic_sets: bool,
     map_keys: bool,
     allow_invalid_ca: bool,
-    /// Versions whose schema is as it was: what their rules cost was accepted once.
+    /// Versions whose schema is unchanged, so the cost of their rules was already accepted.
     unchanged_schemas: BTreeSet<String>,
-    /// Versions (`""` for all of them) that may keep more selectable fields than there may be.
-    many_selectable: BTreeSet<String>,
+    /// Versions that may keep more selectable fields than the limit. `""` stands for the fields that all
+    /// versions share.
+    tolerated_selectable_fields: BTreeSet<String>,
 }
 
-/// Everything wrong with a whole definition, defaulted. `old` is what it was, on update.
+/// Validates a CRD, given as `apiextensions.k8s.io/v1` JSON with defaults applied. `old` is the stored CRD on
+/// update, and `None` on create.
 ///
-/// Of metadata only what is particular to definitions is looked at.
+/// Returns at most 1000 errors, or an empty list if the CRD is valid. In `metadata`, only the CRD-specific
+/// rules for the name and the approval annotation are checked.
 pub fn validate_definition(definition: &Value, old: Option<&Value>) -> Vec<FieldError> {
-    let form = Form::of(definition);
-    let was = old.map(Form::of);
-    let most = was.as_ref().map_or(0, |was| was.versions.len()).max(MAX_VERSIONS);
-    if form.versions.len() > most {
-        return vec![Field::new("spec").child("versions").too_many(form.versions.len(), most)];
+    let crd = InternalCrd::from_json(definition);
+    let old_crd = old.map(InternalCrd::from_json);
+    let max_versions = old_crd.as_ref().map_or(0, |old_crd| old_crd.versions.len()).max(MAX_VERSIONS);
+    if crd.versions.len() > max_versions {
+        return vec![FieldPath::new("spec").child("versions").too_many(crd.versions.len(), max_versions)];
     }
-    let options = match (&was, old) {
-        (Some(was), Some(old)) => for_update(&form, was, old),
+    let options = match (&old_crd, old) {
+        (Some(old_crd), Some(old)) => for_update(&crd, old_crd, old),
         _ => for_create(),
     };
     let mut errors = Vec::new();
-    if was.is_none() {
+    if old_crd.is_none() {
         let name = definition.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default();
-        if name != format!("{}.{}", text(form.names, "plural"), form.group) {
-            let why = "must be spec.names.plural+\".\"+spec.group";
-            errors.push(Field::new("metadata").child("name").invalid(name, why));
+        if name != format!("{}.{}", text(crd.names, "plural"), crd.group) {
+            let reason = "must be spec.names.plural+\".\"+spec.group";
+            errors.push(FieldPath::new("metadata").child("name").invalid(name, reason));
         }
     }
-    let at = Field::new("spec");
-    spec::validate(&at, &form, &options, &mut errors);
-    if let Some(was) = &was {
-        spec::validate_immutable(&at, &form, was, options.immutable_names, &mut errors);
+    let at = FieldPath::new("spec");
+    spec::validate(&at, &crd, &options, &mut errors);
+    if let Some(old_crd) = &old_crd {
+        spec::validate_immutable(&at, &crd, old_crd, options.immutable_names, &mut errors);
     }
     let status = definition.get("status").unwrap_or(&Value::Null);
-    let at = Field::new("status");
+    let at = FieldPath::new("status");
     spec::validate_names(&at.child("acceptedNames"), status.get("acceptedNames"), &mut errors);
-    stored_versions(&at.child("storedVersions"), status, &form, &mut errors);
-    approval(definition, old, form.group, &mut errors);
-    if form.keep_unknown && was.as_ref().is_none_or(|was| !was.keep_unknown) {
-        let why = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
-        errors.push(Field::new("spec").child("preserveUnknownFields").invalid(true, why));
+    stored_versions(&at.child("storedVersions"), status, &crd, &mut errors);
+    validate_approval(definition, old, crd.group, &mut errors);
+    if crd.preserve_unknown_fields && old_crd.as_ref().is_none_or(|old_crd| !old_crd.preserve_unknown_fields)
+    {
+        let reason = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
+        errors.push(FieldPath::new("spec").child("preserveUnknownFields").invalid(true, reason));
     }
     errors.truncate(MAX_ERRORS);
     errors
 }
 
-/// What is wrong with the status of a definition, when nothing else is written.
+/// Validates an update of a CRD's status subresource. Only `status.acceptedNames` is checked.
 pub fn validate_definition_status(definition: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    let at = Field::new("status").child("acceptedNames");
+    let at = FieldPath::new("status").child("acceptedNames");
     spec::validate_names(&at, definition.pointer("/status/acceptedNames"), &mut errors);
     errors
 }
 
-fn for_create() -> Options {
-    Options {
+fn for_create() -> ValidationOptions {
+    ValidationOptions {
         recognized_review_version: true,
         immutable_names: false,
         openapi_schema: true,
@@ -172,19 +181,19 @@ fn for_create() -> Options {
         pruned_defaults: true,
         atomic_sets: true,
         map_keys: true,
-        // Nobody depends on it yet.
+        // No client depends on a new CRD yet.
         allow_invalid_ca: true,
         unchanged_schemas: BTreeSet::new(),
-        many_selectable: BTreeSet::new(),
+        tolerated_selectable_fields: BTreeSet::new(),
     }
 }
 
-fn for_update(form: &Form<'_>, was: &Form<'_>, old: &Value) -> Options {
-    let schemas = was.schemas();
-    let none = |wrong: &dyn Fn(&Schema) -> bool| !schemas.iter().any(|schema| wrong(schema));
-    let is_non_structural = |schema: &Schema| {
+fn for_update(crd: &InternalCrd<'_>, old_crd: &InternalCrd<'_>, old: &Value) -> ValidationOptions {
+    let schemas = old_crd.schemas();
+    let none = |violates: &dyn Fn(&SchemaNode) -> bool| !schemas.iter().any(|schema| violates(schema));
+    let is_non_structural = |schema: &SchemaNode| {
         nonstructural::unsupported(schema).is_some()
-            || !nonstructural::violations(&Field::default(), schema).is_empty()
+            || !nonstructural::violations(&FieldPath::default(), schema).is_empty()
     };
     let established = old
         .pointer("/status/conditions")
@@ -192,28 +201,28 @@ fn for_update(form: &Form<'_>, was: &Form<'_>, old: &Value) -> Options {
         .into_iter()
         .flatten()
         .any(|condition| text(condition, "type") == "Established" && text(condition, "status") == "True");
-    Options {
-        recognized_review_version: conversion::has_recognized_version_or_none(was.conversion),
+    ValidationOptions {
+        recognized_review_version: conversion::has_recognized_version_or_none(old_crd.conversion),
         immutable_names: established,
-        openapi_schema: was.every_version_has_schema(),
+        openapi_schema: old_crd.every_version_has_schema(),
         valid_types: none(&has_unknown_types),
         structural: none(&is_non_structural),
-        pruned_defaults: none(&|schema| !is_non_structural(schema) && defaults::are_unpruned(schema)),
-        atomic_sets: none(&|schema| schema.any(&mut schema::is_set_of_parts)),
+        pruned_defaults: none(&|schema| !is_non_structural(schema) && defaults::have_unknown_fields(schema)),
+        atomic_sets: none(&|schema| schema.any(&mut schema::has_non_atomic_set_items)),
         map_keys: none(&|schema| {
             schema.any(&mut |schema| {
                 let mut errors = Vec::new();
-                schema::map_keys_and_set_items(&Field::default(), schema, &mut errors);
+                schema::map_keys_and_set_items(&FieldPath::default(), schema, &mut errors);
                 !errors.is_empty()
             })
         }),
-        allow_invalid_ca: !established || conversion::has_invalid_ca(was.conversion),
-        unchanged_schemas: form.versions_with_schema_of(was),
-        many_selectable: spec::many_selectable(form, was),
+        allow_invalid_ca: !established || conversion::has_invalid_ca(old_crd.conversion),
+        unchanged_schemas: crd.versions_with_schema_of(old_crd),
+        tolerated_selectable_fields: spec::tolerated_selectable_fields(crd, old_crd),
     }
 }
 
-fn stored_versions(at: &Field, status: &Value, form: &Form<'_>, errors: &mut Vec<FieldError>) {
+fn stored_versions(at: &FieldPath, status: &Value, crd: &InternalCrd<'_>, errors: &mut Vec<FieldError>) {
     let stored: Vec<&str> = status
         .get("storedVersions")
         .and_then(Value::as_array)
@@ -226,51 +235,51 @@ fn stored_versions(at: &Field, status: &Value, form: &Form<'_>, errors: &mut Vec
         errors.push(at.invalid(shown, "must have at least one stored version"));
         return;
     }
-    for version in form.versions.iter().filter(|version| version.storage) {
+    for version in crd.versions.iter().filter(|version| version.storage) {
         if !stored.contains(&version.name) {
-            let why = format!("must have the storage version {}", version.name);
-            errors.push(at.invalid(json!(stored), why));
+            let reason = format!("must have the storage version {}", version.name);
+            errors.push(at.invalid(json!(stored), reason));
         }
     }
     for (index, name) in stored.iter().enumerate() {
-        if !form.versions.iter().any(|version| version.name == *name) {
-            let why = format!(
+        if !crd.versions.iter().any(|version| version.name == *name) {
+            let reason = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
             );
-            errors.push(at.index(index).invalid(*name, why));
+            errors.push(at.index(index).invalid(*name, reason));
         }
     }
 }
 
-/// Groups of the Kubernetes community are for those who asked it.
-fn approval(definition: &Value, old: Option<&Value>, group: &str, errors: &mut Vec<FieldError>) {
+/// Checks that a CRD in a group owned by the Kubernetes project has the approval annotation.
+fn validate_approval(definition: &Value, old: Option<&Value>, group: &str, errors: &mut Vec<FieldError>) {
     if !is_protected_group(group) {
         return;
     }
-    let (state, why) = approval_state(definition);
+    let (state, reason) = approval_state(definition);
     if old.is_some_and(|old| approval_state(old).0 == state) {
         return;
     }
-    let at = Field::new("metadata").child("annotations").key(APPROVED);
+    let at = FieldPath::new("metadata").child("annotations").key(APPROVAL_ANNOTATION);
     match state {
-        Approval::Given | Approval::Bypassed => {}
-        Approval::Missing => errors.push(at.required(why)),
-        Approval::Invalid => errors.push(at.invalid(annotation(definition), why)),
+        ApprovalState::Approved | ApprovalState::Bypassed => {}
+        ApprovalState::Missing => errors.push(at.required(reason)),
+        ApprovalState::Invalid => errors.push(at.invalid(annotation(definition), reason)),
     }
 }
 
-const APPROVED: &str = "api-approved.kubernetes.io";
+const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 
-/// What `api-approved.kubernetes.io` says.
+/// The state of the `api-approved.kubernetes.io` annotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Approval {
-    Given,
+pub enum ApprovalState {
+    Approved,
     Bypassed,
     Missing,
     Invalid,
 }
 
-/// `k8s.io`, `kubernetes.io` and everything below.
+/// Returns true for `k8s.io`, `kubernetes.io` and their subdomains.
 pub fn is_protected_group(group: &str) -> bool {
     ["k8s.io", "kubernetes.io"]
         .iter()
@@ -279,30 +288,31 @@ pub fn is_protected_group(group: &str) -> bool {
 
 fn annotation(definition: &Value) -> &str {
     let annotations = definition.pointer("/metadata/annotations");
-    annotations.and_then(|all| all.get(APPROVED)).and_then(Value::as_str).unwrap_or_default()
+    annotations.and_then(|all| all.get(APPROVAL_ANNOTATION)).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// For protected groups: the state and its reason, also for the condition `KubernetesAPIApprovalPolicyConformant`.
-pub fn approval_state(definition: &Value) -> (Approval, String) {
+/// Returns the approval state of a CRD in a protected group, with a message. Also used for the
+/// `KubernetesAPIApprovalPolicyConformant` condition.
+pub fn approval_state(definition: &Value) -> (ApprovalState, String) {
     let annotation = annotation(definition);
     let with_host = crate::formats::is_request_uri(annotation)
         && annotation
             .split_once("://")
             .is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.is_empty() && !rest.starts_with('/'));
     if annotation.is_empty() {
-        let why = format!(
-            "protected groups must have approval annotation {APPROVED:?}, see https://github.com/kubernetes/enhancements/pull/1111"
+        let reason = format!(
+            "protected groups must have approval annotation {APPROVAL_ANNOTATION:?}, see https://github.com/kubernetes/enhancements/pull/1111"
         );
-        (Approval::Missing, why)
+        (ApprovalState::Missing, reason)
     } else if annotation.starts_with("unapproved") {
-        (Approval::Bypassed, format!("not approved: {annotation:?}"))
+        (ApprovalState::Bypassed, format!("not approved: {annotation:?}"))
     } else if with_host {
-        (Approval::Given, format!("approved in {annotation}"))
+        (ApprovalState::Approved, format!("approved in {annotation}"))
     } else {
-        let why = format!(
-            "protected groups must have approval annotation {APPROVED:?} with either a URL or a reason starting with \"unapproved\", see https://github.com/kubernetes/enhancements/pull/1111"
+        let reason = format!(
+            "protected groups must have approval annotation {APPROVAL_ANNOTATION:?} with either a URL or a reason starting with \"unapproved\", see https://github.com/kubernetes/enhancements/pull/1111"
         );
-        (Approval::Invalid, why)
+        (ApprovalState::Invalid, reason)
     }
 }
 

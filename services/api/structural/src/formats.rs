@@ -1,7 +1,7 @@
-//! `format` of strings: which are known, and what fits them.
+//! Validators for the `format` keyword of strings. Format names may be written with or without dashes
+//! (`date-time`, `datetime`).
 //!
-//! After `k8s.io/kube-openapi/pkg/validation/strfmt` and what it takes from Go's standard library. Names may
-//! be written with or without dashes (`date-time`, `datetime`).
+//! Upstream: `k8s.io/kube-openapi/pkg/validation/strfmt` and the Go standard library functions that it uses.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
@@ -9,10 +9,10 @@ use std::sync::LazyLock;
 use api_machinery::go;
 use regex::Regex;
 
-type Check = fn(&str) -> bool;
+type FormatValidator = fn(&str) -> bool;
 
-/// The check for a format; `None` for one that is not known, which is then not looked at.
-pub(crate) fn check(format: &str) -> Option<Check> {
+/// Returns the validator for a format, or `None` for an unknown format, which is not validated.
+pub(crate) fn check(format: &str) -> Option<FormatValidator> {
     Some(match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| text.len() == 24 && text.bytes().all(|b| b.is_ascii_hexdigit()),
         "uri" => is_request_uri,
@@ -44,10 +44,10 @@ pub(crate) fn check(format: &str) -> Option<Check> {
     })
 }
 
-type Lazy = LazyLock<Option<Regex>>;
+type LazyRegex = LazyLock<Option<Regex>>;
 macro_rules! pattern {
     ($name:ident, $text:literal) => {
-        static $name: Lazy = LazyLock::new(|| Regex::new($text).ok());
+        static $name: LazyRegex = LazyLock::new(|| Regex::new($text).ok());
     };
 }
 pattern!(
@@ -68,7 +68,7 @@ pattern!(
 pattern!(TIME_OF_DAY, r"^([0-9]{2}):([0-9]{2}):([0-9]{2})(.[0-9]+)?(z|([+-][0-9]{2}:[0-9]{2}))$");
 pattern!(SCALA_DURATION, r"([0-9]+)[ \t\n\f\r]*([A-Za-zµ]+)");
 
-fn matches(pattern: &Lazy, text: &str) -> bool {
+fn matches(pattern: &LazyRegex, text: &str) -> bool {
     pattern.as_ref().is_some_and(|pattern| pattern.is_match(text))
 }
 
@@ -76,7 +76,7 @@ fn is_hostname(text: &str) -> bool {
     text.len() <= 255 && text.split('.').all(|part| part.len() <= 63) && matches(&HOSTNAME, text)
 }
 
-/// Leading zeros are taken, as Go did before 1.17.
+/// Parses an IPv4 address and accepts leading zeros, as Go did before 1.17.
 fn sloppy_v4(text: &str) -> Option<Ipv4Addr> {
     let mut octets = [0; 4];
     let mut parts = text.split('.');
@@ -129,7 +129,7 @@ fn is_mac(text: &str) -> bool {
     matches!(bytes, 6 | 8 | 20)
 }
 
-/// Dashes where they belong, or not.
+/// The dashes between the groups are optional.
 fn is_uuid(text: &str, version: Option<char>) -> bool {
     let mut rest = text;
     let mut digits = String::with_capacity(32);
@@ -217,13 +217,13 @@ fn is_date_time(text: &str) -> bool {
     let Some(found) = TIME_OF_DAY.as_ref().and_then(|pattern| pattern.captures(time)) else {
         return false;
     };
-    // Two digits each, so that text compares as numbers do.
+    // Each part has two digits, so string comparison matches numeric comparison.
     text.len() >= 4 && is_date(date) && &found[1] <= "23" && &found[2] <= "59" && &found[3] <= "59"
 }
 
-/// Go's `time.ParseDuration`, or words as Scala has them (`3 days`).
+/// Accepts the syntax of Go's `time.ParseDuration` and Scala-style durations such as `3 days`.
 fn is_duration(text: &str) -> bool {
-    go::duration(text).is_ok() || scala_duration(text)
+    go::parse_duration(text).is_ok() || scala_duration(text)
 }
 
 fn scala_duration(text: &str) -> bool {
@@ -251,7 +251,7 @@ fn scala_duration(text: &str) -> bool {
     found
 }
 
-/// Go's `url.ParseRequestURI`: an absolute path, or a URI with a scheme.
+/// Matches Go's `url.ParseRequestURI`: accepts an absolute path or a URI with a scheme.
 pub(crate) fn is_request_uri(text: &str) -> bool {
     if text.is_empty() || text.bytes().any(|b| b < 0x20 || b == 0x7f) {
         return false;
@@ -262,19 +262,19 @@ pub(crate) fn is_request_uri(text: &str) -> bool {
     let Some((scheme, rest)) = scheme(text) else { return false };
     let rest = rest.split('?').next().unwrap_or_default();
     if !rest.starts_with('/') {
-        // `mailto:someone`; what follows is not looked into.
+        // An opaque URI such as `mailto:user`. The rest is not validated.
         return !scheme.is_empty();
     }
     match rest.strip_prefix("//") {
         Some(authority) if !scheme.is_empty() => {
             let end = authority.find('/').unwrap_or(authority.len());
-            is_authority(&authority[..end]) && are_escapes_whole(&authority[end..])
+            is_authority(&authority[..end]) && has_valid_escapes(&authority[end..])
         }
-        _ => are_escapes_whole(rest),
+        _ => has_valid_escapes(rest),
     }
 }
 
-/// `None` where a URL starts with a colon.
+/// Splits a URL into its scheme and the rest. Returns `None` if it starts with a colon.
 pub(crate) fn scheme(text: &str) -> Option<(&str, &str)> {
     for (index, byte) in text.bytes().enumerate() {
         match byte {
@@ -288,7 +288,7 @@ pub(crate) fn scheme(text: &str) -> Option<(&str, &str)> {
     Some(("", text))
 }
 
-fn are_escapes_whole(text: &str) -> bool {
+fn has_valid_escapes(text: &str) -> bool {
     let mut parts = text.split('%');
     parts.next();
     parts.all(|part| part.get(..2).is_some_and(|two| two.bytes().all(|b| b.is_ascii_hexdigit())))
@@ -296,8 +296,8 @@ fn are_escapes_whole(text: &str) -> bool {
 
 fn is_authority(authority: &str) -> bool {
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-    let user_fine = user.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&b));
-    let port_fine = |port: &str| {
+    let user_valid = user.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&b));
+    let port_valid = |port: &str| {
         port.is_empty() || port.strip_prefix(':').is_some_and(|p| p.bytes().all(|b| b.is_ascii_digit()))
     };
     let (name, port) = match host.strip_prefix('[') {
@@ -309,18 +309,19 @@ fn is_authority(authority: &str) -> bool {
     };
     let allowed =
         |b: u8| !b.is_ascii() || b.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]<>\"%".contains(&b);
-    user_fine && port_fine(port) && name.bytes().all(allowed) && are_escapes_whole(name)
+    user_valid && port_valid(port) && name.bytes().all(allowed) && has_valid_escapes(name)
 }
 
-/// Go's `mail.ParseAddress`, without comments and encoded words: `a@b` or `Name <a@b>`.
+/// Matches Go's `mail.ParseAddress`, except for comments and encoded words. Accepts `a@b` and `Name <a@b>`.
 fn is_email(text: &str) -> bool {
     let text = text.trim_matches([' ', '\t']);
     let address = match text.strip_suffix('>').and_then(|text| text.rsplit_once('<')) {
         Some((name, address)) => {
             let name = name.trim_matches([' ', '\t']);
             let quoted = name.len() >= 2 && name.starts_with('"') && name.ends_with('"');
-            let words = |name: &str| name.split([' ', '\t']).all(|word| word.is_empty() || is_dot_atom(word));
-            if !quoted && !words(name) {
+            let is_phrase =
+                |name: &str| name.split([' ', '\t']).all(|word| word.is_empty() || is_dot_atom(word));
+            if !quoted && !is_phrase(name) {
                 return false;
             }
             address
@@ -333,14 +334,14 @@ fn is_email(text: &str) -> bool {
         && local.ends_with('"')
         && !local[1..local.len() - 1].contains(['"', '\\', '\n', '\r']);
     let literal = domain.strip_prefix('[').and_then(|domain| domain.strip_suffix(']'));
-    let domain_fine = match literal {
+    let domain_valid = match literal {
         Some(address) => {
             let v6 = address.strip_prefix("IPv6:").unwrap_or(address);
             address.parse::<Ipv4Addr>().is_ok() || v6.parse::<Ipv6Addr>().is_ok()
         }
         None => is_dot_atom(domain),
     };
-    (quoted || is_dot_atom(local)) && domain_fine
+    (quoted || is_dot_atom(local)) && domain_valid
 }
 
 fn is_dot_atom(text: &str) -> bool {
@@ -353,8 +354,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_tell_what_fits() {
-        for (format, fine, wrong) in [
+    fn formats_accept_valid_and_reject_invalid_values() {
+        for (format, valid, invalid) in [
             ("date", vec!["2006-01-02", "2024-02-29"], vec!["2006-1-2", "2023-02-29", "2006-01-02T"]),
             (
                 "date-time",
@@ -399,15 +400,15 @@ mod tests {
             ("password", vec![""], vec![]),
         ] {
             let check = check(format).unwrap_or_else(|| panic!("{format}"));
-            fine.iter().for_each(|text| assert!(check(text), "{format} {text}"));
-            wrong.iter().for_each(|text| assert!(!check(text), "{format} {text}"));
+            valid.iter().for_each(|text| assert!(check(text), "{format} {text}"));
+            invalid.iter().for_each(|text| assert!(!check(text), "{format} {text}"));
         }
         assert!(check("int-or-string").is_none());
     }
 
     proptest::proptest! {
         #[test]
-        fn any_text_fits_or_not(text in ".{0,40}", close in "[-0-9a-fA-FTZ:+./@<>\\[\\]% nsmhµ]{0,40}") {
+        fn arbitrary_text_does_not_panic(text in ".{0,40}", close in "[-0-9a-fA-FTZ:+./@<>\\[\\]% nsmhµ]{0,40}") {
             for format in [
                 "bsonobjectid", "uri", "email", "hostname", "ipv4", "ipv6", "cidr", "mac", "uuid", "uuid5", "isbn",
                 "creditcard", "ssn", "hexcolor", "rgbcolor", "byte", "date", "duration", "datetime",

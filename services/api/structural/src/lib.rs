@@ -1,14 +1,16 @@
-//! Schemas of custom resources: what CustomResourceDefinitions say, and what follows from it.
+//! Structural schemas of custom resources, and validation of CustomResourceDefinitions.
 //!
-//! Start at [`Structural`], the schema of one version: it prunes, fills in defaults, validates (the object,
-//! its lists, embedded metadata, rules in CEL), and shows itself as OpenAPI. [`Schema`] is one node of it, for those
-//! who walk it themselves, as server-side apply does.
+//! Start with [`StructuralSchema`], the schema of one version. It prunes unknown fields, applies defaults and
+//! validates objects (values, list types, embedded metadata and CEL rules). It can also be published as
+//! OpenAPI. [`SchemaNode`] is one node of a schema, for callers that traverse it themselves, such as
+//! server-side apply.
 //!
-//! Everything here is a pure function of schema and value, worded as `k8s.io/apiextensions-apiserver` words
-//! it, since people and tests read that. Schemas are at most [`MAX_DEPTH`] levels deep, and every walk follows
-//! the schema or a value that decoding has bounded.
+//! Everything here is a pure function of the schema and the value. Messages match
+//! `k8s.io/apiextensions-apiserver`, because users and tests depend on them. Schemas are at most
+//! [`MAX_DEPTH`] levels deep. Every traversal follows either the schema or a value whose depth the decoder
+//! has limited.
 //!
-//! Not here: I/O, the object's own metadata, which versions are served and stored, conversion.
+//! Not here: I/O, the object's own metadata, the choice of served and storage versions, and conversion.
 
 mod bounds;
 mod correlate;
@@ -30,11 +32,11 @@ mod structural;
 mod value;
 
 pub use definition::{
-    Approval, approval_state, default_definition, definition_warnings, is_protected_group,
+    ApprovalState, approval_state, default_definition, definition_warnings, is_protected_group,
     validate_client_config, validate_definition, validate_definition_status,
 };
-pub use outline::outline;
-pub use publish::{Dialect, Published, publish};
+pub use outline::parse_without_schemas;
+pub use publish::{OpenApiVersion, PublishOptions, publish};
 pub use scale::{ScalePaths, validate_scale};
-pub use schema::{ListType, MAX_DEPTH, Schema};
-pub use structural::{Part, Prune, Structural, Verdict};
+pub use schema::{ListType, MAX_DEPTH, SchemaNode};
+pub use structural::{PruneOptions, SchemaValidation, StructuralSchema, UpdateScope};

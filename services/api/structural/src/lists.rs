@@ -1,17 +1,17 @@
-//! Items of lists with `x-kubernetes-list-type` `set` and `map` that are there twice.
+//! Finds duplicate items in lists with `x-kubernetes-list-type` `set` or `map`.
 //!
-//! After `apiserver/schema/listtype` of `k8s.io/apiextensions-apiserver`.
+//! Upstream: `apiserver/schema/listtype` in `k8s.io/apiextensions-apiserver`.
 
 use std::collections::HashMap;
 
-use api_machinery::{Field, FieldError};
+use api_machinery::{FieldError, FieldPath};
 use serde_json::{Map, Value};
 
 use crate::bounds::{self, MAX_ERRORS};
-use crate::schema::{ListType, Schema};
+use crate::schema::{ListType, SchemaNode};
 
-/// Every second appearance, once however many follow.
-pub(crate) fn duplicates(at: &Field, value: &Value, schema: &Schema, errors: &mut Vec<FieldError>) {
+/// Reports each duplicated item once, at its second occurrence.
+pub(crate) fn duplicates(at: &FieldPath, value: &Value, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
@@ -31,8 +31,10 @@ pub(crate) fn duplicates(at: &Field, value: &Value, schema: &Schema, errors: &mu
                 ListType::Atomic => {}
                 ListType::Set => {
                     let keys = items.iter().map(Value::to_string);
-                    let found = second(keys).take(MAX_ERRORS);
-                    errors.extend(found.map(|index| at.index(index).duplicate(bounds::shown(&items[index]))));
+                    let found = second_occurrences(keys).take(MAX_ERRORS);
+                    errors.extend(
+                        found.map(|index| at.index(index).duplicate(bounds::truncate_value(&items[index]))),
+                    );
                 }
                 ListType::Map(keys) => by_key(at, items, keys, errors),
             }
@@ -46,29 +48,29 @@ pub(crate) fn duplicates(at: &Field, value: &Value, schema: &Schema, errors: &mu
     }
 }
 
-fn by_key(at: &Field, items: &[Value], keys: &[String], errors: &mut Vec<FieldError>) {
+fn by_key(at: &FieldPath, items: &[Value], keys: &[String], errors: &mut Vec<FieldError>) {
     if let Some(index) = items.iter().position(|item| !item.is_object() && !item.is_null()) {
-        let item = bounds::shown(&items[index]);
+        let item = bounds::truncate_value(&items[index]);
         errors.push(at.index(index).invalid(item, "must be an object for an array of list-type map"));
         return;
     }
-    // A key that is not there differs from one that is null.
+    // A missing key is different from a null key.
     let key_of = |item: &Value| -> Map<String, Value> {
         keys.iter().filter_map(|key| Some((key.clone(), item.get(key)?.clone()))).collect()
     };
     let found: Vec<Value> = items.iter().map(|item| Value::Object(key_of(item))).collect();
     errors.extend(
-        second(found.iter().map(Value::to_string))
+        second_occurrences(found.iter().map(Value::to_string))
             .take(MAX_ERRORS)
-            .map(|index| at.index(index).duplicate(bounds::shown(&found[index]))),
+            .map(|index| at.index(index).duplicate(bounds::truncate_value(&found[index]))),
     );
 }
 
-/// Indexes at which something is there for the second time.
-fn second(keys: impl Iterator<Item = String>) -> impl Iterator<Item = usize> {
-    let mut seen: HashMap<String, usize> = HashMap::new();
+/// Returns the indexes at which a key occurs for the second time.
+fn second_occurrences(keys: impl Iterator<Item = String>) -> impl Iterator<Item = usize> {
+    let mut counts: HashMap<String, usize> = HashMap::new();
     keys.enumerate().filter_map(move |(index, key)| {
-        let times = seen.entry(key).or_default();
+        let times = counts.entry(key).or_default();
         *times += 1;
         (*times == 2).then_some(index)
     })
@@ -81,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_there_twice_is_found() {
+    fn finds_duplicates() {
         let set = json!({"x-kubernetes-list-type": "set"});
         let map = json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["a"]});
         let two = json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["a", "b"]});
@@ -103,9 +105,9 @@ mod tests {
                 vec!["l[2]: Duplicate value: {\"a\":1,\"b\":2}"],
             ),
         ] {
-            let schema = Schema::read(&json!({"properties": {"l": schema}})).unwrap();
+            let schema = SchemaNode::from_props(&json!({"properties": {"l": schema}})).unwrap();
             let mut errors = Vec::new();
-            duplicates(&Field::default(), &json!({"l": value}), &schema, &mut errors);
+            duplicates(&FieldPath::default(), &json!({"l": value}), &schema, &mut errors);
             let errors: Vec<String> = errors.iter().map(FieldError::to_string).collect();
             assert_eq!(errors, expected, "{value}");
         }

@@ -1,21 +1,22 @@
-//! `apiVersion`, `kind` and `metadata` of objects within objects (`x-kubernetes-embedded-resource`).
+//! Handles `apiVersion`, `kind` and `metadata` of embedded resources (`x-kubernetes-embedded-resource`).
 //!
-//! [`coerce`] brings them into the form that Go's `ObjectMeta` would have, [`validate`] says what is wrong
-//! with them. After `apiserver/schema/objectmeta` of `k8s.io/apiextensions-apiserver`.
+//! `coerce` normalizes them as a round trip through Go's `ObjectMeta` would. `validate` validates them.
 //!
-//! Not here: the metadata of the object itself, which is the registry's as for every kind.
+//! Upstream: `apiserver/schema/objectmeta` in `k8s.io/apiextensions-apiserver`.
+//!
+//! Not here: the metadata of the object itself, which the registry handles as for every kind.
 
-use api_machinery::{Field, FieldError, go};
+use api_machinery::{FieldError, FieldPath, go};
 use serde_json::{Map, Value};
 
 use crate::bounds::{self, MAX_ERRORS};
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 use api_machinery::validation;
 
-/// What a field of `ObjectMeta` is.
-enum Kind {
+/// The type of an `ObjectMeta` field.
+enum MetaFieldType {
     Text,
-    /// A string, another name for the error only.
+    /// A string that has a different type name in error messages.
     Uid,
     Integer,
     Time,
@@ -25,50 +26,50 @@ enum Kind {
     ManagedFields,
 }
 
-fn kind_of(field: &str) -> Option<Kind> {
+fn kind_of(field: &str) -> Option<MetaFieldType> {
     Some(match field {
-        "name" | "generateName" | "namespace" | "selfLink" | "resourceVersion" => Kind::Text,
-        "uid" => Kind::Uid,
-        "generation" | "deletionGracePeriodSeconds" => Kind::Integer,
-        "creationTimestamp" | "deletionTimestamp" => Kind::Time,
-        "labels" | "annotations" => Kind::TextMap,
-        "finalizers" => Kind::TextList,
-        "ownerReferences" => Kind::Owners,
-        "managedFields" => Kind::ManagedFields,
+        "name" | "generateName" | "namespace" | "selfLink" | "resourceVersion" => MetaFieldType::Text,
+        "uid" => MetaFieldType::Uid,
+        "generation" | "deletionGracePeriodSeconds" => MetaFieldType::Integer,
+        "creationTimestamp" | "deletionTimestamp" => MetaFieldType::Time,
+        "labels" | "annotations" => MetaFieldType::TextMap,
+        "finalizers" => MetaFieldType::TextList,
+        "ownerReferences" => MetaFieldType::Owners,
+        "managedFields" => MetaFieldType::ManagedFields,
         _ => return None,
     })
 }
 
-/// How to take metadata that is not as it should be.
+/// Options for handling malformed and unknown metadata fields.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Coerce {
-    /// Leave malformed fields out instead of refusing them: for what is stored already.
+pub(crate) struct CoerceOptions {
+    /// Drop malformed fields instead of rejecting them. Used for objects that are already stored.
     pub drop_malformed: bool,
-    /// Say which unknown fields were dropped.
-    pub unknown: bool,
+    /// Return the paths of the unknown fields that were dropped.
+    pub report_unknown: bool,
 }
 
-/// Brings embedded metadata into form: unknown fields go, empty ones too. `embedded` says that `value` is
-/// itself an embedded resource. Gives the unknown fields.
+/// Normalizes embedded metadata by removing unknown and empty fields. Set `embedded` if `value` is itself an
+/// embedded resource. Returns the paths of the unknown fields.
 pub(crate) fn coerce(
-    at: &Field,
+    at: &FieldPath,
     value: &mut Value,
-    schema: &Schema,
+    schema: &SchemaNode,
     embedded: bool,
-    how: Coerce,
+    options: CoerceOptions,
 ) -> Result<Vec<String>, FieldError> {
     let mut unknown = Vec::new();
-    walk(value, schema, embedded, at, how, &mut unknown)?;
+    walk(value, schema, embedded, at, options, &mut unknown)?;
     unknown.sort();
     Ok(unknown)
 }
 
 fn walk(
     value: &mut Value,
-    schema: &Schema,
+    schema: &SchemaNode,
     embedded: bool,
-    at: &Field,
-    how: Coerce,
+    at: &FieldPath,
+    options: CoerceOptions,
     unknown: &mut Vec<String>,
 ) -> Result<(), FieldError> {
     match value {
@@ -77,31 +78,37 @@ fn walk(
                 for key in ["apiVersion", "kind"] {
                     match members.get(key) {
                         None | Some(Value::String(_)) => {}
-                        Some(_) if how.drop_malformed => drop(members.remove(key)),
+                        Some(_) if options.drop_malformed => drop(members.remove(key)),
                         Some(other) => {
-                            return Err(at.child(key).invalid(bounds::shown(other), "must be a string"));
+                            return Err(at
+                                .child(key)
+                                .invalid(bounds::truncate_value(other), "must be a string"));
                         }
                     }
                 }
                 if let Some(metadata) = members.get("metadata") {
-                    match object_meta(metadata, how.drop_malformed) {
-                        Ok(Meta { fields, dropped }) => {
-                            if how.unknown {
+                    match object_meta(metadata, options.drop_malformed) {
+                        Ok(CoercedMeta { fields, dropped }) => {
+                            if options.report_unknown {
                                 let at = at.child("metadata");
                                 unknown.extend(dropped.iter().map(|path| format!("{at}.{path}")));
                             }
                             members.insert("metadata".to_owned(), Value::Object(fields));
                         }
-                        Err(_) if how.drop_malformed => {}
-                        Err(why) => return Err(at.child("metadata").invalid(bounds::shown(metadata), why)),
+                        Err(_) if options.drop_malformed => {}
+                        Err(reason) => {
+                            return Err(at
+                                .child("metadata")
+                                .invalid(bounds::truncate_value(metadata), reason));
+                        }
                     }
                 }
             }
             for (key, value) in members {
                 if let Some(property) = schema.property(key) {
-                    walk(value, property, property.embedded_resource, &at.child(key), how, unknown)?;
+                    walk(value, property, property.embedded_resource, &at.child(key), options, unknown)?;
                 } else if let Some(additional) = schema.additional() {
-                    walk(value, additional, additional.embedded_resource, &at.key(key), how, unknown)?;
+                    walk(value, additional, additional.embedded_resource, &at.key(key), options, unknown)?;
                 }
             }
             Ok(())
@@ -109,7 +116,7 @@ fn walk(
         Value::Array(items) => {
             let Some(below) = schema.items() else { return Ok(()) };
             for (index, item) in items.iter_mut().enumerate() {
-                walk(item, below, below.embedded_resource, &at.index(index), how, unknown)?;
+                walk(item, below, below.embedded_resource, &at.index(index), options, unknown)?;
             }
             Ok(())
         }
@@ -117,18 +124,18 @@ fn walk(
     }
 }
 
-pub(crate) struct Meta {
-    /// As Go writes `ObjectMeta` down: what is empty is left out.
+pub(crate) struct CoercedMeta {
+    /// The fields as Go serializes `ObjectMeta`, without empty values.
     pub fields: Map<String, Value>,
-    /// Paths of what it doesn't know, from `metadata` on.
+    /// Paths of the unknown fields, relative to `metadata`.
     pub dropped: Vec<String>,
 }
 
-/// Reads `metadata` as Go's `ObjectMeta`. The error is the one of Go's `encoding/json`.
-pub(crate) fn object_meta(metadata: &Value, drop_malformed: bool) -> Result<Meta, String> {
+/// Decodes `metadata` as Go's `ObjectMeta`. Errors have the wording of Go's `encoding/json`.
+pub(crate) fn object_meta(metadata: &Value, drop_malformed: bool) -> Result<CoercedMeta, String> {
     let members = match metadata {
         Value::Object(members) => members,
-        Value::Null => return Ok(Meta { fields: Map::new(), dropped: Vec::new() }),
+        Value::Null => return Ok(CoercedMeta { fields: Map::new(), dropped: Vec::new() }),
         other if drop_malformed => {
             return Err(format!("invalid metadata: expected object, got {}", go::type_name(other)));
         }
@@ -139,7 +146,7 @@ pub(crate) fn object_meta(metadata: &Value, drop_malformed: bool) -> Result<Meta
             ));
         }
     };
-    let mut meta = Meta { fields: Map::new(), dropped: Vec::new() };
+    let mut meta = CoercedMeta { fields: Map::new(), dropped: Vec::new() };
     for (key, value) in members {
         let Some(kind) = kind_of(key) else {
             meta.dropped.push(key.clone());
@@ -152,30 +159,35 @@ pub(crate) fn object_meta(metadata: &Value, drop_malformed: bool) -> Result<Meta
             Ok(Some(read)) => drop(meta.fields.insert(key.clone(), read)),
             Ok(None) => {}
             Err(_) if drop_malformed => {}
-            Err(why) => return Err(why),
+            Err(reason) => return Err(reason),
         }
     }
     Ok(meta)
 }
 
-fn mismatch(value: &Value, field: &str, wanted: &str) -> String {
+fn mismatch(value: &Value, field: &str, expected: &str) -> String {
     format!(
-        "json: cannot unmarshal {} into Go struct field ObjectMeta.{field} of type {wanted}",
+        "json: cannot unmarshal {} into Go struct field ObjectMeta.{field} of type {expected}",
         go::json_type(value)
     )
 }
 
-/// The field as Go would write it again; `None` where it would leave it out.
-fn read(field: &str, kind: &Kind, value: &Value, dropped: &mut Vec<String>) -> Result<Option<Value>, String> {
-    let kept = |empty: bool| Ok(Some(value.clone()).filter(|_| !empty));
+/// Returns the field as Go would serialize it after decoding, or `None` if Go would omit it.
+fn read(
+    field: &str,
+    kind: &MetaFieldType,
+    value: &Value,
+    dropped: &mut Vec<String>,
+) -> Result<Option<Value>, String> {
+    let keep_unless = |empty: bool| Ok(Some(value.clone()).filter(|_| !empty));
     match kind {
-        Kind::Text | Kind::Uid => {
-            let wanted = if matches!(kind, Kind::Uid) { "types.UID" } else { "string" };
-            let text = value.as_str().ok_or_else(|| mismatch(value, field, wanted))?;
-            kept(text.is_empty())
+        MetaFieldType::Text | MetaFieldType::Uid => {
+            let expected = if matches!(kind, MetaFieldType::Uid) { "types.UID" } else { "string" };
+            let text = value.as_str().ok_or_else(|| mismatch(value, field, expected))?;
+            keep_unless(text.is_empty())
         }
-        Kind::Integer => match value.as_i64() {
-            Some(number) => kept(number == 0 && field == "generation"),
+        MetaFieldType::Integer => match value.as_i64() {
+            Some(number) => keep_unless(number == 0 && field == "generation"),
             None => Err(match value {
                 Value::Number(number) => format!(
                     "json: cannot unmarshal number {number} into Go struct field ObjectMeta.{field} of type int64"
@@ -183,17 +195,17 @@ fn read(field: &str, kind: &Kind, value: &Value, dropped: &mut Vec<String>) -> R
                 other => mismatch(other, field, "int64"),
             }),
         },
-        Kind::Time => {
+        MetaFieldType::Time => {
             let text = value.as_str().ok_or_else(|| mismatch(value, field, "string"))?;
             let time: jiff::Timestamp = text.parse().map_err(|_| {
                 format!(
                     "parsing time {text:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse {text:?} as \"2006\""
                 )
             })?;
-            // Seconds, in UTC.
+            // Truncate to seconds and convert to UTC.
             Ok(Some(Value::from(time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())))
         }
-        Kind::TextMap => {
+        MetaFieldType::TextMap => {
             let members = value.as_object().ok_or_else(|| mismatch(value, field, "map[string]string"))?;
             let mut texts = Map::new();
             for (key, value) in members {
@@ -205,21 +217,21 @@ fn read(field: &str, kind: &Kind, value: &Value, dropped: &mut Vec<String>) -> R
             }
             Ok(Some(Value::Object(texts)).filter(|_| !members.is_empty()))
         }
-        Kind::TextList => {
+        MetaFieldType::TextList => {
             let items = value.as_array().ok_or_else(|| mismatch(value, field, "[]string"))?;
             if let Some(other) = items.iter().find(|item| !item.is_string()) {
                 return Err(mismatch(other, field, "string"));
             }
-            kept(items.is_empty())
+            keep_unless(items.is_empty())
         }
-        Kind::Owners => {
+        MetaFieldType::Owners => {
             let list = value.as_array().ok_or_else(|| mismatch(value, field, "[]v1.OwnerReference"))?;
             let texts = ["apiVersion", "kind", "name", "uid"];
             let known = [("controller", "bool"), ("blockOwnerDeletion", "bool")];
             let read = structs(field, list, &texts, &known, &[], dropped)?;
             Ok(Some(Value::Array(read)).filter(|_| !list.is_empty()))
         }
-        Kind::ManagedFields => {
+        MetaFieldType::ManagedFields => {
             let list = value.as_array().ok_or_else(|| mismatch(value, field, "[]v1.ManagedFieldsEntry"))?;
             let known = [("fieldsV1", "v1.FieldsV1")];
             let texts = ["manager", "operation", "apiVersion", "time", "fieldsType", "subresource"];
@@ -229,7 +241,8 @@ fn read(field: &str, kind: &Kind, value: &Value, dropped: &mut Vec<String>) -> R
     }
 }
 
-/// A list of structs: `always` are strings that are there even when empty, `optional` strings that are not.
+/// Decodes a list of structs. `always` names the string fields that are serialized even when empty.
+/// `optional` names those that are omitted when empty.
 fn structs(
     field: &str,
     list: &[Value],
@@ -259,10 +272,10 @@ fn structs(
                 if !text.is_empty() {
                     out.insert(key.clone(), value.clone());
                 }
-            } else if let Some((_, wanted)) = others.iter().find(|(known, _)| *known == name) {
-                let fits = if *wanted == "bool" { value.is_boolean() } else { value.is_object() };
+            } else if let Some((_, expected)) = others.iter().find(|(known, _)| *known == name) {
+                let fits = if *expected == "bool" { value.is_boolean() } else { value.is_object() };
                 if !fits {
-                    return Err(mismatch(value, &path(), wanted));
+                    return Err(mismatch(value, &path(), expected));
                 }
                 out.insert(key.clone(), value.clone());
             } else {
@@ -274,11 +287,11 @@ fn structs(
     Ok(read)
 }
 
-/// What is wrong with embedded metadata. `embedded` says that `value` is itself an embedded resource.
+/// Validates embedded metadata. Set `embedded` if `value` is itself an embedded resource.
 pub(crate) fn validate(
-    at: &Field,
+    at: &FieldPath,
     value: &Value,
-    schema: &Schema,
+    schema: &SchemaNode,
     embedded: bool,
     errors: &mut Vec<FieldError>,
 ) {
@@ -308,7 +321,7 @@ pub(crate) fn validate(
     }
 }
 
-fn validate_embedded(at: &Field, members: &Map<String, Value>, errors: &mut Vec<FieldError>) {
+fn validate_embedded(at: &FieldPath, members: &Map<String, Value>, errors: &mut Vec<FieldError>) {
     let api_version = at.child("apiVersion");
     match members.get("apiVersion") {
         None => errors.push(api_version.required("")),
@@ -320,7 +333,7 @@ fn validate_embedded(at: &Field, members: &Map<String, Value>, errors: &mut Vec<
                 .push(api_version.invalid(text.as_str(), format!("unexpected GroupVersion string: {text}")));
         }
         Some(Value::String(_)) => {}
-        Some(other) => errors.push(api_version.invalid(bounds::shown(other), "must be a string")),
+        Some(other) => errors.push(api_version.invalid(bounds::truncate_value(other), "must be a string")),
     }
     let kind = at.child("kind");
     match members.get("kind") {
@@ -332,13 +345,13 @@ fn validate_embedded(at: &Field, members: &Map<String, Value>, errors: &mut Vec<
                 errors.push(kind.invalid(text.as_str(), mixed_case(&reasons)));
             }
         }
-        Some(other) => errors.push(kind.invalid(bounds::shown(other), "must be a string")),
+        Some(other) => errors.push(kind.invalid(bounds::truncate_value(other), "must be a string")),
     }
     if let Some(metadata) = members.get("metadata") {
         let at = at.child("metadata");
         match object_meta(metadata, false) {
             Ok(meta) => validate_meta(&at, &meta.fields, errors),
-            Err(why) => errors.push(at.invalid(bounds::shown(metadata), why)),
+            Err(reason) => errors.push(at.invalid(bounds::truncate_value(metadata), reason)),
         }
     }
 }
@@ -347,8 +360,9 @@ pub(crate) fn mixed_case(reasons: &[String]) -> String {
     format!("may have mixed case, but should otherwise match: {}", reasons.join(","))
 }
 
-/// `ValidateObjectMeta` with names that are path segments. A name is not required here.
-fn validate_meta(at: &Field, meta: &Map<String, Value>, errors: &mut Vec<FieldError>) {
+/// Works like upstream's `ValidateObjectMeta`, with names validated as path segments. The name is optional
+/// here.
+fn validate_meta(at: &FieldPath, meta: &Map<String, Value>, errors: &mut Vec<FieldError>) {
     let text = |key: &str| meta.get(key).and_then(Value::as_str).unwrap_or_default();
     for (key, prefix) in [("generateName", true), ("name", false)] {
         for reason in validation::path_segment(text(key), prefix) {
@@ -370,14 +384,18 @@ fn validate_meta(at: &Field, meta: &Map<String, Value>, errors: &mut Vec<FieldEr
     for (key, value) in members("labels") {
         let at = at.child("labels");
         let value = value.as_str().unwrap_or_default();
-        errors.extend(validation::qualified_name(key).into_iter().map(|why| at.invalid(key.as_str(), why)));
-        errors.extend(validation::label_value(value).into_iter().map(|why| at.invalid(value, why)));
+        errors.extend(
+            validation::qualified_name(key).into_iter().map(|message| at.invalid(key.as_str(), message)),
+        );
+        errors.extend(validation::label_value(value).into_iter().map(|message| at.invalid(value, message)));
     }
     let mut annotation_bytes = 0;
     for (key, value) in members("annotations") {
         annotation_bytes += key.len() + value.as_str().map_or(0, str::len);
         let reasons = validation::qualified_name(&key.to_lowercase());
-        errors.extend(reasons.into_iter().map(|why| at.child("annotations").invalid(key.as_str(), why)));
+        errors.extend(
+            reasons.into_iter().map(|message| at.child("annotations").invalid(key.as_str(), message)),
+        );
     }
     if annotation_bytes > MAX_ANNOTATION_BYTES {
         errors.push(at.child("annotations").too_long(MAX_ANNOTATION_BYTES));
@@ -399,7 +417,7 @@ fn validate_meta(at: &Field, meta: &Map<String, Value>, errors: &mut Vec<FieldEr
         if owner.get("controller") == Some(&Value::Bool(true)) {
             let this = format!("{}/{}", text("kind"), text("name"));
             match &controller {
-                Some(first) => errors.push(at.invalid_unshown(format!(
+                Some(first) => errors.push(at.invalid_without_value(format!(
                     "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
                 ))),
                 None => controller = Some(this),
@@ -408,11 +426,11 @@ fn validate_meta(at: &Field, meta: &Map<String, Value>, errors: &mut Vec<FieldEr
     }
     for finalizer in items("finalizers").filter_map(Value::as_str) {
         let reasons = validation::qualified_name(finalizer);
-        errors.extend(reasons.into_iter().map(|why| at.child("finalizers").invalid(finalizer, why)));
+        errors.extend(reasons.into_iter().map(|message| at.child("finalizers").invalid(finalizer, message)));
     }
 }
 
-/// All annotations of an object together.
+/// Maximum total size of all annotations of an object, as in upstream.
 const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
 
 #[cfg(test)]
@@ -421,21 +439,21 @@ mod tests {
 
     use super::*;
 
-    fn schema() -> Schema {
+    fn schema() -> SchemaNode {
         let embedded = json!({"type": "object", "x-kubernetes-embedded-resource": true,
             "x-kubernetes-preserve-unknown-fields": true});
-        Schema::read(&json!({"properties": {"spec": {"properties": {
+        SchemaNode::from_props(&json!({"properties": {"spec": {"properties": {
             "one": embedded, "list": {"items": embedded}, "map": {"additionalProperties": embedded},
         }}}}))
         .unwrap()
     }
 
     #[test]
-    fn embedded_metadata_is_brought_into_form() {
-        let strict = Coerce { drop_malformed: false, unknown: true };
-        let lenient = Coerce { drop_malformed: true, unknown: true };
+    fn embedded_metadata_is_normalized() {
+        let strict = CoerceOptions { drop_malformed: false, report_unknown: true };
+        let lenient = CoerceOptions { drop_malformed: true, report_unknown: true };
         let one = |metadata: Value| json!({"spec": {"one": {"metadata": metadata}}});
-        for (how, value, left, unknown) in [
+        for (options, value, pruned, unknown) in [
             (
                 strict,
                 json!({"name": "a", "x": 1, "labels": {}}),
@@ -458,18 +476,18 @@ mod tests {
             (lenient, json!({"name": 1, "namespace": "b"}), json!({"namespace": "b"}), vec![]),
         ] {
             let mut whole = one(value.clone());
-            let found = coerce(&Field::default(), &mut whole, &schema(), false, how).unwrap();
+            let found = coerce(&FieldPath::default(), &mut whole, &schema(), false, options).unwrap();
             assert_eq!(
                 (whole, found),
-                (one(left), unknown.into_iter().map(str::to_owned).collect()),
+                (one(pruned), unknown.into_iter().map(str::to_owned).collect()),
                 "{value}"
             );
         }
     }
 
     #[test]
-    fn malformed_metadata_is_refused_as_go_does() {
-        let strict = Coerce { drop_malformed: false, unknown: false };
+    fn malformed_metadata_is_rejected_with_go_messages() {
+        let strict = CoerceOptions { drop_malformed: false, report_unknown: false };
         for (value, error) in [
             (
                 json!({"spec": {"list": [{}, {"metadata": {"name": 1}}]}}),
@@ -481,7 +499,7 @@ mod tests {
             ),
         ] {
             let refused =
-                coerce(&Field::default(), &mut value.clone(), &schema(), false, strict).unwrap_err();
+                coerce(&FieldPath::default(), &mut value.clone(), &schema(), false, strict).unwrap_err();
             assert_eq!(refused.to_string(), error);
         }
     }
@@ -524,7 +542,7 @@ mod tests {
             ),
         ] {
             let mut errors = Vec::new();
-            validate(&Field::default(), &json!({"spec": {"one": value}}), &schema(), false, &mut errors);
+            validate(&FieldPath::default(), &json!({"spec": {"one": value}}), &schema(), false, &mut errors);
             let errors: Vec<String> = errors.iter().map(FieldError::to_string).collect();
             assert_eq!(errors, expected);
         }

@@ -1,26 +1,27 @@
-//! What keeps a schema from being structural.
+//! Finds the violations that make a schema non-structural.
 //!
-//! A structural schema says what there is (types, fields, items) outside of `allOf`, `anyOf`, `oneOf` and
-//! `not`, and uses those only to restrict values. After `apiserver/schema/{validation,complete,convert}.go`
-//! of `k8s.io/apiextensions-apiserver`.
+//! A structural schema declares all types, fields and items outside the logical junctors `allOf`, `anyOf`,
+//! `oneOf` and `not`. It uses junctors only to restrict values.
+//!
+//! Upstream: `apiserver/schema/{validation,complete,convert}.go` in `k8s.io/apiextensions-apiserver`.
 
-use api_machinery::{Field, FieldError};
+use api_machinery::{FieldError, FieldPath};
 
 use crate::bounds::MAX_ERRORS;
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 
-/// Violations, in the order of their text, worded as upstream does.
-pub(crate) fn violations(at: &Field, schema: &Schema) -> Vec<FieldError> {
+/// Returns the violations with upstream's messages, sorted by their text.
+pub(crate) fn violations(at: &FieldPath, schema: &SchemaNode) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    invariants(at, schema, Level::Root, &mut errors);
+    invariants(at, schema, SchemaLevel::Root, &mut errors);
     junctors_complete(schema, Some(schema), at, at, &mut errors);
     errors.sort_by_cached_key(FieldError::to_string);
     errors
 }
 
-/// The first thing that a schema of custom resources can't have at all, if any: it is then not even looked
-/// at as a structural one.
-pub(crate) fn unsupported(schema: &Schema) -> Option<String> {
+/// Returns an error for the first keyword that custom resource schemas do not support. Such a schema is not
+/// checked for structural violations.
+pub(crate) fn unsupported(schema: &SchemaNode) -> Option<String> {
     let mut found = None;
     schema.any(&mut |schema| {
         found = unsupported_here(schema);
@@ -29,7 +30,7 @@ pub(crate) fn unsupported(schema: &Schema) -> Option<String> {
     found
 }
 
-fn unsupported_here(schema: &Schema) -> Option<String> {
+fn unsupported_here(schema: &SchemaNode) -> Option<String> {
     if schema.preserve_unknown == Some(false) {
         return Some(
             "internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined".to_owned(),
@@ -59,13 +60,13 @@ fn unsupported_here(schema: &Schema) -> Option<String> {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Level {
+enum SchemaLevel {
     Root,
     Item,
     Field,
 }
 
-fn invariants(at: &Field, schema: &Schema, level: Level, errors: &mut Vec<FieldError>) {
+fn invariants(at: &FieldPath, schema: &SchemaNode, level: SchemaLevel, errors: &mut Vec<FieldError>) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
@@ -73,28 +74,28 @@ fn invariants(at: &Field, schema: &Schema, level: Level, errors: &mut Vec<FieldE
         errors.push(at.child("items").required("must be specified"));
     }
     if let Some(items) = schema.items() {
-        invariants(&at.child("items"), items, Level::Item, errors);
+        invariants(&at.child("items"), items, SchemaLevel::Item, errors);
     }
     let properties = at.child("properties");
     for (key, property) in &schema.properties {
-        invariants(&properties.key(key), property, Level::Field, errors);
+        invariants(&properties.key(key), property, SchemaLevel::Field, errors);
     }
     if schema.additional.is_some() {
         let at = at.child("additionalProperties");
-        if level == Level::Root {
+        if level == SchemaLevel::Root {
             errors.push(at.forbidden("must not be used at the root"));
         }
         if let Some(additional) = schema.additional() {
-            invariants(&at, additional, Level::Field, errors);
+            invariants(&at, additional, SchemaLevel::Field, errors);
         }
     }
     if schema.int_or_string && schema.preserves_unknown() {
-        let why = "must be false if x-kubernetes-int-or-string is true";
-        errors.push(at.child("x-kubernetes-preserve-unknown-fields").invalid(true, why));
+        let reason = "must be false if x-kubernetes-int-or-string is true";
+        errors.push(at.child("x-kubernetes-preserve-unknown-fields").invalid(true, reason));
     }
     if schema.int_or_string && schema.embedded_resource {
-        let why = "must be false if x-kubernetes-int-or-string is true";
-        errors.push(at.child("x-kubernetes-embedded-resource").invalid(true, why));
+        let reason = "must be false if x-kubernetes-int-or-string is true";
+        errors.push(at.child("x-kubernetes-embedded-resource").invalid(true, reason));
     }
 
     let skip_any_of = is_int_or_string(&schema.any_of);
@@ -103,27 +104,27 @@ fn invariants(at: &Field, schema: &Schema, level: Level, errors: &mut Vec<FieldE
 
     let kind = at.child("type");
     if schema.embedded_resource && schema.kind != "object" {
-        let why = "must be object if x-kubernetes-embedded-resource is true";
+        let reason = "must be object if x-kubernetes-embedded-resource is true";
         errors.push(match schema.kind.as_str() {
-            "" => kind.required(why),
-            other => kind.invalid(other, why),
+            "" => kind.required(reason),
+            other => kind.invalid(other, reason),
         });
     } else if schema.kind.is_empty() && !schema.int_or_string && !schema.preserves_unknown() {
         errors.push(kind.required(match level {
-            Level::Root => "must not be empty at the root",
-            Level::Item => "must not be empty for specified array items",
-            Level::Field => "must not be empty for specified object fields",
+            SchemaLevel::Root => "must not be empty at the root",
+            SchemaLevel::Item => "must not be empty for specified array items",
+            SchemaLevel::Field => "must not be empty for specified object fields",
         }));
     }
     if schema.embedded_resource && schema.additional.is_some() {
-        let why = "must not be used if x-kubernetes-embedded-resource is set";
-        errors.push(at.child("additionalProperties").forbidden(why));
+        let reason = "must not be used if x-kubernetes-embedded-resource is set";
+        errors.push(at.child("additionalProperties").forbidden(reason));
     }
-    if level == Level::Root && !schema.kind.is_empty() && schema.kind != "object" {
+    if level == SchemaLevel::Root && !schema.kind.is_empty() && schema.kind != "object" {
         errors.push(kind.invalid(schema.kind.as_str(), "must be object at the root"));
     }
 
-    let is_object = level == Level::Root || schema.embedded_resource;
+    let is_object = level == SchemaLevel::Root || schema.embedded_resource;
     for key in ["kind", "apiVersion"] {
         if let Some(property) = schema.property(key)
             && is_object
@@ -138,7 +139,7 @@ fn invariants(at: &Field, schema: &Schema, level: Level, errors: &mut Vec<FieldE
         if is_object && metadata.kind != "object" {
             errors.push(at.child("type").invalid(metadata.kind.as_str(), "must be object"));
         }
-        if level == Level::Root && !only_names(metadata) {
+        if level == SchemaLevel::Root && !only_names(metadata) {
             errors.push(at.forbidden(
                 "must not specify anything other than name and generateName, but metadata is implicitly specified",
             ));
@@ -151,24 +152,25 @@ fn invariants(at: &Field, schema: &Schema, level: Level, errors: &mut Vec<FieldE
     }
 }
 
-/// Whether a schema of metadata says nothing but what names may be.
-fn only_names(metadata: &Schema) -> bool {
+/// Returns true if a `metadata` schema restricts only `name` and `generateName`.
+fn only_names(metadata: &SchemaNode) -> bool {
     let names = metadata.properties.keys().all(|key| key == "name" || key == "generateName");
     let rest =
-        Schema { kind: String::new(), default: None, properties: Default::default(), ..metadata.clone() };
-    names && rest == Schema::default()
+        SchemaNode { kind: String::new(), default: None, properties: Default::default(), ..metadata.clone() };
+    names && rest == SchemaNode::default()
 }
 
-/// `anyOf: [{type: integer}, {type: string}]`, the one place where types may be nested.
-pub(crate) fn is_int_or_string(any_of: &[Schema]) -> bool {
+/// Returns true for `anyOf: [{type: integer}, {type: string}]`, the only case in which a junctor may contain
+/// types.
+pub(crate) fn is_int_or_string(any_of: &[SchemaNode]) -> bool {
     let [integer, string] = any_of else { return false };
-    let only = |kind: &str| Schema { kind: kind.to_owned(), ..Schema::default() };
+    let only = |kind: &str| SchemaNode { kind: kind.to_owned(), ..SchemaNode::default() };
     *integer == only("integer") && *string == only("string")
 }
 
 fn restrictions(
-    at: &Field,
-    schema: &Schema,
+    at: &FieldPath,
+    schema: &SchemaNode,
     skip_any_of: bool,
     skip_first: bool,
     errors: &mut Vec<FieldError>,
@@ -188,14 +190,14 @@ fn restrictions(
         nested(&at.child("not"), not, false, errors);
     }
     if let Some(pattern) = &schema.pattern
-        && let Err(why) = pattern.compiled()
+        && let Err(reason) = pattern.compiled()
     {
-        let why = format!("must be a valid regular expression, but isn't: {why}");
-        errors.push(at.child("pattern").invalid(pattern.as_str(), why));
+        let reason = format!("must be a valid regular expression, but isn't: {reason}");
+        errors.push(at.child("pattern").invalid(pattern.as_str(), reason));
     }
 }
 
-fn nested(at: &Field, schema: &Schema, skip_any_of: bool, errors: &mut Vec<FieldError>) {
+fn nested(at: &FieldPath, schema: &SchemaNode, skip_any_of: bool, errors: &mut Vec<FieldError>) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
@@ -207,7 +209,7 @@ fn nested(at: &Field, schema: &Schema, skip_any_of: bool, errors: &mut Vec<Field
         nested(&at.child("properties").key(key), property, false, errors);
     }
     let additional = schema.additional.as_ref().is_some_and(|additional| additional.allows);
-    for (is_set, key, why) in [
+    for (is_set, key, reason) in [
         (!schema.kind.is_empty(), "type", "must be empty to be structural"),
         (additional, "additionalProperties", "must be undefined to be structural"),
         (schema.default.is_some(), "default", "must be undefined to be structural"),
@@ -227,7 +229,7 @@ fn nested(at: &Field, schema: &Schema, skip_any_of: bool, errors: &mut Vec<Field
         (!schema.rules.is_empty(), "x-kubernetes-validations", "must be empty to be structural"),
     ] {
         if is_set {
-            errors.push(at.child(key).forbidden(why));
+            errors.push(at.child(key).forbidden(reason));
         }
     }
     if schema.properties.contains_key("metadata") {
@@ -236,38 +238,45 @@ fn nested(at: &Field, schema: &Schema, skip_any_of: bool, errors: &mut Vec<Field
     }
 }
 
-/// Everything restricted must be there: `from` is where the restriction is, `at` where it should be.
-fn complete(nested: &Schema, spine: Option<&Schema>, at: &Field, from: &Field, errors: &mut Vec<FieldError>) {
+/// Checks that every field restricted in a junctor is also declared outside it. `from` is the path of the
+/// restriction, and `at` is the path where the declaration must be.
+fn check_completeness(
+    nested: &SchemaNode,
+    declared: Option<&SchemaNode>,
+    at: &FieldPath,
+    from: &FieldPath,
+    errors: &mut Vec<FieldError>,
+) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
-    let Some(schema) = spine else {
+    let Some(schema) = declared else {
         errors.push(at.required(format!("because it is defined in {from}")));
         return;
     };
-    junctors_complete(nested, spine, at, from, errors);
+    junctors_complete(nested, declared, at, from, errors);
     if let Some(items) = nested.items() {
-        complete(items, schema.items(), &at.child("items"), &from.child("items"), errors);
+        check_completeness(items, schema.items(), &at.child("items"), &from.child("items"), errors);
     }
     for (key, property) in &nested.properties {
         let (at, from) = (at.child("properties").key(key), from.child("properties").key(key));
-        complete(property, schema.property(key), &at, &from, errors);
+        check_completeness(property, schema.property(key), &at, &from, errors);
     }
 }
 
 fn junctors_complete(
-    schema: &Schema,
-    spine: Option<&Schema>,
-    at: &Field,
-    from: &Field,
+    schema: &SchemaNode,
+    declared: Option<&SchemaNode>,
+    at: &FieldPath,
+    from: &FieldPath,
     errors: &mut Vec<FieldError>,
 ) {
     if let Some(not) = &schema.not {
-        complete(not, spine, at, &from.child("not"), errors);
+        check_completeness(not, declared, at, &from.child("not"), errors);
     }
     for (name, list) in [("allOf", &schema.all_of), ("anyOf", &schema.any_of), ("oneOf", &schema.one_of)] {
         for (index, one) in list.iter().enumerate() {
-            complete(one, spine, at, &from.child(name).index(index), errors);
+            check_completeness(one, declared, at, &from.child(name).index(index), errors);
         }
     }
 }
@@ -279,14 +288,14 @@ mod tests {
     use super::*;
 
     fn check(schema: Value, expected: &[&str]) {
-        let parsed = Schema::read(&schema).unwrap();
-        let found = violations(&Field::new("s"), &parsed);
+        let parsed = SchemaNode::from_props(&schema).unwrap();
+        let found = violations(&FieldPath::new("s"), &parsed);
         let found: Vec<String> = found.iter().map(FieldError::to_string).collect();
         assert_eq!(found, expected, "{schema}");
     }
 
     #[test]
-    fn violations_are_named() {
+    fn reports_violations() {
         check(json!({"type": "object"}), &[]);
         check(json!({}), &["s.type: Required value: must not be empty at the root"]);
         check(
@@ -389,8 +398,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_said() {
-        for (schema, why) in [
+    fn reports_unsupported_keywords() {
+        for (schema, reason) in [
             (json!({"properties": {"a": {"$ref": "#/x"}}}), Some("OpenAPIV3Schema '$ref' is not supported")),
             (json!({"items": [{}]}), Some("OpenAPIV3Schema 'items' must be a schema, but is an array")),
             (
@@ -399,7 +408,7 @@ mod tests {
             ),
             (json!({"type": "object"}), None),
         ] {
-            assert_eq!(unsupported(&Schema::read(&schema).unwrap()).as_deref(), why, "{schema}");
+            assert_eq!(unsupported(&SchemaNode::from_props(&schema).unwrap()).as_deref(), reason, "{schema}");
         }
     }
 }

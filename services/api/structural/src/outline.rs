@@ -1,40 +1,41 @@
-//! A definition without its schemas, for whoever asks about anything else.
+//! Parses a CRD without its schemas, for callers that need only the other fields.
 //!
-//! Schemas are nearly all of a definition, and clusters have hundreds of them: reading past them costs a tenth of
-//! what taking them apart does.
+//! Schemas make up almost all of a CRD, and clusters have hundreds of CRDs. Skipping the schemas takes a
+//! tenth of the time needed to parse them.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
 #[derive(Deserialize)]
-struct Definition {
+struct CrdOutline {
     #[serde(default)]
-    spec: Option<Spec>,
+    spec: Option<SpecOutline>,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
-struct Spec {
+struct SpecOutline {
     #[serde(default)]
-    versions: Option<Vec<Version>>,
+    versions: Option<Vec<VersionOutline>>,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
-struct Version {
+struct VersionOutline {
     #[serde(default, rename = "schema")]
     _schema: IgnoredAny,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
-/// The JSON of a definition, without `spec.versions[*].schema`. `None` for what is no definition.
-pub fn outline(definition: &[u8]) -> Option<Map<String, Value>> {
-    let Definition { spec, mut rest } = serde_json::from_slice(definition).ok()?;
-    if let Some(Spec { versions, rest: mut spec }) = spec {
+/// Parses the JSON of a CRD and omits `spec.versions[*].schema`. Returns `None` if the input is not valid
+/// JSON or does not have the structure of a CRD.
+pub fn parse_without_schemas(definition: &[u8]) -> Option<Map<String, Value>> {
+    let CrdOutline { spec, mut rest } = serde_json::from_slice(definition).ok()?;
+    if let Some(SpecOutline { versions, rest: mut spec }) = spec {
         if let Some(versions) = versions {
             let versions: Vec<Value> = versions.into_iter().map(|version| version.rest.into()).collect();
             spec.insert("versions".to_owned(), versions.into());
@@ -57,15 +58,15 @@ mod tests {
                 "spec": {"group": "example.com", "names": {"schema": 1.5}, "versions": [
                     {"name": "v1", "served": true, "subresources": {"status": {}}, "schema": schema}, {"name": "v2"}]}})
         };
-        let mut wanted = with(json!(null));
-        wanted["spec"]["versions"][0].as_object_mut().unwrap().remove("schema");
+        let mut expected = with(json!(null));
+        expected["spec"]["versions"][0].as_object_mut().unwrap().remove("schema");
         let whole =
             with(json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"default": [1]}}}}));
-        assert_eq!(outline(whole.to_string().as_bytes()).map(Value::Object), Some(wanted));
-        for (odd, is_one) in
+        assert_eq!(parse_without_schemas(whole.to_string().as_bytes()).map(Value::Object), Some(expected));
+        for (odd, is_crd) in
             [("{}", true), (r#"{"spec": null}"#, true), (r#"{"spec": 1}"#, false), ("[", false)]
         {
-            assert_eq!(outline(odd.as_bytes()).is_some(), is_one, "{odd}");
+            assert_eq!(parse_without_schemas(odd.as_bytes()).is_some(), is_crd, "{odd}");
         }
     }
 }

@@ -1,26 +1,31 @@
-//! Paths into an object that its schema knows: `.spec.color`, `.labels['a.b/c']`.
+//! Resolves JSON paths such as `.spec.color` and `.labels['a.b/c']` against a schema.
 //!
-//! For `fieldPath` of rules and `jsonPath` of selectable fields. After `ValidFieldPath` in
-//! `apiserver/schema/cel` of `k8s.io/apiextensions-apiserver`.
+//! Used for the `fieldPath` of rules and the `jsonPath` of selectable fields.
+//!
+//! Upstream: `ValidFieldPath` in `apiserver/schema/cel` of `k8s.io/apiextensions-apiserver`.
 
-use api_machinery::Field;
+use api_machinery::FieldPath;
 
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 
 #[derive(Debug)]
-pub(crate) struct Found<'a> {
-    /// As errors write it.
-    pub path: Field,
-    /// The first name in it.
+pub(crate) struct ResolvedPath<'a> {
+    /// The path in the form used in field errors.
+    pub path: FieldPath,
+    /// The first segment of the path.
     pub root: String,
-    /// `None` for a member of an object of which only that it may have others is known.
-    pub schema: Option<&'a Schema>,
+    /// `None` for a field that is allowed by `additionalProperties` but has no schema.
+    pub schema: Option<&'a SchemaNode>,
 }
 
-/// Finds what `path` names. `brackets` says whether `['name']` may be used.
-pub(crate) fn find<'a>(path: &str, schema: &'a Schema, brackets: bool) -> Result<Found<'a>, String> {
-    let mut found = Found { path: Field::default(), root: String::new(), schema: Some(schema) };
-    let mut tokens = Tokens(path);
+/// Resolves `path` against `schema`. The `['name']` notation is allowed only if `brackets` is true.
+pub(crate) fn find<'a>(
+    path: &str,
+    schema: &'a SchemaNode,
+    brackets: bool,
+) -> Result<ResolvedPath<'a>, String> {
+    let mut found = ResolvedPath { path: FieldPath::default(), root: String::new(), schema: Some(schema) };
+    let mut tokens = PathTokens(path);
     let end = || "unexpected end of JSON path".to_owned();
     while let Some(token) = tokens.next() {
         match token {
@@ -33,7 +38,7 @@ pub(crate) fn find<'a>(path: &str, schema: &'a Schema, brackets: bool) -> Result
                 let Some(quoted) = quoted.filter(|_| token.len() >= 2) else {
                     return Err(format!("expected single quoted string but got {token}"));
                 };
-                let name = unescaped(quoted).map_err(|why| format!("invalid string literal: {why}"))?;
+                let name = unescaped(quoted).map_err(|reason| format!("invalid string literal: {reason}"))?;
                 found.step(&name)?;
                 match tokens.next() {
                     Some("]") => {}
@@ -48,7 +53,7 @@ pub(crate) fn find<'a>(path: &str, schema: &'a Schema, brackets: bool) -> Result
     Ok(found)
 }
 
-impl Found<'_> {
+impl ResolvedPath<'_> {
     fn step(&mut self, name: &str) -> Result<(), String> {
         let unknown = || "does not refer to a valid field".to_owned();
         let schema = self.schema.ok_or_else(unknown)?;
@@ -68,10 +73,10 @@ impl Found<'_> {
     }
 }
 
-/// `.`, `[`, `]`, a string in single quotes, or what is between those.
-struct Tokens<'a>(&'a str);
+/// Splits a path into tokens: `.`, `[`, `]`, single-quoted strings and the text between them.
+struct PathTokens<'a>(&'a str);
 
-impl<'a> Iterator for Tokens<'a> {
+impl<'a> Iterator for PathTokens<'a> {
     type Item = &'a str;
     fn next(&mut self) -> Option<&'a str> {
         if self.0.is_empty() {
@@ -122,7 +127,7 @@ mod tests {
 
     #[test]
     fn paths_follow_the_schema() {
-        let schema = Schema::read(&json!({"properties": {
+        let schema = SchemaNode::from_props(&json!({"properties": {
             "a": {"properties": {"b.c": {"type": "string"}, "b": {"type": "string"}}},
             "m": {"additionalProperties": {"properties": {"x": {}}}}, "free": {"additionalProperties": true},
         }}))

@@ -1,4 +1,4 @@
-//! `pattern`, as Go reads it (`api_cel::go_regex`).
+//! The `pattern` keyword, with Go's regular expression syntax (`api_cel::go_regex`).
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -8,16 +8,17 @@ use regex::Regex;
 
 use crate::bounds::pattern_states;
 
-/// Compiled when first needed: most schemas are never asked about most of their fields.
+/// A regular expression that is compiled on first use, because most fields of most schemas are never
+/// validated.
 #[derive(Clone)]
-pub(crate) struct Pattern {
+pub(crate) struct LazyPattern {
     text: String,
     compiled: Arc<OnceLock<Result<Regex, String>>>,
 }
 
-impl Pattern {
-    pub fn new(text: String) -> Pattern {
-        Pattern { text, compiled: Arc::default() }
+impl LazyPattern {
+    pub fn new(text: String) -> LazyPattern {
+        LazyPattern { text, compiled: Arc::default() }
     }
     pub fn as_str(&self) -> &str {
         &self.text
@@ -25,7 +26,7 @@ impl Pattern {
     pub fn is_compiled(&self) -> bool {
         self.compiled.get().is_some()
     }
-    /// As [`crate::bounds::Work`] counts.
+    /// Returns the cost of compiling the pattern, in steps of `StepBudget`.
     pub fn steps_to_compile(&self) -> usize {
         usize::try_from(pattern_states(&self.text).saturating_mul(4)).unwrap_or(usize::MAX)
     }
@@ -34,13 +35,13 @@ impl Pattern {
     }
 }
 
-impl PartialEq for Pattern {
-    fn eq(&self, other: &Pattern) -> bool {
+impl PartialEq for LazyPattern {
+    fn eq(&self, other: &LazyPattern) -> bool {
         self.text == other.text
     }
 }
 
-impl fmt::Debug for Pattern {
+impl fmt::Debug for LazyPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Pattern({:?})", self.text)
     }

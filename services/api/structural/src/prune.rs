@@ -1,59 +1,64 @@
-//! What a schema does not name goes, and nulls that mean nothing.
+//! Prunes unknown fields, and nulls that are neither nullable nor defaulted.
 //!
-//! After `apiserver/schema/pruning` and `defaulting/prunenulls.go` of `k8s.io/apiextensions-apiserver`.
+//! Upstream: `apiserver/schema/pruning` and `defaulting/prunenulls.go` in `k8s.io/apiextensions-apiserver`.
 
 use serde_json::Value;
 
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 
 pub(crate) const METADATA: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Where unknown fields were found, if anybody wants to know.
-pub(crate) struct Unknown {
-    pub wanted: bool,
+/// Collects the paths of unknown fields, if enabled.
+pub(crate) struct UnknownFields {
+    pub enabled: bool,
     pub paths: Vec<String>,
     at: String,
 }
 
-impl Unknown {
-    pub fn new(wanted: bool) -> Unknown {
-        Unknown { wanted, paths: Vec::new(), at: String::new() }
+impl UnknownFields {
+    pub fn new(enabled: bool) -> UnknownFields {
+        UnknownFields { enabled, paths: Vec::new(), at: String::new() }
     }
-    fn within<T>(&mut self, step: Step<'_>, walk: impl FnOnce(&mut Unknown) -> T) -> T {
-        if !self.wanted {
+    fn within<T>(&mut self, step: PathStep<'_>, walk: impl FnOnce(&mut UnknownFields) -> T) -> T {
+        if !self.enabled {
             return walk(self);
         }
         let length = self.at.len();
         match step {
-            Step::Key(key) => {
+            PathStep::Key(key) => {
                 if length > 0 {
                     self.at.push('.');
                 }
                 self.at.push_str(key);
             }
-            Step::Index(index) => self.at.push_str(&format!("[{index}]")),
+            PathStep::Index(index) => self.at.push_str(&format!("[{index}]")),
         }
         let done = walk(self);
         self.at.truncate(length);
         done
     }
     fn record(&mut self, key: &str) {
-        self.within(Step::Key(key), |unknown| {
-            if unknown.wanted {
+        self.within(PathStep::Key(key), |unknown| {
+            if unknown.enabled {
                 unknown.paths.push(unknown.at.clone());
             }
         });
     }
 }
 
-enum Step<'a> {
+enum PathStep<'a> {
     Key(&'a str),
     Index(usize),
 }
 
-/// Removes what `schema` does not name. `embedded` leaves `apiVersion`, `kind` and `metadata` alone, whatever
-/// the schema says: for the root of an object.
-pub(crate) fn prune(value: &mut Value, schema: Option<&Schema>, embedded: bool, unknown: &mut Unknown) {
+/// Removes the fields that `schema` does not declare. If `embedded` is true, `apiVersion`, `kind` and
+/// `metadata` are kept regardless of the schema. Set it for the root of an object.
+pub(crate) fn prune(
+    value: &mut Value,
+    schema: Option<&SchemaNode>,
+    embedded: bool,
+    unknown: &mut UnknownFields,
+) {
     if let Some(schema) = schema
         && schema.preserves_unknown()
     {
@@ -71,12 +76,12 @@ pub(crate) fn prune(value: &mut Value, schema: Option<&Schema>, embedded: bool, 
                     return true;
                 }
                 if let Some(property) = schema.property(key) {
-                    unknown.within(Step::Key(key), |unknown| {
+                    unknown.within(PathStep::Key(key), |unknown| {
                         prune(value, Some(property), property.embedded_resource, unknown);
                     });
                 } else if let Some(additional) = &schema.additional {
                     let below = additional.schema.as_deref();
-                    unknown.within(Step::Key(key), |unknown| {
+                    unknown.within(PathStep::Key(key), |unknown| {
                         prune(value, below, below.is_some_and(|below| below.embedded_resource), unknown);
                     });
                 } else {
@@ -89,9 +94,9 @@ pub(crate) fn prune(value: &mut Value, schema: Option<&Schema>, embedded: bool, 
             });
         }
         Value::Array(items) => {
-            let below = schema.and_then(Schema::items);
+            let below = schema.and_then(SchemaNode::items);
             for (index, item) in items.iter_mut().enumerate() {
-                unknown.within(Step::Index(index), |unknown| {
+                unknown.within(PathStep::Index(index), |unknown| {
                     prune(item, below, below.is_some_and(|below| below.embedded_resource), unknown);
                 });
             }
@@ -100,8 +105,9 @@ pub(crate) fn prune(value: &mut Value, schema: Option<&Schema>, embedded: bool, 
     }
 }
 
-/// Under `x-kubernetes-preserve-unknown-fields`: only what a schema is given for is pruned again.
-fn keep_unknown(value: &mut Value, schema: &Schema, embedded: bool, unknown: &mut Unknown) {
+/// Prunes below `x-kubernetes-preserve-unknown-fields`. Unknown fields are kept, and pruning resumes inside
+/// fields that have a schema.
+fn keep_unknown(value: &mut Value, schema: &SchemaNode, embedded: bool, unknown: &mut UnknownFields) {
     match value {
         Value::Object(members) => {
             for (key, value) in members {
@@ -109,12 +115,12 @@ fn keep_unknown(value: &mut Value, schema: &Schema, embedded: bool, unknown: &mu
                     continue;
                 }
                 if let Some(property) = schema.property(key) {
-                    unknown.within(Step::Key(key), |unknown| {
+                    unknown.within(PathStep::Key(key), |unknown| {
                         prune(value, Some(property), property.embedded_resource, unknown);
                     });
                 } else if let Some(additional) = &schema.additional {
                     let below = additional.schema.as_deref();
-                    unknown.within(Step::Key(key), |unknown| {
+                    unknown.within(PathStep::Key(key), |unknown| {
                         prune(value, below, below.is_some_and(|below| below.embedded_resource), unknown);
                     });
                 }
@@ -123,7 +129,7 @@ fn keep_unknown(value: &mut Value, schema: &Schema, embedded: bool, unknown: &mu
         Value::Array(items) => {
             let Some(below) = schema.items() else { return };
             for (index, item) in items.iter_mut().enumerate() {
-                unknown.within(Step::Index(index), |unknown| {
+                unknown.within(PathStep::Index(index), |unknown| {
                     keep_unknown(item, below, below.embedded_resource, unknown);
                 });
             }
@@ -132,8 +138,8 @@ fn keep_unknown(value: &mut Value, schema: &Schema, embedded: bool, unknown: &mu
     }
 }
 
-/// Nulls that are neither allowed nor have a default to take their place are as good as absent.
-pub(crate) fn prune_nulls(value: &mut Value, schema: Option<&Schema>) {
+/// Removes null fields that are not nullable and have no default.
+pub(crate) fn prune_nulls(value: &mut Value, schema: Option<&SchemaNode>) {
     match value {
         Value::Object(members) => members.retain(|key, value| {
             let below = schema.and_then(|schema| schema.member(key));
@@ -144,7 +150,7 @@ pub(crate) fn prune_nulls(value: &mut Value, schema: Option<&Schema>) {
             true
         }),
         Value::Array(items) => {
-            let below = schema.and_then(Schema::items);
+            let below = schema.and_then(SchemaNode::items);
             items.iter_mut().for_each(|item| prune_nulls(item, below));
         }
         _ => {}
@@ -157,17 +163,17 @@ mod tests {
 
     use super::*;
 
-    fn check(schema: Value, mut value: Value, left: Value, unknown: &[&str]) {
-        let parsed = Schema::read(&schema).unwrap();
-        let mut found = Unknown::new(true);
+    fn check(schema: Value, mut value: Value, pruned: Value, unknown: &[&str]) {
+        let parsed = SchemaNode::from_props(&schema).unwrap();
+        let mut found = UnknownFields::new(true);
         prune(&mut value, Some(&parsed), true, &mut found);
         found.paths.sort();
-        assert_eq!(value, left, "{schema}");
+        assert_eq!(value, pruned, "{schema}");
         assert_eq!(found.paths, unknown, "{schema}");
     }
 
     #[test]
-    fn what_is_not_named_goes() {
+    fn prunes_unknown_fields() {
         let keep = json!({"x-kubernetes-preserve-unknown-fields": true});
         check(
             json!({}),
@@ -212,7 +218,7 @@ mod tests {
             json!({"z": {"y": 1}, "a": {"b": 1}}),
             &["a.c"],
         );
-        // Within lists that keep what is unknown, items keep it as well, and their own properties do not.
+        // Items of a list that preserves unknown fields also preserve them. Their declared properties do not.
         check(
             json!({"properties": {"a": {"x-kubernetes-preserve-unknown-fields": true,
             "items": {"properties": {"b": {"properties": {}}}}}}}),
@@ -228,7 +234,7 @@ mod tests {
             json!({"a": {"kind": "K", "metadata": {"x": 1}, "spec": 1}}),
             &["a.other"],
         );
-        // Not an embedded resource: metadata is a field like others.
+        // Outside an embedded resource, `metadata` is an ordinary field.
         check(
             json!({"properties": {"a": {"properties": {}}}}),
             json!({"a": {"metadata": {"x": 1}}}),
@@ -238,13 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn nulls_without_meaning_go() {
+    fn prunes_non_nullable_nulls_without_default() {
         let schema = json!({"properties": {
             "plain": {}, "nullable": {"nullable": true}, "defaulted": {"default": 1},
             "list": {"items": {"properties": {"plain": {}}}},
             "map": {"additionalProperties": {}}, "free": {"x-kubernetes-preserve-unknown-fields": true},
         }});
-        let parsed = Schema::read(&schema).unwrap();
+        let parsed = SchemaNode::from_props(&schema).unwrap();
         let mut value = json!({"plain": null, "nullable": null, "defaulted": null, "unnamed": null,
             "list": [{"plain": null}, null], "map": {"a": null, "b": 1}, "free": {"x": null}});
         prune_nulls(&mut value, Some(&parsed));

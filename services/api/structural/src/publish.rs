@@ -1,40 +1,48 @@
-//! Schemas as OpenAPI shows them: what `kubectl explain` and clients read.
+//! Converts custom resource schemas to OpenAPI, for `kubectl explain` and other clients.
 //!
-//! After `controller/openapi/{builder,v2}` of `k8s.io/apiextensions-apiserver`. Version 2 cannot say
-//! everything that a schema says, and old `kubectl`s trip over some of what it can; those parts are left
-//! out there.
+//! OpenAPI v2 cannot express every schema, and old versions of `kubectl` fail on some constructs that it can
+//! express. The v2 output omits both.
 //!
-//! Not here: paths, lists, whole documents (`api-schema`).
+//! Upstream: `controller/openapi/{builder,v2}` in `k8s.io/apiextensions-apiserver`.
+//!
+//! Not here: paths, list types and complete documents (`api-schema`).
 
 use serde_json::{Map, Value, json};
 
 use crate::nonstructural;
-use crate::schema::{Rule, Schema};
+use crate::schema::{SchemaNode, ValidationRule};
 
+/// The OpenAPI version to publish a schema in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dialect {
+pub enum OpenApiVersion {
     V2,
     V3,
 }
 
-/// What to say beside the schema.
+/// The information about a custom resource that is published along with its schema.
 #[derive(Debug, Clone, Copy)]
-pub struct Published<'a> {
+pub struct PublishOptions<'a> {
     pub group: &'a str,
     pub version: &'a str,
     pub kind: &'a str,
-    /// `jsonPath`s of `selectableFields`.
+    /// The `jsonPath` of each entry in `selectableFields`.
     pub selectable_fields: &'a [&'a str],
     /// `spec.preserveUnknownFields`.
-    pub keep_unknown: bool,
+    pub preserve_unknown_fields: bool,
 }
 
 const CONVENTIONS: &str =
     "https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md";
 
-/// The schema of one object, as `api_schema::Custom` wants it. A version without a schema, or with one that
-/// is not structural, is an object of which nothing more is known.
-pub fn publish(schema: Option<&Schema>, dialect: Dialect, what: Published<'_>) -> Value {
+/// Returns the OpenAPI schema of a custom resource, in the form that `api-schema` expects.
+///
+/// The result includes `apiVersion`, `kind`, `metadata` and `x-kubernetes-group-version-kind`. A missing or
+/// non-structural schema is published as an object without properties.
+pub fn publish(
+    schema: Option<&SchemaNode>,
+    openapi_version: OpenApiVersion,
+    options: PublishOptions<'_>,
+) -> Value {
     let shown = schema.filter(|schema| {
         !has_unknown_types(schema)
             && nonstructural::unsupported(schema).is_none()
@@ -42,17 +50,20 @@ pub fn publish(schema: Option<&Schema>, dialect: Dialect, what: Published<'_>) -
     });
     let mut out = Map::new();
     match shown {
-        // Naming any field here would make kubectl refuse all others.
-        Some(schema) if dialect == Dialect::V2 && (schema.preserves_unknown() || what.keep_unknown) => {
+        // If any field were declared here, kubectl would reject all other fields.
+        Some(schema)
+            if openapi_version == OpenApiVersion::V2
+                && (schema.preserves_unknown() || options.preserve_unknown_fields) =>
+        {
             out.insert("type".to_owned(), "object".into());
         }
         Some(schema) => {
-            out = spine(schema, dialect, &schema.required);
+            out = structural_node(schema, openapi_version, &schema.required);
             let properties = out.entry("properties").or_insert_with(|| json!({}));
             if let Some(properties) = properties.as_object_mut() {
                 properties.insert("apiVersion".to_owned(), api_version());
                 properties.insert("kind".to_owned(), kind());
-                properties.insert("metadata".to_owned(), metadata(dialect));
+                properties.insert("metadata".to_owned(), metadata(openapi_version));
             }
         }
         None => {
@@ -61,22 +72,22 @@ pub fn publish(schema: Option<&Schema>, dialect: Dialect, what: Published<'_>) -
     }
     out.insert(
         "x-kubernetes-group-version-kind".to_owned(),
-        json!([{"group": what.group, "version": what.version, "kind": what.kind}]),
+        json!([{"group": options.group, "version": options.version, "kind": options.kind}]),
     );
-    if !what.selectable_fields.is_empty() {
+    if !options.selectable_fields.is_empty() {
         let field = |path: &&str| json!({"fieldPath": path.strip_prefix('.').unwrap_or(path)});
-        let fields: Vec<Value> = what.selectable_fields.iter().map(field).collect();
+        let fields: Vec<Value> = options.selectable_fields.iter().map(field).collect();
         out.insert("x-kubernetes-selectable-fields".to_owned(), fields.into());
     }
     Value::Object(out)
 }
 
-/// Types that OpenAPI doesn't have.
-pub(crate) fn has_unknown_types(schema: &Schema) -> bool {
+/// Returns true if the schema uses a type that OpenAPI does not define.
+pub(crate) fn has_unknown_types(schema: &SchemaNode) -> bool {
     schema.any(&mut |schema| !schema.kind.is_empty() && !TYPES.contains(&schema.kind.as_str()))
 }
 
-/// In the order of their names, as messages list them.
+/// Sorted by name, as error messages list them.
 pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
 fn api_version() -> Value {
@@ -93,23 +104,28 @@ fn kind() -> Value {
     json!({"type": "string", "description": description})
 }
 
-fn metadata(dialect: Dialect) -> Value {
+fn metadata(openapi_version: OpenApiVersion) -> Value {
     const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
     let description = format!("Standard object's metadata. More info: {CONVENTIONS}#metadata");
-    match dialect {
-        Dialect::V2 => json!({"description": description, "$ref": format!("#/definitions/{META}")}),
-        // A reference may have nothing beside it in version 3.
-        Dialect::V3 => {
+    match openapi_version {
+        OpenApiVersion::V2 => json!({"description": description, "$ref": format!("#/definitions/{META}")}),
+        // In OpenAPI v3, `$ref` must not have sibling keys.
+        OpenApiVersion::V3 => {
             json!({"description": description, "allOf": [{"$ref": format!("#/components/schemas/{META}")}]})
         }
     }
 }
 
-/// A node that says what there is, and those below it. `required` may have been thinned out.
-fn spine(schema: &Schema, dialect: Dialect, required: &[String]) -> Map<String, Value> {
-    let v2 = dialect == Dialect::V2;
+/// Converts a structural node and its children. The result lists `required` instead of the node's own
+/// required fields.
+fn structural_node(
+    schema: &SchemaNode,
+    openapi_version: OpenApiVersion,
+    required: &[String],
+) -> Map<String, Value> {
+    let v2 = openapi_version == OpenApiVersion::V2;
     let nullable = v2 && schema.nullable;
-    // Clients of version 2 know neither nulls nor unknown fields beside fields they know.
+    // OpenAPI v2 clients support neither nulls nor unknown fields next to declared fields.
     let hide = nullable || (v2 && schema.preserves_unknown());
     let items = schema.items().filter(|_| !hide);
     let untyped = nullable
@@ -122,7 +138,7 @@ fn spine(schema: &Schema, dialect: Dialect, required: &[String]) -> Map<String, 
     }
     if v2 {
         out.remove("nullable");
-        // Upstream merges these documents into one that never had defaults.
+        // Upstream merges these documents into one from which defaults are removed.
         out.remove("default");
     }
     if v2 {
@@ -133,25 +149,25 @@ fn spine(schema: &Schema, dialect: Dialect, required: &[String]) -> Map<String, 
         values(&unfolded, required, true, &mut out);
     }
     if let Some(items) = items {
-        out.insert("items".to_owned(), Value::Object(below(items, dialect)));
+        out.insert("items".to_owned(), Value::Object(child_node(items, openapi_version)));
     }
     if !hide && !schema.properties.is_empty() {
         let properties: Map<String, Value> = schema
             .properties
             .iter()
-            .map(|(key, property)| (key.clone(), Value::Object(below(property, dialect))))
+            .map(|(key, property)| (key.clone(), Value::Object(child_node(property, openapi_version))))
             .collect();
         out.insert("properties".to_owned(), Value::Object(properties));
     }
     if let Some(additional) = &schema.additional {
         let shown = match additional.schema.as_deref() {
-            Some(schema) => Value::Object(below(schema, dialect)),
+            Some(schema) => Value::Object(child_node(schema, openapi_version)),
             None => additional.allows.into(),
         };
         out.insert("additionalProperties".to_owned(), shown);
     }
     if v2 && let Some(Value::Array(required)) = out.get_mut("required") {
-        // What may be null may be absent, for those who know no nulls.
+        // OpenAPI v2 has no nulls, so a nullable field is published as optional.
         let nullable = |key: &Value| {
             !hide
                 && key.as_str().and_then(|key| schema.property(key)).is_some_and(|property| property.nullable)
@@ -164,11 +180,12 @@ fn spine(schema: &Schema, dialect: Dialect, required: &[String]) -> Map<String, 
     out
 }
 
-/// A node that is not the root: embedded resources show their metadata.
-fn below(schema: &Schema, dialect: Dialect) -> Map<String, Value> {
-    let is_shown = schema.embedded_resource && !(dialect == Dialect::V2 && schema.preserves_unknown());
+/// Converts a node below the root. Embedded resources get `apiVersion`, `kind` and `metadata` properties.
+fn child_node(schema: &SchemaNode, openapi_version: OpenApiVersion) -> Map<String, Value> {
+    let is_shown =
+        schema.embedded_resource && !(openapi_version == OpenApiVersion::V2 && schema.preserves_unknown());
     if !is_shown {
-        return spine(schema, dialect, &schema.required);
+        return structural_node(schema, openapi_version, &schema.required);
     }
     let mut required = schema.required.clone();
     for key in ["kind", "apiVersion"] {
@@ -176,7 +193,7 @@ fn below(schema: &Schema, dialect: Dialect) -> Map<String, Value> {
             required.push(key.to_owned());
         }
     }
-    let mut out = spine(schema, dialect, &required);
+    let mut out = structural_node(schema, openapi_version, &required);
     let described = |text: &str| json!({"type": "string", "description": text});
     if let Some(properties) = out.entry("properties").or_insert_with(|| json!({})).as_object_mut() {
         let text = format!(
@@ -187,30 +204,30 @@ fn below(schema: &Schema, dialect: Dialect) -> Map<String, Value> {
             "kind is a string value representing the type of this object. In CamelCase. More info: {CONVENTIONS}#types-kinds"
         );
         properties.insert("kind".to_owned(), described(&text));
-        properties.insert("metadata".to_owned(), metadata(dialect));
+        properties.insert("metadata".to_owned(), metadata(openapi_version));
     }
     out
 }
 
-/// `x-kubernetes-int-or-string` in terms of standard JSON schema.
-fn unfold(schema: &Schema, restrictions: &mut Schema) {
+/// Expresses `x-kubernetes-int-or-string` in standard JSON Schema.
+fn unfold(schema: &SchemaNode, restrictions: &mut SchemaNode) {
     if !schema.int_or_string
         || nonstructural::is_int_or_string(&schema.any_of)
         || schema.all_of.first().is_some_and(|first| nonstructural::is_int_or_string(&first.any_of))
     {
         return;
     }
-    let only = |kind: &str| Schema { kind: kind.to_owned(), ..Schema::default() };
+    let only = |kind: &str| SchemaNode { kind: kind.to_owned(), ..SchemaNode::default() };
     let either = vec![only("integer"), only("string")];
     if schema.any_of.is_empty() {
         restrictions.any_of = either;
     } else {
-        restrictions.all_of.insert(0, Schema { any_of: either, ..Schema::default() });
+        restrictions.all_of.insert(0, SchemaNode { any_of: either, ..SchemaNode::default() });
     }
 }
 
-/// A node under a junctor.
-fn nested(schema: &Schema) -> Value {
+/// Converts a node inside a junctor.
+fn nested(schema: &SchemaNode) -> Value {
     let mut out = generic(schema);
     values(schema, &schema.required, true, &mut out);
     if let Some(items) = schema.items() {
@@ -223,7 +240,7 @@ fn nested(schema: &Schema) -> Value {
     Value::Object(out)
 }
 
-fn generic(schema: &Schema) -> Map<String, Value> {
+fn generic(schema: &SchemaNode) -> Map<String, Value> {
     let mut out = Map::new();
     let mut text = |key: &str, text: &str| {
         if !text.is_empty() {
@@ -262,7 +279,7 @@ fn generic(schema: &Schema) -> Map<String, Value> {
     out
 }
 
-fn rule(rule: &Rule) -> Value {
+fn rule(rule: &ValidationRule) -> Value {
     let mut out = Map::new();
     out.insert("rule".to_owned(), rule.rule.as_str().into());
     for (key, text) in [
@@ -281,8 +298,8 @@ fn rule(rule: &Rule) -> Value {
     Value::Object(out)
 }
 
-/// Restrictions on values; junctors only on request.
-fn values(schema: &Schema, required: &[String], junctors: bool, out: &mut Map<String, Value>) {
+/// Writes the value validations. Junctors are included only if `junctors` is true.
+fn values(schema: &SchemaNode, required: &[String], junctors: bool, out: &mut Map<String, Value>) {
     if !schema.format.is_empty() {
         out.insert("format".to_owned(), schema.format.as_str().into());
     }
@@ -336,7 +353,7 @@ fn values(schema: &Schema, required: &[String], junctors: bool, out: &mut Map<St
     }
 }
 
-/// Without a fraction of nothing, as Go writes floats.
+/// Writes an integral float without a fraction, as Go does.
 fn number(float: f64) -> Value {
     if float.fract() == 0.0 && float.abs() < 1e15 { Value::from(float as i64) } else { Value::from(float) }
 }
@@ -345,28 +362,28 @@ fn number(float: f64) -> Value {
 mod tests {
     use super::*;
 
-    fn shown(schema: Value, dialect: Dialect) -> Value {
-        let parsed = Schema::read(&schema).unwrap();
-        let what = Published {
+    fn published(schema: Value, openapi_version: OpenApiVersion) -> Value {
+        let parsed = SchemaNode::from_props(&schema).unwrap();
+        let options = PublishOptions {
             group: "bar.k8s.io",
             version: "v1",
             kind: "Foo",
             selectable_fields: &[],
-            keep_unknown: false,
+            preserve_unknown_fields: false,
         };
-        publish(Some(&parsed), dialect, what)
+        publish(Some(&parsed), openapi_version, options)
     }
 
     /// The schema of one property.
     fn check(schema: Value, v2: Value, v3: Value) {
-        for (dialect, expected) in [(Dialect::V2, v2), (Dialect::V3, v3)] {
-            let all = shown(json!({"type": "object", "properties": {"x": schema}}), dialect);
-            assert_eq!(all["properties"]["x"], expected, "{schema} {dialect:?}");
+        for (openapi_version, expected) in [(OpenApiVersion::V2, v2), (OpenApiVersion::V3, v3)] {
+            let all = published(json!({"type": "object", "properties": {"x": schema}}), openapi_version);
+            assert_eq!(all["properties"]["x"], expected, "{schema} {openapi_version:?}");
         }
     }
 
     #[test]
-    fn what_version_2_cannot_say_is_left_out() {
+    fn v2_omits_unsupported_constructs() {
         let same = |schema: Value| check(schema.clone(), schema.clone(), schema);
         same(json!({"type": "string", "format": "date", "maxLength": 3, "enum": ["a"], "description": "d"}));
         same(json!({"type": "array", "items": {"type": "integer", "maximum": 4, "minimum": 0.5}}));
@@ -395,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn int_or_string_is_spelt_out() {
+    fn int_or_string_is_expanded_in_v3() {
         let either = json!([{"type": "integer"}, {"type": "string"}]);
         let plain = json!({"x-kubernetes-int-or-string": true});
         check(plain.clone(), plain.clone(), json!({"x-kubernetes-int-or-string": true, "anyOf": either}));
@@ -404,13 +421,14 @@ mod tests {
             plain.clone(),
             json!({"x-kubernetes-int-or-string": true, "anyOf": [{"minimum": 42}], "allOf": [{"anyOf": either}]}),
         );
-        let spelt = json!({"x-kubernetes-int-or-string": true, "allOf": [{"anyOf": either}, {"minimum": 1}]});
-        check(spelt.clone(), plain, spelt);
+        let expanded =
+            json!({"x-kubernetes-int-or-string": true, "allOf": [{"anyOf": either}, {"minimum": 1}]});
+        check(expanded.clone(), plain, expanded);
     }
 
     #[test]
     fn every_object_has_metadata() {
-        let v2 = shown(json!({"type": "object", "description": "d"}), Dialect::V2);
+        let v2 = published(json!({"type": "object", "description": "d"}), OpenApiVersion::V2);
         assert_eq!(v2["description"], "d");
         assert_eq!(
             v2["properties"]["metadata"]["$ref"],
@@ -421,35 +439,35 @@ mod tests {
             v2["x-kubernetes-group-version-kind"],
             json!([{"group": "bar.k8s.io", "version": "v1", "kind": "Foo"}])
         );
-        let v3 = shown(json!({"type": "object"}), Dialect::V3);
+        let v3 = published(json!({"type": "object"}), OpenApiVersion::V3);
         assert_eq!(
             v3["properties"]["metadata"]["allOf"][0]["$ref"],
             "#/components/schemas/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
         );
         let embedded = json!({"type": "object", "properties": {"x": {"type": "object",
             "x-kubernetes-embedded-resource": true, "properties": {"spec": {"type": "object"}}}}});
-        let v3 = shown(embedded, Dialect::V3);
+        let v3 = published(embedded, OpenApiVersion::V3);
         assert_eq!(v3["properties"]["x"]["required"], json!(["kind", "apiVersion"]));
         assert_eq!(v3["properties"]["x"]["properties"].as_object().unwrap().len(), 4);
 
         let bare = json!({"type": "object",
             "x-kubernetes-group-version-kind": [{"group": "bar.k8s.io", "version": "v1", "kind": "Foo"}]});
         let keep = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-        assert_eq!(shown(keep, Dialect::V2), bare);
+        assert_eq!(published(keep, OpenApiVersion::V2), bare);
         let wrong = json!({"type": "object", "properties": {"a": {"type": "bool"}}});
-        assert_eq!(shown(wrong, Dialect::V3), bare);
+        assert_eq!(published(wrong, OpenApiVersion::V3), bare);
     }
 
     #[test]
-    fn selectable_fields_are_shown() {
-        let what = Published {
+    fn selectable_fields_are_published() {
+        let options = PublishOptions {
             group: "g",
             version: "v1",
             kind: "K",
             selectable_fields: &[".spec.color"],
-            keep_unknown: false,
+            preserve_unknown_fields: false,
         };
-        let all = publish(None, Dialect::V3, what);
+        let all = publish(None, OpenApiVersion::V3, options);
         assert_eq!(all["x-kubernetes-selectable-fields"], json!([{"fieldPath": "spec.color"}]));
     }
 }

@@ -1,10 +1,11 @@
-//! `x-kubernetes-validations`: rules in CEL that values have to keep.
+//! Evaluates the CEL validation rules in `x-kubernetes-validations`.
 //!
-//! [`Rules`] is the tree of those that a schema has, compiled; [`Rules::validate`] walks it together with a
-//! value and what that was before. Costs are counted against one budget for the whole object. After
-//! `apiserver/schema/cel/validation.go` of `k8s.io/apiextensions-apiserver`.
+//! `RuleValidator` is the tree of a schema's compiled rules. Its `validate` method traverses the tree
+//! together with the new and old values. All rules for one object share one cost budget.
 //!
-//! Not here: the language (`api-cel`), what rules may cost by estimate (`definition`).
+//! Upstream: `apiserver/schema/cel/validation.go` in `k8s.io/apiextensions-apiserver`.
+//!
+//! Not here: the language itself (`api-cel`) and the limits on estimated cost (`definition`).
 
 mod compile;
 mod declare;
@@ -14,41 +15,42 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_cel::limits::{MAX_MESSAGE_BYTES, RUNTIME_BUDGET};
-use api_cel::{Activation, Budget, Decl, EvalError, Program, Value as Cel};
-use api_machinery::{Field, FieldError};
+use api_cel::{Activation, CostBudget, DeclType, EvalError, Program, Value as Cel};
+use api_machinery::{FieldError, FieldPath};
 use serde_json::Value;
 
 use crate::bounds::{self, MAX_ERROR_BYTES, MAX_ERRORS};
-use crate::correlate::{ByKey, Correlated};
-use crate::schema::{ListType, Rule, Schema};
-pub(crate) use compile::{Compiled, compile};
+use crate::correlate::{CorrelatedValue, ItemsByKey};
+use crate::schema::{ListType, SchemaNode, ValidationRule};
+pub(crate) use compile::{CompiledRule, compile};
 pub(crate) use declare::declare;
 
-/// What types of schemas are called in messages.
-pub(crate) const SELF: &str = "selfType";
+/// The type name of `self` in error messages.
+pub(crate) const SELF_TYPE_NAME: &str = "selfType";
 
-/// Rules of a schema and of what is below it. Only what leads to rules is there.
+/// The compiled rules of a schema node and its descendants. Subtrees without rules are omitted.
 #[derive(Debug)]
-pub(crate) struct Rules {
-    rules: Vec<Compiled>,
-    /// `None` where rules can see nothing of the value, which makes every rule fail.
-    decl: Option<Arc<Decl>>,
+pub(crate) struct RuleValidator {
+    rules: Vec<CompiledRule>,
+    /// `None` if the node has no rules, or if CEL cannot access its value.
+    decl: Option<Arc<DeclType>>,
     kind: String,
     map_is_correlatable: bool,
-    /// Set for lists whose items have keys.
+    /// The map keys, for lists of type `map`.
     keys: Option<Vec<String>>,
-    items: Option<Box<Rules>>,
-    additional: Option<Box<Rules>>,
-    properties: BTreeMap<String, Rules>,
+    items: Option<Box<RuleValidator>>,
+    additional: Option<Box<RuleValidator>>,
+    properties: BTreeMap<String, RuleValidator>,
 }
 
-impl Rules {
-    /// `None` for a schema without rules. `root`: it is a whole resource.
-    pub fn of(schema: &Schema, root: bool) -> Option<Rules> {
-        let below = |schema: &Schema| Rules::of(schema, schema.embedded_resource);
+impl RuleValidator {
+    /// Compiles all rules of a schema. Returns `None` if there are none. Set `root` if the schema describes a
+    /// whole resource.
+    pub fn from_schema(schema: &SchemaNode, root: bool) -> Option<RuleValidator> {
+        let below = |schema: &SchemaNode| RuleValidator::from_schema(schema, schema.embedded_resource);
         let items = schema.items().and_then(below).map(Box::new);
         let additional = schema.additional().and_then(below).map(Box::new);
-        let properties: BTreeMap<String, Rules> = schema
+        let properties: BTreeMap<String, RuleValidator> = schema
             .properties
             .iter()
             .filter_map(|(key, property)| Some((key.clone(), below(property)?)))
@@ -56,14 +58,14 @@ impl Rules {
         if schema.rules.is_empty() && items.is_none() && additional.is_none() && properties.is_empty() {
             return None;
         }
-        let wanted = !schema.rules.is_empty();
-        let decl = wanted.then(|| declare(schema, root, SELF)).flatten().map(Arc::new);
+        let has_rules = !schema.rules.is_empty();
+        let decl = has_rules.then(|| declare(schema, root, SELF_TYPE_NAME)).flatten().map(Arc::new);
         let rules = decl.as_ref().map(|decl| compile(schema, decl)).unwrap_or_default();
-        if wanted && decl.is_none() && rules.is_empty() && items.is_none() && properties.is_empty() {
-            // Nothing of it is seen: upstream leaves such fields out.
+        if has_rules && decl.is_none() && rules.is_empty() && items.is_none() && properties.is_empty() {
+            // CEL cannot access this value. Upstream skips such fields.
             return None;
         }
-        Some(Rules {
+        Some(RuleValidator {
             rules,
             decl,
             kind: schema.kind.clone(),
@@ -81,68 +83,83 @@ impl Rules {
         })
     }
 
-    /// Rules that `new` breaks. `past` lets off what did not change, with a warning.
+    /// Evaluates the rules against `new`. If `correlated` is set, violations in unchanged values become
+    /// warnings (ratcheting).
     pub fn validate(
         &self,
-        at: &Field,
+        at: &FieldPath,
         new: &Value,
         old: Option<&Value>,
-        past: Option<Correlated<'_>>,
-        budget: &mut Budget,
-    ) -> Broken {
-        let mut broken = Broken::default();
-        let ratchet = Ratchet { current: past, parent: None };
-        // Stopping early is told by an error among the others.
-        let _ = self.node(at, new, old, ratchet, budget, &mut broken);
-        for error in &mut broken.errors {
+        correlated: Option<CorrelatedValue<'_>>,
+        budget: &mut CostBudget,
+    ) -> RuleViolations {
+        let mut violations = RuleViolations::default();
+        let ratchet = RatchetState { current: correlated, parent: None };
+        // If validation stops early, the reason is already among the errors.
+        let _ = self.node(at, new, old, ratchet, budget, &mut violations);
+        for error in &mut violations.errors {
             if error.field.is_empty() {
                 "<nil>".clone_into(&mut error.field);
             }
         }
-        broken
+        violations
     }
 
     fn node(
         &self,
-        at: &Field,
+        at: &FieldPath,
         new: &Value,
         old: Option<&Value>,
-        ratchet: Ratchet<'_>,
-        budget: &mut Budget,
-        broken: &mut Broken,
-    ) -> Result<(), Stop> {
-        // A rule on something that may be null is only asked about what is there.
+        ratchet: RatchetState<'_>,
+        budget: &mut CostBudget,
+        violations: &mut RuleViolations,
+    ) -> Result<(), StopValidation> {
+        // Rules are not evaluated for null values.
         if new.is_null() {
             return Ok(());
         }
         let old = old.filter(|old| !old.is_null());
         if !self.rules.is_empty() {
-            self.own(at, new, old, ratchet, budget, broken)?;
+            self.evaluate_own_rules(at, new, old, ratchet, budget, violations)?;
         }
         match new {
             Value::Array(items) => {
                 let Some(below) = &self.items else { return Ok(()) };
-                let was = match (&self.keys, old) {
-                    (Some(keys), Some(Value::Array(old))) => Some(ByKey::new(keys, old)),
+                let previous = match (&self.keys, old) {
+                    (Some(keys), Some(Value::Array(old))) => Some(ItemsByKey::new(keys, old)),
                     _ => None,
                 };
-                let pasts = ratchet.items();
+                let correlated_items = ratchet.items();
                 for (index, item) in items.iter().enumerate() {
-                    let old = was.as_ref().and_then(|was| was.get(item));
-                    let ratchet = ratchet.item(pasts.get(index).copied().flatten());
-                    below.node(&at.index(index), item, old, ratchet, budget, broken)?;
+                    let old = previous.as_ref().and_then(|previous| previous.get(item));
+                    let ratchet = ratchet.item(correlated_items.get(index).copied().flatten());
+                    below.node(&at.index(index), item, old, ratchet, budget, violations)?;
                 }
             }
             Value::Object(members) => {
-                let was = |key: &str| old.filter(|_| self.map_is_correlatable)?.get(key);
+                let previous = |key: &str| old.filter(|_| self.map_is_correlatable)?.get(key);
                 if let Some(below) = &self.additional {
                     for (key, value) in members {
-                        below.node(&at.key(key), value, was(key), ratchet.key(key), budget, broken)?;
+                        below.node(
+                            &at.key(key),
+                            value,
+                            previous(key),
+                            ratchet.key(key),
+                            budget,
+                            violations,
+                        )?;
                     }
                 }
                 for (key, below) in &self.properties {
                     if let Some(value) = members.get(key) {
-                        below.node(&at.child(key), value, was(key), ratchet.key(key), budget, broken)?;
+                        below.node(
+                            &at.child(key),
+                            value,
+                            previous(key),
+                            ratchet.key(key),
+                            budget,
+                            violations,
+                        )?;
                     }
                 }
             }
@@ -151,32 +168,32 @@ impl Rules {
         Ok(())
     }
 
-    /// The rules of this very value.
-    fn own(
+    /// Evaluates the rules of this node only.
+    fn evaluate_own_rules(
         &self,
-        at: &Field,
+        at: &FieldPath,
         new: &Value,
         old: Option<&Value>,
-        ratchet: Ratchet<'_>,
-        budget: &mut Budget,
-        broken: &mut Broken,
-    ) -> Result<(), Stop> {
-        let invalid = |why: String| at.invalid(self.kind.as_str(), why);
-        if budget.left == 0 {
-            broken.errors.push(invalid(OUT_OF_BUDGET.to_owned()));
-            return Err(Stop);
+        ratchet: RatchetState<'_>,
+        budget: &mut CostBudget,
+        violations: &mut RuleViolations,
+    ) -> Result<(), StopValidation> {
+        let invalid = |reason: String| at.invalid(self.kind.as_str(), reason);
+        if budget.remaining == 0 {
+            violations.errors.push(invalid(OUT_OF_BUDGET.to_owned()));
+            return Err(StopValidation);
         }
         let Some(decl) = self.decl.as_deref() else { return Ok(()) };
         let this = Cel::typed(new, decl);
-        let was = old.map(|old| Cel::typed(old, decl));
+        let previous = old.map(|old| Cel::typed(old, decl));
         let unchanged = OnceCell::new();
         for compiled in &self.rules {
             let rule = &compiled.rule;
             let program = match &compiled.program {
                 Ok(Some(program)) => program,
                 Ok(None) => continue,
-                Err(why) => {
-                    broken.errors.push(invalid(format!("rule compile error: {why}")));
+                Err(reason) => {
+                    violations.errors.push(invalid(format!("rule compile error: {reason}")));
                     continue;
                 }
             };
@@ -184,36 +201,36 @@ impl Rules {
             if compiled.uses_old_self && old.is_none() && !optional {
                 continue;
             }
-            let variables = match Variables::of(&this, was.as_ref(), optional) {
+            let variables = match RuleVariables::from_values(&this, previous.as_ref(), optional) {
                 Ok(variables) => variables,
-                Err(why) => {
-                    broken.errors.push(invalid(format!("{why} evaluating rule: {}", rule.name())));
+                Err(reason) => {
+                    violations.errors.push(invalid(format!("{reason} evaluating rule: {}", rule.name())));
                     continue;
                 }
             };
             match program.eval(&variables, budget) {
                 Ok(Cel::Bool(true)) => continue,
                 Ok(_) => {}
-                Err(EvalError::Budget) => {
-                    broken.errors.push(invalid(OUT_OF_BUDGET.to_owned()));
-                    return Err(Stop);
+                Err(EvalError::BudgetExhausted) => {
+                    violations.errors.push(invalid(OUT_OF_BUDGET.to_owned()));
+                    return Err(StopValidation);
                 }
-                Err(error @ EvalError::CallCost) => {
-                    broken.errors.push(invalid(format!(
+                Err(error @ EvalError::CostLimitExceeded) => {
+                    violations.errors.push(invalid(format!(
                         "'{error}': no further validation rules will be run due to call cost exceeds limit for rule: {}",
                         rule.name()
                     )));
-                    return Err(Stop);
+                    return Err(StopValidation);
                 }
-                Err(EvalError::Failed(why)) if why.starts_with("no such overload") => {
-                    broken.errors.push(invalid(format!(
-                        "'{why}': call arguments did not match a supported operator, function or macro signature for rule: {}",
+                Err(EvalError::Failed(reason)) if reason.starts_with("no such overload") => {
+                    violations.errors.push(invalid(format!(
+                        "'{reason}': call arguments did not match a supported operator, function or macro signature for rule: {}",
                         rule.name()
                     )));
                     continue;
                 }
-                Err(EvalError::Failed(why)) => {
-                    broken.errors.push(invalid(format!("{why} evaluating rule: {}", rule.name())));
+                Err(EvalError::Failed(reason)) => {
+                    violations.errors.push(invalid(format!("{reason} evaluating rule: {}", rule.name())));
                     continue;
                 }
             }
@@ -223,39 +240,44 @@ impl Rules {
             };
             let mut add = |error: FieldError| {
                 let is_unchanged = || *unchanged.get_or_init(|| ratchet.is_unchanged());
-                broken.bytes += bounds::bytes(&error);
+                violations.bytes += bounds::error_size(&error);
                 if !compiled.uses_old_self && is_unchanged() {
-                    broken.warnings.push(error.to_string());
+                    violations.warnings.push(error.to_string());
                 } else {
-                    broken.errors.push(error);
+                    violations.errors.push(error);
                 }
             };
             let detail = match &compiled.message {
-                // Upstream runs it as if `oldSelf` were no optional, so that one which asks it as such fails.
-                Some(Ok(program)) => match message(program, &variables.plain(), budget, rule) {
-                    Ok(detail) => detail,
-                    Err(why) => {
-                        add(rule_at.invalid(self.kind.as_str(), why));
-                        return Err(Stop);
+                // Upstream evaluates the message with a non-optional `oldSelf`, so a message that uses it as
+                // an optional fails.
+                Some(Ok(program)) => {
+                    match message(program, &variables.with_unwrapped_old_self(), budget, rule) {
+                        Ok(detail) => detail,
+                        Err(reason) => {
+                            add(rule_at.invalid(self.kind.as_str(), reason));
+                            return Err(StopValidation);
+                        }
                     }
-                },
+                }
                 _ => None,
             };
             let detail = detail.unwrap_or_else(|| match rule.message.is_empty() {
                 true => format!("failed rule: {}", rule.name()),
                 false => rule.name().to_owned(),
             });
-            let shown = self.kind != "object" && self.kind != "array";
-            add(match (rule.reason.as_deref(), shown) {
+            let include_value = self.kind != "object" && self.kind != "array";
+            add(match (rule.reason.as_deref(), include_value) {
                 (Some("FieldValueForbidden"), _) => rule_at.forbidden(detail),
                 (Some("FieldValueRequired"), _) => rule_at.required(detail),
-                (Some("FieldValueDuplicate"), true) => rule_at.duplicate(bounds::shown(new)),
-                (Some("FieldValueDuplicate"), false) => rule_at.duplicate_unshown(),
-                (_, true) => rule_at.invalid(bounds::shown(new), detail),
-                (_, false) => rule_at.invalid_unshown(detail),
+                (Some("FieldValueDuplicate"), true) => rule_at.duplicate(bounds::truncate_value(new)),
+                (Some("FieldValueDuplicate"), false) => rule_at.duplicate_without_value(),
+                (_, true) => rule_at.invalid(bounds::truncate_value(new), detail),
+                (_, false) => rule_at.invalid_without_value(detail),
             });
-            if broken.bytes > MAX_ERROR_BYTES || broken.errors.len() + broken.warnings.len() > MAX_ERRORS {
-                return Err(Stop);
+            if violations.bytes > MAX_ERROR_BYTES
+                || violations.errors.len() + violations.warnings.len() > MAX_ERRORS
+            {
+                return Err(StopValidation);
             }
         }
         Ok(())
@@ -265,27 +287,28 @@ impl Rules {
 const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
-/// What all rules may cost for one object.
-pub(crate) fn budget() -> Budget {
-    Budget::new(RUNTIME_BUDGET)
+/// Returns the cost budget for all rules of one object.
+pub(crate) fn budget() -> CostBudget {
+    CostBudget::new(RUNTIME_BUDGET)
 }
 
-/// No further rules are to be looked at.
-struct Stop;
+/// Signals that no further rules may be evaluated.
+struct StopValidation;
 
 #[derive(Debug, Default)]
-pub(crate) struct Broken {
+pub(crate) struct RuleViolations {
     pub errors: Vec<FieldError>,
     pub warnings: Vec<String>,
     bytes: usize,
 }
 
-/// What the message expression says; nothing when it fails or makes no sense. The error ends everything.
+/// Evaluates a `messageExpression`. Returns `None` if it fails or its result is not a usable message. An
+/// error means that a cost limit was exceeded, and stops validation.
 fn message<'a>(
     program: &'a Program,
-    variables: &Variables<'a>,
-    budget: &mut Budget,
-    rule: &Rule,
+    variables: &RuleVariables<'a>,
+    budget: &mut CostBudget,
+    rule: &ValidationRule,
 ) -> Result<Option<String>, String> {
     match program.eval(variables, budget) {
         Ok(Cel::String(text)) => {
@@ -294,30 +317,30 @@ fn message<'a>(
             Ok(fits.then(|| text.to_owned()))
         }
         Ok(_) | Err(EvalError::Failed(_)) => Ok(None),
-        Err(EvalError::Budget) => Err(
+        Err(EvalError::BudgetExhausted) => Err(
             "messageExpression evaluation failed due to running out of cost budget, no further validation rules will be run"
                 .to_owned(),
         ),
-        Err(EvalError::CallCost) => Err(format!(
+        Err(EvalError::CostLimitExceeded) => Err(format!(
             "no further validation rules will be run due to call cost exceeds limit for messageExpression: {:?}",
             rule.message_expression
         )),
     }
 }
 
-struct Variables<'a> {
+struct RuleVariables<'a> {
     this: Cel<'a>,
-    /// As the rule sees it: absent, or perhaps an optional.
+    /// The value of `oldSelf`, if any. It is an optional if the rule sets `optionalOldSelf`.
     old: Option<Cel<'a>>,
 }
 
-impl<'a> Variables<'a> {
-    /// Data that isn't what its schema says makes the rule fail.
-    fn of(
+impl<'a> RuleVariables<'a> {
+    /// Fails if a value does not match its schema, which makes the rule fail.
+    fn from_values(
         this: &Result<Cel<'a>, api_cel::ConvertError>,
         old: Option<&Result<Cel<'a>, api_cel::ConvertError>>,
         optional: bool,
-    ) -> Result<Variables<'a>, String> {
+    ) -> Result<RuleVariables<'a>, String> {
         let read =
             |value: &Result<Cel<'a>, api_cel::ConvertError>| value.clone().map_err(|error| error.to_string());
         let old = old.map(read).transpose()?;
@@ -325,19 +348,19 @@ impl<'a> Variables<'a> {
             true => Some(old.map_or(Cel::Optional(None), Cel::some)),
             false => old,
         };
-        Ok(Variables { this: read(this)?, old })
+        Ok(RuleVariables { this: read(this)?, old })
     }
 
-    fn plain(&self) -> Variables<'a> {
+    fn with_unwrapped_old_self(&self) -> RuleVariables<'a> {
         let old = match &self.old {
             Some(Cel::Optional(old)) => old.as_deref().cloned(),
             old => old.clone(),
         };
-        Variables { this: self.this.clone(), old }
+        RuleVariables { this: self.this.clone(), old }
     }
 }
 
-impl<'a> Activation<'a> for Variables<'a> {
+impl<'a> Activation<'a> for RuleVariables<'a> {
     fn get(&self, name: &str) -> Option<Cel<'a>> {
         match name {
             "self" => Some(self.this.clone()),
@@ -347,32 +370,33 @@ impl<'a> Activation<'a> for Variables<'a> {
     }
 }
 
-/// Whether what a rule complains of was so before.
+/// Tracks the old value, to decide whether a violation is in unchanged data.
 #[derive(Debug, Clone, Copy, Default)]
-struct Ratchet<'a> {
-    current: Option<Correlated<'a>>,
-    /// The nearest above that can be followed, where the value itself can't.
-    parent: Option<Correlated<'a>>,
+struct RatchetState<'a> {
+    current: Option<CorrelatedValue<'a>>,
+    /// The nearest correlated ancestor. Used if the value itself cannot be correlated.
+    parent: Option<CorrelatedValue<'a>>,
 }
 
-impl<'a> Ratchet<'a> {
+impl<'a> RatchetState<'a> {
     fn is_unchanged(self) -> bool {
-        self.current.or(self.parent).is_some_and(Correlated::is_unchanged)
+        self.current.or(self.parent).is_some_and(CorrelatedValue::is_unchanged)
     }
-    fn key(self, key: &str) -> Ratchet<'a> {
+    fn key(self, key: &str) -> RatchetState<'a> {
         let Some(current) = self.current else { return self };
-        // Both come in one version, so that a change of it can't be seen.
+        // The old and new objects are converted to the same version, so a change of these fields cannot be
+        // detected.
         if self.parent.is_none() && (key == "apiVersion" || key == "kind") {
-            return Ratchet::default();
+            return RatchetState::default();
         }
-        Ratchet { current: current.key(key), parent: Some(current) }
+        RatchetState { current: current.key(key), parent: Some(current) }
     }
-    fn items(self) -> Vec<Option<Correlated<'a>>> {
-        self.current.map(Correlated::items).unwrap_or_default()
+    fn items(self) -> Vec<Option<CorrelatedValue<'a>>> {
+        self.current.map(CorrelatedValue::items).unwrap_or_default()
     }
-    fn item(self, item: Option<Correlated<'a>>) -> Ratchet<'a> {
+    fn item(self, item: Option<CorrelatedValue<'a>>) -> RatchetState<'a> {
         match self.current {
-            Some(current) => Ratchet { current: item, parent: Some(current) },
+            Some(current) => RatchetState { current: item, parent: Some(current) },
             None => self,
         }
     }

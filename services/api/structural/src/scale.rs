@@ -1,13 +1,13 @@
-//! Fields that the scale subresource reads and writes.
+//! Validates the fields that the scale subresource reads and writes.
 //!
-//! After `registry/customresource/validator.go` of `k8s.io/apiextensions-apiserver`.
+//! Upstream: `registry/customresource/validator.go` in `k8s.io/apiextensions-apiserver`.
 
-use api_machinery::{Field, FieldError, go};
+use api_machinery::{FieldError, FieldPath, go};
 use serde_json::Value;
 
-use crate::structural::Part;
+use crate::structural::UpdateScope;
 
-/// `spec.versions[*].subresources.scale`.
+/// The JSON paths in `spec.versions[*].subresources.scale`.
 #[derive(Debug, Clone, Copy)]
 pub struct ScalePaths<'a> {
     pub spec_replicas: &'a str,
@@ -15,10 +15,11 @@ pub struct ScalePaths<'a> {
     pub label_selector: Option<&'a str>,
 }
 
-/// What is wrong with those fields of an object; through the status subresource only status is looked at.
-pub fn validate_scale(object: &Value, paths: ScalePaths<'_>, part: Part) -> Vec<FieldError> {
+/// Validates the scale fields of an object. Replica counts must be non-negative 32-bit integers, and the
+/// label selector must be a string. For a status update, `spec_replicas` is not checked.
+pub fn validate_scale(object: &Value, paths: ScalePaths<'_>, scope: UpdateScope) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    if part == Part::Whole {
+    if scope == UpdateScope::Whole {
         replicas(object, paths.spec_replicas, &mut errors);
     }
     replicas(object, paths.status_replicas, &mut errors);
@@ -26,22 +27,22 @@ pub fn validate_scale(object: &Value, paths: ScalePaths<'_>, part: Part) -> Vec<
         match find(object, path) {
             Ok(None | Some(Value::String(_))) => {}
             Ok(Some(other)) => {
-                let why = accessor(path, other, "string");
-                errors.push(Field::new(path).invalid("", why));
+                let reason = accessor_error(path, other, "string");
+                errors.push(FieldPath::new(path).invalid("", reason));
             }
-            Err(why) => errors.push(Field::new(path).invalid("", why)),
+            Err(reason) => errors.push(FieldPath::new(path).invalid("", reason)),
         }
     }
     errors
 }
 
 fn replicas(object: &Value, path: &str, errors: &mut Vec<FieldError>) {
-    let at = Field::new(path);
+    let at = FieldPath::new(path);
     let count = match find(object, path) {
         Ok(None) => return,
         Ok(Some(Value::Number(number))) if number.is_i64() => number.as_i64().unwrap_or_default(),
-        Ok(Some(other)) => return errors.push(at.invalid(0, accessor(path, other, "int64"))),
-        Err(why) => return errors.push(at.invalid(0, why)),
+        Ok(Some(other)) => return errors.push(at.invalid(0, accessor_error(path, other, "int64"))),
+        Err(reason) => return errors.push(at.invalid(0, reason)),
     };
     if count < 0 {
         errors.push(at.invalid(count, "should be a non-negative integer"));
@@ -50,14 +51,14 @@ fn replicas(object: &Value, path: &str, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// What a path names (`.spec.replicas`). An error where something on the way is no object.
+/// Returns the value at a path such as `.spec.replicas`. Fails if an intermediate value is not an object.
 fn find<'a>(object: &'a Value, path: &str) -> Result<Option<&'a Value>, String> {
     let mut at = object;
     let path = path.strip_prefix('.').unwrap_or(path);
     let mut walked = String::new();
     for key in path.split('.') {
         let Value::Object(members) = at else {
-            return Err(accessor(&walked, at, "map[string]interface{}"));
+            return Err(accessor_error(&walked, at, "map[string]interface{}"));
         };
         walked = format!("{walked}.{key}");
         match members.get(key) {
@@ -68,11 +69,11 @@ fn find<'a>(object: &'a Value, path: &str) -> Result<Option<&'a Value>, String> 
     Ok(Some(at))
 }
 
-/// In the words of Go's `unstructured.Nested…`.
-fn accessor(path: &str, found: &Value, wanted: &str) -> String {
+/// Formats the error as upstream's `unstructured.Nested*` functions do.
+fn accessor_error(path: &str, found: &Value, expected: &str) -> String {
     let path = if path.starts_with('.') { path.to_owned() } else { format!(".{path}") };
     let shown = found.as_str().map_or_else(|| found.to_string(), str::to_owned);
-    format!("{path} accessor error: {shown} is of the type {}, expected {wanted}", go::type_name(found))
+    format!("{path} accessor error: {shown} is of the type {}, expected {expected}", go::type_name(found))
 }
 
 #[cfg(test)]
@@ -82,31 +83,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scale_reads_whole_numbers() {
+    fn validates_scale_fields() {
         let paths = ScalePaths {
             spec_replicas: ".spec.replicas",
             status_replicas: ".status.replicas",
             label_selector: Some(".status.selector"),
         };
-        for (object, part, expected) in [
-            (json!({}), Part::Whole, vec![]),
+        for (object, scope, expected) in [
+            (json!({}), UpdateScope::Whole, vec![]),
             (
                 json!({"spec": {"replicas": 1}, "status": {"replicas": 0, "selector": "a=b"}}),
-                Part::Whole,
+                UpdateScope::Whole,
                 vec![],
             ),
             (
                 json!({"spec": {"replicas": -1}, "status": {"replicas": 2_147_483_648_i64}}),
-                Part::Whole,
+                UpdateScope::Whole,
                 vec![
                     ".spec.replicas: Invalid value: -1: should be a non-negative integer",
                     ".status.replicas: Invalid value: 2147483648: should be less than or equal to 2147483647",
                 ],
             ),
-            (json!({"spec": {"replicas": -1}}), Part::Status, vec![]),
+            (json!({"spec": {"replicas": -1}}), UpdateScope::Status, vec![]),
             (
                 json!({"spec": {"replicas": "x"}, "status": {"selector": 1}}),
-                Part::Whole,
+                UpdateScope::Whole,
                 vec![
                     ".spec.replicas: Invalid value: 0: .spec.replicas accessor error: x is of the type string, expected int64",
                     ".status.selector: Invalid value: \"\": .status.selector accessor error: 1 is of the type int64, expected string",
@@ -114,13 +115,13 @@ mod tests {
             ),
             (
                 json!({"spec": 1}),
-                Part::Whole,
+                UpdateScope::Whole,
                 vec![
                     ".spec.replicas: Invalid value: 0: .spec accessor error: 1 is of the type int64, expected map[string]interface{}",
                 ],
             ),
         ] {
-            let errors = validate_scale(&object, paths, part);
+            let errors = validate_scale(&object, paths, scope);
             let errors: Vec<String> = errors.iter().map(FieldError::to_string).collect();
             assert_eq!(errors, expected, "{object}");
         }

@@ -1,24 +1,26 @@
-//! One node of a schema, as the author of a CustomResourceDefinition wrote it.
+//! One node of a CRD's schema, as its author wrote it.
 //!
-//! The same type serves the structural spine and what is nested under `allOf`, `anyOf`, `oneOf` and `not`;
-//! which fields may be used where is for `nonstructural` to say. Fields follow `JSONSchemaProps` of
+//! The same type represents structural nodes and the nodes inside `allOf`, `anyOf`, `oneOf` and `not`. The
+//! `nonstructural` module checks which keywords are allowed where. The fields follow `JSONSchemaProps` in
 //! `apiextensions.k8s.io/v1`.
 
 use std::collections::BTreeMap;
 
-use api_machinery::{Field, FieldError, go};
+use api_machinery::{FieldError, FieldPath, go};
 use serde_json::{Map, Value};
 
-use crate::pattern::Pattern;
+use crate::pattern::LazyPattern;
 
-/// How deep schemas may nest. Far beyond what anybody writes (a request is refused at 100 levels of JSON),
-/// and shallow enough for every walk here to recurse.
+/// Maximum nesting depth of a schema. Real schemas are far shallower, and requests are rejected at 100 levels
+/// of JSON. The limit makes recursive traversals safe.
 pub const MAX_DEPTH: usize = 100;
 
+/// One node of a custom resource's OpenAPI v3 schema, with read-only access to its children and its
+/// `x-kubernetes-*` extensions.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Schema {
+pub struct SchemaNode {
     pub(crate) description: String,
-    /// Empty when not said.
+    /// The `type` keyword. Empty if not set.
     pub(crate) kind: String,
     pub(crate) title: String,
     pub(crate) format: String,
@@ -27,9 +29,9 @@ pub struct Schema {
     pub(crate) external_docs: Option<Value>,
     pub(crate) nullable: bool,
 
-    pub(crate) items: Option<Box<Schema>>,
-    pub(crate) properties: BTreeMap<String, Schema>,
-    pub(crate) additional: Option<Additional>,
+    pub(crate) items: Option<Box<SchemaNode>>,
+    pub(crate) properties: BTreeMap<String, SchemaNode>,
+    pub(crate) additional: Option<SchemaOrBool>,
 
     pub(crate) maximum: Option<f64>,
     pub(crate) exclusive_maximum: bool,
@@ -37,7 +39,7 @@ pub struct Schema {
     pub(crate) exclusive_minimum: bool,
     pub(crate) max_length: Option<i64>,
     pub(crate) min_length: Option<i64>,
-    pub(crate) pattern: Option<Pattern>,
+    pub(crate) pattern: Option<LazyPattern>,
     pub(crate) max_items: Option<i64>,
     pub(crate) min_items: Option<i64>,
     pub(crate) unique_items: bool,
@@ -46,34 +48,35 @@ pub struct Schema {
     pub(crate) max_properties: Option<i64>,
     pub(crate) min_properties: Option<i64>,
     pub(crate) required: Vec<String>,
-    pub(crate) all_of: Vec<Schema>,
-    pub(crate) any_of: Vec<Schema>,
-    pub(crate) one_of: Vec<Schema>,
-    pub(crate) not: Option<Box<Schema>>,
+    pub(crate) all_of: Vec<SchemaNode>,
+    pub(crate) any_of: Vec<SchemaNode>,
+    pub(crate) one_of: Vec<SchemaNode>,
+    pub(crate) not: Option<Box<SchemaNode>>,
 
-    /// `x-kubernetes-preserve-unknown-fields`; only `true` is allowed, `false` is remembered to be refused.
+    /// `x-kubernetes-preserve-unknown-fields`. Only `true` is valid. `false` is kept so that validation can
+    /// reject it.
     pub(crate) preserve_unknown: Option<bool>,
     pub(crate) embedded_resource: bool,
     pub(crate) int_or_string: bool,
     pub(crate) list_map_keys: Vec<String>,
     pub(crate) list_type: Option<String>,
     pub(crate) map_type: Option<String>,
-    pub(crate) rules: Vec<Rule>,
+    pub(crate) rules: Vec<ValidationRule>,
 
-    /// What JSON schema has and custom resources may not use.
-    pub(crate) unsupported: Option<Box<Unsupported>>,
+    /// JSON Schema keywords that custom resources may not use.
+    pub(crate) unsupported: Option<Box<UnsupportedKeywords>>,
 }
 
-/// `additionalProperties`: a schema, or whether others are allowed at all.
+/// `additionalProperties`: either a schema or a boolean.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Additional {
+pub(crate) struct SchemaOrBool {
     pub allows: bool,
-    pub schema: Option<Box<Schema>>,
+    pub schema: Option<Box<SchemaNode>>,
 }
 
-/// One of `x-kubernetes-validations`.
+/// One entry of `x-kubernetes-validations`.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Rule {
+pub(crate) struct ValidationRule {
     pub rule: String,
     pub message: String,
     pub message_expression: String,
@@ -83,17 +86,17 @@ pub(crate) struct Rule {
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Unsupported {
+pub(crate) struct UnsupportedKeywords {
     pub id: String,
     pub schema: String,
     pub reference: Option<String>,
-    pub pattern_properties: BTreeMap<String, Schema>,
-    pub definitions: BTreeMap<String, Schema>,
-    /// Present at all, and the schemas among them.
-    pub dependencies: Option<BTreeMap<String, Schema>>,
-    pub additional_items: Option<Additional>,
+    pub pattern_properties: BTreeMap<String, SchemaNode>,
+    pub definitions: BTreeMap<String, SchemaNode>,
+    /// `Some` if the keyword is present. Holds only the entries that are schemas.
+    pub dependencies: Option<BTreeMap<String, SchemaNode>>,
+    pub additional_items: Option<SchemaOrBool>,
     /// `items` given as a list of schemas.
-    pub item_list: Vec<Schema>,
+    pub item_list: Vec<SchemaNode>,
 }
 
 /// `x-kubernetes-list-type`.
@@ -101,42 +104,43 @@ pub(crate) struct Unsupported {
 pub enum ListType<'a> {
     Atomic,
     Set,
-    /// With `x-kubernetes-list-map-keys`.
+    /// Holds `x-kubernetes-list-map-keys`.
     Map(&'a [String]),
 }
 
-impl Schema {
-    /// Reads `JSONSchemaProps`. Members of another JSON type than they should have are left out: decoding
-    /// the definition refuses those.
-    pub(crate) fn read(props: &Value) -> Result<Schema, FieldError> {
+impl SchemaNode {
+    /// Parses `JSONSchemaProps`. Keywords with the wrong JSON type are ignored, because decoding the CRD
+    /// already rejects them.
+    pub(crate) fn from_props(props: &Value) -> Result<SchemaNode, FieldError> {
         Ok(*read(props, 0)?)
     }
 
-    // ---- what others need to know of a schema: server-side apply, columns, tables ----
+    // Accessors for server-side apply, printer columns and tables.
 
-    pub fn property(&self, key: &str) -> Option<&Schema> {
+    pub fn property(&self, key: &str) -> Option<&SchemaNode> {
         self.properties.get(key)
     }
-    /// In the order of their names.
-    pub fn properties(&self) -> impl Iterator<Item = (&str, &Schema)> {
+    /// Returns the properties, sorted by name.
+    pub fn properties(&self) -> impl Iterator<Item = (&str, &SchemaNode)> {
         self.properties.iter().map(|(key, schema)| (key.as_str(), schema))
     }
-    /// The schema of what `properties` does not name.
-    pub fn additional(&self) -> Option<&Schema> {
+    /// Returns the `additionalProperties` schema, which applies to fields that `properties` does not declare.
+    pub fn additional(&self) -> Option<&SchemaNode> {
         self.additional.as_ref()?.schema.as_deref()
     }
-    /// `additionalProperties: true`
+    /// Returns true if `additionalProperties` is `true` or a schema.
     pub fn allows_additional(&self) -> bool {
         self.additional.as_ref().is_some_and(|additional| additional.allows)
     }
-    /// Of a member of an object of this schema: by name, or what fits all others.
-    pub fn member(&self, key: &str) -> Option<&Schema> {
+    /// Returns the schema of the field `key`: its entry in `properties`, or else the `additionalProperties`
+    /// schema.
+    pub fn member(&self, key: &str) -> Option<&SchemaNode> {
         self.property(key).or_else(|| self.additional())
     }
-    pub fn items(&self) -> Option<&Schema> {
+    pub fn items(&self) -> Option<&SchemaNode> {
         self.items.as_deref()
     }
-    /// A list without a type is atomic, as is one with a type nobody knows.
+    /// Returns the list type. A missing or unknown type means atomic.
     pub fn list_type(&self) -> ListType<'_> {
         match self.list_type.as_deref() {
             Some("set") => ListType::Set,
@@ -166,7 +170,7 @@ impl Schema {
     pub fn type_name(&self) -> Option<&str> {
         Some(self.kind.as_str()).filter(|kind| !kind.is_empty())
     }
-    /// Of strings and numbers; empty when none is said.
+    /// Returns the `format` of a string or number. Empty if not set.
     pub fn format(&self) -> &str {
         &self.format
     }
@@ -174,11 +178,11 @@ impl Schema {
         &self.description
     }
 
-    // ---- walks ----
+    // Traversal.
 
-    /// Restrictions on the value alone: no type, nothing below but junctors.
-    pub(crate) fn clone_restrictions(&self) -> Schema {
-        Schema {
+    /// Returns a copy with only the value validations and junctors, without the type and children.
+    pub(crate) fn clone_restrictions(&self) -> SchemaNode {
+        SchemaNode {
             format: self.format.clone(),
             maximum: self.maximum,
             exclusive_maximum: self.exclusive_maximum,
@@ -198,37 +202,37 @@ impl Schema {
             any_of: self.any_of.clone(),
             one_of: self.one_of.clone(),
             not: self.not.clone(),
-            ..Schema::default()
+            ..SchemaNode::default()
         }
     }
 
-    /// Whether `found` holds for this schema or one anywhere below it, junctors and unsupported fields
-    /// included.
-    pub(crate) fn any(&self, found: &mut dyn FnMut(&Schema) -> bool) -> bool {
-        if found(self) {
+    /// Returns true if `predicate` is true for this node or any descendant, including those in junctors and
+    /// unsupported keywords.
+    pub(crate) fn any(&self, predicate: &mut dyn FnMut(&SchemaNode) -> bool) -> bool {
+        if predicate(self) {
             return true;
         }
         let additional = self.additional.iter().filter_map(|additional| additional.schema.as_deref());
         let spine = self.items.as_deref().into_iter().chain(self.properties.values()).chain(additional);
         let junctors = self.all_of.iter().chain(&self.any_of).chain(&self.one_of).chain(self.not.as_deref());
-        if spine.chain(junctors).any(|below| below.any(found)) {
+        if spine.chain(junctors).any(|below| below.any(predicate)) {
             return true;
         }
         let Some(other) = self.unsupported.as_deref() else { return false };
         let more = other.additional_items.iter().filter_map(|additional| additional.schema.as_deref());
         let named = other.pattern_properties.values().chain(other.definitions.values());
         let dependencies = other.dependencies.iter().flat_map(BTreeMap::values);
-        more.chain(named).chain(dependencies).chain(&other.item_list).any(|below| below.any(found))
+        more.chain(named).chain(dependencies).chain(&other.item_list).any(|below| below.any(predicate))
     }
 }
 
-impl Rule {
-    /// As it stands in errors about it, members in upstream's order.
-    pub(crate) fn shown(&self) -> String {
+impl ValidationRule {
+    /// Formats the rule for error messages, with fields in upstream's order.
+    pub(crate) fn to_go_json(&self) -> String {
         let text = |text: &str| Value::from(text).to_string();
         let reason = self.reason.as_deref().map(Value::from).unwrap_or_default();
         let optional = self.optional_old_self.map(Value::from).unwrap_or_default();
-        go::json(&format!(
+        go::escape_json(&format!(
             r#"{{"Rule":{},"Message":{},"MessageExpression":{},"Reason":{reason},"FieldPath":{},"OptionalOldSelf":{optional}}}"#,
             text(&self.rule),
             text(&self.message),
@@ -236,21 +240,21 @@ impl Rule {
             text(&self.field_path),
         ))
     }
-    /// What names the rule in messages: its own message, or itself.
+    /// Returns the text that identifies the rule in errors: its message, or else its expression.
     pub(crate) fn name(&self) -> &str {
         if self.message.is_empty() { self.rule.trim() } else { self.message.trim() }
     }
 }
 
-/// Written for small frames: this recurses as deep as requests may nest.
-fn read(props: &Value, depth: usize) -> Result<Box<Schema>, FieldError> {
-    let mut schema = Box::<Schema>::default();
+/// Keeps its stack frame small, because it recurses as deeply as a request may nest.
+fn read(props: &Value, depth: usize) -> Result<Box<SchemaNode>, FieldError> {
+    let mut schema = Box::<SchemaNode>::default();
     let Value::Object(props) = props else { return Ok(schema) };
     if depth > MAX_DEPTH {
         return Err(too_deep());
     }
-    let from = Reader { props, depth };
-    from.plain(&mut schema);
+    let from = PropsReader { props, depth };
+    from.read_leaf_keywords(&mut schema);
     from.optional("items", &mut schema.items)?;
     from.optional("not", &mut schema.not)?;
     from.named("properties", &mut schema.properties)?;
@@ -271,13 +275,13 @@ const UNSUPPORTED: [&str; 7] =
 
 #[cold]
 fn too_deep() -> FieldError {
-    Field::new("openAPIV3Schema")
-        .invalid_unshown(format!("schemas may be nested at most {MAX_DEPTH} levels deep"))
+    FieldPath::new("openAPIV3Schema")
+        .invalid_without_value(format!("schemas may be nested at most {MAX_DEPTH} levels deep"))
 }
 
-fn rule(value: &Value) -> Rule {
+fn rule(value: &Value) -> ValidationRule {
     let text = |key: &str| value.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    Rule {
+    ValidationRule {
         rule: text("rule"),
         message: text("message"),
         message_expression: text("messageExpression"),
@@ -287,12 +291,12 @@ fn rule(value: &Value) -> Rule {
     }
 }
 
-struct Reader<'a> {
+struct PropsReader<'a> {
     props: &'a Map<String, Value>,
     depth: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> PropsReader<'a> {
     fn text(&self, key: &str) -> String {
         self.some_text(key).unwrap_or_default()
     }
@@ -308,7 +312,7 @@ impl<'a> Reader<'a> {
     fn integer(&self, key: &str) -> Option<i64> {
         self.props.get(key)?.as_i64()
     }
-    /// `null` is as good as nothing here.
+    /// Treats `null` as absent.
     fn json(&self, key: &str) -> Option<Value> {
         self.props.get(key).filter(|value| !value.is_null()).cloned()
     }
@@ -318,9 +322,9 @@ impl<'a> Reader<'a> {
     fn texts(&self, key: &str) -> Vec<String> {
         self.list(key).filter_map(Value::as_str).map(str::to_owned).collect()
     }
-    /// What has nothing below it.
+    /// Reads the keywords that contain no subschemas.
     #[inline(never)]
-    fn plain(&self, schema: &mut Schema) {
+    fn read_leaf_keywords(&self, schema: &mut SchemaNode) {
         schema.description = self.text("description");
         schema.kind = self.text("type");
         schema.title = self.text("title");
@@ -335,7 +339,7 @@ impl<'a> Reader<'a> {
         schema.exclusive_minimum = self.flag("exclusiveMinimum");
         schema.max_length = self.integer("maxLength");
         schema.min_length = self.integer("minLength");
-        schema.pattern = Some(self.text("pattern")).filter(|text| !text.is_empty()).map(Pattern::new);
+        schema.pattern = Some(self.text("pattern")).filter(|text| !text.is_empty()).map(LazyPattern::new);
         schema.max_items = self.integer("maxItems");
         schema.min_items = self.integer("minItems");
         schema.unique_items = self.flag("uniqueItems");
@@ -354,37 +358,37 @@ impl<'a> Reader<'a> {
         schema.rules = self.list("x-kubernetes-validations").map(rule).collect();
     }
 
-    fn optional(&self, key: &str, into: &mut Option<Box<Schema>>) -> Result<(), FieldError> {
+    fn optional(&self, key: &str, into: &mut Option<Box<SchemaNode>>) -> Result<(), FieldError> {
         if let Some(props @ Value::Object(_)) = self.props.get(key) {
             *into = Some(read(props, self.depth + 1)?);
         }
         Ok(())
     }
-    fn list_of(&self, key: &str, into: &mut Vec<Schema>) -> Result<(), FieldError> {
+    fn list_of(&self, key: &str, into: &mut Vec<SchemaNode>) -> Result<(), FieldError> {
         for props in self.list(key) {
             into.push(*read(props, self.depth + 1)?);
         }
         Ok(())
     }
-    fn named(&self, key: &str, into: &mut BTreeMap<String, Schema>) -> Result<(), FieldError> {
+    fn named(&self, key: &str, into: &mut BTreeMap<String, SchemaNode>) -> Result<(), FieldError> {
         for (name, props) in self.props.get(key).and_then(Value::as_object).into_iter().flatten() {
             into.insert(name.clone(), *read(props, self.depth + 1)?);
         }
         Ok(())
     }
-    fn additional(&self, key: &str, into: &mut Option<Additional>) -> Result<(), FieldError> {
+    fn additional(&self, key: &str, into: &mut Option<SchemaOrBool>) -> Result<(), FieldError> {
         match self.props.get(key) {
-            Some(Value::Bool(allows)) => *into = Some(Additional { allows: *allows, schema: None }),
+            Some(Value::Bool(allows)) => *into = Some(SchemaOrBool { allows: *allows, schema: None }),
             Some(props @ Value::Object(_)) => {
-                *into = Some(Additional { allows: true, schema: Some(read(props, self.depth + 1)?) });
+                *into = Some(SchemaOrBool { allows: true, schema: Some(read(props, self.depth + 1)?) });
             }
             _ => {}
         }
         Ok(())
     }
     #[inline(never)]
-    fn unsupported(&self) -> Result<Option<Box<Unsupported>>, FieldError> {
-        let mut found = Box::<Unsupported>::default();
+    fn unsupported(&self) -> Result<Option<Box<UnsupportedKeywords>>, FieldError> {
+        let mut found = Box::<UnsupportedKeywords>::default();
         found.id = self.text("id");
         found.schema = self.text("$schema");
         found.reference = self.some_text("$ref");
@@ -398,6 +402,6 @@ impl<'a> Reader<'a> {
         }
         self.additional("additionalItems", &mut found.additional_items)?;
         self.list_of("items", &mut found.item_list)?;
-        Ok(Some(found).filter(|found| **found != Unsupported::default()))
+        Ok(Some(found).filter(|found| **found != UnsupportedKeywords::default()))
     }
 }

@@ -1,87 +1,94 @@
-//! A structural schema as it serves one version of a custom resource.
+//! The structural schema of one version of a custom resource.
 //!
-//! Thousands of clusters install the same definitions, so what is read from one is kept once for the whole
-//! process, for as long as somebody uses it: [`Structural::parse`] gives the same `Arc` for the same schema.
+//! Thousands of clusters install the same CRDs, so parsed schemas are shared across the process while they
+//! are in use. [`StructuralSchema::parse`] returns the same `Arc` for equal schemas.
 
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, Weak};
 
-use api_cel::Budget;
-use api_machinery::{Field, FieldError, FieldErrorKind};
+use api_cel::CostBudget;
+use api_machinery::{FieldError, FieldErrorKind, FieldPath};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::bounds::{self, MAX_ERRORS, Work};
-use crate::correlate::Correlated;
-use crate::metadata::Coerce;
-use crate::prune::Unknown;
-use crate::rules::{self, Rules};
-use crate::schema::Schema;
+use crate::bounds::{self, MAX_ERRORS, StepBudget};
+use crate::correlate::CorrelatedValue;
+use crate::metadata::CoerceOptions;
+use crate::prune::UnknownFields;
+use crate::rules::{self, RuleValidator};
+use crate::schema::SchemaNode;
 use crate::{default, lists, metadata, nonstructural, prune, value};
 
-/// The schema of one version of a custom resource; see [`Schema`] for what it says.
+/// The parsed schema of one version of a custom resource.
+///
+/// To process an object, call `prune`, then `apply_defaults`, then `validate`. Dereferences to the root
+/// [`SchemaNode`].
 #[derive(Debug)]
-pub struct Structural {
-    root: Schema,
-    /// Compiled when an object is first validated: a schema may be read only to be shown.
-    rules: OnceLock<Option<Rules>>,
+pub struct StructuralSchema {
+    root: SchemaNode,
+    /// Compiled on first validation, because a schema may be parsed only to be published.
+    rules: OnceLock<Option<RuleValidator>>,
 }
 
-/// How [`Structural::prune`] goes about it.
+/// Options for [`StructuralSchema::prune`].
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Prune {
-    /// Gather the paths of unknown fields, for `fieldValidation`.
-    pub unknown: bool,
-    /// What comes from the store may have been stored under another schema: embedded metadata that is
-    /// malformed is left out, not refused.
+pub struct PruneOptions {
+    /// Collect the paths of unknown fields, for `fieldValidation`.
+    pub report_unknown: bool,
+    /// Drop malformed embedded metadata instead of rejecting it. Set this for stored objects, which may have
+    /// been written under a different schema.
     pub from_store: bool,
-    /// `spec.preserveUnknownFields` of the definition, which only very old ones have: nothing is pruned.
-    pub keep_unknown: bool,
+    /// The CRD's `spec.preserveUnknownFields`, which only very old CRDs set. Disables pruning.
+    pub preserve_unknown_fields: bool,
 }
 
-/// What a write may touch.
+/// The part of an object that a write may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
-    /// The object itself.
+pub enum UpdateScope {
+    /// The whole object, written through the main resource.
     Whole,
-    /// `status` through its subresource.
+    /// Only `status`, written through the status subresource.
     Status,
 }
 
-/// What came of validating an object.
+/// The errors and warnings from validating an object.
 #[derive(Debug, Default, PartialEq)]
-pub struct Verdict {
+pub struct SchemaValidation {
     pub errors: Vec<FieldError>,
-    /// For `Warning` headers: rules that an unchanged part breaks.
+    /// `Warning` header texts for rules that an unchanged value violates.
     pub warnings: Vec<String>,
 }
 
-impl Deref for Structural {
-    type Target = Schema;
-    fn deref(&self) -> &Schema {
+impl Deref for StructuralSchema {
+    type Target = SchemaNode;
+    fn deref(&self) -> &SchemaNode {
         &self.root
     }
 }
 
-/// Schemas in use, by what they say.
-static SHARED: LazyLock<Mutex<HashMap<[u8; 32], Weak<Structural>>>> = LazyLock::new(Mutex::default);
+/// The schemas in use, keyed by the SHA-256 hash of their JSON.
+static SCHEMA_CACHE: LazyLock<Mutex<HashMap<[u8; 32], Weak<StructuralSchema>>>> =
+    LazyLock::new(Mutex::default);
 
-impl Structural {
-    /// From `openAPIV3Schema`. The error says what such a schema cannot have at all; whether it is
-    /// structural is for [`Structural::violations`].
-    pub fn parse(props: &Value) -> Result<Arc<Structural>, Vec<FieldError>> {
+impl StructuralSchema {
+    /// Parses `openAPIV3Schema`, or returns the shared instance if an equal schema is in use. Use
+    /// [`StructuralSchema::violations`] to check that the schema is structural.
+    ///
+    /// # Errors
+    /// Fails if the schema is nested too deeply or uses a keyword that custom resources do not support.
+    pub fn parse(props: &Value) -> Result<Arc<StructuralSchema>, Vec<FieldError>> {
         let mut hasher = Sha256::new();
-        // Writing to a hasher cannot fail, and values have their members in order.
+        // Writing to a hasher cannot fail. Object keys are sorted, so the hash is deterministic.
         let _ = serde_json::to_writer(&mut hasher, props);
         let hash: [u8; 32] = hasher.finalize().into();
-        let shared = || SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared = || SCHEMA_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = shared().get(&hash).and_then(Weak::upgrade) {
             return Ok(known);
         }
-        let parsed = Arc::new(Structural::parse_alone(props)?);
+        let parsed = Arc::new(StructuralSchema::parse_uncached(props)?);
         let mut shared = shared();
-        // Two who parse at once keep one: the first to get here.
+        // If two threads parse the same schema concurrently, the first result is kept.
         if let Some(known) = shared.get(&hash).and_then(Weak::upgrade) {
             return Ok(known);
         }
@@ -92,26 +99,31 @@ impl Structural {
         Ok(parsed)
     }
 
-    fn parse_alone(props: &Value) -> Result<Structural, Vec<FieldError>> {
-        let root = Schema::read(props).map_err(|error| vec![error])?;
+    fn parse_uncached(props: &Value) -> Result<StructuralSchema, Vec<FieldError>> {
+        let root = SchemaNode::from_props(props).map_err(|error| vec![error])?;
         match nonstructural::unsupported(&root) {
-            Some(why) => Err(vec![Field::new("openAPIV3Schema").invalid("", why)]),
-            None => Ok(Structural { root, rules: OnceLock::new() }),
+            Some(reason) => Err(vec![FieldPath::new("openAPIV3Schema").invalid("", reason)]),
+            None => Ok(StructuralSchema { root, rules: OnceLock::new() }),
         }
     }
 
-    /// What keeps the schema from being structural, for the condition `NonStructuralSchema`; fields begin
-    /// with `at`.
-    pub fn violations(&self, at: &Field) -> Vec<FieldError> {
+    /// Returns the reasons why the schema is not structural, for the `NonStructuralSchema` condition. Field
+    /// paths start with `at`.
+    pub fn violations(&self, at: &FieldPath) -> Vec<FieldError> {
         nonstructural::violations(at, &self.root)
     }
 
-    /// What decoding does: removes what the schema does not name, nulls that mean nothing, and brings
-    /// embedded metadata into form. Metadata of the object itself is left alone. Gives the unknown fields
-    /// (`spec.list[0].x`), in order.
-    pub fn prune(&self, object: &mut Value, how: Prune) -> Result<Vec<String>, FieldError> {
-        let mut unknown = Unknown::new(how.unknown);
-        if !how.keep_unknown {
+    /// Prunes a decoded object: removes unknown fields and non-nullable nulls without a default, and
+    /// normalizes embedded metadata. The object's own metadata is not changed.
+    ///
+    /// With `options.report_unknown`, returns the paths of the unknown fields, such as `spec.list[0].x`. The
+    /// pruned fields come first, then the embedded metadata fields, each sorted.
+    ///
+    /// # Errors
+    /// Fails on malformed embedded metadata, unless `options.from_store` is set.
+    pub fn prune(&self, object: &mut Value, options: PruneOptions) -> Result<Vec<String>, FieldError> {
+        let mut unknown = UnknownFields::new(options.report_unknown);
+        if !options.preserve_unknown_fields {
             prune::prune(object, Some(&self.root), true, &mut unknown);
             let metadata = take_metadata(object);
             prune::prune_nulls(object, Some(&self.root));
@@ -119,54 +131,66 @@ impl Structural {
         }
         let mut paths = unknown.paths;
         paths.sort();
-        let how = Coerce { drop_malformed: how.from_store, unknown: how.unknown };
-        paths.extend(metadata::coerce(&Field::default(), object, &self.root, false, how)?);
+        let options =
+            CoerceOptions { drop_malformed: options.from_store, report_unknown: options.report_unknown };
+        paths.extend(metadata::coerce(&FieldPath::default(), object, &self.root, false, options)?);
         Ok(paths)
     }
 
-    /// Fills in defaults, after [`Structural::prune`]: of requests, and of what comes from the store. Gives
-    /// whether there was room for all of them (8 MiB); a request is to be refused as too large otherwise.
-    pub fn default(&self, object: &mut Value) -> bool {
+    /// Applies defaults to an object from a request or from the store. Call [`StructuralSchema::prune`]
+    /// first.
+    ///
+    /// Returns false if the defaults would add more than 8 MiB. The caller must then reject the request as
+    /// too large.
+    pub fn apply_defaults(&self, object: &mut Value) -> bool {
         let metadata = take_metadata(object);
-        let complete = default::default(object, &self.root);
+        let complete = default::apply_defaults(object, &self.root);
         restore_metadata(object, metadata);
         complete
     }
 
-    /// Everything wrong with the object but its own metadata: schema, embedded metadata, duplicates in lists
-    /// and, unless the former make that pointless, rules. With `old`, what did not change since may stay.
-    pub fn validate(&self, new: &Value, old: Option<&Value>, part: Part) -> Verdict {
-        self.judge(new, old, part, &Work::new(), &mut rules::budget())
+    /// Validates an object, except for its own metadata.
+    ///
+    /// Checks the values against the schema, then embedded metadata, duplicate list items and CEL rules. The
+    /// rules are skipped after errors that would make them unreliable, such as a wrong type. On update, `old`
+    /// is the stored object, and errors in unchanged values are tolerated (validation ratcheting, KEP-4008).
+    pub fn validate(&self, new: &Value, old: Option<&Value>, scope: UpdateScope) -> SchemaValidation {
+        self.validate_with_budget(new, old, scope, &StepBudget::new(), &mut rules::budget())
     }
 
-    /// [`Structural::validate`] for whoever holds up others: `None` if that would take more than some milliseconds, as
-    /// it may with the first object, for which rules are compiled.
-    pub fn validate_briefly(&self, new: &Value, old: Option<&Value>, part: Part) -> Option<Verdict> {
-        self.rules.get()?;
-        let (work, mut budget) = (Work::little(), bounds::little_budget());
-        let verdict = self.judge(new, old, part, &work, &mut budget);
-        (!work.is_over() && budget.left > 0).then_some(verdict)
-    }
-
-    fn judge(
+    /// Like [`StructuralSchema::validate`], for callers that must not block other work. Returns `None` if
+    /// validation would take more than a few milliseconds, or if the rules are not compiled yet.
+    pub fn try_validate_inline(
         &self,
         new: &Value,
         old: Option<&Value>,
-        part: Part,
-        work: &Work,
-        budget: &mut Budget,
-    ) -> Verdict {
-        let past = old.map(|old| Correlated::new(new, old, &self.root));
-        let mut errors = match part {
-            Part::Whole => value::validate(&Field::default(), new, &self.root, past, work),
-            Part::Status => self.validate_status(new, old, past, work),
+        scope: UpdateScope,
+    ) -> Option<SchemaValidation> {
+        self.rules.get()?;
+        let (work, mut budget) = (StepBudget::inline(), bounds::inline_cost_budget());
+        let result = self.validate_with_budget(new, old, scope, &work, &mut budget);
+        (!work.is_exhausted() && budget.remaining > 0).then_some(result)
+    }
+
+    fn validate_with_budget(
+        &self,
+        new: &Value,
+        old: Option<&Value>,
+        scope: UpdateScope,
+        work: &StepBudget,
+        budget: &mut CostBudget,
+    ) -> SchemaValidation {
+        let correlated = old.map(|old| CorrelatedValue::new(new, old, &self.root));
+        let mut errors = match scope {
+            UpdateScope::Whole => value::validate(&FieldPath::default(), new, &self.root, correlated, work),
+            UpdateScope::Status => self.validate_status(new, old, correlated, work),
         };
-        if part == Part::Whole {
-            metadata::validate(&Field::default(), new, &self.root, false, &mut errors);
+        if scope == UpdateScope::Whole {
+            metadata::validate(&FieldPath::default(), new, &self.root, false, &mut errors);
         }
         let duplicates = |object: &Value| {
             let mut found = Vec::new();
-            lists::duplicates(&Field::default(), object, &self.root, &mut found);
+            lists::duplicates(&FieldPath::default(), object, &self.root, &mut found);
             found
         };
         let found = duplicates(new);
@@ -179,50 +203,52 @@ impl Structural {
             if errors.iter().any(blocks_rules) {
                 let at = FieldError {
                     field: "<nil>".to_owned(),
-                    ..Field::default().invalid(Value::Null, UNCHECKED)
+                    ..FieldPath::default().invalid(Value::Null, RULES_NOT_CHECKED)
                 };
                 errors.push(at);
             } else {
-                let broken = rules.validate(&Field::default(), new, old, past, budget);
-                errors.extend(broken.errors);
-                warnings = broken.warnings;
+                let violations = rules.validate(&FieldPath::default(), new, old, correlated, budget);
+                errors.extend(violations.errors);
+                warnings = violations.warnings;
             }
         }
-        Verdict { errors, warnings }
+        SchemaValidation { errors, warnings }
     }
 
-    fn rules(&self) -> Option<&Rules> {
-        self.rules.get_or_init(|| Rules::of(&self.root, true)).as_ref()
+    fn rules(&self) -> Option<&RuleValidator> {
+        self.rules.get_or_init(|| RuleValidator::from_schema(&self.root, true)).as_ref()
     }
 
     fn validate_status(
         &self,
         new: &Value,
         old: Option<&Value>,
-        past: Option<Correlated<'_>>,
-        work: &Work,
+        correlated: Option<CorrelatedValue<'_>>,
+        work: &StepBudget,
     ) -> Vec<FieldError> {
         let (Some(status), Some(schema)) = (new.get("status"), self.root.property("status")) else {
             return Vec::new();
         };
-        let was = old.map(|old| old.get("status").unwrap_or(&Value::Null));
-        let past = match past.and_then(|past| past.key("status")) {
-            Some(past) => Some(past),
-            None => was.map(|was| Correlated::new(status, was, schema)),
+        let previous = old.map(|old| old.get("status").unwrap_or(&Value::Null));
+        let correlated = match correlated.and_then(|correlated| correlated.key("status")) {
+            Some(correlated) => Some(correlated),
+            None => previous.map(|previous| CorrelatedValue::new(status, previous, schema)),
         };
-        value::validate(&Field::new("status"), status, schema, past, work)
+        value::validate(&FieldPath::new("status"), status, schema, correlated, work)
     }
 }
 
-const UNCHECKED: &str = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
+const RULES_NOT_CHECKED: &str = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
 
-/// Rules are written for values that are what their schema says, and of a size that was estimated.
+/// Returns true if the error prevents rule evaluation. Rules assume that values match their schema and have
+/// at most the estimated size.
 fn blocks_rules(error: &FieldError) -> bool {
     use FieldErrorKind::{NotSupported, Required, TooLong, TooMany, TypeInvalid};
     matches!(error.kind, NotSupported | Required | TooLong | TooMany | TypeInvalid)
 }
 
-/// The schema may name fields of metadata, but neither prunes nor fills them in.
+/// Removes `metadata` temporarily. The schema may declare metadata fields, but they are neither pruned nor
+/// defaulted.
 fn take_metadata(object: &mut Value) -> Option<Value> {
     object.as_object_mut()?.remove("metadata")
 }

@@ -1,103 +1,107 @@
-//! Whether a value is what its schema says, and if not, why: in upstream's words.
+//! Validates a value against its schema, with upstream's error messages.
 //!
-//! [`validate`] walks value and schema together. After `k8s.io/kube-openapi/pkg/validation/validate`, and
-//! `apiserver/validation` of `k8s.io/apiextensions-apiserver` for how its findings become field errors and
-//! for ratcheting. Numbers are in `number`, formats of strings in `formats`.
+//! `validate` traverses the value and the schema together. Numbers are checked in `number`, and string
+//! formats in `formats`.
 //!
-//! Not here: uniqueness in lists (`lists`), embedded metadata (`metadata`), CEL (`rules`).
+//! Upstream: `k8s.io/kube-openapi/pkg/validation/validate`. Ratcheting and the conversion to field errors
+//! follow `apiserver/validation` in `k8s.io/apiextensions-apiserver`.
+//!
+//! Not here: duplicate list items (`lists`), embedded metadata (`metadata`) and CEL (`rules`).
 
 mod number;
 
-use api_machinery::{Field, FieldError, FieldErrorKind, shortened};
+use api_machinery::{FieldError, FieldErrorKind, FieldPath, truncate_text};
 use serde_json::Value;
 
-use crate::bounds::{self, MAX_ERROR_BYTES, MAX_ERRORS, Work};
-use crate::correlate::Correlated;
+use crate::bounds::{self, MAX_ERROR_BYTES, MAX_ERRORS, StepBudget};
+use crate::correlate::CorrelatedValue;
 use crate::formats;
-use crate::schema::Schema;
+use crate::schema::SchemaNode;
 
-/// Everything wrong with `value`, its fields beginning with `base`. What `past` shows to be unchanged is not
-/// held against it.
+/// Returns the errors for `value`, with field paths that start with `base`. Errors in values that
+/// `correlated` shows to be unchanged are ignored.
 pub(crate) fn validate(
-    base: &Field,
+    base: &FieldPath,
     value: &Value,
-    schema: &Schema,
-    past: Option<Correlated<'_>>,
-    work: &Work,
+    schema: &SchemaNode,
+    correlated: Option<CorrelatedValue<'_>>,
+    work: &StepBudget,
 ) -> Vec<FieldError> {
-    let mut found = node(value, schema, &At::Root, past, work);
-    if work.is_over() {
-        found.add(Flaw::general("validation against the schema takes too long".to_owned()), work);
+    let mut found = node(value, schema, &LazyPath::Root, correlated, work);
+    if work.is_exhausted() {
+        found.add(SchemaViolation::general("validation against the schema takes too long".to_owned()), work);
     }
-    found.flaws.into_iter().map(|flaw| flaw.into_error(base)).collect()
+    found.violations.into_iter().map(|violation| violation.into_error(base)).collect()
 }
 
-/// Long keys are cut: every error has its path in it twice.
+/// Maximum length of a path. Long keys are truncated, because every error contains its path twice.
 const MAX_PATH_BYTES: usize = 4096;
 
-/// The way to a value, written out only when something is wrong there.
-enum At<'a> {
+/// The path to a value. It is formatted only when there is an error.
+enum LazyPath<'a> {
     Root,
-    Property(&'a At<'a>, &'a str),
-    /// Of `additionalProperties`: a dot goes before it even at the root.
-    Other(&'a At<'a>, &'a str),
-    Index(&'a At<'a>, usize),
+    Property(&'a LazyPath<'a>, &'a str),
+    /// A key matched by `additionalProperties`. It is preceded by a dot, even at the root.
+    AdditionalProperty(&'a LazyPath<'a>, &'a str),
+    Index(&'a LazyPath<'a>, usize),
 }
 
-impl At<'_> {
+impl LazyPath<'_> {
     fn path(&self) -> String {
         let mut path = match self {
-            At::Root => return String::new(),
-            At::Property(parent, _) | At::Other(parent, _) | At::Index(parent, _) => parent.path(),
+            LazyPath::Root => return String::new(),
+            LazyPath::Property(parent, _)
+            | LazyPath::AdditionalProperty(parent, _)
+            | LazyPath::Index(parent, _) => parent.path(),
         };
-        let left = MAX_PATH_BYTES.saturating_sub(path.len());
-        if left == 0 {
+        let remaining = MAX_PATH_BYTES.saturating_sub(path.len());
+        if remaining == 0 {
             return path;
         }
         match self {
-            At::Index(_, index) => path.push_str(&format!("[{index}]")),
-            At::Root | At::Property(At::Root, _) => {}
-            At::Property(..) | At::Other(..) => path.push('.'),
+            LazyPath::Index(_, index) => path.push_str(&format!("[{index}]")),
+            LazyPath::Root | LazyPath::Property(LazyPath::Root, _) => {}
+            LazyPath::Property(..) | LazyPath::AdditionalProperty(..) => path.push('.'),
         }
-        if let At::Property(_, key) | At::Other(_, key) = self {
-            path.push_str(&shortened(key, left));
+        if let LazyPath::Property(_, key) | LazyPath::AdditionalProperty(_, key) = self {
+            path.push_str(&truncate_text(key, remaining));
         }
         path
     }
 }
 
-struct Flaw {
-    /// Tells it from others; what somebody reads, for most kinds.
+struct SchemaViolation {
+    /// Used to detect duplicates. For most error kinds it is also the message that the user sees.
     message: String,
     error: FieldError,
 }
 
-impl Flaw {
-    /// With the path in its message, and a field of its own.
-    fn at(path: &str, kind: FieldErrorKind, value: Value, message: String) -> Flaw {
+impl SchemaViolation {
+    /// Creates a violation for the field at `path`. The message includes the path.
+    fn at(path: &str, kind: FieldErrorKind, value: Value, message: String) -> SchemaViolation {
         let field = path.strip_prefix('.').unwrap_or(path).to_owned();
         let message = bounds::text_shown(&message);
-        Flaw {
-            error: FieldError { kind, field, value: bounds::shown(&value), detail: message.clone() },
+        SchemaViolation {
+            error: FieldError { kind, field, value: bounds::truncate_value(&value), detail: message.clone() },
             message,
         }
     }
-    fn invalid(path: &str, value: Value, message: String) -> Flaw {
-        Flaw::at(path, FieldErrorKind::Invalid, value, message)
+    fn invalid(path: &str, value: Value, message: String) -> SchemaViolation {
+        SchemaViolation::at(path, FieldErrorKind::Invalid, value, message)
     }
-    /// Of no field in particular: upstream puts these at the root of what was validated.
-    fn general(message: String) -> Flaw {
-        Flaw::at("", FieldErrorKind::Invalid, Value::from(""), message)
+    /// Creates a violation without a field. Upstream reports these at the root of the validated value.
+    fn general(message: String) -> SchemaViolation {
+        SchemaViolation::at("", FieldErrorKind::Invalid, Value::from(""), message)
     }
-    fn wrong_type(path: &str, wanted: &str, found: &str) -> Flaw {
-        let message = format!("{path} in body must be of type {wanted}: {found:?}");
-        Flaw::at(path, FieldErrorKind::TypeInvalid, Value::from(found), message)
+    fn wrong_type(path: &str, expected: &str, found: &str) -> SchemaViolation {
+        let message = format!("{path} in body must be of type {expected}: {found:?}");
+        SchemaViolation::at(path, FieldErrorKind::TypeInvalid, Value::from(found), message)
     }
 
-    fn into_error(self, base: &Field) -> FieldError {
+    fn into_error(self, base: &FieldPath) -> FieldError {
         let mut error = self.error;
         error.field = match (base.as_str(), error.field.as_str()) {
-            // What a path that isn't there is printed as.
+            // Go prints a nil path as `<nil>`.
             ("", "") => "<nil>".to_owned(),
             (_, "") => base.as_str().to_owned(),
             (_, field) => base.child(field).as_str().to_owned(),
@@ -107,57 +111,71 @@ impl Flaw {
 }
 
 #[derive(Default)]
-struct Found {
-    flaws: Vec<Flaw>,
-    /// Of the flaws.
+struct CheckResult {
+    violations: Vec<SchemaViolation>,
+    /// Total size of the violations.
     bytes: usize,
-    /// Checks that went well or ill: of several alternatives that all fail, the one with most is reported.
+    /// Number of checks performed. If all alternatives fail, the one with the most checks is reported.
     checks: usize,
 }
 
-impl Found {
-    /// What nobody will read is not kept; one flaw always is.
-    fn add(&mut self, flaw: Flaw, work: &Work) {
-        let bytes = flaw.message.len() + bounds::bytes(&flaw.error);
-        work.take(bytes / 16);
-        let full = self.flaws.len() >= MAX_ERRORS || self.bytes + bytes > MAX_ERROR_BYTES;
-        if self.flaws.is_empty() || !(full || self.flaws.iter().any(|known| known.message == flaw.message)) {
+impl CheckResult {
+    /// Adds a violation, unless it is a duplicate or a limit is reached. The first violation is always kept.
+    fn add(&mut self, violation: SchemaViolation, work: &StepBudget) {
+        let bytes = violation.message.len() + bounds::error_size(&violation.error);
+        work.consume(bytes / 16);
+        let full = self.violations.len() >= MAX_ERRORS || self.bytes + bytes > MAX_ERROR_BYTES;
+        if self.violations.is_empty()
+            || !(full || self.violations.iter().any(|known| known.message == violation.message))
+        {
             self.bytes += bytes;
-            self.flaws.push(flaw);
+            self.violations.push(violation);
         }
     }
-    fn merge(&mut self, other: Found, work: &Work) {
-        other.flaws.into_iter().for_each(|flaw| self.add(flaw, work));
+    fn merge(&mut self, other: CheckResult, work: &StepBudget) {
+        other.violations.into_iter().for_each(|violation| self.add(violation, work));
         self.checks += other.checks;
     }
     fn is_valid(&self) -> bool {
-        self.flaws.is_empty()
+        self.violations.is_empty()
     }
 }
 
-fn node(value: &Value, schema: &Schema, at: &At<'_>, past: Option<Correlated<'_>>, work: &Work) -> Found {
-    // Every one of these is gone through for every value.
+fn node(
+    value: &Value,
+    schema: &SchemaNode,
+    at: &LazyPath<'_>,
+    correlated: Option<CorrelatedValue<'_>>,
+    work: &StepBudget,
+) -> CheckResult {
+    // Each of these lists is scanned for every value.
     let each = schema.enumeration.len() + schema.required.len() + schema.properties.len();
-    if !work.take(1 + each) {
-        return Found::default();
+    if !work.consume(1 + each) {
+        return CheckResult::default();
     }
-    let mut found = checked(value, schema, at, past, work);
-    if !found.is_valid() && past.is_some_and(Correlated::is_unchanged) {
-        found.flaws.clear();
+    let mut found = check_node(value, schema, at, correlated, work);
+    if !found.is_valid() && correlated.is_some_and(CorrelatedValue::is_unchanged) {
+        found.violations.clear();
     }
     found
 }
 
-fn checked(value: &Value, schema: &Schema, at: &At<'_>, past: Option<Correlated<'_>>, work: &Work) -> Found {
-    let mut found = Found::default();
+fn check_node(
+    value: &Value,
+    schema: &SchemaNode,
+    at: &LazyPath<'_>,
+    correlated: Option<CorrelatedValue<'_>>,
+    work: &StepBudget,
+) -> CheckResult {
+    let mut found = CheckResult::default();
     let format = effective_format(schema);
     if value.is_null() {
-        type_of(value, schema, format, at, &mut found, work);
+        check_type(value, schema, format, at, &mut found, work);
         enumeration(value, schema, at, &mut found, work);
         return found;
     }
     if !types(schema).is_empty() || !format.is_empty() {
-        type_of(value, schema, format, at, &mut found, work);
+        check_type(value, schema, format, at, &mut found, work);
         found.checks += 1;
     }
     junctors(value, schema, at, &mut found, work);
@@ -169,7 +187,7 @@ fn checked(value: &Value, schema: &Schema, at: &At<'_>, past: Option<Correlated<
             if let Some(check) = formats::check(format) {
                 if !check(text) {
                     let path = at.path();
-                    found.add(Flaw::wrong_type(&path, format, text), work);
+                    found.add(SchemaViolation::wrong_type(&path, format, text), work);
                 }
                 found.checks += 1;
             }
@@ -179,7 +197,7 @@ fn checked(value: &Value, schema: &Schema, at: &At<'_>, past: Option<Correlated<
             found.checks += 2;
         }
         Value::Array(items) => {
-            list(items, schema, at, past, &mut found, work);
+            list(items, schema, at, correlated, &mut found, work);
             found.checks += 2;
         }
         _ => {}
@@ -187,14 +205,14 @@ fn checked(value: &Value, schema: &Schema, at: &At<'_>, past: Option<Correlated<
     enumeration(value, schema, at, &mut found, work);
     found.checks += 1;
     if let Value::Object(members) = value {
-        object(members, schema, at, past, &mut found, work);
+        object(members, schema, at, correlated, &mut found, work);
         found.checks += 1;
     }
     found.checks += 1;
     found
 }
 
-fn types(schema: &Schema) -> &'static [&'static str] {
+fn types(schema: &SchemaNode) -> &'static [&'static str] {
     if schema.int_or_string {
         return &["integer", "string"];
     }
@@ -209,8 +227,8 @@ fn types(schema: &Schema) -> &'static [&'static str] {
     }
 }
 
-/// Formats that don't belong to the type, or that nobody knows, are as if not there.
-pub(crate) fn effective_format(schema: &Schema) -> &str {
+/// Returns the schema's format, or an empty string if the format is unknown or does not apply to the type.
+pub(crate) fn effective_format(schema: &SchemaNode) -> &str {
     let format = schema.format.as_str();
     if format.is_empty() {
         return "";
@@ -224,13 +242,20 @@ pub(crate) fn effective_format(schema: &Schema) -> &str {
     if known { format } else { "" }
 }
 
-fn type_of(value: &Value, schema: &Schema, format: &str, at: &At<'_>, found: &mut Found, work: &Work) {
+fn check_type(
+    value: &Value,
+    schema: &SchemaNode,
+    format: &str,
+    at: &LazyPath<'_>,
+    found: &mut CheckResult,
+    work: &StepBudget,
+) {
     let types = types(schema);
-    let wanted = |path: &str, kind: &str| Flaw::wrong_type(path, &types.join(","), kind);
+    let type_violation = |path: &str, kind: &str| SchemaViolation::wrong_type(path, &types.join(","), kind);
     let (kind, own_format) = match value {
         Value::Null => {
             if !types.is_empty() && !schema.nullable {
-                found.add(wanted(&at.path(), "null"), work);
+                found.add(type_violation(&at.path(), "null"), work);
             } else {
                 found.checks += 1;
             }
@@ -249,151 +274,166 @@ fn type_of(value: &Value, schema: &Schema, format: &str, at: &At<'_>, found: &mu
     let is_text = matches!(value, Value::String(_) | Value::Array(_));
     let numeric = types.contains(&"number") || types.contains(&"integer");
     if !is_text && !format.is_empty() && !fits && own_format != format {
-        found.add(Flaw::wrong_type(&at.path(), format, own_format), work);
+        found.add(SchemaViolation::wrong_type(&at.path(), format, own_format), work);
     } else if fits || (!numeric && !format.is_empty() && is_text) {
-        // A string or list with a format passes here: the format is what is looked at.
+        // A string or list with a format passes here, because only its format is checked.
         found.checks += 1;
     } else {
-        found.add(wanted(&at.path(), kind), work);
+        found.add(type_violation(&at.path(), kind), work);
     }
 }
 
-fn string(text: &str, schema: &Schema, at: &At<'_>, found: &mut Found, work: &Work) {
+fn string(text: &str, schema: &SchemaNode, at: &LazyPath<'_>, found: &mut CheckResult, work: &StepBudget) {
     if schema.max_length.is_some() || schema.min_length.is_some() || schema.pattern.is_some() {
-        work.take(text.len() / 16);
+        work.consume(text.len() / 16);
     }
     let length = || i64::try_from(text.chars().count()).unwrap_or(i64::MAX);
-    if let Some(most) = schema.max_length
-        && length() > most
+    if let Some(max) = schema.max_length
+        && length() > max
     {
         let path = at.path();
-        let message = format!("{path} in body should be at most {most} chars long");
-        let mut flaw = Flaw::at(&path, FieldErrorKind::TooLong, Value::Null, message);
-        flaw.error.detail = Field::default().too_long(usize::try_from(most).unwrap_or_default()).detail;
-        return found.add(flaw, work);
+        let message = format!("{path} in body should be at most {max} chars long");
+        let mut violation = SchemaViolation::at(&path, FieldErrorKind::TooLong, Value::Null, message);
+        violation.error.detail =
+            FieldPath::default().too_long(usize::try_from(max).unwrap_or_default()).detail;
+        return found.add(violation, work);
     }
-    if let Some(least) = schema.min_length
-        && length() < least
+    if let Some(min) = schema.min_length
+        && length() < min
     {
         let path = at.path();
-        let message = format!("{path} in body should be at least {least} chars long");
-        return found.add(Flaw::invalid(&path, Value::from(text), message), work);
+        let message = format!("{path} in body should be at least {min} chars long");
+        return found.add(SchemaViolation::invalid(&path, Value::from(text), message), work);
     }
     let Some(pattern) = &schema.pattern else { return };
-    if !pattern.is_compiled() && !work.take(pattern.steps_to_compile()) {
+    if !pattern.is_compiled() && !work.consume(pattern.steps_to_compile()) {
         return;
     }
     let shown = match pattern.compiled() {
         Ok(compiled) if compiled.is_match(text) => return,
         Ok(_) => pattern.as_str().to_owned(),
-        Err(why) => format!("{}, but pattern is invalid: {why}", pattern.as_str()),
+        Err(reason) => format!("{}, but pattern is invalid: {reason}", pattern.as_str()),
     };
     let path = at.path();
-    found
-        .add(Flaw::invalid(&path, Value::from(text), format!("{path} in body should match '{shown}'")), work);
+    found.add(
+        SchemaViolation::invalid(&path, Value::from(text), format!("{path} in body should match '{shown}'")),
+        work,
+    );
 }
 
 fn list(
     items: &[Value],
-    schema: &Schema,
-    at: &At<'_>,
-    past: Option<Correlated<'_>>,
-    found: &mut Found,
-    work: &Work,
+    schema: &SchemaNode,
+    at: &LazyPath<'_>,
+    correlated: Option<CorrelatedValue<'_>>,
+    found: &mut CheckResult,
+    work: &StepBudget,
 ) {
     if let Some(below) = schema.items() {
-        let pasts = past.map(Correlated::items).unwrap_or_default();
+        let correlated_items = correlated.map(CorrelatedValue::items).unwrap_or_default();
         for (index, item) in items.iter().enumerate() {
-            let past = pasts.get(index).copied().flatten();
-            found.merge(node(item, below, &At::Index(at, index), past, work), work);
+            let correlated = correlated_items.get(index).copied().flatten();
+            found.merge(node(item, below, &LazyPath::Index(at, index), correlated, work), work);
         }
     }
     let size = i64::try_from(items.len()).unwrap_or(i64::MAX);
-    if let Some(least) = schema.min_items
-        && size < least
+    if let Some(min) = schema.min_items
+        && size < min
     {
         let path = at.path();
-        let message = format!("{path} in body should have at least {least} items");
-        found.add(Flaw::invalid(&path, Value::from(size), message), work);
+        let message = format!("{path} in body should have at least {min} items");
+        found.add(SchemaViolation::invalid(&path, Value::from(size), message), work);
     }
-    if let Some(most) = schema.max_items
-        && size > most
+    if let Some(max) = schema.max_items
+        && size > max
     {
         let path = at.path();
-        let message = format!("{path} in body should have at most {most} items");
-        found.add(too_many(&path, size, most, message), work);
+        let message = format!("{path} in body should have at most {max} items");
+        found.add(too_many(&path, size, max, message), work);
     }
     if schema.unique_items {
-        let mut seen = std::collections::HashSet::new();
-        if !items.iter().all(|item| seen.insert(item.to_string())) {
+        let mut unique = std::collections::HashSet::new();
+        if !items.iter().all(|item| unique.insert(item.to_string())) {
             let path = at.path();
             let message = format!("{path} in body shouldn't contain duplicates");
-            found.add(Flaw::invalid(&path, Value::from(""), message), work);
+            found.add(SchemaViolation::invalid(&path, Value::from(""), message), work);
         }
     }
 }
 
-fn too_many(path: &str, size: i64, most: i64, message: String) -> Flaw {
-    let mut flaw = Flaw::at(path, FieldErrorKind::TooMany, Value::from(size), message);
+fn too_many(path: &str, size: i64, max: i64, message: String) -> SchemaViolation {
+    let mut violation = SchemaViolation::at(path, FieldErrorKind::TooMany, Value::from(size), message);
     let count = |number: i64| usize::try_from(number).unwrap_or_default();
-    flaw.error.detail = Field::default().too_many(count(size), count(most)).detail;
-    flaw
+    violation.error.detail = FieldPath::default().too_many(count(size), count(max)).detail;
+    violation
 }
 
 fn object(
     members: &serde_json::Map<String, Value>,
-    schema: &Schema,
-    at: &At<'_>,
-    past: Option<Correlated<'_>>,
-    found: &mut Found,
-    work: &Work,
+    schema: &SchemaNode,
+    at: &LazyPath<'_>,
+    correlated: Option<CorrelatedValue<'_>>,
+    found: &mut CheckResult,
+    work: &StepBudget,
 ) {
     let size = i64::try_from(members.len()).unwrap_or(i64::MAX);
-    if let Some(least) = schema.min_properties
-        && size < least
+    if let Some(min) = schema.min_properties
+        && size < min
     {
         let path = at.path();
-        let message = format!("{path} in body should have at least {least} properties");
-        found.add(Flaw::invalid(&path, Value::from(size), message), work);
+        let message = format!("{path} in body should have at least {min} properties");
+        found.add(SchemaViolation::invalid(&path, Value::from(size), message), work);
     }
-    if let Some(most) = schema.max_properties
-        && size > most
+    if let Some(max) = schema.max_properties
+        && size > max
     {
         let path = at.path();
-        let message = format!("{path} in body should have at most {most} properties");
-        found.add(too_many(&path, size, most, message), work);
+        let message = format!("{path} in body should have at most {max} properties");
+        found.add(too_many(&path, size, max, message), work);
     }
-    // Both come in the same version always, so that a change of these can't be seen.
-    let past_of = |key: &str| match at {
-        At::Root if key == "apiVersion" || key == "kind" => None,
-        _ => past.and_then(|past| past.key(key)),
+    // The old and new objects always have the same version, so a change of these fields cannot be detected.
+    let correlated_field = |key: &str| match at {
+        LazyPath::Root if key == "apiVersion" || key == "kind" => None,
+        _ => correlated.and_then(|correlated| correlated.key(key)),
     };
     if let Some(additional) = &schema.additional {
         for (key, value) in members.iter().filter(|(key, _)| schema.property(key).is_none()) {
             if let Some(below) = additional.schema.as_deref() {
-                found.merge(node(value, below, &At::Other(at, key), past_of(key), work), work);
+                found.merge(
+                    node(value, below, &LazyPath::AdditionalProperty(at, key), correlated_field(key), work),
+                    work,
+                );
             } else if !additional.allows {
                 let path = at.path();
                 let message = format!("{path}.{key} in body is a forbidden property");
-                found.add(Flaw::invalid(&path, Value::from(key.as_str()), message), work);
+                found.add(SchemaViolation::invalid(&path, Value::from(key.as_str()), message), work);
             }
         }
     }
     for (key, property) in &schema.properties {
         if let Some(value) = members.get(key) {
-            found.merge(node(value, property, &At::Property(at, key), past_of(key), work), work);
+            found.merge(
+                node(value, property, &LazyPath::Property(at, key), correlated_field(key), work),
+                work,
+            );
         }
     }
     for key in schema.required.iter().filter(|key| !members.contains_key(*key)) {
         let path = format!("{}.{key}", at.path());
         let message = format!("{path} in body is required");
-        let mut flaw = Flaw::at(&path, FieldErrorKind::Required, Value::Null, message);
-        flaw.error.detail.clear();
-        found.add(flaw, work);
+        let mut violation = SchemaViolation::at(&path, FieldErrorKind::Required, Value::Null, message);
+        violation.error.detail.clear();
+        found.add(violation, work);
     }
 }
 
-fn enumeration(value: &Value, schema: &Schema, at: &At<'_>, found: &mut Found, work: &Work) {
+fn enumeration(
+    value: &Value,
+    schema: &SchemaNode,
+    at: &LazyPath<'_>,
+    found: &mut CheckResult,
+    work: &StepBudget,
+) {
     if schema.enumeration.is_empty() || schema.enumeration.iter().any(|one| is_same(value, one)) {
         return;
     }
@@ -403,21 +443,21 @@ fn enumeration(value: &Value, schema: &Schema, at: &At<'_>, found: &mut Found, w
         let one = one.as_str().map_or_else(|| bounds::text_shown(&one.to_string()), bounds::text_shown);
         bytes += one.len();
         supported.push(one);
-        // More would not be shown.
-        if bytes > bounds::MAX_SHOWN_BYTES {
+        // Further values would be truncated anyway.
+        if bytes > bounds::MAX_DISPLAY_BYTES {
             break;
         }
     }
     let path = at.path();
     let message = format!("{path} in body should be one of {supported:?}");
     let supported: Vec<&str> = supported.iter().map(String::as_str).collect();
-    let mut flaw = Flaw::at(&path, FieldErrorKind::NotSupported, value.clone(), message);
-    let detail = Field::default().not_supported(Value::Null, &supported).detail;
-    flaw.error.detail = bounds::text_shown(&detail);
-    found.add(flaw, work);
+    let mut violation = SchemaViolation::at(&path, FieldErrorKind::NotSupported, value.clone(), message);
+    let detail = FieldPath::default().not_supported(Value::Null, &supported).detail;
+    violation.error.detail = bounds::text_shown(&detail);
+    found.add(violation, work);
 }
 
-/// Go converts a number to the type of the one it is compared with.
+/// Compares a value with an enum entry. Go converts a number to the type of the entry first.
 fn is_same(value: &Value, one: &Value) -> bool {
     match (value, one) {
         (Value::Null, _) => false,
@@ -431,11 +471,17 @@ fn is_same(value: &Value, one: &Value) -> bool {
     }
 }
 
-fn junctors(value: &Value, schema: &Schema, at: &At<'_>, found: &mut Found, work: &Work) {
-    // Neither these nor anything below is compared with what was before.
-    let alternative = |schema: &Schema| node(value, schema, at, None, work);
+fn junctors(
+    value: &Value,
+    schema: &SchemaNode,
+    at: &LazyPath<'_>,
+    found: &mut CheckResult,
+    work: &StepBudget,
+) {
+    // Ratcheting does not apply inside junctors.
+    let alternative = |schema: &SchemaNode| node(value, schema, at, None, work);
     if !schema.any_of.is_empty() {
-        let mut best: Option<Found> = None;
+        let mut best: Option<CheckResult> = None;
         let mut valid = None;
         for one in &schema.any_of {
             let result = alternative(one);
@@ -451,13 +497,16 @@ fn junctors(value: &Value, schema: &Schema, at: &At<'_>, found: &mut Found, work
             (Some(valid), _) => found.merge(valid, work),
             (None, best) => {
                 let path = at.path();
-                found.add(Flaw::general(format!("{path:?} must validate at least one schema (anyOf)")), work);
+                found.add(
+                    SchemaViolation::general(format!("{path:?} must validate at least one schema (anyOf)")),
+                    work,
+                );
                 best.into_iter().for_each(|best| found.merge(best, work));
             }
         }
     }
     if !schema.one_of.is_empty() {
-        let mut best: Option<Found> = None;
+        let mut best: Option<CheckResult> = None;
         let mut first = None;
         let mut valid = 0;
         for one in &schema.one_of {
@@ -479,7 +528,9 @@ fn junctors(value: &Value, schema: &Schema, at: &At<'_>, found: &mut Found, work
                 _ => format!("Found {valid} valid alternatives"),
             };
             found.add(
-                Flaw::general(format!("{path:?} must validate one and only one schema (oneOf). {count}")),
+                SchemaViolation::general(format!(
+                    "{path:?} must validate one and only one schema (oneOf). {count}"
+                )),
                 work,
             );
             best.into_iter().for_each(|best| found.merge(best, work));
@@ -495,14 +546,17 @@ fn junctors(value: &Value, schema: &Schema, at: &At<'_>, found: &mut Found, work
         if valid != schema.all_of.len() {
             let path = at.path();
             let none = if valid == 0 { ". None validated" } else { "" };
-            found.add(Flaw::general(format!("{path:?} must validate all the schemas (allOf){none}")), work);
+            found.add(
+                SchemaViolation::general(format!("{path:?} must validate all the schemas (allOf){none}")),
+                work,
+            );
         }
     }
     if let Some(not) = &schema.not
         && alternative(not).is_valid()
     {
         let path = at.path();
-        found.add(Flaw::general(format!("{path:?} must not validate the schema (not)")), work);
+        found.add(SchemaViolation::general(format!("{path:?} must not validate the schema (not)")), work);
     }
     found.checks += 1;
 }

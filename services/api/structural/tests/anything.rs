@@ -1,17 +1,18 @@
-//! Whatever a schema and a value are, there is an answer.
+//! Robustness tests: no schema or value may cause a panic or unbounded work.
 
-use api_machinery::Field;
+use api_machinery::FieldPath;
 use api_structural::{
-    Dialect, Part, Prune, Published, Structural, default_definition, publish, validate_definition,
+    OpenApiVersion, PruneOptions, PublishOptions, StructuralSchema, UpdateScope, default_definition, publish,
+    validate_definition,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-/// Words that schemas and their values have in common, so that the two meet.
-const WORDS: [&str; 8] = ["a", "b", "metadata", "kind", "apiVersion", "status", "k", "x-y"];
+/// Field names used in both schemas and values, so that they often match.
+const FIELD_NAMES: [&str; 8] = ["a", "b", "metadata", "kind", "apiVersion", "status", "k", "x-y"];
 
-fn word() -> impl Strategy<Value = String> {
-    prop_oneof![prop::sample::select(&WORDS[..]).prop_map(str::to_owned), ".{0,4}"]
+fn field_name() -> impl Strategy<Value = String> {
+    prop_oneof![prop::sample::select(&FIELD_NAMES[..]).prop_map(str::to_owned), ".{0,4}"]
 }
 
 fn scalar() -> impl Strategy<Value = Value> {
@@ -21,7 +22,7 @@ fn scalar() -> impl Strategy<Value = Value> {
         (-3_i64..4).prop_map(Value::from),
         any::<i64>().prop_map(Value::from),
         any::<f64>().prop_map(|float| json!(float)),
-        word().prop_map(Value::from),
+        field_name().prop_map(Value::from),
     ]
 }
 
@@ -29,7 +30,7 @@ fn value() -> impl Strategy<Value = Value> {
     scalar().prop_recursive(4, 40, 5, |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
-            prop::collection::btree_map(word(), inner, 0..4)
+            prop::collection::btree_map(field_name(), inner, 0..4)
                 .prop_map(|members| Value::Object(members.into_iter().collect())),
         ]
     })
@@ -57,21 +58,25 @@ fn flat_schema() -> impl Strategy<Value = Value> {
             number(),
             prop::option::of(scalar()),
         ),
-        (any::<[bool; 6]>(), prop::collection::vec(word(), 0..3), prop::collection::vec(scalar(), 0..2)),
+        (
+            any::<[bool; 6]>(),
+            prop::collection::vec(field_name(), 0..3),
+            prop::collection::vec(scalar(), 0..2),
+        ),
     )
         .prop_map(
-            |((kind, format, pattern, list, most, least, multiple, default), (flags, words, values))| {
-                let mut schema = json!({"type": kind, "nullable": flags[0], "required": words,
-                "x-kubernetes-list-map-keys": words, "x-kubernetes-int-or-string": flags[1] && flags[2],
+            |((kind, format, pattern, list, max, min, multiple, default), (flags, names, values))| {
+                let mut schema = json!({"type": kind, "nullable": flags[0], "required": names,
+                "x-kubernetes-list-map-keys": names, "x-kubernetes-int-or-string": flags[1] && flags[2],
                 "x-kubernetes-embedded-resource": flags[3] && flags[4]});
                 let members = [
                     ("format", format),
                     ("pattern", pattern),
                     ("x-kubernetes-list-type", list),
-                    ("maximum", most.clone()),
-                    ("minimum", least.clone()),
-                    ("maxLength", most),
-                    ("minItems", least),
+                    ("maximum", max.clone()),
+                    ("minimum", min.clone()),
+                    ("maxLength", max),
+                    ("minItems", min),
                     ("multipleOf", multiple),
                     ("default", default),
                     ("enum", (!values.is_empty()).then(|| values.into())),
@@ -92,7 +97,7 @@ fn schema() -> impl Strategy<Value = Value> {
         let list = || prop::collection::vec(inner.clone(), 0..3);
         let rules = ["self.a == 1", "self == oldSelf", "true", "1", "self.all(x, x > 0)", "bad(", " "];
         let rule = prop::option::of(prop::sample::select(rules.to_vec()));
-        let named = prop::collection::btree_map(word(), inner.clone(), 0..4);
+        let named = prop::collection::btree_map(field_name(), inner.clone(), 0..4);
         (flat_schema(), named, prop::option::of(inner.clone()), list(), list(), any::<u8>(), rule).prop_map(
             |(mut schema, properties, one, several, more, which, rule)| {
                 schema["properties"] = Value::Object(properties.into_iter().collect());
@@ -119,32 +124,32 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_value_meets_any_schema(schema in schema(), new in value(), old in value()) {
-        let Ok(structural) = Structural::parse(&schema) else { return Ok(()) };
-        structural.violations(&Field::new("x"));
-        for part in [Part::Whole, Part::Status] {
+    fn arbitrary_values_and_schemas_do_not_panic(schema in schema(), new in value(), old in value()) {
+        let Ok(structural) = StructuralSchema::parse(&schema) else { return Ok(()) };
+        structural.violations(&FieldPath::new("x"));
+        for part in [UpdateScope::Whole, UpdateScope::Status] {
             structural.validate(&new, None, part);
             structural.validate(&new, Some(&old), part);
         }
         for from_store in [false, true] {
             let mut pruned = new.clone();
-            let how = Prune { unknown: true, from_store, keep_unknown: false };
-            if structural.prune(&mut pruned, how).is_ok() {
-                // What was pruned once is pruned.
+            let prune_options = PruneOptions { report_unknown: true, from_store, preserve_unknown_fields: false };
+            if structural.prune(&mut pruned, prune_options).is_ok() {
+                // Pruning is idempotent.
                 let mut again = pruned.clone();
-                prop_assert_eq!(structural.prune(&mut again, how), Ok(Vec::new()));
+                prop_assert_eq!(structural.prune(&mut again, prune_options), Ok(Vec::new()));
                 prop_assert_eq!(&again, &pruned);
             }
-            structural.default(&mut pruned);
+            structural.apply_defaults(&mut pruned);
         }
-        for dialect in [Dialect::V2, Dialect::V3] {
-            let what = Published { group: "g", version: "v", kind: "K", selectable_fields: &[], keep_unknown: false };
-            prop_assert!(publish(Some(&structural), dialect, what).is_object());
+        for dialect in [OpenApiVersion::V2, OpenApiVersion::V3] {
+            let options = PublishOptions { group: "g", version: "v", kind: "K", selectable_fields: &[], preserve_unknown_fields: false };
+            prop_assert!(publish(Some(&structural), dialect, options).is_object());
         }
     }
 
     #[test]
-    fn any_definition_is_judged(schema in schema(), other in value(), more in value()) {
+    fn arbitrary_crds_do_not_panic(schema in schema(), other in value(), more in value()) {
         let mut definition = json!({
             "metadata": {"name": "as.example.com"},
             "spec": {"group": "example.com", "scope": "Cluster", "names": {"plural": "as", "kind": "A"},
@@ -164,14 +169,14 @@ proptest! {
     }
 }
 
-/// The way from a schema to one below it, and from a value to the one that fits there.
-type Deepen = (fn(Value) -> Value, fn(Value) -> Value);
+/// Two functions that add one nesting level: one to a schema, and one to a matching value.
+type NestingFns = (fn(Value) -> Value, fn(Value) -> Value);
 
-/// Decoding refuses more than 100 levels of JSON. Every walk has to fit the stack of a thread that serves
-/// requests (2 MiB, as tests have), and that in a build that was not optimised.
+/// Decoding rejects more than 100 levels of JSON. Every traversal must fit on the stack of a request thread
+/// (2 MiB, the same as in tests), even in a debug build.
 #[test]
-fn depth_has_an_end() {
-    let ways: [Deepen; 5] = [
+fn deep_schemas_do_not_overflow_the_stack() {
+    let ways: [NestingFns; 5] = [
         (|schema| json!({"type": "object", "properties": {"a": schema}}), |value| json!({"a": value})),
         (|schema| json!({"type": "array", "items": schema}), |value| json!([value])),
         (|schema| json!({"type": "object", "additionalProperties": schema}), |value| json!({"a": value})),
@@ -193,7 +198,7 @@ fn depth_has_an_end() {
             default_definition(&mut definition);
             validate_definition(&definition, None);
             validate_definition(&definition, Some(&definition));
-            let structural = match Structural::parse(&schema) {
+            let structural = match StructuralSchema::parse(&schema) {
                 Ok(structural) => structural,
                 Err(errors) => {
                     assert_eq!((levels, errors.len()), (300, 1));
@@ -201,33 +206,35 @@ fn depth_has_an_end() {
                 }
             };
             assert!(levels < 100);
-            structural.violations(&Field::default());
-            structural.validate(&value, Some(&value), Part::Whole);
-            structural.prune(&mut value, Prune { unknown: true, ..Prune::default() }).unwrap();
-            structural.default(&mut value);
-            let what = Published {
+            structural.violations(&FieldPath::default());
+            structural.validate(&value, Some(&value), UpdateScope::Whole);
+            structural
+                .prune(&mut value, PruneOptions { report_unknown: true, ..PruneOptions::default() })
+                .unwrap();
+            structural.apply_defaults(&mut value);
+            let options = PublishOptions {
                 group: "g",
                 version: "v",
                 kind: "K",
                 selectable_fields: &[],
-                keep_unknown: false,
+                preserve_unknown_fields: false,
             };
-            publish(Some(&structural), Dialect::V2, what);
-            publish(Some(&structural), Dialect::V3, what);
+            publish(Some(&structural), OpenApiVersion::V2, options);
+            publish(Some(&structural), OpenApiVersion::V3, options);
         }
     }
 }
 
-/// Schemas and objects as large as requests may be, made to multiply one another.
+/// Uses schemas and objects of the maximum request size, chosen so that their costs multiply.
 #[test]
-fn nothing_takes_for_ever_or_all_memory() {
+fn time_and_memory_are_bounded() {
     let long = "k".repeat(1 << 20);
     let many = |value: Value, count: usize| Value::from(vec![value; count]);
     let list = |items: Value| json!({"type": "array", "items": items});
     let numbers: Vec<Value> = (0..20_000).map(|number| json!({"multipleOf": number + 2})).collect();
     let values: Vec<Value> = (0..100_000).map(Value::from).collect();
     let required: Vec<String> = (0..50_000).map(|key| key.to_string()).collect();
-    for (what, schema, value) in [
+    for (label, schema, value) in [
         ("wrong types", list(json!({"type": "string"})), many(json!(1), 300_000)),
         ("alternatives", list(json!({"anyOf": numbers})), many(json!(1), 50_000)),
         ("enums", list(json!({"enum": values})), many(json!(-1), 100_000)),
@@ -250,19 +257,15 @@ fn nothing_takes_for_ever_or_all_memory() {
     ] {
         let start = std::time::Instant::now();
         let whole = json!({"type": "object", "properties": {"spec": schema}});
-        let structural = Structural::parse(&whole).unwrap();
+        let structural = StructuralSchema::parse(&whole).unwrap();
         let object = json!({"spec": value});
-        let verdict = structural.validate(&object, Some(&json!({"spec": 1})), Part::Whole);
-        let bytes: usize = verdict.errors.iter().map(|error| error.to_string().len()).sum();
-        assert!(
-            !verdict.errors.is_empty() && verdict.errors.len() <= 3000,
-            "{what}: {}",
-            verdict.errors.len()
-        );
-        assert!(bytes < 32 << 20, "{what}: {bytes} bytes");
-        // Debug builds, on a busy machine.
-        assert!(start.elapsed().as_secs() < 60, "{what}: {:?}", start.elapsed());
-        println!("{what}: {:?}, {} errors, {bytes} bytes", start.elapsed(), verdict.errors.len());
+        let result = structural.validate(&object, Some(&json!({"spec": 1})), UpdateScope::Whole);
+        let bytes: usize = result.errors.iter().map(|error| error.to_string().len()).sum();
+        assert!(!result.errors.is_empty() && result.errors.len() <= 3000, "{label}: {}", result.errors.len());
+        assert!(bytes < 32 << 20, "{label}: {bytes} bytes");
+        // The limit allows for debug builds on a busy machine.
+        assert!(start.elapsed().as_secs() < 60, "{label}: {:?}", start.elapsed());
+        println!("{label}: {:?}, {} errors, {bytes} bytes", start.elapsed(), result.errors.len());
     }
     let properties: serde_json::Map<String, Value> =
         (0..50_000).map(|key| (key.to_string(), json!({"type": "odd", "nullable": true}))).collect();

@@ -1,4 +1,4 @@
-//! Encodings: YAML, protobuf, tables.
+//! Wire formats of the Kubernetes API: YAML, protobuf and server-side tables.
 
 pub mod protobuf;
 pub mod table;

@@ -1,13 +1,15 @@
-//! `meta.k8s.io/v1` tables: what `kubectl get` shows.
+//! `meta.k8s.io/v1` tables, which `kubectl get` displays.
 //!
-//! Every built-in resource has a [`Printer`]: its columns, and a function from one object to one row's cells.
-//! [`columns`] and [`cells`] look it up; [`write`] makes a whole table, for lists, single objects and the
-//! events of a watch. Upstream always computes the wide columns too and leaves it to the client to hide them
-//! by priority, and so does this.
+//! Each built-in resource has a [`TablePrinter`]: its columns, and a function that turns an object into the
+//! cells of a row. [`columns`] and [`cells`] use that printer. [`write()`] produces a whole table for a list,
+//! a single object or a watch event. As in upstream, the wide columns are always computed, and the client
+//! hides them by priority.
 //!
-//! Custom resources bring their columns along: [`CustomColumns`], with [`write_rows`].
+//! Custom resources define their own columns. See [`CustomColumns`] and [`write_rows`].
 //!
-//! Not here: choosing what a row's `object` member holds (the API server passes a closure), content
+//! Upstream: `pkg/printers/internalversion/printers.go`.
+//!
+//! Not here: the content of a row's `object` field (the API server passes a closure), and content
 //! negotiation.
 
 mod apps;
@@ -30,29 +32,29 @@ use serde_json::{Value, json};
 
 pub use custom::CustomColumns;
 pub use duration::human_duration;
-use row::Row;
+use row::RowSource;
 
-/// One column of a table.
+/// The definition of one table column.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Column {
+pub struct TableColumn {
     pub name: Cow<'static, str>,
     #[serde(rename = "type")]
     pub typ: Cow<'static, str>,
-    /// `name` for the column that names the object, else empty.
+    /// `name` if the column holds an object's name, and empty otherwise.
     pub format: Cow<'static, str>,
     pub description: Cow<'static, str>,
-    /// 0 is always shown, anything above only with `-o wide`.
+    /// Columns with priority 0 are always shown. Others are shown only with `-o wide`.
     pub priority: i32,
 }
 
-/// How one resource is shown.
-pub struct Printer {
-    columns: &'static [Column],
-    cells: fn(&Row<'_>) -> Vec<Value>,
+/// The columns of one resource and the function that computes its cells.
+pub struct TablePrinter {
+    columns: &'static [TableColumn],
+    cells: fn(&RowSource<'_>) -> Vec<Value>,
 }
 
-const fn column(name: &'static str, typ: &'static str, description: &'static str) -> Column {
-    Column {
+const fn column(name: &'static str, typ: &'static str, description: &'static str) -> TableColumn {
+    TableColumn {
         name: Cow::Borrowed(name),
         typ: Cow::Borrowed(typ),
         format: Cow::Borrowed(""),
@@ -60,18 +62,18 @@ const fn column(name: &'static str, typ: &'static str, description: &'static str
         priority: 0,
     }
 }
-const fn text(name: &'static str, description: &'static str) -> Column {
+const fn text(name: &'static str, description: &'static str) -> TableColumn {
     column(name, "string", description)
 }
-const fn number(name: &'static str, description: &'static str) -> Column {
+const fn number(name: &'static str, description: &'static str) -> TableColumn {
     column(name, "integer", description)
 }
-const fn boolean(name: &'static str, description: &'static str) -> Column {
+const fn boolean(name: &'static str, description: &'static str) -> TableColumn {
     column(name, "boolean", description)
 }
-/// Shown with `-o wide` only.
-const fn wide(name: &'static str, description: &'static str) -> Column {
-    Column {
+/// A string column that is shown only with `-o wide`.
+const fn wide(name: &'static str, description: &'static str) -> TableColumn {
+    TableColumn {
         name: Cow::Borrowed(name),
         typ: Cow::Borrowed("string"),
         format: Cow::Borrowed(""),
@@ -81,8 +83,8 @@ const fn wide(name: &'static str, description: &'static str) -> Column {
 }
 
 /// A column whose cells name an object.
-const fn naming(name: &'static str, description: &'static str, priority: i32) -> Column {
-    Column {
+const fn name_column(name: &'static str, description: &'static str, priority: i32) -> TableColumn {
+    TableColumn {
         name: Cow::Borrowed(name),
         typ: Cow::Borrowed("string"),
         format: Cow::Borrowed("name"),
@@ -91,24 +93,27 @@ const fn naming(name: &'static str, description: &'static str, priority: i32) ->
     }
 }
 
-const NAME: Column = naming("Name", "Name of the object, unique for its resource within its namespace.", 0);
-const AGE: Column = text("Age", "Time since the object was created.");
-const CONTAINERS: Column = wide("Containers", "Names of the template's containers.");
-const IMAGES: Column = wide("Images", "Images of the template's containers.");
-const SELECTOR: Column = wide("Selector", "The label selector for the pods.");
+const NAME: TableColumn =
+    name_column("Name", "Name of the object, unique for its resource within its namespace.", 0);
+const AGE: TableColumn = text("Age", "Time since the object was created.");
+const CONTAINERS: TableColumn = wide("Containers", "Names of the template's containers.");
+const IMAGES: TableColumn = wide("Images", "Images of the template's containers.");
+const SELECTOR: TableColumn = wide("Selector", "The label selector for the pods.");
 
-/// For resources without columns of their own.
-const DEFAULT: Printer = Printer {
+/// The printer for resources that have no columns of their own.
+const DEFAULT: TablePrinter = TablePrinter {
     columns: &[NAME, column("Created At", "date", "When the object was created.")],
     cells: |row| {
         vec![row.name(), json!(row.object.header.created.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())]
     },
 };
-/// Name and age: what upstream shows where there is nothing else to say.
-const NAME_AND_AGE: Printer = Printer { columns: &[NAME, AGE], cells: |row| vec![row.name(), row.age()] };
+/// The printer for resources for which upstream shows only the name and age.
+const NAME_AND_AGE: TablePrinter =
+    TablePrinter { columns: &[NAME, AGE], cells: |row| vec![row.name(), row.age()] };
 
-/// Bodies are shown as they are stored, so both versions of autoscalers and both faces of events share one.
-fn printer(resource: &ResourceInfo) -> &'static Printer {
+/// Selects the printer by storage version. Both autoscaler versions therefore share a printer, and so do both
+/// event APIs.
+fn printer(resource: &ResourceInfo) -> &'static TablePrinter {
     let (group, plural) = (&*resource.storage.group, &*resource.storage.resource);
     let found = match group {
         "" => core::printer(plural),
@@ -129,17 +134,19 @@ fn printer(resource: &ResourceInfo) -> &'static Printer {
     found.unwrap_or(&DEFAULT)
 }
 
-/// The columns of a built-in resource; name and creation time for what is not built in.
-pub fn columns(resource: &ResourceInfo) -> &'static [Column] {
+/// Returns the columns of a built-in resource. A resource without a printer gets the name and the creation
+/// time.
+pub fn columns(resource: &ResourceInfo) -> &'static [TableColumn] {
     printer(resource).columns
 }
 
-/// One row, in the order of [`columns`]. A body that is not JSON shows empty cells.
+/// Returns the cells of one row, in the order of [`columns`]. Ages are relative to `now`. A body that is not
+/// valid JSON produces empty cells.
 pub fn cells(resource: &ResourceInfo, object: &Object, now: Timestamp) -> Vec<Value> {
-    (printer(resource).cells)(&Row::new(object, now))
+    (printer(resource).cells)(&RowSource::new(object, now))
 }
 
-/// `conditions` of a row: finished pods are marked, so that clients can leave them out.
+/// Returns the `conditions` of a row. Completed pods are marked, so that clients can hide them.
 pub fn conditions(resource: &ResourceInfo, object: &Object) -> Option<Value> {
     if resource.storage.resource != "pods" || !resource.storage.group.is_empty() {
         return None;
@@ -153,22 +160,23 @@ pub fn conditions(resource: &ResourceInfo, object: &Object) -> Option<Value> {
     Some(json!([{"type": "Completed", "status": "True", "reason": phase, "message": message}]))
 }
 
-/// What surrounds the rows.
+/// The fields of a table other than its rows.
 #[derive(Debug, Clone)]
-pub struct Head<'a> {
-    /// `meta.k8s.io/v1`, or `v1beta1` for clients that ask for it.
+pub struct TableHeader<'a> {
+    /// `meta.k8s.io/v1`, or `meta.k8s.io/v1beta1` if the client requests it.
     pub api_version: &'a str,
     pub resource_version: Option<u64>,
     pub continue_token: Option<&'a str>,
     pub remaining: Option<u64>,
-    /// `None` leaves the definitions out, as `noHeaders` asks for and every event of a watch but the first has.
-    pub columns: Option<&'a [Column]>,
+    /// `None` omits the column definitions. This is used for `noHeaders` and for every watch event after the
+    /// first.
+    pub columns: Option<&'a [TableColumn]>,
 }
 
-/// A table of `objects`. `put_object` appends the JSON of a row's `object` member: the object, its metadata
-/// or `null`.
+/// Returns the JSON of a table with one row per object. `put_object` appends the JSON for the row's `object`
+/// field: the object, its metadata or `null`.
 pub fn write<'a>(
-    head: &Head<'_>,
+    head: &TableHeader<'_>,
     resource: &ResourceInfo,
     objects: impl IntoIterator<Item = &'a Object>,
     now: Timestamp,
@@ -182,9 +190,10 @@ pub fn write<'a>(
     write_rows(head, rows)
 }
 
-/// [`write()`] for rows made elsewhere, such as a custom resource's: cells, conditions, JSON of `object`.
+/// Like [`write()`], for rows that the caller builds, such as those of a custom resource. Each row is a tuple
+/// of cells, conditions and the JSON of `object`.
 pub fn write_rows(
-    head: &Head<'_>,
+    head: &TableHeader<'_>,
     rows: impl IntoIterator<Item = (Vec<Value>, Option<Value>, Vec<u8>)>,
 ) -> Vec<u8> {
     let mut metadata = json!({});
@@ -224,7 +233,7 @@ pub fn write_rows(
 }
 
 fn put(value: &impl Serialize, out: &mut Vec<u8>) {
-    // Everything written here has string keys, and a Vec takes every byte.
+    // Serialization cannot fail: all keys are strings, and writing to a `Vec` always succeeds.
     serde_json::to_writer(out, value).expect("table data always serializes");
 }
 

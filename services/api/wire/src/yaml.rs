@@ -1,7 +1,7 @@
-//! YAML bodies.
+//! YAML request and response bodies.
 //!
-//! [`read`] takes YAML for what upstream's reader takes it: YAML 1.1, in which a bare `yes` is true, and keys that
-//! come twice count once and are told. [`from_json`] is for answers.
+//! [`read()`] parses YAML as upstream does. It follows YAML 1.1, so a plain `yes` is true. For duplicate keys
+//! the last value wins, and the duplicates are reported. [`from_json`] formats responses.
 
 mod read;
 mod scalar;
@@ -12,44 +12,48 @@ use serde_json::Value;
 pub enum YamlError {
     #[error("yaml: {0}")]
     Yaml(String),
-    /// It is YAML, but there is no JSON for it.
+    /// The input is valid YAML but cannot be represented as JSON.
     #[error("{0}")]
     Json(String),
 }
 
-/// A body as it was read.
+/// A parsed YAML body.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Reading {
+pub struct ParsedYaml {
     pub value: Value,
-    /// `line 3: key "a" already set in map`
-    pub repeated: Vec<String>,
+    /// One message per duplicate key, such as `line 3: key "a" already set in map`.
+    pub duplicate_keys: Vec<String>,
 }
 
-impl Reading {
-    /// What strict decoding has against it.
-    pub fn problem(&self) -> Option<String> {
-        let problem = || format!("yaml: unmarshal errors:\n  {}", self.repeated.join("\n  "));
-        (!self.repeated.is_empty()).then(problem)
+impl ParsedYaml {
+    /// Returns the error that strict decoding reports, if the body has duplicate keys.
+    pub fn strict_error(&self) -> Option<String> {
+        let problem = || format!("yaml: unmarshal errors:\n  {}", self.duplicate_keys.join("\n  "));
+        (!self.duplicate_keys.is_empty()).then(problem)
     }
 }
 
-/// The first document of a body.
-pub fn read(yaml: &[u8]) -> Result<Reading, YamlError> {
+/// Parses the first document of a YAML body into JSON. An empty body is null.
+///
+/// # Errors
+/// Fails on invalid UTF-8, invalid syntax, excessive nesting or aliasing, and values that JSON cannot
+/// represent. The messages match those of Go's parser.
+pub fn read(yaml: &[u8]) -> Result<ParsedYaml, YamlError> {
     let text = std::str::from_utf8(yaml).map_err(|cause| {
-        let wrong = match (cause.error_len(), yaml.get(cause.valid_up_to())) {
+        let message = match (cause.error_len(), yaml.get(cause.valid_up_to())) {
             (None, _) => "incomplete UTF-8 octet sequence",
             (_, Some(0xc2..=0xf4)) => "invalid trailing UTF-8 octet",
             _ => "invalid leading UTF-8 octet",
         };
-        YamlError::Yaml(wrong.to_owned())
+        YamlError::Yaml(message.to_owned())
     })?;
     read::read(text)
 }
 
-/// The YAML of a JSON value, keys in order.
+/// Formats a JSON value as YAML, with sorted keys.
 ///
-/// Written here, since YAML 1.1 readers (Go's among them) take `y`, `on` or `1e3` for something else than
-/// text, and libraries that know only YAML 1.2 leave those bare.
+/// The emitter is handwritten, because YAML 1.1 parsers such as Go's do not read `y`, `on` or `1e3` as
+/// strings, and YAML 1.2 libraries leave those unquoted.
 pub fn from_json(value: &Value) -> String {
     let mut out = String::new();
     match value {
@@ -69,7 +73,7 @@ fn indent(out: &mut String, levels: usize) {
 
 fn emit_members(out: &mut String, members: &serde_json::Map<String, Value>, level: usize) {
     for (index, (key, value)) in members.iter().enumerate() {
-        // The first member of a list item stands behind its dash.
+        // The first member of a list item goes on the same line as the dash.
         if index > 0 || !out.ends_with("- ") {
             indent(out, level);
         }
@@ -110,7 +114,7 @@ fn emit_items(out: &mut String, items: &[Value], level: usize) {
     }
 }
 
-/// Also the empty list and object, which have no block form.
+/// Writes a scalar, or an empty list or object, which has no block form.
 fn emit_scalar(out: &mut String, value: &Value) {
     match value {
         Value::String(text) => emit_text(out, text),
@@ -118,17 +122,21 @@ fn emit_scalar(out: &mut String, value: &Value) {
     }
 }
 
-/// Bare where no reader could mistake it, else quoted as JSON quotes, which YAML understands.
+/// Writes a string without quotes if no parser can misread it. Otherwise uses JSON quoting, which is valid
+/// YAML.
 fn emit_text(out: &mut String, text: &str) {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
     let starts_plain = text.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '/'));
-    let mistaken = ["y", "n", "yes", "no", "on", "off", "true", "false", "null", "inf", "nan"];
-    if starts_plain && text.chars().all(plain) && !mistaken.iter().any(|word| text.eq_ignore_ascii_case(word))
+    let ambiguous = ["y", "n", "yes", "no", "on", "off", "true", "false", "null", "inf", "nan"];
+    if starts_plain
+        && text.chars().all(plain)
+        && !ambiguous.iter().any(|word| text.eq_ignore_ascii_case(word))
     {
         out.push_str(text);
     } else {
         for c in Value::from(text).to_string().chars() {
-            // Line breaks to YAML and the byte order mark, which JSON leaves as they are.
+            // Escape control characters, YAML line breaks and the byte order mark, which JSON leaves
+            // unescaped.
             match c {
                 '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{feff}' => {
                     out.push_str(&format!("\\u{:04x}", u32::from(c)));
@@ -144,8 +152,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yaml_becomes_the_json_it_means() {
-        for (yaml, wanted) in [
+    fn converts_yaml_to_json() {
+        for (yaml, expected) in [
             ("a: 1\nb: [x, 2, null, true, 1.5]\n", r#"{"a":1,"b":["x",2,null,true,1.5]}"#),
             ("a: |\n  two\n  lines\n", r#"{"a":"two\nlines\n"}"#),
             ("a: 'n'\nb: \"1\"\n", r#"{"a":"n","b":"1"}"#),
@@ -154,16 +162,16 @@ mod tests {
             ("a: 1\na: 2\n", r#"{"a":2}"#),
             ("a: 1\n---\nb: 2\n", r#"{"a":1}"#),
             ("", "null"),
-            // Words that are no text in YAML 1.1.
+            // Words that are not strings in YAML 1.1.
             ("[y, Yes, on, TRUE, n, No, off, False]", "[true,true,true,true,false,false,false,false]"),
             ("[yEs, oN, 'yes', \"on\", !!str yes]", r#"["yEs","oN","yes","on","yes"]"#),
             ("[~, Null, '', nULL]", r#"[null,null,"","nULL"]"#),
-            // Whole numbers.
+            // Integers.
             ("[017, 0o17, 0x1F, 0b11, 08, -017, +1, 1_000]", "[15,15,31,3,8,-15,1,1000]"),
             ("[18446744073709551615, -9223372036854775808]", "[18446744073709551615,-9223372036854775808]"),
-            // To the base of 60, dates and the like are text.
+            // Base-60 numbers, dates and similar values are strings.
             ("[190:20:30, 2001-12-14, 1.2.3, 1e3x, +]", r#"["190:20:30","2001-12-14","1.2.3","1e3x","+"]"#),
-            // Fractions.
+            // Floats.
             ("[1.0, 1e3, .5, 5., 1_0.5, -1.5e-3]", "[1,1000,0.5,5,10.5,-0.0015]"),
             // Tags.
             ("[!!int '5', !!float 5, !!binary aGk=, !mine x]", r#"[5,5,"hi","x"]"#),
@@ -172,7 +180,8 @@ mod tests {
                 "1: x\ntrue: y\nno: z\n1.5: f\n1e20: g\n",
                 r#"{"1":"x","1.5":"f","1e+20":"g","false":"z","true":true}"#,
             ),
-            // Aliases and merge keys: the last word counts, and of several the first.
+            // Aliases and merge keys. A later member wins, and among several merged mappings the first one
+            // wins.
             ("base: &x {k: v}\nagain: *x\n", r#"{"again":{"k":"v"},"base":{"k":"v"}}"#),
             (
                 "a: &a {x: 1, z: 1}\nb: {<<: *a, z: 2}\nc: {z: 2, <<: *a}",
@@ -183,18 +192,18 @@ mod tests {
                 r#"{"a":{"x":1},"b":{"x":2,"z":2},"c":{"x":1,"z":2}}"#,
             ),
             ("a: {'<<': 1}", r#"{"a":{"<<":1}}"#),
-            // A dash is a word where nothing follows that could be an item.
+            // A dash is a string if no list item can follow it.
             ("[-]", r#"["-"]"#),
             ("a: [-, b, -]\nc: {-: '-', d: -}", r#"{"a":["-","b","-"],"c":{"-":"-","d":"-"}}"#),
         ] {
             let got = read(yaml.as_bytes()).map(|reading| reading.value.to_string());
-            assert_eq!(got.map_err(|error| error.to_string()), Ok(wanted.to_owned()), "{yaml}");
+            assert_eq!(got.map_err(|error| error.to_string()), Ok(expected.to_owned()), "{yaml}");
         }
     }
 
     #[test]
-    fn mistakes_are_told_as_go_tells_them() {
-        for (yaml, wanted) in [
+    fn error_messages_match_go() {
+        for (yaml, expected) in [
             ("not: [yaml", "yaml: line 1: did not find expected ',' or ']'"),
             ("{", "yaml: line 1: did not find expected node content"),
             ("a: b: c", "yaml: mapping values are not allowed in this context"),
@@ -211,14 +220,14 @@ mod tests {
             ("a: .inf\n", "json: unsupported value: +Inf"),
             ("~: 1", "unsupported map key of type: %!s(<nil>), key: <nil>, value: 1"),
         ] {
-            assert_eq!(read(yaml.as_bytes()).unwrap_err().to_string(), wanted, "{yaml}");
+            assert_eq!(read(yaml.as_bytes()).unwrap_err().to_string(), expected, "{yaml}");
         }
         assert_eq!(read(b"a: \xff").unwrap_err().to_string(), "yaml: invalid leading UTF-8 octet");
     }
 
     #[test]
-    fn keys_that_come_twice_are_found_where_they_are() {
-        for (yaml, wanted) in [
+    fn duplicate_keys_are_reported_with_line_numbers() {
+        for (yaml, expected) in [
             ("a: 1\nb: 2\n", vec![]),
             ("\na: 1\nb:\n  c: 1\n  d: 2\n  c: 3\n", vec!["line 6: key \"c\""]),
             ("a:\n- b: 1\n- b: 2\n  c: 1\n", vec![]),
@@ -232,31 +241,32 @@ mod tests {
             ("a:\n  x: 1\na:\n  x: 1\n", vec!["line 4: key \"a\""]),
             ("yes: 1\ntrue: 2\n", vec!["line 2: key true"]),
         ] {
-            let found = read(yaml.as_bytes()).unwrap().repeated;
-            let wanted: Vec<String> = wanted.iter().map(|one| format!("{one} already set in map")).collect();
-            assert_eq!(found, wanted, "{yaml}");
+            let found = read(yaml.as_bytes()).unwrap().duplicate_keys;
+            let expected: Vec<String> =
+                expected.iter().map(|one| format!("{one} already set in map")).collect();
+            assert_eq!(found, expected, "{yaml}");
         }
     }
 
     #[test]
-    fn bombs_and_wells_are_refused() {
+    fn alias_bombs_and_deep_nesting_are_rejected() {
         let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x,x]\n".to_owned();
         for n in 1..10 {
             let before = format!("*a{}", n - 1);
             bomb += &format!("a{n}: &a{n} [{}]\n", [before.as_str(); 10].join(","));
         }
-        let well = "a: ".to_owned() + &"[ ".repeat(1_500_000);
-        // Wrong at once, so that it is looked at again to say why.
-        let late_well = "[@, ".to_owned() + &"[a,".repeat(300_000);
-        let other_late_well = "[-, ".to_owned() + &"[a,".repeat(300_000);
+        let deep = "a: ".to_owned() + &"[ ".repeat(1_500_000);
+        // These start with a syntax error, so they are parsed again to get the error message.
+        let deep_after_error = "[@, ".to_owned() + &"[a,".repeat(300_000);
+        let deep_after_dash = "[-, ".to_owned() + &"[a,".repeat(300_000);
         let tags: String = (0..50_000).map(|number| format!("%TAG !{number}! x\n")).collect();
-        for yaml in [bomb, well, late_well, other_late_well, tags + "--- @"] {
+        for yaml in [bomb, deep, deep_after_error, deep_after_dash, tags + "--- @"] {
             assert!(read(yaml.as_bytes()).is_err());
         }
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn emitted_yaml_round_trips() {
         for value in [
             serde_json::json!({"a": "yes", "b": "1", "c": "null", "d": [1, {"e": "x: y"}], "f": "", "g": "two\nlines"}),
             serde_json::json!({"a": {}, "b": [], "c": null, "d": {"e": {"f": [[1, [2, {"g": [{}]}]], []]}}, "h-/.x": true}),
@@ -279,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_older_readers_misread_are_quoted() {
+    fn ambiguous_strings_are_quoted() {
         for word in [
             "y", "n", "yes", "no", "on", "off", "Y", "N", "Yes", "ON", "true", "null", "~", "1", "0x1f",
             "1e3", "0o7", ".5",

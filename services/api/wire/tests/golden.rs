@@ -1,7 +1,8 @@
-//! What clients can read off this server about itself, in files whose lines are upstream's facts too: what is
-//! served, how it is described, which columns `kubectl get` shows.
+//! Golden tests of the API surface that clients see: the served resources, their OpenAPI description and the
+//! columns of `kubectl get`. The lines in the golden files also hold for upstream.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p api-wire --test golden` writes the files anew; their diff is what clients will see.
+//! `UPDATE_GOLDEN=1 cargo nextest run -p api-wire --test golden` rewrites the files. Their diff shows the
+//! change that clients will see.
 
 use std::path::Path;
 
@@ -13,11 +14,11 @@ fn all() -> Vec<&'static ResourceInfo> {
     kinds().resources().iter().collect()
 }
 
-/// `apps/v1 deployments Deployment namespaced deploy all create,delete,…`, subresources behind their resource, groups
-/// and versions in the order clients prefer them.
+/// Each line looks like `apps/v1 deployments Deployment namespaced deploy all create,delete,...`.
+/// Subresources follow their resource. Groups and versions are in order of preference.
 #[test]
-fn what_is_served() {
-    let mut said = String::new();
+fn served_resources_match_golden_file() {
+    let mut actual = String::new();
     let or_none = |list: String| if list.is_empty() { "-".to_owned() } else { list };
     for (group, versions) in discovery::groups(&all()) {
         for version in versions {
@@ -25,7 +26,7 @@ fn what_is_served() {
             for info in here {
                 let scope = if info.namespaced { "namespaced" } else { "cluster" };
                 let (short, categories) = (info.short_names.join(","), info.categories.join(","));
-                said += &format!(
+                actual += &format!(
                     "{} {} {} {scope} {} {} {}\n",
                     info.gvr.api_version(),
                     info.gvr.resource,
@@ -36,55 +37,55 @@ fn what_is_served() {
                 );
                 for sub in &info.subresources {
                     let (kind, verbs) = (&sub.gvk, sub.verbs.join(","));
-                    said += &format!("  /{} {}/{} {verbs}\n", sub.name, kind.api_version(), kind.kind);
+                    actual += &format!("  /{} {}/{} {verbs}\n", sub.name, kind.api_version(), kind.kind);
                 }
             }
         }
     }
-    matches_file("served.txt", &said);
+    matches_file("served.txt", &actual);
 }
 
 #[test]
-fn how_it_is_described() {
+fn openapi_matches_golden_file() {
     let document: Value = serde_json::from_slice(&api_schema::v2().json()).expect("JSON");
     let names = |section: &str| document[section].as_object().expect("a section").iter();
-    let mut said = String::new();
+    let mut actual = String::new();
     for (name, schema) in names("definitions") {
         let fields = schema["properties"].as_object().into_iter().flatten().map(|(field, _)| field.as_str());
-        said += &format!("{name} {}\n", fields.collect::<Vec<_>>().join(","));
+        actual += &format!("{name} {}\n", fields.collect::<Vec<_>>().join(","));
     }
     for (url, path) in names("paths") {
         let methods = path.as_object().into_iter().flatten().map(|(method, _)| method.as_str());
         let methods = methods.filter(|method| *method != "parameters");
-        said += &format!("{url} {}\n", methods.collect::<Vec<_>>().join(","));
+        actual += &format!("{url} {}\n", methods.collect::<Vec<_>>().join(","));
     }
-    matches_file("described.txt", &said);
+    matches_file("described.txt", &actual);
 }
 
-/// Those that only `-o wide` shows are in brackets.
+/// Columns that only `-o wide` shows are in brackets.
 #[test]
-fn which_columns_are_shown() {
-    let mut said = String::new();
+fn table_columns_match_golden_file() {
+    let mut actual = String::new();
     for info in all().into_iter().filter(|info| info.allows("list")) {
         let columns = table::columns(info).iter().map(|column| {
             let shown = format!("{}:{}", column.name, column.typ);
             if column.priority == 0 { shown } else { format!("[{shown}]") }
         });
-        said += &format!("{} {}\n", info.gvr, columns.collect::<Vec<_>>().join(", "));
+        actual += &format!("{} {}\n", info.gvr, columns.collect::<Vec<_>>().join(", "));
     }
-    matches_file("columns.txt", &said);
+    matches_file("columns.txt", &actual);
 }
 
-fn matches_file(name: &str, said: &str) {
+fn matches_file(name: &str, actual: &str) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&file, said).expect("the golden file is writable");
+        std::fs::write(&file, actual).expect("the golden file is writable");
     }
-    let wanted = std::fs::read_to_string(&file).unwrap_or_default();
-    if said == wanted {
+    let expected = std::fs::read_to_string(&file).unwrap_or_default();
+    if actual == expected {
         return;
     }
-    let (now, before): (Vec<&str>, Vec<&str>) = (said.lines().collect(), wanted.lines().collect());
+    let (now, before): (Vec<&str>, Vec<&str>) = (actual.lines().collect(), expected.lines().collect());
     before.iter().filter(|line| !now.contains(line)).for_each(|line| eprintln!("- {line}"));
     now.iter().filter(|line| !before.contains(line)).for_each(|line| eprintln!("+ {line}"));
     panic!("{name} does not match; if the change is intended, run this test with UPDATE_GOLDEN=1");

@@ -1,7 +1,9 @@
-//! Child processes: started, waited for until ready, restarted when they die, ended in order.
+//! Child process supervision: starts a child, waits until it is ready, restarts it when it exits, and stops
+//! it gracefully.
 //!
-//! A child writes one line of JSON to its standard output once it serves; its standard error is its log.
-//! [`Recipe::keep_running`] is for one that must come up, [`Recipe::keep_trying`] for one that may not.
+//! A child writes one line of JSON to standard output once it is serving. Its standard error is its log. Use
+//! [`ChildSpec::keep_running`] for a child that must start, and [`ChildSpec::keep_trying`] for one that may
+//! fail to.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -10,7 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::Serialize;
@@ -19,83 +21,90 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 
-/// A child that says nothing for this long will not come up. A node imports images first.
+/// Time allowed for a child to report readiness. It is long because a node imports images first.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long a child may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a child's last words are looked for: logs grow for years.
-const LAST_WORDS_BYTES: u64 = 64 << 10;
+/// Number of bytes at the end of a child's log that are searched for its last line. Logs can grow for years.
+const LOG_TAIL_BYTES: u64 = 64 << 10;
 
-/// Before a child that died is started again; doubled each time up to the longest.
+/// Initial backoff before a child is restarted. It doubles on each failure, up to `MAX_RESTART_DELAY`.
 const RESTART_DELAY: Duration = Duration::from_millis(200);
-const LONGEST_RESTART_DELAY: Duration = Duration::from_secs(10);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// How to start one.
+/// Describes how to start a child process. Its standard error is appended to the file `log`.
 #[derive(Debug, Clone)]
-pub struct Recipe {
-    /// For messages.
+pub struct ChildSpec {
+    /// Name of the child in logs and error messages.
     pub name: String,
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub log: PathBuf,
 }
 
-/// One that runs; stops with `Tasks`, and is restarted until then.
-pub struct Running<T> {
-    /// What it said when it was ready, again after each restart.
+/// Handle to a supervised child. The child is restarted until its `TaskGroup` is stopped.
+pub struct RunningChild<T> {
+    /// Receives the child's readiness message after each restart.
     pub ready: mpsc::Receiver<T>,
 }
 
-/// How a child of [`Recipe::keep_trying`] is.
+/// State of a child supervised by [`ChildSpec::keep_trying`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Health {
-    /// It runs and has not said that it is ready.
+pub enum ChildHealth {
+    /// The child is running but has not reported readiness.
     Starting,
     Ready,
-    /// It ended, or never started, and is started again after a while.
+    /// The child exited or failed to start. It is restarted after a backoff.
     Down {
-        why: String,
+        reason: String,
     },
 }
 
-/// Said by a child that serves; see [`Running::ready`].
-pub fn say_ready(what: &impl Serialize) -> Result<()> {
+/// Reports readiness to the parent as one line of JSON on standard output. See [`RunningChild::ready`].
+pub fn report_ready(message: &impl Serialize) -> Result<()> {
     use std::io::Write;
     let mut out = std::io::stdout();
-    writeln!(out, "{}", serde_json::to_string(what)?)?;
+    writeln!(out, "{}", serde_json::to_string(message)?)?;
     out.flush()?;
     Ok(())
 }
 
-/// Called first by a child: ends with its parent, even when that is killed.
+/// Makes this process receive `SIGTERM` when its parent exits, even if the parent is killed. A child calls
+/// this first.
 pub fn die_with_parent() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
         .context("failed to set the parent death signal")?;
-    // The parent may have died before we asked.
+    // The parent may have exited before the signal was set.
     if rustix::process::getppid().is_none_or(|parent| parent.as_raw_nonzero().get() == 1) {
         bail!("the parent process has exited");
     }
     Ok(())
 }
 
-impl Recipe {
+impl ChildSpec {
     /// Starts the child, waits until it is ready and keeps it running until `tasks` is stopped.
+    ///
+    /// Returns the first readiness message, parsed as `T`, and a handle that receives the later ones.
+    ///
+    /// # Errors
+    /// Fails if the first start fails: the child cannot be spawned, exits, prints an invalid message or is
+    /// not ready within 90 seconds. Later failures are logged and retried.
     pub async fn keep_running<T: DeserializeOwned + Send + 'static>(
         self,
-        tasks: &Tasks,
-    ) -> Result<(T, Running<T>)> {
+        tasks: &TaskGroup,
+    ) -> Result<(T, RunningChild<T>)> {
         let (mut child, first) = self.start(READY_TIMEOUT).await?;
-        let (tell, ready) = mpsc::channel(8);
+        let (sender, ready) = mpsc::channel(8);
         let stop = tasks.stopping();
-        tasks.spawn_to_end(async move {
+        tasks.spawn_graceful(async move {
             let mut delay = RESTART_DELAY;
             loop {
                 let status = tokio::select! {
                     status = child.wait() => status,
                     () = stop.cancelled() => {
-                        end(&self.name, child).await;
+                        terminate(&self.name, child).await;
                         return;
                     }
                 };
@@ -105,18 +114,18 @@ impl Recipe {
                         () = tokio::time::sleep(delay) => {}
                         () = stop.cancelled() => return,
                     }
-                    delay = (delay * 2).min(LONGEST_RESTART_DELAY);
-                    // Dropped when it is to stop meanwhile, which kills the child.
+                    delay = (delay * 2).min(MAX_RESTART_DELAY);
+                    // On shutdown the start future is dropped, which kills the child.
                     let started = tokio::select! {
                         started = self.start(READY_TIMEOUT) => started,
                         () = stop.cancelled() => return,
                     };
                     match started {
-                        Ok((again, said)) => {
+                        Ok((again, message)) => {
                             child = again;
                             delay = RESTART_DELAY;
-                            // Whoever asked may no longer care where it is.
-                            let _ = tell.try_send(said);
+                            // The caller may have dropped the receiver.
+                            let _ = sender.try_send(message);
                             break;
                         }
                         Err(error) => tracing::error!(child = %self.name, "failed to restart child process: {error:#}"),
@@ -124,46 +133,46 @@ impl Recipe {
                 }
             }
         });
-        Ok((first, Running { ready }))
+        Ok((first, RunningChild { ready }))
     }
 
-    /// Keeps the child running until `tasks` is stopped, whether or not it ever becomes ready; what it
-    /// says is of no interest. One that is not ready within `patience` is started anew.
-    pub fn keep_trying(self, patience: Duration, tasks: &Tasks) -> watch::Receiver<Health> {
-        let (tell, health) = watch::channel(Health::Starting);
+    /// Keeps the child running until `tasks` is stopped, even if it never becomes ready. The content of the
+    /// readiness message is ignored. A child that is not ready within `timeout` is restarted.
+    pub fn keep_trying(self, timeout: Duration, tasks: &TaskGroup) -> watch::Receiver<ChildHealth> {
+        let (sender, health) = watch::channel(ChildHealth::Starting);
         let stop = tasks.stopping();
-        tasks.spawn_to_end(async move {
+        tasks.spawn_graceful(async move {
             let mut delay = RESTART_DELAY;
             loop {
-                tell.send_replace(Health::Starting);
+                sender.send_replace(ChildHealth::Starting);
                 let started = tokio::select! {
-                    started = self.start::<serde_json::Value>(patience) => started,
+                    started = self.start::<serde_json::Value>(timeout) => started,
                     () = stop.cancelled() => return,
                 };
-                let why = match started {
+                let reason = match started {
                     Ok((mut child, _)) => {
                         delay = RESTART_DELAY;
-                        tell.send_replace(Health::Ready);
+                        sender.send_replace(ChildHealth::Ready);
                         tokio::select! {
-                            status = child.wait() => format!("{}: {}", describe(status), self.last_words()),
-                            () = stop.cancelled() => return end(&self.name, child).await,
+                            status = child.wait() => format!("{}: {}", describe(status), self.last_log_line()),
+                            () = stop.cancelled() => return terminate(&self.name, child).await,
                         }
                     }
                     Err(error) => format!("{error:#}"),
                 };
-                tracing::warn!(child = %self.name, %why, wait_ms = delay.as_millis() as u64, "child process is down; restarting it");
-                tell.send_replace(Health::Down { why });
+                tracing::warn!(child = %self.name, %reason, wait_ms = delay.as_millis() as u64, "child process is down; restarting it");
+                sender.send_replace(ChildHealth::Down { reason });
                 tokio::select! {
                     () = tokio::time::sleep(delay) => {}
                     () = stop.cancelled() => return,
                 }
-                delay = (delay * 2).min(LONGEST_RESTART_DELAY);
+                delay = (delay * 2).min(MAX_RESTART_DELAY);
             }
         });
         health
     }
 
-    async fn start<T: DeserializeOwned>(&self, patience: Duration) -> Result<(Child, T)> {
+    async fn start<T: DeserializeOwned>(&self, timeout: Duration) -> Result<(Child, T)> {
         let log = OpenOptions::new()
             .create(true)
             .append(true)
@@ -174,35 +183,36 @@ impl Recipe {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log)
-            // Ctrl-C goes to the whole foreground group; children stop when they are told to, in order.
+            // Ctrl-C is sent to the whole foreground process group. A separate group lets the parent stop its
+            // children in order.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {}", self.name))?;
         let stdout = child.stdout.take().ok_or_else(|| anyhow!("{} has no output", self.name))?;
         let mut lines = BufReader::new(stdout).lines();
-        let line = tokio::time::timeout(patience, lines.next_line()).await;
+        let line = tokio::time::timeout(timeout, lines.next_line()).await;
         let line = match line {
             Ok(Ok(Some(line))) => line,
             Ok(_) => {
                 let status = child.wait().await;
-                bail!("{} {}: {}", self.name, describe(status), self.last_words());
+                bail!("{} {}: {}", self.name, describe(status), self.last_log_line());
             }
             Err(_) => {
-                end(&self.name, child).await;
-                bail!("{} was not ready within {patience:?}; see {}", self.name, self.log.display());
+                terminate(&self.name, child).await;
+                bail!("{} was not ready within {timeout:?}; see {}", self.name, self.log.display());
             }
         };
-        // Whatever else it prints is read and thrown away, or it would block once the pipe is full.
+        // Discard further output, or the child would block once the pipe is full.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-        let said = serde_json::from_str(&line)
+        let message = serde_json::from_str(&line)
             .with_context(|| format!("{} printed {line:?} instead of a readiness message", self.name))?;
-        Ok((child, said))
+        Ok((child, message))
     }
 
-    /// The last line of its log: a child that fails says why there.
-    fn last_words(&self) -> String {
-        let log = tail(&self.log, LAST_WORDS_BYTES).unwrap_or_default();
+    /// Returns the last non-empty line of the child's log, where a failing child reports the cause.
+    fn last_log_line(&self) -> String {
+        let log = tail(&self.log, LOG_TAIL_BYTES).unwrap_or_default();
         match log.lines().rev().find(|line| !line.trim().is_empty()) {
             Some(line) => line.strip_prefix("roadstead: ").unwrap_or(line).to_owned(),
             None => format!("see {}", self.log.display()),
@@ -210,7 +220,7 @@ impl Recipe {
     }
 }
 
-/// The end of a file that may be large.
+/// Reads the last `bytes` bytes of a file.
 fn tail(path: &Path, bytes: u64) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -227,10 +237,10 @@ fn describe(status: std::io::Result<ExitStatus>) -> String {
     }
 }
 
-async fn end(name: &str, mut child: Child) {
+async fn terminate(name: &str, mut child: Child) {
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw);
     if let Some(pid) = pid {
-        // It may have died this instant, which is what is wanted.
+        // An error means that the child has already exited.
         let _ = kill(pid, Signal::SIGTERM);
     }
     if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {

@@ -1,10 +1,11 @@
-//! Time comes in as a value.
+//! Injectable clocks.
 //!
-//! A [`Clock`] enters through a constructor; below that door a moment is plain data ([`Timestamp`]).
-//! [`Clock::monotonic`] measures silence (node leases, elections): it never jumps when somebody sets
-//! the wall clock. [`rfc3339`] and [`rfc3339_micro`] print the two forms Kubernetes has on the wire.
+//! Components receive a [`Clock`] in their constructor and pass time to other functions as a plain
+//! [`Timestamp`]. [`Clock::monotonic`] measures timeouts (node leases, elections), because it does not jump
+//! when the wall clock is set. [`rfc3339`] and [`rfc3339_micro`] format the two timestamp forms of the
+//! Kubernetes API.
 //!
-//! Not here: timers. Whoever waits uses tokio's, which a test can pause.
+//! Not here: timers. Use tokio's timers, which a test can pause.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,17 +13,17 @@ use std::time::{Duration, Instant};
 pub use jiff::{SignedDuration, Timestamp};
 use std::sync::Mutex;
 
-/// Where "now" comes from.
+/// A source of the current time. Production code uses [`SystemClock`] and tests use [`ManualClock`].
 pub trait Clock: Send + Sync + 'static {
-    /// Wall-clock time, for people and for stored timestamps.
+    /// Returns the wall-clock time, for display and for stored timestamps.
     fn now(&self) -> Timestamp;
-    /// Time since an arbitrary start, for measuring how long ago something was seen.
+    /// Returns the time since an arbitrary start, for measuring elapsed time.
     fn monotonic(&self) -> Duration;
 }
 
 pub type SharedClock = Arc<dyn Clock>;
 
-/// The machine's clocks.
+/// The operating system's wall clock and monotonic clock.
 #[derive(Debug)]
 pub struct SystemClock {
     started: Instant,
@@ -43,7 +44,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that a test moves by hand.
+/// A clock that only moves when a test moves it.
 #[derive(Debug)]
 pub struct ManualClock {
     state: Mutex<(Timestamp, Duration)>,
@@ -53,13 +54,13 @@ impl ManualClock {
     pub fn new(now: Timestamp) -> Arc<ManualClock> {
         Arc::new(ManualClock { state: Mutex::new((now, Duration::ZERO)) })
     }
-    /// Both clocks move on.
+    /// Advances both the wall clock and the monotonic clock.
     pub fn advance(&self, by: Duration) {
         let mut state = self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         state.0 = state.0.saturating_add(by).unwrap_or(Timestamp::MAX);
         state.1 += by;
     }
-    /// Somebody set the wall clock; monotonic time knows nothing of it.
+    /// Sets the wall clock without changing the monotonic clock.
     pub fn jump_to(&self, now: Timestamp) {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).0 = now;
     }
@@ -74,12 +75,12 @@ impl Clock for ManualClock {
     }
 }
 
-/// `2026-11-30T21:05:48Z`: the form of `metav1.Time`, cut to whole seconds.
+/// Formats a time as `metav1.Time`, truncated to whole seconds: `2026-11-30T21:05:48Z`.
 pub fn rfc3339(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// `2026-11-30T21:05:48.000000Z`: the form of `metav1.MicroTime`.
+/// Formats a time as `metav1.MicroTime`: `2026-11-30T21:05:48.000000Z`.
 pub fn rfc3339_micro(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
 }
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_of_the_wall_clock_is_no_silence() {
+    fn wall_clock_jump_does_not_affect_monotonic_time() {
         let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().unwrap());
         clock.advance(Duration::from_secs(5));
         clock.jump_to("2036-01-01T00:00:00Z".parse().unwrap());

@@ -1,6 +1,6 @@
-//! Small files that must be whole and, where they hold secrets, private; folders with one user at a time.
+//! Atomic writes of small private files, and exclusive directory locks.
 //!
-//! Not here: anything large, or written often (`store/log`).
+//! Not here: large or frequently written files (`store/log`).
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -10,45 +10,49 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use rustix::fs::{FlockOperation, flock};
 
-/// Replaces `path` by `content`; readers see the old or the new file, never half of one. Mode 0600. What is there
-/// already is not written again, so that it needs no room on a full disk.
+/// Atomically replaces the file at `path` with `content`, with mode 0600, and syncs it to disk.
+///
+/// Readers see either the old or the new content. If the file already has this content and mode, nothing is
+/// written, so the call also succeeds on a full disk.
 pub fn write_private(path: &Path, content: &[u8]) -> Result<()> {
-    if has(path, content) {
+    if has_private_content(path, content) {
         return Ok(());
     }
-    // The whole name and more: files that differ in their extension alone must not share it.
-    let mut fresh = path.as_os_str().to_owned();
-    fresh.push(".new");
-    let fresh = Path::new(&fresh);
+    // Append to the full name, so that files that differ only in their extension get different temporary
+    // files.
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    let temp_path = Path::new(&temp_path);
     let write = || -> std::io::Result<()> {
-        // Left behind by a crash, possibly with other permissions.
-        let _ = fs::remove_file(fresh);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(fresh)?;
+        // A crash may have left the temporary file behind, possibly with other permissions.
+        let _ = fs::remove_file(temp_path);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path)?;
         file.write_all(content)?;
         file.sync_all()?;
-        fs::rename(fresh, path)?;
-        // Else a power cut could bring the old one back.
+        fs::rename(temp_path, path)?;
+        // Sync the directory, or a power failure could undo the rename.
         File::open(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))?
             .sync_all()
     };
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Whether a private file has just this content. One that is there is whole, since it came by renaming.
-fn has(path: &Path, content: &[u8]) -> bool {
+/// Returns true if `path` is a private file with exactly this content. An existing file is complete, because
+/// it was created by a rename.
+fn has_private_content(path: &Path, content: &[u8]) -> bool {
     let is_private = fs::symlink_metadata(path)
         .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o7777 == 0o600);
     is_private && fs::read(path).is_ok_and(|found| found == content)
 }
 
-/// Makes sure that `path` is a file that only its owner can read, empty if it is new: for programs that open
-/// their files themselves.
-pub fn private_file(path: &Path) -> std::io::Result<()> {
+/// Ensures that `path` is a file that only its owner can read, creating it empty if needed. Use it for
+/// libraries and programs that open their files themselves.
+pub fn ensure_private_file(path: &Path) -> std::io::Result<()> {
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     file.set_permissions(Permissions::from_mode(0o600))
 }
 
-/// `None` when there is no such file.
+/// Reads a text file. Returns `None` if it does not exist.
 pub fn read_text(path: &Path) -> Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -57,18 +61,22 @@ pub fn read_text(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// A folder that only its owner can look into.
-pub fn private_dir(path: &Path) -> Result<()> {
+/// Creates a directory if needed and sets its mode to 0700.
+pub fn ensure_private_dir(path: &Path) -> Result<()> {
     fs::create_dir_all(path).with_context(|| format!("cannot create directory {}", path.display()))?;
     fs::set_permissions(path, Permissions::from_mode(0o700))
         .with_context(|| format!("cannot set permissions of {}", path.display()))
 }
 
-/// Held for as long as the process lives; the kernel lets go of it even after kill -9.
+/// An exclusive lock on a directory, held until it is dropped. The kernel releases it when the process exits,
+/// even after `kill -9`.
 #[derive(Debug)]
 pub struct DirLock(#[allow(dead_code, reason = "held, not used")] File);
 
-/// Takes the data directory for this process alone.
+/// Takes an exclusive lock on a data directory, using `flock` on the file `lock` inside it.
+///
+/// # Errors
+/// Fails immediately if another process holds the lock. The message contains that process's ID.
 pub fn lock_dir(dir: &Path) -> Result<DirLock> {
     let path = dir.join("lock");
     let mut file = OpenOptions::new()
@@ -86,8 +94,8 @@ pub fn lock_dir(dir: &Path) -> Result<DirLock> {
             holder.trim()
         );
     }
-    // For people only: the lock holds without it, also where the disk has no room for a few digits. Written
-    // over, then cut, since what is cut off first may not come back there.
+    // The process ID is only informational: the lock works without it, even on a full disk. Overwrite first
+    // and truncate afterwards, because space freed on a full disk may not be available again.
     let holder = std::process::id().to_string();
     let _ = file.write_all(holder.as_bytes()).and_then(|()| file.set_len(holder.len() as u64));
     Ok(DirLock(file))
@@ -98,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_has_one_user_at_a_time() {
+    fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let first = lock_dir(dir.path()).unwrap();
         let error = lock_dir(dir.path()).unwrap_err().to_string();
@@ -115,7 +123,7 @@ mod tests {
         write_private(&path, b"secret").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(read_text(&path).unwrap().as_deref(), Some("secret"));
-        // The same again is no work, unless others could read it.
+        // Writing the same content again is skipped, unless the file is readable by others.
         let inode = |path: &Path| std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
         let first = inode(&path);
         write_private(&path, b"secret").unwrap();
@@ -127,7 +135,7 @@ mod tests {
         let database = dir.path().join("rows");
         fs::write(&database, "kept").unwrap();
         fs::set_permissions(&database, Permissions::from_mode(0o644)).unwrap();
-        private_file(&database).unwrap();
+        ensure_private_file(&database).unwrap();
         assert_eq!(fs::metadata(&database).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(read_text(&database).unwrap().as_deref(), Some("kept"));
     }

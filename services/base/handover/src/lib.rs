@@ -1,15 +1,16 @@
-//! Gives an accepted TCP connection to another process of this machine, which from then on talks to the client
-//! itself: no byte is copied on the way, and none wakes the process that accepted.
+//! Passes an accepted TCP connection to another process on the same machine. That process then talks to the
+//! client directly, so the accepting process copies no bytes and is not woken by traffic.
 //!
-//! Who takes connections opens a [`Door`] beside the TCP address that it listens at; who has one finds that door with
-//! [`knock`] and [gives](Hand::give) it. The socket travels as `SCM_RIGHTS` (unix(7)) through a socket in the abstract
-//! namespace, which every network namespace has of its own: where the two are on different machines, or in different
-//! containers, nobody opens, and the connection has to be made over TCP.
+//! The receiver binds a [`HandoverListener`] named after its TCP address. The sender calls [`connect`] and
+//! then [`HandoverSender::send_connection`]. The socket is passed as `SCM_RIGHTS` (unix(7)) over a Unix
+//! socket in the abstract namespace, which is separate for each network namespace. If the processes are on
+//! different machines or in different containers, `connect` fails and the caller must proxy over TCP.
 //!
-//! Both stay tied to it. The giver hears when the taker is through ([`Given::ended`]) and can end the connection under
-//! a taker that hangs ([`Given::cut`]). The taker does not mind when its giver is gone.
+//! The Unix socket stays open as a control channel. The sender learns when the receiver is done
+//! ([`SentConnection::closed`]) and can close the connection if the receiver hangs
+//! ([`SentConnection::abort`]). The receiver keeps working if the sender exits.
 //!
-//! Not here: which connections go where.
+//! Not here: routing of connections.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -25,16 +26,16 @@ use rustix::net::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 
-/// Ancillary data travels with ordinary bytes only; this one says nothing.
-const CARRIER: &[u8] = &[0];
+/// Placeholder payload, because ancillary data can only be sent together with ordinary bytes.
+const PLACEHOLDER_PAYLOAD: &[u8] = &[0];
 
-fn name(address: SocketAddr) -> String {
+fn socket_name(address: SocketAddr) -> String {
     format!("\0roadstead/{address}")
 }
 
-/// Only processes of one user hand over, root's included. Both ends ask the same, so that a giver whom the taker would
-/// turn away finds no door, and dials.
-fn is_ours(stream: &UnixStream) -> io::Result<()> {
+/// Checks that the peer runs as the same user, with no exception for root. Both ends check, so a sender that
+/// would be rejected fails in `connect` and falls back to TCP.
+fn check_same_user(stream: &UnixStream) -> io::Result<()> {
     match stream.peer_cred()?.uid() {
         uid if uid == rustix::process::geteuid().as_raw() => Ok(()),
         uid => Err(io::Error::new(
@@ -44,40 +45,40 @@ fn is_ours(stream: &UnixStream) -> io::Result<()> {
     }
 }
 
-/// Where a process takes connections that others have accepted for it.
+/// Listens for TCP connections that other processes have accepted and want to hand over.
 #[derive(Debug)]
-pub struct Door(UnixListener);
+pub struct HandoverListener(UnixListener);
 
-impl Door {
-    /// Beside the TCP listener at `address`.
-    pub fn open(address: SocketAddr) -> io::Result<Door> {
-        UnixListener::bind(name(address)).map(Door)
+impl HandoverListener {
+    /// Binds the handover socket that belongs to the TCP listener at `address`.
+    pub fn bind(address: SocketAddr) -> io::Result<HandoverListener> {
+        UnixListener::bind(socket_name(address)).map(HandoverListener)
     }
 
-    /// Somebody with a connection to give, who may take their time with it.
-    pub async fn accept(&self) -> io::Result<Giver> {
-        Ok(Giver(self.0.accept().await?.0))
+    /// Accepts a sender. The sender may pass its connection at any later time.
+    pub async fn accept(&self) -> io::Result<HandoverReceiver> {
+        Ok(HandoverReceiver(self.0.accept().await?.0))
     }
 }
 
-/// Somebody who has found the door.
+/// The receiving end of one handover, before the connection has arrived.
 #[derive(Debug)]
-pub struct Giver(UnixStream);
+pub struct HandoverReceiver(UnixStream);
 
-impl Giver {
-    pub async fn take(self) -> io::Result<Taken> {
-        is_ours(&self.0)?;
+impl HandoverReceiver {
+    pub async fn receive_connection(self) -> io::Result<ReceivedConnection> {
+        check_same_user(&self.0)?;
         let client = self.0.async_io(Interest::READABLE, || receive(&self.0)).await?;
         let client = std::net::TcpStream::from(client);
         client.set_nonblocking(true)?;
-        Ok(Taken { client: TcpStream::from_std(client)?, _tie: self.0 })
+        Ok(ReceivedConnection { client: TcpStream::from_std(client)?, _control: self.0 })
     }
 }
 
 fn receive(from: &UnixStream) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let mut carrier = [0; CARRIER.len()];
+    let mut carrier = [0; PLACEHOLDER_PAYLOAD.len()];
     recvmsg(from, &mut [IoSliceMut::new(&mut carrier)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
     let mut sockets = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(sockets) => Some(sockets),
@@ -86,14 +87,14 @@ fn receive(from: &UnixStream) -> io::Result<OwnedFd> {
     sockets.next().and_then(|mut sockets| sockets.next()).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// A connection that somebody else has accepted. They hear when it is dropped.
+/// A connection that another process accepted. The sender is notified when it is dropped.
 #[derive(Debug)]
-pub struct Taken {
+pub struct ReceivedConnection {
     client: TcpStream,
-    _tie: UnixStream,
+    _control: UnixStream,
 }
 
-impl AsyncRead for Taken {
+impl AsyncRead for ReceivedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -103,7 +104,7 @@ impl AsyncRead for Taken {
     }
 }
 
-impl AsyncWrite for Taken {
+impl AsyncWrite for ReceivedConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.client).poll_write(cx, buf)
     }
@@ -129,24 +130,28 @@ impl AsyncWrite for Taken {
     }
 }
 
-/// Finds who takes connections for `address` on this machine. Never waits: a door with a crowd before it is no door.
-pub async fn knock(address: SocketAddr) -> io::Result<Hand> {
-    let tie = UnixStream::connect(name(address)).await?;
-    is_ours(&tie)?;
-    Ok(Hand(tie))
+/// Connects to the local process that receives connections for `address`.
+///
+/// # Errors
+/// Fails without waiting if there is no listener, if its backlog is full, or if it belongs to another user.
+pub async fn connect(address: SocketAddr) -> io::Result<HandoverSender> {
+    let control = UnixStream::connect(socket_name(address)).await?;
+    check_same_user(&control)?;
+    Ok(HandoverSender(control))
 }
 
-/// Somebody who would take a connection.
+/// The sending end of one handover.
 #[derive(Debug)]
-pub struct Hand(UnixStream);
+pub struct HandoverSender(UnixStream);
 
-impl Hand {
-    /// Nothing may have been read from `client`, or the taker would miss it.
-    pub async fn give(self, client: TcpStream) -> io::Result<Given> {
-        // Out of this process's hands also for epoll, which would go on telling it of every packet.
+impl HandoverSender {
+    /// Passes `client` to the receiver. The caller must not have read from it, or the receiver would miss
+    /// those bytes.
+    pub async fn send_connection(self, client: TcpStream) -> io::Result<SentConnection> {
+        // Deregister the socket from epoll, which would otherwise wake this process for every packet.
         let client = client.into_std()?;
         self.0.async_io(Interest::WRITABLE, || send(&self.0, &client)).await?;
-        Ok(Given { client, tie: self.0 })
+        Ok(SentConnection { client, control: self.0 })
     }
 }
 
@@ -157,32 +162,33 @@ fn send(to: &UnixStream, client: &std::net::TcpStream) -> io::Result<()> {
     if !ancillary.push(SendAncillaryMessage::ScmRights(&sockets)) {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    sendmsg(to, &[IoSlice::new(CARRIER)], &mut ancillary, SendFlags::NOSIGNAL)?;
+    sendmsg(to, &[IoSlice::new(PLACEHOLDER_PAYLOAD)], &mut ancillary, SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
-/// A connection that another process serves now.
+/// A connection that another process now serves.
 #[derive(Debug)]
-pub struct Given {
+pub struct SentConnection {
     client: std::net::TcpStream,
-    tie: UnixStream,
+    control: UnixStream,
 }
 
-impl Given {
-    /// Resolves when the taker is through with it, or gone.
-    pub async fn ended(&mut self) {
-        // Nothing is ever said.
-        let _ = self.tie.read(&mut [0; 1]).await;
+impl SentConnection {
+    /// Resolves when the receiver has dropped the connection or has exited.
+    pub async fn closed(&mut self) {
+        // The receiver never writes, so the read only returns when the socket closes.
+        let _ = self.control.read(&mut [0; 1]).await;
     }
 
-    /// Ends the connection, whatever the taker does.
-    pub fn cut(&self) {
-        // An error says that it has ended.
+    /// Shuts the connection down, regardless of the receiver.
+    pub fn abort(&self) {
+        // An error means that the connection is already closed.
         let _ = self.client.shutdown(Shutdown::Both);
     }
 
-    /// The connection itself, which is open for as long as somebody has it.
-    pub fn back(self) -> io::Result<TcpStream> {
+    /// Returns the sender's handle to the connection. The connection stays open while any process holds a
+    /// handle.
+    pub fn into_stream(self) -> io::Result<TcpStream> {
         TcpStream::from_std(self.client)
     }
 }
@@ -196,56 +202,56 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(5);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// client, given, taken
-    async fn given() -> (TcpStream, Given, Taken) {
+    /// Hands over one connection. Returns the client's, the sender's and the receiver's ends.
+    async fn hand_over() -> (TcpStream, SentConnection, ReceivedConnection) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let client = TcpStream::connect(address).await.unwrap();
         let accepted = listener.accept().await.unwrap().0;
-        let door = Door::open(address).unwrap();
-        let giving = async { knock(address).await.unwrap().give(accepted).await.unwrap() };
-        let taking = async { door.accept().await.unwrap().take().await.unwrap() };
+        let handover_listener = HandoverListener::bind(address).unwrap();
+        let giving = async { connect(address).await.unwrap().send_connection(accepted).await.unwrap() };
+        let taking = async { handover_listener.accept().await.unwrap().receive_connection().await.unwrap() };
         let (given, taken) =
-            tokio::time::timeout(SOON, async { tokio::join!(giving, taking) }).await.unwrap();
+            tokio::time::timeout(TEST_TIMEOUT, async { tokio::join!(giving, taking) }).await.unwrap();
         (client, given, taken)
     }
 
     #[tokio::test]
-    async fn the_taker_talks_to_the_client_and_the_giver_hears_the_end() {
-        let (mut client, mut given, mut taken) = given().await;
+    async fn receiver_serves_client_and_sender_sees_close() {
+        let (mut client, mut given, mut taken) = hand_over().await;
         client.write_all(b"ask").await.unwrap();
         let mut asked = [0; 3];
         taken.read_exact(&mut asked).await.unwrap();
         taken.write_all(b"answer").await.unwrap();
         assert!(
-            tokio::time::timeout(Duration::from_millis(50), given.ended()).await.is_err(),
+            tokio::time::timeout(Duration::from_millis(50), given.closed()).await.is_err(),
             "the connection is still in use"
         );
         drop(taken);
-        tokio::time::timeout(SOON, given.ended()).await.expect("the receiver closed the connection");
-        given.back().unwrap().shutdown().await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, given.closed()).await.expect("the receiver closed the connection");
+        given.into_stream().unwrap().shutdown().await.unwrap();
         let mut answered = Vec::new();
         client.read_to_end(&mut answered).await.unwrap();
         assert_eq!((&asked, answered.as_slice()), (b"ask", b"answer".as_slice()));
     }
 
     #[tokio::test]
-    async fn a_taker_outlives_its_giver_and_not_a_cut() {
-        let (mut client, given, mut taken) = given().await;
+    async fn connection_survives_sender_drop_but_not_abort() {
+        let (mut client, given, mut taken) = hand_over().await;
         drop(given);
         taken.write_all(b"still here").await.unwrap();
-        let mut heard = [0; 10];
-        client.read_exact(&mut heard).await.unwrap();
-        let (mut client, given, _hangs) = self::given().await;
-        given.cut();
-        let read = tokio::time::timeout(SOON, client.read(&mut heard)).await;
+        let mut received = [0; 10];
+        client.read_exact(&mut received).await.unwrap();
+        let (mut client, given, _hangs) = self::hand_over().await;
+        given.abort();
+        let read = tokio::time::timeout(TEST_TIMEOUT, client.read(&mut received)).await;
         assert_eq!(read.expect("it ended").unwrap(), 0);
     }
 
     #[tokio::test]
-    async fn where_nobody_takes_there_is_no_door() {
-        assert!(knock("127.0.0.1:1".parse().unwrap()).await.is_err());
+    async fn connect_fails_without_listener() {
+        assert!(connect("127.0.0.1:1".parse().unwrap()).await.is_err());
     }
 }

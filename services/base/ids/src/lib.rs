@@ -1,10 +1,10 @@
-//! Ids that know what they name.
+//! Typed IDs and validated names.
 //!
-//! Every id is a UUID in a type of its own, so that a mix-up is a compile error. [`Slug`] is the one
-//! kind of name people choose (organisations, clusters, cells): a DNS label, parsed before use, because
-//! a key, path, label or metric must never contain an unparsed string of a tenant's (DESIGN §9).
+//! Every ID is a UUID with its own type, so mixing them up is a compile error. [`Slug`] is the only type for
+//! user-chosen names (organizations, clusters, cells). It is a validated DNS label, because a key, path,
+//! label or metric must never contain unvalidated tenant input (`docs/architecture.md`).
 //!
-//! Not here: names of Kubernetes objects, which are the API's business.
+//! Not here: names of Kubernetes objects, which the API validates.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,7 +12,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Why a string is no id or name.
+/// Error returned when a string is not a valid ID or name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseIdError {
     #[error("{given:?} is not a {kind} id (a UUID)")]
@@ -31,7 +31,7 @@ macro_rules! uuid_id {
         pub struct $name(Uuid);
 
         impl $name {
-            /// A fresh id; version 7, so that ids sort by the time they were made.
+            /// Generates a new ID. It is a version 7 UUID, so IDs sort by creation time.
             pub fn generate() -> Self {
                 Self(Uuid::now_v7())
             }
@@ -54,56 +54,56 @@ macro_rules! uuid_id {
         }
         impl FromStr for $name {
             type Err = ParseIdError;
-            fn from_str(given: &str) -> Result<Self, ParseIdError> {
-                Uuid::parse_str(given)
+            fn from_str(input: &str) -> Result<Self, ParseIdError> {
+                Uuid::parse_str(input)
                     .map(Self)
-                    .map_err(|_| ParseIdError::NotUuid { kind: $kind, given: given.to_owned() })
+                    .map_err(|_| ParseIdError::NotUuid { kind: $kind, given: input.to_owned() })
             }
         }
     };
 }
 
 uuid_id!(
-    /// One fleet: a database, and the folders that belong to it.
+    /// Identifies a fleet: one database and the data directories that belong to it.
     FleetId,
     "fleet"
 );
 uuid_id!(
-    /// One customer.
+    /// Identifies an organization (a customer).
     OrgId,
     "organization"
 );
 uuid_id!(
-    /// One cluster: a control plane, a Raft group, a CA, a data key.
+    /// Identifies a cluster: one control plane with its Raft group, CA and data key.
     TenantId,
     "cluster"
 );
 uuid_id!(
-    /// One process that hosts replicas of many clusters.
+    /// Identifies a cell: a process that hosts replicas of many clusters.
     CellId,
     "cell"
 );
 uuid_id!(
-    /// One long-running change.
+    /// Identifies an operation: a long-running change.
     OperationId,
     "operation"
 );
 uuid_id!(
-    /// One person who signs in.
+    /// Identifies a person who signs in.
     UserId,
     "user"
 );
 uuid_id!(
-    /// A set of like machines of one cluster.
+    /// Identifies a node pool: a set of identical machines in one cluster.
     NodePoolId,
     "node pool"
 );
 
 impl TenantId {
-    /// The first DNS label of the cluster's address, which is also its TLS server name's first label.
+    /// Returns the first DNS label of the cluster's address and TLS server name.
     ///
-    /// The UUID without dashes, behind a letter, since a DNS label that starts with a digit upsets
-    /// some resolvers: 33 characters, well under the limit of 63.
+    /// The label is the letter `c` followed by the UUID without dashes, because some resolvers reject labels
+    /// that start with a digit. It has 33 characters, well under the limit of 63.
     pub fn dns_label(&self) -> String {
         format!("c{}", self.0.simple())
     }
@@ -115,7 +115,8 @@ impl TenantId {
     }
 }
 
-/// A name that a person chose and that is safe in paths, DNS names, labels and metrics.
+/// A user-chosen name that is safe in paths, DNS names, labels and metrics. It has 1 to 40 lowercase letters,
+/// digits and `-`, starts with a letter and does not end in `-`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Slug(String);
@@ -127,19 +128,23 @@ impl Slug {
 }
 impl FromStr for Slug {
     type Err = ParseIdError;
-    fn from_str(given: &str) -> Result<Self, ParseIdError> {
-        let bytes = given.as_bytes();
-        let fine = (1..=40).contains(&bytes.len())
+    fn from_str(input: &str) -> Result<Self, ParseIdError> {
+        let bytes = input.as_bytes();
+        let valid = (1..=40).contains(&bytes.len())
             && bytes[0].is_ascii_lowercase()
             && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-')
             && bytes[bytes.len() - 1] != b'-';
-        if fine { Ok(Slug(given.to_owned())) } else { Err(ParseIdError::NotSlug { given: given.to_owned() }) }
+        if valid {
+            Ok(Slug(input.to_owned()))
+        } else {
+            Err(ParseIdError::NotSlug { given: input.to_owned() })
+        }
     }
 }
 impl TryFrom<String> for Slug {
     type Error = ParseIdError;
-    fn try_from(given: String) -> Result<Self, ParseIdError> {
-        given.parse()
+    fn try_from(input: String) -> Result<Self, ParseIdError> {
+        input.parse()
     }
 }
 impl From<Slug> for String {
@@ -161,7 +166,7 @@ mod tests {
     fn slugs_are_dns_labels_that_start_with_a_letter() {
         let longest = "a".repeat(40);
         let too_long = "a".repeat(41);
-        for (given, fine) in [
+        for (input, valid) in [
             ("demo", true),
             ("a", true),
             ("blue-2", true),
@@ -175,12 +180,12 @@ mod tests {
             ("blü", false),
             (too_long.as_str(), false),
         ] {
-            assert_eq!(given.parse::<Slug>().is_ok(), fine, "{given:?}");
+            assert_eq!(input.parse::<Slug>().is_ok(), valid, "{input:?}");
         }
     }
 
     #[test]
-    fn a_dns_label_names_its_cluster() {
+    fn dns_label_round_trips() {
         let id = TenantId::generate();
         assert_eq!(TenantId::from_dns_label(&id.dns_label()), Some(id));
         for label in ["", "c", "www", "c123", &id.to_string()] {

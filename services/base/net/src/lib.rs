@@ -1,16 +1,16 @@
-//! TLS, certificates and task trees: what every process of ours needs to talk and to stop.
+//! TLS, certificates, task groups and connection helpers shared by all Roadstead processes.
 //!
-//! [`pki`] makes and reads certificates, [`tls`] turns them into rustls configurations, [`tasks`] ends
-//! what was started, [`shares`] keeps one party from taking everything, [`relay()`] joins two connections. All
-//! keys are ECDSA P-256: made in well under a millisecond, which is what lets a cluster with its CA exist within
-//! tens of them.
+//! [`pki`] creates and parses certificates, and [`tls`] turns them into rustls configurations. [`tasks`]
+//! stops groups of tasks, [`limiter`] limits concurrent use per key, and [`relay()`] joins two connections.
+//! All keys are ECDSA P-256. Generating one takes well under a millisecond, so a cluster and its CA can be
+//! created in tens of milliseconds.
 //!
-//! Not here: who a certificate's subject is in Kubernetes (`tenant-auth`), routes, protocols.
+//! Not here: mapping certificate subjects to Kubernetes users (`tenant-auth`), routes, protocols.
 
-pub mod drained;
+pub mod drain;
+pub mod limiter;
 pub mod pki;
 mod relay;
-pub mod shares;
 mod subject;
 pub mod tasks;
 pub mod tls;

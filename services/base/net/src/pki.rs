@@ -1,4 +1,4 @@
-//! Certificate authorities and what they issue.
+//! Certificate authorities, certificates and certificate signing requests.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -15,9 +15,9 @@ use crate::subject;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    #[error("invalid {what}")]
+    #[error("invalid {input}")]
     Input {
-        what: &'static str,
+        input: &'static str,
         #[source]
         cause: rcgen::Error,
     },
@@ -27,54 +27,55 @@ pub enum PkiError {
         cause: rcgen::Error,
     },
     #[error("the CA certificate does not match the CA key")]
-    NotAPair,
-    #[error("{what} is not valid PEM")]
+    KeyMismatch,
+    #[error("{input} is not valid PEM")]
     Pem {
-        what: &'static str,
+        input: &'static str,
         #[source]
         cause: rustls_pki_types::pem::Error,
     },
     #[error("failed to create a certificate")]
-    Make(#[source] rcgen::Error),
+    Generate(#[source] rcgen::Error),
     #[error("failed to encode the certificate subject")]
     Subject,
 }
 
-/// What a certificate is for and whom it names.
+/// The subject, alternative names, usages and lifetime of a certificate to issue.
 #[derive(Debug, Clone, Default)]
-pub struct Profile {
+pub struct CertificateProfile {
     pub common_name: String,
-    /// `O=`: groups, in Kubernetes.
+    /// The `O=` attributes, which Kubernetes treats as groups.
     pub organizations: Vec<String>,
     pub dns_names: Vec<String>,
     pub ip_addresses: Vec<IpAddr>,
     pub server: bool,
     pub client: bool,
-    /// How long it is valid, counted from now.
+    /// Validity period, counted from the time of issue.
     pub lifetime: Duration,
 }
 
-/// Certificates start to be valid this long before they are made, for clocks that lag. So a certificate of ours was
-/// made this long after its `notBefore`.
+/// Certificates become valid this long before they are issued, to tolerate clock skew. The time of issue is
+/// therefore `notBefore` plus this value.
 pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
-/// A year and a bit: what kubeadm gives leaf certificates.
+/// 365 days, the lifetime that kubeadm gives leaf certificates.
 pub const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A certificate with its key, both PEM.
 #[derive(Clone)]
-pub struct Issued {
+pub struct CertificateAndKey {
     pub cert_pem: String,
     pub key_pem: String,
 }
 
-impl std::fmt::Debug for Issued {
+impl std::fmt::Debug for CertificateAndKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Issued").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
     }
 }
 
-/// A certificate authority that can sign.
+/// A certificate authority with its private key. Create one with [`Ca::generate`] or load one with
+/// [`Ca::from_pem`].
 pub struct Ca {
     cert_pem: String,
     key_pem: String,
@@ -82,9 +83,9 @@ pub struct Ca {
 }
 
 impl Ca {
-    /// A self-signed authority, valid for ten years.
+    /// Generates a self-signed CA that is valid for ten years.
     pub fn generate(common_name: &str) -> Result<Ca, PkiError> {
-        let key = KeyPair::generate().map_err(PkiError::Make)?;
+        let key = KeyPair::generate().map_err(PkiError::Generate)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = distinguished_name(common_name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -95,23 +96,26 @@ impl Ca {
             KeyUsagePurpose::KeyEncipherment,
         ];
         valid_for(&mut params, SystemTime::now(), 10 * YEAR);
-        let cert_pem = params.self_signed(&key).map_err(PkiError::Make)?.pem();
+        let cert_pem = params.self_signed(&key).map_err(PkiError::Generate)?.pem();
         let key_pem = key.serialize_pem();
         Ca::from_pem(&cert_pem, &key_pem)
     }
 
-    /// Fails when either is not usable or they do not belong together.
+    /// Loads a CA from its certificate and private key.
+    ///
+    /// # Errors
+    /// Fails if either is invalid, or with `KeyMismatch` if they do not belong together.
     pub fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Ca, PkiError> {
         let key = KeyPair::from_pem(key_pem).map_err(|cause| PkiError::CaKey { cause })?;
         let public = key.subject_public_key_info();
         let issuer = Issuer::from_ca_cert_pem(cert_pem, key)
-            .map_err(|cause| PkiError::Input { what: "CA certificate", cause })?;
+            .map_err(|cause| PkiError::Input { input: "CA certificate", cause })?;
         let der = CertificateDer::from_pem_slice(cert_pem.as_bytes())
-            .map_err(|cause| PkiError::Pem { what: "CA certificate", cause })?;
-        let of_key = x509_parser::parse_x509_certificate(&der)
+            .map_err(|cause| PkiError::Pem { input: "CA certificate", cause })?;
+        let matches_key = x509_parser::parse_x509_certificate(&der)
             .is_ok_and(|(_, certificate)| certificate.public_key().raw == public);
-        if !of_key {
-            return Err(PkiError::NotAPair);
+        if !matches_key {
+            return Err(PkiError::KeyMismatch);
         }
         Ok(Ca { cert_pem: cert_pem.to_owned(), key_pem: key_pem.to_owned(), issuer })
     }
@@ -124,35 +128,50 @@ impl Ca {
     }
     pub fn cert_der(&self) -> Result<CertificateDer<'static>, PkiError> {
         CertificateDer::from_pem_slice(self.cert_pem.as_bytes())
-            .map_err(|cause| PkiError::Pem { what: "CA certificate", cause })
+            .map_err(|cause| PkiError::Pem { input: "CA certificate", cause })
     }
 
-    /// A fresh key and its certificate.
-    pub fn issue(&self, profile: &Profile) -> Result<Issued, PkiError> {
+    /// Generates a key and issues a certificate for it.
+    pub fn issue(&self, profile: &CertificateProfile) -> Result<CertificateAndKey, PkiError> {
         self.issue_at(profile, SystemTime::now())
     }
 
-    /// The same, made at `now` as far as the certificate says.
-    pub fn issue_at(&self, profile: &Profile, now: SystemTime) -> Result<Issued, PkiError> {
-        let key = KeyPair::generate().map_err(PkiError::Make)?;
-        let cert = params(profile, now)?.signed_by(&key, &self.issuer).map_err(PkiError::Make)?;
-        Ok(Issued { cert_pem: self.finished(&cert, profile)?, key_pem: key.serialize_pem() })
+    /// Like [`Ca::issue`], with the validity period counted from `now`.
+    pub fn issue_at(
+        &self,
+        profile: &CertificateProfile,
+        now: SystemTime,
+    ) -> Result<CertificateAndKey, PkiError> {
+        let key = KeyPair::generate().map_err(PkiError::Generate)?;
+        let cert = params(profile, now)?.signed_by(&key, &self.issuer).map_err(PkiError::Generate)?;
+        Ok(CertificateAndKey { cert_pem: self.finish_pem(&cert, profile)?, key_pem: key.serialize_pem() })
     }
 
-    /// Whether `issued` was issued here, says what `profile` says, and is valid for `left` from now.
-    pub fn has_issued(&self, issued: &Issued, profile: &Profile, left: Duration) -> bool {
-        self.says(issued, profile, left).unwrap_or(false)
+    /// Returns true if `issued` comes from this CA, matches `profile` and is valid for at least `remaining`
+    /// more.
+    pub fn has_issued(
+        &self,
+        issued: &CertificateAndKey,
+        profile: &CertificateProfile,
+        remaining: Duration,
+    ) -> bool {
+        self.matches_profile(issued, profile, remaining).unwrap_or(false)
     }
 
-    /// `None` when it cannot be read.
-    fn says(&self, issued: &Issued, profile: &Profile, left: Duration) -> Option<bool> {
+    /// Implements `has_issued`. Returns `None` if the certificate or key cannot be parsed.
+    fn matches_profile(
+        &self,
+        issued: &CertificateAndKey,
+        profile: &CertificateProfile,
+        remaining: Duration,
+    ) -> Option<bool> {
         let der = CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).ok()?;
         let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
         let key = KeyPair::from_pem(&issued.key_pem).ok()?;
-        // What it would say if it were issued now, written down in the same way.
+        // Issue a reference certificate, so that both can be compared in the same encoding.
         let fresh = params(profile, SystemTime::now()).ok()?.signed_by(&key, &self.issuer).ok()?;
         let (_, fresh) = x509_parser::parse_x509_certificate(fresh.der()).ok()?;
-        let until = std::time::SystemTime::now().checked_add(left)?;
+        let until = std::time::SystemTime::now().checked_add(remaining)?;
         let extensions = |one: &x509_parser::certificate::X509Certificate<'_>| -> Vec<(String, Vec<u8>)> {
             one.extensions().iter().map(|one| (one.oid.to_id_string(), one.value.to_vec())).collect()
         };
@@ -160,31 +179,37 @@ impl Ca {
             certificate.issuer().as_raw() == fresh.issuer().as_raw()
                 && certificate.public_key().raw == fresh.public_key().raw
                 && certificate.subject().as_raw() == fresh.subject().as_raw()
-                // Names, usage, and which key of an authority of this name has signed.
+                // The extensions hold the alternative names, the usages and the signing key's identifier.
                 && extensions(&certificate) == extensions(&fresh)
-                && ends_at(&issued.cert_pem)? >= until,
+                && expires_at(&issued.cert_pem)? >= until,
         )
     }
 
-    /// A certificate for the key of a CSR (PEM). Subject and names come from `profile`, not from the CSR:
-    /// whoever approves has decided what it may say. The CSR's own signature is verified.
-    pub fn sign_csr(&self, csr_pem: &str, profile: &Profile) -> Result<String, PkiError> {
+    /// Issues a certificate for the key in a PEM CSR, after verifying the CSR's signature. The subject and
+    /// names come from `profile`, not from the CSR, because the approver decides on them.
+    pub fn sign_csr(&self, csr_pem: &str, profile: &CertificateProfile) -> Result<String, PkiError> {
         let mut csr = CertificateSigningRequestParams::from_pem(csr_pem)
-            .map_err(|cause| PkiError::Input { what: "certificate signing request", cause })?;
+            .map_err(|cause| PkiError::Input { input: "certificate signing request", cause })?;
         csr.params = params(profile, SystemTime::now())?;
-        let cert = csr.signed_by(&self.issuer).map_err(PkiError::Make)?;
-        self.finished(&cert, profile)
+        let cert = csr.signed_by(&self.issuer).map_err(PkiError::Generate)?;
+        self.finish_pem(&cert, profile)
     }
 
-    /// The certificate as PEM, with every organisation of the profile in it (see `subject.rs`).
-    fn finished(&self, cert: &rcgen::Certificate, profile: &Profile) -> Result<String, PkiError> {
+    /// Encodes the certificate as PEM, with all organizations of the profile in its subject (see
+    /// `subject.rs`).
+    fn finish_pem(
+        &self,
+        cert: &rcgen::Certificate,
+        profile: &CertificateProfile,
+    ) -> Result<String, PkiError> {
         if profile.organizations.len() < 2 {
             return Ok(cert.pem());
         }
         let key =
-            KeyPair::from_pem(&self.key_pem).map_err(|cause| PkiError::Input { what: "CA key", cause })?;
-        let der = subject::certificate(cert.der(), &profile.common_name, &profile.organizations, &key)
-            .ok_or(PkiError::Subject)?;
+            KeyPair::from_pem(&self.key_pem).map_err(|cause| PkiError::Input { input: "CA key", cause })?;
+        let der =
+            subject::rewrite_certificate(cert.der(), &profile.common_name, &profile.organizations, &key)
+                .ok_or(PkiError::Subject)?;
         Ok(to_pem("CERTIFICATE", &der))
     }
 }
@@ -195,17 +220,17 @@ impl std::fmt::Debug for Ca {
     }
 }
 
-/// A fresh key and a CSR for it, both PEM.
-pub fn request(profile: &Profile) -> Result<(String, String), PkiError> {
-    let key = KeyPair::generate().map_err(PkiError::Make)?;
+/// Generates a key and a CSR for it. Returns `(csr, key)`, both PEM.
+pub fn generate_csr(profile: &CertificateProfile) -> Result<(String, String), PkiError> {
+    let key = KeyPair::generate().map_err(PkiError::Generate)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = distinguished_name(&profile.common_name, &profile.organizations);
     params.subject_alt_names = alt_names(profile)?;
-    let csr = params.serialize_request(&key).map_err(PkiError::Make)?;
+    let csr = params.serialize_request(&key).map_err(PkiError::Generate)?;
     let pem = if profile.organizations.len() < 2 {
-        csr.pem().map_err(PkiError::Make)?
+        csr.pem().map_err(PkiError::Generate)?
     } else {
-        let der = subject::request(csr.der(), &profile.common_name, &profile.organizations, &key)
+        let der = subject::rewrite_csr(csr.der(), &profile.common_name, &profile.organizations, &key)
             .ok_or(PkiError::Subject)?;
         to_pem("CERTIFICATE REQUEST", &der)
     };
@@ -215,7 +240,7 @@ pub fn request(profile: &Profile) -> Result<(String, String), PkiError> {
 fn to_pem(label: &str, der: &[u8]) -> String {
     let mut pem = format!("-----BEGIN {label}-----\n");
     for line in STANDARD.encode(der).as_bytes().chunks(64) {
-        // Base64 is ASCII, so every piece of it is text.
+        // Base64 is ASCII, so every chunk is valid UTF-8.
         pem.push_str(&String::from_utf8_lossy(line));
         pem.push('\n');
     }
@@ -226,36 +251,36 @@ fn to_pem(label: &str, der: &[u8]) -> String {
 pub fn certs_from_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, PkiError> {
     CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
-        .map_err(|cause| PkiError::Pem { what: "certificate bundle", cause })
+        .map_err(|cause| PkiError::Pem { input: "certificate bundle", cause })
 }
 
 pub fn key_from_pem(pem: &str) -> Result<PrivateKeyDer<'static>, PkiError> {
     PrivateKeyDer::from_pem_slice(pem.as_bytes())
-        .map_err(|cause| PkiError::Pem { what: "private key", cause })
+        .map_err(|cause| PkiError::Pem { input: "private key", cause })
 }
 
-/// `sha256:<hex>` of the certificate's public key (SubjectPublicKeyInfo), which is how
-/// `--discovery-token-ca-cert-hash` names a CA.
+/// Returns `sha256:<hex>` of the certificate's public key (SubjectPublicKeyInfo), the format of kubeadm's
+/// `--discovery-token-ca-cert-hash`.
 pub fn public_key_hash(cert_pem: &str) -> Result<String, PkiError> {
     use sha2::{Digest, Sha256};
     let der = CertificateDer::from_pem_slice(cert_pem.as_bytes())
-        .map_err(|cause| PkiError::Pem { what: "CA certificate", cause })?;
+        .map_err(|cause| PkiError::Pem { input: "CA certificate", cause })?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).map_err(|_| PkiError::Input {
-        what: "CA certificate",
+        input: "CA certificate",
         cause: rcgen::Error::CouldNotParseCertificate,
     })?;
     Ok(format!("sha256:{}", hex::encode(Sha256::digest(certificate.public_key().raw))))
 }
 
-/// When the first certificate of `pem` ends; `None` when there is none.
-pub fn ends_at(pem: &str) -> Option<std::time::SystemTime> {
+/// Returns the expiry time of the first certificate in `pem`, or `None` if there is no valid one.
+pub fn expires_at(pem: &str) -> Option<std::time::SystemTime> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
     std::time::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
 }
 
-fn params(profile: &Profile, now: SystemTime) -> Result<CertificateParams, PkiError> {
+fn params(profile: &CertificateProfile, now: SystemTime) -> Result<CertificateParams, PkiError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = distinguished_name(&profile.common_name, &profile.organizations);
     params.subject_alt_names = alt_names(profile)?;
@@ -272,10 +297,10 @@ fn params(profile: &Profile, now: SystemTime) -> Result<CertificateParams, PkiEr
     Ok(params)
 }
 
-fn alt_names(profile: &Profile) -> Result<Vec<SanType>, PkiError> {
+fn alt_names(profile: &CertificateProfile) -> Result<Vec<SanType>, PkiError> {
     let mut names = Vec::new();
     for name in &profile.dns_names {
-        let name = name.as_str().try_into().map_err(|cause| PkiError::Input { what: "DNS name", cause })?;
+        let name = name.as_str().try_into().map_err(|cause| PkiError::Input { input: "DNS name", cause })?;
         names.push(SanType::DnsName(name));
     }
     names.extend(profile.ip_addresses.iter().copied().map(SanType::IpAddress));

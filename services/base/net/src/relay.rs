@@ -1,9 +1,9 @@
-//! Joins two connections into one.
+//! Copies bytes between two connections in both directions.
 //!
-//! [`relay`] differs from tokio's `copy_bidirectional` in how it ends. A side that takes no more does not end
-//! what comes from it: a server that has answered hangs up while its client may still be writing; the write
-//! fails at once, and the answer, still on its way, must arrive all the same. And a write that nobody takes
-//! for hours ends the whole: behind it the end of its reader could hide for ever.
+//! [`relay`] differs from tokio's `copy_bidirectional` in how it ends. A failed write to one side does not
+//! stop reading from that side: a server may respond and close while its client is still writing, and the
+//! response must still arrive. Also, a write that blocks for hours ends the relay, because it could otherwise
+//! hide the source's EOF forever.
 
 use std::future::Future;
 use std::io;
@@ -12,28 +12,30 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
-/// Carried per direction before it is written on.
-const BYTES: usize = 32 * 1024;
+/// Size of the copy buffer for each direction.
+const BUFFER_BYTES: usize = 32 * 1024;
 
-/// How long what a side said last may take to arrive, once that side takes no more.
-const LAST_WORDS: Duration = Duration::from_secs(30);
+/// Time allowed to deliver the remaining data from a side after a write to that side has failed.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long one write may wait for its taker: as long as Kubernetes keeps an idle stream.
-const STUCK: Duration = Duration::from_secs(4 * 60 * 60);
+/// Time that one write may block. It equals the idle timeout of Kubernetes streams.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 
-/// How a direction ended.
+/// The reason why one direction ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    /// Its source has ended, and its sink was told.
-    Told,
-    /// Its sink takes no more.
-    NotTaken,
+enum CopyOutcome {
+    /// The source reached EOF and the sink was shut down.
+    SourceClosed,
+    /// A write to the sink failed.
+    WriteFailed,
 }
 
-/// Carries bytes both ways until both directions have ended, each handing on its end to the other side.
+/// Copies bytes in both directions until both have ended. EOF on one side shuts down writing on the other.
 ///
-/// An error is that of a side that could not be read, or that of nobody reading: what the other side got may
-/// be incomplete, and it is not shut down, so that whoever can tell a cut from an end does.
+/// # Errors
+/// Returns the error of a failed read, or `TimedOut` if a side stops reading. The other side may then have
+/// received incomplete data. It is not shut down cleanly, so that its peer can tell an abort from a normal
+/// end.
 pub async fn relay<A, B>(a: A, b: B) -> io::Result<()>
 where
     A: AsyncRead + AsyncWrite + Send + Unpin,
@@ -41,23 +43,32 @@ where
 {
     let (a_from, mut a_to) = tokio::io::split(a);
     let (b_from, mut b_to) = tokio::io::split(b);
-    let (mut forth, mut back) = (pin!(carry(a_from, &mut b_to)), pin!(carry(b_from, &mut a_to)));
+    let (mut forth, mut back) =
+        (pin!(copy_one_way(a_from, &mut b_to)), pin!(copy_one_way(b_from, &mut a_to)));
     tokio::select! {
-        ended = &mut forth => rest(ended?, back).await,
-        ended = &mut back => rest(ended?, forth).await,
+        ended = &mut forth => finish_other_direction(ended?, back).await,
+        ended = &mut back => finish_other_direction(ended?, forth).await,
     }
 }
 
-/// The other direction, after one has ended.
-async fn rest(first: End, other: impl Future<Output = io::Result<End>>) -> io::Result<()> {
+/// Waits for the second direction after the first has ended.
+async fn finish_other_direction(
+    first: CopyOutcome,
+    other: impl Future<Output = io::Result<CopyOutcome>>,
+) -> io::Result<()> {
     match first {
-        End::Told => other.await.map(drop),
-        End::NotTaken => tokio::time::timeout(LAST_WORDS, other).await.map_err(|_| stuck())?.map(drop),
+        CopyOutcome::SourceClosed => other.await.map(drop),
+        CopyOutcome::WriteFailed => {
+            tokio::time::timeout(LINGER_TIMEOUT, other).await.map_err(|_| write_timeout_error())?.map(drop)
+        }
     }
 }
 
-async fn carry<A: AsyncRead, B: AsyncWrite>(mut from: ReadHalf<A>, to: &mut WriteHalf<B>) -> io::Result<End> {
-    let mut buffer = vec![0; BYTES];
+async fn copy_one_way<A: AsyncRead, B: AsyncWrite>(
+    mut from: ReadHalf<A>,
+    to: &mut WriteHalf<B>,
+) -> io::Result<CopyOutcome> {
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let len = from.read(&mut buffer).await?;
         let written = async {
@@ -65,19 +76,19 @@ async fn carry<A: AsyncRead, B: AsyncWrite>(mut from: ReadHalf<A>, to: &mut Writ
                 return to.shutdown().await;
             }
             to.write_all(&buffer[..len]).await?;
-            // A writer that gathers bytes, as TLS does, may keep the last of them until it is told.
+            // A buffering writer, such as TLS, may hold back the last bytes until it is flushed.
             to.flush().await
         };
-        match tokio::time::timeout(STUCK, written).await {
-            Err(_) => return Err(stuck()),
-            Ok(Err(_)) => return Ok(End::NotTaken),
-            Ok(Ok(())) if len == 0 => return Ok(End::Told),
+        match tokio::time::timeout(WRITE_TIMEOUT, written).await {
+            Err(_) => return Err(write_timeout_error()),
+            Ok(Err(_)) => return Ok(CopyOutcome::WriteFailed),
+            Ok(Ok(())) if len == 0 => return Ok(CopyOutcome::SourceClosed),
             Ok(Ok(())) => {}
         }
     }
 }
 
-fn stuck() -> io::Error {
+fn write_timeout_error() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the peer to read")
 }
 
@@ -103,24 +114,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn directions_end_one_by_one() {
+    async fn directions_close_independently() {
         let (mut client, mut server, relay) = relayed().await;
         client.write_all(b"question").await.unwrap();
         client.shutdown().await.unwrap();
-        let mut heard = Vec::new();
-        server.read_to_end(&mut heard).await.unwrap();
-        assert_eq!(heard, b"question");
+        let mut received = Vec::new();
+        server.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"question");
         server.write_all(b"answer").await.unwrap();
         drop(server);
-        let mut heard = Vec::new();
-        client.read_to_end(&mut heard).await.unwrap();
-        assert_eq!(heard, b"answer");
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"answer");
         relay.await.unwrap().unwrap();
     }
 
-    /// The server answers and hangs up without having read all that the client wrote.
+    /// The server responds and closes without reading everything that the client wrote.
     #[tokio::test]
-    async fn an_answer_arrives_though_the_question_was_cut_short() {
+    async fn response_arrives_after_request_write_fails() {
         let (client, mut server, relay) = relayed().await;
         let (mut from, mut to) = client.into_split();
         let writing = tokio::spawn(async move {
@@ -131,49 +142,51 @@ mod tests {
         });
         let mut few = [0; 10];
         server.read_exact(&mut few).await.unwrap();
-        let answer = vec![42; 3 << 20];
-        let answering = async {
-            server.write_all(&answer).await.unwrap();
+        let response = vec![42; 3 << 20];
+        let responding = async {
+            server.write_all(&response).await.unwrap();
             server.shutdown().await.unwrap();
-            // Its last bytes are out; what the client still sends is not read.
+            // The whole response is sent. Further data from the client is never read.
             tokio::time::sleep(Duration::from_millis(50)).await;
             drop(server);
         };
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let reading = async {
             let mut buffer = vec![0; 4096];
             loop {
                 match from.read(&mut buffer).await {
                     Ok(0) | Err(_) => break,
-                    Ok(len) => heard.extend_from_slice(&buffer[..len]),
+                    Ok(len) => received.extend_from_slice(&buffer[..len]),
                 }
                 // Slower than the server, so that the failed write comes first.
                 tokio::task::yield_now().await;
             }
         };
-        tokio::join!(answering, reading);
-        assert_eq!(heard.len(), answer.len());
+        tokio::join!(responding, reading);
+        assert_eq!(received.len(), response.len());
         drop(from);
         writing.abort();
         let _ = tokio::time::timeout(Duration::from_secs(5), relay).await.expect("the relay ends");
     }
 
-    /// The client has gone, and what it sent before is stuck: nobody would ever read as far as its end.
+    /// The client has disconnected, but the relay is blocked on its earlier data and would never read the
+    /// EOF.
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_takes_ends_with_its_writer() {
+    async fn blocked_write_times_out_after_source_disconnects() {
         let (mut client, left) = tokio::io::duplex(1024);
         let (right, mut server) = tokio::io::duplex(1024);
         let relay = tokio::spawn(relay(left, right));
         client.write_all(&[7; 900]).await.unwrap();
         client.write_all(&[7; 900]).await.unwrap();
         drop(client);
-        // What the server says finds nobody; what it does not read is in the way of everything else.
+        // The server's write cannot be delivered, and the data that it does not read blocks the other
+        // direction.
         server.write_all(&[1; 10]).await.unwrap();
-        let ended = tokio::time::timeout(2 * LAST_WORDS, relay).await.expect("the relay ends");
+        let ended = tokio::time::timeout(2 * LINGER_TIMEOUT, relay).await.expect("the relay ends");
         assert_eq!(ended.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
-    /// Nothing lingers behind a side that broke.
+    /// The relay does not keep one side open after the other is reset.
     #[tokio::test]
     async fn a_broken_side_ends_the_other() {
         let (client, mut server, relay) = relayed().await;
@@ -181,8 +194,8 @@ mod tests {
         drop(client);
         let ended = tokio::time::timeout(Duration::from_secs(5), relay).await.expect("the relay ends");
         assert!(ended.unwrap().is_err(), "a reset must be reported as an error");
-        let mut heard = Vec::new();
-        let _ = server.read_to_end(&mut heard).await;
-        assert!(heard.is_empty());
+        let mut received = Vec::new();
+        let _ = server.read_to_end(&mut received).await;
+        assert!(received.is_empty());
     }
 }

@@ -1,8 +1,8 @@
-//! Subjects with several organisations, which rcgen can't write.
+//! Encodes subjects with several organizations, which rcgen cannot do.
 //!
-//! It keeps one value per attribute type, yet in Kubernetes each `O=` is a group of its own. So a
-//! certificate (or request) that needs several is made with one, its subject exchanged, and signed again:
-//! both are a sequence of what is signed, the algorithm and the signature.
+//! rcgen keeps one value per attribute type, but in Kubernetes each `O=` is a separate group. Such a
+//! certificate or CSR is created with one organization, then its subject is replaced and it is signed again.
+//! Both are a DER sequence of the signed data, the algorithm and the signature.
 
 use rcgen::{KeyPair, SigningKey};
 use x509_parser::prelude::{FromDer, X509Certificate, X509CertificationRequest};
@@ -11,29 +11,29 @@ const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const UTF8_STRING: u8 = 0x0c;
 const BIT_STRING: u8 = 0x03;
-/// 2.5.4.10 and 2.5.4.3
+/// The DER-encoded OIDs 2.5.4.10 (organization) and 2.5.4.3 (common name).
 const ORGANIZATION: &[u8] = &[0x06, 0x03, 0x55, 0x04, 0x0a];
 const COMMON_NAME: &[u8] = &[0x06, 0x03, 0x55, 0x04, 0x03];
 
-/// A certificate as it is but for its subject; `None` if it can't be taken apart or signed.
-pub(crate) fn certificate(
+/// Replaces a certificate's subject and signs it again. Returns `None` if parsing or signing fails.
+pub(crate) fn rewrite_certificate(
     der: &[u8],
     common_name: &str,
     organizations: &[String],
     key: &KeyPair,
 ) -> Option<Vec<u8>> {
     let (_, parsed) = X509Certificate::from_der(der).ok()?;
-    exchange(
+    replace_and_sign(
         der,
         parsed.tbs_certificate.as_ref(),
         parsed.tbs_certificate.subject.as_raw(),
-        &name(common_name, organizations),
+        &encode_name(common_name, organizations),
         key,
     )
 }
 
-/// The same for a certificate signing request.
-pub(crate) fn request(
+/// Replaces a CSR's subject and signs it again.
+pub(crate) fn rewrite_csr(
     der: &[u8],
     common_name: &str,
     organizations: &[String],
@@ -41,11 +41,12 @@ pub(crate) fn request(
 ) -> Option<Vec<u8>> {
     let (_, parsed) = X509CertificationRequest::from_der(der).ok()?;
     let info = &parsed.certification_request_info;
-    exchange(der, info.raw, info.subject.as_raw(), &name(common_name, organizations), key)
+    replace_and_sign(der, info.raw, info.subject.as_raw(), &encode_name(common_name, organizations), key)
 }
 
-/// `signed` lies in `whole` and `old` in `signed`.
-fn exchange(whole: &[u8], signed: &[u8], old: &[u8], new: &[u8], key: &KeyPair) -> Option<Vec<u8>> {
+/// Replaces `old` with `new` and signs again. `signed` must be a subslice of `whole`, and `old` a subslice of
+/// `signed`.
+fn replace_and_sign(whole: &[u8], signed: &[u8], old: &[u8], new: &[u8], key: &KeyPair) -> Option<Vec<u8>> {
     let offset = |outer: &[u8], inner: &[u8]| (inner.as_ptr() as usize).checked_sub(outer.as_ptr() as usize);
     let content = contents(signed)?;
     let at = offset(content, old)?;
@@ -61,7 +62,7 @@ fn exchange(whole: &[u8], signed: &[u8], old: &[u8], new: &[u8], key: &KeyPair) 
     Some(wrap(SEQUENCE, &[signed_again.as_slice(), algorithm, &signature].concat()))
 }
 
-fn name(common_name: &str, organizations: &[String]) -> Vec<u8> {
+fn encode_name(common_name: &str, organizations: &[String]) -> Vec<u8> {
     let attribute = |kind: &[u8], value: &str| {
         wrap(SET, &wrap(SEQUENCE, &[kind, &wrap(UTF8_STRING, value.as_bytes())].concat()))
     };
@@ -85,7 +86,7 @@ fn wrap(tag: u8, content: &[u8]) -> Vec<u8> {
     out
 }
 
-/// How long header and whole of the element are that `der` begins with.
+/// Returns the header length and the total length of the first element in `der`.
 fn length(der: &[u8]) -> Option<(usize, usize)> {
     let first = usize::from(*der.get(1)?);
     if first < 0x80 {
@@ -107,22 +108,22 @@ fn contents(der: &[u8]) -> Option<&[u8]> {
 mod tests {
     use rustls_pki_types::UnixTime;
 
-    use crate::pki::{Ca, Profile, YEAR, certs_from_pem, request};
+    use crate::pki::{Ca, CertificateProfile, YEAR, certs_from_pem, generate_csr};
 
     #[test]
-    fn every_organisation_is_in_the_certificate_and_the_signature_holds() {
+    fn certificate_contains_all_organizations_and_verifies() {
         crate::tls::install_crypto_provider();
         let ca = Ca::generate("kubernetes").unwrap();
         let many: Vec<String> = (0..40).map(|n| format!("group-{n}")).collect();
         for organizations in [&many[..0], &many[..1], &many[..2], &many[..]] {
-            let profile = Profile {
+            let profile = CertificateProfile {
                 common_name: "ann".to_owned(),
                 organizations: organizations.to_vec(),
                 client: true,
                 lifetime: YEAR,
-                ..Profile::default()
+                ..CertificateProfile::default()
             };
-            let (csr, _) = request(&profile).unwrap();
+            let (csr, _) = generate_csr(&profile).unwrap();
             for pem in [ca.issue(&profile).unwrap().cert_pem, ca.sign_csr(&csr, &profile).unwrap()] {
                 let chain = certs_from_pem(&pem).unwrap();
                 let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).unwrap();

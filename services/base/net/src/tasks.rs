@@ -1,4 +1,4 @@
-//! Tasks that end together.
+//! Groups of tasks that are stopped together.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,18 +8,18 @@ use tokio_util::task::TaskTracker;
 
 /// A group of tasks with one stop signal. Clones are handles on the same group.
 #[derive(Debug, Clone, Default)]
-pub struct Tasks {
+pub struct TaskGroup {
     tracker: TaskTracker,
     stop: CancellationToken,
 }
 
-impl Tasks {
-    pub fn new() -> Tasks {
-        Tasks::default()
+impl TaskGroup {
+    pub fn new() -> TaskGroup {
+        TaskGroup::default()
     }
-    /// A group that stops when this one does, and can be stopped alone.
-    pub fn child(&self) -> Tasks {
-        Tasks { tracker: TaskTracker::new(), stop: self.stop.child_token() }
+    /// Returns a group that is signaled to stop with this one and can also be stopped on its own.
+    pub fn child(&self) -> TaskGroup {
+        TaskGroup { tracker: TaskTracker::new(), stop: self.stop.child_token() }
     }
     /// Runs `task` until it ends or the group is stopped, whichever is first.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -31,18 +31,19 @@ impl Tasks {
             }
         });
     }
-    /// Runs `task` until it ends by itself: it watches [`Tasks::stopping`] and cleans up before it returns.
-    pub fn spawn_to_end(&self, task: impl Future<Output = ()> + Send + 'static) {
+    /// Runs `task` without canceling it on stop. The task must watch [`TaskGroup::stopping`], clean up and
+    /// return.
+    pub fn spawn_graceful(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(task);
     }
-    /// Resolves when the group is being stopped; for tasks that clean up.
+    /// Returns a token that is canceled when the group is stopped, for tasks that need to clean up.
     pub fn stopping(&self) -> CancellationToken {
         self.stop.clone()
     }
-    /// Stops all and waits until they ended, `patience` at most. True when all did.
-    pub async fn stop(&self, patience: Duration) -> bool {
+    /// Signals all tasks to stop and waits up to `timeout`. Returns true if all of them ended.
+    pub async fn stop(&self, timeout: Duration) -> bool {
         self.stop.cancel();
         self.tracker.close();
-        tokio::time::timeout(patience, self.tracker.wait()).await.is_ok()
+        tokio::time::timeout(timeout, self.tracker.wait()).await.is_ok()
     }
 }

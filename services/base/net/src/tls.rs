@@ -1,11 +1,11 @@
-//! rustls configurations from PEM.
+//! Builds rustls configurations from PEM certificates and keys.
 
 use std::sync::{Arc, Once};
 
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use crate::pki::{Issued, PkiError, certs_from_pem, key_from_pem};
+use crate::pki::{CertificateAndKey, PkiError, certs_from_pem, key_from_pem};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -17,31 +17,33 @@ pub enum TlsError {
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
-/// Chooses aws-lc-rs for the process. Called first thing by every `main` and every test that uses TLS.
+/// Installs aws-lc-rs as the process's crypto provider. Every `main` and every test that uses TLS calls this
+/// first.
 pub fn install_crypto_provider() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Fails only when somebody else installed one already, which is as good.
+        // This fails only if a provider is already installed, which is fine.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     });
 }
 
-/// `unrecognized_name`, fatal (RFC 6066), as bytes: what a client gets before any handshake that names a server
-/// nobody is. It learns that the name is at fault, not the network.
+/// The encoded fatal TLS alert `unrecognized_name` (RFC 6066). It is sent instead of a handshake to a client
+/// that requests an unknown server name, so the client can tell a wrong name from a network failure.
 pub const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
-/// Which client certificates a server wants.
+/// Specifies whether a server requires client certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// Asked for and verified when given; bearer tokens remain possible. What an API server does.
+    /// A certificate is requested and verified if present, so bearer tokens still work. API servers use this.
     Optional,
     /// mTLS between our own processes.
     Required,
 }
 
-/// A server for HTTP/2 and HTTP/1.1 whose clients are verified against `client_ca_pem`, if given.
+/// Builds a server configuration that presents `identity` and offers the `alpn` protocols. If `client_ca` is
+/// given, client certificates are verified against that PEM bundle.
 pub fn server(
-    identity: &Issued,
+    identity: &CertificateAndKey,
     client_ca: Option<(&str, ClientAuth)>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
@@ -64,8 +66,12 @@ pub fn server(
     Ok(Arc::new(config))
 }
 
-/// A client that trusts `ca_pem` alone and shows `identity`, if given.
-pub fn client(ca_pem: &str, identity: Option<&Issued>, alpn: &[&str]) -> Result<Arc<ClientConfig>, TlsError> {
+/// Builds a client configuration that trusts only `ca_pem` and presents `identity`, if given.
+pub fn client(
+    ca_pem: &str,
+    identity: Option<&CertificateAndKey>,
+    alpn: &[&str],
+) -> Result<Arc<ClientConfig>, TlsError> {
     install_crypto_provider();
     let builder = ClientConfig::builder().with_root_certificates(roots(ca_pem)?);
     let mut config = match identity {

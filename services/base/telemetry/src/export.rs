@@ -1,10 +1,11 @@
-//! Spans to an OpenTelemetry collector, over gRPC.
+//! Exports spans to an OpenTelemetry collector over gRPC.
 //!
-//! A collector is a convenience of the operator's: its absence must not be felt. Spans wait in the SDK's queue
-//! of 2,048 and are dropped when it is full; a thread of its own sends them, so nothing that serves ever waits.
-//! [`Reporting`] says once that a collector is away, and once that it is back.
+//! An unavailable collector must not affect serving. Spans wait in the SDK's queue of 2,048 and are dropped
+//! when it is full. A dedicated thread sends them, so request handlers never wait. `HealthLoggingExporter`
+//! logs once when the collector fails and once when it recovers.
 //!
-//! Not here: metrics, which are scraped as text ([`crate::encode`]), and logs, which go to standard error.
+//! Not here: metrics, which are scraped as text ([`crate::encode`]), and logs, which are written to standard
+//! error.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -16,67 +17,72 @@ use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData};
 
 use crate::TelemetryError;
 
-/// How long one batch may take to be sent. Shorter than [`FLUSH_PATIENCE`], so that a collector which accepts
-/// connections and answers nothing does not hold up the end of the process either.
+/// Timeout for sending one batch. It is shorter than `FLUSH_TIMEOUT`, so that a collector that accepts
+/// connections but never responds does not delay process exit.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the end of the process waits for what is buffered.
-pub(crate) const FLUSH_PATIENCE: Duration = Duration::from_secs(3);
+/// Time that process exit waits for buffered spans to be sent.
+pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Call it inside a tokio runtime: the connection's tasks live there.
-pub(crate) fn provider(service: &str, endpoint: &str) -> Result<SdkTracerProvider, TelemetryError> {
+/// Builds the tracer provider. Call this inside a tokio runtime, which runs the connection's tasks.
+pub(crate) fn tracer_provider(service: &str, endpoint: &str) -> Result<SdkTracerProvider, TelemetryError> {
     let exporter = SpanExporter::builder()
         .with_tonic()
         .with_endpoint(endpoint)
         .with_timeout(SEND_TIMEOUT)
         .build()
         .map_err(|cause| TelemetryError::Otlp { endpoint: endpoint.to_owned(), cause })?;
-    let exporter = Reporting { exporter, endpoint: endpoint.to_owned(), health: Mutex::new(Health::Unknown) };
+    let exporter = HealthLoggingExporter {
+        exporter,
+        endpoint: endpoint.to_owned(),
+        health: Mutex::new(CollectorHealth::Unknown),
+    };
     let resource = Resource::builder().with_service_name(service.to_owned()).build();
     Ok(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Health {
+enum CollectorHealth {
     Unknown,
-    Answers,
-    Away,
+    Available,
+    Unavailable,
 }
 
-/// Says when a collector goes away and when it comes back, instead of complaining with every batch.
+/// Wraps an exporter and logs changes in the collector's availability instead of every failed batch.
 #[derive(Debug)]
-struct Reporting {
+struct HealthLoggingExporter {
     exporter: SpanExporter,
     endpoint: String,
-    health: Mutex<Health>,
+    health: Mutex<CollectorHealth>,
 }
 
-impl Reporting {
-    fn learn(&self, result: &OTelSdkResult) {
-        let now = if result.is_ok() { Health::Answers } else { Health::Away };
+impl HealthLoggingExporter {
+    fn record_result(&self, result: &OTelSdkResult) {
+        let now = if result.is_ok() { CollectorHealth::Available } else { CollectorHealth::Unavailable };
         let before = {
             let mut health = self.health.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
             std::mem::replace(&mut *health, now)
         };
         let endpoint = &self.endpoint;
         match (before, result) {
-            (Health::Unknown | Health::Answers, Err(error)) => tracing::warn!(
+            (CollectorHealth::Unknown | CollectorHealth::Available, Err(error)) => tracing::warn!(
                 endpoint,
                 %error,
                 "failed to export spans to the OpenTelemetry collector; dropping spans until it recovers"
             ),
-            (Health::Away, Ok(())) => {
+            (CollectorHealth::Unavailable, Ok(())) => {
                 tracing::info!(endpoint, "the OpenTelemetry collector is accepting spans again");
             }
-            (Health::Away, Err(_)) | (Health::Unknown | Health::Answers, Ok(())) => {}
+            (CollectorHealth::Unavailable, Err(_))
+            | (CollectorHealth::Unknown | CollectorHealth::Available, Ok(())) => {}
         }
     }
 }
 
-impl opentelemetry_sdk::trace::SpanExporter for Reporting {
+impl opentelemetry_sdk::trace::SpanExporter for HealthLoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let result = self.exporter.export(batch).await;
-        self.learn(&result);
+        self.record_result(&result);
         result
     }
 

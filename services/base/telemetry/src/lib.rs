@@ -1,9 +1,10 @@
-//! Tracing to standard error and, when configured, to an OpenTelemetry collector; metrics as text.
+//! Logging to standard error, optional trace export to an OpenTelemetry collector, and metrics encoding.
 //!
-//! [`init`] is called once by `main`. Spans carry `tenant` and `request_id`; a tenant is always an id,
-//! never a name somebody chose (DESIGN §9). `trace` ties a request's span to its caller's trace.
+//! `main` calls [`init`] once. Spans carry `tenant` and `request_id`. A tenant is always identified by its
+//! ID, never by a user-chosen name (`docs/architecture.md`). The `trace` module links a request's span to its
+//! caller's trace.
 //!
-//! Not here: which metrics exist. Each plane registers its own in a [`Registry`] it was given.
+//! Not here: metric definitions. Each plane registers its own in a [`Registry`] that is passed to it.
 
 mod export;
 mod trace;
@@ -11,7 +12,7 @@ mod trace;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 pub use prometheus_client::registry::Registry;
-pub use trace::{Caller, answered, continue_trace};
+pub use trace::{CallerTrust, continue_trace, record_response};
 use tracing::Subscriber;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -28,32 +29,32 @@ pub enum TelemetryError {
         cause: opentelemetry_otlp::ExporterBuildError,
     },
     #[error("tracing is already initialized")]
-    Twice(#[source] tracing_subscriber::util::TryInitError),
+    AlreadyInitialized(#[source] tracing_subscriber::util::TryInitError),
 }
 
-/// Where telemetry goes.
+/// Configuration of logging and trace export.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
-    /// `roadstead-cell`: the service's name in traces.
+pub struct TelemetryOptions {
+    /// The service name in traces, such as `roadstead-cell`.
     pub service: String,
-    /// `info,store_raft=debug`
+    /// The log filter, such as `info,store_raft=debug`.
     pub filter: String,
-    /// JSON lines instead of text for people.
+    /// Write JSON lines instead of human-readable text.
     pub json: bool,
-    /// `http://127.0.0.1:4317`; `None` exports nothing.
+    /// The collector's URL, such as `http://127.0.0.1:4317`. `None` disables export.
     pub otlp_endpoint: Option<String>,
 }
 
-impl Options {
-    /// From `ROADSTEAD_LOG`, `ROADSTEAD_LOG_FORMAT` (`text` or `json`) and the standard
-    /// `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` or `OTEL_EXPORTER_OTLP_ENDPOINT`. The SDK reads other `OTEL_`
-    /// variables by itself: headers, resource attributes, sampler, batch sizes.
-    pub fn from_env(service: &str) -> Options {
+impl TelemetryOptions {
+    /// Reads the options from `ROADSTEAD_LOG`, `ROADSTEAD_LOG_FORMAT` (`text` or `json`) and the standard
+    /// `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` or `OTEL_EXPORTER_OTLP_ENDPOINT`. The SDK reads the other `OTEL_`
+    /// variables itself: headers, resource attributes, sampler, batch sizes.
+    pub fn from_env(service: &str) -> TelemetryOptions {
         let endpoint = |name: &str| std::env::var(name).ok().filter(|url| !url.is_empty());
-        Options {
+        TelemetryOptions {
             service: service.to_owned(),
-            // openraft tells of every group's start and end, which says nothing with thousands of groups, and of every
-            // message to a cell that is away; that it is away is said once, by the cell that noticed.
+            // openraft logs the start and stop of every group, which is noise with thousands of groups, and
+            // every message to an unreachable cell. The cell already logs an unreachable peer once.
             filter: std::env::var("ROADSTEAD_LOG").unwrap_or_else(|_| "info,openraft=error".to_owned()),
             json: std::env::var("ROADSTEAD_LOG_FORMAT").is_ok_and(|format| format == "json"),
             otlp_endpoint: endpoint("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
@@ -62,56 +63,63 @@ impl Options {
     }
 }
 
-/// Sends what is buffered when dropped, waiting a few seconds at most; `main` holds it until the end.
+/// Flushes buffered spans when dropped, waiting a few seconds at most. `main` holds it until it returns.
 #[must_use]
 #[derive(Debug)]
-pub struct Guard {
+pub struct TelemetryGuard {
     provider: Option<SdkTracerProvider>,
 }
 
-impl Drop for Guard {
+impl Drop for TelemetryGuard {
     fn drop(&mut self) {
         if let Some(provider) = &self.provider
-            && let Err(error) = provider.shutdown_with_timeout(export::FLUSH_PATIENCE)
+            && let Err(error) = provider.shutdown_with_timeout(export::FLUSH_TIMEOUT)
         {
             tracing::debug!(%error, "failed to flush the remaining spans");
         }
     }
 }
 
-/// Sets up tracing for the process. Inside a tokio runtime when an OTLP endpoint is given.
-pub fn init(options: &Options) -> Result<Guard, TelemetryError> {
+/// Installs the global tracing subscriber. If an OTLP endpoint is set, call this inside a tokio runtime.
+///
+/// # Errors
+/// Fails if the filter is invalid, the exporter cannot be built, or a subscriber is already installed.
+pub fn init(options: &TelemetryOptions) -> Result<TelemetryGuard, TelemetryError> {
     let (subscriber, guard) = subscriber(options, std::io::stderr)?;
-    subscriber.try_init().map_err(TelemetryError::Twice)?;
+    subscriber.try_init().map_err(TelemetryError::AlreadyInitialized)?;
     Ok(guard)
 }
 
-/// What [`init`] sets up, with the log written to `log`; for tests, which share a process.
+/// Builds the subscriber that [`init`] installs, with the log written to `log`. Tests use this because they
+/// share a process.
 pub fn subscriber<W>(
-    options: &Options,
+    options: &TelemetryOptions,
     log: W,
-) -> Result<(impl Subscriber + Send + Sync + use<W>, Guard), TelemetryError>
+) -> Result<(impl Subscriber + Send + Sync + use<W>, TelemetryGuard), TelemetryError>
 where
     W: for<'a> tracing_subscriber::fmt::MakeWriter<'a> + Send + Sync + 'static,
 {
     let filter = EnvFilter::try_new(&options.filter).map_err(TelemetryError::Filter)?;
-    // The SDK complains with every batch that a collector does not take; `export` says it once.
+    // The SDK logs an error for every rejected batch. The `export` module logs the outage once instead.
     let filter = match "opentelemetry=off".parse() {
         Ok(quiet) if !options.filter.contains("opentelemetry") => filter.add_directive(quiet),
         _ => filter,
     };
-    let colours = std::io::IsTerminal::is_terminal(&std::io::stderr());
+    let use_color = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let lines = tracing_subscriber::fmt::layer().with_writer(log);
-    let lines = if options.json { lines.json().boxed() } else { lines.with_ansi(colours).boxed() };
-    let provider =
-        options.otlp_endpoint.as_deref().map(|url| export::provider(&options.service, url)).transpose()?;
+    let lines = if options.json { lines.json().boxed() } else { lines.with_ansi(use_color).boxed() };
+    let provider = options
+        .otlp_endpoint
+        .as_deref()
+        .map(|url| export::tracer_provider(&options.service, url))
+        .transpose()?;
     let spans = provider
         .as_ref()
         .map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("roadstead")));
-    Ok((tracing_subscriber::registry().with(filter).with(spans).with(lines), Guard { provider }))
+    Ok((tracing_subscriber::registry().with(filter).with(spans).with(lines), TelemetryGuard { provider }))
 }
 
-/// A registry's metrics in the text format that Prometheus scrapes.
+/// Encodes a registry's metrics in the text format that Prometheus scrapes.
 pub fn encode(registry: &Registry) -> String {
     let mut text = String::new();
     // Writing to a String fails only if a metric's own Display does.
@@ -121,5 +129,5 @@ pub fn encode(registry: &Registry) -> String {
     text
 }
 
-/// The content type that goes with [`encode`].
+/// The content type of the output of [`encode`].
 pub const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

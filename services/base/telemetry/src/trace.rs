@@ -1,6 +1,6 @@
-//! The span of one served request, and how it belongs to its caller's trace.
+//! Links a request's span to its caller's trace and records the response.
 //!
-//! Without an exporter every function here looks for one, finds none and returns.
+//! Without an exporter, the functions in this module do nothing.
 
 use opentelemetry::Context;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
@@ -9,37 +9,37 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// How far a caller's word about its trace is taken.
+/// Specifies how far the trace context sent by a caller is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Caller {
+pub enum CallerTrust {
     /// The span becomes part of the caller's trace, and the caller decides whether it is sampled.
     Trusted,
-    /// The span begins a trace of its own and links to the caller's: nobody outside gets to write into, or to
-    /// switch on and off, what the operator records.
-    Stranger,
+    /// The span starts a new trace and links to the caller's. External callers can neither write into the
+    /// operator's traces nor control their sampling.
+    Untrusted,
 }
 
-/// Ties `span` to the trace that a request's `traceparent` and `tracestate` headers name (W3C Trace Context).
-/// `header` gives a header's value. Call it before the span is entered: later it cannot change its trace.
-pub fn continue_trace<'a>(span: &Span, header: impl Fn(&str) -> Option<&'a str>, caller: Caller) {
+/// Connects `span` to the trace named by a request's `traceparent` and `tracestate` headers (W3C Trace
+/// Context). `header` returns a header's value. Call this before the span is entered, because its trace
+/// cannot change afterwards.
+pub fn continue_trace<'a>(span: &Span, header: impl Fn(&str) -> Option<&'a str>, caller: CallerTrust) {
     let Some(traceparent) = header("traceparent").filter(|_| !span.is_disabled()) else { return };
-    let carrier = Headers { traceparent, tracestate: header("tracestate") };
+    let carrier = TraceHeaders { traceparent, tracestate: header("tracestate") };
     let remote = TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier);
     let context = remote.span().span_context().clone();
     if !context.is_valid() {
         return;
     }
     match caller {
-        // Fails without an exporter, or for a span that is not recorded: there is no trace to be part of then.
-        Caller::Trusted => drop(span.set_parent(remote)),
-        Caller::Stranger => span.add_link(context),
+        // This fails without an exporter or for an unrecorded span. There is no trace to join in either case.
+        CallerTrust::Trusted => drop(span.set_parent(remote)),
+        CallerTrust::Untrusted => span.add_link(context),
     }
 }
 
-/// What became of an HTTP request: its status code; a 5xx makes the span an error. `name` says what was asked
-/// in words that are the same for every object (`GET /api/v1/nodes/{:name}`); it is made only if somebody
-/// records the span.
-pub fn answered(span: &Span, code: u16, name: impl FnOnce() -> String) {
+/// Records the HTTP status code on a request's span and marks a 5xx as an error. `name` returns a
+/// low-cardinality span name such as `GET /api/v1/nodes/{:name}`. It is called only if the span is recorded.
+pub fn record_response(span: &Span, code: u16, name: impl FnOnce() -> String) {
     let context = span.context();
     let recorded = context.span();
     if !recorded.is_recording() {
@@ -52,12 +52,12 @@ pub fn answered(span: &Span, code: u16, name: impl FnOnce() -> String) {
     }
 }
 
-struct Headers<'a> {
+struct TraceHeaders<'a> {
     traceparent: &'a str,
     tracestate: Option<&'a str>,
 }
 
-impl Extractor for Headers<'_> {
+impl Extractor for TraceHeaders<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         match key {
             "traceparent" => Some(self.traceparent),
@@ -65,7 +65,7 @@ impl Extractor for Headers<'_> {
             _ => None,
         }
     }
-    /// The propagator asks for names it knows and never for all there are.
+    /// The propagator only looks up known headers and never lists them.
     fn keys(&self) -> Vec<&str> {
         Vec::new()
     }

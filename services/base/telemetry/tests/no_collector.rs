@@ -1,20 +1,20 @@
-//! A collector that is away, or that says nothing, is heard of once and never waited for.
+//! Tests that an unreachable or unresponsive collector is logged once and never blocks the process.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use base_telemetry::Options;
+use base_telemetry::TelemetryOptions;
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// Several of the SDK's batches of 512.
 const SPANS: usize = 3000;
 
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Log {
+impl Write for LogBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -24,17 +24,17 @@ impl Write for Log {
     }
 }
 
-/// One test, since the SDK's thread logs to the process's subscriber and there can be one of those.
+/// This is a single test because the SDK's thread logs to the global subscriber, which can be set only once.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_is_away_is_heard_of_once() {
+async fn unavailable_collector_is_logged_once() {
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let log = Log::default();
+    let log = LogBuffer::default();
     let writer = log.clone();
-    let options = Options {
+    let options = TelemetryOptions {
         service: "roadstead-test".to_owned(),
         filter: "info".to_owned(),
         json: true,
-        // Accepts connections, since the kernel does, and never answers: the worst of the ways to be away.
+        // The kernel accepts connections but nothing responds, which is the worst kind of outage.
         otlp_endpoint: Some(format!("http://{}", silent.local_addr().unwrap())),
     };
     let (subscriber, guard) = base_telemetry::subscriber(&options, move || writer.clone()).unwrap();
@@ -47,7 +47,7 @@ async fn a_collector_that_is_away_is_heard_of_once() {
     let took = started.elapsed();
     assert!(took < Duration::from_secs(1), "spans waited for the collector: {took:?}");
 
-    // From now on connections are refused: another way to be away, and no further news.
+    // From here on, connections are refused. This second kind of outage must not be logged again.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     drop(silent);
     for number in 0..SPANS {
@@ -58,8 +58,8 @@ async fn a_collector_that_is_away_is_heard_of_once() {
     let took = started.elapsed();
     assert!(took < Duration::from_secs(4), "shutdown waited for the collector: {took:?}");
 
-    let said = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-    let lines: Vec<&str> = said.lines().collect();
-    assert_eq!(lines.len(), 1, "{said}");
-    assert!(lines[0].contains("WARN") && lines[0].contains("failed to export spans"), "{said}");
+    let output = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let lines: Vec<&str> = output.lines().collect();
+    assert_eq!(lines.len(), 1, "{output}");
+    assert!(lines[0].contains("WARN") && lines[0].contains("failed to export spans"), "{output}");
 }

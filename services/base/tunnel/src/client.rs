@@ -1,4 +1,5 @@
-//! The node's half: keeps one connection open, dials what it is asked to, and opens streams of its own.
+//! The node side of the tunnel. It keeps one connection open, dials local addresses for the server, and opens
+//! its own streams.
 
 use std::future::Future;
 use std::io;
@@ -21,51 +22,56 @@ use tracing::{debug, info, warn};
 
 use crate::proto::{self, Chunk, FromNode, ToNode, from_node, refused::Reason, to_node, tunnel_client};
 use crate::stream::{CHUNKS_IN_FLIGHT, TunnelStream};
-use crate::{CONNECTION_WINDOW_BYTES, STREAM_ID, STREAM_WINDOW_BYTES, STREAMS_PER_NODE, TARGET};
+use crate::{
+    CONNECTION_WINDOW_BYTES, MAX_STREAMS_PER_NODE, STREAM_ID_HEADER, STREAM_WINDOW_BYTES, TARGET_HEADER,
+};
 
-/// Shorter than the server's patience, so that our reason reaches it.
-const DIAL_PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for one dial. It is shorter than the server's `OPEN_TIMEOUT`, so that the node's error reaches the
+/// server.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For the whole of TCP, TLS, HTTP/2 and Hello.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(20);
+/// Total timeout for the TCP, TLS, HTTP/2 and `Hello` handshakes.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The server pings every 15 s; three missed and the connection is dead, whatever TCP thinks.
-const SILENCE: Duration = Duration::from_secs(50);
+/// The server pings every 15 s. After three missed pings the connection is treated as dead, even if TCP is
+/// still open.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// The first wait after a lost connection; doubles to [`BACKOFF_MAX`], always with full jitter, so that
-/// a restarted server meets its nodes one by one.
+/// Initial reconnect backoff. It doubles up to `BACKOFF_MAX` and is always jittered, so that nodes do not all
+/// reconnect to a restarted server at once.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(20);
 
-/// A connection that lasted this long was a good one: the next wait is short again.
-const GOOD_CONNECTION: Duration = Duration::from_secs(10);
+/// A connection that lasts this long resets the backoff.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
-/// How long streams may go on over a connection that was drained or taken over.
-const LINGER: Duration = Duration::from_secs(60);
+/// Time that open streams may continue on a connection that was drained or superseded.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long [`TunnelClient::dial`] waits for a connection when there is none.
-const DIAL_WAITS_FOR_CONNECTION: Duration = Duration::from_secs(10);
+/// Time that [`TunnelClient::dial`] waits for a connection while the tunnel is down.
+const CONNECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers on the way to the server: one per request, and requests are bounded by streams.
-const CONTROL_QUEUE: usize = STREAMS_PER_NODE + 16;
+/// Capacity of the queue of responses to the server. There is one per request, and requests are bounded by
+/// the stream limit.
+const CONTROL_QUEUE: usize = MAX_STREAMS_PER_NODE + 16;
 
-/// What HTTP/2 may hold of one stream's outgoing bytes; together with the receiver's window, all a
-/// stalled stream costs.
+/// HTTP/2 send buffer of one stream. This and the receiver's window are the total memory cost of a stalled
+/// stream.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Any byte stream.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
-pub type BoxedIo = Box<dyn Io>;
+pub trait AsyncIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> AsyncIo for T {}
+pub type BoxedIo = Box<dyn AsyncIo>;
 
-/// Makes the connection that carries everything: TCP, proxies and TLS (ALPN `h2`) are its business.
+/// Opens the tunnel's underlying connection, including TCP, proxies and TLS (ALPN `h2`).
 #[async_trait::async_trait]
-pub trait Connect: Send + Sync + 'static {
+pub trait TunnelConnector: Send + Sync + 'static {
     async fn connect(&self) -> io::Result<BoxedIo>;
 }
 
 #[async_trait::async_trait]
-impl<F, Fut> Connect for F
+impl<F, Fut> TunnelConnector for F
 where
     F: Fn() -> Fut + Send + Sync + 'static,
     Fut: Future<Output = io::Result<BoxedIo>> + Send,
@@ -75,50 +81,50 @@ where
     }
 }
 
-/// What a node says about itself.
+/// The server's name and the identification that a node sends when it connects.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
     /// `:authority` of the requests: the server's name.
     pub authority: String,
-    /// Differs between two runs and two machines.
+    /// Identifies this process. It must differ between runs and between machines.
     pub instance: String,
     pub version: String,
 }
 
-/// How the tunnel is.
+/// Connection state of a tunnel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum State {
+pub enum TunnelState {
     /// Before the first attempt.
     Starting,
     Up,
-    /// Between attempts; says what the last one ended in.
+    /// Waiting to reconnect. Holds the reason why the last attempt or connection ended.
     Down {
-        why: String,
+        reason: String,
     },
 }
 
-/// One node's tunnel. Clones are handles on the same one.
+/// The node side of a tunnel. Call [`TunnelClient::run`] to keep it connected. Clones share the same tunnel.
 #[derive(Clone)]
 pub struct TunnelClient {
-    shared: Arc<Shared>,
+    shared: Arc<ClientInner>,
 }
 
-struct Shared {
+struct ClientInner {
     config: ClientConfig,
-    connect: Box<dyn Connect>,
+    connect: Box<dyn TunnelConnector>,
     allow: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
     slots: Arc<Semaphore>,
-    state: watch::Sender<State>,
-    current: watch::Sender<Option<Client>>,
+    state: watch::Sender<TunnelState>,
+    current: watch::Sender<Option<GrpcClient>>,
 }
 
-type Client = tunnel_client::TunnelClient<Connection>;
+type GrpcClient = tunnel_client::TunnelClient<Http2Connection>;
 
-/// Why a session is no longer the current one.
-enum Ended {
-    /// The server asked for a new connection.
+/// The reason why a session ended.
+enum SessionEnd {
+    /// The server requested a reconnect.
     Drained,
-    /// Another connection speaks for this node's name.
+    /// Another connection registered under this node's name.
     Superseded {
         by_us: bool,
     },
@@ -126,28 +132,29 @@ enum Ended {
 }
 
 impl TunnelClient {
-    /// `allow` says which addresses the server may reach through this node; everything else is refused.
+    /// Creates a client without connecting. The server may only reach addresses for which `allow` returns
+    /// true.
     pub fn new(
         config: ClientConfig,
-        connect: impl Connect,
+        connect: impl TunnelConnector,
         allow: impl Fn(SocketAddr) -> bool + Send + Sync + 'static,
     ) -> TunnelClient {
         TunnelClient {
-            shared: Arc::new(Shared {
+            shared: Arc::new(ClientInner {
                 config,
                 connect: Box::new(connect),
                 allow: Box::new(allow),
-                slots: Arc::new(Semaphore::new(STREAMS_PER_NODE)),
-                state: watch::Sender::new(State::Starting),
+                slots: Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE)),
+                state: watch::Sender::new(TunnelState::Starting),
                 current: watch::Sender::new(None),
             }),
         }
     }
 
-    /// Keeps the tunnel up until `stop`.
+    /// Keeps the tunnel connected, reconnecting with backoff, until `stop` is canceled.
     pub async fn run(&self, stop: CancellationToken) {
         let mut backoff = Backoff::new();
-        // Sessions that were drained or taken over and may finish their streams.
+        // Drained or superseded sessions that may still finish their streams.
         let mut lingering = JoinSet::new();
         loop {
             while lingering.try_join_next().is_some() {}
@@ -158,51 +165,57 @@ impl TunnelClient {
             let ended = match attempt {
                 Ok(mut session) => {
                     self.shared.current.send_replace(Some(session.client.clone()));
-                    self.shared.state.send_replace(State::Up);
+                    self.shared.state.send_replace(TunnelState::Up);
                     info!("tunnel is up");
                     let since = tokio::time::Instant::now();
                     let ended = tokio::select! {
                         () = stop.cancelled() => break,
                         ended = session.serve(&self.shared) => ended,
                     };
-                    if since.elapsed() >= GOOD_CONNECTION {
+                    if since.elapsed() >= BACKOFF_RESET_AFTER {
                         backoff.reset();
                     }
-                    if !matches!(ended, Ended::Broken(_)) {
+                    if !matches!(ended, SessionEnd::Broken(_)) {
                         lingering.spawn(session.linger());
                     }
                     ended
                 }
-                Err(error) => Ended::Broken(error.to_string()),
+                Err(error) => SessionEnd::Broken(error.to_string()),
             };
-            let (why, wait) = match ended {
-                Ended::Drained => ("the server requested a reconnect".to_owned(), backoff.next()),
-                Ended::Superseded { by_us: true } => {
-                    ("superseded by a newer connection from this process".to_owned(), backoff.next())
+            let (reason, wait) = match ended {
+                SessionEnd::Drained => ("the server requested a reconnect".to_owned(), backoff.next_delay()),
+                SessionEnd::Superseded { by_us: true } => {
+                    ("superseded by a newer connection from this process".to_owned(), backoff.next_delay())
                 }
-                Ended::Superseded { by_us: false } => {
-                    let why = "another machine connected under this node's name";
-                    warn!("{why}: two machines with the same node name keep replacing each other's tunnel");
-                    (why.to_owned(), BACKOFF_MAX)
+                SessionEnd::Superseded { by_us: false } => {
+                    let reason = "another machine connected under this node's name";
+                    warn!(
+                        "{reason}: two machines with the same node name keep replacing each other's tunnel"
+                    );
+                    (reason.to_owned(), BACKOFF_MAX)
                 }
-                Ended::Broken(why) => (why, backoff.next()),
+                SessionEnd::Broken(reason) => (reason, backoff.next_delay()),
             };
-            warn!(%why, retry_in_ms = wait.as_millis() as u64, "tunnel is down");
+            warn!(%reason, retry_in_ms = wait.as_millis() as u64, "tunnel is down");
             self.shared.current.send_replace(None);
-            self.shared.state.send_replace(State::Down { why });
+            self.shared.state.send_replace(TunnelState::Down { reason });
             tokio::select! {
                 () = stop.cancelled() => break,
                 () = tokio::time::sleep(wait) => {}
             }
         }
         self.shared.current.send_replace(None);
-        self.shared.state.send_replace(State::Down { why: "stopped".to_owned() });
+        self.shared.state.send_replace(TunnelState::Down { reason: "stopped".to_owned() });
     }
 
-    /// A stream to what the server calls `target`. Waits a little for a connection if there is none.
+    /// Opens a stream to the server-defined `target`. If the tunnel is down, waits up to 10 seconds for it.
+    ///
+    /// # Errors
+    /// `NotConnected` if the tunnel stays down, `PermissionDenied` if the server rejects the target,
+    /// `ResourceBusy` if too many streams are open, `TimedOut` if the server does not respond.
     pub async fn dial(&self, target: &str) -> io::Result<TunnelStream> {
         let mut current = self.shared.current.subscribe();
-        let client = tokio::time::timeout(DIAL_WAITS_FOR_CONNECTION, current.wait_for(Option::is_some))
+        let client = tokio::time::timeout(CONNECTION_WAIT_TIMEOUT, current.wait_for(Option::is_some))
             .await
             .map_err(|_| io::Error::new(io::ErrorKind::NotConnected, "the tunnel is down"))?
             .ok()
@@ -214,22 +227,22 @@ impl TunnelClient {
         let slot = self.shared.slots.clone().try_acquire_owned();
         let slot =
             slot.map_err(|_| io::Error::new(io::ErrorKind::ResourceBusy, "too many streams are open"))?;
-        let opened = open(client, Call::Dial, TARGET, value, slot);
-        tokio::time::timeout(DIAL_PATIENCE, opened)
+        let opened = open(client, StreamRpc::Dial, TARGET_HEADER, value, slot);
+        tokio::time::timeout(DIAL_TIMEOUT, opened)
             .await
             .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the server"))?
     }
 
-    /// How the tunnel is, and every change of it.
-    pub fn state(&self) -> watch::Receiver<State> {
+    /// Returns a receiver for the tunnel's current state and its changes.
+    pub fn state(&self) -> watch::Receiver<TunnelState> {
         self.shared.state.subscribe()
     }
 
-    async fn attempt(&self) -> io::Result<Session> {
-        tokio::time::timeout(CONNECT_PATIENCE, Session::start(&self.shared)).await.unwrap_or_else(|_| {
+    async fn attempt(&self) -> io::Result<TunnelSession> {
+        tokio::time::timeout(CONNECT_TIMEOUT, TunnelSession::start(&self.shared)).await.unwrap_or_else(|_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("failed to establish the tunnel within {} s", CONNECT_PATIENCE.as_secs()),
+                format!("failed to establish the tunnel within {} s", CONNECT_TIMEOUT.as_secs()),
             ))
         })
     }
@@ -243,17 +256,17 @@ impl std::fmt::Debug for TunnelClient {
 }
 
 /// One connection with its control stream.
-struct Session {
-    client: Client,
+struct TunnelSession {
+    client: GrpcClient,
     inbound: Streaming<ToNode>,
-    answers: mpsc::Sender<FromNode>,
+    responses: mpsc::Sender<FromNode>,
     streams: JoinSet<()>,
-    /// The HTTP/2 connection itself; ends with the session.
+    /// The task that drives the HTTP/2 connection. It is aborted when the session is dropped.
     _connection: JoinSet<()>,
 }
 
-impl Session {
-    async fn start(shared: &Shared) -> io::Result<Session> {
+impl TunnelSession {
+    async fn start(shared: &ClientInner) -> io::Result<TunnelSession> {
         let io = shared.connect.connect().await?;
         let (send, connection) = hyper::client::conn::http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -278,76 +291,78 @@ impl Session {
             .path_and_query("/")
             .build()
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let mut client = Client::with_origin(Connection { send }, origin).max_decoding_message_size(1 << 20);
+        let mut client =
+            GrpcClient::with_origin(Http2Connection { send }, origin).max_decoding_message_size(1 << 20);
 
-        let (answers, outbound) = mpsc::channel(CONTROL_QUEUE);
+        let (responses, outbound) = mpsc::channel(CONTROL_QUEUE);
         let hello =
             proto::Hello { instance: shared.config.instance.clone(), version: shared.config.version.clone() };
-        let _ = answers.try_send(FromNode { message: Some(from_node::Message::Hello(hello)) });
+        let _ = responses.try_send(FromNode { message: Some(from_node::Message::Hello(hello)) });
         let mut inbound =
             client.control(ReceiverStream::new(outbound)).await.map_err(status_to_io)?.into_inner();
         match inbound.message().await.map_err(status_to_io)? {
             Some(ToNode { message: Some(to_node::Message::Welcome(_)) }) => {}
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the server did not send Welcome")),
         }
-        Ok(Session { client, inbound, answers, streams: JoinSet::new(), _connection: tasks })
+        Ok(TunnelSession { client, inbound, responses, streams: JoinSet::new(), _connection: tasks })
     }
 
-    async fn serve(&mut self, shared: &Arc<Shared>) -> Ended {
+    async fn serve(&mut self, shared: &Arc<ClientInner>) -> SessionEnd {
         loop {
             let message = tokio::select! {
-                message = tokio::time::timeout(SILENCE, self.inbound.message()) => message,
+                message = tokio::time::timeout(HEARTBEAT_TIMEOUT, self.inbound.message()) => message,
                 Some(_) = self.streams.join_next() => continue,
             };
             let message = match message {
-                Err(_) => return Ended::Broken("the server stopped sending pings".to_owned()),
-                Ok(Err(status)) => return Ended::Broken(status_to_io(status).to_string()),
-                Ok(Ok(None)) => return Ended::Broken("the server ended the tunnel".to_owned()),
+                Err(_) => return SessionEnd::Broken("the server stopped sending pings".to_owned()),
+                Ok(Err(status)) => return SessionEnd::Broken(status_to_io(status).to_string()),
+                Ok(Ok(None)) => return SessionEnd::Broken("the server ended the tunnel".to_owned()),
                 Ok(Ok(Some(message))) => message.message,
             };
             match message {
                 Some(to_node::Message::Open(open)) => {
-                    let (shared, client, answers) =
-                        (shared.clone(), self.client.clone(), self.answers.clone());
-                    self.streams.spawn(async move { serve_stream(&shared, client, answers, open).await });
+                    let (shared, client, responses) =
+                        (shared.clone(), self.client.clone(), self.responses.clone());
+                    self.streams.spawn(async move { serve_stream(&shared, client, responses, open).await });
                 }
                 Some(to_node::Message::Ping(ping)) => {
                     let pong = from_node::Message::Pong(proto::Pong { nonce: ping.nonce });
-                    let _ = self.answers.try_send(FromNode { message: Some(pong) });
+                    let _ = self.responses.try_send(FromNode { message: Some(pong) });
                 }
-                Some(to_node::Message::Drain(_)) => return Ended::Drained,
+                Some(to_node::Message::Drain(_)) => return SessionEnd::Drained,
                 Some(to_node::Message::Superseded(by)) => {
-                    return Ended::Superseded { by_us: by.by_instance == shared.config.instance };
+                    return SessionEnd::Superseded { by_us: by.by_instance == shared.config.instance };
                 }
-                // Something a newer server says: what matters has a meaning without it.
+                // Messages from a newer server that this version does not know are safe to ignore.
                 Some(to_node::Message::Welcome(_)) | None => {}
             }
         }
     }
 
-    /// Lets open streams end in peace, for a while.
+    /// Gives open streams up to `LINGER_TIMEOUT` to finish.
     async fn linger(mut self) {
         let _ =
-            tokio::time::timeout(LINGER, async { while self.streams.join_next().await.is_some() {} }).await;
+            tokio::time::timeout(LINGER_TIMEOUT, async { while self.streams.join_next().await.is_some() {} })
+                .await;
     }
 }
 
-/// Dials what the server asked for and carries bytes until both directions ended.
+/// Dials the address that the server requested and relays bytes until both directions have ended.
 async fn serve_stream(
-    shared: &Shared,
-    client: Client,
-    answers: mpsc::Sender<FromNode>,
+    shared: &ClientInner,
+    client: GrpcClient,
+    responses: mpsc::Sender<FromNode>,
     open_request: proto::Open,
 ) {
     let id = open_request.id;
     match dial_local(shared, &open_request.address).await {
         Err((reason, message)) => {
             let refused = proto::Refused { id, reason: reason.into(), message };
-            // Gone with the connection, if the connection is gone.
-            let _ = answers.send(FromNode { message: Some(from_node::Message::Refused(refused)) }).await;
+            // Sending fails only if the connection is closed, and then the response is not needed.
+            let _ = responses.send(FromNode { message: Some(from_node::Message::Refused(refused)) }).await;
         }
         Ok((local, slot)) => {
-            let opened = open(client, Call::Data, STREAM_ID, MetadataValue::from(id), slot).await;
+            let opened = open(client, StreamRpc::Data, STREAM_ID_HEADER, MetadataValue::from(id), slot).await;
             let remote = match opened {
                 Ok(remote) => remote,
                 Err(error) => {
@@ -362,7 +377,7 @@ async fn serve_stream(
 }
 
 async fn dial_local(
-    shared: &Shared,
+    shared: &ClientInner,
     address: &str,
 ) -> Result<(TcpStream, OwnedSemaphorePermit), (Reason, String)> {
     let parsed: SocketAddr =
@@ -372,26 +387,26 @@ async fn dial_local(
     }
     let slot = shared.slots.clone().try_acquire_owned();
     let slot = slot.map_err(|_| (Reason::Busy, "too many streams are open".to_owned()))?;
-    match tokio::time::timeout(DIAL_PATIENCE, TcpStream::connect(parsed)).await {
+    match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(parsed)).await {
         Ok(Ok(stream)) => {
-            // Small writes of an interactive shell should not wait for one another.
+            // Disable Nagle's algorithm, which would delay the small writes of an interactive shell.
             let _ = stream.set_nodelay(true);
             Ok((stream, slot))
         }
-        Ok(Err(error)) => Err((reason_of(&error), format!("dial {parsed}: {error}"))),
+        Ok(Err(error)) => Err((refusal_reason(&error), format!("dial {parsed}: {error}"))),
         Err(_) => Err((Reason::TimedOut, format!("dial {parsed}: timed out"))),
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Call {
+enum StreamRpc {
     Data,
     Dial,
 }
 
 async fn open(
-    mut client: Client,
-    call: Call,
+    mut client: GrpcClient,
+    call: StreamRpc,
     key: &'static str,
     value: MetadataValue<tonic::metadata::Ascii>,
     slot: OwnedSemaphorePermit,
@@ -400,14 +415,14 @@ async fn open(
     let mut request = Request::new(ReceiverStream::new(receiver));
     request.metadata_mut().insert(MetadataKey::from_static(key), value);
     let response = match call {
-        Call::Data => client.data(request).await,
-        Call::Dial => client.dial(request).await,
+        StreamRpc::Data => client.data(request).await,
+        StreamRpc::Dial => client.dial(request).await,
     };
     let inbound = response.map_err(status_to_io)?.into_inner();
     Ok(TunnelStream::new(inbound, sender, Some(slot)))
 }
 
-fn reason_of(error: &io::Error) -> Reason {
+fn refusal_reason(error: &io::Error) -> Reason {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => Reason::Refused,
         io::ErrorKind::TimedOut => Reason::TimedOut,
@@ -426,13 +441,13 @@ fn status_to_io(status: tonic::Status) -> io::Error {
     io::Error::new(kind, format!("{}: {}", status.code(), status.message()))
 }
 
-/// Exactly one HTTP/2 connection as a tower service: a stream never lands on another one.
+/// A tower service bound to exactly one HTTP/2 connection, so that a stream never uses another one.
 #[derive(Clone)]
-struct Connection {
+struct Http2Connection {
     send: hyper::client::conn::http2::SendRequest<tonic::body::Body>,
 }
 
-impl tower::Service<http::Request<tonic::body::Body>> for Connection {
+impl tower::Service<http::Request<tonic::body::Body>> for Http2Connection {
     type Response = http::Response<hyper::body::Incoming>;
     type Error = hyper::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, hyper::Error>> + Send>>;
@@ -456,8 +471,8 @@ impl Backoff {
     fn reset(&mut self) {
         self.ceiling = BACKOFF_MIN;
     }
-    /// Anything between a tenth of the ceiling and the ceiling; the ceiling doubles.
-    fn next(&mut self) -> Duration {
+    /// Returns a random delay between a tenth of the ceiling and the ceiling, then doubles the ceiling.
+    fn next_delay(&mut self) -> Duration {
         let wait = self.ceiling.mul_f64(0.1 + 0.9 * rand::random::<f64>());
         self.ceiling = (self.ceiling * 2).min(BACKOFF_MAX);
         wait

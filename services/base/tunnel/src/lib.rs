@@ -1,13 +1,13 @@
-//! Byte streams through one outbound gRPC connection.
+//! Multiplexes byte streams over one outbound gRPC connection.
 //!
-//! A node that nobody can dial (NAT, firewall) opens one HTTP/2 connection to its server; from then on
-//! either side opens byte streams to the other through it. [`Registry`] is the server's half: mount
-//! [`Registry::service`] where the nodes arrive, then [`Registry::open`] reaches an address as the node
-//! sees it. [`TunnelClient`] is the node's half. Both hand out [`TunnelStream`]s, which are ordinary
-//! `AsyncRead + AsyncWrite` with half-close, and as fast as their slower end.
+//! A node that cannot be dialed (NAT, firewall) opens one HTTP/2 connection to its server. Either side can
+//! then open byte streams through it. [`TunnelRegistry`] is the server side: mount
+//! [`TunnelRegistry::service`] where nodes connect, then use [`TunnelRegistry::open`] to reach an address
+//! from the node's network. [`TunnelClient`] is the node side. Both return [`TunnelStream`]s, which implement
+//! `AsyncRead + AsyncWrite` with half-close and backpressure.
 //!
-//! Not here: TLS (the connector and the host bring it), who a node is (the host authenticates and says
-//! so in a [`NodeIdentity`] extension), which addresses mean what. It has never heard of Kubernetes.
+//! Not here: TLS (provided by the connector and the host server), node authentication (the host sets a
+//! [`NodeIdentity`] extension), the meaning of addresses, and anything specific to Kubernetes.
 
 mod client;
 mod server;
@@ -18,29 +18,29 @@ mod proto {
     tonic::include_proto!("roadstead.tunnel.v1");
 }
 
-pub use client::{BoxedIo, ClientConfig, Connect, Io, State, TunnelClient};
-pub use server::{DialHandler, NoDials, NodeIdentity, Registry, TunnelService};
+pub use client::{AsyncIo, BoxedIo, ClientConfig, TunnelClient, TunnelConnector, TunnelState};
+pub use server::{DialHandler, NoDials, NodeIdentity, TunnelRegistry, TunnelService};
 pub use stream::TunnelStream;
 
-/// The path under which a host mounts [`Registry::service`]: `/{SERVICE_NAME}/{method}`.
+/// The gRPC service name. A host mounts [`TunnelRegistry::service`] at `/{SERVICE_NAME}/{method}`.
 pub const SERVICE_NAME: &str = "roadstead.tunnel.v1.Tunnel";
 
-/// Streams one node may have open at a time, in both directions together.
+/// Maximum number of open streams per node, in both directions together.
 ///
-/// Enough for a node full of pods being followed by `kubectl logs -f`; a bound, because each may pin
-/// [`STREAM_WINDOW_BYTES`] on a slow reader.
-pub const STREAMS_PER_NODE: usize = 512;
+/// It is enough to run `kubectl logs -f` for every pod of a full node. A limit is needed because each stream
+/// with a slow reader can hold [`STREAM_WINDOW_BYTES`] of memory.
+pub const MAX_STREAMS_PER_NODE: usize = 512;
 
 /// HTTP/2 receive window of one stream. Small enough that a stalled stream costs little, large enough
 /// for about 10 Gbit/s at a millisecond of round trip.
 pub const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 
-/// HTTP/2 receive window of the connection: all streams stalled at once still leave room for the next
-/// byte of the control stream, so no slow reader holds up the others.
-pub const CONNECTION_WINDOW_BYTES: u32 = (STREAMS_PER_NODE as u32 + 64) * STREAM_WINDOW_BYTES;
+/// HTTP/2 receive window of the connection. Even if all streams stall, there is room left for the control
+/// stream, so a slow reader cannot block other streams.
+pub const CONNECTION_WINDOW_BYTES: u32 = (MAX_STREAMS_PER_NODE as u32 + 64) * STREAM_WINDOW_BYTES;
 
-/// What a host sets as HTTP/2's `max_concurrent_streams` where nodes arrive (hyper's default is 200).
-pub const MAX_CONCURRENT_STREAMS: u32 = STREAMS_PER_NODE as u32 + 64;
+/// The HTTP/2 `max_concurrent_streams` that a host must set for node connections (hyper's default is 200).
+pub const MAX_CONCURRENT_STREAMS: u32 = MAX_STREAMS_PER_NODE as u32 + 64;
 
-const STREAM_ID: &str = "roadstead-stream-id";
-const TARGET: &str = "roadstead-target";
+const STREAM_ID_HEADER: &str = "roadstead-stream-id";
+const TARGET_HEADER: &str = "roadstead-target";

@@ -1,4 +1,4 @@
-//! The server's half: which nodes are connected, and streams to them.
+//! The server side of the tunnel. It tracks connected nodes and opens streams to them.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,42 +18,42 @@ use tracing::{debug, info, warn};
 
 use crate::proto::{self, Chunk, FromNode, ToNode, from_node, refused::Reason, to_node, tunnel_server};
 use crate::stream::{CHUNKS_IN_FLIGHT, TunnelStream};
-use crate::{STREAM_ID, STREAMS_PER_NODE, TARGET};
+use crate::{MAX_STREAMS_PER_NODE, STREAM_ID_HEADER, TARGET_HEADER};
 
-/// How long [`Registry::open`] waits for the node to dial. Longer than the node's own patience, so that
-/// the node's reason arrives before ours is made up.
-const OPEN_PATIENCE: Duration = Duration::from_secs(15);
+/// Time that [`TunnelRegistry::open`] waits for the node to dial. It is longer than the node's
+/// `DIAL_TIMEOUT`, so that the node's more specific error arrives first.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A node that says nothing for three pings is gone.
-const PING_EVERY: Duration = Duration::from_secs(15);
-const SILENCE: Duration = Duration::from_secs(45);
+/// A node that sends nothing for three ping intervals is treated as disconnected.
+const PING_INTERVAL: Duration = Duration::from_secs(15);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(45);
 
-const HELLO_PATIENCE: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Requests to one node that its connection has not taken yet: a burst may use every stream at once, and
-/// pings and farewells need room beside it.
-const CONTROL_QUEUE: usize = STREAMS_PER_NODE + 16;
+/// Capacity of the queue of control messages to one node. A burst may request every stream at once, and ping,
+/// drain and supersede messages need additional room.
+const CONTROL_QUEUE: usize = MAX_STREAMS_PER_NODE + 16;
 
-/// Longest `instance`, `version` or `message` kept of what a node says.
-const TEXT_BYTES: usize = 256;
+/// Maximum length kept of an `instance`, `version` or `message` sent by a node.
+const MAX_TEXT_LEN: usize = 256;
 
-/// The gRPC service of a [`Registry`]; a tower service, also for `axum`'s `route_service`.
-pub type TunnelService<H> = tunnel_server::TunnelServer<Endpoint<H>>;
+/// The gRPC service of a [`TunnelRegistry`]. It is a tower service and works with `axum`'s `route_service`.
+pub type TunnelService<H> = tunnel_server::TunnelServer<TunnelEndpoint<H>>;
 
 /// The authenticated name of the node that a request comes from. The host puts it into the request's
 /// extensions; a request without one is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeIdentity(pub String);
 
-/// What the host does with streams that nodes open.
+/// Handles the streams that nodes open to the server.
 pub trait DialHandler: Send + Sync + 'static {
-    /// Whether `node` may reach `target`. An error is told to the node.
+    /// Checks that `node` may reach `target`. An error is returned to the node.
     fn admit(&self, node: &str, target: &str) -> io::Result<()>;
-    /// Takes over the stream. Must not block: it spawns what it needs.
+    /// Takes ownership of the stream. It must not block, so it should spawn a task.
     fn accept(&self, node: &str, target: &str, stream: TunnelStream);
 }
 
-/// For hosts where nodes may open nothing.
+/// A [`DialHandler`] that rejects all streams opened by nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct NoDials;
 
@@ -64,18 +64,19 @@ impl DialHandler for NoDials {
     fn accept(&self, _: &str, _: &str, _: TunnelStream) {}
 }
 
-/// The nodes connected to this server. Clones are handles on the same registry.
+/// The nodes connected to this server, by name. The newest connection of a node replaces the previous one.
+/// Clones share the same registry.
 #[derive(Clone)]
-pub struct Registry {
-    shared: Arc<Shared>,
+pub struct TunnelRegistry {
+    shared: Arc<RegistryInner>,
 }
 
-struct Shared {
-    nodes: Mutex<HashMap<String, Connected>>,
-    pending: Mutex<HashMap<u64, Pending>>,
-    /// What is left of each node's streams. They go on when a newer connection takes over, so what they hold is
-    /// the node's and not the connection's: else one that connects over and over would have no bound. Lives as
-    /// long as a connection or a stream does.
+struct RegistryInner {
+    nodes: Mutex<HashMap<String, NodeConnection>>,
+    pending: Mutex<HashMap<u64, PendingStream>>,
+    /// Remaining stream permits per node. Streams outlive a superseded connection, so they are counted per
+    /// node. Otherwise a node could bypass the limit by reconnecting. An entry lives as long as a connection
+    /// or stream of the node.
     slots: Mutex<HashMap<String, Weak<Semaphore>>>,
     next_stream: AtomicU64,
     next_generation: AtomicU64,
@@ -84,7 +85,7 @@ struct Shared {
 }
 
 /// The newest connection of a node.
-struct Connected {
+struct NodeConnection {
     generation: u64,
     instance: String,
     control: mpsc::Sender<Result<ToNode, Status>>,
@@ -92,23 +93,23 @@ struct Connected {
     superseded: CancellationToken,
 }
 
-/// A stream asked for and not answered yet.
-struct Pending {
+/// A stream that was requested from a node and is not yet open.
+struct PendingStream {
     node: String,
     slot: OwnedSemaphorePermit,
-    answer: oneshot::Sender<io::Result<TunnelStream>>,
+    reply: oneshot::Sender<io::Result<TunnelStream>>,
 }
 
-impl Default for Registry {
-    fn default() -> Registry {
-        Registry::new()
+impl Default for TunnelRegistry {
+    fn default() -> TunnelRegistry {
+        TunnelRegistry::new()
     }
 }
 
-impl Registry {
-    pub fn new() -> Registry {
-        Registry {
-            shared: Arc::new(Shared {
+impl TunnelRegistry {
+    pub fn new() -> TunnelRegistry {
+        TunnelRegistry {
+            shared: Arc::new(RegistryInner {
                 nodes: Mutex::default(),
                 pending: Mutex::default(),
                 slots: Mutex::default(),
@@ -120,47 +121,50 @@ impl Registry {
         }
     }
 
-    /// The gRPC service nodes talk to. `dials` gets what nodes open.
+    /// Returns the gRPC service that nodes connect to. `dials` handles the streams that nodes open.
     pub fn service<H: DialHandler>(&self, dials: H) -> TunnelService<H> {
-        let endpoint = Endpoint { shared: self.shared.clone(), dials: Arc::new(dials) };
+        let endpoint = TunnelEndpoint { shared: self.shared.clone(), dials: Arc::new(dials) };
         tunnel_server::TunnelServer::new(endpoint).max_decoding_message_size(1 << 20)
     }
 
-    /// A connection to `address` as `node` sees it.
+    /// Opens a TCP connection to `address`, dialed from `node`.
     ///
-    /// `NotConnected`: the node has no tunnel here. `PermissionDenied`: the node does not allow the
-    /// address. `ConnectionRefused`, `HostUnreachable`, `TimedOut`: what the node's own dial ended in.
-    /// `ResourceBusy`: too many streams are open.
+    /// # Errors
+    /// - `NotConnected`: the node has no tunnel to this server.
+    /// - `PermissionDenied`: the node does not allow the address.
+    /// - `ConnectionRefused`, `HostUnreachable`, `TimedOut`: the node's dial failed.
+    /// - `ResourceBusy`: too many streams are open.
     pub async fn open(&self, node: &str, address: SocketAddr) -> io::Result<TunnelStream> {
         let id = self.shared.next_stream.fetch_add(1, Ordering::Relaxed);
-        let answered = self.ask(node, address, id)?;
-        // Whatever ends this future, the entry does not outlive it.
-        let _forget = Forget { shared: &self.shared, id };
-        match tokio::time::timeout(OPEN_PATIENCE, answered).await {
-            Ok(Ok(answer)) => answer,
+        let response = self.request_stream(node, address, id)?;
+        // Remove the pending entry even if this future is canceled.
+        let _forget = PendingGuard { shared: &self.shared, id };
+        match tokio::time::timeout(OPEN_TIMEOUT, response).await {
+            Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(not_connected(node)),
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("node {node} did not dial {address} within {} s", OPEN_PATIENCE.as_secs()),
+                format!("node {node} did not dial {address} within {} s", OPEN_TIMEOUT.as_secs()),
             )),
         }
     }
 
-    fn ask(
+    fn request_stream(
         &self,
         node: &str,
         address: SocketAddr,
         id: u64,
     ) -> io::Result<oneshot::Receiver<io::Result<TunnelStream>>> {
-        let busy = |what: &str| io::Error::new(io::ErrorKind::ResourceBusy, format!("node {node} {what}"));
+        let busy =
+            |problem: &str| io::Error::new(io::ErrorKind::ResourceBusy, format!("node {node} {problem}"));
         let (control, slots) = {
             let nodes = self.shared.nodes.lock();
             let connected = nodes.get(node).ok_or_else(|| not_connected(node))?;
             (connected.control.clone(), connected.slots.clone())
         };
         let slot = slots.try_acquire_owned().map_err(|_| busy("has too many streams open"))?;
-        let (answer, answered) = oneshot::channel();
-        self.shared.pending.lock().insert(id, Pending { node: node.to_owned(), slot, answer });
+        let (reply, response) = oneshot::channel();
+        self.shared.pending.lock().insert(id, PendingStream { node: node.to_owned(), slot, reply });
         let open = to_node::Message::Open(proto::Open { id, address: address.to_string() });
         control.try_send(Ok(ToNode { message: Some(open) })).map_err(|error| {
             self.shared.pending.lock().remove(&id);
@@ -169,7 +173,7 @@ impl Registry {
                 mpsc::error::TrySendError::Closed(_) => not_connected(node),
             }
         })?;
-        Ok(answered)
+        Ok(response)
     }
 
     /// Names of the connected nodes, sorted.
@@ -183,12 +187,12 @@ impl Registry {
         self.shared.nodes.lock().contains_key(node)
     }
 
-    /// Changes whenever a node comes or goes.
+    /// Returns a counter that changes whenever a node connects or disconnects.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.shared.changes.subscribe()
     }
 
-    /// Asks every node to dial elsewhere. Streams that are open stay until they end.
+    /// Requests that every node reconnect. Open streams continue until they end.
     pub fn drain(&self) {
         for (name, node) in self.shared.nodes.lock().iter() {
             let drain = to_node::Message::Drain(proto::Drain {});
@@ -202,7 +206,7 @@ impl Registry {
     pub fn disconnect(&self, node: &str) {
         if let Some(connected) = self.shared.nodes.lock().remove(node) {
             connected.superseded.cancel();
-            self.shared.changed();
+            self.shared.notify_changed();
         }
     }
 
@@ -212,41 +216,41 @@ impl Registry {
     }
 }
 
-impl std::fmt::Debug for Registry {
+impl std::fmt::Debug for TunnelRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Registry").field("connected", &self.connected()).finish_non_exhaustive()
     }
 }
 
-struct Forget<'a> {
-    shared: &'a Shared,
+struct PendingGuard<'a> {
+    shared: &'a RegistryInner,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.shared.pending.lock().remove(&self.id);
     }
 }
 
-impl Shared {
-    fn changed(&self) {
+impl RegistryInner {
+    fn notify_changed(&self) {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    fn slots_of(&self, node: &str) -> Arc<Semaphore> {
+    fn stream_permits(&self, node: &str) -> Arc<Semaphore> {
         let mut slots = self.slots.lock();
         slots.retain(|_, slots| slots.strong_count() > 0);
         if let Some(known) = slots.get(node).and_then(Weak::upgrade) {
             return known;
         }
-        let fresh = Arc::new(Semaphore::new(STREAMS_PER_NODE));
+        let fresh = Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE));
         slots.insert(node.to_owned(), Arc::downgrade(&fresh));
         fresh
     }
 
-    /// Takes the pending stream `id`, if it was asked of `node`.
-    fn take(&self, node: &str, id: u64) -> Option<Pending> {
+    /// Removes and returns the pending stream `id`, if it was requested from `node`.
+    fn take_pending(&self, node: &str, id: u64) -> Option<PendingStream> {
         let mut pending = self.pending.lock();
         if pending.get(&id)?.node != node {
             return None;
@@ -254,19 +258,19 @@ impl Shared {
         pending.remove(&id)
     }
 
-    /// Makes a connection the node's newest; the one before is told.
-    fn connect(&self, node: &str, connected: Connected) {
+    /// Registers a node's new connection and notifies the connection that it supersedes.
+    fn connect(&self, node: &str, connected: NodeConnection) {
         let instance = connected.instance.clone();
         if let Some(old) = self.nodes.lock().insert(node.to_owned(), connected) {
             if old.instance != instance {
                 warn!(node, old = %old.instance, new = %instance, "another machine or run took over this node's tunnel");
             }
             let message = to_node::Message::Superseded(proto::Superseded { by_instance: instance });
-            // If there is no room, the stream just ends, which the node understands as well.
+            // If the queue is full, the control stream just ends, which also makes the node reconnect.
             let _ = old.control.try_send(Ok(ToNode { message: Some(message) }));
             old.superseded.cancel();
         }
-        self.changed();
+        self.notify_changed();
     }
 
     fn disconnected(&self, node: &str, generation: u64) {
@@ -274,26 +278,26 @@ impl Shared {
         if nodes.get(node).is_some_and(|now| now.generation == generation) {
             nodes.remove(node);
             drop(nodes);
-            // Whoever waits for this node hears it now rather than at the end of their patience.
+            // Fail the pending requests for this node now instead of at their timeout.
             self.pending.lock().retain(|_, pending| pending.node != node);
-            self.changed();
+            self.notify_changed();
         }
     }
 }
 
 /// The gRPC side of a registry.
-pub struct Endpoint<H> {
-    shared: Arc<Shared>,
+pub struct TunnelEndpoint<H> {
+    shared: Arc<RegistryInner>,
     dials: Arc<H>,
 }
 
-type Outbound<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
-    type ControlStream = Outbound<ToNode>;
-    type DataStream = Outbound<Chunk>;
-    type DialStream = Outbound<Chunk>;
+impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
+    type ControlStream = ResponseStream<ToNode>;
+    type DataStream = ResponseStream<Chunk>;
+    type DialStream = ResponseStream<Chunk>;
 
     async fn control(
         &self,
@@ -301,13 +305,13 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
     ) -> Result<Response<Self::ControlStream>, Status> {
         let node = identity(&request)?;
         let mut inbound = request.into_inner();
-        let first = tokio::time::timeout(HELLO_PATIENCE, inbound.message())
+        let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for Hello"))??;
         let Some(FromNode { message: Some(from_node::Message::Hello(hello)) }) = first else {
             return Err(Status::invalid_argument("the first message is not Hello"));
         };
-        let instance = clipped(&hello.instance);
+        let instance = sanitize_text(&hello.instance);
         let (control, outbound) = mpsc::channel(CONTROL_QUEUE);
         let welcome = to_node::Message::Welcome(proto::Welcome {});
         let _ = control.try_send(Ok(ToNode { message: Some(welcome) }));
@@ -316,24 +320,24 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
         let superseded = CancellationToken::new();
         self.shared.connect(
             &node,
-            Connected {
+            NodeConnection {
                 generation,
                 instance: instance.clone(),
                 control: control.clone(),
-                slots: self.shared.slots_of(&node),
+                slots: self.shared.stream_permits(&node),
                 superseded: superseded.clone(),
             },
         );
-        info!(%node, %instance, version = %clipped(&hello.version), "tunnel is up");
+        info!(%node, %instance, version = %sanitize_text(&hello.version), "tunnel is up");
         let shared = self.shared.clone();
         tokio::spawn(async move {
-            let why = tokio::select! {
+            let reason = tokio::select! {
                 () = shared.stop.cancelled() => "the server is stopping",
                 () = superseded.cancelled() => "a newer connection took over",
-                why = follow(&shared, &node, inbound, control) => why,
+                reason = run_control_stream(&shared, &node, inbound, control) => reason,
             };
             shared.disconnected(&node, generation);
-            info!(%node, %instance, why, "tunnel is down");
+            info!(%node, %instance, reason, "tunnel is down");
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound))))
     }
@@ -342,15 +346,15 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
         let node = identity(&request)?;
         let id = request
             .metadata()
-            .get(STREAM_ID)
+            .get(STREAM_ID_HEADER)
             .and_then(|value| value.to_str().ok()?.parse::<u64>().ok())
             .ok_or_else(|| Status::invalid_argument("no stream id"))?;
         let pending = self
             .shared
-            .take(&node, id)
+            .take_pending(&node, id)
             .ok_or_else(|| Status::not_found("no pending request for this stream"))?;
         let (stream, outbound) = accept(request.into_inner(), Some(pending.slot));
-        if pending.answer.send(Ok(stream)).is_err() {
+        if pending.reply.send(Ok(stream)).is_err() {
             return Err(Status::cancelled("the request for this stream was canceled"));
         }
         Ok(Response::new(outbound))
@@ -360,9 +364,9 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
         let node = identity(&request)?;
         let target = request
             .metadata()
-            .get(TARGET)
+            .get(TARGET_HEADER)
             .and_then(|value| value.to_str().ok())
-            .filter(|target| target.len() <= TEXT_BYTES)
+            .filter(|target| target.len() <= MAX_TEXT_LEN)
             .ok_or_else(|| Status::invalid_argument("no target"))?
             .to_owned();
         self.dials.admit(&node, &target).map_err(|error| match error.kind() {
@@ -379,47 +383,50 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
     }
 }
 
-/// Reads what a node says on its control stream until it falls silent or ends; says why it did.
-async fn follow(
-    shared: &Shared,
+/// Pings a node and reads its control stream until it ends or times out. Returns the reason.
+async fn run_control_stream(
+    shared: &RegistryInner,
     node: &str,
     mut inbound: Streaming<FromNode>,
     control: mpsc::Sender<Result<ToNode, Status>>,
 ) -> &'static str {
-    let mut pings = tokio::time::interval(PING_EVERY);
+    let mut pings = tokio::time::interval(PING_INTERVAL);
     let mut nonce = 0;
-    let mut heard = tokio::time::Instant::now();
+    let mut last_received = tokio::time::Instant::now();
     loop {
         let message = tokio::select! {
             message = inbound.message() => message,
             now = pings.tick() => {
-                if now.saturating_duration_since(heard) > SILENCE {
+                if now.saturating_duration_since(last_received) > HEARTBEAT_TIMEOUT {
                     return "the node stopped responding to pings";
                 }
                 nonce += 1;
                 let ping = to_node::Message::Ping(proto::Ping { nonce });
-                // A full queue is a node that does not read; the silence will tell.
+                // A full queue means that the node is not reading. The heartbeat timeout handles that.
                 let _ = control.try_send(Ok(ToNode { message: Some(ping) }));
                 continue;
             }
         };
-        heard = tokio::time::Instant::now();
+        last_received = tokio::time::Instant::now();
         match message {
             Ok(Some(FromNode { message: Some(from_node::Message::Refused(refused)) })) => {
-                if let Some(pending) = shared.take(node, refused.id) {
-                    let text = format!("node {node}: {}", clipped(&refused.message));
-                    let error = io::Error::new(kind_of(refused.reason()), text);
-                    let _ = pending.answer.send(Err(error)); // whoever asked may have gone
+                if let Some(pending) = shared.take_pending(node, refused.id) {
+                    let text = format!("node {node}: {}", sanitize_text(&refused.message));
+                    let error = io::Error::new(error_kind(refused.reason()), text);
+                    let _ = pending.reply.send(Err(error)); // the caller may have been canceled
                 }
             }
-            Ok(Some(_)) => {} // Pong, a second Hello, or something a newer node says
+            Ok(Some(_)) => {} // Pong, a second Hello, or a message from a newer node
             Ok(None) => return "the node closed the control stream",
             Err(_) => return "the connection broke",
         }
     }
 }
 
-fn accept(inbound: Streaming<Chunk>, slot: Option<OwnedSemaphorePermit>) -> (TunnelStream, Outbound<Chunk>) {
+fn accept(
+    inbound: Streaming<Chunk>,
+    slot: Option<OwnedSemaphorePermit>,
+) -> (TunnelStream, ResponseStream<Chunk>) {
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let stream = TunnelStream::new(inbound, sender, slot);
     (stream, Box::pin(ReceiverStream::new(receiver).map(Ok)))
@@ -432,7 +439,7 @@ fn identity<T>(request: &Request<T>) -> Result<String, Status> {
     }
 }
 
-fn kind_of(reason: Reason) -> io::ErrorKind {
+fn error_kind(reason: Reason) -> io::ErrorKind {
     match reason {
         Reason::Refused => io::ErrorKind::ConnectionRefused,
         Reason::Unreachable => io::ErrorKind::HostUnreachable,
@@ -447,7 +454,7 @@ fn not_connected(node: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, format!("node {node} has no tunnel here"))
 }
 
-/// A stranger's text, short enough for a log line.
-fn clipped(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(TEXT_BYTES).collect()
+/// Removes control characters from untrusted text and truncates it for logging.
+fn sanitize_text(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_LEN).collect()
 }

@@ -1,7 +1,7 @@
-//! One byte stream of a tunnel, at either end.
+//! One byte stream of a tunnel, used by both sides.
 //!
-//! The end of a direction is a message of its own (`end`), not the end of the HTTP/2 stream: a gRPC
-//! server that ends its side ends the call, which would take the other direction with it.
+//! Half-close is signaled by a message (`end`) and not by ending the HTTP/2 stream. A gRPC server that ends
+//! its side ends the whole call, which would also close the other direction.
 
 use std::io;
 use std::pin::Pin;
@@ -17,13 +17,14 @@ use tonic::Streaming;
 
 use crate::proto::Chunk;
 
-/// Bytes per message. HTTP/2 frames are 16 KiB by default; two of them amortise gRPC's header.
+/// Maximum bytes per message. HTTP/2 frames are 16 KiB by default, and two of them amortize the gRPC header.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// How long the call of a finished stream stays open for the other side to finish it as well.
-const GOODBYE: Duration = Duration::from_secs(30);
+/// Time that a finished stream keeps its call open for the other side to finish too.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Messages between a writer and the connection. The window is HTTP/2's; this only decouples wake-ups.
+/// Capacity of the channel between a writer and the connection. HTTP/2 provides flow control, so this only
+/// decouples wake-ups.
 pub(crate) const CHUNKS_IN_FLIGHT: usize = 2;
 
 /// A byte stream to the other side of a tunnel.
@@ -31,25 +32,25 @@ pub(crate) const CHUNKS_IN_FLIGHT: usize = 2;
 /// `shutdown` ends the writing direction only. Dropped before that, the other side sees a reset.
 #[derive(Debug)]
 pub struct TunnelStream {
-    /// Gone only while this is being dropped.
+    /// `None` only during `drop`.
     inbound: Option<Streaming<Chunk>>,
     unread: Bytes,
-    reading: Reading,
+    reading: ReadState,
     outbound: PollSender<Chunk>,
-    writing: Writing,
-    /// Counts against the node's streams as long as this lives.
+    writing: WriteState,
+    /// Counts this stream against the node's limit until it is dropped.
     _slot: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reading {
+enum ReadState {
     Open,
     Ended,
-    Cut,
+    Reset,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Writing {
+enum WriteState {
     Open,
     Ended,
 }
@@ -63,22 +64,22 @@ impl TunnelStream {
         TunnelStream {
             inbound: Some(inbound),
             unread: Bytes::new(),
-            reading: Reading::Open,
+            reading: ReadState::Open,
             outbound: PollSender::new(outbound),
-            writing: Writing::Open,
+            writing: WriteState::Open,
             _slot: slot,
         }
     }
 
     fn poll_reserve(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.writing == Writing::Ended {
+        if self.writing == WriteState::Ended {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::BrokenPipe, "already shut down")));
         }
-        self.outbound.poll_reserve(cx).map_err(|_| cut())
+        self.outbound.poll_reserve(cx).map_err(|_| reset_error())
     }
 
     fn send(&mut self, chunk: Chunk) -> io::Result<()> {
-        self.outbound.send_item(chunk).map_err(|_| cut())
+        self.outbound.send_item(chunk).map_err(|_| reset_error())
     }
 }
 
@@ -96,19 +97,19 @@ impl AsyncRead for TunnelStream {
                 return Poll::Ready(Ok(()));
             }
             match self.reading {
-                Reading::Ended => return Poll::Ready(Ok(())),
-                Reading::Cut => return Poll::Ready(Err(cut())),
-                Reading::Open => {}
+                ReadState::Ended => return Poll::Ready(Ok(())),
+                ReadState::Reset => return Poll::Ready(Err(reset_error())),
+                ReadState::Open => {}
             }
-            let Some(inbound) = &mut self.inbound else { return Poll::Ready(Err(cut())) };
+            let Some(inbound) = &mut self.inbound else { return Poll::Ready(Err(reset_error())) };
             match ready!(Pin::new(inbound).poll_next(cx)) {
                 Some(Ok(chunk)) => {
                     self.unread = chunk.data;
                     if chunk.end {
-                        self.reading = Reading::Ended;
+                        self.reading = ReadState::Ended;
                     }
                 }
-                Some(Err(_)) | None => self.reading = Reading::Cut,
+                Some(Err(_)) | None => self.reading = ReadState::Reset,
             }
         }
     }
@@ -127,39 +128,39 @@ impl AsyncWrite for TunnelStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The connection's task takes messages as soon as the window allows; nothing waits for a flush.
+        // The connection's task sends messages as soon as the window allows, so there is nothing to flush.
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.writing == Writing::Ended {
+        if self.writing == WriteState::Ended {
             return Poll::Ready(Ok(()));
         }
         ready!(self.poll_reserve(cx))?;
         self.send(Chunk { data: Bytes::new(), end: true })?;
-        self.writing = Writing::Ended;
+        self.writing = WriteState::Ended;
         Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for TunnelStream {
-    /// Whoever drops the receiving half of an HTTP/2 call cancels the call, and with it bytes of ours
-    /// that are still on their way. So a stream that ended well both ways keeps it until the other side
-    /// lets go; one that did not is cut, which is what the other side should see.
+    /// Dropping the receiving half of an HTTP/2 call cancels the call and discards outgoing bytes that are
+    /// still in flight. A stream that ended cleanly in both directions therefore keeps that half until the
+    /// peer closes. Any other stream is dropped at once, so that the peer sees a reset.
     fn drop(&mut self) {
-        if self.reading != Reading::Ended || self.writing != Writing::Ended {
+        if self.reading != ReadState::Ended || self.writing != WriteState::Ended {
             return;
         }
         if let (Some(mut inbound), Ok(runtime)) = (self.inbound.take(), tokio::runtime::Handle::try_current())
         {
             self.outbound.close();
-            runtime.spawn(tokio::time::timeout(GOODBYE, async move {
+            runtime.spawn(tokio::time::timeout(CLOSE_TIMEOUT, async move {
                 while let Ok(Some(_)) = inbound.message().await {}
             }));
         }
     }
 }
 
-fn cut() -> io::Error {
+fn reset_error() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionReset, "the tunnel stream was reset")
 }

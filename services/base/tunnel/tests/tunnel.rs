@@ -1,4 +1,4 @@
-//! Both halves over real HTTP/2, on an in-memory connection that a test can cut.
+//! Tests both sides of the tunnel over real HTTP/2, on in-memory connections that a test can break.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_tunnel::{
-    BoxedIo, CONNECTION_WINDOW_BYTES, ClientConfig, DialHandler, MAX_CONCURRENT_STREAMS, NoDials,
-    NodeIdentity, Registry, STREAM_WINDOW_BYTES, STREAMS_PER_NODE, State, TunnelClient, TunnelStream,
+    BoxedIo, CONNECTION_WINDOW_BYTES, ClientConfig, DialHandler, MAX_CONCURRENT_STREAMS,
+    MAX_STREAMS_PER_NODE, NoDials, NodeIdentity, STREAM_WINDOW_BYTES, TunnelClient, TunnelRegistry,
+    TunnelState, TunnelStream,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
@@ -20,15 +21,19 @@ use tower::{ServiceBuilder, ServiceExt};
 
 /// A server with its connections, and the clients that reach it.
 #[derive(Clone)]
-struct World {
-    registry: Registry,
+struct TunnelFixture {
+    registry: TunnelRegistry,
     connections: Arc<Mutex<Vec<AbortHandle>>>,
     stop: CancellationToken,
 }
 
-impl World {
-    fn new() -> World {
-        World { registry: Registry::new(), connections: Arc::default(), stop: CancellationToken::new() }
+impl TunnelFixture {
+    fn new() -> TunnelFixture {
+        TunnelFixture {
+            registry: TunnelRegistry::new(),
+            connections: Arc::default(),
+            stop: CancellationToken::new(),
+        }
     }
 
     /// Serves one connection of `node`; returns the node's end.
@@ -54,18 +59,18 @@ impl World {
         Box::new(theirs)
     }
 
-    fn cut_all(&self) {
+    fn abort_connections(&self) {
         for connection in self.connections.lock().drain(..) {
             connection.abort();
         }
     }
 
-    /// A running client, connected. The address ending in port 1 is forbidden.
+    /// Starts a client and waits until it is connected. It forbids addresses with port 1.
     async fn node<H: DialHandler + Clone>(&self, name: &str, instance: &str, dials: H) -> TunnelClient {
-        let world = self.clone();
+        let fixture = self.clone();
         let node = name.to_owned();
         let connect = move || {
-            let io = world.accept(&node, dials.clone());
+            let io = fixture.accept(&node, dials.clone());
             async move { Ok::<BoxedIo, io::Error>(io) }
         };
         let config = ClientConfig {
@@ -76,7 +81,7 @@ impl World {
         let client = TunnelClient::new(config, connect, |address| address.port() != 1);
         let (running, stop) = (client.clone(), self.stop.clone());
         tokio::spawn(async move { running.run(stop).await });
-        client.state().wait_for(|state| *state == State::Up).await.unwrap();
+        client.state().wait_for(|state| *state == TunnelState::Up).await.unwrap();
         client
     }
 
@@ -85,10 +90,10 @@ impl World {
     }
 }
 
-async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
+async fn within<T>(description: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future)
         .await
-        .unwrap_or_else(|_| panic!("{what} took too long"))
+        .unwrap_or_else(|_| panic!("{description} took too long"))
 }
 
 async fn serve<F, Fut>(handle: F) -> SocketAddr
@@ -136,26 +141,26 @@ async fn round_trip(stream: TunnelStream, sent: Vec<u8>) {
 
 #[tokio::test]
 async fn many_streams_carry_their_own_bytes() {
-    let world = World::new();
-    world.node("n1", "a", NoDials).await;
+    let fixture = TunnelFixture::new();
+    fixture.node("n1", "a", NoDials).await;
     let address = echo().await;
     let mut all = tokio::task::JoinSet::new();
     for seed in 0..300 {
-        let world = world.clone();
-        // From nothing to several times the windows.
+        let fixture = fixture.clone();
+        // Sizes range from empty to several times the window.
         let len = [0, 1, 1000, 40_000, 700_000][seed % 5];
-        all.spawn(async move { round_trip(world.open(address).await, pattern(seed, len)).await });
+        all.spawn(async move { round_trip(fixture.open(address).await, pattern(seed, len)).await });
     }
     while let Some(done) = all.join_next().await {
         done.unwrap();
     }
-    assert_eq!(world.registry.connected(), ["n1"]);
+    assert_eq!(fixture.registry.connected(), ["n1"]);
 }
 
 #[tokio::test]
 async fn either_direction_may_end_first() {
-    let world = World::new();
-    world.node("n1", "a", NoDials).await;
+    let fixture = TunnelFixture::new();
+    fixture.node("n1", "a", NoDials).await;
 
     let counts = serve(|mut stream| async move {
         let mut all = Vec::new();
@@ -163,38 +168,38 @@ async fn either_direction_may_end_first() {
         stream.write_all(format!("{} bytes", all.len()).as_bytes()).await.unwrap();
     })
     .await;
-    let mut stream = world.open(counts).await;
+    let mut stream = fixture.open(counts).await;
     stream.write_all(&pattern(1, 100_000)).await.unwrap();
     stream.shutdown().await.unwrap();
-    let mut said = String::new();
-    within("the response after half-close", stream.read_to_string(&mut said)).await.unwrap();
-    assert_eq!(said, "100000 bytes");
+    let mut output = String::new();
+    within("the response after half-close", stream.read_to_string(&mut output)).await.unwrap();
+    assert_eq!(output, "100000 bytes");
 
-    let (heard_tx, mut heard) = tokio::sync::mpsc::channel(1);
+    let (received_tx, mut received) = tokio::sync::mpsc::channel(1);
     let speaks_first = serve(move |mut stream| {
-        let heard = heard_tx.clone();
+        let received = received_tx.clone();
         async move {
             stream.write_all(b"bye").await.unwrap();
             stream.shutdown().await.unwrap();
             let mut rest = String::new();
             stream.read_to_string(&mut rest).await.unwrap();
-            heard.send(rest).await.unwrap();
+            received.send(rest).await.unwrap();
         }
     })
     .await;
-    let mut stream = world.open(speaks_first).await;
-    let mut said = String::new();
-    within("reading the peer's data", stream.read_to_string(&mut said)).await.unwrap();
-    assert_eq!(said, "bye");
+    let mut stream = fixture.open(speaks_first).await;
+    let mut output = String::new();
+    within("reading the peer's data", stream.read_to_string(&mut output)).await.unwrap();
+    assert_eq!(output, "bye");
     stream.write_all(b"but I go on").await.unwrap();
     stream.shutdown().await.unwrap();
-    assert_eq!(within("ours", heard.recv()).await.unwrap(), "the peer receiving our data");
+    assert_eq!(within("ours", received.recv()).await.unwrap(), "the peer receiving our data");
 }
 
 #[tokio::test]
-async fn a_stream_that_is_dropped_is_no_clean_end() {
-    let world = World::new();
-    world.node("n1", "a", NoDials).await;
+async fn dropped_stream_or_connection_closes_the_peer() {
+    let fixture = TunnelFixture::new();
+    fixture.node("n1", "a", NoDials).await;
     let (ended_tx, mut ended) = tokio::sync::mpsc::channel(1);
     let holds = serve(move |mut stream| {
         let ended = ended_tx.clone();
@@ -205,55 +210,55 @@ async fn a_stream_that_is_dropped_is_no_clean_end() {
         }
     })
     .await;
-    let mut stream = world.open(holds).await;
+    let mut stream = fixture.open(holds).await;
     stream.write_all(b"x").await.unwrap();
     drop(stream);
-    // The node's socket closes; what matters is that it does and promptly.
+    // The node's socket must close promptly. The kind of close does not matter.
     within("the far socket to close", ended.recv()).await.unwrap().ok();
 
-    let mut stream = world.open(holds).await;
-    world.cut_all();
+    let mut stream = fixture.open(holds).await;
+    fixture.abort_connections();
     let error = within("the reset", stream.read(&mut [0; 1])).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn a_slow_reader_stops_its_writer_and_nobody_else() {
-    let world = World::new();
-    world.node("n1", "a", NoDials).await;
+async fn slow_reader_blocks_only_its_own_writer() {
+    let fixture = TunnelFixture::new();
+    fixture.node("n1", "a", NoDials).await;
     let fire_hose = serve(|mut stream| async move {
         let block = vec![7; 64 * 1024];
         while stream.write_all(&block).await.is_ok() {}
     })
     .await;
-    // More stalled streams than one HTTP/2 connection window of the default size could bear.
+    // Stall more streams than a default-sized HTTP/2 connection window could hold.
     let mut stalled = Vec::new();
     for _ in 0..64 {
-        stalled.push(world.open(fire_hose).await);
+        stalled.push(fixture.open(fire_hose).await);
     }
-    // And writers whose far side never reads.
+    // Add a writer whose peer never reads.
     let never_reads = serve(|stream| async move {
         tokio::time::sleep(Duration::from_secs(60)).await;
         drop(stream);
     })
     .await;
-    let mut stuck = world.open(never_reads).await;
+    let mut stuck = fixture.open(never_reads).await;
     let mut written = 0;
     let block = vec![1; 64 * 1024];
     while let Ok(Ok(())) = tokio::time::timeout(Duration::from_millis(500), stuck.write_all(&block)).await {
         written += block.len();
         assert!(written < 64 << 20, "no backpressure");
     }
-    round_trip(world.open(echo().await).await, pattern(3, 2_000_000)).await;
-    // The stalled ones are alive.
+    round_trip(fixture.open(echo().await).await, pattern(3, 2_000_000)).await;
+    // The stalled streams still work.
     let mut some = vec![0; 1 << 20];
     within("a stalled stream", stalled[0].read_exact(&mut some)).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_cannot_be_opened_says_why() {
-    let world = World::new();
-    world.node("n1", "a", NoDials).await;
+async fn open_errors_report_the_cause() {
+    let fixture = TunnelFixture::new();
+    fixture.node("n1", "a", NoDials).await;
     let closed = {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         listener.local_addr().unwrap()
@@ -263,104 +268,106 @@ async fn what_cannot_be_opened_says_why() {
         ("n1", "127.0.0.1:1".parse().unwrap(), io::ErrorKind::PermissionDenied),
         ("n2", closed, io::ErrorKind::NotConnected),
     ] {
-        let error = within("the response", world.registry.open(node, address)).await.unwrap_err();
+        let error = within("the response", fixture.registry.open(node, address)).await.unwrap_err();
         assert_eq!(error.kind(), kind, "{node} {address}: {error}");
     }
-    // Failures leave no slot taken: after many more than there are slots, all are still free.
-    for _ in 0..STREAMS_PER_NODE * 2 {
-        world.registry.open("n1", closed).await.unwrap_err();
+    // Failed opens must release their slots, even after more failures than there are slots.
+    for _ in 0..MAX_STREAMS_PER_NODE * 2 {
+        fixture.registry.open("n1", closed).await.unwrap_err();
     }
     let address = echo().await;
     let mut open = Vec::new();
-    for _ in 0..STREAMS_PER_NODE {
-        open.push(world.open(address).await);
+    for _ in 0..MAX_STREAMS_PER_NODE {
+        open.push(fixture.open(address).await);
     }
-    let error = world.registry.open("n1", address).await.unwrap_err();
+    let error = fixture.registry.open("n1", address).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
 }
 
 #[tokio::test]
-async fn a_lost_connection_comes_back() {
-    let world = World::new();
-    let client = world.node("n1", "a", NoDials).await;
+async fn client_reconnects_after_connection_loss() {
+    let fixture = TunnelFixture::new();
+    let client = fixture.node("n1", "a", NoDials).await;
     let address = echo().await;
     for round in 0..5 {
-        round_trip(world.open(address).await, pattern(round, 10_000)).await;
+        round_trip(fixture.open(address).await, pattern(round, 10_000)).await;
         let mut state = client.state();
         state.mark_unchanged();
-        world.cut_all();
+        fixture.abort_connections();
         within("the disconnect", state.changed()).await.unwrap();
-        within("the reconnect", state.wait_for(|state| *state == State::Up)).await.unwrap();
-        let mut changes = world.registry.changes();
+        within("the reconnect", state.wait_for(|state| *state == TunnelState::Up)).await.unwrap();
+        let mut changes = fixture.registry.changes();
         within("the registry", async {
-            while !world.registry.is_connected("n1") {
+            while !fixture.registry.is_connected("n1") {
                 changes.changed().await.unwrap();
             }
         })
         .await;
     }
-    round_trip(world.open(address).await, pattern(9, 10_000)).await;
+    round_trip(fixture.open(address).await, pattern(9, 10_000)).await;
 }
 
 #[tokio::test]
 async fn the_newest_connection_of_a_name_wins() {
-    let world = World::new();
-    let first = world.node("n1", "first", NoDials).await;
+    let fixture = TunnelFixture::new();
+    let first = fixture.node("n1", "first", NoDials).await;
     let mut state = first.state();
-    let second = world.node("n1", "second", NoDials).await;
-    let down =
-        within("the first client's disconnect", state.wait_for(|state| matches!(state, State::Down { .. })))
-            .await;
-    let State::Down { why } = down.unwrap().clone() else { panic!("not down") };
-    assert_eq!(why, "another machine connected under this node's name");
-    assert_eq!(*second.state().borrow(), State::Up);
-    round_trip(world.open(echo().await).await, pattern(1, 1000)).await;
+    let second = fixture.node("n1", "second", NoDials).await;
+    let down = within(
+        "the first client's disconnect",
+        state.wait_for(|state| matches!(state, TunnelState::Down { .. })),
+    )
+    .await;
+    let TunnelState::Down { reason } = down.unwrap().clone() else { panic!("not down") };
+    assert_eq!(reason, "another machine connected under this node's name");
+    assert_eq!(*second.state().borrow(), TunnelState::Up);
+    round_trip(fixture.open(echo().await).await, pattern(1, 1000)).await;
 }
 
-/// Streams go on when a newer connection takes over, so a node that connects over and over would have as many as it
-/// likes if they counted against the connection.
+/// Streams outlive a superseded connection. If they were counted per connection, a node could bypass the
+/// limit by reconnecting.
 #[tokio::test]
-async fn a_new_connection_is_no_way_around_the_limit_on_streams() {
-    let world = World::new();
-    let _first = world.node("n1", "first", NoDials).await;
+async fn stream_limit_applies_across_reconnects() {
+    let fixture = TunnelFixture::new();
+    let _first = fixture.node("n1", "first", NoDials).await;
     let address = echo().await;
     let mut held = Vec::new();
-    for _ in 0..STREAMS_PER_NODE {
-        held.push(world.open(address).await);
+    for _ in 0..MAX_STREAMS_PER_NODE {
+        held.push(fixture.open(address).await);
     }
-    let _second = world.node("n1", "second", NoDials).await;
-    let refused = within("the refusal", world.registry.open("n1", address)).await.unwrap_err();
+    let _second = fixture.node("n1", "second", NoDials).await;
+    let refused = within("the refusal", fixture.registry.open("n1", address)).await.unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::ResourceBusy);
     held.pop();
-    round_trip(world.open(address).await, pattern(1, 1000)).await;
-    // Another node has its own.
-    let _other = world.node("n2", "other", NoDials).await;
-    within("open", world.registry.open("n2", address)).await.unwrap();
+    round_trip(fixture.open(address).await, pattern(1, 1000)).await;
+    // Another node has its own limit.
+    let _other = fixture.node("n2", "other", NoDials).await;
+    within("open", fixture.registry.open("n2", address)).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_drained_node_dials_anew_and_keeps_its_streams() {
-    let world = World::new();
-    let client = world.node("n1", "a", NoDials).await;
+async fn drained_node_reconnects_and_keeps_its_streams() {
+    let fixture = TunnelFixture::new();
+    let client = fixture.node("n1", "a", NoDials).await;
     let address = echo().await;
-    let mut old = world.open(address).await;
+    let mut old = fixture.open(address).await;
     let mut state = client.state();
     state.mark_unchanged();
-    world.registry.drain();
-    within("the disconnect", state.wait_for(|state| *state != State::Up)).await.unwrap();
-    within("the reconnect", state.wait_for(|state| *state == State::Up)).await.unwrap();
+    fixture.registry.drain();
+    within("the disconnect", state.wait_for(|state| *state != TunnelState::Up)).await.unwrap();
+    within("the reconnect", state.wait_for(|state| *state == TunnelState::Up)).await.unwrap();
     old.write_all(b"still here").await.unwrap();
     let mut got = [0; 10];
     within("the old stream", old.read_exact(&mut got)).await.unwrap();
     assert_eq!(&got, b"still here");
-    round_trip(world.open(address).await, pattern(1, 1000)).await;
+    round_trip(fixture.open(address).await, pattern(1, 1000)).await;
 }
 
-/// Answers each stream with who dialled what, and echoes.
+/// Writes the node and target names to each stream, then echoes.
 #[derive(Clone)]
-struct Announce;
+struct EchoDialHandler;
 
-impl DialHandler for Announce {
+impl DialHandler for EchoDialHandler {
     fn admit(&self, _: &str, target: &str) -> io::Result<()> {
         match target {
             "apiserver" => Ok(()),
@@ -379,21 +386,22 @@ impl DialHandler for Announce {
 }
 
 #[tokio::test]
-async fn a_node_dials_what_the_server_offers() {
-    let world = World::new();
-    let client = world.node("n1", "a", Announce).await;
+async fn node_can_dial_only_allowed_targets() {
+    let fixture = TunnelFixture::new();
+    let client = fixture.node("n1", "a", EchoDialHandler).await;
     let mut stream = within("dial", client.dial("apiserver")).await.unwrap();
     stream.write_all(b"hello").await.unwrap();
     stream.shutdown().await.unwrap();
-    let mut said = String::new();
-    within("the echo", stream.read_to_string(&mut said)).await.unwrap();
-    assert_eq!(said, "n1 to apiserver\nhello");
+    let mut output = String::new();
+    within("the echo", stream.read_to_string(&mut output)).await.unwrap();
+    assert_eq!(output, "n1 to apiserver\nhello");
 
     let error = within("the refusal", client.dial("elsewhere")).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
 }
 
-/// Descriptors, tasks and KiB of memory of both halves. nextest gives each test a process of its own.
+/// Returns the file descriptors, tasks and KiB of memory used by both sides. nextest runs each test in its
+/// own process.
 fn usage() -> [usize; 3] {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let memory = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1).unwrap();
@@ -402,23 +410,24 @@ fn usage() -> [usize; 3] {
 }
 
 #[tokio::test]
-async fn a_hundred_thousand_failing_dials_and_a_thousand_copies_leave_nothing() {
-    let world = World::new();
-    let mut state = world.node("n1", "a", NoDials).await.state();
+async fn failed_dials_and_copies_do_not_leak() {
+    let fixture = TunnelFixture::new();
+    let mut state = fixture.node("n1", "a", NoDials).await.state();
     state.mark_unchanged();
-    // Bound, so that nobody else gets the port, but not listening.
+    // The socket is bound to reserve the port, but does not listen.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let (nobody, echo, file) = (closed.local_addr().unwrap(), echo().await, pattern(0, 100_000));
+    let (closed_address, echo, file) = (closed.local_addr().unwrap(), echo().await, pattern(0, 100_000));
     let rounds = async |count| {
         for _ in 0..count {
-            let dials = futures::future::join_all((0..100).map(|_| world.registry.open("n1", nobody)));
+            let dials =
+                futures::future::join_all((0..100).map(|_| fixture.registry.open("n1", closed_address)));
             for dialled in dials.await {
                 assert_eq!(dialled.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
             }
-            // One copy that is interrupted, one that ends.
-            world.open(echo).await.write_all(&file).await.unwrap();
-            round_trip(world.open(echo).await, file.clone()).await;
+            // One copy is interrupted and one completes.
+            fixture.open(echo).await.write_all(&file).await.unwrap();
+            round_trip(fixture.open(echo).await, file.clone()).await;
         }
     };
     let [descriptors, tasks, _] = usage();
@@ -438,7 +447,7 @@ async fn a_hundred_thousand_failing_dials_and_a_thousand_copies_leave_nothing() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_is_away_is_dialled_rarely_and_at_no_fixed_pace() {
+async fn reconnects_use_jittered_backoff() {
     let dials = Arc::new(Mutex::new(Vec::new()));
     let noted = dials.clone();
     let connect = move || {

@@ -1,14 +1,15 @@
-//! Whose turn it is to compute: the processor, shared out between the clusters of this process.
+//! Fair CPU scheduler: shares the CPUs between the clusters of one process.
 //!
-//! Flow control bounds what one cluster works on at once, but hundreds of requests of one cluster that are ready to
-//! run would still stand before a neighbour's only one. So whatever a cluster does runs [`Lane::in_turn`]: each poll
-//! needs one of as many permits as there are processors. While somebody waits, a permit goes to the cluster that has
-//! computed the least, and who comes back after a pause starts level with the others, so that nobody saves up time
-//! and nobody owes it for ever. A quiet cluster waits for one poll of its neighbours at most, which is why long work
-//! has to yield, or, where it cannot, to go [`aside`].
+//! Flow control limits a cluster's concurrent requests, but hundreds of runnable requests of one cluster
+//! would still queue ahead of another cluster's single request. All of a cluster's work is therefore wrapped
+//! in [`TenantShare::schedule`]. Each poll needs a permit, and there is one permit per CPU. Under contention,
+//! the next permit is granted to the cluster with the least virtual runtime (CPU time used). A cluster that
+//! was idle resumes at the others' virtual runtime, so it can neither save up CPU time nor owe it forever. A
+//! quiet cluster waits for at most one poll of the others. Long computations must therefore yield, or use
+//! [`offload`] if they cannot.
 //!
-//! Nobody is held up while permits are free; an idle cluster costs one number. Time comes in from a clock in
-//! [`Lane::in_turn`] and [`aside`] alone.
+//! No task waits while permits are free, and an idle cluster costs one counter. Only
+//! [`TenantShare::schedule`] and [`offload`] read the clock.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,248 +24,260 @@ use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-/// All clusters of this process; there is one set of processors.
-static PROCESS: LazyLock<Arc<Turns>> = LazyLock::new(|| {
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    Arc::new(Turns::new(processors))
+/// The scheduler for all clusters of this process, which share one set of CPUs.
+static GLOBAL_SCHEDULER: LazyLock<Arc<FairScheduler>> = LazyLock::new(|| {
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    Arc::new(FairScheduler::new(cpus))
 });
 
-/// What no turn should take: neighbours notice.
-const LONG: Duration = Duration::from_millis(10);
+/// A poll that takes this long is logged, because it noticeably delays other clusters.
+const SLOW_POLL_THRESHOLD: Duration = Duration::from_millis(10);
 
-/// The permits and who waits for one.
+/// The CPU permits and the queue of tasks that wait for one.
 #[derive(Debug)]
-struct Turns {
-    /// Polls at the same time.
+struct FairScheduler {
+    /// Maximum number of concurrent polls.
     permits: usize,
-    state: Mutex<State>,
-    /// Threads that work aside: as many as there are permits, so that half of the processors' time is left for turns
-    /// whatever happens there. Clusters come one after the other, since each asks once at a time.
-    aside: Semaphore,
-    /// Told whenever one of them is done.
-    left_aside: Notify,
+    state: Mutex<SchedulerState>,
+    /// Limits offloaded work to as many threads as there are permits, which leaves at least half of the CPU
+    /// time for polls. Each cluster offloads one job at a time, so clusters alternate.
+    offload_slots: Semaphore,
+    /// Notified whenever an offloaded job finishes.
+    offload_finished: Notify,
 }
 
 thread_local! {
-    /// The turn in which this thread computes.
-    static CURRENT: RefCell<Option<Turn>> = const { RefCell::new(None) };
+    /// The time slice that this thread is currently running.
+    static CURRENT_SLICE: RefCell<Option<TimeSlice>> = const { RefCell::new(None) };
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SchedulerState {
     running: usize,
-    /// What the cluster that had the latest turn had computed before it. Only grows.
-    level: u64,
-    lanes: u64,
-    /// Clusters with somebody waiting, by what they have computed and their number.
-    waiting: BTreeMap<(u64, u64), VecDeque<Arc<Ticket>>>,
+    /// The virtual runtime of the most recently scheduled cluster, before that poll. It never decreases.
+    min_vruntime: u64,
+    last_share_id: u64,
+    /// Waiters by cluster, ordered by virtual runtime and then by share ID.
+    waiting: BTreeMap<(u64, u64), VecDeque<Arc<PermitWaiter>>>,
 }
 
 #[derive(Debug, Default)]
-struct Ticket {
+struct PermitWaiter {
     granted: AtomicBool,
-    /// Whoever waited with it is gone.
-    gone: AtomicBool,
+    /// The waiting future was dropped.
+    abandoned: AtomicBool,
     waker: AtomicWaker,
 }
 
-/// One cluster's part. Clones are handles.
+/// One cluster's share of the CPUs. Wrap the cluster's futures with [`TenantShare::schedule`]. Clones refer
+/// to the same share.
 #[derive(Debug, Clone)]
-pub struct Lane {
-    turns: Arc<Turns>,
-    own: Arc<Own>,
+pub struct TenantShare {
+    scheduler: Arc<FairScheduler>,
+    account: Arc<ShareAccount>,
 }
 
 #[derive(Debug)]
-struct Own {
-    number: u64,
-    /// Nanoseconds computed, or the others' level at the latest turn if that is more. Changes under the lock.
-    spent: AtomicU64,
-    /// One piece of work aside at a time.
-    aside: Semaphore,
+struct ShareAccount {
+    id: u64,
+    /// Virtual runtime: nanoseconds of CPU used, raised to `min_vruntime` when the cluster is scheduled. It
+    /// changes only under the scheduler's lock.
+    vruntime: AtomicU64,
+    /// Allows one offloaded job per cluster at a time.
+    offload_slot: Semaphore,
 }
 
-impl Turns {
-    fn new(permits: usize) -> Turns {
-        Turns { permits, state: Mutex::default(), aside: Semaphore::new(permits), left_aside: Notify::new() }
+impl FairScheduler {
+    fn new(permits: usize) -> FairScheduler {
+        FairScheduler {
+            permits,
+            state: Mutex::default(),
+            offload_slots: Semaphore::new(permits),
+            offload_finished: Notify::new(),
+        }
     }
 
-    fn lane(self: &Arc<Turns>) -> Lane {
+    fn new_share(self: &Arc<FairScheduler>) -> TenantShare {
         let mut state = self.state.lock();
-        state.lanes += 1;
-        let own = Own { number: state.lanes, spent: AtomicU64::new(0), aside: Semaphore::new(1) };
-        Lane { turns: self.clone(), own: Arc::new(own) }
+        state.last_share_id += 1;
+        let account = ShareAccount {
+            id: state.last_share_id,
+            vruntime: AtomicU64::new(0),
+            offload_slot: Semaphore::new(1),
+        };
+        TenantShare { scheduler: self.clone(), account: Arc::new(account) }
     }
 }
 
-impl Default for Lane {
-    fn default() -> Lane {
-        Lane::new()
+impl Default for TenantShare {
+    fn default() -> TenantShare {
+        TenantShare::new()
     }
 }
 
-impl Lane {
-    /// For a cluster of this process.
-    pub fn new() -> Lane {
-        PROCESS.lane()
+impl TenantShare {
+    /// Creates a share in the process-wide scheduler.
+    pub fn new() -> TenantShare {
+        GLOBAL_SCHEDULER.new_share()
     }
 
-    /// `work`, computing only when it is this cluster's turn.
-    pub fn in_turn<F: Future>(&self, work: F) -> InTurn<F> {
-        InTurn { lane: self.clone(), work: Box::pin(work), ticket: None }
+    /// Wraps `work` so that each poll first waits for a CPU permit and is charged to this share.
+    pub fn schedule<F: Future>(&self, work: F) -> ScheduledFuture<F> {
+        ScheduledFuture { share: self.clone(), work: Box::pin(work), waiter: None }
     }
 
-    /// A permit at once, or a ticket for one.
-    fn begin(&self) -> Option<Arc<Ticket>> {
-        let mut state = self.turns.state.lock();
-        let spent = self.own.spent.load(Ordering::Relaxed).max(state.level);
-        if state.running < self.turns.permits && state.waiting.is_empty() {
+    /// Takes a permit and returns `None`, or queues for one and returns the waiter.
+    fn acquire(&self) -> Option<Arc<PermitWaiter>> {
+        let mut state = self.scheduler.state.lock();
+        let vruntime = self.account.vruntime.load(Ordering::Relaxed).max(state.min_vruntime);
+        if state.running < self.scheduler.permits && state.waiting.is_empty() {
             state.running += 1;
-            state.level = spent;
-            self.own.spent.store(spent, Ordering::Relaxed);
+            state.min_vruntime = vruntime;
+            self.account.vruntime.store(vruntime, Ordering::Relaxed);
             return None;
         }
-        let ticket = Arc::new(Ticket::default());
-        let before = self.own.spent.load(Ordering::Relaxed);
-        // Who waits already keeps the place that it has.
-        let key = if state.waiting.contains_key(&(before, self.own.number)) { before } else { spent };
-        self.own.spent.store(key, Ordering::Relaxed);
-        state.waiting.entry((key, self.own.number)).or_default().push_back(ticket.clone());
-        Some(ticket)
+        let waiter = Arc::new(PermitWaiter::default());
+        let before = self.account.vruntime.load(Ordering::Relaxed);
+        // A share that is already waiting keeps its position in the queue.
+        let key = if state.waiting.contains_key(&(before, self.account.id)) { before } else { vruntime };
+        self.account.vruntime.store(key, Ordering::Relaxed);
+        state.waiting.entry((key, self.account.id)).or_default().push_back(waiter.clone());
+        Some(waiter)
     }
 
-    /// Gives a permit back after `nanoseconds` of work, and on to whoever is next.
-    fn end(&self, nanoseconds: u64) {
+    /// Releases a permit, charges `nanoseconds` to this share and grants the permit to the next waiter.
+    fn release(&self, nanoseconds: u64) {
         let mut woken = Vec::new();
         {
-            let mut state = self.turns.state.lock();
+            let mut state = self.scheduler.state.lock();
             state.running -= 1;
-            self.pay(&mut state, nanoseconds);
-            while state.running < self.turns.permits {
+            self.charge(&mut state, nanoseconds);
+            while state.running < self.scheduler.permits {
                 let Some(mut first) = state.waiting.first_entry() else { break };
-                let spent = first.key().0;
-                let ticket = first.get_mut().pop_front();
+                let vruntime = first.key().0;
+                let waiter = first.get_mut().pop_front();
                 if first.get().is_empty() {
                     first.remove();
                 }
-                let Some(ticket) = ticket.filter(|ticket| !ticket.gone.load(Ordering::Relaxed)) else {
+                let Some(waiter) = waiter.filter(|waiter| !waiter.abandoned.load(Ordering::Relaxed)) else {
                     continue;
                 };
                 state.running += 1;
-                state.level = state.level.max(spent);
-                ticket.granted.store(true, Ordering::Release);
-                woken.push(ticket);
+                state.min_vruntime = state.min_vruntime.max(vruntime);
+                waiter.granted.store(true, Ordering::Release);
+                woken.push(waiter);
             }
         }
-        for ticket in woken {
-            ticket.waker.wake();
+        for waiter in woken {
+            waiter.waker.wake();
         }
     }
 
-    fn go_aside(&self) -> Option<Aside<'_>> {
-        let permits = (self.own.aside.try_acquire().ok()?, self.turns.aside.try_acquire().ok()?);
-        Some(Aside { permits: Some(permits), left: &self.turns.left_aside })
+    fn try_acquire_offload(&self) -> Option<OffloadPermit<'_>> {
+        let permits =
+            (self.account.offload_slot.try_acquire().ok()?, self.scheduler.offload_slots.try_acquire().ok()?);
+        Some(OffloadPermit { permits: Some(permits), finished: &self.scheduler.offload_finished })
     }
 
-    /// Whoever waits in this lane comes later for it.
-    fn pay(&self, state: &mut State, nanoseconds: u64) {
-        let before = self.own.spent.load(Ordering::Relaxed);
-        let spent = before.saturating_add(nanoseconds);
-        self.own.spent.store(spent, Ordering::Relaxed);
-        if let Some(tickets) = state.waiting.remove(&(before, self.own.number)) {
-            state.waiting.insert((spent, self.own.number), tickets);
+    /// Adds CPU time to this share and moves its waiters back in the queue accordingly.
+    fn charge(&self, state: &mut SchedulerState, nanoseconds: u64) {
+        let before = self.account.vruntime.load(Ordering::Relaxed);
+        let vruntime = before.saturating_add(nanoseconds);
+        self.account.vruntime.store(vruntime, Ordering::Relaxed);
+        if let Some(waiters) = state.waiting.remove(&(before, self.account.id)) {
+            state.waiting.insert((vruntime, self.account.id), waiters);
         }
     }
 
-    /// Somebody with a ticket goes before their turn, or in it.
-    fn abandon(&self, ticket: &Ticket) {
+    /// Cancels a waiter, and releases its permit if one was already granted.
+    fn abandon(&self, waiter: &PermitWaiter) {
         let granted = {
-            let _state = self.turns.state.lock();
-            ticket.gone.store(true, Ordering::Relaxed);
-            ticket.granted.load(Ordering::Relaxed)
+            let _state = self.scheduler.state.lock();
+            waiter.abandoned.store(true, Ordering::Relaxed);
+            waiter.granted.load(Ordering::Relaxed)
         };
         if granted {
-            self.end(0);
+            self.release(0);
         }
     }
 }
 
-/// See [`Lane::in_turn`].
+/// The future returned by [`TenantShare::schedule`].
 #[derive(Debug)]
-pub struct InTurn<F> {
-    lane: Lane,
+pub struct ScheduledFuture<F> {
+    share: TenantShare,
     work: Pin<Box<F>>,
-    ticket: Option<Arc<Ticket>>,
+    waiter: Option<Arc<PermitWaiter>>,
 }
 
-impl<F: Future> Future for InTurn<F> {
+impl<F: Future> Future for ScheduledFuture<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if self.ticket.is_none() {
-            self.ticket = self.lane.begin();
+        if self.waiter.is_none() {
+            self.waiter = self.share.acquire();
         }
-        if let Some(ticket) = &self.ticket {
-            ticket.waker.register(context.waker());
-            if !ticket.granted.load(Ordering::Acquire) {
+        if let Some(waiter) = &self.waiter {
+            waiter.waker.register(context.waker());
+            if !waiter.granted.load(Ordering::Acquire) {
                 return Poll::Pending;
             }
-            self.ticket = None;
+            self.waiter = None;
         }
-        let turn = Turn { lane: self.lane.clone(), since: Instant::now() };
-        let _ends = Ends { outer: CURRENT.replace(Some(turn)) };
+        let slice = TimeSlice { share: self.share.clone(), since: Instant::now() };
+        let _guard = SliceGuard { outer: CURRENT_SLICE.replace(Some(slice)) };
         self.work.as_mut().poll(context)
     }
 }
 
-impl<F> Drop for InTurn<F> {
+impl<F> Drop for ScheduledFuture<F> {
     fn drop(&mut self) {
-        if let Some(ticket) = self.ticket.take() {
-            self.lane.abandon(&ticket);
+        if let Some(waiter) = self.waiter.take() {
+            self.share.abandon(&waiter);
         }
     }
 }
 
-/// Work that computes for long and cannot yield, without keeping others from their turns.
+/// Runs a long computation that cannot yield, without blocking other clusters.
 ///
-/// It runs on the thread of whoever calls, which has no permit for as long; the runtime goes on with another thread.
-/// A cluster does one such thing at a time. Worth its price (a thread that wakes up) from a millisecond on. Other
-/// futures of the same task wait, as for any computation.
-pub async fn aside<T>(work: impl FnOnce() -> T) -> T {
-    let lane = CURRENT.with_borrow(|turn| turn.as_ref().map(|turn| turn.lane.clone()));
-    // Where there are no turns, there are no others.
-    let Some(lane) = lane else { return work() };
+/// `work` runs on the calling thread, which releases its CPU permit meanwhile. The runtime continues on
+/// another thread. A cluster offloads one job at a time. Offloading costs a thread wake-up, so use it for
+/// work of a millisecond or more. Other futures of the same task wait until `work` returns.
+pub async fn offload<T>(work: impl FnOnce() -> T) -> T {
+    let share = CURRENT_SLICE.with_borrow(|slice| slice.as_ref().map(|slice| slice.share.clone()));
+    // Outside the scheduler there are no other clusters to protect.
+    let Some(share) = share else { return work() };
     let done = loop {
-        let left = lane.turns.left_aside.notified();
-        if let Some(_place) = lane.go_aside() {
-            drop(CURRENT.take());
+        let finished = share.scheduler.offload_finished.notified();
+        if let Some(_permit) = share.try_acquire_offload() {
+            drop(CURRENT_SLICE.take());
             let since = Instant::now();
             let has_threads = Handle::try_current()
                 .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
             let done = if has_threads { tokio::task::block_in_place(work) } else { work() };
-            lane.pay(&mut lane.turns.state.lock(), nanoseconds(since.elapsed()));
+            share.charge(&mut share.scheduler.state.lock(), nanoseconds(since.elapsed()));
             break done;
         }
-        left.await;
+        finished.await;
     };
-    // What follows is in turn again.
+    // Yield, so that the caller continues with a permit.
     tokio::task::yield_now().await;
     done
 }
 
-/// The right to work aside. Had only by a thread that computes, never by a future that waits: one that its task does
-/// not poll would keep it for ever. That is why nobody queues for it either; whoever has computed the least is polled
-/// first, and so finds it free.
-struct Aside<'a> {
-    /// The cluster's own, and one of the process's.
+/// Permission to run one offloaded job. Only a running thread holds it, never a waiting future, because a
+/// future that is not polled would hold it forever. For the same reason there is no queue: the cluster with
+/// the least virtual runtime is polled first and finds it free.
+struct OffloadPermit<'a> {
+    /// The cluster's permit and one of the process-wide permits.
     permits: Option<(SemaphorePermit<'a>, SemaphorePermit<'a>)>,
-    left: &'a Notify,
+    finished: &'a Notify,
 }
 
-impl Drop for Aside<'_> {
+impl Drop for OffloadPermit<'_> {
     fn drop(&mut self) {
         self.permits = None;
-        self.left.notify_waiters();
+        self.finished.notify_waiters();
     }
 }
 
@@ -272,43 +285,43 @@ fn nanoseconds(took: Duration) -> u64 {
     u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Ends with its drop, so that a panic keeps no permit.
+/// One poll with a CPU permit. The permit is released on drop, so a panic cannot leak it.
 #[derive(Debug)]
-struct Turn {
-    lane: Lane,
+struct TimeSlice {
+    share: TenantShare,
     since: Instant,
 }
 
-impl Drop for Turn {
+impl Drop for TimeSlice {
     fn drop(&mut self) {
         let took = self.since.elapsed();
-        if took >= LONG {
+        if took >= SLOW_POLL_THRESHOLD {
             tracing::debug!(ms = took.as_millis(), "a cluster task ran for a long time without yielding");
         }
-        self.lane.end(nanoseconds(took));
+        self.share.release(nanoseconds(took));
     }
 }
 
-/// Ends this thread's turn, unless that has gone aside, with its drop.
-struct Ends {
-    /// In which this one was polled.
-    outer: Option<Turn>,
+/// Ends this thread's time slice on drop, unless `offload` has already ended it.
+struct SliceGuard {
+    /// The enclosing time slice, if polls are nested.
+    outer: Option<TimeSlice>,
 }
 
-impl Drop for Ends {
+impl Drop for SliceGuard {
     fn drop(&mut self) {
-        drop(CURRENT.replace(self.outer.take()));
+        drop(CURRENT_SLICE.replace(self.outer.take()));
     }
 }
 
-/// What HTTP/2 runs beside its connection.
-impl<F> hyper::rt::Executor<F> for Lane
+/// Runs the tasks that hyper spawns for an HTTP/2 connection under this share.
+impl<F> hyper::rt::Executor<F> for TenantShare
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
     fn execute(&self, work: F) {
-        tokio::spawn(self.in_turn(work));
+        tokio::spawn(self.schedule(work));
     }
 }
 
@@ -316,91 +329,95 @@ where
 mod tests {
     use super::*;
 
-    /// Who gets the one permit: each step is a lane that begins or ends.
-    struct Track {
-        lanes: Vec<Lane>,
-        tickets: Vec<(&'static str, Arc<Ticket>)>,
+    /// Drives a scheduler by hand. In each step, a share acquires or releases a permit.
+    struct SchedulerHarness {
+        shares: Vec<TenantShare>,
+        waiters: Vec<(&'static str, Arc<PermitWaiter>)>,
     }
 
-    impl Track {
-        fn new(permits: usize, lanes: usize) -> Track {
-            let turns = Arc::new(Turns::new(permits));
-            Track { lanes: (0..lanes).map(|_| turns.lane()).collect(), tickets: Vec::new() }
+    impl SchedulerHarness {
+        fn new(permits: usize, shares: usize) -> SchedulerHarness {
+            let scheduler = Arc::new(FairScheduler::new(permits));
+            SchedulerHarness {
+                shares: (0..shares).map(|_| scheduler.new_share()).collect(),
+                waiters: Vec::new(),
+            }
         }
-        fn begin(&mut self, lane: usize, word: &'static str) -> bool {
-            let ticket = self.lanes[lane].begin();
-            let at_once = ticket.is_none();
-            self.tickets.extend(ticket.map(|ticket| (word, ticket)));
+        fn acquire(&mut self, share: usize, label: &'static str) -> bool {
+            let waiter = self.shares[share].acquire();
+            let at_once = waiter.is_none();
+            self.waiters.extend(waiter.map(|waiter| (label, waiter)));
             at_once
         }
-        /// Whose turn begins when `lane` ends one.
-        fn end(&mut self, lane: usize, nanoseconds: u64) -> Vec<&'static str> {
-            self.lanes[lane].end(nanoseconds);
-            let granted = |(_, ticket): &mut (&str, Arc<Ticket>)| ticket.granted.load(Ordering::Relaxed);
-            self.tickets.extract_if(.., granted).map(|(word, _)| word).collect()
+        /// Releases a permit of `share` and returns the labels of the waiters that were granted one.
+        fn release(&mut self, share: usize, nanoseconds: u64) -> Vec<&'static str> {
+            self.shares[share].release(nanoseconds);
+            let granted =
+                |(_, waiter): &mut (&str, Arc<PermitWaiter>)| waiter.granted.load(Ordering::Relaxed);
+            self.waiters.extract_if(.., granted).map(|(label, _)| label).collect()
         }
     }
 
     #[test]
-    fn a_flood_waits_for_a_quiet_neighbour() {
-        let mut track = Track::new(1, 3);
-        // Alone for an hour: that is not held against it, and the others have not saved up an hour.
-        assert!(track.begin(0, ""));
-        track.end(0, 3_600_000_000_000);
-        assert!(track.begin(0, ""));
-        for word in ["flood 1", "flood 2", "flood 3"] {
-            assert!(!track.begin(0, word));
+    fn quiet_cluster_runs_before_flooding_cluster() {
+        let mut harness = SchedulerHarness::new(1, 3);
+        // One share runs alone for an hour. It is not penalized, and the others gain no credit.
+        assert!(harness.acquire(0, ""));
+        harness.release(0, 3_600_000_000_000);
+        assert!(harness.acquire(0, ""));
+        for label in ["flood 1", "flood 2", "flood 3"] {
+            assert!(!harness.acquire(0, label));
         }
-        assert!(!track.begin(1, "quiet"));
-        assert_eq!(track.end(0, 1000), ["quiet"]);
-        assert_eq!(track.end(1, 100), ["flood 1"]);
-        assert!(!track.begin(1, "quiet again"));
-        assert!(!track.begin(2, "third"));
-        assert_eq!(track.end(0, 1000), ["quiet again"]);
-        assert_eq!(track.end(1, 5000), ["third"]);
-        assert_eq!(track.end(2, 5000), ["flood 2"]);
+        assert!(!harness.acquire(1, "quiet"));
+        assert_eq!(harness.release(0, 1000), ["quiet"]);
+        assert_eq!(harness.release(1, 100), ["flood 1"]);
+        assert!(!harness.acquire(1, "quiet again"));
+        assert!(!harness.acquire(2, "third"));
+        assert_eq!(harness.release(0, 1000), ["quiet again"]);
+        assert_eq!(harness.release(1, 5000), ["third"]);
+        assert_eq!(harness.release(2, 5000), ["flood 2"]);
     }
 
     #[test]
-    fn permits_are_shared_in_halves() {
-        let mut track = Track::new(1, 2);
-        assert!(track.begin(0, ""));
+    fn cpu_time_is_shared_equally() {
+        let mut harness = SchedulerHarness::new(1, 2);
+        assert!(harness.acquire(0, ""));
         let mut had = [0u64; 2];
         let mut running = 0;
-        for (lane, word) in [(0, "a"), (0, "a"), (1, "b"), (1, "b")] {
-            track.begin(lane, word);
+        for (share, label) in [(0, "a"), (0, "a"), (1, "b"), (1, "b")] {
+            harness.acquire(share, label);
         }
         for _ in 0..1000 {
             // The second computes ten times as long each time.
             let took = if running == 0 { 100 } else { 1000 };
             had[running] += took;
-            let next = track.end(running, took);
-            track.begin(running, if running == 0 { "a" } else { "b" });
+            let next = harness.release(running, took);
+            harness.acquire(running, if running == 0 { "a" } else { "b" });
             running = usize::from(next == ["b"]);
         }
         assert!(had[0].abs_diff(had[1]) <= 2000, "{had:?}");
     }
 
     #[test]
-    fn who_leaves_passes_the_permit_on() {
-        let mut track = Track::new(1, 2);
-        assert!(track.begin(0, ""));
-        track.begin(1, "leaves early");
-        track.begin(1, "leaves late");
-        track.begin(0, "stays");
-        let (_, early) = track.tickets.remove(0);
-        track.lanes[1].abandon(&early);
-        assert_eq!(track.end(0, 1000), ["leaves late"]);
+    fn abandoned_waiter_passes_permit_on() {
+        let mut harness = SchedulerHarness::new(1, 2);
+        assert!(harness.acquire(0, ""));
+        harness.acquire(1, "leaves early");
+        harness.acquire(1, "leaves late");
+        harness.acquire(0, "stays");
+        let (_, early) = harness.waiters.remove(0);
+        harness.shares[1].abandon(&early);
+        assert_eq!(harness.release(0, 1000), ["leaves late"]);
         // It was granted, and is dropped before it runs.
-        assert_eq!(track.end(1, 0), ["stays"]);
-        assert!(track.end(0, 0).is_empty());
-        assert!(track.begin(1, ""), "the permit is free");
+        assert_eq!(harness.release(1, 0), ["stays"]);
+        assert!(harness.release(0, 0).is_empty());
+        assert!(harness.acquire(1, ""), "the permit is free");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn everything_gets_done() {
-        let turns = Arc::new(Turns::new(2));
-        let lanes: Vec<Lane> = (0..8).map(|_| turns.lane()).collect();
+    async fn permits_are_released_after_panics_and_aborts() {
+        let scheduler = Arc::new(FairScheduler::new(2));
+        let shares: Vec<TenantShare> = (0..8).map(|_| scheduler.new_share()).collect();
         let tasks: Vec<_> = (0..400)
             .map(|number: usize| {
                 let work = async move {
@@ -409,7 +426,7 @@ mod tests {
                     }
                     assert!(number % 10 != 3, "intentional panic, which must not leak a permit");
                 };
-                let task = tokio::spawn(lanes[number % 8].in_turn(work));
+                let task = tokio::spawn(shares[number % 8].schedule(work));
                 if number % 10 == 7 {
                     task.abort();
                 }
@@ -419,34 +436,34 @@ mod tests {
         for task in tasks {
             let _ = task.await;
         }
-        let state = turns.state.lock();
+        let state = scheduler.state.lock();
         assert_eq!((state.running, state.waiting.len()), (0, 0));
     }
 
-    /// With one permit and one thread, the second lane can only compute if the first gave up both.
+    /// With one permit and one thread, the second share can only run if the first has released both.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn long_work_goes_aside() {
-        let turns = Arc::new(Turns::new(1));
-        let (busy, quiet) = (turns.lane(), turns.lane());
-        let (say, hear) = std::sync::mpsc::channel();
-        let long = tokio::spawn(busy.in_turn(async move {
-            let heard = aside(move || hear.recv_timeout(Duration::from_secs(60))).await;
-            (heard, CURRENT.with_borrow(Option::is_some))
+    async fn offload_releases_permit_and_thread() {
+        let scheduler = Arc::new(FairScheduler::new(1));
+        let (busy, quiet) = (scheduler.new_share(), scheduler.new_share());
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let long = tokio::spawn(busy.schedule(async move {
+            let received = offload(move || receiver.recv_timeout(Duration::from_secs(60))).await;
+            (received, CURRENT_SLICE.with_borrow(Option::is_some))
         }));
-        while turns.aside.available_permits() > 0 {
+        while scheduler.offload_slots.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
-        tokio::spawn(quiet.in_turn(async move { say.send(7) })).await.unwrap().unwrap();
+        tokio::spawn(quiet.schedule(async move { sender.send(7) })).await.unwrap().unwrap();
         assert_eq!(long.await.unwrap(), (Ok(7), true), "the task holds a permit again after offloading");
-        assert_eq!((turns.state.lock().running, turns.aside.available_permits()), (0, 1));
-        // One after the other, while a task that does not poll one of its futures holds up nobody.
-        let task = busy.in_turn(async {
-            let mut first = Box::pin(aside(|| 1));
+        assert_eq!((scheduler.state.lock().running, scheduler.offload_slots.available_permits()), (0, 1));
+        // Offloaded jobs run one at a time, and a future that is not polled does not block the next job.
+        let task = busy.schedule(async {
+            let mut first = Box::pin(offload(|| 1));
             let polled = futures::poll!(&mut first);
             assert!(polled.is_pending(), "the job is finished and the future waits to be scheduled");
-            (aside(|| 2).await, first.await)
+            (offload(|| 2).await, first.await)
         });
         assert_eq!(tokio::spawn(task).await.unwrap(), (2, 1));
-        assert_eq!(aside(|| 1).await, 1, "offload also works outside the scheduler");
+        assert_eq!(offload(|| 1).await, 1, "offload also works outside the scheduler");
     }
 }

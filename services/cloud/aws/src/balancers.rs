@@ -1,11 +1,11 @@
-//! Balancers as Network Load Balancers.
+//! Implements load balancers as AWS Network Load Balancers.
 //!
-//! One balancer is a security group (the source ranges), an NLB, and for each listener a target group with
-//! the nodes' addresses. The security group is made first and deleted last, and carries the tags: as long
-//! as anything is left, it is there to be listed, with what is left beside it. Everything else has a name
-//! computed from cluster and token, so a call that was cut short is taken up where it ended.
+//! Each load balancer consists of a security group (for the source ranges), an NLB, and one target group per
+//! listener with the nodes' addresses. The security group is created first, deleted last, and holds the tags,
+//! so the load balancer is listed as long as any part of it exists. All names are derived from the cluster
+//! and client token, so a retry resumes an interrupted call.
 //!
-//! Targets are addresses rather than instances, so that nodes that joined by themselves are served too.
+//! Targets are IP addresses and not instances, so that manually joined nodes can be targets too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,94 +21,101 @@ use aws_sdk_elasticloadbalancingv2::types::{
 use base_clock::Timestamp;
 use base_ids::TenantId;
 use cloud_interface::{
-    Balancer, BalancerSpec, BalancerState, ClientToken, CloudError, HealthCheck, Protocol, Tags, Target,
+    ClientToken, CloudError, CloudLoadBalancer, HealthCheck, LoadBalancerSpec, LoadBalancerState,
+    LoadBalancerTarget, Protocol, ResourceTags,
 };
 
-use crate::Aws;
-use crate::config::Scheme;
-use crate::errors::{Explain, code};
+use crate::AwsProvider;
+use crate::config::LoadBalancerScheme;
+use crate::errors::{SdkResultExt, code};
 use crate::machines::{from_tags, tag_filter, to_tags};
 use crate::names;
 
-/// Targets in one registration; ELBv2 takes more, moderately sized requests fail more gracefully.
-const TARGETS_PER_CALL: usize = 100;
+/// Maximum targets per registration request. ELBv2 accepts more, but a failure of a smaller request has less
+/// impact.
+const MAX_TARGETS_PER_CALL: usize = 100;
 
-/// Times a target group is looked at again in one call.
-const TARGET_ROUNDS: usize = 3;
+/// Maximum passes over a target group in one call.
+const MAX_TARGET_SYNC_PASSES: usize = 3;
 
-/// Everybody.
+/// The source range that allows all IPv4 clients.
 const ANYWHERE: &str = "0.0.0.0/0";
 
-/// A listener as NLB has it: TCP and UDP on one port are one listener there.
+/// An NLB listener. TCP and UDP on the same port form a single listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Door {
+struct NlbListener {
     port: u16,
-    protocol: DoorProtocol,
+    protocol: NlbProtocol,
     node_port: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum DoorProtocol {
+enum NlbProtocol {
     Tcp,
     Udp,
     Both,
 }
 
-impl DoorProtocol {
+impl NlbProtocol {
     fn aws(self) -> ProtocolEnum {
         match self {
-            DoorProtocol::Tcp => ProtocolEnum::Tcp,
-            DoorProtocol::Udp => ProtocolEnum::Udp,
-            DoorProtocol::Both => ProtocolEnum::TcpUdp,
+            NlbProtocol::Tcp => ProtocolEnum::Tcp,
+            NlbProtocol::Udp => ProtocolEnum::Udp,
+            NlbProtocol::Both => ProtocolEnum::TcpUdp,
         }
     }
     fn letter(self) -> char {
         match self {
-            DoorProtocol::Tcp => 't',
-            DoorProtocol::Udp => 'u',
-            DoorProtocol::Both => 'b',
+            NlbProtocol::Tcp => 't',
+            NlbProtocol::Udp => 'u',
+            NlbProtocol::Both => 'b',
         }
     }
-    /// As security groups call them.
+    /// Returns the protocol names that security group rules use.
     fn transports(self) -> &'static [&'static str] {
         match self {
-            DoorProtocol::Tcp => &["tcp"],
-            DoorProtocol::Udp => &["udp"],
-            DoorProtocol::Both => &["tcp", "udp"],
+            NlbProtocol::Tcp => &["tcp"],
+            NlbProtocol::Udp => &["udp"],
+            NlbProtocol::Both => &["tcp", "udp"],
         }
     }
 }
 
-/// The listeners asked for, as NLB has them.
-fn doors(spec: &BalancerSpec) -> Result<Vec<Door>, CloudError> {
-    let mut doors: BTreeMap<u16, Door> = BTreeMap::new();
+/// Converts the spec's listeners to NLB listeners.
+fn listeners_for_nlb(spec: &LoadBalancerSpec) -> Result<Vec<NlbListener>, CloudError> {
+    let mut nlb_listeners: BTreeMap<u16, NlbListener> = BTreeMap::new();
     for listener in &spec.listeners {
         let protocol = match listener.protocol {
-            Protocol::Tcp => DoorProtocol::Tcp,
-            Protocol::Udp => DoorProtocol::Udp,
+            Protocol::Tcp => NlbProtocol::Tcp,
+            Protocol::Udp => NlbProtocol::Udp,
         };
-        let door = Door { port: listener.port, protocol, node_port: listener.node_port };
-        match doors.get_mut(&listener.port) {
-            None => drop(doors.insert(listener.port, door)),
-            Some(other) if other.node_port == door.node_port && other.protocol != door.protocol => {
-                other.protocol = DoorProtocol::Both;
+        let nlb_listener = NlbListener { port: listener.port, protocol, node_port: listener.node_port };
+        match nlb_listeners.get_mut(&listener.port) {
+            None => drop(nlb_listeners.insert(listener.port, nlb_listener)),
+            Some(other)
+                if other.node_port == nlb_listener.node_port && other.protocol != nlb_listener.protocol =>
+            {
+                other.protocol = NlbProtocol::Both;
             }
             Some(other) => {
                 return Err(CloudError::Invalid(format!(
                     "port {} maps to both node ports {} and {}, but a Network Load Balancer supports only one",
-                    door.port, other.node_port, door.node_port
+                    nlb_listener.port, other.node_port, nlb_listener.node_port
                 )));
             }
         }
     }
-    match doors.is_empty() {
+    match nlb_listeners.is_empty() {
         true => Err(CloudError::Invalid("a load balancer needs at least one port".to_owned())),
-        false => Ok(doors.into_values().collect()),
+        false => Ok(nlb_listeners.into_values().collect()),
     }
 }
 
-/// What the security group should admit: (transport, port, range).
-fn admitted(doors: &[Door], ranges: &[String]) -> Result<BTreeSet<(String, u16, String)>, CloudError> {
+/// Returns the desired security group rules as (protocol, port, CIDR).
+fn ingress_rules(
+    nlb_listeners: &[NlbListener],
+    ranges: &[String],
+) -> Result<BTreeSet<(String, u16, String)>, CloudError> {
     let anywhere = [ANYWHERE.to_owned()];
     let ranges = if ranges.is_empty() { &anywhere[..] } else { ranges };
     let mut rules = BTreeSet::new();
@@ -116,9 +123,9 @@ fn admitted(doors: &[Door], ranges: &[String]) -> Result<BTreeSet<(String, u16, 
         if !is_cidr(range) {
             return Err(CloudError::Invalid(format!("{range:?} is not a valid CIDR")));
         }
-        for door in doors {
-            for transport in door.protocol.transports() {
-                rules.insert(((*transport).to_owned(), door.port, range.clone()));
+        for nlb_listener in nlb_listeners {
+            for transport in nlb_listener.protocol.transports() {
+                rules.insert(((*transport).to_owned(), nlb_listener.port, range.clone()));
             }
         }
     }
@@ -134,82 +141,85 @@ fn is_cidr(text: &str) -> bool {
     }
 }
 
-/// A security group of ours and what its tags say.
-struct Anchor {
+/// The security group of one load balancer, with the values of its tags.
+struct BalancerSecurityGroup {
     group_id: String,
     name: String,
     cluster: TenantId,
     token: ClientToken,
-    tags: Tags,
+    tags: ResourceTags,
     rules: BTreeSet<(String, u16, String)>,
 }
 
-impl Aws {
-    pub(crate) async fn ensure_nlb(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
-        if let Some(address) = spec.wanted_address {
+impl AwsProvider {
+    pub(crate) async fn ensure_nlb(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
+        if let Some(address) = spec.requested_address {
             return Err(CloudError::Invalid(format!(
                 "cannot use the requested address {address}: AWS assigns load balancer addresses"
             )));
         }
-        let doors = doors(spec)?;
-        let wanted_rules = admitted(&doors, &spec.source_ranges)?;
+        let nlb_listeners = listeners_for_nlb(spec)?;
+        let desired_rules = ingress_rules(&nlb_listeners, &spec.source_ranges)?;
         let name = names::balancer(spec.cluster, &spec.client_token);
         let tags = self.balancer_tags(spec)?;
 
-        let anchor = match self.anchor(spec.cluster, &name).await? {
-            Some(anchor) => anchor,
-            None => self.create_anchor(spec, &name, &tags).await?,
+        let security_group = match self.find_security_group(spec.cluster, &name).await? {
+            Some(security_group) => security_group,
+            None => self.create_security_group(spec, &name, &tags).await?,
         };
-        self.sync_rules(&anchor, &wanted_rules).await?;
+        self.sync_rules(&security_group, &desired_rules).await?;
         let nlb = match self.nlb(&name).await? {
             Some(nlb) => nlb,
-            None => self.create_nlb(&name, &anchor, &tags).await?,
+            None => self.create_nlb(&name, &security_group, &tags).await?,
         };
         let arn = nlb
             .load_balancer_arn()
             .ok_or_else(|| CloudError::Unavailable("the ELB response has no load balancer ARN".to_owned()))?;
         let mut groups = BTreeMap::new();
-        for door in &doors {
-            let group = self.ensure_target_group(&name, door, &spec.health_check, &tags).await?;
-            self.sync_targets(&group, door, &spec.targets).await?;
-            groups.insert((door.port, door.protocol), group);
+        for nlb_listener in &nlb_listeners {
+            let group = self.ensure_target_group(&name, nlb_listener, &spec.health_check, &tags).await?;
+            self.sync_targets(&group, nlb_listener, &spec.targets).await?;
+            groups.insert((nlb_listener.port, nlb_listener.protocol), group);
         }
         self.sync_listeners(arn, &groups).await?;
-        // After the listeners: a target group in use cannot be deleted.
+        // Do this after updating the listeners, because a target group that is in use cannot be deleted.
         let kept: BTreeSet<&str> = groups.values().map(String::as_str).collect();
         self.delete_target_groups(&name, &kept).await?;
-        Ok(balancer(&anchor, Some(&nlb)))
+        Ok(balancer(&security_group, Some(&nlb)))
     }
 
-    pub(crate) async fn nlbs(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError> {
+    pub(crate) async fn nlbs(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         let mut found = Vec::new();
-        for anchor in self.anchors(vec![tag_filter(names::CLUSTER, &cluster.to_string())]).await? {
-            let nlb = self.nlb(&anchor.name).await?;
-            found.push(balancer(&anchor, nlb.as_ref()));
+        for security_group in
+            self.list_security_groups(vec![tag_filter(names::CLUSTER, &cluster.to_string())]).await?
+        {
+            let nlb = self.nlb(&security_group.name).await?;
+            found.push(balancer(&security_group, nlb.as_ref()));
         }
         Ok(found)
     }
 
     pub(crate) async fn delete_nlb(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
-        let Some(anchor) = self.anchor(cluster, id).await? else { return Ok(()) };
-        let _one_at_a_time = self.locks.lock(cluster, anchor.token.as_str()).await;
+        let Some(security_group) = self.find_security_group(cluster, id).await? else { return Ok(()) };
+        let _guard = self.locks.lock(cluster, security_group.token.as_str()).await;
         if let Some(arn) = self.nlb(id).await?.as_ref().and_then(LoadBalancer::load_balancer_arn) {
             self.elb
                 .delete_load_balancer()
                 .load_balancer_arn(arn)
                 .send()
                 .await
-                .explain("failed to delete the load balancer")?;
+                .or_cloud_error("failed to delete the load balancer")?;
         }
         self.delete_target_groups(id, &BTreeSet::new()).await?;
-        // Refused while the NLB's interfaces go, which takes AWS a minute; the caller asks again.
-        match self.ec2.delete_security_group().group_id(&anchor.group_id).send().await {
+        // This fails until AWS has removed the NLB's network interfaces, which takes about a minute. The
+        // caller retries.
+        match self.ec2.delete_security_group().group_id(&security_group.group_id).send().await {
             Err(error) if code(&error) == "InvalidGroup.NotFound" => Ok(()),
-            answer => answer.explain("failed to delete the load balancer's security group").map(drop),
+            result => result.or_cloud_error("failed to delete the load balancer's security group").map(drop),
         }
     }
 
-    fn balancer_tags(&self, spec: &BalancerSpec) -> Result<Tags, CloudError> {
+    fn balancer_tags(&self, spec: &LoadBalancerSpec) -> Result<ResourceTags, CloudError> {
         let mut tags = names::tags(spec.cluster, &spec.client_token, &spec.name, &spec.name, &spec.tags)?;
         tags.insert(names::CREATED.to_owned(), self.clock.now().as_millisecond().to_string());
         Ok(tags)
@@ -217,21 +227,28 @@ impl Aws {
 
     // ---- the security group ----
 
-    async fn anchor(&self, cluster: TenantId, name: &str) -> Result<Option<Anchor>, CloudError> {
+    async fn find_security_group(
+        &self,
+        cluster: TenantId,
+        name: &str,
+    ) -> Result<Option<BalancerSecurityGroup>, CloudError> {
         let filters = vec![
             tag_filter(names::CLUSTER, &cluster.to_string()),
             Filter::builder().name("group-name").values(name).build(),
         ];
-        Ok(self.anchors(filters).await?.into_iter().next())
+        Ok(self.list_security_groups(filters).await?.into_iter().next())
     }
 
-    async fn anchors(&self, mut filters: Vec<Filter>) -> Result<Vec<Anchor>, CloudError> {
+    async fn list_security_groups(
+        &self,
+        mut filters: Vec<Filter>,
+    ) -> Result<Vec<BalancerSecurityGroup>, CloudError> {
         filters.push(Filter::builder().name("vpc-id").values(&self.vpc_id).build());
         let mut pages =
             self.ec2.describe_security_groups().set_filters(Some(filters)).into_paginator().send();
         let mut found = Vec::new();
         while let Some(page) = pages.next().await {
-            let page = page.explain("failed to list security groups")?;
+            let page = page.or_cloud_error("failed to list security groups")?;
             for group in page.security_groups() {
                 let tags = from_tags(group.tags());
                 let ours = || {
@@ -242,20 +259,20 @@ impl Aws {
                 let Some((group_id, name, cluster, token)) = ours() else { continue };
                 if name == names::balancer(cluster, &token) {
                     let rules = rules_of(group.ip_permissions());
-                    found.push(Anchor { group_id, name, cluster, token, tags, rules });
+                    found.push(BalancerSecurityGroup { group_id, name, cluster, token, tags, rules });
                 }
             }
         }
         Ok(found)
     }
 
-    async fn create_anchor(
+    async fn create_security_group(
         &self,
-        spec: &BalancerSpec,
+        spec: &LoadBalancerSpec,
         name: &str,
-        tags: &Tags,
-    ) -> Result<Anchor, CloudError> {
-        let made = self
+        tags: &ResourceTags,
+    ) -> Result<BalancerSecurityGroup, CloudError> {
+        let created = self
             .ec2
             .create_security_group()
             .group_name(name)
@@ -269,17 +286,19 @@ impl Aws {
             )
             .send()
             .await;
-        let group_id = match made {
-            Ok(made) => made.group_id().unwrap_or_default().to_owned(),
-            // Made a moment ago by a call whose answer was lost, and not in lists yet.
+        let group_id = match created {
+            Ok(created) => created.group_id().unwrap_or_default().to_owned(),
+            // An earlier call created the group but its response was lost, and the group is not listed yet.
             Err(error) if code(&error) == "InvalidGroup.Duplicate" => {
                 return Err(CloudError::Unavailable(
                     "the load balancer's security group is not visible yet".to_owned(),
                 ));
             }
-            Err(error) => return Err(error).explain("failed to create the load balancer's security group"),
+            Err(error) => {
+                return Err(error).or_cloud_error("failed to create the load balancer's security group");
+            }
         };
-        Ok(Anchor {
+        Ok(BalancerSecurityGroup {
             group_id,
             name: name.to_owned(),
             cluster: spec.cluster,
@@ -291,23 +310,25 @@ impl Aws {
 
     async fn sync_rules(
         &self,
-        anchor: &Anchor,
-        wanted: &BTreeSet<(String, u16, String)>,
+        security_group: &BalancerSecurityGroup,
+        desired: &BTreeSet<(String, u16, String)>,
     ) -> Result<(), CloudError> {
-        let (missing, surplus): (Vec<_>, Vec<_>) =
-            (wanted.difference(&anchor.rules).collect(), anchor.rules.difference(wanted).collect());
+        let (missing, surplus): (Vec<_>, Vec<_>) = (
+            desired.difference(&security_group.rules).collect(),
+            security_group.rules.difference(desired).collect(),
+        );
         if !missing.is_empty() {
-            let asked = self.ec2.authorize_security_group_ingress().group_id(&anchor.group_id);
-            match asked.set_ip_permissions(Some(permissions(&missing))).send().await {
+            let request = self.ec2.authorize_security_group_ingress().group_id(&security_group.group_id);
+            match request.set_ip_permissions(Some(permissions(&missing))).send().await {
                 Err(error) if code(&error) == "InvalidPermission.Duplicate" => {}
-                answer => drop(answer.explain("failed to add security group rules")?),
+                result => drop(result.or_cloud_error("failed to add security group rules")?),
             }
         }
         if !surplus.is_empty() {
-            let asked = self.ec2.revoke_security_group_ingress().group_id(&anchor.group_id);
-            match asked.set_ip_permissions(Some(permissions(&surplus))).send().await {
+            let request = self.ec2.revoke_security_group_ingress().group_id(&security_group.group_id);
+            match request.set_ip_permissions(Some(permissions(&surplus))).send().await {
                 Err(error) if code(&error) == "InvalidPermission.NotFound" => {}
-                answer => drop(answer.explain("failed to remove security group rules")?),
+                result => drop(result.or_cloud_error("failed to remove security group rules")?),
             }
         }
         Ok(())
@@ -318,20 +339,27 @@ impl Aws {
     async fn nlb(&self, name: &str) -> Result<Option<LoadBalancer>, CloudError> {
         match self.elb.describe_load_balancers().names(name).send().await {
             Err(error) if code(&error) == "LoadBalancerNotFound" => Ok(None),
-            answer => {
-                Ok(answer.explain("failed to describe the load balancer")?.load_balancers().first().cloned())
-            }
+            result => Ok(result
+                .or_cloud_error("failed to describe the load balancer")?
+                .load_balancers()
+                .first()
+                .cloned()),
         }
     }
 
-    async fn create_nlb(&self, name: &str, anchor: &Anchor, tags: &Tags) -> Result<LoadBalancer, CloudError> {
+    async fn create_nlb(
+        &self,
+        name: &str,
+        security_group: &BalancerSecurityGroup,
+        tags: &ResourceTags,
+    ) -> Result<LoadBalancer, CloudError> {
         let scheme = match self.config.balancer_scheme {
-            Scheme::InternetFacing => LoadBalancerSchemeEnum::InternetFacing,
-            Scheme::Internal => LoadBalancerSchemeEnum::Internal,
+            LoadBalancerScheme::InternetFacing => LoadBalancerSchemeEnum::InternetFacing,
+            LoadBalancerScheme::Internal => LoadBalancerSchemeEnum::Internal,
         };
-        let mut groups = vec![anchor.group_id.clone()];
+        let mut groups = vec![security_group.group_id.clone()];
         groups.extend(self.config.balancer_security_group_id.clone());
-        let made = self
+        let created = self
             .elb
             .create_load_balancer()
             .name(name)
@@ -341,50 +369,54 @@ impl Aws {
             .set_security_groups(Some(groups))
             .set_tags(Some(elb_tags(tags)))
             .customize()
-            .config_override(once())
+            .config_override(no_retries())
             .send()
             .await
-            .explain("failed to create the load balancer")?;
-        made.load_balancers()
+            .or_cloud_error("failed to create the load balancer")?;
+        created
+            .load_balancers()
             .first()
             .cloned()
             .ok_or_else(|| CloudError::Unavailable("the ELB response has no load balancer".to_owned()))
     }
 
-    /// Listeners with their target groups: wanted ones are made or changed, others deleted.
+    /// Creates or updates the desired listeners with their target groups, and deletes all others.
     async fn sync_listeners(
         &self,
         balancer: &str,
-        wanted: &BTreeMap<(u16, DoorProtocol), String>,
+        desired: &BTreeMap<(u16, NlbProtocol), String>,
     ) -> Result<(), CloudError> {
         let mut pages = self.elb.describe_listeners().load_balancer_arn(balancer).into_paginator().send();
         let mut kept = BTreeSet::new();
         while let Some(page) = pages.next().await {
-            for listener in page.explain("failed to list listeners")?.listeners() {
+            for listener in page.or_cloud_error("failed to list listeners")?.listeners() {
                 let Some(arn) = listener.listener_arn() else { continue };
-                let door = wanted.keys().find(|(port, protocol)| {
+                let nlb_listener = desired.keys().find(|(port, protocol)| {
                     listener.port() == Some(i32::from(*port)) && listener.protocol() == Some(&protocol.aws())
                 });
-                let Some(door) = door else {
+                let Some(nlb_listener) = nlb_listener else {
                     self.elb
                         .delete_listener()
                         .listener_arn(arn)
                         .send()
                         .await
-                        .explain("failed to delete a listener")?;
+                        .or_cloud_error("failed to delete a listener")?;
                     continue;
                 };
-                kept.insert(*door);
-                let leads_to = listener.default_actions().first().and_then(Action::target_group_arn);
-                if leads_to != Some(wanted[door].as_str()) {
-                    let change =
-                        self.elb.modify_listener().listener_arn(arn).default_actions(forward(&wanted[door]));
-                    change.send().await.explain("failed to update a listener")?;
+                kept.insert(*nlb_listener);
+                let current_group = listener.default_actions().first().and_then(Action::target_group_arn);
+                if current_group != Some(desired[nlb_listener].as_str()) {
+                    let change = self
+                        .elb
+                        .modify_listener()
+                        .listener_arn(arn)
+                        .default_actions(forward(&desired[nlb_listener]));
+                    change.send().await.or_cloud_error("failed to update a listener")?;
                 }
             }
         }
-        for (door, group) in wanted.iter().filter(|(door, _)| !kept.contains(door)) {
-            let (port, protocol) = *door;
+        for (nlb_listener, group) in desired.iter().filter(|(nlb_listener, _)| !kept.contains(nlb_listener)) {
+            let (port, protocol) = *nlb_listener;
             self.elb
                 .create_listener()
                 .load_balancer_arn(balancer)
@@ -392,29 +424,29 @@ impl Aws {
                 .protocol(protocol.aws())
                 .default_actions(forward(group))
                 .customize()
-                .config_override(once())
+                .config_override(no_retries())
                 .send()
                 .await
-                .explain("failed to create a listener")?;
+                .or_cloud_error("failed to create a listener")?;
         }
         Ok(())
     }
 
     // ---- target groups ----
 
-    /// The ARN of the group behind `door`, with its health check as asked for.
+    /// Creates the listener's target group or updates its health check. Returns its ARN.
     async fn ensure_target_group(
         &self,
         balancer: &str,
-        door: &Door,
+        nlb_listener: &NlbListener,
         check: &HealthCheck,
-        tags: &Tags,
+        tags: &ResourceTags,
     ) -> Result<String, CloudError> {
-        let name = names::target_group(balancer, door.protocol.letter(), door.port);
-        let check = NlbCheck::of(check);
+        let name = names::target_group(balancer, nlb_listener.protocol.letter(), nlb_listener.port);
+        let check = NlbHealthCheck::clamped(check);
         if let Some(group) = self.target_group(&name).await? {
             let arn = group.target_group_arn().unwrap_or_default().to_owned();
-            if !check.is_in(&group) {
+            if !check.matches(&group) {
                 self.elb
                     .modify_target_group()
                     .target_group_arn(&arn)
@@ -427,16 +459,16 @@ impl Aws {
                     .unhealthy_threshold_count(check.unhealthy_after)
                     .send()
                     .await
-                    .explain("failed to update the health check")?;
+                    .or_cloud_error("failed to update the health check")?;
             }
             return Ok(arn);
         }
-        let made = self
+        let created = self
             .elb
             .create_target_group()
             .name(&name)
-            .protocol(door.protocol.aws())
-            .port(i32::from(door.node_port))
+            .protocol(nlb_listener.protocol.aws())
+            .port(i32::from(nlb_listener.node_port))
             .vpc_id(&self.vpc_id)
             .target_type(TargetTypeEnum::Ip)
             .health_check_protocol(check.protocol())
@@ -449,8 +481,8 @@ impl Aws {
             .set_tags(Some(elb_tags(tags)))
             .send()
             .await
-            .explain("failed to create a target group")?;
-        let arn = made.target_groups().first().and_then(TargetGroup::target_group_arn);
+            .or_cloud_error("failed to create a target group")?;
+        let arn = created.target_groups().first().and_then(TargetGroup::target_group_arn);
         arn.map(ToOwned::to_owned)
             .ok_or_else(|| CloudError::Unavailable("the ELB response has no target group".to_owned()))
     }
@@ -458,44 +490,54 @@ impl Aws {
     async fn target_group(&self, name: &str) -> Result<Option<TargetGroup>, CloudError> {
         match self.elb.describe_target_groups().names(name).send().await {
             Err(error) if code(&error) == "TargetGroupNotFound" => Ok(None),
-            answer => {
-                Ok(answer.explain("failed to describe the target group")?.target_groups().first().cloned())
-            }
+            result => Ok(result
+                .or_cloud_error("failed to describe the target group")?
+                .target_groups()
+                .first()
+                .cloned()),
         }
     }
 
-    /// New targets come before old ones go. What went may have taken a new one with it, where a target is
-    /// known by its address alone and only its port changed; so the list is read again after a removal.
-    async fn sync_targets(&self, group: &str, door: &Door, targets: &[Target]) -> Result<(), CloudError> {
-        let wanted: BTreeSet<(String, i32)> =
-            targets.iter().map(|target| (target.address.to_string(), i32::from(door.node_port))).collect();
-        let within: BTreeSet<String> = targets
+    /// Registers new targets before deregistering old ones. Some implementations identify a target by its
+    /// address alone, so after a port change, removing the old target also removes the new one. The list is
+    /// therefore read again after every removal.
+    async fn sync_targets(
+        &self,
+        group: &str,
+        nlb_listener: &NlbListener,
+        targets: &[LoadBalancerTarget],
+    ) -> Result<(), CloudError> {
+        let desired: BTreeSet<(String, i32)> = targets
+            .iter()
+            .map(|target| (target.address.to_string(), i32::from(nlb_listener.node_port)))
+            .collect();
+        let in_vpc: BTreeSet<String> = targets
             .iter()
             .filter(|target| target.machine_id.is_some())
             .map(|target| target.address.to_string())
             .collect();
         let describe = |(address, port): &(String, i32)| {
             let target = TargetDescription::builder().id(address).port(*port);
-            // Addresses outside the VPC have no zone of their own.
-            let target = if within.contains(address) { target } else { target.availability_zone("all") };
+            // Addresses outside the VPC have no availability zone.
+            let target = if in_vpc.contains(address) { target } else { target.availability_zone("all") };
             target.build()
         };
-        for _ in 0..TARGET_ROUNDS {
+        for _ in 0..MAX_TARGET_SYNC_PASSES {
             let registered = self.registered(group).await?;
-            let missing: Vec<_> = wanted.difference(&registered).map(describe).collect();
-            for some in missing.chunks(TARGETS_PER_CALL) {
+            let missing: Vec<_> = desired.difference(&registered).map(describe).collect();
+            for chunk in missing.chunks(MAX_TARGETS_PER_CALL) {
                 let call =
-                    self.elb.register_targets().target_group_arn(group).set_targets(Some(some.to_vec()));
-                call.send().await.explain("failed to register targets")?;
+                    self.elb.register_targets().target_group_arn(group).set_targets(Some(chunk.to_vec()));
+                call.send().await.or_cloud_error("failed to register targets")?;
             }
             let surplus: Vec<_> = registered
-                .difference(&wanted)
+                .difference(&desired)
                 .map(|(address, port)| TargetDescription::builder().id(address).port(*port).build())
                 .collect();
-            for some in surplus.chunks(TARGETS_PER_CALL) {
+            for chunk in surplus.chunks(MAX_TARGETS_PER_CALL) {
                 let call =
-                    self.elb.deregister_targets().target_group_arn(group).set_targets(Some(some.to_vec()));
-                call.send().await.explain("failed to deregister targets")?;
+                    self.elb.deregister_targets().target_group_arn(group).set_targets(Some(chunk.to_vec()));
+                call.send().await.or_cloud_error("failed to deregister targets")?;
             }
             if surplus.is_empty() {
                 return Ok(());
@@ -511,24 +553,25 @@ impl Aws {
             .target_group_arn(group)
             .send()
             .await
-            .explain("failed to list targets")?;
-        let is_leaving = |one: &TargetHealthDescription| {
-            one.target_health().and_then(|health| health.state()) == Some(&TargetHealthStateEnum::Draining)
+            .or_cloud_error("failed to list targets")?;
+        let is_leaving = |item: &TargetHealthDescription| {
+            item.target_health().and_then(|health| health.state()) == Some(&TargetHealthStateEnum::Draining)
         };
         Ok(health
             .target_health_descriptions()
             .iter()
-            .filter(|one| !is_leaving(one))
-            .filter_map(|one| Some((one.target()?.id()?.to_owned(), one.target()?.port()?)))
+            .filter(|item| !is_leaving(item))
+            .filter_map(|item| Some((item.target()?.id()?.to_owned(), item.target()?.port()?)))
             .collect())
     }
 
-    /// Deletes the balancer's target groups whose ARN is not in `kept`, attached to it or not.
+    /// Deletes the load balancer's target groups whose ARN is not in `kept`, whether or not they are
+    /// attached.
     async fn delete_target_groups(&self, balancer: &str, kept: &BTreeSet<&str>) -> Result<(), CloudError> {
         let prefix = format!("{balancer}-");
         let mut pages = self.elb.describe_target_groups().into_paginator().send();
         while let Some(page) = pages.next().await {
-            for group in page.explain("failed to list target groups")?.target_groups() {
+            for group in page.or_cloud_error("failed to list target groups")?.target_groups() {
                 let is_ours = group.target_group_name().is_some_and(|name| name.starts_with(&prefix));
                 let Some(arn) = group.target_group_arn().filter(|arn| is_ours && !kept.contains(arn)) else {
                     continue;
@@ -538,16 +581,16 @@ impl Aws {
                     .target_group_arn(arn)
                     .send()
                     .await
-                    .explain("failed to delete a target group")?;
+                    .or_cloud_error("failed to delete a target group")?;
             }
         }
         Ok(())
     }
 }
 
-/// A health check within what NLB takes.
+/// A health check whose values are within the NLB limits.
 /// <https://docs.aws.amazon.com/elasticloadbalancing/latest/network/target-group-health-checks.html>
-struct NlbCheck {
+struct NlbHealthCheck {
     port: u16,
     path: Option<String>,
     interval_seconds: i32,
@@ -557,12 +600,11 @@ struct NlbCheck {
     unhealthy_after: i32,
 }
 
-impl NlbCheck {
-    fn of(check: &HealthCheck) -> NlbCheck {
-        let clamp =
-            |value: u32, least: i32, most: i32| i32::try_from(value).unwrap_or(most).clamp(least, most);
+impl NlbHealthCheck {
+    fn clamped(check: &HealthCheck) -> NlbHealthCheck {
+        let clamp = |value: u32, min: i32, max: i32| i32::try_from(value).unwrap_or(max).clamp(min, max);
         let interval_seconds = clamp(check.interval_ms.div_ceil(1000), 5, 300);
-        NlbCheck {
+        NlbHealthCheck {
             port: check.port,
             path: check.http_path.clone(),
             interval_seconds,
@@ -577,7 +619,7 @@ impl NlbCheck {
             None => ProtocolEnum::Tcp,
         }
     }
-    fn is_in(&self, group: &TargetGroup) -> bool {
+    fn matches(&self, group: &TargetGroup) -> bool {
         let same_path = self.path.is_none() || group.health_check_path() == self.path.as_deref();
         same_path
             && group.health_check_protocol() == Some(&self.protocol())
@@ -589,9 +631,9 @@ impl NlbCheck {
     }
 }
 
-/// For what is asked once. Whether a call without an answer made something is found out by looking next
-/// time, not by making it again: not everything that speaks this API knows a name or a port it has.
-fn once() -> Builder {
+/// Disables SDK retries for requests that are not idempotent. If a response is lost, the next call looks for
+/// the resource instead, because not every implementation of this API rejects a duplicate name or port.
+fn no_retries() -> Builder {
     Builder::new().retry_config(RetryConfig::disabled())
 }
 
@@ -599,7 +641,7 @@ fn forward(group: &str) -> Action {
     Action::builder().r#type(ActionTypeEnum::Forward).target_group_arn(group).build()
 }
 
-fn elb_tags(tags: &Tags) -> Vec<Tag> {
+fn elb_tags(tags: &ResourceTags) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag::builder().key(key).value(value).build()).collect()
 }
 
@@ -628,25 +670,26 @@ fn permissions(rules: &[&(String, u16, String)]) -> Vec<IpPermission> {
     rules.iter().map(|rule| permission(rule)).collect()
 }
 
-/// What is there, as callers see it. Without its NLB a balancer is on its way in or out; both are
-/// `Deleting` to whoever lists, because a call that makes one does not end between the two.
-fn balancer(anchor: &Anchor, nlb: Option<&LoadBalancer>) -> Balancer {
+/// Converts the AWS resources to the provider's model. A security group without an NLB is either being
+/// created or being deleted. Both are reported as `Deleting`, because a successful create call never ends
+/// between the two steps.
+fn balancer(security_group: &BalancerSecurityGroup, nlb: Option<&LoadBalancer>) -> CloudLoadBalancer {
     let code = nlb.and_then(|nlb| nlb.state()).and_then(|state| state.code());
     let state = match (nlb, code) {
-        (None, _) => BalancerState::Deleting,
+        (None, _) => LoadBalancerState::Deleting,
         (_, Some(LoadBalancerStateEnum::Active | LoadBalancerStateEnum::ActiveImpaired)) => {
-            BalancerState::Active
+            LoadBalancerState::Active
         }
-        (_, Some(LoadBalancerStateEnum::Failed)) => BalancerState::Failed,
-        _ => BalancerState::Pending,
+        (_, Some(LoadBalancerStateEnum::Failed)) => LoadBalancerState::Failed,
+        _ => LoadBalancerState::Pending,
     };
     let reason = nlb.and_then(|nlb| nlb.state()).and_then(|state| state.reason()).unwrap_or_default();
-    let created = anchor.tags.get(names::CREATED).and_then(|text| text.parse().ok());
-    Balancer {
-        id: anchor.name.clone(),
-        cluster: anchor.cluster,
-        client_token: anchor.token.clone(),
-        name: anchor.tags.get(names::NAME).cloned().unwrap_or_default(),
+    let created = security_group.tags.get(names::CREATED).and_then(|text| text.parse().ok());
+    CloudLoadBalancer {
+        id: security_group.name.clone(),
+        cluster: security_group.cluster,
+        client_token: security_group.token.clone(),
+        name: security_group.tags.get(names::NAME).cloned().unwrap_or_default(),
         state,
         addresses: Vec::new(),
         hostname: nlb.and_then(|nlb| nlb.dns_name()).map(ToOwned::to_owned),
@@ -654,24 +697,24 @@ fn balancer(anchor: &Anchor, nlb: Option<&LoadBalancer>) -> Balancer {
         created_at: created
             .and_then(|ms| Timestamp::from_millisecond(ms).ok())
             .unwrap_or(Timestamp::UNIX_EPOCH),
-        tags: names::given(&anchor.tags),
+        tags: names::caller_tags(&security_group.tags),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cloud_interface::Listener;
+    use cloud_interface::LoadBalancerListener;
 
     use super::*;
 
-    fn spec(listeners: &[(u16, Protocol, u16)]) -> BalancerSpec {
-        BalancerSpec {
+    fn spec(listeners: &[(u16, Protocol, u16)]) -> LoadBalancerSpec {
+        LoadBalancerSpec {
             cluster: TenantId::generate(),
             client_token: "t".parse().unwrap(),
             name: "default/web".to_owned(),
             listeners: listeners
                 .iter()
-                .map(|(port, protocol, node_port)| Listener {
+                .map(|(port, protocol, node_port)| LoadBalancerListener {
                     port: *port,
                     protocol: *protocol,
                     node_port: *node_port,
@@ -687,50 +730,59 @@ mod tests {
                 unhealthy_after: 1,
                 healthy_after: 99,
             },
-            tags: Tags::new(),
-            wanted_address: None,
+            tags: ResourceTags::new(),
+            requested_address: None,
         }
     }
 
     #[test]
-    fn listeners_become_what_nlb_has() {
+    fn converts_listeners_to_nlb_listeners() {
         use Protocol::{Tcp, Udp};
-        for (listeners, wanted) in [
-            (vec![(80, Tcp, 30_080)], Some(vec![(80, DoorProtocol::Tcp)])),
-            (vec![(53, Tcp, 30_053), (53, Udp, 30_053)], Some(vec![(53, DoorProtocol::Both)])),
+        for (listeners, expected) in [
+            (vec![(80, Tcp, 30_080)], Some(vec![(80, NlbProtocol::Tcp)])),
+            (vec![(53, Tcp, 30_053), (53, Udp, 30_053)], Some(vec![(53, NlbProtocol::Both)])),
             (vec![(53, Tcp, 30_053), (53, Udp, 30_054)], None),
             (vec![(80, Tcp, 30_080), (80, Tcp, 30_080)], None),
             (
                 vec![(443, Tcp, 30_443), (80, Udp, 30_080)],
-                Some(vec![(80, DoorProtocol::Udp), (443, DoorProtocol::Tcp)]),
+                Some(vec![(80, NlbProtocol::Udp), (443, NlbProtocol::Tcp)]),
             ),
             (vec![], None),
         ] {
-            let got = doors(&spec(&listeners)).ok();
-            let got =
-                got.map(|doors| doors.iter().map(|door| (door.port, door.protocol)).collect::<Vec<_>>());
-            assert_eq!(got, wanted, "{listeners:?}");
+            let actual = listeners_for_nlb(&spec(&listeners)).ok();
+            let actual = actual.map(|nlb_listeners| {
+                nlb_listeners
+                    .iter()
+                    .map(|nlb_listener| (nlb_listener.port, nlb_listener.protocol))
+                    .collect::<Vec<_>>()
+            });
+            assert_eq!(actual, expected, "{listeners:?}");
         }
     }
 
     #[test]
-    fn rules_go_to_aws_and_come_back() {
-        let doors =
-            doors(&spec(&[(53, Protocol::Tcp, 1), (53, Protocol::Udp, 1), (80, Protocol::Tcp, 2)])).unwrap();
+    fn rules_round_trip_through_aws_permissions() {
+        let nlb_listeners = listeners_for_nlb(&spec(&[
+            (53, Protocol::Tcp, 1),
+            (53, Protocol::Udp, 1),
+            (80, Protocol::Tcp, 2),
+        ]))
+        .unwrap();
         let ranges = ["192.0.2.0/24".to_owned(), "2001:db8::/32".to_owned()];
-        let rules = admitted(&doors, &ranges).unwrap();
+        let rules = ingress_rules(&nlb_listeners, &ranges).unwrap();
         assert_eq!(rules.len(), 6, "{rules:?}");
         assert_eq!(rules_of(&permissions(&rules.iter().collect::<Vec<_>>())), rules);
-        assert!(admitted(&doors, &[]).unwrap().iter().all(|(_, _, range)| range == ANYWHERE));
+        assert!(ingress_rules(&nlb_listeners, &[]).unwrap().iter().all(|(_, _, range)| range == ANYWHERE));
         for bad in ["192.0.2.0", "192.0.2.0/33", "x/8", "2001:db8::/129", ""] {
-            assert!(admitted(&doors, &[bad.to_owned()]).is_err(), "{bad}");
+            assert!(ingress_rules(&nlb_listeners, &[bad.to_owned()]).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn a_health_check_stays_within_what_nlb_takes() {
-        let check = NlbCheck::of(&spec(&[]).health_check);
-        let got = (check.interval_seconds, check.timeout_seconds, check.healthy_after, check.unhealthy_after);
-        assert_eq!(got, (5, 2, 10, 2));
+    fn health_check_is_clamped_to_nlb_limits() {
+        let check = NlbHealthCheck::clamped(&spec(&[]).health_check);
+        let actual =
+            (check.interval_seconds, check.timeout_seconds, check.healthy_after, check.unhealthy_after);
+        assert_eq!(actual, (5, 2, 10, 2));
     }
 }

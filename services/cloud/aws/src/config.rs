@@ -1,50 +1,54 @@
-//! What the operator of the account says once.
+//! The AWS provider's configuration file.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use cloud_interface::{IDENTITY_FILE, Identity};
+use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
 use serde::{Deserialize, Serialize};
 
-/// The configuration file of `roadstead-cloud-aws`, JSON. Credentials are not in it: they come from where
-/// every AWS program takes them (environment, profile, instance role), or from a file it names. Paths are
-/// relative to its own folder.
+/// The JSON configuration file of `roadstead-cloud-aws`.
+///
+/// It contains no credentials. They come from the standard AWS sources (environment, profile, instance role)
+/// or from `credentials_file`. Paths are relative to the directory of this file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Config {
-    /// The file that `roadstead up --cloud NAME=IP:PORT` wrote.
+pub struct AwsConfig {
+    /// The provider's identity file, written by `roadstead up --cloud NAME=IP:PORT`.
     #[serde(default = "default_identity_file")]
     pub identity_file: PathBuf,
-    /// gRPC, for cells; the address in the identity when absent.
+    /// The address on which to serve gRPC to cells. Default: the address in the identity file.
     #[serde(default)]
     pub listen: Option<SocketAddr>,
-    /// Where machines reach the fleet's gateway, `HOST:PORT`; where the fleet itself says when absent.
+    /// The `HOST:PORT` at which machines reach the fleet's gateway. Default: the address that the fleet
+    /// provides.
     #[serde(default)]
     pub gateway: Option<String>,
     pub region: String,
-    /// Another endpoint than AWS's own, for tests and for clouds that speak its API.
+    /// A custom API endpoint, for tests and AWS-compatible clouds.
     #[serde(default)]
     pub endpoint_url: Option<String>,
-    /// Credentials in the format of `~/.aws/credentials`, for the profile `default`.
+    /// A credentials file in the format of `~/.aws/credentials`. The profile `default` is used.
     #[serde(default)]
     pub credentials_file: Option<PathBuf>,
-    /// Where machines and balancers go, one per zone, all in one VPC.
+    /// The subnets for machines and load balancers: one per zone, all in the same VPC.
     pub subnet_ids: Vec<String>,
-    /// Of machines. They must admit [`Config::balancer_security_group_id`] on node ports.
+    /// The security groups of machines. They must allow traffic from
+    /// [`AwsConfig::balancer_security_group_id`] to node ports.
     pub security_group_ids: Vec<String>,
-    /// A group without rules that every balancer carries, so that machines can admit balancers by it.
+    /// A security group without rules that is attached to every load balancer, so that the machines' rules
+    /// can refer to it.
     #[serde(default)]
     pub balancer_security_group_id: Option<String>,
-    /// A Debian 12 image.
+    /// The ID of a Debian 12 AMI.
     pub image_id: String,
-    /// EC2 instance types that pools may ask for; the first is the default.
+    /// The EC2 instance types that node pools may use. The first is the default.
     pub machine_types: Vec<String>,
-    /// Where an instance gets the `roadstead` binary.
+    /// The location from which instances download the `roadstead` binary.
     pub node_binary: NodeBinary,
     #[serde(default)]
-    pub balancer_scheme: Scheme,
-    /// The root volume of machines, in GiB.
+    pub balancer_scheme: LoadBalancerScheme,
+    /// The size of a machine's root volume, in GiB.
     #[serde(default = "default_disk_gib")]
     pub disk_gib: i32,
 }
@@ -52,16 +56,16 @@ pub struct Config {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeBinary {
-    /// `https://…`
+    /// The download URL, which must start with `https://`.
     pub url: String,
-    /// Hexadecimal. An instance runs nothing that differs.
+    /// The binary's SHA-256 digest in hexadecimal. An instance does not run a binary with another digest.
     pub sha256: String,
 }
 
-/// Who reaches a balancer.
+/// Selects whether load balancers are reachable from the internet or only from the VPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Scheme {
+pub enum LoadBalancerScheme {
     #[default]
     InternetFacing,
     Internal,
@@ -74,15 +78,18 @@ fn default_disk_gib() -> i32 {
     20
 }
 
-impl Config {
-    /// The file, and the identity it names.
-    pub fn read(path: &Path) -> Result<(Config, Identity)> {
+impl AwsConfig {
+    /// Reads the configuration file and the identity file that it names.
+    ///
+    /// # Errors
+    /// Fails if either file cannot be read or parsed.
+    pub fn read(path: &Path) -> Result<(AwsConfig, ProviderIdentity)> {
         let text = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
-        let mut config: Config = serde_json::from_slice(&text)
+        let mut config: AwsConfig = serde_json::from_slice(&text)
             .with_context(|| format!("invalid configuration file {}", path.display()))?;
-        let folder = path.parent().unwrap_or(Path::new(""));
-        config.identity_file = folder.join(&config.identity_file);
-        config.credentials_file = config.credentials_file.map(|file| folder.join(file));
+        let directory = path.parent().unwrap_or(Path::new(""));
+        config.identity_file = directory.join(&config.identity_file);
+        config.credentials_file = config.credentials_file.map(|file| directory.join(file));
         let file = &config.identity_file;
         let text = std::fs::read(file).with_context(|| {
             format!("failed to read {}, which `roadstead up --cloud NAME=IP:PORT` writes", file.display())
@@ -92,42 +99,42 @@ impl Config {
         Ok((config, identity))
     }
 
-    /// What is wrong with it, in words for whoever wrote it.
+    /// Validates the configuration. The error is a message for the operator.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let digest_is_fine =
+        let digest_is_valid =
             self.node_binary.sha256.len() == 64 && hex::decode(&self.node_binary.sha256).is_ok();
-        // It becomes a word of a shell script.
-        let url_is_fine = self.node_binary.url.starts_with("https://")
+        // The URL is inserted into a shell script.
+        let url_is_valid = self.node_binary.url.starts_with("https://")
             && self
                 .node_binary
                 .url
                 .bytes()
                 .all(|byte| byte.is_ascii_graphic() && !b"'\"\\`$".contains(&byte));
-        let gateway_is_fine = self.gateway.as_deref().is_none_or(is_host_and_port);
-        for (is_fine, what) in [
-            (gateway_is_fine, "gateway is not HOST:PORT"),
+        let gateway_is_valid = self.gateway.as_deref().is_none_or(is_host_and_port);
+        for (is_valid, message) in [
+            (gateway_is_valid, "gateway is not HOST:PORT"),
             (!self.region.is_empty(), "region is empty"),
             (!self.subnet_ids.is_empty(), "subnet_ids is empty"),
             (!self.security_group_ids.is_empty(), "security_group_ids is empty"),
             (!self.image_id.is_empty(), "image_id is empty"),
             (!self.machine_types.is_empty(), "machine_types is empty"),
             (self.disk_gib >= 8, "disk_gib must be at least 8 for the Debian image"),
-            (digest_is_fine, "node_binary.sha256 is not 64 hexadecimal digits"),
-            (url_is_fine, "node_binary.url is not a plain https:// address"),
+            (digest_is_valid, "node_binary.sha256 is not 64 hexadecimal digits"),
+            (url_is_valid, "node_binary.url is not a plain https:// address"),
         ] {
-            if !is_fine {
-                return Err(what.to_owned());
+            if !is_valid {
+                return Err(message.to_owned());
             }
         }
         Ok(())
     }
 }
 
-/// Nothing but what belongs into an address: it becomes a word of a shell script.
+/// Returns true if `text` is `HOST:PORT` with no other characters. The value is inserted into a shell script.
 fn is_host_and_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let of_a_host = |byte: u8| byte.is_ascii_alphanumeric() || b".-[]:".contains(&byte);
-    !host.is_empty() && host.bytes().all(of_a_host) && port.parse::<u16>().is_ok_and(|port| port > 0)
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-[]:".contains(&byte);
+    !host.is_empty() && host.bytes().all(is_host_byte) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 #[cfg(test)]
@@ -136,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_gateway_is_a_host_and_a_port() {
-        for (text, is_fine) in [
+        for (text, is_valid) in [
             ("203.0.113.9:6443", true),
             ("gateway.example.com:443", true),
             ("[2001:db8::1]:6443", true),
@@ -146,31 +153,31 @@ mod tests {
             ("x;reboot:6443", false),
             ("https://gateway:6443", false),
         ] {
-            assert_eq!(is_host_and_port(text), is_fine, "{text}");
+            assert_eq!(is_host_and_port(text), is_valid, "{text}");
         }
     }
 
     #[test]
-    fn paths_are_beside_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("config.json");
-        let said = || format!("{:#}", Config::read(&file).unwrap_err());
-        assert!(said().contains("failed to read"), "{}", said());
+    fn paths_are_relative_to_the_config_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("config.json");
+        let error = || format!("{:#}", AwsConfig::read(&file).unwrap_err());
+        assert!(error().contains("failed to read"), "{}", error());
         std::fs::write(&file, "{}").unwrap();
-        assert!(said().contains("missing field `region`"), "{}", said());
+        assert!(error().contains("missing field `region`"), "{}", error());
         let config = r#"{
             "region": "eu-central-1", "subnet_ids": ["s"], "security_group_ids": ["g"], "image_id": "a",
             "machine_types": ["t3.medium"], "credentials_file": "credentials",
             "node_binary": {"url": "https://example.com/roadstead", "sha256": ""}
         }"#;
         std::fs::write(&file, config).unwrap();
-        assert!(said().contains("`roadstead up --cloud NAME=IP:PORT` writes"), "{}", said());
+        assert!(error().contains("`roadstead up --cloud NAME=IP:PORT` writes"), "{}", error());
         let identity = r#"{
             "name": "aws", "address": "127.0.0.1:7443", "ca_pem": "", "cert_pem": "", "key_pem": "secret"
         }"#;
-        std::fs::write(folder.path().join(IDENTITY_FILE), identity).unwrap();
-        let (config, identity) = Config::read(&file).unwrap();
-        assert_eq!(config.credentials_file, Some(folder.path().join("credentials")));
+        std::fs::write(directory.path().join(IDENTITY_FILE), identity).unwrap();
+        let (config, identity) = AwsConfig::read(&file).unwrap();
+        assert_eq!(config.credentials_file, Some(directory.path().join("credentials")));
         assert_eq!((identity.name.as_str(), config.listen), ("aws", None));
         assert!(!format!("{identity:?}").contains("secret"));
     }

@@ -1,31 +1,31 @@
-//! From the SDK's errors to what a caller does next.
+//! Maps AWS SDK errors to `CloudError`, whose variants determine how the caller reacts.
 
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
 use cloud_interface::CloudError;
 
-pub(crate) trait Explain<T> {
-    /// The answer, or what to do about it; `what` says what was asked for.
-    fn explain(self, what: &str) -> Result<T, CloudError>;
+pub(crate) trait SdkResultExt<T> {
+    /// Converts an SDK error to a `CloudError` whose message starts with `context`.
+    fn or_cloud_error(self, context: &str) -> Result<T, CloudError>;
 }
 
-impl<T, E, R> Explain<T> for Result<T, SdkError<E, R>>
+impl<T, E, R> SdkResultExt<T> for Result<T, SdkError<E, R>>
 where
     E: ProvideErrorMetadata + std::error::Error + 'static,
     R: std::fmt::Debug + 'static,
 {
-    fn explain(self, what: &str) -> Result<T, CloudError> {
+    fn or_cloud_error(self, context: &str) -> Result<T, CloudError> {
         self.map_err(|error| {
-            // Without an answer there is no code; the reason is at the bottom of the chain.
+            // If there was no response, there is no error code, and the cause is in the source chain.
             let message = match error.message() {
                 Some(message) => message.to_owned(),
-                None => deepest(&error),
+                None => error_chain(&error),
             };
-            classify(error.code(), &format!("{what}: {message}"))
+            classify(error.code(), &format!("{context}: {message}"))
         })
     }
 }
 
-/// The API's error code, when there was an answer with one.
+/// Returns the API's error code, or an empty string if there is none.
 pub(crate) fn code<E: ProvideErrorMetadata, R>(error: &SdkError<E, R>) -> &str {
     error.code().unwrap_or_default()
 }
@@ -66,24 +66,24 @@ fn classify(code: Option<&str>, message: &str) -> CloudError {
         code if code.starts_with("TooMany") && code != "TooManyRequestsException" => {
             CloudError::Exhausted(message)
         }
-        // Somebody renamed or removed what the configuration names. Once put right, the same request works.
+        // A configured resource was renamed or removed. The same request will succeed once that is fixed.
         "InvalidSubnetID.NotFound"
         | "InvalidGroup.NotFound"
         | "InvalidAMIID.NotFound"
         | "InvalidAMIID.Unavailable"
         | "InvalidSubnet"
         | "SubnetNotFound" => CloudError::Unavailable(message),
-        // The list has no common form; what begins so will not get better by asking again.
+        // The codes follow no common format, but those with these prefixes are permanent errors.
         code if code.starts_with("Invalid") || code.starts_with("Malformed") || code == "ValidationError" => {
             CloudError::Invalid(message)
         }
         "MissingParameter" | "UnknownParameter" | "UnsupportedOperation" => CloudError::Invalid(message),
-        // Throttling, 5xx, dependencies that are still there, and whatever AWS adds.
+        // Throttling, 5xx, remaining dependencies, and codes that AWS adds in the future.
         _ => CloudError::Unavailable(message),
     }
 }
 
-fn deepest(error: &(dyn std::error::Error + 'static)) -> String {
+fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut lines = Vec::new();
     let mut next = Some(error);
     while let Some(error) = next {
@@ -101,8 +101,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_says_what_to_do() {
-        for (code, wanted) in [
+    fn classifies_error_codes() {
+        for (code, expected) in [
             (None, "unavailable"),
             (Some("RequestLimitExceeded"), "unavailable"),
             (Some("Throttling"), "unavailable"),
@@ -121,7 +121,7 @@ mod tests {
             (Some("InvalidConfigurationRequest"), "invalid"),
             (Some("IdempotentParameterMismatch"), "used"),
         ] {
-            let got = match classify(code, "m") {
+            let actual = match classify(code, "m") {
                 CloudError::Unavailable(_) => "unavailable",
                 CloudError::Exhausted(_) => "exhausted",
                 CloudError::Denied(_) => "denied",
@@ -129,7 +129,7 @@ mod tests {
                 CloudError::TokenUsed(_) => "used",
                 CloudError::Unsupported(_) => "unsupported",
             };
-            assert_eq!(got, wanted, "{code:?}");
+            assert_eq!(actual, expected, "{code:?}");
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Machines from EC2 and load balancers from NLB, behind the interface every provider has.
+//! The AWS cloud provider: EC2 instances as machines, and Network Load Balancers.
 //!
-//! [`Aws`] is the provider; `main.rs` serves it. `machines` maps machines to instances, `balancers` maps a
-//! balancer to a security group, an NLB, target groups and listeners, `user_data` writes what an instance
-//! runs at its first boot, `names` is how things are called in the account and how they are found again:
-//! everything carries the cluster and the client token as tags, so an account is its own record and this
-//! process keeps no state.
+//! [`AwsProvider`] implements the provider trait, and `main.rs` serves it. `machines` maps machines to
+//! instances. `balancers` maps a load balancer to a security group, an NLB, target groups and listeners.
+//! `user_data` generates an instance's first-boot script. `names` defines the names and tags of AWS
+//! resources. Every resource is tagged with its cluster and client token, so all state is in the AWS account
+//! and this process stores none.
 //!
-//! Not here: when to make or delete anything (`cloud-controllers`), and the networks themselves: subnets,
-//! security groups of machines and the image are the operator's and come in by [`Config`].
+//! Not here: deciding when to create or delete resources (`cloud-controllers`); network setup. The operator
+//! provides the subnets, the machines' security groups and the image in [`AwsConfig`].
 
 mod balancers;
 mod config;
@@ -31,44 +31,51 @@ use aws_smithy_http_client::tls::{Provider, rustls_provider::CryptoMode};
 use base_clock::SharedClock;
 use base_ids::TenantId;
 use cloud_interface::{
-    Balancer, BalancerSpec, Capabilities, Cloud, CloudError, Description, Machine, MachineSpec,
+    CloudError, CloudLoadBalancer, CloudProvider, LoadBalancerSpec, Machine, MachineSpec,
+    ProviderCapabilities, ProviderDescription,
 };
 
-pub use config::{Config, NodeBinary, Scheme};
+pub use config::{AwsConfig, LoadBalancerScheme, NodeBinary};
 
-use errors::Explain;
-use locks::Locks;
+use errors::SdkResultExt;
+use locks::TokenLocks;
 
-/// One try of one request; AWS answers within a second or two when it is well.
+/// Timeout for one attempt of a request. AWS normally responds within one or two seconds.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// All tries of one request: below what a cell waits for a call that makes several.
+/// Timeout for all attempts of one request. It is below a cell's timeout for a provider call, which can make
+/// several requests.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(25);
-/// Tries per request, with the SDK's jittered back-off between them. The controllers try again by
-/// themselves, so this only has to ride out a blink.
-const ATTEMPTS: u32 = 4;
+/// Maximum attempts per request, with the SDK's jittered backoff. The controllers also retry, so this only
+/// needs to cover brief failures.
+const MAX_ATTEMPTS: u32 = 4;
 
-/// The provider. Clones are handles.
+/// The AWS cloud provider for one region and VPC. Clones share their clients and locks.
 #[derive(Clone)]
-pub struct Aws {
+pub struct AwsProvider {
     ec2: aws_sdk_ec2::Client,
     elb: aws_sdk_elasticloadbalancingv2::Client,
-    config: std::sync::Arc<Config>,
-    description: std::sync::Arc<Description>,
-    /// The network of the configured subnets.
+    config: std::sync::Arc<AwsConfig>,
+    description: std::sync::Arc<ProviderDescription>,
+    /// The VPC of the configured subnets.
     vpc_id: String,
     clock: SharedClock,
-    locks: Locks,
+    locks: TokenLocks,
 }
 
-impl Aws {
-    /// Reads the machine types and the network once, which also proves credentials, region and subnets.
-    pub async fn connect(config: Config, clock: SharedClock) -> Result<Aws, CloudError> {
+impl AwsProvider {
+    /// Creates the provider. Reads the machine types and the VPC once, which also verifies the credentials,
+    /// region and subnets.
+    ///
+    /// # Errors
+    /// `Invalid` if the configuration is invalid, a machine type does not exist, or the subnets are not in
+    /// exactly one VPC. `Denied` or `Unavailable` if an AWS request fails.
+    pub async fn connect(config: AwsConfig, clock: SharedClock) -> Result<AwsProvider, CloudError> {
         config.check().map_err(CloudError::Invalid)?;
         let sdk = sdk_config(&config).await;
         let (ec2, elb) = (aws_sdk_ec2::Client::new(&sdk), aws_sdk_elasticloadbalancingv2::Client::new(&sdk));
-        let description = Description {
+        let description = ProviderDescription {
             name: "aws".to_owned(),
-            capabilities: Capabilities { machines: true, balancers: true, udp: true },
+            capabilities: ProviderCapabilities { machines: true, balancers: true, udp: true },
             machine_types: machines::types(&ec2, &config.machine_types).await?,
             address_pools: Vec::new(),
             region: config.region.clone(),
@@ -78,9 +85,9 @@ impl Aws {
             .set_subnet_ids(Some(config.subnet_ids.clone()))
             .send()
             .await
-            .explain("failed to describe the configured subnets")?;
+            .or_cloud_error("failed to describe the configured subnets")?;
         let mut networks: Vec<String> =
-            subnets.subnets().iter().filter_map(|one| one.vpc_id().map(ToOwned::to_owned)).collect();
+            subnets.subnets().iter().filter_map(|item| item.vpc_id().map(ToOwned::to_owned)).collect();
         networks.sort();
         networks.dedup();
         let [vpc_id] = &networks[..] else {
@@ -89,25 +96,25 @@ impl Aws {
                 networks.len()
             )));
         };
-        Ok(Aws {
+        Ok(AwsProvider {
             vpc_id: vpc_id.clone(),
             ec2,
             elb,
             config: config.into(),
             description: description.into(),
             clock,
-            locks: Locks::default(),
+            locks: TokenLocks::default(),
         })
     }
 }
 
-/// How the SDK's clients reach the cloud that `config` names.
-pub async fn sdk_config(config: &Config) -> SdkConfig {
+/// Returns the AWS SDK configuration for `config`: region, endpoint, credentials, retries and timeouts.
+pub async fn sdk_config(config: &AwsConfig) -> SdkConfig {
     let http = Builder::new().tls_provider(Provider::Rustls(CryptoMode::AwsLc)).build_https();
     let mut loader = aws_config::defaults(BehaviorVersion::latest())
         .region(Region::new(config.region.clone()))
         .http_client(http.clone())
-        .retry_config(RetryConfig::standard().with_max_attempts(ATTEMPTS))
+        .retry_config(RetryConfig::standard().with_max_attempts(MAX_ATTEMPTS))
         .timeout_config(
             TimeoutConfig::builder()
                 .connect_timeout(Duration::from_secs(3))
@@ -129,12 +136,12 @@ pub async fn sdk_config(config: &Config) -> SdkConfig {
 }
 
 #[async_trait]
-impl Cloud for Aws {
-    async fn describe(&self) -> Result<Description, CloudError> {
-        Ok(Description::clone(&self.description))
+impl CloudProvider for AwsProvider {
+    async fn describe(&self) -> Result<ProviderDescription, CloudError> {
+        Ok(ProviderDescription::clone(&self.description))
     }
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
-        let _one_at_a_time = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
+        let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
         self.create_instance(spec).await
     }
     async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
@@ -143,11 +150,11 @@ impl Cloud for Aws {
     async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
         self.terminate_instance(cluster, id).await
     }
-    async fn ensure_balancer(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
-        let _one_at_a_time = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
+    async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
+        let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
         self.ensure_nlb(spec).await
     }
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError> {
+    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         self.nlbs(cluster).await
     }
     async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {

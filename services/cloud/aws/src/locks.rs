@@ -1,6 +1,7 @@
-//! One call at a time per client token.
+//! Serializes calls per client token.
 //!
-//! EC2 promises one instance per token by itself; of the several calls behind a balancer only we can.
+//! EC2 itself guarantees one instance per token. A load balancer takes several API calls, so it needs this
+//! lock.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -9,17 +10,17 @@ use base_ids::TenantId;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-type Key = (TenantId, String);
+type LockKey = (TenantId, String);
 
 #[derive(Clone, Default)]
-pub(crate) struct Locks(Arc<Mutex<HashMap<Key, Weak<tokio::sync::Mutex<()>>>>>);
+pub(crate) struct TokenLocks(Arc<Mutex<HashMap<LockKey, Weak<tokio::sync::Mutex<()>>>>>);
 
-impl Locks {
-    /// Waits until nobody else works on it.
+impl TokenLocks {
+    /// Waits for exclusive access to the cluster's `token`.
     pub(crate) async fn lock(&self, cluster: TenantId, token: &str) -> OwnedMutexGuard<()> {
         let mutex = {
             let mut held = self.0.lock();
-            // What nobody holds or waits for is forgotten, so the table is as large as the work under way.
+            // Drop unused entries, so that the table's size is bounded by the calls in progress.
             held.retain(|_, mutex| mutex.strong_count() > 0);
             let key = (cluster, token.to_owned());
             match held.get(&key).and_then(Weak::upgrade) {

@@ -1,8 +1,8 @@
-//! Machines as EC2 instances.
+//! Implements machines as EC2 instances.
 //!
-//! An instance is found by its tags before one is made, and EC2's own client token covers the seconds in
-//! which a fresh instance is not in lists yet. Where a zone has no capacity the next one is tried; should
-//! that ever leave two instances of one token behind, the younger is terminated when they are next listed.
+//! Before creating an instance, the provider searches for one by its tags. EC2's own client token covers the
+//! seconds in which a new instance is not listed yet. If a zone has no capacity, the next one is tried. If
+//! that ever results in two instances with the same token, the next list call terminates the newer one.
 
 use std::net::IpAddr;
 
@@ -15,31 +15,33 @@ use base_clock::Timestamp;
 use base_ids::TenantId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use cloud_interface::{ClientToken, CloudError, Machine, MachineSpec, MachineState, MachineType, Tags};
+use cloud_interface::{
+    ClientToken, CloudError, Machine, MachineSpec, MachineState, MachineType, ResourceTags,
+};
 
-use crate::Aws;
-use crate::errors::{Explain, code};
+use crate::AwsProvider;
+use crate::errors::{SdkResultExt, code};
 use crate::names;
 use crate::user_data;
 
-/// All states but `terminated`, which EC2 shows for an hour after nothing is left.
-const LEFT: [&str; 5] = ["pending", "running", "shutting-down", "stopping", "stopped"];
+/// All instance states except `terminated`, which EC2 keeps listing for an hour after deletion.
+const LIVE_STATES: [&str; 5] = ["pending", "running", "shutting-down", "stopping", "stopped"];
 
-/// What the configured instance types are, as EC2 says.
+/// Looks up the CPU and memory of the configured instance types in EC2.
 pub(crate) async fn types(ec2: &Client, names: &[String]) -> Result<Vec<MachineType>, CloudError> {
     let found = ec2
         .describe_instance_types()
         .set_instance_types(Some(names.iter().map(|name| InstanceType::from(name.as_str())).collect()))
         .send()
         .await
-        .explain("failed to describe the configured machine types")?;
+        .or_cloud_error("failed to describe the configured machine types")?;
     let size = |name: &String| {
-        let of = found
+        let info = found
             .instance_types()
             .iter()
-            .find(|one| one.instance_type().map(InstanceType::as_str) == Some(name))?;
-        let cpus = u32::try_from(of.v_cpu_info()?.default_v_cpus()?).ok()?;
-        let memory_mib = u64::try_from(of.memory_info()?.size_in_mib()?).ok()?;
+            .find(|item| item.instance_type().map(InstanceType::as_str) == Some(name))?;
+        let cpus = u32::try_from(info.v_cpu_info()?.default_v_cpus()?).ok()?;
+        let memory_mib = u64::try_from(info.memory_info()?.size_in_mib()?).ok()?;
         Some(MachineType { name: name.clone(), cpu_millis: cpus * 1000, memory_bytes: memory_mib << 20 })
     };
     names
@@ -52,11 +54,11 @@ pub(crate) async fn types(ec2: &Client, names: &[String]) -> Result<Vec<MachineT
         .collect()
 }
 
-impl Aws {
+impl AwsProvider {
     pub(crate) async fn create_instance(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
         let kind = self.description.machine_type(&spec.machine_type).ok_or_else(|| {
             let known: Vec<&str> =
-                self.description.machine_types.iter().map(|one| one.name.as_str()).collect();
+                self.description.machine_types.iter().map(|item| item.name.as_str()).collect();
             CloudError::Invalid(format!(
                 "unknown machine type {:?}; available types: {}",
                 spec.machine_type,
@@ -79,17 +81,17 @@ impl Aws {
                 ))),
             };
         }
-        let mut refusal = CloudError::Unavailable("no subnet is configured".to_owned());
+        let mut last_error = CloudError::Unavailable("no subnet is configured".to_owned());
         for subnet in &self.config.subnet_ids {
             match self.run_instance(spec, kind, subnet, &tags, &script).await {
                 Err(error @ CloudError::Exhausted(_)) => {
                     tracing::warn!(cluster = %spec.cluster, subnet, %error, "failed to create an instance in this subnet; trying the next one");
-                    refusal = error;
+                    last_error = error;
                 }
                 done => return done,
             }
         }
-        Err(refusal)
+        Err(last_error)
     }
 
     async fn run_instance(
@@ -97,7 +99,7 @@ impl Aws {
         spec: &MachineSpec,
         kind: &MachineType,
         subnet: &str,
-        tags: &Tags,
+        tags: &ResourceTags,
         script: &str,
     ) -> Result<Machine, CloudError> {
         let tagged = |kind: ResourceType| {
@@ -109,7 +111,7 @@ impl Aws {
             .encrypted(true)
             .delete_on_termination(true)
             .build();
-        let answer = self
+        let result = self
             .ec2
             .run_instances()
             .min_count(1)
@@ -121,8 +123,8 @@ impl Aws {
             .set_security_group_ids(Some(self.config.security_group_ids.clone()))
             .user_data(STANDARD.encode(script))
             .block_device_mappings(BlockDeviceMapping::builder().device_name("/dev/xvda").ebs(disk).build())
-            // Pods cannot read the instance's credentials or user data: a token is needed, and it does not
-            // travel a second hop.
+            // Prevent pods from reading the instance's credentials or user data: IMDSv2 requires a token, and
+            // the hop limit keeps it on the host.
             .metadata_options(
                 InstanceMetadataOptionsRequest::builder()
                     .http_tokens(HttpTokensState::Required)
@@ -133,8 +135,8 @@ impl Aws {
             .tag_specifications(tagged(ResourceType::Volume))
             .send()
             .await
-            .explain("failed to create an instance")?;
-        let instance = answer.instances().first();
+            .or_cloud_error("failed to create an instance")?;
+        let instance = result.instances().first();
         instance
             .and_then(|instance| self.machine(instance))
             .ok_or_else(|| CloudError::Unavailable("the EC2 response has no instance".to_owned()))
@@ -142,7 +144,7 @@ impl Aws {
 
     pub(crate) async fn instances(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
         let mut machines = self.find(vec![tag_filter(names::CLUSTER, &cluster.to_string())]).await?;
-        // Twins: the oldest stays, as `find` sorts by age.
+        // Of instances with the same token, keep the oldest. `find` returns them oldest first.
         let mut seen: Vec<ClientToken> = Vec::new();
         for machine in &mut machines {
             if machine.state == MachineState::Deleting {
@@ -159,7 +161,7 @@ impl Aws {
     }
 
     pub(crate) async fn terminate_instance(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
-        // Anything else would be refused as malformed, and is nobody's machine.
+        // Any other ID is not an instance, and EC2 would reject it as malformed.
         if !id.starts_with("i-") {
             return Ok(());
         }
@@ -176,18 +178,18 @@ impl Aws {
     async fn terminate(&self, id: &str) -> Result<(), CloudError> {
         match self.ec2.terminate_instances().instance_ids(id).send().await {
             Err(error) if code(&error) == "InvalidInstanceID.NotFound" => Ok(()),
-            answer => answer.explain(&format!("failed to terminate {id}")).map(drop),
+            result => result.or_cloud_error(&format!("failed to terminate {id}")).map(drop),
         }
     }
 
-    /// Oldest first.
+    /// Returns the machines that match `filters`, oldest first.
     async fn find(&self, mut filters: Vec<Filter>) -> Result<Vec<Machine>, CloudError> {
-        let states = LEFT.iter().map(|state| (*state).to_owned()).collect();
+        let states = LIVE_STATES.iter().map(|state| (*state).to_owned()).collect();
         filters.push(Filter::builder().name("instance-state-name").set_values(Some(states)).build());
         let mut pages = self.ec2.describe_instances().set_filters(Some(filters)).into_paginator().send();
         let mut found = Vec::new();
         while let Some(page) = pages.next().await {
-            let page = page.explain("failed to list instances")?;
+            let page = page.or_cloud_error("failed to list instances")?;
             let instances = page.reservations().iter().flat_map(|reservation| reservation.instances());
             found.extend(instances.filter_map(|instance| self.machine(instance)));
         }
@@ -195,7 +197,8 @@ impl Aws {
         Ok(found)
     }
 
-    /// `None` for what somebody tagged by hand so that it cannot be ours.
+    /// Converts an instance to a machine. Returns `None` if its tags are missing or invalid, for example
+    /// after a manual edit.
     fn machine(&self, instance: &Instance) -> Option<Machine> {
         let id = instance.instance_id()?.to_owned();
         let tags = from_tags(instance.tags());
@@ -219,7 +222,7 @@ impl Aws {
             region: self.config.region.clone(),
             message: reason.to_owned(),
             created_at: instance.launch_time().map_or(Timestamp::UNIX_EPOCH, |at| from_aws(*at)),
-            tags: names::given(&tags),
+            tags: names::caller_tags(&tags),
             id,
         })
     }
@@ -229,14 +232,14 @@ fn state_of(state: Option<&InstanceStateName>) -> MachineState {
     match state {
         Some(InstanceStateName::Running) => MachineState::Running,
         Some(InstanceStateName::ShuttingDown | InstanceStateName::Terminated) => MachineState::Deleting,
-        // Nobody here stops instances. Whoever did meant it, and the pool gets another one.
+        // This provider never stops instances, so a stop was deliberate. The pool replaces the machine.
         Some(InstanceStateName::Stopping | InstanceStateName::Stopped) => MachineState::Failed,
         _ => MachineState::Pending,
     }
 }
 
 pub(crate) fn tag_filter(key: &str, value: &str) -> Filter {
-    // `*`, `?` and `\` are patterns to EC2.
+    // EC2 treats `*`, `?` and `\` as wildcard syntax, so escape them.
     let mut exact = String::new();
     for character in value.chars() {
         if "*?\\".contains(character) {
@@ -247,11 +250,11 @@ pub(crate) fn tag_filter(key: &str, value: &str) -> Filter {
     Filter::builder().name(format!("tag:{key}")).values(exact).build()
 }
 
-pub(crate) fn to_tags(tags: &Tags) -> Vec<Tag> {
+pub(crate) fn to_tags(tags: &ResourceTags) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag::builder().key(key).value(value).build()).collect()
 }
 
-pub(crate) fn from_tags(tags: &[Tag]) -> Tags {
+pub(crate) fn from_tags(tags: &[Tag]) -> ResourceTags {
     let pair = |tag: &Tag| Some((tag.key()?.to_owned(), tag.value().unwrap_or_default().to_owned()));
     tags.iter().filter_map(pair).collect()
 }
@@ -265,14 +268,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_takes_no_patterns() {
+    fn tag_filter_escapes_wildcards() {
         for (given, sent) in [("plain", "plain"), ("a*b?", "a\\*b\\?"), ("\\", "\\\\")] {
             assert_eq!(tag_filter("k", given).values(), [sent]);
         }
     }
 
     #[test]
-    fn every_state_is_one_of_ours() {
+    fn maps_instance_states() {
         for (theirs, ours) in [
             (Some(InstanceStateName::Pending), MachineState::Pending),
             (Some(InstanceStateName::Running), MachineState::Running),

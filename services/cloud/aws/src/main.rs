@@ -1,4 +1,4 @@
-//! `roadstead-cloud-aws --config FILE`: serves the provider until it is told to stop.
+//! `roadstead-cloud-aws --config FILE`: serves the AWS provider until it receives SIGINT or SIGTERM.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,26 +6,28 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use base_clock::SystemClock;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use clap::Parser;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How long calls under way get to end after the signal.
-const STOP_PATIENCE: Duration = Duration::from_secs(30);
+/// Time that in-flight calls get to finish after the signal.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Makes machines (EC2) and load balancers (NLB) for the fleet's cells.
+/// AWS cloud provider for Roadstead: creates machines (EC2) and load balancers (NLB) for the fleet's
+/// clusters.
 #[derive(Debug, Parser)]
 #[command(name = "roadstead-cloud-aws", version)]
-struct Arguments {
-    /// JSON; the README has an example, cloud_aws::Config says what each field is
+struct CliArgs {
+    /// Path to the JSON configuration file. See the README for an example and `cloud_aws::AwsConfig` for all
+    /// fields
     #[arg(long)]
     config: PathBuf,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = CliArgs::parse();
     base_net::tls::install_crypto_provider();
     match run(arguments).await {
         Ok(()) => ExitCode::SUCCESS,
@@ -36,17 +38,18 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(arguments: Arguments) -> Result<()> {
-    let (config, identity) = cloud_aws::Config::read(&arguments.config)?;
-    let _telemetry = base_telemetry::init(&base_telemetry::Options::from_env("roadstead-cloud-aws"))?;
+async fn run(arguments: CliArgs) -> Result<()> {
+    let (config, identity) = cloud_aws::AwsConfig::read(&arguments.config)?;
+    let _telemetry =
+        base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-cloud-aws"))?;
     let listen = config.listen.unwrap_or(identity.address);
-    // First the port: a provider that runs already is found out before the cloud is asked anything.
+    // Bind the port first, to detect an already running provider before making any AWS request.
     let listener =
         TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
     let region = config.region.clone();
-    let cloud = cloud_aws::Aws::connect(config, SystemClock::shared()).await?;
+    let cloud = cloud_aws::AwsProvider::connect(config, SystemClock::shared()).await?;
     println!("provider {} ready on {} for {region}", identity.name, listener.local_addr()?);
-    let tasks = Tasks::new();
+    let tasks = TaskGroup::new();
     cloud_interface::serve(
         listener,
         &identity.issued(),
@@ -59,6 +62,6 @@ async fn run(arguments: Arguments) -> Result<()> {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
     }
-    tasks.stop(STOP_PATIENCE).await;
+    tasks.stop(SHUTDOWN_TIMEOUT).await;
     Ok(())
 }

@@ -1,23 +1,23 @@
-//! What an instance runs at its first boot: cloud-init takes a shell script as user data.
+//! Generates an instance's first-boot shell script, which cloud-init receives as user data.
 //! <https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/user-data.html>
 
 use cloud_interface::{CloudError, MachineSpec};
 
-use crate::config::Config;
+use crate::config::AwsConfig;
 
-/// EC2's limit before base64.
+/// EC2's size limit for user data, before base64 encoding.
 const MAX_BYTES: usize = 16 * 1024;
 
-/// The script that fetches the node binary, checks its digest and joins. It runs once; systemd starts the
-/// node at every later boot, which finds its identity on disk.
-pub(crate) fn script(spec: &MachineSpec, config: &Config) -> Result<String, CloudError> {
+/// Returns the script that downloads the node binary, verifies its digest and joins the cluster. It runs
+/// once. On later boots, systemd starts the node, which reads its identity from disk.
+pub(crate) fn script(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> {
     let join = &spec.join;
     let server = server(spec, config)?;
     let binary = &config.node_binary;
     let hashes: Vec<String> = join
         .ca_cert_hashes
         .iter()
-        .map(|hash| format!("--discovery-token-ca-cert-hash {}", word(hash)))
+        .map(|hash| format!("--discovery-token-ca-cert-hash {}", quote(hash)))
         .collect();
     let script = format!(
         "#!/bin/bash
@@ -46,12 +46,12 @@ chmod 600 /etc/systemd/system/roadstead-node.service
 systemctl daemon-reload
 systemctl enable --now roadstead-node.service
 ",
-        url = word(&binary.url),
-        digest = word(&format!("{}  /usr/local/bin/roadstead.new", binary.sha256)),
-        name = word(&join.tls_server_name),
-        token = word(&join.token),
+        url = quote(&binary.url),
+        digest = quote(&format!("{}  /usr/local/bin/roadstead.new", binary.sha256)),
+        name = quote(&join.tls_server_name),
+        token = quote(&join.token),
         hashes = hashes.join(" "),
-        node = word(&spec.name),
+        node = quote(&spec.name),
     );
     match script.len() > MAX_BYTES {
         true => Err(CloudError::Invalid("the join script exceeds the EC2 user data size limit".to_owned())),
@@ -59,14 +59,14 @@ systemctl enable --now roadstead-node.service
     }
 }
 
-/// Where an instance finds its cluster.
-fn server(spec: &MachineSpec, config: &Config) -> Result<String, CloudError> {
+/// Returns the address at which an instance reaches its cluster.
+fn server(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> {
     if let Some(gateway) = &config.gateway {
         return Ok(gateway.clone());
     }
     match spec.join.servers.first() {
         None => Err(CloudError::Invalid("no API server address is available for joining".to_owned())),
-        // The instance would look for its cluster on itself, for ever, and be paid for.
+        // The instance would try to connect to itself forever, while incurring costs.
         Some(server) if server.ip().is_loopback() || server.ip().is_unspecified() => {
             Err(CloudError::Invalid(format!(
                 "an instance cannot reach the fleet's gateway at {server}: start the fleet with a \
@@ -77,9 +77,9 @@ fn server(spec: &MachineSpec, config: &Config) -> Result<String, CloudError> {
     }
 }
 
-/// One word for a shell and for systemd alike. Neither a `%` nor a line break is in anything that ends up
-/// here; both would mean something in a unit file.
-fn word(text: &str) -> String {
+/// Quotes `text` as one argument for both the shell and systemd. Special characters such as `%` and line
+/// breaks are removed. Valid values never contain them.
+fn quote(text: &str) -> String {
     let plain: String = text.chars().filter(|c| !c.is_control() && !"'%\\$`\"".contains(*c)).collect();
     format!("'{plain}'")
 }
@@ -89,7 +89,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use base_ids::TenantId;
-    use cloud_interface::Join;
+    use cloud_interface::JoinParameters;
 
     use super::*;
 
@@ -99,7 +99,7 @@ mod tests {
             client_token: "t".parse().unwrap(),
             name: "workers-1".to_owned(),
             machine_type: String::new(),
-            join: Join {
+            join: JoinParameters {
                 servers: vec!["192.0.2.7:6443".parse().unwrap()],
                 tls_server_name: "c1.example".to_owned(),
                 token: token.to_owned(),
@@ -110,7 +110,7 @@ mod tests {
             tags: BTreeMap::new(),
         }
     }
-    fn config() -> Config {
+    fn config() -> AwsConfig {
         let text = r#"{
             "region": "r", "subnet_ids": [], "security_group_ids": [], "image_id": "", "machine_types": [],
             "node_binary": {"url": "https://example.com/roadstead", "sha256": ""}
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_script_joins_and_cannot_be_broken_out_of() {
+    fn script_joins_and_resists_injection() {
         let text = script(&spec("abcdef.0123456789abcdef", 1), &config()).unwrap();
         for part in [
             "--server https://192.0.2.7:6443",
@@ -141,8 +141,8 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_is_told_an_address_that_it_can_reach() {
-        for (server, gateway, wanted) in [
+    fn script_uses_a_reachable_gateway_address() {
+        for (server, gateway, expected) in [
             ("192.0.2.7:6443", None, "--server https://192.0.2.7:6443 "),
             ("127.0.0.1:6443", None, "cannot reach the fleet's gateway at 127.0.0.1:6443"),
             ("0.0.0.0:6443", None, "cannot reach the fleet's gateway at 0.0.0.0:6443"),
@@ -151,9 +151,9 @@ mod tests {
         ] {
             let mut spec = spec("t", 1);
             spec.join.servers = vec![server.parse().unwrap()];
-            let config = Config { gateway: gateway.map(str::to_owned), ..config() };
-            let said = script(&spec, &config).unwrap_or_else(|error| error.to_string());
-            assert!(said.contains(wanted), "{server} {gateway:?}: {said}");
+            let config = AwsConfig { gateway: gateway.map(str::to_owned), ..config() };
+            let output = script(&spec, &config).unwrap_or_else(|error| error.to_string());
+            assert!(output.contains(expected), "{server} {gateway:?}: {output}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The provider against moto, a stand-in for AWS, and against an AWS that has a bad day.
+//! Tests the provider against moto, an AWS emulator, including injected AWS failures.
 
 mod fleet;
 mod support;
@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use base_clock::SystemClock;
 use base_ids::TenantId;
-use cloud_aws::Aws;
-use cloud_interface::suite::{self, Bench};
+use cloud_aws::AwsProvider;
+use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
-    BalancerSpec, Cloud, CloudError, HealthCheck, Join, Listener, MachineSpec, MachineState, Protocol, Target,
+    CloudError, CloudProvider, HealthCheck, JoinParameters, LoadBalancerListener, LoadBalancerSpec,
+    LoadBalancerTarget, MachineSpec, MachineState, Protocol,
 };
 
-use support::{Answer, Moto};
+use support::{InjectedFault, MotoServer};
 
-fn join() -> Join {
-    Join {
+fn join() -> JoinParameters {
+    JoinParameters {
         servers: vec!["192.0.2.7:6443".parse().unwrap()],
         tls_server_name: "c0.roadstead.local".to_owned(),
         token: "abcdef.0123456789abcdef".to_owned(),
@@ -39,16 +40,20 @@ fn machine(cluster: TenantId, token: &str) -> MachineSpec {
     }
 }
 
-fn target(n: u8) -> Target {
-    Target { name: format!("n{n}"), address: format!("10.0.0.{n}").parse().unwrap(), machine_id: None }
+fn target(n: u8) -> LoadBalancerTarget {
+    LoadBalancerTarget {
+        name: format!("n{n}"),
+        address: format!("10.0.0.{n}").parse().unwrap(),
+        machine_id: None,
+    }
 }
 
-fn balancer(cluster: TenantId, token: &str) -> BalancerSpec {
-    BalancerSpec {
+fn balancer(cluster: TenantId, token: &str) -> LoadBalancerSpec {
+    LoadBalancerSpec {
         cluster,
         client_token: token.parse().unwrap(),
         name: "default/web".to_owned(),
-        listeners: vec![Listener { port: 80, protocol: Protocol::Tcp, node_port: 30_080 }],
+        listeners: vec![LoadBalancerListener { port: 80, protocol: Protocol::Tcp, node_port: 30_080 }],
         targets: vec![target(10), target(11)],
         source_ranges: Vec::new(),
         health_check: HealthCheck {
@@ -60,73 +65,74 @@ fn balancer(cluster: TenantId, token: &str) -> BalancerSpec {
             healthy_after: 2,
         },
         tags: BTreeMap::new(),
-        wanted_address: None,
+        requested_address: None,
     }
 }
 
-async fn provider(moto: &Moto) -> Aws {
-    Aws::connect(moto.config(), SystemClock::shared()).await.expect("connect")
+async fn provider(moto: &MotoServer) -> AwsProvider {
+    AwsProvider::connect(moto.config(), SystemClock::shared()).await.expect("connect")
 }
 
 #[tokio::test]
-async fn it_keeps_the_promises_of_a_provider() {
-    let moto = Moto::start().await.unwrap();
-    let mut bench = Bench::new(Arc::new(provider(&moto).await));
+async fn passes_provider_conformance_suite() {
+    let moto = MotoServer::start().await.unwrap();
+    let mut bench = SuiteHarness::new(Arc::new(provider(&moto).await));
     bench.join = join();
     bench.targets = vec![target(10)];
-    // Moto answers in tens of milliseconds, but the machine may be busy with other tests.
-    bench.patience = Duration::from_secs(30);
+    // Moto responds in tens of milliseconds, but the machine may be busy with other tests.
+    bench.timeout = Duration::from_secs(30);
     suite::machines(&bench).await;
     suite::balancers(&bench).await;
     assert_eq!(
-        moto.leftovers().await,
+        moto.resource_counts().await,
         "instances 0, balancers 0, target groups 0, listeners 0, security groups 0"
     );
 }
 
 #[tokio::test]
-async fn an_instance_is_what_was_asked_for() {
-    let moto = Moto::start().await.unwrap();
+async fn instance_matches_its_spec() {
+    let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
     let cluster = TenantId::generate();
-    let made = aws.create_machine(&machine(cluster, "one")).await.unwrap();
-    assert!(made.provider_id.starts_with("aws:///us-east-1"), "{}", made.provider_id);
-    assert_eq!(made.tags, BTreeMap::from([("team".to_owned(), "blue".to_owned())]));
-    let instance = moto.instance(&made.id).await;
+    let created = aws.create_machine(&machine(cluster, "one")).await.unwrap();
+    assert!(created.provider_id.starts_with("aws:///us-east-1"), "{}", created.provider_id);
+    assert_eq!(created.tags, BTreeMap::from([("team".to_owned(), "blue".to_owned())]));
+    let instance = moto.instance(&created.id).await;
     assert_eq!(instance.tag("roadstead:cluster"), Some(cluster.to_string()));
     assert_eq!(instance.tag("Name"), Some("workers-1".to_owned()));
     assert_eq!(instance.tag("team"), Some("blue".to_owned()));
-    let script = moto.user_data(&made.id).await;
+    let script = moto.user_data(&created.id).await;
     for part in ["roadstead node join", "abcdef.0123456789abcdef", "--name 'workers-1'"] {
         assert!(script.contains(part), "{part} is missing in\n{script}");
     }
 
-    // Somebody stops it by hand: the pool hears that it will not run again.
-    moto.stop_instance(&made.id).await;
-    let seen = aws.list_machines(cluster).await.unwrap();
-    assert_eq!(seen[0].state, MachineState::Failed, "{seen:?}");
+    // A manually stopped instance is reported as failed.
+    moto.stop_instance(&created.id).await;
+    let observed = aws.list_machines(cluster).await.unwrap();
+    assert_eq!(observed[0].state, MachineState::Failed, "{observed:?}");
 }
 
 #[tokio::test]
-async fn a_balancer_is_what_was_asked_for_and_changes_in_place() {
-    let moto = Moto::start().await.unwrap();
+async fn load_balancer_matches_its_spec_and_is_updated_in_place() {
+    let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
     let cluster = TenantId::generate();
     let mut spec = balancer(cluster, "web");
-    let made = aws.ensure_balancer(&spec).await.unwrap();
-    let host = made.hostname.clone().expect("a name");
-    let id = made.id;
+    let created = aws.ensure_balancer(&spec).await.unwrap();
+    let host = created.hostname.clone().expect("a name");
+    let id = created.id;
     assert_eq!(
         moto.balancer(&id).await,
         "80/TCP -> 10.0.0.10:30080 10.0.0.11:30080; admits tcp/80 0.0.0.0/0"
     );
 
-    // Another node, another port for both protocols, only some may connect, another health check.
+    // Change a target, add a port with both protocols, restrict the source ranges, and change the health
+    // check.
     spec.targets = vec![target(11), target(12)];
     spec.listeners = vec![
-        Listener { port: 80, protocol: Protocol::Tcp, node_port: 30_081 },
-        Listener { port: 53, protocol: Protocol::Tcp, node_port: 30_053 },
-        Listener { port: 53, protocol: Protocol::Udp, node_port: 30_053 },
+        LoadBalancerListener { port: 80, protocol: Protocol::Tcp, node_port: 30_081 },
+        LoadBalancerListener { port: 53, protocol: Protocol::Tcp, node_port: 30_053 },
+        LoadBalancerListener { port: 53, protocol: Protocol::Udp, node_port: 30_053 },
     ];
     spec.source_ranges = vec!["192.0.2.0/24".to_owned()];
     spec.health_check.port = 30_081;
@@ -139,7 +145,7 @@ async fn a_balancer_is_what_was_asked_for_and_changes_in_place() {
          admits tcp/53 192.0.2.0/24, tcp/80 192.0.2.0/24, udp/53 192.0.2.0/24"
     );
 
-    // One door goes, and with it its target group.
+    // Removing a listener also deletes its target group.
     spec.listeners.truncate(1);
     aws.ensure_balancer(&spec).await.unwrap();
     assert_eq!(
@@ -147,66 +153,67 @@ async fn a_balancer_is_what_was_asked_for_and_changes_in_place() {
         "80/TCP -> 10.0.0.11:30081 10.0.0.12:30081; admits tcp/80 192.0.2.0/24"
     );
     assert_eq!(
-        moto.leftovers().await,
+        moto.resource_counts().await,
         "instances 0, balancers 1, target groups 1, listeners 1, security groups 1"
     );
 
-    for (change, why) in [
+    for (change, reason) in [
         (
-            Box::new(|spec: &mut BalancerSpec| spec.listeners.clear()) as Box<dyn Fn(&mut BalancerSpec)>,
+            Box::new(|spec: &mut LoadBalancerSpec| spec.listeners.clear())
+                as Box<dyn Fn(&mut LoadBalancerSpec)>,
             "no port",
         ),
         (Box::new(|spec| spec.source_ranges = vec!["everybody".to_owned()]), "no range"),
-        (Box::new(|spec| spec.wanted_address = Some("192.0.2.9".parse().unwrap())), "a requested address"),
+        (Box::new(|spec| spec.requested_address = Some("192.0.2.9".parse().unwrap())), "a requested address"),
     ] {
         let mut wrong = balancer(cluster, "wrong");
         change(&mut wrong);
         let refused = aws.ensure_balancer(&wrong).await;
-        assert!(matches!(refused, Err(CloudError::Invalid(_))), "{why}: {refused:?}");
+        assert!(matches!(refused, Err(CloudError::Invalid(_))), "{reason}: {refused:?}");
     }
     assert_eq!(
-        moto.leftovers().await,
+        moto.resource_counts().await,
         "instances 0, balancers 1, target groups 1, listeners 1, security groups 1"
     );
     aws.delete_balancer(cluster, &id).await.unwrap();
     assert_eq!(
-        moto.leftovers().await,
+        moto.resource_counts().await,
         "instances 0, balancers 0, target groups 0, listeners 0, security groups 0"
     );
 }
 
-/// What AWS answers once or for a while, and what the caller hears. Whatever happened, the same call
-/// afterwards ends with one machine and one balancer, and nothing else.
+/// Injects AWS failures and checks the resulting error. After any failure, retrying the call must result in
+/// exactly one machine or load balancer.
 #[tokio::test]
-async fn a_bad_day_at_aws_leaves_nothing_twice() {
-    let moto = Moto::start().await.unwrap();
+async fn retries_after_aws_failures_create_no_duplicates() {
+    let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
-    for (action, answer, times, wanted) in [
-        // The SDK rides these out.
-        ("RunInstances", Answer::error(500, "InternalError"), 1, "made"),
-        ("RunInstances", Answer::error(503, "RequestLimitExceeded"), 2, "made"),
-        ("RunInstances", Answer::AfterDoingIt, 1, "made"),
-        ("DescribeInstances", Answer::Hangup, 1, "made"),
-        // These it does not.
-        ("RunInstances", Answer::error(503, "RequestLimitExceeded"), 100, "unavailable"),
-        ("RunInstances", Answer::error(500, "InternalError"), 100, "unavailable"),
-        ("RunInstances", Answer::error(400, "VcpuLimitExceeded"), 100, "exhausted"),
-        ("RunInstances", Answer::error(400, "InsufficientInstanceCapacity"), 1, "made"),
-        ("RunInstances", Answer::error(400, "InsufficientInstanceCapacity"), 100, "exhausted"),
-        ("RunInstances", Answer::error(403, "UnauthorizedOperation"), 100, "denied"),
+    for (action, fault, times, expected) in [
+        // The SDK's retries recover from these failures.
+        ("RunInstances", InjectedFault::error(500, "InternalError"), 1, "made"),
+        ("RunInstances", InjectedFault::error(503, "RequestLimitExceeded"), 2, "made"),
+        ("RunInstances", InjectedFault::DropResponse, 1, "made"),
+        ("DescribeInstances", InjectedFault::DropRequest, 1, "made"),
+        // The SDK's retries do not recover from these.
+        ("RunInstances", InjectedFault::error(503, "RequestLimitExceeded"), 100, "unavailable"),
+        ("RunInstances", InjectedFault::error(500, "InternalError"), 100, "unavailable"),
+        ("RunInstances", InjectedFault::error(400, "VcpuLimitExceeded"), 100, "exhausted"),
+        ("RunInstances", InjectedFault::error(400, "InsufficientInstanceCapacity"), 1, "made"),
+        ("RunInstances", InjectedFault::error(400, "InsufficientInstanceCapacity"), 100, "exhausted"),
+        ("RunInstances", InjectedFault::error(403, "UnauthorizedOperation"), 100, "denied"),
     ] {
         let cluster = TenantId::generate();
         let spec = machine(cluster, "one");
-        moto.fail(action, answer.clone(), times);
-        let got = heard(aws.create_machine(&spec).await.map(drop));
-        assert_eq!(got, wanted, "{action} {answer:?} x {times}");
-        moto.heal();
-        let made = aws.create_machine(&spec).await.unwrap();
-        // EC2 knows its client tokens again and makes no second one; moto does not, and the second one goes.
+        moto.fail(action, fault.clone(), times);
+        let actual = result_label(aws.create_machine(&spec).await.map(drop));
+        assert_eq!(actual, expected, "{action} {fault:?} x {times}");
+        moto.clear_fault();
+        let created = aws.create_machine(&spec).await.unwrap();
+        // EC2 deduplicates by client token. Moto does not, so the provider terminates the duplicate.
         let mut machines = aws.list_machines(cluster).await.unwrap();
-        machines.retain(|one| one.state != MachineState::Deleting);
-        assert_eq!(machines.len(), 1, "{action} {answer:?} x {times}: {machines:?}");
-        aws.delete_machine(cluster, &made.id).await.unwrap();
+        machines.retain(|item| item.state != MachineState::Deleting);
+        assert_eq!(machines.len(), 1, "{action} {fault:?} x {times}: {machines:?}");
+        aws.delete_machine(cluster, &created.id).await.unwrap();
     }
     for action in [
         "CreateSecurityGroup",
@@ -217,76 +224,78 @@ async fn a_bad_day_at_aws_leaves_nothing_twice() {
         "CreateListener",
         "DescribeTargetHealth",
     ] {
-        for answer in
-            [Answer::error(400, "Throttling"), Answer::error(503, "ServiceUnavailable"), Answer::AfterDoingIt]
-        {
+        for fault in [
+            InjectedFault::error(400, "Throttling"),
+            InjectedFault::error(503, "ServiceUnavailable"),
+            InjectedFault::DropResponse,
+        ] {
             let cluster = TenantId::generate();
             let spec = balancer(cluster, "web");
-            moto.fail(action, answer.clone(), 100);
-            let got = heard(aws.ensure_balancer(&spec).await.map(drop));
-            assert_ne!(got, "made", "{action} {answer:?}");
-            moto.heal();
-            let made = aws.ensure_balancer(&spec).await.unwrap();
+            moto.fail(action, fault.clone(), 100);
+            let actual = result_label(aws.ensure_balancer(&spec).await.map(drop));
+            assert_ne!(actual, "made", "{action} {fault:?}");
+            moto.clear_fault();
+            let created = aws.ensure_balancer(&spec).await.unwrap();
             assert_eq!(
-                moto.balancer(&made.id).await,
+                moto.balancer(&created.id).await,
                 "80/TCP -> 10.0.0.10:30080 10.0.0.11:30080; admits tcp/80 0.0.0.0/0",
-                "{action} {answer:?}"
+                "{action} {fault:?}"
             );
             assert_eq!(
-                moto.leftovers().await,
+                moto.resource_counts().await,
                 "instances 0, balancers 1, target groups 1, listeners 1, security groups 1",
-                "{action} {answer:?}"
+                "{action} {fault:?}"
             );
-            aws.delete_balancer(cluster, &made.id).await.unwrap();
+            aws.delete_balancer(cluster, &created.id).await.unwrap();
         }
     }
     for action in ["DeleteLoadBalancer", "DeleteTargetGroup", "DeleteSecurityGroup"] {
-        for answer in [Answer::error(400, "DependencyViolation"), Answer::AfterDoingIt] {
+        for fault in [InjectedFault::error(400, "DependencyViolation"), InjectedFault::DropResponse] {
             let cluster = TenantId::generate();
-            let made = aws.ensure_balancer(&balancer(cluster, "web")).await.unwrap();
-            moto.fail(action, answer.clone(), 100);
-            let got = heard(aws.delete_balancer(cluster, &made.id).await);
-            assert_eq!(got, "unavailable", "{action} {answer:?}");
-            moto.heal();
-            aws.delete_balancer(cluster, &made.id).await.unwrap();
-            assert_eq!(aws.list_balancers(cluster).await.unwrap(), [], "{action} {answer:?}");
+            let created = aws.ensure_balancer(&balancer(cluster, "web")).await.unwrap();
+            moto.fail(action, fault.clone(), 100);
+            let actual = result_label(aws.delete_balancer(cluster, &created.id).await);
+            assert_eq!(actual, "unavailable", "{action} {fault:?}");
+            moto.clear_fault();
+            aws.delete_balancer(cluster, &created.id).await.unwrap();
+            assert_eq!(aws.list_balancers(cluster).await.unwrap(), [], "{action} {fault:?}");
         }
     }
     assert_eq!(
-        moto.leftovers().await,
+        moto.resource_counts().await,
         "instances 0, balancers 0, target groups 0, listeners 0, security groups 0"
     );
 }
 
-/// Two instances of one token, as a zone without capacity and a lost answer could leave them.
+/// A zone without capacity together with a lost response can leave two instances with the same token.
 #[tokio::test]
-async fn a_twin_is_terminated() {
-    let moto = Moto::start().await.unwrap();
+async fn duplicate_instance_is_terminated() {
+    let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
     let cluster = TenantId::generate();
-    let made = aws.create_machine(&machine(cluster, "one")).await.unwrap();
-    moto.copy_instance(&made.id).await;
+    let created = aws.create_machine(&machine(cluster, "one")).await.unwrap();
+    moto.copy_instance(&created.id).await;
     assert_eq!(
-        moto.leftovers().await,
+        moto.resource_counts().await,
         "instances 2, balancers 0, target groups 0, listeners 0, security groups 0"
     );
     let alive = |machines: Vec<cloud_interface::Machine>| {
-        machines.into_iter().filter(|one| one.state != MachineState::Deleting).count()
+        machines.into_iter().filter(|item| item.state != MachineState::Deleting).count()
     };
     assert_eq!(alive(aws.list_machines(cluster).await.unwrap()), 1);
     assert_eq!(
-        moto.leftovers().await,
+        moto.resource_counts().await,
         "instances 1, balancers 0, target groups 0, listeners 0, security groups 0"
     );
 }
 
 #[tokio::test]
-async fn a_wrong_configuration_says_so_at_the_start() {
-    let moto = Moto::start().await.unwrap();
-    for (change, wanted) in [
+async fn invalid_configuration_fails_at_startup() {
+    let moto = MotoServer::start().await.unwrap();
+    for (change, expected) in [
         (
-            Box::new(|c: &mut cloud_aws::Config| c.subnet_ids = vec!["subnet-0".to_owned()])
-                as Box<dyn Fn(&mut cloud_aws::Config)>,
+            Box::new(|c: &mut cloud_aws::AwsConfig| c.subnet_ids = vec!["subnet-0".to_owned()])
+                as Box<dyn Fn(&mut cloud_aws::AwsConfig)>,
             "subnets",
         ),
         (Box::new(|c| c.subnet_ids.clear()), "subnet_ids is empty"),
@@ -297,12 +306,13 @@ async fn a_wrong_configuration_says_so_at_the_start() {
     ] {
         let mut config = moto.config();
         change(&mut config);
-        let error = Aws::connect(config, SystemClock::shared()).await.err().expect(wanted).to_string();
-        assert!(error.contains(wanted), "{wanted}: {error}");
+        let error =
+            AwsProvider::connect(config, SystemClock::shared()).await.err().expect(expected).to_string();
+        assert!(error.contains(expected), "{expected}: {error}");
     }
 }
 
-fn heard(result: Result<(), CloudError>) -> &'static str {
+fn result_label(result: Result<(), CloudError>) -> &'static str {
     match result {
         Ok(()) => "made",
         Err(CloudError::Unavailable(_)) => "unavailable",

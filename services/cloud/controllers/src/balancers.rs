@@ -1,133 +1,137 @@
-//! The deeds about balancers: one Service, or one balancer nobody wants any more, per call.
+//! Executes load balancer actions against the cloud provider. Each call handles one Service or one orphaned
+//! load balancer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api_machinery::Status;
-use api_reconcile::{EventText, Regarding};
-use cloud_interface::{Balancer, BalancerSpec, BalancerState, ClientToken, SharedCloud, Target};
+use api_reconcile::{EventText, InvolvedObject};
+use cloud_interface::{
+    ClientToken, CloudLoadBalancer, LoadBalancerSpec, LoadBalancerState, LoadBalancerTarget, SharedCloud,
+};
 use serde_json::{Value, json};
-use tenant_client::Patch;
+use tenant_client::PatchRequest;
 
-use crate::ledger::{Entry, Phase, What};
+use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
 use crate::model::NodeView;
-use crate::pools::CALL_OVER;
-use crate::runner::{Outcome, SERVICES, Shared};
-use crate::services::{FINALIZER, Need, ServiceView, balancer_status, targets};
+use crate::pools::CALL_SETTLE_TIME;
+use crate::runner::{CloudContext, JobOutcome, SERVICES};
+use crate::services::{BalancerNeed, FINALIZER, ServiceView, balancer_status, targets};
 
-/// While a provider takes its time.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// Polling interval while the provider is creating or deleting a load balancer.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Makes a Service's balancer what the Service says, or takes it away.
-pub(crate) async fn service(shared: &Shared, key: &str) -> Outcome {
+/// Creates, updates or deletes a Service's load balancer to match the Service.
+pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobOutcome {
     let (view, draining) = {
-        let state = shared.state.lock();
-        let Some(view) = state.services.get(key).cloned() else { return Outcome::fine() };
+        let state = context.state.lock();
+        let Some(view) = state.services.get(key).cloned() else { return JobOutcome::done() };
         (view, state.draining)
     };
     if draining {
-        return Outcome::fine();
+        return JobOutcome::done();
     }
     let mut events = Vec::new();
-    let ended = match view.need() {
-        Need::Nothing => Ok(None),
-        Need::Cleanup => clean_up(shared, &view, &mut events).await,
-        Need::Balancer => ensure(shared, &view, &mut events).await,
+    let result = match view.need() {
+        BalancerNeed::Nothing => Ok(None),
+        BalancerNeed::Cleanup => clean_up(context, &view, &mut events).await,
+        BalancerNeed::Balancer => ensure(context, &view, &mut events).await,
     };
     let regarding = regarding(&view);
-    let (again, failure) = match ended {
+    let (again, failure) = match result {
         Ok(again) => {
-            shared.state.lock().balancer_problems.remove(key);
+            context.state.lock().balancer_errors.remove(key);
             (again, None)
         }
-        // Somebody changed the Service meanwhile; the watch shows it and wakes us.
-        Err(Failure::Stale) => (Some(Duration::from_millis(100)), None),
-        Err(Failure::Said(why)) => {
-            shared.state.lock().balancer_problems.insert(key.to_owned(), why.clone());
-            let text = format!("Error syncing load balancer: {why}");
+        // The Service was changed concurrently. The watch delivers the change and enqueues it again.
+        Err(SyncError::Stale) => (Some(Duration::from_millis(100)), None),
+        Err(SyncError::Reported(reason)) => {
+            context.state.lock().balancer_errors.insert(key.to_owned(), reason.clone());
+            let text = format!("Error syncing load balancer: {reason}");
             events.push(EventText::warning("SyncLoadBalancerFailed", text));
-            (None, Some(why))
+            (None, Some(reason))
         }
-        Err(Failure::Quiet(why)) => (None, Some(why)),
+        Err(SyncError::Internal(reason)) => (None, Some(reason)),
     };
     let events = events.into_iter().map(|text| (regarding.clone(), text)).collect();
-    Outcome { again, events, failure, poke: Vec::new() }
+    JobOutcome { requeue_after: again, events, failure, enqueue: Vec::new() }
 }
 
-enum Failure {
-    /// Another write came first.
+enum SyncError {
+    /// The write conflicted with another one.
     Stale,
-    /// For the Service's owner to see.
-    Said(String),
-    /// Ours, not the owner's: the log has it.
-    Quiet(String),
+    /// An error that is reported to the user in an Event.
+    Reported(String),
+    /// An internal error that is only logged.
+    Internal(String),
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
+impl From<Status> for SyncError {
+    fn from(status: Status) -> SyncError {
         if status.is_conflict() || status.is_not_found() {
-            Failure::Stale
+            SyncError::Stale
         } else {
-            Failure::Quiet(status.message)
+            SyncError::Internal(status.message)
         }
     }
 }
-impl From<crate::LedgerError> for Failure {
-    fn from(error: crate::LedgerError) -> Failure {
-        Failure::Quiet(error.to_string())
+impl From<crate::LedgerError> for SyncError {
+    fn from(error: crate::LedgerError) -> SyncError {
+        SyncError::Internal(error.to_string())
     }
 }
 
-type Ended = Result<Option<Duration>, Failure>;
+type SyncResult = Result<Option<Duration>, SyncError>;
 
-async fn ensure(shared: &Shared, view: &ServiceView, events: &mut Vec<EventText>) -> Ended {
+async fn ensure(context: &CloudContext, view: &ServiceView, events: &mut Vec<EventText>) -> SyncResult {
     let token = view
         .token()
-        .ok_or_else(|| Failure::Quiet("the Service UID is not a valid client token".to_owned()))?;
-    let entry = shared.state.lock().entries.get(&token).cloned();
-    if entry.as_ref().is_some_and(Entry::is_deleting) {
-        // It had one until a moment ago, which is on its way out under the same token.
-        return Ok(Some(LOOK_AGAIN));
+        .ok_or_else(|| SyncError::Internal("the Service UID is not a valid client token".to_owned()))?;
+    let entry = context.state.lock().entries.get(&token).cloned();
+    if entry.as_ref().is_some_and(LedgerEntry::is_deleting) {
+        // The Service's previous load balancer, which has the same token, is still being deleted.
+        return Ok(Some(POLL_INTERVAL));
     }
-    let wanted = shared.wanted();
+    let desired = context.desired();
     let provider = match &entry {
         Some(entry) => entry.provider.clone(),
-        None => shared.providers.choose("", &wanted.provider).map_err(Failure::Said)?.0.clone(),
+        None => context.providers.choose("", &desired.provider).map_err(SyncError::Reported)?.0.clone(),
     };
-    let cloud = shared.cloud(&provider).map_err(Failure::Said)?;
-    let targets = current_targets(shared);
-    let spec = view.spec(shared.cluster, token.clone(), targets).map_err(Failure::Said)?;
+    let cloud = context.cloud(&provider).map_err(SyncError::Reported)?;
+    let targets = current_targets(context);
+    let spec = view.spec(context.cluster, token.clone(), targets).map_err(SyncError::Reported)?;
     let (applied, known) = {
-        let state = shared.state.lock();
+        let state = context.state.lock();
         (state.applied.get(&view.key()).cloned(), state.balancers.get(&token).cloned())
     };
-    let is_settled = known.as_ref().is_some_and(|one| one.state == BalancerState::Active);
+    let is_settled = known.as_ref().is_some_and(|item| item.state == LoadBalancerState::Active);
     if applied.as_ref() == Some(&spec) && is_settled {
-        // Nothing new about the balancer; the Service may say otherwise.
+        // The load balancer is unchanged, but the Service's status may need to be updated.
         if let Some(balancer) = known {
-            publish(shared, view, &balancer).await?;
+            publish(context, view, &balancer).await?;
         }
         return Ok(None);
     }
     let only_targets = applied
         .as_ref()
-        .is_some_and(|one| BalancerSpec { targets: spec.targets.clone(), ..one.clone() } == spec);
+        .is_some_and(|item| LoadBalancerSpec { targets: spec.targets.clone(), ..item.clone() } == spec);
     if !only_targets {
         events.push(EventText::normal("EnsuringLoadBalancer", "Ensuring load balancer"));
     }
     if !view.has_finalizer() {
-        // Before anything is made: a Service must not go while its balancer may be there.
+        // Add the finalizer before creating anything, so that the Service cannot be deleted while its load
+        // balancer may exist.
         let mut finalizers = view.finalizers.clone();
         finalizers.push(FINALIZER.to_owned());
-        patch(shared, view, json!({"finalizers": finalizers}), None).await?;
+        patch(context, view, json!({"finalizers": finalizers}), None).await?;
     }
     let entry = match entry {
         Some(entry) => entry,
         None => {
-            let what = What::Balancer { uid: view.uid.clone(), service: view.key() };
-            let created_at = shared.now();
-            let entry = Entry { token, provider, what, phase: Phase::Intended, created_at };
-            shared.put(entry.clone()).await?;
+            let resource = LedgerResource::Balancer { uid: view.uid.clone(), service: view.key() };
+            let created_at = context.now();
+            let entry = LedgerEntry { token, provider, resource, phase: LedgerPhase::Intended, created_at };
+            context.put(entry.clone()).await?;
             entry
         }
     };
@@ -135,24 +139,25 @@ async fn ensure(shared: &Shared, view: &ServiceView, events: &mut Vec<EventText>
         let text = "There are no available nodes for LoadBalancer";
         events.push(EventText::warning("UnAvailableLoadBalancer", text));
     }
-    let balancer = call(&cloud, &spec)
+    let balancer = ensure_at_provider(&cloud, &spec)
         .await
-        .map_err(|why| Failure::Said(format!("failed to ensure load balancer: {why}")))?;
+        .map_err(|reason| SyncError::Reported(format!("failed to ensure load balancer: {reason}")))?;
     if entry.id() != Some(&balancer.id) {
-        shared.put(entry.made(&balancer.id, shared.now())).await?;
+        context.put(entry.as_created(&balancer.id, context.now())).await?;
     }
     {
-        let mut state = shared.state.lock();
+        let mut state = context.state.lock();
         state.applied.insert(view.key(), spec);
         state.balancers.insert(balancer.client_token.clone(), balancer.clone());
     }
-    if balancer.state != BalancerState::Active {
-        // The next round asks again, which also shows when it has come up.
-        shared.state.lock().applied.remove(&view.key());
-        return Ok(Some(LOOK_AGAIN));
+    if balancer.state != LoadBalancerState::Active {
+        // The next reconcile calls the provider again, which also shows when the load balancer becomes
+        // active.
+        context.state.lock().applied.remove(&view.key());
+        return Ok(Some(POLL_INTERVAL));
     }
-    let fresh = shared.state.lock().services.get(&view.key()).cloned();
-    publish(shared, fresh.as_ref().unwrap_or(view), &balancer).await?;
+    let fresh = context.state.lock().services.get(&view.key()).cloned();
+    publish(context, fresh.as_ref().unwrap_or(view), &balancer).await?;
     events.push(match only_targets {
         true => EventText::normal("UpdatedLoadBalancer", "Updated load balancer with new hosts"),
         false => EventText::normal("EnsuredLoadBalancer", "Ensured load balancer"),
@@ -160,7 +165,10 @@ async fn ensure(shared: &Shared, view: &ServiceView, events: &mut Vec<EventText>
     Ok(None)
 }
 
-async fn call(cloud: &SharedCloud, spec: &BalancerSpec) -> Result<Balancer, String> {
+async fn ensure_at_provider(
+    cloud: &SharedCloud,
+    spec: &LoadBalancerSpec,
+) -> Result<CloudLoadBalancer, String> {
     let balancer = cloud.ensure_balancer(spec).await.map_err(|error| error.to_string())?;
     match balancer.client_token == spec.client_token && balancer.cluster == spec.cluster {
         true => Ok(balancer),
@@ -168,8 +176,8 @@ async fn call(cloud: &SharedCloud, spec: &BalancerSpec) -> Result<Balancer, Stri
     }
 }
 
-fn current_targets(shared: &Shared) -> Vec<Target> {
-    let state = shared.state.lock();
+fn current_targets(context: &CloudContext) -> Vec<LoadBalancerTarget> {
+    let state = context.state.lock();
     let leaving =
         |name: &str| state.entries.values().any(|entry| entry.is_deleting() && entry.name() == name);
     let ids: BTreeMap<&str, &str> = state
@@ -182,131 +190,137 @@ fn current_targets(shared: &Shared) -> Vec<Target> {
     targets(&state.nodes, &leaving, &machine_of)
 }
 
-/// Writes the balancer's addresses into the Service's status, unless they are there.
-async fn publish(shared: &Shared, view: &ServiceView, balancer: &Balancer) -> Result<(), Failure> {
+/// Writes the load balancer's addresses to the Service's status if they differ.
+async fn publish(
+    context: &CloudContext,
+    view: &ServiceView,
+    balancer: &CloudLoadBalancer,
+) -> Result<(), SyncError> {
     let status = balancer_status(balancer);
-    let says = |status: &Value| status["ingress"].as_array().cloned().unwrap_or_default();
-    if says(&view.balancer_status) == says(&status) {
+    let ingress = |status: &Value| status["ingress"].as_array().cloned().unwrap_or_default();
+    if ingress(&view.balancer_status) == ingress(&status) {
         return Ok(());
     }
-    patch(shared, view, Value::Null, Some(status)).await
+    patch(context, view, Value::Null, Some(status)).await
 }
 
-/// Through the status subresource, as upstream does, which may also change finalizers: a service controller
-/// needs no right to the Services themselves.
+/// Patches the Service through the status subresource, as upstream does. This can also change finalizers, so
+/// the controller needs no write permission on Services themselves.
 async fn patch(
-    shared: &Shared,
+    context: &CloudContext,
     view: &ServiceView,
     metadata: Value,
     balancer: Option<Value>,
-) -> Result<(), Failure> {
+) -> Result<(), SyncError> {
     let mut change = json!({"metadata": {"uid": view.uid}});
     if let Value::Object(fields) = metadata {
         for (field, value) in fields {
             change["metadata"][field] = value;
         }
-        // A list is replaced whole: it must be the one that was read.
+        // A merge patch replaces a whole list, so make it conditional on the version that was read.
         change["metadata"]["resourceVersion"] = json!(view.revision.to_string());
     }
     if let Some(balancer) = balancer {
-        // A merge would keep what the new status lacks.
+        // Set `ingress` explicitly, because a merge patch would keep an omitted field.
         let ingress = balancer.get("ingress").cloned().unwrap_or(Value::Null);
         change["status"] = json!({"loadBalancer": {"ingress": ingress}});
     }
     let namespace = Some(view.namespace.as_str());
-    let patch = Patch::Merge(change);
-    let written = shared.service_api.patch(&SERVICES, Some("status"), namespace, &view.name, patch).await?;
-    // Later steps of this round build on what was just written.
-    let mut state = shared.state.lock();
+    let patch = PatchRequest::Merge(change);
+    let written = context.service_api.patch(&SERVICES, Some("status"), namespace, &view.name, patch).await?;
+    // Later steps of this reconcile need the version that was just written.
+    let mut state = context.state.lock();
     if let Some(known) = state.services.get_mut(&view.key())
         && known.uid == view.uid
         && known.revision < written.header.revision
     {
-        *known = ServiceView::of(&written);
+        *known = ServiceView::from_object(&written);
     }
     Ok(())
 }
 
-/// Takes the balancer away, then the finalizer, so that the Service may go or be something else.
-async fn clean_up(shared: &Shared, view: &ServiceView, events: &mut Vec<EventText>) -> Ended {
+/// Deletes the load balancer and then removes the finalizer, so that the Service can be deleted or change its
+/// type.
+async fn clean_up(context: &CloudContext, view: &ServiceView, events: &mut Vec<EventText>) -> SyncResult {
     let token = view
         .token()
-        .ok_or_else(|| Failure::Quiet("the Service UID is not a valid client token".to_owned()))?;
-    let entry = shared.state.lock().entries.get(&token).cloned();
+        .ok_or_else(|| SyncError::Internal("the Service UID is not a valid client token".to_owned()))?;
+    let entry = context.state.lock().entries.get(&token).cloned();
     if let Some(entry) = entry {
         if !entry.is_deleting() {
             events.push(EventText::normal("DeletingLoadBalancer", "Deleting load balancer"));
         }
-        let gone = remove(shared, &entry)
+        let is_deleted = remove(context, &entry)
             .await
-            .map_err(|why| Failure::Said(format!("failed to delete load balancer: {why}")))?;
-        if !gone {
-            return Ok(Some(LOOK_AGAIN));
+            .map_err(|reason| SyncError::Reported(format!("failed to delete load balancer: {reason}")))?;
+        if !is_deleted {
+            return Ok(Some(POLL_INTERVAL));
         }
         events.push(EventText::normal("DeletedLoadBalancer", "Deleted load balancer"));
     }
-    shared.state.lock().applied.remove(&view.key());
-    let finalizers: Vec<&String> = view.finalizers.iter().filter(|one| *one != FINALIZER).collect();
-    patch(shared, view, json!({"finalizers": finalizers}), Some(json!({}))).await?;
+    context.state.lock().applied.remove(&view.key());
+    let finalizers: Vec<&String> = view.finalizers.iter().filter(|item| *item != FINALIZER).collect();
+    patch(context, view, json!({"finalizers": finalizers}), Some(json!({}))).await?;
     Ok(None)
 }
 
-/// A balancer without a Service that wants it.
-pub(crate) async fn stray(shared: &Shared, token: &ClientToken) -> Outcome {
-    let (entry, is_wanted) = {
-        let state = shared.state.lock();
-        let Some(entry) = state.entries.get(token).cloned() else { return Outcome::fine() };
-        let wanted = state.services.values().any(|view| view.token().as_ref() == Some(token));
-        (entry, wanted && !state.draining)
+/// Deletes a load balancer that no Service needs.
+pub(crate) async fn reconcile_orphan(context: &CloudContext, token: &ClientToken) -> JobOutcome {
+    let (entry, is_needed) = {
+        let state = context.state.lock();
+        let Some(entry) = state.entries.get(token).cloned() else { return JobOutcome::done() };
+        let has_service = state.services.values().any(|view| view.token().as_ref() == Some(token));
+        (entry, has_service && !state.draining)
     };
-    if is_wanted {
-        return Outcome::fine();
+    if is_needed {
+        return JobOutcome::done();
     }
-    match remove(shared, &entry).await {
-        Ok(true) => Outcome::fine(),
-        Ok(false) => Outcome::again(LOOK_AGAIN),
-        Err(why) => Outcome::failed(why),
+    match remove(context, &entry).await {
+        Ok(true) => JobOutcome::done(),
+        Ok(false) => JobOutcome::requeue_after(POLL_INTERVAL),
+        Err(reason) => JobOutcome::failed(reason),
     }
 }
 
-/// One step towards nothing; true when the books are closed.
-async fn remove(shared: &Shared, entry: &Entry) -> Result<bool, String> {
-    let cloud = shared.cloud(&entry.provider)?;
-    let mut leaving = entry.leaving(shared.now());
+/// Performs the next step of a deletion. Returns true once the ledger entry has been closed.
+async fn remove(context: &CloudContext, entry: &LedgerEntry) -> Result<bool, String> {
+    let cloud = context.cloud(&entry.provider)?;
+    let mut deleting = entry.as_deleting(context.now());
     if !entry.is_deleting() {
-        shared.put(leaving.clone()).await.map_err(|error| error.to_string())?;
+        context.put(deleting.clone()).await.map_err(|error| error.to_string())?;
     }
     let find = async || {
-        let at = shared.now();
-        let listed = cloud.list_balancers(shared.cluster).await.map_err(|error| error.to_string())?;
-        Ok::<_, String>((at, listed.into_iter().find(|one| one.client_token == entry.token)))
+        let at = context.now();
+        let listed = cloud.list_balancers(context.cluster).await.map_err(|error| error.to_string())?;
+        Ok::<_, String>((at, listed.into_iter().find(|item| item.client_token == entry.token)))
     };
     let (mut at, mut found) = find().await?;
     if let Some(balancer) = &found {
-        if leaving.id().is_none() {
-            // It was made after all: from here on its absence proves that it is gone.
-            leaving = leaving.leaving_as(&balancer.id);
-            shared.put(leaving.clone()).await.map_err(|error| error.to_string())?;
+        if deleting.id().is_none() {
+            // The load balancer was created after all. Record its ID, so that its absence later proves its
+            // deletion.
+            deleting = deleting.as_deleting_with_id(&balancer.id);
+            context.put(deleting.clone()).await.map_err(|error| error.to_string())?;
         }
-        if balancer.state != BalancerState::Deleting {
-            cloud.delete_balancer(shared.cluster, &balancer.id).await.map_err(|error| error.to_string())?;
+        if balancer.state != LoadBalancerState::Deleting {
+            cloud.delete_balancer(context.cluster, &balancer.id).await.map_err(|error| error.to_string())?;
         }
         (at, found) = find().await?;
     }
-    let settled = match &leaving.phase {
-        Phase::Deleting { id: None, since } => *since + CALL_OVER,
-        Phase::Deleting { since, .. } => *since,
-        Phase::Intended | Phase::Made { .. } => return Ok(false),
+    let settled = match &deleting.phase {
+        LedgerPhase::Deleting { id: None, since } => *since + CALL_SETTLE_TIME,
+        LedgerPhase::Deleting { since, .. } => *since,
+        LedgerPhase::Intended | LedgerPhase::Created { .. } => return Ok(false),
     };
     if found.is_some() || at < settled {
         return Ok(false);
     }
-    shared.close(&leaving).await.map_err(|error| error.to_string())?;
+    context.close(&deleting).await.map_err(|error| error.to_string())?;
     Ok(true)
 }
 
-fn regarding(view: &ServiceView) -> Regarding {
-    Regarding {
+fn regarding(view: &ServiceView) -> InvolvedObject {
+    InvolvedObject {
         api_version: "v1".to_owned(),
         kind: "Service".to_owned(),
         namespace: Some(view.namespace.clone()),

@@ -1,13 +1,13 @@
-//! The books: what was made at a provider, or may have been.
+//! The ledger: the record of all resources that exist, or may exist, at a cloud provider.
 //!
-//! An entry is written before the call that makes something ([`Phase::Intended`]) and again after it
-//! ([`Phase::Made`]). Whoever takes over in between finds the intent and repeats the call: it carries the
-//! entry's client token, for which the provider has one answer. To delete, the entry says so first
-//! ([`Phase::Deleting`]) and goes when the provider lists the thing no more; what is left of it is a line for
-//! the receipt ([`Gone`]).
+//! An entry is written before the create call ([`LedgerPhase::Intended`]) and again after it
+//! ([`LedgerPhase::Created`]). A new leader that finds only the intent repeats the call, which is idempotent
+//! because it carries the entry's client token. A deletion is also recorded first
+//! ([`LedgerPhase::Deleting`]). When the provider no longer lists the resource, the entry is replaced by a
+//! line of the receipt ([`DeletedResource`]).
 //!
-//! Not here: where the books are kept. A cell keeps them in the cluster's own group, written under the
-//! leader's term, so that a leader that was deposed can neither write nor, therefore, begin a call.
+//! Not here: storage of the ledger. A cell stores it in the cluster's own Raft group and writes under the
+//! leader's term, so a deposed leader cannot write, and therefore cannot start a call.
 
 use async_trait::async_trait;
 use base_clock::Timestamp;
@@ -15,103 +15,108 @@ use base_ids::NodePoolId;
 use cloud_interface::ClientToken;
 use serde::{Deserialize, Serialize};
 
+/// The ledger's record of one cloud resource, identified by its client token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Entry {
+pub struct LedgerEntry {
     pub token: ClientToken,
     pub provider: String,
-    pub what: What,
-    pub phase: Phase,
+    #[serde(rename = "what")]
+    pub resource: LedgerResource,
+    pub phase: LedgerPhase,
     pub created_at: Timestamp,
 }
 
+/// The kind of a cloud resource and the object that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub enum What {
+pub enum LedgerResource {
     Machine {
         pool: NodePoolId,
-        /// Of the machine and of its Node.
+        /// The name of the machine and of its Node.
         name: String,
         machine_type: String,
     },
     Balancer {
-        /// Of the Service.
+        /// The UID of the Service.
         uid: String,
         /// `namespace/name`
         service: String,
     },
 }
 
+/// The lifecycle phase of a [`LedgerEntry`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub enum Phase {
-    /// A call may be under way, or may have been.
+pub enum LedgerPhase {
+    /// The create call may be in flight, or may have been made.
     Intended,
-    Made {
-        /// The provider's.
+    #[serde(rename = "made")]
+    Created {
+        /// The ID that the provider assigned.
         id: String,
         at: Timestamp,
     },
     Deleting {
-        /// `None`: it is not known whether it was ever made.
+        /// `None` if it is unknown whether the resource was ever created.
         id: Option<String>,
         since: Timestamp,
     },
 }
 
-impl Entry {
-    /// The provider's id, once it is known.
+impl LedgerEntry {
+    /// Returns the ID that the provider assigned, if it is known.
     pub fn id(&self) -> Option<&str> {
         match &self.phase {
-            Phase::Intended => None,
-            Phase::Made { id, .. } => Some(id),
-            Phase::Deleting { id, .. } => id.as_deref(),
+            LedgerPhase::Intended => None,
+            LedgerPhase::Created { id, .. } => Some(id),
+            LedgerPhase::Deleting { id, .. } => id.as_deref(),
         }
     }
     pub fn is_deleting(&self) -> bool {
-        matches!(self.phase, Phase::Deleting { .. })
+        matches!(self.phase, LedgerPhase::Deleting { .. })
     }
-    /// The same on its way out.
-    pub fn leaving(&self, now: Timestamp) -> Entry {
+    /// Returns a copy in the `Deleting` phase. An entry that is already deleting keeps its start time.
+    pub fn as_deleting(&self, now: Timestamp) -> LedgerEntry {
         let phase = match &self.phase {
-            Phase::Deleting { .. } => self.phase.clone(),
-            other => Phase::Deleting {
+            LedgerPhase::Deleting { .. } => self.phase.clone(),
+            other => LedgerPhase::Deleting {
                 id: match other {
-                    Phase::Made { id, .. } => Some(id.clone()),
+                    LedgerPhase::Created { id, .. } => Some(id.clone()),
                     _ => None,
                 },
                 since: now,
             },
         };
-        Entry { phase, ..self.clone() }
+        LedgerEntry { phase, ..self.clone() }
     }
-    /// The same on its way out, now that it is known what it is.
-    pub fn leaving_as(&self, id: &str) -> Entry {
+    /// Returns a copy in the `Deleting` phase with the newly discovered provider ID.
+    pub fn as_deleting_with_id(&self, id: &str) -> LedgerEntry {
         let since = match self.phase {
-            Phase::Deleting { since, .. } => since,
-            Phase::Made { at, .. } => at,
-            Phase::Intended => self.created_at,
+            LedgerPhase::Deleting { since, .. } => since,
+            LedgerPhase::Created { at, .. } => at,
+            LedgerPhase::Intended => self.created_at,
         };
-        Entry { phase: Phase::Deleting { id: Some(id.to_owned()), since }, ..self.clone() }
+        LedgerEntry { phase: LedgerPhase::Deleting { id: Some(id.to_owned()), since }, ..self.clone() }
     }
-    /// The same with what the provider answered.
-    pub fn made(&self, id: &str, now: Timestamp) -> Entry {
-        Entry { phase: Phase::Made { id: id.to_owned(), at: now }, ..self.clone() }
+    /// Returns a copy in the `Created` phase with the ID that the provider returned.
+    pub fn as_created(&self, id: &str, now: Timestamp) -> LedgerEntry {
+        LedgerEntry { phase: LedgerPhase::Created { id: id.to_owned(), at: now }, ..self.clone() }
     }
     pub(crate) fn kind(&self) -> &'static str {
-        match self.what {
-            What::Machine { .. } => "machine",
-            What::Balancer { .. } => "load-balancer",
+        match self.resource {
+            LedgerResource::Machine { .. } => "machine",
+            LedgerResource::Balancer { .. } => "load-balancer",
         }
     }
     pub(crate) fn name(&self) -> &str {
-        match &self.what {
-            What::Machine { name, .. } => name,
-            What::Balancer { service, .. } => service,
+        match &self.resource {
+            LedgerResource::Machine { name, .. } => name,
+            LedgerResource::Balancer { service, .. } => service,
         }
     }
-    pub(crate) fn gone(&self, now: Timestamp) -> Gone {
-        Gone {
+    pub(crate) fn to_receipt_line(&self, now: Timestamp) -> DeletedResource {
+        DeletedResource {
             kind: self.kind().to_owned(),
             id: self.id().unwrap_or_default().to_owned(),
             name: self.name().to_owned(),
@@ -122,11 +127,11 @@ impl Entry {
     }
 }
 
-/// A line of the receipt.
+/// A line of the receipt: a resource whose deletion has been confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Gone {
-    /// `machine`, `load-balancer`
+pub struct DeletedResource {
+    /// Either `machine` or `load-balancer`.
     pub kind: String,
     pub id: String,
     pub name: String,
@@ -135,21 +140,21 @@ pub struct Gone {
     pub deleted_at: Timestamp,
 }
 
-/// Why the books could not be written: no leader, another leader, no room. The loop tries again, and is
-/// stopped if its leadership is over.
+/// A ledger operation failed, for example because there is no leader, leadership has changed, or the store is
+/// full. The loop retries, and is stopped if its leadership has ended.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("failed to write the ledger: {0}")]
 pub struct LedgerError(pub String);
 
-/// The books of one cluster, under one leadership.
+/// The ledger of one cluster, bound to one leadership term. Writes must fail once that term has ended.
 #[async_trait]
-pub trait Ledger: Send + Sync + 'static {
-    /// Every entry, and whether the cluster is being drained.
-    async fn load(&self) -> Result<(Vec<Entry>, bool), LedgerError>;
-    /// On disk, at a quorum, when it returns.
-    async fn put(&self, entry: &Entry) -> Result<(), LedgerError>;
-    /// Takes an entry off for which certainly nothing was made.
-    async fn strike(&self, token: &ClientToken) -> Result<(), LedgerError>;
-    /// Turns an entry into a line of the receipt.
-    async fn close(&self, token: &ClientToken, line: &Gone) -> Result<(), LedgerError>;
+pub trait CloudLedger: Send + Sync + 'static {
+    /// Returns all entries, and whether the cluster is being drained.
+    async fn load(&self) -> Result<(Vec<LedgerEntry>, bool), LedgerError>;
+    /// Inserts or replaces an entry. It is durable on a quorum when this returns.
+    async fn put(&self, entry: &LedgerEntry) -> Result<(), LedgerError>;
+    /// Removes an entry whose resource was certainly never created. No receipt line is written.
+    async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError>;
+    /// Replaces an entry with a line of the receipt.
+    async fn close(&self, token: &ClientToken, line: &DeletedResource) -> Result<(), LedgerError>;
 }

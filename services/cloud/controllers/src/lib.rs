@@ -1,13 +1,15 @@
-//! What a cluster has at cloud providers: the machines of its node pools, the balancers of its Services.
+//! Reconciles a cluster's cloud resources: the machines of its node pools and the load balancers of its
+//! Services.
 //!
-//! [`run`] is one cluster's loop; the cell starts it with leadership and stops it with its loss. Whatever
-//! is made is in the [`Ledger`] first, so a crash at any moment leaves an entry and never an orphan: see
-//! `ledger` for the order, `pools` and `services` for the decisions (pure), `machines` and `balancers` for
-//! the deeds, `runner` for what wakes what.
+//! [`run`] is the reconcile loop of one cluster. The cell starts it when it becomes leader and stops it when
+//! it loses leadership. Every resource is recorded in the [`CloudLedger`] before it is created, so a crash
+//! can leave a ledger entry but never an untracked resource. `ledger` describes the order of writes, `pools`
+//! and `services` make the decisions as pure functions, `machines` and `balancers` execute them, and `runner`
+//! is the event loop.
 //!
-//! A cluster without pools and without Services of type LoadBalancer has one task that sleeps on one watch.
+//! A cluster without pools and LoadBalancer Services uses one task that waits on one watch.
 //!
-//! Not here: any cloud (`cloud-interface` is all it knows), who may have how many machines (the manager).
+//! Not here: provider-specific code (only `cloud-interface` is used); machine quotas (the manager).
 
 mod balancers;
 mod ledger;
@@ -17,6 +19,9 @@ mod pools;
 mod runner;
 mod services;
 
-pub use ledger::{Entry, Gone, Ledger, LedgerError, Phase, What};
-pub use model::{BalancerStatus, Joining, MachineStatus, Pool, PoolStatus, Providers, Status, Step, Wanted};
-pub use runner::{Config, Control, run};
+pub use ledger::{CloudLedger, DeletedResource, LedgerEntry, LedgerError, LedgerPhase, LedgerResource};
+pub use model::{
+    BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, MachinePhase, MachineStatus, NodePoolSpec,
+    PoolStatus, ProviderRegistry,
+};
+pub use runner::{CloudControllerConfig, CloudControllerHandle, run};

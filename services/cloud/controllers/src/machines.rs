@@ -1,348 +1,361 @@
-//! The deeds about machines: one step of one machine per call.
+//! Executes machine actions against the cloud provider. Each call performs one step for one machine.
 
 use std::time::Duration;
 
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
 use api_reconcile::Backoff;
 use base_ids::NodePoolId;
-use cloud_interface::{ClientToken, CloudError, Join, Machine, MachineSpec, SharedCloud};
+use cloud_interface::{ClientToken, CloudError, JoinParameters, Machine, MachineSpec, SharedCloud};
 use rand::Rng;
 use serde_json::json;
-use tenant_client::{CreateOptions, DeleteOptions, ListOptions, Patch, SharedApi};
+use tenant_client::{CreateOptions, DeleteOptions, ListOptions, PatchRequest, SharedApi};
 
-use crate::ledger::{Entry, LedgerError, Phase, What};
-use crate::model::{NodeView, Pool};
-use crate::pools::{self, Action, Farewell, Next, TAG_CLUSTER, TAG_POOL};
-use crate::runner::{Key, NODES, Outcome, Shared};
+use crate::ledger::{LedgerEntry, LedgerError, LedgerPhase, LedgerResource};
+use crate::model::{NodePoolSpec, NodeView};
+use crate::pools::{self, DrainProgress, MachineStep, PoolAction, TAG_CLUSTER, TAG_POOL};
+use crate::runner::{CloudContext, JobOutcome, NODES, WorkKey};
 
 const PODS: Gvr = Gvr::core("pods");
 
-/// Before a pool whose machines fail begins another.
-const HOLD: Backoff = Backoff { first: Duration::from_secs(5), most: Duration::from_secs(300) };
+/// Backoff before a pool whose machines fail creates another one.
+const POOL_BACKOFF: Backoff = Backoff { initial: Duration::from_secs(5), max: Duration::from_secs(300) };
 
-/// A token is used for attempts that follow one another; it lives an hour.
-const JOIN_FRESH: Duration = Duration::from_secs(20 * 60);
+/// Time for which retries reuse a join token. The token is valid for an hour.
+const JOIN_TOKEN_REUSE_PERIOD: Duration = Duration::from_secs(20 * 60);
 
-/// Between looks at whether a node's pods have left.
-const DRAIN_ROUND: Duration = Duration::from_secs(1);
+/// Interval between checks of whether a node has been drained.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Decides about all pools and puts it on the books.
-pub(crate) async fn pools(shared: &Shared) -> Outcome {
-    let actions = shared.seen(|seen, _| pools::plan(seen));
-    let mut outcome = Outcome::fine();
+/// Plans all pools and records the decisions in the ledger.
+pub(crate) async fn reconcile_pools(context: &CloudContext) -> JobOutcome {
+    let actions = context.with_inputs(|observed, _| pools::plan(observed));
+    let mut outcome = JobOutcome::done();
     for action in actions {
-        match act(shared, action).await {
-            Ok(poke) => outcome.poke.extend(poke),
-            Err(error) => return Outcome { poke: outcome.poke, ..Outcome::failed(error) },
+        match execute(context, action).await {
+            Ok(enqueue) => outcome.enqueue.extend(enqueue),
+            Err(error) => return JobOutcome { enqueue: outcome.enqueue, ..JobOutcome::failed(error) },
         }
     }
-    // A held pool is looked at when its time has come.
-    let now = shared.clock.monotonic();
-    let waits = shared.state.lock().held.values().map(|(until, _)| *until).filter(|at| *at > now).min();
-    outcome.again = waits.map(|until| until - now);
+    // Requeue when the earliest pool backoff ends.
+    let now = context.clock.monotonic();
+    let waits =
+        context.state.lock().pool_backoffs.values().map(|(until, _)| *until).filter(|at| *at > now).min();
+    outcome.requeue_after = waits.map(|until| until - now);
     outcome
 }
 
-async fn act(shared: &Shared, action: Action) -> Result<Vec<Key>, String> {
-    let said = |error: LedgerError| error.to_string();
+async fn execute(context: &CloudContext, action: PoolAction) -> Result<Vec<WorkKey>, String> {
+    let describe = |error: LedgerError| error.to_string();
     match action {
-        Action::Begin { pool } => {
-            let wanted = shared.wanted();
-            let Some(pool) = wanted.pools.iter().find(|one| one.id == pool) else { return Ok(Vec::new()) };
-            let (provider, _) = shared.providers.choose(&pool.provider, &wanted.provider)?;
-            let entry = Entry {
-                token: random(24).parse().map_err(|error: CloudError| error.to_string())?,
+        PoolAction::AddMachine { pool } => {
+            let desired = context.desired();
+            let Some(pool) = desired.pools.iter().find(|item| item.id == pool) else { return Ok(Vec::new()) };
+            let (provider, _) = context.providers.choose(&pool.provider, &desired.provider)?;
+            let entry = LedgerEntry {
+                token: random_name(24).parse().map_err(|error: CloudError| error.to_string())?,
                 provider: provider.clone(),
-                what: What::Machine {
+                resource: LedgerResource::Machine {
                     pool: pool.id,
-                    name: format!("{}-{}", pool.name, random(5)),
+                    name: format!("{}-{}", pool.name, random_name(5)),
                     machine_type: pool.machine_type.clone(),
                 },
-                phase: Phase::Intended,
-                created_at: shared.now(),
+                phase: LedgerPhase::Intended,
+                created_at: context.now(),
             };
-            let keys = vec![Key::Machine(entry.token.clone()), Key::Provider(provider.clone())];
-            shared.put(entry).await.map_err(said)?;
+            let keys = vec![WorkKey::Machine(entry.token.clone()), WorkKey::Provider(provider.clone())];
+            context.put(entry).await.map_err(describe)?;
             Ok(keys)
         }
-        Action::Leave { token, failed } => {
-            let entry = shared.state.lock().entries.get(&token).cloned();
+        PoolAction::RemoveMachine { token, failed } => {
+            let entry = context.state.lock().entries.get(&token).cloned();
             let Some(entry) = entry else { return Ok(Vec::new()) };
-            if let (Some(why), What::Machine { pool, name, .. }) = (failed, &entry.what) {
-                hold(shared, *pool, format!("machine {name}: {why}"), false);
+            if let (Some(reason), LedgerResource::Machine { pool, name, .. }) = (failed, &entry.resource) {
+                back_off_pool(context, *pool, format!("machine {name}: {reason}"), false);
             }
-            let keys = vec![Key::Machine(token), Key::Provider(entry.provider.clone())];
-            shared.put(entry.leaving(shared.now())).await.map_err(said)?;
+            let keys = vec![WorkKey::Machine(token), WorkKey::Provider(entry.provider.clone())];
+            context.put(entry.as_deleting(context.now())).await.map_err(describe)?;
             Ok(keys)
         }
-        Action::Adopt { machine, provider, keep } => {
+        PoolAction::Adopt { machine, provider, keep } => {
             let Machine { id, client_token, name, machine_type, created_at, .. } = *machine;
-            let entry = Entry {
+            let entry = LedgerEntry {
                 token: client_token.clone(),
                 provider,
-                what: What::Machine {
-                    // One that belongs nowhere is on the books only to be deleted.
+                resource: LedgerResource::Machine {
+                    // A machine that belongs to no pool is recorded only so that it gets deleted.
                     pool: keep.unwrap_or(NodePoolId::generate()),
                     name,
                     machine_type,
                 },
-                phase: Phase::Made { id, at: created_at },
+                phase: LedgerPhase::Created { id, at: created_at },
                 created_at,
             };
             tracing::warn!(
-                tenant = %shared.cluster, token = %client_token, kept = keep.is_some(),
+                tenant = %context.cluster, token = %client_token, kept = keep.is_some(),
                 "found a machine that is not in the ledger"
             );
-            let entry = if keep.is_some() { entry } else { entry.leaving(shared.now()) };
-            shared.put(entry).await.map_err(said)?;
-            Ok(vec![Key::Machine(client_token)])
+            let entry = if keep.is_some() { entry } else { entry.as_deleting(context.now()) };
+            context.put(entry).await.map_err(describe)?;
+            Ok(vec![WorkKey::Machine(client_token)])
         }
-        Action::DeleteNode { name } => {
-            delete_node(&shared.api, &name).await.map_err(|status| status.message)?;
+        PoolAction::DeleteNode { name } => {
+            delete_node(&context.api, &name).await.map_err(|status| status.message)?;
             Ok(Vec::new())
         }
     }
 }
 
-/// The pool begins no machine for a while, longer each time.
-fn hold(shared: &Shared, pool: NodePoolId, why: String, refused: bool) {
-    let now = shared.clock.monotonic();
-    let mut state = shared.state.lock();
-    let failures = state.held.get(&pool).map_or(0, |(_, failures)| *failures) + 1;
-    state.held.insert(pool, (now + HOLD.after(failures), failures));
-    state.problems.insert(pool, (why, refused));
+/// Records a failure and pauses the pool's machine creation with exponential backoff.
+fn back_off_pool(context: &CloudContext, pool: NodePoolId, reason: String, refused: bool) {
+    let now = context.clock.monotonic();
+    let mut state = context.state.lock();
+    let failures = state.pool_backoffs.get(&pool).map_or(0, |(_, failures)| *failures) + 1;
+    state.pool_backoffs.insert(pool, (now + POOL_BACKOFF.after(failures), failures));
+    state.pool_errors.insert(pool, (reason, refused));
 }
 
-/// One step of one machine.
-pub(crate) async fn machine(shared: &Shared, token: &ClientToken) -> Outcome {
-    let next = shared.seen(|seen, state| {
+/// Performs the next step for one machine.
+pub(crate) async fn reconcile_machine(context: &CloudContext, token: &ClientToken) -> JobOutcome {
+    let next = context.with_inputs(|observed, state| {
         let entry = state.entries.get(token)?.clone();
-        let next = pools::next(seen, &entry, state.farewells.get(token).copied().unwrap_or_default());
+        let next =
+            pools::next_step(observed, &entry, state.drain_progress.get(token).copied().unwrap_or_default());
         Some((entry, next))
     });
-    let Some((entry, next)) = next else { return Outcome::fine() };
-    let itself = || Outcome::poke(Key::Machine(token.clone()));
-    let look = || Outcome::poke(Key::Provider(entry.provider.clone()));
-    let api = &shared.api;
+    let Some((entry, next)) = next else { return JobOutcome::done() };
+    let requeue = || JobOutcome::enqueue(WorkKey::Machine(token.clone()));
+    let poll_provider = || JobOutcome::enqueue(WorkKey::Provider(entry.provider.clone()));
+    let api = &context.api;
     let name = entry.name();
     let outcome = match next {
-        Next::Create => return create(shared, &entry).await,
-        Next::Rest => {
-            settle(shared, &entry);
-            return arrive(shared, &entry).await;
+        MachineStep::Create => return create(context, &entry).await,
+        MachineStep::Rest => {
+            clear_pool_error(context, &entry);
+            return revoke_join_token(context, &entry).await;
         }
-        Next::Wait => Ok(Outcome::fine()),
-        Next::Mark { change, uid } => {
+        MachineStep::Wait => Ok(JobOutcome::done()),
+        MachineStep::Mark { change, uid } => {
             let mut change = change;
-            // Another machine's Node of the same name must not be marked as this one.
+            // Include the UID, so that another machine's Node with the same name is not patched.
             change["metadata"]["uid"] = json!(uid);
-            api.patch(&NODES, None, None, name, Patch::Merge(change)).await.map(|node| {
-                wrote(shared, &node);
-                itself()
+            api.patch(&NODES, None, None, name, PatchRequest::Merge(change)).await.map(|node| {
+                record_node_write(context, &node);
+                requeue()
             })
         }
-        Next::Cordon => {
-            let change = Patch::Merge(json!({"spec": {"unschedulable": true}}));
+        MachineStep::Cordon => {
+            let change = PatchRequest::Merge(json!({"spec": {"unschedulable": true}}));
             api.patch(&NODES, None, None, name, change).await.map(|node| {
-                wrote(shared, &node);
-                itself()
+                record_node_write(context, &node);
+                requeue()
             })
         }
-        Next::Drain => drain(api, name).await.map(|found| {
-            let mut state = shared.state.lock();
-            match found.stays {
-                Some(why) => drop(state.stays.insert(token.clone(), why)),
-                None => drop(state.stays.remove(token)),
+        MachineStep::Drain => drain(api, name).await.map(|found| {
+            let mut state = context.state.lock();
+            match found.blocked {
+                Some(reason) => drop(state.drain_blockers.insert(token.clone(), reason)),
+                None => drop(state.drain_blockers.remove(token)),
             }
-            if found.left > 0 {
-                return Outcome::again(DRAIN_ROUND);
+            if found.remaining > 0 {
+                return JobOutcome::requeue_after(DRAIN_POLL_INTERVAL);
             }
-            state.farewells.insert(token.clone(), Farewell::Drained);
-            itself()
+            state.drain_progress.insert(token.clone(), DrainProgress::Drained);
+            requeue()
         }),
-        Next::DeleteNode => delete_node(api, name).await.map(|()| {
-            // The watch will say so as well; the next step need not wait for it.
-            let mut state = shared.state.lock();
+        MachineStep::DeleteNode => delete_node(api, name).await.map(|()| {
+            // Update the state now, so that the next step does not wait for the watch.
+            let mut state = context.state.lock();
             state.nodes.remove(name);
-            state.farewells.insert(token.clone(), Farewell::NodeDeleted);
-            itself()
+            state.drain_progress.insert(token.clone(), DrainProgress::NodeDeleted);
+            requeue()
         }),
-        Next::Delete { id } => match shared.cloud(&entry.provider) {
-            Err(why) => return Outcome::failed(why),
+        MachineStep::Delete { id } => match context.cloud(&entry.provider) {
+            Err(reason) => return JobOutcome::failed(reason),
             Ok(cloud) if entry.id().is_none() => {
-                // It was made after all: from here on its absence proves that it is gone.
+                // The machine was created after all. Record its ID, so that its absence later proves its
+                // deletion.
                 drop(cloud);
-                return match shared.put(entry.leaving_as(&id)).await {
-                    Ok(()) => itself(),
+                return match context.put(entry.as_deleting_with_id(&id)).await {
+                    Ok(()) => requeue(),
                     Err(error) => error.into(),
                 };
             }
-            Ok(cloud) => match cloud.delete_machine(shared.cluster, &id).await {
-                Ok(()) => Ok(look()),
-                Err(error) => return Outcome::failed(error),
+            Ok(cloud) => match cloud.delete_machine(context.cluster, &id).await {
+                Ok(()) => Ok(poll_provider()),
+                Err(error) => return JobOutcome::failed(error),
             },
         },
-        Next::Close => {
-            // Whoever kept what the machine was told must not join with it.
-            if let Err(why) = shared.joining.withdraw(name).await {
-                return Outcome::failed(why);
+        MachineStep::Close => {
+            // Revoke the join token, so that a copy of the machine's join parameters cannot be used.
+            if let Err(reason) = context.join_tokens.revoke(name).await {
+                return JobOutcome::failed(reason);
             }
-            match shared.close(&entry).await {
-                Ok(()) => Ok(Outcome::poke(Key::Pools)),
+            match context.close(&entry).await {
+                Ok(()) => Ok(JobOutcome::enqueue(WorkKey::Pools)),
                 Err(error) => return error.into(),
             }
         }
     };
     match outcome {
         Ok(outcome) => outcome,
-        // Gone meanwhile: the watch says so and wakes us.
-        Err(status) if status.is_not_found() => Outcome::again(DRAIN_ROUND),
-        Err(status) => Outcome::failed(status.message),
+        // The object was deleted concurrently. The watch delivers that and enqueues the key again.
+        Err(status) if status.is_not_found() => JobOutcome::requeue_after(DRAIN_POLL_INTERVAL),
+        Err(status) => JobOutcome::failed(status.message),
     }
 }
 
-/// What was just written is seen at once: the next step need not wait for the watch, nor repeat this one. Unless
-/// the watch has overtaken the answer: it would not say again that the node has become Ready since.
-fn wrote(shared: &Shared, node: &Object) {
-    let (view, mut state) = (NodeView::of(node), shared.state.lock());
-    if node.header.revision > state.nodes_heard {
+/// Applies a write response to the state, so that the next step neither waits for the watch nor repeats this
+/// one. Skips it if the watch is already ahead, because the watch would not deliver the newer changes again.
+fn record_node_write(context: &CloudContext, node: &Object) {
+    let (view, mut state) = (NodeView::from_object(node), context.state.lock());
+    if node.header.revision > state.nodes_revision {
         state.nodes.insert(view.name.clone(), view);
     }
 }
 
-/// The machine is a Ready node: whatever was wrong with its pool is over, once nothing else of it is.
-fn settle(shared: &Shared, entry: &Entry) {
-    let What::Machine { pool, .. } = &entry.what else { return };
-    let mut state = shared.state.lock();
+/// Handles a machine that has become a Ready node: clears its pool's error unless the pool is still in
+/// backoff.
+fn clear_pool_error(context: &CloudContext, entry: &LedgerEntry) {
+    let LedgerResource::Machine { pool, .. } = &entry.resource else { return };
+    let mut state = context.state.lock();
     state.joins.remove(&entry.token);
-    let now = shared.clock.monotonic();
-    if state.held.get(pool).is_none_or(|(until, _)| *until <= now) {
-        state.held.remove(pool);
-        state.problems.remove(pool);
+    let now = context.clock.monotonic();
+    if state.pool_backoffs.get(pool).is_none_or(|(until, _)| *until <= now) {
+        state.pool_backoffs.remove(pool);
+        state.pool_errors.remove(pool);
     }
 }
 
-/// A machine that has joined needs no token any more. Once in a leadership: it may be another's that joined.
-async fn arrive(shared: &Shared, entry: &Entry) -> Outcome {
-    if shared.state.lock().arrived.contains(&entry.token) {
-        return Outcome::fine();
+/// Revokes the join token of a machine that has joined. Runs once per leadership term, because the machine
+/// may have joined under an earlier leader.
+async fn revoke_join_token(context: &CloudContext, entry: &LedgerEntry) -> JobOutcome {
+    if context.state.lock().joined.contains(&entry.token) {
+        return JobOutcome::done();
     }
-    match shared.joining.withdraw(entry.name()).await {
+    match context.join_tokens.revoke(entry.name()).await {
         Ok(()) => {
-            shared.state.lock().arrived.insert(entry.token.clone());
-            Outcome::fine()
+            context.state.lock().joined.insert(entry.token.clone());
+            JobOutcome::done()
         }
-        Err(why) => Outcome::failed(why),
+        Err(reason) => JobOutcome::failed(reason),
     }
 }
 
-async fn create(shared: &Shared, entry: &Entry) -> Outcome {
-    let What::Machine { pool: id, name, machine_type } = &entry.what else { return Outcome::fine() };
-    let wanted = shared.wanted();
-    // The pool was deleted meanwhile: the next plan says what happens.
-    let Some(pool) = wanted.pools.iter().find(|one| one.id == *id) else { return Outcome::poke(Key::Pools) };
-    let cloud = match shared.cloud(&entry.provider) {
-        Ok(cloud) => cloud,
-        Err(why) => return pool_problem(shared, pool.id, why),
+async fn create(context: &CloudContext, entry: &LedgerEntry) -> JobOutcome {
+    let LedgerResource::Machine { pool: id, name, machine_type } = &entry.resource else {
+        return JobOutcome::done();
     };
-    let join = match join(shared, entry, pool).await {
+    let desired = context.desired();
+    // The pool was deleted concurrently. The next plan handles the machine.
+    let Some(pool) = desired.pools.iter().find(|item| item.id == *id) else {
+        return JobOutcome::enqueue(WorkKey::Pools);
+    };
+    let cloud = match context.cloud(&entry.provider) {
+        Ok(cloud) => cloud,
+        Err(reason) => return record_pool_error(context, pool.id, reason),
+    };
+    let join = match join_parameters(context, entry, pool).await {
         Ok(join) => join,
-        Err(why) => return pool_problem(shared, pool.id, why),
+        Err(reason) => return record_pool_error(context, pool.id, reason),
     };
     let spec = MachineSpec {
-        cluster: shared.cluster,
+        cluster: context.cluster,
         client_token: entry.token.clone(),
         name: name.clone(),
         machine_type: machine_type.clone(),
         join,
-        // Its name is no tag of ours: each cloud has its own place for that.
+        // The name is not a tag, because each cloud stores names in its own way.
         tags: [
-            (TAG_CLUSTER.to_owned(), shared.cluster.to_string()),
+            (TAG_CLUSTER.to_owned(), context.cluster.to_string()),
             (TAG_POOL.to_owned(), pool.id.to_string()),
         ]
         .into(),
     };
-    match ask(&cloud, &spec).await {
+    match create_at_provider(&cloud, &spec).await {
         Ok(machine) => {
-            let made = entry.made(&machine.id, shared.now());
-            if let Err(error) = shared.put(made).await {
+            let created = entry.as_created(&machine.id, context.now());
+            if let Err(error) = context.put(created).await {
                 return error.into();
             }
-            let mut state = shared.state.lock();
-            // What made the pool wait stays said until the wait is over: it may happen again.
-            if !state.held.contains_key(&pool.id) {
-                state.problems.remove(&pool.id);
+            let mut state = context.state.lock();
+            // Keep reporting the error that caused the backoff until the backoff ends, because it may recur.
+            if !state.pool_backoffs.contains_key(&pool.id) {
+                state.pool_errors.remove(&pool.id);
             }
             if let Some(listing) = state.listings.get_mut(&entry.provider) {
-                listing.machines.retain(|one| one.client_token != machine.client_token);
+                listing.machines.retain(|item| item.client_token != machine.client_token);
                 listing.machines.push(machine);
             }
-            Outcome::poke(Key::Provider(entry.provider.clone()))
+            JobOutcome::enqueue(WorkKey::Provider(entry.provider.clone()))
         }
-        Err(error) if !error.may_pass() => {
-            // Certainly not made. Its token has served: the next attempt is a new machine.
+        Err(error) if !error.is_retryable() => {
+            // The machine was certainly not created. The next attempt uses a new entry and token.
             let refused = !matches!(error, CloudError::TokenUsed(_));
-            hold(shared, pool.id, error.to_string(), refused);
-            // It ends by itself within the hour, should this fail.
-            if let Err(why) = shared.joining.withdraw(name).await {
-                tracing::warn!(tenant = %shared.cluster, machine = %name, why, "failed to revoke a join token");
+            back_off_pool(context, pool.id, error.to_string(), refused);
+            // If this fails, the token still expires within an hour.
+            if let Err(reason) = context.join_tokens.revoke(name).await {
+                tracing::warn!(tenant = %context.cluster, machine = %name, reason, "failed to revoke a join token");
             }
-            match shared.strike(&entry.token).await {
-                Ok(()) => Outcome::poke(Key::Pools),
+            match context.discard(&entry.token).await {
+                Ok(()) => JobOutcome::enqueue(WorkKey::Pools),
                 Err(error) => error.into(),
             }
         }
-        Err(error) => pool_problem(shared, pool.id, error.to_string()),
+        Err(error) => record_pool_error(context, pool.id, error.to_string()),
     }
 }
 
-async fn ask(cloud: &SharedCloud, spec: &MachineSpec) -> Result<Machine, CloudError> {
+async fn create_at_provider(cloud: &SharedCloud, spec: &MachineSpec) -> Result<Machine, CloudError> {
     let machine = cloud.create_machine(spec).await?;
-    // A provider that answers with another machine is broken; what it did is found by its list.
+    // A provider that returns a different machine is faulty. Anything that it created is found by listing.
     match machine.client_token == spec.client_token && machine.cluster == spec.cluster {
         true => Ok(machine),
         false => Err(CloudError::Unavailable("the provider returned a different machine".to_owned())),
     }
 }
 
-fn pool_problem(shared: &Shared, pool: NodePoolId, why: String) -> Outcome {
-    shared.state.lock().problems.insert(pool, (why.clone(), false));
-    Outcome::failed(why)
+fn record_pool_error(context: &CloudContext, pool: NodePoolId, reason: String) -> JobOutcome {
+    context.state.lock().pool_errors.insert(pool, (reason.clone(), false));
+    JobOutcome::failed(reason)
 }
 
-/// Parameters to join with; attempts for one machine share a token.
-async fn join(shared: &Shared, entry: &Entry, pool: &Pool) -> Result<Join, String> {
-    let now = shared.clock.monotonic();
-    let known = shared.state.lock().joins.get(&entry.token).cloned();
+/// Returns the machine's join parameters. Retries for the same machine share a join token.
+async fn join_parameters(
+    context: &CloudContext,
+    entry: &LedgerEntry,
+    pool: &NodePoolSpec,
+) -> Result<JoinParameters, String> {
+    let now = context.clock.monotonic();
+    let known = context.state.lock().joins.get(&entry.token).cloned();
     if let Some((join, since)) = known
-        && now < since + JOIN_FRESH
+        && now < since + JOIN_TOKEN_REUSE_PERIOD
     {
         return Ok(join);
     }
     let description = format!("node pool {}, machine {}", pool.name, entry.name());
-    let mut join = shared.joining.join(entry.name(), &description).await?;
+    let mut join = context.join_tokens.issue(entry.name(), &description).await?;
     join.labels = pool.labels.clone();
     join.taints = pool.taints.clone();
-    shared.state.lock().joins.insert(entry.token.clone(), (join.clone(), now));
+    context.state.lock().joins.insert(entry.token.clone(), (join.clone(), now));
     Ok(join)
 }
 
-/// How far a node's pods have left it.
-struct Draining {
-    /// How many are still there.
-    left: usize,
-    /// Which one does not leave, and why: a disruption budget keeps it.
-    stays: Option<String>,
+/// The progress of draining a node.
+struct DrainStatus {
+    /// The number of pods that remain.
+    remaining: usize,
+    /// Names a pod whose eviction a disruption budget blocks, with the reason.
+    blocked: Option<String>,
 }
 
-/// Asks every pod that would be missed to leave the node.
-async fn drain(api: &SharedApi, node: &str) -> Result<Draining, Status> {
+/// Requests the eviction of every pod that must leave the node.
+async fn drain(api: &SharedApi, node: &str) -> Result<DrainStatus, Status> {
     let fields = FieldSelector::parse(&format!("spec.nodeName={node}"))
         .map_err(|_| Status::internal("the node name is not valid in a field selector"))?;
     let pods = api.list(&PODS, ListOptions { fields, ..ListOptions::default() }).await?.items;
-    let mut found = Draining { left: 0, stays: None };
-    for pod in pods.iter().filter(|pod| is_missed(pod)) {
-        found.left += 1;
+    let mut found = DrainStatus { remaining: 0, blocked: None };
+    for pod in pods.iter().filter(|pod| needs_eviction(pod)) {
+        found.remaining += 1;
         if pod.header.deleting_since.is_some() {
             continue;
         }
@@ -358,12 +371,12 @@ async fn drain(api: &SharedApi, node: &str) -> Result<Draining, Status> {
         };
         match api.create(&PODS, eviction, options).await {
             Ok(_) => {}
-            Err(status) if status.is_not_found() => found.left -= 1,
-            // A disruption budget says: not now. Asked again until the node's time is up.
+            Err(status) if status.is_not_found() => found.remaining -= 1,
+            // A disruption budget blocks the eviction. It is retried until the drain times out.
             Err(status) if status.code == 429 => {
                 let causes = status.details.as_ref().map(|details| details.causes.as_slice());
-                let why = causes.and_then(<[_]>::first).map_or(&*status.message, |cause| &*cause.message);
-                found.stays.get_or_insert_with(|| format!("pod {namespace}/{name} stays: {why}"));
+                let reason = causes.and_then(<[_]>::first).map_or(&*status.message, |cause| &*cause.message);
+                found.blocked.get_or_insert_with(|| format!("pod {namespace}/{name} stays: {reason}"));
             }
             Err(status) => {
                 tracing::debug!(node, pod = name, %status, "failed to evict pod; will retry");
@@ -373,9 +386,8 @@ async fn drain(api: &SharedApi, node: &str) -> Result<Draining, Status> {
     Ok(found)
 }
 
-/// Pods of DaemonSets stay with their node, static pods are its own, finished ones miss nothing: as
-/// `kubectl drain --ignore-daemonsets` has it.
-fn is_missed(pod: &Object) -> bool {
+/// Returns false for DaemonSet pods, static pods and finished pods, like `kubectl drain --ignore-daemonsets`.
+fn needs_eviction(pod: &Object) -> bool {
     let of_daemon_set = pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
     let annotations = pod.field("metadata.annotations").unwrap_or_default();
     let phase = pod.field("status.phase").unwrap_or_default();
@@ -392,8 +404,9 @@ async fn delete_node(api: &SharedApi, name: &str) -> Result<(), Status> {
     }
 }
 
-/// Letters and digits that start with a letter: fit for tokens and for the end of a DNS label.
-fn random(length: usize) -> String {
+/// Returns random letters and digits that start with a letter, which are valid in client tokens and as the
+/// suffix of a DNS label.
+fn random_name(length: usize) -> String {
     const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz";
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut random = rand::rng();

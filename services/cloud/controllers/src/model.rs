@@ -1,4 +1,4 @@
-//! What is wanted, what is seen, and how it stands.
+//! The desired state, observed state and reported status of a cluster's cloud resources.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,74 +7,76 @@ use api_machinery::Object;
 use async_trait::async_trait;
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
-use cloud_interface::{Join, SharedCloud, Taint};
+use cloud_interface::{JoinParameters, SharedCloud, Taint};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What the manager wants of a cluster.
+/// The cloud resources that the manager has requested for a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wanted {
-    /// Of balancers, and of pools that name none; the cell's first one when empty.
+pub struct DesiredCloudState {
+    /// The provider for load balancers and for pools that do not name one. If empty, the cell's first
+    /// provider is used.
     pub provider: String,
-    pub pools: Vec<Pool>,
+    pub pools: Vec<NodePoolSpec>,
 }
 
+/// The desired state of a node pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pool {
+pub struct NodePoolSpec {
     pub id: NodePoolId,
     pub name: String,
     pub size: u32,
-    /// The provider's default when empty.
+    /// If empty, the provider's default type is used.
     pub machine_type: String,
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     pub deleting: bool,
-    /// The cluster's when empty.
+    /// If empty, the cluster's provider is used.
     pub provider: String,
 }
 
-/// The providers this cell knows, the default one first.
+/// The cloud providers that this cell knows, by name. The first is the default.
 #[derive(Clone, Default)]
-pub struct Providers(pub Vec<(String, SharedCloud)>);
+pub struct ProviderRegistry(pub Vec<(String, SharedCloud)>);
 
-impl Providers {
-    /// By name; the default one for an empty name.
+impl ProviderRegistry {
+    /// Looks up a provider by name. An empty name selects the default provider.
     pub fn get(&self, name: &str) -> Option<&(String, SharedCloud)> {
         match name {
             "" => self.0.first(),
-            name => self.0.iter().find(|(one, _)| one == name),
+            name => self.0.iter().find(|(item, _)| item == name),
         }
     }
-    /// What a pool's or a cluster's wish for `name` comes to, when the cluster's own is `fallback`.
+    /// Resolves the provider `name`, or the cluster's provider `fallback` if `name` is empty.
     pub(crate) fn choose(&self, name: &str, fallback: &str) -> Result<&(String, SharedCloud), String> {
-        let wanted = if name.is_empty() { fallback } else { name };
-        self.get(wanted).ok_or_else(|| match wanted {
+        let selected = if name.is_empty() { fallback } else { name };
+        self.get(selected).ok_or_else(|| match selected {
             "" => "this cell has no cloud provider".to_owned(),
             name => format!("this cell has no cloud provider {name}"),
         })
     }
 }
 
-/// Lets machines into the cluster.
+/// Issues and revokes the bootstrap tokens with which machines join the cluster.
 #[async_trait]
-pub trait Joining: Send + Sync + 'static {
-    /// Parameters with a fresh bootstrap token, good for the node `node` alone; labels and taints are the
-    /// caller's to add.
-    async fn join(&self, node: &str, description: &str) -> Result<Join, String>;
+pub trait JoinTokens: Send + Sync + 'static {
+    /// Returns join parameters with a new bootstrap token that is valid only for `node`. The caller adds
+    /// labels and taints.
+    async fn issue(&self, node: &str, description: &str) -> Result<JoinParameters, String>;
 
-    /// Withdraws every token that was made for `node`: it has joined, or never will.
-    async fn withdraw(&self, node: &str) -> Result<(), String>;
+    /// Revokes all tokens that were issued for `node`, after it has joined or once it never will.
+    async fn revoke(&self, node: &str) -> Result<(), String>;
 }
 
-/// How a cluster stands at its providers.
+/// The status of a cluster's cloud resources.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Status {
+pub struct CloudStatus {
     pub pools: Vec<PoolStatus>,
     pub balancers: Vec<BalancerStatus>,
     pub draining: bool,
-    /// Entries of the ledger: what exists, or may.
-    pub left: usize,
-    /// What stands in the way of draining.
+    /// The number of ledger entries, which are the resources that exist or may exist.
+    pub remaining: usize,
+    /// The error that blocks draining, if any.
     pub message: String,
 }
 
@@ -83,42 +85,42 @@ pub struct PoolStatus {
     pub id: NodePoolId,
     pub machines: Vec<MachineStatus>,
     pub message: String,
-    /// As described, no machine can be made.
+    /// True if the provider rejects the pool's spec, so no machine can be created until it changes.
     pub refused: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineStatus {
-    /// Empty while the provider has not given one.
+    /// Empty until the provider has assigned an ID.
     pub id: String,
     pub name: String,
-    pub step: Step,
+    pub phase: MachinePhase,
     pub address: Option<IpAddr>,
     pub message: String,
 }
 
-/// Where a machine is on its way.
+/// The lifecycle phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    /// Wanted; the provider was not asked yet.
+pub enum MachinePhase {
+    /// The machine is planned, but the provider has not confirmed its creation.
     Pending,
     Creating,
-    /// It runs, and is no Ready node yet.
+    /// The machine is running but is not a Ready node yet.
     Running,
     Joined,
     Deleting,
     Failed,
 }
 
-impl Step {
+impl MachinePhase {
     pub fn as_str(self) -> &'static str {
         match self {
-            Step::Pending => "pending",
-            Step::Creating => "creating",
-            Step::Running => "running",
-            Step::Joined => "joined",
-            Step::Deleting => "deleting",
-            Step::Failed => "failed",
+            MachinePhase::Pending => "pending",
+            MachinePhase::Creating => "creating",
+            MachinePhase::Running => "running",
+            MachinePhase::Joined => "joined",
+            MachinePhase::Deleting => "deleting",
+            MachinePhase::Failed => "failed",
         }
     }
 }
@@ -133,7 +135,7 @@ pub struct BalancerStatus {
     pub message: String,
 }
 
-/// What matters of a Node here.
+/// The fields of a Node that the cloud controllers need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeView {
     pub name: String,
@@ -149,21 +151,22 @@ pub(crate) struct NodeView {
 }
 
 impl NodeView {
-    pub(crate) fn of(object: &Object) -> NodeView {
+    pub(crate) fn from_object(object: &Object) -> NodeView {
         let spec = object.field("spec").unwrap_or_default();
         let status = object.field("status").unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let items = |value: &Value| value.as_array().cloned().unwrap_or_default();
-        let ready =
-            items(&status["conditions"]).iter().any(|one| one["type"] == "Ready" && one["status"] == "True");
+        let ready = items(&status["conditions"])
+            .iter()
+            .any(|item| item["type"] == "Ready" && item["status"] == "True");
         let internal_ip = items(&status["addresses"])
             .iter()
-            .filter(|one| one["type"] == "InternalIP")
-            .find_map(|one| one["address"].as_str()?.parse().ok());
-        let taint = |one: &Value| Taint {
-            key: text(&one["key"]),
-            value: text(&one["value"]),
-            effect: text(&one["effect"]),
+            .filter(|item| item["type"] == "InternalIP")
+            .find_map(|item| item["address"].as_str()?.parse().ok());
+        let taint = |item: &Value| Taint {
+            key: text(&item["key"]),
+            value: text(&item["value"]),
+            effect: text(&item["effect"]),
         };
         NodeView {
             name: object.header.name.to_string(),

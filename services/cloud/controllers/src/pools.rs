@@ -1,7 +1,7 @@
-//! What has to happen to a cluster's machines. Pure.
+//! Pure functions that decide the actions for a cluster's machines.
 //!
-//! [`plan`] looks at all pools at once and decides which machines there are to be; [`next`] looks at one
-//! machine and says what its next step is.
+//! [`plan`] considers all pools together and decides which machines should exist. [`next_step`] decides the
+//! next step for one machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,105 +10,108 @@ use base_clock::Timestamp;
 use base_ids::NodePoolId;
 use cloud_interface::{ClientToken, Machine, MachineState};
 
-use crate::ledger::{Entry, Phase, What};
-use crate::model::{MachineStatus, NodeView, Pool, PoolStatus, Step};
+use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
+use crate::model::{MachinePhase, MachineStatus, NodePoolSpec, NodeView, PoolStatus};
 
-/// Machines of one pool that are begun in one round: a pool of a thousand comes in portions, so that a
-/// mistake or a quota shows after a few.
-const BEGUN_AT_ONCE: usize = 10;
+/// Maximum machines of one pool whose creation is in flight. A large pool is created in batches, so that a
+/// mistake or an exceeded quota shows after a few machines.
+const MAX_CONCURRENT_CREATES: usize = 10;
 
-/// A machine that is no Ready node by then is replaced. Clouds boot within minutes; ten is generous.
-pub(crate) const JOIN_PATIENCE: Duration = Duration::from_secs(600);
+/// A machine that has not registered a Node within this time is replaced. Cloud machines boot within a few
+/// minutes.
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// From then on it is said that a machine runs and is no Ready node.
-const SLOW_TO_JOIN: Duration = Duration::from_secs(60);
+/// Time after which the status reports that a running machine is not a Ready node.
+const SLOW_JOIN_THRESHOLD: Duration = Duration::from_secs(60);
 
-/// A list that is younger than a machine by less than this may not have it yet.
+/// Time after a machine's creation during which a provider's list may not include it yet.
 const LIST_GRACE: Duration = Duration::from_secs(10);
 
-/// After this long, a call whose outcome nobody knows has either shown or never happened: the interface's
-/// own deadline is half of it.
-pub(crate) const CALL_OVER: Duration = Duration::from_secs(60);
+/// Time after which a call with an unknown outcome has either taken effect or never will. It is twice the
+/// provider call timeout.
+pub(crate) const CALL_SETTLE_TIME: Duration = Duration::from_secs(60);
 
-/// Pods get this long to leave a node that goes.
-pub(crate) const DRAIN_PATIENCE: Duration = Duration::from_secs(120);
+/// Maximum time for draining a node before its machine is deleted.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Tags by which a machine is known for ours if the ledger lost it.
+/// Tags that identify a machine's cluster and pool if its ledger entry is lost.
 pub(crate) const TAG_CLUSTER: &str = "roadstead-cluster";
 pub(crate) const TAG_POOL: &str = "roadstead-pool";
 
-/// Labels a pool's nodes carry besides the pool's own.
+/// Labels that a pool's nodes get in addition to those in the pool's spec.
 pub const LABEL_POOL: &str = "roadstead.dev/node-pool";
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 const LABEL_REGION: &str = "topology.kubernetes.io/region";
 const LABEL_TYPE: &str = "node.kubernetes.io/instance-type";
 
-/// What one provider has of the cluster, when it was last asked.
+/// The cluster's machines at one provider, as of the last list call.
 #[derive(Debug, Clone)]
-pub(crate) struct Listing {
+pub(crate) struct MachineListing {
     pub at: Timestamp,
-    /// Of its machines' provider ids. Two providers may share one: two regions of a cloud do.
+    /// The scheme of the machines' provider IDs. Providers can share one, such as two regions of the same
+    /// cloud.
     pub scheme: String,
     pub machines: Vec<Machine>,
 }
 
-/// Everything the decisions are made from.
-pub(crate) struct Seen<'a> {
-    pub pools: &'a [Pool],
-    pub entries: &'a BTreeMap<ClientToken, Entry>,
-    /// By provider; absent while a provider was never reached.
-    pub listings: &'a BTreeMap<String, Listing>,
+/// All inputs of the planning functions.
+pub(crate) struct PlanInputs<'a> {
+    pub pools: &'a [NodePoolSpec],
+    pub entries: &'a BTreeMap<ClientToken, LedgerEntry>,
+    /// Listings by provider. A provider that has never been reached has no entry.
+    pub listings: &'a BTreeMap<String, MachineListing>,
     pub nodes: &'a BTreeMap<String, NodeView>,
-    /// Pools that may not begin machines yet.
-    pub held: &'a dyn Fn(NodePoolId) -> bool,
-    /// Name of the provider that each pool's machines come from; `None` when the cell has no such one.
-    pub provider_of: &'a dyn Fn(&Pool) -> Option<String>,
+    /// Returns true if the pool is in backoff and must not create machines.
+    pub is_in_backoff: &'a dyn Fn(NodePoolId) -> bool,
+    /// Returns the name of a pool's provider, or `None` if the cell does not have that provider.
+    pub provider_of: &'a dyn Fn(&NodePoolSpec) -> Option<String>,
     pub draining: bool,
     pub now: Timestamp,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
-    /// Put a new machine of this pool on the books.
-    Begin { pool: NodePoolId },
-    /// It goes; `failed` when it is to be replaced because of what it is.
-    Leave { token: ClientToken, failed: Option<String> },
-    /// It is listed and not on the books: a pool's, or to be deleted.
+pub(crate) enum PoolAction {
+    /// Add a new machine of this pool to the ledger.
+    AddMachine { pool: NodePoolId },
+    /// Start deleting the machine. `failed` is the reason if it is being replaced because of a fault.
+    RemoveMachine { token: ClientToken, failed: Option<String> },
+    /// Record a listed machine that is not in the ledger. It joins the pool `keep`, or is deleted if that is
+    /// `None`.
     Adopt { machine: Box<Machine>, provider: String, keep: Option<NodePoolId> },
-    /// A Node whose machine is gone, as a cloud controller manager removes it.
+    /// Delete a Node whose machine no longer exists, as a cloud controller manager does.
     DeleteNode { name: String },
 }
 
-impl Seen<'_> {
-    fn pool(&self, id: NodePoolId) -> Option<&Pool> {
+impl PlanInputs<'_> {
+    fn pool(&self, id: NodePoolId) -> Option<&NodePoolSpec> {
         self.pools.iter().find(|pool| pool.id == id && !pool.deleting && !self.draining)
     }
 
-    /// The provider's word on a machine.
-    fn machine(&self, entry: &Entry) -> Option<&Machine> {
+    /// Returns the machine as the provider last listed it.
+    fn machine(&self, entry: &LedgerEntry) -> Option<&Machine> {
         let listing = self.listings.get(&entry.provider)?;
-        listing.machines.iter().find(|one| one.client_token == entry.token)
+        listing.machines.iter().find(|item| item.client_token == entry.token)
     }
 
-    /// The provider certainly does not have it (any more).
-    fn is_absent(&self, entry: &Entry) -> bool {
+    /// Returns true if the provider's listing proves that the machine does not exist.
+    fn is_absent(&self, entry: &LedgerEntry) -> bool {
         let Some(listing) = self.listings.get(&entry.provider) else { return false };
         let settled = match &entry.phase {
-            Phase::Intended => return false,
-            Phase::Made { at, .. } => *at + LIST_GRACE,
-            Phase::Deleting { id: Some(_), since } => *since,
-            Phase::Deleting { id: None, since } => *since + CALL_OVER,
+            LedgerPhase::Intended => return false,
+            LedgerPhase::Created { at, .. } => *at + LIST_GRACE,
+            LedgerPhase::Deleting { id: Some(_), since } => *since,
+            LedgerPhase::Deleting { id: None, since } => *since + CALL_SETTLE_TIME,
         };
         listing.at >= settled && self.machine(entry).is_none()
     }
 
-    fn is_joined(&self, entry: &Entry) -> bool {
+    fn is_joined(&self, entry: &LedgerEntry) -> bool {
         self.nodes.get(entry.name()).is_some_and(|node| node.ready)
     }
 
-    /// Why a machine that was made is no good.
-    fn fault(&self, entry: &Entry) -> Option<String> {
-        let Phase::Made { at, .. } = &entry.phase else { return None };
+    /// Returns the reason why a created machine must be replaced, if there is one.
+    fn fault(&self, entry: &LedgerEntry) -> Option<String> {
+        let LedgerPhase::Created { at, .. } = &entry.phase else { return None };
         if self.is_absent(entry) {
             return Some("the machine no longer exists at the provider".to_owned());
         }
@@ -117,82 +120,85 @@ impl Seen<'_> {
             return Some(format!("the machine failed: {}", machine.message));
         }
         let unknown = !self.nodes.contains_key(entry.name());
-        if unknown && *at + JOIN_PATIENCE < self.now {
-            let minutes = JOIN_PATIENCE.as_secs() / 60;
+        if unknown && *at + JOIN_TIMEOUT < self.now {
+            let minutes = JOIN_TIMEOUT.as_secs() / 60;
             return Some(match machine.message.as_str() {
                 "" => format!("the machine did not join within {minutes} min"),
-                why => format!("the machine did not join within {minutes} min: {why}"),
+                reason => format!("the machine did not join within {minutes} min: {reason}"),
             });
         }
         None
     }
 }
 
-/// Which machines there are to be.
-pub(crate) fn plan(seen: &Seen<'_>) -> Vec<Action> {
+/// Returns the actions that bring all pools to their desired size and clean up untracked machines and Nodes.
+pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
     let mut actions = Vec::new();
     let machines = |pool: NodePoolId| {
-        seen.entries
+        observed.entries
             .values()
-            .filter(move |entry| matches!(&entry.what, What::Machine { pool: of, .. } if *of == pool))
+            .filter(move |entry| matches!(&entry.resource, LedgerResource::Machine { pool: tagged_pool, .. } if *tagged_pool == pool))
             .filter(|entry| !entry.is_deleting())
     };
-    for pool in seen.pools {
-        if seen.pool(pool.id).is_none() {
+    for pool in observed.pools {
+        if observed.pool(pool.id).is_none() {
             continue;
         }
-        let mut live: Vec<&Entry> = Vec::new();
+        let mut live: Vec<&LedgerEntry> = Vec::new();
         for entry in machines(pool.id) {
-            match seen.fault(entry) {
-                Some(why) => actions.push(Action::Leave { token: entry.token.clone(), failed: Some(why) }),
+            match observed.fault(entry) {
+                Some(reason) => actions
+                    .push(PoolAction::RemoveMachine { token: entry.token.clone(), failed: Some(reason) }),
                 None => live.push(entry),
             }
         }
         let size = usize::try_from(pool.size).unwrap_or(usize::MAX);
         if live.len() > size {
-            // Those that are least missed first: not asked for yet, not joined, newest.
+            // Remove the least useful machines first: not yet created, then not joined, then the newest.
             live.sort_by_key(|entry| {
                 let rank = match entry.phase {
-                    Phase::Intended => 0,
-                    _ if !seen.is_joined(entry) => 1,
+                    LedgerPhase::Intended => 0,
+                    _ if !observed.is_joined(entry) => 1,
                     _ => 2,
                 };
                 (rank, std::cmp::Reverse(entry.created_at))
             });
             for entry in &live[..live.len() - size] {
-                actions.push(Action::Leave { token: entry.token.clone(), failed: None });
+                actions.push(PoolAction::RemoveMachine { token: entry.token.clone(), failed: None });
             }
-        } else if (seen.provider_of)(pool).is_some() && !(seen.held)(pool.id) {
-            let under_way = live.iter().filter(|entry| matches!(entry.phase, Phase::Intended)).count();
-            let begin = (size - live.len()).min(BEGUN_AT_ONCE.saturating_sub(under_way));
-            actions.extend((0..begin).map(|_| Action::Begin { pool: pool.id }));
+        } else if (observed.provider_of)(pool).is_some() && !(observed.is_in_backoff)(pool.id) {
+            let in_flight = live.iter().filter(|entry| matches!(entry.phase, LedgerPhase::Intended)).count();
+            let begin = (size - live.len()).min(MAX_CONCURRENT_CREATES.saturating_sub(in_flight));
+            actions.extend((0..begin).map(|_| PoolAction::AddMachine { pool: pool.id }));
         }
     }
-    for entry in seen.entries.values().filter(|entry| !entry.is_deleting()) {
-        if let What::Machine { pool, .. } = entry.what
-            && seen.pool(pool).is_none()
+    for entry in observed.entries.values().filter(|entry| !entry.is_deleting()) {
+        if let LedgerResource::Machine { pool, .. } = entry.resource
+            && observed.pool(pool).is_none()
         {
-            actions.push(Action::Leave { token: entry.token.clone(), failed: None });
+            actions.push(PoolAction::RemoveMachine { token: entry.token.clone(), failed: None });
         }
     }
-    for (provider, listing) in seen.listings {
+    for (provider, listing) in observed.listings {
         for machine in &listing.machines {
-            if seen.entries.contains_key(&machine.client_token) || machine.state == MachineState::Deleting {
+            if observed.entries.contains_key(&machine.client_token) || machine.state == MachineState::Deleting
+            {
                 continue;
             }
-            let of = machine.tags.get(TAG_POOL).and_then(|id| id.parse().ok());
-            let keep = of.filter(|id| seen.pool(*id).is_some());
+            let tagged_pool = machine.tags.get(TAG_POOL).and_then(|id| id.parse().ok());
+            let keep = tagged_pool.filter(|id| observed.pool(*id).is_some());
             let machine = Box::new(machine.clone());
-            actions.push(Action::Adopt { machine, provider: provider.clone(), keep });
+            actions.push(PoolAction::Adopt { machine, provider: provider.clone(), keep });
         }
         let scheme = format!("{}://", listing.scheme);
-        let of_scheme = || seen.listings.values().filter(|one| one.scheme == listing.scheme);
-        for node in seen.nodes.values().filter(|node| !node.ready && !node.deleting) {
+        let same_scheme = || observed.listings.values().filter(|item| item.scheme == listing.scheme);
+        for node in observed.nodes.values().filter(|node| !node.ready && !node.deleting) {
             let Some(id) = node.provider_id.as_deref().filter(|id| id.starts_with(&scheme)) else { continue };
-            let known = of_scheme().any(|one| one.machines.iter().any(|machine| machine.provider_id == id));
-            let settled = of_scheme().all(|one| one.at >= node.created + LIST_GRACE);
-            let delete = Action::DeleteNode { name: node.name.clone() };
-            let ours = seen.entries.values().any(|entry| entry.name() == node.name);
+            let known =
+                same_scheme().any(|item| item.machines.iter().any(|machine| machine.provider_id == id));
+            let settled = same_scheme().all(|item| item.at >= node.created + LIST_GRACE);
+            let delete = PoolAction::DeleteNode { name: node.name.clone() };
+            let ours = observed.entries.values().any(|entry| entry.name() == node.name);
             if !known && !ours && settled && !actions.contains(&delete) {
                 actions.push(delete);
             }
@@ -201,88 +207,95 @@ pub(crate) fn plan(seen: &Seen<'_>) -> Vec<Action> {
     actions
 }
 
-/// What comes next for one machine.
+/// The next step for one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// Ask the provider for it, whether or not somebody did before.
+pub(crate) enum MachineStep {
+    /// Send the create call, even if it may have been sent before.
     Create,
-    /// Its Node is to say where it comes from, and carry what its pool's nodes carry.
+    /// Patch the Node with its provider ID and its pool's labels and taints.
     Mark {
         change: serde_json::Value,
         uid: String,
     },
-    /// Nothing to do until something changes or the provider was asked again.
+    /// Wait for a change or for the provider's next listing.
     Wait,
-    /// Nothing to do.
+    /// The machine is in its desired state.
     Rest,
     Cordon,
-    /// Its pods are to leave.
+    /// Evict the node's pods.
     Drain,
     DeleteNode,
-    /// Tell the provider.
+    /// Send the delete call to the provider.
     Delete {
         id: String,
     },
-    /// Nothing is left of it.
+    /// The machine is fully deleted, so close its ledger entry.
     Close,
 }
 
-/// How far a machine that goes has come under this leadership.
+/// The progress of a machine's removal during the current leadership term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Farewell {
+pub(crate) enum DrainProgress {
     #[default]
-    Begun,
-    /// No pod is left that would have to leave.
+    Started,
+    /// All pods that need eviction have left the node.
     Drained,
-    /// Its Node was deleted. A kubelet that runs on may make it again, which must not hold the end up.
+    /// The Node has been deleted. A running kubelet may recreate it, which must not block the machine's
+    /// deletion.
     NodeDeleted,
 }
 
-pub(crate) fn next(seen: &Seen<'_>, entry: &Entry, farewell: Farewell) -> Next {
-    let node = seen.nodes.get(entry.name());
+pub(crate) fn next_step(
+    observed: &PlanInputs<'_>,
+    entry: &LedgerEntry,
+    progress: DrainProgress,
+) -> MachineStep {
+    let node = observed.nodes.get(entry.name());
     match &entry.phase {
-        Phase::Intended => Next::Create,
-        Phase::Made { .. } => {
-            let What::Machine { pool, .. } = &entry.what else { return Next::Rest };
-            let (Some(pool), Some(node)) = (seen.pool(*pool), node) else { return Next::Wait };
-            if let Some(machine) = seen.machine(entry)
-                && let Some(change) = mark(pool, machine, node)
+        LedgerPhase::Intended => MachineStep::Create,
+        LedgerPhase::Created { .. } => {
+            let LedgerResource::Machine { pool, .. } = &entry.resource else { return MachineStep::Rest };
+            let (Some(pool), Some(node)) = (observed.pool(*pool), node) else { return MachineStep::Wait };
+            if let Some(machine) = observed.machine(entry)
+                && let Some(change) = node_patch(pool, machine, node)
             {
-                return Next::Mark { change, uid: node.uid.clone() };
+                return MachineStep::Mark { change, uid: node.uid.clone() };
             }
-            if node.ready { Next::Rest } else { Next::Wait }
+            if node.ready { MachineStep::Rest } else { MachineStep::Wait }
         }
-        Phase::Deleting { id, since } => {
-            if seen.is_absent(entry) {
-                // It may have come back to life as a Node while it was going.
+        LedgerPhase::Deleting { id, since } => {
+            if observed.is_absent(entry) {
+                // The kubelet may have recreated the Node during the deletion.
                 return match node {
-                    Some(_) => Next::DeleteNode,
-                    None => Next::Close,
+                    Some(_) => MachineStep::DeleteNode,
+                    None => MachineStep::Close,
                 };
             }
-            let machine = seen.machine(entry);
-            let in_a_hurry = seen.draining || machine.is_none_or(|one| one.state == MachineState::Failed);
+            let machine = observed.machine(entry);
+            let skip_drain =
+                observed.draining || machine.is_none_or(|item| item.state == MachineState::Failed);
             if let Some(node) = node
-                && !in_a_hurry
-                && farewell < Farewell::Drained
-                && seen.now < *since + DRAIN_PATIENCE
+                && !skip_drain
+                && progress < DrainProgress::Drained
+                && observed.now < *since + DRAIN_TIMEOUT
             {
-                return if node.unschedulable { Next::Drain } else { Next::Cordon };
+                return if node.unschedulable { MachineStep::Drain } else { MachineStep::Cordon };
             }
-            if node.is_some() && farewell < Farewell::NodeDeleted {
-                return Next::DeleteNode;
+            if node.is_some() && progress < DrainProgress::NodeDeleted {
+                return MachineStep::DeleteNode;
             }
             match (id, machine) {
-                (_, Some(machine)) if machine.state == MachineState::Deleting => Next::Wait,
-                (_, Some(machine)) => Next::Delete { id: machine.id.clone() },
-                (Some(_) | None, None) => Next::Wait,
+                (_, Some(machine)) if machine.state == MachineState::Deleting => MachineStep::Wait,
+                (_, Some(machine)) => MachineStep::Delete { id: machine.id.clone() },
+                (Some(_) | None, None) => MachineStep::Wait,
             }
         }
     }
 }
 
-/// The merge patch that gives a Node its provider id, labels and taints; `None` when it has them.
-fn mark(pool: &Pool, machine: &Machine, node: &NodeView) -> Option<serde_json::Value> {
+/// Returns the merge patch that sets a Node's provider ID, labels and taints, or `None` if nothing is
+/// missing.
+fn node_patch(pool: &NodePoolSpec, machine: &Machine, node: &NodeView) -> Option<serde_json::Value> {
     let mut labels = pool.labels.clone();
     labels.insert(LABEL_POOL.to_owned(), pool.name.clone());
     for (key, value) in
@@ -293,7 +306,8 @@ fn mark(pool: &Pool, machine: &Machine, node: &NodeView) -> Option<serde_json::V
         }
     }
     labels.retain(|key, value| node.labels.get(key) != Some(value));
-    // Only ever set: a person may have taken a taint away for a reason. So it comes with the provider id.
+    // Taints are set only once, together with the provider ID, because a user may have removed one
+    // deliberately.
     let is_new = node.provider_id.is_none();
     if labels.is_empty() && !is_new {
         return None;
@@ -304,7 +318,9 @@ fn mark(pool: &Pool, machine: &Machine, node: &NodeView) -> Option<serde_json::V
         let missing: Vec<_> = pool
             .taints
             .iter()
-            .filter(|taint| !node.taints.iter().any(|one| one.key == taint.key && one.effect == taint.effect))
+            .filter(|taint| {
+                !node.taints.iter().any(|item| item.key == taint.key && item.effect == taint.effect)
+            })
             .collect();
         if !missing.is_empty() {
             let all: Vec<_> = node.taints.iter().chain(missing).collect();
@@ -314,44 +330,50 @@ fn mark(pool: &Pool, machine: &Machine, node: &NodeView) -> Option<serde_json::V
     Some(change)
 }
 
-/// How a pool stands. `problem` is what the last attempt for it ran into.
-pub(crate) fn status(seen: &Seen<'_>, pool: &Pool, problem: Option<&(String, bool)>) -> PoolStatus {
+/// Returns a pool's status. `problem` is the last error for the pool, and whether the provider rejected its
+/// spec.
+pub(crate) fn status(
+    observed: &PlanInputs<'_>,
+    pool: &NodePoolSpec,
+    problem: Option<&(String, bool)>,
+) -> PoolStatus {
     let mut machines: Vec<MachineStatus> = Vec::new();
-    for entry in seen.entries.values() {
-        let What::Machine { pool: of, name, .. } = &entry.what else { continue };
-        if *of != pool.id {
+    for entry in observed.entries.values() {
+        let LedgerResource::Machine { pool: owner, name, .. } = &entry.resource else { continue };
+        if *owner != pool.id {
             continue;
         }
-        let machine = seen.machine(entry);
-        let step = match (&entry.phase, machine.map(|one| one.state)) {
-            (Phase::Deleting { .. }, _) | (_, Some(MachineState::Deleting)) => Step::Deleting,
-            (_, Some(MachineState::Failed)) => Step::Failed,
-            (Phase::Made { .. }, _) if seen.is_joined(entry) => Step::Joined,
-            (Phase::Made { .. }, Some(MachineState::Running)) => Step::Running,
-            (Phase::Made { .. }, _) => Step::Creating,
-            (Phase::Intended, _) => Step::Pending,
+        let machine = observed.machine(entry);
+        let step = match (&entry.phase, machine.map(|item| item.state)) {
+            (LedgerPhase::Deleting { .. }, _) | (_, Some(MachineState::Deleting)) => MachinePhase::Deleting,
+            (_, Some(MachineState::Failed)) => MachinePhase::Failed,
+            (LedgerPhase::Created { .. }, _) if observed.is_joined(entry) => MachinePhase::Joined,
+            (LedgerPhase::Created { .. }, Some(MachineState::Running)) => MachinePhase::Running,
+            (LedgerPhase::Created { .. }, _) => MachinePhase::Creating,
+            (LedgerPhase::Intended, _) => MachinePhase::Pending,
         };
-        let mut message = machine.map(|one| one.message.clone()).unwrap_or_default();
-        if let (Step::Running, "", Phase::Made { at, .. }) = (step, message.as_str(), &entry.phase)
-            && *at + SLOW_TO_JOIN < seen.now
+        let mut message = machine.map(|item| item.message.clone()).unwrap_or_default();
+        if let (MachinePhase::Running, "", LedgerPhase::Created { at, .. }) =
+            (step, message.as_str(), &entry.phase)
+            && *at + SLOW_JOIN_THRESHOLD < observed.now
         {
-            message = match seen.nodes.contains_key(name) {
+            message = match observed.nodes.contains_key(name) {
                 true => "the machine has joined, but its node is not Ready".to_owned(),
                 false => format!(
                     "the machine is running but has not joined; it is replaced after {} min",
-                    JOIN_PATIENCE.as_secs() / 60
+                    JOIN_TIMEOUT.as_secs() / 60
                 ),
             };
         }
         machines.push(MachineStatus {
             id: entry.id().unwrap_or_default().to_owned(),
             name: name.clone(),
-            step,
-            address: machine.and_then(|one| one.addresses.first().copied()),
-            message: if step == Step::Joined { String::new() } else { message },
+            phase: step,
+            address: machine.and_then(|item| item.addresses.first().copied()),
+            message: if step == MachinePhase::Joined { String::new() } else { message },
         });
     }
-    machines.sort_by(|one, other| one.name.cmp(&other.name));
+    machines.sort_by(|item, other| item.name.cmp(&other.name));
     let (message, refused) = problem.cloned().unwrap_or_default();
     PoolStatus { id: pool.id, machines, message, refused }
 }

@@ -6,7 +6,7 @@ use base_ids::{NodePoolId, TenantId};
 use cloud_interface::{ClientToken, Machine, MachineState, Taint};
 
 use super::*;
-use crate::ledger::{Entry, Phase, What};
+use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
 
 const NOW: i64 = 1_800_000_000;
 
@@ -14,21 +14,21 @@ fn at(seconds_ago: i64) -> Timestamp {
     Timestamp::from_second(NOW - seconds_ago).unwrap()
 }
 
-/// A cluster in words: `pool 2 | a:made,joined b:intended | listed 0 s ago`.
-struct World {
-    pool: Pool,
-    entries: BTreeMap<ClientToken, Entry>,
-    listing: Listing,
-    /// What the provider `other` has; nothing of it is any pool's.
-    other: Option<Listing>,
+/// A builder for the planner's inputs: one pool with its ledger entries, listed machines and nodes.
+struct PoolFixture {
+    pool: NodePoolSpec,
+    entries: BTreeMap<ClientToken, LedgerEntry>,
+    listing: MachineListing,
+    /// The listing of a second provider, `other`, whose machines belong to no pool.
+    other: Option<MachineListing>,
     nodes: BTreeMap<String, NodeView>,
-    held: bool,
+    in_backoff: bool,
     draining: bool,
     no_provider: bool,
 }
 
-fn world(size: u32) -> World {
-    let pool = Pool {
+fn pool_fixture(size: u32) -> PoolFixture {
+    let pool = NodePoolSpec {
         id: NodePoolId::generate(),
         name: "p".to_owned(),
         size,
@@ -38,13 +38,13 @@ fn world(size: u32) -> World {
         deleting: false,
         provider: String::new(),
     };
-    World {
+    PoolFixture {
         pool,
         entries: BTreeMap::new(),
-        listing: Listing { at: at(0), scheme: "fake".to_owned(), machines: Vec::new() },
+        listing: MachineListing { at: at(0), scheme: "fake".to_owned(), machines: Vec::new() },
         other: None,
         nodes: BTreeMap::new(),
-        held: false,
+        in_backoff: false,
         draining: false,
         no_provider: false,
     }
@@ -65,28 +65,32 @@ fn node(name: &str) -> NodeView {
     }
 }
 
-impl World {
-    fn entry(mut self, name: &str, phase: Phase) -> World {
-        let entry = Entry {
+impl PoolFixture {
+    fn entry(mut self, name: &str, phase: LedgerPhase) -> PoolFixture {
+        let entry = LedgerEntry {
             token: name.parse().unwrap(),
             provider: "fake".to_owned(),
-            what: What::Machine { pool: self.pool.id, name: name.to_owned(), machine_type: String::new() },
+            resource: LedgerResource::Machine {
+                pool: self.pool.id,
+                name: name.to_owned(),
+                machine_type: String::new(),
+            },
             phase,
             created_at: at(1000 - self.entries.len() as i64),
         };
         self.entries.insert(entry.token.clone(), entry);
         self
     }
-    fn intended(self, name: &str) -> World {
-        self.entry(name, Phase::Intended)
+    fn intended(self, name: &str) -> PoolFixture {
+        self.entry(name, LedgerPhase::Intended)
     }
-    fn made(self, name: &str, seconds_ago: i64) -> World {
-        self.entry(name, Phase::Made { id: format!("m-{name}"), at: at(seconds_ago) })
+    fn created(self, name: &str, seconds_ago: i64) -> PoolFixture {
+        self.entry(name, LedgerPhase::Created { id: format!("m-{name}"), at: at(seconds_ago) })
     }
-    fn deleting(self, name: &str, id: Option<&str>, seconds_ago: i64) -> World {
-        self.entry(name, Phase::Deleting { id: id.map(str::to_owned), since: at(seconds_ago) })
+    fn deleting(self, name: &str, id: Option<&str>, seconds_ago: i64) -> PoolFixture {
+        self.entry(name, LedgerPhase::Deleting { id: id.map(str::to_owned), since: at(seconds_ago) })
     }
-    fn listed(mut self, name: &str, state: MachineState) -> World {
+    fn listed(mut self, name: &str, state: MachineState) -> PoolFixture {
         self.listing.machines.push(Machine {
             id: format!("m-{name}"),
             cluster: TenantId::generate(),
@@ -104,154 +108,172 @@ impl World {
         });
         self
     }
-    fn node(mut self, name: &str, change: impl FnOnce(&mut NodeView)) -> World {
+    fn node(mut self, name: &str, change: impl FnOnce(&mut NodeView)) -> PoolFixture {
         let mut node = node(name);
         change(&mut node);
         self.nodes.insert(name.to_owned(), node);
         self
     }
-    /// Made, listed, and a Ready node.
-    fn joined(self, name: &str) -> World {
-        self.made(name, 500).listed(name, MachineState::Running).node(name, |_| {})
+    /// Adds a machine that is created, listed, and a Ready node.
+    fn joined(self, name: &str) -> PoolFixture {
+        self.created(name, 500).listed(name, MachineState::Running).node(name, |_| {})
     }
-    /// The listing of a provider of that scheme with one machine, which goes already.
-    fn listing_with(&self, name: &str, scheme: &str) -> Listing {
-        let there = world(0).listed(name, MachineState::Deleting).listing;
-        Listing { scheme: scheme.to_owned(), ..there }
+    /// Returns the listing of a provider with the given scheme and one machine that is already being deleted.
+    fn listing_with(&self, name: &str, scheme: &str) -> MachineListing {
+        let there = pool_fixture(0).listed(name, MachineState::Deleting).listing;
+        MachineListing { scheme: scheme.to_owned(), ..there }
     }
-    fn with(mut self, change: impl FnOnce(&mut World)) -> World {
+    fn with(mut self, change: impl FnOnce(&mut PoolFixture)) -> PoolFixture {
         change(&mut self);
         self
     }
 
-    fn see<T>(&self, decide: impl FnOnce(&Seen<'_>) -> T) -> T {
+    fn with_inputs<T>(&self, decide: impl FnOnce(&PlanInputs<'_>) -> T) -> T {
         let mut listings = BTreeMap::from([("fake".to_owned(), self.listing.clone())]);
         listings.extend(self.other.clone().map(|listing| ("other".to_owned(), listing)));
-        decide(&Seen {
+        decide(&PlanInputs {
             pools: std::slice::from_ref(&self.pool),
             entries: &self.entries,
             listings: &listings,
             nodes: &self.nodes,
-            held: &|_| self.held,
+            is_in_backoff: &|_| self.in_backoff,
             provider_of: &|_| (!self.no_provider).then(|| "fake".to_owned()),
             draining: self.draining,
             now: at(0),
         })
     }
     fn plan(&self) -> String {
-        let words = self.see(plan).into_iter().map(|action| match action {
-            Action::Begin { .. } => "begin".to_owned(),
-            Action::Leave { token, failed: None } => format!("leave {token}"),
-            Action::Leave { token, failed: Some(why) } => format!("replace {token} ({why})"),
-            Action::Adopt { machine, keep, .. } => {
+        let actions = self.with_inputs(plan).into_iter().map(|action| match action {
+            PoolAction::AddMachine { .. } => "begin".to_owned(),
+            PoolAction::RemoveMachine { token, failed: None } => format!("leave {token}"),
+            PoolAction::RemoveMachine { token, failed: Some(reason) } => {
+                format!("replace {token} ({reason})")
+            }
+            PoolAction::Adopt { machine, keep, .. } => {
                 format!("{} {}", if keep.is_some() { "adopt" } else { "delete" }, machine.name)
             }
-            Action::DeleteNode { name } => format!("forget {name}"),
+            PoolAction::DeleteNode { name } => format!("forget {name}"),
         });
-        words.collect::<Vec<_>>().join(", ")
+        actions.collect::<Vec<_>>().join(", ")
     }
-    fn next(&self, name: &str, farewell: Farewell) -> String {
+    fn next(&self, name: &str, progress: DrainProgress) -> String {
         let entry = &self.entries[&name.parse::<ClientToken>().unwrap()];
-        match self.see(|seen| next(seen, entry, farewell)) {
-            Next::Mark { change, .. } => format!("mark {change}"),
+        match self.with_inputs(|observed| next_step(observed, entry, progress)) {
+            MachineStep::Mark { change, .. } => format!("mark {change}"),
             other => format!("{other:?}").to_lowercase(),
         }
     }
 }
 
 #[test]
-fn a_pool_gets_as_many_machines_as_it_wants() {
+fn plans_machines_to_match_pool_size() {
     let running = MachineState::Running;
-    for (what, world, wanted) in [
-        ("nothing there", world(2), "begin, begin"),
-        ("at the desired size", world(1).joined("a"), ""),
-        ("one is being created", world(2).joined("a").intended("b"), ""),
-        ("no provider", world(2).with(|w| w.no_provider = true), ""),
-        ("in backoff", world(2).with(|w| w.held = true), ""),
-        ("draining", world(2).joined("a").with(|w| w.draining = true), "leave a"),
-        ("the pool is being deleted", world(2).joined("a").with(|w| w.pool.deleting = true), "leave a"),
-        ("one is being deleted", world(1).deleting("a", Some("m-a"), 5).listed("a", running), "begin"),
-        ("a large pool is created in batches", world(500), &["begin"; 10].join(", ")),
-        ("waits for the current batch", (0..10).fold(world(500), |w, n| w.intended(&format!("n{n}"))), ""),
+    for (description, fixture, expected) in [
+        ("nothing there", pool_fixture(2), "begin, begin"),
+        ("at the desired size", pool_fixture(1).joined("a"), ""),
+        ("one is being created", pool_fixture(2).joined("a").intended("b"), ""),
+        ("no provider", pool_fixture(2).with(|w| w.no_provider = true), ""),
+        ("in backoff", pool_fixture(2).with(|w| w.in_backoff = true), ""),
+        ("draining", pool_fixture(2).joined("a").with(|w| w.draining = true), "leave a"),
+        (
+            "the pool is being deleted",
+            pool_fixture(2).joined("a").with(|w| w.pool.deleting = true),
+            "leave a",
+        ),
+        ("one is being deleted", pool_fixture(1).deleting("a", Some("m-a"), 5).listed("a", running), "begin"),
+        ("a large pool is created in batches", pool_fixture(500), &["begin"; 10].join(", ")),
+        (
+            "waits for the current batch",
+            (0..10).fold(pool_fixture(500), |w, n| w.intended(&format!("n{n}"))),
+            "",
+        ),
         (
             "too many: remove uncreated, then unjoined, then newest machines",
-            world(1)
+            pool_fixture(1)
                 .joined("old")
                 .joined("new")
-                .made("unjoined", 20)
+                .created("unjoined", 20)
                 .listed("unjoined", running)
                 .intended("unborn"),
             "leave unborn, leave unjoined, leave new",
         ),
-        ("scales down during backoff", world(0).intended("a").with(|w| w.held = true), "leave a"),
+        (
+            "scales down during backoff",
+            pool_fixture(0).intended("a").with(|w| w.in_backoff = true),
+            "leave a",
+        ),
         (
             "failed",
-            world(1).made("a", 50).listed("a", MachineState::Failed),
+            pool_fixture(1).created("a", 50).listed("a", MachineState::Failed),
             "replace a (the machine failed: why), begin",
         ),
         (
             "vanished",
-            world(1).made("a", 50),
+            pool_fixture(1).created("a", 50),
             "replace a (the machine no longer exists at the provider), begin",
         ),
-        ("too young to be listed", world(1).made("a", 5), ""),
-        ("slow to join", world(1).made("a", 500).listed("a", running), ""),
+        ("too young to be listed", pool_fixture(1).created("a", 5), ""),
+        ("slow to join", pool_fixture(1).created("a", 500).listed("a", running), ""),
         (
             "never joins",
-            world(1).made("a", 601).listed("a", running),
+            pool_fixture(1).created("a", 601).listed("a", running),
             "replace a (the machine did not join within 10 min: why), begin",
         ),
         (
             "a joined but unready node is left to the node lifecycle controller",
-            world(1).joined("a").node("a", |n| n.ready = false),
+            pool_fixture(1).joined("a").node("a", |n| n.ready = false),
             "",
         ),
-        ("a machine of ours that the ledger lost", world(1).listed("a", running), "begin, adopt a"),
+        ("a machine of ours that the ledger lost", pool_fixture(1).listed("a", running), "begin, adopt a"),
         (
             "a machine of a pool that is gone",
-            world(0).listed("a", running).with(|w| w.pool.deleting = true),
+            pool_fixture(0).listed("a", running).with(|w| w.pool.deleting = true),
             "delete a",
         ),
-        ("a machine that is already being deleted", world(0).listed("a", MachineState::Deleting), ""),
+        ("a machine that is already being deleted", pool_fixture(0).listed("a", MachineState::Deleting), ""),
         (
             "a Node whose machine is gone",
-            world(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-n".into()))),
+            pool_fixture(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-n".into()))),
             "forget n",
         ),
-        ("a Ready Node is kept", world(0).node("n", |n| n.provider_id = Some("fake:///m-n".into())), ""),
+        (
+            "a Ready Node is kept",
+            pool_fixture(0).node("n", |n| n.provider_id = Some("fake:///m-n".into())),
+            "",
+        ),
         (
             "a Node of another region of the same cloud",
-            world(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-far".into()))).with(
-                |world| {
-                    let far = world.listing_with("far", "fake");
-                    world.other = Some(far);
-                },
-            ),
+            pool_fixture(0)
+                .node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-far".into())))
+                .with(|fixture| {
+                    let far = fixture.listing_with("far", "fake");
+                    fixture.other = Some(far);
+                }),
             "",
         ),
         (
             "a Node that neither region has",
-            world(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-n".into()))).with(
-                |world| {
-                    let far = world.listing_with("far", "fake");
-                    world.other = Some(far);
-                },
-            ),
+            pool_fixture(0)
+                .node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-n".into())))
+                .with(|fixture| {
+                    let far = fixture.listing_with("far", "fake");
+                    fixture.other = Some(far);
+                }),
             "forget n",
         ),
         (
             "a Node of another provider",
-            world(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("aws:///i-1".into()))),
+            pool_fixture(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("aws:///i-1".into()))),
             "",
         ),
-        ("a manually joined Node", world(0).node("n", |n| n.ready = false), ""),
+        ("a manually joined Node", pool_fixture(0).node("n", |n| n.ready = false), ""),
     ] {
-        assert_eq!(world.plan(), wanted, "{what}");
+        assert_eq!(fixture.plan(), expected, "{description}");
     }
 }
 
 #[test]
-fn a_machine_takes_one_step_after_another() {
+fn chooses_the_next_step_for_a_machine() {
     let running = MachineState::Running;
     let marked = |node: &mut NodeView| {
         node.provider_id = Some("fake:///m-a".into());
@@ -272,120 +294,133 @@ fn a_machine_takes_one_step_after_another() {
     let first_mark = format!(
         r#"mark {{"metadata":{{"labels":{all_labels}}},"spec":{{"providerID":"fake:///m-a","taints":[{{"effect":"NoSchedule","key":"gpu","value":""}}]}}}}"#
     );
-    let leaving = || world(0).deleting("a", Some("m-a"), 5).listed("a", running);
-    for (what, world, farewell, wanted) in [
-        ("recorded in the ledger", world(1).intended("a"), Farewell::Begun, "create"),
-        ("made", world(1).made("a", 5).listed("a", running), Farewell::Begun, "wait"),
-        ("its Node is there", world(1).joined("a"), Farewell::Begun, first_mark.as_str()),
-        ("marked", world(1).joined("a").node("a", marked), Farewell::Begun, "rest"),
+    let leaving = || pool_fixture(0).deleting("a", Some("m-a"), 5).listed("a", running);
+    for (description, fixture, progress, expected) in [
+        ("recorded in the ledger", pool_fixture(1).intended("a"), DrainProgress::Started, "create"),
+        ("made", pool_fixture(1).created("a", 5).listed("a", running), DrainProgress::Started, "wait"),
+        ("its Node is there", pool_fixture(1).joined("a"), DrainProgress::Started, first_mark.as_str()),
+        ("marked", pool_fixture(1).joined("a").node("a", marked), DrainProgress::Started, "rest"),
         (
             "a label was taken away",
-            world(1).joined("a").node("a", |n| {
+            pool_fixture(1).joined("a").node("a", |n| {
                 marked(n);
                 n.labels.remove("team");
             }),
-            Farewell::Begun,
+            DrainProgress::Started,
             r#"mark {"metadata":{"labels":{"team":"blue"}}}"#,
         ),
-        ("leaving: cordon first", leaving().node("a", |_| {}), Farewell::Begun, "cordon"),
-        ("leaving: evict pods", leaving().node("a", |n| n.unschedulable = true), Farewell::Begun, "drain"),
+        ("leaving: cordon first", leaving().node("a", |_| {}), DrainProgress::Started, "cordon"),
+        (
+            "leaving: evict pods",
+            leaving().node("a", |n| n.unschedulable = true),
+            DrainProgress::Started,
+            "drain",
+        ),
         (
             "leaving: pods are gone",
             leaving().node("a", |n| n.unschedulable = true),
-            Farewell::Drained,
+            DrainProgress::Drained,
             "deletenode",
         ),
         (
             "leaving: pods do not go in time",
-            world(0).deleting("a", Some("m-a"), 121).listed("a", running).node("a", |_| {}),
-            Farewell::Begun,
+            pool_fixture(0).deleting("a", Some("m-a"), 121).listed("a", running).node("a", |_| {}),
+            DrainProgress::Started,
             "deletenode",
         ),
         (
             "leaving: its kubelet has made the Node again",
             leaving().node("a", |n| n.unschedulable = true),
-            Farewell::NodeDeleted,
+            DrainProgress::NodeDeleted,
             r#"delete { id: "m-a" }"#,
         ),
-        ("leaving: no Node", leaving(), Farewell::Begun, r#"delete { id: "m-a" }"#),
+        ("leaving: no Node", leaving(), DrainProgress::Started, r#"delete { id: "m-a" }"#),
         (
             "leaving: the cluster is being deleted, so the drain is skipped",
             leaving().node("a", |_| {}).with(|w| w.draining = true),
-            Farewell::Begun,
+            DrainProgress::Started,
             "deletenode",
         ),
         (
             "leaving: nothing runs on it",
-            world(0).deleting("a", Some("m-a"), 5).listed("a", MachineState::Failed).node("a", |_| {}),
-            Farewell::Begun,
+            pool_fixture(0).deleting("a", Some("m-a"), 5).listed("a", MachineState::Failed).node("a", |_| {}),
+            DrainProgress::Started,
             "deletenode",
         ),
         (
             "leaving: the provider is deleting it",
-            world(0).deleting("a", Some("m-a"), 5).listed("a", MachineState::Deleting),
-            Farewell::Begun,
+            pool_fixture(0).deleting("a", Some("m-a"), 5).listed("a", MachineState::Deleting),
+            DrainProgress::Started,
             "wait",
         ),
-        ("gone", world(0).deleting("a", Some("m-a"), 5), Farewell::Begun, "close"),
+        ("gone", pool_fixture(0).deleting("a", Some("m-a"), 5), DrainProgress::Started, "close"),
         (
             "gone, its Node is back",
-            world(0).deleting("a", Some("m-a"), 5).node("a", |_| {}),
-            Farewell::Begun,
+            pool_fixture(0).deleting("a", Some("m-a"), 5).node("a", |_| {}),
+            DrainProgress::Started,
             "deletenode",
         ),
-        ("unknown whether it was created", world(0).deleting("a", None, 59), Farewell::Begun, "wait"),
-        ("it was not created", world(0).deleting("a", None, 60), Farewell::Begun, "close"),
+        (
+            "unknown whether it was created",
+            pool_fixture(0).deleting("a", None, 59),
+            DrainProgress::Started,
+            "wait",
+        ),
+        ("it was not created", pool_fixture(0).deleting("a", None, 60), DrainProgress::Started, "close"),
         (
             "it was created",
-            world(0).deleting("a", None, 5).listed("a", running),
-            Farewell::Begun,
+            pool_fixture(0).deleting("a", None, 5).listed("a", running),
+            DrainProgress::Started,
             r#"delete { id: "m-a" }"#,
         ),
     ] {
-        assert_eq!(world.next("a", farewell), wanted, "{what}");
+        assert_eq!(fixture.next("a", progress), expected, "{description}");
     }
 }
 
 #[test]
-fn an_old_list_proves_nothing() {
-    let old = |mut world: World| {
-        world.listing.at = at(30);
-        world
+fn stale_listing_does_not_prove_absence() {
+    let old = |mut fixture: PoolFixture| {
+        fixture.listing.at = at(30);
+        fixture
     };
-    assert_eq!(old(world(0).deleting("a", Some("m-a"), 10)).next("a", Farewell::Begun), "wait");
-    assert_eq!(old(world(1).made("a", 20)).plan(), "");
-    assert_eq!(old(world(0).deleting("a", Some("m-a"), 40)).next("a", Farewell::Begun), "close");
+    assert_eq!(old(pool_fixture(0).deleting("a", Some("m-a"), 10)).next("a", DrainProgress::Started), "wait");
+    assert_eq!(old(pool_fixture(1).created("a", 20)).plan(), "");
+    assert_eq!(
+        old(pool_fixture(0).deleting("a", Some("m-a"), 40)).next("a", DrainProgress::Started),
+        "close"
+    );
 }
 
 #[test]
-fn status_says_where_machines_are() {
-    let world = world(5)
+fn status_reports_machine_phases() {
+    let fixture = pool_fixture(5)
         .intended("a")
-        .made("b", 5)
-        .made("c", 50)
+        .created("b", 5)
+        .created("c", 50)
         .listed("c", MachineState::Running)
         .joined("d")
         .deleting("e", Some("m-e"), 5)
-        .made("f", 50)
+        .created("f", 50)
         .listed("f", MachineState::Failed)
-        .made("g", 61)
+        .created("g", 61)
         .listed("g", MachineState::Running)
-        .made("h", 61)
+        .created("h", 61)
         .listed("h", MachineState::Running)
         .node("h", |node| node.ready = false)
-        .with(|world| {
-            let quiet = |one: &&mut Machine| ["g", "h"].contains(&one.name.as_str());
-            world.listing.machines.iter_mut().filter(quiet).for_each(|one| one.message.clear());
+        .with(|fixture| {
+            let quiet = |item: &&mut Machine| ["g", "h"].contains(&item.name.as_str());
+            fixture.listing.machines.iter_mut().filter(quiet).for_each(|item| item.message.clear());
         });
     let problem = ("used up: the quota".to_owned(), false);
-    let status = world.see(|seen| status(seen, &world.pool, Some(&problem)));
-    let said: Vec<String> = status
+    let status = fixture.with_inputs(|observed| status(observed, &fixture.pool, Some(&problem)));
+    let lines: Vec<String> = status
         .machines
         .iter()
-        .map(|one| format!("{} {} {:?}", one.name, one.step.as_str(), one.message))
+        .map(|item| format!("{} {} {:?}", item.name, item.phase.as_str(), item.message))
         .collect();
     assert_eq!(
-        said,
+        lines,
         [
             r#"a pending """#,
             r#"b creating """#,
@@ -401,7 +436,7 @@ fn status_says_where_machines_are() {
 }
 
 #[test]
-fn waits_are_long_enough_for_a_call_that_is_lost() {
-    // `cloud_interface` gives a call up after 30 s; one that is still under way must not be overlooked.
-    assert!(CALL_OVER >= Duration::from_secs(2 * 30));
+fn call_settle_time_exceeds_call_timeout() {
+    // `cloud_interface` times out a call after 30 s. A call that is still in flight must not be missed.
+    assert!(CALL_SETTLE_TIME >= Duration::from_secs(2 * 30));
 }

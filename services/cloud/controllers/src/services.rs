@@ -1,29 +1,34 @@
-//! What has to happen to the balancer of a Service. Pure.
+//! Pure functions that derive the desired load balancer of a Service.
 //!
-//! The rules are those of upstream's service controller (`k8s.io/cloud-provider/controllers/service`) as its
-//! documentation has them: who wants a balancer, what its finalizer protects, which nodes are targets.
+//! The rules for load balancer ownership, the finalizer and the selection of target nodes follow the
+//! documentation of upstream's service controller.
+//!
+//! Upstream: `k8s.io/cloud-provider/controllers/service`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api_machinery::Object;
 use base_ids::TenantId;
-use cloud_interface::{Balancer, BalancerSpec, ClientToken, HealthCheck, Listener, Protocol, Tags, Target};
+use cloud_interface::{
+    ClientToken, CloudLoadBalancer, HealthCheck, LoadBalancerListener, LoadBalancerSpec, LoadBalancerTarget,
+    Protocol, ResourceTags,
+};
 use serde_json::{Value, json};
 
 use crate::model::NodeView;
 use crate::pools::TAG_CLUSTER;
 
 pub(crate) const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// Nodes that carry it are no targets.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// What the cluster autoscaler puts on nodes it is about to remove.
+/// Nodes with this label are not load balancer targets.
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The taint that the cluster autoscaler sets on nodes that it is about to remove.
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// The kubelet: what a balancer of UDP ports alone can ask.
+/// The kubelet's port, which is used for the health check if a load balancer has only UDP ports.
 const KUBELET_PORT: u16 = 10_250;
 
-/// A Service as far as it matters here.
+/// The fields of a Service that the cloud controllers need.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ServiceView {
     pub namespace: String,
@@ -38,16 +43,16 @@ pub(crate) struct ServiceView {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
-    /// It is to have a balancer.
+pub(crate) enum BalancerNeed {
+    /// The Service needs a load balancer.
     Balancer,
-    /// It had one, and must not go before that is gone.
+    /// The Service had a load balancer, and must keep its finalizer until that is deleted.
     Cleanup,
     Nothing,
 }
 
 impl ServiceView {
-    pub(crate) fn of(object: &Object) -> ServiceView {
+    pub(crate) fn from_object(object: &Object) -> ServiceView {
         ServiceView {
             namespace: object.header.namespace.as_deref().unwrap_or_default().to_owned(),
             name: object.header.name.to_string(),
@@ -66,34 +71,35 @@ impl ServiceView {
         format!("{}/{}", self.namespace, self.name)
     }
     pub(crate) fn has_finalizer(&self) -> bool {
-        self.finalizers.iter().any(|one| one == FINALIZER)
+        self.finalizers.iter().any(|item| item == FINALIZER)
     }
 
-    /// A class is somebody else's, always: what they do with it is not ours to undo.
-    pub(crate) fn need(&self) -> Need {
+    /// Returns the action that the Service requires. One with a `loadBalancerClass` belongs to another
+    /// controller.
+    pub(crate) fn need(&self) -> BalancerNeed {
         let wants = self.spec["type"] == "LoadBalancer" && self.spec["loadBalancerClass"].is_null();
         match (wants && !self.deleting, self.has_finalizer()) {
-            (true, _) => Need::Balancer,
-            (false, true) => Need::Cleanup,
-            (false, false) => Need::Nothing,
+            (true, _) => BalancerNeed::Balancer,
+            (false, true) => BalancerNeed::Cleanup,
+            (false, false) => BalancerNeed::Nothing,
         }
     }
 
-    /// Its balancer's client token: one Service, one balancer.
+    /// Returns the client token of the Service's load balancer, which is the Service's UID.
     pub(crate) fn token(&self) -> Option<ClientToken> {
         self.uid.parse().ok()
     }
 
-    /// The balancer it asks for; the error is for whoever wrote the Service.
+    /// Returns the desired load balancer. The error is a message for the Service's owner.
     pub(crate) fn spec(
         &self,
         cluster: TenantId,
         token: ClientToken,
-        targets: Vec<Target>,
-    ) -> Result<BalancerSpec, String> {
+        targets: Vec<LoadBalancerTarget>,
+    ) -> Result<LoadBalancerSpec, String> {
         let mut listeners = Vec::new();
         for port in self.spec["ports"].as_array().into_iter().flatten() {
-            let number = |field: &str| port[field].as_u64().and_then(|one| u16::try_from(one).ok());
+            let number = |field: &str| port[field].as_u64().and_then(|item| u16::try_from(item).ok());
             let Some(listen) = number("port").filter(|port| *port > 0) else { continue };
             let Some(node_port) = number("nodePort").filter(|port| *port > 0) else {
                 return Err(format!(
@@ -106,33 +112,33 @@ impl ServiceView {
                 Some("TCP") | None => Protocol::Tcp,
                 Some(other) => return Err(format!("load balancers support only TCP and UDP, not {other}")),
             };
-            listeners.push(Listener { port: listen, protocol, node_port });
+            listeners.push(LoadBalancerListener { port: listen, protocol, node_port });
         }
         if listeners.is_empty() {
             return Err("requested load balancer with no ports".to_owned());
         }
         let local = self.spec["externalTrafficPolicy"] == "Local";
-        let health_port = self.spec["healthCheckNodePort"].as_u64().and_then(|one| u16::try_from(one).ok());
+        let health_port = self.spec["healthCheckNodePort"].as_u64().and_then(|item| u16::try_from(item).ok());
         let (port, http_path) = match health_port.filter(|port| local && *port > 0) {
-            // Every node answers there; 200 only where the Service has an endpoint.
+            // Every node serves this port, and responds with 200 only if it has an endpoint of the Service.
             Some(port) => (port, Some("/healthz".to_owned())),
             None => {
-                let tcp = listeners.iter().find(|one| one.protocol == Protocol::Tcp);
-                (tcp.map_or(KUBELET_PORT, |one| one.node_port), None)
+                let tcp = listeners.iter().find(|item| item.protocol == Protocol::Tcp);
+                (tcp.map_or(KUBELET_PORT, |item| item.node_port), None)
             }
         };
-        let tags: Tags =
+        let tags: ResourceTags =
             [(TAG_CLUSTER.to_owned(), cluster.to_string()), ("kubernetes-service".to_owned(), self.key())]
                 .into();
-        let wanted = self.spec["loadBalancerIP"].as_str().filter(|text| !text.is_empty());
-        let wanted_address = match wanted.map(str::parse) {
+        let requested = self.spec["loadBalancerIP"].as_str().filter(|text| !text.is_empty());
+        let requested_address = match requested.map(str::parse) {
             None => None,
             Some(Ok(address)) => Some(address),
             Some(Err(_)) => {
-                return Err(format!("{:?} is not an IP address", wanted.unwrap_or_default()));
+                return Err(format!("{:?} is not an IP address", requested.unwrap_or_default()));
             }
         };
-        Ok(BalancerSpec {
+        Ok(LoadBalancerSpec {
             cluster,
             client_token: token,
             name: self.key(),
@@ -148,50 +154,56 @@ impl ServiceView {
                 healthy_after: 1,
             },
             tags,
-            wanted_address,
+            requested_address,
         })
     }
 
-    /// The field, or before there was one the annotation; everybody's range says nothing.
+    /// Returns the source ranges from the field, or else from the legacy annotation. `0.0.0.0/0` alone is
+    /// returned as no restriction.
     fn source_ranges(&self) -> Vec<String> {
         let field: Vec<String> = self.spec["loadBalancerSourceRanges"]
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(|one| Some(one.as_str()?.trim().to_owned()))
+            .filter_map(|item| Some(item.as_str()?.trim().to_owned()))
             .collect();
         let ranges = match field.is_empty() {
             false => field,
             true => {
                 let text = self.annotations[SOURCE_RANGES].as_str().unwrap_or_default();
-                text.split(',').map(|one| one.trim().to_owned()).filter(|one| !one.is_empty()).collect()
+                text.split(',').map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect()
             }
         };
         if ranges == ["0.0.0.0/0"] { Vec::new() } else { ranges }
     }
 }
 
-/// The nodes a balancer sends to. `leaving` are those whose machines go.
+/// Returns the nodes to which a load balancer sends traffic. `leaving` is true for nodes whose machines are
+/// being deleted.
 pub(crate) fn targets(
     nodes: &BTreeMap<String, NodeView>,
     leaving: &dyn Fn(&str) -> bool,
     machine_of: &dyn Fn(&NodeView) -> Option<String>,
-) -> Vec<Target> {
+) -> Vec<LoadBalancerTarget> {
     let fits = |node: &&NodeView| {
         !node.deleting
-            && !node.labels.contains_key(EXCLUDED)
+            && !node.labels.contains_key(EXCLUDE_LABEL)
             && !node.taints.iter().any(|taint| taint.key == TO_BE_DELETED)
             && !leaving(&node.name)
     };
     let target = |node: &NodeView| {
-        Some(Target { name: node.name.clone(), address: node.internal_ip?, machine_id: machine_of(node) })
+        Some(LoadBalancerTarget {
+            name: node.name.clone(),
+            address: node.internal_ip?,
+            machine_id: machine_of(node),
+        })
     };
     nodes.values().filter(fits).filter_map(target).collect()
 }
 
-/// `status.loadBalancer` of a Service with this balancer. Who connects to its address from inside the cluster
-/// may be answered there, so an address is a VIP, which is what the API makes of it when nothing is said.
-pub(crate) fn balancer_status(balancer: &Balancer) -> Value {
+/// Returns the Service's `status.loadBalancer`. Traffic to the address from inside the cluster may be handled
+/// there directly, so `ipMode` is VIP, which is also the API's default.
+pub(crate) fn balancer_status(balancer: &CloudLoadBalancer) -> Value {
     let address = |ip: &IpAddr| json!({"ip": ip.to_string(), "ipMode": "VIP"});
     let ingress: Vec<Value> = match &balancer.hostname {
         Some(hostname) if balancer.addresses.is_empty() => vec![json!({"hostname": hostname})],

@@ -20,29 +20,29 @@ fn service(change: impl FnOnce(&mut Value)) -> ServiceView {
         "status": {"loadBalancer": {}},
     });
     change(&mut value);
-    ServiceView::of(&Object::from_document(&Document::from_value(value).unwrap()).unwrap())
+    ServiceView::from_object(&Object::from_document(&Document::from_value(value).unwrap()).unwrap())
 }
 
 #[test]
-fn who_needs_a_balancer() {
+fn decides_which_services_need_a_load_balancer() {
     let finalizer = |value: &mut Value| value["metadata"]["finalizers"] = json!([FINALIZER]);
-    type Change = Box<dyn Fn(&mut Value)>;
-    let rows: Vec<(&str, Change, Need)> = vec![
-        ("one of type LoadBalancer", Box::new(|_| {}), Need::Balancer),
-        ("one that has it", Box::new(finalizer), Need::Balancer),
-        ("another type", Box::new(|value| value["spec"]["type"] = json!("NodePort")), Need::Nothing),
+    type ServiceEdit = Box<dyn Fn(&mut Value)>;
+    let rows: Vec<(&str, ServiceEdit, BalancerNeed)> = vec![
+        ("one of type LoadBalancer", Box::new(|_| {}), BalancerNeed::Balancer),
+        ("one that has it", Box::new(finalizer), BalancerNeed::Balancer),
+        ("another type", Box::new(|value| value["spec"]["type"] = json!("NodePort")), BalancerNeed::Nothing),
         (
             "another type, but it had one",
             Box::new(move |value| {
                 finalizer(value);
                 value["spec"]["type"] = json!("ClusterIP");
             }),
-            Need::Cleanup,
+            BalancerNeed::Cleanup,
         ),
         (
             "another controller's class",
             Box::new(|value| value["spec"]["loadBalancerClass"] = json!("example.com/theirs")),
-            Need::Nothing,
+            BalancerNeed::Nothing,
         ),
         (
             "deleted",
@@ -50,39 +50,39 @@ fn who_needs_a_balancer() {
                 finalizer(value);
                 value["metadata"]["deletionTimestamp"] = json!("2026-12-01T00:00:00Z");
             }),
-            Need::Cleanup,
+            BalancerNeed::Cleanup,
         ),
         (
             "deleted before anything was made",
             Box::new(|value| value["metadata"]["deletionTimestamp"] = json!("2026-12-01T00:00:00Z")),
-            Need::Nothing,
+            BalancerNeed::Nothing,
         ),
     ];
-    for (what, change, need) in rows {
-        assert_eq!(service(|value| change(value)).need(), need, "{what}");
+    for (description, change, need) in rows {
+        assert_eq!(service(|value| change(value)).need(), need, "{description}");
     }
 }
 
 #[test]
-fn what_it_asks_for() {
-    let words = |view: &ServiceView| match view.spec(TenantId::generate(), view.token().unwrap(), Vec::new())
-    {
-        Err(why) => format!("no: {why}"),
-        Ok(spec) => {
-            let ports: Vec<String> = spec
-                .listeners
-                .iter()
-                .map(|one| format!("{:?} {}->{}", one.protocol, one.port, one.node_port))
-                .collect();
-            let check = &spec.health_check;
-            let path = check.http_path.as_deref().unwrap_or("tcp");
-            let from = spec.source_ranges.join(" ");
-            let wanted = spec.wanted_address.map(|one| one.to_string()).unwrap_or_default();
-            format!("{} | {} {path} | {from} | {wanted}", ports.join(", "), check.port)
-        }
-    };
-    type Change = fn(&mut Value);
-    let rows: &[(&str, Change, &str)] = &[
+fn derives_load_balancer_spec_from_service() {
+    let summarize =
+        |view: &ServiceView| match view.spec(TenantId::generate(), view.token().unwrap(), Vec::new()) {
+            Err(reason) => format!("no: {reason}"),
+            Ok(spec) => {
+                let ports: Vec<String> = spec
+                    .listeners
+                    .iter()
+                    .map(|item| format!("{:?} {}->{}", item.protocol, item.port, item.node_port))
+                    .collect();
+                let check = &spec.health_check;
+                let path = check.http_path.as_deref().unwrap_or("tcp");
+                let from = spec.source_ranges.join(" ");
+                let expected = spec.requested_address.map(|item| item.to_string()).unwrap_or_default();
+                format!("{} | {} {path} | {from} | {expected}", ports.join(", "), check.port)
+            }
+        };
+    type ServiceEdit = fn(&mut Value);
+    let rows: &[(&str, ServiceEdit, &str)] = &[
         ("plain", |_| {}, "Tcp 80->30080 | 30080 tcp |  | "),
         (
             "several ports, and no TCP first",
@@ -147,13 +147,13 @@ fn what_it_asks_for() {
              allocateLoadBalancerNodePorts or nodePort",
         ),
     ];
-    for (what, change, wanted) in rows {
-        assert_eq!(words(&service(change)), *wanted, "{what}");
+    for (description, change, expected) in rows {
+        assert_eq!(summarize(&service(change)), *expected, "{description}");
     }
 }
 
 #[test]
-fn which_nodes_are_targets() {
+fn selects_target_nodes() {
     let node = |name: &str| NodeView {
         name: name.to_owned(),
         uid: String::new(),
@@ -166,12 +166,12 @@ fn which_nodes_are_targets() {
         taints: Vec::new(),
         created: "2026-12-01T00:00:00Z".parse().unwrap(),
     };
-    type Change = fn(&mut NodeView);
-    let rows: &[(&str, Change, bool)] = &[
+    type ServiceEdit = fn(&mut NodeView);
+    let rows: &[(&str, ServiceEdit, bool)] = &[
         ("a node", |_| {}, true),
         ("not ready: the balancer's own check decides", |node| node.ready = false, true),
         ("cordoned: its pods still serve", |node| node.unschedulable = true, true),
-        ("excluded", |node| drop(node.labels.insert(EXCLUDED.into(), String::new())), false),
+        ("excluded", |node| drop(node.labels.insert(EXCLUDE_LABEL.into(), String::new())), false),
         (
             "about to be removed",
             |node| {
@@ -184,11 +184,11 @@ fn which_nodes_are_targets() {
         ("without an address", |node| node.internal_ip = None, false),
         ("its machine is being deleted", |node| node.name = "leaving".to_owned(), false),
     ];
-    for (what, change, wanted) in rows {
-        let mut one = node("a");
-        change(&mut one);
-        let nodes = BTreeMap::from([(one.name.clone(), one)]);
+    for (description, change, expected) in rows {
+        let mut item = node("a");
+        change(&mut item);
+        let nodes = BTreeMap::from([(item.name.clone(), item)]);
         let found = targets(&nodes, &|name| name == "leaving", &|node| node.provider_id.clone());
-        assert_eq!(found.len(), usize::from(*wanted), "{what}");
+        assert_eq!(found.len(), usize::from(*expected), "{description}");
     }
 }

@@ -1,4 +1,4 @@
-//! The loops against a provider and an API in memory: whole lives, and every place where one can break.
+//! Tests the cloud controllers against a fake provider and API: full lifecycles, and failures at every step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,11 +9,12 @@ use async_trait::async_trait;
 use base_clock::{SharedClock, SystemClock};
 use base_ids::{NodePoolId, TenantId};
 use cloud_controllers::{
-    Config, Control, Entry, Gone, Joining, Ledger, LedgerError, Phase, Pool, Providers, Status, Step, Wanted,
-    run,
+    CloudControllerConfig, CloudControllerHandle, CloudLedger, CloudStatus, DeletedResource,
+    DesiredCloudState, JoinTokens, LedgerEntry, LedgerError, LedgerPhase, MachinePhase, NodePoolSpec,
+    ProviderRegistry, run,
 };
-use cloud_interface::fake::{Call, Fake};
-use cloud_interface::{ClientToken, CloudError, Join, MachineState};
+use cloud_interface::fake::{FakeProvider, ProviderCall};
+use cloud_interface::{ClientToken, CloudError, JoinParameters, MachineState};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tenant_client::fake::FakeApi;
@@ -26,19 +27,19 @@ const SERVICES: Gvr = Gvr::core("services");
 const EVENTS: Gvr = Gvr::core("events");
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 
-/// Books that a test can read, tear out of a leader's hands, and make fail.
+/// An in-memory ledger that tests can inspect, and whose term they can advance to depose a leader.
 #[derive(Default)]
-struct Books {
-    entries: Mutex<BTreeMap<ClientToken, Entry>>,
-    lines: Mutex<Vec<Gone>>,
+struct MemoryLedger {
+    entries: Mutex<BTreeMap<ClientToken, LedgerEntry>>,
+    lines: Mutex<Vec<DeletedResource>>,
     draining: Mutex<bool>,
-    /// Only this leadership may write.
+    /// Only the leader of this term may write.
     term: Mutex<u32>,
 }
 
-struct Term(Arc<Books>, u32);
+struct TermLedger(Arc<MemoryLedger>, u32);
 
-impl Term {
+impl TermLedger {
     fn check(&self) -> Result<(), LedgerError> {
         match *self.0.term.lock() == self.1 {
             true => Ok(()),
@@ -48,21 +49,21 @@ impl Term {
 }
 
 #[async_trait]
-impl Ledger for Term {
-    async fn load(&self) -> Result<(Vec<Entry>, bool), LedgerError> {
+impl CloudLedger for TermLedger {
+    async fn load(&self) -> Result<(Vec<LedgerEntry>, bool), LedgerError> {
         Ok((self.0.entries.lock().values().cloned().collect(), *self.0.draining.lock()))
     }
-    async fn put(&self, entry: &Entry) -> Result<(), LedgerError> {
+    async fn put(&self, entry: &LedgerEntry) -> Result<(), LedgerError> {
         self.check()?;
         self.0.entries.lock().insert(entry.token.clone(), entry.clone());
         Ok(())
     }
-    async fn strike(&self, token: &ClientToken) -> Result<(), LedgerError> {
+    async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError> {
         self.check()?;
         self.0.entries.lock().remove(token);
         Ok(())
     }
-    async fn close(&self, token: &ClientToken, line: &Gone) -> Result<(), LedgerError> {
+    async fn close(&self, token: &ClientToken, line: &DeletedResource) -> Result<(), LedgerError> {
         self.check()?;
         self.0.entries.lock().remove(token);
         self.0.lines.lock().push(line.clone());
@@ -70,77 +71,77 @@ impl Ledger for Term {
     }
 }
 
-/// Names of nodes that have a token.
+/// Tracks the names of the nodes that have a join token.
 #[derive(Default)]
-struct Door(parking_lot::Mutex<BTreeSet<String>>);
+struct FakeJoinTokens(parking_lot::Mutex<BTreeSet<String>>);
 
 #[async_trait]
-impl Joining for Door {
-    async fn withdraw(&self, node: &str) -> Result<(), String> {
+impl JoinTokens for FakeJoinTokens {
+    async fn revoke(&self, node: &str) -> Result<(), String> {
         self.0.lock().remove(node);
         Ok(())
     }
-    async fn join(&self, node: &str, _: &str) -> Result<Join, String> {
+    async fn issue(&self, node: &str, _: &str) -> Result<JoinParameters, String> {
         self.0.lock().insert(node.to_owned());
-        Ok(Join { token: "abcdef.0123456789abcdef".to_owned(), ..Join::default() })
+        Ok(JoinParameters { token: "abcdef.0123456789abcdef".to_owned(), ..JoinParameters::default() })
     }
 }
 
 /// A cluster whose leader can be killed and replaced.
-struct Cluster {
+struct TestCluster {
     id: TenantId,
-    cloud: Fake,
+    cloud: FakeProvider,
     api: FakeApi,
-    books: Arc<Books>,
-    door: Arc<Door>,
-    wanted: watch::Sender<Wanted>,
-    control: Control,
+    ledger: Arc<MemoryLedger>,
+    join_tokens: Arc<FakeJoinTokens>,
+    desired: watch::Sender<DesiredCloudState>,
+    control: CloudControllerHandle,
     clock: SharedClock,
     leader: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Cluster {
-    fn new() -> Cluster {
+impl TestCluster {
+    fn new() -> TestCluster {
         let clock = SystemClock::shared();
-        let mut cluster = Cluster {
+        let mut cluster = TestCluster {
             id: TenantId::generate(),
-            cloud: Fake::new(),
+            cloud: FakeProvider::new(),
             api: FakeApi::new(clock.clone()),
-            books: Arc::default(),
-            door: Arc::default(),
-            wanted: watch::Sender::new(Wanted::default()),
-            control: Control::default(),
+            ledger: Arc::default(),
+            join_tokens: Arc::default(),
+            desired: watch::Sender::new(DesiredCloudState::default()),
+            control: CloudControllerHandle::default(),
             clock,
             leader: None,
         };
-        cluster.lead();
+        cluster.start_leader();
         cluster
     }
 
-    /// The next leadership begins.
-    fn lead(&mut self) {
-        // One that was deposed may not know it yet, and goes on telling its own.
-        self.control = Control::default();
+    /// Starts a leader for the next term.
+    fn start_leader(&mut self) {
+        // Use a new handle, because a deposed leader may still be publishing its status to the old one.
+        self.control = CloudControllerHandle::default();
         let term = {
-            let mut term = self.books.term.lock();
+            let mut term = self.ledger.term.lock();
             *term += 1;
             *term
         };
-        let config = Config {
+        let config = CloudControllerConfig {
             cluster: self.id,
             api: Arc::new(self.api.clone()),
             service_api: Arc::new(self.api.clone()),
-            ledger: Arc::new(Term(self.books.clone(), term)),
-            providers: Providers(vec![("fake".to_owned(), self.cloud.shared())]),
-            joining: self.door.clone(),
-            wanted: self.wanted.subscribe(),
+            ledger: Arc::new(TermLedger(self.ledger.clone(), term)),
+            providers: ProviderRegistry(vec![("fake".to_owned(), self.cloud.shared())]),
+            join_tokens: self.join_tokens.clone(),
+            desired: self.desired.subscribe(),
             clock: self.clock.clone(),
             control: self.control.clone(),
         };
         self.leader = Some(tokio::spawn(run(config, CancellationToken::new())));
     }
 
-    /// As kill -9: nothing is finished, nothing said.
+    /// Aborts the leader without any cleanup, like `kill -9`.
     async fn kill(&mut self) {
         if let Some(leader) = self.leader.take() {
             leader.abort();
@@ -150,7 +151,7 @@ impl Cluster {
 
     async fn fail_over(&mut self) {
         self.kill().await;
-        self.lead();
+        self.start_leader();
     }
 
     fn pool(&self, size: u32) -> NodePoolId {
@@ -163,8 +164,8 @@ impl Cluster {
         self.change(id, |pool| pool.size = size);
     }
 
-    fn change(&self, id: NodePoolId, change: impl FnOnce(&mut Pool)) {
-        let mut pool = Pool {
+    fn change(&self, id: NodePoolId, change: impl FnOnce(&mut NodePoolSpec)) {
+        let mut pool = NodePoolSpec {
             id,
             name: "workers".to_owned(),
             size: 1,
@@ -175,10 +176,10 @@ impl Cluster {
             provider: String::new(),
         };
         change(&mut pool);
-        self.wanted.send_replace(Wanted { provider: String::new(), pools: vec![pool] });
+        self.desired.send_replace(DesiredCloudState { provider: String::new(), pools: vec![pool] });
     }
 
-    /// What machines do by themselves: every one that runs and is no Node becomes one.
+    /// Simulates booting: creates a Node for every running machine that has none.
     fn boot(&self) {
         for machine in self.cloud.machines() {
             if machine.state == MachineState::Running && self.api.read(&NODES, "", &machine.name).is_none() {
@@ -222,26 +223,26 @@ impl Cluster {
             .api
             .all(&EVENTS)
             .iter()
-            .map(|one| one["reason"].as_str().unwrap_or_default().to_owned())
+            .map(|item| item["reason"].as_str().unwrap_or_default().to_owned())
             .collect();
         reasons.sort();
         reasons.dedup();
         reasons
     }
 
-    fn status(&self) -> Status {
+    fn status(&self) -> CloudStatus {
         self.control.status().borrow().clone()
     }
 
-    async fn until(&self, what: &str, mut holds: impl FnMut(&Cluster) -> bool) {
+    async fn until(&self, description: &str, mut holds: impl FnMut(&TestCluster) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !holds(self) {
             self.boot();
             assert!(
                 Instant::now() < deadline,
-                "{what}: timed out\n{:#?}\n{:#?}\n{:#?}\n{:?}",
+                "{description}: timed out\n{:#?}\n{:#?}\n{:#?}\n{:?}",
                 self.status(),
-                self.books.entries.lock(),
+                self.ledger.entries.lock(),
                 self.cloud.machines(),
                 self.cloud.calls(),
             );
@@ -252,20 +253,20 @@ impl Cluster {
     async fn until_joined(&self, count: usize) {
         self.until(&format!("{count} machines joined"), |cluster| {
             let status = cluster.status();
-            let machines: Vec<Step> =
-                status.pools.iter().flat_map(|pool| &pool.machines).map(|one| one.step).collect();
+            let machines: Vec<MachinePhase> =
+                status.pools.iter().flat_map(|pool| &pool.machines).map(|item| item.phase).collect();
             machines.len() == count
-                && machines.iter().all(|step| *step == Step::Joined)
+                && machines.iter().all(|step| *step == MachinePhase::Joined)
                 && cluster.cloud.machines().len() == count
-                && cluster.books.entries.lock().len() == count
+                && cluster.ledger.entries.lock().len() == count
         })
         .await;
     }
 }
 
 #[tokio::test]
-async fn a_pool_grows_shrinks_and_goes() {
-    let cluster = Cluster::new();
+async fn pool_scales_up_down_and_is_deleted() {
+    let cluster = TestCluster::new();
     let id = cluster.pool(3);
     cluster.until_joined(3).await;
     for machine in cluster.cloud.machines() {
@@ -280,9 +281,11 @@ async fn a_pool_grows_shrinks_and_goes() {
             .await;
     }
 
-    cluster.until("the tokens of joined nodes are revoked", |cluster| cluster.door.0.lock().is_empty()).await;
+    cluster
+        .until("the tokens of joined nodes are revoked", |cluster| cluster.join_tokens.0.lock().is_empty())
+        .await;
 
-    // A pod on each: they are asked to leave before their node goes.
+    // Put a pod on each node. The pods must be evicted before their node is deleted.
     for machine in cluster.cloud.machines() {
         cluster.api.put(
             &PODS,
@@ -293,7 +296,7 @@ async fn a_pool_grows_shrinks_and_goes() {
             }),
         );
     }
-    cluster.api.forget_writes();
+    cluster.api.clear_writes();
     cluster.resize(id, 1);
     cluster
         .until("evictions", |cluster| {
@@ -318,23 +321,23 @@ async fn a_pool_grows_shrinks_and_goes() {
     cluster.change(id, |pool| pool.deleting = true);
     cluster
         .until("nothing is left", |cluster| {
-            cluster.cloud.machines().is_empty() && cluster.books.entries.lock().is_empty()
+            cluster.cloud.machines().is_empty() && cluster.ledger.entries.lock().is_empty()
         })
         .await;
-    assert_eq!(cluster.books.lines.lock().len(), 3, "each has a line in the receipt");
+    assert_eq!(cluster.ledger.lines.lock().len(), 3, "each has a line in the receipt");
 }
 
-/// The same wish, with a leader that dies in every place there is.
+/// Kills the leader at every step of creating and deleting a machine.
 #[tokio::test]
-async fn a_leader_that_dies_between_intent_call_and_outcome_leaks_nothing_and_makes_no_twins() {
-    for (what, call, after, size) in [
-        ("before a machine is made", Call::CreateMachine, false, 1),
-        ("after a machine was made", Call::CreateMachine, true, 1),
-        ("before a machine is deleted", Call::DeleteMachine, false, 0),
-        ("after a machine was deleted", Call::DeleteMachine, true, 0),
-        ("while machines are listed", Call::ListMachines, true, 1),
+async fn leader_crash_leaks_and_duplicates_no_machine() {
+    for (description, call, after, size) in [
+        ("before a machine is made", ProviderCall::CreateMachine, false, 1),
+        ("after a machine was made", ProviderCall::CreateMachine, true, 1),
+        ("before a machine is deleted", ProviderCall::DeleteMachine, false, 0),
+        ("after a machine was deleted", ProviderCall::DeleteMachine, true, 0),
+        ("while machines are listed", ProviderCall::ListMachines, true, 1),
     ] {
-        let mut cluster = Cluster::new();
+        let mut cluster = TestCluster::new();
         let id = cluster.pool(1);
         if size == 0 {
             cluster.until_joined(1).await;
@@ -344,59 +347,59 @@ async fn a_leader_that_dies_between_intent_call_and_outcome_leaks_nothing_and_ma
         let mut reached = false;
         tokio::select! {
             () = held.reached() => reached = true,
-            // The node has to go first.
-            () = cluster.until(what, |_| false) => {}
+            // The node must be deleted first.
+            () = cluster.until(description, |_| false) => {}
         }
-        assert!(reached, "{what}");
+        assert!(reached, "{description}");
         cluster.kill().await;
-        let intents = cluster.books.entries.lock().len();
-        assert_eq!(intents, 1, "{what}: the ledger has the entry");
-        cluster.lead();
+        let intents = cluster.ledger.entries.lock().len();
+        assert_eq!(intents, 1, "{description}: the ledger has the entry");
+        cluster.start_leader();
         cluster.until_joined(size as usize).await;
-        let made = cluster.cloud.count(Call::CreateMachine);
-        assert!(made <= 2, "{what}: {made} calls to make one");
+        let create_calls = cluster.cloud.count(ProviderCall::CreateMachine);
+        assert!(create_calls <= 2, "{description}: {create_calls} calls to make one");
         cluster.kill().await;
     }
 }
 
-/// Killed after the call, and meanwhile nobody wants the machine any more.
+/// The leader is killed after the create call, and the pool is then scaled to zero.
 #[tokio::test]
-async fn what_was_made_for_nothing_is_found_and_deleted() {
-    let mut cluster = Cluster::new();
-    let held = cluster.cloud.hold(Call::CreateMachine, true);
+async fn unneeded_machine_created_before_crash_is_deleted() {
+    let mut cluster = TestCluster::new();
+    let held = cluster.cloud.hold(ProviderCall::CreateMachine, true);
     let id = cluster.pool(1);
     held.reached().await;
     cluster.kill().await;
     assert_eq!(cluster.cloud.machines().len(), 1);
     cluster.resize(id, 0);
-    cluster.lead();
+    cluster.start_leader();
     cluster.until_joined(0).await;
-    assert_eq!(cluster.books.lines.lock().len(), 1);
+    assert_eq!(cluster.ledger.lines.lock().len(), 1);
 }
 
 #[tokio::test]
-async fn what_the_ledger_does_not_know_is_adopted_or_deleted() {
-    let mut cluster = Cluster::new();
+async fn machines_missing_from_ledger_are_adopted_or_deleted() {
+    let mut cluster = TestCluster::new();
     let id = cluster.pool(2);
     cluster.until_joined(2).await;
     cluster.kill().await;
-    // As after a restore of the store from a backup: the books are from another time.
-    cluster.books.entries.lock().clear();
-    cluster.lead();
+    // Simulate a restore from a backup, after which the ledger is outdated.
+    cluster.ledger.entries.lock().clear();
+    cluster.start_leader();
     cluster.until_joined(2).await;
     assert_eq!(cluster.cloud.machines().len(), 2, "adopted, not made anew");
     cluster.kill().await;
-    cluster.books.entries.lock().clear();
+    cluster.ledger.entries.lock().clear();
     cluster.change(id, |pool| pool.deleting = true);
-    cluster.lead();
+    cluster.start_leader();
     cluster.until("deleted", |cluster| cluster.cloud.machines().is_empty()).await;
 }
 
 #[tokio::test]
-async fn errors_of_the_provider_are_said_and_got_over() {
-    let cluster = Cluster::new();
-    cluster.cloud.fail(Call::CreateMachine, CloudError::Exhausted("no more today".to_owned()));
-    let held = cluster.cloud.hold(Call::CreateMachine, false);
+async fn provider_errors_are_reported_and_retried() {
+    let cluster = TestCluster::new();
+    cluster.cloud.fail(ProviderCall::CreateMachine, CloudError::Exhausted("no more today".to_owned()));
+    let held = cluster.cloud.hold(ProviderCall::CreateMachine, false);
     let id = cluster.pool(1);
     held.reached().await;
     let pool = cluster.status().pools.remove(0);
@@ -405,25 +408,25 @@ async fn errors_of_the_provider_are_said_and_got_over() {
     cluster.until_joined(1).await;
     cluster.until("the error is cleared", |cluster| cluster.status().pools[0].message.is_empty()).await;
 
-    // The answer got lost: the machine is there, once.
-    cluster.cloud.lose_answer(Call::CreateMachine);
+    // The response is lost, but the machine is created exactly once.
+    cluster.cloud.lose_response(ProviderCall::CreateMachine);
     cluster.resize(id, 2);
     cluster.until_joined(2).await;
 
-    // What will never work is said, and nothing stays on the books for it.
+    // A permanent error is reported and leaves no ledger entry.
     cluster.change(id, |pool| (pool.size, pool.machine_type) = (3, "enormous".to_owned()));
     cluster.until("refused", |cluster| cluster.status().pools[0].refused).await;
     let pool = cluster.status().pools.remove(0);
     assert!(pool.message.contains("enormous"), "{pool:?}");
-    cluster.until("no intent is left", |cluster| cluster.books.entries.lock().len() == 2).await;
+    cluster.until("no intent is left", |cluster| cluster.ledger.entries.lock().len() == 2).await;
     cluster.resize(id, 3);
     cluster.until_joined(3).await;
 
-    // A provider that is down.
+    // The provider is unavailable.
     for _ in 0..3 {
-        cluster.cloud.fail(Call::ListMachines, CloudError::Unavailable("nobody there".to_owned()));
+        cluster.cloud.fail(ProviderCall::ListMachines, CloudError::Unavailable("nobody there".to_owned()));
     }
-    let held = cluster.cloud.hold(Call::ListMachines, false);
+    let held = cluster.cloud.hold(ProviderCall::ListMachines, false);
     cluster.resize(id, 4);
     held.reached().await;
     let message = cluster.status().pools.remove(0).message;
@@ -435,12 +438,12 @@ async fn errors_of_the_provider_are_said_and_got_over() {
 
 #[tokio::test]
 async fn machines_that_fail_or_vanish_are_replaced() {
-    let cluster = Cluster::new();
+    let cluster = TestCluster::new();
     cluster.pool(2);
     cluster.until_joined(2).await;
-    let before: Vec<String> = cluster.cloud.machines().into_iter().map(|one| one.id).collect();
+    let before: Vec<String> = cluster.cloud.machines().into_iter().map(|item| item.id).collect();
     cluster.cloud.set_machine(&before[0], MachineState::Failed, "its disk broke");
-    let name = cluster.cloud.machines().into_iter().find(|one| one.id == before[0]).unwrap().name;
+    let name = cluster.cloud.machines().into_iter().find(|item| item.id == before[0]).unwrap().name;
     cluster.node(&name, false);
     cluster
         .until("the failure is reported", |cluster| {
@@ -448,14 +451,14 @@ async fn machines_that_fail_or_vanish_are_replaced() {
         })
         .await;
     cluster.until_joined(2).await;
-    let after: Vec<String> = cluster.cloud.machines().into_iter().map(|one| one.id).collect();
+    let after: Vec<String> = cluster.cloud.machines().into_iter().map(|item| item.id).collect();
     assert!(!after.contains(&before[0]) && after.contains(&before[1]), "{before:?} {after:?}");
     cluster.until("its node is gone", |cluster| cluster.api.read(&NODES, "", &name).is_none()).await;
 }
 
 #[tokio::test]
-async fn a_service_gets_an_address_and_gives_it_back() {
-    let cluster = Cluster::new();
+async fn service_load_balancer_is_created_updated_and_deleted() {
+    let cluster = TestCluster::new();
     cluster.node("n1", true);
     cluster.service("web", "LoadBalancer");
     cluster.until("an address", |cluster| cluster.address("web").is_some()).await;
@@ -469,7 +472,7 @@ async fn a_service_gets_an_address_and_gives_it_back() {
         .until("events", |cluster| cluster.reasons() == ["EnsuredLoadBalancer", "EnsuringLoadBalancer"])
         .await;
 
-    // Nodes come and go.
+    // Add and remove nodes.
     cluster.node("n2", true);
     cluster.until("two targets", |cluster| cluster.cloud.balancers()[0].0.targets.len() == 2).await;
     cluster
@@ -480,12 +483,12 @@ async fn a_service_gets_an_address_and_gives_it_back() {
     cluster.api.remove(&NODES, "", "n1");
     cluster.until("one target", |cluster| cluster.cloud.balancers()[0].0.targets.len() == 1).await;
 
-    // Somebody deletes the balancer behind our back: a minute later it is there again.
-    let calls = cluster.cloud.count(Call::EnsureBalancer);
+    // An unchanged Service causes no further provider calls.
+    let calls = cluster.cloud.count(ProviderCall::EnsureBalancer);
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(cluster.cloud.count(Call::EnsureBalancer), calls, "no call is repeated");
+    assert_eq!(cluster.cloud.count(ProviderCall::EnsureBalancer), calls, "no call is repeated");
 
-    // Another type: the balancer goes, then the finalizer.
+    // After a change of type, the load balancer is deleted and then the finalizer is removed.
     let mut changed = cluster.api.read(&SERVICES, "default", "web").unwrap();
     changed["spec"]["type"] = json!("ClusterIP");
     cluster.api.put(&SERVICES, changed);
@@ -493,14 +496,14 @@ async fn a_service_gets_an_address_and_gives_it_back() {
         .until("the load balancer is deleted", |cluster| {
             let service = cluster.api.read(&SERVICES, "default", "web").unwrap();
             cluster.cloud.balancers().is_empty()
-                && cluster.books.entries.lock().is_empty()
+                && cluster.ledger.entries.lock().is_empty()
                 && service["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty)
                 && cluster.address("web").is_none()
         })
         .await;
-    assert_eq!(cluster.books.lines.lock()[0].kind, "load-balancer");
+    assert_eq!(cluster.ledger.lines.lock()[0].kind, "load-balancer");
 
-    // And back again.
+    // Change the type back.
     let mut changed = cluster.api.read(&SERVICES, "default", "web").unwrap();
     changed["spec"]["type"] = json!("LoadBalancer");
     cluster.api.put(&SERVICES, changed);
@@ -508,16 +511,17 @@ async fn a_service_gets_an_address_and_gives_it_back() {
 }
 
 #[tokio::test]
-async fn a_service_s_failure_is_an_event_and_is_tried_again() {
-    let cluster = Cluster::new();
-    cluster.cloud.fail(Call::EnsureBalancer, CloudError::Exhausted("no addresses".to_owned()));
+async fn load_balancer_failure_is_reported_and_retried() {
+    let cluster = TestCluster::new();
+    cluster.cloud.fail(ProviderCall::EnsureBalancer, CloudError::Exhausted("no addresses".to_owned()));
     cluster.service("web", "LoadBalancer");
     cluster.until("an address in the end", |cluster| cluster.address("web").is_some()).await;
     cluster
         .until("the event", |cluster| cluster.reasons().contains(&"SyncLoadBalancerFailed".to_owned()))
         .await;
     let events = cluster.api.all(&EVENTS);
-    let failed: Vec<&Value> = events.iter().filter(|one| one["reason"] == "SyncLoadBalancerFailed").collect();
+    let failed: Vec<&Value> =
+        events.iter().filter(|item| item["reason"] == "SyncLoadBalancerFailed").collect();
     assert_eq!(failed[0]["type"], "Warning");
     assert!(
         failed[0]["message"].as_str().unwrap().ends_with("quota or capacity exhausted: no addresses"),
@@ -526,39 +530,39 @@ async fn a_service_s_failure_is_an_event_and_is_tried_again() {
 }
 
 #[tokio::test]
-async fn a_leader_that_dies_over_a_balancer_leaves_one() {
-    for (what, call, after) in [
-        ("before it is made", Call::EnsureBalancer, false),
-        ("after it was made", Call::EnsureBalancer, true),
+async fn leader_crash_leaks_and_duplicates_no_load_balancer() {
+    for (description, call, after) in [
+        ("before it is made", ProviderCall::EnsureBalancer, false),
+        ("after it was made", ProviderCall::EnsureBalancer, true),
     ] {
-        let mut cluster = Cluster::new();
+        let mut cluster = TestCluster::new();
         let held = cluster.cloud.hold(call, after);
         cluster.service("web", "LoadBalancer");
         held.reached().await;
         cluster.fail_over().await;
-        cluster.until(what, |cluster| cluster.address("web").is_some()).await;
-        assert_eq!(cluster.cloud.balancers().len(), 1, "{what}");
+        cluster.until(description, |cluster| cluster.address("web").is_some()).await;
+        assert_eq!(cluster.cloud.balancers().len(), 1, "{description}");
     }
-    for (what, after) in [("before it is deleted", false), ("after it was deleted", true)] {
-        let mut cluster = Cluster::new();
+    for (description, after) in [("before it is deleted", false), ("after it was deleted", true)] {
+        let mut cluster = TestCluster::new();
         cluster.service("web", "LoadBalancer");
         cluster.until("an address", |cluster| cluster.address("web").is_some()).await;
-        let held = cluster.cloud.hold(Call::DeleteBalancer, after);
-        // Somebody also took the finalizer away, so that the Service is gone at once.
+        let held = cluster.cloud.hold(ProviderCall::DeleteBalancer, after);
+        // A user has also removed the finalizer, so the Service is deleted immediately.
         cluster.api.remove(&SERVICES, "default", "web");
         held.reached().await;
         cluster.fail_over().await;
         cluster
-            .until(what, |cluster| {
-                cluster.cloud.balancers().is_empty() && cluster.books.entries.lock().is_empty()
+            .until(description, |cluster| {
+                cluster.cloud.balancers().is_empty() && cluster.ledger.entries.lock().is_empty()
             })
             .await;
     }
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_drained_keeps_nothing_and_makes_nothing() {
-    let mut cluster = Cluster::new();
+async fn draining_cluster_deletes_everything_and_creates_nothing() {
+    let mut cluster = TestCluster::new();
     cluster.pool(2);
     cluster.service("web", "LoadBalancer");
     cluster
@@ -566,55 +570,56 @@ async fn a_cluster_that_is_drained_keeps_nothing_and_makes_nothing() {
             cluster.cloud.machines().len() == 2 && cluster.address("web").is_some()
         })
         .await;
-    // Killed in the middle of it, too.
-    let held = cluster.cloud.hold(Call::DeleteMachine, true);
-    *cluster.books.draining.lock() = true;
+    // Also kill the leader in the middle of the drain.
+    let held = cluster.cloud.hold(ProviderCall::DeleteMachine, true);
+    *cluster.ledger.draining.lock() = true;
     cluster.control.drain();
     held.reached().await;
     cluster.fail_over().await;
     cluster
         .until("drained", |cluster| {
             let status = cluster.status();
-            status.draining && status.left == 0
+            status.draining && status.remaining == 0
         })
         .await;
     assert!(cluster.cloud.machines().is_empty() && cluster.cloud.balancers().is_empty());
-    assert_eq!(cluster.books.lines.lock().len(), 3);
+    assert_eq!(cluster.ledger.lines.lock().len(), 3);
     let (machines, balancers) =
-        (cluster.cloud.count(Call::CreateMachine), cluster.cloud.count(Call::EnsureBalancer));
+        (cluster.cloud.count(ProviderCall::CreateMachine), cluster.cloud.count(ProviderCall::EnsureBalancer));
     cluster.service("late", "LoadBalancer");
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(cluster.cloud.count(Call::CreateMachine), machines);
-    assert_eq!(cluster.cloud.count(Call::EnsureBalancer), balancers);
+    assert_eq!(cluster.cloud.count(ProviderCall::CreateMachine), machines);
+    assert_eq!(cluster.cloud.count(ProviderCall::EnsureBalancer), balancers);
 }
 
 #[tokio::test]
-async fn a_cluster_without_either_asks_for_nothing() {
-    let cluster = Cluster::new();
+async fn cluster_without_cloud_resources_makes_no_calls() {
+    let cluster = TestCluster::new();
     cluster.service("inner", "ClusterIP");
     cluster.node("n1", true);
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(cluster.cloud.calls(), [], "no call");
     assert_eq!(cluster.api.writes(), Vec::<String>::new(), "no write");
-    assert_eq!(cluster.status(), Status::default());
+    assert_eq!(cluster.status(), CloudStatus::default());
 }
 
-/// A deposed leader's call may still be under way when the next one looks; what it makes is found.
+/// A deposed leader's call may still be in flight when the next leader lists. The resource that it creates
+/// must be found.
 #[tokio::test]
 async fn a_deposed_leader_writes_nothing() {
-    let mut cluster = Cluster::new();
-    let held = cluster.cloud.hold(Call::CreateMachine, true);
+    let mut cluster = TestCluster::new();
+    let held = cluster.cloud.hold(ProviderCall::CreateMachine, true);
     cluster.pool(1);
     held.reached().await;
-    // It is deposed, and does not know it yet.
+    // Depose the leader without stopping it.
     let deposed = cluster.leader.take();
-    cluster.lead();
+    cluster.start_leader();
     cluster.until_joined(1).await;
     held.release();
     tokio::time::sleep(Duration::from_millis(200)).await;
     cluster.until_joined(1).await;
-    let entries = cluster.books.entries.lock().clone();
-    assert!(entries.values().all(|entry| matches!(entry.phase, Phase::Made { .. })), "{entries:?}");
+    let entries = cluster.ledger.entries.lock().clone();
+    assert!(entries.values().all(|entry| matches!(entry.phase, LedgerPhase::Created { .. })), "{entries:?}");
     if let Some(deposed) = deposed {
         deposed.abort();
     }

@@ -1,43 +1,47 @@
-//! A provider in another process.
+//! The gRPC client for a provider in another process.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use base_ids::TenantId;
-use base_net::pki::Issued;
+use base_net::pki::CertificateAndKey;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use crate::model::*;
 use crate::proto::provider_client::ProviderClient;
 use crate::{CloudError, proto};
 
-/// A provider's certificate names this.
+/// The DNS name that a provider's certificate must contain.
 pub const TLS_NAME: &str = "cloud";
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For a call as a whole. Clouds take seconds for some; what takes longer goes on in the background there
-/// and shows in a list.
+/// Timeout for a whole call. Some cloud calls take seconds. Longer operations continue in the background at
+/// the provider and appear in later list calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A list of a cluster with a thousand machines is well below this.
-const LARGEST_ANSWER_BYTES: usize = 16 << 20;
+/// Maximum response size. The list of a cluster with a thousand machines is well below it.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// Asks over gRPC. It connects when first asked and again when that broke; clones share the connection.
+/// A [`CloudProvider`] that forwards calls over gRPC. It connects on the first call and reconnects after a
+/// failure. Clones share the connection.
 #[derive(Debug, Clone)]
-pub struct Remote {
+pub struct RemoteProvider {
     client: ProviderClient<Channel>,
 }
 
-impl Remote {
-    /// Does not connect yet. `identity` is shown to the provider, whose certificate `ca_pem` must have
-    /// signed for [`TLS_NAME`].
+impl RemoteProvider {
+    /// Creates a client without connecting. `identity` is the client certificate. The provider's certificate
+    /// must be signed by `ca_pem` for [`TLS_NAME`].
+    ///
+    /// # Errors
+    /// Fails if the TLS configuration is invalid.
     pub fn new(
         address: SocketAddr,
         ca_pem: &str,
-        identity: &Issued,
-    ) -> Result<Remote, tonic::transport::Error> {
+        identity: &CertificateAndKey,
+    ) -> Result<RemoteProvider, tonic::transport::Error> {
         let tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(ca_pem))
             .identity(Identity::from_pem(&identity.cert_pem, &identity.key_pem))
@@ -47,34 +51,34 @@ impl Remote {
             .timeout(CALL_TIMEOUT)
             .tls_config(tls)?
             .connect_lazy();
-        let client = ProviderClient::new(channel).max_decoding_message_size(LARGEST_ANSWER_BYTES);
-        Ok(Remote { client })
+        let client = ProviderClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        Ok(RemoteProvider { client })
     }
 }
 
-/// An answer that lacks what was asked for, or is not well formed: a broken provider. It may have acted.
-fn broken(error: CloudError) -> CloudError {
+/// Converts a malformed response to `Unavailable`, because the call may have taken effect.
+fn malformed_response(error: CloudError) -> CloudError {
     CloudError::Unavailable(format!("the provider's response is malformed: {error}"))
 }
-fn nothing() -> CloudError {
+fn empty_response() -> CloudError {
     CloudError::Unavailable("the provider's response is empty".to_owned())
 }
 
 #[async_trait]
-impl Cloud for Remote {
-    async fn describe(&self) -> Result<Description, CloudError> {
+impl CloudProvider for RemoteProvider {
+    async fn describe(&self) -> Result<ProviderDescription, CloudError> {
         Ok(self.client.clone().describe(proto::DescribeRequest {}).await?.into_inner().into())
     }
 
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
-        let answer = self.client.clone().create_machine(proto::CreateMachineRequest::from(spec)).await?;
-        answer.into_inner().machine.ok_or_else(nothing)?.try_into().map_err(broken)
+        let response = self.client.clone().create_machine(proto::CreateMachineRequest::from(spec)).await?;
+        response.into_inner().machine.ok_or_else(empty_response)?.try_into().map_err(malformed_response)
     }
 
     async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
         let request = proto::ListMachinesRequest { cluster_id: cluster.to_string() };
-        let answer = self.client.clone().list_machines(request).await?.into_inner();
-        answer.machines.into_iter().map(|one| one.try_into().map_err(broken)).collect()
+        let response = self.client.clone().list_machines(request).await?.into_inner();
+        response.machines.into_iter().map(|item| item.try_into().map_err(malformed_response)).collect()
     }
 
     async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
@@ -83,16 +87,16 @@ impl Cloud for Remote {
         Ok(())
     }
 
-    async fn ensure_balancer(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
+    async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let request = proto::EnsureLoadBalancerRequest::from(spec);
-        let answer = self.client.clone().ensure_load_balancer(request).await?;
-        answer.into_inner().load_balancer.ok_or_else(nothing)?.try_into().map_err(broken)
+        let response = self.client.clone().ensure_load_balancer(request).await?;
+        response.into_inner().load_balancer.ok_or_else(empty_response)?.try_into().map_err(malformed_response)
     }
 
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError> {
+    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         let request = proto::ListLoadBalancersRequest { cluster_id: cluster.to_string() };
-        let answer = self.client.clone().list_load_balancers(request).await?.into_inner();
-        answer.load_balancers.into_iter().map(|one| one.try_into().map_err(broken)).collect()
+        let response = self.client.clone().list_load_balancers(request).await?.into_inner();
+        response.load_balancers.into_iter().map(|item| item.try_into().map_err(malformed_response)).collect()
     }
 
     async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {

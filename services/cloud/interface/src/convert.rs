@@ -1,8 +1,9 @@
-//! Between the model and the wire. What comes from the wire is checked here: a provider behind [`serve`]
-//! gets only well-formed requests, a caller behind [`Remote`] only well-formed answers.
+//! Converts between the model and the protobuf types, and validates all received messages. A provider behind
+//! [`serve`] therefore gets only well-formed requests, and a user of [`RemoteProvider`] only well-formed
+//! responses.
 //!
 //! [`serve`]: crate::serve
-//! [`Remote`]: crate::Remote
+//! [`RemoteProvider`]: crate::RemoteProvider
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -13,135 +14,135 @@ use base_ids::TenantId;
 use crate::model::*;
 use crate::{CloudError, proto};
 
-/// Of a cluster's balancer: more than any cloud allows, and a bound on what a request can hold.
-const MOST_LISTENERS: usize = 500;
-const MOST_TAGS: usize = 64;
-/// Longer words are shown to nobody in full.
-const LONGEST_TEXT: usize = 256;
+/// Maximum listeners per load balancer. It exceeds the limit of any cloud and only bounds the request size.
+const MAX_LISTENERS: usize = 500;
+const MAX_TAGS: usize = 64;
+/// Maximum length of a tag key or value, in bytes. Longer text is never displayed in full.
+const MAX_TAG_LEN: usize = 256;
 
-type Parsed<T> = Result<T, CloudError>;
+type ParseResult<T> = Result<T, CloudError>;
 
-fn parse<T: FromStr>(what: &str, given: &str) -> Parsed<T> {
-    given.parse().map_err(|_| CloudError::Invalid(format!("invalid {what} {given:?}")))
+fn parse<T: FromStr>(description: &str, input: &str) -> ParseResult<T> {
+    input.parse().map_err(|_| CloudError::Invalid(format!("invalid {description} {input:?}")))
 }
 
-pub(crate) fn cluster(given: &str) -> Parsed<TenantId> {
-    parse("cluster id", given)
+pub(crate) fn cluster(input: &str) -> ParseResult<TenantId> {
+    parse("cluster id", input)
 }
 
-fn tags(given: impl IntoIterator<Item = (String, String)>) -> Parsed<Tags> {
-    let tags: Tags = given.into_iter().collect();
-    let fine = tags.len() <= MOST_TAGS
-        && tags.iter().all(|(key, value)| key.len() <= LONGEST_TEXT && value.len() <= LONGEST_TEXT);
-    match fine {
+fn tags(input: impl IntoIterator<Item = (String, String)>) -> ParseResult<ResourceTags> {
+    let tags: ResourceTags = input.into_iter().collect();
+    let is_valid = tags.len() <= MAX_TAGS
+        && tags.iter().all(|(key, value)| key.len() <= MAX_TAG_LEN && value.len() <= MAX_TAG_LEN);
+    match is_valid {
         true => Ok(tags),
         false => Err(CloudError::Invalid("too many tags, or a tag is too long".to_owned())),
     }
 }
 
-/// A DNS label: it becomes a Node's name, a host name and part of paths.
-fn label(given: String) -> Parsed<String> {
-    let bytes = given.as_bytes();
-    let fine = (1..=63).contains(&bytes.len())
+/// Validates a DNS label. The value is used as a Node name, as a host name and in paths.
+fn label(input: String) -> ParseResult<String> {
+    let bytes = input.as_bytes();
+    let is_valid = (1..=63).contains(&bytes.len())
         && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-')
         && bytes[0] != b'-'
         && bytes[bytes.len() - 1] != b'-';
-    if fine { Ok(given) } else { Err(CloudError::Invalid(format!("{given:?} is not a DNS label"))) }
+    if is_valid { Ok(input) } else { Err(CloudError::Invalid(format!("{input:?} is not a DNS label"))) }
 }
 
-fn port(given: u32) -> Parsed<u16> {
-    match u16::try_from(given) {
+fn port(input: u32) -> ParseResult<u16> {
+    match u16::try_from(input) {
         Ok(port) if port > 0 => Ok(port),
-        _ => Err(CloudError::Invalid(format!("{given} is not a port"))),
+        _ => Err(CloudError::Invalid(format!("{input} is not a port"))),
     }
 }
 
-/// `10.0.0.0/8`, `fd00::/8`.
-pub(crate) fn cidr(given: &str) -> Parsed<()> {
-    let fine = given.split_once('/').is_some_and(|(address, prefix)| {
-        let most = match address.parse() {
+/// Validates a CIDR such as `10.0.0.0/8` or `fd00::/8`.
+pub(crate) fn cidr(input: &str) -> ParseResult<()> {
+    let is_valid = input.split_once('/').is_some_and(|(address, prefix)| {
+        let max = match address.parse() {
             Ok(IpAddr::V4(_)) => 32,
             Ok(IpAddr::V6(_)) => 128,
             Err(_) => return false,
         };
-        prefix.parse::<u8>().is_ok_and(|prefix| prefix <= most)
+        prefix.parse::<u8>().is_ok_and(|prefix| prefix <= max)
     });
-    if fine { Ok(()) } else { Err(CloudError::Invalid(format!("{given:?} is not a CIDR"))) }
+    if is_valid { Ok(()) } else { Err(CloudError::Invalid(format!("{input:?} is not a CIDR"))) }
 }
 
-fn moment(unix_ms: i64) -> Parsed<Timestamp> {
+fn timestamp(unix_ms: i64) -> ParseResult<Timestamp> {
     Timestamp::from_millisecond(unix_ms)
         .map_err(|_| CloudError::Unavailable(format!("{unix_ms} is not a valid timestamp")))
 }
 
-impl From<Description> for proto::DescribeResponse {
-    fn from(of: Description) -> proto::DescribeResponse {
+impl From<ProviderDescription> for proto::DescribeResponse {
+    fn from(value: ProviderDescription) -> proto::DescribeResponse {
         proto::DescribeResponse {
-            name: of.name,
+            name: value.name,
             capabilities: Some(proto::Capabilities {
-                machines: of.capabilities.machines,
-                load_balancers: of.capabilities.balancers,
-                udp: of.capabilities.udp,
+                machines: value.capabilities.machines,
+                load_balancers: value.capabilities.balancers,
+                udp: value.capabilities.udp,
             }),
-            machine_types: of
+            machine_types: value
                 .machine_types
                 .into_iter()
-                .map(|one| proto::MachineType {
-                    name: one.name,
-                    cpu_millis: one.cpu_millis,
-                    memory_bytes: one.memory_bytes,
+                .map(|item| proto::MachineType {
+                    name: item.name,
+                    cpu_millis: item.cpu_millis,
+                    memory_bytes: item.memory_bytes,
                 })
                 .collect(),
-            address_pools: of.address_pools,
-            region: of.region,
+            address_pools: value.address_pools,
+            region: value.region,
         }
     }
 }
 
-impl From<proto::DescribeResponse> for Description {
-    fn from(of: proto::DescribeResponse) -> Description {
-        let capabilities = of.capabilities.unwrap_or_default();
-        Description {
-            name: of.name,
-            capabilities: Capabilities {
+impl From<proto::DescribeResponse> for ProviderDescription {
+    fn from(value: proto::DescribeResponse) -> ProviderDescription {
+        let capabilities = value.capabilities.unwrap_or_default();
+        ProviderDescription {
+            name: value.name,
+            capabilities: ProviderCapabilities {
                 machines: capabilities.machines,
                 balancers: capabilities.load_balancers,
                 udp: capabilities.udp,
             },
-            machine_types: of
+            machine_types: value
                 .machine_types
                 .into_iter()
-                .map(|one| MachineType {
-                    name: one.name,
-                    cpu_millis: one.cpu_millis,
-                    memory_bytes: one.memory_bytes,
+                .map(|item| MachineType {
+                    name: item.name,
+                    cpu_millis: item.cpu_millis,
+                    memory_bytes: item.memory_bytes,
                 })
                 .collect(),
-            address_pools: of.address_pools,
-            region: of.region,
+            address_pools: value.address_pools,
+            region: value.region,
         }
     }
 }
 
 impl From<Taint> for proto::Taint {
-    fn from(of: Taint) -> proto::Taint {
-        proto::Taint { key: of.key, value: of.value, effect: of.effect }
+    fn from(value: Taint) -> proto::Taint {
+        proto::Taint { key: value.key, value: value.value, effect: value.effect }
     }
 }
 impl From<proto::Taint> for Taint {
-    fn from(of: proto::Taint) -> Taint {
-        Taint { key: of.key, value: of.value, effect: of.effect }
+    fn from(value: proto::Taint) -> Taint {
+        Taint { key: value.key, value: value.value, effect: value.effect }
     }
 }
 
 impl From<&MachineSpec> for proto::CreateMachineRequest {
-    fn from(of: &MachineSpec) -> proto::CreateMachineRequest {
-        let join = of.join.clone();
+    fn from(value: &MachineSpec) -> proto::CreateMachineRequest {
+        let join = value.join.clone();
         proto::CreateMachineRequest {
-            cluster_id: of.cluster.to_string(),
-            client_token: of.client_token.to_string(),
-            name: of.name.clone(),
-            machine_type: of.machine_type.clone(),
+            cluster_id: value.cluster.to_string(),
+            client_token: value.client_token.to_string(),
+            name: value.name.clone(),
+            machine_type: value.machine_type.clone(),
             join: Some(proto::Join {
                 servers: join.servers.iter().map(ToString::to_string).collect(),
                 tls_server_name: join.tls_server_name,
@@ -150,23 +151,23 @@ impl From<&MachineSpec> for proto::CreateMachineRequest {
                 labels: join.labels.into_iter().collect(),
                 taints: join.taints.into_iter().map(Into::into).collect(),
             }),
-            tags: of.tags.clone().into_iter().collect(),
+            tags: value.tags.clone().into_iter().collect(),
         }
     }
 }
 
 impl TryFrom<proto::CreateMachineRequest> for MachineSpec {
     type Error = CloudError;
-    fn try_from(of: proto::CreateMachineRequest) -> Parsed<MachineSpec> {
+    fn try_from(value: proto::CreateMachineRequest) -> ParseResult<MachineSpec> {
         let join =
-            of.join.ok_or_else(|| CloudError::Invalid("the join parameters are missing".to_owned()))?;
-        let servers: Parsed<Vec<_>> = join.servers.iter().map(|one| parse("server", one)).collect();
+            value.join.ok_or_else(|| CloudError::Invalid("the join parameters are missing".to_owned()))?;
+        let servers: ParseResult<Vec<_>> = join.servers.iter().map(|item| parse("server", item)).collect();
         Ok(MachineSpec {
-            cluster: cluster(&of.cluster_id)?,
-            client_token: of.client_token.parse()?,
-            name: label(of.name)?,
-            machine_type: of.machine_type,
-            join: Join {
+            cluster: cluster(&value.cluster_id)?,
+            client_token: value.client_token.parse()?,
+            name: label(value.name)?,
+            machine_type: value.machine_type,
+            join: JoinParameters {
                 servers: servers?,
                 tls_server_name: join.tls_server_name,
                 token: join.token,
@@ -174,156 +175,159 @@ impl TryFrom<proto::CreateMachineRequest> for MachineSpec {
                 labels: join.labels.into_iter().collect(),
                 taints: join.taints.into_iter().map(Into::into).collect(),
             },
-            tags: tags(of.tags)?,
+            tags: tags(value.tags)?,
         })
     }
 }
 
 impl From<Machine> for proto::Machine {
-    fn from(of: Machine) -> proto::Machine {
+    fn from(value: Machine) -> proto::Machine {
         proto::Machine {
-            id: of.id,
-            cluster_id: of.cluster.to_string(),
-            client_token: of.client_token.to_string(),
-            name: of.name,
-            machine_type: of.machine_type,
-            provider_id: of.provider_id,
-            state: match of.state {
+            id: value.id,
+            cluster_id: value.cluster.to_string(),
+            client_token: value.client_token.to_string(),
+            name: value.name,
+            machine_type: value.machine_type,
+            provider_id: value.provider_id,
+            state: match value.state {
                 MachineState::Pending => proto::MachineState::Pending,
                 MachineState::Running => proto::MachineState::Running,
                 MachineState::Deleting => proto::MachineState::Deleting,
                 MachineState::Failed => proto::MachineState::Failed,
             }
             .into(),
-            addresses: of.addresses.iter().map(ToString::to_string).collect(),
-            zone: of.zone,
-            region: of.region,
-            message: of.message,
-            created_unix_ms: of.created_at.as_millisecond(),
-            tags: of.tags.into_iter().collect(),
+            addresses: value.addresses.iter().map(ToString::to_string).collect(),
+            zone: value.zone,
+            region: value.region,
+            message: value.message,
+            created_unix_ms: value.created_at.as_millisecond(),
+            tags: value.tags.into_iter().collect(),
         }
     }
 }
 
 impl TryFrom<proto::Machine> for Machine {
     type Error = CloudError;
-    fn try_from(of: proto::Machine) -> Parsed<Machine> {
-        let state = match of.state() {
+    fn try_from(value: proto::Machine) -> ParseResult<Machine> {
+        let state = match value.state() {
             proto::MachineState::Running => MachineState::Running,
             proto::MachineState::Deleting => MachineState::Deleting,
             proto::MachineState::Failed => MachineState::Failed,
-            // A newer provider's word for something on the way.
+            // Treat a state from a newer provider, which is unknown here, as pending.
             proto::MachineState::Pending | proto::MachineState::Unspecified => MachineState::Pending,
         };
-        let addresses: Parsed<Vec<_>> = of.addresses.iter().map(|one| parse("address", one)).collect();
+        let addresses: ParseResult<Vec<_>> =
+            value.addresses.iter().map(|item| parse("address", item)).collect();
         Ok(Machine {
-            id: of.id,
-            cluster: cluster(&of.cluster_id)?,
-            client_token: of.client_token.parse()?,
-            name: of.name,
-            machine_type: of.machine_type,
-            provider_id: of.provider_id,
+            id: value.id,
+            cluster: cluster(&value.cluster_id)?,
+            client_token: value.client_token.parse()?,
+            name: value.name,
+            machine_type: value.machine_type,
+            provider_id: value.provider_id,
             state,
             addresses: addresses?,
-            zone: of.zone,
-            region: of.region,
-            message: of.message,
-            created_at: moment(of.created_unix_ms)?,
-            tags: of.tags.into_iter().collect(),
+            zone: value.zone,
+            region: value.region,
+            message: value.message,
+            created_at: timestamp(value.created_unix_ms)?,
+            tags: value.tags.into_iter().collect(),
         })
     }
 }
 
-impl From<&BalancerSpec> for proto::EnsureLoadBalancerRequest {
-    fn from(of: &BalancerSpec) -> proto::EnsureLoadBalancerRequest {
+impl From<&LoadBalancerSpec> for proto::EnsureLoadBalancerRequest {
+    fn from(value: &LoadBalancerSpec) -> proto::EnsureLoadBalancerRequest {
         proto::EnsureLoadBalancerRequest {
-            cluster_id: of.cluster.to_string(),
-            client_token: of.client_token.to_string(),
-            name: of.name.clone(),
-            listeners: of
+            cluster_id: value.cluster.to_string(),
+            client_token: value.client_token.to_string(),
+            name: value.name.clone(),
+            listeners: value
                 .listeners
                 .iter()
-                .map(|one| proto::Listener {
-                    port: one.port.into(),
-                    protocol: match one.protocol {
+                .map(|item| proto::Listener {
+                    port: item.port.into(),
+                    protocol: match item.protocol {
                         Protocol::Tcp => proto::Protocol::Tcp,
                         Protocol::Udp => proto::Protocol::Udp,
                     }
                     .into(),
-                    node_port: one.node_port.into(),
+                    node_port: item.node_port.into(),
                 })
                 .collect(),
-            targets: of
+            targets: value
                 .targets
                 .iter()
-                .map(|one| proto::Target {
-                    name: one.name.clone(),
-                    address: one.address.to_string(),
-                    machine_id: one.machine_id.clone().unwrap_or_default(),
+                .map(|item| proto::Target {
+                    name: item.name.clone(),
+                    address: item.address.to_string(),
+                    machine_id: item.machine_id.clone().unwrap_or_default(),
                 })
                 .collect(),
-            source_ranges: of.source_ranges.clone(),
+            source_ranges: value.source_ranges.clone(),
             health_check: Some(proto::HealthCheck {
-                port: of.health_check.port.into(),
-                http_path: of.health_check.http_path.clone().unwrap_or_default(),
-                interval_ms: of.health_check.interval_ms,
-                timeout_ms: of.health_check.timeout_ms,
-                unhealthy_after: of.health_check.unhealthy_after,
-                healthy_after: of.health_check.healthy_after,
+                port: value.health_check.port.into(),
+                http_path: value.health_check.http_path.clone().unwrap_or_default(),
+                interval_ms: value.health_check.interval_ms,
+                timeout_ms: value.health_check.timeout_ms,
+                unhealthy_after: value.health_check.unhealthy_after,
+                healthy_after: value.health_check.healthy_after,
             }),
-            tags: of.tags.clone().into_iter().collect(),
-            wanted_address: of.wanted_address.map(|one| one.to_string()).unwrap_or_default(),
+            tags: value.tags.clone().into_iter().collect(),
+            wanted_address: value.requested_address.map(|item| item.to_string()).unwrap_or_default(),
         }
     }
 }
 
-impl TryFrom<proto::EnsureLoadBalancerRequest> for BalancerSpec {
+impl TryFrom<proto::EnsureLoadBalancerRequest> for LoadBalancerSpec {
     type Error = CloudError;
-    fn try_from(of: proto::EnsureLoadBalancerRequest) -> Parsed<BalancerSpec> {
-        let invalid = |why: &str| CloudError::Invalid(why.to_owned());
-        let check = of.health_check.ok_or_else(|| invalid("the health check is missing"))?;
-        if of.listeners.is_empty() || of.listeners.len() > MOST_LISTENERS {
+    fn try_from(value: proto::EnsureLoadBalancerRequest) -> ParseResult<LoadBalancerSpec> {
+        let invalid = |reason: &str| CloudError::Invalid(reason.to_owned());
+        let check = value.health_check.ok_or_else(|| invalid("the health check is missing"))?;
+        if value.listeners.is_empty() || value.listeners.len() > MAX_LISTENERS {
             return Err(invalid("a load balancer must have 1 to 500 listeners"));
         }
         let mut listeners = Vec::new();
-        for one in &of.listeners {
-            let protocol = match one.protocol() {
+        for item in &value.listeners {
+            let protocol = match item.protocol() {
                 proto::Protocol::Tcp => Protocol::Tcp,
                 proto::Protocol::Udp => Protocol::Udp,
                 proto::Protocol::Unspecified => {
                     return Err(invalid("a listener's protocol must be TCP or UDP"));
                 }
             };
-            let listener = Listener { port: port(one.port)?, protocol, node_port: port(one.node_port)? };
-            let taken = |other: &Listener| (other.port, other.protocol) == (listener.port, protocol);
+            let listener =
+                LoadBalancerListener { port: port(item.port)?, protocol, node_port: port(item.node_port)? };
+            let taken =
+                |other: &LoadBalancerListener| (other.port, other.protocol) == (listener.port, protocol);
             if listeners.iter().any(taken) {
-                return Err(CloudError::Invalid(format!("two listeners on port {}", one.port)));
+                return Err(CloudError::Invalid(format!("two listeners on port {}", item.port)));
             }
             listeners.push(listener);
         }
-        let target = |one: proto::Target| {
-            Ok(Target {
-                address: parse("target address", &one.address)?,
-                name: one.name,
-                machine_id: Some(one.machine_id).filter(|id| !id.is_empty()),
+        let target = |item: proto::Target| {
+            Ok(LoadBalancerTarget {
+                address: parse("target address", &item.address)?,
+                name: item.name,
+                machine_id: Some(item.machine_id).filter(|id| !id.is_empty()),
             })
         };
-        let targets: Parsed<Vec<_>> = of.targets.into_iter().map(target).collect();
-        of.source_ranges.iter().try_for_each(|range| cidr(range))?;
+        let targets: ParseResult<Vec<_>> = value.targets.into_iter().map(target).collect();
+        value.source_ranges.iter().try_for_each(|range| cidr(range))?;
         if check.interval_ms == 0 || check.timeout_ms == 0 {
             return Err(invalid("the health check's interval and timeout must be greater than zero"));
         }
         if check.http_path.bytes().any(|byte| byte <= b' ' || byte == 127) {
             return Err(invalid("the health check's path must not contain spaces or control characters"));
         }
-        let wanted = Some(&of.wanted_address).filter(|text| !text.is_empty());
-        Ok(BalancerSpec {
-            cluster: cluster(&of.cluster_id)?,
-            client_token: of.client_token.parse()?,
-            name: of.name,
+        let requested = Some(&value.wanted_address).filter(|text| !text.is_empty());
+        Ok(LoadBalancerSpec {
+            cluster: cluster(&value.cluster_id)?,
+            client_token: value.client_token.parse()?,
+            name: value.name,
             listeners,
             targets: targets?,
-            source_ranges: of.source_ranges,
+            source_ranges: value.source_ranges,
             health_check: HealthCheck {
                 port: port(check.port)?,
                 http_path: Some(check.http_path).filter(|path| !path.is_empty()),
@@ -332,57 +336,58 @@ impl TryFrom<proto::EnsureLoadBalancerRequest> for BalancerSpec {
                 unhealthy_after: check.unhealthy_after.max(1),
                 healthy_after: check.healthy_after.max(1),
             },
-            tags: tags(of.tags)?,
-            wanted_address: wanted.map(|text| parse("requested address", text)).transpose()?,
+            tags: tags(value.tags)?,
+            requested_address: requested.map(|text| parse("requested address", text)).transpose()?,
         })
     }
 }
 
-impl From<Balancer> for proto::LoadBalancer {
-    fn from(of: Balancer) -> proto::LoadBalancer {
+impl From<CloudLoadBalancer> for proto::LoadBalancer {
+    fn from(value: CloudLoadBalancer) -> proto::LoadBalancer {
         proto::LoadBalancer {
-            id: of.id,
-            cluster_id: of.cluster.to_string(),
-            client_token: of.client_token.to_string(),
-            name: of.name,
-            state: match of.state {
-                BalancerState::Pending => proto::LoadBalancerState::Pending,
-                BalancerState::Active => proto::LoadBalancerState::Active,
-                BalancerState::Deleting => proto::LoadBalancerState::Deleting,
-                BalancerState::Failed => proto::LoadBalancerState::Failed,
+            id: value.id,
+            cluster_id: value.cluster.to_string(),
+            client_token: value.client_token.to_string(),
+            name: value.name,
+            state: match value.state {
+                LoadBalancerState::Pending => proto::LoadBalancerState::Pending,
+                LoadBalancerState::Active => proto::LoadBalancerState::Active,
+                LoadBalancerState::Deleting => proto::LoadBalancerState::Deleting,
+                LoadBalancerState::Failed => proto::LoadBalancerState::Failed,
             }
             .into(),
-            addresses: of.addresses.iter().map(ToString::to_string).collect(),
-            hostname: of.hostname.unwrap_or_default(),
-            message: of.message,
-            created_unix_ms: of.created_at.as_millisecond(),
-            tags: of.tags.into_iter().collect(),
+            addresses: value.addresses.iter().map(ToString::to_string).collect(),
+            hostname: value.hostname.unwrap_or_default(),
+            message: value.message,
+            created_unix_ms: value.created_at.as_millisecond(),
+            tags: value.tags.into_iter().collect(),
         }
     }
 }
 
-impl TryFrom<proto::LoadBalancer> for Balancer {
+impl TryFrom<proto::LoadBalancer> for CloudLoadBalancer {
     type Error = CloudError;
-    fn try_from(of: proto::LoadBalancer) -> Parsed<Balancer> {
+    fn try_from(value: proto::LoadBalancer) -> ParseResult<CloudLoadBalancer> {
         use proto::LoadBalancerState as Wire;
-        let state = match of.state() {
-            Wire::Active => BalancerState::Active,
-            Wire::Deleting => BalancerState::Deleting,
-            Wire::Failed => BalancerState::Failed,
-            Wire::Pending | Wire::Unspecified => BalancerState::Pending,
+        let state = match value.state() {
+            Wire::Active => LoadBalancerState::Active,
+            Wire::Deleting => LoadBalancerState::Deleting,
+            Wire::Failed => LoadBalancerState::Failed,
+            Wire::Pending | Wire::Unspecified => LoadBalancerState::Pending,
         };
-        let addresses: Parsed<Vec<_>> = of.addresses.iter().map(|one| parse("address", one)).collect();
-        Ok(Balancer {
-            id: of.id,
-            cluster: cluster(&of.cluster_id)?,
-            client_token: of.client_token.parse()?,
-            name: of.name,
+        let addresses: ParseResult<Vec<_>> =
+            value.addresses.iter().map(|item| parse("address", item)).collect();
+        Ok(CloudLoadBalancer {
+            id: value.id,
+            cluster: cluster(&value.cluster_id)?,
+            client_token: value.client_token.parse()?,
+            name: value.name,
             state,
             addresses: addresses?,
-            hostname: Some(of.hostname).filter(|name| !name.is_empty()),
-            message: of.message,
-            created_at: moment(of.created_unix_ms)?,
-            tags: of.tags.into_iter().collect(),
+            hostname: Some(value.hostname).filter(|name| !name.is_empty()),
+            message: value.message,
+            created_at: timestamp(value.created_unix_ms)?,
+            tags: value.tags.into_iter().collect(),
         })
     }
 }
@@ -407,43 +412,46 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_well_formed_never_reaches_a_provider() {
-        type Change = fn(&mut proto::EnsureLoadBalancerRequest);
-        let rows: &[(&str, Change, bool)] = &[
+    fn rejects_malformed_load_balancer_requests() {
+        type RequestEdit = fn(&mut proto::EnsureLoadBalancerRequest);
+        let rows: &[(&str, RequestEdit, bool)] = &[
             ("as it is", |_| {}, true),
-            ("a source range", |one| one.source_ranges.push("10.0.0.0/8".to_owned()), true),
-            ("an IPv6 range", |one| one.source_ranges.push("fd00::/128".to_owned()), true),
-            ("no cluster", |one| one.cluster_id.clear(), false),
-            ("a path for a token", |one| one.client_token = "../x".to_owned(), false),
-            ("no listener", |one| one.listeners.clear(), false),
-            ("port 0", |one| one.listeners[0].port = 0, false),
-            ("port 65536", |one| one.listeners[0].node_port = 65_536, false),
-            ("no protocol", |one| one.listeners[0].protocol = 0, false),
-            ("one port twice", |one| one.listeners.push(one.listeners[0]), false),
-            ("an address for a range", |one| one.source_ranges.push("10.0.0.1".to_owned()), false),
-            ("a prefix too long", |one| one.source_ranges.push("10.0.0.0/33".to_owned()), false),
-            ("no check", |one| one.health_check = None, false),
+            ("a source range", |item| item.source_ranges.push("10.0.0.0/8".to_owned()), true),
+            ("an IPv6 range", |item| item.source_ranges.push("fd00::/128".to_owned()), true),
+            ("no cluster", |item| item.cluster_id.clear(), false),
+            ("a path for a token", |item| item.client_token = "../x".to_owned(), false),
+            ("no listener", |item| item.listeners.clear(), false),
+            ("port 0", |item| item.listeners[0].port = 0, false),
+            ("port 65536", |item| item.listeners[0].node_port = 65_536, false),
+            ("no protocol", |item| item.listeners[0].protocol = 0, false),
+            ("one port twice", |item| item.listeners.push(item.listeners[0]), false),
+            ("an address for a range", |item| item.source_ranges.push("10.0.0.1".to_owned()), false),
+            ("a prefix too long", |item| item.source_ranges.push("10.0.0.0/33".to_owned()), false),
+            ("no check", |item| item.health_check = None, false),
             (
                 "a check that splits requests",
-                |one| one.health_check.as_mut().unwrap().http_path = "/ x\r\n".to_owned(),
+                |item| item.health_check.as_mut().unwrap().http_path = "/ x\r\n".to_owned(),
                 false,
             ),
-            ("a name for an address", |one| one.wanted_address = "localhost".to_owned(), false),
+            ("a name for an address", |item| item.wanted_address = "localhost".to_owned(), false),
         ];
-        for (what, change, fine) in rows {
+        for (description, change, is_valid) in rows {
             let mut request = balancer();
             change(&mut request);
-            let parsed = BalancerSpec::try_from(request.clone());
-            assert_eq!(parsed.is_ok(), *fine, "{what}: {parsed:?}");
+            let parsed = LoadBalancerSpec::try_from(request.clone());
+            assert_eq!(parsed.is_ok(), *is_valid, "{description}: {parsed:?}");
             if let Ok(spec) = parsed {
-                assert_eq!(BalancerSpec::try_from(proto::EnsureLoadBalancerRequest::from(&spec)), Ok(spec));
+                assert_eq!(
+                    LoadBalancerSpec::try_from(proto::EnsureLoadBalancerRequest::from(&spec)),
+                    Ok(spec)
+                );
             }
         }
     }
 
     #[test]
     fn machines_have_names_that_are_safe_in_paths() {
-        for (name, fine) in [("pool-a-1", true), ("1a", true), ("", false), ("..", false), ("A", false)] {
+        for (name, is_valid) in [("pool-a-1", true), ("1a", true), ("", false), ("..", false), ("A", false)] {
             let request = proto::CreateMachineRequest {
                 cluster_id: TenantId::generate().to_string(),
                 client_token: "t".to_owned(),
@@ -451,7 +459,7 @@ mod tests {
                 join: Some(proto::Join::default()),
                 ..Default::default()
             };
-            assert_eq!(MachineSpec::try_from(request).is_ok(), fine, "{name:?}");
+            assert_eq!(MachineSpec::try_from(request).is_ok(), is_valid, "{name:?}");
         }
     }
 }

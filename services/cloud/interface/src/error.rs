@@ -1,38 +1,41 @@
-//! Why a provider did not do it. A variant is what the caller does next; see the head of `cloud.proto`.
+//! Provider errors. Each variant determines how the caller reacts; see the header of `cloud.proto`.
 
 use tonic::{Code, Status};
 
+/// An error from a [`crate::CloudProvider`] call. Use [`CloudError::is_retryable`] to decide whether to
+/// retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
-    /// Never works; whoever asked must ask for something else.
+    /// The request can never succeed and must be changed.
     #[error("the provider rejected the request: {0}")]
     Invalid(String),
-    /// The client token belongs to something else already.
+    /// The client token already belongs to a different resource.
     #[error("the client token is already in use: {0}")]
     TokenUsed(String),
-    /// A quota or a pool is used up: try again slowly.
+    /// A quota or address pool is exhausted. Retry with a long backoff.
     #[error("quota or capacity exhausted: {0}")]
     Exhausted(String),
-    /// The cloud does not accept the provider's own credentials; its operator has to act.
+    /// The cloud rejects the provider's own credentials. The operator must fix them.
     #[error("the cloud rejected the provider's credentials: {0}")]
     Denied(String),
-    /// The provider has no such thing.
+    /// The provider does not support the operation.
     #[error("the provider does not support this operation: {0}")]
     Unsupported(String),
-    /// Try again; it may have happened.
+    /// A temporary failure. The call may have taken effect, and should be retried.
     #[error("the provider is not available: {0}")]
     Unavailable(String),
 }
 
 impl CloudError {
-    /// Asking again for the same can succeed.
-    pub fn may_pass(&self) -> bool {
+    /// Returns true if repeating the same request can succeed.
+    pub fn is_retryable(&self) -> bool {
         match self {
             CloudError::Exhausted(_) | CloudError::Denied(_) | CloudError::Unavailable(_) => true,
             CloudError::Invalid(_) | CloudError::TokenUsed(_) | CloudError::Unsupported(_) => false,
         }
     }
-    /// Nothing was made by the call that ended so. After [`CloudError::Unavailable`], nobody knows.
+    /// Returns true if the failed call certainly created nothing. After [`CloudError::Unavailable`], the
+    /// outcome is unknown.
     pub fn is_certain(&self) -> bool {
         !matches!(self, CloudError::Unavailable(_))
     }
@@ -53,7 +56,7 @@ impl From<CloudError> for Status {
 
 impl From<Status> for CloudError {
     fn from(status: Status) -> CloudError {
-        // tonic's own words for a connection that failed ("transport error") leave the cause in `source`.
+        // For a failed connection, tonic's message is only "transport error", and the cause is in `source`.
         let causes = std::iter::successors(std::error::Error::source(&status), |error| error.source());
         let mut message = status.message().to_owned();
         for cause in causes {
@@ -65,7 +68,8 @@ impl From<Status> for CloudError {
         match status.code() {
             Code::InvalidArgument => CloudError::Invalid(message),
             Code::AlreadyExists => CloudError::TokenUsed(message),
-            // gRPC itself answers so when a message is too large, which also never passes by waiting less.
+            // gRPC itself also uses this code for a message that is too large, for which a quick retry does
+            // not help either.
             Code::ResourceExhausted => CloudError::Exhausted(message),
             Code::PermissionDenied => CloudError::Denied(message),
             Code::Unimplemented => CloudError::Unsupported(message),
@@ -79,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_the_same_on_both_sides_of_the_wire() {
+    fn errors_round_trip_through_grpc_status() {
         let text = || "why".to_owned();
         for error in [
             CloudError::Invalid(text()),

@@ -1,8 +1,8 @@
-//! A provider in memory, with a will of its own when asked.
+//! An in-memory provider with fault injection, for tests.
 //!
-//! It keeps every promise of the interface; [`Fake::fail`] makes calls fail without effect,
-//! [`Fake::lose_answer`] with effect, [`Fake::hold`] stops one in the middle (which is where tests kill
-//! whoever called). [`Fake::calls`] tells what was asked.
+//! It passes the conformance suite. [`FakeProvider::fail`] makes a call fail without effect,
+//! [`FakeProvider::lose_response`] makes it fail after taking effect, and [`FakeProvider::hold`] pauses it so
+//! that a test can kill the caller. [`FakeProvider::calls`] returns the calls received so far.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,9 +17,9 @@ use tokio::sync::Semaphore;
 use crate::CloudError;
 use crate::model::*;
 
-/// The calls of [`Cloud`].
+/// The methods of [`CloudProvider`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Call {
+pub enum ProviderCall {
     Describe,
     CreateMachine,
     ListMachines,
@@ -29,40 +29,40 @@ pub enum Call {
     DeleteBalancer,
 }
 
-/// Clones are handles on the same provider.
+/// The in-memory provider. Clones share their state.
 #[derive(Clone, Default)]
-pub struct Fake {
-    state: Arc<Mutex<State>>,
+pub struct FakeProvider {
+    state: Arc<Mutex<FakeState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct FakeState {
     machines: BTreeMap<String, Machine>,
-    balancers: BTreeMap<String, (BalancerSpec, Balancer)>,
-    made: u32,
+    balancers: BTreeMap<String, (LoadBalancerSpec, CloudLoadBalancer)>,
+    created: u32,
     quota: Option<usize>,
     boots_slowly: bool,
-    faults: VecDeque<(Call, Fault)>,
-    calls: Vec<(Call, String)>,
-    /// Name of every machine's last join, for tests that play the machine.
-    joins: BTreeMap<String, Join>,
+    faults: VecDeque<(ProviderCall, InjectedFault)>,
+    calls: Vec<(ProviderCall, String)>,
+    /// The latest join parameters by machine name, for tests that simulate the machine.
+    joins: BTreeMap<String, JoinParameters>,
 }
 
 #[derive(Clone)]
-enum Fault {
+enum InjectedFault {
     Fail(CloudError),
-    LoseAnswer,
+    LoseResponse,
     Hold { after: bool, reached: Arc<Semaphore>, go: Arc<Semaphore> },
 }
 
-/// A call that is held; see [`Fake::hold`].
-pub struct Held {
+/// A handle to a paused call. See [`FakeProvider::hold`].
+pub struct HeldCall {
     reached: Arc<Semaphore>,
     go: Arc<Semaphore>,
 }
 
-impl Held {
-    /// Resolves when somebody's call has got there.
+impl HeldCall {
+    /// Waits until a call has been paused.
     pub async fn reached(&self) {
         if let Ok(permit) = self.reached.acquire().await {
             permit.forget();
@@ -73,80 +73,80 @@ impl Held {
     }
 }
 
-impl Fake {
-    pub fn new() -> Fake {
-        Fake::default()
+impl FakeProvider {
+    pub fn new() -> FakeProvider {
+        FakeProvider::default()
     }
     pub fn shared(&self) -> SharedCloud {
         Arc::new(self.clone())
     }
 
-    /// The next `call` fails and has no effect.
-    pub fn fail(&self, call: Call, error: CloudError) {
-        self.state.lock().faults.push_back((call, Fault::Fail(error)));
+    /// Makes the next `call` fail without effect.
+    pub fn fail(&self, call: ProviderCall, error: CloudError) {
+        self.state.lock().faults.push_back((call, InjectedFault::Fail(error)));
     }
-    /// The next `call` takes effect, but the caller hears that the provider is not available.
-    pub fn lose_answer(&self, call: Call) {
-        self.state.lock().faults.push_back((call, Fault::LoseAnswer));
+    /// Makes the next `call` take effect but return `Unavailable`.
+    pub fn lose_response(&self, call: ProviderCall) {
+        self.state.lock().faults.push_back((call, InjectedFault::LoseResponse));
     }
-    /// The next `call` stops before (or after) it takes effect, until released.
-    pub fn hold(&self, call: Call, after: bool) -> Held {
+    /// Pauses the next `call` until it is released: before it takes effect, or afterward if `after` is true.
+    pub fn hold(&self, call: ProviderCall, after: bool) -> HeldCall {
         let (reached, go) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
-        let fault = Fault::Hold { after, reached: reached.clone(), go: go.clone() };
+        let fault = InjectedFault::Hold { after, reached: reached.clone(), go: go.clone() };
         self.state.lock().faults.push_back((call, fault));
-        Held { reached, go }
+        HeldCall { reached, go }
     }
-    /// Machines beyond this many are refused.
-    pub fn set_quota(&self, most: Option<usize>) {
-        self.state.lock().quota = most;
+    /// Sets the maximum number of machines.
+    pub fn set_quota(&self, max: Option<usize>) {
+        self.state.lock().quota = max;
     }
-    /// New machines stay pending until [`Fake::set_machine`].
+    /// Makes new machines stay pending until [`FakeProvider::set_machine`] is called.
     pub fn boot_slowly(&self, slowly: bool) {
         self.state.lock().boots_slowly = slowly;
     }
 
-    /// Every call so far, with the client token or id it named.
-    pub fn calls(&self) -> Vec<(Call, String)> {
+    /// Returns all calls so far, each with its client token or resource ID.
+    pub fn calls(&self) -> Vec<(ProviderCall, String)> {
         self.state.lock().calls.clone()
     }
-    pub fn count(&self, call: Call) -> usize {
-        self.state.lock().calls.iter().filter(|(one, _)| *one == call).count()
+    pub fn count(&self, call: ProviderCall) -> usize {
+        self.state.lock().calls.iter().filter(|(item, _)| *item == call).count()
     }
     pub fn machines(&self) -> Vec<Machine> {
         self.state.lock().machines.values().cloned().collect()
     }
-    pub fn balancers(&self) -> Vec<(BalancerSpec, Balancer)> {
+    pub fn balancers(&self) -> Vec<(LoadBalancerSpec, CloudLoadBalancer)> {
         self.state.lock().balancers.values().cloned().collect()
     }
-    pub fn join_of(&self, machine_name: &str) -> Option<Join> {
+    pub fn join_of(&self, machine_name: &str) -> Option<JoinParameters> {
         self.state.lock().joins.get(machine_name).cloned()
     }
-    /// Something happens to a machine that nobody asked for.
+    /// Simulates an external change of a machine's state.
     pub fn set_machine(&self, id: &str, state: MachineState, message: &str) {
         if let Some(machine) = self.state.lock().machines.get_mut(id) {
             machine.state = state;
             machine.message = message.to_owned();
         }
     }
-    /// The cloud takes a machine away.
-    pub fn vanish(&self, id: &str) {
+    /// Simulates the external deletion of a machine.
+    pub fn remove_machine_externally(&self, id: &str) {
         self.state.lock().machines.remove(id);
     }
-    /// Somebody deletes a balancer behind everybody's back.
-    pub fn vanish_balancer(&self, id: &str) {
+    /// Simulates the external deletion of a load balancer.
+    pub fn remove_balancer_externally(&self, id: &str) {
         self.state.lock().balancers.remove(id);
     }
 
-    async fn go<T>(
+    async fn run_call<T>(
         &self,
-        call: Call,
-        about: &str,
-        act: impl FnOnce(&mut State) -> Result<T, CloudError>,
+        call: ProviderCall,
+        subject: &str,
+        act: impl FnOnce(&mut FakeState) -> Result<T, CloudError>,
     ) -> Result<T, CloudError> {
         let fault = {
             let mut state = self.state.lock();
-            state.calls.push((call, about.to_owned()));
-            let at = state.faults.iter().position(|(one, _)| *one == call);
+            state.calls.push((call, subject.to_owned()));
+            let at = state.faults.iter().position(|(item, _)| *item == call);
             at.and_then(|at| state.faults.remove(at)).map(|(_, fault)| fault)
         };
         let stop = async |reached: &Semaphore, go: &Semaphore| {
@@ -157,16 +157,16 @@ impl Fake {
         };
         match fault {
             None => act(&mut self.state.lock()),
-            Some(Fault::Fail(error)) => Err(error),
-            Some(Fault::LoseAnswer) => {
+            Some(InjectedFault::Fail(error)) => Err(error),
+            Some(InjectedFault::LoseResponse) => {
                 act(&mut self.state.lock())?;
                 Err(CloudError::Unavailable("the connection broke".to_owned()))
             }
-            Some(Fault::Hold { after: false, reached, go }) => {
+            Some(InjectedFault::Hold { after: false, reached, go }) => {
                 stop(&reached, &go).await;
                 act(&mut self.state.lock())
             }
-            Some(Fault::Hold { after: true, reached, go }) => {
+            Some(InjectedFault::Hold { after: true, reached, go }) => {
                 let outcome = act(&mut self.state.lock());
                 stop(&reached, &go).await;
                 outcome
@@ -176,17 +176,17 @@ impl Fake {
 }
 
 #[async_trait]
-impl Cloud for Fake {
-    async fn describe(&self) -> Result<Description, CloudError> {
+impl CloudProvider for FakeProvider {
+    async fn describe(&self) -> Result<ProviderDescription, CloudError> {
         let kind = |name: &str, cpu_millis, memory_bytes| MachineType {
             name: name.to_owned(),
             cpu_millis,
             memory_bytes,
         };
-        self.go(Call::Describe, "", |_| {
-            Ok(Description {
+        self.run_call(ProviderCall::Describe, "", |_| {
+            Ok(ProviderDescription {
                 name: "fake".to_owned(),
-                capabilities: Capabilities { machines: true, balancers: true, udp: true },
+                capabilities: ProviderCapabilities { machines: true, balancers: true, udp: true },
                 machine_types: vec![kind("small", 1000, 1 << 30), kind("large", 8000, 16 << 30)],
                 address_pools: vec!["198.51.100.0/24".to_owned()],
                 region: "nowhere".to_owned(),
@@ -196,8 +196,9 @@ impl Cloud for Fake {
     }
 
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
-        self.go(Call::CreateMachine, spec.client_token.as_str(), |state| {
-            let same = |one: &&Machine| one.cluster == spec.cluster && one.client_token == spec.client_token;
+        self.run_call(ProviderCall::CreateMachine, spec.client_token.as_str(), |state| {
+            let same =
+                |item: &&Machine| item.cluster == spec.cluster && item.client_token == spec.client_token;
             if let Some(found) = state.machines.values().find(same) {
                 let fits = found.name == spec.name
                     && (spec.machine_type.is_empty() || found.machine_type == spec.machine_type);
@@ -208,15 +209,15 @@ impl Cloud for Fake {
             }
             let machine_type = match spec.machine_type.as_str() {
                 "" => "small",
-                one @ ("small" | "large") => one,
+                item @ ("small" | "large") => item,
                 other => return Err(CloudError::Invalid(format!("no machine type {other:?}"))),
             };
-            if state.quota.is_some_and(|most| state.machines.len() >= most) {
+            if state.quota.is_some_and(|max| state.machines.len() >= max) {
                 return Err(CloudError::Exhausted("the machine quota is reached".to_owned()));
             }
-            state.made += 1;
-            let id = format!("m-{:04}", state.made);
-            let [.., high, low] = state.made.to_be_bytes();
+            state.created += 1;
+            let id = format!("m-{:04}", state.created);
+            let [.., high, low] = state.created.to_be_bytes();
             let machine = Machine {
                 provider_id: format!("fake:///{id}"),
                 id: id.clone(),
@@ -240,15 +241,15 @@ impl Cloud for Fake {
     }
 
     async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
-        self.go(Call::ListMachines, "", |state| {
-            Ok(state.machines.values().filter(|one| one.cluster == cluster).cloned().collect())
+        self.run_call(ProviderCall::ListMachines, "", |state| {
+            Ok(state.machines.values().filter(|item| item.cluster == cluster).cloned().collect())
         })
         .await
     }
 
     async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
-        self.go(Call::DeleteMachine, id, |state| {
-            if state.machines.get(id).is_some_and(|one| one.cluster == cluster) {
+        self.run_call(ProviderCall::DeleteMachine, id, |state| {
+            if state.machines.get(id).is_some_and(|item| item.cluster == cluster) {
                 state.machines.remove(id);
             }
             Ok(())
@@ -256,25 +257,25 @@ impl Cloud for Fake {
         .await
     }
 
-    async fn ensure_balancer(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
-        self.go(Call::EnsureBalancer, spec.client_token.as_str(), |state| {
-            let same = |(one, _): &&mut (BalancerSpec, Balancer)| {
-                one.cluster == spec.cluster && one.client_token == spec.client_token
+    async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
+        self.run_call(ProviderCall::EnsureBalancer, spec.client_token.as_str(), |state| {
+            let same = |(item, _): &&mut (LoadBalancerSpec, CloudLoadBalancer)| {
+                item.cluster == spec.cluster && item.client_token == spec.client_token
             };
             if let Some((described, balancer)) = state.balancers.values_mut().find(same) {
                 *described = spec.clone();
                 return Ok(balancer.clone());
             }
-            state.made += 1;
-            let id = format!("lb-{:04}", state.made);
-            let last = state.made.to_be_bytes()[3];
-            let address = spec.wanted_address.unwrap_or(IpAddr::V4(Ipv4Addr::new(198, 51, 100, last)));
-            let balancer = Balancer {
+            state.created += 1;
+            let id = format!("lb-{:04}", state.created);
+            let last = state.created.to_be_bytes()[3];
+            let address = spec.requested_address.unwrap_or(IpAddr::V4(Ipv4Addr::new(198, 51, 100, last)));
+            let balancer = CloudLoadBalancer {
                 id: id.clone(),
                 cluster: spec.cluster,
                 client_token: spec.client_token.clone(),
                 name: spec.name.clone(),
-                state: BalancerState::Active,
+                state: LoadBalancerState::Active,
                 addresses: vec![address],
                 hostname: None,
                 message: String::new(),
@@ -287,8 +288,8 @@ impl Cloud for Fake {
         .await
     }
 
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError> {
-        self.go(Call::ListBalancers, "", |state| {
+    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
+        self.run_call(ProviderCall::ListBalancers, "", |state| {
             let own = state.balancers.values().filter(|(spec, _)| spec.cluster == cluster);
             Ok(own.map(|(_, balancer)| balancer.clone()).collect())
         })
@@ -296,7 +297,7 @@ impl Cloud for Fake {
     }
 
     async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
-        self.go(Call::DeleteBalancer, id, |state| {
+        self.run_call(ProviderCall::DeleteBalancer, id, |state| {
             if state.balancers.get(id).is_some_and(|(spec, _)| spec.cluster == cluster) {
                 state.balancers.remove(id);
             }

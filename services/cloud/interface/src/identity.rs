@@ -1,39 +1,39 @@
-//! What a fleet gives to a provider that somebody starts by hand, in one file.
+//! The identity file that the fleet issues to a manually started provider.
 //!
-//! Not here: what the provider needs to reach its cloud, which the fleet must never see.
+//! Not here: the provider's cloud credentials, which the fleet must never see.
 
 use std::net::SocketAddr;
 
-use base_net::pki::Issued;
+use base_net::pki::CertificateAndKey;
 use serde::{Deserialize, Serialize};
 
-/// The name of that file.
+/// The name of the identity file.
 pub const IDENTITY_FILE: &str = "identity.json";
 
-/// One file and not three, so that a provider that starts while it is written reads a key that fits the
-/// certificate.
+/// A provider's name, address and TLS credentials. They are stored in a single file, so that a provider that
+/// starts during an update never reads a key that does not match its certificate.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Identity {
-    /// What the fleet calls the provider.
+pub struct ProviderIdentity {
+    /// The provider's name in the fleet.
     pub name: String,
-    /// Where its cells look for it.
+    /// The address at which cells connect to the provider.
     pub address: SocketAddr,
-    /// The fleet's CA: cells are known by it.
+    /// The fleet's CA certificate, which is used to authenticate cells.
     pub ca_pem: String,
-    /// For [`crate::TLS_NAME`].
+    /// The provider's certificate, issued for [`crate::TLS_NAME`].
     pub cert_pem: String,
     pub key_pem: String,
 }
 
-impl Identity {
-    pub fn issued(&self) -> Issued {
-        Issued { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() }
+impl ProviderIdentity {
+    pub fn issued(&self) -> CertificateAndKey {
+        CertificateAndKey { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() }
     }
 }
 
-impl std::fmt::Debug for Identity {
+impl std::fmt::Debug for ProviderIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The key must not end up in a log.
+        // Omit the key, so that it is never logged.
         f.debug_struct("ProviderIdentity")
             .field("name", &self.name)
             .field("address", &self.address)

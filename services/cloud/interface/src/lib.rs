@@ -1,12 +1,13 @@
-//! What every cloud provider can do, and the way to ask one.
+//! The interface that every cloud provider implements, with its gRPC client and server.
 //!
-//! [`Cloud`] is the trait: a provider implements it, controllers call it. Between the two lies a process
-//! boundary: [`serve`] puts a `Cloud` behind gRPC (mTLS with the fleet's CA), [`Remote`] is one that asks
-//! over it; [`Identity`] is what a provider needs for that from the fleet. [`CloudError`]'s variants are what a
-//! caller does next. With the feature `testing`, `fake` is a provider in memory that fails on request, and `suite`
-//! the behaviour every provider must show.
+//! Providers implement the [`CloudProvider`] trait, and controllers call it. They run in separate processes:
+//! [`serve`] exposes a provider over gRPC (mTLS with the fleet's CA), and [`RemoteProvider`] is the client.
+//! [`ProviderIdentity`] holds the credentials that a provider gets from the fleet. The variants of
+//! [`CloudError`] determine how a caller reacts. With the feature `testing`, `fake` is an in-memory provider
+//! with fault injection, and `suite` is the conformance suite for all providers.
 //!
-//! Not here: any cloud (`cloud-local`, `cloud-aws`), what to ask for and when (`cloud-controllers`).
+//! Not here: provider implementations (`cloud-local`, `cloud-aws`); deciding which resources to create and
+//! when (`cloud-controllers`).
 
 mod client;
 mod convert;
@@ -20,12 +21,13 @@ mod server;
 #[cfg(feature = "testing")]
 pub mod suite;
 
-pub use client::{CONNECT_TIMEOUT, Remote, TLS_NAME};
+pub use client::{CONNECT_TIMEOUT, RemoteProvider, TLS_NAME};
 pub use error::CloudError;
-pub use identity::{IDENTITY_FILE, Identity};
+pub use identity::{IDENTITY_FILE, ProviderIdentity};
 pub use model::{
-    Balancer, BalancerSpec, BalancerState, Capabilities, ClientToken, Cloud, Description, HealthCheck, Join,
-    Listener, Machine, MachineSpec, MachineState, MachineType, Protocol, SharedCloud, Tags, Taint, Target,
+    ClientToken, CloudLoadBalancer, CloudProvider, HealthCheck, JoinParameters, LoadBalancerListener,
+    LoadBalancerSpec, LoadBalancerState, LoadBalancerTarget, Machine, MachineSpec, MachineState, MachineType,
+    Protocol, ProviderCapabilities, ProviderDescription, ResourceTags, SharedCloud, Taint,
 };
 pub use restricted::WithoutNewMachines;
 pub use server::serve;

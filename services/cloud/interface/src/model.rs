@@ -1,4 +1,4 @@
-//! The words of a cloud: machines, load balancers, and the trait.
+//! The provider trait and its data model: machines and load balancers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,52 +13,68 @@ use serde::{Deserialize, Serialize};
 
 use crate::CloudError;
 
-pub type Tags = BTreeMap<String, String>;
-pub type SharedCloud = Arc<dyn Cloud>;
+pub type ResourceTags = BTreeMap<String, String>;
+pub type SharedCloud = Arc<dyn CloudProvider>;
 
-/// A provider. Every call may be repeated; see `proto/cloud/v1/cloud.proto` for what each promises.
+/// A cloud provider, which creates machines and load balancers for clusters.
+///
+/// Every call is idempotent. A resource is identified by its cluster and a [`ClientToken`] that the caller
+/// chooses, so a retry never creates a duplicate. `proto/cloud/v1/cloud.proto` specifies the guarantees of
+/// each call.
+///
+/// # Errors
+/// All methods return [`CloudError`]. After `Unavailable`, the call may or may not have taken effect.
 #[async_trait]
-pub trait Cloud: Send + Sync + 'static {
-    async fn describe(&self) -> Result<Description, CloudError>;
+pub trait CloudProvider: Send + Sync + 'static {
+    /// Returns the provider's name, capabilities and machine types.
+    async fn describe(&self) -> Result<ProviderDescription, CloudError>;
 
-    /// The machine of this cluster and client token, made now or before.
+    /// Creates a machine, or returns the existing one with the same cluster and client token. The machine may
+    /// still be pending.
+    ///
+    /// # Errors
+    /// `TokenUsed` if the token belongs to a machine with another name or type, `Invalid` for an unknown
+    /// machine type, `Exhausted` if a quota is reached.
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError>;
-    /// All machines of the cluster of which anything is left.
+    /// Returns all machines of the cluster that are not fully deleted.
     async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError>;
-    /// Begins to delete it. Fine when it is absent, or another cluster's: then nothing happens.
+    /// Starts deleting a machine. Succeeds without effect if it does not exist or belongs to another cluster.
     async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError>;
 
-    /// The balancer of this cluster and client token, made or changed to be as described.
-    async fn ensure_balancer(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError>;
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError>;
+    /// Creates the load balancer with this cluster and client token, or updates it to match `spec`.
+    async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError>;
+    /// Returns all load balancers of the cluster that are not fully deleted.
+    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError>;
+    /// Starts deleting a load balancer. Succeeds without effect if it does not exist or belongs to another
+    /// cluster.
     async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError>;
 }
 
-/// What a provider is.
+/// A provider's name, capabilities and machine types.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Description {
-    /// `local`, `aws`: also the scheme of its provider ids.
+pub struct ProviderDescription {
+    /// The provider's name, such as `local` or `aws`. It is also the scheme of its provider IDs.
     pub name: String,
-    pub capabilities: Capabilities,
+    pub capabilities: ProviderCapabilities,
     /// The first one is the default.
     pub machine_types: Vec<MachineType>,
-    /// CIDRs that balancers get addresses from.
+    /// The CIDRs from which load balancer addresses are allocated.
     pub address_pools: Vec<String>,
     pub region: String,
 }
 
-impl Description {
-    /// The type asked for, or the default when none was.
-    pub fn machine_type(&self, wanted: &str) -> Option<&MachineType> {
-        match wanted {
+impl ProviderDescription {
+    /// Looks up a machine type by name. An empty name selects the default type.
+    pub fn machine_type(&self, requested: &str) -> Option<&MachineType> {
+        match requested {
             "" => self.machine_types.first(),
-            name => self.machine_types.iter().find(|one| one.name == name),
+            name => self.machine_types.iter().find(|item| item.name == name),
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Capabilities {
+pub struct ProviderCapabilities {
     pub machines: bool,
     pub balancers: bool,
     pub udp: bool,
@@ -71,7 +87,8 @@ pub struct MachineType {
     pub memory_bytes: u64,
 }
 
-/// What the caller calls something before it exists: 1 to 64 of `a-z A-Z 0-9 -`.
+/// An idempotency key that the caller chooses to identify a resource before it exists: 1 to 64 characters of
+/// `a-z A-Z 0-9 -`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClientToken(String);
@@ -83,21 +100,21 @@ impl ClientToken {
 }
 impl FromStr for ClientToken {
     type Err = CloudError;
-    fn from_str(given: &str) -> Result<ClientToken, CloudError> {
-        let fine = (1..=64).contains(&given.len())
-            && given.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        match fine {
-            true => Ok(ClientToken(given.to_owned())),
+    fn from_str(input: &str) -> Result<ClientToken, CloudError> {
+        let is_valid = (1..=64).contains(&input.len())
+            && input.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        match is_valid {
+            true => Ok(ClientToken(input.to_owned())),
             false => Err(CloudError::Invalid(format!(
-                "client token {given:?} must be 1 to 64 characters of a-zA-Z0-9-"
+                "client token {input:?} must be 1 to 64 characters of a-zA-Z0-9-"
             ))),
         }
     }
 }
 impl TryFrom<String> for ClientToken {
     type Error = CloudError;
-    fn try_from(given: String) -> Result<ClientToken, CloudError> {
-        given.parse()
+    fn try_from(input: String) -> Result<ClientToken, CloudError> {
+        input.parse()
     }
 }
 impl From<ClientToken> for String {
@@ -111,35 +128,35 @@ impl fmt::Display for ClientToken {
     }
 }
 
-/// A machine to be made.
+/// The specification of a machine to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineSpec {
     pub cluster: TenantId,
     pub client_token: ClientToken,
-    /// A DNS label: the name of the Node it becomes.
+    /// The name of the machine's Node. Must be a DNS label.
     pub name: String,
-    /// Empty: the provider's default.
+    /// If empty, the provider's default type is used.
     pub machine_type: String,
-    pub join: Join,
-    pub tags: Tags,
+    pub join: JoinParameters,
+    pub tags: ResourceTags,
 }
 
-/// What a machine needs to become a node.
+/// The parameters with which a machine joins its cluster as a node.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Join {
-    /// The API server, or gateways before it; a provider takes one that its machines can reach.
+pub struct JoinParameters {
+    /// Addresses of the API server or its gateways. The provider chooses one that its machines can reach.
     pub servers: Vec<SocketAddr>,
     pub tls_server_name: String,
-    /// `abcdef.0123456789abcdef`
+    /// A bootstrap token, such as `abcdef.0123456789abcdef`.
     pub token: String,
     pub ca_cert_hashes: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
 }
 
-impl fmt::Debug for Join {
+impl fmt::Debug for JoinParameters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The id of a token is public, its secret is not.
+        // Only the token's ID is public. Omit its secret.
         let id = self.token.split('.').next().unwrap_or_default();
         f.debug_struct("JoinParameters")
             .field("servers", &self.servers)
@@ -158,6 +175,7 @@ pub struct Taint {
     pub effect: String,
 }
 
+/// A machine as reported by its provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Unique within the provider.
@@ -166,17 +184,17 @@ pub struct Machine {
     pub client_token: ClientToken,
     pub name: String,
     pub machine_type: String,
-    /// For `spec.providerID` of its Node.
+    /// The value for `spec.providerID` of the machine's Node.
     pub provider_id: String,
     pub state: MachineState,
     pub addresses: Vec<IpAddr>,
-    /// Empty where there are none.
+    /// Empty if the provider has no zones.
     pub zone: String,
     pub region: String,
-    /// Why it failed, or what it waits for.
+    /// The reason why the machine has failed or is still pending.
     pub message: String,
     pub created_at: Timestamp,
-    pub tags: Tags,
+    pub tags: ResourceTags,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -185,32 +203,34 @@ pub enum MachineState {
     Pending,
     Running,
     Deleting,
-    /// Will never run (again); to be deleted.
+    /// The machine will never run again and should be deleted.
     Failed,
 }
 
-/// A load balancer as it is to be.
+/// The desired state of a load balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BalancerSpec {
+pub struct LoadBalancerSpec {
     pub cluster: TenantId,
     pub client_token: ClientToken,
-    /// For people: `default/web`.
+    /// A display name, such as `default/web`.
     pub name: String,
-    pub listeners: Vec<Listener>,
-    pub targets: Vec<Target>,
-    /// CIDRs that may connect; everybody when empty.
+    pub listeners: Vec<LoadBalancerListener>,
+    pub targets: Vec<LoadBalancerTarget>,
+    /// The CIDRs that may connect. If empty, all addresses may connect.
     pub source_ranges: Vec<String>,
     pub health_check: HealthCheck,
-    pub tags: Tags,
-    /// Given when it is free and the provider can; [`CloudError::Invalid`] otherwise.
-    pub wanted_address: Option<IpAddr>,
+    pub tags: ResourceTags,
+    /// A specific address to use. The call fails, normally with [`CloudError::Invalid`], if the provider
+    /// cannot assign it.
+    #[serde(rename = "wanted_address")]
+    pub requested_address: Option<IpAddr>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Listener {
+pub struct LoadBalancerListener {
     pub port: u16,
     pub protocol: Protocol,
-    /// Where targets listen for it.
+    /// The port on the targets to which traffic is forwarded.
     pub node_port: u16,
 }
 
@@ -222,19 +242,19 @@ pub enum Protocol {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Target {
+pub struct LoadBalancerTarget {
     /// The Node's name.
     pub name: String,
     pub address: IpAddr,
-    /// `None` for nodes that came by themselves.
+    /// `None` for manually joined nodes.
     pub machine_id: Option<String>,
 }
 
-/// How a balancer finds out which targets can take traffic.
+/// The health check with which a load balancer selects the targets that receive traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
     pub port: u16,
-    /// A GET that must answer 200; a TCP connection when `None`.
+    /// The path of an HTTP GET that must return 200. If `None`, the check is a TCP connection.
     pub http_path: Option<String>,
     pub interval_ms: u32,
     pub timeout_ms: u32,
@@ -242,23 +262,24 @@ pub struct HealthCheck {
     pub healthy_after: u32,
 }
 
+/// A load balancer as reported by its provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Balancer {
+pub struct CloudLoadBalancer {
     pub id: String,
     pub cluster: TenantId,
     pub client_token: ClientToken,
     pub name: String,
-    pub state: BalancerState,
+    pub state: LoadBalancerState,
     pub addresses: Vec<IpAddr>,
     pub hostname: Option<String>,
     pub message: String,
     pub created_at: Timestamp,
-    pub tags: Tags,
+    pub tags: ResourceTags,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum BalancerState {
+pub enum LoadBalancerState {
     Pending,
     Active,
     Deleting,

@@ -3,14 +3,17 @@
 use async_trait::async_trait;
 use base_ids::TenantId;
 
-use crate::{Balancer, BalancerSpec, Cloud, CloudError, Description, Machine, MachineSpec, SharedCloud};
+use crate::{
+    CloudError, CloudLoadBalancer, CloudProvider, LoadBalancerSpec, Machine, MachineSpec,
+    ProviderDescription, SharedCloud,
+};
 
 /// A provider that refuses to create machines. Existing machines can still be listed and deleted.
 pub struct WithoutNewMachines(pub SharedCloud);
 
 #[async_trait]
-impl Cloud for WithoutNewMachines {
-    async fn describe(&self) -> Result<Description, CloudError> {
+impl CloudProvider for WithoutNewMachines {
+    async fn describe(&self) -> Result<ProviderDescription, CloudError> {
         self.0.describe().await
     }
 
@@ -27,11 +30,11 @@ impl Cloud for WithoutNewMachines {
         self.0.delete_machine(cluster, id).await
     }
 
-    async fn ensure_balancer(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
+    async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         self.0.ensure_balancer(spec).await
     }
 
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError> {
+    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         self.0.list_balancers(cluster).await
     }
 

@@ -1,7 +1,7 @@
-//! A provider behind gRPC.
+//! The gRPC server for a provider.
 
-use base_net::pki::Issued;
-use base_net::tasks::Tasks;
+use base_net::pki::CertificateAndKey;
+use base_net::tasks::TaskGroup;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
@@ -11,30 +11,34 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::proto::provider_server::{Provider, ProviderServer};
 use crate::{SharedCloud, convert, proto};
 
-/// Calls of one connection that are worked on at a time; a cell with thousands of clusters has one
-/// connection, and clouds throttle far below this.
-const CALLS_AT_ONCE: usize = 64;
+/// Maximum concurrent calls per connection. A cell uses one connection for thousands of clusters, and clouds
+/// apply rate limits far below this.
+const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// The common name that the fleet's CA gives to cells and to nobody else.
-const CALLER: &str = "cell";
+/// The common name that the fleet's CA issues only to cells.
+const CELL_COMMON_NAME: &str = "cell";
 
-/// Serves `cloud` to whoever shows a cell's certificate of `ca_pem`, until `tasks` is stopped.
+/// Serves `cloud` over gRPC in a background task until `tasks` is stopped. Only clients with a cell
+/// certificate signed by `ca_pem` are accepted.
+///
+/// # Errors
+/// Fails if the TLS configuration is invalid.
 pub fn serve(
     listener: TcpListener,
-    identity: &Issued,
+    identity: &CertificateAndKey,
     ca_pem: &str,
     cloud: SharedCloud,
-    tasks: &Tasks,
+    tasks: &TaskGroup,
 ) -> Result<(), tonic::transport::Error> {
     let tls = ServerTlsConfig::new()
         .identity(Identity::from_pem(&identity.cert_pem, &identity.key_pem))
         .client_ca_root(Certificate::from_pem(ca_pem));
     let server = Server::builder()
         .tls_config(tls)?
-        .concurrency_limit_per_connection(CALLS_AT_ONCE)
-        .add_service(ProviderServer::with_interceptor(Service(cloud), cells_only));
+        .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
+        .add_service(ProviderServer::with_interceptor(ProviderService(cloud), cells_only));
     let stop = tasks.stopping();
-    tasks.spawn_to_end(async move {
+    tasks.spawn_graceful(async move {
         let incoming = TcpListenerStream::new(listener);
         let until = async move { stop.cancelled().await };
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, until).await {
@@ -44,24 +48,24 @@ pub fn serve(
     Ok(())
 }
 
-/// Managers and gateways have certificates of the same CA; what is asked here costs money, and only a
-/// cell's loops keep books of it.
+/// Rejects all callers except cells. Managers and gateways have certificates from the same CA, but these
+/// calls cost money, and only cells record them in a ledger.
 fn cells_only(request: Request<()>) -> Result<Request<()>, Status> {
     let certificates = request.peer_certs();
     let name = certificates.as_ref().and_then(|chain| chain.first()).and_then(|der| {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         Some(certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned())
     });
-    match name.as_deref() == Some(CALLER) {
+    match name.as_deref() == Some(CELL_COMMON_NAME) {
         true => Ok(request),
         false => Err(Status::unauthenticated("only cells may call a cloud provider")),
     }
 }
 
-struct Service(SharedCloud);
+struct ProviderService(SharedCloud);
 
 #[tonic::async_trait]
-impl Provider for Service {
+impl Provider for ProviderService {
     async fn describe(
         &self,
         _: Request<proto::DescribeRequest>,

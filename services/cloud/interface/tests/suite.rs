@@ -1,75 +1,75 @@
-//! The fake keeps the promises, by itself and over the wire.
+//! Runs the conformance suite against the fake provider, directly and over gRPC.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base_ids::TenantId;
-use base_net::pki::{Ca, Issued, Profile, YEAR};
-use base_net::tasks::Tasks;
-use cloud_interface::fake::{Call, Fake};
-use cloud_interface::suite::{self, Bench};
-use cloud_interface::{Cloud, CloudError, Remote, TLS_NAME, serve};
+use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
+use base_net::tasks::TaskGroup;
+use cloud_interface::fake::{FakeProvider, ProviderCall};
+use cloud_interface::suite::{self, SuiteHarness};
+use cloud_interface::{CloudError, CloudProvider, RemoteProvider, TLS_NAME, serve};
 use tokio::net::TcpListener;
 
-fn issue(ca: &Ca, name: &str) -> Issued {
-    ca.issue(&Profile {
+fn issue(ca: &Ca, name: &str) -> CertificateAndKey {
+    ca.issue(&CertificateProfile {
         common_name: name.to_owned(),
         dns_names: vec![name.to_owned()],
         server: true,
         client: true,
         lifetime: YEAR,
-        ..Profile::default()
+        ..CertificateProfile::default()
     })
     .unwrap()
 }
 
-async fn over_the_wire(fake: &Fake, tasks: &Tasks) -> (Ca, SocketAddr, Remote) {
+async fn serve_over_grpc(fake: &FakeProvider, tasks: &TaskGroup) -> (Ca, SocketAddr, RemoteProvider) {
     let ca = Ca::generate("fleet").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     serve(listener, &issue(&ca, TLS_NAME), ca.cert_pem(), fake.shared(), tasks).unwrap();
-    let remote = Remote::new(address, ca.cert_pem(), &issue(&ca, "cell")).unwrap();
+    let remote = RemoteProvider::new(address, ca.cert_pem(), &issue(&ca, "cell")).unwrap();
     (ca, address, remote)
 }
 
 #[tokio::test]
-async fn the_fake_keeps_the_promises() {
-    let bench = Bench::new(Fake::new().shared());
-    suite::machines(&bench).await;
-    suite::balancers(&bench).await;
+async fn fake_passes_conformance_suite() {
+    let harness = SuiteHarness::new(FakeProvider::new().shared());
+    suite::machines(&harness).await;
+    suite::balancers(&harness).await;
 }
 
 #[tokio::test]
-async fn so_it_does_over_the_wire() {
+async fn fake_passes_conformance_suite_over_grpc() {
     base_net::tls::install_crypto_provider();
-    let (fake, tasks) = (Fake::new(), Tasks::new());
-    let (_, _, remote) = over_the_wire(&fake, &tasks).await;
-    let bench = Bench::new(Arc::new(remote));
-    suite::machines(&bench).await;
-    suite::balancers(&bench).await;
-    assert!(fake.count(Call::CreateMachine) > 3);
+    let (fake, tasks) = (FakeProvider::new(), TaskGroup::new());
+    let (_, _, remote) = serve_over_grpc(&fake, &tasks).await;
+    let harness = SuiteHarness::new(Arc::new(remote));
+    suite::machines(&harness).await;
+    suite::balancers(&harness).await;
+    assert!(fake.count(ProviderCall::CreateMachine) > 3);
     tasks.stop(std::time::Duration::from_secs(5)).await;
 }
 
 #[tokio::test]
-async fn a_stranger_and_a_dead_provider() {
+async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
     base_net::tls::install_crypto_provider();
-    let (fake, tasks) = (Fake::new(), Tasks::new());
-    let (ca, address, remote) = over_the_wire(&fake, &tasks).await;
+    let (fake, tasks) = (FakeProvider::new(), TaskGroup::new());
+    let (ca, address, remote) = serve_over_grpc(&fake, &tasks).await;
     remote.describe().await.unwrap();
 
     let foreign = Ca::generate("fleet").unwrap();
-    let stranger = Remote::new(address, foreign.cert_pem(), &issue(&foreign, "cell")).unwrap();
-    let error = stranger.describe().await.unwrap_err();
+    let untrusted = RemoteProvider::new(address, foreign.cert_pem(), &issue(&foreign, "cell")).unwrap();
+    let error = untrusted.describe().await.unwrap_err();
     assert!(matches!(error, CloudError::Unavailable(_)), "{error}");
-    assert_eq!(fake.count(Call::Describe), 1);
+    assert_eq!(fake.count(ProviderCall::Describe), 1);
 
-    let gateway = Remote::new(address, ca.cert_pem(), &issue(&ca, "gateway")).unwrap();
+    let gateway = RemoteProvider::new(address, ca.cert_pem(), &issue(&ca, "gateway")).unwrap();
     let error = gateway.describe().await.unwrap_err();
     assert!(error.to_string().contains("only cells"), "{error}");
-    assert_eq!(fake.count(Call::Describe), 1);
+    assert_eq!(fake.count(ProviderCall::Describe), 1);
 
-    fake.fail(Call::ListMachines, CloudError::Exhausted("enough".to_owned()));
+    fake.fail(ProviderCall::ListMachines, CloudError::Exhausted("enough".to_owned()));
     let error = remote.list_machines(TenantId::generate()).await.unwrap_err();
     assert_eq!(error, CloudError::Exhausted("enough".to_owned()));
 

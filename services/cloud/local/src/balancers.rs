@@ -1,4 +1,4 @@
-//! The load balancers: their books and their addresses.
+//! Manages the records and addresses of load balancers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,48 +10,49 @@ use anyhow::{Context, Result};
 use base_clock::SharedClock;
 use base_files::write_private;
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
-use cloud_interface::{Balancer, BalancerSpec, BalancerState, CloudError};
+use base_net::tasks::TaskGroup;
+use cloud_interface::{CloudError, CloudLoadBalancer, LoadBalancerSpec, LoadBalancerState};
 use node_network::Subnet;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use crate::id_of;
-use crate::proxy::Proxy;
+use crate::proxy::L4Proxy;
+use crate::resource_id;
 
-/// On this machine at most: each has listeners, and a task that checks its targets.
-const MOST: usize = 1000;
-const RETRY: Duration = Duration::from_secs(2);
+/// Maximum load balancers on this host. Each has listening sockets and a health check task.
+const MAX_LOAD_BALANCERS: usize = 1000;
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A balancer as it is on disk.
+/// The on-disk record of a load balancer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Record {
-    balancer: Balancer,
-    spec: BalancerSpec,
+struct BalancerRecord {
+    balancer: CloudLoadBalancer,
+    spec: LoadBalancerSpec,
 }
 
-struct Running {
-    record: Record,
-    proxy: Proxy,
+struct RunningBalancer {
+    record: BalancerRecord,
+    proxy: L4Proxy,
 }
 
-pub(crate) struct Balancers {
+pub(crate) struct BalancerManager {
     dir: PathBuf,
     pool: Subnet,
     clock: SharedClock,
-    /// Held while one is made or changed: two callers with one token must get one balancer.
-    running: Mutex<BTreeMap<String, Running>>,
-    tasks: Tasks,
+    /// Locked during a create or update, so that concurrent calls with the same token get the same load
+    /// balancer.
+    running: Mutex<BTreeMap<String, RunningBalancer>>,
+    tasks: TaskGroup,
 }
 
-impl Balancers {
+impl BalancerManager {
     pub(crate) async fn open(
         dir: &Path,
         pool: Subnet,
         clock: SharedClock,
-        tasks: &Tasks,
-    ) -> Result<Arc<Balancers>> {
-        base_files::private_dir(dir)?;
+        tasks: &TaskGroup,
+    ) -> Result<Arc<BalancerManager>> {
+        base_files::ensure_private_dir(dir)?;
         let mut running = BTreeMap::new();
         for entry in std::fs::read_dir(dir).context("failed to read the load balancer directory")? {
             let path = entry?.path();
@@ -59,73 +60,73 @@ impl Balancers {
                 continue;
             }
             let bytes = std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-            let mut record: Record = match serde_json::from_slice(&bytes) {
+            let mut record: BalancerRecord = match serde_json::from_slice(&bytes) {
                 Ok(record) => record,
-                // The caller makes it anew; the file is kept for whoever wants to know.
+                // The caller recreates the load balancer. The file is kept for debugging.
                 Err(error) => {
                     tracing::error!(file = %path.display(), %error, "failed to parse a load balancer record; skipping it");
                     continue;
                 }
             };
-            let mut proxy = Proxy::new(tasks);
+            let mut proxy = L4Proxy::new(tasks);
             if let [address] = record.balancer.addresses[..] {
-                settle(&mut record.balancer, proxy.become_(address, &record.spec).await);
+                set_state(&mut record.balancer, proxy.apply(address, &record.spec).await);
             }
-            running.insert(record.balancer.id.clone(), Running { record, proxy });
+            running.insert(record.balancer.id.clone(), RunningBalancer { record, proxy });
         }
         let running = Mutex::new(running);
         let balancers =
-            Arc::new(Balancers { dir: dir.to_owned(), pool, clock, running, tasks: tasks.clone() });
-        tasks.spawn(balancers.clone().catch_up());
+            Arc::new(BalancerManager { dir: dir.to_owned(), pool, clock, running, tasks: tasks.clone() });
+        tasks.spawn(balancers.clone().retry_pending());
         Ok(balancers)
     }
 
-    /// Those whose port was still taken when the provider started are served once it is free: their
-    /// owners know of no reason to ask again.
-    async fn catch_up(self: Arc<Self>) {
+    /// Retries the load balancers whose port was in use when the provider started. Their callers have no
+    /// reason to call again.
+    async fn retry_pending(self: Arc<Self>) {
         loop {
             let mut running = self.running.lock().await;
             let mut waiting = false;
-            for one in running.values_mut() {
-                let [address] = one.record.balancer.addresses[..] else { continue };
-                if one.record.balancer.state == BalancerState::Pending {
-                    settle(&mut one.record.balancer, one.proxy.become_(address, &one.record.spec).await);
-                    waiting |= one.record.balancer.state == BalancerState::Pending;
+            for item in running.values_mut() {
+                let [address] = item.record.balancer.addresses[..] else { continue };
+                if item.record.balancer.state == LoadBalancerState::Pending {
+                    set_state(&mut item.record.balancer, item.proxy.apply(address, &item.record.spec).await);
+                    waiting |= item.record.balancer.state == LoadBalancerState::Pending;
                 }
             }
             drop(running);
             if !waiting {
                 return;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Nothing listens when it returns; the books stay.
+    /// Closes all listeners. The records are kept.
     pub(crate) async fn stop(&self) {
-        for one in std::mem::take(&mut *self.running.lock().await).into_values() {
-            one.proxy.stop().await;
+        for item in std::mem::take(&mut *self.running.lock().await).into_values() {
+            item.proxy.stop().await;
         }
     }
 
-    pub(crate) async fn ensure(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
-        let id = id_of("lb", spec.cluster, &spec.client_token);
+    pub(crate) async fn ensure(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
+        let id = resource_id("lb", spec.cluster, &spec.client_token);
         let mut running = self.running.lock().await;
         let (balancer, fresh) = match running.get(&id) {
-            Some(one) => (one.record.balancer.clone(), false),
+            Some(item) => (item.record.balancer.clone(), false),
             None => {
-                if running.len() >= MOST {
+                if running.len() >= MAX_LOAD_BALANCERS {
                     return Err(CloudError::Exhausted(format!(
-                        "this provider supports at most {MOST} load balancers"
+                        "this provider supports at most {MAX_LOAD_BALANCERS} load balancers"
                     )));
                 }
-                let address = self.address(&running, spec.wanted_address)?;
-                let balancer = Balancer {
+                let address = self.allocate_address(&running, spec.requested_address)?;
+                let balancer = CloudLoadBalancer {
                     id: id.clone(),
                     cluster: spec.cluster,
                     client_token: spec.client_token.clone(),
                     name: spec.name.clone(),
-                    state: BalancerState::Pending,
+                    state: LoadBalancerState::Pending,
                     addresses: vec![address],
                     hostname: None,
                     message: String::new(),
@@ -135,42 +136,42 @@ impl Balancers {
                 (balancer, true)
             }
         };
-        let mut record = Record { balancer, spec: spec.clone() };
+        let mut record = BalancerRecord { balancer, spec: spec.clone() };
         record.balancer.name = spec.name.clone();
         record.balancer.tags = spec.tags.clone();
         let [address] = record.balancer.addresses[..] else {
             return Err(CloudError::Unavailable("the load balancer has no address".to_owned()));
         };
-        let same = running.get(&id).is_some_and(|one| {
-            one.record.spec == *spec && one.record.balancer.state == BalancerState::Active
+        let same = running.get(&id).is_some_and(|item| {
+            item.record.spec == *spec && item.record.balancer.state == LoadBalancerState::Active
         });
         if same {
             return Ok(record.balancer);
         }
-        // On the books first: what listens without being there could never be deleted.
+        // Write the record first, because a listener without a record could never be deleted.
         self.write(&record)?;
-        let mut one = match (fresh, running.remove(&id)) {
-            (false, Some(one)) => one,
-            _ => Running { record: record.clone(), proxy: Proxy::new(&self.tasks) },
+        let mut item = match (fresh, running.remove(&id)) {
+            (false, Some(item)) => item,
+            _ => RunningBalancer { record: record.clone(), proxy: L4Proxy::new(&self.tasks) },
         };
-        settle(&mut record.balancer, one.proxy.become_(address, spec).await);
-        one.record = record.clone();
-        running.insert(id, one);
+        set_state(&mut record.balancer, item.proxy.apply(address, spec).await);
+        item.record = record.clone();
+        running.insert(id, item);
         match record.balancer.state {
-            BalancerState::Active => Ok(record.balancer),
+            LoadBalancerState::Active => Ok(record.balancer),
             _ => Err(CloudError::Unavailable(record.balancer.message)),
         }
     }
 
-    pub(crate) async fn list(&self, cluster: TenantId) -> Vec<Balancer> {
+    pub(crate) async fn list(&self, cluster: TenantId) -> Vec<CloudLoadBalancer> {
         let running = self.running.lock().await;
-        let own = running.values().map(|one| &one.record.balancer).filter(|one| one.cluster == cluster);
+        let own = running.values().map(|item| &item.record.balancer).filter(|item| item.cluster == cluster);
         own.cloned().collect()
     }
 
     pub(crate) async fn delete(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
         let mut running = self.running.lock().await;
-        if running.get(id).is_none_or(|one| one.record.balancer.cluster != cluster) {
+        if running.get(id).is_none_or(|item| item.record.balancer.cluster != cluster) {
             return Ok(());
         }
         match std::fs::remove_file(self.path(id)) {
@@ -181,25 +182,27 @@ impl Balancers {
             }
             _ => {}
         }
-        if let Some(one) = running.remove(id) {
-            one.proxy.stop().await;
+        if let Some(item) = running.remove(id) {
+            item.proxy.stop().await;
         }
         Ok(())
     }
 
-    /// The lowest that nobody has: few addresses in use are easier to read than many.
-    fn address(
+    /// Allocates the requested address, or else the lowest free one, which keeps the addresses easy to read.
+    fn allocate_address(
         &self,
-        running: &BTreeMap<String, Running>,
-        wanted: Option<IpAddr>,
+        running: &BTreeMap<String, RunningBalancer>,
+        requested: Option<IpAddr>,
     ) -> Result<IpAddr, CloudError> {
         let taken =
-            |address: &IpAddr| running.values().any(|one| one.record.balancer.addresses.contains(address));
-        if let Some(wanted) = wanted {
-            return match self.pool.contains(wanted) {
-                false => Err(CloudError::Invalid(format!("{wanted} is not in {}", self.pool))),
-                true if taken(&wanted) => Err(CloudError::Exhausted(format!("{wanted} is already in use"))),
-                true => Ok(wanted),
+            |address: &IpAddr| running.values().any(|item| item.record.balancer.addresses.contains(address));
+        if let Some(requested) = requested {
+            return match self.pool.contains(requested) {
+                false => Err(CloudError::Invalid(format!("{requested} is not in {}", self.pool))),
+                true if taken(&requested) => {
+                    Err(CloudError::Exhausted(format!("{requested} is already in use")))
+                }
+                true => Ok(requested),
             };
         }
         let free = (1..).map_while(|offset| self.pool.nth(offset)).find(|address| !taken(address));
@@ -210,7 +213,7 @@ impl Balancers {
         self.dir.join(format!("{id}.json"))
     }
 
-    fn write(&self, record: &Record) -> Result<(), CloudError> {
+    fn write(&self, record: &BalancerRecord) -> Result<(), CloudError> {
         let write = || -> Result<()> {
             write_private(&self.path(&record.balancer.id), &serde_json::to_vec(record)?)?;
             Ok(std::fs::File::open(&self.dir)?.sync_all()?)
@@ -219,9 +222,9 @@ impl Balancers {
     }
 }
 
-fn settle(balancer: &mut Balancer, outcome: Result<(), String>) {
+fn set_state(balancer: &mut CloudLoadBalancer, outcome: Result<(), String>) {
     (balancer.state, balancer.message) = match outcome {
-        Ok(()) => (BalancerState::Active, String::new()),
-        Err(why) => (BalancerState::Pending, why),
+        Ok(()) => (LoadBalancerState::Active, String::new()),
+        Err(reason) => (LoadBalancerState::Pending, reason),
     };
 }

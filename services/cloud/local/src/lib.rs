@@ -1,12 +1,12 @@
-//! The provider `local`: machines and load balancers on the machine it runs on.
+//! The `local` provider, which runs machines and load balancers on its own host.
 //!
-//! A machine is a node in namespaces of its own (`node-local`), a balancer an L4 proxy in this process with
-//! an address from a loopback pool. What there is, is on disk: [`Local::start`] finds it again after this
-//! process was ended in any way, takes away what the kernel still holds of it, and starts it anew.
-//! `machines` and `balancers` keep the books, `proxy` carries the traffic.
+//! A machine is a node in its own Linux namespaces (`node-local`). A load balancer is an L4 proxy in this
+//! process, with an address from a loopback range. All resources are recorded on disk. After any kind of
+//! exit, [`LocalProvider::start`] reads the records, cleans up leftover kernel state, and restarts the
+//! resources. `machines` and `balancers` manage the records, and `proxy` forwards the traffic.
 //!
-//! Not here: gRPC (`cloud_interface::serve`), the bridge that machines hang on (`roadstead up` makes it),
-//! what a machine does once it runs (`node-agent`).
+//! Not here: gRPC (`cloud_interface::serve`); the machines' network bridge (`roadstead up` creates it); the
+//! software on a machine (`node-agent`).
 
 mod balancers;
 mod machines;
@@ -20,118 +20,139 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use base_clock::SharedClock;
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use cloud_interface::{
-    Balancer, BalancerSpec, Capabilities, Cloud, CloudError, Description, Machine, MachineSpec, MachineType,
+    CloudError, CloudLoadBalancer, CloudProvider, LoadBalancerSpec, Machine, MachineSpec, MachineType,
+    ProviderCapabilities, ProviderDescription,
 };
 use node_network::{RunId, Subnet};
 use serde::{Deserialize, Serialize};
 
-use balancers::Balancers;
-use machines::Machines;
+use balancers::BalancerManager;
+use machines::MachineManager;
 
-/// Scheme of its provider ids.
+/// The provider's name, which is also the scheme of its provider IDs.
 pub const NAME: &str = "local";
 pub(crate) const REGION: &str = "local";
 pub(crate) const ZONE: &str = "local-1";
 
-/// Numbers of the bridge's nodes that are machines of ours; those below are whoever made the bridge's.
-const FIRST_NUMBER: u8 = 20;
+/// The lowest node number on the bridge that this provider uses. Lower numbers are reserved for the bridge's
+/// creator.
+const FIRST_NODE_NUMBER: u8 = 20;
 
-/// The file of `roadstead cloud-local --config FILE`.
+/// The configuration file of `roadstead cloud-local --config FILE`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Config {
-    /// gRPC, for cells.
+pub struct LocalProviderConfig {
+    /// The address on which to serve gRPC to cells.
     pub listen: SocketAddr,
-    /// Listen elsewhere when somebody has taken the port meanwhile; whoever started the provider learns where.
+    /// If true and the port is in use, listen on another port and report it to the parent process.
     #[serde(default)]
     pub any_port_if_taken: bool,
     pub data_dir: PathBuf,
     pub ca_pem: String,
     pub cert_pem: String,
     pub key_pem: String,
-    /// The folder after which the bridge is named; machines are refused without.
+    /// The directory from which the bridge's name is derived. If `None`, machines are not supported.
     #[serde(default)]
     pub bridge_of: Option<PathBuf>,
-    /// Where machines reach their cluster.
+    /// The address at which machines reach their cluster.
     pub gateway: SocketAddr,
     #[serde(default = "default_machines_max")]
     pub machines_max: u8,
     #[serde(default = "default_machine_types")]
     pub machine_types: Vec<MachineType>,
-    /// Where balancers get their addresses: all of 127.0.0.0/8 answers on Linux.
+    /// The range of load balancer addresses. On Linux, all of 127.0.0.0/8 is routed to the loopback
+    /// interface.
     #[serde(default = "default_balancer_pool")]
     pub balancer_pool: Subnet,
 }
 
-/// Machines of two cores and a laptop's memory take less; this is for whoever leaves a loop running.
+/// The default machine limit. A laptop runs out of resources earlier; this only stops a runaway script.
 pub fn default_machines_max() -> u8 {
     16
 }
 pub fn default_machine_types() -> Vec<MachineType> {
-    let of = |name: &str, cpu_millis, memory_bytes| MachineType {
+    let machine_type = |name: &str, cpu_millis, memory_bytes| MachineType {
         name: name.to_owned(),
         cpu_millis,
         memory_bytes,
     };
-    vec![of("small", 1000, 2 << 30), of("medium", 2000, 4 << 30), of("large", 4000, 8 << 30)]
+    vec![
+        machine_type("small", 1000, 2 << 30),
+        machine_type("medium", 2000, 4 << 30),
+        machine_type("large", 4000, 8 << 30),
+    ]
 }
 pub fn default_balancer_pool() -> Subnet {
     let base = std::net::IpAddr::from([127, 77, 0, 0]);
     Subnet::new(base, 16).unwrap_or_else(|| unreachable!("a prefix of 16 fits IPv4"))
 }
 
-/// A /24 of the default pool for the run that keeps its data in `folder`: runs beside one another on a
-/// machine must not want the same addresses, and a restart wants those it had.
-pub fn pool_of(folder: &std::path::Path) -> Subnet {
+/// Returns the /24 of the default range for the fleet whose data is in `directory`. Fleets on the same host
+/// need different addresses, and a restarted fleet needs the same ones as before.
+pub fn pool_for_directory(directory: &std::path::Path) -> Subnet {
     let pool = default_balancer_pool();
-    let turn = usize::from_str_radix(RunId::of(folder).as_str(), 16).unwrap_or(0) % 256;
-    pool.parts(24).nth(turn).unwrap_or(pool)
+    let index = usize::from_str_radix(RunId::from_data_dir(directory).as_str(), 16).unwrap_or(0) % 256;
+    pool.subnets(24).nth(index).unwrap_or(pool)
 }
 
-/// The provider. Clones are handles.
+/// The local provider. Clones share their state.
 #[derive(Clone)]
-pub struct Local {
-    description: Arc<Description>,
-    machines: Option<Arc<Machines>>,
-    balancers: Arc<Balancers>,
+pub struct LocalProvider {
+    description: Arc<ProviderDescription>,
+    machines: Option<Arc<MachineManager>>,
+    balancers: Arc<BalancerManager>,
 }
 
-impl Local {
-    /// Everything that was there is there again when it returns, or is being started. `binary` is the
-    /// program whose `node run` a machine runs.
-    pub async fn start(config: &Config, binary: PathBuf, clock: SharedClock, tasks: &Tasks) -> Result<Local> {
-        base_files::private_dir(&config.data_dir)?;
-        let balancers =
-            Balancers::open(&config.data_dir.join("balancers"), config.balancer_pool, clock.clone(), tasks)
-                .await?;
+impl LocalProvider {
+    /// Starts the provider and restores the recorded resources. Machines may still be starting when this
+    /// returns. `binary` is the program whose `node run` command each machine executes.
+    ///
+    /// # Errors
+    /// Fails if the data directory cannot be read, or if machines are configured and the host does not
+    /// support them.
+    pub async fn start(
+        config: &LocalProviderConfig,
+        binary: PathBuf,
+        clock: SharedClock,
+        tasks: &TaskGroup,
+    ) -> Result<LocalProvider> {
+        base_files::ensure_private_dir(&config.data_dir)?;
+        let balancers = BalancerManager::open(
+            &config.data_dir.join("balancers"),
+            config.balancer_pool,
+            clock.clone(),
+            tasks,
+        )
+        .await?;
         let machines = match &config.bridge_of {
-            Some(folder) => {
+            Some(directory) => {
                 node_local::check()?;
-                let settings = machines::Settings {
+                let settings = machines::MachineSettings {
                     dir: config.data_dir.join("machines"),
                     gateway: config.gateway,
                     types: config.machine_types.clone(),
-                    most: config.machines_max,
+                    max_machines: config.machines_max,
                     binary,
                 };
-                let opened = Machines::open(settings, &RunId::of(folder), clock, tasks).await;
+                let opened =
+                    MachineManager::open(settings, &RunId::from_data_dir(directory), clock, tasks).await;
                 Some(opened.context("failed to restore machines")?)
             }
             None => None,
         };
-        let description = Description {
+        let description = ProviderDescription {
             name: NAME.to_owned(),
-            capabilities: Capabilities { machines: machines.is_some(), balancers: true, udp: true },
+            capabilities: ProviderCapabilities { machines: machines.is_some(), balancers: true, udp: true },
             machine_types: config.machine_types.clone(),
             address_pools: vec![config.balancer_pool.to_string()],
             region: REGION.to_owned(),
         };
-        Ok(Local { description: Arc::new(description), machines, balancers })
+        Ok(LocalProvider { description: Arc::new(description), machines, balancers })
     }
 
-    fn machines(&self) -> Result<&Arc<Machines>, CloudError> {
+    fn machines(&self) -> Result<&Arc<MachineManager>, CloudError> {
         let without = || {
             CloudError::Unsupported(
                 "machines need root and containerd, which this provider was started without".to_owned(),
@@ -140,7 +161,7 @@ impl Local {
         self.machines.as_ref().ok_or_else(without)
     }
 
-    /// Ends machines and balancers in order, so that the next start finds nothing to sweep.
+    /// Stops all machines and load balancers cleanly, so that the next start has nothing to clean up.
     pub async fn stop(&self) {
         if let Some(machines) = &self.machines {
             machines.stop().await;
@@ -150,8 +171,8 @@ impl Local {
 }
 
 #[async_trait]
-impl Cloud for Local {
-    async fn describe(&self) -> Result<Description, CloudError> {
+impl CloudProvider for LocalProvider {
+    async fn describe(&self) -> Result<ProviderDescription, CloudError> {
         Ok((*self.description).clone())
     }
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
@@ -166,10 +187,10 @@ impl Cloud for Local {
             None => Ok(()),
         }
     }
-    async fn ensure_balancer(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
+    async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         self.balancers.ensure(spec).await
     }
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError> {
+    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         Ok(self.balancers.list(cluster).await)
     }
     async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
@@ -177,9 +198,9 @@ impl Cloud for Local {
     }
 }
 
-/// Short, safe in paths and names, and the same for the same thing: a crash between the two halves of
-/// making something cannot make it twice.
-pub(crate) fn id_of(kind: &str, cluster: TenantId, token: &cloud_interface::ClientToken) -> String {
+/// Returns a short ID that is safe in paths and names. It is deterministic, so a crash in the middle of a
+/// creation cannot result in a duplicate.
+pub(crate) fn resource_id(kind: &str, cluster: TenantId, token: &cloud_interface::ClientToken) -> String {
     use sha2::{Digest, Sha256};
     let digest = Sha256::digest(format!("{cluster}/{token}").as_bytes());
     format!("{kind}-{}", hex::encode(&digest[..6]))

@@ -1,4 +1,4 @@
-//! The machines: their books, and one task each that keeps it running or takes it away.
+//! Manages the records of machines, and runs one task per machine that keeps it running or deletes it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,102 +7,103 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use base_child::{Health, Recipe};
+use base_child::{ChildHealth, ChildSpec};
 use base_clock::SharedClock;
 use base_files::write_private;
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
-use cloud_interface::{CloudError, Join, Machine, MachineSpec, MachineState, MachineType};
-use node_agent::{Bootstrap, TaintConfig};
-use node_local::{Laid, LocalNode};
+use base_net::tasks::TaskGroup;
+use cloud_interface::{CloudError, JoinParameters, Machine, MachineSpec, MachineState, MachineType};
+use node_agent::{BootstrapConfig, TaintConfig};
+use node_local::{LocalNode, PreparedNode};
 use node_network::RunId;
-use node_network::host::{HostNetwork, NODES_MAX};
+use node_network::host::{HostNetwork, MAX_NODES};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::{FIRST_NUMBER, NAME, REGION, ZONE, id_of};
+use crate::{FIRST_NODE_NUMBER, NAME, REGION, ZONE, resource_id};
 
-/// Machines that start at the same time: each imports images and starts a container runtime, and on two
-/// cores more at once only make all of them late.
-const STARTING_AT_ONCE: usize = 2;
-/// A slot is given on after this long, whether or not the machine became a node: some never do.
-const START_SLOT: Duration = Duration::from_secs(30);
-/// A node that is not Ready by then is started anew.
-const READY_PATIENCE: Duration = Duration::from_secs(240);
-/// Between attempts to lay a machine out or take it away.
-const RETRY: Duration = Duration::from_secs(3);
-/// For a machine's node to end by itself, and for all machines to be taken away when the provider ends.
-const END_PATIENCE: Duration = Duration::from_secs(12);
-const STOP_PATIENCE: Duration = Duration::from_secs(17);
+/// Maximum machines that start concurrently. Each imports images and starts a container runtime, so on two
+/// cores, more would only slow all of them down.
+const MAX_CONCURRENT_STARTS: usize = 2;
+/// Maximum time that a machine holds a start permit, because some machines never become ready.
+const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node that is not Ready within this time is restarted.
+const READY_TIMEOUT: Duration = Duration::from_secs(240);
+/// Interval between attempts to set up or tear down a machine.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// Time for a machine's node process to exit. `SHUTDOWN_TIMEOUT` is the time for tearing down all machines
+/// when the provider stops.
+const NODE_EXIT_TIMEOUT: Duration = Duration::from_secs(12);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(17);
 
-pub(crate) struct Settings {
+pub(crate) struct MachineSettings {
     pub dir: PathBuf,
     pub gateway: SocketAddr,
     pub types: Vec<MachineType>,
-    pub most: u8,
+    pub max_machines: u8,
     pub binary: PathBuf,
 }
 
-/// A machine as it is on disk.
+/// The on-disk record of a machine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Record {
+struct MachineRecord {
     machine: Machine,
-    /// Of its place on the bridge.
+    /// The machine's node number on the bridge.
     number: u8,
-    /// Holds a token: the file is its owner's alone.
-    join: Join,
+    /// Contains a join token, so the file is readable only by its owner.
+    join: JoinParameters,
     deleting: bool,
 }
 
-struct Slot {
-    record: Record,
+struct MachineSlot {
+    record: MachineRecord,
     delete: CancellationToken,
 }
 
-pub(crate) struct Machines {
-    settings: Settings,
+pub(crate) struct MachineManager {
+    settings: MachineSettings,
     host: HostNetwork,
     clock: SharedClock,
-    slots: Mutex<BTreeMap<String, Slot>>,
+    slots: Mutex<BTreeMap<String, MachineSlot>>,
     starting: Semaphore,
-    tasks: Tasks,
+    tasks: TaskGroup,
 }
 
-impl Machines {
+impl MachineManager {
     pub(crate) async fn open(
-        settings: Settings,
+        settings: MachineSettings,
         run_id: &RunId,
         clock: SharedClock,
-        tasks: &Tasks,
-    ) -> Result<Arc<Machines>> {
-        base_files::private_dir(&settings.dir)?;
+        tasks: &TaskGroup,
+    ) -> Result<Arc<MachineManager>> {
+        base_files::ensure_private_dir(&settings.dir)?;
         let host = HostNetwork::attach(run_id).await?;
         let mut slots = BTreeMap::new();
         for entry in std::fs::read_dir(&settings.dir).context("failed to read the machine directory")? {
-            let folder = entry?.path();
-            match read_record(&folder) {
+            let directory = entry?.path();
+            match read_record(&directory) {
                 Ok(Some(record)) => {
-                    let slot = Slot { record, delete: CancellationToken::new() };
+                    let slot = MachineSlot { record, delete: CancellationToken::new() };
                     slots.insert(slot.record.machine.id.clone(), slot);
                 }
-                // Killed before the machine was on the books: nothing else of it can be there.
-                Ok(None) => std::fs::remove_dir_all(&folder)
-                    .with_context(|| format!("failed to remove {}", folder.display()))?,
+                // The provider was killed before it wrote the record, so nothing else of this machine exists.
+                Ok(None) => std::fs::remove_dir_all(&directory)
+                    .with_context(|| format!("failed to remove {}", directory.display()))?,
                 Err(error) => tracing::error!("failed to read a machine record; skipping it: {error:#}"),
             }
         }
-        let machines = Arc::new(Machines {
-            starting: Semaphore::new(STARTING_AT_ONCE),
+        let machines = Arc::new(MachineManager {
+            starting: Semaphore::new(MAX_CONCURRENT_STARTS),
             slots: Mutex::new(slots),
             tasks: tasks.child(),
             settings,
             host,
             clock,
         });
-        // What a killed provider left running; also of machines whose record is lost.
-        for number in FIRST_NUMBER..NODES_MAX {
+        // Clean up after a killed provider, including machines whose record is lost.
+        for number in FIRST_NODE_NUMBER..MAX_NODES {
             machines.host.remove_node(number).await?;
         }
         let found: Vec<(String, bool)> = {
@@ -119,13 +120,13 @@ impl Machines {
     }
 
     pub(crate) fn create(self: &Arc<Self>, spec: &MachineSpec) -> Result<Machine, CloudError> {
-        let wanted = match spec.machine_type.as_str() {
+        let requested_type = match spec.machine_type.as_str() {
             "" => self.settings.types.first(),
-            name => self.settings.types.iter().find(|one| one.name == name),
+            name => self.settings.types.iter().find(|item| item.name == name),
         };
-        let id = id_of("m", spec.cluster, &spec.client_token);
+        let id = resource_id("m", spec.cluster, &spec.client_token);
         let mut slots = self.slots.lock();
-        if let Some(Slot { record: Record { machine, .. }, .. }) = slots.get(&id) {
+        if let Some(MachineSlot { record: MachineRecord { machine, .. }, .. }) = slots.get(&id) {
             let fits = machine.name == spec.name
                 && (spec.machine_type.is_empty() || machine.machine_type == spec.machine_type);
             return match fits {
@@ -133,23 +134,23 @@ impl Machines {
                 false => Err(CloudError::TokenUsed(format!("it belongs to machine {}", machine.name))),
             };
         }
-        let Some(machine_type) = wanted else {
-            let names: Vec<&str> = self.settings.types.iter().map(|one| one.name.as_str()).collect();
+        let Some(machine_type) = requested_type else {
+            let names: Vec<&str> = self.settings.types.iter().map(|item| item.name.as_str()).collect();
             let given = &spec.machine_type;
             return Err(CloudError::Invalid(format!(
                 "unknown machine type {given:?}; available types: {names:?}"
             )));
         };
-        if slots.len() >= usize::from(self.settings.most) {
-            let most = self.settings.most;
-            return Err(CloudError::Exhausted(format!("this provider supports at most {most} machines")));
+        if slots.len() >= usize::from(self.settings.max_machines) {
+            let max = self.settings.max_machines;
+            return Err(CloudError::Exhausted(format!("this provider supports at most {max} machines")));
         }
         let taken = |number: &u8| slots.values().any(|slot| slot.record.number == *number);
-        let number = (FIRST_NUMBER..NODES_MAX).find(|number| !taken(number));
+        let number = (FIRST_NODE_NUMBER..MAX_NODES).find(|number| !taken(number));
         let number =
             number.ok_or_else(|| CloudError::Exhausted("the bridge has no free addresses".to_owned()))?;
         let address = self.host.node_address(number).map_err(unavailable)?;
-        let record = Record {
+        let record = MachineRecord {
             machine: Machine {
                 id: id.clone(),
                 cluster: spec.cluster,
@@ -171,7 +172,7 @@ impl Machines {
         };
         self.write(&record)?;
         let machine = record.machine.clone();
-        slots.insert(id.clone(), Slot { record, delete: CancellationToken::new() });
+        slots.insert(id.clone(), MachineSlot { record, delete: CancellationToken::new() });
         drop(slots);
         self.clone().run(id);
         Ok(machine)
@@ -179,7 +180,7 @@ impl Machines {
 
     pub(crate) fn list(&self, cluster: TenantId) -> Vec<Machine> {
         let slots = self.slots.lock();
-        let own = slots.values().map(|slot| &slot.record.machine).filter(|one| one.cluster == cluster);
+        let own = slots.values().map(|slot| &slot.record.machine).filter(|item| item.cluster == cluster);
         own.cloned().collect()
     }
 
@@ -192,7 +193,7 @@ impl Machines {
             let mut record = slot.record.clone();
             record.deleting = true;
             record.machine.state = MachineState::Deleting;
-            // Once this is on disk it will be deleted, whatever happens to us.
+            // Once this is on disk, the deletion completes even if the provider crashes.
             self.write(&record)?;
             slot.record = record;
         }
@@ -201,85 +202,86 @@ impl Machines {
     }
 
     pub(crate) async fn stop(&self) {
-        if !self.tasks.stop(STOP_PATIENCE).await {
+        if !self.tasks.stop(SHUTDOWN_TIMEOUT).await {
             tracing::warn!("timed out stopping machines; the next start cleans them up");
         }
     }
 
-    fn folder(&self, id: &str) -> PathBuf {
+    fn directory(&self, id: &str) -> PathBuf {
         self.settings.dir.join(id)
     }
 
-    fn write(&self, record: &Record) -> Result<(), CloudError> {
-        let folder = self.folder(&record.machine.id);
+    fn write(&self, record: &MachineRecord) -> Result<(), CloudError> {
+        let directory = self.directory(&record.machine.id);
         let write = || -> Result<()> {
-            base_files::private_dir(&folder)?;
-            write_private(&record_file(&folder), &serde_json::to_vec(record)?)?;
-            // The folder's own name must be on disk before anybody hears of the machine.
+            base_files::ensure_private_dir(&directory)?;
+            write_private(&record_file(&directory), &serde_json::to_vec(record)?)?;
+            // Sync the parent directory, so that the new directory is durable before the machine is reported.
             std::fs::File::open(&self.settings.dir)?.sync_all()?;
             Ok(())
         };
         write().map_err(|error| CloudError::Unavailable(format!("{error:#}")))
     }
 
-    /// Its life, as a task: kept running until deleted or until the provider stops.
+    /// Spawns the task that keeps the machine running until it is deleted or the provider stops.
     fn run(self: Arc<Self>, id: String) {
         let Some(delete) = self.slots.lock().get(&id).map(|slot| slot.delete.clone()) else { return };
         let stop = self.tasks.stopping();
         let tasks = self.tasks.clone();
-        tasks.spawn_to_end(async move {
+        tasks.spawn_graceful(async move {
             let own = self.tasks.child();
             tokio::select! {
                 () = delete.cancelled() => {}
                 () = stop.cancelled() => {}
-                () = self.keep(&id, &own) => {}
+                () = self.supervise(&id, &own) => {}
             }
-            own.stop(END_PATIENCE).await;
-            while let Err(error) = self.take_away(&id, delete.is_cancelled()).await {
+            own.stop(NODE_EXIT_TIMEOUT).await;
+            while let Err(error) = self.tear_down(&id, delete.is_cancelled()).await {
                 tracing::warn!(machine = id, "failed to tear down machine; will retry: {error:#}");
-                self.say(&id, None, &format!("failed to delete the machine: {error:#}"));
+                self.set_status(&id, None, &format!("failed to delete the machine: {error:#}"));
                 if stop.is_cancelled() {
                     return;
                 }
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
     }
 
-    /// Never ends by itself.
-    async fn keep(&self, id: &str, tasks: &Tasks) {
+    /// Starts the machine, with retries, and tracks its health. Never returns.
+    async fn supervise(&self, id: &str, tasks: &TaskGroup) {
         loop {
             // The semaphore is never closed.
             let slot = self.starting.acquire().await.ok();
             match self.start(id, tasks).await {
                 Ok(mut health) => {
-                    let ready = async { health.wait_for(|health| *health == Health::Ready).await.map(drop) };
-                    let _ = tokio::time::timeout(START_SLOT, ready).await;
+                    let ready =
+                        async { health.wait_for(|health| *health == ChildHealth::Ready).await.map(drop) };
+                    let _ = tokio::time::timeout(START_PERMIT_TIMEOUT, ready).await;
                     drop(slot);
-                    self.follow(id, health).await;
+                    self.report_health(id, health).await;
                     return std::future::pending().await;
                 }
                 Err(error) => {
                     drop(slot);
-                    self.say(id, None, &format!("failed to start the machine: {error:#}"));
+                    self.set_status(id, None, &format!("failed to start the machine: {error:#}"));
                     tracing::warn!(machine = id, "failed to start machine; will retry: {error:#}");
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
     }
 
-    async fn start(&self, id: &str, tasks: &Tasks) -> Result<watch::Receiver<Health>> {
+    async fn start(&self, id: &str, tasks: &TaskGroup) -> Result<watch::Receiver<ChildHealth>> {
         let record = self.slots.lock().get(id).map(|slot| slot.record.clone());
         let record = record.context("the machine no longer exists")?;
-        let machine_type = self.settings.types.iter().find(|one| one.name == record.machine.machine_type);
+        let machine_type = self.settings.types.iter().find(|item| item.name == record.machine.machine_type);
         let machine_type = machine_type.or(self.settings.types.first()).context("no machine types")?;
-        let taint = |one: &cloud_interface::Taint| TaintConfig {
-            key: one.key.clone(),
-            value: one.value.clone(),
-            effect: one.effect.clone(),
+        let taint = |item: &cloud_interface::Taint| TaintConfig {
+            key: item.key.clone(),
+            value: item.value.clone(),
+            effect: item.effect.clone(),
         };
-        let dir = self.folder(id).join("node");
+        let dir = self.directory(id).join("node");
         let node = LocalNode {
             name: record.machine.name.clone(),
             number: record.number,
@@ -287,7 +289,7 @@ impl Machines {
             dir,
             server: self.settings.gateway,
             tls_server_name: record.join.tls_server_name.clone(),
-            bootstrap: Bootstrap {
+            bootstrap: BootstrapConfig {
                 token: record.join.token.clone(),
                 ca_file: None,
                 ca_cert_hashes: record.join.ca_cert_hashes.clone(),
@@ -297,30 +299,31 @@ impl Machines {
             labels: record.join.labels.clone(),
             taints: record.join.taints.iter().map(taint).collect(),
         };
-        // Of an attempt that got half-way.
+        // Remove leftovers of an earlier failed attempt.
         node_local::clear(&self.host, record.number, id).await?;
-        let Laid { program, arguments, .. } = node.lay_out(&self.host, &self.settings.binary).await?;
-        let recipe = Recipe {
+        let PreparedNode { program, arguments, .. } = node.prepare(&self.host, &self.settings.binary).await?;
+        let recipe = ChildSpec {
             name: format!("machine {}", record.machine.name),
             program,
             arguments,
-            log: self.folder(id).join("node.log"),
+            log: self.directory(id).join("node.log"),
         };
-        let health = recipe.keep_trying(READY_PATIENCE, tasks);
-        self.say(id, Some(MachineState::Running), "");
+        let health = recipe.keep_trying(READY_TIMEOUT, tasks);
+        self.set_status(id, Some(MachineState::Running), "");
         Ok(health)
     }
 
-    /// What its node does is told in the machine's message. A machine whose node fails is still a machine.
-    async fn follow(&self, id: &str, mut health: watch::Receiver<Health>) {
+    /// Reports the node's health in the machine's message. A failing node does not make the machine itself
+    /// failed.
+    async fn report_health(&self, id: &str, mut health: watch::Receiver<ChildHealth>) {
         loop {
             let message = match &*health.borrow_and_update() {
-                Health::Starting => None,
-                Health::Ready => Some(String::new()),
-                Health::Down { why } => Some(why.clone()),
+                ChildHealth::Starting => None,
+                ChildHealth::Ready => Some(String::new()),
+                ChildHealth::Down { reason } => Some(reason.clone()),
             };
             if let Some(message) = message {
-                self.say(id, None, &message);
+                self.set_status(id, None, &message);
             }
             if health.changed().await.is_err() {
                 return;
@@ -328,7 +331,7 @@ impl Machines {
         }
     }
 
-    fn say(&self, id: &str, state: Option<MachineState>, message: &str) {
+    fn set_status(&self, id: &str, state: Option<MachineState>, message: &str) {
         if let Some(slot) = self.slots.lock().get_mut(id) {
             let machine = &mut slot.record.machine;
             if !slot.record.deleting {
@@ -338,15 +341,15 @@ impl Machines {
         }
     }
 
-    /// Nothing of it is left in the kernel when it returns; with `for_good`, nor on disk and in the books.
-    async fn take_away(&self, id: &str, for_good: bool) -> Result<()> {
+    /// Removes the machine's kernel resources. If `delete` is true, also removes its files and its record.
+    async fn tear_down(&self, id: &str, delete: bool) -> Result<()> {
         let Some(number) = self.slots.lock().get(id).map(|slot| slot.record.number) else { return Ok(()) };
         node_local::clear(&self.host, number, id).await?;
-        if for_good {
-            let folder = self.folder(id);
-            // The record goes last: a crash in the middle is a deletion to be finished.
-            let node = folder.join("node");
-            tokio::task::spawn_blocking(move || remove_all(&node).and_then(|()| remove_all(&folder)))
+        if delete {
+            let directory = self.directory(id);
+            // Remove the record last, so that the deletion is resumed after a crash.
+            let node = directory.join("node");
+            tokio::task::spawn_blocking(move || remove_all(&node).and_then(|()| remove_all(&directory)))
                 .await??;
             self.slots.lock().remove(id);
         }
@@ -358,24 +361,24 @@ fn unavailable(error: impl std::fmt::Display) -> CloudError {
     CloudError::Unavailable(error.to_string())
 }
 
-fn record_file(folder: &Path) -> PathBuf {
-    folder.join("machine.json")
+fn record_file(directory: &Path) -> PathBuf {
+    directory.join("machine.json")
 }
 
-fn read_record(folder: &Path) -> Result<Option<Record>> {
-    let path = record_file(folder);
+fn read_record(directory: &Path) -> Result<Option<MachineRecord>> {
+    let path = record_file(directory);
     let Some(text) = base_files::read_text(&path)? else { return Ok(None) };
-    let mut record: Record =
+    let mut record: MachineRecord =
         serde_json::from_str(&text).with_context(|| format!("failed to parse {}", path.display()))?;
-    // Nothing runs yet.
+    // No machine is running when the provider starts.
     record.machine.state = if record.deleting { MachineState::Deleting } else { MachineState::Pending };
     Ok(Some(record))
 }
 
-fn remove_all(folder: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(folder) {
+fn remove_all(directory: &Path) -> Result<()> {
+    match std::fs::remove_dir_all(directory) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("failed to remove {}", folder.display()))
+            Err(error).with_context(|| format!("failed to remove {}", directory.display()))
         }
         _ => Ok(()),
     }

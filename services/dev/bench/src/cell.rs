@@ -1,30 +1,30 @@
-//! The process that most is measured of: the fleet's first cell, as `/proc` shows it.
+//! Reads the resource usage of the fleet's first cell from `/proc`.
 
 use anyhow::{Context, Result};
-use dev_testkit::Fleet;
+use dev_testkit::TestFleet;
 
 use crate::subject;
 
-/// What it holds in memory now.
-pub fn resident_bytes(fleet: &Fleet) -> Result<u64> {
-    subject::status(pid(fleet)?, "VmRSS:")
+/// Returns the cell's current resident memory.
+pub fn resident_bytes(fleet: &TestFleet) -> Result<u64> {
+    subject::proc_status_bytes(pid(fleet)?, "VmRSS:")
 }
 
-/// The most it has held since [`forget_peak`].
-pub fn peak_bytes(fleet: &Fleet) -> Result<u64> {
-    subject::status(pid(fleet)?, "VmHWM:")
+/// Returns the cell's peak resident memory since [`reset_peak`].
+pub fn peak_bytes(fleet: &TestFleet) -> Result<u64> {
+    subject::proc_status_bytes(pid(fleet)?, "VmHWM:")
 }
 
-/// `/proc/PID/clear_refs`, 5 (proc(5)).
-pub fn forget_peak(fleet: &Fleet) -> Result<()> {
+/// Resets the peak by writing 5 to `/proc/PID/clear_refs` (see proc(5)).
+pub fn reset_peak(fleet: &TestFleet) -> Result<()> {
     Ok(std::fs::write(format!("/proc/{}/clear_refs", pid(fleet)?), "5")?)
 }
 
-/// Hundredths of a second of CPU that it has used, so per second: percent.
-pub fn cpu_ticks(fleet: &Fleet) -> Result<u64> {
+/// Returns the cell's CPU time in ticks of 10 ms. Ticks per second equal the CPU usage in percent.
+pub fn cpu_ticks(fleet: &TestFleet) -> Result<u64> {
     subject::cpu_ticks(pid(fleet)?)
 }
 
-fn pid(fleet: &Fleet) -> Result<i32> {
+fn pid(fleet: &TestFleet) -> Result<i32> {
     fleet.children("cell")?.first().copied().context("no cell is running")
 }

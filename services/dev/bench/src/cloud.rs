@@ -1,24 +1,24 @@
-//! Load balancers and machines of the provider `local`, beside everything that the fleet holds by then. Needs
-//! root.
+//! Benchmarks load balancers and machines of the `local` cloud provider, on a fleet that already holds the
+//! data of the earlier benchmarks. Requires root.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use dev_testkit::{ApiClient, Fleet};
+use dev_testkit::{ApiClient, TestFleet};
 use fleet_model::{CreateNodePool, NodePoolState};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
 use crate::load::micros;
 use crate::rows::millis;
-use crate::table::Row;
+use crate::table::ResultRow;
 
 const SERVICES: usize = 50;
 const MACHINES: u32 = 2;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// From the answer to a Service's creation to its address, one after the other.
-pub async fn balancers(fleet: &Fleet) -> Result<Vec<Row>> {
+/// Creates LoadBalancer Services one at a time, and measures the time until each has an address.
+pub async fn load_balancers(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
     let mut times = Histogram::<u64>::new(3)?;
     for number in 0..SERVICES {
@@ -34,28 +34,28 @@ pub async fn balancers(fleet: &Fleet) -> Result<Vec<Row>> {
             if service.pointer("/status/loadBalancer/ingress/0/ip").is_some_and(Value::is_string) {
                 break;
             }
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > TIMEOUT {
                 let events = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind=Service";
                 let events =
                     api.get(events).await.map_or_else(|error| error.to_string(), |list| list.to_string());
-                bail!("no address within {PATIENCE:?}: {service}; events: {events}; logs:\n{}", fleet.logs());
+                bail!("no address within {TIMEOUT:?}: {service}; events: {events}; logs:\n{}", fleet.logs());
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         times.record(micros(started.elapsed()))?;
     }
     Ok(vec![
-        Row::new(
+        ResultRow::new(
             format!("Service of type LoadBalancer to address, {SERVICES}, p50"),
             millis(times.value_at_quantile(0.5)),
             "under 1 s",
         ),
-        Row::new("the same, p99", millis(times.value_at_quantile(0.99)), ""),
+        ResultRow::new("the same, p99", millis(times.value_at_quantile(0.99)), ""),
     ])
 }
 
-/// From the request for a pool until all its machines are Ready nodes.
-pub async fn machines(fleet: &Fleet) -> Result<Vec<Row>> {
+/// Measures the time from the creation of a node pool until all its machines are Ready nodes.
+pub async fn machines(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     let client = fleet.client()?;
     let demo = "demo".parse()?;
     let request = CreateNodePool {
@@ -72,10 +72,14 @@ pub async fn machines(fleet: &Fleet) -> Result<Vec<Row>> {
         let now = client.node_pool(&demo, &demo, pool.id).await?;
         if now.ready == MACHINES && now.state == NodePoolState::Ready {
             let took = millis(micros(started.elapsed()));
-            return Ok(vec![Row::new(format!("pool of {MACHINES} to Ready nodes"), took, "under 10 s")]);
+            return Ok(vec![ResultRow::new(
+                format!("pool of {MACHINES} to Ready nodes"),
+                took,
+                "under 10 s",
+            )]);
         }
-        if started.elapsed() > PATIENCE {
-            bail!("not Ready within {PATIENCE:?}: {now:?}; logs:\n{}", fleet.logs());
+        if started.elapsed() > TIMEOUT {
+            bail!("not Ready within {TIMEOUT:?}: {now:?}; logs:\n{}", fleet.logs());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

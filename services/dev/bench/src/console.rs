@@ -1,38 +1,39 @@
-//! Figures of the web console: how soon it shows something, and how much is sent for it.
+//! Measures the web console's time to first paint and its download size.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::Fleet;
+use dev_testkit::TestFleet;
 
-use crate::table::Row;
+use crate::table::ResultRow;
 
-/// Measured in Chromium by `tests/console/first-paint.mjs`, sizes from what was built.
-pub fn figures(fleet: &Fleet, sources: &Path) -> Result<Vec<Row>> {
+/// Measures in Chromium with `tests/console/first-paint.mjs`, and reads file sizes from the build output.
+pub fn run(fleet: &TestFleet, sources: &Path) -> Result<Vec<ResultRow>> {
     let measured = Command::new("node")
         .arg(sources.join("tests/console/first-paint.mjs"))
         .env("CONSOLE_URL", format!("https://{}", fleet.manager))
         .output()
         .context("failed to start node")?;
     ensure!(measured.status.success(), "{}", String::from_utf8_lossy(&measured.stderr));
-    let seen: serde_json::Value = serde_json::from_slice(&measured.stdout)?;
-    let figure = |name: &str| seen[name].as_u64().with_context(|| format!("no {name} in {seen}"));
+    let report: serde_json::Value = serde_json::from_slice(&measured.stdout)?;
+    let figure = |name: &str| report[name].as_u64().with_context(|| format!("no {name} in {report}"));
     let dist = sources.join("services/fleet/console/web/dist/assets");
-    let (plain, gzip, brotli) = (total(&dist, "")?, total(&dist, ".gz")?, total(&dist, ".br")?);
+    let (plain, gzip, brotli) =
+        (total_bytes(&dist, "")?, total_bytes(&dist, ".gz")?, total_bytes(&dist, ".br")?);
     let kib = |bytes: u64| format!("{} KiB", bytes / 1024);
     Ok(vec![
-        Row::new(
+        ResultRow::new(
             "console: first paint, nothing cached, median",
             format!("{} ms", figure("first_paint_ms")?),
             "500 ms",
         ),
-        Row::new(
+        ResultRow::new(
             "console: bytes transferred for the first page",
             kib(figure("transferred_bytes")?),
             "150 KiB",
         ),
-        Row::new(
+        ResultRow::new(
             "console: total size, plain / gzip / brotli",
             format!("{} / {} / {}", kib(plain), kib(gzip), kib(brotli)),
             "250 KiB in brotli",
@@ -40,18 +41,18 @@ pub fn figures(fleet: &Fleet, sources: &Path) -> Result<Vec<Row>> {
     ])
 }
 
-/// Bytes of all scripts and styles in the form that ends in `suffix`.
-fn total(folder: &Path, suffix: &str) -> Result<u64> {
+/// Returns the total size of all scripts and stylesheets in the encoding with the file extension `suffix`.
+fn total_bytes(dir: &Path, suffix: &str) -> Result<u64> {
     let mut bytes = 0;
-    for entry in std::fs::read_dir(folder).with_context(|| format!("failed to read {}", folder.display()))? {
+    for entry in std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_wanted = [".js", ".css"].iter().any(|kind| name.ends_with(&format!("{kind}{suffix}")));
-        // Pages of a few hundred bytes have no smaller form, and are sent as they are.
+        let has_suffix = [".js", ".css"].iter().any(|kind| name.ends_with(&format!("{kind}{suffix}")));
+        // Files of a few hundred bytes have no compressed version and are sent uncompressed.
         let has_none = !suffix.is_empty()
             && [".js", ".css"].iter().any(|kind| name.ends_with(kind))
-            && !folder.join(format!("{name}{suffix}")).exists();
-        if is_wanted || has_none {
+            && !dir.join(format!("{name}{suffix}")).exists();
+        if has_suffix || has_none {
             bytes += entry.metadata()?.len();
         }
     }

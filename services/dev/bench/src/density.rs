@@ -1,13 +1,13 @@
-//! How many clusters one cell holds, at each temperature, and whether it gives back what they took.
+//! Measures how many clusters one cell can host in each activity state, and whether it releases their memory.
 //!
-//! Each section starts a fleet of its own and goes through manager and gateway, as users do.
+//! Each section starts its own fleet and goes through the manager and the gateway, as users do.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::{CreateCluster, CreateToken, Role, Temperature};
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -17,25 +17,26 @@ use serde_json::{Value, json};
 
 use crate::load::micros;
 use crate::rows::millis;
-use crate::table::Row;
+use crate::table::ResultRow;
 use crate::{at_least_one, cell, subject};
 
-const AT_ONCE: usize = 16;
-const AGING_AT_ONCE: usize = 64;
-/// Changes asked for with one token: the manager allows a caller 10,000 a day.
-const PER_TOKEN: usize = 1_000;
-const RENEW: Duration = Duration::from_secs(10);
-/// Raft closes two seconds after a write, idle threads end after ten, and the allocator needs one more.
-const SETTLE: Duration = Duration::from_secs(12);
-const PATIENCE: Duration = Duration::from_secs(600);
-/// How long events stay unpacked, and one round more.
-const PACKED: Duration = Duration::from_secs(30);
-/// How long events stay in memory, and one sweep more.
-const HISTORY: Duration = Duration::from_secs(335);
+const MAX_CONCURRENT_CALLS: usize = 16;
+const MAX_CONCURRENT_AGING: usize = 64;
+/// Number of changes made with one token. The manager allows each caller 10,000 per day.
+const CHANGES_PER_TOKEN: usize = 1_000;
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for memory usage to settle. Raft closes 2 s after a write, idle threads exit after 10 s, and the
+/// allocator needs 1 s more.
+const SETTLE_TIME: Duration = Duration::from_secs(12);
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// The time for which events stay uncompressed, plus one compression round.
+const COMPRESSION_DELAY: Duration = Duration::from_secs(30);
+/// The time for which events stay in memory, plus one cleanup round.
+const HISTORY_RETENTION: Duration = Duration::from_secs(335);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-/// What a node watches.
-const WATCHED: [&str; 4] = [
+/// The watches that a node opens.
+const NODE_WATCHES: [&str; 4] = [
     "/api/v1/pods?watch=1&fieldSelector=spec.nodeName%3Dn",
     "/api/v1/nodes?watch=1",
     "/api/v1/services?watch=1",
@@ -43,105 +44,118 @@ const WATCHED: [&str; 4] = [
 ];
 
 #[derive(Debug, clap::Args)]
-pub struct Density {
-    /// Clusters to hibernate; the aim is for 10,000
+pub struct DensityBench {
+    /// Number of clusters to hibernate. The target is defined for 10,000
     #[arg(long, default_value_t = 2_000, value_parser = at_least_one)]
     hibernated: usize,
-    /// Clusters with a heartbeating node
+    /// Number of clusters with a node that sends heartbeats
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     heartbeating: usize,
-    /// Let each of these take 10,000 renewals too: about a second each, and 6 minutes for their history to pass
+    /// Also write 10,000 Lease renewals to each heartbeating cluster. Takes about 1 s per cluster, plus 6
+    /// minutes for the history to expire
     #[arg(long)]
     aged: bool,
-    /// Replicas of each of these, on as many cells; the figures are one cell's
+    /// Number of replicas (and cells) for each heartbeating cluster. Results are for one cell
     #[arg(long, default_value_t = 1)]
     heartbeating_replicas: u8,
-    /// Clusters to create and delete, twice; the aim is for 10,000
+    /// Number of clusters to create and delete, in each of two rounds. The target is defined for 10,000
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     churned: usize,
-    /// Clusters whose scheduler and controllers run and have nothing to do
+    /// Number of clusters whose scheduler and controllers run without any work
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     idle: usize,
 }
 
-impl Density {
-    pub async fn hibernated(&self, binary: &Path) -> Result<Vec<Row>> {
+impl DensityBench {
+    pub async fn hibernated(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let count = self.hibernated;
-        let mut on = Bench::start(binary, 1, "1s", "1s").await?;
-        on.create(count).await?;
-        let sample = on.kubeconfigs((0..count).step_by(count.div_ceil(300))).await?;
-        on.until_all(Some(Temperature::Hibernated)).await?;
-        tokio::time::sleep(SETTLE).await;
-        let (resident, cpu) = (cell::resident_bytes(&on.fleet)?, on.cpu_ms_per_second(RENEW / 2).await?);
+        let mut bench = DensityFleet::start(binary, 1, "1s", "1s").await?;
+        bench.create(count).await?;
+        let sample = bench.kubeconfigs((0..count).step_by(count.div_ceil(300))).await?;
+        bench.wait_for_all(Some(Temperature::Hibernated)).await?;
+        tokio::time::sleep(SETTLE_TIME).await;
+        let (resident, cpu) =
+            (cell::resident_bytes(&bench.fleet)?, bench.cpu_ms_per_second(LEASE_RENEW_INTERVAL / 2).await?);
         let mut wakes = Histogram::<u64>::new(3)?;
         for config in &sample {
             let (api, started) = (ApiClient::new(config)?, Instant::now());
             api.get("/api/v1/namespaces").await?;
             wakes.record(micros(started.elapsed()))?;
         }
-        on.until_all(Some(Temperature::Hibernated)).await?;
-        on.fleet.kill()?;
+        bench.wait_for_all(Some(Temperature::Hibernated)).await?;
+        bench.fleet.kill()?;
         let started = Instant::now();
-        on.fleet.start_again()?;
+        bench.fleet.restart()?;
         let (all, woken) = (format!("{count} hibernated clusters"), sample.len());
         let wake = format!("wake by a list on a new connection, {woken} in a row");
         Ok(vec![
-            Row::new(format!("{all}, the cell's memory"), mebibytes(resident), "10,000 under 2 GiB"),
-            Row::new(format!("{all}, the cell's CPU"), format!("{cpu:.0} ms/s"), ""),
-            Row::new(format!("{all}, fleet ready after kill -9"), millis(micros(started.elapsed())), ""),
-            Row::new(format!("{wake}, p50"), millis(wakes.value_at_quantile(0.5)), ""),
-            Row::new(format!("{wake}, p99"), millis(wakes.value_at_quantile(0.99)), "under 50 ms"),
+            ResultRow::new(format!("{all}, the cell's memory"), mebibytes(resident), "10,000 under 2 GiB"),
+            ResultRow::new(format!("{all}, the cell's CPU"), format!("{cpu:.0} ms/s"), ""),
+            ResultRow::new(
+                format!("{all}, fleet ready after kill -9"),
+                millis(micros(started.elapsed())),
+                "",
+            ),
+            ResultRow::new(format!("{wake}, p50"), millis(wakes.value_at_quantile(0.5)), ""),
+            ResultRow::new(format!("{wake}, p99"), millis(wakes.value_at_quantile(0.99)), "under 50 ms"),
         ])
     }
 
-    /// The whole cell is measured, so its loops take at most this.
-    pub async fn idle(&self, binary: &Path) -> Result<Vec<Row>> {
-        let on = Bench::start(binary, 1, "0", "0").await?;
-        on.create(self.idle).await?;
-        on.until_all(Some(Temperature::Active)).await?;
-        tokio::time::sleep(SETTLE).await;
-        let cpu = on.cpu_ms_per_second(2 * RENEW).await? / self.idle as f64;
-        let what = format!("{} idle clusters with scheduler and controllers running, CPU each", self.idle);
-        Ok(vec![Row::new(what, format!("{cpu:.3} ms/s"), "under 0.1 ms/s")])
+    /// Measures the CPU time of the whole cell, which is an upper bound for the schedulers and controllers.
+    pub async fn idle(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+        let bench = DensityFleet::start(binary, 1, "0", "0").await?;
+        bench.create(self.idle).await?;
+        bench.wait_for_all(Some(Temperature::Active)).await?;
+        tokio::time::sleep(SETTLE_TIME).await;
+        let cpu = bench.cpu_ms_per_second(2 * LEASE_RENEW_INTERVAL).await? / self.idle as f64;
+        let label = format!("{} idle clusters with scheduler and controllers running, CPU each", self.idle);
+        Ok(vec![ResultRow::new(label, format!("{cpu:.3} ms/s"), "under 0.1 ms/s")])
     }
 
-    pub async fn heartbeats(&self, binary: &Path) -> Result<Vec<Row>> {
+    pub async fn heartbeats(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let mut rows = self.with_nodes(binary, Temperature::Active).await?;
-        rows.extend(self.with_nodes(binary, Temperature::Dozing).await?);
+        rows.extend(self.with_nodes(binary, Temperature::Idle).await?);
         Ok(rows)
     }
 
-    async fn with_nodes(&self, binary: &Path, temperature: Temperature) -> Result<Vec<Row>> {
-        let (count, is_active) = (self.heartbeating, temperature == Temperature::Active);
-        let on =
-            Bench::start(binary, self.heartbeating_replicas, if is_active { "0" } else { "2s" }, "0").await?;
-        let empty = on.memory("cell")?;
-        on.create(count).await?;
-        let configs = on.kubeconfigs(0..count).await?;
+    async fn with_nodes(&self, binary: &Path, activity: Temperature) -> Result<Vec<ResultRow>> {
+        let (count, is_active) = (self.heartbeating, activity == Temperature::Active);
+        let bench =
+            DensityFleet::start(binary, self.heartbeating_replicas, if is_active { "0" } else { "2s" }, "0")
+                .await?;
+        let empty = bench.memory("cell")?;
+        bench.create(count).await?;
+        let configs = bench.kubeconfigs(0..count).await?;
         let clients: Vec<ApiClient> = configs.iter().map(ApiClient::new).collect::<Result<_>>()?;
-        let phase = |number: usize| RENEW.mul_f64(number as f64 / count as f64);
-        let nodes = try_join_all(clients.iter().enumerate().map(|(number, api)| node(api, phase(number))));
+        let phase = |number: usize| LEASE_RENEW_INTERVAL.mul_f64(number as f64 / count as f64);
+        let nodes =
+            try_join_all(clients.iter().enumerate().map(|(number, api)| simulate_node(api, phase(number))));
         let measure = async {
-            tokio::time::sleep(RENEW + SETTLE).await;
-            on.until_all(Some(temperature)).await?;
-            let cpu = on.cpu_ms_per_second(RENEW).await? / count as f64;
-            let fresh = on.memory("cell")?;
+            tokio::time::sleep(LEASE_RENEW_INTERVAL + SETTLE_TIME).await;
+            bench.wait_for_all(Some(activity)).await?;
+            let cpu = bench.cpu_ms_per_second(LEASE_RENEW_INTERVAL).await? / count as f64;
+            let fresh = bench.memory("cell")?;
             let each = fresh.saturating_sub(empty) / count as u64;
-            let what =
-                format!("{count} {} clusters, a node's Lease and watches in each", temperature.as_str());
+            let label = format!("{count} {} clusters, a node's Lease and watches in each", activity.as_str());
             let mut rows = vec![
-                Row::new(format!("{what}, memory each"), format!("{} KiB", each >> 10), "under 1 MiB"),
-                Row::new(format!("{what}, CPU each"), format!("{cpu:.2} ms/s"), "under 1 ms/s"),
+                ResultRow::new(format!("{label}, memory each"), format!("{} KiB", each >> 10), "under 1 MiB"),
+                ResultRow::new(format!("{label}, CPU each"), format!("{cpu:.2} ms/s"), "under 1 ms/s"),
             ];
             if is_active && self.aged {
-                stream::iter(&clients).map(Ok).try_for_each_concurrent(AGING_AT_ONCE, age).await?;
-                for (pause, what) in [
-                    (PACKED, "the same after 10,000 writes to each, memory each"),
-                    (HISTORY - PACKED, "the same after the history has expired, memory each"),
+                stream::iter(&clients)
+                    .map(Ok)
+                    .try_for_each_concurrent(MAX_CONCURRENT_AGING, age_cluster)
+                    .await?;
+                for (pause, label) in [
+                    (COMPRESSION_DELAY, "the same after 10,000 writes to each, memory each"),
+                    (
+                        HISTORY_RETENTION - COMPRESSION_DELAY,
+                        "the same after the history has expired, memory each",
+                    ),
                 ] {
                     tokio::time::sleep(pause).await;
-                    let each = on.memory("cell")?.saturating_sub(empty) / count as u64;
-                    rows.push(Row::new(what, format!("{} KiB", each >> 10), "under 1 MiB"));
+                    let each = bench.memory("cell")?.saturating_sub(empty) / count as u64;
+                    rows.push(ResultRow::new(label, format!("{} KiB", each >> 10), "under 1 MiB"));
                 }
             }
             Ok(rows)
@@ -152,50 +166,55 @@ impl Density {
         }
     }
 
-    pub async fn churn(&self, binary: &Path) -> Result<Vec<Row>> {
-        let on = Bench::start(binary, 1, "1s", "1s").await?;
+    pub async fn churn(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+        let bench = DensityFleet::start(binary, 1, "1s", "1s").await?;
         let (mut after, mut took) = (Vec::new(), Duration::ZERO);
-        // The first few load what all clusters share.
+        // The first, small round loads the data that all clusters share.
         for count in [self.churned.min(100), self.churned, self.churned] {
             let started = Instant::now();
-            on.create(count).await?;
-            on.delete(count).await?;
+            bench.create(count).await?;
+            bench.delete(count).await?;
             took = started.elapsed();
-            tokio::time::sleep(SETTLE).await;
-            let manager = subject::status(on.fleet.pid()?.as_raw(), "RssAnon:")?;
-            after.push([on.memory("cell")?, on.memory("gateway")?, manager]);
+            tokio::time::sleep(SETTLE_TIME).await;
+            let manager = subject::proc_status_bytes(bench.fleet.pid()?.as_raw(), "RssAnon:")?;
+            after.push([bench.memory("cell")?, bench.memory("gateway")?, manager]);
         }
-        let what = format!("{} clusters created and deleted", self.churned);
-        let mut rows = vec![Row::new(&what, format!("{:.0} s", took.as_secs_f64()), "")];
+        let label = format!("{} clusters created and deleted", self.churned);
+        let mut rows = vec![ResultRow::new(&label, format!("{:.0} s", took.as_secs_f64()), "")];
         for (at, process) in ["cell", "gateway", "manager"].into_iter().enumerate() {
             let figures: Vec<String> = after.iter().map(|round| mebibytes(round[at])).collect();
-            let what = format!("{what}, the {process}'s memory: before, after round 1, after round 2");
-            rows.push(Row::new(what, figures.join(", "), "back within 10 %"));
+            let label = format!("{label}, the {process}'s memory: before, after round 1, after round 2");
+            rows.push(ResultRow::new(label, figures.join(", "), "back within 10 %"));
         }
-        let peak = on.status("cell", "VmHWM:")?;
-        rows.push(Row::new(format!("{what}, the cell's memory at its peak"), mebibytes(peak), ""));
+        let peak = bench.status("cell", "VmHWM:")?;
+        rows.push(ResultRow::new(format!("{label}, the cell's memory at its peak"), mebibytes(peak), ""));
         Ok(rows)
     }
 }
 
-/// A fleet whose clusters are on every cell, and are called by number.
-struct Bench {
-    fleet: Fleet,
+/// A fleet whose clusters have a replica on every cell and are identified by number.
+struct DensityFleet {
+    fleet: TestFleet,
     org: Slug,
     replicas: u8,
 }
 
-impl Bench {
-    async fn start(binary: &Path, replicas: u8, doze_after: &str, hibernate_after: &str) -> Result<Bench> {
-        let words =
-            ["--doze-after", doze_after, "--hibernate-after", hibernate_after].map(str::to_owned).into();
-        let fleet = Fleet::start_binary(
+impl DensityFleet {
+    async fn start(
+        binary: &Path,
+        replicas: u8,
+        idle_after: &str,
+        hibernate_after: &str,
+    ) -> Result<DensityFleet> {
+        let args =
+            ["--doze-after", idle_after, "--hibernate-after", hibernate_after].map(str::to_owned).into();
+        let fleet = TestFleet::start_binary(
             binary,
-            Options { cells: replicas, demo: false, words, ..Options::default() },
+            FleetOptions { cells: replicas, demo: false, extra_args: args, ..FleetOptions::default() },
         )?;
         let org = "dense".parse()?;
         fleet.client()?.create_organization(&org).await?;
-        Ok(Bench { fleet, org, replicas })
+        Ok(DensityFleet { fleet, org, replicas })
     }
 
     async fn token(&self) -> Result<String> {
@@ -210,41 +229,43 @@ impl Bench {
     }
 
     async fn create(&self, count: usize) -> Result<()> {
-        for first in (0..count).step_by(PER_TOKEN) {
+        for first in (0..count).step_by(CHANGES_PER_TOKEN) {
             let manager = self.fleet.client_with(&self.token().await?)?;
             let request =
                 |name| CreateCluster { replicas: Some(self.replicas), ..CreateCluster::named(name) };
             let create = async |name| Ok(manager.create_cluster(&self.org, &request(name)).await?);
-            each((first..count).take(PER_TOKEN), create).await?;
+            for_each_cluster((first..count).take(CHANGES_PER_TOKEN), create).await?;
         }
         Ok(())
     }
 
     async fn delete(&self, count: usize) -> Result<()> {
-        for first in (0..count).step_by(PER_TOKEN) {
+        for first in (0..count).step_by(CHANGES_PER_TOKEN) {
             let manager = self.fleet.client_with(&self.token().await?)?;
             let delete = async |name| Ok(manager.delete_cluster(&self.org, &name).await?);
-            each((first..count).take(PER_TOKEN), delete).await?;
+            for_each_cluster((first..count).take(CHANGES_PER_TOKEN), delete).await?;
         }
-        self.until_all(None).await
+        self.wait_for_all(None).await
     }
 
     async fn kubeconfigs(&self, numbers: impl Iterator<Item = usize>) -> Result<Vec<Kubeconfig>> {
         let manager = self.fleet.client()?;
-        each(numbers, async |name| Kubeconfig::parse(&manager.kubeconfig(&self.org, &name).await?.kubeconfig))
-            .await
+        for_each_cluster(numbers, async |name| {
+            Kubeconfig::parse(&manager.kubeconfig(&self.org, &name).await?.kubeconfig)
+        })
+        .await
     }
 
-    /// `None`: until all are gone.
-    async fn until_all(&self, temperature: Option<Temperature>) -> Result<()> {
+    /// Waits until all clusters are in the given activity state, or, for `None`, until all are deleted.
+    async fn wait_for_all(&self, activity: Option<Temperature>) -> Result<()> {
         let (manager, started) = (self.fleet.client()?, Instant::now());
         loop {
-            // What the manager knows is a second old.
+            // The manager's view lags by one second.
             tokio::time::sleep(Duration::from_secs(2)).await;
             let clusters = manager.clusters(&self.org).await?;
-            match clusters.iter().filter(|cluster| Some(cluster.temperature) != temperature).count() {
+            match clusters.iter().filter(|cluster| Some(cluster.activity) != activity).count() {
                 0 => return Ok(()),
-                left => ensure!(started.elapsed() < PATIENCE, "{left} clusters are not {temperature:?}"),
+                left => ensure!(started.elapsed() < TIMEOUT, "{left} clusters are not {activity:?}"),
             }
         }
     }
@@ -254,7 +275,10 @@ impl Bench {
     }
 
     fn status(&self, process: &str, field: &str) -> Result<u64> {
-        subject::status(*self.fleet.children(process)?.first().context("the process is not running")?, field)
+        subject::proc_status_bytes(
+            *self.fleet.children(process)?.first().context("the process is not running")?,
+            field,
+        )
     }
 
     async fn cpu_ms_per_second(&self, over: Duration) -> Result<f64> {
@@ -264,24 +288,24 @@ impl Bench {
     }
 }
 
-async fn each<T>(
+async fn for_each_cluster<T>(
     numbers: impl Iterator<Item = usize>,
     call: impl AsyncFn(Slug) -> Result<T>,
 ) -> Result<Vec<T>> {
     let call = &call;
     let calls = numbers.map(|number| async move { call(format!("c{number}").parse()?).await });
-    stream::iter(calls).buffer_unordered(AT_ONCE).try_collect().await
+    stream::iter(calls).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await
 }
 
-/// What an idle kubelet does, for ever; it has no tunnel.
-async fn node(api: &ApiClient, phase: Duration) -> Result<()> {
+/// Simulates an idle kubelet without a tunnel. Runs until it is dropped or fails.
+async fn simulate_node(api: &ApiClient, phase: Duration) -> Result<()> {
     tokio::time::sleep(phase).await;
     let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
     api.create("/api/v1/nodes", &json!({"metadata": {"name": "n"}, "status": status})).await?;
     let mut lease = api.create(LEASES, &json!({"metadata": {"name": "n"}})).await?;
-    let watch = |path| api.request(Method::GET, path).timeout(6 * PATIENCE).send();
-    let _watches = try_join_all(WATCHED.map(watch)).await?;
-    let mut ticks = tokio::time::interval(RENEW);
+    let watch = |path| api.request(Method::GET, path).timeout(6 * TIMEOUT).send();
+    let _watches = try_join_all(NODE_WATCHES.map(watch)).await?;
+    let mut ticks = tokio::time::interval(LEASE_RENEW_INTERVAL);
     for number in 0..u32::MAX {
         ticks.tick().await;
         renew(api, &mut lease, number).await?;
@@ -289,8 +313,8 @@ async fn node(api: &ApiClient, phase: Duration) -> Result<()> {
     Ok(())
 }
 
-/// A day's renewals at once.
-async fn age(api: &ApiClient) -> Result<()> {
+/// Writes about one day of Lease renewals without pausing.
+async fn age_cluster(api: &ApiClient) -> Result<()> {
     let mut lease = api.create(LEASES, &json!({"metadata": {"name": "aged"}})).await?;
     for number in 0..10_000 {
         renew(api, &mut lease, number).await?;

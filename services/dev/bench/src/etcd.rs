@@ -1,4 +1,4 @@
-//! One etcd with its defaults, started for a measurement and asked over gRPC as an API server asks it.
+//! Starts one etcd with default settings for a benchmark, and calls it over gRPC as an API server does.
 
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -10,33 +10,33 @@ use tempfile::TempDir;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Ended, and its data removed, when dropped.
-pub struct Etcd {
+/// A running etcd. Dropping it kills the process and removes its data.
+pub struct EtcdProcess {
     child: Child,
     channel: Channel,
     _directory: TempDir,
 }
 
-/// As much of `etcdserverpb.PutRequest` as is sent.
+/// The fields of `etcdserverpb.PutRequest` that the benchmark sends.
 #[derive(prost::Message)]
-struct Put {
+struct PutRequest {
     #[prost(string, tag = "1")]
     key: String,
     #[prost(bytes = "vec", tag = "2")]
     value: Vec<u8>,
 }
 
-impl Etcd {
-    /// Takes writes when this returns.
-    pub async fn start(program: &Path) -> Result<Etcd> {
+impl EtcdProcess {
+    /// Starts etcd and waits until it accepts writes.
+    pub async fn start(program: &Path) -> Result<EtcdProcess> {
         let directory = tempfile::tempdir()?;
         let clients = format!("http://{}", dev_testkit::free_port()?);
-        let mut command = dev_testkit::bound(program, Signal::SIGKILL);
+        let mut command = dev_testkit::command_with_death_signal(program, Signal::SIGKILL);
         command.arg("--data-dir").arg(directory.path()).stdout(Stdio::null()).stderr(Stdio::null());
         command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
-        // A warning for each request that took 100 ms would be measured along.
+        // Otherwise etcd logs a warning for each request over 100 ms, which would affect the measurement.
         command.args([
             "--log-level",
             "error",
@@ -44,10 +44,10 @@ impl Etcd {
             &format!("http://{}", dev_testkit::free_port()?),
         ]);
         let channel = Endpoint::from_shared(clients)?.connect_lazy();
-        let etcd = Etcd { child: dev_testkit::start(command)?, channel, _directory: directory };
+        let etcd = EtcdProcess { child: dev_testkit::spawn_child(command)?, channel, _directory: directory };
         let started = Instant::now();
         while let Err(error) = etcd.put("ready".to_owned(), Vec::new()).await {
-            if started.elapsed() > START_PATIENCE {
+            if started.elapsed() > START_TIMEOUT {
                 return Err(error).with_context(|| format!("{} does not respond", program.display()));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -64,14 +64,14 @@ impl Etcd {
         grpc.ready().await?;
         let (path, codec) = (
             PathAndQuery::from_static("/etcdserverpb.KV/Put"),
-            tonic_prost::ProstCodec::<Put, ()>::default(),
+            tonic_prost::ProstCodec::<PutRequest, ()>::default(),
         );
-        grpc.unary(tonic::Request::new(Put { key, value }), path, codec).await?;
+        grpc.unary(tonic::Request::new(PutRequest { key, value }), path, codec).await?;
         Ok(())
     }
 }
 
-impl Drop for Etcd {
+impl Drop for EtcdProcess {
     fn drop(&mut self) {
         let _ = self.child.kill().and_then(|()| self.child.wait());
     }

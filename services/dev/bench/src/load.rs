@@ -1,6 +1,6 @@
-//! What clients do to an API server to see how quick it is; the same to ours and to any other.
+//! Load generators for an API server. They send the same requests to Roadstead and to any other server.
 //!
-//! Not here: what comes of it in words (`rows`, `server`, `beside`).
+//! Not here: formatting the results (`rows`, `server`, `comparison`).
 
 use std::time::{Duration, Instant};
 
@@ -11,26 +11,26 @@ use hdrhistogram::Histogram;
 use reqwest::{Method, Response};
 use serde_json::{Value, json};
 
-use crate::subject::Subject;
+use crate::subject::ServerUnderTest;
 
-/// Writes in flight, as the aim says.
+/// Number of concurrent writes, as the performance targets specify.
 pub const IN_FLIGHT: usize = 64;
 
-/// From one event to the next: time enough for any server to have told all watchers. One that answers writes sooner
-/// would otherwise get more of them at once, and seem slower for it.
-const EVENT_EVERY: Duration = Duration::from_millis(50);
+/// Interval between events, long enough for any server to notify all watchers. Without it, a server with
+/// faster writes would get more events at once and appear slower.
+const EVENT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a new namespace may take to have the ServiceAccount that pods need.
-const SERVICE_ACCOUNT_PATIENCE: Duration = Duration::from_secs(10);
+/// Time limit for a new namespace to get the default ServiceAccount, which pods need.
+const SERVICE_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub struct Writes {
+pub struct WriteStats {
     pub count: usize,
     pub took: Duration,
     pub cpu_seconds: f64,
     pub times: Histogram<u64>,
 }
 
-impl Writes {
+impl WriteStats {
     pub fn per_second(&self) -> f64 {
         self.count as f64 / self.took.as_secs_f64()
     }
@@ -39,12 +39,12 @@ impl Writes {
     }
 }
 
-/// Creates of 1 KiB ConfigMaps, each on disk before it is acknowledged.
-pub async fn writes(on: &Subject, namespace: &str, count: usize) -> Result<Writes> {
-    let api = on.client()?;
+/// Creates `count` ConfigMaps of 1 KiB. Each is on disk before it is acknowledged.
+pub async fn writes(server: &ServerUnderTest, namespace: &str, count: usize) -> Result<WriteStats> {
+    let api = server.client()?;
     let path = format!("/api/v1/namespaces/{namespace}/configmaps");
     let payload = "x".repeat(1024);
-    let cpu_before = on.cpu_ticks()?;
+    let cpu_before = server.cpu_ticks()?;
     let started = Instant::now();
     let all: Vec<u64> = stream::iter(0..count)
         .map(|number| {
@@ -60,29 +60,29 @@ pub async fn writes(on: &Subject, namespace: &str, count: usize) -> Result<Write
         .try_collect()
         .await?;
     let took = started.elapsed();
-    let cpu_seconds = (on.cpu_ticks()? - cpu_before) as f64 / 100.0;
+    let cpu_seconds = (server.cpu_ticks()? - cpu_before) as f64 / 100.0;
     let mut times = Histogram::<u64>::new(3)?;
     for time in all {
         times.record(time)?;
     }
-    Ok(Writes { count, took, cpu_seconds, times })
+    Ok(WriteStats { count, took, cpu_seconds, times })
 }
 
-pub struct Lists {
+pub struct ListStats {
     pub bytes: usize,
     pub first_byte: Histogram<u64>,
     pub whole: Histogram<u64>,
-    /// The whole list as Go's typed clients ask for it.
+    /// Times for the whole list in protobuf, which Go's typed clients request.
     pub protobuf: Histogram<u64>,
     pub cpu_seconds_each: f64,
 }
 
-/// One unpaged list of many pods, as JSON, again and again.
-pub async fn lists(on: &Subject, namespace: &str, pods: usize) -> Result<Lists> {
+/// Creates `pods` pods and lists them repeatedly without pagination, in JSON and in protobuf.
+pub async fn lists(server: &ServerUnderTest, namespace: &str, pods: usize) -> Result<ListStats> {
     const LISTS: u32 = 10;
-    let api = on.client()?;
+    let api = server.client()?;
     let path = format!("/api/v1/namespaces/{namespace}/pods");
-    let deadline = Instant::now() + SERVICE_ACCOUNT_PATIENCE;
+    let deadline = Instant::now() + SERVICE_ACCOUNT_TIMEOUT;
     loop {
         match api.call(Method::POST, &path, Some(&pod(0))).await? {
             (201, _) => break,
@@ -100,13 +100,13 @@ pub async fn lists(on: &Subject, namespace: &str, pods: usize) -> Result<Lists> 
         .await?;
     let (mut first_byte, mut whole) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
     let mut bytes = 0;
-    let cpu_before = on.cpu_ticks()?;
+    let cpu_before = server.cpu_ticks()?;
     for _ in 0..LISTS {
         let started = Instant::now();
-        let mut answer = api.request(Method::GET, &path).send().await?;
-        ensure!(answer.status() == 200, "{}", answer.status());
+        let mut response = api.request(Method::GET, &path).send().await?;
+        ensure!(response.status() == 200, "{}", response.status());
         bytes = 0;
-        while let Some(chunk) = answer.chunk().await? {
+        while let Some(chunk) = response.chunk().await? {
             if bytes == 0 {
                 first_byte.record(micros(started.elapsed()))?;
             }
@@ -114,40 +114,45 @@ pub async fn lists(on: &Subject, namespace: &str, pods: usize) -> Result<Lists> 
         }
         whole.record(micros(started.elapsed()))?;
     }
-    let cpu_seconds_each = (on.cpu_ticks()? - cpu_before) as f64 / 100.0 / f64::from(LISTS);
+    let cpu_seconds_each = (server.cpu_ticks()? - cpu_before) as f64 / 100.0 / f64::from(LISTS);
     let mut protobuf = Histogram::<u64>::new(3)?;
     for _ in 0..LISTS {
         let started = Instant::now();
         let request = api.request(Method::GET, &path).header("accept", "application/vnd.kubernetes.protobuf");
-        let mut answer = request.send().await?.error_for_status()?;
-        while answer.chunk().await?.is_some() {}
+        let mut response = request.send().await?.error_for_status()?;
+        while response.chunk().await?.is_some() {}
         protobuf.record(micros(started.elapsed()))?;
     }
-    Ok(Lists { bytes, first_byte, whole, protobuf, cpu_seconds_each })
+    Ok(ListStats { bytes, first_byte, whole, protobuf, cpu_seconds_each })
 }
 
-pub struct Watched {
+pub struct WatchStats {
     pub times: Histogram<u64>,
-    /// Of the server's processes, for each event that one watcher got.
+    /// CPU time of the server's processes per event delivered to one watcher.
     pub cpu_micros_each: f64,
 }
 
-/// Every event to every watcher, each on a connection of its own, at the same pace whoever serves; from before the
-/// write is sent until the event is read.
-pub async fn watchers(on: &Subject, namespace: &str, watchers: usize, events: usize) -> Result<Watched> {
-    let api = on.client()?;
+/// Measures the time from sending a write until each watcher reads its event. Every watcher has its own
+/// connection and receives every event. The write rate is the same for all servers.
+pub async fn watchers(
+    server: &ServerUnderTest,
+    namespace: &str,
+    watchers: usize,
+    events: usize,
+) -> Result<WatchStats> {
+    let api = server.client()?;
     let path = format!("/api/v1/namespaces/{namespace}/configmaps");
     let from = api.get(&format!("{path}?limit=1")).await?;
     let from = from["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
     let origin = Instant::now();
     let mut readers = Vec::new();
     for _ in 0..watchers {
-        let response = watch(&on.client()?, &path, &from).await?;
+        let response = watch(&server.client()?, &path, &from).await?;
         readers.push(tokio::spawn(delays(response, events, origin)));
     }
-    let cpu_before = on.cpu_ticks()?;
+    let cpu_before = server.cpu_ticks()?;
     let payload = "x".repeat(1024);
-    let mut pace = tokio::time::interval(EVENT_EVERY);
+    let mut pace = tokio::time::interval(EVENT_INTERVAL);
     for number in 0..events {
         pace.tick().await;
         let at = micros(origin.elapsed());
@@ -161,21 +166,21 @@ pub async fn watchers(on: &Subject, namespace: &str, watchers: usize, events: us
         }
     }
     ensure!(times.len() == (watchers * events) as u64, "received {} events", times.len());
-    let cpu_micros_each = (on.cpu_ticks()? - cpu_before) as f64 * 10_000.0 / times.len() as f64;
-    Ok(Watched { times, cpu_micros_each })
+    let cpu_micros_each = (server.cpu_ticks()? - cpu_before) as f64 * 10_000.0 / times.len() as f64;
+    Ok(WatchStats { times, cpu_micros_each })
 }
 
-pub struct Defined {
-    /// From a definition's POST to the first object of its kind.
+pub struct CrdStats {
+    /// Time from the POST of a CRD to the creation of its first custom resource.
     pub usable: Histogram<u64>,
-    /// From the same POST to its place in discovery and in OpenAPI 3, whichever comes last.
-    pub shown: Histogram<u64>,
+    /// Time from the same POST until the CRD appears in both discovery and OpenAPI v3.
+    pub published: Histogram<u64>,
 }
 
-/// CustomResourceDefinitions one after the other, each asked for what it makes until that is there.
-pub async fn definitions(on: &Subject, namespace: &str, count: usize) -> Result<Defined> {
-    let api = on.client()?;
-    let (mut usable, mut shown) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
+/// Creates CustomResourceDefinitions one at a time, and polls each until it is usable and published.
+pub async fn definitions(server: &ServerUnderTest, namespace: &str, count: usize) -> Result<CrdStats> {
+    let api = server.client()?;
+    let (mut usable, mut published) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
     for number in 0..count {
         let group = format!("bench{number}.example.com");
         let schema = json!({"type": "object", "properties": {"spec": {"type": "object",
@@ -192,23 +197,28 @@ pub async fn definitions(on: &Subject, namespace: &str, count: usize) -> Result<
             "metadata": {"name": "first"}, "spec": {}});
         let started = Instant::now();
         api.create(DEFINITIONS, &definition).await?;
-        let first =
-            until(&api, Method::POST, format!("/apis/{group}/v1/namespaces/{namespace}/benches"), &object);
-        let discovery = until(&api, Method::GET, format!("/apis/{group}/v1"), &Value::Null);
-        let openapi = until(&api, Method::GET, format!("/openapi/v3/apis/{group}/v1"), &Value::Null);
+        let first = poll_until_found(
+            &api,
+            Method::POST,
+            format!("/apis/{group}/v1/namespaces/{namespace}/benches"),
+            &object,
+        );
+        let discovery = poll_until_found(&api, Method::GET, format!("/apis/{group}/v1"), &Value::Null);
+        let openapi =
+            poll_until_found(&api, Method::GET, format!("/openapi/v3/apis/{group}/v1"), &Value::Null);
         let (first, discovery, openapi) = tokio::try_join!(first, discovery, openapi)?;
         usable.record(micros(first - started))?;
-        shown.record(micros(discovery.max(openapi) - started))?;
+        published.record(micros(discovery.max(openapi) - started))?;
         let (code, body) = api.call(Method::DELETE, &format!("{DEFINITIONS}/benches.{group}"), None).await?;
         ensure!(code == 200, "failed to delete a CRD: {code} {body}");
     }
-    Ok(Defined { usable, shown })
+    Ok(CrdStats { usable, published })
 }
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// When this was answered with anything but "not found", having asked without a pause.
-async fn until(api: &ApiClient, method: Method, path: String, body: &Value) -> Result<Instant> {
+/// Repeats a request every millisecond while it returns 404, and returns the time of the first success.
+async fn poll_until_found(api: &ApiClient, method: Method, path: String, body: &Value) -> Result<Instant> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match api.call(method.clone(), &path, Some(body).filter(|body| !body.is_null())).await? {
@@ -227,7 +237,7 @@ pub async fn watch(api: &ApiClient, path: &str, from: &str) -> Result<Response> 
     Ok(response)
 }
 
-/// Microseconds from each event's writing to now, as it comes.
+/// Returns the delay in microseconds between the write and the receipt of each event.
 async fn delays(mut response: Response, events: usize, origin: Instant) -> Result<Vec<u64>> {
     let mut delays = Vec::with_capacity(events);
     let mut rest = Vec::new();
@@ -237,14 +247,14 @@ async fn delays(mut response: Response, events: usize, origin: Instant) -> Resul
         rest.extend_from_slice(&chunk);
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = rest.drain(..=end).collect();
-            // Others write there too: a new namespace gets its ConfigMap with the cluster's CA.
+            // Skip events from other writers: a new namespace gets a ConfigMap with the cluster's CA.
             delays.extend(written_at(&line).map(|at| now.saturating_sub(at)));
         }
     }
     Ok(delays)
 }
 
-/// The figure after `"at":"`, up to its semicolon: parsing each event whole would measure the parser.
+/// Extracts the number between `"at":"` and the semicolon. Parsing the whole event would measure the parser.
 fn written_at(event: &[u8]) -> Option<u64> {
     const KEY: &[u8] = b"\"at\":\"";
     let start = event.windows(KEY.len()).position(|window| window == KEY)? + KEY.len();
@@ -252,7 +262,7 @@ fn written_at(event: &[u8]) -> Option<u64> {
     std::str::from_utf8(&event[start..start + length]).ok()?.parse().ok()
 }
 
-/// Scheduled by nobody: it asks for a scheduler that does not run.
+/// Returns a pod that is never scheduled, because it names a scheduler that does not exist.
 pub fn pod(number: usize) -> Value {
     json!({
         "metadata": {"name": format!("p{number}"), "labels": {"app": "many", "number": format!("{number}")}},

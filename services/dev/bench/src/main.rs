@@ -1,12 +1,12 @@
-//! Measured figures of a real fleet, printed as a table.
+//! Benchmarks a real fleet and prints the results as a table.
 //!
-//! Each row says what was measured, over how many, and the aim it is held against. A figure that misses
-//! its aim is printed, not hidden; nothing here passes or fails.
+//! Each row shows the measurement, the sample size and the target. Results that miss their target are printed
+//! like all others. Nothing here passes or fails.
 
-mod archive;
-mod beside;
+mod backup;
 mod cell;
 mod cloud;
+mod comparison;
 mod console;
 mod density;
 mod etcd;
@@ -27,12 +27,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
-use dev_testkit::{Fleet, Options};
+use dev_testkit::{FleetOptions, TestFleet};
 
-use crate::subject::Subject;
-use crate::table::{Row, print, print_pairs};
+use crate::subject::ServerUnderTest;
+use crate::table::{ResultRow, print, print_pairs};
 
-/// What `--only` takes.
+/// The values that `--only` accepts.
 const SECTIONS: &[&str] = &[
     "cell",
     "replicas",
@@ -55,75 +55,76 @@ const SECTIONS: &[&str] = &[
 
 #[derive(Debug, Parser)]
 #[command(name = "bench", about = "Start a fleet from a release build and benchmark it")]
-struct Arguments {
-    /// The binary to measure
+struct BenchArgs {
+    /// Path of the roadstead binary to benchmark
     #[arg(long)]
     binary: PathBuf,
-    /// Measure these sections and no others
+    /// Run only these sections
     #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(SECTIONS))]
     only: Vec<String>,
     #[command(flatten)]
-    failover: failover::Failover,
+    failover: failover::FailoverBench,
     #[command(flatten)]
-    density: density::Density,
+    density: density::DensityBench,
     #[command(flatten)]
-    store: store::Store,
+    store: store::StoreBench,
     #[command(flatten)]
-    archive: archive::Archive,
+    archive: backup::BackupBench,
     #[command(flatten)]
-    services: services::Services,
+    services: services::ServiceProxyBench,
     #[command(flatten)]
-    node: node::Node,
+    node: node::NodeBench,
     #[command(flatten)]
-    workloads: workloads::Workloads,
+    workloads: workloads::WorkloadsBench,
     #[command(flatten)]
-    scheduling: scheduling::Scheduling,
-    /// Clusters to create
+    scheduling: scheduling::SchedulingBench,
+    /// Number of clusters to create
     #[arg(long, default_value_t = 200, value_parser = at_least_one)]
     clusters: usize,
-    /// ConfigMaps to create
+    /// Number of ConfigMaps to create
     #[arg(long, default_value_t = 20_000, value_parser = at_least_one)]
     writes: usize,
-    /// Cells to kill
+    /// Number of times to kill a cell
     #[arg(long, default_value_t = 9, value_parser = at_least_one)]
     kills: usize,
-    /// Pods to list
+    /// Number of pods to list
     #[arg(long, default_value_t = 10_000, value_parser = at_least_one)]
     pods: usize,
-    /// ConfigMaps of one cluster to look through
+    /// Number of ConfigMaps to search in one cluster
     #[arg(long, default_value_t = 100_000, value_parser = at_least_one)]
     objects: usize,
-    /// Watchers that all see the same events
+    /// Number of watchers that all receive the same events
     #[arg(long, default_value_t = 200, value_parser = at_least_one)]
     watchers: usize,
-    /// Events they see
+    /// Number of events that each watcher receives
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     events: usize,
-    /// CustomResourceDefinitions to wait for
+    /// Number of CustomResourceDefinitions to create and wait for
     #[arg(long, default_value_t = 50, value_parser = at_least_one)]
     definitions: usize,
-    /// The checkout, for figures of the console; needs its built pages, Node and Chromium
+    /// Path of the source checkout, for the console benchmarks. Requires the built console, Node.js and
+    /// Chromium
     #[arg(long)]
     sources: Option<PathBuf>,
-    /// Address of another API server to put under the same load (`https://127.0.0.1:6443`); nothing else is
-    /// measured then
+    /// URL of another API server to compare under the same load (`https://127.0.0.1:6443`). No other
+    /// benchmark runs
     #[arg(long, requires = "token", requires = "pids")]
     beside: Option<String>,
-    /// A token of somebody who may do everything there
+    /// Bearer token with full permissions on the other API server
     #[arg(long)]
     token: Option<String>,
-    /// The processes it consists of, its database among them
+    /// Process IDs of the other API server, including its database
     #[arg(long, value_delimiter = ',')]
     pids: Vec<i32>,
 }
 
-impl Arguments {
-    fn wants(&self, section: &str) -> bool {
+impl BenchArgs {
+    fn is_selected(&self, section: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|one| one == section)
     }
 }
 
-/// A figure over nothing is none.
+/// Parses a count of at least 1, because a measurement needs at least one sample.
 fn at_least_one(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(0) | Err(_) => Err("expected an integer of at least 1".to_owned()),
@@ -131,117 +132,125 @@ fn at_least_one(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Rows, and what could not be measured: it is said at the end, and takes no other figure with it.
+/// The result rows, and the errors of failed measurements. Errors are reported at the end and do not stop
+/// other measurements.
 #[derive(Default)]
-struct Measured {
-    rows: Vec<Row>,
-    missing: Vec<anyhow::Error>,
+struct BenchResults {
+    rows: Vec<ResultRow>,
+    errors: Vec<anyhow::Error>,
 }
 
-impl Measured {
-    fn take(&mut self, what: &'static str, found: Result<Vec<Row>>) {
-        match found.context(what) {
+impl BenchResults {
+    fn record(&mut self, label: &'static str, found: Result<Vec<ResultRow>>) {
+        match found.context(label) {
             Ok(found) => self.rows.extend(found),
-            Err(error) => self.missing.push(error),
+            Err(error) => self.errors.push(error),
         }
     }
 }
 
 fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+    let arguments = BenchArgs::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let mut measured = Measured::default();
+    let mut measured = BenchResults::default();
     if let (Some(url), Some(token)) = (&arguments.beside, &arguments.token) {
-        let fleet = Fleet::start_binary(&arguments.binary, Options { demo: true, ..Options::default() })?;
-        let other = Subject::other(url, token, &arguments.pids);
-        print_pairs(&runtime.block_on(beside::compare(&fleet, &other, &arguments))?);
+        let fleet = TestFleet::start_binary(
+            &arguments.binary,
+            FleetOptions { demo: true, ..FleetOptions::default() },
+        )?;
+        let other = ServerUnderTest::external(url, token, &arguments.pids);
+        print_pairs(&runtime.block_on(comparison::compare(&fleet, &other, &arguments))?);
         return Ok(());
     }
-    if arguments.wants("cell") {
-        let fleet = Fleet::start_binary(&arguments.binary, Options { demo: true, ..Options::default() })?;
+    if arguments.is_selected("cell") {
+        let fleet = TestFleet::start_binary(
+            &arguments.binary,
+            FleetOptions { demo: true, ..FleetOptions::default() },
+        )?;
         runtime.block_on(measure(&fleet, &arguments, &mut measured));
         if let Some(sources) = &arguments.sources {
-            measured.take("console", console::figures(&fleet, sources));
+            measured.record("console", console::run(&fleet, sources));
         }
     }
-    if arguments.wants("replicas") {
-        let options = Options { cells: 3, demo: false, ..Options::default() };
-        let fleet = Fleet::start_binary(&arguments.binary, options)?;
+    if arguments.is_selected("replicas") {
+        let options = FleetOptions { cells: 3, demo: false, ..FleetOptions::default() };
+        let fleet = TestFleet::start_binary(&arguments.binary, options)?;
         runtime.block_on(measure_replicas(&fleet, &arguments, &mut measured));
     }
-    if arguments.wants("first-write") {
-        measured.take("first write", runtime.block_on(arguments.failover.first_writes(&arguments.binary)));
+    if arguments.is_selected("first-write") {
+        measured.record("first write", runtime.block_on(arguments.failover.first_writes(&arguments.binary)));
     }
-    if arguments.wants("failover") {
-        measured.take("failover", runtime.block_on(arguments.failover.killed_leader(&arguments.binary)));
+    if arguments.is_selected("failover") {
+        measured.record("failover", runtime.block_on(arguments.failover.killed_leader(&arguments.binary)));
     }
-    if arguments.wants("hibernated") {
-        measured.take("hibernated", runtime.block_on(arguments.density.hibernated(&arguments.binary)));
+    if arguments.is_selected("hibernated") {
+        measured.record("hibernated", runtime.block_on(arguments.density.hibernated(&arguments.binary)));
     }
-    if arguments.wants("heartbeats") {
-        measured.take("heartbeats", runtime.block_on(arguments.density.heartbeats(&arguments.binary)));
+    if arguments.is_selected("heartbeats") {
+        measured.record("heartbeats", runtime.block_on(arguments.density.heartbeats(&arguments.binary)));
     }
-    if arguments.wants("churn") {
-        measured.take("churn", runtime.block_on(arguments.density.churn(&arguments.binary)));
+    if arguments.is_selected("churn") {
+        measured.record("churn", runtime.block_on(arguments.density.churn(&arguments.binary)));
     }
-    if arguments.wants("archive") {
-        measured.take("archive", runtime.block_on(arguments.archive.figures(&arguments.binary)));
+    if arguments.is_selected("archive") {
+        measured.record("archive", runtime.block_on(arguments.archive.run(&arguments.binary)));
     }
-    if arguments.wants("scheduling") {
-        measured.take("scheduling", runtime.block_on(arguments.scheduling.figures(&arguments.binary)));
+    if arguments.is_selected("scheduling") {
+        measured.record("scheduling", runtime.block_on(arguments.scheduling.run(&arguments.binary)));
     }
-    if arguments.wants("deployment") {
-        measured.take("deployment", runtime.block_on(arguments.workloads.deployment(&arguments.binary)));
+    if arguments.is_selected("deployment") {
+        measured.record("deployment", runtime.block_on(arguments.workloads.deployment(&arguments.binary)));
     }
-    if arguments.wants("namespace") {
-        measured.take("namespace", runtime.block_on(arguments.workloads.namespace(&arguments.binary)));
+    if arguments.is_selected("namespace") {
+        measured.record("namespace", runtime.block_on(arguments.workloads.namespace(&arguments.binary)));
     }
-    if arguments.wants("idle") {
-        measured.take("idle", runtime.block_on(arguments.density.idle(&arguments.binary)));
+    if arguments.is_selected("idle") {
+        measured.record("idle", runtime.block_on(arguments.density.idle(&arguments.binary)));
     }
-    if arguments.wants("node") && dev_testkit::is_root() {
-        measured.take("node", runtime.block_on(arguments.node.figures(&arguments.binary)));
+    if arguments.is_selected("node") && dev_testkit::is_root() {
+        measured.record("node", runtime.block_on(arguments.node.run(&arguments.binary)));
     }
-    if arguments.wants("services") && dev_testkit::is_root() {
-        measured.take("Services", arguments.services.figures());
+    if arguments.is_selected("services") && dev_testkit::is_root() {
+        measured.record("Services", arguments.services.run());
     }
-    if arguments.wants("puts") {
-        measured.take("puts", runtime.block_on(arguments.store.puts()));
+    if arguments.is_selected("puts") {
+        measured.record("puts", runtime.block_on(arguments.store.puts()));
     }
-    if arguments.wants("groups") {
-        measured.take("groups", runtime.block_on(arguments.store.groups()));
+    if arguments.is_selected("groups") {
+        measured.record("groups", runtime.block_on(arguments.store.groups()));
     }
-    if arguments.wants("restart") {
-        measured.take("restart", runtime.block_on(arguments.store.restart(&arguments.binary)));
+    if arguments.is_selected("restart") {
+        measured.record("restart", runtime.block_on(arguments.store.restart(&arguments.binary)));
     }
     print(&measured.rows);
-    match measured.missing.is_empty() {
+    match measured.errors.is_empty() {
         true => Ok(()),
         false => bail!(
             "failed to measure: {}",
-            measured.missing.iter().map(|one| format!("{one:#}")).collect::<Vec<_>>().join("; ")
+            measured.errors.iter().map(|one| format!("{one:#}")).collect::<Vec<_>>().join("; ")
         ),
     }
 }
 
-/// One cell with many clusters; what comes later is measured beside all that came before.
-async fn measure(fleet: &Fleet, arguments: &Arguments, measured: &mut Measured) {
-    measured.take("clusters", rows::clusters(fleet, arguments.clusters).await);
-    measured.take("writes", rows::writes(fleet, arguments.writes).await);
-    measured.take("list", rows::list(fleet, arguments.pods).await);
-    measured.take("objects", server::objects(fleet, arguments.objects).await);
-    measured.take("watchers", server::watchers(fleet, arguments.watchers, arguments.events).await);
-    measured.take("definitions", server::definitions(fleet, arguments.definitions).await);
-    measured.take("idle watches", server::idle_watches(fleet).await);
-    measured.take("large lists", server::large_lists(fleet).await);
+/// Runs the benchmarks for one cell with many clusters. Each one runs while the data of all earlier ones is
+/// still present.
+async fn measure(fleet: &TestFleet, arguments: &BenchArgs, measured: &mut BenchResults) {
+    measured.record("clusters", rows::clusters(fleet, arguments.clusters).await);
+    measured.record("writes", rows::writes(fleet, arguments.writes).await);
+    measured.record("list", rows::list(fleet, arguments.pods).await);
+    measured.record("objects", server::objects(fleet, arguments.objects).await);
+    measured.record("watchers", server::watchers(fleet, arguments.watchers, arguments.events).await);
+    measured.record("definitions", server::definitions(fleet, arguments.definitions).await);
+    measured.record("idle watches", server::idle_watches(fleet).await);
+    measured.record("large lists", server::large_lists(fleet).await);
     if dev_testkit::is_root() {
-        measured.take("load balancers", cloud::balancers(fleet).await);
-        measured.take("machines", cloud::machines(fleet).await);
+        measured.record("load balancers", cloud::load_balancers(fleet).await);
+        measured.record("machines", cloud::machines(fleet).await);
     }
 }
 
-async fn measure_replicas(fleet: &Fleet, arguments: &Arguments, measured: &mut Measured) {
+async fn measure_replicas(fleet: &TestFleet, arguments: &BenchArgs, measured: &mut BenchResults) {
     let (clusters, writes) = (arguments.clusters.min(50), arguments.writes.min(5_000));
-    measured.take("replicas", replicas::one_and_three(fleet, clusters, writes).await);
-    measured.take("killed cells", replicas::kill(fleet, arguments.kills).await);
+    measured.record("replicas", replicas::one_and_three(fleet, clusters, writes).await);
+    measured.record("killed cells", replicas::kill(fleet, arguments.kills).await);
 }

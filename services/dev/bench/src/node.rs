@@ -1,11 +1,12 @@
-//! One real node: how fast its pods start, what its agent costs, what the tunnel adds to an exec. Needs root.
+//! Benchmarks one real node: pod startup time, the agent's resource usage and the exec overhead of the
+//! tunnel. Requires root.
 
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, Fleet, Options};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use futures::StreamExt;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
@@ -14,44 +15,44 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::load::micros;
 use crate::rows::millis;
-use crate::table::Row;
+use crate::table::ResultRow;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// For the last statuses and events to be written before the agent counts as idle.
-const SETTLE: Duration = Duration::from_secs(3);
+/// Time for the last statuses and events to be written before the agent counts as idle.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
-pub struct Node {
-    /// Pods that start on a real node at two a second
+pub struct NodeBench {
+    /// Number of pods to start on a real node at two per second
     #[arg(long, default_value_t = 40, value_parser = crate::at_least_one)]
     node_steady: usize,
-    /// Pods that start there at once
+    /// Number of pods to start on the node at once
     #[arg(long, default_value_t = 30, value_parser = crate::at_least_one)]
     node_burst: usize,
-    /// Seconds for which the agent is watched with all of them running
+    /// Seconds for which to measure the idle agent with all pods running
     #[arg(long, default_value_t = 30, value_parser = crate::at_least_one)]
     node_idle: usize,
-    /// Commands run in a pod, each way
+    /// Number of execs in a pod, both directly and through the tunnel
     #[arg(long, default_value_t = 30, value_parser = crate::at_least_one)]
     node_execs: usize,
 }
 
-impl Node {
-    pub async fn figures(&self, binary: &Path) -> Result<Vec<Row>> {
-        let fleet = Fleet::start_binary(binary, Options { nodes: 1, ..Options::default() })?;
+impl NodeBench {
+    pub async fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+        let fleet = TestFleet::start_binary(binary, FleetOptions { nodes: 1, ..FleetOptions::default() })?;
         let api = ApiClient::new(&fleet.kubeconfig()?)?;
         let steady = start(&api, "steady", self.node_steady, Duration::from_millis(500)).await?;
         let began = Instant::now();
         start(&api, "burst", self.node_burst, Duration::ZERO).await?;
         let mut rows = vec![
-            Row::new(
+            ResultRow::new(
                 format!("pod create to Running, {} at 2/s, p50", self.node_steady),
                 millis(steady.value_at_quantile(0.5)),
                 "330 ms",
             ),
-            Row::new("the same, p99", millis(steady.value_at_quantile(0.99)), "500 ms"),
-            Row::new(
+            ResultRow::new("the same, p99", millis(steady.value_at_quantile(0.99)), "500 ms"),
+            ResultRow::new(
                 format!("{} pods at once to Running", self.node_burst),
                 millis(micros(began.elapsed())),
                 "under 4 s",
@@ -62,9 +63,9 @@ impl Node {
         Ok(rows)
     }
 
-    async fn idle(&self, fleet: &Fleet) -> Result<[Row; 2]> {
+    async fn idle(&self, fleet: &TestFleet) -> Result<[ResultRow; 2]> {
         let agent = *fleet.children("node")?.first().context("the node process is not running")?;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         let before = cpu_ticks(agent)?;
         tokio::time::sleep(Duration::from_secs(self.node_idle as u64)).await;
         let percent = (cpu_ticks(agent)? - before) as f64 / self.node_idle as f64;
@@ -73,12 +74,12 @@ impl Node {
         let mib = kib.context("no VmRSS")?.parse::<f64>()? / 1024.0;
         let pods = self.node_steady + self.node_burst;
         Ok([
-            Row::new(
+            ResultRow::new(
                 format!("node agent with {pods} pods, resident"),
                 format!("{mib:.1} MiB"),
                 "under 60 MiB",
             ),
-            Row::new(
+            ResultRow::new(
                 format!("the same, CPU over {} s", self.node_idle),
                 format!("{percent:.2} %"),
                 "under 1 %",
@@ -86,8 +87,8 @@ impl Node {
         ])
     }
 
-    /// The two ways take turns, each with a new connection and the same token.
-    async fn execs(&self, fleet: &Fleet, api: &ApiClient) -> Result<[Row; 2]> {
+    /// Alternates between direct and tunneled execs. Each uses a new connection and the same token.
+    async fn execs(&self, fleet: &TestFleet, api: &ApiClient) -> Result<[ResultRow; 2]> {
         let binding = json!({
             "metadata": { "name": "bench" },
             "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
@@ -101,7 +102,7 @@ impl Node {
         let pod = api.get(&format!("{PODS}/steady-0")).await?;
         let node = pod["status"]["hostIP"].as_str().context("the pod has no hostIP")?;
         let config = fleet.kubeconfig()?;
-        let ways = [
+        let routes = [
             (
                 format!("{node}:10250"),
                 format!("wss://{node}/exec/default/steady-0/main?command=true&output=1"),
@@ -114,7 +115,7 @@ impl Node {
         let tls = base_net::tls::client(&config.ca_pem, None, &["http/1.1"])?.into();
         let mut times = [Histogram::<u64>::new(3)?, Histogram::new(3)?];
         for _ in 0..self.node_execs {
-            for ((address, url), times) in ways.iter().zip(&mut times) {
+            for ((address, url), times) in routes.iter().zip(&mut times) {
                 let began = Instant::now();
                 tokio::time::timeout(Duration::from_secs(30), exec(&tls, address, url, token))
                     .await?
@@ -122,28 +123,33 @@ impl Node {
                 times.record(micros(began.elapsed()))?;
             }
         }
-        let [direct, tunnelled] = times.map(|times| times.value_at_quantile(0.5));
+        let [direct, tunneled] = times.map(|times| times.value_at_quantile(0.5));
         Ok([
-            Row::new(format!("exec at the kubelet's own port, {}, p50", self.node_execs), millis(direct), ""),
-            Row::new("the same through API server and tunnel", millis(tunnelled), "under 15 ms more"),
+            ResultRow::new(
+                format!("exec at the kubelet's own port, {}, p50", self.node_execs),
+                millis(direct),
+                "",
+            ),
+            ResultRow::new("the same through API server and tunnel", millis(tunneled), "under 15 ms more"),
         ])
     }
 }
 
-/// Creates pods `apart` from each other; gives the times from each request until a watch shows the pod Running.
-async fn start(api: &ApiClient, prefix: &str, count: usize, apart: Duration) -> Result<Histogram<u64>> {
+/// Creates one pod per `interval`. Returns the times from each request until a watch reports the pod as
+/// Running.
+async fn start(api: &ApiClient, prefix: &str, count: usize, interval: Duration) -> Result<Histogram<u64>> {
     let watch = api.request(reqwest::Method::GET, &format!("{PODS}?watch=true&labelSelector=set={prefix}"));
     let mut watch =
-        watch.timeout(apart * count as u32 + Duration::from_secs(120)).send().await?.error_for_status()?;
+        watch.timeout(interval * count as u32 + Duration::from_secs(120)).send().await?.error_for_status()?;
     let creates = (0..count).map(|number| async move {
-        tokio::time::sleep(apart * number as u32).await;
+        tokio::time::sleep(interval * number as u32).await;
         let (name, began) = (format!("{prefix}-{number}"), Instant::now());
         let spec = json!({ "containers": [{ "name": "main", "image": "roadstead.local/demo:1" }] });
         api.create(PODS, &json!({ "metadata": { "name": name, "labels": { "set": prefix } }, "spec": spec }))
             .await?;
         anyhow::Ok((name, began))
     });
-    let seen = async {
+    let watch_running = async {
         let (mut running, mut buffer) = (HashMap::new(), Vec::new());
         while running.len() < count {
             buffer.extend(watch.chunk().await?.context("the watch ended")?);
@@ -157,7 +163,7 @@ async fn start(api: &ApiClient, prefix: &str, count: usize, apart: Duration) -> 
         }
         anyhow::Ok(running)
     };
-    let (created, running) = tokio::try_join!(futures::future::try_join_all(creates), seen)?;
+    let (created, running) = tokio::try_join!(futures::future::try_join_all(creates), watch_running)?;
     let mut times = Histogram::new(3)?;
     for (name, began) in created {
         times.record(micros(running[&name] - began))?;
@@ -165,7 +171,7 @@ async fn start(api: &ApiClient, prefix: &str, count: usize, apart: Duration) -> 
     Ok(times)
 }
 
-/// Returns when the command's status has come.
+/// Runs an exec and returns when the command's status has been received.
 async fn exec(tls: &tokio_rustls::TlsConnector, address: &str, url: &str, token: &str) -> Result<()> {
     let mut request = url.into_client_request()?;
     request.headers_mut().insert("sec-websocket-protocol", "v5.channel.k8s.io".parse()?);
@@ -184,7 +190,7 @@ async fn exec(tls: &tokio_rustls::TlsConnector, address: &str, url: &str, token:
     }
 }
 
-/// Hundredths of a second that a process and the commands it ran have computed for.
+/// Returns the CPU time of a process and its reaped children, in ticks of 10 ms.
 fn cpu_ticks(pid: i32) -> Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit_once(')').context("no name in stat")?.1.split_whitespace();

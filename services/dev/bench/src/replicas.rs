@@ -1,10 +1,11 @@
-//! What three replicas cost, beside one: on a fleet of three cells of one machine, so that both pay the same.
+//! Compares three replicas with one. Both run on the same fleet of three cells on one machine, so the
+//! conditions are equal.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, Fleet, Kubeconfig};
+use dev_testkit::{ApiClient, Kubeconfig, TestFleet};
 use fleet_model::CreateCluster;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use hdrhistogram::Histogram;
@@ -12,13 +13,13 @@ use serde_json::json;
 
 use crate::load::{IN_FLIGHT, micros};
 use crate::rows::millis;
-use crate::table::Row;
+use crate::table::ResultRow;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// Create through REST → a kubeconfig that lists, then writes one at a time and many at once, with 1 and 3
-/// replicas.
-pub async fn one_and_three(fleet: &Fleet, clusters: usize, writes: usize) -> Result<Vec<Row>> {
+/// Measures, with 1 and with 3 replicas, the time from a REST create to a working kubeconfig, then sequential
+/// and concurrent writes.
+pub async fn one_and_three(fleet: &TestFleet, clusters: usize, writes: usize) -> Result<Vec<ResultRow>> {
     let manager = fleet.client()?;
     let org: Slug = "replicas".parse()?;
     manager.create_organization(&org).await?;
@@ -39,22 +40,22 @@ pub async fn one_and_three(fleet: &Fleet, clusters: usize, writes: usize) -> Res
         }
         let api = last.context("no cluster was created")?;
         let (one, many, rate) = write(&api, writes).await?;
-        let aim = if replicas == 3 { "p50 under 100 ms" } else { "under 50 ms" };
-        let what = format!("create to usable kubeconfig, {replicas} replicas, {clusters} clusters");
+        let target = if replicas == 3 { "p50 under 100 ms" } else { "under 50 ms" };
+        let label = format!("create to usable kubeconfig, {replicas} replicas, {clusters} clusters");
         rows.extend([
-            Row::new(format!("{what}, p50"), millis(created.value_at_quantile(0.5)), aim),
-            Row::new(format!("{what}, p99"), millis(created.value_at_quantile(0.99)), ""),
-            Row::new(
+            ResultRow::new(format!("{label}, p50"), millis(created.value_at_quantile(0.5)), target),
+            ResultRow::new(format!("{label}, p99"), millis(created.value_at_quantile(0.99)), ""),
+            ResultRow::new(
                 format!("write of 1 KiB, one at a time, {replicas} replicas, p50"),
                 millis(one.value_at_quantile(0.5)),
                 "",
             ),
-            Row::new(
+            ResultRow::new(
                 format!("write of 1 KiB, {IN_FLIGHT} in flight, {replicas} replicas, p50"),
                 millis(many.value_at_quantile(0.5)),
                 "",
             ),
-            Row::new(
+            ResultRow::new(
                 format!("writes of 1 KiB, {IN_FLIGHT} in flight, {replicas} replicas"),
                 format!("{rate:.0}/s"),
                 "",
@@ -89,8 +90,9 @@ async fn write(api: &ApiClient, count: usize) -> Result<(Histogram<u64>, Histogr
     Ok((one, many, rate))
 }
 
-/// From kill -9 of a cell to the first write that goes through the gateway, over all cells in turn.
-pub async fn kill(fleet: &Fleet, rounds: usize) -> Result<Vec<Row>> {
+/// Measures the time from `kill -9` of a cell to the first successful write through the gateway. Kills each
+/// cell in turn.
+pub async fn kill(fleet: &TestFleet, rounds: usize) -> Result<Vec<ResultRow>> {
     let manager = fleet.client()?;
     let (org, name): (Slug, Slug) = ("replicas".parse()?, "r3-0".parse()?);
     let config = Kubeconfig::parse(&manager.kubeconfig(&org, &name).await?.kubeconfig)?;
@@ -99,7 +101,8 @@ pub async fn kill(fleet: &Fleet, rounds: usize) -> Result<Vec<Row>> {
         let cells = fleet.children("cell")?;
         let cell = *cells.get(round % cells.len()).context("no cell is running")?;
         let killed = Instant::now();
-        // In `dev` alone: the cell is a child of a fleet that this program started.
+        // Killing by PID is acceptable in the `dev` plane: the cell belongs to a fleet that this program
+        // started.
         std::process::Command::new("kill").args(["-9", &cell.to_string()]).status()?;
         let mut tries = 0;
         loop {
@@ -113,12 +116,12 @@ pub async fn kill(fleet: &Fleet, rounds: usize) -> Result<Vec<Row>> {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         pauses.record(micros(killed.elapsed()))?;
-        // It comes back and catches up.
+        // Wait for the cell to restart and catch up.
         tokio::time::sleep(Duration::from_secs(5)).await;
     }
-    let what = format!("kill -9 of a cell of three to the next write, {rounds} times");
+    let label = format!("kill -9 of a cell of three to the next write, {rounds} times");
     Ok(vec![
-        Row::new(format!("{what}, p50"), millis(pauses.value_at_quantile(0.5)), "p50 under 1 s"),
-        Row::new(format!("{what}, slowest"), millis(pauses.max()), "p99 under 3 s"),
+        ResultRow::new(format!("{label}, p50"), millis(pauses.value_at_quantile(0.5)), "p50 under 1 s"),
+        ResultRow::new(format!("{label}, slowest"), millis(pauses.max()), "p99 under 3 s"),
     ])
 }

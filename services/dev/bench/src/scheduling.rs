@@ -1,9 +1,11 @@
-//! Pods per second, through the API, on nodes that only exist there.
+//! Measures scheduling throughput in pods per second, through the API, on nodes that exist only as API
+//! objects.
 //!
-//! The pods are there first, for a scheduler name that nobody answers to; one write then gives the cluster's
-//! scheduler a profile of that name, and the time runs from there until a watch shows the last binding. A task
-//! that does the kubelets' part reports what is bound as running, on the same machine and at the scheduler's
-//! expense. The workloads are those of upstream's `test/integration/scheduler_perf`, each in a fleet of its own.
+//! The pods are created first, with a scheduler name that no scheduler has. One write then adds a profile
+//! with that name to the cluster's scheduler. The time runs from that write until a watch shows the last
+//! binding. A task simulates the kubelets and reports bound pods as running; it competes with the scheduler
+//! for CPU. The workloads are those of upstream's `test/integration/scheduler_perf`, and each runs in its own
+//! fleet.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -11,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use dev_testkit::{ApiClient, Fleet, Options};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use reqwest::Method;
@@ -22,47 +24,47 @@ use crate::at_least_one;
 use crate::load::IN_FLIGHT;
 use crate::server::cluster;
 use crate::subject::cpu_ticks;
-use crate::table::Row;
+use crate::table::ResultRow;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const NODES: &str = "/api/v1/nodes";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
-const HELD: &str = "held";
-const PATIENCE: Duration = Duration::from_secs(120);
+const HELD_SCHEDULER_NAME: &str = "held";
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
-pub struct Scheduling {
-    /// Pods to schedule, and nodes to schedule them to
+pub struct SchedulingBench {
+    /// Number of pods to schedule, and of nodes to schedule them on
     #[arg(long, default_value_t = 5_000, value_parser = at_least_one)]
     scheduled: usize,
-    /// Workloads to schedule; all if none is named
+    /// Workloads to schedule. Default: all
     #[arg(long, value_delimiter = ',')]
-    scheduled_workloads: Vec<Workload>,
+    scheduled_workloads: Vec<SchedulingWorkload>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Workload {
+enum SchedulingWorkload {
     Basic,
-    /// The same while no pod is reported as running, which is how upstream measures.
+    /// Like `basic`, but no pod is reported as running. Upstream measures this way.
     Unacknowledged,
     AntiAffinity,
     Affinity,
     Spreading,
-    /// Upstream's PreemptionAsync: on full nodes, while five pods a second each preempt three others.
+    /// Upstream's PreemptionAsync: nodes are full, and five pods per second each preempt three others.
     Preemption,
-    /// While five important pods a second arrive that fit nowhere.
+    /// Five unschedulable high-priority pods are created per second.
     Unschedulable,
-    /// While a node, a Service and a pod that fits nowhere come and go every second.
+    /// A node, a Service and an unschedulable pod are created and deleted in alternating seconds.
     MixedChurn,
-    /// Every pod has to preempt another. Upstream sets no floor for its like, PreemptionBasic.
+    /// Every pod must preempt another. Upstream sets no minimum rate for its equivalent, PreemptionBasic.
     Displacement,
 }
 
-impl Scheduling {
-    pub async fn figures(&self, binary: &Path) -> Result<Vec<Row>> {
+impl SchedulingBench {
+    pub async fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let named = &self.scheduled_workloads;
         let mut rows = Vec::new();
-        for workload in if named.is_empty() { Workload::value_variants() } else { named } {
+        for workload in if named.is_empty() { SchedulingWorkload::value_variants() } else { named } {
             let measured = workload.measure(binary, self.scheduled).await;
             rows.extend(measured.with_context(|| format!("{workload:?}"))?);
         }
@@ -70,9 +72,9 @@ impl Scheduling {
     }
 }
 
-impl Workload {
-    async fn measure(self, binary: &Path, count: usize) -> Result<Vec<Row>> {
-        let fleet = Fleet::start_binary(binary, Options { demo: false, ..Options::default() })?;
+impl SchedulingWorkload {
+    async fn measure(self, binary: &Path, count: usize) -> Result<Vec<ResultRow>> {
+        let fleet = TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
         let cells = fleet.children("cell")?;
         let ticks = || cells.iter().map(|pid| cpu_ticks(*pid)).sum::<Result<u64>>();
         let api = cluster(&fleet, "scheduling").await?;
@@ -81,48 +83,52 @@ impl Workload {
 
         let before = ticks()?;
         create_all(&api, PODS, (0..count).map(|number| self.measured_pod(number))).await?;
-        let creating = at_rest(ticks).await? - before;
-        // Nodes as late as can be: they send no heartbeats, and are taken for dead in under a minute.
+        let creating = ticks_when_idle(ticks).await? - before;
+        // Create the nodes as late as possible. They send no heartbeats and are marked unreachable in under a
+        // minute.
         add_nodes(&api, count).await?;
         let (each, cpu) = match self {
-            Workload::Preemption => (4, "900m"),
-            Workload::Displacement => (1, "3"),
+            SchedulingWorkload::Preemption => (4, "900m"),
+            SchedulingWorkload::Displacement => (1, "3"),
             _ => (0, ""),
         };
         let resident =
             |at: usize| pod(&format!("low{at}"), cpu, json!({"nodeName": format!("n{}", at % count)}));
         create_all(&api, PODS, (0..each * count).map(resident)).await?;
 
-        let before = at_rest(ticks).await?;
+        let before = ticks_when_idle(ticks).await?;
         let took = tokio::select! {
-            took = release(&api, count, self != Workload::Unacknowledged) => took?,
+            took = release_pods(&api, count, self != SchedulingWorkload::Unacknowledged) => took?,
             Err(error) = self.churn(&api) => return Err(error.context("churn")),
         };
         let binding = ticks()? - before;
         let per_cpu_second = |ticks: u64| count as u64 * 100 / ticks.max(1);
-        let (what, aim) = self.title();
+        let (label, target) = self.title();
         let rate = count as f64 / took.as_secs_f64();
-        let figure = format!("{rate:.0}/s, {} per CPU-second", per_cpu_second(binding));
-        let mut rows =
-            vec![Row::new(format!("scheduling of {count} pods to {count} nodes: {what}"), figure, aim)];
-        if self == Workload::Basic {
-            let figure = format!("{} per CPU-second", per_cpu_second(creating + binding));
-            rows.push(Row::new("the same, from creation to binding", figure, ""));
+        let value = format!("{rate:.0}/s, {} per CPU-second", per_cpu_second(binding));
+        let mut rows = vec![ResultRow::new(
+            format!("scheduling of {count} pods to {count} nodes: {label}"),
+            value,
+            target,
+        )];
+        if self == SchedulingWorkload::Basic {
+            let value = format!("{} per CPU-second", per_cpu_second(creating + binding));
+            rows.push(ResultRow::new("the same, from creation to binding", value, ""));
         }
         Ok(rows)
     }
 
     fn title(self) -> (&'static str, &'static str) {
         match self {
-            Workload::Basic => ("plain pods", "3000/s"),
-            Workload::Unacknowledged => ("plain pods, none reported as running", ""),
-            Workload::AntiAffinity => ("required anti-affinity", "1000/s"),
-            Workload::Affinity => ("required affinity", "1000/s"),
-            Workload::Spreading => ("topology spreading", "1000/s"),
-            Workload::Preemption => ("with concurrent preemption", "1600/s"),
-            Workload::Unschedulable => ("with unschedulable pods", "1400/s"),
-            Workload::MixedChurn => ("with mixed churn", "2650/s"),
-            Workload::Displacement => ("every pod preempts another", ""),
+            SchedulingWorkload::Basic => ("plain pods", "3000/s"),
+            SchedulingWorkload::Unacknowledged => ("plain pods, none reported as running", ""),
+            SchedulingWorkload::AntiAffinity => ("required anti-affinity", "1000/s"),
+            SchedulingWorkload::Affinity => ("required affinity", "1000/s"),
+            SchedulingWorkload::Spreading => ("topology spreading", "1000/s"),
+            SchedulingWorkload::Preemption => ("with concurrent preemption", "1600/s"),
+            SchedulingWorkload::Unschedulable => ("with unschedulable pods", "1400/s"),
+            SchedulingWorkload::MixedChurn => ("with mixed churn", "2650/s"),
+            SchedulingWorkload::Displacement => ("every pod preempts another", ""),
         }
     }
 
@@ -131,26 +137,29 @@ impl Workload {
         let (zone, host) = ("topology.kubernetes.io/zone", "kubernetes.io/hostname");
         let required = |key: &str| json!({"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": key, "labelSelector": app}]});
         let mut spec = match self {
-            Workload::AntiAffinity => json!({"affinity": {"podAntiAffinity": required(host)}}),
-            Workload::Affinity => json!({"affinity": {"podAffinity": required(zone)}}),
-            Workload::Spreading => json!({"topologySpreadConstraints":
+            SchedulingWorkload::AntiAffinity => json!({"affinity": {"podAntiAffinity": required(host)}}),
+            SchedulingWorkload::Affinity => json!({"affinity": {"podAffinity": required(zone)}}),
+            SchedulingWorkload::Spreading => json!({"topologySpreadConstraints":
                 [{"maxSkew": 5, "topologyKey": zone, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": app}]}),
-            Workload::Displacement => json!({"priorityClassName": "high"}),
+            SchedulingWorkload::Displacement => json!({"priorityClassName": "high"}),
             _ => json!({}),
         };
-        spec["schedulerName"] = json!(HELD);
-        let mut pod =
-            pod(&format!("p{number}"), if self == Workload::Displacement { "3" } else { "100m" }, spec);
+        spec["schedulerName"] = json!(HELD_SCHEDULER_NAME);
+        let mut pod = pod(
+            &format!("p{number}"),
+            if self == SchedulingWorkload::Displacement { "3" } else { "100m" },
+            spec,
+        );
         pod["metadata"]["labels"] = json!({"app": "web"});
         pod
     }
 
-    /// What else goes on, for as long as it is polled.
+    /// Generates the workload's background load until the future is dropped.
     async fn churn(self, api: &ApiClient) -> Result<()> {
         let (every_ms, cpu) = match self {
-            Workload::Preemption => (200, "3"),
-            Workload::Unschedulable => (200, "9"),
-            Workload::MixedChurn => (1000, "9"),
+            SchedulingWorkload::Preemption => (200, "3"),
+            SchedulingWorkload::Unschedulable => (200, "9"),
+            SchedulingWorkload::MixedChurn => (1000, "9"),
             _ => return Ok(()),
         };
         let mut beat = tokio::time::interval(Duration::from_millis(every_ms));
@@ -158,7 +167,7 @@ impl Workload {
         for round in 0..u32::MAX {
             let name = format!("churn{round}");
             api.create(PODS, &pod(&name, cpu, json!({"priorityClassName": "high"}))).await?;
-            if self == Workload::MixedChurn {
+            if self == SchedulingWorkload::MixedChurn {
                 api.create(NODES, &node(&name, 0, "0")).await?;
                 let spec = json!({"selector": {"app": "churn"}, "ports": [{"port": 80}]});
                 api.create(SERVICES, &json!({"metadata": {"name": name}, "spec": spec})).await?;
@@ -173,8 +182,8 @@ impl Workload {
     }
 }
 
-/// The cell's CPU time once it has caught up with what was created, or after five seconds.
-async fn at_rest(ticks: impl Fn() -> Result<u64>) -> Result<u64> {
+/// Returns the cell's CPU time once the cell is idle, or after five seconds.
+async fn ticks_when_idle(ticks: impl Fn() -> Result<u64>) -> Result<u64> {
     for _ in 0..50 {
         let before = ticks()?;
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -185,59 +194,63 @@ async fn at_rest(ticks: impl Fn() -> Result<u64>) -> Result<u64> {
     ticks()
 }
 
-/// How long the held pods take to be bound.
-async fn release(api: &ApiClient, count: usize, acknowledged: bool) -> Result<Duration> {
+/// Adds the scheduler profile for the held pods, and returns the time until all of them are bound.
+async fn release_pods(api: &ApiClient, count: usize, acknowledged: bool) -> Result<Duration> {
     let from = api.get(&format!("{PODS}?limit=1")).await?;
     let from = from["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
     let path = format!("{PODS}?watch=true&labelSelector=app%3Dweb&resourceVersion={from}");
-    let events = api.request(Method::GET, &path).timeout(PATIENCE).send().await?.error_for_status()?;
+    let events = api.request(Method::GET, &path).timeout(TIMEOUT).send().await?.error_for_status()?;
     let configuration = json!({"apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
-        "profiles": [{"schedulerName": "default-scheduler"}, {"schedulerName": HELD}]});
+        "profiles": [{"schedulerName": "default-scheduler"}, {"schedulerName": HELD_SCHEDULER_NAME}]});
     let map =
         json!({"metadata": {"name": "kube-scheduler"}, "data": {"config.yaml": configuration.to_string()}});
-    // Holds `count` names at most.
+    // The channel holds at most `count` names.
     let (bound, names) = unbounded();
-    let kubelets = names.map(Ok).try_for_each_concurrent(IN_FLIGHT, |name| acknowledge(api, name));
+    let kubelets = names.map(Ok).try_for_each_concurrent(IN_FLIGHT, |name| report_running(api, name));
     let started = Instant::now();
     api.create("/api/v1/namespaces/kube-system/configmaps", &map).await?;
     tokio::select! {
-        all = follow(events, count, bound) => all.map(|()| started.elapsed()),
+        all = watch_bindings(events, count, bound) => all.map(|()| started.elapsed()),
         Err(error) = kubelets, if acknowledged => Err(error),
     }
 }
 
-/// The little of a watch event that is read: the bench shares its cores with what it measures.
+/// Only these fields of a watch event are parsed, because the benchmark shares its CPUs with the server.
 #[derive(Deserialize)]
-struct Event {
+struct PodWatchEvent {
     object: Pod,
 }
 #[derive(Deserialize)]
 struct Pod {
-    metadata: Metadata,
-    spec: Spec,
+    metadata: PodMetadata,
+    spec: PodSpec,
 }
 #[derive(Deserialize)]
-struct Metadata {
+struct PodMetadata {
     name: String,
 }
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Spec {
+struct PodSpec {
     node_name: Option<String>,
 }
 
-/// Until `count` pods have a node.
-async fn follow(mut events: reqwest::Response, count: usize, bound: UnboundedSender<String>) -> Result<()> {
-    let (mut rest, mut seen) = (Vec::new(), HashSet::new());
-    while seen.len() < count {
+/// Reads the watch until `count` pods are bound, and sends their names to `bound`.
+async fn watch_bindings(
+    mut events: reqwest::Response,
+    count: usize,
+    bound: UnboundedSender<String>,
+) -> Result<()> {
+    let (mut rest, mut bound_names) = (Vec::new(), HashSet::new());
+    while bound_names.len() < count {
         let Ok(Some(chunk)) = events.chunk().await else {
-            bail!("{} pods of {count} were bound", seen.len())
+            bail!("{} pods of {count} were bound", bound_names.len())
         };
         rest.extend_from_slice(&chunk);
         let Some(end) = rest.iter().rposition(|byte| *byte == b'\n') else { continue };
-        for event in serde_json::Deserializer::from_slice(&rest[..end]).into_iter::<Event>() {
+        for event in serde_json::Deserializer::from_slice(&rest[..end]).into_iter::<PodWatchEvent>() {
             let Pod { metadata, spec } = event.context("the watch sent an object that is not a pod")?.object;
-            if spec.node_name.is_some() && seen.insert(metadata.name.clone()) {
+            if spec.node_name.is_some() && bound_names.insert(metadata.name.clone()) {
                 bound.unbounded_send(metadata.name)?;
             }
         }
@@ -246,17 +259,17 @@ async fn follow(mut events: reqwest::Response, count: usize, bound: UnboundedSen
     Ok(())
 }
 
-async fn acknowledge(api: &ApiClient, name: String) -> Result<()> {
+async fn report_running(api: &ApiClient, name: String) -> Result<()> {
     let request = api.request(Method::PATCH, &format!("{PODS}/{name}/status"));
     let request = request.header("content-type", "application/merge-patch+json");
-    let answer = request.body(r#"{"status":{"phase":"Running"}}"#).send().await?;
-    // It may have been preempted since.
-    ensure!(answer.status().is_success() || answer.status() == 404, "{name}: {}", answer.status());
-    answer.bytes().await?;
+    let response = request.body(r#"{"status":{"phase":"Running"}}"#).send().await?;
+    // The pod may have been preempted in the meantime.
+    ensure!(response.status().is_success() || response.status() == 404, "{name}: {}", response.status());
+    response.bytes().await?;
     Ok(())
 }
 
-/// Until the taint that every new node gets is gone from all.
+/// Creates the nodes and waits until the initial taint has been removed from all of them.
 async fn add_nodes(api: &ApiClient, count: usize) -> Result<()> {
     create_all(api, NODES, (0..count).map(|number| node(&format!("n{number}"), number % 3, "110"))).await?;
     let started = Instant::now();
@@ -269,7 +282,7 @@ async fn add_nodes(api: &ApiClient, count: usize) -> Result<()> {
         .await?
         .contains("NoSchedule")
     {
-        ensure!(started.elapsed() < PATIENCE, "nodes are still tainted");
+        ensure!(started.elapsed() < TIMEOUT, "nodes are still tainted");
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
     Ok(())

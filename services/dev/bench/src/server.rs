@@ -1,12 +1,12 @@
-//! What many objects, many watchers and large answers cost one API server.
+//! Measures the cost of many objects, many watchers and large responses on one API server.
 //!
-//! Client and cell share the machine, so each figure holds the client's work too.
+//! The client and the cell share the machine, so each result includes the client's work.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, Fleet, Kubeconfig};
+use dev_testkit::{ApiClient, Kubeconfig, TestFleet};
 use fleet_model::CreateCluster;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -14,19 +14,19 @@ use hdrhistogram::Histogram;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::cell::{forget_peak, peak_bytes, resident_bytes};
+use crate::cell::{peak_bytes, reset_peak, resident_bytes};
 use crate::load::{self, IN_FLIGHT, micros};
 use crate::rows::millis;
-use crate::subject::Subject;
-use crate::table::Row;
+use crate::subject::ServerUnderTest;
+use crate::table::ResultRow;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// Until memory that is only waiting to be given back has been.
-const SETTLE: Duration = Duration::from_secs(10);
+/// Time to wait for the allocator to return unused memory.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
-/// What an object costs in memory, and what looking through all of them does.
-pub async fn objects(fleet: &Fleet, count: usize) -> Result<Vec<Row>> {
+/// Measures the memory per object and the time to scan all objects.
+pub async fn objects(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
     let api = cluster(fleet, "objects").await?;
     let before = resident_bytes(fleet)?;
     let payload = "x".repeat(1024);
@@ -35,9 +35,10 @@ pub async fn objects(fleet: &Fleet, count: usize) -> Result<Vec<Row>> {
             "data": {"x": payload}})
     })
     .await?;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let each = resident_bytes(fleet)?.saturating_sub(before) as f64 / count as f64;
-    let shown = api.request(Method::GET, &format!("{CONFIG_MAPS}/o0")).send().await?.bytes().await?.len();
+    let json_bytes =
+        api.request(Method::GET, &format!("{CONFIG_MAPS}/o0")).send().await?.bytes().await?.len();
     let mut times = Histogram::<u64>::new(3)?;
     for _ in 0..20 {
         let started = Instant::now();
@@ -45,14 +46,14 @@ pub async fn objects(fleet: &Fleet, count: usize) -> Result<Vec<Row>> {
         ensure!(found["items"].as_array().is_some_and(Vec::is_empty), "{found}");
         times.record(micros(started.elapsed()))?;
     }
-    let allowed = shown as f64 * 1.5 + 300.0;
+    let allowed = json_bytes as f64 * 1.5 + 300.0;
     Ok(vec![
-        Row::new(
-            format!("memory per ConfigMap of {shown} bytes of JSON, over {count}, history included"),
+        ResultRow::new(
+            format!("memory per ConfigMap of {json_bytes} bytes of JSON, over {count}, history included"),
             format!("{each:.0} bytes"),
             format!("under {allowed:.0} bytes (1.5 times the JSON + 300)"),
         ),
-        Row::new(
+        ResultRow::new(
             format!("list by a label that none of {count} objects has, p50 of 20"),
             millis(times.value_at_quantile(0.5)),
             "under 5 ms",
@@ -60,48 +61,48 @@ pub async fn objects(fleet: &Fleet, count: usize) -> Result<Vec<Row>> {
     ])
 }
 
-/// Every event to every watcher; see [`load::watchers`].
-pub async fn watchers(fleet: &Fleet, watchers: usize, events: usize) -> Result<Vec<Row>> {
-    let subject = Subject::cluster(fleet, cluster_config(fleet, "watchers").await?)?;
+/// Measures the delivery of every event to every watcher. See [`load::watchers`].
+pub async fn watchers(fleet: &TestFleet, watchers: usize, events: usize) -> Result<Vec<ResultRow>> {
+    let subject = ServerUnderTest::cluster(fleet, cluster_config(fleet, "watchers").await?)?;
     let found = load::watchers(&subject, "default", watchers, events).await?;
     Ok(vec![
-        Row::new(
+        ResultRow::new(
             format!("write to receipt, {watchers} watchers x {events} events, p50"),
             millis(found.times.value_at_quantile(0.5)),
             "",
         ),
-        Row::new(
+        ResultRow::new(
             "the same, p99",
             millis(found.times.value_at_quantile(0.99)),
             "a quarter of kube-apiserver's",
         ),
-        Row::new("the same, CPU per received event", format!("{:.0} µs", found.cpu_micros_each), ""),
+        ResultRow::new("the same, CPU per received event", format!("{:.0} µs", found.cpu_micros_each), ""),
     ])
 }
 
-/// How soon a CustomResourceDefinition is of use; see [`load::definitions`].
-pub async fn definitions(fleet: &Fleet, count: usize) -> Result<Vec<Row>> {
-    let subject = Subject::cluster(fleet, cluster_config(fleet, "definitions").await?)?;
+/// Measures the time until a CustomResourceDefinition is usable. See [`load::definitions`].
+pub async fn definitions(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
+    let subject = ServerUnderTest::cluster(fleet, cluster_config(fleet, "definitions").await?)?;
     let found = load::definitions(&subject, "default", count).await?;
     Ok(vec![
-        Row::new(
+        ResultRow::new(
             format!("CRD creation to first custom resource, p50 of {count}"),
             millis(found.usable.value_at_quantile(0.5)),
             "under 100 ms",
         ),
-        Row::new("the same, p99", millis(found.usable.value_at_quantile(0.99)), "under 100 ms"),
-        Row::new(
+        ResultRow::new("the same, p99", millis(found.usable.value_at_quantile(0.99)), "under 100 ms"),
+        ResultRow::new(
             "CRD creation to publication in discovery and OpenAPI, p99",
-            millis(found.shown.value_at_quantile(0.99)),
+            millis(found.published.value_at_quantile(0.99)),
             "under 100 ms",
         ),
     ])
 }
 
-/// Watches that nothing happens on, many to a connection.
-pub async fn idle_watches(fleet: &Fleet) -> Result<Vec<Row>> {
+/// Measures the memory of idle watches, with many watches per connection.
+pub async fn idle_watches(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     const CONNECTIONS: usize = 4;
-    const EACH: usize = 90;
+    const WATCHES_PER_CONNECTION: usize = 90;
     let config = cluster_config(fleet, "idle").await?;
     let clients: Vec<ApiClient> = (0..CONNECTIONS).map(|_| ApiClient::new(&config)).collect::<Result<_>>()?;
     let mut from = String::new();
@@ -109,28 +110,28 @@ pub async fn idle_watches(fleet: &Fleet) -> Result<Vec<Row>> {
         let list = api.get(CONFIG_MAPS).await?;
         from = list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
     }
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let before = resident_bytes(fleet)?;
     let mut open = Vec::new();
-    for number in 0..CONNECTIONS * EACH {
+    for number in 0..CONNECTIONS * WATCHES_PER_CONNECTION {
         open.push(load::watch(&clients[number % CONNECTIONS], CONFIG_MAPS, &from).await?);
     }
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let each = resident_bytes(fleet)?.saturating_sub(before) as f64 / open.len() as f64;
-    Ok(vec![Row::new(
+    Ok(vec![ResultRow::new(
         format!("memory of an idle watch, over {} on {CONNECTIONS} connections", open.len()),
         format!("{:.1} KiB", each / 1024.0),
         "under 10 KiB",
     )])
 }
 
-/// Answers that would not fit: what they add to the cell's memory at its highest.
-pub async fn large_lists(fleet: &Fleet) -> Result<Vec<Row>> {
+/// Measures the cell's peak memory growth during concurrent lists that are too large to buffer.
+pub async fn large_lists(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     const LISTS: usize = 64;
     const SECRETS: usize = 100;
     let api = cluster(fleet, "large").await?;
     let path = "/api/v1/namespaces/default/secrets";
-    // In base64, as they travel.
+    // Secret data is base64-encoded in the API.
     let value = "QUJD".repeat(250_000);
     create_all(
         &api,
@@ -139,16 +140,16 @@ pub async fn large_lists(fleet: &Fleet) -> Result<Vec<Row>> {
         |number| json!({"metadata": {"name": format!("s{number}")}, "data": {"x": value}}),
     )
     .await?;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let before = resident_bytes(fleet)?;
-    forget_peak(fleet)?;
+    reset_peak(fleet)?;
     let started = Instant::now();
     let lists = (0..LISTS).map(|_| {
         let api = api.clone();
         async move {
-            let mut answer = api.request(Method::GET, path).send().await?;
+            let mut response = api.request(Method::GET, path).send().await?;
             let mut bytes = 0;
-            while let Some(chunk) = answer.chunk().await? {
+            while let Some(chunk) = response.chunk().await? {
                 bytes += chunk.len();
             }
             ensure!(bytes > SECRETS * 1_000_000, "received only {bytes} bytes");
@@ -157,7 +158,7 @@ pub async fn large_lists(fleet: &Fleet) -> Result<Vec<Row>> {
     });
     try_join_all(lists).await?;
     let grown = peak_bytes(fleet)?.saturating_sub(before);
-    Ok(vec![Row::new(
+    Ok(vec![ResultRow::new(
         format!(
             "memory added by {LISTS} concurrent lists of {SECRETS} x 1 MB Secrets ({:.0} s)",
             started.elapsed().as_secs_f64()
@@ -167,12 +168,12 @@ pub async fn large_lists(fleet: &Fleet) -> Result<Vec<Row>> {
     )])
 }
 
-/// A cluster of its own for a figure.
-pub(crate) async fn cluster(fleet: &Fleet, name: &str) -> Result<ApiClient> {
+/// Creates a separate cluster for one measurement.
+pub(crate) async fn cluster(fleet: &TestFleet, name: &str) -> Result<ApiClient> {
     ApiClient::new(&cluster_config(fleet, name).await?)
 }
 
-async fn cluster_config(fleet: &Fleet, name: &str) -> Result<Kubeconfig> {
+async fn cluster_config(fleet: &TestFleet, name: &str) -> Result<Kubeconfig> {
     let manager = fleet.client()?;
     let (org, name): (Slug, Slug) = (format!("of-{name}").parse()?, name.parse()?);
     manager.create_organization(&org).await?;

@@ -1,7 +1,8 @@
-//! The store by itself, and a large cluster's restart.
+//! Benchmarks the store by itself, and the restart of a large cluster.
 //!
-//! Each store is asked as its API server asks it: ours by a call within this process, sealed and synced as in a cell;
-//! etcd over gRPC on loopback, without TLS. So our CPU includes making the load and no network, etcd's the reverse.
+//! Each store is called the way its API server calls it. Ours is called in process, with encryption and fsync
+//! as in a cell. etcd is called over gRPC on loopback, without TLS. Our CPU time therefore includes the load
+//! generator but no networking, and etcd's includes networking but not the load generator.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,68 +11,68 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::{CellId, TenantId};
-use dev_testkit::{ApiClient, Fleet, Options};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-use store_mvcc::{Command, Expect, Key, Op, Value};
-use store_raft::{Group, Host, HostConfig, KeyFile};
+use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
+use store_raft::{HostConfig, KeyFile, RaftGroup, RaftHost};
 use tokio::task::JoinSet;
 
-use crate::etcd::Etcd;
+use crate::etcd::EtcdProcess;
 use crate::load::{self, IN_FLIGHT};
-use crate::subject::{Subject, cpu_ticks};
-use crate::table::Row;
+use crate::subject::{ServerUnderTest, cpu_ticks};
+use crate::table::ResultRow;
 
 const VALUE_BYTES: usize = 1024;
-/// Keys that puts go round in, over all groups.
+/// Number of keys that the puts cycle through, across all groups.
 const KEYS: usize = 32_768;
 const MANY_IN_FLIGHT: usize = 1000;
 const GROUPS: [usize; 4] = [1, 16, 128, 1024];
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
-pub struct Store {
-    /// An etcd program to measure beside the store, on the same disk
+pub struct StoreBench {
+    /// Path of an etcd binary to compare with the store, on the same disk
     #[arg(long, value_name = "PROGRAM")]
     etcd: Option<PathBuf>,
-    /// Puts for each figure of the store
+    /// Number of puts for each store measurement
     #[arg(long, default_value_t = 60_000, value_parser = crate::at_least_one)]
     puts: usize,
-    /// Puts a second that are offered, however many groups share them
+    /// Offered load in puts per second, across all groups
     #[arg(long, default_value_t = 10_000, value_parser = crate::at_least_one)]
     offered: usize,
-    /// Pods, and as many ConfigMaps, of the cluster that is restarted
+    /// Number of pods, and of ConfigMaps, in the cluster that is restarted
     #[arg(long, default_value_t = 50_000, value_parser = crate::at_least_one)]
     restarted: usize,
 }
 
 #[derive(Clone, Copy)]
-struct Load {
+struct PutLoad {
     puts: usize,
     in_flight: usize,
-    /// A second; as many as are taken without it.
+    /// Puts per second. `None` sends as fast as the store accepts them.
     offered: Option<usize>,
 }
 
-struct Rates {
+struct PutRates {
     per_second: f64,
     per_cpu_second: f64,
 }
 
-impl Store {
-    /// One group, beside etcd if there is one.
-    pub async fn puts(&self) -> Result<Vec<Row>> {
+impl StoreBench {
+    /// Measures puts to one group, and to etcd if it is configured.
+    pub async fn puts(&self) -> Result<Vec<ResultRow>> {
         let mut rows = Vec::new();
         for in_flight in [IN_FLIGHT, MANY_IN_FLIGHT] {
-            let load = Load { puts: self.puts, in_flight, offered: None };
-            let what = format!("{} puts of 1 KiB, {in_flight} in flight", self.puts);
+            let load = PutLoad { puts: self.puts, in_flight, offered: None };
+            let label = format!("{} puts of 1 KiB, {in_flight} in flight", self.puts);
             let show =
-                |rates: &Rates| format!("{:.0}/s, {:.0}/CPU-s", rates.per_second, rates.per_cpu_second);
-            let (ours, _) = of_groups(1, load).await?;
-            rows.push(Row::new(format!("{what}, one group, in process"), show(&ours), ""));
+                |rates: &PutRates| format!("{:.0}/s, {:.0}/CPU-s", rates.per_second, rates.per_cpu_second);
+            let (ours, _) = measure_groups(1, load).await?;
+            rows.push(ResultRow::new(format!("{label}, one group, in process"), show(&ours), ""));
             let Some(program) = &self.etcd else { continue };
-            let etcd = Arc::new(Etcd::start(program).await?);
+            let etcd = Arc::new(EtcdProcess::start(program).await?);
             let pid = etcd.pid();
             let put = move |number: usize| {
                 let etcd = etcd.clone();
@@ -85,28 +86,30 @@ impl Store {
                 ours.per_second / theirs.per_second,
                 ours.per_cpu_second / theirs.per_cpu_second
             );
-            rows.push(Row::new(format!("{what}, etcd, over gRPC"), show(&theirs), ""));
-            rows.push(Row::new(format!("{what}, ratio to etcd"), ratios, "1×, 2× per CPU-s"));
+            rows.push(ResultRow::new(format!("{label}, etcd, over gRPC"), show(&theirs), ""));
+            rows.push(ResultRow::new(format!("{label}, ratio to etcd"), ratios, "1×, 2× per CPU-s"));
         }
         Ok(rows)
     }
 
-    /// The same load over more and more groups: at a fixed rate, and with a fixed number in flight.
-    pub async fn groups(&self) -> Result<Vec<Row>> {
+    /// Spreads the same load over an increasing number of groups, first at a fixed rate and then with fixed
+    /// concurrency.
+    pub async fn groups(&self) -> Result<Vec<ResultRow>> {
         let mut rows = Vec::new();
-        for (offered, what) in [
+        for (offered, label) in [
             (Some(self.offered), format!("{}/s offered", self.offered)),
             (None, format!("{MANY_IN_FLIGHT} in flight")),
         ] {
-            let mut of_one = None;
+            let mut single_group_rate = None;
             for groups in GROUPS.into_iter().filter(|groups| *groups <= self.puts) {
                 let (rates, syncs) =
-                    of_groups(groups, Load { puts: self.puts, in_flight: MANY_IN_FLIGHT, offered }).await?;
-                let percent = 100.0 * rates.per_second / *of_one.get_or_insert(rates.per_second);
-                let figure = format!("{:.0}/s ({percent:.0} %), {syncs:.0} fsyncs/s", rates.per_second);
-                rows.push(Row::new(
-                    format!("puts of 1 KiB, {what}, {groups} groups"),
-                    figure,
+                    measure_groups(groups, PutLoad { puts: self.puts, in_flight: MANY_IN_FLIGHT, offered })
+                        .await?;
+                let percent = 100.0 * rates.per_second / *single_group_rate.get_or_insert(rates.per_second);
+                let value = format!("{:.0}/s ({percent:.0} %), {syncs:.0} fsyncs/s", rates.per_second);
+                rows.push(ResultRow::new(
+                    format!("puts of 1 KiB, {label}, {groups} groups"),
+                    value,
                     "within 20 %, constant log fsyncs",
                 ));
             }
@@ -114,54 +117,62 @@ impl Store {
         Ok(rows)
     }
 
-    /// From kill -9 of the cell until a write goes through the gateway again, its supervisor's pause included.
-    pub async fn restart(&self, binary: &Path) -> Result<Vec<Row>> {
+    /// Measures the time from `kill -9` of the cell to the next successful write through the gateway,
+    /// including the supervisor's restart delay.
+    pub async fn restart(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         const PODS: &str = "/api/v1/namespaces/default/pods";
         const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-        let fleet = Fleet::start_binary(binary, Options::default())?;
+        let fleet = TestFleet::start_binary(binary, FleetOptions::default())?;
         let (config, count) = (fleet.kubeconfig()?, self.restarted);
         let api = ApiClient::new(&config)?;
-        load::writes(&Subject::cluster(&fleet, fleet.kubeconfig()?)?, "default", count).await?;
-        until(async || api.get("/api/v1/namespaces/default/serviceaccounts/default").await).await?;
+        load::writes(&ServerUnderTest::cluster(&fleet, fleet.kubeconfig()?)?, "default", count).await?;
+        retry_until_ok(async || api.get("/api/v1/namespaces/default/serviceaccounts/default").await).await?;
         let create = move |number| {
             let api = api.clone();
             async move { api.create(PODS, &load::pod(number)).await.map(drop) }
         };
-        Load { puts: count, in_flight: IN_FLIGHT, offered: None }.run(std::process::id(), create).await?;
+        PutLoad { puts: count, in_flight: IN_FLIGHT, offered: None }.run(std::process::id(), create).await?;
         let cell = *fleet.children("cell")?.first().context("no cell is running")?;
         let (api, killed) = (ApiClient::new(&config)?, Instant::now());
         kill(Pid::from_raw(cell), Signal::SIGKILL)?;
-        until(async || api.create(MAPS, &json!({"metadata": {"generateName": "after-"}})).await).await?;
+        retry_until_ok(async || api.create(MAPS, &json!({"metadata": {"generateName": "after-"}})).await)
+            .await?;
         let took = killed.elapsed();
         for path in [PODS, MAPS] {
             let more = api.get(&format!("{path}?limit=1")).await?["metadata"]["remainingItemCount"].as_u64();
             ensure!(more.unwrap_or(0) + 1 >= count as u64, "{path} has lost objects: {more:?} of {count}");
         }
-        let what = format!("kill -9 to the next write, {count} pods and {count} ConfigMaps");
-        Ok(vec![Row::new(what, format!("{:.2} s", took.as_secs_f64()), "under 3 s")])
+        let label = format!("kill -9 to the next write, {count} pods and {count} ConfigMaps");
+        Ok(vec![ResultRow::new(label, format!("{:.2} s", took.as_secs_f64()), "under 3 s")])
     }
 }
 
-/// On a fresh host; also the log's fsyncs per second.
-async fn of_groups(count: usize, load: Load) -> Result<(Rates, f64)> {
+/// Runs `load` against `count` groups on a new host. Also returns the log's fsyncs per second.
+async fn measure_groups(count: usize, load: PutLoad) -> Result<(PutRates, f64)> {
     let directory = tempfile::tempdir()?;
     let mut config = HostConfig::new(CellId::generate());
-    config.vault = Some(Arc::new(KeyFile::make(&directory.path().join("provider.key"))?));
-    let host = Host::open(directory.path(), config).await?;
+    config.key_provider = Some(Arc::new(KeyFile::create(&directory.path().join("provider.key"))?));
+    let host = RaftHost::open(directory.path(), config).await?;
     let mut groups = Vec::new();
     for _ in 0..count {
-        groups.push(host.create(TenantId::generate(), Command::default()).await?);
+        groups.push(host.create(TenantId::generate(), WriteCommand::default()).await?);
     }
-    let groups: Arc<[Group]> = groups.into();
+    let groups: Arc<[RaftGroup]> = groups.into();
     let put = move |number: usize| {
         let group = groups[number % count].clone();
-        let key = Key::new("things", (number % KEYS).to_string());
-        let value = Value { body: vec![b'x'; VALUE_BYTES].into(), ..Value::default() };
-        let ops = vec![Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }];
-        async move { Ok(group.write(Command { ops, ..Command::default() }).await.map(drop)?) }
+        let key = StoreKey::new("things", (number % KEYS).to_string());
+        let value = StoredValue { body: vec![b'x'; VALUE_BYTES].into(), ..StoredValue::default() };
+        let ops = vec![WriteOp::Put {
+            key,
+            value,
+            expect: KeyPrecondition::Any,
+            expires_at_ms: None,
+            shared: false,
+        }];
+        async move { Ok(group.write(WriteCommand { ops, ..WriteCommand::default() }).await.map(drop)?) }
     };
-    // Active groups are what is measured: the first write of each opens its Raft.
-    Load { puts: count, in_flight: IN_FLIGHT, offered: None }.run(std::process::id(), put.clone()).await?;
+    // Warm up first, because the first write to a group opens its Raft instance.
+    PutLoad { puts: count, in_flight: IN_FLIGHT, offered: None }.run(std::process::id(), put.clone()).await?;
     let before = host.log_stats().syncs;
     let rates = load.run(std::process::id(), put).await?;
     let syncs = (host.log_stats().syncs - before) as f64 * rates.per_second / load.puts as f64;
@@ -169,9 +180,9 @@ async fn of_groups(count: usize, load: Load) -> Result<(Rates, f64)> {
     Ok((rates, syncs))
 }
 
-impl Load {
-    /// Calls `put` with each number once, and counts the CPU of process `pid` meanwhile.
-    async fn run<F>(self, pid: u32, put: impl Fn(usize) -> F + Clone + Send + 'static) -> Result<Rates>
+impl PutLoad {
+    /// Calls `put` once with each number, and measures the CPU time of process `pid` in the meantime.
+    async fn run<F>(self, pid: u32, put: impl Fn(usize) -> F + Clone + Send + 'static) -> Result<PutRates>
     where
         F: Future<Output = Result<()>> + Send,
     {
@@ -199,15 +210,18 @@ impl Load {
         }
         writers.join_all().await.into_iter().collect::<Result<()>>()?;
         let (puts, cpu_seconds) = (self.puts as f64, (cpu_ticks(pid)? - ticks).max(1) as f64 / 100.0);
-        Ok(Rates { per_second: puts / started.elapsed().as_secs_f64(), per_cpu_second: puts / cpu_seconds })
+        Ok(PutRates {
+            per_second: puts / started.elapsed().as_secs_f64(),
+            per_cpu_second: puts / cpu_seconds,
+        })
     }
 }
 
-async fn until<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+async fn retry_until_ok<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     loop {
         match attempt().await {
-            Err(_) if started.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(10)).await,
+            Err(_) if started.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(10)).await,
             outcome => return outcome,
         }
     }

@@ -1,52 +1,53 @@
-//! What is measured: an API server as its clients reach it, and the processes it consists of.
+//! The API server under test: how clients reach it, and its processes.
 
 use anyhow::{Context, Result};
-use dev_testkit::{ApiClient, Fleet, Kubeconfig};
+use dev_testkit::{ApiClient, Kubeconfig, TestFleet};
 
-pub struct Subject {
-    access: Access,
+pub struct ServerUnderTest {
+    access: ServerCredentials,
     processes: Vec<i32>,
 }
 
-enum Access {
+enum ServerCredentials {
     Certificate(Box<Kubeconfig>),
     Token { url: String, token: String },
 }
 
-impl Subject {
-    /// One cluster of a fleet: all that its requests go through.
-    pub fn cluster(fleet: &Fleet, config: Kubeconfig) -> Result<Subject> {
+impl ServerUnderTest {
+    /// Targets one cluster of a fleet. Resource usage covers the cells and gateways.
+    pub fn cluster(fleet: &TestFleet, config: Kubeconfig) -> Result<ServerUnderTest> {
         let mut processes = fleet.children("cell")?;
         processes.extend(fleet.children("gateway")?);
-        Ok(Subject { access: Access::Certificate(Box::new(config)), processes })
+        Ok(ServerUnderTest { access: ServerCredentials::Certificate(Box::new(config)), processes })
     }
 
-    /// Any other, with what it keeps its objects in.
-    pub fn other(url: &str, token: &str, processes: &[i32]) -> Subject {
-        let access = Access::Token { url: url.trim_end_matches('/').to_owned(), token: token.to_owned() };
-        Subject { access, processes: processes.to_vec() }
+    /// Targets another API server. `processes` must include its database.
+    pub fn external(url: &str, token: &str, processes: &[i32]) -> ServerUnderTest {
+        let access =
+            ServerCredentials::Token { url: url.trim_end_matches('/').to_owned(), token: token.to_owned() };
+        ServerUnderTest { access, processes: processes.to_vec() }
     }
 
-    /// A client with connections of its own.
+    /// Creates a client with its own connections.
     pub fn client(&self) -> Result<ApiClient> {
         match &self.access {
-            Access::Certificate(config) => ApiClient::new(config),
-            Access::Token { url, token } => ApiClient::with_token(url, token),
+            ServerCredentials::Certificate(config) => ApiClient::new(config),
+            ServerCredentials::Token { url, token } => ApiClient::with_token(url, token),
         }
     }
 
-    /// Hundredths of a second of CPU that they have used together.
+    /// Returns the total CPU time of the processes, in ticks of 10 ms.
     pub fn cpu_ticks(&self) -> Result<u64> {
         self.processes.iter().map(|pid| cpu_ticks(*pid)).sum()
     }
 
-    /// What they hold in memory, files that are mapped into it aside.
+    /// Returns the total resident memory of the processes, excluding mapped files.
     pub fn memory_bytes(&self) -> Result<u64> {
-        self.processes.iter().map(|pid| status(*pid, "RssAnon:")).sum()
+        self.processes.iter().map(|pid| proc_status_bytes(*pid, "RssAnon:")).sum()
     }
 }
 
-/// `USER_HZ` is 100 on Linux.
+/// Returns the user and system CPU time of a process, in ticks of 10 ms (`USER_HZ` is 100 on Linux).
 pub fn cpu_ticks(pid: i32) -> Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let (_, rest) = stat.rsplit_once(") ").context("no stat")?;
@@ -54,8 +55,8 @@ pub fn cpu_ticks(pid: i32) -> Result<u64> {
     Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
 }
 
-/// A figure in `/proc/PID/status`, in bytes.
-pub fn status(pid: i32, field: &str) -> Result<u64> {
+/// Reads a size from `/proc/PID/status`, in bytes.
+pub fn proc_status_bytes(pid: i32, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with(field)).context("no such field")?;
     let kib: u64 = line.split_whitespace().nth(1).context("the field has no value")?.parse()?;

@@ -1,57 +1,67 @@
-//! The tables.
+//! Prints benchmark results as Markdown tables.
 
-pub struct Row {
-    pub what: String,
-    pub figure: String,
-    pub aim: String,
+pub struct ResultRow {
+    pub label: String,
+    pub value: String,
+    pub target: String,
 }
 
-impl Row {
-    pub fn new(what: impl Into<String>, figure: impl Into<String>, aim: impl Into<String>) -> Row {
-        Row { what: what.into(), figure: figure.into(), aim: aim.into() }
+impl ResultRow {
+    pub fn new(label: impl Into<String>, value: impl Into<String>, target: impl Into<String>) -> ResultRow {
+        ResultRow { label: label.into(), value: value.into(), target: target.into() }
     }
 }
 
-/// One thing measured of ours and of another, and how many times better ours is.
-pub struct Pair {
-    what: String,
+/// One measurement of Roadstead and of another server, with the factor by which Roadstead is better.
+pub struct ComparisonRow {
+    label: String,
     unit: &'static str,
-    figures: [f64; 2],
-    better: f64,
-    aim: &'static str,
+    values: [f64; 2],
+    factor: f64,
+    target: &'static str,
 }
 
-impl Pair {
-    /// Of what more is better.
-    pub fn more(what: impl Into<String>, unit: &'static str, figures: [f64; 2], aim: &'static str) -> Pair {
-        Pair { what: what.into(), unit, figures, better: figures[0] / figures[1], aim }
+impl ComparisonRow {
+    /// Creates a row for a metric where higher is better.
+    pub fn higher_is_better(
+        label: impl Into<String>,
+        unit: &'static str,
+        values: [f64; 2],
+        target: &'static str,
+    ) -> ComparisonRow {
+        ComparisonRow { label: label.into(), unit, values, factor: values[0] / values[1], target }
     }
-    /// Of what less is better.
-    pub fn less(what: impl Into<String>, unit: &'static str, figures: [f64; 2], aim: &'static str) -> Pair {
-        Pair { what: what.into(), unit, figures, better: figures[1] / figures[0], aim }
+    /// Creates a row for a metric where lower is better.
+    pub fn lower_is_better(
+        label: impl Into<String>,
+        unit: &'static str,
+        values: [f64; 2],
+        target: &'static str,
+    ) -> ComparisonRow {
+        ComparisonRow { label: label.into(), unit, values, factor: values[1] / values[0], target }
     }
 
     fn cells(&self) -> [String; 5] {
-        let figure = |value: f64| {
+        let format_value = |value: f64| {
             let digits = if value < 100.0 { 1 } else { 0 };
             format!("{value:.digits$} {}", self.unit).trim_end().to_owned()
         };
-        let [ours, other] = self.figures.map(figure);
-        [self.what.clone(), ours, other, format!("{:.1}", self.better), self.aim.to_owned()]
+        let [ours, other] = self.values.map(format_value);
+        [self.label.clone(), ours, other, format!("{:.1}", self.factor), self.target.to_owned()]
     }
 }
 
-pub fn print(rows: &[Row]) {
-    let cells = rows.iter().map(|row| [row.what.clone(), row.figure.clone(), row.aim.clone()]);
+pub fn print(rows: &[ResultRow]) {
+    let cells = rows.iter().map(|row| [row.label.clone(), row.value.clone(), row.target.clone()]);
     print_cells(["measurement", "result", "target"], &cells.collect::<Vec<_>>());
 }
 
-pub fn print_pairs(pairs: &[Pair]) {
-    let cells: Vec<_> = pairs.iter().map(Pair::cells).collect();
+pub fn print_pairs(pairs: &[ComparisonRow]) {
+    let cells: Vec<_> = pairs.iter().map(ComparisonRow::cells).collect();
     print_cells(["measurement", "Roadstead", "other server", "times better", "target"], &cells);
 }
 
-/// What is measured on the left, figures under one another's ends.
+/// Prints a table with the first column left-aligned and the values right-aligned.
 fn print_cells<const N: usize>(header: [&str; N], rows: &[[String; N]]) {
     let header = header.map(str::to_owned);
     let width = |column: usize| {

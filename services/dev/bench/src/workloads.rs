@@ -1,41 +1,41 @@
-//! What the controllers take for a large Deployment and a large namespace.
+//! Measures how long the controllers take to scale a large Deployment and to delete a large namespace.
 //!
-//! The nodes exist in the API alone. The bench does their kubelets' part over HTTPS, on the same machine and
-//! within the measured time.
+//! The nodes exist only as API objects. The benchmark simulates their kubelets over HTTPS, on the same
+//! machine and within the measured time.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use dev_testkit::{ApiClient, Fleet, Options};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::load::IN_FLIGHT;
 use crate::server::{cluster, create_all};
-use crate::table::Row;
+use crate::table::ResultRow;
 use crate::{at_least_one, cell};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const PODS_PER_NODE: usize = 50;
 
 #[derive(Debug, clap::Args)]
-pub struct Workloads {
-    /// Replicas to scale a Deployment to
+pub struct WorkloadsBench {
+    /// Number of replicas to scale a Deployment to
     #[arg(long, default_value_t = 5_000, value_parser = at_least_one)]
     scaled: usize,
-    /// Objects in the namespace that is deleted
+    /// Number of objects in the namespace that is deleted
     #[arg(long, default_value_t = 10_000, value_parser = at_least_one)]
     purged: usize,
 }
 
-impl Workloads {
-    pub async fn deployment(&self, binary: &Path) -> Result<Vec<Row>> {
-        let fleet = Fleet::start_binary(binary, Options { demo: false, ..Options::default() })?;
+impl WorkloadsBench {
+    pub async fn deployment(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+        let fleet = TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
         let (api, count) = (cluster(&fleet, "scaled").await?, self.scaled);
         let (nodes, amounts) = (count.div_ceil(PODS_PER_NODE), json!({"cpu": "8", "pods": "110"}));
         let named = |number: usize| json!({"name": format!("n{number}")});
@@ -53,17 +53,17 @@ impl Workloads {
         let path = format!("{DEPLOYMENTS}/web");
         let scale = patch(&api, &path, json!({"spec": {"replicas": count}}));
         let available = async || Ok(api.get(&path).await?["status"]["availableReplicas"] == count);
-        let figure = tokio::select! {
-            figure = timed(&fleet, scale, available) => figure?,
+        let value = tokio::select! {
+            value = timed(&fleet, scale, available) => value?,
             ended = run_pods(&api) => bail!("the nodes have stopped: {ended:?}"),
             ended = renew_leases(&api, nodes) => bail!("the nodes have stopped: {ended:?}"),
         };
-        let what = format!("Deployment from 0 to {count} available replicas on {nodes} fake nodes");
-        Ok(vec![Row::new(what, figure, "5,000 under 10 s")])
+        let label = format!("Deployment from 0 to {count} available replicas on {nodes} fake nodes");
+        Ok(vec![ResultRow::new(label, value, "5,000 under 10 s")])
     }
 
-    pub async fn namespace(&self, binary: &Path) -> Result<Vec<Row>> {
-        let fleet = Fleet::start_binary(binary, Options { demo: false, ..Options::default() })?;
+    pub async fn namespace(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+        let fleet = TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
         let (api, path) = (cluster(&fleet, "purged").await?, "/api/v1/namespaces/full");
         api.create("/api/v1/namespaces", &json!({"metadata": {"name": "full"}})).await?;
         let each = self.purged.div_ceil(4);
@@ -85,35 +85,35 @@ impl Workloads {
         }
         let delete =
             async { Ok(api.request(Method::DELETE, path).send().await?.error_for_status().map(drop)?) };
-        let figure =
+        let value =
             timed(&fleet, delete, async || Ok(api.call(Method::GET, path, None).await?.0 == 404)).await?;
-        let what = format!("namespace with {} pods, Secrets, ConfigMaps and accounts deleted", each * 4);
-        Ok(vec![Row::new(what, figure, "10,000 under 5 s")])
+        let label = format!("namespace with {} pods, Secrets, ConfigMaps and accounts deleted", each * 4);
+        Ok(vec![ResultRow::new(label, value, "10,000 under 5 s")])
     }
 }
 
-/// From before `start` until `is_done`, on the wall and on the cell's processor.
+/// Returns the wall-clock time and the cell's CPU time from just before `start` until `is_done` returns true.
 async fn timed(
-    fleet: &Fleet,
+    fleet: &TestFleet,
     start: impl Future<Output = Result<()>>,
     is_done: impl AsyncFn() -> Result<bool>,
 ) -> Result<String> {
     let (ticks, started) = (cell::cpu_ticks(fleet)?, Instant::now());
     start.await?;
     while !is_done().await? {
-        ensure!(started.elapsed() < PATIENCE, "not done after {PATIENCE:?}");
+        ensure!(started.elapsed() < TIMEOUT, "not done after {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
     let cpu_seconds = (cell::cpu_ticks(fleet)? - ticks) as f64 / 100.0;
     Ok(format!("{:.1} s, {cpu_seconds:.1} CPU-s", started.elapsed().as_secs_f64()))
 }
 
-/// Reports every pod that is bound as running and ready. A watch that falls behind is begun anew.
+/// Reports every bound pod as running and ready. Restarts the watch if it falls behind.
 async fn run_pods(api: &ApiClient) -> Result<()> {
     let path = format!("{PODS}?watch=1&fieldSelector=spec.nodeName!%3D,status.phase%3DPending");
     let status = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
     loop {
-        let events = api.request(Method::GET, &path).timeout(PATIENCE).send().await?.error_for_status()?;
+        let events = api.request(Method::GET, &path).timeout(TIMEOUT).send().await?.error_for_status()?;
         let mut rest = Vec::new();
         let lines = events.bytes_stream().map_ok(|chunk| {
             rest.extend_from_slice(&chunk);

@@ -1,5 +1,6 @@
 #![no_main]
-//! `Accept` and `Content-Type`: an answer can always be chosen, or refused.
+//! Fuzzes the `Accept` and `Content-Type` headers. Negotiation must pick an offered media type or return an
+//! error.
 
 #[allow(dead_code)]
 #[path = "../../../tenant/apiserver/src/negotiate.rs"]

@@ -1,8 +1,9 @@
 #![no_main]
-//! Configurations in lines of their own, applied by two managers in turn; then an update of the outcome.
+//! Fuzzes server-side apply. Each input line is a configuration. Several field managers apply them in turn,
+//! and an update follows each apply.
 
 use api_machinery::Document;
-use api_patch::{Converted, Tracking, Versions, apply, check, track_update};
+use api_patch::{ConvertedObject, FieldManagerContext, Versions, apply, check, track_update};
 use jiff::Timestamp;
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
@@ -11,7 +12,7 @@ use serde_json::Value;
 struct OneVersion;
 
 impl Versions for OneVersion {
-    fn convert(&self, _object: &Document, _api_version: &str) -> Option<Converted> {
+    fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
         None
     }
 }
@@ -27,7 +28,7 @@ fn first() -> Vec<Vec<u8>> {
 fuzz_target!(init: dev_fuzz::begin_with(first()), |data: &[u8]| {
     let Some((gvk, message, rest)) = dev_fuzz::kind(data) else { return };
     let version = gvk.api_version();
-    let by = |manager| Tracking {
+    let by = |manager| FieldManagerContext {
         message: message.id,
         schema: None,
         api_version: &version,

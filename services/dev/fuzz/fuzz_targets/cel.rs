@@ -1,5 +1,5 @@
 #![no_main]
-//! Expressions: compiled or explained, and evaluated on a budget.
+//! Fuzzes CEL. An expression either fails to compile with an explanation or is evaluated under a cost budget.
 
 use api_cel::{Budget, Env, Type, Value, compile, explain};
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
 #![no_main]
-//! Certificates, and requests for them: as they are sent, and as what an approver sees in them.
+//! Fuzzes certificates and certificate signing requests, both the parsers and the approval policy.
 
 #[allow(dead_code)]
 #[path = "../../../tenant/controllers/src/certificates/policy.rs"]
@@ -26,7 +26,7 @@ fn profile() -> Profile {
     }
 }
 
-/// Without the text around them, which the fuzzer could hardly change.
+/// Returns the seed inputs as DER, because the fuzzer cannot mutate PEM effectively.
 fn first() -> [Vec<u8>; 2] {
     let (request, _) = pki::request(&profile()).expect("a request");
     let der = |pem: &str| {

@@ -1,5 +1,5 @@
 #![no_main]
-//! Continue tokens: refused, or read and written again as the same.
+//! Fuzzes continue tokens. A token is either rejected or survives a round trip.
 
 #[allow(dead_code)]
 #[path = "../../../tenant/registry/src/read/token.rs"]
@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use token::Token;
 
 fn first() -> [String; 2] {
-    [Token::new(7, "a/b", 1).encode(), Token::new(7, "/a/b", 1).renewed().encode()]
+    [Token::new(7, "a/b", 1).encode(), Token::new(7, "/a/b", 1).at_latest_revision().encode()]
 }
 
 fuzz_target!(init: dev_fuzz::begin_with(first()), |text: &str| {

@@ -1,9 +1,9 @@
 #![no_main]
-//! Definitions of custom resources: a schema in the first line, what else a version says in the second, and what
-//! the definition says beside its versions in the third.
+//! Fuzzes CustomResourceDefinitions. Line 1 is the schema, line 2 has the other fields of the version, and
+//! line 3 has the other fields of the spec.
 
 use api_structural::{
-    Dialect, Published, Structural, default_definition, definition_warnings, publish, validate_definition,
+    Dialect, Published, StructuralSchema, default_definition, definition_warnings, publish, validate_definition,
 };
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Value, json};
@@ -40,7 +40,7 @@ fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
     default_definition(&mut definition);
     let errors = validate_definition(&definition, None);
     let _ = (validate_definition(&definition, Some(&definition)), definition_warnings(&definition, None));
-    let schema = Structural::parse(&schema).ok();
+    let schema = StructuralSchema::parse(&schema).ok();
     assert!(errors.len() < 10_000, "{}", errors.len());
     for dialect in [Dialect::V2, Dialect::V3] {
         let what = Published {

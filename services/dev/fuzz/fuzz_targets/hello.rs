@@ -1,5 +1,6 @@
 #![no_main]
-//! The beginning of a connection, from which the gateway learns whose it is: no byte of it is lost.
+//! Fuzzes the gateway's reader of the TLS ClientHello, which selects the cluster. The reader must keep the
+//! bytes that it consumed.
 
 #[allow(dead_code)]
 #[path = "../../../fleet/gateway/src/hello.rs"]

@@ -1,5 +1,5 @@
 #![no_main]
-//! Bodies are decoded or refused, and what was decoded is decoded again as it is.
+//! Fuzzes JSON request bodies. A body is either rejected or survives a round trip.
 
 use api_patch::decode_strict;
 use libfuzzer_sys::fuzz_target;

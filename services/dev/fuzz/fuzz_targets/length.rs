@@ -1,14 +1,14 @@
 #![no_main]
-//! Bodies of a quarter of a megabyte that repeat themselves. What takes seconds over one takes hours over one of the
-//! allowed size, and no short input would show it.
+//! Searches for superlinear decoding time with repetitive bodies of 256 KiB. A decoder that takes seconds for
+//! such a body takes hours for one of the maximum size, and short inputs would not reveal that.
 //!
-//! The first byte means a decoder. Of the rest, apart by 0xff, the first part comes once, the second over and over,
-//! and the third at the end; 0xfe stands for a number that counts.
+//! The first byte selects a decoder. The rest is split at 0xff into a prefix, a repeated part and a suffix.
+//! In the repeated part, 0xfe is replaced by a counter.
 
 use std::sync::LazyLock;
 
 use api_kinds::{MessageId, kinds};
-use api_machinery::{FieldSelector, Gvk, LabelSelector, Quantity, Schedule};
+use api_machinery::{FieldSelector, Gvk, LabelSelector, Quantity, CronSchedule};
 use api_wire::{protobuf, table::CustomColumns, yaml};
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ const DECODERS: [fn(&[u8]); 16] = [
     |body| on_text(body, |text| drop(LabelSelector::parse(text))),
     |body| on_text(body, |text| drop(FieldSelector::parse(text))),
     |body| on_text(body, |text| drop(Quantity::parse(text).map(|amount| amount.to_string()))),
-    |body| on_text(body, |text| drop(Schedule::parse(text))),
+    |body| on_text(body, |text| drop(CronSchedule::parse(text))),
     |body| on_text(body, |text| drop(api_cel::compile(&api_cel::Env::kubernetes(), text))),
     |body| on_text(body, |text| drop(CustomColumns::parse(&[json!({"jsonPath": text})]))),
     |body| on_text(body, |text| drop(api_cel::go_regex::compile(text))),
@@ -38,7 +38,7 @@ const DECODERS: [fn(&[u8]); 16] = [
     },
     |body| {
         if let Ok(schema) = serde_json::from_slice(body) {
-            drop(api_structural::Structural::parse(&schema));
+            drop(api_structural::StructuralSchema::parse(&schema));
         }
     },
 ];
@@ -51,7 +51,7 @@ fn on_text(body: &[u8], decode: fn(&str)) {
     decode(&String::from_utf8_lossy(body));
 }
 
-/// Has something to go through.
+/// The object to patch. It has a long list, so that patches have work to do.
 static PATCHED: LazyLock<Value> = LazyLock::new(|| {
     let names: Vec<Value> = (0..5000).map(|number| json!({"name": format!("n{number}")})).collect();
     json!({"metadata": {"finalizers": ["a"]}, "spec": {"containers": [{"name": "a", "env": names}]}})

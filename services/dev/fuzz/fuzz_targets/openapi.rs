@@ -1,5 +1,5 @@
 #![no_main]
-//! What an aggregated API server says of itself: taken in, and put into version 3.
+//! Fuzzes the OpenAPI v2 document of an aggregated API server: parsing and conversion to v3.
 
 use api_schema::Foreign;
 use libfuzzer_sys::fuzz_target;

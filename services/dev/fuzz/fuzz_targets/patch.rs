@@ -1,11 +1,12 @@
 #![no_main]
-//! An object in the first line, patches in the others: each is tried as all three kinds.
+//! Fuzzes patches. Line 1 is the object. Each other line is applied as a JSON patch, a merge patch and a
+//! strategic merge patch.
 
 use api_machinery::Document;
 use api_patch::{check, json_patch, merge_patch, strategic_merge};
 use libfuzzer_sys::fuzz_target;
 
-/// Of a Pod, which the first byte means.
+/// Seed inputs. The first byte selects the kind Pod.
 const FIRST: &[&str] = &[
     concat!(
         "\0",

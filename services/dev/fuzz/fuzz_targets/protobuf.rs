@@ -1,5 +1,5 @@
 #![no_main]
-//! Messages are decoded or refused; what was decoded can be encoded, and means the same then.
+//! Fuzzes protobuf messages. A message is either rejected or survives a round trip.
 
 use api_wire::protobuf;
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,6 @@
 #![no_main]
-//! Amounts: what is printed reads back as the same, and no sum overflows. Durations of Go beside them.
+//! Fuzzes quantities and Go durations. A printed quantity must parse to the same value, and arithmetic must
+//! not overflow.
 
 use api_machinery::{Quantity, go};
 use libfuzzer_sys::fuzz_target;

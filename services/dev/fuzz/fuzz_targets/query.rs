@@ -1,5 +1,5 @@
 #![no_main]
-//! Query parameters.
+//! Fuzzes the parser of query parameters.
 
 #[allow(dead_code)]
 #[path = "../../../tenant/apiserver/src/query.rs"]

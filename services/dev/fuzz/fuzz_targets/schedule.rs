@@ -1,7 +1,7 @@
 #![no_main]
-//! Schedules of CronJobs: refused, or there is an answer to when the next time is, and the last.
+//! Fuzzes CronJob schedules. A schedule is either rejected or gives consistent next and last times.
 
-use api_machinery::Schedule;
+use api_machinery::CronSchedule;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use libfuzzer_sys::fuzz_target;
@@ -10,7 +10,7 @@ const FIRST: &[&str] =
     &["*/5 1-5 * jan-mar,12 mon", "0 0 30 2 ?", "@every 1h30m", "@hourly", "TZ=Europe/Berlin 30 2 * * sun"];
 
 fuzz_target!(init: dev_fuzz::begin_with(FIRST), |text: &str| {
-    let Ok(schedule) = Schedule::parse(text) else { return };
+    let Ok(schedule) = CronSchedule::parse(text) else { return };
     let now: Timestamp = "2026-11-30T21:00:00Z".parse().expect("a time");
     for (since, zone) in [(Timestamp::MIN, TimeZone::UTC), (now, TimeZone::UTC), (Timestamp::MAX, TimeZone::UTC)] {
         assert!(schedule.next(since, &zone).is_none_or(|next| next > since));

@@ -1,8 +1,8 @@
 #![no_main]
-//! A schema in the first line, objects in the others.
+//! Fuzzes pruning, defaulting and validation. Line 1 is a structural schema, and the other lines are objects.
 
 use api_machinery::Field;
-use api_structural::{Part, Prune, Structural};
+use api_structural::{Part, PruneOptions, StructuralSchema};
 use libfuzzer_sys::fuzz_target;
 
 const FIRST: &[&str] = &[
@@ -25,12 +25,12 @@ const FIRST: &[&str] = &[
 
 fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
     let mut values = dev_fuzz::values(data).into_iter();
-    let Some(schema) = values.next().and_then(|schema| Structural::parse(&schema).ok()) else { return };
+    let Some(schema) = values.next().and_then(|schema| StructuralSchema::parse(&schema).ok()) else { return };
     if !schema.violations(&Field::new("schema")).is_empty() {
         return;
     }
     for mut object in values.filter(serde_json::Value::is_object) {
-        if schema.prune(&mut object, Prune { unknown: true, ..Prune::default() }).is_ok() {
+        if schema.prune(&mut object, PruneOptions { unknown: true, ..PruneOptions::default() }).is_ok() {
             schema.default(&mut object);
             let _ = schema.validate(&object, Some(&object), Part::Whole);
         }

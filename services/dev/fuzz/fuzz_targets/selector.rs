@@ -1,5 +1,5 @@
 #![no_main]
-//! Label and field selectors: parsed or refused, and then asked.
+//! Fuzzes the parsing and matching of label and field selectors.
 
 use std::collections::BTreeMap;
 

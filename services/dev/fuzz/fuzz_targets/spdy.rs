@@ -1,5 +1,5 @@
 #![no_main]
-//! Frames of SPDY, read until they end or are refused.
+//! Fuzzes SPDY. Frames are read until the input ends or is rejected.
 
 #[allow(dead_code)]
 #[path = "../../../node/kubelet/src/server/spdy.rs"]

@@ -1,5 +1,5 @@
 #![no_main]
-//! Tables: the path of a column in the first line, an object in the second.
+//! Fuzzes table conversion. Line 1 is the JSONPath of a column, and line 2 is an object.
 
 use api_machinery::Object;
 use api_wire::table::{self, CustomColumns};

@@ -1,5 +1,5 @@
 #![no_main]
-//! Bearer tokens as they come, and what tokens say once somebody has signed it.
+//! Fuzzes bearer tokens, both as raw input and as claims with a valid signature.
 
 #[allow(dead_code)]
 #[path = "../../../tenant/auth/src/token.rs"]

@@ -1,5 +1,5 @@
 #![no_main]
-//! URLs with their query: whatever is asked for, authorization is asked about the same thing.
+//! Fuzzes request URLs. Percent-encoding the path must not change the attributes that authorization checks.
 
 #[allow(dead_code)]
 #[path = "../../../tenant/apiserver/src/query.rs"]

@@ -1,5 +1,5 @@
 #![no_main]
-//! A stream passes whole, wherever its frames end.
+//! Fuzzes WebSocket framing. The stream must pass through unchanged, wherever its frames end.
 
 #[path = "../../../tenant/apiserver/src/frames.rs"]
 mod frames;
@@ -15,6 +15,6 @@ const FIRST: &[&[u8]] = &[
 
 fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
     let mut heard = Vec::new();
-    block_on(frames::Apart::new(data).read_to_end(&mut heard)).expect("memory has no errors");
+    block_on(frames::FrameSplitter::new(data).read_to_end(&mut heard)).expect("memory has no errors");
     assert!(heard == data);
 });

@@ -1,5 +1,5 @@
 #![no_main]
-//! YAML is read or refused, and what is written reads back.
+//! Fuzzes YAML. Input is either rejected or survives a round trip.
 
 use api_wire::yaml;
 use libfuzzer_sys::fuzz_target;
@@ -16,7 +16,8 @@ fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
     let Ok(reading) = yaml::read(data) else { return };
     let _ = reading.problem();
     let written = yaml::from_json(&reading.value);
-    // Repeated keys and aliases make it longer than what it came from, which has a bound of its own.
+    // Expanded aliases and repeated keys can make the output exceed the size limit for input, so reading it
+    // may fail.
     if let Ok(again) = yaml::read(written.as_bytes()) {
         assert_eq!(again.value, reading.value, "{written}");
     }

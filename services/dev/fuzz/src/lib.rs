@@ -1,4 +1,5 @@
-//! What the targets share: kinds chosen by a byte, values cut from the input, and inputs to begin with.
+//! Helpers for the fuzz targets: selecting a kind by a byte, splitting the input into values, and seed
+//! inputs.
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, Message, kinds};
 use api_machinery::{Document, Gvk};
@@ -20,7 +21,7 @@ const KINDS: &[(&str, &str, &str)] = &[
     ("batch", "v1", "CronJob"),
 ];
 
-/// The kind that the first byte means, and what comes after it.
+/// Returns the kind that the first byte selects, and the rest of the input.
 pub fn kind(data: &[u8]) -> Option<(Gvk, &'static Message, &[u8])> {
     let (first, rest) = data.split_first()?;
     let (group, version, kind) = KINDS[usize::from(*first) % KINDS.len()];
@@ -28,12 +29,12 @@ pub fn kind(data: &[u8]) -> Option<(Gvk, &'static Message, &[u8])> {
     Some((gvk.clone(), kinds().kind_message(&gvk)?, rest))
 }
 
-/// JSON values, apart by lines.
+/// Parses each line as a JSON value and skips invalid lines.
 pub fn values(data: &[u8]) -> Vec<Value> {
     data.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect()
 }
 
-/// `value` as an object of this kind, which a decoder has brought into form.
+/// Converts `value` into a normalized object of this kind, as the decoder would.
 pub fn object(gvk: &Gvk, message: &Message, value: Value) -> Option<Document> {
     let mut document = Document::from_value(value)?;
     api_patch::check(message.id, &mut document).ok()?;
@@ -46,8 +47,9 @@ pub fn named(gvk: &Gvk, document: &mut Document) {
     document.set("kind", gvk.kind.to_string());
 }
 
-/// Puts `inputs` into the corpus, the folder that the fuzzer was given: what it would need hours to come by, it
-/// varies within seconds. Nothing happens when it was given an input to repeat.
+/// Writes seed inputs into the corpus directory that the fuzzer was given. The fuzzer would need hours to
+/// find such inputs, but mutates them within seconds. Does nothing if the fuzzer was given a single input to
+/// reproduce.
 pub fn begin_with<I: AsRef<[u8]>>(inputs: impl IntoIterator<Item = I>) {
     let folder = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     let Some(folder) = folder.map(std::path::PathBuf::from).filter(|folder| folder.is_dir()) else { return };
@@ -56,7 +58,8 @@ pub fn begin_with<I: AsRef<[u8]>>(inputs: impl IntoIterator<Item = I>) {
     }
 }
 
-/// With the byte that means their kind, small objects of each: with one field and all below it.
+/// Returns small seed objects of every kind, each with the byte that selects its kind. Each object sets one
+/// field and its nested fields.
 pub fn objects() -> Vec<(u8, Value)> {
     let mut objects = Vec::new();
     for byte in 0..KINDS.len() as u8 {
@@ -79,7 +82,7 @@ pub fn objects() -> Vec<(u8, Value)> {
     objects
 }
 
-/// As much of a field's value as a short input can hold.
+/// Returns the most deeply nested example value of a field that fits in a short input.
 fn example(field: &FieldInfo) -> Value {
     let mut examples = (0..4).rev().map(|levels| value(field, levels));
     examples.find(|value| value.to_string().len() < 1500).unwrap_or_default()

@@ -1,10 +1,10 @@
-//! An acknowledged write outlives every fault, at the revision that its client was told.
+//! An acknowledged write survives every fault, at the revision that its client received.
 //!
-//! A write without an answer may or may not have happened, and is not judged here.
+//! A write without a response may or may not have taken effect, and is not checked here.
 
-use crate::History;
+use crate::ClusterHistory;
 
-pub(crate) fn check(history: &History) -> Result<(), String> {
+pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
     let states = history.states();
     for write in history.acknowledged() {
         if !history.committed.iter().zip(&states).any(|(event, before)| write.explains(event, before)) {
@@ -19,7 +19,7 @@ mod tests {
     use crate::example::rejects;
 
     #[test]
-    fn a_lost_put_a_lost_delete_and_a_replaced_write_are_noticed() {
+    fn rejects_lost_put_lost_delete_and_replaced_write() {
         rejects("acknowledged writes", |history| history.committed.remove(0));
         rejects("acknowledged writes", |history| history.committed.remove(1));
         rejects("acknowledged writes", |history| history.committed[0].value = Some(20));

@@ -1,16 +1,16 @@
-//! Once a loop has written in a term, no write of a loop of an earlier term takes effect, however long its process
-//! was paused or cut off.
+//! After a controller loop has written in one term, no write from an earlier term takes effect, however long
+//! its process was paused or partitioned.
 
 use std::collections::BTreeMap;
 
-use crate::{History, Request};
+use crate::{ClientRequest, ClusterHistory};
 
-pub(crate) fn check(history: &History) -> Result<(), String> {
+pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
     let fences: BTreeMap<u64, u64> = history
         .operations
         .iter()
         .filter_map(|operation| match operation.request {
-            Request::Put { value, fence: Some(term), .. } => Some((value, term)),
+            ClientRequest::Put { value, fence: Some(term), .. } => Some((value, term)),
             _ => None,
         })
         .collect();
@@ -27,13 +27,13 @@ pub(crate) fn check(history: &History) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::example::{ask, event, put, rejects};
-    use crate::{Expect, Response};
+    use crate::example::{event, put, record, rejects};
+    use crate::{ClientResponse, WritePrecondition};
 
     #[test]
-    fn a_write_of_an_old_term_is_noticed() {
+    fn rejects_write_from_an_old_term() {
         rejects("deposed leaders", |history| {
-            ask(history, put(40, Expect::Any, Some(1)), Response::Unknown);
+            record(history, put(40, WritePrecondition::Any, Some(1)), ClientResponse::Unknown);
             history.committed.push(event(6, Some(40)));
         });
     }

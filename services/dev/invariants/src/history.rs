@@ -1,137 +1,160 @@
-//! What clients asked of one cluster, what they were told, and what it held once every fault was healed.
+//! The requests and responses of one cluster's clients, and the cluster's state after all faults were healed.
 //!
-//! Two rules for clients let every event be traced to its request: no value is put twice, and a delete names the
-//! revision that it deletes.
+//! Clients follow two rules, so that every event can be traced to its request: no value is put twice, and a
+//! delete names the revision that it deletes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Keys are few, so that clients contend for them. All are absent when a history begins.
-pub type Key = u8;
+/// A key. There are few keys, so that clients contend for them. All keys are absent at the start of a
+/// history.
+pub type HistoryKey = u8;
 
-/// What the keys hold.
-pub type State = BTreeMap<Key, Version>;
+/// The current value of each existing key.
+pub type KeyValueState = BTreeMap<HistoryKey, VersionedValue>;
 
 /// A value, and the revision that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Version {
+pub struct VersionedValue {
     pub value: u64,
     pub revision: u64,
 }
 
 /// One mutation, as a watch reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Event {
+pub struct MutationEvent {
     pub revision: u64,
-    pub key: Key,
+    pub key: HistoryKey,
     /// `None` for a delete.
     pub value: Option<u64>,
 }
 
 /// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Expect {
+pub enum WritePrecondition {
     Any,
     Absent,
     At(u64),
 }
 
-/// What a client asks. `fence` is the term of a loop that writes as the leader.
+/// A client request. `fence` is the Raft term of a controller loop that writes as the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Request {
-    Put { key: Key, value: u64, expect: Expect, fence: Option<u64> },
-    Delete { key: Key, revision: u64 },
-    Get { key: Key },
+pub enum ClientRequest {
+    Put { key: HistoryKey, value: u64, expect: WritePrecondition, fence: Option<u64> },
+    Delete { key: HistoryKey, revision: u64 },
+    Get { key: HistoryKey },
     List,
 }
 
-/// What it is told.
+/// The response that a client received.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Response {
+pub enum ClientResponse {
     Put {
         revision: u64,
     },
     Deleted,
     /// The precondition did not hold.
     Conflict,
-    Got(Option<Version>),
+    Got(Option<VersionedValue>),
     Listed {
         revision: u64,
-        state: State,
+        state: KeyValueState,
     },
-    /// An error which promises that nothing happened.
+    /// An error that guarantees that the request had no effect.
     Refused,
-    /// No answer, or one that promises nothing: the request may take effect at any later time.
+    /// No response, or an error without such a guarantee. The request may take effect at any later time.
     Unknown,
 }
 
-/// A request and its response. Times count calls of [`History::invoke`] and [`History::complete`], so they depend
-/// on no clock.
+/// A request and its response. Times are logical: they count calls of [`ClusterHistory::invoke`] and
+/// [`ClusterHistory::complete`].
 #[derive(Clone, Debug, Hash)]
-pub struct Operation {
-    pub request: Request,
-    pub response: Response,
+pub struct ClientOperation {
+    pub request: ClientRequest,
+    pub response: ClientResponse,
     pub invoked: u64,
     pub completed: u64,
 }
 
-/// All that is known of one cluster in one run.
+/// Everything that was recorded about one cluster in one run.
+///
+/// Clients record each request with [`ClusterHistory::invoke`] and [`ClusterHistory::complete`]. The test
+/// harness fills in the other fields.
 #[derive(Clone, Debug, Default, Hash)]
-pub struct History {
+pub struct ClusterHistory {
     /// In the order in which they were invoked.
-    pub operations: Vec<Operation>,
-    /// What each watcher received from the beginning to the end, over all its reconnections.
-    pub watches: BTreeMap<usize, Vec<Event>>,
-    /// Terms, each with a replica that said it led in it.
+    pub operations: Vec<ClientOperation>,
+    /// The events that each watcher received during the whole run, across reconnections.
+    pub watches: BTreeMap<usize, Vec<MutationEvent>>,
+    /// Pairs of a term and a replica that reported itself as the leader in that term.
     pub leaders: BTreeSet<(u64, String)>,
-    /// The revisions at which a replica was seen, in order, within one run of its process.
+    /// The applied revisions observed on each replica, in order, within one run of its process.
     pub applied: BTreeMap<String, Vec<u64>>,
     /// Every event that the cluster has applied, in order.
-    pub committed: Vec<Event>,
-    /// What each replica of the healed cluster holds.
-    pub replicas: BTreeMap<String, State>,
+    pub committed: Vec<MutationEvent>,
+    /// The state of each replica after the cluster has healed.
+    pub replicas: BTreeMap<String, KeyValueState>,
     time: u64,
 }
 
-impl History {
-    /// Call before the request is sent. Its response is unknown until the number is given to [`History::complete`].
-    pub fn invoke(&mut self, request: Request) -> usize {
+impl ClusterHistory {
+    /// Records a request and returns its number. Call this before sending the request. The response is
+    /// `Unknown` until [`ClusterHistory::complete`] is called.
+    pub fn invoke(&mut self, request: ClientRequest) -> usize {
         self.time += 1;
         let (invoked, completed) = (self.time, u64::MAX);
-        self.operations.push(Operation { request, response: Response::Unknown, invoked, completed });
+        self.operations.push(ClientOperation {
+            request,
+            response: ClientResponse::Unknown,
+            invoked,
+            completed,
+        });
         self.operations.len() - 1
     }
 
-    /// Call after the response has arrived.
-    pub fn complete(&mut self, number: usize, response: Response) {
-        if response != Response::Unknown {
+    /// Records the response to request `number`. Call this after the response has arrived.
+    pub fn complete(&mut self, number: usize, response: ClientResponse) {
+        if response != ClientResponse::Unknown {
             self.time += 1;
             self.operations[number].completed = self.time;
             self.operations[number].response = response;
         }
     }
 
-    /// The writes of which clients were told that they happened.
-    pub fn acknowledged(&self) -> impl Iterator<Item = &Operation> {
-        self.operations.iter().filter(|one| matches!(one.response, Response::Put { .. } | Response::Deleted))
+    /// Returns the writes that were acknowledged to their clients.
+    pub fn acknowledged(&self) -> impl Iterator<Item = &ClientOperation> {
+        self.operations
+            .iter()
+            .filter(|one| matches!(one.response, ClientResponse::Put { .. } | ClientResponse::Deleted))
     }
 
-    /// The revision at which clients last saw `key`, `None` if they saw it absent: a precondition likely to hold.
-    pub fn last_seen(&self, key: Key) -> Option<u64> {
+    /// Returns the revision at which clients last observed `key`, or `None` if it was absent. A precondition
+    /// based on it is likely to hold.
+    pub fn last_seen(&self, key: HistoryKey) -> Option<u64> {
         self.operations.iter().rev().find_map(|one| match (one.request, &one.response) {
-            (Request::Put { key: of, .. }, Response::Put { revision }) if of == key => Some(Some(*revision)),
-            (Request::Delete { key: of, .. }, Response::Deleted) if of == key => Some(None),
-            (_, Response::Listed { state, .. }) => Some(state.get(&key).map(|version| version.revision)),
+            (ClientRequest::Put { key: written_key, .. }, ClientResponse::Put { revision })
+                if written_key == key =>
+            {
+                Some(Some(*revision))
+            }
+            (ClientRequest::Delete { key: written_key, .. }, ClientResponse::Deleted)
+                if written_key == key =>
+            {
+                Some(None)
+            }
+            (_, ClientResponse::Listed { state, .. }) => {
+                Some(state.get(&key).map(|version| version.revision))
+            }
             _ => None,
         })?
     }
 
-    /// The state before each committed event, and the one after the last.
-    pub(crate) fn states(&self) -> Vec<State> {
-        let mut state = State::new();
+    /// Returns the state before each committed event, followed by the final state.
+    pub(crate) fn states(&self) -> Vec<KeyValueState> {
+        let mut state = KeyValueState::new();
         let mut states = vec![state.clone()];
         for event in &self.committed {
             match event.value {
-                Some(value) => state.insert(event.key, Version { value, revision: event.revision }),
+                Some(value) => state.insert(event.key, VersionedValue { value, revision: event.revision }),
                 None => state.remove(&event.key),
             };
             states.push(state.clone());
@@ -140,33 +163,37 @@ impl History {
     }
 }
 
-impl Request {
-    /// Whether this is a write whose precondition holds in `state`.
-    pub(crate) fn succeeds_in(self, state: &State) -> bool {
+impl ClientRequest {
+    /// Returns true if this is a write whose precondition holds in `state`.
+    pub(crate) fn succeeds_in(self, state: &KeyValueState) -> bool {
         match self {
-            Request::Put { expect: Expect::Any, .. } => true,
-            Request::Put { key, expect: Expect::Absent, .. } => !state.contains_key(&key),
-            Request::Put { key, expect: Expect::At(revision), .. } | Request::Delete { key, revision } => {
+            ClientRequest::Put { expect: WritePrecondition::Any, .. } => true,
+            ClientRequest::Put { key, expect: WritePrecondition::Absent, .. } => !state.contains_key(&key),
+            ClientRequest::Put { key, expect: WritePrecondition::At(revision), .. }
+            | ClientRequest::Delete { key, revision } => {
                 state.get(&key).is_some_and(|version| version.revision == revision)
             }
-            Request::Get { .. } | Request::List => false,
+            ClientRequest::Get { .. } | ClientRequest::List => false,
         }
     }
 }
 
-impl Operation {
-    /// Whether `event`, which happened to the state `before`, can be this operation's effect.
-    pub(crate) fn explains(&self, event: &Event, before: &State) -> bool {
-        let asked = match self.request {
-            Request::Put { key, value, .. } => key == event.key && Some(value) == event.value,
-            Request::Delete { key, .. } => key == event.key && event.value.is_none(),
-            Request::Get { .. } | Request::List => false,
+impl ClientOperation {
+    /// Returns true if this operation can have caused `event`, which was applied to the state `before`.
+    pub(crate) fn explains(&self, event: &MutationEvent, before: &KeyValueState) -> bool {
+        let matches_request = match self.request {
+            ClientRequest::Put { key, value, .. } => key == event.key && Some(value) == event.value,
+            ClientRequest::Delete { key, .. } => key == event.key && event.value.is_none(),
+            ClientRequest::Get { .. } | ClientRequest::List => false,
         };
-        let told = match self.response {
-            Response::Put { revision } => revision == event.revision,
-            Response::Deleted | Response::Unknown => true,
-            Response::Conflict | Response::Got(_) | Response::Listed { .. } | Response::Refused => false,
+        let matches_response = match self.response {
+            ClientResponse::Put { revision } => revision == event.revision,
+            ClientResponse::Deleted | ClientResponse::Unknown => true,
+            ClientResponse::Conflict
+            | ClientResponse::Got(_)
+            | ClientResponse::Listed { .. }
+            | ClientResponse::Refused => false,
         };
-        asked && told && self.request.succeeds_in(before)
+        matches_request && matches_response && self.request.succeeds_in(before)
     }
 }

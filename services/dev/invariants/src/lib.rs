@@ -1,9 +1,10 @@
-//! What the store promises, checked against a recorded history.
+//! Checks the store's guarantees against a recorded history.
 //!
-//! The simulator and the tests on real processes both record a [`History`] per cluster and hand it to [`check`].
-//! Each invariant is a pure function in a file of its own, beside the histories that it has to reject.
+//! The simulator and the tests with real processes both record one [`ClusterHistory`] per cluster and pass it
+//! to [`check`]. Each invariant is a pure function in its own file, together with tests for the histories
+//! that it must reject.
 //!
-//! Not here: making faults or requests, and liveness, which is a deadline of whoever runs the cluster.
+//! Not here: injecting faults, sending requests, and liveness, which the caller checks with a deadline.
 
 mod acknowledged_writes_survive;
 mod deposed_leaders_write_nothing;
@@ -16,12 +17,15 @@ mod replicas_agree;
 mod revisions_never_go_back;
 mod watches_see_every_event;
 
-pub use history::{Event, Expect, History, Key, Operation, Request, Response, State, Version};
+pub use history::{
+    ClientOperation, ClientRequest, ClientResponse, ClusterHistory, HistoryKey, KeyValueState, MutationEvent,
+    VersionedValue, WritePrecondition,
+};
 
-/// An invariant says what is wrong with a history, if anything is.
-type Invariant = fn(&History) -> Result<(), String>;
+/// An invariant returns a counterexample if the history violates it.
+type InvariantCheck = fn(&ClusterHistory) -> Result<(), String>;
 
-const INVARIANTS: [(&str, Invariant); 7] = [
+const INVARIANTS: [(&str, InvariantCheck); 7] = [
     ("acknowledged writes survive", acknowledged_writes_survive::check),
     ("revisions never go back", revisions_never_go_back::check),
     ("one leader per term", one_leader_per_term::check),
@@ -31,11 +35,17 @@ const INVARIANTS: [(&str, Invariant); 7] = [
     ("deposed leaders write nothing", deposed_leaders_write_nothing::check),
 ];
 
-/// Checks every invariant. The error has a line for each that does not hold: its name and a counterexample.
-pub fn check(history: &History) -> Result<(), String> {
+/// Checks every invariant. Call it after all faults are healed and the committed events and replica states
+/// are recorded.
+///
+/// # Errors
+/// Returns one line per violated invariant, with its name and a counterexample.
+pub fn check(history: &ClusterHistory) -> Result<(), String> {
     let violations: Vec<String> = INVARIANTS
         .iter()
-        .filter_map(|(name, check)| check(history).err().map(|why| format!("violated: {name}: {why}")))
+        .filter_map(|(name, check)| {
+            check(history).err().map(|counterexample| format!("violated: {name}: {counterexample}"))
+        })
         .collect();
     if violations.is_empty() { Ok(()) } else { Err(violations.join("\n")) }
 }

@@ -1,8 +1,9 @@
-//! No two replicas lead in the same term (Raft's election safety). Fences carry terms, and rest on this.
+//! No two replicas are leader in the same term (Raft's election safety). Fencing uses terms and depends on
+//! this.
 
-use crate::History;
+use crate::ClusterHistory;
 
-pub(crate) fn check(history: &History) -> Result<(), String> {
+pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
     for ((term, one), (next, other)) in history.leaders.iter().zip(history.leaders.iter().skip(1)) {
         if term == next {
             return Err(format!("{one} and {other} both led term {term}"));
@@ -16,7 +17,7 @@ mod tests {
     use crate::example::rejects;
 
     #[test]
-    fn a_second_leader_is_noticed() {
+    fn rejects_second_leader_in_one_term() {
         rejects("one leader", |history| history.leaders.insert((1, "c".to_owned())));
     }
 }

@@ -1,8 +1,8 @@
-//! Once the faults are healed, every replica holds exactly what the committed events come to.
+//! After the faults are healed, the state of every replica equals the result of the committed events.
 
-use crate::History;
+use crate::ClusterHistory;
 
-pub(crate) fn check(history: &History) -> Result<(), String> {
+pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
     if history.replicas.is_empty() {
         return Err("no replica was read".to_owned());
     }
@@ -17,12 +17,12 @@ pub(crate) fn check(history: &History) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::State;
+    use crate::KeyValueState;
     use crate::example::{FIRST, rejects};
 
     #[test]
-    fn a_replica_that_differs_is_noticed() {
-        rejects("replicas agree", |history| history.replicas.insert("b".to_owned(), State::new()));
+    fn rejects_diverged_replica() {
+        rejects("replicas agree", |history| history.replicas.insert("b".to_owned(), KeyValueState::new()));
         rejects("replicas agree", |history| history.replicas.insert("b".to_owned(), [(0, FIRST)].into()));
         rejects("replicas agree", |history| history.replicas.clear());
     }

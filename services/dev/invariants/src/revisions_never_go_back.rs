@@ -1,12 +1,12 @@
-//! Revisions only grow: from event to event, on a running replica, and from one response to a later request's,
-//! whichever replicas gave them.
+//! Revisions never decrease: from event to event, on a running replica, and from one response to the response
+//! of a later request on any replica.
 //!
-//! A replica that restarts may be behind where it was until it has heard of its leader; it answers no
-//! linearizable read meanwhile.
+//! A restarted replica may be behind its previous revision until it has contacted the leader. It serves no
+//! linearizable read until then.
 
-use crate::{History, Response};
+use crate::{ClientResponse, ClusterHistory};
 
-pub(crate) fn check(history: &History) -> Result<(), String> {
+pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
     if let Some(pair) = history.committed.windows(2).find(|pair| pair[0].revision >= pair[1].revision) {
         return Err(format!("event revisions do not increase: {pair:?}"));
     }
@@ -15,17 +15,19 @@ pub(crate) fn check(history: &History) -> Result<(), String> {
             return Err(format!("{replica} went from {} to {}", pair[0], pair[1]));
         }
     }
-    let mut told: Vec<_> = history
+    let mut responses: Vec<_> = history
         .operations
         .iter()
         .filter_map(|operation| match operation.response {
-            Response::Put { revision } | Response::Listed { revision, .. } => Some((revision, operation)),
+            ClientResponse::Put { revision } | ClientResponse::Listed { revision, .. } => {
+                Some((revision, operation))
+            }
             _ => None,
         })
         .collect();
-    told.sort_by_key(|(revision, operation)| (*revision, operation.invoked));
+    responses.sort_by_key(|(revision, operation)| (*revision, operation.invoked));
     let mut last_invoked = 0;
-    for (_, operation) in told {
+    for (_, operation) in responses {
         if operation.completed < last_invoked {
             return Err(format!("the request invoked at {last_invoked} got a revision below {operation:?}"));
         }
@@ -36,16 +38,20 @@ pub(crate) fn check(history: &History) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::example::{ask, rejects};
-    use crate::{Request, Response, State};
+    use crate::example::{record, rejects};
+    use crate::{ClientRequest, ClientResponse, KeyValueState};
 
     #[test]
-    fn a_step_back_is_noticed_in_events_replicas_and_responses() {
+    fn rejects_decreasing_revisions_in_events_replicas_and_responses() {
         rejects("revisions", |history| history.committed[2].revision = 2);
         rejects("revisions", |history| history.applied.insert("b".to_owned(), vec![2, 1]));
         rejects("revisions", |history| {
             for revision in [4, 3] {
-                ask(history, Request::List, Response::Listed { revision, state: State::new() });
+                record(
+                    history,
+                    ClientRequest::List,
+                    ClientResponse::Listed { revision, state: KeyValueState::new() },
+                );
             }
         });
     }

@@ -1,9 +1,10 @@
-//! Network namespaces for tests and benches that send real packets.
+//! Network namespaces for tests and benchmarks that send real packets.
 //!
-//! A [`Host`] is a namespace without a name, held by a descriptor: it cannot collide with another test's and
-//! ends with the process, however that ends. Everything here panics on failure, as a test wants it.
+//! A [`NetnsHost`] is an anonymous namespace that is kept alive by a file descriptor. It cannot collide with
+//! the namespace of another test, and it disappears when the process exits for any reason. All functions
+//! panic on failure.
 //!
-//! Not here: containers, or anything of Kubernetes.
+//! Not here: containers, or anything specific to Kubernetes.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,15 +16,17 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// For what should happen. Long, since only a failing test waits that long.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-/// For what should not happen. Short: a slow machine can only make that look true.
-const SILENCE: Duration = Duration::from_millis(200);
+/// Timeout for events that are expected. It can be long, because only a failing test waits for all of it.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time to wait for a response that must not arrive. It can be short, because a slow machine cannot make such
+/// a test fail.
+const NO_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Source ports of datagrams. One that the kernel chose might be that of an earlier flow, which is still tracked.
+/// The next UDP source port. A port chosen by the kernel could match an earlier flow that conntrack still
+/// tracks.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 
-/// False, and said so, without root.
+/// Returns true if the process runs as root. Otherwise prints a notice that the test is skipped.
 pub fn is_available() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -32,23 +35,23 @@ pub fn is_available() -> bool {
     root
 }
 
-/// Waits until something is so.
+/// Polls `condition` every 10 ms until it returns true. Panics with `description` after [`TEST_TIMEOUT`].
 #[track_caller]
-pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting until: {what}");
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out after {TEST_TIMEOUT:?} waiting until: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// A node, a pod or a router. It forwards packets of both families.
-pub struct Host(File);
+/// A network namespace that acts as a node, pod or router. It forwards IPv4 and IPv6 packets.
+pub struct NetnsHost(File);
 
-impl Host {
-    /// A namespace with nothing but its loopback interface.
-    pub fn create() -> Host {
-        let made = std::thread::spawn(|| {
+impl NetnsHost {
+    /// Creates a namespace that has only a loopback interface.
+    pub fn create() -> NetnsHost {
+        let thread = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             for (key, value) in [
                 ("ipv4/ip_forward", "1"),
@@ -60,17 +63,17 @@ impl Host {
             }
             File::open("/proc/thread-self/ns/net").unwrap()
         });
-        let host = Host(made.join().unwrap());
+        let host = NetnsHost(thread.join().unwrap());
         host.sh("ip link set lo up");
         host
     }
 
-    /// Where other processes find the namespace.
+    /// Returns the path through which other processes can open the namespace.
     pub fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// Runs `work` inside. Threads, processes and sockets that it makes stay there.
+    /// Runs `work` in the namespace. Threads, processes and sockets that it creates stay in the namespace.
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let inside = || {
             setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
@@ -79,14 +82,14 @@ impl Host {
         std::thread::scope(|scope| scope.spawn(inside).join().unwrap())
     }
 
-    /// Runs `work` inside, on a runtime of its own.
+    /// Runs `work` in the namespace on a new runtime.
     pub fn block_on<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
         self.enter(|| {
             tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
         })
     }
 
-    /// Runs `task` inside until what is returned is dropped.
+    /// Runs `task` in the namespace until the returned runtime is dropped.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> tokio::runtime::Runtime {
         let build = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = self.enter(build).unwrap();
@@ -94,7 +97,7 @@ impl Host {
         runtime
     }
 
-    /// What a shell script prints inside.
+    /// Runs a shell script in the namespace and returns its standard output.
     #[track_caller]
     pub fn sh(&self, script: &str) -> String {
         let path = "/usr/sbin:/usr/bin:/sbin:/bin";
@@ -104,10 +107,10 @@ impl Host {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// A new host behind this one's new interface `link`, routed as the plug-in `ptp` routes a pod. Each pair
-    /// is an address of the new host and its gateway.
-    pub fn attach(&self, link: &str, addresses: &[(&str, &str)]) -> Host {
-        let other = Host::create();
+    /// Creates a host that is connected to this one through the new interface `link`, with the routes that
+    /// the `ptp` plug-in gives a pod. Each pair in `addresses` is an address of the new host and its gateway.
+    pub fn attach(&self, link: &str, addresses: &[(&str, &str)]) -> NetnsHost {
+        let other = NetnsHost::create();
         self.sh(&format!("ip link add {link} up type veth peer name eth0 netns {}", other.path()));
         other.sh("ip link set eth0 up");
         for (address, gateway) in addresses {
@@ -121,77 +124,81 @@ impl Host {
         other
     }
 
-    /// Answers on `port`, over TCP and UDP, with `name` and the address that asked.
+    /// Serves `port` over TCP and UDP. Each response contains `name` and the client's address.
     pub fn serve(&self, name: &'static str, port: u16) {
-        let answer = move |peer: SocketAddr| format!("{name} {}", peer.ip().to_canonical());
+        let response_for = move |peer: SocketAddr| format!("{name} {}", peer.ip().to_canonical());
         let (listener, socket) =
             self.enter(|| (TcpListener::bind(("::", port)).unwrap(), UdpSocket::bind(("::", port)).unwrap()));
         std::thread::spawn(move || {
             while let Ok((mut stream, peer)) = listener.accept() {
-                let _ = stream.write_all(answer(peer).as_bytes());
+                let _ = stream.write_all(response_for(peer).as_bytes());
             }
         });
         std::thread::spawn(move || {
             while let Ok((_, peer)) = socket.recv_from(&mut [0; 64]) {
-                let _ = socket.send_to(answer(peer).as_bytes(), peer);
+                let _ = socket.send_to(response_for(peer).as_bytes(), peer);
             }
         });
     }
 
-    /// Asks `10.0.0.1:80`, `udp 10.0.0.1:53`, or `udp 10.0.0.1:53 from 4000` for a fixed source port. Returns the
-    /// answer, `refused` or `dropped`.
-    pub fn ask(&self, to: &str, patience: Duration) -> String {
-        let answer = self.enter(|| match to.strip_prefix("udp ") {
-            None => ask_tcp(to.parse().unwrap(), patience),
+    /// Sends a request to `10.0.0.1:80`, `udp 10.0.0.1:53`, or `udp 10.0.0.1:53 from 4000` (with a fixed
+    /// source port). Returns the response, `refused` or `dropped`.
+    pub fn request(&self, to: &str, timeout: Duration) -> String {
+        let response = self.enter(|| match to.strip_prefix("udp ") {
+            None => request_tcp(to.parse().unwrap(), timeout),
             Some(to) => {
                 let (to, port) = match to.split_once(" from ") {
                     Some((to, port)) => (to, port.parse().unwrap()),
                     None => (to, NEXT_PORT.fetch_add(1, Ordering::Relaxed)),
                 };
-                ask_udp(to.parse().unwrap(), port, patience)
+                request_udp(to.parse().unwrap(), port, timeout)
             }
         });
-        answer.unwrap_or_else(|error| match error.kind() {
+        response.unwrap_or_else(|error| match error.kind() {
             ErrorKind::ConnectionRefused => "refused".to_owned(),
             ErrorKind::TimedOut | ErrorKind::WouldBlock => "dropped".to_owned(),
             other => other.to_string(),
         })
     }
 
-    /// Asserts what [`Host::ask`] returns; a name alone stands for that name with any address.
+    /// Asserts the result of [`NetnsHost::request`]. If `expected` is only a server name, any client address
+    /// matches.
     #[track_caller]
     pub fn expect(&self, to: &str, expected: &str) {
-        let answer = self.ask(to, if expected == "dropped" { SILENCE } else { PATIENCE });
-        let fits = answer == expected || answer.starts_with(&format!("{expected} "));
-        assert!(fits, "{to}: got {answer:?}, expected {expected:?}");
+        let response =
+            self.request(to, if expected == "dropped" { NO_RESPONSE_TIMEOUT } else { TEST_TIMEOUT });
+        let is_match = response == expected || response.starts_with(&format!("{expected} "));
+        assert!(is_match, "{to}: got {response:?}, expected {expected:?}");
     }
 
-    /// Asks until the answer begins with `expected`.
+    /// Repeats the request until the response starts with `expected`.
     #[track_caller]
-    pub fn expect_soon(&self, to: &str, expected: &str) {
-        until(&format!("{to} responds with {expected:?}"), || self.ask(to, SILENCE).starts_with(expected));
+    pub fn expect_eventually(&self, to: &str, expected: &str) {
+        wait_until(&format!("{to} responds with {expected:?}"), || {
+            self.request(to, NO_RESPONSE_TIMEOUT).starts_with(expected)
+        });
     }
 }
 
-fn ask_tcp(to: SocketAddr, patience: Duration) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, patience)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+fn request_tcp(to: SocketAddr, timeout: Duration) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&to, timeout)?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     stream.shutdown(std::net::Shutdown::Write)?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
-fn ask_udp(to: SocketAddr, port: u16, patience: Duration) -> io::Result<String> {
+fn request_udp(to: SocketAddr, port: u16, timeout: Duration) -> io::Result<String> {
     let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
     let socket = UdpSocket::bind((any, port))?;
-    socket.set_read_timeout(Some(SILENCE))?;
+    socket.set_read_timeout(Some(NO_RESPONSE_TIMEOUT))?;
     socket.connect(to)?;
     let (started, mut buffer) = (Instant::now(), [0; 64]);
     loop {
         socket.send(b"?")?;
         match socket.recv(&mut buffer) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock && started.elapsed() < patience => {}
+            Err(error) if error.kind() == ErrorKind::WouldBlock && started.elapsed() < timeout => {}
             received => return Ok(String::from_utf8_lossy(&buffer[..received?]).into_owned()),
         }
     }

@@ -1,7 +1,7 @@
-//! A machine, and the process of a cell on it.
+//! A simulated machine and the cell process on it.
 //!
-//! A process is a paused runtime that is given a few milliseconds at a time. To kill it is to drop the runtime, to
-//! stop it is to give it none, and its clock is its own to drift and jump.
+//! A process is a paused runtime that runs for a few milliseconds at a time. Dropping the runtime kills the
+//! process, and not running it pauses the process. Each process has its own clock, which can drift and jump.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,65 +10,66 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use store_log::{Log, LogError};
-use store_raft::{Group, Host, HostError};
+use store_log::{LogError, WriteAheadLog};
+use store_raft::{HostError, RaftGroup, RaftHost};
 use tokio::runtime::Runtime;
 use tokio::task::{AbortHandle, LocalSet};
 
-use crate::disk::{Disk, Mishap};
+use crate::disk::{DiskFault, SimulatedDisk};
 use crate::journal::{self, now_ms};
-use crate::network::Endpoint;
-use crate::world::{CELLS, World, cell_id};
+use crate::network::SimulatedTransport;
+use crate::world::{CELLS, SimulationState, cell_id};
 use crate::{operator, random};
 
-/// The longest latency of the disk whose cell is running.
+/// The maximum extra disk latency of the cell that is currently running.
 static DISK_LATENCY_MS: AtomicU64 = AtomicU64::new(0);
 
-pub struct Machine {
+pub struct SimulatedMachine {
     pub number: usize,
-    pub disk: Disk,
+    pub disk: SimulatedDisk,
     pub disk_latency_ms: u64,
-    /// How many times as fast as it should its clock runs.
+    /// The speed of the machine's clock as a multiple of true time.
     pub clock_rate: u64,
-    /// What its clock gains at once when it runs next.
+    /// The amount by which the clock jumps forward at the next step.
     pub clock_jump_ms: u64,
-    /// Until then its process is paused, or is not started again.
+    /// The process stays paused, or is not restarted, until this time.
     pub idle_until_ms: u64,
-    process: Option<Process>,
-    world: Rc<World>,
+    process: Option<CellProcess>,
+    world: Rc<SimulationState>,
 }
 
-struct Process {
+struct CellProcess {
     tasks: LocalSet,
     runtime: Runtime,
-    cell: Rc<Cell>,
+    cell: Rc<SimulatedCell>,
 }
 
-/// What the tasks of one process share.
-pub struct Cell {
+/// State shared by the tasks of one cell process.
+pub struct SimulatedCell {
     pub number: usize,
-    pub world: Rc<World>,
-    pub host: Arc<Host>,
-    /// The replicas that it serves, by the number of their cluster.
-    pub groups: RefCell<BTreeMap<usize, Group>>,
+    pub world: Rc<SimulationState>,
+    pub host: Arc<RaftHost>,
+    /// The replicas that the cell serves, by cluster number.
+    pub groups: RefCell<BTreeMap<usize, RaftGroup>>,
     boot: u64,
-    disk: Disk,
+    disk: SimulatedDisk,
 }
 
-impl Cell {
-    /// False from the call to the disk at which the process ended; nothing that it does afterwards counts.
+impl SimulatedCell {
+    /// Returns false once the process has crashed at a disk call. Anything that it does afterwards must be
+    /// ignored.
     pub fn is_alive(&self) -> bool {
-        self.disk.ended().is_none()
+        self.disk.crash_cause().is_none()
     }
 
-    pub fn group(&self, cluster: usize) -> Option<Group> {
+    pub fn group(&self, cluster: usize) -> Option<RaftGroup> {
         self.groups.borrow().get(&cluster).cloned()
     }
 }
 
-impl Machine {
-    pub fn new(number: usize, disk: Disk, world: Rc<World>) -> Machine {
-        Machine {
+impl SimulatedMachine {
+    pub fn new(number: usize, disk: SimulatedDisk, world: Rc<SimulationState>) -> SimulatedMachine {
+        SimulatedMachine {
             number,
             disk,
             disk_latency_ms: 0,
@@ -80,50 +81,55 @@ impl Machine {
         }
     }
 
-    pub fn cell(&self) -> Option<&Rc<Cell>> {
+    pub fn cell(&self) -> Option<&Rc<SimulatedCell>> {
         self.process.as_ref().map(|process| &process.cell)
     }
 
-    /// Gives its process a task, if it has one.
-    pub fn spawn<F: Future + 'static>(&self, task: impl FnOnce(Rc<Cell>) -> F) -> Option<AbortHandle> {
+    /// Spawns a task in the machine's process, if one is running.
+    pub fn spawn<F: Future + 'static>(
+        &self,
+        task: impl FnOnce(Rc<SimulatedCell>) -> F,
+    ) -> Option<AbortHandle> {
         let process = self.process.as_ref()?;
         Some(process.tasks.spawn_local(task(process.cell.clone())).abort_handle())
     }
 
-    /// Lets `step_ms` of true time pass.
+    /// Runs the machine for `step_ms` of true time.
     pub fn step(&mut self, step_ms: u64) {
         if now_ms() < self.idle_until_ms {
-            self.world.network.lock().answering[self.number] = None;
+            self.world.network.lock().responsive[self.number] = None;
             return;
         }
-        journal::running(Some(self.number));
+        journal::set_running_cell(Some(self.number));
         DISK_LATENCY_MS.store(self.disk_latency_ms, Ordering::Relaxed);
         match &self.process {
             Some(process) => process.run(std::mem::take(&mut self.clock_jump_ms), step_ms * self.clock_rate),
             None => self.boot(),
         }
-        if let Some(how) = self.disk.ended() {
-            self.end(how);
+        if let Some(cause) = self.disk.crash_cause() {
+            self.terminate(cause);
         }
-        journal::running(None);
+        journal::set_running_cell(None);
     }
 
-    /// Ends the process, which is started again after a while.
-    pub fn end(&mut self, how: Mishap) {
-        tracing::info!(cell = self.number, ?how, "process terminated");
-        self.disk.set_ended(Some(how));
-        if let Some(Process { tasks, runtime, cell }) = self.process.take() {
+    /// Terminates the process. It restarts after a random delay.
+    pub fn terminate(&mut self, cause: DiskFault) {
+        tracing::info!(cell = self.number, ?cause, "process terminated");
+        self.disk.set_crash_cause(Some(cause));
+        if let Some(CellProcess { tasks, runtime, cell }) = self.process.take() {
             let _entered = runtime.enter();
             drop((tasks, cell));
         }
-        self.disk.set_ended(None);
+        self.disk.set_crash_cause(None);
         let mut network = self.world.network.lock();
-        network.answering[self.number] = None;
+        network.responsive[self.number] = None;
         (0..CELLS).for_each(|other| network.reset(self.number, other));
-        match how {
-            Mishap::PowerLoss => self.disk.lose_power(),
-            // The kernel closes the connections of a process that ends.
-            Mishap::Kill | Mishap::Error => (0..CELLS).for_each(|other| network.reset(other, self.number)),
+        match cause {
+            DiskFault::PowerLoss => self.disk.lose_power(),
+            // The kernel closes the connections of a process that exits.
+            DiskFault::Kill | DiskFault::Error => {
+                (0..CELLS).for_each(|other| network.reset(other, self.number))
+            }
         }
         self.idle_until_ms = now_ms() + random::within(0..random::pick(&[100, 2_000]));
     }
@@ -139,9 +145,9 @@ impl Machine {
             .expect("building a runtime without I/O cannot fail");
         let tasks = LocalSet::new();
         match tasks.block_on(&runtime, self.open()) {
-            Ok(cell) => self.process = Some(Process { tasks, runtime, cell }),
+            Ok(cell) => self.process = Some(CellProcess { tasks, runtime, cell }),
             Err(HostError::Io { .. } | HostError::Log(LogError::Io { .. } | LogError::Failed(_))) => {
-                self.disk.set_ended(self.disk.ended().or(Some(Mishap::Error)));
+                self.disk.set_crash_cause(self.disk.crash_cause().or(Some(DiskFault::Error)));
             }
             Err(error) => {
                 assert!(
@@ -155,37 +161,41 @@ impl Machine {
         }
     }
 
-    async fn open(&self) -> Result<Rc<Cell>, HostError> {
+    async fn open(&self) -> Result<Rc<SimulatedCell>, HostError> {
         let (number, world, disk) = (self.number, self.world.clone(), self.disk.clone());
         let mut config = world.config.clone();
         config.cell = cell_id(number);
-        config.transport =
-            Some(Arc::new(Endpoint { cell: number, network: world.network.clone(), disk: disk.clone() }));
-        let (log, writer) = Log::open_paced(disk.directory("log"), config.log, disk_latency)?;
+        config.transport = Some(Arc::new(SimulatedTransport {
+            cell: number,
+            network: world.network.clone(),
+            disk: disk.clone(),
+        }));
+        let (log, writer) = WriteAheadLog::open_simulated(disk.directory("log"), config.log, disk_latency)?;
         tokio::task::spawn_local(writer);
-        let host = Host::start(log, disk.directory("checkpoints"), config).await?;
-        let cell = Rc::new(Cell { number, world, host, groups: RefCell::default(), boot: now_ms(), disk });
+        let host = RaftHost::start(log, disk.directory("checkpoints"), config).await?;
+        let cell =
+            Rc::new(SimulatedCell { number, world, host, groups: RefCell::default(), boot: now_ms(), disk });
         for cluster in 0..cell.world.clusters.len() {
-            tokio::task::spawn_local(operator::keep_replica(cell.clone(), cluster));
+            tokio::task::spawn_local(operator::reconcile_loop(cell.clone(), cluster));
         }
         tokio::task::spawn_local(exit_on_failure(cell.clone()));
         Ok(cell)
     }
 }
 
-impl Process {
+impl CellProcess {
     fn run(&self, jump_ms: u64, for_ms: u64) {
         let calls = {
             let mut network = self.cell.world.network.lock();
-            network.answering[self.cell.number] = Some(self.cell.boot);
+            network.responsive[self.cell.number] = Some(self.cell.boot);
             network.poll(self.cell.number)
         };
         for call in calls {
             let cell = self.cell.clone();
             self.tasks.spawn_local(async move {
-                let answer = cell.host.receive(call.tenant, cell_id(call.from), &call.message).await;
+                let response = cell.host.receive(call.tenant, cell_id(call.from), &call.message).await;
                 if cell.is_alive() {
-                    cell.world.network.lock().answer(cell.number, &call, answer);
+                    cell.world.network.lock().respond(cell.number, &call, response);
                 }
             });
         }
@@ -198,11 +208,11 @@ impl Process {
     }
 }
 
-/// As a real cell does, and no more promptly.
-async fn exit_on_failure(cell: Rc<Cell>) {
+/// Exits after a store failure, with a delay like that of a real cell.
+async fn exit_on_failure(cell: Rc<SimulatedCell>) {
     if cell.host.failure().wait_for(Option::is_some).await.is_ok() {
         tokio::time::sleep(random::millis(0..200)).await;
-        cell.disk.set_ended(cell.disk.ended().or(Some(Mishap::Error)));
+        cell.disk.set_crash_cause(cell.disk.crash_cause().or(Some(DiskFault::Error)));
     }
 }
 

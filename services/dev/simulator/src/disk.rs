@@ -1,8 +1,9 @@
-//! A cell's disk with its page cache, promising no more than a Linux file system does.
+//! A simulated disk with a page cache. It gives only the guarantees of a Linux file system.
 //!
-//! What was written and not synced outlives the process but not the power: then each sector is there or not, and
-//! a directory is as it was after any of its changes since its last sync. Pages whose sync failed stay readable and
-//! are never written back. Unlike `store_log::memory`, a fault can be set to strike between any two calls.
+//! Unsynced writes survive a process crash but not a power loss. After a power loss, each dirty sector may or
+//! may not have been written, and a directory is in any one of its states since its last sync. Pages whose
+//! sync failed stay readable but are never written back. Unlike with `store_log::memory`, a fault can be
+//! scheduled between any two calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,45 +11,45 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use store_log::{File, Files};
+use store_log::{FileSystem, StorageFile};
 
 use crate::{journal, random};
 
 const SECTOR: usize = 512;
 
-/// Clones are the same disk.
+/// A simulated disk. Clones refer to the same disk.
 #[derive(Clone, Default)]
-pub struct Disk(Arc<Mutex<Device>>);
+pub struct SimulatedDisk(Arc<Mutex<DiskState>>);
 
-/// What happens to a call that changes the disk.
+/// A fault that occurs at a call that modifies the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mishap {
-    /// The process ends before it.
+pub enum DiskFault {
+    /// The process is killed before the call.
     Kill,
-    /// The machine does.
+    /// The machine loses power before the call.
     PowerLoss,
-    /// It fails with EIO; a write is short.
+    /// The call fails with EIO. A write is partial.
     Error,
 }
 
 #[derive(Default)]
-struct Device {
-    directories: BTreeMap<&'static str, Directory>,
-    /// Strikes after so many more calls.
-    planned: Option<(usize, Mishap)>,
-    /// How the process ended. What is left of it changes nothing, and is heard by nobody.
-    ended: Option<Mishap>,
+struct DiskState {
+    directories: BTreeMap<&'static str, DirectoryState>,
+    /// The scheduled fault, and the number of calls that succeed before it.
+    planned: Option<(usize, DiskFault)>,
+    /// The fault that terminated the process. Its remaining tasks cannot change the disk or send messages.
+    crashed: Option<DiskFault>,
     full: bool,
     lying: bool,
 }
 
-type Names = BTreeMap<String, Arc<Mutex<Inode>>>;
+type DirectoryEntries = BTreeMap<String, Arc<Mutex<Inode>>>;
 
 #[derive(Default)]
-struct Directory {
-    cached: Names,
-    /// As it was before each change since the last sync.
-    earlier: Vec<Names>,
+struct DirectoryState {
+    cached: DirectoryEntries,
+    /// The entries before each change since the last sync.
+    earlier: Vec<DirectoryEntries>,
 }
 
 #[derive(Default)]
@@ -56,23 +57,23 @@ struct Inode {
     cached: Vec<u8>,
     durable: Vec<u8>,
     dirty: BTreeSet<usize>,
-    /// Where the newest write began, and the newest that was synced.
+    /// The offset of the latest write. The next field has the offset of the latest synced write.
     last_write: usize,
     last_synced_write: usize,
 }
 
-impl Disk {
-    /// From now on syncs of files that are on the disk already succeed without writing anything.
-    pub fn lie(&self) {
+impl SimulatedDisk {
+    /// Makes later syncs of files that are already on the disk succeed without writing anything.
+    pub fn ignore_syncs(&self) {
         self.0.lock().lying = true;
     }
 
-    pub fn directory(&self, name: &'static str) -> Arc<dyn Files> {
+    pub fn directory(&self, name: &'static str) -> Arc<dyn FileSystem> {
         Arc::new(OpenDirectory { disk: self.clone(), name })
     }
 
-    pub fn plan(&self, after_calls: usize, mishap: Mishap) {
-        self.0.lock().planned = Some((after_calls, mishap));
+    pub fn schedule_fault(&self, after_calls: usize, fault: DiskFault) {
+        self.0.lock().planned = Some((after_calls, fault));
     }
 
     pub fn set_full(&self, full: bool) {
@@ -84,12 +85,12 @@ impl Disk {
         (device.planned, device.full) = (None, false);
     }
 
-    pub fn ended(&self) -> Option<Mishap> {
-        self.0.lock().ended
+    pub fn crash_cause(&self) -> Option<DiskFault> {
+        self.0.lock().crashed
     }
 
-    pub fn set_ended(&self, how: Option<Mishap>) {
-        self.0.lock().ended = how;
+    pub fn set_crash_cause(&self, cause: Option<DiskFault>) {
+        self.0.lock().crashed = cause;
     }
 
     pub fn lose_power(&self) {
@@ -111,7 +112,8 @@ impl Disk {
         self.0.lock().directories.clear();
     }
 
-    /// Flips a bit in some file. Not in a segment's last batch, where nobody can tell that from a torn write.
+    /// Flips a bit in a random file. The last batch of a segment is excluded, because corruption there is
+    /// indistinguishable from a torn write.
     pub fn flip_bit(&self) {
         let device = self.0.lock();
         let files: Vec<_> = device.directories.values().flat_map(|directory| &directory.cached).collect();
@@ -127,24 +129,24 @@ impl Disk {
     }
 }
 
-impl Device {
-    /// Comes before every call that changes something.
-    fn call(&mut self) -> io::Result<()> {
+impl DiskState {
+    /// Triggers the scheduled fault if it is due. Runs before every call that modifies the disk.
+    fn check_fault(&mut self) -> io::Result<()> {
         match self.planned.take() {
-            Some((0, Mishap::Error)) => {
+            Some((0, DiskFault::Error)) => {
                 tracing::info!("injecting a disk error");
                 return Err(io::Error::other("simulated I/O error"));
             }
-            Some((0, mishap)) => self.ended = self.ended.or(Some(mishap)),
-            Some((calls, mishap)) => self.planned = Some((calls - 1, mishap)),
+            Some((0, fault)) => self.crashed = self.crashed.or(Some(fault)),
+            Some((calls, fault)) => self.planned = Some((calls - 1, fault)),
             None => {}
         }
-        if self.ended.is_some() { Err(io::Error::other("the process has ended")) } else { Ok(()) }
+        if self.crashed.is_some() { Err(io::Error::other("the process has ended")) } else { Ok(()) }
     }
 }
 
 impl Inode {
-    /// Marks all sectors clean, having written those that `reaches_the_disk` says.
+    /// Marks all sectors clean, and writes each one for which `reaches_the_disk` returns true.
     fn write_back(&mut self, mut reaches_the_disk: impl FnMut() -> bool) {
         if reaches_the_disk() {
             grow(&mut self.durable, self.cached.len());
@@ -160,35 +162,35 @@ impl Inode {
 }
 
 fn grow(bytes: &mut Vec<u8>, length: usize) {
-    // `resize` goes byte by byte in a debug build.
+    // `resize` fills byte by byte in a debug build, which is slow.
     bytes.append(&mut vec![0; length.saturating_sub(bytes.len())]);
 }
 
 struct OpenDirectory {
-    disk: Disk,
+    disk: SimulatedDisk,
     name: &'static str,
 }
 
 impl OpenDirectory {
-    fn names(&self) -> Names {
+    fn names(&self) -> DirectoryEntries {
         self.disk.0.lock().directories.entry(self.name).or_default().cached.clone()
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Names) -> Option<T>) -> io::Result<()> {
+    fn change<T>(&self, change: impl FnOnce(&mut DirectoryEntries) -> Option<T>) -> io::Result<()> {
         let mut device = self.disk.0.lock();
-        device.call()?;
+        device.check_fault()?;
         let directory = device.directories.entry(self.name).or_default();
         directory.earlier.push(directory.cached.clone());
         change(&mut directory.cached).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
-impl Files for OpenDirectory {
+impl FileSystem for OpenDirectory {
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.names().into_keys().collect())
     }
 
-    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn File>> {
+    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn StorageFile>> {
         tracing::trace!(name, "create");
         if length > 0 && self.disk.0.lock().full {
             return Err(io::ErrorKind::StorageFull.into());
@@ -198,7 +200,7 @@ impl Files for OpenDirectory {
         self.open(name)
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn StorageFile>> {
         let inode = self.names().remove(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(Arc::new(OpenFile { disk: self.disk.clone(), inode }))
     }
@@ -216,7 +218,7 @@ impl Files for OpenDirectory {
     fn sync_directory(&self) -> io::Result<()> {
         tracing::trace!(directory = self.name, "sync");
         let mut device = self.disk.0.lock();
-        device.call()?;
+        device.check_fault()?;
         device.directories.entry(self.name).or_default().earlier.clear();
         Ok(())
     }
@@ -227,11 +229,11 @@ impl Files for OpenDirectory {
 }
 
 struct OpenFile {
-    disk: Disk,
+    disk: SimulatedDisk,
     inode: Arc<Mutex<Inode>>,
 }
 
-impl File for OpenFile {
+impl StorageFile for OpenFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
         let inode = self.inode.lock();
         io::Read::read(&mut inode.cached.get(offset as usize..).unwrap_or_default(), into)
@@ -244,12 +246,12 @@ impl File for OpenFile {
         if device.full && start + bytes.len() > inode.cached.len() {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let outcome = device.call();
+        let outcome = device.check_fault();
         let mut end = start + bytes.len();
         if outcome.is_err() {
             end = (start + random::below(bytes.len() + 1)) / SECTOR * SECTOR;
         }
-        if device.ended.is_none() && start < end {
+        if device.crashed.is_none() && start < end {
             grow(&mut inode.cached, end);
             inode.cached[start..end].copy_from_slice(&bytes[..end - start]);
             inode.dirty.extend(start / SECTOR..end.div_ceil(SECTOR));
@@ -260,9 +262,9 @@ impl File for OpenFile {
 
     fn sync(&self) -> io::Result<()> {
         let (mut device, mut inode) = (self.disk.0.lock(), self.inode.lock());
-        let outcome = device.call();
+        let outcome = device.check_fault();
         let lies = device.lying && !inode.durable.is_empty();
-        if device.ended.is_none() && !lies {
+        if device.crashed.is_none() && !lies {
             inode.write_back(|| outcome.is_ok() || random::one_in(2));
             if outcome.is_ok() {
                 inode.last_synced_write = inode.last_write;

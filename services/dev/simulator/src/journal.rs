@@ -1,6 +1,7 @@
-//! The true time of the simulation, and a digest of all that happened in it and when.
+//! The true time of the simulation, and a digest of all events and their times.
 //!
-//! Two runs with the same digest sent the same messages, wrote to the same places and told clients the same.
+//! Two runs with the same digest sent the same messages, wrote to the same offsets and gave clients the same
+//! responses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +19,7 @@ static DIGEST: AtomicU64 = AtomicU64::new(0);
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 static RUNNING: Mutex<Option<usize>> = Mutex::new(None);
 
-/// Since the simulation began. No cell can read this clock.
+/// Returns the true time since the start of the simulation. Cells cannot read this clock.
 pub fn now_ms() -> u64 {
     NOW_MS.load(Ordering::Relaxed)
 }
@@ -27,32 +28,32 @@ pub fn advance(by_ms: u64) {
     NOW_MS.fetch_add(by_ms, Ordering::Relaxed);
 }
 
-/// Names the cell whose lines are printed from now on.
-pub fn running(cell: Option<usize>) {
+/// Sets the cell whose number prefixes the following trace lines.
+pub fn set_running_cell(cell: Option<usize>) {
     *RUNNING.lock() = cell;
 }
 
 /// Adds to the digest.
-pub fn record(what: impl Hash) {
+pub fn record(event: impl Hash) {
     let mut hasher = DefaultHasher::new();
-    (DIGEST.load(Ordering::Relaxed), now_ms(), what).hash(&mut hasher);
+    (DIGEST.load(Ordering::Relaxed), now_ms(), event).hash(&mut hasher);
     DIGEST.store(hasher.finish(), Ordering::Relaxed);
 }
 
-/// Counts something for the summary, by which a test tells that runs are not idle.
-pub fn count(what: &str) {
-    record(what);
-    *COUNTS.lock().entry(what.to_owned()).or_default() += 1;
+/// Increments a counter in the summary. A test uses the counters to check that runs are not idle.
+pub fn count(name: &str) {
+    record(name);
+    *COUNTS.lock().entry(name.to_owned()).or_default() += 1;
 }
 
-/// The digest and the counts, as `name=value`.
+/// Returns the digest and the counters as `name=value` pairs.
 pub fn summary() -> String {
-    let counts: Vec<String> = COUNTS.lock().iter().map(|(what, count)| format!("{what}={count}")).collect();
+    let counts: Vec<String> = COUNTS.lock().iter().map(|(name, count)| format!("{name}={count}")).collect();
     format!("digest={:016x} {}", DIGEST.load(Ordering::Relaxed), counts.join(" "))
 }
 
 /// Prints traces to standard error, with the true time and the cell.
-pub fn print(targets: Targets) {
+pub fn init_tracing(targets: Targets) {
     let prefix: fn(&mut Writer<'_>) -> fmt::Result = |to| match *RUNNING.lock() {
         Some(cell) => write!(to, "{:6} cell {cell}", now_ms()),
         None => write!(to, "{:6}       ", now_ms()),

@@ -1,12 +1,14 @@
-//! The real store in a world where one seed decides every crash, partition, delay, disk fault and clock jump.
+//! Deterministic simulation of the real store. One seed determines every crash, partition, delay, disk fault
+//! and clock jump.
 //!
-//! `Host`, the shared log and openraft run unchanged, all cells on one thread, each on a paused runtime of its own
-//! (`cell`). Around them are a `disk`, a `network`, `clients`, an `operator` who moves replicas and rotates keys,
-//! and a `nemesis`. What clients saw goes to `dev-invariants`. Start at `simulation::run`.
+//! The Raft host, the shared log and openraft run unchanged. All cells run on one thread, each on its own
+//! paused runtime (`cell`). The simulator provides the `disk`, the `network`, the `clients`, an `operator`
+//! that moves replicas, and a `nemesis` that injects faults and rotates keys. `dev-invariants` checks the
+//! history that the clients observed. Start reading at `simulation::run`.
 //!
-//! A seed is a process, since libraries keep random state in statics (`random`).
+//! Each seed runs in its own process, because libraries keep random state in statics (`random`).
 //!
-//! Not here: TLS, gRPC, the API server and the manager, which `tests/tests/faults` has on real processes.
+//! Not here: TLS, gRPC, the API server and the manager. `tests/tests/faults` tests those with real processes.
 
 mod cell;
 mod clients;
@@ -27,43 +29,44 @@ use tracing_subscriber::filter::Targets;
 
 #[derive(Debug, Parser)]
 #[command(about = "Run the store under faults determined by a seed, and check its invariants")]
-struct Arguments {
+struct SimulatorArgs {
     /// The seed to run, or the first of several
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// How many seeds to run, one after the other
+    /// Number of consecutive seeds to run
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// Print what happens: `info` for faults, `info,dev_simulator=debug` for requests too, `debug` for Raft as well
+    /// Print a trace: `info` for faults, `info,dev_simulator=debug` to add requests, `debug` to add Raft
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<Targets>,
-    /// Let disks acknowledge syncs that they have not done, to see the simulation fail
+    /// Make disks acknowledge syncs without writing, to check that the simulation detects it
     #[arg(long)]
     lying_disks: bool,
 }
 
 fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+    let arguments = SimulatorArgs::parse();
     let passed = if arguments.seeds == 1 { run_one(arguments)? } else { run_many(&arguments)? };
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn run_one(Arguments { seed, trace, lying_disks, .. }: Arguments) -> Result<bool> {
+fn run_one(SimulatorArgs { seed, trace, lying_disks, .. }: SimulatorArgs) -> Result<bool> {
     if let Some(targets) = trace {
-        journal::print(targets);
+        journal::init_tracing(targets);
     }
-    let report = move |why: String| {
+    let report = move |reason: String| {
         let flag = if lying_disks { " --lying-disks" } else { "" };
-        println!("seed {seed} FAILED at {} ms: {why}", journal::now_ms());
+        println!("seed {seed} FAILED at {} ms: {reason}", journal::now_ms());
         println!("  reproduce: cargo run -p dev-simulator -- --seed {seed}{flag} --trace info");
     };
-    // A runtime would swallow the panic of a task, and with it the assertions of openraft.
+    // A runtime catches the panics of its tasks, which would hide openraft's assertion failures.
     std::panic::set_hook(Box::new(move |panic| {
         report(panic.to_string());
         std::process::exit(1);
     }));
     random::seed(seed);
-    // A new thread has drawn no keys for its hash maps yet. Futures are large in a debug build.
+    // Use a new thread, which has not yet drawn random keys for its hash maps. The stack is large because
+    // futures are large in a debug build.
     let thread =
         std::thread::Builder::new().stack_size(64 << 20).spawn(move || simulation::run(lying_disks))?;
     let outcome = thread.join().expect("a panic ends the process");
@@ -74,10 +77,10 @@ fn run_one(Arguments { seed, trace, lying_disks, .. }: Arguments) -> Result<bool
     Ok(outcome.is_ok())
 }
 
-fn run_many(arguments: &Arguments) -> Result<bool> {
+fn run_many(arguments: &SimulatorArgs) -> Result<bool> {
     let mut failed = Vec::new();
     for seed in arguments.seed..arguments.seed.saturating_add(arguments.seeds) {
-        // This very program, even if it is rebuilt during a long run.
+        // `/proc/self/exe` is the running binary, even if it is rebuilt during a long run.
         let mut command = Command::new("/proc/self/exe");
         command.args(["--seed", &seed.to_string()]).args(arguments.lying_disks.then_some("--lying-disks"));
         if !command.status().with_context(|| format!("failed to start seed {seed}"))?.success() {

@@ -1,33 +1,34 @@
-//! What goes wrong, and what operators do meanwhile.
+//! Injects faults and operator actions.
 //!
-//! A seed uses only some kinds of faults: all at once would keep clusters down, and hide one another.
+//! Each seed uses only some kinds of faults. With all kinds at once, clusters would stay unavailable and the
+//! faults would mask each other.
 
-use dev_invariants::Expect;
+use dev_invariants::WritePrecondition;
 
-use crate::cell::Machine;
-use crate::disk::{Disk, Mishap};
+use crate::cell::SimulatedMachine;
+use crate::disk::{DiskFault, SimulatedDisk};
 use crate::journal::{self, now_ms};
-use crate::world::{CELLS, UNRELIABLE, World, cell_id, choose_cells};
+use crate::world::{CELLS, SimulationState, UNRELIABLE_CELL, cell_id, choose_cells};
 use crate::{clients, random};
 
-/// Where a fault strikes.
-struct Target<'a> {
-    world: &'a World,
-    machines: &'a mut [Machine],
+/// The cluster and cell that a fault affects.
+struct FaultTarget<'a> {
+    world: &'a SimulationState,
+    machines: &'a mut [SimulatedMachine],
     cluster: usize,
-    /// One of the cluster's; as often as not its leader's.
+    /// One of the cluster's cells. The leader's cell is chosen at least half of the time.
     cell: usize,
 }
 
-type Fault = (&'static str, fn(Target<'_>));
+type Fault = (&'static str, fn(FaultTarget<'_>));
 
-/// So many of the first [`FAULTS`] unseat a leader.
-const UNSEATING: usize = 5;
+/// The number of entries at the start of [`FAULTS`] that depose a leader.
+const LEADER_FAULT_COUNT: usize = 5;
 
 const FAULTS: [Fault; 22] = [
-    ("kill", |at| crash(at, Mishap::Kill)),
-    ("power-loss", |at| crash(at, Mishap::PowerLoss)),
-    ("blackout", |at| at.machines.iter_mut().for_each(|machine| machine.end(Mishap::PowerLoss))),
+    ("kill", |at| crash(at, DiskFault::Kill)),
+    ("power-loss", |at| crash(at, DiskFault::PowerLoss)),
+    ("blackout", |at| at.machines.iter_mut().for_each(|machine| machine.terminate(DiskFault::PowerLoss))),
     ("pause", pause),
     ("partition", partition),
     ("clock-jump", |at| at.machines[at.cell].clock_jump_ms += random::pick(&[300, 5_000, 3_600_000])),
@@ -36,42 +37,46 @@ const FAULTS: [Fault; 22] = [
     ("reset", |at| (0..CELLS).for_each(|other| at.world.network.lock().reset(at.cell, other))),
     ("delay", |at| at.world.network.lock().delay_ms[at.cell] = random::pick(&[20, 100, 500])),
     ("slow-disk", |at| at.machines[at.cell].disk_latency_ms = random::pick(&[20, 100, 700])),
-    ("full-disk", |at| refusing_disk(at).set_full(true)),
-    ("disk-error", |at| refusing_disk(at).plan(random::below(12), Mishap::Error)),
+    ("full-disk", |at| failing_disk(at).set_full(true)),
+    ("disk-error", |at| failing_disk(at).schedule_fault(random::below(12), DiskFault::Error)),
     ("bit-flip", |at| damage(at).disk.flip_bit()),
     ("wipe", |at| damage(at).disk.wipe()),
     ("checkpoint", checkpoint),
-    ("neighbour", neighbour),
+    ("neighbour", noisy_neighbor),
     ("close", close),
     ("move", move_replicas),
     ("transfer", transfer_leadership),
     ("rotate-data-key", rotate_data_key),
-    ("rotate-provider-key", rotate_provider_key),
+    ("rotate-provider-key", rotate_key_encryption_key),
 ];
 
-pub struct Nemesis {
+pub struct FaultInjector {
     faults: Vec<Fault>,
-    longest_calm_ms: u64,
+    max_interval_ms: u64,
     next_ms: u64,
-    /// When each cell's lasting faults end.
+    /// The time at which each cell's persistent faults are healed.
     heal_ms: [Option<u64>; CELLS],
 }
 
-impl Nemesis {
-    pub fn new() -> Nemesis {
+impl FaultInjector {
+    pub fn new() -> FaultInjector {
         let mut faults: Vec<Fault> = (0..random::within(3..12)).map(|_| random::pick(&FAULTS)).collect();
-        // Runs are too short for checkpoints to fall due, and most faults show only beside a change of leader.
-        faults.extend([("checkpoint", checkpoint as fn(Target<'_>)), random::pick(&FAULTS[..UNSEATING])]);
-        Nemesis {
+        // Always include checkpoints, which would never be due in such a short run, and a leader change,
+        // which most bugs need in order to appear.
+        faults.extend([
+            ("checkpoint", checkpoint as fn(FaultTarget<'_>)),
+            random::pick(&FAULTS[..LEADER_FAULT_COUNT]),
+        ]);
+        FaultInjector {
             faults,
-            longest_calm_ms: random::pick(&[300, 600, 1_200]),
+            max_interval_ms: random::pick(&[300, 600, 1_200]),
             next_ms: 0,
             heal_ms: [None; CELLS],
         }
     }
 
-    /// Strikes and heals, if it is time.
-    pub fn step(&mut self, world: &World, machines: &mut [Machine]) {
+    /// Injects and heals the faults that are due.
+    pub fn step(&mut self, world: &SimulationState, machines: &mut [SimulatedMachine]) {
         for machine in machines.iter_mut() {
             if self.heal_ms[machine.number].take_if(|at_ms| *at_ms <= now_ms()).is_some() {
                 heal(world, machine);
@@ -80,28 +85,29 @@ impl Nemesis {
         if now_ms() < self.next_ms {
             return;
         }
-        // Often in quick succession, so that one finds the store in the middle of dealing with another.
+        // Faults often follow each other quickly, so that one hits while the store is recovering from
+        // another.
         self.next_ms =
-            now_ms() + random::within(0..random::pick(&[30, self.longest_calm_ms, self.longest_calm_ms]));
+            now_ms() + random::within(0..random::pick(&[30, self.max_interval_ms, self.max_interval_ms]));
         let cluster = random::below(world.clusters.len());
-        let leads = |machine: &Machine| {
+        let leads = |machine: &SimulatedMachine| {
             machine
                 .cell()
                 .and_then(|cell| cell.group(cluster))
-                .is_some_and(|group| group.leads_in().is_some())
+                .is_some_and(|group| group.leader_term().is_some())
         };
         let any = random::pick(&world.clusters[cluster].placement.borrow().staying);
         let cell = machines.iter().position(leads).filter(|_| random::one_in(2)).unwrap_or(any);
-        let (name, strike) = random::pick(&self.faults);
+        let (name, inject) = random::pick(&self.faults);
         tracing::info!(cluster, cell, "{name}");
         journal::count(name);
         self.heal_ms[cell].get_or_insert(now_ms() + random::within(200..4_000));
-        strike(Target { world, machines, cluster, cell });
+        inject(FaultTarget { world, machines, cluster, cell });
     }
 }
 
-/// Ends what is wrong with a machine's disk, clock and links.
-pub fn heal(world: &World, machine: &mut Machine) {
+/// Heals all faults of a machine's disk, clock and network links.
+pub fn heal(world: &SimulationState, machine: &mut SimulatedMachine) {
     tracing::info!(cell = machine.number, "healed");
     machine.disk.heal();
     (machine.disk_latency_ms, machine.clock_rate) = (0, 1);
@@ -110,41 +116,41 @@ pub fn heal(world: &World, machine: &mut Machine) {
     network.cut.retain(|(from, to)| *from != machine.number && *to != machine.number);
 }
 
-fn crash(at: Target<'_>, how: Mishap) {
+fn crash(at: FaultTarget<'_>, cause: DiskFault) {
     if random::one_in(3) {
-        return at.machines[at.cell].end(how);
+        return at.machines[at.cell].terminate(cause);
     }
-    at.machines[at.cell].disk.plan(random::below(16), how);
-    // Something with many steps to be in the middle of.
-    random::pick::<fn(Target<'_>)>(&[checkpoint, rotate_data_key, neighbour, |_| {}])(at);
+    at.machines[at.cell].disk.schedule_fault(random::below(16), cause);
+    // Start an operation with many disk calls, so that the crash interrupts it.
+    random::pick::<fn(FaultTarget<'_>)>(&[checkpoint, rotate_data_key, noisy_neighbor, |_| {}])(at);
 }
 
-/// SIGSTOP, or a virtual machine that is frozen and whose clock never learns of it.
-fn pause(at: Target<'_>) {
+/// Simulates SIGSTOP, or a frozen virtual machine whose clock does not advance during the freeze.
+fn pause(at: FaultTarget<'_>) {
     let (machine, for_ms) = (&mut at.machines[at.cell], random::within(100..3_000));
     machine.idle_until_ms = now_ms() + for_ms;
     machine.clock_jump_ms += random::pick(&[0, for_ms, 30_000]);
 }
 
-fn partition(at: Target<'_>) {
+fn partition(at: FaultTarget<'_>) {
     let side = [at.cell, random::pick(&[at.cell, random::below(CELLS)])];
     for other in (0..CELLS).filter(|other| !side.contains(other)) {
         at.world.network.lock().cut.extend(side.iter().flat_map(|cell| [(*cell, other), (other, *cell)]));
     }
 }
 
-fn refusing_disk(at: Target<'_>) -> &Disk {
+fn failing_disk(at: FaultTarget<'_>) -> &SimulatedDisk {
     at.world.short_of_space.set(true);
     &at.machines[at.cell].disk
 }
 
-fn damage(at: Target<'_>) -> &mut Machine {
+fn damage(at: FaultTarget<'_>) -> &mut SimulatedMachine {
     at.world.damaged.set(true);
-    at.machines[UNRELIABLE].end(Mishap::PowerLoss);
-    &mut at.machines[UNRELIABLE]
+    at.machines[UNRELIABLE_CELL].terminate(DiskFault::PowerLoss);
+    &mut at.machines[UNRELIABLE_CELL]
 }
 
-fn checkpoint(at: Target<'_>) {
+fn checkpoint(at: FaultTarget<'_>) {
     for machine in at.machines.iter().filter(|machine| machine.number == at.cell || random::one_in(3)) {
         for id in at.world.clusters.iter().map(|cluster| cluster.id) {
             machine.spawn(async move |cell| cell.host.checkpoint(id).await);
@@ -152,29 +158,31 @@ fn checkpoint(at: Target<'_>) {
     }
 }
 
-/// A cluster that comes, fills segments of the shared log, and goes: the others' entries are copied forward.
-fn neighbour(at: Target<'_>) {
+/// Creates a cluster, fills segments of the shared log with its writes, and deletes it. The entries of the
+/// other clusters must then be copied forward.
+fn noisy_neighbor(at: FaultTarget<'_>) {
     let id = base_ids::TenantId::from_uuid(uuid::Uuid::from_u64_pair(1, random::within(0..u64::MAX)));
     at.machines[at.cell].spawn(async move |cell| {
-        let group = cell.host.create(id, store_mvcc::Command::default()).await?;
+        let group = cell.host.create(id, store_mvcc::WriteCommand::default()).await?;
         for value in 0..random::within(1..30) {
-            group.write(clients::put(0, value, Expect::Any, 6_000)).await?;
+            group.write(clients::put(0, value, WritePrecondition::Any, 6_000)).await?;
         }
         anyhow::Ok(cell.host.delete(id).await?)
     });
 }
 
-/// With a handover or, as for hibernation, without. The operator opens the replica again.
-fn close(Target { world, machines, cluster, cell }: Target<'_>) {
+/// Closes a replica, either with a leadership transfer or, as for hibernation, without one. `operator`
+/// reopens it.
+fn close(FaultTarget { world, machines, cluster, cell }: FaultTarget<'_>) {
     let id = world.clusters[cluster].id;
     machines[cell].spawn(async move |cell| match cell.group(cluster) {
         Some(group) if random::one_in(2) => group.close().await,
-        Some(_) if cell.host.hibernate(id, b"", b"").await.is_ok() => drop(cell.host.remove_header(id)),
+        Some(_) if cell.host.hibernate(id, b"", b"").await.is_ok() => drop(cell.host.remove_stub(id)),
         _ => {}
     });
 }
 
-fn move_replicas(at: Target<'_>) {
+fn move_replicas(at: FaultTarget<'_>) {
     let mut placement = at.world.clusters[at.cluster].placement.borrow_mut();
     if placement.is_settled() {
         let staying = choose_cells(random::pick(&[1, 3, 3, 5]));
@@ -186,19 +194,19 @@ fn move_replicas(at: Target<'_>) {
     }
 }
 
-fn transfer_leadership(Target { world, machines, cluster, cell }: Target<'_>) {
+fn transfer_leadership(FaultTarget { world, machines, cluster, cell }: FaultTarget<'_>) {
     let to = cell_id(random::pick(&world.clusters[cluster].placement.borrow().staying));
     machines[cell].spawn(async move |cell| cell.group(cluster)?.transfer_leadership(to).await.ok());
 }
 
-fn rotate_data_key(at: Target<'_>) {
+fn rotate_data_key(at: FaultTarget<'_>) {
     let id = at.world.clusters[at.cluster].id;
     at.machines[at.cell]
         .spawn(async move |cell| cell.host.rotate_key(id).await.map(|_| journal::count("rotated")));
 }
 
-fn rotate_provider_key(at: Target<'_>) {
-    at.world.vault.rotate();
+fn rotate_key_encryption_key(at: FaultTarget<'_>) {
+    at.world.key_provider.rotate();
     let id = at.world.clusters[at.cluster].id;
     at.machines[at.cell].spawn(async move |cell| cell.host.rewrap_key(id).await);
 }

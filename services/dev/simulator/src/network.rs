@@ -1,7 +1,9 @@
-//! What lies between the cells, with the contract of the real transport (`fleet/cell`, `peers`).
+//! The simulated network between cells. It has the same contract as the real transport (`peers` in
+//! `fleet/cell`).
 //!
-//! A message arrives once or never, after any delay and in any order, even after its sender was told that the
-//! connection broke. A connection ends at once when the other process does, and after 600 ms of silence otherwise.
+//! A message arrives at most once, after any delay and in any order, even after its sender has seen the
+//! connection break. A connection ends immediately when the remote process exits, and otherwise after 600 ms
+//! of silence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,37 +14,37 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use store_raft::{Standing, Transport, TransportError};
+use store_raft::{PeerStatus, PeerTransport, TransportError};
 use tokio::sync::oneshot;
 
-use crate::disk::Disk;
+use crate::disk::SimulatedDisk;
 use crate::journal::{self, now_ms};
 use crate::random;
 use crate::world::{CELLS, cell_id, cell_number};
 
-const SILENCE_MS: u64 = 600;
+const IDLE_TIMEOUT_MS: u64 = 600;
 const REDIAL_MS: u64 = 100;
 
 #[derive(Default)]
-pub struct Network {
-    /// From, to: nothing gets through.
+pub struct SimulatedNetwork {
+    /// Blocked links, as (from, to).
     pub cut: BTreeSet<(usize, usize)>,
-    /// The longest delay of messages from and to each cell.
+    /// The maximum extra delay of messages from and to each cell.
     pub delay_ms: [u64; CELLS],
-    /// The boot id of each cell that listens and is not paused.
-    pub answering: [Option<u64>; CELLS],
-    /// By who dialled, and whom.
-    links: [[Link; CELLS]; CELLS],
-    /// By the cell that they go to.
-    on_the_way: [Vec<Packet>; CELLS],
+    /// The boot ID of each cell that is running and not paused.
+    pub responsive: [Option<u64>; CELLS],
+    /// Indexed by the dialing cell, then by the dialed cell.
+    links: [[LinkState; CELLS]; CELLS],
+    /// Packets in flight, indexed by destination cell.
+    in_flight: [Vec<Packet>; CELLS],
     calls: u64,
 }
 
 #[derive(Default)]
-struct Link {
-    /// The other cell's, while connected.
+struct LinkState {
+    /// The boot ID of the remote cell, while connected.
     boot: Option<u64>,
-    heard_ms: u64,
+    last_contact_ms: u64,
     redial_ms: u64,
     waiting: BTreeMap<u64, oneshot::Sender<Bytes>>,
 }
@@ -51,46 +53,48 @@ struct Packet {
     due_ms: u64,
     from: usize,
     call: u64,
-    /// For a request, the run of the process that it was sent to and its group; `None` for an answer.
+    /// For a request, the boot ID of the destination process and the Raft group. `None` for a response.
     request: Option<(u64, TenantId)>,
     bytes: Bytes,
 }
 
 /// A request that has arrived.
-pub struct Call {
+pub struct IncomingCall {
     pub from: usize,
     pub tenant: TenantId,
     pub message: Bytes,
     number: u64,
 }
 
-impl Network {
-    /// Brings the connections of a running cell up to date, hands it its answers, and returns its requests.
-    pub fn poll(&mut self, cell: usize) -> Vec<Call> {
+impl SimulatedNetwork {
+    /// Updates the connections of a running cell, delivers its responses and returns its incoming requests.
+    pub fn poll(&mut self, cell: usize) -> Vec<IncomingCall> {
         let now_ms = now_ms();
         for (other, link) in self.links[cell].iter_mut().enumerate() {
             let cut = self.cut.contains(&(cell, other)) || self.cut.contains(&(other, cell));
-            let heard = self.answering[other].filter(|_| !cut);
-            match (link.boot, heard) {
+            let remote_boot = self.responsive[other].filter(|_| !cut);
+            match (link.boot, remote_boot) {
                 (Some(known), Some(boot)) if known != boot => link.reset(),
-                (Some(_), None) if now_ms > link.heard_ms + SILENCE_MS => link.reset(),
-                (_, Some(_)) if now_ms >= link.redial_ms => (link.boot, link.heard_ms) = (heard, now_ms),
+                (Some(_), None) if now_ms > link.last_contact_ms + IDLE_TIMEOUT_MS => link.reset(),
+                (_, Some(_)) if now_ms >= link.redial_ms => {
+                    (link.boot, link.last_contact_ms) = (remote_boot, now_ms)
+                }
                 _ => {}
             }
         }
         let mut calls = Vec::new();
         let arrives =
             |packet: &mut Packet| packet.due_ms <= now_ms && !self.cut.contains(&(packet.from, cell));
-        for Packet { from, call, request, bytes, .. } in self.on_the_way[cell].extract_if(.., arrives) {
+        for Packet { from, call, request, bytes, .. } in self.in_flight[cell].extract_if(.., arrives) {
             journal::record((from, cell, &bytes));
             match request {
-                Some((boot, tenant)) if Some(boot) == self.answering[cell] => {
-                    calls.push(Call { from, tenant, message: bytes, number: call });
+                Some((boot, tenant)) if Some(boot) == self.responsive[cell] => {
+                    calls.push(IncomingCall { from, tenant, message: bytes, number: call });
                 }
                 Some(_) => {}
                 None => {
                     if let Some(waiting) = self.links[cell][from].waiting.remove(&call) {
-                        // The caller may have given up.
+                        // The caller may have timed out.
                         let _ = waiting.send(bytes);
                     }
                 }
@@ -99,9 +103,9 @@ impl Network {
         calls
     }
 
-    pub fn answer(&mut self, cell: usize, call: &Call, bytes: Bytes) {
+    pub fn respond(&mut self, cell: usize, call: &IncomingCall, bytes: Bytes) {
         let due_ms = self.due_ms(cell, call.from);
-        self.on_the_way[call.from].push(Packet {
+        self.in_flight[call.from].push(Packet {
             due_ms,
             from: cell,
             call: call.number,
@@ -110,10 +114,10 @@ impl Network {
         });
     }
 
-    /// Breaks the connection that `from` has dialled, and loses some of the requests that were in it.
+    /// Breaks the connection from `from` to `to`, and drops some of its requests in flight.
     pub fn reset(&mut self, from: usize, to: usize) {
         self.links[from][to].reset();
-        self.on_the_way[to]
+        self.in_flight[to]
             .retain(|packet| packet.from != from || packet.request.is_none() || random::one_in(2));
     }
 
@@ -122,27 +126,27 @@ impl Network {
     }
 }
 
-impl Link {
+impl LinkState {
     fn reset(&mut self) {
-        *self = Link { redial_ms: now_ms() + random::within(0..REDIAL_MS), ..Link::default() };
+        *self = LinkState { redial_ms: now_ms() + random::within(0..REDIAL_MS), ..LinkState::default() };
     }
 }
 
 /// One cell's end of the network.
-pub struct Endpoint {
+pub struct SimulatedTransport {
     pub cell: usize,
-    pub network: Arc<Mutex<Network>>,
-    /// Knows whether the process has ended within its current step.
-    pub disk: Disk,
+    pub network: Arc<Mutex<SimulatedNetwork>>,
+    /// Used to detect that the process has crashed during the current step.
+    pub disk: SimulatedDisk,
 }
 
-impl fmt::Debug for Endpoint {
+impl fmt::Debug for SimulatedTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SimulatedTransport({})", cell_id(self.cell))
     }
 }
 
-impl Transport for Endpoint {
+impl PeerTransport for SimulatedTransport {
     fn call(
         &self,
         cell: CellId,
@@ -150,21 +154,21 @@ impl Transport for Endpoint {
         bytes: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let (mut network, from, to) = (self.network.lock(), self.cell, cell_number(cell));
-        let Some(boot) = network.links[from][to].boot.filter(|_| self.disk.ended().is_none()) else {
+        let Some(boot) = network.links[from][to].boot.filter(|_| self.disk.crash_cause().is_none()) else {
             let reason = "not connected".to_owned();
             return std::future::ready(Err(TransportError::Unreachable { cell, reason })).boxed();
         };
         network.calls += 1;
         let (call, due_ms) = (network.calls, network.due_ms(from, to));
-        let (answer, answered) = oneshot::channel();
-        network.links[from][to].waiting.insert(call, answer);
-        network.on_the_way[to].push(Packet { due_ms, from, call, request: Some((boot, tenant)), bytes });
-        async move { answered.await.map_err(|_| TransportError::Broken { cell, reason: "reset".to_owned() }) }
+        let (sender, receiver) = oneshot::channel();
+        network.links[from][to].waiting.insert(call, sender);
+        network.in_flight[to].push(Packet { due_ms, from, call, request: Some((boot, tenant)), bytes });
+        async move { receiver.await.map_err(|_| TransportError::Broken { cell, reason: "reset".to_owned() }) }
             .boxed()
     }
 
-    fn standing(&self, cell: CellId) -> Standing {
+    fn peer_status(&self, cell: CellId) -> PeerStatus {
         let boot = self.network.lock().links[self.cell][cell_number(cell)].boot;
-        boot.map_or(Standing::Down, |boot| Standing::Up { boot })
+        boot.map_or(PeerStatus::Down, |boot| PeerStatus::Up { boot })
     }
 }

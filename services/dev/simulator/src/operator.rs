@@ -1,7 +1,8 @@
-//! What cell and manager do around the store: found, open, rebuild, move and delete replicas, by a [`Placement`].
+//! Simulates the cell and manager logic around the store: bootstraps, opens, rebuilds, moves and deletes
+//! replicas according to a [`ReplicaPlacement`].
 //!
-//! A rebuild would also mend what the store has broken by itself, so needing one is a failure unless the nemesis has
-//! damaged the disk.
+//! A rebuild would also hide corruption caused by the store itself. Needing one is therefore a failure unless
+//! the nemesis has damaged the disk.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,15 +10,15 @@ use std::sync::Arc;
 use anyhow::Result;
 use base_ids::CellId;
 use store_log::LogError;
-use store_mvcc::Command;
-use store_raft::{Group, HostError, Roster};
+use store_mvcc::WriteCommand;
+use store_raft::{AssignedCells, HostError, RaftGroup};
 
-use crate::cell::Cell;
-use crate::world::{Placement, cell_id};
+use crate::cell::SimulatedCell;
+use crate::world::{ReplicaPlacement, cell_id};
 use crate::{clients, journal, random};
 
-/// Keeps this cell's replica of a cluster as it is wanted, as long as the process lives.
-pub async fn keep_replica(cell: Rc<Cell>, cluster: usize) {
+/// Reconciles this cell's replica of a cluster for as long as the process lives.
+pub async fn reconcile_loop(cell: Rc<SimulatedCell>, cluster: usize) {
     while cell.is_alive() {
         if let Err(error) = reconcile(&cell, cluster).await {
             tracing::debug!(cluster, "failed to reconcile: {error:#}");
@@ -26,15 +27,18 @@ pub async fn keep_replica(cell: Rc<Cell>, cluster: usize) {
     }
 }
 
-async fn reconcile(cell: &Rc<Cell>, cluster: usize) -> Result<()> {
+async fn reconcile(cell: &Rc<SimulatedCell>, cluster: usize) -> Result<()> {
     let (id, placement) = (cell.world.clusters[cluster].id, &cell.world.clusters[cluster].placement);
-    let wanted = placement.borrow().clone();
-    let leaves = wanted.leaving.contains(&cell.number);
-    if !leaves && !wanted.staying.contains(&cell.number) {
+    let desired = placement.borrow().clone();
+    let leaves = desired.leaving.contains(&cell.number);
+    if !leaves && !desired.staying.contains(&cell.number) {
         return Ok(());
     }
-    cell.host.set_roster(id, Roster { staying: ids(&wanted.staying), leaving: ids(&wanted.leaving) });
-    if leaves && !wanted.changing {
+    cell.host.set_assigned_cells(
+        id,
+        AssignedCells { staying: ids(&desired.staying), leaving: ids(&desired.leaving) },
+    );
+    if leaves && !desired.changing {
         cell.groups.borrow_mut().remove(&cluster);
         placement.borrow_mut().holders.remove(&cell.number);
         match cell.host.delete(id).await {
@@ -45,19 +49,19 @@ async fn reconcile(cell: &Rc<Cell>, cluster: usize) -> Result<()> {
         }
         return Ok(());
     }
-    let group = replica(cell, cluster, &wanted).await?;
+    let group = ensure_replica(cell, cluster, &desired).await?;
     placement.borrow_mut().holders.insert(cell.number);
     let before = cell.groups.borrow_mut().insert(cluster, group.clone());
     if before.is_none_or(|before| !Arc::ptr_eq(before.space(), group.space())) {
-        tokio::task::spawn_local(clients::note_events(cell.clone(), cluster, group.clone()));
+        tokio::task::spawn_local(clients::record_events(cell.clone(), cluster, group.clone()));
         tokio::task::spawn_local(clients::observe(cell.clone(), cluster, group.clone()));
     }
-    // As the manager does, it reads the group's version only while its plan is the current one.
-    let is_current = || cell.is_alive() && placement.borrow().generation == wanted.generation;
-    if wanted.changing && group.leads_in().is_some() && is_current() {
-        group.set_voters(group.membership().version, &ids(&wanted.staying)).await?;
+    // Like the manager, read the membership version only while this placement is still current.
+    let is_current = || cell.is_alive() && placement.borrow().generation == desired.generation;
+    if desired.changing && group.leader_term().is_some() && is_current() {
+        group.set_voters(group.membership().version, &ids(&desired.staying)).await?;
         if is_current() {
-            group.remove_learners(group.membership().version, &ids(&wanted.staying)).await?;
+            group.remove_learners(group.membership().version, &ids(&desired.staying)).await?;
         }
         if is_current() {
             tracing::info!(cluster, "moved");
@@ -68,44 +72,50 @@ async fn reconcile(cell: &Rc<Cell>, cluster: usize) -> Result<()> {
     Ok(())
 }
 
-/// The replica that is here, or a new one.
-async fn replica(cell: &Cell, cluster: usize, wanted: &Placement) -> Result<Group> {
+/// Opens the local replica, or creates one.
+async fn ensure_replica(
+    cell: &SimulatedCell,
+    cluster: usize,
+    desired: &ReplicaPlacement,
+) -> Result<RaftGroup> {
     let (id, host, held) =
-        (cell.world.clusters[cluster].id, &cell.host, wanted.holders.contains(&cell.number));
-    if wanted.generation == 0 && !held {
-        return Ok(match wanted.staying[..] {
-            [_] => host.create(id, Command::default()).await?,
+        (cell.world.clusters[cluster].id, &cell.host, desired.holders.contains(&cell.number));
+    if desired.generation == 0 && !held {
+        return Ok(match desired.staying[..] {
+            [_] => host.create(id, WriteCommand::default()).await?,
             [first, ..] if first == cell.number => {
-                host.found(id, &ids(&wanted.staying), Command::default()).await?
+                host.create_replicated(id, &ids(&desired.staying), WriteCommand::default()).await?
             }
-            _ => host.join(id, &ids(&wanted.staying)).await?,
+            _ => host.join(id, &ids(&desired.staying)).await?,
         });
     }
-    let ousted = host.ousted().into_iter().find(|(tenant, _)| *tenant == id);
-    let why = match (ousted, host.open_group(id).await) {
-        (Some((_, why)), _) if wanted.leaving.contains(&cell.number) => anyhow::bail!(why),
-        (Some((_, why)), _) => why,
+    let removed = host.removed_replicas().into_iter().find(|(tenant, _)| *tenant == id);
+    let reason = match (removed, host.open_group(id).await) {
+        (Some((_, reason)), _) if desired.leaving.contains(&cell.number) => anyhow::bail!(reason),
+        (Some((_, reason)), _) => reason,
         (None, Ok(group)) => return Ok(group),
-        (None, Err(error)) if passes(&error) || host.failure().borrow().is_some() => return Err(error.into()),
+        (None, Err(error)) if is_transient(&error) || host.failure().borrow().is_some() => {
+            return Err(error.into());
+        }
         (None, Err(error)) => format!("{error:?}"),
     };
     assert!(
         !held || !cell.is_alive() || cell.world.may_be_damaged(cell.number),
-        "violated: synced data stays readable: cell {} lost its replica of cluster {cluster}: {why}",
+        "violated: synced data stays readable: cell {} lost its replica of cluster {cluster}: {reason}",
         cell.number
     );
-    tracing::debug!(cluster, why, "joining");
+    tracing::debug!(cluster, reason, "joining");
     cell.groups.borrow_mut().remove(&cluster);
-    let mut peers = ids(&[&wanted.staying[..], &wanted.leaving].concat());
+    let mut peers = ids(&[&desired.staying[..], &desired.leaving].concat());
     peers.retain(|peer| *peer != cell_id(cell.number));
     let group = host.join_as_learner(id, &peers).await?;
-    tracing::info!(cluster, why, "joined");
+    tracing::info!(cluster, reason, "joined");
     journal::count(if held { "rebuilt" } else { "joined" });
     Ok(group)
 }
 
-/// Whether trying again can help.
-fn passes(error: &HostError) -> bool {
+/// Returns true if a retry may succeed.
+fn is_transient(error: &HostError) -> bool {
     matches!(error, HostError::Io { .. } | HostError::Key { .. } | HostError::Log(LogError::Io { .. }))
 }
 

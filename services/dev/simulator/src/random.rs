@@ -1,10 +1,12 @@
-//! All randomness of the process, from one seed.
+//! Derives all randomness of the process from one seed.
 //!
-//! The simulator draws from one stream. Libraries draw from another, through [`getrandom`]: the order of a hash map,
-//! the branch that `select!` tries first, and the order in which a `watch` channel wakes its receivers, which
-//! openraft depends on and which tokio lets nobody seed without `--cfg tokio_unstable`, a second build of everything.
+//! The simulator uses one stream. Libraries use another, through [`getrandom`]. It determines the order of
+//! hash maps, the branch that `select!` polls first, and the order in which a `watch` channel wakes its
+//! receivers. openraft depends on that order, and tokio can be seeded only with `--cfg tokio_unstable`, which
+//! would require a second build of everything.
 //!
-//! Not here: the keys and nonces of aws-lc, which asks the kernel itself. They decide no order and no length.
+//! Not here: the keys and nonces of aws-lc, which calls the kernel directly. They affect no ordering and no
+//! length.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,7 +40,7 @@ pub fn millis(range: Range<u64>) -> Duration {
     Duration::from_millis(within(range))
 }
 
-/// Bytes that do not compress.
+/// Returns incompressible bytes.
 pub fn bytes(length: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(length + 8);
     while bytes.len() < length {
@@ -48,7 +50,8 @@ pub fn bytes(length: usize) -> Vec<u8> {
     bytes
 }
 
-/// SplitMix64. Not `rand`'s: it is called while `rand` seeds itself, and must neither lock nor allocate.
+/// SplitMix64. `rand` cannot be used, because this is called while `rand` seeds itself and must not lock or
+/// allocate.
 fn next(state: &AtomicU64) -> u64 {
     const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut mixed = state.fetch_add(GAMMA, Ordering::Relaxed).wrapping_add(GAMMA);
@@ -57,7 +60,7 @@ fn next(state: &AtomicU64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Takes the place of getrandom(2) in this program; the standard library binds it weakly to allow that.
+/// Replaces getrandom(2) in this program. The standard library links it weakly to allow that.
 ///
 /// # Safety
 /// `buffer` must be valid for writing `length` bytes.
@@ -65,7 +68,7 @@ fn next(state: &AtomicU64) -> u64 {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     for offset in 0..length {
-        // SAFETY: within the `length` bytes that the caller vouches for.
+        // SAFETY: `offset` is below `length`, and the caller guarantees that many writable bytes.
         unsafe { buffer.add(offset).write(next(&LIBRARIES) as u8) };
     }
     length as isize

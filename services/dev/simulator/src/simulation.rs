@@ -1,38 +1,42 @@
-//! One run: clusters are founded, used under faults, healed, and judged.
+//! One simulation run: clusters are created, used under faults, healed and verified.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow, bail};
-use dev_invariants::{Expect, History, Request, Response};
-use store_raft::Group;
+use dev_invariants::{ClientRequest, ClientResponse, ClusterHistory, WritePrecondition};
+use store_raft::RaftGroup;
 use tokio::task::AbortHandle;
 
-use crate::cell::Machine;
-use crate::disk::{Disk, Mishap};
+use crate::cell::SimulatedMachine;
+use crate::disk::{DiskFault, SimulatedDisk};
 use crate::journal::{self, now_ms};
-use crate::nemesis::{self, Nemesis};
-use crate::world::{CELLS, WATCHERS, World, cell_number};
+use crate::nemesis::{self, FaultInjector};
+use crate::world::{CELLS, SimulationState, WATCHERS, cell_number};
 use crate::{clients, random};
 
-/// Short, so that a failure's trace can be read; more seeds find more than longer ones.
-const FAULTS_MS: std::ops::Range<u64> = 3_000..15_000;
-/// For anything to come right once nothing is wrong: several times the store's longest wait before it retries.
-const PATIENCE_MS: u64 = 60_000;
+/// Duration of the fault phase. It is short so that a failure's trace stays readable. More seeds find more
+/// bugs than longer runs.
+const FAULT_PHASE_MS: std::ops::Range<u64> = 3_000..15_000;
+/// Time limit for recovery after all faults are healed. It is several times the store's longest retry delay.
+const RECOVERY_TIMEOUT_MS: u64 = 60_000;
 
-/// Runs the seed that `random` was given. Returns a summary; the error is the promise that was broken.
+/// Runs the simulation with the seed set in `random`. Returns a summary, or an error that names the violated
+/// invariant.
 pub fn run(lying_disks: bool) -> Result<String> {
-    let world = Rc::new(World::new());
-    let machines = (0..CELLS).map(|number| Machine::new(number, Disk::default(), world.clone())).collect();
+    let world = Rc::new(SimulationState::new());
+    let machines = (0..CELLS)
+        .map(|number| SimulatedMachine::new(number, SimulatedDisk::default(), world.clone()))
+        .collect();
     let mut simulation = Simulation { world, machines, watchers: BTreeMap::new() };
     let outcome = simulation.run(lying_disks).map(|()| journal::summary());
-    simulation.machines.iter_mut().for_each(|machine| machine.end(Mishap::Kill));
+    simulation.machines.iter_mut().for_each(|machine| machine.terminate(DiskFault::Kill));
     outcome
 }
 
 struct Simulation {
-    world: Rc<World>,
-    machines: Vec<Machine>,
+    world: Rc<SimulationState>,
+    machines: Vec<SimulatedMachine>,
     /// By cluster and watcher.
     watchers: BTreeMap<(usize, usize), AbortHandle>,
 }
@@ -41,24 +45,24 @@ impl Simulation {
     fn run(&mut self, lying_disks: bool) -> Result<()> {
         let world = self.world.clone();
         for (number, cluster) in world.clusters.iter().enumerate() {
-            self.ask_every_replica(number, |_| Request::List)?;
+            self.send_to_every_replica(number, |_| ClientRequest::List)?;
             cluster.placement.borrow_mut().generation += 1;
             tracing::info!(cluster = number, cells = ?self.cells(number), "bootstrapped");
         }
         if lying_disks {
-            self.machines.iter().for_each(|machine| machine.disk.lie());
+            self.machines.iter().for_each(|machine| machine.disk.ignore_syncs());
         }
-        self.use_under_faults();
-        // Whatever has been living in a page cache is found out.
+        self.run_fault_phase();
+        // A final power loss reveals data that existed only in a page cache.
         if lying_disks || random::one_in(3) {
-            self.machines.iter_mut().for_each(|machine| machine.end(Mishap::PowerLoss));
+            self.machines.iter_mut().for_each(|machine| machine.terminate(DiskFault::PowerLoss));
         }
         self.machines.iter_mut().for_each(|machine| nemesis::heal(&world, machine));
-        (0..world.clusters.len()).try_for_each(|cluster| self.judge(cluster))
+        (0..world.clusters.len()).try_for_each(|cluster| self.verify(cluster))
     }
 
-    fn use_under_faults(&mut self) {
-        let (mut nemesis, end_ms) = (Nemesis::new(), now_ms() + random::within(FAULTS_MS));
+    fn run_fault_phase(&mut self) {
+        let (mut nemesis, end_ms) = (FaultInjector::new(), now_ms() + random::within(FAULT_PHASE_MS));
         let mut next_request_ms = vec![0; self.world.clusters.len()];
         while now_ms() < end_ms {
             nemesis.step(&self.world, &mut self.machines);
@@ -66,10 +70,11 @@ impl Simulation {
                 if *next_ms > now_ms() {
                     continue;
                 }
-                // In bursts, with silences between them: a group that is idle sends no heartbeats.
+                // Send requests in bursts with pauses between them, because an idle group sends no
+                // heartbeats.
                 *next_ms = now_ms() + random::within(0..if random::one_in(30) { 3_000 } else { 80 });
                 let cell = random::pick(&self.cells(cluster));
-                self.ask(cluster, cell, |history| clients::choose(history, cell));
+                self.send_request(cluster, cell, |history| clients::random_request(history, cell));
                 if random::one_in(10) {
                     self.watchers.get(&(cluster, random::below(WATCHERS))).inspect(|watch| watch.abort());
                 }
@@ -79,17 +84,18 @@ impl Simulation {
         }
     }
 
-    fn judge(&mut self, cluster: usize) -> Result<()> {
+    fn verify(&mut self, cluster: usize) -> Result<()> {
         let world = self.world.clone();
         let (placement, history) = (&world.clusters[cluster].placement, &world.clusters[cluster].history);
-        self.until(cluster, "its membership change completes", |_| placement.borrow().is_settled())?;
-        // Without a request first, then with reads: a write would bring a replica up to date that has been forgotten.
+        self.run_until(cluster, "its membership change completes", |_| placement.borrow().is_settled())?;
+        // Check convergence first without requests, then with reads. A write would bring a neglected replica
+        // up to date and hide the bug.
         self.converge(cluster)?;
-        self.ask_every_replica(cluster, |_| Request::List)?;
-        self.ask_every_replica(cluster, |history| Request::Put {
+        self.send_to_every_replica(cluster, |_| ClientRequest::List)?;
+        self.send_to_every_replica(cluster, |history| ClientRequest::Put {
             key: 0,
             value: history.operations.len() as u64,
-            expect: Expect::Any,
+            expect: WritePrecondition::Any,
             fence: None,
         })?;
         self.converge(cluster)?;
@@ -108,11 +114,11 @@ impl Simulation {
     fn converge(&mut self, cluster: usize) -> Result<()> {
         let mut cells = self.cells(cluster);
         cells.sort_unstable();
-        self.until(
+        self.run_until(
             cluster,
             "there is one leader, and all replicas are voters and have every write",
             |simulation| {
-                let seen = |cell: &usize| {
+                let revision_of = |cell: &usize| {
                     let group = simulation.group(cluster, *cell)?;
                     let members = group.membership();
                     let mut voters: Vec<usize> = members.voters.into_iter().map(cell_number).collect();
@@ -121,27 +127,33 @@ impl Simulation {
                         .then(|| group.space().revision())
                 };
                 let groups = cells.iter().filter_map(|cell| simulation.group(cluster, *cell));
-                groups.filter(|group| group.leads_in().is_some()).count() == 1
-                    && cells.iter().all(|cell| seen(cell).is_some() && seen(cell) == seen(&cells[0]))
+                groups.filter(|group| group.leader_term().is_some()).count() == 1
+                    && cells.iter().all(|cell| {
+                        revision_of(cell).is_some() && revision_of(cell) == revision_of(&cells[0])
+                    })
             },
         )
     }
 
-    /// Asks each replica again and again until it has succeeded.
-    fn ask_every_replica(&mut self, cluster: usize, request: fn(&History) -> Request) -> Result<()> {
+    /// Sends the request to each replica, and retries until it succeeds.
+    fn send_to_every_replica(
+        &mut self,
+        cluster: usize,
+        request: fn(&ClusterHistory) -> ClientRequest,
+    ) -> Result<()> {
         let world = self.world.clone();
         let history = &world.clusters[cluster].history;
         for cell in self.cells(cluster) {
-            let mut asked: Option<(usize, AbortHandle)> = None;
-            let what = format!("cell {cell} responds to {:?}", request(&history.borrow()));
-            self.until(cluster, &what, |simulation| {
-                if asked.is_none() {
-                    asked = simulation.ask(cluster, cell, request);
+            let mut pending: Option<(usize, AbortHandle)> = None;
+            let description = format!("cell {cell} responds to {:?}", request(&history.borrow()));
+            self.run_until(cluster, &description, |simulation| {
+                if pending.is_none() {
+                    pending = simulation.send_request(cluster, cell, request);
                 }
-                asked.take_if(|(_, task)| task.is_finished()).is_some_and(|(number, _)| {
+                pending.take_if(|(_, task)| task.is_finished()).is_some_and(|(number, _)| {
                     !matches!(
                         history.borrow().operations[number].response,
-                        Response::Refused | Response::Unknown
+                        ClientResponse::Refused | ClientResponse::Unknown
                     )
                 })
             })?;
@@ -150,11 +162,11 @@ impl Simulation {
     }
 
     /// Sends a request, if the cell serves the cluster.
-    fn ask(
+    fn send_request(
         &self,
         cluster: usize,
         cell: usize,
-        request: impl Fn(&History) -> Request,
+        request: impl Fn(&ClusterHistory) -> ClientRequest,
     ) -> Option<(usize, AbortHandle)> {
         self.group(cluster, cell)?;
         let mut history = self.world.clusters[cluster].history.borrow_mut();
@@ -173,17 +185,17 @@ impl Simulation {
         }
     }
 
-    fn until(
+    fn run_until(
         &mut self,
         cluster: usize,
-        what: &str,
+        description: &str,
         mut holds: impl FnMut(&Simulation) -> bool,
     ) -> Result<()> {
-        let deadline_ms = now_ms() + PATIENCE_MS;
+        let deadline_ms = now_ms() + RECOVERY_TIMEOUT_MS;
         while !holds(self) {
             if now_ms() > deadline_ms {
                 bail!(
-                    "cluster {cluster}: violated: a healed cluster recovers: timed out waiting until {what}{}",
+                    "cluster {cluster}: violated: a healed cluster recovers: timed out waiting until {description}{}",
                     self.describe(cluster)
                 );
             }
@@ -192,7 +204,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Lets a few milliseconds pass on every machine.
+    /// Runs every machine for a few milliseconds.
     fn step(&mut self) {
         let (step_ms, first) = (random::within(1..12), random::below(CELLS));
         for cell in first..first + CELLS {
@@ -206,7 +218,7 @@ impl Simulation {
         [&placement.staying[..], &placement.leaving].concat()
     }
 
-    fn group(&self, cluster: usize, cell: usize) -> Option<Group> {
+    fn group(&self, cluster: usize, cell: usize) -> Option<RaftGroup> {
         self.machines[cell].cell()?.group(cluster)
     }
 

@@ -1,4 +1,5 @@
-//! What outlives the cells' processes: the network, the provider's key, where clusters are wanted, and their histories.
+//! State that outlives the cell processes: the network, the key-encryption key, replica placements and
+//! histories.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,75 +8,81 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use base_ids::{CellId, TenantId};
-use dev_invariants::{Event, History};
+use dev_invariants::{ClusterHistory, MutationEvent};
 use parking_lot::Mutex;
-use store_raft::{HostConfig, Unwrapped, Vault};
+use store_raft::{HostConfig, KeyProvider, UnwrappedKey};
 use uuid::Uuid;
 
-use crate::network::Network;
+use crate::network::SimulatedNetwork;
 use crate::random;
 
 pub const CELLS: usize = 5;
-/// The one cell whose disk may lose what it has synced. It never has a cluster's only replica: that loss, like that
-/// of a majority, is what backups are for.
-pub const UNRELIABLE: usize = 0;
-/// Watchers of each cluster.
+/// The only cell whose disk may lose synced data. It never hosts the only replica of a cluster, because that
+/// loss, like the loss of a majority, can only be repaired from a backup.
+pub const UNRELIABLE_CELL: usize = 0;
+/// Number of watchers per cluster.
 pub const WATCHERS: usize = 2;
 
-pub struct World {
-    pub network: Arc<Mutex<Network>>,
-    pub vault: Arc<Kms>,
+pub struct SimulationState {
+    pub network: Arc<Mutex<SimulatedNetwork>>,
+    pub key_provider: Arc<FakeKms>,
     pub config: HostConfig,
-    pub clusters: Vec<Cluster>,
-    /// Whether [`UNRELIABLE`] has lost anything yet. Until then, damage that it finds is the store's own doing.
+    pub clusters: Vec<SimulatedCluster>,
+    /// True once a fault has damaged the disk of [`UNRELIABLE_CELL`]. Until then, any corruption is a bug in
+    /// the store.
     pub damaged: Cell<bool>,
-    /// Whether any disk has refused anything yet. Only a log that is short of space compacts history so soon.
+    /// True once any disk has been set to fail. Only a log that is short of space compacts history within
+    /// such a short run.
     pub short_of_space: Cell<bool>,
 }
 
-pub struct Cluster {
+pub struct SimulatedCluster {
     pub id: TenantId,
-    pub placement: RefCell<Placement>,
-    pub history: RefCell<History>,
-    /// By revision, as some replica has last applied them.
-    pub events: RefCell<BTreeMap<u64, Event>>,
+    pub placement: RefCell<ReplicaPlacement>,
+    pub history: RefCell<ClusterHistory>,
+    /// Events by revision, as last applied by any replica.
+    pub events: RefCell<BTreeMap<u64, MutationEvent>>,
 }
 
-/// What a manager would know of a cluster.
+/// The manager's view of a cluster's replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Placement {
-    /// Counts changes; 0 while the cluster is being founded.
+pub struct ReplicaPlacement {
+    /// Incremented on every change. It is 0 while the cluster is being bootstrapped.
     pub generation: u64,
     pub staying: Vec<usize>,
-    /// Each takes itself out once it has deleted its replica.
+    /// Each cell removes itself from this list after deleting its replica.
     pub leaving: Vec<usize>,
-    /// Whether the voters have yet to become `staying`.
+    /// True until the voters equal `staying`.
     pub changing: bool,
-    /// Cells that have said that their replica is durable.
+    /// Cells that have reported a durable replica.
     pub holders: BTreeSet<usize>,
 }
 
-impl World {
-    pub fn new() -> World {
-        let vault = Arc::new(Kms::default());
+impl SimulationState {
+    pub fn new() -> SimulationState {
+        let key_provider = Arc::new(FakeKms::default());
         let mut config = HostConfig::new(cell_id(0));
-        // Small, so that seconds are enough for segments to be recycled, Raft to be closed and snapshots to be sent.
+        // Use small limits, so that segments are recycled, Raft is closed and snapshots are sent within
+        // seconds.
         config.log.segment_bytes = random::pick(&[16 << 10, 64 << 10]);
-        config.rest_after = random::millis(0..2_000);
-        config.rest_after_writes = random::pick(&[10, 100_000]);
-        config.renew_after_uses = random::pick(&[2, 20, 256]);
-        config.entries_kept = random::pick(&[0, 0, 5, 2_000]);
-        config.vault = Some(vault.clone());
-        let cluster = |(number, replicas): (u64, usize)| Cluster {
+        config.suspend_after = random::millis(0..2_000);
+        config.suspend_after_writes = random::pick(&[10, 100_000]);
+        config.reopen_after_uses = random::pick(&[2, 20, 256]);
+        config.retained_entries = random::pick(&[0, 0, 5, 2_000]);
+        config.key_provider = Some(key_provider.clone());
+        let cluster = |(number, replicas): (u64, usize)| SimulatedCluster {
             id: TenantId::from_uuid(Uuid::from_u64_pair(number << 60, random::within(0..u64::MAX))),
-            placement: RefCell::new(Placement { staying: choose_cells(replicas), ..Placement::default() }),
+            placement: RefCell::new(ReplicaPlacement {
+                staying: choose_cells(replicas),
+                ..ReplicaPlacement::default()
+            }),
             history: RefCell::default(),
             events: RefCell::default(),
         };
         let clusters = (0..).zip([1, 3, random::pick(&[3, 5])]).map(cluster).collect();
-        World {
+        SimulationState {
             network: Arc::default(),
-            vault,
+            key_provider,
             config,
             clusters,
             damaged: Cell::new(false),
@@ -84,18 +91,18 @@ impl World {
     }
 
     pub fn may_be_damaged(&self, cell: usize) -> bool {
-        cell == UNRELIABLE && self.damaged.get()
+        cell == UNRELIABLE_CELL && self.damaged.get()
     }
 }
 
-impl Placement {
+impl ReplicaPlacement {
     pub fn is_settled(&self) -> bool {
         !self.changing && self.leaving.is_empty()
     }
 }
 
 pub fn choose_cells(replicas: usize) -> Vec<usize> {
-    let mut free: Vec<usize> = (0..CELLS).filter(|cell| replicas > 1 || *cell != UNRELIABLE).collect();
+    let mut free: Vec<usize> = (0..CELLS).filter(|cell| replicas > 1 || *cell != UNRELIABLE_CELL).collect();
     (0..replicas).map(|_| free.remove(random::below(free.len()))).collect()
 }
 
@@ -107,28 +114,29 @@ pub fn cell_number(id: CellId) -> usize {
     id.as_uuid().as_u128() as usize
 }
 
-/// A key service that hides nothing, but has versions, and notices a wrapped key that was altered.
+/// A fake key provider. It does not encrypt, but it has key versions and detects a modified wrapped key.
 #[derive(Debug, Default)]
-pub struct Kms {
+pub struct FakeKms {
     version: AtomicU8,
 }
 
-impl Kms {
+impl FakeKms {
     pub fn rotate(&self) {
         self.version.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Vault for Kms {
+impl KeyProvider for FakeKms {
     fn wrap(&self, _: TenantId, key: &[u8]) -> io::Result<Vec<u8>> {
         Ok([&[self.version.load(Ordering::Relaxed)], key].concat().repeat(2))
     }
 
-    fn unwrap(&self, _: TenantId, wrapped: &[u8]) -> io::Result<Unwrapped> {
+    fn unwrap(&self, _: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
         match wrapped.split_at(wrapped.len() / 2) {
-            (first @ [version, key @ ..], second) if first == second => {
-                Ok(Unwrapped { key: key.to_vec(), stale: *version != self.version.load(Ordering::Relaxed) })
-            }
+            (first @ [version, key @ ..], second) if first == second => Ok(UnwrappedKey {
+                key: key.to_vec(),
+                stale: *version != self.version.load(Ordering::Relaxed),
+            }),
             _ => Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the key was not wrapped by this key provider",

@@ -1,12 +1,12 @@
-//! The simulation as continuous integration runs it, and the reasons to believe it.
+//! Runs the simulation in CI, and checks that it is deterministic and detects faults.
 
 use std::collections::BTreeMap;
 use std::process::Command;
 
-/// Always the same ones, so that a run fails only for the change that it tests.
+/// Number of seeds to run. The seeds are fixed, so that a failure is caused by the change under test.
 const SEEDS: u64 = 40;
 
-/// Whether all seeds passed, and what was printed.
+/// Runs the simulator. Returns true if all seeds passed, and the output.
 fn simulate(arguments: &str) -> (bool, String) {
     let ran = Command::new(env!("CARGO_BIN_EXE_dev-simulator")).args(arguments.split(' ')).output();
     let ran = ran.expect("the simulator starts");
@@ -15,26 +15,27 @@ fn simulate(arguments: &str) -> (bool, String) {
 
 #[test]
 fn the_invariants_hold_over_many_seeds() {
-    let (passed, said) = simulate(&format!("--seeds {SEEDS}"));
-    assert!(passed, "{said}");
+    let (passed, output) = simulate(&format!("--seeds {SEEDS}"));
+    assert!(passed, "{output}");
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for (name, count) in said.split_whitespace().filter_map(|word| word.split_once('=')) {
+    for (name, count) in output.split_whitespace().filter_map(|word| word.split_once('=')) {
         *counts.entry(name).or_default() += count.parse().unwrap_or(0);
     }
-    // Invariants also hold where nothing happens.
-    let least = [("writes", 50 * SEEDS), ("reads", 50 * SEEDS), ("errors", SEEDS), ("terms", 5 * SEEDS)];
-    for (name, least) in least.into_iter().chain([("moved", 1), ("rebuilt", 1), ("rotated", 1)]) {
-        assert!(counts.get(name) >= Some(&least), "too few {name}: {counts:?}");
+    // Check that the runs did real work, because an idle run satisfies every invariant.
+    let min = [("writes", 50 * SEEDS), ("reads", 50 * SEEDS), ("errors", SEEDS), ("terms", 5 * SEEDS)];
+    for (name, min) in min.into_iter().chain([("moved", 1), ("rebuilt", 1), ("rotated", 1)]) {
+        assert!(counts.get(name) >= Some(&min), "too few {name}: {counts:?}");
     }
 }
 
 #[test]
 fn one_seed_gives_one_history_whether_or_not_it_is_traced() {
     let digest = |arguments: String| {
-        let (_, said) = simulate(&arguments);
-        said.split(' ')
+        let (_, output) = simulate(&arguments);
+        output
+            .split(' ')
             .find(|word| word.starts_with("digest="))
-            .unwrap_or_else(|| panic!("{said}"))
+            .unwrap_or_else(|| panic!("{output}"))
             .to_owned()
     };
     let mut digests = Vec::new();
@@ -47,9 +48,9 @@ fn one_seed_gives_one_history_whether_or_not_it_is_traced() {
 }
 
 #[test]
-fn disks_that_lie_are_found_out_and_the_failure_says_how_to_repeat_it() {
-    let (passed, said) = simulate("--seed 3 --lying-disks");
-    assert!(!passed && said.starts_with("seed 3 FAILED"), "{said}");
-    let (_, arguments) = said.trim().rsplit_once(" -- ").expect("a command");
-    assert_eq!(simulate(arguments), (false, said.clone()));
+fn detects_lying_disks_and_prints_a_reproduction_command() {
+    let (passed, output) = simulate("--seed 3 --lying-disks");
+    assert!(!passed && output.starts_with("seed 3 FAILED"), "{output}");
+    let (_, arguments) = output.trim().rsplit_once(" -- ").expect("a command");
+    assert_eq!(simulate(arguments), (false, output.clone()));
 }

@@ -1,6 +1,7 @@
-//! Descriptions, from the doc comments of the `k8s-openapi` crate.
+//! Extracts descriptions from the doc comments of the `k8s-openapi` crate.
 //!
-//! The output: a line `NAME<tab>TEXT` per message, then ` FIELD<tab>TEXT` per field; `\n` and `\\` are escaped.
+//! The output has one line `NAME<tab>TEXT` per message, followed by one line ` FIELD<tab>TEXT` per field.
+//! Newlines and backslashes are escaped.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -8,28 +9,29 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::messages::Joined;
+use crate::messages::MessageTable;
 
 #[derive(Default)]
-struct Doc {
+struct TypeDoc {
     text: String,
-    /// By name without case and punctuation.
+    /// Field descriptions, keyed by the lowercase name without punctuation.
     fields: BTreeMap<String, String>,
 }
 
-/// The text and how many fields stay undescribed.
-pub fn text(joined: &Joined) -> Result<(String, usize)> {
+/// Returns the description table and the number of fields without a description.
+pub fn text(joined: &MessageTable) -> Result<(String, usize)> {
     let mut docs = BTreeMap::new();
     walk(&source()?, &mut docs)?;
-    // Rust structs leave out what every kind has; those that list it lend their words.
-    let lent: BTreeMap<&str, String> = ["apiversion", "kind"]
+    // The Rust structs omit `apiVersion` and `kind`. Take their descriptions from `DeleteOptions`, which has
+    // both.
+    let common: BTreeMap<&str, String> = ["apiversion", "kind"]
         .into_iter()
         .filter_map(|field| {
-            let of = docs.get("io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions")?;
-            Some((field, of.fields.get(field)?.clone()))
+            let delete_options = docs.get("io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions")?;
+            Some((field, delete_options.fields.get(field)?.clone()))
         })
         .collect();
-    let none = Doc::default();
+    let none = TypeDoc::default();
     let mut out = String::new();
     let mut missing = 0;
     for (name, message) in &joined.messages {
@@ -38,13 +40,13 @@ pub fn text(joined: &Joined) -> Result<(String, usize)> {
         for json in &message.json {
             let plain: String =
                 json.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect();
-            match doc.fields.get(&plain).or_else(|| lent.get(plain.as_str())) {
+            match doc.fields.get(&plain).or_else(|| common.get(plain.as_str())) {
                 Some(text) => out.push_str(&format!(" {json}\t{}\n", escape(text))),
                 None => missing += 1,
             }
         }
     }
-    // Kinds of values that are no messages of the table.
+    // Add the value types that are not messages in the table.
     for (name, doc) in docs.iter().filter(|(name, _)| !joined.messages.contains_key(name.as_str())) {
         out.push_str(&format!("{name}\t{}\n", escape(&doc.text)));
     }
@@ -61,7 +63,7 @@ fn escape(text: &str) -> String {
     text.replace('\\', "\\\\").replace('\n', "\\n")
 }
 
-/// `src/v1_36` of the crate, wherever cargo keeps it.
+/// Returns the `src/v1_36` directory of `k8s-openapi` in cargo's cache.
 fn source() -> Result<PathBuf> {
     let metadata = cargo_metadata::MetadataCommand::new().exec().context("failed to run cargo metadata")?;
     let package = metadata.packages.iter().find(|package| package.name.as_str() == "k8s-openapi");
@@ -70,7 +72,7 @@ fn source() -> Result<PathBuf> {
     Ok(root.join("src/v1_36").into())
 }
 
-fn walk(dir: &Path, docs: &mut BTreeMap<String, Doc>) -> Result<()> {
+fn walk(dir: &Path, docs: &mut BTreeMap<String, TypeDoc>) -> Result<()> {
     for entry in std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))? {
         let path = entry.with_context(|| format!("failed to read {}", dir.display()))?.path();
         if path.is_dir() {
@@ -83,19 +85,19 @@ fn walk(dir: &Path, docs: &mut BTreeMap<String, Doc>) -> Result<()> {
     Ok(())
 }
 
-/// One file is one definition; its name is in the first line.
-fn parse(text: &str, docs: &mut BTreeMap<String, Doc>) {
+/// Parses one file, which has one definition. The first line has its name.
+fn parse(text: &str, docs: &mut BTreeMap<String, TypeDoc>) {
     let Some(name) = text.lines().next().and_then(|line| line.strip_prefix("// Generated from definition "))
     else {
         return;
     };
-    let mut doc = Doc::default();
+    let mut doc = TypeDoc::default();
     let mut comment: Vec<&str> = Vec::new();
     let mut inside = false;
     for line in text.lines().skip(1) {
         let line = line.trim();
-        if let Some(words) = line.strip_prefix("///") {
-            comment.push(words.strip_prefix(' ').unwrap_or(words));
+        if let Some(doc_line) = line.strip_prefix("///") {
+            comment.push(doc_line.strip_prefix(' ').unwrap_or(doc_line));
         } else if line.starts_with("pub struct ") || line.starts_with("pub enum ") {
             doc.text = comment.join("\n");
             comment.clear();

@@ -1,55 +1,59 @@
-//! What upstream's Go types say and nothing else does: which scalars can tell zero from absent, since they are
-//! pointers, and what types are called, which clients read in errors.
+//! Extracts facts that only upstream's Go types have: which scalars are pointers, and so distinguish zero
+//! from absent, and the type names, which clients see in error messages.
 //!
-//! Neither `generated.proto` (where everything is `optional`) nor OpenAPI has it, hence the Go source beside
-//! the former. Only its plain form is understood: a struct, a field a line, a `json` and a `protobuf` tag.
+//! Neither `generated.proto` (where every field is `optional`) nor OpenAPI has these facts, so this module
+//! reads the Go source next to the proto files. It parses only the plain form: a struct with one field per
+//! line, each with a `json` and a `protobuf` tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::proto::{PARTS, package_of};
+use crate::proto::{SOURCE_DIRS, package_of};
 
-const OPTIONAL: &str = "# Written by services/dev/tablegen. Scalar fields that are absent or set, zero included \
+const OPTIONAL_HEADER: &str = "# Written by services/dev/tablegen. Scalar fields that are absent or set, zero included \
 (pointers in Go): MESSAGE FIELD...\n# All other scalars are absent when zero.\n";
-const NAMED: &str = "# Written by services/dev/tablegen. Fields whose type in Go has a name without being a struct: \
+const NAMED_HEADER: &str = "# Written by services/dev/tablegen. Fields whose type in Go has a name without being a struct: \
 MESSAGE FIELD=TYPE...\n";
 
-/// What is a scalar without being declared as one.
+/// Types that are scalars without a `type` declaration.
 const SCALARS: &[&str] =
     &["bool", "string", "int32", "int64", "uint32", "uint64", "float64", "intstr.IntOrString"];
 
 #[derive(Default)]
-pub struct Source {
-    /// By message: JSON name and Go type of each field.
+pub struct GoTypes {
+    /// The JSON name and Go type of each field, by message.
     fields: BTreeMap<String, Vec<(String, String)>>,
-    /// `type Protocol string`, by bare name: packages use one another's under names of their own.
+    /// Named scalar types such as `type Protocol string`. Names are unqualified, because packages import each
+    /// other under aliases.
     scalars: BTreeSet<String>,
     /// `type ResourceList map[ResourceName]resource.Quantity`
     collections: BTreeSet<String>,
 }
 
-pub fn read(root: &Path) -> Result<Source> {
-    let mut source = Source::default();
-    for part in PARTS {
+pub fn read(root: &Path) -> Result<GoTypes> {
+    let mut source = GoTypes::default();
+    for part in SOURCE_DIRS {
         walk(&root.join(part), &mut source)?;
     }
     Ok(source)
 }
 
-impl Source {
-    /// The table of pointers, for the fields that `has` knows.
+impl GoTypes {
+    /// Returns the table of pointer fields, limited to the fields for which `has` returns true.
     pub fn optional(&self, has: impl Fn(&str, &str) -> bool) -> String {
-        let scalar = |typ: &str| SCALARS.contains(&typ) || self.scalars.contains(bare(typ));
-        let of = |_: &str, typ: &str| typ.strip_prefix('*').is_some_and(scalar).then(String::new);
-        self.table(OPTIONAL, has, of)
+        let scalar = |typ: &str| SCALARS.contains(&typ) || self.scalars.contains(unqualified(typ));
+        let suffix_for = |_: &str, typ: &str| typ.strip_prefix('*').is_some_and(scalar).then(String::new);
+        self.table(OPTIONAL_HEADER, has, suffix_for)
     }
 
-    /// The table of names, for the fields that `has` knows.
+    /// Returns the table of type names, limited to the fields for which `has` returns true.
     pub fn named(&self, has: impl Fn(&str, &str) -> bool) -> String {
-        let is_named = |typ: &str| self.scalars.contains(bare(typ)) || self.collections.contains(bare(typ));
-        self.table(NAMED, has, |message, typ| {
+        let is_named = |typ: &str| {
+            self.scalars.contains(unqualified(typ)) || self.collections.contains(unqualified(typ))
+        };
+        self.table(NAMED_HEADER, has, |message, typ| {
             let typ = typ.trim_start_matches('*');
             let (key, item) = match typ.strip_prefix("map[").and_then(|rest| rest.split_once(']')) {
                 Some((key, item)) => (Some(key), item),
@@ -59,38 +63,40 @@ impl Source {
                 return None;
             }
             Some(match key {
-                Some(key) => format!("=map[{}]{}", said(message, key), said(message, item)),
-                None => format!("={}{}", &typ[..typ.len() - item.len()], said(message, item)),
+                Some(key) => format!("=map[{}]{}", go_type_name(message, key), go_type_name(message, item)),
+                None => format!("={}{}", &typ[..typ.len() - item.len()], go_type_name(message, item)),
             })
         })
     }
 
-    /// A line for each message: its fields with what `of` says of them.
+    /// Writes one line per message, listing each field with the suffix that `suffix_for` returns.
     fn table(
         &self,
         header: &str,
         has: impl Fn(&str, &str) -> bool,
-        of: impl Fn(&str, &str) -> Option<String>,
+        suffix_for: impl Fn(&str, &str) -> Option<String>,
     ) -> String {
         let mut out = header.to_owned();
         for (message, fields) in &self.fields {
-            let said = fields.iter().filter(|(json, _)| has(message, json));
-            let said: BTreeSet<String> =
-                said.filter_map(|(json, typ)| Some(format!("{json}{}", of(message, typ)?))).collect();
-            if !said.is_empty() {
-                out += &format!("{message} {}\n", said.into_iter().collect::<Vec<_>>().join(" "));
+            let entries = fields.iter().filter(|(json, _)| has(message, json));
+            let entries: BTreeSet<String> = entries
+                .filter_map(|(json, typ)| Some(format!("{json}{}", suffix_for(message, typ)?)))
+                .collect();
+            if !entries.is_empty() {
+                out += &format!("{message} {}\n", entries.into_iter().collect::<Vec<_>>().join(" "));
             }
         }
         out
     }
 }
 
-fn bare(typ: &str) -> &str {
+fn unqualified(typ: &str) -> &str {
     typ.rsplit('.').next().unwrap_or(typ)
 }
 
-/// As Go's errors have it: behind the name of its package, whatever the file calls that.
-fn said(message: &str, typ: &str) -> String {
+/// Returns the type name as Go prints it in errors: qualified with its package name, not with the file's
+/// import alias.
+fn go_type_name(message: &str, typ: &str) -> String {
     let own = message.rsplit('.').nth(1).unwrap_or_default();
     match typ.split_once('.') {
         None if SCALARS.contains(&typ) => typ.to_owned(),
@@ -102,7 +108,7 @@ fn said(message: &str, typ: &str) -> String {
     }
 }
 
-fn walk(dir: &Path, source: &mut Source) -> Result<()> {
+fn walk(dir: &Path, source: &mut GoTypes) -> Result<()> {
     let mut files: Vec<PathBuf> = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))? {
         let path = entry.with_context(|| format!("failed to read {}", dir.display()))?.path();
@@ -113,7 +119,7 @@ fn walk(dir: &Path, source: &mut Source) -> Result<()> {
         }
     }
     let read = |path: &Path| std::fs::read_to_string(path).with_context(|| path.display().to_string());
-    // Types without a protobuf form still have names that others use.
+    // Also parse packages without protobuf types, because other packages use their named types.
     let proto = dir.join("generated.proto");
     let package = if proto.is_file() { package_of(&read(&proto)?) } else { None };
     for file in files {
@@ -125,12 +131,12 @@ fn walk(dir: &Path, source: &mut Source) -> Result<()> {
     Ok(())
 }
 
-fn parse(text: &str, package: Option<&str>, source: &mut Source) {
+fn parse(text: &str, package: Option<&str>, source: &mut GoTypes) {
     let mut message: Option<String> = None;
     for line in text.lines() {
         if let Some(declared) = line.strip_prefix("type ") {
-            let words: Vec<&str> = declared.split_whitespace().collect();
-            match words[..] {
+            let tokens: Vec<&str> = declared.split_whitespace().collect();
+            match tokens[..] {
                 [name, "struct", "{"] => message = package.map(|package| format!("{package}.{name}")),
                 [name, typ, ..] if SCALARS.contains(&typ) => drop(source.scalars.insert(name.to_owned())),
                 [name, typ, ..] if typ.starts_with("map[") || typ.starts_with("[]") => {
@@ -150,8 +156,8 @@ fn parse(text: &str, package: Option<&str>, source: &mut Source) {
 
 /// ``Name *Type `json:"name,omitempty" protobuf:"…"` ``
 fn field(line: &str) -> Option<(String, String)> {
-    let mut words = line.split_whitespace();
-    let (_, typ) = (words.next().filter(|word| !word.starts_with("//"))?, words.next()?);
+    let mut tokens = line.split_whitespace();
+    let (_, typ) = (tokens.next().filter(|word| !word.starts_with("//"))?, tokens.next()?);
     let tags = line.split_once('`')?.1;
     let json = tags.split_once("json:\"")?.1.split(['"', ',']).next()?;
     (tags.contains("protobuf:\"") && !json.is_empty()).then(|| (json.to_owned(), typ.to_owned()))
@@ -173,7 +179,7 @@ mod tests {
             \tAll []corev1.Policy `json:\"all\" protobuf:\"bytes,7,opt,name=all\"`\n\
             \tBy map[string]Policy `json:\"by\" protobuf:\"bytes,8,opt,name=by\"`\n\
             \tLocal *bool `json:\"local\"`\n}\n\nvar x *int32\ntype ResourceList map[string]Other\n";
-        let mut source = Source::default();
+        let mut source = GoTypes::default();
         parse(go, Some("io.k8s.api.x.v1"), &mut source);
         let lines = |text: String| text.lines().filter(|line| !line.starts_with('#')).collect::<String>();
         let all = |_: &str, _: &str| true;

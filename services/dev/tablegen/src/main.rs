@@ -1,15 +1,17 @@
-//! Writes the generated tables of `api-kinds`, `api-wire` and `api-schema`.
+//! Generates the data tables of `api-kinds`, `api-wire` and `api-schema`.
 //!
-//! Five sources are joined: OpenAPI documents (JSON names, types, required, defaults, list types, merge keys),
-//! discovery documents (resources, verbs, names), upstream's `generated.proto` files (field numbers), the Go
-//! types beside them (pointers, names) and the source of the `k8s-openapi` crate (descriptions).
-//! What comes out is text that git can show a difference of.
+//! It joins five sources: OpenAPI documents (JSON names, types, required fields, defaults, list types, merge
+//! keys), discovery documents (resources, verbs, names), upstream's `generated.proto` files (field numbers),
+//! the Go types next to them (pointers, names) and the source of the `k8s-openapi` crate (descriptions). The
+//! output is text, so that git can show diffs.
 //!
 //! ```text
 //! cargo run -p tablegen -- --openapi DIR --discovery DIR --protos KUBERNETES/staging/src/k8s.io
 //! ```
-//! Start at [`messages`] for the join. Not here: reading the tables (`api-kinds`), and any judgement about
-//! what a kind means. Nothing that ships depends on this crate.
+//! Start reading at [`messages`] for the join.
+//!
+//! Not here: reading the tables (`api-kinds`), and the semantics of any kind. No shipped crate depends on
+//! this one.
 
 mod docs;
 mod go_types;
@@ -24,11 +26,11 @@ use anyhow::{Context, Result};
 use clap::Parser;
 
 #[derive(Parser)]
-struct Args {
-    /// Folder with OpenAPI v3 documents, one file per group-version, as a server answers them.
+struct TablegenArgs {
+    /// Directory with OpenAPI v3 documents as served by an API server, one file per group version.
     #[arg(long)]
     openapi: PathBuf,
-    /// Folder with discovery documents: `apis.json`, `api__v1.json`, `apis__GROUP__VERSION.json`.
+    /// Directory with discovery documents: `apis.json`, `api__v1.json`, `apis__GROUP__VERSION.json`.
     #[arg(long)]
     discovery: PathBuf,
     /// `staging/src/k8s.io` of a Kubernetes source tree of the same version.
@@ -40,11 +42,11 @@ struct Args {
 }
 
 fn main() -> Result<()> {
-    let args = Args::parse();
+    let args = TablegenArgs::parse();
     let schemas = openapi::read(&args.openapi)?;
     let protos = proto::read(&args.protos)?;
     let joined = messages::join(&schemas, &protos);
-    for line in &joined.remarks {
+    for line in &joined.warnings {
         eprintln!("{line}");
     }
     let resources = resources::text(&args.discovery, &joined)?;
@@ -52,7 +54,7 @@ fn main() -> Result<()> {
     eprintln!("{missing} descriptions missing");
 
     let go = go_types::read(&args.protos)?;
-    let has = |message: &str, field: &str| joined.has(message, field);
+    let has = |message: &str, field: &str| joined.has_field(message, field);
 
     let kinds = args.out.join("kinds/data");
     write(&kinds.join("messages.txt"), joined.text().as_bytes())?;

@@ -1,20 +1,20 @@
-//! The join of OpenAPI schemas with protobuf numbers.
+//! Joins OpenAPI schemas with protobuf field numbers.
 //!
-//! Names are matched without case and punctuation: protobuf calls `x-kubernetes-int-or-string`
-//! `xKubernetesIntOrString`. A protobuf field whose name JSON does not have is a struct that JSON flattens;
-//! it becomes an *inline* field, and its message is described from what its parent's schema says.
+//! Names are matched without case and punctuation: `x-kubernetes-int-or-string` is `xKubernetesIntOrString`
+//! in protobuf. A protobuf field without a JSON counterpart is a struct that JSON flattens. It becomes an
+//! *inline* field, and its message is built from the parent's schema.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::openapi::{Schema, Schemas};
-use crate::proto::{ProtoField, Protos};
+use crate::openapi::{OpenApiSchema, SchemaMap};
+use crate::proto::{ProtoField, ProtoMessages};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 const APIEXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
 
-/// Kinds that travel as protobuf without being in any OpenAPI document, and what they are made of.
+/// Kinds that are sent as protobuf but appear in no OpenAPI document, and the messages that they contain.
 const PROTO_ONLY: [(&str, Option<&str>); 8] = [
     (
         "io.k8s.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata",
@@ -35,15 +35,15 @@ const PROTO_ONLY: [(&str, Option<&str>); 8] = [
     ("io.k8s.apimachinery.pkg.apis.meta.v1.GroupVersionKind", None),
 ];
 
-pub struct Joined {
-    pub messages: BTreeMap<String, Message>,
-    /// What did not fit, for whoever runs this.
-    pub remarks: Vec<String>,
+pub struct MessageTable {
+    pub messages: BTreeMap<String, MessageEntry>,
+    /// Mismatches between the sources, printed as warnings.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Default)]
-pub struct Message {
-    /// Words behind the name.
+pub struct MessageEntry {
+    /// Flags that follow the message name.
     flags: Vec<String>,
     /// Complete lines, without the indent.
     fields: Vec<String>,
@@ -51,7 +51,7 @@ pub struct Message {
     pub json: Vec<String>,
 }
 
-impl Joined {
+impl MessageTable {
     pub fn text(&self) -> String {
         let mut out = String::from(
             "# Written by services/dev/tablegen. NAME flags gvk..., then fields: JSON NUMBER TYPE flags.\n",
@@ -71,22 +71,22 @@ impl Joined {
         }
         out
     }
-    /// Whether the message has a field with this JSON name.
-    pub fn has(&self, message: &str, json: &str) -> bool {
+    /// Returns true if the message has a field with this JSON name.
+    pub fn has_field(&self, message: &str, json: &str) -> bool {
         let named = |field: &String| field.split(' ').next() == Some(json);
         self.messages.get(message).is_some_and(|message| message.fields.iter().any(named))
     }
-    /// The message with this `group/version/Kind`.
-    pub fn of_kind(&self, kind: &str) -> Option<&str> {
-        let has = |message: &Message| message.flags.iter().any(|flag| flag == kind);
+    /// Returns the name of the message for this `group/version/Kind`.
+    pub fn message_for_kind(&self, kind: &str) -> Option<&str> {
+        let has = |message: &MessageEntry| message.flags.iter().any(|flag| flag == kind);
         self.messages.iter().find(|(_, message)| has(message)).map(|(name, _)| name.as_str())
     }
 }
 
-pub fn join(schemas: &Schemas, protos: &Protos) -> Joined {
-    let mut joined = Joined { messages: BTreeMap::new(), remarks: Vec::new() };
+pub fn join(schemas: &SchemaMap, protos: &ProtoMessages) -> MessageTable {
+    let mut joined = MessageTable { messages: BTreeMap::new(), warnings: Vec::new() };
     for (name, schema) in schemas {
-        if special(name).is_none() {
+        if special_type(name).is_none() {
             joined.message(name, schema, protos);
         }
     }
@@ -99,7 +99,7 @@ pub fn join(schemas: &Schemas, protos: &Protos) -> Joined {
     }
     joined.messages.insert(
         "dev.roadstead.CustomResource".to_owned(),
-        Message {
+        MessageEntry {
             flags: vec!["open".to_owned()],
             fields: vec![
                 "apiVersion 0 string".to_owned(),
@@ -112,9 +112,9 @@ pub fn join(schemas: &Schemas, protos: &Protos) -> Joined {
     joined
 }
 
-impl Joined {
-    fn message(&mut self, name: &str, schema: &Schema, protos: &Protos) {
-        let mut message = Message::default();
+impl MessageTable {
+    fn message(&mut self, name: &str, schema: &OpenApiSchema, protos: &ProtoMessages) {
+        let mut message = MessageEntry::default();
         if schema.value["x-kubernetes-map-type"] == "atomic" {
             message.flags.push("atomic".to_owned());
         }
@@ -128,34 +128,34 @@ impl Joined {
             schema.value["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         let proto = protos.get(name);
         if proto.is_none() && !properties.is_empty() {
-            self.remarks.push(format!("{name}: no protobuf message"));
+            self.warnings.push(format!("{name}: no protobuf message"));
         }
         let proto = proto.map_or(&[][..], Vec::as_slice);
 
-        let mut left: BTreeMap<String, (&str, &Value)> =
-            properties.iter().map(|(json, value)| (plain(json), (json.as_str(), value))).collect();
+        let mut unmatched: BTreeMap<String, (&str, &Value)> =
+            properties.iter().map(|(json, value)| (normalize_name(json), (json.as_str(), value))).collect();
         let mut lines: Vec<(u32, String)> = Vec::new();
-        // Named ones first: an inline struct gets what nobody else has a claim to.
+        // Match named fields first. Inline structs get the remaining properties.
         let (named, inline): (Vec<&ProtoField>, Vec<&ProtoField>) =
-            proto.iter().partition(|field| left.contains_key(&plain(&field.name)));
+            proto.iter().partition(|field| unmatched.contains_key(&normalize_name(&field.name)));
         for field in named {
-            if let Some((json, value)) = left.remove(&plain(&field.name)) {
+            if let Some((json, value)) = unmatched.remove(&normalize_name(&field.name)) {
                 let line = line(json, field.number, value, Some(field), required.contains(json));
                 lines.push((field.number, line));
             }
         }
         for field in inline {
-            // Required fields differ between those that embed the same struct, so each gets its own.
+            // Messages that embed the same struct can require different fields, so each gets its own copy.
             let inner_name = format!("{name}.{}", field.name);
-            if self.inline(&inner_name, field, &mut left, &required, protos) {
+            if self.inline(&inner_name, field, &mut unmatched, &required, protos) {
                 lines.push((field.number, format!("- {} {inner_name}", field.number)));
             } else {
-                self.remarks.push(format!("{name}: {} is not in JSON", field.name));
+                self.warnings.push(format!("{name}: {} is not in JSON", field.name));
             }
         }
-        for (json, value) in left.into_values() {
+        for (json, value) in unmatched.into_values() {
             if !["apiVersion", "kind"].contains(&json) && !proto.is_empty() {
-                self.remarks.push(format!("{name}: {json} has no number"));
+                self.warnings.push(format!("{name}: {json} has no number"));
             }
             lines.push((0, line(json, 0, value, None, required.contains(json))));
         }
@@ -165,23 +165,24 @@ impl Joined {
         self.messages.insert(name.to_owned(), message);
     }
 
-    /// Describes the struct JSON flattens into `left`'s owner; false when none of its fields is there.
+    /// Adds the message for a struct that JSON flattens into its parent. Returns false if none of its fields
+    /// is in `unmatched`.
     fn inline(
         &mut self,
         name: &str,
         field: &ProtoField,
-        left: &mut BTreeMap<String, (&str, &Value)>,
+        unmatched: &mut BTreeMap<String, (&str, &Value)>,
         required: &BTreeSet<&str>,
-        protos: &Protos,
+        protos: &ProtoMessages,
     ) -> bool {
-        let mut message = Message::default();
+        let mut message = MessageEntry::default();
         for inner in protos.get(&field.typ).into_iter().flatten() {
-            if let Some((json, value)) = left.remove(&plain(&inner.name)) {
+            if let Some((json, value)) = unmatched.remove(&normalize_name(&inner.name)) {
                 message.fields.push(line(json, inner.number, value, Some(inner), required.contains(json)));
                 continue;
             }
             let deeper = format!("{name}.{}", inner.name);
-            if self.inline(&deeper, inner, left, required, protos) {
+            if self.inline(&deeper, inner, unmatched, required, protos) {
                 message.fields.push(format!("- {} {deeper}", inner.number));
             }
         }
@@ -192,9 +193,9 @@ impl Joined {
         found
     }
 
-    fn proto_only(&mut self, name: &str, protos: &Protos) {
+    fn proto_only(&mut self, name: &str, protos: &ProtoMessages) {
         let Some(proto) = protos.get(name) else {
-            self.remarks.push(format!("{name}: no protobuf message"));
+            self.warnings.push(format!("{name}: no protobuf message"));
             return;
         };
         let fields = proto.iter().map(|field| {
@@ -205,15 +206,15 @@ impl Joined {
             } else {
                 ""
             };
-            let typ = special(&field.typ).unwrap_or(&field.typ);
+            let typ = special_type(&field.typ).unwrap_or(&field.typ);
             format!("{} {} {prefix}{typ}", field.name, field.number)
         });
-        let message = Message { fields: fields.collect(), ..Message::default() };
+        let message = MessageEntry { fields: fields.collect(), ..MessageEntry::default() };
         self.messages.insert(name.to_owned(), message);
     }
 }
 
-fn plain(name: &str) -> String {
+fn normalize_name(name: &str) -> String {
     name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
 }
 
@@ -267,9 +268,9 @@ fn field_type(value: &Value, proto: Option<&ProtoField>) -> String {
 fn scalar(value: &Value, proto: Option<&ProtoField>) -> String {
     let reference = value["$ref"].as_str().or_else(|| value["allOf"][0]["$ref"].as_str());
     if let Some(name) = reference.and_then(|reference| reference.rsplit('/').next()) {
-        return special(name).unwrap_or(name).to_owned();
+        return special_type(name).unwrap_or(name).to_owned();
     }
-    // OpenAPI says only "string" of durations.
+    // OpenAPI describes durations only as strings.
     if proto.is_some_and(|field| field.typ == format!("{META}.Duration")) {
         return "duration".to_owned();
     }
@@ -286,7 +287,7 @@ fn scalar(value: &Value, proto: Option<&ProtoField>) -> String {
     .to_owned()
 }
 
-fn special(name: &str) -> Option<&'static str> {
+fn special_type(name: &str) -> Option<&'static str> {
     Some(match name {
         "io.k8s.apimachinery.pkg.api.resource.Quantity" => "quantity",
         "io.k8s.apimachinery.pkg.util.intstr.IntOrString" => "int-or-string",
@@ -311,11 +312,11 @@ mod tests {
 
     #[test]
     fn schemas_and_numbers_become_lines() {
-        let schema = |value: Value, kinds: &[&str]| Schema {
+        let schema = |value: Value, kinds: &[&str]| OpenApiSchema {
             value,
             kinds: kinds.iter().map(|kind| (*kind).to_owned()).collect(),
         };
-        let schemas: Schemas = [(
+        let schemas: SchemaMap = [(
             "io.k8s.api.x.v1.Volume".to_owned(),
             schema(
                 json!({"required": ["name"], "properties": {
@@ -340,7 +341,7 @@ mod tests {
             repeated: false,
             map: false,
         };
-        let protos: Protos = [
+        let protos: ProtoMessages = [
             (
                 "io.k8s.api.x.v1.Volume".to_owned(),
                 vec![
@@ -372,7 +373,7 @@ mod tests {
         ] {
             assert!(text.lines().any(|one| one == line), "{line:?} is not in\n{text}");
         }
-        assert!(joined.remarks.iter().any(|remark| remark.ends_with("Volume: new has no number")));
-        assert_eq!(joined.of_kind("x/v1/Volume"), Some("io.k8s.api.x.v1.Volume"));
+        assert!(joined.warnings.iter().any(|remark| remark.ends_with("Volume: new has no number")));
+        assert_eq!(joined.message_for_kind("x/v1/Volume"), Some("io.k8s.api.x.v1.Volume"));
     }
 }

@@ -1,4 +1,4 @@
-//! Facts of OpenAPI v3 documents: everything but the descriptions and the paths.
+//! Reads the schemas of OpenAPI v3 documents. Descriptions and paths are not used.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,19 +6,19 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-/// Schemas by name. Documents of different group-versions agree on those they share, except for the
-/// group-version-kinds of a few (`DeleteOptions`), which are gathered.
-pub type Schemas = BTreeMap<String, Schema>;
+/// Schemas by name. Documents of different group versions agree on shared schemas, except for the
+/// group-version-kinds of a few (`DeleteOptions`), which are merged.
+pub type SchemaMap = BTreeMap<String, OpenApiSchema>;
 
 #[derive(Debug, Clone)]
-pub struct Schema {
+pub struct OpenApiSchema {
     pub value: Value,
     /// `group/version/Kind`
     pub kinds: Vec<String>,
 }
 
-pub fn read(dir: &Path) -> Result<Schemas> {
-    let mut all = Schemas::new();
+pub fn read(dir: &Path) -> Result<SchemaMap> {
+    let mut all = SchemaMap::new();
     let entries = std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     let mut paths: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
     paths.sort();
@@ -27,8 +27,9 @@ pub fn read(dir: &Path) -> Result<Schemas> {
         let document: Value = serde_json::from_str(&text).with_context(|| path.display().to_string())?;
         let schemas = document.pointer("/components/schemas").and_then(Value::as_object);
         for (name, value) in schemas.into_iter().flatten() {
-            let schema =
-                all.entry(name.clone()).or_insert_with(|| Schema { value: value.clone(), kinds: Vec::new() });
+            let schema = all
+                .entry(name.clone())
+                .or_insert_with(|| OpenApiSchema { value: value.clone(), kinds: Vec::new() });
             for gvk in value["x-kubernetes-group-version-kind"].as_array().into_iter().flatten() {
                 let part = |key: &str| gvk[key].as_str().unwrap_or_default();
                 let kind = format!("{}/{}/{}", part("group"), part("version"), part("kind"));

@@ -1,4 +1,5 @@
-//! Field numbers, from upstream's `generated.proto` files. Only what those files contain is understood.
+//! Reads field numbers from upstream's `generated.proto` files. The parser supports only the syntax that
+//! those files use.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 /// Messages by OpenAPI name (`io.k8s.api.core.v1.Pod`).
-pub type Protos = BTreeMap<String, Vec<ProtoField>>;
+pub type ProtoMessages = BTreeMap<String, Vec<ProtoField>>;
 
 #[derive(Debug, Clone)]
 pub struct ProtoField {
@@ -18,25 +19,25 @@ pub struct ProtoField {
     pub map: bool,
 }
 
-/// Folders below `staging/src/k8s.io`; anything else there (metrics, audit) is not served here.
-pub const PARTS: [&str; 4] =
+/// The directories to read under `staging/src/k8s.io`. The other APIs there (metrics, audit) are not served.
+pub const SOURCE_DIRS: [&str; 4] =
     ["api", "apimachinery/pkg", "apiextensions-apiserver/pkg/apis", "kube-aggregator/pkg/apis"];
 
-/// The package a `generated.proto` declares, as OpenAPI names it.
+/// Returns the package that a `generated.proto` declares, in OpenAPI naming.
 pub fn package_of(text: &str) -> Option<String> {
     let name = text.lines().find_map(|line| line.strip_prefix("package "))?;
     Some(openapi_name(name.trim_end_matches(';')))
 }
 
-pub fn read(root: &Path) -> Result<Protos> {
-    let mut all = Protos::new();
-    for part in PARTS {
+pub fn read(root: &Path) -> Result<ProtoMessages> {
+    let mut all = ProtoMessages::new();
+    for part in SOURCE_DIRS {
         walk(&root.join(part), &mut all)?;
     }
     Ok(all)
 }
 
-fn walk(dir: &Path, all: &mut Protos) -> Result<()> {
+fn walk(dir: &Path, all: &mut ProtoMessages) -> Result<()> {
     let entries = std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     for entry in entries {
         let path = entry.with_context(|| format!("failed to read {}", dir.display()))?.path();
@@ -50,7 +51,7 @@ fn walk(dir: &Path, all: &mut Protos) -> Result<()> {
     Ok(())
 }
 
-fn parse(text: &str, all: &mut Protos) {
+fn parse(text: &str, all: &mut ProtoMessages) {
     let mut package = String::new();
     let mut message: Option<String> = None;
     for line in text.lines().map(str::trim) {
@@ -78,8 +79,8 @@ fn field(line: &str, package: &str) -> Option<ProtoField> {
         let typ = typ(value, package);
         return Some(ProtoField { name: name.to_owned(), number, typ, repeated: false, map: true });
     }
-    let mut words = left.split(' ');
-    let (label, value, name) = (words.next()?, words.next()?, words.next()?);
+    let mut tokens = left.split(' ');
+    let (label, value, name) = (tokens.next()?, tokens.next()?, tokens.next()?);
     let repeated = match label {
         "repeated" => true,
         "optional" => false,
@@ -99,7 +100,7 @@ fn typ(text: &str, package: &str) -> String {
     }
 }
 
-/// `k8s.io.kube_aggregator.pkg` is `io.k8s.kube-aggregator.pkg` there.
+/// Converts a protobuf package name: `k8s.io.kube_aggregator.pkg` becomes `io.k8s.kube-aggregator.pkg`.
 fn openapi_name(proto: &str) -> String {
     match proto.strip_prefix("k8s.io.") {
         Some(rest) => format!("io.k8s.{}", rest.replace('_', "-")),
@@ -116,7 +117,7 @@ mod tests {
         let text = "package k8s.io.kube_aggregator.pkg.v1;\n\nmessage A {\n  // a comment = 9;\n  \
             optional string name = 1;\n  repeated .k8s.io.api.core.v1.Pod pods = 2;\n  \
             map<string, B> more = 3;\n}\n\nmessage B {\n}\n";
-        let mut all = Protos::new();
+        let mut all = ProtoMessages::new();
         parse(text, &mut all);
         let shown: Vec<String> = all["io.k8s.kube-aggregator.pkg.v1.A"]
             .iter()

@@ -1,31 +1,32 @@
-//! Resources, from discovery documents.
+//! Builds the resource table from discovery documents.
 
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use crate::messages::Joined;
+use crate::messages::MessageTable;
 
-/// Where bodies are stored, for what is served in several versions: the version upstream's discovery hash
-/// names, or a newer one with the same shape. Everything else is stored as the first version discovery lists.
+/// Storage versions of resources that are served in several versions: the version in upstream's
+/// `storageVersionHash`, or a newer one with the same shape. All other resources are stored in the first
+/// version that discovery lists.
 const STORAGE: [(&str, &str, &str); 2] =
     [("events.k8s.io", "events", "/v1"), ("autoscaling", "horizontalpodautoscalers", "autoscaling/v2")];
 
-/// What upstream hashes where that is not the version bodies are stored in here.
+/// The version that upstream uses for `storageVersionHash`, where it differs from our storage version.
 const HASHED: [(&str, &str); 3] = [
     ("mutatingadmissionpolicies", "admissionregistration.k8s.io/v1beta1"),
     ("mutatingadmissionpolicybindings", "admissionregistration.k8s.io/v1beta1"),
     ("customresourcedefinitions", "apiextensions.k8s.io/v1beta1"),
 ];
 
-/// Upstream serves what is stable; the rest is there for those who start it with `--runtime-config`.
+/// Upstream serves only stable versions by default. Others must be enabled with `--runtime-config`.
 fn is_served(version: &str) -> bool {
     !version.contains("alpha") && !version.contains("beta")
 }
 
-/// The resources that a server serves by default, whatever more the one that was asked did.
-pub fn text(dir: &Path, joined: &Joined) -> Result<String> {
+/// Returns the table of resources that are served by default, even if the source server had more enabled.
+pub fn text(dir: &Path, joined: &MessageTable) -> Result<String> {
     let mut out = String::from(
         "# Written by services/dev/tablegen. PLURAL KIND GROUP/VERSION MESSAGE n|c key=value..., then subresources: NAME KIND GROUP/VERSION VERBS.\n",
     );
@@ -52,18 +53,18 @@ pub fn text(dir: &Path, joined: &Joined) -> Result<String> {
             let name = str_of(resource, "name")?;
             let kind = str_of(resource, "kind")?;
             let gvk = format!("{group}/{version}/{kind}");
-            let Some(message) = joined.of_kind(&gvk) else { bail!("no message for {gvk}") };
+            let Some(message) = joined.message_for_kind(&gvk) else { bail!("no message for {gvk}") };
             let scope = if resource["namespaced"] == true { "n" } else { "c" };
             out.push_str(&format!("{name} {kind} {group}/{version} {message} {scope}"));
-            let mut say = |key: &str, value: &str| {
+            let mut add_property = |key: &str, value: &str| {
                 if !value.is_empty() {
                     out.push_str(&format!(" {key}={value}"));
                 }
             };
-            say("singular", &str_of(resource, "singularName")?);
-            say("verbs", &words(&resource["verbs"]));
-            say("short", &words(&resource["shortNames"]));
-            say("categories", &words(&resource["categories"]));
+            add_property("singular", &str_of(resource, "singularName")?);
+            add_property("verbs", &comma_separated(&resource["verbs"]));
+            add_property("short", &comma_separated(&resource["shortNames"]));
+            add_property("categories", &comma_separated(&resource["categories"]));
             let named = STORAGE.iter().find(|(g, r, _)| g == group && *r == name);
             let first = stored.iter().find(|(g, r, _)| g == group && *r == name);
             let at = named
@@ -72,11 +73,11 @@ pub fn text(dir: &Path, joined: &Joined) -> Result<String> {
                 .unwrap_or_else(|| format!("{group}/{version}"));
             stored.push((group.clone(), name.clone(), at.clone()));
             if at != format!("{group}/{version}") {
-                say("storage", &at);
+                add_property("storage", &at);
             }
             if resource["storageVersionHash"].is_string() {
                 let other = HASHED.iter().find(|(hashed, _)| *hashed == name).map(|(_, at)| *at);
-                say("hash", other.unwrap_or(&at));
+                add_property("hash", other.unwrap_or(&at));
             }
             out.push('\n');
             for sub in resources {
@@ -85,12 +86,17 @@ pub fn text(dir: &Path, joined: &Joined) -> Result<String> {
                     continue;
                 };
                 let own = |key: &str, other: &str| sub[key].as_str().unwrap_or(other).to_owned();
-                // A version of its own says that the group is its own too, be it the core one.
+                // A subresource with its own version also has its own group. A missing group then means the
+                // core group.
                 let at = match sub["version"].as_str() {
                     Some(version) => format!("{}/{version}", own("group", "")),
                     None => format!("{group}/{version}"),
                 };
-                out.push_str(&format!(" {short} {} {at} {}\n", str_of(sub, "kind")?, words(&sub["verbs"])));
+                out.push_str(&format!(
+                    " {short} {} {at} {}\n",
+                    str_of(sub, "kind")?,
+                    comma_separated(&sub["verbs"])
+                ));
             }
         }
     }
@@ -106,7 +112,7 @@ fn str_of(value: &Value, key: &str) -> Result<String> {
     value[key].as_str().map(str::to_owned).with_context(|| format!("no {key} in {value}"))
 }
 
-fn words(list: &Value) -> String {
-    let words: Vec<&str> = list.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    words.join(",")
+fn comma_separated(list: &Value) -> String {
+    let tokens: Vec<&str> = list.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    tokens.join(",")
 }

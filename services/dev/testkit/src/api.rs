@@ -10,7 +10,7 @@ use reqwest::Method;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde_json::Value;
 
-/// What a kubeconfig of ours says.
+/// The connection settings from a kubeconfig that Roadstead generated.
 #[derive(Debug, Clone)]
 pub struct Kubeconfig {
     pub address: SocketAddr,
@@ -47,7 +47,8 @@ impl Kubeconfig {
     }
 }
 
-/// Requests to one cluster. Clones share connections.
+/// An HTTPS client for one cluster's API server. Requests time out after 60 seconds by default. Clones share
+/// connections.
 #[derive(Debug, Clone)]
 pub struct ApiClient {
     http: reqwest::Client,
@@ -56,15 +57,15 @@ pub struct ApiClient {
 
 impl ApiClient {
     pub fn new(config: &Kubeconfig) -> Result<ApiClient> {
-        ApiClient::with(config, true)
+        ApiClient::build(config, true)
     }
 
-    /// Without the client certificate: a stranger, unless a request carries a token.
+    /// Creates a client without a client certificate. Its requests are anonymous unless they carry a token.
     pub fn anonymous(config: &Kubeconfig) -> Result<ApiClient> {
-        ApiClient::with(config, false)
+        ApiClient::build(config, false)
     }
 
-    /// Any API server, whoever signed its certificate.
+    /// Creates a client for any API server, with a bearer token. The server certificate is not verified.
     pub fn with_token(url: &str, token: &str) -> Result<ApiClient> {
         base_net::tls::install_crypto_provider();
         let bearer = HeaderValue::from_str(&format!("Bearer {token}"))?;
@@ -75,11 +76,11 @@ impl ApiClient {
         Ok(ApiClient { http: builder.build()?, base: url.to_owned() })
     }
 
-    fn with(config: &Kubeconfig, certificate: bool) -> Result<ApiClient> {
+    fn build(config: &Kubeconfig, certificate: bool) -> Result<ApiClient> {
         base_net::tls::install_crypto_provider();
         let mut builder = reqwest::Client::builder()
             .tls_certs_only([reqwest::Certificate::from_pem(config.ca_pem.as_bytes())?])
-            // The name goes into TLS, the address is the gateway's.
+            // Use the server name for TLS, but connect to the gateway's address.
             .resolve(&config.server_name, config.address)
             .timeout(Duration::from_secs(60));
         if certificate {
@@ -90,12 +91,12 @@ impl ApiClient {
         Ok(ApiClient { http: builder.build()?, base })
     }
 
-    /// A request to be finished by the caller.
+    /// Returns a request builder for `path`, which the caller completes and sends.
     pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
         self.http.request(method, format!("{}{path}", self.base))
     }
 
-    /// Status code and JSON body (null when it is none).
+    /// Sends a request and returns the status code and the JSON body. The body is null if it is not JSON.
     pub async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<(u16, Value)> {
         let mut request = self.request(method, path);
         if let Some(body) = body {

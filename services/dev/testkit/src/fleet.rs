@@ -1,4 +1,4 @@
-//! A fleet started from the binary in `ROADSTEAD_BINARY`.
+//! Starts a fleet from the binary in `ROADSTEAD_BINARY`.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -11,105 +11,115 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use fleet_client::Client;
+use fleet_client::ManagerClient;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use crate::{Kubeconfig, Kubectl, process};
 
-/// Cold caches, a busy machine: far more than it takes, far less than a hung test would.
+/// Startup time limit. It allows for cold caches and a busy machine, but still ends a hung test.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Options for the `roadstead up` command of a test fleet. The default is one cell, no nodes and the demo
+/// cluster.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct FleetOptions {
     pub cells: u8,
     pub nodes: u8,
     pub demo: bool,
-    /// Runs as this user; root needs none.
+    /// The UID to run as. `None` keeps the current user.
     pub user: Option<u32>,
-    /// The manager's, instead of a file.
+    /// The URL of the manager's database. `None` uses a SQLite file.
     pub database: Option<String>,
-    /// Further words for `up`.
-    pub words: Vec<String>,
-    /// Environment of `up` and its children, beside this process's own.
+    /// Extra arguments for `up`.
+    pub extra_args: Vec<String>,
+    /// Extra environment variables for `up` and its children.
     pub env: Vec<(&'static str, String)>,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options {
+impl Default for FleetOptions {
+    fn default() -> FleetOptions {
+        FleetOptions {
             cells: 1,
             nodes: 0,
             demo: true,
             user: None,
             database: None,
-            words: Vec::new(),
+            extra_args: Vec::new(),
             env: Vec::new(),
         }
     }
 }
 
-/// Stopped, and its folder removed, when dropped.
-pub struct Fleet {
+/// A fleet that `roadstead up` runs in a temporary directory, on free local ports.
+///
+/// Dropping it stops the fleet and removes the directory. If the test is panicking, the logs are printed
+/// first.
+pub struct TestFleet {
     child: Option<Child>,
     dir: TempDir,
-    options: Options,
+    options: FleetOptions,
     binary: PathBuf,
     pub gateway: SocketAddr,
     pub manager: SocketAddr,
-    /// Everything `up` printed until it was ready.
-    pub said: Vec<String>,
+    /// The lines that `up` printed until it was ready.
+    pub startup_output: Vec<String>,
 }
 
-impl Fleet {
-    /// Ready to be used when it returns.
-    pub fn start(options: Options) -> Result<Fleet> {
+impl TestFleet {
+    /// Starts a fleet and waits until it is ready. The binary is `ROADSTEAD_BINARY`, or else the one in the
+    /// test's target directory.
+    ///
+    /// # Errors
+    /// Fails, with the output and logs of `up`, if it exits or is not ready within three minutes.
+    pub fn start(options: FleetOptions) -> Result<TestFleet> {
         let binary = match std::env::var_os("ROADSTEAD_BINARY") {
             Some(path) => PathBuf::from(path),
-            None => beside_this_test()?,
+            None => default_binary()?,
         };
-        Fleet::start_binary(&binary, options)
+        TestFleet::start_binary(&binary, options)
     }
 
-    pub fn start_binary(binary: &Path, options: Options) -> Result<Fleet> {
+    pub fn start_binary(binary: &Path, options: FleetOptions) -> Result<TestFleet> {
         let dir = tempfile::Builder::new().prefix("roadstead-test-").tempdir()?;
         let binary = match options.user {
             None => binary.to_owned(),
             Some(user) => {
                 std::os::unix::fs::chown(dir.path(), Some(user), Some(user))?;
-                copy_for_others(binary, dir.path())?
+                copy_binary_for_other_users(binary, dir.path())?
             }
         };
-        let mut fleet = Fleet {
+        let mut fleet = TestFleet {
             child: None,
             dir,
             options,
             binary,
             gateway: free_port()?,
             manager: free_port()?,
-            said: Vec::new(),
+            startup_output: Vec::new(),
         };
-        fleet.start_again()?;
+        fleet.restart()?;
         Ok(fleet)
     }
 
-    /// Further arguments of `up`, from the next start on.
-    pub fn add_words(&mut self, words: &[&str]) {
-        self.options.words.extend(words.iter().map(|word| (*word).to_owned()));
+    /// Adds arguments for `up`. They apply from the next start.
+    pub fn add_args(&mut self, args: &[&str]) {
+        self.options.extra_args.extend(args.iter().map(|word| (*word).to_owned()));
     }
 
     /// Removes all extra arguments of `up`, from the next start on.
     pub fn clear_extra_args(&mut self) {
-        self.options.words.clear();
+        self.options.extra_args.clear();
     }
 
-    /// After [`Fleet::stop`] or [`Fleet::kill`]: the same folder, the same ports.
-    pub fn start_again(&mut self) -> Result<()> {
-        // As Ctrl-C does, should this process be killed: nothing stays behind.
-        let mut command = process::bound(&self.binary, Signal::SIGTERM);
-        self.as_its_user(&mut command);
+    /// Starts the fleet again after [`TestFleet::stop`] or [`TestFleet::kill`], with the same directory and
+    /// ports.
+    pub fn restart(&mut self) -> Result<()> {
+        // If this process is killed, SIGTERM makes `up` shut down cleanly, as Ctrl-C does.
+        let mut command = process::command_with_death_signal(&self.binary, Signal::SIGTERM);
+        self.set_user(&mut command);
         command
             .args(["up", "--data"])
             .arg(self.data())
@@ -117,15 +127,15 @@ impl Fleet {
             .args(["--gateway", &self.gateway.to_string(), "--manager", &self.manager.to_string()])
             .args((!self.options.demo).then_some("--no-demo"))
             .args(self.options.database.iter().flat_map(|url| ["--database", url]))
-            .args(&self.options.words)
+            .args(&self.options.extra_args)
             .envs(self.options.env.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
-        let mut child =
-            process::start(command).with_context(|| format!("failed to start {}", self.binary.display()))?;
+        let mut child = process::spawn_child(command)
+            .with_context(|| format!("failed to start {}", self.binary.display()))?;
         let stdout = child.stdout.take().ok_or_else(|| anyhow!("no output"))?;
         self.child = Some(child);
-        let (lines, said) = mpsc::channel();
+        let (lines, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
                 if lines.send(line).is_err() {
@@ -134,29 +144,33 @@ impl Fleet {
             }
         });
         let deadline = Instant::now() + READY_TIMEOUT;
-        self.said.clear();
+        self.startup_output.clear();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match said.recv_timeout(left) {
+            match receiver.recv_timeout(left) {
                 Ok(line) => {
                     let ready = line.starts_with("ready in ");
-                    self.said.push(line);
+                    self.startup_output.push(line);
                     if ready {
-                        // The rest is read by the thread until the channel is gone; hand it over.
-                        std::thread::spawn(move || while said.recv().is_ok() {});
+                        // Keep draining the channel, so that the reader thread keeps the pipe open.
+                        std::thread::spawn(move || while receiver.recv().is_ok() {});
                         return Ok(());
                     }
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {
                     bail!(
                         "not ready within {READY_TIMEOUT:?}; output:\n{}\n{}",
-                        self.said.join("\n"),
+                        self.startup_output.join("\n"),
                         self.logs()
                     )
                 }
                 Err(mpsc::RecvTimeoutError::Disconnected) => {
                     let status = self.child.take().map(|mut child| child.wait());
-                    bail!("`up` exited ({status:?}); output:\n{}\n{}", self.said.join("\n"), self.logs())
+                    bail!(
+                        "`up` exited ({status:?}); output:\n{}\n{}",
+                        self.startup_output.join("\n"),
+                        self.logs()
+                    )
                 }
             }
         }
@@ -178,18 +192,18 @@ impl Fleet {
     pub fn bare_command(&self, verb: &str) -> Command {
         let mut command = Command::new(&self.binary);
         command.arg(verb);
-        self.as_its_user(&mut command);
+        self.set_user(&mut command);
         command
     }
 
-    fn as_its_user(&self, command: &mut Command) {
+    fn set_user(&self, command: &mut Command) {
         if let Some(user) = self.options.user {
             std::os::unix::process::CommandExt::uid(command, user);
             std::os::unix::process::CommandExt::gid(command, user);
         }
     }
 
-    /// Runs a client verb; its output, or what it complained about.
+    /// Runs a client subcommand and returns its standard output. On failure, the error is its standard error.
     pub fn roadstead(&self, arguments: &[&str]) -> Result<String> {
         let (verb, rest) = arguments.split_first().ok_or_else(|| anyhow!("no verb"))?;
         let output = self.command(verb).args(rest).output()?;
@@ -215,21 +229,24 @@ impl Fleet {
         Kubeconfig::read(&self.demo_kubeconfig())
     }
 
-    /// The manager's API with the provider's token.
-    pub fn client(&self) -> Result<Client> {
+    /// Returns a client for the manager's API with the operator's token.
+    pub fn client(&self) -> Result<ManagerClient> {
         self.client_with(&std::fs::read_to_string(self.data().join("admin.token")).context("admin.token")?)
     }
 
-    /// The manager's client, as whoever `token` is.
-    pub fn client_with(&self, token: &str) -> Result<Client> {
+    /// Returns a client for the manager's API that authenticates with `token`.
+    pub fn client_with(&self, token: &str) -> Result<ManagerClient> {
         let ca = std::fs::read_to_string(self.data().join("fleet-ca.pem")).context("fleet-ca.pem")?;
-        Ok(Client::new(&format!("https://{}", self.manager), &ca, token)?)
+        Ok(ManagerClient::new(&format!("https://{}", self.manager), &ca, token)?)
     }
 
-    /// Process ids of children of `up` whose command line has `word` in it.
-    pub fn children(&self, word: &str) -> Result<Vec<i32>> {
+    /// Returns the PIDs of the children of `up` that have `arg` in their command line.
+    pub fn children(&self, arg: &str) -> Result<Vec<i32>> {
         let children = process::children_of(self.pid()?.as_raw())?;
-        Ok(children.into_iter().filter(|pid| process::words_of(*pid).iter().any(|one| one == word)).collect())
+        Ok(children
+            .into_iter()
+            .filter(|pid| process::command_line_of(*pid).iter().any(|one| one == arg))
+            .collect())
     }
 
     pub fn pid(&self) -> Result<Pid> {
@@ -237,7 +254,7 @@ impl Fleet {
         Ok(Pid::from_raw(i32::try_from(child.id())?))
     }
 
-    /// As Ctrl-C does.
+    /// Stops the fleet gracefully with SIGINT, as Ctrl-C does.
     pub fn stop(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGINT)?;
@@ -256,7 +273,7 @@ impl Fleet {
         bail!("`up` did not stop within {STOP_TIMEOUT:?}\n{}", self.logs())
     }
 
-    /// The whole fleet at once, without a chance to say goodbye.
+    /// Kills `up`, the cells, the gateway and the local cloud provider with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
         let mut all = self.children("cell")?;
         all.extend(self.children("gateway")?);
@@ -265,29 +282,30 @@ impl Fleet {
         child.kill()?;
         child.wait()?;
         for pid in all {
-            // It may have gone with its parent.
+            // The process may have exited with its parent.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
         Ok(())
     }
 
-    /// Adds to a failure what the cluster and the logs say.
-    pub fn explain<T>(&self, result: Result<T>) -> Result<T> {
+    /// Adds the demo cluster's nodes, pods and events, and the fleet's logs, to an error.
+    pub fn with_diagnostics<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| {
-            let asked = self.kubectl().run("get nodes,pods,events -A -o wide");
-            let said = asked.map_or_else(|error| error.to_string(), |ran| ran.stdout + &ran.stderr);
-            error.context(format!("{said}\n{}", self.logs()))
+            let result_of_get = self.kubectl().run("get nodes,pods,events -A -o wide");
+            let cluster_state =
+                result_of_get.map_or_else(|error| error.to_string(), |output| output.stdout + &output.stderr);
+            error.context(format!("{cluster_state}\n{}", self.logs()))
         })
     }
 
-    /// The ends of all logs, for the message of a test that fails.
+    /// Returns the last 30 lines of every log, for the message of a failing test.
     pub fn logs(&self) -> String {
         let mut text = String::new();
-        let within = |folder| {
-            std::fs::read_dir(self.data().join(folder)).into_iter().flatten().flatten().map(|one| one.path())
+        let within = |dir| {
+            std::fs::read_dir(self.data().join(dir)).into_iter().flatten().flatten().map(|one| one.path())
         };
-        let of_machines = within("cloud-local/machines").map(|machine| machine.join("node.log"));
-        for file in within("logs").chain(of_machines) {
+        let machine_logs = within("cloud-local/machines").map(|machine| machine.join("node.log"));
+        for file in within("logs").chain(machine_logs) {
             let log = std::fs::read_to_string(&file).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(30)..];
@@ -298,7 +316,7 @@ impl Fleet {
     }
 }
 
-impl Drop for Fleet {
+impl Drop for TestFleet {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
@@ -309,24 +327,24 @@ impl Drop for Fleet {
     }
 }
 
-/// The build's own folder may be closed to everybody but its owner.
-pub fn copy_for_others(binary: &Path, folder: &Path) -> Result<PathBuf> {
-    let copy = folder.join("roadstead");
+/// Copies the binary into `dir`, because other users may not be able to read the build directory.
+pub fn copy_binary_for_other_users(binary: &Path, dir: &Path) -> Result<PathBuf> {
+    let copy = dir.join("roadstead");
     std::fs::copy(binary, &copy).with_context(|| format!("failed to copy {}", binary.display()))?;
     Ok(copy)
 }
 
-/// For tests of what needs network namespaces and containers.
+/// Returns true if the process runs as root, which tests with network namespaces or containers require.
 pub fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// Below what Linux hands out for port 0 and to outgoing connections (`ip_local_port_range`), and below NodePorts:
-/// nobody is given one of these who has not asked for it.
+/// The range of test ports. It is below Linux's ephemeral ports (`ip_local_port_range`) and below NodePorts,
+/// so none of them is assigned automatically.
 const PORTS: Range<u16> = 20_000..30_000;
 
-/// A port nobody listens on right now, and nobody will who does not choose it. Another test may, once in thousands of
-/// times; then `up` says so.
+/// Returns a loopback address with a random port that is currently free. Another test can pick the same port,
+/// about once in several thousand runs; `up` then reports the conflict.
 pub fn free_port() -> Result<SocketAddr> {
     for _ in 0..100 {
         let random = RandomState::new().hash_one(std::process::id()) % PORTS.len() as u64;
@@ -339,11 +357,11 @@ pub fn free_port() -> Result<SocketAddr> {
 }
 
 /// `target/debug/deps/some_test-…` → `target/debug/roadstead`
-fn beside_this_test() -> Result<PathBuf> {
+fn default_binary() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let folder =
+    let dir =
         test.parent().and_then(Path::parent).ok_or_else(|| anyhow!("failed to find the target directory"))?;
-    let binary = folder.join("roadstead");
+    let binary = dir.join("roadstead");
     if !binary.exists() {
         bail!("{} is missing; run `cargo xtask test`, or `cargo build` first", binary.display());
     }

@@ -1,4 +1,4 @@
-//! Real `kubectl`.
+//! Runs the real `kubectl`.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+/// Runs `kubectl` with one kubeconfig and its own discovery cache.
 #[derive(Debug, Clone)]
 pub struct Kubectl {
     kubeconfig: PathBuf,
 }
 
-/// What a run came to.
+/// The result of running a command.
 #[derive(Debug, Clone)]
-pub struct Ran {
+pub struct CommandOutput {
     pub success: bool,
     pub stdout: String,
     pub stderr: String,
@@ -25,67 +26,63 @@ impl Kubectl {
         Kubectl { kubeconfig: kubeconfig.to_owned() }
     }
 
-    /// Runs `kubectl` with these words, whatever comes of it.
-    pub fn run(&self, words: &str) -> Result<Ran> {
-        self.run_with(&words.split_whitespace().collect::<Vec<_>>(), "")
+    /// Runs `kubectl` with `args`, split at whitespace. A non-zero exit status is not an error.
+    pub fn run(&self, args: &str) -> Result<CommandOutput> {
+        self.run_with(&args.split_whitespace().collect::<Vec<_>>(), "")
     }
 
-    pub fn run_with(&self, words: &[&str], stdin: &str) -> Result<Ran> {
-        let mut child = self
-            .command(words)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()?;
+    pub fn run_with(&self, args: &[&str], stdin: &str) -> Result<CommandOutput> {
+        let mut child =
+            self.command(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         if let Some(mut pipe) = child.stdin.take() {
-            // It may not read what it was given; that shows in its answer.
+            // kubectl may not read its input. Its output then shows the problem.
             let _ = pipe.write_all(stdin.as_bytes());
         }
-        let output = child.wait_with_output()?;
-        Ok(Ran {
-            success: output.status.success(),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        let raw_output = child.wait_with_output()?;
+        Ok(CommandOutput {
+            success: raw_output.status.success(),
+            stdout: String::from_utf8_lossy(&raw_output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&raw_output.stderr).into_owned(),
         })
     }
 
-    /// `kubectl` with these words, yet to be run.
-    pub fn command(&self, words: &[&str]) -> Command {
+    /// Returns a `kubectl` command with `args`, without starting it.
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("kubectl");
         command
-            .args(words)
+            .args(args)
             .env("KUBECONFIG", &self.kubeconfig)
-            // A cache of its own: discovery of one test's cluster must not answer for another's.
+            // Use a separate cache, so that discovery data of one test's cluster is not used for another's.
             .env("KUBECACHEDIR", self.kubeconfig.with_extension("cache"));
         command
     }
 
-    /// Standard output of a run that must succeed.
-    pub fn ok(&self, words: &str) -> Result<String> {
-        self.ok_with(&words.split_whitespace().collect::<Vec<_>>(), "")
+    /// Runs `kubectl` and returns its standard output. Fails if the exit status is not zero.
+    pub fn ok(&self, args: &str) -> Result<String> {
+        self.ok_with(&args.split_whitespace().collect::<Vec<_>>(), "")
     }
 
-    pub fn ok_with(&self, words: &[&str], stdin: &str) -> Result<String> {
-        let ran = self.run_with(words, stdin)?;
-        if !ran.success {
-            bail!("`kubectl {}` failed:\n{}{}", words.join(" "), ran.stderr, ran.stdout);
+    pub fn ok_with(&self, args: &[&str], stdin: &str) -> Result<String> {
+        let output = self.run_with(args, stdin)?;
+        if !output.success {
+            bail!("`kubectl {}` failed:\n{}{}", args.join(" "), output.stderr, output.stdout);
         }
-        Ok(ran.stdout)
+        Ok(output.stdout)
     }
 
-    /// Repeats a run until its output has `wanted` in it.
-    pub fn until(&self, words: &str, wanted: &str, patience: Duration) -> Result<String> {
-        let deadline = Instant::now() + patience;
+    /// Repeats a command until it succeeds and its output contains `expected`, or until `timeout`.
+    pub fn wait_for_output(&self, args: &str, expected: &str, timeout: Duration) -> Result<String> {
+        let deadline = Instant::now() + timeout;
         loop {
-            let ran = self.run(words)?;
-            if ran.success && ran.stdout.contains(wanted) {
-                return Ok(ran.stdout);
+            let output = self.run(args)?;
+            if output.success && output.stdout.contains(expected) {
+                return Ok(output.stdout);
             }
             if Instant::now() > deadline {
                 bail!(
-                    "`kubectl {words}` did not print {wanted:?} within {patience:?}; last output:\n{}{}",
-                    ran.stdout,
-                    ran.stderr
+                    "`kubectl {args}` did not print {expected:?} within {timeout:?}; last output:\n{}{}",
+                    output.stdout,
+                    output.stderr
                 );
             }
             std::thread::sleep(Duration::from_millis(200));

@@ -1,12 +1,12 @@
-//! What end-to-end tests and benches share: a real fleet from the real binary, real `kubectl` and
-//! `terraform`, a second machine of namespaces, and a plain HTTPS client for what kubectl cannot do a
-//! thousand times at once.
+//! Helpers for end-to-end tests and benchmarks: a fleet started from the real binary, the real `kubectl` and
+//! `terraform`, a second machine made of namespaces, and a plain HTTPS client for loads that kubectl cannot
+//! generate.
 //!
-//! Not here: mocks, or anything in-process; a test that needs those belongs beside the code it tests.
+//! Not here: mocks, or anything in-process. A test that needs those belongs next to the code that it tests.
 
-mod alone;
 mod api;
 mod fleet;
+mod isolation;
 mod kubectl;
 mod machine;
 mod postgres;
@@ -16,14 +16,14 @@ mod tools;
 mod transcript;
 mod webhook;
 
-pub use alone::alone;
 pub use api::{ApiClient, Kubeconfig};
-pub use fleet::{Fleet, Options, copy_for_others, free_port, is_root};
-pub use kubectl::{Kubectl, Ran};
-pub use machine::Machine;
-pub use postgres::Postgres;
-pub use process::{bound, children_of, output_of, start, words_of};
-pub use terraform::{PROVIDER_SOURCE, Terraform};
+pub use fleet::{FleetOptions, TestFleet, copy_binary_for_other_users, free_port, is_root};
+pub use isolation::rerun_in_namespaces;
+pub use kubectl::{CommandOutput, Kubectl};
+pub use machine::TestMachine;
+pub use postgres::TestPostgres;
+pub use process::{children_of, command_line_of, command_with_death_signal, output_of, spawn_child};
+pub use terraform::{PROVIDER_SOURCE, TerraformWorkspace};
 pub use tools::tool;
-pub use transcript::{Stage, Transcript};
+pub use transcript::{Transcript, TranscriptRunner};
 pub use webhook::WebhookServer;

@@ -1,7 +1,7 @@
-//! A second machine, as far as one kernel can give it: network, mounts, processes and host name of its own.
+//! Simulates a second machine on the same kernel, with its own network, mounts, processes and host name.
 //!
-//! Its first process holds the namespaces; everything else enters them through `nsenter`. When that process is
-//! ended, the kernel ends all others in there, containers too.
+//! Its init process holds the namespaces, and other commands enter them with `nsenter`. When the init process
+//! is killed, the kernel kills all other processes in the namespace, including containers.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,23 +12,24 @@ use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
-/// Host part of its address: beyond those that `up` gives to its own nodes (.10 to .209).
-const HOST: u8 = 230;
+/// The last octet of the machine's address. It is above the range that `up` uses for its own nodes (.10 to
+/// .209).
+const HOST_OCTET: u8 = 230;
 
-/// Gone, with everything that ran in it, when dropped.
-pub struct Machine {
+/// A simulated machine. Dropping it kills all its processes and removes its namespaces.
+pub struct TestMachine {
     name: String,
     netns: String,
-    /// `unshare`, which waits for the first process and takes it along.
+    /// The `unshare` process. Killing it also kills the init process.
     holder: Child,
-    /// The first process, by the number it has outside.
-    first: i32,
+    /// The PID of the init process, as seen from outside the namespace.
+    init_pid: i32,
     dir: TempDir,
 }
 
-impl Machine {
-    /// On the bridge where this machine has the address `gateway`.
-    pub fn beside(gateway: std::net::Ipv4Addr, name: &str) -> Result<Machine> {
+impl TestMachine {
+    /// Creates a machine on the bridge where the host has the address `gateway`.
+    pub fn create(gateway: std::net::Ipv4Addr, name: &str) -> Result<TestMachine> {
         let bridge = interface_of(gateway)?;
         let [a, b, c, _] = gateway.octets();
         let netns = format!("rstest-{}", std::process::id());
@@ -36,17 +37,17 @@ impl Machine {
         let dir = tempfile::Builder::new().prefix("roadstead-machine-").tempdir()?;
         fs::create_dir(dir.path().join("cni"))?;
         ip(&format!("netns add {netns}"))?;
-        let made = (|| {
+        let result = (|| {
             ip(&format!("link add {link} type veth peer name eth0 netns {netns}"))?;
             ip(&format!("link set {link} master {bridge} up"))?;
             ip(&format!("-n {netns} link set lo up"))?;
-            ip(&format!("-n {netns} addr add {a}.{b}.{c}.{HOST}/24 dev eth0"))?;
+            ip(&format!("-n {netns} addr add {a}.{b}.{c}.{HOST_OCTET}/24 dev eth0"))?;
             ip(&format!("-n {netns} link set eth0 up"))?;
             ip(&format!("-n {netns} route add default via {gateway}"))?;
-            first_process(&netns, name, dir.path())
+            spawn_init(&netns, name, dir.path())
         })();
-        match made {
-            Ok((holder, first)) => Ok(Machine { name: name.to_owned(), netns, holder, first, dir }),
+        match result {
+            Ok((holder, init_pid)) => Ok(TestMachine { name: name.to_owned(), netns, holder, init_pid, dir }),
             Err(error) => {
                 let _ = ip(&format!("netns delete {netns}"));
                 Err(error)
@@ -58,23 +59,23 @@ impl Machine {
         &self.name
     }
 
-    /// A folder of the machine's own disk.
-    pub fn folder(&self, name: &str) -> PathBuf {
+    /// Returns the path of a directory that belongs to this machine.
+    pub fn dir_path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// `program` in there, yet to be run.
+    /// Returns a command that runs `program` on this machine, without starting it.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.first.to_string(), "--net", "--mount", "--uts", "--pid", "--"]);
+        command.args(["--target", &self.init_pid.to_string(), "--net", "--mount", "--uts", "--pid", "--"]);
         command.arg(program);
         command
     }
 }
 
-impl Drop for Machine {
+impl Drop for TestMachine {
     fn drop(&mut self) {
-        // `unshare --kill-child`: ending the holder ends the first process, and with it everything.
+        // With `unshare --kill-child`, killing the holder kills the init process and so all other processes.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
         if let Err(error) = ip(&format!("netns delete {}", self.netns)) {
@@ -87,8 +88,8 @@ impl Drop for Machine {
     }
 }
 
-fn first_process(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
-    // /run and CNI's folder would be the host's; the rest of the disk may be shared.
+fn spawn_init(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
+    // `/run` and the CNI directory must not be shared with the host. The rest of the disk can be.
     let script = r#"
         set -e
         mount -t tmpfs tmpfs /run
@@ -98,7 +99,7 @@ fn first_process(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
         echo here
         exec sleep infinity
     "#;
-    let mut holder = crate::bound("nsenter", Signal::SIGKILL);
+    let mut holder = crate::command_with_death_signal("nsenter", Signal::SIGKILL);
     holder
         .arg(format!("--net=/run/netns/{netns}"))
         .args(["--", "unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"])
@@ -106,13 +107,13 @@ fn first_process(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
         .arg(dir.join("cni"))
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
-    let mut holder = crate::start(holder).context("setpriv (Debian's util-linux)")?;
-    let mut said = String::new();
+    let mut holder = crate::spawn_child(holder).context("setpriv (Debian's util-linux)")?;
+    let mut line = String::new();
     let stdout = holder.stdout.take().ok_or_else(|| anyhow!("no output"))?;
-    BufReader::new(stdout).read_line(&mut said)?;
+    BufReader::new(stdout).read_line(&mut line)?;
     let child = crate::process::children_of(i32::try_from(holder.id())?)?.first().copied();
-    match (said.trim(), child) {
-        ("here", Some(first)) => Ok((holder, first)),
+    match (line.trim(), child) {
+        ("here", Some(init_pid)) => Ok((holder, init_pid)),
         _ => {
             let _ = holder.kill();
             let _ = holder.wait();
@@ -122,9 +123,9 @@ fn first_process(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
 }
 
 fn interface_of(address: std::net::Ipv4Addr) -> Result<String> {
-    let printed = ip("-o -4 addr show")?;
-    let wanted = format!("{address}/");
-    let line = printed.lines().find(|line| line.split_whitespace().any(|word| word.starts_with(&wanted)));
+    let output = ip("-o -4 addr show")?;
+    let prefix = format!("{address}/");
+    let line = output.lines().find(|line| line.split_whitespace().any(|word| word.starts_with(&prefix)));
     let name = line.and_then(|line| line.split_whitespace().nth(1));
     name.map(str::to_owned).ok_or_else(|| anyhow!("no interface of this machine has {address}"))
 }
@@ -137,12 +138,12 @@ fn ip(arguments: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// A cgroup's folders can only be removed from the deepest upwards.
-fn remove_cgroup(folder: &Path) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Removes a cgroup depth first, because only empty cgroups can be removed.
+fn remove_cgroup(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             remove_cgroup(&entry.path());
         }
     }
-    let _ = fs::remove_dir(folder);
+    let _ = fs::remove_dir(dir);
 }

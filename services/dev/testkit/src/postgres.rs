@@ -1,4 +1,4 @@
-//! A real PostgreSQL of Debian's, for one test.
+//! Runs Debian's PostgreSQL server for one test.
 
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
@@ -11,13 +11,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
 use tempfile::TempDir;
 
-/// Where Debian puts each version's programs.
+/// The directory in which Debian installs the programs of each version.
 const PROGRAMS: &str = "/usr/lib/postgresql";
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Stopped, and its folder removed, when dropped.
-pub struct Postgres {
+/// A running PostgreSQL server. Dropping it stops the server and removes its directory.
+pub struct TestPostgres {
     child: Child,
     dir: TempDir,
     port: u16,
@@ -26,9 +26,9 @@ pub struct Postgres {
     databases: u32,
 }
 
-impl Postgres {
-    /// Ready to be used when it returns; empty.
-    pub fn start() -> Result<Postgres> {
+impl TestPostgres {
+    /// Starts an empty server and waits until it accepts connections.
+    pub fn start() -> Result<TestPostgres> {
         let programs = programs()?;
         // The server refuses to run as root.
         let user = match crate::is_root() {
@@ -40,20 +40,20 @@ impl Postgres {
             std::os::unix::fs::chown(dir.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
         }
         let data = dir.path().join("data");
-        let made = command(&programs, "initdb", user.as_ref())
+        let output = command(&programs, "initdb", user.as_ref())
             .args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"])
             .arg("--pgdata")
             .arg(&data)
             .current_dir(dir.path())
             .output()
             .context("failed to start initdb")?;
-        if !made.status.success() {
-            bail!("initdb: {}", String::from_utf8_lossy(&made.stderr));
+        if !output.status.success() {
+            bail!("initdb: {}", String::from_utf8_lossy(&output.stderr));
         }
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let log = std::fs::File::create(dir.path().join("log"))?;
-        // Its "immediate shutdown", as when this is dropped.
-        let mut server = crate::bound(programs.join("postgres"), Signal::SIGQUIT);
+        // SIGQUIT is PostgreSQL's immediate shutdown, which is also used on drop.
+        let mut server = crate::command_with_death_signal(programs.join("postgres"), Signal::SIGQUIT);
         as_user(&mut server, user.as_ref());
         server
             .arg("-D")
@@ -62,28 +62,28 @@ impl Postgres {
             .arg(port.to_string())
             .arg("-k")
             .arg(dir.path())
-            // A test's database need not survive a power cut.
+            // A test database does not need to survive a power loss.
             .args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off", "-c", "max_connections=200"])
             .current_dir(dir.path())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        let child = crate::start(server).context("failed to start postgres")?;
-        let mut postgres = Postgres { child, dir, port, programs, user, databases: 0 };
+        let child = crate::spawn_child(server).context("failed to start postgres")?;
+        let mut postgres = TestPostgres { child, dir, port, programs, user, databases: 0 };
         postgres.wait_until_ready()?;
         Ok(postgres)
     }
 
-    /// The address of a new, empty database.
+    /// Creates an empty database and returns its URL.
     pub fn database(&mut self) -> Result<String> {
         self.databases += 1;
         let name = format!("test{}", self.databases);
-        let made = self
+        let output = self
             .program("createdb")
             .args(["--host=127.0.0.1", "--username=postgres", "--port", &self.port.to_string(), &name])
             .output()?;
-        if !made.status.success() {
-            bail!("createdb: {}", String::from_utf8_lossy(&made.stderr));
+        if !output.status.success() {
+            bail!("createdb: {}", String::from_utf8_lossy(&output.stderr));
         }
         Ok(format!("postgres://postgres@127.0.0.1:{}/{name}", self.port))
     }
@@ -101,8 +101,9 @@ impl Postgres {
                 bail!("postgres exited with {status}\n{}", self.log());
             }
             let port = self.port.to_string();
-            let asked = self.program("pg_isready").args(["-q", "-h", "127.0.0.1", "-p", &port]).status()?;
-            if asked.success() {
+            let readiness =
+                self.program("pg_isready").args(["-q", "-h", "127.0.0.1", "-p", &port]).status()?;
+            if readiness.success() {
                 return Ok(());
             }
             if Instant::now() > deadline {
@@ -117,10 +118,10 @@ impl Postgres {
     }
 }
 
-impl Drop for Postgres {
+impl Drop for TestPostgres {
     fn drop(&mut self) {
         if let Ok(pid) = i32::try_from(self.child.id()) {
-            // At once, as for its "immediate shutdown": nothing of it is kept.
+            // Immediate shutdown is fine, because the data is discarded.
             let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);
         }
         let _ = self.child.wait();
@@ -140,7 +141,7 @@ fn as_user(command: &mut Command, user: Option<&User>) {
     command.env("LC_ALL", "C.UTF-8");
 }
 
-/// The newest version's.
+/// Returns the program directory of the newest installed version.
 fn programs() -> Result<PathBuf> {
     let versions = std::fs::read_dir(PROGRAMS)
         .with_context(|| format!("{PROGRAMS} is missing; run `cargo xtask packages`"))?;

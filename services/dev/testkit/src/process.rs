@@ -1,4 +1,4 @@
-//! Processes: as `/proc` shows them, and servers that end with the test that started them.
+//! Inspects processes through `/proc`, and starts servers that exit with the test process.
 
 use std::ffi::OsStr;
 use std::io;
@@ -14,9 +14,9 @@ pub fn children_of(parent: i32) -> Result<Vec<i32>> {
     for entry in std::fs::read_dir("/proc")? {
         let name = entry?.file_name();
         let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
-        // Processes come and go while we look.
+        // A process may exit during the scan.
         let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { continue };
-        // The name, in brackets, may hold blanks.
+        // The command name, in parentheses, may contain spaces.
         let ppid = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1)?.parse::<i32>().ok());
         if ppid == Some(parent) {
             found.push(pid);
@@ -25,46 +25,48 @@ pub fn children_of(parent: i32) -> Result<Vec<i32>> {
     Ok(found)
 }
 
-/// The words of a process's command line; none once it is gone.
-pub fn words_of(pid: i32) -> Vec<String> {
+/// Returns the command-line arguments of a process. The result is empty text if the process has exited.
+pub fn command_line_of(pid: i32) -> Vec<String> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
-/// `program`, which gets `signal` when this process ends, however it ends: a test that is killed cleans up
-/// nothing. To be started by [`start`]. It goes through `setpriv` of util-linux, which replaces itself by the
-/// program, so the child's pid is the program's.
-pub fn bound(program: impl AsRef<OsStr>, signal: Signal) -> Command {
+/// Returns a command for `program` that receives `signal` when this process exits for any reason, because a
+/// killed test cannot clean up. Start it with [`spawn_child`].
+///
+/// The command runs through `setpriv` from util-linux, which execs the program, so the child's PID is the
+/// program's PID.
+pub fn command_with_death_signal(program: impl AsRef<OsStr>, signal: Signal) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", signal.as_str(), "--"]).arg(program);
     command
 }
 
-/// Starts it from a thread that lives as long as this process. The kernel sends the signal when the *thread*
-/// ends that made the child, and what one test starts may be another's as well.
-pub fn start(command: Command) -> io::Result<Child> {
-    type Order = (Command, mpsc::Sender<io::Result<Child>>);
-    static STARTER: OnceLock<mpsc::Sender<Order>> = OnceLock::new();
-    let starter = STARTER.get_or_init(|| {
-        let (tell, orders) = mpsc::channel::<Order>();
+/// Spawns `command` from a thread that lives as long as this process. The kernel sends the parent-death
+/// signal when the *thread* that created the child exits, and several tests may share one child.
+pub fn spawn_child(command: Command) -> io::Result<Child> {
+    type SpawnRequest = (Command, mpsc::Sender<io::Result<Child>>);
+    static SPAWNER: OnceLock<mpsc::Sender<SpawnRequest>> = OnceLock::new();
+    let spawner = SPAWNER.get_or_init(|| {
+        let (sender, requests) = mpsc::channel::<SpawnRequest>();
         std::thread::spawn(move || {
-            for (mut command, answer) in orders {
-                // Whoever does not wait for the child has no use for it either.
-                let _ = answer.send(command.spawn());
+            for (mut command, reply) in requests {
+                // The send fails only if the caller no longer waits for the child.
+                let _ = reply.send(command.spawn());
             }
         });
-        tell
+        sender
     });
-    let gone = || io::Error::other("the thread that spawns processes has exited");
-    let (tell, answer) = mpsc::channel();
-    starter.send((command, tell)).map_err(|_| gone())?;
-    answer.recv().map_err(|_| gone())?
+    let thread_exited = || io::Error::other("the thread that spawns processes has exited");
+    let (sender, reply) = mpsc::channel();
+    spawner.send((command, sender)).map_err(|_| thread_exited())?;
+    reply.recv().map_err(|_| thread_exited())?
 }
 
-/// Runs it to its end, with nothing to read.
+/// Runs `command` to completion with an empty standard input, and captures its output.
 pub fn output_of(mut command: Command) -> io::Result<Output> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    start(command)?.wait_with_output()
+    spawn_child(command)?.wait_with_output()
 }
 
 #[cfg(test)]
@@ -79,15 +81,15 @@ mod tests {
 
     const INSIDE: &str = "ROADSTEAD_TEST_BOUND";
 
-    fn is_gone(pid: i32) -> bool {
-        // A zombie runs no more; whoever inherited it may not have looked yet.
+    fn has_exited(pid: i32) -> bool {
+        // A zombie has exited, but its new parent may not have reaped it yet.
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z'))
     }
 
-    fn wait_until_gone(pid: i32) {
+    fn wait_for_exit(pid: i32) {
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !is_gone(pid) {
+        while !has_exited(pid) {
             assert!(Instant::now() < deadline, "{pid} is still running");
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -97,9 +99,9 @@ mod tests {
     #[allow(clippy::zombie_processes, reason = "the test deliberately never waits for the inner child")]
     fn a_bound_child_ends_with_a_process_that_is_killed_but_not_with_a_thread() {
         if std::env::var_os(INSIDE).is_some() {
-            let mut sleep = bound("sleep", Signal::SIGKILL);
+            let mut sleep = command_with_death_signal("sleep", Signal::SIGKILL);
             sleep.arg("600").stdout(Stdio::null());
-            let child = std::thread::spawn(|| start(sleep)).join().expect("a thread").expect("a child");
+            let child = std::thread::spawn(|| spawn_child(sleep)).join().expect("a thread").expect("a child");
             println!("\nchild {}", child.id());
             std::thread::sleep(Duration::from_secs(600));
         }
@@ -115,11 +117,11 @@ mod tests {
             .map_while(Result::ok)
             .find_map(|line| line.strip_prefix("child ")?.parse().ok())
             .expect("the inner process prints its child's PID");
-        // Its thread is gone by now, and some time passes.
+        // The spawning thread has exited by now. Wait to see whether the child survives.
         std::thread::sleep(Duration::from_millis(200));
-        assert!(!is_gone(pid), "the child ended with the thread");
+        assert!(!has_exited(pid), "the child ended with the thread");
         kill(Pid::from_raw(i32::try_from(parent.id()).expect("a pid")), Signal::SIGKILL).expect("killed");
         parent.wait().expect("the parent exits");
-        wait_until_gone(pid);
+        wait_for_exit(pid);
     }
 }

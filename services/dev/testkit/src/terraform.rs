@@ -1,7 +1,7 @@
-//! Real `terraform`, with our provider from a mirror of its own.
+//! Runs the real `terraform` with our provider, which is installed from a private filesystem mirror.
 //!
-//! The terraform is `ROADSTEAD_TERRAFORM` (which `cargo xtask test` sets), else the one on `PATH`. The
-//! provider is `ROADSTEAD_TERRAFORM_PROVIDER`, else the one built beside the test.
+//! The Terraform binary is `ROADSTEAD_TERRAFORM` (set by `cargo xtask test`), or else the one on `PATH`. The
+//! provider is `ROADSTEAD_TERRAFORM_PROVIDER`, or else the one in the test's target directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,129 +12,134 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::Ran;
+use crate::CommandOutput;
 
-/// Where configurations say the provider is from. Nobody has that host: it can only come from a mirror.
+/// The provider's source address in configurations. The host does not exist, so the provider can only come
+/// from a mirror.
 pub const PROVIDER_SOURCE: &str = "roadstead.local/roadstead/roadstead";
 
-/// After this a run is interrupted, and says what it waits for. Its own patience is longer than a test's.
-const PATIENCE: &str = "200s";
+/// After this time a run is interrupted, which makes it report the pending operation. The provider's own
+/// timeouts are longer than a test can wait.
+const RUN_TIMEOUT: &str = "200s";
 
-/// The folder of one configuration, and everything around it that would else be the person's own.
+/// A Terraform working directory with its own CLI configuration, provider mirror and environment, isolated
+/// from the user's.
 #[derive(Debug)]
-pub struct Terraform {
+pub struct TerraformWorkspace {
     dir: TempDir,
     binary: PathBuf,
     env: BTreeMap<String, String>,
 }
 
-impl Terraform {
-    /// An empty configuration; `provider` is the provider's program.
-    pub fn new(provider: &Path) -> Result<Terraform> {
+impl TerraformWorkspace {
+    /// Creates an empty workspace. `provider` is the path of the provider binary.
+    pub fn new(provider: &Path) -> Result<TerraformWorkspace> {
         ensure!(
             provider.exists(),
             "{} is missing; run `cargo xtask test`, or build terraform-provider-roadstead first",
             provider.display()
         );
-        let binary = find()?;
+        let binary = find_terraform()?;
         let dir = tempfile::Builder::new().prefix("roadstead-tf-").tempdir()?;
         let version = env!("CARGO_PKG_VERSION");
-        let place = dir.path().join("mirror").join(PROVIDER_SOURCE).join(version).join("linux_amd64");
-        std::fs::create_dir_all(&place)?;
+        let plugin_dir = dir.path().join("mirror").join(PROVIDER_SOURCE).join(version).join("linux_amd64");
+        std::fs::create_dir_all(&plugin_dir)?;
         std::fs::create_dir_all(dir.path().join("work"))?;
         std::os::unix::fs::symlink(
             provider.canonicalize()?,
-            place.join(format!("terraform-provider-roadstead_v{version}")),
+            plugin_dir.join(format!("terraform-provider-roadstead_v{version}")),
         )?;
         let config = format!(
             "disable_checkpoint = true\nprovider_installation {{\n  filesystem_mirror {{\n    path = {:?}\n  }}\n}}\n",
             dir.path().join("mirror")
         );
         std::fs::write(dir.path().join("terraform.rc"), config)?;
-        let mut terraform = Terraform { dir, binary, env: BTreeMap::new() };
+        let mut terraform = TerraformWorkspace { dir, binary, env: BTreeMap::new() };
         let rc = terraform.dir.path().join("terraform.rc");
-        terraform.set("TF_CLI_CONFIG_FILE", &rc.display().to_string());
-        terraform.set("TF_IN_AUTOMATION", "1");
-        terraform.set("TF_INPUT", "0");
+        terraform.set_env("TF_CLI_CONFIG_FILE", &rc.display().to_string());
+        terraform.set_env("TF_IN_AUTOMATION", "1");
+        terraform.set_env("TF_INPUT", "0");
         Ok(terraform)
     }
 
-    /// The program that is built beside this test's own.
+    /// Returns the path of the provider binary: `ROADSTEAD_TERRAFORM_PROVIDER`, or the one in this test's
+    /// target directory.
     pub fn provider() -> Result<PathBuf> {
         if let Some(path) = std::env::var_os("ROADSTEAD_TERRAFORM_PROVIDER") {
             return Ok(PathBuf::from(path));
         }
         let test = std::env::current_exe()?;
-        let folder = test.parent().and_then(Path::parent).context("failed to find the target directory")?;
-        Ok(folder.join("terraform-provider-roadstead"))
+        let dir = test.parent().and_then(Path::parent).context("failed to find the target directory")?;
+        Ok(dir.join("terraform-provider-roadstead"))
     }
 
-    pub fn set(&mut self, name: &str, value: &str) {
+    pub fn set_env(&mut self, name: &str, value: &str) {
         self.env.insert(name.to_owned(), value.to_owned());
     }
 
-    /// Where the configuration is.
-    pub fn folder(&self) -> PathBuf {
+    /// Returns the directory that holds the configuration.
+    pub fn work_dir(&self) -> PathBuf {
         self.dir.path().join("work")
     }
 
-    /// Replaces the configuration by this one, with the lines that name the provider.
+    /// Replaces `main.tf` with `configuration`, preceded by the `required_providers` block.
     pub fn write(&self, configuration: &str) -> Result<()> {
         let head = format!(
             "terraform {{\n  required_providers {{\n    roadstead = {{ source = {PROVIDER_SOURCE:?} }}\n  }}\n}}\n"
         );
-        Ok(std::fs::write(self.folder().join("main.tf"), head + configuration)?)
+        Ok(std::fs::write(self.work_dir().join("main.tf"), head + configuration)?)
     }
 
-    /// `terraform` with these words, to be run however the caller likes.
-    pub fn command(&self, words: &[&str]) -> Command {
-        self.given(Command::new(&self.binary), words)
+    /// Returns a `terraform` command with `args`, without starting it.
+    pub fn command(&self, args: &[&str]) -> Command {
+        self.configure(Command::new(&self.binary), args)
     }
 
-    fn given(&self, mut command: Command, words: &[&str]) -> Command {
-        // The person's own settings must not reach a test.
+    fn configure(&self, mut command: Command, args: &[&str]) -> Command {
+        // The user's own settings must not affect a test.
         for (name, _) in std::env::vars() {
             if name.starts_with("TF_") || name.starts_with("ROADSTEAD_") {
                 command.env_remove(name);
             }
         }
-        let folder = self.folder();
-        command.args(words).envs(&self.env).current_dir(folder).stdin(Stdio::null());
+        let dir = self.work_dir();
+        command.args(args).envs(&self.env).current_dir(dir).stdin(Stdio::null());
         command
     }
 
-    /// Runs it, whatever comes of it.
-    pub fn run(&self, words: &[&str]) -> Result<Ran> {
+    /// Runs `terraform` with `args`. A non-zero exit status is not an error.
+    pub fn run(&self, args: &[&str]) -> Result<CommandOutput> {
         let mut limited = Command::new("timeout");
-        limited.args(["--verbose", "--foreground", "--signal=INT", "--kill-after=10s", PATIENCE]);
+        limited.args(["--verbose", "--foreground", "--signal=INT", "--kill-after=10s", RUN_TIMEOUT]);
         limited.arg(&self.binary);
         let output = self
-            .given(limited, words)
+            .configure(limited, args)
             .output()
             .with_context(|| format!("failed to start {}", self.binary.display()))?;
-        Ok(Ran {
+        Ok(CommandOutput {
             success: output.status.success(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         })
     }
 
-    /// Standard output of a run that must succeed.
-    pub fn ok(&self, words: &[&str]) -> Result<String> {
-        let ran = self.run(words)?;
-        if !ran.success {
-            bail!("`terraform {}` failed:\n{}{}", words.join(" "), ran.stdout, ran.stderr);
+    /// Runs `terraform` and returns its standard output. Fails if the exit status is not zero.
+    pub fn ok(&self, args: &[&str]) -> Result<String> {
+        let output = self.run(args)?;
+        if !output.success {
+            bail!("`terraform {}` failed:\n{}{}", args.join(" "), output.stdout, output.stderr);
         }
-        Ok(ran.stdout)
+        Ok(output.stdout)
     }
 
-    /// What a run that must fail complained about, as one line without the frame around it.
-    pub fn complaint(&self, words: &[&str]) -> Result<String> {
-        let ran = self.run(words)?;
-        ensure!(!ran.success, "`terraform {}` succeeded unexpectedly:\n{}", words.join(" "), ran.stdout);
-        let words: Vec<&str> =
-            ran.stderr.split_whitespace().filter(|word| !["╷", "│", "╵"].contains(word)).collect();
-        Ok(words.join(" "))
+    /// Runs a command that must fail, and returns its error output as one line without the box-drawing
+    /// characters.
+    pub fn error_output(&self, args: &[&str]) -> Result<String> {
+        let output = self.run(args)?;
+        ensure!(!output.success, "`terraform {}` succeeded unexpectedly:\n{}", args.join(" "), output.stdout);
+        let args: Vec<&str> =
+            output.stderr.split_whitespace().filter(|word| !["╷", "│", "╵"].contains(word)).collect();
+        Ok(args.join(" "))
     }
 
     pub fn init(&self) -> Result<()> {
@@ -145,15 +150,16 @@ impl Terraform {
         self.ok(&["apply", "-auto-approve", "-no-color"])
     }
 
-    /// In the background, without output.
+    /// Starts `terraform apply` in the background and discards its output.
     pub fn start_apply(&self) -> Result<Child> {
-        let program = crate::bound(&self.binary, Signal::SIGKILL);
-        let mut command = self.given(program, &["apply", "-auto-approve", "-no-color"]);
+        let program = crate::command_with_death_signal(&self.binary, Signal::SIGKILL);
+        let mut command = self.configure(program, &["apply", "-auto-approve", "-no-color"]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(crate::start(command)?)
+        Ok(crate::spawn_child(command)?)
     }
 
-    /// What a plan would do, `address: action+action`, in order; nothing when nothing changes.
+    /// Returns the planned changes as sorted `address: action+action` strings. The list is empty if nothing
+    /// changes.
     pub fn plan(&self) -> Result<Vec<String>> {
         self.ok(&["plan", "-out=plan.bin", "-no-color"])?;
         let plan: Value = serde_json::from_str(&self.ok(&["show", "-json", "plan.bin"])?)?;
@@ -179,7 +185,7 @@ impl Terraform {
         Ok(found)
     }
 
-    /// Attributes of what the state has, by address.
+    /// Returns the attributes of each resource in the state, by address.
     pub fn state(&self) -> Result<BTreeMap<String, Value>> {
         let shown: Value = serde_json::from_str(&self.ok(&["show", "-json"])?)?;
         let resources = shown.pointer("/values/root_module/resources").and_then(Value::as_array);
@@ -204,13 +210,13 @@ impl Terraform {
     }
 }
 
-fn find() -> Result<PathBuf> {
+fn find_terraform() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("ROADSTEAD_TERRAFORM") {
         return Ok(PathBuf::from(path));
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
-        .map(|folder| folder.join("terraform"))
+        .map(|dir| dir.join("terraform"))
         .find(|file| file.is_file())
         .context("terraform is missing: put it on PATH, or let `cargo xtask test` fetch it")
 }

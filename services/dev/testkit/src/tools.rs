@@ -1,10 +1,10 @@
-//! Programs that `cargo xtask test` fetched.
+//! Finds the programs that `cargo xtask test` downloads.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, bail};
 
-/// `target/tools/TOOL/bin/PROGRAM`, seen from `target/debug/deps/some_test-…`.
+/// Returns `target/tools/TOOL/bin/PROGRAM`, located relative to the test binary in `target/debug/deps`.
 pub fn tool(tool: &str, program: &str) -> Result<PathBuf> {
     let test = std::env::current_exe().context("failed to get the path of the test binary")?;
     let target =

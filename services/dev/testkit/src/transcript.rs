@@ -1,8 +1,8 @@
-//! Transcripts: what people say to a program in a shell, and what comes back, word for word.
+//! Transcript tests: shell commands with their exact expected output.
 //!
-//! A line that begins with `$ ` is said to bash; what follows is expected, standard output before standard error. A
-//! line that begins with `# ` is a comment. Where versions of the program differ, their answers stand one after
-//! another, each under a line that names its versions:
+//! A line that starts with `$ ` is run by bash. The lines after it are the expected output, with standard
+//! output before standard error. A line that starts with `# ` is a comment. If versions of the program print
+//! different output, each variant follows a line that lists its versions:
 //!
 //! ```text
 //! $ kubectl create token made | tr -dc .
@@ -12,10 +12,10 @@
 //! ..
 //! ```
 //!
-//! [`Stage::play`] says it all, [`Transcript::record`] writes down what came back. What differs from run to run is
-//! masked (`MASKS`).
+//! [`TranscriptRunner::run`] runs all commands, and [`Transcript::record`] stores their output as the new
+//! expectation. Values that differ between runs are masked (`MASKS`).
 //!
-//! Not here: which programs, and against which cluster.
+//! Not here: the choice of programs and of the cluster.
 
 use std::fmt::{self, Display, Formatter};
 use std::path::PathBuf;
@@ -24,108 +24,115 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use regex::Regex;
 
-/// For one command on a busy machine. One that waits for ever ends with 124, which no line expects.
-const PATIENCE_SECONDS: &str = "180";
+/// Time limit for one command on a busy machine. A command that hangs exits with status 124, which no
+/// transcript expects.
+const TIMEOUT_SECONDS: &str = "180";
 
-/// What differs from run to run, and what stands for it, in this order.
+/// Patterns for values that differ between runs, with their replacements. They are applied in this order.
 const MASKS: &[(&str, &str)] = &[
-    // Colours.
+    // Colors.
     (r"\x1b\[[0-9;]*m", ""),
     (r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b", "UID"),
     // 2026-12-01T09:00:00.123456Z; 2026-12-01 09:00:00 +0000 UTC; Tue, 01 Dec 2026 09:00:00 +0000; Tue Dec  1 09:00:00 2026
     (r"\b\d{4}-\d\d-\d\d[T ][\d:]{8}(\.\d+)?(Z| \+0000 UTC)?", "TIME"),
     (r"\b[A-Z][a-z]{2}, \d\d [A-Z][a-z]{2} \d{4} [\d:]{8} \+0000", "TIME"),
     (r"\b[A-Z][a-z]{2} [A-Z][a-z]{2} [ \d]\d [\d:]{8} \d{4}", "TIME"),
-    // Images of this machine, containers, keys.
+    // Image digests, container IDs and keys.
     (r"\b[0-9a-f]{64}\b", "DIGEST"),
     (r"(kubectl-edit-)\w+", "${1}RANDOM"),
-    // klog's time and process.
+    // The time and PID in klog's prefix.
     (r"^([IWE])\d{4} [\d:.]+ +\d+ ", "$1 "),
     (r#"(resourceVersion"?: ")\d+"#, "${1}NUMBER"),
     (r"(Resource Version: +)\d+", "${1}NUMBER"),
     (r"\b127\.0\.0\.1:\d+", "IP:PORT"),
     (r"\b\d{1,3}(\.\d{1,3}){3}\b", "IP"),
-    // Ages of what this run made, 5s, 2m10s, 5s (x2 over 1m), and of what is from long ago: 354d, 2y3d.
+    // Ages of new objects (5s, 2m10s, 5s (x2 over 1m)) and of old ones (354d, 2y3d).
     (r"(^|[\s(])(\d{1,3}s|\dm(\d{1,2}s)?|(\d+y)?\d+d)\b", "${1}AGE"),
     (r"AGE \(x\d+ over AGE\)", "AGE"),
-    // The end of names that were generated.
+    // Suffixes of generated names.
     (r"-[bcdfghjklmnpqrstvwxz2456789]{5}\b", "-RANDOM"),
-    // Columns are two blanks apart, however wide they are this time.
+    // Normalize column gaps to two spaces, because column widths vary.
     (r"(\S)(?: {2,}| *\t+ *)", "$1  "),
 ];
 
-/// What is said at some times and not at others, and means nothing. kubectl before 1.33 says this when the empty
-/// message with which every stream begins comes before it listens.
-const IDLE_WORDS: &[&str] = &[
+/// Endings of harmless lines that appear only in some runs. kubectl before 1.33 prints the first one if the
+/// empty message that starts every stream arrives before it listens.
+const IGNORED_LINE_ENDINGS: &[&str] = &[
     "Unknown stream id 1, discarding message",
-    // `kubectl wait` has what it waited for, and is surprised by its own hanging up.
+    // `kubectl wait` reports the cancellation of its own watch after the condition is met.
     r#"from the watch stream: context canceled\") has prevented the request from succeeding""#,
 ];
 
+/// A parsed transcript file: commands and comments, with the expected output for each version of the program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transcript {
     versions: Vec<String>,
-    entries: Vec<Entry>,
+    entries: Vec<TranscriptEntry>,
 }
 
-/// A command or a comment, as it is written.
+/// One command or comment line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Entry {
-    said: String,
-    /// One for each version.
-    answers: Vec<String>,
+struct TranscriptEntry {
+    line: String,
+    /// The expected output for each version.
+    outputs: Vec<String>,
 }
 
 impl Transcript {
-    /// `versions` are all that the program is tried in, the oldest first.
+    /// Parses a transcript. `versions` lists all tested versions of the program, oldest first.
     pub fn parse(text: &str, versions: &[&str]) -> Transcript {
-        let mut entries: Vec<Entry> = Vec::new();
-        // Whose answer the next lines are.
-        let mut whose = vec![true; versions.len()];
+        let mut entries: Vec<TranscriptEntry> = Vec::new();
+        // The versions to which the following output lines apply.
+        let mut selected = vec![true; versions.len()];
         for line in text.lines() {
             match entries.last_mut() {
-                Some(entry) if entry.said.starts_with("$ ") && !is_said(line) => {
-                    if let Some(named) = named(line, versions) {
-                        whose = named;
+                Some(entry) if entry.line.starts_with("$ ") && !starts_entry(line) => {
+                    if let Some(named) = parse_version_line(line, versions) {
+                        selected = named;
                         continue;
                     }
-                    for (answer, _) in entry.answers.iter_mut().zip(&whose).filter(|(_, is_its)| **is_its) {
-                        *answer += line;
-                        answer.push('\n');
+                    for (output, _) in
+                        entry.outputs.iter_mut().zip(&selected).filter(|(_, is_selected)| **is_selected)
+                    {
+                        *output += line;
+                        output.push('\n');
                     }
                 }
                 _ => {
-                    let answers = vec![String::new(); versions.len()];
-                    entries.push(Entry { said: line.to_owned(), answers });
-                    whose.fill(true);
+                    let outputs = vec![String::new(); versions.len()];
+                    entries.push(TranscriptEntry { line: line.to_owned(), outputs });
+                    selected.fill(true);
                 }
             }
         }
         Transcript { versions: versions.iter().map(|version| (*version).to_owned()).collect(), entries }
     }
 
-    /// What is said, in order.
+    /// Returns the commands in order.
     pub fn commands(&self) -> impl Iterator<Item = &str> {
-        self.entries.iter().filter_map(|entry| entry.said.strip_prefix("$ "))
+        self.entries.iter().filter_map(|entry| entry.line.strip_prefix("$ "))
     }
 
-    /// The commands that this version answered otherwise, each with both answers.
-    pub fn differences(&self, version: &str, found: &[String]) -> Vec<String> {
+    /// Returns the commands whose actual output differs from the expectation for `version`, each with both
+    /// outputs.
+    pub fn differences(&self, version: &str, actual: &[String]) -> Vec<String> {
         let Some(at) = self.versions.iter().position(|one| one == version) else { return Vec::new() };
-        let commands = self.entries.iter().filter(|entry| entry.said.starts_with("$ "));
+        let commands = self.entries.iter().filter(|entry| entry.line.starts_with("$ "));
         commands
-            .zip(found)
-            .filter(|(entry, found)| entry.answers[at] != **found)
-            .map(|(entry, found)| format!("{}\nexpected:\n{}actual:\n{found}", entry.said, entry.answers[at]))
+            .zip(actual)
+            .filter(|(entry, actual)| entry.outputs[at] != **actual)
+            .map(|(entry, actual)| {
+                format!("{}\nexpected:\n{}actual:\n{actual}", entry.line, entry.outputs[at])
+            })
             .collect()
     }
 
-    /// Takes this version's answers for right.
-    pub fn record(&mut self, version: &str, found: &[String]) {
+    /// Stores `actual` as the expected output for `version`.
+    pub fn record(&mut self, version: &str, actual: &[String]) {
         let Some(at) = self.versions.iter().position(|one| one == version) else { return };
-        let commands = self.entries.iter_mut().filter(|entry| entry.said.starts_with("$ "));
-        for (entry, found) in commands.zip(found) {
-            entry.answers[at].clone_from(found);
+        let commands = self.entries.iter_mut().filter(|entry| entry.line.starts_with("$ "));
+        for (entry, actual) in commands.zip(actual) {
+            entry.outputs[at].clone_from(actual);
         }
     }
 }
@@ -133,91 +140,100 @@ impl Transcript {
 impl Display for Transcript {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         for entry in &self.entries {
-            writeln!(out, "{}", entry.said)?;
+            writeln!(out, "{}", entry.line)?;
             let mut different: Vec<&String> = Vec::new();
-            for answer in &entry.answers {
-                if !different.contains(&answer) {
-                    different.push(answer);
+            for output in &entry.outputs {
+                if !different.contains(&output) {
+                    different.push(output);
                 }
             }
-            for answer in &different {
+            for output in &different {
                 if different.len() > 1 {
-                    let pairs = self.versions.iter().zip(&entry.answers);
-                    let whose: Vec<&str> =
-                        pairs.filter(|(_, one)| one == answer).map(|(version, _)| version.as_str()).collect();
-                    writeln!(out, "[{}]", whose.join(" "))?;
+                    let pairs = self.versions.iter().zip(&entry.outputs);
+                    let selected: Vec<&str> =
+                        pairs.filter(|(_, one)| one == output).map(|(version, _)| version.as_str()).collect();
+                    writeln!(out, "[{}]", selected.join(" "))?;
                 }
-                write!(out, "{answer}")?;
+                write!(out, "{output}")?;
             }
         }
         Ok(())
     }
 }
 
-/// Begins an entry of its own.
-fn is_said(line: &str) -> bool {
+/// Returns true if the line starts a new entry.
+fn starts_entry(line: &str) -> bool {
     line.starts_with("$ ") || line.starts_with("# ")
 }
 
-/// The versions that a line like `[1.20 1.32]` names.
-fn named(line: &str, versions: &[&str]) -> Option<Vec<bool>> {
+/// Parses a line such as `[1.20 1.32]` into one flag per version. Returns `None` for other lines.
+fn parse_version_line(line: &str, versions: &[&str]) -> Option<Vec<bool>> {
     let names: Vec<&str> = line.strip_prefix('[')?.strip_suffix(']')?.split(' ').collect();
     let is_one = |name: &&str| versions.contains(name);
     names.iter().all(is_one).then(|| versions.iter().map(|version| names.contains(version)).collect())
 }
 
-/// Where a transcript is played, and with what.
+/// Runs transcripts in a given directory and environment, and masks their output.
 #[derive(Debug, Clone)]
-pub struct Stage {
-    folder: PathBuf,
+pub struct TranscriptRunner {
+    dir: PathBuf,
     env: Vec<(&'static str, String)>,
     masks: Vec<(Regex, String)>,
 }
 
-impl Stage {
-    /// Relative names in commands are below `folder`; `functions.sh` in there is read before each of them. `own` are
-    /// texts that only this run has, such as the names of folders, and what stands for them.
-    pub fn new(folder: PathBuf, env: Vec<(&'static str, String)>, own: &[(String, &str)]) -> Result<Stage> {
-        let own = own.iter().map(|(text, mask)| (regex::escape(text), *mask));
-        let all = own.chain(MASKS.iter().map(|(pattern, mask)| ((*pattern).to_owned(), *mask)));
+impl TranscriptRunner {
+    /// Creates a runner. Commands run in `dir`, and `functions.sh` in that directory is sourced before each
+    /// one. `extra_masks` holds strings that are specific to this run, such as directory names, with their
+    /// replacements.
+    pub fn new(
+        dir: PathBuf,
+        env: Vec<(&'static str, String)>,
+        extra_masks: &[(String, &str)],
+    ) -> Result<TranscriptRunner> {
+        let extra_masks = extra_masks.iter().map(|(text, mask)| (regex::escape(text), *mask));
+        let all = extra_masks.chain(MASKS.iter().map(|(pattern, mask)| ((*pattern).to_owned(), *mask)));
         let masks = all.map(|(pattern, mask)| Ok((Regex::new(&pattern)?, mask.to_owned())));
-        Ok(Stage { folder, env, masks: masks.collect::<Result<_>>()? })
+        Ok(TranscriptRunner { dir, env, masks: masks.collect::<Result<_>>()? })
     }
 
-    /// The answers to all commands, in order.
-    pub fn play(&self, transcript: &Transcript) -> Result<Vec<String>> {
-        transcript.commands().map(|command| self.say(command).with_context(|| command.to_owned())).collect()
+    /// Runs all commands in order and returns their masked output.
+    pub fn run(&self, transcript: &Transcript) -> Result<Vec<String>> {
+        transcript
+            .commands()
+            .map(|command| self.run_command(command).with_context(|| command.to_owned()))
+            .collect()
     }
 
-    fn say(&self, command: &str) -> Result<String> {
+    fn run_command(&self, command: &str) -> Result<String> {
         let output = Command::new("timeout")
-            .args([PATIENCE_SECONDS, "bash", "-o", "pipefail", "-c"])
+            .args([TIMEOUT_SECONDS, "bash", "-o", "pipefail", "-c"])
             .arg(format!(". ./functions.sh\n{command}"))
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .envs(self.env.iter().map(|(name, value)| (name, value)))
             .env("TZ", "UTC")
             .env("LC_ALL", "C.UTF-8")
             .stdin(std::process::Stdio::null())
             .output()?;
-        let mut answer = String::new();
+        let mut masked = String::new();
         for part in [&output.stdout, &output.stderr] {
             let text = String::from_utf8_lossy(part);
-            // What follows this in the last words of a program of Go are addresses.
+            // The rest of a Go panic is a stack trace with addresses.
             let lines = text.lines().take_while(|line| !line.starts_with("goroutine "));
-            for line in lines.filter(|line| !IDLE_WORDS.iter().any(|words| line.ends_with(words))) {
+            for line in lines.filter(|line| !IGNORED_LINE_ENDINGS.iter().any(|ending| line.ends_with(ending)))
+            {
                 let line = self.mask(line);
-                // One that would be taken for a command or a comment stands a little in.
-                answer += if is_said(&line) { " " } else { "" };
-                answer += &line;
-                answer.push('\n');
+                // Indent output that would otherwise be parsed as a command or a comment.
+                masked += if starts_entry(&line) { " " } else { "" };
+                masked += &line;
+                masked.push('\n');
             }
         }
         match output.status.code() {
             Some(0) => {}
-            Some(code) => answer += &format!("[exit {code}]\n"),
-            None => answer += "[killed]\n",
+            Some(code) => masked += &format!("[exit {code}]\n"),
+            None => masked += "[killed]\n",
         }
-        Ok(answer)
+        Ok(masked)
     }
 
     fn mask(&self, line: &str) -> String {
@@ -252,19 +268,19 @@ $ third
         Transcript::parse(SCRIPT, &["a", "b", "c"])
     }
 
-    fn answers(of: [&str; 3]) -> Vec<String> {
+    fn outputs(of: [&str; 3]) -> Vec<String> {
         of.map(str::to_owned).to_vec()
     }
 
     #[test]
-    fn a_transcript_is_read_as_it_is_written() {
+    fn parsing_and_printing_round_trip() {
         assert_eq!(script().to_string(), SCRIPT);
         assert_eq!(script().commands().collect::<Vec<_>>(), ["first", "second", "third"]);
     }
 
     #[test]
-    fn each_version_has_answers_of_its_own() {
-        let of_b = answers(["same\n\n[exit 1]\n", "other\n", ""]);
+    fn each_version_has_its_own_output() {
+        let of_b = outputs(["same\n\n[exit 1]\n", "other\n", ""]);
         assert_eq!(script().differences("b", &of_b), [""; 0]);
         assert_eq!(script().differences("a", &of_b), ["$ second\nexpected:\none\nactual:\nother\n"]);
         let mut script = script();
@@ -275,10 +291,10 @@ $ third
     }
 
     #[test]
-    fn what_differs_from_run_to_run_is_masked() -> Result<()> {
+    fn masks_values_that_differ_between_runs() -> Result<()> {
         let own = [("/tmp/x.1".to_owned(), "FOLDER")];
-        let stage = Stage::new(PathBuf::new(), Vec::new(), &own)?;
-        for (line, wanted) in [
+        let runner = TranscriptRunner::new(PathBuf::new(), Vec::new(), &own)?;
+        for (line, expected) in [
             (
                 "made   ClusterIP   10.0.0.7   <none>   80/TCP   12s",
                 "made  ClusterIP  IP  <none>  80/TCP  AGE",
@@ -299,7 +315,7 @@ $ third
             ("cpu  100m  days", "cpu  100m  days"),
             ("in /tmp/x.1/y", "in FOLDER/y"),
         ] {
-            assert_eq!(stage.mask(line), wanted, "{line:?}");
+            assert_eq!(runner.mask(line), expected, "{line:?}");
         }
         Ok(())
     }

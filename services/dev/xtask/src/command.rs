@@ -1,16 +1,16 @@
-//! Running other programs.
+//! Runs external programs.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use anyhow::{Context, Result, anyhow, bail};
 
-/// The cargo that runs this task.
+/// Returns a command for the cargo binary that runs this task.
 pub fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
-/// Runs to the end; says what failed and how.
+/// Prints a command and runs it to completion. The error names the command and its exit status.
 pub fn run(command: &mut Command) -> Result<()> {
     let shown = show(command);
     eprintln!("xtask: {shown}");
@@ -21,14 +21,15 @@ pub fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Becomes the program, so that Ctrl-C and exit codes are its own. Returns only if that fails.
+/// Replaces this process with the program, so that it handles Ctrl-C and sets the exit code. Returns only on
+/// failure.
 pub fn replace_self(command: &mut Command) -> anyhow::Error {
     let shown = show(command);
     anyhow!(command.exec()).context(format!("failed to start `{shown}`"))
 }
 
 fn show(command: &Command) -> String {
-    let mut words = vec![command.get_program().to_string_lossy().into_owned()];
-    words.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
-    words.join(" ")
+    let mut parts = vec![command.get_program().to_string_lossy().into_owned()];
+    parts.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
+    parts.join(" ")
 }

@@ -1,10 +1,10 @@
 //! Builds the web console (`services/fleet/console/web`) and runs its unit tests.
 //!
-//! Node comes from this machine when it is new enough, else from a package on PyPI that carries it
-//! (Debian 12's own is two majors too old for the bundler), kept below the target folder. What is built
-//! already is not built again: a stamp beside it names the sources it was made from.
+//! The machine's Node.js is used if it is new enough. Otherwise Node.js is installed from a PyPI package into
+//! the target directory, because Debian 12's version is two major versions too old for the bundler. A stamp
+//! file records a digest of the sources, so an unchanged console is not rebuilt.
 //!
-//! Not here: embedding it, which `fleet-console`'s own build script does.
+//! Not here: embedding the console, which the build script of `fleet-console` does.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail};
 use crate::command::run;
 use crate::python;
 
-/// What Vite 8 asks for: 20.19 and later of 20, 22.12 and later.
+/// Returns true if Vite 8 supports this Node.js version: 20.19 or later within 20, or 22.12 or later.
 fn new_enough((major, minor): (u32, u32)) -> bool {
     match major {
         20 => minor >= 19,
@@ -24,43 +24,44 @@ fn new_enough((major, minor): (u32, u32)) -> bool {
     }
 }
 
-/// The Node taken where the machine has none that is new enough: a long-term release.
+/// Pins the Node.js LTS release that is installed if the machine has no suitable version.
 const NODE_PINS: &str = include_str!("../python/node.txt");
 
-/// Where the console's sources are, below the workspace.
+/// The console's source directory, relative to the workspace.
 const WEB: &str = "services/fleet/console/web";
 
-/// Where tests' own packages are, below the workspace: what drives a browser, and the JavaScript client.
+/// Test directories with their own npm packages, relative to the workspace: the browser driver and the
+/// JavaScript client.
 const TESTS: [&str; 2] = ["tests/console", "tests/clients/node"];
 
-/// A Node with its npm.
+/// A Node.js installation with its npm.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// To be put before everything else in `PATH`; `None` when it is there already.
-    folder: Option<PathBuf>,
+    /// The directory to prepend to `PATH`. `None` if Node.js is already on `PATH`.
+    bin_dir: Option<PathBuf>,
     version: String,
 }
 
 impl Node {
-    /// The machine's own, or one of ours that is fetched the first time.
+    /// Returns the machine's Node.js if it is new enough. Otherwise downloads one on first use.
     pub fn find(target: &Path) -> Result<Node> {
-        let own = Node { folder: None, version: version(None).unwrap_or_default() };
+        let own = Node { bin_dir: None, version: version(None).unwrap_or_default() };
         if parse(&own.version).is_some_and(new_enough) && own.command("npm").arg("--version").output().is_ok()
         {
             return Ok(own);
         }
         let found = if own.version.is_empty() { "no Node" } else { own.version.as_str() };
         eprintln!("xtask: found {found}, but Node.js 20.19 is required; installing it from PyPI");
-        let folder = python::tool(target, "node", NODE_PINS)
+        let dir = python::tool(target, "node", NODE_PINS)
             .context("failed to install Node.js from PyPI; install Node.js 20.19 manually")?;
-        let version = version(Some(&folder))?;
-        Ok(Node { folder: Some(folder), version })
+        let version = version(Some(&dir))?;
+        Ok(Node { bin_dir: Some(dir), version })
     }
 
     pub fn command(&self, program: &str) -> Command {
-        let Some(folder) = &self.folder else { return Command::new(program) };
-        let mut command = Command::new(folder.join(program));
-        // npm's scripts look their node up by name.
+        let Some(dir) = &self.bin_dir else { return Command::new(program) };
+        let mut command = Command::new(dir.join(program));
+        // npm scripts find `node` through `PATH`.
         command.env("PATH", self.path());
         command
     }
@@ -68,13 +69,13 @@ impl Node {
     /// `PATH` with this Node first.
     pub fn path(&self) -> std::ffi::OsString {
         let rest = std::env::var_os("PATH").unwrap_or_default();
-        let folders = self.folder.clone().into_iter().chain(std::env::split_paths(&rest));
-        std::env::join_paths(folders).unwrap_or(rest)
+        let dirs = self.bin_dir.clone().into_iter().chain(std::env::split_paths(&rest));
+        std::env::join_paths(dirs).unwrap_or(rest)
     }
 }
 
-fn version(folder: Option<&Path>) -> Result<String> {
-    let program = folder.map_or_else(|| PathBuf::from("node"), |folder| folder.join("node"));
+fn version(dir: Option<&Path>) -> Result<String> {
+    let program = dir.map_or_else(|| PathBuf::from("node"), |dir| dir.join("node"));
     let output = Command::new(&program)
         .arg("--version")
         .output()
@@ -82,13 +83,13 @@ fn version(folder: Option<&Path>) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Major and minor of `v20.20.2`.
+/// Parses the major and minor version from a string such as `v20.20.2`.
 fn parse(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.strip_prefix('v')?.split('.').map(|part| part.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
 
-/// Makes `web/dist` what the sources say.
+/// Builds `web/dist`, unless it is up to date.
 pub fn build(root: &Path, target: &Path) -> Result<Node> {
     let web = root.join(WEB);
     let node = Node::find(target)?;
@@ -105,40 +106,42 @@ pub fn build(root: &Path, target: &Path) -> Result<Node> {
     Ok(node)
 }
 
-/// The console's unit tests. [`build`] comes first.
+/// Runs the console's unit tests. Call [`build`] first.
 pub fn test(root: &Path, node: &Node) -> Result<()> {
     let web = root.join(WEB);
     install(node, &web)?;
     run(node.command("npm").args(["run", "--silent", "test"]).current_dir(web))
 }
 
-/// What tests that are scripts for Node need beside it and a browser.
+/// Installs the npm packages that the Node.js test scripts need.
 pub fn install_tests(root: &Path, node: &Node) -> Result<()> {
-    TESTS.iter().try_for_each(|folder| install(node, &root.join(folder)))
+    TESTS.iter().try_for_each(|dir| install(node, &root.join(dir)))
 }
 
-/// Exactly what the lock file names, again only when that changed. No package gets to run scripts.
-fn install(node: &Node, folder: &Path) -> Result<()> {
-    let lock = folder.join("package-lock.json");
+/// Installs exactly the packages in the lock file, unless they are already installed. Install scripts are
+/// disabled.
+fn install(node: &Node, dir: &Path) -> Result<()> {
+    let lock = dir.join("package-lock.json");
     let mut hasher = DefaultHasher::new();
     hasher.write(&std::fs::read(&lock).with_context(|| format!("failed to read {}", lock.display()))?);
     let stamp = format!("{:016x} {}\n", hasher.finish(), node.version);
-    let stamp_file = folder.join("node_modules/.stamp");
+    let stamp_file = dir.join("node_modules/.stamp");
     if std::fs::read_to_string(&stamp_file).is_ok_and(|text| text == stamp) {
         return Ok(());
     }
     let mut npm = node.command("npm");
-    npm.args(["ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error"]).current_dir(folder);
+    npm.args(["ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error"]).current_dir(dir);
     run(&mut npm).with_context(|| {
-        format!("failed to install the packages of {}; is the npm registry reachable?", folder.display())
+        format!("failed to install the packages of {}; is the npm registry reachable?", dir.display())
     })?;
     std::fs::write(&stamp_file, stamp).with_context(|| format!("failed to write {}", stamp_file.display()))
 }
 
-/// A digest of every file's name and bytes below `folder`, except in `without`.
-fn digest(folder: &Path, without: &[&str]) -> Result<u64> {
+/// Returns a digest of the names and contents of all files under `dir`, skipping the directories in
+/// `without`.
+fn digest(dir: &Path, without: &[&str]) -> Result<u64> {
     let mut files = Vec::new();
-    collect(folder, without, &mut files)?;
+    collect(dir, without, &mut files)?;
     files.sort();
     let mut hasher = DefaultHasher::new();
     for file in files {
@@ -148,11 +151,11 @@ fn digest(folder: &Path, without: &[&str]) -> Result<u64> {
     Ok(hasher.finish())
 }
 
-fn collect(folder: &Path, without: &[&str], files: &mut Vec<PathBuf>) -> Result<()> {
-    if !folder.is_dir() {
-        bail!("{} is missing from the sources", folder.display());
+fn collect(dir: &Path, without: &[&str], files: &mut Vec<PathBuf>) -> Result<()> {
+    if !dir.is_dir() {
+        bail!("{} is missing from the sources", dir.display());
     }
-    for entry in std::fs::read_dir(folder).with_context(|| format!("failed to read {}", folder.display()))? {
+    for entry in std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))? {
         let path = entry?.path();
         if path.is_file() {
             files.push(path);
@@ -169,8 +172,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_that_the_bundler_runs_on() {
-        for (said, fine) in [
+    fn accepts_only_node_versions_that_the_bundler_supports() {
+        for (version, expected) in [
             ("v18.19.0", false),
             ("v20.18.1", false),
             ("v20.19.0", true),
@@ -181,7 +184,7 @@ mod tests {
             ("", false),
             ("20.19.0", false),
         ] {
-            assert_eq!(parse(said).is_some_and(new_enough), fine, "{said:?}");
+            assert_eq!(parse(version).is_some_and(new_enough), expected, "{version:?}");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Who may use whom among the planes (DESIGN §3), read off `cargo metadata`.
+//! Checks the allowed dependencies between planes (`docs/architecture.md`), using `cargo metadata`.
 
 use anyhow::{Context, Result, bail};
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
-/// Planes that each plane may use, beside itself.
+/// The planes that each plane may depend on, in addition to itself.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("api", &["base"]),
@@ -18,16 +18,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("tests", &["dev", "fleet", "api", "base"]),
 ];
 
-/// Packages that may use more than their plane, and why: they are where planes are joined.
+/// Packages that connect planes, with the extra planes that they may depend on.
 const JOINS: &[(&str, &[&str])] = &[
     ("fleet-cell", &["tenant", "store"]),
     // Its machines are local nodes.
     ("cloud-local", &["node"]),
 ];
 
-/// Single packages that a package may use beyond its plane's arrows, and why.
+/// Individual dependencies that are allowed as exceptions, each with its reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // Only the API's trait: its loops watch and write through it as controllers do.
+    // Only for the API trait. The cloud loops watch and write through it, as other controllers do.
     ("cloud-controllers", "tenant-client"),
 ];
 
@@ -40,34 +40,34 @@ pub fn check() -> Result<()> {
         let first = parts.next()?;
         if first == "services" { parts.next() } else { Some(first) }
     };
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let packages = metadata.workspace_packages();
     for package in &packages {
         let Some(plane) = plane_of(package.manifest_path.as_std_path()) else { continue };
         for dependency in &package.dependencies {
-            // Tests may reach across; what ships may not.
+            // Dev-dependencies may cross planes, but shipped code may not.
             if dependency.kind == DependencyKind::Development && plane != "tests" {
                 continue;
             }
             let Some(path) = &dependency.path else { continue };
             let Some(used) = plane_of(&path.as_std_path().join("Cargo.toml")) else { continue };
-            if !may(&package.name, &plane, &used)
+            if !is_allowed(&package.name, &plane, &used)
                 && !EXCEPTIONS.contains(&(package.name.as_str(), dependency.name.as_str()))
             {
-                wrong.push(format!("{} ({plane}) uses {} ({used})", package.name, dependency.name));
+                violations.push(format!("{} ({plane}) uses {} ({used})", package.name, dependency.name));
             }
         }
     }
-    if !wrong.is_empty() {
-        bail!("forbidden dependencies between planes:\n  {}", wrong.join("\n  "));
+    if !violations.is_empty() {
+        bail!("forbidden dependencies between planes:\n  {}", violations.join("\n  "));
     }
     eprintln!("xtask: layers OK: {} packages", packages.len());
     Ok(())
 }
 
-fn may(package: &str, plane: &str, used: &str) -> bool {
-    let in_table = |table: &[(&str, &[&str])], who: &str| {
-        table.iter().any(|(one, uses)| *one == who && uses.contains(&used))
+fn is_allowed(package: &str, plane: &str, used: &str) -> bool {
+    let in_table = |table: &[(&str, &[&str])], name: &str| {
+        table.iter().any(|(one, uses)| *one == name && uses.contains(&used))
     };
     plane == used || in_table(ALLOWED, plane) || in_table(JOINS, package)
 }
@@ -77,8 +77,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arrows_point_down() {
-        for (package, plane, used, fine) in [
+    fn dependencies_point_to_lower_planes() {
+        for (package, plane, used, expected) in [
             ("store-raft", "store", "base", true),
             ("store-raft", "store", "store", true),
             ("store-raft", "store", "api", false),
@@ -90,7 +90,7 @@ mod tests {
             ("terraform-provider-roadstead", "terraform", "fleet", true),
             ("terraform-provider-roadstead", "terraform", "tenant", false),
         ] {
-            assert_eq!(may(package, plane, used), fine, "{package} -> {used}");
+            assert_eq!(is_allowed(package, plane, used), expected, "{package} -> {used}");
         }
     }
 }

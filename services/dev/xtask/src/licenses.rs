@@ -1,4 +1,4 @@
-//! Every dependency's licence must be one that asks for no more than being named.
+//! Checks that every dependency has an accepted license, which requires no more than attribution.
 
 use anyhow::{Context, Result, bail};
 use cargo_metadata::MetadataCommand;
@@ -15,7 +15,7 @@ const ACCEPTED: &[&str] = &[
     "ISC",
     "MIT",
     "MIT-0",
-    // Copyleft per file, and we change none of the files (imbl, the persistent map).
+    // File-level copyleft. We do not modify any of the files (imbl, the persistent map).
     "MPL-2.0",
     "MPL-2.0+",
     "OpenSSL",
@@ -24,7 +24,7 @@ const ACCEPTED: &[&str] = &[
     "Zlib",
 ];
 
-/// Crates that must not come in, whatever their licence, and why.
+/// Crates that are banned regardless of their license, with the reason.
 const BANNED: &[(&str, &str)] = &[
     ("openssl", "one TLS stack: rustls with aws-lc-rs"),
     ("openssl-sys", "one TLS stack: rustls with aws-lc-rs"),
@@ -33,18 +33,18 @@ const BANNED: &[(&str, &str)] = &[
 
 pub fn check() -> Result<()> {
     let metadata = MetadataCommand::new().exec().context("cargo metadata failed")?;
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for package in &metadata.packages {
-        if let Some((_, why)) = BANNED.iter().find(|(name, _)| *name == package.name.as_str()) {
-            wrong.push(format!("{}: banned ({why})", package.name));
+        if let Some((_, reason)) = BANNED.iter().find(|(name, _)| *name == package.name.as_str()) {
+            violations.push(format!("{}: banned ({reason})", package.name));
         }
         let license = package.license.as_deref().unwrap_or("none stated");
         if !accepted(license) {
-            wrong.push(format!("{} {}: {license}", package.name, package.version));
+            violations.push(format!("{} {}: {license}", package.name, package.version));
         }
     }
-    if !wrong.is_empty() {
-        bail!("dependencies that are not allowed:\n  {}", wrong.join("\n  "));
+    if !violations.is_empty() {
+        bail!("dependencies that are not allowed:\n  {}", violations.join("\n  "));
     }
     eprintln!("xtask: licenses OK: {} packages", metadata.packages.len());
     Ok(())
@@ -88,8 +88,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions_mean_what_spdx_says() {
-        for (expression, fine) in [
+    fn evaluates_spdx_expressions() {
+        for (expression, expected) in [
             ("MIT", true),
             ("MIT OR Apache-2.0", true),
             ("MIT/Apache-2.0", true),
@@ -101,7 +101,7 @@ mod tests {
             ("Apache-2.0 WITH LLVM-exception OR Apache-2.0", true),
             ("none stated", false),
         ] {
-            assert_eq!(accepted(expression), fine, "{expression}");
+            assert_eq!(accepted(expression), expected, "{expression}");
         }
     }
 }

@@ -7,15 +7,16 @@ use anyhow::{Result, bail};
 
 use crate::command::run;
 
-/// A file that shows whether a package is there, and the package.
-type Need = (&'static str, &'static str);
+/// A file whose existence shows that a package is installed, and the name of the package.
+type RequiredPackage = (&'static str, &'static str);
 
-const NODE: &[Need] = &[
+const NODE: &[RequiredPackage] = &[
     ("/usr/bin/containerd", "containerd"),
     ("/usr/sbin/runc", "runc"),
     ("/usr/lib/cni/bridge", "containernetworking-plugins"),
     ("/usr/sbin/nft", "nftables"),
-    // The demo image is made of it; plain `busybox` has the same file, linked dynamically.
+    // The demo image is built from this. The plain `busybox` package has the same file, but dynamically
+    // linked.
     ("/usr/share/doc/busybox-static", "busybox-static"),
     ("/sbin/ip", "iproute2"),
     ("/usr/bin/nsenter", "util-linux"),
@@ -23,24 +24,24 @@ const NODE: &[Need] = &[
     ("/usr/sbin/iptables", "iptables"),
 ];
 
-/// Debian's own kubectl is years old; it is taken only where no other one is installed.
-const KUBECTL: Need = ("/usr/bin/kubectl", "kubernetes-client");
+/// Debian's kubectl is several years old, so it is installed only if there is no other.
+const KUBECTL: RequiredPackage = ("/usr/bin/kubectl", "kubernetes-client");
 
-/// The manager's other database. Debian 12 has version 15.
-const POSTGRES: Need = ("/usr/lib/postgresql", "postgresql");
+/// The manager's alternative to SQLite. Debian 12 has version 15.
+const POSTGRES: RequiredPackage = ("/usr/lib/postgresql", "postgresql");
 
-/// Gives each cell of a test a wall clock of its own.
-const FAKETIME: Need = ("/usr/share/doc/libfaketime", "libfaketime");
+/// Gives each cell in a test its own wall clock.
+const FAKETIME: RequiredPackage = ("/usr/share/doc/libfaketime", "libfaketime");
 
 /// Makes a running cell's fsync fail.
-const STRACE: Need = ("/usr/bin/strace", "strace");
+const STRACE: RequiredPackage = ("/usr/bin/strace", "strace");
 
 pub fn install_for_nodes() -> Result<()> {
     install(NODE)
 }
 
 pub fn install_for_tests() -> Result<()> {
-    // A pod borrows curl from the machine to ask the API who it is; the console is shown in Chromium.
+    // One test pod uses the machine's curl to query its own identity. The console tests run in Chromium.
     install(
         &[
             NODE,
@@ -57,7 +58,7 @@ pub fn install_for_tests() -> Result<()> {
     )
 }
 
-/// A Python that can make environments of its own, which fetch tools from PyPI.
+/// Ensures that Python can create virtual environments, into which tools from PyPI are installed.
 pub fn install_for_python() -> Result<()> {
     let has_venv = Command::new("python3").args(["-c", "import venv, ensurepip"]).output();
     if has_venv.is_ok_and(|output| output.status.success()) {
@@ -66,14 +67,14 @@ pub fn install_for_python() -> Result<()> {
     install(&[("/usr/share/doc/python3-venv", "python3-venv")])
 }
 
-fn install(needs: &[Need]) -> Result<()> {
+fn install(needs: &[RequiredPackage]) -> Result<()> {
     let missing: Vec<&str> =
         needs.iter().filter(|(file, _)| !Path::new(file).exists()).map(|(_, package)| *package).collect();
     if missing.is_empty() {
         return Ok(());
     }
     if !is_root() {
-        // Everything but the nodes works without them, and `up` says so itself.
+        // Everything except nodes works without these packages, and `up` reports that itself.
         eprintln!("xtask: not root, so not installing {}; local nodes will not start", missing.join(" "));
         return Ok(());
     }
@@ -89,6 +90,6 @@ fn install(needs: &[Need]) -> Result<()> {
 
 fn is_root() -> bool {
     use std::os::unix::fs::MetadataExt;
-    // The owner of our own process folder is our user.
+    // `/proc/self` is owned by the user of this process.
     std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }

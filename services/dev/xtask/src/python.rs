@@ -1,8 +1,8 @@
-//! Tools that come from PyPI, each in an environment of its own below the target folder.
+//! Installs tools from PyPI, each in its own virtual environment under the target directory.
 //!
-//! `python/NAME.txt` beside this crate's sources pins a tool and everything it needs. What is installed
-//! already is not installed again: a stamp names the pins it was made from. Tests find a tool as
-//! `target/tools/NAME/bin/…` (`dev_testkit::tool`).
+//! `python/NAME.txt` in this crate pins a tool and all its dependencies. A stamp file records the installed
+//! pins, so a tool is not installed twice. Tests find a tool in `target/tools/NAME/bin`
+//! (`dev_testkit::tool`).
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,22 +12,24 @@ use anyhow::{Context, Result};
 use crate::command::run;
 use crate::packages;
 
-/// The folder with the tool's programs, installed when it is missing or pinned otherwise.
+/// Returns the directory with the tool's programs. Installs the tool if it is missing or its pins have
+/// changed.
 pub fn tool(target: &Path, name: &str, pins: &str) -> Result<PathBuf> {
-    let place = target.join("tools").join(name);
-    let programs = place.join("bin");
-    let stamp = place.join(".pins");
+    let venv_dir = target.join("tools").join(name);
+    let programs = venv_dir.join("bin");
+    let stamp = venv_dir.join(".pins");
     if std::fs::read_to_string(&stamp).is_ok_and(|text| text == pins) {
         return Ok(programs);
     }
     packages::install_for_python()?;
-    // A half made one would be in the way, should the last try have been interrupted.
-    if place.exists() {
-        std::fs::remove_dir_all(&place).with_context(|| format!("failed to remove {}", place.display()))?;
+    // Remove any partial installation from an interrupted run.
+    if venv_dir.exists() {
+        std::fs::remove_dir_all(&venv_dir)
+            .with_context(|| format!("failed to remove {}", venv_dir.display()))?;
     }
-    run(Command::new("python3").args(["-m", "venv"]).arg(&place))
+    run(Command::new("python3").args(["-m", "venv"]).arg(&venv_dir))
         .with_context(|| format!("{name} needs a Python with venv; install python3-venv"))?;
-    let requirements = place.join("pins.txt");
+    let requirements = venv_dir.join("pins.txt");
     std::fs::write(&requirements, pins)
         .with_context(|| format!("failed to write {}", requirements.display()))?;
     run(Command::new(programs.join("pip"))
@@ -38,17 +40,18 @@ pub fn tool(target: &Path, name: &str, pins: &str) -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// A stand-in for AWS: EC2 and ELBv2 over HTTP.
+/// Installs moto, a mock of AWS that serves EC2 and ELBv2 over HTTP.
 pub fn moto(target: &Path) -> Result<PathBuf> {
     tool(target, "moto", include_str!("../python/moto.txt"))
 }
 
-/// Asks a REST API everything its description allows, and much that it doesn't.
+/// Installs Schemathesis, which tests a REST API with valid and invalid requests generated from its OpenAPI
+/// document.
 pub fn schemathesis(target: &Path) -> Result<PathBuf> {
     tool(target, "schemathesis", include_str!("../python/schemathesis.txt"))
 }
 
-/// The official Python client, as programs of tenants use it.
+/// Installs the official Kubernetes client for Python.
 pub fn kubernetes(target: &Path) -> Result<PathBuf> {
     tool(target, "kubernetes", include_str!("../python/kubernetes.txt"))
 }

@@ -1,9 +1,10 @@
-//! Clients: which cluster they mean, from the TLS server name, before any key is touched.
+//! Accepts client connections and routes each to its cluster by TLS server name (SNI), before any cluster key
+//! is used.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_handover::{Door, Giver};
+use base_handover::{HandoverListener, HandoverReceiver};
 use base_ids::TenantId;
 use base_net::tls::UNRECOGNIZED_NAME;
 use rustls::server::Acceptor;
@@ -12,39 +13,39 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::Shared;
-use crate::temperature::front;
+use crate::CellState;
+use crate::activity::frontend;
 
-/// A client that has not finished its handshake by then is let go.
+/// Time limit for a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connections open at the same time, of all clusters together. Gateways bound their own; this is for when there
-/// are several, or somebody reaches the cell without one. Who comes then waits in the kernel's backlog.
+/// Maximum number of open connections across all clusters. Each gateway has its own limit; this one covers
+/// several gateways and clients that reach the cell directly. Further clients wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 50_000;
 
-/// Serves who dials `listener`, and who is handed over by a gateway on this machine.
-pub(crate) async fn run(listener: TcpListener, door: Option<Door>, shared: Arc<Shared>) {
+/// Serves connections accepted on `listener` and connections handed over by a gateway on the same machine.
+pub(crate) async fn run(listener: TcpListener, handover: Option<HandoverListener>, shared: Arc<CellState>) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        // Closed never: it is ours.
+        // The semaphore is local to this function and is never closed.
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let handed_over = async {
-            match &door {
-                Some(door) => door.accept().await,
+            match &handover {
+                Some(handover) => handover.accept().await,
                 None => std::future::pending().await,
             }
         };
         let accepted = tokio::select! {
-            dialed = listener.accept() => dialed.map(|(stream, _)| Accepted::Dialed(stream)),
-            giver = handed_over => giver.map(Accepted::HandedOver),
+            dialed = listener.accept() => dialed.map(|(stream, _)| AcceptedConnection::Dialed(stream)),
+            offer = handed_over => offer.map(AcceptedConnection::HandedOver),
         };
         match accepted {
             Ok(accepted) => {
                 let serving = shared.clone();
                 shared.tasks.spawn(async move {
                     let served = match accepted {
-                        Accepted::Dialed(stream) => dialed(stream, &serving).await,
-                        Accepted::HandedOver(giver) => take(giver, &serving).await,
+                        AcceptedConnection::Dialed(stream) => serve_dialed(stream, &serving).await,
+                        AcceptedConnection::HandedOver(offer) => serve_handed_over(offer, &serving).await,
                     };
                     if let Err(error) = served {
                         tracing::debug!(%error, "connection ended");
@@ -53,7 +54,7 @@ pub(crate) async fn run(listener: TcpListener, door: Option<Door>, shared: Arc<S
                 });
             }
             Err(error) => {
-                // Out of file descriptors, most likely; accepting in a tight loop would not help.
+                // The process is probably out of file descriptors, so an immediate retry would not help.
                 tracing::warn!(%error, "failed to accept connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -61,57 +62,63 @@ pub(crate) async fn run(listener: TcpListener, door: Option<Door>, shared: Arc<S
     }
 }
 
-enum Accepted {
+enum AcceptedConnection {
     Dialed(TcpStream),
-    HandedOver(Giver),
+    HandedOver(HandoverReceiver),
 }
 
-async fn dialed(stream: TcpStream, shared: &Arc<Shared>) -> std::io::Result<()> {
-    // Watches and small answers must not wait for the peer's delayed acknowledgement.
+async fn serve_dialed(stream: TcpStream, shared: &Arc<CellState>) -> std::io::Result<()> {
+    // Watch events and small responses must not wait for the peer's delayed ACK.
     stream.set_nodelay(true)?;
     serve(stream, shared).await
 }
 
-async fn take(giver: Giver, shared: &Arc<Shared>) -> std::io::Result<()> {
-    let late =
+async fn serve_handed_over(offer: HandoverReceiver, shared: &Arc<CellState>) -> std::io::Result<()> {
+    let timed_out =
         std::io::Error::new(std::io::ErrorKind::TimedOut, "timed out waiting for the connection handover");
-    serve(tokio::time::timeout(HANDSHAKE_TIMEOUT, giver.take()).await.map_err(|_| late)??, shared).await
+    serve(
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, offer.receive_connection())
+            .await
+            .map_err(|_| timed_out)??,
+        shared,
+    )
+    .await
 }
 
-async fn serve<S>(stream: S, shared: &Arc<Shared>) -> std::io::Result<()>
+async fn serve<S>(stream: S, shared: &Arc<CellState>) -> std::io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let late = || std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out");
+    let timed_out = || std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out");
     let acceptor = LazyConfigAcceptor::new(Acceptor::default(), stream);
     tokio::pin!(acceptor);
     let start = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.as_mut()).await {
         Ok(Ok(start)) => start,
         Ok(Err(error)) => {
             if let Some(mut stream) = acceptor.take_io() {
-                // `protocol_version`: most of these spoke plain HTTP to a TLS port.
+                // TLS alert `protocol_version`: most of these clients sent plain HTTP to a TLS port.
                 let _ = stream.write_all(&[21, 3, 3, 0, 2, 2, 70]).await;
             }
             return Err(error);
         }
-        Err(_) => return Err(late()),
+        Err(_) => return Err(timed_out()),
     };
     let hello = start.client_hello();
     let id = hello.server_name().and_then(|name| name.split('.').next()).and_then(TenantId::from_dns_label);
     let found = match id {
-        Some(id) => {
-            tokio::time::timeout(HANDSHAKE_TIMEOUT, front::tls(shared, id)).await.map_err(|_| late())?
-        }
+        Some(id) => tokio::time::timeout(HANDSHAKE_TIMEOUT, frontend::tls(shared, id))
+            .await
+            .map_err(|_| timed_out())?,
         None => None,
     };
     let Some((id, (tls, front))) = id.zip(found) else {
-        // The same whether it never was or is gone.
+        // Send the same alert whether the cluster never existed or was deleted.
         let mut stream = start.io;
         stream.write_all(&UNRECOGNIZED_NAME).await?;
         return Err(std::io::Error::other("the requested cluster is not hosted on this cell"));
     };
     let stream =
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(tls)).await.map_err(|_| late())??;
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(tls)).await.map_err(|_| timed_out())??;
     let peer = stream
         .get_ref()
         .1

@@ -1,6 +1,7 @@
-//! Which clusters this cell hosts, on its own disk: it starts without asking anybody.
+//! Stores the list of this cell's clusters on its own disk, so that the cell can start without the manager.
 //!
-//! One small file per cluster, replaced by renaming, so that a crash leaves the old or the new one.
+//! Each cluster has one small file that is replaced by an atomic rename. A crash leaves either the old or the
+//! new version.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,63 +12,70 @@ use base_ids::{CellId, Slug, TenantId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// What the manager said about a cluster.
+/// The manager's desired state for one cluster on this cell.
+///
+/// The cell persists it before acting on it, and ignores an assignment whose `generation` is lower than the
+/// stored one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Assignment {
+pub struct ClusterAssignment {
     pub cluster: TenantId,
     pub name: Slug,
     pub organization: Slug,
     pub kubernetes_version: String,
-    /// Whether it is founded with both IP families. From then on its store knows.
+    /// True if the cluster is created with both IP families. After creation, the cluster's store is
+    /// authoritative.
     #[serde(default)]
     pub dual_stack: bool,
     /// TLS server name through the gateway.
     pub server_name: String,
-    /// `ip:port` of the gateway; the first one goes into cluster-info.
+    /// Gateway addresses. The first one is published in the `cluster-info` ConfigMap.
     pub gateway_addresses: Vec<std::net::SocketAddr>,
-    /// Goes up with every change that the manager makes.
+    /// Incremented by the manager on every change.
     #[serde(default)]
     pub generation: i64,
-    /// Of the cell's cloud providers; its first one when empty.
+    /// Name of one of the cell's cloud providers. Empty selects the first one.
     #[serde(default)]
     pub provider: String,
     #[serde(default)]
-    pub node_pools: Vec<cloud_controllers::Pool>,
-    /// The cells with a replica, this one's among them, in the order in which they came. Alone when empty.
+    pub node_pools: Vec<cloud_controllers::NodePoolSpec>,
+    /// All replicas, including this cell's, in the order in which they were added. Empty means a single
+    /// replica.
     #[serde(default)]
-    pub replicas: Vec<Replica>,
-    /// Whose certificates and tokens are refused. On disk, so that they are while the manager is away.
+    pub replicas: Vec<AssignedReplica>,
+    /// Revoked certificates and tokens. They are stored on disk so that they stay revoked while the manager
+    /// is unavailable.
     #[serde(default)]
-    pub revocations: Vec<Revoked>,
-    /// The reason, which may be empty, while a person wants it hibernated.
+    pub revocations: Vec<CredentialRevocation>,
+    /// Set while a user has requested hibernation. Holds the reason given, which may be empty.
     #[serde(default)]
     pub hibernated: Option<String>,
-    /// Whether a cell that does not have the cluster may make it. Never so after a restart: what was made is
-    /// on disk then, and what was not the manager asks for again.
+    /// Allows a cell that does not have the cluster to create it. Always false after a restart: a created
+    /// cluster is on disk by then, and the manager repeats an unfinished creation.
     #[serde(skip)]
-    pub founding: bool,
+    pub may_create: bool,
 }
 
-/// What was issued to `user` until then is refused; to everybody whom the manager names when it is empty.
+/// Revokes the credentials issued to `user` before `before_ms`. An empty `user` applies to all users for
+/// which the manager issues credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revoked {
+pub struct CredentialRevocation {
     pub user: String,
     pub before_ms: i64,
 }
 
-/// One replica, and where cells reach its cell.
+/// A replica of a cluster, with the address at which other cells reach its cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replica {
+pub struct AssignedReplica {
     pub cell: CellId,
     pub address: std::net::SocketAddr,
     #[serde(default)]
-    pub role: Role,
+    pub role: ReplicaRole,
 }
 
-/// What a replica is in a change of the cluster's members.
+/// The role of a replica during a membership change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum ReplicaRole {
     #[default]
     Member,
     Joining,
@@ -81,13 +89,13 @@ pub enum AssignmentError {
 }
 
 #[derive(Debug)]
-pub(crate) struct Assignments {
+pub(crate) struct AssignmentStore {
     dir: PathBuf,
-    known: Mutex<BTreeMap<TenantId, Assignment>>,
+    known: Mutex<BTreeMap<TenantId, ClusterAssignment>>,
 }
 
-impl Assignments {
-    pub(crate) fn open(dir: &Path) -> Result<Assignments, AssignmentError> {
+impl AssignmentStore {
+    pub(crate) fn open(dir: &Path) -> Result<AssignmentStore, AssignmentError> {
         let io = |path: &Path| {
             let path = path.to_owned();
             move |source| AssignmentError::Io { path, source }
@@ -100,9 +108,9 @@ impl Assignments {
                 continue;
             }
             let bytes = fs::read(&path).map_err(io(&path))?;
-            match serde_json::from_slice::<Assignment>(&bytes) {
+            match serde_json::from_slice::<ClusterAssignment>(&bytes) {
                 Ok(assignment) => drop(known.insert(assignment.cluster, assignment)),
-                // One cluster's damage is not the others' (DESIGN §9).
+                // A damaged cluster must not affect the others (`docs/architecture.md`).
                 Err(error) => tracing::error!(
                     file = %path.display(),
                     %error,
@@ -111,19 +119,20 @@ impl Assignments {
                 ),
             }
         }
-        Ok(Assignments { dir: dir.to_owned(), known: Mutex::new(known) })
+        Ok(AssignmentStore { dir: dir.to_owned(), known: Mutex::new(known) })
     }
 
-    pub(crate) fn all(&self) -> Vec<Assignment> {
+    pub(crate) fn all(&self) -> Vec<ClusterAssignment> {
         self.known.lock().values().cloned().collect()
     }
 
-    pub(crate) fn get(&self, id: TenantId) -> Option<Assignment> {
+    pub(crate) fn get(&self, id: TenantId) -> Option<ClusterAssignment> {
         self.known.lock().get(&id).cloned()
     }
 
-    /// On disk when it returns. Under the cluster's order lock: other clusters do not wait for this one's syncs.
-    pub(crate) async fn put(&self, assignment: &Assignment) -> Result<(), AssignmentError> {
+    /// Stores the assignment durably. The caller holds the cluster lock, so other clusters do not wait for
+    /// this fsync.
+    pub(crate) async fn put(&self, assignment: &ClusterAssignment) -> Result<(), AssignmentError> {
         if self.known.lock().get(&assignment.cluster) == Some(assignment) {
             return Ok(());
         }
@@ -141,8 +150,8 @@ impl Assignments {
     }
 
     pub(crate) async fn remove(&self, id: TenantId) -> Result<(), AssignmentError> {
-        // On disk as well when it returns: nobody asks again, and one that came back would be an error at every
-        // start, since its data is gone.
+        // The removal must be durable too. The manager does not repeat it, and a file that reappeared would
+        // cause an error at every start because its data is deleted.
         self.change(id, |path| match fs::remove_file(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed,
@@ -152,7 +161,7 @@ impl Assignments {
         Ok(())
     }
 
-    /// Does something to a cluster's file and syncs the folder, on a thread that serves nobody meanwhile.
+    /// Applies `change` to a cluster's file and syncs the directory, on a blocking thread.
     async fn change(
         &self,
         id: TenantId,
@@ -172,8 +181,8 @@ impl Assignments {
 mod tests {
     use super::*;
 
-    fn assignment() -> Assignment {
-        Assignment {
+    fn assignment() -> ClusterAssignment {
+        ClusterAssignment {
             cluster: TenantId::generate(),
             name: "demo".parse().unwrap(),
             organization: "acme".parse().unwrap(),
@@ -185,9 +194,9 @@ mod tests {
             provider: String::new(),
             node_pools: Vec::new(),
             replicas: Vec::new(),
-            revocations: vec![Revoked { user: "ann@example.com".to_owned(), before_ms: 1 }],
+            revocations: vec![CredentialRevocation { user: "ann@example.com".to_owned(), before_ms: 1 }],
             hibernated: None,
-            founding: false,
+            may_create: false,
         }
     }
 
@@ -195,21 +204,21 @@ mod tests {
     async fn assignments_survive_a_restart_and_a_half_written_file_does_not_count() {
         let dir = tempfile::tempdir().unwrap();
         let (kept, removed) = (assignment(), assignment());
-        let first = Assignments::open(dir.path()).unwrap();
+        let first = AssignmentStore::open(dir.path()).unwrap();
         first.put(&kept).await.unwrap();
         first.put(&removed).await.unwrap();
         first.remove(removed.cluster).await.unwrap();
         first.remove(removed.cluster).await.unwrap();
         fs::write(dir.path().join(format!("{}.new", TenantId::generate())), b"{").unwrap();
-        assert_eq!(Assignments::open(dir.path()).unwrap().all(), vec![kept]);
+        assert_eq!(AssignmentStore::open(dir.path()).unwrap().all(), vec![kept]);
     }
 
     #[tokio::test]
-    async fn a_damaged_file_is_one_cluster_s_damage() {
+    async fn damaged_file_affects_only_its_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let fine = assignment();
-        Assignments::open(dir.path()).unwrap().put(&fine).await.unwrap();
+        AssignmentStore::open(dir.path()).unwrap().put(&fine).await.unwrap();
         fs::write(dir.path().join(format!("{}.json", TenantId::generate())), b"{").unwrap();
-        assert_eq!(Assignments::open(dir.path()).unwrap().all(), vec![fine]);
+        assert_eq!(AssignmentStore::open(dir.path()).unwrap().all(), vec![fine]);
     }
 }

@@ -1,7 +1,8 @@
-//! Where a cluster's cloud loops meet their surroundings: providers over gRPC, the ledger in the cluster's
-//! group, join tokens, and the words of the manager.
+//! Connects a cluster's cloud controllers to their dependencies: cloud providers over gRPC, the ledger in the
+//! cluster's Raft group, join tokens, and the manager's desired state.
 //!
-//! [`Clouds`] is the cell's, [`Seat`] one cluster's. Not here: what the loops do (`cloud-controllers`).
+//! A cell has one [`CloudProviders`], and each cluster has one [`CloudControllerState`]. Not here: the
+//! controllers themselves (`cloud-controllers`).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -13,56 +14,63 @@ use async_trait::async_trait;
 use base_clock::SharedClock;
 use base_ids::Slug;
 use bytes::Bytes;
-use cloud_controllers::{Control, Entry, Gone, Joining, Ledger, LedgerError, Providers, Status, Wanted};
-use cloud_interface::{ClientToken, Description, Join, Remote, WithoutNewMachines};
+use cloud_controllers::{
+    CloudControllerHandle, CloudLedger, CloudStatus, DeletedResource, DesiredCloudState, JoinTokens,
+    LedgerEntry, LedgerError, ProviderRegistry,
+};
+use cloud_interface::{ClientToken, JoinParameters, ProviderDescription, RemoteProvider, WithoutNewMachines};
 use fleet_rpc::{
     CloudReport, CloudResource, DrainClusterResponse, LoadBalancerReport, MachineReport, NodePoolReport,
     ProviderReport,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use store_mvcc::{Command, Expect, Key, Op, Quota, Rejected, Term, Value};
-use store_raft::{Group, WriteError};
+use store_mvcc::{
+    ApplyError, KeyPrecondition, StorageQuota, StoreKey, StoredValue, Term, WriteCommand, WriteOp,
+};
+use store_raft::{RaftGroup, WriteError};
 use tenant_client::UserInfo;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::hosted::Hosted;
-use crate::rpc::clipped;
-use crate::{Assignment, Config, join_tokens};
+use crate::hosted::HostedCluster;
+use crate::rpc::truncate_message;
+use crate::{CellConfig, ClusterAssignment, join_tokens};
 
-/// The ledger's collection: the API has no name for it.
+/// The ledger's collection. The API does not expose it.
 const COLLECTION: &str = "_cloud";
-const ENTRY: &str = "entry/";
-/// Lines of the receipt, oldest first.
-const GONE: &str = "gone/";
-const DRAINING: &str = "draining";
+const ENTRY_PREFIX: &str = "entry/";
+/// Key prefix of the receipt lines, which sort oldest first.
+const DELETED_PREFIX: &str = "gone/";
+const DRAINING_KEY: &str = "draining";
 
-/// Lines that a cluster keeps for its receipt. A pool that was resized every day for years has more; the
-/// receipt's purpose is what existed at the end, and the newest lines have that.
-const LINES: usize = 1000;
+/// Maximum number of receipt lines stored per cluster. A pool that was resized daily for years produces more,
+/// but a receipt documents the resources that existed at the end, and the newest lines cover those.
+const MAX_RECEIPT_LINES: usize = 1000;
 
-/// A tenant can ask for any number, and a report has to fit into one message.
-const BALANCERS_REPORTED: usize = 100;
+/// Maximum number of load balancers in a report. A tenant can request any number, but a report must fit into
+/// one message.
+const MAX_REPORTED_LOAD_BALANCERS: usize = 100;
 
-/// A machine's token: it boots within minutes, or is replaced.
+/// Lifetime of a machine's join token. A machine boots within minutes or is replaced.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// Providers are asked who they are this often, and while they do not answer.
-const DESCRIBE: Duration = Duration::from_secs(60);
-const DESCRIBE_AGAIN: Duration = Duration::from_secs(2);
+/// Interval between `Describe` calls to the cloud providers. The shorter retry interval applies while a
+/// provider is failing.
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
+const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A drain waits this long for its loop before it answers that something is left.
+/// Time that a drain request waits for the controllers before it reports that resources remain.
 const DRAIN_WAIT: Duration = Duration::from_secs(3);
 
-/// What a draining cluster gets beyond its usage when its quota refuses a write to the ledger. Little, since its
-/// controllers may take it too.
-const DRAIN_ROOM: Quota = Quota { bytes: 256 << 10, keys: 64 };
+/// Quota granted to a draining cluster above its current usage when a ledger write is rejected. It is small
+/// because the cluster's controllers can use it too.
+const DRAIN_QUOTA_HEADROOM: StorageQuota = StorageQuota { bytes: 256 << 10, keys: 64 };
 
-/// A cloud provider, a process of its own. On a command line: `NAME=IP:PORT`.
+/// The name and gRPC address of a cloud provider process. Parsed from `NAME=IP:PORT` on the command line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProviderConfig {
-    /// What clusters and pools call it; [`Slug`]'s rules.
+    /// The name by which clusters and node pools refer to the provider. It must be a valid [`Slug`].
     pub name: String,
     pub address: SocketAddr,
     /// The only organizations that may create machines with this provider. `None` allows all of them.
@@ -101,17 +109,23 @@ impl ProviderConfig {
         }
     }
 
-    /// What is wrong with these as the providers of one cell: the books say where a thing is by name alone,
-    /// and a provider under two names would be asked twice for everything.
+    /// Validates the cloud providers of one cell.
+    ///
+    /// # Errors
+    /// Returns a message if an entry is invalid or if two entries share a name or an address. The ledger
+    /// identifies a provider only by name, and a provider with two names would receive every request twice.
     pub fn check_all(providers: &[ProviderConfig]) -> Result<(), String> {
-        for (nth, one) in providers.iter().enumerate() {
-            one.check()?;
+        for (nth, provider) in providers.iter().enumerate() {
+            provider.check()?;
             for other in &providers[..nth] {
-                if other.name == one.name {
-                    return Err(format!("there are two providers named {}", one.name));
+                if other.name == provider.name {
+                    return Err(format!("there are two providers named {}", provider.name));
                 }
-                if other.address == one.address {
-                    return Err(format!("{} and {} are both at {}", other.name, one.name, one.address));
+                if other.address == provider.address {
+                    return Err(format!(
+                        "{} and {} are both at {}",
+                        other.name, provider.name, provider.address
+                    ));
                 }
             }
         }
@@ -119,19 +133,19 @@ impl ProviderConfig {
     }
 }
 
-/// The cell's providers.
-pub(crate) struct Clouds {
-    providers: Providers,
+/// The cell's cloud providers and their last known descriptions.
+pub(crate) struct CloudProviders {
+    providers: ProviderRegistry,
     /// The organizations that may create machines, for each provider that restricts them.
     machine_allow_lists: HashMap<String, Vec<Slug>>,
-    known: Mutex<Vec<(String, Option<Description>, String)>>,
+    known: Mutex<Vec<(String, Option<ProviderDescription>, String)>>,
 }
 
-impl Clouds {
-    pub(crate) fn new(config: &Config) -> Result<Clouds, tonic::transport::Error> {
+impl CloudProviders {
+    pub(crate) fn new(config: &CellConfig) -> Result<CloudProviders, tonic::transport::Error> {
         let mut providers = Vec::new();
         for provider in &config.providers {
-            let remote = Remote::new(provider.address, &config.ca_pem, &config.identity())?;
+            let remote = RemoteProvider::new(provider.address, &config.ca_pem, &config.identity())?;
             providers.push((provider.name.clone(), Arc::new(remote) as _));
         }
         let known =
@@ -141,15 +155,15 @@ impl Clouds {
             .iter()
             .filter_map(|provider| Some((provider.name.clone(), provider.machines_only_for.clone()?)))
             .collect();
-        Ok(Clouds {
+        Ok(CloudProviders {
             known: Mutex::new(known.collect()),
-            providers: Providers(providers),
+            providers: ProviderRegistry(providers),
             machine_allow_lists,
         })
     }
 
     /// Returns the providers as the clusters of `organization` may use them.
-    fn providers_for(&self, organization: &Slug) -> Providers {
+    fn providers_for(&self, organization: &Slug) -> ProviderRegistry {
         let mut providers = self.providers.clone();
         for (name, provider) in &mut providers.0 {
             if self.machine_allow_lists.get(name).is_some_and(|allowed| !allowed.contains(organization)) {
@@ -159,24 +173,24 @@ impl Clouds {
         providers
     }
 
-    /// Keeps what is said about providers true, for ever.
-    pub(crate) async fn describe(self: Arc<Clouds>) {
+    /// Periodically refreshes the providers' descriptions and health. Never returns.
+    pub(crate) async fn refresh_descriptions(self: Arc<CloudProviders>) {
         if self.providers.0.is_empty() {
             return;
         }
         loop {
-            let mut all_well = true;
+            let mut all_healthy = true;
             for (at, (_, cloud)) in self.providers.0.iter().enumerate() {
-                let answer = cloud.describe().await;
-                all_well &= answer.is_ok();
+                let response = cloud.describe().await;
+                all_healthy &= response.is_ok();
                 if let Some((_, description, problem)) = self.known.lock().get_mut(at) {
-                    match answer {
-                        Ok(said) => (*description, *problem) = (Some(said), String::new()),
+                    match response {
+                        Ok(latest) => (*description, *problem) = (Some(latest), String::new()),
                         Err(error) => *problem = error.to_string(),
                     }
                 }
             }
-            tokio::time::sleep(if all_well { DESCRIBE } else { DESCRIBE_AGAIN }).await;
+            tokio::time::sleep(if all_healthy { DESCRIBE_INTERVAL } else { DESCRIBE_RETRY_INTERVAL }).await;
         }
     }
 
@@ -205,56 +219,68 @@ impl Clouds {
     }
 }
 
-/// A cluster's place for its loops, whether or not it leads.
-pub(crate) struct Seat {
-    clouds: Arc<Clouds>,
-    wanted: watch::Sender<Wanted>,
-    control: Control,
+/// State of one cluster's cloud controllers. It exists on every replica, not only on the leader.
+pub(crate) struct CloudControllerState {
+    clouds: Arc<CloudProviders>,
+    desired: watch::Sender<DesiredCloudState>,
+    control: CloudControllerHandle,
 }
 
-impl Seat {
-    pub(crate) fn new(clouds: Arc<Clouds>, assignment: &Assignment) -> Seat {
-        Seat { clouds, wanted: watch::Sender::new(wanted(assignment)), control: Control::default() }
+impl CloudControllerState {
+    pub(crate) fn new(clouds: Arc<CloudProviders>, assignment: &ClusterAssignment) -> CloudControllerState {
+        CloudControllerState {
+            clouds,
+            desired: watch::Sender::new(desired_state(assignment)),
+            control: CloudControllerHandle::default(),
+        }
     }
 
-    /// The manager wants something else.
-    pub(crate) fn reassign(&self, assignment: &Assignment) {
-        let wanted = wanted(assignment);
-        self.wanted.send_if_modified(|known| {
-            let changed = *known != wanted;
-            *known = wanted;
+    /// Passes a changed assignment to the controllers.
+    pub(crate) fn reassign(&self, assignment: &ClusterAssignment) {
+        let desired = desired_state(assignment);
+        self.desired.send_if_modified(|known| {
+            let changed = *known != desired;
+            *known = desired;
             changed
         });
     }
 
-    /// The loop of one leadership.
-    pub(crate) async fn lead(hosted: Arc<Hosted>, clock: SharedClock, term: Term, stop: CancellationToken) {
+    /// Runs the cloud controllers for one leader term.
+    pub(crate) async fn run_for_term(
+        hosted: Arc<HostedCluster>,
+        clock: SharedClock,
+        term: Term,
+        stop: CancellationToken,
+    ) {
         let provider = UserInfo {
             name: "roadstead:cloud".to_owned(),
             groups: vec![UserInfo::MASTERS.to_owned(), UserInfo::AUTHENTICATED.to_owned()],
             ..UserInfo::default()
         };
         let service_controller = UserInfo::service_account("kube-system", "service-controller");
-        let seat = hosted.seat();
-        let config = cloud_controllers::Config {
+        let cloud_state = hosted.cloud_state();
+        let config = cloud_controllers::CloudControllerConfig {
             cluster: hosted.id(),
             api: hosted.plane().client(provider, Some(term)),
             service_api: hosted.plane().client(service_controller, Some(term)),
-            ledger: Arc::new(Books { group: hosted.group().clone(), clock: clock.clone(), term }),
-            providers: seat.clouds.providers_for(&hosted.assignment().organization),
-            joining: Arc::new(Door { hosted: hosted.clone(), clock: clock.clone() }),
-            wanted: seat.wanted.subscribe(),
+            ledger: Arc::new(RaftLedger { group: hosted.group().clone(), clock: clock.clone(), term }),
+            providers: cloud_state.clouds.providers_for(&hosted.assignment().organization),
+            join_tokens: Arc::new(JoinTokenIssuer { hosted: hosted.clone(), clock: clock.clone() }),
+            desired: cloud_state.desired.subscribe(),
             clock,
-            control: seat.control.clone(),
+            control: cloud_state.control.clone(),
         };
         cloud_controllers::run(config, stop).await;
     }
 
-    /// Whether the loops have anything to look after: machines and balancers change without a write to the cluster.
-    pub(crate) fn is_in_use(&self, group: &Group) -> bool {
-        let has_pools = self.wanted.borrow().pools.iter().any(|pool| pool.size > 0 || pool.deleting);
+    /// Returns true if the cluster has cloud resources to manage. Machines and load balancers can change
+    /// without a write to the cluster.
+    pub(crate) fn is_in_use(&self, group: &RaftGroup) -> bool {
+        let has_pools = self.desired.borrow().pools.iter().any(|pool| pool.size > 0 || pool.deleting);
         let has_balancers = !self.control.status().borrow().balancers.is_empty();
-        has_pools || has_balancers || group.space().snapshot(COLLECTION).range(ENTRY, None).next().is_some()
+        has_pools
+            || has_balancers
+            || group.space().snapshot(COLLECTION).range(ENTRY_PREFIX, None).next().is_some()
     }
 
     pub(crate) fn report(&self) -> CloudReport {
@@ -264,49 +290,50 @@ impl Seat {
             load_balancers: status
                 .balancers
                 .iter()
-                .take(BALANCERS_REPORTED)
+                .take(MAX_REPORTED_LOAD_BALANCERS)
                 .map(|one| LoadBalancerReport {
                     id: one.id.clone(),
                     service: one.service.clone(),
                     addresses: one.addresses.iter().map(ToString::to_string).collect(),
                     hostname: one.hostname.clone().unwrap_or_default(),
-                    message: clipped(&one.message),
+                    message: truncate_message(&one.message),
                 })
                 .collect(),
             draining: status.draining,
         }
     }
 
-    /// Begins to drain, or says how far it is. Only for the leader of `term`.
+    /// Starts deleting the cluster's cloud resources, or reports the progress. Only the leader of `term` may
+    /// call this.
     pub(crate) async fn drain(
         &self,
-        group: &Group,
+        group: &RaftGroup,
         clock: &SharedClock,
         term: Term,
     ) -> Result<DrainClusterResponse, LedgerError> {
-        let books = Books { group: group.clone(), clock: clock.clone(), term };
-        let (_, draining) = books.load().await?;
+        let ledger = RaftLedger { group: group.clone(), clock: clock.clone(), term };
+        let (_, draining) = ledger.load().await?;
         if !draining {
-            books.write(vec![put(Key::new(COLLECTION, DRAINING), b"true")]).await?;
+            ledger.write(vec![put(StoreKey::new(COLLECTION, DRAINING_KEY), b"true")]).await?;
         }
         self.control.drain();
         let mut status = self.control.status();
-        let drained = |status: &Status| status.draining && status.left == 0;
+        let drained = |status: &CloudStatus| status.draining && status.remaining == 0;
         let is_drained = tokio::time::timeout(DRAIN_WAIT, status.wait_for(drained)).await.is_ok();
-        let (entries, _) = books.load().await?;
-        let message = clipped(&status.borrow().message);
-        // The books decide; the loop may only not have come to look at them yet.
+        let (entries, _) = ledger.load().await?;
+        let message = truncate_message(&status.borrow().message);
+        // The ledger is authoritative. The controllers' status may lag behind it.
         let left = match (entries.len(), is_drained) {
             (0, true) => 0,
             (left, _) => u32::try_from(left).unwrap_or(u32::MAX).max(1),
         };
-        let resources = if left == 0 { books.lines() } else { Vec::new() };
+        let resources = if left == 0 { ledger.receipt_lines() } else { Vec::new() };
         Ok(DrainClusterResponse { left, message, resources: resources.into_iter().map(resource).collect() })
     }
 }
 
-fn wanted(assignment: &Assignment) -> Wanted {
-    Wanted { provider: assignment.provider.clone(), pools: assignment.node_pools.clone() }
+fn desired_state(assignment: &ClusterAssignment) -> DesiredCloudState {
+    DesiredCloudState { provider: assignment.provider.clone(), pools: assignment.node_pools.clone() }
 }
 
 fn pool_report(status: &cloud_controllers::PoolStatus) -> NodePoolReport {
@@ -318,17 +345,17 @@ fn pool_report(status: &cloud_controllers::PoolStatus) -> NodePoolReport {
             .map(|one| MachineReport {
                 id: one.id.clone(),
                 name: one.name.clone(),
-                state: one.step.as_str().to_owned(),
+                state: one.phase.as_str().to_owned(),
                 address: one.address.map(|address| address.to_string()).unwrap_or_default(),
-                message: clipped(&one.message),
+                message: truncate_message(&one.message),
             })
             .collect(),
-        message: clipped(&status.message),
+        message: truncate_message(&status.message),
         refused: status.refused,
     }
 }
 
-fn resource(line: Gone) -> CloudResource {
+fn resource(line: DeletedResource) -> CloudResource {
     CloudResource {
         kind: line.kind,
         id: line.id,
@@ -339,29 +366,29 @@ fn resource(line: Gone) -> CloudResource {
     }
 }
 
-/// The ledger in the cluster's own group. Every write carries the term it is made in, and is refused in any
-/// other: who was deposed writes nothing any more, and so begins no call.
-struct Books {
-    group: Group,
+/// The ledger, stored in the cluster's own Raft group. Every write is fenced by its term, so a deposed leader
+/// cannot write and therefore cannot start a cloud call.
+struct RaftLedger {
+    group: RaftGroup,
     clock: SharedClock,
     term: Term,
 }
 
-fn put(key: Key, body: &[u8]) -> Op {
-    let value = Value { body: Bytes::copy_from_slice(body), stamp: Bytes::new() };
-    Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }
+fn put(key: StoreKey, body: &[u8]) -> WriteOp {
+    let value = StoredValue { body: Bytes::copy_from_slice(body), stamp: Bytes::new() };
+    WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
 }
 
-fn entry_key(token: &ClientToken) -> Key {
-    Key::new(COLLECTION, format!("{ENTRY}{token}"))
+fn entry_key(token: &ClientToken) -> StoreKey {
+    StoreKey::new(COLLECTION, format!("{ENTRY_PREFIX}{token}"))
 }
 
-fn encode(what: &impl Serialize) -> Result<Vec<u8>, LedgerError> {
-    serde_json::to_vec(what).map_err(|error| LedgerError(error.to_string()))
+fn encode(value: &impl Serialize) -> Result<Vec<u8>, LedgerError> {
+    serde_json::to_vec(value).map_err(|error| LedgerError(error.to_string()))
 }
 
-impl Books {
-    async fn write(&self, ops: Vec<Op>) -> Result<(), LedgerError> {
+impl RaftLedger {
+    async fn write(&self, ops: Vec<WriteOp>) -> Result<(), LedgerError> {
         match self.commit(ops).await {
             Ok(()) => Ok(()),
             Err(error) => {
@@ -372,100 +399,104 @@ impl Books {
         }
     }
 
-    /// No quota keeps a cluster from being deleted. It is raised by a command of its own: exempting the ledger would
-    /// change what old logs replay to.
-    async fn commit(&self, ops: Vec<Op>) -> Result<(), WriteError> {
+    /// Commits `ops`, raising the quota if it would block a draining cluster from being deleted. The raise is
+    /// a separate command, because exempting the ledger from the quota would change how old logs replay.
+    async fn commit(&self, ops: Vec<WriteOp>) -> Result<(), WriteError> {
         let (space, at_ms) = (self.group.space(), self.clock.now().as_millisecond());
-        let write =
-            |ops| self.group.write(Command { ops, fence: Some(self.term), at_ms, ..Command::default() });
-        let draining = Key::new(COLLECTION, DRAINING);
+        let write = |ops| {
+            self.group.write(WriteCommand { ops, fence: Some(self.term), at_ms, ..WriteCommand::default() })
+        };
+        let draining = StoreKey::new(COLLECTION, DRAINING_KEY);
         let is_draining = space.get(&draining).is_some() || ops.iter().any(|op| *op.key() == draining);
         match write(ops.clone()).await {
-            Err(WriteError::Rejected(Rejected::OverQuota { .. } | Rejected::OverKeyQuota { .. }))
+            Err(WriteError::Rejected(ApplyError::OverQuota { .. } | ApplyError::OverKeyQuota { .. }))
                 if is_draining => {}
             outcome => return outcome.map(drop),
         }
         let (usage, quota) = (space.usage(), space.quota());
-        let raised = Quota {
-            bytes: quota.bytes.max(usage.bytes + DRAIN_ROOM.bytes),
-            keys: quota.keys.max(usage.keys + DRAIN_ROOM.keys),
+        let raised = StorageQuota {
+            bytes: quota.bytes.max(usage.bytes + DRAIN_QUOTA_HEADROOM.bytes),
+            keys: quota.keys.max(usage.keys + DRAIN_QUOTA_HEADROOM.keys),
         };
         write(vec![raised.to_op()]).await?;
         write(ops).await.map(drop)
     }
 
-    fn lines(&self) -> Vec<Gone> {
+    fn receipt_lines(&self) -> Vec<DeletedResource> {
         let snapshot = self.group.space().snapshot(COLLECTION);
-        let lines = snapshot.range(GONE, None);
+        let lines = snapshot.range(DELETED_PREFIX, None);
         lines.filter_map(|entry| serde_json::from_slice(&entry.value.body).ok()).collect()
     }
 }
 
 #[async_trait]
-impl Ledger for Books {
-    async fn load(&self) -> Result<(Vec<Entry>, bool), LedgerError> {
-        // What an earlier leader wrote is applied here: leadership begins after that. What this one wrote
-        // is applied when its write returns.
+impl CloudLedger for RaftLedger {
+    async fn load(&self) -> Result<(Vec<LedgerEntry>, bool), LedgerError> {
+        // The local state is current: a leader starts only after it has applied earlier leaders' writes, and
+        // its own writes are applied before they return.
         let snapshot = self.group.space().snapshot(COLLECTION);
         let mut entries = Vec::new();
-        for entry in snapshot.range(ENTRY, None) {
+        for entry in snapshot.range(ENTRY_PREFIX, None) {
             let read = serde_json::from_slice(&entry.value.body);
-            // Going on without it would leak what it stands for.
+            // Skipping a corrupt entry would leak its cloud resource.
             entries.push(read.map_err(|error| LedgerError(format!("{}: {error}", entry.key)))?);
         }
-        let draining = snapshot.range(DRAINING, None).next().is_some();
+        let draining = snapshot.range(DRAINING_KEY, None).next().is_some();
         Ok((entries, draining))
     }
 
-    async fn put(&self, entry: &Entry) -> Result<(), LedgerError> {
+    async fn put(&self, entry: &LedgerEntry) -> Result<(), LedgerError> {
         self.write(vec![put(entry_key(&entry.token), &encode(entry)?)]).await
     }
 
-    async fn strike(&self, token: &ClientToken) -> Result<(), LedgerError> {
-        self.write(vec![Op::Delete { key: entry_key(token), expect: Expect::Any }]).await
+    async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError> {
+        self.write(vec![WriteOp::Delete { key: entry_key(token), expect: KeyPrecondition::Any }]).await
     }
 
-    async fn close(&self, token: &ClientToken, line: &Gone) -> Result<(), LedgerError> {
-        // One command: the thing is in the books or in the receipt, at every moment.
-        let name = format!("{GONE}{:015}-{token}", line.deleted_at.as_millisecond());
-        let mut ops = vec![Op::Delete { key: entry_key(token), expect: Expect::Any }];
-        // What was never made is no line of the receipt.
+    async fn close(&self, token: &ClientToken, line: &DeletedResource) -> Result<(), LedgerError> {
+        // Use one command, so that the resource is always in either the ledger or the receipt.
+        let name = format!("{DELETED_PREFIX}{:015}-{token}", line.deleted_at.as_millisecond());
+        let mut ops = vec![WriteOp::Delete { key: entry_key(token), expect: KeyPrecondition::Any }];
+        // A resource that was never created gets no receipt line.
         if !line.id.is_empty() {
-            ops.push(put(Key::new(COLLECTION, name), &encode(line)?));
+            ops.push(put(StoreKey::new(COLLECTION, name), &encode(line)?));
         }
         let snapshot = self.group.space().snapshot(COLLECTION);
-        let lines = snapshot.range(GONE, None).count();
-        let surplus = snapshot.range(GONE, None).take((lines + 1).saturating_sub(LINES));
-        ops.extend(surplus.map(|entry| Op::Delete { key: entry.key.clone(), expect: Expect::Any }));
+        let lines = snapshot.range(DELETED_PREFIX, None).count();
+        let surplus =
+            snapshot.range(DELETED_PREFIX, None).take((lines + 1).saturating_sub(MAX_RECEIPT_LINES));
+        ops.extend(
+            surplus.map(|entry| WriteOp::Delete { key: entry.key.clone(), expect: KeyPrecondition::Any }),
+        );
         self.write(ops).await
     }
 }
 
-/// Lets machines in.
-struct Door {
-    hosted: Arc<Hosted>,
+/// Issues and revokes join tokens for new machines.
+struct JoinTokenIssuer {
+    hosted: Arc<HostedCluster>,
     clock: SharedClock,
 }
 
 #[async_trait]
-impl Joining for Door {
-    async fn withdraw(&self, node: &str) -> Result<(), String> {
-        let gone = join_tokens::delete_of_node(&self.hosted, node).await;
-        gone.map_err(|status| format!("failed to revoke join token: {}", status.message()))
+impl JoinTokens for JoinTokenIssuer {
+    async fn revoke(&self, node: &str) -> Result<(), String> {
+        let deleted = join_tokens::delete_for_node(&self.hosted, node).await;
+        deleted.map_err(|status| format!("failed to revoke join token: {}", status.message()))
     }
 
-    async fn join(&self, node: &str, description: &str) -> Result<Join, String> {
-        let made =
+    async fn issue(&self, node: &str, description: &str) -> Result<JoinParameters, String> {
+        let created =
             join_tokens::create_for_node(&self.hosted, self.clock.now(), TOKEN_LIFETIME, node, description)
                 .await
                 .map_err(|status| format!("failed to create join token: {}", status.message()))?;
         let assignment = self.hosted.assignment();
-        Ok(Join {
+        Ok(JoinParameters {
             servers: assignment.gateway_addresses,
             tls_server_name: assignment.server_name,
-            token: made.token,
-            ca_cert_hashes: vec![made.ca_cert_hash],
-            ..Join::default()
+            token: created.token,
+            ca_cert_hashes: vec![created.ca_cert_hash],
+            ..JoinParameters::default()
         })
     }
 }
@@ -473,24 +504,24 @@ impl Joining for Door {
 #[cfg(test)]
 mod tests {
     use base_clock::{SystemClock, Timestamp};
-    use cloud_controllers::{Phase, What};
-    use store_mvcc::Limits;
+    use cloud_controllers::{LedgerPhase, LedgerResource};
+    use store_mvcc::KeySpaceLimits;
 
     use super::*;
 
-    fn entry(token: &str, at: Timestamp) -> Entry {
-        Entry {
+    fn entry(token: &str, at: Timestamp) -> LedgerEntry {
+        LedgerEntry {
             token: token.parse().unwrap(),
             provider: "local".to_owned(),
-            what: What::Balancer { uid: token.to_owned(), service: format!("default/{token}") },
-            phase: Phase::Made { id: format!("lb-{token}"), at },
+            resource: LedgerResource::Balancer { uid: token.to_owned(), service: format!("default/{token}") },
+            phase: LedgerPhase::Created { id: format!("lb-{token}"), at },
             created_at: at,
         }
     }
 
     #[test]
-    fn a_provider_is_a_name_and_a_place() {
-        for (text, wanted) in [
+    fn parses_and_validates_provider_config() {
+        for (text, expected) in [
             ("aws=127.0.0.1:7443", "fine"),
             ("aws-eu-1=[::1]:7443", "fine"),
             ("aws", "expected NAME=IP:PORT, such as aws=127.0.0.1:7443"),
@@ -501,38 +532,38 @@ mod tests {
             ("aws=127.0.0.1", "\"127.0.0.1\" is not IP:PORT"),
             ("aws=127.0.0.1:0", "127.0.0.1:0 has no port"),
         ] {
-            let said = text.parse::<ProviderConfig>().map_or_else(|why| why, |_| "fine".to_owned());
-            assert!(said.starts_with(wanted), "{text}: {said}");
+            let output = text.parse::<ProviderConfig>().map_or_else(|reason| reason, |_| "fine".to_owned());
+            assert!(output.starts_with(expected), "{text}: {output}");
         }
         let all = |texts: &[&str]| -> Vec<ProviderConfig> {
             texts.iter().map(|text| text.parse().unwrap()).collect()
         };
-        for (texts, wanted) in [
+        for (texts, expected) in [
             (["a=127.0.0.1:1", "b=127.0.0.1:2"], Ok(())),
             (["a=127.0.0.1:1", "a=127.0.0.1:2"], Err("there are two providers named a")),
             (["a=127.0.0.1:1", "b=127.0.0.1:1"], Err("a and b are both at 127.0.0.1:1")),
         ] {
-            assert_eq!(ProviderConfig::check_all(&all(&texts)), wanted.map_err(str::to_owned), "{texts:?}");
+            assert_eq!(ProviderConfig::check_all(&all(&texts)), expected.map_err(str::to_owned), "{texts:?}");
         }
     }
 
     #[tokio::test]
-    async fn the_books_are_the_group_s_and_of_one_term() {
-        let group = Group::in_memory(Limits::default());
-        let term = group.leads_in().unwrap();
+    async fn ledger_is_stored_in_group_and_fenced_by_term() {
+        let group = RaftGroup::in_memory(KeySpaceLimits::default());
+        let term = group.leader_term().unwrap();
         let clock = SystemClock::shared();
-        let books = Books { group: group.clone(), clock: clock.clone(), term };
+        let ledger = RaftLedger { group: group.clone(), clock: clock.clone(), term };
         let (one, two) = (entry("one", clock.now()), entry("two", clock.now()));
-        books.put(&one).await.unwrap();
-        books.put(&two).await.unwrap();
-        books.put(&two.leaving(clock.now())).await.unwrap();
-        assert_eq!(books.load().await.unwrap().0.len(), 2);
+        ledger.put(&one).await.unwrap();
+        ledger.put(&two).await.unwrap();
+        ledger.put(&two.as_deleting(clock.now())).await.unwrap();
+        assert_eq!(ledger.load().await.unwrap().0.len(), 2);
 
-        let deposed = Books { group: group.clone(), clock: clock.clone(), term: Term(term.0 + 1) };
+        let deposed = RaftLedger { group: group.clone(), clock: clock.clone(), term: Term(term.0 + 1) };
         let error = deposed.put(&one).await.unwrap_err();
         assert!(error.to_string().contains("term"), "{error}");
 
-        let line = Gone {
+        let line = DeletedResource {
             kind: "load-balancer".to_owned(),
             id: "lb-two".to_owned(),
             name: "default/two".to_owned(),
@@ -540,17 +571,21 @@ mod tests {
             created_at: two.created_at,
             deleted_at: clock.now(),
         };
-        books.close(&two.token, &line).await.unwrap();
-        books.strike(&"never".parse().unwrap()).await.unwrap();
-        assert_eq!(books.load().await.unwrap(), (vec![one], false));
-        assert_eq!(books.lines(), std::slice::from_ref(&line));
+        ledger.close(&two.token, &line).await.unwrap();
+        ledger.discard(&"never".parse().unwrap()).await.unwrap();
+        assert_eq!(ledger.load().await.unwrap(), (vec![one], false));
+        assert_eq!(ledger.receipt_lines(), std::slice::from_ref(&line));
 
-        for at in 0..LINES as i64 {
+        for at in 0..MAX_RECEIPT_LINES as i64 {
             let deleted_at = line.deleted_at + Duration::from_millis(at as u64 + 1);
-            let line = Gone { id: format!("lb-{at}"), deleted_at, ..line.clone() };
-            books.close(&format!("t{at}").parse().unwrap(), &line).await.unwrap();
+            let line = DeletedResource { id: format!("lb-{at}"), deleted_at, ..line.clone() };
+            ledger.close(&format!("t{at}").parse().unwrap(), &line).await.unwrap();
         }
-        let lines = books.lines();
-        assert_eq!((lines.len(), lines[0].id.as_str()), (LINES, "lb-0"), "the oldest line was dropped");
+        let lines = ledger.receipt_lines();
+        assert_eq!(
+            (lines.len(), lines[0].id.as_str()),
+            (MAX_RECEIPT_LINES, "lb-0"),
+            "the oldest line was dropped"
+        );
     }
 }

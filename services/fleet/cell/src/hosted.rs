@@ -1,4 +1,5 @@
-//! One cluster on this cell: opened, served, led, stopped.
+//! The lifecycle of one cluster on this cell: opening, serving, running the leader's control loops, and
+//! stopping.
 
 use std::io;
 use std::net::IpAddr;
@@ -9,34 +10,35 @@ use std::time::Duration;
 
 use base_clock::SharedClock;
 use base_ids::{CellId, TenantId};
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use futures::FutureExt;
 use rustix::io::Errno;
-use store_mvcc::{Key, Term};
-use store_raft::Group;
+use store_mvcc::{StoreKey, Term};
+use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
-use tenant_auth::{ClusterPki, Revocation};
-use tenant_controllers::Controllers;
+use tenant_auth::{ClusterPki, UserRevocation};
+use tenant_controllers::ControllerManager;
 use tenant_registry::bootstrap;
 use tenant_scheduler::Scheduler;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::Shared;
-use crate::archive::{Archiving, HistoryMount};
-use crate::assignments::{Assignment, AssignmentError, Revoked};
-use crate::cloud::Seat;
+use crate::CellState;
+use crate::activity::idle::{self, IdleState};
+use crate::activity::{ActivityConfig, ClusterFrontend, UsageGuard, UsageTracker};
+use crate::assignments::{AssignmentError, ClusterAssignment, CredentialRevocation};
+use crate::backup::{ClusterBackupState, HistoryMount};
+use crate::cloud::CloudControllerState;
 use crate::signer::ClusterSigner;
-use crate::stagger::Stagger;
-use crate::temperature::doze::{self, Dozing};
-use crate::temperature::{Activity, Front, InUse, Temperatures};
-use crate::tunnels::{Dialer, TunnelMount, announce};
+use crate::stagger::StartStagger;
+use crate::tunnels::{TunnelDialer, TunnelMount, announce};
 
-/// Where a cluster's own private keys live: the API has no name for this collection.
-pub(crate) const KEYS: &str = "_keys";
+/// The collection that holds a cluster's private keys. The API does not expose it.
+pub(crate) const KEYS_COLLECTION: &str = "_keys";
 
+/// An error while opening, creating or removing a cluster's replica on this cell.
 #[derive(Debug, thiserror::Error)]
-pub enum HostError {
+pub enum ReplicaError {
     #[error("failed to store the cluster's assignment")]
     Assignment(#[from] AssignmentError),
     #[error("failed to access the cluster's store")]
@@ -44,69 +46,71 @@ pub enum HostError {
     #[error("failed to load the cluster's keys")]
     Keys(#[from] tenant_auth::PkiEntryError),
     #[error("failed to start the cluster's API server")]
-    Plane(#[from] tenant_apiserver::StartError),
+    ApiServer(#[from] tenant_apiserver::StartError),
     #[error("failed to create the cluster's bootstrap objects")]
     Bootstrap(#[from] bootstrap::BootstrapError),
     #[error("{} has no data for a cluster that is assigned to this cell", store.display())]
     NoData { store: PathBuf },
     #[error("this cell is not a replica of the cluster")]
-    NotOurs,
+    NotAReplica,
     #[error(
-        "the cluster's first replica did not send its keys within {FOUNDER_PATIENCE:?}; it may be unavailable"
+        "the cluster's first replica did not send its keys within {BOOTSTRAP_TIMEOUT:?}; it may be \
+     unavailable"
     )]
-    NoFounder,
+    BootstrapTimeout,
     #[error("{0}")]
-    Ousted(String),
+    RemovedFromGroup(String),
     #[error("the replica must be rebuilt from its peers: {0}")]
     Joining(String),
-    /// There is no readable copy here, and no peer has admitted a new one.
+    /// This cell has no readable copy, and no peer has admitted a new replica.
     #[error("the replica must be rebuilt from its peers: {0}")]
     NotAdmitted(String),
 }
 
-impl HostError {
-    /// What to do about damage.
-    pub(crate) const ADVICE: &'static str = "if the cluster was in use and has no other replica, fork it from its backup, or stop the fleet and \
+impl ReplicaError {
+    /// Recovery advice appended to errors about damaged data.
+    pub(crate) const RECOVERY_ADVICE: &'static str = "if the cluster was in use and has no other replica, fork it from its backup, or stop the fleet and \
      restore the cell's data directory from a backup";
 
-    /// Whether it stays until somebody puts files back.
+    /// Returns true if the error persists until the replica's files are restored.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
-            _ if self.is_shortage() || self.is_full() => false,
-            HostError::NoData { .. } | HostError::Keys(_) | HostError::Ousted(_) => true,
-            HostError::Store(store_raft::HostError::Key { .. } | store_raft::HostError::Rotation { .. }) => {
-                false
-            }
-            HostError::Store(cause) => {
+            _ if self.is_resource_exhausted() || self.is_disk_full() => false,
+            ReplicaError::NoData { .. } | ReplicaError::Keys(_) | ReplicaError::RemovedFromGroup(_) => true,
+            ReplicaError::Store(
+                store_raft::HostError::Key { .. } | store_raft::HostError::Rotation { .. },
+            ) => false,
+            ReplicaError::Store(cause) => {
                 !matches!(cause, store_raft::HostError::Closed | store_raft::HostError::Bootstrap { .. })
             }
-            HostError::Assignment(_)
-            | HostError::Plane(_)
-            | HostError::Bootstrap(_)
-            | HostError::Joining(_)
-            | HostError::NotAdmitted(_)
-            | HostError::NotOurs
-            | HostError::NoFounder => false,
+            ReplicaError::Assignment(_)
+            | ReplicaError::ApiServer(_)
+            | ReplicaError::Bootstrap(_)
+            | ReplicaError::Joining(_)
+            | ReplicaError::NotAdmitted(_)
+            | ReplicaError::NotAReplica
+            | ReplicaError::BootstrapTimeout => false,
         }
     }
 
-    /// Whether the process was short of descriptors or memory, which says nothing about the files.
-    pub(crate) fn is_shortage(&self) -> bool {
+    /// Returns true if the process ran out of file descriptors or memory. This does not indicate damaged
+    /// files.
+    pub(crate) fn is_resource_exhausted(&self) -> bool {
         self.io_causes().any(|cause| {
             matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
         })
     }
 
-    /// Whether there was no room for it on the disk.
-    pub(crate) fn is_full(&self) -> bool {
+    /// Returns true if the disk is full.
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.causes().any(|cause| matches!(cause.downcast_ref(), Some(store_raft::WriteError::NoSpace)))
             || self.io_causes().any(|cause| {
                 matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
             })
     }
 
-    /// The whole chain, down to the bottom.
-    pub(crate) fn in_full(&self) -> String {
+    /// Formats the error with its whole chain of causes.
+    pub(crate) fn full_message(&self) -> String {
         self.causes().map(ToString::to_string).collect::<Vec<_>>().join(": ")
     }
 
@@ -121,56 +125,61 @@ impl HostError {
     }
 }
 
-/// How long a replica waits for the group's first command. Less than the manager waits for an answer.
-const FOUNDER_PATIENCE: Duration = Duration::from_secs(8);
-const FOUNDER_POLL: Duration = Duration::from_millis(5);
+/// Time that a joining replica waits for the group's first command. It is shorter than the manager's request
+/// timeout.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(8);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A cluster that is being served.
-pub(crate) struct Hosted {
-    /// What the manager wants now; whoever acts on it subscribes.
-    assignment: watch::Sender<Assignment>,
+/// An open cluster on this cell: its Raft replica, API server, node tunnels and control loops.
+pub(crate) struct HostedCluster {
+    /// The manager's latest assignment. Tasks that act on it subscribe to this channel.
+    assignment: watch::Sender<ClusterAssignment>,
     id: TenantId,
-    group: Group,
+    group: RaftGroup,
     plane: Arc<ControlPlane>,
-    tunnels: base_tunnel::Registry,
-    seat: Seat,
-    pub(crate) archiving: Arc<Archiving>,
-    pub(crate) front: Front,
-    pub(crate) activity: Activity,
-    pub(crate) temperatures: Temperatures,
-    /// Something while this replica leads and has stopped its controllers.
-    pub(crate) dozing: parking_lot::Mutex<Option<Dozing>>,
-    /// Keeps a leader's loops from starting until it is cancelled: a person has hibernated the cluster.
-    hold: CancellationToken,
-    tasks: Tasks,
+    tunnels: base_tunnel::TunnelRegistry,
+    cloud_state: CloudControllerState,
+    pub(crate) backup: Arc<ClusterBackupState>,
+    pub(crate) frontend: ClusterFrontend,
+    pub(crate) activity: UsageTracker,
+    pub(crate) activity_config: ActivityConfig,
+    /// Set while this replica is the leader and has stopped its controllers because the cluster is idle.
+    pub(crate) idle: parking_lot::Mutex<Option<IdleState>>,
+    /// The leader's control loops do not start until this token is canceled. It holds them back while a user
+    /// has hibernated the cluster.
+    loops_allowed: CancellationToken,
+    tasks: TaskGroup,
 }
 
-impl Hosted {
-    /// Opens the cluster's group, making it with fresh keys and default objects if there is none.
-    pub(crate) async fn open(cell: &Shared, assignment: Assignment) -> Result<Arc<Hosted>, HostError> {
+impl HostedCluster {
+    /// Opens the cluster's Raft group. If there is none, creates it with new keys and the default objects.
+    pub(crate) async fn open(
+        cell: &CellState,
+        assignment: ClusterAssignment,
+    ) -> Result<Arc<HostedCluster>, ReplicaError> {
         let id = assignment.cluster;
         for replica in &assignment.replicas {
-            cell.introduce(replica);
+            cell.register_peer(replica);
         }
-        let group = crate::membership::replica(cell, &assignment).await?;
-        let pki = keys(&group).await?;
+        let group = crate::membership::open_replica(cell, &assignment).await?;
+        let pki = wait_for_pki(&group).await?;
         let tasks = cell.tasks.child();
-        let tunnels = base_tunnel::Registry::new();
+        let tunnels = base_tunnel::TunnelRegistry::new();
         let late_plane = Arc::new(OnceLock::new());
         let late_hosted = Arc::new(OnceLock::new());
         let tunnel_mount =
             TunnelMount::new(&tunnels, late_plane.clone(), group.space().clone(), tasks.clone());
         let addresses: Vec<IpAddr> =
             assignment.gateway_addresses.iter().map(|address| address.ip()).collect();
-        let front = cell.front(id);
-        let plane = ControlPlane::start_in(
-            front.lane.clone(),
-            tenant_apiserver::Config {
+        let front = cell.frontend_for(id);
+        let plane = ControlPlane::start_with_share(
+            front.share.clone(),
+            tenant_apiserver::ControlPlaneConfig {
                 tenant: id,
                 group: group.clone(),
                 pki,
                 clock: cell.clock.clone(),
-                dialer: Some(Arc::new(Dialer {
+                dialer: Some(Arc::new(TunnelDialer {
                     cluster: id,
                     group: group.clone(),
                     registry: tunnels.clone(),
@@ -184,31 +193,31 @@ impl Hosted {
             },
         )?;
         plane.revoke(revocations(&assignment));
-        // Set once, right here; nobody else has the cell to set it.
+        // This is the only place that sets the value, so it cannot fail.
         let _ = late_plane.set(Arc::downgrade(&plane));
-        let seat = Seat::new(cell.clouds.clone(), &assignment);
+        let cloud_state = CloudControllerState::new(cell.clouds.clone(), &assignment);
         let assignment = watch::Sender::new(assignment);
         tasks.spawn(announce(group.clone(), id, tunnels.clone(), cell.peers.clone()));
-        let hosted = Arc::new(Hosted {
+        let hosted = Arc::new(HostedCluster {
             assignment,
-            front,
-            archiving: Arc::new(Archiving::new()),
-            activity: Activity::new(),
-            temperatures: cell.temperatures,
-            dozing: parking_lot::Mutex::default(),
-            hold: CancellationToken::new(),
+            frontend: front,
+            backup: Arc::new(ClusterBackupState::new()),
+            activity: UsageTracker::new(),
+            activity_config: cell.activity,
+            idle: parking_lot::Mutex::default(),
+            loops_allowed: CancellationToken::new(),
             id,
             group,
             plane,
             tunnels,
-            seat,
+            cloud_state,
             tasks,
         });
-        if hosted.hibernated_by_person().is_none() {
+        if hosted.manual_hibernation_reason().is_none() {
             hosted.allow_loops();
         }
         let _ = late_hosted.set(Arc::downgrade(&hosted));
-        hosted.tasks.spawn(lead(
+        hosted.tasks.spawn(run_leader_loops(
             hosted.clone(),
             cell.id.to_string(),
             cell.clock.clone(),
@@ -220,62 +229,64 @@ impl Hosted {
     pub(crate) fn id(&self) -> TenantId {
         self.id
     }
-    /// As the manager last said.
-    pub(crate) fn assignment(&self) -> Assignment {
+    /// Returns the latest assignment from the manager.
+    pub(crate) fn assignment(&self) -> ClusterAssignment {
         self.assignment.borrow().clone()
     }
-    /// Tells whoever acts on it.
-    pub(crate) fn reassign(&self, assignment: Assignment) {
+    /// Applies a new assignment and notifies its subscribers.
+    pub(crate) fn reassign(&self, assignment: ClusterAssignment) {
         self.plane.revoke(revocations(&assignment));
-        self.seat.reassign(&assignment);
+        self.cloud_state.reassign(&assignment);
         if assignment.hibernated.is_none() {
             self.allow_loops();
         }
         self.assignment.send_replace(assignment);
     }
-    /// Their reason.
-    pub(crate) fn hibernated_by_person(&self) -> Option<String> {
+    /// Returns the reason given for a manual hibernation, or `None` if none was requested.
+    pub(crate) fn manual_hibernation_reason(&self) -> Option<String> {
         self.assignment.borrow().hibernated.clone()
     }
-    /// Lets a leader's loops run, even if a person has hibernated the cluster.
+    /// Allows the leader's control loops to run, even if a user has hibernated the cluster.
     pub(crate) fn allow_loops(&self) {
-        self.hold.cancel();
+        self.loops_allowed.cancel();
     }
-    /// Keeps it from hibernating by itself while the answer is held; `None` when it is too late for that.
-    pub(crate) fn keep_awake(&self) -> Option<InUse> {
+    /// Prevents automatic hibernation while the returned guard is held. Returns `None` if hibernation has
+    /// already begun.
+    pub(crate) fn keep_awake(&self) -> Option<UsageGuard> {
         self.activity.enter()
     }
-    pub(crate) fn group(&self) -> &Group {
+    pub(crate) fn group(&self) -> &RaftGroup {
         &self.group
     }
-    pub(crate) fn seat(&self) -> &Seat {
-        &self.seat
+    pub(crate) fn cloud_state(&self) -> &CloudControllerState {
+        &self.cloud_state
     }
-    pub(crate) fn tunnels(&self) -> &base_tunnel::Registry {
+    pub(crate) fn tunnels(&self) -> &base_tunnel::TunnelRegistry {
         &self.tunnels
     }
     pub(crate) fn plane(&self) -> &Arc<ControlPlane> {
         &self.plane
     }
 
-    /// Ends loops, tunnels and connections, then the group.
-    pub(crate) async fn stop(&self, patience: Duration) {
-        self.front.stop.cancel();
-        self.stop_tasks(patience).await;
+    /// Stops the control loops, tunnels and connections, then closes the Raft group.
+    pub(crate) async fn stop(&self, timeout: Duration) {
+        self.frontend.stop.cancel();
+        self.stop_tasks(timeout).await;
         self.group.close().await;
     }
 
-    /// Ends loops and tunnels.
-    pub(crate) async fn stop_tasks(&self, patience: Duration) {
+    /// Stops the control loops and tunnels.
+    pub(crate) async fn stop_tasks(&self, timeout: Duration) {
         self.tunnels.close();
-        self.archiving.close(patience).await;
-        if !self.tasks.stop(patience).await {
-            tracing::warn!(tenant = %self.id(), "tasks still running after {patience:?}");
+        self.backup.close(timeout).await;
+        if !self.tasks.stop(timeout).await {
+            tracing::warn!(tenant = %self.id(), "tasks still running after {timeout:?}");
         }
     }
 
-    /// Kubeconfig without credentials, for `kube-public/cluster-info`. By name, because kubeadm hands the
-    /// kubelet the server and drops `tls-server-name`, without which the gateway knows no cluster.
+    /// Returns the kubeconfig without credentials for `kube-public/cluster-info`. It uses the server name
+    /// instead of an IP address: kubeadm drops `tls-server-name` when it configures the kubelet, and the
+    /// gateway cannot route without it.
     fn cluster_info(&self) -> Option<String> {
         use base64::Engine;
         let assignment = self.assignment();
@@ -289,26 +300,30 @@ impl Hosted {
     }
 }
 
-pub(crate) fn revocations(assignment: &Assignment) -> impl Iterator<Item = Revocation> + '_ {
-    let revocation = |one: &Revoked| Revocation { user: one.user.clone(), before_ms: one.before_ms };
+pub(crate) fn revocations(assignment: &ClusterAssignment) -> impl Iterator<Item = UserRevocation> + '_ {
+    let revocation =
+        |one: &CredentialRevocation| UserRevocation { user: one.user.clone(), before_ms: one.before_ms };
     assignment.revocations.iter().map(revocation)
 }
 
-/// Makes this cell's replica of a cluster that is new. The first of its cells makes the keys and the default
-/// objects, and the others get them from there.
-pub(crate) async fn make(cell: &Shared, assignment: &Assignment) -> Result<Group, HostError> {
-    if !assignment.founding {
-        return Err(HostError::NoData { store: cell.store.clone() });
+/// Creates this cell's replica of a new cluster. The first cell in the assignment generates the keys and
+/// default objects, and the others replicate them.
+pub(crate) async fn create_replica(
+    cell: &CellState,
+    assignment: &ClusterAssignment,
+) -> Result<RaftGroup, ReplicaError> {
+    if !assignment.may_create {
+        return Err(ReplicaError::NoData { store: cell.store.clone() });
     }
     let id = assignment.cluster;
     let cells: Vec<CellId> = assignment.replicas.iter().map(|replica| replica.cell).collect();
     match cells.iter().position(|one| *one == cell.id) {
-        None if !cells.is_empty() => return Err(HostError::NotOurs),
+        None if !cells.is_empty() => return Err(ReplicaError::NotAReplica),
         None | Some(0) => {}
         Some(_) => return Ok(cell.host.join(id, &cells).await?),
     }
     let pki = ClusterPki::generate()?;
-    let first = bootstrap::command(&bootstrap::Options {
+    let first = bootstrap::command(&bootstrap::BootstrapOptions {
         now: cell.clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -317,35 +332,41 @@ pub(crate) async fn make(cell: &Shared, assignment: &Assignment) -> Result<Group
         dual_stack: assignment.dual_stack,
     })?;
     Ok(if cells.len() > 1 {
-        cell.host.found(id, &cells, first).await?
+        cell.host.create_replicated(id, &cells, first).await?
     } else {
         cell.host.create(id, first).await?
     })
 }
 
-/// The cluster's keys, once they are here: they are in its first command.
-async fn keys(group: &Group) -> Result<ClusterPki, HostError> {
-    let deadline = tokio::time::Instant::now() + FOUNDER_PATIENCE;
+/// Waits for the group's first command, which contains the cluster's keys, and returns them.
+async fn wait_for_pki(group: &RaftGroup) -> Result<ClusterPki, ReplicaError> {
+    let deadline = tokio::time::Instant::now() + BOOTSTRAP_TIMEOUT;
     while group.space().revision().0 == 0 {
         if tokio::time::Instant::now() > deadline {
-            return Err(HostError::NoFounder);
+            return Err(ReplicaError::BootstrapTimeout);
         }
-        tokio::time::sleep(FOUNDER_POLL).await;
+        tokio::time::sleep(BOOTSTRAP_POLL_INTERVAL).await;
     }
     Ok(ClusterPki::from_entries(|name| {
-        group.space().get(&Key::new(KEYS, name)).map(|entry| entry.value.body.clone())
+        group.space().get(&StoreKey::new(KEYS_COLLECTION, name)).map(|entry| entry.value.body.clone())
     })?)
 }
 
-/// Runs controllers and scheduler while this replica leads, under the term it leads in.
-async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock, stagger: Arc<Stagger>) {
-    hosted.hold.cancelled().await;
+/// Runs the controllers and the scheduler whenever this replica is the leader, fenced by its term.
+async fn run_leader_loops(
+    hosted: Arc<HostedCluster>,
+    holder: String,
+    clock: SharedClock,
+    stagger: Arc<StartStagger>,
+) {
+    hosted.loops_allowed.cancelled().await;
     let mut leadership = hosted.group.leadership();
-    let mut running: Option<(Term, CancellationToken, Tasks)> = None;
+    let mut running: Option<(Term, CancellationToken, TaskGroup)> = None;
     loop {
         let leads = *leadership.borrow_and_update();
-        // Asked second: who leads has applied the restore that an earlier leader left half done.
-        let is_open = hosted.archiving.gate.is_open(hosted.group.space());
+        // Check the gate after leadership: by then a leader has applied the record of any restore that its
+        // predecessor left unfinished.
+        let is_open = hosted.backup.gate.is_open(hosted.group.space());
         let term = leads.filter(|_| is_open);
         if running.as_ref().map(|(term, ..)| *term) != term {
             if let Some((term, stop, loops)) = running.take() {
@@ -357,9 +378,9 @@ async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock, stagger: 
             }
             if let Some(term) = term {
                 if hosted.group.cells().len() > 1 {
-                    stagger.turn().await;
+                    stagger.wait_for_turn().await;
                 }
-                if *leadership.borrow() != leads || !hosted.archiving.gate.is_open(hosted.group.space()) {
+                if *leadership.borrow() != leads || !hosted.backup.gate.is_open(hosted.group.space()) {
                     continue;
                 }
                 tracing::debug!(tenant = %hosted.id(), term = term.0, "became leader");
@@ -368,24 +389,24 @@ async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock, stagger: 
         }
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
-            () = hosted.archiving.gate.changed(is_open) => {}
+            () = hosted.backup.gate.changed(is_open) => {}
         }
     }
 }
 
 fn start_loops(
-    hosted: &Arc<Hosted>,
+    hosted: &Arc<HostedCluster>,
     holder: &str,
     clock: &SharedClock,
     term: Term,
-) -> (Term, CancellationToken, Tasks) {
+) -> (Term, CancellationToken, TaskGroup) {
     let loops = hosted.tasks.child();
     let stop = loops.stopping();
     let plane = hosted.plane.clone();
     let (aggregation, roles) = (plane.clone(), plane.clone());
     let api_for = move |component: &str| plane.client(tenant_controllers::identity(component), Some(term));
     let pki = hosted.plane.pki().clone();
-    let config = tenant_controllers::Config {
+    let config = tenant_controllers::ControllerManagerConfig {
         cluster_info: hosted.cluster_info(),
         dual_stack: bootstrap::is_dual_stack(hosted.group.space()),
         signer: Some(Arc::new(ClusterSigner {
@@ -393,50 +414,55 @@ fn start_loops(
             server_name: hosted.assignment().server_name,
         })),
         token_signer: Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok())),
-        ..tenant_controllers::Config::new(holder, hosted.plane.pki().ca_pem())
+        ..tenant_controllers::ControllerManagerConfig::new(holder, hosted.plane.pki().ca_pem())
     };
-    let scheduler = tenant_scheduler::Config { holder: holder.to_owned() };
-    let turns = hosted.plane.clone();
+    let scheduler = tenant_scheduler::SchedulerOptions { holder: holder.to_owned() };
+    let share_owner = hosted.plane.clone();
     let (id, clock) = (hosted.id(), clock.clone());
-    loops.spawn(turns.in_turn(keep(id, "roles", move || tenant_apiserver::renew_roles(roles.clone(), term))));
-    loops.spawn(turns.in_turn(keep(id, "aggregation", move || {
+    loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "roles", move || {
+        tenant_apiserver::reconcile_rbac(roles.clone(), term)
+    })));
+    loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "aggregation", move || {
         tenant_apiserver::keep_availability(aggregation.clone(), term)
     })));
-    loops.spawn(turns.in_turn(keep(id, "cloud", {
+    loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "cloud", {
         let (hosted, clock, stop) = (hosted.clone(), clock.clone(), stop.clone());
-        move || Seat::lead(hosted.clone(), clock.clone(), term, stop.clone())
+        move || CloudControllerState::run_for_term(hosted.clone(), clock.clone(), term, stop.clone())
     })));
     let start_active = {
-        let (loops, turns, clock) = (loops.clone(), turns.clone(), clock.clone());
-        move |agenda| {
+        let (loops, share_owner, clock) = (loops.clone(), share_owner.clone(), clock.clone());
+        move |pending_timers| {
             let active = loops.child();
-            active.spawn(turns.in_turn(keep(id, "scheduler", {
+            active.spawn(share_owner.with_cpu_share(restart_on_panic(id, "scheduler", {
                 let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active.stopping());
                 let config = scheduler.clone();
                 move || Scheduler::run(api_for("kube-scheduler"), clock.clone(), config.clone(), stop.clone())
             })));
-            active.spawn(turns.in_turn(keep(id, "controllers", {
+            active.spawn(share_owner.with_cpu_share(restart_on_panic(id, "controllers", {
                 let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active.stopping());
-                let config = tenant_controllers::Config { agenda, ..config.clone() };
-                move || Controllers::run(api_for.clone(), clock.clone(), config.clone(), stop.clone())
+                let config = tenant_controllers::ControllerManagerConfig {
+                    pending_work: pending_timers,
+                    ..config.clone()
+                };
+                move || ControllerManager::run(api_for.clone(), clock.clone(), config.clone(), stop.clone())
             })));
             active
         }
     };
-    loops.spawn(turns.in_turn(doze::run(hosted.clone(), clock, start_active)));
+    loops.spawn(share_owner.with_cpu_share(idle::run(hosted.clone(), clock, start_active)));
     (term, stop, loops)
 }
 
-/// Between a loop's panic and its next life.
-const AFTER_PANIC: Duration = Duration::from_secs(5);
+/// Delay before a control loop restarts after a panic.
+const PANIC_RESTART_DELAY: Duration = Duration::from_secs(5);
 
-/// Runs one of a leader's loops to its end, which comes with the leadership's. One that panics begins anew: it keeps
-/// nothing that outlives it, and without it the cluster would be left alone until another replica leads, which may
-/// be never.
-async fn keep<F: Future<Output = ()>>(cluster: TenantId, name: &str, run: impl Fn() -> F) {
+/// Runs one of the leader's control loops until it returns, which happens when the term ends. A loop that
+/// panics is restarted. This is safe because loops keep no state across runs, and necessary because another
+/// replica may never become leader.
+async fn restart_on_panic<F: Future<Output = ()>>(cluster: TenantId, name: &str, run: impl Fn() -> F) {
     while AssertUnwindSafe(run()).catch_unwind().await.is_err() {
         tracing::error!(tenant = %cluster, name, "leader control loop panicked; restarting it");
-        tokio::time::sleep(AFTER_PANIC).await;
+        tokio::time::sleep(PANIC_RESTART_DELAY).await;
     }
 }
 
@@ -447,7 +473,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortage_is_no_damage() {
+    fn resource_exhaustion_is_not_damage() {
         for (errno, is_damage) in [
             (Errno::MFILE, false),
             (Errno::NOMEM, false),
@@ -456,20 +482,24 @@ mod tests {
             (Errno::NOENT, true),
         ] {
             let error =
-                store_raft::HostError::Io { doing: "read", path: PathBuf::new(), source: errno.into() };
-            let error = HostError::from(error);
-            assert_eq!((error.is_damage(), error.is_full()), (is_damage, errno == Errno::NOSPC), "{errno}");
+                store_raft::HostError::Io { operation: "read", path: PathBuf::new(), source: errno.into() };
+            let error = ReplicaError::from(error);
+            assert_eq!(
+                (error.is_damage(), error.is_disk_full()),
+                (is_damage, errno == Errno::NOSPC),
+                "{errno}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_loop_that_panics_begins_anew() {
-        let lives = AtomicU32::new(0);
+    async fn panicking_loop_is_restarted() {
+        let runs = AtomicU32::new(0);
         let run = || async {
             tokio::task::yield_now().await;
-            assert!(lives.fetch_add(1, Ordering::Relaxed) >= 2, "simulated bug");
+            assert!(runs.fetch_add(1, Ordering::Relaxed) >= 2, "simulated bug");
         };
-        keep(TenantId::generate(), "test", run).await;
-        assert_eq!(lives.load(Ordering::Relaxed), 3, "a loop that returns is not restarted");
+        restart_on_panic(TenantId::generate(), "test", run).await;
+        assert_eq!(runs.load(Ordering::Relaxed), 3, "a loop that returns is not restarted");
     }
 }

@@ -1,6 +1,7 @@
-//! What a stopped cell's folder holds, for an operator: its replicas, their keys, one value. Everything blocks.
+//! Reads the data directory of a stopped cell for the operator: its replicas, their keys and single values.
+//! All calls block.
 //!
-//! Not here: any change to the folder, and a way to clusters' private keys.
+//! Not here: changes to the directory, and access to clusters' private keys.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,23 +9,23 @@ use std::sync::Arc;
 use base_ids::{CellId, TenantId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use store_mvcc::{Entry, ReadError, Revision};
-use store_raft::{HostConfig, Offline};
+use store_mvcc::{ReadError, Revision, StoredEntry};
+use store_raft::{HostConfig, OfflineHost};
 
-use crate::hosted::KEYS;
-use crate::{CellError, HostError, keys};
+use crate::hosted::KEYS_COLLECTION;
+use crate::{CellError, ReplicaError, keys};
 
-/// Where the provider's key is; reads from a cell's configuration.
+/// The location of the key-encryption key. It can be deserialized from a cell's configuration.
 #[derive(Debug, Default, Deserialize)]
 pub struct KeySource {
     pub provider_key: Option<PathBuf>,
     pub kms_plugin: Option<PathBuf>,
 }
 
-/// A cell's folder, open for reading. The cell cannot start while this lives.
-pub struct Inspector(Offline);
+/// A cell's data directory, opened read-only. The cell cannot start while this value exists.
+pub struct CellInspector(OfflineHost);
 
-/// One replica, as far as it can be read.
+/// Information about one replica, as far as it is readable.
 #[derive(Debug, Default, Serialize)]
 pub struct ReplicaInfo {
     pub cluster: String,
@@ -33,11 +34,11 @@ pub struct ReplicaInfo {
     pub last_index: u64,
     pub checkpoint_bytes: u64,
     pub applied: Option<AppliedInfo>,
-    /// Why a cell would not open it.
+    /// The reason why a cell would fail to open this replica.
     pub problem: Option<String>,
 }
 
-/// A replica's state with all applied that it knows to be committed.
+/// A replica's state after applying all entries that it knows to be committed.
 #[derive(Debug, Serialize)]
 pub struct AppliedInfo {
     pub term: u64,
@@ -46,7 +47,7 @@ pub struct AppliedInfo {
     pub keys: u64,
     pub bytes: u64,
     pub voters: Vec<CellId>,
-    /// 2 if a rotation was not finished.
+    /// Number of data keys: 2 if a rotation is unfinished, otherwise 1.
     pub data_keys: usize,
 }
 
@@ -57,11 +58,11 @@ pub struct KeyInfo {
     pub create_revision: u64,
     pub mod_revision: u64,
     pub bytes: usize,
-    /// Since 1970.
+    /// Expiry time in milliseconds since the Unix epoch.
     pub expires_at_ms: Option<i64>,
 }
 
-/// Why keys or a value cannot be shown.
+/// A failure to read keys or a value.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
     #[error(transparent)]
@@ -74,37 +75,44 @@ pub enum InspectError {
     Private,
 }
 
-impl Inspector {
-    /// Reads the log in `folder`; fails while its cell runs. Where no provider key is named and the folder has
-    /// none, only sizes can be told.
-    pub fn open(folder: &Path, source: &KeySource) -> Result<Inspector, CellError> {
-        let file = source.provider_key.clone().unwrap_or_else(|| folder.join(keys::KEY_FILE));
+impl CellInspector {
+    /// Opens the write-ahead log in `directory`. If no key-encryption key is given and the directory has
+    /// none, only sizes can be reported.
+    ///
+    /// # Errors
+    /// Fails if the cell is running, or if the key or the store cannot be read.
+    pub fn open(directory: &Path, source: &KeySource) -> Result<CellInspector, CellError> {
+        let file = source.provider_key.clone().unwrap_or_else(|| directory.join(keys::KEY_FILE));
         let mut config = HostConfig::new(CellId::generate());
         if source.provider_key.is_some() || source.kms_plugin.is_some() || file.exists() {
-            config.vault = Some(keys::existing_vault(&file, source.kms_plugin.as_deref())?);
+            config.key_provider = Some(keys::load_key_provider(&file, source.kms_plugin.as_deref())?);
         }
-        let path = folder.join("store");
-        Offline::open(&path, &config).map(Inspector).map_err(|source| CellError::Store { path, source })
+        let path = directory.join("store");
+        OfflineHost::open(&path, &config)
+            .map(CellInspector)
+            .map_err(|source| CellError::Store { path, source })
     }
 
-    /// Every replica, each read to its end, so that every checksum and seal is checked.
+    /// Describes every replica. Each is read completely, which verifies every checksum and authentication
+    /// tag.
     pub fn replicas(&self) -> Vec<ReplicaInfo> {
         let describe = |cluster: TenantId| {
             let mut info = ReplicaInfo { cluster: cluster.to_string(), ..ReplicaInfo::default() };
-            info.problem = self.fill_in(cluster, &mut info).err().map(|error| error.in_full());
+            info.problem = self.fill_in(cluster, &mut info).err().map(|error| error.full_message());
             info
         };
         self.0.tenants().into_iter().map(describe).collect()
     }
 
-    /// The keys that begin with `prefix`, at the newest revision or at one that history still has.
+    /// Lists the keys that start with `prefix`, at the latest revision or at one that is still in the
+    /// history.
     pub fn keys(
         &self,
         cluster: TenantId,
         prefix: &str,
         revision: Option<u64>,
     ) -> Result<Vec<KeyInfo>, InspectError> {
-        let describe = |entry: &Arc<Entry>| KeyInfo {
+        let describe = |entry: &Arc<StoredEntry>| KeyInfo {
             key: entry.key.to_string(),
             create_revision: entry.created.0,
             mod_revision: entry.modified.0,
@@ -114,17 +122,18 @@ impl Inspector {
         Ok(self.entries(cluster, prefix, revision)?.iter().map(describe).collect())
     }
 
-    /// The body under `key` as it is stored: without kind, uid and what else is spliced in when it is served.
+    /// Returns the body stored under `key`. It lacks `kind`, `uid` and the other fields that are added when
+    /// the object is served.
     pub fn value(&self, cluster: TenantId, key: &str, revision: Option<u64>) -> Result<Bytes, InspectError> {
         match self.entries(cluster, key, revision)?.iter().find(|entry| entry.key.to_string() == key) {
-            Some(entry) if &*entry.key.collection == KEYS => Err(InspectError::Private),
+            Some(entry) if &*entry.key.collection == KEYS_COLLECTION => Err(InspectError::Private),
             Some(entry) => Ok(entry.value.body.clone()),
             None => Err(InspectError::NoKey(key.to_owned())),
         }
     }
 
-    fn fill_in(&self, cluster: TenantId, info: &mut ReplicaInfo) -> Result<(), HostError> {
-        let on_disk = self.0.on_disk(cluster)?;
+    fn fill_in(&self, cluster: TenantId, info: &mut ReplicaInfo) -> Result<(), ReplicaError> {
+        let on_disk = self.0.disk_usage(cluster)?;
         (info.log_entries, info.log_bytes) = (on_disk.log_entries, on_disk.log_bytes);
         (info.last_index, info.checkpoint_bytes) = (on_disk.last_index, on_disk.checkpoint_bytes);
         let replayed = self.0.replay(cluster)?;
@@ -145,10 +154,11 @@ impl Inspector {
         cluster: TenantId,
         prefix: &str,
         revision: Option<u64>,
-    ) -> Result<Vec<Arc<Entry>>, InspectError> {
+    ) -> Result<Vec<Arc<StoredEntry>>, InspectError> {
         let space = self.0.replay(cluster)?.space;
         let at = revision.map_or(space.revision(), Revision);
-        // By what history mentions too: a collection that is empty now may not have been then.
+        // Include collections that appear only in the history: one that is empty now may have had entries
+        // then.
         let mut collections: Vec<Arc<str>> =
             space.image().outline().entries.iter().map(|(_, entry)| entry.key.collection.clone()).collect();
         collections.dedup();

@@ -1,10 +1,11 @@
-//! Bootstrap tokens of a hosted cluster, for the manager: made, listed, deleted.
+//! Creates, lists and deletes a hosted cluster's bootstrap tokens for the manager.
 //!
-//! They are Secrets as kubeadm makes them, so kubectl and `kubeadm token` see the same ones:
-//! <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>. Everything goes through the
-//! cluster's API under the manager's own name.
+//! Tokens are Secrets in kubeadm's format, so kubectl and `kubeadm token` see them too:
+//! <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>. All access uses the cluster's
+//! API under the manager's identity.
 //!
-//! Not here: checking a token (`tenant-auth`), removing expired ones (the token cleaner does).
+//! Not here: token authentication (`tenant-auth`) and removal of expired tokens (the token cleaner
+//! controller).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,97 +16,104 @@ use base64::Engine;
 use fleet_rpc::{CreateJoinTokenResponse, JoinTokenInfo};
 use rand::Rng;
 use serde_json::json;
-use tenant_auth::NODE_OF_TOKEN;
+use tenant_auth::TOKEN_NODE_ANNOTATION;
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, SharedApi, UserInfo};
 use tonic::Status;
 
-use crate::hosted::Hosted;
+use crate::hosted::HostedCluster;
 
 const NAMESPACE: &str = "kube-system";
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 const NAME_PREFIX: &str = "bootstrap-token-";
 
-/// The two halves of a token, around its dot.
+/// Lengths of the two parts of a token, `<id>.<secret>`.
 const ID_CHARS: usize = 6;
 const SECRET_CHARS: usize = 16;
 
-/// On a token that was made for a request: which one.
-const REQUEST: &str = "roadstead.dev/request-id";
+/// Annotation that records the ID of the request that created a token.
+const REQUEST_ID_ANNOTATION: &str = "roadstead.dev/request-id";
 
-/// No token that lets a machine in lives longer.
-const LONGEST: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Maximum lifetime of a join token.
+const MAX_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// A fresh token and what a machine needs beside it.
+/// Creates a token and returns it with the CA information that a machine needs to join.
 pub(crate) async fn create(
-    hosted: &Hosted,
+    hosted: &HostedCluster,
     now: Timestamp,
     lifetime: Duration,
     description: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
-    let token = Token::fresh();
-    put(hosted, &token, now + lifetime.min(LONGEST), description).await.map_err(unavailable)?;
-    answer(hosted, &token)
+    let token = BootstrapToken::generate();
+    put(hosted, &token, now + lifetime.min(MAX_LIFETIME), description).await.map_err(unavailable)?;
+    token_response(hosted, &token)
 }
 
-/// A fresh token with which a machine can become the node `node` and no other.
+/// Creates a token that lets a machine join only as the node `node`.
 pub(crate) async fn create_for_node(
-    hosted: &Hosted,
+    hosted: &HostedCluster,
     now: Timestamp,
     lifetime: Duration,
     node: &str,
     description: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
-    let token = Token { node, ..Token::fresh() };
-    put(hosted, &token, now + lifetime.min(LONGEST), description).await.map_err(unavailable)?;
-    answer(hosted, &token)
+    let token = BootstrapToken { node, ..BootstrapToken::generate() };
+    put(hosted, &token, now + lifetime.min(MAX_LIFETIME), description).await.map_err(unavailable)?;
+    token_response(hosted, &token)
 }
 
-/// The token of one request: with the same `request` (a UUID) again, it is that token with another secret. So
-/// a request whose answer was lost leaves no second one behind.
-pub(crate) async fn create_for(
-    hosted: &Hosted,
+/// Creates the token for `request` (a UUID). Repeating the request replaces that token's secret, so a retry
+/// after a lost response does not leave a second token behind.
+pub(crate) async fn create_idempotent(
+    hosted: &HostedCluster,
     now: Timestamp,
     lifetime: Duration,
     description: &str,
     request: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
     crate::kubeadm::publish(&as_manager(hosted), &hosted.assignment()).await;
-    let Some(id) = id_of(request) else { return create(hosted, now, lifetime, description).await };
-    let token = Token { id, request, ..Token::fresh() };
-    let expires = now + lifetime.min(LONGEST);
+    let Some(id) = token_id_for_request(request) else {
+        return create(hosted, now, lifetime, description).await;
+    };
+    let token = BootstrapToken { id, request, ..BootstrapToken::generate() };
+    let expires = now + lifetime.min(MAX_LIFETIME);
     match put(hosted, &token, expires, description).await {
-        Ok(()) => return answer(hosted, &token),
+        Ok(()) => return token_response(hosted, &token),
         Err(status) if status.is_already_exists() => {}
         Err(status) => return Err(unavailable(status)),
     }
-    if !is_of(hosted, &token.id, request).await? {
-        // Six characters are few: somebody else's token happens to have them.
+    if !belongs_to_request(hosted, &token.id, request).await? {
+        // The six-character ID collides with another request's token.
         return create(hosted, now, lifetime, description).await;
     }
     delete(hosted, &token.id).await?;
     put(hosted, &token, expires, description).await.map_err(unavailable)?;
-    answer(hosted, &token)
+    token_response(hosted, &token)
 }
 
-struct Token<'a> {
+struct BootstrapToken<'a> {
     id: String,
     secret: String,
-    /// The request that it was made for; empty when nobody will ask again.
+    /// ID of the request that created the token. Empty if the request will not be retried.
     request: &'a str,
-    /// The only node that it may become; empty when any.
+    /// The only node name that the token may register. Empty allows any name.
     node: &'a str,
 }
 
-impl Token<'_> {
-    fn fresh() -> Token<'static> {
-        Token { id: random_token(ID_CHARS), secret: random_token(SECRET_CHARS), request: "", node: "" }
+impl BootstrapToken<'_> {
+    fn generate() -> BootstrapToken<'static> {
+        BootstrapToken {
+            id: random_token(ID_CHARS),
+            secret: random_token(SECRET_CHARS),
+            request: "",
+            node: "",
+        }
     }
 }
 
 /// Writes the Secret of a token.
 async fn put(
-    hosted: &Hosted,
-    token: &Token<'_>,
+    hosted: &HostedCluster,
+    token: &BootstrapToken<'_>,
     expires: Timestamp,
     description: &str,
 ) -> Result<(), api_machinery::Status> {
@@ -126,7 +134,7 @@ async fn put(
             "description": description,
         },
     });
-    for (name, text) in [(REQUEST, token.request), (NODE_OF_TOKEN, token.node)] {
+    for (name, text) in [(REQUEST_ID_ANNOTATION, token.request), (TOKEN_NODE_ANNOTATION, token.node)] {
         if !text.is_empty() {
             value["metadata"]["annotations"][name] = text.into();
         }
@@ -136,7 +144,10 @@ async fn put(
     as_manager(hosted).create(&Gvr::core("secrets"), document, options).await.map(drop)
 }
 
-fn answer(hosted: &Hosted, token: &Token<'_>) -> Result<CreateJoinTokenResponse, Status> {
+fn token_response(
+    hosted: &HostedCluster,
+    token: &BootstrapToken<'_>,
+) -> Result<CreateJoinTokenResponse, Status> {
     let ca_pem = hosted.plane().pki().ca_pem().to_owned();
     Ok(CreateJoinTokenResponse {
         token: format!("{}.{}", token.id, token.secret),
@@ -146,15 +157,15 @@ fn answer(hosted: &Hosted, token: &Token<'_>) -> Result<CreateJoinTokenResponse,
     })
 }
 
-/// Whether the token was made for `request`.
-async fn is_of(hosted: &Hosted, id: &str, request: &str) -> Result<bool, Status> {
+/// Returns true if the token was created for `request`.
+async fn belongs_to_request(hosted: &HostedCluster, id: &str, request: &str) -> Result<bool, Status> {
     let name = format!("{NAME_PREFIX}{id}");
     match as_manager(hosted).get(&Gvr::core("secrets"), Some(NAMESPACE), &name).await {
         Ok(object) => {
             let metadata = object.field("metadata").unwrap_or_default();
-            Ok(metadata["annotations"][REQUEST] == request)
+            Ok(metadata["annotations"][REQUEST_ID_ANNOTATION] == request)
         }
-        // It expired just now.
+        // The token has just expired.
         Err(status) if status.is_not_found() => Ok(true),
         Err(status) => Err(unavailable(status)),
     }
@@ -164,27 +175,27 @@ fn unavailable(status: api_machinery::Status) -> Status {
     Status::unavailable(status.message)
 }
 
-/// By id. A Secret that is no bootstrap token after all is left out.
-pub(crate) async fn list(hosted: &Hosted) -> Result<Vec<JoinTokenInfo>, Status> {
+/// Lists the tokens, sorted by ID. Secrets that are not valid bootstrap tokens are skipped.
+pub(crate) async fn list(hosted: &HostedCluster) -> Result<Vec<JoinTokenInfo>, Status> {
     let mut tokens: Vec<JoinTokenInfo> =
         secrets(hosted).await?.iter().filter_map(|object| info(object)).collect();
     tokens.sort_by(|one, other| one.id.cmp(&other.id));
     Ok(tokens)
 }
 
-/// Secrets that say of themselves that they are tokens.
-async fn secrets(hosted: &Hosted) -> Result<Vec<Arc<Object>>, Status> {
+/// Lists the Secrets of the bootstrap token type.
+async fn secrets(hosted: &HostedCluster) -> Result<Vec<Arc<Object>>, Status> {
     let fields = FieldSelector::parse(&format!("type={SECRET_TYPE}"))
         .map_err(|error| Status::internal(error.to_string()))?;
     let options = ListOptions { namespace: Some(NAMESPACE.to_owned()), fields, ..ListOptions::default() };
     Ok(as_manager(hosted).list(&Gvr::core("secrets"), options).await.map_err(unavailable)?.items)
 }
 
-/// Every token of [`create_for_node`] that was made for `node`.
-pub(crate) async fn delete_of_node(hosted: &Hosted, node: &str) -> Result<(), Status> {
+/// Deletes every token that [`create_for_node`] created for `node`.
+pub(crate) async fn delete_for_node(hosted: &HostedCluster, node: &str) -> Result<(), Status> {
     for secret in secrets(hosted).await? {
         let metadata = secret.field("metadata").unwrap_or_default();
-        if metadata["annotations"][NODE_OF_TOKEN] == node
+        if metadata["annotations"][TOKEN_NODE_ANNOTATION] == node
             && let Some(id) = secret.header.name.strip_prefix(NAME_PREFIX)
         {
             delete(hosted, id).await?;
@@ -193,17 +204,17 @@ pub(crate) async fn delete_of_node(hosted: &Hosted, node: &str) -> Result<(), St
     Ok(())
 }
 
-/// True when it was there.
-pub(crate) async fn delete(hosted: &Hosted, id: &str) -> Result<bool, Status> {
-    // The id becomes part of a name: nothing but a token's id may.
+/// Deletes a token. Returns true if it existed.
+pub(crate) async fn delete(hosted: &HostedCluster, id: &str) -> Result<bool, Status> {
+    // The ID becomes part of an object name, so accept only valid token IDs.
     if id.len() != ID_CHARS || !id.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit()) {
         return Ok(false);
     }
     let name = format!("{NAME_PREFIX}{id}");
-    let gone = as_manager(hosted)
+    let deleted = as_manager(hosted)
         .delete(&Gvr::core("secrets"), Some(NAMESPACE), &name, DeleteOptions::default())
         .await;
-    match gone {
+    match deleted {
         Ok(_) => Ok(true),
         Err(status) if status.is_not_found() => Ok(false),
         Err(status) => Err(unavailable(status)),
@@ -215,7 +226,7 @@ fn info(object: &Object) -> Option<JoinTokenInfo> {
     let text = |name: &str| {
         let encoded = data.get(name)?.as_str()?;
         let bytes = base64::engine::general_purpose::STANDARD.decode(encoded).ok()?;
-        str::from_utf8(&bytes).ok().map(crate::rpc::clipped)
+        str::from_utf8(&bytes).ok().map(crate::rpc::truncate_message)
     };
     let expires = text("expiration").and_then(|text| text.parse::<Timestamp>().ok());
     Some(JoinTokenInfo {
@@ -225,8 +236,8 @@ fn info(object: &Object) -> Option<JoinTokenInfo> {
     })
 }
 
-/// The cluster's API, as the manager: its name is what audit shows.
-fn as_manager(hosted: &Hosted) -> SharedApi {
+/// Returns an API client with the manager's identity, which appears in the audit log.
+fn as_manager(hosted: &HostedCluster) -> SharedApi {
     let manager = UserInfo {
         name: "roadstead:manager".to_owned(),
         groups: vec![UserInfo::MASTERS.to_owned(), UserInfo::AUTHENTICATED.to_owned()],
@@ -235,11 +246,11 @@ fn as_manager(hosted: &Hosted) -> SharedApi {
     hosted.plane().client(manager, None)
 }
 
-/// What bootstrap tokens are made of.
+/// The characters allowed in bootstrap tokens.
 const ALPHABET: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
 
-/// The id of the token that a request (a UUID) makes: always the same one.
-fn id_of(request: &str) -> Option<String> {
+/// Derives a token ID from a request ID (a UUID). The result is deterministic.
+fn token_id_for_request(request: &str) -> Option<String> {
     // The low half of a UUIDv7 is random; the high half is a clock.
     let (_, mut rest) = request.parse::<uuid::Uuid>().ok()?.as_u64_pair();
     let mut id = String::with_capacity(ID_CHARS);
@@ -251,7 +262,7 @@ fn id_of(request: &str) -> Option<String> {
     Some(id)
 }
 
-/// Lower-case letters and digits, as bootstrap tokens want them.
+/// Returns a random string of lowercase letters and digits, as bootstrap tokens require.
 fn random_token(length: usize) -> String {
     // The thread's generator is a CSPRNG seeded by the operating system.
     let mut random = rand::rng();
@@ -263,12 +274,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_always_makes_the_same_token() {
+    fn token_id_is_deterministic_for_request() {
         let one = "0190163d-8694-739b-aea5-966c26f8ad91";
-        let id = id_of(one).unwrap_or_default();
-        assert_eq!(Some(id.clone()), id_of(one));
+        let id = token_id_for_request(one).unwrap_or_default();
+        assert_eq!(Some(id.clone()), token_id_for_request(one));
         assert!(id.len() == ID_CHARS && id.bytes().all(|byte| ALPHABET.contains(&byte)), "{id}");
-        assert_ne!(Some(id), id_of("0190163d-8694-739b-aea5-966c26f8ad92"));
-        assert_eq!((id_of(""), id_of("x")), (None, None));
+        assert_ne!(Some(id), token_id_for_request("0190163d-8694-739b-aea5-966c26f8ad92"));
+        assert_eq!((token_id_for_request(""), token_id_for_request("x")), (None, None));
     }
 }

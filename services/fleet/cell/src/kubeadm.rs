@@ -1,30 +1,32 @@
-//! The two ConfigMaps that `kubeadm join` reads, which `kubeadm init` would have uploaded:
+//! Publishes the two ConfigMaps that `kubeadm join` reads and that `kubeadm init` would normally upload:
 //! <https://kubernetes.io/docs/reference/setup-tools/kubeadm/implementation-details/#kubeadm-join-phases-internal-design>.
 //!
-//! They are made with a join token, so that a cluster without machines does not carry them, and are the
-//! owner's from then on. They name no address, and so hold for a fork as well.
+//! They are created together with a join token, so a cluster without machines does not have them. After that
+//! they belong to the cluster's owner. They contain no address, so they are also valid in a fork.
 //!
-//! Not here: `cluster-info` (the bootstrap signer's) and the `kubeadm:*` roles (`tenant-auth`).
+//! Not here: `cluster-info` (the bootstrap signer) and the `kubeadm:*` roles (`tenant-auth`).
 
 use api_machinery::{Document, Gvr};
 use serde_json::json;
 use tenant_client::{CreateOptions, SharedApi};
 use tenant_registry::bootstrap::service_cidrs;
 
-use crate::assignments::Assignment;
+use crate::assignments::ClusterAssignment;
 
 const NAMESPACE: &str = "kube-system";
 
-/// kubeadm fills in the rest. The API server believes only kubelets with a certificate by the cluster's CA.
-const KUBELET: &str = "\
+/// Minimal kubelet configuration; kubeadm adds the defaults. The API server trusts only kubelets whose
+/// certificate is signed by the cluster's CA.
+const KUBELET_CONFIG: &str = "\
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 rotateCertificates: true
 serverTLSBootstrap: true
 ";
 
-/// Makes those that are missing. Failing is no reason to withhold a token: our own agent reads neither.
-pub(crate) async fn publish(api: &SharedApi, assignment: &Assignment) {
+/// Creates the ConfigMaps that are missing. A failure does not prevent issuing the token, because the
+/// Roadstead node agent reads neither of them.
+pub(crate) async fn publish(api: &SharedApi, assignment: &ClusterAssignment) {
     let (version, services) =
         (&assignment.kubernetes_version, service_cidrs(assignment.dual_stack).join(","));
     let cluster = format!(
@@ -35,12 +37,12 @@ pub(crate) async fn publish(api: &SharedApi, assignment: &Assignment) {
     let maps = Gvr::core("configmaps");
     for (name, data) in [
         ("kubeadm-config", json!({"ClusterConfiguration": cluster})),
-        ("kubelet-config", json!({"kubelet": KUBELET})),
+        ("kubelet-config", json!({"kubelet": KUBELET_CONFIG})),
     ] {
         match api.get(&maps, Some(NAMESPACE), name).await {
             Ok(_) => continue,
             Err(status) if status.is_not_found() => {}
-            // The token's own write will say why.
+            // Creating the token will fail too and report the cause.
             Err(_) => return,
         }
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});

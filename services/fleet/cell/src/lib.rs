@@ -1,16 +1,18 @@
-//! A process that hosts many clusters' control planes.
+//! The cell: a process that hosts the control planes of many clusters.
 //!
-//! [`Cell::start`] opens every cluster assigned to it that does not hibernate (`temperature`),
-//! accepts clients (told apart by TLS server name) and
-//! takes orders from the manager over gRPC. A cluster may have replicas on other cells (`peers`). Assignments
-//! are on its own disk, so it serves on when the manager is away. `hosted` is one cluster's life: group, API
-//! server, and on the Raft leader the controllers, the scheduler and the cloud loops.
+//! [`Cell::start`] opens every assigned cluster that is not hibernated (`activity`), accepts client
+//! connections (routed by TLS server name) and serves the manager's gRPC requests. A cluster may have
+//! replicas on other cells (`peers`). The cell stores its assignments on its own disk, so it keeps serving
+//! while the manager is unavailable. `hosted` runs one cluster: its Raft group, its API server and, on the
+//! Raft leader, the controllers, the scheduler and the cloud controllers.
 //!
-//! Not here: what a cluster is (`tenant/*`), how bytes are kept (`store/*`), who may have one (manager).
+//! Not here: Kubernetes semantics (`tenant/*`), storage (`store/*`), organizations and their permissions (the
+//! manager).
 
 mod accept;
-mod archive;
+mod activity;
 mod assignments;
+mod backup;
 mod cloud;
 mod hosted;
 pub mod inspect;
@@ -23,7 +25,6 @@ mod quota;
 mod rpc;
 mod signer;
 mod stagger;
-mod temperature;
 mod tunnels;
 
 use std::collections::{HashMap, HashSet};
@@ -33,93 +34,104 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::SharedClock;
-use base_handover::Door;
+use base_handover::HandoverListener;
 use base_ids::{CellId, TenantId};
-use base_net::pki::Issued;
-use base_net::tasks::Tasks;
+use base_net::pki::CertificateAndKey;
+use base_net::tasks::TaskGroup;
 use futures::stream::{self, StreamExt};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use store_raft::{Host, HostConfig};
-use tenant_outbound::{Egress, NetworkError};
+use store_raft::{HostConfig, RaftHost};
+use tenant_outbound::{EgressDialer, NetworkError};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tonic::Status;
 
-pub use archive::ArchiveConfig;
-pub use assignments::{Assignment, AssignmentError, Replica, Role};
+pub use activity::ActivityConfig;
+pub use assignments::{AssignedReplica, AssignmentError, ClusterAssignment, ReplicaRole};
+pub use backup::BackupConfig;
 pub use cloud::ProviderConfig;
-pub use hosted::HostError;
-pub use membership::{Recovered, force_new_groups};
+pub use hosted::ReplicaError;
+pub use membership::{RecoveredCluster, force_new_groups};
 pub use peers::certificate_name;
-pub use temperature::Temperatures;
 pub use tenant_outbound::EgressConfig;
 
-use assignments::Assignments;
-use cloud::Clouds;
-use hosted::Hosted;
-use peers::Peers;
-use stagger::Stagger;
+use assignments::AssignmentStore;
+use cloud::CloudProviders;
+use hosted::HostedCluster;
+use peers::PeerNetwork;
+use stagger::StartStagger;
 
-/// Clusters opened at the same time at start: enough to keep both cores and the disk busy.
-const OPENING_AT_ONCE: usize = 8;
+/// Maximum number of clusters opened concurrently at startup: enough to keep two cores and the disk busy.
+const MAX_CONCURRENT_OPENS: usize = 8;
 
-/// Clusters stopped at the same time. Many, since a leader waits up to a second for a successor that stops as well.
-const STOPPING_AT_ONCE: usize = 128;
+/// Maximum number of clusters stopped concurrently. It is high because each leader waits up to a second for a
+/// successor, which may be stopping too.
+const MAX_CONCURRENT_STOPS: usize = 128;
 
-/// How often entries whose time is up (Events, after an hour) are looked for.
+/// Interval between scans for expired entries (Events expire after an hour).
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// Many, since one without a quorum waits for its write to time out.
-const SWEEPING_AT_ONCE: usize = 128;
-/// How often history is packed.
-const PACK_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of clusters swept concurrently. It is high because a cluster without a quorum blocks until
+/// its write times out.
+const MAX_CONCURRENT_SWEEPS: usize = 128;
+/// Interval between compressions of the clusters' event history.
+const HISTORY_COMPRESSION_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long clusters get to end their connections when the cell stops.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+/// Time that clusters get to close their connections when the cell stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Configuration of a cell: its identity, listen addresses, keys and optional features.
+///
+/// `ca_pem` is the fleet's CA certificate. `cert_pem` and `key_pem` identify this cell in mutual TLS with the
+/// manager and with other cells.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Config {
+pub struct CellConfig {
     pub id: CellId,
     pub data_dir: PathBuf,
-    /// gRPC, for the manager.
+    /// Listen address of the gRPC server, used by the manager.
     pub rpc_listen: SocketAddr,
-    /// TLS, for clients that a gateway sends.
+    /// Listen address for TLS client connections forwarded by a gateway.
     pub api_listen: SocketAddr,
-    /// Listen elsewhere when somebody has taken a port meanwhile; whoever started the cell learns where.
+    /// If a configured port is in use, listen on any free port instead. The bound addresses are available in
+    /// [`Cell`].
     #[serde(default)]
     pub any_port_if_taken: bool,
-    /// The first one serves clusters that name none.
+    /// Cloud providers. The first one is the default for clusters that do not name one.
     #[serde(default)]
     pub providers: Vec<ProviderConfig>,
-    /// Where tenants' webhooks and the like may be, beyond the internet, and what of it is the provider's.
+    /// Egress rules for tenants' webhooks and aggregated APIs: private addresses that they may use, and
+    /// public addresses that belong to the operator.
     #[serde(default)]
     pub egress: EgressConfig,
-    /// The provider's key, which wraps those that clusters' data is sealed with. `provider.key` in
-    /// the data folder, made at the first start, if it is not said; a copy of the disk is worth nothing without it
-    /// if it is elsewhere.
+    /// File with the key-encryption key, which wraps the clusters' data keys. Default: `provider.key` in the
+    /// data directory, created at the first start. If the file is stored elsewhere, a copy of the data disk
+    /// alone cannot be decrypted.
     #[serde(default)]
     pub provider_key: Option<PathBuf>,
-    /// The Unix socket of a KMS v2 plug-in, which then has the provider's key; the file only unwraps what it wrapped
-    /// before.
+    /// Unix socket of a KMS v2 plug-in. If set, the plug-in holds the key-encryption key, and the key file is
+    /// only used to unwrap keys that it wrapped earlier.
     #[serde(default)]
     pub kms_plugin: Option<PathBuf>,
-    /// When idle clusters doze and hibernate.
+    /// Inactivity thresholds after which clusters become idle and hibernate.
     #[serde(default)]
-    pub temperatures: Temperatures,
-    /// Where clusters are archived; they are not, if it is not said.
+    #[serde(rename = "temperatures")]
+    pub activity: ActivityConfig,
+    /// Backup location and retention. `None` disables backups.
     #[serde(default)]
-    pub archive: Option<ArchiveConfig>,
+    #[serde(rename = "archive")]
+    pub backup: Option<BackupConfig>,
     pub ca_pem: String,
     pub cert_pem: String,
     pub key_pem: String,
 }
 
-impl Config {
-    fn identity(&self) -> Issued {
-        Issued { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() }
+impl CellConfig {
+    fn identity(&self) -> CertificateAndKey {
+        CertificateAndKey { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() }
     }
 }
 
+/// An error that prevents a cell from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum CellError {
     #[error("cannot listen on {address}: {cause}; is another cell running there?")]
@@ -127,7 +139,7 @@ pub enum CellError {
     #[error("failed to open the store in {}", path.display())]
     Store { path: PathBuf, source: store_raft::HostError },
     #[error("failed to load the key-encryption key from {}", path.display())]
-    ProviderKey { path: PathBuf, source: std::io::Error },
+    KeyEncryptionKey { path: PathBuf, source: std::io::Error },
     #[error("invalid cloud provider configuration: {0}")]
     Providers(String),
     #[error("failed to load cluster assignments")]
@@ -138,72 +150,84 @@ pub enum CellError {
     Rpc(#[from] tonic::transport::Error),
 }
 
-/// A running cell. Clones are handles.
+/// A handle to a running cell. Clones refer to the same cell.
+///
+/// `rpc_address` and `api_address` are the addresses that were actually bound. Call [`Cell::stop`] to shut
+/// down cleanly, and watch [`Cell::failed`] for fatal disk errors.
 #[derive(Clone)]
 pub struct Cell {
-    shared: Arc<Shared>,
+    shared: Arc<CellState>,
     pub rpc_address: SocketAddr,
     pub api_address: SocketAddr,
 }
 
-pub(crate) struct Shared {
+/// State shared by all tasks of a cell.
+pub(crate) struct CellState {
     pub(crate) id: CellId,
-    pub(crate) host: Arc<Host>,
-    /// Where the host keeps its log and checkpoints.
+    pub(crate) host: Arc<RaftHost>,
+    /// Directory of the write-ahead log and the checkpoints.
     pub(crate) store: PathBuf,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) archiver: Arc<archive::Archiver>,
+    pub(crate) peers: Arc<PeerNetwork>,
+    pub(crate) backups: Arc<backup::BackupService>,
     pub(crate) clock: SharedClock,
-    pub(crate) assignments: Assignments,
-    pub(crate) clouds: Arc<Clouds>,
-    pub(crate) egress: Arc<Egress>,
-    pub(crate) stagger: Arc<Stagger>,
-    pub(crate) keys: keys::Keys,
-    pub(crate) temperatures: Temperatures,
-    pub(crate) sleepers: temperature::Sleepers,
-    /// Those that are open.
-    pub(crate) clusters: RwLock<HashMap<TenantId, Arc<Hosted>>>,
-    /// Why what it should serve it does not; in memory, found out anew at every start.
-    /// As the manager is told: `DataLoss` only where there is no readable copy.
+    pub(crate) assignments: AssignmentStore,
+    pub(crate) clouds: Arc<CloudProviders>,
+    pub(crate) egress: Arc<EgressDialer>,
+    pub(crate) stagger: Arc<StartStagger>,
+    pub(crate) keys: keys::CellKeys,
+    pub(crate) activity: ActivityConfig,
+    pub(crate) hibernated: activity::HibernatedClusters,
+    /// The open clusters.
+    pub(crate) clusters: RwLock<HashMap<TenantId, Arc<HostedCluster>>>,
+    /// Assigned clusters that cannot be served, with the status reported to the manager. `DataLoss` is used
+    /// only if there is no readable copy. Held in memory and rebuilt at every start.
     pub(crate) damaged: RwLock<HashMap<TenantId, Status>>,
-    /// One order per cluster at a time. Entries that nobody holds go with [`Shared::tidy`].
-    orders: parking_lot::Mutex<HashMap<TenantId, Arc<Mutex<()>>>>,
-    pub(crate) tasks: Tasks,
+    /// Per-cluster locks that serialize operations on a cluster. [`CellState::prune_cluster_locks`] removes
+    /// unused entries.
+    cluster_locks: parking_lot::Mutex<HashMap<TenantId, Arc<Mutex<()>>>>,
+    pub(crate) tasks: TaskGroup,
 }
 
 impl Cell {
-    /// Serving when it returns: both listeners are bound and every assigned cluster is open, or its
-    /// failure is logged and tried again when the manager asks for it.
-    pub async fn start(config: Config, clock: SharedClock, tasks: &Tasks) -> Result<Cell, CellError> {
+    /// Starts a cell and spawns its background loops on `tasks`.
+    ///
+    /// When this returns, both listeners are bound and every assigned cluster is open or hibernated. A
+    /// cluster that fails to open is logged and retried when the manager requests it; it does not fail the
+    /// start.
+    ///
+    /// # Errors
+    /// Returns an error if the configuration is invalid, the key-encryption key, the store or the assignments
+    /// cannot be loaded, or an address cannot be bound.
+    pub async fn start(config: CellConfig, clock: SharedClock, tasks: &TaskGroup) -> Result<Cell, CellError> {
         ProviderConfig::check_all(&config.providers).map_err(CellError::Providers)?;
         let store_dir = config.data_dir.join("store");
-        let assignments = Assignments::open(&config.data_dir.join("assignments"))?;
-        let peers = Peers::new(&config, tasks);
+        let assignments = AssignmentStore::open(&config.data_dir.join("assignments"))?;
+        let peers = PeerNetwork::new(&config, tasks);
         let mut host_config = HostConfig::new(config.id);
         host_config.transport = Some(peers.clone());
-        let vault = keys::vault(&config, &store_dir)?;
-        host_config.vault = Some(vault.clone());
-        let host = Host::open(&store_dir, host_config)
+        let key_provider = keys::load_or_create_key_provider(&config, &store_dir)?;
+        host_config.key_provider = Some(key_provider.clone());
+        let host = RaftHost::open(&store_dir, host_config)
             .await
             .map_err(|source| CellError::Store { path: store_dir.clone(), source })?;
-        let clouds = Arc::new(Clouds::new(&config)?);
-        let shared = Arc::new(Shared {
+        let clouds = Arc::new(CloudProviders::new(&config)?);
+        let shared = Arc::new(CellState {
             id: config.id,
             host,
             store: store_dir,
             peers,
-            archiver: archive::Archiver::new(&config, clock.clone())?,
+            backups: backup::BackupService::new(&config, clock.clone())?,
             clock,
             assignments,
             clouds: clouds.clone(),
-            egress: Egress::new(&config.egress)?,
+            egress: EgressDialer::new(&config.egress)?,
             stagger: Arc::default(),
-            temperatures: config.temperatures,
-            sleepers: temperature::Sleepers::new(),
+            activity: config.activity,
+            hibernated: activity::HibernatedClusters::new(),
             clusters: RwLock::default(),
             damaged: RwLock::default(),
-            keys: keys::Keys::new(vault),
-            orders: parking_lot::Mutex::default(),
+            keys: keys::CellKeys::new(key_provider),
+            cluster_locks: parking_lot::Mutex::default(),
             tasks: tasks.clone(),
         });
         let bind = async |address: SocketAddr| {
@@ -222,30 +246,32 @@ impl Cell {
         };
         let rpc_address = address_of(&rpc, config.rpc_listen)?;
         let api_address = address_of(&api, config.api_listen)?;
-        shared.peers.listening(rpc_address);
+        shared.peers.set_local_address(rpc_address);
         shared.assignments.all().iter().for_each(|assignment| shared.resume_hibernation(assignment));
-        // First: clusters with replicas elsewhere need one another to open.
+        // Start the gRPC server first: the replicas of a cluster need each other in order to open.
         rpc::serve(rpc, &config, shared.clone(), tasks)?;
         shared.clone().open_all().await;
-        // Without it gateways dial, as they do from other machines.
-        let door = Door::open(api_address)
+        // Without the handover socket, gateways connect over TCP, as they do from other machines.
+        let handover = HandoverListener::bind(api_address)
             .inspect_err(|error| tracing::warn!(%error, "failed to open the connection handover socket"))
             .ok();
-        tasks.spawn(accept::run(api, door, shared.clone()));
-        tasks.spawn(sweep(shared.clone()));
-        tasks.spawn(pack_history(shared.clone()));
+        tasks.spawn(accept::run(api, handover, shared.clone()));
+        tasks.spawn(sweep_expired(shared.clone()));
+        tasks.spawn(compress_history(shared.clone()));
         tasks.spawn(keys::retry(shared.clone()));
-        tasks.spawn(archive::run(shared.clone()));
+        tasks.spawn(backup::run(shared.clone()));
         tasks.spawn(membership::repair(shared.clone()));
-        tasks.spawn(temperature::doze::pack(shared.clone()));
-        tasks.spawn(temperature::hibernate::run(shared.clone()));
-        tasks.spawn(temperature::wake::run_timers(shared.clone()));
-        tasks.spawn(clouds.describe());
+        tasks.spawn(activity::idle::compress_unused(shared.clone()));
+        tasks.spawn(activity::hibernate::run(shared.clone()));
+        tasks.spawn(activity::wake::run_timers(shared.clone()));
+        tasks.spawn(clouds.refresh_descriptions());
         Ok(Cell { shared, rpc_address, api_address })
     }
 
-    /// Resolves when the log's disk failed. Nothing written since is acknowledged and a failed fsync is never
-    /// retried (DESIGN §5), so the process has to end; it recovers by scanning at its next start.
+    /// Resolves with an error message when the disk of the write-ahead log fails.
+    ///
+    /// No later write is acknowledged, and a failed fsync is never retried (`docs/architecture.md`), so the
+    /// process must exit. It recovers by scanning the log at its next start.
     pub async fn failed(&self) -> String {
         let mut failure = self.shared.host.failure();
         match failure.wait_for(Option::is_some).await.as_deref() {
@@ -254,49 +280,53 @@ impl Cell {
         }
     }
 
-    /// Ends every cluster cleanly.
+    /// Flushes pending backups, stops every cluster cleanly and closes the store.
     pub async fn stop(&self) {
-        self.shared.sleepers.ids().into_iter().for_each(|id| self.shared.sleepers.remove(id));
+        self.shared.hibernated.ids().into_iter().for_each(|id| self.shared.hibernated.remove(id));
         let clusters: Vec<_> = self.shared.clusters.write().drain().map(|(_, hosted)| hosted).collect();
-        let flushes = clusters.iter().map(|hosted| self.shared.archiver.flush_before_closing(hosted));
+        let flushes = clusters.iter().map(|hosted| self.shared.backups.flush_before_closing(hosted));
         futures::future::join_all(flushes).await;
         stream::iter(clusters)
-            .for_each_concurrent(STOPPING_AT_ONCE, |hosted| async move { hosted.stop(STOP_PATIENCE).await })
+            .for_each_concurrent(
+                MAX_CONCURRENT_STOPS,
+                |hosted| async move { hosted.stop(STOP_TIMEOUT).await },
+            )
             .await;
         self.shared.host.close().await;
     }
 }
 
-impl Shared {
-    /// Another cell, which is where its peers find it and where no tenant is let.
-    pub(crate) fn introduce(&self, replica: &Replica) {
-        self.peers.introduce(replica.cell, replica.address);
+impl CellState {
+    /// Registers another cell's address for Raft traffic and blocks tenant egress to it.
+    pub(crate) fn register_peer(&self, replica: &AssignedReplica) {
+        self.peers.register(replica.cell, replica.address);
         self.egress.refuse(replica.address.ip());
     }
 
-    /// A cluster that is open; [`Shared::awake`] is for those that hibernate as well.
-    pub(crate) fn cluster(&self, id: TenantId) -> Option<Arc<Hosted>> {
+    /// Returns the cluster if it is open. [`CellState::get_or_wake`] also handles hibernated clusters.
+    pub(crate) fn cluster(&self, id: TenantId) -> Option<Arc<HostedCluster>> {
         self.clusters.read().get(&id).cloned()
     }
 
-    /// Opens what the store has, and makes nothing: an empty cluster in the place of one whose data is gone
-    /// would look like the tenant's own. The manager asks again for what a crash left half made.
-    async fn open_all(self: Arc<Shared>) {
+    /// Opens the assigned clusters that exist in the store. It never creates one: an empty cluster would
+    /// silently replace a cluster whose data was lost. The manager repeats any creation that a crash
+    /// interrupted.
+    async fn open_all(self: Arc<CellState>) {
         let held: HashSet<TenantId> = self.host.tenants().into_iter().collect();
         stream::iter(self.assignments.all())
             .filter(|assignment| std::future::ready(!self.is_hibernated(assignment.cluster)))
-            .for_each_concurrent(OPENING_AT_ONCE, |assignment| {
+            .for_each_concurrent(MAX_CONCURRENT_OPENS, |assignment| {
                 let shared = self.clone();
                 let held = held.contains(&assignment.cluster);
                 async move {
                     let id = assignment.cluster;
                     if !held {
-                        let error = HostError::NoData { store: shared.store.clone() };
+                        let error = ReplicaError::NoData { store: shared.store.clone() };
                         tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "failed to open cluster");
-                        shared.note_damage(id, &error);
+                        shared.record_open_failure(id, &error);
                         return;
                     }
-                    // One cluster's damage is not the others' (DESIGN §9).
+                    // A damaged cluster must not affect the others (`docs/architecture.md`).
                     if let Err(error) = shared.assign(assignment).await {
                         tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "failed to open cluster");
                     }
@@ -305,142 +335,151 @@ impl Shared {
             .await;
     }
 
-    /// Serves the cluster, creating it if this cell never had it; a newer assignment replaces the one that it
-    /// has. May be repeated.
-    pub(crate) async fn assign(&self, assignment: Assignment) -> Result<Arc<Hosted>, HostError> {
+    /// Serves the cluster, creating it if this cell does not have it yet. An assignment with a higher
+    /// generation replaces the current one. Idempotent.
+    pub(crate) async fn assign(
+        &self,
+        assignment: ClusterAssignment,
+    ) -> Result<Arc<HostedCluster>, ReplicaError> {
         let id = assignment.cluster;
-        let order = self.order(id);
-        let _order = order.lock().await;
+        let cluster_lock = self.cluster_lock(id);
+        let _guard = cluster_lock.lock().await;
         if self.is_hibernated(id) {
-            // Where this fails, so does what follows, which says why.
-            let _ = self.awake_in_order(id).await;
-            // Or after a crash it would hibernate on, with an assignment that nothing has acted on.
-            let _ = self.host.remove_header(id).await;
+            // If waking fails, the open below fails too and reports the cause.
+            let _ = self.get_or_wake_locked(id).await;
+            // Otherwise the cluster would stay hibernated after a crash, and the new assignment would never
+            // be applied.
+            let _ = self.host.remove_stub(id).await;
         }
         if let Some(hosted) = self.cluster(id) {
             for replica in &assignment.replicas {
-                self.introduce(replica);
+                self.register_peer(replica);
             }
-            // An order that was overtaken on its way is not obeyed any more.
+            // Ignore a stale assignment that arrives after a newer one.
             if assignment.generation > hosted.assignment().generation {
                 self.assignments.put(&assignment).await?;
-                let is_to_hibernate =
-                    assignment.hibernated.is_some() && hosted.hibernated_by_person().is_none();
-                membership::introduce(self, &assignment);
+                let should_hibernate =
+                    assignment.hibernated.is_some() && hosted.manual_hibernation_reason().is_none();
+                membership::register_replicas(self, &assignment);
                 hosted.reassign(assignment);
-                if is_to_hibernate {
-                    temperature::hibernate::at_once(self, &hosted).await;
+                if should_hibernate {
+                    activity::hibernate::hibernate_now(self, &hosted).await;
                 }
             }
             return Ok(hosted);
         }
-        // Nor by a replica that is still being made.
+        // A replica that is still being created also ignores stale assignments.
         let newer = self.assignments.get(id).filter(|known| known.generation > assignment.generation);
         let assignment = newer.unwrap_or(assignment);
-        // Written down first: a group without an assignment would never be found again.
+        // Persist the assignment first: a Raft group without an assignment would never be found again.
         self.assignments.put(&assignment).await?;
         self.open(assignment).await
     }
 
-    /// Opens a cluster that is not, under its order lock.
-    async fn open(&self, assignment: Assignment) -> Result<Arc<Hosted>, HostError> {
+    /// Opens a cluster that is not open yet. The caller holds the cluster lock.
+    async fn open(&self, assignment: ClusterAssignment) -> Result<Arc<HostedCluster>, ReplicaError> {
         let id = assignment.cluster;
-        let opened = Hosted::open(self, assignment).await;
-        let hosted = opened.inspect_err(|error| self.note_damage(id, error))?;
+        let opened = HostedCluster::open(self, assignment).await;
+        let hosted = opened.inspect_err(|error| self.record_open_failure(id, error))?;
         self.damaged.write().remove(&id);
         self.clusters.write().insert(id, hosted.clone());
-        self.woken(id);
-        self.keys.awaited.write().remove(&id);
+        self.clear_hibernation(id);
+        self.keys.waiting.write().remove(&id);
         Ok(hosted)
     }
 
-    /// Deletes the cluster and its data. Succeeds when it is not there.
-    pub(crate) async fn remove(&self, id: TenantId) -> Result<(), HostError> {
-        let order = self.order(id);
-        let _order = order.lock().await;
-        self.remove_in_order(id).await
+    /// Deletes the cluster and its data. Succeeds if the cluster does not exist.
+    pub(crate) async fn remove(&self, id: TenantId) -> Result<(), ReplicaError> {
+        let cluster_lock = self.cluster_lock(id);
+        let _guard = cluster_lock.lock().await;
+        self.remove_locked(id).await
     }
 
-    /// The same under its order lock.
-    async fn remove_in_order(&self, id: TenantId) -> Result<(), HostError> {
-        self.sleepers.remove(id);
+    /// Like `remove`, for a caller that holds the cluster lock.
+    async fn remove_locked(&self, id: TenantId) -> Result<(), ReplicaError> {
+        self.hibernated.remove(id);
         let hosted = self.clusters.write().remove(&id);
         if let Some(hosted) = hosted {
-            hosted.stop(STOP_PATIENCE).await;
+            hosted.stop(STOP_TIMEOUT).await;
         }
-        self.peers.let_go(id);
+        self.peers.forget_cluster(id);
         match self.host.delete(id).await {
             Ok(()) | Err(store_raft::HostError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
         }
         self.assignments.remove(id).await?;
-        self.keys.awaited.write().remove(&id);
+        self.keys.waiting.write().remove(&id);
         self.damaged.write().remove(&id);
         Ok(())
     }
 
-    /// Remembers what only peers or an operator can mend; the rest passes, or is answered to whoever asked.
-    fn note_damage(&self, id: TenantId, error: &HostError) {
-        if let Some(why) = keys::missing(error) {
-            self.keys.awaited.write().insert(id, why);
+    /// Records a failure to open a cluster if it needs repair by peers or the operator. Other errors are
+    /// transient or are returned to the caller.
+    fn record_open_failure(&self, id: TenantId, error: &ReplicaError) {
+        if let Some(reason) = keys::missing_key_message(error) {
+            self.keys.waiting.write().insert(id, reason);
         } else if error.is_damage() {
-            self.keys.awaited.write().remove(&id);
-            self.damaged
-                .write()
-                .insert(id, Status::data_loss(format!("{}; {}", error.in_full(), HostError::ADVICE)));
-        } else if matches!(error, HostError::NotAdmitted(_)) {
-            self.damaged.write().insert(id, Status::data_loss(error.in_full()));
-        } else if error.is_full() && self.host.has(id) && !self.is_hibernated(id) {
-            self.damaged.write().insert(id, Status::resource_exhausted(error.in_full()));
-        } else if matches!(error, HostError::Joining(_)) || (error.is_shortage() && !self.is_hibernated(id)) {
-            // For `repair` to try again; one that hibernates is tried by its next client.
-            self.damaged.write().insert(id, Status::unavailable(error.in_full()));
+            self.keys.waiting.write().remove(&id);
+            self.damaged.write().insert(
+                id,
+                Status::data_loss(format!("{}; {}", error.full_message(), ReplicaError::RECOVERY_ADVICE)),
+            );
+        } else if matches!(error, ReplicaError::NotAdmitted(_)) {
+            self.damaged.write().insert(id, Status::data_loss(error.full_message()));
+        } else if error.is_disk_full() && self.host.has_replica(id) && !self.is_hibernated(id) {
+            self.damaged.write().insert(id, Status::resource_exhausted(error.full_message()));
+        } else if matches!(error, ReplicaError::Joining(_))
+            || (error.is_resource_exhausted() && !self.is_hibernated(id))
+        {
+            // Recorded so that `repair` retries. A hibernated cluster is retried when its next client
+            // connects.
+            self.damaged.write().insert(id, Status::unavailable(error.full_message()));
         }
     }
 
-    fn order(&self, id: TenantId) -> Arc<Mutex<()>> {
-        self.orders.lock().entry(id).or_default().clone()
+    fn cluster_lock(&self, id: TenantId) -> Arc<Mutex<()>> {
+        self.cluster_locks.lock().entry(id).or_default().clone()
     }
 
-    /// Gives back what clusters that are gone or hibernate have left in the maps.
-    fn tidy(&self) {
-        let mut orders = self.orders.lock();
-        orders.retain(|_, order| Arc::strong_count(order) > 1);
-        orders.shrink_to(OPENING_AT_ONCE);
+    /// Frees the lock entries left behind by deleted or hibernated clusters.
+    fn prune_cluster_locks(&self) {
+        let mut locks = self.cluster_locks.lock();
+        locks.retain(|_, cluster_lock| Arc::strong_count(cluster_lock) > 1);
+        locks.shrink_to(MAX_CONCURRENT_OPENS);
     }
 }
 
-/// Whether the disk of `directory` is known to have less than `bytes` free.
-fn has_less_free(directory: &std::path::Path, bytes: u64) -> bool {
+/// Returns true if the file system of `directory` is known to have fewer than `bytes` free.
+fn is_free_space_below(directory: &std::path::Path, bytes: u64) -> bool {
     rustix::fs::statvfs(directory).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < bytes)
 }
 
-/// Deletes what has expired. One timer for the cell: idle clusters have none.
-async fn sweep(shared: Arc<Shared>) {
+/// Periodically deletes expired entries. One timer serves the whole cell, so idle clusters need none.
+async fn sweep_expired(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let clusters: Vec<_> = shared.clusters.read().values().cloned().collect();
         let now_ms = shared.clock.now().as_millisecond();
-        let sweep = |hosted: Arc<Hosted>| async move {
+        let sweep = |hosted: Arc<HostedCluster>| async move {
             if let Err(error) = hosted.group().delete_expired(now_ms).await {
                 tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "failed to delete expired entries; will retry");
             }
         };
-        stream::iter(clusters).for_each_concurrent(SWEEPING_AT_ONCE, sweep).await;
+        stream::iter(clusters).for_each_concurrent(MAX_CONCURRENT_SWEEPS, sweep).await;
     }
 }
 
-/// Packs the history of all clusters on one thread, for ever.
-async fn pack_history(shared: Arc<Shared>) {
+/// Periodically compresses the event history of all clusters on one thread. Never returns.
+async fn compress_history(shared: Arc<CellState>) {
     loop {
-        tokio::time::sleep(PACK_INTERVAL).await;
+        tokio::time::sleep(HISTORY_COMPRESSION_INTERVAL).await;
         let spaces: Vec<_> =
             shared.clusters.read().values().map(|hosted| Arc::downgrade(hosted.group().space())).collect();
         let now_ms = shared.clock.now().as_millisecond();
-        let pack = move || {
-            spaces.iter().filter_map(|space| Some(space.upgrade()?.pack_history(now_ms))).sum::<usize>()
+        let compress = move || {
+            spaces.iter().filter_map(|space| Some(space.upgrade()?.compress_history(now_ms))).sum::<usize>()
         };
-        if let Ok(events @ 1..) = tokio::task::spawn_blocking(pack).await {
+        if let Ok(events @ 1..) = tokio::task::spawn_blocking(compress).await {
             tracing::debug!(events, "compressed event history");
         }
     }

@@ -1,33 +1,33 @@
-//! A cluster's store quota, as the manager reads and sets it. It is kept in the cluster's own key space
-//! ([`store_mvcc::Quota`]), so any replica can be asked.
+//! Reads and sets a cluster's storage quota for the manager. The quota is stored in the cluster's own key
+//! space ([`store_mvcc::StorageQuota`]), so any replica can handle the request.
 
 use fleet_rpc::{QuotaUse, StoreRequest, StoreResponse};
-use store_mvcc::{Command, Quota};
-use store_raft::{Group, WriteError};
+use store_mvcc::{StorageQuota, WriteCommand};
+use store_raft::{RaftGroup, WriteError};
 use tonic::Status;
 
-/// Sets what `request` gives, and says how things stand then.
-pub(crate) async fn answer(
-    group: &Group,
+/// Applies the limits given in `request` and returns the resulting quota and usage.
+pub(crate) async fn handle(
+    group: &RaftGroup,
     request: &StoreRequest,
     at_ms: i64,
 ) -> Result<StoreResponse, Status> {
-    let refuse = |error: WriteError| match error {
+    let to_status = |error: WriteError| match error {
         WriteError::NoSpace => Status::resource_exhausted(error.to_string()),
         _ => Status::unavailable(error.to_string()),
     };
-    group.read_index().await.map_err(refuse)?;
+    group.read_index().await.map_err(to_status)?;
     let space = group.space();
     let before = space.quota();
-    let quota = Quota {
+    let quota = StorageQuota {
         bytes: request.quota_bytes.unwrap_or(before.bytes),
         keys: request.quota_keys.unwrap_or(before.keys),
     };
     if quota != before {
         group
-            .write(Command { ops: vec![quota.to_op()], at_ms, ..Command::default() })
+            .write(WriteCommand { ops: vec![quota.to_op()], at_ms, ..WriteCommand::default() })
             .await
-            .map_err(refuse)?;
+            .map_err(to_status)?;
     }
     let usage = space.usage();
     let alarms = quota.alarms(usage);

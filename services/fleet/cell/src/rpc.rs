@@ -1,12 +1,12 @@
-//! Orders from the manager.
+//! The gRPC service that the manager calls.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base_ids::{Slug, TenantId};
-use base_net::tasks::Tasks;
-use cloud_controllers::Pool;
+use base_net::tasks::TaskGroup;
+use cloud_controllers::NodePoolSpec;
 use fleet_rpc::cell_server::{Cell, CellServer};
 use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
@@ -27,28 +27,29 @@ use tonic::{Code, Request, Response, Status};
 use tracing::Instrument;
 use x509_parser::prelude::FromDer;
 
-use crate::archive;
-use crate::assignments::{Replica, Revoked, Role};
-use crate::hosted::Hosted;
+use crate::assignments::{AssignedReplica, CredentialRevocation, ReplicaRole};
+use crate::backup;
+use crate::hosted::HostedCluster;
 use crate::join_tokens;
 use crate::membership::MembershipService;
 use crate::peers::{KEEP_ALIVE, PeerService};
-use crate::{Assignment, CellError, Config, HostError, Shared, keys, quota};
+use crate::{CellConfig, CellError, CellState, ClusterAssignment, ReplicaError, keys, quota};
 
-/// The common name that the fleet's CA gives to managers and to nobody else.
-const MANAGER: &str = "manager";
+/// The common name that the fleet's CA issues only to managers.
+const MANAGER_COMMON_NAME: &str = "manager";
 
-/// No credential of a cluster lives longer.
-const LONGEST_CREDENTIAL: Duration = base_net::pki::YEAR;
+/// Maximum lifetime of a cluster credential.
+const MAX_CREDENTIAL_LIFETIME: Duration = base_net::pki::YEAR;
 
-/// With less free than this a cell asks for no more replicas: the log's next segment, and its reserve.
-const LEAST_FREE_BYTES: u64 = 64 << 20;
+/// Below this much free disk space, a cell reports itself full and gets no new replicas. It covers the next
+/// log segment and the log's reserve.
+const MIN_FREE_BYTES: u64 = 64 << 20;
 
 pub(crate) fn serve(
     listener: TcpListener,
-    config: &Config,
-    shared: Arc<Shared>,
-    tasks: &Tasks,
+    config: &CellConfig,
+    shared: Arc<CellState>,
+    tasks: &TaskGroup,
 ) -> Result<(), CellError> {
     let identity = config.identity();
     let tls = ServerTlsConfig::new()
@@ -59,12 +60,12 @@ pub(crate) fn serve(
         // One cell sends many clusters' messages through one stream.
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
-        // What was asked by a cell or a manager whose machine vanished must not stay for ever.
+        // Close the streams of a cell or manager whose machine went down.
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(PeerService::server(shared.clone()))
         .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))
-        .add_service(CellServer::with_interceptor(Orders(shared), managers_only));
+        .add_service(CellServer::with_interceptor(CellService(shared), managers_only));
     let stop = tasks.stopping();
     tasks.spawn(async move {
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
@@ -75,7 +76,7 @@ pub(crate) fn serve(
     Ok(())
 }
 
-/// Other cells and gateways have certificates of the same CA; only a manager may give orders.
+/// Rejects callers other than managers. Cells and gateways have certificates from the same CA.
 fn managers_only(request: Request<()>) -> Result<Request<()>, Status> {
     let certificates = request.peer_certs();
     let first = certificates.as_ref().and_then(|chain| chain.first());
@@ -84,21 +85,21 @@ fn managers_only(request: Request<()>) -> Result<Request<()>, Status> {
         let name = certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
         Some(name)
     });
-    if name.as_deref() == Some(MANAGER) {
+    if name.as_deref() == Some(MANAGER_COMMON_NAME) {
         return Ok(request);
     }
     Err(Status::permission_denied("only a manager may call this service"))
 }
 
-struct Orders(Arc<Shared>);
+struct CellService(Arc<CellState>);
 
-impl Orders {
-    async fn hosted(&self, id: &str) -> Result<Arc<Hosted>, Status> {
+impl CellService {
+    async fn hosted(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
         let id = cluster_id(id)?;
-        self.0.awake(id).await.map_err(refuse)?.ok_or_else(|| match self.0.damaged.read().get(&id) {
-            Some(why) => why.clone(),
-            None => match self.0.keys.awaited.read().get(&id) {
-                Some(why) => keys::unavailable(why.clone()),
+        self.0.get_or_wake(id).await.map_err(to_status)?.ok_or_else(|| match self.0.damaged.read().get(&id) {
+            Some(reason) => reason.clone(),
+            None => match self.0.keys.waiting.read().get(&id) {
+                Some(reason) => keys::unavailable(reason.clone()),
                 None => Status::not_found("this cell does not serve that cluster"),
             },
         })
@@ -106,7 +107,7 @@ impl Orders {
 }
 
 #[tonic::async_trait]
-impl Cell for Orders {
+impl Cell for CellService {
     async fn assign_cluster(
         &self,
         request: Request<AssignClusterRequest>,
@@ -117,7 +118,7 @@ impl Cell for Orders {
             .ok_or_else(|| Status::invalid_argument("assignment is required"))?;
         let assignment = parse(assignment)?;
         let cell = self.0.clone();
-        let assigned = to_the_end(async move {
+        let assigned = run_to_completion(async move {
             match cell.assign_hibernated(&assignment).await? {
                 Some(ca_pem) => Ok(ca_pem),
                 None => Ok(cell.assign(assignment).await?.plane().pki().ca_pem().to_owned()),
@@ -132,7 +133,7 @@ impl Cell for Orders {
     ) -> Result<Response<RemoveClusterResponse>, Status> {
         let id = cluster_id(&request.into_inner().cluster_id)?;
         let cell = self.0.clone();
-        to_the_end(async move { cell.remove(id).await }).await?;
+        run_to_completion(async move { cell.remove(id).await }).await?;
         Ok(Response::new(RemoveClusterResponse {}))
     }
 
@@ -150,7 +151,7 @@ impl Cell for Orders {
     ) -> Result<Response<IssueCredentialResponse>, Status> {
         let request = request.into_inner();
         let hosted = self.hosted(&request.cluster_id).await?;
-        let lifetime = Duration::from_secs(request.lifetime_seconds).min(LONGEST_CREDENTIAL);
+        let lifetime = Duration::from_secs(request.lifetime_seconds).min(MAX_CREDENTIAL_LIFETIME);
         let pki = hosted.plane().pki();
         let groups: Vec<&str> = request.groups.iter().map(String::as_str).collect();
         let issued = pki
@@ -171,9 +172,10 @@ impl Cell for Orders {
         let hosted = self.hosted(&request.cluster_id).await?;
         let lifetime = Duration::from_secs(request.lifetime_seconds);
         let now = self.0.clock.now();
-        let made = join_tokens::create_for(&hosted, now, lifetime, &request.description, &request.request_id)
-            .await?;
-        Ok(Response::new(made))
+        let created =
+            join_tokens::create_idempotent(&hosted, now, lifetime, &request.description, &request.request_id)
+                .await?;
+        Ok(Response::new(created))
     }
 
     async fn list_join_tokens(
@@ -204,7 +206,7 @@ impl Cell for Orders {
         let seconds = i64::try_from(request.lifetime_seconds).unwrap_or(i64::MAX);
         let now = self.0.clock.now();
         let (token, ends) =
-            tenant_auth::issue_person_token(pki.issuer(), &request.user, &request.groups, now, seconds)
+            tenant_auth::issue_user_token(pki.issuer(), &request.user, &request.groups, now, seconds)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(IssueTokenResponse {
             token,
@@ -218,15 +220,16 @@ impl Cell for Orders {
         request: Request<DrainClusterRequest>,
     ) -> Result<Response<DrainClusterResponse>, Status> {
         let hosted = self.hosted(&request.into_inner().cluster_id).await?;
-        let Some(term) = hosted.group().leads_in() else {
+        let Some(term) = hosted.group().leader_term() else {
             return Err(Status::failed_precondition("this replica is not the cluster's leader"));
         };
         let _awake = hosted.keep_awake();
-        // The loop that drains would wait for a restore, which may never end.
-        let given_up = archive::give_up_restore(hosted.group(), term, self.0.clock.now()).await;
+        // Abandon any unfinished restore. The draining controller would otherwise wait for it, possibly
+        // forever.
+        let given_up = backup::give_up_restore(hosted.group(), term, self.0.clock.now()).await;
         given_up.map_err(|error| Status::unavailable(error.to_string()))?;
         hosted.allow_loops();
-        let drained = hosted.seat().drain(hosted.group(), &self.0.clock, term).await;
+        let drained = hosted.cloud_state().drain(hosted.group(), &self.0.clock, term).await;
         drained.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
@@ -234,7 +237,9 @@ impl Cell for Orders {
         &self,
         request: Request<ListRestorePointsRequest>,
     ) -> Result<Response<ListRestorePointsResponse>, Status> {
-        archive::orders::list(&self.0, cluster_id(&request.into_inner().cluster_id)?).await.map(Response::new)
+        backup::handlers::list(&self.0, cluster_id(&request.into_inner().cluster_id)?)
+            .await
+            .map(Response::new)
     }
 
     async fn verify_restore_point(
@@ -242,7 +247,7 @@ impl Cell for Orders {
         request: Request<VerifyRestorePointRequest>,
     ) -> Result<Response<ArchivedState>, Status> {
         let request = request.into_inner();
-        archive::orders::verify(&self.0, cluster_id(&request.cluster_id)?, request.point, request.for_fork)
+        backup::handlers::verify(&self.0, cluster_id(&request.cluster_id)?, request.point, request.for_fork)
             .await
             .map(Response::new)
     }
@@ -253,7 +258,7 @@ impl Cell for Orders {
     ) -> Result<Response<RestoreClusterResponse>, Status> {
         let request = request.into_inner();
         let hosted = self.hosted(&request.cluster_id).await?;
-        archive::orders::restore(&self.0, hosted, request).await.map(Response::new)
+        backup::handlers::restore(&self.0, hosted, request).await.map(Response::new)
     }
 
     async fn destroy_archive(
@@ -261,26 +266,27 @@ impl Cell for Orders {
         request: Request<DestroyArchiveRequest>,
     ) -> Result<Response<DestroyArchiveResponse>, Status> {
         let destroyed =
-            archive::orders::destroy(&self.0, cluster_id(&request.into_inner().cluster_id)?).await?;
+            backup::handlers::destroy(&self.0, cluster_id(&request.into_inner().cluster_id)?).await?;
         Ok(Response::new(DestroyArchiveResponse { destroyed }))
     }
 
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
-        let (dozing, hibernated) = self.0.dozing_and_hibernated();
-        let full = crate::has_less_free(&self.0.store, LEAST_FREE_BYTES);
-        let awaiting_key = self.0.keys.awaited.read().keys().map(ToString::to_string).collect();
-        let lost = |(id, why): (&TenantId, &Status)| (why.code() == Code::DataLoss).then(|| id.to_string());
+        let (idle, hibernated) = self.0.idle_and_hibernated();
+        let full = crate::is_free_space_below(&self.0.store, MIN_FREE_BYTES);
+        let awaiting_key = self.0.keys.waiting.read().keys().map(ToString::to_string).collect();
+        let lost =
+            |(id, reason): (&TenantId, &Status)| (reason.code() == Code::DataLoss).then(|| id.to_string());
         let damaged = self.0.damaged.read().iter().filter_map(lost).collect();
         let clusters = self.0.clusters.read();
         let leads = clusters.iter().filter_map(|(id, hosted)| {
-            let term = hosted.group().leads_in()?;
-            // One that is alone has nothing to prefer.
+            let term = hosted.group().leader_term()?;
+            // Skip single-replica clusters: there is no other replica to prefer.
             (hosted.group().cells().len() > 1)
                 .then(|| LedCluster { cluster_id: id.to_string(), term: term.0 })
         });
         Ok(Response::new(HealthResponse {
             leads: leads.collect(),
-            dozing,
+            dozing: idle,
             hibernated,
             damaged,
             awaiting_key,
@@ -291,7 +297,7 @@ impl Cell for Orders {
     async fn store(&self, request: Request<StoreRequest>) -> Result<Response<StoreResponse>, Status> {
         let request = request.into_inner();
         let hosted = self.hosted(&request.cluster_id).await?;
-        quota::answer(hosted.group(), &request, self.0.clock.now().as_millisecond()).await.map(Response::new)
+        quota::handle(hosted.group(), &request, self.0.clock.now().as_millisecond()).await.map(Response::new)
     }
 
     async fn rotate_data_key(
@@ -306,7 +312,7 @@ impl Cell for Orders {
             tracing::info!(tenant = %hosted.id(), "data key rotated");
             Ok(RotateDataKeyResponse {})
         };
-        to_the_end(rotate).await.map(Response::new)
+        run_to_completion(rotate).await.map(Response::new)
     }
 
     async fn rewrap_keys(
@@ -321,27 +327,27 @@ impl Cell for Orders {
         let only: HashSet<String> = request.into_inner().cluster_ids.into_iter().collect();
         let hibernated = self.0.hibernated_reports(&only);
         let clusters = self.0.clusters.read();
-        let asked = clusters.iter().filter(|(id, _)| only.is_empty() || only.contains(&id.to_string()));
-        let reports = asked.map(|(id, hosted)| {
+        let selected = clusters.iter().filter(|(id, _)| only.is_empty() || only.contains(&id.to_string()));
+        let reports = selected.map(|(id, hosted)| {
             let usage = hosted.group().space().usage();
             let leader = hosted.group().leader();
             ClusterReport {
                 cluster_id: id.to_string(),
-                serving: hosted.group().leads_in().is_some(),
+                serving: hosted.group().leader_term().is_some(),
                 revision: hosted.group().space().revision().0,
                 store_bytes: usage.bytes,
                 store_keys: usage.keys,
                 generation: hosted.assignment().generation,
                 leader_cell_id: leader.map(|(cell, _)| cell.to_string()).unwrap_or_default(),
                 leader_term: leader.map(|(_, term)| term.0).unwrap_or_default(),
-                cloud: hosted.group().leads_in().map(|_| hosted.seat().report()),
+                cloud: hosted.group().leader_term().map(|_| hosted.cloud_state().report()),
                 problem: String::new(),
             }
         });
         let damaged = self.0.damaged.read();
-        let problems = damaged.iter().map(|(id, why)| ClusterReport {
+        let problems = damaged.iter().map(|(id, reason)| ClusterReport {
             cluster_id: id.to_string(),
-            problem: why.message().to_owned(),
+            problem: reason.message().to_owned(),
             ..ClusterReport::default()
         });
         let problems = problems.filter(|one| only.is_empty() || only.contains(&one.cluster_id));
@@ -352,13 +358,14 @@ impl Cell for Orders {
     }
 }
 
-/// A text for the manager in which a tenant may have had a say.
-pub(crate) fn clipped(text: &str) -> String {
-    const BYTES: usize = 1024;
-    text[..text.floor_char_boundary(BYTES)].to_owned()
+/// Truncates text for the manager that may contain tenant input.
+pub(crate) fn truncate_message(text: &str) -> String {
+    const MAX_BYTES: usize = 1024;
+    text[..text.floor_char_boundary(MAX_BYTES)].to_owned()
 }
 
-/// When a certificate says that it was issued: the manager's moment, as long as the certificate is valid by our clock.
+/// Returns the issue time for a certificate: the manager's timestamp, clamped so that the certificate is
+/// valid by this cell's clock.
 fn issued_at(unix_ms: i64) -> SystemTime {
     let now = SystemTime::now();
     match u64::try_from(unix_ms) {
@@ -370,20 +377,20 @@ fn issued_at(unix_ms: i64) -> SystemTime {
     }
 }
 
-fn parse(given: fleet_rpc::Assignment) -> Result<Assignment, Status> {
+fn parse(given: fleet_rpc::Assignment) -> Result<ClusterAssignment, Status> {
     let invalid = |error: &dyn std::fmt::Display| Status::invalid_argument(error.to_string());
-    let replica = |given: &fleet_rpc::Replica| -> Result<Replica, Status> {
-        Ok(Replica {
+    let replica = |given: &fleet_rpc::Replica| -> Result<AssignedReplica, Status> {
+        Ok(AssignedReplica {
             cell: given.cell_id.parse().map_err(|error: base_ids::ParseIdError| invalid(&error))?,
             address: given.cell_address.parse().map_err(|error| invalid(&error))?,
             role: match given.role() {
-                fleet_rpc::replica::Role::Member => Role::Member,
-                fleet_rpc::replica::Role::Joining => Role::Joining,
-                fleet_rpc::replica::Role::Leaving => Role::Leaving,
+                fleet_rpc::replica::Role::Member => ReplicaRole::Member,
+                fleet_rpc::replica::Role::Joining => ReplicaRole::Joining,
+                fleet_rpc::replica::Role::Leaving => ReplicaRole::Leaving,
             },
         })
     };
-    Ok(Assignment {
+    Ok(ClusterAssignment {
         cluster: cluster_id(&given.cluster_id)?,
         name: given.name.parse().map_err(|error| invalid(&error))?,
         organization: given.organization.parse().map_err(|error| invalid(&error))?,
@@ -397,25 +404,25 @@ fn parse(given: fleet_rpc::Assignment) -> Result<Assignment, Status> {
             .collect::<Result<_, _>>()?,
         generation: given.generation,
         replicas: given.replicas.iter().map(replica).collect::<Result<_, _>>()?,
-        founding: given.founding,
+        may_create: given.founding,
         hibernated: given.hibernated,
         revocations: given
             .revocations
             .into_iter()
-            .map(|one| Revoked { user: one.user, before_ms: one.before_unix_ms })
+            .map(|one| CredentialRevocation { user: one.user, before_ms: one.before_unix_ms })
             .collect(),
         provider: given.provider,
         node_pools: given.node_pools.into_iter().map(pool).collect::<Result<_, _>>()?,
     })
 }
 
-fn pool(given: fleet_rpc::NodePool) -> Result<Pool, Status> {
+fn pool(given: fleet_rpc::NodePool) -> Result<NodePoolSpec, Status> {
     let invalid = |error: base_ids::ParseIdError| Status::invalid_argument(error.to_string());
-    // It becomes part of machines' names.
+    // Validate the name, because it becomes part of machine names.
     let name: Slug = given.name.parse().map_err(invalid)?;
     let taint =
         |one: fleet_rpc::Taint| cloud_interface::Taint { key: one.key, value: one.value, effect: one.effect };
-    Ok(Pool {
+    Ok(NodePoolSpec {
         id: given.id.parse().map_err(invalid)?,
         name: name.to_string(),
         size: given.size,
@@ -431,28 +438,28 @@ fn cluster_id(text: &str) -> Result<TenantId, Status> {
     text.parse().map_err(|error: base_ids::ParseIdError| Status::invalid_argument(error.to_string()))
 }
 
-/// Carries an order out to its end, whether or not whoever gave it still listens. One that stopped anywhere could
-/// leave something behind that goes on: a data key on its way to the disk, that comes after the next attempt's.
-pub(crate) async fn to_the_end<T: Send + 'static>(
-    order: impl Future<Output = Result<T, HostError>> + Send + 'static,
+/// Runs `operation` to completion even if the caller disconnects. An operation canceled at an arbitrary point
+/// could leave work running, such as a data key write that lands after the next attempt's write.
+pub(crate) async fn run_to_completion<T: Send + 'static>(
+    operation: impl Future<Output = Result<T, ReplicaError>> + Send + 'static,
 ) -> Result<T, Status> {
-    match tokio::spawn(order.in_current_span()).await {
-        Ok(outcome) => outcome.map_err(refuse),
+    match tokio::spawn(operation.in_current_span()).await {
+        Ok(outcome) => outcome.map_err(to_status),
         Err(cause) => Err(Status::internal(cause.to_string())),
     }
 }
 
-fn refuse(error: HostError) -> Status {
+fn to_status(error: ReplicaError) -> Status {
     tracing::error!(error = &error as &dyn std::error::Error, "failed to handle manager request");
-    // The manager's operators read this far from the cell's log.
-    if let Some(why) = keys::missing(&error) {
-        return keys::unavailable(why);
+    // Include the whole error chain: the operator reads this message on the manager, without the cell's log.
+    if let Some(reason) = keys::missing_key_message(&error) {
+        return keys::unavailable(reason);
     }
     if error.is_damage() {
-        return Status::data_loss(format!("{}; {}", error.in_full(), HostError::ADVICE));
+        return Status::data_loss(format!("{}; {}", error.full_message(), ReplicaError::RECOVERY_ADVICE));
     }
-    if error.is_full() {
-        return Status::resource_exhausted(error.in_full());
+    if error.is_disk_full() {
+        return Status::resource_exhausted(error.full_message());
     }
-    Status::unavailable(error.in_full())
+    Status::unavailable(error.full_message())
 }

@@ -1,35 +1,35 @@
-//! Signs what a cluster's controllers approved, with the cluster's CA.
+//! Signs approved CertificateSigningRequests with the cluster's CA.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::pki::{Ca, PkiError, Profile, YEAR};
-use tenant_controllers::{SignError, SignProfile, Signer};
+use base_net::pki::{Ca, CertificateProfile, PkiError, YEAR};
+use tenant_controllers::{CertificateSigner, SignError, SignProfile};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
-/// Shortest and longest life of a certificate: upstream's bounds for `spec.expirationSeconds` and the
+/// Minimum and maximum certificate lifetime: upstream's lower bound for `spec.expirationSeconds`, and the
 /// default of `--cluster-signing-duration`.
-const SHORTEST: Duration = Duration::from_secs(600);
-const LONGEST: Duration = YEAR;
+const MIN_LIFETIME: Duration = Duration::from_secs(600);
+const MAX_LIFETIME: Duration = YEAR;
 
 pub(crate) struct ClusterSigner {
     pub(crate) ca: Arc<Ca>,
-    /// The name clients verify the API server by. Whoever is certified under it could stand in for it, so
-    /// nobody is, whatever was approved.
+    /// The name by which clients verify the API server. A certificate for it could impersonate the API
+    /// server, so it is never signed, even if approved.
     pub(crate) server_name: String,
 }
 
-/// The Service `kubernetes`, as pods dial it.
+/// The cluster IP of the `kubernetes` Service.
 const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 
 impl ClusterSigner {
-    fn is_ours(&self, wanted: &Profile) -> bool {
+    fn names_api_server(&self, requested: &CertificateProfile) -> bool {
         let mut server_names = tenant_auth::API_SERVER_NAMES.into_iter().chain([self.server_name.as_str()]);
-        server_names.any(|server_name| wanted.dns_names.iter().any(|name| matches_host(name, server_name)))
-            || wanted.ip_addresses.iter().any(|address| address.to_canonical() == SERVICE_IP)
+        server_names.any(|server_name| requested.dns_names.iter().any(|name| matches_host(name, server_name)))
+            || requested.ip_addresses.iter().any(|address| address.to_canonical() == SERVICE_IP)
     }
 }
 
@@ -46,9 +46,9 @@ fn matches_host(pattern: &str, host: &str) -> bool {
     }
 }
 
-impl Signer for ClusterSigner {
+impl CertificateSigner for ClusterSigner {
     fn sign(&self, request_pem: &str, profile: &SignProfile) -> Result<String, SignError> {
-        let bad = |why: &str| SignError::BadRequest(why.to_owned());
+        let bad = |reason: &str| SignError::BadRequest(reason.to_owned());
         let (_, pem) =
             x509_parser::pem::parse_x509_pem(request_pem.as_bytes()).map_err(|_| bad("not PEM"))?;
         let (_, request) = X509CertificationRequest::from_der(&pem.contents)
@@ -64,20 +64,20 @@ impl Signer for ClusterSigner {
             .map(text)
             .collect::<Result<_, _>>()
             .map_err(|_| bad("an organization is not valid text"))?;
-        let mut wanted = Profile {
+        let mut requested = CertificateProfile {
             common_name,
             organizations,
             server: profile.usages.iter().any(|usage| usage == "server auth"),
             client: profile.usages.iter().any(|usage| usage == "client auth"),
-            lifetime: profile.lifetime.unwrap_or(LONGEST).clamp(SHORTEST, LONGEST),
-            ..Profile::default()
+            lifetime: profile.lifetime.unwrap_or(MAX_LIFETIME).clamp(MIN_LIFETIME, MAX_LIFETIME),
+            ..CertificateProfile::default()
         };
         for extension in request.requested_extensions().into_iter().flatten() {
             let ParsedExtension::SubjectAlternativeName(names) = extension else { continue };
             for name in &names.general_names {
                 match name {
-                    GeneralName::DNSName(name) => wanted.dns_names.push((*name).to_owned()),
-                    GeneralName::IPAddress(bytes) => wanted
+                    GeneralName::DNSName(name) => requested.dns_names.push((*name).to_owned()),
+                    GeneralName::IPAddress(bytes) => requested
                         .ip_addresses
                         .push(ip(bytes).ok_or_else(|| bad("an IP address has an invalid length"))?),
                     _ => {
@@ -88,14 +88,14 @@ impl Signer for ClusterSigner {
                 }
             }
         }
-        if self.is_ours(&wanted) {
+        if self.names_api_server(&requested) {
             return Err(bad("the request contains a name or address of the API server"));
         }
-        self.ca.sign_csr(request_pem, &wanted).map_err(|error| match error {
+        self.ca.sign_csr(request_pem, &requested).map_err(|error| match error {
             PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject => {
                 SignError::BadRequest(error.to_string())
             }
-            PkiError::Make(_) | PkiError::CaKey { .. } | PkiError::NotAPair => {
+            PkiError::Generate(_) | PkiError::CaKey { .. } | PkiError::KeyMismatch => {
                 SignError::Unavailable(error.to_string())
             }
         })
@@ -115,10 +115,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_certified_as_the_api_server() {
+    fn rejects_api_server_names_and_addresses() {
         let ca = Arc::new(Ca::generate("test").unwrap());
         let signer = ClusterSigner { ca, server_name: "c1.roadstead.local".to_owned() };
-        for (dns, ip, wanted) in [
+        for (dns, ip, expected) in [
             (&["n1"][..], "10.0.0.1", true),
             (&["n1", "kubernetes.default.svc"], "10.0.0.1", false),
             (&["Kubernetes"], "10.0.0.1", false),
@@ -132,21 +132,21 @@ mod tests {
             (&["*.roadstead.local"], "10.0.0.1", false),
             (&["*.shop.svc"], "10.0.0.1", true),
         ] {
-            let asked = Profile {
+            let requested = CertificateProfile {
                 common_name: "system:node:n1".to_owned(),
                 organizations: vec!["system:nodes".to_owned()],
                 dns_names: dns.iter().map(|&name| name.to_owned()).collect(),
                 ip_addresses: vec![ip.parse().unwrap()],
-                ..Profile::default()
+                ..CertificateProfile::default()
             };
-            let (request, _) = base_net::pki::request(&asked).unwrap();
+            let (request, _) = base_net::pki::generate_csr(&requested).unwrap();
             let profile = SignProfile {
                 signer_name: "kubernetes.io/kubelet-serving".to_owned(),
                 usages: vec!["server auth".to_owned()],
                 lifetime: None,
             };
             let signed = signer.sign(&request, &profile);
-            assert_eq!(signed.is_ok(), wanted, "{dns:?} {ip} {signed:?}");
+            assert_eq!(signed.is_ok(), expected, "{dns:?} {ip} {signed:?}");
         }
     }
 }

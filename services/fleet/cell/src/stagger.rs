@@ -1,40 +1,44 @@
-//! New leaders start their controllers one after the other.
+//! Staggers the start of controllers on new leaders.
 //!
-//! When a cell dies, its peers come to lead hundreds of clusters within a second. The controllers of each list
-//! everything and write their Leases, which costs several times what the election did; started at once they take the
-//! processors from the elections that are still to come. Clients wait for those, and not for controllers.
+//! When a cell fails, its peers become leaders of hundreds of clusters within a second. Each cluster's
+//! controllers list all objects and write their Leases, which costs several times as much as the election. If
+//! they all started at once, they would take CPU from the remaining elections. Clients wait for elections,
+//! not for controllers.
 
 use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-/// Some times what a small cluster's start computes. A thousand have their controllers after as long as upstream's
-/// wait for a dead leader's Lease.
-const APART: Duration = Duration::from_millis(15);
+/// Interval between two starts: several times the CPU time that a small cluster needs to start. A thousand
+/// clusters then start in about the time that upstream's controllers wait for a dead leader's Lease.
+const START_INTERVAL: Duration = Duration::from_millis(15);
 
-/// So many waiting are a wave of elections or creations, which goes first until none has come for a [`LULL`].
-const WAVE: usize = 8;
-const LULL: Duration = Duration::from_millis(300);
-/// How long a leader lets a wave go first, which may never end.
-const WAVE_PATIENCE: Duration = Duration::from_secs(3);
+/// This many waiting leaders indicate a burst of elections or creations. Starts are then delayed until no
+/// leader has arrived for [`QUIET_PERIOD`].
+const BURST_THRESHOLD: usize = 8;
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
+/// Maximum time that a leader waits for a burst to end, because it may never end.
+const MAX_BURST_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub(crate) struct Stagger {
-    /// When the next start may be.
+pub(crate) struct StartStagger {
+    /// Earliest time of the next start.
     next: Mutex<Option<Instant>>,
-    /// When the last leader came; it has a receiver for each that waits.
+    /// Arrival time of the latest leader. Each waiting leader holds one receiver.
     arrivals: watch::Sender<Option<Instant>>,
 }
 
-impl Stagger {
-    /// First come, first served; at once if nobody came just before.
-    pub(crate) async fn turn(&self) {
-        let (mut arrivals, came) = (self.arrivals.subscribe(), Instant::now());
-        self.arrivals.send_replace(Some(came));
+impl StartStagger {
+    /// Waits for this leader's turn, in arrival order. Returns immediately if no other leader arrived just
+    /// before.
+    pub(crate) async fn wait_for_turn(&self) {
+        let (mut arrivals, arrived) = (self.arrivals.subscribe(), Instant::now());
+        self.arrivals.send_replace(Some(arrived));
         let mut next = self.next.lock().await;
-        while self.arrivals.receiver_count() >= WAVE {
-            let until = (arrivals.borrow_and_update().unwrap_or(came) + LULL).min(came + WAVE_PATIENCE);
+        while self.arrivals.receiver_count() >= BURST_THRESHOLD {
+            let until = (arrivals.borrow_and_update().unwrap_or(arrived) + QUIET_PERIOD)
+                .min(arrived + MAX_BURST_WAIT);
             if until <= Instant::now() {
                 break;
             }
@@ -43,7 +47,7 @@ impl Stagger {
         if let Some(at) = next.filter(|at| *at > Instant::now()) {
             tokio::time::sleep_until(at).await;
         }
-        *next = Some(Instant::now() + APART);
+        *next = Some(Instant::now() + START_INTERVAL);
     }
 }
 
@@ -52,30 +56,33 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_crowd_waits() {
-        let stagger = Stagger::default();
+    async fn only_concurrent_starts_wait() {
+        let stagger = StartStagger::default();
         let waited = async || {
-            let came = Instant::now();
-            stagger.turn().await;
-            came.elapsed()
+            let arrived = Instant::now();
+            stagger.wait_for_turn().await;
+            arrived.elapsed()
         };
-        assert_eq!(tokio::join!(biased; waited(), waited(), waited()), (Duration::ZERO, APART, 2 * APART));
-        tokio::time::sleep(APART).await;
+        assert_eq!(
+            tokio::join!(biased; waited(), waited(), waited()),
+            (Duration::ZERO, START_INTERVAL, 2 * START_INTERVAL)
+        );
+        tokio::time::sleep(START_INTERVAL).await;
         assert_eq!(waited().await, Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wave_goes_first_but_not_for_ever() {
-        for (leaders, least, most) in [(500, 600, 900), (10_000, 3_000, 3_100)] {
-            let stagger = Stagger::default();
+    async fn waits_for_burst_to_end_up_to_a_limit() {
+        for (leaders, min_ms, max_ms) in [(500, 600, 900), (10_000, 3_000, 3_100)] {
+            let stagger = StartStagger::default();
             let waited = async |number| {
                 tokio::time::sleep(Duration::from_millis(number)).await;
-                let came = Instant::now();
-                stagger.turn().await;
-                came.elapsed().as_millis()
+                let arrived = Instant::now();
+                stagger.wait_for_turn().await;
+                arrived.elapsed().as_millis()
             };
             let waits = futures::future::join_all((0..leaders).map(waited)).await;
-            assert!((least..most).contains(&waits[4]), "{leaders}: {} ms", waits[4]);
+            assert!((min_ms..max_ms).contains(&waits[4]), "{leaders}: {} ms", waits[4]);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! One cluster's node tunnels: mounted on its own port, used by its API server, and giving pods the
-//! Service `kubernetes`.
+//! One cluster's node tunnels. They are mounted on the cluster's port, used by its API server to reach nodes,
+//! and carry pods' connections to the `kubernetes` Service.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,35 +7,36 @@ use std::sync::{Arc, Once, OnceLock, Weak};
 
 use async_trait::async_trait;
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
-use base_tunnel::{DialHandler, NodeIdentity, Registry, SERVICE_NAME, TunnelService, TunnelStream};
-use store_mvcc::{EventKind, Key, ReadError, Space};
-use store_raft::Group;
-use tenant_apiserver::{ControlPlane, Mount, Request, Response, erase};
-use tenant_client::{NodeDialer, Stream, UserInfo};
+use base_net::tasks::TaskGroup;
+use base_tunnel::{DialHandler, NodeIdentity, SERVICE_NAME, TunnelRegistry, TunnelService, TunnelStream};
+use store_mvcc::{EventKind, KeySpace, ReadError, StoreKey};
+use store_raft::RaftGroup;
+use tenant_apiserver::{ControlPlane, MountedService, Request, Response, erase};
+use tenant_client::{NodeDialer, NodeStream, UserInfo};
 use tower::ServiceExt;
 
-use crate::peers::{Peers, open_relay};
+use crate::peers::{PeerNetwork, open_relay};
 
-/// What nodes may open: their cluster's own API server, as raw TLS (DESIGN §7, clients without SNI).
+/// The only target that nodes may dial: their cluster's API server, as raw TLS. This serves clients without
+/// SNI (`docs/architecture.md`).
 const APISERVER: &str = "apiserver";
 
 /// The collection of Node objects.
 const NODES: &str = "nodes";
 
-/// Reaches nodes through the tunnel they have, here or at another cell of the cluster.
-pub(crate) struct Dialer {
+/// Dials nodes through their tunnel, which may end at this cell or at another cell of the cluster.
+pub(crate) struct TunnelDialer {
     pub(crate) cluster: TenantId,
-    pub(crate) group: Group,
-    pub(crate) registry: Registry,
-    pub(crate) peers: Arc<Peers>,
+    pub(crate) group: RaftGroup,
+    pub(crate) registry: TunnelRegistry,
+    pub(crate) peers: Arc<PeerNetwork>,
 }
 
 #[async_trait]
-impl NodeDialer for Dialer {
-    async fn dial(&self, node: &str, address: SocketAddr) -> io::Result<Box<dyn Stream>> {
+impl NodeDialer for TunnelDialer {
+    async fn dial(&self, node: &str, address: SocketAddr) -> io::Result<Box<dyn NodeStream>> {
         if !self.registry.is_connected(node)
-            && let Some(cell) = self.peers.holder(self.cluster, &self.group.cells(), node)
+            && let Some(cell) = self.peers.tunnel_holder(self.cluster, &self.group.cells(), node)
         {
             return Ok(Box::new(open_relay(&self.peers, cell, self.cluster, node, address).await?));
         }
@@ -43,85 +44,95 @@ impl NodeDialer for Dialer {
     }
     fn connected(&self) -> Vec<String> {
         let mut nodes = self.registry.connected();
-        nodes.extend(self.peers.nodes_elsewhere(self.cluster, &self.group.cells()));
+        nodes.extend(self.peers.remote_nodes(self.cluster, &self.group.cells()));
         nodes.sort();
         nodes.dedup();
         nodes
     }
 }
 
-/// Tells the cluster's other cells which nodes have their tunnel here, as long as the cluster is served.
-pub(crate) async fn announce(group: Group, cluster: TenantId, registry: Registry, peers: Arc<Peers>) {
+/// Announces the nodes whose tunnel ends here to the cluster's other cells, for as long as the cluster is
+/// served.
+pub(crate) async fn announce(
+    group: RaftGroup,
+    cluster: TenantId,
+    registry: TunnelRegistry,
+    peers: Arc<PeerNetwork>,
+) {
     let mut changes = registry.changes();
     loop {
         changes.mark_unchanged();
-        peers.hold(cluster, group.cells(), registry.connected());
+        peers.set_local_tunnels(cluster, group.cells(), registry.connected());
         if changes.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// A DNS subdomain. Whoever has a longer name in their certificate is no node.
-const NODE_NAME_BYTES: usize = 253;
+/// Maximum length of a DNS subdomain. A certificate with a longer name does not identify a node.
+const MAX_NODE_NAME_BYTES: usize = 253;
 
-/// Hands tunnel requests of authenticated nodes to the registry.
+/// Passes tunnel requests from authenticated nodes to the tunnel registry.
 pub(crate) struct TunnelMount {
-    service: TunnelService<ToApiServer>,
-    registry: Registry,
-    space: Arc<Space>,
-    tasks: Tasks,
-    /// A cluster without nodes has no task for them.
+    service: TunnelService<ApiServerDialHandler>,
+    registry: TunnelRegistry,
+    space: Arc<KeySpace>,
+    tasks: TaskGroup,
+    /// Starts the Node watch on first use, so that a cluster without nodes has no such task.
     watching: Once,
 }
 
 impl TunnelMount {
     pub(crate) fn new(
-        registry: &Registry,
+        registry: &TunnelRegistry,
         plane: Arc<OnceLock<Weak<ControlPlane>>>,
-        space: Arc<Space>,
-        tasks: Tasks,
+        space: Arc<KeySpace>,
+        tasks: TaskGroup,
     ) -> TunnelMount {
-        let service = registry.service(ToApiServer { plane, tasks: tasks.clone() });
+        let service = registry.service(ApiServerDialHandler { plane, tasks: tasks.clone() });
         TunnelMount { service, registry: registry.clone(), space, tasks, watching: Once::new() }
     }
 
     fn watch_nodes(&self) {
         let (registry, space) = (self.registry.clone(), self.space.clone());
         self.tasks.spawn(async move {
-            deleted_nodes(&space, || registry.connected(), |node| registry.disconnect(node)).await;
+            watch_node_deletions(&space, || registry.connected(), |node| registry.disconnect(node)).await;
         });
     }
 }
 
-/// Calls `gone` for every Node that is deleted, until the key space is closed. Where deletions may have been
-/// missed, what is `connected` without a Node counts as deleted: an agent that is about to make its Node dials
-/// again.
-async fn deleted_nodes(space: &Arc<Space>, connected: impl Fn() -> Vec<String>, gone: impl Fn(&str)) {
+/// Calls `on_deleted` for every deleted Node until the key space closes. If deletions may have been missed,
+/// every `connected` node without a Node object counts as deleted. An agent that has not registered its Node
+/// yet simply reconnects.
+async fn watch_node_deletions(
+    space: &Arc<KeySpace>,
+    connected: impl Fn() -> Vec<String>,
+    on_deleted: impl Fn(&str),
+) {
     loop {
         let mut watch = match space.watch(NODES, space.revision()) {
             Ok(watch) => watch,
             Err(ReadError::Closed) => return,
-            // Replaced between the two calls by a peer's state.
+            // A snapshot from a peer replaced the state between the two calls.
             Err(ReadError::Compacted { .. } | ReadError::Future { .. }) => continue,
         };
         loop {
             match watch.next().await {
                 Ok(batch) => {
                     let deleted = batch.events.iter().filter(|event| event.kind == EventKind::Delete);
-                    deleted.for_each(|event| gone(&event.entry.key.name));
+                    deleted.for_each(|event| on_deleted(&event.entry.key.name));
                 }
                 Err(ReadError::Closed) => return,
                 Err(ReadError::Compacted { .. } | ReadError::Future { .. }) => break,
             }
         }
-        let exists = |node: &String| space.get(&Key::new(NODES, node.as_str())).is_some();
-        connected().iter().filter(|node| !exists(node)).for_each(|node| gone(node));
+        let exists = |node: &String| space.get(&StoreKey::new(NODES, node.as_str())).is_some();
+        connected().iter().filter(|node| !exists(node)).for_each(|node| on_deleted(node));
     }
 }
 
 #[async_trait]
-impl Mount for TunnelMount {
+impl MountedService for TunnelMount {
     fn claims(&self, path: &str) -> bool {
         path.strip_prefix('/')
             .and_then(|rest| rest.strip_prefix(SERVICE_NAME))
@@ -129,11 +140,10 @@ impl Mount for TunnelMount {
     }
 
     async fn serve(&self, user: UserInfo, mut request: Request) -> Response {
-        // Without an identity the service answers "unauthenticated" in gRPC's own words.
-        let node = user
-            .name
-            .strip_prefix("system:node:")
-            .filter(|node| (1..=NODE_NAME_BYTES).contains(&node.len()) && user.is_in("system:nodes"));
+        // Without an identity, the service responds with gRPC's `UNAUTHENTICATED`.
+        let node = user.name.strip_prefix("system:node:").filter(|node| {
+            (1..=MAX_NODE_NAME_BYTES).contains(&node.len()) && user.is_in_group("system:nodes")
+        });
         if let Some(node) = node {
             self.watching.call_once(|| self.watch_nodes());
             request.extensions_mut().insert(NodeIdentity(node.to_owned()));
@@ -146,15 +156,15 @@ impl Mount for TunnelMount {
     }
 }
 
-/// Pods that dial the Service `kubernetes` arrive here. They are strangers until their TLS and token say
-/// otherwise; the node they come through lends them nothing.
-pub(crate) struct ToApiServer {
-    /// Weak and late: the plane owns the mount that owns this.
+/// Handles pods' connections to the `kubernetes` Service. They must authenticate with their own certificate
+/// or token and do not inherit the node's identity.
+pub(crate) struct ApiServerDialHandler {
+    /// A weak reference that is set later, because the control plane owns the mount that owns this handler.
     plane: Arc<OnceLock<Weak<ControlPlane>>>,
-    tasks: Tasks,
+    tasks: TaskGroup,
 }
 
-impl DialHandler for ToApiServer {
+impl DialHandler for ApiServerDialHandler {
     fn admit(&self, _node: &str, target: &str) -> io::Result<()> {
         if target == APISERVER {
             return Ok(());
@@ -178,43 +188,43 @@ mod tests {
     use super::*;
     use parking_lot::Mutex;
     use std::time::Duration;
-    use store_mvcc::{Command, Expect, Limits, Op, Value};
+    use store_mvcc::{KeyPrecondition, KeySpaceLimits, StoredValue, WriteCommand, WriteOp};
 
-    async fn write(group: &Group, ops: Vec<Op>) {
-        group.write(Command { ops, at_ms: 1, ..Command::default() }).await.unwrap();
+    async fn write(group: &RaftGroup, ops: Vec<WriteOp>) {
+        group.write(WriteCommand { ops, at_ms: 1, ..WriteCommand::default() }).await.unwrap();
     }
-    fn put(name: &str) -> Op {
-        let value = Value { body: "{}".into(), stamp: Default::default() };
-        let key = Key::new(NODES, name);
-        Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }
+    fn put(name: &str) -> WriteOp {
+        let value = StoredValue { body: "{}".into(), stamp: Default::default() };
+        let key = StoreKey::new(NODES, name);
+        WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
     }
-    fn delete(name: &str) -> Op {
-        Op::Delete { key: Key::new(NODES, name), expect: Expect::Any }
+    fn delete(name: &str) -> WriteOp {
+        WriteOp::Delete { key: StoreKey::new(NODES, name), expect: KeyPrecondition::Any }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_deleted_node_loses_its_tunnel() {
-        // A ring of one event: whoever does not read in between has missed some.
-        let limits = Limits { ring_bytes: 1, ..Limits::default() };
-        let group = Group::in_memory(limits);
+        // A ring buffer of one event, so that a watcher that does not read after each write misses events.
+        let limits = KeySpaceLimits { ring_bytes: 1, ..KeySpaceLimits::default() };
+        let group = RaftGroup::in_memory(limits);
         write(&group, vec![put("a"), put("b"), put("c")]).await;
-        let gone = Arc::new(Mutex::new(Vec::new()));
-        let (space, told) = (group.space().clone(), gone.clone());
+        let disconnected = Arc::new(Mutex::new(Vec::new()));
+        let (space, notified) = (group.space().clone(), disconnected.clone());
         let following = tokio::spawn(async move {
             let connected = || vec!["b".to_owned(), "c".to_owned()];
-            deleted_nodes(&space, connected, |node| told.lock().push(node.to_owned())).await;
+            watch_node_deletions(&space, connected, |node| notified.lock().push(node.to_owned())).await;
         });
         let settle = || tokio::time::sleep(Duration::from_millis(1));
         settle().await;
         write(&group, vec![put("a")]).await;
         settle().await;
-        assert!(gone.lock().is_empty(), "an update is not a deletion");
+        assert!(disconnected.lock().is_empty(), "an update is not a deletion");
         write(&group, vec![delete("a")]).await;
         settle().await;
-        assert_eq!(std::mem::take(&mut *gone.lock()), ["a"]);
+        assert_eq!(std::mem::take(&mut *disconnected.lock()), ["a"]);
         write(&group, vec![delete("b"), put("d"), put("e")]).await;
         settle().await;
-        assert_eq!(*gone.lock(), ["b"], "a missed deletion is found by the resync");
+        assert_eq!(*disconnected.lock(), ["b"], "a missed deletion is found by the resync");
         group.close().await;
         following.await.unwrap();
     }

@@ -1,38 +1,40 @@
-//! The stream of an organisation's changes (`text/event-stream`).
+//! The stream of an organization's changes (`text/event-stream`).
 
 use base_ids::Slug;
 use bytes::Bytes;
-use fleet_model::Event;
+use fleet_model::OrganizationEvent;
 use futures::{Stream, StreamExt};
 use std::time::Duration;
 
-use crate::{Client, ClientError};
+use crate::{ClientError, ManagerClient};
 
-/// The manager sends a comment every 15 s; a stream that is silent for three of them is dead.
-const SILENCE: Duration = Duration::from_secs(45);
+/// The manager sends a keep-alive comment every 15 s. A stream that misses three of them is considered dead.
+const READ_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// One message of a few objects' size; a server that sends more without an end is not ours.
+/// Maximum size of one message. Real messages hold a few objects; this protects against a server that never
+/// ends one.
 const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Why a stream ended. Open another one: it begins with the present state.
+/// The reason why a stream ended. To recover, open a new stream, which starts with the current state.
 #[derive(Debug, thiserror::Error)]
 pub enum EventsError {
     #[error("failed to read the event stream")]
     Broken(#[source] reqwest::Error),
-    #[error("the event stream sent no data for {SILENCE:?}")]
-    Silent,
+    #[error("the event stream sent no data for {READ_TIMEOUT:?}")]
+    TimedOut,
     #[error("failed to parse an event")]
     Message(#[source] serde_json::Error),
     #[error("a message is larger than {MAX_MESSAGE_BYTES} bytes")]
     TooLarge,
 }
 
-impl Client {
-    /// First everything that is there, then [`Event::Synced`], then what changes.
+impl ManagerClient {
+    /// Streams the organization's changes: first all existing resources, then [`OrganizationEvent::Synced`],
+    /// then each change. The stream ends after its first error.
     pub async fn events(
         &self,
         org: &Slug,
-    ) -> Result<impl Stream<Item = Result<Event, EventsError>> + Send + use<>, ClientError> {
+    ) -> Result<impl Stream<Item = Result<OrganizationEvent, EventsError>> + Send + use<>, ClientError> {
         let request = self
             .http
             .get(format!("{}/api/v1/organizations/{org}/events", self.server))
@@ -43,7 +45,7 @@ impl Client {
             return Err(self.problem(response).await);
         }
         let bytes = response.bytes_stream().boxed();
-        let state = (bytes, Parser::default(), false);
+        let state = (bytes, SseParser::default(), false);
         Ok(futures::stream::unfold(state, |(mut bytes, mut parser, ended)| async move {
             if ended {
                 return None;
@@ -57,16 +59,16 @@ impl Client {
 
 async fn next(
     bytes: &mut (impl Stream<Item = reqwest::Result<Bytes>> + Unpin),
-    parser: &mut Parser,
-) -> Option<Result<Event, EventsError>> {
+    parser: &mut SseParser,
+) -> Option<Result<OrganizationEvent, EventsError>> {
     loop {
         match parser.message() {
             Ok(Some(event)) => return Some(Ok(event)),
             Ok(None) => {}
             Err(error) => return Some(Err(error)),
         }
-        match tokio::time::timeout(SILENCE, bytes.next()).await {
-            Err(_) => return Some(Err(EventsError::Silent)),
+        match tokio::time::timeout(READ_TIMEOUT, bytes.next()).await {
+            Err(_) => return Some(Err(EventsError::TimedOut)),
             Ok(None) => return None,
             Ok(Some(Err(error))) => return Some(Err(EventsError::Broken(error))),
             Ok(Some(Ok(more))) => parser.pending.extend_from_slice(&more),
@@ -74,14 +76,15 @@ async fn next(
     }
 }
 
-/// As much of the format (WHATWG HTML, "Server-sent events") as our manager uses: LF, `event`, `data`.
+/// Parses the subset of server-sent events (WHATWG HTML) that the manager uses: LF line endings and the
+/// `event` and `data` fields.
 #[derive(Debug, Default)]
-struct Parser {
+struct SseParser {
     pending: Vec<u8>,
 }
 
-impl Parser {
-    fn message(&mut self) -> Result<Option<Event>, EventsError> {
+impl SseParser {
+    fn message(&mut self) -> Result<Option<OrganizationEvent>, EventsError> {
         while let Some(end) = self.pending.windows(2).position(|two| two == b"\n\n") {
             let message: Vec<u8> = self.pending.drain(..end + 2).collect();
             let text = String::from_utf8_lossy(&message);
@@ -94,12 +97,12 @@ impl Parser {
                 }
             }
             let parsed = match name.as_str() {
-                "cluster" => serde_json::from_str(&data).map(Event::Cluster),
-                "nodepool" => serde_json::from_str(&data).map(Event::NodePool),
-                "operation" => serde_json::from_str(&data).map(Event::Operation),
-                "deleted" => serde_json::from_str(&data).map(Event::Deleted),
-                "synced" => Ok(Event::Synced),
-                // Comments, and kinds that a newer manager knows.
+                "cluster" => serde_json::from_str(&data).map(OrganizationEvent::Cluster),
+                "nodepool" => serde_json::from_str(&data).map(OrganizationEvent::NodePool),
+                "operation" => serde_json::from_str(&data).map(OrganizationEvent::Operation),
+                "deleted" => serde_json::from_str(&data).map(OrganizationEvent::Deleted),
+                "synced" => Ok(OrganizationEvent::Synced),
+                // Skip comments and event types from newer managers.
                 _ => continue,
             };
             return parsed.map(Some).map_err(EventsError::Message);
@@ -113,10 +116,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_whole_whatever_the_pieces() {
+    fn parses_messages_split_at_any_boundary() {
         let sent = ": hello\n\nevent: deleted\ndata: {\"kind\":\"cluster\",\"id\":\"1\"}\n\nevent: later\ndata: {}\n\nevent: synced\ndata: {}\n\n";
         for size in [1, 7, sent.len()] {
-            let mut parser = Parser::default();
+            let mut parser = SseParser::default();
             let mut names = Vec::new();
             for piece in sent.as_bytes().chunks(size) {
                 parser.pending.extend_from_slice(piece);

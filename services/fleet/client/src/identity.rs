@@ -1,40 +1,41 @@
-//! Signing in and out, members, invitations.
+//! Endpoints for sessions, members and invitations.
 
 use base_ids::{Slug, UserId};
 use fleet_model::{
-    AcceptInvitation, ChangePassword, CreateMember, CreateSession, Hidden, Identity, Member, Role, Session,
-    UpdateMember,
+    AcceptInvitation, ChangePassword, CreateMember, CreateSession, Identity, Member, Role, SecretString,
+    Session, UpdateMember,
 };
 use reqwest::Method;
 
-use crate::{Client, ClientError};
+use crate::{ClientError, ManagerClient};
 
 type Result<T> = std::result::Result<T, ClientError>;
 
-impl Client {
-    /// A session for a person. Its secret goes where an API token goes: into [`Client::new`].
-    pub async fn sign_in(server: &str, ca_pem: &str, email: &str, password: Hidden) -> Result<Session> {
+impl ManagerClient {
+    /// Signs in with email and password. Pass the session's secret to [`ManagerClient::new`] like an API
+    /// token.
+    pub async fn sign_in(server: &str, ca_pem: &str, email: &str, password: SecretString) -> Result<Session> {
         let request = CreateSession { email: email.to_owned(), password };
-        Client::new(server, ca_pem, "")?.post("/api/v1/sessions", Some(&request)).await
+        ManagerClient::new(server, ca_pem, "")?.post("/api/v1/sessions", Some(&request)).await
     }
 
-    /// Takes up an invitation, and signs in by that.
+    /// Accepts an invitation and signs in.
     pub async fn accept_invitation(
         server: &str,
         ca_pem: &str,
         request: &AcceptInvitation,
     ) -> Result<Session> {
-        Client::new(server, ca_pem, "")?.post("/api/v1/invitations/accept", Some(request)).await
+        ManagerClient::new(server, ca_pem, "")?.post("/api/v1/invitations/accept", Some(request)).await
     }
 
-    /// Who is asking, and what they may.
+    /// Returns the caller's identity and roles.
     pub async fn identity(&self) -> Result<Identity> {
         self.get("/api/v1/session").await
     }
     pub async fn sign_out(&self) -> Result<()> {
         self.delete("/api/v1/session").await
     }
-    /// Ends the person's other sessions.
+    /// Changes the password and ends the user's other sessions.
     pub async fn change_password(&self, request: &ChangePassword) -> Result<()> {
         self.request(Method::PUT, "/api/v1/session/password", Some(request)).await.map(drop)
     }

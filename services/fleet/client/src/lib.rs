@@ -1,12 +1,12 @@
-//! The manager's REST API from the outside: what CLI, terraform and tests use.
+//! A client for the manager's REST API, used by the CLI, the Terraform provider and tests.
 //!
-//! Start at [`Client`]. Every POST carries an `Idempotency-Key`, so a request whose answer was lost on the
-//! way is sent again and changes nothing twice. Waiting for operations is in [`Client::finished`], the
-//! stream of changes in [`events`].
+//! Start reading at [`ManagerClient`]. Every POST carries an `Idempotency-Key`, so a request whose response
+//! was lost can be retried safely. [`ManagerClient::wait_for_operation`] waits for long-running operations,
+//! and [`events`] streams changes.
 //!
-//! Not here: reaching a cluster itself; that is what its kubeconfig is for.
+//! Not here: access to a cluster's Kubernetes API, which uses the cluster's kubeconfig.
 
-mod archive;
+mod backup;
 pub mod events;
 mod identity;
 mod lifecycle;
@@ -25,21 +25,22 @@ use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The longest that a request may take; the manager answers within 10 s.
+/// Time limit for one request. The manager responds within 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tries of one request whose answer got lost, and the pause between two.
-const TRIES: u32 = 3;
-const PAUSE: Duration = Duration::from_millis(500);
+/// Maximum number of attempts for a request whose response was lost, and the delay between attempts.
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How long an earlier try of the same request is waited for. A manager that died in the middle of it and is back
-/// knows only after ten seconds that nobody is at it any more.
-const EARLIER_TRY: Duration = Duration::from_secs(20);
+/// Time to wait for an earlier attempt of the same request. A manager that crashed during that attempt and
+/// restarted needs ten seconds to detect that it was abandoned.
+const IN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// An error from a request to the manager.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The manager said no, and why.
+    /// The manager rejected the request with a problem document (RFC 9457).
     #[error("{0}")]
     Problem(Problem),
     #[error("the manager at {server} is not responding; is `roadstead up` running?")]
@@ -48,12 +49,12 @@ pub enum ClientError {
         #[source]
         cause: reqwest::Error,
     },
-    /// An earlier try of the same request has not come to its end; what comes of it is not known. Sent again
-    /// under the same key it changes nothing twice.
+    /// An earlier attempt of the same request is still in progress, and its outcome is unknown. It is safe to
+    /// retry with the same idempotency key.
     #[error("the manager at {server} is still processing this request; try again later")]
-    Undecided { server: String },
+    InProgress { server: String },
     #[error("the server at {server} sent a response that is not valid for the manager API")]
-    Answer {
+    InvalidResponse {
         server: String,
         #[source]
         cause: reqwest::Error,
@@ -62,17 +63,17 @@ pub enum ClientError {
     Ca(#[source] reqwest::Error),
     #[error("no certificate found; a CA certificate begins with -----BEGIN CERTIFICATE-----")]
     NoCertificate,
-    /// Somebody answers, but not the manager of this CA.
+    /// The server's certificate failed verification against the configured CA.
     #[error("{}", untrusted(server, ca, cause))]
     Untrusted { server: String, ca: String, cause: rustls::CertificateError },
-    /// The change was accepted and ended otherwise than well.
+    /// The change was accepted, but its operation failed or was canceled.
     #[error("{} of {} {}: {}", .0.kind.as_str(), .0.target, .0.state.as_str(), .0.message)]
-    Ended(Operation),
-    /// It goes on; only the waiting ended.
+    OperationFailed(Operation),
+    /// The wait timed out. The operation continues.
     #[error("{} of {} is still running after {waited_ms} ms ({}%: {})", .operation.kind.as_str(), .operation.target, .operation.progress, .operation.message)]
     StillRunning { operation: Operation, waited_ms: u128 },
     #[error("invalid idempotency key {given:?}: it must be 1 to 128 printable ASCII characters")]
-    Key { given: String },
+    InvalidIdempotencyKey { given: String },
 }
 
 fn untrusted(server: &str, ca: &str, cause: &rustls::CertificateError) -> String {
@@ -86,18 +87,18 @@ fn untrusted(server: &str, ca: &str, cause: &rustls::CertificateError) -> String
     }
 }
 
-/// What is wrong with the server's certificate, when that is why a request failed.
+/// Returns the certificate error if the request failed because of the server's certificate.
 fn refused_certificate(error: &reqwest::Error) -> Option<rustls::CertificateError> {
     let mut cause = std::error::Error::source(error);
     while let Some(error) = cause {
-        // An I/O error hides what it was made of behind its own source.
+        // `io::Error::source` skips the wrapped error, so inspect that explicitly.
         let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
         let found = match inner {
             Some(inner) => inner.downcast_ref::<rustls::Error>(),
             None => error.downcast_ref::<rustls::Error>(),
         };
-        if let Some(rustls::Error::InvalidCertificate(why)) = found {
-            return Some(why.clone());
+        if let Some(rustls::Error::InvalidCertificate(reason)) = found {
+            return Some(reason.clone());
         }
         cause = match inner {
             Some(inner) => Some(inner as &(dyn std::error::Error + 'static)),
@@ -107,48 +108,58 @@ fn refused_certificate(error: &reqwest::Error) -> Option<rustls::CertificateErro
     None
 }
 
-/// Whether `pem` has at least one certificate in it, and nothing that is broken.
+/// Checks that `pem` contains at least one certificate and no malformed ones.
+///
+/// # Errors
+/// Returns [`ClientError::Ca`] or [`ClientError::NoCertificate`].
 pub fn check_ca(pem: &str) -> Result<(), ClientError> {
     let found = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(ClientError::Ca)?;
     if found.is_empty() { Err(ClientError::NoCertificate) } else { Ok(()) }
 }
 
 impl ClientError {
-    /// The status of the manager's answer, if it was one.
+    /// Returns the HTTP status if the manager rejected the request.
     pub fn status(&self) -> Option<u16> {
         match self {
             ClientError::Problem(problem) => Some(problem.status),
             _ => None,
         }
     }
-    /// The fields of the request's body that the manager did not take; empty when it was not about those.
+    /// Returns the invalid fields of the request body. Empty if the error is not a validation error.
     pub fn fields(&self) -> &[FieldProblem] {
         match self {
             ClientError::Problem(problem) => &problem.errors,
             _ => &[],
         }
     }
-    /// It is not there, or not for this caller.
+    /// Returns true if the resource does not exist or is hidden from this caller.
     pub fn is_not_found(&self) -> bool {
         self.status() == Some(404)
     }
 }
 
+/// A client for one manager, authenticated with one token. Clones share the connection pool.
+///
+/// Methods that list resources follow pagination and return all items. A request whose connection breaks is
+/// sent up to three times. Rejections are returned as [`ClientError::Problem`].
 #[derive(Debug, Clone)]
-pub struct Client {
+pub struct ManagerClient {
     http: reqwest::Client,
     server: String,
     token: String,
-    /// Where the CA certificate is from, for messages.
+    /// The origin of the CA certificate, for error messages.
     ca: String,
-    /// For the next POST; a fresh one each time when `None`.
-    key: Option<String>,
+    /// The idempotency key for POST requests. If `None`, each request generates a new key.
+    idempotency_key: Option<String>,
 }
 
-impl Client {
-    /// `server` is `https://host:port`; `ca_pem` is the only CA that is trusted. `token` is an API token or
-    /// a session's secret; empty for what needs neither.
-    pub fn new(server: &str, ca_pem: &str, token: &str) -> Result<Client, ClientError> {
+impl ManagerClient {
+    /// Creates a client for the manager at `server` (`https://host:port`). `ca_pem` is the only trusted CA.
+    /// `token` is an API token or a session secret, and may be empty for endpoints without authentication.
+    ///
+    /// # Errors
+    /// Fails if `ca_pem` contains no valid certificate.
+    pub fn new(server: &str, ca_pem: &str, token: &str) -> Result<ManagerClient, ClientError> {
         check_ca(ca_pem)?;
         let ca = reqwest::Certificate::from_pem(ca_pem.as_bytes()).map_err(ClientError::Ca)?;
         let http = reqwest::Client::builder()
@@ -157,24 +168,27 @@ impl Client {
             .build()
             .map_err(ClientError::Ca)?;
         let (server, token) = (server.trim_end_matches('/').to_owned(), token.trim().to_owned());
-        Ok(Client { http, server, token, ca: "the given PEM data".to_owned(), key: None })
+        Ok(ManagerClient { http, server, token, ca: "the given PEM data".to_owned(), idempotency_key: None })
     }
 
-    /// The same client, which names the place of its CA certificate where it matters.
-    pub fn with_ca_named(self, place: &str) -> Client {
-        Client { ca: place.to_owned(), ..self }
+    /// Sets the origin of the CA certificate, such as a file path, for use in error messages.
+    pub fn with_ca_source(self, source: &str) -> ManagerClient {
+        ManagerClient { ca: source.to_owned(), ..self }
     }
 
     pub fn server(&self) -> &str {
         &self.server
     }
 
-    /// The same client with an `Idempotency-Key` of the caller's, which outlives the caller: a program that
-    /// was killed sends the same request with the same key again and is given the first answer. For one
-    /// request; another body under the same key is refused (422).
-    pub fn with_key(&self, key: &str) -> Result<Client, ClientError> {
+    /// Returns a client that sends `key` as its `Idempotency-Key`. A program that was killed can repeat the
+    /// request with the same key and receives the original response. Use a key for one request only: a
+    /// different body with the same key is rejected (422).
+    ///
+    /// # Errors
+    /// Fails unless `key` is 1 to 128 printable ASCII characters.
+    pub fn with_idempotency_key(&self, key: &str) -> Result<ManagerClient, ClientError> {
         check_key(key)?;
-        Ok(Client { key: Some(key.to_owned()), ..self.clone() })
+        Ok(ManagerClient { idempotency_key: Some(key.to_owned()), ..self.clone() })
     }
 
     pub async fn create_organization(&self, name: &Slug) -> Result<Organization, ClientError> {
@@ -193,7 +207,7 @@ impl Client {
     pub async fn create_token(&self, request: &CreateToken) -> Result<CreatedToken, ClientError> {
         self.post("/api/v1/tokens", Some(request)).await
     }
-    /// All that the caller may see, or those of one organisation.
+    /// Lists all API tokens visible to the caller, or those of one organization.
     pub async fn tokens(&self, organization: Option<&Slug>) -> Result<Vec<ApiToken>, ClientError> {
         match organization {
             None => self.all_pages("/api/v1/tokens").await,
@@ -201,10 +215,10 @@ impl Client {
         }
     }
     pub async fn token(&self, id: &str) -> Result<ApiToken, ClientError> {
-        self.get(&format!("/api/v1/tokens/{}", segment(id))).await
+        self.get(&format!("/api/v1/tokens/{}", encode_segment(id))).await
     }
     pub async fn delete_token(&self, id: &str) -> Result<(), ClientError> {
-        self.delete(&format!("/api/v1/tokens/{}", segment(id))).await
+        self.delete(&format!("/api/v1/tokens/{}", encode_segment(id))).await
     }
     pub async fn cells(&self) -> Result<Vec<CellInfo>, ClientError> {
         self.all_pages("/api/v1/cells").await
@@ -215,7 +229,7 @@ impl Client {
         let mut items = std::mem::take(&mut page.items);
         let separator = if path.contains('?') { '&' } else { '?' };
         while let Some(next) = page.next.take() {
-            page = self.get(&format!("{path}{separator}continue={}", segment(&next))).await?;
+            page = self.get(&format!("{path}{separator}continue={}", encode_segment(&next))).await?;
             items.append(&mut page.items);
         }
         Ok(items)
@@ -252,11 +266,14 @@ impl Client {
     }
 
     async fn json<T: DeserializeOwned>(&self, response: reqwest::Response) -> Result<T, ClientError> {
-        response.json().await.map_err(|cause| ClientError::Answer { server: self.server.clone(), cause })
+        response
+            .json()
+            .await
+            .map_err(|cause| ClientError::InvalidResponse { server: self.server.clone(), cause })
     }
 
-    /// Sends it, again if the connection broke: everything but POST may be repeated by nature, and POST by
-    /// its key. A manager that is not there at all is reported at once.
+    /// Sends a request and retries it if the connection breaks. POST is safe to retry because of its
+    /// idempotency key, and the other methods are idempotent. An unreachable manager is reported immediately.
     async fn request(
         &self,
         method: Method,
@@ -264,7 +281,7 @@ impl Client {
         body: Option<&impl Serialize>,
     ) -> Result<reqwest::Response, ClientError> {
         let key = (method == Method::POST)
-            .then(|| self.key.clone().unwrap_or_else(|| OperationId::generate().to_string()));
+            .then(|| self.idempotency_key.clone().unwrap_or_else(|| OperationId::generate().to_string()));
         let (mut tries, began) = (1, Instant::now());
         loop {
             let mut request =
@@ -280,29 +297,31 @@ impl Client {
             }
             match request.send().await {
                 Ok(response) if response.status().is_success() => return Ok(response),
-                // An earlier try of the same request is still being carried out. It is no refusal, and must not look
-                // like one: whoever takes it for one forgets what the request may have made.
+                // An earlier attempt of this request is still running. Do not report this as a rejection, or
+                // the caller would lose track of any resource that the request creates.
                 Ok(response)
                     if key.is_some()
                         && response.status() == StatusCode::CONFLICT
                         && response.headers().contains_key("retry-after") =>
                 {
-                    if began.elapsed() > EARLIER_TRY {
-                        return Err(ClientError::Undecided { server: self.server.clone() });
+                    if began.elapsed() > IN_PROGRESS_TIMEOUT {
+                        return Err(ClientError::InProgress { server: self.server.clone() });
                     }
                 }
                 Ok(response) => return Err(self.problem(response).await),
-                Err(cause) if tries < TRIES && !cause.is_connect() && !cause.is_timeout() => tries += 1,
+                Err(cause) if tries < MAX_ATTEMPTS && !cause.is_connect() && !cause.is_timeout() => {
+                    tries += 1
+                }
                 Err(cause) => return Err(self.unreachable(cause)),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     fn unreachable(&self, cause: reqwest::Error) -> ClientError {
         let server = self.server.clone();
         match refused_certificate(&cause) {
-            Some(why) => ClientError::Untrusted { server, ca: self.ca.clone(), cause: why },
+            Some(reason) => ClientError::Untrusted { server, ca: self.ca.clone(), cause: reason },
             None => ClientError::Unreachable { server, cause },
         }
     }
@@ -310,20 +329,20 @@ impl Client {
     async fn problem(&self, response: reqwest::Response) -> ClientError {
         match response.json::<Problem>().await {
             Ok(problem) => ClientError::Problem(problem),
-            Err(cause) => ClientError::Answer { server: self.server.clone(), cause },
+            Err(cause) => ClientError::InvalidResponse { server: self.server.clone(), cause },
         }
     }
 }
 
 fn check_key(key: &str) -> Result<(), ClientError> {
     if key.is_empty() || key.len() > 128 || !key.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-        return Err(ClientError::Key { given: key.to_owned() });
+        return Err(ClientError::InvalidIdempotencyKey { given: key.to_owned() });
     }
     Ok(())
 }
 
-/// Percent-encodes what is not parsed into a type of ours, so that it stays one segment or value.
-fn segment(text: &str) -> String {
+/// Percent-encodes free-form text so that it stays a single path segment or query value.
+fn encode_segment(text: &str) -> String {
     use std::fmt::Write;
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -341,22 +360,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_stays_one_segment() {
-        for (given, wanted) in [("a1_-~", "a1_-~"), ("../x?y", "%2E%2E%2Fx%3Fy"), ("ä", "%C3%A4")] {
-            assert_eq!(segment(given), wanted);
+    fn encodes_reserved_characters() {
+        for (given, expected) in [("a1_-~", "a1_-~"), ("../x?y", "%2E%2E%2Fx%3Fy"), ("ä", "%C3%A4")] {
+            assert_eq!(encode_segment(given), expected);
         }
     }
 
     #[test]
-    fn a_ca_is_a_certificate() {
-        for (pem, wanted) in [
+    fn rejects_invalid_ca_pem() {
+        for (pem, expected) in [
             ("rubbish", "no certificate found"),
             ("", "no certificate found"),
             ("-----BEGIN CERTIFICATE-----\nAA", "the CA certificate is not usable"),
         ] {
-            let said = check_ca(pem).unwrap_err().to_string();
-            assert!(said.starts_with(wanted), "{pem:?}: {said}");
-            assert!(Client::new("https://127.0.0.1:1", pem, "").is_err(), "{pem:?}");
+            let message = check_ca(pem).unwrap_err().to_string();
+            assert!(message.starts_with(expected), "{pem:?}: {message}");
+            assert!(ManagerClient::new("https://127.0.0.1:1", pem, "").is_err(), "{pem:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Clusters, node pools, operations, receipts.
+//! Endpoints for clusters, node pools, operations and receipts.
 
 use base_ids::{OperationId, Slug, TenantId};
 use fleet_model::{
@@ -7,11 +7,11 @@ use fleet_model::{
     Receipt, UpdateCluster, UpdateNodePool, Version,
 };
 
-use crate::{Client, ClientError, segment};
+use crate::{ClientError, ManagerClient, encode_segment};
 
 type Result<T> = std::result::Result<T, ClientError>;
 
-impl Client {
+impl ManagerClient {
     pub async fn versions(&self) -> Result<Vec<Version>> {
         self.all_pages("/api/v1/versions").await
     }
@@ -19,7 +19,8 @@ impl Client {
         self.all_pages("/api/v1/machine-types").await
     }
 
-    /// It may still be `creating` when this returns; its `operation` then says how far it is.
+    /// Creates a cluster. It may still be `creating` when this returns; its `operation` then reports the
+    /// progress.
     pub async fn create_cluster(&self, org: &Slug, request: &CreateCluster) -> Result<Cluster> {
         self.post(&format!("/api/v1/organizations/{org}/clusters"), Some(request)).await
     }
@@ -27,7 +28,7 @@ impl Client {
         self.all_pages(&format!("/api/v1/organizations/{org}/clusters")).await
     }
     pub async fn cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
-        self.get(&at(org, cluster)).await
+        self.get(&cluster_path(org, cluster)).await
     }
     pub async fn update_cluster(
         &self,
@@ -35,24 +36,25 @@ impl Client {
         cluster: impl Into<ClusterRef>,
         change: &UpdateCluster,
     ) -> Result<Cluster> {
-        self.patch(&at(org, cluster), change).await
+        self.patch(&cluster_path(org, cluster), change).await
     }
-    /// Its clients get 503 and the reason until [`Client::wake_cluster`].
+    /// Hibernates a cluster. Its clients receive 503 with the reason until [`ManagerClient::wake_cluster`] is
+    /// called.
     pub async fn hibernate_cluster(
         &self,
         org: &Slug,
         cluster: impl Into<ClusterRef>,
         request: &Hibernation,
     ) -> Result<Cluster> {
-        self.post(&format!("{}/hibernate", at(org, cluster)), Some(request)).await
+        self.post(&format!("{}/hibernate", cluster_path(org, cluster)), Some(request)).await
     }
-    /// Whether a person hibernated it or it did so by itself.
+    /// Wakes a cluster that was hibernated manually or automatically.
     pub async fn wake_cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
-        self.post(&format!("{}/wake", at(org, cluster)), None::<&()>).await
+        self.post(&format!("{}/wake", cluster_path(org, cluster)), None::<&()>).await
     }
-    /// Begins the deletion; [`Client::finished`] waits for its end.
+    /// Starts deleting a cluster. Use [`ManagerClient::wait_for_operation`] to wait for completion.
     pub async fn delete_cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Operation> {
-        self.send(reqwest::Method::DELETE, &at(org, cluster), None::<&()>).await
+        self.send(reqwest::Method::DELETE, &cluster_path(org, cluster), None::<&()>).await
     }
 
     pub async fn kubeconfig(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Kubeconfig> {
@@ -64,7 +66,7 @@ impl Client {
         cluster: impl Into<ClusterRef>,
         request: &CreateKubeconfig,
     ) -> Result<Kubeconfig> {
-        self.post(&format!("{}/kubeconfig", at(org, cluster)), Some(request)).await
+        self.post(&format!("{}/kubeconfig", cluster_path(org, cluster)), Some(request)).await
     }
 
     pub async fn join_token(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<JoinToken> {
@@ -76,14 +78,14 @@ impl Client {
         cluster: impl Into<ClusterRef>,
         request: &CreateJoinToken,
     ) -> Result<JoinToken> {
-        self.post(&format!("{}/join-tokens", at(org, cluster)), Some(request)).await
+        self.post(&format!("{}/join-tokens", cluster_path(org, cluster)), Some(request)).await
     }
     pub async fn join_tokens(
         &self,
         org: &Slug,
         cluster: impl Into<ClusterRef>,
     ) -> Result<Vec<JoinTokenInfo>> {
-        self.all_pages(&format!("{}/join-tokens", at(org, cluster))).await
+        self.all_pages(&format!("{}/join-tokens", cluster_path(org, cluster))).await
     }
     pub async fn delete_join_token(
         &self,
@@ -91,7 +93,7 @@ impl Client {
         cluster: impl Into<ClusterRef>,
         id: &str,
     ) -> Result<()> {
-        self.delete(&format!("{}/join-tokens/{}", at(org, cluster), segment(id))).await
+        self.delete(&format!("{}/join-tokens/{}", cluster_path(org, cluster), encode_segment(id))).await
     }
 
     pub async fn create_node_pool(
@@ -100,10 +102,10 @@ impl Client {
         cluster: impl Into<ClusterRef>,
         request: &CreateNodePool,
     ) -> Result<NodePool> {
-        self.post(&format!("{}/nodepools", at(org, cluster)), Some(request)).await
+        self.post(&format!("{}/nodepools", cluster_path(org, cluster)), Some(request)).await
     }
     pub async fn node_pools(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Vec<NodePool>> {
-        self.all_pages(&format!("{}/nodepools", at(org, cluster))).await
+        self.all_pages(&format!("{}/nodepools", cluster_path(org, cluster))).await
     }
     pub async fn node_pool(
         &self,
@@ -111,7 +113,7 @@ impl Client {
         cluster: impl Into<ClusterRef>,
         pool: impl Into<NodePoolRef>,
     ) -> Result<NodePool> {
-        self.get(&format!("{}/nodepools/{}", at(org, cluster), pool.into())).await
+        self.get(&format!("{}/nodepools/{}", cluster_path(org, cluster), pool.into())).await
     }
     pub async fn update_node_pool(
         &self,
@@ -120,7 +122,7 @@ impl Client {
         pool: impl Into<NodePoolRef>,
         change: &UpdateNodePool,
     ) -> Result<NodePool> {
-        self.patch(&format!("{}/nodepools/{}", at(org, cluster), pool.into()), change).await
+        self.patch(&format!("{}/nodepools/{}", cluster_path(org, cluster), pool.into()), change).await
     }
     pub async fn delete_node_pool(
         &self,
@@ -128,11 +130,11 @@ impl Client {
         cluster: impl Into<ClusterRef>,
         pool: impl Into<NodePoolRef>,
     ) -> Result<Operation> {
-        let path = format!("{}/nodepools/{}", at(org, cluster), pool.into());
+        let path = format!("{}/nodepools/{}", cluster_path(org, cluster), pool.into());
         self.send(reqwest::Method::DELETE, &path, None::<&()>).await
     }
 
-    /// Newest first.
+    /// Lists the organization's operations, newest first.
     pub async fn operations(&self, org: &Slug, state: Option<OperationState>) -> Result<Vec<Operation>> {
         let only = state.map(|state| format!("?state={}", state.as_str())).unwrap_or_default();
         self.all_pages(&format!("/api/v1/organizations/{org}/operations{only}")).await
@@ -152,6 +154,6 @@ impl Client {
     }
 }
 
-pub(crate) fn at(org: &Slug, cluster: impl Into<ClusterRef>) -> String {
+pub(crate) fn cluster_path(org: &Slug, cluster: impl Into<ClusterRef>) -> String {
     format!("/api/v1/organizations/{org}/clusters/{}", cluster.into())
 }

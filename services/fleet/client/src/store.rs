@@ -1,36 +1,37 @@
-//! Quotas and keys of clusters' stores.
+//! Endpoints for clusters' storage quotas and encryption keys.
 
 use base_ids::Slug;
 use fleet_model::ClusterRef;
 use fleet_model::store::{KeysRewrapped, KeysRotated, RewrapKeys, StoreStatus, UpdateStore};
 
-use crate::lifecycle::at;
-use crate::{Client, ClientError};
+use crate::lifecycle::cluster_path;
+use crate::{ClientError, ManagerClient};
 
 type Result<T> = std::result::Result<T, ClientError>;
 
-impl Client {
-    /// Usage, quota and alarms.
+impl ManagerClient {
+    /// Returns the cluster's storage usage, quota and alarms.
     pub async fn store(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<StoreStatus> {
-        self.get(&format!("{}/store", at(org, cluster))).await
+        self.get(&format!("{}/store", cluster_path(org, cluster))).await
     }
 
-    /// Sets the quota; for the provider alone.
+    /// Sets the storage quota. Operator only.
     pub async fn update_store(
         &self,
         org: &Slug,
         cluster: impl Into<ClusterRef>,
         change: &UpdateStore,
     ) -> Result<StoreStatus> {
-        self.patch(&format!("{}/store", at(org, cluster)), change).await
+        self.patch(&format!("{}/store", cluster_path(org, cluster)), change).await
     }
 
-    /// Gives every replica a new data key; for the provider alone.
+    /// Gives every replica a new data key. Operator only.
     pub async fn rotate_data_keys(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<KeysRotated> {
-        self.post(&format!("{}/store/rotate-key", at(org, cluster)), None::<&()>).await
+        self.post(&format!("{}/store/rotate-key", cluster_path(org, cluster)), None::<&()>).await
     }
 
-    /// Has a cell wrap all its data keys with the provider's newest key, in as many steps as that takes.
+    /// Rewraps all data keys on a cell with the newest key-encryption key, using as many requests as
+    /// necessary.
     pub async fn rewrap_keys(&self, cell: &Slug) -> Result<KeysRewrapped> {
         let (mut all, mut request) = (KeysRewrapped::default(), RewrapKeys::default());
         loop {

@@ -1,57 +1,60 @@
-//! Waiting for operations by asking again.
+//! Waits for operations by polling.
 
 use std::time::{Duration, Instant};
 
 use base_ids::{OperationId, Slug};
 use fleet_model::{Operation, OperationState};
 
-use crate::{Client, ClientError};
+use crate::{ClientError, ManagerClient};
 
-/// The first pauses are short, since most changes take well under a second; then it is people who wait.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The poll interval starts short, because most changes take well under a second, and doubles up to a limit
+/// that suits a waiting user.
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Client {
-    /// Waits until the operation ended well. `seen` is told of every state on the way. A manager that is
-    /// away for a moment is waited for as well.
+impl ManagerClient {
+    /// Waits until the operation succeeds and returns it. `on_progress` is called after every poll. Temporary
+    /// unavailability of the manager is tolerated.
     ///
-    /// [`ClientError::Ended`] when it failed or was cancelled, [`ClientError::StillRunning`] after `patience`.
-    pub async fn finished(
+    /// # Errors
+    /// [`ClientError::OperationFailed`] if the operation failed or was canceled, and
+    /// [`ClientError::StillRunning`] after `timeout`.
+    pub async fn wait_for_operation(
         &self,
         org: &Slug,
         id: OperationId,
-        patience: Duration,
-        mut seen: impl FnMut(&Operation),
+        timeout: Duration,
+        mut on_progress: impl FnMut(&Operation),
     ) -> Result<Operation, ClientError> {
         let begun = Instant::now();
-        let mut pause = FIRST_PAUSE;
+        let mut pause = INITIAL_POLL_INTERVAL;
         let mut last: Option<Operation> = None;
         loop {
             match self.operation(org, id).await {
                 Ok(operation) => {
-                    seen(&operation);
+                    on_progress(&operation);
                     match operation.state {
                         OperationState::Succeeded => return Ok(operation),
                         OperationState::Failed | OperationState::Cancelled => {
-                            return Err(ClientError::Ended(operation));
+                            return Err(ClientError::OperationFailed(operation));
                         }
                         OperationState::Running => last = Some(operation),
                     }
                 }
-                Err(error) if is_passing(&error) && begun.elapsed() < patience => {}
+                Err(error) if is_transient(&error) && begun.elapsed() < timeout => {}
                 Err(error) => return Err(error),
             }
-            if begun.elapsed() >= patience
+            if begun.elapsed() >= timeout
                 && let Some(operation) = last
             {
                 return Err(ClientError::StillRunning { operation, waited_ms: begun.elapsed().as_millis() });
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_POLL_INTERVAL);
         }
     }
 }
 
-fn is_passing(error: &ClientError) -> bool {
+fn is_transient(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable { .. }) || error.status().is_some_and(|status| status >= 500)
 }

@@ -1,24 +1,24 @@
-//! Serves the web console: a page of static files, embedded in the binary, that talks to the REST API of
-//! the host it came from.
+//! Serves the web console: a single-page application, embedded in the binary as static files, that calls the
+//! REST API on the same host.
 //!
-//! Start at [`respond`]. The page itself is in `web/` (React, TypeScript); `cargo xtask console` builds it
-//! into `web/dist`, and `build.rs` makes the table of files from there.
+//! Start reading at [`respond`]. The application's source is in `web/` (React, TypeScript). `cargo xtask
+//! console` builds it into `web/dist`, from which `build.rs` generates the file table.
 //!
-//! Not here: any data. Whoever has not signed in gets the same bytes as everybody else, and everything
-//! shown comes over the REST API with its own checks.
+//! Not here: user data. Every client receives the same files, signed in or not. All data comes from the REST
+//! API, which does its own authorization.
 
 use axum::Router;
 use axum::body::Body;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 
-/// A file of the console as it was built.
+/// A built file of the console. `build.rs` generates code that uses these type and field names.
 #[derive(Debug, Clone, Copy)]
-struct File {
-    /// Below the root, without a leading slash.
+struct EmbeddedFile {
+    /// Path relative to the root, without a leading slash.
     path: &'static str,
     content_type: &'static str,
-    /// With its quotes.
+    /// The entity tag, including its quotes.
     etag: &'static str,
     plain: &'static [u8],
     gzip: Option<&'static [u8]>,
@@ -26,15 +26,16 @@ struct File {
 }
 
 /// Sorted by path.
-static FILES: &[File] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+static FILES: &[EmbeddedFile] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
-/// What a browser may load and do for a page of ours. Nothing inline, nothing from elsewhere; DOM sinks
-/// that turn strings into script are closed altogether (Trusted Types without a policy).
+/// Allows no inline code and no resources from other origins. DOM sinks that turn strings into script are
+/// disabled completely (Trusted Types without a policy).
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
      img-src 'self'; font-src 'self'; connect-src 'self'; form-action 'none'; base-uri 'none'; \
      frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// On every answer. No HSTS: on `localhost` it would force TLS on everything else a developer runs there.
+/// Headers added to every response. HSTS is omitted because on `localhost` it would force TLS for everything
+/// else that a developer runs there.
 const SECURITY_HEADERS: &[(&str, &str)] = &[
     ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("x-content-type-options", "nosniff"),
@@ -45,35 +46,40 @@ const SECURITY_HEADERS: &[(&str, &str)] = &[
     ("permissions-policy", "camera=(), geolocation=(), microphone=(), payment=(), usb=()"),
 ];
 
-/// Files below it have a hash of their content in their name.
-const HASHED: &str = "assets/";
+/// Files under this prefix have a content hash in their name.
+const HASHED_PREFIX: &str = "assets/";
 
-/// Said in the console's place by a binary that was built without it.
-const NOT_BUILT: &str = "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Roadstead</title>\n\
+/// The page served by a binary that was built without the console.
+const NOT_BUILT_PAGE: &str = "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Roadstead</title>\n\
      <h1>This binary was built without the console</h1>\n\
      <p>Build it with <code>cargo xtask console</code>, then build and start Roadstead again. \
      <code>cargo xtask up</code> does all of it. The REST API and the command line work without it.</p>\n</html>\n";
 
-/// Whether the console is in this binary.
+/// Returns true if the console is embedded in this binary.
 pub fn is_built() -> bool {
     !FILES.is_empty()
 }
 
-/// The console alone, as a service of its own.
+/// Returns a router that serves only the console.
 pub fn router() -> Router {
     Router::new().fallback(|request: Request<Body>| async move {
         respond(request.method(), request.uri().path(), request.headers())
     })
 }
 
-/// The answer to a request for `path`: a file, or the page for every path that is not one, since the page
-/// finds its own way from the address. 404 for a hashed file of another build, 405 for what is no reading.
+/// Builds the response for `path`: the matching file, or `index.html` for any other path, because the
+/// application routes on the client side.
+///
+/// Returns 404 for a hashed file from another build, 405 for methods other than GET and HEAD, and 503 if the
+/// console is not built.
 pub fn respond(method: &Method, path: &str, headers: &HeaderMap) -> Response<Body> {
-    let mut response = match choose(FILES, method, path) {
-        Choice::File(file) => serve(file, method, headers),
-        Choice::NotBuilt => plain(StatusCode::SERVICE_UNAVAILABLE, "text/html; charset=utf-8", NOT_BUILT),
-        Choice::Missing => plain(StatusCode::NOT_FOUND, "text/plain", "no such file; reload the page\n"),
-        Choice::NoReading => {
+    let mut response = match lookup(FILES, method, path) {
+        FileLookup::File(file) => serve(file, method, headers),
+        FileLookup::NotBuilt => {
+            plain(StatusCode::SERVICE_UNAVAILABLE, "text/html; charset=utf-8", NOT_BUILT_PAGE)
+        }
+        FileLookup::Missing => plain(StatusCode::NOT_FOUND, "text/plain", "no such file; reload the page\n"),
+        FileLookup::MethodNotAllowed => {
             let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "only GET and HEAD\n");
             response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
             response
@@ -86,36 +92,36 @@ pub fn respond(method: &Method, path: &str, headers: &HeaderMap) -> Response<Bod
 }
 
 #[derive(Debug)]
-enum Choice<'a> {
-    File(&'a File),
+enum FileLookup<'a> {
+    File(&'a EmbeddedFile),
     NotBuilt,
     Missing,
-    NoReading,
+    MethodNotAllowed,
 }
 
-fn choose<'a>(files: &'a [File], method: &Method, path: &str) -> Choice<'a> {
+fn lookup<'a>(files: &'a [EmbeddedFile], method: &Method, path: &str) -> FileLookup<'a> {
     if method != Method::GET && method != Method::HEAD {
-        return Choice::NoReading;
+        return FileLookup::MethodNotAllowed;
     }
     let path = path.trim_start_matches('/');
     let find = |path: &str| files.iter().find(|file| file.path == path);
     match find(path) {
-        Some(file) => Choice::File(file),
-        None if path.starts_with(HASHED) => Choice::Missing,
-        None => find("index.html").map_or(Choice::NotBuilt, Choice::File),
+        Some(file) => FileLookup::File(file),
+        None if path.starts_with(HASHED_PREFIX) => FileLookup::Missing,
+        None => find("index.html").map_or(FileLookup::NotBuilt, FileLookup::File),
     }
 }
 
-fn serve(file: &'static File, method: &Method, headers: &HeaderMap) -> Response<Body> {
+fn serve(file: &'static EmbeddedFile, method: &Method, headers: &HeaderMap) -> Response<Body> {
     let known = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
-    // Weak comparison, as RFC 9110 asks for this header.
+    // Use weak comparison, as RFC 9110 requires for this header.
     let is_known = known
         .flat_map(|value| value.split(','))
         .any(|tag| tag.trim().trim_start_matches("W/") == file.etag || tag.trim() == "*");
-    let cache = if file.path.starts_with(HASHED) {
+    let cache = if file.path.starts_with(HASHED_PREFIX) {
         "public, max-age=31536000, immutable"
     } else {
-        // Asked for each time, mostly answered with 304: it names the hashed files of this build.
+        // Always revalidated, usually with a 304, because it names this build's hashed files.
         "no-cache"
     };
     let accepted = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
@@ -141,9 +147,9 @@ fn serve(file: &'static File, method: &Method, headers: &HeaderMap) -> Response<
     response
 }
 
-/// The smallest form that `accepted` (an `Accept-Encoding`) allows.
-fn encode(file: &File, accepted: &str) -> (Option<&'static str>, &'static [u8]) {
-    let may = |coding: &str| {
+/// Selects the smallest encoding that `accepted` (an `Accept-Encoding` value) allows.
+fn encode(file: &EmbeddedFile, accepted: &str) -> (Option<&'static str>, &'static [u8]) {
+    let accepts = |coding: &str| {
         accepted.split(',').any(|item| {
             let mut parts = item.split(';').map(str::trim);
             let named = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(coding));
@@ -151,8 +157,8 @@ fn encode(file: &File, accepted: &str) -> (Option<&'static str>, &'static [u8]) 
         })
     };
     match (file.brotli, file.gzip) {
-        (Some(brotli), _) if may("br") => (Some("br"), brotli),
-        (_, Some(gzip)) if may("gzip") => (Some("gzip"), gzip),
+        (Some(brotli), _) if accepts("br") => (Some("br"), brotli),
+        (_, Some(gzip)) if accepts("gzip") => (Some("gzip"), gzip),
         _ => (None, file.plain),
     }
 }
@@ -171,7 +177,7 @@ mod tests {
     use http_body_util::BodyExt;
     use tower::ServiceExt;
 
-    const SCRIPT: File = File {
+    const SCRIPT: EmbeddedFile = EmbeddedFile {
         path: "assets/index-abc.js",
         content_type: "text/javascript; charset=utf-8",
         etag: "\"1\"",
@@ -179,11 +185,12 @@ mod tests {
         gzip: Some(b"gz"),
         brotli: Some(b"br"),
     };
-    const PAGE: File = File { path: "index.html", content_type: "text/html", etag: "\"2\"", ..SCRIPT };
+    const PAGE: EmbeddedFile =
+        EmbeddedFile { path: "index.html", content_type: "text/html", etag: "\"2\"", ..SCRIPT };
 
     #[test]
-    fn a_path_is_a_file_or_the_page() {
-        for (built, method, path, wanted) in [
+    fn unknown_paths_serve_index_html() {
+        for (built, method, path, expected) in [
             (true, Method::GET, "/", "index.html"),
             (true, Method::HEAD, "/index.html", "index.html"),
             (true, Method::GET, "/o/demo/clusters/blue", "index.html"),
@@ -194,20 +201,20 @@ mod tests {
             (true, Method::POST, "/", "no reading"),
             (false, Method::GET, "/", "not built"),
         ] {
-            let files: &[File] = if built { &[SCRIPT, PAGE] } else { &[] };
-            let got = match choose(files, &method, path) {
-                Choice::File(file) => file.path,
-                Choice::NotBuilt => "not built",
-                Choice::Missing => "missing",
-                Choice::NoReading => "no reading",
+            let files: &[EmbeddedFile] = if built { &[SCRIPT, PAGE] } else { &[] };
+            let got = match lookup(files, &method, path) {
+                FileLookup::File(file) => file.path,
+                FileLookup::NotBuilt => "not built",
+                FileLookup::Missing => "missing",
+                FileLookup::MethodNotAllowed => "no reading",
             };
-            assert_eq!(got, wanted, "{method} {path}");
+            assert_eq!(got, expected, "{method} {path}");
         }
     }
 
     #[test]
-    fn the_smallest_form_the_browser_takes() {
-        for (accepted, wanted) in [
+    fn selects_smallest_accepted_encoding() {
+        for (accepted, expected) in [
             ("", None),
             ("gzip", Some("gzip")),
             ("gzip, deflate, br, zstd", Some("br")),
@@ -215,15 +222,15 @@ mod tests {
             ("BR; q=1.0", Some("br")),
             ("identity", None),
         ] {
-            assert_eq!(encode(&SCRIPT, accepted).0, wanted, "{accepted}");
+            assert_eq!(encode(&SCRIPT, accepted).0, expected, "{accepted}");
         }
-        let bare = File { gzip: None, brotli: None, ..SCRIPT };
+        let bare = EmbeddedFile { gzip: None, brotli: None, ..SCRIPT };
         assert_eq!(encode(&bare, "br, gzip"), (None, &b"plain"[..]));
     }
 
     #[tokio::test]
-    async fn answers_are_cached_by_what_their_name_promises() {
-        static ROWS: &[File] = &[SCRIPT, PAGE];
+    async fn sets_cache_headers_and_honors_etags() {
+        static ROWS: &[EmbeddedFile] = &[SCRIPT, PAGE];
         for (file, sent, status, cache, body) in [
             (0, None, 200, "public, max-age=31536000, immutable", "plain"),
             (1, None, 200, "no-cache", "plain"),
@@ -244,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_answer_is_guarded() {
+    async fn every_response_has_security_headers() {
         for (method, path) in [(Method::GET, "/"), (Method::GET, "/assets/none.js"), (Method::PUT, "/x")] {
             let request = Request::builder().method(&method).uri(path).body(Body::empty());
             let response = router().oneshot(request.expect("a request")).await.expect("it never fails");

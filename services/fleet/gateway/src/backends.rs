@@ -1,11 +1,11 @@
-//! Which cells answer: looked at four times a second, so that a dead one is passed over before a client
-//! notices, and what hangs on it is let go.
+//! Health checks of cells. Each cell is probed four times a second, so that a failed cell is skipped before
+//! clients notice and its connections are closed.
 //!
-//! A cell that is gone refuses connections, and its own are reset. One that hangs, or whose machine vanished,
-//! does neither: the kernel goes on accepting for the first, and nothing at all comes from the second. So a
-//! cell is asked something that it answers before any cluster or key is looked at.
+//! A cell that has exited refuses new connections and resets existing ones. A cell that hangs, or whose
+//! machine is down, does neither: the kernel keeps accepting for the first, and the second sends nothing. The
+//! probe therefore needs a response from the cell process, but involves no cluster or key.
 //!
-//! Not here: where cells are (`routes`).
+//! Not here: the addresses of cells (`routes`).
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -18,41 +18,41 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::routes::Routes;
+use crate::routes::RouteTable;
 
-/// Between two looks at one cell.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A cell that has not answered by then is taken for dead.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// No TLS record begins like this, so a cell answers with an alert and closes.
-const QUESTION: &[u8] = b"are you there?\n";
+/// Interval between probes of one cell.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// A cell that does not respond to a probe within this time is marked down.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Not a valid TLS record, so a cell responds with an alert and closes the connection.
+const PROBE_PAYLOAD: &[u8] = b"are you there?\n";
 
-/// What is known of cells, by address. Clones share it.
+/// The health of each cell, by address. Clones share the state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Backends(Arc<Mutex<HashMap<SocketAddr, Backend>>>);
+pub(crate) struct BackendHealth(Arc<Mutex<HashMap<SocketAddr, BackendState>>>);
 
 #[derive(Debug, Default)]
-struct Backend {
+struct BackendState {
     down: bool,
-    /// Ends the connections to this cell; a new one for those that come after it is back.
+    /// Closes the connections to this cell when canceled. It is then replaced for later connections.
     cut: CancellationToken,
 }
 
-impl Backends {
-    /// `addresses` as they are to be tried: in their order, those known to be dead last.
-    pub(crate) fn in_order(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+impl BackendHealth {
+    /// Returns `addresses` in the order to try them: unchanged, except that cells marked down come last.
+    pub(crate) fn healthy_first(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
         let known = self.0.lock();
         let mut addresses = addresses.to_vec();
         addresses.sort_by_key(|address| known.get(address).is_some_and(|backend| backend.down));
         addresses
     }
 
-    /// Resolves when the cell is found dead.
-    pub(crate) fn dies(&self, address: SocketAddr) -> CancellationToken {
+    /// Returns a token that is canceled when the cell is marked down.
+    pub(crate) fn down_token(&self, address: SocketAddr) -> CancellationToken {
         self.0.lock().entry(address).or_default().cut.clone()
     }
 
-    pub(crate) fn found(&self, address: SocketAddr, alive: bool) {
+    pub(crate) fn set_alive(&self, address: SocketAddr, alive: bool) {
         let mut known = self.0.lock();
         let backend = known.entry(address).or_default();
         if alive == backend.down {
@@ -65,47 +65,47 @@ impl Backends {
     }
 }
 
-/// Looks at every cell of the table, for ever.
-pub(crate) async fn watch(routes: Routes, backends: Backends) {
+/// Runs a health check for every cell in the routing table, following changes to the table.
+pub(crate) async fn watch(routes: RouteTable, backends: BackendHealth) {
     let mut watched: HashMap<SocketAddr, tokio::task::AbortHandle> = HashMap::new();
     let mut table = routes.subscribe();
     let mut watching = tokio::task::JoinSet::new();
     loop {
-        let wanted: HashSet<SocketAddr> = table.borrow_and_update().values().flatten().copied().collect();
+        let desired: HashSet<SocketAddr> = table.borrow_and_update().values().flatten().copied().collect();
         watched.retain(|address, task| {
-            let keep = wanted.contains(address);
+            let keep = desired.contains(address);
             if !keep {
                 task.abort();
                 backends.0.lock().remove(address);
             }
             keep
         });
-        for address in wanted {
+        for address in desired {
             let backends = backends.clone();
-            watched.entry(address).or_insert_with(|| watching.spawn(look(address, backends)));
+            watched.entry(address).or_insert_with(|| watching.spawn(probe_loop(address, backends)));
         }
         while watching.try_join_next().is_some() {}
-        routes.pause().await;
+        routes.debounce().await;
         if table.changed().await.is_err() {
             return;
         }
     }
 }
 
-async fn look(address: SocketAddr, backends: Backends) {
+async fn probe_loop(address: SocketAddr, backends: BackendHealth) {
     loop {
-        let asked = tokio::time::timeout(ANSWER_WITHIN, ask(address)).await;
-        backends.found(address, matches!(asked, Ok(Ok(()))));
-        tokio::time::sleep(LOOK_EVERY).await;
+        let result = tokio::time::timeout(PROBE_TIMEOUT, probe(address)).await;
+        backends.set_alive(address, matches!(result, Ok(Ok(()))));
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
-async fn ask(address: SocketAddr) -> io::Result<()> {
+async fn probe(address: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
-    stream.write_all(QUESTION).await?;
-    let mut answer = [0; 1];
-    stream.read_exact(&mut answer).await?;
+    stream.write_all(PROBE_PAYLOAD).await?;
+    let mut response = [0; 1];
+    stream.read_exact(&mut response).await?;
     Ok(())
 }
 
@@ -116,37 +116,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_dead_are_tried_last_and_let_go() {
+    fn down_cells_are_tried_last_and_disconnected() {
         let addresses: Vec<SocketAddr> =
             (1..4).map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
-        let backends = Backends::default();
-        let before = backends.dies(addresses[0]);
-        assert_eq!(backends.in_order(&addresses), addresses);
-        backends.found(addresses[0], false);
+        let backends = BackendHealth::default();
+        let before = backends.down_token(addresses[0]);
+        assert_eq!(backends.healthy_first(&addresses), addresses);
+        backends.set_alive(addresses[0], false);
         assert!(before.is_cancelled());
-        assert_eq!(backends.in_order(&addresses), [addresses[1], addresses[2], addresses[0]]);
-        let after = backends.dies(addresses[0]);
+        assert_eq!(backends.healthy_first(&addresses), [addresses[1], addresses[2], addresses[0]]);
+        let after = backends.down_token(addresses[0]);
         assert!(!after.is_cancelled(), "new connections get a fresh token");
-        backends.found(addresses[0], true);
+        backends.set_alive(addresses[0], true);
         assert!(!after.is_cancelled());
-        assert_eq!(backends.in_order(&addresses), addresses);
+        assert_eq!(backends.healthy_first(&addresses), addresses);
     }
 
     #[tokio::test]
-    async fn a_cell_that_hangs_is_found_dead_and_found_again() {
+    async fn hanging_cell_is_marked_down_and_recovers() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let routes = Routes::load(std::path::Path::new("/nowhere/routes.json")).unwrap();
+        let routes = RouteTable::load(std::path::Path::new("/nowhere/routes.json")).unwrap();
         routes.replace(HashMap::from([("c1".to_owned(), vec![address])]));
-        let backends = Backends::default();
-        let dies = backends.dies(address);
+        let backends = BackendHealth::default();
+        let down = backends.down_token(address);
         let watching = tokio::spawn(watch(routes, backends.clone()));
-        // The kernel accepts, nobody answers.
-        tokio::time::timeout(Duration::from_secs(5), dies.cancelled()).await.expect("found dead");
+        // The kernel accepts connections, but nothing responds.
+        tokio::time::timeout(Duration::from_secs(5), down.cancelled()).await.expect("found dead");
         let answering = tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                // Those that gave up meanwhile are in the queue too.
+                // The backlog also holds probes that have timed out.
                 let _ = stream.write_all(&[21, 3, 3, 0, 2, 2, 70]).await;
                 let _ = stream.read(&mut [0; 64]).await;
             }

@@ -1,4 +1,4 @@
-//! The server name of a ClientHello, and the bytes it came in.
+//! Extracts the server name from a TLS ClientHello.
 
 use std::io::Cursor;
 
@@ -6,8 +6,8 @@ use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 
-/// A ClientHello with all its extensions (post-quantum key shares included) is 2 KiB at most in practice;
-/// what has not made sense by then never will.
+/// Maximum size of a ClientHello. In practice one is at most 2 KiB with all extensions, including
+/// post-quantum key shares.
 const MAX_HELLO_BYTES: usize = 16 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -23,21 +23,21 @@ pub enum HelloError {
 }
 
 #[derive(Debug)]
-pub struct Hello {
+pub struct ParsedHello {
     pub server_name: String,
-    /// Everything read so far; the cell gets it first.
+    /// All bytes read so far. They are forwarded to the cell first.
     pub bytes: Vec<u8>,
 }
 
-/// The server name of a ClientHello that has come in one piece, as nearly all do. It is not read: whoever gets the
-/// connection finds it there.
+/// Returns the server name if the ClientHello has arrived in one piece, as nearly all do. The bytes stay
+/// unread, so the socket can be handed over.
 pub async fn peek(at: &TcpStream) -> Option<String> {
     let mut bytes = vec![0; MAX_HELLO_BYTES];
-    let seen = at.peek(&mut bytes).await.ok()?;
-    let mut seen = Cursor::new(&bytes[..seen]);
+    let peeked = at.peek(&mut bytes).await.ok()?;
+    let mut peeked = Cursor::new(&bytes[..peeked]);
     let mut acceptor = Acceptor::default();
-    while !seen.get_ref()[seen.position() as usize..].is_empty() {
-        acceptor.read_tls(&mut seen).ok()?;
+    while !peeked.get_ref()[peeked.position() as usize..].is_empty() {
+        acceptor.read_tls(&mut peeked).ok()?;
     }
     name_in(&acceptor.accept().ok()??).ok()
 }
@@ -46,25 +46,25 @@ fn name_in(accepted: &Accepted) -> Result<String, HelloError> {
     accepted.client_hello().server_name().map(str::to_ascii_lowercase).ok_or(HelloError::NoName)
 }
 
-/// Reads until the ClientHello is complete. Never answers anything.
-pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> Result<Hello, HelloError> {
+/// Reads until the ClientHello is complete. Never writes to the connection.
+pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> Result<ParsedHello, HelloError> {
     let mut bytes = Vec::with_capacity(2048);
     let mut acceptor = Acceptor::default();
     loop {
-        let seen = bytes.len();
-        if seen >= MAX_HELLO_BYTES {
+        let offset = bytes.len();
+        if offset >= MAX_HELLO_BYTES {
             return Err(HelloError::TooLong);
         }
         let read = from.read_buf(&mut bytes).await.map_err(HelloError::Ended)?;
         if read == 0 {
             return Err(HelloError::Ended(std::io::ErrorKind::UnexpectedEof.into()));
         }
-        let mut fresh = Cursor::new(&bytes[seen..]);
+        let mut fresh = Cursor::new(&bytes[offset..]);
         while fresh.position() < read as u64 {
             acceptor.read_tls(&mut fresh).map_err(HelloError::Ended)?;
         }
         match acceptor.accept() {
-            Ok(Some(accepted)) => return Ok(Hello { server_name: name_in(&accepted)?, bytes }),
+            Ok(Some(accepted)) => return Ok(ParsedHello { server_name: name_in(&accepted)?, bytes }),
             Ok(None) => {}
             Err((error, _alert)) => return Err(HelloError::Invalid(error)),
         }
@@ -97,20 +97,20 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_tls_is_refused() {
-        for (sent, wanted) in [
+    async fn rejects_non_tls_input() {
+        for (sent, expected) in [
             (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(), "Invalid"),
             (Vec::new(), "Ended"),
             (client_hello("10.0.0.1"), "NoName"),
             (client_hello("c1.roadstead.local")[..40].to_vec(), "Ended"),
         ] {
             let got = read(&mut sent.as_slice()).await.map(|hello| hello.server_name);
-            let shown = format!("{got:?}");
-            assert!(shown.contains(wanted), "{shown} should be {wanted}");
+            let credential = format!("{got:?}");
+            assert!(credential.contains(expected), "{credential} should be {expected}");
         }
     }
 
-    /// Hands out `chunk` bytes at a time.
+    /// Returns a reader that yields `chunk` bytes at a time.
     fn tokio_test_reader(bytes: &[u8], chunk: usize) -> impl AsyncRead + Unpin {
         let (mut tx, rx) = tokio::io::duplex(chunk);
         let bytes = bytes.to_vec();

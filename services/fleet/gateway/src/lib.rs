@@ -1,26 +1,26 @@
-//! Routes TLS connections to the cells that serve them, by server name.
+//! The gateway: routes TLS connections to the cells that serve them, by server name (SNI).
 //!
-//! [`run`] accepts, reads the ClientHello, looks its server name up in the routing table and from then on
-//! copies bytes. A cell on the same machine gets the connection itself instead, and talks to the client directly
-//! (`base-handover`). The gateway holds no key of any cluster and never sees plaintext. The table comes from the
-//! manager and is kept on disk, so that routing outlives the manager. Which of a cluster's cells answer it
-//! finds out by itself (`backends`).
+//! [`run`] accepts a connection, reads the ClientHello, looks up its server name in the routing table and
+//! then copies bytes in both directions. A cell on the same machine receives the socket itself and talks to
+//! the client directly (`base-handover`). The gateway holds no cluster keys and never sees plaintext. The
+//! routing table comes from the manager and is saved to disk, so routing continues while the manager is down.
+//! The gateway health-checks the cells itself (`backends`).
 //!
-//! Not here: authentication, HTTP, anything about Kubernetes.
+//! Not here: authentication, HTTP, and anything specific to Kubernetes.
 
 mod backends;
 mod hello;
+mod pending;
 mod routes;
-mod silent;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_handover::Hand;
-use base_net::shares::{Share, Shares};
-use base_net::tasks::Tasks;
+use base_handover::HandoverSender;
+use base_net::limiter::{KeyedLimiter, KeyedPermit};
+use base_net::tasks::TaskGroup;
 use base_net::tls::UNRECOGNIZED_NAME;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{IpFreebind, KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
@@ -30,67 +30,74 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use backends::Backends;
-use hello::Hello;
-pub use routes::{RouteError, Routes};
-use silent::{Silent, Silents};
+use backends::BackendHealth;
+use hello::ParsedHello;
+use pending::{PendingConnection, PendingConnections};
+pub use routes::{RouteError, RouteTable};
 
-/// Connections open at the same time. Each costs two sockets and, if it is copied, two buffers of 8 KiB; the bound is
-/// what a process may have in file descriptors (`ulimit -n` of 65,536 on the machines we run on), halved.
+/// Maximum number of open connections. Each needs two sockets and, if it is proxied, two 8 KiB buffers. The
+/// value is about half of the file descriptor limit (`ulimit -n` is 65,536 on our machines).
 const MAX_CONNECTIONS: usize = 30_000;
 
-/// One cluster may hold so much of what is *left*: its clients must not lock out everybody else's, and neither must
-/// those of somebody who has a few clusters. While the gateway is empty that is an eighth of it, and the less is left,
-/// the less one may take. Nodes keep a handful each, people fewer.
-const SHARE_OF_THE_REST: usize = 8;
+/// One cluster may hold at most this fraction (1/8) of the *remaining* slots, so that neither one cluster nor
+/// a customer with several can lock out the others. The allowance shrinks as the gateway fills. A node uses a
+/// handful of connections, and a user fewer.
+const FREE_SLOTS_DIVISOR: usize = 8;
 
-/// What a cluster may hold however full the gateway is, as long as it is not.
-const ALWAYS_PER_NAME: usize = 64;
+/// Connections that a cluster is always allowed, as long as the gateway has free slots.
+const MIN_CONNECTIONS_PER_CLUSTER: usize = 64;
 
-/// Connections of one address that have not said what they want; the oldest goes for one more. An honest one says
-/// it within milliseconds, but a program that opens thousands of them may need seconds for the last.
-const MAX_SILENT_PER_ADDRESS: usize = 2_500;
+/// Maximum number of connections from one address that have not sent a ClientHello yet. Beyond it, the oldest
+/// is closed. A normal client needs milliseconds, but a program that opens thousands of connections may need
+/// seconds for the last one.
+const MAX_PENDING_PER_ADDRESS: usize = 2_500;
 
-/// The same of all addresses together: strangers from everywhere leave most of the gateway to those who speak.
-const MAX_SILENT: usize = MAX_CONNECTIONS / 4;
+/// The same limit across all addresses. It leaves most slots to routed connections during a distributed
+/// flood.
+const MAX_PENDING: usize = MAX_CONNECTIONS / 4;
 
-/// Connections that the kernel has completed and nobody has accepted yet: what tokio's own listeners have.
+/// The listen backlog. It is the same as for tokio's own listeners.
 const BACKLOG: u32 = 1024;
 
-/// How long a client may go on after its cell has said its last; it may stay half-open for ever otherwise.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// Time that a client may keep sending after its cell has closed the connection. Without a limit, it could
+/// stay half-open forever.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection that has been quiet for so long is asked whether it is there; after three unanswered questions it
-/// is not. Between them they take two minutes, which a laptop's short sleep survives.
+/// TCP keep-alive settings: probing starts after the idle time, and the connection closes after three
+/// unanswered probes. The total of two minutes lets it survive a laptop's short sleep.
 const KEEP_ALIVE_IDLE_SECONDS: u32 = 60;
 const KEEP_ALIVE_INTERVAL_SECONDS: u32 = 20;
 const KEEP_ALIVE_PROBES: u32 = 3;
 
-/// How long a client may take to send its ClientHello.
+/// Time limit for a client to send its ClientHello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a name that is not in the table is waited for. A cluster's route follows its creation within
-/// milliseconds; without this, the first request after `create` could come in between.
-const ROUTE_PATIENCE: Duration = Duration::from_secs(1);
+/// Time to wait for a server name that is not in the table. A route arrives within milliseconds of a
+/// cluster's creation, and the first request may arrive in that gap.
+const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a gateway that starts waits for a manager that neither answers nor refuses.
-const MANAGER_PATIENCE: Duration = Duration::from_secs(10);
+/// Time that a starting gateway waits for a manager that neither responds nor refuses the connection.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long one cell may take to accept before the next in line is tried.
+/// Time limit for connecting to one cell before the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Configuration of a gateway. The PEM fields hold the fleet's CA and this gateway's identity for mutual TLS
+/// with the manager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Config {
+pub struct GatewayConfig {
+    /// Listen addresses. The first must exist at startup; later IPv4 addresses may appear afterwards.
     pub listen: Vec<SocketAddr>,
     /// The manager's gRPC address.
     pub manager: SocketAddr,
     pub ca_pem: String,
     pub cert_pem: String,
     pub key_pem: String,
-    /// Where the last table is kept.
+    /// File in which the latest routing table is saved.
     pub state_file: PathBuf,
 }
 
+/// An error that prevents a gateway from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
     #[error("cannot listen on {address}: {cause}; is another gateway running?")]
@@ -99,80 +106,92 @@ pub enum GatewayError {
     Routes(#[from] RouteError),
 }
 
-/// Listens where people connect, which has to be there, or where machines do: their network may come later
-/// than the gateway and go before it.
-fn listen(address: SocketAddr, may_come_later: bool) -> std::io::Result<TcpListener> {
+/// Binds a listener. The address for users must exist already. An address for machines may set `free_bind`,
+/// because their network can be created after the gateway starts and removed before it stops.
+fn listen(address: SocketAddr, free_bind: bool) -> std::io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
     socket.set_reuseaddr(true)?;
-    if may_come_later && address.is_ipv4() {
+    if free_bind && address.is_ipv4() {
         setsockopt(&socket, IpFreebind, &true)?;
     }
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// Binds all addresses and serves until `tasks` is stopped.
-pub async fn run(config: Config, tasks: &Tasks) -> Result<(), GatewayError> {
-    let routes = Routes::load(&config.state_file)?;
+/// Binds all addresses and spawns the tasks that serve until `tasks` is stopped.
+///
+/// It waits up to ten seconds for the manager's routing table, and otherwise starts with the saved one.
+///
+/// # Errors
+/// Fails if an address cannot be bound or the saved table cannot be read.
+pub async fn run(config: GatewayConfig, tasks: &TaskGroup) -> Result<(), GatewayError> {
+    let routes = RouteTable::load(&config.state_file)?;
     let mut listeners = Vec::new();
     for (nth, &address) in config.listen.iter().enumerate() {
         let listener = listen(address, nth > 0).map_err(|cause| GatewayError::Listen { address, cause })?;
         listeners.push(listener);
     }
-    let asked = CancellationToken::new();
-    tasks.spawn(routes::follow(config, routes.clone(), asked.clone()));
-    // The file is for when the manager is away. It may name replicas that a forced recovery has shut out since, and
-    // until they learn of that they acknowledge writes which are then lost. Clients wait in the backlog meanwhile.
-    let _ = tokio::time::timeout(MANAGER_PATIENCE, asked.cancelled()).await;
-    let backends = Backends::default();
+    let synced = CancellationToken::new();
+    tasks.spawn(routes::follow(config, routes.clone(), synced.clone()));
+    // Prefer the manager's table to the saved one. The saved table may list replicas that a forced recovery
+    // has since excluded; until they learn that, they acknowledge writes that are then lost. Clients wait in
+    // the backlog in the meantime.
+    let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synced.cancelled()).await;
+    let backends = BackendHealth::default();
     tasks.spawn(backends::watch(routes.clone(), backends.clone()));
-    let bounds = Bounds {
+    let limits = ConnectionLimits {
         slots: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
-        silent: Silents::new(MAX_SILENT_PER_ADDRESS, MAX_SILENT),
-        named: Shares::new(MAX_CONNECTIONS / SHARE_OF_THE_REST),
+        pending: PendingConnections::new(MAX_PENDING_PER_ADDRESS, MAX_PENDING),
+        per_cluster: KeyedLimiter::new(MAX_CONNECTIONS / FREE_SLOTS_DIVISOR),
     };
     for listener in listeners {
-        tasks.spawn(accept_all(listener, routes.clone(), backends.clone(), bounds.clone(), tasks.clone()));
+        tasks.spawn(accept_all(listener, routes.clone(), backends.clone(), limits.clone(), tasks.clone()));
     }
     Ok(())
 }
 
-/// Who may hold how many connections.
+/// Connection limits: in total, for pending handshakes, and per cluster.
 #[derive(Clone)]
-struct Bounds {
+struct ConnectionLimits {
     slots: Arc<Semaphore>,
-    silent: Silents,
-    named: Shares<String>,
+    pending: PendingConnections,
+    per_cluster: KeyedLimiter<String>,
 }
 
-impl Bounds {
-    /// One more connection of the cluster called `name`, if it may have it.
-    fn share(&self, name: &str) -> Option<Share<String>> {
-        let most = self.slots.available_permits() / SHARE_OF_THE_REST;
-        self.named.take_up_to(name.to_owned(), most.max(ALWAYS_PER_NAME))
+impl ConnectionLimits {
+    /// Takes a connection slot for the cluster `name`, or returns `None` if it is at its limit.
+    fn share(&self, name: &str) -> Option<KeyedPermit<String>> {
+        let limit = self.slots.available_permits() / FREE_SLOTS_DIVISOR;
+        self.per_cluster.try_acquire_up_to(name.to_owned(), limit.max(MIN_CONNECTIONS_PER_CLUSTER))
     }
 }
 
-async fn accept_all(listener: TcpListener, routes: Routes, backends: Backends, bounds: Bounds, tasks: Tasks) {
+async fn accept_all(
+    listener: TcpListener,
+    routes: RouteTable,
+    backends: BackendHealth,
+    limits: ConnectionLimits,
+    tasks: TaskGroup,
+) {
     loop {
-        // The slot comes first: a full gateway leaves newcomers in the kernel's backlog.
-        let Ok(slot) = bounds.slots.clone().acquire_owned().await else { return };
+        // Acquire the slot first, so that a full gateway leaves new connections in the kernel's backlog.
+        let Ok(slot) = limits.slots.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let silent = bounds.silent.enter(peer.ip().to_canonical());
-                let (routes, backends, bounds) = (routes.clone(), backends.clone(), bounds.clone());
+                let pending = limits.pending.enter(peer.ip().to_canonical());
+                let (routes, backends, limits) = (routes.clone(), backends.clone(), limits.clone());
                 tasks.spawn(async move {
-                    if let Err(why) = route(stream, silent, &routes, &backends, &bounds).await {
+                    if let Err(why) = route(stream, pending, &routes, &backends, &limits).await {
                         tracing::debug!(%peer, %why, "failed to route connection");
                     }
                     drop(slot);
                 });
             }
             Err(error) => {
-                // Out of file descriptors, most likely; accepting in a tight loop would not help.
+                // The process is probably out of file descriptors, so an immediate retry would not help.
                 tracing::warn!(%error, "failed to accept connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -181,91 +200,91 @@ async fn accept_all(listener: TcpListener, routes: Routes, backends: Backends, b
 }
 
 #[derive(Debug, thiserror::Error)]
-enum NotRouted {
+enum RoutingError {
     #[error("no ClientHello within {HELLO_TIMEOUT:?}")]
-    Slow,
+    HelloTimeout,
     #[error("closed the oldest pending connection: handshake limit reached")]
-    Displaced,
+    Evicted,
     #[error("not TLS: {0}")]
     NotTls(#[from] hello::HelloError),
     #[error("no cell serves {0:?}")]
     UnknownName(String),
     #[error("cluster {0:?} has reached its connection limit")]
-    Crowded(String),
+    TooManyConnections(String),
     #[error("failed to connect to any cell of {name}: {cause}")]
     NoCell { name: String, cause: std::io::Error },
     #[error("the cell of {name} at {address} stopped responding")]
-    Died { name: String, address: SocketAddr },
+    CellDown { name: String, address: SocketAddr },
     #[error("failed to proxy the connection: {0}")]
     Copy(#[from] std::io::Error),
 }
 
 async fn route(
     mut client: TcpStream,
-    silent: Silent,
-    routes: &Routes,
-    backends: &Backends,
-    bounds: &Bounds,
-) -> Result<(), NotRouted> {
-    prepare(&client)?;
-    let introduced = async {
+    pending: PendingConnection,
+    routes: &RouteTable,
+    backends: &BackendHealth,
+    limits: &ConnectionLimits,
+) -> Result<(), RoutingError> {
+    set_socket_options(&client)?;
+    let resolved = async {
         let hello = tokio::time::timeout(HELLO_TIMEOUT, async {
             match hello::peek(&client).await {
-                Some(server_name) => Ok(Hello { server_name, bytes: Vec::new() }),
+                Some(server_name) => Ok(ParsedHello { server_name, bytes: Vec::new() }),
                 None => hello::read(&mut client).await,
             }
         })
         .await
-        .map_err(|_| NotRouted::Slow)??;
-        let addresses = routes.wait_for(&hello.server_name, ROUTE_PATIENCE).await;
-        Ok::<_, NotRouted>((hello, addresses))
+        .map_err(|_| RoutingError::HelloTimeout)??;
+        let addresses = routes.wait_for(&hello.server_name, ROUTE_WAIT_TIMEOUT).await;
+        Ok::<_, RoutingError>((hello, addresses))
     };
     let (hello, addresses) = tokio::select! {
-        // One that has spoken gets in, even if its place was given away in the same moment.
+        // A connection that has sent its ClientHello is routed, even if it was evicted at the same moment.
         biased;
-        introduced = introduced => introduced?,
-        () = silent.displaced() => return Err(NotRouted::Displaced),
+        resolved = resolved => resolved?,
+        () = pending.evicted() => return Err(RoutingError::Evicted),
     };
     let name = hello.server_name;
     let Some(addresses) = addresses else {
         client.write_all(&UNRECOGNIZED_NAME).await?;
-        return Err(NotRouted::UnknownName(name));
+        return Err(RoutingError::UnknownName(name));
     };
-    // It has spoken, and of a cluster that exists: what it may hold is that cluster's affair from now on.
-    drop(silent);
-    let Some(_share) = bounds.share(&name) else { return Err(NotRouted::Crowded(name)) };
-    let (address, way) = connect(&name, &addresses, backends, hello.bytes.is_empty()).await?;
-    // Where nobody else could serve the client, the cell may only have been slow.
-    let dies = if addresses.len() == 1 { CancellationToken::new() } else { backends.dies(address) };
-    match way {
-        Way::Given(hand) => {
-            let mut given = hand.give(client).await?;
+    // The connection names an existing cluster. From now on it counts against that cluster's limit.
+    drop(pending);
+    let Some(_share) = limits.share(&name) else { return Err(RoutingError::TooManyConnections(name)) };
+    let (address, transport) = connect(&name, &addresses, backends, hello.bytes.is_empty()).await?;
+    // Never cut connections to a cluster's only cell: it may only be slow, and there is no alternative.
+    let down = if addresses.len() == 1 { CancellationToken::new() } else { backends.down_token(address) };
+    match transport {
+        BackendConnection::Handover(hand) => {
+            let mut given = hand.send_connection(client).await?;
             tokio::select! {
-                () = given.ended() => {
-                    take_leave(given.back()?).await;
+                () = given.closed() => {
+                    close_gracefully(given.into_stream()?).await;
                     Ok(())
                 }
-                () = dies.cancelled() => {
-                    given.cut();
-                    Err(NotRouted::Died { name, address })
+                () = down.cancelled() => {
+                    given.abort();
+                    Err(RoutingError::CellDown { name, address })
                 }
             }
         }
-        Way::Copied(mut cell) => {
-            prepare(&cell)?;
+        BackendConnection::Proxied(mut cell) => {
+            set_socket_options(&cell)?;
             cell.write_all(&hello.bytes).await?;
             tokio::select! {
-                carried = carry(client, cell) => Ok(carried?),
-                // The client dials again, and gets to another replica.
-                () = dies.cancelled() => Err(NotRouted::Died { name, address }),
+                proxied = proxy(client, cell) => Ok(proxied?),
+                // The client reconnects and reaches another replica.
+                () = down.cancelled() => Err(RoutingError::CellDown { name, address }),
             }
         }
     }
 }
 
-/// Sets what both sides of a connection need: nothing waits for the other's acknowledgement, and a peer whose
-/// machine vanished without a word is found out, where it would hold its slot for ever.
-fn prepare(stream: &TcpStream) -> std::io::Result<()> {
+/// Disables Nagle's algorithm and enables TCP keep-alive. Without keep-alive, a peer whose machine went down
+/// would hold its slot forever.
+fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     setsockopt(stream, KeepAlive, &true)?;
     setsockopt(stream, TcpKeepIdle, &KEEP_ALIVE_IDLE_SECONDS)?;
@@ -274,9 +293,9 @@ fn prepare(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Copies both ways until the cell is done. A client that will send no more may still listen; a cell that has
-/// closed has nothing left to hear.
-async fn carry(mut client: TcpStream, mut cell: TcpStream) -> std::io::Result<()> {
+/// Copies bytes in both directions until the cell closes. A client that has shut down its write side may
+/// still be reading, but a cell that has closed reads nothing more.
+async fn proxy(mut client: TcpStream, mut cell: TcpStream) -> std::io::Result<()> {
     let (mut from_client, mut to_client) = client.split();
     let (mut from_cell, mut to_cell) = cell.split();
     let up = async {
@@ -291,7 +310,7 @@ async fn carry(mut client: TcpStream, mut cell: TcpStream) -> std::io::Result<()
     tokio::select! {
         ended = &mut down => {
             ended?;
-            tokio::time::timeout(FAREWELL, up).await.unwrap_or(Ok(()))
+            tokio::time::timeout(LINGER_TIMEOUT, up).await.unwrap_or(Ok(()))
         }
         ended = &mut up => {
             ended?;
@@ -300,44 +319,44 @@ async fn carry(mut client: TcpStream, mut cell: TcpStream) -> std::io::Result<()
     }
 }
 
-/// Ends a connection whose cell is through with it. What the client is still sending is thrown away: unread, it would
-/// turn the end into a reset, which may take the answer with it.
-async fn take_leave(mut client: TcpStream) {
+/// Closes a connection after its cell has finished with it. Remaining client data is read and discarded,
+/// because unread data would turn the close into a reset that could discard the response.
+async fn close_gracefully(mut client: TcpStream) {
     let rest = async {
         client.shutdown().await?;
         tokio::io::copy(&mut client, &mut tokio::io::sink()).await
     };
-    // An error says that the client has left.
-    let _ = tokio::time::timeout(FAREWELL, rest).await;
+    // An error only means that the client has disconnected.
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, rest).await;
 }
 
-/// How a cell gets a connection.
-enum Way {
-    Given(Hand),
-    Copied(TcpStream),
+/// The way in which a connection is passed to a cell.
+enum BackendConnection {
+    Handover(HandoverSender),
+    Proxied(TcpStream),
 }
 
-/// The first cell that takes one. It can be given the connection itself as long as that is `unread`.
+/// Connects to the first cell that accepts. The socket can be handed over only while it is `unread`.
 async fn connect(
     name: &str,
     addresses: &[SocketAddr],
-    backends: &Backends,
+    backends: &BackendHealth,
     unread: bool,
-) -> Result<(SocketAddr, Way), NotRouted> {
+) -> Result<(SocketAddr, BackendConnection), RoutingError> {
     let mut last = std::io::Error::other("the route has no addresses");
-    for address in backends.in_order(addresses) {
-        if unread && let Ok(hand) = base_handover::knock(address).await {
-            return Ok((address, Way::Given(hand)));
+    for address in backends.healthy_first(addresses) {
+        if unread && let Ok(hand) = base_handover::connect(address).await {
+            return Ok((address, BackendConnection::Handover(hand)));
         }
         match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok((address, Way::Copied(stream))),
+            Ok(Ok(stream)) => return Ok((address, BackendConnection::Proxied(stream))),
             Ok(Err(error)) => last = error,
             Err(_) => last = std::io::Error::new(std::io::ErrorKind::TimedOut, "connect timed out"),
         }
-        // For those who come next; it is looked at again in a moment.
-        backends.found(address, false);
+        // Mark it down for later connections. The health check probes it again shortly.
+        backends.set_alive(address, false);
     }
-    Err(NotRouted::NoCell { name: name.to_owned(), cause: last })
+    Err(RoutingError::NoCell { name: name.to_owned(), cause: last })
 }
 
 #[cfg(test)]
@@ -350,8 +369,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_network_that_is_not_there_yet_is_no_reason_not_to_serve() {
-        // TEST-NET-1: on no machine.
+    async fn binds_address_that_does_not_exist_yet() {
+        // TEST-NET-1 is not assigned to any machine.
         let elsewhere: SocketAddr = "192.0.2.1:0".parse().unwrap();
         assert!(listen(elsewhere, false).is_err(), "the address for users must exist");
         listen(elsewhere, true).unwrap();
@@ -360,11 +379,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_table_of_the_last_run_is_not_used_before_the_manager_was_asked() {
+    async fn waits_for_manager_before_using_saved_table() {
         base_net::tls::install_crypto_provider();
         let manager = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let ca = base_net::pki::Ca::generate("fleet").unwrap();
-        let config = Config {
+        let config = GatewayConfig {
             listen: vec![SocketAddr::from(([127, 0, 0, 1], 0))],
             manager: manager.local_addr().unwrap(),
             ca_pem: ca.cert_pem().to_owned(),
@@ -372,14 +391,14 @@ mod tests {
             key_pem: ca.key_pem().to_owned(),
             state_file: "/nowhere/routes.json".into(),
         };
-        let tasks = Tasks::new();
+        let tasks = TaskGroup::new();
         let mut serving = std::pin::pin!(run(config, &tasks));
         tokio::select! {
             biased;
             _ = &mut serving => panic!("the gateway started before the manager responded"),
-            asked = manager.accept() => drop(asked),
+            accepted = manager.accept() => drop(accepted),
         }
-        let served = tokio::time::timeout(MANAGER_PATIENCE / 2, serving).await;
+        let served = tokio::time::timeout(INITIAL_SYNC_TIMEOUT / 2, serving).await;
         served.expect("the gateway starts once the manager closes the connection").unwrap();
         tasks.stop(Duration::from_secs(1)).await;
     }
@@ -391,97 +410,106 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_go_both_ways_and_a_half_open_client_is_not_kept() {
+    async fn proxies_both_directions_and_closes_half_open_client() {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
-        let carried = tokio::spawn(carry(client_here, cell_here));
+        let proxied = tokio::spawn(proxy(client_here, cell_here));
         client.write_all(b"ask").await.unwrap();
-        let mut asked = [0; 3];
-        cell.read_exact(&mut asked).await.unwrap();
+        let mut request = [0; 3];
+        cell.read_exact(&mut request).await.unwrap();
         cell.write_all(b"answer").await.unwrap();
-        let mut answered = [0; 6];
-        client.read_exact(&mut answered).await.unwrap();
-        assert_eq!((&asked, &answered), (b"ask", b"answer"));
-        // The cell is done; the client neither closes nor sends.
+        let mut response = [0; 6];
+        client.read_exact(&mut response).await.unwrap();
+        assert_eq!((&request, &response), (b"ask", b"answer"));
+        // The cell closes, but the client neither closes nor sends.
         drop(cell);
-        let ended = tokio::time::timeout(FAREWELL + Duration::from_secs(5), carried).await;
+        let ended = tokio::time::timeout(LINGER_TIMEOUT + Duration::from_secs(5), proxied).await;
         assert!(ended.is_ok(), "the gateway kept a client whose cell was gone");
     }
 
     #[tokio::test]
-    async fn an_answer_outlives_the_end_of_the_question() {
+    async fn delivers_response_after_client_half_close() {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
-        let carried = tokio::spawn(carry(client_here, cell_here));
+        let proxied = tokio::spawn(proxy(client_here, cell_here));
         client.shutdown().await.unwrap();
-        let mut asked = Vec::new();
-        cell.read_to_end(&mut asked).await.unwrap();
+        let mut request = Vec::new();
+        cell.read_to_end(&mut request).await.unwrap();
         cell.write_all(b"late").await.unwrap();
         drop(cell);
-        let mut answered = Vec::new();
-        client.read_to_end(&mut answered).await.unwrap();
-        assert_eq!(answered, b"late");
-        carried.await.unwrap().unwrap();
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"late");
+        proxied.await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn one_address_that_says_nothing_leaves_room_for_others() {
+    async fn idle_connections_from_one_address_do_not_block_others() {
         let dir = tempfile::tempdir().unwrap();
-        let routes = Routes::load(&dir.path().join("none.json")).unwrap();
+        let routes = RouteTable::load(&dir.path().join("none.json")).unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let bounds =
-            Bounds { slots: Arc::new(Semaphore::new(8)), silent: Silents::new(2, 6), named: Shares::new(1) };
-        let tasks = Tasks::new();
-        tasks.spawn(accept_all(listener, routes, Backends::default(), bounds.clone(), tasks.clone()));
+        let limits = ConnectionLimits {
+            slots: Arc::new(Semaphore::new(8)),
+            pending: PendingConnections::new(2, 6),
+            per_cluster: KeyedLimiter::new(1),
+        };
+        let tasks = TaskGroup::new();
+        tasks.spawn(accept_all(listener, routes, BackendHealth::default(), limits.clone(), tasks.clone()));
         let mut held = Vec::new();
         for _ in 0..2 {
             held.push(TcpStream::connect(address).await.unwrap());
         }
-        // For the third of one address the first is let go, at once and not after the patience for a hello.
+        // The third connection from one address evicts the first immediately, without waiting for the
+        // ClientHello timeout.
         let mut third = TcpStream::connect(address).await.unwrap();
         let gone = tokio::time::timeout(Duration::from_secs(2), held[0].read(&mut [0; 1])).await;
         assert!(matches!(gone, Ok(Ok(0) | Err(_))), "{gone:?}");
-        // Whoever speaks is answered, however many are silent: here, that there is no such cluster.
+        // A client that sends a ClientHello gets a response despite the pending connections. Here it is the
+        // alert for an unknown name.
         third.write_all(&hello::tests::client_hello("none.roadstead.local")).await.unwrap();
-        let mut answer = [0; UNRECOGNIZED_NAME.len()];
-        let answered = tokio::time::timeout(Duration::from_secs(4), third.read_exact(&mut answer)).await;
-        assert!(matches!(answered, Ok(Ok(_))), "{answered:?}");
-        assert_eq!(answer, UNRECOGNIZED_NAME);
+        let mut alert = [0; UNRECOGNIZED_NAME.len()];
+        let response = tokio::time::timeout(Duration::from_secs(4), third.read_exact(&mut alert)).await;
+        assert!(matches!(response, Ok(Ok(_))), "{response:?}");
+        assert_eq!(alert, UNRECOGNIZED_NAME);
         tasks.stop(Duration::from_secs(1)).await;
     }
 
     #[tokio::test]
-    async fn a_cell_on_this_machine_gets_the_connection_itself() {
+    async fn hands_socket_over_to_local_cell() {
         const SOON: Duration = Duration::from_secs(5);
         let cell = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = cell.local_addr().unwrap();
-        let door = base_handover::Door::open(address).unwrap();
-        let routes = Routes::load(Path::new("/nowhere/routes.json")).unwrap();
+        let handover = base_handover::HandoverListener::bind(address).unwrap();
+        let routes = RouteTable::load(Path::new("/nowhere/routes.json")).unwrap();
         routes.replace(HashMap::from([("c1.roadstead.local".to_owned(), vec![address])]));
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let gateway = listener.local_addr().unwrap();
-        let bounds =
-            Bounds { slots: Arc::new(Semaphore::new(8)), silent: Silents::new(8, 8), named: Shares::new(8) };
-        let tasks = Tasks::new();
-        tasks.spawn(accept_all(listener, routes, Backends::default(), bounds.clone(), tasks.clone()));
+        let limits = ConnectionLimits {
+            slots: Arc::new(Semaphore::new(8)),
+            pending: PendingConnections::new(8, 8),
+            per_cluster: KeyedLimiter::new(8),
+        };
+        let tasks = TaskGroup::new();
+        tasks.spawn(accept_all(listener, routes, BackendHealth::default(), limits.clone(), tasks.clone()));
         let hello = hello::tests::client_hello("c1.roadstead.local");
-        let mut heard = vec![0; hello.len()];
+        let mut received = vec![0; hello.len()];
 
         let mut client = TcpStream::connect(gateway).await.unwrap();
         client.write_all(&hello).await.unwrap();
-        let taken = tokio::time::timeout(SOON, async { door.accept().await?.take().await }).await;
+        let taken =
+            tokio::time::timeout(SOON, async { handover.accept().await?.receive_connection().await }).await;
         let mut taken = taken.expect("it was handed over").unwrap();
-        taken.read_exact(&mut heard).await.unwrap();
-        assert_eq!(heard, hello, "the ClientHello was not consumed");
-        assert_eq!(bounds.slots.available_permits(), 6, "one accepts, one is being served");
+        taken.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, hello, "the ClientHello was not consumed");
+        assert_eq!(limits.slots.available_permits(), 6, "one accepts, one is being served");
         taken.write_all(b"bye").await.unwrap();
         drop(taken);
         let mut last = Vec::new();
         tokio::time::timeout(SOON, client.read_to_end(&mut last)).await.expect("it ended").unwrap();
         assert_eq!(last, b"bye");
 
-        // What was read from it to know where it goes cannot be handed over.
+        // A socket from which the ClientHello had to be read cannot be handed over.
         let mut slow = TcpStream::connect(gateway).await.unwrap();
         slow.set_nodelay(true).unwrap();
         slow.write_all(&hello[..20]).await.unwrap();
@@ -489,30 +517,30 @@ mod tests {
         slow.write_all(&hello[20..]).await.unwrap();
         let (mut copied, _) =
             tokio::time::timeout(SOON, cell.accept()).await.expect("it was dialed").unwrap();
-        copied.read_exact(&mut heard).await.unwrap();
-        assert_eq!(heard, hello);
+        copied.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, hello);
         tasks.stop(Duration::from_secs(1)).await;
     }
 
     #[test]
     fn many_greedy_clusters_leave_room_for_a_modest_one() {
         const SLOTS: usize = 8_000;
-        let bounds = Bounds {
+        let limits = ConnectionLimits {
             slots: Arc::new(Semaphore::new(SLOTS)),
-            silent: Silents::new(1, 1),
-            named: Shares::new(SLOTS / SHARE_OF_THE_REST),
+            pending: PendingConnections::new(1, 1),
+            per_cluster: KeyedLimiter::new(SLOTS / FREE_SLOTS_DIVISOR),
         };
         let mut held = Vec::new();
         let mut take = |name: &str| {
-            let Some(share) = bounds.share(name) else { return false };
-            held.push((bounds.slots.clone().try_acquire_owned().expect("a slot"), share));
+            let Some(share) = limits.share(name) else { return false };
+            held.push((limits.slots.clone().try_acquire_owned().expect("a slot"), share));
             true
         };
-        // An eighth each would be all of it after eight.
+        // With a fixed eighth each, eight clusters would take all slots.
         for number in 0..20 {
             while take(&format!("greedy-{number}")) {}
         }
-        for _ in 0..ALWAYS_PER_NAME {
+        for _ in 0..MIN_CONNECTIONS_PER_CLUSTER {
             assert!(take("modest"), "no slot is left for a small cluster");
         }
     }

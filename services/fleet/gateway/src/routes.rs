@@ -1,4 +1,4 @@
-//! The routing table: from the manager, kept on disk.
+//! The routing table, which is received from the manager and saved to disk.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -13,15 +13,16 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
-use crate::Config;
+use crate::GatewayConfig;
 
-/// Between attempts to reach the manager. Routing goes on meanwhile.
+/// Delay between attempts to reach the manager. Routing continues in the meantime.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// Half a second for 10,000 routes; a hundred times what one takes to write.
+/// Debounce time per route: half a second for 10,000 routes, or a hundred times the time needed to write
+/// them.
 const PAUSE_PER_ROUTE: Duration = Duration::from_micros(50);
 
-pub(crate) type Table = HashMap<String, Vec<SocketAddr>>;
+pub(crate) type RouteMap = HashMap<String, Vec<SocketAddr>>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RouteError {
@@ -29,36 +30,39 @@ pub enum RouteError {
     Read { path: PathBuf, source: std::io::Error },
 }
 
-/// Which cells serve which server name. Clones share one table.
+/// Maps each TLS server name to the addresses of the cells that serve it. Clones share one table.
 #[derive(Debug, Clone)]
-pub struct Routes {
-    table: Arc<watch::Sender<Table>>,
+pub struct RouteTable {
+    table: Arc<watch::Sender<RouteMap>>,
 }
 
-impl Routes {
-    /// The table of the last run; empty at the first, and where it is damaged.
-    pub fn load(path: &Path) -> Result<Routes, RouteError> {
+impl RouteTable {
+    /// Loads the saved table. It is empty if the file is missing or corrupt.
+    ///
+    /// # Errors
+    /// Returns [`RouteError::Read`] if the file exists but cannot be read.
+    pub fn load(path: &Path) -> Result<RouteTable, RouteError> {
         let table = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-                // The manager sends a new one, and a gateway that does not start would not even ask.
+                // Start anyway: the manager sends a new table once the gateway runs.
                 tracing::error!(file = %path.display(), %error, "failed to parse the saved routing table; waiting for the manager's table");
-                Table::new()
+                RouteMap::new()
             }),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Table::new(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => RouteMap::new(),
             Err(source) => return Err(RouteError::Read { path: path.to_owned(), source }),
         };
-        Ok(Routes { table: Arc::new(watch::Sender::new(table)) })
+        Ok(RouteTable { table: Arc::new(watch::Sender::new(table)) })
     }
 
-    /// Addresses for `name`, waiting `patience` for a name that is not known yet.
-    pub async fn wait_for(&self, name: &str, patience: Duration) -> Option<Vec<SocketAddr>> {
+    /// Returns the addresses for `name`, waiting up to `timeout` if the name is not in the table yet.
+    pub async fn wait_for(&self, name: &str, timeout: Duration) -> Option<Vec<SocketAddr>> {
         let mut table = self.table.subscribe();
         let known = table.wait_for(|table| table.contains_key(name));
-        let table = tokio::time::timeout(patience, known).await.ok()?.ok()?;
+        let table = tokio::time::timeout(timeout, known).await.ok()?.ok()?;
         table.get(name).cloned()
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Table> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<RouteMap> {
         self.table.subscribe()
     }
 
@@ -66,8 +70,8 @@ impl Routes {
         self.table.send_replace(table);
     }
 
-    /// Changes some routes; those without addresses go.
-    fn update(&self, changed: Table) {
+    /// Applies a partial update. Routes without addresses are removed.
+    fn update(&self, changed: RouteMap) {
         self.table.send_modify(|table| {
             for (name, addresses) in changed {
                 match addresses.is_empty() {
@@ -79,9 +83,9 @@ impl Routes {
         });
     }
 
-    /// For whoever goes through the whole table after a change: a pause in which more changes gather, so that this
-    /// takes the same small share of the time in a fleet of any size.
-    pub(crate) async fn pause(&self) {
+    /// Sleeps in proportion to the table's size. Tasks that scan the whole table after each change call this
+    /// to batch changes, so they use the same small share of CPU in a fleet of any size.
+    pub(crate) async fn debounce(&self) {
         let routes = u32::try_from(self.table.borrow().len()).unwrap_or(u32::MAX);
         tokio::time::sleep(PAUSE_PER_ROUTE * routes).await;
     }
@@ -91,46 +95,46 @@ impl Routes {
         let fresh = path.with_extension("new");
         let mut file = std::fs::File::create(&fresh)?;
         file.write_all(&bytes)?;
-        // Renamed before it is on the disk, it could be an empty file after a power cut.
+        // Sync before renaming, or a power failure could leave an empty file.
         file.sync_all()?;
         std::fs::rename(&fresh, path)
     }
 }
 
-/// Keeps the table equal to the manager's, and the file to the table, for ever. `asked` is cancelled once the
-/// manager's first table is in place, or the first attempt to get it has failed.
-pub(crate) async fn follow(config: Config, routes: Routes, asked: CancellationToken) {
-    tokio::join!(keep_saved(&config.state_file, &routes), keep_current(&config, &routes, &asked));
+/// Keeps the table in sync with the manager, and the file in sync with the table. Cancels `synced` once the
+/// first table has arrived or the first attempt has failed. Never returns.
+pub(crate) async fn follow(config: GatewayConfig, routes: RouteTable, synced: CancellationToken) {
+    tokio::join!(keep_saved(&config.state_file, &routes), keep_current(&config, &routes, &synced));
 }
 
-async fn keep_saved(path: &Path, routes: &Routes) {
+async fn keep_saved(path: &Path, routes: &RouteTable) {
     let mut table = routes.subscribe();
     while table.changed().await.is_ok() {
         let (saving, to) = (routes.clone(), path.to_owned());
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || saving.save(&to)).await {
             tracing::warn!(%error, file = %path.display(), "failed to save the routing table");
         }
-        routes.pause().await;
+        routes.debounce().await;
     }
 }
 
-async fn keep_current(config: &Config, routes: &Routes, asked: &CancellationToken) {
+async fn keep_current(config: &GatewayConfig, routes: &RouteTable, synced: &CancellationToken) {
     loop {
-        match stream(config, routes, asked).await {
+        match stream(config, routes, synced).await {
             Ok(()) => tracing::info!("the manager closed the route stream"),
             Err(error) => {
                 tracing::debug!(%error, "failed to get routes from the manager; keeping the current table")
             }
         }
-        asked.cancel();
+        synced.cancel();
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 async fn stream(
-    config: &Config,
-    routes: &Routes,
-    asked: &CancellationToken,
+    config: &GatewayConfig,
+    routes: &RouteTable,
+    synced: &CancellationToken,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let tls = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(&config.ca_pem))
@@ -138,7 +142,7 @@ async fn stream(
         .domain_name("manager");
     let channel = Endpoint::from_shared(format!("https://{}", config.manager))?
         .connect_timeout(Duration::from_secs(2))
-        // Notices a manager that vanished without closing the connection.
+        // Detects a manager that went down without closing the connection.
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_while_idle(true)
         .tls_config(tls)?
@@ -149,7 +153,7 @@ async fn stream(
         .await?
         .into_inner();
     while let Some(message) = tables.message().await? {
-        let mut table = Table::new();
+        let mut table = RouteMap::new();
         for route in message.routes {
             let addresses: Vec<SocketAddr> =
                 route.addresses.iter().filter_map(|address| address.parse().ok()).collect();
@@ -161,7 +165,7 @@ async fn stream(
         } else {
             routes.replace(table)
         }
-        asked.cancel();
+        synced.cancel();
     }
     Ok(())
 }
@@ -171,19 +175,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_table_outlives_the_process_and_a_damaged_one_is_empty() {
+    async fn saved_table_is_loaded_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("routes.json");
-        let known = async |routes: Routes| routes.wait_for("c1", Duration::ZERO).await;
-        let routes = Routes::load(&path).unwrap();
+        let known = async |routes: RouteTable| routes.wait_for("c1", Duration::ZERO).await;
+        let routes = RouteTable::load(&path).unwrap();
         assert_eq!(known(routes.clone()).await, None);
         let address = SocketAddr::from(([127, 0, 0, 1], 7));
         routes.replace(HashMap::from([("c1".to_owned(), vec![address])]));
         routes.save(&path).unwrap();
-        assert_eq!(known(Routes::load(&path).unwrap()).await, Some(vec![address]));
+        assert_eq!(known(RouteTable::load(&path).unwrap()).await, Some(vec![address]));
         std::fs::write(&path, b"{\"c1\": [").unwrap();
-        assert_eq!(known(Routes::load(&path).unwrap()).await, None);
-        // What cannot be read at all is another matter: it may be there.
-        assert!(matches!(Routes::load(dir.path()), Err(RouteError::Read { .. })));
+        assert_eq!(known(RouteTable::load(&path).unwrap()).await, None);
+        // An unreadable file is an error, because it may hold a valid table.
+        assert!(matches!(RouteTable::load(dir.path()), Err(RouteError::Read { .. })));
     }
 }

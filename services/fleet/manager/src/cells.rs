@@ -1,48 +1,49 @@
-//! Connections to cells, over which everything is asked of them.
+//! gRPC connections to the cells.
 //!
-//! Not here: which cell to ask and what (`replicas`, `lifecycle`, `observe`).
+//! Not here: choosing the cell and the request (`replicas`, `lifecycle`, `observe`).
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use base_ids::CellId;
-use base_net::pki::Issued;
+use base_net::pki::CertificateAndKey;
 use fleet_rpc::cell_client::CellClient;
 use parking_lot::Mutex;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use crate::db::CellRow;
 
-/// A cell that has not answered by then is treated as away; the driver asks again.
+/// A cell that does not respond within this time is treated as unavailable, and the driver retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A cell that listens takes a connection at once, and of one that does not another replica is asked.
+/// A running cell accepts a connection immediately. After this timeout, another replica is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One connection per cell, made on first use and kept.
-pub(crate) struct Cells {
+/// One connection per cell, created on first use and cached.
+pub(crate) struct CellClients {
     tls: ClientTlsConfig,
     channels: Mutex<HashMap<CellId, Channel>>,
 }
 
-/// A report may be of all clusters of a cell, with their machines.
-const ANSWER_BYTES: usize = 64 << 20;
+/// Maximum response size. A report can cover all clusters of a cell, including their machines.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-impl Cells {
-    pub(crate) fn new(ca_pem: &str, identity: &Issued) -> Cells {
+impl CellClients {
+    pub(crate) fn new(ca_pem: &str, identity: &CertificateAndKey) -> CellClients {
         let tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(ca_pem))
             .identity(Identity::from_pem(&identity.cert_pem, &identity.key_pem))
             .domain_name("cell");
-        Cells { tls, channels: Mutex::default() }
+        CellClients { tls, channels: Mutex::default() }
     }
 
-    /// A client of this cell; nothing is sent before its first call.
+    /// Returns a client for `cell`. It connects lazily, on its first call.
     pub(crate) fn client(&self, cell: &CellRow) -> Result<CellClient<Channel>, tonic::transport::Error> {
-        self.channel(cell).map(|channel| CellClient::new(channel).max_decoding_message_size(ANSWER_BYTES))
+        self.channel(cell)
+            .map(|channel| CellClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
-    /// The connection itself, for the cell's other services.
+    /// Returns the underlying channel, for the cell's other services.
     pub(crate) fn channel(&self, cell: &CellRow) -> Result<Channel, tonic::transport::Error> {
         if let Some(channel) = self.channels.lock().get(&cell.id) {
             return Ok(channel.clone());
@@ -56,8 +57,8 @@ impl Cells {
         Ok(channel)
     }
 
-    /// The cell has another address now.
-    pub(crate) fn moved(&self, id: CellId) {
+    /// Drops the cached connection after the cell's address has changed.
+    pub(crate) fn invalidate(&self, id: CellId) {
         self.channels.lock().remove(&id);
     }
 }

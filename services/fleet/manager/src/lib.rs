@@ -1,15 +1,18 @@
-//! Organisations, clusters and API tokens over SQL, behind a REST API.
+//! The manager: a REST API for organizations, clusters and API tokens, with its state in SQL.
 //!
-//! A request changes rows first; `lifecycle` makes cells agree with them, and whatever a crash leaves half
-//! done it finishes, since it only ever looks at the rows. Start at
-//! [`Manager::start`]; routes are in `http/routes.rs`, statements in `db`.
+//! A request first changes database rows. `lifecycle` then reconciles the cells with those rows. It reads
+//! only the rows, so it also finishes any work that a crash interrupted. Start reading at [`Manager::start`].
+//! The routes are in `http/routes.rs` and the SQL statements in `db`.
 //!
-//! Not here: a cluster's keys or objects (the manager sees certificates only), serving its clients.
+//! Not here: a cluster's keys and objects (the manager sees only certificates), and serving a cluster's
+//! clients.
 
+mod activity;
 mod auth;
-mod belonging;
+mod cell_resync;
 mod cells;
 mod db;
+mod fleet_id;
 mod http;
 mod lifecycle;
 mod membership;
@@ -17,9 +20,7 @@ mod observe;
 mod problem;
 mod proxy;
 mod replicas;
-mod returned;
 mod routing;
-mod temperatures;
 #[cfg(test)]
 mod tests;
 
@@ -29,34 +30,35 @@ use std::time::Duration;
 
 use base_clock::{SharedClock, Timestamp};
 use base_ids::{CellId, Slug, UserId};
-use base_net::pki::Issued;
-use base_net::tasks::Tasks;
+use base_net::pki::CertificateAndKey;
+use base_net::tasks::TaskGroup;
 use base_net::tls::TlsError;
-use fleet_model::{ApiToken, CreateToken, CreatedToken, Email, Hidden, User};
+use fleet_model::{ApiToken, CreateToken, CreatedToken, EmailAddress, SecretString, User};
 use tokio::sync::Semaphore;
 
 pub use auth::password::PasswordError;
-pub use belonging::{Belonging, belonging, claim};
-pub use db::{DbError, ParsePlaceError, Place};
-pub use returned::Unserved;
+pub use cell_resync::UnservedCluster;
+pub use db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
+pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
 
-/// How this manager is reached and where it keeps its state.
+/// Configuration of a manager: its listen addresses, database and certificates.
 #[derive(Debug, Clone)]
-pub struct Config {
-    /// REST over HTTPS.
+pub struct ManagerConfig {
+    /// Listen address of the REST API (HTTPS).
     pub listen: SocketAddr,
-    /// gRPC for gateways.
+    /// Listen address of the gRPC service for gateways.
     pub rpc_listen: SocketAddr,
-    pub database: Place,
-    /// What the REST listener shows.
-    pub https: Issued,
-    /// mTLS with cells and gateways.
+    pub database: DatabaseUrl,
+    /// Certificate and key of the REST listener.
+    pub https: CertificateAndKey,
+    /// The fleet's CA, for mutual TLS with cells and gateways. `fleet` is this manager's identity under it.
     pub fleet_ca_pem: String,
-    pub fleet: Issued,
-    /// Addresses (`ip:port`) of the gateway, the first of which goes into kubeconfigs.
+    pub fleet: CertificateAndKey,
+    /// Gateway addresses. The first one is written into kubeconfigs.
     pub gateway_addresses: Vec<SocketAddr>,
 }
 
+/// An error from starting a manager or from calling it in-process.
 #[derive(Debug, thiserror::Error)]
 pub enum ManagerError {
     #[error("cannot listen on {address}: {cause}; is another manager running?")]
@@ -77,85 +79,101 @@ pub enum ManagerError {
     Rpc(#[from] tonic::transport::Error),
 }
 
-/// A running manager. Clones are handles.
+/// A handle to a running manager. Clones refer to the same manager.
+///
+/// Its methods bypass authentication. They are for the process that starts the manager, which registers cells
+/// and creates the first credentials.
 #[derive(Clone)]
 pub struct Manager {
-    state: Arc<State>,
-    /// Where REST is served.
+    state: Arc<ManagerState>,
+    /// The bound address of the REST API.
     pub rest_address: SocketAddr,
-    /// Where gateways find the routing table.
+    /// The bound address of the gRPC service from which gateways get the routing table.
     pub rpc_address: SocketAddr,
 }
 
-pub(crate) struct State {
-    pub(crate) config: Config,
-    pub(crate) db: db::Db,
-    pub(crate) cells: cells::Cells,
-    pub(crate) routes: routing::Publisher,
-    pub(crate) observed: observe::Observed,
-    pub(crate) temperatures: temperatures::Temperatures,
+/// State shared by all handlers and background tasks of a manager.
+pub(crate) struct ManagerState {
+    pub(crate) config: ManagerConfig,
+    pub(crate) db: db::ManagerDb,
+    pub(crate) cells: cells::CellClients,
+    pub(crate) routes: routing::RoutePublisher,
+    pub(crate) observed: observe::ObservedFleet,
+    pub(crate) activity: activity::ActivityTracker,
     pub(crate) clock: SharedClock,
-    pub(crate) metrics: http::Metrics,
-    pub(crate) passwords: auth::password::Hasher,
-    pub(crate) throttle: auth::throttle::Throttle,
-    /// Wakes the driver.
-    pub(crate) nudge: tokio::sync::Notify,
+    pub(crate) metrics: http::HttpMetrics,
+    pub(crate) passwords: auth::password::PasswordService,
+    pub(crate) throttle: auth::throttle::SignInRateLimiter,
+    /// Wakes the lifecycle driver.
+    pub(crate) wake_driver: tokio::sync::Notify,
     /// Wakes event streams.
-    pub(crate) changes: lifecycle::changes::Changes,
-    /// One driver per cluster at a time in this manager. Another manager's is harmless, only wasted.
-    pub(crate) turns: lifecycle::turns::Turns<base_ids::TenantId>,
-    pub(crate) deletions: lifecycle::turns::Turns<base_ids::OrgId>,
-    pub(crate) memberships: membership::Memberships,
-    pub(crate) providers: lifecycle::reports::Providers,
-    pub(crate) receipts: lifecycle::receipts::Receipts,
-    pub(crate) links: proxy::Links,
-    pub(crate) tokens: proxy::Tokens,
-    /// Event streams and proxied requests at the same time; whoever comes to a full house is told so.
+    pub(crate) changes: lifecycle::changes::ChangeNotifier,
+    /// Allows one driver run per cluster at a time in this manager. A concurrent run in another manager is
+    /// redundant but harmless.
+    pub(crate) cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::TenantId>,
+    pub(crate) deletions: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::OrgId>,
+    pub(crate) memberships: membership::MembershipState,
+    pub(crate) providers: lifecycle::reports::ProviderCatalog,
+    pub(crate) receipts: lifecycle::receipts::ReceiptSigner,
+    pub(crate) links: proxy::ClusterConnections,
+    pub(crate) tokens: proxy::TokenCache,
+    /// Limits on concurrent event streams and proxied requests. Requests beyond a limit are rejected.
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) proxied: Arc<Semaphore>,
-    pub(crate) tasks: Tasks,
+    pub(crate) tasks: TaskGroup,
 }
 
-impl State {
-    /// In whole milliseconds, which is what the database keeps: what is answered at once and what is read
-    /// later are the same moment.
+impl ManagerState {
+    /// Returns the current time truncated to milliseconds, the database's precision, so that an immediate
+    /// response and a later read show the same time.
     pub(crate) fn now(&self) -> Timestamp {
         let now = self.clock.now();
         Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now)
     }
 }
 
-/// A page holds one event stream and a few watches open.
+/// Limits on concurrent streams. Each open console page holds one event stream and a few watches.
 const MAX_EVENT_STREAMS: usize = 1024;
-const MAX_PROXIED: usize = 4096;
+const MAX_PROXIED_REQUESTS: usize = 4096;
 
 impl Manager {
-    /// Opens the database, binds both listeners and starts the driver.
-    pub async fn start(config: Config, clock: SharedClock, tasks: &Tasks) -> Result<Manager, ManagerError> {
-        let db = db::Db::open(&config.database).await?;
-        let receipts = lifecycle::receipts::Receipts::open(&db).await?;
-        let cells = cells::Cells::new(&config.fleet_ca_pem, &config.fleet);
-        let state = Arc::new(State {
+    /// Opens the database, binds both listeners and spawns the background loops on `tasks`. The database
+    /// closes when `tasks` is stopped.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be opened, a certificate or key is invalid, or an address cannot be
+    /// bound.
+    pub async fn start(
+        config: ManagerConfig,
+        clock: SharedClock,
+        tasks: &TaskGroup,
+    ) -> Result<Manager, ManagerError> {
+        let db = db::ManagerDb::open(&config.database).await?;
+        let receipts = lifecycle::receipts::ReceiptSigner::open(&db).await?;
+        let cells = cells::CellClients::new(&config.fleet_ca_pem, &config.fleet);
+        let state = Arc::new(ManagerState {
             db,
             cells,
-            routes: routing::Publisher::default(),
-            observed: observe::Observed::default(),
-            temperatures: temperatures::Temperatures::default(),
+            routes: routing::RoutePublisher::default(),
+            observed: observe::ObservedFleet::default(),
+            activity: activity::ActivityTracker::default(),
             clock,
-            metrics: http::Metrics::default(),
-            passwords: auth::password::Hasher::new()?,
-            throttle: auth::throttle::Throttle::default(),
-            nudge: tokio::sync::Notify::new(),
-            changes: lifecycle::changes::Changes::default(),
-            turns: lifecycle::turns::Turns::new(1),
-            deletions: lifecycle::turns::Turns::new(lifecycle::driver::DELETIONS_AT_ONCE),
-            memberships: membership::Memberships::default(),
-            providers: lifecycle::reports::Providers::default(),
+            metrics: http::HttpMetrics::default(),
+            passwords: auth::password::PasswordService::new()?,
+            throttle: auth::throttle::SignInRateLimiter::default(),
+            wake_driver: tokio::sync::Notify::new(),
+            changes: lifecycle::changes::ChangeNotifier::default(),
+            cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore::new(1),
+            deletions: lifecycle::keyed_semaphore::KeyedSemaphore::new(
+                lifecycle::driver::MAX_CONCURRENT_DELETIONS,
+            ),
+            memberships: membership::MembershipState::default(),
+            providers: lifecycle::reports::ProviderCatalog::default(),
             receipts,
-            links: proxy::Links::default(),
-            tokens: proxy::Tokens::default(),
+            links: proxy::ClusterConnections::default(),
+            tokens: proxy::TokenCache::default(),
             streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
-            proxied: Arc::new(Semaphore::new(MAX_PROXIED)),
+            proxied: Arc::new(Semaphore::new(MAX_PROXIED_REQUESTS)),
             tasks: tasks.clone(),
             config,
         });
@@ -165,19 +183,22 @@ impl Manager {
         tasks.spawn(lifecycle::driver::run(state.clone()));
         tasks.spawn(lifecycle::reports::run(state.clone()));
         tasks.spawn(membership::run(state.clone()));
-        tasks.spawn(membership::upkeep::run(state.clone()));
+        tasks.spawn(membership::maintenance::run(state.clone()));
         tasks.spawn(observe::run(state.clone()));
-        tasks.spawn(forget_ended(state.clone()));
+        tasks.spawn(delete_expired_rows(state.clone()));
         let (closing, stop) = (state.clone(), tasks.stopping());
-        tasks.spawn_to_end(async move {
+        tasks.spawn_graceful(async move {
             stop.cancelled().await;
             closing.db.close().await;
         });
         Ok(Manager { state, rest_address, rpc_address })
     }
 
-    /// Makes a cell known, or says where it is now; which clusters it cannot serve. [`ManagerError::CellName`] when
-    /// another one has its name.
+    /// Registers a cell or updates its addresses. Returns the clusters that are assigned to it but that it
+    /// cannot serve.
+    ///
+    /// # Errors
+    /// Returns [`ManagerError::CellName`] if another cell has the same name.
     pub async fn register_cell(
         &self,
         id: CellId,
@@ -185,44 +206,47 @@ impl Manager {
         rpc_address: SocketAddr,
         api_address: SocketAddr,
         capacity: u32,
-    ) -> Result<Vec<Unserved>, ManagerError> {
+    ) -> Result<Vec<UnservedCluster>, ManagerError> {
         self.state.db.upsert_cell(id, name, rpc_address, api_address, capacity).await.map_err(|error| {
             match error {
                 DbError::Constraint => ManagerError::CellName(name.clone()),
                 other => ManagerError::Db(other),
             }
         })?;
-        self.state.cells.moved(id);
-        membership::upkeep::note_recoveries(&self.state, &self.state.db.cells().await?, id).await?;
+        self.state.cells.invalidate(id);
+        membership::maintenance::record_recoveries(&self.state, &self.state.db.cells().await?, id).await?;
         routing::publish(&self.state).await?;
-        let unserved = returned::take_stock(&self.state, id, name).await?;
-        self.state.nudge.notify_one();
+        let unserved = cell_resync::resync(&self.state, id, name).await?;
+        self.state.wake_driver.notify_one();
         Ok(unserved)
     }
 
-    /// A token made by whoever holds the database, for the first sign-in.
+    /// Creates an API token without a caller, to bootstrap access to a new fleet.
     pub async fn create_token(&self, request: &CreateToken) -> Result<CreatedToken, ManagerError> {
-        let bounds = auth::Bounds {
+        let scope = auth::NewTokenScope {
             id: auth::secret::random_hex::<8>(),
             organization: None,
             cluster: None,
-            made_by: None,
-            ends_at: None,
+            created_by: None,
+            max_expires_at: None,
         };
-        Ok(auth::create_token(&self.state, request, bounds).await?)
+        Ok(auth::create_token(&self.state, request, scope).await?)
     }
 
-    /// Whether somebody signs in with this address.
-    pub async fn has_user(&self, email: &Email) -> Result<bool, ManagerError> {
+    /// Returns true if a user with this email address exists.
+    pub async fn has_user(&self, email: &EmailAddress) -> Result<bool, ManagerError> {
         Ok(self.state.db.user_by_email(email).await?.is_some())
     }
 
-    /// Makes one of the provider's operators.
+    /// Creates a user with the operator role.
+    ///
+    /// # Errors
+    /// Fails if the password has an invalid length or the email address is in use.
     pub async fn create_operator(
         &self,
-        email: &Email,
+        email: &EmailAddress,
         name: &str,
-        password: &Hidden,
+        password: &SecretString,
     ) -> Result<(), ManagerError> {
         auth::password::check(password)?;
         let hash = self.state.passwords.hash(password).await?;
@@ -230,32 +254,33 @@ impl Manager {
         Ok(self.state.db.insert_user(&user, &hash, true, self.state.now()).await?)
     }
 
-    /// Whether `secret` is a token that works.
+    /// Returns true if `secret` is a valid API token or session secret.
     pub async fn accepts(&self, secret: &str) -> Result<bool, ManagerError> {
-        Ok(auth::find(&self.state, secret).await?.is_some())
+        Ok(auth::authenticate(&self.state, secret).await?.is_some())
     }
 
-    /// Tokens, as listed.
+    /// Lists all API tokens, without their secrets.
     pub async fn tokens(&self) -> Result<Vec<ApiToken>, ManagerError> {
         Ok(self.state.db.tokens(db::TokenScope::default(), "", i64::MAX).await?)
     }
 }
 
-/// Ended sessions, void invitations and old answers are swept this often; nothing depends on it.
+/// Interval between deletions of expired sessions, invitations and stored responses. Correctness does not
+/// depend on it.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How long people can look up what became of an operation; receipts are kept for ever.
-const OPERATIONS_KEPT: Duration = Duration::from_secs(90 * 24 * 3600);
+/// Time for which finished operations can be looked up. Receipts are never deleted.
+const OPERATION_RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
 
-async fn forget_ended(state: Arc<State>) {
+async fn delete_expired_rows(state: Arc<ManagerState>) {
     loop {
         let now = state.now();
-        let operations = now.saturating_sub(OPERATIONS_KEPT).unwrap_or(now);
-        if let Err(error) = state.db.forget_operations(operations).await {
+        let operations = now.saturating_sub(OPERATION_RETENTION).unwrap_or(now);
+        if let Err(error) = state.db.delete_old_operations(operations).await {
             tracing::warn!(error = &error as &dyn std::error::Error, "failed to delete old operations");
         }
-        let answers = now.saturating_sub(http::idempotency::KEPT).unwrap_or(now);
-        if let Err(error) = state.db.forget_ended(now, answers).await {
+        let responses_before = now.saturating_sub(http::idempotency::KEY_RETENTION).unwrap_or(now);
+        if let Err(error) = state.db.delete_expired(now, responses_before).await {
             tracing::warn!(error = &error as &dyn std::error::Error, "failed to delete expired rows");
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;

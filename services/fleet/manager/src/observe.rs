@@ -1,11 +1,12 @@
-//! Which cells answer, and which of them lead which clusters: soft knowledge, made anew by every manager.
+//! Tracks which cells are reachable and which of them lead which clusters. This is soft state that every
+//! manager rebuilds.
 //!
-//! Every cell is asked once a second. What changes goes into the routing table, so that gateways send clients
-//! to the leader first, and decides where new clusters may go. No request depends on it being right: any replica
-//! serves any request, and gateways find out by themselves that a cell is gone. Cells also say whether their disks
-//! are full and which replicas they cannot open.
+//! Each cell is polled once a second. Changes update the routing table, so that gateways try the leader
+//! first, and guide the placement of new clusters. No request depends on this state being correct: any
+//! replica serves any request, and gateways detect failed cells themselves. Cells also report full disks and
+//! replicas that they cannot open.
 //!
-//! Not here: what cells say of pools and machines.
+//! Not here: reports about node pools and machines.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,34 +20,34 @@ use parking_lot::RwLock;
 
 use crate::db::CellRow;
 use crate::problem::DATA_LOST;
-use crate::{State, routing};
+use crate::{ManagerState, routing};
 
-const ROUND: Duration = Duration::from_secs(1);
-/// A cell that takes longer is away, as far as new clusters are concerned.
-const PATIENCE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A cell that responds more slowly counts as unreachable for placement.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub(crate) struct Observed(RwLock<Fleet>);
+pub(crate) struct ObservedFleet(RwLock<FleetSnapshot>);
 
 #[derive(Debug, Default, PartialEq)]
-struct Fleet {
+struct FleetSnapshot {
     cells: HashMap<CellId, bool>,
-    /// With the term, since an old leader may not have heard of its end.
+    /// Each leader is stored with its term, because a deposed leader may still report itself as leader.
     leaders: HashMap<TenantId, (u64, CellId)>,
     full: HashSet<CellId>,
-    unreadable: HashMap<(TenantId, CellId), Outage>,
+    unreadable: HashMap<(TenantId, CellId), ReplicaOutage>,
 }
 
-/// Why a replica does not serve.
+/// The reason why a replica is not serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outage {
-    Away,
+pub(crate) enum ReplicaOutage {
+    Unreachable,
     NoKey,
     Damaged,
 }
 
-impl Observed {
-    /// One that was never asked is given the benefit of the doubt.
+impl ObservedFleet {
+    /// A cell that has not been polled yet counts as reachable.
     pub(crate) fn is_reachable(&self, cell: CellId) -> bool {
         self.0.read().cells.get(&cell).copied().unwrap_or(true)
     }
@@ -55,32 +56,32 @@ impl Observed {
         self.0.read().full.contains(&cell)
     }
 
-    /// How many replicas the cell may have for it to be given another: none while its disk is full.
+    /// Returns the cell's replica capacity for placement. It is 0 while the cell's disk is full.
     pub(crate) fn capacity(&self, cell: &CellRow) -> u32 {
         if self.is_full(cell.id) { 0 } else { cell.capacity }
     }
 
-    pub(crate) fn outage(&self, cluster: TenantId, cell: CellId) -> Option<Outage> {
+    pub(crate) fn outage(&self, cluster: TenantId, cell: CellId) -> Option<ReplicaOutage> {
         if !self.is_reachable(cell) {
-            return Some(Outage::Away);
+            return Some(ReplicaOutage::Unreachable);
         }
         self.0.read().unreadable.get(&(cluster, cell)).copied()
     }
 
-    /// Why a ready cluster cannot serve, in words that are fit for the tenant.
+    /// Returns the reason why a ready cluster cannot serve. The message is safe to show to the tenant.
     pub(crate) fn unavailable(&self, cluster: &Cluster) -> Option<&'static str> {
-        let outages: Vec<Outage> =
+        let outages: Vec<ReplicaOutage> =
             cluster.cells.iter().filter_map(|cell| self.outage(cluster.id, *cell)).collect();
         let all = outages.len() == cluster.cells.len();
-        // Who votes during a change, only the group knows.
-        let most = cluster.operation.is_none() && outages.len() * 2 >= cluster.cells.len();
-        if cluster.state != ClusterState::Ready || !(all || most) {
+        // During a change, only the Raft group knows the current voters.
+        let no_quorum = cluster.operation.is_none() && outages.len() * 2 >= cluster.cells.len();
+        if cluster.state != ClusterState::Ready || !(all || no_quorum) {
             None
-        } else if outages.contains(&Outage::NoKey) {
+        } else if outages.contains(&ReplicaOutage::NoKey) {
             Some("the cluster's encryption key is not available")
         } else if !all {
             Some("the cluster has no quorum: most of its replicas are unreachable or damaged")
-        } else if outages.contains(&Outage::Away) {
+        } else if outages.contains(&ReplicaOutage::Unreachable) {
             Some("no cell that has the cluster's data is reachable")
         } else {
             Some(DATA_LOST)
@@ -91,13 +92,13 @@ impl Observed {
         self.0.read().leaders.get(&cluster).map(|(_, cell)| *cell)
     }
 
-    /// How many clusters of several replicas the cell leads.
+    /// Returns the number of multi-replica clusters that the cell leads.
     pub(crate) fn leaders_on(&self, cell: CellId) -> u32 {
         let led = self.0.read().leaders.values().filter(|(_, leader)| *leader == cell).count();
         u32::try_from(led).unwrap_or(u32::MAX)
     }
 
-    /// `cells` in the order in which one should try them: the leader, those that answer, the others.
+    /// Returns `cells` in the order to try them: the leader, then reachable cells, then the rest.
     pub(crate) fn by_preference(&self, cluster: TenantId, cells: &[CellId]) -> Vec<CellId> {
         let leader = self.leader(cluster);
         let mut cells = cells.to_vec();
@@ -105,8 +106,8 @@ impl Observed {
         cells
     }
 
-    /// Says whether anything is different now.
-    fn replace(&self, fleet: Fleet) -> bool {
+    /// Replaces the snapshot. Returns true if it changed.
+    fn replace(&self, fleet: FleetSnapshot) -> bool {
         let mut known = self.0.write();
         let changed = *known != fleet;
         *known = fleet;
@@ -114,24 +115,24 @@ impl Observed {
     }
 }
 
-/// `cluster` with what its cells last said of it.
-pub(crate) fn shown(state: &State, mut cluster: Cluster) -> Cluster {
+/// Adds the availability and activity state reported by the cells to `cluster`.
+pub(crate) fn with_status(state: &ManagerState, mut cluster: Cluster) -> Cluster {
     cluster.unavailable = state.observed.unavailable(&cluster).map(str::to_owned);
-    state.temperatures.of(cluster)
+    state.activity.with_activity(cluster)
 }
 
-pub(crate) async fn run(state: Arc<State>) {
-    let mut rounds = tokio::time::interval(ROUND);
+pub(crate) async fn run(state: Arc<ManagerState>) {
+    let mut rounds = tokio::time::interval(POLL_INTERVAL);
     rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        look(&state).await;
+        refresh(&state).await;
     }
 }
 
-/// Asks every cell once. Whoever would say no for want of a cell looks first: what is known may be a second
-/// old, and a cell that was started again answers by now.
-pub(crate) async fn look(state: &State) {
+/// Polls every cell once. Call this before rejecting a request for lack of cells: the cached state may be a
+/// second old, and a restarted cell may be reachable by now.
+pub(crate) async fn refresh(state: &ManagerState) {
     let cells = match state.db.cells().await {
         Ok(cells) => cells,
         Err(error) => {
@@ -139,21 +140,23 @@ pub(crate) async fn look(state: &State) {
             return;
         }
     };
-    let answers = join_all(cells.iter().map(|cell| ask(state, cell))).await;
-    let mut fleet = Fleet::default();
-    for (cell, health) in cells.iter().zip(answers) {
+    let responses = join_all(cells.iter().map(|cell| poll_health(state, cell))).await;
+    let mut fleet = FleetSnapshot::default();
+    for (cell, health) in cells.iter().zip(responses) {
         fleet.cells.insert(cell.id, health.is_some());
         let Some(health) = health else {
-            let has_answered = state.observed.0.read().cells.get(&cell.id) == Some(&true);
-            if has_answered && !state.tasks.stopping().is_cancelled() {
+            let was_reachable = state.observed.0.read().cells.get(&cell.id) == Some(&true);
+            if was_reachable && !state.tasks.stopping().is_cancelled() {
                 tracing::warn!(cell = %cell.name, "cell is unreachable");
             }
-            state.temperatures.forget(cell.id);
+            state.activity.forget(cell.id);
             continue;
         };
         fleet.full.extend(health.full.then_some(cell.id));
-        // Where both are said, the missing key counts.
-        for (ids, outage) in [(&health.damaged, Outage::Damaged), (&health.awaiting_key, Outage::NoKey)] {
+        // If a replica is reported both ways, the missing key takes precedence.
+        for (ids, outage) in
+            [(&health.damaged, ReplicaOutage::Damaged), (&health.awaiting_key, ReplicaOutage::NoKey)]
+        {
             fleet.unreadable.extend(ids.iter().filter_map(|id| Some(((id.parse().ok()?, cell.id), outage))));
         }
         let leads = health.leads.iter().filter_map(|led| Some((led.cluster_id.parse().ok()?, led.term)));
@@ -171,14 +174,14 @@ pub(crate) async fn look(state: &State) {
     }
 }
 
-/// `None` when the cell does not answer.
-async fn ask(state: &State, cell: &CellRow) -> Option<HealthResponse> {
+/// Returns the cell's health, or `None` if it does not respond.
+async fn poll_health(state: &ManagerState, cell: &CellRow) -> Option<HealthResponse> {
     let mut client = state.cells.client(cell).ok()?;
-    let answer = tokio::time::timeout(PATIENCE, client.health(HealthRequest {})).await.ok()?;
-    match answer {
-        Ok(answer) => {
-            state.temperatures.learn(cell.id, answer.get_ref());
-            Some(answer.into_inner())
+    let response = tokio::time::timeout(HEALTH_TIMEOUT, client.health(HealthRequest {})).await.ok()?;
+    match response {
+        Ok(response) => {
+            state.activity.update(cell.id, response.get_ref());
+            Some(response.into_inner())
         }
         Err(status) => {
             tracing::debug!(cell = %cell.name, %status, "failed to get cell health");
@@ -195,12 +198,12 @@ mod tests {
     fn the_leader_comes_first_and_the_dead_last() {
         let cells: Vec<CellId> = (0..3).map(|_| CellId::generate()).collect();
         let (led, other) = (TenantId::generate(), TenantId::generate());
-        let observed = Observed::default();
+        let observed = ObservedFleet::default();
         assert_eq!(observed.by_preference(led, &cells), cells, "nothing known: replica numbers decide");
-        let fleet = |dead: Option<usize>, leader: usize| Fleet {
+        let fleet = |dead: Option<usize>, leader: usize| FleetSnapshot {
             cells: cells.iter().enumerate().map(|(n, cell)| (*cell, Some(n) != dead)).collect(),
             leaders: HashMap::from([(led, (7, cells[leader]))]),
-            ..Fleet::default()
+            ..FleetSnapshot::default()
         };
         assert!(observed.replace(fleet(None, 2)));
         assert!(!observed.replace(fleet(None, 2)), "the same again");
@@ -221,9 +224,9 @@ mod tests {
             clusters: 0,
             state: Default::default(),
         };
-        let observed = Observed::default();
+        let observed = ObservedFleet::default();
         assert_eq!(observed.capacity(&cell), 10);
-        observed.replace(Fleet { full: HashSet::from([cell.id]), ..Fleet::default() });
+        observed.replace(FleetSnapshot { full: HashSet::from([cell.id]), ..FleetSnapshot::default() });
         assert_eq!(observed.capacity(&cell), 0);
     }
 }

@@ -1,6 +1,6 @@
-//! Calls about a cluster, to all cells that have a replica of it or to the one that can answer.
+//! Sends requests about a cluster to all of its cells, or to the first one that can handle them.
 //!
-//! Not here: which cells those are (`db`), and what is asked of them when (`driver`, `http`).
+//! Not here: which cells host the cluster (`db`), and when to call them (`driver`, `http`).
 
 use base_ids::CellId;
 use fleet_model::Cluster;
@@ -11,29 +11,29 @@ use futures::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use crate::State;
+use crate::ManagerState;
 use crate::db::CellRow;
 use crate::lifecycle::driver::DriveError;
 
-/// The cluster's cells, in the order in which they came.
-pub(crate) async fn cells(state: &State, cluster: &Cluster) -> Result<Vec<CellRow>, DriveError> {
+/// Returns the cluster's cells, in the order in which they were added.
+pub(crate) async fn cells(state: &ManagerState, cluster: &Cluster) -> Result<Vec<CellRow>, DriveError> {
     let known = state.db.cells().await?;
     let row = |id: &CellId| known.iter().find(|cell| cell.id == *id).cloned().ok_or(DriveError::NoCell);
     let cells: Vec<CellRow> = cluster.cells.iter().map(row).collect::<Result<_, _>>()?;
     if cells.is_empty() { Err(DriveError::NoCell) } else { Ok(cells) }
 }
 
-/// Sends `assignment` to all cells of the cluster at once, with the replicas filled in. All of them have it
-/// when it returns `Ok`.
+/// Fills in the replicas of `assignment` and sends it to all of the cluster's cells concurrently. `Ok` means
+/// that all of them have stored it.
 pub(crate) async fn assign(
-    state: &State,
+    state: &ManagerState,
     cluster: &Cluster,
     mut assignment: Assignment,
-    founding: bool,
+    may_create: bool,
 ) -> Result<(), DriveError> {
     let cells = cells(state, cluster).await?;
-    assignment.founding = founding;
-    let roles = if founding { None } else { state.db.placement(cluster.id).await? };
+    assignment.founding = may_create;
+    let roles = if may_create { None } else { state.db.placement(cluster.id).await? };
     let role = |cell: &CellId| match &roles {
         Some(now) if now.replicas.joining.contains(cell) => Role::Joining,
         Some(now) if !now.replicas.members.contains(cell) => Role::Leaving,
@@ -47,26 +47,27 @@ pub(crate) async fn assign(
             role: role(&cell.id).into(),
         })
         .collect();
-    all(state, &cells, |mut client| {
+    call_all(state, &cells, |mut client| {
         let request = AssignClusterRequest { assignment: Some(assignment.clone()) };
         async move { client.assign_cluster(request).await.map(drop) }
     })
     .await
 }
 
-/// Removes the cluster from all its cells; they have nothing of it when it returns `Ok`.
-pub(crate) async fn remove(state: &State, cluster: &Cluster) -> Result<(), DriveError> {
+/// Removes the cluster from all of its cells. `Ok` means that all of them have deleted its data.
+pub(crate) async fn remove(state: &ManagerState, cluster: &Cluster) -> Result<(), DriveError> {
     let cells = cells(state, cluster).await?;
-    all(state, &cells, |mut client| {
+    call_all(state, &cells, |mut client| {
         let request = RemoveClusterRequest { cluster_id: cluster.id.to_string() };
         async move { client.remove_cluster(request).await.map(drop) }
     })
     .await
 }
 
-/// Asks one cell of the cluster, the leader first; another where that one is away or not the one to ask.
-pub(crate) async fn ask<T, F>(
-    state: &State,
+/// Calls one of the cluster's cells, starting with the leader. It tries the next cell if one is unavailable
+/// or cannot handle the request.
+pub(crate) async fn call_one<T, F>(
+    state: &ManagerState,
     cluster: &Cluster,
     call: impl Fn(CellClient<Channel>) -> F,
 ) -> Result<T, DriveError>
@@ -79,20 +80,20 @@ where
     for id in order {
         let Some(cell) = cells.iter().find(|cell| cell.id == id) else { continue };
         match call(state.cells.client(cell)?).await {
-            Ok(answer) => return Ok(answer.into_inner()),
+            Ok(response) => return Ok(response.into_inner()),
             Err(status) => {
-                let elsewhere = matches!(
+                let try_next = matches!(
                     status.code(),
                     Code::Unavailable
                         | Code::NotFound
                         | Code::FailedPrecondition
                         | Code::DeadlineExceeded
-                        // That replica's files or disk; the others are whole.
+                        // These concern only that replica's files or disk.
                         | Code::DataLoss
                         | Code::ResourceExhausted
                 );
                 failure = DriveError::Cell(status);
-                if !elsewhere {
+                if !try_next {
                     break;
                 }
             }
@@ -101,8 +102,8 @@ where
     Err(failure)
 }
 
-async fn all<F>(
-    state: &State,
+async fn call_all<F>(
+    state: &ManagerState,
     cells: &[CellRow],
     call: impl Fn(CellClient<Channel>) -> F,
 ) -> Result<(), DriveError>
@@ -111,7 +112,7 @@ where
 {
     let clients: Vec<CellClient<Channel>> =
         cells.iter().map(|cell| state.cells.client(cell)).collect::<Result<_, _>>()?;
-    // Every one of them is told, whatever the others answer.
-    let answers = join_all(clients.into_iter().map(call)).await;
-    answers.into_iter().collect::<Result<(), Status>>().map_err(DriveError::Cell)
+    // Call every cell, even if another one fails.
+    let results = join_all(clients.into_iter().map(call)).await;
+    results.into_iter().collect::<Result<(), Status>>().map_err(DriveError::Cell)
 }

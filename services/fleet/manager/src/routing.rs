@@ -1,4 +1,4 @@
-//! Tells gateways which cell serves which cluster.
+//! Publishes the routing table, which maps clusters to cells, to the gateways.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use base_ids::{CellId, TenantId};
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use fleet_model::server_name;
 use fleet_rpc::routing_server::{Routing, RoutingServer};
 use fleet_rpc::{Route, RouteTable, WatchRoutesRequest};
@@ -17,31 +17,31 @@ use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
 use crate::db::{DbError, RouteRow};
-use crate::{ManagerError, State};
+use crate::{ManagerError, ManagerState};
 
-/// Changes that are remembered; a gateway that is further behind gets the whole table.
-const CHANGES_KEPT: usize = 256;
+/// Number of recent changes that are stored. A gateway that is further behind receives the whole table.
+const MAX_CHANGE_HISTORY: usize = 256;
 
-/// The newest table.
+/// Holds the latest routing table and notifies subscribers.
 #[derive(Debug, Default)]
-pub(crate) struct Publisher {
-    table: watch::Sender<Table>,
-    /// Held from reading rows to publishing them, so that older ones never replace newer ones.
-    turn: tokio::sync::Mutex<()>,
+pub(crate) struct RoutePublisher {
+    table: watch::Sender<VersionedRoutes>,
+    /// Held from reading the rows until publishing them, so that older rows never replace newer ones.
+    publish_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct VersionedRoutes {
     /// Addresses by server name.
     routes: BTreeMap<String, Vec<String>>,
-    /// Counts changes.
+    /// Incremented on every change.
     version: usize,
-    /// Whose the last ones were, newest first.
+    /// Server names of the most recent changes, newest first.
     changed: VecDeque<String>,
 }
 
-impl Publisher {
-    /// Where a cluster is reached, in order of preference; empty when clients may not reach it.
+impl RoutePublisher {
+    /// Returns a cluster's addresses in order of preference. Empty if clients may not reach it.
     pub(crate) fn addresses(&self, server_name: &str) -> Vec<SocketAddr> {
         self.table
             .borrow()
@@ -60,8 +60,8 @@ impl Publisher {
     }
 }
 
-impl Table {
-    /// Without addresses the route goes.
+impl VersionedRoutes {
+    /// Sets a route, or removes it if `addresses` is empty.
     fn set(&mut self, name: String, addresses: Vec<String>) {
         if self.routes.get(&name).map_or(&[][..], Vec::as_slice) == addresses {
             return;
@@ -72,10 +72,10 @@ impl Table {
         };
         self.version += 1;
         self.changed.push_front(name);
-        self.changed.truncate(CHANGES_KEPT);
+        self.changed.truncate(MAX_CHANGE_HISTORY);
     }
 
-    /// What a gateway needs that has the version `known`, if any.
+    /// Returns the update for a gateway that has version `known`: the changes since then, or the whole table.
     fn since(&self, known: Option<usize>) -> RouteTable {
         let route = |name: &String| Route {
             server_name: name.clone(),
@@ -90,9 +90,9 @@ impl Table {
     }
 }
 
-/// Reads the table from the database and tells all gateways what differs.
-pub(crate) async fn publish(state: &State) -> Result<(), DbError> {
-    let _turn = state.routes.turn.lock().await;
+/// Reads the whole table from the database and publishes the differences.
+pub(crate) async fn publish(state: &ManagerState) -> Result<(), DbError> {
+    let _guard = state.routes.publish_lock.lock().await;
     let mut routes = routes_of(state, state.db.routes().await?);
     for name in state.routes.table.borrow().routes.keys() {
         routes.entry(name.clone()).or_default();
@@ -101,16 +101,16 @@ pub(crate) async fn publish(state: &State) -> Result<(), DbError> {
     Ok(())
 }
 
-/// The same for one cluster, at a cost that does not grow with the fleet.
-pub(crate) async fn publish_one(state: &State, id: TenantId) -> Result<(), DbError> {
-    let _turn = state.routes.turn.lock().await;
+/// Like `publish`, for one cluster. Its cost does not grow with the fleet.
+pub(crate) async fn publish_one(state: &ManagerState, id: TenantId) -> Result<(), DbError> {
+    let _guard = state.routes.publish_lock.lock().await;
     let mut routes = routes_of(state, state.db.routes_of(id).await?);
     routes.entry(server_name(&id)).or_default();
     state.routes.set(routes);
     Ok(())
 }
 
-fn routes_of(state: &State, rows: Vec<RouteRow>) -> BTreeMap<String, Vec<String>> {
+fn routes_of(state: &ManagerState, rows: Vec<RouteRow>) -> BTreeMap<String, Vec<String>> {
     let mut replicas: BTreeMap<TenantId, Vec<RouteRow>> = BTreeMap::new();
     for row in rows {
         replicas.entry(row.cluster).or_default().push(row);
@@ -129,7 +129,7 @@ fn routes_of(state: &State, rows: Vec<RouteRow>) -> BTreeMap<String, Vec<String>
         .collect()
 }
 
-pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr, ManagerError> {
+pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result<SocketAddr, ManagerError> {
     let address = state.config.rpc_listen;
     let identity = &state.config.fleet;
     let tls = ServerTlsConfig::new()
@@ -139,7 +139,7 @@ pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr
         .await
         .map_err(|cause| ManagerError::Listen { address, cause })?;
     let bound = listener.local_addr().map_err(|cause| ManagerError::Listen { address, cause })?;
-    let server = Server::builder().tls_config(tls)?.add_service(RoutingServer::new(Service(state)));
+    let server = Server::builder().tls_config(tls)?.add_service(RoutingServer::new(RoutingService(state)));
     let incoming = tonic::transport::server::TcpIncoming::from(listener);
     let stop = tasks.stopping();
     tasks.spawn(async move {
@@ -150,10 +150,10 @@ pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr
     Ok(bound)
 }
 
-struct Service(Arc<State>);
+struct RoutingService(Arc<ManagerState>);
 
 #[tonic::async_trait]
-impl Routing for Service {
+impl Routing for RoutingService {
     type WatchRoutesStream = Pin<Box<dyn Stream<Item = Result<RouteTable, Status>> + Send>>;
 
     async fn watch_routes(
@@ -179,15 +179,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_is_told_what_it_lacks() {
-        let mut table = Table::default();
+    fn sends_partial_update_when_history_suffices() {
+        let mut table = VersionedRoutes::default();
         for number in 0..1000 {
             table.set(format!("c{number}"), vec!["a".to_owned()]);
         }
         table.set("c1".to_owned(), vec!["a".to_owned()]);
         table.set("c2".to_owned(), Vec::new());
-        let gone = Route { server_name: "c2".to_owned(), addresses: Vec::new() };
-        assert_eq!(table.since(Some(1000)), RouteTable { routes: vec![gone], partial: true });
+        let removed = Route { server_name: "c2".to_owned(), addresses: Vec::new() };
+        assert_eq!(table.since(Some(1000)), RouteTable { routes: vec![removed], partial: true });
         for (known, partial, routes) in [(None, false, 999), (Some(5), false, 999), (Some(990), true, 11)] {
             let message = table.since(known);
             assert_eq!((message.partial, message.routes.len()), (partial, routes), "{known:?}");

@@ -1,21 +1,21 @@
-//! Clusters, and what people ask of one: kubeconfigs, join tokens, and the receipt at its end.
+//! Types for clusters, kubeconfigs, join tokens and deletion receipts.
 
 use base_ids::{CellId, OperationId, Slug, TenantId};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::activity::{Hibernation, Temperature};
 use crate::labels::{Labels, LabelsPatch, present};
-use crate::temperature::{Hibernation, Temperature};
 
-/// Where a cluster is in its life. Moves are made by the manager's driver alone.
+/// The lifecycle state of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ClusterState {
-    /// Accepted; its cells may not have it yet.
+    /// The request is accepted, but the cluster does not serve requests yet.
     Creating,
     Ready,
-    /// Being drained and removed; the name is free again when it is gone.
+    /// The cluster's resources and data are being deleted. Its name becomes available afterwards.
     Deleting,
 }
 
@@ -34,6 +34,7 @@ impl ClusterState {
     }
 }
 
+/// A hosted Kubernetes control plane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Cluster {
     #[schema(value_type = String, format = "uuid")]
@@ -43,38 +44,39 @@ pub struct Cluster {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
     pub state: ClusterState,
-    /// Why a `ready` cluster cannot serve, by what its cells said about a second ago.
+    /// The reason why a `ready` cluster cannot serve requests. Absent if it can. May be about a second old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unavailable: Option<String>,
-    /// As its cells last said, about a second ago.
+    /// The cluster's activity state. May be about a second old.
     #[serde(default)]
-    pub temperature: Temperature,
-    /// There while a person has it hibernated.
+    #[serde(rename = "temperature")]
+    pub activity: Temperature,
+    /// Present while the cluster is hibernated manually.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hibernation: Option<Hibernation>,
     pub kubernetes_version: String,
-    /// Pods have, and Services may have, IPv6 addresses as well as IPv4 ones.
+    /// True if pods have, and Services may have, both IPv4 and IPv6 addresses.
     #[serde(default)]
     pub dual_stack: bool,
-    /// Members that its Raft group is to have: 1, 3 or 5.
+    /// Desired number of control plane replicas: 1, 3 or 5.
     #[serde(default = "one")]
     pub replicas: u8,
-    /// The cells that host its replicas; during a change, both those that come and those that go.
+    /// IDs of the cells that host the replicas. During a change, it includes both joining and leaving cells.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub cells: Vec<CellId>,
-    /// Cloud provider of its load balancers, and of node pools that name none. Empty until its cell has said
-    /// which ones it has: then its first.
+    /// Cloud provider for the cluster's load balancers, and the default for its node pools. Empty if the cell
+    /// had not reported its providers yet; the cell's first provider is then used.
     #[serde(default)]
     pub provider: String,
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
-    /// TLS server name through the gateway.
+    /// TLS server name (SNI) by which the gateway routes to the cluster.
     pub server_name: String,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
-    /// The operation that is running on it.
+    /// ID of the operation that is running on the cluster, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub operation: Option<OperationId>,
@@ -84,31 +86,34 @@ pub(crate) fn one() -> u8 {
     1
 }
 
+/// Request to create a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateCluster {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
-    /// One of `/api/v1/versions`; the default one when absent.
+    /// A version from `/api/v1/versions`. Defaults to the version marked as default there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes_version: Option<String>,
-    /// 1, 3 or 5; 1 when absent.
+    /// Number of control plane replicas: 1 (the default), 3 or 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 5)]
     pub replicas: Option<u8>,
-    /// Cloud provider of its load balancers, and of node pools that name none; the fleet's first when absent.
+    /// Cloud provider for the cluster's load balancers, and the default for its node pools. Defaults to the
+    /// fleet's first provider.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provider: Option<String>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
-    /// Gives pods and Services IPv6 addresses as well as IPv4 ones. It cannot be changed later; forks inherit it.
+    /// Give pods and Services both IPv4 and IPv6 addresses. This cannot be changed later, and forks inherit
+    /// it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dual_stack: bool,
 }
 
 impl CreateCluster {
-    /// With the defaults for everything else.
+    /// Returns a request with this name and defaults for all other fields.
     pub fn named(name: Slug) -> CreateCluster {
         CreateCluster {
             name,
@@ -121,7 +126,8 @@ impl CreateCluster {
     }
 }
 
-/// A JSON merge patch (RFC 7396): what is absent stays, a label that is null goes.
+/// Changes to a cluster, as a JSON merge patch (RFC 7396). Absent fields stay unchanged, and a label set to
+/// null is removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateCluster {
@@ -133,57 +139,60 @@ pub struct UpdateCluster {
     pub labels: LabelsPatch,
 }
 
+/// Request to issue a kubeconfig.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateKubeconfig {
-    /// Seconds until its certificate expires, at most a year; 28 days when absent.
+    /// Lifetime of the client certificate in seconds. The default is 28 days and the maximum is one year.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 600, maximum = 31_536_000)]
     pub expires_in_seconds: Option<u32>,
 }
 
+/// A kubeconfig with a client certificate for the caller.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct Kubeconfig {
-    /// YAML, ready for `KUBECONFIG`.
+    /// The kubeconfig file as YAML.
     pub kubeconfig: String,
-    /// When its certificate does. It ends earlier with whoever asked for it: a person who is removed or demoted, a
-    /// token that is deleted.
+    /// Expiry time of the certificate. It is revoked earlier if the user is removed or demoted, or if the API
+    /// token that requested it is deleted.
     #[schema(value_type = String, format = "date-time")]
     pub expires_at: Timestamp,
 }
 
+/// Request to create a join token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateJoinToken {
-    /// Seconds until it expires, at most 30 days; 24 hours when absent.
+    /// Lifetime of the token in seconds. The default is 24 hours and the maximum is 30 days.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 2_592_000)]
     pub expires_in_seconds: Option<u32>,
-    /// What it is for; at most 200 characters.
+    /// The token's purpose, in at most 200 characters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 200, pattern = "^[^\\x00-\\x1f\\x7f-\\x9f]*$")]
     pub description: Option<String>,
 }
 
-/// What a machine needs to join. The only time the token's secret is seen.
+/// A new join token with the information that a machine needs to join. The secret cannot be retrieved again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JoinToken {
-    /// The six characters before the dot, by which it is listed and deleted.
+    /// The token's ID: the six characters before the dot. Use it to list and delete the token.
     #[serde(default)]
     pub id: String,
     pub token: String,
     pub ca_cert_hash: String,
-    /// `https://ip:port` of the gateway.
+    /// Address of the gateway, as `https://ip:port`.
     pub server: String,
     pub tls_server_name: String,
-    /// The whole command, ready to paste.
+    /// The complete command to run on the machine.
     pub command: String,
     #[serde(default)]
     #[schema(value_type = Option<String>, format = "date-time")]
     pub expires_at: Option<Timestamp>,
 }
 
-/// A join token as it is listed: never with its secret. Those that people made with kubeadm are here too.
+/// A join token, without its secret. Tokens created with kubeadm are listed too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JoinTokenInfo {
     pub id: String,
@@ -193,15 +202,15 @@ pub struct JoinTokenInfo {
     pub expires_at: Option<Timestamp>,
 }
 
-/// A Kubernetes version that clusters can have.
+/// An available Kubernetes version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Version {
     pub version: String,
-    /// What a cluster gets unless it asks for another one.
+    /// True if clusters get this version unless they request another.
     pub default: bool,
 }
 
-/// The signed end of a cluster: what existed for it outside its own store, and when each was removed.
+/// Signed proof that a cluster was deleted. It lists the cluster's resources and when each was deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Receipt {
     #[schema(value_type = String, format = "uuid")]
@@ -213,23 +222,26 @@ pub struct Receipt {
     #[schema(value_type = String, format = "date-time")]
     pub deleted_at: Timestamp,
     pub resources: Vec<ReceiptResource>,
-    /// What may still exist because cells were lost, in words. Absent when everything is known to be gone.
+    /// Descriptions of resources that may still exist because cells were lost. Absent if all deletions are
+    /// confirmed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unconfirmed: Vec<String>,
-    /// ES256 (RFC 7518: `r || s`, base64url) over the receipt without this field as canonical JSON
-    /// (RFC 8785: sorted keys, no spaces). The key is at `/api/v1/receipt-key`.
+    /// ES256 signature (RFC 7518: `r || s`, base64url) over the receipt without this field, as canonical JSON
+    /// (RFC 8785: sorted keys, no whitespace). The public key is at `/api/v1/receipt-key`.
     pub signature: String,
 }
 
+/// A deleted resource in a receipt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReceiptResource {
-    /// `machine`, `load-balancer`, `replica`, `data-key`, …
+    /// The type of resource, such as `machine`, `load-balancer` or `replica`.
     pub kind: String,
     pub id: String,
-    /// What the cluster called it: a machine's name, `namespace/name` of a load balancer's Service.
+    /// The resource's name in the cluster: a machine's name, or `namespace/name` of a load balancer's
+    /// Service.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The cloud provider that had it; empty for what the fleet itself kept.
+    /// The cloud provider that hosted the resource. Empty for resources in the fleet itself.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub provider: String,
     #[schema(value_type = String, format = "date-time")]

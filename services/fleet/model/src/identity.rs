@@ -1,6 +1,6 @@
-//! Who people are and what they may: users, sessions, members.
+//! Types for users, sessions and members.
 //!
-//! Not here: API tokens' secrets and password hashes, which only the manager sees.
+//! Not here: API token secrets and password hashes, which only the manager sees.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,33 +12,33 @@ use utoipa::ToSchema;
 
 use crate::{ApiToken, Role};
 
-/// Where mail reaches a person, in lower case; also the name they sign in with.
+/// A user's email address in lowercase, which is also their sign-in name.
 ///
-/// Plain ASCII: two addresses that look alike must not be two people.
+/// Only ASCII is allowed, so that look-alike characters cannot impersonate another user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Email(String);
+pub struct EmailAddress(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an email address: expected at most 254 ASCII characters, such as ann@example.com")]
 pub struct ParseEmailError(String);
 
-/// RFC 5321, 4.5.3.1. Its limit on what is before the `@` is left to mail servers: the schema of the API cannot say
-/// both.
+/// RFC 5321, 4.5.3.1. The separate limit on the local part is left to mail servers, because the API's schema
+/// cannot express both.
 const MAX_EMAIL_BYTES: usize = 254;
 
-impl Email {
+impl EmailAddress {
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-impl FromStr for Email {
+impl FromStr for EmailAddress {
     type Err = ParseEmailError;
-    fn from_str(given: &str) -> Result<Email, ParseEmailError> {
-        // Much of what is not an address is long; the message stays short.
-        let wrong = || ParseEmailError(given.chars().take(60).collect());
-        let (local, domain) = given.rsplit_once('@').ok_or_else(wrong)?;
+    fn from_str(given: &str) -> Result<EmailAddress, ParseEmailError> {
+        // Truncate the input in the error, because invalid input may be very long.
+        let invalid = || ParseEmailError(given.chars().take(60).collect());
+        let (local, domain) = given.rsplit_once('@').ok_or_else(invalid)?;
         let is_local = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~.".contains(&byte);
         let is_label = |label: &str| {
             let bytes = label.as_bytes();
@@ -47,87 +47,89 @@ impl FromStr for Email {
                 && bytes[0] != b'-'
                 && bytes[bytes.len() - 1] != b'-'
         };
-        let fine = given.len() <= MAX_EMAIL_BYTES
+        let is_valid = given.len() <= MAX_EMAIL_BYTES
             && !local.is_empty()
             && local.bytes().all(is_local)
             && !local.starts_with('.')
             && !local.ends_with('.')
             && !local.contains("..")
             && domain.split('.').all(is_label);
-        if fine { Ok(Email(given.to_ascii_lowercase())) } else { Err(wrong()) }
+        if is_valid { Ok(EmailAddress(given.to_ascii_lowercase())) } else { Err(invalid()) }
     }
 }
-impl TryFrom<String> for Email {
+impl TryFrom<String> for EmailAddress {
     type Error = ParseEmailError;
-    fn try_from(given: String) -> Result<Email, ParseEmailError> {
+    fn try_from(given: String) -> Result<EmailAddress, ParseEmailError> {
         given.parse()
     }
 }
-impl From<Email> for String {
-    fn from(email: Email) -> String {
+impl From<EmailAddress> for String {
+    fn from(email: EmailAddress) -> String {
         email.0
     }
 }
-impl fmt::Display for Email {
+impl fmt::Display for EmailAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-/// A text that no log shows.
+/// A secret string, such as a password. Its `Debug` output is redacted, but it serializes normally.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Hidden(String);
+pub struct SecretString(String);
 
-impl Hidden {
-    pub fn new(text: impl Into<String>) -> Hidden {
-        Hidden(text.into())
+impl SecretString {
+    pub fn new(text: impl Into<String>) -> SecretString {
+        SecretString(text.into())
     }
     pub fn expose(&self) -> &str {
         &self.0
     }
 }
-impl fmt::Debug for Hidden {
+impl fmt::Debug for SecretString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("…")
     }
 }
 
-/// A person who signs in.
+/// A person with an account.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(example = json!({"id": "01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10", "email": "ann@example.com", "name": "Ann"}))]
 pub struct User {
     #[schema(value_type = String, format = "uuid")]
     pub id: UserId,
     #[schema(value_type = String, max_length = 254)]
-    pub email: Email,
-    /// Empty until they have accepted an invitation.
+    pub email: EmailAddress,
+    /// The user's display name. Empty until they have accepted an invitation.
     pub name: String,
 }
 
+/// Request to sign in.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"email": "ann@example.com", "password": "correct horse battery"}))]
 pub struct CreateSession {
-    /// Any text: an impossible address is answered like an unknown one.
+    /// The user's email address. A malformed address gets the same response as an unknown one.
     pub email: String,
     #[schema(value_type = String, format = "password")]
-    pub password: Hidden,
+    pub password: SecretString,
 }
 
-/// A sign-in. The same secret is in the cookie that comes with it.
+/// A new session. The response also sets its secret as a cookie.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct Session {
     pub id: String,
-    /// `rss_…`, for `Authorization: Bearer`. Shown this once.
+    /// The session secret (`rss_…`), for use in `Authorization: Bearer`. It cannot be retrieved again.
     pub secret: String,
-    /// When it ends if it is not used; each use moves it on, up to a week after the sign-in.
+    /// Time at which the session expires if it is not used. Each use extends it, up to one week after
+    /// sign-in.
     #[schema(value_type = String, format = "date-time")]
     pub expires_at: Timestamp,
     pub user: User,
 }
 
-/// What somebody is in an organisation.
+/// The caller's role in an organization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Membership {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
@@ -135,78 +137,81 @@ pub struct Membership {
     pub role: Role,
 }
 
-/// Who is asking, and what they may.
+/// The authenticated caller and their roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Identity {
-    /// The person, if a person signed in.
+    /// The user, if the caller uses a session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<User>,
-    /// The token, if a token asks.
+    /// The API token, if the caller uses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<ApiToken>,
-    /// Whether they are the provider, who may everything.
+    /// True if the caller is the operator, who has full access.
     pub provider: bool,
     pub memberships: Vec<Membership>,
 }
 
+/// Request to change the signed-in user's password.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangePassword {
     #[schema(value_type = String, format = "password")]
-    pub current: Hidden,
+    pub current: SecretString,
     #[schema(value_type = String, format = "password", min_length = 12, max_length = 128)]
-    pub new: Hidden,
+    pub new: SecretString,
 }
 
-/// How a person takes an invitation up.
+/// Request to accept an invitation.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptInvitation {
-    /// `rsi_…`, as the admin was shown it.
+    /// The invitation code (`rsi_…`) from the admin.
     #[schema(value_type = String)]
-    pub invitation: Hidden,
-    /// What to call them; somebody who has an account keeps their name.
+    pub invitation: SecretString,
+    /// The user's display name. Required for a new account, and ignored for an existing one.
     #[serde(default)]
     #[schema(
         max_length = 100,
         pattern = "^[^\\x00-\\x1f\\x7f-\\x9f\\u200e\\u200f\\u2028\\u2029\\u202a-\\u202e\\u2066-\\u2069]*$"
     )]
     pub name: String,
-    /// Their new password; somebody who has an account gives the one they have.
+    /// The password for a new account, or the current password of an existing one.
     #[schema(value_type = String, format = "password", min_length = 12, max_length = 128)]
-    pub password: Hidden,
+    pub password: SecretString,
 }
 
+/// Request to invite a user to an organization.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"email": "ann@example.com", "role": "developer"}))]
 pub struct CreateMember {
     #[schema(value_type = String, max_length = 254, pattern = "^[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+(\\.[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+)*@[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?)*$")]
-    pub email: Email,
-    /// admin, developer or viewer.
+    pub email: EmailAddress,
+    /// The member's role: `admin`, `developer` or `viewer`.
     #[schema(value_type = String, pattern = "^(admin|developer|viewer)$")]
     pub role: Role,
 }
 
+/// Request to change a member's role.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMember {
-    /// admin, developer or viewer.
+    /// The member's role: `admin`, `developer` or `viewer`.
     #[schema(value_type = String, pattern = "^(admin|developer|viewer)$")]
     pub role: Role,
 }
 
-/// A person in an organisation.
+/// A user's membership in an organization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Member {
     pub user: User,
     pub role: Role,
-    /// They have not accepted their invitation, and may nothing until they do.
+    /// True if the user has not accepted the invitation yet. They have no access until then.
     #[serde(default)]
     pub invited: bool,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
-    /// `rsi_…`, to be handed to the person; shown this once.
+    /// The invitation code (`rsi_…`) to send to the user. It is returned only when the invitation is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<String>,
 }
@@ -216,10 +221,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_one_that_mail_could_have_and_nobody_can_imitate() {
+    fn accepts_only_valid_ascii_addresses() {
         let long_local = format!("{}@example.com", "a".repeat(65));
         let long = format!("a@{}", ["b".repeat(60).as_str(); 5].join("."));
-        for (given, wanted) in [
+        for (given, expected) in [
             ("ann@example.com", Some("ann@example.com")),
             ("Ann@Example.COM", Some("ann@example.com")),
             ("admin@roadstead.local", Some("admin@roadstead.local")),
@@ -242,14 +247,14 @@ mod tests {
             (&long_local, Some(&long_local)),
             (&long, None),
         ] {
-            let got = given.parse::<Email>().ok();
-            assert_eq!(got.as_ref().map(Email::as_str), wanted, "{given:?}");
+            let got = given.parse::<EmailAddress>().ok();
+            assert_eq!(got.as_ref().map(EmailAddress::as_str), expected, "{given:?}");
         }
     }
 
     #[test]
-    fn a_password_is_in_no_log() {
-        let request = CreateSession { email: "a@b".to_owned(), password: Hidden::new("hunter2") };
+    fn debug_output_redacts_password() {
+        let request = CreateSession { email: "a@b".to_owned(), password: SecretString::new("hunter2") };
         assert!(!format!("{request:?}").contains("hunter2"));
         assert!(serde_json::to_string(&request).unwrap_or_default().contains("hunter2"));
     }

@@ -1,7 +1,7 @@
-//! Labels in Kubernetes' own syntax, and the merge patch on them.
+//! Labels in Kubernetes syntax, and merge patches on them.
 //!
-//! The rules are those of `k8s.io/apimachinery/pkg/util/validation` (`IsQualifiedName`,
-//! `IsValidLabelValue`), since a pool's labels end on its nodes.
+//! The rules are those of `k8s.io/apimachinery/pkg/util/validation` (`IsQualifiedName`, `IsValidLabelValue`),
+//! because a pool's labels are applied to its nodes.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{FieldProblem, pointer_step};
 
-/// Sorted, so that equal labels are equal text in the database.
+/// A sorted map, so that equal labels serialize to equal text in the database.
 pub type Labels = BTreeMap<String, String>;
 
-/// Labels on one object at most.
+/// Maximum number of labels on one object.
 pub const MAX_LABELS: usize = 64;
 
-/// What is wrong with `labels`, in words for whoever sent them; the fields are relative to the labels.
+/// Validates `labels` and returns one problem per invalid label. The JSON pointers are relative to the label
+/// map.
 pub fn check_labels(labels: &Labels) -> Vec<FieldProblem> {
     if labels.len() > MAX_LABELS {
         return vec![FieldProblem::new(
@@ -27,7 +28,7 @@ pub fn check_labels(labels: &Labels) -> Vec<FieldProblem> {
         .iter()
         .filter_map(|(key, value)| {
             let fault = match check_key(key) {
-                Err(why) => why,
+                Err(reason) => reason,
                 Ok(()) => format!("label {key:?}: {}", check_value(value).err()?),
             };
             Some(FieldProblem::new(pointer_step(key), fault))
@@ -35,7 +36,7 @@ pub fn check_labels(labels: &Labels) -> Vec<FieldProblem> {
         .collect()
 }
 
-/// A qualified name: `[prefix/]name`, the prefix a DNS subdomain.
+/// Validates a label key: `[prefix/]name`, where the prefix is a DNS subdomain.
 pub fn check_key(key: &str) -> Result<(), String> {
     let (prefix, name) = match key.split_once('/') {
         Some((prefix, name)) => (Some(prefix), name),
@@ -46,7 +47,7 @@ pub fn check_key(key: &str) -> Result<(), String> {
     {
         return Err(format!("key {key:?}: the prefix before '/' must be a DNS name"));
     }
-    if name.is_empty() || !is_word(name) {
+    if name.is_empty() || !is_valid_name_part(name) {
         return Err(format!(
             "key {key:?}: must be 1 to 63 letters, digits, '-', '_' and '.', starting and ending with a \
              letter or digit"
@@ -55,9 +56,9 @@ pub fn check_key(key: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A label's value; it may be empty.
+/// Validates a label value, which may be empty.
 pub fn check_value(value: &str) -> Result<(), String> {
-    if value.is_empty() || is_word(value) {
+    if value.is_empty() || is_valid_name_part(value) {
         return Ok(());
     }
     Err(format!(
@@ -66,7 +67,7 @@ pub fn check_value(value: &str) -> Result<(), String> {
     ))
 }
 
-fn is_word(text: &str) -> bool {
+fn is_valid_name_part(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() <= 63
         && bytes.first().is_some_and(u8::is_ascii_alphanumeric)
@@ -88,12 +89,12 @@ fn is_subdomain(text: &str) -> bool {
 /// The `labels` member of a merge patch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum LabelsPatch {
-    /// Absent: they stay as they are.
+    /// The member is absent: the labels stay unchanged.
     #[default]
     Keep,
-    /// `null`: all of them go.
+    /// The member is `null`: all labels are removed.
     Clear,
-    /// Each is set, or goes when it is `null`.
+    /// Each label is set, or removed if its value is `null`.
     Merge(BTreeMap<String, Option<String>>),
 }
 
@@ -102,12 +103,12 @@ impl LabelsPatch {
         *self == LabelsPatch::Keep
     }
 
-    /// The patch that turns `old` into `new`.
+    /// Returns the patch that turns `old` into `new`.
     pub fn between(old: &Labels, new: &Labels) -> LabelsPatch {
-        let gone = old.keys().filter(|key| !new.contains_key(*key)).map(|key| (key.clone(), None));
+        let removed = old.keys().filter(|key| !new.contains_key(*key)).map(|key| (key.clone(), None));
         let set = new.iter().filter(|(key, value)| old.get(*key) != Some(value));
         let merge: BTreeMap<_, _> =
-            gone.chain(set.map(|(key, value)| (key.clone(), Some(value.clone())))).collect();
+            removed.chain(set.map(|(key, value)| (key.clone(), Some(value.clone())))).collect();
         if merge.is_empty() { LabelsPatch::Keep } else { LabelsPatch::Merge(merge) }
     }
 
@@ -130,7 +131,7 @@ impl LabelsPatch {
 impl Serialize for LabelsPatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            // Only reached where a struct forgot to skip it; an empty merge changes nothing either.
+            // Reached only if a struct does not skip this variant. An empty merge also changes nothing.
             LabelsPatch::Keep => BTreeMap::<String, String>::new().serialize(serializer),
             LabelsPatch::Clear => serializer.serialize_none(),
             LabelsPatch::Merge(changes) => changes.serialize(serializer),
@@ -145,7 +146,7 @@ impl<'de> Deserialize<'de> for LabelsPatch {
     }
 }
 
-/// For a member of a merge patch that cannot be removed: absent is `None`, `null` is an error.
+/// Deserializes a merge patch member that cannot be removed: absent is `None`, and `null` is an error.
 pub(crate) fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
@@ -158,7 +159,7 @@ mod tests {
     use crate::UpdateCluster;
 
     #[test]
-    fn keys_and_values_are_kubernetes_own() {
+    fn validates_kubernetes_label_syntax() {
         let (long, too_long) = ("a".repeat(63), "a".repeat(64));
         for (key, fine) in [
             ("team", true),
@@ -199,7 +200,7 @@ mod tests {
     #[test]
     fn a_merge_patch_sets_removes_and_keeps() {
         let old: Labels = [("a", "1"), ("b", "2")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
-        for (patch, wanted) in [
+        for (patch, expected) in [
             ("{}", r#"{"a":"1","b":"2"}"#),
             (r#"{"labels":{}}"#, r#"{"a":"1","b":"2"}"#),
             (r#"{"labels":null}"#, "{}"),
@@ -208,7 +209,7 @@ mod tests {
             let parsed: UpdateCluster = serde_json::from_str(patch).unwrap();
             let mut labels = old.clone();
             parsed.labels.apply(&mut labels);
-            assert_eq!(serde_json::to_string(&labels).unwrap(), wanted, "{patch}");
+            assert_eq!(serde_json::to_string(&labels).unwrap(), expected, "{patch}");
             let again: UpdateCluster =
                 serde_json::from_str(&serde_json::to_string(&parsed).unwrap()).unwrap();
             assert_eq!(again, parsed, "{patch}");

@@ -1,11 +1,12 @@
-//! Organisations, clusters and cells as data, and the decisions made about them.
+//! Data types for organizations, clusters and cells, and pure functions that decide about them.
 //!
-//! The REST API's types are here too, so that manager, CLI and tests speak the same ones.
-//! [`placement`] chooses cells and does no I/O.
+//! The REST API's request and response types are here too, shared by the manager, the CLI and tests. Their
+//! names and doc comments appear in the OpenAPI document. [`placement`] chooses cells without any I/O.
 //!
-//! Not here: SQL, HTTP, gRPC.
+//! Not here: SQL, HTTP and gRPC.
 
-pub mod archive;
+mod activity;
+pub mod backup;
 mod cluster;
 pub mod identity;
 pub mod labels;
@@ -16,24 +17,23 @@ mod pool;
 mod problem;
 mod reference;
 pub mod store;
-mod temperature;
 
+pub use activity::{Hibernation, Temperature};
 pub use cluster::{
     Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
     Kubeconfig, Receipt, ReceiptResource, UpdateCluster, Version,
 };
-pub use operation::{Event, Gone, Operation, OperationKind, OperationState};
+pub use operation::{DeletedResource, Operation, OperationKind, OperationState, OrganizationEvent};
 pub use pool::{
     CreateNodePool, MAX_POOL_SIZE, Machine, MachineState, MachineType, NodePool, NodePoolState, Taint,
     TaintEffect, UpdateNodePool, check_taints,
 };
 pub use problem::{FieldProblem, Problem, pointer_step};
 pub use reference::{ClusterRef, NodePoolRef, looks_like_id};
-pub use temperature::{Hibernation, Temperature};
 
 pub use identity::{
-    AcceptInvitation, ChangePassword, CreateMember, CreateSession, Email, Hidden, Identity, Member,
-    Membership, Session, UpdateMember, User,
+    AcceptInvitation, ChangePassword, CreateMember, CreateSession, EmailAddress, Identity, Member,
+    Membership, SecretString, Session, UpdateMember, User,
 };
 
 use base_ids::{CellId, OrgId, Slug, TenantId};
@@ -41,18 +41,19 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The Kubernetes version that clusters get unless they say otherwise.
+/// The Kubernetes version of clusters that do not request one.
 pub const DEFAULT_VERSION: &str = "v1.36.0";
 
-/// Server names of clusters are below this domain. Clients never resolve it: kubeconfigs name the
-/// gateway's address and set `tls-server-name`, since names under localhost do not resolve everywhere.
+/// The domain of clusters' TLS server names. Clients never resolve it: kubeconfigs contain the gateway's
+/// address and set `tls-server-name`, because names under `localhost` do not resolve everywhere.
 pub const CLUSTER_DOMAIN: &str = "roadstead.local";
 
-/// The TLS server name of a cluster.
+/// Returns a cluster's TLS server name, `<id label>.roadstead.local`. Gateways and cells route by it.
 pub fn server_name(cluster: &TenantId) -> String {
     format!("{}.{CLUSTER_DOMAIN}", cluster.dns_label())
 }
 
+/// A customer account. It owns clusters, members and API tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Organization {
     #[schema(value_type = String, format = "uuid")]
@@ -63,19 +64,20 @@ pub struct Organization {
     pub created_at: Timestamp,
 }
 
-/// What an API token may do.
+/// The permissions of a member or an API token.
 ///
-/// In the order of what they may, so that `>=` is "at least".
+/// Each role includes the permissions of the roles listed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Reading in one organisation.
+    /// Read-only access to one organization.
     Viewer,
-    /// Its clusters, node pools, kubeconfigs and join tokens; not its members and tokens.
+    /// Manages the organization's clusters, node pools, kubeconfigs and join tokens, but not its members or
+    /// API tokens.
     Developer,
-    /// Everything in one organisation.
+    /// Full access to one organization.
     Admin,
-    /// Everything in every organisation, and the fleet itself. For the provider's operators.
+    /// Full access to all organizations and to the fleet itself. This is the operator's role.
     Provider,
 }
 
@@ -95,31 +97,33 @@ impl Role {
     }
 }
 
-/// A token as it is listed: never with its secret.
+/// An API token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ApiToken {
     pub id: String,
     pub description: String,
     pub role: Role,
-    /// `None` for the provider's own.
+    /// The token's organization. Null for an operator token.
     #[schema(value_type = Option<String>)]
     pub organization: Option<Slug>,
-    /// The one cluster that it is limited to.
+    /// ID of the cluster to which the token is limited, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub cluster: Option<TenantId>,
-    /// Who made it, or made the token that made it: it never may more than they do.
+    /// Email address of the user who created the token, directly or through another token. The token never
+    /// has more permissions than this user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    pub created_by: Option<Email>,
+    pub created_by: Option<EmailAddress>,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
     #[schema(value_type = Option<String>, format = "date-time")]
     pub expires_at: Option<Timestamp>,
 }
 
-// ---- requests and answers of the REST API ----
+// ---- requests and responses of the REST API ----
 
+/// Request to create an organization.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateOrganization {
@@ -127,6 +131,7 @@ pub struct CreateOrganization {
     pub name: Slug,
 }
 
+/// Request to create an API token.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
@@ -136,16 +141,17 @@ pub struct CreateToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub organization: Option<Slug>,
-    /// Name or id of the one cluster that it is limited to.
+    /// Name or ID of a cluster to which the token is limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// Seconds until it expires; `None` never.
+    /// Lifetime of the token in seconds. By default, it does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "whole_number")]
     #[schema(minimum = 1)]
     pub expires_in_seconds: Option<u32>,
 }
 
-/// A number without a fraction. JSON Schema counts `2.0` as an integer, and some programs print it so.
+/// Deserializes an optional integer and also accepts `2.0`, which JSON Schema counts as an integer and some
+/// clients send.
 pub(crate) fn whole_number<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
 where
     D: serde::Deserializer<'de>,
@@ -154,7 +160,7 @@ where
     Option::<f64>::deserialize(from)?.map(whole).transpose()
 }
 
-/// [`whole_number`] of a field that has to be there.
+/// Like [`whole_number`], for a required field.
 pub(crate) fn required_whole_number<'de, D, T>(from: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
@@ -170,8 +176,8 @@ fn whole<T: TryFrom<u32>, E: serde::de::Error>(number: f64) -> Result<T, E> {
     T::try_from(number as u32).map_err(|_| E::custom(format!("{number} is too large")))
 }
 
-/// A list of objects. Serde would take a list of a struct's values for the struct, which no description of this API
-/// says.
+/// Deserializes a list whose items must be JSON objects. By default, serde also accepts an array of field
+/// values for a struct, which this API does not document.
 pub(crate) fn objects<'de, D, T>(from: D) -> Result<Vec<T>, D::Error>
 where
     D: serde::Deserializer<'de>,
@@ -201,7 +207,7 @@ impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for ObjectVisitor<T> {
     }
 }
 
-/// The only time a token's secret is seen.
+/// A new API token with its secret. The secret cannot be retrieved again.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct CreatedToken {
     #[serde(flatten)]
@@ -209,14 +215,16 @@ pub struct CreatedToken {
     pub secret: String,
 }
 
+/// One page of a list.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct Page<T> {
     pub items: Vec<T>,
-    /// Give it back as `?continue=` for the next page.
+    /// Pass this value as `?continue=` to get the next page. Absent on the last page.
     #[serde(default, rename = "continue", skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
 
+/// A cell and its current status.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct CellInfo {
     #[schema(value_type = String, format = "uuid")]
@@ -224,17 +232,18 @@ pub struct CellInfo {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
     pub clusters: u32,
-    /// The cell answered when last asked.
+    /// True if the cell responded to the latest health check.
     pub reachable: bool,
     #[serde(default)]
     pub state: membership::CellState,
-    /// Clusters of several replicas that it leads.
+    /// Number of multi-replica clusters whose leader is on this cell.
     #[serde(default)]
     pub leaders: u32,
-    /// Its disk has no room, so it is given no new replicas.
+    /// True if the cell's disk is full. It then receives no new replicas.
     #[serde(default)]
     pub full: bool,
-    /// While it is draining or lost: the first 20 clusters that cannot leave it for want of a quorum, in words.
+    /// For a draining or lost cell: up to 20 clusters that cannot leave it because they have no quorum, each
+    /// with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stuck: Vec<String>,
 }

@@ -1,9 +1,11 @@
-//! Where the replicas and leaders of running clusters should be.
+//! Plans the placement of running clusters' replicas and leaders.
 //!
-//! [`plan`] says which cells join and leave one cluster, [`plan_move`] the same for an operator's wish, [`balance`]
-//! which leaders change cells. They take the fleet as last observed, read no clock and do no I/O.
+//! [`plan`] decides which cells join and leave one cluster, [`plan_move`] plans a move that the operator
+//! requested, and [`balance`] decides which leaders to transfer. They take the last observed state of the
+//! fleet, read no clock and do no I/O.
 //!
-//! Not here: cells for a new cluster (`placement`), and the order in which a change is safe (the manager, the store).
+//! Not here: cells for a new cluster (`placement`), and the safe order of a change's steps (the manager and
+//! the store).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,11 +14,11 @@ use base_ids::{CellId, Slug, TenantId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// By how many groups two cells' leaders may differ. A transfer restarts a cluster's controllers, which evening out
-/// less is not worth.
+/// Allowed difference between two cells' leader counts. A transfer restarts a cluster's controllers, which is
+/// too costly for a smaller imbalance.
 const LEADER_SLACK: usize = 2;
 
-/// Refuses, in words, a number of replicas that no cluster can have.
+/// Checks that `replicas` is 1, 3 or 5. The error is a message for the API's caller.
 pub fn check_replicas(replicas: u8) -> Result<(), String> {
     match replicas {
         1 | 3 | 5 => Ok(()),
@@ -24,15 +26,15 @@ pub fn check_replicas(replicas: u8) -> Result<(), String> {
     }
 }
 
-/// What an operator has said of a cell.
+/// The administrative state of a cell, set by the operator.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CellState {
     #[default]
     Active,
-    /// It gets no new replicas and leads nothing; those it has move wherever there is room.
+    /// The cell receives no new replicas and leads no clusters. Its replicas move to cells with room.
     Draining,
-    /// The same, and it is not expected back: deletions do not wait for it.
+    /// Like `draining`, but the cell is not expected to return, so deletions do not wait for it.
     Lost,
 }
 
@@ -49,28 +51,32 @@ impl CellState {
     }
 }
 
+/// Request to change a cell's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateCell {
     pub state: CellState,
 }
 
+/// Request to change a cluster's number of replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ResizeCluster {
-    /// 1, 3 or 5.
+    /// The new number of replicas: 1, 3 or 5.
     #[serde(deserialize_with = "crate::required_whole_number")]
     #[schema(minimum = 1, maximum = 5)]
     pub replicas: u8,
 }
 
+/// Request to move one of a cluster's replicas to another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveReplica {
-    /// Name of a cell that has a replica.
+    /// Name of the cell that currently has the replica.
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub from: Slug,
-    /// Name of one that has none; the emptiest when absent.
+    /// Name of the target cell, which must not have a replica of the cluster. Defaults to the least loaded
+    /// cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub to: Option<Slug>,
@@ -78,52 +84,54 @@ pub struct MoveReplica {
 
 /// A cell as last observed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cell {
+pub struct ObservedCell {
     pub reachable: bool,
-    /// Draining, lost, or away for too long.
+    /// True if the cell is draining, lost, or has been unreachable for too long.
     pub evacuating: bool,
-    /// Replicas that it hosts, and how many it takes at most.
+    /// Number of replicas that the cell hosts. `capacity` is its maximum.
     pub replicas: u32,
     pub capacity: u32,
 }
 
-/// All cells.
-pub type Fleet = BTreeMap<CellId, Cell>;
+/// The observed state of all cells.
+pub type ObservedCells = BTreeMap<CellId, ObservedCell>;
 
-/// Where one cluster's replicas are.
+/// The cells of one cluster's replicas, by role.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Replicas {
-    pub wanted: u8,
+pub struct ClusterReplicas {
+    pub desired: u8,
     pub members: Vec<CellId>,
     pub joining: Vec<CellId>,
     pub leaving: Vec<CellId>,
-    /// Cells that cannot take one: they lack its cloud provider, or have yet to delete an earlier copy.
-    pub barred: Vec<CellId>,
-    /// Members whose cells answer but cannot open their copy.
+    /// Cells that cannot take a replica, because they lack the cluster's cloud provider or still have a stale
+    /// replica.
+    pub excluded: Vec<CellId>,
+    /// Members whose cell is reachable but cannot open the replica.
     pub unreadable: Vec<CellId>,
     pub leader: Option<CellId>,
 }
 
-impl Replicas {
-    /// Where they are once the change that is under way has ended.
+impl ClusterReplicas {
+    /// Returns the cells that will have a replica after the current change.
     pub fn staying(&self) -> Vec<CellId> {
         self.members.iter().chain(&self.joining).copied().collect()
     }
 
-    /// Whether nobody is joining or leaving.
+    /// Returns true if no cell is joining or leaving.
     pub fn is_settled(&self) -> bool {
         self.joining.is_empty() && self.leaving.is_empty()
     }
 }
 
-/// Cells that get a replica, and cells that give theirs up once those vote.
+/// A membership change. The `join` cells get a replica, and the `leave` cells lose theirs once the new
+/// replicas are voters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Change {
+pub struct MembershipChange {
     pub join: Vec<CellId>,
     pub leave: Vec<CellId>,
 }
 
-/// Why no change can begin now.
+/// The reason why a change cannot start now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error("the change needs {needed} more cells that can take a replica, but only {found} can")]
@@ -131,59 +139,70 @@ pub enum PlanError {
     #[error("most of the cluster's replicas are unreachable or unreadable")]
     NoQuorum,
     #[error("the cluster has no replica on the source cell")]
-    NotThere,
+    NoReplicaOnSource,
     #[error("the target cell already has a replica, or is unreachable, full or draining")]
-    Unfit,
+    UnsuitableTarget,
 }
 
-/// What gives a cluster as many replicas as it wants, on cells that are to keep them. One that has nowhere to go
-/// stays: a drain never makes a cluster smaller.
-pub fn plan(replicas: &Replicas, fleet: &Fleet) -> Result<Change, PlanError> {
+/// Plans the change that gives a cluster its desired number of replicas and moves them off evacuating cells.
+/// The result is empty if nothing needs to change.
+///
+/// A replica with no available target stays where it is, so a drain never shrinks a cluster.
+///
+/// # Errors
+/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] if there are too few
+/// cells to reach the desired number.
+pub fn plan(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<MembershipChange, PlanError> {
     check_quorum(replicas, fleet)?;
     let mut staying = replicas.staying();
-    // Those that are most worth keeping first.
+    // Sort the replicas that are most worth keeping first.
     staying.sort_by_key(|id| {
-        let key =
-            |cell: &Cell| (!cell.reachable, cell.evacuating, replicas.leader != Some(*id), cell.replicas);
+        let key = |cell: &ObservedCell| {
+            (!cell.reachable, cell.evacuating, replicas.leader != Some(*id), cell.replicas)
+        };
         fleet.get(id).map_or((true, true, true, 0), key)
     });
-    let wanted = usize::from(replicas.wanted);
-    let mut leave = staying.split_off(wanted.min(staying.len()));
-    let (needed, mut join) = (wanted - staying.len(), free_cells(replicas, fleet));
+    let desired = usize::from(replicas.desired);
+    let mut leave = staying.split_off(desired.min(staying.len()));
+    let (needed, mut join) = (desired - staying.len(), free_cells(replicas, fleet));
     let spare = join.len().checked_sub(needed).ok_or(PlanError::NoRoom { needed, found: join.len() })?;
     let evacuating = staying.iter().rev().filter(|id| fleet.get(id).is_some_and(|cell| cell.evacuating));
     let moving: Vec<CellId> = evacuating.take(spare).copied().collect();
     join.truncate(needed + moving.len());
     leave.extend(moving);
-    Ok(Change { join, leave })
+    Ok(MembershipChange { join, leave })
 }
 
-/// What moves the replica on `from` to the cell `to`, or to the emptiest.
+/// Plans moving the replica on `from` to the cell `to`, or to the least loaded cell.
+///
+/// # Errors
+/// Fails if `from` has no replica, the cluster has no quorum, or there is no suitable target.
 pub fn plan_move(
-    replicas: &Replicas,
-    fleet: &Fleet,
+    replicas: &ClusterReplicas,
+    fleet: &ObservedCells,
     from: CellId,
     to: Option<CellId>,
-) -> Result<Change, PlanError> {
+) -> Result<MembershipChange, PlanError> {
     if !replicas.members.contains(&from) {
-        return Err(PlanError::NotThere);
+        return Err(PlanError::NoReplicaOnSource);
     }
     check_quorum(replicas, fleet)?;
     let found = free_cells(replicas, fleet).into_iter().find(|cell| to.is_none_or(|to| to == *cell));
-    let none = if to.is_some() { PlanError::Unfit } else { PlanError::NoRoom { needed: 1, found: 0 } };
-    Ok(Change { join: vec![found.ok_or(none)?], leave: vec![from] })
+    let none =
+        if to.is_some() { PlanError::UnsuitableTarget } else { PlanError::NoRoom { needed: 1, found: 0 } };
+    Ok(MembershipChange { join: vec![found.ok_or(none)?], leave: vec![from] })
 }
 
-/// One cluster's leadership, to be handed from one cell to another.
+/// A transfer of one cluster's leadership from one cell to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Transfer {
+pub struct LeaderTransfer {
     pub cluster: TenantId,
     pub from: CellId,
     pub to: CellId,
 }
 
-/// The transfers that take leaders off evacuating cells and even out the rest.
-pub fn balance(clusters: &[(TenantId, Replicas)], fleet: &Fleet) -> Vec<Transfer> {
+/// Returns the transfers that move leaders off evacuating cells and balance them across the others.
+pub fn balance(clusters: &[(TenantId, ClusterReplicas)], fleet: &ObservedCells) -> Vec<LeaderTransfer> {
     let fit = fleet.iter().filter(|(_, cell)| cell.reachable && !cell.evacuating);
     let mut led: BTreeMap<CellId, usize> = fit.map(|(id, _)| (*id, 0)).collect();
     let mut leaders: Vec<_> = clusters
@@ -201,25 +220,26 @@ pub fn balance(clusters: &[(TenantId, Replicas)], fleet: &Fleet) -> Vec<Transfer
         if led.get(&from).is_none_or(|here| *here > fewest + LEADER_SLACK) {
             led.entry(from).and_modify(|count| *count -= 1);
             led.insert(to, fewest + 1);
-            transfers.push(Transfer { cluster, from, to });
+            transfers.push(LeaderTransfer { cluster, from, to });
         }
     }
     transfers
 }
 
-/// Who votes while a change is under way, only the group knows; that change has begun anyway.
-fn check_quorum(replicas: &Replicas, fleet: &Fleet) -> Result<(), PlanError> {
-    let there = replicas.members.iter().filter(|id| fleet.get(id).is_some_and(|cell| cell.reachable));
-    let there = there.filter(|id| !replicas.unreadable.contains(id));
-    if replicas.is_settled() && there.count() * 2 <= replicas.members.len() {
+/// Checks that most members are available. It skips a change in progress, because only the Raft group knows
+/// its current voters.
+fn check_quorum(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<(), PlanError> {
+    let available = replicas.members.iter().filter(|id| fleet.get(id).is_some_and(|cell| cell.reachable));
+    let available = available.filter(|id| !replicas.unreadable.contains(id));
+    if replicas.is_settled() && available.count() * 2 <= replicas.members.len() {
         return Err(PlanError::NoQuorum);
     }
     Ok(())
 }
 
-/// Cells that could take a replica of this cluster, the emptiest first.
-fn free_cells(replicas: &Replicas, fleet: &Fleet) -> Vec<CellId> {
-    let taken = [&replicas.members, &replicas.joining, &replicas.leaving, &replicas.barred];
+/// Returns the cells that can take a replica of this cluster, least loaded first.
+fn free_cells(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Vec<CellId> {
+    let taken = [&replicas.members, &replicas.joining, &replicas.leaving, &replicas.excluded];
     let mut free: Vec<(u32, CellId)> = fleet
         .iter()
         .filter(|(_, cell)| cell.reachable && !cell.evacuating && cell.replicas < cell.capacity)
@@ -234,39 +254,43 @@ fn free_cells(replicas: &Replicas, fleet: &Fleet) -> Vec<CellId> {
 mod tests {
     use super::*;
 
-    fn id(place: usize) -> CellId {
-        format!("00000000-0000-0000-0000-{place:012}").parse().unwrap()
+    fn id(index: usize) -> CellId {
+        format!("00000000-0000-0000-0000-{index:012}").parse().unwrap()
     }
 
-    /// A letter per cell: `.` fine, `d` draining, `a` away, `x` lost, `f` full.
-    fn fleet(cells: &str) -> Fleet {
-        let cell = |letter| Cell {
+    /// One letter per cell: `.` healthy, `d` draining, `a` unreachable, `x` lost, `f` full.
+    fn fleet(cells: &str) -> ObservedCells {
+        let cell = |letter| ObservedCell {
             reachable: !"ax".contains(letter),
             evacuating: "dx".contains(letter),
             replicas: u32::from(letter == 'f'),
             capacity: 1,
         };
-        cells.char_indices().map(|(place, letter)| (id(place), cell(letter))).collect()
+        cells.char_indices().map(|(index, letter)| (id(index), cell(letter))).collect()
     }
 
-    /// A letter per cell: `m` member, `M` leader, `j` joining, `l` leaving, `b` barred, `u` unreadable member.
-    fn replicas(cells: &str, wanted: u8) -> Replicas {
+    /// One letter per cell: `m` member, `M` leader, `j` joining, `l` leaving, `b` excluded, `u` unreadable
+    /// member.
+    fn replicas(cells: &str, desired: u8) -> ClusterReplicas {
         let with =
             |letters: &str| cells.match_indices(|one| letters.contains(one)).map(|(at, _)| id(at)).collect();
         let leader = cells.find('M').map(id);
-        Replicas {
-            wanted,
+        ClusterReplicas {
+            desired,
             members: with("mMu"),
             unreadable: with("u"),
             joining: with("j"),
             leaving: with("l"),
-            barred: with("b"),
+            excluded: with("b"),
             leader,
         }
     }
 
-    fn drawn(change: Result<Change, PlanError>) -> String {
-        let sign = |change: &Change, cell| match (change.join.contains(&cell), change.leave.contains(&cell)) {
+    fn render(change: Result<MembershipChange, PlanError>) -> String {
+        let sign = |change: &MembershipChange, cell| match (
+            change.join.contains(&cell),
+            change.leave.contains(&cell),
+        ) {
             (true, _) => '+',
             (_, true) => '-',
             _ => '.',
@@ -278,8 +302,8 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_gets_the_replicas_it_wants_on_cells_that_stay() {
-        for (cells, now, wanted, change) in [
+    fn plans_desired_replicas_on_remaining_cells() {
+        for (cells, now, desired, change) in [
             (".....", "Mmm..", 3, "....."),
             (".f...", "M.b..", 3, "...++"),
             (".....", "Mmm..", 5, "...++"),
@@ -295,7 +319,11 @@ mod tests {
             ("d....", "uMm..", 3, "-..+."),
             ("...x.", "lMmj.", 3, "...-+"),
         ] {
-            assert_eq!(drawn(plan(&replicas(now, wanted), &fleet(cells))), change, "{cells} {now} {wanted}");
+            assert_eq!(
+                render(plan(&replicas(now, desired), &fleet(cells))),
+                change,
+                "{cells} {now} {desired}"
+            );
         }
     }
 
@@ -309,7 +337,7 @@ mod tests {
             (4, None, "NoReplicaOnSource"),
         ] {
             assert_eq!(
-                drawn(plan_move(&replicas("Mmm..", 3), &fleet("...d."), id(from), to.map(id))),
+                render(plan_move(&replicas("Mmm..", 3), &fleet("...d."), id(from), to.map(id))),
                 change
             );
         }
@@ -317,7 +345,7 @@ mod tests {
 
     #[test]
     fn leaders_are_evened_out_and_then_left_alone() {
-        for (cells, count, wanted) in [
+        for (cells, count, expected) in [
             ("...", 30, [11, 10, 9]),
             ("...", 2, [2, 0, 0]),
             ("d..", 30, [0, 15, 15]),
@@ -330,8 +358,8 @@ mod tests {
                 clusters.iter_mut().find(|(id, _)| *id == transfer.cluster).unwrap().1.leader =
                     Some(transfer.to);
             }
-            let led = |place| clusters.iter().filter(|(_, one)| one.leader == Some(id(place))).count();
-            assert_eq!([0, 1, 2].map(led), wanted, "{cells}");
+            let led = |index| clusters.iter().filter(|(_, one)| one.leader == Some(id(index))).count();
+            assert_eq!([0, 1, 2].map(led), expected, "{cells}");
             assert_eq!(balance(&clusters, &fleet(cells)), []);
         }
     }

@@ -1,4 +1,5 @@
-//! Operations: long-running changes with progress; and the events by which pages stay live.
+//! Operations, which are long-running changes with progress, and the events that keep console pages up to
+//! date.
 
 use base_ids::{OperationId, Slug};
 use jiff::Timestamp;
@@ -7,6 +8,7 @@ use utoipa::ToSchema;
 
 use crate::{Cluster, NodePool};
 
+/// The type of change that an operation makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub enum OperationKind {
     #[serde(rename = "cluster.create")]
@@ -51,6 +53,7 @@ impl OperationKind {
     }
 }
 
+/// The state of an operation. All states except `running` are final.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OperationState {
@@ -80,6 +83,7 @@ impl OperationState {
     }
 }
 
+/// A long-running change to a cluster or node pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Operation {
     #[schema(value_type = String, format = "uuid")]
@@ -87,16 +91,16 @@ pub struct Operation {
     pub kind: OperationKind,
     #[schema(value_type = String)]
     pub organization: Slug,
-    /// Id of the cluster it is about, which may be gone.
+    /// ID of the affected cluster, which may have been deleted since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// Name of what it changes: a cluster or a node pool.
+    /// Name of the cluster or node pool that is changed.
     pub target: String,
     pub state: OperationState,
-    /// Percent.
+    /// Progress in percent.
     #[schema(maximum = 100)]
     pub progress: u8,
-    /// What is being done, or why it ended.
+    /// The current step, or the reason why the operation ended.
     pub message: String,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
@@ -111,34 +115,35 @@ impl Operation {
     }
 }
 
-/// One message of an organisation's event stream: the name after `event:` and what `data:` holds.
+/// One message of an organization's event stream. The variant is the `event:` name and its value is the
+/// `data:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum OrganizationEvent {
     Cluster(Cluster),
     NodePool(NodePool),
     Operation(Operation),
-    Deleted(Gone),
-    /// The present state was sent; changes follow.
+    Deleted(DeletedResource),
+    /// The current state has been sent completely. Later events are changes.
     Synced,
 }
 
-/// What a `deleted` event says.
+/// The data of a `deleted` event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Gone {
-    /// `cluster`, `nodepool` or `operation`.
+pub struct DeletedResource {
+    /// The type of the deleted resource: `cluster`, `nodepool` or `operation`.
     pub kind: String,
     pub id: String,
 }
 
-impl Event {
-    /// What stands after `event:`.
+impl OrganizationEvent {
+    /// Returns the value of the `event:` field.
     pub fn name(&self) -> &'static str {
         match self {
-            Event::Cluster(_) => "cluster",
-            Event::NodePool(_) => "nodepool",
-            Event::Operation(_) => "operation",
-            Event::Deleted(_) => "deleted",
-            Event::Synced => "synced",
+            OrganizationEvent::Cluster(_) => "cluster",
+            OrganizationEvent::NodePool(_) => "nodepool",
+            OrganizationEvent::Operation(_) => "operation",
+            OrganizationEvent::Deleted(_) => "deleted",
+            OrganizationEvent::Synced => "synced",
         }
     }
 }

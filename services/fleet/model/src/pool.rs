@@ -1,4 +1,4 @@
-//! Node pools: machines that a cluster's controllers make and remove.
+//! Node pools: groups of machines that a cluster's cloud controllers create and delete.
 
 use base_ids::{NodePoolId, OperationId, Slug};
 use jiff::Timestamp;
@@ -8,24 +8,24 @@ use utoipa::ToSchema;
 use crate::FieldProblem;
 use crate::labels::{Labels, LabelsPatch, check_key, check_value, present};
 
-/// Machines that one pool has at most.
+/// Maximum number of machines in one pool.
 pub const MAX_POOL_SIZE: u32 = 1000;
 
-/// Taints that one pool's nodes have at most; a node with more is a mistake, not a wish.
+/// Maximum number of taints on a pool's nodes. More would almost certainly be a mistake.
 const MAX_TAINTS: usize = 64;
 
-/// How a pool stands; derived from its row and from what its cluster's controllers last reported.
+/// The state of a node pool, derived from its desired size and its machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum NodePoolState {
-    /// New; machines are being made.
+    /// The pool is new and its machines are being created.
     Provisioning,
-    /// As many machines as wanted, all of them Ready nodes.
+    /// The pool has the desired number of machines, and all are Ready nodes.
     Ready,
-    /// More or fewer machines than wanted.
+    /// The pool has more or fewer machines than desired.
     Resizing,
     Deleting,
-    /// A machine cannot be had; the message says why. It is tried again.
+    /// A machine could not be created; see `message`. Creation is retried.
     Failed,
 }
 
@@ -41,15 +41,16 @@ impl NodePoolState {
     }
 }
 
+/// The state of a machine in a node pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum MachineState {
-    /// Wanted; the provider was not asked yet.
+    /// The machine has not been requested from the cloud provider yet.
     Pending,
     Creating,
-    /// It runs and has not joined yet.
+    /// The machine is running but has not joined the cluster yet.
     Running,
-    /// Its node is Ready.
+    /// The machine's node is Ready.
     Joined,
     Deleting,
     Failed,
@@ -79,9 +80,10 @@ impl MachineState {
     }
 }
 
+/// A machine in a node pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Machine {
-    /// The provider's; empty while it has none.
+    /// The cloud provider's ID for the machine. Empty until the machine is created.
     pub id: String,
     /// The node's name.
     pub name: String,
@@ -125,7 +127,7 @@ pub struct Taint {
 
 impl std::str::FromStr for Taint {
     type Err = String;
-    /// `key=value:Effect` or `key:Effect`, as `kubectl taint` takes them.
+    /// Parses `key=value:Effect` or `key:Effect`, the syntax of `kubectl taint`.
     fn from_str(text: &str) -> Result<Taint, String> {
         let form = || {
             format!("invalid taint {text:?}: expected a form such as key=value:NoSchedule or key:NoExecute")
@@ -140,13 +142,13 @@ impl std::str::FromStr for Taint {
 }
 
 fn check_taint(taint: &Taint) -> Result<(), FieldProblem> {
-    check_key(&taint.key).map_err(|why| FieldProblem::new("/key", format!("taint: {why}")))?;
+    check_key(&taint.key).map_err(|reason| FieldProblem::new("/key", format!("taint: {reason}")))?;
     check_value(&taint.value)
-        .map_err(|why| FieldProblem::new("/value", format!("taint {:?}: {why}", taint.key)))
+        .map_err(|reason| FieldProblem::new("/value", format!("taint {:?}: {reason}", taint.key)))
 }
 
-/// What Kubernetes would refuse on a node: malformed keys or values, one key and effect twice, too many. The
-/// fields are relative to the list.
+/// Validates `taints`: their number, the syntax of keys and values, and that no key and effect appear twice.
+/// The JSON pointers are relative to the list.
 pub fn check_taints(taints: &[Taint]) -> Vec<FieldProblem> {
     if taints.len() > MAX_TAINTS {
         return vec![FieldProblem::new(
@@ -165,31 +167,32 @@ pub fn check_taints(taints: &[Taint]) -> Vec<FieldProblem> {
     taints
         .iter()
         .enumerate()
-        .filter_map(|(nth, taint)| Some(fault(nth, taint).err()?.below(&format!("/{nth}"))))
+        .filter_map(|(nth, taint)| Some(fault(nth, taint).err()?.nested_under(&format!("/{nth}"))))
         .collect()
 }
 
+/// A group of identical machines that are nodes of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodePool {
     #[schema(value_type = String, format = "uuid")]
     pub id: NodePoolId,
-    /// Name of its cluster.
+    /// Name of the pool's cluster.
     #[schema(value_type = String)]
     pub cluster: Slug,
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
-    /// Machines wanted.
+    /// Desired number of machines.
     #[schema(maximum = 1000)]
     pub size: u32,
     pub provider: String,
-    /// The provider's default when empty.
+    /// The machine type. Empty selects the cloud provider's default.
     pub machine_type: String,
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
     pub taints: Vec<Taint>,
     pub state: NodePoolState,
     pub machines: Vec<Machine>,
-    /// Machines whose nodes are Ready.
+    /// Number of machines whose nodes are Ready.
     pub ready: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
@@ -200,6 +203,7 @@ pub struct NodePool {
     pub operation: Option<OperationId>,
 }
 
+/// Request to create a node pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateNodePool {
@@ -214,12 +218,13 @@ pub struct CreateNodePool {
     pub labels: Labels,
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "crate::objects")]
     pub taints: Vec<Taint>,
-    /// The cluster's provider when absent.
+    /// The cloud provider. Defaults to the cluster's provider.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provider: Option<String>,
 }
 
-/// A JSON merge patch (RFC 7396): what is absent stays, a label that is null goes.
+/// Changes to a node pool, as a JSON merge patch (RFC 7396). Absent fields stay unchanged, and a label set to
+/// null is removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateNodePool {
@@ -234,14 +239,14 @@ pub struct UpdateNodePool {
     pub labels: LabelsPatch,
 }
 
-/// A kind of machine that a provider offers.
+/// A machine type that a cloud provider offers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MachineType {
     pub name: String,
     pub provider: String,
     pub cpu_millis: u64,
     pub memory_bytes: u64,
-    /// What a pool gets unless it asks for another one.
+    /// True if pools get this type unless they request another.
     #[serde(default)]
     pub default: bool,
 }
@@ -251,16 +256,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn taints_are_what_kubernetes_takes() {
+    fn validates_kubernetes_taint_syntax() {
         let twice = [("a", "NoSchedule"), ("a", "NoSchedule")];
-        for (taints, wanted) in [
+        for (taints, expected) in [
             (&[("gpu", "NoSchedule"), ("gpu", "NoExecute")][..], "fine"),
             (&twice[..], "/1: duplicate taint \"a\" with effect NoSchedule"),
         ] {
             let taints: Vec<Taint> =
                 taints.iter().map(|(key, effect)| format!("{key}=1:{effect}").parse().unwrap()).collect();
-            let said = check_taints(&taints).first().map_or_else(|| "fine".to_owned(), ToString::to_string);
-            assert_eq!(said, wanted);
+            let actual = check_taints(&taints).first().map_or_else(|| "fine".to_owned(), ToString::to_string);
+            assert_eq!(actual, expected);
         }
         for (text, fine) in [
             ("gpu=nvidia:NoSchedule", true),

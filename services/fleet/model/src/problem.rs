@@ -1,20 +1,20 @@
-//! What the REST API says when it says no (RFC 9457), and which fields of a request's body it is about.
+//! The REST API's error format (RFC 9457), including the invalid fields of a request body.
 //!
-//! Not here: which status a refusal has; the manager decides that (`problem.rs` there).
+//! Not here: choosing the status code, which the manager does in its `problem.rs`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// RFC 9457, with the faults of a body as an extension member.
+/// An error response (RFC 9457). The extension member `errors` lists invalid fields of the request body.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     #[serde(rename = "type")]
     pub kind: String,
     pub title: String,
     pub status: u16,
-    /// For people; says all that `errors` does.
+    /// A human-readable explanation. It includes everything in `errors`.
     pub detail: String,
-    /// The fields of the body that were not taken; absent when it is not about the body.
+    /// The invalid fields of the request body. Absent if the error is not about the body.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldProblem>,
 }
@@ -26,27 +26,27 @@ impl std::fmt::Display for Problem {
 }
 impl std::error::Error for Problem {}
 
-/// One field of a request's body, and what is wrong with it.
+/// An invalid field of a request body.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(example = json!({"field": "/labels/team", "detail": "value \"a/b\": must be at most 63 letters, digits, '-', '_' and '.'"}))]
 pub struct FieldProblem {
-    /// JSON pointer (RFC 6901) into the body; empty for the body as a whole.
+    /// JSON pointer (RFC 6901) to the field. Empty if the problem is with the whole body.
     pub field: String,
     pub detail: String,
 }
 
 impl FieldProblem {
-    /// `field` is a JSON pointer already.
+    /// Creates a problem. `field` must already be a JSON pointer.
     pub fn new(field: impl Into<String>, detail: impl Into<String>) -> FieldProblem {
         FieldProblem { field: field.into(), detail: detail.into() }
     }
 
-    /// The same in a document that has at `pointer` what this is about.
-    pub fn below(self, pointer: &str) -> FieldProblem {
+    /// Prefixes the field's pointer with `pointer`, the location of the enclosing value.
+    pub fn nested_under(self, pointer: &str) -> FieldProblem {
         FieldProblem { field: format!("{pointer}{}", self.field), ..self }
     }
 
-    /// The field of the body's outermost object that this is in.
+    /// Returns the name of the top-level field that contains this one.
     pub fn member(&self) -> Option<&str> {
         self.field.strip_prefix('/')?.split('/').next()
     }
@@ -61,7 +61,7 @@ impl std::fmt::Display for FieldProblem {
     }
 }
 
-/// `key` as one step of a JSON pointer.
+/// Escapes `key` as one segment of a JSON pointer, including the leading slash.
 pub fn pointer_step(key: &str) -> String {
     format!("/{}", key.replace('~', "~0").replace('/', "~1"))
 }
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_pointer_leads_to_the_field() {
         let document = serde_json::json!({"labels": {"example.com/a~b": 1}});
-        let problem = FieldProblem::new(pointer_step("example.com/a~b"), "no").below("/labels");
+        let problem = FieldProblem::new(pointer_step("example.com/a~b"), "no").nested_under("/labels");
         assert_eq!(document.pointer(&problem.field), Some(&serde_json::json!(1)));
         assert_eq!(problem.to_string(), "/labels/example.com~1a~0b: no");
         for (field, member) in [("/labels/a", Some("labels")), ("/size", Some("size")), ("", None)] {

@@ -1,7 +1,7 @@
-//! How a path names a cluster or a node pool: by its name or by its id.
+//! References to a cluster or node pool by name or ID, as used in paths.
 //!
-//! A UUID that begins with a letter is also a well-formed name. Ids win, and [`looks_like_id`] lets the
-//! manager refuse such names.
+//! A UUID that starts with a letter is also a valid name. IDs take precedence, and the manager rejects such
+//! names with [`looks_like_id`].
 
 use std::fmt;
 use std::str::FromStr;
@@ -57,17 +57,17 @@ macro_rules! reference {
 }
 
 reference!(
-    /// A cluster, within an organisation.
+    /// The name or ID of a cluster within an organization.
     ClusterRef,
     TenantId
 );
 reference!(
-    /// A node pool, within a cluster.
+    /// The name or ID of a node pool within a cluster.
     NodePoolRef,
     NodePoolId
 );
 
-/// Whether `text` has the one form in which ids are written: lower case, with dashes.
+/// Returns true if `text` is an ID in canonical form: lowercase, with dashes.
 pub fn looks_like_id(text: &str) -> bool {
     text.len() == 36 && text.parse::<TenantId>().is_ok_and(|id| id.to_string() == text)
 }
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn ids_win_over_names_and_nothing_else_passes() {
         let id = "a1b2c3d4-0000-7000-8000-000000000001";
-        for (text, wanted) in [
+        for (text, expected) in [
             (id, Some(ClusterRef::Id(id.parse().unwrap()))),
             ("demo", Some(ClusterRef::Name("demo".parse().unwrap()))),
             // Without dashes it is a name.
@@ -92,7 +92,7 @@ mod tests {
             ("", None),
             ("a/b", None),
         ] {
-            assert_eq!(text.parse::<ClusterRef>().ok(), wanted, "{text:?}");
+            assert_eq!(text.parse::<ClusterRef>().ok(), expected, "{text:?}");
         }
     }
 }

@@ -1,28 +1,29 @@
-//! A cluster's store: how full it is, and the keys it is sealed with.
+//! Types for a cluster's storage usage, quota and encryption keys.
 
 use base_ids::TenantId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// How much a cluster stores, and how much it may.
+/// A cluster's storage usage and quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StoreStatus {
     pub revision: u64,
     pub bytes: QuotaUse,
-    /// One for each object, and a few of the cluster's own.
+    /// Number of keys: one for each object, plus a few internal ones.
     pub keys: QuotaUse,
 }
 
-/// At the quota nothing more is created; reads and deletes go on.
+/// Usage of one quota. When the quota is reached, creating objects fails, but reads and deletes still work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QuotaUse {
     pub used: u64,
     pub quota: u64,
-    /// On while nine tenths of the quota or more are used.
+    /// True while at least 90% of the quota is used.
     pub alarm: bool,
 }
 
-/// What is absent stays as it is. A quota below what is used deletes nothing.
+/// Changes to a cluster's storage quota. Absent fields stay unchanged. Setting a quota below the current
+/// usage deletes nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateStore {
@@ -35,35 +36,35 @@ pub struct UpdateStore {
 }
 
 impl UpdateStore {
-    /// The largest quota: a snapshot, history included, has to stay within the 2 GiB that a replica takes.
-    pub const MOST: u32 = 1 << 30;
+    /// The maximum quota. A snapshot, including its history, must fit into the 2 GiB that a replica accepts.
+    pub const MAX_QUOTA: u32 = 1 << 30;
 }
 
-/// Every replica has a new data key, and the old ones are destroyed.
+/// The result of a key rotation. Every replica has a new data key, and the old keys are destroyed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeysRotated {
     pub replicas: usize,
 }
 
-/// One step of wrapping a cell's data keys with the provider's newest key.
+/// Request to rewrap the next batch of a cell's data keys with the newest key-encryption key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RewrapKeys {
-    /// `continue_after` of the last answer.
+    /// The `continue_after` value from the previous response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub after: Option<TenantId>,
 }
 
-/// What one step did.
+/// The result of rewrapping one batch of data keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeysRewrapped {
     pub rewrapped: u32,
-    /// Those that had the newest key already.
+    /// Number of data keys that were already wrapped with the newest key.
     pub current: u32,
-    /// One for each cluster that may still need an old key.
+    /// One message for each cluster that may still depend on an old key.
     pub problems: Vec<String>,
-    /// Present while there is more to do.
+    /// Present if more keys remain. Pass it as `after` in the next request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub continue_after: Option<TenantId>,

@@ -1,10 +1,11 @@
-//! gRPC between the manager, its cells and its gateways, and among cells; generated from `proto/fleet/v1`.
+//! gRPC types for communication between the manager, cells and gateways, generated from `proto/fleet/v1`.
 //!
-//! Not here: anything that does something.
+//! Not here: any implementation of the services.
 
 #![allow(clippy::all)]
 
 tonic::include_proto!("roadstead.fleet.v1");
 
-/// In the metadata of a cell's UNAVAILABLE: the cluster's data is whole, and a key to it is not to be had.
+/// Metadata key on a cell's `UNAVAILABLE` status. It means that the cluster's data is intact but its
+/// encryption key is unavailable.
 pub const KEY_UNAVAILABLE: &str = "roadstead-key-unavailable";

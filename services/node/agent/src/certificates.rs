@@ -1,48 +1,48 @@
-//! Keeps the node's two certificates fresh: the one it shows to the API server, and the one its kubelet
-//! shows to whoever connects.
+//! Rotates the node's two certificates: the client certificate for the API server, and the kubelet's serving
+//! certificate.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::pki::{Issued, Profile};
+use base_net::pki::{CertificateAndKey, CertificateProfile};
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::NodeConfig;
-use crate::connect::Identity;
-use crate::join::{self, CLIENT_SIGNER, Membership, SERVING_SIGNER};
+use crate::connect::RotatingIdentity;
+use crate::join::{self, CLIENT_SIGNER, NodeCredentials, SERVING_SIGNER};
 
-/// A certificate is replaced somewhere in this part of its life: late enough to be rare, early enough for
-/// a control plane that is away for days, and spread so that a fleet's nodes do not ask at once.
+/// A certificate is rotated at a random point in this part of its lifetime: late enough to be rare, early
+/// enough to survive a control plane outage of days, and spread out so that nodes do not all renew at once.
 const RENEW_FROM: f64 = 0.7;
 const RENEW_UNTIL: f64 = 0.9;
 
-const RETRY_MIN: Duration = Duration::from_secs(2);
-const RETRY_MAX: Duration = Duration::from_secs(10 * 60);
+const MIN_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(10 * 60);
 
-/// Longest single sleep: after a suspend or a jump of the clock the moment is looked at anew.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// Maximum single sleep, so that the deadline is rechecked after a suspend or a clock jump.
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Renews the client certificate for ever.
-pub async fn keep_client(
+/// Rotates the client certificate. Never returns.
+pub async fn rotate_client_certificate(
     config: NodeConfig,
-    membership: Membership,
-    identity: Arc<Identity>,
+    membership: NodeCredentials,
+    identity: Arc<RotatingIdentity>,
     client: kube::Client,
 ) {
     let mut current = membership;
     loop {
         wait_until_due(&current.client).await;
-        let profile = Profile { client: true, ..join::profile(&config.name) };
-        let issued = ask(&client, &profile, CLIENT_SIGNER, "client auth").await;
-        let next = Membership { ca_pem: current.ca_pem.clone(), client: issued };
-        // In use before it is kept: if the disk is full, at least this run goes on.
+        let profile = CertificateProfile { client: true, ..join::profile(&config.name) };
+        let issued = request_with_retry(&client, &profile, CLIENT_SIGNER, "client auth").await;
+        let next = NodeCredentials { ca_pem: current.ca_pem.clone(), client: issued };
+        // Use it before storing it, so that this process keeps working even if the disk is full.
         if let Err(error) = identity.set(&next.client) {
             warn!(%error, "failed to load the new client certificate");
-            tokio::time::sleep(RETRY_MAX).await;
+            tokio::time::sleep(MAX_BACKOFF).await;
             continue;
         }
         if let Err(error) = next.store(&config) {
@@ -53,12 +53,12 @@ pub async fn keep_client(
     }
 }
 
-/// Gets and renews the serving certificate for ever; `serving` always holds the latest.
-pub async fn keep_serving(
+/// Obtains and rotates the serving certificate, and publishes the current one to `serving`. Never returns.
+pub async fn rotate_serving_certificate(
     config: NodeConfig,
     address: IpAddr,
     client: kube::Client,
-    serving: watch::Sender<Option<Issued>>,
+    serving: watch::Sender<Option<CertificateAndKey>>,
 ) {
     let path = config.data_dir.join("pki/serving.pem");
     let mut current = load(&path, address);
@@ -69,13 +69,13 @@ pub async fn keep_serving(
         if let Some(issued) = &current {
             wait_until_due(issued).await;
         }
-        let profile = Profile {
+        let profile = CertificateProfile {
             dns_names: vec![config.name.clone()],
             ip_addresses: vec![address],
             server: true,
             ..join::profile(&config.name)
         };
-        let issued = ask(&client, &profile, SERVING_SIGNER, "server auth").await;
+        let issued = request_with_retry(&client, &profile, SERVING_SIGNER, "server auth").await;
         if let Err(error) = crate::config::write_private(&path, &join::join_pem(&issued)) {
             warn!(%error, "failed to store the serving certificate");
         }
@@ -85,8 +85,8 @@ pub async fn keep_serving(
     }
 }
 
-/// A kept serving certificate, if it still names this address.
-fn load(path: &PathBuf, address: IpAddr) -> Option<Issued> {
+/// Loads the stored serving certificate, if it has not expired and is valid for `address`.
+fn load(path: &PathBuf, address: IpAddr) -> Option<CertificateAndKey> {
     use x509_parser::prelude::GeneralName;
     let issued = join::split_pem(&std::fs::read_to_string(path).ok()?)?;
     let bytes = match address {
@@ -103,42 +103,49 @@ fn load(path: &PathBuf, address: IpAddr) -> Option<Issued> {
     (named && alive).then_some(issued)
 }
 
-/// Asks until there is a certificate.
-async fn ask(client: &kube::Client, profile: &Profile, signer: &str, usage: &str) -> Issued {
-    let mut pause = RETRY_MIN;
+/// Requests a certificate, retrying until one is issued.
+async fn request_with_retry(
+    client: &kube::Client,
+    profile: &CertificateProfile,
+    signer: &str,
+    usage: &str,
+) -> CertificateAndKey {
+    let mut backoff = MIN_BACKOFF;
     loop {
         match join::request(client, profile, signer, usage).await {
             Ok(issued) => return issued,
             Err(error) => {
                 warn!(
                     signer,
-                    retry_in_s = pause.as_secs(),
+                    retry_in_s = backoff.as_secs(),
                     error = &error as &dyn std::error::Error,
                     "failed to get a certificate; retrying"
                 );
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-async fn wait_until_due(issued: &Issued) {
+async fn wait_until_due(issued: &CertificateAndKey) {
     let Ok((from, until)) = join::validity(&issued.cert_pem) else { return };
-    let due = due(from, until, rand::random());
+    let due = rotation_deadline(from, until, rand::random());
     loop {
         let left = due.as_second() - Timestamp::now().as_second();
         match u64::try_from(left) {
-            Ok(left) if left > 0 => tokio::time::sleep(Duration::from_secs(left).min(LOOK_EVERY)).await,
+            Ok(left) if left > 0 => {
+                tokio::time::sleep(Duration::from_secs(left).min(DEADLINE_CHECK_INTERVAL)).await
+            }
             Ok(_) | Err(_) => return,
         }
     }
 }
 
-/// When a certificate is to be replaced; `luck` in 0..1 spreads nodes.
-fn due(from: Timestamp, until: Timestamp, luck: f64) -> Timestamp {
+/// Returns the time at which to rotate a certificate. `jitter` is a random number in `0..1`.
+fn rotation_deadline(from: Timestamp, until: Timestamp, jitter: f64) -> Timestamp {
     let life = (until.as_second() - from.as_second()).max(0) as f64;
-    let part = RENEW_FROM + (RENEW_UNTIL - RENEW_FROM) * luck.clamp(0.0, 1.0);
+    let part = RENEW_FROM + (RENEW_UNTIL - RENEW_FROM) * jitter.clamp(0.0, 1.0);
     Timestamp::from_second(from.as_second() + (life * part) as i64).unwrap_or(until)
 }
 
@@ -153,12 +160,12 @@ mod tests {
     use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 
     use super::*;
-    use crate::connect::{Connector, Target};
+    use crate::connect::{ApiConnector, ServerTarget};
 
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn profile() -> Profile {
-        Profile {
+    fn profile() -> CertificateProfile {
+        CertificateProfile {
             ip_addresses: vec![ADDRESS],
             client: true,
             server: true,
@@ -167,7 +174,8 @@ mod tests {
         }
     }
 
-    /// An API server that signs every request at once, and answers anything else with the caller's certificate.
+    /// An API server that signs every CSR immediately, and responds to other requests with the caller's
+    /// certificate.
     async fn signer(listener: tokio::net::TcpListener, ca: Arc<Ca>) {
         let (own, mut roots) = (ca.issue(&profile()).unwrap(), rustls::RootCertStore::empty());
         roots.add(ca.cert_der().unwrap()).unwrap();
@@ -192,12 +200,12 @@ mod tests {
                 async move {
                     let mut name = request.uri().path().rsplit('/').next().unwrap().to_owned();
                     let body = http_body_util::BodyExt::collect(request).await?.to_bytes();
-                    if let Ok(mut asked) = serde_json::from_slice::<CertificateSigningRequest>(&body) {
+                    if let Ok(mut csr) = serde_json::from_slice::<CertificateSigningRequest>(&body) {
                         let pem =
-                            ca.sign_csr(str::from_utf8(&asked.spec.request.0).unwrap(), &profile()).unwrap();
-                        asked.status.get_or_insert_default().certificate = Some(ByteString(pem.into()));
-                        name = asked.metadata.name.clone().unwrap();
-                        signed.lock().insert(name.clone(), serde_json::to_string(&asked).unwrap());
+                            ca.sign_csr(str::from_utf8(&csr.spec.request.0).unwrap(), &profile()).unwrap();
+                        csr.status.get_or_insert_default().certificate = Some(ByteString(pem.into()));
+                        name = csr.metadata.name.clone().unwrap();
+                        signed.lock().insert(name.clone(), serde_json::to_string(&csr).unwrap());
                     }
                     hyper::Result::Ok(http::Response::new(signed.lock().get(&name).cloned().unwrap_or(shown)))
                 }
@@ -210,47 +218,48 @@ mod tests {
     #[tokio::test]
     async fn old_certificates_are_renewed_and_the_new_ones_are_used() {
         base_net::tls::install_crypto_provider();
-        let (ca, folder) = (Arc::new(Ca::generate("test").unwrap()), tempfile::tempdir().unwrap());
+        let (ca, dir) = (Arc::new(Ca::generate("test").unwrap()), tempfile::tempdir().unwrap());
         let listener = tokio::net::TcpListener::bind((ADDRESS, 0)).await.unwrap();
-        let config =
-            NodeConfig::new("n1", folder.path(), format!("https://{}", listener.local_addr().unwrap()));
+        let config = NodeConfig::new("n1", dir.path(), format!("https://{}", listener.local_addr().unwrap()));
         tokio::spawn(signer(listener, ca.clone()));
         let old = ca.issue_at(&profile(), SystemTime::now() - YEAR.mul_f64(0.95)).unwrap();
-        let membership = Membership { ca_pem: ca.cert_pem().to_owned(), client: old.clone() };
+        let membership = NodeCredentials { ca_pem: ca.cert_pem().to_owned(), client: old.clone() };
         membership.store(&config).unwrap();
-        let kept = folder.path().join("pki/serving.pem");
-        std::fs::write(&kept, join::join_pem(&old)).unwrap();
-        let identity = Arc::new(Identity::default());
+        let stored = dir.path().join("pki/serving.pem");
+        std::fs::write(&stored, join::join_pem(&old)).unwrap();
+        let identity = Arc::new(RotatingIdentity::default());
         identity.set(&old).unwrap();
-        let target = Target::of(&config).unwrap();
-        let client =
-            Connector::trusting(target, ca.cert_pem(), Some(identity.clone())).unwrap().client(None).unwrap();
+        let target = ServerTarget::from_config(&config).unwrap();
+        let client = ApiConnector::with_ca(target, ca.cert_pem(), Some(identity.clone()))
+            .unwrap()
+            .client(None)
+            .unwrap();
         let shown = async || client.request_text(http::Request::new(Vec::new())).await.unwrap();
         let before = shown().await;
 
         let (serving_to, mut serving) = watch::channel(None);
-        tokio::spawn(keep_serving(config.clone(), ADDRESS, client.clone(), serving_to));
-        tokio::spawn(keep_client(config, membership, identity, client.clone()));
+        tokio::spawn(rotate_serving_certificate(config.clone(), ADDRESS, client.clone(), serving_to));
+        tokio::spawn(rotate_client_certificate(config, membership, identity, client.clone()));
         let renewed = async {
             while shown().await == before {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            let is_new = |now: &Option<Issued>| {
+            let is_new = |now: &Option<CertificateAndKey>| {
                 now.as_ref().is_some_and(|now| now.key_pem.trim() != old.key_pem.trim())
             };
             serving.wait_for(is_new).await.unwrap().clone().unwrap()
         };
         let renewed = tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
-        assert_eq!(std::fs::read_to_string(kept).unwrap(), join::join_pem(&renewed));
+        assert_eq!(std::fs::read_to_string(stored).unwrap(), join::join_pem(&renewed));
     }
 
     #[test]
     fn certificates_are_replaced_late_in_their_life() {
         let at = |second| Timestamp::from_second(second).unwrap();
-        for (from, until, luck, expected) in
+        for (from, until, jitter, expected) in
             [(0, 1000, 0.0, 700), (0, 1000, 1.0, 900), (500, 1500, 0.5, 1300), (1000, 1000, 0.5, 1000)]
         {
-            assert_eq!(due(at(from), at(until), luck), at(expected));
+            assert_eq!(rotation_deadline(at(from), at(until), jitter), at(expected));
         }
     }
 }

@@ -1,16 +1,19 @@
-//! `roadstead node companion`: what a stock kubelet lacks in a hosted cluster. That is the tunnel (logs, exec,
-//! webhooks, the Service `kubernetes`), the pod network, DNS, and Services unless a kube-proxy runs.
+//! `roadstead node companion`: provides the parts that a stock kubelet lacks in a hosted cluster. These are
+//! the tunnel (logs, exec, webhooks, the `kubernetes` Service), the pod network, DNS, and Services unless
+//! kube-proxy runs.
 //!
-//! It has no identity of its own: it shows the kubelet's certificate, which it reads again as the kubelet
-//! rotates it. Not here: pods, containerd, the Node's status.
+//! The companion has no identity of its own. It uses the kubelet's certificate, and rereads it as the kubelet
+//! rotates it.
+//!
+//! Not here: pods, containerd, the Node's status.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::pki::Issued;
-use base_net::tasks::Tasks;
+use base_net::pki::CertificateAndKey;
+use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Node;
@@ -21,37 +24,44 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::{Connector, Identity, Target};
+use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
 use crate::http_proxy::HttpProxy;
-use crate::lock::Lock;
+use crate::lock::DataDirLock;
 use crate::{join, network, run, tunnel};
 
-/// In the data directory, for `node leave`: what the companion last ran with, and a link to the kubelet's kubeconfig.
-pub(crate) const RECORD: &str = "companion.yaml";
+/// Files in the data directory for `node leave`: the companion's last configuration, and a symlink to the
+/// kubelet's kubeconfig.
+pub(crate) const COMPANION_CONFIG_FILE: &str = "companion.yaml";
 pub(crate) const KUBECONFIG_LINK: &str = "companion.kubeconfig";
 
-/// A kubelet replaces its certificate with a tenth of its life left: a minute of the shortest there is.
-const REREAD_EVERY: Duration = Duration::from_secs(30);
+/// A kubelet rotates its certificate with at least a tenth of its lifetime left, which is one minute for the
+/// shortest lifetime.
+const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Between two looks for a Node that the kubelet has yet to register.
-const REGISTRATION_PAUSE: Duration = Duration::from_secs(2);
+/// Poll interval while waiting for the kubelet to register the Node.
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// `roadstead node companion`'s arguments.
 #[derive(Debug, Clone)]
 pub struct CompanionOptions {
-    /// The kubelet's own.
+    /// Path of the kubelet's kubeconfig.
     pub kubeconfig: PathBuf,
     pub data_dir: PathBuf,
-    /// Where the machine's container runtime looks for CNI configuration.
+    /// The CNI configuration directory of the machine's container runtime.
     pub cni_conf_dir: PathBuf,
-    /// Where it looks for the plug-ins.
+    /// The runtime's CNI plug-in directory.
     pub cni_bin_dir: PathBuf,
-    /// False beside a kube-proxy.
+    /// Enables the Service proxy. False if kube-proxy runs on the node.
     pub services: bool,
     pub proxy: Option<HttpProxy>,
 }
 
-/// Runs until `stop`; rules and routes stay for the pods. `on_ready` is called with the node's name.
+/// Runs the companion until `stop` is canceled. Rules and routes are left in place for the pods. `on_ready`
+/// is called with the node's name once the tunnel and network have started.
+///
+/// # Errors
+/// Fails if the machine does not meet the requirements, the kubeconfig is not usable, or another agent uses
+/// the data directory.
 pub async fn companion(
     options: CompanionOptions,
     stop: CancellationToken,
@@ -59,28 +69,29 @@ pub async fn companion(
 ) -> Result<(), AgentError> {
     requirements::check()?;
     base_net::tls::install_crypto_provider();
-    let kubelet = Credentials::read(&options.kubeconfig)?;
+    let kubelet = KubeletCredentials::read(&options.kubeconfig)?;
     cni::check_plugins(&options.cni_bin_dir)?;
-    cni::check_folder(&options.cni_conf_dir)?;
-    let name = join::node_of(&kubelet.client.cert_pem)?;
+    cni::check_conf_dir(&options.cni_conf_dir)?;
+    let name = join::node_name_from_cert(&kubelet.client.cert_pem)?;
     let mut config = NodeConfig::new(name, join::absolute(&options.data_dir)?, &kubelet.server);
     config.tls_server_name = kubelet.tls_server_name;
     config.proxy = options.proxy;
     config.cni_bin_dir = options.cni_bin_dir;
     config.network.cni_conf_dir = Some(join::absolute(&options.cni_conf_dir)?);
     config.network.services = options.services;
-    let _lock = Lock::take(&config.data_dir)?;
-    record(&config, &join::absolute(&options.kubeconfig)?)?;
+    let _lock = DataDirLock::acquire(&config.data_dir)?;
+    write_companion_files(&config, &join::absolute(&options.kubeconfig)?)?;
     node_network::node::prepare().await?;
 
-    let identity = Arc::new(Identity::default());
+    let identity = Arc::new(RotatingIdentity::default());
     identity.set(&kubelet.client)?;
-    let connector = Connector::trusting(Target::of(&config)?, &kubelet.ca_pem, Some(identity.clone()))?;
-    let tasks = Tasks::new();
-    tasks.spawn(follow_rotation(options.kubeconfig, identity));
+    let connector =
+        ApiConnector::with_ca(ServerTarget::from_config(&config)?, &kubelet.ca_pem, Some(identity.clone()))?;
+    let tasks = TaskGroup::new();
+    tasks.spawn(reload_certificate(options.kubeconfig, identity));
     let serve = async {
         let client = connector.client(None)?;
-        let (address, port) = registered(&client, &config.name).await;
+        let (address, port) = wait_for_kubelet_endpoint(&client, &config.name).await;
         config.kubelet_port = port;
         config.node_ipv6 = network::dual_stack::second_address(&config, &connector, address).await?;
         let api_at = tunnel::start(&config, &connector, &client, address, &tasks).await?;
@@ -89,33 +100,33 @@ pub async fn companion(
         std::future::pending().await
     };
     let result = stop.run_until_cancelled(serve).await.unwrap_or(Ok(()));
-    tasks.stop(run::PART_PATIENCE).await;
+    tasks.stop(run::COMPONENT_STOP_TIMEOUT).await;
     result
 }
 
-fn record(config: &NodeConfig, kubeconfig: &Path) -> Result<(), AgentError> {
+fn write_companion_files(config: &NodeConfig, kubeconfig: &Path) -> Result<(), AgentError> {
     let path = config.data_dir.join(KUBECONFIG_LINK);
-    // If it stays, making it anew says so.
+    // If the removal fails, creating the link reports the error.
     let _ = std::fs::remove_file(&path);
     std::os::unix::fs::symlink(kubeconfig, &path).map_err(|cause| AgentError::File {
-        what: "the link",
+        subject: "the link",
         path,
         cause,
     })?;
-    config.write(&config.data_dir.join(RECORD))
+    config.write(&config.data_dir.join(COMPANION_CONFIG_FILE))
 }
 
-/// A client with the rights of the kubelet beside which the companion of `config` ran.
+/// Returns a client with the credentials of the kubelet that this companion ran with.
 pub(crate) fn kubelets_client(config: &NodeConfig) -> Result<kube::Client, AgentError> {
     let link = config.data_dir.join(KUBECONFIG_LINK);
-    let kubelet = Credentials::read(&link.read_link().unwrap_or(link))?;
-    let identity = Arc::new(Identity::default());
+    let kubelet = KubeletCredentials::read(&link.read_link().unwrap_or(link))?;
+    let identity = Arc::new(RotatingIdentity::default());
     identity.set(&kubelet.client)?;
-    Connector::trusting(Target::of(config)?, &kubelet.ca_pem, Some(identity))?.client(None)
+    ApiConnector::with_ca(ServerTarget::from_config(config)?, &kubelet.ca_pem, Some(identity))?.client(None)
 }
 
-/// Address and port as the kubelet registered them, which are what the API server will ask the tunnel for.
-async fn registered(client: &kube::Client, name: &str) -> (IpAddr, u16) {
+/// Waits for the kubelet to register its address and port. The API server dials these through the tunnel.
+async fn wait_for_kubelet_endpoint(client: &kube::Client, name: &str) -> (IpAddr, u16) {
     let endpoint = |node: Node| {
         let status = node.status?;
         let address = status.addresses?.into_iter().find(|one| one.type_ == "InternalIP")?.address;
@@ -127,53 +138,60 @@ async fn registered(client: &kube::Client, name: &str) -> (IpAddr, u16) {
             Ok(None) => info!(node = name, "waiting for the kubelet to register with an InternalIP"),
             Err(error) => warn!(error = &error as &dyn std::error::Error, "failed to get the Node"),
         }
-        tokio::time::sleep(REGISTRATION_PAUSE).await;
+        tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
     }
 }
 
-async fn follow_rotation(kubeconfig: PathBuf, identity: Arc<Identity>) {
+async fn reload_certificate(kubeconfig: PathBuf, identity: Arc<RotatingIdentity>) {
     loop {
-        tokio::time::sleep(REREAD_EVERY).await;
-        if let Err(error) = Credentials::read(&kubeconfig).and_then(|now| identity.set(&now.client)) {
+        tokio::time::sleep(CERT_RELOAD_INTERVAL).await;
+        if let Err(error) = KubeletCredentials::read(&kubeconfig).and_then(|now| identity.set(&now.client)) {
             warn!(%error, "failed to reload the kubelet's certificate; keeping the previous one");
         }
     }
 }
 
 /// The current context of a kubelet's kubeconfig.
-struct Credentials {
+struct KubeletCredentials {
     server: String,
     tls_server_name: Option<String>,
     ca_pem: String,
-    client: Issued,
+    client: CertificateAndKey,
 }
 
-impl Credentials {
-    fn read(path: &Path) -> Result<Credentials, AgentError> {
+impl KubeletCredentials {
+    fn read(path: &Path) -> Result<KubeletCredentials, AgentError> {
         let read = |path: &Path| {
-            let what = "the kubelet's identity (created by `kubeadm join`) in";
-            std::fs::read_to_string(path).map_err(|cause| AgentError::File { what, path: path.into(), cause })
+            let subject = "the kubelet's identity (created by `kubeadm join`) in";
+            std::fs::read_to_string(path).map_err(|cause| AgentError::File {
+                subject,
+                path: path.into(),
+                cause,
+            })
         };
-        let lacks = |what| AgentError::Kubeconfig { path: path.to_owned(), what };
-        let file: Value = serde_yaml::from_str(&read(path)?).map_err(|_| lacks("YAML"))?;
+        let missing = |subject| AgentError::Kubeconfig { path: path.to_owned(), subject };
+        let file: Value = serde_yaml::from_str(&read(path)?).map_err(|_| missing("YAML"))?;
         let entry = |kind: &'static str, name: &Value| {
             let mut all = file[format!("{kind}s")].as_array().into_iter().flatten();
-            all.find(|one| one["name"] == *name).map(|one| &one[kind]).ok_or_else(|| lacks(kind))
+            all.find(|one| one["name"] == *name).map(|one| &one[kind]).ok_or_else(|| missing(kind))
         };
-        let pem = |of: &Value, key: &'static str| match of[format!("{key}-data")].as_str() {
+        let pem = |section: &Value, key: &'static str| match section[format!("{key}-data")].as_str() {
             Some(data) => {
                 let decoded = STANDARD.decode(data).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-                decoded.ok_or_else(|| lacks(key))
+                decoded.ok_or_else(|| missing(key))
             }
-            None => read(&path.with_file_name(of[key].as_str().ok_or_else(|| lacks(key))?)),
+            None => read(&path.with_file_name(section[key].as_str().ok_or_else(|| missing(key))?)),
         };
         let context = entry("context", &file["current-context"])?;
         let (cluster, user) = (entry("cluster", &context["cluster"])?, entry("user", &context["user"])?);
-        Ok(Credentials {
-            server: cluster["server"].as_str().ok_or_else(|| lacks("server"))?.to_owned(),
+        Ok(KubeletCredentials {
+            server: cluster["server"].as_str().ok_or_else(|| missing("server"))?.to_owned(),
             tls_server_name: cluster["tls-server-name"].as_str().map(str::to_owned),
             ca_pem: pem(cluster, "certificate-authority")?,
-            client: Issued { cert_pem: pem(user, "client-certificate")?, key_pem: pem(user, "client-key")? },
+            client: CertificateAndKey {
+                cert_pem: pem(user, "client-certificate")?,
+                key_pem: pem(user, "client-key")?,
+            },
         })
     }
 }
@@ -183,11 +201,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_in_the_kubeconfig_or_beside_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, pem) = (folder.path().join("kubelet.conf"), folder.path().join("current.pem"));
+    fn reads_inline_and_file_certificates_from_kubeconfig() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, pem) = (dir.path().join("kubelet.conf"), dir.path().join("current.pem"));
         std::fs::write(&pem, "from the file").unwrap();
-        for (user, said) in [
+        for (user, expected) in [
             (&*format!("client-certificate: {}", pem.display()), "from the file"),
             ("client-certificate: current.pem", "from the file"),
             ("client-certificate-data: aW5saW5l", "inline"),
@@ -200,9 +218,9 @@ mod tests {
                  users: [{{name: c, user: {{client-key: current.pem, {user}}}}}]"
             );
             std::fs::write(&path, text).unwrap();
-            let got =
-                Credentials::read(&path).map_or_else(|error| error.to_string(), |read| read.client.cert_pem);
-            assert!(got.contains(said), "{user}: {got}");
+            let got = KubeletCredentials::read(&path)
+                .map_or_else(|error| error.to_string(), |read| read.client.cert_pem);
+            assert!(got.contains(expected), "{user}: {got}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a node is told, and how it fails.
+//! The node's configuration and the agent's errors.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,111 +6,119 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use node_network::Subnet;
-use node_network::underlay::{Ipv6Ranges, Mode, UnderlayError};
+use node_network::underlay::{Ipv6Ranges, UnderlayError, UnderlayMode};
 use serde::{Deserialize, Serialize};
 
 use crate::http_proxy::HttpProxy;
 
-/// Where in its data directory a node that joined keeps its [`NodeConfig`].
+/// The file in the data directory where a joined node stores its [`NodeConfig`].
 pub(crate) const CONFIG_FILE: &str = "node.yaml";
 
-/// The file of `roadstead node run --config FILE` (YAML or JSON).
+/// The configuration of a node, as read by `roadstead node run --config FILE` (YAML or JSON).
+///
+/// Only `name`, `dataDir` and `server` are required. `roadstead node join` writes this file as `node.yaml` in
+/// the data directory. Unknown fields are rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeConfig {
     /// The Node object's name.
     pub name: String,
-    /// Identity, images, volumes: everything this node keeps.
+    /// The directory for all persistent state: identity, images and volumes.
     pub data_dir: PathBuf,
-    /// `https://HOST:PORT` of the cluster's API server or the gateway before it.
+    /// `https://HOST:PORT` of the cluster's API server or of the gateway in front of it.
     pub server: String,
-    /// Whom the server's certificate names, and what SNI says; the host of `server` if absent.
+    /// The name used for SNI and to verify the server's certificate. Default: the host of `server`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_server_name: Option<String>,
-    /// What the server is reached through.
+    /// The HTTP proxy through which to reach the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<HttpProxy>,
-    /// How to get an identity the first time.
+    /// Credentials for obtaining the node's first identity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bootstrap: Option<Bootstrap>,
-    /// The address that others reach this node at; the one that leads to the server if absent.
+    pub bootstrap: Option<BootstrapConfig>,
+    /// The address at which others reach this node. Default: the source address of the route to the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_ip: Option<IpAddr>,
-    /// Its second address. If absent, and the cluster is dual-stack: one of the interface that has the first.
+    /// The node's IPv6 address. Default in a dual-stack cluster: an address of the interface that has
+    /// `node_ip`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_ipv6: Option<IpAddr>,
     #[serde(default)]
     pub cluster: ClusterAddresses,
-    /// The process was started in namespaces of its own (`node_network::launch`) and makes them its own.
+    /// True if the process was started in its own namespaces (`node_network::launch`), which it then sets up.
     #[serde(default)]
     pub own_namespaces: bool,
-    /// The end of standard input means "stop": whoever started the node has ended.
+    /// Stops the node when standard input is closed, which means that the parent process has exited.
     #[serde(default)]
     pub stop_with_parent: bool,
-    /// Stop pods and remove rules when the node stops; otherwise they run on for the next start.
+    /// Stops pods and removes network rules when the node stops. Otherwise pods keep running for the next
+    /// start.
     #[serde(default)]
     pub stop_containers_on_exit: bool,
-    /// Where pods' cgroups are; `/roadstead/<name>` if absent.
+    /// The parent of the pods' cgroups. Default: `/roadstead/<name>`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroup_root: Option<String>,
-    /// What the node offers; the whole machine if absent.
+    /// The node's capacity. Default: the whole machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity: Option<CapacityConfig>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<TaintConfig>,
-    /// How pods are run: static pods, sysctls, limits of processes, swap.
+    /// Pod settings: static pods, sysctls, process limits and swap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pods: Option<node_kubelet::PodSettings>,
     /// Reservations, eviction, garbage collection and shutdown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<node_kubelet::MachineConfig>,
-    /// Who resolves names outside the cluster; those of the machine if absent.
+    /// Upstream DNS servers for names outside the cluster. Default: the machine's resolvers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resolvers: Option<Vec<IpAddr>>,
     #[serde(default = "default_cni_bin_dir")]
     pub cni_bin_dir: PathBuf,
-    /// Image tars imported at the start and as they come; `images` below `data_dir` if absent.
+    /// The directory of image tar files, which are imported at startup and when added. Default: `images` in
+    /// `data_dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images_dir: Option<PathBuf>,
     #[serde(default = "default_kubelet_port")]
     pub kubelet_port: u16,
-    /// Of pods' interfaces, where the path between nodes takes less than this node's own interface says.
+    /// Upper limit for the MTU of pod interfaces. Set it if the path between nodes has a lower MTU than this
+    /// node's interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     #[serde(default)]
     pub network: NetworkConfig,
 }
 
-/// Which parts of the network are this node's own business.
+/// Selects the network components that this node runs.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct NetworkConfig {
-    /// Off beside a stock kube-proxy; the Services `kubernetes` and DNS stay ours even then.
+    /// Enables the Service proxy. Disable it if kube-proxy runs. The `kubernetes` and DNS Services are
+    /// handled either way.
     pub services: bool,
-    /// Whether NetworkPolicies are enforced.
+    /// Enables NetworkPolicy enforcement.
     pub policies: bool,
-    /// What carries packets to other nodes: `auto`, `routes` or `vxlan`.
-    pub underlay: Mode,
-    /// Where the container runtime looks for CNI configuration; below `data_dir` if absent.
+    /// The transport for pod traffic to other nodes: `auto`, `routes` or `vxlan`.
+    pub underlay: UnderlayMode,
+    /// The container runtime's CNI configuration directory. Default: inside `data_dir`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cni_conf_dir: Option<PathBuf>,
 }
 
 impl Default for NetworkConfig {
     fn default() -> NetworkConfig {
-        NetworkConfig { services: true, policies: true, underlay: Mode::Auto, cni_conf_dir: None }
+        NetworkConfig { services: true, policies: true, underlay: UnderlayMode::Auto, cni_conf_dir: None }
     }
 }
 
-/// A token, and how to trust the server.
+/// A bootstrap token and the means to verify the server: a CA file or CA hashes.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Bootstrap {
+pub struct BootstrapConfig {
     /// `abcdef.0123456789abcdef`
     pub token: String,
-    /// The cluster's CA, if it is at hand: then nothing has to be discovered.
+    /// Path of the cluster's CA certificate. If set, discovery is skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
     /// `sha256:…` of the public key of a CA of the cluster.
@@ -118,9 +126,9 @@ pub struct Bootstrap {
     pub ca_cert_hashes: Vec<String>,
 }
 
-impl std::fmt::Debug for Bootstrap {
+impl std::fmt::Debug for BootstrapConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The id of a token is public, its secret is not.
+        // A token's ID is public, but its secret must not be logged.
         let id = self.token.split('.').next().unwrap_or_default();
         f.debug_struct("Bootstrap")
             .field("token_id", &id)
@@ -129,13 +137,13 @@ impl std::fmt::Debug for Bootstrap {
     }
 }
 
-/// The cluster's addresses, as its control plane has them.
+/// The cluster's address ranges and well-known addresses. They must match the control plane's.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct ClusterAddresses {
     pub service_cidr: Subnet,
     pub pod_cidr: Subnet,
-    /// What a dual-stack cluster has beside those two.
+    /// The additional ranges of a dual-stack cluster.
     pub ipv6: Ipv6Ranges,
     /// The Service `kubernetes`.
     pub api_service: IpAddr,
@@ -144,7 +152,7 @@ pub struct ClusterAddresses {
 }
 
 impl ClusterAddresses {
-    /// Those of Services and pods, in both families.
+    /// Returns the Service and pod ranges of both IP families.
     pub fn ranges(&self) -> [Subnet; 4] {
         [self.service_cidr, self.pod_cidr, self.ipv6.service_cidr, self.ipv6.pod_cidr]
     }
@@ -195,7 +203,7 @@ fn default_pods() -> u32 {
 }
 
 impl NodeConfig {
-    /// A node with the usual settings, to be changed field by field.
+    /// Returns a configuration with default settings.
     pub fn new(
         name: impl Into<String>,
         data_dir: impl Into<PathBuf>,
@@ -231,19 +239,19 @@ impl NodeConfig {
 
     pub fn read(path: &Path) -> Result<NodeConfig, AgentError> {
         let text = std::fs::read_to_string(path).map_err(|cause| AgentError::File {
-            what: "node configuration",
+            subject: "node configuration",
             path: path.to_path_buf(),
             cause,
         })?;
         serde_yaml::from_str(&text).map_err(|cause| AgentError::Config { path: path.to_path_buf(), cause })
     }
 
-    /// Writes the file, for the owner's eyes only: it may hold a token.
+    /// Writes the file with mode 0600, because it may contain a token.
     pub fn write(&self, path: &Path) -> Result<(), AgentError> {
         let text = serde_yaml::to_string(self)
             .map_err(|cause| AgentError::Config { path: path.to_path_buf(), cause })?;
         write_private(path, &text).map_err(|cause| AgentError::File {
-            what: "node configuration",
+            subject: "node configuration",
             path: path.to_path_buf(),
             cause,
         })
@@ -257,15 +265,15 @@ impl NodeConfig {
     }
 }
 
-/// Atomically, readable by the owner alone.
+/// Writes a file atomically, readable only by its owner.
 pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir)?;
     }
     let draft = path.with_extension("draft");
-    // A draft of a killed run may have other permissions.
+    // A temporary file left by a killed process may have other permissions.
     match std::fs::remove_file(&draft) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -276,15 +284,15 @@ pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     std::fs::rename(&draft, path)
 }
 
-/// Why a node does not start. Each says in one line what is wrong and, where somebody can do something
-/// about it, what.
+/// An error from joining, running or leaving. Each message is one line that states the problem and, where
+/// possible, the fix.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error(transparent)]
-    Unfit(#[from] node_network::requirements::Unfit),
-    #[error("{what} {} cannot be read or written", path.display())]
+    Requirements(#[from] node_network::requirements::PrerequisiteError),
+    #[error("{subject} {} cannot be read or written", path.display())]
     File {
-        what: &'static str,
+        subject: &'static str,
         path: PathBuf,
         #[source]
         cause: io::Error,
@@ -298,20 +306,20 @@ pub enum AgentError {
     #[error("{given:?} is not a server address such as https://HOST:PORT")]
     Server { given: String },
     #[error("{given:?} is not a token such as abcdef.0123456789abcdef")]
-    TokenForm { given: String },
-    #[error("this node has no identity in {} and no token to get one", folder.display())]
-    NoIdentity { folder: PathBuf },
+    InvalidToken { given: String },
+    #[error("this node has no identity in {} and no token to get one", dir.display())]
+    NoIdentity { dir: PathBuf },
     #[error(
         "{} holds the identity of node {found}, not of {name}: choose another --data, or remove that \
          directory",
-        folder.display()
+        dir.display()
     )]
-    OtherNode { folder: PathBuf, found: String, name: String },
+    OtherNode { dir: PathBuf, found: String, name: String },
     #[error(
         "{} holds the identity of a node of another cluster: choose another --data, or remove that directory",
-        folder.display()
+        dir.display()
     )]
-    OtherCluster { folder: PathBuf },
+    OtherCluster { dir: PathBuf },
     #[error("a token alone cannot verify the server: also pass --discovery-token-ca-cert-hash or --ca-file")]
     NoTrust,
     #[error("{server} is not reachable")]
@@ -328,7 +336,7 @@ pub enum AgentError {
     #[error("the certificate of {server} is not signed by the given CA")]
     WrongCa { server: String },
     #[error("{given:?} is not a CA hash such as sha256: and 64 hex digits")]
-    CaHashForm { given: String },
+    InvalidCaHash { given: String },
     #[error(
         "token {id} is not known to the cluster: it expired, was used up or was revoked; get a new one with `roadstead cluster join-command`"
     )]
@@ -337,12 +345,12 @@ pub enum AgentError {
         "the cluster's signature does not match the secret of token {id}: the token was mistyped or replaced"
     )]
     TokenSignature { id: String },
-    #[error("the cluster publishes no cluster-info for joining nodes: {why}")]
-    ClusterInfo { why: String },
+    #[error("the cluster publishes no cluster-info for joining nodes: {reason}")]
+    ClusterInfo { reason: String },
     #[error(
         "this machine's clock is {seconds} s {direction} the server's; certificates will not be accepted: set it (NTP) and try again"
     )]
-    Skew { seconds: i64, direction: &'static str },
+    ClockSkew { seconds: i64, direction: &'static str },
     #[error(
         "a node named {name} is in the cluster and Ready: two machines with one name; choose another with --name"
     )]
@@ -352,31 +360,33 @@ pub enum AgentError {
          with --name"
     )]
     NameInvalid { name: String },
-    #[error("the certificate request {name} was denied: {why}")]
-    Denied { name: String, why: String },
+    #[error("the certificate request {name} was denied: {reason}")]
+    Denied { name: String, reason: String },
     #[error(
         "the certificate request {name} was not approved within {minutes} min: approve it (kubectl certificate approve {name}) and start again"
     )]
     NotApproved { name: String, minutes: u64 },
     #[error("the proxy is not an address such as http://[USER:PASSWORD@]HOST:PORT")]
-    ProxyForm,
-    #[error("{} is not a kubelet's kubeconfig: it has no usable {what}", path.display())]
-    Kubeconfig { path: PathBuf, what: &'static str },
-    #[error("an agent is running in {} already", folder.display())]
-    Running { folder: PathBuf, pid: Option<rustix::process::Pid> },
-    #[error("no node has joined with {}: specify its directory with --data", folder.display())]
-    NotJoined { folder: PathBuf },
+    InvalidProxy,
+    #[error("{} is not a kubelet's kubeconfig: it has no usable {subject}", path.display())]
+    Kubeconfig { path: PathBuf, subject: &'static str },
+    #[error("an agent is running in {} already", dir.display())]
+    Running { dir: PathBuf, pid: Option<rustix::process::Pid> },
+    #[error("no node has joined with {}: specify its directory with --data", dir.display())]
+    NotJoined { dir: PathBuf },
     #[error(
         "pod {pod} has no controller to recreate it on another node: delete it, or leave with --no-drain"
     )]
     BarePod { pod: String },
-    #[error("pod {pod} is still here ({why}); the node stays, cordoned: try again, or leave with --no-drain")]
-    NotDrained { pod: String, why: String },
+    #[error(
+        "pod {pod} is still here ({reason}); the node stays, cordoned: try again, or leave with --no-drain"
+    )]
+    NotDrained { pod: String, reason: String },
     #[error("failed to remove pods")]
     Cri(#[from] node_runtime::CriError),
-    #[error("{what} failed")]
+    #[error("{subject} failed")]
     Api {
-        what: &'static str,
+        subject: &'static str,
         #[source]
         cause: kube::Error,
     },
@@ -384,8 +394,8 @@ pub enum AgentError {
     Pki(#[from] base_net::pki::PkiError),
     #[error("failed to configure TLS")]
     Tls(#[from] base_net::tls::TlsError),
-    #[error("{what} is not usable: {why}")]
-    Certificate { what: &'static str, why: String },
+    #[error("{subject} is not usable: {reason}")]
+    Certificate { subject: &'static str, reason: String },
     #[error("failed to set up the node network")]
     Network(#[from] node_network::node::NodeNetworkError),
     #[error("failed to set up the pod network")]
@@ -400,9 +410,9 @@ pub enum AgentError {
     Containerd(#[from] node_runtime::ContainerdError),
     #[error("failed to start the kubelet")]
     Kubelet(#[from] node_kubelet::KubeletError),
-    #[error("{what} cannot listen on {address}")]
+    #[error("{subject} cannot listen on {address}")]
     Listen {
-        what: &'static str,
+        subject: &'static str,
         address: std::net::SocketAddr,
         #[source]
         cause: io::Error,
@@ -414,11 +424,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_survives_its_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.yaml");
+    fn config_round_trips_through_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.yaml");
         let mut config = NodeConfig::new("n", "/var/lib/roadstead/n", "https://172.31.240.1:6443");
-        config.bootstrap = Some(Bootstrap {
+        config.bootstrap = Some(BootstrapConfig {
             token: "abcdef.0123456789abcdef".to_owned(),
             ca_file: None,
             ca_cert_hashes: vec!["sha256:00".to_owned()],

@@ -1,4 +1,5 @@
-//! The road to the API server: TCP, TLS with a server name of its own, and an identity that may change.
+//! Connections to the API server: TCP, TLS with a configurable server name, and a replaceable client
+//! certificate.
 
 use std::future::Future;
 use std::io;
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use base_net::pki::{Issued, certs_from_pem, key_from_pem};
+use base_net::pki::{CertificateAndKey, certs_from_pem, key_from_pem};
 use base_tunnel::BoxedIo;
 use http::{HeaderName, HeaderValue, Request, Uri};
 use hyper_util::client::legacy::connect::{Connected, Connection};
@@ -30,11 +31,11 @@ use tower::ServiceBuilder;
 use crate::config::{AgentError, NodeConfig};
 use crate::http_proxy::HttpProxy;
 
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where the server is and whom its certificate names.
+/// The API server's address and TLS server name.
 #[derive(Debug, Clone)]
-pub struct Target {
+pub struct ServerTarget {
     pub uri: Uri,
     host: String,
     port: u16,
@@ -42,13 +43,13 @@ pub struct Target {
     proxy: Option<HttpProxy>,
 }
 
-impl Target {
-    pub fn of(config: &NodeConfig) -> Result<Target, AgentError> {
-        let direct = Target::parse(&config.server, config.tls_server_name.as_deref())?;
-        Ok(Target { proxy: config.proxy.clone(), ..direct })
+impl ServerTarget {
+    pub fn from_config(config: &NodeConfig) -> Result<ServerTarget, AgentError> {
+        let direct = ServerTarget::parse(&config.server, config.tls_server_name.as_deref())?;
+        Ok(ServerTarget { proxy: config.proxy.clone(), ..direct })
     }
 
-    fn parse(server: &str, tls_server_name: Option<&str>) -> Result<Target, AgentError> {
+    fn parse(server: &str, tls_server_name: Option<&str>) -> Result<ServerTarget, AgentError> {
         let bad = || AgentError::Server { given: server.to_owned() };
         let uri: Uri = server.trim_end_matches('/').parse().map_err(|_| bad())?;
         if uri.scheme_str() != Some("https") {
@@ -59,10 +60,10 @@ impl Target {
         let named = tls_server_name.unwrap_or(&host).to_owned();
         let name = ServerName::try_from(named.clone())
             .map_err(|_| AgentError::Server { given: format!("{server} (TLS name {named})") })?;
-        Ok(Target { uri, host, port, name, proxy: None })
+        Ok(ServerTarget { uri, host, port, name, proxy: None })
     }
 
-    /// Whom to say one wants in `:authority`.
+    /// Returns the value for the HTTP/2 `:authority` header.
     pub fn authority(&self) -> String {
         format!("{}:{}", self.name.to_str(), self.port)
     }
@@ -71,12 +72,12 @@ impl Target {
         format!("{}:{}", self.host, self.port)
     }
 
-    /// The address of this machine that leads to the server. Only the routing table is asked, so a node also
-    /// starts while its server is away.
+    /// Returns this machine's source address for the route to the server. Only the routing table is used, so
+    /// a node can start while the server is unreachable.
     pub async fn local_address(&self) -> io::Result<IpAddr> {
         if let Some(proxy) = &self.proxy {
             let address = source_for(proxy.host()).await?;
-            // A proxy on this very machine says nothing of how others reach it; the default route does.
+            // A proxy on this machine does not show how others reach it, so use the default route.
             return if address.is_loopback() { source_for("192.0.2.1").await } else { Ok(address) };
         }
         source_for(&self.host).await
@@ -100,26 +101,27 @@ async fn source_for(host: &str) -> io::Result<IpAddr> {
     found.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
 }
 
-/// A client certificate that can be replaced; requests made from then on show the new one.
+/// A replaceable client certificate. Requests made after a replacement use the new one.
 #[derive(Debug, Default)]
-pub struct Identity {
+pub struct RotatingIdentity {
     current: RwLock<Option<Arc<CertifiedKey>>>,
     generation: AtomicU64,
 }
 
-impl Identity {
-    pub fn set(&self, issued: &Issued) -> Result<(), AgentError> {
+impl RotatingIdentity {
+    pub fn set(&self, issued: &CertificateAndKey) -> Result<(), AgentError> {
         let chain = certs_from_pem(&issued.cert_pem)?;
         let key = key_from_pem(&issued.key_pem)?;
-        let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)
-            .map_err(|error| AgentError::Certificate { what: "this node's key", why: error.to_string() })?;
+        let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|error| {
+            AgentError::Certificate { subject: "this node's key", reason: error.to_string() }
+        })?;
         *self.current.write() = Some(Arc::new(CertifiedKey::new(chain, signer)));
         self.generation.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 }
 
-impl ResolvesClientCert for Identity {
+impl ResolvesClientCert for RotatingIdentity {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.current.read().clone()
     }
@@ -128,62 +130,63 @@ impl ResolvesClientCert for Identity {
     }
 }
 
-/// Makes connections to one server.
+/// Opens connections and creates clients for one API server.
 #[derive(Clone)]
-pub struct Connector {
-    target: Target,
+pub struct ApiConnector {
+    target: ServerTarget,
     tls: TlsConnector,
-    identity: Arc<Identity>,
+    identity: Arc<RotatingIdentity>,
 }
 
-impl Connector {
-    /// Trusts `ca_pem` and nobody else; shows `identity` when it has one.
-    pub fn trusting(
-        target: Target,
+impl ApiConnector {
+    /// Creates a connector that trusts only `ca_pem` and presents `identity`, if given.
+    pub fn with_ca(
+        target: ServerTarget,
         ca_pem: &str,
-        identity: Option<Arc<Identity>>,
-    ) -> Result<Connector, AgentError> {
+        identity: Option<Arc<RotatingIdentity>>,
+    ) -> Result<ApiConnector, AgentError> {
         let mut config = (*base_net::tls::client(ca_pem, None, &["h2", "http/1.1"])?).clone();
         if let Some(identity) = identity.clone() {
             config.client_auth_cert_resolver = identity;
-            // A resumed session would go on showing the certificate of the one it resumes.
+            // A resumed session would keep using the original session's certificate.
             config.resumption = Resumption::disabled();
         }
-        Ok(Connector {
+        Ok(ApiConnector {
             target,
             tls: TlsConnector::from(Arc::new(config)),
             identity: identity.unwrap_or_default(),
         })
     }
 
-    /// Trusts anybody: only for reading what is then verified by other means.
-    pub fn trusting_anybody(target: Target) -> Result<Connector, AgentError> {
+    /// Creates a connector that does not verify the server's certificate. Only for data that is verified by
+    /// other means.
+    pub fn insecure(target: ServerTarget) -> Result<ApiConnector, AgentError> {
         base_net::tls::install_crypto_provider();
         let provider = CryptoProvider::get_default()
             .cloned()
             .unwrap_or_else(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
         let mut config = ClientConfig::builder()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Anybody(provider)))
+            .with_custom_certificate_verifier(Arc::new(InsecureCertVerifier(provider)))
             .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Connector { target, tls: TlsConnector::from(Arc::new(config)), identity: Arc::default() })
+        Ok(ApiConnector { target, tls: TlsConnector::from(Arc::new(config)), identity: Arc::default() })
     }
 
-    pub fn target(&self) -> &Target {
+    pub fn target(&self) -> &ServerTarget {
         &self.target
     }
 
     pub async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
         let tcp = self.target.connect();
-        let tcp = tokio::time::timeout(CONNECT_PATIENCE, tcp).await.map_err(timed_out)??;
+        let tcp = tokio::time::timeout(CONNECT_TIMEOUT, tcp).await.map_err(timed_out)??;
         tcp.set_nodelay(true)?;
         let tls = self.tls.connect(self.target.name.clone(), tcp);
-        tokio::time::timeout(CONNECT_PATIENCE, tls).await.map_err(timed_out)?
+        tokio::time::timeout(CONNECT_TIMEOUT, tls).await.map_err(timed_out)?
     }
 
-    /// For the tunnel, which speaks HTTP/2 only.
+    /// Connects and requires HTTP/2, for the tunnel.
     pub async fn connect_h2(&self) -> io::Result<BoxedIo> {
         let stream = self.connect().await?;
         match stream.get_ref().1.alpn_protocol() {
@@ -197,20 +200,21 @@ impl Connector {
         let header = bearer
             .map(|token| HeaderValue::from_str(&format!("Bearer {token}")))
             .transpose()
-            .map_err(|_| AgentError::TokenForm {
+            .map_err(|_| AgentError::InvalidToken {
                 given: "(contains characters that are invalid in a header)".to_owned(),
             })?;
         Ok(self.client_with(header.map(|value| (http::header::AUTHORIZATION, value))))
     }
 
-    /// A Kubernetes client that acts as `user`, whom the cluster lets this identity impersonate.
+    /// Returns a Kubernetes client that impersonates `user`. The cluster must allow this identity to do so.
     pub fn client_as(&self, user: &'static str) -> kube::Client {
         self.client_with(Some((HeaderName::from_static("impersonate-user"), HeaderValue::from_static(user))))
     }
 
     fn client_with(&self, header: Option<(HeaderName, HeaderValue)>) -> kube::Client {
-        // A connection shows the certificate that it was made with, and heartbeats would keep it open until that
-        // has expired. So each certificate gets connections of its own; watches on the old ones run to their end.
+        // A connection keeps the certificate that it was opened with, and heartbeats would keep it open until
+        // that expires. Each certificate therefore gets a new pool. Watches on old connections run until they
+        // end.
         let (connector, mut pool, mut made_for) = (self.clone(), self.pool(), 0);
         let http = tower::service_fn(move |request| {
             let generation = connector.identity.generation.load(Ordering::SeqCst);
@@ -232,12 +236,12 @@ impl Connector {
         kube::Client::new(service, "default")
     }
 
-    fn pool(&self) -> hyper_util::client::legacy::Client<Connector, Body> {
+    fn pool(&self) -> hyper_util::client::legacy::Client<ApiConnector, Body> {
         hyper_util::client::legacy::Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(90))
-            // Else a server that vanished without a word would hang watches for a quarter of an hour.
+            // Without keepalives, watches on a silently dropped connection would hang for about 15 minutes.
             .http2_keep_alive_interval(Some(Duration::from_secs(15)))
             .http2_keep_alive_timeout(Duration::from_secs(15))
             .http2_keep_alive_while_idle(true)
@@ -255,24 +259,24 @@ fn absolute(base: &Uri, relative: &Uri) -> Uri {
     Uri::from_parts(parts).unwrap_or_else(|_| base.clone())
 }
 
-impl tower::Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
+impl tower::Service<Uri> for ApiConnector {
+    type Response = TokioIo<AlpnStream>;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Stream>>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<AlpnStream>>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, _: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move { Ok(TokioIo::new(Stream(connector.connect().await?))) })
+        Box::pin(async move { Ok(TokioIo::new(AlpnStream(connector.connect().await?))) })
     }
 }
 
-/// A TLS stream that tells hyper which protocol was agreed on.
-pub struct Stream(TlsStream<TcpStream>);
+/// A TLS stream that reports the negotiated protocol to hyper.
+pub struct AlpnStream(TlsStream<TcpStream>);
 
-impl Connection for Stream {
+impl Connection for AlpnStream {
     fn connected(&self) -> Connected {
         let connected = Connected::new();
         match self.0.get_ref().1.alpn_protocol() {
@@ -281,7 +285,7 @@ impl Connection for Stream {
         }
     }
 }
-impl tokio::io::AsyncRead for Stream {
+impl tokio::io::AsyncRead for AlpnStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -290,7 +294,7 @@ impl tokio::io::AsyncRead for Stream {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
-impl tokio::io::AsyncWrite for Stream {
+impl tokio::io::AsyncWrite for AlpnStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }
@@ -302,11 +306,12 @@ impl tokio::io::AsyncWrite for Stream {
     }
 }
 
-/// Accepts every certificate; signatures are still checked, so the peer has the key it shows.
+/// Accepts any certificate. Handshake signatures are still verified, so the peer must hold the certificate's
+/// key.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct InsecureCertVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for InsecureCertVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -343,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_say_whom_they_mean() {
+    fn parses_server_url_and_tls_name() {
         for (server, name, authority) in [
             ("https://172.31.240.1:6443", Some("c1.roadstead.local"), Some("c1.roadstead.local:6443")),
             ("https://api.example.org", None, Some("api.example.org:443")),
@@ -352,7 +357,7 @@ mod tests {
             ("api.example.org:6443", None, None),
             ("https://api.example.org", Some("not a name"), None),
         ] {
-            let parsed = Target::parse(server, name).ok().map(|target| target.authority());
+            let parsed = ServerTarget::parse(server, name).ok().map(|target| target.authority());
             assert_eq!(parsed.as_deref(), authority, "{server} {name:?}");
         }
     }

@@ -1,5 +1,5 @@
-//! A node empties itself, with no more rights than a kubelet has: it cordons its own Node and evicts its own
-//! pods, so PodDisruptionBudgets hold. The rules are those of `kubectl drain --ignore-daemonsets
+//! Drains the node with only a kubelet's permissions. The node cordons its own Node and evicts its own pods,
+//! so PodDisruptionBudgets are respected. The rules are those of `kubectl drain --ignore-daemonsets
 //! --delete-emptydir-data`: <https://kubernetes.io/docs/tasks/administer-cluster/safely-drain-node/>.
 
 use std::time::Duration;
@@ -11,24 +11,25 @@ use tokio::time::Instant;
 
 use crate::config::AgentError;
 
-/// Between two rounds: a budget opens when a pod elsewhere turns Ready, which nobody tells a node.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Interval between attempts. A budget allows an eviction once a pod elsewhere becomes Ready, which a node
+/// cannot watch.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a drain does about one pod.
+/// The action that a drain takes for one pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    /// It belongs to the machine or has ended.
+enum DrainAction {
+    /// The pod is a DaemonSet or mirror pod, or has terminated.
     Ignore,
     Evict,
-    /// It is ending.
+    /// The pod is already terminating.
     Await,
-    /// Nobody would make it again elsewhere.
+    /// The pod has no controller that would recreate it, so the drain fails.
     Refuse,
 }
 
 /// Returns once no pod is left that could run elsewhere. The node's kubelet must be running.
-pub async fn drain(client: &kube::Client, node: &str, patience: Duration) -> Result<(), AgentError> {
-    let failed = |what| move |cause| AgentError::Api { what, cause };
+pub async fn drain(client: &kube::Client, node: &str, timeout: Duration) -> Result<(), AgentError> {
+    let failed = |subject| move |cause| AgentError::Api { subject, cause };
     let (pods, nodes) = (Api::<Pod>::all(client.clone()), Api::<Node>::all(client.clone()));
     let here = ListParams::default().fields(&format!("spec.nodeName={node}"));
     let began = Instant::now();
@@ -36,7 +37,7 @@ pub async fn drain(client: &kube::Client, node: &str, patience: Duration) -> Res
     loop {
         let listed = pods.list(&here).await;
         let listed = listed.map_err(failed("listing this node's pods (--no-drain skips this)"))?;
-        if let Some(bare) = listed.iter().find(|pod| step(pod) == Step::Refuse) {
+        if let Some(bare) = listed.iter().find(|pod| drain_action(pod) == DrainAction::Refuse) {
             return Err(AgentError::BarePod { pod: full_name(bare) });
         }
         if !cordoned {
@@ -45,25 +46,26 @@ pub async fn drain(client: &kube::Client, node: &str, patience: Duration) -> Res
                 other => drop(other.map_err(failed("cordoning this node"))?),
             }
             cordoned = true;
-            continue; // a pod may have come since the list
+            continue; // a pod may have been added since the list
         }
         let mut staying = None;
         for pod in &listed {
-            let why = match step(pod) {
-                Step::Ignore | Step::Refuse => continue,
-                Step::Evict => evict(client, pod).await.err(),
-                Step::Await => None,
+            let reason = match drain_action(pod) {
+                DrainAction::Ignore | DrainAction::Refuse => continue,
+                DrainAction::Evict => evict(client, pod).await.err(),
+                DrainAction::Await => None,
             };
-            if why.is_some() || staying.is_none() {
-                staying = Some((full_name(pod), why.unwrap_or_else(|| "it is still terminating".to_owned())));
+            if reason.is_some() || staying.is_none() {
+                staying =
+                    Some((full_name(pod), reason.unwrap_or_else(|| "it is still terminating".to_owned())));
             }
         }
         match staying {
             None => return Ok(()),
-            Some((pod, why)) if began.elapsed() >= patience => {
-                return Err(AgentError::NotDrained { pod, why });
+            Some((pod, reason)) if began.elapsed() >= timeout => {
+                return Err(AgentError::NotDrained { pod, reason });
             }
-            Some(_) => tokio::time::sleep(PAUSE).await,
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -77,16 +79,16 @@ async fn evict(client: &kube::Client, pod: &Pod) -> Result<(), String> {
     }
 }
 
-fn step(pod: &Pod) -> Step {
+fn drain_action(pod: &Pod) -> DrainAction {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let controller = pod.owner_references().iter().find(|owner| owner.controller == Some(true));
     match controller.map(|owner| owner.kind.as_str()) {
         // A mirror pod's controller is its Node.
-        Some("DaemonSet" | "Node") => Step::Ignore,
-        _ if pod.metadata.deletion_timestamp.is_some() => Step::Await,
-        _ if matches!(phase, Some("Succeeded" | "Failed")) => Step::Ignore,
-        Some(_) => Step::Evict,
-        None => Step::Refuse,
+        Some("DaemonSet" | "Node") => DrainAction::Ignore,
+        _ if pod.metadata.deletion_timestamp.is_some() => DrainAction::Await,
+        _ if matches!(phase, Some("Succeeded" | "Failed")) => DrainAction::Ignore,
+        Some(_) => DrainAction::Evict,
+        None => DrainAction::Refuse,
     }
 }
 
@@ -101,26 +103,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_comes_back_elsewhere_is_evicted() {
+    fn only_pods_with_a_controller_are_evicted() {
         for (controller, phase, deleted, expected) in [
-            ("ReplicaSet", "Running", false, Step::Evict),
-            ("StatefulSet", "Pending", false, Step::Evict),
-            ("ReplicaSet", "Running", true, Step::Await),
+            ("ReplicaSet", "Running", false, DrainAction::Evict),
+            ("StatefulSet", "Pending", false, DrainAction::Evict),
+            ("ReplicaSet", "Running", true, DrainAction::Await),
             // Its volumes may still be mounted.
-            ("StatefulSet", "Failed", true, Step::Await),
-            ("Job", "Succeeded", false, Step::Ignore),
-            ("DaemonSet", "Running", false, Step::Ignore),
-            ("Node", "Running", false, Step::Ignore),
-            ("", "Running", false, Step::Refuse),
-            ("", "Running", true, Step::Await),
-            ("", "Failed", false, Step::Ignore),
+            ("StatefulSet", "Failed", true, DrainAction::Await),
+            ("Job", "Succeeded", false, DrainAction::Ignore),
+            ("DaemonSet", "Running", false, DrainAction::Ignore),
+            ("Node", "Running", false, DrainAction::Ignore),
+            ("", "Running", false, DrainAction::Refuse),
+            ("", "Running", true, DrainAction::Await),
+            ("", "Failed", false, DrainAction::Ignore),
         ] {
             let metadata = json!({
                 "ownerReferences": [{"kind": controller, "controller": !controller.is_empty()}],
                 "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z"),
             });
             let pod = serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}}));
-            assert_eq!(step(&pod.unwrap()), expected, "{controller} {phase} {deleted}");
+            assert_eq!(drain_action(&pod.unwrap()), expected, "{controller} {phase} {deleted}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The way out of a network that has none but an HTTP proxy: `CONNECT` (RFC 9110, 9.3.6), with a password
-//! by Basic authentication. TLS to the cluster runs inside, so the proxy sees and can change nothing.
+//! Connects through an HTTP proxy with `CONNECT` (RFC 9110, 9.3.6) and optional Basic authentication. TLS to
+//! the cluster runs inside the tunnel, so the proxy cannot read or change the traffic.
 //!
 //! Not here: image pulls, for which containerd reads `HTTPS_PROXY` from the agent's environment.
 
@@ -17,7 +17,7 @@ use tower::ServiceExt;
 
 use crate::config::AgentError;
 
-/// `http://[USER:PASSWORD@]HOST:PORT`. Printed without the password.
+/// An HTTP proxy, written as `http://[USER:PASSWORD@]HOST:PORT`. The debug output omits the password.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HttpProxy {
@@ -31,7 +31,7 @@ impl HttpProxy {
         self.address.host().unwrap_or_default().trim_matches(['[', ']'])
     }
 
-    /// A connection to the proxy that leads on to `server`, whose name the proxy resolves.
+    /// Opens a tunnel to `server` through the proxy, which resolves the server's name.
     pub(crate) async fn connect(&self, server: &Uri) -> io::Result<TcpStream> {
         let mut tunnel = Tunnel::new(self.address.clone(), HttpConnector::new());
         if let Some(authorization) = &self.authorization {
@@ -40,10 +40,10 @@ impl HttpProxy {
         match tunnel.oneshot(server.clone()).await {
             Ok(stream) => Ok(stream.into_inner()),
             Err(error) => {
-                // Only the last cause tells a name that does not resolve from a port that is closed.
+                // Only the root cause distinguishes a DNS failure from a closed port.
                 let causes = std::iter::successors(error.source(), |&cause| cause.source());
-                let why = causes.last().map_or_else(|| error.to_string(), ToString::to_string);
-                Err(io::Error::other(format!("proxy {}: {why}", self.address)))
+                let reason = causes.last().map_or_else(|| error.to_string(), ToString::to_string);
+                Err(io::Error::other(format!("proxy {}: {reason}", self.address)))
             }
         }
     }
@@ -53,10 +53,10 @@ impl FromStr for HttpProxy {
     type Err = AgentError;
 
     fn from_str(given: &str) -> Result<HttpProxy, AgentError> {
-        // hyper's parser of proxy addresses is only to be had by asking for the way to some server.
+        // hyper exposes its proxy address parser only through matching a server URL.
         let parsed = Matcher::builder().all(given).build().intercept(&Uri::from_static("https://any"));
         let parsed = parsed.filter(|parsed| parsed.uri().scheme_str() == Some("http"));
-        let parsed = parsed.ok_or(AgentError::ProxyForm)?;
+        let parsed = parsed.ok_or(AgentError::InvalidProxy)?;
         let (address, authorization) = (parsed.uri().clone(), parsed.basic_auth().cloned());
         Ok(HttpProxy { given: given.to_owned(), address, authorization })
     }
@@ -87,10 +87,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_proxy_that_is_not_there_is_named_with_the_reason() {
+    async fn connection_error_names_proxy_and_cause() {
         let proxy: HttpProxy = "http://ann:secret@127.0.0.1:1".parse().unwrap();
-        let said = proxy.connect(&Uri::from_static("https://any")).await.unwrap_err().to_string();
-        assert!(said.starts_with("proxy http://127.0.0.1:1/: Connection refused"), "{said}");
+        let message = proxy.connect(&Uri::from_static("https://any")).await.unwrap_err().to_string();
+        assert!(message.starts_with("proxy http://127.0.0.1:1/: Connection refused"), "{message}");
     }
 
     #[test]

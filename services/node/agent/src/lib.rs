@@ -1,13 +1,14 @@
-//! One node: join, tunnel, network, kubelet, proxy, DNS.
+//! The node agent: joins a cluster and runs the tunnel, network, kubelet, proxy and DNS.
 //!
-//! [`run()`] is the whole node from a [`NodeConfig`] until it is told to stop; [`join()`] makes that
-//! configuration, and the node's identity, on a machine that has a token. `run` starts the parts in
-//! order and stops them in the other; `join` is token discovery and TLS bootstrap; `certificates` keeps the
-//! identity fresh; `connect` is the one road to the API server; `network` starts Services, DNS, policies and
-//! the pod network, and feeds them from the API.
-//! [`leave()`] undoes a join. [`companion()`] is the node without its kubelet, beside a stock one.
+//! [`run()`] runs the whole node from a [`NodeConfig`] until it is stopped. [`join()`] creates that
+//! configuration and the node's identity from a join token, and [`leave()`] undoes it. [`companion()`] runs
+//! everything except the kubelet, next to a stock kubelet.
 //!
-//! Not here: the parts themselves. This crate decides nothing about pods, packets or names.
+//! `run` starts the components in order and stops them in reverse. `join` does token discovery and TLS
+//! bootstrap. `certificates` rotates certificates. `connect` makes all connections to the API server.
+//! `network` starts Services, DNS, network policies and the pod network, and updates them from the API.
+//!
+//! Not here: the components themselves. This crate makes no decisions about pods, packets or names.
 
 mod certificates;
 mod companion;
@@ -25,7 +26,7 @@ mod tunnel;
 
 pub use companion::{CompanionOptions, companion};
 pub use config::{
-    AgentError, Bootstrap, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig, TaintConfig,
+    AgentError, BootstrapConfig, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig, TaintConfig,
     default_cni_bin_dir,
 };
 pub use http_proxy::HttpProxy;

@@ -1,22 +1,23 @@
-//! Who resolves names for this machine.
+//! Reads this machine's DNS resolver configuration.
 
 use std::net::IpAddr;
 use std::path::Path;
 
-/// What a resolver configuration says that matters to us.
+/// The relevant parts of a `resolv.conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Resolvers {
+pub struct ResolvConf {
     pub servers: Vec<IpAddr>,
     pub search: Vec<String>,
     pub options: Vec<String>,
 }
 
-impl Resolvers {
-    /// The machine's, leaving out loopback ones where a namespace of our own could not reach them. A stub
-    /// of systemd's is looked behind.
-    pub fn of_this_machine(keep_loopback: bool) -> Resolvers {
+impl ResolvConf {
+    /// Reads the machine's configuration. If it only names systemd-resolved's stub, uses the servers behind
+    /// the stub. Without `keep_loopback`, omits loopback servers, which are unreachable from another network
+    /// namespace.
+    pub fn from_host(keep_loopback: bool) -> ResolvConf {
         let read =
-            |path: &str| std::fs::read_to_string(Path::new(path)).ok().map(|text| Resolvers::parse(&text));
+            |path: &str| std::fs::read_to_string(Path::new(path)).ok().map(|text| ResolvConf::parse(&text));
         let mut first = read("/etc/resolv.conf").unwrap_or_default();
         if first.servers.iter().all(IpAddr::is_loopback)
             && let Some(behind) = read("/run/systemd/resolve/resolv.conf")
@@ -29,20 +30,20 @@ impl Resolvers {
         first
     }
 
-    pub fn parse(text: &str) -> Resolvers {
-        let mut found = Resolvers::default();
+    pub fn parse(text: &str) -> ResolvConf {
+        let mut found = ResolvConf::default();
         for line in text.lines() {
             let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
             let rest =
                 |words: &mut std::str::SplitWhitespace<'_>| words.map(str::to_owned).collect::<Vec<_>>();
             match words.next() {
-                // A scope (%eth0) means nothing elsewhere.
+                // A scope (`%eth0`) is meaningless in another namespace.
                 Some("nameserver") => {
                     found
                         .servers
                         .extend(words.next().and_then(|word| word.split('%').next()?.parse::<IpAddr>().ok()));
                 }
-                // The last one counts, as for the C library.
+                // The last line wins, as in the C library.
                 Some("search" | "domain") => found.search = rest(&mut words),
                 Some("options") => found.options.extend(rest(&mut words)),
                 _ => {}
@@ -51,7 +52,7 @@ impl Resolvers {
         found
     }
 
-    /// As a file for pods.
+    /// Formats the configuration as a `resolv.conf` for pods.
     pub fn render(&self) -> String {
         let mut text = String::new();
         for server in &self.servers {
@@ -79,7 +80,7 @@ mod tests {
             ("domain x\nsearch y z\noptions ndots:2 edns0", "search y z\noptions ndots:2 edns0\n"),
             ("nameserver rubbish\nnonsense", ""),
         ] {
-            assert_eq!(Resolvers::parse(text).render(), rendered, "{text:?}");
+            assert_eq!(ResolvConf::parse(text).render(), rendered, "{text:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The whole node, from first to last.
+//! Starts, runs and stops all components of a node.
 
 use std::future::Future;
 use std::io;
@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::SystemClock;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::Taint;
-use node_kubelet::{Capacity, Kubelet, Serving};
+use node_kubelet::{Kubelet, NodeCapacity, ServingConfig};
 use node_network::cni;
 use node_network::node as ground;
 use node_network::{RunId, cgroups, requirements};
@@ -22,20 +22,25 @@ use tracing::{info, warn};
 
 use crate::certificates;
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::{Connector, Identity, Target};
-use crate::join::{self, Membership};
-use crate::lock::Lock;
+use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
+use crate::join::{self, NodeCredentials};
+use crate::lock::DataDirLock;
 use crate::network;
-use crate::resolvers::Resolvers;
+use crate::resolvers::ResolvConf;
 use crate::tunnel;
 
-/// How long containers may take to stop with the node.
+/// Grace period of containers that are stopped with the node.
 const CONTAINER_GRACE: Duration = Duration::from_secs(5);
-/// For each other part.
-pub(crate) const PART_PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for stopping each other component.
+pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a node until `stop`, then takes down what it made. `on_ready` is called with the node's address
-/// once the cluster knows that the node is Ready.
+/// Runs a node until `stop` is canceled, then stops its components. Pods keep running unless
+/// `stop_containers_on_exit` is set. `on_ready` is called with the node's address once the node has been
+/// reported as Ready.
+///
+/// # Errors
+/// Fails if the machine does not meet the requirements, another agent uses the data directory, the node
+/// cannot get an identity, or a component fails to start.
 pub async fn run(
     config: NodeConfig,
     stop: CancellationToken,
@@ -43,12 +48,12 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     requirements::check()?;
     base_net::tls::install_crypto_provider();
-    // A local node's folder is locked by whoever starts it, who also ends its predecessor.
-    let _lock = if config.own_namespaces { None } else { Some(Lock::take(&config.data_dir)?) };
-    let tasks = Tasks::new();
+    // For a local node, the parent process locks the directory and stops any previous instance.
+    let _lock = if config.own_namespaces { None } else { Some(DataDirLock::acquire(&config.data_dir)?) };
+    let tasks = TaskGroup::new();
     let started = tokio::select! {
         () = stop.cancelled() => None,
-        started = Agent::start(config.clone(), &tasks) => Some(started),
+        started = NodeAgent::start(config.clone(), &tasks) => Some(started),
     };
     let result = match started {
         None => Ok(()),
@@ -56,8 +61,8 @@ pub async fn run(
         Some(Ok(agent)) => {
             info!(node = %config.name, address = %agent.address, "node is registered");
             let mut ready = agent.kubelet.ready();
-            // What `wait_for` answers is a lock on the value, against which the kubelet's next word would
-            // block for ever: let go of it before anything is awaited.
+            // `wait_for` returns a lock guard, which would block the kubelet's next update forever. Drop it
+            // before awaiting anything else.
             let became_ready = async { ready.wait_for(|ready| *ready).await.map(drop) };
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -72,14 +77,13 @@ pub async fn run(
             Ok(())
         }
     };
-    if !tasks.stop(PART_PATIENCE).await {
+    if !tasks.stop(COMPONENT_STOP_TIMEOUT).await {
         warn!("timed out waiting for some node components to stop");
     }
     result
 }
 
-/// Resolves when this process is asked to stop: SIGTERM, SIGINT, or with `with_parent` the end of
-/// standard input.
+/// Resolves on SIGTERM or SIGINT or, if `with_parent` is set, when standard input is closed.
 pub async fn stop_signal(with_parent: bool) {
     use tokio::signal::unix::{SignalKind, signal};
     let wait = |kind: SignalKind| async move {
@@ -106,43 +110,43 @@ pub async fn stop_signal(with_parent: bool) {
     }
 }
 
-/// Whether this process is being stopped because the machine is, as against a restart of the node alone.
+/// Returns true if the machine is shutting down, as opposed to only the agent being restarted.
 async fn is_shutting_down() -> bool {
-    let asked =
+    let command =
         tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    let answer = tokio::time::timeout(PART_PATIENCE, asked).await;
-    matches!(answer, Ok(Ok(said)) if said.stdout.trim_ascii() == b"stopping")
+    let result = tokio::time::timeout(COMPONENT_STOP_TIMEOUT, command).await;
+    matches!(result, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }
 
-/// A node that runs.
-struct Agent {
+/// A running node.
+struct NodeAgent {
     config: NodeConfig,
     address: IpAddr,
     kubelet: Kubelet,
     containerd: Containerd,
 }
 
-impl Agent {
-    async fn start(mut config: NodeConfig, tasks: &Tasks) -> Result<Agent, AgentError> {
-        // Read before /run is our own, where systemd keeps the real list.
+impl NodeAgent {
+    async fn start(mut config: NodeConfig, tasks: &TaskGroup) -> Result<NodeAgent, AgentError> {
+        // Read this before `/run` is replaced, because systemd keeps the real server list there.
         let resolvers = resolvers(&config);
         if config.own_namespaces {
             ground::isolate(&config.name, &config.data_dir.join("cni/cache"))?;
         }
         ground::prepare().await?;
         cni::check_plugins(&config.cni_bin_dir)?;
-        cni::check_folder(&network::conf_dir(&config))?;
+        cni::check_conf_dir(&network::conf_dir(&config))?;
         cgroups::prepare(&config.cgroup_root())?;
         if config.own_namespaces {
-            sweep(&config).await;
+            clean_up_previous_run(&config).await;
         }
 
-        let target = Target::of(&config)?;
-        let (membership, containerd) =
-            tokio::try_join!(join::obtain(&config, &target), start_containerd(&config, tasks))?;
-        let identity = Arc::new(Identity::default());
-        identity.set(&membership.client)?;
-        let connector = Connector::trusting(target.clone(), &membership.ca_pem, Some(identity.clone()))?;
+        let target = ServerTarget::from_config(&config)?;
+        let (credentials, containerd) =
+            tokio::try_join!(join::load_or_bootstrap(&config, &target), start_containerd(&config, tasks))?;
+        let identity = Arc::new(RotatingIdentity::default());
+        identity.set(&credentials.client)?;
+        let connector = ApiConnector::with_ca(target.clone(), &credentials.ca_pem, Some(identity.clone()))?;
         let client = connector.client(None)?;
         let address = match config.node_ip {
             Some(address) => address,
@@ -159,53 +163,63 @@ impl Agent {
         let network = network::start(&config, &connector, address, api_at, &resolvers, tasks).await?;
 
         let (serving_to, serving) = watch::channel(None);
-        tasks.spawn(certificates::keep_serving(config.clone(), address, client.clone(), serving_to));
-        tasks.spawn(certificates::keep_client(config.clone(), membership.clone(), identity, client.clone()));
+        tasks.spawn(certificates::rotate_serving_certificate(
+            config.clone(),
+            address,
+            client.clone(),
+            serving_to,
+        ));
+        tasks.spawn(certificates::rotate_client_certificate(
+            config.clone(),
+            credentials.clone(),
+            identity,
+            client.clone(),
+        ));
 
         let resolv_conf = config.data_dir.join("resolv.conf");
         std::fs::write(&resolv_conf, resolvers.render()).map_err(|cause| AgentError::File {
-            what: "the pods' resolver configuration",
+            subject: "the pods' resolver configuration",
             path: resolv_conf.clone(),
             cause,
         })?;
         let settings =
-            kubelet_config(&config, &membership, client, &containerd, address, resolv_conf, serving);
-        let settings = node_kubelet::Config { on_addresses: network.on_addresses(), ..settings };
+            kubelet_config(&config, &credentials, client, &containerd, address, resolv_conf, serving);
+        let settings = node_kubelet::KubeletConfig { on_addresses: network.on_addresses(), ..settings };
         let kubelet = Kubelet::run(settings, tasks).await?;
-        Ok(Agent { config, address, kubelet, containerd })
+        Ok(NodeAgent { config, address, kubelet, containerd })
     }
 
-    async fn stop(self, tasks: &Tasks) {
+    async fn stop(self, tasks: &TaskGroup) {
         if self.config.machine.is_some() && is_shutting_down().await {
             self.kubelet.shut_down().await;
         }
         if !self.config.stop_containers_on_exit {
-            self.kubelet.stop(PART_PATIENCE).await;
+            self.kubelet.stop(COMPONENT_STOP_TIMEOUT).await;
             self.containerd.stop().await;
             return;
         }
-        let patience = CONTAINER_GRACE + PART_PATIENCE;
-        match tokio::time::timeout(patience, self.kubelet.stop_pods(CONTAINER_GRACE)).await {
+        let timeout = CONTAINER_GRACE + COMPONENT_STOP_TIMEOUT;
+        match tokio::time::timeout(timeout, self.kubelet.stop_pods(CONTAINER_GRACE)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => warn!(%error, "failed to stop some pods"),
             Err(_) => warn!("timed out waiting for pods to stop"),
         }
         self.containerd.stop().await;
-        tasks.stop(PART_PATIENCE).await;
-        sweep(&self.config).await;
-        cgroups::sweep(&self.config.cgroup_root()).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
+        clean_up_previous_run(&self.config).await;
+        cgroups::cleanup(&self.config.cgroup_root()).await;
         if let Err(error) = network::clean().await {
             warn!(%error, "failed to remove some network rules");
         }
     }
 }
 
-pub(crate) fn resolvers(config: &NodeConfig) -> Resolvers {
-    let mut resolvers = Resolvers::of_this_machine(!config.own_namespaces);
+pub(crate) fn resolvers(config: &NodeConfig) -> ResolvConf {
+    let mut resolvers = ResolvConf::from_host(!config.own_namespaces);
     if let Some(servers) = &config.resolvers {
         resolvers.servers = servers.clone();
     }
-    // Asking ourselves for what we do not know would go round in circles.
+    // Forwarding queries to our own DNS server would loop.
     resolvers
         .servers
         .retain(|server| *server != config.cluster.dns_service && Some(*server) != config.node_ip);
@@ -215,10 +229,10 @@ pub(crate) fn resolvers(config: &NodeConfig) -> Resolvers {
     resolvers
 }
 
-/// Short, because a socket's path ends at 107 bytes; named after the data directory, because shims of
-/// several nodes are told apart by it.
+/// Returns containerd's state directory. It is short because socket paths are limited to 107 bytes, and
+/// derived from the data directory so that shims of different nodes can be distinguished.
 pub(crate) fn containerd_state(config: &NodeConfig) -> PathBuf {
-    PathBuf::from(format!("/run/roadstead-{}", RunId::of(&config.data_dir)))
+    PathBuf::from(format!("/run/roadstead-{}", RunId::from_data_dir(&config.data_dir)))
 }
 
 fn containerd_config(config: &NodeConfig) -> ContainerdConfig {
@@ -236,39 +250,44 @@ fn containerd_config(config: &NodeConfig) -> ContainerdConfig {
     }
 }
 
-pub(crate) async fn start_containerd(config: &NodeConfig, tasks: &Tasks) -> Result<Containerd, AgentError> {
+pub(crate) async fn start_containerd(
+    config: &NodeConfig,
+    tasks: &TaskGroup,
+) -> Result<Containerd, AgentError> {
     Ok(Containerd::start(containerd_config(config), tasks).await?)
 }
 
-/// Ends what a killed run of this node left: its shims live in namespaces that are lost, so nobody can
-/// take them over.
-pub(crate) async fn sweep(config: &NodeConfig) {
+/// Cleans up after a killed run of this node. Its shims are in namespaces that can no longer be entered, so
+/// they cannot be adopted.
+pub(crate) async fn clean_up_previous_run(config: &NodeConfig) {
     let runtime = containerd_config(config);
-    // Not all of the kubelet's folder: its owner may have mounted a disk for local-path volumes there.
+    // Do not unmount everything in the kubelet's directory, because a disk for local-path volumes may be
+    // mounted there.
     let [pods, staged] = ["kubelet/pods", "kubelet/plugins"].map(|name| config.data_dir.join(name));
-    let folders = [pods, staged, runtime.state.clone(), runtime.root.clone()];
-    let folders: Vec<&std::path::Path> = folders.iter().map(PathBuf::as_path).collect();
-    match node_runtime::sweep(&runtime.socket, &folders).await {
+    let dirs = [pods, staged, runtime.state.clone(), runtime.root.clone()];
+    let dirs: Vec<&std::path::Path> = dirs.iter().map(PathBuf::as_path).collect();
+    match node_runtime::clean_up_runtime(&runtime.socket, &dirs).await {
         Ok(0) => {}
-        Ok(ended) => info!(ended, "killed processes left by an earlier run"),
+        Ok(killed) => info!(killed, "killed processes left by an earlier run"),
         Err(error) => warn!(%error, "failed to clean up after an earlier run"),
     }
-    if let Err(error) = cni::forget_addresses(&config.data_dir.join("cni/state")) {
+    if let Err(error) = cni::clear_address_allocations(&config.data_dir.join("cni/state")) {
         warn!(%error, "failed to release the addresses of removed pods");
     }
 }
 
-/// Not fatal for a node that was a member already: its pods should run while somebody sets the clock.
-async fn warn_of_skew(client: &kube::Client, target: &Target) {
+/// Logs clock skew. It is not fatal for a node that has already joined, whose pods should run until the clock
+/// is fixed.
+async fn warn_of_skew(client: &kube::Client, target: &ServerTarget) {
     match join::check_clock(client, target).await {
         Ok(()) => {}
-        Err(error @ AgentError::Skew { .. }) => warn!("{error}"),
+        Err(error @ AgentError::ClockSkew { .. }) => warn!("{error}"),
         Err(error) => info!(%error, "the API server is not reachable yet"),
     }
 }
 
 pub(crate) async fn listen<T, Fut>(
-    what: &'static str,
+    subject: &'static str,
     address: IpAddr,
     port: u16,
     bind: impl Fn(SocketAddr) -> Fut,
@@ -280,24 +299,24 @@ where
         Ok(bound) => Ok(bound),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let any = SocketAddr::new(address, 0);
-            bind(any).await.map_err(|cause| AgentError::Listen { what, address: any, cause })
+            bind(any).await.map_err(|cause| AgentError::Listen { subject, address: any, cause })
         }
-        Err(cause) => Err(AgentError::Listen { what, address: (address, port).into(), cause }),
+        Err(cause) => Err(AgentError::Listen { subject, address: (address, port).into(), cause }),
     }
 }
 
 fn kubelet_config(
     config: &NodeConfig,
-    membership: &Membership,
+    credentials: &NodeCredentials,
     client: kube::Client,
     containerd: &Containerd,
     address: IpAddr,
     resolv_conf: PathBuf,
-    identity: watch::Receiver<Option<base_net::pki::Issued>>,
-) -> node_kubelet::Config {
+    identity: watch::Receiver<Option<base_net::pki::CertificateAndKey>>,
+) -> node_kubelet::KubeletConfig {
     let capacity = match &config.capacity {
-        None => Capacity::of_this_machine(&config.data_dir),
-        Some(given) => Capacity {
+        None => NodeCapacity::detect(&config.data_dir),
+        Some(given) => NodeCapacity {
             cpu_millis: given.cpu_millis,
             memory_bytes: given.memory_bytes,
             ephemeral_storage_bytes: given.ephemeral_storage_bytes,
@@ -310,7 +329,7 @@ fn kubelet_config(
         effect: taint.effect.clone(),
         ..Taint::default()
     });
-    node_kubelet::Config {
+    node_kubelet::KubeletConfig {
         node_name: config.name.clone(),
         root_dir: config.data_dir.join("kubelet"),
         client,
@@ -326,10 +345,10 @@ fn kubelet_config(
         pods: config.pods.clone().unwrap_or_default(),
         machine: config.machine.clone().unwrap_or_default(),
         on_addresses: None,
-        serving: Serving {
+        serving: ServingConfig {
             listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), config.kubelet_port),
             identity,
-            client_ca_pem: membership.ca_pem.clone(),
+            client_ca_pem: credentials.ca_pem.clone(),
         },
         clock: SystemClock::shared(),
     }

@@ -1,47 +1,48 @@
-//! The node's end of its tunnel: what the API server may reach through it, and the Service `kubernetes`, which
-//! pods reach through it. The streams themselves are `base-tunnel`'s.
+//! The node's end of the tunnel. It limits the destinations that the API server may reach, and carries pods'
+//! connections to the `kubernetes` Service. The streams are implemented in `base-tunnel`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use base_tunnel::{ClientConfig, TunnelClient};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::runtime::{WatchStreamExt, reflector, watcher};
-use node_network::shares::Shares;
+use node_network::shares::FairSlotPool;
 use rustix::net::sockopt;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::Connector;
+use crate::connect::ApiConnector;
 use crate::run::listen;
 
-/// What the tunnel's other side calls the API server's own port.
+/// The tunnel destination name of the API server's own port.
 const APISERVER: &str = "apiserver";
 
-/// Port of the Service `kubernetes` on this node; any other where it is taken. Fixed, so that what connection
-/// tracking remembers stays right over a restart.
+/// Preferred port of the `kubernetes` Service on this node; a random one is used if it is taken. A fixed port
+/// keeps conntrack entries valid across restarts.
 const API_PORT: u16 = 10443;
 
-/// Connections of pods to the Service `kubernetes` at a time; each is a stream of the tunnel.
-const API_CONNECTIONS: usize = 400;
-/// Silence after which a pod is asked whether it is still there: one that went without a word holds slots.
+/// Maximum number of concurrent pod connections to the `kubernetes` Service. Each uses one tunnel stream.
+const MAX_API_CONNECTIONS: usize = 400;
+/// Idle time before TCP keepalive probes, so that connections of vanished pods do not hold slots.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// A pod that is refused must not fill the log instead.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+/// Minimum interval between warnings, so that a rejected pod cannot flood the log.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps the tunnel up as long as `tasks`. Answers where connections to the Service `kubernetes` are taken.
+/// Keeps the tunnel connected until `tasks` is stopped. Returns the local address that accepts connections to
+/// the `kubernetes` Service.
 pub async fn start(
     config: &NodeConfig,
-    connector: &Connector,
+    connector: &ApiConnector,
     client: &kube::Client,
     address: IpAddr,
-    tasks: &Tasks,
+    tasks: &TaskGroup,
 ) -> Result<SocketAddr, AgentError> {
     let (host_pods, writer) = reflector::store();
     let fields = format!("spec.nodeName={},spec.hostNetwork=true", config.name);
@@ -61,18 +62,18 @@ pub async fn start(
     let allow = move |to| is_allowed(to, address, &config, &host_pods.state());
     let tunnel = TunnelClient::new(settings, connect, allow);
     let (running, stopping) = (tunnel.clone(), tasks.stopping());
-    tasks.spawn_to_end(async move { running.run(stopping).await });
+    tasks.spawn_graceful(async move { running.run(stopping).await });
 
-    let what = "the Service kubernetes";
-    let api = listen(what, address, API_PORT, TcpListener::bind).await?;
+    let subject = "the Service kubernetes";
+    let api = listen(subject, address, API_PORT, TcpListener::bind).await?;
     let api_at = api.local_addr();
     tasks.spawn(serve_api(api, tunnel));
-    api_at.map_err(|cause| AgentError::Listen { what, address: (address, 0).into(), cause })
+    api_at.map_err(|cause| AgentError::Listen { subject, address: (address, 0).into(), cause })
 }
 
-/// What the API server may reach through this node: the kubelet, pods and Services; nothing else of the
-/// machine or of the network around it. A pod in the host's network, as many webhooks are, is told from the
-/// machine by the ports that it declares.
+/// Returns true if the API server may connect to `to`. Only the kubelet, pods and Services are allowed, and
+/// nothing else on the machine or its network. A host-network pod, such as many webhooks, is reachable only
+/// on the ports it declares.
 fn is_allowed(to: SocketAddr, node: IpAddr, config: &NodeConfig, host_pods: &[Arc<Pod>]) -> bool {
     let (ip, port) = (to.ip(), to.port());
     if ip == node || Some(ip) == config.node_ipv6 {
@@ -91,9 +92,9 @@ fn declares(pod: &Pod, port: u16) -> bool {
     })
 }
 
-/// Carries what pods send to the Service `kubernetes` to the API server, as it is: their TLS ends there.
+/// Relays pods' connections to the `kubernetes` Service unchanged. TLS is terminated by the API server.
 async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
-    let slots = Shares::new(API_CONNECTIONS);
+    let slots = FairSlotPool::new(MAX_API_CONNECTIONS);
     let mut warned: Option<Instant> = None;
     loop {
         let (stream, from) = match listener.accept().await {
@@ -104,15 +105,15 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
                 continue;
             }
         };
-        let Some(slot) = slots.take(from.ip()) else {
-            if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
+        let Some(slot) = slots.try_acquire(from.ip()) else {
+            if warned.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
                 warned = Some(Instant::now());
                 warn!(pod = %from.ip(), "a pod has reached its limit of connections to the Service kubernetes");
             }
             continue;
         };
         let tunnel = tunnel.clone();
-        // Ends with its connection; when the node stops, the tunnel and with it every stream is cut.
+        // The task ends with its connection. When the node stops, the tunnel and all its streams are closed.
         tokio::spawn(async move {
             let _slot = slot;
             let _ = stream.set_nodelay(true);

@@ -1,11 +1,11 @@
-//! One registered driver, and how it is reached.
+//! A registered CSI driver and connections to it.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use node_volumes::host_path::{STOCK_ROOT, on_this_node};
+use node_volumes::host_path::{STOCK_ROOT, translate_stock_path};
 use rustix::fs::{Mode, OFlags};
 use tonic::transport::{Channel, Endpoint};
 
@@ -14,73 +14,74 @@ use crate::proto::node_client::NodeClient;
 use crate::proto::rpc::Type as Capability;
 use crate::proto::{Empty, NodeGetInfoResponse};
 
-/// Upstream's bound for a call; staging may have to format a disk.
+/// Upstream's timeout for a call. It is long because staging may format a disk.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(crate) struct Driver {
+pub(crate) struct CsiDriver {
     pub name: String,
     pub info: NodeGetInfoResponse,
     pub capabilities: Vec<Capability>,
     socket: PathBuf,
-    /// The kubelet's folder, if the driver knows it as [`STOCK_ROOT`].
+    /// The kubelet's directory, if the driver's container mounts it at [`STOCK_ROOT`].
     mapped_root: Option<PathBuf>,
 }
 
-/// A socket held by its descriptor: its own path may be longer than the 107 bytes that `connect` takes.
-pub struct Connection {
+/// A gRPC connection to a plug-in's Unix socket. The socket is addressed through a file descriptor, because
+/// its path may exceed the 107 bytes that `connect` accepts.
+pub struct PluginConnection {
     channel: Channel,
     _socket: OwnedFd,
 }
 
-impl Driver {
-    /// Asks the driver that says it listens at `endpoint` what it is.
-    pub async fn ask(root: &Path, name: &str, endpoint: &Path) -> Result<Driver, CsiError> {
-        let socket = on_this_node(root, endpoint);
-        let connection = Connection::open(&socket)?;
+impl CsiDriver {
+    /// Queries the node info and capabilities of the driver at `endpoint`.
+    pub async fn query(root: &Path, name: &str, endpoint: &Path) -> Result<CsiDriver, CsiError> {
+        let socket = translate_stock_path(root, endpoint);
+        let connection = PluginConnection::open(&socket)?;
         let mut client = connection.node();
         let info =
-            client.node_get_info(Empty {}).await.map_err(CsiError::of_call("NodeGetInfo"))?.into_inner();
-        let answer = client.node_get_capabilities(Empty {}).await;
-        let offered = answer.map_err(CsiError::of_call("NodeGetCapabilities"))?.into_inner().capabilities;
+            client.node_get_info(Empty {}).await.map_err(CsiError::for_call("NodeGetInfo"))?.into_inner();
+        let response = client.node_get_capabilities(Empty {}).await;
+        let offered = response.map_err(CsiError::for_call("NodeGetCapabilities"))?.into_inner().capabilities;
         let capabilities = offered.iter().filter_map(|one| Some(one.rpc?.r#type())).collect();
         let mapped_root = (socket != endpoint).then(|| root.to_owned());
-        Ok(Driver { name: name.to_owned(), info, capabilities, socket, mapped_root })
+        Ok(CsiDriver { name: name.to_owned(), info, capabilities, socket, mapped_root })
     }
 
-    pub fn can(&self, capability: Capability) -> bool {
+    pub fn supports(&self, capability: Capability) -> bool {
         self.capabilities.contains(&capability)
     }
 
-    /// A new connection for each operation, since a driver that starts again makes a new socket.
-    pub fn connect(&self) -> Result<Connection, CsiError> {
-        Connection::open(&self.socket)
+    /// Opens a connection. Each operation uses a new one, because a restarted driver creates a new socket.
+    pub fn connect(&self) -> Result<PluginConnection, CsiError> {
+        PluginConnection::open(&self.socket)
     }
 
-    /// A path of this node as the driver's container sees it.
-    pub fn sees(&self, path: &Path) -> String {
+    /// Translates a host path to the path inside the driver's container.
+    pub fn container_path(&self, path: &Path) -> String {
         let below = self.mapped_root.as_ref().and_then(|root| path.strip_prefix(root).ok());
         below.map_or_else(|| path.to_owned(), |below| Path::new(STOCK_ROOT).join(below)).display().to_string()
     }
 }
 
-impl Connection {
-    /// Connects with the first call.
-    pub fn open(path: &Path) -> Result<Connection, CsiError> {
-        let open = || -> io::Result<Connection> {
+impl PluginConnection {
+    /// Opens the socket file. The connection is established on the first call.
+    pub fn open(path: &Path) -> Result<PluginConnection, CsiError> {
+        let open = || -> io::Result<PluginConnection> {
             let socket = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
             let endpoint = Endpoint::try_from(format!("unix:///proc/self/fd/{}", socket.as_raw_fd()));
             let endpoint = endpoint.map_err(io::Error::other)?.connect_timeout(CALL_TIMEOUT);
-            Ok(Connection { channel: endpoint.timeout(CALL_TIMEOUT).connect_lazy(), _socket: socket })
+            Ok(PluginConnection { channel: endpoint.timeout(CALL_TIMEOUT).connect_lazy(), _socket: socket })
         };
-        open().map_err(CsiError::of_file(path))
+        open().map_err(CsiError::for_file(path))
     }
 
-    /// Of use for as long as `self` lives.
+    /// Returns the channel, which is only usable while `self` is alive.
     pub fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
-    /// Of use for as long as `self` lives.
+    /// Returns a CSI node client, which is only usable while `self` is alive.
     pub(crate) fn node(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel())
     }

@@ -1,15 +1,16 @@
-//! Volumes of CSI drivers on one node (the Container Storage Interface, and kubernetes-csi.github.io/docs).
+//! CSI volumes on one node. See the Container Storage Interface specification and
+//! kubernetes-csi.github.io/docs.
 //!
-//! [`Csi::run`] finds drivers by their sockets (`registration`) and tells the cluster of them (`announce`).
-//! A pod's volume is then waited for until it is attached, staged, published and grown (`publish`); what to ask
-//! of the driver for that is decided in `volume`. Each publication is written down before a driver hears of it
-//! (`records`), so it can be undone after any crash, without the pod's document.
+//! [`CsiManager::run`] discovers drivers by their sockets (`registration`) and reports them to the API server
+//! (`node_info`). For a pod's volume, `publish` waits for the attachment, then stages, publishes and expands
+//! it. `volume` computes the parameters of those calls. Each publication is recorded on disk before the
+//! driver is called (`records`), so it can be undone after a crash without the Pod object.
 //!
-//! Not here: provisioning and attaching (the driver's controller), SELinux mount options, volume health, device
-//! and DRA plug-ins (see [`OtherPlugins`]), and upstream's translation of in-tree volumes.
+//! Not here: provisioning and attaching (the driver's controller), SELinux mount options, volume health,
+//! device and DRA plug-ins (see [`PluginHandler`]), and upstream's translation of in-tree volumes.
 
-mod announce;
 mod driver;
+mod node_info;
 mod publish;
 mod records;
 mod registration;
@@ -28,16 +29,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use node_volumes::{CsiSource, Drivers, Published, Sources};
+use node_volumes::{CsiMounter, CsiSource, PublishedVolume, VolumeSources};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use crate::driver::Connection;
-use crate::driver::Driver;
-use crate::records::Records;
-pub use crate::registration::OtherPlugins;
+use crate::driver::CsiDriver;
+pub use crate::driver::PluginConnection;
+use crate::records::PublicationRecords;
+pub use crate::registration::PluginHandler;
 
-/// Why a volume is not there, or not gone. The text is for an event, and so includes its cause.
+/// A failure to set up or tear down a CSI volume. The message is used in Events, so it includes the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum CsiError {
     #[error("driver name {0} not found in the list of registered CSI drivers")]
@@ -48,43 +49,53 @@ pub enum CsiError {
     Api(Box<kube::Error>),
     #[error("{}: {cause}", path.display())]
     File { path: PathBuf, cause: io::Error },
-    /// Something in the cluster is missing, or does not allow it.
+    /// A required API object is missing or does not allow the operation.
     #[error("{0}")]
-    Unmet(String),
+    FailedPrecondition(String),
 }
 
-/// The CSI drivers of a node, and what they have published.
-pub struct Csi {
+/// Tracks a node's CSI drivers and the volumes they have published.
+///
+/// Create it with [`CsiManager::open`] and spawn [`CsiManager::run`]. The volume manager calls it through
+/// [`CsiMounter`].
+///
+/// Upstream: `pkg/volume/csi`.
+pub struct CsiManager {
     root: PathBuf,
     node_name: String,
     client: kube::Client,
     node: watch::Receiver<Option<Arc<Node>>>,
-    sources: Arc<dyn Sources>,
-    /// By the socket that they registered with.
-    drivers: Mutex<BTreeMap<PathBuf, Arc<Driver>>>,
-    records: Records,
-    /// The uid of the Node that has heard of all drivers: one that is made anew has lost its labels and its CSINode.
-    /// Held while drivers come, go or are announced.
+    sources: Arc<dyn VolumeSources>,
+    /// Registered drivers, by registration socket.
+    drivers: Mutex<BTreeMap<PathBuf, Arc<CsiDriver>>>,
+    records: PublicationRecords,
+    /// UID of the Node that all drivers have been reported to. A recreated Node has lost its labels and its
+    /// CSINode. The lock is held while drivers are added, removed or reported.
     announced_to: tokio::sync::Mutex<Option<String>>,
-    /// `status.volumesInUse` as the cluster last took it. Held while it is written, so that writes keep their order.
+    /// The last `status.volumesInUse` that the API server accepted. The lock is held during a write, to keep
+    /// writes in order.
     reported: tokio::sync::Mutex<Option<Vec<String>>>,
 }
 
-impl Csi {
-    /// Reads what an earlier run has published below `root`, the kubelet's folder. `node` follows the Node object.
+impl CsiManager {
+    /// Loads the publication records of earlier runs from `root`, the kubelet's directory. `node` provides
+    /// the current Node object.
+    ///
+    /// # Errors
+    /// Fails if the plug-in directories cannot be created or the pod directories cannot be listed.
     pub fn open(
         root: &Path,
         node_name: &str,
         client: kube::Client,
         node: watch::Receiver<Option<Arc<Node>>>,
-        sources: Arc<dyn Sources>,
-    ) -> io::Result<Csi> {
-        for folder in ["plugins", registration::FOLDER] {
-            std::fs::create_dir_all(root.join(folder))?;
+        sources: Arc<dyn VolumeSources>,
+    ) -> io::Result<CsiManager> {
+        for dir in ["plugins", registration::REGISTRY_DIR] {
+            std::fs::create_dir_all(root.join(dir))?;
         }
         let root = root.canonicalize()?;
-        Ok(Csi {
-            records: Records::load(&root)?,
+        Ok(CsiManager {
+            records: PublicationRecords::load(&root)?,
             root,
             node_name: node_name.to_owned(),
             client,
@@ -96,15 +107,15 @@ impl Csi {
         })
     }
 
-    fn driver(&self, name: &str) -> Result<Arc<Driver>, CsiError> {
+    fn driver(&self, name: &str) -> Result<Arc<CsiDriver>, CsiError> {
         let found = self.drivers.lock().values().find(|driver| driver.name == name).cloned();
         found.ok_or_else(|| CsiError::NotRegistered(name.to_owned()))
     }
 }
 
 #[async_trait]
-impl Drivers for Csi {
-    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<Published, String> {
+impl CsiMounter for CsiManager {
+    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<PublishedVolume, String> {
         self.set_up(pod, source).await.map_err(|error| error.to_string())
     }
 
@@ -120,16 +131,17 @@ impl From<kube::Error> for CsiError {
 }
 
 impl CsiError {
-    fn of_call(call: &'static str) -> impl FnOnce(tonic::Status) -> CsiError {
+    fn for_call(call: &'static str) -> impl FnOnce(tonic::Status) -> CsiError {
         move |status| CsiError::Driver { call, status }
     }
 
-    fn of_file(path: &Path) -> impl FnOnce(io::Error) -> CsiError {
+    fn for_file(path: &Path) -> impl FnOnce(io::Error) -> CsiError {
         move |cause| CsiError::File { path: path.to_owned(), cause }
     }
 }
 
-/// Upstream's names of attachments, staging folders and inline volumes are made of this.
+/// Returns the hex SHA-256 of the concatenated parts. Upstream uses it to name attachments, staging
+/// directories and inline volumes.
 fn digest(parts: &[&str]) -> String {
     use sha2::Digest;
     hex::encode(sha2::Sha256::digest(parts.concat()))

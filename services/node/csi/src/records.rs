@@ -1,77 +1,78 @@
-//! What is published on this node, or may be: a file beside each mount, written first and removed last.
+//! Records of volumes that are or may be published on this node. Each is a file next to the mount point,
+//! written first and removed last.
 //!
-//! Nothing here removes recursively. A folder that still is a mount, or has anything in it, stays.
+//! Nothing here removes recursively. A directory that is still mounted or not empty is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{fs, io};
 
-use node_volumes::CSI_FOLDER;
+use node_volumes::CSI_DIR;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{CsiError, digest};
 
-/// Upstream's names, which backup tools and some drivers know.
-const FILE: &str = "vol_data.json";
-pub(crate) const TARGET: &str = "mount";
+/// These file names match upstream, because backup tools and some drivers depend on them.
+const RECORD_FILE: &str = "vol_data.json";
+pub(crate) const MOUNT_DIR: &str = "mount";
 
-/// All that is needed to undo a publication.
+/// The data needed to unpublish a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Record {
+pub(crate) struct PublicationRecord {
     pub driver_name: String,
     pub volume_handle: String,
-    pub volume_lifecycle_mode: Lifecycle,
+    pub volume_lifecycle_mode: LifecycleMode,
     /// The VolumeAttachment, for a driver that attaches.
     #[serde(rename = "attachmentID", skip_serializing_if = "Option::is_none")]
     pub attachment: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Lifecycle {
+pub(crate) enum LifecycleMode {
     Persistent,
     Ephemeral,
 }
 
-pub(crate) struct Records {
-    by_folder: Mutex<BTreeMap<PathBuf, Record>>,
+pub(crate) struct PublicationRecords {
+    by_dir: Mutex<BTreeMap<PathBuf, PublicationRecord>>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-impl Record {
+impl PublicationRecord {
     /// The volume's name in a Node's status.
     pub fn unique_name(&self) -> String {
         format!("kubernetes.io/csi/{}^{}", self.driver_name, self.volume_handle)
     }
 
-    /// Where the volume is staged, once for all pods.
+    /// Returns the staging path, which all pods share.
     pub fn staging_path(&self, root: &Path) -> PathBuf {
         let of_driver = root.join("plugins/kubernetes.io/csi").join(&self.driver_name);
         of_driver.join(digest(&[&self.volume_handle])).join("globalmount")
     }
 }
 
-impl Records {
-    pub fn load(root: &Path) -> io::Result<Records> {
-        let mut by_folder = BTreeMap::new();
-        for pod in entries(&root.join("pods"))? {
-            for folder in entries(&pod.join(CSI_FOLDER))? {
-                match fs::read(folder.join(FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-                    Ok(record) => drop(by_folder.insert(folder, record)),
+impl PublicationRecords {
+    pub fn load(root: &Path) -> io::Result<PublicationRecords> {
+        let mut by_dir = BTreeMap::new();
+        for pod in list_dir(&root.join("pods"))? {
+            for dir in list_dir(&pod.join(CSI_DIR))? {
+                match fs::read(dir.join(RECORD_FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+                    Ok(record) => drop(by_dir.insert(dir, record)),
                     Err(error) => {
-                        tracing::warn!(folder = %folder.display(), %error, "failed to read the record of a CSI volume")
+                        tracing::warn!(folder = %dir.display(), %error, "failed to read the record of a CSI volume")
                     }
                 }
             }
         }
-        Ok(Records { by_folder: Mutex::new(by_folder), locks: Mutex::default() })
+        Ok(PublicationRecords { by_dir: Mutex::new(by_dir), locks: Mutex::default() })
     }
 
-    /// One operation on a volume at a time, as the specification asks.
-    pub async fn lock(&self, record: &Record) -> OwnedMutexGuard<()> {
+    /// Locks the volume. The CSI specification allows one operation per volume at a time.
+    pub async fn lock(&self, record: &PublicationRecord) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.locks.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
@@ -82,16 +83,16 @@ impl Records {
         lock.lock_owned().await
     }
 
-    pub fn get(&self, folder: &Path) -> Option<Record> {
-        self.by_folder.lock().get(folder).cloned()
+    pub fn get(&self, dir: &Path) -> Option<PublicationRecord> {
+        self.by_dir.lock().get(dir).cloned()
     }
 
-    pub fn add(&self, folder: &Path, record: &Record) -> Result<(), CsiError> {
-        match self.get(folder) {
+    pub fn add(&self, dir: &Path, record: &PublicationRecord) -> Result<(), CsiError> {
+        match self.get(dir) {
             Some(known) if known == *record => return Ok(()),
             // An inline volume that is named like one of the pod's PersistentVolumes.
             Some(known) if known.unique_name() != record.unique_name() => {
-                return Err(CsiError::Unmet(format!(
+                return Err(CsiError::FailedPrecondition(format!(
                     "the volume's directory is already used by {}",
                     known.unique_name()
                 )));
@@ -99,52 +100,52 @@ impl Records {
             _ => {}
         }
         let write = || {
-            fs::create_dir_all(folder)?;
-            let written = base_files::write_private(&folder.join(FILE), &serde_json::to_vec(record)?);
+            fs::create_dir_all(dir)?;
+            let written = base_files::write_private(&dir.join(RECORD_FILE), &serde_json::to_vec(record)?);
             written.map_err(|error| io::Error::other(format!("{error:#}")))
         };
-        write().map_err(CsiError::of_file(folder))?;
-        self.by_folder.lock().insert(folder.to_owned(), record.clone());
+        write().map_err(CsiError::for_file(dir))?;
+        self.by_dir.lock().insert(dir.to_owned(), record.clone());
         Ok(())
     }
 
-    /// Removes a publication's folder, in which nothing is mounted any more.
-    pub fn remove(&self, folder: &Path) -> Result<(), CsiError> {
-        remove_mount_point(&folder.join(TARGET))?;
-        // The record, and what a crash has left of writing it.
-        for file in entries(folder).map_err(CsiError::of_file(folder))? {
-            fs::remove_file(&file).map_err(CsiError::of_file(&file))?;
+    /// Removes a publication's directory. The volume must already be unmounted.
+    pub fn remove(&self, dir: &Path) -> Result<(), CsiError> {
+        remove_mount_point(&dir.join(MOUNT_DIR))?;
+        // Remove the record, and any temporary file left by a crash while it was written.
+        for file in list_dir(dir).map_err(CsiError::for_file(dir))? {
+            fs::remove_file(&file).map_err(CsiError::for_file(&file))?;
         }
-        self.by_folder.lock().remove(folder);
-        remove_mount_point(folder)
+        self.by_dir.lock().remove(dir);
+        remove_mount_point(dir)
     }
 
-    /// How many pods have this volume.
-    pub fn users(&self, record: &Record) -> usize {
-        self.by_folder.lock().values().filter(|one| one.unique_name() == record.unique_name()).count()
+    /// Returns the number of pods that use this volume.
+    pub fn user_count(&self, record: &PublicationRecord) -> usize {
+        self.by_dir.lock().values().filter(|one| one.unique_name() == record.unique_name()).count()
     }
 
-    /// The attached volumes that some pod has.
+    /// Returns the unique names of the attached volumes that are used by a pod.
     pub fn in_use(&self) -> Vec<String> {
-        let records = self.by_folder.lock();
+        let records = self.by_dir.lock();
         let attached = records.values().filter(|one| one.attachment.is_some());
-        attached.map(Record::unique_name).collect::<BTreeSet<_>>().into_iter().collect()
+        attached.map(PublicationRecord::unique_name).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
 
-/// Removes an empty folder, or the file that a device was bound to. The kernel refuses while it is a mount.
+/// Removes an empty directory, or the file that a block device was bound to. Fails while it is still mounted.
 pub(crate) fn remove_mount_point(path: &Path) -> Result<(), CsiError> {
     let removed = match fs::remove_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => fs::remove_file(path),
         other => other,
     };
-    removed.map_err(CsiError::of_file(path))
+    removed.map_err(CsiError::for_file(path))
 }
 
-/// What is in a folder, if there is one.
-pub(crate) fn entries(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(folder) {
+/// Lists a directory. Returns an empty list if it does not exist.
+pub(crate) fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(dir) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(Vec::new())
         }

@@ -1,4 +1,5 @@
-//! Finds drivers: each puts a socket into `plugins_registry` or a folder below it, and is gone when that is.
+//! Discovers plug-ins. A plug-in registers by creating a socket in or below `plugins_registry`, and is
+//! deregistered when the socket is removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::FileTypeExt;
@@ -6,73 +7,79 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use node_volumes::host_path::on_this_node;
+use node_volumes::host_path::translate_stock_path;
 use tokio::task::JoinSet;
 
-use crate::driver::{Connection, Driver};
+use crate::driver::{CsiDriver, PluginConnection};
 use crate::proto::registration_client::RegistrationClient;
 use crate::proto::{InfoRequest, PluginInfo, RegistrationStatus};
-use crate::{Csi, CsiError};
+use crate::{CsiError, CsiManager};
 
-pub(crate) const FOLDER: &str = "plugins_registry";
+pub(crate) const REGISTRY_DIR: &str = "plugins_registry";
 
-/// Listing a folder of a few entries costs microseconds, and cannot miss an event.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval between scans. Listing a small directory takes microseconds and, unlike a watch, cannot miss an
+/// event.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Entries looked at in one search, those nearest the top first; and so the most sockets that are asked at once.
-const ENTRIES: usize = 512;
+/// Maximum number of entries in one breadth-first scan. This also limits the number of concurrent
+/// registrations.
+const MAX_SCAN_ENTRIES: usize = 512;
 
-/// After this, a socket that hangs counts as one that failed.
+/// A registration that takes longer than this fails.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The longest pause before a socket that failed is asked again.
-const RETRY_MAX: Duration = Duration::from_secs(120);
+/// Maximum backoff before a failed registration is retried.
+const MAX_BACKOFF: Duration = Duration::from_secs(120);
 
-/// Takes the plug-ins that register in the same folder and are no CSI drivers.
-pub trait OtherPlugins: Send + Sync {
-    /// One has answered on `socket`, and serves at `endpoint` of this node. `None`: its type is not for this taker.
+/// Handles plug-ins that register in the same directory but are not CSI drivers, such as device plug-ins and
+/// DRA drivers.
+pub trait PluginHandler: Send + Sync {
+    /// Registers the plug-in that responded on `socket` and serves at the host path `endpoint`. Returns
+    /// `None` if this handler does not handle the plug-in's type.
     fn add(&self, socket: &Path, info: &PluginInfo, endpoint: PathBuf) -> Option<Result<(), String>>;
-    /// Whoever registered on `socket` is gone.
+    /// Deregisters the plug-in that registered on `socket`.
     fn remove(&self, socket: &Path);
 }
 
-struct Socket {
-    /// Tells it from an earlier one of the same name.
-    made: SystemTime,
-    /// The one task that asks it, so that it holds up no other. A set, since that ends its tasks when dropped.
-    asking: JoinSet<()>,
+struct RegistrationSocket {
+    /// Modification time, which distinguishes the socket from an earlier one with the same path.
+    modified: SystemTime,
+    /// The task that registers this socket, so that it does not block others. A `JoinSet` aborts the task
+    /// when dropped.
+    task: JoinSet<()>,
 }
 
-impl Csi {
-    /// Registers drivers as they come and go, and keeps the cluster told of them and their volumes, for ever.
-    pub async fn run(self: Arc<Csi>, others: Arc<dyn OtherPlugins>) {
-        let mut known: BTreeMap<PathBuf, Socket> = BTreeMap::new();
+impl CsiManager {
+    /// Registers and deregisters drivers, and reports them and their volumes to the API server. Never
+    /// returns.
+    pub async fn run(self: Arc<CsiManager>, others: Arc<dyn PluginHandler>) {
+        let mut known: BTreeMap<PathBuf, RegistrationSocket> = BTreeMap::new();
         loop {
-            let found = sockets(&self.root.join(FOLDER));
+            let found = sockets(&self.root.join(REGISTRY_DIR));
             for (path, mut socket) in std::mem::take(&mut known) {
-                if found.get(&path) == Some(&socket.made) {
+                if found.get(&path) == Some(&socket.modified) {
                     known.insert(path, socket);
                 } else {
-                    socket.asking.shutdown().await;
-                    self.forget(&path, &*others).await;
+                    socket.task.shutdown().await;
+                    self.deregister(&path, &*others).await;
                 }
             }
-            for (path, made) in found {
+            for (path, modified) in found {
                 known.entry(path).or_insert_with_key(|path| {
-                    let mut asking = JoinSet::new();
-                    asking.spawn(self.clone().ask_until_registered(path.clone(), others.clone()));
-                    Socket { made, asking }
+                    let mut task = JoinSet::new();
+                    task.spawn(self.clone().register_with_retry(path.clone(), others.clone()));
+                    RegistrationSocket { modified, task }
                 });
             }
-            if let Err(error) = self.catch_up().await {
+            if let Err(error) = self.sync_node_info().await {
                 tracing::debug!(%error, "failed to report CSI drivers and volumes; will retry");
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
         }
     }
 
-    async fn ask_until_registered(self: Arc<Csi>, socket: PathBuf, others: Arc<dyn OtherPlugins>) {
-        let mut pause = LOOK_EVERY;
+    async fn register_with_retry(self: Arc<CsiManager>, socket: PathBuf, others: Arc<dyn PluginHandler>) {
+        let mut backoff = SCAN_INTERVAL;
         loop {
             let error = match tokio::time::timeout(REGISTER_TIMEOUT, self.register(&socket, &*others)).await {
                 Ok(Ok(())) => return,
@@ -80,13 +87,13 @@ impl Csi {
                 Err(late) => late.to_string(),
             };
             tracing::warn!(socket = %socket.display(), error, "failed to register plug-in");
-            self.forget(&socket, &*others).await;
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            self.deregister(&socket, &*others).await;
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    async fn forget(&self, socket: &Path, others: &dyn OtherPlugins) {
+    async fn deregister(&self, socket: &Path, others: &dyn PluginHandler) {
         others.remove(socket);
         let mut announced_to = self.announced_to.lock().await;
         if self.drivers.lock().remove(socket).is_some() {
@@ -94,7 +101,7 @@ impl Csi {
         }
     }
 
-    async fn catch_up(&self) -> Result<(), CsiError> {
+    async fn sync_node_info(&self) -> Result<(), CsiError> {
         let Some(node) = self.node.borrow().clone() else { return Ok(()) };
         let mut announced_to = self.announced_to.lock().await;
         if *announced_to != node.metadata.uid {
@@ -106,20 +113,21 @@ impl Csi {
         self.report_in_use().await
     }
 
-    async fn register(&self, socket: &Path, others: &dyn OtherPlugins) -> Result<(), CsiError> {
-        let connection = Connection::open(socket)?;
+    async fn register(&self, socket: &Path, others: &dyn PluginHandler) -> Result<(), CsiError> {
+        let connection = PluginConnection::open(socket)?;
         let mut plugin = RegistrationClient::new(connection.channel());
-        let info = plugin.get_info(InfoRequest {}).await.map_err(CsiError::of_call("GetInfo"))?.into_inner();
+        let info = plugin.get_info(InfoRequest {}).await.map_err(CsiError::for_call("GetInfo"))?.into_inner();
         let added = async {
             let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
-            if let Some(added) = others.add(socket, &info, on_this_node(&self.root, endpoint)) {
-                return added.map_err(CsiError::Unmet);
+            if let Some(added) = others.add(socket, &info, translate_stock_path(&self.root, endpoint)) {
+                return added.map_err(CsiError::FailedPrecondition);
             }
-            check(&info).map_err(CsiError::Unmet)?;
-            let driver = Driver::ask(&self.root, &info.name, endpoint).await?;
+            validate_plugin(&info).map_err(CsiError::FailedPrecondition)?;
+            let driver = CsiDriver::query(&self.root, &info.name, endpoint).await?;
             let mut announced_to = self.announced_to.lock().await;
             self.drivers.lock().insert(socket.to_owned(), Arc::new(driver));
-            // A driver that the cluster refuses must be gone before the next is announced, or that would fail too.
+            // Remove a driver that the API server rejects before the next one is reported, or that report
+            // would fail too.
             self.announce_drivers().await.inspect_err(|_| {
                 self.drivers.lock().remove(socket);
                 *announced_to = None;
@@ -128,34 +136,36 @@ impl Csi {
         let added = added.await;
         let error = added.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let status = RegistrationStatus { plugin_registered: added.is_ok(), error };
-        let told = plugin.notify_registration_status(status).await;
+        let notified = plugin.notify_registration_status(status).await;
         added?;
-        told.map_err(CsiError::of_call("NotifyRegistrationStatus"))?;
+        notified.map_err(CsiError::for_call("NotifyRegistrationStatus"))?;
         tracing::info!(driver = info.name, kind = info.r#type, "registered plug-in");
         Ok(())
     }
 }
 
-/// What is hidden is passed over, and links are not followed.
+/// Finds the sockets below `top`. Skips hidden entries and does not follow symlinks.
 fn sockets(top: &Path) -> BTreeMap<PathBuf, SystemTime> {
-    let (mut found, mut folders, mut left) = (BTreeMap::new(), VecDeque::from([top.to_owned()]), ENTRIES);
-    while let Some(folder) = folders.pop_front() {
-        for entry in std::fs::read_dir(folder).into_iter().flatten().flatten().take(left) {
+    let (mut found, mut dirs, mut left) =
+        (BTreeMap::new(), VecDeque::from([top.to_owned()]), MAX_SCAN_ENTRIES);
+    while let Some(dir) = dirs.pop_front() {
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten().take(left) {
             left -= 1;
             let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
             let Some(meta) = entry.metadata().ok().filter(|_| !hidden) else { continue };
             if meta.is_dir() {
-                folders.push_back(entry.path());
+                dirs.push_back(entry.path());
             } else if meta.file_type().is_socket() {
-                found.extend(meta.modified().map(|made| (entry.path(), made)));
+                found.extend(meta.modified().map(|modified| (entry.path(), modified)));
             }
         }
     }
     found
 }
 
-/// Whether this is a plug-in that we can talk to. Its name becomes that of a folder.
-fn check(info: &PluginInfo) -> Result<(), String> {
+/// Checks that the plug-in is a supported CSI driver. The name is validated because it is used as a directory
+/// name.
+fn validate_plugin(info: &PluginInfo) -> Result<(), String> {
     let name = &info.name;
     if info.r#type != "CSIPlugin" {
         return Err(format!("no handler registered for plugin type: {}", info.r#type));
@@ -190,7 +200,7 @@ mod tests {
                 endpoint: String::new(),
                 supported_versions,
             };
-            assert_eq!(check(&info).is_ok(), registers, "{info:?}");
+            assert_eq!(validate_plugin(&info).is_ok(), registers, "{info:?}");
         }
     }
 }

@@ -1,45 +1,45 @@
-//! What to ask of a driver for one volume of a pod: decided from documents alone.
+//! Computes the parameters of CSI calls for one volume of a pod, from API objects only.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod, SecretReference};
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use node_volumes::{Bound, CsiSource, quantity};
+use node_volumes::{BoundClaim, CsiSource, quantity};
 
 use crate::digest;
 use crate::proto::access_mode::Mode;
 use crate::proto::rpc::Type as Capability;
 use crate::proto::volume_capability::AccessType;
 use crate::proto::{AccessMode, Empty, MountVolume, VolumeCapability};
-use crate::records::{Lifecycle, Record};
+use crate::records::{LifecycleMode, PublicationRecord};
 
-/// A persistent or an inline volume, in one shape.
+/// A common representation of persistent and inline CSI volumes.
 #[derive(Debug, Clone)]
-pub(crate) struct Volume {
-    /// Names its folder in the pod's.
+pub(crate) struct CsiVolume {
+    /// Name of the volume's directory inside the pod's directory.
     pub name: String,
     pub source: CSIPersistentVolumeSource,
     pub read_only: bool,
-    lifecycle: Lifecycle,
+    lifecycle: LifecycleMode,
     block: bool,
     access_modes: Vec<String>,
     mount_options: Vec<String>,
     fs_group: Option<i64>,
 }
 
-impl Volume {
-    pub fn of(pod: &Pod, source: CsiSource<'_>) -> Volume {
+impl CsiVolume {
+    pub fn new(pod: &Pod, source: CsiSource<'_>) -> CsiVolume {
         let fs_group = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group);
         match source {
             CsiSource::Claim(bound) => {
                 let spec = bound.volume.spec.clone().unwrap_or_default();
                 let source = spec.csi.unwrap_or_default();
-                Volume {
+                CsiVolume {
                     name: bound.name().to_owned(),
                     read_only: bound.read_only || source.read_only == Some(true),
                     source,
-                    lifecycle: Lifecycle::Persistent,
+                    lifecycle: LifecycleMode::Persistent,
                     block: bound.is_block(),
                     access_modes: spec.access_modes.unwrap_or_default(),
                     mount_options: spec.mount_options.unwrap_or_default(),
@@ -52,7 +52,7 @@ impl Volume {
                     name: Some(secret.name.clone()),
                     namespace: pod.metadata.namespace.clone(),
                 });
-                Volume {
+                CsiVolume {
                     name: name.to_owned(),
                     read_only: source.read_only == Some(true),
                     source: CSIPersistentVolumeSource {
@@ -63,7 +63,7 @@ impl Volume {
                         node_publish_secret_ref: secret,
                         ..CSIPersistentVolumeSource::default()
                     },
-                    lifecycle: Lifecycle::Ephemeral,
+                    lifecycle: LifecycleMode::Ephemeral,
                     block: false,
                     access_modes: vec!["ReadWriteOnce".to_owned()],
                     mount_options: Vec::new(),
@@ -73,16 +73,17 @@ impl Volume {
         }
     }
 
-    /// What is written down of it, if its driver takes volumes of this kind. Inline ones must be allowed
-    /// expressly, since whoever may make pods chooses their attributes.
-    pub fn record(&self, spec: &CSIDriverSpec, node: &str) -> Result<Record, String> {
+    /// Returns the volume's record, or an error if the driver does not support its lifecycle mode. Inline
+    /// volumes must be allowed explicitly, because any user who can create pods chooses their attributes.
+    pub fn record(&self, spec: &CSIDriverSpec, node: &str) -> Result<PublicationRecord, String> {
         let CSIPersistentVolumeSource { driver, volume_handle, .. } = &self.source;
-        let (mode, persistent) = (format!("{:?}", self.lifecycle), self.lifecycle == Lifecycle::Persistent);
+        let (mode, persistent) =
+            (format!("{:?}", self.lifecycle), self.lifecycle == LifecycleMode::Persistent);
         if !spec.volume_lifecycle_modes.as_ref().map_or(persistent, |modes| modes.contains(&mode)) {
             return Err(format!("volume mode {mode:?} not supported by driver {driver}"));
         }
         let attaches = persistent && spec.attach_required != Some(false);
-        Ok(Record {
+        Ok(PublicationRecord {
             driver_name: driver.clone(),
             volume_handle: volume_handle.clone(),
             volume_lifecycle_mode: self.lifecycle,
@@ -115,8 +116,9 @@ impl Volume {
         }
     }
 
-    /// Whether the node changes the files' group: by `fsGroupPolicy` (KEP-1682), unless the driver does (KEP-2317).
-    pub fn takes_group(&self, spec: &CSIDriverSpec, offered: &[Capability]) -> bool {
+    /// Returns true if the kubelet must apply `fsGroup`. This follows `fsGroupPolicy` (KEP-1682), unless the
+    /// driver applies the group itself (KEP-2317).
+    pub fn needs_fs_group(&self, spec: &CSIDriverSpec, offered: &[Capability]) -> bool {
         let by_policy = match spec.fs_group_policy.as_deref() {
             Some("None") => false,
             Some("File") => true,
@@ -128,7 +130,8 @@ impl Volume {
         by_policy && !self.block && !offered.contains(&Capability::VolumeMountGroup)
     }
 
-    /// Its attributes, and over them who the pod is, for drivers that ask (`podInfoOnMount`).
+    /// Returns the volume context: the volume's attributes, overlaid with pod information if the driver sets
+    /// `podInfoOnMount`.
     pub fn context(&self, pod: &Pod, spec: &CSIDriverSpec) -> BTreeMap<String, String> {
         let mut context = self.source.volume_attributes.clone().unwrap_or_default();
         if spec.pod_info_on_mount == Some(true) {
@@ -137,7 +140,7 @@ impl Volume {
                 ("pod.namespace", pod.metadata.namespace.clone()),
                 ("pod.uid", pod.metadata.uid.clone()),
                 ("serviceAccount.name", pod.spec.as_ref().and_then(|spec| spec.service_account_name.clone())),
-                ("ephemeral", Some((self.lifecycle == Lifecycle::Ephemeral).to_string())),
+                ("ephemeral", Some((self.lifecycle == LifecycleMode::Ephemeral).to_string())),
             ];
             context.extend(
                 facts.map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.unwrap_or_default())),
@@ -147,8 +150,9 @@ impl Volume {
     }
 }
 
-/// The size to grow a claim's file system to, once the resizer has grown the volume and hands over to the node.
-pub(crate) fn pending_size(bound: &Bound) -> Option<&Quantity> {
+/// Returns the size to expand a claim's file system to, once the resizer has expanded the volume and the node
+/// must finish the resize.
+pub(crate) fn pending_size(bound: &BoundClaim) -> Option<&Quantity> {
     let status = bound.claim.status.as_ref()?;
     let state = status.allocated_resource_statuses.as_ref().and_then(|all| all.get("storage"));
     let handed_over = state
@@ -156,7 +160,7 @@ pub(crate) fn pending_size(bound: &Bound) -> Option<&Quantity> {
         || status.conditions.iter().flatten().any(|one| one.type_ == "FileSystemResizePending");
     let size = bound.volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
     let has = status.capacity.as_ref()?.get("storage")?;
-    (handed_over && quantity::whole(size) > quantity::whole(has)).then_some(size)
+    (handed_over && quantity::value(size) > quantity::value(has)).then_some(size)
 }
 
 #[cfg(test)]
@@ -165,19 +169,19 @@ mod tests {
 
     use super::*;
 
-    fn bound(mode: &str, fs_type: &str, status: Value) -> Bound {
+    fn bound(mode: &str, fs_type: &str, status: Value) -> BoundClaim {
         let csi = json!({ "driver": "disk", "volumeHandle": "v1", "fsType": fs_type });
         let spec = json!({ "csi": csi, "accessModes": [mode], "capacity": { "storage": "2Gi" } });
         let claim = from_value(json!({ "status": status })).unwrap();
-        Bound { claim, volume: from_value(json!({ "spec": spec })).unwrap(), read_only: false }
+        BoundClaim { claim, volume: from_value(json!({ "spec": spec })).unwrap(), read_only: false }
     }
 
-    fn volume(mode: &str, fs_type: &str) -> Volume {
-        Volume::of(&Pod::default(), CsiSource::Claim(&bound(mode, fs_type, json!({}))))
+    fn volume(mode: &str, fs_type: &str) -> CsiVolume {
+        CsiVolume::new(&Pod::default(), CsiSource::Claim(&bound(mode, fs_type, json!({}))))
     }
 
     #[test]
-    fn access_modes_are_said_in_words_that_the_driver_knows() {
+    fn access_modes_map_to_modes_the_driver_supports() {
         let newer = &[Capability::SingleNodeMultiWriter][..];
         for (mode, offered, expected) in [
             ("ReadWriteOnce", &[][..], Mode::SingleNodeWriter),
@@ -192,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_is_applied_as_the_driver_wants() {
+    fn fs_group_follows_driver_policy() {
         for (policy, mode, fs_type, offered, expected) in [
             (None, "ReadWriteOnce", "ext4", &[][..], true),
             (None, "ReadWriteOnce", "", &[], false),
@@ -203,7 +207,7 @@ mod tests {
         ] {
             let spec = from_value(json!({ "fsGroupPolicy": policy })).unwrap();
             assert_eq!(
-                volume(mode, fs_type).takes_group(&spec, offered),
+                volume(mode, fs_type).needs_fs_group(&spec, offered),
                 expected,
                 "{policy:?} {mode} {fs_type}"
             );
@@ -211,9 +215,9 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_says_which_volumes_it_takes_and_attaches() {
+    fn driver_spec_decides_lifecycle_modes_and_attachment() {
         let source = from_value(json!({ "driver": "disk" })).unwrap();
-        let inline = Volume::of(&Pod::default(), CsiSource::Inline { name: "v", source: &source });
+        let inline = CsiVolume::new(&Pod::default(), CsiSource::Inline { name: "v", source: &source });
         let persistent = volume("ReadWriteOnce", "");
         for (volume, spec, attaches) in [
             (&persistent, json!({}), Some(true)),
@@ -228,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_system_grows_after_its_volume() {
+    fn file_system_is_expanded_after_its_volume() {
         for (has, state, grows) in [
             ("1Gi", "NodeResizePending", true),
             ("1Gi", "NodeResizeInProgress", true),

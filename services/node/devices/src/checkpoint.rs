@@ -1,4 +1,4 @@
-//! A value that outlives the kubelet.
+//! State that persists across kubelet restarts.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -8,14 +8,18 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A value and its file of JSON, which does not exist before the first change.
+/// A value stored in a JSON file. The file is created on the first change.
 pub struct Checkpoint<T> {
     path: PathBuf,
     value: Mutex<T>,
 }
 
 impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Checkpoint<T> {
-    /// A damaged file is an error: starting afresh would hand out what running pods hold.
+    /// Loads the value, or uses the default if the file does not exist.
+    ///
+    /// # Errors
+    /// Fails if the file is corrupt. Starting with empty state would reassign resources that running pods
+    /// hold.
     pub fn open(path: PathBuf) -> Result<Checkpoint<T>> {
         let value = base_files::read_text(&path)?.map(|text| serde_json::from_str(&text)).transpose();
         let value =
@@ -23,13 +27,13 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Checkpoint<T
         Ok(Checkpoint { path, value: Mutex::new(value.unwrap_or_default()) })
     }
 
-    /// Locks the value for as long as the answer lives.
+    /// Returns a guard that keeps the value locked until it is dropped.
     pub fn read(&self) -> impl Deref<Target = T> {
         self.value.lock()
     }
 
-    /// The change counts only once it is on disk.
-    pub fn change(&self, change: impl FnOnce(&mut T)) -> Result<()> {
+    /// Applies `change` to the value. The change takes effect only after it has been written to disk.
+    pub fn update(&self, change: impl FnOnce(&mut T)) -> Result<()> {
         let mut value = self.value.lock();
         let mut new = value.clone();
         change(&mut new);

@@ -1,8 +1,9 @@
-//! Writes devices into a container's configuration.
+//! Adds devices to a container's configuration.
 //!
-//! Devices named by the Container Device Interface (github.com/cncf-tags/container-device-interface, `SPEC.md`) are
-//! the runtime's business. containerd 1.6 would pass over them, so [`resolve_cdi`] does for it what CRI can express:
-//! variables, device files and bind mounts. A device that needs more is refused, never given by half.
+//! Devices named through the Container Device Interface (github.com/cncf-tags/container-device-interface,
+//! `SPEC.md`) are normally resolved by the runtime. containerd 1.6 ignores them, so [`resolve_cdi`] applies
+//! the edits that the CRI can express: environment variables, device files and bind mounts. A device that
+//! needs more is rejected instead of being partly configured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,19 +11,20 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use node_runtime::cri::{CdiDevice, ContainerConfig, Device, KeyValue, Mount};
-use node_volumes::host_path::on_this_node;
+use node_volumes::host_path::translate_stock_path;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::proto::plugin::Allocation;
 
-/// Where specifications are; the first that has a device counts.
-pub const CDI_FOLDERS: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
+/// Directories of CDI specifications. The first one that defines a device takes precedence.
+pub const CDI_DIRS: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
 
-/// Those of machines with many GPUs have some hundred kilobytes.
-const SPEC_BYTES_MAX: u64 = 4 << 20;
+/// Maximum size of a specification. Machines with many GPUs need a few hundred kilobytes.
+const MAX_SPEC_BYTES: u64 = 4 << 20;
 
-/// Adds what a device plug-in answered. The container's own variables and mounts win. `root` is the kubelet's folder.
+/// Applies a device plug-in's allocation response. The container's own variables and mounts take precedence.
+/// `root` is the kubelet's directory.
 pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) {
     for (key, value) in allocation.envs {
         if config.envs.iter().all(|own| own.key != key) {
@@ -31,7 +33,7 @@ pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) 
     }
     for one in allocation.mounts {
         if config.mounts.iter().all(|own| own.container_path != one.container_path) {
-            let host_path = on_this_node(root, Path::new(&one.host_path)).display().to_string();
+            let host_path = translate_stock_path(root, Path::new(&one.host_path)).display().to_string();
             config.mounts.push(Mount {
                 container_path: one.container_path,
                 host_path,
@@ -61,18 +63,21 @@ pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) 
     }
 }
 
-/// Whether a containerd of this version reads the CDI devices of a container's configuration.
-pub fn knows_cdi(version: &str) -> bool {
+/// Returns true if this version of containerd supports CDI devices in a container's configuration.
+pub fn supports_cdi(version: &str) -> bool {
     let numbers = version.trim_start_matches('v').split(|one: char| !one.is_ascii_digit());
     numbers.map_while(|number| number.parse::<u32>().ok()).ge([1, 7, 2])
 }
 
-/// Replaces the container's CDI devices by what their specifications in `folders` say.
-pub fn resolve_cdi(folders: &[impl AsRef<Path>], config: &mut ContainerConfig) -> Result<()> {
-    let mut wanted = BTreeSet::from_iter(config.cdi_devices.drain(..).map(|one| one.name));
-    for file in folders.iter().flat_map(fs::read_dir).flatten().flatten() {
-        let Some(Spec { kind, mut devices, container_edits }) = read_spec(&file.path()) else { continue };
-        devices.retain(|device| wanted.remove(&format!("{kind}={}", device.name)));
+/// Replaces the container's CDI devices with the edits from their specifications in `dirs`.
+///
+/// # Errors
+/// Fails if a device is not defined, or needs an edit that the CRI cannot express.
+pub fn resolve_cdi(dirs: &[impl AsRef<Path>], config: &mut ContainerConfig) -> Result<()> {
+    let mut unresolved = BTreeSet::from_iter(config.cdi_devices.drain(..).map(|one| one.name));
+    for file in dirs.iter().flat_map(fs::read_dir).flatten().flatten() {
+        let Some(CdiSpec { kind, mut devices, container_edits }) = read_spec(&file.path()) else { continue };
+        devices.retain(|device| unresolved.remove(&format!("{kind}={}", device.name)));
         let common = (!devices.is_empty()).then_some(container_edits);
         for edits in common.into_iter().chain(devices.into_iter().map(|device| device.container_edits)) {
             edits
@@ -80,28 +85,28 @@ pub fn resolve_cdi(folders: &[impl AsRef<Path>], config: &mut ContainerConfig) -
                 .with_context(|| format!("CDI devices of {kind} need containerd 1.7.2 or later"))?;
         }
     }
-    ensure!(wanted.is_empty(), "unresolvable CDI devices {}", Vec::from_iter(wanted).join(", "));
+    ensure!(unresolved.is_empty(), "unresolvable CDI devices {}", Vec::from_iter(unresolved).join(", "));
     Ok(())
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Spec {
+struct CdiSpec {
     kind: String,
     devices: Vec<SpecDevice>,
-    container_edits: Edits,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct SpecDevice {
     name: String,
-    container_edits: Edits,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Edits {
+struct ContainerEdits {
     env: Vec<String>,
     device_nodes: Vec<DeviceNode>,
     mounts: Vec<SpecMount>,
@@ -125,7 +130,7 @@ struct SpecMount {
     options: Vec<String>,
 }
 
-impl Edits {
+impl ContainerEdits {
     fn apply(self, config: &mut ContainerConfig) -> Result<()> {
         if let Some(other) = self.others.keys().next() {
             bail!("unsupported container edit: {other}");
@@ -166,10 +171,10 @@ fn add_device(config: &mut ContainerConfig, device: Device) {
     }
 }
 
-/// One vendor's broken file must not cost another's devices.
-fn read_spec(path: &Path) -> Option<Spec> {
+/// Reads a specification. An invalid file is skipped, so that it does not break other vendors' devices.
+fn read_spec(path: &Path) -> Option<CdiSpec> {
     path.extension().filter(|ending| *ending == "json" || *ending == "yaml")?;
-    path.metadata().ok().filter(|file| file.is_file() && file.len() <= SPEC_BYTES_MAX)?;
+    path.metadata().ok().filter(|file| file.is_file() && file.len() <= MAX_SPEC_BYTES)?;
     let spec = serde_yaml::from_slice(&fs::read(path).ok()?);
     spec.inspect_err(
         |error| tracing::warn!(path = %path.display(), %error, "failed to parse CDI specification"),
@@ -184,15 +189,15 @@ mod tests {
     #[test]
     fn cdi_is_left_to_a_runtime_that_has_it() {
         assert_eq!(
-            ["1.6.20~ds1", "v1.7.1", "1.7.24", "v2.0.0-rc.1", ""].map(knows_cdi),
+            ["1.6.20~ds1", "v1.7.1", "1.7.24", "v2.0.0-rc.1", ""].map(supports_cdi),
             [false, false, true, true, false]
         );
     }
 
     #[test]
-    fn a_device_is_given_whole_or_not_at_all() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("broken.json"), "{").unwrap();
+    fn cdi_device_is_fully_applied_or_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("broken.json"), "{").unwrap();
         for (name, edits, expected) in [
             ("one", "{env: [A=2, B=3], deviceNodes: [{path: /dev/x}]}", "2 variables, 1 files, []"),
             ("one", "{mounts: [{containerPath: /b, options: [bind, ro]}]}", "1 variables, 0 files, [true]"),
@@ -207,12 +212,12 @@ mod tests {
             let spec = format!(
                 "kind: a.com/gpu\ncontainerEdits: {{env: [A=1]}}\ndevices: [{{name: {name}, containerEdits: {edits}}}]"
             );
-            fs::write(folder.path().join("a.yaml"), spec).unwrap();
+            fs::write(dir.path().join("a.yaml"), spec).unwrap();
             let mut config = ContainerConfig {
                 cdi_devices: vec![CdiDevice { name: "a.com/gpu=one".into() }],
                 ..Default::default()
             };
-            let found = resolve_cdi(&[&folder], &mut config).map(|()| {
+            let found = resolve_cdi(&[&dir], &mut config).map(|()| {
                 let read_only = Vec::from_iter(config.mounts.iter().map(|one| one.readonly));
                 format!("{} variables, {} files, {read_only:?}", config.envs.len(), config.devices.len())
             });

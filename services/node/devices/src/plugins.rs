@@ -1,4 +1,4 @@
-//! Device plug-ins: which there are, what they offer, and the calls on a container's way.
+//! Device plug-ins: tracks their registrations and devices, and makes the calls needed to start a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -6,79 +6,85 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base_net::tasks::Tasks;
-use node_csi::Connection;
-use node_pinning::{Devices, Ids};
+use base_net::tasks::TaskGroup;
+use node_csi::PluginConnection;
+use node_pinning::{DeviceTopology, IdSet};
 use tokio::sync::{oneshot, watch};
 
 use crate::proto::plugin::device_plugin_client::DevicePluginClient;
 use crate::proto::plugin::{Allocation, Choice, Choices, Device, DeviceIds, Empty, IdsByContainer, Options};
-use crate::{Checkpoint, answer, registration};
+use crate::{Checkpoint, call_with_timeout, registration};
 
-/// Each is a line in the Node's status and a connection.
-const RESOURCES_MAX: usize = 256;
+/// Maximum number of resources. Each needs an entry in the Node's status and a connection.
+const MAX_RESOURCES: usize = 256;
 
-/// A plug-in that is away keeps its capacity this long, though nothing of it is allocatable; upstream's figure.
-const CAPACITY_LINGERS: Duration = Duration::from_secs(300);
+/// A disconnected plug-in keeps its capacity for this long, with nothing allocatable. Matches upstream.
+const CAPACITY_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
-/// How long a new pod waits for a plug-in that is away, as all are just after the kubelet's start.
-const RETURNS_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum time a new pod waits for a disconnected plug-in. All plug-ins are disconnected just after the
+/// kubelet starts.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Some plug-ins register before they listen; they are tried for ten seconds.
-const DIALS: u32 = 50;
-const DIAL_EVERY: Duration = Duration::from_millis(200);
+/// Some plug-ins register before they listen, so connecting is retried for ten seconds.
+const MAX_DIAL_ATTEMPTS: u32 = 50;
+const DIAL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The device plug-ins of a node.
-pub struct Plugins {
-    pub(crate) folder: PathBuf,
-    resources: watch::Sender<BTreeMap<String, Resource>>,
-    /// Or a pod that came before its plug-in is back would be started without its devices.
+/// Tracks a node's device plug-ins and their devices.
+///
+/// Upstream: `pkg/kubelet/cm/devicemanager`.
+pub struct DevicePluginManager {
+    pub(crate) dir: PathBuf,
+    resources: watch::Sender<BTreeMap<String, DeviceResource>>,
+    /// Names of all resources ever registered. Without this checkpoint, a pod that arrives before its plug-in
+    /// reconnects would start without its devices.
     names: Checkpoint<BTreeSet<String>>,
-    tasks: Tasks,
+    tasks: TaskGroup,
 }
 
-/// What one plug-in offers.
+/// The state of the resource that one plug-in provides.
 #[derive(Default)]
-pub struct Resource {
+pub struct DeviceResource {
     capacity: usize,
-    /// `None` while the plug-in is away.
-    healthy: Option<BTreeMap<String, Ids>>,
-    /// As last heard.
+    /// NUMA nodes by device ID. `None` while the plug-in is disconnected.
+    healthy: Option<BTreeMap<String, IdSet>>,
+    /// The plug-in's last known socket and options.
     plugin: Option<(PathBuf, Options)>,
-    /// Dropping it ends the task that follows the plug-in.
-    follower: Option<oneshot::Sender<()>>,
+    /// Dropping this stops the task that watches the plug-in.
+    watcher: Option<oneshot::Sender<()>>,
 }
 
-impl Plugins {
-    /// Takes registrations below `root`, the kubelet's folder, until `tasks` end.
-    pub fn start(root: &Path, tasks: &Tasks) -> Result<Arc<Plugins>> {
-        let folder = root.join("device-plugins");
+impl DevicePluginManager {
+    /// Serves plug-in registrations under `root`, the kubelet's directory, until `tasks` is stopped.
+    pub fn start(root: &Path, tasks: &TaskGroup) -> Result<Arc<DevicePluginManager>> {
+        let dir = root.join("device-plugins");
         let names = Checkpoint::<BTreeSet<String>>::open(root.join("device-resources.json"))?;
-        let resources =
-            watch::Sender::new(names.read().iter().map(|name| (name.clone(), Resource::default())).collect());
-        let plugins = Arc::new(Plugins { folder, resources, names, tasks: tasks.clone() });
-        tasks.spawn(registration::serve(registration::listen(&plugins.folder), plugins.clone()));
+        let resources = watch::Sender::new(
+            names.read().iter().map(|name| (name.clone(), DeviceResource::default())).collect(),
+        );
+        let plugins = Arc::new(DevicePluginManager { dir, resources, names, tasks: tasks.clone() });
+        tasks.spawn(registration::serve(registration::listen(&plugins.dir), plugins.clone()));
         Ok(plugins)
     }
 
-    /// Follows the plug-in at `socket`, in place of any earlier one of that resource.
+    /// Starts watching the plug-in at `socket`, replacing any earlier plug-in of the same resource.
     pub fn add(self: &Arc<Self>, resource: &str, socket: PathBuf, versions: &[String]) -> Result<()> {
         ensure!(
             versions.iter().any(|one| one == "v1beta1"),
             "only version v1beta1 of the device plug-in API is supported"
         );
         ensure!(is_extended(resource), "the ResourceName {resource:?} is invalid");
-        ensure!(self.offers(resource) || self.names.read().len() < RESOURCES_MAX, "too many resources");
-        self.names.change(|names| names.extend([resource.to_owned()]))?;
-        let (follower, replaced) = oneshot::channel();
-        self.update(resource, |known| known.follower = Some(follower));
+        ensure!(self.has_resource(resource) || self.names.read().len() < MAX_RESOURCES, "too many resources");
+        self.names.update(|names| names.extend([resource.to_owned()]))?;
+        let (watcher, replaced) = oneshot::channel();
+        self.update(resource, |known| known.watcher = Some(watcher));
         let (plugins, resource) = (self.clone(), resource.to_owned());
         self.tasks.spawn(async move {
             let life = async {
-                let error = plugins.follow(&resource, &socket).await.err().map(|error| format!("{error:#}"));
+                let error =
+                    plugins.watch_plugin(&resource, &socket).await.err().map(|error| format!("{error:#}"));
                 tracing::warn!(resource, error, "device plug-in disconnected");
                 plugins.update(&resource, |known| known.healthy = None);
-                tokio::time::sleep(CAPACITY_LINGERS).await;
+                tokio::time::sleep(CAPACITY_GRACE_PERIOD).await;
                 plugins.update(&resource, |known| known.capacity = 0);
             };
             tokio::select! {
@@ -90,47 +96,48 @@ impl Plugins {
         Ok(())
     }
 
-    /// Whether a plug-in has ever registered this resource here.
-    pub fn offers(&self, resource: &str) -> bool {
+    /// Returns true if a plug-in has ever registered this resource on this node.
+    pub fn has_resource(&self, resource: &str) -> bool {
         self.resources.borrow().contains_key(resource)
     }
 
-    /// Each resource with its capacity and its allocatable.
+    /// Returns (name, capacity, allocatable) for each resource.
     pub fn counts(&self) -> Vec<(String, usize, usize)> {
-        let count = |(name, one): (&String, &Resource)| {
+        let count = |(name, one): (&String, &DeviceResource)| {
             (name.clone(), one.capacity, one.healthy.as_ref().map_or(0, BTreeMap::len))
         };
         self.resources.borrow().iter().map(count).collect()
     }
 
-    /// Changes whenever [`Plugins::counts`] may have.
-    pub fn changes(&self) -> watch::Receiver<BTreeMap<String, Resource>> {
+    /// Returns a receiver that is notified whenever [`DevicePluginManager::counts`] may have changed.
+    pub fn changes(&self) -> watch::Receiver<BTreeMap<String, DeviceResource>> {
         self.resources.subscribe()
     }
 
-    /// The healthy devices of these resources. Waits a while for plug-ins that are away.
-    pub async fn healthy(&self, resources: &[&String]) -> Devices {
-        let of = |all: &BTreeMap<String, Resource>| -> Devices {
+    /// Returns the healthy devices of these resources. Waits up to 30 seconds for disconnected plug-ins.
+    pub async fn healthy(&self, resources: &[&String]) -> DeviceTopology {
+        let healthy_in = |all: &BTreeMap<String, DeviceResource>| -> DeviceTopology {
             resources
                 .iter()
                 .filter_map(|&name| Some((name.clone(), all.get(name)?.healthy.clone()?)))
                 .collect()
         };
-        // Who is not back by then has no devices.
+        // A plug-in that has not reconnected by the timeout contributes no devices.
         let _ = tokio::time::timeout(
-            RETURNS_WITHIN,
-            self.changes().wait_for(|all| of(all).len() == resources.len()),
+            RECONNECT_TIMEOUT,
+            self.changes().wait_for(|all| healthy_in(all).len() == resources.len()),
         )
         .await;
-        of(&self.resources.borrow())
+        healthy_in(&self.resources.borrow())
     }
 
-    /// The `count` devices that the plug-in would choose, if it cares: all of `certain` and some of `others`.
+    /// Returns the `count` devices that the plug-in prefers: all of `must_include` and some of `others`.
+    /// Empty if it has no preference.
     pub async fn preferred(
         &self,
         resource: &str,
         count: usize,
-        certain: Vec<String>,
+        must_include: Vec<String>,
         others: Vec<String>,
     ) -> Result<Vec<String>> {
         let (socket, options) = self.plugin(resource)?;
@@ -138,47 +145,51 @@ impl Plugins {
             return Ok(Vec::new());
         }
         let choice = Choice {
-            available: [&certain[..], &others].concat(),
-            must_include: certain,
+            available: [&must_include[..], &others].concat(),
+            must_include,
             size: count.try_into()?,
         };
-        let (connection, request) = (Connection::open(&socket)?, Choices { containers: vec![choice] });
-        let mut wishes =
-            answer(DevicePluginClient::new(connection.channel()).get_preferred_allocation(request)).await?;
-        Ok(wishes.containers.pop().unwrap_or_default().ids)
+        let (connection, request) = (PluginConnection::open(&socket)?, Choices { containers: vec![choice] });
+        let mut response = call_with_timeout(
+            DevicePluginClient::new(connection.channel()).get_preferred_allocation(request),
+        )
+        .await?;
+        Ok(response.containers.pop().unwrap_or_default().ids)
     }
 
-    /// Tells the plug-in that one container gets these devices, and gives what it needs to use them.
+    /// Allocates these devices to one container, and returns the configuration needed to use them.
     pub async fn allocate(&self, resource: &str, ids: &[String]) -> Result<Allocation> {
-        let connection = Connection::open(&self.plugin(resource)?.0)?;
+        let connection = PluginConnection::open(&self.plugin(resource)?.0)?;
         let request = IdsByContainer { containers: vec![DeviceIds { ids: ids.to_vec() }] };
-        let mut given = answer(DevicePluginClient::new(connection.channel()).allocate(request)).await?;
-        given
+        let mut response =
+            call_with_timeout(DevicePluginClient::new(connection.channel()).allocate(request)).await?;
+        response
             .containers
             .pop()
             .with_context(|| format!("empty response from the device plug-in of {resource}"))
     }
 
-    /// Before each start of a container. Fails until the plug-in has shown itself to this kubelet: after a reboot,
-    /// its devices may not work earlier.
+    /// Runs before each container start, and calls `PreStartContainer` if the plug-in requires it. Fails
+    /// until the plug-in has connected to this kubelet, because after a reboot its devices may not work
+    /// before then.
     pub async fn pre_start(&self, resource: &str, ids: &[String]) -> Result<()> {
         let (socket, options) = self.plugin(resource)?;
         if options.pre_start_required {
-            let (connection, request) = (Connection::open(&socket)?, DeviceIds { ids: ids.to_vec() });
-            answer(DevicePluginClient::new(connection.channel()).pre_start_container(request))
+            let (connection, request) = (PluginConnection::open(&socket)?, DeviceIds { ids: ids.to_vec() });
+            call_with_timeout(DevicePluginClient::new(connection.channel()).pre_start_container(request))
                 .await
                 .context("PreStartContainer")?;
         }
         Ok(())
     }
 
-    async fn follow(&self, resource: &str, socket: &Path) -> Result<()> {
+    async fn watch_plugin(&self, resource: &str, socket: &Path) -> Result<()> {
         let mut dialled = dial(socket).await;
-        for _ in 1..DIALS {
+        for _ in 1..MAX_DIAL_ATTEMPTS {
             if dialled.is_ok() {
                 break;
             }
-            tokio::time::sleep(DIAL_EVERY).await;
+            tokio::time::sleep(DIAL_INTERVAL).await;
             dialled = dial(socket).await;
         }
         let (connection, options) = dialled?;
@@ -206,19 +217,21 @@ impl Plugins {
         plugin.with_context(|| format!("no device plug-in is registered for {resource}"))
     }
 
-    fn update(&self, resource: &str, change: impl FnOnce(&mut Resource)) {
+    fn update(&self, resource: &str, change: impl FnOnce(&mut DeviceResource)) {
         self.resources.send_modify(|all| change(all.entry(resource.to_owned()).or_default()));
     }
 }
 
-async fn dial(socket: &Path) -> Result<(Connection, Options)> {
-    let connection = Connection::open(socket)?;
+async fn dial(socket: &Path) -> Result<(PluginConnection, Options)> {
+    let connection = PluginConnection::open(socket)?;
     let options =
-        answer(DevicePluginClient::new(connection.channel()).get_device_plugin_options(Empty {})).await?;
+        call_with_timeout(DevicePluginClient::new(connection.channel()).get_device_plugin_options(Empty {}))
+            .await?;
     Ok((connection, options))
 }
 
-/// A qualified name outside Kubernetes' own domain: no plug-in speaks for `cpu`.
+/// Returns true for a qualified name outside the `kubernetes.io` domain, so that no plug-in can provide
+/// `cpu`.
 fn is_extended(resource: &str) -> bool {
     let is_word = |word: &str, longest: usize| {
         let is_plain = |one: char| one.is_ascii_alphanumeric();

@@ -1,4 +1,4 @@
-//! Other servers' answers, kept for as long as they say, those that deny a name included (RFC 2308).
+//! Caches upstream responses for their TTL, including negative responses (RFC 2308).
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -6,75 +6,78 @@ use std::time::Instant;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 
-/// Of each of the two generations: some thousand answers, in an agent that has 60 MiB in all.
+/// Size of each of the two cache generations. It holds a few thousand responses, within the node agent's
+/// total budget of 60 MiB.
 const GENERATION_BYTES: usize = 1 << 20;
-/// What an entry costs beside its message, roughly.
+/// Approximate overhead of an entry, in addition to its message.
 const ENTRY_BYTES: usize = 256;
 
-/// All that an answer depends on. Nothing else of a client's message is passed on, so that no pod can shape
-/// what the others are told.
+/// The parts of a query that determine the response. Nothing else from a client's message is forwarded, so
+/// one pod cannot influence the responses that other pods get.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Question {
+pub(crate) struct QueryKey {
     pub name: Name,
     pub kind: RecordType,
-    /// `None` without EDNS.
+    /// The DO bit, or `None` if the query has no EDNS.
     pub dnssec_ok: Option<bool>,
     pub checking_disabled: bool,
 }
 
-/// When the young generation is full it becomes the old one: a bound without a timer or a list.
+/// A cache with two generations. When the young generation is full, it replaces the old one. This limits the
+/// size without a timer or an LRU list.
 #[derive(Default)]
-pub(crate) struct Cache {
-    young: HashMap<Question, Entry>,
-    old: HashMap<Question, Entry>,
+pub(crate) struct ResponseCache {
+    young: HashMap<QueryKey, CacheEntry>,
+    old: HashMap<QueryKey, CacheEntry>,
     young_bytes: usize,
 }
 
-struct Entry {
+struct CacheEntry {
     message: Box<[u8]>,
     stored: Instant,
     seconds: u32,
 }
 
-impl Cache {
-    /// The answer, with what is left of its time as every TTL.
-    pub fn get(&self, question: &Question, now: Instant) -> Option<Message> {
+impl ResponseCache {
+    /// Returns the cached response, with every TTL set to the entry's remaining lifetime.
+    pub fn get(&self, question: &QueryKey, now: Instant) -> Option<Message> {
         let entry = self.young.get(question).or_else(|| self.old.get(question))?;
         let age = u32::try_from(now.duration_since(entry.stored).as_secs()).ok()?;
-        let left = entry.seconds.checked_sub(age).filter(|left| *left > 0)?;
-        let mut answer = Message::from_vec(&entry.message).ok()?;
-        for record in answer.answers.iter_mut().chain(&mut answer.authorities).chain(&mut answer.additionals)
+        let remaining = entry.seconds.checked_sub(age).filter(|remaining| *remaining > 0)?;
+        let mut response = Message::from_vec(&entry.message).ok()?;
+        for record in
+            response.answers.iter_mut().chain(&mut response.authorities).chain(&mut response.additionals)
         {
-            record.ttl = left;
+            record.ttl = remaining;
         }
-        Some(answer)
+        Some(response)
     }
 
-    pub fn put(&mut self, question: Question, answer: &Message, seconds_max: u32, now: Instant) {
-        let seconds = lifetime(answer).min(seconds_max);
-        let Some(message) = answer.to_vec().ok().filter(|_| seconds > 0) else { return };
+    pub fn put(&mut self, question: QueryKey, response: &Message, max_seconds: u32, now: Instant) {
+        let seconds = lifetime(response).min(max_seconds);
+        let Some(message) = response.to_vec().ok().filter(|_| seconds > 0) else { return };
         if self.young_bytes > GENERATION_BYTES {
             self.old = std::mem::take(&mut self.young);
             self.young_bytes = 0;
         }
         self.young_bytes += message.len() + ENTRY_BYTES;
-        self.young.insert(question, Entry { message: message.into(), stored: now, seconds });
+        self.young.insert(question, CacheEntry { message: message.into(), stored: now, seconds });
     }
 }
 
-fn lifetime(answer: &Message) -> u32 {
-    let denial = answer.authorities.iter().find_map(|record| match &record.data {
+fn lifetime(response: &Message) -> u32 {
+    let negative_ttl = response.authorities.iter().find_map(|record| match &record.data {
         RData::SOA(soa) => Some(soa.minimum),
         _ => None,
     });
-    let may_be_kept = match answer.metadata.response_code {
-        ResponseCode::NoError => !answer.answers.is_empty() || denial.is_some(),
-        ResponseCode::NXDomain => denial.is_some(),
+    let is_cacheable = match response.metadata.response_code {
+        ResponseCode::NoError => !response.answers.is_empty() || negative_ttl.is_some(),
+        ResponseCode::NXDomain => negative_ttl.is_some(),
         _ => false,
     };
-    let records = answer.answers.iter().chain(&answer.authorities).chain(&answer.additionals);
-    let shortest = records.map(|record| record.ttl).chain(denial).min();
-    shortest.filter(|_| may_be_kept && !answer.metadata.truncation).unwrap_or(0)
+    let records = response.answers.iter().chain(&response.authorities).chain(&response.additionals);
+    let shortest = records.map(|record| record.ttl).chain(negative_ttl).min();
+    shortest.filter(|_| is_cacheable && !response.metadata.truncation).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -87,8 +90,8 @@ mod tests {
 
     use super::*;
 
-    fn question(name: &str) -> Question {
-        Question {
+    fn question(name: &str) -> QueryKey {
+        QueryKey {
             name: Name::from_ascii(name).unwrap(),
             kind: RecordType::A,
             dnssec_ok: None,
@@ -96,19 +99,19 @@ mod tests {
         }
     }
 
-    fn answer(code: ResponseCode, ttl: Option<u32>, minimum: Option<u32>) -> Message {
-        let mut answer = Message::error_msg(1, OpCode::Query, code);
-        answer.add_answers(
+    fn make_response(code: ResponseCode, ttl: Option<u32>, minimum: Option<u32>) -> Message {
+        let mut response = Message::error_msg(1, OpCode::Query, code);
+        response.add_answers(
             ttl.map(|ttl| Record::from_rdata(Name::root(), ttl, RData::A(A::new(192, 0, 2, 1)))),
         );
         let soa =
             minimum.map(|minimum| RData::SOA(SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, minimum)));
-        answer.authorities.extend(soa.map(|soa| Record::from_rdata(Name::root(), 20, soa)));
-        answer
+        response.authorities.extend(soa.map(|soa| Record::from_rdata(Name::root(), 20, soa)));
+        response
     }
 
     #[test]
-    fn answers_are_kept_as_long_as_they_and_the_settings_allow() {
+    fn responses_are_cached_for_their_ttl_up_to_the_limit() {
         use ResponseCode::{NXDomain, NoError, ServFail};
         for (code, ttl, minimum, seconds) in [
             (NoError, Some(10), None, 10),
@@ -118,8 +121,8 @@ mod tests {
             (NXDomain, None, None, 0),
             (ServFail, Some(10), Some(7), 0),
         ] {
-            let (mut cache, start) = (Cache::default(), Instant::now());
-            cache.put(question("a."), &answer(code, ttl, minimum), 30, start);
+            let (mut cache, start) = (ResponseCache::default(), Instant::now());
+            cache.put(question("a."), &make_response(code, ttl, minimum), 30, start);
             let hits = (0..60).filter_map(|age| cache.get(&question("A."), start + Duration::from_secs(age)));
             let ttls: Vec<u32> = hits.map(|hit| [hit.answers, hit.authorities].concat()[0].ttl).collect();
             assert_eq!(ttls, Vec::from_iter((1..=seconds).rev()), "{code} {ttl:?} {minimum:?}");
@@ -127,10 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_answers_make_room() {
-        let (mut cache, now) = (Cache::default(), Instant::now());
+    fn oldest_responses_are_evicted() {
+        let (mut cache, now) = (ResponseCache::default(), Instant::now());
         for at in 0..10_000 {
-            cache.put(question(&format!("n{at}.")), &answer(ResponseCode::NoError, Some(10), None), 30, now);
+            cache.put(
+                question(&format!("n{at}.")),
+                &make_response(ResponseCode::NoError, Some(10), None),
+                30,
+                now,
+            );
         }
         assert!(cache.get(&question("n0."), now).is_none() && cache.get(&question("n7000."), now).is_some());
     }

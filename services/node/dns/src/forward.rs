@@ -1,4 +1,4 @@
-//! Questions that are not the cluster's, asked of other resolvers.
+//! Forwards queries for names outside the cluster to upstream resolvers.
 
 use std::collections::HashMap;
 use std::io;
@@ -6,80 +6,87 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use node_network::shares::Shares;
+use node_network::shares::FairSlotPool;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::cache::{Cache, Question};
+use crate::cache::{QueryKey, ResponseCache};
 use crate::server::EDNS_UDP_BYTES;
-use crate::settings::Settings;
+use crate::settings::DnsSettings;
 
-/// Questions on their way at a time. Each holds a socket; a node full of pods with a dead resolver would
-/// otherwise run out of descriptors.
-const IN_FLIGHT: usize = 256;
+/// Maximum number of concurrent forwarded queries. Each holds a socket, so a node full of pods with a dead
+/// resolver could otherwise run out of file descriptors.
+const MAX_CONCURRENT_FORWARDS: usize = 256;
 
-/// For one resolver; clients give up after five seconds by default.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout per resolver. Clients time out after five seconds by default.
+const RESOLVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Largest answer taken over UDP.
-const UDP_BYTES: usize = 4096;
+/// Maximum size of a response received over UDP.
+const MAX_UDP_RESPONSE_BYTES: usize = 4096;
 
 const HEADER_BYTES: usize = 12;
 
-/// How long a resolver that was silent is asked last.
-const DISTRUST: Duration = Duration::from_secs(30);
+/// After a resolver fails to respond, it is tried last for this long.
+const FAILED_RESOLVER_BACKOFF: Duration = Duration::from_secs(30);
 
-/// For one state of the settings: what the resolvers of another said goes with it.
-pub(crate) struct Forwarder {
-    pub settings: Settings,
-    /// The machine's.
+/// Forwards queries under one version of the settings. When the settings change it is replaced, which also
+/// discards the cache.
+pub(crate) struct QueryForwarder {
+    pub settings: DnsSettings,
+    /// The host's resolvers.
     pub resolvers: Vec<SocketAddr>,
-    slots: Shares,
-    cache: Mutex<Cache>,
-    silent: Mutex<HashMap<SocketAddr, Instant>>,
+    slots: FairSlotPool,
+    cache: Mutex<ResponseCache>,
+    last_failure: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
-impl Forwarder {
-    pub fn new(resolvers: Vec<SocketAddr>, settings: Settings) -> Forwarder {
-        Forwarder {
+impl QueryForwarder {
+    pub fn new(resolvers: Vec<SocketAddr>, settings: DnsSettings) -> QueryForwarder {
+        QueryForwarder {
             settings,
             resolvers,
-            slots: Shares::new(IN_FLIGHT),
+            slots: FairSlotPool::new(MAX_CONCURRENT_FORWARDS),
             cache: Mutex::default(),
-            silent: Mutex::default(),
+            last_failure: Mutex::default(),
         }
     }
 
-    /// `None` if nobody answers, or `client` has its share of questions on their way.
-    pub async fn ask(&self, client: IpAddr, question: Question) -> Option<Message> {
-        if let Some(answer) = self.cache.lock().get(&question, Instant::now()) {
-            return Some(answer);
+    /// Returns the cached or upstream response. Returns `None` if no resolver responds, or if `client` has
+    /// used up its share of concurrent queries.
+    pub async fn forward(&self, client: IpAddr, question: QueryKey) -> Option<Message> {
+        if let Some(response) = self.cache.lock().get(&question, Instant::now()) {
+            return Some(response);
         }
-        let _slot = self.slots.take(client)?;
+        let _slot = self.slots.try_acquire(client)?;
         let query = query(&question).to_vec().ok()?;
-        let mut resolvers = self.settings.resolvers_of(&question.name).unwrap_or(&self.resolvers).to_vec();
+        let mut resolvers = self.settings.resolvers_for(&question.name).unwrap_or(&self.resolvers).to_vec();
         resolvers.sort_by_cached_key(|resolver| {
-            self.silent.lock().get(resolver).copied().filter(|since| since.elapsed() < DISTRUST)
+            self.last_failure
+                .lock()
+                .get(resolver)
+                .copied()
+                .filter(|since| since.elapsed() < FAILED_RESOLVER_BACKOFF)
         });
         let mut failure = None;
         for resolver in resolvers {
-            let Ok(Ok(answer)) = tokio::time::timeout(PATIENCE, exchange(resolver, &query)).await else {
-                self.silent.lock().insert(resolver, Instant::now());
+            let Ok(Ok(response)) = tokio::time::timeout(RESOLVER_TIMEOUT, exchange(resolver, &query)).await
+            else {
+                self.last_failure.lock().insert(resolver, Instant::now());
                 continue;
             };
-            if matches!(answer.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain) {
-                self.cache.lock().put(question, &answer, self.settings.cache_seconds, Instant::now());
-                return Some(answer);
+            if matches!(response.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain) {
+                self.cache.lock().put(question, &response, self.settings.cache_seconds, Instant::now());
+                return Some(response);
             }
-            failure = Some(answer);
+            failure = Some(response);
         }
         failure
     }
 }
 
-fn query(question: &Question) -> Message {
-    // An id of our own: the client's is known to whoever sits beside it.
+fn query(question: &QueryKey) -> Message {
+    // Use a new random ID, because an attacker near the client may know the client's ID.
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
     query.metadata.checking_disabled = question.checking_disabled;
@@ -93,15 +100,15 @@ fn query(question: &Question) -> Message {
 }
 
 async fn exchange(resolver: SocketAddr, query: &[u8]) -> io::Result<Message> {
-    let mut answer = ask_udp(resolver, query).await?;
-    let is_truncated = answer[2] & 0x02 != 0;
+    let mut response = query_udp(resolver, query).await?;
+    let is_truncated = response[2] & 0x02 != 0;
     if is_truncated {
-        answer = ask_tcp(resolver, query).await.unwrap_or(answer);
+        response = query_tcp(resolver, query).await.unwrap_or(response);
     }
-    Message::from_vec(&answer).map_err(io::Error::other)
+    Message::from_vec(&response).map_err(io::Error::other)
 }
 
-async fn ask_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr = match resolver {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -109,40 +116,41 @@ async fn ask_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(resolver).await?;
     socket.send(question).await?;
-    let mut buffer = vec![0; UDP_BYTES];
+    let mut buffer = vec![0; MAX_UDP_RESPONSE_BYTES];
     loop {
         let len = socket.recv(&mut buffer).await?;
-        if belongs(&buffer[..len], question) {
+        if matches_query(&buffer[..len], question) {
             buffer.truncate(len);
             return Ok(buffer);
         }
     }
 }
 
-async fn ask_tcp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_tcp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(resolver).await?;
     let len = u16::try_from(question.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&len.to_be_bytes(), question].concat()).await?;
     let mut buffer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut buffer).await?;
-    if belongs(&buffer, question) { Ok(buffer) } else { Err(io::ErrorKind::InvalidData.into()) }
+    if matches_query(&buffer, question) { Ok(buffer) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-/// Same id, a response, and the question repeated (compared up to letter case, which some resolvers change).
-fn belongs(answer: &[u8], question: &[u8]) -> bool {
+/// Returns true if `response` has the query's ID, has the response flag and repeats the question. The
+/// comparison ignores case, which some resolvers change.
+fn matches_query(response: &[u8], question: &[u8]) -> bool {
     let end = question_end(question);
-    answer.len() >= HEADER_BYTES
-        && answer[..2] == question[..2]
-        && answer[2] & 0x80 != 0
-        // A refusal may come without the question. What would be kept (no error, no such name) may not: one forged
-        // packet would fit whatever is being asked.
-        && ((answer[4..8] == [0; 4] && !matches!(answer[3] & 0x0f, 0 | 3))
+    response.len() >= HEADER_BYTES
+        && response[..2] == question[..2]
+        && response[2] & 0x80 != 0
+        // An error response may omit the question. A cacheable response (NOERROR or NXDOMAIN) must include
+        // it, or else one forged packet would match any query.
+        && ((response[4..8] == [0; 4] && !matches!(response[3] & 0x0f, 0 | 3))
             || end.is_some_and(|end| {
-                answer.len() >= end && answer[HEADER_BYTES..end].eq_ignore_ascii_case(&question[HEADER_BYTES..end])
+                response.len() >= end && response[HEADER_BYTES..end].eq_ignore_ascii_case(&question[HEADER_BYTES..end])
             }))
 }
 
-/// Where the first question of a message ends.
+/// Returns the offset at which the first question of a message ends.
 fn question_end(message: &[u8]) -> Option<usize> {
     let mut at = HEADER_BYTES;
     loop {
@@ -150,7 +158,7 @@ fn question_end(message: &[u8]) -> Option<usize> {
         match len {
             0 => break,
             1..=63 => at += 1 + len,
-            _ => return None, // no compression in a question
+            _ => return None, // name compression is not allowed in a question
         }
     }
     (message.len() >= at + 5).then_some(at + 5)

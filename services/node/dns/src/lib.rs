@@ -1,14 +1,14 @@
-//! Cluster DNS, answered on the node from memory.
+//! The cluster DNS server, which runs on each node and serves from memory.
 //!
-//! [`zone`] holds the names of the Kubernetes DNS specification and answers questions about them; it is
-//! pure. [`Dns`] is the server around it, over UDP and TCP; what is not the cluster's goes to the
-//! machine's own resolvers, or to those that [`Settings`] name (`forward`), and is remembered (`cache`).
+//! [`zone`] holds the records of the Kubernetes DNS specification and looks up queries, without I/O.
+//! [`DnsServer`] serves it over UDP and TCP. Queries for other names are forwarded to the host's resolvers or
+//! to those in [`DnsSettings`] (`forward`), and the responses are cached (`cache`).
 //!
-//! The messages are hickory's. Its server is not used: a zone that changes with every pod, and
-//! says SERVFAIL until it is complete, is shorter without its catalogue in between.
+//! The message types come from hickory, but its server is not used. This zone changes with every pod and
+//! returns SERVFAIL until it is synced, which is simpler to implement without hickory's catalog.
 //!
-//! Not here: watching the API (whoever runs the node feeds [`Dns`]), bringing packets for the DNS Service's
-//! address here (`node-proxy`).
+//! Not here: watching the API (the node agent feeds [`DnsServer`]), and redirecting packets for the DNS
+//! Service's address (`node-proxy`).
 
 mod cache;
 mod forward;
@@ -16,5 +16,5 @@ mod server;
 mod settings;
 pub mod zone;
 
-pub use server::{Dns, DnsConfig};
-pub use settings::Settings;
+pub use server::{DnsConfig, DnsServer};
+pub use settings::DnsSettings;

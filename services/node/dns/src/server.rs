@@ -1,4 +1,4 @@
-//! Sockets around a zone.
+//! The UDP and TCP server for the zone.
 
 use std::collections::HashSet;
 use std::io;
@@ -12,7 +12,7 @@ use hickory_proto::rr::{DNSClass, Record, RecordType};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::Subnet;
-use node_network::shares::Shares;
+use node_network::shares::FairSlotPool;
 use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,119 +21,133 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
-use crate::cache::Question;
-use crate::forward::Forwarder;
-use crate::settings::Settings;
-use crate::zone::{self, Answer, Zone};
+use crate::cache::QueryKey;
+use crate::forward::QueryForwarder;
+use crate::settings::DnsSettings;
+use crate::zone::{self, ClusterZone, LookupResult};
 
-/// What a client without EDNS can take.
+/// Maximum UDP response size for a client without EDNS.
 const PLAIN_UDP_BYTES: usize = 512;
-/// What we send at most over UDP, and say so: fits every path without fragments (DNS flag day 2020).
+/// Maximum UDP payload that this server sends and advertises. It avoids fragmentation on any path (DNS Flag
+/// Day 2020).
 pub(crate) const EDNS_UDP_BYTES: u16 = 1232;
 
-/// An A record with a compressed name; hardly any is shorter.
+/// Size of an A record with a compressed name. Few records are smaller.
 const ADDRESS_RECORD_BYTES: usize = 16;
 
-/// Questions being worked on at a time; more are dropped, and asked again by their clients.
-const QUESTIONS: usize = 1024;
+/// Maximum number of UDP queries handled concurrently. Further queries are dropped, and clients retry them.
+const MAX_CONCURRENT_QUERIES: usize = 1024;
 
-/// TCP connections at a time.
-const CONNECTIONS: usize = 128;
-const IDLE: Duration = Duration::from_secs(10);
+/// Maximum number of open TCP connections.
+const MAX_TCP_CONNECTIONS: usize = 128;
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Aliases of aliases followed.
-const ALIAS_DEPTH: usize = 8;
+/// Maximum length of a CNAME chain, which also stops loops.
+const MAX_CNAME_DEPTH: usize = 8;
 
+/// The fixed configuration of a [`DnsServer`].
 #[derive(Debug, Clone)]
 pub struct DnsConfig {
-    /// `cluster.local`
+    /// The cluster domain, such as `cluster.local`.
     pub domain: String,
-    /// The cluster's Service and pod addresses, whose reverse names nobody else knows.
+    /// The cluster's Service and pod CIDRs. Reverse lookups in these ranges are never forwarded.
     pub ranges: Vec<Subnet>,
-    /// Who answers for the rest of the world; may be nobody.
+    /// The host's resolvers, for names outside the cluster. May be empty.
     pub resolvers: Vec<SocketAddr>,
 }
 
-/// The DNS server of one node. Clones are handles on the same one: feed it with what the API says.
+/// The DNS server of one node. Clones share the same state.
+///
+/// The caller feeds it Services and EndpointSlices from its watches. Until both
+/// [`DnsServer::services_synced`] and [`DnsServer::slices_synced`] have been called, queries for cluster
+/// names get SERVFAIL. Use [`DnsServer::bind`] to open the sockets.
 #[derive(Clone)]
-pub struct Dns {
-    shared: Arc<Shared>,
+pub struct DnsServer {
+    shared: Arc<ServerState>,
 }
 
-struct Shared {
-    zone: RwLock<Zone>,
-    services_complete: AtomicBool,
-    slices_complete: AtomicBool,
-    forwarder: RwLock<Arc<Forwarder>>,
-    questions: Shares,
+struct ServerState {
+    zone: RwLock<ClusterZone>,
+    services_synced: AtomicBool,
+    slices_synced: AtomicBool,
+    forwarder: RwLock<Arc<QueryForwarder>>,
+    query_slots: FairSlotPool,
 }
 
-impl Dns {
-    pub fn new(config: DnsConfig) -> Dns {
-        Dns {
-            shared: Arc::new(Shared {
-                zone: RwLock::new(Zone::new(&config.domain, config.ranges)),
-                services_complete: AtomicBool::new(false),
-                slices_complete: AtomicBool::new(false),
-                forwarder: RwLock::new(Arc::new(Forwarder::new(config.resolvers, Settings::default()))),
-                questions: Shares::new(QUESTIONS),
+impl DnsServer {
+    pub fn new(config: DnsConfig) -> DnsServer {
+        DnsServer {
+            shared: Arc::new(ServerState {
+                zone: RwLock::new(ClusterZone::new(&config.domain, config.ranges)),
+                services_synced: AtomicBool::new(false),
+                slices_synced: AtomicBool::new(false),
+                forwarder: RwLock::new(Arc::new(QueryForwarder::new(
+                    config.resolvers,
+                    DnsSettings::default(),
+                ))),
+                query_slots: FairSlotPool::new(MAX_CONCURRENT_QUERIES),
             }),
         }
     }
 
-    /// Goes by `settings` from now on.
-    pub fn configure(&self, settings: Settings) {
+    /// Applies new settings. If they differ from the current ones, the response cache is cleared.
+    pub fn configure(&self, settings: DnsSettings) {
         let mut forwarder = self.shared.forwarder.write();
         if forwarder.settings != settings {
-            *forwarder = Arc::new(Forwarder::new(forwarder.resolvers.clone(), settings));
+            *forwarder = Arc::new(QueryForwarder::new(forwarder.resolvers.clone(), settings));
         }
     }
 
-    pub fn service(&self, service: &Service) {
-        self.shared.zone.write().service(service);
+    /// Adds or updates the records of a Service.
+    pub fn update_service(&self, service: &Service) {
+        self.shared.zone.write().update_service(service);
     }
-    pub fn service_gone(&self, namespace: &str, name: &str) {
-        self.shared.zone.write().service_gone(namespace, name);
+    pub fn remove_service(&self, namespace: &str, name: &str) {
+        self.shared.zone.write().remove_service(namespace, name);
     }
-    /// All Services have been told; those not in `present` (namespace, name) are gone.
-    pub fn services_complete(&self, present: &HashSet<(String, String)>) {
+    /// Marks the Services as synced after a full list, and removes those not in `present` (namespace, name).
+    pub fn services_synced(&self, present: &HashSet<(String, String)>) {
         self.shared.zone.write().retain_services(present);
-        self.shared.services_complete.store(true, Ordering::Release);
+        self.shared.services_synced.store(true, Ordering::Release);
     }
-    pub fn slice(&self, slice: &EndpointSlice) {
-        self.shared.zone.write().slice(slice);
+    /// Adds or updates the endpoints from an EndpointSlice.
+    pub fn update_slice(&self, slice: &EndpointSlice) {
+        self.shared.zone.write().update_slice(slice);
     }
-    pub fn slice_gone(&self, slice: &EndpointSlice) {
-        self.shared.zone.write().slice_gone(slice);
+    pub fn remove_slice(&self, slice: &EndpointSlice) {
+        self.shared.zone.write().remove_slice(slice);
     }
-    /// All slices have been told; those not in `present` (namespace, name of the slice) are gone.
-    pub fn slices_complete(&self, present: &HashSet<(String, String)>) {
+    /// Marks the EndpointSlices as synced after a full list, and removes those not in `present` (namespace,
+    /// slice name).
+    pub fn slices_synced(&self, present: &HashSet<(String, String)>) {
         self.shared.zone.write().retain_slices(present);
-        self.shared.slices_complete.store(true, Ordering::Release);
+        self.shared.slices_synced.store(true, Ordering::Release);
     }
 
-    /// Listens on `address`, over UDP and TCP. A UDP answer leaves from the address its question came to
-    /// only if that is bound, so bind each address of the node by itself and not the wildcard.
-    pub async fn bind(&self, address: SocketAddr) -> io::Result<BoundDns> {
+    /// Binds UDP and TCP sockets to `address`.
+    ///
+    /// Bind each address of the node separately instead of the wildcard address. Otherwise a UDP response may
+    /// have a different source address than the query's destination.
+    pub async fn bind(&self, address: SocketAddr) -> io::Result<BoundDnsServer> {
         let udp = UdpSocket::bind(address).await?;
-        // The same port for both, also when any was asked for.
+        // Use the same port for TCP, even if the caller requested port 0.
         let tcp = TcpListener::bind(udp.local_addr()?).await?;
-        Ok(BoundDns { dns: self.clone(), udp: Arc::new(udp), tcp })
+        Ok(BoundDnsServer { dns: self.clone(), udp: Arc::new(udp), tcp })
     }
 
-    fn is_complete(&self) -> bool {
-        self.shared.services_complete.load(Ordering::Acquire)
-            && self.shared.slices_complete.load(Ordering::Acquire)
+    fn is_synced(&self) -> bool {
+        self.shared.services_synced.load(Ordering::Acquire)
+            && self.shared.slices_synced.load(Ordering::Acquire)
     }
 
-    /// The answer to a message, as bytes; `None` for what deserves none.
+    /// Returns the encoded response to a message, or `None` if no response should be sent.
     async fn respond(&self, client: IpAddr, bytes: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
         let request = match Message::from_vec(bytes) {
             Ok(request) => request,
             Err(error) => {
                 debug!(%error, "failed to parse DNS message");
                 let id = u16::from_be_bytes([*bytes.first()?, *bytes.get(1)?]);
-                // An answer to what may itself be an answer would let two servers shout at each other.
+                // Responding to a response could start an endless exchange between two servers.
                 let is_query = bytes.get(2)? & 0x80 == 0;
                 return is_query
                     .then(|| Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec().ok())
@@ -146,76 +160,77 @@ impl Dns {
         let question = match (request.metadata.op_code, request.queries.as_slice()) {
             (OpCode::Query, [question]) => question.clone(),
             (OpCode::Query, _) => {
-                return encode(&request, failure(&request, ResponseCode::FormErr), over_tcp);
+                return encode(&request, empty_response(&request, ResponseCode::FormErr), over_tcp);
             }
-            _ => return encode(&request, failure(&request, ResponseCode::NotImp), over_tcp),
+            _ => return encode(&request, empty_response(&request, ResponseCode::NotImp), over_tcp),
         };
         if question.query_class() != DNSClass::IN
             || matches!(question.query_type(), RecordType::AXFR | RecordType::IXFR)
         {
-            return encode(&request, failure(&request, ResponseCode::Refused), over_tcp);
+            return encode(&request, empty_response(&request, ResponseCode::Refused), over_tcp);
         }
         if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
-            return encode(&request, failure(&request, ResponseCode::BADVERS), over_tcp);
+            return encode(&request, empty_response(&request, ResponseCode::BADVERS), over_tcp);
         }
-        let question = Question {
+        let question = QueryKey {
             name: question.name().clone(),
             kind: question.query_type(),
             dnssec_ok: request.edns.as_ref().map(|edns| edns.flags().dnssec_ok),
             checking_disabled: request.metadata.checking_disabled,
         };
-        let mut response = failure(&request, ResponseCode::NoError);
+        let mut response = empty_response(&request, ResponseCode::NoError);
         response.metadata.response_code = self.resolve(client, question, &mut response).await;
         encode(&request, response, over_tcp)
     }
 
-    /// Fills `response` and returns its code. Aliases are followed, since stub resolvers do not ask again.
-    async fn resolve(&self, client: IpAddr, mut question: Question, response: &mut Message) -> ResponseCode {
+    /// Fills in `response` and returns its code. CNAMEs are followed here, because stub resolvers do not
+    /// follow them.
+    async fn resolve(&self, client: IpAddr, mut question: QueryKey, response: &mut Message) -> ResponseCode {
         let forwarder = self.shared.forwarder.read().clone();
         let settings = &forwarder.settings;
-        let timed = |mut record: Record| {
+        let with_ttl = |mut record: Record| {
             record.ttl = settings.ttl_seconds;
             record
         };
-        for depth in 0..ALIAS_DEPTH {
-            // An ExternalName exists whatever becomes of its target, as with CoreDNS.
+        for depth in 0..MAX_CNAME_DEPTH {
+            // An ExternalName Service exists even if its target fails to resolve, as in CoreDNS.
             let unless_alias = |code| if depth == 0 { code } else { ResponseCode::NoError };
-            let complete = self.is_complete();
-            let answer = match settings.hosts.get(&question.name) {
+            let complete = self.is_synced();
+            let result = match settings.hosts.get(&question.name) {
                 Some(addresses) => zone::addresses(&question.name, addresses.iter().copied(), question.kind),
-                None => self.shared.zone.read().answer(&question.name, question.kind),
+                None => self.shared.zone.read().lookup(&question.name, question.kind),
             };
-            response.metadata.authoritative |= answer != Answer::NotOurs;
-            match answer {
-                Answer::NotOurs => {
-                    let Some(answer) = forwarder.ask(client, question).await else {
+            response.metadata.authoritative |= result != LookupResult::NotAuthoritative;
+            match result {
+                LookupResult::NotAuthoritative => {
+                    let Some(result) = forwarder.forward(client, question).await else {
                         return unless_alias(ResponseCode::ServFail);
                     };
-                    response.metadata.truncation = answer.metadata.truncation;
-                    response.metadata.authentic_data = depth == 0 && answer.metadata.authentic_data;
-                    response.answers.extend(answer.answers);
-                    (response.authorities, response.additionals) = (answer.authorities, answer.additionals);
-                    return unless_alias(answer.metadata.response_code);
+                    response.metadata.truncation = result.metadata.truncation;
+                    response.metadata.authentic_data = depth == 0 && result.metadata.authentic_data;
+                    response.answers.extend(result.answers);
+                    (response.authorities, response.additionals) = (result.authorities, result.additionals);
+                    return unless_alias(result.metadata.response_code);
                 }
-                // "No such name" would be kept by the client; this makes it ask again.
+                // The client would cache NXDOMAIN. SERVFAIL makes it retry.
                 _ if !complete => return ResponseCode::ServFail,
-                Answer::NoSuchName | Answer::NoData => {
-                    response.add_authority(timed(self.shared.zone.read().soa()));
-                    return unless_alias(if answer == Answer::NoData {
+                LookupResult::NoSuchName | LookupResult::NoData => {
+                    response.add_authority(with_ttl(self.shared.zone.read().soa()));
+                    return unless_alias(if result == LookupResult::NoData {
                         ResponseCode::NoError
                     } else {
                         ResponseCode::NXDomain
                     });
                 }
-                Answer::Records { mut answers, additionals } => {
-                    // Clients take the first; let that be another one each time.
+                LookupResult::Records { mut answers, additionals } => {
+                    // Clients use the first record, so shuffle the records to spread the load.
                     answers.shuffle(&mut rand::rng());
-                    response.add_answers(answers.into_iter().map(timed));
-                    response.add_additionals(additionals.into_iter().map(timed));
+                    response.add_answers(answers.into_iter().map(with_ttl));
+                    response.add_additionals(additionals.into_iter().map(with_ttl));
                     return ResponseCode::NoError;
                 }
-                Answer::Alias { cname, target } => {
-                    response.add_answer(timed(*cname));
+                LookupResult::Alias { cname, target } => {
+                    response.add_answer(with_ttl(*cname));
                     if matches!(question.kind, RecordType::CNAME | RecordType::ANY) {
                         return ResponseCode::NoError;
                     }
@@ -228,19 +243,19 @@ impl Dns {
     }
 }
 
-/// Sockets that are open and not served yet.
-pub struct BoundDns {
-    dns: Dns,
+/// A DNS server whose sockets are bound but not yet served.
+pub struct BoundDnsServer {
+    dns: DnsServer,
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
 }
 
-impl BoundDns {
+impl BoundDnsServer {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.udp.local_addr()
     }
 
-    /// Answers until `stop`.
+    /// Serves queries until `stop` is canceled.
     pub async fn run(self, stop: CancellationToken) {
         let tasks = TaskTracker::new();
         if let Ok(address) = self.local_addr() {
@@ -252,28 +267,28 @@ impl BoundDns {
             () = serve_tcp(&self.dns, &self.tcp, &tasks, &stop) => {}
         }
         tasks.close();
-        // Whoever waits for a resolver is told nothing more.
+        // Wait only briefly. Queries that are still waiting for an upstream resolver are abandoned.
         let _ = tokio::time::timeout(Duration::from_millis(100), tasks.wait()).await;
     }
 }
 
-async fn serve_udp(dns: &Dns, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
+async fn serve_udp(dns: &DnsServer, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
     let mut buffer = vec![0; 4096];
     loop {
         let (len, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
-            // What a client's ICMP error leaves on the socket; the socket itself is fine.
+            // An ICMP error from a client can surface here. The socket is still usable.
             Err(error) => {
                 debug!(%error, "failed to receive DNS query");
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 continue;
             }
         };
-        let Some(slot) = dns.shared.questions.take(from.ip()) else { continue };
+        let Some(slot) = dns.shared.query_slots.try_acquire(from.ip()) else { continue };
         let (dns, socket, question) = (dns.clone(), socket.clone(), buffer[..len].to_vec());
         tasks.spawn(async move {
-            if let Some(answer) = dns.respond(from.ip(), &question, false).await
-                && let Err(error) = socket.send_to(&answer, from).await
+            if let Some(response) = dns.respond(from.ip(), &question, false).await
+                && let Err(error) = socket.send_to(&response, from).await
             {
                 debug!(%error, %from, "failed to send DNS response");
             }
@@ -282,8 +297,8 @@ async fn serve_udp(dns: &Dns, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
     }
 }
 
-async fn serve_tcp(dns: &Dns, listener: &TcpListener, tasks: &TaskTracker, stop: &CancellationToken) {
-    let connections = Shares::new(CONNECTIONS);
+async fn serve_tcp(dns: &DnsServer, listener: &TcpListener, tasks: &TaskTracker, stop: &CancellationToken) {
+    let connections = FairSlotPool::new(MAX_TCP_CONNECTIONS);
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -293,7 +308,7 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, tasks: &TaskTracker, stop:
                 continue;
             }
         };
-        let Some(slot) = connections.take(from.ip()) else { continue };
+        let Some(slot) = connections.try_acquire(from.ip()) else { continue };
         let (dns, stop) = (dns.clone(), stop.clone());
         tasks.spawn(async move {
             tokio::select! {
@@ -305,32 +320,33 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, tasks: &TaskTracker, stop:
     }
 }
 
-/// One question after the other until the client leaves or falls silent.
-async fn serve_connection(dns: &Dns, client: IpAddr, mut stream: TcpStream) -> io::Result<()> {
+/// Serves queries one at a time until the client disconnects or times out.
+async fn serve_connection(dns: &DnsServer, client: IpAddr, mut stream: TcpStream) -> io::Result<()> {
     loop {
         let read = async {
             let len = stream.read_u16().await?;
             let mut question = vec![0; usize::from(len)];
             stream.read_exact(&mut question).await.map(|_| question)
         };
-        let question = tokio::time::timeout(IDLE, read).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        let Some(answer) = dns.respond(client, &question, true).await else { return Ok(()) };
-        let len = u16::try_from(answer.len()).map_err(|_| io::ErrorKind::InvalidData)?;
-        let framed = [&len.to_be_bytes()[..], &answer].concat();
-        tokio::time::timeout(IDLE, stream.write_all(&framed)).await??;
+        let question =
+            tokio::time::timeout(TCP_IDLE_TIMEOUT, read).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        let Some(response) = dns.respond(client, &question, true).await else { return Ok(()) };
+        let len = u16::try_from(response.len()).map_err(|_| io::ErrorKind::InvalidData)?;
+        let framed = [&len.to_be_bytes()[..], &response].concat();
+        tokio::time::timeout(TCP_IDLE_TIMEOUT, stream.write_all(&framed)).await??;
     }
 }
 
-/// A response without records.
-fn failure(request: &Message, code: ResponseCode) -> Message {
+/// Creates a response without records.
+fn empty_response(request: &Message, code: ResponseCode) -> Message {
     let mut response = Message::response(request.metadata.id, request.metadata.op_code);
     response.metadata.recursion_desired = request.metadata.recursion_desired;
     response.metadata.recursion_available = true;
     response.metadata.response_code = code;
     response.add_queries(request.queries.iter().cloned());
-    if let Some(asked) = &request.edns {
+    if let Some(request_edns) = &request.edns {
         let mut edns = Edns::new();
-        edns.set_max_payload(EDNS_UDP_BYTES).set_dnssec_ok(asked.flags().dnssec_ok);
+        edns.set_max_payload(EDNS_UDP_BYTES).set_dnssec_ok(request_edns.flags().dnssec_ok);
         response.set_edns(edns);
     }
     response
@@ -347,14 +363,14 @@ fn encode(request: &Message, mut response: Message, over_tcp: bool) -> Option<Ve
         if bytes.len() <= limit {
             return Some(bytes);
         }
-        // Additional records are a courtesy; without them it may fit.
+        // Additional records are optional, so drop them first.
         if !std::mem::take(&mut response.additionals).is_empty() {
             continue;
         }
         if response.answers.is_empty() && response.authorities.is_empty() {
             return None;
         }
-        // What fits stays, for clients that never ask again over TCP (musl before 1.2.4).
+        // Keep the records that fit, for clients that never retry over TCP (musl before 1.2.4).
         response.metadata.truncation = true;
         response.authorities.clear();
         response.answers.truncate((response.answers.len() * 7 / 8).min(limit / ADDRESS_RECORD_BYTES));

@@ -1,14 +1,14 @@
-//! What a cluster's owner can say about its DNS, in the ConfigMap `kube-dns` of `kube-system`.
+//! DNS settings that a cluster's owner can set in the ConfigMap `kube-dns` in `kube-system`.
 //!
-//! The first two keys are kube-dns's own, so that what is written of them elsewhere holds here:
+//! The first two keys are the same as in kube-dns, so its documentation applies:
 //!
 //! ```yaml
 //! data:
-//!   upstreamNameservers: '["192.0.2.53"]'              # instead of each machine's resolvers
-//!   stubDomains: '{"corp.example": ["10.0.0.2:5353"]}' # the longest match is asked
+//!   upstreamNameservers: '["192.0.2.53"]'              # replaces each host's resolvers
+//!   stubDomains: '{"corp.example": ["10.0.0.2:5353"]}' # the longest match is used
 //!   hosts: "192.0.2.7 registry.example"                # lines as in /etc/hosts
-//!   ttl: "5"                                           # of the cluster's own records
-//!   cache: "30"                                        # seconds that others' are kept at most
+//!   ttl: "5"                                           # TTL of cluster records in seconds
+//!   cache: "30"                                        # maximum cache time in seconds
 //! ```
 
 use std::collections::{BTreeMap, HashMap};
@@ -16,12 +16,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use hickory_proto::rr::Name;
 
-/// Of `ttl` and `cache`, as CoreDNS has it.
-const SECONDS_MAX: u32 = 3600;
+/// Maximum value of `ttl` and `cache`, as in CoreDNS.
+const MAX_TTL_SECONDS: u32 = 3600;
 
-/// The ConfigMap, understood.
+/// The parsed `kube-dns` ConfigMap.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Settings {
+pub struct DnsSettings {
     upstream: Vec<SocketAddr>,
     stub_domains: Vec<(Name, Vec<SocketAddr>)>,
     pub(crate) hosts: HashMap<Name, Vec<IpAddr>>,
@@ -29,10 +29,10 @@ pub struct Settings {
     pub(crate) cache_seconds: u32,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        // A short TTL, because asking again costs a client no more than a packet to its own node.
-        Settings {
+impl Default for DnsSettings {
+    fn default() -> DnsSettings {
+        // The TTL is short, because a repeated query costs only one packet to the client's own node.
+        DnsSettings {
             upstream: Vec::new(),
             stub_domains: Vec::new(),
             hosts: HashMap::new(),
@@ -42,19 +42,22 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
-    /// Reads the ConfigMap's `data`, or says in one line what is wrong with it. `own` is the address of the
-    /// cluster's DNS, to which nothing may be forwarded.
-    pub fn parse(data: &BTreeMap<String, String>, own: IpAddr) -> Result<Settings, String> {
-        let mut settings = Settings::default();
+impl DnsSettings {
+    /// Parses the ConfigMap's `data`. `own` is the address of the cluster DNS Service, which must not be a
+    /// forwarding target.
+    ///
+    /// # Errors
+    /// Returns a one-line message that starts with the invalid key.
+    pub fn parse(data: &BTreeMap<String, String>, own: IpAddr) -> Result<DnsSettings, String> {
+        let mut settings = DnsSettings::default();
         for (key, text) in data.iter().filter(|(_, text)| !text.trim().is_empty()) {
-            settings.read(key, text.trim(), own).map_err(|why| format!("{key}: {why}"))?;
+            settings.read(key, text.trim(), own).map_err(|reason| format!("{key}: {reason}"))?;
         }
         Ok(settings)
     }
 
-    /// Who is asked for `name`; `None` for the machine's resolvers.
-    pub(crate) fn resolvers_of(&self, name: &Name) -> Option<&[SocketAddr]> {
+    /// Returns the resolvers for `name`, or `None` to use the host's resolvers.
+    pub(crate) fn resolvers_for(&self, name: &Name) -> Option<&[SocketAddr]> {
         let stubs = self.stub_domains.iter().filter(|(domain, _)| domain.zone_of(name));
         match stubs.max_by_key(|(domain, _)| domain.num_labels()) {
             Some((_, servers)) => Some(servers),
@@ -68,8 +71,8 @@ impl Settings {
         let seconds = || {
             text.parse()
                 .ok()
-                .filter(|seconds| *seconds <= SECONDS_MAX)
-                .ok_or(format!("not a number from 0 to {SECONDS_MAX}"))
+                .filter(|seconds| *seconds <= MAX_TTL_SECONDS)
+                .ok_or(format!("not a number from 0 to {MAX_TTL_SECONDS}"))
         };
         let absolute = |name: &str| Name::from_ascii(format!("{}.", name.trim_end_matches('.')));
         match key {
@@ -81,10 +84,10 @@ impl Settings {
             }
             "hosts" => {
                 for line in text.lines() {
-                    let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
-                    let Some(first) = words.next() else { continue };
+                    let mut fields = line.split('#').next().unwrap_or_default().split_whitespace();
+                    let Some(first) = fields.next() else { continue };
                     let address = first.parse().map_err(|_| format!("{first:?} is not an address"))?;
-                    for name in words {
+                    for name in fields {
                         self.hosts.entry(absolute(name)?).or_default().push(address);
                     }
                 }

@@ -1,7 +1,8 @@
-//! The cluster's names, after <https://github.com/kubernetes/dns/blob/master/docs/specification.md>.
+//! The cluster's DNS records, following
+//! <https://github.com/kubernetes/dns/blob/master/docs/specification.md>.
 //!
-//! One entry per Service, compiled when the Service or a slice of it changes; a question is then a lookup
-//! or two. Labels are compared in lower case, as DNS wants it.
+//! There is one entry per Service. It is rebuilt when the Service or one of its EndpointSlices changes, so a
+//! query needs only one or two lookups. Labels are compared in lowercase, because DNS is case-insensitive.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,88 +13,89 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::Subnet;
 
-/// How long clients may keep a denial at most; records too, unless the settings say otherwise.
+/// Maximum TTL of negative responses. It is also the TTL of records, unless the settings override it.
 const TTL_SECONDS: u32 = 5;
 
 /// The version of the DNS specification that is implemented.
 const SPECIFICATION: &str = "1.1.0";
 
-type Key = (String, String);
+type ServiceKey = (String, String);
 
-/// What the zone says to a question.
+/// The result of looking up a name in the zone.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Answer {
-    /// The name belongs to somebody else.
-    NotOurs,
+pub enum LookupResult {
+    /// The name is outside the zone, so the query must be forwarded.
+    NotAuthoritative,
     NoSuchName,
-    /// The name exists, but not with this type.
+    /// The name exists but has no records of this type.
     NoData,
     Records {
         answers: Vec<Record>,
         additionals: Vec<Record>,
     },
-    /// The name stands for another one.
+    /// The name is a CNAME for `target`.
     Alias {
         cname: Box<Record>,
         target: Name,
     },
 }
 
-/// The names of one cluster.
+/// The DNS records of one cluster, built from its Services and EndpointSlices.
 #[derive(Debug)]
-pub struct Zone {
-    /// Lower case, first label first: `["cluster", "local"]`.
+pub struct ClusterZone {
+    /// The labels of the cluster domain in lowercase, such as `["cluster", "local"]`.
     domain: Vec<String>,
     origin: Name,
-    /// Addresses whose reverse names are ours, even where nobody is.
+    /// The ranges for which this zone is authoritative in reverse lookups, including unassigned addresses.
     ranges: Vec<Subnet>,
-    services: HashMap<Key, ServiceFacts>,
-    slices: HashMap<Key, BTreeMap<String, SliceFacts>>,
-    entries: HashMap<Key, Entry>,
-    /// Services per namespace: a namespace exists for DNS while it has one.
+    services: HashMap<ServiceKey, ServiceInfo>,
+    slices: HashMap<ServiceKey, BTreeMap<String, SliceInfo>>,
+    entries: HashMap<ServiceKey, ServiceRecords>,
+    /// Number of Services per namespace. A namespace exists in DNS only while it has a Service.
     namespaces: HashMap<String, usize>,
     reverse: HashMap<IpAddr, BTreeSet<String>>,
     serial: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct ServiceFacts {
+struct ServiceInfo {
     cluster_ips: Vec<IpAddr>,
     external_name: Option<String>,
-    ports: Vec<Port>,
+    ports: Vec<NamedPort>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Port {
+struct NamedPort {
     name: String,
     protocol: String,
     port: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct SliceFacts {
-    ports: Vec<Port>,
-    /// Host label and address of ready endpoints.
+struct SliceInfo {
+    ports: Vec<NamedPort>,
+    /// The host label and address of each ready endpoint.
     endpoints: Vec<(String, IpAddr)>,
 }
 
-/// A Service as DNS sees it.
+/// The DNS data of one Service.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-struct Entry {
+struct ServiceRecords {
     addresses: Vec<IpAddr>,
     hosts: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// Port, and the host labels behind it; none means the Service itself.
-    services: Vec<(Port, Vec<String>)>,
+    /// Each port with the host labels of its SRV targets. An empty list means the Service itself.
+    services: Vec<(NamedPort, Vec<String>)>,
     alias: Option<String>,
     reverse: Vec<(IpAddr, String)>,
 }
 
-impl Zone {
-    /// An empty zone. `domain` is `cluster.local` or the like; `ranges` are the cluster's own addresses.
-    pub fn new(domain: &str, ranges: Vec<Subnet>) -> Zone {
+impl ClusterZone {
+    /// Creates an empty zone for `domain`, such as `cluster.local`. `ranges` are the cluster's Service and
+    /// pod CIDRs.
+    pub fn new(domain: &str, ranges: Vec<Subnet>) -> ClusterZone {
         let domain: Vec<String> = domain.trim_matches('.').split('.').map(str::to_ascii_lowercase).collect();
         let origin = name(&domain.join("."));
-        Zone {
+        ClusterZone {
             domain,
             origin,
             ranges,
@@ -106,44 +108,47 @@ impl Zone {
         }
     }
 
-    pub fn service(&mut self, service: &Service) {
+    pub fn update_service(&mut self, service: &Service) {
         let Some(key) = key_of(service.metadata.namespace.as_deref(), service.metadata.name.as_deref())
         else {
             return;
         };
-        let Some(facts) = ServiceFacts::of(service) else { return self.service_gone(&key.0, &key.1) };
-        if self.services.get(&key) != Some(&facts) {
-            self.services.insert(key.clone(), facts);
-            self.compile(key);
+        let Some(info) = ServiceInfo::from_service(service) else {
+            return self.remove_service(&key.0, &key.1);
+        };
+        if self.services.get(&key) != Some(&info) {
+            self.services.insert(key.clone(), info);
+            self.rebuild(key);
         }
     }
 
-    pub fn service_gone(&mut self, namespace: &str, name: &str) {
+    pub fn remove_service(&mut self, namespace: &str, name: &str) {
         let key = (namespace.to_owned(), name.to_owned());
         if self.services.remove(&key).is_some() {
-            self.compile(key);
+            self.rebuild(key);
         }
     }
 
-    /// Forgets Services that are not in `present` (namespace, name).
+    /// Removes the Services that are not in `present` (namespace, name).
     pub fn retain_services(&mut self, present: &HashSet<(String, String)>) {
-        let gone: Vec<Key> = self.services.keys().filter(|key| !present.contains(key)).cloned().collect();
-        for key in gone {
-            self.service_gone(&key.0, &key.1);
+        let removed: Vec<ServiceKey> =
+            self.services.keys().filter(|key| !present.contains(key)).cloned().collect();
+        for key in removed {
+            self.remove_service(&key.0, &key.1);
         }
     }
 
-    pub fn slice(&mut self, slice: &EndpointSlice) {
+    pub fn update_slice(&mut self, slice: &EndpointSlice) {
         let (Some(key), Some(name)) = (service_of(slice), slice.metadata.name.clone()) else { return };
-        let facts = SliceFacts::of(slice);
+        let info = SliceInfo::from_slice(slice);
         let slices = self.slices.entry(key.clone()).or_default();
-        if slices.get(&name) != Some(&facts) {
-            slices.insert(name, facts);
-            self.compile(key);
+        if slices.get(&name) != Some(&info) {
+            slices.insert(name, info);
+            self.rebuild(key);
         }
     }
 
-    pub fn slice_gone(&mut self, slice: &EndpointSlice) {
+    pub fn remove_slice(&mut self, slice: &EndpointSlice) {
         let (Some(key), Some(name)) = (service_of(slice), slice.metadata.name.as_ref()) else { return };
         if let Some(slices) = self.slices.get_mut(&key)
             && slices.remove(name).is_some()
@@ -151,11 +156,11 @@ impl Zone {
             if slices.is_empty() {
                 self.slices.remove(&key);
             }
-            self.compile(key);
+            self.rebuild(key);
         }
     }
 
-    /// Forgets slices that are not in `present` (namespace, name of the slice).
+    /// Removes the EndpointSlices that are not in `present` (namespace, slice name).
     pub fn retain_slices(&mut self, present: &HashSet<(String, String)>) {
         let mut changed = Vec::new();
         for (key, slices) in &mut self.slices {
@@ -167,113 +172,123 @@ impl Zone {
         }
         self.slices.retain(|_, slices| !slices.is_empty());
         for key in changed {
-            self.compile(key);
+            self.rebuild(key);
         }
     }
 
-    /// What the cluster says about `question`.
-    pub fn answer(&self, question: &Name, wanted: RecordType) -> Answer {
+    /// Looks up the records of type `record_type` for a name.
+    pub fn lookup(&self, query_name: &Name, record_type: RecordType) -> LookupResult {
         let labels: Vec<String> =
-            question.iter().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
+            query_name.iter().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
         if let Some(address) = reverse_address(&labels) {
-            return self.answer_reverse(question, address, wanted);
+            return self.lookup_reverse(query_name, address, record_type);
         }
-        let Some(split) = labels.len().checked_sub(self.domain.len()) else { return Answer::NotOurs };
+        let Some(split) = labels.len().checked_sub(self.domain.len()) else {
+            return LookupResult::NotAuthoritative;
+        };
         let (inside, domain) = labels.split_at(split);
         if domain != self.domain {
-            return Answer::NotOurs;
+            return LookupResult::NotAuthoritative;
         }
         let inside: Vec<&str> = inside.iter().map(String::as_str).collect();
         match inside.as_slice() {
-            [] => self.answer_apex(question, wanted),
-            ["dns-version"] => match wanted {
-                RecordType::TXT => records(question, [RData::TXT(TXT::new(vec![SPECIFICATION.to_owned()]))]),
-                _ => Answer::NoData,
+            [] => self.lookup_apex(query_name, record_type),
+            ["dns-version"] => match record_type {
+                RecordType::TXT => {
+                    records(query_name, [RData::TXT(TXT::new(vec![SPECIFICATION.to_owned()]))])
+                }
+                _ => LookupResult::NoData,
             },
-            ["svc" | "pod"] | [_, "pod"] => Answer::NoData,
+            ["svc" | "pod"] | [_, "pod"] => LookupResult::NoData,
             [namespace, "svc"] => self.exists(self.namespaces.contains_key(*namespace)),
             [dashed, _namespace, "pod"] => match undashed(dashed) {
-                Some(address) => addresses(question, [address], wanted),
-                None => Answer::NoSuchName,
+                Some(address) => addresses(query_name, [address], record_type),
+                None => LookupResult::NoSuchName,
             },
             [rest @ .., service, namespace, "svc"] => {
                 let key = ((*namespace).to_owned(), (*service).to_owned());
                 match self.entries.get(&key) {
-                    Some(entry) => self.answer_service(question, &key, entry, rest, wanted),
-                    None => Answer::NoSuchName,
+                    Some(entry) => self.lookup_service(query_name, &key, entry, rest, record_type),
+                    None => LookupResult::NoSuchName,
                 }
             }
-            _ => Answer::NoSuchName,
+            _ => LookupResult::NoSuchName,
         }
     }
 
-    /// For the authority section of negative answers.
+    /// Returns the SOA record for the authority section of negative responses.
     pub fn soa(&self) -> Record {
-        let (primary, contact) = (self.within("ns.dns"), self.within("hostmaster"));
+        let (primary, contact) = (self.qualified_name("ns.dns"), self.qualified_name("hostmaster"));
         let minimum = TTL_SECONDS;
         let soa = SOA::new(primary, contact, self.serial, 7200, 1800, 86_400, minimum);
         Record::from_rdata(self.origin.clone(), TTL_SECONDS, RData::SOA(soa))
     }
 
-    fn exists(&self, exists: bool) -> Answer {
-        if exists { Answer::NoData } else { Answer::NoSuchName }
+    fn exists(&self, exists: bool) -> LookupResult {
+        if exists { LookupResult::NoData } else { LookupResult::NoSuchName }
     }
 
-    fn answer_apex(&self, question: &Name, wanted: RecordType) -> Answer {
-        match wanted {
-            RecordType::SOA => Answer::Records { answers: vec![self.soa()], additionals: Vec::new() },
-            RecordType::NS => records(question, [RData::NS(NS(self.within("ns.dns")))]),
-            _ => Answer::NoData,
+    fn lookup_apex(&self, query_name: &Name, record_type: RecordType) -> LookupResult {
+        match record_type {
+            RecordType::SOA => LookupResult::Records { answers: vec![self.soa()], additionals: Vec::new() },
+            RecordType::NS => records(query_name, [RData::NS(NS(self.qualified_name("ns.dns")))]),
+            _ => LookupResult::NoData,
         }
     }
 
-    fn answer_service(
+    fn lookup_service(
         &self,
-        question: &Name,
-        key: &Key,
-        entry: &Entry,
+        query_name: &Name,
+        key: &ServiceKey,
+        entry: &ServiceRecords,
         rest: &[&str],
-        wanted: RecordType,
-    ) -> Answer {
+        record_type: RecordType,
+    ) -> LookupResult {
         if let Some(alias) = &entry.alias {
             if !rest.is_empty() {
-                return Answer::NoSuchName;
+                return LookupResult::NoSuchName;
             }
             let target = name(alias);
             let data = RData::CNAME(hickory_proto::rr::rdata::CNAME(target.clone()));
-            let cname = Box::new(Record::from_rdata(question.clone(), TTL_SECONDS, data));
-            return Answer::Alias { cname, target };
+            let cname = Box::new(Record::from_rdata(query_name.clone(), TTL_SECONDS, data));
+            return LookupResult::Alias { cname, target };
         }
         match rest {
-            // Headless, and nobody is ready (section 2.4.1).
-            _ if entry.addresses.is_empty() => Answer::NoSuchName,
-            [] if wanted == RecordType::SRV => self.srv(question, key, entry, |_| true),
-            [] => addresses(question, entry.addresses.iter().copied(), wanted),
+            // A headless Service without ready endpoints does not exist (section 2.4.1 of the specification).
+            _ if entry.addresses.is_empty() => LookupResult::NoSuchName,
+            [] if record_type == RecordType::SRV => self.srv(query_name, key, entry, |_| true),
+            [] => addresses(query_name, entry.addresses.iter().copied(), record_type),
             [port, protocol] if port.starts_with('_') && protocol.starts_with('_') => {
                 let (port, protocol) = (&port[1..], &protocol[1..]);
-                let matches = |one: &Port| one.name == port && one.protocol == protocol;
+                let matches = |one: &NamedPort| one.name == port && one.protocol == protocol;
                 if !entry.services.iter().any(|(one, _)| matches(one)) {
-                    return Answer::NoSuchName;
+                    return LookupResult::NoSuchName;
                 }
-                match wanted {
-                    RecordType::SRV => self.srv(question, key, entry, matches),
-                    _ => Answer::NoData,
+                match record_type {
+                    RecordType::SRV => self.srv(query_name, key, entry, matches),
+                    _ => LookupResult::NoData,
                 }
             }
-            // What lies above an existing SRV name exists as well (RFC 8020).
+            // The parent of an existing SRV name also exists (RFC 8020).
             [protocol] if protocol.starts_with('_') => {
                 let known = entry.services.iter().any(|(one, _)| one.protocol == protocol[1..]);
                 self.exists(known)
             }
             [host] => match entry.hosts.get(*host) {
-                Some(found) => addresses(question, found.iter().copied(), wanted),
-                None => Answer::NoSuchName,
+                Some(found) => addresses(query_name, found.iter().copied(), record_type),
+                None => LookupResult::NoSuchName,
             },
-            _ => Answer::NoSuchName,
+            _ => LookupResult::NoSuchName,
         }
     }
 
-    fn srv(&self, question: &Name, key: &Key, entry: &Entry, wants: impl Fn(&Port) -> bool) -> Answer {
+    fn srv(
+        &self,
+        query_name: &Name,
+        key: &ServiceKey,
+        entry: &ServiceRecords,
+        include_port: impl Fn(&NamedPort) -> bool,
+    ) -> LookupResult {
         let service = format!("{}.{}.svc", key.1, key.0);
         let mut answers = Vec::new();
         let mut additionals = Vec::new();
@@ -283,17 +298,17 @@ impl Zone {
                 additionals.push(Record::from_rdata(target.clone(), TTL_SECONDS, data_of(address)));
             }
         };
-        for (port, hosts) in entry.services.iter().filter(|(port, _)| wants(port)) {
+        for (port, hosts) in entry.services.iter().filter(|(port, _)| include_port(port)) {
             let targets: Vec<Name> = match hosts.as_slice() {
                 [] => {
-                    let target = self.within(&service);
+                    let target = self.qualified_name(&service);
                     entry.addresses.iter().for_each(|address| mention(&target, *address));
                     vec![target]
                 }
                 hosts => hosts
                     .iter()
                     .map(|host| {
-                        let target = self.within(&format!("{host}.{service}"));
+                        let target = self.qualified_name(&format!("{host}.{service}"));
                         entry.hosts.get(host).into_iter().flatten().for_each(|ip| mention(&target, *ip));
                         target
                     })
@@ -302,32 +317,33 @@ impl Zone {
             let weight = u16::try_from(100 / targets.len().max(1)).unwrap_or(1).max(1);
             for target in targets {
                 let data = RData::SRV(SRV::new(0, weight, port.port, target));
-                answers.push(Record::from_rdata(question.clone(), TTL_SECONDS, data));
+                answers.push(Record::from_rdata(query_name.clone(), TTL_SECONDS, data));
             }
         }
-        if answers.is_empty() { Answer::NoData } else { Answer::Records { answers, additionals } }
+        if answers.is_empty() { LookupResult::NoData } else { LookupResult::Records { answers, additionals } }
     }
 
-    fn answer_reverse(&self, question: &Name, address: IpAddr, wanted: RecordType) -> Answer {
+    fn lookup_reverse(&self, query_name: &Name, address: IpAddr, record_type: RecordType) -> LookupResult {
         match self.reverse.get(&address) {
-            Some(names) if wanted == RecordType::PTR => {
-                records(question, names.iter().map(|found| RData::PTR(PTR(self.within(found)))))
+            Some(names) if record_type == RecordType::PTR => {
+                records(query_name, names.iter().map(|found| RData::PTR(PTR(self.qualified_name(found)))))
             }
-            Some(_) => Answer::NoData,
-            None if self.ranges.iter().any(|range| range.contains(address)) => Answer::NoSuchName,
-            None => Answer::NotOurs,
+            Some(_) => LookupResult::NoData,
+            None if self.ranges.iter().any(|range| range.contains(address)) => LookupResult::NoSuchName,
+            None => LookupResult::NotAuthoritative,
         }
     }
 
-    fn within(&self, relative: &str) -> Name {
+    fn qualified_name(&self, relative: &str) -> Name {
         name(&format!("{relative}.{}", self.domain.join(".")))
     }
 
-    /// Puts what `key` is now in place of what it was.
-    fn compile(&mut self, key: Key) {
+    /// Rebuilds the records of the Service `key` from its current state.
+    fn rebuild(&mut self, key: ServiceKey) {
         let empty = BTreeMap::new();
         let slices = self.slices.get(&key).unwrap_or(&empty);
-        let next = self.services.get(&key).map(|service| Entry::of(&key, service, slices.values()));
+        let next =
+            self.services.get(&key).map(|service| ServiceRecords::build(&key, service, slices.values()));
         let last = self.entries.remove(&key);
         for (address, host) in last.iter().flat_map(|entry| &entry.reverse) {
             if let Some(names) = self.reverse.get_mut(address) {
@@ -359,33 +375,38 @@ impl Zone {
     }
 }
 
-impl Entry {
-    fn of<'a>(key: &Key, service: &ServiceFacts, slices: impl Iterator<Item = &'a SliceFacts>) -> Entry {
+impl ServiceRecords {
+    fn build<'a>(
+        key: &ServiceKey,
+        service: &ServiceInfo,
+        slices: impl Iterator<Item = &'a SliceInfo>,
+    ) -> ServiceRecords {
         if service.external_name.is_some() {
-            return Entry { alias: service.external_name.clone(), ..Entry::default() };
+            return ServiceRecords { alias: service.external_name.clone(), ..ServiceRecords::default() };
         }
-        let mut entry = Entry::default();
+        let mut entry = ServiceRecords::default();
         let path = format!("{}.{}.svc", key.1, key.0);
         let headless = service.cluster_ips.is_empty();
-        let mut behind: BTreeMap<Port, BTreeSet<String>> = BTreeMap::new();
+        let mut hosts_by_port: BTreeMap<NamedPort, BTreeSet<String>> = BTreeMap::new();
         let mut endpoints = BTreeSet::new();
         for slice in slices {
             for (host, address) in &slice.endpoints {
                 endpoints.insert(*address);
                 entry.hosts.entry(host.clone()).or_default().insert(*address);
-                // Members of a StatefulSet look their own name up, and must not find an ordinary Service's.
+                // Only headless Services get PTR records for their endpoints. StatefulSet pods look up their
+                // own name, and must not get that of an ordinary Service.
                 if headless {
                     entry.reverse.push((*address, format!("{host}.{path}")));
                 }
                 for port in &slice.ports {
-                    behind.entry(port.clone()).or_default().insert(host.clone());
+                    hosts_by_port.entry(port.clone()).or_default().insert(host.clone());
                 }
             }
         }
         if headless {
             entry.addresses = endpoints.into_iter().collect();
             entry.services =
-                behind.into_iter().map(|(port, hosts)| (port, hosts.into_iter().collect())).collect();
+                hosts_by_port.into_iter().map(|(port, hosts)| (port, hosts.into_iter().collect())).collect();
         } else {
             entry.addresses = service.cluster_ips.clone();
             entry.services = service.ports.iter().map(|port| (port.clone(), Vec::new())).collect();
@@ -395,20 +416,18 @@ impl Entry {
     }
 }
 
-impl ServiceFacts {
-    fn of(service: &Service) -> Option<ServiceFacts> {
+impl ServiceInfo {
+    fn from_service(service: &Service) -> Option<ServiceInfo> {
         let spec = service.spec.as_ref()?;
         let external = spec.type_.as_deref() == Some("ExternalName");
         let listed = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
         let mut cluster_ips: Vec<IpAddr> = listed.filter_map(|ip| ip.parse().ok()).collect();
         cluster_ips.sort();
         cluster_ips.dedup();
-        let ports = spec
-            .ports
-            .iter()
-            .flatten()
-            .filter_map(|port| Port::of(port.name.as_deref(), port.protocol.as_deref(), Some(port.port)));
-        Some(ServiceFacts {
+        let ports = spec.ports.iter().flatten().filter_map(|port| {
+            NamedPort::from_parts(port.name.as_deref(), port.protocol.as_deref(), Some(port.port))
+        });
+        Some(ServiceInfo {
             cluster_ips,
             external_name: spec.external_name.clone().filter(|name| external && !name.is_empty()),
             ports: ports.collect(),
@@ -416,11 +435,12 @@ impl ServiceFacts {
     }
 }
 
-impl SliceFacts {
-    fn of(slice: &EndpointSlice) -> SliceFacts {
+impl SliceInfo {
+    fn from_slice(slice: &EndpointSlice) -> SliceInfo {
         let ports = slice.ports.iter().flatten();
-        let ports =
-            ports.filter_map(|port| Port::of(port.name.as_deref(), port.protocol.as_deref(), port.port));
+        let ports = ports.filter_map(|port| {
+            NamedPort::from_parts(port.name.as_deref(), port.protocol.as_deref(), port.port)
+        });
         let mut endpoints = Vec::new();
         for endpoint in slice.endpoints.iter().flatten() {
             if endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) == Some(false) {
@@ -431,13 +451,13 @@ impl SliceFacts {
                 endpoints.push((host.unwrap_or_else(|| dashed(address)).to_ascii_lowercase(), address));
             }
         }
-        SliceFacts { ports: ports.collect(), endpoints }
+        SliceInfo { ports: ports.collect(), endpoints }
     }
 }
 
-impl Port {
-    fn of(name: Option<&str>, protocol: Option<&str>, port: Option<i32>) -> Option<Port> {
-        Some(Port {
+impl NamedPort {
+    fn from_parts(name: Option<&str>, protocol: Option<&str>, port: Option<i32>) -> Option<NamedPort> {
+        Some(NamedPort {
             name: name.unwrap_or_default().to_ascii_lowercase(),
             protocol: protocol.unwrap_or("TCP").to_ascii_lowercase(),
             port: u16::try_from(port?).ok()?,
@@ -445,33 +465,37 @@ impl Port {
     }
 }
 
-fn key_of(namespace: Option<&str>, name: Option<&str>) -> Option<Key> {
+fn key_of(namespace: Option<&str>, name: Option<&str>) -> Option<ServiceKey> {
     Some((namespace?.to_owned(), name?.to_owned()))
 }
 
-fn service_of(slice: &EndpointSlice) -> Option<Key> {
+fn service_of(slice: &EndpointSlice) -> Option<ServiceKey> {
     let service = slice.metadata.labels.as_ref()?.get("kubernetes.io/service-name")?;
     key_of(slice.metadata.namespace.as_deref(), Some(service))
 }
 
 pub(crate) fn addresses(
-    question: &Name,
+    query_name: &Name,
     all: impl IntoIterator<Item = IpAddr>,
-    wanted: RecordType,
-) -> Answer {
-    let fits = |address: &IpAddr| match wanted {
+    record_type: RecordType,
+) -> LookupResult {
+    let fits = |address: &IpAddr| match record_type {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),
         RecordType::ANY => true,
         _ => false,
     };
-    records(question, all.into_iter().filter(fits).map(data_of))
+    records(query_name, all.into_iter().filter(fits).map(data_of))
 }
 
-fn records(question: &Name, data: impl IntoIterator<Item = RData>) -> Answer {
-    let record = |data| Record::from_rdata(question.clone(), TTL_SECONDS, data);
+fn records(query_name: &Name, data: impl IntoIterator<Item = RData>) -> LookupResult {
+    let record = |data| Record::from_rdata(query_name.clone(), TTL_SECONDS, data);
     let answers: Vec<Record> = data.into_iter().map(record).collect();
-    if answers.is_empty() { Answer::NoData } else { Answer::Records { answers, additionals: Vec::new() } }
+    if answers.is_empty() {
+        LookupResult::NoData
+    } else {
+        LookupResult::Records { answers, additionals: Vec::new() }
+    }
 }
 
 fn data_of(address: IpAddr) -> RData {
@@ -481,7 +505,7 @@ fn data_of(address: IpAddr) -> RData {
     }
 }
 
-/// An absolute name. What cannot be one becomes the root, which as a target reads "not available".
+/// Parses an absolute name. An invalid name becomes the root, which as a target means "not available".
 fn name(text: &str) -> Name {
     let mut parsed = Name::from_ascii(text.trim_end_matches('.')).unwrap_or_else(|_| Name::root());
     parsed.set_fqdn(true);
@@ -491,7 +515,7 @@ fn name(text: &str) -> Name {
 fn dashed(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => address.to_string().replace('.', "-"),
-        // In full: a leading or trailing colon would make no label.
+        // Use the uncompressed form, because a label cannot start or end with a dash.
         IpAddr::V6(address) => address.segments().map(|segment| format!("{segment:x}")).join("-"),
     }
 }
@@ -502,7 +526,7 @@ fn undashed(label: &str) -> Option<IpAddr> {
     as_v4().or_else(as_v6)
 }
 
-/// The address a complete reverse name stands for.
+/// Returns the address of a complete reverse lookup name.
 fn reverse_address(labels: &[String]) -> Option<IpAddr> {
     let [numbers @ .., kind, arpa] = labels else { return None };
     if arpa != "arpa" {

@@ -1,4 +1,4 @@
-//! Real questions over real sockets.
+//! Tests the DNS server with real queries over real sockets.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::{Name, Record, RecordType};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use node_dns::{Dns, DnsConfig, Settings};
+use node_dns::{DnsConfig, DnsServer, DnsSettings};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -26,38 +26,38 @@ fn slice(service: &str, endpoints: Value) -> EndpointSlice {
     .unwrap()
 }
 
-fn fill(dns: &Dns) {
+fn fill(dns: &DnsServer) {
     let http = json!([{"name": "http", "port": 80, "protocol": "TCP"}]);
-    dns.service(&service("web", json!({"clusterIP": "10.96.0.5", "ports": http})));
-    dns.service(&service("dual", json!({"clusterIPs": ["10.96.0.6", "fd00::6"], "ports": http})));
-    dns.service(&service("db", json!({"clusterIP": "None", "ports": http})));
-    dns.service(&service("idle", json!({"clusterIP": "None", "ports": http})));
-    dns.service(&service("out", json!({"type": "ExternalName", "externalName": "Www.Example.org"})));
-    dns.service(&service(
+    dns.update_service(&service("web", json!({"clusterIP": "10.96.0.5", "ports": http})));
+    dns.update_service(&service("dual", json!({"clusterIPs": ["10.96.0.6", "fd00::6"], "ports": http})));
+    dns.update_service(&service("db", json!({"clusterIP": "None", "ports": http})));
+    dns.update_service(&service("idle", json!({"clusterIP": "None", "ports": http})));
+    dns.update_service(&service("out", json!({"type": "ExternalName", "externalName": "Www.Example.org"})));
+    dns.update_service(&service(
         "inside",
         json!({"type": "ExternalName", "externalName": "web.shop.svc.cluster.local"}),
     ));
-    dns.slice(&slice("web", json!([{"addresses": ["10.244.1.9"]}])));
+    dns.update_slice(&slice("web", json!([{"addresses": ["10.244.1.9"]}])));
     let db = json!([
         {"addresses": ["10.244.1.2"], "hostname": "db-0"},
         {"addresses": ["10.244.1.3"]},
         {"addresses": ["10.244.1.4"], "hostname": "db-2", "conditions": {"ready": false}},
     ]);
-    dns.slice(&slice("db", db));
+    dns.update_slice(&slice("db", db));
     let all = |names: &[&str]| names.iter().map(|name| ("shop".to_owned(), (*name).to_owned())).collect();
-    dns.services_complete(&all(&["web", "dual", "db", "idle", "out", "inside"]));
-    dns.slices_complete(&all(&["web-1", "db-1"]));
+    dns.services_synced(&all(&["web", "dual", "db", "idle", "out", "inside"]));
+    dns.slices_synced(&all(&["web-1", "db-1"]));
 }
 
-/// A server on loopback, told where the rest of the world is.
-async fn start(resolvers: Vec<SocketAddr>) -> (Dns, SocketAddr) {
+/// Starts a server on loopback with the given upstream resolvers.
+async fn start(resolvers: Vec<SocketAddr>) -> (DnsServer, SocketAddr) {
     start_for("cluster.local", resolvers).await
 }
 
-async fn start_for(domain: &str, resolvers: Vec<SocketAddr>) -> (Dns, SocketAddr) {
+async fn start_for(domain: &str, resolvers: Vec<SocketAddr>) -> (DnsServer, SocketAddr) {
     let ranges = vec!["10.96.0.0/16".parse().unwrap(), "10.244.0.0/16".parse().unwrap()];
-    let dns = Dns::new(DnsConfig { domain: domain.to_owned(), ranges, resolvers });
-    // The port that UDP was given may be somebody's over TCP.
+    let dns = DnsServer::new(DnsConfig { domain: domain.to_owned(), ranges, resolvers });
+    // The port assigned for UDP may already be in use for TCP.
     let bound = loop {
         match dns.bind("127.0.0.1:0".parse().unwrap()).await {
             Ok(bound) => break bound,
@@ -91,34 +91,34 @@ async fn over_tcp(server: SocketAddr, question: &Message) -> Message {
     let bytes = question.to_vec().unwrap();
     stream.write_u16(bytes.len().try_into().unwrap()).await.unwrap();
     stream.write_all(&bytes).await.unwrap();
-    let mut answer = vec![0; stream.read_u16().await.unwrap().into()];
-    stream.read_exact(&mut answer).await.unwrap();
-    Message::from_vec(&answer).unwrap()
+    let mut response = vec![0; stream.read_u16().await.unwrap().into()];
+    stream.read_exact(&mut response).await.unwrap();
+    Message::from_vec(&response).unwrap()
 }
 
-/// Code and sorted data: `NOERROR 10.96.0.5`.
-fn say(answer: &Message) -> String {
+/// Formats the response code and the sorted record data, such as `NOERROR | 10.96.0.5`.
+fn summarize(response: &Message) -> String {
     let data = |records: &[Record]| {
         let mut all: Vec<String> = records.iter().map(|record| record.data.to_string()).collect();
         all.sort();
         all
     };
-    let code = match answer.metadata.response_code {
+    let code = match response.metadata.response_code {
         ResponseCode::NoError => "NOERROR",
         ResponseCode::NXDomain => "NXDOMAIN",
         ResponseCode::ServFail => "SERVFAIL",
         ResponseCode::Refused => "REFUSED",
         other => return format!("{other:?}"),
     };
-    [vec![code.to_owned()], data(&answer.answers)].concat().join(" | ")
+    [vec![code.to_owned()], data(&response.answers)].concat().join(" | ")
 }
 
 #[tokio::test]
-async fn the_specification_row_by_row() {
+async fn responses_follow_the_specification() {
     use RecordType::{A, AAAA, CNAME, MX, NS, PTR, SOA, SRV, TXT};
     let (dns, server) = start(Vec::new()).await;
     fill(&dns);
-    for (name, kind, said) in [
+    for (name, kind, expected) in [
         ("web.shop.svc.cluster.local.", A, "NOERROR | 10.96.0.5"),
         ("WEB.Shop.svc.Cluster.LOCAL.", A, "NOERROR | 10.96.0.5"),
         ("web.shop.svc.cluster.local.", AAAA, "NOERROR"),
@@ -143,13 +143,13 @@ async fn the_specification_row_by_row() {
             "NOERROR | 0 50 8080 10-244-1-3.db.shop.svc.cluster.local. | 0 50 8080 db-0.db.shop.svc.cluster.local.",
         ),
         ("idle.shop.svc.cluster.local.", A, "NXDOMAIN"),
-        // What is not there.
+        // Names that do not exist.
         ("none.shop.svc.cluster.local.", A, "NXDOMAIN"),
         ("web.none.svc.cluster.local.", A, "NXDOMAIN"),
         ("a.b.c.web.shop.svc.cluster.local.", A, "NXDOMAIN"),
         ("web.shop.cluster.local.", A, "NXDOMAIN"),
         ("example.org.svc.cluster.local.", A, "NXDOMAIN"),
-        // What is above.
+        // Parent names.
         ("shop.svc.cluster.local.", A, "NOERROR"),
         ("none.svc.cluster.local.", A, "NXDOMAIN"),
         ("svc.cluster.local.", A, "NOERROR"),
@@ -164,7 +164,7 @@ async fn the_specification_row_by_row() {
         ("out.shop.svc.cluster.local.", CNAME, "NOERROR | Www.Example.org."),
         ("out.shop.svc.cluster.local.", A, "NOERROR | Www.Example.org."),
         ("inside.shop.svc.cluster.local.", A, "NOERROR | 10.96.0.5 | web.shop.svc.cluster.local."),
-        // Backwards.
+        // Reverse lookups.
         ("5.0.96.10.in-addr.arpa.", PTR, "NOERROR | web.shop.svc.cluster.local."),
         ("2.1.244.10.in-addr.arpa.", PTR, "NOERROR | db-0.db.shop.svc.cluster.local."),
         ("2.1.244.10.in-addr.arpa.", A, "NOERROR"),
@@ -175,31 +175,31 @@ async fn the_specification_row_by_row() {
             PTR,
             "NOERROR | dual.shop.svc.cluster.local.",
         ),
-        // Nobody knows the rest of the world here.
+        // No upstream resolver is configured.
         ("example.org.", A, "SERVFAIL"),
         ("1.2.0.192.in-addr.arpa.", PTR, "SERVFAIL"),
     ] {
         let question = query(name, kind);
-        let answer = over_udp(server, &question).await;
-        assert_eq!(say(&answer), said, "{name} {kind}");
-        assert_eq!(say(&over_tcp(server, &question).await), said, "{name} {kind} over TCP");
-        assert_eq!(answer.queries, question.queries);
-        assert_eq!(answer.metadata.id, 4711);
-        if said == "NXDOMAIN" || said == "NOERROR" {
-            let authority: Vec<RecordType> = answer.authorities.iter().map(Record::record_type).collect();
+        let response = over_udp(server, &question).await;
+        assert_eq!(summarize(&response), expected, "{name} {kind}");
+        assert_eq!(summarize(&over_tcp(server, &question).await), expected, "{name} {kind} over TCP");
+        assert_eq!(response.queries, question.queries);
+        assert_eq!(response.metadata.id, 4711);
+        if expected == "NXDOMAIN" || expected == "NOERROR" {
+            let authority: Vec<RecordType> = response.authorities.iter().map(Record::record_type).collect();
             assert_eq!(authority, [SOA], "{name} {kind} must include an SOA record for negative caching");
-            assert!(answer.metadata.authoritative);
+            assert!(response.metadata.authoritative);
         }
     }
 }
 
 #[tokio::test]
-async fn srv_answers_bring_the_addresses_along() {
+async fn srv_responses_include_addresses() {
     let (dns, server) = start(Vec::new()).await;
     fill(&dns);
-    let answer = over_udp(server, &query("_http._tcp.db.shop.svc.cluster.local.", RecordType::SRV)).await;
+    let response = over_udp(server, &query("_http._tcp.db.shop.svc.cluster.local.", RecordType::SRV)).await;
     let mut found: Vec<String> =
-        answer.additionals.iter().map(|record| format!("{} {}", record.name, record.data)).collect();
+        response.additionals.iter().map(|record| format!("{} {}", record.name, record.data)).collect();
     found.sort();
     assert_eq!(
         found,
@@ -208,41 +208,41 @@ async fn srv_answers_bring_the_addresses_along() {
 }
 
 #[tokio::test]
-async fn changes_show_at_once_and_nothing_is_denied_too_early() {
+async fn changes_apply_immediately_and_unsynced_zone_returns_servfail() {
     let (dns, server) = start(Vec::new()).await;
     let web = query("web.shop.svc.cluster.local.", RecordType::A);
     let back = query("5.0.96.10.in-addr.arpa.", RecordType::PTR);
-    assert_eq!(say(&over_udp(server, &web).await), "SERVFAIL");
+    assert_eq!(summarize(&over_udp(server, &web).await), "SERVFAIL");
     fill(&dns);
-    assert_eq!(say(&over_udp(server, &web).await), "NOERROR | 10.96.0.5");
-    dns.service(&service("web", json!({"clusterIP": "10.96.0.99"})));
-    assert_eq!(say(&over_udp(server, &web).await), "NOERROR | 10.96.0.99");
-    assert_eq!(say(&over_udp(server, &back).await), "NXDOMAIN");
-    dns.service_gone("shop", "web");
-    assert_eq!(say(&over_udp(server, &web).await), "NXDOMAIN");
+    assert_eq!(summarize(&over_udp(server, &web).await), "NOERROR | 10.96.0.5");
+    dns.update_service(&service("web", json!({"clusterIP": "10.96.0.99"})));
+    assert_eq!(summarize(&over_udp(server, &web).await), "NOERROR | 10.96.0.99");
+    assert_eq!(summarize(&over_udp(server, &back).await), "NXDOMAIN");
+    dns.remove_service("shop", "web");
+    assert_eq!(summarize(&over_udp(server, &web).await), "NXDOMAIN");
     let db = query("db.shop.svc.cluster.local.", RecordType::A);
-    dns.slices_complete(&Default::default());
-    assert_eq!(say(&over_udp(server, &db).await), "NXDOMAIN");
-    dns.services_complete(&Default::default());
+    dns.slices_synced(&Default::default());
+    assert_eq!(summarize(&over_udp(server, &db).await), "NXDOMAIN");
+    dns.services_synced(&Default::default());
     assert_eq!(
-        say(&over_udp(server, &query("dual.shop.svc.cluster.local.", RecordType::A)).await),
+        summarize(&over_udp(server, &query("dual.shop.svc.cluster.local.", RecordType::A)).await),
         "NXDOMAIN"
     );
 }
 
 #[tokio::test]
-async fn long_answers_are_cut_over_udp_and_whole_over_tcp() {
+async fn long_responses_are_truncated_over_udp_but_not_tcp() {
     let (dns, server) = start(Vec::new()).await;
     fill(&dns);
     let many: Vec<Value> = (0..200).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect();
-    dns.slice(&slice("idle", many.into()));
+    dns.update_slice(&slice("idle", many.into()));
     let mut question = query("idle.shop.svc.cluster.local.", RecordType::A);
     let cut = over_udp(server, &question).await;
     assert!(cut.metadata.truncation && (20..30).contains(&cut.answers.len()));
     assert_eq!(over_tcp(server, &question).await.answers.len(), 200);
 
     let some: Vec<Value> = (0..50).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect();
-    dns.slice(&slice("idle", some.into()));
+    dns.update_slice(&slice("idle", some.into()));
     assert!(over_udp(server, &question).await.metadata.truncation);
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
@@ -252,8 +252,8 @@ async fn long_answers_are_cut_over_udp_and_whole_over_tcp() {
     assert!(whole.edns.is_some());
 }
 
-/// A resolver that knows `www.example.org` and nothing else.
-async fn the_world() -> SocketAddr {
+/// Starts a fake upstream resolver that knows only `www.example.org`.
+async fn fake_upstream() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     tokio::spawn(async move {
@@ -269,7 +269,7 @@ async fn the_world() -> SocketAddr {
             } else {
                 response.metadata.response_code = ResponseCode::NXDomain;
             }
-            // Somebody who guesses ids speaks first and must not be believed.
+            // Send a forged response with the wrong ID first. The server must ignore it.
             let mut forged = response.clone();
             forged.metadata.id ^= 1;
             socket.send_to(&forged.to_vec().unwrap(), from).await.unwrap();
@@ -280,32 +280,32 @@ async fn the_world() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn the_rest_of_the_world_is_asked() {
+async fn external_names_are_forwarded() {
     let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let (dns, server) = start(vec![dead.local_addr().unwrap(), the_world().await]).await;
+    let (dns, server) = start(vec![dead.local_addr().unwrap(), fake_upstream().await]).await;
     fill(&dns);
-    for (name, said) in [
+    for (name, expected) in [
         ("www.example.org.", "NOERROR | 192.0.2.80"),
         ("none.example.org.", "NXDOMAIN"),
         ("out.shop.svc.cluster.local.", "NOERROR | 192.0.2.80 | Www.Example.org."),
         ("web.shop.svc.cluster.local.", "NOERROR | 10.96.0.5"),
     ] {
-        let answer = over_udp(server, &query(name, RecordType::A)).await;
-        assert_eq!(say(&answer), said, "{name}");
-        assert_eq!(answer.metadata.id, 4711);
+        let response = over_udp(server, &query(name, RecordType::A)).await;
+        assert_eq!(summarize(&response), expected, "{name}");
+        assert_eq!(response.metadata.id, 4711);
     }
 }
 
 #[tokio::test]
-async fn rubbish_gets_an_error_or_nothing() {
+async fn malformed_messages_get_an_error_or_no_response() {
     let (dns, server) = start(Vec::new()).await;
     fill(&dns);
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(server).await.unwrap();
-    for rubbish in [&[][..], &[1], &[0x12, 0x34, 0x80, 0, 0, 1], &[0xff; 600]] {
-        socket.send(rubbish).await.unwrap();
+    for malformed in [&[][..], &[1], &[0x12, 0x34, 0x80, 0, 0, 1], &[0xff; 600]] {
+        socket.send(malformed).await.unwrap();
     }
-    // A query cut off in its name.
+    // A query that is truncated inside its name.
     let whole = query("web.shop.svc.cluster.local.", RecordType::A).to_vec().unwrap();
     socket.send(&whole[..20]).await.unwrap();
     let mut buffer = [0; 512];
@@ -313,8 +313,8 @@ async fn rubbish_gets_an_error_or_nothing() {
         .await
         .unwrap()
         .unwrap();
-    let answer = Message::from_vec(&buffer[..len]).unwrap();
-    assert_eq!((answer.metadata.id, answer.metadata.response_code), (4711, ResponseCode::FormErr));
+    let response = Message::from_vec(&buffer[..len]).unwrap();
+    assert_eq!((response.metadata.id, response.metadata.response_code), (4711, ResponseCode::FormErr));
     let two = {
         let mut message = query("web.shop.svc.cluster.local.", RecordType::A);
         message.add_query(message.queries[0].clone());
@@ -326,32 +326,32 @@ async fn rubbish_gets_an_error_or_nothing() {
     assert_eq!(over_udp(server, &update).await.metadata.response_code, ResponseCode::NotImp);
 }
 
-/// A server for the domain `domain`, with the names of [`fill`].
-async fn resolver(domain: &str) -> (Dns, SocketAddr) {
+/// Starts a server for `domain` with the records from `fill`.
+async fn resolver(domain: &str) -> (DnsServer, SocketAddr) {
     let (dns, address) = start_for(domain, Vec::new()).await;
     fill(&dns);
     (dns, address)
 }
 
-fn settings(data: Value) -> Result<Settings, String> {
-    Settings::parse(&serde_json::from_value(data).unwrap(), [10, 96, 0, 10].into())
+fn settings(data: Value) -> Result<DnsSettings, String> {
+    DnsSettings::parse(&serde_json::from_value(data).unwrap(), [10, 96, 0, 10].into())
 }
 
 #[tokio::test]
-async fn settings_say_who_is_asked_and_for_how_long_answers_hold() {
+async fn settings_control_resolvers_ttl_and_caching() {
     let (dns, server) = resolver("cluster.local").await;
-    let ((world, upstream), (_, corp), (_, lab)) =
+    let ((upstream_dns, upstream), (_, corp), (_, lab)) =
         (resolver("org").await, resolver("corp").await, resolver("lab.corp").await);
-    world.configure(settings(json!({"ttl": "600"})).unwrap());
+    upstream_dns.configure(settings(json!({"ttl": "600"})).unwrap());
     let mut data = json!({
-        // The first knows nothing of the world, and fails.
+        // The first resolver has no upstream of its own, so it returns SERVFAIL.
         "upstreamNameservers": json!([corp, upstream]).to_string(),
         "stubDomains": json!({"corp": [corp], "Lab.corp.": [lab]}).to_string(),
         "hosts": "# ours\n192.0.2.7 www.example.org registry.example", "ttl": "17", "cache": "600",
     });
     dns.configure(settings(data.clone()).unwrap());
     let ask = async |name| over_tcp(server, &query(name, RecordType::A)).await;
-    for (name, said) in [
+    for (name, expected) in [
         ("web.shop.svc.org.", "NOERROR | 10.96.0.5"),
         ("none.org.", "NXDOMAIN"),
         ("web.shop.svc.corp.", "NOERROR | 10.96.0.5"),
@@ -359,45 +359,47 @@ async fn settings_say_who_is_asked_and_for_how_long_answers_hold() {
         ("registry.example.", "NOERROR | 192.0.2.7"),
         ("out.shop.svc.cluster.local.", "NOERROR | 192.0.2.7 | Www.Example.org."),
     ] {
-        assert_eq!(say(&ask(name).await), said, "{name}");
+        assert_eq!(summarize(&ask(name).await), expected, "{name}");
     }
     assert_eq!(ask("web.shop.svc.cluster.local.").await.answers[0].ttl, 17);
-    world
-        .slice(&slice("idle", (0..200).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect()));
+    upstream_dns.update_slice(&slice(
+        "idle",
+        (0..200).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect(),
+    ));
     assert_eq!(
         ask("idle.shop.svc.org.").await.answers.len(),
         200,
         "a truncated UDP response is retried over TCP"
     );
 
-    world.service_gone("shop", "web");
-    assert_eq!(say(&ask("web.shop.svc.org.").await), "NOERROR | 10.96.0.5");
+    upstream_dns.remove_service("shop", "web");
+    assert_eq!(summarize(&ask("web.shop.svc.org.").await), "NOERROR | 10.96.0.5");
     data["cache"] = json!("0");
     dns.configure(settings(data).unwrap());
-    assert_eq!(say(&ask("web.shop.svc.org.").await), "NXDOMAIN");
+    assert_eq!(summarize(&ask("web.shop.svc.org.").await), "NXDOMAIN");
 }
 
 #[test]
-fn wrong_settings_are_named() {
-    for (key, text, why) in [
+fn invalid_settings_are_reported_by_key() {
+    for (key, text, reason) in [
         ("upstreamNameservers", r#"["10.96.0.10"]"#, "10.96.0.10 is the cluster's DNS itself"),
         ("stubDomains", r#"{"a": ["b"]}"#, r#""b" is not an address"#),
         ("hosts", "name 192.0.2.1", r#""name" is not an address"#),
         ("ttl", "4000", "not a number from 0 to 3600"),
         ("Corefile", ".:53", "not one of upstreamNameservers, stubDomains, hosts, ttl, cache"),
     ] {
-        assert_eq!(settings(json!({key: text})), Err(format!("{key}: {why}")));
+        assert_eq!(settings(json!({key: text})), Err(format!("{key}: {reason}")));
     }
 }
 
 #[tokio::test]
-async fn a_greedy_client_leaves_room_for_the_others() {
+async fn one_client_cannot_use_all_query_slots() {
     let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let (dns, server) = start(vec![the_world().await]).await;
+    let (dns, server) = start(vec![fake_upstream().await]).await;
     fill(&dns);
     let stubs = json!({"slow.test": [dead.local_addr().unwrap()]}).to_string();
     dns.configure(
-        Settings::parse(&[("stubDomains".to_owned(), stubs)].into(), [10, 96, 0, 10].into()).unwrap(),
+        DnsSettings::parse(&[("stubDomains".to_owned(), stubs)].into(), [10, 96, 0, 10].into()).unwrap(),
     );
     let greedy = UdpSocket::bind("127.0.0.2:0").await.unwrap();
     let mut connections = Vec::new();
@@ -409,22 +411,22 @@ async fn a_greedy_client_leaves_room_for_the_others() {
         greedy.send_to(&question.to_vec().unwrap(), server).await.unwrap();
     }
     assert_eq!(
-        say(&over_tcp(server, &query("www.example.org.", RecordType::A)).await),
+        summarize(&over_tcp(server, &query("www.example.org.", RecordType::A)).await),
         "NOERROR | 192.0.2.80"
     );
 }
 
 #[tokio::test]
-async fn only_a_refusal_is_believed_without_its_question() {
+async fn only_error_responses_may_omit_the_question() {
     let resolver = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (_dns, server) = start(vec![resolver.local_addr().unwrap()]).await;
     tokio::spawn(async move {
         let mut id = [0; 2];
         let (_, from) = resolver.recv_from(&mut id).await.unwrap();
         for code in [ResponseCode::NoError, ResponseCode::NXDomain, ResponseCode::Refused] {
-            let answer = Message::error_msg(u16::from_be_bytes(id), OpCode::Query, code);
-            resolver.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+            let response = Message::error_msg(u16::from_be_bytes(id), OpCode::Query, code);
+            resolver.send_to(&response.to_vec().unwrap(), from).await.unwrap();
         }
     });
-    assert_eq!(say(&over_udp(server, &query("bank.example.", RecordType::A)).await), "REFUSED");
+    assert_eq!(summarize(&over_udp(server, &query("bank.example.", RecordType::A)).await), "REFUSED");
 }

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_placement::{NodeInfo, PodInfo, admits};
+use api_placement::{NodeInfo, PodInfo, check_daemon_eligibility};
 use async_trait::async_trait;
 use base_clock::SharedClock;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
@@ -22,32 +22,33 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::PostParams;
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Api, Client};
-use node_volumes::{Sources, Token, TokenWanted};
+use node_volumes::{ServiceAccountToken, TokenParams, VolumeSources};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::Lenient;
+use crate::WithoutConditions;
 
-pub struct Cluster {
+pub struct ClusterCache {
     client: Client,
     clock: SharedClock,
     allocatable: BTreeMap<String, Quantity>,
-    tokens: Mutex<HashMap<TokenWanted, Token>>,
+    tokens: Mutex<HashMap<TokenParams, ServiceAccountToken>>,
     services: reflector::Store<Service>,
     node: watch::Sender<Option<Arc<Node>>>,
 }
 
-impl Cluster {
+impl ClusterCache {
     /// Starts to watch the services.
     pub fn start(
         client: Client,
         clock: SharedClock,
         allocatable: BTreeMap<String, Quantity>,
-        tasks: &Tasks,
-    ) -> Arc<Cluster> {
+        tasks: &TaskGroup,
+    ) -> Arc<ClusterCache> {
         let (services, writer) = reflector::store();
-        let watch = watcher(Api::<Lenient<Service>>::all(client.clone()), watcher::Config::default());
-        let watch = watch.map_ok(Lenient::unwrap_event).default_backoff().reflect(writer);
+        let watch =
+            watcher(Api::<WithoutConditions<Service>>::all(client.clone()), watcher::Config::default());
+        let watch = watch.map_ok(WithoutConditions::unwrap_event).default_backoff().reflect(writer);
         tasks.spawn(async move {
             let mut watch = std::pin::pin!(watch);
             while let Some(event) = watch.next().await {
@@ -56,7 +57,7 @@ impl Cluster {
                 }
             }
         });
-        Arc::new(Cluster {
+        Arc::new(ClusterCache {
             client,
             clock,
             allocatable,
@@ -66,13 +67,13 @@ impl Cluster {
         })
     }
 
-    /// This node's own Node, once [`Cluster::follow_node`] has seen it.
+    /// Returns this node's Node object, once [`ClusterCache::watch_node`] has received it.
     pub fn node(&self) -> watch::Receiver<Option<Arc<Node>>> {
         self.node.subscribe()
     }
 
-    /// Watches the Node of that name, for ever.
-    pub async fn follow_node(self: Arc<Cluster>, name: String) {
+    /// Watches the Node with this name. Never returns.
+    pub async fn watch_node(self: Arc<ClusterCache>, name: String) {
         let own = watcher::Config::default().fields(&format!("metadata.name={name}"));
         let versions = watcher(Api::<Node>::all(self.client.clone()), own).default_backoff();
         let mut versions = versions.applied_objects().boxed();
@@ -84,7 +85,8 @@ impl Cluster {
         }
     }
 
-    /// The services of the cluster. Waits a moment for the first list, so that no container misses them.
+    /// Returns all Services. Waits up to five seconds for the initial list, so that containers get their
+    /// service variables.
     pub async fn services(&self) -> Vec<Arc<Service>> {
         if tokio::time::timeout(Duration::from_secs(5), self.services.wait_until_ready()).await.is_err() {
             tracing::warn!(
@@ -94,7 +96,7 @@ impl Cluster {
         self.services.state()
     }
 
-    pub async fn config_map_now(
+    pub async fn get_config_map(
         &self,
         namespace: &str,
         name: &str,
@@ -102,13 +104,13 @@ impl Cluster {
         self.read(namespace, name).await
     }
 
-    pub async fn secret_now(&self, namespace: &str, name: &str) -> Result<Option<Arc<Secret>>, String> {
+    pub async fn get_secret(&self, namespace: &str, name: &str) -> Result<Option<Arc<Secret>>, String> {
         self.read(namespace, name).await
     }
 
-    /// Forgets the tokens of a pod that is gone.
+    /// Drops the cached tokens of a deleted pod.
     pub fn forget_pod(&self, uid: &str) {
-        self.tokens.lock().retain(|wanted, _| wanted.pod_uid != uid);
+        self.tokens.lock().retain(|params, _| params.pod_uid != uid);
     }
 
     async fn read<K>(&self, namespace: &str, name: &str) -> Result<Option<Arc<K>>, String>
@@ -119,32 +121,32 @@ impl Cluster {
             + serde::de::DeserializeOwned,
     {
         let found = Api::<K>::namespaced(self.client.clone(), namespace).get_opt(name).await;
-        Ok(found.map_err(|error| crate::translate::container::chain(&error))?.map(Arc::new))
+        Ok(found.map_err(|error| crate::translate::container::error_chain(&error))?.map(Arc::new))
     }
 }
 
 #[async_trait]
-impl Sources for Cluster {
+impl VolumeSources for ClusterCache {
     async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, String> {
-        Ok(self.config_map_now(namespace, name).await?.map(|found| (*found).clone()))
+        Ok(self.get_config_map(namespace, name).await?.map(|found| (*found).clone()))
     }
 
     async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, String> {
-        Ok(self.secret_now(namespace, name).await?.map(|found| (*found).clone()))
+        Ok(self.get_secret(namespace, name).await?.map(|found| (*found).clone()))
     }
 
-    async fn token(&self, wanted: &TokenWanted) -> Result<Token, String> {
+    async fn token(&self, params: &TokenParams) -> Result<ServiceAccountToken, String> {
         let now = self.clock.now();
-        let known = self.tokens.lock().get(wanted).cloned();
+        let known = self.tokens.lock().get(params).cloned();
         if let Some(token) = known.as_ref().filter(|token| !token.is_stale(now)) {
             return Ok(token.clone());
         }
-        match self.request_token(wanted, now).await {
+        match self.request_token(params, now).await {
             Ok(token) => {
-                self.tokens.lock().insert(wanted.clone(), token.clone());
+                self.tokens.lock().insert(params.clone(), token.clone());
                 Ok(token)
             }
-            // An old token that still holds is better than a pod that fails.
+            // Keep using an old token that is still valid instead of failing the pod.
             Err(_) if known.as_ref().is_some_and(|token| now < token.expires) => {
                 known.ok_or_else(String::new)
             }
@@ -160,7 +162,7 @@ impl Sources for Cluster {
     async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String> {
         let found = Api::<PersistentVolume>::all(self.client.clone()).get(name).await;
         let volume = found.map_err(|error| format!("failed to fetch PV {name} from API server: {error}"))?;
-        // A pod that was bound by hand would otherwise find an empty folder in the place of its data.
+        // Without this check, a manually bound pod would find an empty directory instead of its data.
         if let Some(required) =
             volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.clone())
         {
@@ -177,43 +179,47 @@ impl Sources for Cluster {
     }
 }
 
-impl Cluster {
-    async fn request_token(&self, wanted: &TokenWanted, now: Timestamp) -> Result<Token, String> {
+impl ClusterCache {
+    async fn request_token(
+        &self,
+        params: &TokenParams,
+        now: Timestamp,
+    ) -> Result<ServiceAccountToken, String> {
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
-                audiences: Some(wanted.audience.iter().cloned().collect()),
+                audiences: Some(params.audience.iter().cloned().collect()),
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".to_owned()),
                     kind: Some("Pod".to_owned()),
-                    name: Some(wanted.pod_name.clone()),
-                    uid: Some(wanted.pod_uid.clone()),
+                    name: Some(params.pod_name.clone()),
+                    uid: Some(params.pod_uid.clone()),
                 }),
-                expiration_seconds: Some(wanted.lifetime_s),
+                expiration_seconds: Some(params.lifetime_s),
             }),
             ..TokenRequest::default()
         };
-        let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &wanted.namespace);
-        let answer =
-            accounts.create_token_request(&wanted.service_account, &PostParams::default(), &request).await;
-        let answer = answer.map_err(|error| {
-            format!("failed to fetch token: {}", crate::translate::container::chain(&error))
+        let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &params.namespace);
+        let response =
+            accounts.create_token_request(&params.service_account, &PostParams::default(), &request).await;
+        let response = response.map_err(|error| {
+            format!("failed to fetch token: {}", crate::translate::container::error_chain(&error))
         })?;
-        let status = answer.status.ok_or("failed to fetch token: the response has no status")?;
+        let status = response.status.ok_or("failed to fetch token: the response has no status")?;
         let token = status.token.filter(|token| !token.is_empty());
         let (Some(token), Some(expires)) = (token, status.expiration_timestamp) else {
             return Err("failed to fetch token: the response has no token".to_owned());
         };
-        Ok(Token { token, issued: now, expires: expires.0 })
+        Ok(ServiceAccountToken { token, issued: now, expires: expires.0 })
     }
 }
 
-/// By the scheduler's own rule for a pod that requires the same.
+/// Returns true if `selector` matches `node`, using the scheduler's rule for required node affinity.
 fn selects(selector: NodeSelector, node: &Node) -> bool {
     let mut pod = Pod::default();
     let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
     affinity.node_affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution =
         Some(selector);
-    admits(&PodInfo::of(&pod), &NodeInfo::of(node)).selected
+    check_daemon_eligibility(&PodInfo::from_pod(&pod), &NodeInfo::from_node(node)).selected
 }
 
 #[cfg(test)]
@@ -240,12 +246,16 @@ mod tests {
             }
         });
         let clock = base_clock::SystemClock::shared();
-        let cluster =
-            Cluster::start(Client::new(api_server, "default"), clock, BTreeMap::new(), &Tasks::default());
+        let cluster = ClusterCache::start(
+            Client::new(api_server, "default"),
+            clock,
+            BTreeMap::new(),
+            &TaskGroup::default(),
+        );
         for expected in 1..=2 {
             version.store(expected, Ordering::SeqCst);
-            let secret = cluster.secret_now("default", "db").await.unwrap().unwrap();
-            let config_map = cluster.config_map_now("default", "db").await.unwrap().unwrap();
+            let secret = cluster.get_secret("default", "db").await.unwrap().unwrap();
+            let config_map = cluster.get_config_map("default", "db").await.unwrap().unwrap();
             assert_eq!(secret.metadata.resource_version, Some(expected.to_string()));
             assert_eq!(config_map.metadata.resource_version, Some(expected.to_string()));
         }

@@ -1,4 +1,4 @@
-//! What a kubelet is told.
+//! The kubelet's configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,62 +7,64 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base_clock::SharedClock;
-use base_net::pki::Issued;
+use base_net::pki::CertificateAndKey;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 use tokio::sync::watch;
 
-/// The version this kubelet reports and is measured by.
+/// The Kubernetes version that this kubelet reports and is tested against.
 pub const KUBELET_VERSION: &str = "v1.36.0";
 
+/// The inputs of [`crate::Kubelet::run`]: the node's identity, paths, resources and settings.
 #[derive(Clone)]
-pub struct Config {
+pub struct KubeletConfig {
     pub node_name: String,
-    /// The kubelet's own folder: `pods/` and `logs/` are below it.
+    /// The kubelet's directory, which contains `pods/` and `logs/`.
     pub root_dir: PathBuf,
-    /// Reaches the cluster as `system:node:<node_name>`.
+    /// API client that authenticates as `system:node:<node_name>`.
     pub client: kube::Client,
     /// containerd's socket.
     pub cri_socket: PathBuf,
-    /// `/roadstead/<node>`: pods' cgroups are below it; `/` on a machine of its own.
+    /// Parent of the pods' cgroups: `/roadstead/<node>`, or `/` if the node has the machine to itself.
     pub cgroup_root: String,
-    /// The node's addresses, the one that others should use first.
+    /// The node's addresses, with the primary address first.
     pub node_ips: Vec<IpAddr>,
-    /// What pods of DNS policy ClusterFirst ask.
+    /// Name servers of pods with DNS policy ClusterFirst.
     pub cluster_dns: Vec<IpAddr>,
     pub cluster_domain: String,
-    /// The resolver configuration of pods of DNS policy Default, and the upstream part of the others'.
+    /// The resolver configuration for pods with DNS policy Default. Other policies take their upstream
+    /// settings from it.
     pub resolv_conf: PathBuf,
-    pub capacity: Capacity,
-    /// Beside those that the kubelet knows itself.
+    pub capacity: NodeCapacity,
+    /// Node labels in addition to those that the kubelet sets itself.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     pub pods: PodSettings,
     pub machine: crate::MachineConfig,
-    pub on_addresses: Option<OnAddresses>,
-    pub serving: Serving,
+    pub on_addresses: Option<PodAddressHook>,
+    pub serving: ServingConfig,
     pub clock: SharedClock,
 }
 
-/// What the node offers; configured, since several nodes may share one machine.
+/// The node's capacity. It is configurable because several nodes may share one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Capacity {
+pub struct NodeCapacity {
     pub cpu_millis: u64,
     pub memory_bytes: u64,
     pub ephemeral_storage_bytes: u64,
     pub pods: u32,
 }
 
-impl Capacity {
-    /// All of this machine, as `/proc` and the file system of `data_dir` say.
-    pub fn of_this_machine(data_dir: &Path) -> Capacity {
+impl NodeCapacity {
+    /// Returns the capacity of the whole machine, from `/proc` and the file system of `data_dir`.
+    pub fn detect(data_dir: &Path) -> NodeCapacity {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u64);
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let kib = meminfo
             .lines()
             .find_map(|line| line.strip_prefix("MemTotal:")?.trim().split(' ').next()?.parse().ok());
         let disk = nix::sys::statvfs::statvfs(data_dir).map(|fs| fs.blocks() * fs.fragment_size());
-        Capacity {
+        NodeCapacity {
             cpu_millis: cpus * 1000,
             memory_bytes: kib.unwrap_or(1 << 20_u64) * 1024,
             ephemeral_storage_bytes: disk.unwrap_or(1 << 30),
@@ -71,36 +73,40 @@ impl Capacity {
     }
 }
 
-/// Hears a pod's addresses before its first container starts, which waits for the answer: network policies must be
-/// in force by then.
-pub type OnAddresses = Arc<dyn Fn(&Pod, Vec<IpAddr>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// A callback that receives a pod's addresses before its first container starts. The start waits for it, so
+/// that network policies are in force by then.
+pub type PodAddressHook =
+    Arc<dyn Fn(&Pod, Vec<IpAddr>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// How pods are run. The names are those of upstream's KubeletConfiguration.
+/// Settings for running pods, named as in upstream's KubeletConfiguration.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct PodSettings {
-    /// The folder of static pods; a relative one is below the kubelet's.
+    /// The directory of static pod manifests. A relative path is resolved against the kubelet's directory.
     pub static_pod_path: PathBuf,
-    /// Names, or beginnings that end in `*`, beside the sysctls that are safe.
+    /// Sysctls allowed in addition to the safe ones: names, or prefixes that end in `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// The most processes and threads in one pod.
+    /// Maximum number of processes and threads in one pod.
     pub pod_pids_limit: Option<u64>,
-    /// One by one is upstream's habit; a few keep a slow registry from holding up all others.
+    /// Upstream pulls one image at a time by default. Allowing a few prevents a slow registry from blocking
+    /// other pulls.
     pub max_parallel_image_pulls: NonZeroUsize,
     pub swap_behavior: SwapBehavior,
-    /// A CredentialProviderConfig, or a folder of them (KEP-2133). Upstream has this and the next as flags.
+    /// A CredentialProviderConfig file, or a directory of them (KEP-2133). Upstream has flags for this and
+    /// the next field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_credential_provider_config: Option<PathBuf>,
-    /// The folder of the programs that it names.
+    /// The directory of the credential provider executables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_credential_provider_bin_dir: Option<PathBuf>,
 }
 
-/// Whether pods may use the machine's swap.
+/// Controls the use of swap by pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum SwapBehavior {
     NoSwap,
-    /// Burstable containers may, by their share of the node's memory. Needs cgroups of version 2.
+    /// Burstable containers may use swap in proportion to their share of the node's memory. Requires cgroup
+    /// v2.
     LimitedSwap,
 }
 
@@ -118,13 +124,13 @@ impl Default for PodSettings {
     }
 }
 
-/// The kubelet's own HTTPS server.
+/// Configuration of the kubelet's HTTPS server.
 #[derive(Clone)]
-pub struct Serving {
+pub struct ServingConfig {
     /// Usually `0.0.0.0:10250`.
     pub listen: SocketAddr,
-    /// The serving certificate, as soon as there is one, and again whenever it is renewed.
-    pub identity: watch::Receiver<Option<Issued>>,
-    /// Who may have signed a client's certificate: the cluster's CA, PEM.
+    /// The serving certificate. `None` until it is issued, and updated on each rotation.
+    pub identity: watch::Receiver<Option<CertificateAndKey>>,
+    /// The CA that verifies client certificates (the cluster's CA), in PEM format.
     pub client_ca_pem: String,
 }

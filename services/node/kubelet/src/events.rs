@@ -1,14 +1,14 @@
-//! Events: what the node tells a pod's owner.
+//! Records Events about pods and the node.
 //!
-//! [`Events::send`] never waits: events are worth less than what they report on. Repeats of one event raise its
-//! count instead of making another, as upstream's recorder does.
+//! [`EventRecorder::send`] never blocks, because events matter less than the work they report. A repeated
+//! event increments the count of the existing Event, as upstream's recorder does.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base_clock::SharedClock;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{Patch, PatchParams, PostParams};
@@ -16,65 +16,66 @@ use kube::{Api, Client};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::lifecycle::status::seconds;
+use crate::lifecycle::status::truncate_to_seconds;
 use crate::pod::PodExt;
 
-/// Events that may wait for the API server; more are dropped, and counted.
-const QUEUE: usize = 256;
+/// Maximum number of queued events. Further events are dropped and counted.
+const QUEUE_CAPACITY: usize = 256;
 
-/// Events remembered for counting repeats.
-const REMEMBERED: usize = 1024;
+/// Maximum number of events remembered for counting repeats.
+const MAX_TRACKED_EVENTS: usize = 1024;
 
-/// Repeats of one event are reported this often at most.
-const REPEAT_EVERY: Duration = Duration::from_secs(5);
+/// Minimum interval between updates of a repeated event.
+const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum EventType {
     Normal,
     Warning,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Key {
+struct EventKey {
     namespace: String,
     /// apiVersion, kind, name, uid, fieldPath
-    about: [String; 5],
-    kind: Kind,
+    involved_object: [String; 5],
+    kind: EventType,
     reason: String,
     message: String,
 }
 
-struct Known {
+struct RecordedEvent {
     name: String,
     count: i32,
-    told: Duration,
+    last_sent: Duration,
 }
 
 #[derive(Clone)]
-pub struct Events {
-    queue: mpsc::Sender<Key>,
+pub struct EventRecorder {
+    queue: mpsc::Sender<EventKey>,
     dropped: std::sync::Arc<AtomicU64>,
 }
 
-impl Events {
-    pub fn start(client: Client, node: String, clock: SharedClock, tasks: &Tasks) -> Events {
-        let (queue, waiting) = mpsc::channel(QUEUE);
+impl EventRecorder {
+    pub fn start(client: Client, node: String, clock: SharedClock, tasks: &TaskGroup) -> EventRecorder {
+        let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
         tasks.spawn(write(client, node, clock, waiting));
-        Events { queue, dropped: std::sync::Arc::default() }
+        EventRecorder { queue, dropped: std::sync::Arc::default() }
     }
 
-    /// Says something about a pod, or about one of its containers (`spec.containers{main}`).
+    /// Records an event about a pod, or about one of its containers if `field` is set
+    /// (`spec.containers{main}`).
     pub fn pod(
         &self,
         pod: &Pod,
         field: Option<String>,
-        kind: Kind,
+        kind: EventType,
         reason: &str,
         message: impl Into<String>,
     ) {
-        self.send(Key {
+        self.send(EventKey {
             namespace: pod.namespace().to_owned(),
-            about: [
+            involved_object: [
                 "v1".into(),
                 "Pod".into(),
                 pod.name().into(),
@@ -87,18 +88,18 @@ impl Events {
         });
     }
 
-    /// Says something about the node, whose uid is its name in events, as upstream has it.
-    pub fn node(&self, node: &str, kind: Kind, reason: &str, message: impl Into<String>) {
-        self.send(Key {
+    /// Records an event about the node. As in upstream, the node's name is used as its UID.
+    pub fn node(&self, node: &str, kind: EventType, reason: &str, message: impl Into<String>) {
+        self.send(EventKey {
             namespace: "default".to_owned(),
-            about: ["v1".into(), "Node".into(), node.into(), node.into(), String::new()],
+            involved_object: ["v1".into(), "Node".into(), node.into(), node.into(), String::new()],
             kind,
             reason: reason.to_owned(),
             message: message.into(),
         });
     }
 
-    fn send(&self, key: Key) {
+    fn send(&self, key: EventKey) {
         if self.queue.try_send(key).is_err()
             && self.dropped.fetch_add(1, Ordering::Relaxed).is_multiple_of(100)
         {
@@ -107,20 +108,21 @@ impl Events {
     }
 }
 
-async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mpsc::Receiver<Key>) {
-    let mut known: HashMap<Key, Known> = HashMap::new();
+async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mpsc::Receiver<EventKey>) {
+    let mut known: HashMap<EventKey, RecordedEvent> = HashMap::new();
     while let Some(key) = waiting.recv().await {
         let now = clock.monotonic();
         let events = Api::<Event>::namespaced(client.clone(), &key.namespace);
         if let Some(event) = known.get_mut(&key) {
             event.count = event.count.saturating_add(1);
-            if now.saturating_sub(event.told) < REPEAT_EVERY {
+            if now.saturating_sub(event.last_sent) < MIN_REPEAT_INTERVAL {
                 continue;
             }
-            event.told = now;
-            let patch = json!({ "count": event.count, "lastTimestamp": Time(seconds(clock.now())) });
+            event.last_sent = now;
+            let patch =
+                json!({ "count": event.count, "lastTimestamp": Time(truncate_to_seconds(clock.now())) });
             let patched = events.patch(&event.name, &PatchParams::default(), &Patch::Merge(patch)).await;
-            // An event lives an hour; a repeat after that makes a new one below.
+            // Events expire after an hour. If the patch fails, a new Event is created below.
             if patched.is_ok() {
                 continue;
             }
@@ -129,21 +131,22 @@ async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mp
         let name = event.metadata.name.clone().unwrap_or_default();
         match events.create(&PostParams::default(), &event).await {
             Ok(_) => {
-                if known.len() >= REMEMBERED {
+                if known.len() >= MAX_TRACKED_EVENTS {
                     known.clear();
                 }
-                known.insert(key, Known { name, count: 1, told: now });
+                known.insert(key, RecordedEvent { name, count: 1, last_sent: now });
             }
-            // A namespace that ends takes no events, an API server that is away will not miss this one.
+            // Not retried: a terminating namespace rejects events, and losing one during an API server outage
+            // is acceptable.
             Err(error) => tracing::debug!(reason = key.reason, %error, "failed to create Event"),
         }
     }
 }
 
-fn event(key: &Key, node: &str, now: jiff::Timestamp) -> Event {
-    let [api_version, kind, name, uid, field_path] = key.about.clone();
+fn event(key: &EventKey, node: &str, now: jiff::Timestamp) -> Event {
+    let [api_version, kind, name, uid, field_path] = key.involved_object.clone();
     let some = |text: String| Some(text).filter(|text| !text.is_empty());
-    let at = Time(seconds(now));
+    let at = Time(truncate_to_seconds(now));
     Event {
         metadata: ObjectMeta {
             name: Some(format!("{name}.{:x}", now.as_nanosecond())),
@@ -154,7 +157,7 @@ fn event(key: &Key, node: &str, now: jiff::Timestamp) -> Event {
             api_version: some(api_version),
             kind: some(kind),
             name: some(name),
-            namespace: if key.about[1] == "Pod" { Some(key.namespace.clone()) } else { None },
+            namespace: if key.involved_object[1] == "Pod" { Some(key.namespace.clone()) } else { None },
             uid: some(uid),
             field_path: some(field_path),
             resource_version: None,

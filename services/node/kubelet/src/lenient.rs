@@ -1,7 +1,7 @@
-//! Reads objects that an API server accepts and the typed structs do not.
+//! Deserializes objects that the API server accepts but the typed structs reject.
 //!
-//! Nothing validates the conditions of a Service or a ServiceCIDR, and upstream's own tests write one without its
-//! `lastTransitionTime`. `k8s-openapi` insists on that, and one such object would fail the list of all.
+//! The conditions of a Service or ServiceCIDR are not validated, and upstream's own tests write one without
+//! `lastTransitionTime`. `k8s-openapi` requires that field, so one such object would fail the whole list.
 
 use std::borrow::Cow;
 
@@ -12,12 +12,12 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-/// A `K` without `status.conditions`, for a reader that has no use for them.
+/// A `K` deserialized without `status.conditions`, for readers that do not need them.
 #[derive(Clone, Debug)]
-pub struct Lenient<K>(pub K);
+pub struct WithoutConditions<K>(pub K);
 
-impl<K> Lenient<K> {
-    pub(crate) fn unwrap_event(event: Event<Lenient<K>>) -> Event<K> {
+impl<K> WithoutConditions<K> {
+    pub(crate) fn unwrap_event(event: Event<WithoutConditions<K>>) -> Event<K> {
         match event {
             Event::Apply(object) => Event::Apply(object.0),
             Event::Delete(object) => Event::Delete(object.0),
@@ -28,31 +28,31 @@ impl<K> Lenient<K> {
     }
 }
 
-impl<'de, K: DeserializeOwned> Deserialize<'de> for Lenient<K> {
+impl<'de, K: DeserializeOwned> Deserialize<'de> for WithoutConditions<K> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let mut object = Value::deserialize(from)?;
         if let Some(Value::Object(status)) = object.get_mut("status") {
             status.remove("conditions");
         }
-        serde_json::from_value(object).map(Lenient).map_err(D::Error::custom)
+        serde_json::from_value(object).map(WithoutConditions).map_err(D::Error::custom)
     }
 }
 
-impl<K: Resource> Resource for Lenient<K> {
+impl<K: Resource> Resource for WithoutConditions<K> {
     type DynamicType = K::DynamicType;
     type Scope = K::Scope;
 
-    fn kind(of: &K::DynamicType) -> Cow<'_, str> {
-        K::kind(of)
+    fn kind(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::kind(dynamic_type)
     }
-    fn group(of: &K::DynamicType) -> Cow<'_, str> {
-        K::group(of)
+    fn group(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::group(dynamic_type)
     }
-    fn version(of: &K::DynamicType) -> Cow<'_, str> {
-        K::version(of)
+    fn version(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::version(dynamic_type)
     }
-    fn plural(of: &K::DynamicType) -> Cow<'_, str> {
-        K::plural(of)
+    fn plural(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::plural(dynamic_type)
     }
     fn meta(&self) -> &ObjectMeta {
         self.0.meta()

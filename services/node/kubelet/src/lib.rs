@@ -1,22 +1,22 @@
-//! Runs the pods of one node: what the cluster wants on one side, containerd on the other.
+//! The kubelet: runs the pods assigned to one node on containerd.
 //!
-//! Start at [`Kubelet::run`]. `pods` knows which pods there are and `admission` which of them may run. Each has a
-//! worker (`lifecycle`) that looks at the runtime, decides with a pure function, acts and tells the cluster; `images`,
-//! `translate` and `resources` turn its spec into what the runtime and the kernel are told. `node` keeps the Node object and its
-//! Lease, `server` answers the API server on port 10250. Beside the workers, `eviction`, `gc`, `storage` and
-//! `shutdown` look after the machine, by the figures of `stats` and the settings of [`MachineConfig`].
-//! `hardware` gives containers CPUs, memory and devices of their own.
+//! Start at [`Kubelet::run`]. `pods` tracks the node's pods, and `admission` decides which may run. Each pod
+//! has a worker (`lifecycle`) that observes the runtime, plans with a pure function, executes the plan and
+//! reports status. `images`, `translate` and `resources` turn the pod's spec into runtime and cgroup
+//! configuration. `node` maintains the Node object and its Lease, and `server` serves the kubelet API on
+//! port 10250. `eviction`, `gc`, `storage` and `shutdown` manage the machine, using `stats` and
+//! [`MachineConfig`]. `hardware` allocates exclusive CPUs, memory and devices.
 //!
-//! All paths and names come from [`Config`], so that several nodes can share a machine. The kubelet reaches its
-//! cluster over the API alone, as `system:node:<name>`.
+//! All paths and names come from [`KubeletConfig`], so that several nodes can share a machine. The kubelet
+//! accesses its cluster only through the API, as `system:node:<name>`.
 //!
 //! Not here: joining a cluster and certificates (`node-agent`), pod addresses and Services (`node-network`,
-//! `node-proxy`), containerd's process (`node-runtime`).
+//! `node-proxy`), the containerd process (`node-runtime`).
 
 mod admission;
 mod cluster;
-mod collectors;
 mod config;
+mod context;
 mod events;
 mod eviction;
 mod gc;
@@ -24,6 +24,7 @@ mod hardware;
 mod images;
 mod lenient;
 mod lifecycle;
+mod log_links;
 mod logs;
 mod machine;
 mod node;
@@ -32,7 +33,6 @@ mod pod_file;
 mod pods;
 mod resources;
 mod server;
-mod shared;
 mod shutdown;
 mod stats;
 mod storage;
@@ -47,21 +47,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
-use node_runtime::{Cri, CriError};
-use node_volumes::Volumes;
+use base_net::tasks::TaskGroup;
+use node_runtime::{CriClient, CriError};
+use node_volumes::VolumeManager;
 use tokio::sync::{Semaphore, watch};
 
-pub use config::{Capacity, Config, KUBELET_VERSION, OnAddresses, PodSettings, Serving, SwapBehavior};
-pub use lenient::Lenient;
+pub use config::{
+    KUBELET_VERSION, KubeletConfig, NodeCapacity, PodAddressHook, PodSettings, ServingConfig, SwapBehavior,
+};
+pub use lenient::WithoutConditions;
 pub use machine::MachineConfig;
-pub use resources::cgroups::Cgroups;
+pub use resources::cgroups::CgroupManager;
 pub use server::ServerError;
 
+/// An error from [`Kubelet::run`].
 #[derive(Debug, thiserror::Error)]
 pub enum KubeletError {
     #[error("failed to access {}", path.display())]
-    Folder {
+    Path {
         path: PathBuf,
         #[source]
         cause: io::Error,
@@ -84,41 +87,47 @@ pub enum KubeletError {
     Server(#[from] ServerError),
 }
 
-/// A running kubelet. It ends with the task group it was given; its pods run on.
+/// A running kubelet. It stops with the task group it was started in. Its pods keep running.
 #[derive(Clone)]
 pub struct Kubelet {
-    shared: Arc<shared::Shared>,
-    pods: pods::Pods,
-    tasks: Tasks,
+    context: Arc<context::KubeletContext>,
+    pods: pods::PodManager,
+    tasks: TaskGroup,
     address: SocketAddr,
     ready: watch::Receiver<bool>,
 }
 
 impl Kubelet {
-    /// Starts everything and returns once the node is registered and the server listens.
+    /// Starts all kubelet tasks, and returns once the Node is registered and the server is listening.
     ///
-    /// The runtime must answer. Pods that run already are recognised and left alone.
-    pub async fn run(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletError> {
-        config.machine.check().map_err(KubeletError::Settings)?;
+    /// The runtime must already be running. Pods that are already running are adopted without a restart.
+    /// Registration is retried until it succeeds.
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid, or if the root directory, runtime, cgroups, checkpoints or listen
+    /// address cannot be used.
+    pub async fn run(config: KubeletConfig, tasks: &TaskGroup) -> Result<Kubelet, KubeletError> {
+        config.machine.validate().map_err(KubeletError::Settings)?;
         let credential_providers = images::providers::load(&config.root_dir, &config.pods)
             .map_err(KubeletError::CredentialProviders)?;
         let logs = config.root_dir.join("logs/pods");
-        for path in [config.root_dir.join("pods"), logs.clone(), config.root_dir.join(collectors::LINKS)] {
-            std::fs::create_dir_all(&path).map_err(|cause| KubeletError::Folder { path, cause })?;
+        for path in [config.root_dir.join("pods"), logs.clone(), config.root_dir.join(log_links::LINKS_DIR)] {
+            std::fs::create_dir_all(&path).map_err(|cause| KubeletError::Path { path, cause })?;
         }
-        // Volumes are open to every user, for containers' sake; the machine's own users must not get that far.
+        // Volumes are world-accessible so that containers can use them. Keep the machine's other users out at
+        // the root.
         std::fs::set_permissions(&config.root_dir, Permissions::from_mode(0o750))
-            .map_err(|cause| KubeletError::Folder { path: config.root_dir.clone(), cause })?;
+            .map_err(|cause| KubeletError::Path { path: config.root_dir.clone(), cause })?;
         let unusable = |cause| KubeletError::Runtime { socket: config.cri_socket.clone(), cause };
-        let cri = Cri::connect(&config.cri_socket).map_err(unusable)?;
+        let cri = CriClient::connect(&config.cri_socket).map_err(unusable)?;
         let runtime = cri.features().await.map_err(unusable)?;
         let path = config.root_dir.join("image-pulls.json");
-        let image_access = images::access::Access::open(path.clone())
-            .map_err(|cause| KubeletError::Folder { path, cause })?;
+        let image_access = images::access::ImageAccess::open(path.clone())
+            .map_err(|cause| KubeletError::Path { path, cause })?;
         image_access.keep_only(&cri.list_images().await.map_err(unusable)?);
-        let cgroups = Cgroups::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
-        // Refused while pods of an earlier run use more; eviction sees to them.
-        if let Err(error) = cgroups.hold_all(&config.machine.for_pods(&config.capacity)) {
+        let cgroups = CgroupManager::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
+        // This fails while pods of an earlier run use more than the limit. Eviction handles those.
+        if let Err(error) = cgroups.limit_all_pods(&config.machine.for_pods(&config.capacity)) {
             tracing::warn!(%error, "failed to limit the pods cgroup to the node's allocatable");
         }
         let resolv_conf = std::fs::read_to_string(&config.resolv_conf).unwrap_or_else(|cause| {
@@ -128,31 +137,31 @@ impl Kubelet {
 
         let tasks = tasks.child();
         let (client, clock) = (config.client.clone(), config.clock.clone());
-        let hardware =
-            Arc::new(hardware::Hardware::start(&config, &cgroups, &tasks).map_err(KubeletError::Hardware)?);
+        let hardware = Arc::new(
+            hardware::HardwareManager::start(&config, &cgroups, &tasks).map_err(KubeletError::Hardware)?,
+        );
         let allocatable = node::allocatable(&config, &hardware.huge_pages);
-        let cluster = cluster::Cluster::start(client.clone(), clock.clone(), allocatable, &tasks);
-        let csi = node_csi::Csi::open(
+        let cluster = cluster::ClusterCache::start(client.clone(), clock.clone(), allocatable, &tasks);
+        let csi = node_csi::CsiManager::open(
             &config.root_dir,
             &config.node_name,
             client.clone(),
             cluster.node(),
             cluster.clone(),
         );
-        let csi =
-            Arc::new(csi.map_err(|cause| KubeletError::Folder { path: config.root_dir.clone(), cause })?);
-        let shared = Arc::new(shared::Shared {
+        let csi = Arc::new(csi.map_err(|cause| KubeletError::Path { path: config.root_dir.clone(), cause })?);
+        let kubelet = Arc::new(context::KubeletContext {
             cri,
             cluster,
-            events: events::Events::start(client, config.node_name.clone(), clock, &tasks),
-            volumes: Volumes::new(&config.root_dir).with_drivers(csi.clone()),
+            events: events::EventRecorder::start(client, config.node_name.clone(), clock, &tasks),
+            volumes: VolumeManager::new(&config.root_dir).with_drivers(csi.clone()),
             csi,
             hardware,
             pressure: Default::default(),
-            stats: stats::Stats::new(config.clock.now()),
+            stats: stats::StatsState::new(config.clock.now()),
             unused_images: Default::default(),
             cgroups,
-            around: translate::sandbox::Surroundings {
+            sandbox_settings: translate::sandbox::SandboxSettings {
                 logs,
                 cluster_dns: config.cluster_dns.clone(),
                 cluster_domain: config.cluster_domain.clone(),
@@ -164,57 +173,63 @@ impl Kubelet {
             image_access,
             credential_providers,
             pulls: Semaphore::new(config.pods.max_parallel_image_pulls.get()),
-            sandbox_starts: Semaphore::new(shared::SANDBOX_STARTS),
+            sandbox_starts: Semaphore::new(context::MAX_CONCURRENT_SANDBOX_STARTS),
             config,
         });
 
-        let pods = pods::Pods::start(shared.clone());
-        let uid = node::register(&shared).await;
-        let address = server::start(shared.clone(), pods.clone()).await?;
-        tasks.spawn(shared.cluster.clone().follow_node(shared.config.node_name.clone()));
-        tasks.spawn(shared.csi.clone().run(shared.hardware.clone()));
-        tasks.spawn(hardware::run(shared.clone(), pods.clone()));
-        tasks.spawn(storage::delete_local_paths(shared.clone()));
-        tasks.spawn(storage::maintain_csi_volumes(shared.clone(), pods.clone()));
-        tasks.spawn(eviction::run(shared.clone(), pods.clone()));
-        tasks.spawn(gc::run(shared.clone(), pods.clone()));
-        tasks.spawn(gc::rotate_logs(shared.clone(), pods.clone()));
+        let pods = pods::PodManager::start(kubelet.clone());
+        let uid = node::register(&kubelet).await;
+        let address = server::start(kubelet.clone(), pods.clone()).await?;
+        tasks.spawn(kubelet.cluster.clone().watch_node(kubelet.config.node_name.clone()));
+        tasks.spawn(kubelet.csi.clone().run(kubelet.hardware.clone()));
+        tasks.spawn(hardware::run(kubelet.clone(), pods.clone()));
+        tasks.spawn(storage::delete_local_paths(kubelet.clone()));
+        tasks.spawn(storage::maintain_csi_volumes(kubelet.clone(), pods.clone()));
+        tasks.spawn(eviction::run(kubelet.clone(), pods.clone()));
+        tasks.spawn(gc::run(kubelet.clone(), pods.clone()));
+        tasks.spawn(gc::rotate_logs(kubelet.clone(), pods.clone()));
         let (ready_to, ready) = watch::channel(false);
-        tasks.spawn(node::keep_lease(shared.clone(), uid));
-        tasks.spawn(node::keep_status(shared.clone(), address.port(), ready_to));
-        let name = &shared.config.node_name;
-        shared.events.node(name, events::Kind::Normal, "Starting", "Starting kubelet.");
-        Ok(Kubelet { shared, pods, tasks, address, ready })
+        tasks.spawn(node::run_lease_renewal(kubelet.clone(), uid));
+        tasks.spawn(node::run_status_updates(kubelet.clone(), address.port(), ready_to));
+        let name = &kubelet.config.node_name;
+        kubelet.events.node(name, events::EventType::Normal, "Starting", "Starting kubelet.");
+        Ok(Kubelet { context: kubelet, pods, tasks, address, ready })
     }
 
-    /// Where the kubelet's server listens.
+    /// Returns the address that the kubelet's server listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Whether the API server has been told that this node is ready.
+    /// Returns a receiver that is true when the node has been reported as Ready to the API server.
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.ready.clone()
     }
 
-    /// For a machine that shuts down: ends all pods for good within `shutdownGracePeriod`, if there is one, and
-    /// refuses new ones.
+    /// Performs a graceful node shutdown: rejects new pods and, if `shutdownGracePeriod` is set, permanently
+    /// terminates all pods within it.
     pub async fn shut_down(&self) {
-        shutdown::run(&self.shared, &self.pods).await;
+        shutdown::run(&self.context, &self.pods).await;
     }
 
-    /// Stops the kubelet; containers run on and are recognised by the next one.
-    pub async fn stop(&self, patience: Duration) {
-        self.tasks.stop(patience).await;
+    /// Stops the kubelet, waiting at most `timeout` for its tasks. Containers keep running and are adopted by
+    /// the next kubelet.
+    pub async fn stop(&self, timeout: Duration) {
+        self.tasks.stop(timeout).await;
     }
 
-    /// Stops the kubelet and then every pod of the node, `grace` at most for each container, as a machine does
-    /// that is shut down: sandboxes are down, volumes and cgroups gone, and the ended containers stay on the
-    /// disk. The cluster's objects are not touched; the next kubelet tells how the containers ended and starts
-    /// those that their pods' policies want started again.
+    /// Stops the kubelet and then all pods, as a machine shutdown would. Each container gets at most `grace`
+    /// to exit.
+    ///
+    /// Sandboxes are stopped, volumes and cgroups are removed, and exited containers stay on disk. API
+    /// objects are not changed. The next kubelet reports how the containers exited and restarts them
+    /// according to their restart policies.
+    ///
+    /// # Errors
+    /// Fails if the runtime cannot list containers or sandboxes, or cannot stop a sandbox.
     pub async fn stop_pods(&self, grace: Duration) -> Result<(), CriError> {
         self.stop(Duration::from_secs(5)).await;
-        let cri = &self.shared.cri;
+        let cri = &self.context.cri;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
         let containers = cri.list_containers(HashMap::new()).await?;
         futures::future::join_all(containers.iter().map(|one| async {
@@ -229,11 +244,11 @@ impl Kubelet {
                 .await;
         let uids = sandboxes.iter().filter_map(|one| one.labels.get(lifecycle::observed::label::POD_UID));
         for uid in uids {
-            if let Err(error) = self.shared.volumes.tear_down(uid) {
+            if let Err(error) = self.context.volumes.tear_down(uid) {
                 tracing::warn!(uid, %error, "failed to tear down volumes");
             }
         }
-        if let Err(error) = self.shared.cgroups.remove_all() {
+        if let Err(error) = self.context.cgroups.remove_all() {
             tracing::warn!(%error, "failed to remove cgroups");
         }
         stopped.into_iter().collect()
@@ -243,7 +258,7 @@ impl Kubelet {
 impl std::fmt::Debug for Kubelet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Kubelet")
-            .field("node", &self.shared.config.node_name)
+            .field("node", &self.context.config.node_name)
             .field("address", &self.address)
             .finish()
     }

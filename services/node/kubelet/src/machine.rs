@@ -1,6 +1,8 @@
-//! How the kubelet looks after its machine: what is kept from pods, when they are evicted, when images go.
+//! Machine-level kubelet settings: reserved resources, eviction thresholds, image garbage collection and
+//! shutdown.
 //!
-//! The section `machine` of a node's configuration. Names are those of upstream's KubeletConfiguration.
+//! This is the `machine` section of a node's configuration. Names are those of upstream's
+//! KubeletConfiguration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,26 +12,29 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use node_volumes::quantity;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Capacity;
-use crate::eviction::thresholds::{Amount, Signal, Threshold};
+use crate::config::NodeCapacity;
+use crate::eviction::thresholds::{EvictionSignal, EvictionThreshold, ThresholdValue};
 use crate::pod::CRITICAL_PRIORITY;
 
-/// Upstream's percentages of a disk are taken of this much at most, unless the node's owner sets them. What a
-/// node needs to go on working does not grow with its disk, and 100 GiB free of a terabyte is no emergency.
-const DEFAULTS_OF_BYTES: u64 = 50 << 30;
+/// Upstream's default disk percentages are applied to at most this size, unless they are set explicitly. The
+/// free space that a node needs does not grow with its disk, and 100 GiB free on a terabyte disk is not an
+/// emergency.
+const MAX_DISK_BYTES_FOR_DEFAULTS: u64 = 50 << 30;
 
-/// See the module.
+/// The `machine` section of a node's configuration: reserved resources, eviction, image garbage collection,
+/// graceful shutdown and pinning. All fields are optional, and are named as in upstream's
+/// KubeletConfiguration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct MachineConfig {
-    system_reserved: Reserved,
-    /// Over the defaults, signal by signal; `0` turns one off.
-    eviction_hard: BTreeMap<Signal, Amount>,
-    eviction_soft: BTreeMap<Signal, Amount>,
-    eviction_soft_grace_period: BTreeMap<Signal, SignedDuration>,
-    /// Once a threshold is met, it stays so until this much more is available.
-    eviction_minimum_reclaim: BTreeMap<Signal, Amount>,
-    /// Seconds.
+    system_reserved: SystemReserved,
+    /// Overrides the defaults per signal. `0` disables a threshold.
+    eviction_hard: BTreeMap<EvictionSignal, ThresholdValue>,
+    eviction_soft: BTreeMap<EvictionSignal, ThresholdValue>,
+    eviction_soft_grace_period: BTreeMap<EvictionSignal, SignedDuration>,
+    /// A threshold that is met stays met until this much more is available.
+    eviction_minimum_reclaim: BTreeMap<EvictionSignal, ThresholdValue>,
+    /// In seconds.
     pub(crate) eviction_max_pod_grace_period: u32,
     pub(crate) eviction_pressure_transition_period: SignedDuration,
     #[serde(rename = "imageGCHighThresholdPercent")]
@@ -38,22 +43,23 @@ pub struct MachineConfig {
     image_gc_low_threshold_percent: Option<u8>,
     #[serde(rename = "imageMinimumGCAge")]
     pub(crate) image_minimum_gc_age: SignedDuration,
-    /// Zero: an unused image stays while there is room.
+    /// Zero keeps unused images until disk space is low.
     #[serde(rename = "imageMaximumGCAge")]
     pub(crate) image_maximum_gc_age: SignedDuration,
-    /// Zero: pods are not ended when the machine shuts down, and start again with it.
+    /// Zero disables graceful shutdown: pods are not terminated, and start again after the reboot.
     shutdown_grace_period: SignedDuration,
     shutdown_grace_period_critical_pods: SignedDuration,
-    /// In place of the two above.
+    /// An alternative to the two fields above.
     shutdown_grace_period_by_pod_priority: Vec<PriorityPeriod>,
     /// The CPU, memory and topology managers.
     #[serde(flatten)]
-    pub(crate) pinning: node_pinning::Settings,
-    /// How often pressure, storage limits and the size of logs are looked at; slower chores take multiples of it.
+    pub(crate) pinning: node_pinning::PinningSettings,
+    /// Interval between checks of node pressure, storage limits and log sizes. Slower tasks use multiples of
+    /// it.
     housekeeping_interval: SignedDuration,
 }
 
-/// The part of a shutdown for pods from this priority up to the next that is named (KEP-2712).
+/// The shutdown grace period of pods from this priority up to the next configured one (KEP-2712).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct PriorityPeriod {
@@ -61,19 +67,19 @@ struct PriorityPeriod {
     shutdown_grace_period_seconds: u32,
 }
 
-/// Kept for the operating system and the node's own programs.
+/// Resources reserved for the operating system and the node's own processes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
-struct Reserved {
+struct SystemReserved {
     cpu: Option<Quantity>,
-    memory: Option<Amount>,
-    ephemeral_storage: Option<Amount>,
+    memory: Option<ThresholdValue>,
+    ephemeral_storage: Option<ThresholdValue>,
 }
 
 impl Default for MachineConfig {
     fn default() -> MachineConfig {
         MachineConfig {
-            system_reserved: Reserved::default(),
+            system_reserved: SystemReserved::default(),
             eviction_hard: BTreeMap::new(),
             eviction_soft: BTreeMap::new(),
             eviction_soft_grace_period: BTreeMap::new(),
@@ -87,15 +93,15 @@ impl Default for MachineConfig {
             shutdown_grace_period: SignedDuration::ZERO,
             shutdown_grace_period_critical_pods: SignedDuration::ZERO,
             shutdown_grace_period_by_pod_priority: Vec::new(),
-            pinning: node_pinning::Settings::default(),
+            pinning: node_pinning::PinningSettings::default(),
             housekeeping_interval: SignedDuration::from_secs(10),
         }
     }
 }
 
 impl MachineConfig {
-    /// What is wrong with it, in one line.
-    pub(crate) fn check(&self) -> Result<(), &'static str> {
+    /// Validates the settings. The error is a one-line message.
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
         let (high, low) = (self.image_gc_high_threshold_percent, self.image_gc_low_threshold_percent);
         let (high, low) = (high.unwrap_or(85), low.unwrap_or(80));
         if self.system_reserved.cpu.as_ref().is_some_and(|cpu| quantity::milli(cpu).is_none_or(|cpu| cpu < 0))
@@ -124,7 +130,8 @@ impl MachineConfig {
         self.housekeeping_interval.unsigned_abs()
     }
 
-    /// The stages of a shutdown, by the priority at which each begins; none if pods are not ended.
+    /// Returns the duration of each shutdown stage, by its lowest priority. Empty if graceful shutdown is
+    /// disabled.
     pub(crate) fn shutdown_periods(&self) -> BTreeMap<i32, SignedDuration> {
         let (all, critical) = (self.shutdown_grace_period, self.shutdown_grace_period_critical_pods);
         if all.is_positive() {
@@ -136,20 +143,22 @@ impl MachineConfig {
         self.shutdown_grace_period_by_pod_priority.iter().map(stage).collect()
     }
 
-    /// How far beyond a threshold that was met evictions go on.
-    pub(crate) fn minimum_reclaim(&self, signal: Signal, capacity: u64) -> u64 {
-        self.eviction_minimum_reclaim.get(&signal).map_or(0, |amount| amount.of(capacity))
+    /// Returns the amount that evictions must reclaim beyond a threshold that was met.
+    pub(crate) fn minimum_reclaim(&self, signal: EvictionSignal, capacity: u64) -> u64 {
+        self.eviction_minimum_reclaim.get(&signal).map_or(0, |amount| amount.resolve(capacity))
     }
 
-    /// What all pods together are held to.
-    pub(crate) fn for_pods(&self, capacity: &Capacity) -> Capacity {
-        let Reserved { cpu, memory, ephemeral_storage } = &self.system_reserved;
+    /// Returns the limits of all pods together: capacity minus reserved resources.
+    pub(crate) fn for_pods(&self, capacity: &NodeCapacity) -> NodeCapacity {
+        let SystemReserved { cpu, memory, ephemeral_storage } = &self.system_reserved;
         let cpu = match self.pinning.reserved_system_cpus.len() as u64 {
             0 => cpu.as_ref().and_then(quantity::milli).map_or(0, i64::unsigned_abs),
             named => named * 1000,
         };
-        let less = |all: u64, kept: &Option<Amount>| all.saturating_sub(kept.map_or(0, |kept| kept.of(all)));
-        Capacity {
+        let less = |all: u64, reserved: &Option<ThresholdValue>| {
+            all.saturating_sub(reserved.map_or(0, |reserved| reserved.resolve(all)))
+        };
+        NodeCapacity {
             cpu_millis: capacity.cpu_millis.saturating_sub(cpu),
             memory_bytes: less(capacity.memory_bytes, memory),
             ephemeral_storage_bytes: less(capacity.ephemeral_storage_bytes, ephemeral_storage),
@@ -157,39 +166,53 @@ impl MachineConfig {
         }
     }
 
-    /// Node allocatable: what pods may request, which is what they can use without being evicted.
-    pub(crate) fn allocatable(&self, capacity: &Capacity) -> Capacity {
+    /// Returns the node's allocatable: the resources that pods can request and use without being evicted.
+    pub(crate) fn allocatable(&self, capacity: &NodeCapacity) -> NodeCapacity {
         let mut left = self.for_pods(capacity);
-        let memory = self.hard(Signal::Memory, capacity.memory_bytes);
-        let disk = self.hard(Signal::NodeFs, capacity.ephemeral_storage_bytes);
+        let memory = self.hard_threshold(EvictionSignal::Memory, capacity.memory_bytes);
+        let disk = self.hard_threshold(EvictionSignal::NodeFs, capacity.ephemeral_storage_bytes);
         left.memory_bytes = left.memory_bytes.saturating_sub(memory);
         left.ephemeral_storage_bytes = left.ephemeral_storage_bytes.saturating_sub(disk);
         left
     }
 
-    /// The thresholds of a signal of which there is `capacity` in all, the hard one first.
-    pub(crate) fn thresholds(&self, signal: Signal, capacity: u64) -> impl Iterator<Item = Threshold> {
+    /// Returns a signal's thresholds for the given total `capacity`, the hard one first.
+    pub(crate) fn thresholds(
+        &self,
+        signal: EvictionSignal,
+        capacity: u64,
+    ) -> impl Iterator<Item = EvictionThreshold> {
         let grace = self.eviction_soft_grace_period.get(&signal).map(|grace| grace.unsigned_abs());
-        let soft =
-            self.eviction_soft.get(&signal).map(|amount| Threshold { least: amount.of(capacity), grace });
-        [Threshold { least: self.hard(signal, capacity), grace: None }].into_iter().chain(soft)
+        let soft = self
+            .eviction_soft
+            .get(&signal)
+            .map(|amount| EvictionThreshold { min_available: amount.resolve(capacity), grace });
+        [EvictionThreshold { min_available: self.hard_threshold(signal, capacity), grace: None }]
+            .into_iter()
+            .chain(soft)
     }
 
-    /// Images are removed when less than the first is available, until the second is.
+    /// Returns two amounts of available bytes. Image collection starts below the first and stops at the
+    /// second.
     pub(crate) fn image_gc_bytes(&self, capacity: u64) -> (u64, u64) {
         let (high, low) = (self.image_gc_high_threshold_percent, self.image_gc_low_threshold_percent);
-        let of = if high.or(low).is_some() { capacity } else { capacity.min(DEFAULTS_OF_BYTES) };
-        let free = |used_percent: u8| of / 100 * u64::from(100_u8.saturating_sub(used_percent));
+        let base = if high.or(low).is_some() { capacity } else { capacity.min(MAX_DISK_BYTES_FOR_DEFAULTS) };
+        let free = |used_percent: u8| base / 100 * u64::from(100_u8.saturating_sub(used_percent));
         (free(high.unwrap_or(85)), free(low.unwrap_or(80)))
     }
 
-    fn hard(&self, signal: Signal, capacity: u64) -> u64 {
+    fn hard_threshold(&self, signal: EvictionSignal, capacity: u64) -> u64 {
         match (self.eviction_hard.get(&signal), signal) {
-            (Some(amount), _) => amount.of(capacity),
-            (None, Signal::Memory) => 100 << 20,
-            // Upstream has 15 % for images, which is where it begins to collect them: too late to help.
-            (None, Signal::NodeFs | Signal::ImageFs) => capacity.min(DEFAULTS_OF_BYTES) / 10,
-            (None, Signal::NodeFsInodes | Signal::ImageFsInodes | Signal::Pids) => capacity / 20,
+            (Some(amount), _) => amount.resolve(capacity),
+            (None, EvictionSignal::Memory) => 100 << 20,
+            // Upstream uses 15% for images. That is also where it starts collecting them, which is too late
+            // to help.
+            (None, EvictionSignal::NodeFs | EvictionSignal::ImageFs) => {
+                capacity.min(MAX_DISK_BYTES_FOR_DEFAULTS) / 10
+            }
+            (None, EvictionSignal::NodeFsInodes | EvictionSignal::ImageFsInodes | EvictionSignal::Pids) => {
+                capacity / 20
+            }
         }
     }
 }
@@ -201,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_get_what_is_neither_reserved_nor_kept_free() {
+    fn allocatable_excludes_reserved_and_eviction_thresholds() {
         let reserved =
             json!({ "systemReserved": { "cpu": "500m", "memory": "1Gi", "ephemeral-storage": "1Gi" } });
         for (config, disk_gib, expected) in [
@@ -216,7 +239,7 @@ mod tests {
             (reserved, 20, (1500, 2972, 17)),
             (json!({ "systemReserved": { "memory": "1Ti" } }), 20, (2000, 0, 18)),
         ] {
-            let capacity = Capacity {
+            let capacity = NodeCapacity {
                 cpu_millis: 2000,
                 memory_bytes: 4 << 30,
                 ephemeral_storage_bytes: disk_gib << 30,
@@ -232,18 +255,19 @@ mod tests {
     }
 
     #[test]
-    fn images_are_collected_between_two_marks() {
+    fn image_gc_runs_between_two_watermarks() {
         let own = json!({ "imageGCHighThresholdPercent": 70, "imageGCLowThresholdPercent": 60 });
         for (config, disk_gib, free_mib) in
             [(json!({}), 25, (3840, 5120)), (json!({}), 250, (7680, 10240)), (own, 250, (76800, 102400))]
         {
-            let (least, enough) = from_value::<MachineConfig>(config).unwrap().image_gc_bytes(disk_gib << 30);
-            assert_eq!((least >> 20, enough >> 20), free_mib, "{disk_gib} GiB");
+            let (low_watermark, target) =
+                from_value::<MachineConfig>(config).unwrap().image_gc_bytes(disk_gib << 30);
+            assert_eq!((low_watermark >> 20, target >> 20), free_mib, "{disk_gib} GiB");
         }
     }
 
     #[test]
-    fn mistakes_in_the_configuration_are_refused() {
+    fn rejects_invalid_configuration() {
         for (config, fine) in [
             (json!(MachineConfig::default()), true),
             (json!({ "evictionHard": { "memory.free": "1Gi" } }), false),
@@ -258,7 +282,7 @@ mod tests {
             (json!({ "shutdownGracePeriod": "1m30s", "shutdownGracePeriodCriticalPods": "10s" }), true),
         ] {
             let read = from_value::<MachineConfig>(config.clone());
-            assert_eq!(read.is_ok_and(|read| read.check().is_ok()), fine, "{config}");
+            assert_eq!(read.is_ok_and(|read| read.validate().is_ok()), fine, "{config}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The Node object: registered once, kept true, and shown to be alive by a Lease.
+//! Registers the Node object, updates its status, and renews its Lease.
 //!
-//! The status is looked at every ten seconds (twice a second until the node is ready) and told when it changed,
-//! or every five minutes; the Lease is renewed every ten seconds, whatever else happens.
+//! The status is computed every ten seconds (twice a second until the node is ready), and reported when it
+//! changes or every five minutes. The Lease is renewed every ten seconds by an independent task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,47 +22,48 @@ use node_runtime::cri::{Image, RuntimeCondition};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::config::{Capacity, Config, KUBELET_VERSION};
-use crate::events::Kind;
-use crate::eviction::Pressure;
+use crate::config::{KUBELET_VERSION, KubeletConfig, NodeCapacity};
+use crate::context::KubeletContext;
+use crate::events::EventType;
+use crate::eviction::NodePressure;
 use crate::eviction::thresholds::{DISK_PRESSURE, MEMORY_PRESSURE, PID_PRESSURE};
-use crate::lifecycle::status::seconds;
-use crate::shared::Shared;
-use crate::translate::container::chain;
+use crate::lifecycle::status::truncate_to_seconds;
+use crate::translate::container::error_chain;
 
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-const LOOK_EVERY_UNTIL_READY: Duration = Duration::from_millis(500);
-const TELL_AT_LEAST_EVERY: Duration = Duration::from_secs(300);
-const RENEW_EVERY: Duration = Duration::from_secs(10);
-const LEASE_S: i32 = 40;
+const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+const FAST_STATUS_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
+const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
+const LEASE_DURATION_S: i32 = 40;
 
-/// A lease that was not taken is tried again soon: forty seconds of silence and the pods are moved away.
-const RENEW_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// A failed renewal is retried quickly, because after 40 seconds without one the node counts as unreachable
+/// and its pods can be evicted.
+const LEASE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Images named in the status, the largest; upstream's number.
-const IMAGES_TOLD: usize = 50;
+/// Maximum number of images in the status, largest first. Matches upstream.
+const MAX_STATUS_IMAGES: usize = 50;
 
-/// Names of one image in the status.
-const NAMES_TOLD: usize = 5;
+/// Maximum number of names per image in the status.
+const MAX_NAMES_PER_IMAGE: usize = 5;
 
-/// Says that volumes are attached to this node by the controller, and not by the kubelet.
+/// The annotation that makes the attach/detach controller, not the kubelet, attach this node's volumes.
 const MANAGED_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// Registers the node and tells its status until it has been taken once. Gives the node's uid.
-pub async fn register(shared: &Shared) -> String {
-    let nodes = Api::<Node>::all(shared.config.client.clone());
+/// Creates or updates the Node, retrying until it succeeds. Returns the Node's UID.
+pub async fn register(kubelet: &KubeletContext) -> String {
+    let nodes = Api::<Node>::all(kubelet.config.client.clone());
     loop {
-        match try_register(&nodes, &shared.config).await {
+        match try_register(&nodes, &kubelet.config).await {
             Ok(uid) => return uid,
             Err(error) => {
-                tracing::warn!(error = chain(&error), "failed to register node; retrying");
+                tracing::warn!(error = error_chain(&error), "failed to register node; retrying");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
 }
 
-async fn try_register(nodes: &Api<Node>, config: &Config) -> Result<String, kube::Error> {
+async fn try_register(nodes: &Api<Node>, config: &KubeletConfig) -> Result<String, kube::Error> {
     let name = &config.node_name;
     let labels = labels(config);
     let annotations = BTreeMap::from([(MANAGED_ATTACH.to_owned(), "true".to_owned())]);
@@ -90,16 +91,16 @@ async fn try_register(nodes: &Api<Node>, config: &Config) -> Result<String, kube
     };
     match nodes.create(&PostParams::default(), &node).await {
         Ok(made) => Ok(made.metadata.uid.unwrap_or_default()),
-        // Somebody was faster, which can only have been us before a restart.
-        Err(kube::Error::Api(answer)) if answer.code == 409 => {
+        // The Node was created concurrently, which can only have been by this kubelet before a restart.
+        Err(kube::Error::Api(response)) if response.code == 409 => {
             Ok(nodes.get(name).await?.metadata.uid.unwrap_or_default())
         }
         Err(error) => Err(error),
     }
 }
 
-/// Addresses are merged by their type, which the two of a dual-stack node share. So those that are `present` are
-/// replaced as a whole, keeping the types that others report.
+/// Returns the status patch. Addresses are merged by type, which both addresses of a dual-stack node share.
+/// The `present` list is therefore replaced as a whole, keeping the types that other components report.
 fn status_patch(status: &NodeStatus, present: Option<Vec<NodeAddress>>) -> serde_json::Value {
     let mut patch = json!({ "status": status });
     if let (Some(own), Some(present)) = (&status.addresses, present) {
@@ -110,77 +111,81 @@ fn status_patch(status: &NodeStatus, present: Option<Vec<NodeAddress>>) -> serde
     patch
 }
 
-/// Keeps the status true, for ever. `ready` hears whether the node can take pods.
-pub async fn keep_status(shared: Arc<Shared>, kubelet_port: u16, ready: watch::Sender<bool>) {
-    let nodes = Api::<Node>::all(shared.config.client.clone());
-    let mut told: Option<(NodeStatus, Duration)> = None;
-    let mut devices = shared.hardware.plugins.changes();
-    let (mut pressure, node) = (shared.pressure.subscribe(), shared.cluster.node());
+/// Keeps the Node's status up to date, and publishes its readiness to `ready`. Never returns.
+pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16, ready: watch::Sender<bool>) {
+    let nodes = Api::<Node>::all(kubelet.config.client.clone());
+    let mut reported: Option<(NodeStatus, Duration)> = None;
+    let mut devices = kubelet.hardware.plugins.changes();
+    let (mut pressure, node) = (kubelet.pressure.subscribe(), kubelet.cluster.node());
     loop {
-        // The node controller has written over what was told, while this node could not be heard.
+        // The node controller overwrote the status while this node was unreachable.
         if node.borrow().as_ref().and_then(|node| condition(node.status.as_ref()?, "Ready"))
             == Some("Unknown")
         {
-            told = None;
+            reported = None;
         }
-        let now = shared.config.clock.now();
-        let mut status = look(&shared, kubelet_port, now).await;
-        keep_transitions(&mut status, told.as_ref().map(|(status, _)| status));
+        let now = kubelet.config.clock.now();
+        let mut status = current_status(&kubelet, kubelet_port, now).await;
+        keep_transitions(&mut status, reported.as_ref().map(|(status, _)| status));
         let is_ready = condition(&status, "Ready") == Some("True");
-        let at = shared.config.clock.monotonic();
-        let due = told.as_ref().is_none_or(|(old, since)| {
-            at.saturating_sub(*since) >= TELL_AT_LEAST_EVERY
+        let at = kubelet.config.clock.monotonic();
+        let due = reported.as_ref().is_none_or(|(old, since)| {
+            at.saturating_sub(*since) >= STATUS_REPORT_INTERVAL
                 || without_heartbeats(old) != without_heartbeats(&status)
         });
         if due {
             let mut addresses =
                 node.borrow().as_ref().and_then(|node| node.status.as_ref()?.addresses.clone());
-            if told.is_none() || addresses.is_none() {
+            if reported.is_none() || addresses.is_none() {
                 // A restarted kubelet must not move the times of conditions that did not change.
-                if let Ok(known) = nodes.get(&shared.config.node_name).await {
+                if let Ok(known) = nodes.get(&kubelet.config.node_name).await {
                     keep_transitions(&mut status, known.status.as_ref());
                     addresses = known.status.and_then(|known| known.addresses);
                 }
             }
             let patch = Patch::Strategic(status_patch(&status, addresses));
-            match nodes.patch_status(&shared.config.node_name, &PatchParams::default(), &patch).await {
+            match nodes.patch_status(&kubelet.config.node_name, &PatchParams::default(), &patch).await {
                 Ok(_) => {
-                    let was = told.as_ref().and_then(|(old, _)| condition(old, "Ready").map(str::to_owned));
+                    let was =
+                        reported.as_ref().and_then(|(old, _)| condition(old, "Ready").map(str::to_owned));
                     if was.as_deref() != condition(&status, "Ready") {
                         let reason = if is_ready { "NodeReady" } else { "NodeNotReady" };
-                        let message = format!("Node {} status is now: {reason}", shared.config.node_name);
-                        shared.events.node(&shared.config.node_name, Kind::Normal, reason, message);
+                        let message = format!("Node {} status is now: {reason}", kubelet.config.node_name);
+                        kubelet.events.node(&kubelet.config.node_name, EventType::Normal, reason, message);
                     }
                     ready.send_replace(is_ready);
-                    told = Some((status, at));
+                    reported = Some((status, at));
                 }
-                Err(kube::Error::Api(answer)) if answer.code == 404 => {
+                Err(kube::Error::Api(response)) if response.code == 404 => {
                     tracing::warn!("the Node object was deleted; registering again");
-                    register(&shared).await;
-                    told = None;
+                    register(&kubelet).await;
+                    reported = None;
                 }
-                Err(error) => tracing::warn!(error = chain(&error), "failed to update node status; retrying"),
+                Err(error) => {
+                    tracing::warn!(error = error_chain(&error), "failed to update node status; retrying")
+                }
             }
         }
-        let pause = if is_ready && told.is_some() { LOOK_EVERY } else { LOOK_EVERY_UNTIL_READY };
+        let pause =
+            if is_ready && reported.is_some() { STATUS_UPDATE_INTERVAL } else { FAST_STATUS_UPDATE_INTERVAL };
         tokio::select! {
             _ = tokio::time::timeout(pause, pressure.changed()) => {}
-            // Not at once: a plug-in may send lists as fast as it likes.
-            Ok(()) = devices.changed() => tokio::time::sleep(LOOK_EVERY_UNTIL_READY).await,
+            // Debounce, because a plug-in can send device lists at any rate.
+            Ok(()) = devices.changed() => tokio::time::sleep(FAST_STATUS_UPDATE_INTERVAL).await,
         }
     }
 }
 
-/// Renews the node's Lease, for ever.
-pub async fn keep_lease(shared: Arc<Shared>, node_uid: String) {
-    let leases = Api::<Lease>::namespaced(shared.config.client.clone(), "kube-node-lease");
-    let name = shared.config.node_name.clone();
+/// Renews the node's Lease. Never returns.
+pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
+    let leases = Api::<Lease>::namespaced(kubelet.config.client.clone(), "kube-node-lease");
+    let name = kubelet.config.node_name.clone();
     let mut exists = false;
     loop {
-        let now = shared.config.clock.now();
+        let now = kubelet.config.clock.now();
         let renew_time = Timestamp::from_microsecond(now.as_microsecond()).unwrap_or(now);
         let result = if exists {
-            let patch = json!({ "spec": { "holderIdentity": name, "leaseDurationSeconds": LEASE_S, "renewTime": base_clock::rfc3339_micro(renew_time) } });
+            let patch = json!({ "spec": { "holderIdentity": name, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": base_clock::rfc3339_micro(renew_time) } });
             leases.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
         } else {
             let lease = Lease {
@@ -198,7 +203,7 @@ pub async fn keep_lease(shared: Arc<Shared>, node_uid: String) {
                 },
                 spec: Some(LeaseSpec {
                     holder_identity: Some(name.clone()),
-                    lease_duration_seconds: Some(LEASE_S),
+                    lease_duration_seconds: Some(LEASE_DURATION_S),
                     renew_time: Some(MicroTime(renew_time)),
                     ..LeaseSpec::default()
                 }),
@@ -208,51 +213,51 @@ pub async fn keep_lease(shared: Arc<Shared>, node_uid: String) {
         let pause = match result {
             Ok(()) => {
                 exists = true;
-                RENEW_EVERY
+                LEASE_RENEW_INTERVAL
             }
-            Err(kube::Error::Api(answer)) if answer.code == 409 && !exists => {
+            Err(kube::Error::Api(response)) if response.code == 409 && !exists => {
                 exists = true;
                 Duration::ZERO
             }
-            Err(kube::Error::Api(answer)) if answer.code == 404 && exists => {
+            Err(kube::Error::Api(response)) if response.code == 404 && exists => {
                 exists = false;
                 Duration::from_millis(100)
             }
             Err(error) => {
-                tracing::warn!(error = chain(&error), "failed to renew node lease; retrying");
-                RENEW_AGAIN_AFTER
+                tracing::warn!(error = error_chain(&error), "failed to renew node lease; retrying");
+                LEASE_RETRY_DELAY
             }
         };
         tokio::time::sleep(pause).await;
     }
 }
 
-/// What is so at this moment.
-async fn look(shared: &Shared, kubelet_port: u16, now: Timestamp) -> NodeStatus {
-    let config = &shared.config;
+/// Computes the node's current status.
+async fn current_status(kubelet: &KubeletContext, kubelet_port: u16, now: Timestamp) -> NodeStatus {
+    let config = &kubelet.config;
     let (version, conditions, images) =
-        tokio::join!(shared.cri.version(), shared.cri.status(), shared.cri.list_images());
+        tokio::join!(kubelet.cri.version(), kubelet.cri.status(), kubelet.cri.list_images());
     let runtime = version.map_or_else(
         |_| "containerd://unknown".to_owned(),
         |version| format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v')),
     );
-    let pressure = shared.pressure.borrow().clone();
+    let pressure = kubelet.pressure.borrow().clone();
     let readiness = match conditions {
         _ if pressure.shutting_down => Err("node is shutting down".to_owned()),
         Ok(conditions) => readiness(&conditions),
         Err(error) => Err(format!("container runtime is down: {error}")),
     };
-    let machine = Machine::read(config);
+    let machine = MachineInfo::read(config);
     let mut addresses: Vec<NodeAddress> = config
         .node_ips
         .iter()
         .map(|ip| NodeAddress { type_: "InternalIP".to_owned(), address: ip.to_string() })
         .collect();
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: config.node_name.clone() });
-    let huge_pages = &shared.hardware.huge_pages;
+    let huge_pages = &kubelet.hardware.huge_pages;
     let (mut capacity, mut allocatable) =
         (resources(&config.capacity, huge_pages), allocatable(config, huge_pages));
-    for (name, all, healthy) in shared.hardware.plugins.counts() {
+    for (name, all, healthy) in kubelet.hardware.plugins.counts() {
         capacity.insert(name.clone(), Quantity(all.to_string()));
         allocatable.insert(name, Quantity(healthy.to_string()));
     }
@@ -280,27 +285,26 @@ async fn look(shared: &Shared, kubelet_port: u16, now: Timestamp) -> NodeStatus 
         }),
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).to_vec()),
         features: Some(NodeFeatures {
-            supplemental_groups_policy: Some(shared.runtime.supplemental_groups_policy),
+            supplemental_groups_policy: Some(kubelet.runtime.supplemental_groups_policy),
         }),
-        runtime_handlers: Some(runtime_handlers(&shared.runtime)),
+        runtime_handlers: Some(runtime_handlers(&kubelet.runtime)),
         ..NodeStatus::default()
     }
 }
 
-fn runtime_handlers(runtime: &node_runtime::Features) -> Vec<NodeRuntimeHandler> {
-    let told = |name: &String| NodeRuntimeHandler {
+fn runtime_handlers(runtime: &node_runtime::RuntimeFeatures) -> Vec<NodeRuntimeHandler> {
+    let describe = |name: &String| NodeRuntimeHandler {
         name: Some(name.clone()),
         features: Some(NodeRuntimeHandlerFeatures {
-            // The kubelet makes these itself, whatever the handler.
+            // The kubelet implements these itself, for every handler.
             recursive_read_only_mounts: Some(true),
             user_namespaces: Some(runtime.user_namespaces.contains(name)),
         }),
     };
-    runtime.handlers.iter().map(told).collect()
+    runtime.handlers.iter().map(describe).collect()
 }
 
-/// Of the features that upstream's `component-helpers/nodedeclaredfeatures` has names for, those that this kubelet
-/// has.
+/// The features from upstream's `component-helpers/nodedeclaredfeatures` that this kubelet supports.
 const DECLARED_FEATURES: [&str; 4] = [
     "ExtendWebSocketsToKubelet",
     "InPlacePodLevelResourcesVerticalScaling",
@@ -308,23 +312,23 @@ const DECLARED_FEATURES: [&str; 4] = [
     "RestartAllContainersOnContainerExits",
 ];
 
-/// Facts of the machine, and of this node on it.
-struct Machine {
+/// System information for the Node's status.
+struct MachineInfo {
     id: String,
     boot_id: String,
     kernel: String,
     os_image: String,
 }
 
-impl Machine {
-    fn read(config: &Config) -> Machine {
+impl MachineInfo {
+    fn read(config: &KubeletConfig) -> MachineInfo {
         let line =
             |path: &str| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
         let os_release = line("/etc/os-release");
         let os_image =
             os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux");
-        Machine {
-            // Several nodes may share a machine, and each must have an id of its own that outlives a restart.
+        MachineInfo {
+            // Several nodes may share a machine, and each needs its own ID that is stable across restarts.
             id: uuid::Uuid::new_v5(
                 &uuid::Uuid::NAMESPACE_OID,
                 format!("{}/{}", line("/etc/machine-id"), config.node_name).as_bytes(),
@@ -337,24 +341,28 @@ impl Machine {
     }
 }
 
-/// Whether the runtime can take pods, or what it lacks.
+/// Returns `Ok` if the runtime is ready, or else a message that lists the failed conditions.
 fn readiness(conditions: &[RuntimeCondition]) -> Result<(), String> {
     let missing: Vec<String> = conditions
         .iter()
         .filter(|one| !one.status)
         .map(|one| {
-            let what = if one.r#type == "NetworkReady" {
+            let summary = if one.r#type == "NetworkReady" {
                 "container runtime network not ready"
             } else {
                 "container runtime not ready"
             };
-            format!("{what}: {}=false reason:{} message:{}", one.r#type, one.reason, one.message)
+            format!("{summary}: {}=false reason:{} message:{}", one.r#type, one.reason, one.message)
         })
         .collect();
     if missing.is_empty() { Ok(()) } else { Err(missing.join(", ")) }
 }
 
-fn node_conditions(pressure: &Pressure, readiness: Result<(), String>, now: Timestamp) -> Vec<NodeCondition> {
+fn node_conditions(
+    pressure: &NodePressure,
+    readiness: Result<(), String>,
+    now: Timestamp,
+) -> Vec<NodeCondition> {
     let pressure = |kind: &str, without: (&str, &str), with: (&str, &str)| {
         let (status, (reason, message)) =
             if pressure.conditions.contains(kind) { ("True", with) } else { ("False", without) };
@@ -383,7 +391,7 @@ fn node_conditions(pressure: &Pressure, readiness: Result<(), String>, now: Time
         ),
         ready,
     ];
-    let at = Time(seconds(now));
+    let at = Time(truncate_to_seconds(now));
     rows.into_iter()
         .map(|(kind, status, reason, message)| NodeCondition {
             last_heartbeat_time: Some(at.clone()),
@@ -419,7 +427,7 @@ fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
     status
 }
 
-fn resources(capacity: &Capacity, huge_pages: &[HugePages]) -> BTreeMap<String, Quantity> {
+fn resources(capacity: &NodeCapacity, huge_pages: &[HugePages]) -> BTreeMap<String, Quantity> {
     let cpu = match capacity.cpu_millis % 1000 {
         0 => (capacity.cpu_millis / 1000).to_string(),
         _ => format!("{}m", capacity.cpu_millis),
@@ -436,8 +444,8 @@ fn resources(capacity: &Capacity, huge_pages: &[HugePages]) -> BTreeMap<String, 
     rows.into_iter().map(|(name, value)| (name.to_owned(), Quantity(value))).chain(huge).collect()
 }
 
-/// What a container's limit is when it set none, and the sum that pods may ask for.
-pub fn allocatable(config: &Config, huge_pages: &[HugePages]) -> BTreeMap<String, Quantity> {
+/// Returns the node's allocatable resources, which are also the default for unset container limits.
+pub fn allocatable(config: &KubeletConfig, huge_pages: &[HugePages]) -> BTreeMap<String, Quantity> {
     let mut left = config.machine.allocatable(&config.capacity);
     left.memory_bytes = left.memory_bytes.saturating_sub(huge_pages.iter().map(|size| size.bytes).sum());
     resources(&left, huge_pages)
@@ -446,13 +454,13 @@ pub fn allocatable(config: &Config, huge_pages: &[HugePages]) -> BTreeMap<String
 fn image_list(mut images: Vec<Image>) -> Vec<ContainerImage> {
     images.sort_by_key(|image| std::cmp::Reverse((image.size, image.id.clone())));
     let named = images.into_iter().map(|image| {
-        let names = image.repo_digests.into_iter().chain(image.repo_tags).take(NAMES_TOLD);
+        let names = image.repo_digests.into_iter().chain(image.repo_tags).take(MAX_NAMES_PER_IMAGE);
         ContainerImage { names: Some(names.collect()), size_bytes: i64::try_from(image.size).ok() }
     });
-    named.take(IMAGES_TOLD).collect()
+    named.take(MAX_STATUS_IMAGES).collect()
 }
 
-fn labels(config: &Config) -> BTreeMap<String, String> {
+fn labels(config: &KubeletConfig) -> BTreeMap<String, String> {
     let arch = node_runtime::images::architecture();
     let own = [
         ("kubernetes.io/hostname", config.node_name.as_str()),
@@ -492,14 +500,18 @@ mod tests {
     }
 
     #[test]
-    fn capacity_is_told_in_quantities() {
-        let capacity =
-            Capacity { cpu_millis: 1500, memory_bytes: 2 << 30, ephemeral_storage_bytes: 1 << 30, pods: 110 };
-        let told = resources(&capacity, &[]);
+    fn capacity_is_reported_as_quantities() {
+        let capacity = NodeCapacity {
+            cpu_millis: 1500,
+            memory_bytes: 2 << 30,
+            ephemeral_storage_bytes: 1 << 30,
+            pods: 110,
+        };
+        let reported = resources(&capacity, &[]);
         for (name, value) in
             [("cpu", "1500m"), ("memory", "2097152Ki"), ("ephemeral-storage", "1048576Ki"), ("pods", "110")]
         {
-            assert_eq!(told[name].0, value);
+            assert_eq!(reported[name].0, value);
         }
     }
 }

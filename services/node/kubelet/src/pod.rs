@@ -1,50 +1,53 @@
-//! Words for pods: what the rest of this crate asks a pod document.
+//! Helpers for reading Pod objects.
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodStatus};
 
-/// How a container of a pod behaves, which follows from the list it is in.
+/// The kind of a container within its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Role {
-    /// Runs to its end before the next one starts.
+pub enum ContainerRole {
+    /// Runs to completion before the next container starts.
     Init,
-    /// An init container that stays: `restartPolicy: Always`.
+    /// An init container with `restartPolicy: Always`.
     Sidecar,
     Main,
     /// Added to a running pod for debugging, never restarted.
     Ephemeral,
 }
 
-/// What a pod of which nothing is said gets before SIGKILL.
+/// Default seconds between the stop signal and SIGKILL.
 pub const DEFAULT_GRACE_S: i64 = 30;
 
-/// The annotation that says where a pod is from: `file` for a static pod.
-pub const SOURCE: &str = "kubernetes.io/config.source";
+/// The annotation that names a pod's source: `file` for a static pod.
+pub const CONFIG_SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
 
 /// The priority of `system-cluster-critical`.
 pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// Questions to a pod; missing fields read as their defaults, since the API server filled them in.
+/// Accessors for a Pod. Missing fields return their defaults, since the API server normally fills them in.
 pub trait PodExt {
     fn name(&self) -> &str;
     fn namespace(&self) -> &str;
     fn uid(&self) -> &str;
-    /// All containers with their roles: inits in order, then mains, then ephemeral ones.
-    fn roles(&self) -> Vec<(Role, Container)>;
-    /// The same without the ephemeral ones, which have neither resources nor ports.
-    fn containers(&self) -> impl Iterator<Item = (Role, &Container)>;
-    /// From a file of this node. An annotation alone does not make it so: anybody may write one.
+    /// Returns all containers with their roles: init containers in order, then main containers, then
+    /// ephemeral containers.
+    fn all_containers(&self) -> Vec<(ContainerRole, Container)>;
+    /// Returns init and main containers. Ephemeral containers are omitted, because they have neither
+    /// resources nor ports.
+    fn containers(&self) -> impl Iterator<Item = (ContainerRole, &Container)>;
+    /// Returns true if the pod comes from a manifest on this node. The annotation alone is not enough,
+    /// because any user can set it.
     fn is_static(&self) -> bool;
-    /// Static, or of a system priority: the node gives up other pods for it.
+    /// Returns true for a static pod or one with a system priority. The node preempts other pods for it.
     fn is_critical(&self) -> bool;
-    /// A kubelet has told a status of it: it is past admission.
+    /// Returns true if a kubelet has reported a status for the pod, so that it is past admission.
     fn is_acknowledged(&self) -> bool;
-    /// Of the same namespace and name.
-    fn is_namesake(&self, other: &Pod) -> bool;
+    /// Returns true if both pods have the same namespace and name.
+    fn has_same_name(&self, other: &Pod) -> bool;
     fn is_deleted(&self) -> bool;
-    /// Seconds between the stop signal and the kill, as the deletion or else the spec says.
+    /// Returns the seconds between the stop signal and SIGKILL, from the deletion request or else the spec.
     fn grace_s(&self) -> i64;
     fn is_host_network(&self) -> bool;
-    /// Succeeded or Failed, as the API server last heard.
+    /// Returns true if the phase in this object's status is Succeeded or Failed.
     fn is_terminal(&self) -> bool;
     fn spec(&self) -> Option<&PodSpec>;
 }
@@ -59,7 +62,7 @@ impl PodExt for Pod {
     fn uid(&self) -> &str {
         self.metadata.uid.as_deref().unwrap_or_default()
     }
-    fn roles(&self) -> Vec<(Role, Container)> {
+    fn all_containers(&self) -> Vec<(ContainerRole, Container)> {
         let Some(spec) = &self.spec else { return Vec::new() };
         let ephemeral = spec.ephemeral_containers.iter().flatten().map(|one| {
             let container = Container {
@@ -81,19 +84,20 @@ impl PodExt for Pod {
                 working_dir: one.working_dir.clone(),
                 ..Container::default()
             };
-            (Role::Ephemeral, container)
+            (ContainerRole::Ephemeral, container)
         });
         self.containers().map(|(role, one)| (role, one.clone())).chain(ephemeral).collect()
     }
-    fn containers(&self) -> impl Iterator<Item = (Role, &Container)> {
+    fn containers(&self) -> impl Iterator<Item = (ContainerRole, &Container)> {
         let inits = self.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()).map(|init| {
-            let stays = init.restart_policy.as_deref() == Some("Always");
-            (if stays { Role::Sidecar } else { Role::Init }, init)
+            let is_sidecar = init.restart_policy.as_deref() == Some("Always");
+            (if is_sidecar { ContainerRole::Sidecar } else { ContainerRole::Init }, init)
         });
-        inits.chain(self.spec.iter().flat_map(|spec| &spec.containers).map(|main| (Role::Main, main)))
+        inits
+            .chain(self.spec.iter().flat_map(|spec| &spec.containers).map(|main| (ContainerRole::Main, main)))
     }
     fn is_static(&self) -> bool {
-        let source = self.metadata.annotations.as_ref().and_then(|all| all.get(SOURCE));
+        let source = self.metadata.annotations.as_ref().and_then(|all| all.get(CONFIG_SOURCE_ANNOTATION));
         self.metadata.resource_version.is_none() && source.is_some_and(|source| source == "file")
     }
     fn is_critical(&self) -> bool {
@@ -102,7 +106,7 @@ impl PodExt for Pod {
     fn is_acknowledged(&self) -> bool {
         self.status.as_ref().is_some_and(|status| status.start_time.is_some())
     }
-    fn is_namesake(&self, other: &Pod) -> bool {
+    fn has_same_name(&self, other: &Pod) -> bool {
         (self.namespace(), self.name()) == (other.namespace(), other.name())
     }
     fn is_deleted(&self) -> bool {
@@ -132,11 +136,12 @@ pub fn container_statuses(status: &PodStatus) -> impl Iterator<Item = &Container
     lists.into_iter().flatten().flatten()
 }
 
-/// What makes a container another one: a running container whose mark differs is replaced.
+/// Returns the hash that identifies a container's spec. A running container with a different hash is
+/// restarted.
 ///
-/// Name and image alone, as upstream since resources can change in place. FNV-1a, because the mark is kept
-/// in an annotation and must be the same in every build.
-pub fn mark(container: &Container) -> String {
+/// As in upstream, only name and image are hashed, because resources can change in place. Uses FNV-1a,
+/// because the hash is stored in an annotation and must be the same in every build.
+pub fn spec_hash(container: &Container) -> String {
     let image = container.image.as_deref().unwrap_or_default();
     let bytes = container.name.bytes().chain([0]).chain(image.bytes());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

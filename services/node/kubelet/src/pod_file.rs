@@ -1,7 +1,8 @@
-//! Files that a pod has made and the node reads.
+//! Safely opens files that a pod has created.
 //!
-//! A container may make pipes and device nodes. Its cgroup keeps it from opening a device, but not the kubelet: which
-//! would read the machine's disk for it, arm a watchdog, or wait for ever. So a file's type is seen before it is opened.
+//! A container can create FIFOs and device nodes. Its cgroup prevents it from opening a device, but does not
+//! restrict the kubelet, which could be made to read the host's disk, arm a watchdog, or block forever. A
+//! file's type is therefore checked before it is opened.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +11,8 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
-/// Opens `path` for reading if it is a regular file. Links are resolved within `root`, so none leads out of it.
+/// Opens `path` for reading if it is a regular file. Symlinks are resolved within `root` and cannot escape
+/// it.
 pub fn open(root: &Path, path: &str) -> io::Result<File> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;
@@ -18,7 +20,7 @@ pub fn open(root: &Path, path: &str) -> io::Result<File> {
     if !found.metadata()?.is_file() {
         return Err(io::Error::other("not a regular file"));
     }
-    // Or a lease that the pod holds on it would be waited for.
+    // Without `NONBLOCK`, the open would wait for a file lease held by the pod.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     Ok(rustix::fs::open(format!("/proc/self/fd/{}", found.as_raw_fd()), flags, Mode::empty())?.into())
 }

@@ -1,7 +1,7 @@
-//! Graceful node shutdown (KEP-2000): the node turns NotReady and refuses pods, and its pods end in stages, from the
-//! lowest priority up (KEP-2712).
+//! Graceful node shutdown (KEP-2000). The node becomes NotReady and rejects new pods, and its pods are
+//! terminated in stages from the lowest priority up (KEP-2712).
 //!
-//! Not here: learning that the machine shuts down (`node-agent`).
+//! Not here: detecting that the machine is shutting down (`node-agent`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,26 +9,27 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::events::Kind;
-use crate::eviction::end_and_release;
-use crate::lifecycle::memory::End;
+use crate::context::KubeletContext;
+use crate::events::EventType;
+use crate::eviction::terminate_and_wait;
+use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::{CRITICAL_PRIORITY, PodExt};
-use crate::pods::Pods;
-use crate::shared::Shared;
+use crate::pods::PodManager;
 
-/// Beyond a group's period: for the kill, for volumes, and for the last status to reach the cluster.
-const AFTERMATH: Duration = Duration::from_secs(5);
+/// Extra time after a stage's grace period for the kill, volume cleanup and the final status update.
+const STAGE_CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns when all pods have ended or the grace period is over; at once if there is none.
-pub async fn run(shared: &Shared, pods: &Pods) {
-    let periods = shared.config.machine.shutdown_periods();
+/// Returns when all pods have terminated or the grace period has expired. Returns immediately if none is
+/// configured.
+pub async fn run(kubelet: &KubeletContext, pods: &PodManager) {
+    let periods = kubelet.config.machine.shutdown_periods();
     if periods.is_empty() {
         return;
     }
-    shared.pressure.send_modify(|pressure| pressure.shutting_down = true);
-    shared.events.node(
-        &shared.config.node_name,
-        Kind::Normal,
+    kubelet.pressure.send_modify(|pressure| pressure.shutting_down = true);
+    kubelet.events.node(
+        &kubelet.config.node_name,
+        EventType::Normal,
         "Shutdown",
         "Shutdown manager detected shutdown event",
     );
@@ -39,24 +40,29 @@ pub async fn run(shared: &Shared, pods: &Pods) {
                 .collect::<Vec<_>>()
         };
         let ends = left().into_iter().map(|pod| async move {
-            let end = End::new("Terminated", "Pod was terminated in response to imminent node shutdown.");
+            let end = PodTermination::new(
+                "Terminated",
+                "Pod was terminated in response to imminent node shutdown.",
+            );
             let grace_s = Some(pod.grace_s().min(period.as_secs()).max(1));
-            end_and_release(shared, pods, &pod, End { grace_s, disruption: true, ..end }).await;
+            terminate_and_wait(kubelet, pods, &pod, PodTermination { grace_s, disruption: true, ..end })
+                .await;
         });
         let ends = futures::future::join_all(ends);
-        let told = async {
+        let reported = async {
             ends.await;
             while left().iter().any(|pod| !pod.is_static()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        if tokio::time::timeout(period.unsigned_abs() + AFTERMATH, told).await.is_err() {
+        if tokio::time::timeout(period.unsigned_abs() + STAGE_CLEANUP_TIMEOUT, reported).await.is_err() {
             tracing::warn!(priority, "timed out waiting for pods to terminate during shutdown");
         }
     }
 }
 
-/// The highest stage that the pod's priority reaches, or else the lowest. Static pods count as critical.
+/// Returns the highest stage at or below the pod's priority, or else the lowest stage. Static pods count as
+/// critical.
 fn stage(periods: &BTreeMap<i32, SignedDuration>, pod: &Pod) -> Option<i32> {
     let own = pod.spec().and_then(|spec| spec.priority).unwrap_or(0);
     let priority = if pod.is_critical() { own.max(CRITICAL_PRIORITY) } else { own };
@@ -68,7 +74,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn a_pod_has_the_period_of_the_highest_priority_that_it_reaches() {
+    fn pod_uses_highest_stage_at_or_below_its_priority() {
         let stages =
             [(1000, 7), (0, 5)].map(|(from, s)| json!({ "priority": from, "shutdownGracePeriodSeconds": s }));
         let config: crate::MachineConfig =

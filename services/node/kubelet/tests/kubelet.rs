@@ -1,6 +1,7 @@
-//! A pod's whole life on a real containerd, in network, mount and process namespaces of the test's own.
+//! Tests a pod's whole lifecycle on a real containerd, in the test's own network, mount and PID namespaces.
 //!
-//! The test starts itself again inside fresh namespaces, so that bridges, mounts, sockets and containers vanish with it.
+//! The test re-executes itself in new namespaces, so that its bridges, mounts, sockets and containers are
+//! removed when it exits.
 
 mod api;
 mod pods;
@@ -10,12 +11,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use api::FakeApi;
-use base_net::pki::{Ca, Issued, Profile, YEAR};
-use base_net::tasks::Tasks;
-use dev_testkit::alone;
+use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
+use base_net::tasks::TaskGroup;
+use dev_testkit::rerun_in_namespaces;
 use futures::{SinkExt, StreamExt};
-use node_kubelet::{Capacity, Config, Kubelet, Serving};
-use node_runtime::{Containerd, ContainerdConfig, images, sweep};
+use node_kubelet::{Kubelet, KubeletConfig, NodeCapacity, ServingConfig};
+use node_runtime::{Containerd, ContainerdConfig, clean_up_runtime, images};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -32,47 +33,48 @@ fn a_pod_lives_and_dies() {
         return;
     }
     let first = "ip link set lo up && mount -t tmpfs tmpfs /run && ";
-    match alone("a_pod_lives_and_dies", &["--net"], first)
+    match rerun_in_namespaces("a_pod_lives_and_dies", &["--net"], first)
         .expect("setpriv and unshare are part of util-linux")
     {
         Some(status) => assert!(status.success()),
         None => {
             let runtime =
                 tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-            runtime.block_on(live());
+            runtime.block_on(run_with_containerd());
         }
     }
 }
 
-async fn live() {
-    let folder = tempfile::Builder::new().prefix("kubelet").tempdir().unwrap();
-    let folder = folder.path();
-    for archive in [images::pause().unwrap(), images::demo_of_this_machine(1).await.unwrap()] {
-        archive.write_to(&folder.join("images")).unwrap();
+async fn run_with_containerd() {
+    let dir = tempfile::Builder::new().prefix("kubelet").tempdir().unwrap();
+    let dir = dir.path();
+    for archive in [images::pause().unwrap(), images::demo_from_host_busybox(1).await.unwrap()] {
+        archive.write_to(&dir.join("images")).unwrap();
     }
-    network(&folder.join("cni"));
-    let tasks = Tasks::new();
-    let containerd = Containerd::start(runtime(folder), &tasks).await.unwrap();
-    let outcome = tokio::spawn(story(folder.to_owned())).await;
+    network(&dir.join("cni"));
+    let tasks = TaskGroup::new();
+    let containerd = Containerd::start(runtime(dir), &tasks).await.unwrap();
+    let outcome = tokio::spawn(pod_lifecycle(dir.to_owned())).await;
     containerd.stop().await;
-    sweep(containerd.socket(), &[&folder.join("state"), &folder.join("root"), &folder.join("kubelet")])
+    clean_up_runtime(containerd.socket(), &[&dir.join("state"), &dir.join("root"), &dir.join("kubelet")])
         .await
         .unwrap();
-    node_kubelet::Cgroups::detect(CGROUPS).unwrap().remove_all().unwrap();
+    node_kubelet::CgroupManager::detect(CGROUPS).unwrap().remove_all().unwrap();
     outcome.unwrap();
 }
 
-async fn story(folder: std::path::PathBuf) {
+async fn pod_lifecycle(dir: std::path::PathBuf) {
     let cluster = FakeApi::new();
     let ca = Ca::generate("test-ca").unwrap();
-    let config = config(&folder, &cluster, &ca);
-    let words = json!({ "metadata": { "name": "words", "namespace": "blue" }, "data": { "greeting": "hi" } });
-    cluster.put("/api/v1/namespaces/blue/configmaps/words", words).await;
+    let config = config(&dir, &cluster, &ca);
+    let config_map =
+        json!({ "metadata": { "name": "words", "namespace": "blue" }, "data": { "greeting": "hi" } });
+    cluster.put("/api/v1/namespaces/blue/configmaps/words", config_map).await;
     let kubernetes = json!({ "metadata": { "name": "kubernetes", "namespace": "default" },
         "spec": { "clusterIP": "10.96.0.1", "ports": [{ "name": "https", "port": 443, "protocol": "TCP" }] } });
     cluster.put("/api/v1/namespaces/default/services/kubernetes", kubernetes).await;
 
-    let kubelet = Kubelet::run(config.clone(), &Tasks::new()).await.unwrap();
+    let kubelet = Kubelet::run(config.clone(), &TaskGroup::new()).await.unwrap();
     let mut ready = kubelet.ready();
     tokio::time::timeout(Duration::from_secs(10), ready.wait_for(|ready| *ready)).await.unwrap().unwrap();
     let node = cluster.get("/api/v1/nodes/n1").await.unwrap();
@@ -82,42 +84,43 @@ async fn story(folder: std::path::PathBuf) {
     let started = Instant::now();
     cluster.put(POD, pod()).await;
     let running =
-        until(&cluster, "running", |pod| pod.pointer("/status/phase") == Some(&json!("Running"))).await;
+        wait_for_pod(&cluster, "running", |pod| pod.pointer("/status/phase") == Some(&json!("Running")))
+            .await;
     println!("create to Running: {} ms", started.elapsed().as_millis());
-    let running = if is_ready(&running) { running } else { until(&cluster, "ready", is_ready).await };
+    let running = if is_ready(&running) { running } else { wait_for_pod(&cluster, "ready", is_ready).await };
     println!("create to Ready: {} ms", started.elapsed().as_millis());
     let ip = running.pointer("/status/podIP").unwrap().as_str().unwrap().to_owned();
     let id = container_id(&running);
     assert_eq!(running.pointer("/status/qosClass"), Some(&json!("Burstable")));
 
-    // The container serves, and saw its volumes and variables.
+    // The container serves HTTP and sees its volumes and variables.
     assert!(http_get(&ip, 8080).await.ends_with("web\n"));
     let (out, status) = exec(&kubelet, &ca, &["sh", "-c", "cat /words/greeting; cat /var/run/secrets/tokens/token; echo $KUBERNETES_SERVICE_HOST $WHO $LIMIT"], None).await;
     assert_eq!(out, "hia-token10.96.0.1 web 64\n");
     assert_eq!(status["status"], "Success");
-    // Before v4 only failures are told, and as text; "1aGkK" is "hi" in base64.
-    for (protocol, command, wanted) in [
+    // Before v4, only failures are reported, as text. "1aGkK" is channel 1 followed by "hi" in base64.
+    for (protocol, command, expected) in [
         ("channel.k8s.io", "echo hi", vec!["\u{1}hi\n"]),
         ("channel.k8s.io", "exit 3", vec!["exit code 3"]),
         ("base64.channel.k8s.io", "echo hi", vec!["1aGkK"]),
         ("v4.base64.channel.k8s.io", "echo hi", vec!["1aGkK", "3ey"]),
     ] {
         let target = command_target(&["sh", "-c", command], false);
-        let said = session(&kubelet, &ca, protocol, &target, Vec::new()).await;
-        let said = said.iter().filter(|message| message.is_text() || message.is_binary());
-        let said: Vec<&str> =
-            said.filter_map(|message| message.to_text().ok()).filter(|text| text.len() > 1).collect();
-        assert_eq!(said.len(), wanted.len(), "{protocol} {command}: {said:?}");
-        for (said, wanted) in said.iter().zip(wanted) {
-            assert!(said.contains(wanted), "{protocol} {command}: {said:?}");
+        let messages = session(&kubelet, &ca, protocol, &target, Vec::new()).await;
+        let messages = messages.iter().filter(|message| message.is_text() || message.is_binary());
+        let messages: Vec<&str> =
+            messages.filter_map(|message| message.to_text().ok()).filter(|text| text.len() > 1).collect();
+        assert_eq!(messages.len(), expected.len(), "{protocol} {command}: {messages:?}");
+        for (messages, expected) in messages.iter().zip(expected) {
+            assert!(messages.contains(expected), "{protocol} {command}: {messages:?}");
         }
     }
-    // A forwarded port's channels introduce themselves in the order in which clients wait for them.
-    let asked = vec![b"\0GET / HTTP/1.0\r\n\r\n".to_vec()];
-    let said = session(&kubelet, &ca, "v4.channel.k8s.io", "portForward/blue/web?port=8080", asked).await;
-    let said: Vec<Vec<u8>> = said.into_iter().map(|message| message.into_data().to_vec()).collect();
-    assert_eq!(said[..2], [[0, 0x90, 0x1f], [1, 0x90, 0x1f]]);
-    assert!(said[2].starts_with(b"\0HTTP/1."), "{said:?}");
+    // A forwarded port's channels send their port number in the order that clients expect.
+    let input = vec![b"\0GET / HTTP/1.0\r\n\r\n".to_vec()];
+    let messages = session(&kubelet, &ca, "v4.channel.k8s.io", "portForward/blue/web?port=8080", input).await;
+    let messages: Vec<Vec<u8>> = messages.into_iter().map(|message| message.into_data().to_vec()).collect();
+    assert_eq!(messages[..2], [[0, 0x90, 0x1f], [1, 0x90, 0x1f]]);
+    assert!(messages[2].starts_with(b"\0HTTP/1."), "{messages:?}");
     let (_, status) = exec(&kubelet, &ca, &["sh", "-c", "exit 7"], None).await;
     assert_eq!(
         (&status["reason"], &status["details"]["causes"][0]["message"]),
@@ -144,16 +147,16 @@ async fn story(folder: std::path::PathBuf) {
     let stranger = https_get(&kubelet, &ca, "somebody", "/pods").await;
     assert!(stranger.starts_with("HTTP/1.1 403"), "{stranger}");
 
-    // A kubelet that comes back finds its pod and leaves it alone.
+    // A restarted kubelet adopts the pod without restarting it.
     kubelet.stop(Duration::from_secs(5)).await;
-    let kubelet = Kubelet::run(config, &Tasks::new()).await.unwrap();
+    let kubelet = Kubelet::run(config, &TaskGroup::new()).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let adopted = cluster.get(POD).await.unwrap();
     assert_eq!((container_id(&adopted), is_ready(&adopted)), (id.clone(), true));
 
-    // A container that ends is started again, and the log of the first stays readable.
+    // An exited container is restarted, and the previous log stays readable.
     let (_, _) = exec(&kubelet, &ca, &["sh", "-c", "kill -TERM 1"], None).await;
-    let again = until(&cluster, "restarted", |pod| {
+    let again = wait_for_pod(&cluster, "restarted", |pod| {
         pod.pointer("/status/containerStatuses/0/restartCount") == Some(&json!(1)) && is_ready(pod)
     })
     .await;
@@ -167,7 +170,7 @@ async fn story(folder: std::path::PathBuf) {
     .await;
     assert!(log.contains("demo 1 on web"), "{log}");
 
-    // A deleted pod ends gracefully and leaves nothing.
+    // A deleted pod terminates gracefully and is completely cleaned up.
     let mut deleted = cluster.get(POD).await.unwrap();
     deleted["metadata"]["deletionTimestamp"] = json!("2026-11-30T22:00:00Z");
     deleted["metadata"]["deletionGracePeriodSeconds"] = json!(5);
@@ -182,14 +185,14 @@ async fn story(folder: std::path::PathBuf) {
     assert!(cluster.get(POD).await.is_none(), "the deletion was confirmed");
     println!("delete to gone: {} ms", ending.elapsed().as_millis());
     let uid = pod()["metadata"]["uid"].as_str().unwrap().to_owned();
-    let pod_folder = folder.join("kubelet/pods").join(&uid);
+    let pod_dir = dir.join("kubelet/pods").join(&uid);
     for _ in 0..100 {
-        if !pod_folder.exists() {
+        if !pod_dir.exists() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    assert!(!pod_folder.exists());
+    assert!(!pod_dir.exists());
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(!mounts.contains(&uid), "no mount is left: {mounts}");
     let events = cluster.events().await;
@@ -228,16 +231,16 @@ fn pod() -> Value {
     })
 }
 
-async fn until(cluster: &FakeApi, what: &str, enough: impl Fn(&Value) -> bool) -> Value {
+async fn wait_for_pod(cluster: &FakeApi, description: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
     for _ in 0..3000 {
         last = cluster.get(POD).await.unwrap_or_default();
-        if enough(&last) {
+        if condition(&last) {
             return last;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("the pod is not {what} within 30 s: {:#}", last["status"]);
+    panic!("the pod is not {description} within 30 s: {:#}", last["status"]);
 }
 
 fn is_ready(pod: &Value) -> bool {
@@ -252,53 +255,53 @@ fn container_id(pod: &Value) -> String {
         .to_owned()
 }
 
-/// A bridge with addresses for pods, by the plug-ins that every node has.
-fn network(folder: &Path) {
-    std::fs::create_dir_all(folder).unwrap();
+/// Writes a CNI configuration for a pod bridge, using the standard plug-ins.
+fn network(dir: &Path) {
+    std::fs::create_dir_all(dir).unwrap();
     let config = json!({ "cniVersion": "0.4.0", "name": "pods", "plugins": [
         { "type": "bridge", "bridge": "cni0", "isGateway": true, "ipMasq": false,
-          "ipam": { "type": "host-local", "ranges": [[{ "subnet": "10.244.7.0/24" }]], "dataDir": folder.join("addresses") } },
+          "ipam": { "type": "host-local", "ranges": [[{ "subnet": "10.244.7.0/24" }]], "dataDir": dir.join("addresses") } },
         { "type": "portmap", "capabilities": { "portMappings": true } },
     ] });
-    std::fs::write(folder.join("10-pods.conflist"), config.to_string()).unwrap();
+    std::fs::write(dir.join("10-pods.conflist"), config.to_string()).unwrap();
 }
 
-fn runtime(folder: &Path) -> ContainerdConfig {
+fn runtime(dir: &Path) -> ContainerdConfig {
     ContainerdConfig {
-        root: folder.join("root"),
-        state: folder.join("state"),
-        socket: folder.join("containerd.sock"),
-        config_file: folder.join("config.toml"),
-        log_file: folder.join("containerd.log"),
-        cni_conf_dir: folder.join("cni"),
+        root: dir.join("root"),
+        state: dir.join("state"),
+        socket: dir.join("containerd.sock"),
+        config_file: dir.join("config.toml"),
+        log_file: dir.join("containerd.log"),
+        cni_conf_dir: dir.join("cni"),
         cni_bin_dir: "/usr/lib/cni".into(),
-        images_dir: folder.join("images"),
+        images_dir: dir.join("images"),
         search_path: "/usr/sbin:/usr/bin:/sbin:/bin".into(),
     }
 }
 
-fn config(folder: &Path, cluster: &FakeApi, ca: &Ca) -> Config {
-    let profile = Profile {
+fn config(dir: &Path, cluster: &FakeApi, ca: &Ca) -> KubeletConfig {
+    let profile = CertificateProfile {
         common_name: "system:node:n1".into(),
         dns_names: vec!["n1".into()],
         server: true,
         lifetime: YEAR,
-        ..Profile::default()
+        ..CertificateProfile::default()
     };
     let (identity_to, identity) = watch::channel(Some(ca.issue(&profile).unwrap()));
-    // The agent renews it for as long as the node lives.
+    // Keep the sender alive, as the agent does while it rotates the certificate.
     std::mem::forget(identity_to);
-    Config {
+    KubeletConfig {
         node_name: "n1".into(),
-        root_dir: folder.join("kubelet"),
+        root_dir: dir.join("kubelet"),
         client: cluster.client(),
-        cri_socket: folder.join("containerd.sock"),
+        cri_socket: dir.join("containerd.sock"),
         cgroup_root: CGROUPS.into(),
         node_ips: vec!["127.0.0.1".parse().unwrap()],
         cluster_dns: vec!["10.96.0.10".parse().unwrap()],
         cluster_domain: "cluster.local".into(),
         resolv_conf: "/etc/resolv.conf".into(),
-        capacity: Capacity {
+        capacity: NodeCapacity {
             cpu_millis: 2000,
             memory_bytes: 1 << 30,
             ephemeral_storage_bytes: 1 << 30,
@@ -309,7 +312,7 @@ fn config(folder: &Path, cluster: &FakeApi, ca: &Ca) -> Config {
         pods: Default::default(),
         machine: Default::default(),
         on_addresses: None,
-        serving: Serving {
+        serving: ServingConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             identity,
             client_ca_pem: ca.cert_pem().to_owned(),
@@ -327,25 +330,29 @@ async fn http_get(ip: &str, port: u16) -> String {
 }
 
 async fn dial(kubelet: &Kubelet, ca: &Ca, common_name: &str) -> tokio_rustls::client::TlsStream<TcpStream> {
-    let profile =
-        Profile { common_name: common_name.into(), client: true, lifetime: YEAR, ..Profile::default() };
-    let identity: Issued = ca.issue(&profile).unwrap();
+    let profile = CertificateProfile {
+        common_name: common_name.into(),
+        client: true,
+        lifetime: YEAR,
+        ..CertificateProfile::default()
+    };
+    let identity: CertificateAndKey = ca.issue(&profile).unwrap();
     let tls = base_net::tls::client(ca.cert_pem(), Some(&identity), &["http/1.1"]).unwrap();
     let stream = TcpStream::connect(kubelet.address()).await.unwrap();
     tokio_rustls::TlsConnector::from(tls).connect("n1".try_into().unwrap(), stream).await.unwrap()
 }
 
-async fn https_get(kubelet: &Kubelet, ca: &Ca, who: &str, path: &str) -> String {
-    let mut stream = dial(kubelet, ca, who).await;
+async fn https_get(kubelet: &Kubelet, ca: &Ca, caller: &str, path: &str) -> String {
+    let mut stream = dial(kubelet, ca, caller).await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut bytes = Vec::new();
-    // The server may end without TLS's goodbye.
+    // The server may close without a TLS close_notify.
     let _ = stream.read_to_end(&mut bytes).await;
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Runs a command in the pod as kubectl does; gives its output and the final status.
+/// Runs a command in the pod as kubectl does, and returns its output and final status.
 async fn exec(kubelet: &Kubelet, ca: &Ca, command: &[&str], stdin: Option<&str>) -> (String, Value) {
     let target = command_target(command, stdin.is_some());
     let input = stdin.map(|stdin| [&[0], stdin.as_bytes()].concat());
@@ -364,12 +371,12 @@ async fn exec(kubelet: &Kubelet, ca: &Ca, command: &[&str], stdin: Option<&str>)
 
 fn command_target(command: &[&str], stdin: bool) -> String {
     let encode = |word: &str| word.bytes().map(|byte| format!("%{byte:02x}")).collect::<String>();
-    let words: Vec<String> = command.iter().map(|word| format!("command={}", encode(word))).collect();
+    let params: Vec<String> = command.iter().map(|word| format!("command={}", encode(word))).collect();
     let input = if stdin { "&input=1" } else { "" };
-    format!("exec/blue/web/main?{}&output=1&error=1{input}", words.join("&"))
+    format!("exec/blue/web/main?{}&output=1&error=1{input}", params.join("&"))
 }
 
-/// All that the kubelet says until it ends the session.
+/// Returns all messages that the kubelet sends until it closes the session.
 async fn session(
     kubelet: &Kubelet,
     ca: &Ca,
@@ -385,12 +392,12 @@ async fn session(
     for message in input {
         socket.send(Message::Binary(message.into())).await.unwrap();
     }
-    let mut said = Vec::new();
+    let mut messages = Vec::new();
     let exchange = async {
         while let Some(Ok(message)) = socket.next().await {
-            said.push(message);
+            messages.push(message);
         }
     };
     tokio::time::timeout(Duration::from_secs(20), exchange).await.expect("the session ends");
-    said
+    messages
 }

@@ -1,30 +1,30 @@
-//! A node beside others on one machine: in namespaces of its own, with a capacity that is told.
+//! Local nodes: several nodes on one machine, each in its own namespaces and with a configured capacity.
 //!
-//! [`check`] says whether this machine can have any, [`LocalNode::lay_out`] writes what one needs and makes
-//! its network, and answers the command that runs it. `roadstead up` starts the demo cluster's nodes so,
-//! the provider `local` its machines.
+//! [`check`] verifies that this machine can run them. [`LocalNode::prepare`] writes a node's files, creates
+//! its network, and returns the command that runs it. `roadstead up` uses this for the demo cluster's nodes,
+//! and the `local` cloud provider for its machines.
 //!
-//! Not here: keeping the process running (`base-child`), taking the network away again
-//! (`node_network::host`), what the node does (`node-agent`).
+//! Not here: supervising the process (`base-child`), removing the host network (`node_network::host`), the
+//! node itself (`node-agent`).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use base_files::private_dir;
-use node_agent::{Bootstrap, CapacityConfig, NodeConfig, TaintConfig};
+use base_files::ensure_private_dir;
+use node_agent::{BootstrapConfig, CapacityConfig, NodeConfig, TaintConfig};
 use node_network::host::HostNetwork;
 use node_network::{cgroups, cni, launch, requirements};
 use node_runtime::images;
 
-/// What a local node offers unless told otherwise. Not the machine's own: several nodes share it, and a
-/// cluster's scheduler should see the same on every laptop.
+/// Default capacity of a local node. It is not the machine's, because several nodes share the machine and the
+/// scheduler should see the same capacity on every laptop.
 pub const MEMORY_BYTES: u64 = 4 << 30;
 pub const EPHEMERAL_STORAGE_BYTES: u64 = 20 << 30;
 pub const PODS: u32 = 110;
 
-/// Whether this machine can have local nodes; the error says what to install.
+/// Checks that this machine can run local nodes. The error says which package to install.
 pub fn check() -> Result<()> {
     requirements::check()?;
     cni::check_plugins(&node_agent::default_cni_bin_dir())?;
@@ -34,47 +34,48 @@ pub fn check() -> Result<()> {
     Ok(())
 }
 
-/// A node to be.
+/// The specification of a local node.
 #[derive(Debug, Clone)]
 pub struct LocalNode {
-    /// In its cluster.
+    /// The node's name in its cluster.
     pub name: String,
-    /// Among all nodes of the bridge.
+    /// The node's number, unique on the bridge.
     pub number: u8,
-    /// Names its cgroups; unique on the bridge, which names in clusters are not.
+    /// The name of its cgroup. It must be unique on the bridge, which node names are not.
     pub cgroup: String,
-    /// Everything it keeps.
+    /// The node's data directory.
     pub dir: PathBuf,
-    /// What it dials.
+    /// The address of the API server or gateway.
     pub server: SocketAddr,
     pub tls_server_name: String,
-    /// Not used once it has an identity.
-    pub bootstrap: Bootstrap,
+    /// Used only until the node has an identity.
+    pub bootstrap: BootstrapConfig,
     pub cpu_millis: u64,
     pub memory_bytes: u64,
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<TaintConfig>,
 }
 
-/// How to run one that is laid out.
+/// The command that runs a prepared node, and the node's address.
 #[derive(Debug, Clone)]
-pub struct Laid {
+pub struct PreparedNode {
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub address: IpAddr,
 }
 
 impl LocalNode {
-    /// Writes its configuration and images, and makes its network on `host`, which has none of it yet.
-    pub async fn lay_out(&self, host: &HostNetwork, binary: &Path) -> Result<Laid> {
-        private_dir(&self.dir)?;
+    /// Writes the node's configuration and images, and creates its network on `host`, where it must not exist
+    /// yet. `binary` is the `roadstead` executable.
+    pub async fn prepare(&self, host: &HostNetwork, binary: &Path) -> Result<PreparedNode> {
+        ensure_private_dir(&self.dir)?;
         let server = format!("https://{}", self.server);
         let mut config = NodeConfig::new(self.name.clone(), self.dir.clone(), server);
         config.tls_server_name = Some(self.tls_server_name.clone());
         config.bootstrap = Some(self.bootstrap.clone());
         config.own_namespaces = true;
-        // Below the run's own folder, so that the next start finds what a killed one left.
-        config.cgroup_root = Some(cgroups::of_node(host.run_id(), &self.cgroup));
+        // Place it under this run's cgroup, so that the next start finds anything left by a killed run.
+        config.cgroup_root = Some(cgroups::node_cgroup(host.run_id(), &self.cgroup));
         config.stop_containers_on_exit = true;
         config.labels = self.labels.clone();
         config.taints = self.taints.clone();
@@ -85,27 +86,27 @@ impl LocalNode {
             pods: PODS,
         });
         let images_dir = config.images_dir();
-        private_dir(&images_dir)?;
+        ensure_private_dir(&images_dir)?;
         for version in [1, 2] {
-            let archive = images::demo_of_this_machine(version).await?;
+            let archive = images::demo_from_host_busybox(version).await?;
             archive
                 .write_to(&images_dir)
                 .with_context(|| format!("failed to write {}", images_dir.display()))?;
         }
-        let place = host.add_node(self.number).await?;
-        let address = IpAddr::V4(place.address);
+        let node_network = host.add_node(self.number).await?;
+        let address = IpAddr::V4(node_network.address);
         config.node_ip = Some(address);
         let config_file = self.dir.join("run.yaml");
         config.write(&config_file)?;
-        let (program, arguments) = launch::command_line(&place, binary, &config_file);
+        let (program, arguments) = launch::command_line(&node_network, binary, &config_file);
         let arguments = arguments.into_iter().map(|word| word.to_string_lossy().into_owned()).collect();
-        Ok(Laid { program, arguments, address })
+        Ok(PreparedNode { program, arguments, address })
     }
 }
 
-/// Ends whatever is left of node `number` on `host`: processes, namespace, cgroups. Nothing there is fine.
+/// Removes the processes, namespace and cgroups of node `number` on `host`. Succeeds if there are none.
 pub async fn clear(host: &HostNetwork, number: u8, cgroup: &str) -> Result<()> {
     host.remove_node(number).await?;
-    cgroups::sweep(&cgroups::of_node(host.run_id(), cgroup)).await;
+    cgroups::cleanup(&cgroups::node_cgroup(host.run_id(), cgroup)).await;
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! A node's cgroup, in every hierarchy the machine has.
+//! Creates and removes a node's cgroup in every hierarchy of the machine.
 //!
-//! Under version 1 a folder must exist in each hierarchy before anything starts in it, and a fresh cpuset
-//! admits no process until it has CPUs and memory nodes, which are copied from the parent.
+//! With cgroup v1, the directory must exist in each hierarchy before a process starts in it. A new cpuset
+//! accepts no process until it has CPUs and memory nodes, so these are copied from the parent.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,13 +15,13 @@ use crate::RunId;
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// The part of the tree below which all nodes of a run live.
-pub fn parent_of(run_id: &RunId) -> String {
+/// Returns the parent cgroup of all nodes of a run.
+pub fn run_cgroup(run_id: &RunId) -> String {
     format!("/roadstead/{run_id}")
 }
 
-/// The cgroup of one node of a run: what its kubelet gets as root.
-pub fn of_node(run_id: &RunId, node: &str) -> String {
+/// Returns the cgroup of one node of a run. The node's kubelet uses it as its cgroup root.
+pub fn node_cgroup(run_id: &RunId, node: &str) -> String {
     format!("/roadstead/{run_id}/{node}")
 }
 
@@ -33,41 +33,44 @@ pub struct CgroupError {
     cause: io::Error,
 }
 
-/// Makes `cgroup` (`/roadstead/ab12cd/node-1`) in every hierarchy.
+/// Creates `cgroup` (for example `/roadstead/ab12cd/node-1`) and its parents in every hierarchy.
+///
+/// # Errors
+/// Returns `CgroupError` if a directory cannot be created or its controllers cannot be set up.
 pub fn prepare(cgroup: &str) -> Result<(), CgroupError> {
     hierarchies().into_iter().try_for_each(|hierarchy| prepare_in(&hierarchy, cgroup))
 }
 
-/// The mounted hierarchies: the one of version 2, or the folders of version 1.
+/// Returns the mounted hierarchies: the single root of cgroup v2, or the controller directories of cgroup v1.
 fn hierarchies() -> Vec<PathBuf> {
     let root = Path::new(ROOT);
     if root.join("cgroup.controllers").exists() {
         return vec![root.to_path_buf()];
     }
     let Ok(entries) = std::fs::read_dir(root) else { return Vec::new() };
-    let folders = entries.flatten().map(|entry| entry.path());
-    // Links such as cpu -> cpu,cpuacct name a hierarchy twice.
-    folders.filter(|path| path.is_dir() && !path.is_symlink()).collect()
+    let dirs = entries.flatten().map(|entry| entry.path());
+    // Skip symlinks such as `cpu -> cpu,cpuacct`, which would list a hierarchy twice.
+    dirs.filter(|path| path.is_dir() && !path.is_symlink()).collect()
 }
 
 fn prepare_in(hierarchy: &Path, cgroup: &str) -> Result<(), CgroupError> {
-    let mut here = hierarchy.to_path_buf();
+    let mut current = hierarchy.to_path_buf();
     for part in cgroup.split('/').filter(|part| !part.is_empty() && *part != "..") {
-        let parent = here.clone();
-        here.push(part);
-        match std::fs::create_dir(&here) {
+        let parent = current.clone();
+        current.push(part);
+        match std::fs::create_dir(&current) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(CgroupError { path: here, cause: error });
+                return Err(CgroupError { path: current, cause: error });
             }
             _ => {}
         }
         let failed = |path: PathBuf| move |cause| CgroupError { path, cause };
         if parent.join("cgroup.subtree_control").exists() && parent.join("cgroup.controllers").exists() {
-            delegate(&parent).map_err(failed(parent.clone()))?;
+            delegate_controllers(&parent).map_err(failed(parent.clone()))?;
         }
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            let (ours, theirs) = (here.join(file), parent.join(file));
-            let is_v1 = ours.exists() && here.join("cgroup.clone_children").exists();
+            let (ours, theirs) = (current.join(file), parent.join(file));
+            let is_v1 = ours.exists() && current.join("cgroup.clone_children").exists();
             if is_v1 && std::fs::read_to_string(&ours).is_ok_and(|now| now.trim().is_empty()) {
                 let inherited = std::fs::read_to_string(&theirs).map_err(failed(theirs))?;
                 std::fs::write(&ours, inherited.trim()).map_err(failed(ours))?;
@@ -77,8 +80,9 @@ fn prepare_in(hierarchy: &Path, cgroup: &str) -> Result<(), CgroupError> {
     Ok(())
 }
 
-/// Version 2: children get every controller their parent has. The pure v1 `unified` mount has none.
-fn delegate(parent: &Path) -> io::Result<()> {
+/// Enables all controllers of `parent` for its children (cgroup v2). The `unified` mount of a v1 system has
+/// no controllers.
+fn delegate_controllers(parent: &Path) -> io::Result<()> {
     let available = std::fs::read_to_string(parent.join("cgroup.controllers"))?;
     for controller in available.split_whitespace() {
         if let Err(error) = std::fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}")) {
@@ -88,51 +92,52 @@ fn delegate(parent: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends every process below `cgroup` and removes the folders. What cannot be removed is left, and said.
-pub async fn sweep(cgroup: &str) {
+/// Kills every process in `cgroup` and its descendants, then removes the directories. Failures are logged,
+/// not returned.
+pub async fn cleanup(cgroup: &str) {
     let relative = cgroup.trim_start_matches('/');
     if relative.is_empty() || relative.split('/').any(|part| part == "..") {
         return;
     }
     for hierarchy in hierarchies() {
-        let folder = hierarchy.join(relative);
-        if !folder.is_dir() {
+        let dir = hierarchy.join(relative);
+        if !dir.is_dir() {
             continue;
         }
         for _ in 0..20 {
             let mut pids = Vec::new();
-            collect(&folder, &mut pids);
+            collect_pids(&dir, &mut pids);
             if pids.is_empty() {
                 break;
             }
             for pid in pids {
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL); // gone already is fine
+                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL); // the process may have exited already
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        if let Err(error) = remove(&folder) {
-            warn!(folder = %folder.display(), %error, "failed to remove cgroup directory");
+        if let Err(error) = remove(&dir) {
+            warn!(folder = %dir.display(), %error, "failed to remove cgroup directory");
         }
     }
 }
 
-fn collect(folder: &Path, pids: &mut Vec<i32>) {
-    let listed = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+fn collect_pids(dir: &Path, pids: &mut Vec<i32>) {
+    let listed = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     pids.extend(listed.lines().filter_map(|pid| pid.parse::<i32>().ok()).filter(|pid| *pid > 1));
-    for child in children(folder) {
-        collect(&child, pids);
+    for child in children(dir) {
+        collect_pids(&child, pids);
     }
 }
 
-fn remove(folder: &Path) -> io::Result<()> {
-    for child in children(folder) {
+fn remove(dir: &Path) -> io::Result<()> {
+    for child in children(dir) {
         remove(&child)?;
     }
-    std::fs::remove_dir(folder)
+    std::fs::remove_dir(dir)
 }
 
-fn children(folder: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(folder) else { return Vec::new() };
+fn children(dir: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     entries
         .flatten()
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))

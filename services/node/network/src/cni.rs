@@ -1,8 +1,9 @@
-//! How pods are connected: a configuration for Debian's CNI plug-ins.
+//! Writes the configuration for Debian's CNI plug-ins, which connect pods to the network.
 //!
-//! `ptp` rather than `bridge`: each pod hangs on a link of its own and everything is routed, so a reply
-//! always passes the connection tracking that translated its request. On a bridge, two pods of one node
-//! that talk through a Service would bypass it unless the kernel's bridge filter is loaded and on.
+//! The configuration uses `ptp`, not `bridge`. Each pod has its own link and all traffic is routed, so a
+//! reply always passes the connection tracking that translated its request. On a bridge, two pods of one node
+//! that communicate through a Service would bypass connection tracking unless `br_netfilter` is loaded and
+//! enabled.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,44 +12,48 @@ use serde_json::json;
 
 use crate::Subnet;
 
-/// The one file of the configuration folder; the name sorts before what others might drop there.
+/// Name of the configuration file. It sorts before files that other software might add to the directory.
 const FILE: &str = "10-roadstead.conflist";
 
 const PLUGINS: [&str; 5] = ["ptp", "host-local", "portmap", "bandwidth", "loopback"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum CniError {
-    #[error("CNI plug-in {plugin} is missing in {}: `apt-get install containernetworking-plugins`", folder.display())]
-    MissingPlugin { plugin: &'static str, folder: PathBuf },
+    #[error("CNI plug-in {plugin} is missing in {}: `apt-get install containernetworking-plugins`", dir.display())]
+    MissingPlugin { plugin: &'static str, dir: PathBuf },
     #[error("failed to write {}", path.display())]
     Write {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("CNI configuration {} is invalid: {why}", path.display())]
-    Broken { path: PathBuf, why: String },
+    #[error("CNI configuration {} is invalid: {reason}", path.display())]
+    Invalid { path: PathBuf, reason: String },
 }
 
+/// Settings for the CNI configuration file of one node.
 #[derive(Debug, Clone)]
 pub struct CniConfig {
-    /// Where containerd looks; this node's own.
+    /// The directory in which this node's containerd looks for CNI configuration.
     pub conf_dir: PathBuf,
     pub bin_dir: PathBuf,
-    /// Where `host-local` remembers addresses.
+    /// The directory in which `host-local` records allocated addresses.
     pub state_dir: PathBuf,
-    /// Node.spec.podCIDRs, one or one per family.
+    /// The node's `spec.podCIDRs`: at most one per IP family.
     pub pod_cidrs: Vec<Subnet>,
     pub mtu: u32,
 }
 
-/// All plug-ins are there.
+/// Checks that all required plug-ins are installed in `bin_dir`.
 pub fn check_plugins(bin_dir: &Path) -> Result<(), CniError> {
     let missing = PLUGINS.into_iter().find(|plugin| !bin_dir.join(plugin).is_file());
-    missing.map_or(Ok(()), |plugin| Err(CniError::MissingPlugin { plugin, folder: bin_dir.to_path_buf() }))
+    missing.map_or(Ok(()), |plugin| Err(CniError::MissingPlugin { plugin, dir: bin_dir.to_path_buf() }))
 }
 
-/// Writes the configuration, atomically, if it differs from what is there.
+/// Writes the configuration file atomically, unless it already has the desired content.
+///
+/// # Errors
+/// Returns `MissingPlugin` if a plug-in is not installed, and `Write` if the file cannot be written.
 pub fn write(config: &CniConfig) -> Result<(), CniError> {
     check_plugins(&config.bin_dir)?;
     let path = config.conf_dir.join(FILE);
@@ -64,13 +69,14 @@ pub fn write(config: &CniConfig) -> Result<(), CniError> {
     std::fs::rename(&draft, &path).map_err(failed)
 }
 
-/// Where [`write()`] puts the configuration.
-pub fn file_in(conf_dir: &Path) -> PathBuf {
+/// Returns the path of the file that [`write()`] creates.
+pub fn config_path(conf_dir: &Path) -> PathBuf {
     conf_dir.join(FILE)
 }
 
-/// Another file in the folder would be taken by containerd if it sorts first; said before pods fail on it.
-pub fn check_folder(conf_dir: &Path) -> Result<(), CniError> {
+/// Checks that the first configuration file in `conf_dir` is valid. containerd uses the file that sorts
+/// first, so this reports a bad file before pods fail because of it.
+pub fn check_conf_dir(conf_dir: &Path) -> Result<(), CniError> {
     let Ok(entries) = std::fs::read_dir(conf_dir) else { return Ok(()) };
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.retain(|path| {
@@ -79,7 +85,7 @@ pub fn check_folder(conf_dir: &Path) -> Result<(), CniError> {
     });
     files.sort();
     let Some(first) = files.into_iter().next() else { return Ok(()) };
-    let broken = |why: String| CniError::Broken { path: first.clone(), why };
+    let broken = |reason: String| CniError::Invalid { path: first.clone(), reason };
     let text = std::fs::read_to_string(&first).map_err(|error| broken(error.to_string()))?;
     let parsed: serde_json::Value = serde_json::from_str(&text).map_err(|error| broken(error.to_string()))?;
     let has_plugins = parsed["plugins"].as_array().is_some_and(|list| !list.is_empty());
@@ -90,8 +96,8 @@ pub fn check_folder(conf_dir: &Path) -> Result<(), CniError> {
     }
 }
 
-/// What `host-local` gave to pods that no longer exist is forgotten; only sensible with no pod running.
-pub fn forget_addresses(state_dir: &Path) -> io::Result<()> {
+/// Deletes the address allocations of `host-local`. Call this only while no pod is running.
+pub fn clear_address_allocations(state_dir: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(state_dir.join("roadstead")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -113,7 +119,7 @@ fn render(config: &CniConfig) -> String {
             {
                 "type": "ptp",
                 "mtu": config.mtu,
-                // Ours is by nftables (`underlay`), once per node instead of once per pod.
+                // `underlay` masquerades with nftables, using one rule per node instead of one per pod.
                 "ipMasq": false,
                 "ipam": {
                     "type": "host-local",
@@ -126,8 +132,8 @@ fn render(config: &CniConfig) -> String {
             { "type": "bandwidth", "capabilities": { "bandwidth": true } },
         ],
     });
-    // `ptp` waits two seconds for duplicate address detection, on a link with nobody else on it. `tuning` switches
-    // that off beforehand, but refuses to be first in the list.
+    // `ptp` waits two seconds for duplicate address detection, although the link has no other hosts. `tuning`
+    // disables the detection beforehand, but it cannot be the first plug-in in the list.
     if config.pod_cidrs.iter().any(|cidr| !cidr.is_ipv4())
         && config.bin_dir.join("tuning").exists()
         && let Some(plugins) = conf["plugins"].as_array_mut()
@@ -143,19 +149,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broken_folder_is_named() {
+    fn reports_invalid_configuration_file() {
         let good = r#"{"name":"a","plugins":[{"type":"ptp"}]}"#;
-        for (file, text, why) in [
+        for (file, text, reason) in [
             ("10-a.conflist", good, None),
             ("10-a.conflist", "{", Some("EOF while parsing an object at line 1 column 1")),
             ("10-a.conflist", "{}", Some("it lists no plug-ins")),
             ("README", "anything", None),
         ] {
-            let folder = tempfile::tempdir().unwrap();
-            std::fs::write(folder.path().join(file), text).unwrap();
-            let path = folder.path().join(file);
-            let expected = why.map(|why| format!("CNI configuration {} is invalid: {why}", path.display()));
-            assert_eq!(check_folder(folder.path()).err().map(|error| error.to_string()), expected, "{text}");
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::write(dir.path().join(file), text).unwrap();
+            let path = dir.path().join(file);
+            let expected =
+                reason.map(|reason| format!("CNI configuration {} is invalid: {reason}", path.display()));
+            assert_eq!(check_conf_dir(dir.path()).err().map(|error| error.to_string()), expected, "{text}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Runs a small tool and turns its failure into one clear line.
+//! Runs an external command and reports its failure as a one-line error.
 
 use std::io;
 use std::process::Stdio;
@@ -16,24 +16,30 @@ pub enum CommandError {
         #[source]
         cause: io::Error,
     },
-    /// The tool ran and said no.
-    #[error("`{command}` failed: {said}")]
-    Failed { command: String, said: String },
+    /// The command ran but failed, or its output could not be parsed.
+    #[error("`{command}` failed: {message}")]
+    Failed { command: String, message: String },
 }
 
 impl CommandError {
-    /// Whether what the tool said contains `words`.
-    pub fn said(&self, words: &str) -> bool {
-        matches!(self, CommandError::Failed { said, .. } if said.contains(words))
+    /// Returns true if the command failed and its error message contains `text`.
+    pub fn message_contains(&self, text: &str) -> bool {
+        matches!(self, CommandError::Failed { message, .. } if message.contains(text))
     }
 }
 
-/// Runs `program` with `input` on its standard input; what it printed, if it succeeded.
+/// Runs `program` with `input` on its standard input and returns its standard output.
+///
+/// The command runs in the C locale with [`search_path`] as `PATH`. It is killed if the future is dropped.
+///
+/// # Errors
+/// Returns `Missing` if the program is not installed, `Start` if it cannot be started, and `Failed`, with the
+/// first four lines of standard error, if it exits with a non-zero status.
 pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Result<String, CommandError> {
     let mut command = Command::new(program);
     command
         .args(arguments)
-        // /usr/sbin is not on every PATH, and ours may be minimal.
+        // The inherited `PATH` may be minimal and lack `/usr/sbin`.
         .env("PATH", search_path())
         .env("LC_ALL", "C")
         .stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() })
@@ -50,27 +56,29 @@ pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Resu
     let stdin = child.stdin.take();
     let feed = async {
         if let (Some(mut stdin), Some(text)) = (stdin, input) {
-            // A tool that stops reading has something to say on stderr; that is the better message.
+            // If the command stops reading, its standard error explains the failure better than this write
+            // error.
             let _ = stdin.write_all(text.as_bytes()).await;
         }
     };
-    // At the same time: one that complains of every line would fill its pipe before it has read them all.
+    // Write and read concurrently. A command that prints an error for every line would otherwise fill its
+    // output pipe before it has read all input.
     let output = tokio::join!(feed, child.wait_with_output()).1.map_err(start)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said =
-        said.lines().map(str::trim).filter(|line| !line.is_empty()).take(4).collect::<Vec<_>>().join("; ");
-    let said = if said.is_empty() { output.status.to_string() } else { said };
-    Err(CommandError::Failed { command: format!("{program} {}", arguments.join(" ")), said })
+    let message = String::from_utf8_lossy(&output.stderr);
+    let message =
+        message.lines().map(str::trim).filter(|line| !line.is_empty()).take(4).collect::<Vec<_>>().join("; ");
+    let message = if message.is_empty() { output.status.to_string() } else { message };
+    Err(CommandError::Failed { command: format!("{program} {}", arguments.join(" ")), message })
 }
 
-/// Where programs are looked for: the caller's PATH, with the folders of system tools behind it.
+/// Returns the search path for programs: the current `PATH`, followed by the `sbin` directories.
 pub fn search_path() -> String {
     match std::env::var("PATH") {
         Ok(path) if !path.is_empty() => format!("{path}:/usr/local/sbin:/usr/sbin:/sbin"),
-        // An empty part would be the current folder.
+        // An empty `PATH` entry would mean the current directory.
         _ => "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
     }
 }
@@ -88,11 +96,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn failures_say_what_to_do() {
+    async fn reports_missing_and_failed_commands() {
         assert_eq!(run("cat", &[], Some("hello")).await.unwrap(), "hello");
         let missing = run("roadstead-no-such-tool", &[], None).await.unwrap_err();
         assert!(matches!(missing, CommandError::Missing { .. }), "{missing}");
         let failed = run("ls", &["/no/such/folder"], None).await.unwrap_err();
-        assert!(failed.said("No such file"), "{failed}");
+        assert!(failed.message_contains("No such file"), "{failed}");
     }
 }

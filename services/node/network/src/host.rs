@@ -1,9 +1,9 @@
-//! A machine that carries several nodes: one bridge, one network namespace per node.
+//! Networking for a machine that runs several nodes: one bridge, and one network namespace per node.
 //!
-//! [`HostNetwork::create`] sweeps what an earlier run of the same data directory left, then makes the
-//! bridge; [`HostNetwork::attach`] finds one that another process made; [`HostNetwork::add_node`] makes a
-//! node's namespace with its address. The machine reaches the
-//! nodes and they it (at [`HostNetwork::gateway`]) over the bridge.
+//! [`HostNetwork::create`] cleans up after an earlier run with the same data directory and creates the
+//! bridge. [`HostNetwork::attach`] finds a bridge that another process created. [`HostNetwork::add_node`]
+//! creates a node's namespace and assigns its address. The machine and the nodes communicate over the bridge,
+//! where the machine has the address [`HostNetwork::gateway`].
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,12 +16,12 @@ use tracing::{debug, info, warn};
 
 use crate::{CommandError, RunId, Subnet, cgroups, run};
 
-/// Where runs take their /24 from.
+/// The default range from which each run takes a /24.
 pub const DEFAULT_RANGE: &str = "172.31.240.0/20";
 
-/// Nodes per run: addresses .10 to .209 of the run's /24.
-pub const NODES_MAX: u8 = 200;
-const FIRST_NODE: u32 = 10;
+/// Maximum number of nodes per run. Nodes use the addresses .10 to .209 of the run's /24.
+pub const MAX_NODES: u8 = 200;
+const FIRST_NODE_OFFSET: u32 = 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
@@ -31,13 +31,13 @@ pub enum HostError {
     NoRange { range: Subnet },
     #[error("bridge {bridge} does not exist: the process that creates it is not running")]
     NoBridge { bridge: String },
-    #[error("node index {index} is out of range: at most {NODES_MAX} nodes per machine")]
-    TooMany { index: u8 },
+    #[error("node index {index} is out of range: at most {MAX_NODES} nodes per machine")]
+    TooManyNodes { index: u8 },
     #[error(transparent)]
     Command(#[from] CommandError),
-    #[error("failed to set {what}")]
+    #[error("failed to set {key}")]
     Sysctl {
-        what: &'static str,
+        key: &'static str,
         #[source]
         cause: io::Error,
     },
@@ -45,7 +45,7 @@ pub enum HostError {
     Output(#[source] serde_json::Error),
 }
 
-/// The bridge of one run and what hangs on it.
+/// The bridge of one run, to which the network namespaces of its nodes are attached.
 #[derive(Debug, Clone)]
 pub struct HostNetwork {
     run: RunId,
@@ -53,10 +53,10 @@ pub struct HostNetwork {
     gateway: Ipv4Addr,
 }
 
-/// A namespace made for a node.
+/// The network namespace and addresses of one local node.
 #[derive(Debug, Clone)]
 pub struct NodeNetwork {
-    /// As in `ip netns list`.
+    /// The namespace name, as shown by `ip netns list`.
     pub netns: String,
     pub address: Ipv4Addr,
     pub gateway: Ipv4Addr,
@@ -64,13 +64,19 @@ pub struct NodeNetwork {
 }
 
 impl HostNetwork {
-    /// The bridge of this run, with a /24 of `range` that nobody on this machine uses. Sweeps first.
+    /// Creates the bridge of this run with an unused /24 from `range`, enables IPv4 forwarding and installs
+    /// the masquerade rule. Resources left by an earlier run with the same ID are removed first.
+    ///
+    /// # Errors
+    /// Returns `NotRoot` without root privileges, `NoRange` if every /24 is in use, and `Command` if `ip` or
+    /// `nft` fails.
     pub async fn create(run_id: &RunId, range: Subnet) -> Result<HostNetwork, HostError> {
         if !rustix::process::geteuid().is_root() {
             return Err(HostError::NotRoot);
         }
-        sweep(run_id).await?;
-        let subnet = choose(range, run_id, &addresses_in_use().await?).ok_or(HostError::NoRange { range })?;
+        cleanup(run_id).await?;
+        let subnet =
+            choose_subnet(range, run_id, &addresses_in_use().await?).ok_or(HostError::NoRange { range })?;
         let (Some(IpAddr::V4(gateway)), bridge) = (subnet.nth(1), bridge_name(run_id)) else {
             return Err(HostError::NoRange { range });
         };
@@ -80,21 +86,26 @@ impl HostNetwork {
         run("ip", &["addr", "add", &address, "dev", &bridge], None).await?;
         run("ip", &["link", "set", &bridge, "up"], None).await?;
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")
-            .map_err(|cause| HostError::Sysctl { what: "net.ipv4.ip_forward", cause })?;
+            .map_err(|cause| HostError::Sysctl { key: "net.ipv4.ip_forward", cause })?;
         run("nft", &["-f", "-"], Some(&network.rules())).await?;
         info!(%bridge, %subnet, "bridge for local nodes is up");
         Ok(network)
     }
 
-    /// The bridge of this run as [`HostNetwork::create`] made it in another process. Sweeps nothing.
+    /// Finds the bridge that another process created with [`HostNetwork::create`]. Removes nothing.
+    ///
+    /// # Errors
+    /// Returns `NoBridge` if the bridge does not exist or has no IPv4 address.
     pub async fn attach(run_id: &RunId) -> Result<HostNetwork, HostError> {
         let bridge = bridge_name(run_id);
-        let printed = match run("ip", &["-json", "addr", "show", "dev", &bridge], None).await {
-            Ok(printed) => printed,
-            Err(error) if error.said("does not exist") => return Err(HostError::NoBridge { bridge }),
+        let output = match run("ip", &["-json", "addr", "show", "dev", &bridge], None).await {
+            Ok(output) => output,
+            Err(error) if error.message_contains("does not exist") => {
+                return Err(HostError::NoBridge { bridge });
+            }
             Err(error) => return Err(error.into()),
         };
-        let links: Vec<LinkAddresses> = serde_json::from_str(&printed).map_err(HostError::Output)?;
+        let links: Vec<LinkAddresses> = serde_json::from_str(&output).map_err(HostError::Output)?;
         let own = links.into_iter().flat_map(|link| link.addr_info).find_map(|one| {
             let (Some(IpAddr::V4(gateway)), Some(prefix)) = (one.local, one.prefixlen) else { return None };
             Some((gateway, Subnet::new(IpAddr::V4(gateway), prefix)?))
@@ -103,7 +114,7 @@ impl HostNetwork {
         Ok(HostNetwork { run: run_id.clone(), subnet, gateway })
     }
 
-    /// The machine's own address on the bridge: where nodes reach the gateway process.
+    /// Returns the machine's address on the bridge. Nodes reach the gateway process at this address.
     pub fn gateway(&self) -> Ipv4Addr {
         self.gateway
     }
@@ -114,21 +125,22 @@ impl HostNetwork {
         &self.run
     }
 
-    /// The address node number `index` has or will have.
+    /// Returns the address of node number `index`, which does not need to exist yet.
     pub fn node_address(&self, index: u8) -> Result<Ipv4Addr, HostError> {
-        match self.subnet.nth(FIRST_NODE + u32::from(index)) {
-            Some(IpAddr::V4(address)) if index < NODES_MAX => Ok(address),
-            _ => Err(HostError::TooMany { index }),
+        match self.subnet.nth(FIRST_NODE_OFFSET + u32::from(index)) {
+            Some(IpAddr::V4(address)) if index < MAX_NODES => Ok(address),
+            _ => Err(HostError::TooManyNodes { index }),
         }
     }
 
-    /// A network namespace with an address on the bridge and a default route through it.
+    /// Creates the network namespace of node `index`, with an address on the bridge and a default route
+    /// through it.
     pub async fn add_node(&self, index: u8) -> Result<NodeNetwork, HostError> {
         let address = self.node_address(index)?;
         let (netns, bridge) = (netns_name(&self.run, index), bridge_name(&self.run));
         let link = format!("{}v{index}", prefix(&self.run));
         let [a, b, c, d] = address.octets();
-        // From the address, so that neighbours' caches stay right when a node is made anew.
+        // Derive the MAC from the IP address, so that neighbor caches stay valid when a node is recreated.
         let mac = format!("02:52:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
         let with_prefix = format!("{address}/{}", self.subnet.prefix());
         let gateway = self.gateway.to_string();
@@ -144,7 +156,8 @@ impl HostNetwork {
         ] {
             run("ip", &[&["-n", &netns][..], step].concat(), None).await?;
         }
-        // For nodes of dual-stack clusters, among themselves: this machine is not made a router for IPv6.
+        // This address is only for traffic between the nodes of dual-stack clusters. The machine does not
+        // route IPv6.
         let ipv6 = format!("fd52:{a}:{b}:{c}::{d}/64");
         if let Err(error) =
             run("ip", &["-n", &netns, "addr", "add", &ipv6, "dev", "eth0", "nodad"], None).await
@@ -154,17 +167,18 @@ impl HostNetwork {
         Ok(NodeNetwork { netns, address, gateway: self.gateway, subnet: self.subnet })
     }
 
-    /// Ends everything in the node's namespace and removes it.
+    /// Kills all processes in the node's network namespace and removes the namespace.
     pub async fn remove_node(&self, index: u8) -> Result<(), HostError> {
         remove_netns(&netns_name(&self.run, index)).await
     }
 
     /// Removes namespaces, bridge and rules.
     pub async fn remove(&self) -> Result<(), HostError> {
-        sweep(&self.run).await
+        cleanup(&self.run).await
     }
 
-    /// What leaves the machine takes its address, since nobody outside knows the way back.
+    /// Returns the rules that masquerade traffic leaving the machine, because other hosts have no route to
+    /// the subnet.
     fn rules(&self) -> String {
         let (table, bridge, subnet) = (table_name(&self.run), bridge_name(&self.run), self.subnet);
         format!(
@@ -177,31 +191,31 @@ impl HostNetwork {
     }
 }
 
-/// Removes what a run of this id left on the machine: processes in its namespaces and cgroups, the
-/// namespaces, the bridge, the rules. Nothing there is fine.
-pub async fn sweep(run_id: &RunId) -> Result<(), HostError> {
-    let wanted = format!("{}n", prefix(run_id));
+/// Removes all resources of the run: the processes in its namespaces and cgroups, the namespaces, the bridge
+/// and the nftables rules. Succeeds if there is nothing to remove.
+pub async fn cleanup(run_id: &RunId) -> Result<(), HostError> {
+    let name_prefix = format!("{}n", prefix(run_id));
     for line in run("ip", &["netns", "list"], None).await?.lines() {
         let name = line.split_whitespace().next().unwrap_or_default();
-        if name.strip_prefix(&wanted).is_some_and(|rest| rest.parse::<u8>().is_ok()) {
+        if name.strip_prefix(&name_prefix).is_some_and(|rest| rest.parse::<u8>().is_ok()) {
             debug!(netns = name, "removing network namespace");
             remove_netns(name).await?;
         }
     }
-    cgroups::sweep(&cgroups::parent_of(run_id)).await;
+    cgroups::cleanup(&cgroups::run_cgroup(run_id)).await;
     ignore_absent(run("ip", &["link", "delete", &bridge_name(run_id)], None).await, "Cannot find device")?;
     let table = table_name(run_id);
-    // Created first so that deleting succeeds whether it was there or not.
+    // Add the table first, so that the delete succeeds even if the table did not exist.
     run("nft", &["-f", "-"], Some(&format!("add table ip {table}\ndelete table ip {table}\n"))).await?;
     Ok(())
 }
 
 async fn remove_netns(netns: &str) -> Result<(), HostError> {
-    // A few rounds: whoever forks while being listed is caught in the next one.
+    // Repeat, because a process may fork between the listing and the kill.
     for _ in 0..20 {
         let pids = match run("ip", &["netns", "pids", netns], None).await {
             Ok(pids) => pids,
-            Err(error) if error.said("No such file") => return Ok(()),
+            Err(error) if error.message_contains("No such file") => return Ok(()),
             Err(error) => return Err(error.into()),
         };
         let pids: Vec<i32> = pids.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
@@ -209,13 +223,13 @@ async fn remove_netns(netns: &str) -> Result<(), HostError> {
             break;
         }
         for pid in pids {
-            // Gone already is what we want.
+            // The process may have exited already.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     match run("ip", &["netns", "delete", netns], None).await {
-        Err(error) if !error.said("No such file") => {
+        Err(error) if !error.message_contains("No such file") => {
             warn!(%error, "failed to remove network namespace");
             Err(error.into())
         }
@@ -223,14 +237,14 @@ async fn remove_netns(netns: &str) -> Result<(), HostError> {
     }
 }
 
-fn ignore_absent(result: Result<String, CommandError>, words: &str) -> Result<(), CommandError> {
+fn ignore_absent(result: Result<String, CommandError>, text: &str) -> Result<(), CommandError> {
     match result {
-        Err(error) if !error.said(words) => Err(error),
+        Err(error) if !error.message_contains(text) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Interface names end at 15 bytes: `rs` + 6 + `v` + 3.
+/// Returns the prefix of interface names, which are limited to 15 bytes: `rs` + 6 + `v` + 3.
 fn prefix(run_id: &RunId) -> String {
     format!("rs{run_id}")
 }
@@ -244,9 +258,10 @@ fn table_name(run_id: &RunId) -> String {
     format!("roadstead-{run_id}")
 }
 
-/// The first free /24, looked for from a place that depends on the run, so that a restart finds the same.
-fn choose(range: Subnet, run_id: &RunId, used: &[Subnet]) -> Option<Subnet> {
-    let parts: Vec<Subnet> = range.parts(24).collect();
+/// Returns the first free /24. The search starts at an offset derived from the run ID, so a restart gets the
+/// same subnet.
+fn choose_subnet(range: Subnet, run_id: &RunId, used: &[Subnet]) -> Option<Subnet> {
+    let parts: Vec<Subnet> = range.subnets(24).collect();
     let start = usize::from_str_radix(run_id.as_str(), 16).unwrap_or(0) % parts.len().max(1);
     let rotated = parts[start..].iter().chain(&parts[..start]);
     rotated.copied().find(|part| !used.iter().any(|used| used.overlaps(part)))
@@ -264,8 +279,8 @@ struct AddressInfo {
 }
 
 async fn addresses_in_use() -> Result<Vec<Subnet>, HostError> {
-    let printed = run("ip", &["-json", "addr", "show"], None).await?;
-    let links: Vec<LinkAddresses> = serde_json::from_str(&printed).map_err(HostError::Output)?;
+    let output = run("ip", &["-json", "addr", "show"], None).await?;
+    let links: Vec<LinkAddresses> = serde_json::from_str(&output).map_err(HostError::Output)?;
     let addresses = links.into_iter().flat_map(|link| link.addr_info);
     Ok(addresses.filter_map(|one| Subnet::new(one.local?, one.prefixlen?)).collect())
 }
@@ -275,10 +290,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_share_the_range_without_sharing_a_part() {
+    fn chooses_a_subnet_that_is_not_in_use() {
         let range: Subnet = DEFAULT_RANGE.parse().unwrap();
         let run_id = RunId("000001".to_owned());
-        let nets = |given: &[&str]| given.iter().map(|net| net.parse().unwrap()).collect::<Vec<Subnet>>();
+        let nets = |input: &[&str]| input.iter().map(|net| net.parse().unwrap()).collect::<Vec<Subnet>>();
         for (used, chosen) in [
             (nets(&[]), Some("172.31.241.0/24")),
             (nets(&["172.31.241.0/24"]), Some("172.31.242.0/24")),
@@ -286,15 +301,15 @@ mod tests {
             (nets(&["172.31.0.0/16"]), None),
             (nets(&["10.0.0.0/8"]), Some("172.31.241.0/24")),
         ] {
-            let found = choose(range, &run_id, &used).map(|subnet| subnet.to_string());
+            let found = choose_subnet(range, &run_id, &used).map(|subnet| subnet.to_string());
             assert_eq!(found.as_deref(), chosen, "{used:?}");
         }
     }
 
     #[test]
-    fn names_fit_an_interface() {
+    fn interface_names_fit_in_15_bytes() {
         let run_id = RunId("abcdef".to_owned());
-        assert!(format!("{}v{NODES_MAX}", prefix(&run_id)).len() <= 15);
+        assert!(format!("{}v{MAX_NODES}", prefix(&run_id)).len() <= 15);
         assert!(bridge_name(&run_id).len() <= 15);
     }
 }

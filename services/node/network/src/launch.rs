@@ -1,10 +1,10 @@
-//! Starts a node's process in namespaces of its own.
+//! Starts a node's process in its own namespaces.
 //!
-//! `nsenter` and `unshare` of util-linux do it, and replace themselves by the program, so the child's pid
-//! is the node's. `ip netns exec` would not do: it mounts a new /sys, which hides the cgroup mounts.
+//! This uses `nsenter` and `unshare` from util-linux. Both exec the program, so the child's PID is the node's
+//! PID. `ip netns exec` is not suitable because it mounts a new `/sys`, which hides the cgroup mounts.
 //!
-//! The child's standard input is a pipe that this process never writes to: when it ends, for whatever
-//! reason, the node sees the end of it and stops as it would on a signal.
+//! The child's standard input is a pipe that this process never writes to. When this process exits for any
+//! reason, the node reads end-of-file and shuts down as it would on a signal.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -46,9 +46,14 @@ pub struct LaunchedNode {
     child: Child,
 }
 
-/// Makes the network of node number `index` on `host` and starts `binary node run --config FILE` in it.
-/// `config` is called with the node's network and returns the file, so that it can name its address.
-/// What the node prints goes to the end of `log`.
+/// Creates the network of node `index` on `host` and starts `binary node run --config FILE` in it.
+///
+/// `config` receives the node's network, so that the configuration can contain the node's address, and
+/// returns the path of the file. The node's output is appended to `log`.
+///
+/// # Errors
+/// Fails if the network cannot be created, the log cannot be opened, `config` fails or the process cannot be
+/// started.
 pub async fn spawn_node(
     host: &HostNetwork,
     index: u8,
@@ -68,7 +73,7 @@ pub async fn spawn_node(
         .stdin(Stdio::piped())
         .stdout(out)
         .stderr(err)
-        // Ctrl-C at a terminal is for the parent, which stops its nodes in order.
+        // Ctrl-C must reach only the parent, which then stops its nodes in order.
         .process_group(0)
         .spawn()
         .map_err(LaunchError::Start)?;
@@ -80,14 +85,14 @@ impl LaunchedNode {
         self.index
     }
 
-    /// `None` once it was waited for.
+    /// Returns the process ID, or `None` after the process has been reaped.
     pub fn pid(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// Resolves when the process ends. May be dropped and called again.
+    /// Waits until the process exits. This method is cancel safe.
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
-        // Not `Child::wait`, which closes standard input first: to the node that means "stop".
+        // `Child::wait` closes standard input first, which would make the node shut down.
         loop {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(status);
@@ -96,11 +101,11 @@ impl LaunchedNode {
         }
     }
 
-    /// Asks the node to stop, waits `patience` for it, ends it by force after that, and removes its network.
-    pub async fn stop(mut self, host: &HostNetwork, patience: Duration) -> Result<(), HostError> {
+    /// Sends SIGTERM to the node, kills it if it has not exited within `timeout`, and removes its network.
+    pub async fn stop(mut self, host: &HostNetwork, timeout: Duration) -> Result<(), HostError> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM); // gone already is fine
-            if tokio::time::timeout(patience, self.child.wait()).await.is_err() {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM); // the process may have exited already
+            if tokio::time::timeout(timeout, self.child.wait()).await.is_err() {
                 tracing::warn!(node = self.index, "node did not stop in time; killing it");
                 let _ = self.child.kill().await;
             }
@@ -109,8 +114,8 @@ impl LaunchedNode {
     }
 }
 
-/// The command that runs `binary node run --config FILE` in a node's network and in mount and UTS
-/// namespaces of its own; for whoever keeps child processes in a way of their own.
+/// Returns the command that runs `binary node run --config FILE` in a node's network namespace and in new
+/// mount and UTS namespaces. It is for callers that supervise child processes themselves.
 pub fn command_line(network: &NodeNetwork, binary: &Path, config: &Path) -> (PathBuf, Vec<OsString>) {
     let mut arguments: Vec<OsString> = vec![format!("--net=/run/netns/{}", network.netns).into()];
     let inner = ["--", "unshare", "--mount", "--uts", "--propagation", "private", "--"];

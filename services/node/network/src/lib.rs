@@ -1,13 +1,13 @@
-//! The ground a node stands on: namespaces, links, routes, CNI, cgroups.
+//! Linux networking and cgroup setup for a node: namespaces, links, routes and CNI.
 //!
-//! [`host`] is for a machine that carries several nodes (`roadstead up`): a bridge, and a network
-//! namespace per node with an address on it. [`launch`] starts a node's process inside. [`node`] is what
-//! that process does first, [`cni`] configures the plug-ins that connect pods, [`underlay`] connects the
-//! nodes' pod networks. Everything made here carries a [`RunId`] in its name, so two runs on one machine
-//! never touch each other's, and the next start can sweep what a killed one left.
+//! [`host`] is for a machine that runs several nodes (`roadstead up`). It creates a bridge and one network
+//! namespace per node. [`launch`] starts a node's process in its namespace, and [`node`] holds the first
+//! setup steps of that process. [`cni`] configures the plug-ins that connect pods, and [`underlay`] connects
+//! the pod networks of different nodes. The resources of local nodes have a [`RunId`] in their names, so two
+//! runs on one machine never interfere, and the next start can clean up after a killed run.
 //!
-//! `ip`, `nft`, `nsenter` and `unshare` do the work: each change is one line that an operator can repeat
-//! by hand, and none of it is frequent.
+//! All changes are made with `ip`, `nft`, `nsenter` and `unshare`. Changes are rare, and an administrator can
+//! repeat each one by hand as a single command.
 //!
 //! Not here: Services (`node-proxy`), starting containers (`node-runtime`), watching the API.
 
@@ -24,20 +24,20 @@ pub mod shares;
 pub mod underlay;
 
 pub use command::{CommandError, run, search_path};
-pub use net::{Family, ParseNetError, Subnet};
+pub use net::{IpFamily, ParseSubnetError, Subnet};
 
 use std::fmt;
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
-/// Names what one run made: six hex digits of its data directory's hash.
+/// Identifies the resources that one run created: six hex digits of the SHA-256 hash of its data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RunId(String);
 
 impl RunId {
-    /// The same for the same directory, whatever path leads to it.
-    pub fn of(data_dir: &Path) -> RunId {
+    /// Derives the ID from the canonical path of `data_dir`, so all paths to one directory give the same ID.
+    pub fn from_data_dir(data_dir: &Path) -> RunId {
         let canonical = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_path_buf());
         let digest = Sha256::digest(canonical.as_os_str().as_encoded_bytes());
         RunId(hex::encode(&digest[..3]))

@@ -1,4 +1,4 @@
-//! Address ranges.
+//! IP families and CIDR ranges.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,43 +7,43 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{given:?} is not an address range such as 10.244.0.0/16")]
-pub struct ParseNetError {
-    given: String,
+#[error("{input:?} is not an address range such as 10.244.0.0/16")]
+pub struct ParseSubnetError {
+    input: String,
 }
 
 /// IPv4 or IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Family {
+pub enum IpFamily {
     V4,
     V6,
 }
 
-impl Family {
-    pub const BOTH: [Family; 2] = [Family::V4, Family::V6];
+impl IpFamily {
+    pub const BOTH: [IpFamily; 2] = [IpFamily::V4, IpFamily::V6];
 
-    pub fn of(address: IpAddr) -> Family {
-        if address.is_ipv4() { Family::V4 } else { Family::V6 }
+    pub fn from_address(address: IpAddr) -> IpFamily {
+        if address.is_ipv4() { IpFamily::V4 } else { IpFamily::V6 }
     }
     /// 4 or 6.
     pub fn version(self) -> u8 {
         match self {
-            Family::V4 => 4,
-            Family::V6 => 6,
+            IpFamily::V4 => 4,
+            IpFamily::V6 => 6,
         }
     }
-    /// What nftables calls its header.
+    /// Returns the nftables keyword for this family's IP header.
     pub fn keyword(self) -> &'static str {
         match self {
-            Family::V4 => "ip",
-            Family::V6 => "ip6",
+            IpFamily::V4 => "ip",
+            IpFamily::V6 => "ip6",
         }
     }
-    /// What nftables calls its addresses.
+    /// Returns the nftables data type for this family's addresses.
     pub fn address_type(self) -> &'static str {
         match self {
-            Family::V4 => "ipv4_addr",
-            Family::V6 => "ipv6_addr",
+            IpFamily::V4 => "ipv4_addr",
+            IpFamily::V6 => "ipv6_addr",
         }
     }
 }
@@ -57,7 +57,8 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// `None` if the prefix is longer than the address.
+    /// Returns the range of length `prefix` that contains `address`, or `None` if the prefix is longer than
+    /// the address.
     pub fn new(address: IpAddr, prefix: u8) -> Option<Subnet> {
         let bits = if address.is_ipv4() { 32 } else { 128 };
         (prefix <= bits).then(|| Subnet { base: masked(address, prefix), prefix })
@@ -74,14 +75,15 @@ impl Subnet {
     pub fn contains(&self, address: IpAddr) -> bool {
         address.is_ipv4() == self.base.is_ipv4() && masked(address, self.prefix) == self.base
     }
-    pub fn family(&self) -> Family {
-        Family::of(self.base)
+    pub fn family(&self) -> IpFamily {
+        IpFamily::from_address(self.base)
     }
-    /// All of `other` lies within.
+    /// Returns true if this range contains all of `other`.
     pub fn covers(&self, other: &Subnet) -> bool {
         self.prefix <= other.prefix && self.contains(other.base)
     }
-    /// Those of `ranges` that lie in no other, in order: nft refuses ranges that overlap in one set.
+    /// Returns the sorted ranges that are not contained in another range. nft rejects overlapping ranges in a
+    /// set.
     pub fn outermost(ranges: impl IntoIterator<Item = Subnet>) -> Vec<Subnet> {
         let mut ranges = Vec::from_iter(ranges);
         ranges.sort();
@@ -91,7 +93,7 @@ impl Subnet {
     pub fn overlaps(&self, other: &Subnet) -> bool {
         self.contains(other.base) || other.contains(self.base)
     }
-    /// The address `offset` above the first; `None` outside.
+    /// Returns the address at `offset` from the start of the range, or `None` if it is outside the range.
     pub fn nth(&self, offset: u32) -> Option<IpAddr> {
         let address = match self.base {
             IpAddr::V4(base) => IpAddr::V4(Ipv4Addr::from(u32::from(base).checked_add(offset)?)),
@@ -99,8 +101,8 @@ impl Subnet {
         };
         self.contains(address).then_some(address)
     }
-    /// All ranges of `prefix` within this one, in order.
-    pub fn parts(&self, prefix: u8) -> impl Iterator<Item = Subnet> + use<> {
+    /// Splits this range into all subranges of length `prefix`, in order.
+    pub fn subnets(&self, prefix: u8) -> impl Iterator<Item = Subnet> + use<> {
         let (base, own) = (self.base, self.prefix);
         let (bits, count) = match base {
             IpAddr::V4(_) => (32u8, 1u64 << prefix.clamp(own, 32).saturating_sub(own)),
@@ -139,19 +141,19 @@ impl From<IpAddr> for Subnet {
     }
 }
 impl FromStr for Subnet {
-    type Err = ParseNetError;
-    fn from_str(given: &str) -> Result<Subnet, ParseNetError> {
-        let parsed = given.split_once('/').and_then(|(address, prefix)| {
+    type Err = ParseSubnetError;
+    fn from_str(input: &str) -> Result<Subnet, ParseSubnetError> {
+        let parsed = input.split_once('/').and_then(|(address, prefix)| {
             let prefix = (!prefix.starts_with('+')).then(|| prefix.parse().ok()).flatten()?;
             Subnet::new(address.parse().ok()?, prefix)
         });
-        parsed.ok_or_else(|| ParseNetError { given: given.to_owned() })
+        parsed.ok_or_else(|| ParseSubnetError { input: input.to_owned() })
     }
 }
 impl TryFrom<String> for Subnet {
-    type Error = ParseNetError;
-    fn try_from(given: String) -> Result<Subnet, ParseNetError> {
-        given.parse()
+    type Error = ParseSubnetError;
+    fn try_from(input: String) -> Result<Subnet, ParseSubnetError> {
+        input.parse()
     }
 }
 impl From<Subnet> for String {
@@ -171,7 +173,7 @@ mod tests {
 
     #[test]
     fn ranges_parse_and_contain() {
-        for (given, printed) in [
+        for (input, output) in [
             ("10.244.3.7/24", Some("10.244.3.0/24")),
             ("0.0.0.0/0", Some("0.0.0.0/0")),
             ("fd00::7/64", Some("fd00::/64")),
@@ -181,8 +183,8 @@ mod tests {
             ("::/129", None),
             ("", None),
         ] {
-            let parsed = given.parse::<Subnet>().ok().map(|subnet| subnet.to_string());
-            assert_eq!(parsed.as_deref(), printed, "{given:?}");
+            let parsed = input.parse::<Subnet>().ok().map(|subnet| subnet.to_string());
+            assert_eq!(parsed.as_deref(), output, "{input:?}");
         }
         for (range, address, inside) in [
             ("10.244.0.0/16", "10.244.255.255", true),
@@ -195,7 +197,7 @@ mod tests {
             assert_eq!(range.contains(address.parse().unwrap()), inside, "{range} {address}");
         }
         let range: Subnet = "172.31.240.0/20".parse().unwrap();
-        let parts: Vec<String> = range.parts(24).map(|part| part.to_string()).collect();
+        let parts: Vec<String> = range.subnets(24).map(|part| part.to_string()).collect();
         assert_eq!(parts.len(), 16);
         assert_eq!(parts[15], "172.31.255.0/24");
         assert_eq!(range.nth(1).unwrap().to_string(), "172.31.240.1");

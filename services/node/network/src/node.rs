@@ -1,4 +1,4 @@
-//! What a node's process does to its own namespaces before anything else starts.
+//! Prepares the namespaces of a node's process before any other component starts.
 
 use std::io;
 use std::path::Path;
@@ -7,7 +7,8 @@ use nix::mount::{MsFlags, mount};
 
 use crate::{CommandError, nft};
 
-/// What Services, policies and the pod network need of the kernel: its option, and a command that fails without.
+/// Kernel features that Services, network policies and the pod network need. Each entry is a kernel option
+/// and an nft command that fails without it.
 const FEATURES: [(&str, &str); 7] = [
     ("CONFIG_NF_TABLES_INET", "add table inet probe; add chain inet probe rules"),
     ("CONFIG_NFT_CT or CONFIG_NF_CONNTRACK_MARK", "add rule inet probe rules ct mark 1"),
@@ -20,31 +21,34 @@ const FEATURES: [(&str, &str); 7] = [
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeNetworkError {
-    #[error("failed to {what}")]
+    #[error("failed to {operation}")]
     System {
-        what: String,
+        operation: String,
         #[source]
         cause: io::Error,
     },
-    #[error("this kernel lacks {option}, which a node needs: {said}")]
-    MissingFeature { option: &'static str, said: String },
+    #[error("this kernel lacks {option}, which a node needs: {message}")]
+    MissingFeature { option: &'static str, message: String },
     #[error(transparent)]
     Command(#[from] CommandError),
 }
 
-fn system(what: impl Into<String>) -> impl FnOnce(io::Error) -> NodeNetworkError {
-    let what = what.into();
-    move |cause| NodeNetworkError::System { what, cause }
+fn system(operation: impl Into<String>) -> impl FnOnce(io::Error) -> NodeNetworkError {
+    let operation = operation.into();
+    move |cause| NodeNetworkError::System { operation, cause }
 }
 
-/// Makes the mount and UTS namespaces this process was started in its own: mounts spread no further, /run
-/// is empty, CNI's cache lies below `cache_dir`, the host name is `name`.
+/// Isolates the mount and UTS namespaces of this process: stops mount propagation to the host, mounts an
+/// empty `/run`, stores the CNI cache in `cache_dir` and sets the host name to `name`.
 ///
-/// Only for a process started by [`crate::launch`]: on a machine's own namespaces this would hide /run.
+/// Use this only in a process started by [`crate::launch`]. In the host's namespaces it would hide `/run`.
+///
+/// # Errors
+/// Fails if the process shares these namespaces with its parent, or if a system call fails.
 pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
     if !has_own_namespaces() {
         return Err(NodeNetworkError::System {
-            what: "isolate the node's namespaces".to_owned(),
+            operation: "isolate the node's namespaces".to_owned(),
             cause: io::Error::other(
                 "the process does not have its own mount and UTS namespaces, or they cannot be \
                  inspected; start it with `roadstead up`",
@@ -52,8 +56,8 @@ pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
         });
     }
     let none = None::<&str>;
-    // Private first, so that nothing reaches the machine; shared among the node's own children after, so
-    // that mounts pods make with Bidirectional propagation are seen by the others.
+    // First make all mounts private, so that nothing propagates to the host. Then share them with the node's
+    // child processes, so that mounts with Bidirectional propagation are visible to other pods.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
         .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none))
         .map_err(|errno| system("change the mount propagation of /")(errno.into()))?;
@@ -68,39 +72,40 @@ pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
     rustix::system::sethostname(name.as_bytes()).map_err(|errno| system("set the host name")(errno.into()))
 }
 
-/// Whether this process has other mounts and another host name than whoever started it.
+/// Returns true if this process has different mount and UTS namespaces than its parent.
 ///
-/// Only a clear yes is one: what follows would hide the machine's /run and change its host name. Process 1
-/// would be the wrong one to compare with, since its namespaces may be hidden from us.
+/// Returns false when in doubt, because isolation would hide the host's `/run` and change its host name. The
+/// comparison does not use PID 1, whose namespaces may be unreadable.
 fn has_own_namespaces() -> bool {
     let parent = rustix::process::getppid().map(|parent| parent.as_raw_nonzero().to_string());
     let Some(parent) = parent else { return false };
-    let of = |pid: &str, kind: &str| std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok();
-    ["mnt", "uts"].into_iter().all(|kind| match (of("self", kind), of(&parent, kind)) {
+    let namespace = |pid: &str, kind: &str| std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok();
+    ["mnt", "uts"].into_iter().all(|kind| match (namespace("self", kind), namespace(&parent, kind)) {
         (Some(ours), Some(parents)) => ours != parents,
         (_, _) => false,
     })
 }
 
-/// Lets this namespace forward packets, and finds out now rather than at the first Service whether the
-/// kernel has what it takes.
+/// Enables packet forwarding in this network namespace and checks the required kernel features, so that a
+/// missing feature is reported at startup and not with the first Service.
 pub async fn prepare() -> Result<(), NodeNetworkError> {
     for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
         std::fs::write(format!("/proc/sys/{key}"), value).map_err(system(format!("set {key}")))?;
     }
-    require(&FEATURES).await
+    require_features(&FEATURES).await
 }
 
-/// One question if all is there; otherwise one more for each feature, up to the first that is missing.
-async fn require(features: &[(&'static str, &str)]) -> Result<(), NodeNetworkError> {
+/// Checks all features with one command. If that fails, adds them one at a time to find the first missing
+/// feature.
+async fn require_features(features: &[(&'static str, &str)]) -> Result<(), NodeNetworkError> {
     let commands: Vec<&str> = features.iter().map(|(_, command)| *command).collect();
     if nft::check(&(commands.join("\n") + "\n")).await.is_ok() {
         return Ok(());
     }
     for (at, (option, _)) in features.iter().enumerate() {
         match nft::check(&(commands[..=at].join("\n") + "\n")).await {
-            Err(CommandError::Failed { said, .. }) => {
-                return Err(NodeNetworkError::MissingFeature { option, said });
+            Err(CommandError::Failed { message, .. }) => {
+                return Err(NodeNetworkError::MissingFeature { option, message });
             }
             other => other?,
         }
@@ -119,9 +124,12 @@ mod tests {
 
     #[test]
     fn a_missing_feature_is_named_in_one_line() {
-        let Some(host) = dev_netlab::is_available().then(dev_netlab::Host::create) else { return };
+        let Some(host) = dev_netlab::is_available().then(dev_netlab::NetnsHost::create) else { return };
         let features = [FEATURES[0], ("CONFIG_ABSENT", "add rule inet probe rules jump absent"), FEATURES[1]];
-        let said = host.block_on(require(&features)).unwrap_err().to_string();
-        assert!(said.starts_with("this kernel lacks CONFIG_ABSENT") && !said.contains('\n'), "{said}");
+        let message = host.block_on(require_features(&features)).unwrap_err().to_string();
+        assert!(
+            message.starts_with("this kernel lacks CONFIG_ABSENT") && !message.contains('\n'),
+            "{message}"
+        );
     }
 }

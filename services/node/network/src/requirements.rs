@@ -1,13 +1,14 @@
-//! What a machine must have before it can be a node.
+//! Checks the prerequisites for running a node on this machine.
 //!
-//! Asked before anything is made on it or in the cluster, so that a machine which cannot be a node hears why
-//! in one line and is left as it was. The pods' plug-ins, whose folder is configured, are `cni`'s to look for.
+//! The check runs before anything is created on the machine or in the cluster, so an unsuitable machine gets
+//! a one-line error and stays unchanged. The `cni` module checks the CNI plug-ins, because their directory is
+//! configurable.
 
 use std::path::Path;
 
 use crate::command::search_path;
 
-/// What is run by name, and the Debian package it comes with.
+/// Programs that the node runs, each with its Debian package.
 const PROGRAMS: [(&str, &str); 5] = [
     ("containerd", "containerd"),
     ("ctr", "containerd"),
@@ -16,27 +17,27 @@ const PROGRAMS: [(&str, &str); 5] = [
     ("ip", "iproute2"),
 ];
 
-/// Why this machine cannot be a node as it is.
+/// A node prerequisite that this machine does not meet.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum PrerequisiteError {
     #[error("a node needs root, for network namespaces, mounts and containerd: try again with sudo")]
     NotRoot,
     #[error("{program} is not installed: `apt-get install {package}`")]
     Missing { program: &'static str, package: &'static str },
 }
 
-/// Root and all programs are there.
-pub fn check() -> Result<(), Unfit> {
+/// Checks that the process runs as root and that all required programs are installed.
+pub fn check() -> Result<(), PrerequisiteError> {
     if !rustix::process::geteuid().is_root() {
-        return Err(Unfit::NotRoot);
+        return Err(PrerequisiteError::NotRoot);
     }
     check_programs(&search_path())
 }
 
-fn check_programs(path: &str) -> Result<(), Unfit> {
-    let found = |program: &str| std::env::split_paths(path).any(|folder| is_program(&folder.join(program)));
+fn check_programs(path: &str) -> Result<(), PrerequisiteError> {
+    let found = |program: &str| std::env::split_paths(path).any(|dir| is_program(&dir.join(program)));
     match PROGRAMS.into_iter().find(|(program, _)| !found(program)) {
-        Some((program, package)) => Err(Unfit::Missing { program, package }),
+        Some((program, package)) => Err(PrerequisiteError::Missing { program, package }),
         None => Ok(()),
     }
 }
@@ -55,21 +56,21 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let path = format!("{}:{}", first.path().display(), second.path().display());
-        let put = |folder: &Path, name: &str, mode: u32| {
-            std::fs::write(folder.join(name), "").unwrap();
-            std::fs::set_permissions(folder.join(name), PermissionsExt::from_mode(mode)).unwrap();
+        let put = |dir: &Path, name: &str, mode: u32| {
+            std::fs::write(dir.join(name), "").unwrap();
+            std::fs::set_permissions(dir.join(name), PermissionsExt::from_mode(mode)).unwrap();
         };
-        for (folder, name, mode, missing) in [
+        for (dir, name, mode, missing) in [
             (first.path(), "containerd", 0o755, Some(("ctr", "containerd"))),
             (first.path(), "ctr", 0o755, Some(("runc", "runc"))),
-            // There, but nothing that can be run.
+            // The file exists but is not executable.
             (first.path(), "runc", 0o644, Some(("runc", "runc"))),
             (second.path(), "runc", 0o755, Some(("nft", "nftables"))),
             (second.path(), "nft", 0o755, Some(("ip", "iproute2"))),
             (second.path(), "ip", 0o755, None),
         ] {
-            put(folder, name, mode);
-            let expected = missing.map(|(program, package)| Unfit::Missing { program, package });
+            put(dir, name, mode);
+            let expected = missing.map(|(program, package)| PrerequisiteError::Missing { program, package });
             assert_eq!(check_programs(&path).err(), expected, "after {name}");
         }
     }

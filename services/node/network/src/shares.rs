@@ -1,59 +1,59 @@
-//! A bounded number of slots that pods share, so that none of them can take all.
+//! A bounded pool of slots that pods share, in which no single pod can take all slots.
 //!
-//! A client gets a slot while it holds fewer than are free: alone it may have half, the next half of the rest. A
-//! fixed share would either pinch a busy pod or let a few lock out everybody else. Clients are told apart by
-//! their address, which `underlay` keeps pods from forging.
+//! A client gets a slot while it holds fewer slots than are free. The first client can take half of the pool,
+//! and the next one half of the rest. A fixed quota would either throttle a busy pod or let a few pods lock
+//! out all others. Clients are identified by IP address; `underlay` prevents pods from spoofing it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Clones are handles on the same slots.
+/// A pool of slots, shared fairly between client addresses. Clones refer to the same pool.
 #[derive(Debug, Clone)]
-pub struct Shares(Arc<Mutex<Ledger>>);
+pub struct FairSlotPool(Arc<Mutex<PoolState>>);
 
-/// Given back when dropped.
+/// One acquired slot. It is released on drop.
 #[derive(Debug)]
-pub struct Slot {
-    shares: Shares,
+pub struct SlotPermit {
+    pool: FairSlotPool,
     client: IpAddr,
 }
 
 #[derive(Debug)]
-struct Ledger {
+struct PoolState {
     free: usize,
     held: HashMap<IpAddr, usize>,
 }
 
-impl Shares {
-    /// All of `slots` are free.
-    pub fn new(slots: usize) -> Shares {
-        Shares(Arc::new(Mutex::new(Ledger { free: slots, held: HashMap::new() })))
+impl FairSlotPool {
+    /// Creates a pool with `slots` free slots.
+    pub fn new(slots: usize) -> FairSlotPool {
+        FairSlotPool(Arc::new(Mutex::new(PoolState { free: slots, held: HashMap::new() })))
     }
 
-    /// `None` if `client` has its share.
-    pub fn take(&self, client: IpAddr) -> Option<Slot> {
-        let mut ledger = self.ledger();
-        let held = ledger.held.get(&client).copied().unwrap_or(0);
-        if held >= ledger.free {
+    /// Acquires a slot, or returns `None` if `client` already holds at least as many slots as are free.
+    pub fn try_acquire(&self, client: IpAddr) -> Option<SlotPermit> {
+        let mut state = self.lock();
+        let held = state.held.get(&client).copied().unwrap_or(0);
+        if held >= state.free {
             return None;
         }
-        ledger.free -= 1;
-        ledger.held.insert(client, held + 1);
-        Some(Slot { shares: self.clone(), client })
+        state.free -= 1;
+        state.held.insert(client, held + 1);
+        Some(SlotPermit { pool: self.clone(), client })
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Slot {
+impl Drop for SlotPermit {
     fn drop(&mut self) {
-        let mut ledger = self.shares.ledger();
-        ledger.free += 1;
-        if let Some(held @ 2..) = ledger.held.remove(&self.client) {
-            ledger.held.insert(self.client, held - 1);
+        let mut state = self.pool.lock();
+        state.free += 1;
+        if let Some(held @ 2..) = state.held.remove(&self.client) {
+            state.held.insert(self.client, held - 1);
         }
     }
 }
@@ -63,12 +63,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_greedy_client_gets_half_of_what_is_left() {
-        let shares = Shares::new(16);
+    fn each_greedy_client_gets_half_of_the_free_slots() {
+        let shares = FairSlotPool::new(16);
         for _ in 0..2 {
-            let all = |client| Vec::from_iter(std::iter::from_fn(|| shares.take([10, 0, 0, client].into())));
+            let all =
+                |client| Vec::from_iter(std::iter::from_fn(|| shares.try_acquire([10, 0, 0, client].into())));
             assert_eq!([1, 2, 3, 4, 5, 6].map(all).map(|slots| slots.len()), [8, 4, 2, 1, 1, 0]);
-            assert!(shares.ledger().held.is_empty());
+            assert!(shares.lock().held.is_empty());
         }
     }
 }

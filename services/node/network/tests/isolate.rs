@@ -1,5 +1,5 @@
-//! A process that makes its namespaces its own: the test starts itself again inside fresh ones. Skipped,
-//! and said so, without root.
+//! Tests namespace isolation. The test runs itself again in new namespaces. Without root it prints a notice
+//! and is skipped.
 
 use std::process::Command;
 
@@ -25,11 +25,11 @@ async fn a_node_hides_nothing_from_the_machine_and_the_machine_nothing_it_needs(
         .env(INSIDE, cache.path())
         .output()
         .unwrap();
-    let said =
+    let text =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
-    assert!(said.contains("1 passed"), "{said}");
-    // None of it came out.
+    assert!(output.status.success(), "{text}");
+    assert!(text.contains("1 passed"), "{text}");
+    // No change is visible on the host.
     assert!(!std::path::Path::new("/run/only-inside").exists());
     assert_ne!(rustix::system::uname().nodename().to_bytes(), b"node-of-a-test");
     assert!(cache.path().join("in-the-cache").exists(), "the CNI cache must be in the node's directory");

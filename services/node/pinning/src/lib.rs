@@ -1,20 +1,23 @@
-//! Chooses what a container has to itself: CPUs (KEP-3570), memory of NUMA nodes (KEP-1769) and devices (KEP-3573),
-//! all from the same NUMA nodes where the policy says so (KEP-693).
+//! Allocates exclusive resources to containers: CPUs (KEP-3570), NUMA memory (KEP-1769) and devices
+//! (KEP-3573), aligned to the same NUMA nodes if the policy requires it (KEP-693).
 //!
-//! A [`Machine`] is a [`Topology`] under its owner's [`Settings`]. [`Room`] is what other pods have left of it, and
-//! turns the [`Need`] of each container of one pod into a [`Grant`]; start reading there. Nothing but
-//! [`Topology::read`] does I/O.
+//! A [`PinningMachine`] is a [`MachineTopology`] with the node's [`PinningSettings`] applied. Start at
+//! [`PodAllocator`], which tracks the resources that other pods leave free and turns each container's
+//! [`ExclusiveRequest`] into an [`ExclusiveGrant`]. The only I/O is reading sysfs.
 //!
-//! Not here: remembering grants and telling the runtime (`node-kubelet`), talking to plug-ins (`node-devices`).
+//! Upstream: `cpumanager`, `memorymanager` and `topologymanager` in `pkg/kubelet/cm`.
+//!
+//! Not here: storing grants and passing them to the runtime (`node-kubelet`), calls to plug-ins
+//! (`node-devices`).
 
+mod allocator;
 mod ids;
-mod room;
 mod settings;
 #[cfg(test)]
 mod tests;
 mod topology;
 
-pub use ids::Ids;
-pub use room::{Devices, Grant, Need, Refusal, Room};
-pub use settings::{Machine, Settings};
-pub use topology::{HugePages, Topology};
+pub use allocator::{AllocationError, DeviceTopology, ExclusiveGrant, ExclusiveRequest, PodAllocator};
+pub use ids::IdSet;
+pub use settings::{PinningMachine, PinningSettings};
+pub use topology::{HugePages, MachineTopology};

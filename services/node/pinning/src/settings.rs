@@ -1,33 +1,35 @@
-//! What the node's owner has set, by the names of upstream's KubeletConfiguration, and what that leaves for pods.
+//! Pinning settings, named as in upstream's KubeletConfiguration, and the resources they leave for pods.
 
 use std::collections::BTreeMap;
 
 use api_machinery::Quantity;
 use serde::{Deserialize, Serialize};
 
-use crate::{Grant, Ids, Topology};
+use crate::{ExclusiveGrant, IdSet, MachineTopology};
 
-/// Every set of NUMA nodes is tried for a container; upstream draws the line at the same number.
-const NUMA_NODES_MAX: usize = 8;
+/// Maximum number of NUMA nodes, because every subset is tried for each container. Upstream has the same
+/// limit.
+const MAX_NUMA_NODES: usize = 8;
 
-/// By default nothing is pinned and nothing aligned.
+/// Settings of the CPU, memory and topology managers. By default nothing is pinned or aligned.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Settings {
-    cpu_manager_policy: Policy,
+pub struct PinningSettings {
+    cpu_manager_policy: ManagerPolicy,
     cpu_manager_policy_options: BTreeMap<CpuOption, String>,
-    /// No container gets these to itself. Their number replaces `systemReserved.cpu`.
+    /// CPUs that are never allocated exclusively. Their number replaces `systemReserved.cpu`.
     #[serde(rename = "reservedSystemCPUs")]
-    pub reserved_system_cpus: Ids,
-    memory_manager_policy: Policy,
+    pub reserved_system_cpus: IdSet,
+    memory_manager_policy: ManagerPolicy,
     reserved_memory: Vec<ReservedMemory>,
-    pub(crate) topology_manager_policy: Alignment,
-    pub(crate) topology_manager_scope: Scope,
+    pub(crate) topology_manager_policy: TopologyPolicy,
+    pub(crate) topology_manager_scope: TopologyScope,
 }
 
-/// Upstream spells the CPU manager's in lower case, and the memory manager's not.
+/// A manager's policy. Upstream writes the CPU manager's policy in lower case and capitalizes the memory
+/// manager's.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-enum Policy {
+enum ManagerPolicy {
     #[default]
     #[serde(alias = "none")]
     None,
@@ -38,7 +40,7 @@ enum Policy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum CpuOption {
-    /// No two containers on threads of one core (KEP-2625).
+    /// Allocates whole cores only, so that containers do not share a core (KEP-2625).
     FullPcpusOnly,
     /// Reserved CPUs are not part of the shared pool either (KEP-4540).
     StrictCpuReservation,
@@ -53,7 +55,7 @@ struct ReservedMemory {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Alignment {
+pub(crate) enum TopologyPolicy {
     #[default]
     None,
     BestEffort,
@@ -63,32 +65,33 @@ pub(crate) enum Alignment {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Scope {
+pub(crate) enum TopologyScope {
     #[default]
     Container,
     Pod,
 }
 
-/// A topology less what is reserved. The default one serves settings that need no topology.
+/// A machine's topology minus the reserved CPUs and memory. The default value suffices for settings that need
+/// no topology.
 #[derive(Debug, Clone, Default)]
-pub struct Machine {
-    pub(crate) settings: Settings,
-    pub(crate) topology: Topology,
-    pub(crate) reserved_cpus: Ids,
+pub struct PinningMachine {
+    pub(crate) settings: PinningSettings,
+    pub(crate) topology: MachineTopology,
+    pub(crate) reserved_cpus: IdSet,
 }
 
-impl Settings {
+impl PinningSettings {
     /// The CPU manager's policy is `static`.
     pub fn pins_cpus(&self) -> bool {
-        self.cpu_manager_policy == Policy::Static
+        self.cpu_manager_policy == ManagerPolicy::Static
     }
 
     /// The memory manager's policy is `Static`.
     pub fn pins_memory(&self) -> bool {
-        self.memory_manager_policy == Policy::Static
+        self.memory_manager_policy == ManagerPolicy::Static
     }
 
-    /// Whether any choice depends on the machine's layout.
+    /// Returns true if any allocation depends on the machine's topology.
     pub fn needs_topology(&self) -> bool {
         self.pins_cpus() || self.chooses_nodes()
     }
@@ -98,30 +101,34 @@ impl Settings {
     }
 
     fn chooses_nodes(&self) -> bool {
-        self.pins_memory() || self.topology_manager_policy != Alignment::None
+        self.pins_memory() || self.topology_manager_policy != TopologyPolicy::None
     }
 }
 
-impl Machine {
-    /// The two amounts are the node's capacity less its allocatable. `Err` says in one line what does not fit.
+impl PinningMachine {
+    /// Applies `settings` to `topology`. The two reserved amounts are the node's capacity minus its
+    /// allocatable.
+    ///
+    /// # Errors
+    /// Returns a one-line message if the settings are invalid or do not fit the machine.
     pub fn new(
-        settings: Settings,
-        mut topology: Topology,
-        kept_cpu_millis: u64,
-        kept_memory_bytes: u64,
-    ) -> Result<Machine, String> {
+        settings: PinningSettings,
+        mut topology: MachineTopology,
+        reserved_cpu_millis: u64,
+        reserved_memory_bytes: u64,
+    ) -> Result<PinningMachine, String> {
         if settings.cpu_manager_policy_options.values().any(|value| value.parse::<bool>().is_err()) {
             return Err("values of cpuManagerPolicyOptions must be \"true\" or \"false\"".into());
         }
-        if settings.chooses_nodes() && topology.nodes.len() > NUMA_NODES_MAX {
-            return Err(format!("memory and topology managers support {NUMA_NODES_MAX} NUMA nodes at most"));
+        if settings.chooses_nodes() && topology.nodes.len() > MAX_NUMA_NODES {
+            return Err(format!("memory and topology managers support {MAX_NUMA_NODES} NUMA nodes at most"));
         }
         let (cpus, mut reserved_cpus) = (topology.cpus(), settings.reserved_system_cpus.clone());
         if !reserved_cpus.is_subset(&cpus) {
             return Err(format!("reservedSystemCPUs {reserved_cpus} are not among the node's CPUs {cpus}"));
         }
         if reserved_cpus.is_empty() {
-            reserved_cpus = topology.pack(&cpus, kept_cpu_millis.div_ceil(1000) as usize);
+            reserved_cpus = topology.take_packed(&cpus, reserved_cpu_millis.div_ceil(1000) as usize);
         }
         if settings.pins_cpus() && reserved_cpus.is_empty() {
             return Err("cpuManagerPolicy static needs reservedSystemCPUs or systemReserved.cpu".into());
@@ -140,17 +147,18 @@ impl Machine {
                 reserved_bytes += if resource == "memory" { bytes } else { 0 };
             }
         }
-        if settings.pins_memory() && reserved_bytes != kept_memory_bytes {
+        if settings.pins_memory() && reserved_bytes != reserved_memory_bytes {
             return Err(format!(
-                "reservedMemory must add up to systemReserved and evictionHard: {kept_memory_bytes} bytes, not {reserved_bytes}"
+                "reservedMemory must add up to systemReserved and evictionHard: {reserved_memory_bytes} bytes, not {reserved_bytes}"
             ));
         }
-        Ok(Machine { settings, topology, reserved_cpus })
+        Ok(PinningMachine { settings, topology, reserved_cpus })
     }
 
-    /// The CPUs of all containers that have none to themselves. Never empty, which a runtime would read as "all":
-    /// even a strict reservation gives way when nothing else is left.
-    pub fn shared_pool<'a>(&self, grants: impl Iterator<Item = &'a Grant>) -> Ids {
+    /// Returns the CPUs shared by all containers without exclusive CPUs. The set is never empty, because a
+    /// runtime would read that as "all". If nothing else is left, reserved CPUs are included even with strict
+    /// reservation.
+    pub fn shared_pool<'a>(&self, grants: impl Iterator<Item = &'a ExclusiveGrant>) -> IdSet {
         let mut pool =
             grants.fold(&self.topology.cpus() - &self.reserved_cpus, |pool, grant| &pool - &grant.cpus);
         if pool.is_empty() || !self.settings.has(CpuOption::StrictCpuReservation) {
@@ -159,13 +167,13 @@ impl Machine {
         pool
     }
 
-    /// Every set of NUMA nodes, the narrowest first.
-    pub(crate) fn node_sets(&self) -> Vec<Ids> {
+    /// Returns all non-empty sets of NUMA nodes, smallest first.
+    pub(crate) fn node_sets(&self) -> Vec<IdSet> {
         let nodes = || self.topology.nodes.keys().enumerate();
         let set = |bits: usize| {
             nodes().filter(|(place, _)| bits >> place & 1 == 1).map(|(_, node)| *node).collect()
         };
-        let mut sets: Vec<Ids> = (1..1 << nodes().len()).map(set).collect();
+        let mut sets: Vec<IdSet> = (1..1 << nodes().len()).map(set).collect();
         sets.sort_by_key(|set| set.len());
         sets
     }

@@ -1,5 +1,6 @@
-//! Pods come one after another to a machine of two NUMA nodes. Each has three cores of two threads (`n` and `n + 6`)
-//! and 10 bytes of memory; GPU `a` is on the first, `b` and `c` are on the second. CPU 0 is reserved.
+//! These tests admit pods one by one to a machine with two NUMA nodes. Each node has three cores of two
+//! threads (`n` and `n + 6`) and 10 bytes of memory. GPU `a` is on the first node, `b` and `c` are on the
+//! second. CPU 0 is reserved.
 
 use std::collections::BTreeMap;
 
@@ -7,84 +8,89 @@ use serde_json::{Value, json};
 
 use crate::*;
 
-fn ids(text: &str) -> Ids {
+fn ids(text: &str) -> IdSet {
     text.parse().unwrap()
 }
 
-fn machine(settings: Value, kept_cpu_millis: u64) -> Result<Machine, String> {
-    let topology = Topology {
-        cores: (0..6).map(|cpu| Ids::from_iter([cpu, cpu + 6])).collect(),
+fn machine(settings: Value, reserved_cpu_millis: u64) -> Result<PinningMachine, String> {
+    let topology = MachineTopology {
+        cores: (0..6).map(|cpu| IdSet::from_iter([cpu, cpu + 6])).collect(),
         sockets: [ids("0-2,6-8"), ids("3-5,9-11")].into(),
         nodes: [(0, ids("0-2,6-8")), (1, ids("3-5,9-11"))].into(),
         memory: [("memory".into(), [(0, 10), (1, 10)].into())].into(),
     };
-    Machine::new(
+    PinningMachine::new(
         serde_json::from_value(settings).map_err(|error| error.to_string())?,
         topology,
-        kept_cpu_millis,
+        reserved_cpu_millis,
         2,
     )
 }
 
 /// `cpus/memory/gpus`
-fn need(text: &str) -> Need {
+fn parse_request(text: &str) -> ExclusiveRequest {
     let amount = |place| text.split('/').nth(place).and_then(|one| one.parse::<usize>().ok());
-    Need {
+    ExclusiveRequest {
         cpus: amount(0).unwrap_or(0),
         memory: amount(1).map(|bytes| ("memory".into(), bytes as u64)).into_iter().collect(),
         devices: amount(2).map(|count| ("gpu".into(), count)).into_iter().collect(),
     }
 }
 
-/// A row is a pod's containers, and the `cpus/memory nodes/gpus` that each gets.
+/// Each row has a pod's containers and the expected `cpus/memory nodes/gpus` of each.
 #[track_caller]
 fn check(settings: Value, pods: &[(&str, &str)]) {
     let machine = machine(settings, 500).unwrap();
     let gpus = [("a", "0"), ("b", "1"), ("c", "1")].map(|(id, node)| (id.to_owned(), ids(node)));
-    let (devices, mut held) = (Devices::from([("gpu".into(), gpus.into())]), Vec::new());
+    let (devices, mut held) = (DeviceTopology::from([("gpu".into(), gpus.into())]), Vec::new());
     for (pod, expected) in pods {
-        let mut room = Room::new(&machine, &devices, held.iter());
+        let mut allocator = PodAllocator::new(&machine, &devices, held.iter());
         let grants = pod.split(' ').map(|container| {
-            let need = need(container.trim_start_matches("init:"));
-            room.take(&need, &room.align(&need)?, &BTreeMap::new(), container.starts_with("init:"))
+            let need = parse_request(container.trim_start_matches("init:"));
+            allocator.allocate(
+                &need,
+                &allocator.align(&need)?,
+                &BTreeMap::new(),
+                container.starts_with("init:"),
+            )
         });
-        let grants: Result<Vec<Grant>, Refusal> = grants.collect();
-        let shown = |one: &Grant| {
+        let grants: Result<Vec<ExclusiveGrant>, AllocationError> = grants.collect();
+        let shown = |one: &ExclusiveGrant| {
             let gpus: String = one.devices.values().flatten().cloned().collect();
             format!("{}/{}/{gpus}", one.cpus, one.memory_nodes).trim_end_matches('/').to_owned()
         };
         let found = grants.as_ref().map(|all| Vec::from_iter(all.iter().map(shown)).join(" "));
-        assert_eq!(found.as_deref().unwrap_or_else(|refusal| refusal.reason()), *expected, "{pod}");
+        assert_eq!(found.as_deref().unwrap_or_else(|rejection| rejection.reason()), *expected, "{pod}");
         held.extend(grants.unwrap_or_default());
     }
 }
 
-const SHORT: &str = "UnexpectedAdmissionError";
-const APART: &str = "TopologyAffinityError";
+const INSUFFICIENT: &str = "UnexpectedAdmissionError";
+const MISALIGNED: &str = "TopologyAffinityError";
 
 #[test]
 fn cpus_are_taken_in_the_largest_whole_pieces() {
-    check(json!({}), &[("2", "1,7"), ("1", "6"), ("6", "3-5,9-11"), ("3", SHORT), ("1 1", "2 8")]);
+    check(json!({}), &[("2", "1,7"), ("1", "6"), ("6", "3-5,9-11"), ("3", INSUFFICIENT), ("1 1", "2 8")]);
     let whole = json!({ "cpuManagerPolicyOptions": { "full-pcpus-only": "true" } });
     check(whole, &[("1", "SMTAlignmentError"), ("10", "1-5,7-11"), ("2", "SMTAlignmentError")]);
 }
 
 #[test]
-fn what_an_init_container_had_goes_to_its_own_pod_alone() {
+fn init_container_resources_are_reused_only_by_the_same_pod() {
     check(
         json!({}),
         &[
             ("init:4/8/2 1/3/1 2/3", "1-2,7-8/0/ab 1/0/a 2,8/0"),
             ("/3/1", "/1/c"),
             ("/2", "/0"),
-            ("//1", SHORT),
-            ("8", SHORT),
+            ("//1", INSUFFICIENT),
+            ("8", INSUFFICIENT),
         ],
     );
 }
 
 #[test]
-fn a_container_goes_where_its_init_container_had_memory() {
+fn container_prefers_numa_nodes_of_init_container_memory() {
     for policy in ["none", "best-effort", "restricted", "single-numa-node"] {
         let settings = json!({ "topologyManagerPolicy": policy });
         check(settings, &[("/5", "/0"), ("init:/8 /4", "/1 /1"), ("/5", "/0")]);
@@ -94,25 +100,31 @@ fn a_container_goes_where_its_init_container_had_memory() {
 }
 
 #[test]
-fn memory_spans_nodes_only_where_nobody_has_one_alone() {
-    check(json!({}), &[("/1", "/0"), ("/11", SHORT), ("/10", "/1")]);
-    check(json!({}), &[("/11", "/0-1"), ("/9", "/0-1"), ("/1", SHORT)]);
+fn memory_spans_only_numa_nodes_without_single_node_users() {
+    check(json!({}), &[("/1", "/0"), ("/11", INSUFFICIENT), ("/10", "/1")]);
+    check(json!({}), &[("/11", "/0-1"), ("/9", "/0-1"), ("/1", INSUFFICIENT)]);
     let reserved = json!({ "memoryManagerPolicy": "Static", "reservedMemory": [{ "numaNode": 0, "limits": { "memory": "2" } }] });
     check(reserved, &[("/9", "/1"), ("/8", "/0")]);
 }
 
 #[test]
-fn the_policy_says_how_far_apart_a_container_may_be() {
+fn topology_policy_limits_numa_spread() {
     let policy = |name: &str| json!({ "topologyManagerPolicy": name });
     check(policy("none"), &[("2/1/2", "1,7/0/ab")]);
     check(policy("best-effort"), &[("2/1/2", "3,9/1/bc"), ("6", "1,4-5,7,10-11")]);
-    check(policy("restricted"), &[("2/1/2", "3,9/1/bc"), ("6", APART), ("8", "1-2,4-5,7-8,10-11")]);
-    check(policy("single-numa-node"), &[("8", APART), ("//3", APART), ("init:6 2", "3-5,9-11 3,9")]);
+    check(policy("restricted"), &[("2/1/2", "3,9/1/bc"), ("6", MISALIGNED), ("8", "1-2,4-5,7-8,10-11")]);
+    check(
+        policy("single-numa-node"),
+        &[("8", MISALIGNED), ("//3", MISALIGNED), ("init:6 2", "3-5,9-11 3,9")],
+    );
     for (scope, nodes) in [("pod", Some(ids("1"))), ("container", None)] {
         let machine =
             machine(json!({ "topologyManagerPolicy": "restricted", "topologyManagerScope": scope }), 1)
                 .unwrap();
-        assert_eq!(Room::new(&machine, &Devices::new(), [].iter()).align_pod(&need("6")), Ok(nodes));
+        assert_eq!(
+            PodAllocator::new(&machine, &DeviceTopology::new(), [].iter()).align_pod(&parse_request("6")),
+            Ok(nodes)
+        );
     }
 }
 
@@ -122,7 +134,7 @@ fn the_shared_pool_is_the_rest_and_never_empty() {
     {
         let machine =
             machine(json!({ "cpuManagerPolicyOptions": { "strict-cpu-reservation": strict } }), 1).unwrap();
-        let mut grant = Grant::default();
+        let mut grant = ExclusiveGrant::default();
         grant.cpus = ids(taken);
         assert_eq!(machine.shared_pool([grant].iter()), ids(pool));
     }
@@ -130,7 +142,7 @@ fn the_shared_pool_is_the_rest_and_never_empty() {
 
 #[test]
 fn settings_that_do_not_fit_the_machine_are_refused() {
-    for (settings, words) in [
+    for (settings, expected) in [
         (json!({ "cpuManagerPolicy": "static" }), "needs reservedSystemCPUs"),
         (json!({ "reservedSystemCPUs": "11-12" }), "not among"),
         (json!({ "reservedSystemCPUs": "3-1" }), "not a list"),
@@ -142,12 +154,12 @@ fn settings_that_do_not_fit_the_machine_are_refused() {
         ),
     ] {
         let error = machine(settings, 0).unwrap_err();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn huge_pages_have_two_names() {
+fn huge_pages_have_resource_and_cgroup_names() {
     for (page_kib, names) in
         [(64, "hugepages-64Ki 64KB"), (2048, "hugepages-2Mi 2MB"), (1 << 20, "hugepages-1Gi 1GB")]
     {

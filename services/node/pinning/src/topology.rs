@@ -1,39 +1,40 @@
-//! How a machine's CPUs and memory are laid out, as sysfs tells it, and which CPUs are best taken together.
+//! Reads the CPU and memory topology from sysfs, and chooses CPUs that are close together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
-use crate::Ids;
+use crate::IdSet;
 
 /// Bytes by resource (`memory`, `hugepages-2Mi`) and NUMA node.
-pub(crate) type Memory = BTreeMap<String, BTreeMap<u16, u64>>;
+pub(crate) type NumaMemory = BTreeMap<String, BTreeMap<u16, u64>>;
 
 /// The CPUs of each core, socket and NUMA node, and each NUMA node's memory.
 #[derive(Debug, Clone, Default)]
-pub struct Topology {
-    pub(crate) cores: BTreeSet<Ids>,
-    pub(crate) sockets: BTreeSet<Ids>,
-    pub(crate) nodes: BTreeMap<u16, Ids>,
-    pub(crate) memory: Memory,
+pub struct MachineTopology {
+    pub(crate) cores: BTreeSet<IdSet>,
+    pub(crate) sockets: BTreeSet<IdSet>,
+    pub(crate) nodes: BTreeMap<u16, IdSet>,
+    pub(crate) memory: NumaMemory,
 }
 
-/// The huge pages of one size that the machine's owner has set aside (KEP-1539).
+/// The preallocated huge pages of one size (KEP-1539).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HugePages {
     pub(crate) page_kib: u64,
-    /// Of all pages together.
+    /// Total size of all pages.
     pub bytes: u64,
 }
 
-impl Topology {
-    /// Reads `system`, which is `/sys/devices/system`. Of the CPUs, only those that are `allowed` count.
-    pub fn read(system: &Path, allowed: &Ids) -> io::Result<Topology> {
-        let ids = |file: &str| -> io::Result<Ids> {
+impl MachineTopology {
+    /// Reads the topology from `system`, normally `/sys/devices/system`. Only the `allowed` CPUs are
+    /// included.
+    pub fn read(system: &Path, allowed: &IdSet) -> io::Result<MachineTopology> {
+        let ids = |file: &str| -> io::Result<IdSet> {
             fs::read_to_string(system.join(file))?.parse().map_err(io::Error::other)
         };
         let cpus = &ids("cpu/online")? & allowed;
-        let mut topology = Topology::default();
+        let mut topology = MachineTopology::default();
         for cpu in cpus.iter() {
             topology.cores.insert(&ids(&format!("cpu/cpu{cpu}/topology/thread_siblings_list"))? & &cpus);
             topology.sockets.insert(&ids(&format!("cpu/cpu{cpu}/topology/core_siblings_list"))? & &cpus);
@@ -45,11 +46,11 @@ impl Topology {
         }
         for &node in ids("node/online")?.iter() {
             topology.nodes.insert(node, &ids(&format!("node/node{node}/cpulist"))? & &cpus);
-            let folder = system.join(format!("node/node{node}"));
-            let meminfo = fs::read_to_string(folder.join("meminfo"))?;
+            let dir = system.join(format!("node/node{node}"));
+            let meminfo = fs::read_to_string(dir.join("meminfo"))?;
             let kib = meminfo.split_whitespace().skip_while(|word| *word != "MemTotal:").nth(1);
             let mut bytes = kib.unwrap_or_default().parse::<u64>().map_err(io::Error::other)? << 10;
-            for pages in HugePages::read(&folder.join("hugepages")) {
+            for pages in HugePages::read(&dir.join("hugepages")) {
                 bytes = bytes.saturating_sub(pages.bytes);
                 topology.memory.entry(pages.resource()).or_default().insert(node, pages.bytes);
             }
@@ -58,19 +59,19 @@ impl Topology {
         Ok(topology)
     }
 
-    pub(crate) fn cpus(&self) -> Ids {
+    pub(crate) fn cpus(&self) -> IdSet {
         self.cores.iter().flat_map(|core| core.iter().copied()).collect()
     }
 
-    pub(crate) fn cpus_of(&self, nodes: &Ids) -> Ids {
+    pub(crate) fn cpus_of(&self, nodes: &IdSet) -> IdSet {
         nodes.iter().filter_map(|node| self.nodes.get(node)).flat_map(|cpus| cpus.iter().copied()).collect()
     }
 
-    /// Up to `count` of `free`: whole sockets and NUMA nodes, then whole cores, then threads. Each comes from where
-    /// the least is free, which keeps the large pieces whole for later.
-    pub(crate) fn pack(&self, free: &Ids, count: usize) -> Ids {
-        let threads: Vec<Ids> = free.iter().map(|cpu| Ids::from_iter([*cpu])).collect();
-        let mut levels: [Vec<&Ids>; 4] = [
+    /// Chooses up to `count` CPUs of `free`: whole sockets and NUMA nodes first, then whole cores, then
+    /// threads. Prefers the sockets and nodes with the fewest free CPUs, to limit fragmentation.
+    pub(crate) fn take_packed(&self, free: &IdSet, count: usize) -> IdSet {
+        let threads: Vec<IdSet> = free.iter().map(|cpu| IdSet::from_iter([*cpu])).collect();
+        let mut levels: [Vec<&IdSet>; 4] = [
             self.nodes.values().filter(|cpus| !cpus.is_empty()).collect(),
             self.sockets.iter().collect(),
             self.cores.iter().collect(),
@@ -78,7 +79,7 @@ impl Topology {
         ];
         // A socket may hold several NUMA nodes, or the other way round.
         levels[..2].sort_by_key(Vec::len);
-        let mut taken = Ids::default();
+        let mut taken = IdSet::default();
         for (depth, level) in levels.iter().enumerate() {
             let left = free - &taken;
             let mut whole: Vec<_> = level.iter().filter(|piece| piece.is_subset(&left)).collect();
@@ -97,8 +98,9 @@ impl Topology {
 }
 
 impl HugePages {
-    /// Every size in a folder like `/sys/kernel/mm/hugepages`; none if the kernel has no huge pages.
-    pub fn read(folder: &Path) -> Vec<HugePages> {
+    /// Reads all page sizes from a directory like `/sys/kernel/mm/hugepages`. Empty if the kernel has no huge
+    /// pages.
+    pub fn read(dir: &Path) -> Vec<HugePages> {
         let one = |entry: fs::DirEntry| {
             let page_kib: u64 =
                 entry.file_name().to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
@@ -106,15 +108,15 @@ impl HugePages {
                 fs::read_to_string(entry.path().join("nr_hugepages")).ok()?.trim().parse().ok()?;
             Some(HugePages { page_kib, bytes: (pages * page_kib) << 10 })
         };
-        fs::read_dir(folder).into_iter().flatten().flatten().filter_map(one).collect()
+        fs::read_dir(dir).into_iter().flatten().flatten().filter_map(one).collect()
     }
 
-    /// As pods ask for them: `hugepages-2Mi`.
+    /// Returns the resource name that pods request, such as `hugepages-2Mi`.
     pub fn resource(&self) -> String {
         format!("hugepages-{}i", self.size())
     }
 
-    /// As cgroups and the runtime name the size: `2MB`.
+    /// Returns the page size as cgroups and the runtime name it, such as `2MB`.
     pub fn cgroup_size(&self) -> String {
         format!("{}B", self.size())
     }

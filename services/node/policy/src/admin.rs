@@ -1,11 +1,12 @@
-//! AdminNetworkPolicy and BaselineAdminNetworkPolicy (KEP-2091, `policy.networking.k8s.io/v1alpha1`) as data:
+//! Parses AdminNetworkPolicy and BaselineAdminNetworkPolicy (KEP-2091, `policy.networking.k8s.io/v1alpha1`):
 //! <https://network-policy-api.sigs.k8s.io/reference/spec/>.
 //!
-//! They are custom resources, so their schema is whatever the tenant installed. What is not understood fails
-//! closed, as the specification asks: it allows nothing, and makes any other rule one that denies all. A policy whose
-//! subject is not understood, which the published schemas refuse, is for no pod.
+//! These are custom resources, so their schema depends on the CRDs that the tenant installed. Unrecognized
+//! content fails closed, as the specification requires: an Allow rule allows nothing, and any other rule
+//! denies all traffic. A policy with an unrecognized subject, which the published schemas reject, applies to
+//! no pod.
 //!
-//! Not here: peers by `domainNames`, which count as not understood, and the objects' status.
+//! Not here: `domainNames` peers, which count as unrecognized, and the status of the objects.
 
 use std::net::IpAddr;
 
@@ -16,69 +17,70 @@ use node_network::Subnet;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::model::{Labels, Listing};
+use crate::model::{Labels, WatchedObjects};
 
-/// The policies of one of the two kinds.
+/// All policies of one of the two admin kinds.
 #[derive(Debug, Default)]
-pub struct Tier {
-    /// The cluster has the kind's definition, so its objects must be known before any pod starts.
+pub struct PolicyTier {
+    /// True if the kind's CRD is installed. Its objects must then be synced before any pod starts.
     pub defined: bool,
-    pub policies: Listing<AdminPolicy>,
+    pub policies: WatchedObjects<AdminPolicy>,
 }
 
-/// What such a policy can tell of a node.
+/// The attributes of a node that admin policies can match.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Machine {
+pub struct NodeInfo {
     pub labels: Labels,
     pub addresses: Vec<IpAddr>,
     pub pod_cidrs: Vec<Subnet>,
 }
 
-/// One policy of either kind.
+/// One AdminNetworkPolicy or BaselineAdminNetworkPolicy.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AdminPolicy {
-    /// The lowest comes first.
+    /// Lower values are evaluated first.
     pub(crate) priority: i64,
     pub(crate) subject: NetworkPolicyPeer,
-    pub(crate) ingress: Vec<Rule>,
-    pub(crate) egress: Vec<Rule>,
+    pub(crate) ingress: Vec<AdminRule>,
+    pub(crate) egress: Vec<AdminRule>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Rule {
-    pub action: Action,
+pub(crate) struct AdminRule {
+    pub action: RuleAction,
     pub pods: Vec<NetworkPolicyPeer>,
     pub nodes: Vec<LabelSelector>,
     pub networks: Vec<Subnet>,
-    /// Empty for all.
+    /// An empty list matches all ports.
     pub ports: Vec<NetworkPolicyPort>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
-pub(crate) enum Action {
+pub(crate) enum RuleAction {
     Allow,
     #[default]
     Deny,
-    /// Leaves the decision to NetworkPolicies, and then to the baseline.
+    /// Delegates the decision to NetworkPolicies, and then to the baseline policy.
     Pass,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-enum Peer {
-    Namespaces(Selector),
-    Pods { namespace_selector: Selector, pod_selector: Selector },
-    Nodes(Selector),
+enum PeerSpec {
+    Namespaces(StrictSelector),
+    Pods { namespace_selector: StrictSelector, pod_selector: StrictSelector },
+    Nodes(StrictSelector),
     Networks(Vec<Subnet>),
 }
 
-/// Early versions of the definitions had other fields here, which must not be read as "everything".
+/// A label selector that rejects unknown fields. Early versions of the CRDs had other fields here, which must
+/// not be treated as "match everything".
 #[derive(Deserialize)]
 #[serde(try_from = "serde_json::Map<String, Value>")]
-struct Selector(LabelSelector);
+struct StrictSelector(LabelSelector);
 
 #[derive(Deserialize)]
-enum Port {
+enum PortSpec {
     #[serde(rename = "portNumber")]
     Number { protocol: Option<String>, port: u16 },
     #[serde(rename = "portRange")]
@@ -88,12 +90,13 @@ enum Port {
 }
 
 impl AdminPolicy {
-    /// From an object's `spec`; `None` if it does not say which pods it is for.
-    pub fn of(spec: &Value) -> Option<AdminPolicy> {
-        let mut subject = Rule::default();
+    /// Parses an object's `spec`. Returns `None` if the subject is missing or unrecognized.
+    pub fn from_spec(spec: &Value) -> Option<AdminPolicy> {
+        let mut subject = AdminRule::default();
         subject.add_peer(&spec["subject"])?;
-        let rules =
-            |direction, peers| items(&spec[direction]).filter_map(|rule| Rule::of(rule, peers)).collect();
+        let rules = |direction, peers| {
+            items(&spec[direction]).filter_map(|rule| AdminRule::parse(rule, peers)).collect()
+        };
         Some(AdminPolicy {
             priority: spec["priority"].as_i64().unwrap_or(0),
             subject: subject.pods.pop()?,
@@ -103,32 +106,36 @@ impl AdminPolicy {
     }
 }
 
-impl Rule {
-    fn of(given: &Value, peers: &str) -> Option<Rule> {
-        let action = Action::deserialize(&given["action"]).unwrap_or_default();
-        let mut rule = Rule { action, ..Rule::default() };
+impl AdminRule {
+    fn parse(given: &Value, peers: &str) -> Option<AdminRule> {
+        let action = RuleAction::deserialize(&given["action"]).unwrap_or_default();
+        let mut rule = AdminRule { action, ..AdminRule::default() };
         if items(&given[peers]).all(|peer| rule.add_peer(peer).is_some())
             && items(&given["ports"]).all(|port| rule.add_port(port).is_some())
         {
             return Some(rule);
         }
         let networks = ["0.0.0.0/0", "::/0"].iter().filter_map(|all| all.parse().ok()).collect();
-        (action != Action::Allow).then(|| Rule { action: Action::Deny, networks, ..Rule::default() })
+        (action != RuleAction::Allow).then(|| AdminRule {
+            action: RuleAction::Deny,
+            networks,
+            ..AdminRule::default()
+        })
     }
 
     fn add_peer(&mut self, given: &Value) -> Option<()> {
-        let pods = |namespaces: Selector, pod_selector| NetworkPolicyPeer {
+        let pods = |namespaces: StrictSelector, pod_selector| NetworkPolicyPeer {
             namespace_selector: Some(namespaces.0),
             pod_selector,
             ip_block: None,
         };
-        match Peer::deserialize(given).ok()? {
-            Peer::Namespaces(selector) => self.pods.push(pods(selector, None)),
-            Peer::Pods { namespace_selector, pod_selector } => {
+        match PeerSpec::deserialize(given).ok()? {
+            PeerSpec::Namespaces(selector) => self.pods.push(pods(selector, None)),
+            PeerSpec::Pods { namespace_selector, pod_selector } => {
                 self.pods.push(pods(namespace_selector, Some(pod_selector.0)))
             }
-            Peer::Nodes(selector) => self.nodes.push(selector.0),
-            Peer::Networks(networks) => self.networks.extend(networks),
+            PeerSpec::Nodes(selector) => self.nodes.push(selector.0),
+            PeerSpec::Networks(networks) => self.networks.extend(networks),
         }
         Some(())
     }
@@ -139,29 +146,31 @@ impl Rule {
             port: Some(IntOrString::Int(start.into())),
             end_port: Some(end.into()),
         };
-        match Port::deserialize(given).ok()? {
-            Port::Number { protocol, port } => self.ports.push(range(protocol, port, port)),
-            Port::Range { protocol, start, end } => self.ports.push(range(protocol, start, end)),
-            // Here a name comes with whichever protocol the pod gives it.
-            Port::Name(name) => self.ports.extend(["TCP", "UDP", "SCTP"].map(|protocol| NetworkPolicyPort {
-                protocol: Some(protocol.to_owned()),
-                port: Some(IntOrString::String(name.clone())),
-                end_port: None,
-            })),
+        match PortSpec::deserialize(given).ok()? {
+            PortSpec::Number { protocol, port } => self.ports.push(range(protocol, port, port)),
+            PortSpec::Range { protocol, start, end } => self.ports.push(range(protocol, start, end)),
+            // A named port has no protocol here, so it matches any protocol that the pod declares for it.
+            PortSpec::Name(name) => {
+                self.ports.extend(["TCP", "UDP", "SCTP"].map(|protocol| NetworkPolicyPort {
+                    protocol: Some(protocol.to_owned()),
+                    port: Some(IntOrString::String(name.clone())),
+                    end_port: None,
+                }))
+            }
         }
         Some(())
     }
 }
 
-impl TryFrom<serde_json::Map<String, Value>> for Selector {
+impl TryFrom<serde_json::Map<String, Value>> for StrictSelector {
     type Error = &'static str;
 
-    fn try_from(fields: serde_json::Map<String, Value>) -> Result<Selector, &'static str> {
+    fn try_from(fields: serde_json::Map<String, Value>) -> Result<StrictSelector, &'static str> {
         let known = fields.keys().all(|key| key == "matchLabels" || key == "matchExpressions");
         serde_json::from_value(fields.into())
             .ok()
             .filter(|_| known)
-            .map(Selector)
+            .map(StrictSelector)
             .ok_or("invalid label selector")
     }
 }

@@ -1,4 +1,4 @@
-//! The loop that keeps the kernel's table what the policies say.
+//! The loop that reconciles the kernel's nftables table with the policies.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,36 +11,39 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::compile::compile;
-use crate::model::{Cluster, LocalPod};
-use crate::ruleset::{Chain, Ruleset, TABLE};
+use crate::model::{LocalPod, PolicyInputs};
+use crate::ruleset::{PolicyChain, Ruleset, TABLE};
 
-/// How often the table is looked for, while there is one: a firewall that is reloaded may flush it.
-const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// After a transaction that failed; the next one builds the table anew.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Interval for checking that the table still exists. Reloading a host firewall may flush it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before retrying after a full rebuild of the table failed.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The policies of one node. Clones are handles on the same one: [`update`](Self::update) it with what the API
-/// says, in any order, and [`run`](Self::run) it.
+/// Enforces the network policies on one node. Clones share the same state.
+///
+/// Pass changes from the API to [`update`](Self::update), in any order, and keep [`run`](Self::run) running
+/// to apply them.
 #[derive(Clone, Default)]
-pub struct Enforcer {
-    cluster: Arc<Mutex<Cluster>>,
-    /// Changes told, and how many of them the kernel holds.
-    told: watch::Sender<u64>,
+pub struct PolicyEnforcer {
+    cluster: Arc<Mutex<PolicyInputs>>,
+    /// The number of changes so far. `applied` is the number that the kernel's table reflects.
+    generation: watch::Sender<u64>,
     applied: watch::Sender<u64>,
 }
 
-impl Enforcer {
-    /// Changes what is known; `change` says whether it did.
-    pub fn update(&self, change: impl FnOnce(&mut Cluster) -> bool) {
+impl PolicyEnforcer {
+    /// Updates the cluster state. `change` must return true if it changed anything.
+    pub fn update(&self, change: impl FnOnce(&mut PolicyInputs) -> bool) {
         let changed = change(&mut self.cluster.lock());
         if changed {
-            self.told.send_modify(|count| *count += 1);
+            self.generation.send_modify(|count| *count += 1);
         }
     }
 
-    /// `pod` has got `addresses`. Resolves when its policies are in force for them.
+    /// Records that `pod` was assigned `addresses`. The future resolves when the pod's policies are enforced
+    /// for them.
     pub fn protect(&self, pod: &Pod, addresses: Vec<IpAddr>) -> impl Future<Output = ()> + Send + use<> {
-        if let Some(pod) = LocalPod::of(pod) {
+        if let Some(pod) = LocalPod::from_pod(pod) {
             self.update(|cluster| {
                 cluster.add_sandbox(LocalPod { addresses, ..pod });
                 true
@@ -50,54 +53,54 @@ impl Enforcer {
         async move { enforcer.synced().await }
     }
 
-    /// Waits until the kernel holds all that was told so far.
+    /// Waits until the kernel's table reflects all changes made so far.
     pub async fn synced(&self) {
-        let wanted = *self.told.borrow();
-        // The sender is ours, and so outlives the wait.
-        let _ = self.applied.subscribe().wait_for(|applied| *applied >= wanted).await;
+        let target = *self.generation.borrow();
+        // `self` owns the sender, so the channel cannot close during the wait.
+        let _ = self.applied.subscribe().wait_for(|applied| *applied >= target).await;
     }
 
-    /// Waits until something is so of the cluster. `is_so` must change nothing.
-    pub async fn until(&self, is_so: impl Fn(&mut Cluster) -> bool) {
-        let _ = self.told.subscribe().wait_for(|_| is_so(&mut self.cluster.lock())).await;
+    /// Waits until `condition` is true for the cluster state. `condition` must not modify the state.
+    pub async fn wait_until(&self, condition: impl Fn(&mut PolicyInputs) -> bool) {
+        let _ = self.generation.subscribe().wait_for(|_| condition(&mut self.cluster.lock())).await;
     }
 
-    /// Keeps the table for ever. That of an earlier run stays in force until everything is known, and this one
-    /// when it is dropped.
+    /// Reconciles the table forever. A table from an earlier run stays in force until all watches are synced.
+    /// The table also stays in force when this future is dropped.
     pub async fn run(&self) {
-        let mut told = self.told.subscribe();
-        let mut present: Option<Ruleset> = None;
-        let mut check = tokio::time::interval(CHECK_EVERY);
+        let mut generation = self.generation.subscribe();
+        let mut current: Option<Ruleset> = None;
+        let mut check = tokio::time::interval(CHECK_INTERVAL);
         check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let count = *told.borrow_and_update();
-            let wanted = compile(&self.cluster.lock());
-            if let Some(wanted) = wanted {
-                if let Err(error) = nft::apply(&wanted.transaction(present.as_ref())).await {
+            let count = *generation.borrow_and_update();
+            let desired = compile(&self.cluster.lock());
+            if let Some(desired) = desired {
+                if let Err(error) = nft::apply(&desired.transaction(current.as_ref())).await {
                     warn!(%error, "failed to apply NetworkPolicy rules with nft");
-                    if present.take().is_none() {
-                        tokio::time::sleep(RETRY_AFTER).await;
+                    if current.take().is_none() {
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                     continue;
                 }
-                present = Some(wanted);
+                current = Some(desired);
                 self.applied.send_replace(count);
             }
             loop {
                 tokio::select! {
-                    _ = told.changed() => break,
-                    _ = check.tick(), if present.as_ref().is_some_and(|table| !table.is_empty()) => {}
+                    _ = generation.changed() => break,
+                    _ = check.tick(), if current.as_ref().is_some_and(|table| !table.is_empty()) => {}
                 }
-                if !nft::has_chain(TABLE, Chain::Forward.name()).await {
+                if !nft::has_chain(TABLE, PolicyChain::Forward.name()).await {
                     warn!("NetworkPolicy rules were removed externally; rebuilding them");
-                    present = None;
+                    current = None;
                     break;
                 }
             }
         }
     }
 
-    /// Removes the table, there or not.
+    /// Removes the table, if it exists.
     pub async fn remove() -> Result<(), CommandError> {
         nft::remove(TABLE).await
     }

@@ -1,16 +1,17 @@
-//! NetworkPolicies as nftables, for the pods of one node.
+//! Enforces NetworkPolicies for the pods of one node with nftables.
 //!
-//! [`model`] keeps of policies, pods and namespaces what decides about packets; `compile` turns all of it into
-//! rules and sets, and `ruleset` two of those into one transaction. They are pure; [`Enforcer`] is the loop
-//! around them. The behaviour is that of
-//! <https://kubernetes.io/docs/concepts/services-networking/network-policies/>; [`admin`] has the two kinds that
-//! come before and after them.
+//! [`model`] holds the parts of policies, pods and namespaces that affect packets. `compile` turns them into
+//! rules and sets, and `ruleset` computes the transaction from one ruleset to the next. These modules are
+//! pure. [`PolicyEnforcer`] is the reconcile loop around them. The behavior follows
+//! <https://kubernetes.io/docs/concepts/services-networking/network-policies/>. [`admin`] has the two kinds
+//! that are evaluated before and after NetworkPolicies.
 //!
-//! A new pod is never open for a moment: addresses that are no known pod's are closed, and the kubelet starts
-//! no container before [`Enforcer::protect`] has returned. A cluster without policies has no table at all.
+//! A new pod is never unprotected. Traffic for addresses of unknown pods is dropped, and the kubelet starts
+//! no container before [`PolicyEnforcer::protect`] has completed. A cluster without policies has no nftables
+//! table.
 //!
-//! Not here: watching the API, and pods of the host's network, which count as their node.
-//! Connections that exist when a policy changes go on.
+//! Not here: watching the API, and host-network pods, which are treated as their node. Existing connections
+//! are not affected when a policy changes.
 
 pub mod admin;
 mod compile;
@@ -18,4 +19,4 @@ mod enforcer;
 pub mod model;
 mod ruleset;
 
-pub use enforcer::Enforcer;
+pub use enforcer::PolicyEnforcer;

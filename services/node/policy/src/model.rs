@@ -1,4 +1,4 @@
-//! What a node knows of its cluster, as far as policies ask for it.
+//! The cluster state that a node needs to enforce policies.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,95 +9,100 @@ use k8s_openapi::api::networking::v1::NetworkPolicySpec;
 use node_network::Subnet;
 use serde::Deserialize;
 
-use crate::admin::{Machine, Tier};
+use crate::admin::{NodeInfo, PolicyTier};
 
-/// On EndpointSlices of kube-system that the control plane writes for policies: an [`Identity`] as JSON.
-const IDENTITY: &str = "network-policy.roadstead.dev/identity";
+/// Annotation on the EndpointSlices in `kube-system` that the control plane writes for policies. Its value is
+/// a `PodIdentity` as JSON.
+const IDENTITY_ANNOTATION: &str = "network-policy.roadstead.dev/identity";
 
-/// Sandboxes remembered; several times what a node runs. For older ones the API has long had the addresses.
-const SANDBOXES_MAX: usize = 1024;
+/// Maximum number of sandboxes remembered, several times the number that a node runs. The API already has the
+/// addresses of older ones.
+const MAX_SANDBOXES: usize = 1024;
 
-/// Namespace (empty for none) and name.
-pub type Key = (String, String);
-/// Of a pod or a namespace.
+/// The namespace (empty for cluster-scoped objects) and name of an object.
+pub type ObjectKey = (String, String);
+/// The labels of a pod, namespace or node.
 pub type Labels = BTreeMap<String, String>;
 
-/// All that the rules follow from.
+/// All inputs from which the rules are compiled.
 #[derive(Debug, Default)]
-pub struct Cluster {
-    /// This node's; empty until known.
+pub struct PolicyInputs {
+    /// This node's pod CIDRs. Empty until they are known.
     pub pod_cidrs: Vec<Subnet>,
-    pub policies: Listing<NetworkPolicySpec>,
-    /// AdminNetworkPolicies, which come before `policies`.
-    pub admin: Tier,
+    pub policies: WatchedObjects<NetworkPolicySpec>,
+    /// AdminNetworkPolicies, which are evaluated before `policies`.
+    pub admin: PolicyTier,
     /// The BaselineAdminNetworkPolicy, for pods that `policies` do not isolate.
-    pub baseline: Tier,
-    /// Needed only while either of those has a policy.
-    pub nodes: Listing<Machine>,
-    /// The ranges of all nodes' pods.
+    pub baseline: PolicyTier,
+    /// Needed only while an admin or baseline policy exists.
+    pub nodes: WatchedObjects<NodeInfo>,
+    /// The pod CIDRs of the whole cluster.
     pub cluster_cidrs: Vec<Subnet>,
-    pub namespaces: Listing<Labels>,
-    /// This node's pods as the API has them.
-    pub pods: Listing<LocalPod>,
-    /// The pods of all nodes.
-    pub groups: Listing<Group>,
-    /// This node's pods as the kubelet has connected them, oldest first. It knows before the API does.
+    pub namespaces: WatchedObjects<Labels>,
+    /// This node's pods, as reported by the API.
+    pub pods: WatchedObjects<LocalPod>,
+    /// The pods of all nodes, grouped by identity.
+    pub groups: WatchedObjects<PodGroup>,
+    /// This node's pods as the kubelet set up their networks, oldest first. The kubelet knows their addresses
+    /// before the API does.
     pub sandboxes: Vec<LocalPod>,
-    pub stand_ins: Vec<StandIn>,
+    pub local_services: Vec<NodeLocalService>,
 }
 
-/// The objects of one watch.
+/// The objects from one watch, and whether the initial list is complete.
 #[derive(Debug)]
-pub struct Listing<T> {
-    pub(crate) items: BTreeMap<Key, T>,
-    pub(crate) complete: bool,
+pub struct WatchedObjects<T> {
+    pub(crate) items: BTreeMap<ObjectKey, T>,
+    pub(crate) synced: bool,
 }
 
-/// What a policy can tell of a pod.
+/// The attributes of a pod that policies can match.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct Identity {
+pub struct PodIdentity {
     pub namespace: String,
     pub labels: Labels,
-    /// Those with a name.
+    /// The named ports only.
     pub ports: Vec<ContainerPort>,
 }
 
-/// Pods that no policy can tell apart.
+/// Pods with the same identity, which policies cannot distinguish.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Group {
-    pub identity: Identity,
+pub struct PodGroup {
+    pub identity: PodIdentity,
     pub addresses: Vec<IpAddr>,
 }
 
-/// A pod of this node.
+/// A pod on this node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LocalPod {
-    pub key: Key,
+    pub key: ObjectKey,
     pub uid: String,
-    pub identity: Identity,
+    pub identity: PodIdentity,
     pub addresses: Vec<IpAddr>,
 }
 
-/// A listener of the node that stands for something that is elsewhere in other clusters. Pods may always reach
-/// their node; this they may reach if their policies let them reach what it stands for.
+/// A listener on the node that replaces a service that runs elsewhere in other clusters, such as cluster DNS.
+///
+/// NetworkPolicies always let pods reach their node. A pod may reach this listener only if its policies allow
+/// it to reach the replaced service.
 #[derive(Debug, Clone, PartialEq)]
-pub struct StandIn {
+pub struct NodeLocalService {
     pub listener: SocketAddr,
-    /// `TCP` or `UDP`
+    /// `TCP` or `UDP`.
     pub protocol: &'static str,
-    /// Where policies expect it; any of them will do.
-    pub known_at: Vec<SocketAddr>,
-    /// The pod that policies expect it to be, if any.
-    pub identity: Option<Identity>,
+    /// The addresses at which policies expect the service. Allowing any one of them is enough.
+    pub virtual_addresses: Vec<SocketAddr>,
+    /// The identity of the pod that policies expect to provide the service, if any.
+    pub identity: Option<PodIdentity>,
 }
 
-impl Cluster {
-    /// Of any kind. Without, nobody needs to watch pods and namespaces.
+impl PolicyInputs {
+    /// Returns true if a policy of any kind exists. Otherwise pods and namespaces do not need to be watched.
     pub fn has_policies(&self) -> bool {
         !self.policies.is_empty() || self.has_admin_policies()
     }
 
-    /// Of the administrator's two kinds.
+    /// Returns true if an AdminNetworkPolicy or BaselineAdminNetworkPolicy exists.
     pub fn has_admin_policies(&self) -> bool {
         !self.admin.policies.is_empty() || !self.baseline.policies.is_empty()
     }
@@ -109,15 +114,15 @@ impl Cluster {
     pub(crate) fn add_sandbox(&mut self, pod: LocalPod) {
         self.sandboxes
             .retain(|old| old.uid != pod.uid && !old.addresses.iter().any(|one| pod.addresses.contains(one)));
-        if self.sandboxes.len() == SANDBOXES_MAX {
+        if self.sandboxes.len() == MAX_SANDBOXES {
             self.sandboxes.remove(0);
         }
         self.sandboxes.push(pod);
     }
 
-    /// Who has which address of this node. The kubelet has the last word on addresses, the API on labels; an
-    /// address that the API gives to two pods is neither's.
-    pub(crate) fn local_addresses(&self) -> BTreeMap<IpAddr, &Identity> {
+    /// Maps each local pod address to the pod's identity. The kubelet is authoritative for addresses, and the
+    /// API for labels. An address that the API reports for two pods belongs to neither.
+    pub(crate) fn local_addresses(&self) -> BTreeMap<IpAddr, &PodIdentity> {
         let mut claims = BTreeMap::new();
         for pod in self.pods.items.values() {
             for address in &pod.addresses {
@@ -133,20 +138,20 @@ impl Cluster {
     }
 }
 
-impl<T> Default for Listing<T> {
-    fn default() -> Listing<T> {
-        Listing { items: BTreeMap::new(), complete: false }
+impl<T> Default for WatchedObjects<T> {
+    fn default() -> WatchedObjects<T> {
+        WatchedObjects { items: BTreeMap::new(), synced: false }
     }
 }
 
-impl<T: PartialEq> Listing<T> {
-    /// Whether none is known.
+impl<T: PartialEq> WatchedObjects<T> {
+    /// Returns true if no object is known.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
-    /// What `key` is now, or that it is gone. True if that is news.
-    pub fn set(&mut self, key: Key, item: Option<T>) -> bool {
+    /// Inserts or updates an object, or removes it if `item` is `None`. Returns true if anything changed.
+    pub fn set(&mut self, key: ObjectKey, item: Option<T>) -> bool {
         let changed = self.items.get(&key) != item.as_ref();
         match item {
             Some(item) => self.items.insert(key, item),
@@ -155,27 +160,28 @@ impl<T: PartialEq> Listing<T> {
         changed
     }
 
-    /// All have been told; those not in `present` are gone.
-    pub fn complete(&mut self, present: &HashSet<Key>) {
+    /// Marks the list as synced, and removes the objects that are not in `present`.
+    pub fn mark_synced(&mut self, present: &HashSet<ObjectKey>) {
         self.items.retain(|key, _| present.contains(key));
-        self.complete = true;
+        self.synced = true;
     }
 }
 
-impl Group {
-    /// `None` for all but the control plane's slices: whoever may write in another namespace must not speak for pods.
-    pub fn of(slice: &EndpointSlice) -> Option<Group> {
+impl PodGroup {
+    /// Parses a slice written by the control plane. Returns `None` for slices outside `kube-system`, so that
+    /// users who can write to other namespaces cannot forge pod identities.
+    pub fn from_slice(slice: &EndpointSlice) -> Option<PodGroup> {
         let meta = Some(&slice.metadata).filter(|meta| meta.namespace.as_deref() == Some("kube-system"))?;
-        let identity = serde_json::from_str(meta.annotations.as_ref()?.get(IDENTITY)?).ok()?;
+        let identity = serde_json::from_str(meta.annotations.as_ref()?.get(IDENTITY_ANNOTATION)?).ok()?;
         let addresses =
             slice.endpoints.iter().flatten().filter_map(|one| one.addresses.first()?.parse().ok());
-        Some(Group { identity, addresses: addresses.collect() })
+        Some(PodGroup { identity, addresses: addresses.collect() })
     }
 }
 
 impl LocalPod {
-    /// `None` for a pod without a network of its own, and for one that has ended and given its addresses back.
-    pub fn of(pod: &Pod) -> Option<LocalPod> {
+    /// Returns `None` for a host-network pod, and for a terminated pod, which has released its addresses.
+    pub fn from_pod(pod: &Pod) -> Option<LocalPod> {
         let spec = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true))?;
         let status = pod.status.as_ref();
         if matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed")) {
@@ -192,7 +198,7 @@ impl LocalPod {
         Some(LocalPod {
             key: (namespace.clone(), pod.metadata.name.clone()?),
             uid: pod.metadata.uid.clone()?,
-            identity: Identity {
+            identity: PodIdentity {
                 namespace,
                 labels: pod.metadata.labels.clone().unwrap_or_default(),
                 ports: ports.filter(|port| port.name.is_some()).cloned().collect(),
@@ -202,8 +208,8 @@ impl LocalPod {
     }
 }
 
-impl Identity {
-    /// The numbers of the ports of this name and protocol.
+impl PodIdentity {
+    /// Returns the numbers of the ports with this name and protocol.
     pub(crate) fn ports_named(&self, name: &str, protocol: &str) -> Vec<u16> {
         let named = self.ports.iter().filter(|port| port.name.as_deref() == Some(name));
         let fitting = named.filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);

@@ -1,4 +1,4 @@
-//! The table as a value, and the transaction that leads from one to the next.
+//! The nftables table as a value, and the transaction that changes one ruleset into another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,58 +7,58 @@ use node_network::nft;
 pub(crate) const TABLE: &str = "roadstead-policies";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Chain {
+pub(crate) enum PolicyChain {
     Prerouting,
     Input,
     Forward,
     FromPods,
     ToPods,
-    Admin(Way),
-    Baseline(Way),
+    Admin(TrafficPath),
+    Baseline(TrafficPath),
 }
 
-/// Of a connection, as a pod of this node sees it.
+/// The path of a connection, from the view of a pod on this node.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Way {
-    In,
-    Out,
+pub(crate) enum TrafficPath {
+    Ingress,
+    Egress,
     ToNode,
 }
 
-impl Chain {
-    /// Chains on a hook are named after it.
+impl PolicyChain {
+    /// Returns the chain's name. Base chains are named after their hook.
     pub fn name(self) -> &'static str {
         match self {
-            Chain::Prerouting => "prerouting",
-            Chain::Input => "input",
-            Chain::Forward => "forward",
-            Chain::FromPods => "from-pods",
-            Chain::ToPods => "to-pods",
-            Chain::Admin(Way::In) => "admin-in",
-            Chain::Admin(Way::Out) => "admin-out",
-            Chain::Admin(Way::ToNode) => "admin-to-node",
-            Chain::Baseline(Way::In) => "baseline-in",
-            Chain::Baseline(Way::Out) => "baseline-out",
-            Chain::Baseline(Way::ToNode) => "baseline-to-node",
+            PolicyChain::Prerouting => "prerouting",
+            PolicyChain::Input => "input",
+            PolicyChain::Forward => "forward",
+            PolicyChain::FromPods => "from-pods",
+            PolicyChain::ToPods => "to-pods",
+            PolicyChain::Admin(TrafficPath::Ingress) => "admin-in",
+            PolicyChain::Admin(TrafficPath::Egress) => "admin-out",
+            PolicyChain::Admin(TrafficPath::ToNode) => "admin-to-node",
+            PolicyChain::Baseline(TrafficPath::Ingress) => "baseline-in",
+            PolicyChain::Baseline(TrafficPath::Egress) => "baseline-out",
+            PolicyChain::Baseline(TrafficPath::ToNode) => "baseline-to-node",
         }
     }
 }
 
-/// Without rules, there is no table.
+/// The content of the table. A ruleset without rules means that there is no table.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Ruleset {
-    rules: Vec<(Chain, String)>,
-    pub sets: BTreeMap<String, Set>,
+    rules: Vec<(PolicyChain, String)>,
+    pub sets: BTreeMap<String, NftSet>,
 }
 
 #[derive(Debug, PartialEq)]
-pub(crate) struct Set {
+pub(crate) struct NftSet {
     pub types: String,
     pub elements: BTreeSet<String>,
 }
 
 impl Ruleset {
-    pub fn rule(&mut self, chain: Chain, rule: impl Into<String>) {
+    pub fn rule(&mut self, chain: PolicyChain, rule: impl Into<String>) {
         self.rules.push((chain, rule.into()));
     }
 
@@ -66,20 +66,21 @@ impl Ruleset {
         self.rules.is_empty()
     }
 
-    /// What turns `present` into this; `None` if the kernel may hold anything.
-    pub fn transaction(&self, present: Option<&Ruleset>) -> String {
-        match present {
-            Some(present) if present == self => String::new(),
-            _ if self.is_empty() => nft::no_table(TABLE),
-            Some(present) if !present.is_empty() => self.difference(present),
+    /// Returns the nft script that changes `current` into this ruleset. Pass `None` if the kernel's state is
+    /// unknown.
+    pub fn transaction(&self, current: Option<&Ruleset>) -> String {
+        match current {
+            Some(current) if current == self => String::new(),
+            _ if self.is_empty() => nft::delete_table(TABLE),
+            Some(current) if !current.is_empty() => self.difference(current),
             _ => empty_chains() + &self.difference(&Ruleset::default()),
         }
     }
 
-    fn difference(&self, present: &Ruleset) -> String {
+    fn difference(&self, current: &Ruleset) -> String {
         let (mut text, none) = (String::new(), BTreeSet::new());
         for (name, set) in &self.sets {
-            let before = present.sets.get(name).map(|set| &set.elements);
+            let before = current.sets.get(name).map(|set| &set.elements);
             if before.is_none() {
                 text += &format!("add set inet {TABLE} {name} {{ type {}; }}\n", set.types);
             }
@@ -87,13 +88,13 @@ impl Ruleset {
             text += &nft::elements("delete", TABLE, name, &Vec::from_iter(before.difference(&set.elements)));
             text += &nft::elements("add", TABLE, name, &Vec::from_iter(set.elements.difference(before)));
         }
-        if self.rules != present.rules {
+        if self.rules != current.rules {
             text += &format!("flush table inet {TABLE}\n");
             for (chain, rule) in &self.rules {
                 text += &format!("add rule inet {TABLE} {} {rule}\n", chain.name());
             }
         }
-        for name in present.sets.keys().filter(|name| !self.sets.contains_key(*name)) {
+        for name in current.sets.keys().filter(|name| !self.sets.contains_key(*name)) {
             text += &format!("delete set inet {TABLE} {name}\n");
         }
         text
@@ -102,13 +103,13 @@ impl Ruleset {
 
 fn empty_chains() -> String {
     let mut text = nft::empty_table(TABLE);
-    for name in [Chain::Prerouting, Chain::Input, Chain::Forward].map(Chain::name) {
+    for name in [PolicyChain::Prerouting, PolicyChain::Input, PolicyChain::Forward].map(PolicyChain::name) {
         text += &format!("add chain inet {TABLE} {name} {{ type filter hook {name} priority filter; }}\n");
     }
-    let tiers = [Way::In, Way::Out, Way::ToNode]
+    let tiers = [TrafficPath::Ingress, TrafficPath::Egress, TrafficPath::ToNode]
         .into_iter()
-        .flat_map(|way| [Chain::Admin(way), Chain::Baseline(way)]);
-    for name in tiers.chain([Chain::FromPods, Chain::ToPods]).map(Chain::name) {
+        .flat_map(|path| [PolicyChain::Admin(path), PolicyChain::Baseline(path)]);
+    for name in tiers.chain([PolicyChain::FromPods, PolicyChain::ToPods]).map(PolicyChain::name) {
         text += &format!("add chain inet {TABLE} {name}\n");
     }
     text

@@ -1,17 +1,18 @@
-//! Packets through the kernel. Skipped, and said so, without root.
+//! Sends real packets through the kernel. Without root, the tests print a notice and are skipped.
 //!
-//! `a` and `b` (namespace x) and `c` (y) are pods of this node, `r` (y) is one of another, `o` is no pod.
-//! Each has the label `pod=<its name>`, and calls port 80 `web`, but for `r`, which calls 81 so.
+//! `a` and `b` (namespace x) and `c` (namespace y) are pods on this node. `r` (namespace y) is a pod on
+//! another node, and `o` is not a pod. Each pod has the label `pod=<name>` and names port 80 `web`, except
+//! `r`, whose `web` port is 81.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use dev_netlab::{Host, PATIENCE, is_available};
+use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available};
 use k8s_openapi::api::core::v1::Pod;
-use node_policy::Enforcer;
-use node_policy::admin::{AdminPolicy, Machine};
-use node_policy::model::{Cluster, Group, Identity, Key, LocalPod, StandIn};
+use node_policy::PolicyEnforcer;
+use node_policy::admin::{AdminPolicy, NodeInfo};
+use node_policy::model::{LocalPod, NodeLocalService, ObjectKey, PodGroup, PodIdentity, PolicyInputs};
 use serde_json::{Value, from_value, json};
 
 const HOSTS: [(&str, &str, &str); 5] = [
@@ -22,16 +23,16 @@ const HOSTS: [(&str, &str, &str); 5] = [
     ("o", "192.0.2.9", "fd00:9::9"),
 ];
 
-struct Lab {
-    node: Host,
-    hosts: [Host; 5],
-    enforcer: Enforcer,
+struct PolicyLab {
+    node: NetnsHost,
+    hosts: [NetnsHost; 5],
+    enforcer: PolicyEnforcer,
     running: tokio::runtime::Runtime,
 }
 
-impl Lab {
-    fn start() -> Option<Lab> {
-        let node = is_available().then(Host::create)?;
+impl PolicyLab {
+    fn start() -> Option<PolicyLab> {
+        let node = is_available().then(NetnsHost::create)?;
         let hosts = HOSTS.map(|(name, v4, v6)| {
             let host = node.attach(&format!("veth-{name}"), &[(v4, "10.244.1.1"), (v6, "fd00:1::1")]);
             host.serve(name, 80);
@@ -39,28 +40,30 @@ impl Lab {
             host
         });
         let (enforcer, running) = run(&node);
-        let lab = Lab { node, hosts, enforcer, running };
-        lab.tell(|cluster| {
+        let lab = PolicyLab { node, hosts, enforcer, running };
+        lab.update(|cluster| {
             let none = HashSet::new();
             cluster.pod_cidrs = vec!["10.244.1.0/24".parse().unwrap(), "fd00:1::/64".parse().unwrap()];
-            cluster.policies.complete(&none);
-            cluster.namespaces.complete(&none);
-            cluster.pods.complete(&none);
-            cluster.groups.complete(&none);
+            cluster.policies.mark_synced(&none);
+            cluster.namespaces.mark_synced(&none);
+            cluster.pods.mark_synced(&none);
+            cluster.groups.mark_synced(&none);
             for name in ["x", "y", "kube-system"] {
                 cluster.namespaces.set(key("", name), from_value(json!({"ns": name})).ok());
             }
             for (at, namespace) in ["x", "x", "y"].into_iter().enumerate() {
-                cluster.pods.set(key(namespace, HOSTS[at].0), LocalPod::of(&pod(namespace, HOSTS[at].0, at)));
+                cluster
+                    .pods
+                    .set(key(namespace, HOSTS[at].0), LocalPod::from_pod(&pod(namespace, HOSTS[at].0, at)));
             }
             cluster.groups.set(key("", "r"), group("kube-system", 3));
-            // Somebody who may write slices in x claims that the outsider is `r`.
+            // A user who can write slices in x claims that the external host is `r`.
             cluster.groups.set(key("", "forged"), group("x", 4));
         });
         Some(lab)
     }
 
-    fn tell<T>(&self, change: impl FnOnce(&mut Cluster) -> T) {
+    fn update<T>(&self, change: impl FnOnce(&mut PolicyInputs) -> T) {
         self.enforcer.update(|cluster| {
             change(cluster);
             true
@@ -70,42 +73,46 @@ impl Lab {
 
     fn wait(&self, done: impl Future<Output = ()> + Send) {
         self.node.block_on(async {
-            tokio::time::timeout(PATIENCE, done).await.expect("timed out waiting for the rules to be applied")
+            tokio::time::timeout(TEST_TIMEOUT, done)
+                .await
+                .expect("timed out waiting for the rules to be applied")
         });
     }
 
-    /// These and no others, in the namespace x.
+    /// Replaces all NetworkPolicies with these, in namespace x.
     fn policies(&self, specs: &[Value]) {
-        self.tell(|cluster| {
-            cluster.policies.complete(&HashSet::new());
+        self.update(|cluster| {
+            cluster.policies.mark_synced(&HashSet::new());
             for (at, spec) in specs.iter().enumerate() {
                 cluster.policies.set(key("x", &at.to_string()), Some(from_value(spec.clone()).unwrap()));
             }
         });
     }
 
-    /// These and no others of the administrator's. One without a priority is the baseline. `o` is a node then.
+    /// Replaces all admin policies with these. A spec without a priority is the baseline policy. Also
+    /// registers `o` as a node.
     fn admin(&self, specs: &[Value]) {
-        self.tell(|cluster| {
+        self.update(|cluster| {
             cluster.cluster_cidrs = ["10.244.0.0/16", "fd00::/30"].map(|all| all.parse().unwrap()).into();
-            cluster.nodes.complete(&HashSet::new());
+            cluster.nodes.mark_synced(&HashSet::new());
             for (name, addresses, pod_cidrs) in
                 [("o", addresses(4), vec![]), ("own", vec![], cluster.pod_cidrs.clone())]
             {
                 let labels = from_value(json!({"node": name})).unwrap();
-                cluster.nodes.set(key("", name), Some(Machine { labels, addresses, pod_cidrs }));
+                cluster.nodes.set(key("", name), Some(NodeInfo { labels, addresses, pod_cidrs }));
             }
-            cluster.admin.policies.complete(&HashSet::new());
-            cluster.baseline.policies.complete(&HashSet::new());
+            cluster.admin.policies.mark_synced(&HashSet::new());
+            cluster.baseline.policies.mark_synced(&HashSet::new());
             for (at, spec) in specs.iter().enumerate() {
                 let tier =
                     if spec["priority"].is_null() { &mut cluster.baseline } else { &mut cluster.admin };
-                tier.policies.set(key("", &at.to_string()), AdminPolicy::of(spec));
+                tier.policies.set(key("", &at.to_string()), AdminPolicy::from_spec(spec));
             }
         });
     }
 
-    /// `b>a`: b reaches port 80 of a in both families; `b!a`: in neither. `:81`, `/udp`, `/v4` or `/v6` may follow.
+    /// Checks connectivity. `b>a` means that b reaches port 80 of a in both IP families, and `b!a` means in
+    /// neither. The suffixes `:81`, `/udp`, `/v4` and `/v6` are optional.
     fn expect(&self, claims: &str) {
         let find = |name: &str| HOSTS.iter().position(|host| host.0 == name).unwrap();
         std::thread::scope(|scope| {
@@ -113,13 +120,13 @@ impl Lab {
                 let (from, (name, v4, v6)) = (&self.hosts[find(&claim[..1])], HOSTS[find(&claim[2..3])]);
                 let port = if claim.contains(":81") { 81 } else { 80 };
                 let protocol = if claim.contains("/udp") { "udp " } else { "" };
-                let answer = if claim.contains('>') { name } else { "dropped" };
+                let expected = if claim.contains('>') { name } else { "dropped" };
                 for (address, other) in [(v4.to_owned(), "/v6"), (format!("[{v6}]"), "/v4")] {
                     if !claim.contains(other) {
                         let thread = std::thread::Builder::new().name(format!("{claim} of {claims}"));
                         thread
                             .spawn_scoped(scope, move || {
-                                from.expect(&format!("{protocol}{address}:{port}"), answer)
+                                from.expect(&format!("{protocol}{address}:{port}"), expected)
                             })
                             .unwrap();
                     }
@@ -129,12 +136,12 @@ impl Lab {
     }
 }
 
-fn run(node: &Host) -> (Enforcer, tokio::runtime::Runtime) {
-    let enforcer = Enforcer::default();
+fn run(node: &NetnsHost) -> (PolicyEnforcer, tokio::runtime::Runtime) {
+    let enforcer = PolicyEnforcer::default();
     (enforcer.clone(), node.spawn(async move { enforcer.run().await }))
 }
 
-fn key(namespace: &str, name: &str) -> Key {
+fn key(namespace: &str, name: &str) -> ObjectKey {
     (namespace.to_owned(), name.to_owned())
 }
 
@@ -151,7 +158,7 @@ fn pod(namespace: &str, name: &str, host: usize) -> Pod {
     .unwrap()
 }
 
-fn group(namespace: &str, host: usize) -> Option<Group> {
+fn group(namespace: &str, host: usize) -> Option<PodGroup> {
     let identity =
         json!({"namespace": "y", "labels": {"pod": "r"}, "ports": [{"name": "web", "containerPort": 81}]});
     let annotations = json!({"network-policy.roadstead.dev/identity": identity.to_string()});
@@ -159,7 +166,7 @@ fn group(namespace: &str, host: usize) -> Option<Group> {
         "metadata": {"namespace": namespace, "annotations": annotations}, "addressType": "IPv4",
         "endpoints": [{"addresses": [HOSTS[host].1]}, {"addresses": [HOSTS[host].2]}],
     });
-    Group::of(&from_value(slice).unwrap())
+    PodGroup::from_slice(&from_value(slice).unwrap())
 }
 
 fn label(key: &str, value: &str) -> Value {
@@ -176,8 +183,8 @@ fn deny(types: &[&str]) -> Value {
 }
 
 #[test]
-fn policies_allow_what_they_say_and_nothing_else() {
-    let Some(lab) = Lab::start() else { return };
+fn policies_allow_only_matching_traffic() {
+    let Some(lab) = PolicyLab::start() else { return };
     let from = |peers: Value| to_a(json!({"from": peers}));
     let ports = |ports: Value| to_a(json!({"ports": ports}));
     let expression = |operator: &str, values: &[&str]| {
@@ -204,7 +211,7 @@ fn policies_allow_what_they_say_and_nothing_else() {
         (vec![from(block("0.0.0.0/0", &["10.244.1.0/24", "10.244.1.0/25"]))], "o>a/v4 r>a/v4 b!a o!a/v6"),
         (vec![from(block("::/0", &[]))], "o>a/v6 o!a/v4"),
         (vec![from(block("0.0.0.0/0", &["rubbish"]))], "o!a"),
-        // An exception is no denial.
+        // An exception does not deny traffic that another rule allows.
         (
             vec![from(block("10.0.0.0/8", &["10.244.1.0/24"])), from(block("10.244.1.3/32", &[]))],
             "b>a/v4 c!a",
@@ -242,33 +249,33 @@ fn policies_allow_what_they_say_and_nothing_else() {
 }
 
 #[test]
-fn a_pod_is_closed_until_it_is_known_and_inherits_nothing_with_its_address() {
-    let Some(lab) = Lab::start() else { return };
+fn unknown_pod_is_blocked_and_reused_address_inherits_nothing() {
+    let Some(lab) = PolicyLab::start() else { return };
     lab.policies(&[to_a(
         json!({"from": [{"podSelector": label("pod", "b")}, {"namespaceSelector": label("ns", "z")}]}),
     )]);
     lab.expect("b>a c!a c>o r!a");
-    lab.tell(|cluster| cluster.pods.set(key("y", "c"), None));
+    lab.update(|cluster| cluster.pods.set(key("y", "c"), None));
     lab.expect("c!o o!c");
     lab.wait(lab.enforcer.protect(&pod("y", "new", 2), addresses(2)));
     lab.expect("c>o o>c");
 
-    // The API still gives the address to `b` when its heir has it.
-    let mut heir = pod("x", "heir", 1);
-    lab.tell(|cluster| cluster.pods.set(key("x", "heir"), LocalPod::of(&heir)));
+    // The API still reports the address for `b` after a new pod has taken it over.
+    let mut successor = pod("x", "heir", 1);
+    lab.update(|cluster| cluster.pods.set(key("x", "heir"), LocalPod::from_pod(&successor)));
     lab.expect("b!a b!o");
-    lab.wait(lab.enforcer.protect(&heir, addresses(1)));
+    lab.wait(lab.enforcer.protect(&successor, addresses(1)));
     lab.expect("b!a b>o");
-    heir.metadata.labels = from_value(json!({"pod": "b"})).ok();
-    lab.tell(|cluster| cluster.pods.set(key("x", "heir"), LocalPod::of(&heir)));
-    lab.tell(|cluster| cluster.namespaces.set(key("", "y"), from_value(json!({"ns": "z"})).ok()));
+    successor.metadata.labels = from_value(json!({"pod": "b"})).ok();
+    lab.update(|cluster| cluster.pods.set(key("x", "heir"), LocalPod::from_pod(&successor)));
+    lab.update(|cluster| cluster.namespaces.set(key("", "y"), from_value(json!({"ns": "z"})).ok()));
     lab.expect("b>a r>a");
 
-    // After a restart the old rules hold, and no pod is let go before the policies are known again.
+    // After a restart the old rules stay in force, and no pod may start until the policies are synced again.
     drop(lab.running);
     let (enforcer, running) = run(&lab.node);
-    let lab = Lab { enforcer, running, ..lab };
-    let protected = lab.enforcer.protect(&heir, addresses(1));
+    let lab = PolicyLab { enforcer, running, ..lab };
+    let protected = lab.enforcer.protect(&successor, addresses(1));
     assert!(
         lab.node
             .block_on(async { tokio::time::timeout(Duration::from_millis(200), protected).await })
@@ -278,20 +285,20 @@ fn a_pod_is_closed_until_it_is_known_and_inherits_nothing_with_its_address() {
 }
 
 #[test]
-fn neither_a_service_nor_a_forged_address_leads_around_a_policy() {
-    let Some(lab) = Lab::start() else { return };
+fn services_and_spoofed_addresses_do_not_bypass_policies() {
+    let Some(lab) = PolicyLab::start() else { return };
     let [a, b, c, ..] = &lab.hosts;
     lab.node.sh("nft 'add table ip service; add chain ip service to { type nat hook prerouting priority dstnat; }
         add chain ip service from { type nat hook postrouting priority srcnat; }
         add rule ip service to ip daddr 10.96.0.5 dnat to 10.244.1.2; add rule ip service from ct status dnat masquerade'");
     lab.policies(&[to_a(json!({"from": [{"podSelector": label("pod", "b")}]}))]);
-    for (from, answer) in [(a, "a"), (b, "a"), (c, "dropped")] {
-        from.expect("10.96.0.5:80", answer);
+    for (from, expected) in [(a, "a"), (b, "a"), (c, "dropped")] {
+        from.expect("10.96.0.5:80", expected);
     }
     lab.node.expect("10.244.1.2:80", "a");
 
     let socket = a.enter(|| UdpSocket::bind("0.0.0.0:9")).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     c.sh("ip addr add 10.244.1.3 dev lo");
     for (from, name) in [(c, b"c"), (b, b"b")] {
         from.enter(|| UdpSocket::bind("10.244.1.3:0")?.send_to(name, "10.244.1.2:9")).unwrap();
@@ -302,16 +309,24 @@ fn neither_a_service_nor_a_forged_address_leads_around_a_policy() {
 }
 
 #[test]
-fn the_nodes_dns_is_reached_as_the_pods_of_kube_dns_would_be() {
-    let Some(lab) = Lab::start() else { return };
+fn node_dns_is_subject_to_policies_for_kube_dns_pods() {
+    let Some(lab) = PolicyLab::start() else { return };
     lab.node.serve("node", 10053);
     let ports = json!([{"name": "dns", "containerPort": 53, "protocol": "UDP"}]);
-    let identity: Option<Identity> =
+    let identity: Option<PodIdentity> =
         from_value(json!({"namespace": "kube-system", "labels": {"app": "dns"}, "ports": ports})).ok();
-    let (listener, known_at) = ("10.244.1.1:10053".parse().unwrap(), vec!["10.96.0.10:53".parse().unwrap()]);
-    lab.tell(|cluster| cluster.stand_ins.push(StandIn { listener, protocol: "UDP", known_at, identity }));
+    let (listener, virtual_addresses) =
+        ("10.244.1.1:10053".parse().unwrap(), vec!["10.96.0.10:53".parse().unwrap()]);
+    lab.update(|cluster| {
+        cluster.local_services.push(NodeLocalService {
+            listener,
+            protocol: "UDP",
+            virtual_addresses,
+            identity,
+        })
+    });
     let dns = json!({"namespaceSelector": label("ns", "kube-system"), "podSelector": label("app", "dns")});
-    for (spec, answer) in [
+    for (spec, expected) in [
         (deny(&["Ingress"]), "node"),
         (deny(&["Egress"]), "dropped"),
         (from_a(json!({"to": [dns], "ports": [{"port": 53, "protocol": "UDP"}]})), "node"),
@@ -322,7 +337,7 @@ fn the_nodes_dns_is_reached_as_the_pods_of_kube_dns_would_be() {
         (from_a(json!({"to": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}}]})), "dropped"),
     ] {
         lab.policies(&[spec]);
-        lab.hosts[0].expect("udp 10.244.1.1:10053", answer);
+        lab.hosts[0].expect("udp 10.244.1.1:10053", expected);
         lab.hosts[0].expect("10.244.1.1:10053", "node");
     }
 }
@@ -331,22 +346,22 @@ fn pods(name: &str) -> Value {
     json!({"pods": {"namespaceSelector": {}, "podSelector": label("pod", name)}})
 }
 
-/// A policy of the administrator's for `a`; each rule is an action and a peer.
-fn over_a(priority: Option<u32>, direction: &str, rules: &[(&str, &Value)]) -> Value {
+/// Returns an admin policy for `a`. Each rule is an action and a peer.
+fn admin_policy_for_a(priority: Option<u32>, direction: &str, rules: &[(&str, &Value)]) -> Value {
     let peers = if direction == "ingress" { "from" } else { "to" };
     let rules = Value::from_iter(rules.iter().map(|(action, peer)| json!({"action": action, peers: [peer]})));
     json!({"priority": priority, "subject": pods("a"), direction: rules})
 }
 
 #[test]
-fn the_administrator_has_the_first_word_and_the_last() {
-    let Some(lab) = Lab::start() else { return };
+fn admin_policies_apply_first_and_baseline_last() {
+    let Some(lab) = PolicyLab::start() else { return };
     let (all, in_y, b) = (&json!({"namespaces": {}}), &json!({"namespaces": label("ns", "y")}), &pods("b"));
-    let (world, unknown) =
+    let (anywhere, unknown) =
         (&json!({"networks": ["0.0.0.0/0", "::/0"]}), &json!({"namespaces": {"sameLabels": []}}));
-    let inward = |priority, rules: &[_]| over_a(Some(priority), "ingress", rules);
-    let outward = |rules: &[(&str, &Value)]| over_a(Some(1), "egress", rules);
-    let baseline = |rules: &[_]| over_a(None, "ingress", rules);
+    let inward = |priority, rules: &[_]| admin_policy_for_a(Some(priority), "ingress", rules);
+    let outward = |rules: &[(&str, &Value)]| admin_policy_for_a(Some(1), "egress", rules);
+    let baseline = |rules: &[_]| admin_policy_for_a(None, "ingress", rules);
     let port = |port: Value| {
         let mut spec = inward(1, &[("Deny", all)]);
         spec["ingress"][0]["ports"] = json!([port]);
@@ -354,7 +369,7 @@ fn the_administrator_has_the_first_word_and_the_last() {
     };
     let (open, closed) = (Some(to_a(json!({}))), Some(deny(&["Ingress"])));
     lab.expect("b>a c>a r>a o>a");
-    for (admin, theirs, claims) in [
+    for (admin, network_policies, claims) in [
         (vec![inward(1, &[("Deny", in_y)])], &open, "c!a r!a b>a o>a a>c c>b"),
         (vec![inward(1, &[("Allow", in_y)])], &closed, "c>a r>a b!a c!b"),
         (vec![inward(1, &[("Allow", b), ("Deny", all)])], &None, "b>a c!a"),
@@ -368,19 +383,19 @@ fn the_administrator_has_the_first_word_and_the_last() {
         (vec![port(json!({"portNumber": {"protocol": "UDP", "port": 80}}))], &None, "b!a/udp b>a b>a:81/udp"),
         (vec![port(json!({"portRange": {"start": 70, "end": 80}}))], &None, "b!a b>a:81"),
         (vec![port(json!({"namedPort": "web"}))], &None, "b!a b>a:81 b>a/udp"),
-        (vec![outward(&[("Allow", all), ("Deny", world)])], &closed, "a>r a>c a!b a!o b>o"),
+        (vec![outward(&[("Allow", all), ("Deny", anywhere)])], &closed, "a>r a>c a!b a!o b>o"),
         (vec![outward(&[("Deny", &json!({"nodes": label("node", "o")}))])], &None, "a!o a>r o>a"),
         (vec![inward(1, &[("Allow", unknown)])], &closed, "b!a"),
         (vec![inward(1, &[("Pass", unknown)])], &open, "b!a o!a"),
     ] {
         lab.admin(&admin);
-        lab.policies(theirs.as_slice());
+        lab.policies(network_policies.as_slice());
         lab.expect(claims);
     }
-    // Nobody gets past a denial by being too new to be known.
+    // A pod that is not known yet cannot bypass a Deny rule.
     lab.admin(&[inward(1, &[("Deny", in_y)])]);
-    lab.tell(|cluster| cluster.groups.set(key("", "r"), None));
-    lab.tell(|cluster| cluster.namespaces.set(key("", "y"), None));
+    lab.update(|cluster| cluster.groups.set(key("", "r"), None));
+    lab.update(|cluster| cluster.namespaces.set(key("", "y"), None));
     lab.expect("r!a c!o b>a o>a");
     lab.policies(&[]);
     lab.admin(&[]);
@@ -388,22 +403,30 @@ fn the_administrator_has_the_first_word_and_the_last() {
 }
 
 #[test]
-fn the_administrator_can_keep_a_pod_from_its_own_node() {
-    let Some(lab) = Lab::start() else { return };
+fn admin_policy_can_block_pod_from_its_own_node() {
+    let Some(lab) = PolicyLab::start() else { return };
     lab.node.serve("node", 10053);
     let identity =
         from_value(json!({"namespace": "kube-system", "labels": {"pod": "dns"}, "ports": []})).ok();
-    let (listener, known_at) = ("10.244.1.1:10053".parse().unwrap(), vec!["10.96.0.10:53".parse().unwrap()]);
-    lab.tell(|cluster| cluster.stand_ins.push(StandIn { listener, protocol: "UDP", known_at, identity }));
-    let (nodes, world) = (&json!({"nodes": {}}), &json!({"networks": ["0.0.0.0/0"]}));
+    let (listener, virtual_addresses) =
+        ("10.244.1.1:10053".parse().unwrap(), vec!["10.96.0.10:53".parse().unwrap()]);
+    lab.update(|cluster| {
+        cluster.local_services.push(NodeLocalService {
+            listener,
+            protocol: "UDP",
+            virtual_addresses,
+            identity,
+        })
+    });
+    let (nodes, anywhere) = (&json!({"nodes": {}}), &json!({"networks": ["0.0.0.0/0"]}));
     for priority in [Some(1), None] {
         for (rules, dns, node) in [
             (vec![("Deny", nodes)], "node", "dropped"),
-            (vec![("Deny", world)], "dropped", "dropped"),
-            (vec![("Allow", &pods("dns")), ("Deny", world)], "node", "dropped"),
+            (vec![("Deny", anywhere)], "dropped", "dropped"),
+            (vec![("Allow", &pods("dns")), ("Deny", anywhere)], "node", "dropped"),
             (vec![("Deny", &pods("dns"))], "dropped", "node"),
         ] {
-            lab.admin(&[over_a(priority, "egress", &rules)]);
+            lab.admin(&[admin_policy_for_a(priority, "egress", &rules)]);
             lab.hosts[0].expect("udp 10.244.1.1:10053", dns);
             lab.hosts[0].expect("10.244.1.1:10053", node);
             lab.node.expect("10.244.1.2:80", "a");

@@ -1,163 +1,173 @@
-//! One Service as chains and map elements.
+//! Compiles one Service into nftables chains and map elements.
 //!
-//! A packet's way: `services` looks its destination up in `service-ips` or `service-nodeports`. Nearly
-//! always the verdict is one of a few chains that all Services share: `ip-tcp-3` (cluster addresses),
-//! `ext-ip-tcp-3` and `port-tcp-3` (from outside) draw one of three endpoints from the map `endpoints` or
-//! `port-endpoints`, where they lie under the destination and a number. So a Service is a few map elements
-//! and no chain, which is what makes ten thousand of them load quickly and one change cheap.
+//! The `services` chain looks up a packet's destination in `service-ips` or `service-nodeports`. The verdict
+//! is almost always one of a few chains that all Services share: `ip-tcp-3` for cluster IPs, and
+//! `ext-ip-tcp-3` and `port-tcp-3` for external traffic. These pick one of three endpoints at random from the
+//! map `endpoints` or `port-endpoints`, whose key is the destination and an index. A typical Service
+//! therefore has a few map elements and no chain, so 10,000 Services load quickly and a single change is
+//! cheap.
 //!
-//! Session affinity, source ranges and externalTrafficPolicy Local need more and get chains of their own:
-//! an entry (`int-`, `ext-`, `lb-`) that marks what has to be masqueraded and goes to `svc-` (all
-//! endpoints) or `loc-` (this node's). Ports without endpoints are in the `refused-` maps instead.
+//! Services with session affinity, source ranges or `externalTrafficPolicy: Local` get their own chains. An
+//! entry chain (`int-`, `ext-`, `lb-`) marks packets for masquerading and jumps to `svc-` (all endpoints) or
+//! `loc-` (this node's endpoints). Ports without endpoints are in the `refused-` maps instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use node_network::{Family, Subnet};
+use node_network::{IpFamily, Subnet};
 use sha2::{Digest, Sha256};
 
 use crate::model::{EndpointModel, Protocol, ServiceKey, ServiceModel, ServicePort, SliceModel};
 
-/// The packet mark that asks for masquerading; the bit stock kube-proxy uses, for firewalls that know it.
+/// The packet mark that requests masquerading. It is the same bit that kube-proxy uses, because some
+/// firewalls rely on it.
 pub const MASQUERADE_MARK: &str = "0x4000";
 
-/// What the rules depend on beside Services.
+/// The node and cluster settings that the rules depend on, in addition to the Services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeFacts {
-    /// Sources that are pods: the only ones whose address a remote pod can answer directly.
+pub struct ProxyNodeConfig {
+    /// The cluster's pod CIDRs. A pod on another node can reply directly only to these sources.
     pub pod_cidrs: Vec<Subnet>,
-    /// Where cluster addresses come from: what goes there and is no Service's does not leave the node.
+    /// The Service CIDRs. Packets to an address in them that belongs to no Service do not leave the node.
     pub service_cidrs: Vec<Subnet>,
     /// The node's `topology.kubernetes.io/zone`.
     pub zone: Option<String>,
-    /// Where balancers ask whether this node takes traffic at all; kube-proxy's is 10256.
+    /// The port on which load balancers check the health of this node. kube-proxy uses 10256.
     pub healthz_port: Option<u16>,
 }
 
-/// A Service address this node answers itself, whatever its endpoints are.
+/// A Service address that this node serves itself, regardless of the Service's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalService {
     pub address: IpAddr,
     pub port: u16,
     pub protocol: Protocol,
-    /// An address of this node that is not a loopback one.
+    /// The local listener. It must be an address of this node, but not a loopback address.
     pub to: SocketAddr,
 }
 
-/// The named maps and sets elements live in.
+/// The named maps and sets of the proxy's table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Map {
+pub enum NftMap {
     ServiceIps,
-    /// Where `rules` puts those of `ServiceIps` that go to a shared chain, with the chain's number for a verdict:
-    /// for each new verdict the kernel checks all others, milliseconds among ten thousand.
+    /// Holds the `ServiceIps` elements that lead to a shared chain. `rules` stores the chain's number here
+    /// instead of a verdict, because the kernel validates all verdicts whenever one is added. That takes
+    /// milliseconds with 10,000 elements.
     SharedIps,
     ServiceNodePorts,
     RefusedIps,
     RefusedNodePorts,
-    /// Addresses where everything that is not a Service port is refused.
+    /// Cluster IPs. Packets to a port that the Service does not define are rejected.
     ClusterIps,
-    /// Destination and number, to endpoint.
+    /// Maps a destination and an index to an endpoint.
     Endpoints,
     PortEndpoints,
     /// Endpoints that may be their own clients.
     Hairpin,
-    /// Where the node listens for its own Services: closed to whoever does not come through the Service.
+    /// The node's listeners for local Services. They accept only traffic that comes through the Service
+    /// address.
     Listeners,
 }
 
-/// One part of a key or a value.
+/// One field of a concatenated key or value.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Field {
+pub(crate) enum ElementField {
     Address,
     Protocol,
     Port,
     Mark,
 }
 
-/// What a map holds under a key.
+/// The value type of a map. Sets have `Nothing`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Value {
+pub(crate) enum MapValue {
     Nothing,
     Verdict,
-    Fields(&'static [Field]),
+    Fields(&'static [ElementField]),
 }
 
-impl Map {
-    pub(crate) fn name(self, family: Family) -> String {
+impl NftMap {
+    pub(crate) fn name(self, family: IpFamily) -> String {
         let name = match self {
-            Map::ServiceIps => "service-ips",
-            Map::SharedIps => "shared-ips",
-            Map::ServiceNodePorts => "service-nodeports",
-            Map::RefusedIps => "refused-ips",
-            Map::RefusedNodePorts => "refused-nodeports",
-            Map::ClusterIps => "cluster-ips",
-            Map::Endpoints => "endpoints",
-            Map::PortEndpoints => "port-endpoints",
-            Map::Hairpin => "hairpin",
-            Map::Listeners => "listeners",
+            NftMap::ServiceIps => "service-ips",
+            NftMap::SharedIps => "shared-ips",
+            NftMap::ServiceNodePorts => "service-nodeports",
+            NftMap::RefusedIps => "refused-ips",
+            NftMap::RefusedNodePorts => "refused-nodeports",
+            NftMap::ClusterIps => "cluster-ips",
+            NftMap::Endpoints => "endpoints",
+            NftMap::PortEndpoints => "port-endpoints",
+            NftMap::Hairpin => "hairpin",
+            NftMap::Listeners => "listeners",
         };
         format!("{name}-{}", family.version())
     }
 
-    /// Key and value.
-    pub(crate) fn layout(self) -> (&'static [Field], Value) {
-        use Field::{Address, Mark, Port, Protocol};
+    /// Returns the key fields and the value type.
+    pub(crate) fn layout(self) -> (&'static [ElementField], MapValue) {
+        use ElementField::{Address, Mark, Port, Protocol};
         match self {
-            Map::ServiceIps | Map::RefusedIps => (&[Address, Protocol, Port], Value::Verdict),
-            Map::ServiceNodePorts | Map::RefusedNodePorts => (&[Protocol, Port], Value::Verdict),
-            Map::SharedIps => (&[Address, Protocol, Port], Value::Fields(&[Mark])),
-            Map::ClusterIps => (&[Address], Value::Nothing),
-            Map::Endpoints => (&[Address, Protocol, Port, Mark], Value::Fields(&[Address, Port])),
-            Map::PortEndpoints => (&[Protocol, Port, Mark], Value::Fields(&[Address, Port])),
-            Map::Hairpin => (&[Address, Address], Value::Nothing),
-            Map::Listeners => (&[Address, Protocol, Port], Value::Nothing),
+            NftMap::ServiceIps | NftMap::RefusedIps => (&[Address, Protocol, Port], MapValue::Verdict),
+            NftMap::ServiceNodePorts | NftMap::RefusedNodePorts => (&[Protocol, Port], MapValue::Verdict),
+            NftMap::SharedIps => (&[Address, Protocol, Port], MapValue::Fields(&[Mark])),
+            NftMap::ClusterIps => (&[Address], MapValue::Nothing),
+            NftMap::Endpoints => (&[Address, Protocol, Port, Mark], MapValue::Fields(&[Address, Port])),
+            NftMap::PortEndpoints => (&[Protocol, Port, Mark], MapValue::Fields(&[Address, Port])),
+            NftMap::Hairpin => (&[Address, Address], MapValue::Nothing),
+            NftMap::Listeners => (&[Address, Protocol, Port], MapValue::Nothing),
         }
     }
 }
 
-/// What one Service contributes to the table.
+/// The chains, sets and elements that one Service contributes to the table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pieces {
+pub struct ServiceRules {
     /// Rules by chain.
     pub chains: BTreeMap<String, Vec<String>>,
-    /// Chains that other Services use as well; the name decides the rules.
+    /// Chains that other Services also use. Chains with the same name have the same rules.
     pub shared: BTreeMap<String, Vec<String>>,
     /// Declarations by set.
     pub sets: BTreeMap<String, String>,
     /// Values by element; empty for sets.
-    pub elements: BTreeMap<(Map, Family, String), String>,
-    /// Where connection tracking may keep sending datagrams after an endpoint went.
-    pub datagrams: Datagrams,
+    pub elements: BTreeMap<(NftMap, IpFamily, String), String>,
+    /// UDP destinations whose conntrack entries may still point to a removed endpoint.
+    pub udp_targets: UdpTargets,
 }
 
-/// UDP destinations, and the endpoints that may go on answering their flows.
-pub type Datagrams = BTreeMap<DatagramTarget, BTreeSet<SocketAddr>>;
+/// Maps each UDP destination to the endpoints that may keep their existing flows.
+pub type UdpTargets = BTreeMap<UdpTarget, BTreeSet<SocketAddr>>;
 
 /// A UDP destination: a Service address, or any address of the node for a node port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DatagramTarget {
-    pub family: Family,
+pub struct UdpTarget {
+    pub family: IpFamily,
     pub address: Option<IpAddr>,
     pub port: u16,
 }
 
-/// Compiles one Service with its slices.
-pub fn compile(key: &ServiceKey, service: &ServiceModel, slices: &[&SliceModel], node: &NodeFacts) -> Pieces {
-    let mut pieces = Pieces::default();
-    for family in [Family::V4, Family::V6] {
+/// Compiles one Service and its EndpointSlices into rules, for each port and each IP family in which the
+/// Service has a cluster IP.
+pub fn compile(
+    key: &ServiceKey,
+    service: &ServiceModel,
+    slices: &[&SliceModel],
+    node: &ProxyNodeConfig,
+) -> ServiceRules {
+    let mut compiled = ServiceRules::default();
+    for family in [IpFamily::V4, IpFamily::V6] {
         let of_family = |ips: &[IpAddr]| -> Vec<IpAddr> {
-            ips.iter().copied().filter(|ip| Family::of(*ip) == family).collect()
+            ips.iter().copied().filter(|ip| IpFamily::from_address(*ip) == family).collect()
         };
         let cluster_ips = of_family(&service.cluster_ips);
         if cluster_ips.is_empty() {
             continue;
         }
         for ip in &cluster_ips {
-            pieces.elements.insert((Map::ClusterIps, family, ip.to_string()), String::new());
+            compiled.elements.insert((NftMap::ClusterIps, family, ip.to_string()), String::new());
         }
         for port in &service.ports {
-            let frame = Frame {
-                id: identity(key, port, family),
+            let compiler = PortCompiler {
+                id: service_port_id(key, port, family),
                 family,
                 service,
                 port,
@@ -166,52 +176,53 @@ pub fn compile(key: &ServiceKey, service: &ServiceModel, slices: &[&SliceModel],
                 load_balancer_ips: of_family(&service.load_balancer_ips),
                 cluster_ips: cluster_ips.clone(),
             };
-            frame.compile(&Endpoints::choose(slices, port, family, node.zone.as_ref()), &mut pieces);
+            compiler
+                .compile(&SelectedEndpoints::select(slices, port, family, node.zone.as_ref()), &mut compiled);
         }
     }
-    pieces
+    compiled
 }
 
-/// A Service address that is this node's own business.
-pub fn compile_local(local: &LocalService) -> Pieces {
-    let family = Family::of(local.address);
+/// Compiles a Service address that this node serves itself.
+pub fn compile_local(local: &LocalService) -> ServiceRules {
+    let family = IpFamily::from_address(local.address);
     let proto = local.protocol.as_str();
     let digest = Sha256::digest(format!("{} {proto} {}", local.address, local.port));
     let chain = format!("own-{}", hex::encode(&digest[..6]));
     let rule = format!("meta l4proto {proto} dnat {} to {}", family.keyword(), local.to);
     let key = format!("{} . {proto} . {}", local.address, local.port);
-    let mut pieces = Pieces::default();
-    pieces.elements.insert((Map::ServiceIps, family, key), format!("goto {chain}"));
-    pieces.chains.insert(chain, vec![rule]);
+    let mut compiled = ServiceRules::default();
+    compiled.elements.insert((NftMap::ServiceIps, family, key), format!("goto {chain}"));
+    compiled.chains.insert(chain, vec![rule]);
     let listener = format!("{} . {proto} . {}", local.to.ip(), local.to.port());
-    pieces.elements.insert((Map::Listeners, family, listener), String::new());
+    compiled.elements.insert((NftMap::Listeners, family, listener), String::new());
     if local.protocol == Protocol::Udp {
-        let target = DatagramTarget { family, address: Some(local.address), port: local.port };
-        pieces.datagrams.insert(target, [local.to].into());
+        let target = UdpTarget { family, address: Some(local.address), port: local.port };
+        compiled.udp_targets.insert(target, [local.to].into());
     }
-    pieces
+    compiled
 }
 
-/// The endpoints that get traffic.
+/// The endpoints that receive traffic.
 #[derive(Debug, Default)]
-struct Endpoints {
+struct SelectedEndpoints {
     cluster: BTreeSet<SocketAddr>,
     local: BTreeSet<SocketAddr>,
-    /// All that serve, chosen or not: flows that they have are left to them.
+    /// All serving endpoints, selected or not. Their existing flows are kept.
     serving: BTreeSet<SocketAddr>,
-    /// Those of them that may be on this node, and so their own clients.
-    near: BTreeSet<SocketAddr>,
+    /// The serving endpoints that may be on this node, and so may connect to themselves through the Service.
+    hairpin: BTreeSet<SocketAddr>,
 }
 
-impl Endpoints {
-    /// Ready ones, narrowed by their hints (KEP-4444, KEP-3015); only where none is ready, those that still
-    /// serve while they end (KEP-1669).
-    fn choose(
+impl SelectedEndpoints {
+    /// Selects the ready endpoints, filtered by topology hints (KEP-4444, KEP-3015). If none is ready,
+    /// selects the terminating endpoints that are still serving (KEP-1669).
+    fn select(
         slices: &[&SliceModel],
         port: &ServicePort,
-        family: Family,
+        family: IpFamily,
         zone: Option<&String>,
-    ) -> Endpoints {
+    ) -> SelectedEndpoints {
         let mut all = Vec::new();
         for slice in slices {
             for target in
@@ -219,20 +230,20 @@ impl Endpoints {
             {
                 let serving =
                     slice.endpoints.iter().filter(|one| one.ready || (one.serving && one.terminating));
-                let serving = serving.filter(|one| Family::of(one.address) == family);
+                let serving = serving.filter(|one| IpFamily::from_address(one.address) == family);
                 all.extend(serving.map(|one| (SocketAddr::new(one.address, target.port), one)));
             }
         }
         type Test<'a> = &'a dyn Fn(&EndpointModel) -> bool;
-        // Those that pass the first test that any passes.
+        // Finds the first predicate that matches at least one endpoint, and returns its matches.
         let best = |tests: &[Test<'_>]| -> BTreeSet<SocketAddr> {
             let test = tests.iter().find(|test| all.iter().any(|(_, one)| test(one)));
             all.iter().filter(|(_, one)| test.is_some_and(|test| test(one))).map(|(to, _)| *to).collect()
         };
-        // Hints that only some endpoints have are on their way in or out.
+        // Ignore hints unless all ready endpoints have them. Partial hints are still being added or removed.
         let by_node = all.iter().all(|(_, one)| !one.ready || one.for_this_node.is_some());
         let zone = zone.filter(|_| all.iter().all(|(_, one)| !one.ready || !one.for_zones.is_empty()));
-        Endpoints {
+        SelectedEndpoints {
             cluster: best(&[
                 &|one| one.ready && by_node && one.for_this_node == Some(true),
                 &|one| one.ready && zone.is_some_and(|zone| one.for_zones.contains(zone)),
@@ -241,163 +252,178 @@ impl Endpoints {
             ]),
             local: best(&[&|one| one.ready && one.local == Some(true), &|one| one.local == Some(true)]),
             serving: best(&[&|_| true]),
-            near: best(&[&|one| one.local != Some(false)]),
+            hairpin: best(&[&|one| one.local != Some(false)]),
         }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Entry {
-    Inside,
-    Outside,
-    Port,
+enum EntryPoint {
+    Internal,
+    External,
+    NodePort,
 }
 
-/// One port of one Service in one family.
-struct Frame<'a> {
+/// Compiles one port of one Service for one IP family.
+struct PortCompiler<'a> {
     id: String,
-    family: Family,
+    family: IpFamily,
     service: &'a ServiceModel,
     port: &'a ServicePort,
-    node: &'a NodeFacts,
+    node: &'a ProxyNodeConfig,
     cluster_ips: Vec<IpAddr>,
     external_ips: Vec<IpAddr>,
     load_balancer_ips: Vec<IpAddr>,
 }
 
-impl Frame<'_> {
-    fn compile(&self, endpoints: &Endpoints, pieces: &mut Pieces) {
+impl PortCompiler<'_> {
+    fn compile(&self, endpoints: &SelectedEndpoints, compiled: &mut ServiceRules) {
         let service = self.service;
         if endpoints.cluster.is_empty() {
-            self.refuse(pieces);
-            return self.watch_datagrams(&BTreeSet::new(), pieces);
+            self.refuse(compiled);
+            return self.record_udp_targets(&BTreeSet::new(), compiled);
         }
-        for endpoint in &endpoints.near {
+        for endpoint in &endpoints.hairpin {
             let pair = format!("{0} . {0}", endpoint.ip());
-            pieces.elements.insert((Map::Hairpin, self.family, pair), String::new());
+            compiled.elements.insert((NftMap::Hairpin, self.family, pair), String::new());
         }
 
-        let inside = if service.internal_local { &endpoints.local } else { &endpoints.cluster };
-        if inside.is_empty() {
+        let internal = if service.internal_local { &endpoints.local } else { &endpoints.cluster };
+        if internal.is_empty() {
             for ip in &self.cluster_ips {
-                pieces.elements.insert((Map::RefusedIps, self.family, self.ip_key(*ip)), "drop".to_owned());
+                compiled
+                    .elements
+                    .insert((NftMap::RefusedIps, self.family, self.ip_key(*ip)), "drop".to_owned());
             }
         } else {
             let chain = match service.affinity_seconds {
-                None => self.shared_chain(Entry::Inside, inside.len(), pieces),
-                Some(_) => self.inside_chain(inside, pieces),
+                None => self.shared_chain(EntryPoint::Internal, internal.len(), compiled),
+                Some(_) => self.internal_chain(internal, compiled),
             };
-            self.enter(&self.cluster_ips, &chain, inside, pieces);
+            self.route_ips(&self.cluster_ips, &chain, internal, compiled);
         }
 
         let ips: Vec<IpAddr> = self.external_ips.iter().chain(&self.load_balancer_ips).copied().collect();
         if service.external_local || service.affinity_seconds.is_some() {
             if !ips.is_empty() || self.port.node_port.is_some() {
-                let chain = self.outside_chain(endpoints, pieces);
-                let entry = self.balancer_entry(&chain, pieces);
+                let chain = self.external_chain(endpoints, compiled);
+                let entry = self.load_balancer_entry(&chain, compiled);
                 let none = BTreeSet::new();
-                self.enter(&self.external_ips, &chain, &none, pieces);
-                self.enter(&self.load_balancer_ips, &entry, &none, pieces);
-                self.enter_port(&chain, &none, pieces);
+                self.route_ips(&self.external_ips, &chain, &none, compiled);
+                self.route_ips(&self.load_balancer_ips, &entry, &none, compiled);
+                self.route_node_port(&chain, &none, compiled);
             }
         } else {
-            let everybody = &endpoints.cluster;
+            let all_endpoints = &endpoints.cluster;
             if !ips.is_empty() {
-                let chain = self.shared_chain(Entry::Outside, everybody.len(), pieces);
-                let entry = self.balancer_entry(&chain, pieces);
-                self.enter(&self.external_ips, &chain, everybody, pieces);
-                self.enter(&self.load_balancer_ips, &entry, everybody, pieces);
+                let chain = self.shared_chain(EntryPoint::External, all_endpoints.len(), compiled);
+                let entry = self.load_balancer_entry(&chain, compiled);
+                self.route_ips(&self.external_ips, &chain, all_endpoints, compiled);
+                self.route_ips(&self.load_balancer_ips, &entry, all_endpoints, compiled);
             }
             if self.port.node_port.is_some() {
-                let chain = self.shared_chain(Entry::Port, everybody.len(), pieces);
-                self.enter_port(&chain, everybody, pieces);
+                let chain = self.shared_chain(EntryPoint::NodePort, all_endpoints.len(), compiled);
+                self.route_node_port(&chain, all_endpoints, compiled);
             }
         }
-        self.watch_datagrams(&endpoints.serving, pieces);
+        self.record_udp_targets(&endpoints.serving, compiled);
     }
 
-    fn refuse(&self, pieces: &mut Pieces) {
+    fn refuse(&self, compiled: &mut ServiceRules) {
         let verdict = || "goto refuse".to_owned();
         for ip in self.all_ips() {
-            pieces.elements.insert((Map::RefusedIps, self.family, self.ip_key(ip)), verdict());
+            compiled.elements.insert((NftMap::RefusedIps, self.family, self.ip_key(ip)), verdict());
         }
         if let Some(port) = self.port.node_port {
-            let key = (Map::RefusedNodePorts, self.family, self.node_port_key(port));
-            pieces.elements.insert(key, verdict());
+            let key = (NftMap::RefusedNodePorts, self.family, self.node_port_key(port));
+            compiled.elements.insert(key, verdict());
         }
     }
 
-    /// Sends `ips` to `chain`; `endpoints` are what a shared chain draws from.
-    fn enter(&self, ips: &[IpAddr], chain: &str, endpoints: &BTreeSet<SocketAddr>, pieces: &mut Pieces) {
+    /// Directs `ips` to `chain`. A shared chain picks its destination from `endpoints`.
+    fn route_ips(
+        &self,
+        ips: &[IpAddr],
+        chain: &str,
+        endpoints: &BTreeSet<SocketAddr>,
+        compiled: &mut ServiceRules,
+    ) {
         for ip in ips {
             let key = self.ip_key(*ip);
-            self.number(Map::Endpoints, &key, endpoints, pieces);
-            pieces.elements.insert((Map::ServiceIps, self.family, key), format!("goto {chain}"));
+            self.insert_endpoints(NftMap::Endpoints, &key, endpoints, compiled);
+            compiled.elements.insert((NftMap::ServiceIps, self.family, key), format!("goto {chain}"));
         }
     }
 
-    fn enter_port(&self, chain: &str, endpoints: &BTreeSet<SocketAddr>, pieces: &mut Pieces) {
+    fn route_node_port(&self, chain: &str, endpoints: &BTreeSet<SocketAddr>, compiled: &mut ServiceRules) {
         if let Some(port) = self.port.node_port {
             let key = self.node_port_key(port);
-            self.number(Map::PortEndpoints, &key, endpoints, pieces);
-            pieces.elements.insert((Map::ServiceNodePorts, self.family, key), format!("goto {chain}"));
+            self.insert_endpoints(NftMap::PortEndpoints, &key, endpoints, compiled);
+            compiled.elements.insert((NftMap::ServiceNodePorts, self.family, key), format!("goto {chain}"));
         }
     }
 
-    fn number(&self, map: Map, key: &str, endpoints: &BTreeSet<SocketAddr>, pieces: &mut Pieces) {
+    fn insert_endpoints(
+        &self,
+        map: NftMap,
+        key: &str,
+        endpoints: &BTreeSet<SocketAddr>,
+        compiled: &mut ServiceRules,
+    ) {
         for (at, to) in endpoints.iter().enumerate() {
             let value = format!("{} . {}", to.ip(), to.port());
-            pieces.elements.insert((map, self.family, format!("{key} . {at}")), value);
+            compiled.elements.insert((map, self.family, format!("{key} . {at}")), value);
         }
     }
 
-    /// The chain that draws one of `count` endpoints.
-    fn shared_chain(&self, entry: Entry, count: usize, pieces: &mut Pieces) -> String {
+    /// Adds the shared chain that picks one of `count` endpoints at random, and returns its name.
+    fn shared_chain(&self, entry: EntryPoint, count: usize, compiled: &mut ServiceRules) -> String {
         let (proto, keyword) = (self.port.protocol.as_str(), self.family.keyword());
         let family = self.family.version();
         let by_address =
             format!("{keyword} daddr . meta l4proto . th dport . ct mark map @endpoints-{family}");
         let (name, marks, map) = match entry {
-            Entry::Inside => ("ip", self.mark_strangers(), by_address),
-            Entry::Outside => ("ext-ip", Some(mark()), by_address),
-            Entry::Port => {
+            EntryPoint::Internal => ("ip", self.mark_non_pod_sources(), by_address),
+            EntryPoint::External => ("ext-ip", Some(mark()), by_address),
+            EntryPoint::NodePort => {
                 let by_port = format!("meta l4proto . th dport . ct mark map @port-endpoints-{family}");
                 ("port", Some(mark()), by_port)
             }
         };
         let chain = format!("{name}-{proto}-{count}-{family}");
-        // The number lies in the connection's mark on its way into the map: nft before 1.0.7 cannot read
-        // back a map whose key is a drawn number itself, and refuses every later change.
+        // The random index passes through the connection mark. nft before 1.0.7 cannot read back a map whose
+        // key is a `numgen` expression, and then rejects every later change.
         let translate =
             format!("meta l4proto {proto} ct mark set numgen random mod {count} dnat {keyword} to {map}");
-        // A packet that a change overtakes between the two maps may find nothing. Dropped, it is sent again.
-        pieces
+        // If an update happens between the two map lookups, the packet may find no endpoint. Drop it, so that
+        // the client retransmits.
+        compiled
             .shared
             .insert(chain.clone(), marks.into_iter().chain([translate, "drop".to_owned()]).collect());
         chain
     }
 
-    /// Own chains for cluster addresses.
-    fn inside_chain(&self, endpoints: &BTreeSet<SocketAddr>, pieces: &mut Pieces) -> String {
+    /// Adds the Service's own chains for its cluster IPs, and returns the entry chain.
+    fn internal_chain(&self, endpoints: &BTreeSet<SocketAddr>, compiled: &mut ServiceRules) -> String {
         let target = if self.service.internal_local { self.local_chain() } else { self.cluster_chain() };
-        self.balance(&target, endpoints, pieces);
+        self.balance(&target, endpoints, compiled);
         let chain = format!("int-{}", self.id);
-        let rules = self.mark_strangers().into_iter().chain([format!("goto {target}")]).collect();
-        pieces.chains.insert(chain.clone(), rules);
+        let rules = self.mark_non_pod_sources().into_iter().chain([format!("goto {target}")]).collect();
+        compiled.chains.insert(chain.clone(), rules);
         chain
     }
 
-    /// Own chains for everything from outside.
-    fn outside_chain(&self, endpoints: &Endpoints, pieces: &mut Pieces) -> String {
-        self.balance(&self.cluster_chain(), &endpoints.cluster, pieces);
+    /// Adds the Service's own chains for external traffic, and returns the entry chain.
+    fn external_chain(&self, endpoints: &SelectedEndpoints, compiled: &mut ServiceRules) -> String {
+        self.balance(&self.cluster_chain(), &endpoints.cluster, compiled);
         let local = self.service.external_local && !endpoints.local.is_empty();
         if local {
-            self.balance(&self.local_chain(), &endpoints.local, pieces);
+            self.balance(&self.local_chain(), &endpoints.local, compiled);
         }
         let chain = format!("ext-{}", self.id);
         let local_chain = local.then(|| self.local_chain());
         let rules = self.external_rules(&self.cluster_chain(), local_chain.as_deref());
-        pieces.chains.insert(chain.clone(), rules);
+        compiled.chains.insert(chain.clone(), rules);
         chain
     }
 
@@ -407,8 +433,9 @@ impl Frame<'_> {
     fn local_chain(&self) -> String {
         format!("loc-{}", self.id)
     }
-    /// Who is no pod cannot be answered by a pod of another node directly.
-    fn mark_strangers(&self) -> Option<String> {
+    /// Returns the rule that marks non-pod sources for masquerading, because a pod on another node cannot
+    /// reply to them directly.
+    fn mark_non_pod_sources(&self) -> Option<String> {
         self.pods().map(|pods| format!("{} saddr != {pods} {}", self.family.keyword(), mark()))
     }
 
@@ -416,7 +443,8 @@ impl Frame<'_> {
         if !self.service.external_local {
             return vec![mark(), format!("goto {cluster_chain}")];
         }
-        // Pods and this node itself are no outsiders: for them the policy says nothing, and any node is near.
+        // Traffic from pods and from this node is not external, so the policy does not apply and any endpoint
+        // may be used.
         let mut rules = Vec::new();
         if let Some(pods) = self.pods() {
             rules.push(format!("{} saddr {pods} goto {cluster_chain}", self.family.keyword()));
@@ -427,26 +455,27 @@ impl Frame<'_> {
         rules
     }
 
-    /// The chain that keeps strangers from the balancer's addresses, if somebody is a stranger.
-    fn balancer_entry(&self, chain: &str, pieces: &mut Pieces) -> String {
+    /// Returns the entry chain for load balancer IPs: a chain that enforces `loadBalancerSourceRanges`, or
+    /// `chain` if there are no ranges.
+    fn load_balancer_entry(&self, chain: &str, compiled: &mut ServiceRules) -> String {
         let Some(ranges) = self.service.source_ranges.as_ref().filter(|_| !self.load_balancer_ips.is_empty())
         else {
             return chain.to_owned();
         };
-        let own = ranges.iter().filter(|range| range.is_ipv4() == (self.family == Family::V4));
+        let own = ranges.iter().filter(|range| range.is_ipv4() == (self.family == IpFamily::V4));
         let own: Vec<String> = Subnet::outermost(own.copied()).iter().map(Subnet::to_string).collect();
         let keep_out = if own.is_empty() {
-            "drop".to_owned() // ranges of the other family only: nobody of this one may
+            "drop".to_owned() // all ranges are of the other family, so no source is allowed
         } else {
             format!("{} saddr != {{ {} }} drop", self.family.keyword(), own.join(", "))
         };
         let entry = format!("lb-{}", self.id);
-        pieces.chains.insert(entry.clone(), vec![keep_out, format!("goto {chain}")]);
+        compiled.chains.insert(entry.clone(), vec![keep_out, format!("goto {chain}")]);
         entry
     }
 
-    /// Fills `chain` with the choice among `endpoints`, which are not empty.
-    fn balance(&self, chain: &str, endpoints: &BTreeSet<SocketAddr>, pieces: &mut Pieces) {
+    /// Fills `chain` with the rules that pick one of `endpoints`, which must not be empty.
+    fn balance(&self, chain: &str, endpoints: &BTreeSet<SocketAddr>, compiled: &mut ServiceRules) {
         let (proto, keyword) = (self.port.protocol.as_str(), self.family.keyword());
         let translate = |to: &SocketAddr| format!("meta l4proto {proto} dnat {keyword} to {to}");
         let rules = match (self.service.affinity_seconds, endpoints.len()) {
@@ -467,8 +496,9 @@ impl Frame<'_> {
                 let mut choices = Vec::new();
                 for (at, to) in endpoints.iter().enumerate() {
                     let digest = Sha256::digest(to.to_string());
-                    // One set per endpoint and port: shared by svc- and loc-, so policies agree on who is whose.
-                    // The time is in the name because a set's cannot be changed.
+                    // One set per endpoint and port. The `svc-` and `loc-` chains share it, so a client keeps
+                    // its endpoint under both policies. The timeout is part of the name because a set's
+                    // timeout cannot be changed.
                     let own = format!("{}-{}-{seconds}", self.id, hex::encode(&digest[..4]));
                     let (set, endpoint_chain) = (format!("aff-{own}"), format!("ep-{own}"));
                     let declaration = format!(
@@ -478,24 +508,24 @@ impl Frame<'_> {
                     let remember = format!("update @{set} {{ {keyword} saddr }}");
                     rules.push(format!("{keyword} saddr @{set} goto {endpoint_chain}"));
                     choices.push(format!("{at} : goto {endpoint_chain}"));
-                    pieces.sets.insert(set, declaration);
-                    pieces.chains.insert(endpoint_chain, vec![remember, translate(to)]);
+                    compiled.sets.insert(set, declaration);
+                    compiled.chains.insert(endpoint_chain, vec![remember, translate(to)]);
                 }
                 rules.push(format!("numgen random mod {count} vmap {{ {} }}", choices.join(", ")));
                 rules
             }
         };
-        pieces.chains.insert(chain.to_owned(), rules);
+        compiled.chains.insert(chain.to_owned(), rules);
     }
 
-    fn watch_datagrams(&self, endpoints: &BTreeSet<SocketAddr>, pieces: &mut Pieces) {
+    fn record_udp_targets(&self, endpoints: &BTreeSet<SocketAddr>, compiled: &mut ServiceRules) {
         if self.port.protocol != Protocol::Udp {
             return;
         }
         let ips = self.all_ips().map(|ip| (Some(ip), self.port.port));
         for (address, port) in ips.chain(self.port.node_port.map(|port| (None, port))) {
-            let target = DatagramTarget { family: self.family, address, port };
-            pieces.datagrams.insert(target, endpoints.clone());
+            let target = UdpTarget { family: self.family, address, port };
+            compiled.udp_targets.insert(target, endpoints.clone());
         }
     }
 
@@ -508,9 +538,9 @@ impl Frame<'_> {
     fn node_port_key(&self, port: u16) -> String {
         format!("{} . {port}", self.port.protocol.as_str())
     }
-    /// The cluster's pods as an anonymous set.
+    /// Returns the cluster's pod CIDRs as an anonymous set.
     fn pods(&self) -> Option<String> {
-        let own = self.node.pod_cidrs.iter().filter(|cidr| cidr.is_ipv4() == (self.family == Family::V4));
+        let own = self.node.pod_cidrs.iter().filter(|cidr| cidr.is_ipv4() == (self.family == IpFamily::V4));
         let own: Vec<String> = own.map(Subnet::to_string).collect();
         (!own.is_empty()).then(|| format!("{{ {} }}", own.join(", ")))
     }
@@ -520,12 +550,13 @@ fn mark() -> String {
     format!("meta mark set meta mark or {MASQUERADE_MARK}")
 }
 
-/// Names a Service port in chains: a hash that decides, and the name for whoever reads the table.
-fn identity(key: &ServiceKey, port: &ServicePort, family: Family) -> String {
+/// Returns the ID of a Service port for chain names: a hash for uniqueness, followed by the Service name for
+/// readability.
+fn service_port_id(key: &ServiceKey, port: &ServicePort, family: IpFamily) -> String {
     let proto = port.protocol.as_str();
     let exact = format!("{key} {} {proto} {} {family:?}", port.name, port.port);
     let digest = Sha256::digest(exact);
-    // Chain names may hold these characters and 128 bytes; what does not fit is left to the hash.
+    // Chain names are limited to these characters and to 128 bytes. The hash keeps truncated names unique.
     let readable: String = key
         .to_string()
         .chars()

@@ -1,9 +1,9 @@
-//! Answers load balancers that ask which nodes have an endpoint of a Service (externalTrafficPolicy Local).
+//! Serves the health checks of load balancers.
 //!
-//! On each Service's healthCheckNodePort, any request gets what upstream's kube-proxy says: 200 with the number
-//! of endpoints on this node, 503 when there are none. The body's fields are upstream's too
-//! (`pkg/proxy/healthcheck`), since some balancers read them. Balancers of all other Services ask `/healthz` on one
-//! port of the node.
+//! A Service with `externalTrafficPolicy: Local` has a `healthCheckNodePort`. Any request to that port gets
+//! the same response as from kube-proxy: 200 with the number of endpoints on this node, or 503 if there are
+//! none. The body has upstream's fields (`pkg/proxy/healthcheck`), because some load balancers read them.
+//! Load balancers of all other Services request `/healthz` on one port per node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,37 +17,39 @@ use tracing::{debug, warn};
 
 use crate::model::ServiceKey;
 
-/// Questions answered at a time on one port; balancers ask every few seconds.
-const AT_ONCE: usize = 64;
-/// For a question to arrive.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent requests per port. Load balancers send one every few seconds.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
+/// Time limit for reading a request and responding to it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a port says.
+/// The status that a health check port reports.
 #[derive(Debug, Clone)]
-pub(crate) enum Health {
+pub(crate) enum HealthStatus {
     Service { service: ServiceKey, endpoints: usize, healthy: bool },
     Node { healthy: bool, eligible: bool },
 }
 
-/// The ports that are answered now. Each is listened on until its sender is dropped.
+/// The open health check ports. Each listener runs until its sender is dropped.
 #[derive(Default)]
-pub(crate) struct Answering {
-    ports: HashMap<u16, watch::Sender<Health>>,
-    /// Ports that somebody else has, which is said once.
-    taken: Vec<u16>,
+pub(crate) struct HealthServers {
+    ports: HashMap<u16, watch::Sender<HealthStatus>>,
+    /// Ports that could not be bound. Each failure is logged only once.
+    failed_ports: Vec<u16>,
 }
 
-impl Answering {
-    /// Answers on these ports from now on. False when one is taken by somebody else; the caller tries again.
-    pub(crate) async fn become_(&mut self, wanted: BTreeMap<u16, Health>) -> bool {
-        self.ports.retain(|port, _| wanted.contains_key(port));
-        let said = std::mem::take(&mut self.taken);
-        for (port, health) in wanted {
+impl HealthServers {
+    /// Serves exactly the `desired` ports. Returns false if a port could not be bound, in which case the
+    /// caller retries.
+    pub(crate) async fn sync(&mut self, desired: BTreeMap<u16, HealthStatus>) -> bool {
+        self.ports.retain(|port, _| desired.contains_key(port));
+        let already_logged = std::mem::take(&mut self.failed_ports);
+        for (port, health) in desired {
             if let Some(known) = self.ports.get(&port) {
                 known.send_replace(health);
                 continue;
             }
-            // The first takes both families, where the machine has both.
+            // The IPv6 wildcard address accepts both families. IPv4 is the fallback for machines without
+            // IPv6.
             let any: [SocketAddr; 2] =
                 [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
             match TcpListener::bind(&any[..]).await {
@@ -57,19 +59,19 @@ impl Answering {
                     self.ports.insert(port, sender);
                 }
                 Err(error) => {
-                    if !said.contains(&port) {
+                    if !already_logged.contains(&port) {
                         warn!(port, %error, "failed to listen for load balancer health checks");
                     }
-                    self.taken.push(port);
+                    self.failed_ports.push(port);
                 }
             }
         }
-        self.taken.is_empty()
+        self.failed_ports.is_empty()
     }
 }
 
-async fn serve(listener: TcpListener, mut health: watch::Receiver<Health>) {
-    let slots = Arc::new(Semaphore::new(AT_ONCE));
+async fn serve(listener: TcpListener, mut health: watch::Receiver<HealthStatus>) {
+    let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     loop {
         let stream = tokio::select! {
             () = async { while health.changed().await.is_ok() {} } => return,
@@ -86,29 +88,29 @@ async fn serve(listener: TcpListener, mut health: watch::Receiver<Health>) {
         let health = health.borrow().clone();
         tokio::spawn(async move {
             let _slot = slot;
-            // Whoever hangs up early has its answer, or wanted none.
-            let _ = tokio::time::timeout(PATIENCE, reply(stream, &health)).await;
+            // Errors are ignored: a client that disconnects early needs no response.
+            let _ = tokio::time::timeout(REQUEST_TIMEOUT, reply(stream, &health)).await;
         });
     }
 }
 
-async fn reply(mut stream: TcpStream, health: &Health) -> std::io::Result<()> {
-    // The head of the question, whatever it is, or as much of it as there is room for.
-    let mut question = [0; 4096];
+async fn reply(mut stream: TcpStream, health: &HealthStatus) -> std::io::Result<()> {
+    // Read the request head until it ends or the buffer is full. It is not validated.
+    let mut request = [0; 4096];
     let mut length = 0;
-    while length < question.len() && !question[..length].windows(4).any(|end| end == b"\r\n\r\n") {
-        match stream.read(&mut question[length..]).await? {
+    while length < request.len() && !request[..length].windows(4).any(|end| end == b"\r\n\r\n") {
+        match stream.read(&mut request[length..]).await? {
             0 => break,
             read => length += read,
         }
     }
-    stream.write_all(answer(health, &question).as_bytes()).await?;
+    stream.write_all(render_response(health, &request).as_bytes()).await?;
     stream.shutdown().await
 }
 
-fn answer(health: &Health, question: &[u8]) -> String {
-    let (fine, weight, body) = match health {
-        Health::Service { service: ServiceKey { namespace, name }, endpoints, healthy } => {
+fn render_response(health: &HealthStatus, request: &[u8]) -> String {
+    let (ok, weight, body) = match health {
+        HealthStatus::Service { service: ServiceKey { namespace, name }, endpoints, healthy } => {
             // Names of Services are DNS labels: nothing in them needs escaping.
             let service = format!(r#"{{"namespace":"{namespace}","name":"{name}"}}"#);
             let body = format!(
@@ -116,12 +118,12 @@ fn answer(health: &Health, question: &[u8]) -> String {
             );
             (*healthy && *endpoints > 0, format!("X-Load-Balancing-Endpoint-Weight: {endpoints}\r\n"), body)
         }
-        Health::Node { healthy, eligible } => {
-            let fine = *healthy && (*eligible || question.starts_with(b"GET /livez"));
-            (fine, String::new(), format!(r#"{{"healthy":{healthy},"nodeEligible":{eligible}}}"#))
+        HealthStatus::Node { healthy, eligible } => {
+            let ok = *healthy && (*eligible || request.starts_with(b"GET /livez"));
+            (ok, String::new(), format!(r#"{{"healthy":{healthy},"nodeEligible":{eligible}}}"#))
         }
     };
-    let status = if fine { "200 OK" } else { "503 Service Unavailable" };
+    let status = if ok { "200 OK" } else { "503 Service Unavailable" };
     format!(
         "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n\
          {weight}Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
@@ -133,16 +135,16 @@ fn answer(health: &Health, question: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    async fn ask(port: u16) -> Option<String> {
+    async fn get_health(port: u16) -> Option<String> {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.ok()?;
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: node\r\n\r\n").await.ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.ok()?;
-        Some(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.ok()?;
+        Some(response)
     }
 
-    fn web(endpoints: usize) -> Health {
-        Health::Service { service: ServiceKey::new("default", "web"), endpoints, healthy: true }
+    fn web(endpoints: usize) -> HealthStatus {
+        HealthStatus::Service { service: ServiceKey::new("default", "web"), endpoints, healthy: true }
     }
 
     fn free_port() -> u16 {
@@ -150,18 +152,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_balancer_hears_how_many_endpoints_are_here() {
+    async fn reports_the_number_of_local_endpoints() {
         let port = free_port();
-        let mut answering = Answering::default();
+        let mut servers = HealthServers::default();
         for (endpoints, status) in [(2, "HTTP/1.1 200"), (0, "HTTP/1.1 503"), (1, "HTTP/1.1 200")] {
-            assert!(answering.become_([(port, web(endpoints))].into()).await);
-            let said = ask(port).await.unwrap();
-            assert!(said.starts_with(status), "{said}");
-            assert!(said.contains(&format!("\"localEndpoints\":{endpoints}")), "{said}");
+            assert!(servers.sync([(port, web(endpoints))].into()).await);
+            let response = get_health(port).await.unwrap();
+            assert!(response.starts_with(status), "{response}");
+            assert!(response.contains(&format!("\"localEndpoints\":{endpoints}")), "{response}");
         }
-        assert!(answering.become_(BTreeMap::new()).await);
+        assert!(servers.sync(BTreeMap::new()).await);
         for _ in 0..100 {
-            if ask(port).await.is_none_or(|said| said.is_empty()) {
+            if get_health(port).await.is_none_or(|response| response.is_empty()) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -170,14 +172,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_that_is_taken_is_tried_again() {
+    async fn retries_a_port_that_is_in_use() {
         let taken = TcpListener::bind("0.0.0.0:0").await.unwrap();
         let port = taken.local_addr().unwrap().port();
-        let wanted = || BTreeMap::from([(port, web(1))]);
-        let mut answering = Answering::default();
-        assert!(!answering.become_(wanted()).await);
+        let desired = || BTreeMap::from([(port, web(1))]);
+        let mut servers = HealthServers::default();
+        assert!(!servers.sync(desired()).await);
         drop(taken);
-        assert!(answering.become_(wanted()).await);
-        assert!(ask(port).await.unwrap().starts_with("HTTP/1.1 200"));
+        assert!(servers.sync(desired()).await);
+        assert!(get_health(port).await.unwrap().starts_with("HTTP/1.1 200"));
     }
 }

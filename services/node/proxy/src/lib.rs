@@ -1,15 +1,16 @@
-//! Services as nftables.
+//! The Service proxy: implements Kubernetes Services with nftables, in place of kube-proxy.
 //!
-//! [`model`] keeps of Services and EndpointSlices what matters to packets, [`compile`] turns one Service
-//! into chains and map elements, [`rules`] turns the difference of two such compilations into one nft
-//! transaction: a changed endpoint touches its own elements and nothing else, and a packet finds its Service
-//! by the same few lookups however many there are. All three are pure; [`Proxy`] is the loop that is told of changes
-//! and applies them, by `nft` or `kernel`. `health` answers balancers that ask which nodes to send to.
+//! [`model`] extracts the fields of Services and EndpointSlices that affect packets. [`compile`] turns one
+//! Service into chains and map elements. [`rules`] turns the difference between two compilations into one nft
+//! transaction. An endpoint change touches only its own elements, and the number of lookups per packet does
+//! not depend on the number of Services. These three modules do no I/O. [`ServiceProxy`] is the loop that
+//! receives changes and applies them with `nft` or over netlink (`kernel`). `health` serves the health checks
+//! of load balancers.
 //!
-//! The behaviour is that of <https://kubernetes.io/docs/reference/networking/virtual-ips/>.
+//! The behavior follows <https://kubernetes.io/docs/reference/networking/virtual-ips/>.
 //!
-//! Not here: watching the API (whoever runs the node feeds [`Proxy`]), names (`node-dns`), routes and the
-//! masquerading of pods that leave the cluster (`node-network`).
+//! Not here: watching the API (the node agent feeds [`ServiceProxy`]), DNS (`node-dns`), routes and the
+//! masquerading of pod traffic that leaves the cluster (`node-network`).
 
 pub mod compile;
 mod health;
@@ -18,5 +19,5 @@ pub mod model;
 mod proxy;
 pub mod rules;
 
-pub use compile::{LocalService, NodeFacts};
-pub use proxy::Proxy;
+pub use compile::{LocalService, ProxyNodeConfig};
+pub use proxy::ServiceProxy;

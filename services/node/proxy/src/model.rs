@@ -1,4 +1,4 @@
-//! Services and EndpointSlices, reduced to what decides about packets.
+//! The fields of Services and EndpointSlices that affect packet routing.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,11 +7,11 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::Subnet;
 
-/// Says which Service a slice belongs to.
+/// The label that names the Service of an EndpointSlice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// Services another proxy takes care of.
+/// The label of Services that another proxy handles.
 const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
-/// Headless by label.
+/// The label that marks headless Services.
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -40,7 +40,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// As nftables writes it.
+    /// Returns the protocol name in nftables syntax.
     pub fn as_str(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",
@@ -48,7 +48,7 @@ impl Protocol {
             Protocol::Sctp => "sctp",
         }
     }
-    /// `None` for what this proxy does not know; absent means TCP.
+    /// Returns `None` for an unknown protocol. A missing value means TCP.
     fn parse(given: Option<&str>) -> Option<Protocol> {
         match given {
             None | Some("TCP" | "") => Some(Protocol::Tcp),
@@ -59,20 +59,22 @@ impl Protocol {
     }
 }
 
+/// The parts of a Service that the proxy needs, with parsed addresses and ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceModel {
     pub cluster_ips: Vec<IpAddr>,
-    /// externalIPs and the balancer's addresses that are delivered to nodes as they are.
+    /// `spec.externalIPs`.
     pub external_ips: Vec<IpAddr>,
+    /// Load balancer IPs with `ipMode: VIP`, whose packets reach the node with an unchanged destination.
     pub load_balancer_ips: Vec<IpAddr>,
-    /// Who may reach the balancer's addresses; `None` is everybody.
+    /// The sources that may reach the load balancer IPs. `None` allows all sources.
     pub source_ranges: Option<Vec<Subnet>>,
     pub ports: Vec<ServicePort>,
     /// internalTrafficPolicy: Local
     pub internal_local: bool,
     /// externalTrafficPolicy: Local
     pub external_local: bool,
-    /// healthCheckNodePort: where balancers ask whether this node has endpoints.
+    /// `healthCheckNodePort`: the port on which load balancers check whether this node has endpoints.
     pub health_port: Option<u16>,
     /// sessionAffinity: ClientIP
     pub affinity_seconds: Option<u32>,
@@ -87,12 +89,13 @@ pub struct ServicePort {
 }
 
 impl ServiceModel {
-    /// `None` for Services that have no address of their own or are not for this proxy.
-    pub fn of(service: &Service) -> Option<ServiceModel> {
+    /// Converts a Service. Returns `None` if it has no cluster IP or another proxy handles it. Addresses and
+    /// ports that cannot be parsed are skipped.
+    pub fn from_service(service: &Service) -> Option<ServiceModel> {
         let spec = service.spec.as_ref()?;
         let labels = service.metadata.labels.as_ref();
-        let labelled = |label: &str| labels.is_some_and(|labels| labels.contains_key(label));
-        if spec.type_.as_deref() == Some("ExternalName") || labelled(PROXY_NAME) || labelled(HEADLESS) {
+        let has_label = |label: &str| labels.is_some_and(|labels| labels.contains_key(label));
+        if spec.type_.as_deref() == Some("ExternalName") || has_label(PROXY_NAME) || has_label(HEADLESS) {
             return None;
         }
         let listed = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
@@ -158,9 +161,9 @@ pub struct SlicePort {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointModel {
     pub address: IpAddr,
-    /// Whether it is on this node; `None` if the slice names no node.
+    /// True if the endpoint is on this node. `None` if the slice names no node.
     pub local: Option<bool>,
-    /// Whether `hints.forNodes` names this node; `None` without such hints.
+    /// True if `hints.forNodes` names this node. `None` if there are no node hints.
     pub for_this_node: Option<bool>,
     /// `hints.forZones`
     pub for_zones: Vec<String>,
@@ -170,8 +173,9 @@ pub struct EndpointModel {
 }
 
 impl SliceModel {
-    /// The Service a slice belongs to, and what is in it as seen from `node`.
-    pub fn of(slice: &EndpointSlice, node: &str) -> Option<(ServiceKey, SliceModel)> {
+    /// Converts an EndpointSlice for use on `node`, and returns it with the key of its Service. Returns
+    /// `None` if the slice names no Service.
+    pub fn from_endpoint_slice(slice: &EndpointSlice, node: &str) -> Option<(ServiceKey, SliceModel)> {
         let key = SliceModel::service_of(slice)?;
         let ports = slice.ports.iter().flatten().filter_map(|port| {
             Some(SlicePort {
@@ -186,7 +190,7 @@ impl SliceModel {
             let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
             let serving = conditions.and_then(|conditions| conditions.serving).unwrap_or(ready);
             let terminating = conditions.and_then(|conditions| conditions.terminating).unwrap_or(false);
-            // The first address is the endpoint; the others mean nothing (KEP-752).
+            // Only the first address is used. The others have no defined meaning (KEP-752).
             let Some(address) = endpoint.addresses.first().and_then(|address| address.parse().ok()) else {
                 continue; // FQDN slices have no addresses
             };

@@ -1,4 +1,4 @@
-//! The loop that keeps the kernel's table what Services and slices say.
+//! The loop that keeps the kernel's nftables table in sync with Services and EndpointSlices.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,49 +11,52 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
-use crate::compile::{Datagrams, LocalService, NodeFacts, Pieces, compile, compile_local};
-use crate::health::{Answering, Health};
-use crate::kernel::{Netlink, elements, flows};
+use crate::compile::{LocalService, ProxyNodeConfig, ServiceRules, UdpTargets, compile, compile_local};
+use crate::health::{HealthServers, HealthStatus};
+use crate::kernel::{NetlinkSocket, elements, flows};
 use crate::model::{ServiceKey, ServiceModel, SliceModel};
-use crate::rules::{Change, Rules};
+use crate::rules::{RuleTable, TableChange};
 
-/// Between two looks at tracked flows, each of which reads all of them.
-const FLOWS_PAUSE: Duration = Duration::from_millis(200);
+/// Minimum time between two conntrack cleanups, because each one reads the whole conntrack table.
+const CONNTRACK_CLEANUP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often the table is looked for: another program may have flushed it.
-const CHECK_EVERY: Duration = Duration::from_secs(30);
+/// Interval at which the proxy checks that its table still exists. Another program may have flushed it.
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// After a transaction that failed; the next one builds the table anew.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Delay after a failed transaction. The next attempt rebuilds the whole table.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The proxy of one node. Clones are handles on the same one: feed it with what the API says, in any
-/// order, and [`Proxy::run`] it.
+/// The Service proxy of one node.
+///
+/// Pass it Services and EndpointSlices from the API, in any order, and drive it with [`ServiceProxy::run`].
+/// It programs no Service until both initial lists are complete. Clones refer to the same proxy.
 #[derive(Clone)]
-pub struct Proxy {
-    shared: Arc<Shared>,
+pub struct ServiceProxy {
+    shared: Arc<ProxyState>,
 }
 
-struct Shared {
+struct ProxyState {
     table: String,
     node_name: String,
-    own: Vec<LocalService>,
-    model: Mutex<Model>,
+    local_services: Vec<LocalService>,
+    model: Mutex<ProxyModel>,
     wake: Notify,
-    /// The model's generation that the kernel holds.
+    /// The generation of the model that has been applied to the kernel.
     applied: watch::Sender<Option<u64>>,
-    /// UDP destinations whose flows are yet to be looked at.
-    datagrams: Mutex<Datagrams>,
+    /// UDP destinations whose conntrack entries still need to be checked.
+    pending_udp_targets: Mutex<UdpTargets>,
     wake_flows: Notify,
 }
 
 #[derive(Default)]
-struct Model {
-    facts: NodeFacts,
+struct ProxyModel {
+    config: ProxyNodeConfig,
     draining: bool,
-    /// Counts changes.
+    /// Incremented on every change.
     generation: u64,
-    /// Services with a healthCheckNodePort: that, and their ready endpoints on this node.
-    checked: HashMap<ServiceKey, (u16, usize)>,
+    /// For each Service with a `healthCheckNodePort`: the port and the number of ready endpoints on this
+    /// node.
+    health_checks: HashMap<ServiceKey, (u16, usize)>,
     services: HashMap<ServiceKey, ServiceModel>,
     /// By Service, then by the slice's name.
     slices: HashMap<ServiceKey, BTreeMap<String, SliceModel>>,
@@ -62,30 +65,36 @@ struct Model {
     slices_complete: bool,
 }
 
-impl Proxy {
-    /// `table` names the nftables table (`inet`), `own` the Services this node answers itself.
-    pub fn new(table: &str, node_name: &str, facts: NodeFacts, own: Vec<LocalService>) -> Proxy {
-        Proxy {
-            shared: Arc::new(Shared {
+impl ServiceProxy {
+    /// Creates a proxy for the nftables table `table` (family `inet`). `own` lists the Services that this
+    /// node serves itself. Nothing is applied until [`ServiceProxy::run`] is called.
+    pub fn new(
+        table: &str,
+        node_name: &str,
+        config: ProxyNodeConfig,
+        own: Vec<LocalService>,
+    ) -> ServiceProxy {
+        ServiceProxy {
+            shared: Arc::new(ProxyState {
                 table: table.to_owned(),
                 node_name: node_name.to_owned(),
-                own,
-                model: Mutex::new(Model { facts, ..Model::default() }),
+                local_services: own,
+                model: Mutex::new(ProxyModel { config, ..ProxyModel::default() }),
                 wake: Notify::new(),
                 applied: watch::Sender::new(None),
-                datagrams: Mutex::default(),
+                pending_udp_targets: Mutex::default(),
                 wake_flows: Notify::new(),
             }),
         }
     }
 
-    /// A Service as it is now.
-    pub fn service(&self, service: &Service) {
+    /// Adds or updates a Service.
+    pub fn update_service(&self, service: &Service) {
         let Some(key) = key_of(service) else { return };
         let next = if service.metadata.deletion_timestamp.is_some() && service.spec.is_none() {
             None
         } else {
-            ServiceModel::of(service)
+            ServiceModel::from_service(service)
         };
         let mut model = self.shared.model.lock();
         let same = match (&next, model.services.get(&key)) {
@@ -100,45 +109,48 @@ impl Proxy {
             Some(next) => model.services.insert(key.clone(), next),
             None => model.services.remove(&key),
         };
-        self.touch(model, key);
+        self.mark_dirty(model, key);
     }
 
-    pub fn service_gone(&self, namespace: &str, name: &str) {
+    pub fn delete_service(&self, namespace: &str, name: &str) {
         let key = ServiceKey::new(namespace, name);
         let mut model = self.shared.model.lock();
         if model.services.remove(&key).is_some() {
-            self.touch(model, key);
+            self.mark_dirty(model, key);
         }
     }
 
-    /// All Services have been told; those not in `present` (namespace, name) are gone.
-    pub fn services_complete(&self, present: &HashSet<(String, String)>) {
+    /// Marks the list of Services as complete, and deletes the Services that are not in `present`, a set of
+    /// (namespace, name).
+    pub fn mark_services_synced(&self, present: &HashSet<(String, String)>) {
         let mut model = self.shared.model.lock();
-        let gone =
+        let removed =
             model.services.keys().filter(|key| !present.contains(&(key.namespace.clone(), key.name.clone())));
-        let gone: Vec<ServiceKey> = gone.cloned().collect();
-        for key in gone {
+        let removed: Vec<ServiceKey> = removed.cloned().collect();
+        for key in removed {
             model.services.remove(&key);
             model.dirty.insert(key);
         }
         model.services_complete = true;
-        self.changed(model);
+        self.notify_changed(model);
     }
 
-    /// An EndpointSlice as it is now.
-    pub fn slice(&self, slice: &EndpointSlice) {
+    /// Adds or updates an EndpointSlice.
+    pub fn update_slice(&self, slice: &EndpointSlice) {
         let Some(name) = slice.metadata.name.clone() else { return };
-        let Some((key, next)) = SliceModel::of(slice, &self.shared.node_name) else { return };
+        let Some((key, next)) = SliceModel::from_endpoint_slice(slice, &self.shared.node_name) else {
+            return;
+        };
         let mut model = self.shared.model.lock();
         let slices = model.slices.entry(key.clone()).or_default();
         if slices.get(&name) == Some(&next) {
             return;
         }
         slices.insert(name, next);
-        self.touch(model, key);
+        self.mark_dirty(model, key);
     }
 
-    pub fn slice_gone(&self, slice: &EndpointSlice) {
+    pub fn delete_slice(&self, slice: &EndpointSlice) {
         let (Some(name), Some(key)) = (&slice.metadata.name, SliceModel::service_of(slice)) else { return };
         let mut model = self.shared.model.lock();
         let Some(slices) = model.slices.get_mut(&key) else { return };
@@ -146,12 +158,13 @@ impl Proxy {
             if slices.is_empty() {
                 model.slices.remove(&key);
             }
-            self.touch(model, key);
+            self.mark_dirty(model, key);
         }
     }
 
-    /// All slices have been told; those not in `present` (namespace, name of the slice) are gone.
-    pub fn slices_complete(&self, present: &HashSet<(String, String)>) {
+    /// Marks the list of EndpointSlices as complete, and deletes the slices that are not in `present`, a set
+    /// of (namespace, slice name).
+    pub fn mark_slices_synced(&self, present: &HashSet<(String, String)>) {
         let mut guard = self.shared.model.lock();
         let model = &mut *guard;
         for (key, slices) in &mut model.slices {
@@ -163,55 +176,62 @@ impl Proxy {
         }
         model.slices.retain(|_, slices| !slices.is_empty());
         model.slices_complete = true;
-        self.changed(guard);
+        self.notify_changed(guard);
     }
 
-    /// This node's zone, and whether it is about to be removed, which balancers should hear (KEP-3836).
-    pub fn node(&self, zone: Option<&str>, draining: bool) {
+    /// Sets this node's zone and its draining state. A draining node fails the health checks of load
+    /// balancers (KEP-3836).
+    pub fn update_node(&self, zone: Option<&str>, draining: bool) {
         let mut guard = self.shared.model.lock();
         let model = &mut *guard;
-        if model.facts.zone.as_deref() != zone {
-            model.facts.zone = zone.map(str::to_owned);
+        if model.config.zone.as_deref() != zone {
+            model.config.zone = zone.map(str::to_owned);
             model.dirty.extend(model.services.keys().cloned());
         }
         model.draining = draining;
-        self.changed(guard);
+        self.notify_changed(guard);
     }
 
-    /// Waits until the kernel holds all that was told so far.
+    /// Waits until all changes received so far have been applied to the kernel.
     pub async fn synced(&self) {
-        let wanted = Some(self.shared.model.lock().generation);
-        // The sender is ours, and so outlives the wait.
-        let _ = self.shared.applied.subscribe().wait_for(|applied| *applied >= wanted).await;
+        let generation = Some(self.shared.model.lock().generation);
+        // `self` owns the sender, so the channel cannot close during the wait.
+        let _ = self.shared.applied.subscribe().wait_for(|applied| *applied >= generation).await;
     }
 
-    /// Keeps the table for ever. It stays in force when this is dropped, for the pods that run on.
+    /// Keeps the table in sync and never returns. The table stays in place when the future is dropped, so
+    /// running pods keep their Services.
     ///
-    /// The node's own Services are there at once; all others when Services and slices are complete, so
-    /// that a restart never refuses what it only has not heard of yet.
+    /// The node's local Services are programmed immediately. All others are programmed once the Services and
+    /// EndpointSlices are synced, so that a restart never rejects traffic to a Service that it has not
+    /// received yet.
     pub async fn run(&self) {
-        tokio::join!(self.keep_table(), self.keep_flows());
+        tokio::join!(self.sync_loop(), self.conntrack_cleanup_loop());
     }
 
-    /// Removes a proxy's table, there or not.
+    /// Removes a proxy's table if it exists.
     pub async fn remove(table: &str) -> Result<(), CommandError> {
         nft::remove(table).await
     }
 
-    /// Nothing waits to gather changes: those that arrive during one transaction are the next.
-    async fn keep_table(&self) {
+    /// Applies changes without a batching delay. Changes that arrive during one transaction form the next.
+    async fn sync_loop(&self) {
         let table = &self.shared.table;
-        let mut rules = Rules::new(table, self.shared.model.lock().facts.service_cidrs.clone());
-        let own = self.shared.own.iter().enumerate();
-        // An empty namespace sorts first: nobody's claim comes before the node's own.
-        rules.change(
+        let mut rules = RuleTable::new(table, self.shared.model.lock().config.service_cidrs.clone());
+        let own = self.shared.local_services.iter().enumerate();
+        // The empty namespace sorts first, so local Services win when another Service claims the same
+        // address.
+        rules.update(
             own.map(|(at, own)| (ServiceKey::new("", format!("{at}")), Some(compile_local(own)))).collect(),
         );
-        // The table of an earlier run stays in force until ours is complete.
+        // The table of an earlier run stays in place until the new one is complete.
         let mut in_kernel = !nft::has_chain(table, "services").await && self.rebuild(&rules).await;
-        let mut check = tokio::time::interval_at(tokio::time::Instant::now() + CHECK_EVERY, CHECK_EVERY);
+        let mut check = tokio::time::interval_at(
+            tokio::time::Instant::now() + TABLE_CHECK_INTERVAL,
+            TABLE_CHECK_INTERVAL,
+        );
         check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut answering, mut netlink) = (Answering::default(), None);
+        let (mut health_servers, mut netlink) = (HealthServers::default(), None);
         loop {
             tokio::select! {
                 () = self.shared.wake.notified() => {}
@@ -223,27 +243,28 @@ impl Proxy {
                 }
             }
             let Some((generation, changes)) = self.shared.model.lock().take_changes() else { continue };
-            let change = rules.change(changes);
+            let change = rules.update(changes);
             in_kernel = (in_kernel && self.apply(&change, &mut netlink).await) || self.rebuild(&rules).await;
-            self.check_flows(change.datagrams);
+            self.queue_conntrack_cleanup(change.udp_targets);
             let health = self.shared.model.lock().health(in_kernel);
-            // What fails here is tried again with the next change or check.
-            answering.become_(health).await;
+            // A port that fails to bind is retried on the next change or check.
+            health_servers.sync(health).await;
             if in_kernel {
                 self.shared.applied.send_replace(Some(generation));
             } else {
-                tokio::time::sleep(RETRY_AFTER).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 self.shared.wake.notify_one();
             }
         }
     }
 
-    /// The socket is kept, since closing it waits for the kernel to free what was deleted.
-    async fn apply(&self, change: &Change, netlink: &mut Option<Netlink>) -> bool {
+    /// Applies an incremental change and returns true on success. The socket is reused, because closing it
+    /// blocks until the kernel has freed the deleted elements.
+    async fn apply(&self, change: &TableChange, netlink: &mut Option<NetlinkSocket>) -> bool {
         let table = &self.shared.table;
-        let applied = match change.only_edits().filter(|edits| edits.len() <= elements::EDITS_MAX) {
+        let applied = match change.only_edits().filter(|edits| edits.len() <= elements::MAX_EDITS) {
             Some([]) => Ok(()),
-            Some(edits) => netlink.take().map_or_else(Netlink::open, Ok).and_then(|socket| {
+            Some(edits) => netlink.take().map_or_else(NetlinkSocket::open, Ok).and_then(|socket| {
                 elements::commit(&socket, table, edits)?;
                 *netlink = Some(socket);
                 Ok(())
@@ -255,50 +276,51 @@ impl Proxy {
             .is_ok()
     }
 
-    async fn rebuild(&self, rules: &Rules) -> bool {
-        let built = nft::apply(&rules.everything()).await;
+    async fn rebuild(&self, rules: &RuleTable) -> bool {
+        let built = nft::apply(&rules.full_script()).await;
         match &built {
-            Ok(()) => self.check_flows(rules.datagrams()),
+            Ok(()) => self.queue_conntrack_cleanup(rules.udp_targets()),
             Err(error) => warn!(%error, "failed to apply the Service rules"),
         }
         built.is_ok()
     }
 
-    fn check_flows(&self, datagrams: Datagrams) {
-        if !datagrams.is_empty() {
-            self.shared.datagrams.lock().extend(datagrams);
+    fn queue_conntrack_cleanup(&self, udp_targets: UdpTargets) {
+        if !udp_targets.is_empty() {
+            self.shared.pending_udp_targets.lock().extend(udp_targets);
             self.shared.wake_flows.notify_one();
         }
     }
 
-    async fn keep_flows(&self) {
+    async fn conntrack_cleanup_loop(&self) {
         loop {
             self.shared.wake_flows.notified().await;
-            let targets = std::mem::take(&mut *self.shared.datagrams.lock());
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || flows::forget_stale(&targets)).await {
+            let targets = std::mem::take(&mut *self.shared.pending_udp_targets.lock());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || flows::delete_stale(&targets)).await {
                 warn!(%error, "failed to delete UDP flows to removed endpoints (CONFIG_NF_CT_NETLINK)");
             }
-            tokio::time::sleep(FLOWS_PAUSE).await;
+            tokio::time::sleep(CONNTRACK_CLEANUP_INTERVAL).await;
         }
     }
 
-    fn touch(&self, mut model: parking_lot::MutexGuard<'_, Model>, key: ServiceKey) {
+    fn mark_dirty(&self, mut model: parking_lot::MutexGuard<'_, ProxyModel>, key: ServiceKey) {
         model.dirty.insert(key);
-        self.changed(model);
+        self.notify_changed(model);
     }
 
-    fn changed(&self, mut model: parking_lot::MutexGuard<'_, Model>) {
+    fn notify_changed(&self, mut model: parking_lot::MutexGuard<'_, ProxyModel>) {
         model.generation += 1;
         drop(model);
         self.shared.wake.notify_one();
     }
 }
 
-type Compiled = Vec<(ServiceKey, Option<Pieces>)>;
+type CompiledServices = Vec<(ServiceKey, Option<ServiceRules>)>;
 
-impl Model {
-    /// The Services that changed, compiled, and the generation they lead to; `None` while not everything was heard.
-    fn take_changes(&mut self) -> Option<(u64, Compiled)> {
+impl ProxyModel {
+    /// Compiles the changed Services and returns them with the current generation. Returns `None` until both
+    /// lists are synced.
+    fn take_changes(&mut self) -> Option<(u64, CompiledServices)> {
         if !self.services_complete || !self.slices_complete {
             return None;
         }
@@ -307,26 +329,27 @@ impl Model {
             let service = self.services.get(&key);
             let slices: Vec<&SliceModel> =
                 self.slices.get(&key).into_iter().flat_map(BTreeMap::values).collect();
-            self.checked.remove(&key);
+            self.health_checks.remove(&key);
             if let Some(port) = service.and_then(|service| service.health_port) {
                 let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
                 let here = endpoints.filter(|one| one.ready && one.local == Some(true));
                 let addresses: HashSet<_> = here.map(|one| one.address).collect();
-                self.checked.insert(key.clone(), (port, addresses.len()));
+                self.health_checks.insert(key.clone(), (port, addresses.len()));
             }
-            let pieces = service.map(|service| compile(&key, service, &slices, &self.facts));
-            compiled.push((key, pieces));
+            let rules = service.map(|service| compile(&key, service, &slices, &self.config));
+            compiled.push((key, rules));
         }
         Some((self.generation, compiled))
     }
 
-    /// What balancers hear, by port. The proxy is `healthy` while the kernel takes its rules.
-    fn health(&self, healthy: bool) -> BTreeMap<u16, Health> {
-        let services = self.checked.iter().map(|(service, &(port, endpoints))| {
-            (port, Health::Service { service: service.clone(), endpoints, healthy })
+    /// Returns the health check status for each port. The proxy is `healthy` while the kernel accepts its
+    /// rules.
+    fn health(&self, healthy: bool) -> BTreeMap<u16, HealthStatus> {
+        let services = self.health_checks.iter().map(|(service, &(port, endpoints))| {
+            (port, HealthStatus::Service { service: service.clone(), endpoints, healthy })
         });
-        let node = Health::Node { healthy, eligible: !self.draining };
-        services.chain(self.facts.healthz_port.map(|port| (port, node))).collect()
+        let node = HealthStatus::Node { healthy, eligible: !self.draining };
+        services.chain(self.config.healthz_port.map(|port| (port, node))).collect()
     }
 }
 

@@ -1,92 +1,94 @@
-//! The table as a whole, and the transaction that leads from one state of it to the next.
+//! Tracks the whole nftables table and builds the transaction from one state to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use node_network::{Family, Subnet, nft};
+use node_network::{IpFamily, Subnet, nft};
 
-use crate::compile::{Datagrams, Field, MASQUERADE_MARK, Map, Pieces, Value};
+use crate::compile::{ElementField, MASQUERADE_MARK, MapValue, NftMap, ServiceRules, UdpTargets};
 use crate::model::ServiceKey;
 
-const MAPS: [Map; 10] = [
-    Map::SharedIps,
-    Map::ServiceIps,
-    Map::ServiceNodePorts,
-    Map::RefusedIps,
-    Map::RefusedNodePorts,
-    Map::ClusterIps,
-    Map::Endpoints,
-    Map::PortEndpoints,
-    Map::Hairpin,
-    Map::Listeners,
+const MAPS: [NftMap; 10] = [
+    NftMap::SharedIps,
+    NftMap::ServiceIps,
+    NftMap::ServiceNodePorts,
+    NftMap::RefusedIps,
+    NftMap::RefusedNodePorts,
+    NftMap::ClusterIps,
+    NftMap::Endpoints,
+    NftMap::PortEndpoints,
+    NftMap::Hairpin,
+    NftMap::Listeners,
 ];
 
-/// What the kernel should hold. [`Rules::change`] keeps it and says how to get there.
+/// The desired content of the table. [`RuleTable::update`] changes it and returns the edits to apply to the
+/// kernel.
 #[derive(Debug)]
-pub struct Rules {
+pub struct RuleTable {
     table: String,
-    services: BTreeMap<ServiceKey, Pieces>,
-    /// Who wants an element, and as what. Two Services may claim one (an external IP, an address being
-    /// reused); the first by name has it until it lets go.
-    claims: BTreeMap<Element, Vec<(ServiceKey, String)>>,
-    /// Shared chains stay when their last user goes, so that the next one needs elements only. There are a few
-    /// for each number of endpoints that a Service has had. By name: its number in `shared-chains`, and its rules.
+    services: BTreeMap<ServiceKey, ServiceRules>,
+    /// The Services that claim each element, with their values. Two Services can claim one element, for
+    /// example an external IP or a reused address. The first Service by name wins until it drops its claim.
+    claims: BTreeMap<ElementKey, Vec<(ServiceKey, String)>>,
+    /// Shared chains by name, each with its number in `shared-chains` and its rules. They are kept after
+    /// their last user is deleted, so that the next user needs only elements. There are a few for each
+    /// endpoint count that a Service has had.
     shared: BTreeMap<String, (usize, Vec<String>)>,
     service_cidrs: Vec<Subnet>,
 }
 
-type Element = (Map, Family, String);
+type ElementKey = (NftMap, IpFamily, String);
 
-/// One step of the table.
+/// An incremental change to the table.
 #[derive(Debug, Default)]
-pub struct Change {
-    script: Script,
+pub struct TableChange {
+    script: NftScript,
     /// Deletions first.
-    edits: Vec<Edit>,
-    /// UDP destinations whose tracked flows may lead to where nobody is.
-    pub datagrams: Datagrams,
+    edits: Vec<ElementEdit>,
+    /// UDP destinations whose conntrack entries may point to removed endpoints.
+    pub udp_targets: UdpTargets,
 }
 
-/// An element that comes or, without a value, goes.
+/// Adds an element, or deletes it if `value` is `None`.
 #[derive(Debug)]
-pub struct Edit {
-    pub(crate) element: Element,
+pub struct ElementEdit {
+    pub(crate) element: ElementKey,
     pub(crate) value: Option<String>,
 }
 
-impl Change {
-    /// The edits, unless chains or sets change as well.
-    pub fn only_edits(&self) -> Option<&[Edit]> {
-        (self.script == Script::default()).then_some(&self.edits)
+impl TableChange {
+    /// Returns the element edits, or `None` if chains or sets change as well.
+    pub fn only_edits(&self) -> Option<&[ElementEdit]> {
+        (self.script == NftScript::default()).then_some(&self.edits)
     }
 
-    /// All of it for `nft -f -`; empty if nothing has to change.
+    /// Returns the whole change as input for `nft -f -`. The string is empty if nothing changes.
     pub fn transaction(&self, table: &str) -> String {
         self.script.finish(table, self.edits.iter().map(|edit| (&edit.element, edit.value.as_ref())))
     }
 }
 
-impl Rules {
-    /// An empty table of that name, not yet in the kernel.
-    pub fn new(table: &str, service_cidrs: Vec<Subnet>) -> Rules {
+impl RuleTable {
+    /// Creates an empty table. Nothing is written to the kernel.
+    pub fn new(table: &str, service_cidrs: Vec<Subnet>) -> RuleTable {
         let (services, claims, shared) = Default::default();
-        Rules { table: table.to_owned(), services, claims, shared, service_cidrs }
+        RuleTable { table: table.to_owned(), services, claims, shared, service_cidrs }
     }
 
-    /// Puts `changes` in place of what these Services had (`None`: gone).
-    pub fn change(&mut self, changes: Vec<(ServiceKey, Option<Pieces>)>) -> Change {
-        let mut change = Change::default();
-        let mut touched: BTreeMap<Element, Option<String>> = BTreeMap::new();
+    /// Replaces the rules of the given Services and returns the resulting change. `None` deletes a Service.
+    pub fn update(&mut self, changes: Vec<(ServiceKey, Option<ServiceRules>)>) -> TableChange {
+        let mut change = TableChange::default();
+        let mut touched: BTreeMap<ElementKey, Option<String>> = BTreeMap::new();
         for (key, next) in changes {
             let mut next = next.unwrap_or_default();
             let last = self.services.remove(&key).unwrap_or_default();
-            keep_numbers(&last, &mut next);
-            note_datagrams(&last.datagrams, &next.datagrams, &mut change.datagrams);
+            preserve_endpoint_indexes(&last, &mut next);
+            collect_changed_udp_targets(&last.udp_targets, &next.udp_targets, &mut change.udp_targets);
             change.script.chains_and_sets(&self.table, &last, &next);
-            self.share(&mut next, &mut change.script);
-            let gone = last.elements.keys().filter(|element| !next.elements.contains_key(element));
+            self.register_shared_chains(&mut next, &mut change.script);
+            let removed = last.elements.keys().filter(|element| !next.elements.contains_key(element));
             let new =
                 next.elements.iter().filter(|(element, value)| last.elements.get(element) != Some(value));
-            for element in gone.chain(new.map(|(element, _)| element)) {
+            for element in removed.chain(new.map(|(element, _)| element)) {
                 let claims = self.claims.entry(element.clone()).or_insert_with(|| Vec::with_capacity(1));
                 touched.entry(element.clone()).or_insert_with(|| winner(claims).cloned());
                 claims.retain(|(owner, _)| *owner != key);
@@ -95,7 +97,7 @@ impl Rules {
                     self.claims.remove(element);
                 }
             }
-            if next != Pieces::default() {
+            if next != ServiceRules::default() {
                 self.services.insert(key, next);
             }
         }
@@ -106,49 +108,53 @@ impl Rules {
                 continue;
             }
             if before.is_some() {
-                change.edits.push(Edit { element: element.clone(), value: None });
+                change.edits.push(ElementEdit { element: element.clone(), value: None });
             }
-            additions.extend(after.map(|value| Edit { element, value: Some(value.clone()) }));
+            additions.extend(after.map(|value| ElementEdit { element, value: Some(value.clone()) }));
         }
         change.edits.append(&mut additions);
         change
     }
 
-    /// Takes over the shared chains of `pieces`, which from then on goes to them by number.
-    fn share(&mut self, pieces: &mut Pieces, script: &mut Script) {
-        for (chain, rules) in std::mem::take(&mut pieces.shared) {
+    /// Takes over the shared chains of `compiled`, and rewrites its elements to refer to them by number.
+    fn register_shared_chains(&mut self, compiled: &mut ServiceRules, script: &mut NftScript) {
+        for (chain, rules) in std::mem::take(&mut compiled.shared) {
             let number = self.shared.len();
             self.shared.entry(chain).or_insert_with_key(|chain| {
                 script.shared_chain(&self.table, chain, number, &rules);
                 (number, rules)
             });
         }
-        let elements = std::mem::take(&mut pieces.elements).into_iter().map(|((map, family, key), value)| {
-            match (map, value.strip_prefix("goto ").and_then(|chain| self.shared.get(chain))) {
-                (Map::ServiceIps, Some((number, _))) => ((Map::SharedIps, family, key), number.to_string()),
-                _ => ((map, family, key), value),
-            }
-        });
-        pieces.elements = elements.collect();
+        let elements =
+            std::mem::take(&mut compiled.elements).into_iter().map(|((map, family, key), value)| {
+                match (map, value.strip_prefix("goto ").and_then(|chain| self.shared.get(chain))) {
+                    (NftMap::ServiceIps, Some((number, _))) => {
+                        ((NftMap::SharedIps, family, key), number.to_string())
+                    }
+                    _ => ((map, family, key), value),
+                }
+            });
+        compiled.elements = elements.collect();
     }
 
-    /// Builds the whole table anew, whatever the kernel holds now.
-    pub fn everything(&self) -> String {
-        let mut script = Script::default();
+    /// Returns a script that rebuilds the whole table, regardless of the kernel's current state.
+    pub fn full_script(&self) -> String {
+        let mut script = NftScript::default();
         for (chain, (number, rules)) in &self.shared {
             script.shared_chain(&self.table, chain, *number, rules);
         }
-        for pieces in self.services.values() {
-            script.chains_and_sets(&self.table, &Pieces::default(), pieces);
+        for compiled in self.services.values() {
+            script.chains_and_sets(&self.table, &ServiceRules::default(), compiled);
         }
         let elements = self.claims.iter().map(|(element, claims)| (element, winner(claims)));
-        base(&self.table, &self.service_cidrs) + &script.finish(&self.table, elements)
+        base_script(&self.table, &self.service_cidrs) + &script.finish(&self.table, elements)
     }
 
-    /// Every UDP destination: any flow may have begun while the table was not what it should be.
-    pub fn datagrams(&self) -> Datagrams {
-        // Backwards, so that the first by name has the last word.
-        self.services.values().rev().flat_map(|pieces| pieces.datagrams.clone()).collect()
+    /// Returns all UDP destinations. After a rebuild, any flow may have started while the table was out of
+    /// date.
+    pub fn udp_targets(&self) -> UdpTargets {
+        // Iterate in reverse, so that the first Service by name wins.
+        self.services.values().rev().flat_map(|compiled| compiled.udp_targets.clone()).collect()
     }
 }
 
@@ -156,15 +162,15 @@ fn winner(claims: &[(ServiceKey, String)]) -> Option<&String> {
     claims.iter().min().map(|(_, value)| value)
 }
 
-/// Renumbers the endpoints of `next` so that those which stay keep their element. Numbers have no gaps, so the
-/// last endpoint takes the place of one that goes.
-fn keep_numbers(last: &Pieces, next: &mut Pieces) {
+/// Renumbers the endpoints of `next` so that unchanged endpoints keep their index. Indexes have no gaps, so
+/// the last endpoint takes the index of a removed one.
+fn preserve_endpoint_indexes(last: &ServiceRules, next: &mut ServiceRules) {
     if last.elements.is_empty() {
         return;
     }
     let mut destinations: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (element, value) in &mut next.elements {
-        if let (Map::Endpoints | Map::PortEndpoints, family, key) = element {
+        if let (NftMap::Endpoints | NftMap::PortEndpoints, family, key) = element {
             let destination = key.rsplit_once(" . ").map(|(destination, _number)| destination);
             destinations.entry((family, destination)).or_default().push((last.elements.get(element), value));
         }
@@ -174,7 +180,7 @@ fn keep_numbers(last: &Pieces, next: &mut Pieces) {
         let mut free = Vec::new();
         for (before, place) in places {
             match before.and_then(|before| unplaced.take(before)) {
-                Some(stays) => *place = stays,
+                Some(existing) => *place = existing,
                 None => free.push(place),
             }
         }
@@ -182,26 +188,26 @@ fn keep_numbers(last: &Pieces, next: &mut Pieces) {
     }
 }
 
-fn note_datagrams(last: &Datagrams, next: &Datagrams, changed: &mut Datagrams) {
+fn collect_changed_udp_targets(last: &UdpTargets, next: &UdpTargets, changed: &mut UdpTargets) {
     for target in last.keys().chain(next.keys()).filter(|target| last.get(target) != next.get(target)) {
         changed.entry(target.clone()).or_default().extend(next.get(target).into_iter().flatten());
     }
 }
 
-/// The parts of a transaction, in the order nft needs: what is referred to exists before, and what goes
-/// is referred to by nothing any more.
+/// The parts of a transaction, in the order that nft requires: objects are declared before they are
+/// referenced, and deleted after their last reference.
 #[derive(Debug, Default, PartialEq)]
-struct Script {
+struct NftScript {
     declare: String,
     fill: String,
-    empty: String,
+    flush: String,
     remove: String,
 }
 
-impl Script {
-    fn chains_and_sets(&mut self, table: &str, last: &Pieces, next: &Pieces) {
+impl NftScript {
+    fn chains_and_sets(&mut self, table: &str, last: &ServiceRules, next: &ServiceRules) {
         for (set, declaration) in &next.sets {
-            // A set of the same name is the same: what cannot be changed about it is in the name.
+            // Sets with the same name are identical, because all immutable properties are part of the name.
             if !last.sets.contains_key(set) {
                 self.declare += &format!("add set inet {table} {set} {{ {declaration} }}\n");
             }
@@ -233,14 +239,14 @@ impl Script {
     }
 
     fn drop_chain(&mut self, table: &str, chain: &str) {
-        self.empty += &format!("flush chain inet {table} {chain}\n");
+        self.flush += &format!("flush chain inet {table} {chain}\n");
         self.remove += &format!("delete chain inet {table} {chain}\n");
     }
 
     fn finish<'a>(
         &self,
         table: &str,
-        edits: impl Iterator<Item = (&'a Element, Option<&'a String>)>,
+        edits: impl Iterator<Item = (&'a ElementKey, Option<&'a String>)>,
     ) -> String {
         let mut commands: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for ((map, family, key), value) in edits {
@@ -253,29 +259,29 @@ impl Script {
         for ((adds, map, family), elements) in commands {
             text += &nft::elements(if adds { "add" } else { "delete" }, table, &map.name(family), &elements);
         }
-        text + &self.empty + &self.remove
+        text + &self.flush + &self.remove
     }
 }
 
-/// The table without any Service.
-fn base(table: &str, service_cidrs: &[Subnet]) -> String {
+/// Returns the script for the table without any Services.
+fn base_script(table: &str, service_cidrs: &[Subnet]) -> String {
     let mut text = nft::empty_table(table);
     text += &format!("add map inet {table} shared-chains {{ type mark : verdict; }}\n");
-    for family in Family::BOTH {
-        let types = |fields: &[Field]| {
+    for family in IpFamily::BOTH {
+        let types = |fields: &[ElementField]| {
             let names = fields.iter().map(|field| match field {
-                Field::Address => family.address_type(),
-                Field::Protocol => "inet_proto",
-                Field::Port => "inet_service",
-                Field::Mark => "mark",
+                ElementField::Address => family.address_type(),
+                ElementField::Protocol => "inet_proto",
+                ElementField::Port => "inet_service",
+                ElementField::Mark => "mark",
             });
             names.collect::<Vec<_>>().join(" . ")
         };
         for map in MAPS {
             let (kind, types) = match map.layout() {
-                (key, Value::Nothing) => ("set", types(key)),
-                (key, Value::Verdict) => ("map", types(key) + " : verdict"),
-                (key, Value::Fields(value)) => ("map", types(key) + " : " + &types(value)),
+                (key, MapValue::Nothing) => ("set", types(key)),
+                (key, MapValue::Verdict) => ("map", types(key) + " : verdict"),
+                (key, MapValue::Fields(value)) => ("map", types(key) + " : " + &types(value)),
             };
             text += &format!("add {kind} inet {table} {} {{ type {types}; }}\n", map.name(family));
         }
@@ -290,8 +296,8 @@ fn base(table: &str, service_cidrs: &[Subnet]) -> String {
         }
         text
     };
-    // A reset where possible: an ICMP error that arrives while connect() still holds its socket is put
-    // aside, and the client waits a second for its next attempt.
+    // Use a TCP reset where possible. The kernel defers an ICMP error that arrives while `connect()` still
+    // holds the socket, and the client then waits one second before it retries.
     text += &chain("refuse", "", &["meta l4proto tcp reject with tcp reset", "reject"]);
     text += &chain(
         "services",
@@ -301,12 +307,12 @@ fn base(table: &str, service_cidrs: &[Subnet]) -> String {
             "ip6 daddr . meta l4proto . th dport vmap @service-ips-6",
             "ct mark set ip daddr . meta l4proto . th dport map @shared-ips-4 ct mark vmap @shared-chains",
             "ct mark set ip6 daddr . meta l4proto . th dport map @shared-ips-6 ct mark vmap @shared-chains",
-            // 127.0.0.1 is left out: what would leave it has no way back.
+            // Exclude 127.0.0.0/8, because replies to packets from a loopback address cannot be routed back.
             "meta nfproto ipv4 fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport vmap @service-nodeports-4",
             "meta nfproto ipv6 fib daddr type local ip6 daddr != ::1 meta l4proto . th dport vmap @service-nodeports-6",
         ],
     );
-    // Before kube-proxy (-100), which would send the node's own Services to their endpoints.
+    // Run before kube-proxy (priority -100), which would send the node's local Services to their endpoints.
     text += &chain("nat-prerouting", "nat hook prerouting priority -110", &["jump services"]);
     text += &chain("nat-output", "nat hook output priority -110", &["jump services"]);
     let masquerade = format!(
@@ -321,7 +327,7 @@ fn base(table: &str, service_cidrs: &[Subnet]) -> String {
             "ct status dnat ip6 saddr . ip6 daddr @hairpin-6 masquerade fully-random",
         ],
     );
-    // Only what found no Service above still has its first destination here.
+    // Only packets that matched no Service above still have their original destination here.
     text += &chain(
         "refused",
         "",
@@ -332,7 +338,8 @@ fn base(table: &str, service_cidrs: &[Subnet]) -> String {
     );
     let unknown_port = ["ip daddr @cluster-ips-4 goto refuse", "ip6 daddr @cluster-ips-6 goto refuse"];
     text += &chain("unknown", "", &unknown_port);
-    // Dropped, not refused: the Service may be a moment away, and the client's next attempt finds it.
+    // Drop instead of reject. The Service may be programmed in a moment, and the client's retransmission then
+    // succeeds.
     for cidr in service_cidrs {
         text += &format!("add rule inet {table} unknown {} daddr {cidr} drop\n", cidr.family().keyword());
     }

@@ -1,30 +1,31 @@
-//! Packets through the kernel: a node, two pods and an outsider. Skipped, and said so, without root.
+//! Sends real packets through the kernel between a node, two pods and an external host. Without root the
+//! tests print a notice and are skipped.
 
 use std::collections::{BTreeSet, HashSet};
 
-use dev_netlab::{Host, PATIENCE, is_available, until};
+use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available, wait_until};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_proxy::model::Protocol;
-use node_proxy::{LocalService, NodeFacts, Proxy};
+use node_proxy::{LocalService, ProxyNodeConfig, ServiceProxy};
 use serde_json::{Value, json};
 
 const A: &str = "10.244.1.2";
 const B: &str = "10.244.1.3";
 const WEB: &str = "10.96.0.50:80";
 
-struct Lab {
-    node: Host,
-    a: Host,
-    b: Host,
-    outside: Host,
-    proxy: Proxy,
+struct ProxyLab {
+    node: NetnsHost,
+    a: NetnsHost,
+    b: NetnsHost,
+    outside: NetnsHost,
+    proxy: ServiceProxy,
     running: Option<tokio::runtime::Runtime>,
 }
 
-impl Lab {
-    fn start() -> Option<Lab> {
-        let node = is_available().then(Host::create)?;
+impl ProxyLab {
+    fn start() -> Option<ProxyLab> {
+        let node = is_available().then(NetnsHost::create)?;
         let a = node.attach("veth0", &[(A, "10.244.1.1"), ("fd00:1::2", "fd00:1::1")]);
         let b = node.attach("veth1", &[(B, "10.244.1.1"), ("fd00:1::3", "fd00:1::1")]);
         let outside = node.attach("eth0", &[("192.0.2.9", "192.0.2.1")]);
@@ -33,11 +34,11 @@ impl Lab {
         a.serve("a", 8080);
         b.serve("b", 8080);
         node.serve("node", 7443);
-        let mut lab = Lab { node, a, b, outside, proxy: proxy(), running: None };
+        let mut lab = ProxyLab { node, a, b, outside, proxy: proxy(), running: None };
         lab.restart();
-        lab.proxy.services_complete(&HashSet::new());
-        lab.proxy.slices_complete(&HashSet::new());
-        lab.settle();
+        lab.proxy.mark_services_synced(&HashSet::new());
+        lab.proxy.mark_slices_synced(&HashSet::new());
+        lab.wait_synced();
         Some(lab)
     }
 
@@ -48,34 +49,34 @@ impl Lab {
         self.running = Some(self.node.spawn(async move { proxy.run().await }));
     }
 
-    fn settle(&self) {
-        self.node.block_on(async { tokio::time::timeout(PATIENCE, self.proxy.synced()).await.unwrap() });
+    fn wait_synced(&self) {
+        self.node.block_on(async { tokio::time::timeout(TEST_TIMEOUT, self.proxy.synced()).await.unwrap() });
     }
 
-    /// Puts the Service `web` in force, by a change and not by building the table anew.
+    /// Applies the Service `web` and asserts that this was an incremental change, not a rebuild of the table.
     #[track_caller]
-    fn web(&self, spec: Value, endpoints: &[Value]) {
+    fn apply_web(&self, spec: Value, endpoints: &[Value]) {
         let table = || self.node.sh("nft -j list tables");
         let before = table();
-        self.proxy.service(&service(spec));
-        self.proxy.slice(&slice(endpoints));
-        self.settle();
+        self.proxy.update_service(&service(spec));
+        self.proxy.update_slice(&slice(endpoints));
+        self.wait_synced();
         assert_eq!(table(), before, "the kernel refused the change");
     }
 }
 
-fn proxy() -> Proxy {
-    let facts = NodeFacts {
+fn proxy() -> ServiceProxy {
+    let config = ProxyNodeConfig {
         pod_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
         service_cidrs: vec!["10.96.0.0/16".parse().unwrap()],
         healthz_port: Some(10256),
         zone: None,
     };
     let (address, to) = ("10.96.0.1".parse().unwrap(), "192.0.2.1:7443".parse().unwrap());
-    Proxy::new(
+    ServiceProxy::new(
         "services",
         "here",
-        facts,
+        config,
         vec![LocalService { address, port: 443, protocol: Protocol::Tcp, to }],
     )
 }
@@ -103,10 +104,10 @@ fn slice(endpoints: &[Value]) -> EndpointSlice {
     .unwrap()
 }
 
-fn here(address: &str) -> Value {
+fn local_endpoint(address: &str) -> Value {
     json!({"addresses": [address], "nodeName": "here"})
 }
-fn elsewhere(address: &str) -> Value {
+fn remote_endpoint(address: &str) -> Value {
     json!({"addresses": [address], "nodeName": "elsewhere"})
 }
 fn with(mut endpoint: Value, key: &str, value: Value) -> Value {
@@ -114,22 +115,23 @@ fn with(mut endpoint: Value, key: &str, value: Value) -> Value {
     endpoint
 }
 
-/// Who answers forty connections; one of two endpoints is missed once in 2^39 times.
-fn reached(from: &Host, to: &str) -> String {
-    let name = |answer: String| answer.split_once(' ').expect(&answer).0.to_owned();
-    let names: BTreeSet<String> = (0..40).map(|_| name(from.ask(to, PATIENCE))).collect();
+/// Returns the names of the endpoints that respond to 40 connections. The chance of missing one of two
+/// endpoints is 1 in 2^39.
+fn reached_endpoints(from: &NetnsHost, to: &str) -> String {
+    let name = |response: String| response.split_once(' ').expect(&response).0.to_owned();
+    let names: BTreeSet<String> = (0..40).map(|_| name(from.request(to, TEST_TIMEOUT))).collect();
     Vec::from_iter(names).join(" ")
 }
 
 #[test]
 fn every_kind_of_address_leads_to_an_endpoint_or_is_refused() {
-    let Some(lab) = Lab::start() else { return };
-    let Lab { node, a, b, outside, .. } = &lab;
-    lab.web(json!({}), &[here(A), here("fd00:1::2")]);
-    for (from, to, answer) in [
+    let Some(lab) = ProxyLab::start() else { return };
+    let ProxyLab { node, a, b, outside, .. } = &lab;
+    lab.apply_web(json!({}), &[local_endpoint(A), local_endpoint("fd00:1::2")]);
+    for (from, to, expected) in [
         (b, WEB, "a 10.244.1.3"),
         (b, "[fd00:96::50]:80", "a fd00:1::3"),
-        // A pod reaches itself masqueraded, else it would answer itself past the node.
+        // A pod's connection to itself is masqueraded. Otherwise the reply would bypass the node.
         (a, WEB, "a 10.244.1.1"),
         (node, WEB, "a 10.244.1.1"),
         (outside, "192.0.2.1:30080", "a 10.244.1.1"),
@@ -141,60 +143,63 @@ fn every_kind_of_address_leads_to_an_endpoint_or_is_refused() {
         (node, "10.96.0.1:443", "node"),
         (outside, "192.0.2.1:7443", "dropped"),
     ] {
-        from.expect(to, answer);
+        from.expect(to, expected);
     }
-    // A cluster address that no Service has does not leave the node.
+    // A packet to an unassigned cluster IP does not leave the node.
     outside.sh("ip addr add 10.96.9.9 dev lo");
     b.expect("10.96.9.9:80", "dropped");
 
-    lab.web(json!({}), &[here(B), here("fd00:1::3")]);
+    lab.apply_web(json!({}), &[local_endpoint(B), local_endpoint("fd00:1::3")]);
     a.expect("[fd00:96::50]:80", "b");
-    for (endpoints, names) in
-        [(&[here(A), here(B)][..], "a b"), (&[here(A)], "a"), (&[here(A), here(B)], "a b")]
-    {
-        lab.web(json!({}), endpoints);
-        assert_eq!(reached(b, WEB), names);
+    for (endpoints, names) in [
+        (&[local_endpoint(A), local_endpoint(B)][..], "a b"),
+        (&[local_endpoint(A)], "a"),
+        (&[local_endpoint(A), local_endpoint(B)], "a b"),
+    ] {
+        lab.apply_web(json!({}), endpoints);
+        assert_eq!(reached_endpoints(b, WEB), names);
     }
-    lab.web(json!({}), &[]);
+    lab.apply_web(json!({}), &[]);
     for to in [WEB, "udp 10.96.0.50:53", "192.0.2.1:30080", "203.0.113.9:80"] {
         b.expect(to, "refused");
     }
-    lab.proxy.service_gone("ns", "web");
-    lab.settle();
+    lab.proxy.delete_service("ns", "web");
+    lab.wait_synced();
     let table = node.sh("nft list ruleset");
     assert!(["10.96.0.50", "30080", A].iter().all(|trace| !table.contains(trace)), "{table}");
-    node.block_on(Proxy::remove("services")).unwrap();
+    node.block_on(ServiceProxy::remove("services")).unwrap();
     assert_eq!(node.sh("nft list tables"), "");
 }
 
 #[test]
 fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
-    let Some(lab) = Lab::start() else { return };
-    let Lab { a, b, outside, .. } = &lab;
+    let Some(lab) = ProxyLab::start() else { return };
+    let ProxyLab { a, b, outside, .. } = &lab;
     let local = || json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30999});
-    let ending =
-        || with(here(A), "conditions", json!({"ready": false, "serving": true, "terminating": true}));
-    lab.web(local(), &[here(A), elsewhere(B)]);
-    assert_eq!(reached(outside, "192.0.2.1:30080"), "a");
-    assert_eq!(reached(a, "203.0.113.9:80"), "a b");
+    let terminating = || {
+        with(local_endpoint(A), "conditions", json!({"ready": false, "serving": true, "terminating": true}))
+    };
+    lab.apply_web(local(), &[local_endpoint(A), remote_endpoint(B)]);
+    assert_eq!(reached_endpoints(outside, "192.0.2.1:30080"), "a");
+    assert_eq!(reached_endpoints(a, "203.0.113.9:80"), "a b");
     outside.expect("203.0.113.9:80", "a 192.0.2.9");
     outside.expect("192.0.2.1:30999", "HTTP/1.1 200");
-    // The balancer is told to go elsewhere, and served until it has.
-    lab.web(local(), &[ending(), elsewhere(B)]);
+    // The health check fails so that the load balancer moves away, but traffic is served until it does.
+    lab.apply_web(local(), &[terminating(), remote_endpoint(B)]);
     outside.expect("192.0.2.1:30999", "HTTP/1.1 503");
     outside.expect("203.0.113.9:80", "a");
-    assert_eq!(reached(outside, WEB), "b");
-    lab.web(local(), &[elsewhere(B)]);
+    assert_eq!(reached_endpoints(outside, WEB), "b");
+    lab.apply_web(local(), &[remote_endpoint(B)]);
     outside.expect("203.0.113.9:80", "dropped");
 
-    lab.web(json!({"internalTrafficPolicy": "Local"}), &[here(A), elsewhere(B)]);
-    assert_eq!(reached(b, WEB), "a");
-    lab.web(json!({"internalTrafficPolicy": "Local"}), &[elsewhere(A)]);
+    lab.apply_web(json!({"internalTrafficPolicy": "Local"}), &[local_endpoint(A), remote_endpoint(B)]);
+    assert_eq!(reached_endpoints(b, WEB), "a");
+    lab.apply_web(json!({"internalTrafficPolicy": "Local"}), &[remote_endpoint(A)]);
     b.expect(WEB, "dropped");
 
-    for (range, answer) in [("192.0.2.8/30", "a"), ("192.0.2.0/30", "dropped"), ("rubbish", "dropped")] {
-        lab.web(json!({"loadBalancerSourceRanges": [range]}), &[here(A)]);
-        outside.expect("203.0.113.9:80", answer);
+    for (range, expected) in [("192.0.2.8/30", "a"), ("192.0.2.0/30", "dropped"), ("rubbish", "dropped")] {
+        lab.apply_web(json!({"loadBalancerSourceRanges": [range]}), &[local_endpoint(A)]);
+        outside.expect("203.0.113.9:80", expected);
         outside.expect("192.0.2.1:30080", "a");
     }
 
@@ -208,62 +213,70 @@ fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
         (node("other", "x"), node("here", "x"), "x", "b"),
         (node("other", "x"), node("third", "y"), "x", "a"),
     ] {
-        lab.web(json!({}), &[with(here(A), "hints", of_a), with(here(B), "hints", of_b)]);
-        lab.proxy.node(Some(own), false);
-        lab.settle();
-        assert_eq!(reached(outside, WEB), names);
+        lab.apply_web(
+            json!({}),
+            &[with(local_endpoint(A), "hints", of_a), with(local_endpoint(B), "hints", of_b)],
+        );
+        lab.proxy.update_node(Some(own), false);
+        lab.wait_synced();
+        assert_eq!(reached_endpoints(outside, WEB), names);
     }
     outside.expect("192.0.2.1:10256", "HTTP/1.1 200");
-    lab.proxy.node(None, true);
-    lab.settle();
+    lab.proxy.update_node(None, true);
+    lab.wait_synced();
     outside.expect("192.0.2.1:10256", "HTTP/1.1 503");
 }
 
 #[test]
-fn a_client_with_affinity_stays_with_its_endpoint_while_that_is_there() {
-    let Some(lab) = Lab::start() else { return };
-    let (both, only_a, only_b) = ([here(A), here(B)], [here(A)], [here(B)]);
+fn session_affinity_holds_while_the_endpoint_exists() {
+    let Some(lab) = ProxyLab::start() else { return };
+    let (both, only_a, only_b) =
+        ([local_endpoint(A), local_endpoint(B)], [local_endpoint(A)], [local_endpoint(B)]);
     for (endpoints, name) in [(&only_b[..], "b"), (&both, "b"), (&only_a, "a"), (&both, "a")] {
-        lab.web(json!({"sessionAffinity": "ClientIP"}), endpoints);
-        assert_eq!(reached(&lab.outside, WEB), name);
-        assert_eq!(reached(&lab.outside, "192.0.2.1:30080"), name);
+        lab.apply_web(json!({"sessionAffinity": "ClientIP"}), endpoints);
+        assert_eq!(reached_endpoints(&lab.outside, WEB), name);
+        assert_eq!(reached_endpoints(&lab.outside, "192.0.2.1:30080"), name);
     }
-    lab.web(json!({}), &both);
-    assert_eq!(reached(&lab.outside, WEB), "a b");
+    lab.apply_web(json!({}), &both);
+    assert_eq!(reached_endpoints(&lab.outside, WEB), "a b");
 }
 
 #[test]
-fn datagrams_of_one_socket_follow_the_endpoints_even_over_a_restart() {
-    let Some(mut lab) = Lab::start() else { return };
+fn udp_flows_follow_endpoint_changes_across_a_restart() {
+    let Some(mut lab) = ProxyLab::start() else { return };
     let flows = ["udp 10.96.0.50:53 from 4000", "udp 192.0.2.1:30053 from 4001"];
-    // Tracked, and not translated, before there is a Service.
+    // This flow is tracked without translation, because the Service does not exist yet.
     lab.outside.expect(flows[1], "refused");
     for (endpoint, name) in [(A, "a "), (B, "b ")] {
-        lab.web(json!({}), &[here(endpoint)]);
-        flows.iter().for_each(|flow| lab.outside.expect_soon(flow, name));
+        lab.apply_web(json!({}), &[local_endpoint(endpoint)]);
+        flows.iter().for_each(|flow| lab.outside.expect_eventually(flow, name));
     }
     lab.restart();
-    lab.proxy.service(&service(json!({})));
-    lab.proxy.slice(&slice(&[here(A)]));
-    lab.proxy.services_complete(&[("ns".to_owned(), "web".to_owned())].into());
-    assert_eq!(reached(&lab.outside, WEB), "b", "the old rules must serve until both lists are synced");
-    lab.proxy.slices_complete(&[("ns".to_owned(), "web-1".to_owned())].into());
-    flows.iter().for_each(|flow| lab.outside.expect_soon(flow, "a "));
+    lab.proxy.update_service(&service(json!({})));
+    lab.proxy.update_slice(&slice(&[local_endpoint(A)]));
+    lab.proxy.mark_services_synced(&[("ns".to_owned(), "web".to_owned())].into());
+    assert_eq!(
+        reached_endpoints(&lab.outside, WEB),
+        "b",
+        "the old rules must serve until both lists are synced"
+    );
+    lab.proxy.mark_slices_synced(&[("ns".to_owned(), "web-1".to_owned())].into());
+    flows.iter().for_each(|flow| lab.outside.expect_eventually(flow, "a "));
 }
 
 #[test]
-fn another_proxy_has_all_but_the_own_services_and_a_flushed_table_comes_back() {
-    let Some(lab) = Lab::start() else { return };
-    // Where kube-proxy hooks in.
+fn coexists_with_another_proxy_and_restores_a_flushed_table() {
+    let Some(lab) = ProxyLab::start() else { return };
+    // Use the same hook and priority as kube-proxy.
     lab.node
         .sh("nft 'add table ip other; add chain ip other nat { type nat hook prerouting priority dstnat; }
         add rule ip other nat ip daddr 10.96.0.0/16 ip protocol tcp dnat to 10.244.1.2:8080'");
     lab.b.expect("10.96.0.77:80", "a");
     lab.b.expect("10.96.0.1:443", "node");
 
-    lab.web(json!({}), &[here(A)]);
+    lab.apply_web(json!({}), &[local_endpoint(A)]);
     lab.node.sh("nft flush ruleset");
-    lab.proxy.slice(&slice(&[here(B)]));
-    until("the table is back", || !lab.node.sh("nft list tables").is_empty());
+    lab.proxy.update_slice(&slice(&[local_endpoint(B)]));
+    wait_until("the table is back", || !lab.node.sh("nft list tables").is_empty());
     lab.a.expect(WEB, "b");
 }

@@ -1,15 +1,16 @@
-//! What a Service becomes, row by row, and that a change touches its own part only.
+//! Table tests for the rules that a Service compiles to, and tests that a change touches only its own
+//! elements.
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use node_proxy::compile::{Map, Pieces, compile};
+use node_proxy::compile::{NftMap, ServiceRules, compile};
 use node_proxy::model::{ServiceKey, ServiceModel, SliceModel};
-use node_proxy::rules::Rules;
-use node_proxy::{LocalService, NodeFacts};
+use node_proxy::rules::RuleTable;
+use node_proxy::{LocalService, ProxyNodeConfig};
 use serde_json::{Value, json};
 
-fn facts() -> NodeFacts {
-    NodeFacts { pod_cidrs: vec!["10.244.0.0/16".parse().unwrap()], ..NodeFacts::default() }
+fn node_config() -> ProxyNodeConfig {
+    ProxyNodeConfig { pod_cidrs: vec!["10.244.0.0/16".parse().unwrap()], ..ProxyNodeConfig::default() }
 }
 
 fn service(spec: Value) -> ServiceModel {
@@ -24,7 +25,7 @@ fn service(spec: Value) -> ServiceModel {
         }
     }
     let typed: Service = serde_json::from_value(whole).unwrap();
-    ServiceModel::of(&typed).unwrap()
+    ServiceModel::from_service(&typed).unwrap()
 }
 
 /// Endpoints written as `address[@node][!notready][~terminating]`.
@@ -50,18 +51,18 @@ fn slice(endpoints: &[&str]) -> SliceModel {
         "ports": [{"name": "", "port": 8080, "protocol": "TCP"}],
     }))
     .unwrap();
-    SliceModel::of(&typed, "here").unwrap().1
+    SliceModel::from_endpoint_slice(&typed, "here").unwrap().1
 }
 
-fn pieces(spec: Value, endpoints: &[&str]) -> Pieces {
-    compile(&ServiceKey::new("ns", "web"), &service(spec), &[&slice(endpoints)], &facts())
+fn compile_web(spec: Value, endpoints: &[&str]) -> ServiceRules {
+    compile(&ServiceKey::new("ns", "web"), &service(spec), &[&slice(endpoints)], &node_config())
 }
 
-/// The way of a packet through the chains, with their hashes left out; of a shared chain, its name and what
-/// it draws from.
-fn way(pieces: &Pieces, map: Map, key: &str) -> String {
+/// Traces a packet through the chains and returns them without their hashes. For a shared chain, returns its
+/// name and its endpoints.
+fn trace_packet(compiled: &ServiceRules, map: NftMap, key: &str) -> String {
     let short = |text: &str| {
-        let words = text.split(' ').map(|word| match word.split_once('-') {
+        let tokens = text.split(' ').map(|word| match word.split_once('-') {
             Some((kind @ ("svc" | "loc" | "int" | "ext" | "lb" | "ep" | "aff" | "@aff"), rest))
                 if rest.contains('/') =>
             {
@@ -69,33 +70,34 @@ fn way(pieces: &Pieces, map: Map, key: &str) -> String {
             }
             _ => word.to_owned(),
         });
-        words.collect::<Vec<_>>().join(" ")
+        tokens.collect::<Vec<_>>().join(" ")
     };
-    let found = pieces.elements.iter().find(|((of, _, element), _)| *of == map && element == key);
+    let found = compiled.elements.iter().find(|((of, _, element), _)| *of == map && element == key);
     let Some((_, verdict)) = found else { return "nothing".to_owned() };
-    let mut said = vec![short(verdict)];
+    let mut steps = vec![short(verdict)];
     let mut next = verdict.strip_prefix("goto ").map(str::to_owned);
     while let Some(chain) = next.take() {
-        if pieces.shared.contains_key(&chain) {
-            let drawn = pieces.elements.iter().filter(|((of, _, element), _)| {
-                matches!(of, Map::Endpoints | Map::PortEndpoints) && element.starts_with(&format!("{key} . "))
+        if compiled.shared.contains_key(&chain) {
+            let drawn = compiled.elements.iter().filter(|((of, _, element), _)| {
+                matches!(of, NftMap::Endpoints | NftMap::PortEndpoints)
+                    && element.starts_with(&format!("{key} . "))
             });
-            said.push(drawn.map(|(_, value)| value.replace(" . ", ":")).collect::<Vec<_>>().join(" "));
+            steps.push(drawn.map(|(_, value)| value.replace(" . ", ":")).collect::<Vec<_>>().join(" "));
             break;
         }
-        let Some(rules) = pieces.chains.get(&chain) else { break };
-        said.push(rules.iter().map(|rule| short(rule)).collect::<Vec<_>>().join("; "));
+        let Some(rules) = compiled.chains.get(&chain) else { break };
+        steps.push(rules.iter().map(|rule| short(rule)).collect::<Vec<_>>().join("; "));
         let jumps = rules.iter().rev().find_map(|rule| Some(rule.split_once("goto ")?.1.to_owned()));
         next = jumps.filter(|to| !to.contains(' '));
     }
-    said.join(" | ")
+    steps.join(" | ")
 }
 
 const MARK: &str = "meta mark set meta mark or 0x4000";
 
 #[test]
-fn packets_go_where_the_service_says() {
-    use Map::{RefusedIps, RefusedNodePorts, ServiceIps, ServiceNodePorts};
+fn compiles_each_service_type_to_the_expected_chains() {
+    use NftMap::{RefusedIps, RefusedNodePorts, ServiceIps, ServiceNodePorts};
     let cluster = "10.96.0.5 . tcp . 80";
     let masked = format!("ip saddr != {{ 10.244.0.0/16 }} {MARK}");
     let one = "meta l4proto tcp dnat ip to 10.244.1.2:8080";
@@ -119,7 +121,7 @@ fn packets_go_where_the_service_says() {
             "goto ip-tcp-2-4 | 10.244.1.2:8080 10.244.2.2:8080".to_owned(),
         ),
         (json!({}), &["10.244.1.2", "10.244.2.2!"], ServiceIps, cluster, ip_one()),
-        // Ending endpoints serve only when no other does.
+        // Terminating endpoints are used only if no endpoint is ready.
         (json!({}), &["10.244.1.2", "10.244.2.2~"], ServiceIps, cluster, ip_one()),
         (json!({}), &["10.244.1.2~", "10.244.2.2!"], ServiceIps, cluster, ip_one()),
         (json!({}), &[], ServiceIps, cluster, "nothing".to_owned()),
@@ -185,14 +187,14 @@ fn packets_go_where_the_service_says() {
             ),
         ),
     ] {
-        let said = way(&pieces(spec.clone(), endpoints), map, key);
-        // The comma after a chain's name goes with the hash.
-        assert_eq!(said, expected, "{spec} {endpoints:?} {key}");
+        let actual = trace_packet(&compile_web(spec.clone(), endpoints), map, key);
+        // `trace_packet` removes the comma after a chain name together with the hash.
+        assert_eq!(actual, expected, "{spec} {endpoints:?} {key}");
     }
 }
 
 #[test]
-fn services_that_are_not_ours_are_left_alone() {
+fn ignores_services_without_cluster_ip_or_for_another_proxy() {
     for (whole, ours) in [
         (json!({"metadata": {}, "spec": {"clusterIP": "10.96.0.5"}}), true),
         (json!({"metadata": {}, "spec": {"clusterIP": "None"}}), false),
@@ -204,7 +206,7 @@ fn services_that_are_not_ours_are_left_alone() {
         (json!({"metadata": {}, "spec": {"clusterIP": "not an address"}}), false),
     ] {
         let typed: Service = serde_json::from_value(whole.clone()).unwrap();
-        assert_eq!(ServiceModel::of(&typed).is_some(), ours, "{whole}");
+        assert_eq!(ServiceModel::from_service(&typed).is_some(), ours, "{whole}");
     }
 }
 
@@ -212,25 +214,25 @@ fn key(name: &str) -> ServiceKey {
     ServiceKey::new("ns", name)
 }
 
-fn named(name: &str, ip: &str, endpoints: &[&str]) -> (ServiceKey, Option<Pieces>) {
+fn named(name: &str, ip: &str, endpoints: &[&str]) -> (ServiceKey, Option<ServiceRules>) {
     let spec = json!({"clusterIP": ip});
-    (key(name), Some(compile(&key(name), &service(spec), &[&slice(endpoints)], &facts())))
+    (key(name), Some(compile(&key(name), &service(spec), &[&slice(endpoints)], &node_config())))
 }
 
 #[test]
 fn a_changed_endpoint_touches_one_chain() {
-    let mut rules = Rules::new("t", Vec::new());
-    rules.change(
+    let mut rules = RuleTable::new("t", Vec::new());
+    rules.update(
         (0..50).map(|at| named(&format!("s{at}"), &format!("10.96.1.{at}"), &["10.244.1.2"])).collect(),
     );
     assert_eq!(
-        rules.change(vec![named("s7", "10.96.1.7", &["10.244.1.2"])]).transaction("t"),
+        rules.update(vec![named("s7", "10.96.1.7", &["10.244.1.2"])]).transaction("t"),
         "",
         "nothing changed"
     );
 
     let change =
-        rules.change(vec![named("s7", "10.96.1.7", &["10.244.1.2", "10.244.2.2@here"])]).transaction("t");
+        rules.update(vec![named("s7", "10.96.1.7", &["10.244.1.2", "10.244.2.2@here"])]).transaction("t");
     let lines: Vec<&str> =
         change.lines().filter(|line| !line.contains(" chain ") && !line.contains(" rule ")).collect();
     let expected = [
@@ -242,7 +244,7 @@ fn a_changed_endpoint_touches_one_chain() {
     ];
     assert_eq!(lines, expected, "{change}");
 
-    let change = rules.change(vec![named("s7", "10.96.1.7", &[])]).transaction("t");
+    let change = rules.update(vec![named("s7", "10.96.1.7", &[])]).transaction("t");
     let refused = "add element inet t refused-ips-4 { 10.96.1.7 . tcp . 80 : goto refuse }";
     assert!(change.contains(refused), "{change}");
     assert!(change.contains("delete element inet t shared-ips-4 { 10.96.1.7 . tcp . 80 }"), "{change}");
@@ -250,54 +252,55 @@ fn a_changed_endpoint_touches_one_chain() {
 }
 
 #[test]
-fn an_address_claimed_twice_passes_on() {
-    let mut rules = Rules::new("t", Vec::new());
-    rules.change(vec![named("a", "10.96.1.1", &["10.244.1.2"])]);
+fn address_claimed_twice_passes_to_the_second_service() {
+    let mut rules = RuleTable::new("t", Vec::new());
+    rules.update(vec![named("a", "10.96.1.1", &["10.244.1.2"])]);
     assert!(
         !rules
-            .change(vec![named("b", "10.96.1.1", &["10.244.1.3"])])
+            .update(vec![named("b", "10.96.1.1", &["10.244.1.3"])])
             .transaction("t")
             .contains("element inet t shared-ips-4")
     );
-    let change = rules.change(vec![(key("a"), None)]).transaction("t");
+    let change = rules.update(vec![(key("a"), None)]).transaction("t");
     assert!(
         change.contains("add element inet t endpoints-4 { 10.96.1.1 . tcp . 80 . 0 : 10.244.1.3 . 8080 }"),
         "{change}"
     );
-    let (gone, come) =
+    let (removed, added) =
         (change.find("delete element inet t shared-ips-4"), change.find("add element inet t shared-ips-4"));
-    // Both have one endpoint, so the way there stays as it is.
-    assert!(gone.is_none() && come.is_none(), "{change}");
-    assert!(!rules.everything().contains("10.244.1.2"), "{}", rules.everything());
+    // Both Services have one endpoint, so the address keeps its shared chain.
+    assert!(removed.is_none() && added.is_none(), "{change}");
+    assert!(!rules.full_script().contains("10.244.1.2"), "{}", rules.full_script());
 }
 
 #[test]
-fn the_nodes_own_services_win() {
-    let mut rules = Rules::new("t", Vec::new());
+fn local_services_take_precedence() {
+    let mut rules = RuleTable::new("t", Vec::new());
     let own = LocalService {
         address: "10.96.0.1".parse().unwrap(),
         port: 80,
         protocol: node_proxy::model::Protocol::Tcp,
         to: "172.31.240.10:7443".parse().unwrap(),
     };
-    rules.change(vec![named("kubernetes", "10.96.0.1", &["192.0.2.1"])]);
-    rules.change(vec![(ServiceKey::new("", "0"), Some(node_proxy::compile::compile_local(&own)))]);
-    let table = rules.everything();
+    rules.update(vec![named("kubernetes", "10.96.0.1", &["192.0.2.1"])]);
+    rules.update(vec![(ServiceKey::new("", "0"), Some(node_proxy::compile::compile_local(&own)))]);
+    let table = rules.full_script();
     let line = table.lines().find(|line| line.contains("service-ips-4 { 10.96.0.1")).unwrap();
     assert!(line.contains("goto own-"), "{line}");
 }
 
 #[test]
-fn one_of_many_endpoints_comes_and_goes_without_moving_the_others() {
+fn adding_or_removing_one_endpoint_does_not_renumber_the_others() {
     let addresses: Vec<String> = (1..=200).map(|at| format!("10.244.1.{at}")).collect();
     let all: Vec<&str> = addresses.iter().map(String::as_str).collect();
-    let mut rules = Rules::new("t", Vec::new());
-    rules.change(vec![named("other", "10.96.1.2", &all[1..]), named("big", "10.96.1.1", &all)]);
-    // Two edits change the count; the rest is the endpoint, and the last one moving into its place.
+    let mut rules = RuleTable::new("t", Vec::new());
+    rules.update(vec![named("other", "10.96.1.2", &all[1..]), named("big", "10.96.1.1", &all)]);
+    // Two edits change the endpoint count. The others add or delete the endpoint and move the last one into
+    // its index.
     for (endpoints, edits) in [(&all[1..], 5), (&all[..], 3), (&all[..], 0)] {
-        let change = rules.change(vec![named("big", "10.96.1.1", endpoints)]);
+        let change = rules.update(vec![named("big", "10.96.1.1", endpoints)]);
         assert_eq!(change.only_edits().map(<[_]>::len), Some(edits), "{}", change.transaction("t"));
     }
-    let table = rules.everything();
+    let table = rules.full_script();
     assert!(all[1..].iter().all(|address| table.matches(&format!(": {address} . ")).count() == 2));
 }

@@ -1,9 +1,9 @@
 //! PID 1 of every pod sandbox: holds the pod's namespaces open and reaps orphans.
 //!
-//! Compiled by the build script to a static binary without libc, so that the pause image is one small
-//! file. It blocks SIGINT, SIGTERM and SIGCHLD and takes them with `rt_sigtimedwait`: the kernel drops
-//! signals that PID 1 neither handles nor blocks, and a blocked signal needs no handler, hence no
-//! signal trampoline, which without libc would be ours to write.
+//! The build script compiles this to a static binary without libc, so that the pause image is one small file.
+//! It blocks SIGINT, SIGTERM and SIGCHLD and receives them with `rt_sigtimedwait`. The kernel drops signals
+//! that PID 1 neither handles nor blocks, and a handler would need a signal trampoline, which we would have
+//! to write ourselves without libc.
 #![no_std]
 #![no_main]
 
@@ -30,7 +30,7 @@ const SIGTERM: i64 = 15;
 const SIGCHLD: i64 = 17;
 const SIG_BLOCK: usize = 0;
 const WNOHANG: usize = 1;
-/// The kernel's sigset: one 64-bit word, whose size the calls want to hear.
+/// Size of the kernel's `sigset_t` (one 64-bit word). The signal system calls take it as an argument.
 const SIGSET_BYTES: usize = 8;
 
 #[cfg(target_arch = "x86_64")]
@@ -63,7 +63,7 @@ pub extern "C" fn _start() -> ! {
     loop {
         match syscall(number::SIGTIMEDWAIT, set, 0, 0, SIGSET_BYTES) {
             SIGINT | SIGTERM => exit(),
-            // Signals of one kind merge while pending: reap until nobody is left.
+            // Pending signals of one kind are merged, so reap until no exited child remains.
             SIGCHLD => while syscall(number::WAIT4, usize::MAX, 0, WNOHANG, 0) > 0 {},
             // EINTR (stop and continue): wait again.
             _ => {}

@@ -1,4 +1,4 @@
-//! The CRI client: one cheap, cloneable handle, one method per call, one kind of error.
+//! The CRI client: a cloneable handle with one method per RPC and a single error type.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,16 +11,16 @@ use crate::cri::image_service_client::ImageServiceClient;
 use crate::cri::runtime_service_client::RuntimeServiceClient;
 use crate::cri::*;
 
-/// A call that is not back by then is given up; what upstream's kubelet allows by default.
+/// Default timeout of a CRI call. Matches the default of upstream's kubelet.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A pull moves a whole image.
+/// Timeout of an image pull, which is long because it downloads a whole image.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Lists grow with the number of containers on a node; 110 pods come to far less than this.
-const MESSAGE_BYTES: usize = 16 << 20;
+/// Maximum size of a response. Lists grow with the number of containers; 110 pods need far less than this.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// What a runtime answered instead of a result.
+/// A failed CRI call: the name of the RPC, with the gRPC status code and message.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{call}: {message}")]
 pub struct CriError {
@@ -30,39 +30,46 @@ pub struct CriError {
 }
 
 impl CriError {
-    pub(crate) fn of(call: &'static str, status: &tonic::Status) -> CriError {
+    pub(crate) fn from_status(call: &'static str, status: &tonic::Status) -> CriError {
         CriError { call, code: status.code(), message: status.message().to_owned() }
     }
-    /// The sandbox, container or image is gone: for a removal this is success.
+    /// Returns true if the sandbox, container or image does not exist. A removal treats this as success.
     pub fn is_not_found(&self) -> bool {
         self.code == Code::NotFound || self.message.contains("not found")
     }
-    /// The runtime is too old for this call.
+    /// Returns true if the runtime is too old to support this call.
     pub fn is_unimplemented(&self) -> bool {
         self.code == Code::Unimplemented
     }
-    /// The runtime itself is away (being restarted): ask again soon.
+    /// Returns true if the runtime is unreachable, for example during a restart. The caller should retry
+    /// soon.
     pub fn is_unavailable(&self) -> bool {
         matches!(self.code, Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
     }
 }
 
-/// What a runtime can do. One that is too old to say can do none of it, and would pass over being asked to.
+/// Optional features of the runtime. A runtime that is too old to report them supports none of them, and
+/// would silently ignore a request to use one.
 #[derive(Debug, Clone, Default)]
-pub struct Features {
-    /// The names of its handlers, in order.
+pub struct RuntimeFeatures {
+    /// Names of the runtime handlers, sorted.
     pub handlers: Vec<String>,
-    /// The handlers that can give a pod a user namespace; the default one has the empty name.
+    /// Handlers that support user namespaces. The default handler has the empty name.
     pub user_namespaces: Vec<String>,
-    /// It honours `supplementalGroupsPolicy: Strict`.
+    /// True if the runtime supports `supplementalGroupsPolicy: Strict`.
     pub supplemental_groups_policy: bool,
-    /// What it unpacks images with, such as `overlayfs`.
+    /// The snapshotter that unpacks images, such as `overlayfs`.
     pub snapshotter: String,
 }
 
-/// A runtime behind a Unix socket. Clones share one connection, which dials again by itself.
+/// A client of a CRI runtime on a Unix socket.
+///
+/// Clones share one connection, which reconnects automatically. Every call has a timeout and fails with a
+/// [`CriError`]. Stopping or removing something that no longer exists succeeds.
+///
+/// Upstream: `k8s.io/cri-client`.
 #[derive(Debug, Clone)]
-pub struct Cri {
+pub struct CriClient {
     runtime: RuntimeServiceClient<Channel>,
     images: ImageServiceClient<Channel>,
     pub(crate) channel: Channel,
@@ -80,10 +87,10 @@ macro_rules! call {
         let timeout = $timeout;
         let mut client = $client.clone();
         let call = client.$name(request($message, timeout));
-        // The server is asked to keep the deadline; a runtime that hangs does not.
+        // The deadline is sent to the server, but a hung runtime does not enforce it.
         match tokio::time::timeout(timeout + Duration::from_secs(5), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(CriError::of(stringify!($name), &status)),
+            Ok(Err(status)) => Err(CriError::from_status(stringify!($name), &status)),
             Err(_) => Err(CriError {
                 call: stringify!($name),
                 code: Code::DeadlineExceeded,
@@ -93,9 +100,13 @@ macro_rules! call {
     }};
 }
 
-impl Cri {
-    /// A client of the runtime at `socket`. Dials at the first call, and again whenever the runtime was away.
-    pub fn connect(socket: &Path) -> Result<Cri, CriError> {
+impl CriClient {
+    /// Creates a client of the runtime at `socket`. It connects on the first call and reconnects after the
+    /// runtime restarts.
+    ///
+    /// # Errors
+    /// Fails only if `socket` cannot be used in a `unix://` URL.
+    pub fn connect(socket: &Path) -> Result<CriClient, CriError> {
         let endpoint =
             Endpoint::try_from(format!("unix://{}", socket.display())).map_err(|cause| CriError {
                 call: "connect",
@@ -103,9 +114,9 @@ impl Cri {
                 message: format!("{} is not a valid socket path: {cause}", socket.display()),
             })?;
         let channel = endpoint.connect_timeout(Duration::from_secs(5)).connect_lazy();
-        Ok(Cri {
-            runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES),
-            images: ImageServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES),
+        Ok(CriClient {
+            runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
+            images: ImageServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
             channel,
         })
     }
@@ -117,37 +128,45 @@ impl Cri {
 
     /// The runtime's own conditions: `RuntimeReady` and `NetworkReady`.
     pub async fn status(&self) -> Result<Vec<RuntimeCondition>, CriError> {
-        let answer = call!(self.runtime, status, StatusRequest { verbose: false }, Duration::from_secs(10))?;
-        Ok(answer.status.map(|status| status.conditions).unwrap_or_default())
+        let response =
+            call!(self.runtime, status, StatusRequest { verbose: false }, Duration::from_secs(10))?;
+        Ok(response.status.map(|status| status.conditions).unwrap_or_default())
     }
 
-    /// Asks what this runtime can do.
-    pub async fn features(&self) -> Result<Features, CriError> {
+    /// Queries the runtime's optional features.
+    pub async fn features(&self) -> Result<RuntimeFeatures, CriError> {
         let status = call!(self.runtime, status, StatusRequest { verbose: false }, CALL_TIMEOUT)?;
-        let able = |handler: &RuntimeHandler| handler.features.is_some_and(|has| has.user_namespaces);
-        // containerd names the folder after the plug-in: `io.containerd.snapshotter.v1.overlayfs`.
+        let supports_user_namespaces =
+            |handler: &RuntimeHandler| handler.features.is_some_and(|has| has.user_namespaces);
+        // containerd names the directory after the plug-in: `io.containerd.snapshotter.v1.overlayfs`.
         let images =
             self.image_fs_info().await?.into_iter().find_map(|usage| usage.fs_id).unwrap_or_default();
         let mut handlers: Vec<String> = status.runtime_handlers.iter().map(|one| one.name.clone()).collect();
         handlers.sort();
-        Ok(Features {
+        Ok(RuntimeFeatures {
             handlers,
-            user_namespaces: status.runtime_handlers.into_iter().filter(able).map(|one| one.name).collect(),
+            user_namespaces: status
+                .runtime_handlers
+                .into_iter()
+                .filter(supports_user_namespaces)
+                .map(|one| one.name)
+                .collect(),
             supplemental_groups_policy: status.features.is_some_and(|has| has.supplemental_groups_policy),
             snapshotter: images.mountpoint.rsplit('.').next().unwrap_or_default().to_owned(),
         })
     }
 
-    /// Makes a pod's namespaces and network; gives the sandbox's id. An empty `handler` is the default one.
+    /// Creates a pod's namespaces and network, and returns the sandbox ID. An empty `handler` selects the
+    /// default runtime handler.
     pub async fn run_pod_sandbox(&self, config: PodSandboxConfig, handler: &str) -> Result<String, CriError> {
         let message = RunPodSandboxRequest { config: Some(config), runtime_handler: handler.to_owned() };
         Ok(call!(self.runtime, run_pod_sandbox, message, CALL_TIMEOUT * 2)?.pod_sandbox_id)
     }
 
-    /// Kills what still runs in the sandbox and gives its network back. Repeating it is harmless.
+    /// Kills the sandbox's remaining processes and releases its network. Idempotent.
     pub async fn stop_pod_sandbox(&self, id: &str) -> Result<(), CriError> {
         let message = StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        gone_is_fine(call!(self.runtime, stop_pod_sandbox, message, CALL_TIMEOUT).map(drop))
+        ignore_not_found(call!(self.runtime, stop_pod_sandbox, message, CALL_TIMEOUT).map(drop))
     }
 
     pub async fn remove_pod_sandbox(&self, id: &str) -> Result<(), CriError> {
@@ -157,8 +176,8 @@ impl Cri {
 
     pub async fn pod_sandbox_status(&self, id: &str) -> Result<PodSandboxStatus, CriError> {
         let message = PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
-        let answer = call!(self.runtime, pod_sandbox_status, message, CALL_TIMEOUT)?;
-        answer.status.ok_or_else(|| empty("pod_sandbox_status"))
+        let response = call!(self.runtime, pod_sandbox_status, message, CALL_TIMEOUT)?;
+        response.status.ok_or_else(|| empty_response_error("pod_sandbox_status"))
     }
 
     /// All sandboxes whose labels contain `labels`.
@@ -171,7 +190,7 @@ impl Cri {
         Ok(call!(self.runtime, list_pod_sandbox, message, CALL_TIMEOUT)?.items)
     }
 
-    /// Makes a container in a sandbox without starting it; gives its id.
+    /// Creates a container in a sandbox without starting it, and returns its ID.
     pub async fn create_container(
         &self,
         sandbox: &str,
@@ -191,11 +210,11 @@ impl Cri {
         call!(self.runtime, start_container, message, CALL_TIMEOUT).map(drop)
     }
 
-    /// Sends the stop signal and, `grace_s` later, the kill. Returns when the container has ended.
+    /// Sends the stop signal, then SIGKILL after `grace_s` seconds. Returns when the container has exited.
     pub async fn stop_container(&self, id: &str, grace_s: i64) -> Result<(), CriError> {
         let message = StopContainerRequest { container_id: id.to_owned(), timeout: grace_s };
-        let patience = CALL_TIMEOUT + Duration::from_secs(grace_s.max(0).unsigned_abs());
-        gone_is_fine(call!(self.runtime, stop_container, message, patience).map(drop))
+        let timeout = CALL_TIMEOUT + Duration::from_secs(grace_s.max(0).unsigned_abs());
+        ignore_not_found(call!(self.runtime, stop_container, message, timeout).map(drop))
     }
 
     pub async fn remove_container(&self, id: &str) -> Result<(), CriError> {
@@ -203,11 +222,11 @@ impl Cri {
         self.after_removal(call!(self.runtime, remove_container, message, CALL_TIMEOUT).map(drop)).await
     }
 
-    async fn after_removal(&self, answer: Result<(), CriError>) -> Result<(), CriError> {
-        if let Err(error) = &answer {
-            self.end_lost_task(error).await;
+    async fn after_removal(&self, response: Result<(), CriError>) -> Result<(), CriError> {
+        if let Err(error) = &response {
+            self.kill_orphaned_task(error).await;
         }
-        gone_is_fine(answer)
+        ignore_not_found(response)
     }
 
     /// All containers whose labels contain `labels`.
@@ -219,8 +238,8 @@ impl Cri {
 
     pub async fn container_status(&self, id: &str) -> Result<ContainerStatus, CriError> {
         let message = ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
-        let answer = call!(self.runtime, container_status, message, CALL_TIMEOUT)?;
-        answer.status.ok_or_else(|| empty("container_status"))
+        let response = call!(self.runtime, container_status, message, CALL_TIMEOUT)?;
+        response.status.ok_or_else(|| empty_response_error("container_status"))
     }
 
     pub async fn update_container_resources(
@@ -232,13 +251,13 @@ impl Cri {
         call!(self.runtime, update_container_resources, message, CALL_TIMEOUT).map(drop)
     }
 
-    /// The log file was moved away: the runtime opens a new one at the old path.
+    /// Makes the runtime open a new log file at the original path, after the log was rotated.
     pub async fn reopen_container_log(&self, id: &str) -> Result<(), CriError> {
         let message = ReopenContainerLogRequest { container_id: id.to_owned() };
         call!(self.runtime, reopen_container_log, message, CALL_TIMEOUT).map(drop)
     }
 
-    /// Runs `cmd` in a container and collects what it printed; the runtime kills it after `timeout`.
+    /// Runs `cmd` in a container and returns its output and exit code. The runtime kills it after `timeout`.
     pub async fn exec_sync(
         &self,
         id: &str,
@@ -274,7 +293,7 @@ impl Cri {
         Ok(call!(self.images, list_images, ListImagesRequest { filter: None }, CALL_TIMEOUT)?.images)
     }
 
-    /// The image of that name or id, if the node has it.
+    /// Returns the image with this name or ID, or `None` if it is not on the node.
     pub async fn image_status(&self, image: &str) -> Result<Option<Image>, CriError> {
         let message = ImageStatusRequest { image: Some(spec(image)), verbose: false };
         Ok(call!(self.images, image_status, message, CALL_TIMEOUT)?.image)
@@ -283,12 +302,13 @@ impl Cri {
     /// The name of the snapshot that holds all layers of an image.
     pub(crate) async fn chain_id(&self, image: &str) -> Result<String, CriError> {
         let message = ImageStatusRequest { image: Some(spec(image)), verbose: true };
-        let answer = call!(self.images, image_status, message, CALL_TIMEOUT)?;
-        let info = answer.info.get("info").and_then(|text| text.parse::<serde_json::Value>().ok());
-        info.and_then(|info| info["chainID"].as_str().map(str::to_owned)).ok_or_else(|| empty("image_status"))
+        let response = call!(self.images, image_status, message, CALL_TIMEOUT)?;
+        let info = response.info.get("info").and_then(|text| text.parse::<serde_json::Value>().ok());
+        info.and_then(|info| info["chainID"].as_str().map(str::to_owned))
+            .ok_or_else(|| empty_response_error("image_status"))
     }
 
-    /// Fetches an image from its registry; gives the reference to start containers from.
+    /// Pulls an image from its registry, and returns the reference to start containers from.
     pub async fn pull_image(&self, image: &str, auth: Option<AuthConfig>) -> Result<String, CriError> {
         let message = PullImageRequest { image: Some(spec(image)), auth, sandbox_config: None };
         Ok(call!(self.images, pull_image, message, PULL_TIMEOUT)?.image_ref)
@@ -296,7 +316,7 @@ impl Cri {
 
     pub async fn remove_image(&self, image: &str) -> Result<(), CriError> {
         let message = RemoveImageRequest { image: Some(spec(image)) };
-        gone_is_fine(call!(self.images, remove_image, message, CALL_TIMEOUT).map(drop))
+        ignore_not_found(call!(self.images, remove_image, message, CALL_TIMEOUT).map(drop))
     }
 
     pub async fn image_fs_info(&self) -> Result<Vec<FilesystemUsage>, CriError> {
@@ -308,12 +328,12 @@ fn spec(image: &str) -> ImageSpec {
     ImageSpec { image: image.to_owned(), ..ImageSpec::default() }
 }
 
-fn empty(call: &'static str) -> CriError {
+fn empty_response_error(call: &'static str) -> CriError {
     CriError { call, code: Code::Internal, message: "the response is empty".to_owned() }
 }
 
-fn gone_is_fine(answer: Result<(), CriError>) -> Result<(), CriError> {
-    match answer {
+fn ignore_not_found(response: Result<(), CriError>) -> Result<(), CriError> {
+    match response {
         Err(error) if error.is_not_found() => Ok(()),
         other => other,
     }

@@ -1,7 +1,8 @@
-//! A containerd of the node's own: configuration, start, restart, stop.
+//! Configures, starts, restarts and stops the node's private containerd.
 //!
-//! Containers outlive the daemon (their shims are processes of their own), so a restart of containerd or of
-//! the agent disturbs no pod. Whoever wants the pods gone stops them first and then calls [`crate::sweep()`].
+//! Containers outlive the daemon because their shims are separate processes, so restarting containerd or the
+//! agent does not disturb pods. To remove the pods as well, stop them first and then call
+//! [`crate::clean_up_runtime()`].
 
 use std::collections::HashMap;
 use std::io;
@@ -9,30 +10,31 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cri::ContainerState;
-use crate::import::Importer;
-use crate::{Cri, CriError, PAUSE_IMAGE};
+use crate::import::ImageImporter;
+use crate::{CriClient, CriError, PAUSE_IMAGE};
 
-/// How long a fresh containerd may take until it answers; a cold disk has been seen to need ten.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+/// Maximum time for a new containerd to start responding. Ten seconds have been observed with a cold disk.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between the polite signal and the other one.
-const STOP_WITHIN: Duration = Duration::from_secs(10);
+/// Time between SIGTERM and SIGKILL.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the containerd of a killed agent may take to undo that agent's calls. All of it passes where a container
-/// was made and its start never asked for.
-const SETTLED_WITHIN: Duration = Duration::from_secs(8);
+/// Maximum time for the containerd of a killed agent to roll back that agent's calls. The full timeout
+/// elapses if a container was created but never started.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Pause before a dead containerd is started again, so that a broken one does not spin.
-const RESTART_AFTER: Duration = Duration::from_secs(1);
+/// Delay before containerd is restarted, so that a broken installation does not cause a busy loop.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Runtimes beside runc that a RuntimeClass may name where they are installed: handler, program, type of shim.
+/// Runtimes other than runc that a RuntimeClass may name if they are installed, as (handler, program, shim
+/// type).
 const HANDLERS: [(&str, &str, &str); 5] = [
     ("crun", "crun", RUNC_SHIM),
     ("youki", "youki", RUNC_SHIM),
@@ -42,26 +44,29 @@ const HANDLERS: [(&str, &str, &str); 5] = [
 ];
 const RUNC_SHIM: &str = "io.containerd.runc.v2";
 
+/// Paths used by the node's private containerd.
 #[derive(Debug, Clone)]
 pub struct ContainerdConfig {
-    /// Images and snapshots; kept over restarts.
+    /// Directory for images and snapshots. Persists across restarts.
     pub root: PathBuf,
-    /// Sockets and mounts of running containers; short, since socket paths end at 107 bytes.
+    /// Directory for the sockets and mounts of running containers. Must be short, because socket paths are
+    /// limited to 107 bytes.
     pub state: PathBuf,
-    /// Where clients dial.
+    /// The socket that clients connect to.
     pub socket: PathBuf,
-    /// Where its configuration and its log go. Mirrors and CAs of registries are read from `certs.d` beside the
-    /// former, as `<host>/hosts.toml`.
+    /// Path of the generated configuration. Registry mirrors and CAs are read from
+    /// `certs.d/<host>/hosts.toml` in the same directory.
     pub config_file: PathBuf,
     pub log_file: PathBuf,
     pub cni_conf_dir: PathBuf,
     pub cni_bin_dir: PathBuf,
-    /// Tars to import once it is up, and as they come.
+    /// Directory of image tar files, which are imported at startup and whenever one is added.
     pub images_dir: PathBuf,
-    /// Where containerd, its shims and `ctr` are looked for, as in PATH.
+    /// Search path for containerd, its shims and `ctr`, in the format of `PATH`.
     pub search_path: String,
 }
 
+/// An error from [`Containerd::start`].
 #[derive(Debug, thiserror::Error)]
 pub enum ContainerdError {
     #[error("failed to access {}", path.display())]
@@ -73,49 +78,54 @@ pub enum ContainerdError {
     #[error("failed to start containerd")]
     Spawn(#[source] io::Error),
     #[error("containerd exited during startup ({status}); its log {} ends with: {last_line}", log.display())]
-    Died { status: String, log: PathBuf, last_line: String },
-    #[error("containerd did not respond on {} within {} s", socket.display(), READY_WITHIN.as_secs())]
+    Exited { status: String, log: PathBuf, last_line: String },
+    #[error("containerd did not respond on {} within {} s", socket.display(), READY_TIMEOUT.as_secs())]
     NotReady { socket: PathBuf },
 }
 
-/// A running containerd. Ends with [`Containerd::stop`] or with the task group it was started in.
+/// A running containerd. It runs until [`Containerd::stop`] is called or its task group is stopped.
 #[derive(Debug)]
 pub struct Containerd {
     socket: PathBuf,
     stop: CancellationToken,
-    /// Closed when the process has ended.
-    ended: watch::Receiver<()>,
+    /// Closed when the process has exited.
+    exited: watch::Receiver<()>,
 }
 
 impl Containerd {
-    /// Starts containerd, waits until it answers and imports the images folder, to which it adds the image of
-    /// sandboxes: no registry has that.
+    /// Starts containerd, waits until it responds, and imports the images directory. The pause image is added
+    /// to that directory first, because no registry has it.
     ///
-    /// From then on it is started again whenever it dies, until `tasks` or the handle are stopped.
-    pub async fn start(config: ContainerdConfig, tasks: &Tasks) -> Result<Containerd, ContainerdError> {
-        for folder in [&config.root, &config.state, &config.cni_conf_dir, &config.images_dir] {
-            make_folder(folder)?;
+    /// A containerd left on the same socket by an earlier run is killed. The new one is restarted whenever it
+    /// exits, until `tasks` or the handle is stopped.
+    ///
+    /// # Errors
+    /// Fails if a configured path is not writable, or if containerd cannot be spawned, exits during startup,
+    /// or does not respond in time.
+    pub async fn start(config: ContainerdConfig, tasks: &TaskGroup) -> Result<Containerd, ContainerdError> {
+        for dir in [&config.root, &config.state, &config.cni_conf_dir, &config.images_dir] {
+            create_dir(dir)?;
         }
         for file in [&config.socket, &config.config_file, &config.log_file] {
-            make_folder(file.parent().unwrap_or(Path::new("/")))?;
+            create_dir(file.parent().unwrap_or(Path::new("/")))?;
         }
-        let facts = MachineFacts::detect(&config.root);
-        let text = configuration(&config, facts);
+        let capabilities = HostCapabilities::detect(&config.root);
+        let text = render_config(&config, capabilities);
         crate::images::pause()
             .and_then(|archive| archive.write_to(&config.images_dir))
             .map_err(|cause| ContainerdError::Path { path: config.images_dir.clone(), cause })?;
         std::fs::write(&config.config_file, text)
             .map_err(|cause| ContainerdError::Path { path: config.config_file.clone(), cause })?;
-        if facts.restrict_oom_score_adj {
+        if capabilities.restrict_oom_score_adj {
             tracing::info!("no CAP_SYS_RESOURCE: containers keep the agent's oom_score_adj");
         }
-        if !facts.overlayfs {
+        if !capabilities.overlayfs {
             tracing::info!(root = %config.root.display(), "overlayfs is unavailable: image layers will be copied");
         }
 
-        // An agent that was killed leaves its containerd running, and that keeps the database to itself.
-        let _ = tokio::time::timeout(SETTLED_WITHIN, until_settled(&config.socket)).await;
-        match crate::sweep::end_daemons(&config.socket).await {
+        // A killed agent leaves its containerd running, which holds the database lock.
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, wait_until_settled(&config.socket)).await;
+        match crate::cleanup::kill_daemons(&config.socket).await {
             Ok(0) => {}
             Ok(_) => {
                 tracing::info!(socket = %config.socket.display(), "killed containerd left by an earlier run")
@@ -127,54 +137,54 @@ impl Containerd {
         let stop = tasks.stopping().child_token();
         let (running, ended) = watch::channel(());
         let supervised = supervise(child, config.clone(), stop.clone());
-        tasks.spawn_to_end(async move {
+        tasks.spawn_graceful(async move {
             supervised.await;
             drop(running);
         });
-        let mut importer = Importer::new(&config.socket, &config.images_dir, facts.snapshotter());
+        let mut importer = ImageImporter::new(&config.socket, &config.images_dir, capabilities.snapshotter());
         importer.import_new().await;
         let importing = stop.clone().run_until_cancelled_owned(importer.run());
         tasks.spawn(async move { importing.await.unwrap_or_default() });
         let sweeping =
-            stop.clone().run_until_cancelled_owned(crate::sweep::end_stray_shims(config.socket.clone()));
+            stop.clone().run_until_cancelled_owned(crate::cleanup::kill_stray_shims(config.socket.clone()));
         tasks.spawn(async move { sweeping.await.unwrap_or_default() });
-        Ok(Containerd { socket: config.socket, stop, ended })
+        Ok(Containerd { socket: config.socket, stop, exited: ended })
     }
 
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Stops the daemon; containers run on.
+    /// Stops the daemon. Containers keep running.
     pub async fn stop(&self) {
         self.stop.cancel();
-        let mut ended = self.ended.clone();
+        let mut ended = self.exited.clone();
         while ended.changed().await.is_ok() {}
     }
 }
 
-/// What this machine lets us do, found out by trying.
+/// Capabilities of this machine, detected at startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct MachineFacts {
+struct HostCapabilities {
     restrict_oom_score_adj: bool,
     overlayfs: bool,
 }
 
-impl MachineFacts {
+impl HostCapabilities {
     fn snapshotter(self) -> &'static str {
         if self.overlayfs { "overlayfs" } else { "native" }
     }
 
-    fn detect(root: &Path) -> MachineFacts {
+    fn detect(root: &Path) -> HostCapabilities {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        MachineFacts {
+        HostCapabilities {
             restrict_oom_score_adj: !has_sys_resource(&status),
             overlayfs: try_overlay(root).is_ok(),
         }
     }
 }
 
-/// `CapEff` of /proc/self/status, bit 24.
+/// Returns true if `CapEff` in the text of `/proc/self/status` includes `CAP_SYS_RESOURCE` (bit 24).
 fn has_sys_resource(status: &str) -> bool {
     const CAP_SYS_RESOURCE: u64 = 1 << 24;
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
@@ -182,14 +192,15 @@ fn has_sys_resource(status: &str) -> bool {
     mask.is_some_and(|mask| mask & CAP_SYS_RESOURCE != 0)
 }
 
-/// A filesystem may refuse to be an overlay's upper layer (overlay itself does, in nested containers).
+/// Tries an overlay mount under `root`. Some filesystems cannot be an upper layer, such as overlayfs itself
+/// in nested containers.
 fn try_overlay(root: &Path) -> io::Result<()> {
     let trial = tempfile::tempdir_in(root)?;
-    let folders = ["lower", "upper", "work", "merged"].map(|name| trial.path().join(name));
-    for folder in &folders {
-        std::fs::create_dir(folder)?;
+    let dirs = ["lower", "upper", "work", "merged"].map(|name| trial.path().join(name));
+    for dir in &dirs {
+        std::fs::create_dir(dir)?;
     }
-    let [lower, upper, work, merged] = &folders;
+    let [lower, upper, work, merged] = &dirs;
     let options =
         format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
     let flags = nix::mount::MsFlags::empty();
@@ -198,10 +209,10 @@ fn try_overlay(root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The text of config.toml.
-fn configuration(config: &ContainerdConfig, facts: MachineFacts) -> String {
+/// Returns the content of `config.toml`.
+fn render_config(config: &ContainerdConfig, capabilities: HostCapabilities) -> String {
     let quoted = |path: &Path| serde_json::Value::from(path.display().to_string()).to_string();
-    let snapshotter = facts.snapshotter();
+    let snapshotter = capabilities.snapshotter();
     format!(
         r#"# Written by the node agent at every start; changes are lost.
 version = 2
@@ -265,7 +276,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
         architecture = crate::images::architecture(),
         handlers = handlers(&config.search_path),
         registries = quoted(&config.config_file.with_file_name("certs.d")),
-        restrict = facts.restrict_oom_score_adj,
+        restrict = capabilities.restrict_oom_score_adj,
         // Its profile loader needs apparmor_parser, which a minimal machine lacks.
         no_apparmor = !Path::new("/sbin/apparmor_parser").exists(),
         cni_bin = quoted(&config.cni_bin_dir),
@@ -273,11 +284,11 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
     )
 }
 
-/// The sections of config.toml for those of [`HANDLERS`] that this machine has.
+/// Returns the `config.toml` sections for the [`HANDLERS`] that are installed on this machine.
 fn handlers(search_path: &str) -> String {
     let mut text = String::new();
     for (name, program, shim) in HANDLERS {
-        if !std::env::split_paths(search_path).any(|folder| folder.join(program).is_file()) {
+        if !std::env::split_paths(search_path).any(|dir| dir.join(program).is_file()) {
             continue;
         }
         let section = format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name}"#);
@@ -295,21 +306,22 @@ fn spawn(config: &ContainerdConfig) -> Result<Child, ContainerdError> {
     let errors =
         log.try_clone().map_err(|cause| ContainerdError::Path { path: config.log_file.clone(), cause })?;
     let mut command = Command::new("containerd");
-    // Its shims look for runc there, which a user's own PATH may not lead to.
+    // The shims look for runc in `PATH`, and the user's own `PATH` may not include it.
     command.arg("--config").arg(&config.config_file).env("PATH", &config.search_path);
     command.stdin(Stdio::null()).stdout(log).stderr(errors);
-    // A group of its own: Ctrl-C at the terminal is for the agent, which stops things in order.
+    // Use a separate process group, so that Ctrl-C reaches only the agent, which shuts down in order.
     command.process_group(0);
     command.spawn().map_err(ContainerdError::Spawn)
 }
 
-/// Returns when no containerd at `socket` is starting a container. One that is ended in the middle of a start, or of
-/// taking a cancelled one back, cannot say afterwards whether the container has run, and it counts as restarted.
-async fn until_settled(socket: &Path) -> Result<(), CriError> {
-    let cri = Cri::connect(socket)?;
+/// Waits until the containerd at `socket` is not starting any container. If containerd is killed during a
+/// start, or while rolling back a canceled start, it cannot tell afterwards whether the container ran, and
+/// the container counts as restarted.
+async fn wait_until_settled(socket: &Path) -> Result<(), CriError> {
+    let cri = CriClient::connect(socket)?;
     cri.version().await?;
     loop {
-        // First, since a sandbox that is being taken back is in no list.
+        // Sleep first, because a sandbox that is being rolled back does not appear in any list.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let containers = cri.list_containers(HashMap::new()).await?;
         if containers.iter().all(|one| one.state() != ContainerState::ContainerCreated) {
@@ -320,31 +332,31 @@ async fn until_settled(socket: &Path) -> Result<(), CriError> {
 
 async fn wait_ready(config: &ContainerdConfig, child: &mut Child) -> Result<(), ContainerdError> {
     let not_ready = || ContainerdError::NotReady { socket: config.socket.clone() };
-    let deadline = Instant::now() + READY_WITHIN;
-    let cri = Cri::connect(&config.socket).map_err(|_| not_ready())?;
+    let deadline = Instant::now() + READY_TIMEOUT;
+    let cri = CriClient::connect(&config.socket).map_err(|_| not_ready())?;
     loop {
         if let Ok(Some(status)) = child.try_wait() {
             let log = std::fs::read_to_string(&config.log_file).unwrap_or_default();
             let last_line = log.lines().last().unwrap_or("(empty)").to_owned();
             let log = config.log_file.clone();
-            return Err(ContainerdError::Died { status: status.to_string(), log, last_line });
+            return Err(ContainerdError::Exited { status: status.to_string(), log, last_line });
         }
         if config.socket.exists() && cri.version().await.is_ok() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            end(child).await;
+            terminate(child).await;
             return Err(not_ready());
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
 }
 
-/// Keeps one containerd alive until the group is stopped.
+/// Restarts containerd whenever it exits, until `stopping` is canceled.
 async fn supervise(mut child: Child, config: ContainerdConfig, stopping: CancellationToken) {
     loop {
         tokio::select! {
-            () = stopping.cancelled() => return end(&mut child).await,
+            () = stopping.cancelled() => return terminate(&mut child).await,
             status = child.wait() => {
                 let status = status.map_or_else(|cause| cause.to_string(), |status| status.to_string());
                 tracing::warn!(status, log = %config.log_file.display(), "containerd exited; restarting it");
@@ -353,7 +365,7 @@ async fn supervise(mut child: Child, config: ContainerdConfig, stopping: Cancell
         loop {
             tokio::select! {
                 () = stopping.cancelled() => return,
-                () = tokio::time::sleep(RESTART_AFTER) => {}
+                () = tokio::time::sleep(RESTART_DELAY) => {}
             }
             match spawn(&config) {
                 Ok(started) => break child = started,
@@ -363,22 +375,22 @@ async fn supervise(mut child: Child, config: ContainerdConfig, stopping: Cancell
     }
 }
 
-/// SIGTERM, patience, SIGKILL.
-async fn end(child: &mut Child) {
+/// Sends SIGTERM, then SIGKILL after `STOP_TIMEOUT`.
+async fn terminate(child: &mut Child) {
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let pid = nix::unistd::Pid::from_raw(pid);
         if let Err(cause) = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM) {
             tracing::debug!(%pid, %cause, "containerd has already exited");
         }
     }
-    if tokio::time::timeout(STOP_WITHIN, child.wait()).await.is_err()
+    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err()
         && let Err(cause) = child.kill().await
     {
         tracing::warn!(%cause, "failed to kill containerd");
     }
 }
 
-fn make_folder(path: &Path) -> Result<(), ContainerdError> {
+fn create_dir(path: &Path) -> Result<(), ContainerdError> {
     std::fs::create_dir_all(path).map_err(|cause| ContainerdError::Path { path: path.to_owned(), cause })
 }
 
@@ -387,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_capability_is_bit_24() {
+    fn detects_cap_sys_resource_in_bit_24() {
         for (status, has) in [
             ("Name:\tx\nCapEff:\t000001ffffffffff\n", true),
             ("Name:\tx\nCapEff:\t000001fffeffffff\n", false),
@@ -399,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_says_what_the_machine_needs() {
+    fn config_reflects_host_capabilities() {
         let config = ContainerdConfig {
             root: "/data/n \"1\"/containerd".into(),
             state: "/run/n1".into(),
@@ -411,18 +423,18 @@ mod tests {
             images_dir: "/data/images".into(),
             search_path: "/usr/sbin:/usr/bin".into(),
         };
-        let poor = MachineFacts { restrict_oom_score_adj: true, overlayfs: false };
-        let rich = MachineFacts { restrict_oom_score_adj: false, overlayfs: true };
-        for (facts, line) in [
-            (poor, "restrict_oom_score_adj = true"),
-            (poor, "snapshotter = \"native\""),
-            (rich, "restrict_oom_score_adj = false"),
-            (rich, "snapshotter = \"overlayfs\""),
-            (rich, r#"root = "/data/n \"1\"/containerd""#),
-            (rich, r#"sandbox_image = "roadstead.local/pause:1""#),
-            (rich, r#"conf_dir = "/data/cni""#),
+        let restricted = HostCapabilities { restrict_oom_score_adj: true, overlayfs: false };
+        let unrestricted = HostCapabilities { restrict_oom_score_adj: false, overlayfs: true };
+        for (capabilities, line) in [
+            (restricted, "restrict_oom_score_adj = true"),
+            (restricted, "snapshotter = \"native\""),
+            (unrestricted, "restrict_oom_score_adj = false"),
+            (unrestricted, "snapshotter = \"overlayfs\""),
+            (unrestricted, r#"root = "/data/n \"1\"/containerd""#),
+            (unrestricted, r#"sandbox_image = "roadstead.local/pause:1""#),
+            (unrestricted, r#"conf_dir = "/data/cni""#),
         ] {
-            let text = configuration(&config, facts);
+            let text = render_config(&config, capabilities);
             assert!(text.lines().any(|have| have.trim() == line), "{line} in {text}");
         }
     }

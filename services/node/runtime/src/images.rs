@@ -1,10 +1,10 @@
-//! Images that need no registry.
+//! Built-in images that need no registry.
 //!
-//! [`demo`] and [`pause`] assemble OCI archives from files of this machine, for a node's images
-//! folder. The archives are deterministic: the same input gives the same
-//! digest, so that a node that has the image is not asked to unpack it again.
+//! [`demo`] and [`pause`] build OCI archives from local files, for a node's images directory. The archives
+//! are deterministic: the same input gives the same digest, so a node that already has the image does not
+//! unpack it again.
 //!
-//! Not here: pulling from a registry, which is containerd's work.
+//! Not here: pulling from a registry, which containerd does.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -21,10 +21,11 @@ const PAUSE_BINARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 /// Where Debian's busybox-static puts its binary.
 pub const BUSYBOX: &str = "/bin/busybox";
 
-/// What `demo:N` runs unless it is told otherwise: a web server that answers its host's name.
+/// The default command of `demo:N`: a web server that responds with its host name.
 ///
-/// The shell stays PID 1 because PID 1 must ask for SIGTERM to get it, and busybox's httpd doesn't.
-const SERVE: &str = r#"#!/bin/sh
+/// The shell stays PID 1 because PID 1 only receives SIGTERM if it has a handler, and busybox's httpd has
+/// none.
+const SERVE_SCRIPT: &str = r#"#!/bin/sh
 trap 'kill $server 2>/dev/null; exit 0' TERM INT
 httpd -f -v -p "${PORT:-8080}" -h /www &
 server=$!
@@ -33,12 +34,12 @@ wait $server
 "#;
 
 /// busybox's httpd runs it for `/` when there is no index.html.
-const INDEX: &str = r#"#!/bin/sh
+const INDEX_PAGE: &str = r#"#!/bin/sh
 printf 'Content-Type: text/plain\r\n\r\n'
 hostname
 "#;
 
-/// One more page, to tell the versions apart.
+/// A page that returns the image's version.
 const VERSION_PAGE: &str = r#"#!/bin/sh
 printf 'Content-Type: text/plain\r\n\r\n'
 cat /etc/demo-version
@@ -46,28 +47,29 @@ cat /etc/demo-version
 
 /// An image ready to be imported.
 #[derive(Debug, Clone)]
-pub struct Archive {
-    /// `roadstead.local/demo:1`
+pub struct ImageArchive {
+    /// The image reference, such as `roadstead.local/demo:1`.
     pub reference: String,
     /// An OCI image layout in a tar.
     pub tar: Vec<u8>,
 }
 
-impl Archive {
-    /// The name of its file in an images folder: `demo-1.tar`.
+impl ImageArchive {
+    /// Returns the file name to use in an images directory, such as `demo-1.tar`.
     pub fn file_name(&self) -> String {
         let name = self.reference.rsplit('/').next().unwrap_or(&self.reference);
         format!("{}.tar", name.replace(':', "-"))
     }
 
-    /// Puts the archive into `folder`, whole or not at all. Gives the path; an equal file is left alone.
-    pub fn write_to(&self, folder: &Path) -> io::Result<PathBuf> {
-        std::fs::create_dir_all(folder)?;
-        let path = folder.join(self.file_name());
+    /// Writes the archive atomically into `dir` and returns its path. An identical existing file is left
+    /// unchanged.
+    pub fn write_to(&self, dir: &Path) -> io::Result<PathBuf> {
+        std::fs::create_dir_all(dir)?;
+        let path = dir.join(self.file_name());
         if std::fs::read(&path).is_ok_and(|old| old == self.tar) {
             return Ok(path);
         }
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(&self.tar)?;
         file.persist(&path).map_err(|error| error.error)?;
         Ok(path)
@@ -75,20 +77,21 @@ impl Archive {
 }
 
 /// The sandbox image, [`PAUSE_IMAGE`].
-pub fn pause() -> io::Result<Archive> {
-    let mut layer = Layer::new();
+pub fn pause() -> io::Result<ImageArchive> {
+    let mut layer = LayerBuilder::new();
     layer.file("pause", PAUSE_BINARY, 0o755)?;
     let config = json!({ "Entrypoint": ["/pause"], "User": "65535:65535", "WorkingDir": "/" });
     assemble(PAUSE_IMAGE, layer, config)
 }
 
-/// `roadstead.local/demo:<version>` from a static busybox: a shell with its usual tools and a tiny web server.
+/// Builds `roadstead.local/demo:<version>` from a static busybox: a shell with the usual tools and a small
+/// web server.
 ///
-/// It has a Cmd and no Entrypoint, so that `kubectl run … -- wget -qO- http://web`, which sets `args`,
-/// runs just that. `applets` are the names busybox answers to (`busybox --list`).
-pub fn demo(version: u32, busybox: &[u8], applets: &[String]) -> io::Result<Archive> {
-    let mut layer = Layer::new();
-    for (folder, mode) in [
+/// The image has a Cmd and no Entrypoint, so that `kubectl run … -- wget -qO- http://web`, which sets `args`,
+/// runs exactly that command. `applets` is the output of `busybox --list`.
+pub fn demo(version: u32, busybox: &[u8], applets: &[String]) -> io::Result<ImageArchive> {
+    let mut layer = LayerBuilder::new();
+    for (dir, mode) in [
         ("bin", 0o755),
         ("dev", 0o755),
         ("etc", 0o755),
@@ -97,11 +100,11 @@ pub fn demo(version: u32, busybox: &[u8], applets: &[String]) -> io::Result<Arch
         ("root", 0o700),
         ("sys", 0o755),
     ] {
-        layer.folder(folder, mode)?;
+        layer.directory(dir, mode)?;
     }
-    layer.folder("tmp", 0o1777)?;
-    for folder in ["usr", "usr/bin", "var", "var/run", "www", "www/cgi-bin"] {
-        layer.folder(folder, 0o755)?;
+    layer.directory("tmp", 0o1777)?;
+    for dir in ["usr", "usr/bin", "var", "var/run", "www", "www/cgi-bin"] {
+        layer.directory(dir, 0o755)?;
     }
     layer.file("bin/busybox", busybox, 0o755)?;
     let mut applets: Vec<&str> =
@@ -111,10 +114,10 @@ pub fn demo(version: u32, busybox: &[u8], applets: &[String]) -> io::Result<Arch
     for applet in applets {
         layer.link(&format!("bin/{applet}"), "busybox")?;
     }
-    // Scripts in the wild begin with `#!/usr/bin/env`.
+    // Many scripts begin with `#!/usr/bin/env`.
     layer.link("usr/bin/env", "../../bin/busybox")?;
-    layer.file("bin/serve", SERVE.as_bytes(), 0o755)?;
-    layer.file("www/cgi-bin/index.cgi", INDEX.as_bytes(), 0o755)?;
+    layer.file("bin/serve", SERVE_SCRIPT.as_bytes(), 0o755)?;
+    layer.file("www/cgi-bin/index.cgi", INDEX_PAGE.as_bytes(), 0o755)?;
     layer.file("www/cgi-bin/version", VERSION_PAGE.as_bytes(), 0o755)?;
     layer.file("etc/demo-version", format!("{version}\n").as_bytes(), 0o644)?;
     let passwd = "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/home:/bin/false\n";
@@ -131,7 +134,7 @@ pub fn demo(version: u32, busybox: &[u8], applets: &[String]) -> io::Result<Arch
 }
 
 /// [`demo`] from this machine's [`BUSYBOX`].
-pub async fn demo_of_this_machine(version: u32) -> io::Result<Archive> {
+pub async fn demo_from_host_busybox(version: u32) -> io::Result<ImageArchive> {
     let missing = |cause: io::Error| {
         io::Error::new(cause.kind(), format!("{BUSYBOX}: {cause} (install Debian's busybox-static)"))
     };
@@ -145,15 +148,15 @@ pub async fn demo_of_this_machine(version: u32) -> io::Result<Archive> {
 }
 
 /// A filesystem layer being written.
-struct Layer {
+struct LayerBuilder {
     tar: tar::Builder<Vec<u8>>,
 }
 
-impl Layer {
-    fn new() -> Layer {
-        Layer { tar: tar::Builder::new(Vec::new()) }
+impl LayerBuilder {
+    fn new() -> LayerBuilder {
+        LayerBuilder { tar: tar::Builder::new(Vec::new()) }
     }
-    fn folder(&mut self, path: &str, mode: u32) -> io::Result<()> {
+    fn directory(&mut self, path: &str, mode: u32) -> io::Result<()> {
         let mut header = header(tar::EntryType::Directory, mode, 0);
         self.tar.append_data(&mut header, format!("{path}/"), io::empty())
     }
@@ -167,7 +170,7 @@ impl Layer {
     }
 }
 
-/// Owner root, time zero: nothing that differs between two runs.
+/// Returns a tar header with owner root and time zero, so that the output is reproducible.
 fn header(kind: tar::EntryType, mode: u32, size: usize) -> tar::Header {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(kind);
@@ -180,7 +183,7 @@ fn header(kind: tar::EntryType, mode: u32, size: usize) -> tar::Header {
 }
 
 /// An OCI image layout with one image of one layer, under the name `reference`.
-fn assemble(reference: &str, layer: Layer, config: serde_json::Value) -> io::Result<Archive> {
+fn assemble(reference: &str, layer: LayerBuilder, config: serde_json::Value) -> io::Result<ImageArchive> {
     let mut blobs = Vec::new();
     let mut add = |bytes: Vec<u8>| {
         let digest = hex::encode(Sha256::digest(&bytes));
@@ -226,18 +229,18 @@ fn assemble(reference: &str, layer: Layer, config: serde_json::Value) -> io::Res
         }],
     });
 
-    let mut archive = Layer::new();
+    let mut archive = LayerBuilder::new();
     archive.file("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
     archive.file("index.json", &serde_json::to_vec(&index)?, 0o644)?;
-    archive.folder("blobs", 0o755)?;
-    archive.folder("blobs/sha256", 0o755)?;
+    archive.directory("blobs", 0o755)?;
+    archive.directory("blobs/sha256", 0o755)?;
     for (digest, bytes) in blobs {
         archive.file(&format!("blobs/sha256/{digest}"), &bytes, 0o644)?;
     }
-    Ok(Archive { reference: reference.to_owned(), tar: archive.tar.into_inner()? })
+    Ok(ImageArchive { reference: reference.to_owned(), tar: archive.tar.into_inner()? })
 }
 
-/// This machine's architecture by its OCI name.
+/// Returns the OCI name of this machine's architecture.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -251,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_is_the_same_every_time_and_holds_what_it_says() {
+    fn archive_is_deterministic_and_digests_match() {
         let applets = ["sh", "wget", "sh", "busybox"].map(str::to_owned);
         let first = demo(1, b"not really busybox", &applets).unwrap();
         let again = demo(1, b"not really busybox", &applets).unwrap();

@@ -1,5 +1,5 @@
-//! Images for machines without a registry: every tar of a folder is imported, at the start and whenever one is
-//! added or replaced.
+//! Imports images on machines without a registry. Every tar file in a directory is imported at startup and
+//! whenever it is added or replaced.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,61 +8,66 @@ use std::time::{Duration, SystemTime};
 
 use tokio::process::Command;
 
-use crate::Cri;
+use crate::CriClient;
 
-/// How often the folder is listed.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Interval between scans of the directory.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// One version of a file: its path, length and time of change.
-type Version = (PathBuf, u64, SystemTime);
+/// Identifies a version of a file by path, size and modification time.
+type FileVersion = (PathBuf, u64, SystemTime);
 
-pub struct Importer {
+pub struct ImageImporter {
     socket: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     snapshotter: &'static str,
-    /// Imported, or found corrupt and reported once.
-    done: BTreeSet<Version>,
+    /// Files that were imported, or found corrupt and reported once.
+    processed: BTreeSet<FileVersion>,
 }
 
-impl Importer {
-    pub fn new(socket: &Path, folder: &Path, snapshotter: &'static str) -> Importer {
-        Importer { socket: socket.to_owned(), folder: folder.to_owned(), snapshotter, done: BTreeSet::new() }
+impl ImageImporter {
+    pub fn new(socket: &Path, dir: &Path, snapshotter: &'static str) -> ImageImporter {
+        ImageImporter {
+            socket: socket.to_owned(),
+            dir: dir.to_owned(),
+            snapshotter,
+            processed: BTreeSet::new(),
+        }
     }
 
-    /// Looks for news for ever.
+    /// Scans for new files forever.
     pub async fn run(mut self) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
             self.import_new().await;
         }
     }
 
-    /// In the order of their names. One that fails keeps no other back.
+    /// Imports new files in name order. A failed import does not block the others.
     pub async fn import_new(&mut self) {
         let found = self.list();
-        self.done.retain(|version| found.contains(version));
-        for version in &found - &self.done {
+        self.processed.retain(|version| found.contains(version));
+        for version in &found - &self.processed {
             if let Err(reason) = self.import(&version.0).await {
                 tracing::warn!(file = %version.0.display(), reason, "failed to import image archive");
-                if !self.containerd_answers().await {
+                if !self.is_containerd_reachable().await {
                     return;
                 }
             }
-            self.done.insert(version);
+            self.processed.insert(version);
         }
     }
 
-    fn list(&self) -> BTreeSet<Version> {
-        let paths = std::fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    fn list(&self) -> BTreeSet<FileVersion> {
+        let paths = std::fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let version = |path: PathBuf| {
-            // A pipe would be waited for, and the node with it.
+            // Reading a FIFO would block the import, and with it the node's startup.
             let file = path.metadata().ok().filter(std::fs::Metadata::is_file)?;
             Some((path, file.len(), file.modified().ok()?))
         };
         paths.filter(|path| path.extension().is_some_and(|end| end == "tar")).filter_map(version).collect()
     }
 
-    /// With the `ctr` that ships with containerd. The reason of a failure is one line.
+    /// Imports one file with containerd's `ctr`. The error is a single line.
     async fn import(&self, tar: &Path) -> Result<(), String> {
         let mut command = Command::new("ctr");
         command.arg("--address").arg(&self.socket).args(["--namespace", "k8s.io", "images", "import"]);
@@ -71,12 +76,12 @@ impl Importer {
         if output.status.success() {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        Err(said.trim().lines().next_back().unwrap_or("ctr failed without output").to_owned())
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(stderr.trim().lines().next_back().unwrap_or("ctr failed without output").to_owned())
     }
 
-    async fn containerd_answers(&self) -> bool {
-        let Ok(cri) = Cri::connect(&self.socket) else { return false };
+    async fn is_containerd_reachable(&self) -> bool {
+        let Ok(cri) = CriClient::connect(&self.socket) else { return false };
         cri.version().await.is_ok()
     }
 }
@@ -87,12 +92,12 @@ mod tests {
 
     #[test]
     fn only_files_and_links_to_them_are_imported() {
-        let folder = tempfile::tempdir().unwrap();
-        let [file, link, pipe] = ["file.tar", "link.tar", "pipe.tar"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link, pipe] = ["file.tar", "link.tar", "pipe.tar"].map(|name| dir.path().join(name));
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert!(std::process::Command::new("mkfifo").arg(pipe).status().unwrap().success());
-        let found = Importer::new(Path::new(""), folder.path(), "native").list();
+        let found = ImageImporter::new(Path::new(""), dir.path(), "native").list();
         assert_eq!(found.into_iter().map(|version| version.0).collect::<Vec<_>>(), [file, link]);
     }
 }

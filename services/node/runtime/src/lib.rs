@@ -1,19 +1,20 @@
-//! Containers on one node: a CRI client, a containerd of the node's own, and the images that need no registry.
+//! The container runtime of a node: a CRI client, a private containerd, and built-in images that need no
+//! registry.
 //!
-//! Start at [`Cri`], the client that the kubelet holds. [`Containerd`] writes the configuration of a private
-//! containerd, starts it, and starts it again when it dies. [`images`] assembles the pause and demo images
-//! on the spot; `import` loads every tar of a node's images folder. `native` makes up for what the CRI of an old
-//! containerd lacks.
+//! Start at [`CriClient`], which the kubelet uses. [`Containerd`] writes the configuration of a private
+//! containerd, starts it, and restarts it when it exits. [`images`] builds the pause and demo images in
+//! memory. `import` loads every tar file in the node's images directory. `native` uses containerd's own API
+//! for features that the CRI of older versions lacks.
 //!
-//! Not here: which containers should run, and when to pull or restart (`node-kubelet`); pod addresses
+//! Not here: deciding which containers run and when to pull or restart (`node-kubelet`); pod addresses
 //! (containerd calls the CNI plug-ins that `node-network` configures).
 
+mod cleanup;
 mod client;
 mod containerd;
 pub mod images;
 mod import;
 mod native;
-mod sweep;
 
 /// The messages of `runtime.v1`, generated from `proto/cri/v1/runtime.proto`.
 #[allow(clippy::all, rust_2018_idioms)]
@@ -21,10 +22,10 @@ pub mod cri {
     tonic::include_proto!("runtime.v1");
 }
 
-pub use client::{Cri, CriError, Features};
+pub use cleanup::clean_up_runtime;
+pub use client::{CriClient, CriError, RuntimeFeatures};
 pub use containerd::{Containerd, ContainerdConfig, ContainerdError};
-pub use native::{Exits, ImageView};
-pub use sweep::sweep;
+pub use native::{ExitEvents, ImageView};
 
-/// The image every sandbox starts from; [`images::pause`] makes it.
+/// The sandbox image. Built by [`images::pause`].
 pub const PAUSE_IMAGE: &str = "roadstead.local/pause:1";

@@ -1,5 +1,6 @@
-//! What the CRI of containerd 1.6 lacks, done through containerd's own API on the same socket: news of containers
-//! that end, images as read-only mounts (KEP-4639), and an end to tasks that it has lost.
+//! Features missing from the CRI of containerd 1.6, implemented with containerd's own API on the same socket:
+//! container exit events, images as read-only mounts (KEP-4639), and killing tasks that the CRI has lost
+//! track of.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +11,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Streaming};
 
 use crate::client::CALL_TIMEOUT;
-use crate::{Cri, CriError};
+use crate::{CriClient, CriError};
 
 #[allow(clippy::all, rust_2018_idioms)]
 mod wire {
@@ -19,52 +20,55 @@ mod wire {
     tonic::include_proto!("containerd.services.tasks.v1");
 }
 
-/// The namespace of containerd in which its CRI keeps everything.
+/// The containerd namespace that the CRI plug-in uses.
 const NAMESPACE: &str = "k8s.io";
 
-/// How long a killed task is waited for.
-const KILLED_WITHIN: Duration = Duration::from_secs(2);
+/// Maximum time to wait for a killed task to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The containers and sandboxes that end, as they do.
+/// A stream of container and sandbox exit events.
 #[derive(Debug)]
-pub struct Exits(Streaming<wire::Envelope>);
+pub struct ExitEvents(Streaming<wire::Envelope>);
 
-impl Exits {
-    /// The next id; CRI knows of its end a moment later. `None` when containerd went away: ends are missed from then on.
+impl ExitEvents {
+    /// Returns the ID of the next container that exits. The CRI reports the exit slightly later. Returns
+    /// `None` when the connection to containerd is lost; later exits are then missed.
     pub async fn next(&mut self) -> Option<String> {
         Some(self.0.message().await.ok()??.event?.value?.container_id)
     }
 }
 
-/// A read-only snapshot of an image, which lives as long as a sandbox carries its [`label`](ImageView::label).
+/// A read-only snapshot of an image, which exists as long as a sandbox has its [`label`](ImageView::label).
 ///
-/// containerd's garbage collector follows that label. So no crash leaks a view, and an image's layers stay while
-/// a pod reads them, even if the image is removed.
+/// containerd's garbage collector follows that label. A crash therefore cannot leak a view, and an image's
+/// layers remain while a pod reads them, even if the image is removed.
 #[derive(Debug, Clone)]
 pub struct ImageView {
-    /// See [`crate::Features::snapshotter`].
+    /// See [`crate::RuntimeFeatures::snapshotter`].
     pub snapshotter: String,
     /// Unique on this node.
     pub key: String,
 }
 
 impl ImageView {
-    /// For the sandbox, which must exist before the view is mounted.
+    /// Returns the label to set on the sandbox. The sandbox must exist before the view is mounted.
     pub fn label(&self) -> (String, String) {
         (format!("containerd.io/gc.ref.snapshot.{}/{}", self.snapshotter, self.key), self.key.clone())
     }
 }
 
-impl Cri {
-    /// Subscribes to ends of containers. containerd answers with the first of them, so this may wait for ever.
-    pub async fn exits(&self) -> Result<Exits, CriError> {
+impl CriClient {
+    /// Subscribes to container exits. containerd sends its response with the first event, so this may wait
+    /// indefinitely.
+    pub async fn subscribe_exits(&self) -> Result<ExitEvents, CriError> {
         let filters = vec![format!(r#"topic=="/tasks/delete",namespace=="{NAMESPACE}""#)];
         let mut events = wire::events_client::EventsClient::new(self.channel.clone());
-        let answer = events.subscribe(wire::SubscribeRequest { filters }).await;
-        Ok(Exits(answer.map_err(|status| CriError::of("subscribe", &status))?.into_inner()))
+        let response = events.subscribe(wire::SubscribeRequest { filters }).await;
+        Ok(ExitEvents(response.map_err(|status| CriError::from_status("subscribe", &status))?.into_inner()))
     }
 
-    /// Mounts the files of `image` at the folder `target`. A view that exists keeps the image it was made of.
+    /// Mounts the files of `image` read-only at the directory `target`. An existing view keeps the image it
+    /// was created from.
     pub async fn mount_image(&self, image: &str, view: &ImageView, target: &Path) -> io::Result<()> {
         let mounts = self.view(image, view).await.map_err(io::Error::other)?;
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -87,19 +91,20 @@ impl Cri {
         Ok(())
     }
 
-    /// Ends the task that a removal failed for, if that was why; the next try then succeeds.
+    /// If `removal` failed because of a running task, kills that task so that the next attempt succeeds.
     ///
-    /// A start whose caller dies at the wrong moment leaves a task that CRI does not know and never ends, and its
-    /// container can never be removed.
-    pub(crate) async fn end_lost_task(&self, removal: &CriError) {
+    /// If the caller of a start dies at the wrong moment, it leaves a task that the CRI does not know and
+    /// never stops. The container could then never be removed.
+    pub(crate) async fn kill_orphaned_task(&self, removal: &CriError) {
         let Some((_, rest)) = removal.message.split_once("cannot delete running task ") else { return };
         let container_id: String = rest.chars().take_while(char::is_ascii_hexdigit).collect();
         let task = || in_namespace(wire::TaskRequest { container_id: container_id.clone() });
         let mut tasks = wire::tasks_client::TasksClient::new(self.channel.clone());
         let kill = wire::KillRequest { container_id: container_id.clone(), signal: 9, all: true };
-        // Either fails for a task that has ended already; the deletion tells whether it has.
+        // Kill and wait both fail if the task has already exited. The result of the deletion shows whether it
+        // has.
         if tasks.kill(in_namespace(kill)).await.is_ok() {
-            let _ = tokio::time::timeout(KILLED_WITHIN, tasks.wait(task())).await;
+            let _ = tokio::time::timeout(KILL_TIMEOUT, tasks.wait(task())).await;
         }
         let outcome = tasks.delete(task()).await.map(drop);
         tracing::info!(container_id, ?outcome, "killing the task left by an interrupted container start");
@@ -109,18 +114,19 @@ impl Cri {
         let ImageView { snapshotter, key } = view.clone();
         let mut snapshots = wire::snapshots_client::SnapshotsClient::new(self.channel.clone());
         let existing = wire::MountsRequest { snapshotter: snapshotter.clone(), key: key.clone() };
-        let answer = match snapshots.mounts(in_namespace(existing)).await {
+        let response = match snapshots.mounts(in_namespace(existing)).await {
             Err(status) if status.code() == Code::NotFound => {
                 let parent = self.chain_id(image).await?;
                 snapshots.view(in_namespace(wire::ViewSnapshotRequest { snapshotter, key, parent })).await
             }
-            answer => answer,
+            response => response,
         };
-        Ok(answer.map_err(|status| CriError::of("view", &status))?.into_inner().mounts)
+        Ok(response.map_err(|status| CriError::from_status("view", &status))?.into_inner().mounts)
     }
 }
 
-/// The kernel cuts options off at one page without a word, which would lose an image's lowest layers.
+/// Joins mount options. The kernel silently truncates them at one page, which would drop an image's lowest
+/// layers.
 fn mount_data(options: &[String]) -> io::Result<String> {
     let data = options.join(",");
     if data.len() < 4096 {

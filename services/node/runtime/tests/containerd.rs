@@ -1,37 +1,37 @@
-//! A real containerd, from its start to the last trace of it: sandbox, container, exec, log, stop, sweep.
+//! Tests the full lifecycle against a real containerd: sandbox, container, exec, log, stop and cleanup.
 
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
-use dev_testkit::alone;
+use base_net::tasks::TaskGroup;
+use dev_testkit::rerun_in_namespaces;
 use node_runtime::cri::{
     ContainerConfig, ContainerMetadata, ContainerState, ImageSpec, LinuxContainerConfig,
     LinuxContainerSecurityContext, LinuxPodSandboxConfig, LinuxSandboxSecurityContext, NamespaceMode,
     NamespaceOption, PodSandboxConfig, PodSandboxMetadata,
 };
-use node_runtime::{Containerd, ContainerdConfig, Cri, images, sweep};
+use node_runtime::{Containerd, ContainerdConfig, CriClient, clean_up_runtime, images};
 
-/// Below it the sandboxes of this test; removed at its end from every hierarchy.
+/// Parent cgroup of this test's sandboxes. Removed from every hierarchy when the test ends.
 const CGROUP: &str = "/roadstead-test-runtime";
 
-fn config(folder: &Path) -> ContainerdConfig {
+fn config(dir: &Path) -> ContainerdConfig {
     ContainerdConfig {
-        root: folder.join("root"),
-        state: folder.join("state"),
-        socket: folder.join("containerd.sock"),
-        config_file: folder.join("config.toml"),
-        log_file: folder.join("containerd.log"),
-        cni_conf_dir: folder.join("cni"),
+        root: dir.join("root"),
+        state: dir.join("state"),
+        socket: dir.join("containerd.sock"),
+        config_file: dir.join("config.toml"),
+        log_file: dir.join("containerd.log"),
+        cni_conf_dir: dir.join("cni"),
         cni_bin_dir: "/usr/lib/cni".into(),
-        images_dir: folder.join("images"),
+        images_dir: dir.join("images"),
         search_path: "/usr/sbin:/usr/bin:/sbin:/bin".into(),
     }
 }
 
 /// Host namespaces, so that the test needs no pod network.
-fn sandbox(folder: &Path) -> PodSandboxConfig {
+fn sandbox(dir: &Path) -> PodSandboxConfig {
     let options = NamespaceOption { network: NamespaceMode::Node.into(), ..NamespaceOption::default() };
     let security = LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() };
     PodSandboxConfig {
@@ -41,7 +41,7 @@ fn sandbox(folder: &Path) -> PodSandboxConfig {
             namespace: "blue".into(),
             attempt: 0,
         }),
-        log_directory: folder.join("logs").display().to_string(),
+        log_directory: dir.join("logs").display().to_string(),
         labels: HashMap::from([("pod".to_owned(), "web".to_owned())]),
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: CGROUP.into(),
@@ -80,7 +80,7 @@ fn a_container_lives_and_dies_on_a_real_containerd() {
         return;
     }
     let name = "a_container_lives_and_dies_on_a_real_containerd";
-    match alone(name, &[], "").expect("setpriv and unshare are part of util-linux") {
+    match rerun_in_namespaces(name, &[], "").expect("setpriv and unshare are part of util-linux") {
         Some(status) => assert!(status.success()),
         None => {
             let runtime =
@@ -91,24 +91,25 @@ fn a_container_lives_and_dies_on_a_real_containerd() {
 }
 
 async fn on_containerd() {
-    let folder = tempfile::Builder::new().prefix("rt").tempdir().unwrap();
-    let folder = folder.path();
-    images::pause().unwrap().write_to(&folder.join("images")).unwrap();
-    images::demo_of_this_machine(1).await.unwrap().write_to(&folder.join("images")).unwrap();
-    std::fs::write(folder.join("images/broken.tar"), b"this is no tar").unwrap();
+    let dir = tempfile::Builder::new().prefix("rt").tempdir().unwrap();
+    let dir = dir.path();
+    images::pause().unwrap().write_to(&dir.join("images")).unwrap();
+    images::demo_from_host_busybox(1).await.unwrap().write_to(&dir.join("images")).unwrap();
+    std::fs::write(dir.join("images/broken.tar"), b"this is no tar").unwrap();
 
-    let tasks = Tasks::new();
-    let containerd = Containerd::start(config(folder), &tasks).await.unwrap();
-    let cri = Cri::connect(containerd.socket()).unwrap();
-    let outcome = live(&cri, folder).await;
+    let tasks = TaskGroup::new();
+    let containerd = Containerd::start(config(dir), &tasks).await.unwrap();
+    let cri = CriClient::connect(containerd.socket()).unwrap();
+    let outcome = run_container_lifecycle(&cri, dir).await;
     containerd.stop().await;
-    // What a killed agent leaves behind: the second sandbox, whose shim outlives its containerd.
-    let swept = sweep(&folder.join("containerd.sock"), &[&folder.join("state"), &folder.join("root")]).await;
+    // Clean up as after a killed agent: the second sandbox's shim outlives its containerd.
+    let swept =
+        clean_up_runtime(&dir.join("containerd.sock"), &[&dir.join("state"), &dir.join("root")]).await;
     remove_cgroups();
     outcome.unwrap();
     assert!(swept.unwrap() >= 2, "the shim and the sandbox's pause process");
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
-    assert!(!mounts.contains(&folder.display().to_string()), "no mount is left behind");
+    assert!(!mounts.contains(&dir.display().to_string()), "no mount is left behind");
     assert!(tasks.stop(Duration::from_secs(5)).await);
 }
 
@@ -117,30 +118,30 @@ fn remove_cgroups() {
     let roots = hierarchies.map(|entry| entry.path()).chain(["/sys/fs/cgroup".into()]);
     for root in roots.map(|path| path.join(CGROUP.trim_start_matches('/'))) {
         for container in std::fs::read_dir(&root).into_iter().flatten().filter_map(Result::ok) {
-            // Files are refused and stay; they go with their folder.
+            // Removing a control file fails. Those files are deleted with their directory.
             let _ = std::fs::remove_dir(container.path());
         }
         let _ = std::fs::remove_dir(&root);
     }
 }
 
-async fn live(cri: &Cri, folder: &Path) -> Result<(), Box<dyn std::error::Error>> {
+async fn run_container_lifecycle(cri: &CriClient, dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(cri.version().await?.runtime_name, "containerd");
     assert!(cri.image_status("roadstead.local/demo:1").await?.is_some());
     assert!(cri.image_status("roadstead.local/absent:1").await?.is_none());
 
-    let first = cri.run_pod_sandbox(sandbox(folder), "").await?;
-    let id = cri.create_container(&first, container(), sandbox(folder)).await?;
+    let first = cri.run_pod_sandbox(sandbox(dir), "").await?;
+    let id = cri.create_container(&first, container(), sandbox(dir)).await?;
     cri.start_container(&id).await?;
     assert_eq!(cri.container_status(&id).await?.state(), ContainerState::ContainerRunning);
 
-    let said = cri.exec_sync(
+    let output = cri.exec_sync(
         &id,
         ["sh", "-c", "cat /etc/demo-version; exit 7"].map(str::to_owned).into(),
         Duration::from_secs(5),
     );
-    let said = said.await?;
-    assert_eq!((said.stdout.as_slice(), said.exit_code), (b"1\n".as_slice(), 7));
+    let output = output.await?;
+    assert_eq!((output.stdout.as_slice(), output.exit_code), (b"1\n".as_slice(), 7));
 
     cri.stop_container(&id, 10).await?;
     let status = cri.container_status(&id).await?;
@@ -149,7 +150,7 @@ async fn live(cri: &Cri, folder: &Path) -> Result<(), Box<dyn std::error::Error>
         (ContainerState::ContainerExited, 3),
         "the container received SIGTERM"
     );
-    let log = std::fs::read_to_string(folder.join("logs/main.log"))?;
+    let log = std::fs::read_to_string(dir.join("logs/main.log"))?;
     let lines: Vec<&str> = log.lines().filter_map(|line| line.splitn(4, ' ').nth(3)).collect();
     assert_eq!(lines, ["hello", "bye"]);
 
@@ -164,7 +165,7 @@ async fn live(cri: &Cri, folder: &Path) -> Result<(), Box<dyn std::error::Error>
     assert!(cri.container_status(&id).await.is_err_and(|error| error.is_not_found()));
     cri.remove_pod_sandbox(&first).await?;
 
-    let mut second = sandbox(folder);
+    let mut second = sandbox(dir);
     second.metadata.get_or_insert_default().attempt = 1;
     cri.run_pod_sandbox(second, "").await?;
     Ok(())

@@ -1,8 +1,11 @@
-//! Files that change all at once.
+//! Atomic updates of the files in a volume.
 //!
-//! A volume's folder holds `..data`, a link to a timestamped folder with the files, and a link per file that
-//! leads through it. New content goes into a new folder; one rename of `..data` then shows all of it. Nobody
-//! who reads through the links sees half of an update. Names and layout are upstream's, since programs know them.
+//! A volume's directory contains `..data`, a symlink to a timestamped directory with the files, and one
+//! symlink per top-level name that points through `..data`. New content is written to a new directory and
+//! published by a single rename of `..data`, so readers never see a partial update. Names and layout match
+//! upstream, because applications depend on them.
+//!
+//! Upstream: `pkg/volume/util/atomic_writer.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -15,52 +18,52 @@ use jiff::Timestamp;
 const DATA: &str = "..data";
 const DATA_TMP: &str = "..data_tmp";
 
-/// One file: what is in it, and its mode and owner.
+/// The content, mode and owner of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct File {
+pub struct FileProjection {
     pub data: Vec<u8>,
     pub mode: u32,
-    /// Owner, when it isn't root.
+    /// The owner's UID. `None` means root.
     pub uid: Option<u32>,
 }
 
-/// Files by their path below the volume.
-pub type Files = BTreeMap<String, File>;
+/// Files by their path relative to the volume.
+pub type FileProjections = BTreeMap<String, FileProjection>;
 
-/// Makes `folder` show exactly `files`, which belong to group `gid`, if given. True when something changed.
-pub fn write(folder: &Path, files: &Files, gid: Option<u32>, now: Timestamp) -> io::Result<bool> {
+/// Makes `dir` contain exactly `files`, owned by group `gid` if given. Returns true if the content changed.
+pub fn write(dir: &Path, files: &FileProjections, gid: Option<u32>, now: Timestamp) -> io::Result<bool> {
     for path in files.keys() {
         check_path(path)?;
     }
-    let current = fs::read_link(folder.join(DATA)).ok();
-    if current.as_ref().is_some_and(|current| shows(&folder.join(current), files)) {
-        // The last write may have been killed before it made the links.
-        link_names(folder, files)?;
+    let current = fs::read_link(dir.join(DATA)).ok();
+    if current.as_ref().is_some_and(|current| matches_content(&dir.join(current), files)) {
+        // The previous write may have been killed before it created the symlinks.
+        link_names(dir, files)?;
         return Ok(false);
     }
     let name = format!("..{}.{}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond().unsigned_abs());
-    let fresh = folder.join(&name);
+    let fresh = dir.join(&name);
     fs::create_dir(&fresh)?;
-    // A folder that stays behind half-written would be taken for content by nobody, but it costs space.
-    if let Err(error) = fill(&fresh, files, gid) {
+    // A half-written directory is never read, but would waste space.
+    if let Err(error) = write_files(&fresh, files, gid) {
         let _ = fs::remove_dir_all(&fresh);
         return Err(error);
     }
-    let next = folder.join(DATA_TMP);
+    let next = dir.join(DATA_TMP);
     match fs::remove_file(&next) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     symlink(&name, &next)?;
-    fs::rename(&next, folder.join(DATA))?;
-    link_names(folder, files)?;
+    fs::rename(&next, dir.join(DATA))?;
+    link_names(dir, files)?;
     if let Some(current) = current {
-        fs::remove_dir_all(folder.join(current))?;
+        fs::remove_dir_all(dir.join(current))?;
     }
     Ok(true)
 }
 
-/// Relative, without `..`, and not in the way of our own names.
+/// Requires a relative path without `..` components. Names that start with `..` are reserved for this module.
 fn check_path(path: &str) -> io::Result<()> {
     let plain = |component: Component<'_>| matches!(component, Component::Normal(_));
     let fine = !path.is_empty() && !path.starts_with("..") && Path::new(path).components().all(plain);
@@ -71,23 +74,23 @@ fn check_path(path: &str) -> io::Result<()> {
     }
 }
 
-fn shows(data: &Path, files: &Files) -> bool {
-    let same = |(path, file): (&String, &File)| {
+fn matches_content(data: &Path, files: &FileProjections) -> bool {
+    let same = |(path, file): (&String, &FileProjection)| {
         let path = data.join(path);
         let mode = fs::metadata(&path).map(|meta| meta.permissions().mode() & 0o777);
-        // A group adds bits of its own; the mode asked for must at least be there.
+        // `fsGroup` adds permission bits, so only require the requested bits to be set.
         mode.is_ok_and(|mode| mode & file.mode == file.mode & 0o777)
             && fs::read(&path).is_ok_and(|have| have == file.data)
     };
     files.iter().all(same) && count_files(data) == files.len()
 }
 
-fn count_files(folder: &Path) -> usize {
-    let entries = fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
+fn count_files(dir: &Path) -> usize {
+    let entries = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     entries.map(|entry| if entry.path().is_dir() { count_files(&entry.path()) } else { 1 }).sum()
 }
 
-fn fill(fresh: &Path, files: &Files, gid: Option<u32>) -> io::Result<()> {
+fn write_files(fresh: &Path, files: &FileProjections, gid: Option<u32>) -> io::Result<()> {
     fs::set_permissions(fresh, Permissions::from_mode(0o755))?;
     for (path, file) in files {
         let path = fresh.join(path);
@@ -105,19 +108,19 @@ fn fill(fresh: &Path, files: &Files, gid: Option<u32>) -> io::Result<()> {
     Ok(())
 }
 
-/// A link per top-level name; those of names that are gone are removed, now that nothing leads there.
-fn link_names(folder: &Path, files: &Files) -> io::Result<()> {
-    let wanted: BTreeSet<&str> = files.keys().map(|path| path.split('/').next().unwrap_or(path)).collect();
-    for name in &wanted {
-        match symlink(Path::new(DATA).join(name), folder.join(name)) {
+/// Creates a symlink for each top-level name, and removes the symlinks of names that no longer exist.
+fn link_names(dir: &Path, files: &FileProjections) -> io::Result<()> {
+    let desired: BTreeSet<&str> = files.keys().map(|path| path.split('/').next().unwrap_or(path)).collect();
+    for name in &desired {
+        match symlink(Path::new(DATA).join(name), dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
     }
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let ours = name.to_str().is_none_or(|name| name.starts_with("..") || wanted.contains(name));
+        let ours = name.to_str().is_none_or(|name| name.starts_with("..") || desired.contains(name));
         if !ours && entry.file_type()?.is_symlink() {
             fs::remove_file(entry.path())?;
         }
@@ -129,14 +132,14 @@ fn link_names(folder: &Path, files: &Files) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn files(rows: &[(&str, &str)]) -> Files {
-        let file = |data: &str| File { data: data.into(), mode: 0o644, uid: None };
+    fn files(rows: &[(&str, &str)]) -> FileProjections {
+        let file = |data: &str| FileProjection { data: data.into(), mode: 0o644, uid: None };
         rows.iter().map(|(path, data)| ((*path).to_owned(), file(data))).collect()
     }
 
-    fn listing(folder: &Path) -> Vec<String> {
+    fn listing(dir: &Path) -> Vec<String> {
         let mut found = Vec::new();
-        for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
             let name = entry.file_name().into_string().unwrap();
             if name.starts_with("..") {
                 continue;
@@ -152,8 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_shows_exactly_what_was_written_last() {
-        let folder = tempfile::tempdir().unwrap();
+    fn directory_contains_exactly_the_last_write() {
+        let dir = tempfile::tempdir().unwrap();
         let now: Timestamp = "2026-11-30T21:05:48.5Z".parse().unwrap();
         for (second, rows, shown, changed) in [
             (1, vec![("a", "1"), ("d/b", "2")], vec!["a=1", "d/b=2"], true),
@@ -163,19 +166,19 @@ mod tests {
             (5, vec![], vec![], true),
         ] {
             let at = now + jiff::SignedDuration::from_secs(second);
-            assert_eq!(write(folder.path(), &files(&rows), None, at).unwrap(), changed, "{second}");
-            assert_eq!(listing(folder.path()), shown, "{second}");
+            assert_eq!(write(dir.path(), &files(&rows), None, at).unwrap(), changed, "{second}");
+            assert_eq!(listing(dir.path()), shown, "{second}");
         }
-        let leftovers = fs::read_dir(folder.path()).unwrap().count();
+        let leftovers = fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(leftovers, 2, "only ..data and its target directory remain");
     }
 
     #[test]
     fn paths_stay_below_the_volume() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for path in ["", "/etc/passwd", "../x", "a/../../x", "..data", "./a"] {
             assert!(
-                write(folder.path(), &files(&[(path, "x")]), None, Timestamp::UNIX_EPOCH).is_err(),
+                write(dir.path(), &files(&[(path, "x")]), None, Timestamp::UNIX_EPOCH).is_err(),
                 "{path:?}"
             );
         }

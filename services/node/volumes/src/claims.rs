@@ -1,28 +1,28 @@
-//! PersistentVolumeClaims, those of generic ephemeral volumes (KEP-1698) among them: from a pod's volume to the
-//! PersistentVolume behind it, and to where that is.
+//! Resolves a pod's PersistentVolumeClaim to its PersistentVolume and that volume's storage. Includes the
+//! claims of generic ephemeral volumes (KEP-1698).
 
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };
 
-use crate::Sources;
+use crate::VolumeSources;
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const LOCAL_PATH: &str = "roadstead.dev/local-path";
 
 /// A claim and the volume that is bound to it.
 #[derive(Debug, Clone)]
-pub struct Bound {
+pub struct BoundClaim {
     pub claim: PersistentVolumeClaim,
     pub volume: PersistentVolume,
-    /// As the pod asks.
+    /// The `readOnly` field of the pod's volume.
     pub read_only: bool,
 }
 
-/// Where a PersistentVolume's data is.
+/// The storage behind a PersistentVolume.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Backing<'a> {
-    /// A folder of the built-in provisioner. Its hostPath is for stock kubelets.
+pub(crate) enum VolumeBacking<'a> {
+    /// A directory of the built-in provisioner. The volume's hostPath is only used by stock kubelets.
     LocalPath,
     HostPath(&'a HostPathVolumeSource),
     Local(&'a str),
@@ -30,9 +30,18 @@ pub(crate) enum Backing<'a> {
     Unsupported,
 }
 
-impl Bound {
-    /// Reads what `volume` of `pod` is bound to; `None` when it is no claim.
-    pub async fn read(pod: &Pod, volume: &Volume, sources: &dyn Sources) -> Result<Option<Bound>, String> {
+impl BoundClaim {
+    /// Reads the claim and PersistentVolume behind `volume` of `pod`. Returns `None` if the volume is not a
+    /// claim.
+    ///
+    /// # Errors
+    /// Fails if the claim is missing, unbound or being deleted, if an ephemeral claim is not owned by the
+    /// pod, or if the PersistentVolume is bound to another claim.
+    pub async fn read(
+        pod: &Pod,
+        volume: &Volume,
+        sources: &dyn VolumeSources,
+    ) -> Result<Option<BoundClaim>, String> {
         let (name, read_only) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
             (Some(source), _) => (source.claim_name.clone(), source.read_only == Some(true)),
             (None, Some(_)) => {
@@ -49,7 +58,7 @@ impl Bound {
             if reference.is_none_or(|reference| reference.uid != claim.metadata.uid) {
                 return Err("its PersistentVolume is bound to another claim".to_owned());
             }
-            Ok(Some(Bound { claim, volume, read_only }))
+            Ok(Some(BoundClaim { claim, volume, read_only }))
         };
         read.await.map_err(|reason| format!("error processing PVC {namespace}/{name}: {reason}"))
     }
@@ -59,26 +68,26 @@ impl Bound {
         self.volume.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// `volumeMode: Block`.
+    /// Returns true for `volumeMode: Block`.
     pub fn is_block(&self) -> bool {
         self.volume.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
     }
 
-    pub(crate) fn backing(&self) -> Backing<'_> {
+    pub(crate) fn backing(&self) -> VolumeBacking<'_> {
         let provisioner = self.volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
-        let Some(spec) = &self.volume.spec else { return Backing::Unsupported };
+        let Some(spec) = &self.volume.spec else { return VolumeBacking::Unsupported };
         match (&spec.host_path, &spec.local, &spec.csi) {
-            (Some(_), ..) if provisioner.is_some_and(|name| name == LOCAL_PATH) => Backing::LocalPath,
-            (Some(source), ..) => Backing::HostPath(source),
-            (_, Some(source), _) => Backing::Local(&source.path),
-            (.., Some(_)) => Backing::Csi,
-            (None, None, None) => Backing::Unsupported,
+            (Some(_), ..) if provisioner.is_some_and(|name| name == LOCAL_PATH) => VolumeBacking::LocalPath,
+            (Some(source), ..) => VolumeBacking::HostPath(source),
+            (_, Some(source), _) => VolumeBacking::Local(&source.path),
+            (.., Some(_)) => VolumeBacking::Csi,
+            (None, None, None) => VolumeBacking::Unsupported,
         }
     }
 }
 
-/// The volume of a claim that may be mounted. An ephemeral volume's claim is found by a name that anybody could
-/// have taken, so it must be its `owner`'s.
+/// Checks that the claim may be mounted, and returns the name of its PersistentVolume. The claim of an
+/// ephemeral volume is found by a name that any user could have taken, so it must be controlled by `owner`.
 fn volume_name<'a>(claim: &'a PersistentVolumeClaim, owner: Option<&Pod>) -> Result<&'a str, &'static str> {
     let meta = &claim.metadata;
     let controller = meta.owner_references.iter().flatten().find(|one| one.controller == Some(true));

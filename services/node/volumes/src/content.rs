@@ -8,36 +8,37 @@ use k8s_openapi::api::core::v1::{
     VolumeProjection,
 };
 
-use crate::atomic::{File, Files};
+use crate::atomic::{FileProjection, FileProjections};
 use crate::downward;
-use crate::sources::{Sources, TokenWanted};
+use crate::sources::{TokenParams, VolumeSources};
 
-/// A service-account token lives an hour unless the pod asks otherwise, and ten minutes at least.
+/// A service account token is valid for an hour unless the pod requests otherwise, and for at least ten
+/// minutes.
 const TOKEN_LIFETIME_S: i64 = 3600;
 const TOKEN_LIFETIME_MIN_S: i64 = 600;
 
-/// Modes when the document says none.
+/// File mode used when the volume specifies none.
 const DEFAULT_MODE: i32 = 0o644;
 
-/// The files of a volume; `None` when it is not of a kind that has content from the cluster.
+/// Returns the files of a volume, or `None` if this kind of volume has no content from the API.
 pub(crate) async fn files(
     pod: &Pod,
     volume: &Volume,
-    sources: &dyn Sources,
-) -> Result<Option<Files>, String> {
-    let mut files = Files::new();
+    sources: &dyn VolumeSources,
+) -> Result<Option<FileProjections>, String> {
+    let mut files = FileProjections::new();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     if let Some(source) = &volume.config_map {
         let optional = source.optional.unwrap_or(false);
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         let values = config_map(sources, namespace, &source.name, optional).await?;
-        pick(&mut files, values, source.items.as_deref(), mode, optional, MISSING_CONFIG_KEY)?;
+        add_keys(&mut files, values, source.items.as_deref(), mode, optional, MISSING_CONFIG_KEY)?;
     } else if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
         let optional = source.optional.unwrap_or(false);
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         let values = secret(sources, namespace, name, optional).await?;
-        pick(&mut files, values, source.items.as_deref(), mode, optional, MISSING_SECRET_KEY)?;
+        add_keys(&mut files, values, source.items.as_deref(), mode, optional, MISSING_SECRET_KEY)?;
     } else if let Some(source) = &volume.downward_api {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         downward(&mut files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)?;
@@ -53,21 +54,21 @@ pub(crate) async fn files(
 }
 
 async fn projected(
-    files: &mut Files,
+    files: &mut FileProjections,
     pod: &Pod,
     projection: &VolumeProjection,
     mode: i32,
-    sources: &dyn Sources,
+    sources: &dyn VolumeSources,
 ) -> Result<(), String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     if let Some(source) = &projection.config_map {
         let optional = source.optional.unwrap_or(false);
         let values = config_map(sources, namespace, &source.name, optional).await?;
-        pick(files, values, source.items.as_deref(), mode, optional, MISSING_CONFIG_KEY)
+        add_keys(files, values, source.items.as_deref(), mode, optional, MISSING_CONFIG_KEY)
     } else if let Some(source) = &projection.secret {
         let optional = source.optional.unwrap_or(false);
         let values = secret(sources, namespace, &source.name, optional).await?;
-        pick(files, values, source.items.as_deref(), mode, optional, MISSING_SECRET_KEY)
+        add_keys(files, values, source.items.as_deref(), mode, optional, MISSING_SECRET_KEY)
     } else if let Some(source) = &projection.downward_api {
         downward(files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)
     } else if let Some(source) = &projection.service_account_token {
@@ -78,16 +79,16 @@ async fn projected(
 }
 
 async fn token(
-    files: &mut Files,
+    files: &mut FileProjections,
     pod: &Pod,
     source: &ServiceAccountTokenProjection,
     mode: i32,
-    sources: &dyn Sources,
+    sources: &dyn VolumeSources,
 ) -> Result<(), String> {
     let meta = &pod.metadata;
     let spec = pod.spec.as_ref();
     let account = spec.and_then(|spec| spec.service_account_name.as_deref()).unwrap_or_default();
-    let wanted = TokenWanted {
+    let request = TokenParams {
         namespace: meta.namespace.clone().unwrap_or_default(),
         service_account: if account.is_empty() { "default" } else { account }.to_owned(),
         pod_name: meta.name.clone().unwrap_or_default(),
@@ -95,16 +96,17 @@ async fn token(
         audience: source.audience.clone().filter(|audience| !audience.is_empty()),
         lifetime_s: source.expiration_seconds.unwrap_or(TOKEN_LIFETIME_S).max(TOKEN_LIFETIME_MIN_S),
     };
-    let token = sources.token(&wanted).await?;
-    // A token is for the pod's user alone when that can be said; else every user of the pod must be able to read it.
+    let token = sources.token(&request).await?;
+    // Restrict the token to the pod's user or group if one is known. Otherwise every user in the pod must be
+    // able to read it.
     let uid = common_user(pod);
     let fs_group = spec.and_then(|spec| spec.security_context.as_ref()?.fs_group);
     let mode = if uid.is_some() || fs_group.is_some() { 0o600 } else { mode_bits(mode) };
-    files.insert(source.path.clone(), File { data: token.token.into_bytes(), mode, uid });
+    files.insert(source.path.clone(), FileProjection { data: token.token.into_bytes(), mode, uid });
     Ok(())
 }
 
-/// The user that all containers of the pod run as, if the document says so.
+/// Returns the UID that all containers of the pod run as, if the spec sets the same one for all.
 fn common_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let default = spec.security_context.as_ref().and_then(|context| context.run_as_user);
@@ -119,18 +121,18 @@ fn common_user(pod: &Pod) -> Option<u32> {
     }
 }
 
-/// A key that is wanted and not there, in upstream's words.
+/// Upstream's error messages for a missing key.
 const MISSING_CONFIG_KEY: &str = "configmap references non-existent config key";
 const MISSING_SECRET_KEY: &str = "references non-existent secret key";
 
-type Values = Option<BTreeMap<String, Vec<u8>>>;
+type SourceData = Option<BTreeMap<String, Vec<u8>>>;
 
 async fn config_map(
-    sources: &dyn Sources,
+    sources: &dyn VolumeSources,
     namespace: &str,
     name: &str,
     optional: bool,
-) -> Result<Values, String> {
+) -> Result<SourceData, String> {
     match sources.config_map(namespace, name).await? {
         Some(found) => Ok(Some(config_map_values(found))),
         None if optional => Ok(None),
@@ -139,11 +141,11 @@ async fn config_map(
 }
 
 async fn secret(
-    sources: &dyn Sources,
+    sources: &dyn VolumeSources,
     namespace: &str,
     name: &str,
     optional: bool,
-) -> Result<Values, String> {
+) -> Result<SourceData, String> {
     match sources.secret(namespace, name).await? {
         Some(found) => Ok(Some(secret_values(found))),
         None if optional => Ok(None),
@@ -161,10 +163,10 @@ fn secret_values(found: Secret) -> BTreeMap<String, Vec<u8>> {
     found.data.into_iter().flatten().map(|(key, ByteString(value))| (key, value)).collect()
 }
 
-/// Adds all values, or the chosen ones under their own paths.
-fn pick(
-    files: &mut Files,
-    values: Values,
+/// Adds a file for every key, or only for the keys in `items`, at the paths given there.
+fn add_keys(
+    files: &mut FileProjections,
+    values: SourceData,
     items: Option<&[KeyToPath]>,
     mode: i32,
     optional: bool,
@@ -172,7 +174,7 @@ fn pick(
 ) -> Result<(), String> {
     let Some(values) = values else { return Ok(()) };
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        let plain = |(key, data)| (key, File { data, mode: mode_bits(mode), uid: None });
+        let plain = |(key, data)| (key, FileProjection { data, mode: mode_bits(mode), uid: None });
         files.extend(values.into_iter().map(plain));
         return Ok(());
     };
@@ -180,7 +182,7 @@ fn pick(
         match values.get(&item.key) {
             Some(data) => {
                 let mode = mode_bits(item.mode.unwrap_or(mode));
-                files.insert(item.path.clone(), File { data: data.clone(), mode, uid: None });
+                files.insert(item.path.clone(), FileProjection { data: data.clone(), mode, uid: None });
             }
             None if optional => {}
             None => return Err(format!("{missing}: {}", item.key)),
@@ -190,11 +192,11 @@ fn pick(
 }
 
 fn downward(
-    files: &mut Files,
+    files: &mut FileProjections,
     pod: &Pod,
     items: &[DownwardAPIVolumeFile],
     mode: i32,
-    sources: &dyn Sources,
+    sources: &dyn VolumeSources,
 ) -> Result<(), String> {
     for item in items {
         let data = match (&item.field_ref, &item.resource_field_ref) {
@@ -203,7 +205,7 @@ fn downward(
             (None, None) => return Err(format!("{}: neither fieldRef nor resourceFieldRef", item.path)),
         };
         let mode = mode_bits(item.mode.unwrap_or(mode));
-        files.insert(item.path.clone(), File { data: data.into_bytes(), mode, uid: None });
+        files.insert(item.path.clone(), FileProjection { data: data.into_bytes(), mode, uid: None });
     }
     Ok(())
 }

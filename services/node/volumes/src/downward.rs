@@ -1,6 +1,6 @@
-//! What a pod may learn about itself: the fields and resources of the downward API.
+//! The downward API: pod fields and container resources that a pod can read.
 //!
-//! Used for volumes here and for environment variables by the kubelet, which know a few more fields.
+//! Used here for volumes, and by the kubelet for environment variables, which support a few more fields.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,19 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::quantity;
 
-/// A field that a running pod has and its document may not have yet.
+/// Addresses of a running pod, which its status may not contain yet.
 #[derive(Debug, Clone, Default)]
-pub struct Addresses {
+pub struct PodAddresses {
     pub host_ips: Vec<String>,
     pub pod_ips: Vec<String>,
 }
 
-/// The value of `path`, or why there is none. `addresses` is `None` in volumes, where those fields don't exist.
-pub fn field(pod: &Pod, path: &str, addresses: Option<&Addresses>) -> Result<String, String> {
+/// Returns the value of the field at `path`. `addresses` is `None` for volumes, which do not support the
+/// `spec` and `status` fields.
+///
+/// # Errors
+/// Fails if `path` is not supported.
+pub fn field(pod: &Pod, path: &str, addresses: Option<&PodAddresses>) -> Result<String, String> {
     let meta = &pod.metadata;
     let text = |value: &Option<String>| Ok(value.clone().unwrap_or_default());
     if let Some((map, key)) = subscript(path) {
@@ -47,14 +51,16 @@ pub fn field(pod: &Pod, path: &str, addresses: Option<&Addresses>) -> Result<Str
     }
 }
 
-/// A container's own request or limit. A limit that isn't set is what the node can give.
+/// Returns a container's request or limit, divided by the selector's divisor and rounded up. An unset CPU,
+/// memory or ephemeral storage limit defaults to the node's `allocatable`. `default_container` is used if the
+/// selector names none.
 pub fn resource(
     pod: &Pod,
-    own: Option<&str>,
+    default_container: Option<&str>,
     selector: &ResourceFieldSelector,
     allocatable: &BTreeMap<String, Quantity>,
 ) -> Result<String, String> {
-    let name = selector.container_name.as_deref().filter(|name| !name.is_empty()).or(own);
+    let name = selector.container_name.as_deref().filter(|name| !name.is_empty()).or(default_container);
     let name = name.ok_or("resourceFieldRef does not specify a container")?;
     let container = containers(pod).find(|container| container.name == name);
     let container = container.ok_or_else(|| format!("container {name} not found"))?;
@@ -84,13 +90,13 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     mains.into_iter().flatten().chain(inits.into_iter().flatten())
 }
 
-/// `metadata.labels['app']` as map and key.
+/// Splits `metadata.labels['app']` into the map's path and the key.
 fn subscript(path: &str) -> Option<(&str, &str)> {
     let (map, rest) = path.split_once("['")?;
     Some((map, rest.strip_suffix("']")?))
 }
 
-/// One `key="value"` a line, the value quoted as a Go string.
+/// Formats a map with one `key="value"` per line. Values are quoted as Go strings.
 fn lines(map: Option<&BTreeMap<String, String>>) -> String {
     let lines = map.into_iter().flatten().map(|(key, value)| format!("{key}={}", quoted(value)));
     lines.collect::<Vec<_>>().join("\n")
@@ -132,7 +138,8 @@ mod tests {
 
     #[test]
     fn fields_are_found_by_path() {
-        let addresses = Addresses { host_ips: vec!["10.0.0.1".into()], pod_ips: vec!["10.244.0.2".into()] };
+        let addresses =
+            PodAddresses { host_ips: vec!["10.0.0.1".into()], pod_ips: vec!["10.244.0.2".into()] };
         for (path, in_volumes, in_env) in [
             ("metadata.name", Some("web"), Some("web")),
             ("metadata.labels['app']", Some("web"), Some("web")),

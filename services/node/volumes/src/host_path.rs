@@ -8,20 +8,20 @@ use k8s_openapi::api::core::v1::HostPathVolumeSource;
 
 use crate::{VolumeError, file_error};
 
-/// Where a stock kubelet has its folder, and so where the manifests of all CSI drivers look for it.
+/// The root directory of a stock kubelet, where the manifests of CSI drivers expect it.
 pub const STOCK_ROOT: &str = "/var/lib/kubelet";
 
-/// Where a stock node has [`LOG_FOLDERS`], and so where log collectors look for them.
+/// The parent of [`LOG_DIRS`] on a stock node, where log collectors expect them.
 pub const STOCK_LOGS: &str = "/var/log";
 
-/// Containers' logs, and links to them. Ours are in `logs` of the kubelet's folder.
-pub const LOG_FOLDERS: [&str; 2] = ["pods", "containers"];
+/// The directories of container logs and of symlinks to them. This kubelet keeps both in `<root>/logs`.
+pub const LOG_DIRS: [&str; 2] = ["pods", "containers"];
 
-/// What a pod means by `path`: [`STOCK_ROOT`] stands for `root`, this kubelet's folder, and a stock node's
-/// [`LOG_FOLDERS`] for this one's.
-pub fn on_this_node(root: &Path, path: &Path) -> PathBuf {
+/// Translates a path of a stock node to this node: [`STOCK_ROOT`] maps to `root`, this kubelet's directory,
+/// and the stock [`LOG_DIRS`] map to those in `<root>/logs`. Other paths are unchanged.
+pub fn translate_stock_path(root: &Path, path: &Path) -> PathBuf {
     if let Ok(below) = path.strip_prefix(STOCK_LOGS)
-        && LOG_FOLDERS.iter().any(|folder| below.starts_with(folder))
+        && LOG_DIRS.iter().any(|dir| below.starts_with(dir))
     {
         return root.join("logs").join(below);
     }
@@ -31,11 +31,16 @@ pub fn on_this_node(root: &Path, path: &Path) -> PathBuf {
     }
 }
 
-/// The same for a `sub_path` that leads from `volume` into one of those folders: the folder of this node that it must
-/// not leave, and the way from there. `None` for any other.
-pub(crate) fn part_on_this_node(root: &Path, volume: &Path, sub_path: &str) -> Option<(PathBuf, String)> {
+/// Translates a `sub_path` that leads from `volume` into one of the stock directories. Returns the directory
+/// on this node that the path must stay within, and the path relative to it. Returns `None` for any other
+/// path.
+pub(crate) fn translate_stock_sub_path(
+    root: &Path,
+    volume: &Path,
+    sub_path: &str,
+) -> Option<(PathBuf, String)> {
     let path = volume.join(sub_path);
-    if Path::new(sub_path).is_absolute() || on_this_node(root, &path) == path {
+    if Path::new(sub_path).is_absolute() || translate_stock_path(root, &path) == path {
         return None;
     }
     [(STOCK_LOGS, root.join("logs")), (STOCK_ROOT, root.to_owned())].into_iter().find_map(|(stock, ours)| {
@@ -44,19 +49,20 @@ pub(crate) fn part_on_this_node(root: &Path, volume: &Path, sub_path: &str) -> O
     })
 }
 
-/// The volume's path, if that is of the type it asks for.
-pub(crate) fn checked(
+/// Returns the volume's path on this node after checking its hostPath type. Creates the path if the type
+/// requires that.
+pub(crate) fn resolve_and_check(
     root: &Path,
     volume: &str,
     source: &HostPathVolumeSource,
 ) -> Result<PathBuf, VolumeError> {
-    let path = on_this_node(root, Path::new(&source.path));
+    let path = translate_stock_path(root, Path::new(&source.path));
     let refuse =
         |reason| Err(VolumeError::HostPath { volume: volume.to_owned(), path: source.path.clone(), reason });
     let found = fs::metadata(&path).map(|meta| meta.file_type());
-    let is = |what: fn(&fs::FileType) -> bool| found.as_ref().is_ok_and(what);
+    let is = |predicate: fn(&fs::FileType) -> bool| found.as_ref().is_ok_and(predicate);
     match source.type_.as_deref().unwrap_or_default() {
-        // Any: what isn't there, the runtime makes as a folder, as upstream lets it.
+        // No type: a missing path is created as a directory, which upstream leaves to the runtime.
         "" if found.is_err() => {
             fs::create_dir_all(&path).map_err(file_error(volume, "failed to create directory"))?
         }
@@ -86,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sub_path_into_a_stock_folder_means_ours() {
+    fn sub_path_into_stock_directory_is_translated() {
         for (volume, sub_path, expected) in [
             ("/var/log", "pods", Some(("/k/logs", "pods"))),
             ("/var/log/", "./containers/a.log", Some(("/k/logs", "containers/a.log"))),
@@ -94,12 +100,12 @@ mod tests {
             ("/var/lib", "kubelet/plugins", Some(("/k", "plugins"))),
             ("/var/log", "", None),
             ("/var/log", "podsmith", None),
-            // These stay as they are, for `subpath` to refuse.
+            // These are passed through, and `subpath` rejects them.
             ("/var/log", "pods/../..", Some(("/k/logs", "pods/../.."))),
             ("/var/log", "/var/log/pods", None),
             ("/k/pods/a/scratch", "/var/lib/kubelet", None),
         ] {
-            let found = part_on_this_node(Path::new("/k"), Path::new(volume), sub_path);
+            let found = translate_stock_sub_path(Path::new("/k"), Path::new(volume), sub_path);
             assert_eq!(
                 found,
                 expected.map(|(ours, below)| (ours.into(), below.into())),

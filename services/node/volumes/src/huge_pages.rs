@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use api_machinery::Quantity;
 use k8s_openapi::api::core::v1::Pod;
 
-/// In bytes. It must be one that the pod asks for, and the medium must name it if there are several.
+/// Returns the page size in bytes. The pod must request pages of that size. If it requests several sizes, the
+/// medium must name one.
 pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
     let bytes = |size: &str| Quantity::parse(size).ok().map(|size| size.value());
     let sets = pod.spec.iter().flat_map(|spec| {
@@ -30,7 +31,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_size_is_one_that_the_pod_asks_for() {
+    fn page_size_must_be_requested_by_pod() {
         let (one, both) =
             (json!({ "hugepages-2Mi": "2Mi" }), json!({ "hugepages-2Mi": "2Mi", "hugepages-1Gi": "1Gi" }));
         for (limits, medium, size) in [

@@ -1,11 +1,13 @@
-//! What a pod mounts: emptyDir, hostPath, configMap, secret, downwardAPI, projected, and claims of persistent volumes.
+//! Pod volumes: emptyDir, hostPath, configMap, secret, downwardAPI, projected, and persistent volume claims.
 //!
-//! Start at [`Volumes::set_up`]. It is one road: the first call makes a pod's volumes, every later call brings
-//! their content up to date (a changed ConfigMap, a token that grows old), and a call after a restart finds
-//! what is there. [`Volumes::tear_down`] undoes all of it, [`Volumes::orphans`] finds pods nobody wants any more.
+//! Start at [`VolumeManager::set_up`], which is idempotent. The first call creates a pod's volumes, later
+//! calls update their content (a changed ConfigMap, an expiring token), and a call after a restart adopts
+//! existing volumes. [`VolumeManager::tear_down`] removes them, and [`VolumeManager::orphans`] finds
+//! directories of pods that no longer exist.
 //!
-//! Not here: talking to CSI drivers (`node-csi`, behind [`Drivers`]) and image volumes (the kubelet). Upstream's
-//! in-tree network volumes (nfs, iscsi, fc) answer [`VolumeError::Unsupported`]: their CSI drivers serve instead.
+//! Not here: calls to CSI drivers (`node-csi`, behind [`CsiMounter`]) and image volumes (the kubelet).
+//! Upstream's in-tree network volumes (nfs, iscsi, fc) fail with [`VolumeError::Unsupported`]; use their CSI
+//! drivers instead.
 
 mod atomic;
 mod claims;
@@ -30,23 +32,25 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-pub use claims::Bound;
-pub use mounted::{MountRequest, Mounted, ReadyVolume};
-pub use sources::{CsiSource, Drivers, Published, Sources, Token, TokenWanted};
+pub use claims::BoundClaim;
+pub use mounted::{MountRequest, PodVolumes, ReadyVolume};
+pub use sources::{CsiMounter, CsiSource, PublishedVolume, ServiceAccountToken, TokenParams, VolumeSources};
 pub use tree::{DiskUsage, disk_usage, remove_tree};
 
-/// Below a pod's folder: where CSI drivers publish. Nothing in it is unmounted or removed by this crate.
-pub const CSI_FOLDER: &str = "volumes/kubernetes.io~csi";
+/// The directory, relative to a pod's directory, where CSI drivers publish volumes. This crate never unmounts
+/// or removes anything in it.
+pub const CSI_DIR: &str = "volumes/kubernetes.io~csi";
 
-/// Below a pod's folder: a file for each PersistentVolume that the pod uses.
-const CLAIMED: &str = "volume-state/claimed";
+/// The directory, relative to a pod's directory, that has one marker file for each PersistentVolume the pod
+/// uses.
+const CLAIMED_DIR: &str = "volume-state/claimed";
 
-/// Why a pod's volumes are not there (yet).
+/// The reason a volume could not be set up. The kubelet retries, so the failure may be temporary.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     #[error("volume \"{volume}\": {kind} volumes are not supported on this node")]
     Unsupported { volume: String, kind: &'static str },
-    /// An object the volume needs is missing or unreadable: it may come.
+    /// An object that the volume needs is missing or unreadable. It may appear later.
     #[error("MountVolume.SetUp failed for volume \"{volume}\" : {reason}")]
     Source { volume: String, reason: String },
     #[error("MountVolume.SetUp failed for volume \"{volume}\" : {doing}")]
@@ -62,57 +66,63 @@ pub enum VolumeError {
     Unknown { volume: String },
 }
 
-/// What is wrong with a pod's volumes: each one that is not there, since each is mended by itself.
+/// The errors of all volumes of a pod that failed. All are reported, because each needs its own fix.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", .0.iter().map(whole).collect::<Vec<_>>().join("; "))]
+#[error("{}", .0.iter().map(format_with_source).collect::<Vec<_>>().join("; "))]
 pub struct VolumeErrors(pub Vec<VolumeError>);
 
-/// An error with its cause.
-pub fn whole(error: &VolumeError) -> String {
+/// Formats an error together with its source.
+pub fn format_with_source(error: &VolumeError) -> String {
     match std::error::Error::source(error) {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),
     }
 }
 
-/// All volumes of one node's pods, below `<root>/pods`. Cheap to clone.
+/// Manages the volumes of all pods on a node, under `<root>/pods`. Clones share their state.
+///
+/// Upstream: `pkg/kubelet/volumemanager` and the in-tree plug-ins in `pkg/volume`.
 #[derive(Clone)]
-pub struct Volumes {
+pub struct VolumeManager {
     root: PathBuf,
     pods: PathBuf,
-    drivers: Option<Arc<dyn Drivers>>,
-    /// What is set up, by pod uid.
-    known: Arc<Mutex<HashMap<String, Mounted>>>,
+    drivers: Option<Arc<dyn CsiMounter>>,
+    /// Volumes that are set up, by pod UID.
+    by_pod: Arc<Mutex<HashMap<String, PodVolumes>>>,
 }
 
-impl Volumes {
-    /// `root` is the kubelet's folder.
-    pub fn new(root: &Path) -> Volumes {
-        // The table of mounts knows paths without links only.
+impl VolumeManager {
+    /// Creates a manager without CSI support. `root` is the kubelet's directory.
+    pub fn new(root: &Path) -> VolumeManager {
+        // The mount table contains only paths without symlinks.
         let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-        Volumes { pods: root.join("pods"), root, drivers: None, known: Arc::default() }
+        VolumeManager { pods: root.join("pods"), root, drivers: None, by_pod: Arc::default() }
     }
 
-    /// With CSI volumes.
-    pub fn with_drivers(self, drivers: Arc<dyn Drivers>) -> Volumes {
-        Volumes { drivers: Some(drivers), ..self }
+    /// Enables CSI volumes.
+    pub fn with_drivers(self, drivers: Arc<dyn CsiMounter>) -> VolumeManager {
+        VolumeManager { drivers: Some(drivers), ..self }
     }
 
-    /// The folder of everything one pod has on the node's disk.
-    pub fn pod_folder(&self, uid: &str) -> PathBuf {
+    /// Returns the directory that holds all of a pod's data on the node.
+    pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods.join(uid)
     }
 
-    /// Makes the pod's volumes and brings their content up to date. One that fails keeps no other back.
+    /// Creates the pod's volumes or updates their content. `now` decides whether tokens must be refreshed.
+    /// Image volumes are skipped.
+    ///
+    /// # Errors
+    /// Returns one error for each volume that failed. The other volumes are still set up.
     pub async fn set_up(
         &self,
         pod: &Pod,
-        sources: &dyn Sources,
+        sources: &dyn VolumeSources,
         now: Timestamp,
-    ) -> Result<Mounted, VolumeErrors> {
+    ) -> Result<PodVolumes, VolumeErrors> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let folder = self.pod_folder(uid);
-        let fresh = || Mounted { root: self.root.clone(), folder: folder.clone(), volumes: BTreeMap::new() };
+        let dir = self.pod_dir(uid);
+        let fresh = || PodVolumes { root: self.root.clone(), pod_dir: dir.clone(), volumes: BTreeMap::new() };
         let mut mounted = self.mounted(uid).unwrap_or_else(fresh);
         let mut errors = Vec::new();
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
@@ -120,22 +130,23 @@ impl Volumes {
             if volume.image.is_some() {
                 continue;
             }
-            let one = set_up::SetUp { volumes: self, folder: &folder, pod, volume, sources };
+            let one = set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, sources };
             match one.run(mounted.volumes.get(&volume.name), now).await {
                 Ok(ready) => drop(mounted.volumes.insert(volume.name.clone(), ready)),
                 Err(error) => errors.push(error),
             }
         }
-        self.known.lock().insert(uid.to_owned(), mounted.clone());
+        self.by_pod.lock().insert(uid.to_owned(), mounted.clone());
         if errors.is_empty() { Ok(mounted) } else { Err(VolumeErrors(errors)) }
     }
 
-    /// What [`Volumes::set_up`] has made of a pod so far. Asks nobody, so containers start while the cluster is away.
-    pub fn mounted(&self, uid: &str) -> Option<Mounted> {
-        self.known.lock().get(uid).cloned()
+    /// Returns the volumes that [`VolumeManager::set_up`] has set up for a pod so far. Makes no requests, so
+    /// containers can start while the API server is unreachable.
+    pub fn mounted(&self, uid: &str) -> Option<PodVolumes> {
+        self.by_pod.lock().get(uid).cloned()
     }
 
-    /// [`Volumes::tear_down`], and then gives the pod's CSI volumes back to their drivers.
+    /// Calls [`VolumeManager::tear_down`], then unpublishes the pod's CSI volumes.
     pub async fn release(&self, uid: &str) -> io::Result<()> {
         let (volumes, owned_uid) = (self.clone(), uid.to_owned());
         blocking(move || volumes.tear_down(&owned_uid)).await?;
@@ -145,43 +156,46 @@ impl Volumes {
         }
     }
 
-    /// Unmounts and removes the pod's volumes but for those of CSI drivers; what else it has on disk stays.
+    /// Unmounts and removes the pod's volumes, except CSI volumes. The pod's other files remain.
     ///
-    /// Repeating it is harmless. Nothing is removed through a mount: what it shows may be somebody else's.
+    /// Idempotent. Never deletes files through a mount, because they may not belong to the pod.
     pub fn tear_down(&self, uid: &str) -> io::Result<()> {
-        let folder = self.pods.join(segment(uid)?);
-        self.known.lock().remove(uid);
-        let csi = folder.join(CSI_FOLDER);
-        for point in mounts::mounted_below(&folder)? {
-            // It may have gone with the mount above it.
+        let dir = self.pods.join(validate_segment(uid)?);
+        self.by_pod.lock().remove(uid);
+        let csi = dir.join(CSI_DIR);
+        for point in mounts::mounted_below(&dir)? {
+            // It may have been unmounted together with its parent mount.
             if !point.starts_with(&csi) && mounts::is_mounted(&point)? {
                 mounts::unmount(&point)?;
             }
         }
-        let kinds = fs::read_dir(folder.join("volumes")).into_iter().flatten().flatten();
+        let kinds = fs::read_dir(dir.join("volumes")).into_iter().flatten().flatten();
         let kinds = kinds.map(|kind| kind.path()).filter(|kind| *kind != csi);
-        let others = ["volume-subpaths", "volume-state"].map(|part| folder.join(part));
+        let others = ["volume-subpaths", "volume-state"].map(|part| dir.join(part));
         kinds.chain(others).try_for_each(|part| remove_tree(&part))
     }
 
-    /// [`Volumes::tear_down`], and then all that is left of the pod on this node's disk. Refused while a CSI
-    /// driver has anything there: see [`Volumes::release`].
+    /// Calls [`VolumeManager::tear_down`], then deletes the pod's directory.
+    ///
+    /// # Errors
+    /// Fails while a CSI volume is still published there. See [`VolumeManager::release`].
     pub fn remove(&self, uid: &str) -> io::Result<()> {
         self.tear_down(uid)?;
-        let folder = self.pod_folder(uid);
-        match fs::remove_dir(folder.join(CSI_FOLDER)) {
+        let dir = self.pod_dir(uid);
+        match fs::remove_dir(dir.join(CSI_DIR)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(io::Error::new(error.kind(), format!("CSI volumes are still published: {error}")))
             }
-            _ => remove_tree(&folder),
+            _ => remove_tree(&dir),
         }
     }
 
-    /// Deletes the data of a PersistentVolume of the built-in provisioner. False: not yet, a pod still uses it.
+    /// Deletes the data of a PersistentVolume of the built-in provisioner. Returns false, and deletes
+    /// nothing, if a pod still uses it.
     pub fn delete_local_path(&self, name: &str) -> io::Result<bool> {
         let path = self.local_path(name)?;
         for uid in self.orphans(&BTreeSet::new())? {
-            if self.pod_folder(&uid).join(CLAIMED).join(name).exists() {
+            if self.pod_dir(&uid).join(CLAIMED_DIR).join(name).exists() {
                 return Ok(false);
             }
         }
@@ -189,10 +203,10 @@ impl Volumes {
     }
 
     fn local_path(&self, name: &str) -> io::Result<PathBuf> {
-        Ok(self.root.join("local-path").join(segment(name)?))
+        Ok(self.root.join("local-path").join(validate_segment(name)?))
     }
 
-    /// Pods that have a folder here and are not among `live`.
+    /// Returns the UIDs of pods that have a directory on this node but are not in `live`.
     pub fn orphans(&self, live: &BTreeSet<String>) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(&self.pods) {
             Ok(entries) => entries,
@@ -204,15 +218,16 @@ impl Volumes {
     }
 }
 
-/// A name that leads to a folder of its own, and above all not to the folder of all.
-fn segment(name: &str) -> io::Result<&str> {
+/// Checks that `name` is a single path segment, so that it cannot refer to the directory that it is joined
+/// to, or to anything outside it.
+fn validate_segment(name: &str) -> io::Result<&str> {
     if matches!(name, "" | "." | "..") || name.contains('/') {
         return Err(io::Error::other(format!("{name:?} is not a valid directory name")));
     }
     Ok(name)
 }
 
-/// For work that takes as long as a volume has files.
+/// Runs `work` on a blocking thread. Used for work that grows with the number of files in a volume.
 async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
     tokio::task::spawn_blocking(work).await?
 }

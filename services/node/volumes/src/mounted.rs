@@ -1,4 +1,4 @@
-//! From a pod's volumes to the paths that one container mounts.
+//! Resolves a container's volume mounts to host paths.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,10 +7,10 @@ use crate::{VolumeError, file_error, host_path, mounts, subpath};
 
 /// A pod's volumes, ready to be mounted into containers.
 #[derive(Debug, Clone, Default)]
-pub struct Mounted {
-    /// The kubelet's folder.
+pub struct PodVolumes {
+    /// The kubelet's directory.
     pub(crate) root: PathBuf,
-    pub(crate) folder: PathBuf,
+    pub(crate) pod_dir: PathBuf,
     pub(crate) volumes: BTreeMap<String, ReadyVolume>,
 }
 
@@ -18,7 +18,7 @@ pub struct Mounted {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadyVolume {
     pub path: PathBuf,
-    /// Whatever a container's mount says.
+    /// If true, the volume is read-only regardless of the container's mount options.
     pub read_only: bool,
     /// `path` is a raw block device.
     pub block: bool,
@@ -32,17 +32,17 @@ pub struct ReadyVolume {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MountRequest<'a> {
     pub volume: &'a str,
-    /// With variables expanded; empty for the whole volume.
+    /// The `subPath`, with variables expanded. Empty for the whole volume.
     pub sub_path: &'a str,
     pub container: &'a str,
-    /// Its place among the container's mounts.
+    /// Index in the container's `volumeMounts`.
     pub index: usize,
     pub bidirectional: bool,
     pub recursive_read_only: bool,
 }
 
-impl Mounted {
-    /// Adds a read-only volume that somebody else has set up.
+impl PodVolumes {
+    /// Adds a read-only volume that was set up outside this crate, such as an image volume.
     pub fn insert(&mut self, name: impl Into<String>, path: PathBuf) {
         self.volumes.insert(name.into(), ReadyVolume { path, read_only: true, ..ReadyVolume::default() });
     }
@@ -52,22 +52,28 @@ impl Mounted {
         self.volumes.get(name).ok_or_else(|| VolumeError::Unknown { volume: name.to_owned() })
     }
 
-    /// What the runtime is to mount for a container that is about to start.
+    /// Returns the host path that the runtime should mount into a container that is about to start. For a
+    /// `subPath`, creates a bind mount.
     ///
-    /// Recursive read-only (KEP-3857) is done here, on a copy of the mounts, so it needs no runtime that knows it.
+    /// Recursive read-only (KEP-3857) is applied here to a bind mount of the volume, so it needs no support
+    /// from the runtime.
+    ///
+    /// # Errors
+    /// Fails if the volume is unknown, the `subPath` escapes the volume, or a mount fails.
     pub fn path(&self, request: MountRequest<'_>) -> Result<PathBuf, VolumeError> {
         let MountRequest { volume, sub_path, container, index, .. } = request;
-        let whole = &self.volume(volume)?.path;
+        let volume_path = &self.volume(volume)?.path;
         if sub_path.is_empty() && !request.recursive_read_only {
-            return Ok(whole.clone());
+            return Ok(volume_path.clone());
         }
-        let target = self.folder.join("volume-subpaths").join(volume).join(container).join(index.to_string());
+        let target =
+            self.pod_dir.join("volume-subpaths").join(volume).join(container).join(index.to_string());
         let failed = || file_error(volume, &format!("failed to mount subPath {sub_path:?}"));
-        let (within, part) = host_path::part_on_this_node(&self.root, whole, sub_path)
-            .unwrap_or_else(|| (whole.clone(), sub_path.to_owned()));
+        let (within, part) = host_path::translate_stock_sub_path(&self.root, volume_path, sub_path)
+            .unwrap_or_else(|| (volume_path.clone(), sub_path.to_owned()));
         subpath::bind(&within, &part, &target).map_err(failed())?;
         if !request.bidirectional {
-            mounts::receive_only(&target).map_err(failed())?;
+            mounts::make_rslave(&target).map_err(failed())?;
         }
         if request.recursive_read_only {
             mounts::make_read_only(&target)

@@ -1,4 +1,4 @@
-//! Mounts: the few system calls that volumes need.
+//! Wrappers around the mount system calls.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -8,7 +8,8 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat2};
 use rustix::io::Errno;
 
-/// True when something is mounted exactly there. Does not read the table of mounts, which grows with the pods.
+/// Returns true if `path` is a mount point. Does not read the mount table, which grows with the number of
+/// pods.
 pub fn is_mounted(path: &Path) -> io::Result<bool> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(true) };
     let flags = OFlags::PATH | OFlags::CLOEXEC;
@@ -22,16 +23,16 @@ pub fn is_mounted(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Everything mounted below `folder` or on it, each before what is mounted in it.
-pub fn mounted_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the mount points at or below `dir`, parents first.
+pub fn mounted_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
-    let mut below: Vec<PathBuf> = points(&table).filter(|point| point.starts_with(folder)).collect();
+    let mut below: Vec<PathBuf> = parse_mount_points(&table).filter(|point| point.starts_with(dir)).collect();
     below.sort();
     Ok(below)
 }
 
-/// Memory as a file system; `size` in bytes, or half of the machine's when there is no limit.
+/// Mounts a tmpfs of `size` bytes. Without a size, the limit is half of the machine's memory.
 pub fn mount_tmpfs(path: &Path, size: Option<i64>) -> io::Result<()> {
     let options = match size {
         Some(bytes) if bytes > 0 => format!("mode=0777,size={bytes}"),
@@ -41,53 +42,54 @@ pub fn mount_tmpfs(path: &Path, size: Option<i64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Huge pages of `page_bytes` each as a file system. The pod's cgroup limits how many.
+/// Mounts a hugetlbfs with pages of `page_bytes`. The pod's cgroup limits the number of pages.
 pub fn mount_hugetlbfs(path: &Path, page_bytes: i64) -> io::Result<()> {
     let options = format!("mode=0777,pagesize={page_bytes}");
     Ok(mount(Some("nodev"), path, Some("hugetlbfs"), MsFlags::empty(), Some(options.as_str()))?)
 }
 
-/// Shows `source` (file or folder) at `target` as well.
+/// Recursively bind-mounts the file or directory `source` at `target`.
 pub fn bind(source: &Path, target: &Path) -> io::Result<()> {
     mount(Some(source), target, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
     Ok(())
 }
 
-/// From now on, what is mounted or unmounted below `path` is not passed on to where it was bound from.
-pub fn receive_only(path: &Path) -> io::Result<()> {
-    change(path, MsFlags::MS_SLAVE | MsFlags::MS_REC)
+/// Sets `rslave` propagation: mounts and unmounts below `path` no longer propagate to the source of the bind
+/// mount.
+pub fn make_rslave(path: &Path) -> io::Result<()> {
+    change_mount_flags(path, MsFlags::MS_SLAVE | MsFlags::MS_REC)
 }
 
-/// Makes the bind mount at `path` and all mounts below it read-only; what they were bound from stays as it is.
+/// Makes the bind mount at `path` and all mounts below it read-only. Their sources are not affected.
 pub fn make_read_only(path: &Path) -> io::Result<()> {
-    // A mount that arrived later would be writable.
-    change(path, MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
+    // Stop propagation first, because a mount that propagated in later would be writable.
+    change_mount_flags(path, MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
     for point in mounted_below(path)? {
         let has = statvfs(&point)?.flags();
         let mut flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
         flags.set(MsFlags::MS_NOSUID, has.contains(FsFlags::ST_NOSUID));
         flags.set(MsFlags::MS_NODEV, has.contains(FsFlags::ST_NODEV));
         flags.set(MsFlags::MS_NOEXEC, has.contains(FsFlags::ST_NOEXEC));
-        change(&point, flags)?;
+        change_mount_flags(&point, flags)?;
     }
     Ok(())
 }
 
-/// Undoes a mount with all below it, even one that is still in use: it vanishes when its last user does.
+/// Lazily unmounts `path` and everything below it. A busy mount is released when its last user closes it.
 pub fn unmount(path: &Path) -> io::Result<()> {
-    // Or the mounts below a bound folder of the machine would be taken from the machine as well.
-    receive_only(path)?;
+    // Otherwise the unmount would propagate to the host's own mounts below a bind-mounted directory.
+    make_rslave(path)?;
     umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
     Ok(())
 }
 
-fn change(path: &Path, flags: MsFlags) -> io::Result<()> {
+fn change_mount_flags(path: &Path, flags: MsFlags) -> io::Result<()> {
     Ok(mount(None::<&str>, path, None::<&str>, flags, None::<&str>)?)
 }
 
-fn points(table: &str) -> impl Iterator<Item = PathBuf> {
+fn parse_mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
     table.lines().filter_map(|line| line.split(' ').nth(4)).map(|field| {
-        // mountinfo writes blanks and backslashes in octal.
+        // mountinfo escapes whitespace and backslashes in octal.
         let pairs = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
         PathBuf::from(pairs.iter().fold(field.to_owned(), |text, (from, to)| text.replace(from, to)))
     })

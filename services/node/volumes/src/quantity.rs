@@ -1,14 +1,15 @@
-//! The quantities of typed objects, as the numbers a node works with.
+//! Converts the quantities of typed API objects to integers.
 
 use api_machinery::Quantity as Amount;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-/// The quantity in thousandths, rounded up; `None` when it is no quantity. Saturates far beyond any machine.
+/// Returns the quantity in thousandths, rounded up, or `None` if it is invalid. Saturates at a value far
+/// above any machine's capacity.
 pub fn milli(quantity: &Quantity) -> Option<i64> {
     Amount::parse(&quantity.0).ok().map(|amount| amount.milli())
 }
 
 /// The quantity in whole units, rounded up.
-pub fn whole(quantity: &Quantity) -> Option<i64> {
+pub fn value(quantity: &Quantity) -> Option<i64> {
     Amount::parse(&quantity.0).ok().map(|amount| amount.value())
 }

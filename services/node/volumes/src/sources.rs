@@ -1,4 +1,4 @@
-//! Where content comes from: the cluster, through whoever holds its client, and CSI drivers.
+//! Interfaces to the sources of volume content: the API server and CSI drivers.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,30 +10,30 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::Bound;
+use crate::BoundClaim;
 
-/// A token that a pod asks for.
+/// Parameters of a service account token for a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct TokenWanted {
+pub struct TokenParams {
     pub namespace: String,
     pub service_account: String,
     pub pod_name: String,
     pub pod_uid: String,
-    /// `None`: the API server's own.
+    /// `None` selects the API server's default audience.
     pub audience: Option<String>,
     pub lifetime_s: i64,
 }
 
-/// A token, and when it ends.
+/// A service account token and its validity period.
 #[derive(Debug, Clone)]
-pub struct Token {
+pub struct ServiceAccountToken {
     pub token: String,
     pub issued: Timestamp,
     pub expires: Timestamp,
 }
 
-impl Token {
-    /// Old enough to be replaced: four fifths of its life, or a day, are over.
+impl ServiceAccountToken {
+    /// Returns true if the token should be refreshed: it is older than 80% of its lifetime, or than 24 hours.
     pub fn is_stale(&self, now: Timestamp) -> bool {
         let life_s = self.expires.as_second() - self.issued.as_second();
         let age_s = now.as_second() - self.issued.as_second();
@@ -41,45 +41,47 @@ impl Token {
     }
 }
 
-/// The cluster as volumes see it. Errors are sentences for an event.
+/// Reads the API objects that volumes need. Implemented by the kubelet. Errors are messages suitable for an
+/// Event.
 #[async_trait]
-pub trait Sources: Send + Sync {
-    /// `None`: there is no such object.
+pub trait VolumeSources: Send + Sync {
+    /// Returns `None` if the object does not exist.
     async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, String>;
     async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, String>;
-    async fn token(&self, wanted: &TokenWanted) -> Result<Token, String>;
+    async fn token(&self, request: &TokenParams) -> Result<ServiceAccountToken, String>;
     async fn claim(&self, namespace: &str, name: &str) -> Result<PersistentVolumeClaim, String>;
     /// Fails for a volume whose node affinity excludes this node.
     async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String>;
-    /// What the node can give: the limit of a container that set none.
+    /// Returns the node's allocatable resources, which are the default for unset container limits.
     fn allocatable(&self) -> BTreeMap<String, Quantity>;
 }
 
-/// The node's CSI drivers. Errors are sentences for an event.
+/// Publishes volumes through the node's CSI drivers. Errors are messages suitable for an Event.
 #[async_trait]
-pub trait Drivers: Send + Sync {
-    /// Makes a volume appear below the pod's [`crate::CSI_FOLDER`]. Repeating it is harmless.
-    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<Published, String>;
-    /// Undoes all that was published for a pod, or was tried to, by this process or an earlier one.
+pub trait CsiMounter: Send + Sync {
+    /// Publishes a volume below the pod's [`crate::CSI_DIR`]. Idempotent.
+    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<PublishedVolume, String>;
+    /// Unpublishes all of a pod's volumes, including failed attempts and volumes published by an earlier
+    /// process.
     async fn unpublish(&self, pod_uid: &str) -> Result<(), String>;
 }
 
 /// A volume of a CSI driver.
 #[derive(Debug, Clone, Copy)]
 pub enum CsiSource<'a> {
-    Claim(&'a Bound),
-    /// Written into the pod, and gone with it (KEP-596).
+    Claim(&'a BoundClaim),
+    /// An inline ephemeral volume, which is deleted with the pod (KEP-596).
     Inline {
         name: &'a str,
         source: &'a CSIVolumeSource,
     },
 }
 
-/// What a driver has published.
+/// A volume published by a CSI driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishedVolume {
     pub path: PathBuf,
     pub read_only: bool,
-    /// The node is to apply the pod's `fsGroup`.
-    pub takes_group: bool,
+    /// True if the kubelet must apply the pod's `fsGroup`.
+    pub needs_fs_group: bool,
 }

@@ -1,8 +1,9 @@
-//! A part of a volume as a mount of its own.
+//! Bind-mounts a `subPath` of a volume safely.
 //!
-//! The volume's content belongs to the tenant, who may put a symlink there that leads anywhere on the node.
-//! So the path is opened with `RESOLVE_BENEATH`, which cannot leave the volume, and what was opened (not the
-//! name, which may lead elsewhere a moment later) is bound to a path of ours.
+//! The tenant controls the volume's content and may create a symlink to any path on the node. The path is
+//! therefore opened with `RESOLVE_BENEATH`, which cannot leave the volume. The open file descriptor is then
+//! bind-mounted to a path owned by the kubelet. The name is not used again, because its target may have
+//! changed.
 
 use std::fs;
 use std::io;
@@ -14,15 +15,16 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, open
 
 use crate::mounts;
 
-/// Binds `sub_path` of the volume at `volume` to `target`; makes missing folders first, as open as the volume.
+/// Bind-mounts `sub_path` of the volume at `volume` to `target`. Missing directories are created with the
+/// volume's mode.
 pub fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
-    // A container that starts again gets what the path names now.
+    // A restarted container gets the file that the path refers to now.
     if mounts::is_mounted(target)? {
         mounts::unmount(target)?;
         fs::remove_dir(target).or_else(|_| fs::remove_file(target))?;
     }
     let root = openat(CWD, volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    let found = if sub_path.is_empty() { root } else { open_or_make(&root, sub_path)? };
+    let found = if sub_path.is_empty() { root } else { open_or_create(&root, sub_path)? };
     if let Some(parent) = target.parent() {
         fs::create_dir_all(parent)?;
     }
@@ -35,7 +37,7 @@ pub fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
     mounts::bind(Path::new(&source), target)
 }
 
-fn open_or_make(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
+fn open_or_create(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
     let mut walked = String::new();
     for component in Path::new(sub_path).components() {
         let Component::Normal(name) = component else {
@@ -45,17 +47,17 @@ fn open_or_make(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
             return Err(io::Error::other(format!("subPath {sub_path:?} is outside its volume")));
         };
         let name = name.to_str().ok_or_else(|| io::Error::other("subPath is not UTF-8"))?;
-        let parent = if walked.is_empty() { None } else { Some(beneath(root, &walked)?) };
+        let parent = if walked.is_empty() { None } else { Some(open_beneath(root, &walked)?) };
         if !walked.is_empty() {
             walked.push('/');
         }
         walked.push_str(name);
-        match beneath(root, &walked) {
+        match open_beneath(root, &walked) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let parent = parent.as_ref().unwrap_or(root);
                 match mkdirat(parent, name, Mode::from_raw_mode(0o700)) {
-                    Ok(()) => open_up(&beneath(root, &walked)?, fstat(root)?.st_mode)?,
+                    Ok(()) => copy_volume_mode(&open_beneath(root, &walked)?, fstat(root)?.st_mode)?,
                     Err(rustix::io::Errno::EXIST) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -63,18 +65,18 @@ fn open_or_make(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
             Err(error) => return Err(error),
         }
     }
-    beneath(root, if walked.is_empty() { "." } else { &walked })
+    open_beneath(root, if walked.is_empty() { "." } else { &walked })
 }
 
-/// Gives a new folder the volume's own mode, whatever our umask: the container's user may not be ours. The
-/// set-group bit came from the parent.
-fn open_up(made: &OwnedFd, volume_mode: u32) -> io::Result<()> {
+/// Gives a new directory the volume's mode regardless of the umask, because the container may run as another
+/// user. Keeps the setgid bit inherited from the parent.
+fn copy_volume_mode(made: &OwnedFd, volume_mode: u32) -> io::Result<()> {
     let path = format!("/proc/self/fd/{}", made.as_raw_fd());
     let inherited = fstat(made)?.st_mode & 0o2000;
     fs::set_permissions(path, fs::Permissions::from_mode(volume_mode & 0o777 | inherited))
 }
 
-fn beneath(root: &OwnedFd, path: &str) -> io::Result<OwnedFd> {
+fn open_beneath(root: &OwnedFd, path: &str) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     Ok(openat2(root, path, flags, Mode::empty(), resolve)?)
@@ -105,18 +107,18 @@ mod tests {
             ("../x", false),
             ("/etc", false),
         ] {
-            assert_eq!(open_or_make(&root, sub_path).is_ok(), fine, "{sub_path}");
+            assert_eq!(open_or_create(&root, sub_path).is_ok(), fine, "{sub_path}");
         }
         assert!(volume.path().join("new/folder").is_dir());
     }
 
     #[test]
-    fn a_new_folder_is_as_open_as_its_volume() {
+    fn new_directory_gets_the_volume_mode() {
         let volume = tempfile::tempdir().unwrap();
         for mode in [0o777, 0o750] {
             fs::set_permissions(volume.path(), fs::Permissions::from_mode(mode)).unwrap();
             let root = openat(CWD, volume.path(), OFlags::PATH | OFlags::DIRECTORY, Mode::empty()).unwrap();
-            open_or_make(&root, &format!("{mode}/b")).unwrap();
+            open_or_create(&root, &format!("{mode}/b")).unwrap();
             for made in [format!("{mode}"), format!("{mode}/b")] {
                 let found = fs::metadata(volume.path().join(&made)).unwrap().permissions().mode() & 0o777;
                 assert_eq!(found, mode, "{made}");

@@ -1,4 +1,4 @@
-//! A pod's volumes as its containers would find them.
+//! Tests of pod volumes as containers see them.
 
 use super::*;
 use async_trait::async_trait;
@@ -7,13 +7,13 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
 
-/// A cluster with one ConfigMap, one Secret and tokens that name what they are for.
-struct Cluster {
+/// A fake cluster with one ConfigMap, one Secret, and tokens that contain their request parameters.
+struct FakeCluster {
     greeting: &'static str,
 }
 
 #[async_trait]
-impl Sources for Cluster {
+impl VolumeSources for FakeCluster {
     async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, String> {
         let found =
             json!({ "data": { "greeting": self.greeting, "other": "o" }, "binaryData": { "bin": "AAE=" } });
@@ -23,9 +23,9 @@ impl Sources for Cluster {
         let found = json!({ "data": { "password": "c2VjcmV0" } });
         Ok((namespace == "blue" && name == "keys").then(|| serde_json::from_value(found).unwrap()))
     }
-    async fn token(&self, wanted: &TokenWanted) -> Result<Token, String> {
-        let token = format!("{}/{}/{}", wanted.service_account, wanted.pod_uid, wanted.lifetime_s);
-        Ok(Token { token, issued: Timestamp::UNIX_EPOCH, expires: Timestamp::UNIX_EPOCH })
+    async fn token(&self, request: &TokenParams) -> Result<ServiceAccountToken, String> {
+        let token = format!("{}/{}/{}", request.service_account, request.pod_uid, request.lifetime_s);
+        Ok(ServiceAccountToken { token, issued: Timestamp::UNIX_EPOCH, expires: Timestamp::UNIX_EPOCH })
     }
     async fn claim(&self, _: &str, name: &str) -> Result<PersistentVolumeClaim, String> {
         let meta = json!({ "name": name, "uid": name });
@@ -58,16 +58,14 @@ fn request<'a>(volume: &'a str, sub_path: &'a str) -> MountRequest<'a> {
     MountRequest { volume, sub_path, container: "main", ..MountRequest::default() }
 }
 
-/// `name:mode=content`, in order of names.
-fn listing(folder: &Path) -> Vec<String> {
-    let mut names: Vec<String> = fs::read_dir(folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .collect();
+/// Lists the files as `name:mode=content`, sorted by name.
+fn listing(dir: &Path) -> Vec<String> {
+    let mut names: Vec<String> =
+        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.retain(|name| !name.starts_with(".."));
     names.sort();
     let show = |name: &String| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         let data = fs::read(&path).unwrap_or_default();
         format!("{name}:{:o}={}", fs::metadata(&path).unwrap().mode() & 0o777, data.escape_ascii())
     };
@@ -75,7 +73,7 @@ fn listing(folder: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn volumes_hold_what_the_pod_asked_for() {
+async fn volumes_contain_the_requested_files() {
     if !nix::unistd::geteuid().is_root() {
         println!("skipped: mounting needs root");
         return;
@@ -140,39 +138,39 @@ async fn volumes_hold_what_the_pod_asked_for() {
         ),
     ] {
         let root = tempfile::tempdir().unwrap();
-        let volumes = Volumes::new(root.path());
+        let volumes = VolumeManager::new(root.path());
         let pod = pod(volume.clone(), security);
         let now = Timestamp::UNIX_EPOCH;
-        let found = volumes.set_up(&pod, &Cluster { greeting: "hi" }, now).await;
+        let found = volumes.set_up(&pod, &FakeCluster { greeting: "hi" }, now).await;
         let found = found.map(|mounted| listing(&mounted.path(request("v", "")).unwrap()));
         let found = found.map_err(|error| error.to_string());
         let expected =
             expected.map(|rows| rows.into_iter().map(str::to_owned).collect()).map_err(str::to_owned);
         assert_eq!(found, expected, "{volume}");
         volumes.tear_down("u1").unwrap();
-        let left = fs::read_dir(volumes.pod_folder("u1").join("volumes")).into_iter().flatten();
+        let left = fs::read_dir(volumes.pod_dir("u1").join("volumes")).into_iter().flatten();
         assert_eq!(left.count(), 0, "{volume}");
         volumes.remove("u1").unwrap();
         assert!(mounts::mounted_below(root.path()).unwrap().is_empty(), "{volume}");
-        assert!(!volumes.pod_folder("u1").exists(), "{volume}");
+        assert!(!volumes.pod_dir("u1").exists(), "{volume}");
     }
 }
 
 #[tokio::test]
-async fn content_follows_the_cluster_and_a_sub_path_is_a_mount() {
+async fn content_is_updated_and_sub_path_is_remounted() {
     if !nix::unistd::geteuid().is_root() {
         println!("skipped: mounting needs root");
         return;
     }
     let root = tempfile::tempdir().unwrap();
-    let volumes = Volumes::new(root.path());
+    let volumes = VolumeManager::new(root.path());
     let pod = pod(json!({ "configMap": { "name": "words" } }), json!({}));
     for (second, greeting) in [(0, "hi"), (1, "hello")] {
         let now = Timestamp::from_second(second).unwrap();
-        let mounted = volumes.set_up(&pod, &Cluster { greeting }, now).await.unwrap();
+        let mounted = volumes.set_up(&pod, &FakeCluster { greeting }, now).await.unwrap();
         let whole = mounted.path(request("v", "")).unwrap();
         assert_eq!(fs::read_to_string(whole.join("greeting")).unwrap(), greeting);
-        // A container that starts again gets the part as it is by then.
+        // A restarted container sees the current content of the subPath.
         let part = mounted.path(request("v", "greeting")).unwrap();
         assert_eq!(fs::read_to_string(part).unwrap(), greeting);
         assert!(mounted.path(request("v", "../../x")).is_err());
@@ -188,10 +186,10 @@ async fn content_follows_the_cluster_and_a_sub_path_is_a_mount() {
 }
 
 #[test]
-fn tokens_are_replaced_before_they_end() {
+fn tokens_become_stale_before_they_expire() {
     let at = |s: i64| Timestamp::from_second(s).unwrap();
-    let hour = Token { token: String::new(), issued: at(0), expires: at(3600) };
-    let year = Token { token: String::new(), issued: at(0), expires: at(365 * 86400) };
+    let hour = ServiceAccountToken { token: String::new(), issued: at(0), expires: at(3600) };
+    let year = ServiceAccountToken { token: String::new(), issued: at(0), expires: at(365 * 86400) };
     for (token, now, stale) in [
         (&hour, 0, false),
         (&hour, 2880, false),
@@ -204,51 +202,51 @@ fn tokens_are_replaced_before_they_end() {
 }
 
 #[tokio::test]
-async fn local_path_data_outlives_its_pod_and_goes_only_when_unused() {
+async fn local_path_data_outlives_pod_and_is_deleted_only_when_unused() {
     let root = tempfile::tempdir().unwrap();
     let group = json!({ "fsGroup": nix::unistd::getegid().as_raw() });
     let pod = pod(json!({ "persistentVolumeClaim": { "claimName": "data" } }), group);
-    let (cluster, now) = (Cluster { greeting: "" }, Timestamp::UNIX_EPOCH);
-    let mounted = Volumes::new(root.path()).set_up(&pod, &cluster, now).await.unwrap();
-    let folder = &mounted.volume("v").unwrap().path;
-    tempfile::NamedTempFile::new_in(folder).unwrap().persist(folder.join("table")).unwrap();
+    let (cluster, now) = (FakeCluster { greeting: "" }, Timestamp::UNIX_EPOCH);
+    let mounted = VolumeManager::new(root.path()).set_up(&pod, &cluster, now).await.unwrap();
+    let dir = &mounted.volume("v").unwrap().path;
+    tempfile::NamedTempFile::new_in(dir).unwrap().persist(dir.join("table")).unwrap();
 
-    let restarted = Volumes::new(root.path());
+    let restarted = VolumeManager::new(root.path());
     assert!(!restarted.delete_local_path("data").unwrap());
     restarted.set_up(&pod, &cluster, now).await.unwrap();
-    assert_eq!(listing(folder), ["table:600="], "fsGroup is applied once");
+    assert_eq!(listing(dir), ["table:600="], "fsGroup is applied once");
     restarted.remove("u1").unwrap();
     for name in ["", ".", "..", "data/.."] {
         assert!(restarted.delete_local_path(name).is_err(), "{name:?}");
     }
-    assert_eq!(listing(folder), ["table:600="]);
-    assert!(restarted.delete_local_path("data").unwrap() && !folder.exists());
+    assert_eq!(listing(dir), ["table:600="]);
+    assert!(restarted.delete_local_path("data").unwrap() && !dir.exists());
 }
 
 #[tokio::test]
-async fn the_next_pod_of_a_volume_changes_modes_as_its_policy_says() {
-    let (root, cluster) = (tempfile::tempdir().unwrap(), Cluster { greeting: "" });
-    let volumes = Volumes::new(root.path());
+async fn next_pod_applies_fs_group_by_its_change_policy() {
+    let (root, cluster) = (tempfile::tempdir().unwrap(), FakeCluster { greeting: "" });
+    let volumes = VolumeManager::new(root.path());
     let set_up = async |policy: Value| {
         let group = json!({ "fsGroup": nix::unistd::getegid().as_raw(), "fsGroupChangePolicy": policy });
         let pod = pod(json!({ "persistentVolumeClaim": { "claimName": "data" } }), group);
         let mounted = volumes.set_up(&pod, &cluster, Timestamp::UNIX_EPOCH).await.unwrap();
-        let folder = mounted.volume("v").unwrap().path.clone();
+        let dir = mounted.volume("v").unwrap().path.clone();
         volumes.remove("u1").unwrap();
-        folder
+        dir
     };
-    let folder = set_up(Value::Null).await;
-    tempfile::NamedTempFile::new_in(&folder).unwrap().persist(folder.join("table")).unwrap();
+    let dir = set_up(Value::Null).await;
+    tempfile::NamedTempFile::new_in(&dir).unwrap().persist(dir.join("table")).unwrap();
     for (policy, expected) in [(json!("OnRootMismatch"), "table:600="), (Value::Null, "table:660=")] {
         assert_eq!(listing(&set_up(policy).await), [expected]);
     }
 }
 
 #[test]
-fn what_a_driver_left_is_never_removed() {
+fn files_of_a_csi_driver_are_never_removed() {
     let root = tempfile::tempdir().unwrap();
-    let volumes = Volumes::new(root.path());
-    let data = volumes.pod_folder("u1").join(CSI_FOLDER).join("pv/mount/data");
+    let volumes = VolumeManager::new(root.path());
+    let data = volumes.pod_dir("u1").join(CSI_DIR).join("pv/mount/data");
     fs::create_dir_all(&data).unwrap();
     assert!(volumes.remove("u1").is_err() && data.exists());
 }

@@ -1,8 +1,8 @@
-//! Walks over folders whose content a pod controls: to remove them, to measure them, to give them to a group.
+//! Walks directory trees that a pod controls, to remove them, measure them, or change their group.
 //!
-//! A pod may swap any name for a symlink at any moment, and a mount below a folder shows somebody else's data.
-//! So each entry is opened from its parent's descriptor, and the kernel refuses to follow a link or to cross a
-//! mount. No table of mounts is consulted, which could be out of date.
+//! A pod can replace any entry with a symlink at any time, and a mount below a directory exposes unrelated
+//! data. Each entry is therefore opened relative to its parent's file descriptor, with flags that make the
+//! kernel refuse to follow symlinks or cross mounts. The mount table is not used, because it could be stale.
 
 use std::collections::HashSet;
 use std::ffi::{CStr, CString};
@@ -18,33 +18,38 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// Folders that are open at once. Each holds a descriptor, and a pod can nest them without end.
-const DEPTH: usize = 128;
+/// Maximum number of directories open at once. Each holds a file descriptor, and a pod can nest directories
+/// without limit.
+const MAX_OPEN_DEPTH: usize = 128;
 
-/// Further levels that are counted. Each takes 16 bytes here, and so many take 4 GiB of a pod's limit on ext4.
-const COUNTED_DEPTH: usize = 1 << 20;
+/// Maximum number of additional levels counted by `disk_usage`. Each costs 16 bytes of memory. On ext4, this
+/// many directories already use 4 GiB of the pod's limit.
+const MAX_COUNTED_DEPTH: usize = 1 << 20;
 
-const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// What a folder and all below it take of their file system.
+/// Disk space and inodes used by a directory tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     pub bytes: u64,
     pub inodes: u64,
 }
 
-/// When a volume's files are given to the pod's `fsGroup`: its `fsGroupChangePolicy`.
+/// The pod's `fsGroupChangePolicy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ChangePolicy {
+pub(crate) enum FsGroupChangePolicy {
     Always,
     OnRootMismatch,
 }
 
-/// Removes a folder with all in it, and fails rather than remove anything through a mount. No folder is fine.
+/// Removes a directory tree. Succeeds if the directory does not exist.
+///
+/// # Errors
+/// Returns `ResourceBusy` if the tree contains a mount. Nothing is removed through a mount.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     let busy =
         || io::Error::new(io::ErrorKind::ResourceBusy, format!("{} contains a mount point", path.display()));
-    let root = match open(path, FOLDER | OFlags::NOFOLLOW, Mode::empty()) {
+    let root = match open(path, OPEN_DIR_FLAGS | OFlags::NOFOLLOW, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
     };
@@ -54,13 +59,13 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     let mut again = true;
     while std::mem::take(&mut again) {
         walk(&root, |parent, name, entry| match entry {
-            Entry::Mount => Err(busy()),
-            Entry::TooDeep(stat) => {
+            WalkEntry::Mount => Err(busy()),
+            WalkEntry::TooDeep(stat) => {
                 again = true;
                 Ok(renameat(parent, name, &root, format!(".removing-{}", stat.st_ino))?)
             }
-            Entry::Open(_, stat) => {
-                let flags = if is_folder(stat) { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+            WalkEntry::Open(_, stat) => {
+                let flags = if is_dir(stat) { AtFlags::REMOVEDIR } else { AtFlags::empty() };
                 Ok(unlinkat(parent, name, flags)?)
             }
         })?;
@@ -68,43 +73,43 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Counts as `du -x` does: blocks rather than lengths, and a file with several names once.
+/// Measures a tree like `du -x`: counts allocated blocks, counts hard-linked files once, and skips mounts.
 pub fn disk_usage(path: &Path) -> io::Result<DiskUsage> {
     let (mut usage, mut linked) = (DiskUsage::default(), HashSet::new());
     let mut count = |stat: &Stat| {
-        if stat.st_nlink < 2 || is_folder(stat) || linked.insert(stat.st_ino) {
+        if stat.st_nlink < 2 || is_dir(stat) || linked.insert(stat.st_ino) {
             usage.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
             usage.inodes += 1;
         }
     };
-    walk(&open(path, FOLDER, Mode::empty())?, |parent, name, entry| {
+    walk(&open(path, OPEN_DIR_FLAGS, Mode::empty())?, |parent, name, entry| {
         match entry {
-            Entry::Open(_, stat) => count(stat),
-            Entry::TooDeep(stat) => {
+            WalkEntry::Open(_, stat) => count(stat),
+            WalkEntry::TooDeep(stat) => {
                 count(stat);
                 if let Err(error) = count_deep(parent, name, &mut count) {
                     tracing::debug!(folder = %path.display(), %error, "failed to count all deeply nested directories");
                 }
             }
-            Entry::Mount => {}
+            WalkEntry::Mount => {}
         }
         Ok(())
     })?;
     Ok(usage)
 }
 
-/// Shows `count` everything below a folder without keeping those above open: the way back is by `..`, and ends
-/// where that is no longer the folder that we came from.
+/// Calls `count` for every entry below a directory without keeping the ancestors open. Returns to a parent
+/// through `..`, and fails if that is no longer the same directory.
 fn count_deep(parent: BorrowedFd<'_>, name: &CStr, count: &mut impl FnMut(&Stat)) -> io::Result<()> {
     let step = |from: BorrowedFd<'_>, name: &CStr, flags: OFlags| {
         openat2(from, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_XDEV)
     };
     let mut above = Vec::new();
-    let mut here = Dir::new(step(parent, name, FOLDER)?)?;
+    let mut here = Dir::new(step(parent, name, OPEN_DIR_FLAGS)?)?;
     loop {
         let Some(entry) = here.next().transpose()? else {
             let Some((inode, offset)) = above.pop() else { return Ok(()) };
-            here = Dir::new(step(here.fd()?, c"..", FOLDER)?)?;
+            here = Dir::new(step(here.fd()?, c"..", OPEN_DIR_FLAGS)?)?;
             if here.stat()?.st_ino != inode {
                 return Err(io::Error::other("a directory was moved during the walk"));
             }
@@ -121,20 +126,21 @@ fn count_deep(parent: BorrowedFd<'_>, name: &CStr, count: &mut impl FnMut(&Stat)
         };
         let stat = fstat(&fd)?;
         count(&stat);
-        if is_folder(&stat) && above.len() < COUNTED_DEPTH {
+        if is_dir(&stat) && above.len() < MAX_COUNTED_DEPTH {
             above.push((here.stat()?.st_ino, entry.offset()));
-            here = Dir::new(step(fd.as_fd(), c".", FOLDER)?)?;
+            here = Dir::new(step(fd.as_fd(), c".", OPEN_DIR_FLAGS)?)?;
         }
     }
 }
 
-/// Gives a volume to a group: files become readable and writable for it, folders pass the group on.
+/// Changes a volume's group to `gid`. Files become group-readable and group-writable, and directories get the
+/// setgid bit.
 ///
-/// The top comes last, so that `OnRootMismatch` takes up a change that was interrupted.
-pub(crate) fn give_to_group(path: &Path, gid: u32, policy: ChangePolicy) -> io::Result<()> {
-    let root = open(path, FOLDER, Mode::empty())?;
+/// The root is changed last, so that `OnRootMismatch` resumes an interrupted change.
+pub(crate) fn set_group_ownership(path: &Path, gid: u32, policy: FsGroupChangePolicy) -> io::Result<()> {
+    let root = open(path, OPEN_DIR_FLAGS, Mode::empty())?;
     let top = fstat(&root)?;
-    if policy == ChangePolicy::OnRootMismatch && top.st_gid == gid && top.st_mode & 0o2770 == 0o2770 {
+    if policy == FsGroupChangePolicy::OnRootMismatch && top.st_gid == gid && top.st_mode & 0o2770 == 0o2770 {
         return Ok(());
     }
     let give = |fd: BorrowedFd<'_>, stat: &Stat| -> io::Result<()> {
@@ -143,12 +149,13 @@ pub(crate) fn give_to_group(path: &Path, gid: u32, policy: ChangePolicy) -> io::
             return Ok(());
         }
         // chown clears setgid on files, hence the mode comes second.
-        let mode = stat.st_mode & 0o7777 | if is_folder(stat) { 0o2770 } else { 0o660 };
+        let mode = stat.st_mode & 0o7777 | if is_dir(stat) { 0o2770 } else { 0o660 };
         fs::set_permissions(format!("/proc/self/fd/{}", fd.as_raw_fd()), Permissions::from_mode(mode))
     };
     walk(&root, |_, name, entry| {
-        // A file that cannot be changed (immutable, or on a server that squashes root) keeps no pod back.
-        if let Entry::Open(fd, stat) = entry
+        // A file that cannot be changed (immutable, or on a server that squashes root) must not block the
+        // pod.
+        if let WalkEntry::Open(fd, stat) = entry
             && let Err(error) = give(fd, stat)
         {
             tracing::debug!(volume = %path.display(), ?name, %error, "failed to change the group of a file");
@@ -161,26 +168,26 @@ pub(crate) fn give_to_group(path: &Path, gid: u32, policy: ChangePolicy) -> io::
     Ok(())
 }
 
-enum Entry<'a> {
-    /// A file, or a folder after all that is in it.
+enum WalkEntry<'a> {
+    /// A file, or a directory after its content has been visited.
     Open(BorrowedFd<'a>, &'a Stat),
-    /// A folder at [`DEPTH`], which is not entered.
+    /// A directory at [`MAX_OPEN_DEPTH`], which is not entered.
     TooDeep(&'a Stat),
     Mount,
 }
 
-/// Shows `visit` everything below `root`, with its parent and its name there.
+/// Calls `visit` with the parent directory and name of every entry below `root`.
 fn walk(
     root: &OwnedFd,
-    mut visit: impl FnMut(BorrowedFd<'_>, &CStr, Entry<'_>) -> io::Result<()>,
+    mut visit: impl FnMut(BorrowedFd<'_>, &CStr, WalkEntry<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let enter = |fd: &OwnedFd| Dir::new(openat(fd, ".", FOLDER, Mode::empty())?);
+    let enter = |fd: &OwnedFd| Dir::new(openat(fd, ".", OPEN_DIR_FLAGS, Mode::empty())?);
     let mut above: Vec<(Dir, CString)> = Vec::new();
     let mut here = enter(root)?;
     loop {
         let Some(entry) = here.next().transpose()? else {
             let Some((parent, name)) = above.pop() else { return Ok(()) };
-            visit(parent.fd()?, &name, Entry::Open(here.fd()?, &here.stat()?))?;
+            visit(parent.fd()?, &name, WalkEntry::Open(here.fd()?, &here.stat()?))?;
             here = parent;
             continue;
         };
@@ -192,23 +199,23 @@ fn walk(
         let fd = match openat2(here.fd()?, name, flags, Mode::empty(), ResolveFlags::NO_XDEV) {
             Err(Errno::NOENT) => continue,
             Err(Errno::XDEV) => {
-                visit(here.fd()?, name, Entry::Mount)?;
+                visit(here.fd()?, name, WalkEntry::Mount)?;
                 continue;
             }
             other => other?,
         };
         let stat = fstat(&fd)?;
-        if !is_folder(&stat) {
-            visit(here.fd()?, name, Entry::Open(fd.as_fd(), &stat))?;
-        } else if above.len() < DEPTH {
+        if !is_dir(&stat) {
+            visit(here.fd()?, name, WalkEntry::Open(fd.as_fd(), &stat))?;
+        } else if above.len() < MAX_OPEN_DEPTH {
             above.push((std::mem::replace(&mut here, enter(&fd)?), name.to_owned()));
         } else {
-            visit(here.fd()?, name, Entry::TooDeep(&stat))?;
+            visit(here.fd()?, name, WalkEntry::TooDeep(&stat))?;
         }
     }
 }
 
-fn is_folder(stat: &Stat) -> bool {
+fn is_dir(stat: &Stat) -> bool {
     FileType::from_raw_mode(stat.st_mode) == FileType::Directory
 }
 
@@ -220,10 +227,10 @@ mod tests {
     use crate::mounts;
 
     #[test]
-    fn removal_follows_no_link_and_ends_at_any_depth() {
-        let folder = tempfile::tempdir().unwrap();
-        let (volume, outside) = (folder.path().join("volume"), folder.path().join("outside"));
-        fs::create_dir_all(volume.join("d/".repeat(3 * DEPTH))).unwrap();
+    fn removal_follows_no_symlinks_and_handles_any_depth() {
+        let dir = tempfile::tempdir().unwrap();
+        let (volume, outside) = (dir.path().join("volume"), dir.path().join("outside"));
+        fs::create_dir_all(volume.join("d/".repeat(3 * MAX_OPEN_DEPTH))).unwrap();
         fs::create_dir_all(outside.join("data")).unwrap();
         symlink(&outside, volume.join("link")).unwrap();
         remove_tree(&volume).unwrap();
@@ -237,11 +244,11 @@ mod tests {
             println!("skipped: mounting needs root");
             return;
         }
-        let folder = tempfile::tempdir().unwrap();
-        let [pod, point, disk] = ["pod", "pod/mount", "disk"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let [pod, point, disk] = ["pod", "pod/mount", "disk"].map(|name| dir.path().join(name));
         fs::create_dir_all(&point).unwrap();
         fs::create_dir_all(disk.join("data")).unwrap();
-        // Of the same file system, so that the device number does not give it away.
+        // Use the same file system, so that the mount cannot be detected by its device number.
         mounts::bind(&disk, &point).unwrap();
         let refused = [&pod, &point].map(|path| remove_tree(path).map_err(|error| error.kind()));
         let counted = disk_usage(&pod);
@@ -253,42 +260,42 @@ mod tests {
 
     #[test]
     fn usage_counts_blocks_and_each_file_once() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("a"), vec![1; 1 << 20]).unwrap();
-        fs::hard_link(folder.path().join("a"), folder.path().join("b")).unwrap();
-        fs::File::create(folder.path().join("sparse")).unwrap().set_len(1 << 30).unwrap();
-        let usage = disk_usage(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("a"), vec![1; 1 << 20]).unwrap();
+        fs::hard_link(dir.path().join("a"), dir.path().join("b")).unwrap();
+        fs::File::create(dir.path().join("sparse")).unwrap().set_len(1 << 30).unwrap();
+        let usage = disk_usage(dir.path()).unwrap();
         assert_eq!((usage.bytes >> 20, usage.inodes), (1, 2));
     }
 
     #[test]
-    fn depth_hides_nothing_from_the_count() {
-        let folder = tempfile::tempdir().unwrap();
-        let bottom = folder.path().join("d/".repeat(2 * DEPTH));
+    fn usage_includes_deeply_nested_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let bottom = dir.path().join("d/".repeat(2 * MAX_OPEN_DEPTH));
         for branch in ["a", "b", "c"].map(|name| bottom.join(name)) {
             fs::create_dir_all(&branch).unwrap();
             fs::write(branch.join("file"), vec![1; 1 << 20]).unwrap();
-            symlink(folder.path(), branch.join("link")).unwrap();
+            symlink(dir.path(), branch.join("link")).unwrap();
         }
-        let usage = disk_usage(folder.path()).unwrap();
-        assert!(usage.bytes >= 3 << 20 && usage.inodes == 2 * DEPTH as u64 + 9, "{usage:?}");
+        let usage = disk_usage(dir.path()).unwrap();
+        assert!(usage.bytes >= 3 << 20 && usage.inodes == 2 * MAX_OPEN_DEPTH as u64 + 9, "{usage:?}");
     }
 
     #[test]
-    fn a_group_gets_the_files_as_the_policy_says() {
+    fn group_ownership_follows_change_policy() {
         let gid = nix::unistd::getegid().as_raw();
         for (top, policy, expected) in [
-            (0o755, ChangePolicy::Always, 0o660),
-            (0o2775, ChangePolicy::Always, 0o660),
-            (0o775, ChangePolicy::OnRootMismatch, 0o660),
-            (0o2775, ChangePolicy::OnRootMismatch, 0o600),
+            (0o755, FsGroupChangePolicy::Always, 0o660),
+            (0o2775, FsGroupChangePolicy::Always, 0o660),
+            (0o775, FsGroupChangePolicy::OnRootMismatch, 0o660),
+            (0o2775, FsGroupChangePolicy::OnRootMismatch, 0o600),
         ] {
             let volume = tempfile::tempdir().unwrap();
             let inside = tempfile::NamedTempFile::new_in(volume.path()).unwrap();
             let outside = tempfile::NamedTempFile::new().unwrap();
             symlink(outside.path(), volume.path().join("link")).unwrap();
             fs::set_permissions(volume.path(), Permissions::from_mode(top)).unwrap();
-            give_to_group(volume.path(), gid, policy).unwrap();
+            set_group_ownership(volume.path(), gid, policy).unwrap();
             let modes = [volume.path(), inside.path(), outside.path()]
                 .map(|path| fs::metadata(path).unwrap().mode() & 0o7777);
             assert_eq!(modes, [0o2775, expected, 0o600], "{top:o} {policy:?}");

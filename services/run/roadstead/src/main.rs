@@ -1,6 +1,6 @@
-//! The one binary: argument parsing and wiring, nothing else.
+//! The `roadstead` binary. It only parses arguments and wires components together.
 
-// They panic when nobody reads; `client::output` has what does not.
+// The print macros panic on a closed pipe. Use `client::output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod cli;
@@ -13,42 +13,40 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use crate::cli::{Cli, Command};
-use crate::client::output::note;
+use crate::cli::{Cli, CliCommand};
+use crate::client::output::print_stderr;
 
-/// A cell keeps the objects of thousands of clusters for months: jemalloc holds them in fewer pages than the
-/// system's allocator, and gives back what a burst took. Its settings are in `.cargo/config.toml`.
+/// A cell holds the objects of thousands of clusters for months. jemalloc stores them in fewer pages than the
+/// system allocator, and returns memory after a burst. Its settings are in `.cargo/config.toml`.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Threads of the runtime beyond one for each processor. Clusters compute on as many at most as there are processors
-/// (`base-turns`), for as long as one step takes; meanwhile these accept, shake hands and listen to the network.
+/// Runtime threads in addition to one per CPU. The fair CPU scheduler (`base-turns`) lets clusters occupy at
+/// most one thread per CPU, so these stay free for accepting connections, handshakes and network I/O.
 const SPARE_THREADS: usize = 2;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
     base_net::tls::install_crypto_provider();
-    // A panic in one request must not take a thread of the runtime's pool with it silently; tokio catches
-    // it per task, and the default hook has written where it happened.
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(processors + SPARE_THREADS)
-        .enable_all()
-        .build();
+    // No panic handler is needed: tokio catches panics per task, so no runtime thread is lost, and the
+    // default hook logs the location.
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(cpus + SPARE_THREADS).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            note(&format!("roadstead: failed to start the runtime: {error}"));
+            print_stderr(&format!("roadstead: failed to start the runtime: {error}"));
             return ExitCode::FAILURE;
         }
     };
     match runtime.block_on(run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if client::exit::is_quiet(&error) => ExitCode::from(client::exit::READER_LEFT),
+        Err(error) if client::exit::is_broken_pipe(&error) => ExitCode::from(client::exit::BROKEN_PIPE),
         Err(error) => {
-            // The whole chain on one line: what failed, and why, down to the bottom.
+            // Print the whole error chain on one line.
             let advice = client::exit::advice(&error).map(|text| format!("; {text}")).unwrap_or_default();
-            note(&format!("roadstead: {error:#}{advice}"));
+            print_stderr(&format!("roadstead: {error:#}{advice}"));
             ExitCode::from(client::exit::code(&error))
         }
     }
@@ -56,21 +54,21 @@ fn main() -> ExitCode {
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
-        Command::Up(options) => up::run(options).await,
-        Command::Cell(asked) => client::cell(asked).await,
-        Command::Gateway { config } => service::gateway(&config).await,
-        Command::CloudLocal { config } => service::cloud_local(&config).await,
-        Command::Node(command) => service::node(command).await,
-        Command::Login(asked) => client::login::login(asked).await,
-        Command::Logout => client::login::logout().await,
-        Command::Whoami { connection, shown } => client::login::whoami(&connection, &shown).await,
-        Command::NodePool(asked) => client::node_pool(&asked.connection, asked.verb).await,
-        Command::Operation(asked) => client::operation(&asked.connection, asked.verb).await,
-        Command::Member(asked) => client::member(&asked.connection, asked.verb).await,
-        Command::Cluster(asked) => client::cluster(&asked.connection, asked.verb).await,
-        Command::Store(asked) => client::store(&asked.connection, asked.verb).await,
-        Command::Org(asked) => client::org(&asked.connection, asked.verb).await,
-        Command::Token(asked) => client::token(&asked.connection, asked.verb).await,
-        Command::Completion { shell } => Ok(client::output::raw(&cli::completion(shell))?),
+        CliCommand::Up(options) => up::run(options).await,
+        CliCommand::Cell(args) => client::cell(args).await,
+        CliCommand::Gateway { config } => service::gateway(&config).await,
+        CliCommand::CloudLocal { config } => service::cloud_local(&config).await,
+        CliCommand::Node(command) => service::node(command).await,
+        CliCommand::Login(args) => client::login::login(args).await,
+        CliCommand::Logout => client::login::logout().await,
+        CliCommand::Whoami { connection, shown } => client::login::whoami(&connection, &shown).await,
+        CliCommand::NodePool(args) => client::node_pool(&args.connection, args.verb).await,
+        CliCommand::Operation(args) => client::operation(&args.connection, args.verb).await,
+        CliCommand::Member(args) => client::member(&args.connection, args.verb).await,
+        CliCommand::Cluster(args) => client::cluster(&args.connection, args.verb).await,
+        CliCommand::Store(args) => client::store(&args.connection, args.verb).await,
+        CliCommand::Org(args) => client::org(&args.connection, args.verb).await,
+        CliCommand::Token(args) => client::token(&args.connection, args.verb).await,
+        CliCommand::Completion { shell } => Ok(client::output::print_raw(&cli::completion(shell))?),
     }
 }

@@ -1,4 +1,4 @@
-//! Processes that `up` starts, or that an operator starts one by one.
+//! Entry points of the component processes, which `up` or the operator starts.
 
 use std::io::Write;
 use std::path::Path;
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use base_clock::SystemClock;
-use base_files::{DirLock, lock_dir, private_dir};
-use base_net::pki::Issued;
-use base_net::tasks::Tasks;
-use cloud_local::Local;
+use base_files::{DirLock, ensure_private_dir, lock_dir};
+use base_net::pki::CertificateAndKey;
+use base_net::tasks::TaskGroup;
+use cloud_local::LocalProvider;
 use fleet_cell::ProviderConfig;
 use node_agent::{CompanionOptions, JoinOptions, NodeConfig};
 use serde::de::DeserializeOwned;
@@ -20,14 +20,14 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::{Companion, Leave, Node};
-use base_child::{die_with_parent, say_ready};
+use crate::cli::{CompanionArgs, LeaveArgs, NodeCommand};
+use base_child::{die_with_parent, report_ready};
 
-/// How long tasks get to end after the signal.
-const STOP_PATIENCE: Duration = Duration::from_secs(12);
+/// Time that tasks get to finish after the stop signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Longer than a provider takes to end its machines.
-const LOCK_PATIENCE: Duration = Duration::from_secs(25);
+/// Time to wait for the data directory's lock: longer than a cloud provider needs to stop its machines.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CellReady {
@@ -50,56 +50,58 @@ pub struct NodeReady {
 
 pub async fn cell(config: &Path, clouds: Vec<ProviderConfig>) -> Result<()> {
     die_with_parent()?;
-    let mut config: fleet_cell::Config = read_config(config)?;
+    let mut config: fleet_cell::CellConfig = read_config(config)?;
     config.providers.extend(clouds);
-    let _telemetry = base_telemetry::init(&base_telemetry::Options::from_env("roadstead-cell"))?;
-    let tasks = Tasks::new();
+    let _telemetry = base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-cell"))?;
+    let tasks = TaskGroup::new();
     let cell = fleet_cell::Cell::start(config, SystemClock::shared(), &tasks).await?;
-    say_ready(&CellReady { rpc: cell.rpc_address, api: cell.api_address })?;
+    report_ready(&CellReady { rpc: cell.rpc_address, api: cell.api_address })?;
     tokio::select! {
         signal = stop_signal() => signal?,
         failure = cell.failed() => bail!("the cell's disk failed: {failure}"),
     }
     cell.stop().await;
-    tasks.stop(STOP_PATIENCE).await;
+    tasks.stop(STOP_TIMEOUT).await;
     Ok(())
 }
 
 pub async fn gateway(config: &Path) -> Result<()> {
     die_with_parent()?;
-    let config: fleet_gateway::Config = read_config(config)?;
-    let _telemetry = base_telemetry::init(&base_telemetry::Options::from_env("roadstead-gateway"))?;
-    let tasks = Tasks::new();
+    let config: fleet_gateway::GatewayConfig = read_config(config)?;
+    let _telemetry = base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-gateway"))?;
+    let tasks = TaskGroup::new();
     fleet_gateway::run(config, &tasks).await?;
-    say_ready(&GatewayReady {})?;
+    report_ready(&GatewayReady {})?;
     stop_signal().await?;
-    tasks.stop(STOP_PATIENCE).await;
+    tasks.stop(STOP_TIMEOUT).await;
     Ok(())
 }
 
 pub async fn cloud_local(config: &Path) -> Result<()> {
     die_with_parent()?;
-    let config: cloud_local::Config = read_config(config)?;
-    let _telemetry = base_telemetry::init(&base_telemetry::Options::from_env("roadstead-cloud-local"))?;
+    let config: cloud_local::LocalProviderConfig = read_config(config)?;
+    let _telemetry =
+        base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-cloud-local"))?;
     let binary = std::env::current_exe().context("failed to find the path of this executable")?;
-    private_dir(&config.data_dir)?;
-    let _lock = lock_in_turn(&config.data_dir).await?;
-    let tasks = Tasks::new();
+    ensure_private_dir(&config.data_dir)?;
+    let _lock = lock_with_retry(&config.data_dir).await?;
+    let tasks = TaskGroup::new();
     let listener = listen(config.listen, config.any_port_if_taken).await?;
     let rpc = listener.local_addr()?;
-    let local = Local::start(&config, binary, SystemClock::shared(), &tasks).await?;
-    let identity = Issued { cert_pem: config.cert_pem.clone(), key_pem: config.key_pem.clone() };
+    let local = LocalProvider::start(&config, binary, SystemClock::shared(), &tasks).await?;
+    let identity = CertificateAndKey { cert_pem: config.cert_pem.clone(), key_pem: config.key_pem.clone() };
     cloud_interface::serve(listener, &identity, &config.ca_pem, Arc::new(local.clone()), &tasks)?;
-    say_ready(&CloudReady { rpc })?;
+    report_ready(&CloudReady { rpc })?;
     stop_signal().await?;
     local.stop().await;
-    tasks.stop(STOP_PATIENCE).await;
+    tasks.stop(STOP_TIMEOUT).await;
     Ok(())
 }
 
-/// A provider whose fleet was killed is still ending its machines when the next one starts.
-async fn lock_in_turn(dir: &Path) -> Result<DirLock> {
-    let deadline = tokio::time::Instant::now() + LOCK_PATIENCE;
+/// Locks the directory, with retries. After a fleet is killed, its cloud provider may still be stopping
+/// machines when the next one starts.
+async fn lock_with_retry(dir: &Path) -> Result<DirLock> {
+    let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock_dir(dir) {
             Err(_) if tokio::time::Instant::now() < deadline => {
@@ -120,13 +122,13 @@ async fn listen(address: SocketAddr, any_port_if_taken: bool) -> Result<TcpListe
     bound.with_context(|| format!("failed to listen on {address}"))
 }
 
-/// SIGTERM or SIGINT, whichever is first.
+/// Waits for SIGTERM or SIGINT.
 pub async fn stop_signal() -> Result<()> {
     StopSignals::listen()?.first().await;
     Ok(())
 }
 
-/// Hears them from when it is made, so that one that comes between two waits is not lost.
+/// Receives stop signals from the time it is created, so that a signal between two waits is not lost.
 pub struct StopSignals {
     term: Signal,
     interrupt: Signal,
@@ -148,18 +150,18 @@ impl StopSignals {
     }
 }
 
-pub async fn node(command: Node) -> Result<()> {
-    let _telemetry = base_telemetry::init(&base_telemetry::Options::from_env("roadstead-node"))?;
-    let (config, by_hand) = match command {
-        Node::Run { config } => {
+pub async fn node(command: NodeCommand) -> Result<()> {
+    let _telemetry = base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-node"))?;
+    let (config, interactive) = match command {
+        NodeCommand::Run { config } => {
             let config = NodeConfig::read(&config)?;
             if config.own_namespaces {
-                // Started by `up`: without its parent it would be in nobody's care.
+                // The node was started by `up` and must not outlive it.
                 die_with_parent()?;
             }
             (config, false)
         }
-        Node::Join(join) => {
+        NodeCommand::Join(join) => {
             let options = JoinOptions {
                 server: join.server,
                 tls_server_name: join.tls_server_name,
@@ -172,13 +174,13 @@ pub async fn node(command: Node) -> Result<()> {
             };
             (node_agent::join(options).await?, true)
         }
-        Node::Leave(given) => return leave(given).await,
-        Node::Companion(given) => return companion(given).await,
+        NodeCommand::Leave(given) => return leave(given).await,
+        NodeCommand::Companion(given) => return companion(given).await,
     };
     let stop = stop_on_signal(config.stop_with_parent);
     let name = config.name.clone();
     let ready = move |address| {
-        let said = match by_hand {
+        let reported = match interactive {
             true => {
                 let mut out = std::io::stdout();
                 writeln!(
@@ -187,16 +189,16 @@ pub async fn node(command: Node) -> Result<()> {
                 )
                 .map_err(anyhow::Error::from)
             }
-            false => say_ready(&NodeReady { name }),
+            false => report_ready(&NodeReady { name }),
         };
-        if let Err(error) = said {
+        if let Err(error) = reported {
             tracing::warn!("failed to report readiness: {error:#}");
         }
     };
     Ok(node_agent::run(config, stop, ready).await?)
 }
 
-async fn leave(given: Leave) -> Result<()> {
+async fn leave(given: LeaveArgs) -> Result<()> {
     let name = node_agent::leave(&given.data, (!given.no_drain).then_some(given.timeout)).await?;
     Ok(writeln!(
         std::io::stdout(),
@@ -204,7 +206,7 @@ async fn leave(given: Leave) -> Result<()> {
     )?)
 }
 
-async fn companion(given: Companion) -> Result<()> {
+async fn companion(given: CompanionArgs) -> Result<()> {
     let options = CompanionOptions {
         kubeconfig: given.kubeconfig,
         data_dir: given.data,

@@ -1,59 +1,65 @@
-//! What one replica has applied and the archive does not have yet.
+//! Changes that a replica has applied but that are not yet in the backup.
 //!
-//! A key space's rings hold a few megabytes, which a busy tenant writes in a second, while the object store is
-//! written every few seconds. So the backlog takes the events out often, as pointers, and keeps them until then.
+//! A key space's event rings hold a few megabytes, which a busy tenant writes in one second, while the object
+//! store is written only every few seconds. The backlog therefore collects pointers to the events frequently
+//! and holds them until the next flush.
 
 use parking_lot::Mutex;
-use store_mvcc::{Changes, Event, Revision, Snapshot, Space};
+use store_mvcc::{ChangeSet, CollectionSnapshot, KeySpace, Revision, StoreEvent};
 
-use crate::seal::KeyCache;
+use crate::encryption::KeyCache;
 
-/// Bytes of events held at most: several seconds of the fastest writer. Beyond it they are let go, and the
-/// archive goes on with a snapshot after a gap. A slow object store must neither stop writes nor fill the memory.
+/// Maximum size of the buffered events: several seconds of output of the fastest writer. Above it the events
+/// are dropped, and the backup continues with a new snapshot after a gap. A slow object store must neither
+/// block writes nor exhaust memory.
 const MAX_BYTES: u64 = 128 << 20;
 
-/// One per open key space. A few hundred bytes while there is nothing to archive.
-pub struct Backlog {
-    archived: fn(&str) -> bool,
-    state: Mutex<State>,
-    pub(crate) key: KeyCache,
+/// Buffers the events of one open key space between flushes. Uses a few hundred bytes while there is nothing
+/// to back up.
+pub struct BackupBacklog {
+    is_backed_up: fn(&str) -> bool,
+    state: Mutex<BacklogState>,
+    pub(crate) key_cache: KeyCache,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    changes: Changes,
+struct BacklogState {
+    changes: ChangeSet,
     bytes: u64,
-    /// Revision and digest that the last flush left the archive at.
+    /// Revision and digest of the backup after the last flush.
     flushed: Option<(Revision, u64)>,
     rewound_from: Option<Revision>,
 }
 
-/// What a flush works from.
-pub(crate) struct Captured {
-    pub(crate) changes: Changes,
+/// The input of one flush.
+pub(crate) struct FlushInput {
+    pub(crate) changes: ChangeSet,
     /// The state at `changes.through`.
-    pub(crate) snapshots: Vec<Snapshot>,
+    pub(crate) snapshots: Vec<CollectionSnapshot>,
     pub(crate) flushed: Option<(Revision, u64)>,
     pub(crate) rewound_from: Option<Revision>,
 }
 
-impl Backlog {
-    /// For the collections that are `archived`; changes to the others make no flush necessary.
-    pub fn new(archived: fn(&str) -> bool) -> Backlog {
-        Backlog { archived, state: Mutex::default(), key: KeyCache::default() }
+impl BackupBacklog {
+    /// Creates an empty backlog for the collections that `is_backed_up` accepts. Changes to other collections
+    /// do not require a flush.
+    pub fn new(is_backed_up: fn(&str) -> bool) -> BackupBacklog {
+        BackupBacklog { is_backed_up, state: Mutex::default(), key_cache: KeyCache::default() }
     }
 
-    /// Takes the new events of `space`. The answer is how many bytes wait for a flush; `None` when the archive is
-    /// known to be up to date.
-    pub fn collect(&self, space: &Space) -> Option<u64> {
+    /// Collects the new events of `space`. Returns the number of bytes that wait for a flush, or `None` if
+    /// the backup is known to be up to date.
+    pub fn collect(&self, space: &KeySpace) -> Option<u64> {
         let mut state = self.state.lock();
         if space.revision() != state.changes.through {
-            let new = match space.changes(state.changes.through, self.archived) {
+            let new = match space.changes(state.changes.through, self.is_backed_up) {
                 Some(new) => new,
-                // A new leader's history may be packed. That is work for a flush, which should come at once.
+                // A new leader's history may be compressed. Leave decompression to a flush, and request one
+                // immediately.
                 None if state.flushed.is_none() => return Some(MAX_BYTES),
-                // The last moment's writes, packed at once because their time was long past.
-                None => space.export(state.changes.through, self.archived).0,
+                // The latest writes were compressed immediately because their timestamps were far in the
+                // past.
+                None => space.export(state.changes.through, self.is_backed_up).0,
             };
             state.extend(new);
         }
@@ -61,39 +67,40 @@ impl Backlog {
             let through = state.changes.through;
             state.drop_through(through);
         }
-        let adjoins = state.flushed.is_some_and(|(revision, _)| revision == state.changes.after);
-        (!adjoins || !state.changes.events.is_empty()).then_some(state.bytes)
+        let is_contiguous = state.flushed.is_some_and(|(revision, _)| revision == state.changes.after);
+        (!is_contiguous || !state.changes.events.is_empty()).then_some(state.bytes)
     }
 
-    /// Lets go of all events, when this replica stops archiving or the object store is away. The next flush has
-    /// what the rings hold then.
+    /// Drops all buffered events. Called when this replica stops writing backups or the object store is
+    /// unavailable. The next flush uses the events that are in the rings at that time.
     pub fn release(&self) {
-        *self.state.lock() = State::default();
+        *self.state.lock() = BacklogState::default();
     }
 
-    /// After [`crate::ArchiveError::Ahead`] and then a linearizable read: if the key space is still short of
-    /// `revision`, its group has lost data, and the archive is to go on from what it has now.
+    /// Confirms that the Raft group has lost data, so that the backup continues from the current state. Call
+    /// it after [`crate::BackupError::Ahead`] if, after a linearizable read, the key space is still behind
+    /// `revision`.
     pub fn confirm_rewind(&self, revision: Revision) {
         self.state.lock().rewound_from = Some(revision);
     }
 
-    pub(crate) fn capture(&self, space: &Space) -> Captured {
+    pub(crate) fn capture(&self, space: &KeySpace) -> FlushInput {
         let mut state = self.state.lock();
-        let (new, snapshots) = space.export(state.changes.through, self.archived);
+        let (new, snapshots) = space.export(state.changes.through, self.is_backed_up);
         state.extend(new);
         let rewound_from = state.rewound_from.take();
-        Captured { changes: state.changes.clone(), snapshots, flushed: state.flushed, rewound_from }
+        FlushInput { changes: state.changes.clone(), snapshots, flushed: state.flushed, rewound_from }
     }
 
-    pub(crate) fn flushed(&self, revision: Revision, digest: u64) {
+    pub(crate) fn mark_flushed(&self, revision: Revision, digest: u64) {
         let mut state = self.state.lock();
         state.flushed = Some((revision, digest));
         state.drop_through(revision);
     }
 }
 
-impl State {
-    fn extend(&mut self, new: Changes) {
+impl BacklogState {
+    fn extend(&mut self, new: ChangeSet) {
         if new.after != self.changes.through {
             self.drop_through(new.after);
         }
@@ -112,6 +119,6 @@ impl State {
     }
 }
 
-fn cost(event: &Event) -> u64 {
+fn cost(event: &StoreEvent) -> u64 {
     event.entry.cost()
 }

@@ -1,7 +1,7 @@
-//! An object store in a directory: a folder per tenant, a file per object.
+//! An object store in a local directory, with one subdirectory per tenant and one file per object.
 //!
-//! The root is never made here. When it is missing a volume is not mounted, and an empty folder in its place
-//! would look like an archive that holds nothing.
+//! The root directory is never created here. A missing root means that a volume is not mounted, and an empty
+//! directory in its place would look like an empty backup store.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -10,39 +10,47 @@ use std::path::{Path, PathBuf};
 
 use base_ids::TenantId;
 
-use crate::{Condition, ObjectStore};
+use crate::{ObjectStore, PutCondition};
 
-/// The object that is being written. One name will do under the folder's lock, and crashes leave no pile.
-const UNFINISHED: &str = ".unfinished";
+/// Name of the temporary file for the object being written. One name is enough because the directory is
+/// locked, and crashes then leave at most one such file.
+const TEMP_FILE: &str = ".unfinished";
 
+/// An [`ObjectStore`] backed by a directory on a local or mounted file system.
 #[derive(Debug)]
-pub struct Directory {
+pub struct DirectoryStore {
     root: PathBuf,
     reserve_bytes: u64,
 }
 
-impl Directory {
-    /// It counts as full when less than `reserve_bytes` of its file system would stay free: an archive that
-    /// shares a disk with the log must not take the room that writes need.
-    pub fn new(root: impl Into<PathBuf>, reserve_bytes: u64) -> Directory {
-        Directory { root: root.into(), reserve_bytes }
+impl DirectoryStore {
+    /// Creates a store in the existing directory `root`. The store counts as full when a write would leave
+    /// less than `reserve_bytes` free on its file system: backups that share a disk with the write-ahead log
+    /// must not use the space that the log needs.
+    pub fn new(root: impl Into<PathBuf>, reserve_bytes: u64) -> DirectoryStore {
+        DirectoryStore { root: root.into(), reserve_bytes }
     }
 
-    /// Runs `work` on a tenant's folder; its error names the folder.
-    fn within<T>(&self, tenant: TenantId, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-        let folder = self.root.join(tenant.to_string());
-        work(&folder).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", folder.display())))
+    /// Runs `work` on a tenant's directory and adds the path to any error.
+    fn with_tenant_dir<T>(
+        &self,
+        tenant: TenantId,
+        work: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let directory = self.root.join(tenant.to_string());
+        work(&directory)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", directory.display())))
     }
 
-    /// `None` for what is missing from a root that is there.
-    fn found<T>(&self, outcome: io::Result<T>) -> io::Result<Option<T>> {
-        match outcome {
+    /// Maps `NotFound` to `None`, but only if the root directory exists.
+    fn ignore_not_found<T>(&self, result: io::Result<T>) -> io::Result<Option<T>> {
+        match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound && self.root.is_dir() => Ok(None),
-            outcome => outcome.map(Some),
+            result => result.map(Some),
         }
     }
 
-    fn check_room(&self, bytes: usize) -> io::Result<()> {
+    fn check_free_space(&self, bytes: usize) -> io::Result<()> {
         let disk = rustix::fs::statvfs(&self.root)?;
         let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
         if free_bytes < self.reserve_bytes.saturating_add(bytes as u64) {
@@ -53,70 +61,84 @@ impl Directory {
     }
 }
 
-impl ObjectStore for Directory {
+impl ObjectStore for DirectoryStore {
     fn get(&self, tenant: TenantId, name: &str) -> io::Result<Option<Vec<u8>>> {
-        self.within(tenant, |folder| self.found(fs::read(folder.join(name))))
+        self.with_tenant_dir(tenant, |directory| self.ignore_not_found(fs::read(directory.join(name))))
     }
 
-    fn put(&self, tenant: TenantId, name: &str, bytes: &[u8], condition: Condition<'_>) -> io::Result<bool> {
-        self.within(tenant, |folder| {
-            let path = folder.join(name);
-            // What does not grow may use the reserve, or retention could not make room.
-            if !matches!(condition, Condition::Is(before) if before.len() >= bytes.len()) {
-                self.check_room(bytes.len())?;
+    fn put(
+        &self,
+        tenant: TenantId,
+        name: &str,
+        bytes: &[u8],
+        condition: PutCondition<'_>,
+    ) -> io::Result<bool> {
+        self.with_tenant_dir(tenant, |directory| {
+            let path = directory.join(name);
+            // A write that does not grow the object may use the reserve. Otherwise retention could not free
+            // any space.
+            if !matches!(condition, PutCondition::Matches(before) if before.len() >= bytes.len()) {
+                self.check_free_space(bytes.len())?;
             }
-            match fs::DirBuilder::new().mode(0o700).create(folder) {
+            match fs::DirBuilder::new().mode(0o700).create(directory) {
                 Ok(()) => File::open(&self.root)?.sync_all()?,
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
-            let locked = File::open(folder)?;
-            // Not waited for: its holder may be a stopped process, and other tenants need this thread.
+            let locked = File::open(directory)?;
+            // Do not wait for the lock: its holder may be a stopped process, and other tenants need this
+            // thread.
             locked.try_lock()?;
-            let holds = match condition {
-                Condition::Any => true,
-                Condition::Absent => !path.try_exists()?,
-                Condition::Is(expected) => self.found(fs::read(&path))?.as_deref() == Some(expected),
+            let condition_holds = match condition {
+                PutCondition::Any => true,
+                PutCondition::Absent => !path.try_exists()?,
+                PutCondition::Matches(expected) => {
+                    self.ignore_not_found(fs::read(&path))?.as_deref() == Some(expected)
+                }
             };
-            if holds {
-                let unfinished = folder.join(UNFINISHED);
+            if condition_holds {
+                let temp_path = directory.join(TEMP_FILE);
                 let mut file = OpenOptions::new()
                     .mode(0o600)
                     .write(true)
                     .create(true)
                     .truncate(true)
-                    .open(&unfinished)?;
+                    .open(&temp_path)?;
                 file.write_all(bytes)?;
                 file.sync_data()?;
-                fs::rename(&unfinished, &path)?;
+                fs::rename(&temp_path, &path)?;
                 locked.sync_all()?;
             }
-            Ok(holds)
+            Ok(condition_holds)
         })
     }
 
     fn list(&self, tenant: TenantId) -> io::Result<Vec<String>> {
-        self.within(tenant, |folder| {
+        self.with_tenant_dir(tenant, |directory| {
             let mut names = Vec::new();
-            for file in self.found(fs::read_dir(folder))?.into_iter().flatten() {
-                names.extend(file?.file_name().into_string().ok().filter(|name| name != UNFINISHED));
+            for file in self.ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
+                names.extend(file?.file_name().into_string().ok().filter(|name| name != TEMP_FILE));
             }
             Ok(names)
         })
     }
 
     fn delete(&self, tenant: TenantId, name: &str) -> io::Result<()> {
-        self.within(tenant, |folder| self.found(fs::remove_file(folder.join(name))).map(drop))
+        self.with_tenant_dir(tenant, |directory| {
+            self.ignore_not_found(fs::remove_file(directory.join(name))).map(drop)
+        })
     }
 
     fn destroy(&self, tenant: TenantId, secret: &str) -> io::Result<()> {
-        self.within(tenant, |folder| {
-            if let Some(mut file) = self.found(OpenOptions::new().write(true).open(folder.join(secret)))? {
+        self.with_tenant_dir(tenant, |directory| {
+            if let Some(mut file) =
+                self.ignore_not_found(OpenOptions::new().write(true).open(directory.join(secret)))?
+            {
                 let length = file.metadata()?.len();
                 io::copy(&mut io::Read::take(io::repeat(0), length), &mut file)?;
                 file.sync_data()?;
             }
-            match self.found(fs::remove_dir_all(folder))? {
+            match self.ignore_not_found(fs::remove_dir_all(directory))? {
                 Some(()) => File::open(&self.root)?.sync_all(),
                 None => Ok(()),
             }

@@ -1,47 +1,59 @@
-//! Each tenant's history in an object store, from which its state at any archived revision can be rebuilt.
+//! Continuous backups: each tenant's history in an object store, from which its state at any backed-up
+//! revision can be rebuilt.
 //!
-//! An archive is a list of *generations*: a snapshot, and the log of every change after it. One object per
-//! tenant, the manifest, lists them and is replaced by compare-and-swap. That is the commit point of every
-//! write, and all that two replicas need to agree. Everything is sealed with a key per tenant (`seal`).
+//! A tenant's backup is a list of *generations*. A generation is a snapshot plus the log of every later
+//! change. One object per tenant, the manifest, lists the generations and is replaced by compare-and-swap.
+//! That swap is the commit point of every write, and the only coordination that two replicas need. All
+//! objects are encrypted with a per-tenant key (`encryption`).
 //!
-//! Start at [`Archive::flush`] (`write`), which takes what a [`Backlog`] has read of the applied state, and at
-//! [`Archive::read`] (`read`). Calls block, and time comes in as a value.
+//! Start at [`BackupStore::flush`] (`write`), which stores the changes that a [`BackupBacklog`] has collected
+//! from the applied state, and at [`BackupStore::read`] (`read`). All calls block, and the current time is an
+//! argument.
 //!
-//! Not here: tasks and timers (`fleet/cell`), the Raft log, what the bytes mean, and what a restore does with
-//! them (`tenant/restore`).
+//! Not here: tasks and timers (`fleet/cell`), the Raft log, the meaning of the stored bytes, and how a
+//! restore uses them (`tenant/restore`).
 
 mod backlog;
 mod directory;
+mod encryption;
 mod error;
 mod manifest;
-mod objects;
+mod object_store;
 mod read;
 mod record;
-mod seal;
 mod write;
 
 use std::sync::Arc;
 
-use store_raft::Vault;
+use store_raft::KeyProvider;
 
-pub use backlog::Backlog;
-pub use directory::Directory;
-pub use error::ArchiveError;
-pub use manifest::{Moment, Point, Retention, Window};
-pub use objects::{Condition, ObjectStore};
-pub use read::Past;
+pub use backlog::BackupBacklog;
+pub use directory::DirectoryStore;
+pub use error::BackupError;
+pub use manifest::{RestorePoint, RestoreWindow, RetentionPolicy, TimedRevision};
+pub use object_store::{ObjectStore, PutCondition};
+pub use read::RestoredState;
 
-/// The archives of all tenants in one object store. It keeps no state: any number of processes may have one.
+/// The backups of all tenants in one object store.
+///
+/// All state is in the object store, so any number of processes may use the same backups at the same time.
+/// Write with [`BackupStore::flush`], list the restorable ranges with [`BackupStore::windows`], and rebuild a
+/// past state with [`BackupStore::read`].
 #[derive(Debug)]
-pub struct Archive {
+pub struct BackupStore {
     objects: Arc<dyn ObjectStore>,
-    vault: Arc<dyn Vault>,
-    retention: Retention,
+    key_provider: Arc<dyn KeyProvider>,
+    retention: RetentionPolicy,
 }
 
-impl Archive {
-    /// `vault` wraps tenants' archive keys, and must be the same for everybody who uses `objects`.
-    pub fn new(objects: Arc<dyn ObjectStore>, vault: Arc<dyn Vault>, retention: Retention) -> Archive {
-        Archive { objects, vault, retention }
+impl BackupStore {
+    /// Creates a handle without doing any I/O. `key_provider` wraps the tenants' backup keys and must be the
+    /// same for all users of `objects`.
+    pub fn new(
+        objects: Arc<dyn ObjectStore>,
+        key_provider: Arc<dyn KeyProvider>,
+        retention: RetentionPolicy,
+    ) -> BackupStore {
+        BackupStore { objects, key_provider, retention }
     }
 }

@@ -1,155 +1,170 @@
-//! What an archive holds, and the decisions that need no more than that: where a point is, what has expired.
+//! The manifest, which describes a tenant's backup, and the decisions that depend only on it: locating a
+//! restore point and finding expired generations.
 
 use std::fmt;
 
-use store_mvcc::{DecodeError, Reader, Revision, Writer};
+use store_mvcc::{DecodeError, Revision, WireReader, WireWriter};
 
-/// A revision and when it was written.
+/// A revision and the time at which it was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Moment {
+pub struct TimedRevision {
     pub revision: Revision,
-    /// Milliseconds since 1970; never decreases along an archive.
+    /// Milliseconds since the Unix epoch. Never decreases within a backup.
     pub at_ms: i64,
 }
 
-/// A state of a key space to ask for.
+/// Selects a past state of a key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Point {
+pub enum RestorePoint {
     Latest,
-    /// Of a revision that was used twice, after a group lost data, the later use.
+    /// The state at a revision. If the revision was used twice because the Raft group lost data, selects the
+    /// later use.
     Revision(Revision),
-    /// With everything that was written up to this millisecond since 1970.
+    /// The state with all writes up to this time, in milliseconds since the Unix epoch.
     Time(i64),
-    /// One that was read before ([`crate::Past`]); it names the same state for as long as it is kept.
+    /// A state that was read before (see [`crate::RestoredState`]). It identifies the same state for as long
+    /// as that state is retained.
     Exact {
         generation: u64,
         revision: Revision,
     },
 }
 
-/// A stretch of history in which every revision and every time can be read.
+/// A range of history without gaps, in which every revision and every point in time can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
-    pub first: Moment,
-    pub last: Moment,
+pub struct RestoreWindow {
+    pub first: TimedRevision,
+    pub last: TimedRevision,
 }
 
-/// How much history a tenant keeps. Its newest generation stays in any case.
+/// Limits on the history retained for each tenant. The newest generation is always retained.
 #[derive(Clone, Copy, Debug)]
-pub struct Retention {
+pub struct RetentionPolicy {
+    /// Time for which a generation is retained after a newer one has superseded it.
     pub age_ms: i64,
-    /// Before compression. It overrides the age, so that one tenant cannot fill everybody's bucket.
+    /// Maximum size before compression. Takes precedence over the age, so that one tenant cannot fill the
+    /// shared bucket.
     pub bytes: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Manifest {
+pub(crate) struct BackupManifest {
     /// Oldest first.
-    pub(crate) generations: Vec<Generation>,
-    /// Of the state at the end of the newest generation.
+    pub(crate) generations: Vec<BackupGeneration>,
+    /// Digest of the state at the end of the newest generation.
     pub(crate) digest: u64,
-    /// The newest records of its log, too few yet for a segment: a quiet tenant's flush is then one put.
+    /// The newest log records of that generation, too few for a segment yet. Storing them here makes the
+    /// flush of a quiet tenant a single put.
     pub(crate) tail: Vec<u8>,
-    /// A reader found the newest generation damaged: what comes next needs a snapshot of its own.
+    /// Set when a reader found the newest generation damaged. The next flush must then write a new snapshot.
     pub(crate) needs_snapshot: bool,
 }
 
 /// A snapshot at `first`, and the log from there to `last`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Generation {
-    /// Random, so that two writers never use one name.
+pub(crate) struct BackupGeneration {
+    /// Random, so that two writers never use the same object name.
     pub(crate) id: u64,
-    pub(crate) first: Moment,
-    pub(crate) last: Moment,
-    /// Whether it begins with the state that the one before it ends in.
+    pub(crate) first: TimedRevision,
+    pub(crate) last: TimedRevision,
+    /// True if this generation starts with the state in which the previous one ends.
     pub(crate) continues: bool,
     pub(crate) snapshot_parts: u64,
     pub(crate) snapshot_bytes: u64,
-    /// Id of the newest segment, whose name has the id of the one before it; 0 for none.
-    pub(crate) segment: u64,
+    /// ID of the newest segment, or 0 if there is none. A segment's name contains the ID of its predecessor.
+    pub(crate) last_segment: u64,
     pub(crate) log_bytes: u64,
 }
 
-impl Manifest {
-    pub(crate) fn windows(&self) -> Vec<Window> {
-        let mut windows: Vec<Window> = Vec::new();
+impl BackupManifest {
+    pub(crate) fn windows(&self) -> Vec<RestoreWindow> {
+        let mut windows: Vec<RestoreWindow> = Vec::new();
         for generation in &self.generations {
             match windows.last_mut() {
                 Some(window) if generation.continues => window.last = generation.last,
-                _ => windows.push(Window { first: generation.first, last: generation.last }),
+                _ => windows.push(RestoreWindow { first: generation.first, last: generation.last }),
             }
         }
         windows
     }
 
-    /// The generation to read `point` from.
-    pub(crate) fn locate(&self, point: Point) -> Option<&Generation> {
+    /// Returns the generation that contains `point`.
+    pub(crate) fn locate(&self, point: RestorePoint) -> Option<&BackupGeneration> {
         let newest = self.generations.last()?;
-        self.generations.iter().rev().find(|one| {
-            let has = |revision| (one.first.revision..=one.last.revision).contains(&revision);
+        self.generations.iter().rev().find(|candidate| {
+            let has = |revision| (candidate.first.revision..=candidate.last.revision).contains(&revision);
             match point {
-                Point::Latest => true,
-                Point::Revision(revision) => has(revision),
-                Point::Time(at_ms) => {
-                    one.first.at_ms <= at_ms && (at_ms <= one.last.at_ms || one.id == newest.id)
+                RestorePoint::Latest => true,
+                RestorePoint::Revision(revision) => has(revision),
+                RestorePoint::Time(at_ms) => {
+                    candidate.first.at_ms <= at_ms
+                        && (at_ms <= candidate.last.at_ms || candidate.id == newest.id)
                 }
-                Point::Exact { generation, revision } => one.id == generation && has(revision),
+                RestorePoint::Exact { generation, revision } => candidate.id == generation && has(revision),
             }
         })
     }
 
-    /// How many of the oldest generations `retention` no longer covers.
-    pub(crate) fn expired(&self, retention: Retention, now_ms: i64) -> usize {
-        let size = |one: &Generation| one.snapshot_bytes + one.log_bytes;
+    /// Returns the number of oldest generations that `retention` no longer covers.
+    pub(crate) fn expired_count(&self, retention: RetentionPolicy, now_ms: i64) -> usize {
+        let size = |generation: &BackupGeneration| generation.snapshot_bytes + generation.log_bytes;
         let mut bytes: u64 = self.generations.iter().map(size).sum();
         let expired = self.generations.windows(2).take_while(|pair| {
-            let too_much = bytes > retention.bytes;
+            let over_limit = bytes > retention.bytes;
             bytes -= size(&pair[0]);
-            // By when it was superseded, not when it was written: an idle tenant's state is old and current.
-            too_much || pair[1].first.at_ms < now_ms.saturating_sub(retention.age_ms)
+            // Age counts from when a generation was superseded, not when it was written: an idle tenant's
+            // state is old but still current.
+            over_limit || pair[1].first.at_ms < now_ms.saturating_sub(retention.age_ms)
         });
         expired.count()
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut to = Writer::with_capacity(64 * (self.generations.len() + 1) + self.tail.len());
-        to.number(self.generations.len() as u64);
-        for one in &self.generations {
-            one.first.write(&mut to);
-            one.last.write(&mut to);
-            to.byte(u8::from(one.continues));
-            for number in [one.id, one.snapshot_parts, one.snapshot_bytes, one.segment, one.log_bytes] {
-                to.number(number);
+        let mut writer = WireWriter::with_capacity(64 * (self.generations.len() + 1) + self.tail.len());
+        writer.varint(self.generations.len() as u64);
+        for generation in &self.generations {
+            generation.first.write(&mut writer);
+            generation.last.write(&mut writer);
+            writer.byte(u8::from(generation.continues));
+            for number in [
+                generation.id,
+                generation.snapshot_parts,
+                generation.snapshot_bytes,
+                generation.last_segment,
+                generation.log_bytes,
+            ] {
+                writer.varint(number);
             }
         }
-        to.number(self.digest);
-        to.bytes(&self.tail);
-        to.byte(u8::from(self.needs_snapshot));
-        to.finish()
+        writer.varint(self.digest);
+        writer.bytes(&self.tail);
+        writer.byte(u8::from(self.needs_snapshot));
+        writer.finish()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, DecodeError> {
-        let mut from = Reader::new(bytes);
+    pub(crate) fn decode(bytes: &[u8]) -> Result<BackupManifest, DecodeError> {
+        let mut reader = WireReader::new(bytes);
         let mut generations = Vec::new();
-        for _ in 0..from.count(10)? {
-            generations.push(Generation {
-                first: Moment::read(&mut from)?,
-                last: Moment::read(&mut from)?,
-                continues: from.byte()? != 0,
-                id: from.number()?,
-                snapshot_parts: from.number()?,
-                snapshot_bytes: from.number()?,
-                segment: from.number()?,
-                log_bytes: from.number()?,
+        for _ in 0..reader.count(10)? {
+            generations.push(BackupGeneration {
+                first: TimedRevision::read(&mut reader)?,
+                last: TimedRevision::read(&mut reader)?,
+                continues: reader.byte()? != 0,
+                id: reader.varint()?,
+                snapshot_parts: reader.varint()?,
+                snapshot_bytes: reader.varint()?,
+                last_segment: reader.varint()?,
+                log_bytes: reader.varint()?,
             });
         }
-        let (digest, tail, needs_snapshot) = (from.number()?, from.slice()?.to_vec(), from.byte()? != 0);
-        from.end()?;
-        Ok(Manifest { generations, digest, tail, needs_snapshot })
+        let (digest, tail, needs_snapshot) =
+            (reader.varint()?, reader.slice()?.to_vec(), reader.byte()? != 0);
+        reader.end()?;
+        Ok(BackupManifest { generations, digest, tail, needs_snapshot })
     }
 }
 
-impl Generation {
+impl BackupGeneration {
     pub(crate) fn part_name(&self, number: u64) -> String {
         format!("{:016x}.snapshot.{number}", self.id)
     }
@@ -158,41 +173,43 @@ impl Generation {
         format!("{}.{previous:016x}", self.segment_prefix(id))
     }
 
-    /// A segment's name without the id of the one before it.
+    /// Returns a segment's name without the ID of its predecessor.
     pub(crate) fn segment_prefix(&self, id: u64) -> String {
         format!("{:016x}.log.{id:016x}", self.id)
     }
 
-    /// The id of the generation that an object belongs to.
-    pub(crate) fn owner(name: &str) -> Option<u64> {
+    /// Returns the ID of the generation that the object `name` belongs to.
+    pub(crate) fn id_from_object_name(name: &str) -> Option<u64> {
         u64::from_str_radix(name.split_once('.')?.0, 16).ok()
     }
 }
 
-impl Moment {
-    pub(crate) fn write(self, to: &mut Writer) {
-        to.number(self.revision.0);
-        to.signed(self.at_ms);
+impl TimedRevision {
+    pub(crate) fn write(self, writer: &mut WireWriter) {
+        writer.varint(self.revision.0);
+        writer.signed(self.at_ms);
     }
 
-    pub(crate) fn read(from: &mut Reader<'_>) -> Result<Moment, DecodeError> {
-        Ok(Moment { revision: Revision(from.number()?), at_ms: from.signed()? })
+    pub(crate) fn read(reader: &mut WireReader<'_>) -> Result<TimedRevision, DecodeError> {
+        Ok(TimedRevision { revision: Revision(reader.varint()?), at_ms: reader.signed()? })
     }
 }
 
-impl fmt::Display for Point {
+impl fmt::Display for RestorePoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Point::Latest => f.write_str("the latest state"),
-            Point::Revision(revision) | Point::Exact { revision, .. } => write!(f, "revision {revision}"),
-            Point::Time(at_ms) => time(*at_ms).fmt(f),
+            RestorePoint::Latest => f.write_str("the latest state"),
+            RestorePoint::Revision(revision) | RestorePoint::Exact { revision, .. } => {
+                write!(f, "revision {revision}")
+            }
+            RestorePoint::Time(at_ms) => time(*at_ms).fmt(f),
         }
     }
 }
 
-impl fmt::Display for Window {
+impl fmt::Display for RestoreWindow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Window { first, last } = self;
+        let RestoreWindow { first, last } = self;
         let (from, to) = (time(first.at_ms), time(last.at_ms));
         write!(f, "revisions {} to {} ({from} to {to})", first.revision, last.revision)
     }

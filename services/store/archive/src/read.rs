@@ -1,110 +1,118 @@
-//! Rebuilding a past state. Everything that goes into it is authenticated before any of it is handed out.
+//! Rebuilds a past state from a backup. All input is authenticated before any of it is returned.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use base_ids::TenantId;
-use store_mvcc::{Entries, Entry, Key, Reader, Revision};
+use store_mvcc::{EntryMap, Revision, StoreKey, StoredEntry, WireReader};
 
-use crate::manifest::{Generation, Manifest};
-use crate::record::{self, Record};
-use crate::seal::Sealed;
-use crate::{Archive, ArchiveError, Moment, Point, Window};
+use crate::encryption::EncryptedStore;
+use crate::manifest::{BackupGeneration, BackupManifest};
+use crate::record::{self, BackupRecord};
+use crate::{BackupError, BackupStore, RestorePoint, RestoreWindow, TimedRevision};
 
-/// The archived collections of a key space as they were.
+/// The backed-up collections of a key space at a restore point.
 #[derive(Debug)]
-pub struct Past {
-    /// With `at.revision`, its [`Point::Exact`].
+pub struct RestoredState {
+    /// Together with `at.revision`, identifies this state as a [`RestorePoint::Exact`].
     pub generation: u64,
-    /// The time is that of the last change in it.
-    pub at: Moment,
-    pub entries: Entries,
+    /// The revision of the state, and the time of the last change in it.
+    pub at: TimedRevision,
+    pub entries: EntryMap,
 }
 
-impl Archive {
-    /// What can be read, oldest first; more than one window where history is missing in between.
-    pub fn windows(&self, tenant: TenantId) -> Result<Vec<Window>, ArchiveError> {
+impl BackupStore {
+    /// Returns the restorable ranges of history, oldest first. There is more than one window if the history
+    /// has gaps.
+    pub fn windows(&self, tenant: TenantId) -> Result<Vec<RestoreWindow>, BackupError> {
         Ok(self.open(tenant)?.map(|(_, manifest)| manifest.windows()).unwrap_or_default())
     }
 
-    /// The state at `point`. A time after the last archived change gives the latest state.
-    pub fn read(&self, tenant: TenantId, point: Point) -> Result<Past, ArchiveError> {
-        let unknown = |held| ArchiveError::UnknownPoint { asked: point, held };
-        let (mut sealed, manifest) = self.open(tenant)?.ok_or_else(|| unknown(Vec::new()))?;
+    /// Rebuilds the state at `point` from a snapshot and the log after it. A time after the last backed-up
+    /// change returns the latest state.
+    ///
+    /// # Errors
+    /// `UnknownPoint` if no window contains `point`; `Damaged` or `Format` if a required object is
+    /// unreadable; `UnknownKey`, `KeyService` or `Unreachable` if the key or the object store is unavailable.
+    pub fn read(&self, tenant: TenantId, point: RestorePoint) -> Result<RestoredState, BackupError> {
+        let unknown = |held| BackupError::UnknownPoint { asked: point, held };
+        let (mut store, manifest) = self.open(tenant)?.ok_or_else(|| unknown(Vec::new()))?;
         let generation = manifest.locate(point).ok_or_else(|| unknown(manifest.windows()))?;
         let (revision, until_ms) = match point {
-            Point::Latest => (generation.last.revision, i64::MAX),
-            Point::Revision(revision) | Point::Exact { revision, .. } => (revision, i64::MAX),
-            Point::Time(at_ms) => (generation.last.revision, at_ms),
+            RestorePoint::Latest => (generation.last.revision, i64::MAX),
+            RestorePoint::Revision(revision) | RestorePoint::Exact { revision, .. } => (revision, i64::MAX),
+            RestorePoint::Time(at_ms) => (generation.last.revision, at_ms),
         };
-        let at = Moment { revision, at_ms: generation.first.at_ms };
-        let mut past = Past { generation: generation.id, at, entries: Entries::new() };
-        let replayed = replay(&sealed, &manifest, generation, |Record { at, key, entry }| {
+        let at = TimedRevision { revision, at_ms: generation.first.at_ms };
+        let mut restored = RestoredState { generation: generation.id, at, entries: EntryMap::new() };
+        let replayed = replay(&store, &manifest, generation, |BackupRecord { at, key, entry }| {
             if at.revision > revision || at.at_ms > until_ms {
-                past.at.revision = revision.min(before(at.revision));
+                restored.at.revision = revision.min(previous_revision(at.revision));
                 return ControlFlow::Break(());
             }
-            past.at.at_ms = past.at.at_ms.max(at.at_ms);
+            restored.at.at_ms = restored.at.at_ms.max(at.at_ms);
             match entry {
-                Some(entry) => past.entries.insert(key, entry),
-                None => past.entries.remove(&key),
+                Some(entry) => restored.entries.insert(key, entry),
+                None => restored.entries.remove(&key),
             };
             ControlFlow::Continue(())
         });
-        if matches!(replayed, Err(ArchiveError::Damaged { .. } | ArchiveError::Format { .. }))
+        if matches!(replayed, Err(BackupError::Damaged { .. } | BackupError::Format { .. }))
             && manifest.generations.last() == Some(generation)
         {
-            // Nothing appended to it could be read. If this is not written, the next reader tries.
-            let _ = sealed.commit(&Manifest { needs_snapshot: true, ..manifest });
+            // Records appended to this generation would be unreadable too, so request a new snapshot. If this
+            // commit fails, the next reader tries again.
+            let _ = store.commit(&BackupManifest { needs_snapshot: true, ..manifest });
         }
-        replayed.map(|()| past)
+        replayed.map(|()| restored)
     }
 
-    /// The last state in which `key` had an entry that `counts`; `None` if the archive has no such state.
-    pub fn last_with(
+    /// Returns the last state in which `key` had an entry that satisfies `predicate`, or `None` if the backup
+    /// has no such state.
+    pub fn last_point_with_entry(
         &self,
         tenant: TenantId,
-        key: &Key,
-        counts: impl Fn(&Entry) -> bool,
-    ) -> Result<Option<Point>, ArchiveError> {
-        let Some((sealed, manifest)) = self.open(tenant)? else { return Ok(None) };
+        key: &StoreKey,
+        predicate: impl Fn(&StoredEntry) -> bool,
+    ) -> Result<Option<RestorePoint>, BackupError> {
+        let Some((store, manifest)) = self.open(tenant)? else { return Ok(None) };
         for generation in manifest.generations.iter().rev() {
             let mut last = None;
-            replay(&sealed, &manifest, generation, |record| {
+            replay(&store, &manifest, generation, |record| {
                 if record.key == *key {
                     last = match record.entry {
-                        Some(entry) if counts(&entry) => Some(generation.last.revision),
-                        _ => last.map(|last| before(record.at.revision).min(last)),
+                        Some(entry) if predicate(&entry) => Some(generation.last.revision),
+                        _ => last.map(|last| previous_revision(record.at.revision).min(last)),
                     };
                 }
                 ControlFlow::Continue(())
             })?;
             if let Some(revision) = last {
-                return Ok(Some(Point::Exact { generation: generation.id, revision }));
+                return Ok(Some(RestorePoint::Exact { generation: generation.id, revision }));
             }
         }
         Ok(None)
     }
 }
 
-/// Gives `take` the records of the snapshot and then those of the log, until it has had enough.
+/// Calls `visit` with the records of the snapshot and then those of the log, until it returns `Break`.
 fn replay(
-    sealed: &Sealed<'_>,
-    manifest: &Manifest,
-    generation: &Generation,
-    mut take: impl FnMut(Record) -> ControlFlow<()>,
-) -> Result<(), ArchiveError> {
+    store: &EncryptedStore<'_>,
+    manifest: &BackupManifest,
+    generation: &BackupGeneration,
+    mut visit: impl FnMut(BackupRecord) -> ControlFlow<()>,
+) -> Result<(), BackupError> {
     let parts = (0..generation.snapshot_parts).map(|number| generation.part_name(number));
-    let objects = parts.chain(segments(sealed, generation)?).map(|name| (sealed.get(&name), name));
+    let objects = parts.chain(segments(store, generation)?).map(|name| (store.get(&name), name));
     let is_newest = manifest.generations.last() == Some(generation);
     let tail = is_newest.then(|| (Ok(manifest.tail.clone()), "manifest".to_owned()));
     for (records, name) in objects.chain(tail) {
         let records = records?;
-        let mut from = Reader::new(&records);
-        while from.left() > 0 {
+        let mut reader = WireReader::new(&records);
+        while reader.remaining() > 0 {
             let record =
-                record::decode(&mut from).map_err(|_| ArchiveError::damaged(&name, "cannot be decoded"))?;
-            if take(record).is_break() {
+                record::decode(&mut reader).map_err(|_| BackupError::damaged(&name, "cannot be decoded"))?;
+            if visit(record).is_break() {
                 return Ok(());
             }
         }
@@ -112,16 +120,17 @@ fn replay(
     Ok(())
 }
 
-/// The names of a generation's segments, oldest first. Those that were never committed are not on the chain.
-fn segments(sealed: &Sealed<'_>, generation: &Generation) -> Result<Vec<String>, ArchiveError> {
-    let listed = sealed.list()?;
+/// Returns the names of a generation's segments, oldest first. Uncommitted segments are not part of the
+/// chain.
+fn segments(store: &EncryptedStore<'_>, generation: &BackupGeneration) -> Result<Vec<String>, BackupError> {
+    let listed = store.list()?;
     let mut links: HashMap<&str, &str> = listed.iter().filter_map(|name| name.rsplit_once('.')).collect();
     let mut names = Vec::new();
-    let mut id = generation.segment;
+    let mut id = generation.last_segment;
     while id != 0 {
         let prefix = generation.segment_prefix(id);
         let previous = links.remove(prefix.as_str()).and_then(|text| u64::from_str_radix(text, 16).ok());
-        let previous = previous.ok_or_else(|| ArchiveError::damaged(&prefix, "is missing"))?;
+        let previous = previous.ok_or_else(|| BackupError::damaged(&prefix, "is missing"))?;
         names.push(generation.segment_name(id, previous));
         id = previous;
     }
@@ -129,6 +138,6 @@ fn segments(sealed: &Sealed<'_>, generation: &Generation) -> Result<Vec<String>,
     Ok(names)
 }
 
-fn before(revision: Revision) -> Revision {
+fn previous_revision(revision: Revision) -> Revision {
     Revision(revision.0.saturating_sub(1))
 }

@@ -1,72 +1,76 @@
-//! The one record that snapshots and logs are made of, and the digest that ties a log to a state.
+//! The record format shared by snapshots and logs, and the digest that ties a log to a state.
 
 use std::sync::Arc;
 
-use store_mvcc::{DecodeError, Entry, Event, EventKind, Key, Mark, Memo, Reader, Revision, Value, Writer};
+use store_mvcc::{
+    DecodeError, EntryMark, EventKind, MemoSlot, Revision, StoreEvent, StoreKey, StoredEntry, StoredValue,
+    WireReader, WireWriter,
+};
 
-use crate::Moment;
+use crate::TimedRevision;
 
 const DELETE: u8 = 0;
 const PUT: u8 = 1;
 const PUT_SHARED: u8 = 2;
 
-/// What is under `key` from `at` on.
-pub(crate) struct Record {
-    pub(crate) at: Moment,
-    pub(crate) key: Key,
-    pub(crate) entry: Option<Arc<Entry>>,
+/// The entry stored under `key` from `at` on. `None` is a deletion.
+pub(crate) struct BackupRecord {
+    pub(crate) at: TimedRevision,
+    pub(crate) key: StoreKey,
+    pub(crate) entry: Option<Arc<StoredEntry>>,
 }
 
-pub(crate) fn encode(at: Moment, key: &Key, entry: Option<&Arc<Entry>>) -> Vec<u8> {
-    let mut to = Writer::with_capacity(128 + entry.map_or(0, |entry| entry.value.len()));
-    at.write(&mut to);
-    to.bytes(key.collection.as_bytes());
-    to.bytes(key.name.as_bytes());
+pub(crate) fn encode(at: TimedRevision, key: &StoreKey, entry: Option<&Arc<StoredEntry>>) -> Vec<u8> {
+    let mut writer = WireWriter::with_capacity(128 + entry.map_or(0, |entry| entry.value.len()));
+    at.write(&mut writer);
+    writer.bytes(key.collection.as_bytes());
+    writer.bytes(key.name.as_bytes());
     match entry {
-        None => to.byte(DELETE),
+        None => writer.byte(DELETE),
         Some(entry) => {
-            to.byte(if entry.shared { PUT_SHARED } else { PUT });
-            to.number(entry.created.0);
-            to.optional_signed(entry.expires_at_ms);
-            to.bytes(&entry.value.stamp);
-            to.bytes(&entry.value.body);
+            writer.byte(if entry.shared { PUT_SHARED } else { PUT });
+            writer.varint(entry.created.0);
+            writer.optional_signed(entry.expires_at_ms);
+            writer.bytes(&entry.value.stamp);
+            writer.bytes(&entry.value.body);
         }
     }
-    to.finish()
+    writer.finish()
 }
 
-pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Record, DecodeError> {
-    let at = Moment::read(from)?;
-    let key = Key::new(from.text()?, from.text()?);
-    let entry = match from.byte()? {
+pub(crate) fn decode(reader: &mut WireReader<'_>) -> Result<BackupRecord, DecodeError> {
+    let at = TimedRevision::read(reader)?;
+    let key = StoreKey::new(reader.text()?, reader.text()?);
+    let entry = match reader.byte()? {
         DELETE => None,
-        tag @ (PUT | PUT_SHARED) => Some(Arc::new(Entry {
+        tag @ (PUT | PUT_SHARED) => Some(Arc::new(StoredEntry {
             key: key.clone(),
-            created: Revision(from.number()?),
+            created: Revision(reader.varint()?),
             modified: at.revision,
-            expires_at_ms: from.optional_signed()?,
-            value: Value { stamp: from.bytes()?, body: from.bytes()? },
+            expires_at_ms: reader.optional_signed()?,
+            value: StoredValue { stamp: reader.bytes()?, body: reader.bytes()? },
             shared: tag == PUT_SHARED,
-            memo: Memo::default(),
-            mark: Mark::default(),
+            memo: MemoSlot::default(),
+            mark: EntryMark::default(),
         })),
-        _ => return Err(from.invalid("record")),
+        _ => return Err(reader.invalid("record")),
     };
-    Ok(Record { at, key, entry })
+    Ok(BackupRecord { at, key, entry })
 }
 
-/// What was under the event's key before it, and after it.
-pub(crate) fn sides(event: &Event) -> (Option<&Arc<Entry>>, Option<&Arc<Entry>>) {
+/// Returns the entries stored under the event's key before and after the event.
+pub(crate) fn before_and_after(event: &StoreEvent) -> (Option<&Arc<StoredEntry>>, Option<&Arc<StoredEntry>>) {
     match event.kind {
         EventKind::Put => (event.previous.as_ref(), Some(&event.entry)),
         EventKind::Delete => (Some(&event.entry), None),
     }
 }
 
-/// The sum of the entries' checksums, so that a change updates it without a look at the rest. It tells two
-/// histories with the same revisions apart; against forgery there is the seal.
-pub(crate) fn digest<'a>(entries: impl IntoIterator<Item = &'a Arc<Entry>>) -> u64 {
-    let checksum = |entry: &Arc<Entry>| {
+/// Returns the sum of the entries' checksums. Because it is a sum, a change can update it without reading
+/// other entries. It distinguishes two histories with the same revisions. It does not protect against
+/// forgery; authenticated encryption does.
+pub(crate) fn digest<'a>(entries: impl IntoIterator<Item = &'a Arc<StoredEntry>>) -> u64 {
+    let checksum = |entry: &Arc<StoredEntry>| {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(entry.key.collection.as_bytes());
         hasher.update(entry.key.name.as_bytes());
@@ -78,8 +82,8 @@ pub(crate) fn digest<'a>(entries: impl IntoIterator<Item = &'a Arc<Entry>>) -> u
     entries.into_iter().map(checksum).fold(0, u64::wrapping_add)
 }
 
-/// What `event` adds to the digest.
-pub(crate) fn digest_change(event: &Event) -> u64 {
-    let (before, after) = sides(event);
+/// Returns the amount that `event` adds to the digest.
+pub(crate) fn digest_change(event: &StoreEvent) -> u64 {
+    let (before, after) = before_and_after(event);
     digest(after).wrapping_sub(digest(before))
 }

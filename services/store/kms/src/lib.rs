@@ -1,9 +1,12 @@
-//! The provider's key in a key management service, behind a KMS v2 plug-in of Kubernetes.
+//! Keeps the key-encryption key in a key management service (KMS), reached through a Kubernetes KMS v2
+//! plug-in.
 //!
-//! [`Kms`] is a [`Vault`]. It is asked when a replica is made or opened and when keys are rotated, never for a read
-//! or a write, so an outage stops only clusters whose data key is not in memory.
+//! [`KmsKeyProvider`] is a [`KeyProvider`]. It is called when a replica is created or opened and when keys
+//! are rotated, never for a read or a write. A KMS outage therefore affects only clusters whose data key is
+//! not in memory.
 //!
-//! Not here: any cloud's KMS (that is the plug-in), and a cache of data keys (an open replica is one).
+//! Not here: code for a specific cloud's KMS (that is the plug-in), and a cache of data keys (an open replica
+//! holds its key).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +15,7 @@ use std::time::{Duration, Instant};
 use base_ids::TenantId;
 use parking_lot::Mutex;
 use prost::Message;
-use store_raft::{KeyFile, Unwrapped, Vault};
+use store_raft::{KeyFile, KeyProvider, UnwrappedKey};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tonic::transport::{Channel, Endpoint};
@@ -26,50 +29,58 @@ mod proto {
     tonic::include_proto!("v2");
 }
 
-/// What a key that a plug-in wrapped begins with; the plug-in's whole answer follows.
+/// Prefix of a key that was wrapped by a plug-in. The plug-in's whole encoded response follows it.
 const PREFIX: &[u8] = b"RDSTKMS2";
-/// For one call, as kube-apiserver's default. After one that took so long, calls fail at once for as long again: a
-/// cell that starts must not wait for each of its thousands of clusters.
+/// Timeout of one call, equal to kube-apiserver's default. After a timeout, calls fail immediately for the
+/// same duration, so that a starting cell does not wait once for each of its thousands of clusters.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the id of the plug-in's newest key is believed; kube-apiserver asks as often.
-const KEY_ID_KEPT: Duration = Duration::from_secs(60);
-/// Upstream allows 1 KiB of ciphertext, 1 KiB of key id and 32 KiB of annotations.
-const ANSWER_BYTES: usize = 64 << 10;
+/// Time for which the ID of the plug-in's newest key is cached. kube-apiserver polls at the same interval.
+const KEY_ID_TTL: Duration = Duration::from_secs(60);
+/// Maximum size of a response. Upstream allows 1 KiB of ciphertext, 1 KiB of key ID and 32 KiB of
+/// annotations.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 type Client = KeyManagementServiceClient<Channel>;
 
-/// A plug-in at a Unix socket. It need not be there yet, and may come and go.
+/// Wraps data keys through a KMS v2 plug-in on a Unix socket.
+///
+/// The connection is made on demand, so the plug-in may start later and may restart. Calls block for at most
+/// three seconds each. The protocol is defined by KEP-3299.
 #[derive(Debug)]
-pub struct Kms {
+pub struct KmsKeyProvider {
     socket: PathBuf,
     client: Client,
-    /// A runtime of its own: callers block, and may be the very threads that would have to do the work.
+    /// A dedicated runtime, because callers block and may be the worker threads that would otherwise run the
+    /// call.
     runtime: Handle,
-    _ends_runtime: oneshot::Sender<()>,
-    former: Option<KeyFile>,
+    _shutdown: oneshot::Sender<()>,
+    previous_key_file: Option<KeyFile>,
     newest_key: Mutex<Option<(String, Instant)>>,
     timed_out_at: Mutex<Option<Instant>>,
 }
 
-impl Kms {
-    /// Sends nothing yet. `former` unwraps what was wrapped before there was a plug-in, and wraps nothing.
-    pub fn new(socket: &Path, former: Option<KeyFile>) -> io::Result<Kms> {
+impl KmsKeyProvider {
+    /// Creates a client without connecting. `previous_key_file` unwraps keys that were wrapped before the
+    /// plug-in was configured. It is never used for wrapping.
+    pub fn new(socket: &Path, previous_key_file: Option<KeyFile>) -> io::Result<KmsKeyProvider> {
         let endpoint =
             Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(io::Error::other)?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (ends_runtime, ended) = oneshot::channel();
-        std::thread::Builder::new().name("store-kms".into()).spawn(move || runtime.block_on(ended))?;
+        let (shutdown, shutdown_signal) = oneshot::channel();
+        std::thread::Builder::new()
+            .name("store-kms".into())
+            .spawn(move || runtime.block_on(shutdown_signal))?;
         let channel = {
-            let _within = handle.enter();
+            let _guard = handle.enter();
             endpoint.connect_lazy()
         };
-        Ok(Kms {
+        Ok(KmsKeyProvider {
             socket: socket.to_owned(),
-            client: Client::new(channel).max_decoding_message_size(ANSWER_BYTES),
+            client: Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES),
             runtime: handle,
-            _ends_runtime: ends_runtime,
-            former,
+            _shutdown: shutdown,
+            previous_key_file,
             newest_key: Mutex::default(),
             timed_out_at: Mutex::default(),
         })
@@ -77,55 +88,58 @@ impl Kms {
 
     fn decrypt(&self, tenant: TenantId, wrapped: EncryptResponse) -> io::Result<Vec<u8>> {
         let EncryptResponse { ciphertext, key_id, annotations } = wrapped;
-        let doing = format!("decrypt with key {key_id:?}");
+        let operation = format!("decrypt with key {key_id:?}");
         let request = DecryptRequest { ciphertext, uid: uid(), key_id, annotations };
-        let answer = self.call(&doing, |mut client| async move { client.decrypt(request).await })?;
-        let key = answer.plaintext.strip_prefix(tenant.as_uuid().as_bytes());
-        key.map(<[u8]>::to_vec).ok_or_else(|| self.failure(&doing, "the result is not a key of this cluster"))
+        let response = self.call(&operation, |mut client| async move { client.decrypt(request).await })?;
+        let key = response.plaintext.strip_prefix(tenant.as_uuid().as_bytes());
+        key.map(<[u8]>::to_vec)
+            .ok_or_else(|| self.failure(&operation, "the result is not a key of this cluster"))
     }
 
-    /// As last heard. A plug-in that decrypts and cannot say how it is keeps no cluster shut.
+    /// Returns the last known ID of the newest key. A failed status call is ignored, so that clusters still
+    /// open as long as the plug-in can decrypt.
     fn newest_key(&self) -> Option<String> {
-        if self.newest_key.lock().as_ref().is_none_or(|(_, at)| at.elapsed() > KEY_ID_KEPT) {
+        if self.newest_key.lock().as_ref().is_none_or(|(_, at)| at.elapsed() > KEY_ID_TTL) {
             let _ = self.refresh();
         }
         self.newest_key.lock().as_ref().map(|(id, _)| id.clone())
     }
 
-    fn call<T: Send + 'static, F>(&self, doing: &str, call: impl FnOnce(Client) -> F) -> io::Result<T>
+    fn call<T: Send + 'static, F>(&self, operation: &str, call: impl FnOnce(Client) -> F) -> io::Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
     {
-        let late = || self.failure(doing, &format!("no response within {TIMEOUT:?}"));
+        let timeout_error = || self.failure(operation, &format!("no response within {TIMEOUT:?}"));
         if self.timed_out_at.lock().is_some_and(|at| at.elapsed() < TIMEOUT) {
-            return Err(late());
+            return Err(timeout_error());
         }
-        let (sender, answer) = std::sync::mpsc::sync_channel(1);
+        let (sender, response) = std::sync::mpsc::sync_channel(1);
         let call = call(self.client.clone());
         let task = self.runtime.spawn(async move { sender.send(call.await).is_ok() });
-        let Ok(answer) = answer.recv_timeout(TIMEOUT) else {
+        let Ok(response) = response.recv_timeout(TIMEOUT) else {
             task.abort();
             *self.timed_out_at.lock() = Some(Instant::now());
-            return Err(late());
+            return Err(timeout_error());
         };
-        answer.map(Response::into_inner).map_err(|status| self.failure(doing, status.message()))
+        response.map(Response::into_inner).map_err(|status| self.failure(operation, status.message()))
     }
 
-    fn failure(&self, doing: &str, why: &str) -> io::Error {
-        io::Error::other(format!("the KMS plug-in at {} cannot {doing}: {why}", self.socket.display()))
+    fn failure(&self, operation: &str, reason: &str) -> io::Error {
+        io::Error::other(format!("the KMS plug-in at {} cannot {operation}: {reason}", self.socket.display()))
     }
 }
 
-impl Vault for Kms {
+impl KeyProvider for KmsKeyProvider {
     fn wrap(&self, tenant: TenantId, key: &[u8]) -> io::Result<Vec<u8>> {
-        // The protocol has no associated data, so whose key it is goes inside.
+        // The protocol has no associated data, so the tenant ID is included in the plaintext.
         let request = EncryptRequest { plaintext: [tenant.as_uuid().as_bytes(), key].concat(), uid: uid() };
         let wrapped = self.call("encrypt", |mut client| async move { client.encrypt(request).await })?;
-        // This becomes the only copy, and a policy may well allow the one call and not the other.
+        // Verify by decrypting: the result becomes the only copy, and a policy may allow encryption but deny
+        // decryption.
         if wrapped.key_id.is_empty() || self.decrypt(tenant, wrapped.clone())? != key {
             return Err(self.failure("encrypt", "the result has no key ID or decrypts to different data"));
         }
-        // Whoever is told that all is rewrapped destroys the old key.
+        // Never wrap with an old key: the operator destroys it once rewrapping is reported as complete.
         let is_old = || self.newest_key().is_some_and(|newest| newest != wrapped.key_id);
         if is_old() && self.refresh().is_ok() && is_old() {
             return Err(self.failure("encrypt", "it used a different key than its status reports"));
@@ -133,30 +147,30 @@ impl Vault for Kms {
         Ok([PREFIX, &wrapped.encode_to_vec()].concat())
     }
 
-    fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<Unwrapped> {
-        let Some(answer) = wrapped.strip_prefix(PREFIX) else {
+    fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+        let Some(response) = wrapped.strip_prefix(PREFIX) else {
             let missing =
                 || io::Error::other("the data key is wrapped by a key file, but no key file is configured");
-            return Ok(Unwrapped {
+            return Ok(UnwrappedKey {
                 stale: true,
-                ..self.former.as_ref().ok_or_else(missing)?.unwrap(tenant, wrapped)?
+                ..self.previous_key_file.as_ref().ok_or_else(missing)?.unwrap(tenant, wrapped)?
             });
         };
-        let answer = EncryptResponse::decode(answer).map_err(io::Error::other)?;
-        let key = self.decrypt(tenant, answer.clone())?;
-        Ok(Unwrapped { key, stale: self.newest_key().is_some_and(|newest| newest != answer.key_id) })
+        let response = EncryptResponse::decode(response).map_err(io::Error::other)?;
+        let key = self.decrypt(tenant, response.clone())?;
+        Ok(UnwrappedKey { key, stale: self.newest_key().is_some_and(|newest| newest != response.key_id) })
     }
 
     fn refresh(&self) -> io::Result<()> {
         let status =
             self.call("be used", |mut client| async move { client.status(StatusRequest {}).await })?;
-        let id = key_id(status).map_err(|why| self.failure("be used", &why))?;
+        let id = key_id(status).map_err(|reason| self.failure("be used", &reason))?;
         *self.newest_key.lock() = Some((id, Instant::now()));
         Ok(())
     }
 }
 
-/// The key of a plug-in that is well, or what is wrong with it.
+/// Returns the key ID of a healthy plug-in, or a description of the problem.
 fn key_id(status: StatusResponse) -> Result<String, String> {
     match (status.version.as_str(), status.healthz.as_str()) {
         ("v2" | "v2beta1", "ok") if status.key_id.is_empty() => Err("it reports no key ID".to_owned()),
@@ -175,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_names_a_key_or_what_is_wrong() {
+    fn status_yields_key_id_or_problem() {
         for (version, healthz, id, expected) in [
             ("v2", "ok", "k1", Ok("k1")),
             ("v2beta1", "ok", "k1", Ok("k1")),
@@ -193,11 +207,11 @@ mod tests {
     }
 
     #[test]
-    fn a_plug_in_that_hangs_is_waited_for_once_and_not_by_every_cluster() {
+    fn hanging_plugin_delays_only_the_first_call() {
         let directory = tempfile::tempdir().expect("a directory");
         let socket = directory.path().join("kms.sock");
         let _silent = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
-        let (kms, started) = (Kms::new(&socket, None).expect("a client"), Instant::now());
+        let (kms, started) = (KmsKeyProvider::new(&socket, None).expect("a client"), Instant::now());
         for _ in 0..20 {
             let error = kms.wrap(TenantId::generate(), &[0; 32]).expect_err("the plug-in does not respond");
             assert!(error.to_string().contains("kms.sock cannot encrypt: no response"), "{error}");

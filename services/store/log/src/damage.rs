@@ -1,11 +1,13 @@
-//! Damage to acknowledged frames that can be laid at the door of single groups.
+//! Attributes damage in acknowledged frames to individual groups.
 //!
-//! One flipped bit must not take a thousand tenants off the air. Where the headers of the bad frames still lead,
-//! length by length, exactly to the next good frame, and each names a group that good frames name too, only those
-//! groups have lost something: they are refused until they are removed, and the others are whole. Anything less
-//! certain may have been anybody's vote or last entry, and refuses the whole log.
+//! One flipped bit must not cause an outage for a thousand tenants. Damage is attributed if the lengths in
+//! the bad frames' headers lead exactly to the next good frame, and each header names a group that also
+//! appears in good frames. Only those groups have then lost data. They are rejected until they are removed,
+//! and all others are intact. In any less certain case the lost data could be any group's vote or last entry,
+//! so the whole log fails to open.
 //!
-//! Not here: telling damage from a torn tail (`recover`), and getting the data back (peers, or a backup).
+//! Not here: distinguishing damage from a torn tail (`recover`), and recovering the data (from peers or a
+//! backup).
 
 use std::path::PathBuf;
 
@@ -14,24 +16,25 @@ use bytes::Bytes;
 use crate::LogError;
 use crate::frame::{self, GroupId};
 
-/// The note that marks a group as damaged; being a note, it outlives the segment that it speaks of.
-pub(crate) const NOTE: u8 = u8::MAX;
+/// The metadata slot that marks a group as damaged. Metadata is copied forward, so the marker outlives the
+/// damaged segment.
+pub(crate) const METADATA_SLOT: u8 = u8::MAX;
 
-/// Where a group's frame was found unreadable.
+/// The location of a group's unreadable frame.
 #[derive(Clone)]
-pub(crate) struct Damage {
+pub(crate) struct DamagedFrame {
     pub(crate) path: PathBuf,
     pub(crate) offset: u64,
 }
 
-impl Damage {
+impl DamagedFrame {
     pub(crate) fn encode(&self) -> Bytes {
         [&self.offset.to_le_bytes(), self.path.to_string_lossy().as_bytes()].concat().into()
     }
 
-    pub(crate) fn decode(note: &[u8]) -> Damage {
-        let (offset, path) = note.split_first_chunk().unwrap_or((&[0; 8], &[]));
-        Damage {
+    pub(crate) fn decode(bytes: &[u8]) -> DamagedFrame {
+        let (offset, path) = bytes.split_first_chunk().unwrap_or((&[0; 8], &[]));
+        DamagedFrame {
             path: String::from_utf8_lossy(path).into_owned().into(),
             offset: u64::from_le_bytes(*offset),
         }
@@ -43,11 +46,12 @@ impl Damage {
     }
 }
 
-/// Offsets and groups of the bad frames that fill `gap` exactly; `None` when their headers do not add up.
-pub(crate) fn owners(gap: &[u8]) -> Option<Vec<(usize, GroupId)>> {
+/// Returns the offsets and groups of the bad frames that exactly fill `gap`, or `None` if their lengths do
+/// not add up.
+pub(crate) fn attribute_frames(gap: &[u8]) -> Option<Vec<(usize, GroupId)>> {
     let (mut owners, mut at) = (Vec::new(), 0);
     while at < gap.len() {
-        let (group, size) = frame::claim(&gap[at..])?;
+        let (group, size) = frame::peek_unverified(&gap[at..])?;
         owners.push((at, group));
         at += size;
     }

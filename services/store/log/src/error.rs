@@ -1,4 +1,4 @@
-//! What can go wrong with the log, and what the caller can do about it.
+//! Errors of the write-ahead log.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,24 +6,25 @@ use std::sync::Arc;
 
 use crate::frame::GroupId;
 
-/// Where and how the disk let us down. Final: the process must not go on writing.
+/// The location and cause of a failed write or fsync. It is permanent: the process must stop writing.
 #[derive(Debug, thiserror::Error)]
 #[error("{path} failed at offset {offset}; no write of that batch was acknowledged")]
-pub struct Failure {
+pub struct DiskFailure {
     pub path: PathBuf,
     pub offset: u64,
     #[source]
     pub source: io::Error,
 }
 
+/// A failed operation on the write-ahead log.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
-    /// Somebody else has the directory. `holder` is what they wrote into the lock file.
+    /// Another process has locked the directory. `holder` is the content of the lock file.
     #[error("{path} is in use by {holder}; stop it, or give this process a directory of its own")]
     Locked { path: PathBuf, holder: String },
-    #[error("failed to {doing} {path}")]
+    #[error("failed to {operation} {path}")]
     Io {
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: Arc<io::Error>,
@@ -31,29 +32,30 @@ pub enum LogError {
     /// A frame that was once synced is unreadable: the disk lost acknowledged data.
     #[error("{path} is damaged at offset {offset}: {reason}")]
     Corrupt { path: PathBuf, offset: u64, reason: String },
-    /// Nothing is damaged and nothing was changed: the version that wrote it can read it.
-    #[error("{path} was written by another version of Roadstead, which has to be run on it: {what}")]
-    Format { path: PathBuf, what: String },
+    /// The file has an unsupported format. It is intact and was not modified, so the version that wrote it
+    /// can still read it.
+    #[error("{path} was written by another version of Roadstead, which has to be run on it: {detail}")]
+    Format { path: PathBuf, detail: String },
     /// One group's entries are incomplete; other groups are not affected.
     #[error("the log of group {group} is missing entry {index}")]
-    Hole { group: GroupId, index: u64 },
+    MissingEntry { group: GroupId, index: u64 },
     #[error("group {group} expects entry {expected} next, not {given}")]
-    Gap { group: GroupId, expected: u64, given: u64 },
+    UnexpectedIndex { group: GroupId, expected: u64, given: u64 },
     #[error("a record of {length} bytes is over the limit of {limit}")]
     TooLarge { length: usize, limit: usize },
-    /// A write or fsync failed. Never retried; the owner of the log has to stop.
+    /// A write or fsync failed. It is never retried, and the owner of the log must stop.
     #[error("the log has failed")]
-    Failed(#[source] Arc<Failure>),
+    Failed(#[source] Arc<DiskFailure>),
     #[error("the log is closed")]
     Closed,
 }
 
 impl LogError {
-    pub(crate) fn io(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> LogError {
-        LogError::Io { doing, path: path.into(), source: Arc::new(source) }
+    pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> LogError {
+        LogError::Io { operation, path: path.into(), source: Arc::new(source) }
     }
 
-    /// As an [`io::Error`], for interfaces that know nothing better.
+    /// Converts to an [`io::Error`], for interfaces that accept no other error type.
     pub fn into_io(self) -> io::Error {
         io::Error::other(self)
     }

@@ -1,7 +1,7 @@
-//! The disk, as far as the store needs one: a flat directory of files.
+//! The file system interface of the store: a flat directory of files.
 //!
-//! A seam, so that tests (and the simulator) can tear writes, fail syncs and fill the disk; see
-//! [`crate::memory`]. [`OsFiles`] is the real one and holds an exclusive lock on its directory.
+//! It is a trait so that tests and the simulator can tear writes, fail syncs and fill the disk (see
+//! [`crate::memory`]). [`OsFiles`] is the real implementation and holds an exclusive lock on its directory.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
@@ -13,68 +13,73 @@ use rustix::fs::FlockOperation;
 
 use crate::LogError;
 
-/// One open file. Positioned reads and writes, since readers and the writer share it.
-pub trait File: Send + Sync {
-    /// Fills `into` from `offset`; short only at the end of the file. Returns how much was read.
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize>;
+/// An open file. Reads and writes take an offset, because readers and the writer share the file.
+pub trait StorageFile: Send + Sync {
+    /// Fills `buffer` from `offset` and returns the number of bytes read. The read is short only at the end
+    /// of the file.
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Returns when all that was written is on the disk.
+    /// Blocks until all written data is on disk.
     fn sync(&self) -> io::Result<()>;
     fn length(&self) -> io::Result<u64>;
 }
 
-/// One directory.
-pub trait Files: Send + Sync + 'static {
+/// A flat directory of files.
+pub trait FileSystem: Send + Sync + 'static {
     fn list(&self) -> io::Result<Vec<String>>;
-    /// A new file (an old one of that name is replaced) with `length` bytes of disk set aside for it.
-    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn File>>;
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>>;
+    /// Creates a file with `length` bytes of preallocated disk space. Replaces an existing file of the same
+    /// name.
+    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn StorageFile>>;
+    fn open(&self, name: &str) -> io::Result<Arc<dyn StorageFile>>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Returns when creations, renames and removals are on the disk.
+    /// Blocks until all file creations, renames and removals are on disk.
     fn sync_directory(&self) -> io::Result<()>;
-    /// What to call a file in a message.
+    /// Returns the path of a file, for use in messages.
     fn path(&self, name: &str) -> PathBuf;
 }
 
-/// A directory of the operating system, usually locked for this process.
+/// A directory on the real file system, usually locked by this process.
 #[derive(Debug)]
 pub struct OsFiles {
     directory: PathBuf,
     handle: fs::File,
-    /// Held open for the lock on it; the kernel lets go when the process ends, however it ends.
+    /// Kept open to hold the lock. The kernel releases it when the process exits for any reason.
     _lock: Option<fs::File>,
     writable: bool,
 }
 
-/// Clusters' private keys are in these files.
-const PRIVATE: u32 = 0o600;
+/// Only the owner may read the files, because they contain clusters' private keys.
+const PRIVATE_MODE: u32 = 0o600;
 
-const LOCK: &str = "LOCK";
+const LOCK_FILE: &str = "LOCK";
 
 impl OsFiles {
-    /// Creates the directory if need be and takes it for this process alone.
+    /// Creates the directory if necessary and locks it exclusively.
+    ///
+    /// # Errors
+    /// [`LogError::Locked`] if another process holds the lock.
     pub fn open(directory: &Path) -> Result<OsFiles, LogError> {
         let mut files = OsFiles::open_unlocked(directory)?;
         files._lock = Some(OsFiles::lock(directory)?);
         Ok(files)
     }
 
-    /// As [`OsFiles::open`], for a directory that a lock elsewhere protects.
+    /// Like [`OsFiles::open`], but without locking. Use it for a directory that another lock protects.
     pub fn open_unlocked(directory: &Path) -> Result<OsFiles, LogError> {
         fs::create_dir_all(directory).map_err(|error| LogError::io("create", directory, error))?;
         let handle = fs::File::open(directory).map_err(|error| LogError::io("open", directory, error))?;
         Ok(OsFiles { directory: directory.to_owned(), handle, _lock: None, writable: true })
     }
 
-    /// An existing directory, whose files are opened for reading only. [`LogError::Locked`] while a process writes
-    /// it; none can begin to until this is dropped.
+    /// Opens an existing directory read-only. Fails with [`LogError::Locked`] while another process writes to
+    /// it. No process can start writing until the returned value is dropped.
     pub fn open_read_only(directory: &Path) -> Result<OsFiles, LogError> {
         let handle = fs::File::open(directory).map_err(|error| LogError::io("open", directory, error))?;
-        let lock = match fs::File::open(directory.join(LOCK)) {
-            Ok(lock) => Some(take(lock, directory, FlockOperation::NonBlockingLockShared)?),
+        let lock = match fs::File::open(directory.join(LOCK_FILE)) {
+            Ok(lock) => Some(acquire_lock(lock, directory, FlockOperation::NonBlockingLockShared)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(LogError::io("open", directory.join(LOCK), error)),
+            Err(error) => return Err(LogError::io("open", directory.join(LOCK_FILE), error)),
         };
         Ok(OsFiles { directory: directory.to_owned(), handle, _lock: lock, writable: false })
     }
@@ -84,45 +89,46 @@ impl OsFiles {
     }
 
     fn lock(directory: &Path) -> Result<fs::File, LogError> {
-        let path = directory.join(LOCK);
+        let path = directory.join(LOCK_FILE);
         let lock = OpenOptions::new()
-            .mode(PRIVATE)
+            .mode(PRIVATE_MODE)
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
             .open(&path)
             .map_err(|error| LogError::io("open", &path, error))?;
-        let mut lock = take(lock, directory, FlockOperation::NonBlockingLockExclusive)?;
-        // Only for others' messages, and a cell has to start on a disk without a free byte.
+        let mut lock = acquire_lock(lock, directory, FlockOperation::NonBlockingLockExclusive)?;
+        // Ignore errors: the content is used only in other processes' error messages, and a cell must start
+        // on a full disk.
         let _ = lock.set_len(0).and_then(|()| writeln!(lock, "process {}", std::process::id()));
         Ok(lock)
     }
 }
 
-/// Takes the lock of `directory`, or says who has it.
-fn take(lock: fs::File, directory: &Path, how: FlockOperation) -> Result<fs::File, LogError> {
-    match rustix::fs::flock(&lock, how) {
+/// Acquires the lock of `directory`, or returns an error that names its holder.
+fn acquire_lock(lock: fs::File, directory: &Path, operation: FlockOperation) -> Result<fs::File, LogError> {
+    match rustix::fs::flock(&lock, operation) {
         Ok(()) => Ok(lock),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut holder = String::new();
-            // Only for the message: an unreadable name is no name.
+            // Ignore errors: the holder is used only in the error message.
             let _ = (&lock).take(200).read_to_string(&mut holder);
             let holder = holder.trim();
             let holder = if holder.is_empty() { "another process" } else { holder };
             Err(LogError::Locked { path: directory.to_owned(), holder: holder.to_owned() })
         }
-        Err(error) => Err(LogError::io("lock", directory.join(LOCK), error.into())),
+        Err(error) => Err(LogError::io("lock", directory.join(LOCK_FILE), error.into())),
     }
 }
 
-impl Files for OsFiles {
+impl FileSystem for OsFiles {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for item in fs::read_dir(&self.directory)? {
-            // A name that is not UTF-8 is none of ours.
+            // The store never creates names that are not UTF-8.
             if let Ok(name) = item?.file_name().into_string()
-                && name != LOCK
+                && name != LOCK_FILE
             {
                 names.push(name);
             }
@@ -131,16 +137,17 @@ impl Files for OsFiles {
         Ok(names)
     }
 
-    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn File>> {
+    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.check_writable()?;
         let path = self.path(name);
         let mut options = OpenOptions::new();
-        let file = options.mode(PRIVATE).read(true).write(true).create(true).truncate(true).open(&path)?;
+        let file =
+            options.mode(PRIVATE_MODE).read(true).write(true).create(true).truncate(true).open(&path)?;
         if length > 0
             && let Err(error) = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length)
         {
             if error != rustix::io::Errno::OPNOTSUPP {
-                // Half of a preallocation would only make the shortage worse.
+                // Remove the partly allocated file, which would only use up more space.
                 drop(file);
                 let _ = fs::remove_file(&path);
                 return Err(error.into());
@@ -150,7 +157,7 @@ impl Files for OsFiles {
         Ok(Arc::new(OsFile(file)))
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn StorageFile>> {
         let file = OpenOptions::new().read(true).write(self.writable).open(self.path(name))?;
         Ok(Arc::new(OsFile(file)))
     }
@@ -176,11 +183,11 @@ impl Files for OsFiles {
 
 struct OsFile(fs::File);
 
-impl File for OsFile {
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+impl StorageFile for OsFile {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let mut done = 0;
-        while done < into.len() {
-            match self.0.read_at(&mut into[done..], offset + done as u64) {
+        while done < buffer.len() {
+            match self.0.read_at(&mut buffer[done..], offset + done as u64) {
                 Ok(0) => break,
                 Ok(read) => done += read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -1,4 +1,4 @@
-//! The unit of the log: one record with a checksum.
+//! The frame, the unit of the log: one record with a checksum.
 //!
 //! ```text
 //!  0 length of body    u32      16 batch           u64
@@ -6,23 +6,23 @@
 //!  8 magic             u16      40 term            u64
 //! 10 kind              u8       48 index           u64
 //! 11 zero              u8       56 body, padded to 8
-//! 12 where batch began u32
+//! 12 batch start       u32
 //! ```
-//! The checksum is seeded by the segment, so that what a recycled file held before never passes for
-//! content, and nobody can write a body that looks like a frame. "Where the batch began" says that
-//! everything before it was synced when this frame was written: with it, recovery tells a torn tail (fine)
-//! from a hole in acknowledged data (not fine).
+//! The checksum is seeded per segment, so the old content of a recycled file is never accepted as valid, and
+//! a client cannot write a body that looks like a frame. Everything before the offset "batch start" was
+//! already synced when this frame was written. Recovery uses it to distinguish a torn tail (harmless) from
+//! lost acknowledged data (an error).
 
 use std::fmt;
 
-/// Names one group: the bytes of its cluster's id.
+/// Identifies a Raft group by the bytes of its cluster ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub [u8; 16]);
 
 impl fmt::Display for GroupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, byte) in self.0.iter().enumerate() {
-            if matches!(place, 4 | 6 | 8 | 10) {
+        for (position, byte) in self.0.iter().enumerate() {
+            if matches!(position, 4 | 6 | 8 | 10) {
                 f.write_str("-")?;
             }
             write!(f, "{byte:02x}")?;
@@ -37,52 +37,52 @@ impl fmt::Debug for GroupId {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FrameKind {
     Entry,
-    /// A small value of which only the newest counts; the slot is in `index`.
-    Note,
-    /// Entries from `index` on are gone.
+    /// A small metadata value. Only the newest value of each slot is valid; `index` holds the slot.
+    Metadata,
+    /// Deletes the entries from `index` on.
     Truncate,
-    /// Entries up to `index` of `term` are gone.
+    /// Deletes the entries up to and including `index`, whose term is `term`.
     Purge,
-    /// The whole group is gone.
+    /// Deletes the whole group.
     Remove,
-    /// The segment ends here; the next one goes on.
+    /// Marks the end of the segment. The log continues in the next one.
     End,
 }
 
-impl Kind {
+impl FrameKind {
     fn to_byte(self) -> u8 {
         match self {
-            Kind::Entry => 1,
-            Kind::Note => 2,
-            Kind::Truncate => 3,
-            Kind::Purge => 4,
-            Kind::Remove => 5,
-            Kind::End => 6,
+            FrameKind::Entry => 1,
+            FrameKind::Metadata => 2,
+            FrameKind::Truncate => 3,
+            FrameKind::Purge => 4,
+            FrameKind::Remove => 5,
+            FrameKind::End => 6,
         }
     }
-    fn from_byte(byte: u8) -> Option<Kind> {
+    fn from_byte(byte: u8) -> Option<FrameKind> {
         Some(match byte {
-            1 => Kind::Entry,
-            2 => Kind::Note,
-            3 => Kind::Truncate,
-            4 => Kind::Purge,
-            5 => Kind::Remove,
-            6 => Kind::End,
+            1 => FrameKind::Entry,
+            2 => FrameKind::Metadata,
+            3 => FrameKind::Truncate,
+            4 => FrameKind::Purge,
+            5 => FrameKind::Remove,
+            6 => FrameKind::End,
             _ => return None,
         })
     }
 }
 
-pub(crate) const HEADER: usize = 56;
+pub(crate) const HEADER_BYTES: usize = 56;
 const MAGIC: u16 = 0x5244;
 const ALIGN: usize = 8;
 
-/// What a frame says beside its body.
+/// The fields of a frame other than its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) kind: Kind,
+pub(crate) struct FrameHeader {
+    pub(crate) kind: FrameKind,
     pub(crate) group: GroupId,
     pub(crate) term: u64,
     pub(crate) index: u64,
@@ -90,28 +90,28 @@ pub(crate) struct Header {
     pub(crate) batch_start: u32,
 }
 
-/// Bytes that a frame with a body of `length` takes.
+/// Returns the size in bytes of a frame with a body of `length` bytes.
 pub(crate) const fn size_of(length: usize) -> usize {
-    (HEADER + length).next_multiple_of(ALIGN)
+    (HEADER_BYTES + length).next_multiple_of(ALIGN)
 }
 
-/// Appends one frame to `to`.
-pub(crate) fn write(to: &mut Vec<u8>, seed: u32, header: &Header, body: &[u8]) {
-    let start = to.len();
-    to.extend_from_slice(&(body.len() as u32).to_le_bytes());
-    to.extend_from_slice(&[0; 4]);
-    to.extend_from_slice(&MAGIC.to_le_bytes());
-    to.push(header.kind.to_byte());
-    to.push(0);
-    to.extend_from_slice(&header.batch_start.to_le_bytes());
-    to.extend_from_slice(&header.batch.to_le_bytes());
-    to.extend_from_slice(&header.group.0);
-    to.extend_from_slice(&header.term.to_le_bytes());
-    to.extend_from_slice(&header.index.to_le_bytes());
-    to.extend_from_slice(body);
-    let sum = checksum(seed, &to[start..]);
-    to[start + 4..start + 8].copy_from_slice(&sum.to_le_bytes());
-    to.resize(start + size_of(body.len()), 0);
+/// Appends one frame to `buffer`.
+pub(crate) fn write(buffer: &mut Vec<u8>, seed: u32, header: &FrameHeader, body: &[u8]) {
+    let start = buffer.len();
+    buffer.extend_from_slice(&(body.len() as u32).to_le_bytes());
+    buffer.extend_from_slice(&[0; 4]);
+    buffer.extend_from_slice(&MAGIC.to_le_bytes());
+    buffer.push(header.kind.to_byte());
+    buffer.push(0);
+    buffer.extend_from_slice(&header.batch_start.to_le_bytes());
+    buffer.extend_from_slice(&header.batch.to_le_bytes());
+    buffer.extend_from_slice(&header.group.0);
+    buffer.extend_from_slice(&header.term.to_le_bytes());
+    buffer.extend_from_slice(&header.index.to_le_bytes());
+    buffer.extend_from_slice(body);
+    let sum = checksum(seed, &buffer[start..]);
+    buffer[start + 4..start + 8].copy_from_slice(&sum.to_le_bytes());
+    buffer.resize(start + size_of(body.len()), 0);
 }
 
 fn checksum(seed: u32, frame: &[u8]) -> u32 {
@@ -121,19 +121,19 @@ fn checksum(seed: u32, frame: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Why [`read`] refuses a frame that is whole: a later version wrote it.
+/// The error of [`read`] for an intact frame that a newer version wrote.
 pub(crate) const UNKNOWN_KIND: &str = "a frame of unknown kind";
 
-/// The group and size that the frame at the beginning of `bytes` claims, whatever its checksum says.
-pub(crate) fn claim(bytes: &[u8]) -> Option<(GroupId, usize)> {
-    let header = bytes.get(..HEADER).filter(|header| header[8..10] == MAGIC.to_le_bytes())?;
+/// Returns the group and size in the header at the start of `bytes`, without verifying the checksum.
+pub(crate) fn peek_unverified(bytes: &[u8]) -> Option<(GroupId, usize)> {
+    let header = bytes.get(..HEADER_BYTES).filter(|header| header[8..10] == MAGIC.to_le_bytes())?;
     let length = u32::from_le_bytes(*header.first_chunk()?);
     Some((GroupId(*header[24..].first_chunk()?), size_of(length as usize)))
 }
 
-/// The frame at the beginning of `bytes`, or why there is none.
-pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(Header, &[u8]), &'static str> {
-    if bytes.len() < HEADER {
+/// Parses the frame at the start of `bytes`. The error describes why there is no valid frame.
+pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(FrameHeader, &[u8]), &'static str> {
+    if bytes.len() < HEADER_BYTES {
         return Err("too few bytes for a frame");
     }
     let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
@@ -142,15 +142,15 @@ pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(Header, &[u8]), &'static 
         return Err("no frame");
     }
     let length = u32_at(0) as usize;
-    if length > bytes.len() - HEADER {
+    if length > bytes.len() - HEADER_BYTES {
         return Err("a frame longer than its segment");
     }
-    if checksum(seed, &bytes[..HEADER + length]) != u32_at(4) {
+    if checksum(seed, &bytes[..HEADER_BYTES + length]) != u32_at(4) {
         return Err("checksum mismatch");
     }
-    let kind = Kind::from_byte(bytes[10]).ok_or(UNKNOWN_KIND)?;
+    let kind = FrameKind::from_byte(bytes[10]).ok_or(UNKNOWN_KIND)?;
     let group = GroupId(bytes[24..40].try_into().expect("sixteen bytes"));
-    let header = Header {
+    let header = FrameHeader {
         kind,
         group,
         term: u64_at(40),
@@ -158,13 +158,13 @@ pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(Header, &[u8]), &'static 
         batch: u64_at(16),
         batch_start: u32_at(12),
     };
-    Ok((header, &bytes[HEADER..HEADER + length]))
+    Ok((header, &bytes[HEADER_BYTES..HEADER_BYTES + length]))
 }
 
-/// Valid frames anywhere in `bytes`, for telling a torn tail from damage.
-pub(crate) fn scan(bytes: &[u8], seed: u32) -> impl Iterator<Item = (usize, Header)> + '_ {
+/// Finds valid frames at any aligned offset in `bytes`. Used to distinguish a torn tail from damage.
+pub(crate) fn scan(bytes: &[u8], seed: u32) -> impl Iterator<Item = (usize, FrameHeader)> + '_ {
     let magic = MAGIC.to_le_bytes();
-    (0..bytes.len().saturating_sub(HEADER - 1)).step_by(ALIGN).filter_map(move |at| {
+    (0..bytes.len().saturating_sub(HEADER_BYTES - 1)).step_by(ALIGN).filter_map(move |at| {
         if bytes[at + 8..at + 10] != magic {
             return None;
         }
@@ -176,12 +176,19 @@ pub(crate) fn scan(bytes: &[u8], seed: u32) -> impl Iterator<Item = (usize, Head
 mod tests {
     use super::*;
 
-    fn header() -> Header {
-        Header { kind: Kind::Entry, group: GroupId([7; 16]), term: 3, index: 9, batch: 5, batch_start: 64 }
+    fn header() -> FrameHeader {
+        FrameHeader {
+            kind: FrameKind::Entry,
+            group: GroupId([7; 16]),
+            term: 3,
+            index: 9,
+            batch: 5,
+            batch_start: 64,
+        }
     }
 
     #[test]
-    fn what_was_written_is_read_and_any_flipped_bit_is_noticed() {
+    fn frames_round_trip_and_any_flipped_bit_is_detected() {
         for length in [0usize, 1, 7, 8, 100] {
             let body: Vec<u8> = (0..length).map(|i| i as u8).collect();
             let mut bytes = Vec::new();
@@ -189,12 +196,12 @@ mod tests {
             assert_eq!(bytes.len(), size_of(length));
             assert_eq!(read(&bytes, 42), Ok((header(), &body[..])));
             assert!(read(&bytes, 43).is_err(), "another segment's frame");
-            for bit in 0..(HEADER + length) * 8 {
+            for bit in 0..(HEADER_BYTES + length) * 8 {
                 let mut bad = bytes.clone();
                 bad[bit / 8] ^= 1 << (bit % 8);
                 assert!(read(&bad, 42).is_err(), "bit {bit} of a frame with {length} bytes");
             }
-            for cut in 0..HEADER + length {
+            for cut in 0..HEADER_BYTES + length {
                 assert!(read(&bytes[..cut], 42).is_err(), "cut at {cut}");
             }
         }

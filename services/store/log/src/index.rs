@@ -1,7 +1,8 @@
-//! Where everything of use lies: per group its entries, notes and purge mark.
+//! The in-memory index of live records: each group's entries, metadata and purge marker.
 //!
-//! The index changes when work is queued, not when it is durable, so that entries are readable at once;
-//! a record's place is [`Place::Queued`] until the writer reports where it put it.
+//! The index changes when a write is queued, not when it is durable, so that entries are readable
+//! immediately. A record's location is [`RecordLocation::Queued`] until the writer reports its location on
+//! disk.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -9,39 +10,39 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::LogError;
-use crate::damage::{self, Damage};
+use crate::damage::{self, DamagedFrame};
 use crate::frame::{self, GroupId};
-use crate::segment::Segment;
+use crate::segment::LogSegment;
 
-/// One entry's name in its group's history.
+/// Identifies an entry in its group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position {
+pub struct LogPosition {
     pub term: u64,
     pub index: u64,
 }
 
-/// What the log holds of one group.
+/// A summary of one group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
-    /// Everything up to here is gone.
-    pub purged: Option<Position>,
-    /// The newest entry; `None` when there is none, or all are purged.
-    pub last: Option<Position>,
+    /// The last purged entry. It and all earlier entries are deleted.
+    pub purged: Option<LogPosition>,
+    /// The newest entry, or `None` if there are no entries or all are purged.
+    pub last: Option<LogPosition>,
     pub entries: u64,
-    /// Bytes of frames of those entries.
+    /// Total size of the entries' frames.
     pub bytes: u64,
 }
 
 impl GroupState {
-    /// The index that the next entry must have.
+    /// Returns the index that the next entry must have.
     pub fn next_index(&self) -> u64 {
         self.last.or(self.purged).map_or(0, |position| position.index + 1)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
-    /// Not written yet; the ticket tells a record from a later one in the same place.
+pub(crate) enum RecordLocation {
+    /// Not written yet. The ticket distinguishes this record from a later one that replaces it.
     Queued(u64),
     Disk {
         segment: u32,
@@ -50,38 +51,38 @@ pub(crate) enum Place {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Slot {
+pub(crate) struct IndexedRecord {
     pub(crate) term: u64,
-    pub(crate) place: Place,
-    /// Bytes of the whole frame.
+    pub(crate) location: RecordLocation,
+    /// Size of the whole frame in bytes.
     pub(crate) size: u32,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Note {
+pub(crate) struct MetadataRecord {
     pub(crate) value: Bytes,
-    pub(crate) slot: Slot,
+    pub(crate) slot: IndexedRecord,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Group {
+pub(crate) struct GroupIndex {
     pub(crate) first: u64,
-    pub(crate) entries: VecDeque<Slot>,
+    pub(crate) entries: VecDeque<IndexedRecord>,
     pub(crate) bytes: u64,
-    pub(crate) purged: Option<(Position, Slot)>,
-    pub(crate) notes: BTreeMap<u8, Note>,
-    /// Bodies of entries that are not on the disk yet, by ticket.
+    pub(crate) purged: Option<(LogPosition, IndexedRecord)>,
+    pub(crate) metadata: BTreeMap<u8, MetadataRecord>,
+    /// Bodies of entries that are not on disk yet, by ticket.
     pub(crate) queued: HashMap<u64, Bytes>,
-    /// The first entry that recovery looked for in vain.
-    pub(crate) hole: Option<u64>,
+    /// The first entry that was missing during recovery.
+    pub(crate) first_missing: Option<u64>,
 }
 
-impl Group {
+impl GroupIndex {
     pub(crate) fn state(&self) -> GroupState {
         let last = self
             .entries
             .back()
-            .map(|slot| Position { term: slot.term, index: self.first + self.entries.len() as u64 - 1 });
+            .map(|slot| LogPosition { term: slot.term, index: self.first + self.entries.len() as u64 - 1 });
         GroupState {
             purged: self.purged.map(|(position, _)| position),
             last,
@@ -90,76 +91,80 @@ impl Group {
         }
     }
 
-    pub(crate) fn slot(&self, index: u64) -> Option<&Slot> {
+    pub(crate) fn slot(&self, index: u64) -> Option<&IndexedRecord> {
         self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    pub(crate) fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
+    pub(crate) fn slot_mut(&mut self, index: u64) -> Option<&mut IndexedRecord> {
         self.entries.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 }
 
-/// All groups, and the segments their records lie in.
+/// The index of all groups, and the segments that contain their records.
 #[derive(Default)]
-pub(crate) struct Index {
-    pub(crate) groups: HashMap<GroupId, Group>,
-    pub(crate) segments: BTreeMap<u32, Arc<Segment>>,
-    tickets: u64,
+pub(crate) struct LogIndex {
+    pub(crate) groups: HashMap<GroupId, GroupIndex>,
+    pub(crate) segments: BTreeMap<u32, Arc<LogSegment>>,
+    last_ticket: u64,
 }
 
-impl Index {
-    pub(crate) fn group(&self, group: GroupId) -> Result<Option<&Group>, LogError> {
+impl LogIndex {
+    pub(crate) fn group(&self, group: GroupId) -> Result<Option<&GroupIndex>, LogError> {
         let found = self.groups.get(&group);
-        if let Some(note) = found.and_then(|found| found.notes.get(&damage::NOTE)) {
-            return Err(Damage::decode(&note.value).into_error());
+        if let Some(record) = found.and_then(|found| found.metadata.get(&damage::METADATA_SLOT)) {
+            return Err(DamagedFrame::decode(&record.value).into_error());
         }
         match found {
-            Some(Group { hole: Some(index), .. }) => Err(LogError::Hole { group, index: *index }),
+            Some(GroupIndex { first_missing: Some(index), .. }) => {
+                Err(LogError::MissingEntry { group, index: *index })
+            }
             found => Ok(found),
         }
     }
 
-    fn ticket(&mut self) -> u64 {
-        self.tickets += 1;
-        self.tickets
+    fn next_ticket(&mut self) -> u64 {
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
-    fn forget(&self, slot: &Slot) {
-        if let Place::Disk { segment, .. } = slot.place
+    fn mark_dead(&self, slot: &IndexedRecord) {
+        if let RecordLocation::Disk { segment, .. } = slot.location
             && let Some(segment) = self.segments.get(&segment)
         {
             segment.sub_live(slot.size as usize);
         }
     }
 
-    fn forget_all(&self, slots: impl IntoIterator<Item = Slot>) {
-        slots.into_iter().for_each(|slot| self.forget(&slot));
+    fn mark_all_dead(&self, slots: impl IntoIterator<Item = IndexedRecord>) {
+        slots.into_iter().for_each(|slot| self.mark_dead(&slot));
     }
 
-    /// Queues an entry behind the newest; returns its ticket. The caller checked that it fits there.
-    pub(crate) fn append(&mut self, id: GroupId, position: Position, body: Bytes) -> u64 {
-        let ticket = self.ticket();
+    /// Queues an entry after the newest one and returns its ticket. The caller has checked that the index is
+    /// contiguous.
+    pub(crate) fn append(&mut self, id: GroupId, position: LogPosition, body: Bytes) -> u64 {
+        let ticket = self.next_ticket();
         let size = frame::size_of(body.len());
         let group = self.groups.entry(id).or_default();
         if group.entries.is_empty() {
             group.first = position.index;
         }
         group.bytes += size as u64;
-        group.entries.push_back(Slot {
+        group.entries.push_back(IndexedRecord {
             term: position.term,
-            place: Place::Queued(ticket),
+            location: RecordLocation::Queued(ticket),
             size: size as u32,
         });
         group.queued.insert(ticket, body);
         ticket
     }
 
-    pub(crate) fn note(&mut self, id: GroupId, place: u8, value: Bytes) -> u64 {
-        let ticket = self.ticket();
+    pub(crate) fn set_metadata(&mut self, id: GroupId, metadata_slot: u8, value: Bytes) -> u64 {
+        let ticket = self.next_ticket();
         let size = frame::size_of(value.len()) as u32;
-        let slot = Slot { term: 0, place: Place::Queued(ticket), size };
-        let old = self.groups.entry(id).or_default().notes.insert(place, Note { value, slot });
-        self.forget_all(old.map(|note| note.slot));
+        let slot = IndexedRecord { term: 0, location: RecordLocation::Queued(ticket), size };
+        let old =
+            self.groups.entry(id).or_default().metadata.insert(metadata_slot, MetadataRecord { value, slot });
+        self.mark_all_dead(old.map(|record| record.slot));
         ticket
     }
 
@@ -167,71 +172,78 @@ impl Index {
     pub(crate) fn truncate(&mut self, id: GroupId, from: u64) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         let keep = usize::try_from(from.saturating_sub(group.first)).unwrap_or(usize::MAX);
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         while group.entries.len() > keep {
-            gone.extend(group.entries.pop_back());
+            removed.extend(group.entries.pop_back());
         }
-        group.dropped(&gone);
-        self.forget_all(gone);
+        group.account_for_removed(&removed);
+        self.mark_all_dead(removed);
     }
 
-    /// Drops entries up to `to`, and remembers that; a purge beyond the newest entry drops all.
-    pub(crate) fn purge(&mut self, id: GroupId, to: Position) -> u64 {
-        let ticket = self.ticket();
+    /// Drops entries up to `to` and records the purge. A purge beyond the newest entry drops all entries.
+    pub(crate) fn purge(&mut self, id: GroupId, to: LogPosition) -> u64 {
+        let ticket = self.next_ticket();
         let group = self.groups.entry(id).or_default();
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         while group.first <= to.index
             && let Some(slot) = group.entries.pop_front()
         {
             group.first += 1;
-            gone.push(slot);
+            removed.push(slot);
         }
-        group.dropped(&gone);
-        // The space of what is gone is given back: idle groups are many.
+        group.account_for_removed(&removed);
+        // Release unused capacity, because there are many idle groups.
         group.entries.shrink_to(group.entries.len() * 2);
-        let slot = Slot { term: to.term, place: Place::Queued(ticket), size: frame::size_of(0) as u32 };
+        let slot = IndexedRecord {
+            term: to.term,
+            location: RecordLocation::Queued(ticket),
+            size: frame::size_of(0) as u32,
+        };
         let old = group.purged.replace((to, slot));
-        gone.extend(old.map(|(_, slot)| slot));
-        self.forget_all(gone);
+        removed.extend(old.map(|(_, slot)| slot));
+        self.mark_all_dead(removed);
         ticket
     }
 
     pub(crate) fn remove(&mut self, id: GroupId) {
         let Some(group) = self.groups.remove(&id) else { return };
         self.groups.shrink_to(self.groups.len() * 2);
-        self.forget_all(group.entries.iter().copied());
-        self.forget_all(group.notes.values().map(|note| note.slot));
-        self.forget_all(group.purged.map(|(_, slot)| slot));
+        self.mark_all_dead(group.entries.iter().copied());
+        self.mark_all_dead(group.metadata.values().map(|record| record.slot));
+        self.mark_all_dead(group.purged.map(|(_, slot)| slot));
     }
 
-    /// The writer put a record here. Nothing happens when the record is of no use any more.
-    pub(crate) fn settle(
+    /// Records where the writer stored a record. Does nothing if the record was deleted or replaced in the
+    /// meantime.
+    pub(crate) fn mark_written(
         &mut self,
         id: GroupId,
-        what: Settled,
-        was: Place,
-        segment: &Arc<Segment>,
+        record_id: RecordId,
+        old_location: RecordLocation,
+        segment: &Arc<LogSegment>,
         offset: u32,
     ) {
         let Some(group) = self.groups.get_mut(&id) else { return };
-        let slot = match what {
-            Settled::Entry(index) => group.slot_mut(index),
-            Settled::Note(place) => group.notes.get_mut(&place).map(|note| &mut note.slot),
-            Settled::Purge => group.purged.as_mut().map(|(_, slot)| slot),
+        let slot = match record_id {
+            RecordId::Entry(index) => group.slot_mut(index),
+            RecordId::Metadata(metadata_slot) => {
+                group.metadata.get_mut(&metadata_slot).map(|record| &mut record.slot)
+            }
+            RecordId::Purge => group.purged.as_mut().map(|(_, slot)| slot),
         };
-        let wanted = slot.filter(|slot| slot.place == was).map(|slot| {
-            slot.place = Place::Disk { segment: segment.number, offset };
+        let live_size = slot.filter(|slot| slot.location == old_location).map(|slot| {
+            slot.location = RecordLocation::Disk { segment: segment.number, offset };
             slot.size
         });
-        if let Place::Queued(ticket) = was {
+        if let RecordLocation::Queued(ticket) = old_location {
             group.queued.remove(&ticket);
             if group.queued.is_empty() {
                 group.queued.shrink_to_fit();
             }
         }
-        if let Some(size) = wanted {
+        if let Some(size) = live_size {
             segment.add_live(size as usize);
-            if let Place::Disk { segment: old, .. } = was
+            if let RecordLocation::Disk { segment: old, .. } = old_location
                 && let Some(old) = self.segments.get(&old)
             {
                 old.sub_live(size as usize);
@@ -239,24 +251,35 @@ impl Index {
         }
     }
 
-    /// Every record of use in one segment: what has to be copied forward before the file is free.
-    pub(crate) fn live_in(&self, segment: u32) -> Vec<Live> {
-        let here = |slot: &Slot| matches!(slot.place, Place::Disk { segment: at, .. } if at == segment);
+    /// Returns all live records in a segment. They must be copied forward before the file can be freed.
+    pub(crate) fn live_in(&self, segment: u32) -> Vec<LiveRecord> {
+        let is_in_segment = |slot: &IndexedRecord| matches!(slot.location, RecordLocation::Disk { segment: at, .. } if at == segment);
         let mut live = Vec::new();
         for (id, group) in &self.groups {
-            let mut found = |what, slot: &Slot, index, value: Option<&Bytes>| {
-                if here(slot) {
-                    live.push(Live { group: *id, what, slot: *slot, index, value: value.cloned() });
+            let mut add_if_in_segment = |record_id, slot: &IndexedRecord, index, value: Option<&Bytes>| {
+                if is_in_segment(slot) {
+                    live.push(LiveRecord {
+                        group: *id,
+                        record_id,
+                        slot: *slot,
+                        index,
+                        value: value.cloned(),
+                    });
                 }
             };
-            for (place, note) in &group.notes {
-                found(Settled::Note(*place), &note.slot, u64::from(*place), Some(&note.value));
+            for (metadata_slot, record) in &group.metadata {
+                add_if_in_segment(
+                    RecordId::Metadata(*metadata_slot),
+                    &record.slot,
+                    u64::from(*metadata_slot),
+                    Some(&record.value),
+                );
             }
             if let Some((position, slot)) = &group.purged {
-                found(Settled::Purge, slot, position.index, Some(&Bytes::new()));
+                add_if_in_segment(RecordId::Purge, slot, position.index, Some(&Bytes::new()));
             }
             for (index, slot) in (group.first..).zip(&group.entries) {
-                found(Settled::Entry(index), slot, index, None);
+                add_if_in_segment(RecordId::Entry(index), slot, index, None);
             }
         }
         live
@@ -267,30 +290,30 @@ impl Index {
     }
 }
 
-impl Group {
-    fn dropped(&mut self, gone: &[Slot]) {
-        for slot in gone {
+impl GroupIndex {
+    fn account_for_removed(&mut self, removed: &[IndexedRecord]) {
+        for slot in removed {
             self.bytes -= u64::from(slot.size);
-            if let Place::Queued(ticket) = slot.place {
+            if let RecordLocation::Queued(ticket) = slot.location {
                 self.queued.remove(&ticket);
             }
         }
     }
 }
 
-/// Which record of a group.
+/// Identifies a record within a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Settled {
+pub(crate) enum RecordId {
     Entry(u64),
-    Note(u8),
+    Metadata(u8),
     Purge,
 }
 
-/// A record to be copied forward; entries' bodies are still to be read.
-pub(crate) struct Live {
+/// A record to be copied forward. For an entry, the body must still be read from disk.
+pub(crate) struct LiveRecord {
     pub(crate) group: GroupId,
-    pub(crate) what: Settled,
-    pub(crate) slot: Slot,
+    pub(crate) record_id: RecordId,
+    pub(crate) slot: IndexedRecord,
     pub(crate) index: u64,
     pub(crate) value: Option<Bytes>,
 }

@@ -1,16 +1,22 @@
-//! One log per cell, shared by all tenants.
+//! The write-ahead log: one per cell, shared by all tenants.
 //!
-//! A single writer thread takes what every group has queued, writes it in one piece and syncs once, so
-//! fsyncs per second do not grow with the number of tenants. Start at [`Log::open`] and [`Log::submit`].
-//! Each group has an index in memory (where each of its entries lies); segments are a plain first-in
-//! first-out queue of files, and the live rest of the oldest is copied forward when it is worth it.
+//! A single writer thread takes the queued writes of all Raft groups, writes them as one batch and syncs once
+//! (group commit), so the number of fsyncs per second does not grow with the number of tenants. Start at
+//! [`WriteAheadLog::open`] and [`WriteAheadLog::submit`]. Each group has an in-memory index with the location
+//! of its entries. Segments form a first-in first-out queue of files; the live records of the oldest segment
+//! are copied forward when that frees enough space.
 //!
-//! What is promised: `done` is called after the bytes are on the disk; entries are readable as soon as
-//! `submit` returns; a torn tail is cut off at open, a bad frame before it is an error that names file and
-//! offset, for its group alone where that can be told; a failed fsync is final ([`LogError::Failed`]); a full
-//! disk refuses writes before any fsync ([`Log::accepting`]) and recovers by itself.
+//! Guarantees:
+//! - `done` is called after the bytes are on disk.
+//! - Entries are readable as soon as `submit` returns.
+//! - A torn tail is truncated on open. A bad frame before the tail is an error with file and offset, which
+//!   affects only its own group if that group can be identified.
+//! - A failed fsync is permanent ([`LogError::Failed`]).
+//! - A full disk rejects writes before any fsync ([`WriteAheadLog::is_accepting`]), and the log recovers
+//!   automatically.
 //!
-//! Not here: what entries mean, compression, encryption (bodies arrive finished) and Raft's rules.
+//! Not here: the meaning of entries, compression and encryption (bodies arrive already encoded), and the
+//! rules of Raft.
 
 mod damage;
 mod error;
@@ -27,9 +33,9 @@ mod segment;
 mod watermark;
 mod writer;
 
-pub use error::{Failure, LogError};
-pub use files::{File, Files, OsFiles};
+pub use error::{DiskFailure, LogError};
+pub use files::{FileSystem, OsFiles, StorageFile};
 pub use frame::GroupId;
-pub use index::{GroupState, Position};
-pub use log::{Change, Log, LogConfig, Record, Shortage, Stats, Urgency};
-pub use pace::Latency;
+pub use index::{GroupState, LogPosition};
+pub use log::{LogChange, LogConfig, LogRecord, LogStats, SpaceShortageGuard, SyncUrgency, WriteAheadLog};
+pub use pace::SyncLatency;

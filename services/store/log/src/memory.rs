@@ -1,7 +1,7 @@
-//! Files in memory, with the faults that real disks have.
+//! An in-memory file system with fault injection, for tests and the simulator.
 //!
-//! For tests and the simulator: what was written but not synced may be lost or torn at a crash, syncs can
-//! be made to fail, and the disk to be full. Nothing here is used in production.
+//! Unsynced writes may be lost or torn in a crash, syncs can fail, and the disk can be full. Nothing here is
+//! used in production.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,51 +10,52 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::files::{File, Files};
+use crate::files::{FileSystem, StorageFile};
 
-/// A disk in memory. Clones are the same disk; [`MemoryFiles::crash`] gives what a restart would find.
+/// An in-memory disk. Clones share the same disk. [`MemoryFiles::crash`] returns its content after a power
+/// loss.
 #[derive(Clone, Default)]
 pub struct MemoryFiles {
-    disk: Arc<Mutex<Disk>>,
+    disk: Arc<Mutex<MemoryDisk>>,
 }
 
 #[derive(Default)]
-struct Disk {
-    files: BTreeMap<String, Arc<Mutex<Content>>>,
-    faults: Faults,
+struct MemoryDisk {
+    files: BTreeMap<String, Arc<Mutex<FileContent>>>,
+    faults: DiskFaults,
 }
 
-/// What goes wrong from now on.
+/// The faults to inject into later operations.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Faults {
+pub struct DiskFaults {
     /// Syncs fail with an I/O error.
     pub sync_fails: bool,
-    /// No new file can be set aside.
+    /// Creating a file fails because the disk is full.
     pub full: bool,
     /// Writes write at most this many bytes, then fail.
     pub short_writes: Option<usize>,
 }
 
 #[derive(Clone, Default)]
-struct Content {
-    /// What is on the platter.
+struct FileContent {
+    /// The content that survives a crash.
     durable: Vec<u8>,
-    /// What reads see.
+    /// The content that reads return.
     current: Vec<u8>,
     /// Writes since the last sync, in order.
     pending: Vec<(usize, Vec<u8>)>,
 }
 
-/// What a crash does to writes that were not synced.
+/// The effect of a crash on unsynced writes.
 #[derive(Clone, Copy, Debug)]
-pub enum Crash {
+pub enum CrashMode {
     /// All are lost.
     Lost,
-    /// All made it after all.
+    /// All reach the disk.
     Kept,
-    /// The first bytes of them made it.
+    /// Only the first `bytes` bytes reach the disk.
     Torn { bytes: usize },
-    /// All but the first bytes made it: disks reorder.
+    /// All but the first `bytes` bytes reach the disk, as when a disk reorders writes.
     Reordered { bytes: usize },
 }
 
@@ -63,29 +64,29 @@ impl MemoryFiles {
         MemoryFiles::default()
     }
 
-    pub fn set_faults(&self, faults: Faults) {
+    pub fn set_faults(&self, faults: DiskFaults) {
         self.disk.lock().faults = faults;
     }
 
-    /// The disk as the machine finds it after losing power now. The old one is left as it is.
-    pub fn crash(&self, crash: Crash) -> MemoryFiles {
+    /// Returns a copy of the disk as it would be after a power loss now. `self` is unchanged.
+    pub fn crash(&self, crash: CrashMode) -> MemoryFiles {
         let disk = self.disk.lock();
-        let mut after = Disk::default();
+        let mut after = MemoryDisk::default();
         for (name, content) in &disk.files {
             let content = content.lock();
             let mut durable = content.durable.clone();
             let mut passed = 0;
             for (at, bytes) in &content.pending {
-                for (place, byte) in bytes.iter().enumerate() {
+                for (offset, byte) in bytes.iter().enumerate() {
                     let survives = match crash {
-                        Crash::Lost => false,
-                        Crash::Kept => true,
-                        Crash::Torn { bytes } => passed < bytes,
-                        Crash::Reordered { bytes } => passed >= bytes,
+                        CrashMode::Lost => false,
+                        CrashMode::Kept => true,
+                        CrashMode::Torn { bytes } => passed < bytes,
+                        CrashMode::Reordered { bytes } => passed >= bytes,
                     };
                     passed += 1;
                     if survives {
-                        let at = at + place;
+                        let at = at + offset;
                         if durable.len() <= at {
                             durable.resize(at + 1, 0);
                         }
@@ -93,13 +94,13 @@ impl MemoryFiles {
                     }
                 }
             }
-            let content = Content { current: durable.clone(), durable, pending: Vec::new() };
+            let content = FileContent { current: durable.clone(), durable, pending: Vec::new() };
             after.files.insert(name.clone(), Arc::new(Mutex::new(content)));
         }
         MemoryFiles { disk: Arc::new(Mutex::new(after)) }
     }
 
-    /// Changes bytes behind everybody's back, as a failing disk does.
+    /// Silently changes a file's bytes, as a failing disk does.
     pub fn corrupt(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         if let Some(content) = self.disk.lock().files.get(name) {
             let mut content = content.lock();
@@ -108,30 +109,30 @@ impl MemoryFiles {
         }
     }
 
-    /// The bytes of a file as reads see them.
+    /// Returns the content of a file, including unsynced writes.
     pub fn content(&self, name: &str) -> Option<Vec<u8>> {
         Some(self.disk.lock().files.get(name)?.lock().current.clone())
     }
 }
 
-impl Files for MemoryFiles {
+impl FileSystem for MemoryFiles {
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.disk.lock().files.keys().cloned().collect())
     }
 
-    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn File>> {
+    fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn StorageFile>> {
         let mut disk = self.disk.lock();
         if disk.faults.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let zeros = vec![0; length as usize];
-        let content = Content { durable: zeros.clone(), current: zeros, pending: Vec::new() };
+        let content = FileContent { durable: zeros.clone(), current: zeros, pending: Vec::new() };
         let content = Arc::new(Mutex::new(content));
         disk.files.insert(name.to_owned(), content.clone());
         Ok(Arc::new(MemoryFile { disk: self.disk.clone(), content }))
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn StorageFile>> {
         let content = self.disk.lock().files.get(name).cloned().ok_or(io::ErrorKind::NotFound)?;
         Ok(Arc::new(MemoryFile { disk: self.disk.clone(), content }))
     }
@@ -161,22 +162,22 @@ impl Files for MemoryFiles {
 }
 
 struct MemoryFile {
-    disk: Arc<Mutex<Disk>>,
-    content: Arc<Mutex<Content>>,
+    disk: Arc<Mutex<MemoryDisk>>,
+    content: Arc<Mutex<FileContent>>,
 }
 
-impl File for MemoryFile {
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+impl StorageFile for MemoryFile {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let content = self.content.lock();
         let from = content.current.get(offset as usize..).unwrap_or_default();
-        let length = from.len().min(into.len());
-        into[..length].copy_from_slice(&from[..length]);
+        let length = from.len().min(buffer.len());
+        buffer[..length].copy_from_slice(&from[..length]);
         Ok(length)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let short = self.disk.lock().faults.short_writes;
-        let written = short.map_or(bytes.len(), |most| most.min(bytes.len()));
+        let written = short.map_or(bytes.len(), |max| max.min(bytes.len()));
         let mut content = self.content.lock();
         let end = offset as usize + written;
         if content.current.len() < end {

@@ -1,87 +1,91 @@
-//! What waits to be written, and whose turn it is.
+//! The queue of pending writes, with fair scheduling between groups.
 //!
-//! A batch takes groups in turn, each up to a cap, so that a tenant with a long backlog costs its neighbours one
-//! short batch and not the backlog. Order is kept within a group; between groups there is none.
+//! A batch takes writes from the groups in round-robin order, up to a limit per group. A tenant with a long
+//! backlog therefore delays other tenants by one short batch, not by the whole backlog. Writes are ordered
+//! within a group, but not between groups.
 
 use std::collections::{HashMap, VecDeque};
 
 use crate::frame::{self, GroupId};
-use crate::log::Work;
+use crate::log::WriteRequest;
 
-/// Bytes written between two syncs, about. More would make the first in line wait for strangers.
-pub(crate) const BATCH_BYTES: usize = 4 << 20;
-/// Bytes of one group in one batch, and one frame more: about what a disk writes in the time a sync takes anyway.
-const TURN_BYTES: usize = 512 << 10;
+/// Approximate maximum of bytes written between two syncs. A larger batch would make its first write wait too
+/// long for other tenants' data.
+pub(crate) const MAX_BATCH_BYTES: usize = 4 << 20;
+/// Maximum bytes of one group in one batch, exceeded by at most one frame. A disk writes about this much in
+/// the time that a sync takes anyway.
+const MAX_GROUP_BYTES: usize = 512 << 10;
 
 #[derive(Default)]
-pub(crate) struct Queue {
-    waiting: HashMap<GroupId, VecDeque<Work>>,
-    /// The groups in `waiting`, the next one first.
-    turns: VecDeque<GroupId>,
-    /// The group that had the last batch to itself, if one had.
-    alone: Option<GroupId>,
-    /// Whether the last batch left something behind.
-    backlog: bool,
+pub(crate) struct WriteQueue {
+    waiting: HashMap<GroupId, VecDeque<WriteRequest>>,
+    /// The groups in `waiting`, in round-robin order.
+    round_robin: VecDeque<GroupId>,
+    /// The only group in the last batch, if it contained exactly one.
+    last_sole_group: Option<GroupId>,
+    /// True if the last batch left writes in the queue.
+    has_backlog: bool,
 }
 
-impl Queue {
+impl WriteQueue {
     pub(crate) fn is_empty(&self) -> bool {
-        self.turns.is_empty()
+        self.round_robin.is_empty()
     }
 
-    pub(crate) fn push(&mut self, group: GroupId, work: Work) {
+    pub(crate) fn push(&mut self, group: GroupId, work: WriteRequest) {
         let waiting = self.waiting.entry(group).or_default();
         if waiting.is_empty() {
-            self.turns.push_back(group);
+            self.round_robin.push_back(group);
         }
         waiting.push_back(work);
     }
 
-    /// Whether it pays to let the next batch fill: several groups are writing, and none is behind. A group that is
-    /// alone gathers its entries itself, and would wait for nobody.
+    /// Returns true if it is worth waiting for the next batch to fill: several groups are writing and there
+    /// is no backlog. A single writing group batches its own entries, so waiting would gain nothing.
     pub(crate) fn expects_more(&self) -> bool {
-        !self.backlog && self.turns.iter().any(|group| Some(*group) != self.alone)
+        !self.has_backlog && self.round_robin.iter().any(|group| Some(*group) != self.last_sole_group)
     }
 
-    /// The next batch: at most one turn of each group.
-    pub(crate) fn take_batch(&mut self) -> Vec<Work> {
-        self.alone = self.turns.front().copied().filter(|_| self.turns.len() == 1);
+    /// Takes the next batch, visiting each group at most once.
+    pub(crate) fn take_batch(&mut self) -> Vec<WriteRequest> {
+        self.last_sole_group = self.round_robin.front().copied().filter(|_| self.round_robin.len() == 1);
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for _ in 0..self.turns.len() {
-            let Some(group) = self.turns.pop_front() else { break };
+        for _ in 0..self.round_robin.len() {
+            let Some(group) = self.round_robin.pop_front() else { break };
             let mut waiting = self.waiting.remove(&group).unwrap_or_default();
-            bytes += take_turn(&mut waiting, &mut batch);
+            bytes += take_group_share(&mut waiting, &mut batch);
             if !waiting.is_empty() {
                 self.waiting.insert(group, waiting);
-                self.turns.push_back(group);
+                self.round_robin.push_back(group);
             }
-            if bytes >= BATCH_BYTES {
+            if bytes >= MAX_BATCH_BYTES {
                 break;
             }
         }
-        self.backlog = !self.is_empty();
+        self.has_backlog = !self.is_empty();
         batch
     }
 
-    /// All that waits, batch by batch.
-    pub(crate) fn take_all(&mut self) -> Vec<Vec<Work>> {
+    /// Takes all queued writes, split into batches.
+    pub(crate) fn take_all(&mut self) -> Vec<Vec<WriteRequest>> {
         std::iter::from_fn(|| (!self.is_empty()).then(|| self.take_batch())).collect()
     }
 }
 
-/// Moves one group's turn into `batch`; returns its bytes. Work that is split is done when its last frame is.
-fn take_turn(waiting: &mut VecDeque<Work>, batch: &mut Vec<Work>) -> usize {
+/// Moves one group's share into `batch` and returns its size in bytes. A request that is split completes with
+/// its last frame.
+fn take_group_share(waiting: &mut VecDeque<WriteRequest>, batch: &mut Vec<WriteRequest>) -> usize {
     let mut bytes = 0;
-    while bytes < TURN_BYTES
+    while bytes < MAX_GROUP_BYTES
         && let Some(mut work) = waiting.pop_front()
     {
         let mut taken = 0;
-        while taken < work.drafts.len() && bytes < TURN_BYTES {
-            bytes += frame::size_of(work.drafts[taken].body.len());
+        while taken < work.frames.len() && bytes < MAX_GROUP_BYTES {
+            bytes += frame::size_of(work.frames[taken].body.len());
             taken += 1;
         }
-        if taken < work.drafts.len() {
-            waiting.push_front(Work { drafts: work.drafts.split_off(taken), done: work.done.take() });
+        if taken < work.frames.len() {
+            waiting.push_front(WriteRequest { frames: work.frames.split_off(taken), done: work.done.take() });
         }
         batch.push(work);
     }
@@ -91,25 +95,28 @@ fn take_turn(waiting: &mut VecDeque<Work>, batch: &mut Vec<Work>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::Kind;
-    use crate::log::Draft;
+    use crate::frame::FrameKind;
+    use crate::log::PendingFrame;
 
-    /// Queues `frames` of 256 KiB, half a turn each, for the group that a letter names.
-    fn push(queue: &mut Queue, letter: char, frames: u64) {
+    /// Queues `frames` frames of 256 KiB (half a group's share each) for the group named by `letter`.
+    fn push(queue: &mut WriteQueue, letter: char, frames: u64) {
         let group = GroupId([letter as u8; 16]);
-        let draft = |index| {
-            let body = vec![0; TURN_BYTES / 2].into();
-            Draft { kind: Kind::Entry, group, term: 1, index, body, record: None }
+        let pending = |index| {
+            let body = vec![0; MAX_GROUP_BYTES / 2].into();
+            PendingFrame { kind: FrameKind::Entry, group, term: 1, index, body, record: None }
         };
-        queue.push(group, Work { drafts: (0..frames).map(draft).collect(), done: Some(Box::new(drop)) });
+        queue.push(
+            group,
+            WriteRequest { frames: (0..frames).map(pending).collect(), done: Some(Box::new(drop)) },
+        );
     }
 
-    /// A letter per frame, and a full stop where somebody is told.
+    /// Checks the batches. `expected` has one letter per frame, and a period for each completion callback.
     fn check(queued: &[(char, u64)], expected: &[&str]) {
-        let mut queue = Queue::default();
+        let mut queue = WriteQueue::default();
         queued.iter().for_each(|(letter, frames)| push(&mut queue, *letter, *frames));
-        let show = |work: &Work| -> String {
-            let letters = work.drafts.iter().map(|draft| char::from(draft.group.0[0]));
+        let show = |work: &WriteRequest| -> String {
+            let letters = work.frames.iter().map(|pending| char::from(pending.group.0[0]));
             letters.chain(work.done.is_some().then_some('.')).collect()
         };
         let batches: Vec<String> =
@@ -118,21 +125,21 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_takes_groups_in_turn_each_up_to_its_cap() {
+    fn batch_takes_groups_round_robin_up_to_their_limit() {
         check(&[('a', 1), ('b', 1), ('a', 1)], &["a.a.b."]);
         check(&[('a', 5), ('b', 1)], &["aab.", "aa", "a."]);
         check(&[('a', 3), ('a', 0), ('b', 3)], &["aabb", "a..b."]);
-        // Who found the batch full is first in the next.
+        // A group that did not fit into the batch is first in the next one.
         let many: Vec<_> = ('a'..='i').map(|letter| (letter, if letter == 'a' { 3 } else { 2 })).collect();
         check(&many, &["aabb.cc.dd.ee.ff.gg.hh.", "ii.a."]);
     }
 
     #[test]
-    fn neither_a_lone_writer_nor_a_backlog_waits_for_more() {
+    fn single_writer_and_backlog_do_not_wait_for_more() {
         for (before, next, expected) in
             [(('a', 1), 'a', false), (('a', 1), 'b', true), (('a', 3), 'b', false)]
         {
-            let mut queue = Queue::default();
+            let mut queue = WriteQueue::default();
             push(&mut queue, before.0, before.1);
             queue.take_batch();
             push(&mut queue, next, 1);

@@ -1,8 +1,9 @@
-//! Room that is set aside for getting out of a full disk.
+//! Disk space reserved for recovering from a full disk.
 //!
-//! The log only shrinks behind a checkpoint, and a checkpoint needs room before it gives any. So a file of one
-//! segment's size holds nothing, and is removed while such a checkpoint is written. Writes that grow are refused
-//! until at least half of it is back, or the second full disk would find none.
+//! The log shrinks only after a checkpoint, and a checkpoint needs space before it frees any. So a
+//! placeholder file of one segment's size is kept, and is removed while such a checkpoint is written. Writes
+//! that add data are rejected until at least half of it is allocated again; otherwise there would be no
+//! reserve the next time the disk fills up.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,57 +11,58 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::files::Files;
+use crate::files::FileSystem;
 
-const NAME: &str = "reserve";
+const RESERVE_FILE: &str = "reserve";
 
-pub(crate) struct Reserve {
-    /// Weak: the directory is let go when the writer ends, whoever still has a handle on the log.
-    files: Weak<dyn Files>,
-    whole_bytes: u64,
+pub(crate) struct DiskReserve {
+    /// Weak, so that the directory lock is released when the writer ends, even if handles to the log remain.
+    files: Weak<dyn FileSystem>,
+    target_bytes: u64,
     bytes: AtomicU64,
-    /// Held by whoever takes room on the disk, so that no segment is made of what was freed for a checkpoint.
+    /// Held while allocating disk space, so that space freed for a checkpoint is not used for a segment.
     allocating: Mutex<()>,
 }
 
-impl Reserve {
-    /// The reserve as it is on the disk.
-    pub(crate) fn find(files: &Arc<dyn Files>, whole_bytes: u64) -> Reserve {
-        let found = files.open(NAME).and_then(|file| file.length()).ok();
-        let bytes = found.filter(|bytes| *bytes >= whole_bytes / 2).unwrap_or(0).into();
-        Reserve { files: Arc::downgrade(files), whole_bytes, bytes, allocating: Mutex::default() }
+impl DiskReserve {
+    /// Loads the size of the existing reserve file.
+    pub(crate) fn load(files: &Arc<dyn FileSystem>, target_bytes: u64) -> DiskReserve {
+        let found = files.open(RESERVE_FILE).and_then(|file| file.length()).ok();
+        let bytes = found.filter(|bytes| *bytes >= target_bytes / 2).unwrap_or(0).into();
+        DiskReserve { files: Arc::downgrade(files), target_bytes, bytes, allocating: Mutex::default() }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Runs `work` with the reserve's room free, and sets aside what is left afterwards.
+    /// Frees the reserve, runs `work`, and then reserves as much space as possible again.
     pub(crate) fn lend<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let allocating = self.allocating.lock();
         let files = self.files.upgrade().ok_or_else(|| io::Error::other("the log is closed"))?;
         if self.bytes.swap(0, Ordering::Relaxed) > 0 {
-            files.remove(NAME)?;
-            // Journalling file systems give the blocks out again only then.
+            files.remove(RESERVE_FILE)?;
+            // Journaling file systems reuse the blocks only after this sync.
             files.sync_directory()?;
         }
-        let outcome = work();
+        let result = work();
         self.refill(&allocating);
-        outcome
+        result
     }
 
-    /// The right to take room on the disk; `None` while the reserve is lent.
+    /// Acquires the lock for allocating disk space. Returns `None` while the reserve is in use.
     pub(crate) fn try_allocate(&self) -> Option<MutexGuard<'_, ()>> {
         self.allocating.try_lock()
     }
 
-    /// Makes it as large as the disk allows, in eighths from a half up.
+    /// Grows the reserve as far as the disk allows, in steps of one eighth, starting at half the target size.
     pub(crate) fn refill(&self, _allocating: &MutexGuard<'_, ()>) {
-        let Some(files) = self.files.upgrade().filter(|_| self.bytes() < self.whole_bytes) else { return };
-        let fits = |bytes: &u64| files.create(NAME, *bytes).is_ok();
-        let mut sizes = (4..=8).rev().map(|eighths| self.whole_bytes * eighths / 8);
-        // The least first: on a full disk, where this is asked again and again, that settles it.
-        let bytes = if fits(&(self.whole_bytes / 2)) { sizes.find(fits) } else { None };
+        let Some(files) = self.files.upgrade().filter(|_| self.bytes() < self.target_bytes) else { return };
+        let fits = |bytes: &u64| files.create(RESERVE_FILE, *bytes).is_ok();
+        let mut sizes = (4..=8).rev().map(|eighths| self.target_bytes * eighths / 8);
+        // Try the smallest size first. On a full disk this function is called repeatedly, and one attempt is
+        // then enough.
+        let bytes = if fits(&(self.target_bytes / 2)) { sizes.find(fits) } else { None };
         self.bytes.store(bytes.unwrap_or(0), Ordering::Relaxed);
     }
 }

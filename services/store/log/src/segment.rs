@@ -1,4 +1,4 @@
-//! A file of the log: a header that names it, then frames, then an end mark once it is full.
+//! A segment file of the log: a header with its number, then frames, then an end marker once it is full.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,40 +6,40 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::LogError;
-use crate::files::{File, Files};
+use crate::files::{FileSystem, StorageFile};
 
-pub(crate) const HEADER: usize = 64;
+pub(crate) const HEADER_BYTES: usize = 64;
 const MAGIC: [u8; 8] = *b"RDSTDLOG";
 const FORMAT: u32 = 1;
 
 /// One open segment. Segments are numbered without gaps; the number is in the name and in the header.
-pub(crate) struct Segment {
+pub(crate) struct LogSegment {
     pub(crate) number: u32,
     pub(crate) seed: u32,
-    pub(crate) file: Arc<dyn File>,
+    pub(crate) file: Arc<dyn StorageFile>,
     pub(crate) path: PathBuf,
-    /// Bytes of frames in it that are still of use; when none are, the file is free.
+    /// Total size of the live frames in this segment. The file can be freed when it is zero.
     pub(crate) live_bytes: AtomicU64,
 }
 
-impl Segment {
-    fn new(number: u32, salt: u64, file: Arc<dyn File>, path: PathBuf) -> Segment {
+impl LogSegment {
+    fn new(number: u32, salt: u64, file: Arc<dyn StorageFile>, path: PathBuf) -> LogSegment {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&salt.to_le_bytes());
         hasher.update(&number.to_le_bytes());
-        Segment { number, seed: hasher.finalize(), file, path, live_bytes: AtomicU64::new(0) }
+        LogSegment { number, seed: hasher.finalize(), file, path, live_bytes: AtomicU64::new(0) }
     }
 
     /// Reads and checks the header of an existing segment.
-    pub(crate) fn open(files: &dyn Files, number: u32) -> Result<Segment, LogError> {
+    pub(crate) fn open(files: &dyn FileSystem, number: u32) -> Result<LogSegment, LogError> {
         let name = name(number);
         let path = files.path(&name);
         let file = files.open(&name).map_err(|error| LogError::io("open", &path, error))?;
-        let mut header = [0; HEADER];
+        let mut header = [0; HEADER_BYTES];
         let read = file.read_at(0, &mut header).map_err(|error| LogError::io("read", &path, error))?;
         let corrupt =
             |reason: &str| LogError::Corrupt { path: path.clone(), offset: 0, reason: reason.into() };
-        if read < HEADER || header[..8] != MAGIC {
+        if read < HEADER_BYTES || header[..8] != MAGIC {
             return Err(corrupt("no segment header"));
         }
         let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
@@ -47,8 +47,8 @@ impl Segment {
             return Err(corrupt("checksum mismatch in the segment header"));
         }
         if u32_at(8) != FORMAT {
-            let what = format!("format {} is unknown, this build reads {FORMAT}", u32_at(8));
-            return Err(LogError::Format { path, what });
+            let detail = format!("format {} is unknown, this build reads {FORMAT}", u32_at(8));
+            return Err(LogError::Format { path, detail });
         }
         if u32_at(12) != number {
             return Err(corrupt(&format!(
@@ -57,7 +57,7 @@ impl Segment {
             )));
         }
         let salt = u64::from_le_bytes(header[16..24].try_into().expect("eight bytes"));
-        Ok(Segment::new(number, salt, file, path))
+        Ok(LogSegment::new(number, salt, file, path))
     }
 
     pub(crate) fn add_live(&self, bytes: usize) {
@@ -68,32 +68,32 @@ impl Segment {
     }
 }
 
-/// A file with room and a durable header, waiting to become segment `number`.
-pub(crate) struct Spare {
+/// A preallocated file with a durable header, ready to become segment `number`.
+pub(crate) struct SpareSegment {
     number: u32,
     salt: u64,
-    file: Arc<dyn File>,
+    file: Arc<dyn StorageFile>,
 }
 
-const SPARE: &str = "next.spare";
-const FREE: &str = "free.spare";
+const SPARE_FILE: &str = "next.spare";
+const RECYCLED_FILE: &str = "free.spare";
 
-impl Spare {
-    /// Makes one, out of the file that [`put_aside`] kept if `recycle`.
+impl SpareSegment {
+    /// Creates a spare segment. If `recycle` is set, reuses the file that [`keep_for_recycling`] kept.
     pub(crate) fn prepare(
-        files: &dyn Files,
+        files: &dyn FileSystem,
         number: u32,
         salt: u64,
         size: u64,
         recycle: bool,
-    ) -> io::Result<Spare> {
+    ) -> io::Result<SpareSegment> {
         let file = if recycle {
-            files.rename(FREE, SPARE)?;
-            files.open(SPARE)?
+            files.rename(RECYCLED_FILE, SPARE_FILE)?;
+            files.open(SPARE_FILE)?
         } else {
-            files.create(SPARE, size)?
+            files.create(SPARE_FILE, size)?
         };
-        let mut header = [0; HEADER];
+        let mut header = [0; HEADER_BYTES];
         header[..8].copy_from_slice(&MAGIC);
         header[8..12].copy_from_slice(&FORMAT.to_le_bytes());
         header[12..16].copy_from_slice(&number.to_le_bytes());
@@ -103,28 +103,30 @@ impl Spare {
         file.write_at(0, &header)?;
         file.sync()?;
         files.sync_directory()?;
-        Ok(Spare { number, salt, file })
+        Ok(SpareSegment { number, salt, file })
     }
 
-    /// Gives it its name. After this a bad header in it is damage, not an unfinished beginning.
-    pub(crate) fn take_into_use(self, files: &dyn Files) -> io::Result<Segment> {
+    /// Renames the file to its segment name. From then on, a bad header counts as damage and not as an
+    /// incomplete creation.
+    pub(crate) fn activate(self, files: &dyn FileSystem) -> io::Result<LogSegment> {
         let name = name(self.number);
-        files.rename(SPARE, &name)?;
+        files.rename(SPARE_FILE, &name)?;
         files.sync_directory()?;
-        Ok(Segment::new(self.number, self.salt, self.file, files.path(&name)))
+        Ok(LogSegment::new(self.number, self.salt, self.file, files.path(&name)))
     }
 }
 
-/// Keeps a segment nobody needs for the next spare: its blocks are written already, which makes later
-/// syncs cheaper than those of fresh ones. Durable when it returns, since the next step overwrites it.
-pub(crate) fn put_aside(files: &dyn Files, number: u32) -> io::Result<()> {
-    files.rename(&name(number), FREE)?;
+/// Keeps an unused segment for reuse as the next spare. Its blocks are already written, which makes later
+/// syncs cheaper than on a new file. The rename is durable on return, because the next step overwrites the
+/// file.
+pub(crate) fn keep_for_recycling(files: &dyn FileSystem, number: u32) -> io::Result<()> {
+    files.rename(&name(number), RECYCLED_FILE)?;
     files.sync_directory()
 }
 
-/// Removes the file that [`put_aside`] kept.
-pub(crate) fn give_back(files: &dyn Files) -> io::Result<()> {
-    files.remove(FREE)?;
+/// Removes the file that [`keep_for_recycling`] kept.
+pub(crate) fn remove_recycled(files: &dyn FileSystem) -> io::Result<()> {
+    files.remove(RECYCLED_FILE)?;
     files.sync_directory()
 }
 
@@ -132,11 +134,11 @@ pub(crate) fn name(number: u32) -> String {
     format!("{number:010}.segment")
 }
 
-pub(crate) fn number_of(name: &str) -> Option<u32> {
+pub(crate) fn parse_number(name: &str) -> Option<u32> {
     name.strip_suffix(".segment").filter(|stem| stem.len() == 10)?.parse().ok()
 }
 
-/// Whether a file is something unfinished that open may delete.
+/// Returns true for a temporary file that may be deleted when the log is opened.
 pub(crate) fn is_leftover(name: &str) -> bool {
-    name == SPARE || name == FREE
+    name == SPARE_FILE || name == RECYCLED_FILE
 }

@@ -1,45 +1,45 @@
-//! How far the log is known to be synced, kept outside of it.
+//! The watermark: the position up to which the log is known to be synced, stored in a separate file.
 //!
-//! A later frame proves that an earlier one was synced, but nothing in a segment vouches for its last batch, nor for an
-//! end that was wiped out. So after each sync its position goes into a small file. That file is synced only when the
-//! log is closed: whichever version of it a crash leaves was true when it was written, and one that is torn
-//! or missing claims nothing.
+//! A later frame proves that an earlier one was synced, but nothing in a segment proves this for its last
+//! batch or for an end that was erased. So the position is written to a small file after each sync. That file
+//! is synced only when the log is closed. This is safe: any version of it that survives a crash was true when
+//! it was written, and a torn or missing file is ignored.
 
 use std::io;
 use std::sync::Arc;
 
-use crate::files::{File, Files};
-use crate::segment::Segment;
+use crate::files::{FileSystem, StorageFile};
+use crate::segment::LogSegment;
 
-const NAME: &str = "synced";
-/// Three numbers and their checksum.
-const BYTES: usize = 16;
+const WATERMARK_FILE: &str = "synced";
+/// Size of the file: three 32-bit numbers and their checksum.
+const ENCODED_BYTES: usize = 16;
 
-/// Everything before `offset` in this segment was on the disk, and may have been acknowledged.
+/// Everything before `offset` in this segment was synced and may have been acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Watermark {
+pub(crate) struct SyncWatermark {
     pub(crate) segment: u32,
-    /// Tells the segment from another log's of the same number.
+    /// Distinguishes the segment from one with the same number in another log.
     seed: u32,
     offset: u32,
 }
 
-impl Watermark {
-    pub(crate) fn read(files: &dyn Files) -> Option<Watermark> {
-        let mut bytes = [0; BYTES];
-        files.open(NAME).ok()?.read_at(0, &mut bytes).ok()?;
+impl SyncWatermark {
+    pub(crate) fn read(files: &dyn FileSystem) -> Option<SyncWatermark> {
+        let mut bytes = [0; ENCODED_BYTES];
+        files.open(WATERMARK_FILE).ok()?.read_at(0, &mut bytes).ok()?;
         let [segment, seed, offset] = [0, 1, 2].map(|at| u32::from_le_bytes(bytes.as_chunks().0[at]));
-        let mark = Watermark { segment, seed, offset };
+        let mark = SyncWatermark { segment, seed, offset };
         (mark.encode() == bytes).then_some(mark)
     }
 
-    /// Bytes at the start of `segment` that it vouches for.
-    pub(crate) fn within(self, segment: &Segment) -> usize {
+    /// Returns the number of bytes at the start of `segment` that are known to be synced.
+    pub(crate) fn synced_bytes_in(self, segment: &LogSegment) -> usize {
         if (self.segment, self.seed) == (segment.number, segment.seed) { self.offset as usize } else { 0 }
     }
 
-    fn encode(self) -> [u8; BYTES] {
-        let mut bytes = [0; BYTES];
+    fn encode(self) -> [u8; ENCODED_BYTES] {
+        let mut bytes = [0; ENCODED_BYTES];
         bytes[..12]
             .copy_from_slice([self.segment, self.seed, self.offset].map(u32::to_le_bytes).as_flattened());
         let sum = crc32fast::hash(&bytes[..12]);
@@ -48,26 +48,29 @@ impl Watermark {
     }
 }
 
-/// The file, for the writer. No failure of it stops the log, which only knows less at its next open.
-pub(crate) struct WatermarkFile(Option<Arc<dyn File>>);
+/// The writer's handle to the watermark file. Its failures do not stop the log; they only weaken damage
+/// detection at the next open.
+pub(crate) struct WatermarkFile(Option<Arc<dyn StorageFile>>);
 
 impl WatermarkFile {
-    pub(crate) fn open(files: &dyn Files) -> WatermarkFile {
-        let file = files.open(NAME).or_else(|_| files.create(NAME, BYTES as u64));
+    pub(crate) fn open(files: &dyn FileSystem) -> WatermarkFile {
+        let file = files.open(WATERMARK_FILE).or_else(|_| files.create(WATERMARK_FILE, ENCODED_BYTES as u64));
         let file =
             file.inspect_err(|error| tracing::warn!(%error, "failed to open the watermark file; damage to the end of the log will not be detected"));
         WatermarkFile(file.ok())
     }
 
-    /// Before a new log begins where another was.
+    /// Erases the watermark. Called before a new log starts in the directory of an old one.
     pub(crate) fn clear(&self) -> io::Result<()> {
-        self.0.as_ref().map_or(Ok(()), |file| file.write_at(0, &[0; BYTES]).and_then(|()| file.sync()))
+        self.0
+            .as_ref()
+            .map_or(Ok(()), |file| file.write_at(0, &[0; ENCODED_BYTES]).and_then(|()| file.sync()))
     }
 
-    /// `segment` has just been synced up to `offset`.
-    pub(crate) fn raise(&self, segment: &Segment, offset: u32) {
+    /// Records that `segment` has just been synced up to `offset`.
+    pub(crate) fn raise(&self, segment: &LogSegment, offset: u32) {
         if let Some(file) = &self.0 {
-            let mark = Watermark { segment: segment.number, seed: segment.seed, offset };
+            let mark = SyncWatermark { segment: segment.number, seed: segment.seed, offset };
             let _ = file.write_at(0, &mark.encode());
         }
     }

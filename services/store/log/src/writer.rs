@@ -1,7 +1,7 @@
-//! The one thread that writes.
+//! The single writer thread of the log.
 //!
-//! It takes a batch of what is queued (`queue`), writes it in one piece, syncs, tells the index where
-//! everything went, and calls those who wait. Between batches it frees old segments and keeps a spare one.
+//! It takes a batch from the `queue`, writes it in one piece, syncs, updates the index with the new locations
+//! and calls the completion callbacks. Between batches it frees old segments and prepares a spare one.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -13,72 +13,77 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::files::Files;
-use crate::frame::{self, GroupId, Header, Kind};
-use crate::index::{Live, Place, Position, Settled};
-use crate::log::{Done, Draft, Shared, State, Work, read_entry};
-use crate::queue::BATCH_BYTES;
-use crate::recover::Tail;
-use crate::segment::{self, Segment, Spare};
-use crate::watermark::{Watermark, WatermarkFile};
-use crate::{Failure, LogError};
+use crate::files::FileSystem;
+use crate::frame::{self, FrameHeader, FrameKind, GroupId};
+use crate::index::{LiveRecord, LogPosition, RecordId, RecordLocation};
+use crate::log::{DoneCallback, LogInner, LogState, PendingFrame, WriteRequest, read_entry};
+use crate::queue::MAX_BATCH_BYTES;
+use crate::recover::LogTail;
+use crate::segment::{self, LogSegment, SpareSegment};
+use crate::watermark::{SyncWatermark, WatermarkFile};
+use crate::{DiskFailure, LogError};
 
-/// From one batch to the next, at least, while several groups write. A quick disk would otherwise sync for nearly
-/// every tenant by itself; this way a cell syncs a thousand times a second however many there are.
+/// Minimum time between batches while several groups are writing. A fast disk would otherwise sync separately
+/// for almost every tenant. With it, a cell syncs at most a thousand times per second for any number of
+/// tenants.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
-/// Between two looks for room on a full disk, and between lazy syncs.
-const RETRY: Duration = Duration::from_millis(200);
-const LAZY_SYNC: Duration = Duration::from_secs(1);
-/// Segments kept however little of them is of use; freeing them would cost more than it gives.
-const SEGMENTS_ALLOWED: u64 = 4;
+/// Interval between checks for free space on a full disk.
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum time that a write without urgency waits for a sync.
+const LAZY_SYNC_DELAY: Duration = Duration::from_secs(1);
+/// Number of segments that are kept even if they contain little live data. Freeing them would cost more than
+/// it gains.
+const SLACK_SEGMENTS: u64 = 4;
 const END_SIZE: usize = frame::size_of(0);
 
-pub(crate) struct Writer {
-    shared: Arc<Shared>,
-    files: Arc<dyn Files>,
+pub(crate) struct LogWriter {
+    shared: Arc<LogInner>,
+    files: Arc<dyn FileSystem>,
     watermark: WatermarkFile,
-    active: Option<Active>,
-    spare: Option<Spare>,
-    /// Whether a file is put aside to become the next spare.
-    free: bool,
-    /// Turned off when a live record proved unreadable: freeing its segment would make that final.
-    collecting: bool,
+    active: Option<ActiveSegment>,
+    spare: Option<SpareSegment>,
+    /// True if a freed segment file is kept to become the next spare.
+    has_recycled_file: bool,
+    /// Set to false when a live record is unreadable, because freeing its segment would make the loss
+    /// permanent.
+    gc_enabled: bool,
     next_number: u32,
     next_batch: u64,
     buffer: Vec<u8>,
-    /// Frames in the buffer.
+    /// Number of frames in the buffer.
     frames: u64,
     lazy_since: Option<Instant>,
-    /// When the last batch was taken.
+    /// The time at which the last batch was taken.
     batch_at: Instant,
 }
 
-struct Active {
-    segment: Arc<Segment>,
+struct ActiveSegment {
+    segment: Arc<LogSegment>,
     offset: u32,
 }
 
-/// Records of the batch in hand, in the order of their frames: which, and where in the segment.
-type Written = Vec<(GroupId, Settled, Place, u32)>;
+/// The records of the current batch in frame order: group, record, previous location and offset in the
+/// segment.
+type WrittenRecords = Vec<(GroupId, RecordId, RecordLocation, u32)>;
 
-impl Writer {
+impl LogWriter {
     pub(crate) fn new(
-        shared: Arc<Shared>,
-        files: Arc<dyn Files>,
-        tail: Option<Tail>,
-    ) -> Result<Writer, LogError> {
+        shared: Arc<LogInner>,
+        files: Arc<dyn FileSystem>,
+        tail: Option<LogTail>,
+    ) -> Result<LogWriter, LogError> {
         let names = files.list().map_err(|error| LogError::io("list", files.path(""), error))?;
         for name in names.iter().filter(|name| segment::is_leftover(name)) {
             files.remove(name).map_err(|error| LogError::io("remove", files.path(name), error))?;
         }
-        let mut writer = Writer {
+        let mut writer = LogWriter {
             shared,
             watermark: WatermarkFile::open(&*files),
             files,
             active: None,
             spare: None,
-            free: false,
-            collecting: true,
+            has_recycled_file: false,
+            gc_enabled: true,
             frames: 0,
             next_number: 1,
             next_batch: 1,
@@ -93,32 +98,32 @@ impl Writer {
             writer.next_number = tail.segment.number + 1;
             writer.next_batch = tail.next_batch;
             if !tail.sealed {
-                writer.active = Some(Active { segment: tail.segment, offset: tail.offset });
+                writer.active = Some(ActiveSegment { segment: tail.segment, offset: tail.offset });
             }
-        } else if Watermark::read(&*writer.files).is_some() {
+        } else if SyncWatermark::read(&*writer.files).is_some() {
             writer
                 .watermark
                 .clear()
                 .map_err(|error| LogError::io("initialize", writer.files.path(""), error))?;
         }
         if writer.active.is_none() {
-            writer.find_spare();
+            writer.ensure_spare();
             writer.try_advance()?;
         }
-        writer.find_spare();
+        writer.ensure_spare();
         Ok(writer)
     }
 
     pub(crate) async fn run(mut self) {
         while let Some(batch) = self.next_batch().await {
-            // Whoever waited has been told, and the log is marked as failed.
-            if self.write_batch(batch).await.is_err() || self.collect().await.is_err() {
+            // On an error, the callbacks have been called and the log is marked as failed.
+            if self.write_batch(batch).await.is_err() || self.collect_garbage().await.is_err() {
                 break;
             }
-            self.find_spare();
+            self.ensure_spare();
         }
         self.watermark.sync();
-        // Whoever is still in the queue came too late.
+        // Fail all writes that are still queued.
         let mut state = self.shared.state.lock();
         state.closing = true;
         let failed = state.failed.clone();
@@ -129,32 +134,37 @@ impl Writer {
         }
     }
 
-    /// Waits for work; `None` when the log is closing and everything is written.
-    async fn next_batch(&mut self) -> Option<Vec<Work>> {
+    /// Waits for the next batch. Returns `None` when the log is closing and everything is written.
+    async fn next_batch(&mut self) -> Option<Vec<WriteRequest>> {
         loop {
             let timeout = match self.due_batch() {
                 ControlFlow::Break(batch) => return batch,
                 ControlFlow::Continue(timeout) => timeout,
             };
-            if !self.shared.pace.wait(timeout).await && self.shared.state.lock().short_of_space {
-                // An empty one, for the sake of what follows every batch: freeing segments, looking for room.
+            if !self.shared.waiter.wait(timeout).await && self.shared.state.lock().short_of_space {
+                // Return an empty batch to trigger the steps that follow every batch: freeing segments and
+                // checking for space.
                 return Some(Vec::new());
             }
         }
     }
 
-    /// What [`Writer::next_batch`] returns, or how long it may wait before it looks again.
-    fn due_batch(&mut self) -> ControlFlow<Option<Vec<Work>>, Duration> {
+    /// Returns the result for [`LogWriter::next_batch`], or the time to wait before checking again.
+    fn due_batch(&mut self) -> ControlFlow<Option<Vec<WriteRequest>>, Duration> {
         let mut state = self.shared.state.lock();
         if state.queue.is_empty() {
             self.lazy_since = None;
             if state.closing {
                 return ControlFlow::Break(None);
             }
-            return ControlFlow::Continue(if state.short_of_space { RETRY } else { Duration::MAX });
+            return ControlFlow::Continue(if state.short_of_space {
+                FULL_DISK_RETRY_INTERVAL
+            } else {
+                Duration::MAX
+            });
         }
         let now = Instant::now();
-        let mut due = if state.urgent { now } else { *self.lazy_since.get_or_insert(now) + LAZY_SYNC };
+        let mut due = if state.urgent { now } else { *self.lazy_since.get_or_insert(now) + LAZY_SYNC_DELAY };
         if state.queue.expects_more() {
             due = due.max(self.batch_at + BATCH_INTERVAL);
         }
@@ -165,22 +175,22 @@ impl Writer {
         ControlFlow::Break(Some(take_batch(&mut state)))
     }
 
-    async fn write_batch(&mut self, batch: Vec<Work>) -> Result<(), Arc<Failure>> {
-        let mut waiting: Vec<Done> = Vec::with_capacity(batch.len());
-        let mut drafts = Vec::with_capacity(batch.len());
+    async fn write_batch(&mut self, batch: Vec<WriteRequest>) -> Result<(), Arc<DiskFailure>> {
+        let mut waiting: Vec<DoneCallback> = Vec::with_capacity(batch.len());
+        let mut frames = Vec::with_capacity(batch.len());
         for work in batch {
-            drafts.extend(work.drafts);
+            frames.extend(work.frames);
             waiting.extend(work.done);
         }
-        let outcome = self.write_drafts(drafts).await;
+        let result = self.write_frames(frames).await;
         for done in waiting {
-            done(outcome.clone().map_err(LogError::Failed));
+            done(result.clone().map_err(LogError::Failed));
         }
-        outcome
+        result
     }
 
-    /// One after the other; those behind one that fails hear of that failure.
-    async fn write_batches(&mut self, batches: Vec<Vec<Work>>) -> Result<(), Arc<Failure>> {
+    /// Writes the batches in order. If one fails, all later ones fail with the same error.
+    async fn write_batches(&mut self, batches: Vec<Vec<WriteRequest>>) -> Result<(), Arc<DiskFailure>> {
         let mut batches = batches.into_iter();
         while let Some(batch) = batches.next() {
             if let Err(failure) = self.write_batch(batch).await {
@@ -193,10 +203,10 @@ impl Writer {
         Ok(())
     }
 
-    async fn write_drafts(&mut self, drafts: Vec<Draft>) -> Result<(), Arc<Failure>> {
-        let mut written: Written = Vec::with_capacity(drafts.len());
-        for draft in drafts {
-            let size = frame::size_of(draft.body.len());
+    async fn write_frames(&mut self, frames: Vec<PendingFrame>) -> Result<(), Arc<DiskFailure>> {
+        let mut written: WrittenRecords = Vec::with_capacity(frames.len());
+        for pending in frames {
+            let size = frame::size_of(pending.body.len());
             let room = match &self.active {
                 Some(active) => {
                     let used = active.offset as usize + self.buffer.len();
@@ -205,30 +215,31 @@ impl Writer {
                 None => 0,
             };
             if size > room {
-                self.seal(&mut written).await?;
-            } else if self.buffer.len() >= BATCH_BYTES {
+                self.rotate_segment(&mut written).await?;
+            } else if self.buffer.len() >= MAX_BATCH_BYTES {
                 self.flush(&mut written).await?;
             }
-            let offset = self.push(draft.kind, draft.group, draft.term, draft.index, &draft.body);
-            if let Some((what, was)) = draft.record {
-                written.push((draft.group, what, was, offset));
+            let offset = self.push(pending.kind, pending.group, pending.term, pending.index, &pending.body);
+            if let Some((record_id, old_location)) = pending.record {
+                written.push((pending.group, record_id, old_location, offset));
             }
         }
         self.flush(&mut written).await
     }
 
-    /// Appends a frame to the buffer; returns where in the active segment it will be.
-    fn push(&mut self, kind: Kind, group: GroupId, term: u64, index: u64, body: &[u8]) -> u32 {
+    /// Appends a frame to the buffer and returns its future offset in the active segment.
+    fn push(&mut self, kind: FrameKind, group: GroupId, term: u64, index: u64, body: &[u8]) -> u32 {
         let active = self.active.as_ref().expect("rotation leaves an active segment");
         let offset = active.offset + self.buffer.len() as u32;
-        let header = Header { kind, group, term, index, batch: self.next_batch, batch_start: active.offset };
+        let header =
+            FrameHeader { kind, group, term, index, batch: self.next_batch, batch_start: active.offset };
         frame::write(&mut self.buffer, active.segment.seed, &header, body);
         self.frames += 1;
         offset
     }
 
-    /// Writes the buffer, syncs, and settles the records in it.
-    async fn flush(&mut self, written: &mut Written) -> Result<(), Arc<Failure>> {
+    /// Writes the buffer, syncs, and updates the locations of its records in the index.
+    async fn flush(&mut self, written: &mut WrittenRecords) -> Result<(), Arc<DiskFailure>> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -238,43 +249,43 @@ impl Writer {
         loop {
             match active.segment.file.write_at(u64::from(active.offset), &self.buffer) {
                 Ok(()) => break,
-                // Some file systems find room only now. Nothing is synced, so the same write may be tried
-                // again; those who wait, wait.
+                // Some file systems allocate space only at this point. Nothing has been synced, so the same
+                // write can be retried while the callers keep waiting.
                 Err(error) if is_full(&error) && !self.shared.state.lock().closing => {
                     self.shared.state.lock().short_of_space = true;
-                    self.shared.pace.sleep(RETRY).await;
+                    self.shared.waiter.sleep(FULL_DISK_RETRY_INTERVAL).await;
                 }
                 Err(error) => return Err(failure(error)),
             }
         }
-        self.shared.pace.before_sync().await;
+        self.shared.waiter.before_sync().await;
         active.segment.file.sync().map_err(failure)?;
         self.watermark.raise(&active.segment, active.offset + self.buffer.len() as u32);
         let mut state = self.shared.state.lock();
         state.stats.syncs += 1;
         state.stats.frames += std::mem::take(&mut self.frames);
         state.stats.bytes += self.buffer.len() as u64;
-        for (group, what, was, offset) in written.drain(..) {
-            state.index.settle(group, what, was, &active.segment, offset);
+        for (group, record_id, old_location, offset) in written.drain(..) {
+            state.index.mark_written(group, record_id, old_location, &active.segment, offset);
         }
         drop(state);
         active.offset += self.buffer.len() as u32;
         self.next_batch += 1;
         self.buffer.clear();
-        // One huge batch must not keep its memory for good.
-        self.buffer.shrink_to(BATCH_BYTES / 4);
+        // Do not hold on to the memory of one huge batch.
+        self.buffer.shrink_to(MAX_BATCH_BYTES / 4);
         Ok(())
     }
 
-    /// Ends the active segment, durably, and goes on in the next.
-    async fn seal(&mut self, written: &mut Written) -> Result<(), Arc<Failure>> {
+    /// Durably ends the active segment and continues in the next one.
+    async fn rotate_segment(&mut self, written: &mut WrittenRecords) -> Result<(), Arc<DiskFailure>> {
         if self.active.is_some() {
-            self.push(Kind::End, GroupId([0; 16]), 0, 0, &[]);
+            self.push(FrameKind::End, GroupId([0; 16]), 0, 0, &[]);
             self.flush(written).await?;
             self.active = None;
         }
         loop {
-            self.find_spare();
+            self.ensure_spare();
             match self.try_advance() {
                 Ok(()) if self.active.is_some() => return Ok(()),
                 Ok(()) => {}
@@ -283,35 +294,35 @@ impl Writer {
                     return Err(fail(&self.shared, path, 0, error.into_io()));
                 }
             }
-            // Even the reserve is used up. Nothing can be acknowledged until there is room.
+            // Even the reserve is used up. Nothing can be acknowledged until space is available.
             if self.shared.state.lock().closing {
                 let path = self.files.path(&segment::name(self.next_number));
                 return Err(fail(&self.shared, path, 0, io::ErrorKind::StorageFull.into()));
             }
-            self.shared.pace.sleep(RETRY).await;
+            self.shared.waiter.sleep(FULL_DISK_RETRY_INTERVAL).await;
         }
     }
 
     /// Makes the spare the active segment, if there is one.
     fn try_advance(&mut self) -> Result<(), LogError> {
         let Some(spare) = self.spare.take() else { return Ok(()) };
-        let segment = spare.take_into_use(&*self.files).map_err(|error| {
+        let segment = spare.activate(&*self.files).map_err(|error| {
             LogError::io("activate", self.files.path(&segment::name(self.next_number)), error)
         })?;
         let segment = Arc::new(segment);
         self.next_number += 1;
         self.shared.state.lock().index.segments.insert(segment.number, segment.clone());
-        self.active = Some(Active { segment, offset: segment::HEADER as u32 });
+        self.active = Some(ActiveSegment { segment, offset: segment::HEADER_BYTES as u32 });
         Ok(())
     }
 
-    /// Sets the reserve and the next segment aside, so that running out of disk is known before it hurts.
-    fn find_spare(&mut self) {
-        let found = self.set_aside();
+    /// Preallocates the reserve and the next segment, so that a full disk is detected before a write fails.
+    fn ensure_spare(&mut self) {
+        let found = self.preallocate();
         let size = u64::from(self.shared.config.segment_bytes);
         let left = self.active.as_ref().map_or(0, |active| size.saturating_sub(active.offset.into()));
         let mut state = self.shared.state.lock();
-        state.room_bytes = left + if self.spare.is_some() { size } else { 0 };
+        state.remaining_bytes = left + if self.spare.is_some() { size } else { 0 };
         match (std::mem::replace(&mut state.short_of_space, found.is_err()), found) {
             (false, Err(error)) => {
                 tracing::warn!(%error, "failed to allocate another log segment; rejecting writes that add data")
@@ -321,52 +332,52 @@ impl Writer {
         }
     }
 
-    fn set_aside(&mut self) -> io::Result<()> {
+    fn preallocate(&mut self) -> io::Result<()> {
         let reserve = &self.shared.reserve;
         let allocating = reserve.try_allocate().ok_or(io::ErrorKind::StorageFull)?;
-        // The reserve comes before the spare, and a segment to write to before both.
+        // Priority for disk space: the active segment, then the reserve, then the spare.
         if reserve.bytes() == 0 && self.active.is_some() {
             reserve.refill(&allocating);
         }
         if self.spare.is_none() {
             let size = u64::from(self.shared.config.segment_bytes);
             let salt = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), self.next_number);
-            let recycle = std::mem::take(&mut self.free);
-            self.spare = Some(Spare::prepare(&*self.files, self.next_number, salt, size, recycle)?);
+            let recycle = std::mem::take(&mut self.has_recycled_file);
+            self.spare = Some(SpareSegment::prepare(&*self.files, self.next_number, salt, size, recycle)?);
             reserve.refill(&allocating);
         }
         if reserve.bytes() > 0 && Arc::strong_count(&self.shared.shortages) == 1 {
             return Ok(());
         }
-        // There is a spare, so a segment kept for the one after it is room that others need more.
-        if std::mem::take(&mut self.free) {
-            segment::give_back(&*self.files)?;
+        // A spare exists, so the space of the recycled file is needed more elsewhere.
+        if std::mem::take(&mut self.has_recycled_file) {
+            segment::remove_recycled(&*self.files)?;
         }
         Err(io::ErrorKind::StorageFull.into())
     }
 
-    /// Frees oldest segments while the log is much bigger than what is of use in it; on a full disk, while it is
-    /// bigger at all.
-    async fn collect(&mut self) -> Result<(), Arc<Failure>> {
+    /// Frees the oldest segments while the log is much larger than its live data, or, on a full disk, while
+    /// it is larger at all.
+    async fn collect_garbage(&mut self) -> Result<(), Arc<DiskFailure>> {
         loop {
-            let (oldest, drafts, batches) = {
+            let (oldest, live_records, batches) = {
                 let mut state = self.shared.state.lock();
-                let Some(oldest) = self.worth_freeing(&state).filter(|_| self.collecting) else {
+                let Some(oldest) = self.worth_freeing(&state).filter(|_| self.gc_enabled) else {
                     return Ok(());
                 };
                 let live = state.index.live_in(oldest.number);
-                // What is queued goes first: a purge in it made records useless, and must be on the disk
-                // before the file that holds them goes.
+                // Write the queue first: a queued purge may have made records obsolete, and must be on disk
+                // before the file that holds them is deleted.
                 state.urgent = false;
                 (oldest, live, state.queue.take_all())
             };
-            let mut copies = Vec::with_capacity(drafts.len());
-            for live in drafts {
+            let mut copies = Vec::with_capacity(live_records.len());
+            for live in live_records {
                 match self.copy(&oldest, live) {
                     Ok(copy) => copies.extend(copy),
                     Err(error) => {
                         tracing::error!(%error, "failed to read a live record; old segments will no longer be freed");
-                        self.collecting = false;
+                        self.gc_enabled = false;
                     }
                 }
             }
@@ -375,12 +386,12 @@ impl Writer {
                 let state = self.shared.state.lock();
                 !state.short_of_space || self.worth_freeing(&state).is_some()
             };
-            // Copies that no longer fit would wait for a spare, and everybody behind them.
-            if !self.collecting || !still_fits {
+            // Copies that no longer fit would wait for a spare segment and block all later writes.
+            if !self.gc_enabled || !still_fits {
                 return Ok(());
             }
-            let copied: usize = copies.iter().map(|draft| frame::size_of(draft.body.len())).sum();
-            self.write_drafts(copies).await?;
+            let copied: usize = copies.iter().map(|pending| frame::size_of(pending.body.len())).sum();
+            self.write_frames(copies).await?;
             let mut state = self.shared.state.lock();
             state.stats.copied_bytes += copied as u64;
             state.index.segments.remove(&oldest.number);
@@ -389,66 +400,68 @@ impl Writer {
         }
     }
 
-    fn worth_freeing(&self, state: &State) -> Option<Arc<Segment>> {
+    fn worth_freeing(&self, state: &LogState) -> Option<Arc<LogSegment>> {
         let active = self.active.as_ref()?;
         let oldest =
             state.index.segments.values().next().filter(|segment| segment.number != active.segment.number)?;
         let size = u64::from(self.shared.config.segment_bytes);
         let total = state.index.segments.len() as u64 * size;
         let live = oldest.live_bytes.load(Ordering::Relaxed);
-        // Without a spare, what is copied has to fit behind what is there, and to leave room for deletes.
+        // Without a spare, the copies must fit into the active segment and leave space for deletes.
         let (allowed, fits) = match state.short_of_space {
             true => (0, live <= size.saturating_sub(u64::from(active.offset)) / 4),
-            false => (SEGMENTS_ALLOWED, true),
+            false => (SLACK_SEGMENTS, true),
         };
         let bloated = total > 2 * state.index.live_bytes() + allowed * size;
         (live == 0 || (bloated && fits)).then(|| oldest.clone())
     }
 
-    /// The draft that writes a record again. `None` for one whose bytes are of no use any more.
-    fn copy(&self, from: &Segment, live: Live) -> Result<Option<Draft>, LogError> {
-        let Place::Disk { offset, .. } = live.slot.place else { return Ok(None) };
-        let (kind, body) = match live.what {
-            Settled::Entry(index) => {
-                let position = Position { term: live.slot.term, index };
-                (Kind::Entry, read_entry(from, offset, live.group, position)?)
+    /// Returns the frame that copies a record forward, or `None` if the record is no longer on disk.
+    fn copy(&self, from: &LogSegment, live: LiveRecord) -> Result<Option<PendingFrame>, LogError> {
+        let RecordLocation::Disk { offset, .. } = live.slot.location else { return Ok(None) };
+        let (kind, body) = match live.record_id {
+            RecordId::Entry(index) => {
+                let position = LogPosition { term: live.slot.term, index };
+                (FrameKind::Entry, read_entry(from, offset, live.group, position)?)
             }
-            Settled::Note(_) => (Kind::Note, live.value.unwrap_or_default()),
-            Settled::Purge => (Kind::Purge, Bytes::new()),
+            RecordId::Metadata(_) => (FrameKind::Metadata, live.value.unwrap_or_default()),
+            RecordId::Purge => (FrameKind::Purge, Bytes::new()),
         };
-        Ok(Some(Draft {
+        Ok(Some(PendingFrame {
             kind,
             group: live.group,
             term: live.slot.term,
             index: live.index,
             body,
-            record: Some((live.what, live.slot.place)),
+            record: Some((live.record_id, live.slot.location)),
         }))
     }
 
     fn release(&mut self, number: u32) {
-        let released = if self.free {
+        let released = if self.has_recycled_file {
             self.files.remove(&segment::name(number)).and_then(|()| self.files.sync_directory())
         } else {
-            segment::put_aside(&*self.files, number).map(|()| self.free = true)
+            segment::keep_for_recycling(&*self.files, number).map(|()| self.has_recycled_file = true)
         };
         if let Err(error) = released {
-            // It is read again at the next open, to no effect; but a younger one must not go before it.
-            self.collecting = false;
+            // The segment is harmlessly replayed at the next open, but no newer segment may be deleted before
+            // it.
+            self.gc_enabled = false;
             let path = self.files.path(&segment::name(number));
             tracing::error!(%error, path = %path.display(), "failed to free a log segment; old segments will no longer be freed");
         }
     }
 }
 
-/// The last batch, and its segment's name, may be in the page cache alone, and from now on they count. Syncing is not
-/// enough: after a failed fsync Linux keeps the pages readable and marks them clean, so they are written again.
-fn make_durable(files: &dyn Files, tail: &Tail) -> io::Result<()> {
+/// Makes the last batch and its segment's name durable. They may exist only in the page cache, and later
+/// writes depend on them. A sync is not enough: after a failed fsync, Linux keeps the pages readable and
+/// marks them clean. So the batch is written again.
+fn make_durable(files: &dyn FileSystem, tail: &LogTail) -> io::Result<()> {
     let (file, start) = (&tail.segment.file, u64::from(tail.batch_start));
     let mut batch = vec![0; tail.offset.saturating_sub(tail.batch_start) as usize];
     let read = file.read_at(start, &mut batch)?;
     match file.write_at(start, &batch[..read]) {
-        // A full file system that copies on write must not keep the cell from serving reads.
+        // A full copy-on-write file system must not prevent the cell from serving reads.
         Err(error) if is_full(&error) => {}
         written => written?,
     }
@@ -456,13 +469,13 @@ fn make_durable(files: &dyn Files, tail: &Tail) -> io::Result<()> {
     files.sync_directory()
 }
 
-/// Marks the log as failed, before anybody hears of it, so that whoever asks next gets the same answer.
-pub(crate) fn fail(shared: &Shared, path: PathBuf, offset: u32, source: io::Error) -> Arc<Failure> {
+/// Marks the log as failed before any callback runs, so that all later calls see the same failure.
+pub(crate) fn fail(shared: &LogInner, path: PathBuf, offset: u32, source: io::Error) -> Arc<DiskFailure> {
     tracing::error!(
         path = %path.display(), offset, error = %source,
         "the log has failed; nothing of this batch was acknowledged and nothing more will be written"
     );
-    let failure = Arc::new(Failure { path, offset: u64::from(offset), source });
+    let failure = Arc::new(DiskFailure { path, offset: u64::from(offset), source });
     let mut state = shared.state.lock();
     state.closing = true;
     state.failed = Some(failure.clone());
@@ -471,9 +484,9 @@ pub(crate) fn fail(shared: &Shared, path: PathBuf, offset: u32, source: io::Erro
     failure
 }
 
-fn take_batch(state: &mut State) -> Vec<Work> {
+fn take_batch(state: &mut LogState) -> Vec<WriteRequest> {
     let batch = state.queue.take_batch();
-    // What stays behind may be urgent; treating it so costs one sync at most.
+    // The remaining writes may be urgent. Assuming so costs at most one extra sync.
     state.urgent = !state.queue.is_empty();
     batch
 }

@@ -1,4 +1,4 @@
-//! The log against disks that fail in every way a disk does.
+//! Tests the log against torn writes, failed syncs, corruption and full disks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,34 +7,37 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use store_log::memory::{Crash, Faults, MemoryFiles};
-use store_log::{Change, Files, GroupId, Log, LogConfig, LogError, OsFiles, Position, Record, Urgency};
+use store_log::memory::{CrashMode, DiskFaults, MemoryFiles};
+use store_log::{
+    FileSystem, GroupId, LogChange, LogConfig, LogError, LogPosition, LogRecord, OsFiles, SyncUrgency,
+    WriteAheadLog,
+};
 
 const CONFIG: LogConfig = LogConfig { segment_bytes: 4096 };
 
-fn open(files: &MemoryFiles) -> Log {
-    Log::open(Arc::new(files.clone()), CONFIG).expect("the log opens")
+fn open(files: &MemoryFiles) -> WriteAheadLog {
+    WriteAheadLog::open(Arc::new(files.clone()), CONFIG).expect("the log opens")
 }
 
 fn group(number: u8) -> GroupId {
     GroupId([number; 16])
 }
 
-fn entry(term: u64, index: u64, body: &[u8]) -> Change {
-    Change::Append(Record { position: Position { term, index }, body: Bytes::copy_from_slice(body) })
+fn entry(term: u64, index: u64, body: &[u8]) -> LogChange {
+    LogChange::Append(LogRecord { position: LogPosition { term, index }, body: Bytes::copy_from_slice(body) })
 }
 
-/// Submits and waits.
-fn commit(log: &Log, group: GroupId, changes: Vec<Change>) -> Result<(), LogError> {
+/// Submits the changes and waits until they are durable.
+fn commit(log: &WriteAheadLog, group: GroupId, changes: Vec<LogChange>) -> Result<(), LogError> {
     let (sender, receiver) = mpsc::channel();
-    log.submit(group, changes, Urgency::Now, move |result| {
+    log.submit(group, changes, SyncUrgency::Now, move |result| {
         sender.send(result).expect("the receiver is waiting")
     })?;
     receiver.recv_timeout(Duration::from_secs(10)).expect("a result")
 }
 
-/// What a group holds, as text: `purged|term.index=body ...|notes`.
-fn show(log: &Log, group: GroupId) -> String {
+/// Formats a group's content as `purged|term.index=body ...|metadata`.
+fn show(log: &WriteAheadLog, group: GroupId) -> String {
     let state = log.state(group).expect("an intact group").unwrap_or_default();
     let entries = log.read(group, 0..u64::MAX).expect("readable");
     let entries: Vec<String> = entries
@@ -46,34 +49,36 @@ fn show(log: &Log, group: GroupId) -> String {
         })
         .collect();
     let purged = state.purged.map_or(String::new(), |at| format!("{}.{}", at.term, at.index));
-    let note = log.note(group, 0).map_or(String::new(), |value| String::from_utf8_lossy(&value).into_owned());
-    format!("{purged}|{}|{note}", entries.join(" "))
+    let metadata =
+        log.metadata(group, 0).map_or(String::new(), |value| String::from_utf8_lossy(&value).into_owned());
+    format!("{purged}|{}|{metadata}", entries.join(" "))
 }
 
 #[test]
-fn changes_do_what_they_say_and_survive_a_restart() {
+fn changes_take_effect_and_survive_a_restart() {
     let files = MemoryFiles::new();
-    let note = |value: &'static str| Change::Note { slot: 0, value: Bytes::from_static(value.as_bytes()) };
-    let purge = |term, index| Change::PurgeTo(Position { term, index });
-    let rows: Vec<(Vec<Change>, &str)> = vec![
-        (vec![note("v1"), entry(0, 0, b"a"), entry(1, 1, b"b")], "|0.0=a 1.1=b|v1"),
+    let metadata =
+        |value: &'static str| LogChange::Metadata { slot: 0, value: Bytes::from_static(value.as_bytes()) };
+    let purge = |term, index| LogChange::PurgeTo(LogPosition { term, index });
+    let rows: Vec<(Vec<LogChange>, &str)> = vec![
+        (vec![metadata("v1"), entry(0, 0, b"a"), entry(1, 1, b"b")], "|0.0=a 1.1=b|v1"),
         (vec![entry(1, 2, b"c"), entry(1, 3, b"d")], "|0.0=a 1.1=b 1.2=c 1.3=d|v1"),
-        (vec![Change::TruncateFrom(2), entry(2, 2, b"x")], "|0.0=a 1.1=b 2.2=x|v1"),
-        (vec![note("v2")], "|0.0=a 1.1=b 2.2=x|v2"),
+        (vec![LogChange::TruncateFrom(2), entry(2, 2, b"x")], "|0.0=a 1.1=b 2.2=x|v1"),
+        (vec![metadata("v2")], "|0.0=a 1.1=b 2.2=x|v2"),
         (vec![purge(1, 1)], "1.1|2.2=x|v2"),
-        (vec![entry(2, 3, b"y"), Change::TruncateFrom(3)], "1.1|2.2=x|v2"),
+        (vec![entry(2, 3, b"y"), LogChange::TruncateFrom(3)], "1.1|2.2=x|v2"),
         (vec![purge(3, 9), entry(3, 10, b"z")], "3.9|3.10=z|v2"),
-        (vec![Change::TruncateFrom(0)], "3.9||v2"),
+        (vec![LogChange::TruncateFrom(0)], "3.9||v2"),
         (vec![entry(4, 10, b"w")], "3.9|4.10=w|v2"),
-        (vec![Change::Remove], "||"),
+        (vec![LogChange::Remove], "||"),
         (vec![entry(0, 0, b"n")], "|0.0=n|"),
     ];
-    for (place, (changes, expected)) in rows.into_iter().enumerate() {
+    for (row, (changes, expected)) in rows.into_iter().enumerate() {
         let log = open(&files);
         commit(&log, group(1), changes).expect("durable");
-        assert_eq!(show(&log, group(1)), expected, "row {place}");
+        assert_eq!(show(&log, group(1)), expected, "row {row}");
         log.close();
-        assert_eq!(show(&open(&files), group(1)), expected, "row {place}, reopened");
+        assert_eq!(show(&open(&files), group(1)), expected, "row {row}, reopened");
     }
 }
 
@@ -81,45 +86,45 @@ fn changes_do_what_they_say_and_survive_a_restart() {
 fn an_entry_that_leaves_a_gap_is_refused_before_anything_is_queued() {
     let log = open(&MemoryFiles::new());
     commit(&log, group(1), vec![entry(1, 0, b"a")]).expect("durable");
-    let gap = log.submit(group(1), vec![entry(1, 1, b"b"), entry(1, 3, b"d")], Urgency::Now, |_| {});
-    assert!(matches!(gap, Err(LogError::Gap { expected: 2, given: 3, .. })), "{gap:?}");
+    let gap = log.submit(group(1), vec![entry(1, 1, b"b"), entry(1, 3, b"d")], SyncUrgency::Now, |_| {});
+    assert!(matches!(gap, Err(LogError::UnexpectedIndex { expected: 2, given: 3, .. })), "{gap:?}");
     assert_eq!(show(&log, group(1)), "|1.0=a|");
-    let huge = log.submit(group(1), vec![entry(1, 1, &[0; 3000])], Urgency::Now, |_| {});
+    let huge = log.submit(group(1), vec![entry(1, 1, &[0; 3000])], SyncUrgency::Now, |_| {});
     assert!(matches!(huge, Err(LogError::TooLarge { .. })), "{huge:?}");
 }
 
-/// Two synced batches, then one that is written and lost in some way: the acknowledged ones stay.
+/// Two batches are synced, and a third is partly or fully lost. The acknowledged batches must remain.
 #[test]
-fn a_torn_tail_is_cut_off_and_written_over() {
+fn torn_tail_is_truncated_and_overwritten() {
     let crashes = [
-        Crash::Lost,
-        Crash::Torn { bytes: 1 },
-        Crash::Torn { bytes: 60 },
-        Crash::Torn { bytes: 130 },
-        Crash::Reordered { bytes: 1 },
-        Crash::Reordered { bytes: 64 },
-        Crash::Reordered { bytes: 128 },
+        CrashMode::Lost,
+        CrashMode::Torn { bytes: 1 },
+        CrashMode::Torn { bytes: 60 },
+        CrashMode::Torn { bytes: 130 },
+        CrashMode::Reordered { bytes: 1 },
+        CrashMode::Reordered { bytes: 64 },
+        CrashMode::Reordered { bytes: 128 },
     ];
     for crash in crashes {
         let files = MemoryFiles::new();
         let log = open(&files);
         commit(&log, group(1), vec![entry(1, 0, b"a")]).expect("durable");
         commit(&log, group(2), vec![entry(1, 0, b"b")]).expect("durable");
-        files.set_faults(Faults { sync_fails: true, ..Faults::default() });
+        files.set_faults(DiskFaults { sync_fails: true, ..DiskFaults::default() });
         let lost =
             commit(&log, group(1), vec![entry(1, 1, b"lost"), entry(1, 2, b"lost"), entry(1, 3, b"lost")]);
         assert!(matches!(lost, Err(LogError::Failed(_))), "{crash:?}: {lost:?}");
         let mut after = files.crash(crash);
-        // What is written over the torn place must not be continued by what is left behind it.
+        // Old frames after the torn position must not be read as a continuation of the new ones.
         for round in 0..3 {
             let log = open(&after);
             let held = show(&log, group(1));
             assert!(held.starts_with("|1.0=a"), "{crash:?}, round {round}: {held}");
             assert_eq!(show(&log, group(2)), "|1.0=b|", "{crash:?}");
-            commit(&log, group(1), vec![Change::TruncateFrom(1), entry(2, 1, b"new")]).expect("durable");
+            commit(&log, group(1), vec![LogChange::TruncateFrom(1), entry(2, 1, b"new")]).expect("durable");
             assert_eq!(show(&log, group(1)), "|1.0=a 2.1=new|", "{crash:?}");
             log.close();
-            after = after.crash(Crash::Lost);
+            after = after.crash(CrashMode::Lost);
             assert_eq!(show(&open(&after), group(1)), "|1.0=a 2.1=new|", "{crash:?}, round {round}");
         }
     }
@@ -128,8 +133,8 @@ fn a_torn_tail_is_cut_off_and_written_over() {
 #[test]
 fn a_failed_sync_is_final_and_acknowledges_nothing() {
     for faults in [
-        Faults { sync_fails: true, ..Faults::default() },
-        Faults { short_writes: Some(10), ..Faults::default() },
+        DiskFaults { sync_fails: true, ..DiskFaults::default() },
+        DiskFaults { short_writes: Some(10), ..DiskFaults::default() },
     ] {
         let files = MemoryFiles::new();
         let log = open(&files);
@@ -138,19 +143,19 @@ fn a_failed_sync_is_final_and_acknowledges_nothing() {
         files.set_faults(faults);
         let failed = commit(&log, group(1), vec![entry(1, 1, b"b")]);
         assert!(matches!(failed, Err(LogError::Failed(_))), "{failed:?}");
-        files.set_faults(Faults::default());
-        // The disk may be well again; the log is not.
+        files.set_faults(DiskFaults::default());
+        // The log stays failed even if the disk recovers.
         let later = commit(&log, group(1), vec![entry(1, 2, b"c")]);
         assert!(matches!(later, Err(LogError::Failed(_))), "{later:?}");
-        let told = failure.borrow().clone().expect("the failure is reported");
-        assert!(told.path.ends_with("0000000001.segment"), "{told:?}");
-        assert!(told.offset > 64, "{told:?}");
-        assert_eq!(show(&open(&files.crash(Crash::Lost)), group(1)), "|1.0=a|");
+        let reported = failure.borrow().clone().expect("the failure is reported");
+        assert!(reported.path.ends_with("0000000001.segment"), "{reported:?}");
+        assert!(reported.offset > 64, "{reported:?}");
+        assert_eq!(show(&open(&files.crash(CrashMode::Lost)), group(1)), "|1.0=a|");
     }
 }
 
 #[test]
-fn damage_before_the_tail_is_an_error_that_names_the_place() {
+fn damage_before_the_tail_reports_its_location() {
     let files = MemoryFiles::new();
     let log = open(&files);
     for index in 0..60 {
@@ -162,28 +167,31 @@ fn damage_before_the_tail_is_an_error_that_names_the_place() {
     assert!(names.len() > 2, "{names:?}");
     let cases = [(0, 64 + 8), (0, 10), (0, 500), (1, 64), (names.len() - 1, 70)];
     for (file, offset) in cases {
-        let damaged = files.crash(Crash::Kept);
+        let damaged = files.crash(CrashMode::Kept);
         damaged.corrupt(&names[file], |bytes| bytes[offset] ^= 4);
-        let opened = Log::open(Arc::new(damaged), CONFIG).and_then(|log| log.state(group(1)));
+        let opened = WriteAheadLog::open(Arc::new(damaged), CONFIG).and_then(|log| log.state(group(1)));
         match opened {
             Err(LogError::Corrupt { path, .. }) => assert!(path.ends_with(&names[file]), "{path:?}"),
             other => panic!("byte {offset} of {}: {:?}", names[file], other.err()),
         }
     }
     for name in [&names[1], &names[names.len() - 1]] {
-        let missing = files.crash(Crash::Kept);
+        let missing = files.crash(CrashMode::Kept);
         missing.remove(name).expect("removed");
-        assert!(matches!(Log::open(Arc::new(missing), CONFIG), Err(LogError::Corrupt { .. })), "{name}");
+        assert!(
+            matches!(WriteAheadLog::open(Arc::new(missing), CONFIG), Err(LogError::Corrupt { .. })),
+            "{name}"
+        );
     }
-    // Without any segment it is a new log, whatever is left of the old one.
+    // Without any segment the log is new, regardless of other leftover files.
     names.iter().for_each(|name| files.remove(name).expect("removed"));
     let _new = open(&files);
-    assert_eq!(show(&open(&files.crash(Crash::Lost)), group(1)), "||");
+    assert_eq!(show(&open(&files.crash(CrashMode::Lost)), group(1)), "||");
 }
 
 const FIRST: &str = "0000000001.segment";
 
-/// A closed log of frames of 64 bytes behind a header of as many, of groups 1, 2, 1, 2, 2.
+/// Returns a closed log with a 64-byte header and five 64-byte frames, of groups 1, 2, 1, 2, 2.
 fn two_groups() -> MemoryFiles {
     let files = MemoryFiles::new();
     let log = open(&files);
@@ -194,15 +202,15 @@ fn two_groups() -> MemoryFiles {
     files
 }
 
-/// The frame is its group's last, so nothing but the frame itself says that there was one.
+/// The damaged frame is its group's last, so no other frame shows that it existed.
 #[test]
-fn a_flipped_bit_is_its_groups_alone_unless_it_hides_whose_it_is() {
+fn flipped_bit_damages_only_its_group_unless_the_group_is_unidentifiable() {
     let files = two_groups();
     for bit in 0..64 * 8 {
-        let damaged = files.crash(Crash::Kept);
+        let damaged = files.crash(CrashMode::Kept);
         damaged.corrupt(FIRST, |bytes| bytes[192 + bit / 8] ^= 1 << (bit % 8));
         let length_magic_or_group = matches!(bit / 8, 0..4 | 8..10 | 24..40);
-        let opened = Log::open(Arc::new(damaged), CONFIG);
+        let opened = WriteAheadLog::open(Arc::new(damaged), CONFIG);
         assert_eq!(opened.is_err(), length_magic_or_group, "bit {bit}");
         let state = opened.and_then(|log| {
             assert_eq!(log.read(group(2), 0..9).expect("the other group is intact").len(), 3);
@@ -213,14 +221,14 @@ fn a_flipped_bit_is_its_groups_alone_unless_it_hides_whose_it_is() {
 }
 
 #[test]
-fn damage_to_the_acknowledged_end_does_not_pass_for_a_torn_tail() {
+fn damage_to_acknowledged_end_is_not_treated_as_torn_tail() {
     let (closed, running) = (two_groups(), MemoryFiles::new());
     let log = open(&running);
     for (number, index) in [(1, 0), (2, 0), (1, 1), (2, 1), (2, 2)] {
         commit(&log, group(number), vec![entry(1, index, b"8 bytes.")]).expect("durable");
     }
-    // A power cut after a clean stop, and a process that is killed.
-    for (files, crash) in [(closed, Crash::Lost), (running, Crash::Kept)] {
+    // Two cases: a power loss after a clean shutdown, and a killed process.
+    for (files, crash) in [(closed, CrashMode::Lost), (running, CrashMode::Kept)] {
         let flipped = files.crash(crash);
         flipped.corrupt(FIRST, |bytes| bytes[380] ^= 1);
         for index in 2..4 {
@@ -232,7 +240,7 @@ fn damage_to_the_acknowledged_end_does_not_pass_for_a_torn_tail() {
         }
         let wiped = files.crash(crash);
         wiped.corrupt(FIRST, |bytes| bytes[256..].fill(0));
-        let refused = Log::open(Arc::new(wiped.clone()), CONFIG).map(drop);
+        let refused = WriteAheadLog::open(Arc::new(wiped.clone()), CONFIG).map(drop);
         assert!(matches!(refused, Err(LogError::Corrupt { offset: 256, .. })), "{refused:?}");
         wiped.remove("synced").expect("an operator accepts the loss");
         assert_eq!(show(&open(&wiped), group(2)), "|1.0=8 bytes.|");
@@ -246,7 +254,7 @@ fn a_group_stays_damaged_until_it_is_removed() {
         files.corrupt(FIRST, |bytes| bytes[250] ^= 1);
         let log = open(&files);
         for index in 3..if outlives_the_segment { 100 } else { 4 } {
-            let purge = Change::PurgeTo(Position { term: 1, index });
+            let purge = LogChange::PurgeTo(LogPosition { term: 1, index });
             commit(&log, group(2), vec![entry(1, index, &[0; 1000]), purge]).expect("durable");
         }
         log.close();
@@ -254,20 +262,20 @@ fn a_group_stays_damaged_until_it_is_removed() {
         let log = open(&files);
         let refused = commit(&log, group(1), vec![entry(1, 1, b"other")]);
         assert!(matches!(refused, Err(LogError::Corrupt { offset: 192, .. })), "{refused:?}");
-        commit(&log, group(1), vec![Change::Remove, entry(2, 0, b"anew")]).expect("durable");
+        commit(&log, group(1), vec![LogChange::Remove, entry(2, 0, b"anew")]).expect("durable");
         log.close();
         assert_eq!(show(&open(&files), group(1)), "|2.0=anew|");
     }
 }
 
 #[test]
-fn what_a_later_version_wrote_is_refused_and_left_alone() {
+fn newer_format_is_rejected_and_left_unchanged() {
     let later_segment = |bytes: &mut Vec<u8>| {
         bytes[8] = 2;
         let sum = crc32fast::hash(&bytes[..28]);
         bytes[28..32].copy_from_slice(&sum.to_le_bytes());
     };
-    // The very last frame, which must not pass for a torn one.
+    // The last frame, which must not be treated as torn.
     let later_frame = |bytes: &mut Vec<u8>| {
         bytes[330] = 99;
         let sum = crc32fast::hash(&[16..24, 12..16, 320..324, 328..384].map(|range| &bytes[range]).concat());
@@ -277,29 +285,30 @@ fn what_a_later_version_wrote_is_refused_and_left_alone() {
         let files = two_groups();
         files.corrupt(FIRST, change);
         let before = (files.list().expect("a list"), files.content(FIRST));
-        let refused = Log::open(Arc::new(files.clone()), CONFIG).map(drop);
+        let refused = WriteAheadLog::open(Arc::new(files.clone()), CONFIG).map(drop);
         assert!(matches!(refused, Err(LogError::Format { .. })), "{refused:?}");
         assert_eq!((files.list().expect("a list"), files.content(FIRST)), before);
     }
 }
 
 #[test]
-fn a_thousand_writes_cost_one_sync_however_many_groups_they_are_of() {
+fn thousand_writes_cost_one_sync_for_any_number_of_groups() {
     for groups in [1, 10, 1000] {
-        let log =
-            Log::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 1 << 20 }).expect("open");
-        // They come while the writer is busy with the batch before.
+        let log = WriteAheadLog::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 1 << 20 })
+            .expect("open");
+        // The writes arrive while the writer is busy with the previous batch.
         let gate = Arc::new(std::sync::Barrier::new(2));
         let writers = gate.clone();
         let busy = move |_| {
             writers.wait();
             writers.wait();
         };
-        log.submit(group(1), vec![entry(1, 0, b"first")], Urgency::Now, busy).expect("queued");
+        log.submit(group(1), vec![entry(1, 0, b"first")], SyncUrgency::Now, busy).expect("queued");
         gate.wait();
         for number in 0..1000u64 {
             let id = GroupId(u128::from(number % groups).to_le_bytes());
-            log.submit(id, vec![entry(1, number / groups, &[0; 256])], Urgency::Now, drop).expect("queued");
+            log.submit(id, vec![entry(1, number / groups, &[0; 256])], SyncUrgency::Now, drop)
+                .expect("queued");
         }
         gate.wait();
         log.close();
@@ -308,8 +317,9 @@ fn a_thousand_writes_cost_one_sync_however_many_groups_they_are_of() {
 }
 
 #[test]
-fn groups_that_take_turns_sync_a_thousand_times_a_second_at_most() {
-    let log = Log::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 16 << 10 }).expect("open");
+fn alternating_groups_sync_at_most_once_per_millisecond() {
+    let log = WriteAheadLog::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 16 << 10 })
+        .expect("open");
     let started = std::time::Instant::now();
     for number in 0..200 {
         commit(&log, group(number), vec![entry(1, 0, b"x")]).expect("durable");
@@ -318,28 +328,28 @@ fn groups_that_take_turns_sync_a_thousand_times_a_second_at_most() {
 }
 
 #[test]
-fn a_full_disk_refuses_in_time_and_recovers_by_itself() {
+fn full_disk_is_detected_early_and_recovers_automatically() {
     let files = MemoryFiles::new();
     let log = open(&files);
-    assert!(log.accepting());
-    files.set_faults(Faults { full: true, ..Faults::default() });
-    // The spare segment is used up by these; they are acknowledged all the same.
+    assert!(log.is_accepting());
+    files.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+    // These writes use up the spare segment but are still acknowledged.
     let mut index = 0;
-    while log.accepting() {
+    while log.is_accepting() {
         commit(&log, group(1), vec![entry(1, index, &[b'x'; 200])]).expect("durable");
         index += 1;
         assert!(index < 100, "the full disk was not detected");
     }
     // The rest of the segment is the reserve.
     commit(&log, group(1), vec![entry(1, index, b"a delete")]).expect("durable");
-    files.set_faults(Faults::default());
+    files.set_faults(DiskFaults::default());
     for _ in 0..100 {
-        if log.accepting() {
+        if log.is_accepting() {
             break;
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(log.accepting(), "there is room again");
+    assert!(log.is_accepting(), "there is room again");
     for _ in 0..50 {
         index += 1;
         commit(&log, group(1), vec![entry(1, index, &[b'x'; 200])]).expect("durable");
@@ -350,38 +360,42 @@ fn a_full_disk_refuses_in_time_and_recovers_by_itself() {
 }
 
 #[test]
-fn a_full_disk_gives_back_what_nobody_needs_any_more() {
+fn full_disk_frees_obsolete_segments() {
     let files = MemoryFiles::new();
     let log = open(&files);
-    // A quiet group has something in the oldest segment.
+    // A quiet group has an entry in the oldest segment.
     commit(&log, group(9), vec![entry(1, 0, b"quiet")]).expect("durable");
-    files.set_faults(Faults { full: true, ..Faults::default() });
+    files.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
     let mut index = 0;
-    while log.accepting() {
+    while log.is_accepting() {
         commit(&log, group(1), vec![entry(1, index, &[b'x'; 200])]).expect("durable");
         index += 1;
     }
-    let purge = Change::PurgeTo(Position { term: 1, index: index - 1 });
+    let purge = LogChange::PurgeTo(LogPosition { term: 1, index: index - 1 });
     commit(&log, group(1), vec![purge]).expect("durable");
     for _ in 0..100 {
-        if log.accepting() {
+        if log.is_accepting() {
             break;
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(log.accepting(), "a segment was freed, though the disk is as full as before: {:?}", log.stats());
+    assert!(
+        log.is_accepting(),
+        "a segment was freed, though the disk is as full as before: {:?}",
+        log.stats()
+    );
     assert_eq!(show(&log, group(9)), "|1.0=quiet|");
 }
 
 #[test]
-fn old_segments_are_freed_and_quiet_groups_are_carried_along() {
+fn old_segments_are_freed_and_live_records_are_copied_forward() {
     let files = MemoryFiles::new();
     let log = open(&files);
-    let vote = Change::Note { slot: 0, value: Bytes::from_static(b"vote") };
+    let vote = LogChange::Metadata { slot: 0, value: Bytes::from_static(b"vote") };
     commit(&log, group(9), vec![vote, entry(1, 0, b"quiet"), entry(1, 1, b"one")]).expect("durable");
-    commit(&log, group(8), vec![Change::PurgeTo(Position { term: 2, index: 5 })]).expect("durable");
+    commit(&log, group(8), vec![LogChange::PurgeTo(LogPosition { term: 2, index: 5 })]).expect("durable");
     for index in 0..2000u64 {
-        let purge = Change::PurgeTo(Position { term: 1, index: index.saturating_sub(5) });
+        let purge = LogChange::PurgeTo(LogPosition { term: 1, index: index.saturating_sub(5) });
         commit(&log, group(1), vec![entry(1, index, &[b'x'; 100]), purge]).expect("durable");
     }
     let stats = log.stats();
@@ -402,7 +416,7 @@ fn old_segments_are_freed_and_quiet_groups_are_carried_along() {
 fn one_sync_serves_all_groups() {
     let directory = tempfile::tempdir().expect("a directory");
     let files = Arc::new(OsFiles::open(directory.path()).expect("open"));
-    let log = Log::open(files, LogConfig { segment_bytes: 8 << 20 }).expect("open");
+    let log = WriteAheadLog::open(files, LogConfig { segment_bytes: 8 << 20 }).expect("open");
     let (sender, receiver) = mpsc::channel();
     for number in 0..200u8 {
         for index in 0..10 {
@@ -410,7 +424,7 @@ fn one_sync_serves_all_groups() {
             let done = move |result: Result<(), LogError>| {
                 sender.send(result.is_ok()).expect("the receiver is waiting")
             };
-            log.submit(group(number), vec![entry(1, index, &[number; 256])], Urgency::Now, done)
+            log.submit(group(number), vec![entry(1, index, &[number; 256])], SyncUrgency::Now, done)
                 .expect("queued");
         }
     }
@@ -428,13 +442,13 @@ fn one_sync_serves_all_groups() {
 
 /// A naive model of one group.
 #[derive(Clone, Default, Debug, PartialEq)]
-struct Model {
+struct GroupModel {
     purged: Option<(u64, u64)>,
     entries: BTreeMap<u64, (u64, Vec<u8>)>,
-    note: Option<u8>,
+    metadata: Option<u8>,
 }
 
-impl Model {
+impl GroupModel {
     fn next(&self) -> u64 {
         self.entries
             .last_key_value()
@@ -445,24 +459,24 @@ impl Model {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum ModelStep {
     Append { group: u8, term: u64, length: usize },
     Truncate { group: u8, back: u64 },
     Purge { group: u8, back: u64, term: u64 },
-    Note { group: u8, value: u8 },
+    Metadata { group: u8, value: u8 },
     Remove { group: u8 },
     Restart,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = ModelStep> {
     let group = 0..4u8;
     prop_oneof![
-        12 => (group.clone(), 0..5u64, 0..600usize).prop_map(|(group, term, length)| Step::Append { group, term, length }),
-        2 => (group.clone(), 0..6u64).prop_map(|(group, back)| Step::Truncate { group, back }),
-        3 => (group.clone(), 0..6u64, 0..5u64).prop_map(|(group, back, term)| Step::Purge { group, back, term }),
-        2 => (group.clone(), any::<u8>()).prop_map(|(group, value)| Step::Note { group, value }),
-        1 => group.prop_map(|group| Step::Remove { group }),
-        1 => Just(Step::Restart),
+        12 => (group.clone(), 0..5u64, 0..600usize).prop_map(|(group, term, length)| ModelStep::Append { group, term, length }),
+        2 => (group.clone(), 0..6u64).prop_map(|(group, back)| ModelStep::Truncate { group, back }),
+        3 => (group.clone(), 0..6u64, 0..5u64).prop_map(|(group, back, term)| ModelStep::Purge { group, back, term }),
+        2 => (group.clone(), any::<u8>()).prop_map(|(group, value)| ModelStep::Metadata { group, value }),
+        1 => group.prop_map(|group| ModelStep::Remove { group }),
+        1 => Just(ModelStep::Restart),
     ]
 }
 
@@ -473,41 +487,41 @@ proptest! {
     fn whatever_happens_the_log_agrees_with_a_naive_model(steps in prop::collection::vec(step(), 1..120)) {
         let files = MemoryFiles::new();
         let mut log = open(&files);
-        let mut models: BTreeMap<u8, Model> = BTreeMap::new();
+        let mut models: BTreeMap<u8, GroupModel> = BTreeMap::new();
         for step in steps {
             match step {
-                Step::Append { group: number, term, length } => {
+                ModelStep::Append { group: number, term, length } => {
                     let model = models.entry(number).or_default();
                     let (index, body) = (model.next(), vec![number; length]);
                     commit(&log, group(number), vec![entry(term, index, &body)]).expect("durable");
                     model.entries.insert(index, (term, body));
                 }
-                Step::Truncate { group: number, back } => {
+                ModelStep::Truncate { group: number, back } => {
                     let model = models.entry(number).or_default();
                     let from = model.next().saturating_sub(back);
-                    commit(&log, group(number), vec![Change::TruncateFrom(from)]).expect("durable");
+                    commit(&log, group(number), vec![LogChange::TruncateFrom(from)]).expect("durable");
                     model.entries.split_off(&from);
                 }
-                Step::Purge { group: number, back, term } => {
+                ModelStep::Purge { group: number, back, term } => {
                     let model = models.entry(number).or_default();
                     let index = model.next().saturating_sub(back).max(model.purged.map_or(0, |(_, i)| i));
-                    commit(&log, group(number), vec![Change::PurgeTo(Position { term, index })]).expect("durable");
+                    commit(&log, group(number), vec![LogChange::PurgeTo(LogPosition { term, index })]).expect("durable");
                     model.entries = model.entries.split_off(&(index + 1));
                     model.purged = Some((term, index));
                 }
-                Step::Note { group: number, value } => {
-                    let change = Change::Note { slot: 0, value: Bytes::copy_from_slice(&[value]) };
+                ModelStep::Metadata { group: number, value } => {
+                    let change = LogChange::Metadata { slot: 0, value: Bytes::copy_from_slice(&[value]) };
                     commit(&log, group(number), vec![change]).expect("durable");
-                    models.entry(number).or_default().note = Some(value);
+                    models.entry(number).or_default().metadata = Some(value);
                 }
-                Step::Remove { group: number } => {
-                    commit(&log, group(number), vec![Change::Remove]).expect("durable");
+                ModelStep::Remove { group: number } => {
+                    commit(&log, group(number), vec![LogChange::Remove]).expect("durable");
                     models.remove(&number);
                 }
-                Step::Restart => {
+                ModelStep::Restart => {
                     log.close();
-                    log = open(&files.crash(Crash::Lost));
-                    // From here on the crashed disk is the disk.
+                    log = open(&files.crash(CrashMode::Lost));
+                    // Continue with the original disk.
                     log.close();
                     log = open(&files);
                 }
@@ -523,7 +537,7 @@ proptest! {
                     .map(|record| (record.position.index, (record.position.term, record.body.to_vec())))
                     .collect();
                 prop_assert_eq!(entries, model.entries);
-                prop_assert_eq!(log.note(group(number), 0).map(|value| value[0]), model.note);
+                prop_assert_eq!(log.metadata(group(number), 0).map(|value| value[0]), model.metadata);
             }
         }
     }

@@ -1,67 +1,71 @@
-//! History that watchers have passed is kept compressed, some hundred events to a block.
+//! Compresses event history that watchers have already consumed, in blocks of a few hundred events.
 //!
-//! An event keeps the version that it replaced alive for minutes, with all that was parsed and encoded of it, for a
-//! watch that may resume and hardly ever does. Versions of one object differ by a few bytes, so little is left of them
-//! together. Readers notice nothing but that history ends at a block's edge.
+//! An event keeps the version that it replaced in memory for minutes, including its cached parsed and encoded
+//! forms, for a watch that may resume but rarely does. Versions of one object differ by a few bytes, so they
+//! compress very well together. The only visible effect for readers is that history ends at a block boundary.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::codec::{decode_events, encode_events};
-use crate::packed::{Deflated, OURS};
-use crate::ring::{EVENT_OVERHEAD, Ring, cost};
-use crate::{Event, EventKind, Revision, Space};
+use crate::compressed::{DECOMPRESS_INVARIANT, DeflatedBytes};
+use crate::ring::{EVENT_OVERHEAD, EventRing, cost};
+use crate::{EventKind, KeySpace, Revision, StoreEvent};
 
-/// By then watchers and the archive have had an event.
-const PASSED_AFTER_MS: i64 = 10_000;
-/// A block ends with the event that takes it to this [`cost`]. It is unpacked whole, and leaves the history whole.
+/// Minimum age of an event before it is compressed. By then, watchers and the backup have consumed it.
+const COMPRESS_AFTER_MS: i64 = 10_000;
+/// A block ends with the event that brings its total [`cost`] to this value. Blocks are small because each is
+/// decompressed and evicted as a whole.
 const BLOCK_BYTES: usize = 256 << 10;
-/// Between a block's events at most; the first stays as long as the last.
-const BLOCK_MS: u64 = 30_000;
-const WORTHWHILE_BYTES: usize = 64 << 10;
+/// Maximum time span of a block's events. It is limited because the first event is retained as long as the
+/// last.
+const MAX_BLOCK_SPAN_MS: u64 = 30_000;
+const MIN_FREED_BYTES: usize = 64 << 10;
 
 /// Consecutive events of one collection.
 #[derive(Debug)]
-pub(crate) struct Block {
+pub(crate) struct EventBlock {
     collection: Arc<str>,
-    /// `None` where that frees nothing, as with large values of random bytes: the events stay as they were.
-    packed: Option<Deflated>,
-    /// While anybody reads them: a thousand watches that resume together must not hold a copy each.
-    unpacked: Mutex<Unpacked>,
+    /// `None` if compression frees no memory, as with large random values. The events then stay uncompressed.
+    compressed: Option<DeflatedBytes>,
+    /// The events, cached while any reader holds them, so that a thousand watches that resume together share
+    /// one copy.
+    decompressed: Mutex<DecompressedEvents>,
     pub(crate) count: usize,
-    /// The events' [`cost`].
+    /// The total [`cost`] of the events.
     pub(crate) cost: usize,
     pub(crate) last: Revision,
     pub(crate) newest_ms: i64,
 }
 
 #[derive(Debug, Default)]
-struct Unpacked {
-    events: Vec<Arc<Event>>,
-    /// Their [`references`] without any reader's.
-    own: usize,
+struct DecompressedEvents {
+    events: Vec<Arc<StoreEvent>>,
+    /// The result of [`references`] when no reader holds any of the events.
+    base_references: usize,
 }
 
-impl Space {
-    /// Packs the events that are some seconds old at `now_ms`, where that frees enough, and says how many. Computes for
-    /// long, without holding the lock.
-    pub fn pack_history(&self, now_ms: i64) -> usize {
+impl KeySpace {
+    /// Compresses events that are at least ten seconds old at `now_ms`, if that frees enough memory. Returns
+    /// the number of events compressed. This is CPU-intensive, but does not hold the lock while compressing.
+    pub fn compress_history(&self, now_ms: i64) -> usize {
         let (blocks, due): (Vec<_>, Vec<_>) = self.read(|state| {
             let rings = || state.collections.values().map(|found| &found.ring);
             (
-                rings().flat_map(Ring::blocks).cloned().collect(),
-                rings().filter_map(|ring| worth_packing(ring, now_ms)).collect(),
+                rings().flat_map(EventRing::blocks).cloned().collect(),
+                rings().filter_map(|ring| compressible_events(ring, now_ms)).collect(),
             )
         });
-        blocks.iter().for_each(|block| block.forget_unread());
-        due.iter().map(|events| self.pack_events(events)).sum()
+        blocks.iter().for_each(|block| block.drop_unused_cache());
+        due.iter().map(|events| self.compress_events(events)).sum()
     }
 
-    /// Gives up when the ring has moved on meanwhile: one that is written so fast drops them soon.
-    fn pack_events(&self, events: &[Arc<Event>]) -> usize {
+    /// Stops if the ring has changed in the meantime. A ring that is written that fast evicts the events soon
+    /// anyway.
+    fn compress_events(&self, events: &[Arc<StoreEvent>]) -> usize {
         let mut done = 0;
-        while let Some(block) = Block::of_first(&events[done..]) {
+        while let Some(block) = EventBlock::from_leading_events(&events[done..]) {
             let (count, mut state) = (block.count, self.state.write());
             let found = state.collections.get_mut(&block.collection);
             if !found.is_some_and(|found| found.ring.replace(&events[done], block)) {
@@ -73,47 +77,49 @@ impl Space {
     }
 }
 
-/// Not a history of creations: those entries live on, and would be there twice.
-fn worth_packing(ring: &Ring, now_ms: i64) -> Option<Vec<Arc<Event>>> {
-    let passed = || ring.loose().take_while(|event| event.at_ms <= now_ms.saturating_sub(PASSED_AFTER_MS));
-    let least = WORTHWHILE_BYTES.max(passed().map(|event| cost(event)).sum::<usize>() / 4);
-    (passed().map(freed).sum::<usize>() >= least).then(|| passed().cloned().collect())
+/// Returns the events to compress, if that frees enough memory. It does not for creations: their entries are
+/// still live and would be stored twice.
+fn compressible_events(ring: &EventRing, now_ms: i64) -> Option<Vec<Arc<StoreEvent>>> {
+    let old_events =
+        || ring.uncompressed().take_while(|event| event.at_ms <= now_ms.saturating_sub(COMPRESS_AFTER_MS));
+    let min_freed = MIN_FREED_BYTES.max(old_events().map(|event| cost(event)).sum::<usize>() / 4);
+    (old_events().map(freed_bytes).sum::<usize>() >= min_freed).then(|| old_events().cloned().collect())
 }
 
-/// Bytes that only the history keeps, at least.
-fn freed(event: &Arc<Event>) -> usize {
-    let ended = match event.kind {
+/// Returns a lower bound on the bytes that only the history keeps alive for this event.
+fn freed_bytes(event: &Arc<StoreEvent>) -> usize {
+    let obsolete = match event.kind {
         EventKind::Put => event.previous.as_ref(),
         EventKind::Delete => Some(&event.entry),
     };
-    ended.map_or(0, |entry| EVENT_OVERHEAD + entry.value.len())
+    obsolete.map_or(0, |entry| EVENT_OVERHEAD + entry.value.len())
 }
 
-/// Watches hold events, and lists of the past their entries.
-fn references(events: &[Arc<Event>]) -> usize {
+/// Counts references to the events (held by watches) and to their entries (held by lists at past revisions).
+fn references(events: &[Arc<StoreEvent>]) -> usize {
     let entries = events.iter().flat_map(|event| event.previous.iter().chain([&event.entry]));
     events.iter().map(Arc::strong_count).chain(entries.map(Arc::strong_count)).sum()
 }
 
-impl Block {
-    /// Of as many of `events` as one block takes.
-    fn of_first(events: &[Arc<Event>]) -> Option<Block> {
+impl EventBlock {
+    /// Builds a block from as many leading `events` as fit.
+    fn from_leading_events(events: &[Arc<StoreEvent>]) -> Option<EventBlock> {
         let (first, mut count, mut bytes) = (events.first()?, 0, 0);
         for event in events {
-            if bytes >= BLOCK_BYTES || event.at_ms.abs_diff(first.at_ms) > BLOCK_MS {
+            if bytes >= BLOCK_BYTES || event.at_ms.abs_diff(first.at_ms) > MAX_BLOCK_SPAN_MS {
                 break;
             }
             count += 1;
             bytes += cost(event);
         }
         let events = &events[..count];
-        let packed = Deflated::of(&encode_events(events))
-            .filter(|packed| packed.len() < events.iter().map(freed).sum());
-        let kept = if packed.is_some() { Vec::new() } else { events.to_vec() };
-        Some(Block {
+        let compressed = DeflatedBytes::compress(&encode_events(events))
+            .filter(|compressed| compressed.len() < events.iter().map(freed_bytes).sum());
+        let retained = if compressed.is_some() { Vec::new() } else { events.to_vec() };
+        Some(EventBlock {
             collection: first.entry.key.collection.clone(),
-            packed,
-            unpacked: Mutex::new(Unpacked { events: kept, own: 0 }),
+            compressed,
+            decompressed: Mutex::new(DecompressedEvents { events: retained, base_references: 0 }),
             count,
             cost: bytes,
             last: events.last()?.revision,
@@ -121,31 +127,31 @@ impl Block {
         })
     }
 
-    /// The same copy for all who ask while one of them holds any of it.
-    pub(crate) fn shared_events(&self) -> Vec<Arc<Event>> {
-        let mut unpacked = self.unpacked.lock();
-        if unpacked.events.is_empty() {
-            let events = self.unpack();
-            *unpacked = Unpacked { own: references(&events), events };
+    /// Returns the events. All callers share one copy as long as any of them holds a part of it.
+    pub(crate) fn shared_events(&self) -> Vec<Arc<StoreEvent>> {
+        let mut decompressed = self.decompressed.lock();
+        if decompressed.events.is_empty() {
+            let events = self.decompress();
+            *decompressed = DecompressedEvents { base_references: references(&events), events };
         }
-        unpacked.events.clone()
+        decompressed.events.clone()
     }
 
-    /// Leaves no copy behind.
-    pub(crate) fn events(&self) -> Vec<Arc<Event>> {
-        let at_hand = self.unpacked.lock().events.clone();
-        if at_hand.is_empty() { self.unpack() } else { at_hand }
+    /// Returns the events without caching a decompressed copy.
+    pub(crate) fn events(&self) -> Vec<Arc<StoreEvent>> {
+        let cached = self.decompressed.lock().events.clone();
+        if cached.is_empty() { self.decompress() } else { cached }
     }
 
-    fn unpack(&self) -> Vec<Arc<Event>> {
-        let packed = self.packed.as_ref().expect("uncompressed events are always retained");
-        decode_events(&packed.plain(), &self.collection).expect(OURS)
+    fn decompress(&self) -> Vec<Arc<StoreEvent>> {
+        let compressed = self.compressed.as_ref().expect("uncompressed events are always retained");
+        decode_events(&compressed.decompress(), &self.collection).expect(DECOMPRESS_INVARIANT)
     }
 
-    fn forget_unread(&self) {
-        let mut unpacked = self.unpacked.lock();
-        if self.packed.is_some() && references(&unpacked.events) == unpacked.own {
-            *unpacked = Unpacked::default();
+    fn drop_unused_cache(&self) {
+        let mut decompressed = self.decompressed.lock();
+        if self.compressed.is_some() && references(&decompressed.events) == decompressed.base_references {
+            *decompressed = DecompressedEvents::default();
         }
     }
 }

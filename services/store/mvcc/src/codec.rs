@@ -1,8 +1,8 @@
-//! The binary forms of a [`Command`] (one log entry) and of a whole key space (a checkpoint).
+//! The binary encodings of a [`WriteCommand`] (one log entry) and of a whole key space (a checkpoint).
 //!
-//! Both begin with a format number. An [`Image`] is captured under the lock for the price of some pointers
-//! and encoded outside it. It carries the event rings too, so that watches resume after a restart; an entry
-//! that is both live and in a ring is written once.
+//! Both start with a format number. A [`KeySpaceImage`] is captured under the lock by copying a few pointers,
+//! and is encoded outside the lock. It includes the event rings, so that watches can resume after a restart.
+//! An entry that is both live and in a ring is written once.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -11,13 +11,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::OrdMap;
 
+use crate::compressed::CompressibleEntries;
 use crate::intern;
-use crate::packed::Packable;
-use crate::ring::{Ring, Stretch};
-use crate::space::{Collection, State, entry_cost};
-use crate::types::{Command, Entry, Event, EventKind, Expect, Key, Op, Revision, Term, Value};
-use crate::wire::{DecodeError, Reader, Writer};
-use crate::{Limits, Mark, Memo, Space};
+use crate::ring::{EventRange, EventRing};
+use crate::space::{CollectionState, KeySpaceState, entry_cost};
+use crate::types::{
+    EventKind, KeyPrecondition, Revision, StoreEvent, StoreKey, StoredEntry, StoredValue, Term, WriteCommand,
+    WriteOp,
+};
+use crate::wire::{DecodeError, WireReader, WireWriter};
+use crate::{EntryMark, KeySpace, KeySpaceLimits, MemoSlot};
 
 const COMMAND_FORMAT: u8 = 1;
 const IMAGE_FORMAT: u8 = 1;
@@ -33,110 +36,111 @@ const EXPECT_ANY: u8 = 0;
 const EXPECT_ABSENT: u8 = 1;
 const EXPECT_AT: u8 = 2;
 
-impl Command {
-    /// The bytes that go into the log.
+impl WriteCommand {
+    /// Encodes the command for the log.
     pub fn encode(&self) -> Vec<u8> {
-        let estimate: usize = self.ops.iter().map(|op| op.weight() + 32).sum();
-        let mut to = Writer::with_capacity(32 + estimate);
-        to.byte(COMMAND_FORMAT);
-        to.signed(self.at_ms);
+        let estimate: usize = self.ops.iter().map(|op| op.size_bytes() + 32).sum();
+        let mut writer = WireWriter::with_capacity(32 + estimate);
+        writer.byte(COMMAND_FORMAT);
+        writer.signed(self.at_ms);
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-        to.byte(flag(self.fence.is_some(), FENCED) | flag(self.leads_to_delete, LEADS_TO_DELETE));
+        writer.byte(flag(self.fence.is_some(), FENCED) | flag(self.leads_to_delete, LEADS_TO_DELETE));
         if let Some(Term(term)) = self.fence {
-            to.number(term);
+            writer.varint(term);
         }
-        to.number(self.ops.len() as u64);
+        writer.varint(self.ops.len() as u64);
         for op in &self.ops {
-            write_op(&mut to, op);
+            write_op(&mut writer, op);
         }
-        to.finish()
+        writer.finish()
     }
 
-    /// The inverse of [`Command::encode`]; any bytes are safe to give.
-    pub fn decode(from: &[u8]) -> Result<Command, DecodeError> {
-        let mut from = Reader::new(from);
-        from.version(COMMAND_FORMAT)?;
-        let at_ms = from.signed()?;
-        let flags = from.byte()?;
+    /// The inverse of [`WriteCommand::encode`]. Safe to call with untrusted bytes.
+    pub fn decode(input: &[u8]) -> Result<WriteCommand, DecodeError> {
+        let mut input = WireReader::new(input);
+        input.version(COMMAND_FORMAT)?;
+        let at_ms = input.signed()?;
+        let flags = input.byte()?;
         if flags & !(FENCED | LEADS_TO_DELETE) != 0 {
-            return Err(from.invalid("flags of a command"));
+            return Err(input.invalid("flags of a command"));
         }
-        let fence = if flags & FENCED == 0 { None } else { Some(Term(from.number()?)) };
-        let count = from.count(4)?;
+        let fence = if flags & FENCED == 0 { None } else { Some(Term(input.varint()?)) };
+        let count = input.count(4)?;
         let mut ops = Vec::with_capacity(count);
         for _ in 0..count {
-            ops.push(read_op(&mut from)?);
+            ops.push(read_op(&mut input)?);
         }
-        from.end()?;
-        Ok(Command { ops, fence, at_ms, leads_to_delete: flags & LEADS_TO_DELETE != 0 })
+        input.end()?;
+        Ok(WriteCommand { ops, fence, at_ms, leads_to_delete: flags & LEADS_TO_DELETE != 0 })
     }
 }
 
-impl Op {
-    /// Bytes that this op brings along, about.
-    pub fn weight(&self) -> usize {
+impl WriteOp {
+    /// Returns the approximate size of this operation's key and value in bytes.
+    pub fn size_bytes(&self) -> usize {
         let key = self.key();
         let value = match self {
-            Op::Put { value, .. } => value.len(),
-            Op::Delete { .. } => 0,
+            WriteOp::Put { value, .. } => value.len(),
+            WriteOp::Delete { .. } => 0,
         };
         key.collection.len() + key.name.len() + value
     }
 }
 
-fn write_op(to: &mut Writer, op: &Op) {
+fn write_op(writer: &mut WireWriter, op: &WriteOp) {
     let (tag, key, expect) = match op {
-        Op::Put { key, expect, shared, .. } => (if *shared { PUT_SHARED } else { PUT }, key, expect),
-        Op::Delete { key, expect } => (DELETE, key, expect),
+        WriteOp::Put { key, expect, shared, .. } => (if *shared { PUT_SHARED } else { PUT }, key, expect),
+        WriteOp::Delete { key, expect } => (DELETE, key, expect),
     };
-    to.byte(tag);
-    to.bytes(key.collection.as_bytes());
-    to.bytes(key.name.as_bytes());
+    writer.byte(tag);
+    writer.bytes(key.collection.as_bytes());
+    writer.bytes(key.name.as_bytes());
     match expect {
-        Expect::Any => to.byte(EXPECT_ANY),
-        Expect::Absent => to.byte(EXPECT_ABSENT),
-        Expect::At(revision) => {
-            to.byte(EXPECT_AT);
-            to.number(revision.0);
+        KeyPrecondition::Any => writer.byte(EXPECT_ANY),
+        KeyPrecondition::Absent => writer.byte(EXPECT_ABSENT),
+        KeyPrecondition::At(revision) => {
+            writer.byte(EXPECT_AT);
+            writer.varint(revision.0);
         }
     }
-    if let Op::Put { value, expires_at_ms, .. } = op {
-        to.optional_signed(*expires_at_ms);
-        to.bytes(&value.stamp);
-        to.bytes(&value.body);
+    if let WriteOp::Put { value, expires_at_ms, .. } = op {
+        writer.optional_signed(*expires_at_ms);
+        writer.bytes(&value.stamp);
+        writer.bytes(&value.body);
     }
 }
 
-fn read_op(from: &mut Reader<'_>) -> Result<Op, DecodeError> {
-    let tag = from.byte()?;
-    let key = Key { collection: intern::name(from.text()?), name: from.text()?.into() };
-    let expect = match from.byte()? {
-        EXPECT_ANY => Expect::Any,
-        EXPECT_ABSENT => Expect::Absent,
-        EXPECT_AT => Expect::At(Revision(from.number()?)),
-        _ => return Err(from.invalid("expectation")),
+fn read_op(reader: &mut WireReader<'_>) -> Result<WriteOp, DecodeError> {
+    let tag = reader.byte()?;
+    let key = StoreKey { collection: intern::name(reader.text()?), name: reader.text()?.into() };
+    let expect = match reader.byte()? {
+        EXPECT_ANY => KeyPrecondition::Any,
+        EXPECT_ABSENT => KeyPrecondition::Absent,
+        EXPECT_AT => KeyPrecondition::At(Revision(reader.varint()?)),
+        _ => return Err(reader.invalid("expectation")),
     };
     match tag {
         PUT | PUT_SHARED => {
-            let expires_at_ms = from.optional_signed()?;
-            let stamp = from.bytes()?;
-            let body = from.bytes()?;
-            Ok(Op::Put {
+            let expires_at_ms = reader.optional_signed()?;
+            let stamp = reader.bytes()?;
+            let body = reader.bytes()?;
+            Ok(WriteOp::Put {
                 key,
-                value: Value { body, stamp },
+                value: StoredValue { body, stamp },
                 expect,
                 expires_at_ms,
                 shared: tag == PUT_SHARED,
             })
         }
-        DELETE => Ok(Op::Delete { key, expect }),
-        _ => Err(from.invalid("op")),
+        DELETE => Ok(WriteOp::Delete { key, expect }),
+        _ => Err(reader.invalid("op")),
     }
 }
 
-/// Everything a key space holds at one revision, captured cheaply, encoded at leisure.
+/// The whole content of a key space at one revision. It is cheap to capture and can be encoded later without
+/// the lock.
 #[derive(Debug)]
-pub struct Image {
+pub struct KeySpaceImage {
     pub revision: Revision,
     pub term: Term,
     history_starts: Revision,
@@ -146,14 +150,14 @@ pub struct Image {
 #[derive(Debug)]
 struct CollectionImage {
     name: Arc<str>,
-    entries: Packable,
-    history: Stretch,
+    entries: CompressibleEntries,
+    history: EventRange,
     complete_after: Revision,
 }
 
-impl Space {
-    /// Captures the whole key space as it is now.
-    pub fn image(&self) -> Image {
+impl KeySpace {
+    /// Captures the current state of the whole key space.
+    pub fn image(&self) -> KeySpaceImage {
         self.read(|state| {
             let mut collections: Vec<CollectionImage> = state
                 .collections
@@ -169,7 +173,7 @@ impl Space {
                 })
                 .collect();
             collections.sort_by(|a, b| a.name.cmp(&b.name));
-            Image {
+            KeySpaceImage {
                 revision: state.revision,
                 term: state.term,
                 history_starts: state.history_starts,
@@ -178,53 +182,55 @@ impl Space {
         })
     }
 
-    /// A key space from an encoded image; any bytes are safe to give.
-    pub fn restore(limits: Limits, image: &[u8]) -> Result<Space, DecodeError> {
-        Ok(Space::from_state(limits, read_state(image)?))
+    /// Creates a key space from an encoded image. Safe to call with untrusted bytes.
+    pub fn restore(limits: KeySpaceLimits, image: &[u8]) -> Result<KeySpace, DecodeError> {
+        Ok(KeySpace::from_state(limits, read_state(image)?))
     }
 
-    /// Replaces everything by an encoded image, as when a peer sends its state.
+    /// Replaces the whole state with an encoded image, as when a peer sends a Raft snapshot.
     ///
-    /// Running watches go on when their place in history is in the image, and end as compacted when not.
+    /// A running watch continues if the image's history includes its position. Otherwise it ends with a
+    /// compaction error.
     pub fn install(&self, image: &[u8]) -> Result<(), DecodeError> {
         self.replace(read_state(image)?);
         Ok(())
     }
 }
 
-/// How much of an encoded image is in memory at once, about.
-const PIECE_BYTES: usize = 256 << 10;
+/// Approximate size of the part of an encoded image that is in memory at one time.
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// An encoded image with its entries left out, for whoever has most of them written down already.
+/// An encoded image without its entries, for incremental checkpoints that have already stored most entries.
 ///
-/// With [`Entry::encode`] of each put in at its offset, it is [`Image::encode`]. An entry never changes and its
-/// revision is its own alone, so what was written of it once is good for every later image.
+/// Inserting the output of [`StoredEntry::encode`] for each entry at its offset gives the output of
+/// [`KeySpaceImage::encode`]. An entry is immutable and has a unique revision, so its encoding is valid for
+/// every later image.
 #[derive(Debug)]
-pub struct Outline {
+pub struct ImageOutline {
     pub bytes: Vec<u8>,
-    /// Offsets into `bytes`, ascending, and what belongs there.
-    pub entries: Vec<(usize, Arc<Entry>)>,
+    /// Ascending offsets into `bytes`, each with the entry that belongs there.
+    pub entries: Vec<(usize, Arc<StoredEntry>)>,
 }
 
-impl Entry {
-    /// Appends the entry as images hold it.
-    pub fn encode(&self, to: &mut Writer) {
-        to.bytes(self.key.name.as_bytes());
-        to.number(self.modified.0);
-        to.number(self.created.0);
-        to.optional_signed(self.expires_at_ms);
-        to.byte(u8::from(self.shared));
-        to.bytes(&self.value.stamp);
-        to.bytes(&self.value.body);
+impl StoredEntry {
+    /// Appends the entry in the encoding that images use.
+    pub fn encode(&self, writer: &mut WireWriter) {
+        writer.bytes(self.key.name.as_bytes());
+        writer.varint(self.modified.0);
+        writer.varint(self.created.0);
+        writer.optional_signed(self.expires_at_ms);
+        writer.byte(u8::from(self.shared));
+        writer.bytes(&self.value.stamp);
+        writer.bytes(&self.value.body);
     }
 }
 
-impl Image {
-    /// The bytes that go into a checkpoint.
+impl KeySpaceImage {
+    /// Encodes the image for a checkpoint.
     pub fn encode(&self) -> Vec<u8> {
         let mut all = Vec::new();
-        let written = self.write(|piece| {
-            all.extend_from_slice(piece);
+        let written = self.write(|chunk| {
+            all.extend_from_slice(chunk);
             Ok::<(), Infallible>(())
         });
         match written {
@@ -232,28 +238,30 @@ impl Image {
         }
     }
 
-    /// Hands [`Image::encode`] to `take` piece by piece: a large key space must not be in memory twice.
-    pub fn write<E>(&self, mut take: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
-        let mut to = Writer::with_capacity(4096);
-        self.walk(&mut to, &mut |to, entry| {
-            entry.encode(to);
-            to.hand_over(PIECE_BYTES, &mut take)
+    /// Passes the output of [`KeySpaceImage::encode`] to `sink` in chunks, so that a large key space is not
+    /// in memory twice.
+    pub fn write<E>(&self, mut sink: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        let mut writer = WireWriter::with_capacity(4096);
+        self.encode_with(&mut writer, &mut |writer, entry| {
+            entry.encode(writer);
+            writer.flush_to(CHUNK_BYTES, &mut sink)
         })?;
-        to.hand_over(0, &mut take)
+        writer.flush_to(0, &mut sink)
     }
 
-    /// The image without the bytes of its entries.
-    pub fn outline(&self) -> Outline {
-        let (mut to, mut entries) = (Writer::default(), Vec::new());
-        let Ok(()) = self.walk(&mut to, &mut |to, entry| {
-            entries.push((to.offset(), entry.clone()));
+    /// Encodes the image without the bytes of its entries.
+    pub fn outline(&self) -> ImageOutline {
+        let (mut writer, mut entries) = (WireWriter::default(), Vec::new());
+        let Ok(()) = self.encode_with(&mut writer, &mut |writer, entry| {
+            entries.push((writer.offset(), entry.clone()));
             Ok::<(), Infallible>(())
         });
-        Outline { bytes: to.finish(), entries }
+        ImageOutline { bytes: writer.finish(), entries }
     }
 
-    /// Leaves out the events, and with them what was deleted or replaced. Watches cannot resume from before it.
-    pub fn forget_history(&mut self) {
+    /// Removes the events, and with them all deleted and replaced versions. Watches cannot resume from an
+    /// earlier revision.
+    pub fn drop_history(&mut self) {
         for collection in &mut self.collections {
             if let Some(newest) = std::mem::take(&mut collection.history).last() {
                 collection.complete_after = newest;
@@ -261,198 +269,215 @@ impl Image {
         }
     }
 
-    /// Encodes all but the entries, which are left to `place`.
-    fn walk<E>(
+    /// Encodes everything except the entries, which are passed to `write_entry`.
+    fn encode_with<E>(
         &self,
-        to: &mut Writer,
-        place: &mut impl FnMut(&mut Writer, &Arc<Entry>) -> Result<(), E>,
+        writer: &mut WireWriter,
+        write_entry: &mut impl FnMut(&mut WireWriter, &Arc<StoredEntry>) -> Result<(), E>,
     ) -> Result<(), E> {
-        to.byte(IMAGE_FORMAT);
-        to.number(self.revision.0);
-        to.number(self.term.0);
-        to.number(self.history_starts.0);
-        to.number(self.collections.len() as u64);
+        writer.byte(IMAGE_FORMAT);
+        writer.varint(self.revision.0);
+        writer.varint(self.term.0);
+        writer.varint(self.history_starts.0);
+        writer.varint(self.collections.len() as u64);
         for collection in &self.collections {
-            to.bytes(collection.name.as_bytes());
-            to.number(collection.complete_after.0);
-            write_content(to, &collection.entries, &collection.history.events(), place)?;
+            writer.bytes(collection.name.as_bytes());
+            writer.varint(collection.complete_after.0);
+            write_content(writer, &collection.entries, &collection.history.events(), write_entry)?;
         }
         Ok(())
     }
 }
 
-/// Events of one collection with the entries that they name, as an image has them.
-pub(crate) fn encode_events(events: &[Arc<Event>]) -> Vec<u8> {
-    let mut to = Writer::default();
-    let Ok(()) = write_content(&mut to, &OrdMap::new(), events, &mut |to, entry| {
-        entry.encode(to);
+/// Encodes events of one collection and the entries that they reference, in the image format.
+pub(crate) fn encode_events(events: &[Arc<StoreEvent>]) -> Vec<u8> {
+    let mut writer = WireWriter::default();
+    let Ok(()) = write_content(&mut writer, &OrdMap::new(), events, &mut |writer, entry| {
+        entry.encode(writer);
         Ok::<(), Infallible>(())
     });
-    to.finish()
+    writer.finish()
 }
 
 /// The inverse of [`encode_events`].
-pub(crate) fn decode_events(from: &[u8], collection: &Arc<str>) -> Result<Vec<Arc<Event>>, DecodeError> {
-    Ok(read_content(&mut Reader::new(from), collection, Revision(0), Revision(u64::MAX))?.events)
+pub(crate) fn decode_events(
+    bytes: &[u8],
+    collection: &Arc<str>,
+) -> Result<Vec<Arc<StoreEvent>>, DecodeError> {
+    Ok(read_content(&mut WireReader::new(bytes), collection, Revision(0), Revision(u64::MAX))?.events)
 }
 
 fn write_content<E>(
-    to: &mut Writer,
-    live: &OrdMap<Arc<str>, Arc<Entry>>,
-    events: &[Arc<Event>],
-    place: &mut impl FnMut(&mut Writer, &Arc<Entry>) -> Result<(), E>,
+    writer: &mut WireWriter,
+    live: &OrdMap<Arc<str>, Arc<StoredEntry>>,
+    events: &[Arc<StoreEvent>],
+    write_entry: &mut impl FnMut(&mut WireWriter, &Arc<StoredEntry>) -> Result<(), E>,
 ) -> Result<(), E> {
-    // An entry's revision is its own alone, so it names the entry within the collection.
-    let mut places: HashMap<Revision, u64> = HashMap::with_capacity(live.len());
-    let mut table: Vec<&Arc<Entry>> = Vec::with_capacity(live.len());
+    // An entry's revision is unique, so it identifies the entry within the collection.
+    let mut indexes: HashMap<Revision, u64> = HashMap::with_capacity(live.len());
+    let mut table: Vec<&Arc<StoredEntry>> = Vec::with_capacity(live.len());
     let mentioned = events.iter().flat_map(|event| [Some(&event.entry), event.previous.as_ref()]);
     for entry in live.values().chain(mentioned.flatten()) {
-        places.entry(entry.modified).or_insert_with(|| {
+        indexes.entry(entry.modified).or_insert_with(|| {
             table.push(entry);
             table.len() as u64 - 1
         });
     }
-    to.number(table.len() as u64);
+    writer.varint(table.len() as u64);
     for entry in &table {
-        place(to, entry)?;
+        write_entry(writer, entry)?;
     }
-    // The live ones came first, in the order of their names.
-    to.number(live.len() as u64);
-    to.number(events.len() as u64);
+    // The live entries are first in the table, sorted by name.
+    writer.varint(live.len() as u64);
+    writer.varint(events.len() as u64);
     for event in events {
-        to.byte(match event.kind {
+        writer.byte(match event.kind {
             EventKind::Put => 0,
             EventKind::Delete => 1,
         });
-        to.number(event.revision.0);
-        to.signed(event.at_ms);
-        to.number(places[&event.entry.modified]);
-        to.number(event.previous.as_ref().map_or(0, |entry| places[&entry.modified] + 1));
+        writer.varint(event.revision.0);
+        writer.signed(event.at_ms);
+        writer.varint(indexes[&event.entry.modified]);
+        writer.varint(event.previous.as_ref().map_or(0, |entry| indexes[&entry.modified] + 1));
     }
     Ok(())
 }
 
-fn read_state(image: &[u8]) -> Result<State, DecodeError> {
-    let mut from = Reader::new(image);
-    from.version(IMAGE_FORMAT)?;
-    let mut state = State {
-        revision: Revision(from.number()?),
-        term: Term(from.number()?),
-        history_starts: Revision(from.number()?),
-        ..State::default()
+fn read_state(image: &[u8]) -> Result<KeySpaceState, DecodeError> {
+    let mut reader = WireReader::new(image);
+    reader.version(IMAGE_FORMAT)?;
+    let mut state = KeySpaceState {
+        revision: Revision(reader.varint()?),
+        term: Term(reader.varint()?),
+        history_starts: Revision(reader.varint()?),
+        ..KeySpaceState::default()
     };
-    let count = from.count(4)?;
+    let count = reader.count(4)?;
     for _ in 0..count {
-        let (name, collection) = read_collection(&mut from, &mut state)?;
+        let (name, collection) = read_collection(&mut reader, &mut state)?;
         if state.collections.insert(name, collection).is_some() {
-            return Err(from.invalid("duplicate collection"));
+            return Err(reader.invalid("duplicate collection"));
         }
     }
-    from.end()?;
+    reader.end()?;
     Ok(state)
 }
 
-fn read_collection(from: &mut Reader<'_>, state: &mut State) -> Result<(Arc<str>, Collection), DecodeError> {
-    let name = intern::name(from.text()?);
-    let complete_after = Revision(from.number()?);
-    let Content { live, events } = read_content(from, &name, complete_after, state.revision)?;
+fn read_collection(
+    reader: &mut WireReader<'_>,
+    state: &mut KeySpaceState,
+) -> Result<(Arc<str>, CollectionState), DecodeError> {
+    let name = intern::name(reader.text()?);
+    let complete_after = Revision(reader.varint()?);
+    let CollectionContent { live, events } = read_content(reader, &name, complete_after, state.revision)?;
     let mut entries = OrdMap::new();
     for entry in &live {
         state.usage.bytes += entry_cost(&entry.key, &entry.value);
         state.usage.keys += 1;
-        state.expire_later(entry);
+        state.track_expiry(entry);
         if entries.insert(entry.key.name.clone(), entry.clone()).is_some() {
-            return Err(from.invalid("duplicate key"));
+            return Err(reader.invalid("duplicate key"));
         }
     }
-    let mut ring = Ring::starting_after(complete_after);
+    let mut ring = EventRing::starting_after(complete_after);
     events.into_iter().for_each(|event| ring.load(event));
-    Ok((name, Collection { entries: entries.into(), ring, ..Collection::default() }))
+    Ok((name, CollectionState { entries: entries.into(), ring, ..CollectionState::default() }))
 }
 
-struct Content {
-    live: Vec<Arc<Entry>>,
-    events: Vec<Arc<Event>>,
+struct CollectionContent {
+    live: Vec<Arc<StoredEntry>>,
+    events: Vec<Arc<StoreEvent>>,
 }
 
 fn read_content(
-    from: &mut Reader<'_>,
+    reader: &mut WireReader<'_>,
     name: &Arc<str>,
     complete_after: Revision,
     newest: Revision,
-) -> Result<Content, DecodeError> {
-    let count = from.count(7)?;
+) -> Result<CollectionContent, DecodeError> {
+    let count = reader.count(7)?;
     let mut table = Vec::with_capacity(count);
     for _ in 0..count {
-        table.push(Arc::new(read_entry(from, name, newest)?));
+        table.push(Arc::new(read_entry(reader, name, newest)?));
     }
-    let live = from.number()?;
+    let live = reader.varint()?;
     if live > table.len() as u64 {
-        return Err(from.invalid("more live entries than entries"));
+        return Err(reader.invalid("more live entries than entries"));
     }
-    let count = from.count(5)?;
+    let count = reader.count(5)?;
     let mut events = Vec::with_capacity(count);
     let mut last = complete_after;
     for _ in 0..count {
-        let kind = match from.byte()? {
+        let kind = match reader.byte()? {
             0 => EventKind::Put,
             1 => EventKind::Delete,
-            _ => return Err(from.invalid("event kind")),
+            _ => return Err(reader.invalid("event kind")),
         };
-        let revision = Revision(from.number()?);
+        let revision = Revision(reader.varint()?);
         if revision <= last || revision > newest {
-            return Err(from.invalid("an event out of order"));
+            return Err(reader.invalid("an event out of order"));
         }
         last = revision;
-        let at_ms = from.signed()?;
-        let place = from.number()?;
-        let entry = at(from, &table, place)?;
-        let previous = match from.number()? {
+        let at_ms = reader.signed()?;
+        let index = reader.varint()?;
+        let entry = table_entry(reader, &table, index)?;
+        let previous = match reader.varint()? {
             0 => None,
-            place => Some(at(from, &table, place - 1)?),
+            index => Some(table_entry(reader, &table, index - 1)?),
         };
-        events.push(Arc::new(Event { kind, revision, at_ms, entry, previous, memo: Memo::default() }));
+        events.push(Arc::new(StoreEvent {
+            kind,
+            revision,
+            at_ms,
+            entry,
+            previous,
+            memo: MemoSlot::default(),
+        }));
     }
     table.truncate(live as usize);
-    Ok(Content { live: table, events })
+    Ok(CollectionContent { live: table, events })
 }
 
-fn at(from: &Reader<'_>, table: &[Arc<Entry>], place: u64) -> Result<Arc<Entry>, DecodeError> {
-    let found = usize::try_from(place).ok().and_then(|place| table.get(place));
-    found.cloned().ok_or_else(|| from.invalid("an event of an unknown entry"))
+fn table_entry(
+    reader: &WireReader<'_>,
+    table: &[Arc<StoredEntry>],
+    index: u64,
+) -> Result<Arc<StoredEntry>, DecodeError> {
+    let found = usize::try_from(index).ok().and_then(|index| table.get(index));
+    found.cloned().ok_or_else(|| reader.invalid("an event of an unknown entry"))
 }
 
 pub(crate) fn read_entry(
-    from: &mut Reader<'_>,
+    reader: &mut WireReader<'_>,
     collection: &Arc<str>,
     newest: Revision,
-) -> Result<Entry, DecodeError> {
-    let name: Arc<str> = from.text()?.into();
-    let modified = Revision(from.number()?);
-    let created = Revision(from.number()?);
+) -> Result<StoredEntry, DecodeError> {
+    let name: Arc<str> = reader.text()?.into();
+    let modified = Revision(reader.varint()?);
+    let created = Revision(reader.varint()?);
     if modified > newest || created > modified {
-        return Err(from.invalid("entry revision out of range"));
+        return Err(reader.invalid("entry revision out of range"));
     }
-    let expires_at_ms = from.optional_signed()?;
-    let shared = match from.byte()? {
+    let expires_at_ms = reader.optional_signed()?;
+    let shared = match reader.byte()? {
         0 => false,
         1 => true,
-        _ => return Err(from.invalid("shared flag")),
+        _ => return Err(reader.invalid("shared flag")),
     };
-    let (stamp, body) = (from.slice()?, from.slice()?);
+    let (stamp, body) = (reader.slice()?, reader.slice()?);
     let value = if shared {
-        Value { body: intern::body(body), stamp: Bytes::copy_from_slice(stamp) }
+        StoredValue { body: intern::body(body), stamp: Bytes::copy_from_slice(stamp) }
     } else {
-        Value::packed(stamp, body)
+        StoredValue::copy_compact(stamp, body)
     };
-    Ok(Entry {
-        key: Key { collection: collection.clone(), name },
+    Ok(StoredEntry {
+        key: StoreKey { collection: collection.clone(), name },
         value,
         created,
         modified,
         expires_at_ms,
         shared,
-        memo: Memo::default(),
-        mark: Mark::default(),
+        memo: MemoSlot::default(),
+        mark: EntryMark::default(),
     })
 }

@@ -1,4 +1,5 @@
-//! One copy per process of what all tenants hold alike: collection names and default objects' bodies.
+//! Interns data that is identical for all tenants, collection names and the bodies of default objects, so
+//! that a process holds one copy.
 
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
@@ -6,9 +7,10 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Bodies kept for sharing, at most. Default objects are some 200; the rest is for other versions of them.
+/// Maximum number of interned bodies. There are about 200 default objects; the rest is for other versions of
+/// them.
 const MAX_BODIES: usize = 4096;
-/// Collection names kept for sharing, at most; custom resources beyond it simply own their names.
+/// Maximum number of interned collection names. Further custom resources get their own copy of the name.
 const MAX_NAMES: usize = 16_384;
 
 static BODIES: LazyLock<Mutex<HashSet<Bytes>>> = LazyLock::new(Mutex::default);
@@ -16,25 +18,25 @@ static NAMES: LazyLock<Mutex<HashSet<Arc<str>>>> = LazyLock::new(Mutex::default)
 
 pub(crate) fn body(body: &[u8]) -> Bytes {
     let mut bodies = BODIES.lock();
-    if let Some(kept) = bodies.get(body) {
-        return kept.clone();
+    if let Some(interned) = bodies.get(body) {
+        return interned.clone();
     }
-    // A copy, since `body` may be a slice that keeps a whole log entry alive.
-    let kept = Bytes::copy_from_slice(body);
+    // Copy, because `body` may be a slice that keeps a whole log entry alive.
+    let interned = Bytes::copy_from_slice(body);
     if bodies.len() < MAX_BODIES {
-        bodies.insert(kept.clone());
+        bodies.insert(interned.clone());
     }
-    kept
+    interned
 }
 
 pub(crate) fn name(name: &str) -> Arc<str> {
     let mut names = NAMES.lock();
-    if let Some(kept) = names.get(name) {
-        return kept.clone();
+    if let Some(interned) = names.get(name) {
+        return interned.clone();
     }
-    let kept: Arc<str> = name.into();
+    let interned: Arc<str> = name.into();
     if names.len() < MAX_NAMES {
-        names.insert(kept.clone());
+        names.insert(interned.clone());
     }
-    kept
+    interned
 }

@@ -1,20 +1,21 @@
-//! One revisioned key space per tenant, in memory and pure.
+//! A revisioned, in-memory key space per tenant (MVCC), without I/O.
 //!
-//! [`Space`] is the state machine that every replica of a tenant applies the same [`Command`]s to: one
-//! counter, +1 per mutation, so a revision names the same moment on every replica. It is also the watch
-//! cache: the current entries of a collection are a persistent map (a [`Snapshot`] costs a pointer), and
-//! each collection keeps its recent events in a ring from which watches read at their own pace and from
-//! which a snapshot at an older revision is rebuilt. Start at [`Space::apply`].
+//! [`KeySpace`] is the state machine to which every replica of a tenant applies the same [`WriteCommand`]s.
+//! It has one revision counter that increases by 1 per mutation, so a revision identifies the same state on
+//! every replica. It is also the watch cache. The current entries of a collection are a persistent map, so a
+//! [`CollectionSnapshot`] costs one pointer. Each collection keeps its recent events in a ring, from which
+//! watches read at their own pace and from which snapshots at older revisions are rebuilt. Start at
+//! [`KeySpace::apply`].
 //!
-//! Not here: disks, consensus, clocks (the leader writes its time into the command), or any idea of what
-//! the bytes mean. This plane has never heard of a Pod.
+//! Not here: disks, consensus, clocks (the leader writes its time into the command), and the meaning of the
+//! stored bytes. The store knows nothing about Kubernetes.
 
 mod block;
 mod codec;
+mod compressed;
 mod export;
 mod intern;
 mod memo;
-mod packed;
 mod quota;
 mod ring;
 mod space;
@@ -22,14 +23,14 @@ mod types;
 mod watch;
 mod wire;
 
-pub use codec::{Image, Outline};
-pub use export::{Changes, Entries};
-pub use memo::{Mark, Memo};
-pub use quota::{Alarms, Quota};
-pub use space::{Limits, Snapshot, Space, Usage};
+pub use codec::{ImageOutline, KeySpaceImage};
+pub use export::{ChangeSet, EntryMap};
+pub use memo::{EntryMark, MemoSlot};
+pub use quota::{QuotaAlarms, StorageQuota};
+pub use space::{CollectionSnapshot, KeySpace, KeySpaceLimits, StorageUsage};
 pub use types::{
-    Applied, Command, Entry, Event, EventKind, Expect, Key, Op, Outcome, ReadError, Rejected, Revision, Term,
-    Value,
+    AppliedOp, ApplyError, ApplyResult, EventKind, KeyPrecondition, ReadError, Revision, StoreEvent,
+    StoreKey, StoredEntry, StoredValue, Term, WriteCommand, WriteOp,
 };
-pub use watch::{Batch, Watch};
-pub use wire::{DecodeError, Reader, Writer};
+pub use watch::{CollectionWatch, WatchBatch};
+pub use wire::{DecodeError, WireReader, WireWriter};

@@ -1,22 +1,24 @@
-//! Slots in which a higher plane keeps what it derived from an entry or event, made once, shared by all.
+//! Cache slots in which higher layers store values derived from an entry or event. Each is computed once and
+//! shared.
 
 use std::any::Any;
 use std::fmt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Holds one derived value of whichever type its single user chooses.
+/// Caches one derived value, of a type that its single user chooses.
 ///
-/// The store keeps bytes only, yet the API server wants the parsed header beside them, and all watchers
-/// want one encoded frame. The slot ties such a value's life to the entry's without naming its type.
+/// The store holds only bytes, but the API server needs the parsed header next to them, and all watchers
+/// should share one encoded frame. The slot ties the lifetime of such a value to the entry without naming its
+/// type.
 #[derive(Default)]
-pub struct Memo(OnceLock<Box<dyn Any + Send + Sync>>);
+pub struct MemoSlot(OnceLock<Box<dyn Any + Send + Sync>>);
 
-impl Memo {
-    /// The derived value, made by `make` at the first call.
+impl MemoSlot {
+    /// Returns the derived value, computing it with `make` on the first call.
     ///
     /// # Panics
-    /// If two callers use different types: a slot has one owner, so that is a bug.
+    /// If two callers use different types. A slot has one owner, so that is a bug.
     pub fn get_or_init<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> &T {
         self.0
             .get_or_init(|| Box::new(make()))
@@ -25,25 +27,26 @@ impl Memo {
     }
 }
 
-impl fmt::Debug for Memo {
+impl fmt::Debug for MemoSlot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.get().is_some() { "Memo(set)" } else { "Memo(empty)" })
     }
 }
 
-/// One word about an entry, for whoever walks over very many and must not look further at each.
+/// A 64-bit value cached inline in an entry, for scans over many entries that cannot afford to follow a
+/// pointer for each.
 ///
-/// What it says is the higher plane's business; 0 is what it says until it is set. Setting it again with
-/// another value is a bug, since an entry never changes.
+/// A higher layer defines its meaning. It is 0 until it is set. Setting a different value later is a bug,
+/// because an entry is immutable.
 #[derive(Debug, Default)]
-pub struct Mark(AtomicU64);
+pub struct EntryMark(AtomicU64);
 
-impl Mark {
+impl EntryMark {
     #[inline]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
-    pub fn set(&self, word: u64) {
-        self.0.store(word, Ordering::Relaxed);
+    pub fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
     }
 }

@@ -1,84 +1,89 @@
-//! How much one tenant may store, and when somebody should hear of it.
+//! Storage quotas and alarms of a tenant.
 //!
-//! Commands are refused when they are applied, so every replica and every replay must know the same quota at the
-//! same entry. A tenant's own quota is therefore an entry of its key space, not configuration.
+//! Commands are rejected when they are applied, so every replica and every replay must use the same quota at
+//! the same log entry. A tenant's quota is therefore stored as an entry in its key space, not in
+//! configuration.
 
-use crate::wire::{Reader, Writer};
-use crate::{Expect, Key, Op, Rejected, Usage, Value};
+use crate::wire::{WireReader, WireWriter};
+use crate::{ApplyError, KeyPrecondition, StorageUsage, StoreKey, StoredValue, WriteOp};
 
-/// This part of the quota is there beyond it, for changes to what exists.
-const RESERVE: u64 = 16;
-/// What leads to a delete may grow by so many bytes, as a mark or a condition does, until usage is twice the quota:
-/// the reserve may be used up, or the quota lowered. An entry can be on its way out for ever, hence the bounds.
-const MARK_BYTES: i128 = 4096;
-/// An alarm is on while no more than this part of a quota is left: early enough to act before anything is refused.
-const ALARM: u64 = 10;
+/// Updates of existing entries may exceed the quota by `quota / UPDATE_RESERVE_DIVISOR`.
+const UPDATE_RESERVE_DIVISOR: u64 = 16;
+/// Maximum growth of a write that leads to a delete, such as adding a deletion timestamp or a condition. Such
+/// writes are allowed until usage is twice the quota, because the reserve may be used up or the quota
+/// lowered. Both bounds are needed because an entry can stay in deletion forever.
+const MAX_PRE_DELETE_GROWTH_BYTES: i128 = 4096;
+/// An alarm is active while at most `quota / ALARM_DIVISOR` is left. That is early enough to act before
+/// writes are rejected.
+const ALARM_DIVISOR: u64 = 10;
 
-/// Bounds on live entries. What would add beyond either is refused; reads and deletes never are.
+/// Limits on the live entries of a key space. Writes that would exceed either limit are rejected; reads and
+/// deletes never are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Quota {
+pub struct StorageQuota {
     pub bytes: u64,
     pub keys: u64,
 }
 
-/// Which quotas are nine tenths used, or more. It follows from usage: there is nothing to disarm.
+/// The quotas that are at least 90% used. Alarms are derived from usage, so they clear automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Alarms {
+pub struct QuotaAlarms {
     pub bytes: bool,
     pub keys: bool,
 }
 
-/// What a command would do to usage.
+/// The change in usage that a command would cause.
 #[derive(Default)]
-pub(crate) struct Growth {
+pub(crate) struct UsageDelta {
     pub(crate) bytes: i128,
     pub(crate) keys: i128,
-    /// Whether it names a key that is not there.
+    /// True if the command names a key that does not exist.
     pub(crate) adds: bool,
     pub(crate) leads_to_delete: bool,
 }
 
-impl Quota {
-    /// The internal collection with a tenant's own quota. No quota refuses a write to it.
+impl StorageQuota {
+    /// The internal collection that stores a tenant's quota. Writes to it are exempt from the quota.
     pub const COLLECTION: &str = "_quota";
     pub(crate) const NAME: &str = "store";
 
-    /// The op that makes this the tenant's quota, in the place of what [`crate::Limits`] say.
-    pub fn to_op(self) -> Op {
-        let mut to = Writer::default();
-        to.number(self.bytes);
-        to.number(self.keys);
-        let key = Key::new(Quota::COLLECTION, Quota::NAME);
-        let value = Value { body: to.finish().into(), ..Value::default() };
-        Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }
+    /// Returns the operation that sets this as the tenant's quota, overriding [`crate::KeySpaceLimits`].
+    pub fn to_op(self) -> WriteOp {
+        let mut writer = WireWriter::default();
+        writer.varint(self.bytes);
+        writer.varint(self.keys);
+        let key = StoreKey::new(StorageQuota::COLLECTION, StorageQuota::NAME);
+        let value = StoredValue { body: writer.finish().into(), ..StoredValue::default() };
+        WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
     }
 
-    /// The alarms that are on at `usage`.
-    pub fn alarms(self, usage: Usage) -> Alarms {
-        let near = |used: u64, quota: u64| used >= quota - quota / ALARM;
-        Alarms { bytes: near(usage.bytes, self.bytes), keys: near(usage.keys, self.keys) }
+    /// Returns the alarms that are active at `usage`.
+    pub fn alarms(self, usage: StorageUsage) -> QuotaAlarms {
+        let near = |used: u64, quota: u64| used >= quota - quota / ALARM_DIVISOR;
+        QuotaAlarms { bytes: near(usage.bytes, self.bytes), keys: near(usage.keys, self.keys) }
     }
 
-    pub(crate) fn decode(body: &[u8]) -> Option<Quota> {
-        let mut from = Reader::new(body);
-        Some(Quota { bytes: from.number().ok()?, keys: from.number().ok()? })
+    pub(crate) fn decode(body: &[u8]) -> Option<StorageQuota> {
+        let mut reader = WireReader::new(body);
+        Some(StorageQuota { bytes: reader.varint().ok()?, keys: reader.varint().ok()? })
     }
 
-    /// What shrinks or keeps its size is let through even over quota, and so is what changes entries a little, or
-    /// nobody could ever clean up: many an upper plane writes into an entry that it is to go.
-    pub(crate) fn admit(self, usage: Usage, growth: &Growth) -> Result<(), Rejected> {
+    /// Checks a command against the quota. Writes that do not grow, and small updates of existing entries,
+    /// are allowed even over quota. Otherwise cleanup would be impossible, because higher layers often mark
+    /// an entry for deletion by updating it.
+    pub(crate) fn admit(self, usage: StorageUsage, growth: &UsageDelta) -> Result<(), ApplyError> {
         let over =
             |used: u64, more: i128, limit: u64| more > 0 && i128::from(used) + more > i128::from(limit);
         let reserve = match growth {
-            Growth { adds: true, .. } => 0,
-            Growth { leads_to_delete: true, bytes: ..=MARK_BYTES, .. } => self.bytes,
-            _ => self.bytes / RESERVE,
+            UsageDelta { adds: true, .. } => 0,
+            UsageDelta { leads_to_delete: true, bytes: ..=MAX_PRE_DELETE_GROWTH_BYTES, .. } => self.bytes,
+            _ => self.bytes / UPDATE_RESERVE_DIVISOR,
         };
         if over(usage.bytes, growth.bytes, self.bytes.saturating_add(reserve)) {
-            return Err(Rejected::OverQuota { used: usage.bytes, quota: self.bytes });
+            return Err(ApplyError::OverQuota { used: usage.bytes, quota: self.bytes });
         }
         if over(usage.keys, growth.keys, self.keys) {
-            return Err(Rejected::OverKeyQuota { used: usage.keys, quota: self.keys });
+            return Err(ApplyError::OverKeyQuota { used: usage.keys, quota: self.keys });
         }
         Ok(())
     }

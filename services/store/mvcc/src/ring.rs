@@ -1,41 +1,44 @@
-//! The recent events of one collection, bounded by bytes, count and age. The older ones may be packed (`block`).
+//! The recent events of one collection, bounded by size, count and age. Older events may be compressed
+//! (`block`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::Limits;
-use crate::block::Block;
-use crate::types::{Event, Revision};
+use crate::KeySpaceLimits;
+use crate::block::EventBlock;
+use crate::types::{Revision, StoreEvent};
 
-/// Estimated cost of an event beyond the entries it shares: the event itself and its place in the ring.
+/// Estimated memory of an event apart from the entries that it shares: the event itself and its slot in the
+/// ring.
 pub(crate) const EVENT_OVERHEAD: usize = 128;
 
-/// Events dropped for their age in one go. A burst grows old all at once, and whoever writes next must not pay for it.
-const AGED_PER_STEP: usize = 256;
+/// Maximum number of events evicted by age in one call. The events of a burst all expire together, and the
+/// next write must not pay for all of them.
+const MAX_AGED_PER_STEP: usize = 256;
 
 #[derive(Debug, Default)]
-pub(crate) struct Ring {
-    /// What came before `events`.
-    blocks: VecDeque<Arc<Block>>,
-    /// The newest event is always here.
-    events: VecDeque<Arc<Event>>,
-    /// Both as if nothing were packed.
+pub(crate) struct EventRing {
+    /// Compressed events, all older than `events`.
+    blocks: VecDeque<Arc<EventBlock>>,
+    /// Uncompressed events. The newest event is always here.
+    events: VecDeque<Arc<StoreEvent>>,
+    /// `count` and `bytes` include compressed events, at their uncompressed size.
     count: usize,
     bytes: usize,
-    /// Everything after this revision is in the ring.
+    /// The ring contains every event after this revision.
     pub(crate) complete_after: Revision,
 }
 
-/// Consecutive events, taken under the lock for the price of some pointers and unpacked outside it.
+/// Consecutive events, captured under the lock by copying pointers and decompressed outside it.
 #[derive(Debug, Default)]
-pub(crate) struct Stretch {
+pub(crate) struct EventRange {
     after: Revision,
-    blocks: Vec<Arc<Block>>,
-    events: Vec<Arc<Event>>,
+    blocks: Vec<Arc<EventBlock>>,
+    events: Vec<Arc<StoreEvent>>,
 }
 
-impl Stretch {
-    /// The revision of its newest event.
+impl EventRange {
+    /// Returns the revision of the newest event.
     pub(crate) fn last(&self) -> Option<Revision> {
         self.events.last().map(|event| event.revision).or(self.blocks.last().map(|block| block.last))
     }
@@ -44,34 +47,34 @@ impl Stretch {
         !self.blocks.is_empty()
     }
 
-    /// Oldest first, for a checkpoint or the archive, which read all of it once.
-    pub(crate) fn events(&self) -> Vec<Arc<Event>> {
-        self.read(Block::events)
+    /// Returns the events, oldest first, without caching. For checkpoints and backups, which read them once.
+    pub(crate) fn events(&self) -> Vec<Arc<StoreEvent>> {
+        self.read(EventBlock::events)
     }
 
-    /// The same for clients, who may be many and slow.
-    pub(crate) fn shared_events(&self) -> Vec<Arc<Event>> {
-        self.read(Block::shared_events)
+    /// Like `events`, but shares the decompressed copy. For clients, which may be many and slow.
+    pub(crate) fn shared_events(&self) -> Vec<Arc<StoreEvent>> {
+        self.read(EventBlock::shared_events)
     }
 
-    fn read(&self, events_of: fn(&Block) -> Vec<Arc<Event>>) -> Vec<Arc<Event>> {
+    fn read(&self, events_of: fn(&EventBlock) -> Vec<Arc<StoreEvent>>) -> Vec<Arc<StoreEvent>> {
         let older = self.blocks.iter().flat_map(|block| events_of(block));
         older.filter(|event| event.revision > self.after).chain(self.events.iter().cloned()).collect()
     }
 }
 
-impl Ring {
-    pub(crate) fn starting_after(complete_after: Revision) -> Ring {
-        Ring { complete_after, ..Ring::default() }
+impl EventRing {
+    pub(crate) fn starting_after(complete_after: Revision) -> EventRing {
+        EventRing { complete_after, ..EventRing::default() }
     }
 
-    pub(crate) fn push(&mut self, event: Arc<Event>, limits: &Limits, oldest_ms: i64) {
+    pub(crate) fn push(&mut self, event: Arc<StoreEvent>, limits: &KeySpaceLimits, oldest_ms: i64) {
         self.load(event);
         self.trim(limits, oldest_ms, drop);
     }
 
-    /// Takes back an event that a checkpoint kept; the next push trims.
-    pub(crate) fn load(&mut self, event: Arc<Event>) {
+    /// Appends an event without trimming, as when loading a checkpoint. The next push trims.
+    pub(crate) fn load(&mut self, event: Arc<StoreEvent>) {
         debug_assert!(self.newest() < Some(event.revision));
         self.count += 1;
         self.bytes += cost(&event);
@@ -82,7 +85,7 @@ impl Ring {
         self.events.back().map(|event| event.revision)
     }
 
-    /// Whether something that happened before `oldest_ms` is still to be dropped.
+    /// Returns true if an event older than `oldest_ms` can still be evicted.
     pub(crate) fn has_aged(&self, oldest_ms: i64) -> bool {
         match self.blocks.front() {
             Some(block) => block.newest_ms < oldest_ms,
@@ -90,19 +93,19 @@ impl Ring {
         }
     }
 
-    /// Drops what is over the limits, and one step's worth of what happened before `oldest_ms`; says how many events
-    /// that were. A block goes whole; other events are handed to `gone`.
+    /// Evicts events that exceed the limits, and one step of events older than `oldest_ms`. Returns the
+    /// number evicted. A block is evicted as a whole; uncompressed events are passed to `on_evict`.
     pub(crate) fn trim(
         &mut self,
-        limits: &Limits,
+        limits: &KeySpaceLimits,
         oldest_ms: i64,
-        mut gone: impl FnMut(Arc<Event>),
+        mut on_evict: impl FnMut(Arc<StoreEvent>),
     ) -> usize {
         let before = self.count;
         // The newest event always stays: a ring that cannot hold one event would end every watch.
         while self.count > 1 {
             let over = self.bytes > limits.ring_bytes || self.count > limits.ring_events;
-            if !(over || (before - self.count < AGED_PER_STEP && self.has_aged(oldest_ms))) {
+            if !(over || (before - self.count < MAX_AGED_PER_STEP && self.has_aged(oldest_ms))) {
                 break;
             }
             if let Some(block) = self.blocks.pop_front() {
@@ -113,15 +116,16 @@ impl Ring {
                 self.count -= 1;
                 self.bytes -= cost(&first);
                 self.complete_after = first.revision;
-                gone(first);
+                on_evict(first);
             }
         }
         self.shrink();
         before - self.count
     }
 
-    /// Events with `revision > after`: `limit` of them, or the rest of a block more; `None` when some are gone already.
-    pub(crate) fn after(&self, after: Revision, mut limit: usize) -> Option<Stretch> {
+    /// Returns up to `limit` events with `revision > after`, plus the rest of a block that crosses the limit.
+    /// Returns `None` if some were already evicted.
+    pub(crate) fn after(&self, after: Revision, mut limit: usize) -> Option<EventRange> {
         if after < self.complete_after {
             return None;
         }
@@ -134,20 +138,21 @@ impl Ring {
             blocks.push(block.clone());
         }
         let start = self.events.partition_point(|event| event.revision <= after);
-        Some(Stretch { after, blocks, events: self.events.range(start..).take(limit).cloned().collect() })
+        Some(EventRange { after, blocks, events: self.events.range(start..).take(limit).cloned().collect() })
     }
 
-    pub(crate) fn blocks(&self) -> impl Iterator<Item = &Arc<Block>> {
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = &Arc<EventBlock>> {
         self.blocks.iter()
     }
 
-    /// The events that could be packed, oldest first.
-    pub(crate) fn loose(&self) -> impl Iterator<Item = &Arc<Event>> {
+    /// Returns the events that could be compressed, oldest first.
+    pub(crate) fn uncompressed(&self) -> impl Iterator<Item = &Arc<StoreEvent>> {
         self.events.range(..self.events.len().saturating_sub(1))
     }
 
-    /// Puts `block` in the place of its events, if the `first` of them is still the oldest loose one.
-    pub(crate) fn replace(&mut self, first: &Arc<Event>, block: Block) -> bool {
+    /// Replaces events with their `block` if `first` is still the oldest uncompressed event. Returns true if
+    /// it did.
+    pub(crate) fn replace(&mut self, first: &Arc<StoreEvent>, block: EventBlock) -> bool {
         let fits = self.events.front().is_some_and(|oldest| Arc::ptr_eq(oldest, first));
         if fits {
             self.events.drain(..block.count);
@@ -164,6 +169,6 @@ impl Ring {
     }
 }
 
-pub(crate) fn cost(event: &Event) -> usize {
+pub(crate) fn cost(event: &StoreEvent) -> usize {
     EVENT_OVERHEAD + event.previous.as_ref().map_or(0, |entry| entry.value.len()) + event.entry.value.len()
 }

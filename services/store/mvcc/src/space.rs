@@ -1,4 +1,4 @@
-//! The state machine and its reads.
+//! The key space: the state machine that applies commands, and its read operations.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -8,37 +8,39 @@ use imbl::OrdMap;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
+use crate::compressed::CompressibleEntries;
 use crate::intern;
-use crate::packed::Packable;
-use crate::quota::{Alarms, Growth, Quota};
-use crate::ring::Ring;
+use crate::quota::{QuotaAlarms, StorageQuota, UsageDelta};
+use crate::ring::EventRing;
 use crate::types::{
-    Applied, Command, Entry, Event, EventKind, Expect, Key, Op, Outcome, ReadError, Rejected, Revision, Term,
-    Value,
+    AppliedOp, ApplyError, ApplyResult, EventKind, KeyPrecondition, ReadError, Revision, StoreEvent,
+    StoreKey, StoredEntry, StoredValue, Term, WriteCommand, WriteOp,
 };
-use crate::{Mark, Memo, Watch};
+use crate::{CollectionWatch, EntryMark, MemoSlot};
 
-/// Bounds of one tenant's key space.
+/// Limits of one tenant's key space.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Bytes of live entries, for a tenant without a [`Quota`] of its own. A log is replayed under this, so it must
-    /// be what it was when the log was written.
+pub struct KeySpaceLimits {
+    /// Maximum size of live entries for a tenant without its own [`StorageQuota`]. The log is replayed under
+    /// this limit, so it must be the same as when the log was written.
     pub quota_bytes: u64,
-    /// Live entries, likewise.
+    /// Maximum number of live entries, under the same conditions as `quota_bytes`.
     pub quota_keys: u64,
-    /// Events kept per collection, however small they are.
+    /// Maximum number of events retained per collection, regardless of their size.
     pub ring_events: usize,
-    /// Bytes of events kept per collection. Per collection, so that Leases and Events push nobody into 410.
+    /// Maximum size of the events retained per collection. The limit is per collection so that Leases and
+    /// Events cannot cause 410 Gone for other watches.
     pub ring_bytes: usize,
-    /// Milliseconds that events are kept; packed ones up to half a minute more.
+    /// Time for which events are retained. Compressed events stay up to 30 seconds longer.
     pub history_ms: i64,
 }
 
-impl Limits {
-    /// What cells run with.
-    pub const DEFAULT: Limits = Limits {
+impl KeySpaceLimits {
+    /// The limits used by cells.
+    pub const DEFAULT: KeySpaceLimits = KeySpaceLimits {
         quota_bytes: 512 << 20,
-        // More than fit into the bytes, so that no log from before keys were counted is replayed differently.
+        // More than can fit into `quota_bytes`, so that logs written before keys were counted replay
+        // identically.
         quota_keys: 3_000_000,
         ring_events: 32_768,
         ring_bytes: 8 << 20,
@@ -46,82 +48,89 @@ impl Limits {
     };
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits::DEFAULT
+impl Default for KeySpaceLimits {
+    fn default() -> KeySpaceLimits {
+        KeySpaceLimits::DEFAULT
     }
 }
 
+/// The size and number of the live entries, as counted against the quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct StorageUsage {
     pub bytes: u64,
     pub keys: u64,
 }
 
-/// Bytes an entry costs beyond its value: key, pointers, counters, its share of the map.
+/// Estimated memory of an entry apart from its value: key, pointers, revisions and its share of the map.
 const ENTRY_OVERHEAD: u64 = 200;
 
-/// One tenant's key space. Cheap to share behind an `Arc`; one writer (apply), many readers.
+/// One tenant's revisioned key-value state, which is also its watch cache.
+///
+/// Entries are grouped into collections. [`KeySpace::apply`] is the only way to write, and has a single
+/// caller, the Raft state machine. Any number of readers use [`KeySpace::get`], [`KeySpace::snapshot`] and
+/// [`KeySpace::watch`] through an `Arc`. Reads do no I/O and return the locally applied state; a linearizable
+/// read needs a read index from the Raft group first.
 #[derive(Debug)]
-pub struct Space {
-    limits: Limits,
-    pub(crate) state: RwLock<State>,
+pub struct KeySpace {
+    limits: KeySpaceLimits,
+    pub(crate) state: RwLock<KeySpaceState>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct KeySpaceState {
     pub(crate) revision: Revision,
     pub(crate) term: Term,
-    pub(crate) usage: Usage,
+    pub(crate) usage: StorageUsage,
     pub(crate) closed: bool,
-    /// Collections that were never written are complete after this; see [`Ring::starting_after`].
+    /// The start of history for collections that were never written. See [`EventRing::starting_after`].
     pub(crate) history_starts: Revision,
-    pub(crate) collections: HashMap<Arc<str>, Collection>,
-    /// Entries that expire, soonest first.
-    pub(crate) expiring: BTreeMap<(i64, Revision), Arc<Entry>>,
+    pub(crate) collections: HashMap<Arc<str>, CollectionState>,
+    /// Entries that have an expiry time, earliest first.
+    pub(crate) expiring: BTreeMap<(i64, Revision), Arc<StoredEntry>>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Collection {
-    pub(crate) entries: Packable,
-    pub(crate) ring: Ring,
+pub(crate) struct CollectionState {
+    pub(crate) entries: CompressibleEntries,
+    pub(crate) ring: EventRing,
     pub(crate) changed: Arc<Notify>,
 }
 
-/// The entries of one collection at one revision. Free to take, free to keep.
+/// The entries of one collection at one revision. Cheap to create and to hold, because it shares a persistent
+/// map.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
+pub struct CollectionSnapshot {
     pub revision: Revision,
-    pub entries: OrdMap<Arc<str>, Arc<Entry>>,
+    pub entries: OrdMap<Arc<str>, Arc<StoredEntry>>,
 }
 
-impl Snapshot {
-    /// Entries whose names begin with `prefix` and come after `after`, in order.
+impl CollectionSnapshot {
+    /// Returns the entries whose names start with `prefix` and sort after `after`, in name order.
     pub fn range<'a>(
         &'a self,
         prefix: &'a str,
         after: Option<&'a str>,
-    ) -> impl Iterator<Item = &'a Arc<Entry>> + 'a {
+    ) -> impl Iterator<Item = &'a Arc<StoredEntry>> + 'a {
         use std::ops::Bound;
         let from: Bound<&str> = match after {
             Some(name) if name >= prefix => Bound::Excluded(name),
             _ => Bound::Included(prefix),
         };
-        // The end is looked for once: no name is looked at on the way.
-        let end = end_of(prefix);
+        // Compute the upper bound once, so that iteration does not compare names.
+        let end = prefix_end(prefix);
         let to = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        // A range that ends before it begins is a mistake to the map.
+        // The map does not accept a range that ends before it starts.
         let beyond = after.zip(end.as_deref()).is_some_and(|(name, end)| name >= end);
         let entries = (!beyond).then(|| self.entries.range::<_, str>((from, to)));
         entries.into_iter().flatten().map(|(_, entry)| entry)
     }
 }
 
-/// The first text after all that begin with `prefix`; `None` if nothing comes after them.
-fn end_of(prefix: &str) -> Option<String> {
+/// Returns the smallest string that sorts after all strings with `prefix`, or `None` if there is none.
+fn prefix_end(prefix: &str) -> Option<String> {
     let mut end: Vec<char> = prefix.chars().collect();
     while let Some(last) = end.pop() {
-        // Surrogates are no chars: what comes after them is the next.
+        // Skip surrogates, which are not valid chars.
         if let Some(next) = (u32::from(last) + 1..=u32::from(char::MAX)).find_map(char::from_u32) {
             end.push(next);
             return Some(end.into_iter().collect());
@@ -130,27 +139,32 @@ fn end_of(prefix: &str) -> Option<String> {
     None
 }
 
-impl Space {
-    pub fn new(limits: Limits) -> Space {
-        Space { limits, state: RwLock::new(State::default()) }
+impl KeySpace {
+    pub fn new(limits: KeySpaceLimits) -> KeySpace {
+        KeySpace { limits, state: RwLock::new(KeySpaceState::default()) }
     }
 
-    pub(crate) fn from_state(limits: Limits, state: State) -> Space {
-        Space { limits, state: RwLock::new(state) }
+    pub(crate) fn from_state(limits: KeySpaceLimits, state: KeySpaceState) -> KeySpace {
+        KeySpace { limits, state: RwLock::new(state) }
     }
 
-    /// Applies one committed command of `term`. All of it or nothing; wakes the watchers it concerns.
+    /// Atomically applies one committed command of `term` and wakes the affected watchers. Returns one result
+    /// per operation.
     ///
-    /// Deterministic: every replica that applied the same commands holds the same bytes and revisions.
-    pub fn apply(&self, term: Term, command: &Command) -> Outcome {
+    /// It is deterministic: all replicas that applied the same commands hold the same bytes and revisions.
+    ///
+    /// # Errors
+    /// `Fenced` if the command's fence is not `term`, `Conflict` if a precondition fails, and `OverQuota` or
+    /// `OverKeyQuota`. No entry changes in these cases.
+    pub fn apply(&self, term: Term, command: &WriteCommand) -> ApplyResult {
         let mut state = self.state.write();
         state.term = state.term.max(term);
         if let Some(written) = command.fence
             && written != term
         {
-            return Err(Rejected::Fenced { written, now: term });
+            return Err(ApplyError::Fenced { written, now: term });
         }
-        state.check(command)?;
+        state.check_preconditions(command)?;
         state.check_quota(command, state.quota(&self.limits))?;
         let oldest_ms = command.at_ms.saturating_sub(self.limits.history_ms);
         let applied =
@@ -158,55 +172,60 @@ impl Space {
         Ok(applied)
     }
 
-    pub fn limits(&self) -> &Limits {
+    pub fn limits(&self) -> &KeySpaceLimits {
         &self.limits
     }
 
-    /// The newest applied revision.
+    /// Returns the newest applied revision.
     pub fn revision(&self) -> Revision {
         self.state.read().revision
     }
 
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> StorageUsage {
         self.state.read().usage
     }
 
-    /// The quota in force: the tenant's own, or that of its limits.
-    pub fn quota(&self) -> Quota {
+    /// Returns the effective quota: the tenant's own, or else the default from the limits.
+    pub fn quota(&self) -> StorageQuota {
         self.state.read().quota(&self.limits)
     }
 
-    /// Which quotas are nearly used up.
-    pub fn alarms(&self) -> Alarms {
+    /// Returns the quotas that are nearly used up.
+    pub fn alarms(&self) -> QuotaAlarms {
         self.quota().alarms(self.usage())
     }
 
-    pub fn get(&self, key: &Key) -> Option<Arc<Entry>> {
+    pub fn get(&self, key: &StoreKey) -> Option<Arc<StoredEntry>> {
         self.state.read().collections.get(&key.collection)?.entries.get(&key.name).cloned()
     }
 
-    /// One collection as it is now.
-    pub fn snapshot(&self, collection: &str) -> Snapshot {
+    /// Returns the current state of one collection.
+    pub fn snapshot(&self, collection: &str) -> CollectionSnapshot {
         let state = self.state.read();
         let entries = state.collections.get(collection).map(|c| c.entries.clone()).unwrap_or_default();
-        Snapshot { revision: state.revision, entries }
+        CollectionSnapshot { revision: state.revision, entries }
     }
 
-    /// One collection as it was at `at`, rebuilt by undoing the events since.
-    pub fn snapshot_at(&self, collection: &str, at: Revision) -> Result<Snapshot, ReadError> {
+    /// Returns one collection as it was at revision `at`, rebuilt by undoing later events.
+    ///
+    /// # Errors
+    /// `Compacted` if the history no longer reaches `at`, and `Future` if `at` is not applied yet.
+    pub fn snapshot_at(&self, collection: &str, at: Revision) -> Result<CollectionSnapshot, ReadError> {
         let state = self.state.read();
         if at > state.revision {
             return Err(ReadError::Future { asked: at, current: state.revision });
         }
         let Some(found) = state.collections.get(collection) else {
-            return state.check_history(at).map(|()| Snapshot { revision: at, entries: OrdMap::new() });
+            return state
+                .check_history(at)
+                .map(|()| CollectionSnapshot { revision: at, entries: OrdMap::new() });
         };
         let mut entries = found.entries.clone();
         let undo = found
             .ring
             .after(at, usize::MAX)
             .ok_or(ReadError::Compacted { asked: at, oldest: found.ring.complete_after })?;
-        // Undone outside the lock: writes do not wait for a reader of the past.
+        // Undo outside the lock, so that writes do not wait for a historical read.
         drop(state);
         for event in undo.shared_events().iter().rev() {
             let name = &event.entry.key.name;
@@ -219,11 +238,19 @@ impl Space {
                 None => entries.remove(name),
             };
         }
-        Ok(Snapshot { revision: at, entries })
+        Ok(CollectionSnapshot { revision: at, entries })
     }
 
-    /// Events of one collection after `after`, as they are applied.
-    pub fn watch(self: &Arc<Space>, collection: &str, after: Revision) -> Result<Watch, ReadError> {
+    /// Starts a watch that yields the events of one collection after revision `after`.
+    ///
+    /// # Errors
+    /// `Compacted` if the history no longer reaches `after`, `Future` if `after` is not applied yet, and
+    /// `Closed`.
+    pub fn watch(
+        self: &Arc<KeySpace>,
+        collection: &str,
+        after: Revision,
+    ) -> Result<CollectionWatch, ReadError> {
         let mut state = self.state.write();
         if state.closed {
             return Err(ReadError::Closed);
@@ -236,10 +263,10 @@ impl Space {
             return Err(ReadError::Compacted { asked: after, oldest: found.ring.complete_after });
         }
         let changed = found.changed.clone();
-        Ok(Watch::new(self.clone(), collection.into(), after, changed))
+        Ok(CollectionWatch::new(self.clone(), collection.into(), after, changed))
     }
 
-    /// Names of all collections that hold something.
+    /// Returns the sorted names of all non-empty collections.
     pub fn collections(&self) -> Vec<Arc<str>> {
         let state = self.state.read();
         let mut names: Vec<_> = state
@@ -252,8 +279,8 @@ impl Space {
         names
     }
 
-    /// Entries whose time was up at `now_ms`, at most `limit`, soonest first.
-    pub fn expired(&self, now_ms: i64, limit: usize) -> Vec<Arc<Entry>> {
+    /// Returns up to `limit` entries that have expired at `now_ms`, earliest first.
+    pub fn expired(&self, now_ms: i64, limit: usize) -> Vec<Arc<StoredEntry>> {
         let state = self.state.read();
         state
             .expiring
@@ -263,9 +290,10 @@ impl Space {
             .collect()
     }
 
-    /// Lets go of history that is too old at `now_ms`. Writes do so for their own collection; this is for
-    /// those that have gone quiet. In short steps, with the memory freed between them, so that no write waits.
-    pub fn forget_history(&self, now_ms: i64) {
+    /// Evicts events that are too old at `now_ms`. Writes do this for their own collection; call this for
+    /// collections without writes. It works in short steps and frees memory outside the lock, so that writes
+    /// are not delayed.
+    pub fn trim_history(&self, now_ms: i64) {
         let oldest_ms = now_ms.saturating_sub(self.limits.history_ms);
         let mut aged: Vec<Arc<str>> = {
             let state = self.state.read();
@@ -273,9 +301,9 @@ impl Space {
             aged.map(|(name, _)| name.clone()).collect()
         };
         while let Some(name) = aged.last() {
-            let (mut gone, mut dropped) = (Vec::new(), 0);
+            let (mut evicted, mut dropped) = (Vec::new(), 0);
             if let Some(found) = self.state.write().collections.get_mut(name) {
-                dropped = found.ring.trim(&self.limits, oldest_ms, |event| gone.push(event));
+                dropped = found.ring.trim(&self.limits, oldest_ms, |event| evicted.push(event));
             }
             if dropped == 0 {
                 aged.pop();
@@ -283,7 +311,7 @@ impl Space {
         }
     }
 
-    /// Ends all watches and refuses new ones; the group is being closed.
+    /// Ends all watches and rejects new ones. Called when the Raft group closes.
     pub fn close(&self) {
         let mut state = self.state.write();
         state.closed = true;
@@ -292,15 +320,15 @@ impl Space {
         }
     }
 
-    pub(crate) fn read<T>(&self, f: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn read<T>(&self, f: impl FnOnce(&KeySpaceState) -> T) -> T {
         f(&self.state.read())
     }
 
-    /// Replaces everything; wakes all watches, which look for their place in the new history.
-    pub(crate) fn replace(&self, mut new: State) {
+    /// Replaces the whole state and wakes all watches, which then find their position in the new history.
+    pub(crate) fn replace(&self, mut new: KeySpaceState) {
         let mut state = self.state.write();
         new.closed = state.closed;
-        // Collections that are watched but were never written are in no image.
+        // Collections that are watched but were never written may be missing from the image.
         for name in state.collections.keys() {
             new.collection(name);
         }
@@ -312,11 +340,13 @@ impl Space {
     }
 }
 
-impl State {
-    fn collection(&mut self, name: &str) -> &mut Collection {
+impl KeySpaceState {
+    fn collection(&mut self, name: &str) -> &mut CollectionState {
         if !self.collections.contains_key(name) {
-            let fresh =
-                Collection { ring: Ring::starting_after(self.history_starts), ..Collection::default() };
+            let fresh = CollectionState {
+                ring: EventRing::starting_after(self.history_starts),
+                ..CollectionState::default()
+            };
             self.collections.insert(intern::name(name), fresh);
         }
         self.collections.get_mut(name).expect("inserted above")
@@ -329,113 +359,120 @@ impl State {
         Ok(())
     }
 
-    fn find(&self, key: &Key) -> Option<&Arc<Entry>> {
+    fn find(&self, key: &StoreKey) -> Option<&Arc<StoredEntry>> {
         self.collections.get(&key.collection)?.entries.get(&key.name)
     }
 
-    /// Every expectation, against the state before the command. Ops of one command name distinct keys.
-    fn check(&self, command: &Command) -> Result<(), Rejected> {
+    /// Checks every precondition against the state before the command. The operations of one command have
+    /// distinct keys.
+    fn check_preconditions(&self, command: &WriteCommand) -> Result<(), ApplyError> {
         for (index, op) in command.ops.iter().enumerate() {
             let (key, expect) = match op {
-                Op::Put { key, expect, .. } | Op::Delete { key, expect } => (key, expect),
+                WriteOp::Put { key, expect, .. } | WriteOp::Delete { key, expect } => (key, expect),
             };
             let found = self.find(key);
-            let fine = match expect {
-                Expect::Any => true,
-                Expect::Absent => found.is_none(),
-                Expect::At(revision) => found.is_some_and(|entry| entry.modified == *revision),
+            let satisfied = match expect {
+                KeyPrecondition::Any => true,
+                KeyPrecondition::Absent => found.is_none(),
+                KeyPrecondition::At(revision) => found.is_some_and(|entry| entry.modified == *revision),
             };
-            if !fine {
-                return Err(Rejected::Conflict { op: index, key: key.clone(), found: found.cloned() });
+            if !satisfied {
+                return Err(ApplyError::Conflict { op: index, key: key.clone(), found: found.cloned() });
             }
         }
         Ok(())
     }
 
-    fn quota(&self, limits: &Limits) -> Quota {
-        let own = self.collections.get(Quota::COLLECTION).and_then(|found| found.entries.get(Quota::NAME));
-        let own = own.and_then(|entry| Quota::decode(&entry.value.body));
-        own.unwrap_or(Quota { bytes: limits.quota_bytes, keys: limits.quota_keys })
+    fn quota(&self, limits: &KeySpaceLimits) -> StorageQuota {
+        let own = self
+            .collections
+            .get(StorageQuota::COLLECTION)
+            .and_then(|found| found.entries.get(StorageQuota::NAME));
+        let own = own.and_then(|entry| StorageQuota::decode(&entry.value.body));
+        own.unwrap_or(StorageQuota { bytes: limits.quota_bytes, keys: limits.quota_keys })
     }
 
-    fn check_quota(&self, command: &Command, quota: Quota) -> Result<(), Rejected> {
-        let mut growth = Growth { leads_to_delete: command.leads_to_delete, ..Growth::default() };
-        for op in command.ops.iter().filter(|op| &*op.key().collection != Quota::COLLECTION) {
+    fn check_quota(&self, command: &WriteCommand, quota: StorageQuota) -> Result<(), ApplyError> {
+        let mut growth = UsageDelta { leads_to_delete: command.leads_to_delete, ..UsageDelta::default() };
+        for op in command.ops.iter().filter(|op| &*op.key().collection != StorageQuota::COLLECTION) {
             let found = self.find(op.key());
             growth.adds |= found.is_none();
-            growth.keys += i128::from(matches!(op, Op::Put { .. })) - i128::from(found.is_some());
+            growth.keys += i128::from(matches!(op, WriteOp::Put { .. })) - i128::from(found.is_some());
             let before = found.map_or(0, |entry| entry_cost(&entry.key, &entry.value));
             let after = match op {
-                Op::Put { key, value, .. } => entry_cost(key, value),
-                Op::Delete { .. } => 0,
+                WriteOp::Put { key, value, .. } => entry_cost(key, value),
+                WriteOp::Delete { .. } => 0,
             };
             growth.bytes += i128::from(after) - i128::from(before);
         }
         quota.admit(self.usage, &growth)
     }
 
-    fn apply_op(&mut self, op: &Op, at_ms: i64, oldest_ms: i64, limits: &Limits) -> Applied {
+    fn apply_op(&mut self, op: &WriteOp, at_ms: i64, oldest_ms: i64, limits: &KeySpaceLimits) -> AppliedOp {
         match op {
-            Op::Put { key, value, expires_at_ms, shared, .. } => {
+            WriteOp::Put { key, value, expires_at_ms, shared, .. } => {
                 self.revision.0 += 1;
                 let revision = self.revision;
                 let previous = self.find(key).cloned();
                 let value = if *shared {
-                    Value { body: intern::body(&value.body), stamp: Bytes::copy_from_slice(&value.stamp) }
+                    StoredValue {
+                        body: intern::body(&value.body),
+                        stamp: Bytes::copy_from_slice(&value.stamp),
+                    }
                 } else {
-                    Value::packed(&value.stamp, &value.body)
+                    StoredValue::copy_compact(&value.stamp, &value.body)
                 };
                 let collection_name = self.interned(&key.collection);
-                let entry = Arc::new(Entry {
-                    key: Key { collection: collection_name, name: key.name.clone() },
+                let entry = Arc::new(StoredEntry {
+                    key: StoreKey { collection: collection_name, name: key.name.clone() },
                     value,
                     created: previous.as_ref().map_or(revision, |before| before.created),
                     modified: revision,
                     expires_at_ms: *expires_at_ms,
                     shared: *shared,
-                    memo: Memo::default(),
-                    mark: Mark::default(),
+                    memo: MemoSlot::default(),
+                    mark: EntryMark::default(),
                 });
                 self.account(previous.as_ref(), Some(&entry));
                 let collection = self.collection(&key.collection);
                 collection.entries.insert(entry.key.name.clone(), entry.clone());
-                let event = Event {
+                let event = StoreEvent {
                     kind: EventKind::Put,
                     revision,
                     at_ms,
                     entry: entry.clone(),
                     previous: previous.clone(),
-                    memo: Memo::default(),
+                    memo: MemoSlot::default(),
                 };
                 collection.ring.push(Arc::new(event), limits, oldest_ms);
                 collection.changed.notify_waiters();
-                Applied { revision, entry: Some(entry), previous }
+                AppliedOp { revision, entry: Some(entry), previous }
             }
-            Op::Delete { key, .. } => {
+            WriteOp::Delete { key, .. } => {
                 let Some(previous) = self.find(key).cloned() else {
-                    return Applied { revision: self.revision, entry: None, previous: None };
+                    return AppliedOp { revision: self.revision, entry: None, previous: None };
                 };
                 self.revision.0 += 1;
                 let revision = self.revision;
                 self.account(Some(&previous), None);
                 let collection = self.collection(&key.collection);
                 collection.entries.remove(&key.name);
-                let event = Event {
+                let event = StoreEvent {
                     kind: EventKind::Delete,
                     revision,
                     at_ms,
                     entry: previous.clone(),
                     previous: None,
-                    memo: Memo::default(),
+                    memo: MemoSlot::default(),
                 };
                 collection.ring.push(Arc::new(event), limits, oldest_ms);
                 collection.changed.notify_waiters();
-                Applied { revision, entry: None, previous: Some(previous) }
+                AppliedOp { revision, entry: None, previous: Some(previous) }
             }
         }
     }
 
-    pub(crate) fn expire_later(&mut self, entry: &Arc<Entry>) {
+    pub(crate) fn track_expiry(&mut self, entry: &Arc<StoredEntry>) {
         if let Some(at_ms) = entry.expires_at_ms {
             self.expiring.insert((at_ms, entry.modified), entry.clone());
         }
@@ -448,8 +485,9 @@ impl State {
         }
     }
 
-    fn account(&mut self, before: Option<&Arc<Entry>>, after: Option<&Arc<Entry>>) {
-        let cost = |entry: Option<&Arc<Entry>>| entry.map_or(0, |entry| entry_cost(&entry.key, &entry.value));
+    fn account(&mut self, before: Option<&Arc<StoredEntry>>, after: Option<&Arc<StoredEntry>>) {
+        let cost =
+            |entry: Option<&Arc<StoredEntry>>| entry.map_or(0, |entry| entry_cost(&entry.key, &entry.value));
         self.usage.bytes = (self.usage.bytes + cost(after)).saturating_sub(cost(before));
         self.usage.keys = self.usage.keys + u64::from(after.is_some()) - u64::from(before.is_some());
         if let Some(before) = before
@@ -457,10 +495,10 @@ impl State {
         {
             self.expiring.remove(&(at_ms, before.modified));
         }
-        after.into_iter().for_each(|entry| self.expire_later(entry));
+        after.into_iter().for_each(|entry| self.track_expiry(entry));
     }
 }
 
-pub(crate) fn entry_cost(key: &Key, value: &Value) -> u64 {
+pub(crate) fn entry_cost(key: &StoreKey, value: &StoredValue) -> u64 {
     ENTRY_OVERHEAD + (key.collection.len() + key.name.len() + value.len()) as u64
 }

@@ -1,13 +1,14 @@
-//! The words of the store: keys, entries, commands and what comes of them.
+//! The core types of the store: keys, entries, commands and their results.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::{Mark, Memo};
+use crate::{EntryMark, MemoSlot};
 
-/// A moment of one tenant's key space. Starts at 1 with the first mutation.
+/// A version of one tenant's key space. The first mutation has revision 1, and each later one adds 1. The API
+/// server exposes it as `resourceVersion`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
 
@@ -17,48 +18,50 @@ impl fmt::Display for Revision {
     }
 }
 
-/// A Raft term, as far as this crate needs one: to refuse writes of a loop that outlived its leadership.
+/// A Raft term. This crate uses it only for fencing: rejecting writes from a controller that has lost
+/// leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(pub u64);
 
-/// Where an entry lives: `/registry/<collection>/<name>`.
+/// The key of an entry: `/registry/<collection>/<name>`.
 ///
-/// `collection` is what is listed and watched together (`pods`, `stable.example.com/crontabs`); `name` is
-/// the rest (`<namespace>/<name>` or `<name>`). Collections that begin with `_` are internal: the API has
-/// no way to name them.
+/// `collection` is the unit of listing and watching (`pods`, `stable.example.com/crontabs`). `name` is the
+/// rest (`<namespace>/<name>` or `<name>`). Collections that start with `_` are internal and cannot be
+/// addressed through the API.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key {
+pub struct StoreKey {
     pub collection: Arc<str>,
     pub name: Arc<str>,
 }
 
-impl Key {
-    pub fn new(collection: impl Into<Arc<str>>, name: impl Into<Arc<str>>) -> Key {
-        Key { collection: collection.into(), name: name.into() }
+impl StoreKey {
+    pub fn new(collection: impl Into<Arc<str>>, name: impl Into<Arc<str>>) -> StoreKey {
+        StoreKey { collection: collection.into(), name: name.into() }
     }
 }
-impl fmt::Display for Key {
+impl fmt::Display for StoreKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "/registry/{}/{}", self.collection, self.name)
     }
 }
-impl fmt::Debug for Key {
+impl fmt::Debug for StoreKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// What is stored under a key: a body, and a small stamp beside it.
+/// The value stored under a key: a body and a small stamp.
 ///
-/// The body of an object that every tenant has (default RBAC) is the same bytes everywhere; what differs
-/// (uid, creation time) is in the stamp. Bodies put with `shared` ([`Op::Put`]) are held once per process.
+/// An object that every tenant has (such as default RBAC) has an identical body everywhere; the parts that
+/// differ (UID, creation time) are in the stamp. Bodies written with `shared` ([`WriteOp::Put`]) are held
+/// once per process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Value {
+pub struct StoredValue {
     pub body: Bytes,
     pub stamp: Bytes,
 }
 
-impl Value {
+impl StoredValue {
     pub fn len(&self) -> usize {
         self.body.len() + self.stamp.len()
     }
@@ -66,94 +69,98 @@ impl Value {
         self.len() == 0
     }
 
-    /// Holds its bytes and no more, in one allocation: what a value arrives in may have grown in steps, or be
-    /// a slice of something larger, and values stay for long.
-    pub(crate) fn packed(stamp: &[u8], body: &[u8]) -> Value {
+    /// Copies stamp and body into one allocation of exactly their size. The source buffer may have spare
+    /// capacity or be a slice of a larger one, and values are long-lived.
+    pub(crate) fn copy_compact(stamp: &[u8], body: &[u8]) -> StoredValue {
         let mut both = Vec::with_capacity(stamp.len() + body.len());
         both.extend_from_slice(stamp);
         both.extend_from_slice(body);
         let mut body = Bytes::from(both);
         let stamp = body.split_to(stamp.len());
-        Value { body, stamp }
+        StoredValue { body, stamp }
     }
 }
 
-/// One stored value with its place in history. Immutable; shared by snapshots, rings and watchers.
+/// A stored value with its key and revisions. It is immutable, and shared by snapshots, event rings and
+/// watchers.
 #[derive(Debug)]
-pub struct Entry {
-    pub key: Key,
-    pub value: Value,
+pub struct StoredEntry {
+    pub key: StoreKey,
+    pub value: StoredValue,
     pub created: Revision,
     pub modified: Revision,
-    /// Wall-clock milliseconds since 1970 after which the leader deletes this entry. Never acted on here.
+    /// Time, in milliseconds since the Unix epoch, after which the leader deletes this entry. This crate
+    /// never deletes it automatically.
     pub expires_at_ms: Option<i64>,
-    /// Whether the body is held once per process; see [`Op::Put`].
+    /// True if the body is interned, so that it is held once per process. See [`WriteOp::Put`].
     pub shared: bool,
-    /// Belongs to the API plane: the parsed header, made on first use.
-    pub memo: Memo,
-    /// Belongs to the API plane: what of the labels can be said in one word.
-    pub mark: Mark,
+    /// Used by the API layer to cache the parsed header on first use.
+    pub memo: MemoSlot,
+    /// Used by the API layer to cache a 64-bit summary of the labels.
+    pub mark: EntryMark,
 }
 
-/// What a mutation requires of the key before it.
+/// The state that a key must have for a mutation to apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expect {
+pub enum KeyPrecondition {
     Any,
     Absent,
+    /// The entry exists and was last modified at this revision.
     At(Revision),
 }
 
-/// One mutation. Each gets a revision of its own.
+/// One mutation. Each gets its own revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Op {
+pub enum WriteOp {
     Put {
-        key: Key,
-        value: Value,
-        expect: Expect,
+        key: StoreKey,
+        value: StoredValue,
+        expect: KeyPrecondition,
         expires_at_ms: Option<i64>,
         shared: bool,
     },
-    /// Deleting what is absent is a conflict unless [`Expect::Any`], which makes it a no-op without a revision.
-    Delete {
-        key: Key,
-        expect: Expect,
-    },
+    /// Deletes a key. If the key is absent and `expect` is [`KeyPrecondition::Any`], this is a no-op that
+    /// uses no revision.
+    Delete { key: StoreKey, expect: KeyPrecondition },
 }
 
-impl Op {
-    pub fn key(&self) -> &Key {
+impl WriteOp {
+    pub fn key(&self) -> &StoreKey {
         match self {
-            Op::Put { key, .. } | Op::Delete { key, .. } => key,
+            WriteOp::Put { key, .. } | WriteOp::Delete { key, .. } => key,
         }
     }
 }
 
-/// All of `ops` happen, in order, or none.
+/// An atomic transaction: either all `ops` are applied, in order, or none. One command is one Raft log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Command {
-    pub ops: Vec<Op>,
-    /// Set by loops that run on the leader: refused at apply in any other term (DESIGN §5, fencing).
+pub struct WriteCommand {
+    pub ops: Vec<WriteOp>,
+    /// Set by controllers that run on the leader. The command is rejected if it is applied in any other term
+    /// (see fencing in `docs/architecture.md`).
     pub fence: Option<Term>,
-    /// The proposer's wall clock, milliseconds since 1970; ages the history, decides nothing else.
+    /// The proposer's wall clock, in milliseconds since the Unix epoch. The key space uses it only to
+    /// timestamp and age events.
     pub at_ms: i64,
-    /// It writes an entry that is on its way out, so a full disk or quota should take it as it takes deletes.
+    /// True if the command updates an entry that is being deleted. A full disk or quota should then accept it
+    /// like a delete.
     pub leads_to_delete: bool,
 }
 
-/// What one op did.
+/// The result of one operation.
 #[derive(Clone, Debug)]
-pub struct Applied {
+pub struct AppliedOp {
     pub revision: Revision,
-    pub entry: Option<Arc<Entry>>,
-    pub previous: Option<Arc<Entry>>,
+    pub entry: Option<Arc<StoredEntry>>,
+    pub previous: Option<Arc<StoredEntry>>,
 }
 
-/// Why a command did nothing.
+/// The reason why a command was rejected without any effect.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum Rejected {
-    /// `found` is what lives there, so that the caller need not read again.
+pub enum ApplyError {
+    /// A precondition failed. `found` is the current entry, so that the caller need not read it again.
     #[error("precondition failed for {key}")]
-    Conflict { op: usize, key: Key, found: Option<Arc<Entry>> },
+    Conflict { op: usize, key: StoreKey, found: Option<Arc<StoredEntry>> },
     #[error("written in term {written:?}, applied in {now:?}")]
     Fenced { written: Term, now: Term },
     #[error("the key space holds {used} bytes, its quota is {quota}; deletes still work")]
@@ -162,7 +169,7 @@ pub enum Rejected {
     OverKeyQuota { used: u64, quota: u64 },
 }
 
-pub type Outcome = Result<Vec<Applied>, Rejected>;
+pub type ApplyResult = Result<Vec<AppliedOp>, ApplyError>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
@@ -170,20 +177,21 @@ pub enum EventKind {
     Delete,
 }
 
-/// One mutation, as watchers see it.
+/// One mutation, as delivered to watchers.
 #[derive(Debug)]
-pub struct Event {
+pub struct StoreEvent {
     pub kind: EventKind,
     pub revision: Revision,
     pub at_ms: i64,
-    /// The entry after a put; the last entry before a delete.
-    pub entry: Arc<Entry>,
-    /// The entry before a put that replaced one; `None` on creation and on deletion (see `entry`).
-    pub previous: Option<Arc<Entry>>,
-    /// Belongs to the API plane: encoded frames, made once and shared by all watchers.
-    pub memo: Memo,
+    /// For a put, the new entry. For a delete, the deleted entry.
+    pub entry: Arc<StoredEntry>,
+    /// The entry that a put replaced. `None` for a creation and for a deletion (see `entry`).
+    pub previous: Option<Arc<StoredEntry>>,
+    /// Used by the API layer to cache encoded frames, which all watchers share.
+    pub memo: MemoSlot,
 }
 
+/// The reason why a read or watch at a revision failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("revision {asked} is compacted, oldest is {oldest}")]

@@ -1,56 +1,57 @@
-//! Reading a collection's events as they are applied.
+//! Watches: reading a collection's events as they are applied.
 //!
-//! A watcher has a cursor and no queue: it reads the shared ring at its own pace, so a slow one costs
-//! nothing and harms nobody. One that falls behind the ring ends with [`ReadError::Compacted`].
+//! A watch has a cursor but no queue. It reads the shared ring at its own pace, so a slow watcher uses no
+//! extra memory and delays no other. A watch that falls behind the ring ends with [`ReadError::Compacted`].
 
 use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::Space;
-use crate::types::{Event, ReadError, Revision};
+use crate::KeySpace;
+use crate::types::{ReadError, Revision, StoreEvent};
 
-/// Events handed out at once, about; bounds what one wake-up may copy while others wait for the lock.
-const BATCH: usize = 512;
+/// Approximate maximum of events per batch. It bounds the time for which one poll holds the lock.
+const MAX_BATCH_EVENTS: usize = 512;
 
+/// A cursor over the events of one collection, created by [`KeySpace::watch`].
 #[derive(Debug)]
-pub struct Watch {
-    space: Arc<Space>,
+pub struct CollectionWatch {
+    space: Arc<KeySpace>,
     collection: Arc<str>,
     cursor: Revision,
     changed: Arc<Notify>,
 }
 
-/// Events in order, and the revision up to which this collection is now known.
+/// Events in revision order, and the revision up to which all of the collection's events have been delivered.
 #[derive(Debug, Clone)]
-pub struct Batch {
-    pub events: Vec<Arc<Event>>,
+pub struct WatchBatch {
+    pub events: Vec<Arc<StoreEvent>>,
     pub revision: Revision,
 }
 
-impl Watch {
+impl CollectionWatch {
     pub(crate) fn new(
-        space: Arc<Space>,
+        space: Arc<KeySpace>,
         collection: Arc<str>,
         cursor: Revision,
         changed: Arc<Notify>,
-    ) -> Watch {
-        Watch { space, collection, cursor, changed }
+    ) -> CollectionWatch {
+        CollectionWatch { space, collection, cursor, changed }
     }
 
-    /// The next events; waits until there is one. Dropping the future loses nothing.
-    pub async fn next(&mut self) -> Result<Batch, ReadError> {
+    /// Waits until there is at least one event and returns the next batch. Cancel-safe.
+    pub async fn next(&mut self) -> Result<WatchBatch, ReadError> {
         loop {
             let changed = self.changed.clone();
             let notified = changed.notified();
             tokio::pin!(notified);
-            // Registered before looking, or a change between look and wait would be slept through.
+            // Register before polling, or a change between the poll and the wait would be missed.
             notified.as_mut().enable();
             let batch = self.poll()?;
             if !batch.events.is_empty() {
                 return Ok(batch);
             }
-            // The collection was replaced between the two: what wakes its watchers is another notifier now.
+            // The collection was replaced in between and has a new notifier.
             if !Arc::ptr_eq(&changed, &self.changed) {
                 continue;
             }
@@ -58,30 +59,30 @@ impl Watch {
         }
     }
 
-    /// What there is now, possibly nothing. The batch's revision is good for a bookmark.
-    pub fn poll(&mut self) -> Result<Batch, ReadError> {
-        let (stretch, revision, changed) = self.space.read(|state| {
+    /// Returns the available events without waiting; the batch may be empty. Its revision can be used for a
+    /// bookmark.
+    pub fn poll(&mut self) -> Result<WatchBatch, ReadError> {
+        let (range, revision, changed) = self.space.read(|state| {
             if state.closed {
                 return Err(ReadError::Closed);
             }
             let Some(found) = state.collections.get(&self.collection) else {
                 return Err(ReadError::Compacted { asked: self.cursor, oldest: state.history_starts });
             };
-            let stretch = found
+            let range = found
                 .ring
-                .after(self.cursor, BATCH)
+                .after(self.cursor, MAX_BATCH_EVENTS)
                 .ok_or(ReadError::Compacted { asked: self.cursor, oldest: found.ring.complete_after })?;
-            let cut_at = stretch.last().filter(|last| Some(*last) != found.ring.newest());
-            // A snapshot from a peer may have replaced the collection under this watch; its events now
-            // wake another notifier.
-            Ok((stretch, cut_at.unwrap_or(state.revision), found.changed.clone()))
+            let cut_at = range.last().filter(|last| Some(*last) != found.ring.newest());
+            // A snapshot from a peer may have replaced the collection, and with it the notifier.
+            Ok((range, cut_at.unwrap_or(state.revision), found.changed.clone()))
         })?;
         self.cursor = revision.max(self.cursor);
         self.changed = changed;
-        Ok(Batch { events: stretch.shared_events(), revision })
+        Ok(WatchBatch { events: range.shared_events(), revision })
     }
 
-    /// The revision up to which events were handed out.
+    /// Returns the revision up to which events were delivered.
     pub fn cursor(&self) -> Revision {
         self.cursor
     }

@@ -1,46 +1,47 @@
-//! Reading and writing the primitives of this crate's binary forms.
+//! Reads and writes the primitives of the store's binary formats.
 //!
-//! Lengths are checked against what is left before anything is allocated, so that garbage costs an error
-//! and never memory. Bodies are copied out: a slice would keep a whole log entry or checkpoint alive.
+//! Lengths are checked against the remaining input before allocating, so that invalid input causes an error
+//! and never a large allocation. Bodies are copied, because a slice would keep a whole log entry or
+//! checkpoint alive.
 
 use bytes::Bytes;
 
-/// Why bytes are no command or image of ours.
+/// The reason why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("input is truncated at byte {at}")]
-    Short { at: usize },
+    Truncated { at: usize },
     #[error("format {found} is unknown, this build reads {known}")]
     Version { found: u8, known: u8 },
-    #[error("invalid data at byte {at}: {what}")]
-    Invalid { at: usize, what: &'static str },
+    #[error("invalid data at byte {at}: {detail}")]
+    Invalid { at: usize, detail: &'static str },
 }
 
 /// Appends primitives to a buffer.
 #[derive(Debug, Default)]
-pub struct Writer(Vec<u8>);
+pub struct WireWriter(Vec<u8>);
 
-impl Writer {
-    pub fn with_capacity(capacity: usize) -> Writer {
-        Writer(Vec::with_capacity(capacity))
+impl WireWriter {
+    pub fn with_capacity(capacity: usize) -> WireWriter {
+        WireWriter(Vec::with_capacity(capacity))
     }
     pub fn byte(&mut self, value: u8) {
         self.0.push(value);
     }
-    /// Seven bits a byte, low ones first; small numbers are the common ones.
-    pub fn number(&mut self, mut value: u64) {
+    /// Writes a LEB128 varint: seven bits per byte, lowest bits first. Most numbers are small.
+    pub fn varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.0.push(value as u8 | 0x80);
             value >>= 7;
         }
         self.0.push(value as u8);
     }
-    /// Signed, folded so that small negative numbers are short too.
+    /// Writes a zigzag-encoded varint, so that small negative numbers are short too.
     pub fn signed(&mut self, value: i64) {
-        self.number(((value << 1) ^ (value >> 63)) as u64);
+        self.varint(((value << 1) ^ (value >> 63)) as u64);
     }
     pub fn bytes(&mut self, value: &[u8]) {
-        self.number(value.len() as u64);
+        self.varint(value.len() as u64);
         self.0.extend_from_slice(value);
     }
     pub fn raw(&mut self, value: &[u8]) {
@@ -55,19 +56,19 @@ impl Writer {
             }
         }
     }
-    /// Gives `take` what there is and begins anew, once that is `enough` bytes.
-    pub(crate) fn hand_over<E>(
+    /// If at least `min_bytes` are buffered, passes them to `sink` and clears the buffer.
+    pub(crate) fn flush_to<E>(
         &mut self,
-        enough: usize,
-        take: &mut impl FnMut(&[u8]) -> Result<(), E>,
+        min_bytes: usize,
+        sink: &mut impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.0.len() >= enough {
-            take(&self.0)?;
+        if self.0.len() >= min_bytes {
+            sink(&self.0)?;
             self.0.clear();
         }
         Ok(())
     }
-    /// Bytes written so far.
+    /// Returns the number of bytes written so far.
     pub fn offset(&self) -> usize {
         self.0.len()
     }
@@ -76,35 +77,35 @@ impl Writer {
     }
 }
 
-/// Takes primitives from a slice; every step checks its bounds.
+/// Reads primitives from a slice, with a bounds check on every read.
 #[derive(Debug, Clone)]
-pub struct Reader<'a> {
-    all: &'a [u8],
+pub struct WireReader<'a> {
+    input: &'a [u8],
     at: usize,
 }
 
-impl<'a> Reader<'a> {
-    pub fn new(all: &'a [u8]) -> Reader<'a> {
-        Reader { all, at: 0 }
+impl<'a> WireReader<'a> {
+    pub fn new(input: &'a [u8]) -> WireReader<'a> {
+        WireReader { input, at: 0 }
     }
-    pub fn left(&self) -> usize {
-        self.all.len() - self.at
+    pub fn remaining(&self) -> usize {
+        self.input.len() - self.at
     }
-    pub fn invalid(&self, what: &'static str) -> DecodeError {
-        DecodeError::Invalid { at: self.at, what }
+    pub fn invalid(&self, detail: &'static str) -> DecodeError {
+        DecodeError::Invalid { at: self.at, detail }
     }
     pub fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        if length > self.left() {
-            return Err(DecodeError::Short { at: self.all.len() });
+        if length > self.remaining() {
+            return Err(DecodeError::Truncated { at: self.input.len() });
         }
-        let taken = &self.all[self.at..self.at + length];
+        let taken = &self.input[self.at..self.at + length];
         self.at += length;
         Ok(taken)
     }
     pub fn byte(&mut self) -> Result<u8, DecodeError> {
         Ok(self.take(1)?[0])
     }
-    pub fn number(&mut self) -> Result<u64, DecodeError> {
+    pub fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -120,8 +121,8 @@ impl<'a> Reader<'a> {
         Err(self.invalid("a number longer than 64 bits"))
     }
     pub fn signed(&mut self) -> Result<i64, DecodeError> {
-        let folded = self.number()?;
-        Ok((folded >> 1) as i64 ^ -((folded & 1) as i64))
+        let zigzag = self.varint()?;
+        Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
     }
     pub fn optional_signed(&mut self) -> Result<Option<i64>, DecodeError> {
         match self.byte()? {
@@ -130,10 +131,11 @@ impl<'a> Reader<'a> {
             _ => Err(self.invalid("option tag")),
         }
     }
-    /// How many of something follow, each at least `least` bytes long: never more than could be there.
-    pub fn count(&mut self, least: usize) -> Result<usize, DecodeError> {
-        let count = self.number()?;
-        if count > (self.left() / least.max(1)) as u64 {
+    /// Reads the number of items that follow, each at least `min_item_bytes` long. Fails if that many cannot
+    /// fit into the remaining input.
+    pub fn count(&mut self, min_item_bytes: usize) -> Result<usize, DecodeError> {
+        let count = self.varint()?;
+        if count > (self.remaining() / min_item_bytes.max(1)) as u64 {
             return Err(self.invalid("more items than bytes"));
         }
         Ok(count as usize)
@@ -154,6 +156,6 @@ impl<'a> Reader<'a> {
         if found == known { Ok(()) } else { Err(DecodeError::Version { found, known }) }
     }
     pub fn end(&self) -> Result<(), DecodeError> {
-        if self.left() == 0 { Ok(()) } else { Err(self.invalid("bytes after the end")) }
+        if self.remaining() == 0 { Ok(()) } else { Err(self.invalid("bytes after the end")) }
     }
 }

@@ -1,22 +1,27 @@
-//! Packed history beside a twin that is never packed.
+//! Compares a key space with compressed history to a twin that is never compressed.
 
 use std::hash::{BuildHasher, RandomState};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use store_mvcc::{Command, Expect, Key, Limits, Op, ReadError, Revision, Space, Term, Value, Watch};
+use store_mvcc::{
+    CollectionWatch, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision, StoreKey, StoredValue,
+    Term, WriteCommand, WriteOp,
+};
 
-/// When all that [`write`] wrote is old enough to be packed, and nothing old enough to go.
+/// A time at which all events of [`write`] are old enough to be compressed, and none is old enough to be
+/// evicted.
 const LATER_MS: i64 = 200_000;
 
-/// Revision `n` happens at `10 n` ms, to one of `keys`; every eleventh deletes what the one before wrote.
-fn write(space: &Space, revisions: RangeInclusive<u64>, keys: u64) {
+/// Writes revision `n` at `10 n` ms to one of `keys` keys. Every eleventh revision deletes the key of the
+/// previous one.
+fn write(space: &KeySpace, revisions: RangeInclusive<u64>, keys: u64) {
     for n in revisions {
-        let (key, expect) = (|n: u64| Key::new("things", (n % keys).to_string()), Expect::Any);
-        let value = Value { body: format!("{n:400}").into(), stamp: n.to_string().into() };
+        let (key, expect) = (|n: u64| StoreKey::new("things", (n % keys).to_string()), KeyPrecondition::Any);
+        let value = StoredValue { body: format!("{n:400}").into(), stamp: n.to_string().into() };
         let op = match n % 11 {
-            0 => Op::Delete { key: key(n - 1), expect },
-            rest => Op::Put {
+            0 => WriteOp::Delete { key: key(n - 1), expect },
+            rest => WriteOp::Put {
                 key: key(n),
                 value,
                 expect,
@@ -24,22 +29,24 @@ fn write(space: &Space, revisions: RangeInclusive<u64>, keys: u64) {
                 shared: rest == 2,
             },
         };
-        space.apply(Term(1), &Command { ops: vec![op], at_ms: 10 * n as i64, ..Command::default() }).unwrap();
+        space
+            .apply(Term(1), &WriteCommand { ops: vec![op], at_ms: 10 * n as i64, ..WriteCommand::default() })
+            .unwrap();
     }
 }
 
-fn written(limits: Limits, count: u64) -> Arc<Space> {
-    let space = Arc::new(Space::new(limits));
+fn written(limits: KeySpaceLimits, count: u64) -> Arc<KeySpace> {
+    let space = Arc::new(KeySpace::new(limits));
     write(&space, 1..=count, 7);
     space
 }
 
-fn drain(watch: &mut Watch) -> Vec<String> {
+fn drain(watch: &mut CollectionWatch) -> Vec<String> {
     let batches = std::iter::repeat_with(|| watch.poll().unwrap().events);
     batches.take_while(|events| !events.is_empty()).flatten().map(|event| format!("{event:?}")).collect()
 }
 
-fn oldest(space: &Arc<Space>) -> u64 {
+fn oldest(space: &Arc<KeySpace>) -> u64 {
     match space.watch("things", Revision(0)) {
         Err(ReadError::Compacted { oldest, .. }) => oldest.0,
         _ => 0,
@@ -47,11 +54,11 @@ fn oldest(space: &Arc<Space>) -> u64 {
 }
 
 #[test]
-fn no_reader_can_tell_packed_history() {
-    let [space, twin] = [(); 2].map(|()| written(Limits::default(), 2_000));
-    assert_eq!(space.pack_history(25_000), 1_500, "all but the last ten seconds");
+fn compressed_history_reads_the_same_as_uncompressed() {
+    let [space, twin] = [(); 2].map(|()| written(KeySpaceLimits::default(), 2_000));
+    assert_eq!(space.compress_history(25_000), 1_500, "all but the last ten seconds");
     for after in (0..2_000).step_by(93).chain(1_499..=1_501).chain([1_999, 2_000]).map(Revision) {
-        let read = |space: &Arc<Space>| {
+        let read = |space: &Arc<KeySpace>| {
             let mut watch = space.watch("things", after).unwrap();
             let past = (space.snapshot_at("things", after), space.export(after, |_| true));
             (drain(&mut watch), watch.cursor(), format!("{past:?}"))
@@ -59,53 +66,54 @@ fn no_reader_can_tell_packed_history() {
         assert!(read(&space) == read(&twin), "after {after}");
         assert_eq!(space.changes(after, |_| true).is_some(), after.0 >= 1_500);
     }
-    assert_eq!(space.pack_history(LATER_MS), 499, "all but the newest");
+    assert_eq!(space.compress_history(LATER_MS), 499, "all but the newest");
     let (mut image, mut twins) = (space.image(), twin.image());
     assert!(image.encode() == twins.encode());
-    [&mut image, &mut twins].into_iter().for_each(|image| image.forget_history());
+    [&mut image, &mut twins].into_iter().for_each(|image| image.drop_history());
     assert!(image.encode() == twins.encode());
 }
 
 #[test]
 fn old_versions_are_freed_and_their_readers_share_one_copy() {
-    let space = written(Limits::default(), 1_000);
+    let space = written(KeySpaceLimits::default(), 1_000);
     let first = || space.watch("things", Revision(0)).unwrap().poll().unwrap().events.remove(0);
     let original = Arc::downgrade(&first().entry);
-    space.pack_history(LATER_MS);
+    space.compress_history(LATER_MS);
     assert!(original.upgrade().is_none());
 
     let exported = Arc::downgrade(&space.export(Revision(0), |_| true).0.events[0]);
     assert!(exported.upgrade().is_none());
 
     let held = first();
-    space.pack_history(LATER_MS);
+    space.compress_history(LATER_MS);
     assert!(Arc::ptr_eq(&held, &first()));
     let copy = Arc::downgrade(&held.entry);
     let list = space.snapshot_at("things", Revision(1)).unwrap();
     drop(held);
-    space.pack_history(LATER_MS);
+    space.compress_history(LATER_MS);
     assert!(Arc::ptr_eq(&list.entries["1"], &first().entry));
     drop(list);
-    space.pack_history(LATER_MS);
+    space.compress_history(LATER_MS);
     assert!(copy.upgrade().is_none());
 }
 
 #[test]
 fn versions_that_do_not_shrink_are_not_held_twice() {
-    let (space, noise) = (Space::new(Limits::default()), RandomState::new());
+    let (space, noise) = (KeySpace::new(KeySpaceLimits::default()), RandomState::new());
     let put = |version: u64| {
         let body = (0..20_000).flat_map(|word| noise.hash_one((version, word)).to_le_bytes()).collect();
-        let (key, value) = (Key::new("things", "large"), Value { body, ..Value::default() });
-        let op = Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false };
+        let (key, value) = (StoreKey::new("things", "large"), StoredValue { body, ..StoredValue::default() });
+        let op =
+            WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false };
         space
-            .apply(Term(1), &Command { ops: vec![op], ..Command::default() })
+            .apply(Term(1), &WriteCommand { ops: vec![op], ..WriteCommand::default() })
             .unwrap()
             .remove(0)
             .entry
             .unwrap()
     };
     let versions = [1, 2, 3, 4].map(put);
-    assert_eq!([(); 2].map(|()| space.pack_history(LATER_MS)), [3, 0], "tried once");
+    assert_eq!([(); 2].map(|()| space.compress_history(LATER_MS)), [3, 0], "tried once");
     for version in versions {
         assert!(Arc::ptr_eq(
             &version,
@@ -115,42 +123,42 @@ fn versions_that_do_not_shrink_are_not_held_twice() {
 }
 
 #[test]
-fn little_history_and_creations_stay_as_they_are() {
+fn short_history_and_creations_are_not_compressed() {
     for (count, keys) in [(50, 7), (3_000, u64::MAX)] {
-        let space = Space::new(Limits::default());
+        let space = KeySpace::new(KeySpaceLimits::default());
         write(&space, 1..=count, keys);
-        assert_eq!(space.pack_history(LATER_MS), 0, "{count} events of {keys} keys");
+        assert_eq!(space.compress_history(LATER_MS), 0, "{count} events of {keys} keys");
     }
 }
 
 #[test]
-fn packed_history_ends_within_a_block_of_its_limits() {
+fn compressed_history_ends_within_a_block_of_its_limits() {
     const BLOCK: u64 = 320;
     for limits in [
-        Limits { ring_events: 2_000, ..Limits::default() },
-        Limits { ring_bytes: 2 << 20, ..Limits::default() },
-        Limits { history_ms: 20_000, ..Limits::default() },
+        KeySpaceLimits { ring_events: 2_000, ..KeySpaceLimits::default() },
+        KeySpaceLimits { ring_bytes: 2 << 20, ..KeySpaceLimits::default() },
+        KeySpaceLimits { history_ms: 20_000, ..KeySpaceLimits::default() },
     ] {
         let both = [(); 2].map(|()| written(limits, 2_000));
         let [space, twin] = &both;
-        assert_eq!(space.pack_history(LATER_MS), 1_999);
+        assert_eq!(space.compress_history(LATER_MS), 1_999);
         both.iter().for_each(|space| write(space, 2_001..=3_200, 7));
         assert!(oldest(twin) > BLOCK && oldest(space).abs_diff(oldest(twin)) <= BLOCK, "{limits:?}");
         both.iter().for_each(|space| write(space, 3_201..=5_000, 7));
         assert_eq!(oldest(space), oldest(twin), "nothing is miscounted once the blocks are gone");
-        space.pack_history(LATER_MS);
-        space.forget_history(i64::MAX);
+        space.compress_history(LATER_MS);
+        space.trim_history(i64::MAX);
         assert_eq!(oldest(space), 4_999);
     }
 }
 
 #[test]
-fn packing_beside_a_writer_leaves_no_gap() {
-    let space = written(Limits { ring_events: 3_000, ..Limits::default() }, 1_000);
+fn compression_concurrent_with_writes_leaves_no_gap() {
+    let space = written(KeySpaceLimits { ring_events: 3_000, ..KeySpaceLimits::default() }, 1_000);
     std::thread::scope(|threads| {
         let writer = threads.spawn(|| write(&space, 1_001..=30_000, 7));
         while !writer.is_finished() {
-            space.pack_history(i64::MAX);
+            space.compress_history(i64::MAX);
             let (changes, _) = space.export(Revision(0), |_| true);
             let revisions = changes.events.iter().map(|event| event.revision.0);
             assert!(revisions.eq(changes.after.0 + 1..=changes.through.0));

@@ -1,17 +1,18 @@
-//! The key space against a naive model, and its codecs against garbage.
+//! Tests the key space against a naive model, and its decoders against invalid input.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
 use store_mvcc::{
-    Command, EventKind, Expect, Key, Limits, Op, Outcome, Rejected, Revision, Space, Term, Value,
+    ApplyError, ApplyResult, EventKind, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StoreKey,
+    StoredValue, Term, WriteCommand, WriteOp,
 };
 
 const COLLECTIONS: [&str; 3] = ["pods", "leases", "_keys"];
 
 #[derive(Clone, Debug)]
-struct Change {
+struct ModelChange {
     collection: usize,
     name: u8,
     /// `None` deletes.
@@ -20,15 +21,15 @@ struct Change {
     shared: bool,
 }
 
-fn change() -> impl Strategy<Value = Change> {
+fn change() -> impl Strategy<Value = ModelChange> {
     let body = prop::option::weighted(0.75, prop::collection::vec(any::<u8>(), 0..60));
     (0..COLLECTIONS.len(), 0..6u8, body, 0..4u8, any::<bool>()).prop_map(
-        |(collection, name, body, expect, shared)| Change { collection, name, body, expect, shared },
+        |(collection, name, body, expect, shared)| ModelChange { collection, name, body, expect, shared },
     )
 }
 
-/// Ops of one command name distinct keys.
-fn changes() -> impl Strategy<Value = Vec<Change>> {
+/// Generates the changes of one command, with distinct keys.
+fn changes() -> impl Strategy<Value = Vec<ModelChange>> {
     prop::collection::vec(change(), 1..5).prop_map(|mut changes| {
         let mut seen = std::collections::HashSet::new();
         changes.retain(|change| seen.insert((change.collection, change.name)));
@@ -36,37 +37,39 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
     })
 }
 
-/// What lives under a key: body, created, modified.
-type Held = (Vec<u8>, u64, u64);
+/// A model entry: body, creation revision and modification revision.
+type ModelEntry = (Vec<u8>, u64, u64);
 
 #[derive(Clone, Default)]
-struct Model {
+struct KeySpaceModel {
     revision: u64,
-    held: BTreeMap<(usize, String), Held>,
+    entries: BTreeMap<(usize, String), ModelEntry>,
     /// The whole state at every revision.
-    history: Vec<BTreeMap<(usize, String), Held>>,
+    history: Vec<BTreeMap<(usize, String), ModelEntry>>,
 }
 
-impl Model {
-    fn expectation(&self, change: &Change) -> Expect {
-        let found = self.held.get(&(change.collection, change.name.to_string()));
+impl KeySpaceModel {
+    fn expectation(&self, change: &ModelChange) -> KeyPrecondition {
+        let found = self.entries.get(&(change.collection, change.name.to_string()));
         match change.expect {
-            0 => Expect::Any,
-            1 => Expect::Absent,
-            2 => Expect::At(Revision(found.map_or(1, |(_, _, modified)| *modified))),
-            _ => Expect::At(Revision(self.revision)),
+            0 => KeyPrecondition::Any,
+            1 => KeyPrecondition::Absent,
+            2 => KeyPrecondition::At(Revision(found.map_or(1, |(_, _, modified)| *modified))),
+            _ => KeyPrecondition::At(Revision(self.revision)),
         }
     }
 
-    fn apply(&mut self, command: &[Change], expects: &[Expect]) -> bool {
+    fn apply(&mut self, command: &[ModelChange], expects: &[KeyPrecondition]) -> bool {
         for (change, expect) in command.iter().zip(expects) {
-            let found = self.held.get(&(change.collection, change.name.to_string()));
-            let fine = match expect {
-                Expect::Any => true,
-                Expect::Absent => found.is_none(),
-                Expect::At(revision) => found.is_some_and(|(_, _, modified)| *modified == revision.0),
+            let found = self.entries.get(&(change.collection, change.name.to_string()));
+            let satisfied = match expect {
+                KeyPrecondition::Any => true,
+                KeyPrecondition::Absent => found.is_none(),
+                KeyPrecondition::At(revision) => {
+                    found.is_some_and(|(_, _, modified)| *modified == revision.0)
+                }
             };
-            if !fine {
+            if !satisfied {
                 return false;
             }
         }
@@ -75,40 +78,44 @@ impl Model {
             match &change.body {
                 Some(body) => {
                     self.revision += 1;
-                    let created = self.held.get(&key).map_or(self.revision, |(_, created, _)| *created);
-                    self.held.insert(key, (body.clone(), created, self.revision));
+                    let created = self.entries.get(&key).map_or(self.revision, |(_, created, _)| *created);
+                    self.entries.insert(key, (body.clone(), created, self.revision));
                 }
                 None => {
-                    if self.held.remove(&key).is_none() {
+                    if self.entries.remove(&key).is_none() {
                         continue;
                     }
                     self.revision += 1;
                 }
             }
-            self.history.push(self.held.clone());
+            self.history.push(self.entries.clone());
         }
         true
     }
 }
 
-fn command(changes: &[Change], expects: &[Expect]) -> Command {
+fn command(changes: &[ModelChange], expects: &[KeyPrecondition]) -> WriteCommand {
     let ops = changes.iter().zip(expects).map(|(change, expect)| {
-        let key = Key::new(COLLECTIONS[change.collection], change.name.to_string());
+        let key = StoreKey::new(COLLECTIONS[change.collection], change.name.to_string());
         match &change.body {
-            Some(body) => Op::Put {
+            Some(body) => WriteOp::Put {
                 key,
-                value: Value { body: body.clone().into(), stamp: vec![change.name].into() },
+                value: StoredValue { body: body.clone().into(), stamp: vec![change.name].into() },
                 expect: *expect,
                 expires_at_ms: (change.name == 1).then_some(-5),
                 shared: change.shared,
             },
-            None => Op::Delete { key, expect: *expect },
+            None => WriteOp::Delete { key, expect: *expect },
         }
     });
-    Command { ops: ops.collect(), at_ms: 7, ..Command::default() }
+    WriteCommand { ops: ops.collect(), at_ms: 7, ..WriteCommand::default() }
 }
 
-fn content(space: &Space, collection: usize, at: Option<u64>) -> Option<BTreeMap<(usize, String), Held>> {
+fn content(
+    space: &KeySpace,
+    collection: usize,
+    at: Option<u64>,
+) -> Option<BTreeMap<(usize, String), ModelEntry>> {
     let snapshot = match at {
         None => space.snapshot(COLLECTIONS[collection]),
         Some(at) => space.snapshot_at(COLLECTIONS[collection], Revision(at)).ok()?,
@@ -120,26 +127,30 @@ fn content(space: &Space, collection: usize, at: Option<u64>) -> Option<BTreeMap
     Some(held.collect())
 }
 
-fn check(space: &Arc<Space>, model: &Model) {
+fn check(space: &Arc<KeySpace>, model: &KeySpaceModel) {
     assert_eq!(space.revision().0, model.revision);
-    assert_eq!(space.usage().keys, model.held.len() as u64);
+    assert_eq!(space.usage().keys, model.entries.len() as u64);
     for (collection, collection_name) in COLLECTIONS.iter().enumerate() {
-        let of = |all: &BTreeMap<(usize, String), Held>| -> BTreeMap<(usize, String), Held> {
-            all.iter().filter(|((c, _), _)| *c == collection).map(|(k, v)| (k.clone(), v.clone())).collect()
-        };
-        assert_eq!(content(space, collection, None), Some(of(&model.held)));
-        for (place, state) in model.history.iter().enumerate() {
-            // What is compacted is refused, never wrong.
-            if let Some(content) = content(space, collection, Some(place as u64 + 1)) {
-                assert_eq!(content, of(state), "{collection_name} at {}", place + 1);
+        let in_collection =
+            |all: &BTreeMap<(usize, String), ModelEntry>| -> BTreeMap<(usize, String), ModelEntry> {
+                all.iter()
+                    .filter(|((c, _), _)| *c == collection)
+                    .map(|(k, v)| (k.clone(), v.clone()))
+                    .collect()
+            };
+        assert_eq!(content(space, collection, None), Some(in_collection(&model.entries)));
+        for (index, state) in model.history.iter().enumerate() {
+            // A read at a compacted revision fails; it never returns wrong data.
+            if let Some(content) = content(space, collection, Some(index as u64 + 1)) {
+                assert_eq!(content, in_collection(state), "{collection_name} at {}", index + 1);
             }
         }
         follow(space, collection, model);
     }
 }
 
-/// A watch from the oldest possible revision retells the history.
-fn follow(space: &Arc<Space>, collection: usize, model: &Model) {
+/// Checks that a watch from the oldest available revision reproduces the history.
+fn follow(space: &Arc<KeySpace>, collection: usize, model: &KeySpaceModel) {
     let mut from = 0;
     let mut watch = loop {
         match space.watch(COLLECTIONS[collection], Revision(from)) {
@@ -177,24 +188,24 @@ proptest! {
         ring_bytes in prop_oneof![Just(usize::MAX), Just(1500usize)],
         restart_every in 1..10usize,
     ) {
-        let limits = Limits { ring_bytes, ..Limits::default() };
-        let mut space = Arc::new(Space::new(limits));
-        let mut model = Model::default();
-        for (place, changes) in commands.iter().enumerate() {
-            let expects: Vec<Expect> = changes.iter().map(|change| model.expectation(change)).collect();
+        let limits = KeySpaceLimits { ring_bytes, ..KeySpaceLimits::default() };
+        let mut space = Arc::new(KeySpace::new(limits));
+        let mut model = KeySpaceModel::default();
+        for (index, changes) in commands.iter().enumerate() {
+            let expects: Vec<KeyPrecondition> = changes.iter().map(|change| model.expectation(change)).collect();
             let command = command(changes, &expects);
-            let decoded = Command::decode(&command.encode()).expect("encoded data decodes");
+            let decoded = WriteCommand::decode(&command.encode()).expect("encoded data decodes");
             prop_assert_eq!(&decoded, &command);
-            let outcome: Outcome = space.apply(Term(1), &decoded);
+            let outcome: ApplyResult = space.apply(Term(1), &decoded);
             let agreed = model.apply(changes, &expects);
             prop_assert_eq!(outcome.is_ok(), agreed);
             if let Err(rejected) = &outcome {
-                let is_conflict = matches!(rejected, Rejected::Conflict { .. });
+                let is_conflict = matches!(rejected, ApplyError::Conflict { .. });
                 prop_assert!(is_conflict);
             }
-            if place % restart_every == 0 {
+            if index % restart_every == 0 {
                 let image = space.image().encode();
-                let restored = Space::restore(limits, &image).expect("encoded data decodes");
+                let restored = KeySpace::restore(limits, &image).expect("encoded data decodes");
                 prop_assert_eq!(restored.image().encode(), image, "an image has exactly one encoding");
                 prop_assert_eq!(restored.usage(), space.usage());
                 space = Arc::new(restored);
@@ -207,9 +218,9 @@ proptest! {
     fn garbage_is_an_error_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let mut bytes = bytes;
         for _ in 0..2 {
-            let _ = Command::decode(&bytes);
-            let _ = Space::restore(Limits::default(), &bytes);
-            // Once more with a format number that passes.
+            let _ = WriteCommand::decode(&bytes);
+            let _ = KeySpace::restore(KeySpaceLimits::default(), &bytes);
+            // Repeat with a valid format number.
             bytes.insert(0, 1);
         }
     }
@@ -217,28 +228,28 @@ proptest! {
     #[test]
     fn a_flipped_byte_is_an_error_or_another_image_but_no_panic(
         commands in prop::collection::vec(changes(), 1..6),
-        place in any::<prop::sample::Index>(),
+        index in any::<prop::sample::Index>(),
         flip in 1..=255u8,
     ) {
-        let space = Space::new(Limits::default());
+        let space = KeySpace::new(KeySpaceLimits::default());
         for changes in &commands {
-            let expects = vec![Expect::Any; changes.len()];
+            let expects = vec![KeyPrecondition::Any; changes.len()];
             space.apply(Term(1), &command(changes, &expects)).expect("there are no preconditions");
         }
         let mut image = space.image().encode();
-        let at = place.index(image.len());
+        let at = index.index(image.len());
         image[at] ^= flip;
-        if let Ok(restored) = Space::restore(Limits::default(), &image) {
+        if let Ok(restored) = KeySpace::restore(KeySpaceLimits::default(), &image) {
             let again = Arc::new(restored);
             again.image().encode();
             again.snapshot("pods");
         }
-        let mut bytes = command(&commands[0], &vec![Expect::Any; commands[0].len()]).encode();
-        let at = place.index(bytes.len());
+        let mut bytes = command(&commands[0], &vec![KeyPrecondition::Any; commands[0].len()]).encode();
+        let at = index.index(bytes.len());
         bytes[at] ^= flip;
-        let _ = Command::decode(&bytes);
+        let _ = WriteCommand::decode(&bytes);
         for cut in 0..bytes.len() {
-            let _ = Command::decode(&bytes[..cut]);
+            let _ = WriteCommand::decode(&bytes[..cut]);
         }
     }
 }

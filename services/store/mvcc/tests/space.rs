@@ -1,32 +1,33 @@
-//! What a key space promises, as rows.
+//! Table tests of the key space's guarantees.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use store_mvcc::{
-    Command, Expect, Key, Limits, Op, Quota, ReadError, Rejected, Revision, Space, Term, Value,
+    ApplyError, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision, StorageQuota, StoreKey,
+    StoredValue, Term, WriteCommand, WriteOp,
 };
 
-fn put(space: &Space, collection: &str, name: &str, body: &str, at_ms: i64) -> Revision {
-    let value = Value { body: body.to_owned().into(), stamp: "".into() };
-    let op = Op::Put {
-        key: Key::new(collection, name),
+fn put(space: &KeySpace, collection: &str, name: &str, body: &str, at_ms: i64) -> Revision {
+    let value = StoredValue { body: body.to_owned().into(), stamp: "".into() };
+    let op = WriteOp::Put {
+        key: StoreKey::new(collection, name),
         value,
-        expect: Expect::Any,
+        expect: KeyPrecondition::Any,
         expires_at_ms: None,
         shared: false,
     };
-    let command = Command { ops: vec![op], at_ms, ..Command::default() };
+    let command = WriteCommand { ops: vec![op], at_ms, ..WriteCommand::default() };
     space.apply(Term(1), &command).expect("there are no preconditions")[0].revision
 }
 
-fn space(limits: Limits) -> Arc<Space> {
-    Arc::new(Space::new(limits))
+fn space(limits: KeySpaceLimits) -> Arc<KeySpace> {
+    Arc::new(KeySpace::new(limits))
 }
 
 #[test]
-fn a_range_is_a_prefix_and_a_place_to_go_on_from() {
-    let space = space(Limits::default());
+fn range_filters_by_prefix_and_continues_after_a_name() {
+    let space = space(KeySpaceLimits::default());
     for name in ["a/1", "a/2", "a/3", "ab/1", "b/1", "b", "\u{10ffff}/1"] {
         put(&space, "pods", name, "x", 0);
     }
@@ -50,24 +51,26 @@ fn a_range_is_a_prefix_and_a_place_to_go_on_from() {
 
 #[test]
 fn a_full_key_space_can_still_be_cleaned_up() {
-    let space = space(Limits { quota_bytes: 100_000, ..Limits::default() });
+    let space = space(KeySpaceLimits { quota_bytes: 100_000, ..KeySpaceLimits::default() });
     let name = |number: usize| format!("default/web-{number}");
-    let write = |op: Op| space.apply(Term(1), &Command { ops: vec![op], ..Command::default() });
+    let write =
+        |op: WriteOp| space.apply(Term(1), &WriteCommand { ops: vec![op], ..WriteCommand::default() });
     let put = |name: String, bytes: usize| {
-        let value = Value { body: "x".repeat(bytes).into(), stamp: "".into() };
-        let key = Key::new("pods", name);
-        Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }
+        let value = StoredValue { body: "x".repeat(bytes).into(), stamp: "".into() };
+        let key = StoreKey::new("pods", name);
+        WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
     };
     let held = (0..).take_while(|number| write(put(name(*number), 1_000)).is_ok()).count();
     assert!(space.usage().bytes > 98_000);
-    // Marked, as what goes in its own time is, then deleted.
+    // Mark the entries, as a graceful deletion does, and then delete them.
     for number in 0..held {
         assert!(write(put(name(number), 1_060)).is_ok(), "{number} of {held}");
     }
     assert!(write(put(name(0), 10_000)).is_err(), "the reserve is limited");
     let refused = (0..held).take_while(|number| {
         let created = write(put("another".to_owned(), 1));
-        let delete = Op::Delete { key: Key::new("pods", name(*number)), expect: Expect::Any };
+        let delete =
+            WriteOp::Delete { key: StoreKey::new("pods", name(*number)), expect: KeyPrecondition::Any };
         assert!(write(delete).is_ok());
         created.is_err()
     });
@@ -77,18 +80,19 @@ fn a_full_key_space_can_still_be_cleaned_up() {
 #[test]
 fn a_tenants_own_quota_raises_alarms_and_lets_deletes_through() {
     let put = |name: &str, bytes: usize| {
-        let value = Value { body: "x".repeat(bytes).into(), stamp: "".into() };
-        Op::Put {
-            key: Key::new("pods", name),
+        let value = StoredValue { body: "x".repeat(bytes).into(), stamp: "".into() };
+        WriteOp::Put {
+            key: StoreKey::new("pods", name),
             value,
-            expect: Expect::Any,
+            expect: KeyPrecondition::Any,
             expires_at_ms: None,
             shared: false,
         }
     };
-    let delete = |name: &str| Op::Delete { key: Key::new("pods", name), expect: Expect::Any };
-    let quota = |bytes, keys| Quota { bytes, keys }.to_op();
-    // The quota is a key itself. Alarms are of bytes, and of keys.
+    let delete =
+        |name: &str| WriteOp::Delete { key: StoreKey::new("pods", name), expect: KeyPrecondition::Any };
+    let quota = |bytes, keys| StorageQuota { bytes, keys }.to_op();
+    // The quota is itself a key. The alarms are for bytes and for keys.
     let rows = [
         (vec![quota(10_000, 3), put("a", 1)], "done", (false, false)),
         (vec![put("b", 1)], "done", (false, true)),
@@ -102,22 +106,22 @@ fn a_tenants_own_quota_raises_alarms_and_lets_deletes_through() {
         (vec![quota(u64::MAX, u64::MAX)], "done", (false, false)),
         (vec![put("c", 20_000)], "done", (false, false)),
     ];
-    let mut space = Space::new(Limits::default());
+    let mut space = KeySpace::new(KeySpaceLimits::default());
     for (row, (ops, expected, alarms)) in rows.into_iter().enumerate() {
-        let outcome = match space.apply(Term(1), &Command { ops, ..Command::default() }) {
+        let outcome = match space.apply(Term(1), &WriteCommand { ops, ..WriteCommand::default() }) {
             Ok(_) => "done",
-            Err(Rejected::OverKeyQuota { .. }) => "too many",
-            Err(Rejected::OverQuota { .. }) => "too large",
+            Err(ApplyError::OverKeyQuota { .. }) => "too many",
+            Err(ApplyError::OverQuota { .. }) => "too large",
             Err(other) => panic!("row {row}: {other}"),
         };
-        space = Space::restore(Limits::default(), &space.image().encode()).expect("an image");
+        space = KeySpace::restore(KeySpaceLimits::default(), &space.image().encode()).expect("an image");
         assert_eq!((outcome, (space.alarms().bytes, space.alarms().keys)), (expected, alarms), "row {row}");
     }
 }
 
 #[test]
-fn history_ends_by_count_and_no_single_write_pays_for_a_burst_that_grew_old() {
-    let space = space(Limits { ring_events: 1000, history_ms: 1000, ..Limits::default() });
+fn history_is_limited_by_count_and_aged_events_are_evicted_in_steps() {
+    let space = space(KeySpaceLimits { ring_events: 1000, history_ms: 1000, ..KeySpaceLimits::default() });
     let oldest = || (0..2000).find(|from| space.watch("pods", Revision(*from)).is_ok());
     for _ in 0..1100 {
         put(&space, "pods", "a", "x", 0);
@@ -125,13 +129,13 @@ fn history_ends_by_count_and_no_single_write_pays_for_a_burst_that_grew_old() {
     assert_eq!(oldest(), Some(100));
     put(&space, "pods", "a", "x", 5000);
     assert_eq!(oldest(), Some(356));
-    space.forget_history(5000);
+    space.trim_history(5000);
     assert_eq!(oldest(), Some(1100));
 }
 
 #[test]
-fn a_busy_collection_pushes_nobody_else_out_of_history() {
-    let space = space(Limits { ring_bytes: 2000, ..Limits::default() });
+fn busy_collection_does_not_evict_history_of_others() {
+    let space = space(KeySpaceLimits { ring_bytes: 2000, ..KeySpaceLimits::default() });
     put(&space, "pods", "quiet", "x", 0);
     for beat in 0..100 {
         put(&space, "leases", "node", &format!("{beat}{}", "x".repeat(100)), 0);
@@ -144,8 +148,8 @@ fn a_busy_collection_pushes_nobody_else_out_of_history() {
 }
 
 #[test]
-fn history_ends_by_age_when_something_new_happens() {
-    let space = space(Limits { history_ms: 1000, ..Limits::default() });
+fn writes_evict_history_by_age() {
+    let space = space(KeySpaceLimits { history_ms: 1000, ..KeySpaceLimits::default() });
     for (at_ms, oldest_watch) in [(0, 0), (500, 0), (1000, 0), (1400, 1), (1600, 2), (9000, 5)] {
         put(&space, "pods", "a", "x", at_ms);
         let first = (0..).find(|from| space.watch("pods", Revision(*from)).is_ok());
@@ -154,8 +158,8 @@ fn history_ends_by_age_when_something_new_happens() {
 }
 
 #[tokio::test]
-async fn a_slow_watch_ends_as_compacted_and_harms_nobody() {
-    let space = space(Limits { ring_bytes: 3000, ..Limits::default() });
+async fn slow_watch_ends_as_compacted_without_affecting_others() {
+    let space = space(KeySpaceLimits { ring_bytes: 3000, ..KeySpaceLimits::default() });
     let mut slow = space.watch("pods", Revision(0)).expect("a watch");
     let mut quick = space.watch("pods", Revision(0)).expect("a watch");
     for round in 0..50u64 {
@@ -167,8 +171,8 @@ async fn a_slow_watch_ends_as_compacted_and_harms_nobody() {
 }
 
 #[tokio::test]
-async fn a_watch_wakes_for_its_collection_and_for_the_end() {
-    let space = space(Limits::default());
+async fn watch_wakes_on_its_collection_and_on_close() {
+    let space = space(KeySpaceLimits::default());
     let mut watch = space.watch("pods", Revision(0)).expect("a watch");
     let waiting = tokio::spawn(async move {
         let batch = watch.next().await.expect("an event");
@@ -184,8 +188,8 @@ async fn a_watch_wakes_for_its_collection_and_for_the_end() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_through_an_installed_image() {
-    let (ahead, behind) = (space(Limits::default()), space(Limits::default()));
+async fn watch_continues_across_an_installed_image() {
+    let (ahead, behind) = (space(KeySpaceLimits::default()), space(KeySpaceLimits::default()));
     for space in [&ahead, &behind] {
         put(space, "pods", "a", "1", 0);
     }
@@ -206,47 +210,56 @@ async fn a_watch_goes_on_through_an_installed_image() {
 #[test]
 fn shared_bodies_are_held_once_and_stay_so_through_an_image() {
     let body = "b".repeat(5000);
-    let spaces: Vec<Space> = (0..3)
+    let spaces: Vec<KeySpace> = (0..3)
         .map(|tenant| {
-            let space = Space::new(Limits::default());
-            let value = Value { body: body.clone().into(), stamp: format!("uid {tenant}").into() };
-            let key = Key::new("clusterroles", "admin");
-            let op = Op::Put { key, value, expect: Expect::Absent, expires_at_ms: None, shared: true };
-            space.apply(Term(1), &Command { ops: vec![op], ..Command::default() }).expect("it is absent");
+            let space = KeySpace::new(KeySpaceLimits::default());
+            let value = StoredValue { body: body.clone().into(), stamp: format!("uid {tenant}").into() };
+            let key = StoreKey::new("clusterroles", "admin");
+            let op = WriteOp::Put {
+                key,
+                value,
+                expect: KeyPrecondition::Absent,
+                expires_at_ms: None,
+                shared: true,
+            };
+            space
+                .apply(Term(1), &WriteCommand { ops: vec![op], ..WriteCommand::default() })
+                .expect("it is absent");
             space
         })
         .collect();
-    let restored =
-        Space::restore(Limits::default(), &spaces[0].image().encode()).expect("encoded data decodes");
-    let key = Key::new("clusterroles", "admin");
-    let held = |space: &Space| space.get(&key).expect("it was put").value.body.as_ptr();
+    let restored = KeySpace::restore(KeySpaceLimits::default(), &spaces[0].image().encode())
+        .expect("encoded data decodes");
+    let key = StoreKey::new("clusterroles", "admin");
+    let held = |space: &KeySpace| space.get(&key).expect("it was put").value.body.as_ptr();
     let first = held(&spaces[0]);
     assert!(spaces.iter().chain([&restored]).all(|space| held(space) == first));
 }
 
 #[test]
-fn what_leads_to_a_delete_passes_a_lowered_quota_within_bounds() {
+fn write_leading_to_delete_may_exceed_lowered_quota_within_bounds() {
     for (quota, more, leads_to_delete, taken) in [
         (60_000, 100, true, true),
         (60_000, 100, false, false),
         (60_000, 5_000, true, false),
         (40_000, 100, true, false),
     ] {
-        let space = space(Limits::default());
-        let write =
-            |op| space.apply(Term(1), &Command { ops: vec![op], leads_to_delete, ..Command::default() });
+        let space = space(KeySpaceLimits::default());
+        let write = |op| {
+            space.apply(Term(1), &WriteCommand { ops: vec![op], leads_to_delete, ..WriteCommand::default() })
+        };
         let put = |bytes| {
-            let value = Value { body: "x".repeat(bytes).into(), ..Value::default() };
-            Op::Put {
-                key: Key::new("pods", "a"),
+            let value = StoredValue { body: "x".repeat(bytes).into(), ..StoredValue::default() };
+            WriteOp::Put {
+                key: StoreKey::new("pods", "a"),
                 value,
-                expect: Expect::Any,
+                expect: KeyPrecondition::Any,
                 expires_at_ms: None,
                 shared: false,
             }
         };
         write(put(100_000)).expect("there is room");
-        write(Quota { bytes: quota, keys: 10 }.to_op()).expect("no quota refuses this");
+        write(StorageQuota { bytes: quota, keys: 10 }.to_op()).expect("no quota refuses this");
         assert_eq!(write(put(100_000 + more)).is_ok(), taken, "{more} more under {quota}");
     }
 }

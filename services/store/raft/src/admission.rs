@@ -1,78 +1,89 @@
-//! The first thing that happens to a message from another cell: is its sender heard at all?
+//! Checks the sender of every message from another cell before it is handled.
 //!
-//! A cell without a replica has nothing to say in a group, or one that was taken over could write what it likes into
-//! every cluster. It may ask how the group stands, and to join if it is on the roster.
+//! A cell without a replica must not take part in a group; otherwise one compromised cell could write to
+//! every cluster. Such a cell may only request the group's status, and join if the group is assigned to it.
 //!
-//! Not here: the rules (`membership`), what members ask (`route`).
+//! Not here: the rules (`membership`), and handling of members' requests (`route`).
 
 use std::sync::Arc;
 
 use base_ids::CellId;
 use openraft::async_runtime::WatchReceiver;
 
-use crate::member::{FIRST_COMMAND, Member};
-use crate::membership::{Verdict, epoch_of, first_of, judge};
-use crate::message::{Address, Description, Request, Response};
-use crate::reconfigure::matched;
+use crate::member::{FIRST_COMMAND_INDEX, RaftMember};
+use crate::membership::{SenderStatus, classify_sender, epoch_of, first_replica_id};
+use crate::message::{GroupStatus, MessageAddress, PeerRequest, PeerResponse};
+use crate::reconfigure::matched_index;
 
-impl Member {
-    pub(crate) fn is_ousted(&self) -> bool {
-        self.directory.is_ousted(self.tenant(), self.replica.id)
+impl RaftMember {
+    pub(crate) fn is_removed(&self) -> bool {
+        self.registry.is_removed(self.tenant(), self.replica.id)
     }
 
-    /// Answers a message that `cell` has sent.
-    pub(crate) async fn hear(self: &Arc<Self>, cell: CellId, address: Address, request: Request) -> Response {
+    /// Checks the sender of a message from `cell` and, if it is allowed, handles the message.
+    pub(crate) async fn handle_message(
+        self: &Arc<Self>,
+        cell: CellId,
+        address: MessageAddress,
+        request: PeerRequest,
+    ) -> PeerResponse {
         let (tenant, me, from) = (self.tenant(), self.replica.id, address.from);
-        let verdict = match request {
-            _ if self.is_ousted() => Verdict::Misaddressed,
-            Request::Describe | Request::Join { .. } => return self.receive(cell, request).await,
-            _ => self.replica.with_membership(|applied| judge(me, applied, cell, address)),
+        let sender = match request {
+            _ if self.is_removed() => SenderStatus::Misaddressed,
+            PeerRequest::Describe | PeerRequest::Join { .. } => return self.receive(cell, request).await,
+            _ => self.replica.with_membership(|applied| classify_sender(me, applied, cell, address)),
         };
-        match verdict {
-            Verdict::Member => self.receive(cell, request).await,
-            Verdict::Unknown if self.cells().contains(&cell) => self.receive(cell, request).await,
-            Verdict::Unknown | Verdict::Impostor => {
-                Response::Failed { reason: format!("cell {cell} has no replica of {tenant}") }
+        match sender {
+            SenderStatus::Member => self.receive(cell, request).await,
+            SenderStatus::Unknown if self.cells().contains(&cell) => self.receive(cell, request).await,
+            SenderStatus::Unknown | SenderStatus::Impostor => {
+                PeerResponse::Failed { reason: format!("cell {cell} has no replica of {tenant}") }
             }
-            Verdict::Removed => {
-                Response::Ousted { reason: format!("replica {from} was removed from its group") }
+            SenderStatus::Removed => {
+                PeerResponse::Removed { reason: format!("replica {from} was removed from its group") }
             }
-            Verdict::EarlierEpoch => Response::Ousted {
+            SenderStatus::EarlierEpoch => PeerResponse::Removed {
                 reason: format!("the group was recovered without replica {from}, in epoch {}", epoch_of(me)),
             },
-            // Nothing happened, so the client's request may be tried elsewhere.
-            Verdict::Misaddressed if matches!(request, Request::Write { .. }) => Response::NotLeader,
-            Verdict::Misaddressed => {
-                Response::Failed { reason: format!("replica {} of {tenant} is not here", address.to) }
+            // The write had no effect, so it can be retried elsewhere.
+            SenderStatus::Misaddressed if matches!(request, PeerRequest::Write { .. }) => {
+                PeerResponse::NotLeader
+            }
+            SenderStatus::Misaddressed => {
+                PeerResponse::Failed { reason: format!("replica {} of {tenant} is not here", address.to) }
             }
         }
     }
 
-    /// How the group stands, for a cell that is about to make a replica.
-    pub(crate) fn describe(&self, raft: &crate::member::Raft, asker: CellId) -> Description {
-        let now = raft.metrics().borrow_watched().clone();
+    /// Returns the group's status for a cell that is about to create a replica.
+    pub(crate) fn describe(&self, raft: &crate::member::Raft, requester: CellId) -> GroupStatus {
+        let metrics = raft.metrics().borrow_watched().clone();
         let version = self.members().version;
-        let mut seats = now.membership_config.membership().nodes().filter(|(_, seat)| seat.cell == asker);
-        let has_lived = seats.any(|(id, _)| {
-            matched(&now, *id).is_some() || (*id == first_of(0) && now.last_log_index >= Some(FIRST_COMMAND))
+        let mut locations =
+            metrics.membership_config.membership().nodes().filter(|(_, location)| location.cell == requester);
+        let has_participated = locations.any(|(id, _)| {
+            matched_index(&metrics, *id).is_some()
+                || (*id == first_replica_id(0) && metrics.last_log_index >= Some(FIRST_COMMAND_INDEX))
         });
-        // Who voted in an election is not written down.
+        // There is no record of which replicas voted in an election.
         let has_elected = self.replica.applied().is_some_and(|at| at.term > 1);
-        Description {
+        GroupStatus {
             epoch: epoch_of(self.replica.id),
             version,
-            leads: self.leads_in().is_some(),
-            founded: has_lived || has_elected || version > 0,
+            is_leader: self.leader_term().is_some(),
+            founded: has_participated || has_elected || version > 0,
         }
     }
 
-    /// Admits a learner on a cell that is on the roster, or has a voter to rebuild.
-    pub(crate) async fn join(&self, cell: CellId, version: u64) -> Result<Response, String> {
+    /// Admits a learner on a cell that the group is assigned to, or that has a voter to rebuild.
+    pub(crate) async fn join(&self, cell: CellId, version: u64) -> Result<PeerResponse, String> {
         let tenant = self.tenant();
-        if !self.directory.roster(tenant).staying.contains(&cell) && !self.members().voters.contains(&cell) {
+        if !self.registry.assigned_cells(tenant).staying.contains(&cell)
+            && !self.members().voters.contains(&cell)
+        {
             return Err(format!("join refused: {tenant} is not assigned to cell {cell}"));
         }
         let number = self.admit(version, cell).await.map_err(|error| format!("join refused: {error}"))?;
-        Ok(Response::Admitted { number })
+        Ok(PeerResponse::Admitted { number })
     }
 }

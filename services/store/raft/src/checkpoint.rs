@@ -1,16 +1,16 @@
-//! A group's state on disk, so that its log can be short.
+//! Checkpoints: a group's state on disk, which allows its log to be truncated.
 //!
 //! ```text
-//! "RDSTCKPT"  checksum u32  format u8  tenant 16 bytes  applied position  membership  image, packed or not
+//! "RDSTCKPT"  checksum u32  format u8  tenant 16 bytes  applied position  membership  image, compressed or not
 //! ```
-//! On the disk the image is sealed, in pieces that each begin with their length, so that neither writing nor
-//! sealing it takes more memory than one of them; to peers it goes as it is.
+//! On disk, the image is encrypted in length-prefixed chunks, so that writing and encrypting need memory for
+//! only one chunk. Peers receive it unencrypted.
 //!
-//! A new one is written beside the old and renamed over it, both synced, so that there is always exactly
-//! one that is whole.
+//! A new checkpoint is written next to the old one and renamed over it, with a sync after each step, so that
+//! there is always exactly one complete checkpoint.
 //!
-//! A large group's is incremental: in the place of the image the file has a `manifest`, and the entries are in
-//! `parts`, which one checkpoint takes over from the last.
+//! The checkpoint of a large group is incremental: the file contains a `manifest` instead of the image, and
+//! the entries are in `parts`, which later checkpoints reuse.
 
 mod manifest;
 mod parts;
@@ -21,71 +21,73 @@ use std::sync::Arc;
 
 use base_ids::TenantId;
 use bytes::Bytes;
-use store_log::{File, Files, Log, Position};
-use store_mvcc::{DecodeError, Image, Reader, Writer};
+use store_log::{FileSystem, LogPosition, StorageFile, WriteAheadLog};
+use store_mvcc::{DecodeError, KeySpaceImage, WireReader, WireWriter};
 
-use self::manifest::Manifest;
-use self::parts::Parts;
+use self::manifest::CheckpointManifest;
+use self::parts::PartStore;
 use crate::HostError;
 use crate::codec;
 use crate::data_keys::{self, DataKeys};
+use crate::encryption::{self, EncryptionContext, KeyProvider, ReplicaCipher};
 use crate::replica::group_of;
-use crate::seal::{self, Piece, Seal, Vault};
 use crate::types::StoredMembership;
 
 const MAGIC: [u8; 8] = *b"RDSTCKPT";
-const OPEN_FORMAT: u8 = 1;
-const SEALED_FORMAT: u8 = 2;
-const OPEN_MANIFEST_FORMAT: u8 = 3;
-const SEALED_MANIFEST_FORMAT: u8 = 4;
-const SUM_AT: usize = 8;
-const CONTENT_AT: usize = 12;
+const PLAINTEXT_FORMAT: u8 = 1;
+const ENCRYPTED_FORMAT: u8 = 2;
+const PLAINTEXT_MANIFEST_FORMAT: u8 = 3;
+const ENCRYPTED_MANIFEST_FORMAT: u8 = 4;
+const CHECKSUM_OFFSET: usize = 8;
+const CONTENT_OFFSET: usize = 12;
 
-const PLAIN: u8 = 0;
+const UNCOMPRESSED: u8 = 0;
 const DEFLATED: u8 = 1;
-/// Larger images are written as they are: a restart has to be quick, and packing costs a second per 100 MB.
-const COMPRESS_UP_TO: usize = 1 << 20;
-/// Sealed at once.
-const PIECE_BYTES: usize = 256 << 10;
+/// Larger images are not compressed: a restart must be fast, and compression costs one second per 100 MB.
+const MAX_COMPRESSED_IMAGE_BYTES: usize = 1 << 20;
+/// Size of the chunks that are encrypted separately. It bounds the memory needed for encryption.
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// Values of so many bytes are written whole each time: one small file is cheaper than keeping track.
-pub(crate) const WHOLE_UP_TO: u64 = 1 << 20;
+/// Up to this total size of values, every checkpoint is written in full: one small file is cheaper than
+/// tracking parts.
+pub(crate) const MAX_SINGLE_FILE_BYTES: u64 = 1 << 20;
 
-/// How much of the last checkpoint the next one takes over.
+/// Controls how much of the previous checkpoint is reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
-    /// As much as is worth keeping.
+pub(crate) enum CheckpointMode {
+    /// Reuses all parts that are worth keeping.
     Incremental,
-    /// For a full disk: no history, and the emptiest parts are given up, as far as `copy_bytes` of them are of use.
+    /// For a full disk: drops the event history and rewrites the emptiest parts, copying up to `copy_bytes`
+    /// of live data.
     Compact { copy_bytes: u64 },
-    /// Nothing: its key is being retired, or it is damaged.
+    /// Reuses nothing, because the old key is being retired or the checkpoint is damaged.
     Rewrite,
 }
 
-/// What a file's format number says.
+/// The meaning of a file's format number.
 #[derive(Clone, Copy)]
-struct Format {
-    sealed: bool,
+struct CheckpointFormat {
+    encrypted: bool,
     manifest: bool,
 }
 
-impl Format {
-    fn from_byte(found: u8) -> Result<Format, DecodeError> {
+impl CheckpointFormat {
+    fn from_byte(found: u8) -> Result<CheckpointFormat, DecodeError> {
         match found {
-            OPEN_FORMAT => Ok(Format { sealed: false, manifest: false }),
-            SEALED_FORMAT => Ok(Format { sealed: true, manifest: false }),
-            OPEN_MANIFEST_FORMAT => Ok(Format { sealed: false, manifest: true }),
-            SEALED_MANIFEST_FORMAT => Ok(Format { sealed: true, manifest: true }),
-            _ => Err(DecodeError::Version { found, known: SEALED_MANIFEST_FORMAT }),
+            PLAINTEXT_FORMAT => Ok(CheckpointFormat { encrypted: false, manifest: false }),
+            ENCRYPTED_FORMAT => Ok(CheckpointFormat { encrypted: true, manifest: false }),
+            PLAINTEXT_MANIFEST_FORMAT => Ok(CheckpointFormat { encrypted: false, manifest: true }),
+            ENCRYPTED_MANIFEST_FORMAT => Ok(CheckpointFormat { encrypted: true, manifest: true }),
+            _ => Err(DecodeError::Version { found, known: ENCRYPTED_MANIFEST_FORMAT }),
         }
     }
 
     fn to_byte(self) -> u8 {
-        match (self.sealed, self.manifest) {
-            (false, false) => OPEN_FORMAT,
-            (true, false) => SEALED_FORMAT,
-            (false, true) => OPEN_MANIFEST_FORMAT,
-            (true, true) => SEALED_MANIFEST_FORMAT,
+        match (self.encrypted, self.manifest) {
+            (false, false) => PLAINTEXT_FORMAT,
+            (true, false) => ENCRYPTED_FORMAT,
+            (false, true) => PLAINTEXT_MANIFEST_FORMAT,
+            (true, true) => ENCRYPTED_MANIFEST_FORMAT,
         }
     }
 }
@@ -93,106 +95,117 @@ impl Format {
 /// The state of a group at one position of its log.
 #[derive(Clone)]
 pub(crate) struct Checkpoint {
-    pub(crate) applied: Position,
+    pub(crate) applied: LogPosition,
     pub(crate) membership: StoredMembership,
-    /// [`store_mvcc::Image`], encoded.
+    /// The encoded [`store_mvcc::KeySpaceImage`].
     pub(crate) image: Bytes,
 }
 
-/// What comes before the image, with room for the checksum.
-fn head(format: u8, tenant: TenantId, applied: Position, membership: &StoredMembership) -> Writer {
-    let mut to = Writer::with_capacity(256);
-    to.raw(&MAGIC);
-    to.raw(&[0; CONTENT_AT - SUM_AT]);
-    to.byte(format);
-    to.raw(tenant.as_uuid().as_bytes());
-    codec::write_position(&mut to, Some(applied));
-    codec::write_stored_membership(&mut to, membership);
-    to
+/// Encodes the fields before the image, with a placeholder for the checksum.
+fn encode_header(
+    format: u8,
+    tenant: TenantId,
+    applied: LogPosition,
+    membership: &StoredMembership,
+) -> WireWriter {
+    let mut writer = WireWriter::with_capacity(256);
+    writer.raw(&MAGIC);
+    writer.raw(&[0; CONTENT_OFFSET - CHECKSUM_OFFSET]);
+    writer.byte(format);
+    writer.raw(tenant.as_uuid().as_bytes());
+    codec::write_position(&mut writer, Some(applied));
+    codec::write_stored_membership(&mut writer, membership);
+    writer
 }
 
 impl Checkpoint {
-    /// As it goes to a peer.
+    /// Encodes the checkpoint for sending to a peer.
     pub(crate) fn encode(&self, tenant: TenantId) -> Vec<u8> {
-        let mut to = head(OPEN_FORMAT, tenant, self.applied, &self.membership);
-        if self.image.len() <= COMPRESS_UP_TO {
-            to.byte(DEFLATED);
-            codec::deflate(&mut to, &self.image);
+        let mut writer = encode_header(PLAINTEXT_FORMAT, tenant, self.applied, &self.membership);
+        if self.image.len() <= MAX_COMPRESSED_IMAGE_BYTES {
+            writer.byte(DEFLATED);
+            codec::deflate(&mut writer, &self.image);
         } else {
-            to.byte(PLAIN);
-            to.raw(&self.image);
+            writer.byte(UNCOMPRESSED);
+            writer.raw(&self.image);
         }
-        let mut bytes = to.finish();
-        let sum = crc32fast::hash(&bytes[CONTENT_AT..]);
-        bytes[SUM_AT..CONTENT_AT].copy_from_slice(&sum.to_le_bytes());
+        let mut bytes = writer.finish();
+        let checksum = crc32fast::hash(&bytes[CONTENT_OFFSET..]);
+        bytes[CHECKSUM_OFFSET..CONTENT_OFFSET].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
-    /// As a peer has sent it.
+    /// Decodes a checkpoint received from a peer.
     pub(crate) fn decode(tenant: TenantId, bytes: &Bytes) -> Result<Checkpoint, DecodeError> {
         match Checkpoint::read(tenant, bytes, None)? {
-            (_, Format { manifest: true, .. }) => {
-                Err(Reader::new(bytes).invalid("a manifest without its parts"))
+            (_, CheckpointFormat { manifest: true, .. }) => {
+                Err(WireReader::new(bytes).invalid("a manifest without its parts"))
             }
             (checkpoint, _) => Ok(checkpoint),
         }
     }
 
-    /// One file; where the format says so, `image` is a manifest.
+    /// Decodes one checkpoint file. If the format is a manifest format, `image` holds the manifest.
     fn read(
         tenant: TenantId,
         bytes: &Bytes,
-        seal: Option<&Seal>,
-    ) -> Result<(Checkpoint, Format), DecodeError> {
-        let mut from = Reader::new(bytes);
-        if from.take(MAGIC.len())? != MAGIC {
-            return Err(from.invalid("not a checkpoint"));
+        cipher: Option<&ReplicaCipher>,
+    ) -> Result<(Checkpoint, CheckpointFormat), DecodeError> {
+        let mut reader = WireReader::new(bytes);
+        if reader.take(MAGIC.len())? != MAGIC {
+            return Err(reader.invalid("not a checkpoint"));
         }
-        let sum = from.take(4)?;
-        if crc32fast::hash(&bytes[CONTENT_AT..]).to_le_bytes() != sum {
-            return Err(from.invalid("checksum mismatch"));
+        let checksum = reader.take(4)?;
+        if crc32fast::hash(&bytes[CONTENT_OFFSET..]).to_le_bytes() != checksum {
+            return Err(reader.invalid("checksum mismatch"));
         }
-        let format = Format::from_byte(from.byte()?)?;
-        if from.take(16)? != tenant.as_uuid().as_bytes() {
-            return Err(from.invalid("the checkpoint of another cluster"));
+        let format = CheckpointFormat::from_byte(reader.byte()?)?;
+        if reader.take(16)? != tenant.as_uuid().as_bytes() {
+            return Err(reader.invalid("the checkpoint of another cluster"));
         }
-        let applied = codec::read_position(&mut from)?
-            .ok_or_else(|| from.invalid("a checkpoint without an applied position"))?;
-        let membership = codec::read_stored_membership(&mut from)?;
-        let image = match (format.sealed, seal) {
-            (true, Some(seal)) => {
-                let opened = Bytes::from(unseal(&mut from, seal, applied)?);
-                read_image(&mut Reader::new(&opened), &opened)?
+        let applied = codec::read_position(&mut reader)?
+            .ok_or_else(|| reader.invalid("a checkpoint without an applied position"))?;
+        let membership = codec::read_stored_membership(&mut reader)?;
+        let image = match (format.encrypted, cipher) {
+            (true, Some(cipher)) => {
+                let decrypted = Bytes::from(decrypt_chunks(&mut reader, cipher, applied)?);
+                read_image(&mut WireReader::new(&decrypted), &decrypted)?
             }
-            (true, None) => return Err(from.invalid("the checkpoint is encrypted, but there is no key")),
-            (_, Some(seal)) if !seal.allows_plain(applied.index) => {
-                return Err(from.invalid("the checkpoint is unexpectedly unencrypted"));
+            (true, None) => return Err(reader.invalid("the checkpoint is encrypted, but there is no key")),
+            (_, Some(cipher)) if !cipher.allows_plaintext(applied.index) => {
+                return Err(reader.invalid("the checkpoint is unexpectedly unencrypted"));
             }
-            _ => read_image(&mut from, bytes)?,
+            _ => read_image(&mut reader, bytes)?,
         };
         Ok((Checkpoint { applied, membership, image }, format))
     }
 }
 
-/// The rest of `from`, which reads `all`.
-fn read_image(from: &mut Reader<'_>, all: &Bytes) -> Result<Bytes, DecodeError> {
-    match from.byte()? {
-        PLAIN => Ok(all.slice(all.len() - from.left()..)),
-        DEFLATED => Ok(codec::inflate(from)?.into()),
-        _ => Err(from.invalid("compression tag")),
+/// Reads the image from the rest of `reader`, whose whole input is `all`.
+fn read_image(reader: &mut WireReader<'_>, all: &Bytes) -> Result<Bytes, DecodeError> {
+    match reader.byte()? {
+        UNCOMPRESSED => Ok(all.slice(all.len() - reader.remaining()..)),
+        DEFLATED => Ok(codec::inflate(reader)?.into()),
+        _ => Err(reader.invalid("compression tag")),
     }
 }
 
-/// All pieces that are left, opened and put together.
-fn unseal(from: &mut Reader<'_>, seal: &Seal, applied: Position) -> Result<Vec<u8>, DecodeError> {
-    let mut whole = Vec::with_capacity(from.left());
-    let mut piece = Vec::with_capacity(PIECE_BYTES + seal::OVERHEAD);
+/// Decrypts and concatenates all remaining chunks.
+fn decrypt_chunks(
+    reader: &mut WireReader<'_>,
+    cipher: &ReplicaCipher,
+    applied: LogPosition,
+) -> Result<Vec<u8>, DecodeError> {
+    let mut whole = Vec::with_capacity(reader.remaining());
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES + encryption::OVERHEAD);
     for number in 0.. {
-        piece.clear();
-        piece.extend_from_slice(from.slice()?);
-        let last = from.left() == 0;
-        let opened = seal.unseal(Piece::Checkpoint { applied, number, last }, &mut piece);
-        whole.extend_from_slice(opened.ok_or_else(|| from.invalid("a chunk is encrypted with another key"))?);
+        chunk.clear();
+        chunk.extend_from_slice(reader.slice()?);
+        let last = reader.remaining() == 0;
+        let decrypted = cipher.decrypt(EncryptionContext::Checkpoint { applied, number, last }, &mut chunk);
+        whole.extend_from_slice(
+            decrypted.ok_or_else(|| reader.invalid("a chunk is encrypted with another key"))?,
+        );
         if last {
             break;
         }
@@ -200,114 +213,131 @@ fn unseal(from: &mut Reader<'_>, seal: &Seal, applied: Position) -> Result<Vec<u
     Ok(whole)
 }
 
-/// Where checkpoints are, and the keys to them. Of one tenant's, only one is written or read at a time: its
-/// replica sees to that.
+/// Stores the checkpoints and data keys of all tenants. A tenant's replica ensures that only one of its
+/// checkpoints is read or written at a time.
 #[derive(Clone)]
-pub(crate) struct Checkpoints {
-    files: Arc<dyn Files>,
-    parts: Arc<Parts>,
+pub(crate) struct CheckpointStore {
+    files: Arc<dyn FileSystem>,
+    parts: Arc<PartStore>,
     pub(crate) keys: Arc<DataKeys>,
 }
 
-impl Checkpoints {
+impl CheckpointStore {
     pub(crate) fn new(
-        files: Arc<dyn Files>,
-        vault: Option<Arc<dyn Vault>>,
-    ) -> Result<Checkpoints, HostError> {
-        let parts = Parts::find(files.clone()).map_err(|source| HostError::Io {
-            doing: "list",
+        files: Arc<dyn FileSystem>,
+        key_provider: Option<Arc<dyn KeyProvider>>,
+    ) -> Result<CheckpointStore, HostError> {
+        let parts = PartStore::scan(files.clone()).map_err(|source| HostError::Io {
+            operation: "list",
             path: files.path(""),
             source,
         })?;
-        Ok(Checkpoints { parts: Arc::new(parts), keys: Arc::new(DataKeys::new(files.clone(), vault)), files })
+        Ok(CheckpointStore {
+            parts: Arc::new(parts),
+            keys: Arc::new(DataKeys::new(files.clone(), key_provider)),
+            files,
+        })
     }
 
-    /// The key of a tenant in `log`; made now if it never had one. Blocks.
-    pub(crate) fn open_seal(&self, tenant: TenantId, log: &Log) -> Result<Option<Seal>, HostError> {
-        if let Some(seal) = self.keys.open(tenant)? {
-            return Ok(Some(seal));
+    /// Loads the data key of a tenant in `log`, or creates one if the tenant never had a key. Blocks.
+    pub(crate) fn open_cipher(
+        &self,
+        tenant: TenantId,
+        log: &WriteAheadLog,
+    ) -> Result<Option<ReplicaCipher>, HostError> {
+        if let Some(cipher) = self.keys.open(tenant)? {
+            return Ok(Some(cipher));
         }
-        // A new key in the place of a lost one would make whole data look damaged.
+        // Replacing a lost key with a new one would make intact data look damaged.
         let next_index = log.state(group_of(tenant))?.ok_or(HostError::Unknown(tenant))?.next_index();
         let newest = log.read(group_of(tenant), next_index.saturating_sub(1)..next_index)?;
-        if newest.iter().any(codec::is_sealed) || self.format(tenant).is_some_and(|format| format.sealed) {
+        if newest.iter().any(codec::is_encrypted)
+            || self.format(tenant).is_some_and(|format| format.encrypted)
+        {
             return Err(self.keys.missing(tenant));
         }
-        self.keys.make(tenant, next_index)
+        self.keys.create(tenant, next_index)
     }
 
-    /// The key of a tenant that is only being made. Blocks.
-    pub(crate) fn make_seal(&self, tenant: TenantId) -> Result<Option<Seal>, HostError> {
-        // A replica that was here before and was removed halfway has left a checkpoint, which is not the new one's.
+    /// Creates the data key of a new replica. Blocks.
+    pub(crate) fn create_cipher(&self, tenant: TenantId) -> Result<Option<ReplicaCipher>, HostError> {
+        // Remove any checkpoint left by the interrupted deletion of an earlier replica.
         let path = self.files.path(&name(tenant));
         if self.files.open(&name(tenant)).is_ok() {
-            self.remove(tenant).map_err(|source| HostError::Io { doing: "remove", path, source })?;
+            self.remove(tenant).map_err(|source| HostError::Io { operation: "remove", path, source })?;
         }
-        self.keys.make(tenant, 0)
+        self.keys.create(tenant, 0)
     }
 
-    /// Makes `checkpoint` the tenant's, whatever came before it; durable when it returns. Blocks.
+    /// Replaces the tenant's checkpoint with `checkpoint`, reusing nothing. It is durable on return. Blocks.
     pub(crate) fn save(
         &self,
-        seal: Option<&Seal>,
+        cipher: Option<&ReplicaCipher>,
         tenant: TenantId,
         checkpoint: &Checkpoint,
     ) -> io::Result<()> {
         self.replace(tenant, || {
-            let mut file =
-                Unfinished::begin(self, seal, tenant, checkpoint.applied, &checkpoint.membership, false)?;
-            file.take(&checkpoint.image)?;
-            Ok((file.finish()?, Manifest::default()))
+            let mut file = CheckpointWriter::begin(
+                self,
+                cipher,
+                tenant,
+                checkpoint.applied,
+                &checkpoint.membership,
+                false,
+            )?;
+            file.append(&checkpoint.image)?;
+            Ok((file.finish()?, CheckpointManifest::default()))
         })?;
         Ok(())
     }
 
-    /// The same for a state in memory that has followed from the last checkpoint; no second copy of it is made.
-    /// Returns the bytes that the checkpoint takes on the disk.
+    /// Like `save`, for an in-memory state that evolved from the last checkpoint. Does not build a second
+    /// copy in memory. Returns the checkpoint's size on disk.
     pub(crate) fn save_image(
         &self,
-        seal: Option<&Seal>,
+        cipher: Option<&ReplicaCipher>,
         tenant: TenantId,
-        applied: Position,
+        applied: LogPosition,
         membership: &StoredMembership,
-        image: &Image,
-        mode: Mode,
+        image: &KeySpaceImage,
+        mode: CheckpointMode,
     ) -> io::Result<u64> {
         let outline = image.outline();
         let values_bytes: u64 = outline.entries.iter().map(|(_, entry)| entry.value.len() as u64).sum();
-        if values_bytes <= WHOLE_UP_TO {
+        if values_bytes <= MAX_SINGLE_FILE_BYTES {
             return self.replace(tenant, || {
-                let mut file = Unfinished::begin(self, seal, tenant, applied, membership, false)?;
-                image.write(|piece| file.take(piece))?;
-                Ok((file.finish()?, Manifest::default()))
+                let mut file = CheckpointWriter::begin(self, cipher, tenant, applied, membership, false)?;
+                image.write(|chunk| file.append(chunk))?;
+                Ok((file.finish()?, CheckpointManifest::default()))
             });
         }
-        let last = self.last_manifest(tenant, seal);
+        let last = self.last_manifest(tenant, cipher);
         if let Some(last) = &last {
-            // What a crash has left may be the room that is needed now.
+            // Remove parts left by a crash, because their space may be needed now.
             self.parts.retain(tenant, |number| last.parts.contains_key(number))?;
         }
         self.replace(tenant, || {
-            let manifest = self.parts.write(seal, tenant, outline, last.unwrap_or_default(), mode)?;
-            let mut file = Unfinished::begin(self, seal, tenant, applied, membership, true)?;
-            file.take(&manifest.encode())?;
+            let manifest = self.parts.write(cipher, tenant, outline, last.unwrap_or_default(), mode)?;
+            let mut file = CheckpointWriter::begin(self, cipher, tenant, applied, membership, true)?;
+            file.append(&manifest.encode())?;
             Ok((file.finish()?, manifest))
         })
     }
 
-    /// Puts what `write` leaves unfinished in the place of the last checkpoint, or gives back the room it took.
+    /// Replaces the checkpoint with the temporary file that `write` creates. If `write` fails, frees the
+    /// space that it used.
     fn replace(
         &self,
         tenant: TenantId,
-        write: impl FnOnce() -> io::Result<(u64, Manifest)>,
+        write: impl FnOnce() -> io::Result<(u64, CheckpointManifest)>,
     ) -> io::Result<u64> {
         let before = self.parts.numbers(tenant);
         let (bytes, manifest) = write().inspect_err(|_| {
-            // The first error is the one to tell; what stays is removed the next time.
-            let _ = remove_file(&*self.files, &unfinished(tenant));
+            // Report the first error. Leftover files are removed next time.
+            let _ = remove_file(&*self.files, &temp_name(tenant));
             let _ = self.parts.retain(tenant, |number| before.contains(number));
         })?;
-        self.files.rename(&unfinished(tenant), &name(tenant))?;
+        self.files.rename(&temp_name(tenant), &name(tenant))?;
         self.files.sync_directory()?;
         if let Err(error) = self.parts.retain(tenant, |number| manifest.parts.contains_key(number)) {
             tracing::warn!(%tenant, %error, "failed to remove parts of an old checkpoint");
@@ -315,65 +345,66 @@ impl Checkpoints {
         Ok(bytes + manifest.parts_bytes())
     }
 
-    /// The manifest on the disk, if there is one to build on.
-    fn last_manifest(&self, tenant: TenantId, seal: Option<&Seal>) -> Option<Manifest> {
-        self.format(tenant).filter(|format| format.manifest && format.sealed == seal.is_some())?;
+    /// Returns the manifest on disk, if the next checkpoint can build on it.
+    fn last_manifest(&self, tenant: TenantId, cipher: Option<&ReplicaCipher>) -> Option<CheckpointManifest> {
+        self.format(tenant).filter(|format| format.manifest && format.encrypted == cipher.is_some())?;
         let bytes = read_file(&*self.files, &name(tenant)).ok()?;
-        Manifest::decode(&Checkpoint::read(tenant, &bytes.into(), seal).ok()?.0.image).ok()
+        CheckpointManifest::decode(&Checkpoint::read(tenant, &bytes.into(), cipher).ok()?.0.image).ok()
     }
 
-    fn format(&self, tenant: TenantId) -> Option<Format> {
+    fn format(&self, tenant: TenantId) -> Option<CheckpointFormat> {
         let mut byte = [0];
-        self.files.open(&name(tenant)).ok()?.read_at(CONTENT_AT as u64, &mut byte).ok()?;
-        Format::from_byte(byte[0]).ok()
+        self.files.open(&name(tenant)).ok()?.read_at(CONTENT_OFFSET as u64, &mut byte).ok()?;
+        CheckpointFormat::from_byte(byte[0]).ok()
     }
 
-    /// Whether the tenant's checkpoint is one that the next can build on. Blocks.
+    /// Returns true if the next checkpoint can build on the tenant's current one. Blocks.
     pub(crate) fn is_incremental(&self, tenant: TenantId) -> bool {
         self.format(tenant).is_some_and(|format| format.manifest)
     }
 
-    /// Bytes of the tenant's checkpoint on the disk. Blocks.
+    /// Returns the size of the tenant's checkpoint on disk. Blocks.
     pub(crate) fn bytes(&self, tenant: TenantId) -> u64 {
         let names = self.parts.numbers(tenant).into_iter().map(|number| parts::name(tenant, number));
         names.chain([name(tenant)]).filter_map(|name| self.files.open(&name).ok()?.length().ok()).sum()
     }
 
-    /// The tenant's checkpoint, or `None` if it never had one. Blocks.
+    /// Loads the tenant's checkpoint, or returns `None` if it never had one. Blocks.
     pub(crate) fn load(
         &self,
         tenant: TenantId,
-        seal: Option<&Seal>,
+        cipher: Option<&ReplicaCipher>,
     ) -> Result<Option<Checkpoint>, HostError> {
         let path = self.files.path(&name(tenant));
         let bytes = match read_file(&*self.files, &name(tenant)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(HostError::Io { doing: "read", path, source }),
+            Err(source) => return Err(HostError::Io { operation: "read", path, source }),
         };
         let unreadable = |source| HostError::Checkpoint { path: path.clone(), source };
-        let (mut checkpoint, format) = Checkpoint::read(tenant, &bytes.into(), seal).map_err(unreadable)?;
+        let (mut checkpoint, format) = Checkpoint::read(tenant, &bytes.into(), cipher).map_err(unreadable)?;
         if format.manifest {
-            let manifest = Manifest::decode(&checkpoint.image).map_err(unreadable)?;
-            checkpoint.image = self.parts.read(seal.filter(|_| format.sealed), tenant, &manifest)?.into();
+            let manifest = CheckpointManifest::decode(&checkpoint.image).map_err(unreadable)?;
+            checkpoint.image =
+                self.parts.read(cipher.filter(|_| format.encrypted), tenant, &manifest)?.into();
         }
         Ok(Some(checkpoint))
     }
 
-    /// Removes whatever there is of the tenant.
+    /// Removes all of the tenant's files, starting with its data key.
     pub(crate) fn remove(&self, tenant: TenantId) -> io::Result<()> {
         self.keys.destroy(tenant)?;
         remove_file(&*self.files, &name(tenant))?;
-        remove_file(&*self.files, &unfinished(tenant))?;
+        remove_file(&*self.files, &temp_name(tenant))?;
         self.parts.retain(tenant, |_| false)?;
         self.files.sync_directory()
     }
 
-    /// Removes what belongs to none of `tenants`: files of deleted ones, and unfinished ones.
+    /// Removes temporary files, and the files of all tenants that are not in `tenants`.
     pub(crate) fn sweep(&self, tenants: &[TenantId]) -> io::Result<()> {
         let files = self.files.list()?;
-        // More likely the log is not the one that belongs to them than that all were deleted halfway; and a key that
-        // is destroyed does not come back.
+        // It is more likely that the log does not belong to these checkpoints than that every deletion was
+        // interrupted. A destroyed key cannot be recovered, so delete nothing.
         if tenants.is_empty() && !files.is_empty() {
             tracing::warn!("the log contains no cluster but checkpoints exist; keeping them");
             return Ok(());
@@ -383,7 +414,7 @@ impl Checkpoints {
             self.parts.retain(tenant, |_| tenants.contains(&tenant))?;
         }
         for file in files {
-            if let Some(tenant) = data_keys::owner(&file)
+            if let Some(tenant) = data_keys::tenant_of_key_file(&file)
                 && !tenants.contains(&tenant)
             {
                 self.keys.destroy(tenant)?;
@@ -391,7 +422,7 @@ impl Checkpoints {
             }
             let keep = match file.strip_suffix(".checkpoint") {
                 Some(stem) => stem.parse().is_ok_and(|tenant: TenantId| tenants.contains(&tenant)),
-                // Not of our making, so not ours to remove.
+                // Leave files that the store did not create.
                 None => !file.ends_with(".unfinished"),
             };
             if !keep {
@@ -402,117 +433,118 @@ impl Checkpoints {
     }
 }
 
-/// A checkpoint on its way to the disk. What is short enough to be packed waits in memory until it is whole.
-struct Unfinished<'a> {
-    seal: Option<&'a Seal>,
-    applied: Position,
-    file: Arc<dyn File>,
+/// Writes a checkpoint to a temporary file. An image that is small enough to be compressed is buffered until
+/// it is complete.
+struct CheckpointWriter<'a> {
+    cipher: Option<&'a ReplicaCipher>,
+    applied: LogPosition,
+    file: Arc<dyn StorageFile>,
     length: u64,
-    sum: crc32fast::Hasher,
-    waiting: Vec<u8>,
+    checksum: crc32fast::Hasher,
+    buffered: Vec<u8>,
     image_bytes: u64,
-    /// What is to be sealed next, behind the pieces that were.
-    piece: Vec<u8>,
-    pieces: u64,
+    /// The plaintext of the next chunk to encrypt.
+    chunk: Vec<u8>,
+    chunk_count: u64,
 }
 
-impl Unfinished<'_> {
+impl CheckpointWriter<'_> {
     fn begin<'a>(
-        of: &'a Checkpoints,
-        seal: Option<&'a Seal>,
+        store: &'a CheckpointStore,
+        cipher: Option<&'a ReplicaCipher>,
         tenant: TenantId,
-        applied: Position,
+        applied: LogPosition,
         membership: &StoredMembership,
         manifest: bool,
-    ) -> io::Result<Unfinished<'a>> {
-        let file = of.files.create(&unfinished(tenant), 0)?;
-        let format = Format { sealed: seal.is_some(), manifest }.to_byte();
-        let head = head(format, tenant, applied, membership).finish();
-        file.write_at(0, &head)?;
-        let mut sum = crc32fast::Hasher::new();
-        sum.update(&head[CONTENT_AT..]);
-        Ok(Unfinished {
-            seal,
+    ) -> io::Result<CheckpointWriter<'a>> {
+        let file = store.files.create(&temp_name(tenant), 0)?;
+        let format = CheckpointFormat { encrypted: cipher.is_some(), manifest }.to_byte();
+        let header = encode_header(format, tenant, applied, membership).finish();
+        file.write_at(0, &header)?;
+        let mut checksum = crc32fast::Hasher::new();
+        checksum.update(&header[CONTENT_OFFSET..]);
+        Ok(CheckpointWriter {
+            cipher,
             applied,
             file,
-            length: head.len() as u64,
-            sum,
-            waiting: Vec::new(),
+            length: header.len() as u64,
+            checksum,
+            buffered: Vec::new(),
             image_bytes: 0,
-            piece: Vec::new(),
-            pieces: 0,
+            chunk: Vec::new(),
+            chunk_count: 0,
         })
     }
 
-    /// The next bytes of the image.
-    fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Appends the next bytes of the image.
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let before = self.image_bytes;
         self.image_bytes += bytes.len() as u64;
-        if self.image_bytes <= COMPRESS_UP_TO as u64 {
-            self.waiting.extend_from_slice(bytes);
+        if self.image_bytes <= MAX_COMPRESSED_IMAGE_BYTES as u64 {
+            self.buffered.extend_from_slice(bytes);
             return Ok(());
         }
-        if before <= COMPRESS_UP_TO as u64 {
-            self.put(&[PLAIN])?;
-            let waiting = std::mem::take(&mut self.waiting);
-            self.put(&waiting)?;
+        if before <= MAX_COMPRESSED_IMAGE_BYTES as u64 {
+            self.put(&[UNCOMPRESSED])?;
+            let buffered = std::mem::take(&mut self.buffered);
+            self.put(&buffered)?;
         }
         self.put(bytes)
     }
 
     fn put(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        if self.seal.is_none() {
+        if self.cipher.is_none() {
             return self.write(bytes);
         }
-        while self.piece.len() + bytes.len() > PIECE_BYTES {
-            let (now, later) = bytes.split_at(PIECE_BYTES - self.piece.len());
-            self.piece.extend_from_slice(now);
+        while self.chunk.len() + bytes.len() > CHUNK_BYTES {
+            let (now, later) = bytes.split_at(CHUNK_BYTES - self.chunk.len());
+            self.chunk.extend_from_slice(now);
             bytes = later;
-            self.write_piece(false)?;
+            self.write_chunk(false)?;
         }
-        self.piece.extend_from_slice(bytes);
+        self.chunk.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn write_piece(&mut self, last: bool) -> io::Result<()> {
-        let Some(seal) = self.seal else { return Ok(()) };
-        let piece = Piece::Checkpoint { applied: self.applied, number: self.pieces, last };
-        self.pieces += 1;
-        let mut sealed = std::mem::take(&mut self.piece);
-        seal.seal(piece, 0, &mut sealed);
-        let mut length = Writer::default();
-        length.number(sealed.len() as u64);
+    fn write_chunk(&mut self, last: bool) -> io::Result<()> {
+        let Some(cipher) = self.cipher else { return Ok(()) };
+        let context = EncryptionContext::Checkpoint { applied: self.applied, number: self.chunk_count, last };
+        self.chunk_count += 1;
+        let mut encrypted = std::mem::take(&mut self.chunk);
+        cipher.encrypt(context, 0, &mut encrypted);
+        let mut length = WireWriter::default();
+        length.varint(encrypted.len() as u64);
         self.write(&length.finish())?;
-        self.write(&sealed)?;
-        sealed.clear();
-        self.piece = sealed;
+        self.write(&encrypted)?;
+        encrypted.clear();
+        self.chunk = encrypted;
         Ok(())
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(self.length, bytes)?;
-        self.sum.update(bytes);
+        self.checksum.update(bytes);
         self.length += bytes.len() as u64;
         Ok(())
     }
 
-    /// Syncs the file, and says how long it is.
+    /// Completes and syncs the file, and returns its length.
     fn finish(mut self) -> io::Result<u64> {
-        if self.image_bytes <= COMPRESS_UP_TO as u64 {
-            let mut packed = Writer::with_capacity(self.waiting.len() / 2);
-            packed.byte(DEFLATED);
-            codec::deflate(&mut packed, &self.waiting);
-            self.put(&packed.finish())?;
+        if self.image_bytes <= MAX_COMPRESSED_IMAGE_BYTES as u64 {
+            let mut compressed = WireWriter::with_capacity(self.buffered.len() / 2);
+            compressed.byte(DEFLATED);
+            codec::deflate(&mut compressed, &self.buffered);
+            self.put(&compressed.finish())?;
         }
-        self.write_piece(true)?;
-        self.file.write_at(SUM_AT as u64, &self.sum.clone().finalize().to_le_bytes())?;
+        self.write_chunk(true)?;
+        self.file.write_at(CHECKSUM_OFFSET as u64, &self.checksum.clone().finalize().to_le_bytes())?;
         self.file.sync()?;
         Ok(self.length)
     }
 }
 
-/// All of one file.
-pub(crate) fn read_file(files: &dyn Files, name: &str) -> io::Result<Vec<u8>> {
+/// Reads a whole file.
+pub(crate) fn read_file(files: &dyn FileSystem, name: &str) -> io::Result<Vec<u8>> {
     let file = files.open(name)?;
     let mut bytes = vec![0; usize::try_from(file.length()?).unwrap_or(0)];
     let read = file.read_at(0, &mut bytes)?;
@@ -520,15 +552,15 @@ pub(crate) fn read_file(files: &dyn Files, name: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Removes a file, if it is there.
-fn remove_file(files: &dyn Files, name: &str) -> io::Result<()> {
+/// Removes a file if it exists.
+fn remove_file(files: &dyn FileSystem, name: &str) -> io::Result<()> {
     match files.remove(name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
 }
 
-fn unfinished(tenant: TenantId) -> String {
+fn temp_name(tenant: TenantId) -> String {
     format!("{tenant}.unfinished")
 }
 

@@ -1,7 +1,7 @@
-//! Our own encoding of what goes into the log beside commands: entries, votes, memberships.
+//! Our own encoding of Raft data in the log: entries, votes and memberships.
 //!
-//! openraft's types change between its releases, what is on disk must not; so nothing here derives a
-//! format. Long commands are compressed: a cluster's first one carries all its default objects.
+//! openraft's types change between releases, but the on-disk format must not, so no format here is derived.
+//! Long commands are compressed; a cluster's first command contains all its default objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -12,45 +12,47 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
-use store_log::{Position, Record};
-use store_mvcc::{Command, DecodeError, Reader, Writer};
+use store_log::{LogPosition, LogRecord};
+use store_mvcc::{DecodeError, WireReader, WireWriter, WriteCommand};
 
-use crate::seal::{self, Piece, Seal};
+use crate::encryption::{self, EncryptionContext, ReplicaCipher};
 use crate::types::{
-    Entry, LeaderId, Membership, Payload, Proposal, Seat, StoredMembership, Vote, log_id, position,
+    CommandProposal, Entry, LeaderId, Membership, Payload, ReplicaLocation, StoredMembership, Vote, log_id,
+    position,
 };
 
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
-/// Only read: deflating a first command took longer than all the rest of making a replica.
+/// No longer written: deflating the first command took longer than the rest of creating a replica.
 const COMMAND_DEFLATED: u8 = 2;
 const MEMBERSHIP: u8 = 3;
-/// On disk only: any of the others, sealed.
-const SEALED: u8 = 4;
+/// On disk only: an encrypted entry of any other kind.
+const ENCRYPTED: u8 = 4;
 const COMMAND_LZ4: u8 = 5;
 
 const VOTE_FORMAT: u8 = 1;
 const MEMBERSHIP_FORMAT: u8 = 1;
 
-/// Commands shorter than this are left alone: a fsync is cheaper than what compression would save.
-const COMPRESS_FROM: usize = 8 << 10;
-/// What a compressed entry may claim to expand to; more is damage, or an attack on memory.
-const LARGEST: usize = 256 << 20;
+/// Shorter commands are not compressed, because the saving is small compared to the cost of the fsync.
+const MIN_COMPRESSED_BYTES: usize = 8 << 10;
+/// Maximum stated size of a decompressed entry. A larger value indicates corruption or an attempt to exhaust
+/// memory.
+const MAX_DECOMPRESSED_BYTES: usize = 256 << 20;
 
-/// The body of a log entry that holds `command`.
-pub(crate) fn encode_command(command: &Command) -> Bytes {
+/// Encodes `command` as the body of a log entry.
+pub(crate) fn encode_command(command: &WriteCommand) -> Bytes {
     let plain = command.encode();
-    if plain.len() >= COMPRESS_FROM {
-        let mut to = Writer::with_capacity(plain.len() / 4);
-        to.byte(COMMAND_LZ4);
-        to.number(plain.len() as u64);
-        to.raw(&lz4_flex::compress(&plain));
-        return to.finish().into();
+    if plain.len() >= MIN_COMPRESSED_BYTES {
+        let mut writer = WireWriter::with_capacity(plain.len() / 4);
+        writer.byte(COMMAND_LZ4);
+        writer.varint(plain.len() as u64);
+        writer.raw(&lz4_flex::compress(&plain));
+        return writer.finish().into();
     }
-    let mut to = Writer::with_capacity(plain.len() + 1);
-    to.byte(COMMAND);
-    to.raw(&plain);
-    to.finish().into()
+    let mut writer = WireWriter::with_capacity(plain.len() + 1);
+    writer.byte(COMMAND);
+    writer.raw(&plain);
+    writer.finish().into()
 }
 
 pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
@@ -58,253 +60,268 @@ pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
         Payload::Blank => Bytes::from_static(&[BLANK]),
         Payload::Normal(proposal) => proposal.encoded.clone(),
         Payload::Membership(membership) => {
-            let mut to = Writer::default();
-            to.byte(MEMBERSHIP);
-            write_membership(&mut to, membership);
-            to.finish().into()
+            let mut writer = WireWriter::default();
+            writer.byte(MEMBERSHIP);
+            write_membership(&mut writer, membership);
+            writer.finish().into()
         }
     }
 }
 
-pub(crate) fn decode_entry(at: Position, body: &[u8]) -> Result<Entry, DecodeError> {
-    let mut from = Reader::new(body);
-    let normal = |command| Payload::Normal(Proposal::new(Arc::new(command), Bytes::copy_from_slice(body)));
-    let payload = match from.byte()? {
+pub(crate) fn decode_entry(at: LogPosition, body: &[u8]) -> Result<Entry, DecodeError> {
+    let mut reader = WireReader::new(body);
+    let normal =
+        |command| Payload::Normal(CommandProposal::new(Arc::new(command), Bytes::copy_from_slice(body)));
+    let payload = match reader.byte()? {
         BLANK => {
-            from.end()?;
+            reader.end()?;
             Payload::Blank
         }
-        COMMAND => normal(Command::decode(from.take(from.left())?)?),
-        COMMAND_DEFLATED => normal(Command::decode(&inflate(&mut from)?)?),
-        COMMAND_LZ4 => normal(Command::decode(&decompress(&mut from)?)?),
+        COMMAND => normal(WriteCommand::decode(reader.take(reader.remaining())?)?),
+        COMMAND_DEFLATED => normal(WriteCommand::decode(&inflate(&mut reader)?)?),
+        COMMAND_LZ4 => normal(WriteCommand::decode(&decompress(&mut reader)?)?),
         MEMBERSHIP => {
-            let membership = read_membership(&mut from)?;
-            from.end()?;
+            let membership = read_membership(&mut reader)?;
+            reader.end()?;
             Payload::Membership(membership)
         }
-        _ => return Err(from.invalid("kind of entry")),
+        _ => return Err(reader.invalid("kind of entry")),
     };
     Ok(Entry { log_id: log_id(at), payload })
 }
 
-/// An entry as it goes to the disk.
-pub(crate) fn encode_record(seal: Option<&Seal>, position: Position, payload: &Payload) -> Record {
+/// Encodes an entry for the disk, encrypted if there is a cipher.
+pub(crate) fn encode_record(
+    cipher: Option<&ReplicaCipher>,
+    position: LogPosition,
+    payload: &Payload,
+) -> LogRecord {
     let plain = encode_payload(payload);
-    let Some(seal) = seal else { return Record { position, body: plain } };
-    let mut body = Vec::with_capacity(1 + plain.len() + seal::OVERHEAD);
-    body.push(SEALED);
+    let Some(cipher) = cipher else { return LogRecord { position, body: plain } };
+    let mut body = Vec::with_capacity(1 + plain.len() + encryption::OVERHEAD);
+    body.push(ENCRYPTED);
     body.extend_from_slice(&plain);
-    seal.seal(Piece::Entry(position), 1, &mut body);
-    Record { position, body: body.into() }
+    cipher.encrypt(EncryptionContext::Entry(position), 1, &mut body);
+    LogRecord { position, body: body.into() }
 }
 
-/// Whether it takes a key to read `record`.
-pub(crate) fn is_sealed(record: &Record) -> bool {
-    record.body.first() == Some(&SEALED)
+/// Returns true if `record` is encrypted.
+pub(crate) fn is_encrypted(record: &LogRecord) -> bool {
+    record.body.first() == Some(&ENCRYPTED)
 }
 
 /// The inverse of [`encode_record`].
-pub(crate) fn decode_record(seal: Option<&Seal>, record: Record) -> Result<Entry, DecodeError> {
-    unseal(seal, record, decode_entry)
+pub(crate) fn decode_record(cipher: Option<&ReplicaCipher>, record: LogRecord) -> Result<Entry, DecodeError> {
+    decrypt_record(cipher, record, decode_entry)
 }
 
-/// As [`decode_record`], for a peer: a command stays the bytes that it is.
-pub(crate) fn record_in_transit(seal: Option<&Seal>, record: Record) -> Result<Entry, DecodeError> {
-    unseal(seal, record, |at, body| match body.first() {
+/// Like [`decode_record`], for sending to a peer: a command is left in its encoded form.
+pub(crate) fn record_in_transit(
+    cipher: Option<&ReplicaCipher>,
+    record: LogRecord,
+) -> Result<Entry, DecodeError> {
+    decrypt_record(cipher, record, |at, body| match body.first() {
         Some(&(COMMAND | COMMAND_DEFLATED | COMMAND_LZ4)) => {
-            let proposal = Proposal::in_transit(Bytes::copy_from_slice(body));
+            let proposal = CommandProposal::in_transit(Bytes::copy_from_slice(body));
             Ok(Entry { log_id: log_id(at), payload: Payload::Normal(proposal) })
         }
         _ => decode_entry(at, body),
     })
 }
 
-/// Bytes of an encoded command when it is not compressed: what it costs whoever decodes it.
-pub(crate) fn plain_bytes(encoded: &[u8]) -> usize {
-    let mut from = Reader::new(encoded);
-    let stated = matches!(from.byte(), Ok(COMMAND_DEFLATED | COMMAND_LZ4)).then(|| from.number().ok());
-    stated.flatten().map_or(encoded.len(), |bytes| bytes.min(LARGEST as u64) as usize)
+/// Returns the uncompressed size of an encoded command, which is the memory needed to decode it.
+pub(crate) fn uncompressed_len(encoded: &[u8]) -> usize {
+    let mut reader = WireReader::new(encoded);
+    let stated = matches!(reader.byte(), Ok(COMMAND_DEFLATED | COMMAND_LZ4)).then(|| reader.varint().ok());
+    stated.flatten().map_or(encoded.len(), |bytes| bytes.min(MAX_DECOMPRESSED_BYTES as u64) as usize)
 }
 
-fn unseal(
-    seal: Option<&Seal>,
-    record: Record,
-    decode: fn(Position, &[u8]) -> Result<Entry, DecodeError>,
+fn decrypt_record(
+    cipher: Option<&ReplicaCipher>,
+    record: LogRecord,
+    decode: fn(LogPosition, &[u8]) -> Result<Entry, DecodeError>,
 ) -> Result<Entry, DecodeError> {
-    let Record { position, body } = record;
-    let wrong = |what| Reader::new(&body).invalid(what);
-    match (seal, body.first()) {
-        (Some(seal), Some(&SEALED)) => {
-            let mut sealed = body[1..].to_vec();
-            let plain = seal.unseal(Piece::Entry(position), &mut sealed);
-            decode(position, plain.ok_or_else(|| wrong("the entry is encrypted with another key"))?)
+    let LogRecord { position, body } = record;
+    let invalid = |detail| WireReader::new(&body).invalid(detail);
+    match (cipher, body.first()) {
+        (Some(cipher), Some(&ENCRYPTED)) => {
+            let mut encrypted = body[1..].to_vec();
+            let plain = cipher.decrypt(EncryptionContext::Entry(position), &mut encrypted);
+            decode(position, plain.ok_or_else(|| invalid("the entry is encrypted with another key"))?)
         }
-        (Some(seal), _) if !seal.allows_plain(position.index) => {
-            Err(wrong("the entry is unexpectedly unencrypted"))
+        (Some(cipher), _) if !cipher.allows_plaintext(position.index) => {
+            Err(invalid("the entry is unexpectedly unencrypted"))
         }
-        (None, Some(&SEALED)) => Err(wrong("the entry is encrypted, but there is no key")),
+        (None, Some(&ENCRYPTED)) => Err(invalid("the entry is encrypted, but there is no key")),
         _ => decode(position, &body),
     }
 }
 
-/// A length and an LZ4 block; takes all that is left.
-fn decompress(from: &mut Reader<'_>) -> Result<Vec<u8>, DecodeError> {
-    let length = from.number()?;
-    let packed = from.take(from.left())?;
-    // LZ4 shrinks 255-fold at best.
-    if length > LARGEST.min(packed.len().saturating_mul(255)) as u64 {
-        return Err(from.invalid("the decompressed entry would be too large"));
+/// Reads a length and an LZ4 block from all remaining input.
+fn decompress(reader: &mut WireReader<'_>) -> Result<Vec<u8>, DecodeError> {
+    let length = reader.varint()?;
+    let compressed = reader.take(reader.remaining())?;
+    // LZ4 compresses by a factor of at most 255.
+    if length > MAX_DECOMPRESSED_BYTES.min(compressed.len().saturating_mul(255)) as u64 {
+        return Err(reader.invalid("the decompressed entry would be too large"));
     }
-    let plain = lz4_flex::decompress(packed, length as usize).ok();
-    plain.filter(|plain| plain.len() as u64 == length).ok_or_else(|| from.invalid("a compressed entry"))
+    let plain = lz4_flex::decompress(compressed, length as usize).ok();
+    plain.filter(|plain| plain.len() as u64 == length).ok_or_else(|| reader.invalid("a compressed entry"))
 }
 
 /// Appends the length of `plain` and its compressed form.
-pub(crate) fn deflate(to: &mut Writer, plain: &[u8]) {
-    to.number(plain.len() as u64);
+pub(crate) fn deflate(writer: &mut WireWriter, plain: &[u8]) {
+    writer.varint(plain.len() as u64);
     let mut encoder = DeflateEncoder::new(Vec::with_capacity(plain.len() / 4), Compression::fast());
     // Writing to a vector cannot fail.
-    let packed = encoder.write_all(plain).and_then(|()| encoder.finish()).unwrap_or_default();
-    to.raw(&packed);
+    let compressed = encoder.write_all(plain).and_then(|()| encoder.finish()).unwrap_or_default();
+    writer.raw(&compressed);
 }
 
-/// The inverse of [`deflate`]; takes all that is left.
-pub(crate) fn inflate(from: &mut Reader<'_>) -> Result<Vec<u8>, DecodeError> {
-    let length = from.number()?;
-    if length > LARGEST as u64 {
-        return Err(from.invalid("the decompressed entry would be too large"));
+/// The inverse of [`deflate`]. Consumes all remaining input.
+pub(crate) fn inflate(reader: &mut WireReader<'_>) -> Result<Vec<u8>, DecodeError> {
+    let length = reader.varint()?;
+    if length > MAX_DECOMPRESSED_BYTES as u64 {
+        return Err(reader.invalid("the decompressed entry would be too large"));
     }
-    let packed = from.take(from.left())?;
-    // Deflate shrinks a thousandfold at best, so a lie about the length costs little.
-    let mut plain = Vec::with_capacity((length as usize).min(packed.len().saturating_mul(1032)));
-    let read = DeflateDecoder::new(packed).take(length + 1).read_to_end(&mut plain);
+    let compressed = reader.take(reader.remaining())?;
+    // Deflate compresses by a factor of at most 1032, which bounds the allocation if the stated length is
+    // wrong.
+    let mut plain = Vec::with_capacity((length as usize).min(compressed.len().saturating_mul(1032)));
+    let read = DeflateDecoder::new(compressed).take(length + 1).read_to_end(&mut plain);
     match read {
         Ok(read) if read as u64 == length => Ok(plain),
-        _ => Err(from.invalid("a compressed entry")),
+        _ => Err(reader.invalid("a compressed entry")),
     }
 }
 
 pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
-    let mut to = Writer::default();
-    to.byte(VOTE_FORMAT);
-    to.number(vote.leader_id.term);
-    to.number(vote.leader_id.voted_for);
-    to.byte(u8::from(vote.committed));
-    to.finish().into()
+    let mut writer = WireWriter::default();
+    writer.byte(VOTE_FORMAT);
+    writer.varint(vote.leader_id.term);
+    writer.varint(vote.leader_id.voted_for);
+    writer.byte(u8::from(vote.committed));
+    writer.finish().into()
 }
 
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
-    let mut from = Reader::new(bytes);
-    from.version(VOTE_FORMAT)?;
-    let leader_id = LeaderId { term: from.number()?, voted_for: from.number()? };
-    let committed = from.byte()? != 0;
-    from.end()?;
+    let mut reader = WireReader::new(bytes);
+    reader.version(VOTE_FORMAT)?;
+    let leader_id = LeaderId { term: reader.varint()?, voted_for: reader.varint()? };
+    let committed = reader.byte()? != 0;
+    reader.end()?;
     Ok(Vote { leader_id, committed })
 }
 
-pub(crate) fn write_position(to: &mut Writer, position: Option<Position>) {
+pub(crate) fn write_position(writer: &mut WireWriter, position: Option<LogPosition>) {
     match position {
-        None => to.byte(0),
+        None => writer.byte(0),
         Some(position) => {
-            to.byte(1);
-            to.number(position.term);
-            to.number(position.index);
+            writer.byte(1);
+            writer.varint(position.term);
+            writer.varint(position.index);
         }
     }
 }
 
-pub(crate) fn read_position(from: &mut Reader<'_>) -> Result<Option<Position>, DecodeError> {
-    match from.byte()? {
+pub(crate) fn read_position(reader: &mut WireReader<'_>) -> Result<Option<LogPosition>, DecodeError> {
+    match reader.byte()? {
         0 => Ok(None),
-        1 => Ok(Some(Position { term: from.number()?, index: from.number()? })),
-        _ => Err(from.invalid("position")),
+        1 => Ok(Some(LogPosition { term: reader.varint()?, index: reader.varint()? })),
+        _ => Err(reader.invalid("position")),
     }
 }
 
-pub(crate) fn write_stored_membership(to: &mut Writer, stored: &StoredMembership) {
-    write_position(to, stored.log_id().as_ref().map(position));
-    write_membership(to, stored.membership());
+pub(crate) fn write_stored_membership(writer: &mut WireWriter, stored: &StoredMembership) {
+    write_position(writer, stored.log_id().as_ref().map(position));
+    write_membership(writer, stored.membership());
 }
 
-pub(crate) fn read_stored_membership(from: &mut Reader<'_>) -> Result<StoredMembership, DecodeError> {
-    let at = read_position(from)?;
-    Ok(StoredMembership::new(at.map(log_id), read_membership(from)?))
+pub(crate) fn read_stored_membership(reader: &mut WireReader<'_>) -> Result<StoredMembership, DecodeError> {
+    let at = read_position(reader)?;
+    Ok(StoredMembership::new(at.map(log_id), read_membership(reader)?))
 }
 
-fn write_membership(to: &mut Writer, membership: &Membership) {
-    to.byte(MEMBERSHIP_FORMAT);
+fn write_membership(writer: &mut WireWriter, membership: &Membership) {
+    writer.byte(MEMBERSHIP_FORMAT);
     let configs = membership.get_joint_config();
-    to.number(configs.len() as u64);
+    writer.varint(configs.len() as u64);
     for voters in configs {
-        to.number(voters.len() as u64);
-        voters.iter().for_each(|voter| to.number(*voter));
+        writer.varint(voters.len() as u64);
+        voters.iter().for_each(|voter| writer.varint(*voter));
     }
     let nodes: Vec<_> = membership.nodes().collect();
-    to.number(nodes.len() as u64);
-    for (replica, seat) in nodes {
-        to.number(*replica);
-        to.raw(seat.cell.as_uuid().as_bytes());
+    writer.varint(nodes.len() as u64);
+    for (replica, location) in nodes {
+        writer.varint(*replica);
+        writer.raw(location.cell.as_uuid().as_bytes());
     }
 }
 
-fn read_membership(from: &mut Reader<'_>) -> Result<Membership, DecodeError> {
-    from.version(MEMBERSHIP_FORMAT)?;
+fn read_membership(reader: &mut WireReader<'_>) -> Result<Membership, DecodeError> {
+    reader.version(MEMBERSHIP_FORMAT)?;
     let mut configs = Vec::new();
-    for _ in 0..from.count(1)? {
+    for _ in 0..reader.count(1)? {
         let mut voters = BTreeSet::new();
-        for _ in 0..from.count(1)? {
-            voters.insert(from.number()?);
+        for _ in 0..reader.count(1)? {
+            voters.insert(reader.varint()?);
         }
         configs.push(voters);
     }
     let mut nodes = BTreeMap::new();
-    for _ in 0..from.count(17)? {
-        let replica = from.number()?;
+    for _ in 0..reader.count(17)? {
+        let replica = reader.varint()?;
         let mut id = [0; 16];
-        id.copy_from_slice(from.take(16)?);
-        nodes.insert(replica, Seat { cell: CellId::from_uuid(uuid::Uuid::from_bytes(id)) });
+        id.copy_from_slice(reader.take(16)?);
+        nodes.insert(replica, ReplicaLocation { cell: CellId::from_uuid(uuid::Uuid::from_bytes(id)) });
     }
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(|_| from.invalid("membership"))
+    Membership::new(configs, nodes).map_err(|_| reader.invalid("membership"))
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use store_mvcc::{Expect, Key, Op, Value};
+    use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteOp};
 
     use super::*;
 
-    fn normal(command: Command) -> Payload {
+    fn normal(command: WriteCommand) -> Payload {
         let encoded = encode_command(&command);
-        Payload::Normal(Proposal::new(Arc::new(command), encoded))
+        Payload::Normal(CommandProposal::new(Arc::new(command), encoded))
     }
     use crate::checkpoint::Checkpoint;
-    use crate::message::{Request, Response};
+    use crate::message::{PeerRequest, PeerResponse};
 
-    fn command(bytes: usize) -> Command {
-        let value = Value { body: "body ".repeat(bytes / 5).into(), stamp: "stamp".into() };
-        let key = Key::new("pods", "default/web");
-        let op = Op::Put { key, value, expect: Expect::Absent, expires_at_ms: Some(7), shared: true };
-        Command { ops: vec![op], at_ms: -1, ..Command::default() }
+    fn command(bytes: usize) -> WriteCommand {
+        let value = StoredValue { body: "body ".repeat(bytes / 5).into(), stamp: "stamp".into() };
+        let key = StoreKey::new("pods", "default/web");
+        let op = WriteOp::Put {
+            key,
+            value,
+            expect: KeyPrecondition::Absent,
+            expires_at_ms: Some(7),
+            shared: true,
+        };
+        WriteCommand { ops: vec![op], at_ms: -1, ..WriteCommand::default() }
     }
 
     fn membership() -> Membership {
-        let seat = Seat { cell: CellId::from_uuid(uuid::Uuid::from_u128(77)) };
-        let nodes = BTreeMap::from([(1, seat), (2, seat), (9, seat)]);
+        let location = ReplicaLocation { cell: CellId::from_uuid(uuid::Uuid::from_u128(77)) };
+        let nodes = BTreeMap::from([(1, location), (2, location), (9, location)]);
         Membership::new(vec![BTreeSet::from([1]), BTreeSet::from([1, 2])], nodes).expect("a membership")
     }
 
     #[test]
-    fn entries_come_back_as_they_were() {
-        let at = Position { term: 3, index: 9 };
+    fn entries_round_trip() {
+        let at = LogPosition { term: 3, index: 9 };
         let payloads = [
             Payload::Blank,
-            normal(Command::default()),
+            normal(WriteCommand::default()),
             normal(command(100)),
-            normal(Command { leads_to_delete: true, ..command(100) }),
+            normal(WriteCommand { leads_to_delete: true, ..command(100) }),
             normal(command(300_000)),
             Payload::Membership(membership()),
             Payload::Membership(Membership::default()),
@@ -327,29 +344,29 @@ mod tests {
 
     #[test]
     fn a_deflated_command_of_an_older_log_is_read() {
-        let mut to = Writer::default();
-        to.byte(COMMAND_DEFLATED);
-        deflate(&mut to, &command(20_000).encode());
-        let entry = decode_entry(Position::default(), &to.finish()).expect("the old format decodes");
+        let mut writer = WireWriter::default();
+        writer.byte(COMMAND_DEFLATED);
+        deflate(&mut writer, &command(20_000).encode());
+        let entry = decode_entry(LogPosition::default(), &writer.finish()).expect("the old format decodes");
         assert!(matches!(entry.payload, Payload::Normal(found) if **found.command() == command(20_000)));
     }
 
     #[test]
-    fn a_checkpoint_is_of_its_tenant_and_whole_or_refused() {
+    fn damaged_or_foreign_checkpoint_is_rejected() {
         let tenants = [1, 2].map(|number| base_ids::TenantId::from_uuid(uuid::Uuid::from_u128(number)));
         for image in [vec![7; 100], vec![7; 2 << 20]].map(Bytes::from) {
-            let applied = Position { term: 2, index: 40 };
+            let applied = LogPosition { term: 2, index: 40 };
             let membership = StoredMembership::new(Some(log_id(applied)), membership());
             let checkpoint = Checkpoint { applied, membership: membership.clone(), image: image.clone() };
             let bytes = Bytes::from(checkpoint.encode(tenants[0]));
             let found = Checkpoint::decode(tenants[0], &bytes).expect("encoded data decodes");
             assert_eq!((found.applied, found.membership, found.image), (applied, membership, image));
             assert!(Checkpoint::decode(tenants[1], &bytes).is_err(), "another cluster's");
-            for place in [0, 9, 13, 30, bytes.len() / 2, bytes.len() - 1] {
+            for offset in [0, 9, 13, 30, bytes.len() / 2, bytes.len() - 1] {
                 let mut bad = bytes.to_vec();
-                bad[place] ^= 1;
-                assert!(Checkpoint::decode(tenants[0], &bad.into()).is_err(), "byte {place}");
-                assert!(Checkpoint::decode(tenants[0], &bytes.slice(..place)).is_err(), "cut at {place}");
+                bad[offset] ^= 1;
+                assert!(Checkpoint::decode(tenants[0], &bad.into()).is_err(), "byte {offset}");
+                assert!(Checkpoint::decode(tenants[0], &bytes.slice(..offset)).is_err(), "cut at {offset}");
             }
         }
     }
@@ -357,16 +374,16 @@ mod tests {
     proptest! {
         #[test]
         fn garbage_is_an_error_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let at = Position { term: 1, index: 1 };
+            let at = LogPosition { term: 1, index: 1 };
             for kind in 0..9u8 {
                 let mut bytes = bytes.clone();
                 bytes.insert(0, kind);
                 let _ = decode_entry(at, &bytes);
                 bytes.insert(0, 1);
-                let _ = Request::decode(&bytes);
-                let _ = Response::decode(&bytes);
+                let _ = PeerRequest::decode(&bytes);
+                let _ = PeerResponse::decode(&bytes);
                 let _ = decode_vote(&bytes);
-                let _ = read_stored_membership(&mut Reader::new(&bytes));
+                let _ = read_stored_membership(&mut WireReader::new(&bytes));
             }
         }
     }

@@ -1,12 +1,12 @@
-//! Data keys on the disk: `<tenant>.key`, wrapped by the provider's key.
+//! Data keys on disk: `<tenant>.key`, wrapped by the key-encryption key.
 //!
 //! ```text
-//! checksum u32  format u8  index below which entries may be unsealed  wrapped keys
+//! checksum u32  format u8  index below which entries may be unencrypted  wrapped keys
 //! ```
-//! A file of its own and not a note in the log, so that it can be destroyed at once. What is wrapped is one key, or
-//! two while it is being rotated, the new one first.
+//! The key has its own file, instead of being metadata in the log, so that it can be destroyed immediately.
+//! The file holds one key, or two during a rotation, with the new one first.
 //!
-//! Not here: what the keys do (`seal`), and when they are replaced (`host::rotation`).
+//! Not here: using the keys (`encryption`), and rotating them (`host::rotation`).
 
 use std::collections::HashSet;
 use std::io;
@@ -14,28 +14,28 @@ use std::sync::Arc;
 
 use base_ids::TenantId;
 use parking_lot::{Condvar, Mutex};
-use store_log::{File, Files};
-use store_mvcc::{DecodeError, Reader, Writer};
+use store_log::{FileSystem, StorageFile};
+use store_mvcc::{DecodeError, WireReader, WireWriter};
 
 use crate::HostError;
 use crate::checkpoint::read_file;
-use crate::seal::{self, Seal, Unwrapped, Vault};
+use crate::encryption::{self, KeyProvider, ReplicaCipher, UnwrappedKey};
 
 const FORMAT: u8 = 1;
 
-/// All methods block, on the disk and on the vault.
+/// The data key files of all tenants. All methods block on the disk and on the key provider.
 pub(crate) struct DataKeys {
-    files: Arc<dyn Files>,
-    vault: Option<Arc<dyn Vault>>,
-    /// Tenants whose file somebody is at: wrapping anew must not bring back a key that was destroyed or retired
-    /// meanwhile. By tenant, since a vault may take seconds.
+    files: Arc<dyn FileSystem>,
+    key_provider: Option<Arc<dyn KeyProvider>>,
+    /// Tenants whose key file is locked, so that rewrapping cannot restore a key that was concurrently
+    /// destroyed or retired. The lock is per tenant because a key provider may take seconds.
     busy: Mutex<HashSet<TenantId>>,
     freed: Condvar,
 }
 
-struct Turn<'a>(&'a DataKeys, TenantId);
+struct KeyFileGuard<'a>(&'a DataKeys, TenantId);
 
-impl Drop for Turn<'_> {
+impl Drop for KeyFileGuard<'_> {
     fn drop(&mut self) {
         self.0.busy.lock().remove(&self.1);
         self.0.freed.notify_all();
@@ -43,62 +43,73 @@ impl Drop for Turn<'_> {
 }
 
 impl DataKeys {
-    pub(crate) fn new(files: Arc<dyn Files>, vault: Option<Arc<dyn Vault>>) -> DataKeys {
-        DataKeys { files, vault, busy: Mutex::default(), freed: Condvar::new() }
+    pub(crate) fn new(files: Arc<dyn FileSystem>, key_provider: Option<Arc<dyn KeyProvider>>) -> DataKeys {
+        DataKeys { files, key_provider, busy: Mutex::default(), freed: Condvar::new() }
     }
 
-    /// The tenant's key; `None` if there is no file of it.
-    pub(crate) fn open(&self, tenant: TenantId) -> Result<Option<Seal>, HostError> {
-        let _turn = self.turn(tenant);
-        let Some((plain_below, Unwrapped { key, stale })) = self.read(tenant)? else { return Ok(None) };
-        if stale && let Err(error) = self.write(tenant, &key, plain_below) {
-            // The disk may be full. What is there can be read, and the next opening tries again.
+    /// Loads the tenant's data key, or returns `None` if there is no key file.
+    pub(crate) fn open(&self, tenant: TenantId) -> Result<Option<ReplicaCipher>, HostError> {
+        let _guard = self.lock_tenant(tenant);
+        let Some((plaintext_below, UnwrappedKey { key, stale })) = self.read(tenant)? else {
+            return Ok(None);
+        };
+        if stale && let Err(error) = self.write(tenant, &key, plaintext_below) {
+            // The disk may be full. The existing file is still readable, and the next open tries again.
             tracing::warn!(%tenant, %error, "failed to rewrap a data key; it stays wrapped by an old key");
         }
-        Seal::new(tenant, key, plain_below).map(Some).map_err(|source| self.unusable(tenant, source))
+        ReplicaCipher::new(tenant, key, plaintext_below)
+            .map(Some)
+            .map_err(|source| self.unusable(tenant, source))
     }
 
-    /// A new key in the place of any there is, durable when this returns; `None` without a vault.
-    pub(crate) fn make(&self, tenant: TenantId, plain_below: u64) -> Result<Option<Seal>, HostError> {
-        if self.vault.is_none() {
+    /// Creates a new key, replacing any existing one. It is durable on return. Returns `None` if there is no
+    /// key provider.
+    pub(crate) fn create(
+        &self,
+        tenant: TenantId,
+        plaintext_below: u64,
+    ) -> Result<Option<ReplicaCipher>, HostError> {
+        if self.key_provider.is_none() {
             return Ok(None);
         }
-        let _turn = self.turn(tenant);
-        let seal = Seal::new(tenant, seal::new_key(), plain_below)
+        let _guard = self.lock_tenant(tenant);
+        let cipher = ReplicaCipher::new(tenant, encryption::new_key(), plaintext_below)
             .map_err(|source| self.unusable(tenant, source))?;
-        self.write(tenant, &seal.keys(), plain_below)?;
-        Ok(Some(seal))
+        self.write(tenant, &cipher.keys(), plaintext_below)?;
+        Ok(Some(cipher))
     }
 
-    /// Gives an open replica other keys: on the disk first, so that nothing is sealed with one a crash would lose.
+    /// Changes the keys of an open replica. The file is written first, so that no data is encrypted with a
+    /// key that a crash would lose.
     pub(crate) fn change(
         &self,
         tenant: TenantId,
-        seal: &Seal,
+        cipher: &ReplicaCipher,
         change: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), HostError> {
-        let _turn = self.turn(tenant);
-        let mut keys = seal.keys();
+        let _guard = self.lock_tenant(tenant);
+        let mut keys = cipher.keys();
         change(&mut keys);
-        self.write(tenant, &keys, seal.plain_below)?;
-        seal.set_keys(keys).map_err(|source| self.unusable(tenant, source))
+        self.write(tenant, &keys, cipher.plaintext_below)?;
+        cipher.set_keys(keys).map_err(|source| self.unusable(tenant, source))
     }
 
-    /// Wraps the tenant's key with the provider's newest, unless it is already; says whether it did.
+    /// Wraps the tenant's key with the newest key-encryption key if it uses an older one. Returns true if it
+    /// did.
     pub(crate) fn rewrap(&self, tenant: TenantId) -> Result<bool, HostError> {
-        let _turn = self.turn(tenant);
-        let (plain_below, Unwrapped { key, stale }) =
+        let _guard = self.lock_tenant(tenant);
+        let (plaintext_below, UnwrappedKey { key, stale }) =
             self.read(tenant)?.ok_or_else(|| self.missing(tenant))?;
         if stale {
-            self.write(tenant, &key, plain_below)?;
+            self.write(tenant, &key, plaintext_below)?;
         }
         Ok(stale)
     }
 
-    /// Makes a deleted cluster's data unreadable, whatever is left of it on the disk.
+    /// Erases the key, which makes any remaining data of a deleted cluster unreadable.
     pub(crate) fn destroy(&self, tenant: TenantId) -> io::Result<()> {
-        let _turn = self.turn(tenant);
-        for name in [name(tenant), unfinished(tenant)] {
+        let _guard = self.lock_tenant(tenant);
+        for name in [name(tenant), temp_name(tenant)] {
             match self.files.open(&name) {
                 Ok(file) => erase(&*file).and_then(|()| self.files.remove(&name))?,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -108,7 +119,7 @@ impl DataKeys {
         Ok(())
     }
 
-    /// The error for sealed data without a key file.
+    /// Returns the error for encrypted data without a key file.
     pub(crate) fn missing(&self, tenant: TenantId) -> HostError {
         self.unusable(tenant, io::Error::new(io::ErrorKind::NotFound, "the file is missing"))
     }
@@ -117,87 +128,93 @@ impl DataKeys {
         HostError::DataKey { tenant, path: self.files.path(&name(tenant)), source }
     }
 
-    fn turn(&self, tenant: TenantId) -> Turn<'_> {
+    fn lock_tenant(&self, tenant: TenantId) -> KeyFileGuard<'_> {
         self.freed.wait_while(&mut self.busy.lock(), |busy| !busy.insert(tenant));
-        Turn(self, tenant)
+        KeyFileGuard(self, tenant)
     }
 
-    fn ask<T>(
+    fn call_provider<T>(
         &self,
         tenant: TenantId,
-        call: impl FnOnce(&dyn Vault) -> io::Result<T>,
+        call: impl FnOnce(&dyn KeyProvider) -> io::Result<T>,
     ) -> Result<T, HostError> {
-        let vault = self.vault.as_deref().ok_or_else(|| io::Error::other("none is configured"));
-        vault.and_then(call).map_err(|source| HostError::Key { tenant, source })
+        let key_provider = self.key_provider.as_deref().ok_or_else(|| io::Error::other("none is configured"));
+        key_provider.and_then(call).map_err(|source| HostError::Key { tenant, source })
     }
 
-    fn read(&self, tenant: TenantId) -> Result<Option<(u64, Unwrapped)>, HostError> {
+    fn read(&self, tenant: TenantId) -> Result<Option<(u64, UnwrappedKey)>, HostError> {
         let bytes = match read_file(&*self.files, &name(tenant)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(self.unusable(tenant, source)),
         };
-        let (plain_below, wrapped) =
+        let (plaintext_below, wrapped) =
             decode(&bytes).map_err(|error| self.unusable(tenant, io::Error::other(error)))?;
-        Ok(Some((plain_below, self.ask(tenant, |vault| vault.unwrap(tenant, wrapped))?)))
+        Ok(Some((
+            plaintext_below,
+            self.call_provider(tenant, |key_provider| key_provider.unwrap(tenant, wrapped))?,
+        )))
     }
 
-    fn write(&self, tenant: TenantId, keys: &[u8], plain_below: u64) -> Result<(), HostError> {
-        let bytes = encode(plain_below, &self.ask(tenant, |vault| vault.wrap(tenant, keys))?);
+    fn write(&self, tenant: TenantId, keys: &[u8], plaintext_below: u64) -> Result<(), HostError> {
+        let bytes = encode(
+            plaintext_below,
+            &self.call_provider(tenant, |key_provider| key_provider.wrap(tenant, keys))?,
+        );
         let replace = || {
             let old = self.files.open(&name(tenant));
-            let file = self.files.create(&unfinished(tenant), 0)?;
+            let file = self.files.create(&temp_name(tenant), 0)?;
             file.write_at(0, &bytes)?;
             file.sync()?;
-            self.files.rename(&unfinished(tenant), &name(tenant))?;
+            self.files.rename(&temp_name(tenant), &name(tenant))?;
             self.files.sync_directory()?;
             old.map_or(Ok(()), |old| erase(&*old))
         };
         replace().map_err(|source| HostError::Io {
-            doing: "write",
+            operation: "write",
             path: self.files.path(&name(tenant)),
             source,
         })
     }
 }
 
-/// The cluster whose key is in the file of this name.
-pub(crate) fn owner(file: &str) -> Option<TenantId> {
+/// Returns the tenant that a key file belongs to, or `None` for other files.
+pub(crate) fn tenant_of_key_file(file: &str) -> Option<TenantId> {
     file.strip_suffix(".key")?.parse().ok()
 }
 
-/// A removed file's bytes stay where they were, unless they are written over.
-fn erase(file: &dyn File) -> io::Result<()> {
+/// Overwrites a file with zeros, because removing it leaves its bytes on disk.
+fn erase(file: &dyn StorageFile) -> io::Result<()> {
     file.write_at(0, &vec![0; usize::try_from(file.length()?).unwrap_or(0)])?;
     file.sync()
 }
 
-fn encode(plain_below: u64, wrapped: &[u8]) -> Vec<u8> {
-    let mut to = Writer::with_capacity(wrapped.len() + 16);
-    to.byte(FORMAT);
-    to.number(plain_below);
-    to.bytes(wrapped);
-    let content = to.finish();
+fn encode(plaintext_below: u64, wrapped: &[u8]) -> Vec<u8> {
+    let mut writer = WireWriter::with_capacity(wrapped.len() + 16);
+    writer.byte(FORMAT);
+    writer.varint(plaintext_below);
+    writer.bytes(wrapped);
+    let content = writer.finish();
     [&crc32fast::hash(&content).to_le_bytes(), &content[..]].concat()
 }
 
 fn decode(bytes: &[u8]) -> Result<(u64, &[u8]), DecodeError> {
-    let mut from = Reader::new(bytes);
-    let sum = from.take(4)?;
-    if crc32fast::hash(&bytes[4..]).to_le_bytes() != sum {
-        return Err(from.invalid("checksum mismatch"));
+    let mut reader = WireReader::new(bytes);
+    let checksum = reader.take(4)?;
+    if crc32fast::hash(&bytes[4..]).to_le_bytes() != checksum {
+        return Err(reader.invalid("checksum mismatch"));
     }
-    from.version(FORMAT)?;
-    let plain_below = from.number()?;
-    let wrapped = from.slice()?;
-    from.end()?;
-    Ok((plain_below, wrapped))
+    reader.version(FORMAT)?;
+    let plaintext_below = reader.varint()?;
+    let wrapped = reader.slice()?;
+    reader.end()?;
+    Ok((plaintext_below, wrapped))
 }
 
 fn name(tenant: TenantId) -> String {
     format!("{tenant}.key")
 }
 
-fn unfinished(tenant: TenantId) -> String {
+fn temp_name(tenant: TenantId) -> String {
     format!("{tenant}.key.unfinished")
 }

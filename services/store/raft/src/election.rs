@@ -1,149 +1,166 @@
-//! How leadership changes hands: by election when a leader is gone, by transfer while it is there.
+//! Leader changes: an election when the leader has failed, or a transfer while it is alive.
 //!
-//! A cell that dies leaves thousands of groups without a leader in the same instant. Were all to stand at once, votes
-//! would come later than their timeouts and every round would be in vain. So a host runs a bounded batch of elections,
-//! whose requests share frames and whose votes share syncs; and the voters of a group stand in an order that they all
-//! compute alike, which avoids split votes and spreads the new leaders over the cells.
+//! A failed cell leaves thousands of groups without a leader at the same instant. If all campaigned at once,
+//! votes would arrive after their timeouts and every round would fail. So a host limits the number of
+//! concurrent elections, whose requests share frames and whose votes share syncs. The voters of a group
+//! campaign in an order that all of them compute identically, which avoids split votes and spreads the new
+//! leaders over the cells.
 //!
-//! Not here: whether a leader is gone (`peers`).
+//! Not here: detecting that a leader has failed (`peers`).
 
 use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
-use store_log::Position;
+use store_log::LogPosition;
 
-use crate::member::{Member, Raft};
+use crate::member::{Raft, RaftMember};
 use crate::membership::MembershipError;
-use crate::reconfigure::{matched, unavailable, until};
-use crate::transport::Standing;
+use crate::reconfigure::{matched_index, unavailable, wait_for_metrics};
+use crate::transport::PeerStatus;
 use crate::types::{Metrics, ReplicaId, Vote, log_id};
 
-/// Elections that a host runs at the same time. Few enough for a busy cell to answer within a vote's timeout; at
-/// some milliseconds a batch, thousands a second.
-pub(crate) const ELECTIONS_AT_ONCE: usize = 32;
-/// Head start of a voter before the next in order.
+/// Maximum concurrent elections per host. It is low enough for a busy cell to respond within the vote
+/// timeout. At a few milliseconds per batch, it still allows thousands per second.
+pub(crate) const MAX_CONCURRENT_ELECTIONS: usize = 32;
+/// Delay between the campaigns of consecutive voters in the election order.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// How long a round of votes or pre-votes may take: its timeout, and a sync before it.
-const VOTE_PATIENCE: Duration = Duration::from_millis(500);
-/// How long a successor may take to catch up, and then to take over. Writes wait for the second.
-const TRANSFER_PATIENCE: Duration = Duration::from_millis(500);
+/// Maximum duration of a round of votes or pre-votes: the request timeout plus one sync before it.
+const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for a successor to catch up, and again for it to take over. Writes are blocked during the second
+/// phase.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Member {
-    /// Stands for election when it is this replica's turn, unless somebody leads by then.
+impl RaftMember {
+    /// Starts an election after this replica's delay in the election order, unless a leader appears first.
     pub(crate) async fn campaign(&self) {
         let Ok(_once) = self.campaigning.try_lock() else { return };
-        let Some(using) = self.use_if_open() else { return };
-        let (raft, tenant) = (&using.0.raft, self.tenant());
-        let Some(rank) = self.rank(raft) else { return };
+        let Some(guard) = self.use_if_open() else { return };
+        let (raft, tenant) = (&guard.0.raft, self.tenant());
+        let Some(rank) = self.election_rank(raft) else { return };
         let before = raft.metrics().borrow_watched().vote;
-        // A candidate who has this replica's vote may be about to win.
+        // A candidate that has this replica's vote may be about to win.
         let has_voted = !before.committed && before.leader_id.voted_for != self.replica.id;
-        tokio::time::sleep(HEAD_START * rank + VOTE_PATIENCE * u32::from(has_voted)).await;
-        let Ok(_place) = self.elections.acquire().await else { return };
-        if raft.metrics().borrow_watched().vote != before || !self.give_up_leader(raft).await {
+        tokio::time::sleep(HEAD_START * rank + VOTE_TIMEOUT * u32::from(has_voted)).await;
+        let Ok(_permit) = self.elections.acquire().await else { return };
+        if raft.metrics().borrow_watched().vote != before || !self.expire_leader_lease(raft).await {
             return;
         }
         tracing::debug!(%tenant, me = self.replica.id, rank, "starting an election");
         let voters = raft.metrics().borrow_watched().membership_config.voter_ids().count();
-        self.beliefs.refusals.send_replace(0);
-        let mut refusals = self.beliefs.refusals.subscribe();
+        self.failure_detector.refusals.send_replace(0);
+        let mut refusals = self.failure_detector.refusals.subscribe();
         if raft.trigger().elect(true).await.is_err() {
             return;
         }
-        let stands = tokio::select! {
-            stands = until(raft, VOTE_PATIENCE, |now| now.vote != before) => stands,
+        let is_candidate = tokio::select! {
+            is_candidate = wait_for_metrics(raft, VOTE_TIMEOUT, |metrics| metrics.vote != before) => is_candidate,
             _ = refusals.wait_for(|refusals| refusals * 2 >= voters) => false,
         };
-        if stands {
-            until(raft, VOTE_PATIENCE, |now| now.current_leader.is_some()).await;
+        if is_candidate {
+            wait_for_metrics(raft, VOTE_TIMEOUT, |metrics| metrics.current_leader.is_some()).await;
         }
     }
 
-    /// Ends the lease of a leader that is gone; false if it is there. Raft would refuse all votes for half a second
-    /// after its last entry, which a broken connection makes needless. No read depends on that lease.
-    pub(crate) async fn give_up_leader(&self, raft: &Raft) -> bool {
+    /// Ends the lease of a failed leader. Returns false if the leader is alive. Raft would reject all votes
+    /// for half a second after the leader's last entry, which is unnecessary once the connection is broken.
+    /// No read depends on that lease.
+    pub(crate) async fn expire_leader_lease(&self, raft: &Raft) -> bool {
         let view = self.view(raft);
         let Some((term, leader)) = view.leader else { return true };
-        if leader == view.me || self.beliefs.trusts_leader(&view) {
+        if leader == view.me || self.failure_detector.trusts_leader(&view) {
             return false;
         }
-        // Of a transfer to anybody else, a follower takes just that.
+        // On a transfer request that names another replica, a follower only ends the lease.
         let ended = TransferLeaderRequest::new(Vote::new_committed(term, leader), leader, None);
         raft.handle_transfer_leader(ended).await.is_ok()
     }
 
-    /// How many voters stand before this one; `None` when too few are there to elect anybody.
-    fn rank(&self, raft: &Raft) -> Option<u32> {
-        // Votes are counted by the newest membership in the log, applied or not.
+    /// Returns the number of voters that campaign before this one, or `None` if too few are reachable to
+    /// elect a leader.
+    fn election_rank(&self, raft: &Raft) -> Option<u32> {
+        // Votes are counted under the newest membership in the log, whether or not it is applied.
         let effective = raft.metrics().borrow_watched().membership_config.clone();
         let (membership, me, tenant) = (effective.membership(), self.replica.id, self.tenant());
-        let is_there = |id: &ReplicaId| {
-            let seat = membership.get_node(id).zip(self.transport.as_ref());
-            *id == me || seat.is_some_and(|(seat, transport)| transport.standing(seat.cell) != Standing::Down)
+        let is_reachable = |id: &ReplicaId| {
+            let location = membership.get_node(id).zip(self.transport.as_ref());
+            *id == me
+                || location.is_some_and(|(location, transport)| {
+                    transport.peer_status(location.cell) != PeerStatus::Down
+                })
         };
-        // Nobody would answer a learner; a voter until just now may be needed to commit its own demotion.
-        if !membership.voter_ids().any(|voter| voter == me) && !self.members().votes {
+        // A learner would get no votes. But a replica that was a voter until now may be needed to commit its
+        // own demotion.
+        if !membership.voter_ids().any(|voter| voter == me) && !self.members().is_voter {
             return None;
         }
         let mut configs = membership.get_joint_config().iter();
-        if !configs.all(|voters| voters.iter().filter(|id| is_there(id)).count() * 2 > voters.len()) {
+        if !configs.all(|voters| voters.iter().filter(|id| is_reachable(id)).count() * 2 > voters.len()) {
             return None;
         }
-        let before = membership.voter_ids().filter(is_there).filter(|id| lot(tenant, *id) < lot(tenant, me));
+        let before = membership
+            .voter_ids()
+            .filter(is_reachable)
+            .filter(|id| election_order(tenant, *id) < election_order(tenant, me));
         u32::try_from(before.count()).ok()
     }
 
-    /// See [`crate::Group::transfer_leadership`].
+    /// See [`crate::RaftGroup::transfer_leadership`].
     pub(crate) async fn transfer_leadership(&self, to: CellId) -> Result<(), MembershipError> {
-        let _turn = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
-        let using = self.open().await.map_err(unavailable)?;
-        self.transfer(&using.0.raft, Some(to)).await
+        let _lock = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
+        let guard = self.open().await.map_err(unavailable)?;
+        self.transfer(&guard.0.raft, Some(to)).await
     }
 
-    /// Hands leadership to the voter on the cell `to`, or to the one that is furthest.
+    /// Transfers leadership to the voter on cell `to` or, if that is `None`, to the most up-to-date voter.
     pub(crate) async fn transfer(&self, raft: &Raft, to: Option<CellId>) -> Result<(), MembershipError> {
         let before = raft.metrics().borrow_watched().clone();
         if before.current_leader != Some(self.replica.id) {
             return Err(MembershipError::NotLeader);
         }
-        if to.is_some() && to == self.replica.seat(self.replica.id) {
+        if to.is_some() && to == self.replica.cell_of(self.replica.id) {
             return Ok(());
         }
         let peers = self.replica.peers().into_iter();
-        let fit = peers
-            .filter(|(peer, cell)| to.is_none_or(|to| to == *cell) && self.standing(*peer) != Standing::Down);
-        let nobody =
+        let candidates = peers.filter(|(peer, cell)| {
+            to.is_none_or(|to| to == *cell) && self.peer_status(*peer) != PeerStatus::Down
+        });
+        let no_candidate =
             || to.map_or_else(|| unavailable("no other voter is reachable"), MembershipError::NoReplica);
-        let (next, cell) = fit
-            .max_by_key(|(peer, _)| (matched(&before, *peer), lot(self.tenant(), *peer)))
-            .ok_or_else(nobody)?;
-        if !until(raft, TRANSFER_PATIENCE, |now| matched(now, next) >= before.last_log_index).await {
+        let (next, cell) = candidates
+            .max_by_key(|(peer, _)| (matched_index(&before, *peer), election_order(self.tenant(), *peer)))
+            .ok_or_else(no_candidate)?;
+        if !wait_for_metrics(raft, TRANSFER_TIMEOUT, |metrics| {
+            matched_index(metrics, next) >= before.last_log_index
+        })
+        .await
+        {
             return Err(MembershipError::Lagging(cell));
         }
-        // On a task of its own: begun and not ended, it would leave a leader that takes no writes.
+        // Run in a separate task: if canceled halfway, it would leave a leader that accepts no writes.
         tokio::spawn(step_down(raft.clone(), before.current_term, next)).await.map_err(unavailable)?
     }
 }
 
-/// Ends the leadership of `term`, in favour of `next` if that answers.
+/// Ends the leadership of `term`, transferring it to `next` if that replica responds.
 async fn step_down(raft: Raft, term: u64, next: ReplicaId) -> Result<(), MembershipError> {
     raft.trigger().transfer_leader(next).await.map_err(unavailable)?;
-    let succeeded = |now: &Metrics| now.current_term > term && now.current_leader.is_some();
-    if until(&raft, TRANSFER_PATIENCE, succeeded).await {
+    let succeeded = |metrics: &Metrics| metrics.current_term > term && metrics.current_leader.is_some();
+    if wait_for_metrics(&raft, TRANSFER_TIMEOUT, succeeded).await {
         return Ok(());
     }
-    // openraft never takes a transfer back, and followers have no timers that would end it. So this replica moves on
-    // to the next term, as if `next` had asked. Nobody counts that answer; a real request is judged by its own log.
-    let unbeaten = log_id(Position { term, index: u64::MAX / 2 });
-    let mut request = VoteRequest::new(Vote::new(term + 1, next), Some(unbeaten));
+    // openraft never cancels a transfer, and followers have no timers that would end it. So this replica
+    // moves to the next term, as if `next` had requested its vote. The response is discarded; a real request
+    // is still checked against the candidate's own log.
+    let newest_possible = log_id(LogPosition { term, index: u64::MAX / 2 });
+    let mut request = VoteRequest::new(Vote::new(term + 1, next), Some(newest_possible));
     request.leadership_transfer = true;
     raft.vote(request).await.map_err(unavailable)?;
     Err(unavailable("the successor did not take over in time"))
 }
 
-/// Orders the replicas of a group: the same on every cell, and different from group to group.
-fn lot(tenant: TenantId, replica: ReplicaId) -> u32 {
+/// Returns a sort key for a group's replicas. It is the same on every cell and differs between groups.
+fn election_order(tenant: TenantId, replica: ReplicaId) -> u32 {
     crc32fast::hash(&[&replica.to_le_bytes()[..], tenant.as_uuid().as_bytes()].concat())
 }

@@ -1,61 +1,61 @@
-//! What a caller of a group or host can do about a failure.
+//! Errors of groups and hosts, grouped by how the caller can react.
 
 use std::io;
 use std::path::PathBuf;
 
 use base_ids::TenantId;
 use store_log::LogError;
-use store_mvcc::{DecodeError, Rejected};
+use store_mvcc::{ApplyError, DecodeError};
 
-/// Why a write, or a read barrier, did not happen.
+/// The reason why a write or a read barrier failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WriteError {
-    /// The command reached the state machine, which declined it: read again, or give up.
+    /// The state machine rejected the command. Read again and retry, or give up.
     #[error("the key space rejected the command")]
-    Rejected(#[from] Rejected),
-    /// No leader to take it: nothing happened, try again soon.
+    Rejected(#[from] ApplyError),
+    /// There is no leader. The command had no effect; retry soon.
     #[error("the group has no leader")]
     NoLeader,
-    /// It may or may not have happened; `retry_after_ms` is a hint for when asking again makes sense.
+    /// The result is unknown: the command may or may not be applied. `retry_after_ms` suggests when to retry.
     #[error("the group is unavailable: {reason}")]
     Unavailable { retry_after_ms: u64, reason: String },
-    /// The disk is full. Nothing happened; deletes and reads go on.
+    /// The disk is full. The command had no effect; deletes and reads still work.
     #[error("no space left for the log")]
     NoSpace,
-    /// More than one entry of the log can hold; nothing happened.
+    /// The command does not fit into one log entry and had no effect.
     #[error("a command of {length} bytes is over the limit of {limit}")]
     TooLarge { length: usize, limit: usize },
-    /// The group was closed or deleted here.
+    /// The group was closed or deleted on this cell.
     #[error("the group is closed")]
     Closed,
 }
 
-/// Why a host, or one of its groups, cannot be opened, made or deleted.
+/// The reason why a host or one of its groups cannot be opened, created or deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     #[error("failed to access the log")]
     Log(#[from] LogError),
-    #[error("failed to {doing} {path}")]
-    Io { doing: &'static str, path: PathBuf, source: io::Error },
+    #[error("failed to {operation} {path}")]
+    Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("cluster {0} has no replica here")]
     Unknown(TenantId),
     #[error("cluster {0} has a replica here already")]
     Exists(TenantId),
-    /// A founding replica is made once; this cell may join as a learner.
+    /// A founding replica can be created only once. This cell may join as a learner instead.
     #[error(
         "join refused: cluster {0} was founded already, and this cell's first replica cannot be made again"
     )]
-    Taken(TenantId),
-    /// Only this cluster is affected: its files need repair or its replica a rebuild.
+    AlreadyFounded(TenantId),
+    /// Only this cluster is affected. Repair its files or rebuild its replica.
     #[error("{path} is not a checkpoint that this version can read")]
     Checkpoint { path: PathBuf, source: DecodeError },
-    /// Nothing is damaged: its data can be read again once the provider's key is back.
+    /// Nothing is damaged. The data is readable again once the key-encryption key is available.
     #[error("the key-encryption key for cluster {tenant} is not available")]
     Key { tenant: TenantId, source: io::Error },
-    /// This replica's data cannot be read before that file is back; other replicas have keys of their own.
+    /// This replica's data is unreadable until the key file is restored. Other replicas have their own keys.
     #[error("the data key of cluster {tenant} cannot be read from {path}")]
     DataKey { tenant: TenantId, path: PathBuf, source: io::Error },
-    /// Both keys stay in use and nothing is lost; rotating again finishes it.
+    /// Both keys stay in use and no data is lost. Rotating again completes the rotation.
     #[error("the old data key of cluster {tenant} is not retired yet")]
     Rotation { tenant: TenantId, source: WriteError },
     #[error("the log of cluster {tenant} is unreadable at index {index}: {reason}")]

@@ -1,4 +1,4 @@
-//! One tenant's replicated key space, as the planes above see it.
+//! The public handle to one tenant's replicated key space.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,169 +6,191 @@ use std::time::Duration;
 
 use base_ids::CellId;
 use parking_lot::Mutex;
-use store_mvcc::{Applied, Command, Expect, Limits, Op, Revision, Space, Term};
+use store_mvcc::{
+    AppliedOp, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, Term, WriteCommand, WriteOp,
+};
 use tokio::sync::watch;
 
 use crate::WriteError;
-use crate::member::Member;
-use crate::membership::{Members, MembershipError};
+use crate::member::RaftMember;
+use crate::membership::{GroupMembers, MembershipError};
 
-/// Entries that one command of [`Group::delete_expired`] deletes at most, so that a burst of expiring
+/// Maximum entries deleted by one command of [`RaftGroup::delete_expired`], so that a burst of expiring
 /// Events does not become one huge log entry.
-const EXPIRED_PER_COMMAND: usize = 500;
-/// What is deleted passes through the history, which watches and the archive have to keep up with: about so many bytes
-/// in a command, and a pause before the next.
-const EXPIRED_BYTES: u64 = 1 << 20;
+const MAX_EXPIRED_PER_COMMAND: usize = 500;
+/// Approximate maximum size of the entries deleted by one command, which is followed by a pause. Deleted
+/// entries pass through the event history, and watches and backups must be able to keep up.
+const MAX_EXPIRED_BYTES: u64 = 1 << 20;
 const EXPIRED_PAUSE: Duration = Duration::from_millis(100);
 
-/// A handle on one tenant's key space. Cheap to clone; all clones are the same group.
+/// A handle to one tenant's replicated key space.
+///
+/// Write with [`RaftGroup::write`], on any replica. Read and watch through [`RaftGroup::space`], after
+/// [`RaftGroup::read_index`] if the read must be linearizable. Handles come from [`crate::RaftHost`] and are
+/// cheap to clone; all clones refer to the same group.
 #[derive(Clone)]
-pub struct Group {
-    backing: Backing,
+pub struct RaftGroup {
+    backend: GroupBackend,
 }
 
 #[derive(Clone)]
-enum Backing {
+enum GroupBackend {
     Memory(Arc<InMemory>),
-    Member(Arc<Member>),
+    Member(Arc<RaftMember>),
 }
 
-impl Group {
-    /// A group without disk and without peers: what is written is gone with the process.
+impl RaftGroup {
+    /// Creates a group without disk or peers, whose data is lost when the process exits.
     ///
-    /// For tests of upper planes. It keeps the contract of a real one: same errors, revisions, watches.
-    pub fn in_memory(limits: Limits) -> Group {
-        Group::in_memory_with(Space::new(limits))
+    /// For tests of higher layers. It has the same errors, revisions and watches as a real group.
+    pub fn in_memory(limits: KeySpaceLimits) -> RaftGroup {
+        RaftGroup::in_memory_with(KeySpace::new(limits))
     }
 
-    /// [`Group::in_memory`] over a key space that holds something already.
-    pub fn in_memory_with(space: Space) -> Group {
+    /// Like [`RaftGroup::in_memory`], with an existing key space.
+    pub fn in_memory_with(space: KeySpace) -> RaftGroup {
         let (leadership, _) = watch::channel(Some(InMemory::TERM));
         let memory = InMemory { space: Arc::new(space), leadership, closed: Mutex::new(false) };
-        Group { backing: Backing::Memory(Arc::new(memory)) }
+        RaftGroup { backend: GroupBackend::Memory(Arc::new(memory)) }
     }
 
-    pub(crate) fn of(member: Arc<Member>) -> Group {
-        Group { backing: Backing::Member(member) }
+    pub(crate) fn from_member(member: Arc<RaftMember>) -> RaftGroup {
+        RaftGroup { backend: GroupBackend::Member(member) }
     }
 
-    /// Takes one command through consensus. `Ok` means: durable, applied, visible in [`Group::space`].
+    /// Commits one command and returns one result per operation. On success, the command is durable, applied
+    /// and visible in [`RaftGroup::space`]. A follower forwards the command to the leader.
     ///
-    /// Dropping the future does not take the command back; it may still be applied.
-    pub async fn write(&self, command: Command) -> Result<Vec<Applied>, WriteError> {
-        match &self.backing {
-            Backing::Memory(memory) => memory.write(&command),
-            Backing::Member(member) => member.write(command).await,
-        }
-    }
-
-    /// A revision that contains every write acknowledged, by any replica, before this was called.
-    ///
-    /// When it returns, [`Group::space`] is at that revision or beyond: reading it now is linearizable.
-    pub async fn read_index(&self) -> Result<Revision, WriteError> {
-        match &self.backing {
-            Backing::Memory(memory) => memory.read_index(),
-            Backing::Member(member) => member.read_index().await,
-        }
-    }
-
-    /// The applied state: reads and watches. Never write to it but through [`Group::write`].
-    pub fn space(&self) -> &Arc<Space> {
-        match &self.backing {
-            Backing::Memory(memory) => &memory.space,
-            Backing::Member(member) => member.space(),
-        }
-    }
-
-    /// The term in which this replica leads, and has applied all earlier terms; `None` when it does not.
-    pub fn leads_in(&self) -> Option<Term> {
-        match &self.backing {
-            Backing::Memory(memory) => *memory.leadership.borrow(),
-            Backing::Member(member) => member.leads_in(),
-        }
-    }
-
-    /// Tells of changes of [`Group::leads_in`]. Loops that run on the leader start and stop by it, and put its term
-    /// into [`Command::fence`].
-    ///
-    /// For a look, take the other: a borrow is a lock, and a second one in the same statement waits for ever behind a
-    /// change that waits for the first.
-    pub fn leadership(&self) -> watch::Receiver<Option<Term>> {
-        match &self.backing {
-            Backing::Memory(memory) => memory.leadership.subscribe(),
-            Backing::Member(member) => member.leadership(),
-        }
-    }
-
-    /// Changes whenever anything is applied, in whatever collection; `None` for a group in memory.
-    pub fn applied(&self) -> Option<watch::Receiver<u64>> {
-        match &self.backing {
-            Backing::Memory(_) => None,
-            Backing::Member(member) => Some(member.replica.applications()),
-        }
-    }
-
-    /// The cell whose replica leads, as far as this one knows, and in which term.
-    pub fn leader(&self) -> Option<(CellId, Term)> {
-        match &self.backing {
-            Backing::Memory(_) => None,
-            Backing::Member(member) => member.leading_cell(),
-        }
-    }
-
-    /// Cells with a replica, this one's among them, and those on the roster that have none yet.
-    pub fn cells(&self) -> Vec<CellId> {
-        match &self.backing {
-            Backing::Memory(_) => Vec::new(),
-            Backing::Member(member) => member.cells(),
-        }
-    }
-
-    /// Voters and learners, as far as this replica has applied the log.
-    pub fn membership(&self) -> Members {
-        self.consensus().map(Member::members).unwrap_or_default()
-    }
-
-    /// Makes the replicas on `cells` the voters, by joint consensus, once the new ones have caught up. The others stay
-    /// as learners; a leader among those hands over. Raises the version even if the voters are the same.
+    /// Dropping the future does not cancel the command; it may still be applied.
     ///
     /// # Errors
-    /// Only the leader does it, only one change at a time, and only while the membership is at `version`.
+    /// After [`WriteError::Unavailable`] the command may still be applied. [`WriteError::Rejected`],
+    /// [`WriteError::NoLeader`], [`WriteError::NoSpace`] and [`WriteError::TooLarge`] mean that it had no
+    /// effect.
+    pub async fn write(&self, command: WriteCommand) -> Result<Vec<AppliedOp>, WriteError> {
+        match &self.backend {
+            GroupBackend::Memory(memory) => memory.write(&command),
+            GroupBackend::Member(member) => member.write(command).await,
+        }
+    }
+
+    /// Returns a revision that includes every write that any replica acknowledged before this call.
+    ///
+    /// On return, [`RaftGroup::space`] is at least at that revision, so reading it is linearizable. This is
+    /// Raft's ReadIndex protocol.
+    ///
+    /// # Errors
+    /// Fails within about two seconds if there is no leader or no quorum.
+    pub async fn read_index(&self) -> Result<Revision, WriteError> {
+        match &self.backend {
+            GroupBackend::Memory(memory) => memory.read_index(),
+            GroupBackend::Member(member) => member.read_index().await,
+        }
+    }
+
+    /// Returns the applied state, for reads and watches. Modify it only through [`RaftGroup::write`].
+    pub fn space(&self) -> &Arc<KeySpace> {
+        match &self.backend {
+            GroupBackend::Memory(memory) => &memory.space,
+            GroupBackend::Member(member) => member.space(),
+        }
+    }
+
+    /// Returns the term in which this replica is the leader, once it has applied all earlier terms. Otherwise
+    /// returns `None`.
+    pub fn leader_term(&self) -> Option<Term> {
+        match &self.backend {
+            GroupBackend::Memory(memory) => *memory.leadership.borrow(),
+            GroupBackend::Member(member) => member.leader_term(),
+        }
+    }
+
+    /// Subscribes to changes of [`RaftGroup::leader_term`]. Controllers that run on the leader use it to
+    /// start and stop, and put its term into [`WriteCommand::fence`].
+    ///
+    /// To read the current value, use `leader_term` instead. A borrow of the channel holds a lock, and a
+    /// second borrow in the same statement deadlocks if a change is waiting for the first.
+    pub fn leadership(&self) -> watch::Receiver<Option<Term>> {
+        match &self.backend {
+            GroupBackend::Memory(memory) => memory.leadership.subscribe(),
+            GroupBackend::Member(member) => member.leadership(),
+        }
+    }
+
+    /// Returns a channel that changes whenever an entry is applied, in any collection. `None` for an
+    /// in-memory group.
+    pub fn applied(&self) -> Option<watch::Receiver<u64>> {
+        match &self.backend {
+            GroupBackend::Memory(_) => None,
+            GroupBackend::Member(member) => Some(member.replica.subscribe_applied()),
+        }
+    }
+
+    /// Returns the leader's cell and term, as far as this replica knows.
+    pub fn leader(&self) -> Option<(CellId, Term)> {
+        match &self.backend {
+            GroupBackend::Memory(_) => None,
+            GroupBackend::Member(member) => member.leader_cell(),
+        }
+    }
+
+    /// Returns the cells that have a replica, including this one, and the assigned cells that have none yet.
+    pub fn cells(&self) -> Vec<CellId> {
+        match &self.backend {
+            GroupBackend::Memory(_) => Vec::new(),
+            GroupBackend::Member(member) => member.cells(),
+        }
+    }
+
+    /// Returns the voters and learners according to the applied log.
+    pub fn membership(&self) -> GroupMembers {
+        self.consensus().map(RaftMember::members).unwrap_or_default()
+    }
+
+    /// Makes the replicas on `cells` the voters, by joint consensus, once the new ones have caught up. All
+    /// other replicas become learners; if the leader is among them, it transfers leadership. Increases the
+    /// membership version even if the voters are unchanged.
+    ///
+    /// # Errors
+    /// `NotLeader` on a follower, `Busy` during another change, and `Stale` unless the membership is at
+    /// `version`.
     pub async fn set_voters(&self, version: u64, cells: &[CellId]) -> Result<(), MembershipError> {
         self.consensus()?.set_voters(version, cells).await
     }
 
-    /// Removes the learners that are on none of the cells in `keep`, for ever. Errors as [`Group::set_voters`].
+    /// Permanently removes the learners on cells that are not in `keep`. Fails like
+    /// [`RaftGroup::set_voters`].
     pub async fn remove_learners(&self, version: u64, keep: &[CellId]) -> Result<(), MembershipError> {
         self.consensus()?.remove_learners(version, keep).await
     }
 
-    /// Has the voter on the cell `to` lead instead of this one; writes wait meanwhile.
+    /// Transfers leadership to the voter on cell `to`. Writes wait during the transfer.
     ///
     /// # Errors
-    /// If it is away or lags, nothing changes; if it fails to take over, the group has an election.
+    /// If that voter is unreachable or lags, nothing changes. If it fails to take over, the group holds an
+    /// election.
     pub async fn transfer_leadership(&self, to: CellId) -> Result<(), MembershipError> {
         self.consensus()?.transfer_leadership(to).await
     }
 
-    fn consensus(&self) -> Result<&Member, MembershipError> {
-        match &self.backing {
-            Backing::Member(member) => Ok(member),
-            Backing::Memory(_) => Err(MembershipError::NotLeader),
+    fn consensus(&self) -> Result<&RaftMember, MembershipError> {
+        match &self.backend {
+            GroupBackend::Member(member) => Ok(member),
+            GroupBackend::Memory(_) => Err(MembershipError::NotLeader),
         }
     }
 
-    /// Deletes all entries whose time was up at `now_ms`, and says how many went. Also lets go of
-    /// history that is too old by then.
+    /// Deletes all entries that have expired at `now_ms` and returns their number. Also evicts old event
+    /// history.
     ///
-    /// The cell calls it now and then for groups that it leads. An entry that somebody renewed in the
-    /// meantime stays, and its neighbours are tried again in the next round.
+    /// The cell calls it periodically for the groups that it leads. An entry that was renewed concurrently is
+    /// kept, and the other entries of its command are retried in the next call.
     pub async fn delete_expired(&self, now_ms: i64) -> Result<usize, WriteError> {
-        self.space().forget_history(now_ms);
-        let Some(term) = self.leads_in() else { return Ok(0) };
+        self.space().trim_history(now_ms);
+        let Some(term) = self.leader_term() else { return Ok(0) };
         let mut deleted = 0;
         loop {
-            let expired = self.space().expired(now_ms, EXPIRED_PER_COMMAND);
+            let expired = self.space().expired(now_ms, MAX_EXPIRED_PER_COMMAND);
             if expired.is_empty() {
                 return Ok(deleted);
             }
@@ -176,16 +198,19 @@ impl Group {
             let ops = expired
                 .into_iter()
                 .take_while(|entry| {
-                    let has_room = bytes < EXPIRED_BYTES;
+                    let has_room = bytes < MAX_EXPIRED_BYTES;
                     bytes += entry.cost();
                     has_room
                 })
-                .map(|entry| Op::Delete { key: entry.key.clone(), expect: Expect::At(entry.modified) })
+                .map(|entry| WriteOp::Delete {
+                    key: entry.key.clone(),
+                    expect: KeyPrecondition::At(entry.modified),
+                })
                 .collect();
-            let command = Command { ops, fence: Some(term), at_ms: now_ms, ..Command::default() };
+            let command = WriteCommand { ops, fence: Some(term), at_ms: now_ms, ..WriteCommand::default() };
             match self.write(command).await {
                 Ok(applied) => deleted += applied.len(),
-                // Changed under our eyes: the next round looks again.
+                // An entry changed concurrently. The next call retries.
                 Err(WriteError::Rejected(_)) => return Ok(deleted),
                 Err(other) => return Err(other),
             }
@@ -193,21 +218,21 @@ impl Group {
         }
     }
 
-    /// Stops this replica: watches end, further writes get [`WriteError::Closed`]. What was acknowledged
-    /// stays on disk. Closing twice is fine.
+    /// Stops this replica: watches end, and later writes fail with [`WriteError::Closed`]. Acknowledged
+    /// writes stay on disk. Idempotent.
     pub async fn close(&self) {
-        match &self.backing {
-            Backing::Memory(memory) => memory.close(),
-            Backing::Member(member) => member.close().await,
+        match &self.backend {
+            GroupBackend::Memory(memory) => memory.close(),
+            GroupBackend::Member(member) => member.close().await,
         }
     }
 }
 
-impl fmt::Debug for Group {
+impl fmt::Debug for RaftGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.backing {
-            Backing::Memory(memory) => write!(f, "Group(in memory, at {})", memory.space.revision()),
-            Backing::Member(member) => {
+        match &self.backend {
+            GroupBackend::Memory(memory) => write!(f, "Group(in memory, at {})", memory.space.revision()),
+            GroupBackend::Member(member) => {
                 write!(f, "Group({}, at {})", member.tenant(), member.space().revision())
             }
         }
@@ -215,16 +240,16 @@ impl fmt::Debug for Group {
 }
 
 struct InMemory {
-    space: Arc<Space>,
+    space: Arc<KeySpace>,
     leadership: watch::Sender<Option<Term>>,
-    /// Held while applying, so that nothing is applied after `close` returned.
+    /// Locked while applying, so that nothing is applied after `close` has returned.
     closed: Mutex<bool>,
 }
 
 impl InMemory {
     const TERM: Term = Term(1);
 
-    fn write(&self, command: &Command) -> Result<Vec<Applied>, WriteError> {
+    fn write(&self, command: &WriteCommand) -> Result<Vec<AppliedOp>, WriteError> {
         let closed = self.closed.lock();
         if *closed {
             return Err(WriteError::Closed);

@@ -1,8 +1,9 @@
-//! All groups of one cell: one directory, one log, one limit on what is in flight.
+//! The host of all Raft groups of one cell, which share one directory, one log and one limit on in-flight
+//! writes.
 
 mod joining;
+mod maintenance;
 mod rotation;
-mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -15,134 +16,148 @@ use base_ids::{CellId, TenantId};
 use bytes::Bytes;
 use openraft::SnapshotPolicy;
 use parking_lot::Mutex;
-use store_log::{Change, Failure, Files, Log, LogConfig, OsFiles, Position, Stats, Urgency};
-use store_mvcc::{Command, Limits};
+use store_log::{
+    DiskFailure, FileSystem, LogChange, LogConfig, LogPosition, LogStats, OsFiles, SyncUrgency, WriteAheadLog,
+};
+use store_mvcc::{KeySpaceLimits, WriteCommand};
 use tokio::sync::{OnceCell, Semaphore, watch};
 
-use crate::checkpoint::Checkpoints;
-use crate::election::ELECTIONS_AT_ONCE;
-use crate::member::{Common, MAX_UNITS, Member, RaftConfigs};
-use crate::message::{Request, Response};
-use crate::replica::{Replica, group_of, tenant_of};
-use crate::seal::Vault;
-use crate::transport::Transport;
-use crate::types::{Membership, Payload, Proposal, Seat, Vote};
-use crate::{Group, HostError, WriteError, codec, note, tend};
+use crate::checkpoint::CheckpointStore;
+use crate::election::MAX_CONCURRENT_ELECTIONS;
+use crate::encryption::KeyProvider;
+use crate::member::{HostResources, MAX_HOST_PERMITS, RaftConfigs, RaftMember};
+use crate::message::{PeerRequest, PeerResponse};
+use crate::replica::{LocalReplica, group_of, tenant_of};
+use crate::transport::PeerTransport;
+use crate::types::{CommandProposal, Membership, Payload, ReplicaLocation, Vote};
+use crate::{HostError, RaftGroup, WriteError, codec, metadata, tick};
 
-/// What a host needs to know.
+/// Configuration of a [`RaftHost`].
 #[derive(Clone, Debug)]
 pub struct HostConfig {
-    /// The cell that this is; replicas made here carry it.
+    /// The ID of this cell, recorded in the membership of replicas created here.
     pub cell: CellId,
-    /// Bounds of every tenant's key space.
-    pub limits: Limits,
+    /// Limits of every tenant's key space.
+    pub limits: KeySpaceLimits,
     pub log: LogConfig,
-    /// A group without peers has its Raft closed, and writes without, when that was not used for so long.
-    pub rest_after: Duration,
-    /// Or when it has taken so many writes, in their next gap.
-    pub rest_after_writes: u64,
-    /// A replica with peers gets a new Raft in a pause after so many requests and messages: its rings have grown.
-    pub renew_after_uses: u64,
-    /// Entries that a group with peers keeps behind its checkpoint; a replica that lacks more is sent a snapshot.
-    pub entries_kept: u64,
-    /// How other cells are reached; without one, groups have no replicas elsewhere.
-    pub transport: Option<Arc<dyn Transport>>,
-    /// Wraps the keys that clusters' data is sealed with; without one, it is written as it is.
-    pub vault: Option<Arc<dyn Vault>>,
+    /// A group without peers closes its Raft instance after it was unused for this long, and then writes
+    /// without it.
+    pub suspend_after: Duration,
+    /// It also closes the instance at the next pause after this many writes.
+    pub suspend_after_writes: u64,
+    /// A replica with peers reopens its Raft instance at the next pause after this many requests and
+    /// messages, to release the memory of its channels.
+    pub reopen_after_uses: u64,
+    /// Number of entries before its checkpoint that a group with peers retains. A replica that lags further
+    /// receives a snapshot.
+    pub retained_entries: u64,
+    /// The connection to other cells. Without it, groups cannot have replicas on other cells.
+    pub transport: Option<Arc<dyn PeerTransport>>,
+    /// Wraps the clusters' data keys. Without it, data is stored unencrypted.
+    pub key_provider: Option<Arc<dyn KeyProvider>>,
 }
 
 impl HostConfig {
     pub fn new(cell: CellId) -> HostConfig {
         HostConfig {
             cell,
-            limits: Limits::default(),
+            limits: KeySpaceLimits::default(),
             log: LogConfig::default(),
-            rest_after: Duration::from_secs(2),
-            rest_after_writes: 256,
-            renew_after_uses: 256,
-            entries_kept: 2_000,
+            suspend_after: Duration::from_secs(2),
+            suspend_after_writes: 256,
+            reopen_after_uses: 256,
+            retained_entries: 2_000,
             transport: None,
-            vault: None,
+            key_provider: None,
         }
     }
 }
 
-/// Between two looks for groups to put to rest.
-const REST_ROUND: Duration = Duration::from_millis(500);
-/// The replica that makes a new group; the only one, if it has no peers.
+/// Interval between checks for Raft instances to suspend or reopen.
+const SUSPEND_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The ID of the replica that founds a group. It is the only replica if the group has no peers.
 const FIRST_REPLICA: u64 = 1;
 const FIRST_TERM: u64 = 1;
 
-type Place = Arc<OnceCell<Arc<Member>>>;
+type MemberSlot = Arc<OnceCell<Arc<RaftMember>>>;
 
-/// The replicas that one cell has. One per process and directory.
-pub struct Host {
+/// Hosts all replicas of one cell.
+///
+/// The host owns the data directory, with the shared write-ahead log and every tenant's checkpoint and data
+/// key. It creates, opens, hibernates and deletes groups, and handles messages from other cells. There is one
+/// host per process and directory.
+pub struct RaftHost {
     config: HostConfig,
-    pub(crate) log: Log,
-    pub(crate) checkpoints: Checkpoints,
-    common: Common,
-    places: Mutex<HashMap<TenantId, Place>>,
-    /// Nothing is opened any more.
+    pub(crate) log: WriteAheadLog,
+    pub(crate) checkpoints: CheckpointStore,
+    resources: HostResources,
+    slots: Mutex<HashMap<TenantId, MemberSlot>>,
+    /// Once set, no more groups are opened.
     closed: AtomicBool,
 }
 
-impl Host {
-    /// Opens, or begins, what is in `directory`, and takes it for this process alone.
+impl RaftHost {
+    /// Opens or initializes `directory` and locks it for this process.
     ///
-    /// Reads the whole log, but no group yet; see [`Host::open_group`].
-    pub async fn open(directory: impl AsRef<Path>, config: HostConfig) -> Result<Arc<Host>, HostError> {
+    /// Reads the whole log but opens no group; see [`RaftHost::open_group`].
+    ///
+    /// # Errors
+    /// [`HostError::WriteAheadLog`] if another process holds the lock or the log is damaged.
+    pub async fn open(directory: impl AsRef<Path>, config: HostConfig) -> Result<Arc<RaftHost>, HostError> {
         let directory = directory.as_ref().to_owned();
         let log_config = config.log;
         let opened = crate::blocking::spawn(move || {
-            // The lock on the log protects both: it is let go when the log's writer has ended.
-            let log_files: Arc<dyn Files> = Arc::new(OsFiles::open(&directory.join("log"))?);
+            // The lock on the log protects both directories. It is released when the log's writer has ended.
+            let log_files: Arc<dyn FileSystem> = Arc::new(OsFiles::open(&directory.join("log"))?);
             let checkpoints = OsFiles::open_unlocked(&directory.join("checkpoints"))?;
-            let checkpoint_files: Arc<dyn Files> = Arc::new(checkpoints);
-            Ok::<_, HostError>((Log::open(log_files, log_config)?, checkpoint_files))
+            let checkpoint_files: Arc<dyn FileSystem> = Arc::new(checkpoints);
+            Ok::<_, HostError>((WriteAheadLog::open(log_files, log_config)?, checkpoint_files))
         });
         let (log, checkpoint_files) = opened.await.map_err(|_| HostError::Closed)??;
-        Host::start(log, checkpoint_files, config).await
+        RaftHost::start(log, checkpoint_files, config).await
     }
 
-    /// Whether anything in `directory` needs the key of a [`Vault`] to be read.
-    pub fn is_sealed(directory: impl AsRef<Path>) -> bool {
+    /// Returns true if reading any data in `directory` requires a [`KeyProvider`].
+    pub fn is_encrypted(directory: impl AsRef<Path>) -> bool {
         let files = std::fs::read_dir(directory.as_ref().join("checkpoints"));
-        files
-            .into_iter()
-            .flatten()
-            .flatten()
-            .any(|file| file.file_name().to_str().is_some_and(|name| crate::data_keys::owner(name).is_some()))
+        files.into_iter().flatten().flatten().any(|file| {
+            file.file_name().to_str().is_some_and(|name| crate::data_keys::tenant_of_key_file(name).is_some())
+        })
     }
 
-    /// As [`Host::open`], on files of the caller's choice; for tests and the simulator.
+    /// Like [`RaftHost::open`], on file systems that the caller provides. For tests and the simulator.
     pub async fn open_on(
-        log_files: Arc<dyn Files>,
-        checkpoint_files: Arc<dyn Files>,
+        log_files: Arc<dyn FileSystem>,
+        checkpoint_files: Arc<dyn FileSystem>,
         config: HostConfig,
-    ) -> Result<Arc<Host>, HostError> {
-        let log = Log::open(log_files, config.log)?;
-        Host::start(log, checkpoint_files, config).await
+    ) -> Result<Arc<RaftHost>, HostError> {
+        let log = WriteAheadLog::open(log_files, config.log)?;
+        RaftHost::start(log, checkpoint_files, config).await
     }
 
-    /// As [`Host::open`], on a log that is open already, with checkpoints and keys in `files`.
-    pub async fn start(log: Log, files: Arc<dyn Files>, config: HostConfig) -> Result<Arc<Host>, HostError> {
-        let checkpoints = Checkpoints::new(files, config.vault.clone())?;
+    /// Like [`RaftHost::open`], on an already open log, with checkpoints and keys in `files`.
+    pub async fn start(
+        log: WriteAheadLog,
+        files: Arc<dyn FileSystem>,
+        config: HostConfig,
+    ) -> Result<Arc<RaftHost>, HostError> {
+        let checkpoints = CheckpointStore::new(files, config.key_provider.clone())?;
         for group in log.groups() {
-            // Made halfway when the process ended; nobody was told that it exists.
-            if log.note(group, note::IDENTITY).is_none() && log.state(group).is_ok() {
-                log.submit(group, vec![Change::Remove], Urgency::Soon, |_| {})?;
+            // The process ended while creating this group, so its creation was never acknowledged.
+            if log.metadata(group, metadata::IDENTITY).is_none() && log.state(group).is_ok() {
+                log.submit(group, vec![LogChange::Remove], SyncUrgency::Soon, |_| {})?;
             }
         }
-        let host = Arc::new(Host {
-            common: Common {
-                raft_configs: Arc::new(raft_configs(config.entries_kept)?),
+        let host = Arc::new(RaftHost {
+            resources: HostResources {
+                raft_configs: Arc::new(raft_configs(config.retained_entries)?),
                 transport: config.transport.clone(),
-                in_flight: Arc::new(Semaphore::new(MAX_UNITS)),
-                awake: Arc::default(),
-                directory: Arc::default(),
-                elections: Arc::new(Semaphore::new(ELECTIONS_AT_ONCE)),
+                in_flight: Arc::new(Semaphore::new(MAX_HOST_PERMITS)),
+                active_groups: Arc::default(),
+                registry: Arc::default(),
+                elections: Arc::new(Semaphore::new(MAX_CONCURRENT_ELECTIONS)),
             },
-            places: Mutex::default(),
+            slots: Mutex::default(),
             closed: AtomicBool::new(false),
             config,
             log,
@@ -152,83 +167,87 @@ impl Host {
         let swept = crate::blocking::spawn(move || sweeping.checkpoints.sweep(&sweeping.tenants()));
         match swept.await {
             Ok(Ok(())) => {}
-            // Leftovers cost room, nothing else.
+            // Leftover files only waste space.
             Ok(Err(error)) => tracing::warn!(%error, "failed to remove leftover checkpoint files"),
             Err(error) => tracing::warn!(%error, "failed to remove leftover checkpoint files"),
         }
-        tokio::spawn(upkeep::run(Arc::downgrade(&host)));
-        tokio::spawn(rest_round(Arc::downgrade(&host)));
+        tokio::spawn(maintenance::run(Arc::downgrade(&host)));
+        tokio::spawn(suspend_unused_loop(Arc::downgrade(&host)));
         if let Some(transport) = host.config.transport.clone() {
-            tokio::spawn(tend::run(Arc::downgrade(&host), host.common.awake.clone(), transport));
+            tokio::spawn(tick::run(Arc::downgrade(&host), host.resources.active_groups.clone(), transport));
         }
         tokio::spawn(resign_on_failure(Arc::downgrade(&host), host.log.failure()));
         Ok(host)
     }
 
-    /// Every tenant with a replica here, open or not.
+    /// Returns all tenants that have a replica on this host, open or not.
     pub fn tenants(&self) -> Vec<TenantId> {
-        let complete = |group: &store_log::GroupId| self.has(tenant_of(*group));
+        let complete = |group: &store_log::GroupId| self.has_replica(tenant_of(*group));
         self.log.groups().into_iter().filter(complete).map(tenant_of).collect()
     }
 
-    /// Makes a group whose only replica is here and whose first command is `bootstrap`; both are durable
-    /// when it returns, or the group does not exist.
-    pub async fn create(&self, tenant: TenantId, bootstrap: Command) -> Result<Group, HostError> {
-        self.make(tenant, self.form(tenant, &[self.config.cell], Some(bootstrap))).await
+    /// Creates a single-replica group whose first command is `bootstrap`. On success, the group and the
+    /// command are durable; otherwise the group does not exist.
+    ///
+    /// # Errors
+    /// [`HostError::Exists`] if the tenant has a replica here, and [`HostError::Bootstrap`] if the command is
+    /// rejected or the disk is full.
+    pub async fn create(&self, tenant: TenantId, bootstrap: WriteCommand) -> Result<RaftGroup, HostError> {
+        self.register_new(tenant, self.initialize_replica(tenant, &[self.config.cell], Some(bootstrap))).await
     }
 
-    /// Makes a group with a replica on each of `cells`, of which this one is the first. The others
-    /// [`Host::join`] it, with the same cells in the same order.
+    /// Founds a group with a replica on each of `cells`. This cell must be the first in the list. The others
+    /// call [`RaftHost::join`] with the same cells in the same order.
     ///
-    /// The group is durable here when it returns; it takes writes once a majority has joined.
-    pub async fn found(
+    /// On return, the group is durable on this cell. It accepts writes once a majority has joined.
+    pub async fn create_replicated(
         &self,
         tenant: TenantId,
         cells: &[CellId],
-        bootstrap: Command,
-    ) -> Result<Group, HostError> {
-        self.check_vacant(tenant, cells).await?;
-        self.make(tenant, self.form(tenant, cells, Some(bootstrap))).await
+        bootstrap: WriteCommand,
+    ) -> Result<RaftGroup, HostError> {
+        self.check_not_founded(tenant, cells).await?;
+        self.register_new(tenant, self.initialize_replica(tenant, cells, Some(bootstrap))).await
     }
 
-    /// Makes this cell's replica of a group that the first of `cells` founds. It has nothing in it until the
-    /// founder sends it.
-    pub async fn join(&self, tenant: TenantId, cells: &[CellId]) -> Result<Group, HostError> {
-        self.check_vacant(tenant, cells).await?;
-        self.make(tenant, self.form(tenant, cells, None)).await
+    /// Creates this cell's replica of a group that the first of `cells` founds. The replica is empty until
+    /// the founder replicates to it.
+    pub async fn join(&self, tenant: TenantId, cells: &[CellId]) -> Result<RaftGroup, HostError> {
+        self.check_not_founded(tenant, cells).await?;
+        self.register_new(tenant, self.initialize_replica(tenant, cells, None)).await
     }
 
-    async fn make(
+    async fn register_new(
         &self,
         tenant: TenantId,
-        form: impl Future<Output = Result<Arc<Member>, HostError>>,
-    ) -> Result<Group, HostError> {
-        let place = {
-            let mut places = self.places.lock();
-            if places.contains_key(&tenant) || self.log.state(group_of(tenant))?.is_some() {
+        create: impl Future<Output = Result<Arc<RaftMember>, HostError>>,
+    ) -> Result<RaftGroup, HostError> {
+        let slot = {
+            let mut slots = self.slots.lock();
+            if slots.contains_key(&tenant) || self.log.state(group_of(tenant))?.is_some() {
                 return Err(HostError::Exists(tenant));
             }
-            places.entry(tenant).or_default().clone()
+            slots.entry(tenant).or_default().clone()
         };
-        let made = match place.get_or_try_init(|| form).await {
+        let created = match slot.get_or_try_init(|| create).await {
             Ok(member) => Ok(member.clone()),
             Err(error) => Err(error),
         };
-        match made {
+        match created {
             Ok(member) => {
-                self.wake(&member).await?;
-                Ok(Group::of(member))
+                self.open_raft_if_needed(&member).await?;
+                Ok(RaftGroup::from_member(member))
             }
             Err(error) => {
-                self.forget(tenant, &place);
+                self.forget(tenant, &slot);
                 Err(error)
             }
         }
     }
 
-    /// Raft of a group with peers is open all the time: it has to answer.
-    async fn wake(&self, member: &Arc<Member>) -> Result<(), HostError> {
-        if member.has_peers() || member.leads_in().is_none() {
+    /// Opens the Raft instance if it is needed. A group with peers always needs one, to respond to them.
+    async fn open_raft_if_needed(&self, member: &Arc<RaftMember>) -> Result<(), HostError> {
+        if member.has_peers() || member.leader_term().is_none() {
             let opened = member.open().await;
             opened.map(drop).map_err(|error| HostError::Consensus {
                 tenant: member.tenant(),
@@ -238,120 +257,128 @@ impl Host {
         Ok(())
     }
 
-    /// Writes what openraft would have written: the membership and, where the group is founded, a first
-    /// leader's vote and blank entry and the command. In one piece, so that a new cluster costs one sync
-    /// instead of four.
+    /// Writes the initial log that openraft would have written: the membership and, on the founder, the first
+    /// leader's vote, its blank entry and the bootstrap command. They are written in one batch, so that a new
+    /// cluster costs one sync instead of four.
     ///
-    /// Every replica begins with the same first entry and having voted for the founder in term 1, so the
-    /// founder leads by right, and nobody else can in that term. Nobody stands for election before having the
-    /// first command, so no leader can begin without it, and it may count as committed from the start.
-    async fn form(
+    /// Every replica starts with the same first entry and a vote for the founder in term 1. The founder is
+    /// therefore the legitimate and only leader of that term. No replica campaigns before it has the first
+    /// command, so no leader can start without it, and it counts as committed from the beginning.
+    async fn initialize_replica(
         &self,
         tenant: TenantId,
         cells: &[CellId],
-        bootstrap: Option<Command>,
-    ) -> Result<Arc<Member>, HostError> {
+        bootstrap: Option<WriteCommand>,
+    ) -> Result<Arc<RaftMember>, HostError> {
         let failed = |source| HostError::Bootstrap { tenant, source };
         let consensus = |reason: String| HostError::Consensus { tenant, reason };
-        if !self.log.accepting() {
+        if !self.log.is_accepting() {
             return Err(failed(WriteError::NoSpace));
         }
         let founds = bootstrap.is_some();
-        let place = cells.iter().position(|cell| *cell == self.config.cell);
-        let id = match place {
-            Some(place) if founds == (place == 0) => FIRST_REPLICA + place as u64,
+        let cell_index = cells.iter().position(|cell| *cell == self.config.cell);
+        let id = match cell_index {
+            Some(cell_index) if founds == (cell_index == 0) => FIRST_REPLICA + cell_index as u64,
             _ => return Err(consensus("this cell has the wrong position in the list of cells".to_owned())),
         };
         let checkpoints = self.checkpoints.clone();
-        let sealed = crate::blocking::spawn(move || checkpoints.make_seal(tenant));
-        let seal = sealed.await.map_err(|_| HostError::Closed)??;
+        let created = crate::blocking::spawn(move || checkpoints.create_cipher(tenant));
+        let cipher = created.await.map_err(|_| HostError::Closed)??;
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
-        let replica = Replica::empty(tenant, id, limits, log, checkpoints, seal);
-        let seats: BTreeMap<u64, Seat> =
-            (FIRST_REPLICA..).zip(cells.iter().map(|cell| Seat { cell: *cell })).collect();
-        if seats.values().map(|seat| seat.cell).collect::<BTreeSet<_>>().len() != seats.len() {
+        let replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
+        let locations: BTreeMap<u64, ReplicaLocation> =
+            (FIRST_REPLICA..).zip(cells.iter().map(|cell| ReplicaLocation { cell: *cell })).collect();
+        if locations.values().map(|location| location.cell).collect::<BTreeSet<_>>().len() != locations.len()
+        {
             return Err(consensus("two of its replicas would be on one cell".to_owned()));
         }
-        let membership = Membership::new(vec![seats.keys().copied().collect()], seats)
+        let membership = Membership::new(vec![locations.keys().copied().collect()], locations)
             .map_err(|error| consensus(error.to_string()))?;
         let mut payloads = vec![(0, Payload::Membership(membership))];
         let vote = match bootstrap {
             Some(bootstrap) => {
                 let encoded = codec::encode_command(&bootstrap);
-                let command = Proposal::new(Arc::new(bootstrap), encoded);
+                let command = CommandProposal::new(Arc::new(bootstrap), encoded);
                 payloads.extend([(FIRST_TERM, Payload::Blank), (FIRST_TERM, Payload::Normal(command))]);
                 Vote::new_committed(FIRST_TERM, FIRST_REPLICA)
             }
             None => Vote::new(FIRST_TERM, FIRST_REPLICA),
         };
-        let mut changes = vec![Change::Note { slot: note::VOTE, value: codec::encode_vote(&vote) }];
+        let mut changes =
+            vec![LogChange::Metadata { slot: metadata::VOTE, value: codec::encode_vote(&vote) }];
         for (index, (term, payload)) in (0..).zip(payloads) {
-            let position = Position { term, index };
-            let record = codec::encode_record(replica.seal.as_ref(), position, &payload);
+            let position = LogPosition { term, index };
+            let record = codec::encode_record(replica.cipher.as_ref(), position, &payload);
             replica.seed(position, payload).map_err(|rejected| failed(rejected.into()))?;
-            changes.push(Change::Append(record));
+            changes.push(LogChange::Append(record));
         }
-        changes.push(Change::Note { slot: note::IDENTITY, value: note::encode_identity(id) });
+        changes.push(LogChange::Metadata { slot: metadata::IDENTITY, value: metadata::encode_identity(id) });
         self.log.commit(replica.group, changes).await?;
         self.member(replica, founds)
     }
 
-    /// The group of a tenant that has a replica here. The same one for everybody who asks.
-    pub async fn open_group(&self, tenant: TenantId) -> Result<Group, HostError> {
+    /// Opens the group of a tenant that has a replica on this host. All callers get the same group.
+    ///
+    /// # Errors
+    /// [`HostError::Unknown`] if there is no replica, [`HostError::Key`] or [`HostError::DataKey`] if a key
+    /// is unavailable, and other variants if its data is damaged.
+    pub async fn open_group(&self, tenant: TenantId) -> Result<RaftGroup, HostError> {
         loop {
             if self.closed.load(Ordering::Acquire) {
                 return Err(HostError::Closed);
             }
-            let place = self.places.lock().entry(tenant).or_default().clone();
-            match place.get_or_try_init(|| self.load(tenant)).await {
+            let slot = self.slots.lock().entry(tenant).or_default().clone();
+            match slot.get_or_try_init(|| self.load(tenant)).await {
                 Ok(member) if member.is_closed() => {
-                    // Closed by whoever had it before: wait until it is, then begin anew.
+                    // A previous user closed it. Wait until the close completes, then open it again.
                     member.close().await;
-                    self.forget(tenant, &place);
+                    self.forget(tenant, &slot);
                 }
                 Ok(member) => {
-                    self.wake(member).await?;
-                    return Ok(Group::of(member.clone()));
+                    self.open_raft_if_needed(member).await?;
+                    return Ok(RaftGroup::from_member(member.clone()));
                 }
                 Err(error) => {
-                    self.forget(tenant, &place);
+                    self.forget(tenant, &slot);
                     return Err(error);
                 }
             }
         }
     }
 
-    async fn load(&self, tenant: TenantId) -> Result<Arc<Member>, HostError> {
+    async fn load(&self, tenant: TenantId) -> Result<Arc<RaftMember>, HostError> {
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
-        // It may have been closed a moment ago, and a sole voter applies all that it finds.
-        log.synced(group_of(tenant)).await?;
+        // The group may have just been closed with writes still queued, and a sole voter applies every entry
+        // that it finds.
+        log.wait_synced(group_of(tenant)).await?;
         let loaded = crate::blocking::spawn(move || {
-            let replica = Replica::load(tenant, limits, log, checkpoints)?;
+            let replica = LocalReplica::load(tenant, limits, log, checkpoints)?;
             crate::storage::discard_outdated_log(&replica).map(|()| replica).map_err(HostError::from)
         });
         let replica = loaded.await.map_err(|_| HostError::Closed)??;
         self.member(replica, false)
     }
 
-    fn member(&self, replica: Replica, founder: bool) -> Result<Arc<Member>, HostError> {
-        Ok(Arc::new(Member::new(replica, self.common.clone(), founder)?))
+    fn member(&self, replica: LocalReplica, founder: bool) -> Result<Arc<RaftMember>, HostError> {
+        Ok(Arc::new(RaftMember::new(replica, self.resources.clone(), founder)?))
     }
 
-    /// Answers a message that another cell's transport sent for `tenant`. The transport must have made sure
-    /// that it is a cell of the same fleet. What cannot be done is said in the answer.
+    /// Handles a message for `tenant` from another cell and returns the encoded response. The transport must
+    /// have verified that the sender is a cell of the same fleet. Errors are reported in the response.
     pub async fn receive(&self, tenant: TenantId, from: CellId, message: &[u8]) -> Bytes {
-        let failed = |reason: String| Response::Failed { reason }.encode();
-        let (address, request) = match Request::decode(message) {
+        let failed = |reason: String| PeerResponse::Failed { reason }.encode();
+        let (address, request) = match PeerRequest::decode(message) {
             Ok(request) => request,
             Err(error) => return failed(format!("failed to decode the message: {error}")),
         };
-        // What has not been opened yet is opened, what was closed is not: its owner has done so on purpose, and a
-        // replica that came back while it is being deleted would go on in memory without anything on disk.
+        // Open a group that was not opened yet, but never reopen a closed one. Its owner closed it
+        // deliberately, and a replica reopened during its deletion would keep running in memory without any
+        // data on disk.
         let member = match self.opened(tenant) {
             Some(member) => member,
-            // Without taking its place, where it may be about to be made.
+            // Do not occupy the slot, because the replica may be about to be created.
             None if self.identity(tenant).is_none() => return failed(HostError::Unknown(tenant).to_string()),
-            None if self.header_summary(tenant).is_some() => return failed(WriteError::Closed.to_string()),
+            None if self.stub_summary(tenant).is_some() => return failed(WriteError::Closed.to_string()),
             None => {
                 if let Err(error) = self.open_group(tenant).await {
                     return failed(error.to_string());
@@ -365,47 +392,54 @@ impl Host {
         if member.is_closed() {
             return failed(WriteError::Closed.to_string());
         }
-        member.hear(from, address, request).await.encode()
+        member.handle_message(from, address, request).await.encode()
     }
 
-    /// Removes a tenant's replica and everything on disk of it. Of one that is unknown too: an earlier attempt may
-    /// have failed before its key was destroyed.
+    /// Deletes a tenant's replica and all its data on disk. Also removes the files of an unknown tenant,
+    /// because an earlier attempt may have failed before destroying the key.
     pub async fn delete(&self, tenant: TenantId) -> Result<(), HostError> {
-        let (known, place) = {
-            let mut places = self.places.lock();
-            // A damaged one too: this is the only way to be rid of it.
-            let known = places.contains_key(&tenant) || !matches!(self.log.state(group_of(tenant)), Ok(None));
-            // Taken even by one that was never opened: a message that comes now finds the closed member.
-            (known, places.entry(tenant).or_default().clone())
+        let (known, slot) = {
+            let mut slots = self.slots.lock();
+            // Include damaged groups, because deletion is the only way to remove them.
+            let known = slots.contains_key(&tenant) || !matches!(self.log.state(group_of(tenant)), Ok(None));
+            // Occupy the slot even if the group was never opened, so that an incoming message finds the
+            // closed member.
+            (known, slots.entry(tenant).or_default().clone())
         };
         if known {
-            // One that is just being opened is waited for; one that cannot be opened needs no closing.
-            if let Ok(member) = place.get_or_try_init(|| self.load(tenant)).await {
+            // Wait for a group that is being opened. One that cannot be opened needs no closing.
+            if let Ok(member) = slot.get_or_try_init(|| self.load(tenant)).await {
                 member.close().await;
             }
-            // The log first: a checkpoint without log is swept at the next open, a log without its checkpoint
-            // would be damage.
-            self.log.commit(group_of(tenant), vec![Change::Remove]).await?;
+            // Remove the log first. A checkpoint without a log is cleaned up at the next open, but a log
+            // without its checkpoint would count as damage.
+            self.log.commit(group_of(tenant), vec![LogChange::Remove]).await?;
         }
         let checkpoints = self.checkpoints.clone();
         let removed = crate::blocking::spawn(move || checkpoints.remove(tenant)).await;
-        self.forget(tenant, &place);
-        self.common.directory.forget(tenant);
+        self.forget(tenant, &slot);
+        self.resources.registry.forget(tenant);
         match removed {
             Ok(Ok(())) if known => Ok(()),
             Ok(Ok(())) => Err(HostError::Unknown(tenant)),
-            Ok(Err(source)) => {
-                Err(HostError::Io { doing: "remove the checkpoint in", path: "checkpoints".into(), source })
-            }
+            Ok(Err(source)) => Err(HostError::Io {
+                operation: "remove the checkpoint in",
+                path: "checkpoints".into(),
+                source,
+            }),
             Err(error) => {
                 let source = io::Error::other(error);
-                Err(HostError::Io { doing: "remove the checkpoint in", path: "checkpoints".into(), source })
+                Err(HostError::Io {
+                    operation: "remove the checkpoint in",
+                    path: "checkpoints".into(),
+                    source,
+                })
             }
         }
     }
 
-    /// Writes a tenant's state into a checkpoint and shortens its log. Hosts do so by themselves when it is
-    /// worth it; this is for whoever wants the next start to be quick.
+    /// Writes a checkpoint of a tenant's state and shortens its log. The host does this automatically when it
+    /// is worthwhile; call this to make the next start faster.
     pub async fn checkpoint(&self, tenant: TenantId) -> Result<(), WriteError> {
         match self.opened(tenant) {
             Some(member) => member.checkpoint().await,
@@ -413,33 +447,33 @@ impl Host {
         }
     }
 
-    /// Becomes something when the disk has failed for good: nothing is acknowledged any more, and the
-    /// process should end, saying what it finds here.
-    pub fn failure(&self) -> watch::Receiver<Option<Arc<Failure>>> {
+    /// Returns a channel whose value becomes `Some` when the disk has failed permanently. No write is
+    /// acknowledged after that, and the process should report the failure and exit.
+    pub fn failure(&self) -> watch::Receiver<Option<Arc<DiskFailure>>> {
         self.log.failure()
     }
 
-    /// How many groups have their Raft open at the moment; the others are at rest.
-    pub fn awake(&self) -> usize {
-        self.common.awake.tenants().len()
+    /// Returns the number of groups whose Raft instance is open. The others are suspended.
+    pub fn open_raft_count(&self) -> usize {
+        self.resources.active_groups.tenants().len()
     }
 
-    /// How often a replica with peers has exchanged its Raft for a new one.
-    pub fn renewals(&self) -> u64 {
-        self.common.awake.renewals()
+    /// Returns how often replicas with peers have reopened their Raft instance.
+    pub fn reopen_count(&self) -> u64 {
+        self.resources.active_groups.reopen_count()
     }
 
-    /// What the shared log has done since it was opened.
-    pub fn log_stats(&self) -> Stats {
+    /// Returns the statistics of the shared log since it was opened.
+    pub fn log_stats(&self) -> LogStats {
         self.log.stats()
     }
 
-    /// Closes all groups, writes what is queued, and lets go of the directory.
+    /// Closes all groups, writes queued changes and releases the directory lock.
     pub async fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        let places: Vec<Place> = self.places.lock().values().cloned().collect();
-        // Together: each may wait for another cell to take over.
-        futures::future::join_all(places.iter().filter_map(|place| place.get()).map(|member| member.close()))
+        let slots: Vec<MemberSlot> = self.slots.lock().values().cloned().collect();
+        // Close concurrently, because each may wait for another cell to take over leadership.
+        futures::future::join_all(slots.iter().filter_map(|slot| slot.get()).map(|member| member.close()))
             .await;
         let log = self.log.clone();
         if crate::blocking::spawn(move || log.close()).await.is_err() {
@@ -447,57 +481,58 @@ impl Host {
         }
     }
 
-    fn forget(&self, tenant: TenantId, place: &Place) {
-        let mut places = self.places.lock();
-        if places.get(&tenant).is_some_and(|found| Arc::ptr_eq(found, place)) {
-            places.remove(&tenant);
+    fn forget(&self, tenant: TenantId, slot: &MemberSlot) {
+        let mut slots = self.slots.lock();
+        if slots.get(&tenant).is_some_and(|found| Arc::ptr_eq(found, slot)) {
+            slots.remove(&tenant);
         }
     }
 
-    /// Lets go of the tenant's member if it is closed.
+    /// Drops the tenant's member if it is closed.
     pub(crate) fn forget_closed(&self, tenant: TenantId) {
-        let mut places = self.places.lock();
-        if places.get(&tenant).and_then(|place| place.get()).is_some_and(|member| member.is_closed()) {
-            places.remove(&tenant);
+        let mut slots = self.slots.lock();
+        if slots.get(&tenant).and_then(|slot| slot.get()).is_some_and(|member| member.is_closed()) {
+            slots.remove(&tenant);
         }
     }
 
-    /// The tenant's member, if it was opened; it may have been closed since.
-    pub(crate) fn opened(&self, tenant: TenantId) -> Option<Arc<Member>> {
-        self.places.lock().get(&tenant).and_then(|place| place.get()).cloned()
+    /// Returns the tenant's member if it was opened. It may have been closed since.
+    pub(crate) fn opened(&self, tenant: TenantId) -> Option<Arc<RaftMember>> {
+        self.slots.lock().get(&tenant).and_then(|slot| slot.get()).cloned()
     }
 
-    fn members(&self) -> Vec<Arc<Member>> {
-        self.places.lock().values().filter_map(|place| place.get().cloned()).collect()
+    fn members(&self) -> Vec<Arc<RaftMember>> {
+        self.slots.lock().values().filter_map(|slot| slot.get().cloned()).collect()
     }
 
-    /// Those whose Raft is open.
-    fn awake_members(&self) -> Vec<Arc<Member>> {
-        let tenants = self.common.awake.tenants();
-        let places = self.places.lock();
-        tenants.iter().filter_map(|tenant| places.get(tenant)?.get().cloned()).collect()
+    /// Returns the members whose Raft instance is open.
+    fn active_members(&self) -> Vec<Arc<RaftMember>> {
+        let tenants = self.resources.active_groups.tenants();
+        let slots = self.slots.lock();
+        tenants.iter().filter_map(|tenant| slots.get(tenant)?.get().cloned()).collect()
     }
 }
 
-/// Puts groups to rest that have nothing to do, as long as the host lives.
-async fn rest_round(host: Weak<Host>) {
-    let mut rounds = tokio::time::interval(REST_ROUND);
+/// Periodically suspends or reopens unused Raft instances, until the host is dropped.
+async fn suspend_unused_loop(host: Weak<RaftHost>) {
+    let mut rounds = tokio::time::interval(SUSPEND_CHECK_INTERVAL);
     rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
         let Some(host) = host.upgrade() else { return };
-        let (idle, writes) = (host.config.rest_after, host.config.rest_after_writes);
-        for member in host.awake_members() {
-            member.rest(idle, writes).await;
-            // A group with shorter pauses is busy enough to be worth its rings.
-            member.renew(host.config.renew_after_uses, idle / 8).await;
+        let (idle, writes) = (host.config.suspend_after, host.config.suspend_after_writes);
+        for member in host.active_members() {
+            member.suspend_if_unused(idle, writes).await;
+            // A group with shorter pauses is busy enough to justify the memory of its channels.
+            member.reopen_if_due(host.config.reopen_after_uses, idle / 8).await;
         }
     }
 }
 
-/// Ends all leadership when the disk fails, so that no loop goes on in a term that can commit nothing.
-async fn resign_on_failure(host: Weak<Host>, mut failure: watch::Receiver<Option<Arc<Failure>>>) {
-    // An error means that the log is gone, and with it all groups.
+/// Gives up all leadership when the disk fails, so that no controller keeps running in a term that cannot
+/// commit.
+async fn resign_on_failure(host: Weak<RaftHost>, mut failure: watch::Receiver<Option<Arc<DiskFailure>>>) {
+    // An error means that the log was dropped, and all groups with it.
     if failure.wait_for(Option::is_some).await.is_err() {
         return;
     }
@@ -505,26 +540,27 @@ async fn resign_on_failure(host: Weak<Host>, mut failure: watch::Receiver<Option
     host.members().iter().for_each(|member| member.resign());
 }
 
-/// No timers in groups: cells watch each other, and a group that is alone needs no watching. Checkpoints are
-/// ours to trigger, since openraft counts entries and we count bytes.
-fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
-    let config = |alone: bool| {
+/// Builds the openraft configurations. Groups have no timers: cells monitor each other, and a single replica
+/// needs no monitoring. We trigger checkpoints ourselves, because openraft counts entries and we count bytes.
+fn raft_configs(retained_entries: u64) -> Result<RaftConfigs, HostError> {
+    let config = |single_voter: bool| {
         let config = openraft::Config {
             cluster_name: "roadstead".to_owned(),
             enable_tick: false,
             enable_heartbeat: false,
             enable_elect: false,
-            // Sent only to confirm that a leader leads; bounds how long an answer is waited for.
+            // Heartbeats are sent only to confirm leadership. This value is the timeout for their responses.
             heartbeat_interval: 250,
             heartbeat_min_interval: Some(0),
-            // How long a vote is waited for.
+            // The timeout for a vote.
             election_timeout_min: 450,
-            // Also the time for which a follower refuses to vote against a leader it has heard.
+            // Also the time for which a follower refuses to vote after a message from its leader.
             election_timeout_max: 500,
             snapshot_policy: SnapshotPolicy::Never,
-            // Purging is ours as well (`shorten_log`): openraft's own would take back a longer one that is pending.
+            // We also trigger purges ourselves (`shorten_log`). An automatic purge would cancel a longer
+            // pending one.
             max_in_snapshot_log_to_keep: u64::MAX,
-            enable_leader_restore: Some(alone),
+            enable_leader_restore: Some(single_voter),
             api_channel_size: Some(4096),
             notification_channel_size: Some(1024),
             state_machine_channel_size: Some(256),
@@ -532,8 +568,8 @@ fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
         };
         config.validate().map(Arc::new).map_err(|error| {
             let source = io::Error::other(error);
-            HostError::Io { doing: "configure consensus for", path: "the host".into(), source }
+            HostError::Io { operation: "configure consensus for", path: "the host".into(), source }
         })
     };
-    Ok(RaftConfigs { alone: config(true)?, among_peers: config(false)?, entries_kept })
+    Ok(RaftConfigs { single_voter: config(true)?, with_peers: config(false)?, retained_entries })
 }

@@ -1,19 +1,23 @@
-//! A Raft group per tenant.
+//! One Raft group per tenant.
 //!
-//! [`Host`] holds the groups of one cell over one directory and one shared log; [`Group`] is one tenant's
-//! replicated key space as the planes above use it. Start at [`Host::open`] and [`Group::write`].
+//! [`RaftHost`] holds the groups of one cell, with one directory and one shared log. [`RaftGroup`] is one
+//! tenant's replicated key space, as higher layers use it. Start at [`RaftHost::open`] and
+//! [`RaftGroup::write`].
 //!
-//! openraft decides, and no name of it leaves this crate; what is on disk is in our own encoding (`codec`,
-//! `checkpoint`), sealed with a key per cluster (`seal`). State is kept in `replica` whether or not Raft is open
-//! (`member`), so that a tenant that writes nothing costs its objects and little else.
+//! openraft implements consensus, and none of its types appear in this crate's API. Data on disk uses our own
+//! encoding (`codec`, `checkpoint`) and is encrypted with a per-cluster key (`encryption`). The state lives
+//! in `replica` whether or not a Raft instance is open (`member`), so a tenant that writes nothing costs
+//! little more than its objects.
 //!
-//! A group has one replica ([`Host::create`]) or one on each of several cells ([`Host::found`],
-//! [`Host::join`]). Any replica takes reads and writes (`route`); cells watch one another instead of groups
-//! (`peers`), through the seam that carries their messages ([`Transport`], [`Host::receive`]).
+//! A group has a single replica ([`RaftHost::create`]) or one on each of several cells
+//! ([`RaftHost::create_replicated`], [`RaftHost::join`]). Any replica accepts reads and writes (`route`).
+//! Failure detection is between cells, not per group (`peers`), and uses the same interface as Raft messages
+//! ([`PeerTransport`], [`RaftHost::receive`]).
 //!
-//! Replicas come and go while it runs: [`Host::join_as_learner`], [`Group::set_voters`] (`membership`).
+//! Replicas are added and removed at run time with [`RaftHost::join_as_learner`] and
+//! [`RaftGroup::set_voters`] (`membership`).
 //!
-//! Not here: what the bytes mean, and which tenants live on which cell.
+//! Not here: the meaning of the stored bytes, and the placement of tenants on cells.
 
 mod admission;
 pub mod blocking;
@@ -21,32 +25,32 @@ mod checkpoint;
 mod codec;
 mod data_keys;
 mod election;
+mod encryption;
 mod error;
 mod group;
 mod hibernate;
 mod host;
+mod key_file;
 mod member;
 mod membership;
 mod message;
+mod metadata;
 mod network;
-mod note;
 mod offline;
 mod peers;
 mod reconfigure;
 mod replica;
 mod route;
-mod seal;
 mod storage;
-mod tend;
+mod tick;
 mod transport;
 mod types;
-mod vault;
 
+pub use encryption::{KeyProvider, UnwrappedKey};
 pub use error::{HostError, WriteError};
-pub use group::Group;
-pub use host::{Host, HostConfig};
-pub use membership::{Members, MembershipError, Roster};
-pub use offline::{Offline, OnDisk, Replayed};
-pub use seal::{Unwrapped, Vault};
-pub use transport::{Standing, Transport, TransportError};
-pub use vault::KeyFile;
+pub use group::RaftGroup;
+pub use host::{HostConfig, RaftHost};
+pub use key_file::KeyFile;
+pub use membership::{AssignedCells, GroupMembers, MembershipError};
+pub use offline::{OfflineHost, ReplayedReplica, ReplicaDiskUsage};
+pub use transport::{PeerStatus, PeerTransport, TransportError};

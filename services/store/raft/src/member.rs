@@ -1,14 +1,14 @@
-//! One group on this cell: its replica, and its Raft while there is something to do.
+//! One group's member on this cell: its replica state, and a Raft instance while one is needed.
 //!
-//! An open Raft costs tasks and rings of some hundred KiB, so it is closed when it is not needed; state, leadership
-//! and watches do not notice. A replica that is the whole group needs none to know that it leads, nor to write
-//! (`alone`); one with peers keeps a Raft open, a new one now and then (`renewal`), looks after its leader (`tend`),
-//! and tells who leads from what Raft says.
+//! An open Raft instance costs tasks and several hundred KiB of channels, so it is closed when it is not
+//! needed. State, leadership and watches are unaffected. A single-replica group needs no instance to know
+//! that it leads or to write (`single_voter`). A replica with peers keeps an instance open, replaces it
+//! periodically (`reopen`), monitors its leader (`tick`), and derives leadership from Raft's metrics.
 //!
-//! Clients' reads and writes, and what other replicas ask, are in `route`.
+//! Not here: clients' reads and writes, and requests from other replicas (`route`).
 
-mod alone;
-mod renewal;
+mod reopen;
+mod single_voter;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,116 +17,118 @@ use std::time::Duration;
 use base_ids::{CellId, TenantId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
-use store_mvcc::{Space, Term};
+use store_mvcc::{KeySpace, Term};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::membership::Directory;
-use crate::message::{Address, Request, Response};
-use crate::network::Network;
-use crate::peers::{Beliefs, Reign, View};
-use crate::reconfigure::until;
-use crate::replica::Replica;
-use crate::route::{ReadGate, Receiving};
-use crate::storage::{self, LogStore, Machine};
-use crate::tend::Awake;
-use crate::transport::{Standing, Transport};
-use crate::types::{Metrics, ReplicaId, Types};
+use crate::membership::MembershipRegistry;
+use crate::message::{MessageAddress, PeerRequest, PeerResponse};
+use crate::network::GroupNetwork;
+use crate::peers::{FailureDetector, GroupView, LeaderTerm};
+use crate::reconfigure::wait_for_metrics;
+use crate::replica::LocalReplica;
+use crate::route::{IncomingSnapshot, ReadIndexBatcher};
+use crate::storage::{self, LogStore, StateMachine};
+use crate::tick::ActiveGroups;
+use crate::transport::{PeerStatus, PeerTransport};
+use crate::types::{Metrics, RaftTypes, ReplicaId};
 use crate::{HostError, WriteError};
 
-/// When asking again makes sense after an answer that says nothing.
+/// The retry delay suggested to callers after a failure with unknown result.
 const RETRY_AFTER_MS: u64 = 1000;
-/// Index of a group's first command: a membership and a leader's blank entry come before it.
-pub(crate) const FIRST_COMMAND: u64 = 2;
-/// Before Raft is asked again, or opened again after it has failed.
+/// Index of a group's first command. The initial membership and the leader's blank entry precede it.
+pub(crate) const FIRST_COMMAND_INDEX: u64 = 2;
+/// Delay before repeating a request to Raft, or reopening Raft after a failure.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-pub(crate) type Raft = openraft::Raft<Types, Machine>;
+pub(crate) type Raft = openraft::Raft<RaftTypes, StateMachine>;
 
-/// How Raft is run, alone and among others.
+/// The openraft configurations for groups without and with peers.
 pub(crate) struct RaftConfigs {
-    /// A leader that was closed leads on when it is opened again: nobody else could have taken over.
-    pub(crate) alone: Arc<openraft::Config>,
-    /// It does not: followers may hold entries of its term that were not on its own disk yet.
-    pub(crate) among_peers: Arc<openraft::Config>,
-    pub(crate) entries_kept: u64,
+    /// A leader stays leader when it is reopened, because no other replica could have taken over.
+    pub(crate) single_voter: Arc<openraft::Config>,
+    /// A reopened leader steps down, because followers may hold entries of its term that were not yet on its
+    /// own disk.
+    pub(crate) with_peers: Arc<openraft::Config>,
+    pub(crate) retained_entries: u64,
 }
 
-/// What a host's members have in common.
+/// The resources that all members of a host share.
 #[derive(Clone)]
-pub(crate) struct Common {
+pub(crate) struct HostResources {
     pub(crate) raft_configs: Arc<RaftConfigs>,
-    pub(crate) transport: Option<Arc<dyn Transport>>,
-    /// Bytes of commands in flight in the whole host, in units of [`WEIGHT_UNIT`].
+    pub(crate) transport: Option<Arc<dyn PeerTransport>>,
+    /// Limits the size of in-flight commands on the whole host, in units of [`PERMIT_BYTES`].
     pub(crate) in_flight: Arc<Semaphore>,
-    pub(crate) awake: Arc<Awake>,
-    pub(crate) directory: Arc<Directory>,
-    /// Places in the batch of elections.
+    pub(crate) active_groups: Arc<ActiveGroups>,
+    pub(crate) registry: Arc<MembershipRegistry>,
+    /// Limits the number of concurrent elections.
     pub(crate) elections: Arc<Semaphore>,
 }
 
-pub(crate) struct Member {
-    pub(crate) replica: Arc<Replica>,
+pub(crate) struct RaftMember {
+    pub(crate) replica: Arc<LocalReplica>,
     raft_configs: Arc<RaftConfigs>,
-    awake: Arc<Awake>,
-    pub(crate) transport: Option<Arc<dyn Transport>>,
+    active_groups: Arc<ActiveGroups>,
+    pub(crate) transport: Option<Arc<dyn PeerTransport>>,
     pub(crate) in_flight: Arc<Semaphore>,
-    pub(crate) directory: Arc<Directory>,
+    pub(crate) registry: Arc<MembershipRegistry>,
     pub(crate) elections: Arc<Semaphore>,
-    /// Held while this replica stands for election, or waits to.
+    /// Held while this replica campaigns or waits to campaign.
     pub(crate) campaigning: Mutex<()>,
-    /// Held while it changes the group's members or hands leadership over.
+    /// Held during a membership change or a leadership transfer.
     pub(crate) changing: Mutex<()>,
-    /// What is left of this group's [`GROUP_UNITS`].
-    pub(crate) share: Semaphore,
-    open: RwLock<Option<Arc<Open>>>,
-    /// Held while Raft is being opened or closed, and shared by those who change the log without it.
-    door: tokio::sync::RwLock<()>,
-    run: parking_lot::Mutex<Option<alone::Run>>,
+    /// Limits this group's in-flight commands to [`MAX_GROUP_PERMITS`].
+    pub(crate) group_in_flight: Semaphore,
+    open: RwLock<Option<Arc<OpenRaft>>>,
+    /// Held exclusively while Raft is opened or closed, and in shared mode by writers that bypass Raft.
+    raft_lock: tokio::sync::RwLock<()>,
+    direct_writes: parking_lot::Mutex<Option<single_voter::DirectWrites>>,
     closed: AtomicBool,
-    /// This replica has just made the group: all others are made having voted for it, so it leads at once.
+    /// True if this replica has just founded the group. All others start with a vote for it, so it leads
+    /// immediately.
     founder: AtomicBool,
     leadership: watch::Sender<Option<Term>>,
-    pub(crate) beliefs: Arc<Beliefs>,
-    pub(crate) reads: ReadGate,
-    /// A snapshot that is arriving.
-    pub(crate) receiving: Mutex<Option<Receiving>>,
+    pub(crate) failure_detector: Arc<FailureDetector>,
+    pub(crate) reads: ReadIndexBatcher,
+    /// The snapshot that is being received, if any.
+    pub(crate) receiving: Mutex<Option<IncomingSnapshot>>,
 }
 
-/// Granularity of the limit on bytes in flight.
-pub(crate) const WEIGHT_UNIT: usize = 1024;
+/// Bytes per permit of the limits on in-flight commands.
+pub(crate) const PERMIT_BYTES: usize = 1024;
 
-/// Raft while it is open.
-pub(crate) struct Open {
+/// An open Raft instance and its usage counters.
+pub(crate) struct OpenRaft {
     pub(crate) raft: Raft,
     users: AtomicUsize,
-    /// How many there have been.
+    /// Total number of uses since the instance was opened.
     uses: AtomicU64,
     pub(crate) started: Instant,
-    /// Milliseconds after `started`.
+    /// Time of the last use, in milliseconds after `started`.
     used_at_ms: AtomicU64,
     pub(crate) writes: AtomicU64,
 }
 
-impl Open {
-    /// For how long nobody has used it; `None` while somebody does.
+impl OpenRaft {
+    /// Returns the time since the last use, or `None` while the instance is in use.
     fn unused_for(&self) -> Option<Duration> {
         let used_at = || Duration::from_millis(self.used_at_ms.load(Ordering::Relaxed));
         (self.users.load(Ordering::Acquire) == 0).then(|| self.started.elapsed().saturating_sub(used_at()))
     }
 }
 
-/// Keeps Raft from being closed under its user.
-pub(crate) struct Use(pub(crate) Arc<Open>);
+/// Keeps the Raft instance from being suspended or reopened while it is in use.
+pub(crate) struct RaftGuard(pub(crate) Arc<OpenRaft>);
 
-impl Use {
-    fn new(open: &Arc<Open>) -> Use {
+impl RaftGuard {
+    fn new(open: &Arc<OpenRaft>) -> RaftGuard {
         open.users.fetch_add(1, Ordering::AcqRel);
         open.uses.fetch_add(1, Ordering::Relaxed);
-        Use(open.clone())
+        RaftGuard(open.clone())
     }
 }
-impl Drop for Use {
+impl Drop for RaftGuard {
     fn drop(&mut self) {
         let now_ms = self.0.started.elapsed().as_millis() as u64;
         self.0.used_at_ms.store(now_ms, Ordering::Relaxed);
@@ -134,9 +136,14 @@ impl Drop for Use {
     }
 }
 
-impl Member {
-    pub(crate) fn new(replica: Replica, common: Common, founder: bool) -> Result<Member, HostError> {
-        let Common { raft_configs, transport, in_flight, directory, elections, awake } = common;
+impl RaftMember {
+    pub(crate) fn new(
+        replica: LocalReplica,
+        resources: HostResources,
+        founder: bool,
+    ) -> Result<RaftMember, HostError> {
+        let HostResources { raft_configs, transport, in_flight, registry, elections, active_groups } =
+            resources;
         let tenant = replica.tenant;
         let unreadable = |error: std::io::Error| HostError::Consensus { tenant, reason: error.to_string() };
         let vote = replica.vote().map_err(unreadable)?;
@@ -145,25 +152,25 @@ impl Member {
         });
         let (leadership, _) = watch::channel(leads.map(|vote| Term(vote.leader_id.term)));
         let salt = crc32fast::hash(&[tenant.as_uuid().as_bytes(), &replica.id.to_le_bytes()[..]].concat());
-        Ok(Member {
+        Ok(RaftMember {
             replica: Arc::new(replica),
             raft_configs,
-            awake,
+            active_groups,
             transport,
             in_flight,
-            directory,
+            registry,
             elections,
             campaigning: Mutex::new(()),
             changing: Mutex::new(()),
-            share: Semaphore::new(GROUP_UNITS),
+            group_in_flight: Semaphore::new(MAX_GROUP_PERMITS),
             open: RwLock::new(None),
-            door: tokio::sync::RwLock::new(()),
-            run: parking_lot::Mutex::default(),
+            raft_lock: tokio::sync::RwLock::new(()),
+            direct_writes: parking_lot::Mutex::default(),
             closed: AtomicBool::new(false),
             founder: AtomicBool::new(founder),
             leadership,
-            beliefs: Arc::new(Beliefs::new(salt)),
-            reads: ReadGate::default(),
+            failure_detector: Arc::new(FailureDetector::new(salt)),
+            reads: ReadIndexBatcher::default(),
             receiving: Mutex::default(),
         })
     }
@@ -172,11 +179,11 @@ impl Member {
         self.replica.tenant
     }
 
-    pub(crate) fn space(&self) -> &Arc<Space> {
+    pub(crate) fn space(&self) -> &Arc<KeySpace> {
         &self.replica.space
     }
 
-    pub(crate) fn leads_in(&self) -> Option<Term> {
+    pub(crate) fn leader_term(&self) -> Option<Term> {
         *self.leadership.borrow()
     }
 
@@ -201,7 +208,7 @@ impl Member {
         self.shorten_log().await
     }
 
-    /// Begins a checkpoint beside the writes that go on, if one is due.
+    /// Starts a checkpoint in the background if one is due.
     pub(crate) fn checkpoint_if_due(self: &Arc<Self>) {
         if !self.replica.checkpoint_is_due() {
             return;
@@ -213,84 +220,95 @@ impl Member {
             } else if let Err(error) = member.shorten_log().await {
                 tracing::warn!(%tenant, %error, "failed to shorten the log");
             } else {
-                // A burst may have ended meanwhile.
+                // A burst of writes may have ended meanwhile, leaving another checkpoint due.
                 member.checkpoint_if_due();
             }
         });
     }
 
-    /// Purges the log up to the checkpoint on disk, but for what lagging peers may need.
+    /// Purges the log up to the checkpoint on disk, except for entries that lagging peers may need.
     async fn shorten_log(&self) -> Result<(), WriteError> {
         let Some(saved) = self.replica.saved_checkpoint().map(|saved| saved.applied) else { return Ok(()) };
-        if self.purge_alone(saved).await? {
+        if self.try_purge_direct(saved).await? {
             return Ok(());
         }
-        let using = self.open().await?;
-        let (raft, replica, deadline) = (&using.0.raft, &self.replica, Instant::now() + CHECKPOINT_TIMEOUT);
-        // Asked until it is done: Raft drops the request while it is busy with an earlier one.
+        let guard = self.open().await?;
+        let (raft, replica, deadline) = (&guard.0.raft, &self.replica, Instant::now() + CHECKPOINT_TIMEOUT);
+        // Repeat until done, because Raft drops the request while it is busy with an earlier one.
         while Instant::now() < deadline {
             raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))?;
-            if until(raft, RETRY_PAUSE, |now| now.snapshot.map(|id| id.index()) >= Some(saved.index)).await {
+            if wait_for_metrics(raft, RETRY_PAUSE, |metrics| {
+                metrics.snapshot.map(|id| id.index()) >= Some(saved.index)
+            })
+            .await
+            {
                 break;
             }
         }
         let state = replica.log.state(replica.group).ok().flatten().unwrap_or_default();
-        let (is_alone, fitting) = (!self.has_peers(), KEPT_BYTES * state.entries / state.bytes.max(1));
-        let kept = if is_alone { 0 } else { self.raft_configs.entries_kept.min(fitting) };
-        let Some(up_to) = saved.index.checked_sub(kept) else { return Ok(()) };
+        let (is_single_voter, fitting) =
+            (!self.has_peers(), MAX_RETAINED_BYTES * state.entries / state.bytes.max(1));
+        let retained = if is_single_voter { 0 } else { self.raft_configs.retained_entries.min(fitting) };
+        let Some(up_to) = saved.index.checked_sub(retained) else { return Ok(()) };
         raft.trigger().purge_log(up_to).await.map_err(|fatal| unavailable(fatal.to_string()))?;
-        // A leader with peers purges nothing that it is just sending, which may take long.
-        let is_purged = |now: &Metrics| now.purged.map(|id| id.index()) >= Some(up_to);
-        if is_alone && !until(raft, CHECKPOINT_TIMEOUT, is_purged).await {
+        // A leader with peers does not purge entries that it is sending, which may take long, so only a
+        // single voter waits.
+        let is_purged = |metrics: &Metrics| metrics.purged.map(|id| id.index()) >= Some(up_to);
+        if is_single_voter && !wait_for_metrics(raft, CHECKPOINT_TIMEOUT, is_purged).await {
             return Err(unavailable("timed out purging the log".to_owned()));
         }
         Ok(())
     }
 
-    /// Raft, opened if it is not.
-    pub(crate) async fn open(&self) -> Result<Use, WriteError> {
+    /// Returns the Raft instance, opening it if necessary.
+    pub(crate) async fn open(&self) -> Result<RaftGuard, WriteError> {
         if let Some(open) = &*self.open.read() {
-            return Ok(Use::new(open));
+            return Ok(RaftGuard::new(open));
         }
-        let _door = self.door.write().await;
+        let _raft_lock = self.raft_lock.write().await;
         if self.is_closed() {
             return Err(WriteError::Closed);
         }
-        // Somebody else may have been at the door before.
+        // Another task may have opened it while this one waited for the lock.
         if let Some(open) = &*self.open.read() {
-            return Ok(Use::new(open));
+            return Ok(RaftGuard::new(open));
         }
-        // Taken only once: after a second opening the group may have had other leaders.
+        // The founder flag is used only once. By a second opening, the group may have had other leaders.
         self.start(self.founder.swap(false, Ordering::AcqRel)).await
     }
 
-    /// Opens Raft; the caller holds the door. With `leads_on`, a leader among peers stays one.
-    async fn start(&self, leads_on: bool) -> Result<Use, WriteError> {
-        self.end_run().await?;
-        // Raft takes what it finds in the log for durable, and a sole voter for committed.
-        self.replica.log.synced(self.replica.group).await.map_err(|error| unavailable(error.to_string()))?;
+    /// Opens Raft. The caller holds `raft_lock`. With `keep_leadership`, a leader with peers stays leader.
+    async fn start(&self, keep_leadership: bool) -> Result<RaftGuard, WriteError> {
+        self.drain_direct_writes().await?;
+        // Raft assumes that all entries in the log are durable and, for a sole voter, committed.
+        self.replica
+            .log
+            .wait_synced(self.replica.group)
+            .await
+            .map_err(|error| unavailable(error.to_string()))?;
         let generation = self.replica.next_generation();
-        let machine = Machine { replica: self.replica.clone(), generation };
+        let machine = StateMachine { replica: self.replica.clone(), generation };
         let store = LogStore { replica: self.replica.clone() };
-        let network = Network {
+        let network = GroupNetwork {
             tenant: self.tenant(),
             transport: self.transport.clone(),
-            beliefs: self.beliefs.clone(),
+            failure_detector: self.failure_detector.clone(),
             me: self.replica.id,
-            directory: self.directory.clone(),
-            awake: self.awake.clone(),
+            registry: self.registry.clone(),
+            active_groups: self.active_groups.clone(),
         };
-        let leads_on = leads_on || self.replica.is_sole_voter();
+        let keep_leadership = keep_leadership || self.replica.is_sole_voter();
         let configs = &self.raft_configs;
-        let config = if leads_on { configs.alone.clone() } else { configs.among_peers.clone() };
+        let config = if keep_leadership { configs.single_voter.clone() } else { configs.with_peers.clone() };
         let raft = Raft::new(self.replica.id, config, network, store, machine)
             .await
             .map_err(|fatal| unavailable(fatal.to_string()))?;
         if self.has_peers() && generation > 1 {
-            // Before its first report it says that nobody leads, whatever the one before it knew.
-            until(&raft, RETRY_PAUSE, |now| now.current_term > 0).await;
+            // Until its first metrics update, a new instance reports no leader, even if the previous one knew
+            // the leader.
+            wait_for_metrics(&raft, RETRY_PAUSE, |metrics| metrics.current_term > 0).await;
         }
-        let open = Arc::new(Open {
+        let open = Arc::new(OpenRaft {
             raft,
             users: AtomicUsize::new(0),
             uses: AtomicU64::new(0),
@@ -298,173 +316,182 @@ impl Member {
             used_at_ms: AtomicU64::new(0),
             writes: AtomicU64::new(0),
         });
-        let using = Use::new(&open);
-        self.awake.wakes(self.tenant());
+        let guard = RaftGuard::new(&open);
+        self.active_groups.mark_opened(self.tenant());
         *self.open.write() = Some(open);
         if self.transport.is_some() {
             tokio::spawn(follow_leadership(
-                using.0.raft.clone(),
+                guard.0.raft.clone(),
                 generation,
                 self.replica.clone(),
                 self.leadership.clone(),
-                self.awake.clone(),
+                self.active_groups.clone(),
             ));
         }
-        Ok(using)
+        Ok(guard)
     }
 
-    /// Takes a Raft that has stopped out of use; whoever needs one opens another.
-    pub(crate) fn discard(&self, broken: &Arc<Open>) {
+    /// Discards a Raft instance that has stopped. The next user opens a new one.
+    pub(crate) fn discard(&self, broken: &Arc<OpenRaft>) {
         let mut open = self.open.write();
         if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, broken)) {
             *open = None;
-            self.awake.rests(self.tenant());
+            self.active_groups.mark_closed(self.tenant());
         }
     }
 
-    /// Closes Raft if it has not been used for `idle`, or has taken `writes` since it was opened.
-    /// Says whether it is open still.
-    pub(crate) async fn rest(&self, idle: Duration, writes: u64) -> bool {
-        let _door = self.door.write().await;
+    /// Closes the Raft instance of a single-replica group if it was unused for `idle` or has handled `writes`
+    /// writes. Returns true if it is still open.
+    pub(crate) async fn suspend_if_unused(&self, idle: Duration, writes: u64) -> bool {
+        let _raft_lock = self.raft_lock.write().await;
         let taken = {
             let mut slot = self.open.write();
             let Some(open) = &*slot else { return false };
-            // Only new users come through the slot, and the slot is ours.
-            let tired = |since| since >= idle || open.writes.load(Ordering::Relaxed) >= writes;
-            let leads_alone = self.replica.is_sole_voter() && self.leads_in().is_some();
-            if !(leads_alone && open.unused_for().is_some_and(tired)) {
+            // New users must go through the slot, which is locked here.
+            let is_due = |since| since >= idle || open.writes.load(Ordering::Relaxed) >= writes;
+            let is_sole_leader = self.replica.is_sole_voter() && self.leader_term().is_some();
+            if !(is_sole_leader && open.unused_for().is_some_and(is_due)) {
                 return true;
             }
             slot.take()
         };
-        self.shut(taken).await;
+        self.shut_down_raft(taken).await;
         false
     }
 
-    /// Raft if it is open; it may be closed under whoever looks.
-    pub(crate) fn peek(&self) -> Option<Arc<Open>> {
+    /// Returns the Raft instance if it is open. It may be closed concurrently.
+    pub(crate) fn peek(&self) -> Option<Arc<OpenRaft>> {
         self.open.read().clone()
     }
 
-    /// Raft if it is open, which it then stays.
-    pub(crate) fn use_if_open(&self) -> Option<Use> {
-        self.open.read().as_ref().map(Use::new)
+    /// Returns the Raft instance if it is open, with a guard that keeps it open.
+    pub(crate) fn use_if_open(&self) -> Option<RaftGuard> {
+        self.open.read().as_ref().map(RaftGuard::new)
     }
 
-    /// Has the host's next round look at this group.
-    pub(crate) fn stir(&self) {
-        self.awake.stir(self.tenant());
+    /// Schedules this group for the host's next tick.
+    pub(crate) fn mark_dirty(&self) {
+        self.active_groups.mark_dirty(self.tenant());
     }
 
-    /// Notes that a leader leads no more, and sees to an election.
-    pub(crate) fn depose(&self, reign: Reign) {
-        self.beliefs.depose(reign);
-        self.stir();
+    /// Records that a leader is no longer leading, and schedules a tick, which starts an election.
+    pub(crate) fn depose(&self, leader_term: LeaderTerm) {
+        self.failure_detector.depose(leader_term);
+        self.mark_dirty();
     }
 
-    /// The group as it looks from here.
-    pub(crate) fn view(&self, raft: &Raft) -> View {
-        let (leader, may_stand) = {
+    /// Returns this replica's current view of the group.
+    pub(crate) fn view(&self, raft: &Raft) -> GroupView {
+        let (leader, may_campaign) = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             let leader = metrics.current_leader.map(|leader| (metrics.current_term, leader));
-            (leader, metrics.last_log_index >= Some(FIRST_COMMAND))
+            (leader, metrics.last_log_index >= Some(FIRST_COMMAND_INDEX))
         };
-        let standing = leader.map_or(Standing::Down, |(_, leader)| self.standing(leader));
-        View { me: self.replica.id, leader, standing, may_stand }
+        let status = leader.map_or(PeerStatus::Down, |(_, leader)| self.peer_status(leader));
+        GroupView { me: self.replica.id, leader, leader_status: status, may_campaign }
     }
 
-    pub(crate) fn standing(&self, replica: ReplicaId) -> Standing {
-        match (&self.transport, self.replica.seat(replica)) {
-            (Some(transport), Some(cell)) => transport.standing(cell),
-            _ => Standing::Down,
+    pub(crate) fn peer_status(&self, replica: ReplicaId) -> PeerStatus {
+        match (&self.transport, self.replica.cell_of(replica)) {
+            (Some(transport), Some(cell)) => transport.peer_status(cell),
+            _ => PeerStatus::Down,
         }
     }
 
-    /// Whether enough of the other replicas' cells are there to commit anything.
+    /// Returns true if enough replicas are reachable to commit entries.
     pub(crate) fn has_quorum(&self) -> bool {
         let configs = self.replica.with_membership(|stored| stored.membership().get_joint_config().clone());
-        let is_there = |id: &&ReplicaId| **id == self.replica.id || self.standing(**id) != Standing::Down;
-        configs.iter().all(|voters| voters.iter().filter(is_there).count() * 2 > voters.len())
+        let is_reachable =
+            |id: &&ReplicaId| **id == self.replica.id || self.peer_status(**id) != PeerStatus::Down;
+        configs.iter().all(|voters| voters.iter().filter(is_reachable).count() * 2 > voters.len())
     }
 
-    /// Sends a request to another replica, and learns from the answer whether it leads.
-    pub(crate) async fn ask(&self, replica: ReplicaId, request: Request) -> Result<Response, Unanswered> {
-        let (Some(transport), Some(cell)) = (&self.transport, self.replica.seat(replica)) else {
-            return Err(Unanswered::NotSent);
+    /// Sends a request to another replica, and updates the failure detector from the response.
+    pub(crate) async fn call_peer(
+        &self,
+        replica: ReplicaId,
+        request: PeerRequest,
+    ) -> Result<PeerResponse, PeerCallError> {
+        let (Some(transport), Some(cell)) = (&self.transport, self.replica.cell_of(replica)) else {
+            return Err(PeerCallError::NotSent);
         };
-        let reign = self.reign().filter(|(_, leader)| *leader == replica);
-        let is_question = matches!(request, Request::ReadIndex);
-        let address = Address { from: self.replica.id, to: replica };
-        let answer = match transport.call(cell, self.tenant(), request.encode(address)).await {
-            Ok(answer) => Response::decode(&answer).map_err(|error| Unanswered::Lost(error.to_string()))?,
-            Err(crate::TransportError::Unreachable { .. }) => return Err(Unanswered::NotSent),
+        let leader_term = self.current_leader().filter(|(_, leader)| *leader == replica);
+        let is_read_index = matches!(request, PeerRequest::ReadIndex);
+        let address = MessageAddress { from: self.replica.id, to: replica };
+        let response = match transport.call(cell, self.tenant(), request.encode(address)).await {
+            Ok(response) => {
+                PeerResponse::decode(&response).map_err(|error| PeerCallError::Lost(error.to_string()))?
+            }
+            Err(crate::TransportError::Unreachable { .. }) => return Err(PeerCallError::NotSent),
             Err(broken @ crate::TransportError::Broken { .. }) => {
-                return Err(Unanswered::Lost(broken.to_string()));
+                return Err(PeerCallError::Lost(broken.to_string()));
             }
         };
-        if let Response::Ousted { reason } = &answer {
-            self.directory.oust(self.tenant(), self.replica.id, reason);
-            return Ok(Response::NotLeader);
+        if let PeerResponse::Removed { reason } = &response {
+            self.registry.mark_removed(self.tenant(), self.replica.id, reason);
+            return Ok(PeerResponse::NotLeader);
         }
-        if let Some(reign) = reign {
-            match &answer {
-                Response::ReadAt { .. } | Response::Written { .. } => self.beliefs.heard(reign),
-                Response::NotLeader => self.depose(reign),
-                // It could not even look: the group is not there, or cannot be opened.
-                Response::Failed { .. } if is_question => self.depose(reign),
+        if let Some(leader_term) = leader_term {
+            match &response {
+                PeerResponse::ReadAt { .. } | PeerResponse::Written { .. } => {
+                    self.failure_detector.confirm_leader(leader_term)
+                }
+                PeerResponse::NotLeader => self.depose(leader_term),
+                // The peer could not check its leadership: the group is missing there or cannot be opened.
+                PeerResponse::Failed { .. } if is_read_index => self.depose(leader_term),
                 _ => {}
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// The leader, in the newest term this replica has seen.
-    pub(crate) fn reign(&self) -> Option<Reign> {
+    /// Returns the leader of the newest term that this replica has seen.
+    pub(crate) fn current_leader(&self) -> Option<LeaderTerm> {
         let open = self.peek()?;
         self.view(&open.raft).leader
     }
 
-    pub(crate) fn leading_cell(&self) -> Option<(CellId, Term)> {
-        let reign = match self.leads_in() {
+    pub(crate) fn leader_cell(&self) -> Option<(CellId, Term)> {
+        let leader_term = match self.leader_term() {
             Some(Term(term)) => Some((term, self.replica.id)),
-            None => self.reign(),
+            None => self.current_leader(),
         };
-        let (term, leader) = reign?;
-        Some((self.replica.seat(leader)?, Term(term)))
+        let (term, leader) = leader_term?;
+        Some((self.replica.cell_of(leader)?, Term(term)))
     }
 
     pub(crate) fn cells(&self) -> Vec<CellId> {
-        let (members, roster) = (self.members(), self.directory.roster(self.tenant()));
-        let mut cells = [members.voters, members.learners, roster.staying, roster.leaving].concat();
+        let (members, assigned) = (self.members(), self.registry.assigned_cells(self.tenant()));
+        let mut cells = [members.voters, members.learners, assigned.staying, assigned.leaving].concat();
         cells.sort_unstable();
         cells.dedup();
         cells
     }
 
-    /// Asks a peer that is there to lead in this replica's place, if it leads.
-    async fn hand_over(&self) {
+    /// Transfers leadership to a reachable peer, if this replica is the leader.
+    async fn try_transfer_leadership(&self) {
         let Some(open) = self.peek() else { return };
-        // In vain is no harm: the others will find the cell gone.
+        // A failure is harmless: the other replicas will detect that the leader has stopped.
         let _ = self.transfer(&open.raft, None).await;
     }
 
-    /// As [`Member::close`], without a word to the other replicas.
-    pub(crate) async fn close_silently(&self) {
+    /// Like [`RaftMember::close`], but without transferring leadership.
+    pub(crate) async fn close_without_transfer(&self) {
         self.closed.store(true, Ordering::Release);
         self.close().await;
     }
 
     pub(crate) async fn close(&self) {
         if !self.closed.load(Ordering::Acquire) {
-            self.hand_over().await;
+            self.try_transfer_leadership().await;
         }
         self.closed.store(true, Ordering::Release);
-        let _door = self.door.write().await;
+        let _raft_lock = self.raft_lock.write().await;
         let taken = self.open.write().take();
-        self.shut(taken).await;
-        // Whoever closes goes by the state as it is afterwards, so nothing is acknowledged later.
-        let _ = self.end_run().await;
+        self.shut_down_raft(taken).await;
+        // The caller relies on the state after the close, so no write may be acknowledged later.
+        let _ = self.drain_direct_writes().await;
         self.replica.next_generation();
         let replica = self.replica.clone();
         if let Err(error) = crate::blocking::spawn(move || replica.retire()).await {
@@ -474,51 +501,53 @@ impl Member {
         self.leadership.send_replace(None);
     }
 
-    async fn shut(&self, open: Option<Arc<Open>>) {
+    async fn shut_down_raft(&self, open: Option<Arc<OpenRaft>>) {
         let Some(open) = open else { return };
-        self.awake.rests(self.tenant());
+        self.active_groups.mark_closed(self.tenant());
         if let Err(error) = open.raft.shutdown().await {
             tracing::error!(tenant = %self.tenant(), %error, "Raft did not stop cleanly");
         }
     }
 
-    /// The disk has failed: nothing can be acknowledged any more, so nobody leads here.
+    /// Gives up leadership, for example because the disk has failed and no write can be acknowledged.
     pub(crate) fn resign(&self) {
         self.leadership.send_replace(None);
     }
 }
 
-/// Why a replica elsewhere has not answered.
-pub(crate) enum Unanswered {
-    /// The request never left.
+/// The reason why a call to another replica got no response.
+pub(crate) enum PeerCallError {
+    /// The request was never sent.
     NotSent,
-    /// It may have arrived, and may have had its effect.
+    /// The request may have arrived and taken effect.
     Lost(String),
 }
 
-/// Tells whether this replica leads, from what Raft says, for as long as that opening of it lasts. To lead
-/// means: to have applied everything of earlier terms, which is so once an entry of the leader's own term is.
+/// Publishes this replica's leadership from Raft's metrics for the lifetime of one Raft instance. A leader
+/// counts only after it has applied all entries of earlier terms, which is the case once an entry of its own
+/// term is applied.
 async fn follow_leadership(
     raft: Raft,
     generation: u64,
-    replica: Arc<Replica>,
+    replica: Arc<LocalReplica>,
     leadership: watch::Sender<Option<Term>>,
-    awake: Arc<Awake>,
+    active_groups: Arc<ActiveGroups>,
 ) {
     let mut metrics = raft.metrics();
     loop {
         let (leads, running) = {
-            let now = metrics.borrow_and_update();
-            let caught_up = now.last_applied.as_ref().map(|id| id.committed_leader_id().term);
-            let leads = now.state.is_leader() && caught_up == Some(now.current_term);
-            (leads.then_some(Term(now.current_term)), now.running_state.is_ok())
+            let current = metrics.borrow_and_update();
+            let caught_up = current.last_applied.as_ref().map(|id| id.committed_leader_id().term);
+            let leads = current.state.is_leader() && caught_up == Some(current.current_term);
+            (leads.then_some(Term(current.current_term)), current.running_state.is_ok())
         };
-        // Without peers leadership can be won, by the last one of a group that shrank, and never lost.
+        // A replica without peers can gain leadership, as the last member of a shrinking group, but never
+        // loses it.
         if (!replica.is_sole_voter() || (running && leads.is_some())) && replica.generation() == generation {
-            let said = if running { leads } else { None };
-            leadership.send_if_modified(|term| std::mem::replace(term, said) != said);
+            let reported = if running { leads } else { None };
+            leadership.send_if_modified(|term| std::mem::replace(term, reported) != reported);
         }
-        awake.stir(replica.tenant);
+        active_groups.mark_dirty(replica.tenant);
         if !running || metrics.changed().await.is_err() {
             break;
         }
@@ -528,12 +557,12 @@ async fn follow_leadership(
     }
 }
 
-/// Units that one group may have in flight, so that one that is stuck leaves the others room.
-pub(crate) const GROUP_UNITS: usize = MAX_UNITS / 16;
-/// Units that one command may hold at most; a larger one waits for all of them and goes alone.
-pub(crate) const MAX_UNITS: usize = 64 << 10;
-/// What the entries that are kept for lagging peers may take of the disk, about. No quota counts them.
-const KEPT_BYTES: u64 = 32 << 20;
+/// Maximum in-flight permits of one group, so that a stuck group leaves capacity for the others.
+pub(crate) const MAX_GROUP_PERMITS: usize = MAX_HOST_PERMITS / 16;
+/// Total in-flight permits of a host (64 MiB). A larger command waits for all of them and runs alone.
+pub(crate) const MAX_HOST_PERMITS: usize = 64 << 10;
+/// Approximate maximum disk space of the entries retained for lagging peers. They count against no quota.
+const MAX_RETAINED_BYTES: u64 = 32 << 20;
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn unavailable(reason: String) -> WriteError {

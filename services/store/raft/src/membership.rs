@@ -1,11 +1,12 @@
-//! Who belongs to a group, as data and pure decisions: replica numbers, who may speak, who is to vote.
+//! Group membership as data and pure functions: replica IDs, allowed senders and the choice of voters.
 //!
-//! Callers name cells. Numbers are the group's own business, and each is used once: a founder's is its place among
-//! the first cells, a later one's follows from the log index of the membership that its admission replaced
-//! ([`next_number`]). So a cell that lost its disk comes back as somebody else, and from a number alone a replica can
-//! tell one that was removed from one it has not heard of yet ([`judge`]). The top bits are the group's epoch.
+//! Callers refer to cells. Replica IDs are internal to the group and are never reused. A founder's ID is its
+//! position among the initial cells. A later replica's ID is derived from the log index of the membership
+//! that its admission replaced ([`next_replica_id`]). A cell that lost its disk therefore returns with a new
+//! ID, and the ID alone distinguishes a removed replica from one that is not known yet ([`classify_sender`]).
+//! The top bits are the group's epoch.
 //!
-//! Not here: carrying a change out (`reconfigure`), making a replica (`host::joining`).
+//! Not here: executing a change (`reconfigure`), and creating a replica (`host::joining`).
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,108 +14,110 @@ use base_ids::{CellId, TenantId};
 use parking_lot::RwLock;
 
 use crate::HostError;
-use crate::message::Address;
+use crate::message::MessageAddress;
 use crate::types::{ReplicaId, StoredMembership};
 
-/// Below the epoch. At a million entries a second, log indexes need more after eight years.
+/// Number of ID bits below the epoch. At a million entries per second, log indexes fit for eight years.
 const NUMBER_BITS: u32 = 48;
-/// Numbers below it are founders'; a group has five at most.
+/// IDs below this are reserved for founders, of which a group has at most five.
 const FIRST_ADMITTED: u64 = 16;
 
-/// A group's members, as far as one replica has applied its log.
+/// A group's members according to one replica's applied log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members {
-    /// Log index of this membership. A change names it, and is refused if another one came first.
+pub struct GroupMembers {
+    /// The log index of this membership. A change must pass it, and is rejected if another change came first.
     pub version: u64,
-    /// Raised by [`crate::Host::force_new_group`] alone.
+    /// Increased only by [`crate::RaftHost::force_new_group`].
     pub epoch: u64,
-    /// Of both configurations while it is `joint`.
+    /// The cells of the voters. During joint consensus, includes both configurations.
     pub voters: Vec<CellId>,
-    /// They get the log and serve clients, and count for no quorum. A cell that is being rebuilt is in both lists.
+    /// The cells of the learners, which receive the log and serve clients but do not count toward a quorum. A
+    /// cell that is being rebuilt is in both lists.
     pub learners: Vec<CellId>,
-    /// In joint consensus: a change of voters is half done.
+    /// True during joint consensus, while a change of voters is in progress.
     pub joint: bool,
-    /// Whether this very replica is a voter, which its cell's being among them does not say.
-    pub votes: bool,
+    /// True if this replica is a voter. Its cell can be in `voters` because of an older replica.
+    pub is_voter: bool,
 }
 
-/// The cells that a group is assigned to. A replica that lags has to listen to a leader that its own log does not
-/// name yet, and a leader has to know whom to admit.
+/// The cells that a group is assigned to. A lagging replica needs them to accept a leader that is not in its
+/// own log yet, and a leader needs them to decide which cells may join.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Roster {
-    /// They may speak and join.
+pub struct AssignedCells {
+    /// Cells that may send messages and join.
     pub staying: Vec<CellId>,
-    /// They may speak, until the group has removed them.
+    /// Cells that may send messages until the group has removed them.
     pub leaving: Vec<CellId>,
 }
 
-/// Why a group's members are not as asked. Every call that fails so may be repeated.
+/// The reason why a membership change failed. Every failed call can safely be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// Ask another replica.
+    /// Retry on another replica.
     #[error("this replica is not the leader")]
     NotLeader,
     #[error("another membership change is in progress")]
     Busy,
-    /// Read the membership again, and decide again.
+    /// Read the current membership and plan the change again.
     #[error("the request is about membership {asked}, but the group is at membership {found}")]
     Stale { asked: u64, found: u64 },
     #[error("cell {0} has no suitable replica")]
     NoReplica(CellId),
     #[error("the replica on cell {0} has not caught up")]
     Lagging(CellId),
-    /// It may or may not have happened.
+    /// The change may or may not have taken effect.
     #[error("the group cannot change its members now: {0}")]
     Unavailable(String),
     #[error("failed to create the replica")]
     Host(#[from] HostError),
 }
 
-impl Members {
-    pub(crate) fn of(stored: &StoredMembership, me: ReplicaId) -> Members {
+impl GroupMembers {
+    pub(crate) fn from_stored(stored: &StoredMembership, me: ReplicaId) -> GroupMembers {
         let membership = stored.membership();
-        let cell = |id: ReplicaId| membership.get_node(&id).map(|seat| seat.cell);
-        Members {
+        let cell = |id: ReplicaId| membership.get_node(&id).map(|location| location.cell);
+        GroupMembers {
             version: version(stored),
             epoch: epoch(stored).unwrap_or(0),
             voters: membership.voter_ids().filter_map(cell).collect(),
             learners: membership.learner_ids().filter_map(cell).collect(),
-            votes: membership.voter_ids().any(|voter| voter == me),
+            is_voter: membership.voter_ids().any(|voter| voter == me),
             joint: membership.get_joint_config().len() > 1,
         }
     }
 }
 
-/// What a host knows of its groups beside their logs. In memory; it outlives a group's closing.
+/// A host's knowledge about its groups that is not in their logs. It is kept in memory and survives closing a
+/// group.
 #[derive(Default)]
-pub(crate) struct Directory {
-    pub(crate) rosters: RwLock<HashMap<TenantId, Roster>>,
-    /// Replicas that must take no part any more, and why.
-    pub(crate) ousted: RwLock<HashMap<TenantId, (ReplicaId, String)>>,
+pub(crate) struct MembershipRegistry {
+    pub(crate) assignments: RwLock<HashMap<TenantId, AssignedCells>>,
+    /// Replicas that must no longer take part in their group, with the reason.
+    pub(crate) removed: RwLock<HashMap<TenantId, (ReplicaId, String)>>,
 }
 
-impl Directory {
-    pub(crate) fn roster(&self, tenant: TenantId) -> Roster {
-        self.rosters.read().get(&tenant).cloned().unwrap_or_default()
+impl MembershipRegistry {
+    pub(crate) fn assigned_cells(&self, tenant: TenantId) -> AssignedCells {
+        self.assignments.read().get(&tenant).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn oust(&self, tenant: TenantId, replica: ReplicaId, reason: &str) {
-        if self.ousted.write().insert(tenant, (replica, reason.to_owned())).is_none() {
+    pub(crate) fn mark_removed(&self, tenant: TenantId, replica: ReplicaId, reason: &str) {
+        if self.removed.write().insert(tenant, (replica, reason.to_owned())).is_none() {
             tracing::warn!(%tenant, replica, reason, "this replica is no longer a member of its group");
         }
     }
 
-    pub(crate) fn is_ousted(&self, tenant: TenantId, replica: ReplicaId) -> bool {
-        self.ousted.read().get(&tenant).is_some_and(|(ousted, _)| *ousted == replica)
+    pub(crate) fn is_removed(&self, tenant: TenantId, replica: ReplicaId) -> bool {
+        self.removed.read().get(&tenant).is_some_and(|(removed, _)| *removed == replica)
     }
 
     pub(crate) fn forget(&self, tenant: TenantId) {
-        let mut rosters = self.rosters.write();
-        rosters.remove(&tenant);
-        let left = rosters.len();
-        rosters.shrink_to(2 * left);
-        drop(rosters);
-        self.ousted.write().remove(&tenant);
+        let mut assignments = self.assignments.write();
+        assignments.remove(&tenant);
+        let left = assignments.len();
+        assignments.shrink_to(2 * left);
+        drop(assignments);
+        self.removed.write().remove(&tenant);
     }
 }
 
@@ -130,80 +133,87 @@ pub(crate) fn epoch_of(replica: ReplicaId) -> u64 {
     replica >> NUMBER_BITS
 }
 
-/// The replica with which an epoch begins.
-pub(crate) fn first_of(epoch: u64) -> ReplicaId {
+/// Returns the ID of the first replica of an epoch.
+pub(crate) fn first_replica_id(epoch: u64) -> ReplicaId {
     (epoch << NUMBER_BITS) + 1
 }
 
-/// The number of a replica that is admitted by the membership after `stored`, of which only one is ever committed.
-pub(crate) fn next_number(stored: &StoredMembership) -> ReplicaId {
+/// Returns the ID for a replica admitted by the membership that follows `stored`. Only one such membership is
+/// ever committed, so the ID is unique.
+pub(crate) fn next_replica_id(stored: &StoredMembership) -> ReplicaId {
     (epoch(stored).unwrap_or(0) << NUMBER_BITS) + FIRST_ADMITTED + version(stored)
 }
 
-/// What is made of a message by its address.
+/// The classification of a message by its sender and recipient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum SenderStatus {
     Member,
-    /// Not in the log so far; heard if its cell is on the roster.
+    /// The sender is not in the log yet. The message is accepted if the group is assigned to the sender's
+    /// cell.
     Unknown,
-    /// The number is another cell's.
+    /// The sender's replica ID belongs to another cell.
     Impostor,
     Removed,
     EarlierEpoch,
-    /// It is for a replica that this cell had before, or does not have yet.
+    /// The message is for a replica that this cell had earlier or does not have yet.
     Misaddressed,
 }
 
-/// Judges a message from `cell` to the replica `me`, which has applied the membership `applied`.
-pub(crate) fn judge(me: ReplicaId, applied: &StoredMembership, cell: CellId, address: Address) -> Verdict {
-    let Address { from, to } = address;
+/// Classifies a message from `cell` to the replica `me`, whose applied membership is `applied`.
+pub(crate) fn classify_sender(
+    me: ReplicaId,
+    applied: &StoredMembership,
+    cell: CellId,
+    address: MessageAddress,
+) -> SenderStatus {
+    let MessageAddress { from, to } = address;
     if epoch_of(from) < epoch_of(me) {
-        return Verdict::EarlierEpoch;
+        return SenderStatus::EarlierEpoch;
     }
     if to != me || epoch_of(from) > epoch_of(me) {
-        return Verdict::Misaddressed;
+        return SenderStatus::Misaddressed;
     }
     match applied.membership().get_node(&from) {
-        Some(seat) if seat.cell == cell => Verdict::Member,
-        Some(_) => Verdict::Impostor,
-        None if epoch(applied).is_some() && from < next_number(applied) => Verdict::Removed,
-        None => Verdict::Unknown,
+        Some(location) if location.cell == cell => SenderStatus::Member,
+        Some(_) => SenderStatus::Impostor,
+        None if epoch(applied).is_some() && from < next_replica_id(applied) => SenderStatus::Removed,
+        None => SenderStatus::Unknown,
     }
 }
 
-/// The replicas that are to vote for `cells`, if they can now: on each cell the newest one that has caught up. A
-/// voter that is away may stay one, as long as a majority is there without it.
+/// Chooses the voter on each of `cells`: the newest replica that has caught up. A voter that has not caught
+/// up may remain one, as long as the others form a majority.
 pub(crate) fn choose_voters(
     stored: &StoredMembership,
     cells: &[CellId],
     caught_up: impl Fn(ReplicaId) -> bool,
 ) -> Result<BTreeSet<ReplicaId>, MembershipError> {
     let membership = stored.membership();
-    let (mut chosen, mut away) = (BTreeSet::new(), Vec::new());
+    let (mut chosen, mut lagging) = (BTreeSet::new(), Vec::new());
     for cell in cells {
-        let here = || membership.nodes().filter(|(_, seat)| seat.cell == *cell).map(|(id, _)| *id);
-        if let Some(id) = here().filter(|id| caught_up(*id)).max() {
+        let on_cell = || membership.nodes().filter(|(_, location)| location.cell == *cell).map(|(id, _)| *id);
+        if let Some(id) = on_cell().filter(|id| caught_up(*id)).max() {
             chosen.insert(id);
-        } else if let Some(id) = here().find(|id| membership.voter_ids().any(|voter| voter == *id)) {
+        } else if let Some(id) = on_cell().find(|id| membership.voter_ids().any(|voter| voter == *id)) {
             chosen.insert(id);
-            away.push(*cell);
-        } else if here().next().is_some() {
+            lagging.push(*cell);
+        } else if on_cell().next().is_some() {
             return Err(MembershipError::Lagging(*cell));
         } else {
             return Err(MembershipError::NoReplica(*cell));
         }
     }
-    match away.first() {
-        Some(cell) if away.len() * 2 >= chosen.len() => Err(MembershipError::Lagging(*cell)),
+    match lagging.first() {
+        Some(cell) if lagging.len() * 2 >= chosen.len() => Err(MembershipError::Lagging(*cell)),
         _ => Ok(chosen),
     }
 }
 
-/// Replicas that have a newer one on their own cell, each with that one.
+/// Returns each replica that has a newer one on the same cell, paired with that newer replica.
 pub(crate) fn superseded(stored: &StoredMembership) -> impl Iterator<Item = (ReplicaId, ReplicaId)> + '_ {
     let nodes = || stored.membership().nodes();
-    nodes().filter_map(move |(old, seat)| {
-        let newest = nodes().filter(|(_, other)| *other == seat).map(|(id, _)| *id).max()?;
+    nodes().filter_map(move |(old, location)| {
+        let newest = nodes().filter(|(_, other)| *other == location).map(|(id, _)| *id).max()?;
         (newest > *old).then_some((*old, newest))
     })
 }
@@ -212,55 +222,65 @@ pub(crate) fn superseded(stored: &StoredMembership) -> impl Iterator<Item = (Rep
 mod tests {
     use std::collections::BTreeMap;
 
-    use store_log::Position;
+    use store_log::LogPosition;
 
     use super::*;
-    use crate::types::{Membership, Seat, log_id};
+    use crate::types::{Membership, ReplicaLocation, log_id};
 
     fn cell(number: u128) -> CellId {
         CellId::from_uuid(uuid::Uuid::from_u128(number))
     }
 
-    /// At index 100. Voters 1, 2 and 50 on cells 1, 2, 3; learners 60 on cell 2 (rebuilt) and 70 on cell 4.
+    /// A membership at index 100, with voters 1, 2 and 50 on cells 1, 2 and 3, and learners 60 on cell 2
+    /// (rebuilt) and 70 on cell 4.
     fn group() -> StoredMembership {
-        let seats = [(1, 1), (2, 2), (50, 3), (60, 2), (70, 4)].map(|(id, on)| (id, Seat { cell: cell(on) }));
-        let membership = Membership::new(vec![BTreeSet::from([1, 2, 50])], BTreeMap::from(seats)).unwrap();
-        StoredMembership::new(Some(log_id(Position { term: 1, index: 100 })), membership)
+        let locations = [(1, 1), (2, 2), (50, 3), (60, 2), (70, 4)]
+            .map(|(id, on)| (id, ReplicaLocation { cell: cell(on) }));
+        let membership =
+            Membership::new(vec![BTreeSet::from([1, 2, 50])], BTreeMap::from(locations)).unwrap();
+        StoredMembership::new(Some(log_id(LogPosition { term: 1, index: 100 })), membership)
     }
 
     #[test]
-    fn a_number_says_whether_its_replica_is_gone_or_yet_to_come() {
-        let (next, recovered) = (next_number(&group()), first_of(1));
-        for (me, from, on, to, wanted) in [
-            (1, 2, 2, 1, Verdict::Member),
-            (1, 70, 4, 1, Verdict::Member),
-            (1, 2, 3, 1, Verdict::Impostor),
-            (1, 3, 3, 1, Verdict::Removed),
-            (1, next - 1, 5, 1, Verdict::Removed),
-            (1, next, 5, 1, Verdict::Unknown),
-            (60, 1, 1, 2, Verdict::Misaddressed),
-            (recovered, 2, 2, 1, Verdict::EarlierEpoch),
-            (2, recovered, 1, 2, Verdict::Misaddressed),
-            // A learner of the new epoch that is still reading the old one's entries.
-            (recovered + 200, recovered, 1, recovered + 200, Verdict::Unknown),
+    fn replica_id_distinguishes_removed_from_unknown_senders() {
+        let (next, recovered) = (next_replica_id(&group()), first_replica_id(1));
+        for (me, from, on, to, expected) in [
+            (1, 2, 2, 1, SenderStatus::Member),
+            (1, 70, 4, 1, SenderStatus::Member),
+            (1, 2, 3, 1, SenderStatus::Impostor),
+            (1, 3, 3, 1, SenderStatus::Removed),
+            (1, next - 1, 5, 1, SenderStatus::Removed),
+            (1, next, 5, 1, SenderStatus::Unknown),
+            (60, 1, 1, 2, SenderStatus::Misaddressed),
+            (recovered, 2, 2, 1, SenderStatus::EarlierEpoch),
+            (2, recovered, 1, 2, SenderStatus::Misaddressed),
+            // A learner of the new epoch that is still applying entries of the old epoch.
+            (recovered + 200, recovered, 1, recovered + 200, SenderStatus::Unknown),
         ] {
-            assert_eq!(judge(me, &group(), cell(on), Address { from, to }), wanted, "{from} to {me}");
+            assert_eq!(
+                classify_sender(me, &group(), cell(on), MessageAddress { from, to }),
+                expected,
+                "{from} to {me}"
+            );
         }
         let empty = StoredMembership::default();
-        assert_eq!(judge(70, &empty, cell(1), Address { from: 1, to: 70 }), Verdict::Unknown);
+        assert_eq!(
+            classify_sender(70, &empty, cell(1), MessageAddress { from: 1, to: 70 }),
+            SenderStatus::Unknown
+        );
     }
 
     #[test]
-    fn voters_change_only_into_a_majority_that_is_there() {
-        let check = |cells: &[u128], caught_up: &[u64], wanted: &str| {
+    fn new_voters_need_a_caught_up_majority() {
+        let check = |cells: &[u128], caught_up: &[u64], expected: &str| {
             let cells: Vec<CellId> = cells.iter().copied().map(cell).collect();
-            let said = match choose_voters(&group(), &cells, |id| caught_up.contains(&id)) {
+            let actual = match choose_voters(&group(), &cells, |id| caught_up.contains(&id)) {
                 Ok(voters) => format!("{voters:?}"),
                 Err(MembershipError::Lagging(on)) => format!("{} lags", on.as_uuid().as_u128()),
                 Err(MembershipError::NoReplica(on)) => format!("none on {}", on.as_uuid().as_u128()),
                 Err(other) => other.to_string(),
             };
-            assert_eq!(said, wanted);
+            assert_eq!(actual, expected);
         };
         check(&[1, 2, 3], &[1, 50, 60], "{1, 50, 60}");
         check(&[1, 2, 3], &[1, 50], "{1, 2, 50}");

@@ -1,52 +1,54 @@
-//! What replicas say to one another, in our own encoding.
+//! The messages between replicas, and their encoding.
 
 use bytes::Bytes;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use store_log::Position;
-use store_mvcc::{DecodeError, Reader, Writer};
+use store_log::LogPosition;
+use store_mvcc::{DecodeError, WireReader, WireWriter};
 
 use crate::codec;
-use crate::types::{LogId, ReplicaId, Types, Vote, log_id, position};
+use crate::types::{LogId, RaftTypes, ReplicaId, Vote, log_id, position};
 
-/// 2: snapshots travel in parts, pre-votes say what is known of the leader, clients' requests are forwarded.
-/// 3: requests name the replicas that they are from and for; cells join.
+/// The message format version.
+/// - 2: snapshots are sent in parts, pre-votes carry the leader's status, and client requests are forwarded.
+/// - 3: requests name their sending and receiving replicas, and cells can join.
 const FORMAT: u8 = 3;
 
-/// Between which replicas a request goes. The cells alone would not tell a rebuilt replica from the lost one.
+/// The sending and receiving replicas of a request. Cell IDs alone would not distinguish a rebuilt replica
+/// from the lost one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Address {
+pub(crate) struct MessageAddress {
     pub(crate) from: ReplicaId,
     pub(crate) to: ReplicaId,
 }
 
-impl Address {
-    /// From a cell that has no replica yet, to whichever is there.
-    pub(crate) const OUTSIDE: Address = Address { from: 0, to: 0 };
+impl MessageAddress {
+    /// The address used by a cell that has no replica yet. It reaches any replica on the target cell.
+    pub(crate) const NON_MEMBER: MessageAddress = MessageAddress { from: 0, to: 0 };
 }
 
-/// How a group stands, as one replica sees it.
-pub(crate) struct Description {
+/// A group's status according to one replica.
+pub(crate) struct GroupStatus {
     pub(crate) epoch: u64,
-    /// Of its membership.
+    /// The membership version.
     pub(crate) version: u64,
-    pub(crate) leads: bool,
-    /// A founding replica on the cell that asks may have taken part already.
+    pub(crate) is_leader: bool,
+    /// True if a founding replica on the requesting cell may already have taken part in the group.
     pub(crate) founded: bool,
 }
 
-pub(crate) enum Request {
-    Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<Types>),
-    /// Whether a vote would be granted. `deposed`: the one who asks has it from the leader's cell itself
-    /// that nobody leads there any more, so that cell's being up means nothing.
+pub(crate) enum PeerRequest {
+    Append(AppendEntriesRequest<RaftTypes>),
+    Vote(VoteRequest<RaftTypes>),
+    /// Checks whether a vote would be granted. `deposed` means that the leader's own cell reported that it no
+    /// longer leads, so it is irrelevant that this cell is up.
     PreVote {
-        vote: VoteRequest<Types>,
+        vote: VoteRequest<RaftTypes>,
         deposed: bool,
     },
-    /// A part of a checkpoint, which is as it is on disk. Parts of one have the same number and come in
-    /// order, each after the one before it is answered.
+    /// A part of an encoded checkpoint. All parts of one snapshot have the same `number`. They are sent in
+    /// order, each after the response to the previous one.
     Snapshot {
         vote: Vote,
         number: u64,
@@ -54,289 +56,290 @@ pub(crate) enum Request {
         total: u64,
         part: Bytes,
     },
-    Transfer(TransferLeaderRequest<Types>),
-    /// A client's command, as the body of a log entry. Never one with a fence.
+    Transfer(TransferLeaderRequest<RaftTypes>),
+    /// A forwarded client command, encoded as the body of a log entry. It never has a fence.
     Write {
         entry: Bytes,
     },
-    /// Up to where a linearizable read must have applied.
+    /// Requests the position that must be applied before a linearizable read.
     ReadIndex,
     Describe,
-    /// To be admitted as a learner. Taken once, since taking it raises the membership's version.
+    /// Requests admission as a learner. It succeeds at most once, because admission increases the membership
+    /// version.
     Join {
         version: u64,
     },
-    /// From the leader: the replica lacks the entry at `index`, which it has acknowledged.
+    /// Sent by the leader: the replica has lost the entry at `index`, which it had acknowledged.
     Reverted {
         index: u64,
     },
 }
 
-pub(crate) enum Response {
-    Append(AppendEntriesResponse<Types>),
-    Vote(VoteResponse<Types>),
+pub(crate) enum PeerResponse {
+    Append(AppendEntriesResponse<RaftTypes>),
+    Vote(VoteResponse<RaftTypes>),
     Snapshot {
         vote: Vote,
     },
-    /// Whether the leadership is being taken over.
+    /// `accepted` is true if the replica is taking over leadership.
     Transfer {
         accepted: bool,
     },
-    /// The part has arrived, and there is more to come.
+    /// The snapshot part was received, and more parts are expected.
     More,
-    /// The command is committed there; what came of it is the same on every replica.
+    /// The command is committed at this position. Its result is the same on every replica.
     Written {
-        at: Position,
+        at: LogPosition,
     },
     ReadAt {
-        at: Option<Position>,
+        at: Option<LogPosition>,
     },
-    /// Nothing happened: this replica does not lead.
+    /// The request had no effect, because this replica is not the leader.
     NotLeader,
-    /// Nothing happened: the disk there is full.
+    /// The request had no effect, because the disk is full.
     NoSpace,
-    Described(Description),
+    Described(GroupStatus),
     /// The admission is committed.
     Admitted {
         number: ReplicaId,
     },
-    /// Who asked is no member, and never will be again.
-    Ousted {
+    /// The sender was permanently removed from the group.
+    Removed {
         reason: String,
     },
-    /// The replica could not answer.
+    /// The replica failed to handle the request.
     Failed {
         reason: String,
     },
 }
 
-impl Request {
-    pub(crate) fn encode(&self, address: Address) -> Bytes {
-        let mut to = Writer::default();
-        to.byte(FORMAT);
-        to.number(address.from);
-        to.number(address.to);
+impl PeerRequest {
+    pub(crate) fn encode(&self, address: MessageAddress) -> Bytes {
+        let mut writer = WireWriter::default();
+        writer.byte(FORMAT);
+        writer.varint(address.from);
+        writer.varint(address.to);
         match self {
-            Request::Append(append) => {
-                to.byte(1);
-                write_vote(&mut to, &append.vote);
-                write_log_id(&mut to, append.prev_log_id.as_ref());
-                write_log_id(&mut to, append.leader_commit.as_ref());
-                to.number(append.entries.len() as u64);
+            PeerRequest::Append(append) => {
+                writer.byte(1);
+                write_vote(&mut writer, &append.vote);
+                write_log_id(&mut writer, append.prev_log_id.as_ref());
+                write_log_id(&mut writer, append.leader_commit.as_ref());
+                writer.varint(append.entries.len() as u64);
                 for entry in &append.entries {
-                    write_log_id(&mut to, Some(&entry.log_id));
-                    to.bytes(&codec::encode_payload(&entry.payload));
+                    write_log_id(&mut writer, Some(&entry.log_id));
+                    writer.bytes(&codec::encode_payload(&entry.payload));
                 }
             }
-            Request::Vote(vote) => {
-                to.byte(2);
-                write_vote_request(&mut to, vote);
+            PeerRequest::Vote(vote) => {
+                writer.byte(2);
+                write_vote_request(&mut writer, vote);
             }
-            Request::PreVote { vote, deposed } => {
-                to.byte(3);
-                write_vote_request(&mut to, vote);
-                to.byte(u8::from(*deposed));
+            PeerRequest::PreVote { vote, deposed } => {
+                writer.byte(3);
+                write_vote_request(&mut writer, vote);
+                writer.byte(u8::from(*deposed));
             }
-            Request::Snapshot { vote, number, offset, total, part } => {
-                to.byte(4);
-                write_vote(&mut to, vote);
-                to.number(*number);
-                to.number(*offset);
-                to.number(*total);
-                to.bytes(part);
+            PeerRequest::Snapshot { vote, number, offset, total, part } => {
+                writer.byte(4);
+                write_vote(&mut writer, vote);
+                writer.varint(*number);
+                writer.varint(*offset);
+                writer.varint(*total);
+                writer.bytes(part);
             }
-            Request::Write { entry } => {
-                to.byte(6);
-                to.bytes(entry);
+            PeerRequest::Write { entry } => {
+                writer.byte(6);
+                writer.bytes(entry);
             }
-            Request::ReadIndex => to.byte(7),
-            Request::Describe => to.byte(8),
-            Request::Join { version } => {
-                to.byte(9);
-                to.number(*version);
+            PeerRequest::ReadIndex => writer.byte(7),
+            PeerRequest::Describe => writer.byte(8),
+            PeerRequest::Join { version } => {
+                writer.byte(9);
+                writer.varint(*version);
             }
-            Request::Reverted { index } => {
-                to.byte(10);
-                to.number(*index);
+            PeerRequest::Reverted { index } => {
+                writer.byte(10);
+                writer.varint(*index);
             }
-            Request::Transfer(transfer) => {
-                to.byte(5);
-                write_vote(&mut to, transfer.from_leader());
-                to.number(*transfer.to_node_id());
-                write_log_id(&mut to, transfer.last_log_id());
+            PeerRequest::Transfer(transfer) => {
+                writer.byte(5);
+                write_vote(&mut writer, transfer.from_leader());
+                writer.varint(*transfer.to_node_id());
+                write_log_id(&mut writer, transfer.last_log_id());
             }
         }
-        to.finish().into()
+        writer.finish().into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<(Address, Request), DecodeError> {
-        let mut from = Reader::new(bytes);
-        from.version(FORMAT)?;
-        let address = Address { from: from.number()?, to: from.number()? };
-        let request = match from.byte()? {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(MessageAddress, PeerRequest), DecodeError> {
+        let mut reader = WireReader::new(bytes);
+        reader.version(FORMAT)?;
+        let address = MessageAddress { from: reader.varint()?, to: reader.varint()? };
+        let request = match reader.byte()? {
             1 => {
-                let vote = read_vote(&mut from)?;
-                let prev_log_id = read_log_id(&mut from)?;
-                let leader_commit = read_log_id(&mut from)?;
+                let vote = read_vote(&mut reader)?;
+                let prev_log_id = read_log_id(&mut reader)?;
+                let leader_commit = read_log_id(&mut reader)?;
                 let mut entries = Vec::new();
-                for _ in 0..from.count(4)? {
-                    let at = codec::read_position(&mut from)?
-                        .ok_or_else(|| from.invalid("an entry without a position"))?;
-                    entries.push(codec::decode_entry(at, from.slice()?)?);
+                for _ in 0..reader.count(4)? {
+                    let at = codec::read_position(&mut reader)?
+                        .ok_or_else(|| reader.invalid("an entry without a position"))?;
+                    entries.push(codec::decode_entry(at, reader.slice()?)?);
                 }
-                Request::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
+                PeerRequest::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
             }
-            2 => Request::Vote(read_vote_request(&mut from)?),
-            3 => Request::PreVote { vote: read_vote_request(&mut from)?, deposed: from.byte()? != 0 },
-            4 => Request::Snapshot {
-                vote: read_vote(&mut from)?,
-                number: from.number()?,
-                offset: from.number()?,
-                total: from.number()?,
-                part: from.bytes()?,
+            2 => PeerRequest::Vote(read_vote_request(&mut reader)?),
+            3 => PeerRequest::PreVote { vote: read_vote_request(&mut reader)?, deposed: reader.byte()? != 0 },
+            4 => PeerRequest::Snapshot {
+                vote: read_vote(&mut reader)?,
+                number: reader.varint()?,
+                offset: reader.varint()?,
+                total: reader.varint()?,
+                part: reader.bytes()?,
             },
-            6 => Request::Write { entry: from.bytes()? },
-            7 => Request::ReadIndex,
-            8 => Request::Describe,
-            9 => Request::Join { version: from.number()? },
-            10 => Request::Reverted { index: from.number()? },
+            6 => PeerRequest::Write { entry: reader.bytes()? },
+            7 => PeerRequest::ReadIndex,
+            8 => PeerRequest::Describe,
+            9 => PeerRequest::Join { version: reader.varint()? },
+            10 => PeerRequest::Reverted { index: reader.varint()? },
             5 => {
-                let (vote, to) = (read_vote(&mut from)?, from.number()?);
-                Request::Transfer(TransferLeaderRequest::new(vote, to, read_log_id(&mut from)?))
+                let (vote, target) = (read_vote(&mut reader)?, reader.varint()?);
+                PeerRequest::Transfer(TransferLeaderRequest::new(vote, target, read_log_id(&mut reader)?))
             }
-            _ => return Err(from.invalid("kind of request")),
+            _ => return Err(reader.invalid("kind of request")),
         };
-        from.end()?;
+        reader.end()?;
         Ok((address, request))
     }
 }
 
-impl Response {
+impl PeerResponse {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut to = Writer::default();
-        to.byte(FORMAT);
+        let mut writer = WireWriter::default();
+        writer.byte(FORMAT);
         match self {
-            Response::Append(AppendEntriesResponse::Success) => to.byte(1),
-            Response::Append(AppendEntriesResponse::PartialSuccess(at)) => {
-                to.byte(2);
-                write_log_id(&mut to, at.as_ref());
+            PeerResponse::Append(AppendEntriesResponse::Success) => writer.byte(1),
+            PeerResponse::Append(AppendEntriesResponse::PartialSuccess(at)) => {
+                writer.byte(2);
+                write_log_id(&mut writer, at.as_ref());
             }
-            Response::Append(AppendEntriesResponse::Conflict) => to.byte(3),
-            Response::Append(AppendEntriesResponse::HigherVote(vote)) => {
-                to.byte(4);
-                write_vote(&mut to, vote);
+            PeerResponse::Append(AppendEntriesResponse::Conflict) => writer.byte(3),
+            PeerResponse::Append(AppendEntriesResponse::HigherVote(vote)) => {
+                writer.byte(4);
+                write_vote(&mut writer, vote);
             }
-            Response::Vote(response) => {
-                to.byte(5);
-                write_vote(&mut to, &response.vote);
-                to.byte(u8::from(response.vote_granted));
-                write_log_id(&mut to, response.last_log_id.as_ref());
+            PeerResponse::Vote(response) => {
+                writer.byte(5);
+                write_vote(&mut writer, &response.vote);
+                writer.byte(u8::from(response.vote_granted));
+                write_log_id(&mut writer, response.last_log_id.as_ref());
             }
-            Response::Snapshot { vote } => {
-                to.byte(6);
-                write_vote(&mut to, vote);
+            PeerResponse::Snapshot { vote } => {
+                writer.byte(6);
+                write_vote(&mut writer, vote);
             }
-            Response::Transfer { accepted } => {
-                to.byte(7);
-                to.byte(u8::from(*accepted));
+            PeerResponse::Transfer { accepted } => {
+                writer.byte(7);
+                writer.byte(u8::from(*accepted));
             }
-            Response::Failed { reason } => {
-                to.byte(8);
-                to.bytes(reason.as_bytes());
+            PeerResponse::Failed { reason } => {
+                writer.byte(8);
+                writer.bytes(reason.as_bytes());
             }
-            Response::More => to.byte(9),
-            Response::Written { at } => {
-                to.byte(10);
-                codec::write_position(&mut to, Some(*at));
+            PeerResponse::More => writer.byte(9),
+            PeerResponse::Written { at } => {
+                writer.byte(10);
+                codec::write_position(&mut writer, Some(*at));
             }
-            Response::ReadAt { at } => {
-                to.byte(11);
-                codec::write_position(&mut to, *at);
+            PeerResponse::ReadAt { at } => {
+                writer.byte(11);
+                codec::write_position(&mut writer, *at);
             }
-            Response::NotLeader => to.byte(12),
-            Response::NoSpace => to.byte(13),
-            Response::Described(group) => {
-                to.byte(14);
-                to.number(group.epoch);
-                to.number(group.version);
-                to.byte(u8::from(group.leads));
-                to.byte(u8::from(group.founded));
+            PeerResponse::NotLeader => writer.byte(12),
+            PeerResponse::NoSpace => writer.byte(13),
+            PeerResponse::Described(group) => {
+                writer.byte(14);
+                writer.varint(group.epoch);
+                writer.varint(group.version);
+                writer.byte(u8::from(group.is_leader));
+                writer.byte(u8::from(group.founded));
             }
-            Response::Admitted { number } => {
-                to.byte(15);
-                to.number(*number);
+            PeerResponse::Admitted { number } => {
+                writer.byte(15);
+                writer.varint(*number);
             }
-            Response::Ousted { reason } => {
-                to.byte(16);
-                to.bytes(reason.as_bytes());
+            PeerResponse::Removed { reason } => {
+                writer.byte(16);
+                writer.bytes(reason.as_bytes());
             }
         }
-        to.finish().into()
+        writer.finish().into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Response, DecodeError> {
-        let mut from = Reader::new(bytes);
-        from.version(FORMAT)?;
-        let response = match from.byte()? {
-            1 => Response::Append(AppendEntriesResponse::Success),
-            2 => Response::Append(AppendEntriesResponse::PartialSuccess(read_log_id(&mut from)?)),
-            3 => Response::Append(AppendEntriesResponse::Conflict),
-            4 => Response::Append(AppendEntriesResponse::HigherVote(read_vote(&mut from)?)),
-            5 => Response::Vote(VoteResponse {
-                vote: read_vote(&mut from)?,
-                vote_granted: from.byte()? != 0,
-                last_log_id: read_log_id(&mut from)?,
+    pub(crate) fn decode(bytes: &[u8]) -> Result<PeerResponse, DecodeError> {
+        let mut reader = WireReader::new(bytes);
+        reader.version(FORMAT)?;
+        let response = match reader.byte()? {
+            1 => PeerResponse::Append(AppendEntriesResponse::Success),
+            2 => PeerResponse::Append(AppendEntriesResponse::PartialSuccess(read_log_id(&mut reader)?)),
+            3 => PeerResponse::Append(AppendEntriesResponse::Conflict),
+            4 => PeerResponse::Append(AppendEntriesResponse::HigherVote(read_vote(&mut reader)?)),
+            5 => PeerResponse::Vote(VoteResponse {
+                vote: read_vote(&mut reader)?,
+                vote_granted: reader.byte()? != 0,
+                last_log_id: read_log_id(&mut reader)?,
             }),
-            6 => Response::Snapshot { vote: read_vote(&mut from)? },
-            7 => Response::Transfer { accepted: from.byte()? != 0 },
-            8 => Response::Failed { reason: from.text()?.to_owned() },
-            9 => Response::More,
-            10 => match codec::read_position(&mut from)? {
-                Some(at) => Response::Written { at },
-                None => return Err(from.invalid("a write at no position")),
+            6 => PeerResponse::Snapshot { vote: read_vote(&mut reader)? },
+            7 => PeerResponse::Transfer { accepted: reader.byte()? != 0 },
+            8 => PeerResponse::Failed { reason: reader.text()?.to_owned() },
+            9 => PeerResponse::More,
+            10 => match codec::read_position(&mut reader)? {
+                Some(at) => PeerResponse::Written { at },
+                None => return Err(reader.invalid("a write at no position")),
             },
-            11 => Response::ReadAt { at: codec::read_position(&mut from)? },
-            12 => Response::NotLeader,
-            13 => Response::NoSpace,
-            14 => Response::Described(Description {
-                epoch: from.number()?,
-                version: from.number()?,
-                leads: from.byte()? != 0,
-                founded: from.byte()? != 0,
+            11 => PeerResponse::ReadAt { at: codec::read_position(&mut reader)? },
+            12 => PeerResponse::NotLeader,
+            13 => PeerResponse::NoSpace,
+            14 => PeerResponse::Described(GroupStatus {
+                epoch: reader.varint()?,
+                version: reader.varint()?,
+                is_leader: reader.byte()? != 0,
+                founded: reader.byte()? != 0,
             }),
-            15 => Response::Admitted { number: from.number()? },
-            16 => Response::Ousted { reason: from.text()?.to_owned() },
-            _ => return Err(from.invalid("kind of response")),
+            15 => PeerResponse::Admitted { number: reader.varint()? },
+            16 => PeerResponse::Removed { reason: reader.text()?.to_owned() },
+            _ => return Err(reader.invalid("kind of response")),
         };
-        from.end()?;
+        reader.end()?;
         Ok(response)
     }
 }
 
-fn write_vote(to: &mut Writer, vote: &Vote) {
-    to.bytes(&codec::encode_vote(vote));
+fn write_vote(writer: &mut WireWriter, vote: &Vote) {
+    writer.bytes(&codec::encode_vote(vote));
 }
 
-fn read_vote(from: &mut Reader<'_>) -> Result<Vote, DecodeError> {
-    codec::decode_vote(from.slice()?)
+fn read_vote(reader: &mut WireReader<'_>) -> Result<Vote, DecodeError> {
+    codec::decode_vote(reader.slice()?)
 }
 
-fn write_log_id(to: &mut Writer, at: Option<&LogId>) {
-    codec::write_position(to, at.map(position));
+fn write_log_id(writer: &mut WireWriter, at: Option<&LogId>) {
+    codec::write_position(writer, at.map(position));
 }
 
-fn read_log_id(from: &mut Reader<'_>) -> Result<Option<LogId>, DecodeError> {
-    Ok(codec::read_position(from)?.map(log_id))
+fn read_log_id(reader: &mut WireReader<'_>) -> Result<Option<LogId>, DecodeError> {
+    Ok(codec::read_position(reader)?.map(log_id))
 }
 
-fn write_vote_request(to: &mut Writer, request: &VoteRequest<Types>) {
-    write_vote(to, &request.vote);
-    write_log_id(to, request.last_log_id.as_ref());
-    to.byte(u8::from(request.leadership_transfer));
+fn write_vote_request(writer: &mut WireWriter, request: &VoteRequest<RaftTypes>) {
+    write_vote(writer, &request.vote);
+    write_log_id(writer, request.last_log_id.as_ref());
+    writer.byte(u8::from(request.leadership_transfer));
 }
 
-fn read_vote_request(from: &mut Reader<'_>) -> Result<VoteRequest<Types>, DecodeError> {
-    let mut request = VoteRequest::new(read_vote(from)?, read_log_id(from)?);
-    request.leadership_transfer = from.byte()? != 0;
+fn read_vote_request(reader: &mut WireReader<'_>) -> Result<VoteRequest<RaftTypes>, DecodeError> {
+    let mut request = VoteRequest::new(read_vote(reader)?, read_log_id(reader)?);
+    request.leadership_transfer = reader.byte()? != 0;
     Ok(request)
 }

@@ -1,7 +1,7 @@
-//! What openraft sees of other cells: our messages over the host's [`Transport`].
+//! Implements openraft's network traits with our messages over the host's [`PeerTransport`].
 //!
-//! A host without a transport has no peers: its groups have a single replica each, and whatever openraft
-//! would send says so.
+//! A host without a transport has no peers. Its groups have a single replica each, and any attempt to send
+//! fails.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,78 +18,85 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use store_log::Position;
+use store_log::LogPosition;
 
-use crate::membership::Directory;
-use crate::message::{Address, Request, Response};
-use crate::peers::Beliefs;
-use crate::storage::Parcel;
-use crate::tend::Awake;
-use crate::transport::{Standing, Transport, TransportError};
-use crate::types::{ReplicaId, Seat, Types, position};
+use crate::membership::MembershipRegistry;
+use crate::message::{MessageAddress, PeerRequest, PeerResponse};
+use crate::peers::FailureDetector;
+use crate::storage::SnapshotSource;
+use crate::tick::ActiveGroups;
+use crate::transport::{PeerStatus, PeerTransport, TransportError};
+use crate::types::{RaftTypes, ReplicaId, ReplicaLocation, position};
 
-/// A replica that appends to a disk that is busy gets this long; asking again sooner would only add to it.
-const APPEND_PATIENCE: Duration = Duration::from_secs(5);
-const PART_PATIENCE: Duration = Duration::from_secs(10);
-/// The last part is answered once the state is on disk and in memory there.
-const INSTALL_PATIENCE: Duration = Duration::from_secs(120);
-/// A part of a snapshot. Small beside what a connection may have in flight, so that others get their turn.
+/// Timeout for an append. It is long because the replica's disk may be busy, and an earlier retry would only
+/// add load.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+const PART_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the last snapshot part, whose response is sent only after the state is on disk and in memory.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Size of one snapshot part. It is small compared to a connection's window, so that other groups are not
+/// starved.
 const PART_BYTES: usize = 512 << 10;
-/// Between tries to reach a replica whose cell is there: doubling from the one to the other.
-const FIRST_BACKOFF: Duration = Duration::from_millis(20);
-const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
-/// The same while its cell is down, whose return ends the wait (`tend`). Every try reads entries from the disk, and a
-/// dead cell is tried by thousands of groups.
+/// Initial backoff for a replica whose cell is up. It doubles up to `MAX_BACKOFF`.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+/// Backoff while the replica's cell is down. The cell's return ends the wait early (`tick`). It is long
+/// because every attempt reads entries from disk, and thousands of groups retry a dead cell.
 const DOWN_BACKOFF: Duration = Duration::from_secs(3);
 
-/// Makes the links of one group.
-pub(crate) struct Network {
+/// Creates the peer links of one group.
+pub(crate) struct GroupNetwork {
     pub(crate) tenant: TenantId,
-    pub(crate) transport: Option<Arc<dyn Transport>>,
-    pub(crate) beliefs: Arc<Beliefs>,
+    pub(crate) transport: Option<Arc<dyn PeerTransport>>,
+    pub(crate) failure_detector: Arc<FailureDetector>,
     pub(crate) me: ReplicaId,
-    pub(crate) directory: Arc<Directory>,
-    pub(crate) awake: Arc<Awake>,
+    pub(crate) registry: Arc<MembershipRegistry>,
+    pub(crate) active_groups: Arc<ActiveGroups>,
 }
 
-/// The way to one replica elsewhere.
+/// The client for one replica on another cell.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct PeerLink {
     tenant: TenantId,
     cell: CellId,
-    transport: Option<Arc<dyn Transport>>,
-    beliefs: Arc<Beliefs>,
-    address: Address,
-    /// The replica has lacked an entry of an earlier term.
+    transport: Option<Arc<dyn PeerTransport>>,
+    failure_detector: Arc<FailureDetector>,
+    address: MessageAddress,
+    /// True once the replica was found to lack an entry of an earlier term.
     lags: bool,
-    directory: Arc<Directory>,
-    awake: Arc<Awake>,
+    registry: Arc<MembershipRegistry>,
+    active_groups: Arc<ActiveGroups>,
 }
 
-impl Link {
-    /// Sends and waits. A cell that is gone ends the call at once, so `patience` is for one that is slow.
-    async fn call(&self, request: Request, patience: Duration) -> Result<Response, RPCError<Types>> {
+impl PeerLink {
+    /// Sends a request and waits for the response. A call to a failed cell ends immediately, so `timeout`
+    /// matters only for a slow one.
+    async fn call(
+        &self,
+        request: PeerRequest,
+        timeout: Duration,
+    ) -> Result<PeerResponse, RPCError<RaftTypes>> {
         let Some(transport) = &self.transport else {
             let message =
                 format!("{} hosts a replica, but this host has no connection to other cells", self.cell);
             return Err(Unreachable::from_string(message).into());
         };
-        if self.directory.is_ousted(self.tenant, self.address.from) {
+        if self.registry.is_removed(self.tenant, self.address.from) {
             return Err(Unreachable::from_string("this replica is no longer a member").into());
         }
         let call = transport.call(self.cell, self.tenant, request.encode(self.address));
-        let answer = match tokio::time::timeout(patience, call).await {
-            Ok(Ok(answer)) => answer,
+        let encoded = match tokio::time::timeout(timeout, call).await {
+            Ok(Ok(encoded)) => encoded,
             Ok(Err(error @ TransportError::Unreachable { .. })) => {
                 return Err(Unreachable::new(&error).into());
             }
             Ok(Err(error @ TransportError::Broken { .. })) => return Err(NetworkError::new(&error).into()),
-            Err(late) => return Err(NetworkError::new(&late).into()),
+            Err(elapsed) => return Err(NetworkError::new(&elapsed).into()),
         };
-        match Response::decode(&answer) {
-            Ok(Response::Failed { reason }) => Err(Unreachable::from_string(reason).into()),
-            Ok(Response::Ousted { reason }) => {
-                self.directory.oust(self.tenant, self.address.from, &reason);
+        match PeerResponse::decode(&encoded) {
+            Ok(PeerResponse::Failed { reason }) => Err(Unreachable::from_string(reason).into()),
+            Ok(PeerResponse::Removed { reason }) => {
+                self.registry.mark_removed(self.tenant, self.address.from, &reason);
                 Err(Unreachable::from_string(reason).into())
             }
             Ok(response) => Ok(response),
@@ -97,43 +104,43 @@ impl Link {
         }
     }
 
-    /// Up to which index the replica has acknowledged entries in `term`; 0 also for none.
+    /// Returns the highest index that the replica has acknowledged in `term`, or 0 if there is none.
     fn acknowledged(&self, term: u64) -> u64 {
-        let newest = self.beliefs.acknowledged.lock().get(&self.address.to).copied();
+        let newest = self.failure_detector.acknowledged.lock().get(&self.address.to).copied();
         newest.filter(|newest| newest.term == term).map_or(0, |newest| newest.index)
     }
 
     async fn append(
         &self,
-        rpc: AppendEntriesRequest<Types>,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        rpc: AppendEntriesRequest<RaftTypes>,
+    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
         let term = rpc.vote.leader_id.term;
         let previous = rpc.prev_log_id.map_or(0, |at| at.index());
         let index = rpc.entries.last().map_or(previous, |entry| entry.log_id.index());
         let up_to = self.acknowledged(term);
-        match self.call(Request::Append(rpc), APPEND_PATIENCE).await? {
-            Response::Append(AppendEntriesResponse::Success) => {
-                let mut all = self.beliefs.acknowledged.lock();
+        match self.call(PeerRequest::Append(rpc), APPEND_TIMEOUT).await? {
+            PeerResponse::Append(AppendEntriesResponse::Success) => {
+                let mut all = self.failure_detector.acknowledged.lock();
                 let newest = all.entry(self.address.to).or_default();
-                *newest = Position { term, index }.max(*newest);
+                *newest = LogPosition { term, index }.max(*newest);
                 Ok(AppendEntriesResponse::Success)
             }
-            // Its disk has gone back in time, and its votes with it: it must be rebuilt under another number.
-            Response::Append(AppendEntriesResponse::Conflict) if (1..=up_to).contains(&previous) => {
-                self.call(Request::Reverted { index: previous }, APPEND_PATIENCE).await?;
+            // The replica's disk was rolled back, including its votes. It must be rebuilt under a new ID.
+            PeerResponse::Append(AppendEntriesResponse::Conflict) if (1..=up_to).contains(&previous) => {
+                self.call(PeerRequest::Reverted { index: previous }, APPEND_TIMEOUT).await?;
                 Err(unexpected().into())
             }
-            Response::Append(response) => Ok(response),
+            PeerResponse::Append(response) => Ok(response),
             _ => Err(unexpected().into()),
         }
     }
 
-    /// Sends a checkpoint part by part, each after the one before was taken.
+    /// Sends a checkpoint in parts, each after the previous one was acknowledged.
     async fn send_parts(
         &self,
-        vote: VoteOf<Types>,
+        vote: VoteOf<RaftTypes>,
         checkpoint: Bytes,
-    ) -> Result<VoteOf<Types>, RPCError<Types>> {
+    ) -> Result<VoteOf<RaftTypes>, RPCError<RaftTypes>> {
         static NUMBERS: AtomicU64 = AtomicU64::new(1);
         let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
         let total = checkpoint.len() as u64;
@@ -142,74 +149,75 @@ impl Link {
             let part = checkpoint.slice(offset..checkpoint.len().min(offset + PART_BYTES));
             let at = offset as u64;
             offset += part.len();
-            let patience = if offset == checkpoint.len() { INSTALL_PATIENCE } else { PART_PATIENCE };
-            let request = Request::Snapshot { vote, number, offset: at, total, part };
-            match self.call(request, patience).await? {
-                Response::More if offset < checkpoint.len() => {}
-                Response::Snapshot { vote } => return Ok(vote),
+            let timeout = if offset == checkpoint.len() { INSTALL_TIMEOUT } else { PART_TIMEOUT };
+            let request = PeerRequest::Snapshot { vote, number, offset: at, total, part };
+            match self.call(request, timeout).await? {
+                PeerResponse::More if offset < checkpoint.len() => {}
+                PeerResponse::Snapshot { vote } => return Ok(vote),
                 _ => return Err(unexpected().into()),
             }
         }
     }
 }
 
-fn unexpected() -> NetworkError<Types> {
+fn unexpected() -> NetworkError<RaftTypes> {
     NetworkError::from_string("the response does not match the request")
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Link;
+impl RaftNetworkFactory<RaftTypes> for GroupNetwork {
+    type Network = PeerLink;
 
-    async fn new_client(&mut self, target: u64, node: &Seat) -> Link {
-        Link {
+    async fn new_client(&mut self, target: u64, node: &ReplicaLocation) -> PeerLink {
+        PeerLink {
             tenant: self.tenant,
             cell: node.cell,
             transport: self.transport.clone(),
-            beliefs: self.beliefs.clone(),
-            address: Address { from: self.me, to: target },
+            failure_detector: self.failure_detector.clone(),
+            address: MessageAddress { from: self.me, to: target },
             lags: false,
-            directory: self.directory.clone(),
-            awake: self.awake.clone(),
+            registry: self.registry.clone(),
+            active_groups: self.active_groups.clone(),
         }
     }
 }
 
-impl RaftNetworkV2<Types> for Link {
-    type SnapshotData = Parcel;
+impl RaftNetworkV2<RaftTypes> for PeerLink {
+    type SnapshotData = SnapshotSource;
 
     fn backoff(&self) -> Option<Backoff> {
-        let (link, mut next) = (self.clone(), FIRST_BACKOFF);
+        let (link, mut next) = (self.clone(), MIN_BACKOFF);
         Some(Backoff::new(std::iter::repeat_with(move || {
-            if link.transport.as_ref().is_some_and(|cells| cells.standing(link.cell) == Standing::Down) {
-                link.beliefs.absent.lock().insert(link.address.to, link.cell);
-                link.awake.stir(link.tenant);
+            if link.transport.as_ref().is_some_and(|cells| cells.peer_status(link.cell) == PeerStatus::Down) {
+                link.failure_detector.absent.lock().insert(link.address.to, link.cell);
+                link.active_groups.mark_dirty(link.tenant);
                 return DOWN_BACKOFF;
             }
             let wait = next;
-            next = LONGEST_BACKOFF.min(2 * wait);
+            next = MAX_BACKOFF.min(2 * wait);
             wait
         })))
     }
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Types>,
+        rpc: AppendEntriesRequest<RaftTypes>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        // A leader that begins looks for the end of a replica's log by halving its own, and sends what it finds on
-        // the way. Nearly always the replica has all that; matching its last entry proves as much as taking it.
+    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
+        // A new leader finds the end of a replica's log by binary search, and sends the entries that it
+        // visits. The replica almost always has them already, and matching their last entry proves as much as
+        // sending them.
         let term = rpc.vote.leader_id.term;
         let acknowledged = self.acknowledged(term);
-        let likely_there = rpc.entries.partition_point(|entry| {
+        let likely_present = rpc.entries.partition_point(|entry| {
             let at = position(&entry.log_id);
             (acknowledged > 0 && at.index <= acknowledged) || (at.term < term && !self.lags)
         });
-        if let ([.., last], rest) = rpc.entries.split_at(likely_there) {
+        if let ([.., last], rest) = rpc.entries.split_at(likely_present) {
             let short =
                 AppendEntriesRequest { prev_log_id: Some(last.log_id), entries: rest.to_vec(), ..rpc };
             match self.append(short).await? {
                 AppendEntriesResponse::Conflict => self.lags = true,
-                answer => return Ok(answer),
+                response => return Ok(response),
             }
         }
         self.append(rpc).await
@@ -217,41 +225,41 @@ impl RaftNetworkV2<Types> for Link {
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<Types>,
+        rpc: VoteRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        match self.call(Request::Vote(rpc), option.hard_ttl()).await? {
-            Response::Vote(response) => Ok(response),
+    ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
+        match self.call(PeerRequest::Vote(rpc), option.hard_ttl()).await? {
+            PeerResponse::Vote(response) => Ok(response),
             _ => Err(unexpected().into()),
         }
     }
 
     async fn pre_vote(
         &mut self,
-        rpc: VoteRequest<Types>,
+        rpc: VoteRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request = Request::PreVote { vote: rpc, deposed: self.beliefs.is_deposed() };
-        let answer = self.call(request, option.hard_ttl()).await;
-        if !matches!(&answer, Ok(Response::Vote(response)) if response.vote_granted) {
-            self.beliefs.refusals.send_modify(|refusals| *refusals += 1);
+    ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
+        let request = PeerRequest::PreVote { vote: rpc, deposed: self.failure_detector.is_deposed() };
+        let result = self.call(request, option.hard_ttl()).await;
+        if !matches!(&result, Ok(PeerResponse::Vote(response)) if response.vote_granted) {
+            self.failure_detector.refusals.send_modify(|refusals| *refusals += 1);
         }
-        match answer? {
-            Response::Vote(response) => Ok(response),
+        match result? {
+            PeerResponse::Vote(response) => Ok(response),
             _ => Err(unexpected().into()),
         }
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, Parcel>,
+        vote: VoteOf<RaftTypes>,
+        snapshot: SnapshotOf<RaftTypes, SnapshotSource>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+    ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
         let tenant = self.tenant;
         let read = crate::blocking::spawn(move || {
-            snapshot.snapshot.open().map(|checkpoint| checkpoint.encode(tenant))
+            snapshot.snapshot.into_checkpoint().map(|checkpoint| checkpoint.encode(tenant))
         });
         let checkpoint: Bytes = match read.await {
             Ok(Ok(bytes)) => bytes.into(),
@@ -260,7 +268,7 @@ impl RaftNetworkV2<Types> for Link {
         };
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            answer = self.send_parts(vote, checkpoint) => match answer {
+            response = self.send_parts(vote, checkpoint) => match response {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
                 Err(RPCError::Unreachable(error)) => Err(error.into()),
                 Err(error) => Err(NetworkError::from_string(error.to_string()).into()),
@@ -270,13 +278,13 @@ impl RaftNetworkV2<Types> for Link {
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<Types>,
+        req: TransferLeaderRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        match self.call(Request::Transfer(req), option.hard_ttl()).await? {
-            Response::Transfer { accepted: true } => Ok(Ok(())),
-            // Why not is the other side's business; the leader that asked stays one either way.
-            Response::Transfer { accepted: false } => Err(NetworkError::from_string("declined").into()),
+    ) -> Result<TransferLeaderResponse<RaftTypes>, RPCError<RaftTypes>> {
+        match self.call(PeerRequest::Transfer(req), option.hard_ttl()).await? {
+            PeerResponse::Transfer { accepted: true } => Ok(Ok(())),
+            // The reason is not transmitted. The requesting leader stays leader either way.
+            PeerResponse::Transfer { accepted: false } => Err(NetworkError::from_string("declined").into()),
             _ => Err(unexpected().into()),
         }
     }

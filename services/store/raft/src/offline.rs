@@ -1,74 +1,76 @@
-//! A stopped host's directory, read without changing a byte of it.
+//! Read-only inspection of a stopped host's directory.
 //!
-//! The same code reads as at a start, on files that are opened for reading only; so what is shown is what a start
-//! would find, errors included. Everything blocks.
+//! It uses the same code as a normal start, on files that are opened read-only. The results, including
+//! errors, are therefore the same as a start would see. All calls block.
 //!
-//! Not here: repair, and asking peers whether the end of a log was committed.
+//! Not here: repair, and checking with peers whether the end of a log was committed.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use base_ids::{CellId, TenantId};
-use store_log::{Files, Log, OsFiles};
-use store_mvcc::{Limits, Space};
+use store_log::{FileSystem, OsFiles, WriteAheadLog};
+use store_mvcc::{KeySpace, KeySpaceLimits};
 
-use crate::checkpoint::Checkpoints;
-use crate::replica::{Replica, group_of, tenant_of};
-use crate::seal::KEY_BYTES;
+use crate::checkpoint::CheckpointStore;
+use crate::encryption::KEY_BYTES;
+use crate::replica::{LocalReplica, group_of, tenant_of};
 use crate::{HostConfig, HostError};
 
-/// The replicas in one directory. No host can start on it while this lives.
-pub struct Offline {
-    log: Log,
-    checkpoints: Checkpoints,
-    /// The same without a vault, for replicas from before there were keys, which a start would give one.
-    unsealed: Checkpoints,
-    limits: Limits,
-    _locked: Arc<dyn Files>,
+/// A read-only view of the replicas in one directory. No host can start on the directory while this value
+/// exists.
+pub struct OfflineHost {
+    log: WriteAheadLog,
+    checkpoints: CheckpointStore,
+    /// The same store without a key provider, for old unencrypted replicas. A normal start would create a key
+    /// for them.
+    unencrypted: CheckpointStore,
+    limits: KeySpaceLimits,
+    _locked: Arc<dyn FileSystem>,
 }
 
-/// What a replica takes on the disk; known without any key.
+/// The disk usage of a replica. It can be read without any key.
 #[derive(Clone, Copy, Debug)]
-pub struct OnDisk {
+pub struct ReplicaDiskUsage {
     pub log_entries: u64,
     pub log_bytes: u64,
     pub last_index: u64,
     pub checkpoint_bytes: u64,
 }
 
-/// A replica with all applied that it knows to be committed.
-pub struct Replayed {
-    pub space: Arc<Space>,
+/// A replica's state after applying all entries that it knows to be committed.
+pub struct ReplayedReplica {
+    pub space: Arc<KeySpace>,
     pub applied_term: u64,
     pub applied_index: u64,
     pub voters: Vec<CellId>,
-    /// 0 if nothing is sealed, 2 if a rotation was not finished.
+    /// Number of data keys: 0 if the data is unencrypted, normally 1, and 2 during an unfinished rotation.
     pub data_keys: usize,
 }
 
-impl Offline {
-    /// Reads the log. Fails while a host has the directory.
-    pub fn open(directory: &Path, config: &HostConfig) -> Result<Offline, HostError> {
-        let locked: Arc<dyn Files> = Arc::new(OsFiles::open_read_only(&directory.join("log"))?);
+impl OfflineHost {
+    /// Reads the log. Fails if a running host has locked the directory.
+    pub fn open(directory: &Path, config: &HostConfig) -> Result<OfflineHost, HostError> {
+        let locked: Arc<dyn FileSystem> = Arc::new(OsFiles::open_read_only(&directory.join("log"))?);
         let files = Arc::new(OsFiles::open_read_only(&directory.join("checkpoints"))?);
-        Ok(Offline {
-            log: Log::open_read_only(&locked, config.log)?,
-            checkpoints: Checkpoints::new(files.clone(), config.vault.clone())?,
-            unsealed: Checkpoints::new(files, None)?,
+        Ok(OfflineHost {
+            log: WriteAheadLog::open_read_only(&locked, config.log)?,
+            checkpoints: CheckpointStore::new(files.clone(), config.key_provider.clone())?,
+            unencrypted: CheckpointStore::new(files, None)?,
             limits: config.limits,
             _locked: locked,
         })
     }
 
-    /// Every tenant that the log knows, in order.
+    /// Returns all tenants in the log, sorted.
     pub fn tenants(&self) -> Vec<TenantId> {
         self.log.groups().into_iter().map(tenant_of).collect()
     }
 
-    /// Sizes of a tenant's log and checkpoint; an error if its log is damaged.
-    pub fn on_disk(&self, tenant: TenantId) -> Result<OnDisk, HostError> {
+    /// Returns the sizes of a tenant's log and checkpoint. Fails if its log is damaged.
+    pub fn disk_usage(&self, tenant: TenantId) -> Result<ReplicaDiskUsage, HostError> {
         let state = self.log.state(group_of(tenant))?.ok_or(HostError::Unknown(tenant))?;
-        Ok(OnDisk {
+        Ok(ReplicaDiskUsage {
             log_entries: state.entries,
             log_bytes: state.bytes,
             last_index: state.next_index().saturating_sub(1),
@@ -76,19 +78,19 @@ impl Offline {
         })
     }
 
-    /// Reads a tenant's checkpoint and log into memory; fails as opening its group would.
-    pub fn replay(&self, tenant: TenantId) -> Result<Replayed, HostError> {
-        let has_no_key = matches!(self.unsealed.keys.open(tenant), Ok(None));
-        let checkpoints = if has_no_key { &self.unsealed } else { &self.checkpoints };
-        let replica = Replica::load(tenant, self.limits, self.log.clone(), checkpoints.clone())?;
+    /// Loads a tenant's checkpoint and log into memory. Fails in the same cases as opening its group.
+    pub fn replay(&self, tenant: TenantId) -> Result<ReplayedReplica, HostError> {
+        let has_no_key = matches!(self.unencrypted.keys.open(tenant), Ok(None));
+        let checkpoints = if has_no_key { &self.unencrypted } else { &self.checkpoints };
+        let replica = LocalReplica::load(tenant, self.limits, self.log.clone(), checkpoints.clone())?;
         let (applied, membership) = replica.applied_state();
         let applied = applied.unwrap_or_default();
-        Ok(Replayed {
+        Ok(ReplayedReplica {
             space: replica.space.clone(),
             applied_term: applied.term,
             applied_index: applied.index,
-            voters: membership.voter_ids().filter_map(|voter| replica.seat(voter)).collect(),
-            data_keys: replica.seal.as_ref().map_or(0, |seal| seal.keys().len() / KEY_BYTES),
+            voters: membership.voter_ids().filter_map(|voter| replica.cell_of(voter)).collect(),
+            data_keys: replica.cipher.as_ref().map_or(0, |cipher| cipher.keys().len() / KEY_BYTES),
         })
     }
 }

@@ -1,86 +1,88 @@
-//! Whether a group's leader is there still, and when to stand for election.
+//! Failure detection: decides whether a group's leader is alive and when to start an election.
 //!
-//! Groups send no heartbeats: cells watch one another ([`crate::Transport::standing`]), and a group's leader
-//! is taken to be there as long as its cell is, in the same run of its process. [`Beliefs::step`] is asked
-//! when something has changed (`tend`) and decides from what was seen; it reads no clock and sends nothing.
+//! Groups send no heartbeats. Cells monitor each other ([`crate::PeerTransport::peer_status`]), and a leader
+//! is considered alive as long as its cell is up and has not restarted. [`FailureDetector::step`] is called
+//! after a change (`tick`) and decides from its arguments; it reads no clock and sends nothing.
 //!
-//! Not here: voting, which is openraft's, and carrying out what is decided (`member`).
+//! Not here: voting (openraft), and executing the decisions (`member`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base_ids::CellId;
 use parking_lot::Mutex;
-use store_log::Position;
+use store_log::LogPosition;
 use tokio::time::Instant;
 
-use crate::transport::Standing;
+use crate::transport::PeerStatus;
 use crate::types::ReplicaId;
 
-/// Between two tries to be elected: a round of votes takes some milliseconds, and rivals need a chance too.
-const CAMPAIGN_EVERY_MS: u64 = 100;
-/// What is added at random, so that replicas of one group stand one after the other.
+/// Minimum interval between campaigns. A round of votes takes a few milliseconds, and other candidates need a
+/// chance too.
+const CAMPAIGN_INTERVAL_MS: u64 = 100;
+/// Maximum jitter added to the interval, so that the replicas of a group campaign at different times.
 const JITTER_MS: u64 = 150;
-/// Between two questions to a leader that has not been heard since this replica was opened.
-const PROBE_EVERY: Duration = Duration::from_millis(300);
+/// Interval between probes of a leader from which no message has arrived since this replica was opened.
+const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 
-/// One leader in one term.
-pub(crate) type Reign = (u64, ReplicaId);
+/// A term and its leader.
+pub(crate) type LeaderTerm = (u64, ReplicaId);
 
-/// What a replica holds for true about its leader.
+/// Tracks a replica's knowledge about the liveness of its leader and peers.
 #[derive(Debug)]
-pub(crate) struct Beliefs {
-    state: Mutex<State>,
-    /// Makes replicas differ in their jitter.
+pub(crate) struct FailureDetector {
+    state: Mutex<DetectorState>,
+    /// Seed that gives each replica a different jitter.
     salt: u32,
-    /// Pre-votes that were not granted in this campaign; Raft does not say when one is lost.
+    /// Number of pre-votes refused in the current campaign. Raft does not report a lost pre-vote round.
     pub(crate) refusals: tokio::sync::watch::Sender<usize>,
-    /// Replicas that a leader has stopped sending to, since their cells are down.
+    /// Replicas to which the leader has stopped sending because their cells are down.
     pub(crate) absent: Mutex<BTreeMap<ReplicaId, CellId>>,
-    /// The newest term in which each replica has acknowledged entries of this one, and up to which index.
-    pub(crate) acknowledged: Mutex<BTreeMap<ReplicaId, Position>>,
+    /// For each replica, the newest term in which it acknowledged entries from this one, and the highest
+    /// index.
+    pub(crate) acknowledged: Mutex<BTreeMap<ReplicaId, LogPosition>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// Whose appends have arrived, or who has answered, in this life of the replica. A vote found on disk
-    /// says only that there was such a leader once.
-    heard: Option<Reign>,
-    /// Of whom it is known that they lead no more.
-    deposed: Option<Reign>,
-    /// The run of the leader's cell in which it was first seen to lead.
-    boot: Option<(Reign, u64)>,
+struct DetectorState {
+    /// The last leader from which an append or a response arrived since this replica was opened. A vote on
+    /// disk proves only that this leader once existed.
+    confirmed: Option<LeaderTerm>,
+    /// A leader that is known to have lost leadership.
+    deposed: Option<LeaderTerm>,
+    /// The boot ID that the leader's cell had when the leader was first seen.
+    boot: Option<(LeaderTerm, u64)>,
     next_probe: Option<Instant>,
     next_campaign: Option<Instant>,
     tries: u32,
 }
 
-/// A group as it looks right now.
+/// A replica's current view of its group.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct View {
+pub(crate) struct GroupView {
     pub(crate) me: ReplicaId,
-    pub(crate) leader: Option<Reign>,
-    /// Of the leader's cell.
-    pub(crate) standing: Standing,
-    /// False while this replica lacks the group's first command: a group must not begin without it.
-    pub(crate) may_stand: bool,
+    pub(crate) leader: Option<LeaderTerm>,
+    /// The status of the leader's cell.
+    pub(crate) leader_status: PeerStatus,
+    /// False while this replica lacks the group's first command, because a group must not start without it.
+    pub(crate) may_campaign: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// Until the view changes, or the leader is deposed.
+pub(crate) enum DetectorAction {
+    /// No action is needed until the view changes or the leader is deposed.
     Nothing,
-    /// Something will be due in a moment.
+    /// An action will be due soon, so check again.
     Wait,
-    /// Ask the leader whether it is one.
+    /// Check with the leader that it still leads.
     Probe,
-    /// Stand for election, asking first whether anybody would vote for it.
+    /// Start an election, beginning with a pre-vote.
     Campaign,
 }
 
-impl Beliefs {
-    pub(crate) fn new(salt: u32) -> Beliefs {
-        Beliefs {
+impl FailureDetector {
+    pub(crate) fn new(salt: u32) -> FailureDetector {
+        FailureDetector {
             state: Mutex::default(),
             salt,
             refusals: Default::default(),
@@ -89,78 +91,79 @@ impl Beliefs {
         }
     }
 
-    pub(crate) fn step(&self, view: View, now: Instant) -> Step {
+    pub(crate) fn step(&self, view: GroupView, now: Instant) -> DetectorAction {
         let mut state = self.state.lock();
         if view.leader.is_some_and(|(_, leader)| leader == view.me) || self.trusts(&mut state, &view) {
             state.next_campaign = None;
             state.tries = 0;
-            if view.leader.is_none_or(|(_, leader)| leader == view.me) || state.heard == view.leader {
-                return Step::Nothing;
+            if view.leader.is_none_or(|(_, leader)| leader == view.me) || state.confirmed == view.leader {
+                return DetectorAction::Nothing;
             }
             if state.next_probe.is_some_and(|at| now < at) {
-                return Step::Wait;
+                return DetectorAction::Wait;
             }
-            state.next_probe = Some(now + PROBE_EVERY);
-            return Step::Probe;
+            state.next_probe = Some(now + PROBE_INTERVAL);
+            return DetectorAction::Probe;
         }
-        if !view.may_stand {
-            return Step::Nothing;
+        if !view.may_campaign {
+            return DetectorAction::Nothing;
         }
         match state.next_campaign {
-            // Where none was heard, one may be about to be; the loss of one that was needs no second look.
-            None if view.leader.is_none() || state.heard != view.leader => {
+            // If no leader was confirmed, one may be about to appear, so wait. If a confirmed leader is lost,
+            // campaign immediately.
+            None if view.leader.is_none() || state.confirmed != view.leader => {
                 state.next_campaign = Some(now + self.jitter(state.tries));
-                Step::Wait
+                DetectorAction::Wait
             }
-            Some(at) if now < at => Step::Wait,
+            Some(at) if now < at => DetectorAction::Wait,
             _ => {
                 state.tries = state.tries.wrapping_add(1);
-                let pause = Duration::from_millis(CAMPAIGN_EVERY_MS) + self.jitter(state.tries);
+                let pause = Duration::from_millis(CAMPAIGN_INTERVAL_MS) + self.jitter(state.tries);
                 state.next_campaign = Some(now + pause);
-                Step::Campaign
+                DetectorAction::Campaign
             }
         }
     }
 
-    /// Whether the leader of `view` is held for alive; a vote against it is then refused.
-    pub(crate) fn trusts_leader(&self, view: &View) -> bool {
+    /// Returns true if the leader in `view` is considered alive. Votes against it are then refused.
+    pub(crate) fn trusts_leader(&self, view: &GroupView) -> bool {
         self.trusts(&mut self.state.lock(), view)
     }
 
-    fn trusts(&self, state: &mut State, view: &View) -> bool {
-        let Some(reign) = view.leader else { return false };
-        let Standing::Up { boot } = view.standing else { return false };
-        if state.deposed == Some(reign) {
+    fn trusts(&self, state: &mut DetectorState, view: &GroupView) -> bool {
+        let Some(leader_term) = view.leader else { return false };
+        let PeerStatus::Up { boot } = view.leader_status else { return false };
+        if state.deposed == Some(leader_term) {
             return false;
         }
         match state.boot {
-            Some((known, before)) if known == reign => before == boot,
+            Some((known, before)) if known == leader_term => before == boot,
             _ => {
-                state.boot = Some((reign, boot));
+                state.boot = Some((leader_term, boot));
                 true
             }
         }
     }
 
-    /// An append, or the answer to a probe, came from this leader.
-    pub(crate) fn heard(&self, reign: Reign) {
+    /// Records that an append or a probe response arrived from this leader.
+    pub(crate) fn confirm_leader(&self, leader_term: LeaderTerm) {
         let mut state = self.state.lock();
-        state.heard = Some(reign);
-        if state.deposed == Some(reign) {
+        state.confirmed = Some(leader_term);
+        if state.deposed == Some(leader_term) {
             state.deposed = None;
         }
     }
 
-    /// Its own cell says that it leads no more, or it stands for election itself.
-    pub(crate) fn depose(&self, reign: Reign) {
-        self.state.lock().deposed = Some(reign);
+    /// Records that a leader no longer leads, because its cell reported so or because it is campaigning.
+    pub(crate) fn depose(&self, leader_term: LeaderTerm) {
+        self.state.lock().deposed = Some(leader_term);
     }
 
-    /// Whether the newest leader is known to lead no more.
+    /// Returns true if the newest leader is known to have lost leadership.
     pub(crate) fn is_deposed(&self) -> bool {
         let state = self.state.lock();
-        match (state.deposed, state.heard) {
-            (Some((deposed, _)), Some((heard, _))) => deposed >= heard,
+        match (state.deposed, state.confirmed) {
+            (Some((deposed, _)), Some((confirmed, _))) => deposed >= confirmed,
             (deposed, _) => deposed.is_some(),
         }
     }
@@ -175,69 +178,76 @@ impl Beliefs {
 mod tests {
     use super::*;
 
-    const UP: Standing = Standing::Up { boot: 7 };
-    const REBORN: Standing = Standing::Up { boot: 8 };
+    const UP: PeerStatus = PeerStatus::Up { boot: 7 };
+    const RESTARTED: PeerStatus = PeerStatus::Up { boot: 8 };
 
-    fn view(leader: Option<Reign>, standing: Standing) -> View {
-        View { me: 1, leader, standing, may_stand: true }
+    fn view(leader: Option<LeaderTerm>, status: PeerStatus) -> GroupView {
+        GroupView { me: 1, leader, leader_status: status, may_campaign: true }
     }
 
-    /// What is done within a second of looking every 50 ms.
-    fn within_a_second(beliefs: &Beliefs, view: View, from: Instant) -> Vec<Step> {
-        let steps = (0..20).map(|tick| beliefs.step(view, from + Duration::from_millis(50 * tick)));
-        let mut steps: Vec<Step> = steps.filter(|step| !matches!(step, Step::Nothing | Step::Wait)).collect();
+    /// Returns the actions taken during one second of steps every 50 ms.
+    fn within_a_second(detector: &FailureDetector, view: GroupView, from: Instant) -> Vec<DetectorAction> {
+        let steps = (0..20).map(|tick| detector.step(view, from + Duration::from_millis(50 * tick)));
+        let mut steps: Vec<DetectorAction> =
+            steps.filter(|step| !matches!(step, DetectorAction::Nothing | DetectorAction::Wait)).collect();
         steps.dedup();
         steps
     }
 
     #[test]
-    fn a_leader_is_left_alone_until_its_cell_is_gone() {
+    fn leader_is_trusted_until_its_cell_fails_or_restarts() {
         let leader = Some((3, 2));
         let (other, mine) = (Some((4, 3)), Some((5, 1)));
-        let rows: Vec<(&str, View, Vec<Step>)> = vec![
-            ("no leader", view(None, Standing::Down), vec![Step::Campaign]),
-            ("this one leads", view(mine, Standing::Down), vec![]),
-            ("found on disk, not confirmed yet", view(leader, UP), vec![Step::Probe]),
-            ("its cell is down", view(leader, Standing::Down), vec![Step::Campaign]),
-            ("it is back in time", view(leader, UP), vec![Step::Probe]),
-            ("its cell restarted", view(leader, REBORN), vec![Step::Campaign]),
-            ("another one leads", view(other, REBORN), vec![Step::Probe]),
-            ("without the first command", View { may_stand: false, ..view(None, UP) }, vec![]),
+        let rows: Vec<(&str, GroupView, Vec<DetectorAction>)> = vec![
+            ("no leader", view(None, PeerStatus::Down), vec![DetectorAction::Campaign]),
+            ("this one leads", view(mine, PeerStatus::Down), vec![]),
+            ("found on disk, not confirmed yet", view(leader, UP), vec![DetectorAction::Probe]),
+            ("its cell is down", view(leader, PeerStatus::Down), vec![DetectorAction::Campaign]),
+            ("it is back in time", view(leader, UP), vec![DetectorAction::Probe]),
+            ("its cell restarted", view(leader, RESTARTED), vec![DetectorAction::Campaign]),
+            ("another one leads", view(other, RESTARTED), vec![DetectorAction::Probe]),
+            ("without the first command", GroupView { may_campaign: false, ..view(None, UP) }, vec![]),
         ];
-        let beliefs = Beliefs::new(1);
+        let detector = FailureDetector::new(1);
         let mut now = Instant::now();
-        for (what, view, expected) in rows {
-            assert_eq!(within_a_second(&beliefs, view, now), expected, "{what}");
+        for (case, view, expected) in rows {
+            assert_eq!(within_a_second(&detector, view, now), expected, "{case}");
             now += Duration::from_secs(5);
         }
-        beliefs.heard((4, 3));
-        assert_eq!(within_a_second(&beliefs, view(other, REBORN), now), [], "confirmed");
-        beliefs.depose((4, 3));
-        assert!(beliefs.is_deposed());
+        detector.confirm_leader((4, 3));
+        assert_eq!(within_a_second(&detector, view(other, RESTARTED), now), [], "confirmed");
+        detector.depose((4, 3));
+        assert!(detector.is_deposed());
         now += Duration::from_secs(5);
-        assert_eq!(within_a_second(&beliefs, view(other, REBORN), now), [Step::Campaign], "deposed");
-        assert!(!beliefs.trusts_leader(&view(other, REBORN)));
-        beliefs.heard((6, 2));
-        assert!(!beliefs.is_deposed());
+        assert_eq!(
+            within_a_second(&detector, view(other, RESTARTED), now),
+            [DetectorAction::Campaign],
+            "deposed"
+        );
+        assert!(!detector.trusts_leader(&view(other, RESTARTED)));
+        detector.confirm_leader((6, 2));
+        assert!(!detector.is_deposed());
     }
 
     #[test]
-    fn a_group_is_left_unvisited_only_with_a_leader_that_was_heard() {
-        let (beliefs, now) = (Beliefs::new(1), Instant::now());
-        let twice = |standing| [(); 2].map(|()| beliefs.step(view(Some((3, 2)), standing), now));
-        assert_eq!(twice(UP), [Step::Probe, Step::Wait]);
-        beliefs.heard((3, 2));
-        assert_eq!(twice(UP), [Step::Nothing, Step::Nothing]);
-        assert_eq!(twice(Standing::Down), [Step::Campaign, Step::Wait]);
+    fn ticks_stop_only_for_a_confirmed_leader() {
+        let (detector, now) = (FailureDetector::new(1), Instant::now());
+        let twice = |status| [(); 2].map(|()| detector.step(view(Some((3, 2)), status), now));
+        assert_eq!(twice(UP), [DetectorAction::Probe, DetectorAction::Wait]);
+        detector.confirm_leader((3, 2));
+        assert_eq!(twice(UP), [DetectorAction::Nothing, DetectorAction::Nothing]);
+        assert_eq!(twice(PeerStatus::Down), [DetectorAction::Campaign, DetectorAction::Wait]);
     }
 
     #[test]
-    fn rivals_stand_at_different_times() {
+    fn candidates_campaign_at_different_times() {
         let now = Instant::now();
         let first = |salt| {
-            let beliefs = Beliefs::new(salt);
-            let nobody = view(None, Standing::Down);
-            (0..1000).find(|ms| beliefs.step(nobody, now + Duration::from_millis(*ms)) == Step::Campaign)
+            let detector = FailureDetector::new(salt);
+            let leaderless = view(None, PeerStatus::Down);
+            (0..1000).find(|ms| {
+                detector.step(leaderless, now + Duration::from_millis(*ms)) == DetectorAction::Campaign
+            })
         };
         let mut times: Vec<_> = (0..10).map(first).collect();
         assert!(times.iter().all(Option::is_some));

@@ -1,14 +1,14 @@
-//! What clients and other replicas ask of a group, and who answers it.
+//! Routes and handles the requests of clients and of other replicas.
 //!
-//! A write goes to the leader, wherever that is, and is acknowledged once it is applied *here* too, so that
-//! whoever reads next on this replica finds it. A read asks the leader how far it must see and waits until
-//! this replica has come so far; readers that come meanwhile share one question. Writes with a fence belong to
-//! loops of the leader and never leave this process (DESIGN §5).
+//! A write is sent to the leader and is acknowledged once it is also applied on *this* replica, so that the
+//! next local read sees it. A read requests the read index from the leader and waits until this replica has
+//! applied it; concurrent reads share one request. Fenced writes come from the leader's controllers and are
+//! never forwarded (see `docs/architecture.md`).
 //!
-//! A command is sent on again only where it surely had no effect: if a leader could not be reached, or said
-//! that it is none. Where that is not known the client hears so.
+//! A command is resent only if it certainly had no effect: the leader was unreachable or reported that it is
+//! not the leader. If the result is unknown, the client gets an error that says so.
 //!
-//! Not here: who leads, and when somebody should (`member`, `peers`).
+//! Not here: tracking the leader and starting elections (`member`, `peers`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,150 +21,169 @@ use futures::future::{BoxFuture, Shared};
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
-use store_log::Position;
-use store_mvcc::{Applied, Command, Op, Outcome, Revision};
+use store_log::LogPosition;
+use store_mvcc::{AppliedOp, ApplyResult, Revision, WriteCommand, WriteOp};
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoint;
-use crate::member::{GROUP_UNITS, MAX_UNITS, Member, Raft, Unanswered, WEIGHT_UNIT, unavailable};
-use crate::message::{Request, Response};
-use crate::types::{Payload, Proposal, ReplicaId, Vote, position};
+use crate::member::{
+    MAX_GROUP_PERMITS, MAX_HOST_PERMITS, PERMIT_BYTES, PeerCallError, Raft, RaftMember, unavailable,
+};
+use crate::message::{PeerRequest, PeerResponse};
+use crate::types::{CommandProposal, Payload, ReplicaId, Vote, position};
 use crate::{WriteError, codec, storage};
 
-/// How long a write may take before its caller is told to come back. A healthy disk needs a millisecond.
+/// Timeout of a write, after which the caller gets a retryable error. A healthy disk needs about a
+/// millisecond.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a group may be without leader or majority before clients are told (DESIGN §5: within 2 s). An
-/// election takes well under a second.
-const QUORUM_PATIENCE: Duration = Duration::from_millis(1_700);
-/// Looks for a leader at least this often; a change wakes it at once.
-const LEADER_POLL: Duration = Duration::from_millis(50);
-/// The same while nobody leads, when the clients of a thousand groups may be waiting and elections need the time.
-const ELECTION_POLL: Duration = Duration::from_millis(400);
-/// Largest checkpoint taken from a peer, far over any quota: more is an attack on memory.
+/// Time that a request waits for a leader or a quorum. Clients must get an error within 2 s
+/// (`docs/architecture.md`), and an election takes well under a second.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
+/// Maximum interval between attempts to reach the leader. A leader change ends the wait immediately.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The same interval while there is no leader. It is longer because clients of a thousand groups may be
+/// waiting, and the elections need the CPU.
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// Maximum size of a snapshot from a peer. It is far above any quota; a larger one is an attempt to exhaust
+/// memory.
 const MAX_SNAPSHOT_BYTES: u64 = 2 << 30;
-/// A snapshot whose next part has not come by then is given up: its leader is gone, and another begins anew.
-const PART_OVERDUE: Duration = Duration::from_secs(60);
+/// A partial snapshot is discarded if its next part does not arrive within this time. Its leader has then
+/// failed, and the next one starts over.
+const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Who takes a group's writes.
-enum Leader {
-    Here,
-    There(ReplicaId),
-    Nobody,
+/// The location of a group's leader.
+enum LeaderLocation {
+    Local,
+    Remote(ReplicaId),
+    Unknown,
 }
 
-/// A snapshot as far as it has arrived.
-pub(crate) struct Receiving {
+/// A partly received snapshot.
+pub(crate) struct IncomingSnapshot {
     vote: Vote,
     number: u64,
     bytes: BytesMut,
-    /// When its last part came.
-    at: Instant,
+    /// The time at which the last part arrived.
+    last_part_at: Instant,
 }
 
-type Round = Shared<BoxFuture<'static, Result<Option<Position>, WriteError>>>;
+type ReadIndexRound = Shared<BoxFuture<'static, Result<Option<LogPosition>, WriteError>>>;
 
-/// Lets reads that come while a question is on its way share the next one.
+/// Batches read index requests: reads that arrive during one request share the next one.
 #[derive(Default)]
-pub(crate) struct ReadGate {
-    /// The round that has not begun. Nobody who joins it can have been acknowledged something it misses.
-    next: parking_lot::Mutex<Option<Round>>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+pub(crate) struct ReadIndexBatcher {
+    /// The round that has not started yet. It therefore covers every write acknowledged before a reader
+    /// joined it.
+    next: parking_lot::Mutex<Option<ReadIndexRound>>,
+    round_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Member {
+impl RaftMember {
     pub(crate) fn has_peers(&self) -> bool {
         !self.replica.is_sole_voter()
     }
 
-    pub(crate) async fn write(self: &Arc<Self>, command: Command) -> Result<Vec<Applied>, WriteError> {
-        if !self.disk_takes(&command) && !self.has_peers() {
+    pub(crate) async fn write(self: &Arc<Self>, command: WriteCommand) -> Result<Vec<AppliedOp>, WriteError> {
+        if !self.disk_accepts(&command) && !self.has_peers() {
             return Err(WriteError::NoSpace);
         }
         let encoded = codec::encode_command(&command);
-        let limit = self.replica.command_limit();
+        let limit = self.replica.max_command_bytes();
         if encoded.len() > limit {
-            // Later it would end the group's Raft instead of the request.
+            // Reject it now. Later, the error would stop the group's Raft instance instead of only this
+            // request.
             return Err(WriteError::TooLarge { length: encoded.len(), limit });
         }
         let work = async {
-            let _room = self.room_for(&encoded).await?;
+            let _permits = self.acquire_permits(&encoded).await?;
             self.route(Arc::new(command), encoded).await
         };
         tokio::pin!(work);
-        let late = || unavailable("the write timed out".to_owned());
+        let timeout_error = || unavailable("the write timed out".to_owned());
         if self.has_peers() {
-            match tokio::time::timeout(QUORUM_PATIENCE + LEADER_POLL, &mut work).await {
+            match tokio::time::timeout(QUORUM_TIMEOUT + LEADER_POLL_INTERVAL, &mut work).await {
                 Ok(done) => return Ok(done??),
                 Err(_) if !self.has_quorum() => {
                     return Err(unavailable(
                         "a majority of the cluster's replicas is unreachable".to_owned(),
                     ));
                 }
-                // A slow disk, or a long queue before it.
+                // There is a quorum, so the disk is slow or its queue is long. Keep waiting.
                 Err(_) => {}
             }
         }
-        Ok(tokio::time::timeout(WRITE_TIMEOUT, work).await.map_err(|_| late())???)
+        Ok(tokio::time::timeout(WRITE_TIMEOUT, work).await.map_err(|_| timeout_error())???)
     }
 
-    /// A full disk takes deletes, and what leads to one while that leaves room for them.
-    pub(crate) fn disk_takes(&self, command: &Command) -> bool {
+    /// Returns true if the disk can accept the command. A full disk accepts deletes, and writes that lead to
+    /// a delete as long as space for deletes remains.
+    pub(crate) fn disk_accepts(&self, command: &WriteCommand) -> bool {
         let log = &self.replica.log;
-        !grows(command) || log.accepting() || (command.leads_to_delete && !log.exhausted())
+        !grows(command) || log.is_accepting() || (command.leads_to_delete && !log.is_exhausted())
     }
 
-    /// Waits until the command may be in flight: first among the group's own, where it is in nobody else's way.
-    async fn room_for(&self, encoded: &Bytes) -> Result<[SemaphorePermit<'_>; 2], WriteError> {
-        let units = units(encoded);
-        let own =
-            self.share.acquire_many(units.min(GROUP_UNITS as u32)).await.map_err(|_| WriteError::Closed)?;
-        Ok([own, self.in_flight.acquire_many(units).await.map_err(|_| WriteError::Closed)?])
+    /// Acquires in-flight permits for the command. The group's own permits come first, so that waiting for
+    /// them blocks no other group.
+    async fn acquire_permits(&self, encoded: &Bytes) -> Result<[SemaphorePermit<'_>; 2], WriteError> {
+        let permits = permit_count(encoded);
+        let own = self
+            .group_in_flight
+            .acquire_many(permits.min(MAX_GROUP_PERMITS as u32))
+            .await
+            .map_err(|_| WriteError::Closed)?;
+        Ok([own, self.in_flight.acquire_many(permits).await.map_err(|_| WriteError::Closed)?])
     }
 
-    async fn route(self: &Arc<Self>, command: Arc<Command>, encoded: Bytes) -> Result<Outcome, WriteError> {
-        if let Some(outcome) = self.take_alone(&command, &encoded).await? {
-            return Ok(outcome);
+    async fn route(
+        self: &Arc<Self>,
+        command: Arc<WriteCommand>,
+        encoded: Bytes,
+    ) -> Result<ApplyResult, WriteError> {
+        if let Some(result) = self.try_write_direct(&command, &encoded).await? {
+            return Ok(result);
         }
         let fenced = command.fence.is_some();
-        let deadline = Instant::now() + QUORUM_PATIENCE;
+        let deadline = Instant::now() + QUORUM_TIMEOUT;
         loop {
-            let using = self.open().await?;
-            let done = match self.leader(&using.0.raft) {
-                Leader::Here => self.take(command.clone(), encoded.clone()).await.map(|(_, outcome)| outcome),
-                Leader::There(leader) if !fenced => self.forward(leader, encoded.clone()).await,
-                Leader::There(_) | Leader::Nobody => Err(WriteError::NoLeader),
+            let guard = self.open().await?;
+            let done = match self.leader(&guard.0.raft) {
+                LeaderLocation::Local => {
+                    self.propose(command.clone(), encoded.clone()).await.map(|(_, result)| result)
+                }
+                LeaderLocation::Remote(leader) if !fenced => self.forward(leader, encoded.clone()).await,
+                LeaderLocation::Remote(_) | LeaderLocation::Unknown => Err(WriteError::NoLeader),
             };
             match done {
                 Err(WriteError::NoLeader) if !fenced && self.has_peers() && Instant::now() < deadline => {}
                 done => return done,
             }
-            self.leader_changes(&using.0.raft, deadline).await;
+            self.wait_for_leader_change(&guard.0.raft, deadline).await;
         }
     }
 
-    /// Takes a command as the leader. [`WriteError::NoLeader`] means that nothing happened.
-    async fn take(
+    /// Proposes a command as the leader. [`WriteError::NoLeader`] means that it had no effect.
+    async fn propose(
         self: &Arc<Self>,
-        command: Arc<Command>,
+        command: Arc<WriteCommand>,
         encoded: Bytes,
-    ) -> Result<(Position, Outcome), WriteError> {
-        if !self.disk_takes(&command) {
+    ) -> Result<(LogPosition, ApplyResult), WriteError> {
+        if !self.disk_accepts(&command) {
             return Err(WriteError::NoSpace);
         }
-        let using = self.open().await?;
-        using.0.writes.fetch_add(1, Ordering::Relaxed);
-        let raft = &using.0.raft;
-        let deadline = Instant::now() + QUORUM_PATIENCE;
+        let guard = self.open().await?;
+        guard.0.writes.fetch_add(1, Ordering::Relaxed);
+        let raft = &guard.0.raft;
+        let deadline = Instant::now() + QUORUM_TIMEOUT;
         let written = loop {
-            let proposal = Proposal::new(command.clone(), encoded.clone());
+            let proposal = CommandProposal::new(command.clone(), encoded.clone());
             match raft.client_write(proposal).await {
-                // A leader that has not heard of a majority for a while takes nothing before it has: there are
-                // no heartbeats, so that is so for every group that was quiet.
-                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(why)))
-                    if why.reason == ForwardReason::LeaseExpired && Instant::now() < deadline =>
+                // A leader without recent contact with a majority must confirm its leadership first. There
+                // are no heartbeats, so this happens for every group that was quiet.
+                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
+                    if forward.reason == ForwardReason::LeaseExpired && Instant::now() < deadline =>
                 {
-                    self.confirm(raft).await?;
+                    self.confirm_leadership(raft).await?;
                 }
                 written => break written,
             }
@@ -173,68 +192,68 @@ impl Member {
             Ok(response) => {
                 self.checkpoint_if_due();
                 match response.data.0 {
-                    Some(outcome) => Ok((position(&response.log_id), outcome)),
+                    Some(result) => Ok((position(&response.log_id), result)),
                     None => Err(unavailable("the write was replaced by another leader's".to_owned())),
                 }
             }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(WriteError::NoLeader),
-            // In the log here, and maybe of others too: another leader may yet commit it.
+            // The entry is in this log and possibly in others, so another leader may still commit it.
             Err(RaftError::APIError(other)) => Err(unavailable(other.to_string())),
             Err(RaftError::Fatal(fatal)) => {
-                self.discard(&using.0);
+                self.discard(&guard.0);
                 if self.is_closed() { Err(WriteError::Closed) } else { Err(unavailable(fatal.to_string())) }
             }
         }
     }
 
-    /// Has the leader take a command, and waits until it is applied here.
-    async fn forward(&self, leader: ReplicaId, entry: Bytes) -> Result<Outcome, WriteError> {
-        let expecting = self.replica.expect();
-        let at = match self.ask(leader, Request::Write { entry }).await {
-            Ok(Response::Written { at }) => at,
-            Ok(Response::NotLeader) | Err(Unanswered::NotSent) => return Err(WriteError::NoLeader),
-            Ok(Response::NoSpace) => return Err(WriteError::NoSpace),
-            Ok(Response::Failed { reason }) | Err(Unanswered::Lost(reason)) => {
+    /// Forwards a command to the leader and waits until it is applied here.
+    async fn forward(&self, leader: ReplicaId, entry: Bytes) -> Result<ApplyResult, WriteError> {
+        let waiter = self.replica.retain_results();
+        let at = match self.call_peer(leader, PeerRequest::Write { entry }).await {
+            Ok(PeerResponse::Written { at }) => at,
+            Ok(PeerResponse::NotLeader) | Err(PeerCallError::NotSent) => return Err(WriteError::NoLeader),
+            Ok(PeerResponse::NoSpace) => return Err(WriteError::NoSpace),
+            Ok(PeerResponse::Failed { reason }) | Err(PeerCallError::Lost(reason)) => {
                 return Err(unavailable(reason));
             }
             Ok(_) => return Err(unavailable("the leader's response does not match the request".to_owned())),
         };
-        let outcome = expecting.outcome(at).await;
-        outcome.ok_or_else(|| unavailable("the result of the write is unknown on this replica".to_owned()))
+        let result = waiter.wait_for_result(at).await;
+        result.ok_or_else(|| unavailable("the result of the write is unknown on this replica".to_owned()))
     }
 
     pub(crate) async fn read_index(self: &Arc<Self>) -> Result<Revision, WriteError> {
         if self.is_closed() {
             return Err(WriteError::Closed);
         }
-        if self.leads_in().is_some() && self.replica.is_sole_voter() {
-            // Whoever was told of a write was told after it was applied here, and nobody else could have
-            // taken one.
+        if self.leader_term().is_some() && self.replica.is_sole_voter() {
+            // Every acknowledged write was applied here first, and no other replica can accept writes.
             return Ok(self.space().revision());
         }
         let work = async {
-            if let Some(at) = self.read_at().await? {
-                self.replica.reaches(at.index).await;
+            if let Some(at) = self.read_position().await? {
+                self.replica.wait_applied(at.index).await;
             }
             Ok(self.space().revision())
         };
-        let late = |_| unavailable("the cluster's replicas did not respond in time".to_owned());
-        tokio::time::timeout(QUORUM_PATIENCE + LEADER_POLL, work).await.map_err(late)?
+        let timeout_error = |_| unavailable("the cluster's replicas did not respond in time".to_owned());
+        tokio::time::timeout(QUORUM_TIMEOUT + LEADER_POLL_INTERVAL, work).await.map_err(timeout_error)?
     }
 
-    /// Up to where a read that begins now has to see.
-    async fn read_at(self: &Arc<Self>) -> Result<Option<Position>, WriteError> {
+    /// Returns the position that a read starting now must observe.
+    async fn read_position(self: &Arc<Self>) -> Result<Option<LogPosition>, WriteError> {
         let round = {
             let mut next = self.reads.next.lock();
             let join = next.get_or_insert_with(|| {
-                // Weak: the round lies in the member until somebody needs it.
-                let (member, turn) = (Arc::downgrade(self), self.reads.turn.clone());
+                // Use a weak reference, because the member stores this future until it is polled.
+                let (member, round_lock) = (Arc::downgrade(self), self.reads.round_lock.clone());
                 let round = async move {
-                    let _turn = turn.lock().await;
+                    let _guard = round_lock.lock().await;
                     let member = member.upgrade().ok_or(WriteError::Closed)?;
-                    // Whoever comes from now on may have been told of a write that this question misses.
+                    // Readers that arrive from now on need a new round, because this one may miss a write
+                    // acknowledged to them.
                     member.reads.next.lock().take();
-                    member.ask_read_at().await
+                    member.request_read_position().await
                 };
                 round.boxed().shared()
             });
@@ -243,53 +262,55 @@ impl Member {
         round.await
     }
 
-    async fn ask_read_at(&self) -> Result<Option<Position>, WriteError> {
-        let deadline = Instant::now() + QUORUM_PATIENCE;
+    async fn request_read_position(&self) -> Result<Option<LogPosition>, WriteError> {
+        let deadline = Instant::now() + QUORUM_TIMEOUT;
         loop {
-            let using = self.open().await?;
-            let answer = match self.leader(&using.0.raft) {
-                Leader::Here => self.confirm(&using.0.raft).await,
-                Leader::There(leader) => match self.ask(leader, Request::ReadIndex).await {
-                    Ok(Response::ReadAt { at }) => Ok(at),
-                    _ => Err(WriteError::NoLeader),
-                },
-                Leader::Nobody => Err(WriteError::NoLeader),
+            let guard = self.open().await?;
+            let response = match self.leader(&guard.0.raft) {
+                LeaderLocation::Local => self.confirm_leadership(&guard.0.raft).await,
+                LeaderLocation::Remote(leader) => {
+                    match self.call_peer(leader, PeerRequest::ReadIndex).await {
+                        Ok(PeerResponse::ReadAt { at }) => Ok(at),
+                        _ => Err(WriteError::NoLeader),
+                    }
+                }
+                LeaderLocation::Unknown => Err(WriteError::NoLeader),
             };
-            match answer {
+            match response {
                 Err(WriteError::NoLeader) if self.has_peers() && Instant::now() < deadline => {}
-                answer => return answer,
+                response => return response,
             }
-            self.leader_changes(&using.0.raft, deadline).await;
+            self.wait_for_leader_change(&guard.0.raft, deadline).await;
         }
     }
 
-    /// Makes sure that this replica leads still; says what is committed.
-    pub(crate) async fn confirm(&self, raft: &Raft) -> Result<Option<Position>, WriteError> {
+    /// Confirms with a quorum that this replica is still the leader, and returns the committed position.
+    pub(crate) async fn confirm_leadership(&self, raft: &Raft) -> Result<Option<LogPosition>, WriteError> {
         match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(Some(position(read.log_id()))),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(WriteError::NoLeader),
-            // Not confirmed in time: asked again until the caller's patience ends.
+            // Not confirmed in time. The caller retries until its deadline.
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(WriteError::NoLeader),
             Err(RaftError::Fatal(fatal)) => Err(unavailable(fatal.to_string())),
         }
     }
 
-    fn leader(&self, raft: &Raft) -> Leader {
+    fn leader(&self, raft: &Raft) -> LeaderLocation {
         if self.replica.is_sole_voter() {
-            return Leader::Here;
+            return LeaderLocation::Local;
         }
         let view = self.view(raft);
         match view.leader {
-            _ if self.is_ousted() => Leader::Nobody,
-            Some((_, leader)) if leader == view.me => Leader::Here,
-            // One that is gone would keep its callers waiting for nothing.
-            Some((_, leader)) if self.beliefs.trusts_leader(&view) => Leader::There(leader),
-            _ => Leader::Nobody,
+            _ if self.is_removed() => LeaderLocation::Unknown,
+            Some((_, leader)) if leader == view.me => LeaderLocation::Local,
+            // Do not forward to a failed leader, which would only keep callers waiting.
+            Some((_, leader)) if self.failure_detector.trusts_leader(&view) => LeaderLocation::Remote(leader),
+            _ => LeaderLocation::Unknown,
         }
     }
 
-    /// Waits until somebody else leads, for a moment at most.
-    async fn leader_changes(&self, raft: &Raft, deadline: Instant) {
+    /// Waits until the leader changes, but at most for one poll interval.
+    async fn wait_for_leader_change(&self, raft: &Raft, deadline: Instant) {
         let mut metrics = raft.metrics();
         let before = metrics.borrow_and_update().current_leader;
         let changes = async {
@@ -300,133 +321,144 @@ impl Member {
             }
             std::future::pending().await
         };
-        let pause = if matches!(self.leader(raft), Leader::Nobody) { ELECTION_POLL } else { LEADER_POLL };
+        let pause = if matches!(self.leader(raft), LeaderLocation::Unknown) {
+            ELECTION_POLL_INTERVAL
+        } else {
+            LEADER_POLL_INTERVAL
+        };
         let _ = tokio::time::timeout_at(deadline.min(Instant::now() + pause), changes).await;
     }
 
-    /// Answers a replica elsewhere.
-    pub(crate) async fn receive(self: &Arc<Self>, from: CellId, request: Request) -> Response {
-        match self.answer(from, request).await {
+    /// Handles a request from another replica.
+    pub(crate) async fn receive(self: &Arc<Self>, from: CellId, request: PeerRequest) -> PeerResponse {
+        match self.handle_request(from, request).await {
             Ok(response) => response,
-            Err(reason) => Response::Failed { reason },
+            Err(reason) => PeerResponse::Failed { reason },
         }
     }
 
-    async fn answer(self: &Arc<Self>, from: CellId, request: Request) -> Result<Response, String> {
-        let using = self.open().await.map_err(|error| error.to_string())?;
-        let raft = &using.0.raft;
+    async fn handle_request(
+        self: &Arc<Self>,
+        from: CellId,
+        request: PeerRequest,
+    ) -> Result<PeerResponse, String> {
+        let guard = self.open().await.map_err(|error| error.to_string())?;
+        let raft = &guard.0.raft;
         Ok(match request {
-            Request::Append(append) => {
-                // A leader with room must not use up what a full disk here has left for everybody's deletes.
-                let adds = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(one) if grows(one.command()));
-                if append.entries.iter().any(adds) && self.replica.log.exhausted() {
+            PeerRequest::Append(append) => {
+                // A leader that has disk space must not use up the space that this full disk reserves for
+                // deletes.
+                let adds = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(proposal) if grows(proposal.command()));
+                if append.entries.iter().any(adds) && self.replica.log.is_exhausted() {
                     return Err(WriteError::NoSpace.to_string());
                 }
                 let vote = append.vote;
-                let answer = raft.append_entries(append).await.map_err(|error| error.to_string())?;
-                if !matches!(answer, openraft::raft::AppendEntriesResponse::HigherVote(_)) {
-                    self.beliefs.heard((vote.leader_id.term, vote.leader_id.voted_for));
+                let response = raft.append_entries(append).await.map_err(|error| error.to_string())?;
+                if !matches!(response, openraft::raft::AppendEntriesResponse::HigherVote(_)) {
+                    self.failure_detector.confirm_leader((vote.leader_id.term, vote.leader_id.voted_for));
                 }
-                Response::Append(answer)
+                PeerResponse::Append(response)
             }
-            Request::Vote(vote) => {
-                self.candidate_is(vote.vote.leader_id.voted_for);
-                Response::Vote(raft.vote(vote).await.map_err(|error| error.to_string())?)
+            PeerRequest::Vote(vote) => {
+                self.observe_candidate(vote.vote.leader_id.voted_for);
+                PeerResponse::Vote(raft.vote(vote).await.map_err(|error| error.to_string())?)
             }
-            Request::PreVote { vote, deposed } => {
-                self.candidate_is(vote.vote.leader_id.voted_for);
+            PeerRequest::PreVote { vote, deposed } => {
+                self.observe_candidate(vote.vote.leader_id.voted_for);
                 let view = self.view(raft);
                 let leads = view.leader.is_some_and(|(_, leader)| leader == view.me) && self.has_quorum();
-                if leads || (!deposed && self.beliefs.trusts_leader(&view)) {
+                if leads || (!deposed && self.failure_detector.trusts_leader(&view)) {
                     return Err("the leader is alive".to_owned());
                 }
-                self.give_up_leader(raft).await;
-                Response::Vote(raft.pre_vote(vote).await.map_err(|error| error.to_string())?)
+                self.expire_leader_lease(raft).await;
+                PeerResponse::Vote(raft.pre_vote(vote).await.map_err(|error| error.to_string())?)
             }
-            Request::Snapshot { vote, number, offset, total, part } => {
-                match self.gather(vote, number, offset, total, &part).await? {
-                    None => Response::More,
+            PeerRequest::Snapshot { vote, number, offset, total, part } => {
+                match self.add_snapshot_part(vote, number, offset, total, &part).await? {
+                    None => PeerResponse::More,
                     Some(bytes) => {
                         let checkpoint =
                             Checkpoint::decode(self.tenant(), &bytes).map_err(|error| error.to_string())?;
                         drop(bytes);
                         let snapshot = storage::received(checkpoint);
                         let installed = raft.install_full_snapshot(vote, snapshot).await;
-                        Response::Snapshot { vote: installed.map_err(|error| error.to_string())?.vote }
+                        PeerResponse::Snapshot { vote: installed.map_err(|error| error.to_string())?.vote }
                     }
                 }
             }
-            Request::Transfer(transfer) => {
-                let answer =
+            PeerRequest::Transfer(transfer) => {
+                let response =
                     raft.handle_transfer_leader(transfer).await.map_err(|fatal| fatal.to_string())?;
-                Response::Transfer { accepted: answer.is_ok() }
+                PeerResponse::Transfer { accepted: response.is_ok() }
             }
-            Request::Describe => Response::Described(self.describe(raft, from)),
-            Request::Join { version } => self.join(from, version).await?,
-            Request::Reverted { index } => {
+            PeerRequest::Describe => PeerResponse::Described(self.describe(raft, from)),
+            PeerRequest::Join { version } => self.join(from, version).await?,
+            PeerRequest::Reverted { index } => {
                 let reason = format!("the replica has lost entry {index}, which it had acknowledged");
-                self.directory.oust(self.tenant(), self.replica.id, &reason);
+                self.registry.mark_removed(self.tenant(), self.replica.id, &reason);
                 return Err(reason);
             }
-            Request::Write { entry } => self.take_forwarded(raft, entry).await?,
-            Request::ReadIndex => match self.leader(raft) {
-                // Through the gate: questions of several replicas share an answer as well.
-                Leader::Here => match self.read_at().await {
-                    Ok(at) => Response::ReadAt { at },
-                    Err(WriteError::NoLeader) if !matches!(self.leader(raft), Leader::Here) => {
-                        Response::NotLeader
+            PeerRequest::Write { entry } => self.propose_forwarded(raft, entry).await?,
+            PeerRequest::ReadIndex => match self.leader(raft) {
+                // Use the batcher, so that requests from several replicas also share a round.
+                LeaderLocation::Local => match self.read_position().await {
+                    Ok(at) => PeerResponse::ReadAt { at },
+                    Err(WriteError::NoLeader) if !matches!(self.leader(raft), LeaderLocation::Local) => {
+                        PeerResponse::NotLeader
                     }
-                    // It leads and cannot prove it now: no reason to depose it.
-                    Err(_) => return Ok(Response::More),
+                    // This replica leads but cannot confirm it right now. That is no reason to depose it.
+                    Err(_) => return Ok(PeerResponse::More),
                 },
-                Leader::There(_) | Leader::Nobody => Response::NotLeader,
+                LeaderLocation::Remote(_) | LeaderLocation::Unknown => PeerResponse::NotLeader,
             },
         })
     }
 
-    async fn take_forwarded(self: &Arc<Self>, raft: &Raft, entry: Bytes) -> Result<Response, String> {
-        if !matches!(self.leader(raft), Leader::Here) {
-            return Ok(Response::NotLeader);
+    async fn propose_forwarded(self: &Arc<Self>, raft: &Raft, entry: Bytes) -> Result<PeerResponse, String> {
+        if !matches!(self.leader(raft), LeaderLocation::Local) {
+            return Ok(PeerResponse::NotLeader);
         }
-        let nowhere = Position { term: 0, index: 0 };
-        let decoded = codec::decode_entry(nowhere, &entry).map_err(|error| error.to_string())?;
+        let placeholder = LogPosition { term: 0, index: 0 };
+        let decoded = codec::decode_entry(placeholder, &entry).map_err(|error| error.to_string())?;
         let Payload::Normal(proposal) = decoded.payload else {
             return Err("the forwarded entry is not a command".to_owned());
         };
         if proposal.command().fence.is_some() {
             return Err("a fenced write cannot be forwarded".to_owned());
         }
-        if entry.len() > self.replica.command_limit() {
+        if entry.len() > self.replica.max_command_bytes() {
             return Err("the command exceeds the size limit".to_owned());
         }
-        let _room = self.room_for(&entry).await.map_err(|error| error.to_string())?;
-        match self.take(proposal.command().clone(), entry).await {
-            Ok((at, _)) => Ok(Response::Written { at }),
-            Err(WriteError::NoLeader) => Ok(Response::NotLeader),
-            Err(WriteError::NoSpace) => Ok(Response::NoSpace),
+        let _permits = self.acquire_permits(&entry).await.map_err(|error| error.to_string())?;
+        match self.propose(proposal.command().clone(), entry).await {
+            Ok((at, _)) => Ok(PeerResponse::Written { at }),
+            Err(WriteError::NoLeader) => Ok(PeerResponse::NotLeader),
+            Err(WriteError::NoSpace) => Ok(PeerResponse::NoSpace),
             Err(other) => Err(other.to_string()),
         }
     }
 
-    /// Whoever stands for election does not lead.
-    fn candidate_is(&self, candidate: ReplicaId) {
-        if let Some(reign) = self.reign().filter(|(_, leader)| *leader == candidate) {
-            self.depose(reign);
+    /// Deposes the known leader if it is the candidate, because a candidate is not leading.
+    fn observe_candidate(&self, candidate: ReplicaId) {
+        if let Some(leader_term) = self.current_leader().filter(|(_, leader)| *leader == candidate) {
+            self.depose(leader_term);
         }
     }
 
-    /// Lets go of a snapshot that is not going to be finished; it may be as large as a cluster's whole state.
-    pub(crate) fn give_up_overdue(&self, now: Instant) {
-        // Whoever holds the lock is adding to it.
+    /// Discards a partial snapshot that has timed out. It may be as large as a cluster's whole state.
+    pub(crate) fn discard_stalled_snapshot(&self, now: Instant) {
+        // If the lock is held, a part is being added right now.
         if let Ok(mut slot) = self.receiving.try_lock()
-            && slot.as_ref().is_some_and(|one| now.saturating_duration_since(one.at) > PART_OVERDUE)
+            && slot.as_ref().is_some_and(|incoming| {
+                now.saturating_duration_since(incoming.last_part_at) > SNAPSHOT_PART_TIMEOUT
+            })
         {
             *slot = None;
         }
     }
 
-    /// Adds a part to the snapshot that is arriving; the whole of it, once it is complete.
-    async fn gather(
+    /// Adds a part to the incoming snapshot. Returns the whole snapshot once it is complete.
+    async fn add_snapshot_part(
         &self,
         vote: Vote,
         number: u64,
@@ -439,7 +471,8 @@ impl Member {
         }
         let mut slot = self.receiving.lock().await;
         if offset == 0 {
-            *slot = Some(Receiving { vote, number, bytes: BytesMut::new(), at: Instant::now() });
+            *slot =
+                Some(IncomingSnapshot { vote, number, bytes: BytesMut::new(), last_part_at: Instant::now() });
         }
         let Some(receiving) = slot.as_mut() else {
             return Err("received a snapshot part without the first part".to_owned());
@@ -449,7 +482,7 @@ impl Member {
             return Err(format!("received a snapshot part at offset {offset}, expected {expected}"));
         }
         receiving.bytes.extend_from_slice(part);
-        receiving.at = Instant::now();
+        receiving.last_part_at = Instant::now();
         match (receiving.bytes.len() as u64).cmp(&total) {
             std::cmp::Ordering::Less => Ok(None),
             std::cmp::Ordering::Equal => Ok(slot.take().map(|receiving| receiving.bytes.freeze())),
@@ -461,10 +494,10 @@ impl Member {
     }
 }
 
-fn grows(command: &Command) -> bool {
-    command.ops.iter().any(|op| matches!(op, Op::Put { .. }))
+fn grows(command: &WriteCommand) -> bool {
+    command.ops.iter().any(|op| matches!(op, WriteOp::Put { .. }))
 }
 
-fn units(encoded: &Bytes) -> u32 {
-    (codec::plain_bytes(encoded) / WEIGHT_UNIT + 1).min(MAX_UNITS) as u32
+fn permit_count(encoded: &Bytes) -> u32 {
+    (codec::uncompressed_len(encoded) / PERMIT_BYTES + 1).min(MAX_HOST_PERMITS) as u32
 }

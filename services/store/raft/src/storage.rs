@@ -1,6 +1,6 @@
-//! The log and the state machine, as openraft wants to see them.
+//! Implements openraft's log storage and state machine traits.
 //!
-//! Both are thin: entries live in the cell's shared log, state in [`Replica`].
+//! Both are thin adapters: entries live in the cell's shared log, and the state in [`LocalReplica`].
 
 use std::fmt::Debug;
 use std::io;
@@ -11,54 +11,56 @@ use futures::{Stream, TryStreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::{LogState, OptionalSend, RaftSnapshotBuilder};
-use store_log::{Change, LogError, Record, Urgency};
-use store_mvcc::{DecodeError, Writer};
+use store_log::{LogChange, LogError, LogRecord, SyncUrgency};
+use store_mvcc::{DecodeError, WireWriter};
 
 use crate::checkpoint::Checkpoint;
-use crate::replica::{Replica, Saved};
-use crate::seal::Seal;
-use crate::types::{Entry, LogId, Payload, StoredMembership, Types, Vote, log_id, position};
-use crate::{codec, note};
+use crate::encryption::ReplicaCipher;
+use crate::replica::{LocalReplica, SavedCheckpoint};
+use crate::types::{Entry, LogId, Payload, RaftTypes, StoredMembership, Vote, log_id, position};
+use crate::{codec, metadata};
 
-/// A message to a peer takes no further entry once its commands have so many bytes. openraft bounds only their
-/// number, and a few dozen large ones would be more than a connection takes, which all clusters share.
-const APPEND_BYTES: usize = 512 << 10;
+/// No more entries are added to an append message once its commands reach this size. openraft limits only the
+/// number of entries, and a few dozen large ones would exceed the message limit of the connection, which all
+/// clusters share.
+const MAX_APPEND_BYTES: usize = 512 << 10;
 
 /// The group's part of the shared log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    pub(crate) replica: Arc<Replica>,
+    pub(crate) replica: Arc<LocalReplica>,
 }
 
 impl LogStore {
-    fn submit(&self, change: Change) -> io::Result<()> {
-        // The order within a group is kept, so whatever depends on this is durable no earlier.
+    fn submit(&self, change: LogChange) -> io::Result<()> {
+        // Changes of a group are written in order, so no later change becomes durable before this one.
         self.replica
             .log
-            .submit(self.replica.group, vec![change], Urgency::Soon, |_| {})
+            .submit(self.replica.group, vec![change], SyncUrgency::Soon, |_| {})
             .map_err(LogError::into_io)
     }
 
     fn entry(
         &self,
         index: u64,
-        decode: fn(Option<&Seal>, Record) -> Result<Entry, DecodeError>,
+        decode: fn(Option<&ReplicaCipher>, LogRecord) -> Result<Entry, DecodeError>,
     ) -> io::Result<Option<Entry>> {
-        let Replica { log, group, seal, .. } = &*self.replica;
+        let LocalReplica { log, group, cipher, .. } = &*self.replica;
         if let Some(mut recent) = self.replica.recent(index, index + 1) {
             return Ok(recent.pop());
         }
         let record = log.read(*group, index..index + 1).map_err(LogError::into_io)?.pop();
-        record.map(|record| decode(seal.as_ref(), record).map_err(io::Error::other)).transpose()
+        record.map(|record| decode(cipher.as_ref(), record).map_err(io::Error::other)).transpose()
     }
 }
 
-/// Discards a log that does not hold the entry at which the checkpoint was taken, as Raft does with a snapshot.
+/// Discards the log if it does not contain the entry at which the checkpoint was taken, as Raft does when it
+/// installs a snapshot.
 ///
-/// A checkpoint can reach the disk before the log that leads up to it. After a crash that log ends early, or still
-/// has entries that a new leader had replaced. Blocks.
-pub(crate) fn discard_outdated_log(replica: &Replica) -> Result<(), LogError> {
-    let Some(Saved { applied, .. }) = replica.saved_checkpoint() else { return Ok(()) };
+/// A checkpoint can reach the disk before the log that leads up to it. After a crash, that log may end early
+/// or still contain entries that a new leader had replaced. Blocks.
+pub(crate) fn discard_outdated_log(replica: &LocalReplica) -> Result<(), LogError> {
+    let Some(SavedCheckpoint { applied, .. }) = replica.saved_checkpoint() else { return Ok(()) };
     let (log, group) = (&replica.log, replica.group);
     let found = log.read(group, applied.index..applied.index + 1)?.pop().map(|record| record.position);
     if found.or(log.state(group)?.and_then(|state| state.purged)) == Some(applied) {
@@ -66,13 +68,13 @@ pub(crate) fn discard_outdated_log(replica: &Replica) -> Result<(), LogError> {
     }
     log.submit(
         group,
-        vec![Change::TruncateFrom(applied.index), Change::PurgeTo(applied)],
-        Urgency::Now,
+        vec![LogChange::TruncateFrom(applied.index), LogChange::PurgeTo(applied)],
+        SyncUrgency::Now,
         |_| {},
     )
 }
 
-impl RaftLogReader<Types> for LogStore {
+impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -82,14 +84,14 @@ impl RaftLogReader<Types> for LogStore {
             return Ok(entries);
         }
         let records = self.replica.log.read(self.replica.group, from..to).map_err(LogError::into_io)?;
-        let seal = self.replica.seal.as_ref();
+        let cipher = self.replica.cipher.as_ref();
         records
             .into_iter()
-            .map(|record| codec::decode_record(seal, record).map_err(io::Error::other))
+            .map(|record| codec::decode_record(cipher, record).map_err(io::Error::other))
             .collect()
     }
 
-    /// What is to be applied, one by one: all of it at once may be gigabytes.
+    /// Streams the entries to apply one at a time, because together they may be gigabytes.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -100,16 +102,16 @@ impl RaftLogReader<Types> for LogStore {
         }))
     }
 
-    /// Replication alone reads through this.
+    /// Used only by replication.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for index in start..end {
             let Some(entry) = self.entry(index, codec::record_in_transit)? else { break };
             if let Payload::Normal(proposal) = &entry.payload {
-                bytes += codec::plain_bytes(&proposal.encoded);
+                bytes += codec::uncompressed_len(&proposal.encoded);
             }
             entries.push(entry);
-            if bytes >= APPEND_BYTES {
+            if bytes >= MAX_APPEND_BYTES {
                 break;
             }
         }
@@ -135,10 +137,10 @@ fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
     from..to
 }
 
-impl RaftLogStorage<Types> for LogStore {
+impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = LogStore;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, io::Error> {
         let state =
             self.replica.log.state(self.replica.group).map_err(LogError::into_io)?.unwrap_or_default();
         let last_purged_log_id = state.purged.map(log_id);
@@ -150,18 +152,18 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let change = Change::Note { slot: note::VOTE, value: codec::encode_vote(vote) };
+        let change = LogChange::Metadata { slot: metadata::VOTE, value: codec::encode_vote(vote) };
         self.replica.log.commit(self.replica.group, vec![change]).await.map_err(LogError::into_io)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // With no other voter the end of the log says the same.
+        // For a sole voter, the end of the log is the committed position.
         if self.replica.is_sole_voter() {
             return Ok(());
         }
-        let mut to = Writer::default();
-        codec::write_position(&mut to, committed.as_ref().map(position));
-        self.submit(Change::Note { slot: note::COMMITTED, value: to.finish().into() })
+        let mut writer = WireWriter::default();
+        codec::write_position(&mut writer, committed.as_ref().map(position));
+        self.submit(LogChange::Metadata { slot: metadata::COMMITTED, value: writer.finish().into() })
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -171,7 +173,7 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(self.replica.saved_committed().map_err(io::Error::other)?.map(log_id))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<RaftTypes>) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -180,52 +182,55 @@ impl RaftLogStorage<Types> for LogStore {
         let changes = entries
             .iter()
             .map(|entry| {
-                let seal = self.replica.seal.as_ref();
-                Change::Append(codec::encode_record(seal, position(&entry.log_id), &entry.payload))
+                let cipher = self.replica.cipher.as_ref();
+                LogChange::Append(codec::encode_record(cipher, position(&entry.log_id), &entry.payload))
             })
             .collect();
-        self.replica.remember(&entries);
+        self.replica.cache_recent(&entries);
         let done =
             move |result: Result<(), LogError>| callback.io_completed(result.map_err(LogError::into_io));
-        self.replica.log.submit(self.replica.group, changes, Urgency::Now, done).map_err(LogError::into_io)
+        self.replica
+            .log
+            .submit(self.replica.group, changes, SyncUrgency::Now, done)
+            .map_err(LogError::into_io)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from = last.map_or(0, |log_id| log_id.index() + 1);
-        self.replica.forget_from(from);
-        self.submit(Change::TruncateFrom(from))
+        self.replica.truncate_recent(from);
+        self.submit(LogChange::TruncateFrom(from))
     }
 
     async fn purge(&mut self, to: LogId) -> Result<(), io::Error> {
-        self.submit(Change::PurgeTo(position(&to)))
+        self.submit(LogChange::PurgeTo(position(&to)))
     }
 }
 
-/// The key space, during one opening of Raft.
-pub(crate) struct Machine {
-    pub(crate) replica: Arc<Replica>,
+/// The state machine adapter for one Raft instance.
+pub(crate) struct StateMachine {
+    pub(crate) replica: Arc<LocalReplica>,
     pub(crate) generation: u64,
 }
 
-/// What a snapshot is sent as: the checkpoint on this disk, or one that a peer has sent.
-pub(crate) enum Parcel {
-    Stored(Arc<Replica>),
+/// The data of a Raft snapshot: the checkpoint on this disk, or one received from a peer.
+pub(crate) enum SnapshotSource {
+    Stored(Arc<LocalReplica>),
     Received(Box<Checkpoint>),
 }
 
-impl Parcel {
-    /// The checkpoint itself. Blocks when it has to be read.
-    pub(crate) fn open(self) -> io::Result<Checkpoint> {
+impl SnapshotSource {
+    /// Returns the checkpoint. Blocks if it must be read from disk.
+    pub(crate) fn into_checkpoint(self) -> io::Result<Checkpoint> {
         match self {
-            Parcel::Received(checkpoint) => Ok(*checkpoint),
-            Parcel::Stored(replica) => replica.read_checkpoint(),
+            SnapshotSource::Received(checkpoint) => Ok(*checkpoint),
+            SnapshotSource::Stored(replica) => replica.read_checkpoint(),
         }
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotData = Parcel;
-    type SnapshotBuilder = Builder;
+impl RaftStateMachine<RaftTypes> for StateMachine {
+    type SnapshotData = SnapshotSource;
+    type SnapshotBuilder = CheckpointSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let (applied, membership) = self.replica.applied_state();
@@ -234,7 +239,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
-        Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
+        Strm: Stream<Item = Result<EntryResponder<RaftTypes>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let reply = self.replica.apply(self.generation, &entry)?;
@@ -245,20 +250,20 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { replica: self.replica.clone() }
+    async fn get_snapshot_builder(&mut self) -> CheckpointSnapshotBuilder {
+        CheckpointSnapshotBuilder { replica: self.replica.clone() }
     }
 
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMetaOf<Types>,
-        snapshot: Parcel,
+        meta: &SnapshotMetaOf<RaftTypes>,
+        snapshot: SnapshotSource,
     ) -> Result<(), io::Error> {
         let replica = self.replica.clone();
         let generation = self.generation;
         let expected = meta.last_log_id.as_ref().map(position);
         blocking(move || {
-            let checkpoint = snapshot.open()?;
+            let checkpoint = snapshot.into_checkpoint()?;
             if Some(checkpoint.applied) != expected {
                 return Err(io::Error::other("the snapshot does not match the announced position"));
             }
@@ -267,23 +272,25 @@ impl RaftStateMachine<Types> for Machine {
         .await
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<Types, Parcel>>, io::Error> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<SnapshotOf<RaftTypes, SnapshotSource>>, io::Error> {
         Ok(self.replica.saved_checkpoint().map(|saved| stored(&self.replica, saved)))
     }
 }
 
-/// Hands openraft the checkpoint that is on disk.
+/// Provides openraft with the checkpoint that is on disk.
 ///
-/// It writes none, if it can help it: members write checkpoints before they tell openraft of them, since a
-/// builder that fails, for want of disk say, ends the whole group.
-pub(crate) struct Builder {
-    replica: Arc<Replica>,
+/// It writes one only if none exists. Members write a checkpoint before they trigger a snapshot, because a
+/// failing builder (for example on a full disk) stops the whole Raft instance.
+pub(crate) struct CheckpointSnapshotBuilder {
+    replica: Arc<LocalReplica>,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
-    type SnapshotData = Parcel;
+impl RaftSnapshotBuilder<RaftTypes> for CheckpointSnapshotBuilder {
+    type SnapshotData = SnapshotSource;
 
-    async fn build_snapshot(&mut self) -> Result<SnapshotOf<Types, Parcel>, io::Error> {
+    async fn build_snapshot(&mut self) -> Result<SnapshotOf<RaftTypes, SnapshotSource>, io::Error> {
         if self.replica.saved_checkpoint().is_none() {
             save(&self.replica).await?;
         }
@@ -293,25 +300,25 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-fn stored(replica: &Arc<Replica>, saved: Saved) -> SnapshotOf<Types, Parcel> {
-    let meta = SnapshotMetaOf::<Types> {
+fn stored(replica: &Arc<LocalReplica>, saved: SavedCheckpoint) -> SnapshotOf<RaftTypes, SnapshotSource> {
+    let meta = SnapshotMetaOf::<RaftTypes> {
         last_log_id: Some(log_id(saved.applied)),
         last_membership: saved.membership,
     };
-    SnapshotOf::<Types, Parcel> { meta, snapshot: Parcel::Stored(replica.clone()) }
+    SnapshotOf::<RaftTypes, SnapshotSource> { meta, snapshot: SnapshotSource::Stored(replica.clone()) }
 }
 
-/// The snapshot that a peer has sent.
-pub(crate) fn received(checkpoint: Checkpoint) -> SnapshotOf<Types, Parcel> {
-    let meta = SnapshotMetaOf::<Types> {
+/// Wraps a checkpoint received from a peer as a snapshot.
+pub(crate) fn received(checkpoint: Checkpoint) -> SnapshotOf<RaftTypes, SnapshotSource> {
+    let meta = SnapshotMetaOf::<RaftTypes> {
         last_log_id: Some(log_id(checkpoint.applied)),
         last_membership: checkpoint.membership.clone(),
     };
-    SnapshotOf::<Types, Parcel> { meta, snapshot: Parcel::Received(Box::new(checkpoint)) }
+    SnapshotOf::<RaftTypes, SnapshotSource> { meta, snapshot: SnapshotSource::Received(Box::new(checkpoint)) }
 }
 
-/// Writes a checkpoint of the state as it is now.
-pub(crate) async fn save(replica: &Arc<Replica>) -> io::Result<()> {
+/// Writes a checkpoint of the current state.
+pub(crate) async fn save(replica: &Arc<LocalReplica>) -> io::Result<()> {
     let replica = replica.clone();
     blocking(move || replica.save()).await
 }
@@ -326,32 +333,33 @@ pub(crate) async fn blocking<T: Send + 'static>(
 mod tests {
     use base_ids::TenantId;
     use store_log::memory::MemoryFiles;
-    use store_log::{Log, LogConfig, Position, Record};
-    use store_mvcc::Limits;
+    use store_log::{LogConfig, LogPosition, LogRecord, WriteAheadLog};
+    use store_mvcc::KeySpaceLimits;
 
     use super::*;
-    use crate::checkpoint::Checkpoints;
+    use crate::checkpoint::CheckpointStore;
     use crate::types::Payload;
 
-    fn replica() -> Replica {
-        let log = Log::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 16 << 10 }).unwrap();
-        let checkpoints = Checkpoints::new(Arc::new(MemoryFiles::new()), None).unwrap();
-        Replica::empty(TenantId::generate(), 1, Limits::default(), log, checkpoints, None)
+    fn replica() -> LocalReplica {
+        let log =
+            WriteAheadLog::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 16 << 10 }).unwrap();
+        let checkpoints = CheckpointStore::new(Arc::new(MemoryFiles::new()), None).unwrap();
+        LocalReplica::empty(TenantId::generate(), 1, KeySpaceLimits::default(), log, checkpoints, None)
     }
 
     #[test]
     fn a_log_is_kept_only_if_it_leads_up_to_the_checkpoint() {
-        let checkpoint = Position { term: 2, index: 2 };
+        let checkpoint = LogPosition { term: 2, index: 2 };
         let rows: [(&[u64], bool); 4] =
             [(&[1, 1, 2, 2], true), (&[1, 1], false), (&[1, 3], false), (&[1, 1, 1, 1], false)];
         for (terms, kept) in rows {
             let replica = replica();
             let append = |(index, &term)| {
-                Change::Append(Record { position: Position { term, index }, body: "".into() })
+                LogChange::Append(LogRecord { position: LogPosition { term, index }, body: "".into() })
             };
             replica
                 .log
-                .submit(replica.group, (0..).zip(terms).map(append).collect(), Urgency::Now, drop)
+                .submit(replica.group, (0..).zip(terms).map(append).collect(), SyncUrgency::Now, drop)
                 .unwrap();
             replica.seed(checkpoint, Payload::Blank).unwrap();
             replica.save().unwrap();
@@ -366,11 +374,11 @@ mod tests {
     }
 
     #[test]
-    fn entries_after_a_snapshot_are_not_taken_for_one_another() {
-        let entry = |index| Entry { log_id: log_id(Position { term: 1, index }), payload: Payload::Blank };
+    fn recent_entry_cache_handles_the_gap_after_a_snapshot() {
+        let entry = |index| Entry { log_id: log_id(LogPosition { term: 1, index }), payload: Payload::Blank };
         let replica = replica();
-        replica.remember(&[10, 11].map(entry));
-        replica.remember(&[13, 14].map(entry));
+        replica.cache_recent(&[10, 11].map(entry));
+        replica.cache_recent(&[13, 14].map(entry));
         assert_eq!(replica.recent(13, 14).unwrap()[0].log_id.index(), 13);
     }
 }

@@ -1,8 +1,9 @@
-//! The seam between cells: who carries a group's messages to its replicas elsewhere.
+//! The interface between cells, which carries a group's messages to its other replicas.
 //!
-//! Messages are opaque bytes in our own encoding (`message`); a transport adds addressing, mutual
-//! authentication, batching and back-pressure, and hands what arrives to [`crate::Host::receive`]. It also
-//! watches the other cells, so that groups need no heartbeats of their own (DESIGN §5).
+//! Messages are opaque bytes in our own encoding (`message`). A transport adds addressing, mutual
+//! authentication, batching and backpressure, and passes incoming messages to [`crate::RaftHost::receive`].
+//! It also monitors the other cells, so that groups need no heartbeats of their own (see
+//! `docs/architecture.md`).
 
 use std::fmt;
 
@@ -10,30 +11,30 @@ use base_ids::{CellId, TenantId};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-/// Why a message got no answer.
+/// The reason why a message got no response.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TransportError {
-    /// Nobody is there now, and the message did not leave; asking again at once is no use.
+    /// The cell is unreachable and the message was not sent. An immediate retry will not help.
     #[error("cell {cell} is unreachable: {reason}")]
     Unreachable { cell: CellId, reason: String },
-    /// The connection broke under the message; it may have arrived.
+    /// The connection broke during the call. The message may have arrived.
     #[error("the connection to cell {cell} broke: {reason}")]
     Broken { cell: CellId, reason: String },
 }
 
-/// What this cell knows of another one.
+/// The liveness of another cell, as seen from this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Standing {
-    /// It answers. `boot` differs between any two runs of its process.
+pub enum PeerStatus {
+    /// The cell responds. `boot` identifies the run of its process and changes with every restart.
     Up { boot: u64 },
-    /// It has missed its heartbeats, or was never heard.
+    /// The cell has missed its heartbeats or was never reached.
     Down,
 }
 
-/// Carries one message to another cell and its answer back.
-pub trait Transport: fmt::Debug + Send + Sync + 'static {
-    /// `to` must give the bytes to its [`crate::Host::receive`] for `tenant` and return what that returns.
-    /// Dropping the future gives the message up.
+/// Sends request messages to other cells, returns their responses, and tracks which cells are up.
+pub trait PeerTransport: fmt::Debug + Send + Sync + 'static {
+    /// Sends `message` to the cell `to`, which must pass it to its [`crate::RaftHost::receive`] for `tenant`
+    /// and return the result. Dropping the future abandons the call.
     fn call(
         &self,
         to: CellId,
@@ -41,6 +42,6 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
         message: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
-    /// Whether `cell` is there, as far as this one can tell. Asked often; answers from memory.
-    fn standing(&self, cell: CellId) -> Standing;
+    /// Returns the last known status of `cell`. It is called often and must not do I/O.
+    fn peer_status(&self, cell: CellId) -> PeerStatus;
 }

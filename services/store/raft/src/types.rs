@@ -1,6 +1,7 @@
-//! What this crate tells openraft about itself: ids, entries, answers.
+//! The openraft type configuration: IDs, entries and responses.
 //!
-//! One leader per term (`leader_id_std`), since fences carry terms and must mean one leader.
+//! It uses one leader per term (`leader_id_std`), because a fence carries a term that must identify a single
+//! leader.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,84 +9,85 @@ use std::sync::Arc;
 use base_ids::CellId;
 use bytes::Bytes;
 use openraft::impls::leader_id_std;
-use store_log::Position;
-use store_mvcc::{Command, Outcome};
+use store_log::LogPosition;
+use store_mvcc::{ApplyResult, WriteCommand};
 
 openraft::declare_raft_types!(
-    pub(crate) Types:
-        D = Proposal,
-        R = Reply,
+    pub(crate) RaftTypes:
+        D = CommandProposal,
+        R = ApplyResponse,
         NodeId = u64,
-        Node = Seat,
+        Node = ReplicaLocation,
         Term = u64,
         LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 
-pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
-pub(crate) type Vote = openraft::alias::VoteOf<Types>;
-pub(crate) type Entry = openraft::alias::EntryOf<Types>;
-pub(crate) type Payload = openraft::alias::PayloadOf<Types>;
-pub(crate) type Membership = openraft::Membership<u64, Seat>;
-pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
-pub(crate) type Metrics = openraft::RaftMetrics<Types>;
-pub(crate) type LeaderId = openraft::alias::LeaderIdOf<Types>;
+pub(crate) type LogId = openraft::alias::LogIdOf<RaftTypes>;
+pub(crate) type Vote = openraft::alias::VoteOf<RaftTypes>;
+pub(crate) type Entry = openraft::alias::EntryOf<RaftTypes>;
+pub(crate) type Payload = openraft::alias::PayloadOf<RaftTypes>;
+pub(crate) type Membership = openraft::Membership<u64, ReplicaLocation>;
+pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<RaftTypes>;
+pub(crate) type Metrics = openraft::RaftMetrics<RaftTypes>;
+pub(crate) type LeaderId = openraft::alias::LeaderIdOf<RaftTypes>;
 
-/// A number that names one replica within its group, for ever: it is never given to another.
+/// Identifies one replica within its group. IDs are never reused.
 pub(crate) type ReplicaId = u64;
 
-/// Where a replica sits.
+/// The cell that hosts a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Seat {
+pub(crate) struct ReplicaLocation {
     pub(crate) cell: CellId,
 }
 
-/// A command on its way through consensus.
+/// A command as the payload of a Raft entry.
 #[derive(Clone)]
-pub(crate) struct Proposal {
+pub(crate) struct CommandProposal {
     /// `None` in an entry that was read only to be sent to a peer.
-    command: Option<Arc<Command>>,
-    /// The entry as it goes into the log and to peers, made by whoever proposed, off the group's own task.
+    command: Option<Arc<WriteCommand>>,
+    /// The encoded entry body for the log and for peers. The proposer encodes it, to keep that work off the
+    /// group's Raft task.
     pub(crate) encoded: Bytes,
 }
 
-impl Proposal {
-    pub(crate) fn new(command: Arc<Command>, encoded: Bytes) -> Proposal {
-        Proposal { command: Some(command), encoded }
+impl CommandProposal {
+    pub(crate) fn new(command: Arc<WriteCommand>, encoded: Bytes) -> CommandProposal {
+        CommandProposal { command: Some(command), encoded }
     }
 
-    /// For a peer, who decodes it; it cannot be applied here.
-    pub(crate) fn in_transit(encoded: Bytes) -> Proposal {
-        Proposal { command: None, encoded }
+    /// Creates a proposal that is only sent to a peer, which decodes it. It cannot be applied here.
+    pub(crate) fn in_transit(encoded: Bytes) -> CommandProposal {
+        CommandProposal { command: None, encoded }
     }
 
-    pub(crate) fn command(&self) -> &Arc<Command> {
+    pub(crate) fn command(&self) -> &Arc<WriteCommand> {
         self.command.as_ref().expect("a proposal in transit is never applied")
     }
 }
 
-impl fmt::Debug for Proposal {
+impl fmt::Debug for CommandProposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.encoded.len())
     }
 }
-impl fmt::Display for Proposal {
+impl fmt::Display for CommandProposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
 }
 
-/// What came of an entry; `None` for entries that are no commands.
-pub(crate) struct Reply(pub(crate) Option<Outcome>);
+/// The result of applying an entry. `None` for entries that are not commands.
+pub(crate) struct ApplyResponse(pub(crate) Option<ApplyResult>);
 
-pub(crate) fn log_id(position: Position) -> LogId {
+pub(crate) fn log_id(position: LogPosition) -> LogId {
     LogId::new(leader_id_std_committed(position.term), position.index)
 }
 
-pub(crate) fn position(log_id: &LogId) -> Position {
-    Position { term: log_id.committed_leader_id().term, index: log_id.index() }
+pub(crate) fn position(log_id: &LogId) -> LogPosition {
+    LogPosition { term: log_id.committed_leader_id().term, index: log_id.index() }
 }
 
-fn leader_id_std_committed(term: u64) -> openraft::alias::CommittedLeaderIdOf<Types> {
+fn leader_id_std_committed(term: u64) -> openraft::alias::CommittedLeaderIdOf<RaftTypes> {
     use openraft::vote::RaftLeaderId;
     LeaderId::new(term, 0).to_committed()
 }

@@ -1,8 +1,8 @@
-//! kill -9 in the middle of a thousand concurrent creates: everything acknowledged is there afterwards.
+//! Tests kill -9 during a thousand concurrent creates: every acknowledged write must survive.
 //!
-//! The test starts itself as a child process that writes and prints each name once it is acknowledged, kills
-//! it after a random number of them, opens its directory and looks. Several rounds on the same directory, so
-//! that recovery from recovery is met too.
+//! The test starts itself as a child process, which writes and prints each name once it is acknowledged. The
+//! parent kills the child after a random number of names, opens its directory and checks them. Several rounds
+//! use the same directory, which also tests recovery after an earlier recovery.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -13,25 +13,25 @@ use std::time::{Duration, Instant};
 
 use base_ids::{CellId, TenantId};
 use rand::Rng;
-use store_mvcc::{Command, Expect, Key, Op, Value};
-use store_raft::{Group, Host, HostConfig, KeyFile};
+use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
+use store_raft::{HostConfig, KeyFile, RaftGroup, RaftHost};
 
 const DIRECTORY: &str = "STORE_RAFT_KILL_DIRECTORY";
 const ROUND: &str = "STORE_RAFT_KILL_ROUND";
 const TENANTS: u128 = 8;
 const WRITERS: usize = 1000;
 const ROUNDS: usize = 8;
-/// No new round begins after this.
+/// No new round starts after this time.
 const BUDGET: Duration = Duration::from_secs(20);
 
 fn config(directory: &Path) -> HostConfig {
     let mut config = HostConfig::new(CellId::from_uuid(uuid::Uuid::nil()));
-    // Small, so that segments are freed and groups go to rest while it lasts.
+    // Small values, so that segments are freed and Raft instances are suspended during the test.
     config.log.segment_bytes = 1 << 20;
-    config.rest_after = Duration::from_millis(20);
+    config.suspend_after = Duration::from_millis(20);
     let key = directory.join("provider.key");
-    let key = if key.exists() { KeyFile::read(&key) } else { KeyFile::make(&key) };
-    config.vault = Some(Arc::new(key.expect("the key-encryption key")));
+    let key = if key.exists() { KeyFile::read(&key) } else { KeyFile::create(&key) };
+    config.key_provider = Some(Arc::new(key.expect("the key-encryption key")));
     config
 }
 
@@ -69,13 +69,13 @@ fn kill_after_some(directory: &Path, round: usize, acknowledged: &mut BTreeSet<(
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     let mut taken = 0;
     let mut killed = false;
-    // Read on after the kill: what is in the pipe was acknowledged before.
+    // Keep reading after the kill: the lines in the pipe were acknowledged before it.
     for line in lines {
         let line = line.expect("a line");
         let Some((tenant, name)) = line.strip_prefix("ack ").and_then(|rest| rest.split_once(' ')) else {
             continue;
         };
-        // The last line may be cut.
+        // The last line may be truncated.
         if let (Ok(tenant), Some(name)) = (tenant.parse(), name.strip_suffix('.')) {
             acknowledged.insert((tenant, name.to_owned()));
             taken += 1;
@@ -91,17 +91,17 @@ fn kill_after_some(directory: &Path, round: usize, acknowledged: &mut BTreeSet<(
 
 fn verify(directory: &Path, acknowledged: &BTreeSet<(usize, String)>) {
     runtime().block_on(async {
-        let host = Host::open(directory, config(directory)).await.expect("the directory opens");
+        let host = RaftHost::open(directory, config(directory)).await.expect("the directory opens");
         let mut groups = Vec::new();
         for tenant in tenants() {
             groups.push(host.open_group(tenant).await.expect("the group opens"));
         }
         for (tenant, name) in acknowledged {
-            let found = groups[*tenant].space().get(&Key::new("configmaps", name.as_str()));
+            let found = groups[*tenant].space().get(&StoreKey::new("configmaps", name.as_str()));
             assert!(found.is_some(), "tenant {tenant}: {name} was acknowledged and is lost");
         }
         for group in &groups {
-            // Every write created one key: no revision without its key, none twice.
+            // Every write created one key, so equal counts mean that none was lost or applied twice.
             assert_eq!(group.space().revision().0, group.space().usage().keys);
             let probe = format!("probe-{}", group.space().revision());
             group.write(create(&probe)).await.expect("it is writable");
@@ -110,21 +110,22 @@ fn verify(directory: &Path, acknowledged: &BTreeSet<(usize, String)>) {
     });
 }
 
-fn create(name: &str) -> Command {
-    let value = Value { body: format!("{{\"metadata\":{{\"name\":\"{name}\"}}}}").into(), stamp: "s".into() };
-    let key = Key::new("configmaps", name);
-    let op = Op::Put { key, value, expect: Expect::Absent, expires_at_ms: None, shared: false };
-    Command { ops: vec![op], ..Command::default() }
+fn create(name: &str) -> WriteCommand {
+    let value =
+        StoredValue { body: format!("{{\"metadata\":{{\"name\":\"{name}\"}}}}").into(), stamp: "s".into() };
+    let key = StoreKey::new("configmaps", name);
+    let op = WriteOp::Put { key, value, expect: KeyPrecondition::Absent, expires_at_ms: None, shared: false };
+    WriteCommand { ops: vec![op], ..WriteCommand::default() }
 }
 
 fn write_until_killed(directory: &str, round: &str) -> ! {
     runtime().block_on(async {
-        let host = Host::open(directory, config(directory.as_ref())).await.expect("the directory opens");
-        let mut groups: Vec<Group> = Vec::new();
+        let host = RaftHost::open(directory, config(directory.as_ref())).await.expect("the directory opens");
+        let mut groups: Vec<RaftGroup> = Vec::new();
         for tenant in tenants() {
             let group = match host.open_group(tenant).await {
                 Ok(group) => group,
-                Err(_) => host.create(tenant, Command::default()).await.expect("create"),
+                Err(_) => host.create(tenant, WriteCommand::default()).await.expect("create"),
             };
             groups.push(group);
         }
@@ -137,7 +138,7 @@ fn write_until_killed(directory: &str, round: &str) -> ! {
                     let tenant = (writer + write) % groups.len();
                     let name = format!("{round}-{writer}-{write}");
                     groups[tenant].write(create(&name)).await.expect("a write");
-                    // One write call a line, so that a line is whole or absent.
+                    // Use one write call per line, so that a line is either complete or absent.
                     let line = format!("ack {tenant} {name}.\n");
                     std::io::stdout().lock().write_all(line.as_bytes()).expect("a reader");
                 }

@@ -1,5 +1,5 @@
-//! What a group promises, once, for every kind of group: in memory, on disk, on disk and reopened, on three
-//! cells and asked at any of them, on three cells of which one is cut off, or paused.
+//! One behavior suite that runs against every kind of group: in memory, on disk, on disk with reopening, on
+//! three cells with requests to any of them, and on three cells of which one is partitioned or paused.
 
 mod cells;
 mod tenancy;
@@ -11,35 +11,41 @@ use std::time::Duration;
 use base_ids::{CellId, TenantId};
 use futures::FutureExt;
 use store_mvcc::{
-    Command, EventKind, Expect, Key, Limits, Op, Quota, ReadError, Rejected, Revision, Space, Term, Value,
+    ApplyError, EventKind, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision, StorageQuota,
+    StoreKey, StoredValue, Term, WriteCommand, WriteOp,
 };
-use store_raft::{Group, Host, HostConfig, HostError, WriteError};
+use store_raft::{HostConfig, HostError, RaftGroup, RaftHost, WriteError};
 
-const LIMITS: Limits =
-    Limits { quota_bytes: 100 << 10, ring_bytes: 8 << 10, history_ms: 60_000, ..Limits::DEFAULT };
+const LIMITS: KeySpaceLimits = KeySpaceLimits {
+    quota_bytes: 100 << 10,
+    ring_bytes: 8 << 10,
+    history_ms: 60_000,
+    ..KeySpaceLimits::DEFAULT
+};
 
-/// One kind of group, and how to let it go through what a restart is to it.
-struct World {
-    group: Group,
-    disk: Option<(tempfile::TempDir, Arc<Host>, TenantId)>,
+/// One kind of group under test, with the state needed to reopen it or switch replicas.
+struct GroupFixture {
+    group: RaftGroup,
+    disk: Option<(tempfile::TempDir, Arc<RaftHost>, TenantId)>,
     reopens: bool,
-    replicated: Option<Replicated>,
+    replicated: Option<ReplicatedFixture>,
 }
 
-struct Replicated {
-    cells: cells::Cells,
-    /// Those that are there.
-    places: Vec<usize>,
-    asked: usize,
+struct ReplicatedFixture {
+    cells: cells::TestCells,
+    /// Indexes of the reachable cells.
+    reachable: Vec<usize>,
+    request_count: usize,
 }
 
-impl World {
-    /// The group after whatever happens between two requests in this world.
-    async fn next(&mut self) -> Group {
+impl GroupFixture {
+    /// Returns the group for the next request, after reopening it or switching replicas as this fixture
+    /// requires.
+    async fn next_group(&mut self) -> RaftGroup {
         if let Some(replicated) = &mut self.replicated {
-            replicated.asked += 1;
-            let place = replicated.places[replicated.asked % replicated.places.len()];
-            self.group = replicated.cells.group(place).await;
+            replicated.request_count += 1;
+            let index = replicated.reachable[replicated.request_count % replicated.reachable.len()];
+            self.group = replicated.cells.group(index).await;
             self.group.read_index().await.expect("a barrier");
         }
         if self.reopens
@@ -47,24 +53,24 @@ impl World {
         {
             host.close().await;
             let config = config();
-            // The old host's handle goes before the directory is taken again.
+            // Drop the old host before the directory is locked again.
             *host = {
                 let path = directory.path().to_owned();
                 let old = std::mem::replace(host, placeholder().await);
                 drop(old);
-                self.group = Group::in_memory(LIMITS);
-                Host::open(path, config).await.expect("reopen")
+                self.group = RaftGroup::in_memory(LIMITS);
+                RaftHost::open(path, config).await.expect("reopen")
             };
             self.group = host.open_group(*tenant).await.expect("open the group again");
         }
         self.group.clone()
     }
 
-    /// The group where it is led.
-    async fn next_leading(&mut self) -> Group {
-        self.next().await;
+    /// Like `next_group`, but returns the leader's replica.
+    async fn next_leading(&mut self) -> RaftGroup {
+        self.next_group().await;
         if let Some(replicated) = &self.replicated {
-            let leader = replicated.cells.leader(&replicated.places).await;
+            let leader = replicated.cells.leader(&replicated.reachable).await;
             self.group = replicated.cells.group(leader).await;
             self.group.read_index().await.expect("a barrier");
         }
@@ -72,119 +78,133 @@ impl World {
     }
 }
 
-/// `harm` takes a follower out of the group's work.
-async fn on_three_cells(harm: Option<fn(&cells::Cells, CellId)>) -> World {
-    let cells = cells::Cells::start(|config| config.limits = LIMITS).await;
-    let mut places = vec![0, 1, 2];
-    let leader = cells.leader(&places).await;
-    if let Some(harm) = harm {
+/// `fault`, if given, is applied to one follower.
+async fn on_three_cells(fault: Option<fn(&cells::TestCells, CellId)>) -> GroupFixture {
+    let cells = cells::TestCells::start(|config| config.limits = LIMITS).await;
+    let mut indexes = vec![0, 1, 2];
+    let leader = cells.leader(&indexes).await;
+    if let Some(fault) = fault {
         let away = (leader + 1) % 3;
-        harm(&cells, cells.ids[away]);
-        places.retain(|place| *place != away);
+        fault(&cells, cells.ids[away]);
+        indexes.retain(|index| *index != away);
     }
     let group = cells.group(leader).await;
-    World { group, disk: None, reopens: false, replicated: Some(Replicated { cells, places, asked: leader }) }
+    GroupFixture {
+        group,
+        disk: None,
+        reopens: false,
+        replicated: Some(ReplicatedFixture { cells, reachable: indexes, request_count: leader }),
+    }
 }
 
-async fn placeholder() -> Arc<Host> {
+async fn placeholder() -> Arc<RaftHost> {
     let files = || Arc::new(store_log::memory::MemoryFiles::new());
-    Host::open_on(files(), files(), config()).await.expect("a host in memory")
+    RaftHost::open_on(files(), files(), config()).await.expect("a host in memory")
 }
 
 fn config() -> HostConfig {
     let mut config = HostConfig::new(CellId::from_uuid(uuid::Uuid::nil()));
     config.limits = LIMITS;
     config.log.segment_bytes = 1 << 20;
-    config.rest_after = Duration::from_millis(50);
-    config.vault = Some(cells::vault());
+    config.suspend_after = Duration::from_millis(50);
+    config.key_provider = Some(cells::key_provider());
     config
 }
 
-async fn on_disk(reopens: bool) -> World {
+async fn on_disk(reopens: bool) -> GroupFixture {
     let directory = tempfile::tempdir().expect("a directory");
-    let host = Host::open(directory.path(), config()).await.expect("open");
+    let host = RaftHost::open(directory.path(), config()).await.expect("open");
     let tenant = TenantId::generate();
-    let group = host.create(tenant, Command::default()).await.expect("create");
-    World { group, disk: Some((directory, host, tenant)), reopens, replicated: None }
+    let group = host.create(tenant, WriteCommand::default()).await.expect("create");
+    GroupFixture { group, disk: Some((directory, host, tenant)), reopens, replicated: None }
 }
 
-/// Runs one behaviour in every world.
-fn everywhere<F: Future<Output = ()>>(behaviour: impl Fn(World) -> F) {
+/// Runs one behavior against every kind of group.
+fn for_each_fixture<F: Future<Output = ()>>(behavior: impl Fn(GroupFixture) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime").block_on(async {
-        let memory = World { group: Group::in_memory(LIMITS), disk: None, reopens: false, replicated: None };
-        behaviour(memory).await;
-        behaviour(on_disk(false).await).await;
-        behaviour(on_disk(true).await).await;
-        behaviour(on_three_cells(None).await).await;
-        behaviour(on_three_cells(Some(|cells, cell| cells.net.cut_off(cell, &cells.ids))).await).await;
-        behaviour(on_three_cells(Some(|cells, cell| cells.net.pause(cell))).await).await;
+        let memory = GroupFixture {
+            group: RaftGroup::in_memory(LIMITS),
+            disk: None,
+            reopens: false,
+            replicated: None,
+        };
+        behavior(memory).await;
+        behavior(on_disk(false).await).await;
+        behavior(on_disk(true).await).await;
+        behavior(on_three_cells(None).await).await;
+        behavior(on_three_cells(Some(|cells, cell| cells.net.cut_off(cell, &cells.ids))).await).await;
+        behavior(on_three_cells(Some(|cells, cell| cells.net.pause(cell))).await).await;
     });
 }
 
-fn key(name: &str) -> Key {
-    Key::new("things", name)
+fn key(name: &str) -> StoreKey {
+    StoreKey::new("things", name)
 }
 
-fn put(name: &str, body: &str, expect: Expect) -> Op {
-    let value = Value { body: body.to_owned().into(), stamp: "s".into() };
-    Op::Put { key: key(name), value, expect, expires_at_ms: None, shared: false }
+fn put(name: &str, body: &str, expect: KeyPrecondition) -> WriteOp {
+    let value = StoredValue { body: body.to_owned().into(), stamp: "s".into() };
+    WriteOp::Put { key: key(name), value, expect, expires_at_ms: None, shared: false }
 }
 
-fn delete(name: &str, expect: Expect) -> Op {
-    Op::Delete { key: key(name), expect }
+fn delete(name: &str, expect: KeyPrecondition) -> WriteOp {
+    WriteOp::Delete { key: key(name), expect }
 }
 
-fn command(ops: Vec<Op>) -> Command {
-    Command { ops, at_ms: 1_000, ..Command::default() }
+fn command(ops: Vec<WriteOp>) -> WriteCommand {
+    WriteCommand { ops, at_ms: 1_000, ..WriteCommand::default() }
 }
 
-fn body(space: &Space, name: &str) -> Option<String> {
+fn body(space: &KeySpace, name: &str) -> Option<String> {
     space.get(&key(name)).map(|entry| String::from_utf8_lossy(&entry.value.body).into_owned())
 }
 
-fn outcome(result: Result<Vec<store_mvcc::Applied>, WriteError>) -> String {
+fn outcome(result: Result<Vec<store_mvcc::AppliedOp>, WriteError>) -> String {
     match result {
         Ok(applied) => {
-            let revisions: Vec<String> = applied.iter().map(|one| one.revision.to_string()).collect();
+            let revisions: Vec<String> =
+                applied.iter().map(|applied_op| applied_op.revision.to_string()).collect();
             format!("at {}", revisions.join(","))
         }
-        Err(WriteError::Rejected(Rejected::Conflict { op, found, .. })) => {
+        Err(WriteError::Rejected(ApplyError::Conflict { op, found, .. })) => {
             format!(
                 "conflict in op {op}, found {}",
                 found.map_or("nothing".into(), |e| e.modified.to_string())
             )
         }
-        Err(WriteError::Rejected(Rejected::Fenced { .. })) => "fenced".into(),
-        Err(WriteError::Rejected(Rejected::OverQuota { .. })) => "over quota".into(),
+        Err(WriteError::Rejected(ApplyError::Fenced { .. })) => "fenced".into(),
+        Err(WriteError::Rejected(ApplyError::OverQuota { .. })) => "over quota".into(),
         Err(other) => other.to_string(),
     }
 }
 
 #[test]
-fn expectations_hold_or_nothing_happens() {
-    everywhere(|mut world| async move {
-        let at = |revision| Expect::At(Revision(revision));
-        let rows: Vec<(Vec<Op>, &str)> = vec![
-            (vec![put("a", "1", Expect::Absent)], "at 1"),
-            (vec![put("a", "2", Expect::Absent)], "conflict in op 0, found 1"),
+fn failed_precondition_rejects_the_whole_command() {
+    for_each_fixture(|mut fixture| async move {
+        let at = |revision| KeyPrecondition::At(Revision(revision));
+        let rows: Vec<(Vec<WriteOp>, &str)> = vec![
+            (vec![put("a", "1", KeyPrecondition::Absent)], "at 1"),
+            (vec![put("a", "2", KeyPrecondition::Absent)], "conflict in op 0, found 1"),
             (vec![put("a", "2", at(1))], "at 2"),
             (vec![put("a", "3", at(1))], "conflict in op 0, found 2"),
             (vec![put("b", "1", at(2))], "conflict in op 0, found nothing"),
-            (vec![put("b", "1", Expect::Any), put("c", "1", Expect::Absent)], "at 3,4"),
-            (vec![put("d", "1", Expect::Any), put("c", "1", Expect::Absent)], "conflict in op 1, found 4"),
-            (vec![delete("d", Expect::Any)], "at 4"),
-            (vec![delete("d", Expect::Absent)], "at 4"),
+            (vec![put("b", "1", KeyPrecondition::Any), put("c", "1", KeyPrecondition::Absent)], "at 3,4"),
+            (
+                vec![put("d", "1", KeyPrecondition::Any), put("c", "1", KeyPrecondition::Absent)],
+                "conflict in op 1, found 4",
+            ),
+            (vec![delete("d", KeyPrecondition::Any)], "at 4"),
+            (vec![delete("d", KeyPrecondition::Absent)], "at 4"),
             (vec![delete("a", at(1))], "conflict in op 0, found 2"),
             (vec![delete("a", at(2))], "at 5"),
             (vec![delete("a", at(2))], "conflict in op 0, found nothing"),
-            (vec![put("a", "9", Expect::Absent)], "at 6"),
+            (vec![put("a", "9", KeyPrecondition::Absent)], "at 6"),
         ];
-        for (place, (ops, expected)) in rows.into_iter().enumerate() {
-            let group = world.next().await;
-            assert_eq!(outcome(group.write(command(ops)).await), expected, "row {place}");
+        for (index, (ops, expected)) in rows.into_iter().enumerate() {
+            let group = fixture.next_group().await;
+            assert_eq!(outcome(group.write(command(ops)).await), expected, "row {index}");
         }
-        let group = world.next().await;
+        let group = fixture.next_group().await;
         assert_eq!(group.read_index().await.expect("a barrier"), Revision(6));
         let held: Vec<_> = ["a", "b", "c", "d"].map(|name| body(group.space(), name)).into();
         assert_eq!(held, [Some("9".into()), Some("1".into()), Some("1".into()), None]);
@@ -193,39 +213,39 @@ fn expectations_hold_or_nothing_happens() {
 
 #[test]
 fn over_quota_only_what_shrinks_goes_through() {
-    everywhere(|mut world| async move {
+    for_each_fixture(|mut fixture| async move {
         let big = "x".repeat(60 << 10);
         let bigger = "x".repeat(61 << 10);
         let rows = [
-            (put("a", &big, Expect::Any), "at 1"),
-            (put("b", &big, Expect::Any), "over quota"),
-            (put("a", &bigger, Expect::Any), "at 2"),
-            (put("c", &"x".repeat(50 << 10), Expect::Any), "over quota"),
-            (put("a", "x", Expect::Any), "at 3"),
-            (put("b", &big, Expect::Any), "at 4"),
-            (delete("b", Expect::Any), "at 5"),
+            (put("a", &big, KeyPrecondition::Any), "at 1"),
+            (put("b", &big, KeyPrecondition::Any), "over quota"),
+            (put("a", &bigger, KeyPrecondition::Any), "at 2"),
+            (put("c", &"x".repeat(50 << 10), KeyPrecondition::Any), "over quota"),
+            (put("a", "x", KeyPrecondition::Any), "at 3"),
+            (put("b", &big, KeyPrecondition::Any), "at 4"),
+            (delete("b", KeyPrecondition::Any), "at 5"),
         ];
-        for (place, (op, expected)) in rows.into_iter().enumerate() {
-            let group = world.next().await;
-            assert_eq!(outcome(group.write(command(vec![op])).await), expected, "row {place}");
+        for (index, (op, expected)) in rows.into_iter().enumerate() {
+            let group = fixture.next_group().await;
+            assert_eq!(outcome(group.write(command(vec![op])).await), expected, "row {index}");
         }
     });
 }
 
 #[test]
-fn a_loop_that_outlived_its_term_writes_nothing() {
-    everywhere(|mut world| async move {
-        let group = world.next_leading().await;
-        let term = group.leads_in().expect("this replica is the leader");
+fn write_fenced_with_another_term_is_rejected() {
+    for_each_fixture(|mut fixture| async move {
+        let group = fixture.next_leading().await;
+        let term = group.leader_term().expect("this replica is the leader");
         for (fence, expected) in [
             (None, "at 1"),
             (Some(term), "at 2"),
             (Some(Term(term.0 + 1)), "fenced"),
             (Some(Term(0)), "fenced"),
         ] {
-            let group = world.next_leading().await;
-            let ops = vec![put("a", "1", Expect::Any)];
-            let written = group.write(Command { ops, fence, ..Command::default() }).await;
+            let group = fixture.next_leading().await;
+            let ops = vec![put("a", "1", KeyPrecondition::Any)];
+            let written = group.write(WriteCommand { ops, fence, ..WriteCommand::default() }).await;
             assert_eq!(outcome(written), expected, "{fence:?}");
         }
     });
@@ -233,22 +253,23 @@ fn a_loop_that_outlived_its_term_writes_nothing() {
 
 #[test]
 fn watches_see_every_event_once_and_in_order() {
-    everywhere(|mut world| async move {
-        let mut seen = Vec::new();
+    for_each_fixture(|mut fixture| async move {
+        let mut actual = Vec::new();
         let mut cursor = Revision(0);
         for round in 0..5 {
-            let group = world.next().await;
+            let group = fixture.next_group().await;
             let mut watch = group.space().watch("things", cursor).expect("history is kept");
-            let ops = vec![put("a", &round.to_string(), Expect::Any), put("b", "x", Expect::Any)];
+            let ops =
+                vec![put("a", &round.to_string(), KeyPrecondition::Any), put("b", "x", KeyPrecondition::Any)];
             group.write(command(ops)).await.expect("a write");
-            group.write(command(vec![delete("b", Expect::Any)])).await.expect("a delete");
+            group.write(command(vec![delete("b", KeyPrecondition::Any)])).await.expect("a delete");
             let mut fresh = 0;
             while fresh < 3 {
                 let batch = watch.next().await.expect("events");
                 fresh += batch.events.len();
                 for event in batch.events {
                     let before = event.previous.as_ref().map(|entry| entry.modified.0);
-                    seen.push((event.revision.0, event.kind, event.entry.key.name.to_string(), before));
+                    actual.push((event.revision.0, event.kind, event.entry.key.name.to_string(), before));
                 }
             }
             cursor = watch.cursor();
@@ -260,19 +281,19 @@ fn watches_see_every_event_once_and_in_order() {
             expected.push((first + 1, EventKind::Put, "b".to_owned(), None));
             expected.push((first + 2, EventKind::Delete, "b".to_owned(), None));
         }
-        assert_eq!(seen, expected);
+        assert_eq!(actual, expected);
     });
 }
 
 #[test]
-fn history_reaches_back_as_far_as_it_says() {
-    everywhere(|mut world| async move {
+fn history_is_readable_until_compacted() {
+    for_each_fixture(|mut fixture| async move {
         for round in 1..=40 {
-            let group = world.next().await;
+            let group = fixture.next_group().await;
             let filler = format!("{round}{}", "x".repeat(500));
-            group.write(command(vec![put("a", &filler, Expect::Any)])).await.expect("a write");
+            group.write(command(vec![put("a", &filler, KeyPrecondition::Any)])).await.expect("a write");
         }
-        let group = world.next().await;
+        let group = fixture.next_group().await;
         let space = group.space();
         let old = space.snapshot_at("things", Revision(38)).expect("recent enough");
         let entry = old.entries.get("a").expect("it was there");
@@ -285,28 +306,34 @@ fn history_reaches_back_as_far_as_it_says() {
 }
 
 #[test]
-fn expired_entries_are_deleted_when_told_the_time() {
-    everywhere(|mut world| async move {
-        let group = world.next_leading().await;
+fn delete_expired_deletes_entries_that_are_due() {
+    for_each_fixture(|mut fixture| async move {
+        let group = fixture.next_leading().await;
         for (name, expires_at_ms) in [("soon", Some(10)), ("later", Some(20)), ("never", None)] {
-            let value = Value { body: "x".into(), stamp: "".into() };
-            let op = Op::Put { key: key(name), value, expect: Expect::Any, expires_at_ms, shared: false };
+            let value = StoredValue { body: "x".into(), stamp: "".into() };
+            let op = WriteOp::Put {
+                key: key(name),
+                value,
+                expect: KeyPrecondition::Any,
+                expires_at_ms,
+                shared: false,
+            };
             group.write(command(vec![op])).await.expect("a write");
         }
-        for (now_ms, gone, left) in [(9, 0, 3), (10, 1, 2), (10, 0, 2), (25, 1, 1), (99, 0, 1)] {
-            let group = world.next_leading().await;
-            assert_eq!(group.delete_expired(now_ms).await.expect("a sweep"), gone, "at {now_ms}");
+        for (now_ms, deleted, left) in [(9, 0, 3), (10, 1, 2), (10, 0, 2), (25, 1, 1), (99, 0, 1)] {
+            let group = fixture.next_leading().await;
+            assert_eq!(group.delete_expired(now_ms).await.expect("a sweep"), deleted, "at {now_ms}");
             assert_eq!(group.space().usage().keys, left, "at {now_ms}");
         }
-        let burst = (0..1_200).map(|number| Op::Put {
+        let burst = (0..1_200).map(|number| WriteOp::Put {
             key: key(&number.to_string()),
-            value: Value::default(),
-            expect: Expect::Any,
+            value: StoredValue::default(),
+            expect: KeyPrecondition::Any,
             expires_at_ms: Some(100),
             shared: false,
         });
-        let group = world.next_leading().await;
-        let room = Quota { bytes: 1 << 20, keys: 2_000 };
+        let group = fixture.next_leading().await;
+        let room = StorageQuota { bytes: 1 << 20, keys: 2_000 };
         group.write(command(vec![room.to_op()])).await.expect("room for the burst");
         group.write(command(burst.collect())).await.expect("a write");
         assert_eq!(
@@ -318,30 +345,30 @@ fn expired_entries_are_deleted_when_told_the_time() {
 }
 
 #[test]
-fn a_closed_group_says_so() {
-    everywhere(|mut world| async move {
-        let group = world.next().await;
+fn closed_group_returns_closed_errors() {
+    for_each_fixture(|mut fixture| async move {
+        let group = fixture.next_group().await;
         let mut watch = group.space().watch("things", Revision(0)).expect("a watch");
         group.close().await;
         group.close().await;
-        let written = group.write(command(vec![put("a", "1", Expect::Any)])).await;
+        let written = group.write(command(vec![put("a", "1", KeyPrecondition::Any)])).await;
         assert!(matches!(written, Err(WriteError::Closed)), "{written:?}");
         assert!(matches!(group.read_index().await, Err(WriteError::Closed)));
         assert!(matches!(watch.next().await, Err(ReadError::Closed)));
-        assert_eq!(group.leads_in(), None);
+        assert_eq!(group.leader_term(), None);
     });
 }
 
 #[test]
 fn many_writers_each_get_their_own_revision() {
-    everywhere(|mut world| async move {
-        let group = world.next().await;
+    for_each_fixture(|mut fixture| async move {
+        let group = fixture.next_group().await;
         let writes = (0..64).map(|writer| {
             let group = group.clone();
             tokio::spawn(async move {
                 let mut revisions = Vec::new();
                 for round in 0..5 {
-                    let op = put(&format!("{writer}-{round}"), "x", Expect::Absent);
+                    let op = put(&format!("{writer}-{round}"), "x", KeyPrecondition::Absent);
                     revisions.push(group.write(command(vec![op])).await.expect("a write")[0].revision.0);
                 }
                 assert!(revisions.is_sorted());
@@ -354,49 +381,49 @@ fn many_writers_each_get_their_own_revision() {
         }
         all.sort_unstable();
         assert_eq!(all, (1..=320).collect::<Vec<u64>>());
-        let group = world.next().await;
+        let group = fixture.next_group().await;
         assert_eq!(group.space().usage().keys, 320);
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tenants_come_stay_and_go() {
+async fn tenants_are_created_reopened_and_deleted() {
     let directory = tempfile::tempdir().expect("a directory");
-    let bootstrap = || command(vec![put("first", "1", Expect::Absent)]);
-    let [kept, gone, never] = [(); 3].map(|()| TenantId::generate());
+    let bootstrap = || command(vec![put("first", "1", KeyPrecondition::Absent)]);
+    let [kept, deleted, never] = [(); 3].map(|()| TenantId::generate());
     {
-        let host = Host::open(directory.path(), config()).await.expect("open");
-        for tenant in [kept, gone] {
+        let host = RaftHost::open(directory.path(), config()).await.expect("open");
+        for tenant in [kept, deleted] {
             let group = host.create(tenant, bootstrap()).await.expect("create");
             assert_eq!(group.read_index().await.expect("a barrier"), Revision(1));
         }
         assert!(matches!(host.create(kept, bootstrap()).await, Err(HostError::Exists(_))));
-        let twice = command(vec![put("x", "1", Expect::At(Revision(7)))]);
+        let twice = command(vec![put("x", "1", KeyPrecondition::At(Revision(7)))]);
         assert!(matches!(host.create(never, twice).await, Err(HostError::Bootstrap { .. })));
         assert!(matches!(host.open_group(never).await, Err(HostError::Unknown(_))));
         assert!(matches!(host.delete(never).await, Err(HostError::Unknown(_))));
-        let second = Host::open(directory.path(), config()).await;
+        let second = RaftHost::open(directory.path(), config()).await;
         let message = second.err().map(|error| std::error::Error::source(&error).map(ToString::to_string));
         let message = message.flatten().expect("the directory is taken");
         assert!(message.contains(&format!("process {}", std::process::id())), "{message}");
-        host.checkpoint(gone).await.expect("a checkpoint");
-        host.delete(gone).await.expect("delete");
+        host.checkpoint(deleted).await.expect("a checkpoint");
+        host.delete(deleted).await.expect("delete");
         assert_eq!(host.tenants(), [kept]);
         host.close().await;
     }
-    let host = Host::open(directory.path(), config()).await.expect("reopen");
+    let host = RaftHost::open(directory.path(), config()).await.expect("reopen");
     assert_eq!(host.tenants(), [kept]);
-    assert!(matches!(host.open_group(gone).await, Err(HostError::Unknown(_))));
+    assert!(matches!(host.open_group(deleted).await, Err(HostError::Unknown(_))));
     let group = host.open_group(kept).await.expect("open the group");
     assert_eq!(body(group.space(), "first"), Some("1".into()));
-    // The same group for everybody, and a fresh one after it was closed.
+    // All callers get the same group, and a new one after it was closed.
     let again = host.open_group(kept).await.expect("open the group");
     assert!(Arc::ptr_eq(group.space(), again.space()));
     group.close().await;
     let fresh = host.open_group(kept).await.expect("open the group");
-    fresh.write(command(vec![put("b", "1", Expect::Absent)])).await.expect("a write");
-    // An id that is gone may be used again, and knows nothing of before.
-    let group = host.create(gone, Command::default()).await.expect("create");
+    fresh.write(command(vec![put("b", "1", KeyPrecondition::Absent)])).await.expect("a write");
+    // The ID of a deleted tenant can be reused and starts empty.
+    let group = host.create(deleted, WriteCommand::default()).await.expect("create");
     assert_eq!(group.space().usage().keys, 0);
 }
 
@@ -404,23 +431,23 @@ async fn tenants_come_stay_and_go() {
 async fn a_checkpoint_shortens_the_log_and_keeps_the_history() {
     let directory = tempfile::tempdir().expect("a directory");
     let tenant = TenantId::generate();
-    let mut host = Host::open(directory.path(), config()).await.expect("open");
-    host.create(tenant, Command::default()).await.expect("create");
+    let mut host = RaftHost::open(directory.path(), config()).await.expect("open");
+    host.create(tenant, WriteCommand::default()).await.expect("create");
     for round in 0..4u64 {
         let group = host.open_group(tenant).await.expect("open the group");
         for write in 0..10 {
-            let op = put("a", &format!("{round}-{write}"), Expect::Any);
+            let op = put("a", &format!("{round}-{write}"), KeyPrecondition::Any);
             group.write(command(vec![op])).await.expect("a write");
         }
         host.checkpoint(tenant).await.expect("a checkpoint");
-        let op = put("b", &round.to_string(), Expect::Any);
+        let op = put("b", &round.to_string(), KeyPrecondition::Any);
         group.write(command(vec![op])).await.expect("a write behind the checkpoint");
         let live = host.log_stats().live_bytes;
         assert!(live < 1000, "round {round}: {live} bytes of log are left");
         host.close().await;
         drop(group);
         drop(host);
-        host = Host::open(directory.path(), config()).await.expect("reopen");
+        host = RaftHost::open(directory.path(), config()).await.expect("reopen");
         let group = host.open_group(tenant).await.expect("open the group");
         let revision = (round + 1) * 11;
         assert_eq!(group.space().revision(), Revision(revision));
@@ -430,23 +457,23 @@ async fn a_checkpoint_shortens_the_log_and_keeps_the_history() {
     }
 }
 
-/// Rotating a key opens Raft, under writes that went without it until then.
+/// Rotating a key opens Raft while writes that bypass it are in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raft_rests_and_wakes_without_anybody_noticing() {
+async fn suspending_and_opening_raft_is_invisible_to_clients() {
     let (directory, tenant) = (tempfile::tempdir().expect("a directory"), TenantId::generate());
-    let config = HostConfig { rest_after: Duration::ZERO, limits: Limits::default(), ..config() };
-    let host = Host::open(directory.path(), config.clone()).await.expect("open");
-    let group = host.create(tenant, Command::default()).await.expect("create");
-    let fence = group.leads_in();
+    let config = HostConfig { suspend_after: Duration::ZERO, limits: KeySpaceLimits::default(), ..config() };
+    let host = RaftHost::open(directory.path(), config.clone()).await.expect("open");
+    let group = host.create(tenant, WriteCommand::default()).await.expect("create");
+    let fence = group.leader_term();
     let mut watch = group.space().watch("things", Revision(0)).expect("a watch");
     let write = async |name: String| {
-        let command = Command { fence, ..command(vec![put(&name, "x", Expect::Absent)]) };
+        let command = WriteCommand { fence, ..command(vec![put(&name, "x", KeyPrecondition::Absent)]) };
         group.write(command).await.expect("every write succeeds in the first term");
     };
     for round in 0..4 {
         write(format!("{round}")).await;
         host.checkpoint(tenant).await.expect("a checkpoint");
-        assert_eq!(host.awake(), 0, "neither needs Raft");
+        assert_eq!(host.open_raft_count(), 0, "neither needs Raft");
         let writers = (0..20).map(async |writer| {
             for number in 0..10 {
                 write(format!("{round}-{writer}-{number}")).await;
@@ -454,47 +481,55 @@ async fn raft_rests_and_wakes_without_anybody_noticing() {
         });
         let (_, rotated) = tokio::join!(biased; futures::future::join_all(writers), host.rotate_key(tenant));
         rotated.expect("a new key");
-        let rested = tokio::time::timeout(Duration::from_secs(10), async {
-            while host.awake() > 0 {
+        let suspended = tokio::time::timeout(Duration::from_secs(10), async {
+            while host.open_raft_count() > 0 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        rested.await.expect("Raft is suspended");
+        suspended.await.expect("Raft is suspended");
     }
     write("last".to_owned()).await;
     let _ = tokio::task::unconstrained(write("abandoned".to_owned())).now_or_never();
-    let (mut seen, all) = (0, 4 * 201 + 2);
-    while seen < all {
+    let (mut received, all) = (0, 4 * 201 + 2);
+    while received < all {
         for event in watch.next().await.expect("events").events {
-            seen += 1;
-            assert_eq!(event.revision, Revision(seen));
+            received += 1;
+            assert_eq!(event.revision, Revision(received));
         }
     }
     host.close().await;
-    let host = Host::open(directory.path(), config).await.expect("reopen");
+    let host = RaftHost::open(directory.path(), config).await.expect("reopen");
     assert_eq!(host.open_group(tenant).await.expect("the group").space().usage().keys, all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_log_entry_can_hold_is_refused_and_harms_nobody() {
-    let world = on_disk(false).await;
-    // Random, or packing would make it fit.
+async fn oversized_command_is_rejected_and_group_keeps_working() {
+    let fixture = on_disk(false).await;
+    // Random data, or compression would make it fit.
     let noise: String = (0..2 << 20).map(|_| char::from(rand::random_range(b'!'..b'~'))).collect();
-    let written = world.group.write(command(vec![put("a", &noise, Expect::Any)])).await;
+    let written = fixture.group.write(command(vec![put("a", &noise, KeyPrecondition::Any)])).await;
     assert!(matches!(written, Err(WriteError::TooLarge { .. })), "{written:?}");
-    assert_eq!(outcome(world.group.write(command(vec![put("a", "x", Expect::Any)])).await), "at 1");
+    assert_eq!(
+        outcome(fixture.group.write(command(vec![put("a", "x", KeyPrecondition::Any)])).await),
+        "at 1"
+    );
 }
 
-/// Power is lost at any moment: what was acknowledged is there, whatever the disk did with the rest.
+/// After a power loss at any moment, all acknowledged writes remain, even if unsynced data is lost or torn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_power_loss() {
-    use store_log::memory::{Crash, MemoryFiles};
-    let crashes =
-        [Crash::Lost, Crash::Kept, Crash::Torn { bytes: 100 }, Crash::Reordered { bytes: 100 }, Crash::Lost];
+    use store_log::memory::{CrashMode, MemoryFiles};
+    let crashes = [
+        CrashMode::Lost,
+        CrashMode::Kept,
+        CrashMode::Torn { bytes: 100 },
+        CrashMode::Reordered { bytes: 100 },
+        CrashMode::Lost,
+    ];
     let tenant = TenantId::generate();
     let (mut log, mut checkpoints) = (MemoryFiles::new(), MemoryFiles::new());
     let mut host = open_on(&log, &checkpoints).await;
-    host.create(tenant, Command::default()).await.expect("create");
+    host.create(tenant, WriteCommand::default()).await.expect("create");
     let mut acknowledged = Vec::new();
     for (round, crash) in crashes.into_iter().enumerate() {
         let group = host.open_group(tenant).await.expect("open the group");
@@ -505,7 +540,8 @@ async fn acknowledged_writes_survive_power_loss() {
                 tokio::spawn(async move {
                     for write in 0.. {
                         let name = format!("{round}-{writer}-{write}");
-                        let written = group.write(command(vec![put(&name, "x", Expect::Absent)])).await;
+                        let written =
+                            group.write(command(vec![put(&name, "x", KeyPrecondition::Absent)])).await;
                         if written.is_err() || sender.send(name).await.is_err() {
                             return;
                         }
@@ -519,7 +555,7 @@ async fn acknowledged_writes_survive_power_loss() {
                 host.checkpoint(tenant).await.expect("a checkpoint");
             }
         }
-        // The disks as they are now; the old process never learns.
+        // Copy the disks now. The old host keeps running on the originals.
         let after = (log.crash(crash), checkpoints.crash(crash));
         writers.iter().for_each(|writer| writer.abort());
         host.close().await;
@@ -533,44 +569,48 @@ async fn acknowledged_writes_survive_power_loss() {
     }
 }
 
-/// A full disk lets deletes through so that they make room: they have to.
+/// A full disk accepts deletes, and they must actually free space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletes_make_room_on_a_full_disk() {
-    use store_log::memory::{Faults, MemoryFiles};
+async fn deletes_reclaim_space_on_a_full_disk() {
+    use store_log::memory::{DiskFaults, MemoryFiles};
     let (log, checkpoints) = (MemoryFiles::new(), MemoryFiles::new());
     let host = open_on(&log, &checkpoints).await;
     let tenant = TenantId::generate();
-    host.create(tenant, Command::default()).await.expect("create");
+    host.create(tenant, WriteCommand::default()).await.expect("create");
     let group = host.open_group(tenant).await.expect("open the group");
-    log.set_faults(Faults { full: true, ..Faults::default() });
+    log.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
     let large: String = (0..20_000).map(|_| char::from(rand::random_range(b'!'..b'~'))).collect();
     let mut written = 0;
     loop {
-        match group.write(command(vec![put(&written.to_string(), &large, Expect::Absent)])).await {
+        match group.write(command(vec![put(&written.to_string(), &large, KeyPrecondition::Absent)])).await {
             Ok(_) => written += 1,
             Err(WriteError::NoSpace) => break,
             other => panic!("after {written}: {other:?}"),
         }
     }
     assert!(written > 10, "{written}");
-    let mark = Command { leads_to_delete: true, ..command(vec![put("0", "going", Expect::Any)]) };
+    let mark =
+        WriteCommand { leads_to_delete: true, ..command(vec![put("0", "going", KeyPrecondition::Any)]) };
     group.write(mark).await.expect("a write that leads to a delete is accepted");
     for name in 0..written {
-        group.write(command(vec![delete(&name.to_string(), Expect::Any)])).await.expect("deletes go on");
+        group
+            .write(command(vec![delete(&name.to_string(), KeyPrecondition::Any)]))
+            .await
+            .expect("deletes go on");
     }
     let started = std::time::Instant::now();
-    while let Err(error) = group.write(command(vec![put("small", "x", Expect::Any)])).await {
+    while let Err(error) = group.write(command(vec![put("small", "x", KeyPrecondition::Any)])).await {
         assert!(started.elapsed() < Duration::from_secs(30), "{error} with nothing left to delete");
         tokio::time::sleep(Duration::from_millis(100)).await;
-        group.write(command(vec![delete("none", Expect::Any)])).await.expect("deletes go on");
+        group.write(command(vec![delete("none", KeyPrecondition::Any)])).await.expect("deletes go on");
     }
 }
 
 async fn open_on(
     log: &store_log::memory::MemoryFiles,
     checkpoints: &store_log::memory::MemoryFiles,
-) -> Arc<Host> {
+) -> Arc<RaftHost> {
     let mut config = config();
-    config.limits = Limits::default();
-    Host::open_on(Arc::new(log.clone()), Arc::new(checkpoints.clone()), config).await.expect("open")
+    config.limits = KeySpaceLimits::default();
+    RaftHost::open_on(Arc::new(log.clone()), Arc::new(checkpoints.clone()), config).await.expect("open")
 }

@@ -1,86 +1,92 @@
-//! What a plugin is told about a request, and how it looks around.
+//! The request attributes that plug-ins receive, and their read access to the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_machinery::{Document, Gvk, Gvr, LabelSelector, Object, Status, shortened};
+use api_machinery::{Document, Gvk, Gvr, LabelSelector, Object, Status, truncate_text};
 use async_trait::async_trait;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
-use tenant_client::{Authorizer, DeleteOptions, Propagation, SharedAuthorizer, UserInfo};
+use tenant_client::{Authorizer, DeleteOptions, PropagationPolicy, SharedAuthorizer, UserInfo};
 use tokio::time::Instant;
 
-use crate::reinvocation::Reinvocation;
+use crate::reinvocation::ReinvocationContext;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub enum AdmissionOperation {
     Create,
     Update,
     Delete,
     Connect,
 }
 
-impl Operation {
-    /// As webhooks and policies name it.
+impl AdmissionOperation {
+    /// Returns the name that webhooks and policies use.
     pub fn as_str(self) -> &'static str {
         match self {
-            Operation::Create => "CREATE",
-            Operation::Update => "UPDATE",
-            Operation::Delete => "DELETE",
-            Operation::Connect => "CONNECT",
+            AdmissionOperation::Create => "CREATE",
+            AdmissionOperation::Update => "UPDATE",
+            AdmissionOperation::Delete => "DELETE",
+            AdmissionOperation::Connect => "CONNECT",
         }
     }
 }
 
-/// One request, as far as it matters to admission. A patch is an update, or a create if it creates.
-pub struct Attributes<'a> {
-    pub operation: Operation,
-    /// Of the object, also for subresources.
+/// The attributes of one request in admission. A patch counts as an update, or as a create if it creates the
+/// object.
+///
+/// Upstream: `admission.Attributes` in `apiserver/pkg/admission/interfaces.go`.
+pub struct AdmissionAttributes<'a> {
+    pub operation: AdmissionOperation,
+    /// The object's resource, also in a request for a subresource.
     pub gvr: &'a Gvr,
-    /// Of what the request carries: a `Binding` for `pods/binding`.
+    /// The kind of the request body, such as `Binding` for `pods/binding`.
     pub gvk: &'a Gvk,
     /// Empty for cluster scope.
     pub namespace: &'a str,
-    /// Of the object; what it will begin with as long as generateName has yet to choose it.
+    /// The object's name, or its `generateName` prefix if no name has been generated yet.
     pub name: &'a str,
-    /// What webhooks and policies hear: nothing as long as there is no name, nor where a collection is deleted.
-    pub asked_name: &'a str,
+    /// The name that webhooks and policies receive. Empty if the object has no name yet, and for a collection
+    /// delete.
+    pub request_name: &'a str,
     /// Empty for the object itself.
     pub subresource: &'a str,
     pub user: &'a UserInfo,
     pub dry_run: bool,
-    pub options: Options<'a>,
-    /// From a loop of this process, which writes under the Raft term it leads in.
+    pub options: AdmissionOptions<'a>,
+    /// True for requests from an in-process control loop, which writes under its Raft leader term.
     pub internal: bool,
-    pub warnings: &'a Warnings,
-    pub annotations: &'a Annotations,
-    pub lookup: &'a dyn Lookup,
-    /// What the plugins that call out remember between the two rounds of [`crate::Chain`]. Starts empty.
-    pub reinvocation: Reinvocation,
+    pub warnings: &'a WarningRecorder,
+    pub annotations: &'a AuditAnnotations,
+    pub lookup: &'a dyn ClusterLookup,
+    /// The state that webhooks and policies keep between the two mutating passes of
+    /// [`crate::AdmissionChain`]. Starts empty.
+    pub reinvocation: ReinvocationContext,
 }
 
-/// The options of a request, as far as somebody outside is told them.
+/// The request options that are passed to webhooks and policies.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Options<'a> {
-    /// Empty when it isn't known.
+pub struct AdmissionOptions<'a> {
+    /// The field manager, or empty if it is unknown.
     pub field_manager: &'a str,
-    /// `Strict` and the like; empty when it was left to the server.
+    /// The `fieldValidation` value, such as `Strict`. Empty if the client did not set it.
     pub field_validation: &'a str,
-    /// Of a delete.
+    /// The options of a delete request.
     pub delete: Option<&'a DeleteOptions>,
-    /// When the request is given up: whoever is asked meanwhile learns how long it may take.
-    pub until: Option<Instant>,
+    /// The request deadline. It limits the timeout that is passed to webhooks.
+    pub deadline: Option<Instant>,
 }
 
-impl Options<'_> {
-    /// `CreateOptions`, `UpdateOptions` or `DeleteOptions`; null for a connect, whose options are its object.
-    pub fn to_json(self, operation: Operation, dry_run: bool) -> Value {
+impl AdmissionOptions<'_> {
+    /// Returns the JSON of `CreateOptions`, `UpdateOptions` or `DeleteOptions`. Returns null for a connect,
+    /// whose options are its object.
+    pub fn to_json(self, operation: AdmissionOperation, dry_run: bool) -> Value {
         let kind = match operation {
-            Operation::Create => "CreateOptions",
-            Operation::Update => "UpdateOptions",
-            Operation::Delete => "DeleteOptions",
-            Operation::Connect => return Value::Null,
+            AdmissionOperation::Create => "CreateOptions",
+            AdmissionOperation::Update => "UpdateOptions",
+            AdmissionOperation::Delete => "DeleteOptions",
+            AdmissionOperation::Connect => return Value::Null,
         };
         let mut options = Map::new();
         options.insert("kind".to_owned(), kind.into());
@@ -92,7 +98,7 @@ impl Options<'_> {
             for (name, text) in
                 [("fieldManager", self.field_manager), ("fieldValidation", self.field_validation)]
             {
-                if !text.is_empty() && operation != Operation::Delete {
+                if !text.is_empty() && operation != AdmissionOperation::Delete {
                     options.insert(name.to_owned(), text.into());
                 }
             }
@@ -111,9 +117,9 @@ impl Options<'_> {
             options.insert("preconditions".to_owned(), Value::Object(preconditions));
         }
         let propagation = delete.propagation.map(|policy| match policy {
-            Propagation::Background => "Background",
-            Propagation::Foreground => "Foreground",
-            Propagation::Orphan => "Orphan",
+            PropagationPolicy::Background => "Background",
+            PropagationPolicy::Foreground => "Foreground",
+            PropagationPolicy::Orphan => "Orphan",
         });
         if let Some(policy) = propagation {
             options.insert("propagationPolicy".to_owned(), policy.into());
@@ -122,69 +128,77 @@ impl Options<'_> {
     }
 }
 
-impl Attributes<'_> {
-    /// `is("", "pods")` for the object itself, not for a subresource of it.
-    pub fn is(&self, group: &str, resource: &str) -> bool {
-        self.subresource.is_empty() && self.is_under(group, resource)
+impl AdmissionAttributes<'_> {
+    /// Returns true if the request is for this resource itself, and not for a subresource.
+    pub fn is_resource(&self, group: &str, resource: &str) -> bool {
+        self.subresource.is_empty() && self.is_resource_or_subresource(group, resource)
     }
-    /// Refused: `pods "x" is forbidden: why`.
-    pub fn forbidden(&self, why: impl AsRef<str>) -> Status {
-        Status::forbidden(self.gvr, self.name, why.as_ref())
+    /// Returns a 403 status of the form `pods "x" is forbidden: reason`.
+    pub fn forbidden(&self, reason: impl AsRef<str>) -> Status {
+        Status::forbidden(self.gvr, self.name, reason.as_ref())
     }
-    /// A request for a namespace itself counts as one inside it, as upstream has it.
+    /// Returns the request's namespace. As upstream, a request for a Namespace object counts as a request in
+    /// that namespace.
     pub fn effective_namespace(&self) -> &str {
-        if self.is_under("", "namespaces") { self.asked_name } else { self.namespace }
+        if self.is_resource_or_subresource("", "namespaces") { self.request_name } else { self.namespace }
     }
-    /// Also for subresources.
-    pub fn is_under(&self, group: &str, resource: &str) -> bool {
+    /// Returns true if the request is for this resource or one of its subresources.
+    pub fn is_resource_or_subresource(&self, group: &str, resource: &str) -> bool {
         self.gvr.group == group && self.gvr.resource == resource
     }
 }
 
-/// The cluster as of now. Answers come from memory and are as new as the store is on this replica, which
-/// on the leader, where writes are decided, is up to date.
+/// Read access to the cluster's current state for admission plug-ins.
+///
+/// Results come from this replica's in-memory store. Writes are admitted on the leader, where the store is up
+/// to date.
 #[async_trait]
-pub trait Lookup: Send + Sync {
-    fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Option<Arc<Object>>;
-    /// All of a namespace, or all of the cluster.
-    fn list(&self, of: &Gvr, namespace: Option<&str>) -> Vec<Arc<Object>>;
-    /// As clients read them in this version, also where only a webhook can convert them: the one of that name,
-    /// or all, as far as they have these labels. What is not there is no error.
+pub trait ClusterLookup: Send + Sync {
+    fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Option<Arc<Object>>;
+    /// Lists the objects in `namespace`, or in the whole cluster if it is `None`.
+    fn list(&self, gvr: &Gvr, namespace: Option<&str>) -> Vec<Arc<Object>>;
+    /// Returns objects as a client would read them in this version, using a conversion webhook if needed.
+    /// Selects the object called `name`, or all objects, and filters by `labels`. A missing object is not an
+    /// error.
     async fn read(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: Option<&str>,
         labels: &LabelSelector,
     ) -> Result<Vec<Document>, Status> {
         let mut found = match name {
-            Some(name) => self.get(of, namespace, name).into_iter().collect(),
-            None => self.list(of, namespace),
+            Some(name) => self.get(gvr, namespace, name).into_iter().collect(),
+            None => self.list(gvr, namespace),
         };
         found.retain(|object| labels.matches(&object.header.labels));
         let whole =
             |object: &Arc<Object>| object.to_document().map_err(|cause| Status::internal(cause.to_string()));
         found.iter().map(whole).collect()
     }
-    /// The resource whose objects have this kind, and whether it lives in namespaces.
+    /// Returns the resource for this kind, and whether it is namespaced.
     fn resource_of(&self, kind: &Gvk) -> Option<(Gvr, bool)>;
     fn authorizer(&self) -> &dyn Authorizer;
-    /// The same, to be kept as long as an expression runs.
+    /// Returns the authorizer as an owned handle that an expression can keep while it runs.
     fn authorizer_handle(&self) -> SharedAuthorizer;
     fn now(&self) -> Timestamp;
-    /// Every resource under which the objects of `of` are served, `of` among them, and their kinds.
-    fn equivalents(&self, of: &Gvr) -> Vec<(Gvr, Gvk)>;
-    /// A document in another version of its kind. Which one it is in, it says itself.
+    /// Returns every resource that serves the same objects as `gvr`, including `gvr` itself, with their
+    /// kinds.
+    fn equivalents(&self, gvr: &Gvr) -> Vec<(Gvr, Gvk)>;
+    /// Converts a document to another version of its kind. The source version is taken from its `apiVersion`.
     async fn to_version(&self, document: Document, to: &Gvk) -> Result<Document, Status>;
-    /// Brings a document of `of` that was patched into the form in which a request's body is worked on:
-    /// canonical values, no fields that the kind does not have, defaults.
-    fn settle(&self, of: &Gvr, document: &mut Document) -> Result<(), Status>;
-    /// `config` merged into `live` as server-side apply would, both documents of `of`, without anybody coming
-    /// to own anything. An error says why it cannot be.
-    fn merge(&self, of: &Gvr, live: &Document, config: &Document) -> Result<Document, String>;
+    /// Normalizes a patched document of `gvr` like a request body: canonicalizes values, drops unknown fields
+    /// and applies defaults.
+    fn normalize(&self, gvr: &Gvr, document: &mut Document) -> Result<(), Status>;
+    /// Merges `config` into `live` as server-side apply would, without recording field ownership. Both are
+    /// documents of `gvr`.
+    ///
+    /// # Errors
+    /// Returns the reason if the documents cannot be merged.
+    fn merge(&self, gvr: &Gvr, live: &Document, config: &Document) -> Result<Document, String>;
 }
 
-/// Another object that must change with the one being written, or the write must not happen.
+/// An update to another object that must be committed atomically with the admitted write.
 #[derive(Debug, Clone)]
 pub struct SideWrite {
     pub gvr: Gvr,
@@ -192,22 +206,23 @@ pub struct SideWrite {
     pub name: String,
     /// The whole new object.
     pub document: Document,
-    /// Its revision when it was read; if it has moved on, the request is decided again.
-    pub at: u64,
+    /// The revision at which the object was read. If it has changed since, the request is admitted again.
+    pub read_revision: u64,
 }
 
-/// Collects what goes into the response's `Warning` headers.
+/// Collects the messages for the response's `Warning` headers.
 #[derive(Debug, Clone, Default)]
-pub struct Warnings(Arc<Mutex<Vec<String>>>);
+pub struct WarningRecorder(Arc<Mutex<Vec<String>>>);
 
-/// More than this many warnings help nobody; upstream cuts by bytes at about the same place.
+/// Maximum warnings per request; more would not be useful. Upstream truncates by size at about the same
+/// point.
 const MAX_WARNINGS: usize = 64;
 const MAX_WARNING_BYTES: usize = 4096;
 
-impl Warnings {
-    /// Says a thing once, however often it is added. What cannot stand in a header is not said, as upstream has it.
+impl WarningRecorder {
+    /// Adds a warning, unless it is a duplicate. As upstream, text that is not valid in a header is dropped.
     pub fn add(&self, text: impl Into<String>) {
-        let text = shortened(&text.into(), MAX_WARNING_BYTES).into_owned();
+        let text = truncate_text(&text.into(), MAX_WARNING_BYTES).into_owned();
         if text.is_empty() || text.chars().any(char::is_control) {
             return;
         }
@@ -216,28 +231,28 @@ impl Warnings {
             all.push(text);
         }
     }
-    /// What was said so far; leaves the sink empty.
+    /// Removes and returns the collected warnings.
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut *self.0.lock())
     }
 }
 
-/// Collects what a request's audit event is annotated with.
+/// Collects the annotations for the request's audit event.
 #[derive(Debug, Clone, Default)]
-pub struct Annotations(Arc<Mutex<BTreeMap<String, String>>>);
+pub struct AuditAnnotations(Arc<Mutex<BTreeMap<String, String>>>);
 
-/// Annotations of one request; more would come from somebody who wants to fill the operator's log.
+/// Maximum annotations per request, so that a tenant cannot flood the operator's audit log.
 const MAX_ANNOTATIONS: usize = 256;
 
-impl Annotations {
-    /// The first value of a key stays, as upstream has it.
+impl AuditAnnotations {
+    /// Adds an annotation. As upstream, the first value for a key wins.
     pub fn add(&self, key: impl Into<String>, value: impl Into<String>) {
         let mut all = self.0.lock();
         if all.len() < MAX_ANNOTATIONS {
             all.entry(key.into()).or_insert_with(|| value.into());
         }
     }
-    /// What was said so far; leaves the sink empty.
+    /// Removes and returns the collected annotations.
     pub fn take(&self) -> BTreeMap<String, String> {
         std::mem::take(&mut *self.0.lock())
     }

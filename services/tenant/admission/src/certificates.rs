@@ -1,50 +1,57 @@
-//! CertificateSigningRequests: approving and signing for a signer takes a permission on that signer, and
-//! nobody gets a certificate of the masters' group this way.
+//! CertificateApproval, CertificateSigning and CertificateSubjectRestriction, as one plug-in.
+//!
+//! Approving or signing a CertificateSigningRequest requires a permission on its signer. Requests for a
+//! client certificate in the group `system:masters` are rejected.
+//!
+//! Upstream: `plugin/pkg/admission/certificates`.
 
 use api_machinery::{Document, Status};
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tenant_client::{Access, Target};
+use tenant_client::{AuthorizationTarget, RequestAttributes};
 use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 
-pub(crate) struct Certificates;
+pub(crate) struct CertificateAdmission;
 
 const GROUP: &str = "certificates.k8s.io";
-/// Signers whose certificates the API server takes for what they say, and whose subject nothing else limits.
-const SIGN_FOR_US: [&str; 2] = ["kubernetes.io/kube-apiserver-client", "kubernetes.io/legacy-unknown"];
+/// The signers whose certificates the API server trusts and whose subject is not otherwise restricted.
+const UNRESTRICTED_CLIENT_SIGNERS: [&str; 2] =
+    ["kubernetes.io/kube-apiserver-client", "kubernetes.io/legacy-unknown"];
 const MASTERS: &str = "system:masters";
 
 #[async_trait]
-impl Admission for Certificates {
+impl AdmissionPlugin for CertificateAdmission {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let Some(new) = object.filter(|_| attributes.is_under(GROUP, "certificatesigningrequests")) else {
+        let Some(new) =
+            object.filter(|_| attributes.is_resource_or_subresource(GROUP, "certificatesigningrequests"))
+        else {
             return Ok(Vec::new());
         };
         match (attributes.operation, attributes.subresource) {
-            (Operation::Create, "") => {
+            (AdmissionOperation::Create, "") => {
                 let signer = new.get_str("spec.signerName").unwrap_or_default();
-                if SIGN_FOR_US.contains(&signer) && asks_for_masters(new) {
+                if UNRESTRICTED_CLIENT_SIGNERS.contains(&signer) && requests_masters_group(new) {
                     return Err(attributes
                         .forbidden(format!("use of {signer} signer with {MASTERS} group is not allowed")));
                 }
             }
-            (Operation::Update, "approval") => {
+            (AdmissionOperation::Update, "approval") => {
                 let signer = old.and_then(|old| old.get_str("spec.signerName")).unwrap_or_default();
                 if !permitted(attributes, "approve", signer) {
-                    let why = format!("user not permitted to approve requests with signerName {signer:?}");
-                    return Err(attributes.forbidden(why));
+                    let reason = format!("user not permitted to approve requests with signerName {signer:?}");
+                    return Err(attributes.forbidden(reason));
                 }
             }
-            (Operation::Update, "status") => {
+            (AdmissionOperation::Update, "status") => {
                 let certificate = |document: Option<&Document>| {
                     document.and_then(|document| document.get("status.certificate")).cloned()
                 };
@@ -55,8 +62,9 @@ impl Admission for Certificates {
                 if certificate(Some(new)) != certificate(old) || conditions(Some(new)) != conditions(old) {
                     let signer = old.and_then(|old| old.get_str("spec.signerName")).unwrap_or_default();
                     if !permitted(attributes, "sign", signer) {
-                        let why = format!("user not permitted to sign requests with signerName {signer:?}");
-                        return Err(attributes.forbidden(why));
+                        let reason =
+                            format!("user not permitted to sign requests with signerName {signer:?}");
+                        return Err(attributes.forbidden(reason));
                     }
                 }
             }
@@ -66,11 +74,11 @@ impl Admission for Certificates {
     }
 }
 
-/// On the signer itself, or on all of its domain.
-fn permitted(attributes: &Attributes<'_>, verb: &str, signer: &str) -> bool {
+/// Returns true if the user has `verb` on the signer, or on all signers of its domain.
+fn permitted(attributes: &AdmissionAttributes<'_>, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     [signer.to_owned(), format!("{domain}/*")].into_iter().any(|name| {
-        let target = Target::Resource {
+        let target = AuthorizationTarget::Resource {
             group: GROUP.to_owned(),
             version: "v1".to_owned(),
             resource: "signers".to_owned(),
@@ -78,12 +86,12 @@ fn permitted(attributes: &Attributes<'_>, verb: &str, signer: &str) -> bool {
             namespace: String::new(),
             name,
         };
-        let access = Access { verb: verb.to_owned(), target, ..Access::default() };
-        attributes.lookup.authorizer().decide(attributes.user, &access).is_allowed()
+        let access = RequestAttributes { verb: verb.to_owned(), target, ..RequestAttributes::default() };
+        attributes.lookup.authorizer().authorize(attributes.user, &access).is_allowed()
     })
 }
 
-fn asks_for_masters(request: &Document) -> bool {
+fn requests_masters_group(request: &Document) -> bool {
     let Ok(pem) = STANDARD.decode(request.get_str("spec.request").unwrap_or_default()) else { return false };
     let Ok((_, block)) = x509_parser::pem::parse_x509_pem(&pem) else { return false };
     let Ok((_, parsed)) = X509CertificationRequest::from_der(&block.contents) else { return false };

@@ -1,4 +1,4 @@
-//! The chain and its order.
+//! The admission chain and the order of its plug-ins.
 
 use std::sync::{Arc, LazyLock};
 
@@ -6,34 +6,42 @@ use api_machinery::{Document, Status};
 use async_trait::async_trait;
 use tenant_outbound::Outbound;
 
-use crate::attributes::{Attributes, SideWrite};
-use crate::policy::{MutatingPolicies, ParameterRights, ValidatingPolicies};
-use crate::webhook::{MutatingWebhooks, ValidatingWebhooks, WebhookMetrics};
+use crate::attributes::{AdmissionAttributes, SideWrite};
+use crate::policy::{MutatingAdmissionPolicy, ParamAuthorization, ValidatingAdmissionPolicy};
+use crate::webhook::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
 use crate::{
     certificates, features, limits, namespace, network, node, pod, pod_security, quota, resize,
     service_account, storage,
 };
 
-/// One plugin, or a chain of them.
+/// An admission plug-in, or a chain of them.
 ///
-/// `object` is the object as it would be stored, or the subresource's body (a Binding); `None` for deletes
-/// and connects without one. `old` is what is stored now; `None` for creates.
+/// `object` is the object as it would be stored, or the body of a subresource request such as a Binding. It
+/// is `None` for deletes and for connects without a body. `old` is the currently stored object, or `None` for
+/// creates.
 #[async_trait]
-pub trait Admission: Send + Sync + 'static {
-    /// May change `object`. Defaults are applied before and again after the chain.
+pub trait AdmissionPlugin: Send + Sync + 'static {
+    /// The mutating phase. May change `object`. Defaults are applied before the chain and again after it.
+    ///
+    /// # Errors
+    /// An error rejects the request and is returned to the client.
     async fn admit(
         &self,
-        _attributes: &Attributes<'_>,
+        _attributes: &AdmissionAttributes<'_>,
         _object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
         Ok(())
     }
 
-    /// May only refuse, or ask for writes that belong to this one.
+    /// The validating phase. Returns updates to other objects that must be committed together with this
+    /// write.
+    ///
+    /// # Errors
+    /// An error rejects the request and is returned to the client.
     async fn validate(
         &self,
-        _attributes: &Attributes<'_>,
+        _attributes: &AdmissionAttributes<'_>,
         _object: Option<&Document>,
         _old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
@@ -41,17 +49,18 @@ pub trait Admission: Send + Sync + 'static {
     }
 }
 
-/// Plugins in order; the first refusal ends the request. Those that change objects run a second time when a
-/// webhook or a policy changed one.
+/// Runs plug-ins in order and stops at the first rejection. The mutating phase runs a second time if a
+/// webhook or a policy changed the object.
 #[derive(Clone, Default)]
-pub struct Chain(Vec<Arc<dyn Admission>>);
+pub struct AdmissionChain(Vec<Arc<dyn AdmissionPlugin>>);
 
-impl Chain {
-    pub fn new(plugins: Vec<Arc<dyn Admission>>) -> Chain {
-        Chain(plugins)
+impl AdmissionChain {
+    pub fn new(plugins: Vec<Arc<dyn AdmissionPlugin>>) -> AdmissionChain {
+        AdmissionChain(plugins)
     }
-    /// With one more plugin before those that count what was decided (ResourceQuota is always last).
-    pub fn with(mut self, plugin: Arc<dyn Admission>) -> Chain {
+    /// Adds a plug-in just before ResourceQuota, which is always last because it charges for the final
+    /// object.
+    pub fn with(mut self, plugin: Arc<dyn AdmissionPlugin>) -> AdmissionChain {
         let before_quota = self.0.len().saturating_sub(1);
         self.0.insert(before_quota, plugin);
         self
@@ -59,10 +68,10 @@ impl Chain {
 }
 
 #[async_trait]
-impl Admission for Chain {
+impl AdmissionPlugin for AdmissionChain {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         mut object: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<(), Status> {
@@ -70,7 +79,7 @@ impl Admission for Chain {
             for plugin in &self.0 {
                 plugin.admit(attributes, object.as_deref_mut(), old).await?;
             }
-            // Somebody outside changed the object: the others see it once more as it is now.
+            // If a webhook or policy changed the object, run all plug-ins once more on the result.
             if !attributes.reinvocation.begin_second() {
                 return Ok(());
             }
@@ -79,7 +88,7 @@ impl Admission for Chain {
 
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
@@ -91,27 +100,30 @@ impl Admission for Chain {
     }
 }
 
-/// The in-tree plugins that upstream has on unless told otherwise, and NodeRestriction, which kubeadm turns on; in
-/// upstream's order, one chain for all clusters of the process. Those of its gates that are off are left out.
-pub fn default_chain() -> Chain {
-    static CHAIN: LazyLock<Chain> = LazyLock::new(|| {
-        Chain::new(vec![
+/// Returns upstream's default built-in plug-ins in upstream's order, plus NodeRestriction, which kubeadm
+/// enables. Plug-ins whose feature gates are off by default are omitted. All clusters in the process share
+/// this chain.
+///
+/// Upstream: `pkg/kubeapiserver/options/plugins.go`.
+pub fn default_chain() -> AdmissionChain {
+    static CHAIN: LazyLock<AdmissionChain> = LazyLock::new(|| {
+        AdmissionChain::new(vec![
             Arc::new(namespace::NamespaceLifecycle),
             Arc::new(limits::LimitRanger),
             Arc::new(service_account::ServiceAccount),
             Arc::new(node::NodeRestriction),
-            Arc::new(node::TaintNewNodes),
+            Arc::new(node::TaintNodesByCondition),
             Arc::new(pod_security::PodSecurity),
             Arc::new(pod::Priority),
             Arc::new(pod::DefaultTolerationSeconds),
             Arc::new(storage::DefaultStorageClass),
-            Arc::new(storage::InUseProtection),
-            Arc::new(storage::VolumeResize),
+            Arc::new(storage::StorageObjectInUseProtection),
+            Arc::new(storage::PersistentVolumeClaimResize),
             Arc::new(pod::RuntimeClass),
-            Arc::new(certificates::Certificates),
+            Arc::new(certificates::CertificateAdmission),
             Arc::new(network::DefaultIngressClass),
             Arc::new(node::PodTopologyLabels),
-            Arc::new(features::NodeFeatures),
+            Arc::new(features::NodeDeclaredFeatureValidator),
             Arc::new(resize::PodResizeValidator),
             Arc::new(quota::ResourceQuota),
         ])
@@ -119,12 +131,13 @@ pub fn default_chain() -> Chain {
     CHAIN.clone()
 }
 
-/// The in-tree plugins and, where upstream has them, those that ask what the cluster's owner configured.
-pub fn extended_chain(outbound: Arc<dyn Outbound>, metrics: &WebhookMetrics) -> Chain {
+/// Returns the built-in plug-ins plus those for the cluster's admission policies and webhooks, in upstream's
+/// positions.
+pub fn extended_chain(outbound: Arc<dyn Outbound>, metrics: &WebhookMetrics) -> AdmissionChain {
     default_chain()
-        .with(Arc::new(ParameterRights))
-        .with(Arc::new(MutatingPolicies::default()))
-        .with(Arc::new(MutatingWebhooks::new(outbound.clone(), metrics.clone())))
-        .with(Arc::new(ValidatingPolicies::default()))
-        .with(Arc::new(ValidatingWebhooks::new(outbound, metrics.clone())))
+        .with(Arc::new(ParamAuthorization))
+        .with(Arc::new(MutatingAdmissionPolicy::default()))
+        .with(Arc::new(MutatingAdmissionWebhook::new(outbound.clone(), metrics.clone())))
+        .with(Arc::new(ValidatingAdmissionPolicy::default()))
+        .with(Arc::new(ValidatingAdmissionWebhook::new(outbound, metrics.clone())))
 }

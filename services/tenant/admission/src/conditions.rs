@@ -1,67 +1,67 @@
-//! `matchConditions`: CEL expressions that a request must pass before a webhook or policy is asked.
+//! `matchConditions`: CEL expressions that a request must satisfy before a webhook or policy applies.
 
-use api_cel::{Budget, Program, limits};
+use api_cel::{CostBudget, Program, limits};
 use serde_json::Value;
 
-use crate::expression::{Names, Scope, Seen, Variables, Wants};
+use crate::expression::{CelInput, EvaluationScope, OptionalDeclarations, PolicyVariables, ResultType};
 
 /// The conditions of one webhook or policy.
 #[derive(Debug, Default)]
-pub(crate) struct Conditions {
+pub(crate) struct MatchConditions {
     all: Vec<(String, Result<Program, String>)>,
-    /// `failurePolicy: Fail`.
+    /// True for `failurePolicy: Fail`.
     fails_closed: bool,
 }
 
-impl Conditions {
-    /// `params` when a policy's parameters may be named; `variables` are the policy's, which upstream lets
-    /// conditions of mutating policies name.
+impl MatchConditions {
+    /// Compiles the conditions. Set `params` if they may refer to a policy's parameters. `variables` are the
+    /// policy's variables, which upstream allows in the conditions of mutating policies.
     pub(crate) fn parse(
         value: Option<&Value>,
         fails_closed: bool,
         params: bool,
-        variables: &Variables,
-    ) -> Conditions {
-        let names = Names { params, authorizer: true, patches: false };
+        variables: &PolicyVariables,
+    ) -> MatchConditions {
+        let names = OptionalDeclarations { params, authorizer: true, patches: false };
         let all = value.and_then(Value::as_array).into_iter().flatten();
         let all = all
             .map(|one| {
                 let source = one.get("expression").and_then(Value::as_str).unwrap_or_default();
-                (source.to_owned(), variables.compile(source, names, Wants::Bool))
+                (source.to_owned(), variables.compile(source, names, ResultType::Bool))
             })
             .collect();
-        Conditions { all, fails_closed }
+        MatchConditions { all, fails_closed }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Whether the request is for the webhook at all. An error refuses it.
+    /// Returns true if the webhook or policy applies to the request. An error rejects the request.
     ///
-    /// One condition that is false decides, whatever is wrong with the others.
-    pub(crate) fn hold(
+    /// One false condition makes the result false, even if other conditions fail to evaluate.
+    pub(crate) fn evaluate(
         &self,
-        seen: &Seen,
+        input: &CelInput,
         params: Option<&Value>,
-        variables: &Variables,
+        variables: &PolicyVariables,
     ) -> Result<bool, String> {
-        let mut budget = Budget::new(limits::MATCH_CONDITIONS_BUDGET);
-        let scope = Scope::of_conditions(seen, params, variables);
+        let mut budget = CostBudget::new(limits::MATCH_CONDITIONS_BUDGET);
+        let scope = EvaluationScope::for_conditions(input, params, variables);
         let mut problems: Vec<String> = Vec::new();
         for (source, program) in &self.all {
             match scope.eval(source, program, &mut budget) {
                 Ok(value) if value.as_bool() == Some(false) => return Ok(false),
                 Ok(_) => {}
-                Err(crate::expression::Failed::Budget) => {
+                Err(crate::expression::ExpressionError::BudgetExceeded) => {
                     problems = vec![crate::expression::OUT_OF_BUDGET.to_owned()];
                     break;
                 }
-                Err(why) => problems.push(why.to_string()),
+                Err(error) => problems.push(error.to_string()),
             }
         }
-        let mut told = std::collections::HashSet::new();
-        problems.retain(|problem| told.insert(problem.clone()));
+        let mut unique = std::collections::HashSet::new();
+        problems.retain(|problem| unique.insert(problem.clone()));
         match &problems[..] {
             [] => Ok(true),
             _ if !self.fails_closed => Ok(false),

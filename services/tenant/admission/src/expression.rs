@@ -1,9 +1,10 @@
-//! CEL for admission: what expressions may speak of, and running them over one request.
+//! CEL for admission: the variables that expressions can use, and their evaluation for one request.
 //!
 //! Match conditions and policies see the same request: `object`, `oldObject`, `request`, `namespaceObject`,
-//! `params`, `authorizer` and, for policies, `variables`. A [`Scope`] is one request as they see it; it makes
-//! what an expression asks for when it asks for it.
-//! Facts: upstream's `plugin/cel` (`compile.go`, `activation.go`, `composition.go`).
+//! `params`, `authorizer` and, for policies, `variables`. An [`EvaluationScope`] provides these values and
+//! builds each one on first use.
+//!
+//! Upstream: `apiserver/pkg/admission/plugin/cel` (`compile.go`, `activation.go`, `composition.go`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -11,67 +12,74 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use api_cel::{
-    Activation, Authorize, AuthorizerValue, Budget, Decision, Decl, Env, EvalError, Field, ListKind,
-    ObjectType, Opaque, Program, Question, ResourceQuestion, Shape, Type, Value, What, compile, render,
+    Activation, AuthorizerValue, AuthzDecision, AuthzRequest, AuthzTarget, CelAuthorizer, CostBudget,
+    DeclField, DeclShape, DeclType, Env, EvalError, ListKind, ObjectType, OpaqueValue, Program,
+    ResourceCheck, Type, Value, compile, join_issues,
 };
 use api_machinery::{Document, FieldSelector};
 use serde_json::{Value as Json, json};
-use tenant_client::{Access, SharedAuthorizer, Target, UserInfo};
+use tenant_client::{AuthorizationTarget, RequestAttributes, SharedAuthorizer, UserInfo};
 
-use crate::attributes::Attributes;
-use crate::matching::Matched;
+use crate::attributes::AdmissionAttributes;
+use crate::matching::MatchedResource;
 use crate::webhook::user_info;
 
-/// What an expression has to come to.
+/// The required result type of an expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wants {
+pub(crate) enum ResultType {
     Bool,
-    Text,
-    TextOrNull,
-    Anything,
+    String,
+    StringOrNull,
+    Any,
     /// `Object{...}`
-    Configuration,
+    ApplyConfiguration,
     /// `[JSONPatch{...}]`
-    Patch,
+    JsonPatch,
 }
 
-/// Which of the variables that not every expression has may be named.
+/// Selects the optional variables and types that an expression may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Names {
+pub(crate) struct OptionalDeclarations {
     pub(crate) params: bool,
     pub(crate) authorizer: bool,
     /// `Object`, `JSONPatch` and their functions.
     pub(crate) patches: bool,
 }
 
-/// A policy's own variables, in order. Each may name those before it.
+/// A policy's `variables`, in order. Each may refer to those before it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Variables {
-    all: Vec<Variable>,
-    /// Where in `all` each is, by `variables.name`. There may be as many as an object has room for, so nobody goes
-    /// through them all.
-    places: HashMap<String, usize>,
-    /// Expressions may speak of `variables` even if there are none, and then hear what is missing from them.
+pub(crate) struct PolicyVariables {
+    all: Vec<PolicyVariable>,
+    /// The index in `all` of each `variables.name`. Only the object size limits their number, so a linear
+    /// search would be too slow.
+    positions: HashMap<String, usize>,
+    /// If true, `variables` is declared even when it is empty, so that an unknown name is reported as an
+    /// undefined field.
     declared: bool,
 }
 
 #[derive(Debug, Clone)]
-struct Variable {
+struct PolicyVariable {
     /// `variables.name`
     name: String,
     program: Result<Program, String>,
 }
 
-impl Variables {
-    /// None yet, but expressions may speak of them.
-    pub(crate) fn declared() -> Variables {
-        Variables { declared: true, ..Variables::default() }
+impl PolicyVariables {
+    /// Returns an empty set for which `variables` is declared.
+    pub(crate) fn declared() -> PolicyVariables {
+        PolicyVariables { declared: true, ..PolicyVariables::default() }
     }
 
-    /// Compiles and adds one. The error is what is wrong with it; it is there all the same, and so is every
-    /// expression that names it.
-    pub(crate) fn add(&mut self, name: &str, source: &str, names: Names) -> Result<(), String> {
-        let program = self.compile(source, names, Wants::Anything);
+    /// Compiles and adds a variable. If compilation fails, the error is returned but the variable is still
+    /// added, so that expressions can refer to it.
+    pub(crate) fn add(
+        &mut self,
+        name: &str,
+        source: &str,
+        names: OptionalDeclarations,
+    ) -> Result<(), String> {
+        let program = self.compile(source, names, ResultType::Any);
         let problem = program.as_ref().err().cloned();
         self.push(name, program);
         problem.map_or(Ok(()), Err)
@@ -79,53 +87,62 @@ impl Variables {
 
     fn push(&mut self, name: &str, program: Result<Program, String>) {
         let name = format!("variables.{name}");
-        self.places.entry(name.clone()).or_insert(self.all.len());
-        self.all.push(Variable { name, program });
+        self.positions.entry(name.clone()).or_insert(self.all.len());
+        self.all.push(PolicyVariable { name, program });
     }
 
-    /// Those that an expression may be about: it has each of its names in it.
+    /// Returns the variables that `source` may refer to: those whose name occurs in it as a word.
     fn named_in(&self, source: &str) -> BTreeSet<usize> {
-        let words = source.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        words.filter_map(|word| self.places.get(&format!("variables.{word}")).copied()).collect()
+        let identifiers = source.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+        identifiers.filter_map(|word| self.positions.get(&format!("variables.{word}")).copied()).collect()
     }
 
-    /// As [`Variables::add`], with types; what is wrong with it shows where it is named.
+    /// Like [`PolicyVariables::add`], but with known object types. A compile error is reported where the
+    /// variable is used.
     pub(crate) fn add_typed(
         &mut self,
         name: &str,
         source: &str,
-        names: Names,
-        types: Option<(&Arc<Decl>, Option<&Arc<Decl>>)>,
+        names: OptionalDeclarations,
+        types: Option<(&Arc<DeclType>, Option<&Arc<DeclType>>)>,
     ) {
-        let program = self.compile_with(source, names, Wants::Anything, types);
+        let program = self.compile_with(source, names, ResultType::Any, types);
         self.push(name, program);
     }
 
-    /// The error is upstream's detail of what is wrong.
-    pub(crate) fn compile(&self, source: &str, names: Names, wants: Wants) -> Result<Program, String> {
-        self.compile_with(source, names, wants, None)
+    /// Compiles an expression. The error text matches upstream's error detail.
+    pub(crate) fn compile(
+        &self,
+        source: &str,
+        names: OptionalDeclarations,
+        result_type: ResultType,
+    ) -> Result<Program, String> {
+        self.compile_with(source, names, result_type, None)
     }
 
-    /// With `object` and `oldObject`, and `params`, of known types, to find mistakes in advance.
+    /// Like `compile`, with optional types for `object`, `oldObject` and `params`, so that type errors are
+    /// found before evaluation.
     pub(crate) fn compile_with(
         &self,
         source: &str,
-        names: Names,
-        wants: Wants,
-        types: Option<(&Arc<Decl>, Option<&Arc<Decl>>)>,
+        names: OptionalDeclarations,
+        result_type: ResultType,
+        types: Option<(&Arc<DeclType>, Option<&Arc<DeclType>>)>,
     ) -> Result<Program, String> {
         let mut env = Env::kubernetes()
-            .declared("request", REQUEST.clone())
-            .declared("namespaceObject", NAMESPACE.clone());
+            .schema_variable("request", REQUEST.clone())
+            .schema_variable("namespaceObject", NAMESPACE.clone());
         match types {
             Some((object, _)) => {
-                env = env.declared("object", object.clone()).declared("oldObject", object.clone());
+                env = env
+                    .schema_variable("object", object.clone())
+                    .schema_variable("oldObject", object.clone());
             }
             None => env = env.variable("object", Type::Dyn).variable("oldObject", Type::Dyn),
         }
         if names.params {
             env = match types.and_then(|(_, params)| params) {
-                Some(params) => env.declared("params", params.clone()),
+                Some(params) => env.schema_variable("params", params.clone()),
                 None => env.variable("params", Type::Dyn),
             };
         }
@@ -136,7 +153,7 @@ impl Variables {
             );
         }
         if names.patches {
-            env = env.mutation();
+            env = env.with_mutation();
         }
         if self.declared || !self.all.is_empty() {
             let nothing =
@@ -147,16 +164,16 @@ impl Variables {
                 env = env.variable(&variable.name, ty);
             }
         }
-        let program =
-            compile(&env, source).map_err(|issues| format!("compilation failed: {}", render(&issues)))?;
+        let program = compile(&env, source)
+            .map_err(|issues| format!("compilation failed: {}", join_issues(&issues)))?;
         let output = program.output();
-        let fits = match (wants, output) {
-            (Wants::Anything, _)
-            | (Wants::Bool, Type::Bool)
-            | (Wants::Text | Wants::TextOrNull, Type::String)
-            | (Wants::TextOrNull, Type::Null) => true,
-            (Wants::Configuration, Type::Object(object)) => object.name == "Object",
-            (Wants::Patch, Type::List(item)) => {
+        let fits = match (result_type, output) {
+            (ResultType::Any, _)
+            | (ResultType::Bool, Type::Bool)
+            | (ResultType::String | ResultType::StringOrNull, Type::String)
+            | (ResultType::StringOrNull, Type::Null) => true,
+            (ResultType::ApplyConfiguration, Type::Object(object)) => object.name == "Object",
+            (ResultType::JsonPatch, Type::List(item)) => {
                 matches!(&**item, Type::Object(object) if object.name == "JSONPatch")
             }
             _ => false,
@@ -164,44 +181,45 @@ impl Variables {
         if fits {
             return Ok(program);
         }
-        let must = match wants {
-            Wants::Bool => "must evaluate to bool",
-            Wants::Text => "must evaluate to string",
-            Wants::TextOrNull => "must evaluate to one of [string null_type]",
-            Wants::Configuration => "must evaluate to Object",
-            Wants::Patch => "must evaluate to list(JSONPatch)",
-            Wants::Anything => "must evaluate to any",
+        let must = match result_type {
+            ResultType::Bool => "must evaluate to bool",
+            ResultType::String => "must evaluate to string",
+            ResultType::StringOrNull => "must evaluate to one of [string null_type]",
+            ResultType::ApplyConfiguration => "must evaluate to Object",
+            ResultType::JsonPatch => "must evaluate to list(JSONPatch)",
+            ResultType::Any => "must evaluate to any",
         };
-        Err(format!("{must} but got {}", output.declared()))
+        Err(format!("{must} but got {}", output.declared_name()))
     }
 }
 
-fn fields(all: impl IntoIterator<Item = (&'static str, Arc<Decl>, bool)>) -> Vec<(String, Field)> {
-    all.into_iter().map(|(name, decl, required)| (name.to_owned(), Field { decl, required })).collect()
+fn fields(all: impl IntoIterator<Item = (&'static str, Arc<DeclType>, bool)>) -> Vec<(String, DeclField)> {
+    all.into_iter().map(|(name, decl, required)| (name.to_owned(), DeclField { decl, required })).collect()
 }
 
 /// `kubernetes.AdmissionRequest`
-static REQUEST: LazyLock<Arc<Decl>> = LazyLock::new(|| {
-    let text = Arc::new(Decl::string(None));
+static REQUEST: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
+    let text = Arc::new(DeclType::string(None));
     let texts = |names: &[&'static str]| {
         let all: Vec<_> = names.iter().map(|&name| (name, text.clone(), true)).collect();
         fields(all)
     };
-    let list = Arc::new(Decl::list(Decl::string(None), ListKind::Atomic, None));
-    let kind = Arc::new(Decl::object("kubernetes.GroupVersionKind", texts(&["group", "version", "kind"]), 2));
-    let resource = Arc::new(Decl::object(
+    let list = Arc::new(DeclType::list(DeclType::string(None), ListKind::Atomic, None));
+    let kind =
+        Arc::new(DeclType::object("kubernetes.GroupVersionKind", texts(&["group", "version", "kind"]), 2));
+    let resource = Arc::new(DeclType::object(
         "kubernetes.GroupVersionResource",
         texts(&["group", "version", "resource"]),
         2,
     ));
-    let extra = Arc::new(Decl::map(Decl::list(Decl::string(None), ListKind::Atomic, None), None));
+    let extra = Arc::new(DeclType::map(DeclType::list(DeclType::string(None), ListKind::Atomic, None), None));
     let user = fields([
         ("username", text.clone(), false),
         ("uid", text.clone(), false),
         ("groups", list, false),
         ("extra", extra, false),
     ]);
-    let user = Arc::new(Decl::object("kubernetes.UserInfo", user, 2));
+    let user = Arc::new(DeclType::object("kubernetes.UserInfo", user, 2));
     let all = fields([
         ("kind", kind.clone(), true),
         ("resource", resource.clone(), true),
@@ -213,24 +231,25 @@ static REQUEST: LazyLock<Arc<Decl>> = LazyLock::new(|| {
         ("namespace", text.clone(), false),
         ("operation", text, true),
         ("userInfo", user, true),
-        ("dryRun", Arc::new(Decl::boolean()), false),
-        ("options", Arc::new(Decl::dynamic()), false),
+        ("dryRun", Arc::new(DeclType::boolean()), false),
+        ("options", Arc::new(DeclType::dynamic()), false),
     ]);
-    Arc::new(Decl::object("kubernetes.AdmissionRequest", all, 2))
+    Arc::new(DeclType::object("kubernetes.AdmissionRequest", all, 2))
 });
 
-/// `kubernetes.Namespace`: without what namespaces keep for machinery.
-static NAMESPACE: LazyLock<Arc<Decl>> = LazyLock::new(|| {
-    let text = Arc::new(Decl::string(None));
-    let time = Arc::new(Decl {
+/// `kubernetes.Namespace`, without `managedFields` and `ownerReferences`.
+static NAMESPACE: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
+    let text = Arc::new(DeclType::string(None));
+    let time = Arc::new(DeclType {
         ty: Type::Timestamp,
-        shape: Shape::DateTime,
+        shape: DeclShape::DateTime,
         max_elements: 20,
         min_size: 20,
         nullable: false,
     });
-    let (number, texts) = (Arc::new(Decl::integer()), Decl::list(Decl::string(None), ListKind::Atomic, None));
-    let (texts, map) = (Arc::new(texts), Arc::new(Decl::map(Decl::string(None), None)));
+    let (number, texts) =
+        (Arc::new(DeclType::integer()), DeclType::list(DeclType::string(None), ListKind::Atomic, None));
+    let (texts, map) = (Arc::new(texts), Arc::new(DeclType::map(DeclType::string(None), None)));
     let metadata = fields([
         ("name", text.clone(), true),
         ("generateName", text.clone(), true),
@@ -252,91 +271,101 @@ static NAMESPACE: LazyLock<Arc<Decl>> = LazyLock::new(|| {
         ("message", text.clone(), true),
         ("reason", text.clone(), true),
     ]);
-    let conditions =
-        Decl::list(Decl::object("kubernetes.NamespaceCondition", condition, 2), ListKind::Atomic, None);
+    let conditions = DeclType::list(
+        DeclType::object("kubernetes.NamespaceCondition", condition, 2),
+        ListKind::Atomic,
+        None,
+    );
     let status = fields([("conditions", Arc::new(conditions), true), ("phase", text, true)]);
     let all = fields([
-        ("metadata", Arc::new(Decl::object("kubernetes.NamespaceMetadata", metadata, 2)), true),
+        ("metadata", Arc::new(DeclType::object("kubernetes.NamespaceMetadata", metadata, 2)), true),
         (
             "spec",
-            Arc::new(Decl::object("kubernetes.NamespaceSpec", fields([("finalizers", texts, true)]), 2)),
+            Arc::new(DeclType::object("kubernetes.NamespaceSpec", fields([("finalizers", texts, true)]), 2)),
             true,
         ),
-        ("status", Arc::new(Decl::object("kubernetes.NamespaceStatus", status, 2)), true),
+        ("status", Arc::new(DeclType::object("kubernetes.NamespaceStatus", status, 2)), true),
     ]);
-    Arc::new(Decl::object("kubernetes.Namespace", all, 2))
+    Arc::new(DeclType::object("kubernetes.Namespace", all, 2))
 });
 
-/// One request as expressions see it. Made once for all that look at the same version of the object.
-pub(crate) struct Seen {
+/// One request as CEL expressions see it. It is built once and shared by all expressions that use the same
+/// version of the object.
+pub(crate) struct CelInput {
     object: Json,
     old: Json,
     request: Json,
-    /// What conditions see as the request, where that differs: they hear of the resource that was asked for.
-    asked: Option<Json>,
+    /// The request as match conditions see it, if that differs: they get the resource that the client
+    /// requested, not the matched equivalent.
+    original_request: Option<Json>,
     namespace: Json,
-    authorizer: Arc<Asking>,
-    resource: ResourceQuestion,
-    /// What expressions may cost before others have waited long enough: see [`Seen::run`].
-    patience: AtomicU64,
+    authorizer: Arc<UserAuthorizer>,
+    resource: ResourceCheck,
+    /// The remaining CEL cost that may be spent inline before the work is offloaded; see [`CelInput::run`].
+    inline_budget: AtomicU64,
 }
 
-/// Some milliseconds' worth.
-const LITTLE_COST: u64 = 50_000;
+/// The CEL cost that may be evaluated inline. It corresponds to a few milliseconds.
+const MAX_INLINE_COST: u64 = 50_000;
 
-impl Seen {
-    /// What `work` comes to, which evaluates expressions over this request. A policy may ask for seconds of that: work
-    /// that turns out to be long is begun anew where it holds up nobody else.
+impl CelInput {
+    /// Runs `work`, which evaluates expressions for this request. A policy can need seconds of CPU time. If
+    /// the work exceeds the inline budget, it is offloaded and run again from the start, so that it does not
+    /// block other tenants.
     pub(crate) async fn run<T>(&self, work: impl Fn() -> T) -> T {
-        self.patience.store(LITTLE_COST, Ordering::Relaxed);
+        self.inline_budget.store(MAX_INLINE_COST, Ordering::Relaxed);
         let done = work();
-        if self.patience.swap(u64::MAX, Ordering::Relaxed) > 0 {
+        if self.inline_budget.swap(u64::MAX, Ordering::Relaxed) > 0 {
             return done;
         }
-        base_turns::aside(work).await
+        base_turns::offload(work).await
     }
 
-    fn left(&self) -> u64 {
-        self.patience.load(Ordering::Relaxed)
+    fn remaining_budget(&self) -> u64 {
+        self.inline_budget.load(Ordering::Relaxed)
     }
     fn spend(&self, cost: u64) {
-        let left = self.left();
+        let left = self.remaining_budget();
         if left < u64::MAX {
-            self.patience.store(left.saturating_sub(cost), Ordering::Relaxed);
+            self.inline_budget.store(left.saturating_sub(cost), Ordering::Relaxed);
         }
     }
 
-    /// `object` and `old` in the version of `matched`; the request's namespace as it is stored.
+    /// `object` and `old` must be in the version of `matched`. `namespace` is the request's Namespace as
+    /// stored.
     pub(crate) fn new(
-        attributes: &Attributes<'_>,
-        matched: &Matched,
+        attributes: &AdmissionAttributes<'_>,
+        matched: &MatchedResource,
         object: Option<&Document>,
         old: Option<&Document>,
         namespace: Option<&Document>,
-    ) -> Seen {
+    ) -> CelInput {
         let whole =
             |document: Option<&Document>| document.map_or(Json::Null, |one| Json::Object(one.0.clone()));
-        Seen {
+        CelInput {
             object: whole(object),
             old: whole(old),
             request: request(attributes, matched),
-            asked: (matched.gvr != *attributes.gvr).then(|| {
-                request(attributes, &Matched { gvr: attributes.gvr.clone(), gvk: matched.gvk.clone() })
+            original_request: (matched.gvr != *attributes.gvr).then(|| {
+                request(
+                    attributes,
+                    &MatchedResource { gvr: attributes.gvr.clone(), gvk: matched.gvk.clone() },
+                )
             }),
             namespace: namespace.map_or(Json::Null, namespace_object),
-            authorizer: Arc::new(Asking {
+            authorizer: Arc::new(UserAuthorizer {
                 authorizer: attributes.lookup.authorizer_handle(),
                 user: attributes.user.clone(),
             }),
-            resource: ResourceQuestion {
+            resource: ResourceCheck {
                 group: attributes.gvr.group.to_string(),
                 resource: attributes.gvr.resource.to_string(),
                 subresource: attributes.subresource.to_owned(),
                 namespace: attributes.effective_namespace().to_owned(),
-                name: attributes.asked_name.to_owned(),
-                ..ResourceQuestion::default()
+                name: attributes.request_name.to_owned(),
+                ..ResourceCheck::default()
             },
-            patience: AtomicU64::new(u64::MAX),
+            inline_budget: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -345,8 +374,8 @@ impl Seen {
     }
 }
 
-/// The request without its object, as upstream shows it.
-fn request(attributes: &Attributes<'_>, matched: &Matched) -> Json {
+/// Returns the `request` variable: the AdmissionRequest without its objects, as upstream.
+fn request(attributes: &AdmissionAttributes<'_>, matched: &MatchedResource) -> Json {
     let kind =
         |gvk: &api_machinery::Gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
     let resource = |gvr: &api_machinery::Gvr| json!({"group": gvr.group, "version": gvr.version, "resource": gvr.resource});
@@ -364,7 +393,7 @@ fn request(attributes: &Attributes<'_>, matched: &Matched) -> Json {
     for (name, text) in [
         ("subResource", attributes.subresource),
         ("requestSubResource", attributes.subresource),
-        ("name", attributes.asked_name),
+        ("name", attributes.request_name),
         ("namespace", attributes.effective_namespace()),
     ] {
         if !text.is_empty() {
@@ -375,21 +404,21 @@ fn request(attributes: &Attributes<'_>, matched: &Matched) -> Json {
 }
 
 fn namespace_object(namespace: &Document) -> Json {
-    let mut shown = namespace.clone();
+    let mut visible = namespace.clone();
     for hidden in ["managedFields", "ownerReferences"] {
-        shown.metadata_mut().remove(hidden);
+        visible.metadata_mut().remove(hidden);
     }
-    shown.into_value()
+    visible.into_value()
 }
 
-/// The cluster's authorizer, asked on behalf of the request's user.
-struct Asking {
+/// Runs CEL authorizer checks against the cluster's authorizer, as the request's user.
+struct UserAuthorizer {
     authorizer: SharedAuthorizer,
     user: UserInfo,
 }
 
-impl Authorize for Asking {
-    fn check(&self, question: &Question) -> Decision {
+impl CelAuthorizer for UserAuthorizer {
+    fn check(&self, question: &AuthzRequest) -> AuthzDecision {
         let service_account;
         let user = match &question.service_account {
             Some((namespace, name)) => {
@@ -398,151 +427,163 @@ impl Authorize for Asking {
             }
             None => &self.user,
         };
-        let mut access = Access { verb: question.verb.clone(), ..Access::default() };
-        match &question.what {
-            What::Path(path) => access.target = Target::Path(path.clone()),
-            What::Resource(asked) => {
-                access.fields = FieldSelector::parse(&asked.field_selector).unwrap_or_default();
-                access.target = Target::Resource {
-                    group: asked.group.clone(),
+        let mut access = RequestAttributes { verb: question.verb.clone(), ..RequestAttributes::default() };
+        match &question.target {
+            AuthzTarget::Path(path) => access.target = AuthorizationTarget::Path(path.clone()),
+            AuthzTarget::Resource(check) => {
+                access.fields = FieldSelector::parse(&check.field_selector).unwrap_or_default();
+                access.target = AuthorizationTarget::Resource {
+                    group: check.group.clone(),
                     version: "*".to_owned(),
-                    resource: asked.resource.clone(),
-                    subresource: asked.subresource.clone(),
-                    namespace: asked.namespace.clone(),
-                    name: asked.name.clone(),
+                    resource: check.resource.clone(),
+                    subresource: check.subresource.clone(),
+                    namespace: check.namespace.clone(),
+                    name: check.name.clone(),
                 };
             }
         }
-        let decision = self.authorizer.decide(user, &access);
+        let decision = self.authorizer.authorize(user, &access);
         let allowed = decision.is_allowed();
-        let (tenant_client::Decision::Allow { reason }
-        | tenant_client::Decision::NoOpinion { reason }
-        | tenant_client::Decision::Deny { reason }) = decision;
-        Decision { allowed, reason, error: None }
+        let (tenant_client::AuthorizationDecision::Allow { reason }
+        | tenant_client::AuthorizationDecision::NoOpinion { reason }
+        | tenant_client::AuthorizationDecision::Deny { reason }) = decision;
+        AuthzDecision { allowed, reason, error: None }
     }
 }
 
-/// Where one policy's expressions run: a request, its parameters, its variables.
-pub(crate) struct Scope<'a> {
-    seen: &'a Seen,
+/// The environment in which one policy's expressions run: a request, the parameters and the variables.
+pub(crate) struct EvaluationScope<'a> {
+    input: &'a CelInput,
     params: Option<&'a Json>,
-    variables: &'a Variables,
-    /// By position in `variables`; each is evaluated once, and only if somebody names it.
-    known: RefCell<BTreeMap<usize, Option<Value<'a>>>>,
-    /// Match conditions see no namespace, and the request as it was made.
+    variables: &'a PolicyVariables,
+    /// Cached values by index in `variables`. Each variable is evaluated at most once, on first use.
+    values: RefCell<BTreeMap<usize, Option<Value<'a>>>>,
+    /// True for match conditions, which see no `namespaceObject` and get the original request.
     conditions: bool,
-    /// What variables have cost that no budget has paid for yet.
-    unpaid: Cell<u64>,
-    /// Why a variable that was named has no value.
-    failed: RefCell<Option<String>>,
+    /// The cost of evaluated variables that has not yet been charged to a budget.
+    pending_cost: Cell<u64>,
+    /// The error of a referenced variable that failed to compile or evaluate.
+    variable_error: RefCell<Option<String>>,
 }
 
-/// Why an expression came to nothing.
+/// The reason why an expression has no result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failed {
-    /// This one did.
-    Expression(String),
-    /// There is no budget left, so nothing further is evaluated.
-    Budget,
+pub(crate) enum ExpressionError {
+    /// This expression failed to compile or evaluate.
+    Failed(String),
+    /// The cost budget is exhausted, so no further expressions are evaluated.
+    BudgetExceeded,
 }
 
 pub(crate) const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
-impl std::fmt::Display for Failed {
+impl std::fmt::Display for ExpressionError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Failed::Expression(why) => why,
-            Failed::Budget => OUT_OF_BUDGET,
+            ExpressionError::Failed(reason) => reason,
+            ExpressionError::BudgetExceeded => OUT_OF_BUDGET,
         })
     }
 }
 
-impl<'a> Scope<'a> {
-    pub(crate) fn new(seen: &'a Seen, params: Option<&'a Json>, variables: &'a Variables) -> Scope<'a> {
-        Scope {
-            seen,
+impl<'a> EvaluationScope<'a> {
+    pub(crate) fn new(
+        input: &'a CelInput,
+        params: Option<&'a Json>,
+        variables: &'a PolicyVariables,
+    ) -> EvaluationScope<'a> {
+        EvaluationScope {
+            input,
             params,
             variables,
-            known: RefCell::default(),
+            values: RefCell::default(),
             conditions: false,
-            unpaid: Cell::new(0),
-            failed: RefCell::default(),
+            pending_cost: Cell::new(0),
+            variable_error: RefCell::default(),
         }
     }
 
-    /// Where match conditions run.
-    pub(crate) fn of_conditions(
-        seen: &'a Seen,
+    /// Creates a scope for match conditions.
+    pub(crate) fn for_conditions(
+        input: &'a CelInput,
         params: Option<&'a Json>,
-        variables: &'a Variables,
-    ) -> Scope<'a> {
-        Scope { conditions: true, ..Scope::new(seen, params, variables) }
+        variables: &'a PolicyVariables,
+    ) -> EvaluationScope<'a> {
+        EvaluationScope { conditions: true, ..EvaluationScope::new(input, params, variables) }
     }
 
-    /// Runs one compiled expression; `source` is for the message.
+    /// Evaluates one compiled expression and charges its cost to `budget`. `source` is used in error
+    /// messages.
     pub(crate) fn eval(
         &self,
         source: &str,
         program: &'a Result<Program, String>,
-        budget: &mut Budget,
-    ) -> Result<Value<'a>, Failed> {
-        let program =
-            program.as_ref().map_err(|why| Failed::Expression(format!("compilation error: {why}")))?;
-        let most = budget.left.min(self.seen.left());
-        let mut own = Budget { left: most, per_call: budget.per_call };
+        budget: &mut CostBudget,
+    ) -> Result<Value<'a>, ExpressionError> {
+        let program = program
+            .as_ref()
+            .map_err(|reason| ExpressionError::Failed(format!("compilation error: {reason}")))?;
+        let max = budget.remaining.min(self.input.remaining_budget());
+        let mut own = CostBudget { remaining: max, per_call: budget.per_call };
         let outcome = program.eval(self, &mut own);
-        let cost = (most - own.left).saturating_add(self.unpaid.take());
-        self.seen.spend(cost);
-        if cost > budget.left || matches!(outcome, Err(EvalError::Budget)) {
-            budget.left = 0;
-            return Err(Failed::Budget);
+        let cost = (max - own.remaining).saturating_add(self.pending_cost.take());
+        self.input.spend(cost);
+        if cost > budget.remaining || matches!(outcome, Err(EvalError::BudgetExhausted)) {
+            budget.remaining = 0;
+            return Err(ExpressionError::BudgetExceeded);
         }
-        budget.left -= cost;
-        let why_not = self.failed.borrow_mut().take();
+        budget.remaining -= cost;
+        let variable_error = self.variable_error.borrow_mut().take();
         outcome.map_err(|cause| {
-            let cause = why_not.unwrap_or_else(|| cause.to_string());
-            Failed::Expression(format!("expression '{source}' resulted in error: {cause}"))
+            let cause = variable_error.unwrap_or_else(|| cause.to_string());
+            ExpressionError::Failed(format!("expression '{source}' resulted in error: {cause}"))
         })
     }
 
     fn variable(&self, name: &str) -> Option<Value<'a>> {
-        let Variables { all, places, .. } = self.variables;
-        let wanted = *places.get(name)?;
-        if let Some(known) = self.known.borrow().get(&wanted) {
+        let PolicyVariables { all, positions, .. } = self.variables;
+        let target = *positions.get(name)?;
+        if let Some(known) = self.values.borrow().get(&target) {
             return known.clone();
         }
-        // What it needs comes first, so that no chain of variables can nest evaluations.
-        let (mut needed, mut left) = (BTreeSet::from([wanted]), vec![wanted]);
+        // Evaluate dependencies first, so that a long chain of variables cannot cause deep recursion.
+        let (mut needed, mut left) = (BTreeSet::from([target]), vec![target]);
         while let Some(at) = left.pop() {
             let names = all[at].program.iter().flat_map(|program| program.names());
-            let earlier = names.filter_map(|name| places.get(name).copied()).filter(|place| *place < at);
+            let earlier =
+                names.filter_map(|name| positions.get(name).copied()).filter(|position| *position < at);
             left.extend(
-                earlier.filter(|place| !self.known.borrow().contains_key(place) && needed.insert(*place)),
+                earlier.filter(|position| {
+                    !self.values.borrow().contains_key(position) && needed.insert(*position)
+                }),
             );
         }
         for at in needed {
             let value = self.evaluate(&all[at]);
-            self.known.borrow_mut().insert(at, value);
+            self.values.borrow_mut().insert(at, value);
         }
-        self.known.borrow().get(&wanted).cloned().flatten()
+        self.values.borrow().get(&target).cloned().flatten()
     }
 
-    fn evaluate(&self, variable: &'a Variable) -> Option<Value<'a>> {
+    fn evaluate(&self, variable: &'a PolicyVariable) -> Option<Value<'a>> {
         let name = variable.name.trim_start_matches("variables.");
-        let note = |why: String| {
-            self.failed.borrow_mut().get_or_insert(why);
+        let note = |reason: String| {
+            self.variable_error.borrow_mut().get_or_insert(reason);
             None
         };
         let program = match &variable.program {
             Ok(program) => program,
-            Err(why) => return note(format!("composited variable {name:?} fails to compile: {why}")),
+            Err(reason) => return note(format!("composited variable {name:?} fails to compile: {reason}")),
         };
-        // There may be any number of them, and nobody has paid for the last one yet when the next is computed.
-        let left = api_cel::limits::RUNTIME_BUDGET.min(self.seen.left()).saturating_sub(self.unpaid.get());
+        // The number of variables is unbounded and their cost is charged only later, so subtract the pending
+        // cost here.
+        let left = api_cel::limits::RUNTIME_BUDGET
+            .min(self.input.remaining_budget())
+            .saturating_sub(self.pending_cost.get());
         let (outcome, cost) =
-            program.eval_counted(self, &mut Budget::new(api_cel::limits::PER_CALL_LIMIT.min(left)));
-        self.unpaid.set(self.unpaid.get().saturating_add(cost));
+            program.eval_with_cost(self, &mut CostBudget::new(api_cel::limits::PER_CALL_LIMIT.min(left)));
+        self.pending_cost.set(self.pending_cost.get().saturating_add(cost));
         match outcome {
             Ok(value) => Some(value),
             Err(cause) => note(format!("composited variable {name:?} fails to evaluate: {cause}")),
@@ -550,24 +591,24 @@ impl<'a> Scope<'a> {
     }
 }
 
-impl<'a> Activation<'a> for Scope<'a> {
+impl<'a> Activation<'a> for EvaluationScope<'a> {
     fn get(&self, name: &str) -> Option<Value<'a>> {
-        let seen = self.seen;
-        let asking = || seen.authorizer.clone() as Arc<dyn Authorize>;
-        let opaque = |value: AuthorizerValue| Value::Opaque(Arc::new(Opaque::Authorizer(value)));
+        let input = self.input;
+        let user_authorizer = || input.authorizer.clone() as Arc<dyn CelAuthorizer>;
+        let opaque = |value: AuthorizerValue| Value::Opaque(Arc::new(OpaqueValue::Authorizer(value)));
         match name {
-            "object" => Some(Value::from_json(&seen.object)),
-            "oldObject" => Some(Value::from_json(&seen.old)),
+            "object" => Some(Value::from_json(&input.object)),
+            "oldObject" => Some(Value::from_json(&input.old)),
             "request" => {
-                let asked = seen.asked.as_ref().filter(|_| self.conditions);
-                Value::typed(asked.unwrap_or(&seen.request), &REQUEST).ok()
+                let original = input.original_request.as_ref().filter(|_| self.conditions);
+                Value::typed(original.unwrap_or(&input.request), &REQUEST).ok()
             }
-            "namespaceObject" if seen.namespace.is_null() || self.conditions => Some(Value::Null),
-            "namespaceObject" => Value::typed(&seen.namespace, &NAMESPACE).ok(),
+            "namespaceObject" if input.namespace.is_null() || self.conditions => Some(Value::Null),
+            "namespaceObject" => Value::typed(&input.namespace, &NAMESPACE).ok(),
             "params" => Some(self.params.map_or(Value::Null, Value::from_json)),
-            "authorizer" => Some(opaque(AuthorizerValue::new(asking()))),
+            "authorizer" => Some(opaque(AuthorizerValue::new(user_authorizer()))),
             "authorizer.requestResource" => {
-                Some(opaque(AuthorizerValue::of_resource(asking(), seen.resource.clone())))
+                Some(opaque(AuthorizerValue::for_resource(user_authorizer(), input.resource.clone())))
             }
             _ => self.variable(name),
         }
@@ -577,17 +618,17 @@ impl<'a> Activation<'a> for Scope<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attributes::Operation;
-    use crate::testing::{Cluster, request as asked};
+    use crate::attributes::AdmissionOperation;
+    use crate::testing::{FakeCluster, request as asked};
 
-    const ALL: Names = Names { params: true, authorizer: true, patches: false };
+    const ALL: OptionalDeclarations = OptionalDeclarations { params: true, authorizer: true, patches: false };
 
     #[test]
     fn expressions_see_the_request() {
-        let cluster = Cluster::default();
-        let mut request = asked(&cluster, Operation::Update, "apps/v1/deployments", "", "ns", "web");
+        let cluster = FakeCluster::default();
+        let mut request = asked(&cluster, AdmissionOperation::Update, "apps/v1/deployments", "", "ns", "web");
         request.user.extra.insert("scopes".to_owned(), vec!["a".to_owned()]);
-        let matched = Matched { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
+        let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
         let document = |replicas: i64| {
             Document::from_value(
                 json!({"kind": "Deployment", "metadata": {"name": "web"}, "spec": {"replicas": replicas}}),
@@ -596,9 +637,14 @@ mod tests {
         let namespace = Document::from_value(json!({"metadata": {"name": "ns", "labels": {"team": "blue"},
             "creationTimestamp": "2026-11-30T21:00:00Z", "managedFields": []}, "status": {"phase": "Active"}}));
         let attributes = request.attributes();
-        let seen =
-            Seen::new(&attributes, &matched, document(3).as_ref(), document(2).as_ref(), namespace.as_ref());
-        let mut variables = Variables::default();
+        let input = CelInput::new(
+            &attributes,
+            &matched,
+            document(3).as_ref(),
+            document(2).as_ref(),
+            namespace.as_ref(),
+        );
+        let mut variables = PolicyVariables::default();
         for (name, source) in [
             ("replicas", "object.spec.replicas"),
             ("doubled", "variables.replicas * 2"),
@@ -608,7 +654,7 @@ mod tests {
             variables.add(name, source, ALL).unwrap();
         }
         let params = json!({"max": 5});
-        for (source, wanted) in [
+        for (source, expected) in [
             ("object.spec.replicas > oldObject.spec.replicas", "true"),
             ("request.operation == 'UPDATE' && request.name == 'web' && request.namespace == 'ns'", "true"),
             ("request.resource.resource == 'deployments' && request.kind.kind == 'Deployment'", "true"),
@@ -634,52 +680,52 @@ mod tests {
                 "expression 'object.spec.missing == 1' resulted in error: no such key: missing",
             ),
         ] {
-            let program = variables.compile(source, ALL, Wants::Bool);
-            let scope = Scope::new(&seen, Some(&params), &variables);
-            let got = match scope.eval(source, &program, &mut Budget::new(10_000_000)) {
+            let program = variables.compile(source, ALL, ResultType::Bool);
+            let scope = EvaluationScope::new(&input, Some(&params), &variables);
+            let actual = match scope.eval(source, &program, &mut CostBudget::new(10_000_000)) {
                 Ok(value) => value.as_bool().unwrap().to_string(),
-                Err(why) => why.to_string(),
+                Err(reason) => reason.to_string(),
             };
-            assert_eq!(got, wanted, "{source}");
+            assert_eq!(actual, expected, "{source}");
         }
     }
 
     #[test]
-    fn mistakes_are_told_in_upstreams_words() {
-        let no_names = Names { params: false, authorizer: false, patches: false };
-        let mut variables = Variables::default();
+    fn compile_errors_match_upstream() {
+        let no_names = OptionalDeclarations { params: false, authorizer: false, patches: false };
+        let mut variables = PolicyVariables::default();
         variables.add("known", "1", ALL).unwrap();
-        for (source, names, wants, wanted) in [
-            ("object.x == 1", ALL, Wants::Bool, ""),
-            ("'a'", ALL, Wants::Bool, "must evaluate to bool but got string"),
-            ("object.x", ALL, Wants::Bool, "must evaluate to bool but got dyn"),
-            ("1", ALL, Wants::TextOrNull, "must evaluate to one of [string null_type] but got int"),
-            ("null", ALL, Wants::TextOrNull, ""),
+        for (source, names, result_type, expected) in [
+            ("object.x == 1", ALL, ResultType::Bool, ""),
+            ("'a'", ALL, ResultType::Bool, "must evaluate to bool but got string"),
+            ("object.x", ALL, ResultType::Bool, "must evaluate to bool but got dyn"),
+            ("1", ALL, ResultType::StringOrNull, "must evaluate to one of [string null_type] but got int"),
+            ("null", ALL, ResultType::StringOrNull, ""),
             (
                 "params.x == 1",
                 no_names,
-                Wants::Bool,
+                ResultType::Bool,
                 "compilation failed: ERROR: <input>:1:1: undeclared reference to 'params' (in container '')\n | params.x == 1\n | ^",
             ),
-            ("variables.known == 1", ALL, Wants::Bool, ""),
+            ("variables.known == 1", ALL, ResultType::Bool, ""),
             (
                 "variables.unknown == 1",
                 ALL,
-                Wants::Bool,
+                ResultType::Bool,
                 "compilation failed: ERROR: <input>:1:10: undefined field 'unknown'\n | variables.unknown == 1\n | .........^",
             ),
         ] {
-            let got = variables.compile(source, names, wants).err().unwrap_or_default();
-            assert_eq!(got, wanted, "{source}");
+            let actual = variables.compile(source, names, result_type).err().unwrap_or_default();
+            assert_eq!(actual, expected, "{source}");
         }
     }
 
     #[tokio::test]
-    async fn what_takes_long_is_begun_anew() {
-        let cluster = Cluster::default();
-        let request = asked(&cluster, Operation::Create, "v1/pods", "", "ns", "x");
-        let matched = Matched { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
-        let seen = Seen::new(&request.attributes(), &matched, None, None, None);
+    async fn expensive_evaluation_is_restarted_offloaded() {
+        let cluster = FakeCluster::default();
+        let request = asked(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
+        let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
+        let input = CelInput::new(&request.attributes(), &matched, None, None, None);
         let ten = "[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]";
         let nested = |depth: usize| {
             ["a", "b", "c", "d", "e"][..depth]
@@ -687,65 +733,65 @@ mod tests {
                 .fold("true".to_owned(), |inner, one| format!("{ten}.all({one}, {inner})"))
         };
         for (as_variable, depth, rounds) in [(false, 1, 1), (false, 5, 2), (true, 1, 1), (true, 5, 2)] {
-            let mut variables = Variables::default();
+            let mut variables = PolicyVariables::default();
             variables.add("heavy", &nested(depth), ALL).unwrap();
             let source = if as_variable { "variables.heavy".to_owned() } else { nested(depth) };
-            let program = variables.compile(&source, ALL, Wants::Anything);
+            let program = variables.compile(&source, ALL, ResultType::Any);
             let count = Cell::new(0);
             let evaluate = || {
                 count.set(count.get() + 1);
-                let scope = Scope::new(&seen, None, &variables);
+                let scope = EvaluationScope::new(&input, None, &variables);
                 scope
-                    .eval("", &program, &mut Budget::new(api_cel::limits::RUNTIME_BUDGET))
+                    .eval("", &program, &mut CostBudget::new(api_cel::limits::RUNTIME_BUDGET))
                     .map(|value| value.as_bool())
             };
-            assert_eq!(seen.run(evaluate).await, Ok(Some(true)), "{source}");
+            assert_eq!(input.run(evaluate).await, Ok(Some(true)), "{source}");
             assert_eq!(count.get(), rounds, "{source}");
         }
     }
 
     #[test]
-    fn a_long_chain_of_variables_is_no_deep_one() {
-        let mut variables = Variables::default();
+    fn long_variable_chain_does_not_recurse() {
+        let mut variables = PolicyVariables::default();
         variables.add("v0", "1", ALL).unwrap();
         for at in 1..400 {
             variables.add(&format!("v{at}"), &format!("variables.v{} + 1", at - 1), ALL).unwrap();
         }
-        let cluster = Cluster::default();
-        let request = asked(&cluster, Operation::Create, "v1/pods", "", "ns", "x");
-        let matched = Matched { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
-        let seen = Seen::new(&request.attributes(), &matched, None, None, None);
-        let scope = Scope::new(&seen, None, &variables);
-        let program = variables.compile("variables.v399 == 400", ALL, Wants::Bool);
-        let got = scope.eval("", &program, &mut Budget::new(10_000_000)).unwrap();
-        assert_eq!(got.as_bool(), Some(true));
-        let mut little = Budget::new(100);
-        let again = Scope::new(&seen, None, &variables);
+        let cluster = FakeCluster::default();
+        let request = asked(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
+        let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
+        let input = CelInput::new(&request.attributes(), &matched, None, None, None);
+        let scope = EvaluationScope::new(&input, None, &variables);
+        let program = variables.compile("variables.v399 == 400", ALL, ResultType::Bool);
+        let actual = scope.eval("", &program, &mut CostBudget::new(10_000_000)).unwrap();
+        assert_eq!(actual.as_bool(), Some(true));
+        let mut little = CostBudget::new(100);
+        let again = EvaluationScope::new(&input, None, &variables);
         assert_eq!(
             again.eval("", &program, &mut little).unwrap_err(),
-            Failed::Budget,
+            ExpressionError::BudgetExceeded,
             "the cost of variables is charged to the budget"
         );
     }
 
     #[test]
-    fn variables_cost_no_more_than_a_policy_may() {
+    fn variables_cannot_exceed_the_policy_budget() {
         let ten = "[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]";
         let letters = ["a", "b", "c", "d", "e"];
         let heavy = letters.iter().fold("true".to_owned(), |inner, one| format!("{ten}.all({one}, {inner})"));
         let names: Vec<String> = (0..200).map(|at| format!("v{at}")).collect();
-        let mut variables = Variables::default();
+        let mut variables = PolicyVariables::default();
         names.iter().for_each(|name| variables.add(name, &heavy, ALL).unwrap());
         let all: Vec<String> = names.iter().map(|name| format!("variables.{name}")).collect();
-        let program = variables.compile(&all.join(" && "), ALL, Wants::Bool);
-        let cluster = Cluster::default();
-        let request = asked(&cluster, Operation::Create, "v1/pods", "", "ns", "x");
-        let matched = Matched { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
-        let seen = Seen::new(&request.attributes(), &matched, None, None, None);
-        let scope = Scope::new(&seen, None, &variables);
-        let got = scope.eval("", &program, &mut Budget::new(api_cel::limits::RUNTIME_BUDGET));
-        assert_eq!(got.unwrap_err(), Failed::Budget);
-        let computed = scope.known.borrow().values().flatten().count();
+        let program = variables.compile(&all.join(" && "), ALL, ResultType::Bool);
+        let cluster = FakeCluster::default();
+        let request = asked(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
+        let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
+        let input = CelInput::new(&request.attributes(), &matched, None, None, None);
+        let scope = EvaluationScope::new(&input, None, &variables);
+        let actual = scope.eval("", &program, &mut CostBudget::new(api_cel::limits::RUNTIME_BUDGET));
+        assert_eq!(actual.unwrap_err(), ExpressionError::BudgetExceeded);
+        let computed = scope.values.borrow().values().flatten().count();
         assert!((1..200).contains(&computed), "{computed}");
     }
 }

@@ -1,25 +1,26 @@
-//! NodeDeclaredFeatureValidator: a pod that runs is not changed into one that its node could not run.
+//! NodeDeclaredFeatureValidator: rejects an update to a running pod if its node lacks a feature that the
+//! update needs.
 //!
-//! A node says in its status which of the newer features it has; each row of [`FEATURES`] knows by the change
-//! whether it needs one.
+//! A node lists its newer features in `status.declaredFeatures`. Each row of [`FEATURES`] detects whether an
+//! update needs one.
 //!
-//! Not here: which nodes a new pod may go to (the scheduler's).
+//! Not here: choosing nodes for new pods (the scheduler).
 
 use api_machinery::{Document, Gvr, Status};
 use async_trait::async_trait;
 use serde_json::Value;
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 
-pub(crate) struct NodeFeatures;
+pub(crate) struct NodeDeclaredFeatureValidator;
 
 const NODES: Gvr = Gvr::core("nodes");
 
-/// What a node declares, and whether a change from the first pod to the second needs it.
-type Feature = (&'static str, fn(&Document, &Document) -> bool);
+/// A feature name, and a function that returns true if the update from the first pod to the second needs it.
+type FeatureCheck = (&'static str, fn(&Document, &Document) -> bool);
 
-const FEATURES: [Feature; 2] = [
+const FEATURES: [FeatureCheck; 2] = [
     ("InPlacePodLevelResourcesVerticalScaling", |old, new| {
         old.get("spec.resources") != new.get("spec.resources")
     }),
@@ -31,17 +32,17 @@ const FEATURES: [Feature; 2] = [
 ];
 
 #[async_trait]
-impl Admission for NodeFeatures {
+impl AdmissionPlugin for NodeDeclaredFeatureValidator {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let concerns = attributes.operation == Operation::Update
-            && attributes.is_under("", "pods")
+        let applies = attributes.operation == AdmissionOperation::Update
+            && attributes.is_resource_or_subresource("", "pods")
             && matches!(attributes.subresource, "" | "resize");
-        let (Some(new), Some(old)) = (object.filter(|_| concerns), old) else { return Ok(Vec::new()) };
+        let (Some(new), Some(old)) = (object.filter(|_| applies), old) else { return Ok(Vec::new()) };
         let name = new.get_str("spec.nodeName").unwrap_or_default();
         let mut needed: Vec<&str> =
             FEATURES.iter().filter(|(_, needs)| needs(old, new)).map(|(feature, _)| *feature).collect();
@@ -69,7 +70,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::{Cluster, request};
+    use crate::testing::{FakeCluster, request};
 
     fn pod(node: &str, whole: &str, first: &str, sidecar: &str) -> Document {
         let cpu = |amount: &str| json!({"requests": {"cpu": amount}});
@@ -81,8 +82,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_needs_a_node_that_can() {
-        let mut cluster = Cluster::default();
+    async fn update_requires_the_node_to_declare_the_feature() {
+        let mut cluster = FakeCluster::default();
         let whole = "InPlacePodLevelResourcesVerticalScaling";
         for (name, features) in [("old", json!([])), ("new", json!([whole]))] {
             let node = json!({"metadata": {"name": name}, "status": {"declaredFeatures": features}});
@@ -90,7 +91,7 @@ mod tests {
         }
         let first = "InPlacePodVerticalScalingInitContainers";
         let both = format!("{whole}, {first}");
-        for (subresource, node, amounts, wanted) in [
+        for (subresource, node, amounts, expected) in [
             ("resize", "old", ["1", "1", "1"], None),
             ("resize", "old", ["1", "1", "2"], None),
             ("resize", "old", ["2", "1", "1"], Some((whole, "old"))),
@@ -101,17 +102,20 @@ mod tests {
             ("resize", "new", ["2", "2", "1"], Some((first, "new"))),
             ("resize", "", ["2", "2", "1"], None),
         ] {
-            let request = request(&cluster, Operation::Update, "v1/pods", subresource, "d", "p");
+            let request = request(&cluster, AdmissionOperation::Update, "v1/pods", subresource, "d", "p");
             let [whole, first, sidecar] = amounts;
             let (new, old) = (pod(node, whole, first, sidecar), pod(node, "1", "1", "1"));
-            let answer = NodeFeatures.validate(&request.attributes(), Some(&new), Some(&old)).await;
-            let wanted = wanted.map(|(features, node)| {
+            let result =
+                NodeDeclaredFeatureValidator.validate(&request.attributes(), Some(&new), Some(&old)).await;
+            let expected = expected.map(|(features, node)| {
                 format!("pod update requires features {features} which are not available on node {node:?}")
             });
-            match (answer.err(), wanted) {
+            match (result.err(), expected) {
                 (None, None) => {}
-                (Some(status), Some(wanted)) => assert!(status.message.ends_with(&wanted), "{status}"),
-                (answer, wanted) => panic!("{subresource} {node} {amounts:?}: {answer:?}, not {wanted:?}"),
+                (Some(status), Some(expected)) => assert!(status.message.ends_with(&expected), "{status}"),
+                (result, expected) => {
+                    panic!("{subresource} {node} {amounts:?}: {result:?}, not {expected:?}")
+                }
             }
         }
     }

@@ -1,16 +1,18 @@
-//! What may be stored, and what is added on the way.
+//! Admission control: mutates and validates objects before they are stored.
 //!
-//! A write passes the [`Chain`] twice: [`Admission::admit`] may change the object, then, after the kind's own
-//! validation, [`Admission::validate`] may only refuse it. In-tree plugins are stateless and shared by all
-//! clusters of a process; what they need to know of one cluster they ask through its [`Lookup`]. A plugin
-//! that must charge something elsewhere (a quota's use) returns a [`SideWrite`], which the registry commits
-//! in the same command as the object: both happen or neither, and no second round of bookkeeping is needed.
+//! A write passes through the [`AdmissionChain`] twice. [`AdmissionPlugin::admit`] may change the object.
+//! Then, after the kind's own validation, [`AdmissionPlugin::validate`] may only reject it. Built-in plug-ins
+//! are stateless and shared by all clusters in the process; they read a cluster's state through its
+//! [`ClusterLookup`]. A plug-in that must update another object, such as a quota's usage, returns a
+//! [`SideWrite`]. The registry commits it atomically with the object, so no later bookkeeping is needed.
 //! Start at [`default_chain`] for the order.
 //!
-//! What a tenant adds, webhooks and policies, is found through the same [`Lookup`], but calls out and so has one
-//! instance per cluster: [`extended_chain`].
+//! A tenant's webhooks and policies are also found through the [`ClusterLookup`]. Those plug-ins make
+//! outbound calls, so each cluster has its own instances; see [`extended_chain`].
 //!
-//! Not here: decoding, defaulting, a kind's validation (`tenant-registry`), RBAC (`tenant-auth`), sockets
+//! Upstream: `apiserver/pkg/admission`, `plugin/pkg/admission`.
+//!
+//! Not here: decoding, defaulting and per-kind validation (`tenant-registry`), RBAC (`tenant-auth`), sockets
 //! (`tenant-outbound`).
 
 mod attributes;
@@ -24,8 +26,7 @@ mod matching;
 mod namespace;
 mod network;
 mod node;
-mod pace;
-mod parsed;
+mod parse_cache;
 mod pod;
 mod pod_security;
 pub mod policy;
@@ -39,10 +40,16 @@ mod storage;
 mod testing;
 mod versions;
 mod webhook;
+mod yield_timer;
 
-pub use attributes::{Annotations, Attributes, Lookup, Operation, Options, SideWrite, Warnings};
-pub use chain::{Admission, Chain, default_chain, extended_chain};
-pub use policy::{MutatingPolicies, ValidatingPolicies};
+pub use attributes::{
+    AdmissionAttributes, AdmissionOperation, AdmissionOptions, AuditAnnotations, ClusterLookup, SideWrite,
+    WarningRecorder,
+};
+pub use chain::{AdmissionChain, AdmissionPlugin, default_chain, extended_chain};
+pub use policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
 pub use quota::quota_usage;
-pub use reinvocation::Reinvocation;
-pub use webhook::{MutatingWebhooks, ValidatingWebhooks, WebhookMetrics, in_clients_words};
+pub use reinvocation::ReinvocationContext;
+pub use webhook::{
+    MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics, client_error_message,
+};

@@ -1,37 +1,39 @@
-//! LimitRanger: fills in what a namespace says a container gets by default, and holds pods and claims to its
-//! bounds.
+//! LimitRanger: applies a namespace's default container requests and limits, and enforces its LimitRanges on
+//! pods and PersistentVolumeClaims.
+//!
+//! Upstream: `plugin/pkg/admission/limitranger/admission.go`.
 
 use api_machinery::{Document, Gvr, Quantity, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
-use crate::resources::{Amounts, amounts, of_pod};
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
+use crate::resources::{ResourceList, amounts, pod_resources};
 
 pub(crate) struct LimitRanger;
 
 const RANGES: Gvr = Gvr::core("limitranges");
-const NOTE: &str = "kubernetes.io/limit-ranger";
+const LIMIT_RANGER_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
 #[async_trait]
-impl Admission for LimitRanger {
+impl AdmissionPlugin for LimitRanger {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let Some(pod) =
-            object.filter(|_| attributes.is("", "pods") && attributes.operation == Operation::Create)
-        else {
+        let Some(pod) = object.filter(|_| {
+            attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create
+        }) else {
             return Ok(());
         };
         for range in attributes.lookup.list(&RANGES, Some(attributes.namespace)) {
             let limits = range.field("spec.limits");
             for item in limits.iter().filter_map(Value::as_array).flatten() {
                 if item["type"] == "Container" {
-                    fill(pod, item);
+                    apply_defaults(pod, item);
                 }
             }
         }
@@ -40,19 +42,19 @@ impl Admission for LimitRanger {
 
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
         let Some(new) = object else { return Ok(Vec::new()) };
-        let pods = attributes.is_under("", "pods")
-            && ((attributes.subresource.is_empty() && attributes.operation == Operation::Create)
+        let pods = attributes.is_resource_or_subresource("", "pods")
+            && ((attributes.subresource.is_empty() && attributes.operation == AdmissionOperation::Create)
                 || attributes.subresource == "resize");
-        let claims = attributes.is("", "persistentvolumeclaims");
+        let claims = attributes.is_resource("", "persistentvolumeclaims");
         if !pods && !claims {
             return Ok(Vec::new());
         }
-        // A claim that doesn't grow stays as it was allowed once.
+        // A claim whose resources are unchanged was already admitted.
         let size = |claim: &Document| claim.get("spec.resources").cloned();
         if claims && old.is_some_and(|old| size(old) == size(new)) {
             return Ok(Vec::new());
@@ -76,10 +78,11 @@ impl Admission for LimitRanger {
     }
 }
 
-/// Defaults of one LimitRange item into every container that leaves them open, with a note of what was set.
-fn fill(pod: &mut Document, item: &Value) {
-    let mut said = Vec::new();
-    for (list, what) in [("spec.containers", "container"), ("spec.initContainers", "init container")] {
+/// Applies the defaults of one LimitRange item to every container that lacks them, and records them in an
+/// annotation.
+fn apply_defaults(pod: &mut Document, item: &Value) {
+    let mut applied = Vec::new();
+    for (list, kind_name) in [("spec.containers", "container"), ("spec.initContainers", "init container")] {
         let Some(Value::Array(containers)) = pod.get_mut(list) else { continue };
         for container in containers.iter_mut().filter_map(Value::as_object_mut) {
             let name = container.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -100,14 +103,14 @@ fn fill(pod: &mut Document, item: &Value) {
                 }
                 if !set.is_empty() {
                     set.sort();
-                    said.push(format!("{} {word} for {what} {name}", set.join(", ")));
+                    applied.push(format!("{} {word} for {kind_name} {name}", set.join(", ")));
                 }
             }
         }
     }
-    if !said.is_empty() {
-        let note = format!("LimitRanger plugin set: {}", said.join("; "));
-        pod.object_mut("metadata.annotations").insert(NOTE.to_owned(), note.into());
+    if !applied.is_empty() {
+        let note = format!("LimitRanger plugin set: {}", applied.join("; "));
+        pod.object_mut("metadata.annotations").insert(LIMIT_RANGER_ANNOTATION.to_owned(), note.into());
     }
 }
 
@@ -119,40 +122,48 @@ fn check_pod(item: &Value, pod: &Document, errors: &mut Vec<String>) {
                 for container in pod.get_array(list) {
                     let requests = amounts(container.pointer("/resources/requests"));
                     let limits = amounts(container.pointer("/resources/limits"));
-                    bounds(item, kind, &requests, &limits, errors);
+                    check_bounds(item, kind, &requests, &limits, errors);
                 }
             }
         }
-        "Pod" => bounds(item, kind, &of_pod(pod, "requests"), &of_pod(pod, "limits"), errors),
+        "Pod" => {
+            check_bounds(item, kind, &pod_resources(pod, "requests"), &pod_resources(pod, "limits"), errors)
+        }
         _ => {}
     }
 }
 
-fn bounds(item: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors: &mut Vec<String>) {
-    for (name, least) in amounts(item.get("min")) {
+fn check_bounds(
+    item: &Value,
+    kind: &str,
+    requests: &ResourceList,
+    limits: &ResourceList,
+    errors: &mut Vec<String>,
+) {
+    for (name, min) in amounts(item.get("min")) {
         match requests.get(&name) {
             None => {
-                errors.push(format!("minimum {name} usage per {kind} is {least}.  No request is specified"))
+                errors.push(format!("minimum {name} usage per {kind} is {min}.  No request is specified"))
             }
-            Some(request) if *request < least => {
-                errors.push(format!("minimum {name} usage per {kind} is {least}, but request is {request}"));
+            Some(request) if *request < min => {
+                errors.push(format!("minimum {name} usage per {kind} is {min}, but request is {request}"));
             }
             _ => {}
         }
-        if let Some(limit) = limits.get(&name).filter(|limit| **limit < least) {
-            errors.push(format!("minimum {name} usage per {kind} is {least}, but limit is {limit}"));
+        if let Some(limit) = limits.get(&name).filter(|limit| **limit < min) {
+            errors.push(format!("minimum {name} usage per {kind} is {min}, but limit is {limit}"));
         }
     }
-    for (name, most) in amounts(item.get("max")) {
+    for (name, max) in amounts(item.get("max")) {
         match limits.get(&name) {
-            None => errors.push(format!("maximum {name} usage per {kind} is {most}.  No limit is specified")),
-            Some(limit) if *limit > most => {
-                errors.push(format!("maximum {name} usage per {kind} is {most}, but limit is {limit}"));
+            None => errors.push(format!("maximum {name} usage per {kind} is {max}.  No limit is specified")),
+            Some(limit) if *limit > max => {
+                errors.push(format!("maximum {name} usage per {kind} is {max}, but limit is {limit}"));
             }
             _ => {}
         }
-        if let Some(request) = requests.get(&name).filter(|request| **request > most) {
-            errors.push(format!("maximum {name} usage per {kind} is {most}, but request is {request}"));
+        if let Some(request) = requests.get(&name).filter(|request| **request > max) {
+            errors.push(format!("maximum {name} usage per {kind} is {max}, but request is {request}"));
         }
     }
     for (name, ratio) in amounts(item.get("maxLimitRequestRatio")) {
@@ -176,24 +187,24 @@ fn bounds(item: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors
 fn check_claim(item: &Value, claim: &Document, errors: &mut Vec<String>) {
     let requests = amounts(claim.get("spec.resources.requests"));
     let kind = "PersistentVolumeClaim";
-    for (name, least) in amounts(item.get("min")) {
+    for (name, min) in amounts(item.get("min")) {
         match requests.get(&name) {
             None => {
-                errors.push(format!("minimum {name} usage per {kind} is {least}.  No request is specified"))
+                errors.push(format!("minimum {name} usage per {kind} is {min}.  No request is specified"))
             }
-            Some(request) if *request < least => {
-                errors.push(format!("minimum {name} usage per {kind} is {least}, but request is {request}"));
+            Some(request) if *request < min => {
+                errors.push(format!("minimum {name} usage per {kind} is {min}, but request is {request}"));
             }
             _ => {}
         }
     }
-    for (name, most) in amounts(item.get("max")) {
+    for (name, max) in amounts(item.get("max")) {
         match requests.get(&name) {
             None => {
-                errors.push(format!("maximum {name} usage per {kind} is {most}.  No request is specified"))
+                errors.push(format!("maximum {name} usage per {kind} is {max}.  No request is specified"))
             }
-            Some(request) if *request > most => {
-                errors.push(format!("maximum {name} usage per {kind} is {most}, but request is {request}"));
+            Some(request) if *request > max => {
+                errors.push(format!("maximum {name} usage per {kind} is {max}, but request is {request}"));
             }
             _ => {}
         }

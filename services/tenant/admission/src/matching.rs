@@ -1,26 +1,27 @@
-//! Which requests a webhook or a policy is about.
+//! Matches requests against the rules and selectors of a webhook or policy.
 //!
-//! Rules name operations, groups, versions, resources and a scope, with wildcards; with `matchPolicy:
-//! Equivalent` a rule also covers the other versions under which the same objects are served. Selectors look
-//! at the labels of the namespace and of the object, old or new.
-//! Facts: upstream's `plugin/webhook/predicates` and `plugin/policy/matching`.
+//! Rules list operations, groups, versions, resources and a scope, with wildcards. With `matchPolicy:
+//! Equivalent`, a rule also covers the other versions that serve the same objects. Selectors match the labels
+//! of the namespace and of the old or new object.
+//!
+//! Upstream: `plugin/webhook/predicates` and `plugin/policy/matching` in `apiserver/pkg/admission`.
 
 use std::collections::BTreeMap;
 
-use api_machinery::{Document, Gvk, Gvr, LabelSelector, Requirement, Status};
+use api_machinery::{Document, Gvk, Gvr, LabelRequirement, LabelSelector, Status};
 use serde_json::Value;
 
-use crate::attributes::{Attributes, Operation};
+use crate::attributes::{AdmissionAttributes, AdmissionOperation};
 
 const NAMESPACES: Gvr = Gvr::core("namespaces");
 const OWN_GROUP: &str = "admissionregistration.k8s.io";
 
-/// Requests that nothing a tenant configured may hold up.
+/// Returns true for requests that a tenant's webhooks and policies must never block.
 ///
-/// The configurations themselves, or nobody could remove a broken one. Leases of nodes, since their silence
-/// costs pods; and what loops of this process do so that the cluster goes on at all: their own Leases and the
-/// end of a namespace.
-pub(crate) fn is_exempt(attributes: &Attributes<'_>) -> bool {
+/// The admission configurations themselves are exempt, so that a broken one can be removed. Node Leases are
+/// exempt, because missed heartbeats cause pod evictions. In-process control loops are exempt for their own
+/// Leases and for finalizing namespaces, which the cluster needs to keep working.
+pub(crate) fn is_exempt(attributes: &AdmissionAttributes<'_>) -> bool {
     if &*attributes.gvk.group == OWN_GROUP {
         return [
             "ValidatingWebhookConfiguration",
@@ -32,42 +33,42 @@ pub(crate) fn is_exempt(attributes: &Attributes<'_>) -> bool {
         ]
         .contains(&&*attributes.gvk.kind);
     }
-    if attributes.is_under("coordination.k8s.io", "leases") {
+    if attributes.is_resource_or_subresource("coordination.k8s.io", "leases") {
         return attributes.internal || attributes.namespace == "kube-node-lease";
     }
     attributes.internal
-        && attributes.is_under("", "namespaces")
+        && attributes.is_resource_or_subresource("", "namespaces")
         && matches!(attributes.subresource, "status" | "finalize")
 }
 
-/// Where a request matched: the resource and kind in whose version its objects are shown.
+/// The resource and kind under which a request matched. Its objects are converted to this version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Matched {
+pub(crate) struct MatchedResource {
     pub(crate) gvr: Gvr,
     pub(crate) gvk: Gvk,
 }
 
-/// `RuleWithOperations`, and the names of `NamedRuleWithOperations`.
+/// A `RuleWithOperations`, plus the `resourceNames` of a `NamedRuleWithOperations`.
 #[derive(Debug, Clone)]
-pub(crate) struct Rule {
+pub(crate) struct MatchRule {
     operations: Vec<String>,
     groups: Vec<String>,
     versions: Vec<String>,
     resources: Vec<(String, String)>,
-    scope: Scope,
-    /// Empty for all.
+    scope: RuleScope,
+    /// An empty list matches all names.
     names: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scope {
+enum RuleScope {
     All,
     Cluster,
     Namespaced,
 }
 
-impl Rule {
-    pub(crate) fn parse(value: &Value) -> Rule {
+impl MatchRule {
+    pub(crate) fn parse(value: &Value) -> MatchRule {
         let texts = |name: &str| -> Vec<String> {
             let all = value.get(name).and_then(Value::as_array).into_iter().flatten();
             all.filter_map(Value::as_str).map(str::to_owned).collect()
@@ -76,71 +77,73 @@ impl Rule {
             Some((resource, subresource)) => (resource.to_owned(), subresource.to_owned()),
             None => (text, String::new()),
         };
-        Rule {
+        MatchRule {
             operations: texts("operations"),
             groups: texts("apiGroups"),
             versions: texts("apiVersions"),
             resources: texts("resources").into_iter().map(split).collect(),
             scope: match value.get("scope").and_then(Value::as_str) {
-                Some("Cluster") => Scope::Cluster,
-                Some("Namespaced") => Scope::Namespaced,
-                _ => Scope::All,
+                Some("Cluster") => RuleScope::Cluster,
+                Some("Namespaced") => RuleScope::Namespaced,
+                _ => RuleScope::All,
             },
             names: texts("resourceNames"),
         }
     }
 
-    pub(crate) fn parse_all(value: Option<&Value>) -> Vec<Rule> {
-        value.and_then(Value::as_array).into_iter().flatten().map(Rule::parse).collect()
+    pub(crate) fn parse_all(value: Option<&Value>) -> Vec<MatchRule> {
+        value.and_then(Value::as_array).into_iter().flatten().map(MatchRule::parse).collect()
     }
 
-    /// As if the request were for `of`.
-    fn matches(&self, attributes: &Attributes<'_>, of: &Gvr) -> bool {
+    /// Returns true if the rule matches the request when its resource is taken to be `gvr`.
+    fn matches(&self, attributes: &AdmissionAttributes<'_>, gvr: &Gvr) -> bool {
         let has = |all: &[String], one: &str| all.iter().any(|each| each == "*" || each == one);
-        let in_namespace = *of != NAMESPACES && !attributes.effective_namespace().is_empty();
-        (self.scope == Scope::All || in_namespace == (self.scope == Scope::Namespaced))
+        let in_namespace = *gvr != NAMESPACES && !attributes.effective_namespace().is_empty();
+        (self.scope == RuleScope::All || in_namespace == (self.scope == RuleScope::Namespaced))
             && has(&self.operations, attributes.operation.as_str())
-            && has(&self.groups, &of.group)
-            && has(&self.versions, &of.version)
+            && has(&self.groups, &gvr.group)
+            && has(&self.versions, &gvr.version)
             && self.resources.iter().any(|(resource, subresource)| {
-                (resource == "*" || *resource == of.resource)
+                (resource == "*" || *resource == gvr.resource)
                     && (subresource == "*" || subresource == attributes.subresource)
             })
-            && (self.names.is_empty() || self.names.iter().any(|name| name == attributes.asked_name))
+            && (self.names.is_empty() || self.names.iter().any(|name| name == attributes.request_name))
     }
 }
 
-/// Rules, selectors and how strictly they are taken.
+/// The rules, selectors and match policy of a webhook, policy or binding.
 #[derive(Debug, Clone)]
-pub(crate) struct Matcher {
-    pub(crate) rules: Vec<Rule>,
-    /// Requests that are left out although a rule names them. Policies have these.
-    pub(crate) excluded: Vec<Rule>,
+pub(crate) struct RequestMatcher {
+    pub(crate) rules: Vec<MatchRule>,
+    /// Rules that exclude requests even if `rules` match them. Only policies have these.
+    pub(crate) excluded: Vec<MatchRule>,
     pub(crate) equivalent: bool,
-    pub(crate) namespaces: Selector,
-    pub(crate) objects: Selector,
+    pub(crate) namespaces: MatchSelector,
+    pub(crate) objects: MatchSelector,
 }
 
-impl Matcher {
-    /// From a webhook, or from the `matchConstraints` or `matchResources` of a policy or binding.
-    pub(crate) fn parse(value: &Value, rules: &str, excluded: Option<&str>) -> Matcher {
-        Matcher {
-            rules: Rule::parse_all(value.get(rules)),
-            excluded: excluded.map(|name| Rule::parse_all(value.get(name))).unwrap_or_default(),
+impl RequestMatcher {
+    /// Parses a webhook, or the `matchConstraints` or `matchResources` of a policy or binding. `rules` and
+    /// `excluded` are field names.
+    pub(crate) fn parse(value: &Value, rules: &str, excluded: Option<&str>) -> RequestMatcher {
+        RequestMatcher {
+            rules: MatchRule::parse_all(value.get(rules)),
+            excluded: excluded.map(|name| MatchRule::parse_all(value.get(name))).unwrap_or_default(),
             equivalent: value.get("matchPolicy").and_then(Value::as_str) != Some("Exact"),
-            namespaces: Selector::parse(value.get("namespaceSelector")),
-            objects: Selector::parse(value.get("objectSelector")),
+            namespaces: MatchSelector::parse(value.get("namespaceSelector")),
+            objects: MatchSelector::parse(value.get("objectSelector")),
         }
     }
 
-    /// Where the request matches, if it does. An error only if it would.
+    /// Returns the matched resource, or `None` if the request does not match. A failed namespace lookup is an
+    /// error only if the rules match.
     pub(crate) fn matches(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
-    ) -> Result<Option<Matched>, Status> {
-        // Rules first: they are cheap and rule most webhooks out.
+    ) -> Result<Option<MatchedResource>, Status> {
+        // Check the rules first: they are cheap and exclude most webhooks.
         if self.find(&self.excluded, attributes).is_some() {
             return Ok(None);
         }
@@ -151,43 +154,44 @@ impl Matcher {
         Ok(Some(matched))
     }
 
-    /// For what has no rules of its own and so takes every request that its selectors take.
+    /// Like `matches`, for a matcher without rules. It matches every request that its selectors accept and
+    /// that is not excluded.
     pub(crate) fn matches_without_rules(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
-    ) -> Result<Option<Matched>, Status> {
+    ) -> Result<Option<MatchedResource>, Status> {
         let fits =
             self.find(&self.excluded, attributes).is_none() && self.selects(attributes, object, old)?;
-        Ok(fits.then(|| Matched { gvr: attributes.gvr.clone(), gvk: attributes.gvk.clone() }))
+        Ok(fits.then(|| MatchedResource { gvr: attributes.gvr.clone(), gvk: attributes.gvk.clone() }))
     }
 
     fn selects(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<bool, Status> {
         if !self.objects.is_everything() {
-            let labelled = |one: Option<&Document>| {
+            let has_matching_labels = |one: Option<&Document>| {
                 one.filter(|one| one.0.contains_key("metadata"))
                     .is_some_and(|one| self.objects.0.matches(&one.labels()))
             };
-            if !labelled(object) && !labelled(old) {
+            if !has_matching_labels(object) && !has_matching_labels(old) {
                 return Ok(false);
             }
         }
         let namespace = attributes.effective_namespace();
         let is_namespace = &*attributes.gvr.resource == "namespaces";
         if self.namespaces.is_everything() || (namespace.is_empty() && !is_namespace) {
-            // What is in no namespace is exempted by none.
+            // A namespace selector never excludes a cluster-scoped object.
             return Ok(true);
         }
-        let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+        let written = matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
         let labels: BTreeMap<String, String> =
             match object.filter(|_| is_namespace && attributes.subresource.is_empty() && written) {
-                // Stored are the old labels, if any.
+                // Use the new labels; the store has only the old ones, if any.
                 Some(object) => object.labels(),
                 None => match attributes.lookup.get(&NAMESPACES, None, namespace) {
                     Some(found) => found.header.labels.to_map(),
@@ -197,24 +201,24 @@ impl Matcher {
         Ok(self.namespaces.0.matches(&labels))
     }
 
-    fn find(&self, rules: &[Rule], attributes: &Attributes<'_>) -> Option<Matched> {
+    fn find(&self, rules: &[MatchRule], attributes: &AdmissionAttributes<'_>) -> Option<MatchedResource> {
         if rules.iter().any(|rule| rule.matches(attributes, attributes.gvr)) {
-            return Some(Matched { gvr: attributes.gvr.clone(), gvk: attributes.gvk.clone() });
+            return Some(MatchedResource { gvr: attributes.gvr.clone(), gvk: attributes.gvk.clone() });
         }
         if !self.equivalent || rules.is_empty() {
             return None;
         }
         let others = attributes.lookup.equivalents(attributes.gvr);
         let own_kind = others.iter().find(|(gvr, _)| gvr == attributes.gvr).map(|(_, gvk)| gvk);
-        // A subresource's body of another kind (a Binding, a Scale) is the same in all versions.
+        // A subresource body of another kind (a Binding, a Scale) is the same in all versions.
         let follows = own_kind == Some(attributes.gvk);
-        // Earlier rules are honoured first.
+        // Earlier rules take precedence.
         rules.iter().find_map(|rule| {
             let other = others
                 .iter()
                 .filter(|(gvr, _)| gvr != attributes.gvr)
                 .find(|(gvr, _)| rule.matches(attributes, gvr));
-            other.map(|(gvr, gvk)| Matched {
+            other.map(|(gvr, gvk)| MatchedResource {
                 gvr: gvr.clone(),
                 gvk: if follows { gvk.clone() } else { attributes.gvk.clone() },
             })
@@ -222,18 +226,18 @@ impl Matcher {
     }
 }
 
-/// `metav1.LabelSelector`. An absent one selects everything here, as its default does.
+/// A parsed `metav1.LabelSelector`. An absent selector matches everything, like its default.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Selector(LabelSelector);
+pub(crate) struct MatchSelector(LabelSelector);
 
-impl Selector {
-    pub(crate) fn parse(value: Option<&Value>) -> Selector {
+impl MatchSelector {
+    pub(crate) fn parse(value: Option<&Value>) -> MatchSelector {
         let mut requirements = Vec::new();
-        let Some(value) = value else { return Selector::default() };
+        let Some(value) = value else { return MatchSelector::default() };
         let equal = value.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
         for (key, value) in equal {
             let value = value.as_str().unwrap_or_default().to_owned();
-            requirements.push(Requirement::In(key.clone(), vec![value]));
+            requirements.push(LabelRequirement::In(key.clone(), vec![value]));
         }
         for expression in value.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
             let text = |name: &str| expression.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -241,14 +245,15 @@ impl Selector {
             let values: Vec<String> = values.filter_map(Value::as_str).map(str::to_owned).collect();
             let key = text("key").to_owned();
             requirements.push(match text("operator") {
-                "NotIn" => Requirement::NotIn(key, values),
-                "Exists" => Requirement::Exists(key),
-                "DoesNotExist" => Requirement::NotExists(key),
-                // Others are refused when the object is made; what selects nothing is the safe reading.
-                _ => Requirement::In(key, values),
+                "NotIn" => LabelRequirement::NotIn(key, values),
+                "Exists" => LabelRequirement::Exists(key),
+                "DoesNotExist" => LabelRequirement::NotExists(key),
+                // Validation rejects unknown operators. Treating them as `In` is the safe fallback, because
+                // it matches nothing without values.
+                _ => LabelRequirement::In(key, values),
             });
         }
-        Selector(LabelSelector { requirements })
+        MatchSelector(LabelSelector { requirements })
     }
     pub(crate) fn labels(&self) -> &LabelSelector {
         &self.0
@@ -263,7 +268,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::{Cluster, request};
+    use crate::testing::{FakeCluster, request};
 
     fn rule(
         operations: &[&str],
@@ -280,39 +285,47 @@ mod tests {
     fn rules_have_wildcards_scopes_and_subresources() {
         let pods = || rule(&["CREATE"], &[""], &["v1"], &["pods"], "*");
         let any = |resources: &[&str], scope: &str| rule(&["*"], &["*"], &["*"], resources, scope);
-        for (rule, operation, of, subresource, namespace, wanted) in [
-            (pods(), Operation::Create, "v1/pods", "", "ns", true),
-            (pods(), Operation::Update, "v1/pods", "", "ns", false),
-            (pods(), Operation::Create, "v1/pods", "eviction", "ns", false),
-            (pods(), Operation::Create, "v1/services", "", "ns", false),
-            (pods(), Operation::Create, "apps/v1/pods", "", "ns", false),
-            (any(&["*"], "*"), Operation::Delete, "apps/v1/deployments", "", "ns", true),
-            (any(&["*"], "*"), Operation::Update, "apps/v1/deployments", "scale", "ns", false),
-            (any(&["*/*"], "*"), Operation::Update, "apps/v1/deployments", "scale", "ns", true),
-            (any(&["*/*"], "*"), Operation::Update, "apps/v1/deployments", "", "ns", true),
-            (any(&["*/scale"], "*"), Operation::Update, "apps/v1/deployments", "scale", "ns", true),
-            (any(&["*/scale"], "*"), Operation::Update, "apps/v1/deployments", "", "ns", false),
-            (any(&["deployments/*"], "*"), Operation::Update, "apps/v1/deployments", "status", "ns", true),
-            (any(&["pods/attach"], "*"), Operation::Connect, "v1/pods", "attach", "ns", true),
-            (any(&["*"], "Namespaced"), Operation::Create, "v1/pods", "", "ns", true),
-            (any(&["*"], "Cluster"), Operation::Create, "v1/pods", "", "ns", false),
-            (any(&["*"], "Cluster"), Operation::Create, "v1/nodes", "", "", true),
-            (any(&["*"], "Namespaced"), Operation::Create, "v1/nodes", "", "", false),
-            // Namespaces are in no namespace, though requests for them carry one.
-            (any(&["*"], "Cluster"), Operation::Create, "v1/namespaces", "", "", true),
-            (any(&["*"], "Namespaced"), Operation::Create, "v1/namespaces", "", "", false),
+        for (rule, operation, gvr, subresource, namespace, expected) in [
+            (pods(), AdmissionOperation::Create, "v1/pods", "", "ns", true),
+            (pods(), AdmissionOperation::Update, "v1/pods", "", "ns", false),
+            (pods(), AdmissionOperation::Create, "v1/pods", "eviction", "ns", false),
+            (pods(), AdmissionOperation::Create, "v1/services", "", "ns", false),
+            (pods(), AdmissionOperation::Create, "apps/v1/pods", "", "ns", false),
+            (any(&["*"], "*"), AdmissionOperation::Delete, "apps/v1/deployments", "", "ns", true),
+            (any(&["*"], "*"), AdmissionOperation::Update, "apps/v1/deployments", "scale", "ns", false),
+            (any(&["*/*"], "*"), AdmissionOperation::Update, "apps/v1/deployments", "scale", "ns", true),
+            (any(&["*/*"], "*"), AdmissionOperation::Update, "apps/v1/deployments", "", "ns", true),
+            (any(&["*/scale"], "*"), AdmissionOperation::Update, "apps/v1/deployments", "scale", "ns", true),
+            (any(&["*/scale"], "*"), AdmissionOperation::Update, "apps/v1/deployments", "", "ns", false),
+            (
+                any(&["deployments/*"], "*"),
+                AdmissionOperation::Update,
+                "apps/v1/deployments",
+                "status",
+                "ns",
+                true,
+            ),
+            (any(&["pods/attach"], "*"), AdmissionOperation::Connect, "v1/pods", "attach", "ns", true),
+            (any(&["*"], "Namespaced"), AdmissionOperation::Create, "v1/pods", "", "ns", true),
+            (any(&["*"], "Cluster"), AdmissionOperation::Create, "v1/pods", "", "ns", false),
+            (any(&["*"], "Cluster"), AdmissionOperation::Create, "v1/nodes", "", "", true),
+            (any(&["*"], "Namespaced"), AdmissionOperation::Create, "v1/nodes", "", "", false),
+            // Namespaces are cluster-scoped, although requests for them have a namespace.
+            (any(&["*"], "Cluster"), AdmissionOperation::Create, "v1/namespaces", "", "", true),
+            (any(&["*"], "Namespaced"), AdmissionOperation::Create, "v1/namespaces", "", "", false),
         ] {
-            let cluster = Cluster::default();
-            let request = request(&cluster, operation, of, subresource, namespace, "x");
-            let matcher = Matcher::parse(&json!({"rules": [rule], "matchPolicy": "Exact"}), "rules", None);
-            let got = matcher.matches(&request.attributes(), None, None).unwrap().is_some();
-            assert_eq!(got, wanted, "{rule} {operation:?} {of} {subresource}");
+            let cluster = FakeCluster::default();
+            let request = request(&cluster, operation, gvr, subresource, namespace, "x");
+            let matcher =
+                RequestMatcher::parse(&json!({"rules": [rule], "matchPolicy": "Exact"}), "rules", None);
+            let actual = matcher.matches(&request.attributes(), None, None).unwrap().is_some();
+            assert_eq!(actual, expected, "{rule} {operation:?} {gvr} {subresource}");
         }
     }
 
     #[test]
-    fn other_versions_are_covered_unless_told_otherwise() {
-        for (policy, versions, of, wanted) in [
+    fn equivalent_match_policy_covers_other_versions() {
+        for (policy, versions, gvr, expected) in [
             (
                 "Equivalent",
                 "v2",
@@ -328,35 +341,36 @@ mod tests {
             ("Exact", "v2", "autoscaling/v1/horizontalpodautoscalers", None),
             ("Equivalent", "v3", "autoscaling/v1/horizontalpodautoscalers", None),
         ] {
-            let cluster = Cluster::default();
-            let request = request(&cluster, Operation::Create, of, "", "ns", "x");
+            let cluster = FakeCluster::default();
+            let request = request(&cluster, AdmissionOperation::Create, gvr, "", "ns", "x");
             let rule = rule(&["CREATE"], &["autoscaling"], &[versions], &["horizontalpodautoscalers"], "*");
-            let matcher = Matcher::parse(&json!({"rules": [rule], "matchPolicy": policy}), "rules", None);
-            let got = matcher.matches(&request.attributes(), None, None).unwrap();
+            let matcher =
+                RequestMatcher::parse(&json!({"rules": [rule], "matchPolicy": policy}), "rules", None);
+            let actual = matcher.matches(&request.attributes(), None, None).unwrap();
             assert_eq!(
-                got.map(|matched| matched.gvr.to_string()).as_deref(),
-                wanted,
-                "{policy} {versions} {of}"
+                actual.map(|matched| matched.gvr.to_string()).as_deref(),
+                expected,
+                "{policy} {versions} {gvr}"
             );
         }
     }
 
     #[test]
     fn selectors_look_at_the_namespace_and_at_both_objects() {
-        let mut cluster = Cluster::default();
+        let mut cluster = FakeCluster::default();
         cluster.put("v1/namespaces", json!({"metadata": {"name": "ns", "labels": {"team": "blue"}}}));
-        let labelled =
+        let labeled =
             |labels: Value| Document::from_value(json!({"metadata": {"name": "x", "labels": labels}}));
-        let (red, none) = (labelled(json!({"color": "red"})), labelled(json!({})));
+        let (red, none) = (labeled(json!({"color": "red"})), labeled(json!({})));
         let options = Document::from_value(json!({"kind": "PodExecOptions"}));
         let team = |team: &str| json!({"namespaceSelector": {"matchLabels": {"team": team}}});
         let color = |operator: &str| json!({"objectSelector": {"matchExpressions": [{"key": "color", "operator": operator, "values": ["red"]}]}});
-        for (selectors, of, namespace, object, old, wanted) in [
+        for (selectors, gvr, namespace, object, old, expected) in [
             (team("blue"), "v1/pods", "ns", &none, &None, Ok(true)),
             (team("red"), "v1/pods", "ns", &none, &None, Ok(false)),
             (team("red"), "v1/nodes", "", &none, &None, Ok(true)),
             (team("blue"), "v1/pods", "gone", &none, &None, Err(404)),
-            // A namespace's own labels, as they are to be.
+            // A Namespace is matched by its own new labels.
             (
                 json!({"namespaceSelector": {"matchLabels": {"color": "red"}}}),
                 "v1/namespaces",
@@ -374,18 +388,18 @@ mod tests {
         ] {
             let mut config = selectors.clone();
             config["rules"] = json!([rule(&["*"], &["*"], &["*"], &["*"], "*")]);
-            let request = request(&cluster, Operation::Update, of, "", namespace, "ns");
-            let matcher = Matcher::parse(&config, "rules", None);
-            let got = matcher.matches(&request.attributes(), object.as_ref(), old.as_ref());
-            let got = got.map(|matched| matched.is_some()).map_err(|status| status.code);
-            assert_eq!(got, wanted, "{selectors} {of} {namespace}");
+            let request = request(&cluster, AdmissionOperation::Update, gvr, "", namespace, "ns");
+            let matcher = RequestMatcher::parse(&config, "rules", None);
+            let actual = matcher.matches(&request.attributes(), object.as_ref(), old.as_ref());
+            let actual = actual.map(|matched| matched.is_some()).map_err(|status| status.code);
+            assert_eq!(actual, expected, "{selectors} {gvr} {namespace}");
         }
     }
 
     #[test]
-    fn what_keeps_a_cluster_going_is_exempt() {
-        let cluster = Cluster::default();
-        for (of, subresource, namespace, internal, wanted) in [
+    fn essential_requests_are_exempt() {
+        let cluster = FakeCluster::default();
+        for (gvr, subresource, namespace, internal, expected) in [
             ("admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", "", "", false, true),
             ("admissionregistration.k8s.io/v1/validatingadmissionpolicies", "", "", false, true),
             ("coordination.k8s.io/v1/leases", "", "kube-node-lease", false, true),
@@ -396,9 +410,9 @@ mod tests {
             ("v1/namespaces", "", "", true, false),
             ("v1/pods", "", "ns", true, false),
         ] {
-            let mut request = request(&cluster, Operation::Update, of, subresource, namespace, "x");
+            let mut request = request(&cluster, AdmissionOperation::Update, gvr, subresource, namespace, "x");
             request.internal = internal;
-            assert_eq!(is_exempt(&request.attributes()), wanted, "{of} {subresource} {internal}");
+            assert_eq!(is_exempt(&request.attributes()), expected, "{gvr} {subresource} {internal}");
         }
     }
 }

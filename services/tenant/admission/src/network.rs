@@ -1,10 +1,12 @@
-//! DefaultIngressClass: an Ingress that names no class gets the default one.
+//! DefaultIngressClass: sets the default IngressClass on an Ingress that has none.
+//!
+//! Upstream: `plugin/pkg/admission/network/defaultingressclass/admission.go`.
 
 use api_machinery::{Document, Gvr, Status};
 use async_trait::async_trait;
 
-use crate::attributes::{Attributes, Operation};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation};
+use crate::chain::AdmissionPlugin;
 
 pub(crate) struct DefaultIngressClass;
 
@@ -12,15 +14,15 @@ const CLASSES: Gvr = Gvr::new("networking.k8s.io", "v1", "ingressclasses");
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
 #[async_trait]
-impl Admission for DefaultIngressClass {
+impl AdmissionPlugin for DefaultIngressClass {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let fits =
-            attributes.is("networking.k8s.io", "ingresses") && attributes.operation == Operation::Create;
+        let fits = attributes.is_resource("networking.k8s.io", "ingresses")
+            && attributes.operation == AdmissionOperation::Create;
         let Some(ingress) = object.filter(|_| fits) else { return Ok(()) };
         if ingress.get("spec.ingressClassName").is_some()
             || ingress.annotation("kubernetes.io/ingress.class").is_some()

@@ -1,27 +1,29 @@
-//! Nodes and the kubelets that speak for them: a new node is tainted until it is ready, and a kubelet touches
-//! only what is its own.
+//! The plug-ins for nodes: TaintNodesByCondition, PodTopologyLabels and NodeRestriction.
+//!
+//! Upstream: `nodetaint`, `podtopologylabels` and `noderestriction` in `plugin/pkg/admission`.
 
 use api_machinery::{Document, Gvr, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 
-/// Keeps pods off a node until the controllers have seen it ready.
-pub(crate) struct TaintNewNodes;
+/// Adds the `not-ready` taint to a new node, so that no pods are scheduled on it until the node controller
+/// observes that it is ready.
+pub(crate) struct TaintNodesByCondition;
 
 #[async_trait]
-impl Admission for TaintNewNodes {
+impl AdmissionPlugin for TaintNodesByCondition {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let Some(node) =
-            object.filter(|_| attributes.is("", "nodes") && attributes.operation == Operation::Create)
-        else {
+        let Some(node) = object.filter(|_| {
+            attributes.is_resource("", "nodes") && attributes.operation == AdmissionOperation::Create
+        }) else {
             return Ok(());
         };
         let taint = json!({"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"});
@@ -36,21 +38,22 @@ impl Admission for TaintNewNodes {
     }
 }
 
-/// Tells a pod, by labels, which zone and region it landed in.
+/// Copies the zone and region labels of a pod's node to the pod.
 pub(crate) struct PodTopologyLabels;
 
 const NODES: Gvr = Gvr::core("nodes");
 const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
 #[async_trait]
-impl Admission for PodTopologyLabels {
+impl AdmissionPlugin for PodTopologyLabels {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let creates = attributes.is_under("", "pods") && attributes.operation == Operation::Create;
+        let creates = attributes.is_resource_or_subresource("", "pods")
+            && attributes.operation == AdmissionOperation::Create;
         let Some(object) = object.filter(|_| creates) else { return Ok(()) };
         let node = match attributes.subresource {
             "" => object.get_str("spec.nodeName"),
@@ -68,6 +71,7 @@ impl Admission for PodTopologyLabels {
     }
 }
 
+/// Limits a kubelet to modifying its own Node, the pods bound to it, and related objects.
 pub(crate) struct NodeRestriction;
 
 const PODS: Gvr = Gvr::core("pods");
@@ -76,14 +80,14 @@ const NODE_USER: &str = "system:node:";
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
 #[async_trait]
-impl Admission for NodeRestriction {
+impl AdmissionPlugin for NodeRestriction {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<(), Status> {
-        if !attributes.user.is_in(NODES_GROUP) {
+        if !attributes.user.is_in_group(NODES_GROUP) {
             return Ok(());
         }
         let node = attributes.user.name.strip_prefix(NODE_USER).unwrap_or_default();
@@ -93,9 +97,11 @@ impl Admission for NodeRestriction {
         }
         let object = object.as_deref();
         match (&*attributes.gvr.group, &*attributes.gvr.resource) {
-            ("", "pods") => pods(attributes, node, object, old),
-            ("", "nodes") => nodes(attributes, node, object, old),
-            ("", "serviceaccounts") if attributes.subresource == "token" => token(attributes, node, object),
+            ("", "pods") => admit_pod(attributes, node, object, old),
+            ("", "nodes") => admit_node(attributes, node, object, old),
+            ("", "serviceaccounts") if attributes.subresource == "token" => {
+                admit_token_request(attributes, node, object)
+            }
             ("coordination.k8s.io", "leases") => {
                 if attributes.namespace != "kube-node-lease" {
                     return Err(attributes
@@ -110,8 +116,9 @@ impl Admission for NodeRestriction {
             ("storage.k8s.io", "csinodes") if attributes.name != node => {
                 Err(attributes.forbidden("can only access CSINode with the same name as the requesting node"))
             }
-            ("resource.k8s.io", "resourceslices") if attributes.operation == Operation::Create => {
-                // Which slice a node changes later is the authorizer's to look up; what it creates, only we see.
+            ("resource.k8s.io", "resourceslices") if attributes.operation == AdmissionOperation::Create => {
+                // The node authorizer checks changes to existing slices. Only admission can see the content
+                // of a new one.
                 let own = object.and_then(|slice| slice.get_str("spec.nodeName")) == Some(node);
                 if own {
                     return Ok(());
@@ -128,7 +135,7 @@ impl Admission for NodeRestriction {
 
     async fn validate(
         &self,
-        _attributes: &Attributes<'_>,
+        _attributes: &AdmissionAttributes<'_>,
         _object: Option<&Document>,
         _old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
@@ -140,14 +147,14 @@ fn bound_to(pod: &Document) -> &str {
     pod.get_str("spec.nodeName").unwrap_or_default()
 }
 
-fn pods(
-    attributes: &Attributes<'_>,
+fn admit_pod(
+    attributes: &AdmissionAttributes<'_>,
     node: &str,
     object: Option<&Document>,
     old: Option<&Document>,
 ) -> Result<(), Status> {
     match (attributes.subresource, attributes.operation) {
-        ("", Operation::Create) => {
+        ("", AdmissionOperation::Create) => {
             let Some(pod) = object else { return Ok(()) };
             if pod.annotation(MIRROR).is_none() {
                 return Err(attributes.forbidden(format!(
@@ -167,7 +174,7 @@ fn pods(
                     )));
                 }
             }
-            for (path, what) in
+            for (path, referenced) in
                 [("spec.serviceAccountName", "serviceaccounts"), ("spec.imagePullSecrets", "secrets")]
             {
                 let refers = match pod.get(path) {
@@ -176,18 +183,18 @@ fn pods(
                     _ => false,
                 };
                 if refers {
-                    return Err(attributes
-                        .forbidden(format!("node {node:?} can not create pods that reference {what}")));
+                    return Err(attributes.forbidden(format!(
+                        "node {node:?} can not create pods that reference {referenced}"
+                    )));
                 }
             }
-            if let Some(what) = reference(pod) {
-                return Err(
-                    attributes.forbidden(format!("node {node:?} can not create pods that reference {what}"))
-                );
+            if let Some(referenced) = referenced_resource(pod) {
+                return Err(attributes
+                    .forbidden(format!("node {node:?} can not create pods that reference {referenced}")));
             }
             Ok(())
         }
-        ("", Operation::Delete) => {
+        ("", AdmissionOperation::Delete) => {
             if old.is_some_and(|pod| bound_to(pod) != node) {
                 return Err(attributes.forbidden(format!(
                     "node {node:?} can only delete pods with spec.nodeName set to itself"
@@ -215,7 +222,7 @@ fn pods(
         }
         ("eviction", _) => {
             let pod = attributes.lookup.get(&PODS, Some(attributes.namespace), attributes.name);
-            // A pod that is bound to nobody is not this node's either; a missing one is a 404 further on.
+            // An unbound pod does not belong to this node either. A missing pod results in a 404 later.
             if pod.is_some_and(|pod| pod.field("spec.nodeName").is_none_or(|bound| bound != node)) {
                 return Err(attributes
                     .forbidden(format!("node {node} can only evict pods with spec.nodeName set to itself")));
@@ -228,22 +235,23 @@ fn pods(
     }
 }
 
-/// What else of the cluster's a pod uses, if anything: a mirror pod is a file on its node and may use nothing.
-fn reference(pod: &Document) -> Option<&'static str> {
+/// Returns the resource name of the first API object that the pod refers to, if any. A mirror pod comes from
+/// a file on its node and must not refer to any.
+fn referenced_resource(pod: &Document) -> Option<&'static str> {
     for volume in pod.get_array("spec.volumes") {
-        for (source, what) in [
+        for (source, referenced) in [
             ("secret", "secrets"),
             ("configMap", "configmaps"),
             ("persistentVolumeClaim", "persistentvolumeclaims"),
             ("ephemeral", "persistentvolumeclaims"),
         ] {
             if volume.get(source).is_some_and(|source| !source.is_null()) {
-                return Some(what);
+                return Some(referenced);
             }
         }
         let projected = volume.pointer("/projected/sources").and_then(Value::as_array);
         for source in projected.into_iter().flatten() {
-            for (kind, what) in [
+            for (kind, referenced) in [
                 ("secret", "secrets"),
                 ("configMap", "configmaps"),
                 ("serviceAccountToken", "serviceaccounts"),
@@ -251,11 +259,11 @@ fn reference(pod: &Document) -> Option<&'static str> {
                 ("podCertificate", "podcertificaterequests"),
             ] {
                 if source.get(kind).is_some_and(|source| !source.is_null()) {
-                    return Some(what);
+                    return Some(referenced);
                 }
             }
         }
-        // Drivers with a secret of their own: cephfs, rbd, iscsi, csi, azureFile and their kin.
+        // Volume types that have their own Secret, such as cephfs, rbd, iscsi, csi and azureFile.
         let drivers = volume.as_object().into_iter().flat_map(|volume| volume.values());
         for driver in drivers {
             for name in ["secretRef", "nodePublishSecretRef", "secretName"] {
@@ -270,14 +278,14 @@ fn reference(pod: &Document) -> Option<&'static str> {
             let items = |name: &str| container.get(name).and_then(Value::as_array).into_iter().flatten();
             let all = items("envFrom").chain(items("env").filter_map(|one| one.get("valueFrom")));
             for source in all {
-                for (kind, what) in [
+                for (kind, referenced) in [
                     ("secretRef", "secrets"),
                     ("secretKeyRef", "secrets"),
                     ("configMapRef", "configmaps"),
                     ("configMapKeyRef", "configmaps"),
                 ] {
                     if source.get(kind).is_some_and(|source| !source.is_null()) {
-                        return Some(what);
+                        return Some(referenced);
                     }
                 }
             }
@@ -286,8 +294,9 @@ fn reference(pod: &Document) -> Option<&'static str> {
     (!pod.get_array("spec.resourceClaims").is_empty()).then_some("resourceclaims")
 }
 
-/// Labels under these domains are the kubelet's to set; others of kubernetes.io are not.
-const OWN_LABELS: [&str; 11] = [
+/// The `kubernetes.io` labels that a kubelet may set, in addition to those under `kubelet.kubernetes.io` and
+/// `node.kubernetes.io`.
+const KUBELET_LABELS: [&str; 11] = [
     "beta.kubernetes.io/arch",
     "beta.kubernetes.io/instance-type",
     "beta.kubernetes.io/os",
@@ -307,11 +316,11 @@ fn may_label(key: &str) -> bool {
     if !system("kubernetes.io") && !system("k8s.io") {
         return true;
     }
-    OWN_LABELS.contains(&key) || system("kubelet.kubernetes.io") || system("node.kubernetes.io")
+    KUBELET_LABELS.contains(&key) || system("kubelet.kubernetes.io") || system("node.kubernetes.io")
 }
 
-fn nodes(
-    attributes: &Attributes<'_>,
+fn admit_node(
+    attributes: &AdmissionAttributes<'_>,
     node: &str,
     object: Option<&Document>,
     old: Option<&Document>,
@@ -341,11 +350,13 @@ fn nodes(
     if !changed.is_empty() {
         let all = changed.join(", ");
         return Err(attributes.forbidden(match attributes.operation {
-            Operation::Create => format!("node {node:?} is not allowed to set the following labels: {all}"),
+            AdmissionOperation::Create => {
+                format!("node {node:?} is not allowed to set the following labels: {all}")
+            }
             _ => format!("is not allowed to modify labels: {all}"),
         }));
     }
-    if attributes.operation == Operation::Update
+    if attributes.operation == AdmissionOperation::Update
         && let Some(old) = old
     {
         if attributes.subresource.is_empty() && new.get("spec.taints") != old.get("spec.taints") {
@@ -360,8 +371,12 @@ fn nodes(
     Ok(())
 }
 
-/// A node gets tokens for its pods, bound to them.
-fn token(attributes: &Attributes<'_>, node: &str, object: Option<&Document>) -> Result<(), Status> {
+/// A node may request only tokens that are bound to one of its own pods.
+fn admit_token_request(
+    attributes: &AdmissionAttributes<'_>,
+    node: &str,
+    object: Option<&Document>,
+) -> Result<(), Status> {
     let Some(request) = object else { return Ok(()) };
     let text = |path: &str| request.get_str(path).unwrap_or_default();
     if text("spec.boundObjectRef.kind") != "Pod" || text("spec.boundObjectRef.name").is_empty() {

@@ -1,5 +1,7 @@
-//! What pods get from the cluster: a priority, patience with broken nodes, a runtime's overhead. And the rules
-//! of PriorityClasses among themselves.
+//! The plug-ins that set pod fields from cluster state: Priority, DefaultTolerationSeconds and RuntimeClass.
+//! Priority also validates PriorityClasses.
+//!
+//! Upstream: `priority`, `defaulttolerationseconds` and `runtimeclass` in `plugin/pkg/admission`.
 
 use std::collections::HashSet;
 
@@ -7,25 +9,26 @@ use api_machinery::{Document, Gvr, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 
-/// Sets `spec.priority` from the class.
+/// Sets `spec.priority` and `spec.preemptionPolicy` from the pod's PriorityClass, and allows only one default
+/// class.
 pub(crate) struct Priority;
 
 const CLASSES: Gvr = Gvr::new("scheduling.k8s.io", "v1", "priorityclasses");
 
 #[async_trait]
-impl Admission for Priority {
+impl AdmissionPlugin for Priority {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<(), Status> {
-        let Some(pod) = object.filter(|_| attributes.is("", "pods")) else { return Ok(()) };
-        if attributes.operation == Operation::Update {
-            // What was computed once stays, also for clients that leave it out.
+        let Some(pod) = object.filter(|_| attributes.is_resource("", "pods")) else { return Ok(()) };
+        if attributes.operation == AdmissionOperation::Update {
+            // Keep the computed values on update, even if the client omits them.
             for path in ["spec.priority", "spec.preemptionPolicy"] {
                 if let Some(value) = old.and_then(|old| old.get(path)) {
                     pod.set_default(path, value.clone());
@@ -62,11 +65,12 @@ impl Admission for Priority {
 
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         _old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let Some(class) = object.filter(|_| attributes.is("scheduling.k8s.io", "priorityclasses")) else {
+        let Some(class) = object.filter(|_| attributes.is_resource("scheduling.k8s.io", "priorityclasses"))
+        else {
             return Ok(Vec::new());
         };
         if class.get("globalDefault") == Some(&Value::Bool(true)) {
@@ -75,9 +79,9 @@ impl Admission for Priority {
             });
             if let Some(other) = other {
                 let name = &other.header.name;
-                let why =
+                let message =
                     format!("PriorityClass {name} is already marked as default. Only one default can exist");
-                return Err(attributes.forbidden(why));
+                return Err(attributes.forbidden(message));
             }
         }
         Ok(Vec::new())
@@ -94,8 +98,9 @@ fn policy_of(class: &api_machinery::Object) -> String {
         .unwrap_or_else(|| "PreemptLowerPriority".to_owned())
 }
 
-/// The class marked as default, the least of them if there are several; no class is priority 0.
-fn default_class(attributes: &Attributes<'_>) -> (String, i64, String) {
+/// Returns the name, value and preemption policy of the default class. If there are several, the lowest value
+/// wins. Without one, the priority is 0.
+fn default_class(attributes: &AdmissionAttributes<'_>) -> (String, i64, String) {
     let all = attributes.lookup.list(&CLASSES, None);
     let defaults = all.iter().filter(|class| class.field("globalDefault") == Some(Value::Bool(true)));
     match defaults.min_by_key(|class| value_of(class)) {
@@ -104,20 +109,20 @@ fn default_class(attributes: &Attributes<'_>) -> (String, i64, String) {
     }
 }
 
-/// Pods bear with a node that is not ready or not reachable for five minutes.
+/// Makes pods tolerate a not-ready or unreachable node for five minutes, upstream's default.
 pub(crate) struct DefaultTolerationSeconds;
 
-const PATIENCE_SECONDS: i64 = 300;
+const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 
 #[async_trait]
-impl Admission for DefaultTolerationSeconds {
+impl AdmissionPlugin for DefaultTolerationSeconds {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let Some(pod) = object.filter(|_| attributes.is("", "pods")) else { return Ok(()) };
+        let Some(pod) = object.filter(|_| attributes.is_resource("", "pods")) else { return Ok(()) };
         let covered = |pod: &Document, taint: &str| {
             pod.get_array("spec.tolerations").iter().any(|toleration| {
                 let text = |name: &str| toleration.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -130,7 +135,7 @@ impl Admission for DefaultTolerationSeconds {
                 continue;
             }
             let toleration = json!({"key": taint, "operator": "Exists", "effect": "NoExecute",
-                "tolerationSeconds": PATIENCE_SECONDS});
+                "tolerationSeconds": DEFAULT_TOLERATION_SECONDS});
             let all = pod.object_mut("spec").entry("tolerations").or_insert_with(|| json!([]));
             if let Value::Array(all) = all {
                 all.push(toleration);
@@ -140,22 +145,22 @@ impl Admission for DefaultTolerationSeconds {
     }
 }
 
-/// What a RuntimeClass says of its pods: overhead and where they can run.
+/// Applies a RuntimeClass's overhead, node selector and tolerations to its pods.
 pub(crate) struct RuntimeClass;
 
 const RUNTIMES: Gvr = Gvr::new("node.k8s.io", "v1", "runtimeclasses");
 
 #[async_trait]
-impl Admission for RuntimeClass {
+impl AdmissionPlugin for RuntimeClass {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let Some(pod) =
-            object.filter(|_| attributes.is("", "pods") && attributes.operation == Operation::Create)
-        else {
+        let Some(pod) = object.filter(|_| {
+            attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create
+        }) else {
             return Ok(());
         };
         let name = pod.get_str("spec.runtimeClassName").unwrap_or_default().to_owned();
@@ -181,14 +186,14 @@ impl Admission for RuntimeClass {
             }
         }
         if let Some(Value::Object(selector)) = class.field("scheduling.nodeSelector") {
-            let wanted = pod.object_mut("spec.nodeSelector");
+            let node_selector = pod.object_mut("spec.nodeSelector");
             for (key, value) in selector {
-                if let Some(given) = wanted.get(&key).filter(|given| **given != value) {
+                if let Some(given) = node_selector.get(&key).filter(|given| **given != value) {
                     let (ours, theirs) =
                         (value.as_str().unwrap_or_default(), given.as_str().unwrap_or_default());
                     return Err(attributes.forbidden(format!("conflict: runtimeClass.scheduling.nodeSelector[{key}] = {ours}; pod.spec.nodeSelector[{key}] = {theirs}")));
                 }
-                wanted.insert(key, value);
+                node_selector.insert(key, value);
             }
         }
         if let Some(Value::Array(added)) = class.field("scheduling.tolerations") {

@@ -1,53 +1,57 @@
-//! PodSecurity: namespaces' labels say how privileged their pods may be.
+//! PodSecurity: enforces the Pod Security Standards level that a namespace's labels select.
 //!
-//! `enforce` refuses pods, `warn` tells whoever writes pods or what makes them. The three levels and the words
-//! of a violation are upstream's (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>), at
-//! their latest version, whatever version the labels pin.
+//! `enforce` rejects pods. `warn` returns warnings for pods and for workloads with pod templates. The three
+//! levels and the violation messages are upstream's
+//! (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>). The latest version of the
+//! standards always applies, even if the labels pin another.
+//!
+//! Upstream: `k8s.io/pod-security-admission`.
 
 use api_machinery::{Document, Gvr, Status};
 use async_trait::async_trait;
 use serde_json::Value;
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 
 pub(crate) struct PodSecurity;
 
 const NAMESPACES: Gvr = Gvr::core("namespaces");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Level {
+enum SecurityLevel {
     Privileged,
     Baseline,
     Restricted,
 }
 
-impl Level {
-    fn parse(text: &str) -> Option<Level> {
+impl SecurityLevel {
+    fn parse(text: &str) -> Option<SecurityLevel> {
         Some(match text {
-            "privileged" => Level::Privileged,
-            "baseline" => Level::Baseline,
-            "restricted" => Level::Restricted,
+            "privileged" => SecurityLevel::Privileged,
+            "baseline" => SecurityLevel::Baseline,
+            "restricted" => SecurityLevel::Restricted,
             _ => return None,
         })
     }
 }
 
 #[async_trait]
-impl Admission for PodSecurity {
+impl AdmissionPlugin for PodSecurity {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
         let Some(new) = object else { return Ok(Vec::new()) };
-        if attributes.is("", "namespaces") {
+        if attributes.is_resource("", "namespaces") {
             check_labels(attributes, new)?;
             return Ok(Vec::new());
         }
-        let is_pod = attributes.is("", "pods")
-            || (attributes.is_under("", "pods") && attributes.subresource == "ephemeralcontainers");
+        let is_pod = attributes.is_resource("", "pods")
+            || (attributes.is_resource_or_subresource("", "pods")
+                && attributes.subresource == "ephemeralcontainers");
         let template = template_path(attributes);
         if !is_pod && template.is_none() {
             return Ok(Vec::new());
@@ -56,11 +60,11 @@ impl Admission for PodSecurity {
             return Ok(Vec::new());
         };
         let level = |mode: &str| {
-            // A level nobody knows is taken as the strictest: a typing error must not open the door.
+            // Treat an unknown level as the strictest, so that a typo cannot disable enforcement.
             let text = namespace.header.labels.get(&format!("pod-security.kubernetes.io/{mode}"))?;
             let version = namespace.header.labels.get(&format!("pod-security.kubernetes.io/{mode}-version"));
-            let shown = format!("{text}:{}", version.unwrap_or("latest"));
-            Some((Level::parse(text).unwrap_or(Level::Restricted), shown))
+            let level_label = format!("{text}:{}", version.unwrap_or("latest"));
+            Some((SecurityLevel::parse(text).unwrap_or(SecurityLevel::Restricted), level_label))
         };
         let spec = match template {
             Some(path) => new.get(&path),
@@ -68,45 +72,47 @@ impl Admission for PodSecurity {
         };
         let Some(spec) = spec else { return Ok(Vec::new()) };
         if is_pod {
-            // An update that changes nothing of these is not stopped by a policy that came later.
-            let unchanged = attributes.operation == Operation::Update
+            // An update that leaves the spec unchanged is not blocked by a policy that was added later.
+            let unchanged = attributes.operation == AdmissionOperation::Update
                 && attributes.subresource.is_empty()
                 && old.is_some_and(|old| old.spec() == new.spec());
-            if let Some((level, shown)) = level("enforce").filter(|_| !unchanged) {
+            if let Some((level, level_label)) = level("enforce").filter(|_| !unchanged) {
                 let violations = violations(spec, level);
                 if !violations.is_empty() {
-                    return Err(attributes
-                        .forbidden(format!("violates PodSecurity {shown:?}: {}", violations.join(", "))));
+                    return Err(attributes.forbidden(format!(
+                        "violates PodSecurity {level_label:?}: {}",
+                        violations.join(", ")
+                    )));
                 }
             }
         }
-        if let Some((level, shown)) = level("warn") {
+        if let Some((level, level_label)) = level("warn") {
             let violations = violations(spec, level);
             if !violations.is_empty() {
                 attributes
                     .warnings
-                    .add(format!("would violate PodSecurity {shown:?}: {}", violations.join(", ")));
+                    .add(format!("would violate PodSecurity {level_label:?}: {}", violations.join(", ")));
             }
         }
         Ok(Vec::new())
     }
 }
 
-fn check_labels(attributes: &Attributes<'_>, namespace: &Document) -> Result<(), Status> {
+fn check_labels(attributes: &AdmissionAttributes<'_>, namespace: &Document) -> Result<(), Status> {
     let mut errors = Vec::new();
     for mode in ["enforce", "audit", "warn"] {
         let key = format!("pod-security.kubernetes.io/{mode}");
         if let Some(text) = namespace.label(&key)
-            && Level::parse(text).is_none()
+            && SecurityLevel::parse(text).is_none()
         {
-            let field = api_machinery::Field::new("metadata.labels").key(&key);
+            let field = api_machinery::FieldPath::new("metadata.labels").key(&key);
             errors.push(field.invalid(text, "must be one of privileged, baseline, restricted"));
         }
         let key = format!("{key}-version");
         if let Some(text) = namespace.label(&key) {
             let minor = text.strip_prefix("v1.").is_some_and(|minor| minor.parse::<u32>().is_ok());
             if text != "latest" && !minor {
-                let field = api_machinery::Field::new("metadata.labels").key(&key);
+                let field = api_machinery::FieldPath::new("metadata.labels").key(&key);
                 errors.push(field.invalid(text, "must be \"latest\" or \"v1.x\""));
             }
         }
@@ -114,8 +120,8 @@ fn check_labels(attributes: &Attributes<'_>, namespace: &Document) -> Result<(),
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid("", "Namespace", attributes.name, &errors)) }
 }
 
-/// Where a kind that makes pods keeps their spec.
-fn template_path(attributes: &Attributes<'_>) -> Option<String> {
+/// Returns the path of the pod template's spec in a workload kind.
+fn template_path(attributes: &AdmissionAttributes<'_>) -> Option<String> {
     if !attributes.subresource.is_empty() {
         return None;
     }
@@ -130,82 +136,87 @@ fn template_path(attributes: &Attributes<'_>) -> Option<String> {
     Some(path.to_owned())
 }
 
-struct Pod<'a> {
+struct PodSpecView<'a> {
     spec: &'a Value,
     containers: Vec<&'a Value>,
     linux: bool,
 }
 
-/// What the level forbids in `spec`, as `reason (detail)`.
-fn violations(spec: &Value, level: Level) -> Vec<String> {
+/// Returns the violations of `level` in `spec`, each as `reason (detail)`.
+fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
     let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
     let containers =
         list("initContainers").chain(list("containers")).chain(list("ephemeralContainers")).collect();
     let linux = spec.pointer("/os/name").and_then(Value::as_str) != Some("windows");
-    let pod = Pod { spec, containers, linux };
+    let pod = PodSpecView { spec, containers, linux };
     let mut found = Vec::new();
-    let mut say = |reason: &str, detail: Option<String>| {
+    let mut report = |reason: &str, detail: Option<String>| {
         if let Some(detail) = detail {
             found.push(format!("{reason} ({detail})"));
         }
     };
-    if level >= Level::Baseline {
-        say("host namespaces", pod.host_namespaces());
-        say(
+    if level >= SecurityLevel::Baseline {
+        report("host namespaces", pod.host_namespaces());
+        report(
             "privileged",
             pod.containers_that(|one| flag(one, "/securityContext/privileged") == Some(true))
-                .map(|who| format!("{who} must not set securityContext.privileged=true")),
+                .map(|subjects| format!("{subjects} must not set securityContext.privileged=true")),
         );
-        if level == Level::Baseline {
-            say("non-default capabilities", pod.added_capabilities(&BASELINE_CAPABILITIES));
+        if level == SecurityLevel::Baseline {
+            report("non-default capabilities", pod.added_capabilities(&BASELINE_CAPABILITIES));
         }
-        say("hostPath volumes", pod.volumes_of(&["hostPath"]).map(|who| who.to_owned()));
-        say("hostPort", pod.host_ports());
-        say(
+        report("hostPath volumes", pod.volumes_of(&["hostPath"]).map(|subjects| subjects.to_owned()));
+        report("hostPort", pod.host_ports());
+        report(
             "procMount",
             pod.containers_that(|one| {
                 text(one, "/securityContext/procMount").is_some_and(|mount| mount != "Default")
             })
-            .map(|who| format!("{who} must not set securityContext.procMount to \"Unmasked\"")),
+            .map(|subjects| format!("{subjects} must not set securityContext.procMount to \"Unmasked\"")),
         );
-        say("seLinuxOptions", pod.selinux());
-        say(
+        report("seLinuxOptions", pod.selinux());
+        report(
             "forbidden AppArmor profile",
-            pod.profiles("appArmorProfile", &["RuntimeDefault", "Localhost"])
-                .map(|(who, value)| format!("{who} must not set AppArmor profile type to {value:?}")),
+            pod.profiles("appArmorProfile", &["RuntimeDefault", "Localhost"]).map(|(subjects, value)| {
+                format!("{subjects} must not set AppArmor profile type to {value:?}")
+            }),
         );
-        if level == Level::Baseline {
-            say(
+        if level == SecurityLevel::Baseline {
+            report(
                 "seccompProfile",
-                pod.profiles("seccompProfile", &["RuntimeDefault", "Localhost"]).map(|(who, value)| {
-                    format!("{who} must not set securityContext.seccompProfile.type to {value:?}")
+                pod.profiles("seccompProfile", &["RuntimeDefault", "Localhost"]).map(|(subjects, value)| {
+                    format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}")
                 }),
             );
         }
-        say("forbidden sysctls", pod.sysctls());
-        say(
+        report("forbidden sysctls", pod.sysctls());
+        report(
             "hostProcess",
             pod.containers_that(|one| flag(one, "/securityContext/windowsOptions/hostProcess") == Some(true))
-                .map(|who| format!("{who} must not set securityContext.windowsOptions.hostProcess=true")),
+                .map(|subjects| {
+                    format!("{subjects} must not set securityContext.windowsOptions.hostProcess=true")
+                }),
         );
-        say("probe or lifecycle host", pod.probe_hosts());
+        report("probe or lifecycle host", pod.probe_hosts());
     }
-    if level >= Level::Restricted {
+    if level >= SecurityLevel::Restricted {
         if pod.linux {
-            say(
+            report(
                 "allowPrivilegeEscalation != false",
                 pod.containers_that(|one| {
                     flag(one, "/securityContext/allowPrivilegeEscalation") != Some(false)
                 })
-                .map(|who| format!("{who} must set securityContext.allowPrivilegeEscalation=false")),
+                .map(|subjects| {
+                    format!("{subjects} must set securityContext.allowPrivilegeEscalation=false")
+                }),
             );
-            say("unrestricted capabilities", pod.undropped_capabilities());
+            report("unrestricted capabilities", pod.undropped_capabilities());
         }
-        say("restricted volume types", pod.restricted_volumes());
-        say("runAsNonRoot != true", pod.root());
-        say("runAsUser=0", pod.user_zero());
+        report("restricted volume types", pod.restricted_volumes());
+        report("runAsNonRoot != true", pod.run_as_non_root());
+        report("runAsUser=0", pod.run_as_user_zero());
         if pod.linux {
-            say("seccompProfile", pod.seccomp_missing());
+            report("seccompProfile", pod.seccomp_missing());
         }
     }
     found
@@ -254,8 +265,8 @@ fn quoted(names: &[&str]) -> String {
     names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
 }
 
-/// `container "a"`, `containers "a", "b"`; nothing for none.
-fn who(noun: &str, names: &[&str]) -> Option<String> {
+/// Returns `container "a"` or `containers "a", "b"`, or `None` if there are no names.
+fn describe_names(noun: &str, names: &[&str]) -> Option<String> {
     match names {
         [] => None,
         [one] => Some(format!("{noun} {one:?}")),
@@ -263,10 +274,10 @@ fn who(noun: &str, names: &[&str]) -> Option<String> {
     }
 }
 
-impl Pod<'_> {
+impl PodSpecView<'_> {
     fn containers_that(&self, bad: impl Fn(&Value) -> bool) -> Option<String> {
         let names: Vec<&str> = self.containers.iter().filter(|one| bad(one)).map(|one| name(one)).collect();
-        who("container", &names)
+        describe_names("container", &names)
     }
 
     fn host_namespaces(&self) -> Option<String> {
@@ -278,7 +289,7 @@ impl Pod<'_> {
         (!set.is_empty()).then(|| set.join(", "))
     }
 
-    fn added(&self, allowed: &[&str]) -> (Vec<&str>, Vec<String>) {
+    fn forbidden_added_capabilities(&self, allowed: &[&str]) -> (Vec<&str>, Vec<String>) {
         let mut names = Vec::new();
         let mut bad = std::collections::BTreeSet::new();
         for container in &self.containers {
@@ -298,19 +309,23 @@ impl Pod<'_> {
     }
 
     fn added_capabilities(&self, allowed: &[&str]) -> Option<String> {
-        let (names, bad) = self.added(allowed);
+        let (names, bad) = self.forbidden_added_capabilities(allowed);
         let bad: Vec<&str> = bad.iter().map(String::as_str).collect();
-        who("container", &names)
-            .map(|who| format!("{who} must not include {} in securityContext.capabilities.add", quoted(&bad)))
+        describe_names("container", &names).map(|subjects| {
+            format!("{subjects} must not include {} in securityContext.capabilities.add", quoted(&bad))
+        })
     }
 
     fn undropped_capabilities(&self) -> Option<String> {
-        let kept = self.containers_that(|one| {
+        let not_dropped = self.containers_that(|one| {
             let dropped = one.pointer("/securityContext/capabilities/drop").and_then(Value::as_array);
             !dropped.into_iter().flatten().any(|one| one == "ALL")
         });
         let mut details = Vec::new();
-        details.extend(kept.map(|who| format!("{who} must set securityContext.capabilities.drop=[\"ALL\"]")));
+        details.extend(
+            not_dropped
+                .map(|subjects| format!("{subjects} must set securityContext.capabilities.drop=[\"ALL\"]")),
+        );
         details.extend(self.added_capabilities(&["NET_BIND_SERVICE"]));
         (!details.is_empty()).then(|| details.join("; "))
     }
@@ -325,11 +340,11 @@ impl Pod<'_> {
             .filter(|volume| kinds.iter().any(|kind| volume.get(*kind).is_some()))
             .map(name)
             .collect();
-        who("volume", &names)
+        describe_names("volume", &names)
     }
 
     fn restricted_volumes(&self) -> Option<String> {
-        const FINE: [&str; 9] = [
+        const ALLOWED_VOLUME_TYPES: [&str; 9] = [
             "configMap",
             "csi",
             "downwardAPI",
@@ -344,7 +359,9 @@ impl Pod<'_> {
         let mut kinds = std::collections::BTreeSet::new();
         for volume in self.volumes() {
             let members = volume.as_object().into_iter().flatten();
-            for (kind, _) in members.filter(|(kind, _)| *kind != "name" && !FINE.contains(&kind.as_str())) {
+            for (kind, _) in
+                members.filter(|(kind, _)| *kind != "name" && !ALLOWED_VOLUME_TYPES.contains(&kind.as_str()))
+            {
                 names.push(name(volume));
                 kinds.insert(kind.as_str());
             }
@@ -352,7 +369,8 @@ impl Pod<'_> {
         let kinds: Vec<&str> = kinds.into_iter().collect();
         let verb = if names.len() == 1 { "uses" } else { "use" };
         let noun = if kinds.len() == 1 { "type" } else { "types" };
-        who("volume", &names).map(|who| format!("{who} {verb} restricted volume {noun} {}", quoted(&kinds)))
+        describe_names("volume", &names)
+            .map(|subjects| format!("{subjects} {verb} restricted volume {noun} {}", quoted(&kinds)))
     }
 
     fn host_ports(&self) -> Option<String> {
@@ -369,11 +387,13 @@ impl Pod<'_> {
         }
         let verb = if names.len() == 1 { "uses" } else { "use" };
         let noun = if ports.len() == 1 { "hostPort" } else { "hostPorts" };
-        let shown: Vec<String> = ports.iter().map(i64::to_string).collect();
-        who("container", &names).map(|who| format!("{who} {verb} {noun} {}", shown.join(", ")))
+        let port_list: Vec<String> = ports.iter().map(i64::to_string).collect();
+        describe_names("container", &names)
+            .map(|subjects| format!("{subjects} {verb} {noun} {}", port_list.join(", ")))
     }
 
-    /// The pod and containers whose profile is not one of `allowed`, and the value.
+    /// Returns a description of the pod and containers whose profile type is not in `allowed`, and the first
+    /// such type.
     fn profiles(&self, kind: &str, allowed: &[&str]) -> Option<(String, String)> {
         let pointer = format!("/securityContext/{kind}/type");
         let wrong =
@@ -386,7 +406,7 @@ impl Pod<'_> {
         }
         let names: Vec<&str> =
             self.containers.iter().filter(|one| wrong(one).is_some()).map(|one| name(one)).collect();
-        setters.extend(who("container", &names));
+        setters.extend(describe_names("container", &names));
         let value = value.or_else(|| self.containers.iter().find_map(|one| wrong(one)))?;
         Some((setters.join(" and "), value))
     }
@@ -416,7 +436,7 @@ impl Pod<'_> {
         }
         let names: Vec<&str> =
             self.containers.iter().filter(|one| wrong(one).is_some()).map(|one| name(one)).collect();
-        setters.extend(who("container", &names));
+        setters.extend(describe_names("container", &names));
         data = data.or_else(|| self.containers.iter().find_map(|one| wrong(one)));
         data.map(|data| {
             format!("{} set forbidden securityContext.seLinuxOptions: {data}", setters.join(" and "))
@@ -455,18 +475,18 @@ impl Pod<'_> {
         let verb = if names.len() == 1 { "uses" } else { "use" };
         let hosts: Vec<&str> = hosts.into_iter().collect();
         let noun = if hosts.len() == 1 { "host" } else { "hosts" };
-        who("container", &names)
-            .map(|who| format!("{who} {verb} probe or lifecycle {noun} {}", quoted(&hosts)))
+        describe_names("container", &names)
+            .map(|subjects| format!("{subjects} {verb} probe or lifecycle {noun} {}", quoted(&hosts)))
     }
 
-    fn root(&self) -> Option<String> {
-        let of = |value: &Value| flag(value, "/securityContext/runAsNonRoot");
-        let pod = of(self.spec);
+    fn run_as_non_root(&self) -> Option<String> {
+        let non_root = |value: &Value| flag(value, "/securityContext/runAsNonRoot");
+        let pod = non_root(self.spec);
         let mut setters = Vec::new();
         if pod == Some(false) {
             setters.push("pod".to_owned());
         }
-        setters.extend(self.containers_that(|one| of(one) == Some(false)));
+        setters.extend(self.containers_that(|one| non_root(one) == Some(false)));
         if !setters.is_empty() {
             return Some(format!(
                 "{} must not set securityContext.runAsNonRoot=false",
@@ -476,11 +496,11 @@ impl Pod<'_> {
         if pod == Some(true) {
             return None;
         }
-        self.containers_that(|one| of(one).is_none())
-            .map(|who| format!("pod or {who} must set securityContext.runAsNonRoot=true"))
+        self.containers_that(|one| non_root(one).is_none())
+            .map(|subjects| format!("pod or {subjects} must set securityContext.runAsNonRoot=true"))
     }
 
-    fn user_zero(&self) -> Option<String> {
+    fn run_as_user_zero(&self) -> Option<String> {
         let zero =
             |value: &Value| value.pointer("/securityContext/runAsUser").and_then(Value::as_i64) == Some(0);
         let mut setters = Vec::new();
@@ -492,14 +512,14 @@ impl Pod<'_> {
     }
 
     fn seccomp_missing(&self) -> Option<String> {
-        if let Some((who, value)) = self.profiles("seccompProfile", &["RuntimeDefault", "Localhost"]) {
-            return Some(format!("{who} must not set securityContext.seccompProfile.type to {value:?}"));
+        if let Some((subjects, value)) = self.profiles("seccompProfile", &["RuntimeDefault", "Localhost"]) {
+            return Some(format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}"));
         }
         if text(self.spec, "/securityContext/seccompProfile/type").is_some() {
             return None;
         }
-        self.containers_that(|one| text(one, "/securityContext/seccompProfile/type").is_none()).map(|who| {
-            format!("pod or {who} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"")
+        self.containers_that(|one| text(one, "/securityContext/seccompProfile/type").is_none()).map(|subjects| {
+            format!("pod or {subjects} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"")
         })
     }
 }
@@ -510,18 +530,18 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn levels_forbid_what_the_standards_say() {
+    fn levels_match_the_pod_security_standards() {
         let restricted = json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{"name": "c", "securityContext": {"allowPrivilegeEscalation": false,
                 "capabilities": {"drop": ["ALL"]}}}]});
         let plain = json!({"containers": [{"name": "c"}]});
         let none: Vec<&str> = Vec::new();
-        for (spec, level, wanted) in [
-            (&restricted, Level::Restricted, none.clone()),
-            (&plain, Level::Baseline, none.clone()),
+        for (spec, level, expected) in [
+            (&restricted, SecurityLevel::Restricted, none.clone()),
+            (&plain, SecurityLevel::Baseline, none.clone()),
             (
                 &plain,
-                Level::Restricted,
+                SecurityLevel::Restricted,
                 vec![
                     "allowPrivilegeEscalation != false (container \"c\" must set securityContext.allowPrivilegeEscalation=false)",
                     "unrestricted capabilities (container \"c\" must set securityContext.capabilities.drop=[\"ALL\"])",
@@ -533,7 +553,7 @@ mod tests {
                 &json!({"hostNetwork": true, "hostPID": true, "volumes": [{"name": "v", "hostPath": {"path": "/"}}],
                     "containers": [{"name": "c", "securityContext": {"privileged": true,
                         "capabilities": {"add": ["NET_ADMIN"]}}, "ports": [{"hostPort": 80}]}]}),
-                Level::Baseline,
+                SecurityLevel::Baseline,
                 vec![
                     "host namespaces (hostNetwork=true, hostPID=true)",
                     "privileged (container \"c\" must not set securityContext.privileged=true)",
@@ -543,7 +563,7 @@ mod tests {
                 ],
             ),
         ] {
-            assert_eq!(violations(spec, level), wanted);
+            assert_eq!(violations(spec, level), expected);
         }
     }
 }

@@ -1,8 +1,10 @@
-//! ResourceQuota: what a namespace may hold.
+//! ResourceQuota: limits the resources that a namespace can use.
 //!
-//! The use is written in the same command as the object that causes it, so two requests can never share the
-//! last slot: the one that comes second is decided again and finds the quota as the first one left it. Uses
-//! shrink through the quota controller, which counts anew.
+//! The new usage is committed atomically with the object that causes it, so two requests cannot both take the
+//! last slot. The second request is admitted again and sees the first one's usage. Usage decreases only
+//! through the quota controller, which recounts it.
+//!
+//! Upstream: `apiserver/pkg/admission/plugin/resourcequota`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,25 +13,25 @@ use api_machinery::{Document, Gvr, Object, Quantity, Status};
 use async_trait::async_trait;
 use serde_json::{Map, Value};
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
-use crate::resources::{Amounts, of_pod};
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
+use crate::resources::{ResourceList, pod_resources};
 
 pub(crate) struct ResourceQuota;
 
 const QUOTAS: Gvr = Gvr::core("resourcequotas");
 
 #[async_trait]
-impl Admission for ResourceQuota {
+impl AdmissionPlugin for ResourceQuota {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
         let Some(new) = object else { return Ok(Vec::new()) };
         let counted = attributes.subresource.is_empty() || attributes.subresource == "resize";
-        if attributes.namespace.is_empty() || !counted || attributes.is("", "resourcequotas") {
+        if attributes.namespace.is_empty() || !counted || attributes.is_resource("", "resourcequotas") {
             return Ok(Vec::new());
         }
         let quotas = attributes.lookup.list(&QUOTAS, Some(attributes.namespace));
@@ -37,22 +39,22 @@ impl Admission for ResourceQuota {
             return Ok(Vec::new());
         }
         let group_resource = attributes.gvr.group_resource();
-        let mut grows = uses(attributes.gvr, new);
-        if attributes.operation == Operation::Update
+        let mut increase = object_usage(attributes.gvr, new);
+        if attributes.operation == AdmissionOperation::Update
             && let Some(old) = old
         {
-            let before = uses(attributes.gvr, old);
-            for (name, amount) in &mut grows {
+            let before = object_usage(attributes.gvr, old);
+            for (name, amount) in &mut increase {
                 if let Some(before) = before.get(name) {
                     *amount = amount.minus(*before);
                 }
             }
-            // Giving back is the quota controller's to see; asking for more is ours.
-            grows.retain(|_, amount| *amount > Quantity::ZERO);
+            // Admission charges only increases. The quota controller handles decreases.
+            increase.retain(|_, amount| *amount > Quantity::ZERO);
         }
         let mut writes = Vec::new();
         for quota in quotas {
-            if let Some(write) = charge(attributes, &quota, new, &grows, &group_resource)? {
+            if let Some(write) = charge(attributes, &quota, new, &increase, &group_resource)? {
                 writes.push(write);
             }
         }
@@ -61,10 +63,10 @@ impl Admission for ResourceQuota {
 }
 
 fn charge(
-    attributes: &Attributes<'_>,
+    attributes: &AdmissionAttributes<'_>,
     quota: &Arc<Object>,
     new: &Document,
-    grows: &Amounts,
+    increase: &ResourceList,
     group_resource: &str,
 ) -> Result<Option<SideWrite>, Status> {
     if !in_scope(&quota.field("spec").unwrap_or_default(), new, group_resource) {
@@ -73,26 +75,26 @@ fn charge(
     let amounts = |path: &str| crate::resources::amounts(quota.field(path).as_ref());
     let hard = amounts("spec.hard");
     let name = &quota.header.name;
-    if group_resource == "pods" && attributes.operation == Operation::Create {
+    if group_resource == "pods" && attributes.operation == AdmissionOperation::Create {
         must_specify(attributes, name, &hard, new)?;
     }
-    let asked: Amounts = grows
+    let requested: ResourceList = increase
         .iter()
         .filter(|(name, _)| hard.contains_key(*name))
         .map(|(name, amount)| (name.clone(), *amount))
         .collect();
-    if asked.is_empty() {
+    if requested.is_empty() {
         return Ok(None);
     }
     let known = quota.field("status.hard");
     let used = amounts("status.used");
     if known.is_none() {
-        let names: Vec<&str> = asked.keys().map(String::as_str).collect();
+        let names: Vec<&str> = requested.keys().map(String::as_str).collect();
         return Err(
             attributes.forbidden(format!("status unknown for quota: {name}, resources: {}", names.join(",")))
         );
     }
-    let over: Vec<&String> = asked
+    let over: Vec<&String> = requested
         .iter()
         .filter(|(name, amount)| {
             let used = used.get(*name).copied().unwrap_or(Quantity::ZERO);
@@ -101,15 +103,15 @@ fn charge(
         .map(|(name, _)| name)
         .collect();
     if !over.is_empty() {
-        let show = |amounts: &Amounts| {
-            let shown = over
+        let show = |amounts: &ResourceList| {
+            let entries = over
                 .iter()
                 .map(|name| format!("{name}={}", amounts.get(*name).copied().unwrap_or(Quantity::ZERO)));
-            shown.collect::<Vec<_>>().join(",")
+            entries.collect::<Vec<_>>().join(",")
         };
         return Err(attributes.forbidden(format!(
             "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-            show(&asked),
+            show(&requested),
             show(&used),
             show(&hard)
         )));
@@ -122,7 +124,7 @@ fn charge(
     document.set("kind", "ResourceQuota");
     let mut now: Map<String, Value> =
         document.get("status.used").and_then(Value::as_object).cloned().unwrap_or_default();
-    for (name, amount) in &asked {
+    for (name, amount) in &requested {
         let used = used.get(name).copied().unwrap_or(Quantity::ZERO);
         now.insert(name.clone(), used.plus(*amount).to_string().into());
     }
@@ -132,25 +134,28 @@ fn charge(
         namespace: Some(attributes.namespace.to_owned()),
         name: name.to_string(),
         document,
-        at: quota.header.revision,
+        read_revision: quota.header.revision,
     }))
 }
 
-/// What an object of the resource `of` uses of a quota with this `spec`. The controller that recounts asks here,
-/// so that it never gives back what admission has charged.
-pub fn quota_usage(spec: &Value, of: &Gvr, object: &Document) -> BTreeMap<String, Quantity> {
-    if !in_scope(spec, object, &of.group_resource()) {
-        return Amounts::new();
+/// Returns the usage that `object`, of the resource `gvr`, has under a quota with this `spec`.
+///
+/// The result is keyed by quota resource name and has only names in `spec.hard`. It is empty if the object is
+/// outside the quota's scopes. The quota controller uses this same function, so its recount always agrees
+/// with admission.
+pub fn quota_usage(spec: &Value, gvr: &Gvr, object: &Document) -> BTreeMap<String, Quantity> {
+    if !in_scope(spec, object, &gvr.group_resource()) {
+        return ResourceList::new();
     }
-    let mut all = uses(of, object);
+    let mut all = object_usage(gvr, object);
     all.retain(|name, _| spec["hard"].get(name).is_some());
     all
 }
 
-/// What one object counts as, by the names quotas use.
-fn uses(gvr: &Gvr, object: &Document) -> Amounts {
+/// Returns the usage of one object, keyed by quota resource name.
+fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
     let one = Quantity::whole(1);
-    let mut all = Amounts::new();
+    let mut all = ResourceList::new();
     let generic = if gvr.group.is_empty() {
         format!("count/{}", gvr.resource)
     } else {
@@ -161,7 +166,7 @@ fn uses(gvr: &Gvr, object: &Document) -> Amounts {
         return all;
     }
     match &*gvr.resource {
-        "pods" => pod_uses(object, &mut all),
+        "pods" => add_pod_usage(object, &mut all),
         "services" => {
             all.insert("services".to_owned(), one);
             let ports =
@@ -209,13 +214,13 @@ fn uses(gvr: &Gvr, object: &Document) -> Amounts {
     all
 }
 
-fn pod_uses(pod: &Document, all: &mut Amounts) {
-    // A pod that has ended counts as an object but holds nothing.
+fn add_pod_usage(pod: &Document, all: &mut ResourceList) {
+    // A terminated pod counts as an object but uses no compute resources.
     if matches!(pod.get_str("status.phase"), Some("Succeeded" | "Failed")) {
         return;
     }
     all.insert("pods".to_owned(), Quantity::whole(1));
-    for (name, amount) in of_pod(pod, "requests") {
+    for (name, amount) in pod_resources(pod, "requests") {
         match &*name {
             "cpu" | "memory" | "ephemeral-storage" => {
                 all.insert(name.clone(), amount);
@@ -230,18 +235,18 @@ fn pod_uses(pod: &Document, all: &mut Amounts) {
             }
         }
     }
-    for (name, amount) in of_pod(pod, "limits") {
+    for (name, amount) in pod_resources(pod, "limits") {
         if matches!(&*name, "cpu" | "memory" | "ephemeral-storage") {
             all.insert(format!("limits.{name}"), amount);
         }
     }
 }
 
-/// With a quota on CPU or memory, a pod must say what it wants of them.
+/// If a quota limits CPU or memory, every container must specify the corresponding request or limit.
 fn must_specify(
-    attributes: &Attributes<'_>,
+    attributes: &AdmissionAttributes<'_>,
     quota: &str,
-    hard: &Amounts,
+    hard: &ResourceList,
     pod: &Document,
 ) -> Result<(), Status> {
     let mut missing: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -273,7 +278,8 @@ fn must_specify(
     Err(attributes.forbidden(format!("failed quota: {quota}: must specify {}", all.join("; "))))
 }
 
-/// Whether a quota's scopes cover the object; scopes other than a claim's class are about pods.
+/// Returns true if the object matches all of the quota's scopes. `VolumeAttributesClass` applies to claims;
+/// all other scopes apply to pods.
 fn in_scope(spec: &Value, new: &Document, group_resource: &str) -> bool {
     let scopes = spec.get("scopes");
     let simple = scopes
@@ -312,8 +318,9 @@ fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, g
         return false;
     }
     let terminating = new.get_i64("spec.activeDeadlineSeconds").is_some_and(|seconds| seconds >= 0);
-    let asks = |kind: &str| of_pod(new, kind).keys().any(|name| name == "cpu" || name == "memory");
-    let best_effort = !asks("requests") && !asks("limits");
+    let specifies =
+        |kind: &str| pod_resources(new, kind).keys().any(|name| name == "cpu" || name == "memory");
+    let best_effort = !specifies("requests") && !specifies("limits");
     match scope {
         "Terminating" => terminating,
         "NotTerminating" => !terminating,

@@ -1,103 +1,106 @@
-//! What a plugin that calls out remembers of a request between the two rounds of the chain.
+//! The state that mutating webhooks and policies keep between the two passes of the admission chain.
 //!
-//! A webhook or policy may be asked again when something changed the object after it had its say. The chain
-//! runs twice at most; in the second round the in-tree plugins all run again, and of those that call out only
-//! the ones that asked for it, were called before and are now looking at something else.
-//! Facts: upstream's `admission/reinvocation.go` and `plugin/webhook/mutating/reinvocationcontext.go`.
+//! A webhook or policy can be called again if the object changed after its first call. The chain runs at most
+//! twice. In the second pass all built-in plug-ins run again. A webhook or policy runs again only if it has
+//! `reinvocationPolicy: IfNeeded`, ran in the first pass, and the object has changed since.
+//!
+//! Upstream: `reinvocation.go` and `plugin/webhook/mutating/reinvocationcontext.go` in
+//! `apiserver/pkg/admission`.
 
 use std::collections::HashSet;
 
 use api_machinery::Document;
 use parking_lot::Mutex;
 
-/// Starts empty with each request.
+/// The reinvocation state of one request. Starts empty.
 #[derive(Debug, Default)]
-pub struct Reinvocation(Mutex<State>);
+pub struct ReinvocationContext(Mutex<ReinvocationState>);
 
 #[derive(Debug, Default)]
-struct State {
-    wanted: bool,
-    second: bool,
-    webhooks: Rounds,
-    policies: Rounds,
+struct ReinvocationState {
+    needs_second_pass: bool,
+    is_second_pass: bool,
+    webhooks: PluginState,
+    policies: PluginState,
 }
 
-/// Which of the plugins a memory belongs to.
+/// Identifies the plug-in that a state belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Who {
+pub(crate) enum MutatingPlugin {
     Webhooks,
     Policies,
 }
 
 #[derive(Debug, Default)]
-struct Rounds {
-    /// The object as the plugin left it.
+struct PluginState {
+    /// The object after the plug-in last ran.
     output: Option<Document>,
-    /// Called, and to be called again should the object change.
+    /// The IDs that were called and must be called again if the object changes.
     called: HashSet<String>,
-    /// To be called in the second round.
+    /// The IDs to call in the second pass.
     due: HashSet<String>,
 }
 
-impl Reinvocation {
-    /// Whether a second round is needed; from then on it is the second.
+impl ReinvocationContext {
+    /// Starts the second pass and returns true if one is needed and has not run yet.
     pub(crate) fn begin_second(&self) -> bool {
         let mut state = self.0.lock();
-        if state.second || !state.wanted {
+        if state.is_second_pass || !state.needs_second_pass {
             return false;
         }
-        state.second = true;
+        state.is_second_pass = true;
         true
     }
     pub(crate) fn is_second(&self) -> bool {
-        self.0.lock().second
+        self.0.lock().is_second_pass
     }
 
-    /// Before a plugin's turn: if others have changed the object since, all that it called are due again.
-    pub(crate) fn enter(&self, who: Who, object: Option<&Document>) {
+    /// Call before a plug-in runs. If other plug-ins changed the object since its last run, all its
+    /// reinvocable IDs become due.
+    pub(crate) fn enter(&self, plugin: MutatingPlugin, object: Option<&Document>) {
         let mut state = self.0.lock();
-        let second = state.second;
-        let rounds = state.of(who);
-        if second && rounds.output.as_ref() != object {
-            rounds.all_due();
+        let second = state.is_second_pass;
+        let plugin_state = state.plugin_mut(plugin);
+        if second && plugin_state.output.as_ref() != object {
+            plugin_state.mark_all_due();
         }
     }
-    /// In the second round, only what is due is called.
-    pub(crate) fn skips(&self, who: Who, id: &str) -> bool {
+    /// Returns true if `id` must be skipped. In the second pass, only due IDs are called.
+    pub(crate) fn skips(&self, plugin: MutatingPlugin, id: &str) -> bool {
         let mut state = self.0.lock();
-        state.second && !state.of(who).due.contains(id)
+        state.is_second_pass && !state.plugin_mut(plugin).due.contains(id)
     }
-    /// Something was changed: whatever was called before is due, and the chain has to run again.
-    pub(crate) fn changed(&self, who: Who) {
+    /// Records that the object changed: the IDs called so far become due, and a second pass is needed.
+    pub(crate) fn record_change(&self, plugin: MutatingPlugin) {
         let mut state = self.0.lock();
-        state.of(who).all_due();
-        state.wanted = true;
+        state.plugin_mut(plugin).mark_all_due();
+        state.needs_second_pass = true;
     }
-    pub(crate) fn may_repeat(&self, who: Who, id: &str) {
-        self.0.lock().of(who).called.insert(id.to_owned());
+    pub(crate) fn mark_reinvocable(&self, plugin: MutatingPlugin, id: &str) {
+        self.0.lock().plugin_mut(plugin).called.insert(id.to_owned());
     }
-    /// After a plugin's turn.
-    pub(crate) fn leave(&self, who: Who, object: Option<&Document>) {
+    /// Call after a plug-in has run.
+    pub(crate) fn leave(&self, plugin: MutatingPlugin, object: Option<&Document>) {
         let mut state = self.0.lock();
-        let rounds = state.of(who);
-        // Whom nobody asks to repeat needs no memory of what it saw.
-        if !rounds.called.is_empty() || !rounds.due.is_empty() {
-            rounds.output = object.cloned();
-        }
-    }
-}
-
-impl State {
-    fn of(&mut self, who: Who) -> &mut Rounds {
-        match who {
-            Who::Webhooks => &mut self.webhooks,
-            Who::Policies => &mut self.policies,
+        let plugin_state = state.plugin_mut(plugin);
+        // The output is needed only if something may be reinvoked.
+        if !plugin_state.called.is_empty() || !plugin_state.due.is_empty() {
+            plugin_state.output = object.cloned();
         }
     }
 }
 
-impl Rounds {
-    fn all_due(&mut self) {
+impl ReinvocationState {
+    fn plugin_mut(&mut self, plugin: MutatingPlugin) -> &mut PluginState {
+        match plugin {
+            MutatingPlugin::Webhooks => &mut self.webhooks,
+            MutatingPlugin::Policies => &mut self.policies,
+        }
+    }
+}
+
+impl PluginState {
+    fn mark_all_due(&mut self) {
         self.due.extend(self.called.drain());
     }
 }
@@ -113,40 +116,40 @@ mod tests {
     }
 
     #[test]
-    fn only_those_who_saw_something_else_are_asked_again() {
-        let all = Reinvocation::default();
-        // First round: a changes, b changes after it, both want to be asked again.
-        all.enter(Who::Webhooks, Some(&object(0)));
-        all.changed(Who::Webhooks);
-        all.may_repeat(Who::Webhooks, "a");
-        all.changed(Who::Webhooks);
-        all.may_repeat(Who::Webhooks, "b");
-        all.leave(Who::Webhooks, Some(&object(2)));
+    fn reinvokes_only_webhooks_that_saw_an_older_object() {
+        let all = ReinvocationContext::default();
+        // First pass: a and then b change the object, and both allow reinvocation.
+        all.enter(MutatingPlugin::Webhooks, Some(&object(0)));
+        all.record_change(MutatingPlugin::Webhooks);
+        all.mark_reinvocable(MutatingPlugin::Webhooks, "a");
+        all.record_change(MutatingPlugin::Webhooks);
+        all.mark_reinvocable(MutatingPlugin::Webhooks, "b");
+        all.leave(MutatingPlugin::Webhooks, Some(&object(2)));
         assert!(all.begin_second() && all.is_second());
-        // Nobody touched the object in between: b has seen the last of it.
-        all.enter(Who::Webhooks, Some(&object(2)));
-        assert!(!all.skips(Who::Webhooks, "a"));
-        assert!(all.skips(Who::Webhooks, "b"));
-        assert!(all.skips(Who::Webhooks, "never called"));
+        // The object did not change between the passes, so b has already seen its final state.
+        all.enter(MutatingPlugin::Webhooks, Some(&object(2)));
+        assert!(!all.skips(MutatingPlugin::Webhooks, "a"));
+        assert!(all.skips(MutatingPlugin::Webhooks, "b"));
+        assert!(all.skips(MutatingPlugin::Webhooks, "never called"));
         assert!(!all.begin_second(), "there is no third round");
     }
 
     #[test]
     fn a_change_by_others_makes_all_due() {
-        let all = Reinvocation::default();
-        all.changed(Who::Webhooks);
-        all.may_repeat(Who::Webhooks, "a");
-        all.leave(Who::Webhooks, Some(&object(1)));
+        let all = ReinvocationContext::default();
+        all.record_change(MutatingPlugin::Webhooks);
+        all.mark_reinvocable(MutatingPlugin::Webhooks, "a");
+        all.leave(MutatingPlugin::Webhooks, Some(&object(1)));
         assert!(all.begin_second());
-        all.enter(Who::Webhooks, Some(&object(9)));
-        assert!(!all.skips(Who::Webhooks, "a"));
+        all.enter(MutatingPlugin::Webhooks, Some(&object(9)));
+        assert!(!all.skips(MutatingPlugin::Webhooks, "a"));
     }
 
     #[test]
     fn without_a_change_there_is_one_round() {
-        let all = Reinvocation::default();
-        all.may_repeat(Who::Webhooks, "a");
+        let all = ReinvocationContext::default();
+        all.mark_reinvocable(MutatingPlugin::Webhooks, "a");
         assert!(!all.begin_second());
-        assert!(!all.skips(Who::Webhooks, "b"), "the first pass skips nothing");
+        assert!(!all.skips(MutatingPlugin::Webhooks, "b"), "the first pass skips nothing");
     }
 }

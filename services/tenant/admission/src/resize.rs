@@ -1,32 +1,32 @@
-//! PodResizeValidator: a pod that runs is not resized beyond what its node could ever give, nor on a node whose
-//! system cannot resize.
+//! PodResizeValidator: rejects the resize of a running pod if it exceeds the node's allocatable resources, or
+//! if the node's operating system does not support resizing.
 //!
-//! Not here: whether a pod may be resized at all (`tenant-registry`), and whether it fits beside the node's
-//! other pods, which the kubelet decides and may defer.
+//! Not here: whether a pod may be resized at all (`tenant-registry`), and whether it fits alongside the
+//! node's other pods, which the kubelet decides and may defer.
 
-use api_machinery::{Cause, Document, Gvr, Quantity, Status};
+use api_machinery::{Document, Gvr, Quantity, Status, StatusCause};
 use async_trait::async_trait;
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 use crate::resources;
 
 pub(crate) struct PodResizeValidator;
 
 const NODES: Gvr = Gvr::core("nodes");
-const SYSTEM: &str = "kubernetes.io/os";
+const OS_LABEL: &str = "kubernetes.io/os";
 
 #[async_trait]
-impl Admission for PodResizeValidator {
+impl AdmissionPlugin for PodResizeValidator {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let resizes = attributes.is_under("", "pods")
+        let resizes = attributes.is_resource_or_subresource("", "pods")
             && attributes.subresource == "resize"
-            && attributes.operation == Operation::Update;
+            && attributes.operation == AdmissionOperation::Update;
         let (Some(pod), Some(old)) = (object.filter(|_| resizes), old) else { return Ok(Vec::new()) };
         let name = pod.get_str("spec.nodeName").unwrap_or_default();
         if name.is_empty() || pod.get("spec") == old.get("spec") {
@@ -35,43 +35,45 @@ impl Admission for PodResizeValidator {
         let Some(node) = attributes.lookup.get(&NODES, None, name) else {
             return Err(attributes.forbidden(format!("node {name:?} not found")));
         };
-        let refuse = |why: String, reason: &str| {
-            let cause = Cause { reason: reason.to_owned(), ..Cause::default() };
-            Err(attributes.forbidden(why).with_cause(cause))
+        let reject = |message: String, reason: &str| {
+            let cause = StatusCause { reason: reason.to_owned(), ..StatusCause::default() };
+            Err(attributes.forbidden(message).with_cause(cause))
         };
-        if let Some(system) = node.header.labels.get(SYSTEM)
+        if let Some(system) = node.header.labels.get(OS_LABEL)
             && system != "linux"
         {
-            let why = format!("pod resize is only supported on linux nodes, node {name:?} is {system:?}");
-            return refuse(why, "UnsupportedPlatform");
+            let message = format!("pod resize is only supported on linux nodes, node {name:?} is {system:?}");
+            return reject(message, "UnsupportedPlatform");
         }
-        let given = resources::amounts(node.field("status.allocatable").as_ref());
-        let wanted = resources::of_pod(pod, "requests");
-        let amount = |of: &resources::Amounts, what: &str| of.get(what).copied().unwrap_or(Quantity::ZERO);
+        let allocatable = resources::amounts(node.field("status.allocatable").as_ref());
+        let requested = resources::pod_resources(pod, "requests");
+        let amount = |of: &resources::ResourceList, resource: &str| {
+            of.get(resource).copied().unwrap_or(Quantity::ZERO)
+        };
         let (cpu, memory) = (
-            (amount(&wanted, "cpu"), amount(&given, "cpu")),
-            (amount(&wanted, "memory"), amount(&given, "memory")),
+            (amount(&requested, "cpu"), amount(&allocatable, "cpu")),
+            (amount(&requested, "memory"), amount(&allocatable, "memory")),
         );
         let mut short = Vec::new();
         if cpu.0 > cpu.1 {
             short.push(format!("cpu, requested: {}, allocatable: {}", cpu.0.milli(), cpu.1.milli()));
         }
         if memory.0 > memory.1 {
-            let (wanted, given) = (memory.0.value(), memory.1.value());
-            short.push(format!("memory, requested: {wanted}, allocatable: {given}"));
+            let (requested, allocatable) = (memory.0.value(), memory.1.value());
+            short.push(format!("memory, requested: {requested}, allocatable: {allocatable}"));
         }
         if short.is_empty() {
             return Ok(Vec::new());
         }
-        let why = format!("node didn't have enough allocatable resources: {}", short.join("; "));
-        refuse(why, "NodeCapacity")
+        let message = format!("node didn't have enough allocatable resources: {}", short.join("; "));
+        reject(message, "NodeCapacity")
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, request};
+    use crate::testing::{FakeCluster, request};
     use serde_json::json;
 
     fn pod(node: &str, cpu: &str, memory: &str) -> Document {
@@ -82,14 +84,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_running_pod_grows_as_far_as_its_node_goes() {
-        let mut cluster = Cluster::default();
+    async fn resize_is_limited_by_node_allocatable() {
+        let mut cluster = FakeCluster::default();
         for (name, system) in [("small", "linux"), ("other", "windows")] {
             let status = json!({"allocatable": {"cpu": "2", "memory": "1Gi"}});
-            let labels = json!({SYSTEM: system});
+            let labels = json!({OS_LABEL: system});
             cluster.put("v1/nodes", json!({"metadata": {"name": name, "labels": labels}, "status": status}));
         }
-        for (subresource, node, cpu, memory, wanted) in [
+        for (subresource, node, cpu, memory, expected) in [
             ("resize", "small", "2", "1Gi", None),
             (
                 "resize",
@@ -125,25 +127,25 @@ mod tests {
             ("resize", "", "9", "9Gi", None),
             ("", "small", "9", "9Gi", None),
         ] {
-            let request = request(&cluster, Operation::Update, "v1/pods", subresource, "d", "p");
+            let request = request(&cluster, AdmissionOperation::Update, "v1/pods", subresource, "d", "p");
             let (new, old) = (pod(node, cpu, memory), pod(node, "100m", "1Mi"));
-            let answer = PodResizeValidator.validate(&request.attributes(), Some(&new), Some(&old)).await;
-            let seen = answer.err().map(|status| {
+            let result = PodResizeValidator.validate(&request.attributes(), Some(&new), Some(&old)).await;
+            let actual = result.err().map(|status| {
                 let causes = status.details.map(|details| details.causes).unwrap_or_default();
                 (status.message, causes.last().map(|cause| cause.reason.clone()).unwrap_or_default())
             });
-            match (wanted, seen) {
+            match (expected, actual) {
                 (None, None) => {}
-                (Some((why, reason)), Some((message, cause))) => {
-                    assert!(message.ends_with(why) && cause == reason, "{message} {cause}");
+                (Some((expected_message, reason)), Some((message, cause))) => {
+                    assert!(message.ends_with(expected_message) && cause == reason, "{message} {cause}");
                 }
-                (wanted, seen) => panic!("{node} {cpu} {memory}: expected {wanted:?}, got {seen:?}"),
+                (expected, actual) => panic!("{node} {cpu} {memory}: expected {expected:?}, got {actual:?}"),
             }
         }
-        // What does not change its spec is nobody's resize.
-        let request = request(&cluster, Operation::Update, "v1/pods", "resize", "d", "p");
+        // An update that leaves the spec unchanged is not a resize.
+        let request = request(&cluster, AdmissionOperation::Update, "v1/pods", "resize", "d", "p");
         let same = pod("small", "9", "9Gi");
-        let answer = PodResizeValidator.validate(&request.attributes(), Some(&same), Some(&same)).await;
-        assert!(answer.is_ok(), "unchanged");
+        let result = PodResizeValidator.validate(&request.attributes(), Some(&same), Some(&same)).await;
+        assert!(result.is_ok(), "unchanged");
     }
 }

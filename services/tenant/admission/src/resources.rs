@@ -1,25 +1,25 @@
-//! What a pod asks for, added up over its containers.
+//! Sums a pod's resource requests or limits over its containers.
 
 use std::collections::BTreeMap;
 
 use api_machinery::{Document, Quantity};
 use serde_json::Value;
 
-pub(crate) type Amounts = BTreeMap<String, Quantity>;
+pub(crate) type ResourceList = BTreeMap<String, Quantity>;
 
-pub(crate) fn amounts(value: Option<&Value>) -> Amounts {
+pub(crate) fn amounts(value: Option<&Value>) -> ResourceList {
     let members = value.and_then(Value::as_object).into_iter().flatten();
     members.filter_map(|(name, amount)| Some((name.clone(), Quantity::from_json(amount).ok()?))).collect()
 }
 
-fn add(sum: &mut Amounts, more: &Amounts) {
+fn add(sum: &mut ResourceList, more: &ResourceList) {
     for (name, amount) in more {
         let entry = sum.entry(name.clone()).or_insert(Quantity::ZERO);
         *entry = entry.plus(*amount);
     }
 }
 
-fn at_least(sum: &mut Amounts, other: &Amounts) {
+fn raise_to(sum: &mut ResourceList, other: &ResourceList) {
     for (name, amount) in other {
         let entry = sum.entry(name.clone()).or_insert(*amount);
         if *amount > *entry {
@@ -28,29 +28,29 @@ fn at_least(sum: &mut Amounts, other: &Amounts) {
     }
 }
 
-/// `kind` is `requests` or `limits`: containers add up; init containers run one after the other beside the
-/// sidecars started before them; overhead comes on top.
-pub(crate) fn of_pod(pod: &Document, kind: &str) -> Amounts {
-    let of = |container: &Value| amounts(container.pointer(&format!("/resources/{kind}")));
-    let mut sum = Amounts::new();
+/// Returns the pod's total `requests` or `limits`, as selected by `kind`. Containers and sidecars are summed.
+/// Each init container counts together with the sidecars that start before it. Overhead is added on top.
+pub(crate) fn pod_resources(pod: &Document, kind: &str) -> ResourceList {
+    let container_amounts = |container: &Value| amounts(container.pointer(&format!("/resources/{kind}")));
+    let mut sum = ResourceList::new();
     for container in pod.get_array("spec.containers") {
-        add(&mut sum, &of(container));
+        add(&mut sum, &container_amounts(container));
     }
-    let mut sidecars = Amounts::new();
-    let mut peak = Amounts::new();
+    let mut sidecars = ResourceList::new();
+    let mut peak = ResourceList::new();
     for container in pod.get_array("spec.initContainers") {
         if container["restartPolicy"] == "Always" {
-            add(&mut sum, &of(container));
-            add(&mut sidecars, &of(container));
-            at_least(&mut peak, &sidecars);
+            add(&mut sum, &container_amounts(container));
+            add(&mut sidecars, &container_amounts(container));
+            raise_to(&mut peak, &sidecars);
         } else {
             let mut now = sidecars.clone();
-            add(&mut now, &of(container));
-            at_least(&mut peak, &now);
+            add(&mut now, &container_amounts(container));
+            raise_to(&mut peak, &now);
         }
     }
-    at_least(&mut sum, &peak);
-    // A budget for the whole pod stands instead of the sum.
+    raise_to(&mut sum, &peak);
+    // Pod-level resources replace the sum.
     for (name, amount) in amounts(pod.get(&format!("spec.resources.{kind}"))) {
         sum.insert(name, amount);
     }

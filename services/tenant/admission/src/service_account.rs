@@ -1,4 +1,7 @@
-//! ServiceAccount: every pod runs as somebody, and has that somebody's token mounted unless it declines.
+//! ServiceAccount: gives every pod a service account, and mounts that account's token unless the pod or the
+//! account opts out.
+//!
+//! Upstream: `plugin/pkg/admission/serviceaccount/admission.go`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +11,8 @@ use async_trait::async_trait;
 use rand::Rng;
 use serde_json::{Value, json};
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 
 pub(crate) struct ServiceAccount;
 
@@ -17,23 +20,25 @@ const ACCOUNTS: Gvr = Gvr::core("serviceaccounts");
 const DEFAULT: &str = "default";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const MIRROR: &str = "kubernetes.io/config.mirror";
-/// An odd 3607 rather than an hour, as upstream: tells these tokens from those that somebody asked for.
+/// As upstream, 3607 seconds instead of one hour. The odd value distinguishes injected tokens from explicitly
+/// requested ones.
 const TOKEN_SECONDS: i64 = 3607;
-/// A controller makes the default account just after the namespace: worth a moment's wait, no more.
-const WAITS: usize = 10;
-const WAIT: Duration = Duration::from_millis(100);
+/// A controller creates the default service account just after the namespace, so retry the lookup for up to
+/// about one second.
+const MAX_LOOKUP_ATTEMPTS: usize = 10;
+const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[async_trait]
-impl Admission for ServiceAccount {
+impl AdmissionPlugin for ServiceAccount {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let Some(pod) =
-            object.filter(|_| attributes.is("", "pods") && attributes.operation == Operation::Create)
-        else {
+        let Some(pod) = object.filter(|_| {
+            attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create
+        }) else {
             return Ok(());
         };
         if pod.annotation(MIRROR).is_some() {
@@ -45,10 +50,12 @@ impl Admission for ServiceAccount {
         let name = pod.get_str("spec.serviceAccountName").unwrap_or(DEFAULT).to_owned();
         pod.set("spec.serviceAccount", name.as_str());
         let account = account(attributes, &name).await?;
-        let wants = |object: Option<bool>| object.unwrap_or(true);
+        let default_true = |object: Option<bool>| object.unwrap_or(true);
         let mounts = match pod.get("spec.automountServiceAccountToken").and_then(Value::as_bool) {
             Some(own) => own,
-            None => wants(account.field("automountServiceAccountToken").and_then(|value| value.as_bool())),
+            None => {
+                default_true(account.field("automountServiceAccountToken").and_then(|value| value.as_bool()))
+            }
         };
         if mounts {
             mount_token(pod);
@@ -64,13 +71,13 @@ impl Admission for ServiceAccount {
 
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         _old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let Some(pod) =
-            object.filter(|_| attributes.is("", "pods") && attributes.operation == Operation::Create)
-        else {
+        let Some(pod) = object.filter(|_| {
+            attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create
+        }) else {
             return Ok(Vec::new());
         };
         if pod.annotation(MIRROR).is_some() {
@@ -92,11 +99,11 @@ impl Admission for ServiceAccount {
     }
 }
 
-async fn account(attributes: &Attributes<'_>, name: &str) -> Result<Arc<Object>, Status> {
-    let tries = if name == DEFAULT { WAITS } else { 1 };
+async fn account(attributes: &AdmissionAttributes<'_>, name: &str) -> Result<Arc<Object>, Status> {
+    let tries = if name == DEFAULT { MAX_LOOKUP_ATTEMPTS } else { 1 };
     for attempt in 0..tries {
         if attempt > 0 {
-            tokio::time::sleep(WAIT).await;
+            tokio::time::sleep(LOOKUP_RETRY_INTERVAL).await;
         }
         if let Some(found) = attributes.lookup.get(&ACCOUNTS, Some(attributes.namespace), name) {
             return Ok(found);
@@ -108,7 +115,7 @@ async fn account(attributes: &Attributes<'_>, name: &str) -> Result<Arc<Object>,
     )))
 }
 
-/// Adds the token's volume, and mounts it in every container that has nothing there.
+/// Adds the token volume, and mounts it in every container that has no mount at that path.
 fn mount_token(pod: &mut Document) {
     let present = pod.get_array("spec.volumes").iter().find_map(|volume| {
         let name = volume.get("name")?.as_str()?;

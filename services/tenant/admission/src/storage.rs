@@ -1,33 +1,35 @@
-//! Volumes and claims: kept while in use, given the default class, resized only where the class allows.
+//! The storage plug-ins: StorageObjectInUseProtection, DefaultStorageClass and PersistentVolumeClaimResize.
+//!
+//! Upstream: `plugin/pkg/admission/storage`.
 
 use api_machinery::{Document, Gvr, Quantity, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use crate::attributes::{Attributes, Operation, SideWrite};
-use crate::chain::Admission;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::chain::AdmissionPlugin;
 
 const CLASSES: Gvr = Gvr::new("storage.k8s.io", "v1", "storageclasses");
 
-/// Puts the finalizers that the protection controllers lift once nobody uses the object.
-pub(crate) struct InUseProtection;
+/// Adds the finalizers that the protection controllers remove when the object is no longer in use.
+pub(crate) struct StorageObjectInUseProtection;
 
 #[async_trait]
-impl Admission for InUseProtection {
+impl AdmissionPlugin for StorageObjectInUseProtection {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        if attributes.operation != Operation::Create {
+        if attributes.operation != AdmissionOperation::Create {
             return Ok(());
         }
-        let finalizer = if attributes.is("", "persistentvolumeclaims") {
+        let finalizer = if attributes.is_resource("", "persistentvolumeclaims") {
             "kubernetes.io/pvc-protection"
-        } else if attributes.is("", "persistentvolumes") {
+        } else if attributes.is_resource("", "persistentvolumes") {
             "kubernetes.io/pv-protection"
-        } else if attributes.is("storage.k8s.io", "volumeattributesclasses") {
+        } else if attributes.is_resource("storage.k8s.io", "volumeattributesclasses") {
             "kubernetes.io/vac-protection"
         } else {
             return Ok(());
@@ -43,23 +45,25 @@ impl Admission for InUseProtection {
     }
 }
 
-/// A claim that names no class gets the default one; the newest, if several claim to be it.
+/// Sets the default StorageClass on a claim that has none. If several classes are marked as default, the
+/// newest wins.
 pub(crate) struct DefaultStorageClass;
 
 const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const IS_DEFAULT_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
 
 #[async_trait]
-impl Admission for DefaultStorageClass {
+impl AdmissionPlugin for DefaultStorageClass {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let fits = attributes.is("", "persistentvolumeclaims") && attributes.operation == Operation::Create;
+        let fits = attributes.is_resource("", "persistentvolumeclaims")
+            && attributes.operation == AdmissionOperation::Create;
         let Some(claim) = object.filter(|_| fits) else { return Ok(()) };
-        // An empty class is a choice: no dynamic provisioning.
+        // An empty class name is an explicit choice: it disables dynamic provisioning.
         let chosen = claim.get("spec.storageClassName").is_some()
             || claim.annotation("volume.beta.kubernetes.io/storage-class").is_some();
         if chosen {
@@ -80,24 +84,25 @@ impl Admission for DefaultStorageClass {
     }
 }
 
-/// Only claims of a class that says so can grow.
-pub(crate) struct VolumeResize;
+/// Allows a claim to grow only if its StorageClass has `allowVolumeExpansion`.
+pub(crate) struct PersistentVolumeClaimResize;
 
 #[async_trait]
-impl Admission for VolumeResize {
+impl AdmissionPlugin for PersistentVolumeClaimResize {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let fits = attributes.is("", "persistentvolumeclaims") && attributes.operation == Operation::Update;
+        let fits = attributes.is_resource("", "persistentvolumeclaims")
+            && attributes.operation == AdmissionOperation::Update;
         let (Some(new), Some(old)) = (object.filter(|_| fits), old) else { return Ok(Vec::new()) };
         let size = |claim: &Document| {
             claim.get("spec.resources.requests.storage").and_then(|size| Quantity::from_json(size).ok())
         };
-        let (Some(wanted), Some(before)) = (size(new), size(old)) else { return Ok(Vec::new()) };
-        if wanted <= before {
+        let (Some(requested), Some(before)) = (size(new), size(old)) else { return Ok(Vec::new()) };
+        if requested <= before {
             return Ok(Vec::new());
         }
         if old.get_str("status.phase") != Some("Bound") {
@@ -115,7 +120,7 @@ impl Admission for VolumeResize {
     }
 }
 
-/// The class a claim names, in the annotation of old or in its field.
+/// Returns the claim's class, from the legacy annotation or from `spec.storageClassName`.
 fn class_of(claim: &Document) -> &str {
     let annotation = claim.annotation("volume.beta.kubernetes.io/storage-class");
     annotation.or_else(|| claim.get_str("spec.storageClassName")).unwrap_or_default()

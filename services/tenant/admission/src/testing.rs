@@ -1,4 +1,4 @@
-//! A cluster made of a map, and requests in one line, for the tables in this crate.
+//! Test helpers: an in-memory cluster and one-line request builders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,13 +8,16 @@ use api_machinery::{Document, Gvk, Gvr, Object, Status};
 use async_trait::async_trait;
 use jiff::Timestamp;
 use serde_json::Value;
-use tenant_client::{Access, Authorizer, Decision, SharedAuthorizer, UserInfo};
+use tenant_client::{AuthorizationDecision, Authorizer, RequestAttributes, SharedAuthorizer, UserInfo};
 
-use crate::attributes::{Annotations, Attributes, Lookup, Operation, Options, Warnings};
-use crate::reinvocation::Reinvocation;
+use crate::attributes::{
+    AdmissionAttributes, AdmissionOperation, AdmissionOptions, AuditAnnotations, ClusterLookup,
+    WarningRecorder,
+};
+use crate::reinvocation::ReinvocationContext;
 
 #[derive(Default)]
-pub(crate) struct Cluster {
+pub(crate) struct FakeCluster {
     objects: BTreeMap<(String, String, String), Arc<Object>>,
     revision: u64,
 }
@@ -29,7 +32,7 @@ pub(crate) fn gvr(text: &str) -> Gvr {
     }
 }
 
-impl Cluster {
+impl FakeCluster {
     pub(crate) fn put(&mut self, of: &str, value: Value) {
         self.revision += 1;
         let mut document = Document::from_value(value).expect("an object");
@@ -39,20 +42,20 @@ impl Cluster {
     }
 }
 
-/// Allows what `ann` asks for.
-struct Ann;
+/// An authorizer that allows everything for the user `ann`.
+struct AllowAnn;
 
-impl Authorizer for Ann {
-    fn decide(&self, user: &UserInfo, _access: &Access) -> Decision {
+impl Authorizer for AllowAnn {
+    fn authorize(&self, user: &UserInfo, _access: &RequestAttributes) -> AuthorizationDecision {
         match user.name.as_str() {
-            "ann" => Decision::Allow { reason: "she may".to_owned() },
-            _ => Decision::NoOpinion { reason: String::new() },
+            "ann" => AuthorizationDecision::Allow { reason: "she may".to_owned() },
+            _ => AuthorizationDecision::NoOpinion { reason: String::new() },
         }
     }
 }
 
 #[async_trait]
-impl Lookup for Cluster {
+impl ClusterLookup for FakeCluster {
     fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Option<Arc<Object>> {
         let key = (of.to_string(), namespace.unwrap_or_default().to_owned(), name.to_owned());
         self.objects.get(&key).cloned()
@@ -66,10 +69,10 @@ impl Lookup for Cluster {
         kinds().by_kind(kind).map(|resource| (resource.gvr.clone(), resource.namespaced))
     }
     fn authorizer(&self) -> &dyn Authorizer {
-        &Ann
+        &AllowAnn
     }
     fn authorizer_handle(&self) -> SharedAuthorizer {
-        Arc::new(Ann)
+        Arc::new(AllowAnn)
     }
     fn now(&self) -> Timestamp {
         Timestamp::UNIX_EPOCH
@@ -83,7 +86,7 @@ impl Lookup for Cluster {
         document.set("apiVersion", to.api_version());
         Ok(document)
     }
-    fn settle(&self, of: &Gvr, document: &mut Document) -> Result<(), Status> {
+    fn normalize(&self, of: &Gvr, document: &mut Document) -> Result<(), Status> {
         if let Some(resource) = kinds().resource(of) {
             defaults::apply(resource.message, document);
         }
@@ -95,9 +98,9 @@ impl Lookup for Cluster {
     }
 }
 
-/// A request, owning what [`Attributes`] borrows.
-pub(crate) struct Request<'a> {
-    pub(crate) operation: Operation,
+/// A test request, which owns the data that [`AdmissionAttributes`] borrows.
+pub(crate) struct TestRequest<'a> {
+    pub(crate) operation: AdmissionOperation,
     pub(crate) gvr: Gvr,
     pub(crate) gvk: Gvk,
     pub(crate) namespace: String,
@@ -106,23 +109,23 @@ pub(crate) struct Request<'a> {
     pub(crate) user: UserInfo,
     pub(crate) dry_run: bool,
     pub(crate) internal: bool,
-    pub(crate) warnings: Warnings,
-    pub(crate) annotations: Annotations,
-    lookup: &'a Cluster,
+    pub(crate) warnings: WarningRecorder,
+    pub(crate) annotations: AuditAnnotations,
+    lookup: &'a FakeCluster,
 }
 
 pub(crate) fn request<'a>(
-    lookup: &'a Cluster,
-    operation: Operation,
+    lookup: &'a FakeCluster,
+    operation: AdmissionOperation,
     of: &str,
     subresource: &str,
     namespace: &str,
     name: &str,
-) -> Request<'a> {
+) -> TestRequest<'a> {
     let gvr = gvr(of);
     let gvk =
         kinds().resource(&gvr).map_or_else(|| Gvk::new("", "v1", "Unknown"), |resource| resource.gvk.clone());
-    Request {
+    TestRequest {
         operation,
         gvr,
         gvk,
@@ -132,30 +135,30 @@ pub(crate) fn request<'a>(
         user: UserInfo { name: "ann".to_owned(), groups: vec!["dev".to_owned()], ..UserInfo::default() },
         dry_run: false,
         internal: false,
-        warnings: Warnings::default(),
-        annotations: Annotations::default(),
+        warnings: WarningRecorder::default(),
+        annotations: AuditAnnotations::default(),
         lookup,
     }
 }
 
-impl Request<'_> {
-    pub(crate) fn attributes(&self) -> Attributes<'_> {
-        Attributes {
+impl TestRequest<'_> {
+    pub(crate) fn attributes(&self) -> AdmissionAttributes<'_> {
+        AdmissionAttributes {
             operation: self.operation,
             gvr: &self.gvr,
             gvk: &self.gvk,
             namespace: &self.namespace,
             name: &self.name,
-            asked_name: &self.name,
+            request_name: &self.name,
             subresource: &self.subresource,
             user: &self.user,
             dry_run: self.dry_run,
-            options: Options { field_manager: "test", ..Options::default() },
+            options: AdmissionOptions { field_manager: "test", ..AdmissionOptions::default() },
             internal: self.internal,
             warnings: &self.warnings,
             annotations: &self.annotations,
             lookup: self.lookup,
-            reinvocation: Reinvocation::default(),
+            reinvocation: ReinvocationContext::default(),
         }
     }
 }

@@ -1,13 +1,13 @@
-//! The object of a request in the versions that webhooks and policies ask for.
+//! Converts a request's object to the versions that webhooks and policies match.
 
 use api_machinery::{Document, Gvk, Status};
 
-use crate::attributes::Attributes;
+use crate::attributes::AdmissionAttributes;
 
-/// `document` as `gvk` shows it; the same where it is of that version already, or of another kind that has no
-/// versions of its own here.
+/// Converts `document` to the version of `gvk`. Returns it unchanged if it already has that version or is of
+/// another kind.
 pub(crate) async fn in_version(
-    attributes: &Attributes<'_>,
+    attributes: &AdmissionAttributes<'_>,
     document: &Document,
     gvk: &Gvk,
 ) -> Result<Document, Status> {
@@ -20,23 +20,23 @@ pub(crate) async fn in_version(
     attributes.lookup.to_version(document.clone(), gvk).await
 }
 
-/// An object and what it was, where there are such.
+/// Converts the new and the old object, where present.
 pub(crate) async fn both_in_version(
-    attributes: &Attributes<'_>,
+    attributes: &AdmissionAttributes<'_>,
     documents: [Option<&Document>; 2],
     gvk: &Gvk,
 ) -> Result<[Option<Document>; 2], Status> {
-    let mut shown = [None, None];
-    for (shown, document) in shown.iter_mut().zip(documents) {
+    let mut versioned = [None, None];
+    for (versioned, document) in versioned.iter_mut().zip(documents) {
         if let Some(document) = document {
-            *shown = Some(in_version(attributes, document, gvk).await?);
+            *versioned = Some(in_version(attributes, document, gvk).await?);
         }
     }
-    Ok(shown)
+    Ok(versioned)
 }
 
-/// Nobody outside may turn an object into one of another kind. One that forgets to say its kind keeps it. Name,
-/// namespace and uid are for whoever stores it to check.
+/// Rejects a mutation that changes `apiVersion` or `kind`, and restores them if it removed them. The registry
+/// checks the name, namespace and UID.
 pub(crate) fn keep_kind(new: &mut Document, old: &Document, by: &str) -> Result<(), Status> {
     for field in ["apiVersion", "kind"] {
         let text = |document: &Document| document.get_str(field).unwrap_or_default().to_owned();

@@ -1,8 +1,9 @@
-//! What a flood in one cluster costs a quiet cluster of the same process.
+//! Measures how a request flood in one cluster affects a quiet cluster in the same process.
 //!
-//! `cargo run --release -p tenant-apiserver --example neighbours` prints how long small reads take in a quiet cluster:
-//! alone, while its neighbour is flooded, and, for comparison, in the flooded cluster itself, which has no turn
-//! of its own there. Clients have threads of their own and skip TLS, so that the server is what is measured.
+//! `cargo run --release -p tenant-apiserver --example neighbours` prints the latency of small reads in a
+//! quiet cluster, both alone and while another cluster is flooded. For comparison it also measures reads in
+//! the flooded cluster, where they have no separate CPU share. Clients run on their own threads and skip TLS,
+//! so that only the server is measured.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use base_clock::SystemClock;
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http_body_util::{BodyExt, Full};
@@ -18,17 +19,17 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use store_mvcc::Limits;
-use store_raft::Group;
-use tenant_apiserver::{Config, ControlPlane};
+use store_mvcc::KeySpaceLimits;
+use store_raft::RaftGroup;
+use tenant_apiserver::{ControlPlane, ControlPlaneConfig};
 use tenant_auth::{ClusterPki, policy};
 use tenant_registry::bootstrap;
 use tokio::runtime::{Builder, Handle};
 
-/// Connections that list without a pause, and objects in each list.
+/// Number of connections that list continuously, and number of objects in each list.
 const FLOODING: usize = 64;
 const OBJECTS: usize = 1000;
-/// Reads that are measured, and the pause between them.
+/// Number of measured reads, and the pause between them.
 const READS: usize = 1500;
 const PAUSE: Duration = Duration::from_millis(2);
 
@@ -61,7 +62,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-async fn measure(what: &str, cluster: &Arc<ControlPlane>, server: &Handle) -> Result<()> {
+async fn measure(label: &str, cluster: &Arc<ControlPlane>, server: &Handle) -> Result<()> {
     let mut connection = connect(cluster, server).await?;
     let mut took = Vec::with_capacity(READS);
     for _ in 0..READS {
@@ -72,20 +73,20 @@ async fn measure(what: &str, cluster: &Arc<ControlPlane>, server: &Handle) -> Re
     }
     took.sort_unstable();
     let ms = |at: usize| took[at].as_secs_f64() * 1000.0;
-    let (p50, p99, most) = (ms(READS / 2), ms(READS * 99 / 100), ms(READS - 1));
-    println!("| {what} | {p50:.2} ms | {p99:.2} ms | {most:.2} ms |");
+    let (p50, p99, max) = (ms(READS / 2), ms(READS * 99 / 100), ms(READS - 1));
+    println!("| {label} | {p50:.2} ms | {p99:.2} ms | {max:.2} ms |");
     Ok(())
 }
 
-/// As an admin who is no master: masters have no limit.
+/// Connects as an admin outside `system:masters`, because that group is exempt from flow control.
 async fn connect(cluster: &Arc<ControlPlane>, server: &Handle) -> Result<SendRequest<Full<Bytes>>> {
     let identity =
         cluster.pki().issue_client("admin", &["kubeadm:cluster-admins"], Duration::from_secs(3600))?;
     let certificate = CertificateDer::from_pem_slice(identity.cert_pem.as_bytes())?;
-    let (here, there) = tokio::io::duplex(256 * 1024);
+    let (client_end, server_end) = tokio::io::duplex(256 * 1024);
     let cluster = cluster.clone();
-    server.spawn(async move { cluster.serve(there, [certificate].into()).await });
-    let (sender, connection) = handshake(TokioIo::new(here)).await?;
+    server.spawn(async move { cluster.serve(server_end, [certificate].into()).await });
+    let (sender, connection) = handshake(TokioIo::new(client_end)).await?;
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -112,8 +113,8 @@ async fn send(
 async fn cluster() -> Result<Arc<ControlPlane>> {
     let clock = SystemClock::shared();
     let pki = ClusterPki::generate()?;
-    let group = Group::in_memory(Limits::default());
-    let first = bootstrap::command(&bootstrap::Options {
+    let group = RaftGroup::in_memory(KeySpaceLimits::default());
+    let first = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -122,16 +123,16 @@ async fn cluster() -> Result<Arc<ControlPlane>> {
         dual_stack: false,
     })?;
     group.write(first).await?;
-    Ok(ControlPlane::start(Config {
+    Ok(ControlPlane::start(ControlPlaneConfig {
         tenant: TenantId::generate(),
         group,
         pki,
         clock,
         dialer: None,
-        egress: tenant_outbound::Egress::new(&tenant_outbound::EgressConfig::default())?,
+        egress: tenant_outbound::EgressDialer::new(&tenant_outbound::EgressConfig::default())?,
         mount: None,
         dns_names: Vec::new(),
         ip_addresses: Vec::new(),
-        tasks: Tasks::new(),
+        tasks: TaskGroup::new(),
     })?)
 }

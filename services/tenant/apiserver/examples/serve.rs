@@ -1,9 +1,10 @@
-//! One cluster in memory on a free loopback port, for trying `kubectl` against.
+//! Serves one in-memory cluster on a free loopback port, for experiments with `kubectl`.
 //!
-//! `cargo run -p tenant-apiserver --example serve -- /tmp/kubeconfig` writes the kubeconfig and serves until it
-//! is interrupted. Nothing is kept, no controller and no scheduler runs. With an address behind it, everything that
-//! nodes are asked to dial ends there: an aggregated API server, say, behind a Service with endpoints of `n1`.
-//! `ROADSTEAD_EGRESS_ALLOW=127.0.0.0/8` lets it call webhooks on this machine by their URL.
+//! `cargo run -p tenant-apiserver --example serve -- /tmp/kubeconfig` writes the kubeconfig and serves until
+//! it is interrupted. Nothing is persisted, and no controllers or scheduler run. If an address is given as
+//! the second argument, all connections dialed through nodes go to it, for example to an aggregated API
+//! server behind a Service with endpoints on node `n1`. `ROADSTEAD_EGRESS_ALLOW=127.0.0.0/8` allows calling
+//! webhooks on this machine by URL.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -12,14 +13,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use base_clock::SystemClock;
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
-use store_mvcc::{Limits, Term};
-use store_raft::Group;
-use tenant_apiserver::{Config, ControlPlane};
+use base_net::tasks::TaskGroup;
+use store_mvcc::{KeySpaceLimits, Term};
+use store_raft::RaftGroup;
+use tenant_apiserver::{ControlPlane, ControlPlaneConfig};
 use tenant_auth::{ClusterPki, kubeconfig, policy};
 use tenant_client::NodeDialer;
-use tenant_outbound::testing::OneNode;
-use tenant_outbound::{Egress, EgressConfig};
+use tenant_outbound::testing::FakeNodeDialer;
+use tenant_outbound::{EgressConfig, EgressDialer};
 use tenant_registry::bootstrap;
 use tokio::net::TcpListener;
 
@@ -27,14 +28,14 @@ use tokio::net::TcpListener;
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).init();
     let path = std::env::args().nth(1).context("usage: serve KUBECONFIG [ADDRESS]")?;
-    let behind = std::env::args().nth(2).map(|address| address.parse()).transpose()?;
+    let dial_target = std::env::args().nth(2).map(|address| address.parse()).transpose()?;
     let allow = std::env::var("ROADSTEAD_EGRESS_ALLOW").unwrap_or_default();
-    let allow = allow.split(',').filter(|one| !one.is_empty()).map(str::to_owned).collect();
+    let allow = allow.split(',').filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
     let tenant = TenantId::generate();
     let clock = SystemClock::shared();
     let pki = ClusterPki::generate()?;
-    let group = Group::in_memory(Limits::default());
-    let first = bootstrap::command(&bootstrap::Options {
+    let group = RaftGroup::in_memory(KeySpaceLimits::default());
+    let first = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -44,14 +45,14 @@ async fn main() -> Result<()> {
     })?;
     group.write(first).await?;
     let server_name = format!("{}.roadstead.local", tenant.dns_label());
-    let tasks = Tasks::new();
-    let plane = ControlPlane::start(Config {
+    let tasks = TaskGroup::new();
+    let plane = ControlPlane::start(ControlPlaneConfig {
         tenant,
         group,
         pki: pki.clone(),
         clock,
-        dialer: behind.map(|address| OneNode::new("n1", address) as Arc<dyn NodeDialer>),
-        egress: Egress::new(&EgressConfig { allow, ..EgressConfig::default() })?,
+        dialer: dial_target.map(|address| FakeNodeDialer::new("n1", address) as Arc<dyn NodeDialer>),
+        egress: EgressDialer::new(&EgressConfig { allow, ..EgressConfig::default() })?,
         mount: None,
         dns_names: vec![server_name.clone()],
         ip_addresses: Vec::new(),

@@ -1,4 +1,4 @@
-//! Bodies: of requests, read whole within a limit; of responses, whole or streamed.
+//! HTTP bodies: requests are read in full up to a limit; responses are buffered or streamed.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,17 +14,17 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
 use parking_lot::Mutex;
 
-/// Why a body ended early. A named type and no `Box<dyn Error>`: boxes of such a lifetime keep the compiler
-/// from seeing that a future that holds a body is `Send`.
+/// The error that ends a body early. It is not a `Box<dyn Error>`, because that type's lifetime prevents the
+/// compiler from proving that a future holding a body is `Send`.
 pub type BodyError = std::io::Error;
 
-/// Any body, in either direction.
+/// A request or response body.
 pub type Body = UnsyncBoxBody<Bytes, BodyError>;
 
 pub type Request = http::Request<Body>;
 pub type Response = http::Response<Body>;
 
-/// Largest request body: upstream's limit, and so what clients have learnt to stay under.
+/// Maximum request body size. It is upstream's limit, so clients already stay below it.
 pub const BODY_LIMIT_BYTES: usize = 3 * 1024 * 1024;
 
 pub fn full(bytes: impl Into<Bytes>) -> Body {
@@ -35,18 +35,18 @@ pub fn empty() -> Body {
     full(Bytes::new())
 }
 
-/// Each item leaves as a frame of its own: what a watch needs.
+/// Builds a body that sends each item as its own frame, as watches require.
 pub fn stream(items: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static) -> Body {
     StreamBody::new(items.map(|item| item.map(http_body::Frame::data))).boxed_unsync()
 }
 
-/// `body`, each piece of which `seen` hears the length of; gone with the last.
-pub fn observed(body: Body, seen: impl FnMut(usize) + Send + Unpin + 'static) -> Body {
-    Observed { body, seen }.boxed_unsync()
+/// Wraps `body` and calls `on_chunk` with the length of each chunk. The callback is dropped with the body.
+pub fn observed(body: Body, on_chunk: impl FnMut(usize) + Send + Unpin + 'static) -> Body {
+    ObservedBody { body, on_chunk }.boxed_unsync()
 }
 
-/// `response`, which keeps `held` for as long as it is being streamed.
-pub fn while_sent(response: Response, held: impl Send + Unpin + 'static) -> Response {
+/// Keeps `held` alive while `response` is being streamed.
+pub fn hold_while_streaming(response: Response, held: impl Send + Unpin + 'static) -> Response {
     if http_body::Body::size_hint(response.body()).exact().is_some() {
         return response;
     }
@@ -57,12 +57,12 @@ pub fn while_sent(response: Response, held: impl Send + Unpin + 'static) -> Resp
     })
 }
 
-struct Observed<F> {
+struct ObservedBody<F> {
     body: Body,
-    seen: F,
+    on_chunk: F,
 }
 
-impl<F: FnMut(usize) + Unpin> http_body::Body for Observed<F> {
+impl<F: FnMut(usize) + Unpin> http_body::Body for ObservedBody<F> {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -72,7 +72,7 @@ impl<F: FnMut(usize) + Unpin> http_body::Body for Observed<F> {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
-            (self.seen)(frame.data_ref().map_or(0, Bytes::len));
+            (self.on_chunk)(frame.data_ref().map_or(0, Bytes::len));
         }
         polled
     }
@@ -84,30 +84,31 @@ impl<F: FnMut(usize) + Unpin> http_body::Body for Observed<F> {
     }
 }
 
-/// A client that takes nothing for this long, though there is something for it, is not reading.
-const READER_PATIENCE: Duration = Duration::from_secs(60);
+/// A client that reads nothing for this long, although data is available, is considered stalled.
+const READER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `body` for as long as its client reads it. What a list or a watch holds, old versions of objects and room that
-/// others wait for, is not kept for somebody who went away with the connection open: their answer ends early.
-pub fn while_read(body: Body) -> Body {
-    Read(Arc::new(Shared { body: Mutex::new(Some(body)), state: AtomicU64::new(0) })).boxed_unsync()
+/// Ends `body` early if the client stops reading. A list or watch holds old object versions and memory
+/// budget, which must not stay reserved for a client that only keeps its connection open.
+pub fn with_stall_timeout(body: Body) -> Body {
+    StallGuardedBody(Arc::new(ReaderState { body: Mutex::new(Some(body)), state: AtomicU64::new(0) }))
+        .boxed_unsync()
 }
 
-struct Read(Arc<Shared>);
+struct StallGuardedBody(Arc<ReaderState>);
 
-struct Shared {
+struct ReaderState {
     body: Mutex<Option<Body>>,
-    /// How often the client came for more, times four, and these:
+    /// The poll count times `POLL_INCREMENT`, plus the two flags below.
     state: AtomicU64,
 }
 
-/// Somebody looks after the reader.
-const GUARDED: u64 = 1;
-/// There was nothing to read when it came last.
-const WAITS: u64 = 2;
-const ONCE: u64 = 4;
+/// Flag: a watchdog task is running.
+const WATCHDOG_RUNNING: u64 = 1;
+/// Flag: the last poll found no data.
+const AWAITING_DATA: u64 = 2;
+const POLL_INCREMENT: u64 = 4;
 
-impl http_body::Body for Read {
+impl http_body::Body for StallGuardedBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -121,13 +122,13 @@ impl http_body::Body for Read {
             Some(body) => Pin::new(body).poll_frame(context),
             None => return Poll::Ready(Some(Err(BodyError::other("the client stopped reading")))),
         };
-        let waits = if polled.is_pending() { WAITS } else { 0 };
+        let waits = if polled.is_pending() { AWAITING_DATA } else { 0 };
         let before = shared.state.load(Ordering::Relaxed);
-        let mut state = ((before & !WAITS) | waits).wrapping_add(ONCE);
-        // A watch that waits for events needs no one.
-        if waits == 0 && before & GUARDED == 0 {
-            state |= GUARDED;
-            tokio::spawn(look_after(Arc::downgrade(shared)));
+        let mut state = ((before & !AWAITING_DATA) | waits).wrapping_add(POLL_INCREMENT);
+        // A watch that is waiting for events needs no watchdog.
+        if waits == 0 && before & WATCHDOG_RUNNING == 0 {
+            state |= WATCHDOG_RUNNING;
+            tokio::spawn(stall_watchdog(Arc::downgrade(shared)));
         }
         shared.state.store(state, Ordering::Relaxed);
         polled
@@ -137,27 +138,27 @@ impl http_body::Body for Read {
     }
 }
 
-async fn look_after(reader: Weak<Shared>) {
-    let mut seen = None;
+async fn stall_watchdog(reader: Weak<ReaderState>) {
+    let mut last_state = None;
     loop {
-        tokio::time::sleep(READER_PATIENCE).await;
+        tokio::time::sleep(READER_STALL_TIMEOUT).await;
         let Some(shared) = reader.upgrade() else { return };
-        // Under the lock, so that no poll goes between looking and acting.
+        // Hold the lock so that no poll happens between the check and the action.
         let mut body = shared.body.lock();
         let state = shared.state.load(Ordering::Relaxed);
-        if state & WAITS != 0 {
-            shared.state.store(state & !GUARDED, Ordering::Relaxed);
+        if state & AWAITING_DATA != 0 {
+            shared.state.store(state & !WATCHDOG_RUNNING, Ordering::Relaxed);
             return;
         }
-        if seen == Some(state) {
+        if last_state == Some(state) {
             *body = None;
             return;
         }
-        seen = Some(state);
+        last_state = Some(state);
     }
 }
 
-/// Somebody else's body as ours.
+/// Converts any body to the boxed `Body` type.
 pub fn erase<B>(body: B) -> Body
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
@@ -166,7 +167,7 @@ where
     body.map_err(BodyError::other).boxed_unsync()
 }
 
-/// All of a request's body. 413 beyond [`BODY_LIMIT_BYTES`].
+/// Reads a whole request body. Returns 413 if it exceeds [`BODY_LIMIT_BYTES`].
 pub async fn read(body: Body) -> Result<Bytes, Status> {
     read_within(body, BODY_LIMIT_BYTES).await
 }
@@ -188,7 +189,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_stops_reading_loses_the_rest() {
+    async fn drops_body_when_client_stops_reading() {
         let held = Arc::new(());
         let of = |held: &Arc<()>, quiet: bool| {
             let held = held.clone();
@@ -201,22 +202,22 @@ mod tests {
                     Ok(Bytes::from_static(b"piece"))
                 }
             });
-            while_read(stream(pieces))
+            with_stall_timeout(stream(pieces))
         };
         let mut read = of(&held, false);
         for _ in 0..5 {
             assert!(read.frame().await.unwrap().is_ok());
-            // Slow is fine.
-            tokio::time::sleep(READER_PATIENCE / 2).await;
+            // A slow reader is not cut off.
+            tokio::time::sleep(READER_STALL_TIMEOUT / 2).await;
         }
-        tokio::time::sleep(READER_PATIENCE * 3).await;
+        tokio::time::sleep(READER_STALL_TIMEOUT * 3).await;
         assert_eq!(Arc::strong_count(&held), 1, "the body's resources are released");
         assert!(read.frame().await.unwrap().is_err());
 
         let mut waits = of(&held, true);
         assert!(waits.frame().await.unwrap().is_ok());
         assert!(waits.frame().now_or_never().is_none());
-        tokio::time::sleep(READER_PATIENCE * 10).await;
+        tokio::time::sleep(READER_STALL_TIMEOUT * 10).await;
         assert!(waits.frame().now_or_never().is_none(), "a reader waiting for data does not time out");
     }
 }

@@ -1,43 +1,48 @@
-//! `componentstatuses`: deprecated for years, and still what `kubectl get cs` asks for.
+//! Serves `componentstatuses`, which is deprecated but still used by `kubectl get cs`.
 //!
-//! The cluster's store goes by the name that people know. Scheduler and controllers run wherever the store has its
-//! leader, so they are healthy when it answers and they have taken their Leases.
+//! The cluster's store is reported under the familiar name `etcd-0`. The scheduler and controllers run on the
+//! Raft leader, so they are healthy if the store responds and their Leases exist.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object, Status};
 use serde_json::json;
-use store_mvcc::Key;
-use tenant_registry::{List, Resource};
+use store_mvcc::StoreKey;
+use tenant_registry::{ObjectList, ResourceHandle};
 
 use crate::body::Response;
 use crate::encode;
 use crate::lists;
-use crate::negotiate::Offer;
-use crate::pipeline::Call;
+use crate::negotiate::SupportedFormats;
+use crate::pipeline::ApiRequest;
 use crate::request::ResourcePath;
 
-/// Each with its Lease in kube-system.
+/// Component names and their Leases in `kube-system`.
 const COMPONENTS: [(&str, Option<&str>); 3] = [
     ("scheduler", Some("kube-scheduler")),
     ("controller-manager", Some("kube-controller-manager")),
     ("etcd-0", None),
 ];
-const PATIENCE: Duration = Duration::from_secs(2);
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn answer(call: &Call, at: &ResourcePath, resource: &Resource) -> Result<Response, Status> {
-    let form = call.form(Offer::OBJECTS)?;
+pub async fn handle(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    resource: &ResourceHandle,
+) -> Result<Response, Status> {
+    let form = call.negotiate(SupportedFormats::OBJECTS)?;
     call.warnings.add("v1 ComponentStatus is deprecated in v1.19+");
     let group = call.plane.registry().group();
-    let store_error = match tokio::time::timeout(PATIENCE, group.read_index()).await {
-        Ok(answer) => answer.err().map(|cause| cause.to_string()),
-        Err(_) => Some(format!("no response within {} s", PATIENCE.as_secs())),
+    let store_error = match tokio::time::timeout(STORE_TIMEOUT, group.read_index()).await {
+        Ok(result) => result.err().map(|cause| cause.to_string()),
+        Err(_) => Some(format!("no response within {} s", STORE_TIMEOUT.as_secs())),
     };
     let mut items = Vec::new();
     for (name, lease) in COMPONENTS.into_iter().filter(|(name, _)| at.name.is_empty() || at.name == *name) {
-        let missing = lease
-            .filter(|lease| group.space().get(&Key::new("leases", format!("kube-system/{lease}"))).is_none());
+        let missing = lease.filter(|lease| {
+            group.space().get(&StoreKey::new("leases", format!("kube-system/{lease}"))).is_none()
+        });
         let error = store_error.clone().or(missing.map(|lease| format!("Lease {lease} has no holder")));
         items.push(status(name, error)?);
     }
@@ -45,8 +50,12 @@ pub async fn answer(call: &Call, at: &ResourcePath, resource: &Resource) -> Resu
         let found = items.first().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
         return encode::object(&form, 200, resource, found);
     }
-    lists::answer(&form, resource, List { revision: group.space().revision().0, items, ..List::default() })
-        .await
+    lists::respond(
+        &form,
+        resource,
+        ObjectList { revision: group.space().revision().0, items, ..ObjectList::default() },
+    )
+    .await
 }
 
 fn status(name: &str, error: Option<String>) -> Result<Arc<Object>, Status> {

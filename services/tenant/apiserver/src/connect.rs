@@ -1,6 +1,6 @@
-//! Admission of requests that end in a connection: `exec`, `attach`, `portforward`, `proxy`.
+//! Admission for CONNECT requests: `exec`, `attach`, `portforward` and `proxy`.
 //!
-//! Their options come as query parameters; webhooks and policies see them as an object of the kind that
+//! Their options arrive as query parameters. Webhooks and policies receive them as an object of the kind that
 //! upstream decodes them into.
 
 use api_kinds::{ResourceInfo, Subresource};
@@ -8,8 +8,8 @@ use api_machinery::{Document, Status};
 use serde_json::Value;
 
 use crate::options::WriteOptions;
-use crate::pipeline::Call;
-use crate::query::Query;
+use crate::pipeline::ApiRequest;
+use crate::query::QueryParams;
 use crate::request::ResourcePath;
 
 pub fn is_connect(subresource: &str) -> bool {
@@ -17,7 +17,7 @@ pub fn is_connect(subresource: &str) -> bool {
 }
 
 pub async fn admit(
-    call: &Call,
+    call: &ApiRequest,
     at: &ResourcePath,
     resource: &ResourceInfo,
     subresource: &Subresource,
@@ -40,7 +40,7 @@ pub async fn admit(
         .await
 }
 
-fn options(subresource: &str, query: &Query, rest: Option<&str>) -> Document {
+fn options(subresource: &str, query: &QueryParams, rest: Option<&str>) -> Document {
     let mut options = Document::default();
     match subresource {
         "proxy" => {
@@ -62,7 +62,7 @@ fn options(subresource: &str, query: &Query, rest: Option<&str>) -> Document {
                     options.set(name, true);
                 }
             }
-            if let Some(container) = query.text("container") {
+            if let Some(container) = query.non_empty("container") {
                 options.set("container", container);
             }
             let command: Vec<&str> = query.all("command").collect();
@@ -81,8 +81,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_are_an_object() {
-        for (subresource, query, rest, wanted) in [
+    fn converts_query_parameters_to_options() {
+        for (subresource, query, rest, expected) in [
             (
                 "exec",
                 "container=c&stdin=true&stdout=1&tty=false&command=sh&command=-c",
@@ -94,8 +94,8 @@ mod tests {
             ("proxy", "a=b", Some("/metrics"), json!({"path": "/metrics"})),
             ("proxy", "", None, json!({})),
         ] {
-            let got = options(subresource, &Query::parse(Some(query)), rest);
-            assert_eq!(got.into_value(), wanted, "{subresource}?{query}");
+            let got = options(subresource, &QueryParams::parse(Some(query)), rest);
+            assert_eq!(got.into_value(), expected, "{subresource}?{query}");
         }
     }
 }

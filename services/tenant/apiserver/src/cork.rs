@@ -1,11 +1,11 @@
-//! Lets the frames of a long answer leave together.
+//! Coalesces the HTTP/2 frames of a long response into fewer writes.
 //!
-//! HTTP/2 flushes after each frame, and one of the usual size is nine bytes more than a TLS record holds: two
-//! records, a system call and a wake-up of the client for every 16 KiB. So, as with `TCP_CORK`, what one poll of the
-//! connection writes is gathered from its first full frame on, and sent when that poll ends. Nothing waits for a timer
-//! or for more to come, and a connection without long answers has no buffer.
+//! HTTP/2 flushes after each frame, and a default-sized frame is nine bytes larger than a TLS record. That
+//! costs two records, a system call and a client wakeup per 16 KiB. As with `TCP_CORK`, the writes of one
+//! poll of the connection are buffered, starting with the first full frame, and sent when the poll ends.
+//! Nothing waits for a timer or for more data, and a connection without long responses has no buffer.
 //!
-//! Not for HTTP/1.1, which writes in large pieces anyway and may give its stream to another task.
+//! Not used for HTTP/1.1, which already writes large chunks and may hand its stream to another task.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -19,37 +19,40 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The largest frame unless the client allows more (RFC 9113, 4.2).
 const FRAME_BYTES: usize = 16 * 1024;
-/// So much is sent before more is taken, which is also what rustls takes at once.
-const GATHERED_BYTES: usize = 64 * 1024;
+/// Buffer size at which data is sent before more is accepted. It matches the amount that rustls accepts in
+/// one write.
+const MAX_BUFFERED_BYTES: usize = 64 * 1024;
 
-/// A stream whose flushes may be put off until the end of a poll of [`Corked::drive`]. Clones are handles.
-pub struct Corked<S>(Arc<Mutex<State<S>>>);
+/// A stream whose flushes may be deferred until the end of a poll of `drive`. Clones share the stream.
+pub struct CorkedStream<S>(Arc<Mutex<CorkState<S>>>);
 
-struct State<S> {
+struct CorkState<S> {
     stream: S,
     enabled: bool,
-    /// From the first full frame until all was sent and flushed.
-    gathered: Option<BytesMut>,
+    /// Present from the first full frame until all data is sent and flushed.
+    buffer: Option<BytesMut>,
 }
 
-impl<S> Clone for Corked<S> {
-    fn clone(&self) -> Corked<S> {
-        Corked(self.0.clone())
+impl<S> Clone for CorkedStream<S> {
+    fn clone(&self) -> CorkedStream<S> {
+        CorkedStream(self.0.clone())
     }
 }
 
-impl<S: AsyncWrite + Unpin> Corked<S> {
-    /// Everything passes through until [`Corked::enable`].
-    pub fn new(stream: S) -> Corked<S> {
-        Corked(Arc::new(Mutex::new(State { stream, enabled: false, gathered: None })))
+impl<S: AsyncWrite + Unpin> CorkedStream<S> {
+    /// Wraps `stream`. Writes are not buffered until `enable` is called.
+    pub fn new(stream: S) -> CorkedStream<S> {
+        CorkedStream(Arc::new(Mutex::new(CorkState { stream, enabled: false, buffer: None })))
     }
 
-    /// From now on only the future given to [`Corked::drive`] writes, and it shuts the stream down before it ends.
+    /// Enables buffering. From now on only the future passed to `drive` may write, and it must shut the
+    /// stream down before it ends.
     pub fn enable(&self) {
         self.0.lock().enabled = true;
     }
 
-    /// Runs `connection`, and sends what it has written whenever it waits. An error is the stream's.
+    /// Runs `connection` and sends its buffered writes whenever it is pending. Errors come from the
+    /// underlying stream.
     pub async fn drive<T>(&self, connection: impl Future<Output = T>) -> io::Result<T> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
@@ -57,13 +60,13 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
                 return Poll::Ready(Ok(ended));
             }
             let mut state = self.0.lock();
-            if state.gathered.is_none() {
+            if state.buffer.is_none() {
                 return Poll::Pending;
             }
             ready!(state.poll_send(cx))?;
             ready!(Pin::new(&mut state.stream).poll_flush(cx))?;
-            state.gathered = None;
-            // The connection may be waiting for the room that was just made.
+            state.buffer = None;
+            // The connection may be waiting for the buffer space that was just freed.
             cx.waker().wake_by_ref();
             Poll::Pending
         })
@@ -71,13 +74,13 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> State<S> {
+impl<S: AsyncWrite + Unpin> CorkState<S> {
     fn is_full(&self) -> bool {
-        self.gathered.as_ref().is_some_and(|gathered| gathered.len() >= GATHERED_BYTES)
+        self.buffer.as_ref().is_some_and(|gathered| gathered.len() >= MAX_BUFFERED_BYTES)
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(gathered) = self.gathered.as_mut().filter(|gathered| !gathered.is_empty()) {
+        while let Some(gathered) = self.buffer.as_mut().filter(|gathered| !gathered.is_empty()) {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, gathered))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => gathered.advance(written),
@@ -87,13 +90,13 @@ impl<S: AsyncWrite + Unpin> State<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CorkedStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0.lock().stream).poll_read(cx, to)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CorkedStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
@@ -105,16 +108,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.lock();
         let length: usize = slices.iter().map(|slice| slice.len()).sum();
-        if state.gathered.is_none() && !(state.enabled && (FRAME_BYTES..GATHERED_BYTES).contains(&length)) {
+        if state.buffer.is_none() && !(state.enabled && (FRAME_BYTES..MAX_BUFFERED_BYTES).contains(&length)) {
             return Pin::new(&mut state.stream).poll_write_vectored(cx, slices);
         }
         if state.is_full() {
             ready!(state.poll_send(cx))?;
         }
-        let gathered = state.gathered.get_or_insert_with(|| BytesMut::with_capacity(GATHERED_BYTES));
+        let gathered = state.buffer.get_or_insert_with(|| BytesMut::with_capacity(MAX_BUFFERED_BYTES));
         let before = gathered.len();
         for slice in slices {
-            gathered.extend_from_slice(&slice[..slice.len().min(GATHERED_BYTES - gathered.len())]);
+            gathered.extend_from_slice(&slice[..slice.len().min(MAX_BUFFERED_BYTES - gathered.len())]);
         }
         Poll::Ready(Ok(gathered.len() - before))
     }
@@ -125,7 +128,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
-        match state.gathered {
+        match state.buffer {
             Some(_) => Poll::Ready(Ok(())),
             None => Pin::new(&mut state.stream).poll_flush(cx),
         }
@@ -134,7 +137,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
         ready!(state.poll_send(cx))?;
-        state.gathered = None;
+        state.buffer = None;
         Pin::new(&mut state.stream).poll_shutdown(cx)
     }
 }
@@ -145,21 +148,21 @@ mod tests {
 
     use super::*;
 
-    /// The writer waits for an answer, so whatever stayed in a buffer would make both wait for ever.
+    /// The writer waits for a reply, so data left in a buffer would deadlock both sides.
     #[tokio::test(start_paused = true)]
-    async fn all_that_was_flushed_arrives_in_order_however_little_the_stream_takes() {
+    async fn flushed_data_arrives_in_order_under_backpressure() {
         let lengths = [9, 16_393, 16_393, 1, 200_000, 16_393, 16_393, 16_393, 16_393, 30];
         let frames: Vec<Vec<u8>> = (0u8..).zip(lengths).map(|(byte, length)| vec![byte; length]).collect();
         for room in [100, 16_384, 70_000, 1 << 20] {
             let (ours, mut theirs) = tokio::io::duplex(room);
-            let wanted = frames.concat();
+            let expected = frames.concat();
             let reader = tokio::spawn(async move {
-                let mut got = vec![0; wanted.len()];
+                let mut got = vec![0; expected.len()];
                 theirs.read_exact(&mut got).await.unwrap();
-                theirs.write_u8(u8::from(got == wanted)).await.unwrap();
+                theirs.write_u8(u8::from(got == expected)).await.unwrap();
                 theirs.read_to_end(&mut Vec::new()).await.unwrap()
             });
-            let cork = Corked::new(BufWriter::new(ours));
+            let cork = CorkedStream::new(BufWriter::new(ours));
             cork.enable();
             let mut stream = cork.clone();
             let writer = cork.drive(async {
@@ -168,7 +171,7 @@ mod tests {
                     stream.flush().await.unwrap();
                 }
                 assert_eq!(stream.read_u8().await.unwrap(), 1, "room for {room}");
-                assert!(cork.0.lock().gathered.is_none(), "a quiet connection keeps no buffer");
+                assert!(cork.0.lock().buffer.is_none(), "a quiet connection keeps no buffer");
                 stream.write_all(&frames[1]).await.unwrap();
                 stream.shutdown().await.unwrap();
             });

@@ -1,88 +1,92 @@
-//! Discovery and OpenAPI: what the server says it can do.
+//! Serves API discovery and caches discovery and OpenAPI documents.
 //!
-//! Clients ask for it with `If-None-Match` and mostly hear 304. Documents are made when first asked for. Clusters
-//! without custom resources share theirs, made once per process; a cluster that has some keeps documents of its
-//! own with its catalogue, and so for as long as its definitions stay as they are.
+//! Clients send `If-None-Match` and usually receive 304. Documents are built on first request. Clusters
+//! without custom resources share one set per process. Other clusters store their documents with their
+//! catalog, so they last until a CRD changes.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
-use api_kinds::discovery::{self, Root};
+use api_kinds::discovery::{self, DiscoveryRoot};
 use api_kinds::{ResourceInfo, kinds};
 use api_machinery::{Gvk, Status};
-use api_schema::Document;
+use api_schema::OpenApiDocument;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH, VARY};
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
-use tenant_registry::Catalogue;
+use tenant_registry::CrdCatalog;
 
-use crate::aggregate::Merged;
+use crate::aggregate::MergedDiscovery;
 use crate::body::{Response, empty};
 use crate::encode;
-use crate::negotiate::{Chosen, Discovery, Offer};
-use crate::pipeline::Call;
+use crate::negotiate::{DiscoveryFormat, NegotiatedFormat, SupportedFormats};
+use crate::pipeline::ApiRequest;
 use crate::resource_metrics;
 
-/// A document and what names its content.
+/// A serialized document and its ETag.
 #[derive(Clone)]
-struct Fixed {
+struct CachedDocument {
     body: Bytes,
     etag: String,
 }
 
-impl Fixed {
-    fn new(value: &Value) -> Fixed {
+impl CachedDocument {
+    fn new(value: &Value) -> CachedDocument {
         let mut body = value.to_string().into_bytes();
         body.push(b'\n');
         let etag = encode::etag(&body);
-        Fixed { body: body.into(), etag }
+        CachedDocument { body: body.into(), etag }
     }
 }
 
-/// Documents by path and form. Bounded: only known paths get in.
+/// Documents by path and format. The size is bounded because only known paths are inserted.
 #[derive(Default)]
-pub struct Documents {
+pub struct DocumentCache {
     /// Custom resources, as discovery shows them.
     custom: Vec<ResourceInfo>,
-    fixed: Mutex<HashMap<String, Arc<Fixed>>>,
-    pub openapi: Mutex<HashMap<String, Document>>,
+    discovery: Mutex<HashMap<String, Arc<CachedDocument>>>,
+    pub openapi: Mutex<HashMap<String, OpenApiDocument>>,
 }
 
-/// Everything below `/api` or `/apis`.
-const ALL_IN_ONE: Gvk = Gvk::new("apidiscovery.k8s.io", "v2", "APIGroupDiscoveryList");
+/// The kind of aggregated discovery, which covers everything below `/api` or `/apis`.
+const AGGREGATED_DISCOVERY_GVK: Gvk = Gvk::new("apidiscovery.k8s.io", "v2", "APIGroupDiscoveryList");
 
-/// What discovery has said since there was any.
-const fn said(kind: &'static str) -> Gvk {
+/// Returns the GVK of a legacy (unaggregated) discovery kind.
+const fn legacy_gvk(kind: &'static str) -> Gvk {
     Gvk::new("", "v1", kind)
 }
 
-static SHARED: LazyLock<Documents> = LazyLock::new(Documents::default);
+static SHARED: LazyLock<DocumentCache> = LazyLock::new(DocumentCache::default);
 
-impl Documents {
-    pub fn new(catalogue: &Catalogue) -> Documents {
-        Documents {
-            custom: catalogue.served().iter().map(|one| one.shown()).collect(),
-            ..Documents::default()
+impl DocumentCache {
+    pub fn new(catalog: &CrdCatalog) -> DocumentCache {
+        DocumentCache {
+            custom: catalog.served().iter().map(|one| one.discovery_info()).collect(),
+            ..DocumentCache::default()
         }
     }
 
-    /// Those of a cluster with these custom resources.
-    pub fn of(catalogue: &Catalogue) -> &Documents {
-        if catalogue.is_empty() {
+    /// Returns the cache for a cluster with this catalog.
+    pub fn for_catalog(catalog: &CrdCatalog) -> &DocumentCache {
+        if catalog.is_empty() {
             return &SHARED;
         }
-        catalogue.memo().get_or_init(|| Documents::new(catalogue))
+        catalog.memo().get_or_init(|| DocumentCache::new(catalog))
     }
 
-    fn fixed(&self, key: &str, make: impl FnOnce(&[&ResourceInfo]) -> Option<Value>) -> Option<Arc<Fixed>> {
-        if let Some(found) = self.fixed.lock().get(key) {
+    fn get_or_build(
+        &self,
+        key: &str,
+        make: impl FnOnce(&[&ResourceInfo]) -> Option<Value>,
+    ) -> Option<Arc<CachedDocument>> {
+        if let Some(found) = self.discovery.lock().get(key) {
             return Some(found.clone());
         }
-        // Made outside the lock: two callers may both make it, and one result is kept.
-        let made = Arc::new(Fixed::new(&make(&self.resources())?));
-        Some(self.fixed.lock().entry(key.to_owned()).or_insert(made).clone())
+        // Build outside the lock. If two callers race, one result is kept.
+        let made = Arc::new(CachedDocument::new(&make(&self.resources())?));
+        Some(self.discovery.lock().entry(key.to_owned()).or_insert(made).clone())
     }
 
     /// All resources, built-in ones first.
@@ -91,15 +95,15 @@ impl Documents {
     }
 }
 
-/// `None` for a path that is no discovery document.
+/// Handles a discovery request. Returns `None` if the path is not a discovery document.
 ///
-/// `merged` is what is served here and elsewhere, in a cluster where anything is.
-pub fn answer(call: &Call, merged: Option<&Merged>) -> Option<Result<Response, Status>> {
+/// `merged` is present if the cluster has aggregated APIs.
+pub fn handle(call: &ApiRequest, merged: Option<&MergedDiscovery>) -> Option<Result<Response, Status>> {
     let path = call.info.path.trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     match parts[..] {
-        ["api"] => Some(root(call, Root::Api, merged)),
-        ["apis"] => Some(root(call, Root::Apis, merged)),
+        ["api"] => Some(root(call, DiscoveryRoot::Api, merged)),
+        ["apis"] => Some(root(call, DiscoveryRoot::Apis, merged)),
         ["api", version] => Some(resource_list(call, "", version)),
         ["apis", group] => Some(one_group(call, group, merged)),
         ["apis", group, version] => Some(resource_list(call, group, version)),
@@ -107,16 +111,20 @@ pub fn answer(call: &Call, merged: Option<&Merged>) -> Option<Result<Response, S
     }
 }
 
-/// `/api` and `/apis`, plain or with everything below them in one document.
-fn root(call: &Call, root: Root, merged: Option<&Merged>) -> Result<Response, Status> {
-    let catalogue = call.plane.registry().catalogue();
-    let merged = merged.filter(|_| root == Root::Apis);
-    let documents = merged.map_or_else(|| Documents::of(&catalogue), |merged| &merged.documents);
+/// Serves `/api` and `/apis` as legacy or aggregated discovery.
+fn root(
+    call: &ApiRequest,
+    root: DiscoveryRoot,
+    merged: Option<&MergedDiscovery>,
+) -> Result<Response, Status> {
+    let catalog = call.plane.registry().crd_catalog();
+    let merged = merged.filter(|_| root == DiscoveryRoot::Apis);
+    let documents = merged.map_or_else(|| DocumentCache::for_catalog(&catalog), |merged| &merged.documents);
     let mut response = match call.accept.discovery() {
-        // `/apis/` is another one's, who has only heard of the plain form.
-        Discovery::Aggregated(chosen) if call.info.path != "/apis/" => {
-            let key = if root == Root::Api { "/api in one" } else { "/apis in one" };
-            let fixed = documents.fixed(key, |all| {
+        // Upstream serves `/apis/` with a different handler, which only supports legacy discovery.
+        DiscoveryFormat::Aggregated(chosen) if call.info.path != "/apis/" => {
+            let key = if root == DiscoveryRoot::Api { "/api in one" } else { "/apis in one" };
+            let fixed = documents.get_or_build(key, |all| {
                 let own = discovery::aggregated(all, root);
                 Some(match merged {
                     Some(merged) => merged.aggregated(own),
@@ -124,80 +132,91 @@ fn root(call: &Call, root: Root, merged: Option<&Merged>) -> Result<Response, St
                 })
             });
             let fixed = fixed.ok_or_else(Status::no_route)?;
-            let mut response = send(call, &fixed, &ALL_IN_ONE, chosen)?;
+            let mut response = send(call, &fixed, &AGGREGATED_DISCOVERY_GVK, chosen)?;
             if let Some(content_type) = response.headers_mut().get_mut(CONTENT_TYPE) {
                 let of = chosen.media.content_type();
-                let Gvk { group, version, kind } = &ALL_IN_ONE;
+                let Gvk { group, version, kind } = &AGGREGATED_DISCOVERY_GVK;
                 let full = format!("{of};g={group};v={version};as={kind}");
                 *content_type = HeaderValue::from_str(&full).unwrap_or(HeaderValue::from_static(of));
             }
             response
         }
-        _ if root == Root::Api => {
-            let chosen = call.accept.choose(Offer::PLAIN)?;
-            // Names the address the client used, so it is the client's own document.
+        _ if root == DiscoveryRoot::Api => {
+            let chosen = call.accept.choose(SupportedFormats::PLAIN)?;
+            // Not cached, because it contains the address that the client used.
             let host = call.uri.authority().map(http::uri::Authority::as_str).or(call.header("host"));
-            let fixed = Fixed::new(&discovery::api_versions(host.unwrap_or_default()));
-            send(call, &fixed, &said("APIVersions"), chosen)?
+            let fixed = CachedDocument::new(&discovery::api_versions(host.unwrap_or_default()));
+            send(call, &fixed, &legacy_gvk("APIVersions"), chosen)?
         }
         _ => {
-            let chosen = call.accept.negotiate(Offer::PLAIN)?;
-            let fixed = documents.fixed("/apis", |all| {
+            let chosen = call.accept.negotiate(SupportedFormats::PLAIN)?;
+            let fixed = documents.get_or_build("/apis", |all| {
                 let own = discovery::group_list(all);
                 Some(match merged {
                     Some(merged) => merged.group_list(own),
                     None => own,
                 })
             });
-            send(call, &*fixed.ok_or_else(Status::no_route)?, &said("APIGroupList"), chosen)?
+            send(call, &*fixed.ok_or_else(Status::no_route)?, &legacy_gvk("APIGroupList"), chosen)?
         }
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
-fn one_group(call: &Call, group: &str, merged: Option<&Merged>) -> Result<Response, Status> {
-    let catalogue = call.plane.registry().catalogue();
-    let documents = merged.map_or_else(|| Documents::of(&catalogue), |merged| &merged.documents);
-    let fixed = documents.fixed(call.info.path.trim_end_matches('/'), |all| match merged {
+fn one_group(call: &ApiRequest, group: &str, merged: Option<&MergedDiscovery>) -> Result<Response, Status> {
+    let catalog = call.plane.registry().crd_catalog();
+    let documents = merged.map_or_else(|| DocumentCache::for_catalog(&catalog), |merged| &merged.documents);
+    let fixed = documents.get_or_build(call.info.path.trim_end_matches('/'), |all| match merged {
         Some(merged) => merged.group(discovery::group_list(all), group),
         None => discovery::group(all, group),
     });
     let fixed = fixed.ok_or_else(Status::no_route)?;
-    // Upstream's aggregator answers for all groups but its own.
+    // Upstream's aggregator serves all groups except its own.
     let chosen = choose(call, group == "apiregistration.k8s.io")?;
-    send(call, &fixed, &said("APIGroup"), chosen)
+    send(call, &fixed, &legacy_gvk("APIGroup"), chosen)
 }
 
-fn resource_list(call: &Call, group: &str, version: &str) -> Result<Response, Status> {
-    let catalogue = call.plane.registry().catalogue();
-    let fixed = Documents::of(&catalogue)
-        .fixed(call.info.path.trim_end_matches('/'), |all| discovery::resource_list(all, group, version));
+fn resource_list(call: &ApiRequest, group: &str, version: &str) -> Result<Response, Status> {
+    let catalog = call.plane.registry().crd_catalog();
+    let fixed = DocumentCache::for_catalog(&catalog)
+        .get_or_build(call.info.path.trim_end_matches('/'), |all| {
+            discovery::resource_list(all, group, version)
+        });
     let fixed = fixed.ok_or_else(Status::no_route)?;
-    // Upstream serves custom resources, and what is said of them, beside its router.
-    let is_custom = catalogue.served().iter().any(|one| *one.info().gvr.group == *group);
-    send(call, &fixed, &said("APIResourceList"), choose(call, !is_custom)?)
+    // Upstream serves custom resources and their discovery outside its router.
+    let is_custom = catalog.served().iter().any(|one| *one.info().gvr.group == *group);
+    send(call, &fixed, &legacy_gvk("APIResourceList"), choose(call, !is_custom)?)
 }
 
-fn choose(call: &Call, is_routed: bool) -> Result<Chosen, Status> {
-    if is_routed { call.accept.choose(Offer::PLAIN) } else { call.accept.negotiate(Offer::PLAIN) }
+fn choose(call: &ApiRequest, is_routed: bool) -> Result<NegotiatedFormat, Status> {
+    if is_routed {
+        call.accept.choose(SupportedFormats::PLAIN)
+    } else {
+        call.accept.negotiate(SupportedFormats::PLAIN)
+    }
 }
 
-/// The document in the encoding that was asked for; the usual one is there already.
-fn send(call: &Call, fixed: &Fixed, kind: &Gvk, chosen: Chosen) -> Result<Response, Status> {
+/// Sends the document in the requested encoding. Compact JSON comes straight from the cache.
+fn send(
+    call: &ApiRequest,
+    fixed: &CachedDocument,
+    kind: &Gvk,
+    chosen: NegotiatedFormat,
+) -> Result<Response, Status> {
     let content_type = chosen.media.content_type();
-    if chosen == Chosen::JSON {
-        return Ok(tagged(call, &fixed.etag, || {
+    if chosen == NegotiatedFormat::JSON {
+        return Ok(with_etag(call, &fixed.etag, || {
             encode::bytes(call.gzip, 200, content_type, fixed.body.clone())
         }));
     }
     let json = fixed.body.trim_ascii_end().to_vec();
     let body = encode::body(chosen, json, kind)?;
-    Ok(tagged(call, &encode::etag(&body), || encode::bytes(call.gzip, 200, content_type, body)))
+    Ok(with_etag(call, &encode::etag(&body), || encode::bytes(call.gzip, 200, content_type, body)))
 }
 
-/// 304 if the client has it, else what `make` makes, tagged.
-pub fn tagged(call: &Call, etag: &str, make: impl FnOnce() -> Response) -> Response {
+/// Returns 304 if the client already has `etag`, otherwise the result of `make`. Sets the `ETag` header.
+pub fn with_etag(call: &ApiRequest, etag: &str, make: impl FnOnce() -> Response) -> Response {
     let known = call
         .headers
         .get_all(IF_NONE_MATCH)
@@ -218,10 +237,10 @@ pub fn tagged(call: &Call, etag: &str, make: impl FnOnce() -> Response) -> Respo
     response
 }
 
-/// For the list of paths at `/`.
-pub fn group_paths(catalogue: &Catalogue) -> Vec<String> {
+/// Returns the group paths for the index at `/`.
+pub fn group_paths(catalog: &CrdCatalog) -> Vec<String> {
     let mut paths = Vec::new();
-    for (group, versions) in discovery::groups(&Documents::of(catalogue).resources()) {
+    for (group, versions) in discovery::groups(&DocumentCache::for_catalog(catalog).resources()) {
         if group.is_empty() {
             continue;
         }

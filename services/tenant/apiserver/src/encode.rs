@@ -1,7 +1,7 @@
-//! Answers as bytes: objects, documents and errors, in the form the client chose. Lists are `lists`'.
+//! Encodes objects, documents and errors in the negotiated format. Lists are encoded in `lists`.
 //!
-//! Everything is made as compact JSON, most of it by copying stored bytes, and turned into YAML, protobuf or
-//! indented JSON at the end. Bodies worth it are compressed.
+//! Everything is first built as compact JSON, mostly by copying stored bytes, and then converted to YAML,
+//! protobuf or indented JSON. Large bodies are compressed.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -16,42 +16,47 @@ use jiff::Timestamp;
 use serde_json::json;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
-use tenant_registry::{List, Resource};
+use tenant_registry::{ObjectList, ResourceHandle};
 
 use crate::body::{Response, full};
-use crate::negotiate::{Chosen, Media, Shape};
-use crate::tables::{self, Include};
+use crate::negotiate::{MediaType, NegotiatedFormat, Representation};
+use crate::tables::{self, IncludeObject};
 use crate::wire;
 
-/// Below this, compressing costs more than it saves: upstream's threshold.
-pub(crate) const GZIP_FROM_BYTES: usize = 128 * 1024;
+/// Minimum body size worth compressing. This is upstream's threshold.
+pub(crate) const GZIP_MIN_BYTES: usize = 128 * 1024;
 
 const STATUS: Gvk = Gvk::new("", "v1", "Status");
 pub(crate) const PARTIAL: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata");
 pub(crate) const PARTIAL_LIST: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadataList");
 
-/// How one answer is to look.
+/// Encoding options for one response.
 #[derive(Debug, Clone, Copy)]
-pub struct Form {
-    pub chosen: Chosen,
+pub struct ResponseFormat {
+    pub chosen: NegotiatedFormat,
     pub gzip: bool,
-    pub include: Include,
+    pub include: IncludeObject,
     /// For ages in tables.
     pub now: Timestamp,
 }
 
-/// One object.
-pub fn object(form: &Form, code: u16, resource: &Resource, object: &Arc<Object>) -> Result<Response, Status> {
+/// Encodes one stored object.
+pub fn object(
+    form: &ResponseFormat,
+    code: u16,
+    resource: &ResourceHandle,
+    object: &Arc<Object>,
+) -> Result<Response, Status> {
     let (json, gvk) = match form.chosen.shape {
-        Shape::Itself => (object.to_json(&resource.gvk), resource.gvk.clone()),
-        Shape::PartialMetadata => {
+        Representation::Object => (object.to_json(&resource.gvk), resource.gvk.clone()),
+        Representation::PartialMetadata => {
             let mut out = Vec::new();
             partial_metadata(object, &mut out);
             (out, PARTIAL)
         }
-        Shape::Table => {
+        Representation::Table => {
             let items = std::slice::from_ref(object);
-            let head = List { revision: object.header.revision, ..List::default() };
+            let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
             return Ok(table(
                 form,
                 code,
@@ -62,24 +67,25 @@ pub fn object(form: &Form, code: u16, resource: &Resource, object: &Arc<Object>)
     finish(form, code, json, &gvk)
 }
 
-/// Something that is not stored; has its own `apiVersion` and `kind`.
-pub fn document(form: &Form, code: u16, document: &Document) -> Result<Response, Status> {
+/// Encodes a document that is not stored and has its own `apiVersion` and `kind`.
+pub fn document(form: &ResponseFormat, code: u16, document: &Document) -> Result<Response, Status> {
     let gvk = Gvk::parse(document.api_version(), document.kind()).unwrap_or(STATUS);
     let json = serde_json::to_vec(document).map_err(|cause| Status::internal(cause.to_string()))?;
     finish(form, code, json, &gvk)
 }
 
-/// An error, or the success of a delete.
-pub fn status(status: &Status, chosen: Chosen) -> Response {
-    status_as(status, if status.code == 0 { 500 } else { status.code }, chosen)
+/// Encodes a `Status`: an error, or the result of a successful delete.
+pub fn status(status: &Status, chosen: NegotiatedFormat) -> Response {
+    status_with_code(status, if status.code == 0 { 500 } else { status.code }, chosen)
 }
 
-/// The same, answered with this code whatever it says itself.
-pub fn status_as(status: &Status, code: u16, chosen: Chosen) -> Response {
+/// Like `status`, but uses `code` as the HTTP status regardless of `status.code`.
+pub fn status_with_code(status: &Status, code: u16, chosen: NegotiatedFormat) -> Response {
     let json = serde_json::to_vec(status).unwrap_or_default();
-    let form = Form { chosen, gzip: false, include: Include::None, now: Timestamp::UNIX_EPOCH };
+    let form =
+        ResponseFormat { chosen, gzip: false, include: IncludeObject::None, now: Timestamp::UNIX_EPOCH };
     let mut response = finish(&form, code, json.clone(), &STATUS)
-        .unwrap_or_else(|_| bytes(false, code, Media::Json.content_type(), json));
+        .unwrap_or_else(|_| bytes(false, code, MediaType::Json.content_type(), json));
     let seconds = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
     if seconds > 0 {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
@@ -98,57 +104,57 @@ pub fn partial_metadata(object: &Object, out: &mut Vec<u8>) {
 
 fn metadata_of(object: &Object) -> String {
     #[derive(serde::Deserialize)]
-    struct Outer<'a> {
+    struct MetadataOnly<'a> {
         #[serde(borrow)]
         metadata: &'a RawValue,
     }
     let mut json = Vec::new();
     object.write_json(None, &mut json);
-    // A stored object was parsed once already when its header was made.
-    serde_json::from_slice::<Outer<'_>>(&json)
+    // Cannot fail in practice: a stored object was already parsed to build its header.
+    serde_json::from_slice::<MetadataOnly<'_>>(&json)
         .map_or_else(|_| "{}".to_owned(), |outer| outer.metadata.get().to_owned())
 }
 
-pub(crate) fn table(form: &Form, code: u16, json: Vec<u8>) -> Response {
+pub(crate) fn table(form: &ResponseFormat, code: u16, json: Vec<u8>) -> Response {
     let content_type = match form.chosen.media {
-        Media::Yaml => "application/yaml",
-        // Upstream says no more than this, and clients look at the body.
+        MediaType::Yaml => "application/yaml",
+        // Upstream sends no media type parameters here, and clients inspect the body.
         _ => "application/json",
     };
     let body = match form.chosen.media {
-        Media::Yaml => wire::yaml_of_json(&json).unwrap_or(json),
+        MediaType::Yaml => wire::json_to_yaml(&json).unwrap_or(json),
         _ => with_newline(form.chosen, json),
     };
     bytes(form.gzip, code, content_type, body)
 }
 
-/// JSON in the chosen serialisation.
-pub(crate) fn finish(form: &Form, code: u16, json: Vec<u8>, gvk: &Gvk) -> Result<Response, Status> {
+/// Converts JSON to the negotiated encoding and builds the response.
+pub(crate) fn finish(form: &ResponseFormat, code: u16, json: Vec<u8>, gvk: &Gvk) -> Result<Response, Status> {
     let body = body(form.chosen, json, gvk)?;
     Ok(bytes(form.gzip, code, form.chosen.media.content_type(), body))
 }
 
-/// The same without an answer around it.
-pub fn body(chosen: Chosen, json: Vec<u8>, gvk: &Gvk) -> Result<Vec<u8>, Status> {
+/// Converts JSON to the negotiated encoding.
+pub fn body(chosen: NegotiatedFormat, json: Vec<u8>, gvk: &Gvk) -> Result<Vec<u8>, Status> {
     match chosen.media {
-        Media::Json => Ok(with_newline(chosen, json)),
-        Media::Yaml => wire::yaml_of_json(&json),
-        Media::Protobuf => wire::protobuf_of_json(gvk, &json),
+        MediaType::Json => Ok(with_newline(chosen, json)),
+        MediaType::Yaml => wire::json_to_yaml(&json),
+        MediaType::Protobuf => wire::json_to_protobuf(gvk, &json),
     }
 }
 
-fn with_newline(chosen: Chosen, json: Vec<u8>) -> Vec<u8> {
+fn with_newline(chosen: NegotiatedFormat, json: Vec<u8>) -> Vec<u8> {
     let mut json = if chosen.pretty { wire::indent(&json) } else { json };
     json.push(b'\n');
     json
 }
 
-/// A body that is ready, compressed if the client takes that and it pays.
+/// Builds a response from an encoded body, compressing it if the client accepts gzip and it is large enough.
 pub fn bytes(gzip: bool, code: u16, content_type: &'static str, body: impl Into<Bytes>) -> Response {
     let body: Bytes = body.into();
-    let packed = (gzip && body.len() >= GZIP_FROM_BYTES).then(|| pack(&body)).flatten();
-    let compressed = packed.is_some();
-    let mut response = Response::new(full(packed.unwrap_or(body)));
+    let gzipped = (gzip && body.len() >= GZIP_MIN_BYTES).then(|| compress(&body)).flatten();
+    let compressed = gzipped.is_some();
+    let mut response = Response::new(full(gzipped.unwrap_or(body)));
     *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -165,39 +171,39 @@ pub fn etag(body: &[u8]) -> String {
     format!("\"{hash}\"")
 }
 
-fn pack(body: &Bytes) -> Option<Bytes> {
+fn compress(body: &Bytes) -> Option<Bytes> {
     let mut encoder = GzEncoder::new(Vec::with_capacity(body.len() / 4), Compression::fast());
     encoder.write_all(body).ok()?;
     encoder.finish().ok().map(Bytes::from)
 }
 
-/// For watches: what an event's object is, as compact JSON.
+/// Encodes the object of a watch event as compact JSON.
 pub fn event_object(
-    chosen: Chosen,
-    resource: &Resource,
+    chosen: NegotiatedFormat,
+    resource: &ResourceHandle,
     object: &Arc<Object>,
-    include: Include,
+    include: IncludeObject,
     columns: bool,
     now: Timestamp,
 ) -> Vec<u8> {
     match chosen.shape {
-        Shape::Itself => object.to_json(&resource.gvk),
-        Shape::PartialMetadata => {
+        Representation::Object => object.to_json(&resource.gvk),
+        Representation::PartialMetadata => {
             let mut out = Vec::new();
             partial_metadata(object, &mut out);
             out
         }
-        Shape::Table => {
-            let head = List { revision: object.header.revision, ..List::default() };
+        Representation::Table => {
+            let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
             tables::render(resource, std::slice::from_ref(object), &head, include, columns, now)
         }
     }
 }
 
-/// The object of a bookmark: nothing but a revision.
+/// Encodes the object of a bookmark event, which carries only a resource version.
 pub fn bookmark_object(
-    chosen: Chosen,
-    resource: &Resource,
+    chosen: NegotiatedFormat,
+    resource: &ResourceHandle,
     revision: u64,
     initial_events_end: bool,
 ) -> Vec<u8> {
@@ -206,13 +212,13 @@ pub fn bookmark_object(
         metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
     }
     let value = match chosen.shape {
-        Shape::Itself => json!({
+        Representation::Object => json!({
             "kind": resource.gvk.kind, "apiVersion": resource.gvk.api_version(), "metadata": metadata,
         }),
-        Shape::PartialMetadata => json!({
+        Representation::PartialMetadata => json!({
             "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
         }),
-        Shape::Table => json!({
+        Representation::Table => json!({
             "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
             "columnDefinitions": null, "rows": [],
         }),

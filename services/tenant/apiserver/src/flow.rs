@@ -1,19 +1,20 @@
-//! Flow control: how many requests of one cluster are worked on at once, and whose turn is next.
+//! API Priority and Fairness (KEP-1040): limits a cluster's concurrent requests and queues the rest.
 //!
-//! API priority and fairness (KEP-1040): the cluster's own FlowSchemas and PriorityLevelConfigurations decide.
-//! `rules` is what they come to, `seats` who sits and who waits, `work` how wide a request is, `upkeep` puts
-//! back what must be there. [`FlowControl::enter`] is what the pipeline calls. An idle cluster costs no task and no
-//! timer: rules are looked at when a request comes, and borrowing between levels is settled when a seat is taken.
+//! The cluster's FlowSchemas and PriorityLevelConfigurations configure it. `rules` compiles them, `seats`
+//! allocates seats, `work` estimates a request's width, and `ensurer` restores the default objects. The
+//! pipeline calls `FlowControl::enter`. An idle cluster needs no task or timer: rules are refreshed when a
+//! request arrives, and borrowing is decided when a seat is taken.
 //!
-//! A watch holds its seats while it starts. A list's are free once its head is ready: the rest of a large one is
-//! made as the client takes it, in turns that the cluster has with its neighbours (`base-turns`).
+//! A watch holds its seats during initialization. A list releases them once its response headers are ready;
+//! the rest of a large list is encoded as the client reads it, under the fair CPU scheduler.
 //!
-//! Not here: loops of this process, whose writes are exempt (DESIGN §6); the fair share of the cell (`base-turns`).
+//! Not here: in-process controllers, whose writes are exempt (`docs/architecture.md`); CPU fairness between
+//! tenants (`base-fair-cpu`).
 
+mod ensurer;
+mod metrics;
 mod rules;
 mod seats;
-mod series;
-mod upkeep;
 mod work;
 
 use std::hash::{BuildHasher, RandomState};
@@ -21,65 +22,65 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use api_machinery::Stamp;
+use api_machinery::ObjectStamp;
 use arc_swap::ArcSwapOption;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use store_mvcc::{Revision, Snapshot, Space};
+use store_mvcc::{CollectionSnapshot, KeySpace, Revision};
 use tenant_client::UserInfo;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::request::RequestInfo;
-use rules::{Class, Rules};
-use seats::{Entered, Full, Place, Seats};
-use series::{AllSeries, Runs};
+use metrics::{ExecutionGuard, FlowMetrics};
+use rules::{FlowRules, RequestClass};
+use seats::{EnterOutcome, RejectReason, SeatAllocator, SeatClaim};
 
-pub use upkeep::put_in_place;
-pub use work::{about_bytes, width};
+pub use ensurer::spawn_reconcile;
+pub use work::{estimate_bytes, estimate_width};
 
 pub struct FlowControl {
-    space: Arc<Space>,
-    followed: ArcSwapOption<Followed>,
-    /// Held while changed objects are compiled, so that it happens once and not in every request.
+    space: Arc<KeySpace>,
+    compiled: ArcSwapOption<CompiledConfig>,
+    /// Held during compilation, so that concurrent requests do not repeat it.
     compiling: Mutex<()>,
     seats: SharedSeats,
-    series: AllSeries,
-    /// Something is amiss with the objects that every cluster has.
-    untended: AtomicBool,
-    /// Somebody is at it.
-    tending: AtomicBool,
+    metrics: FlowMetrics,
+    /// The default objects need reconciliation.
+    needs_reconcile: AtomicBool,
+    /// A reconciliation is running.
+    reconciling: AtomicBool,
 }
 
-type SharedSeats = Arc<Mutex<Seats<oneshot::Sender<()>>>>;
+type SharedSeats = Arc<Mutex<SeatAllocator<oneshot::Sender<()>>>>;
 
-/// Rules and what they were made from.
-struct Followed {
-    /// The newest revision at which the snapshots were found to be still true.
+/// Compiled rules and the snapshots that they were built from.
+struct CompiledConfig {
+    /// The latest revision at which the snapshots were known to be current.
     checked: Revision,
-    schemas: Snapshot,
-    levels: Snapshot,
-    rules: Arc<Rules>,
+    schemas: CollectionSnapshot,
+    levels: CollectionSnapshot,
+    rules: Arc<FlowRules>,
 }
 
-/// What flow control did to a request. Ids of its schema and level go into the answer's headers; names, as
-/// upstream has it, would tell clients how their requests are thought of.
+/// The flow control result for a request. Response headers carry the UIDs of its schema and level. As
+/// upstream, they omit the names, which would reveal how clients are classified.
 #[derive(Debug, Default)]
-pub struct Classified {
+pub struct Classification {
     uids: [Option<HeaderValue>; 2],
-    /// For a seat.
+    /// Time spent waiting for a seat.
     pub waited: Duration,
 }
 
-impl Classified {
+impl Classification {
     const NAMES: [HeaderName; 2] = [
         HeaderName::from_static("x-kubernetes-pf-flowschema-uid"),
         HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid"),
     ];
 
     pub fn add_to(self, headers: &mut HeaderMap) {
-        for (name, value) in Classified::NAMES.into_iter().zip(self.uids) {
+        for (name, value) in Classification::NAMES.into_iter().zip(self.uids) {
             if let Some(value) = value {
                 headers.insert(name, value);
             }
@@ -87,208 +88,218 @@ impl Classified {
     }
 }
 
-/// No seat and no more room to wait, or no patience: come back in so many seconds.
+/// The request was rejected because no seat or queue space was free, or because its wait timed out.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Rejected {
+pub struct FlowRejection {
     pub retry_after_seconds: u64,
 }
 
 impl FlowControl {
-    pub fn new(space: Arc<Space>) -> FlowControl {
+    pub fn new(space: Arc<KeySpace>) -> FlowControl {
         FlowControl {
             space,
-            followed: ArcSwapOption::empty(),
+            compiled: ArcSwapOption::empty(),
             compiling: Mutex::new(()),
             seats: SharedSeats::default(),
-            series: AllSeries::default(),
-            untended: AtomicBool::new(false),
-            tending: AtomicBool::new(false),
+            metrics: FlowMetrics::default(),
+            needs_reconcile: AtomicBool::new(false),
+            reconciling: AtomicBool::new(false),
         }
     }
 
-    /// A seat for one request, held until it is dropped. Waits for it until `patience` is over.
+    /// Acquires seats for a request, waiting up to `max_wait`. They are held until the result is dropped.
     pub async fn enter(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
         width: u32,
-        patience: Duration,
-        classified: &mut Classified,
-    ) -> Result<Option<Seat>, Rejected> {
-        let followed = self.follow();
-        // There is a catch-all always; without any rule there is no limit either.
-        let Some(class) = followed.rules.classify(user, info) else { return Ok(None) };
+        max_wait: Duration,
+        classified: &mut Classification,
+    ) -> Result<Option<Seat>, FlowRejection> {
+        let compiled = self.refresh();
+        // A catch-all rule always exists. Without any rule there would be no limit.
+        let Some(class) = compiled.rules.classify(user, info) else { return Ok(None) };
         classified.uids =
-            [uid(&followed.schemas, &class.schema.name), uid(&followed.levels, &class.level.name)];
+            [uid(&compiled.schemas, &class.schema.name), uid(&compiled.levels, &class.level.name)];
         let limits = class.level.limits;
-        let widest = limits.queue.map_or(limits.nominal.max(1), |queue| queue.widest);
-        let place = Place {
+        let widest = limits.queue.map_or(limits.nominal.max(1), |queue| queue.max_width);
+        let place = SeatClaim {
             level: class.level.name.clone(),
-            flow: flow_of(&class),
+            flow: flow_hash(&class),
             width: if limits.exempt { width } else { width.min(widest) },
         };
-        let request = self.series.of(&class, place.width);
+        let request = self.metrics.start_request(&class, place.width);
         let watching = info.verb == "watch";
-        let mut told = None;
-        let entered = self.seats.lock().enter(class.level, followed.rules.lendable, &place, || {
-            let (tell, hear) = oneshot::channel();
-            told = Some(hear);
-            tell
+        let mut receiver = None;
+        let entered = self.seats.lock().enter(class.level, compiled.rules.lendable, &place, || {
+            let (sender, granted) = oneshot::channel();
+            receiver = Some(granted);
+            sender
         });
-        let seat = |runs| Seat { seats: self.seats.clone(), place: place.clone(), _runs: runs };
-        match (entered, told) {
-            (Entered::Seated, _) => Ok(Some(seat(request.runs(watching)))),
-            (Entered::Waits { number, behind }, Some(hear)) => {
+        let seat = |runs| Seat { seats: self.seats.clone(), claim: place.clone(), _execution: runs };
+        match (entered, receiver) {
+            (EnterOutcome::Seated, _) => Ok(Some(seat(request.start_executing(watching)))),
+            (EnterOutcome::Queued { number, behind }, Some(granted)) => {
                 let since = Instant::now();
-                let mut waits = request.waits(behind + 1);
-                let mut waiting = Waiting { seats: &self.seats, place: &place, number, hear, seated: false };
-                let heard = tokio::time::timeout(patience, &mut waiting.hear).await;
-                waiting.seated = matches!(heard, Ok(Ok(())));
-                waits.runs = waiting.seated;
+                let mut waits = request.start_waiting(behind + 1);
+                let mut waiting =
+                    QueuedRequest { seats: &self.seats, claim: &place, number, granted, seated: false };
+                let result = tokio::time::timeout(max_wait, &mut waiting.granted).await;
+                waiting.seated = matches!(result, Ok(Ok(())));
+                waits.dispatched = waiting.seated;
                 drop(waits);
                 classified.waited = since.elapsed();
                 if waiting.seated {
-                    return Ok(Some(seat(request.runs(watching))));
+                    return Ok(Some(seat(request.start_executing(watching))));
                 }
                 Err(self.rejected(&class, "time-out"))
             }
-            (Entered::Refused(Full::Seats), _) => Err(self.rejected(&class, "concurrency-limit")),
-            (Entered::Refused(Full::Queue) | Entered::Waits { .. }, _) => {
+            (EnterOutcome::Rejected(RejectReason::ConcurrencyLimit), _) => {
+                Err(self.rejected(&class, "concurrency-limit"))
+            }
+            (EnterOutcome::Rejected(RejectReason::QueueFull) | EnterOutcome::Queued { .. }, _) => {
                 Err(self.rejected(&class, "queue-full"))
             }
         }
     }
 
-    fn rejected(&self, class: &Class<'_>, reason: &'static str) -> Rejected {
-        Rejected { retry_after_seconds: self.series.reject(class, reason, Instant::now()) }
+    fn rejected(&self, class: &RequestClass<'_>, reason: &'static str) -> FlowRejection {
+        FlowRejection { retry_after_seconds: self.metrics.reject(class, reason, Instant::now()) }
     }
 
-    /// Whether the caller has to [`put_in_place`] what is amiss: one at a time is asked to.
-    pub fn is_untended(&self) -> bool {
-        if !self.untended.load(Ordering::Relaxed) || self.tending.swap(true, Ordering::Relaxed) {
+    /// Returns true if the caller must call `spawn_reconcile`. Only one caller at a time gets true.
+    pub fn try_begin_reconcile(&self) -> bool {
+        if !self.needs_reconcile.load(Ordering::Relaxed) || self.reconciling.swap(true, Ordering::Relaxed) {
             return false;
         }
-        let untended = self.untended.swap(false, Ordering::Relaxed);
-        if !untended {
-            self.tended();
+        let needed = self.needs_reconcile.swap(false, Ordering::Relaxed);
+        if !needed {
+            self.finish_reconcile();
         }
-        untended
+        needed
     }
-    pub fn tended(&self) {
-        self.tending.store(false, Ordering::Relaxed);
+    pub fn finish_reconcile(&self) {
+        self.reconciling.store(false, Ordering::Relaxed);
     }
 
     pub fn expose(&self, registry: &mut Registry) {
-        let rules = self.follow().rules.clone();
+        let rules = self.refresh().rules.clone();
         let seats = self.seats.lock();
         let current = rules.levels().iter().map(|level| (level, seats.current_limit(level, rules.lendable)));
-        self.series.expose(registry, current);
+        self.metrics.expose(registry, current);
     }
 
-    /// The rules as the objects are now.
-    fn follow(&self) -> Arc<Followed> {
+    /// Returns the current rules, recompiling them if the objects changed.
+    fn refresh(&self) -> Arc<CompiledConfig> {
         if let Some(current) = self.current() {
             return current;
         }
         let _compiling = self.compiling.lock();
-        // Somebody else may have finished while this one waited.
+        // Another request may have compiled them while this one waited for the lock.
         if let Some(current) = self.current() {
             return current;
         }
         let (schemas, levels) = self.snapshots();
-        let rules = Rules::shared(&schemas, &levels);
-        if !rules.are_complete {
-            self.untended.store(true, Ordering::Relaxed);
+        let rules = FlowRules::shared(&schemas, &levels);
+        if !rules.is_reconciled {
+            self.needs_reconcile.store(true, Ordering::Relaxed);
         }
-        self.keep(schemas, levels, rules)
+        self.store_compiled(schemas, levels, rules)
     }
 
-    fn current(&self) -> Option<Arc<Followed>> {
-        let followed = self.followed.load_full()?;
-        if self.space.revision() == followed.checked {
-            return Some(followed);
+    fn current(&self) -> Option<Arc<CompiledConfig>> {
+        let compiled = self.compiled.load_full()?;
+        if self.space.revision() == compiled.checked {
+            return Some(compiled);
         }
         let (schemas, levels) = self.snapshots();
         // Two empty maps needn't share a root.
-        let same = |now: &Snapshot, then: &Snapshot| {
+        let same = |now: &CollectionSnapshot, then: &CollectionSnapshot| {
             now.entries.ptr_eq(&then.entries) || (now.entries.is_empty() && then.entries.is_empty())
         };
-        (same(&schemas, &followed.schemas) && same(&levels, &followed.levels))
-            .then(|| self.keep(schemas, levels, followed.rules.clone()))
+        (same(&schemas, &compiled.schemas) && same(&levels, &compiled.levels))
+            .then(|| self.store_compiled(schemas, levels, compiled.rules.clone()))
     }
 
-    fn snapshots(&self) -> (Snapshot, Snapshot) {
+    fn snapshots(&self) -> (CollectionSnapshot, CollectionSnapshot) {
         (self.space.snapshot(rules::SCHEMAS), self.space.snapshot(rules::LEVELS))
     }
 
-    fn keep(&self, schemas: Snapshot, levels: Snapshot, rules: Arc<Rules>) -> Arc<Followed> {
+    fn store_compiled(
+        &self,
+        schemas: CollectionSnapshot,
+        levels: CollectionSnapshot,
+        rules: Arc<FlowRules>,
+    ) -> Arc<CompiledConfig> {
         let checked = schemas.revision.min(levels.revision);
-        let followed = Arc::new(Followed { checked, schemas, levels, rules });
-        self.followed.store(Some(followed.clone()));
-        followed
+        let compiled = Arc::new(CompiledConfig { checked, schemas, levels, rules });
+        self.compiled.store(Some(compiled.clone()));
+        compiled
     }
 }
 
-/// Empty for an object that is imagined, as upstream sends it.
-fn uid(of: &Snapshot, name: &str) -> Option<HeaderValue> {
+/// Returns the object's UID. As upstream, it is empty for a mandatory object that is not stored.
+fn uid(of: &CollectionSnapshot, name: &str) -> Option<HeaderValue> {
     let Some(entry) = of.entries.get(name) else { return Some(HeaderValue::from_static("")) };
-    let stamp = Stamp::decode(&entry.value.stamp).ok()?;
+    let stamp = ObjectStamp::decode(&entry.value.stamp).ok()?;
     HeaderValue::from_str(stamp.uid.hyphenated().encode_lower(&mut [0; 36])).ok()
 }
 
-/// Keyed anew in each process: nobody can choose a name that shares somebody else's turn.
-fn flow_of(class: &Class<'_>) -> u64 {
+/// Hashes the flow with a random per-process key, so that a client cannot choose a name that collides with
+/// another flow.
+fn flow_hash(class: &RequestClass<'_>) -> u64 {
     static KEYED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     KEYED.hash_one((&class.schema.name, class.flow))
 }
 
-/// Seats whoever is next until there is none. Told outside the lock: it wakes tasks.
-fn seat_next(seats: &SharedSeats) {
+/// Dispatches waiting requests while seats are free. They are notified outside the lock, because that wakes
+/// tasks.
+fn dispatch_waiting(seats: &SharedSeats) {
     loop {
-        let Some((place, tell)) = seats.lock().next() else { return };
-        if tell.send(()).is_err() {
-            // Left between its turn and now.
-            seats.lock().leave(&place);
+        let Some((place, sender)) = seats.lock().dispatch_next() else { return };
+        if sender.send(()).is_err() {
+            // The request was canceled after it was dispatched.
+            seats.lock().release(&place);
         }
     }
 }
 
-/// The right to be worked on. Dropping it lets the next one in.
+/// Permission for a request to execute. Dropping it dispatches the next request.
 pub struct Seat {
     seats: SharedSeats,
-    place: Place,
-    _runs: Runs,
+    claim: SeatClaim,
+    _execution: ExecutionGuard,
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.seats.lock().leave(&self.place);
-        seat_next(&self.seats);
+        self.seats.lock().release(&self.claim);
+        dispatch_waiting(&self.seats);
     }
 }
 
-/// Somebody in a queue, who may run out of patience or hang up.
-struct Waiting<'a> {
+/// A queued request. Cleans up if the wait times out or the client disconnects.
+struct QueuedRequest<'a> {
     seats: &'a SharedSeats,
-    place: &'a Place,
+    claim: &'a SeatClaim,
     number: u64,
-    hear: oneshot::Receiver<()>,
+    granted: oneshot::Receiver<()>,
     seated: bool,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
         if self.seated {
             return;
         }
-        self.seats.lock().give_up(self.place, self.number);
-        // Its turn came while it was leaving: nobody else knows of these seats.
-        self.hear.close();
-        if self.hear.try_recv().is_ok() {
-            self.seats.lock().leave(self.place);
+        self.seats.lock().cancel(self.claim, self.number);
+        // If the request was dispatched during cancellation, only this guard can release its seats.
+        self.granted.close();
+        if self.granted.try_recv().is_ok() {
+            self.seats.lock().release(self.claim);
         }
-        // Seats that a wide one was waiting for may do for others.
-        seat_next(self.seats);
+        // The seats that a wide request was waiting for may be enough for others.
+        dispatch_waiting(self.seats);
     }
 }
 
@@ -296,26 +307,26 @@ impl Drop for Waiting<'_> {
 mod tests {
     use http::Method;
     use serde_json::json;
-    use store_mvcc::{Command, Expect, Key, Limits, Op, Term, Value};
+    use store_mvcc::{KeyPrecondition, KeySpaceLimits, StoreKey, StoredValue, Term, WriteCommand, WriteOp};
 
     use super::*;
-    use crate::query::Query;
+    use crate::query::QueryParams;
 
-    /// A cluster with one level for everybody that has one seat and room for two to wait.
+    /// Builds a cluster in which all requests use one level with one seat and space for two waiters.
     fn narrow() -> FlowControl {
-        let space = Arc::new(Space::new(Limits::default()));
-        let put = |collection: &str, name: &str, spec: serde_json::Value| Op::Put {
-            key: Key::new(collection, name),
-            value: Value {
+        let space = Arc::new(KeySpace::new(KeySpaceLimits::default()));
+        let put = |collection: &str, name: &str, spec: serde_json::Value| WriteOp::Put {
+            key: StoreKey::new(collection, name),
+            value: StoredValue {
                 body: json!({"metadata": {"name": name}, "spec": spec}).to_string().into(),
-                stamp: Stamp {
+                stamp: ObjectStamp {
                     uid: uuid::Uuid::from_u128(7),
                     created: jiff::Timestamp::UNIX_EPOCH,
                     api_version: "flowcontrol.apiserver.k8s.io/v1".to_owned(),
                 }
                 .encode(),
             },
-            expect: Expect::Any,
+            expect: KeyPrecondition::Any,
             expires_at_ms: None,
             shared: false,
         };
@@ -331,14 +342,14 @@ mod tests {
             put(rules::LEVELS, "others", others),
             put(rules::SCHEMAS, "all", schema),
         ];
-        space.apply(Term(1), &Command { ops, ..Command::default() }).unwrap();
+        space.apply(Term(1), &WriteCommand { ops, ..WriteCommand::default() }).unwrap();
         FlowControl::new(space)
     }
 
-    async fn enter(flow: &FlowControl, user: &str) -> Result<Option<Seat>, Rejected> {
+    async fn enter(flow: &FlowControl, user: &str) -> Result<Option<Seat>, FlowRejection> {
         let user = UserInfo::component(user);
-        let info = RequestInfo::parse(&Method::GET, "/version", &Query::default());
-        let mut classified = Classified::default();
+        let info = RequestInfo::parse(&Method::GET, "/version", &QueryParams::default());
+        let mut classified = Classification::default();
         let entered = flow.enter(&user, &info, 1, Duration::from_secs(1), &mut classified).await;
         let mut headers = HeaderMap::new();
         classified.add_to(&mut headers);
@@ -348,7 +359,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn patience_and_room_end() {
+    async fn rejects_on_timeout_and_full_queue() {
         let flow = narrow();
         let held = enter(&flow, "a").await.unwrap();
         let late = async {
@@ -356,9 +367,9 @@ mod tests {
             enter(&flow, "a").await
         };
         let (waits, refused) = tokio::join!(enter(&flow, "a"), late);
-        // The second found its flow's queue full at once, the first ran out of patience.
+        // The second request found its flow's queue full, and the first timed out.
         for entered in [waits, refused] {
-            assert_eq!(entered.map(drop), Err(Rejected { retry_after_seconds: 1 }));
+            assert_eq!(entered.map(drop), Err(FlowRejection { retry_after_seconds: 1 }));
         }
         let next = async {
             tokio::task::yield_now().await;
@@ -385,7 +396,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_hangs_up_leaves_nothing_behind() {
+    async fn canceled_requests_leave_no_state() {
         let flow = narrow();
         let held = enter(&flow, "a").await.unwrap();
         for _ in 0..10 {

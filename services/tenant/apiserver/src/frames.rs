@@ -1,11 +1,12 @@
-//! Keeps a WebSocket's frames apart on their way to a client.
+//! Preserves WebSocket frame boundaries on the way to a client.
 //!
-//! [`Apart`] reads what a backend sends and gives out no more than the rest of one frame at a time, so that each
-//! one leaves in a write, and thus in a TLS record, of its own. Upstream's server does so by the way it copies,
-//! and clients have come to depend on it: the Python client polls its socket before it reads one frame, and never
-//! looks again at a second one that its TLS library has decrypted along with the first.
+//! `FrameSplitter` returns at most the rest of one frame per read, so each frame is sent in its own write and
+//! TLS record. Upstream does this as a side effect of how it copies, and clients depend on it: the Python
+//! client polls its socket before reading each frame, so it misses a second frame that its TLS library
+//! decrypted together with the first.
 //!
-//! Not here: what frames say; a stream that is none passes through all the same, cut at other places.
+//! Not here: frame contents. A stream that is not WebSocket passes through unchanged, split at arbitrary
+//! points.
 
 use std::io;
 use std::pin::Pin;
@@ -13,42 +14,42 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// As much as is carried at once.
-const BYTES: usize = 32 * 1024;
+/// Size of the read buffer.
+const BUFFER_BYTES: usize = 32 * 1024;
 
-/// Where frames end, told from their headers as they pass (RFC 6455, 5.2).
+/// Tracks frame boundaries by parsing frame headers (RFC 6455, 5.2).
 #[derive(Debug, Default)]
-struct Ends {
+struct FrameTracker {
     header: [u8; 10],
     header_len: usize,
-    /// Of the mask and the payload.
-    left: u64,
+    /// Remaining bytes of the mask and payload.
+    remaining: u64,
 }
 
-impl Ends {
-    /// How many of `bytes`, which come next, belong to the frame that is passing.
-    fn pass(&mut self, bytes: &[u8]) -> usize {
+impl FrameTracker {
+    /// Consumes the prefix of `bytes` that belongs to the current frame and returns its length.
+    fn consume(&mut self, bytes: &[u8]) -> usize {
         let mut passed = 0;
         while passed < bytes.len() {
-            if self.left == 0 {
+            if self.remaining == 0 {
                 self.header[self.header_len] = bytes[passed];
                 self.header_len += 1;
                 passed += 1;
                 let Some(left) = self.after_header() else { continue };
-                (self.header_len, self.left) = (0, left);
+                (self.header_len, self.remaining) = (0, left);
             } else {
-                let rest = u64::try_from(bytes.len() - passed).unwrap_or(u64::MAX).min(self.left);
-                self.left -= rest;
+                let rest = u64::try_from(bytes.len() - passed).unwrap_or(u64::MAX).min(self.remaining);
+                self.remaining -= rest;
                 passed += usize::try_from(rest).unwrap_or(usize::MAX);
             }
-            if self.left == 0 {
+            if self.remaining == 0 {
                 break;
             }
         }
         passed
     }
 
-    /// What follows the header, once it is complete.
+    /// Returns the length of the mask and payload once the header is complete.
     fn after_header(&self) -> Option<u64> {
         let header = self.header.get(..self.header_len)?;
         let (second, long) = header.get(1..)?.split_first()?;
@@ -62,23 +63,28 @@ impl Ends {
     }
 }
 
-/// A backend whose frames come one by one.
+/// Wraps a backend stream so that no read spans two frames.
 #[derive(Debug)]
-pub struct Apart<S> {
+pub struct FrameSplitter<S> {
     inner: S,
-    ends: Ends,
+    tracker: FrameTracker,
     buffer: Box<[u8]>,
-    /// Of the buffer, what has been read and not yet given out.
+    /// The part of the buffer that has not been returned yet.
     unread: std::ops::Range<usize>,
 }
 
-impl<S> Apart<S> {
-    pub fn new(inner: S) -> Apart<S> {
-        Apart { inner, ends: Ends::default(), buffer: vec![0; BYTES].into(), unread: 0..0 }
+impl<S> FrameSplitter<S> {
+    pub fn new(inner: S) -> FrameSplitter<S> {
+        FrameSplitter {
+            inner,
+            tracker: FrameTracker::default(),
+            buffer: vec![0; BUFFER_BYTES].into(),
+            unread: 0..0,
+        }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Apart<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for FrameSplitter<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.unread.is_empty() {
@@ -88,14 +94,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Apart<S> {
         }
         let room = this.unread.len().min(to.remaining());
         let bytes = &this.buffer[this.unread.start..this.unread.start + room];
-        let len = this.ends.pass(bytes);
+        let len = this.tracker.consume(bytes);
         to.put_slice(&bytes[..len]);
         this.unread.start += len;
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Apart<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for FrameSplitter<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
@@ -143,7 +149,7 @@ mod tests {
             let pieces =
                 all.chunks(piece_len).map(|piece| Ok::<_, io::Error>(bytes::Bytes::copy_from_slice(piece)));
             let source = tokio_util::io::StreamReader::new(futures::stream::iter(pieces));
-            let mut apart = Apart::new(source);
+            let mut apart = FrameSplitter::new(source);
             let mut buffer = vec![0; 4000];
             for (number, frame) in frames.iter().enumerate() {
                 let mut got = Vec::new();
@@ -158,12 +164,12 @@ mod tests {
         }
     }
 
-    /// Lengths that no frame has are no reason to panic.
+    /// Impossible frame lengths must not cause a panic.
     #[tokio::test]
-    async fn what_is_no_frame_passes() {
+    async fn passes_through_invalid_frames() {
         let rubbish = [[0xff; 10].as_slice(), &[0x7f; 40_000]].concat();
-        let mut heard = Vec::new();
-        Apart::new(rubbish.as_slice()).read_to_end(&mut heard).await.unwrap();
-        assert!(heard == rubbish);
+        let mut received = Vec::new();
+        FrameSplitter::new(rubbish.as_slice()).read_to_end(&mut received).await.unwrap();
+        assert!(received == rubbish);
     }
 }

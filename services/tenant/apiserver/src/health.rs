@@ -1,7 +1,7 @@
-//! `/livez`, `/readyz`, `/healthz`: one list of checks, shown whole or one by one.
+//! Serves `/livez`, `/readyz` and `/healthz`, and their individual checks.
 //!
-//! The process is alive when it answers; what can fail is the cluster's store, so readiness asks it for a
-//! linearizable read and gives it two seconds.
+//! A process that responds is alive. The cluster's store can fail, so readiness requires a linearizable read
+//! within two seconds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use http::HeaderValue;
 use http::header::X_CONTENT_TYPE_OPTIONS;
 
 use crate::body::Response;
-use crate::paths::plain;
-use crate::pipeline::Call;
+use crate::paths::plain_response;
+use crate::pipeline::ApiRequest;
 
-/// A store that needs longer than this is not ready (DESIGN §5: without quorum, answers come within 2 s).
-const PATIENCE: Duration = Duration::from_secs(2);
+/// A slower store is not ready. Without quorum, requests fail within 2 s (`docs/architecture.md`).
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const ROOTS: [(&str, &[&str]); 3] = [
     ("/healthz", &["ping", "log", "raft"]),
@@ -22,36 +22,36 @@ const ROOTS: [(&str, &[&str]); 3] = [
     ("/readyz", &["ping", "log", "raft", "informer-sync", "shutdown"]),
 ];
 
-pub struct Check {
+pub struct HealthEndpoint {
     root: &'static str,
     checks: &'static [&'static str],
-    /// `/readyz/raft`
-    one: Option<&'static str>,
+    /// The single requested check, such as `raft` in `/readyz/raft`.
+    selected: Option<&'static str>,
 }
 
-impl Check {
-    pub fn of(path: &str) -> Option<Check> {
+impl HealthEndpoint {
+    pub fn from_path(path: &str) -> Option<HealthEndpoint> {
         ROOTS.iter().find_map(|&(root, checks)| {
             if path == root {
-                return Some(Check { root, checks, one: None });
+                return Some(HealthEndpoint { root, checks, selected: None });
             }
             let name = path.strip_prefix(root)?.strip_prefix('/')?;
             let one = checks.iter().find(|one| **one == name)?;
-            Some(Check { root, checks, one: Some(one) })
+            Some(HealthEndpoint { root, checks, selected: Some(one) })
         })
     }
 }
 
-/// For the list of paths at `/`.
+/// Returns the check paths for the index at `/`.
 pub fn paths() -> impl Iterator<Item = String> {
     ROOTS.iter().flat_map(|&(root, checks)| checks.iter().map(move |one| format!("{root}/{one}")))
 }
 
-pub async fn answer(call: &Call, check: &Check) -> Response {
-    if let Some(name) = check.one {
-        // Who may see one check may see why it failed.
+pub async fn handle(call: &ApiRequest, check: &HealthEndpoint) -> Response {
+    if let Some(name) = check.selected {
+        // A user who may read an individual check may also see why it failed.
         return match run(call, name).await {
-            Ok(()) => plain(200, "text/plain; charset=utf-8", "ok"),
+            Ok(()) => plain_response(200, "text/plain; charset=utf-8", "ok"),
             Err(why) => text(500, format!("internal server error: {why}\n")),
         };
     }
@@ -67,7 +67,7 @@ pub async fn answer(call: &Call, check: &Check) -> Response {
             Ok(()) => lines += &format!("[+]{name} ok\n"),
             Err(why) => {
                 tracing::info!(tenant = %call.plane.tenant, check = name, why, "health check failed");
-                // As upstream: the reason is the operator's, the name is everybody's.
+                // As upstream, the response names the check, but only the log has the reason.
                 lines += &format!("[-]{name} failed: reason withheld\n");
                 all_fine = false;
             }
@@ -88,23 +88,24 @@ pub async fn answer(call: &Call, check: &Check) -> Response {
 }
 
 fn text(code: u16, body: String) -> Response {
-    let mut response = plain(code, "text/plain; charset=utf-8", body);
+    let mut response = plain_response(code, "text/plain; charset=utf-8", body);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-async fn run(call: &Call, name: &str) -> Result<(), String> {
+async fn run(call: &ApiRequest, name: &str) -> Result<(), String> {
     match name {
-        "raft" => match tokio::time::timeout(PATIENCE, call.plane.registry().group().read_index()).await {
+        "raft" => match tokio::time::timeout(STORE_TIMEOUT, call.plane.registry().group().read_index()).await
+        {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(cause)) => Err(cause.to_string()),
-            Err(_) => Err(format!("no response within {} s", PATIENCE.as_secs())),
+            Err(_) => Err(format!("no response within {} s", STORE_TIMEOUT.as_secs())),
         },
         "shutdown" if call.plane.tasks.stopping().is_cancelled() => {
             Err("process is shutting down".to_owned())
         }
-        // Answering at all is the proof for the others: there is no informer that could lag behind, since
-        // the store itself is what is read.
+        // The other checks pass if the server responds. No informer can lag, because reads use the store
+        // directly.
         _ => Ok(()),
     }
 }
@@ -115,7 +116,7 @@ mod tests {
 
     #[test]
     fn checks_have_paths_of_their_own() {
-        for (path, wanted) in [
+        for (path, expected) in [
             ("/readyz", Some(None)),
             ("/readyz/", None),
             ("/readyz/raft", Some(Some("raft"))),
@@ -123,7 +124,7 @@ mod tests {
             ("/readyzraft", None),
             ("/ready", None),
         ] {
-            assert_eq!(Check::of(path).map(|check| check.one), wanted, "{path}");
+            assert_eq!(HealthEndpoint::from_path(path).map(|check| check.selected), expected, "{path}");
         }
     }
 }

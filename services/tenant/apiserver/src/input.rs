@@ -1,19 +1,19 @@
-//! Bodies as documents: whichever encoding, checked against what the URL says they are.
+//! Decodes request bodies in any supported encoding and checks them against the kind that the URL implies.
 
 use api_kinds::{MessageId, ResourceInfo};
-use api_machinery::{Document, Field, Gvk, Reason, Status, go};
-use api_patch::{Decoded, PatchError, decode_strict, strict_error, syntax_error};
-use api_wire::yaml::{self, Reading};
+use api_machinery::{Document, FieldPath, Gvk, Status, StatusReason, go};
+use api_patch::{DecodedBody, PatchError, decode_strict, strict_error, syntax_error};
+use api_wire::yaml::{self, ParsedYaml};
 use bytes::Bytes;
 use serde_json::Value;
-use tenant_admission::Warnings;
-use tenant_client::Patch;
-use tenant_registry::{FieldValidation, Resource, Schema};
+use tenant_admission::WarningRecorder;
+use tenant_client::PatchRequest;
+use tenant_registry::{CrdSchema, FieldValidation, ResourceHandle};
 
 use crate::body::Body;
-use crate::negotiate::{ContentType, Media};
+use crate::negotiate::{ContentType, MediaType};
 use crate::options::WriteOptions;
-use crate::pipeline::Call;
+use crate::pipeline::ApiRequest;
 use crate::wire;
 
 pub const JSON_PATCH: &str = "application/json-patch+json";
@@ -21,99 +21,99 @@ pub const MERGE_PATCH: &str = "application/merge-patch+json";
 pub const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 pub const APPLY_PATCH: &str = "application/apply-patch+yaml";
 
-/// What a body must be.
+/// The expected type of a request body.
 #[derive(Clone, Copy)]
-pub struct Shape<'a> {
+pub struct ExpectedType<'a> {
     pub kind: &'a Gvk,
     pub message: MessageId,
-    /// Of a custom resource.
-    pub schema: Option<&'a Schema>,
+    /// The schema, for a custom resource.
+    pub schema: Option<&'a CrdSchema>,
 }
 
-impl<'a> Shape<'a> {
-    /// An object of this resource.
-    pub fn of(resource: &'a Resource) -> Shape<'a> {
+impl<'a> ExpectedType<'a> {
+    /// Expects an object of `resource`.
+    pub fn for_resource(resource: &'a ResourceHandle) -> ExpectedType<'a> {
         let schema = resource.custom().and_then(|custom| custom.schema());
-        Shape { schema, ..Shape::built_in(resource) }
+        ExpectedType { schema, ..ExpectedType::built_in(resource) }
     }
-    pub fn built_in(resource: &'a ResourceInfo) -> Shape<'a> {
-        Shape { kind: &resource.gvk, message: resource.message, schema: None }
+    pub fn built_in(resource: &'a ResourceInfo) -> ExpectedType<'a> {
+        ExpectedType { kind: &resource.gvk, message: resource.message, schema: None }
     }
     fn is_custom(&self) -> bool {
         self.message == api_kinds::kinds().custom()
     }
 }
 
-/// The object a request carries. Unknown and duplicate fields are warned about or
-/// refused, as `validation` says.
+/// Reads and decodes the request's object. `validation` decides whether unknown and duplicate fields are
+/// ignored, produce warnings or are rejected.
 pub async fn object(
-    call: &Call,
+    call: &ApiRequest,
     body: Body,
-    shape: &Shape<'_>,
+    shape: &ExpectedType<'_>,
     validation: FieldValidation,
 ) -> Result<Document, Status> {
     let expected = shape.kind;
     let content_type = ContentType::parse(call.header("content-type"));
     let media = content_type.media()?;
-    if media == Media::Protobuf && shape.is_custom() {
-        let accepted = [Media::Json.content_type(), Media::Yaml.content_type()];
+    if media == MediaType::Protobuf && shape.is_custom() {
+        let accepted = [MediaType::Json.content_type(), MediaType::Yaml.content_type()];
         return Err(Status::unsupported_media_type(&content_type.essence, &accepted));
     }
-    let raw = call.read(body).await?;
+    let raw = call.read_body(body).await?;
     let body = to_json(media, &raw, expected).map_err(|cause| unrecognized(expected, &cause, &raw))?;
     decode(body, &raw, shape, validation, &call.warnings)
 }
 
-struct Json {
+struct JsonBody {
     text: Bytes,
-    /// The YAML it was, whose repeated keys JSON no longer shows.
-    yaml: Option<Reading>,
+    /// The original YAML, whose duplicate keys are lost in the JSON.
+    yaml: Option<ParsedYaml>,
 }
 
-fn to_json(media: Media, raw: &Bytes, expected: &Gvk) -> Result<Json, String> {
+fn to_json(media: MediaType, raw: &Bytes, expected: &Gvk) -> Result<JsonBody, String> {
     let text = match media {
-        Media::Json => whole(raw.clone()),
-        Media::Yaml => {
+        MediaType::Json => repair_unicode(raw.clone()),
+        MediaType::Yaml => {
             let read = yaml::read(raw).map_err(|cause| cause.to_string())?;
-            return Ok(Json { text: read.value.to_string().into(), yaml: Some(read) });
+            return Ok(JsonBody { text: read.value.to_string().into(), yaml: Some(read) });
         }
-        Media::Protobuf => wire::json_of_protobuf(raw, expected)?.into(),
+        MediaType::Protobuf => wire::protobuf_to_json(raw, expected)?.into(),
     };
-    Ok(Json { text, yaml: None })
+    Ok(JsonBody { text, yaml: None })
 }
 
-/// Without half characters, which Go puts up with.
-fn whole(json: Bytes) -> Bytes {
-    api_patch::mended(&json).map_or(json, Bytes::from)
+/// Repairs invalid Unicode, which Go tolerates.
+fn repair_unicode(json: Bytes) -> Bytes {
+    api_patch::replace_lone_surrogates(&json).map_or(json, Bytes::from)
 }
 
 fn decode(
-    Json { text: json, yaml }: Json,
+    JsonBody { text: json, yaml }: JsonBody,
     raw: &Bytes,
-    shape: &Shape<'_>,
+    shape: &ExpectedType<'_>,
     validation: FieldValidation,
-    warnings: &Warnings,
+    warnings: &WarningRecorder,
 ) -> Result<Document, Status> {
     let expected = shape.kind;
-    let given = type_of(&json).map_err(|why| unrecognized(expected, &why, raw))?;
+    let given = parse_type_meta(&json).map_err(|why| unrecognized(expected, &why, raw))?;
     if shape.is_custom() && given.kind.is_empty() {
         let cause = format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(&json));
         return Err(unrecognized(expected, &cause, raw));
     }
-    let gvk = given.or(expected).map_err(|why| unrecognized(expected, &why, raw))?;
+    let gvk = given.with_defaults(expected).map_err(|why| unrecognized(expected, &why, raw))?;
     let as_given = |cause: &str| {
         let (Gvk { kind, version, .. }, wanted) = (&gvk, &expected.kind);
         Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {wanted}: {cause}"))
     };
     if shape.is_custom() {
-        // Any kind will do for decoding a custom object; it is judged like a field.
+        // A custom object decodes with any kind. The kind is validated later, like a field.
         check_type(&Gvk { kind: expected.kind.clone(), ..gvk.clone() }, shape, &as_given)?;
     } else {
         check_type(&gvk, shape, &as_given)?;
     }
     let json = if *json == *b"null" { Bytes::from_static(b"{}") } else { json };
-    let Decoded { mut document, mut problems } =
-        decode_strict(shape.message, &json).map_err(|cause| match cause {
+    let DecodedBody { mut document, strict_errors: mut problems } = decode_strict(shape.message, &json)
+        .map_err(|cause| match cause {
             PatchError::Malformed(why) => as_given(&why),
             other => other.to_status(),
         })?;
@@ -123,18 +123,19 @@ fn decode(
     match validation {
         FieldValidation::Ignore => {}
         FieldValidation::Warn => {
-            let repeated = yaml.map(|read| read.repeated).unwrap_or_default();
+            let repeated = yaml.map(|read| read.duplicate_keys).unwrap_or_default();
             repeated.into_iter().chain(problems).for_each(|problem| warnings.add(problem));
         }
         FieldValidation::Strict => {
-            problems.splice(..0, yaml.and_then(|read| read.problem()));
+            problems.splice(..0, yaml.and_then(|read| read.strict_error()));
             if !problems.is_empty() {
                 return Err(as_given(&strict_error(&problems)));
             }
         }
     }
     if shape.is_custom() && gvk.kind != expected.kind {
-        let error = Field::new("kind").invalid(gvk.kind.to_string(), format!("must be {}", expected.kind));
+        let error =
+            FieldPath::new("kind").invalid(gvk.kind.to_string(), format!("must be {}", expected.kind));
         return Err(Status::invalid(&expected.group, &gvk.kind, document.name(), &[error]));
     }
     document.set("apiVersion", expected.api_version());
@@ -144,15 +145,15 @@ fn decode(
 
 /// `apiVersion` and `kind` of a body, empty where they are not given.
 #[derive(Default)]
-struct Given {
+struct TypeMeta {
     api_version: String,
     kind: String,
 }
 
-impl Given {
-    /// What is absent is taken from where the body was sent.
-    fn or(self, expected: &Gvk) -> Result<Gvk, String> {
-        let Given { api_version, kind } = self;
+impl TypeMeta {
+    /// Fills in missing values from `expected`.
+    fn with_defaults(self, expected: &Gvk) -> Result<Gvk, String> {
+        let TypeMeta { api_version, kind } = self;
         let api_version = api_version.strip_prefix('/').unwrap_or(&api_version);
         let kind = if kind.is_empty() { expected.kind.to_string() } else { kind };
         if api_version.is_empty() {
@@ -162,20 +163,20 @@ impl Given {
     }
 }
 
-/// An error is in upstream's words.
-fn type_of(json: &[u8]) -> Result<Given, String> {
+/// Extracts `apiVersion` and `kind`. Errors use upstream's wording.
+fn parse_type_meta(json: &[u8]) -> Result<TypeMeta, String> {
     let wrong = |why: String| format!("couldn't get version/kind; json parse error: {why}");
     let malformed = |cause: serde_json::Error| wrong(syntax_error(json).unwrap_or_else(|| cause.to_string()));
     if json.trim_ascii_start().first() != Some(&b'{') {
         return match serde_json::from_slice(json).map_err(malformed)? {
-            Value::Null => Ok(Given::default()),
+            Value::Null => Ok(TypeMeta::default()),
             other => Err(wrong(format!(
                 "json: cannot unmarshal {} into Go value of type struct {{ APIVersion string \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }}",
                 go::json_type(&other)
             ))),
         };
     }
-    let Typed(api_version, kind) = serde_json::from_slice(json).map_err(malformed)?;
+    let RawTypeMeta(api_version, kind) = serde_json::from_slice(json).map_err(malformed)?;
     let text = |name: &str, value: Value| match value {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text),
@@ -184,22 +185,25 @@ fn type_of(json: &[u8]) -> Result<Given, String> {
             Err(wrong(format!("json: cannot unmarshal {found} into Go struct field .{name} of type string")))
         }
     };
-    Ok(Given { api_version: text("apiVersion", api_version)?, kind: text("kind", kind)? })
+    Ok(TypeMeta { api_version: text("apiVersion", api_version)?, kind: text("kind", kind)? })
 }
 
-/// The two members that every object has, of an object that may have them more than once: the last ones count.
-struct Typed(Value, Value);
+/// Raw `apiVersion` and `kind`. If a key is repeated, the last value wins.
+struct RawTypeMeta(Value, Value);
 
-impl<'de> serde::Deserialize<'de> for Typed {
-    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Typed, D::Error> {
-        struct Members;
-        impl<'de> serde::de::Visitor<'de> for Members {
-            type Value = Typed;
+impl<'de> serde::Deserialize<'de> for RawTypeMeta {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<RawTypeMeta, D::Error> {
+        struct TypeMetaVisitor;
+        impl<'de> serde::de::Visitor<'de> for TypeMetaVisitor {
+            type Value = RawTypeMeta;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("an object")
             }
-            fn visit_map<A: serde::de::MapAccess<'de>>(self, mut members: A) -> Result<Typed, A::Error> {
-                let mut typed = Typed(Value::Null, Value::Null);
+            fn visit_map<A: serde::de::MapAccess<'de>>(
+                self,
+                mut members: A,
+            ) -> Result<RawTypeMeta, A::Error> {
+                let mut typed = RawTypeMeta(Value::Null, Value::Null);
                 while let Some(name) = members.next_key::<std::borrow::Cow<'_, str>>()? {
                     match &*name {
                         "apiVersion" => typed.0 = members.next_value()?,
@@ -210,12 +214,12 @@ impl<'de> serde::Deserialize<'de> for Typed {
                 Ok(typed)
             }
         }
-        from.deserialize_map(Members)
+        from.deserialize_map(TypeMetaVisitor)
     }
 }
 
-/// What is given must be what the URL means.
-fn check_type(gvk: &Gvk, shape: &Shape<'_>, as_given: &dyn Fn(&str) -> Status) -> Result<(), Status> {
+/// Checks that the body's type matches the type that the URL implies.
+fn check_type(gvk: &Gvk, shape: &ExpectedType<'_>, as_given: &dyn Fn(&str) -> Status) -> Result<(), Status> {
     let expected = shape.kind;
     let (version, wanted) = (gvk.api_version(), expected.api_version());
     if gvk == expected || (gvk.kind == expected.kind && is_alias(&version, expected)) {
@@ -229,7 +233,7 @@ fn check_type(gvk: &Gvk, shape: &Shape<'_>, as_given: &dyn Fn(&str) -> Status) -
     }
     let Gvk { kind, version: of, .. } = gvk;
     Err(as_given(&if is_known {
-        // The package in which upstream has its own form of the kind.
+        // The Go package of upstream's internal version of the kind.
         let group = expected.group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
         format!("converting ({of}.{kind}) to ({group}.{}): unknown conversion", expected.kind)
     } else {
@@ -237,10 +241,10 @@ fn check_type(gvk: &Gvk, shape: &Shape<'_>, as_given: &dyn Fn(&str) -> Status) -
     }))
 }
 
-/// Where upstream keeps the kinds it knows, which its errors name.
+/// The source location of upstream's scheme, which appears in its error messages.
 const SCHEME: &str = "pkg/api/legacyscheme/scheme.go:30";
 
-/// Bodies of verbs that are older than their groups: evictions and delete options come as either.
+/// Returns true for kinds that are accepted under several API versions: Eviction and DeleteOptions.
 fn is_alias(api_version: &str, expected: &Gvk) -> bool {
     matches!(
         (&*expected.kind, api_version),
@@ -248,7 +252,7 @@ fn is_alias(api_version: &str, expected: &Gvk) -> bool {
     )
 }
 
-/// Upstream's words for a body whose kind nobody could make out.
+/// Builds upstream's error for a body whose kind cannot be determined.
 fn unrecognized(expected: &Gvk, cause: &str, raw: &[u8]) -> Status {
     const SHOWN: usize = 30;
     let dots = if raw.len() > SHOWN { " ..." } else { "" };
@@ -267,20 +271,21 @@ fn unrecognized(expected: &Gvk, cause: &str, raw: &[u8]) -> Status {
     ))
 }
 
-/// `DeleteOptions` if the request has a body. Of any group, since clients send their resource's.
-pub async fn delete_options(call: &Call, body: Body) -> Result<Option<Value>, Status> {
-    let raw = call.read(body).await?;
+/// Decodes `DeleteOptions` if the request has a body. Any group is accepted, because clients send their
+/// resource's group.
+pub async fn delete_options(call: &ApiRequest, body: Body) -> Result<Option<Value>, Status> {
+    let raw = call.read_body(body).await?;
     if raw.is_empty() {
         return Ok(None);
     }
     let expected = Gvk::new("", "v1", "DeleteOptions");
     let media = ContentType::parse(call.header("content-type")).media()?;
     let json = to_json(media, &raw, &expected).map_err(Status::bad_request)?.text;
-    let given = type_of(&json).map_err(Status::bad_request)?;
-    let says_version = !given.api_version.is_empty();
-    let gvk = given.or(&expected).map_err(Status::bad_request)?;
+    let given = parse_type_meta(&json).map_err(Status::bad_request)?;
+    let has_version = !given.api_version.is_empty();
+    let gvk = given.with_defaults(&expected).map_err(Status::bad_request)?;
     if gvk.kind != expected.kind {
-        let version = if says_version { gvk.api_version() } else { "meta.k8s.io/v1".to_owned() };
+        let version = if has_version { gvk.api_version() } else { "meta.k8s.io/v1".to_owned() };
         let kind = &gvk.kind;
         return Err(Status::bad_request(if *kind == "Status" {
             format!("converting ({version}.{kind}) to (v1.DeleteOptions): unknown conversion")
@@ -293,7 +298,7 @@ pub async fn delete_options(call: &Call, body: Body) -> Result<Option<Value>, St
     let json = if *json == *b"null" { Bytes::from_static(b"{}") } else { json };
     let kinds = api_kinds::kinds();
     let message = kinds.kind_message(&expected).map_or(kinds.custom(), |message| message.id);
-    // Not read strictly: what it does not know is ignored.
+    // Unknown fields are ignored here.
     let decoded = decode_strict(message, &json).map_err(|cause| match cause {
         PatchError::Malformed(why) => Status::bad_request(why),
         other => other.to_status(),
@@ -301,13 +306,13 @@ pub async fn delete_options(call: &Call, body: Body) -> Result<Option<Value>, St
     Ok(Some(decoded.document.into_value()))
 }
 
-/// A patch by its content type.
+/// Decodes a patch according to its content type.
 pub async fn patch(
-    call: &Call,
+    call: &ApiRequest,
     body: Body,
     strategic: bool,
     options: &WriteOptions,
-) -> Result<Patch, Status> {
+) -> Result<PatchRequest, Status> {
     let kind = ContentType::parse(call.header("content-type")).essence;
     let mut accepted = vec![JSON_PATCH, MERGE_PATCH];
     if strategic {
@@ -318,17 +323,20 @@ pub async fn patch(
         if !strategic {
             return Err(Status::unsupported_media_type(&kind, &accepted));
         }
-        let mut status = Status::failure(415, Reason::UnsupportedMediaType, "415: Unsupported Media Type");
+        let mut status =
+            Status::failure(415, StatusReason::UnsupportedMediaType, "415: Unsupported Media Type");
         status.details = Some(Default::default());
         return Err(status);
     }
-    let raw = call.read(body).await?;
+    let raw = call.read_body(body).await?;
     if kind == APPLY_PATCH {
         let refuse = |cause: String| Status::bad_request(format!("error decoding YAML: {cause}"));
         let unread = |cause: &dyn std::fmt::Display| format!("error converting YAML to JSON: {cause}");
         let read = yaml::read(&raw).map_err(|cause| refuse(unread(&cause)))?;
-        match (options.field_validation, read.problem()) {
-            (FieldValidation::Warn, _) => read.repeated.iter().for_each(|key| call.warnings.add(key.clone())),
+        match (options.field_validation, read.strict_error()) {
+            (FieldValidation::Warn, _) => {
+                read.duplicate_keys.iter().for_each(|key| call.warnings.add(key.clone()))
+            }
             (FieldValidation::Strict, Some(why)) => {
                 return Err(Status::bad_request(format!("error strict decoding YAML: {}", unread(&why))));
             }
@@ -343,22 +351,22 @@ pub async fn patch(
             }
         };
         let manager = options.field_manager.clone().unwrap_or_default();
-        return Ok(Patch::Apply { document, manager, force: options.force });
+        return Ok(PatchRequest::Apply { document, manager, force: options.force });
     }
     let strategic = kind == STRATEGIC_PATCH;
     let refuse = |why: String| {
         Status::bad_request(if strategic { why } else { format!("error decoding patch: {why}") })
     };
-    let (value, duplicates) = api_patch::parse(&whole(raw)).map_err(refuse)?;
+    let (value, duplicates) = api_patch::parse(&repair_unicode(raw)).map_err(refuse)?;
     if kind == JSON_PATCH {
         let operations = operations(value).map_err(refuse)?;
-        if operations.len() > OPERATIONS {
+        if operations.len() > MAX_PATCH_OPERATIONS {
             return Err(Status::too_large(format!(
-                "The allowed maximum operations in a JSON patch is {OPERATIONS}, got {}",
+                "The allowed maximum operations in a JSON patch is {MAX_PATCH_OPERATIONS}, got {}",
                 operations.len()
             )));
         }
-        return Ok(Patch::Json(Value::Array(operations)));
+        return Ok(PatchRequest::Json(Value::Array(operations)));
     }
     let changes = match value {
         Value::Null if strategic => Value::Object(Default::default()),
@@ -369,17 +377,17 @@ pub async fn patch(
     match options.field_validation {
         FieldValidation::Warn => duplicates.into_iter().for_each(|problem| call.warnings.add(problem)),
         FieldValidation::Strict if !duplicates.is_empty() => {
-            let shown = go::plain(&changes);
-            let error = Field::new("patch").invalid(shown, strict_error(&duplicates));
+            let shown = go::format_value(&changes);
+            let error = FieldPath::new("patch").invalid(shown, strict_error(&duplicates));
             return Err(Status::invalid("", "", "", &[error]));
         }
         _ => {}
     }
-    Ok(if strategic { Patch::Strategic(changes) } else { Patch::Merge(changes) })
+    Ok(if strategic { PatchRequest::Strategic(changes) } else { PatchRequest::Merge(changes) })
 }
 
 /// Upstream's bound on operations in one JSON patch.
-const OPERATIONS: usize = 10_000;
+const MAX_PATCH_OPERATIONS: usize = 10_000;
 
 fn operations(patch: Value) -> Result<Vec<Value>, String> {
     let wrong = |found: &Value, wanted: &str| {
@@ -399,6 +407,6 @@ fn not_an_object(found: &Value) -> String {
     format!("json: cannot unmarshal {} into Go value of type map[string]interface {{}}", go::json_type(found))
 }
 
-pub fn is_apply(call: &Call) -> bool {
+pub fn is_apply(call: &ApiRequest) -> bool {
     ContentType::parse(call.header("content-type")).essence == APPLY_PATCH
 }

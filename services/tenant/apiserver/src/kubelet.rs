@@ -1,17 +1,16 @@
-//! What only a kubelet can answer: logs, exec, attach, port-forward.
+//! Proxies logs, exec, attach and port-forward to kubelets.
 //!
-//! The API server finds the pod's node, dials the kubelet's HTTPS API through the node's tunnel and passes
-//! bytes on. It shows the client certificate that kubelets trust and checks the kubelet's against the
-//! cluster's CA under the node's name, so that one node cannot answer for another.
+//! The API server finds the pod's node, connects to the kubelet's HTTPS API through the node's tunnel and
+//! relays bytes. It presents the client certificate that kubelets trust. It verifies the kubelet's
+//! certificate against the cluster CA and the node name, so one node cannot impersonate another.
 //!
-//! Not here: the frames inside an exec stream, which client and kubelet settle between them (`streams`
-//! carries the bytes).
+//! Not here: the frames of an exec stream, which client and kubelet negotiate (`streams` relays the bytes).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Details, Document, Field, Gvr, Object, Reason, Status};
+use api_machinery::{Document, FieldPath, Gvr, Object, Status, StatusDetails, StatusReason};
 use futures::TryStreamExt;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderValue, Method};
@@ -20,31 +19,31 @@ use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
-use tenant_client::Access;
-use tenant_registry::{Context, GetOptions};
+use tenant_client::RequestAttributes;
+use tenant_registry::{GetOptions, RequestContext};
 
 use crate::body::{Body, Response, empty, erase, read_within};
-use crate::pipeline::{Call, Inbound};
+use crate::pipeline::{ApiRequest, RequestPayload};
 use crate::plane::ControlPlane;
-use crate::query::{Query, encode};
+use crate::query::{QueryParams, encode};
 use crate::request::ResourcePath;
 use crate::streams;
 
 pub const PODS: Gvr = Gvr::core("pods");
 pub const NODES: Gvr = Gvr::core("nodes");
 
-/// The kubelet's port where its Node does not say another.
+/// The default port, used if the Node does not report one.
 const KUBELET_PORT: u16 = 10250;
-/// Dialing through a tunnel, TLS included.
-const DIAL: Duration = Duration::from_secs(20);
-/// Of a kubelet's error text.
-const ERROR_BYTES: usize = 64 * 1024;
+/// Timeout for connecting through a tunnel, including the TLS handshake.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum size of a kubelet's error body.
+const MAX_ERROR_BYTES: usize = 64 * 1024;
 
 /// `pods/<name>/log`
-pub async fn log(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<Response, Status> {
+pub async fn log(call: &ApiRequest, at: &ResourcePath, inbound: RequestPayload) -> Result<Response, Status> {
     let query = log_query(&call.query, &at.name)?;
     let pod = get(call, &PODS, Some(&at.namespace), &at.name).await?;
-    let container = container_of(&pod, call.query.get("container").unwrap_or_default())?;
+    let container = select_container(&pod, call.query.get("container").unwrap_or_default())?;
     let Some(node) = pod.get_str("spec.nodeName").filter(|node| !node.is_empty()) else {
         // Upstream: a pod without a node has logged nothing yet.
         return Ok(text(empty()));
@@ -53,10 +52,10 @@ pub async fn log(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<Res
         format!("/containerLogs/{}/{}/{}", encode(&at.namespace), encode(&at.name), encode(&container));
     let target = if query.is_empty() { path } else { format!("{path}?{query}") };
     let at_node = address(&call.plane, node).await?;
-    let kubelet = Kubelet::connect(&call.plane, node, at_node).await;
-    let mut kubelet = kubelet.map_err(|failed| failed.get(&target))?;
+    let kubelet = KubeletConnection::connect(&call.plane, node, at_node).await;
+    let mut kubelet = kubelet.map_err(|failed| failed.to_get_status(&target))?;
     let response = kubelet.send(Method::GET, &target).await?;
-    let response = check(response, &at.name).await?;
+    let response = check_log_response(response, &at.name).await?;
     if streams::is_websocket(&call.headers) {
         let chunks = response.into_body().into_data_stream().map_err(|cause| cause.to_string());
         return streams::send_websocket(
@@ -76,11 +75,15 @@ fn text(body: Body) -> Response {
 }
 
 /// `exec`, `attach` and `portforward`: an upgraded connection from end to end.
-pub async fn stream(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<Response, Status> {
+pub async fn stream(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    inbound: RequestPayload,
+) -> Result<Response, Status> {
     if call.info.verb != "create" {
-        // A WebSocket can only be opened by GET, which is authorized as `get`; running things in a pod is no
-        // reading, so the right to create is needed whichever way it is asked for (upstream since 1.35).
-        let access = Access { verb: "create".to_owned(), ..call.info.access() };
+        // A WebSocket is opened with GET, which is authorized as `get`. Running commands in a pod is not a
+        // read, so `create` is required for every method (upstream since 1.35).
+        let access = RequestAttributes { verb: "create".to_owned(), ..call.info.access() };
         call.plane.authority.require(&call.user, &access)?;
     }
     let pod = get(call, &PODS, Some(&at.namespace), &at.name).await?;
@@ -100,7 +103,7 @@ pub async fn stream(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<
                 "cannot exec into a container in a completed pod; current phase is {phase}"
             )));
         }
-        let container = container_of(&pod, call.query.get("container").unwrap_or_default())?;
+        let container = select_container(&pod, call.query.get("container").unwrap_or_default())?;
         let query = stream_query(&call.query, at.subresource == "exec")?;
         format!("/{}/{namespace}/{name}/{}?{query}", at.subresource, encode(&container))
     };
@@ -109,12 +112,14 @@ pub async fn stream(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<
     };
     let at_node = address(&call.plane, node).await?;
     streams::require_upgrade(call)?;
-    let kubelet = Kubelet::connect(&call.plane, node, at_node).await.map_err(|failed| failed.dialing())?;
+    let kubelet = KubeletConnection::connect(&call.plane, node, at_node)
+        .await
+        .map_err(|failed| failed.to_dial_status())?;
     streams::tunnel(call, inbound.upgrade, kubelet, &target).await
 }
 
-/// Exec's parameters as the kubelet names them.
-fn stream_query(query: &Query, exec: bool) -> Result<String, Status> {
+/// Translates exec and attach parameters to the kubelet's names.
+fn stream_query(query: &QueryParams, exec: bool) -> Result<String, Status> {
     let mut parts = Vec::new();
     for (ours, theirs) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")] {
         if query.flag(ours) {
@@ -135,8 +140,8 @@ fn stream_query(query: &Query, exec: bool) -> Result<String, Status> {
     Ok(parts.join("&"))
 }
 
-/// `PodLogOptions`, validated and in the kubelet's words.
-fn log_query(query: &Query, pod: &str) -> Result<String, Status> {
+/// Validates `PodLogOptions` and translates them to the kubelet's query.
+fn log_query(query: &QueryParams, pod: &str) -> Result<String, Status> {
     let mut errors = Vec::new();
     let mut parts = Vec::new();
     for name in ["follow", "previous", "timestamps"] {
@@ -144,22 +149,23 @@ fn log_query(query: &Query, pod: &str) -> Result<String, Status> {
             parts.push(format!("{name}=true"));
         }
     }
-    for (name, least, words) in [
+    for (name, min, message) in [
         ("tailLines", 0, "must be greater than or equal to 0"),
         ("limitBytes", 1, "must be greater than 0"),
         ("sinceSeconds", 1, "must be greater than 0"),
     ] {
         if let Some(value) = query.int(name)? {
-            if value < least {
-                errors.push(Field::new(name).invalid(value, words));
+            if value < min {
+                errors.push(FieldPath::new(name).invalid(value, message));
             }
             parts.push(format!("{name}={value}"));
         }
     }
-    if let Some(since) = query.text("sinceTime") {
-        if query.text("sinceSeconds").is_some() {
+    if let Some(since) = query.non_empty("sinceTime") {
+        if query.non_empty("sinceSeconds").is_some() {
             errors.push(
-                Field::default().forbidden("at most one of `sinceTime` or `sinceSeconds` may be specified"),
+                FieldPath::default()
+                    .forbidden("at most one of `sinceTime` or `sinceSeconds` may be specified"),
             );
         }
         if since.parse::<jiff::Timestamp>().is_err() {
@@ -168,8 +174,8 @@ fn log_query(query: &Query, pod: &str) -> Result<String, Status> {
         parts.push(format!("sinceTime={}", encode(since)));
     }
     if query.get("stream").is_some() {
-        // Of a feature that is off by default.
-        errors.push(Field::new("stream").forbidden("may not be specified"));
+        // This parameter belongs to a feature gate that is off by default.
+        errors.push(FieldPath::new("stream").forbidden("may not be specified"));
     }
     if !errors.is_empty() {
         return Err(Status::invalid("", "PodLogOptions", pod, &errors));
@@ -177,19 +183,22 @@ fn log_query(query: &Query, pod: &str) -> Result<String, Status> {
     Ok(parts.join("&"))
 }
 
-/// The container meant, or what upstream says when that is not clear.
-fn container_of(pod: &Document, asked: &str) -> Result<String, Status> {
+/// Selects the container, or returns upstream's error if the name is invalid or ambiguous.
+fn select_container(pod: &Document, requested: &str) -> Result<String, Status> {
     let names = |path: &str| -> Vec<String> {
         let items = pod.get_array(path).iter();
         items.filter_map(|one| one.get("name").and_then(Value::as_str)).map(str::to_owned).collect()
     };
     let (plain, init) = (names("spec.containers"), names("spec.initContainers"));
-    if !asked.is_empty() {
+    if !requested.is_empty() {
         let ephemeral = names("spec.ephemeralContainers");
-        if [&plain, &init, &ephemeral].iter().any(|list| list.iter().any(|one| one == asked)) {
-            return Ok(asked.to_owned());
+        if [&plain, &init, &ephemeral].iter().any(|list| list.iter().any(|one| one == requested)) {
+            return Ok(requested.to_owned());
         }
-        return Err(Status::bad_request(format!("container {asked} is not valid for pod {}", pod.name())));
+        return Err(Status::bad_request(format!(
+            "container {requested} is not valid for pod {}",
+            pod.name()
+        )));
     }
     match plain.as_slice() {
         [only] => Ok(only.clone()),
@@ -208,91 +217,101 @@ fn container_of(pod: &Document, asked: &str) -> Result<String, Status> {
     }
 }
 
-/// An object taken apart, read under the caller's identity.
-pub async fn get(call: &Call, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Document, Status> {
-    let ctx = Context::of(call.user.clone());
+/// Reads an object as the caller and parses it.
+pub async fn get(
+    call: &ApiRequest,
+    of: &Gvr,
+    namespace: Option<&str>,
+    name: &str,
+) -> Result<Document, Status> {
+    let ctx = RequestContext::for_user(call.user.clone());
     let object = call.plane.registry().get(&ctx, of, namespace, name, &GetOptions::default()).await?;
-    taken_apart(&object)
+    parse_stored(&object)
 }
 
-pub fn taken_apart(object: &Arc<Object>) -> Result<Document, Status> {
+pub fn parse_stored(object: &Arc<Object>) -> Result<Document, Status> {
     object.to_document().map_err(|cause| {
         tracing::error!(error = %cause, "failed to parse stored object");
         Status::internal("a stored object cannot be read")
     })
 }
 
-/// What a kubelet has to say about a log, if it is one.
-async fn check(response: http::Response<Body>, pod: &str) -> Result<http::Response<Body>, Status> {
+/// Returns a successful log response unchanged and converts any other to a `Status`.
+async fn check_log_response(
+    response: http::Response<Body>,
+    pod: &str,
+) -> Result<http::Response<Body>, Status> {
     let code = response.status().as_u16();
     if (200..=206).contains(&code) {
         return Ok(response);
     }
-    let body = read_within(response.into_body(), ERROR_BYTES).await.unwrap_or_default();
-    Err(refusal(code, String::from_utf8_lossy(&body).into_owned(), pod))
+    let body = read_within(response.into_body(), MAX_ERROR_BYTES).await.unwrap_or_default();
+    Err(log_error_status(code, String::from_utf8_lossy(&body).into_owned(), pod))
 }
 
-/// A kubelet's refusal in the words of upstream, which passes on few of the kubelet's own.
-fn refusal(code: u16, said: String, pod: &str) -> Status {
-    let (reason, words) = match code {
-        400 => return Status::bad_request(said),
-        500 => return Status::internal(said),
-        401 => {
-            (Reason::Unauthorized, "the server has asked for the client to provide credentials".to_owned())
-        }
-        403 => (Reason::Forbidden, said),
-        404 => (Reason::NotFound, "the server could not find the requested resource".to_owned()),
-        503 => {
-            (Reason::ServiceUnavailable, "the server is currently unable to handle the request".to_owned())
-        }
+/// Converts a kubelet error to upstream's wording, which rarely includes the kubelet's own message.
+fn log_error_status(code: u16, body: String, pod: &str) -> Status {
+    let (reason, message) = match code {
+        400 => return Status::bad_request(body),
+        500 => return Status::internal(body),
+        401 => (
+            StatusReason::Unauthorized,
+            "the server has asked for the client to provide credentials".to_owned(),
+        ),
+        403 => (StatusReason::Forbidden, body),
+        404 => (StatusReason::NotFound, "the server could not find the requested resource".to_owned()),
+        503 => (
+            StatusReason::ServiceUnavailable,
+            "the server is currently unable to handle the request".to_owned(),
+        ),
         code if code > 500 => (
-            Reason::InternalError,
-            format!("an error on the server ({said:?}) has prevented the request from succeeding"),
+            StatusReason::InternalError,
+            format!("an error on the server ({body:?}) has prevented the request from succeeding"),
         ),
         code => {
-            let words = format!(
+            let message = format!(
                 "the server responded with the status code {code} but did not return more information"
             );
-            (Reason::Unknown, words)
+            (StatusReason::Unknown, message)
         }
     };
-    let mut status = Status::failure(code, reason, format!("{words} ( pods/log {pod})"));
+    let mut status = Status::failure(code, reason, format!("{message} ( pods/log {pod})"));
     status.details =
-        Some(Details { name: pod.to_owned(), kind: "pods/log".to_owned(), ..Details::default() });
+        Some(StatusDetails { name: pod.to_owned(), kind: "pods/log".to_owned(), ..StatusDetails::default() });
     status
 }
 
 /// One connection to one kubelet.
-pub struct Kubelet {
+pub struct KubeletConnection {
     sender: SendRequest<Body>,
     authority: String,
 }
 
-/// Why there is none, to be worded by who wanted it.
-pub struct Unreachable {
+/// A failure to connect to a kubelet. The caller chooses the message format.
+pub struct KubeletDialError {
     address: SocketAddr,
     cause: String,
 }
 
-impl Unreachable {
-    /// As Go's HTTP client words a failed GET: what people find when they search for it.
-    fn get(&self, target: &str) -> Status {
+impl KubeletDialError {
+    /// Formats the error like a failed GET in Go's HTTP client, so that users can search for it.
+    fn to_get_status(&self, target: &str) -> Status {
         Status::unclassified(format!("Get \"https://{}{target}\": {}", self.address, self.cause))
     }
-    fn dialing(&self) -> Status {
+    fn to_dial_status(&self) -> Status {
         Status::unclassified(format!("error dialing backend: {}", self.cause))
     }
-    pub fn proxying(&self) -> Status {
+    pub fn to_proxy_status(&self) -> Status {
         Status::unavailable(format!("error trying to reach service: {}", self.cause))
     }
 }
 
-/// Where the kubelet of `node` listens.
+/// Returns the address of the kubelet on `node`.
 pub async fn address(plane: &Arc<ControlPlane>, node: &str) -> Result<SocketAddr, Status> {
     let options = GetOptions { resource_version: "0".to_owned() };
-    let object = plane.registry().get(&Context::default(), &NODES, None, node, &options).await?;
-    let document = taken_apart(&object)?;
-    address_of(&document).ok_or_else(|| {
+    let object = plane.registry().get(&RequestContext::default(), &NODES, None, node, &options).await?;
+    let document = parse_stored(&object)?;
+    preferred_address(&document).ok_or_else(|| {
         let known = document.get_array("status.addresses").iter();
         let known: Vec<String> = known
             .map(|one| {
@@ -305,22 +324,24 @@ pub async fn address(plane: &Arc<ControlPlane>, node: &str) -> Result<SocketAddr
     })
 }
 
-impl Kubelet {
-    /// Dials the kubelet of `node` at its [`address`] and shakes hands with it.
+impl KubeletConnection {
+    /// Connects to the kubelet of `node` at `address` and performs the TLS and HTTP handshakes.
     pub async fn connect(
         plane: &Arc<ControlPlane>,
         node: &str,
         address: SocketAddr,
-    ) -> Result<Kubelet, Unreachable> {
-        let failed = |cause: String| Unreachable { address, cause };
+    ) -> Result<KubeletConnection, KubeletDialError> {
+        let failed = |cause: String| KubeletDialError { address, cause };
         let authority = address.to_string();
         let attempt = async {
             if !plane.egress.may_reach_inside(address) {
-                // Whoever may write a node's status would be led to what only the node itself may reach.
+                // Otherwise a user who can write a node's status could reach addresses that only the node may
+                // reach.
                 return Err(format!("dial tcp {address}: address not allowed"));
             }
             if tenant_auth::is_api_server_name(node) {
-                // Its certificate would be ours: a node could lead us back to ourselves, with our own rights.
+                // The API server's own certificate would match, so a node could route us back to ourselves
+                // with our own permissions.
                 return Err(format!("node name {node:?} is the API server's own"));
             }
             let stream = dial(plane, node, address).await?;
@@ -333,12 +354,12 @@ impl Kubelet {
                 .map_err(|cause| format!("tls: {cause}"))?;
             handshake(plane, tls).await
         };
-        let sender = match tokio::time::timeout(DIAL, attempt).await {
+        let sender = match tokio::time::timeout(DIAL_TIMEOUT, attempt).await {
             Ok(Ok(sender)) => sender,
             Ok(Err(cause)) => return Err(failed(cause)),
             Err(_) => return Err(failed(format!("dial tcp {authority}: i/o timeout"))),
         };
-        Ok(Kubelet { sender, authority })
+        Ok(KubeletConnection { sender, authority })
     }
 
     /// Sends a request without a body.
@@ -352,7 +373,7 @@ impl Kubelet {
         self.forward(request).await
     }
 
-    /// Sends a request made elsewhere; its target is a path.
+    /// Sends a prepared request whose target is a path.
     pub async fn forward(&mut self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let response = self.sender.send_request(request).await.map_err(|cause| {
             Status::internal(format!("error sending request to https://{}: {cause}", self.authority))
@@ -365,12 +386,12 @@ impl Kubelet {
     }
 }
 
-/// A raw stream to something that `node` can reach.
+/// Opens a raw stream to `address` through the tunnel of `node`.
 pub async fn dial(
     plane: &Arc<ControlPlane>,
     node: &str,
     address: SocketAddr,
-) -> Result<Box<dyn tenant_client::Stream>, String> {
+) -> Result<Box<dyn tenant_client::NodeStream>, String> {
     let Some(dialer) = &plane.dialer else {
         return Err(format!("dial tcp {address}: no tunnel to node {node:?}"));
     };
@@ -386,14 +407,14 @@ where
         .await
         .map_err(|cause| cause.to_string())?;
     plane.tasks.spawn(async move {
-        // How it ended is told to whoever waits for the response.
+        // Connection errors also reach the caller that awaits the response.
         let _ = connection.with_upgrades().await;
     });
     Ok(sender)
 }
 
-/// Where a node's kubelet listens: the internal address first, for tunnels end inside the node.
-fn address_of(node: &Document) -> Option<SocketAddr> {
+/// Returns the kubelet's address. Prefers the internal IP, because tunnels end inside the node.
+fn preferred_address(node: &Document) -> Option<SocketAddr> {
     let addresses = node.get_array("status.addresses");
     let ip = ["InternalIP", "ExternalIP"].iter().find_map(|wanted| {
         addresses
@@ -401,9 +422,9 @@ fn address_of(node: &Document) -> Option<SocketAddr> {
             .filter(|one| one.get("type").and_then(Value::as_str) == Some(wanted))
             .find_map(|one| one.get("address").and_then(Value::as_str)?.parse::<IpAddr>().ok())
     })?;
-    let said =
+    let reported =
         node.get_i64("status.daemonEndpoints.kubeletEndpoint.Port").and_then(|port| u16::try_from(port).ok());
-    let port = said.filter(|port| *port != 0).unwrap_or(KUBELET_PORT);
+    let port = reported.filter(|port| *port != 0).unwrap_or(KUBELET_PORT);
     Some(SocketAddr::new(ip, port))
 }
 
@@ -413,7 +434,7 @@ fn client_config(plane: &Arc<ControlPlane>) -> Result<Arc<rustls::ClientConfig>,
     }
     let pki = plane.pki();
     let identity = pki
-        // No group: kubelets know this name, and to the API server itself it is nobody much.
+        // No groups: kubelets authorize this name, and it has no special permissions on the API server.
         .issue_client("kube-apiserver-kubelet-client", &[], base_net::pki::YEAR)
         .map_err(|cause| cause.to_string())?;
     let config = base_net::tls::client(pki.ca_pem(), Some(&identity), &["http/1.1"])
@@ -437,8 +458,8 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_chosen_or_asked_for() {
-        for (containers, init, asked, wanted) in [
+    fn selects_container_or_requires_a_name() {
+        for (containers, init, requested, expected) in [
             (&["a"][..], &[][..], "", Ok("a")),
             (&["a", "b"], &[], "b", Ok("b")),
             (&["a"], &["i"], "i", Ok("i")),
@@ -458,17 +479,17 @@ mod tests {
             ),
             (&["a"], &[], "x", Err("container x is not valid for pod web")),
         ] {
-            let got = container_of(&pod(containers, init), asked);
+            let got = select_container(&pod(containers, init), requested);
             assert_eq!(
                 got.map_err(|status| status.message),
-                wanted.map(str::to_owned).map_err(str::to_owned)
+                expected.map(str::to_owned).map_err(str::to_owned)
             );
         }
     }
 
     #[test]
-    fn few_of_a_kubelets_words_are_passed_on() {
-        for (code, said, wanted) in [
+    fn maps_kubelet_errors_to_upstream_messages() {
+        for (code, body, expected) in [
             (400, "waiting to start", "waiting to start"),
             (
                 404,
@@ -482,14 +503,14 @@ mod tests {
                 "an error on the server (\"oh\") has prevented the request from succeeding ( pods/log web)",
             ),
         ] {
-            let status = refusal(code, said.to_owned(), "web");
-            assert_eq!((status.code, status.message.as_str()), (code, wanted));
+            let status = log_error_status(code, body.to_owned(), "web");
+            assert_eq!((status.code, status.message.as_str()), (code, expected));
         }
     }
 
     #[test]
     fn parameters_are_translated_for_the_kubelet() {
-        for (raw, wanted) in [
+        for (raw, expected) in [
             ("follow=true&tailLines=5&timestamps=true", Ok("follow=true&timestamps=true&tailLines=5")),
             ("sinceTime=2026-11-30T21%3A00%3A00Z", Ok("sinceTime=2026-11-30T21%3A00%3A00Z")),
             ("tailLines=-1", Err(422)),
@@ -498,10 +519,10 @@ mod tests {
             ("stream=Stdout", Err(422)),
             ("sinceSeconds=1&sinceTime=2026-11-30T21:00:00Z", Err(422)),
         ] {
-            let got = log_query(&Query::parse(Some(raw)), "web").map_err(|status| status.code);
-            assert_eq!(got, wanted.map(str::to_owned), "{raw}");
+            let got = log_query(&QueryParams::parse(Some(raw)), "web").map_err(|status| status.code);
+            assert_eq!(got, expected.map(str::to_owned), "{raw}");
         }
-        for (raw, exec, wanted) in [
+        for (raw, exec, expected) in [
             (
                 "stdin=true&stdout=true&tty=false&command=sh&command=-c&command=a%20b",
                 true,
@@ -511,8 +532,8 @@ mod tests {
             ("stdout=true", false, Ok("output=1")),
             ("command=sh", true, Err(400)),
         ] {
-            let got = stream_query(&Query::parse(Some(raw)), exec).map_err(|status| status.code);
-            assert_eq!(got, wanted.map(str::to_owned), "{raw}");
+            let got = stream_query(&QueryParams::parse(Some(raw)), exec).map_err(|status| status.code);
+            assert_eq!(got, expected.map(str::to_owned), "{raw}");
         }
     }
 }

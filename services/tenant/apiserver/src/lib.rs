@@ -1,15 +1,16 @@
-//! HTTP for one cluster: what `kubectl`, client-go and kubelets talk to.
+//! The Kubernetes API server of one cluster: the HTTP interface for `kubectl`, client-go and kubelets.
 //!
-//! [`ControlPlane`] is one cluster's API server; many live in one process. Start there, then read
-//! `pipeline`, which is the one path every request takes: authenticate, flow control, impersonate,
-//! authorize, route, and an answer or a `Status` in the encoding the client asked for. `request` reads
-//! URLs, `negotiate` reads `Accept`, `resources` maps verbs onto `tenant-registry`, `watch` streams,
-//! `kubelet` and `proxy` reach nodes through the cluster's tunnels. [`LocalClient`] is the same path without
-//! HTTP, for the loops that run beside it.
+//! [`ControlPlane`] is one cluster's API server; many of them run in one process. Start there, then read
+//! `pipeline`, the path that every request takes: authentication and impersonation, flow control,
+//! authorization, routing, and finally a response or a `Status` in the encoding that the client requested.
+//! `request` parses URLs, `negotiate` parses `Accept`, `resources` maps verbs to `tenant-registry`, `watch`
+//! streams events, and `kubelet` and `proxy` reach nodes through the cluster's tunnels. [`LocalClient`] takes
+//! the same path without HTTP, for controllers in the same process.
 //!
-//! An idle cluster costs a few kilobytes: no task, no timer, no buffer waits for its requests.
+//! An idle cluster costs a few kilobytes: it has no tasks, timers or buffers.
 //!
-//! Not here: what a kind does (`tenant-registry`), who may do it (`tenant-auth`), SNI routing (`fleet`).
+//! Not here: the behavior of each kind (`tenant-registry`), authentication and authorization rules
+//! (`tenant-auth`), and SNI routing (`fleet`).
 
 mod aggregate;
 mod availability;
@@ -22,26 +23,26 @@ mod discovery;
 mod encode;
 mod flow;
 mod frames;
-mod header;
 mod health;
-mod home;
+mod hibernation_stub;
+mod history;
 mod input;
 mod kubelet;
 mod links;
 mod lists;
 mod local;
+mod loopback;
 mod metrics;
 mod mount;
 mod negotiate;
 mod openapi;
 mod options;
-mod past;
 mod paths;
 mod pipeline;
 mod plane;
 mod proxy;
 mod query;
-mod renewal;
+mod rbac_reconciliation;
 mod request;
 mod resource_metrics;
 mod resources;
@@ -53,15 +54,15 @@ mod token_use;
 mod watch;
 mod wire;
 
-pub use availability::keep as keep_availability;
-pub use body::{Body, BodyError, Request, Response, erase, while_read, while_sent};
+pub use availability::run as keep_availability;
+pub use body::{Body, BodyError, Request, Response, erase, hold_while_streaming, with_stall_timeout};
 pub use connection::{AcceptError, PeerCertificates, serve_connection};
-pub use header::{Header, refusal};
+pub use hibernation_stub::{HibernationStub, error_response};
+pub use history::HISTORY_PREFIX;
 pub use local::LocalClient;
-pub use mount::Mount;
-pub use past::HISTORY_PREFIX;
-pub use plane::{Config, ControlPlane, StartError};
-pub use renewal::renew_roles;
+pub use mount::MountedService;
+pub use plane::{ControlPlane, ControlPlaneConfig, StartError};
+pub use rbac_reconciliation::reconcile_rbac;
 
-/// What `/version` says.
+/// The Kubernetes version that `/version` reports.
 pub const VERSION: &str = "v1.36.0";

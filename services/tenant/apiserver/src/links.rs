@@ -1,28 +1,28 @@
-//! Links in proxied pages, led back through the proxy.
+//! Rewrites links in proxied HTML pages so that they point through the proxy.
 //!
-//! A page behind `…/pods/web/proxy/` that links to `/about` means its own server and not this one. [`Links`] says
-//! where such a link leads from outside; [`Page`] finds the links of an HTML page while it passes by, and changes
-//! nothing else in it. A page needs no more memory than its longest tag.
+//! A link to `/about` in a page behind `…/pods/web/proxy/` refers to the backend, not the API server.
+//! `LinkRewriter` rewrites one link. `HtmlRewriter` finds the links in a streamed page and changes nothing
+//! else. It needs no more memory than the longest tag.
 //!
-//! Facts: upstream's `k8s.io/apimachinery/pkg/util/proxy/transport.go`.
+//! Upstream: `k8s.io/apimachinery/pkg/util/proxy/transport.go`.
 
 use std::io::Write;
 
 use bytes::Bytes;
 use flate2::write::GzDecoder;
 
-/// What links of one answer are relative to.
+/// Rewrites the links of one proxied response.
 #[derive(Debug, Clone)]
-pub struct Links {
+pub struct LinkRewriter {
     /// The proxy's own path, without a slash at its end.
     pub base: String,
-    /// What the server behind may call itself: its address, and the name the client asked for.
+    /// Host names that refer to the backend: its address and the host that the client requested.
     pub hosts: [String; 2],
 }
 
-impl Links {
-    /// Where a link leads from outside. `None` if it stays as it is: relative ones do, and those to other servers.
-    pub fn lead(&self, link: &str) -> Option<String> {
+impl LinkRewriter {
+    /// Returns the rewritten link, or `None` for relative links and links to other servers.
+    pub fn rewrite(&self, link: &str) -> Option<String> {
         let rest = ["http://", "https://", "//"].iter().find_map(|start| link.strip_prefix(start));
         let path = match rest {
             Some(rest) => {
@@ -42,7 +42,7 @@ impl Links {
 }
 
 /// Attributes that hold a link, by element.
-const LINKING: [(&str, &[&str]); 25] = [
+const LINK_ATTRIBUTES: [(&str, &[&str]); 25] = [
     ("a", &["href"]),
     ("applet", &["codebase"]),
     ("area", &["href"]),
@@ -70,74 +70,74 @@ const LINKING: [(&str, &[&str]); 25] = [
     ("video", &["poster", "src"]),
 ];
 /// Elements whose content is no HTML.
-const RAW: [&str; 9] =
+const RAW_TEXT_ELEMENTS: [&str; 9] =
     ["iframe", "noembed", "noframes", "noscript", "script", "style", "textarea", "title", "xmp"];
 /// A longer tag is passed on as it is.
-const TAG_BYTES: usize = 8 * 1024;
-/// Unpacked at a time: a thousandth of what may come of it.
-const PACKED_BYTES: usize = 1024;
+const MAX_TAG_BYTES: usize = 8 * 1024;
+/// Compressed bytes decoded per step. They can expand a thousandfold.
+const GZIP_CHUNK_BYTES: usize = 1024;
 
-/// An HTML page that passes by.
-pub struct Page {
-    links: Links,
-    packed: Option<GzDecoder<Vec<u8>>>,
-    /// Read and not passed on: the beginning of a tag, most of the time nothing.
-    held: Vec<u8>,
-    inside: Inside,
+/// A streaming rewriter for one HTML page.
+pub struct HtmlRewriter {
+    links: LinkRewriter,
+    decoder: Option<GzDecoder<Vec<u8>>>,
+    /// Input that has not been emitted yet: the start of a tag, usually empty.
+    pending: Vec<u8>,
+    state: ParserState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Inside {
+enum ParserState {
     Text,
     Comment,
     /// Until the end tag of this element.
     Raw(&'static str),
-    /// Of a tag that is too long to be held.
-    Passing,
+    /// Inside a tag that is too long to buffer.
+    OversizedTag,
 }
 
-impl Page {
-    pub fn new(links: Links, gzip: bool) -> Page {
-        let packed = gzip.then(|| GzDecoder::new(Vec::new()));
-        Page { links, packed, held: Vec::new(), inside: Inside::Text }
+impl HtmlRewriter {
+    pub fn new(links: LinkRewriter, gzip: bool) -> HtmlRewriter {
+        let codec = gzip.then(|| GzDecoder::new(Vec::new()));
+        HtmlRewriter { links, decoder: codec, pending: Vec::new(), state: ParserState::Text }
     }
 
-    /// Takes from `bytes`, which are the next as they came, as many as are to be looked at together, and gives what
-    /// of the page can be passed on. A page that was packed leaves unpacked.
+    /// Consumes a prefix of `bytes` and returns the output that is ready. Compressed input produces
+    /// uncompressed output.
     pub fn push(&mut self, bytes: &mut Bytes) -> std::io::Result<Vec<u8>> {
         let mut out = Vec::new();
-        match self.packed.take() {
+        match self.decoder.take() {
             None => self.read(&std::mem::take(bytes), &mut out),
-            Some(mut packed) => {
-                packed.write_all(&bytes.split_to(bytes.len().min(PACKED_BYTES)))?;
-                self.read(&std::mem::take(packed.get_mut()), &mut out);
-                self.packed = Some(packed);
+            Some(mut codec) => {
+                codec.write_all(&bytes.split_to(bytes.len().min(GZIP_CHUNK_BYTES)))?;
+                self.read(&std::mem::take(codec.get_mut()), &mut out);
+                self.decoder = Some(codec);
             }
         }
         Ok(out)
     }
 
-    pub fn end(mut self) -> std::io::Result<Vec<u8>> {
+    pub fn finish(mut self) -> std::io::Result<Vec<u8>> {
         let mut out = Vec::new();
-        if let Some(packed) = self.packed.take() {
-            let rest = packed.finish()?;
+        if let Some(codec) = self.decoder.take() {
+            let rest = codec.finish()?;
             self.read(&rest, &mut out);
         }
-        out.append(&mut self.held);
+        out.append(&mut self.pending);
         Ok(out)
     }
 
     fn read(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
-        self.held.extend_from_slice(bytes);
-        let held = std::mem::take(&mut self.held);
+        self.pending.extend_from_slice(bytes);
+        let held = std::mem::take(&mut self.pending);
         let mut rest = held.as_slice();
         while let Some(taken) = self.step(rest, out) {
             rest = &rest[taken..];
         }
-        self.held = rest.to_vec();
+        self.pending = rest.to_vec();
     }
 
-    /// Passes on the next piece of `rest` and says how long it was; `None` when more has to be read first.
+    /// Emits the next token of `rest` and returns its length, or `None` if more input is needed.
     fn step(&mut self, rest: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         if rest.is_empty() {
             return None;
@@ -146,56 +146,58 @@ impl Page {
             out.extend_from_slice(&rest[..len]);
             Some(len)
         };
-        // Up to where `end` begins, or all but what may be its beginning.
+        // Returns the length up to `end`. If `end` is not found, excludes a suffix that could be its start.
         let until = |end: &[u8]| match find(rest, end) {
             Some(at) => (at, true),
             None => (rest.len().saturating_sub(end.len() - 1), false),
         };
-        match self.inside {
-            Inside::Comment => {
+        match self.state {
+            ParserState::Comment => {
                 let (len, over) = until(b"-->");
                 if over {
-                    self.inside = Inside::Text;
+                    self.state = ParserState::Text;
                     return pass(len + 3);
                 }
                 if len == 0 { None } else { pass(len) }
             }
-            Inside::Raw(name) => {
+            ParserState::Raw(name) => {
                 let (len, over) = until(format!("</{name}").as_bytes());
                 if over {
-                    self.inside = Inside::Text;
+                    self.state = ParserState::Text;
                     return pass(len + 2);
                 }
                 if len == 0 { None } else { pass(len) }
             }
-            Inside::Passing => match rest.iter().position(|byte| *byte == b'>') {
+            ParserState::OversizedTag => match rest.iter().position(|byte| *byte == b'>') {
                 Some(at) => {
-                    self.inside = Inside::Text;
+                    self.state = ParserState::Text;
                     pass(at + 1)
                 }
                 None => pass(rest.len()),
             },
-            Inside::Text if rest[0] != b'<' => {
+            ParserState::Text if rest[0] != b'<' => {
                 pass(rest.iter().position(|byte| *byte == b'<').unwrap_or(rest.len()))
             }
-            Inside::Text => match rest.get(1)? {
+            ParserState::Text => match rest.get(1)? {
                 b'!' if rest.len() < 4 => None,
                 b'!' if rest.starts_with(b"<!--") => {
-                    self.inside = Inside::Comment;
+                    self.state = ParserState::Comment;
                     pass(4)
                 }
                 first if first.is_ascii_alphabetic() => {
                     let Some(len) = tag_len(rest) else {
-                        if rest.len() < TAG_BYTES {
+                        if rest.len() < MAX_TAG_BYTES {
                             return None;
                         }
-                        self.inside = Inside::Passing;
+                        self.state = ParserState::OversizedTag;
                         return pass(rest.len());
                     };
                     let tag = &rest[..len];
                     let name = tag_name(tag);
-                    if let Some(raw) = RAW.iter().find(|raw| name.eq_ignore_ascii_case(raw.as_bytes())) {
-                        self.inside = Inside::Raw(raw);
+                    if let Some(raw) =
+                        RAW_TEXT_ELEMENTS.iter().find(|raw| name.eq_ignore_ascii_case(raw.as_bytes()))
+                    {
+                        self.state = ParserState::Raw(raw);
                     }
                     self.write(tag, out);
                     Some(len)
@@ -205,10 +207,11 @@ impl Page {
         }
     }
 
-    /// A whole start tag, with its links led elsewhere.
+    /// Writes a complete start tag with its links rewritten.
     fn write(&self, tag: &[u8], out: &mut Vec<u8>) {
         let name = tag_name(tag);
-        let linking = LINKING.iter().find(|(element, _)| name.eq_ignore_ascii_case(element.as_bytes()));
+        let linking =
+            LINK_ATTRIBUTES.iter().find(|(element, _)| name.eq_ignore_ascii_case(element.as_bytes()));
         let Some((_, linking)) = linking else { return out.extend_from_slice(tag) };
         let mut done = 0;
         for (attribute, value) in attributes(tag) {
@@ -216,7 +219,7 @@ impl Page {
                 continue;
             }
             if let Some(to) =
-                std::str::from_utf8(&tag[value.clone()]).ok().and_then(|link| self.links.lead(link))
+                std::str::from_utf8(&tag[value.clone()]).ok().and_then(|link| self.links.rewrite(link))
             {
                 out.extend_from_slice(&tag[done..value.start]);
                 out.extend_from_slice(to.as_bytes());
@@ -227,12 +230,12 @@ impl Page {
     }
 }
 
-/// Letters in any case.
-fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
-    bytes.windows(wanted.len()).position(|window| window.eq_ignore_ascii_case(wanted))
+/// Finds `needle`, ignoring ASCII case.
+fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
+    bytes.windows(needle.len()).position(|window| window.eq_ignore_ascii_case(needle))
 }
 
-/// Up to and with its `>`, which may stand in quotes before.
+/// Returns the tag's length including its closing `>`. A `>` inside quotes does not close it.
 fn tag_len(tag: &[u8]) -> Option<usize> {
     let mut quote = None;
     for (at, byte) in tag.iter().enumerate() {
@@ -257,10 +260,10 @@ fn tag_name(tag: &[u8]) -> &[u8] {
     tag.get(1..end.unwrap_or(tag.len())).unwrap_or_default()
 }
 
-type Place = std::ops::Range<usize>;
+type ByteRange = std::ops::Range<usize>;
 
-/// Where the attributes of a whole tag and their values are; those without a value are left out.
-fn attributes(tag: &[u8]) -> Vec<(Place, Place)> {
+/// Returns the name and value ranges of a complete tag's attributes, skipping those without a value.
+fn attributes(tag: &[u8]) -> Vec<(ByteRange, ByteRange)> {
     let mut found = Vec::new();
     let mut at = 1 + tag_name(tag).len();
     let ends = |from: usize, is_end: &dyn Fn(u8) -> bool| {
@@ -271,7 +274,7 @@ fn attributes(tag: &[u8]) -> Vec<(Place, Place)> {
         let name_end = ends(name, &|byte| byte.is_ascii_whitespace() || matches!(byte, b'=' | b'/' | b'>'));
         let equals = ends(name_end, &|byte| !byte.is_ascii_whitespace());
         if tag.get(equals) != Some(&b'=') {
-            // At least one byte further, or an odd one would stop the search.
+            // Always advance, so that an unexpected byte cannot stall the loop.
             at = name_end.max(at + 1);
             continue;
         }
@@ -290,11 +293,11 @@ fn attributes(tag: &[u8]) -> Vec<(Place, Place)> {
 mod tests {
     use super::*;
 
-    fn links() -> Links {
-        Links { base: "/p/proxy".to_owned(), hosts: ["10.1.1.1:80".to_owned(), "api:6443".to_owned()] }
+    fn links() -> LinkRewriter {
+        LinkRewriter { base: "/p/proxy".to_owned(), hosts: ["10.1.1.1:80".to_owned(), "api:6443".to_owned()] }
     }
 
-    fn all(page: &mut Page, piece: &[u8]) -> Vec<u8> {
+    fn all(page: &mut HtmlRewriter, piece: &[u8]) -> Vec<u8> {
         let mut piece = Bytes::copy_from_slice(piece);
         let mut passed = Vec::new();
         while !piece.is_empty() {
@@ -305,7 +308,7 @@ mod tests {
 
     #[test]
     fn links_lead_through_the_proxy() {
-        for (link, wanted) in [
+        for (link, expected) in [
             ("/a", Some("/p/proxy/a")),
             ("/", Some("/p/proxy/")),
             ("/a/?q=/b#c", Some("/p/proxy/a/?q=/b#c")),
@@ -321,13 +324,13 @@ mod tests {
             ("", None),
             ("mailto:a@b", None),
         ] {
-            assert_eq!(links().lead(link).as_deref(), wanted, "{link:?}");
+            assert_eq!(links().rewrite(link).as_deref(), expected, "{link:?}");
         }
     }
 
     #[test]
     fn pages_keep_all_but_their_links() {
-        for (page, wanted) in [
+        for (page, expected) in [
             ("<a href=\"/rewriteme\">test</a>", "<a href=\"/p/proxy/rewriteme\">test</a>"),
             ("<A HREF='/x' title=\"/y>\">", "<A HREF='/p/proxy/x' title=\"/y>\">"),
             ("<img alt src=/x longdesc = \"/y\"/>", "<img alt src=/p/proxy/x longdesc = \"/p/proxy/y\"/>"),
@@ -343,18 +346,18 @@ mod tests {
             ("<a =\"/x\" href=\"é/\" / = >", "<a =\"/x\" href=\"é/\" / = >"),
         ] {
             for size in [1, 3, 1000] {
-                let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-                packed.write_all(page.as_bytes()).unwrap();
-                for (sent, gzip) in [(page.as_bytes().to_vec(), false), (packed.finish().unwrap(), true)] {
-                    let mut passing = Page::new(links(), gzip);
+                let mut codec = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+                codec.write_all(page.as_bytes()).unwrap();
+                for (sent, gzip) in [(page.as_bytes().to_vec(), false), (codec.finish().unwrap(), true)] {
+                    let mut passing = HtmlRewriter::new(links(), gzip);
                     let mut got = Vec::new();
                     for piece in sent.chunks(size) {
                         got.extend(all(&mut passing, piece));
                     }
-                    got.extend(passing.end().unwrap());
+                    got.extend(passing.finish().unwrap());
                     assert_eq!(
                         String::from_utf8(got).unwrap(),
-                        wanted,
+                        expected,
                         "in pieces of {size}, packed: {gzip}"
                     );
                 }
@@ -363,28 +366,28 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_without_an_end_is_not_held_for_ever() {
-        let mut page = Page::new(links(), false);
+    fn unterminated_tag_is_not_buffered_forever() {
+        let mut page = HtmlRewriter::new(links(), false);
         let mut passed = 0;
         for _ in 0..100 {
             passed += all(&mut page, &[b"<a href=\"", [b'x'; 8000].as_slice()].concat()).len();
-            assert!(page.held.len() <= TAG_BYTES + 9000, "{}", page.held.len());
+            assert!(page.pending.len() <= MAX_TAG_BYTES + 9000, "{}", page.pending.len());
         }
-        assert_eq!(passed + page.end().unwrap().len(), 100 * 8009);
+        assert_eq!(passed + page.finish().unwrap().len(), 100 * 8009);
     }
 
     #[test]
-    fn a_page_that_unpacks_to_very_much_comes_in_pieces() {
-        let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-        packed.write_all(&vec![b' '; 50 << 20]).unwrap();
-        let mut bomb = Bytes::from(packed.finish().unwrap());
-        let mut page = Page::new(links(), true);
+    fn gzip_bomb_is_decompressed_in_chunks() {
+        let mut codec = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+        codec.write_all(&vec![b' '; 50 << 20]).unwrap();
+        let mut bomb = Bytes::from(codec.finish().unwrap());
+        let mut page = HtmlRewriter::new(links(), true);
         let mut passed = 0;
         while !bomb.is_empty() {
             let piece = page.push(&mut bomb).unwrap().len();
             assert!(piece <= 2 << 20, "{piece} bytes at once");
             passed += piece;
         }
-        assert_eq!(passed + page.end().unwrap().len(), 50 << 20);
+        assert_eq!(passed + page.finish().unwrap().len(), 50 << 20);
     }
 }

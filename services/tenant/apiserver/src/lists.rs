@@ -1,11 +1,11 @@
-//! Lists as answers: small ones whole, large ones piece by piece.
+//! Encodes list responses: small ones in one buffer, large ones as a stream.
 //!
-//! A list may be far larger than what a cell has to spare: a hundred clients that each read 100 MB at their own
-//! pace must not take 10 GB. So JSON is made from the stored bytes while it is sent, most of it without a copy.
-//! Protobuf begins with a length: it is made twice, once to be measured, unless there is room to keep it. What
-//! can only be made whole (YAML, indented JSON, tables) takes that room or is refused for the moment.
+//! A list can exceed a cell's spare memory: a hundred slow clients that each read 100 MB must not use 10 GB.
+//! JSON is therefore produced from the stored bytes while it is sent, mostly without copying. Protobuf starts
+//! with a length, so it is encoded twice unless the memory budget allows buffering it. Formats that must be
+//! buffered (YAML, indented JSON, tables) reserve from that budget or fail with 429.
 //!
-//! Not here: which objects are listed (`tenant-registry`).
+//! Not here: selecting the objects (`tenant-registry`).
 
 use std::io::Write;
 use std::sync::{Arc, LazyLock};
@@ -20,90 +20,102 @@ use http::HeaderValue;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, VARY};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use tenant_registry::{List, Resource, Scan};
+use tenant_registry::{ListScan, ObjectList, ResourceHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::body::{BodyError, Response, stream, while_read};
-use crate::encode::{self, Form, GZIP_FROM_BYTES, PARTIAL, PARTIAL_LIST, partial_metadata};
-use crate::negotiate::{Media, Shape};
-use crate::tables::{self, Include};
+use crate::body::{BodyError, Response, stream, with_stall_timeout};
+use crate::encode::{self, GZIP_MIN_BYTES, PARTIAL, PARTIAL_LIST, ResponseFormat, partial_metadata};
+use crate::negotiate::{MediaType, Representation};
+use crate::tables::{self, IncludeObject};
 use crate::wire;
 
-/// Up to here a list is one piece, with its length in the headers.
-const WHOLE_BYTES: usize = 128 * 1024;
+/// Lists up to this size are sent in one buffer, with a `Content-Length`.
+const MAX_UNSTREAMED_BYTES: usize = 128 * 1024;
 
-/// What a piece holds at least; also when others get their turn.
-const PIECE_BYTES: usize = 64 * 1024;
+/// Target chunk size. The task also yields after this many bytes.
+const CHUNK_BYTES: usize = 64 * 1024;
 
-/// A body this long is sent from where it is stored.
-const LENT_BYTES: usize = 16 * 1024;
+/// Objects of at least this size are sent from storage without a copy.
+const ZERO_COPY_MIN_BYTES: usize = 16 * 1024;
 
-/// Room of the process for large answers that are in memory as a whole.
-const ROOM_KIB: usize = 96 * 1024;
+/// Process-wide memory budget for large buffered responses.
+const BUFFER_BUDGET_KIB: usize = 96 * 1024;
 
-/// What a row of a table takes, without the object.
+/// Estimated size of a table row without its object.
 const ROW_BYTES: usize = 2 * 1024;
 
-static ROOM: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(ROOM_KIB)));
+static BUFFER_BUDGET: LazyLock<Arc<Semaphore>> =
+    LazyLock::new(|| Arc::new(Semaphore::new(BUFFER_BUDGET_KIB)));
 
 /// A list, or one page of it, in the form the client chose.
-pub async fn answer(form: &Form, resource: &Resource, list: List) -> Result<Response, Status> {
-    answer_scan(form, resource, list, Scan::default()).await
+pub async fn respond(
+    form: &ResponseFormat,
+    resource: &ResourceHandle,
+    list: ObjectList,
+) -> Result<Response, Status> {
+    respond_with_scan(form, resource, list, ListScan::default()).await
 }
 
-/// [`answer`] of a list whose items go on in `rest`. JSON does not wait for those.
-pub async fn answer_scan(
-    form: &Form,
-    resource: &Resource,
-    list: List,
-    mut rest: Scan,
+/// Like `respond`, for a list whose items continue in `rest`. JSON streaming starts before those are read.
+pub async fn respond_with_scan(
+    form: &ResponseFormat,
+    resource: &ResourceHandle,
+    list: ObjectList,
+    mut rest: ListScan,
 ) -> Result<Response, Status> {
     let shape = form.chosen.shape;
-    let mut items = Items { metadata: metadata(&list), resource: resource.clone(), shape, list };
-    if form.chosen.media == Media::Json && !form.chosen.pretty && shape != Shape::Table {
-        while items.stored_bytes() <= WHOLE_BYTES {
+    let mut items = ListEncoder { metadata: metadata(&list), resource: resource.clone(), shape, list };
+    if form.chosen.media == MediaType::Json && !form.chosen.pretty && shape != Representation::Table {
+        while items.stored_bytes() <= MAX_UNSTREAMED_BYTES {
             match rest.next() {
                 Some(more) => items.list.items.extend(more?),
                 None => return encode::finish(form, 200, items.json(), &items.gvk()),
             }
         }
-        return Ok(piecewise(form, Media::Json, json_pieces(items, rest)));
+        return Ok(streamed_response(form, MediaType::Json, json_chunks(items, rest)));
     }
     rest.append_to(&mut items.list)?;
     let stored = items.stored_bytes();
     match form.chosen.media {
-        _ if shape == Shape::Table => {
-            let each =
-                if form.include == Include::Object { stored } else { items.list.items.len() * ROW_BYTES };
-            let room = room_or_later(each)?;
+        _ if shape == Representation::Table => {
+            let each = if form.include == IncludeObject::Object {
+                stored
+            } else {
+                items.list.items.len() * ROW_BYTES
+            };
+            let permit = reserve_or_reject(each)?;
             let list = &items.list;
             let json = tables::render(resource, &list.items, list, form.include, true, form.now);
-            Ok(holding(encode::table(form, 200, json), room))
+            Ok(with_reservation(encode::table(form, 200, json), permit))
         }
-        Media::Protobuf if stored <= WHOLE_BYTES => {
-            Ok(encode::bytes(form.gzip, 200, Media::Protobuf.content_type(), items.protobuf().await?))
+        MediaType::Protobuf if stored <= MAX_UNSTREAMED_BYTES => {
+            Ok(encode::bytes(form.gzip, 200, MediaType::Protobuf.content_type(), items.protobuf().await?))
         }
-        Media::Protobuf => match room(stored) {
-            Some(room) => {
-                let whole =
-                    encode::bytes(form.gzip, 200, Media::Protobuf.content_type(), items.protobuf().await?);
-                Ok(holding(whole, Some(room)))
+        MediaType::Protobuf => match try_reserve(stored) {
+            Some(permit) => {
+                let whole = encode::bytes(
+                    form.gzip,
+                    200,
+                    MediaType::Protobuf.content_type(),
+                    items.protobuf().await?,
+                );
+                Ok(with_reservation(whole, Some(permit)))
             }
             None => {
                 let lengths = items.protobuf_lengths().await?;
                 let head = wire::protobuf_list_head(&items.gvk(), &items.metadata, lengths.iter().copied())?;
-                Ok(piecewise(form, Media::Protobuf, protobuf_pieces(head, items)))
+                Ok(streamed_response(form, MediaType::Protobuf, protobuf_chunks(head, items)))
             }
         },
-        // Taken apart to be written again, it is several times its size.
+        // Parsing and re-encoding takes several times the stored size.
         _ => {
-            let room = if stored > WHOLE_BYTES { room_or_later(stored * 4)? } else { None };
-            Ok(holding(encode::finish(form, 200, items.json(), &items.gvk())?, room))
+            let permit = if stored > MAX_UNSTREAMED_BYTES { reserve_or_reject(stored * 4)? } else { None };
+            Ok(with_reservation(encode::finish(form, 200, items.json(), &items.gvk())?, permit))
         }
     }
 }
 
-fn metadata(list: &List) -> Value {
+fn metadata(list: &ObjectList) -> Value {
     let mut metadata = json!({"resourceVersion": list.revision.to_string()});
     if let Some(token) = &list.continue_token {
         metadata["continue"] = json!(token);
@@ -114,37 +126,37 @@ fn metadata(list: &List) -> Value {
     metadata
 }
 
-/// Room for `bytes`, at most for all there is; `None` while others have it.
-fn room(bytes: usize) -> Option<OwnedSemaphorePermit> {
-    let kib = u32::try_from(bytes.div_ceil(1024).min(ROOM_KIB)).ok()?;
-    ROOM.clone().try_acquire_many_owned(kib).ok()
+/// Reserves `bytes`, capped at the whole budget. Returns `None` if not enough is free.
+fn try_reserve(bytes: usize) -> Option<OwnedSemaphorePermit> {
+    let kib = u32::try_from(bytes.div_ceil(1024).min(BUFFER_BUDGET_KIB)).ok()?;
+    BUFFER_BUDGET.clone().try_acquire_many_owned(kib).ok()
 }
 
-fn room_or_later(bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Status> {
-    if bytes <= WHOLE_BYTES {
+fn reserve_or_reject(bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    if bytes <= MAX_UNSTREAMED_BYTES {
         return Ok(None);
     }
-    room(bytes).map(Some).ok_or_else(|| {
+    try_reserve(bytes).map(Some).ok_or_else(|| {
         Status::too_many_requests("too many large lists are being answered, please try again later", 1)
     })
 }
 
-/// Until the last byte of `response` has been taken.
-fn holding(response: Response, room: Option<OwnedSemaphorePermit>) -> Response {
-    match room {
+/// Holds the reservation until the last byte of `response` has been read.
+fn with_reservation(response: Response, permit: Option<OwnedSemaphorePermit>) -> Response {
+    match permit {
         None => response,
-        Some(room) => response.map(|body| {
-            // In pieces, so that the end is not taken before it can be sent.
+        Some(permit) => response.map(|body| {
+            // Split into chunks, so that the last one is not read before it can be sent.
             let pieces = body.into_data_stream().flat_map(|whole| futures::stream::iter(slices(whole)));
-            while_read(stream(pieces.map(move |piece| {
-                let _held = &room;
+            with_stall_timeout(stream(pieces.map(move |piece| {
+                let _held = &permit;
                 piece
             })))
         }),
     }
 }
 
-fn slices(whole: Piece) -> impl Iterator<Item = Piece> + Send {
+fn slices(whole: ChunkResult) -> impl Iterator<Item = ChunkResult> + Send {
     let (mut rest, mut failed) = match whole {
         Ok(bytes) => (bytes, None),
         Err(cause) => (Bytes::new(), Some(cause)),
@@ -153,25 +165,25 @@ fn slices(whole: Piece) -> impl Iterator<Item = Piece> + Send {
         if rest.is_empty() {
             return failed.take().map(Err);
         }
-        Some(Ok(rest.split_to(rest.len().min(PIECE_BYTES))))
+        Some(Ok(rest.split_to(rest.len().min(CHUNK_BYTES))))
     })
 }
 
-/// The objects of a list and how they look.
-struct Items {
-    list: List,
+/// The objects of a list and their output representation.
+struct ListEncoder {
+    list: ObjectList,
     metadata: Value,
-    resource: Resource,
-    shape: Shape,
+    resource: ResourceHandle,
+    shape: Representation,
 }
 
-impl Items {
+impl ListEncoder {
     fn stored_bytes(&self) -> usize {
         self.list.items.iter().map(|item| item.body().len() + 200).sum()
     }
 
     fn gvk(&self) -> Gvk {
-        if self.shape == Shape::PartialMetadata {
+        if self.shape == Representation::PartialMetadata {
             return PARTIAL_LIST;
         }
         Gvk {
@@ -181,7 +193,7 @@ impl Items {
         }
     }
 
-    /// Items of custom resources say what they are, unlike those of typed lists.
+    /// Custom resource items include `apiVersion` and `kind`, unlike the items of typed lists.
     fn item_gvk(&self) -> Option<&Gvk> {
         self.resource.is_custom().then_some(&self.resource.gvk)
     }
@@ -206,7 +218,7 @@ impl Items {
                 out.push(b',');
             }
             match self.shape {
-                Shape::PartialMetadata => partial_metadata(item, &mut out),
+                Representation::PartialMetadata => partial_metadata(item, &mut out),
                 _ => item.write_json(self.item_gvk(), &mut out),
             }
         }
@@ -216,12 +228,12 @@ impl Items {
 
     async fn protobuf(&self) -> Result<Vec<u8>, Status> {
         let mut items = Vec::with_capacity(self.list.items.len());
-        let mut since_others = 0;
+        let mut bytes_since_yield = 0;
         for item in &self.list.items {
             items.push(self.protobuf_item(item)?);
-            since_others += item.body().len();
-            if since_others >= PIECE_BYTES {
-                since_others = 0;
+            bytes_since_yield += item.body().len();
+            if bytes_since_yield >= CHUNK_BYTES {
+                bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
         }
@@ -230,7 +242,7 @@ impl Items {
 
     fn protobuf_item(&self, item: &Object) -> Result<Vec<u8>, Status> {
         let mut json = Vec::new();
-        if self.shape == Shape::PartialMetadata {
+        if self.shape == Representation::PartialMetadata {
             partial_metadata(item, &mut json);
             wire::protobuf_item(&PARTIAL, &json)
         } else {
@@ -239,15 +251,15 @@ impl Items {
         }
     }
 
-    /// How long each item is, one at a time.
+    /// Measures the encoded length of each item without keeping the bytes.
     async fn protobuf_lengths(&self) -> Result<Vec<usize>, Status> {
         let mut lengths = Vec::with_capacity(self.list.items.len());
-        let mut since_others = 0;
+        let mut bytes_since_yield = 0;
         for item in &self.list.items {
             lengths.push(self.protobuf_item(item)?.len());
-            since_others += item.body().len();
-            if since_others >= PIECE_BYTES {
-                since_others = 0;
+            bytes_since_yield += item.body().len();
+            if bytes_since_yield >= CHUNK_BYTES {
+                bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
         }
@@ -255,30 +267,33 @@ impl Items {
     }
 }
 
-type Piece = Result<Bytes, BodyError>;
+type ChunkResult = Result<Bytes, BodyError>;
 
-/// The same bytes as [`Items::json`] and the line's end that follows them.
-fn json_pieces(mut items: Items, mut rest: Scan) -> impl Iterator<Item = Piece> + Send + 'static {
+/// Yields the same bytes as `ListEncoder::json`, followed by a newline.
+fn json_chunks(
+    mut items: ListEncoder,
+    mut rest: ListScan,
+) -> impl Iterator<Item = ChunkResult> + Send + 'static {
     let mut at_hand = std::mem::take(&mut items.list.items).into_iter();
     let mut first = true;
     let mut head = items.json_head();
-    // The end of an object that is sent from where it is stored, behind what comes before it.
-    let mut lent: Option<Bytes> = None;
+    // The tail of a zero-copy object, sent after the chunk that precedes it.
+    let mut zero_copy_tail: Option<Bytes> = None;
     let mut ended = false;
     std::iter::from_fn(move || {
-        if let Some(bytes) = lent.take() {
+        if let Some(bytes) = zero_copy_tail.take() {
             return Some(Ok(bytes));
         }
         if ended {
             return None;
         }
         let mut out = std::mem::take(&mut head);
-        out.reserve(PIECE_BYTES + LENT_BYTES);
-        while out.len() < PIECE_BYTES && lent.is_none() && !ended {
+        out.reserve(CHUNK_BYTES + ZERO_COPY_MIN_BYTES);
+        while out.len() < CHUNK_BYTES && zero_copy_tail.is_none() && !ended {
             let Some(item) = at_hand.next() else {
                 match rest.next() {
                     Some(Ok(more)) => at_hand = more.into_iter(),
-                    // Too late for a status; a body that ends early is not taken for a list.
+                    // It is too late to send a `Status`. Clients treat a truncated body as an error.
                     Some(Err(status)) => {
                         ended = true;
                         return Some(Err(BodyError::other(status.message)));
@@ -294,9 +309,9 @@ fn json_pieces(mut items: Items, mut rest: Scan) -> impl Iterator<Item = Piece> 
                 out.push(b',');
             }
             match items.shape {
-                Shape::PartialMetadata => partial_metadata(&item, &mut out),
-                _ if item.body().len() >= LENT_BYTES => {
-                    lent = Some(item.split_json(items.item_gvk(), &mut out))
+                Representation::PartialMetadata => partial_metadata(&item, &mut out),
+                _ if item.body().len() >= ZERO_COPY_MIN_BYTES => {
+                    zero_copy_tail = Some(item.split_json(items.item_gvk(), &mut out))
                 }
                 _ => item.write_json(items.item_gvk(), &mut out),
             }
@@ -305,8 +320,8 @@ fn json_pieces(mut items: Items, mut rest: Scan) -> impl Iterator<Item = Piece> 
     })
 }
 
-/// The same bytes as [`Items::protobuf`].
-fn protobuf_pieces(head: Vec<u8>, items: Items) -> impl Iterator<Item = Piece> + Send + 'static {
+/// Yields the same bytes as `ListEncoder::protobuf`.
+fn protobuf_chunks(head: Vec<u8>, items: ListEncoder) -> impl Iterator<Item = ChunkResult> + Send + 'static {
     let mut next = 0;
     let mut head = head;
     let mut ended = false;
@@ -316,7 +331,7 @@ fn protobuf_pieces(head: Vec<u8>, items: Items) -> impl Iterator<Item = Piece> +
         }
         let mut out = std::mem::take(&mut head);
         while let Some(item) = items.list.items.get(next) {
-            if out.len() >= PIECE_BYTES {
+            if out.len() >= CHUNK_BYTES {
                 return Some(Ok(out.into()));
             }
             next += 1;
@@ -325,7 +340,8 @@ fn protobuf_pieces(head: Vec<u8>, items: Items) -> impl Iterator<Item = Piece> +
                     out.extend(protobuf::item_head(encoded.len()));
                     out.extend_from_slice(&encoded);
                 }
-                // It was measured a moment ago, so this can't be; a body that ends early is not taken for one.
+                // Should not happen, because the item was just encoded to measure it. Clients treat a
+                // truncated body as an error.
                 Err(status) => {
                     ended = true;
                     return Some(Err(BodyError::other(status.message)));
@@ -338,10 +354,14 @@ fn protobuf_pieces(head: Vec<u8>, items: Items) -> impl Iterator<Item = Piece> +
     })
 }
 
-fn piecewise(form: &Form, media: Media, pieces: impl Iterator<Item = Piece> + Send + 'static) -> Response {
-    const { assert!(WHOLE_BYTES >= GZIP_FROM_BYTES) };
-    let body = if form.gzip { stream(in_turns(packed(pieces))) } else { stream(in_turns(pieces)) };
-    let mut response = Response::new(while_read(body));
+fn streamed_response(
+    form: &ResponseFormat,
+    media: MediaType,
+    pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+) -> Response {
+    const { assert!(MAX_UNSTREAMED_BYTES >= GZIP_MIN_BYTES) };
+    let body = if form.gzip { stream(yielding(gzip_chunks(pieces))) } else { stream(yielding(pieces)) };
+    let mut response = Response::new(with_stall_timeout(body));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(media.content_type()));
     if form.gzip {
@@ -351,16 +371,20 @@ fn piecewise(form: &Form, media: Media, pieces: impl Iterator<Item = Piece> + Se
     response
 }
 
-/// Others get their turn after each piece, however fast the client reads.
-fn in_turns(pieces: impl Iterator<Item = Piece> + Send + 'static) -> impl Stream<Item = Piece> + Send {
+/// Yields to other tasks for each chunk, however fast the client reads.
+fn yielding(
+    pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+) -> impl Stream<Item = ChunkResult> + Send {
     futures::stream::iter(pieces).then(|piece| async {
         tokio::task::yield_now().await;
         piece
     })
 }
 
-/// `pieces` compressed, as much as comes of each.
-fn packed(mut pieces: impl Iterator<Item = Piece> + Send + 'static) -> impl Iterator<Item = Piece> + Send {
+/// Compresses a sequence of chunks incrementally.
+fn gzip_chunks(
+    mut pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+) -> impl Iterator<Item = ChunkResult> + Send {
     let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
     std::iter::from_fn(move || {
         loop {
@@ -370,7 +394,7 @@ fn packed(mut pieces: impl Iterator<Item = Piece> + Send + 'static) -> impl Iter
                     if let Err(cause) = packing.write_all(&piece) {
                         return Some(Err(cause));
                     }
-                    if packing.get_ref().len() >= PIECE_BYTES / 4 {
+                    if packing.get_ref().len() >= CHUNK_BYTES / 4 {
                         return Some(Ok(std::mem::take(packing.get_mut()).into()));
                     }
                 }

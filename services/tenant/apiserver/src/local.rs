@@ -1,5 +1,5 @@
-//! The API for loops of this process: the same authorization, admission and registry as over HTTP, without
-//! the bytes.
+//! The API client for in-process controllers. It uses the same authorization, admission and registry as HTTP
+//! requests, without serialization.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,23 +12,24 @@ use http::header::{ACCEPT, CONTENT_TYPE};
 use store_mvcc::Term;
 use tenant_auth::{issue_token, review};
 use tenant_client::{
-    Access, Api, CreateOptions, DeleteOptions, Elsewhere, ListOptions, ObjectList, Patch, Target, UserInfo,
-    WatchEvent, WatchOptions, WatchStream,
+    AggregatedApis, ApiClient, AuthorizationTarget, CreateOptions, DeleteOptions, ListOptions, ObjectList,
+    PatchRequest, RequestAttributes, UserInfo, WatchEvent, WatchOptions, WatchStream,
 };
-use tenant_registry::{Change, Context, GetOptions, Output, WatchItem};
+use tenant_registry::{GetOptions, RegistryResponse, RequestContext, WatchEventType, WatchItem};
 
-use crate::aggregate::{self, Remote};
-use crate::past::Admitted;
+use crate::aggregate::{self, RemoteClient};
+use crate::history::PreauthorizedUser;
 use crate::plane::ControlPlane;
 use crate::query::encode;
 use crate::{body, pipeline};
 
-/// Of an answer that a loop reads as bytes, which may be a tenant's server's: the metrics of 10,000 pods.
-const RAW_BYTES: usize = 6 << 20;
-/// Until its last byte; the loop has a worker less meanwhile.
+/// Maximum size of a raw response, which may come from a tenant's server. Enough for the metrics of 10,000
+/// pods.
+const MAX_RAW_BYTES: usize = 6 << 20;
+/// Timeout for a whole raw response. The request occupies a controller worker meanwhile.
 const RAW_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One identity's access, for as long as it leads.
+/// An in-process client for one identity. With a fence, its writes succeed only during that Raft term.
 pub struct LocalClient {
     plane: Arc<ControlPlane>,
     user: UserInfo,
@@ -38,24 +39,28 @@ pub struct LocalClient {
 
 impl LocalClient {
     pub(crate) fn new(plane: Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> LocalClient {
-        let manager = manager_of(&user.name);
+        let manager = field_manager_for(&user.name);
         LocalClient { plane, user, fence, manager }
     }
 
-    fn context(&self) -> Context {
-        Context { field_manager: self.manager.clone(), fence: self.fence, ..Context::of(self.user.clone()) }
+    fn context(&self) -> RequestContext {
+        RequestContext {
+            field_manager: self.manager.clone(),
+            fence: self.fence,
+            ..RequestContext::for_user(self.user.clone())
+        }
     }
 
     fn authorize(
         &self,
         verb: &str,
         of: &Gvr,
-        place: Place<'_>,
+        place: RequestTarget<'_>,
         fields: &FieldSelector,
     ) -> Result<(), Status> {
-        // A list or watch of one name is about that name, as it is over HTTP.
+        // As over HTTP, a list or watch that selects one name is authorized for that name.
         let name = if place.name.is_empty() { fields.single_name().unwrap_or_default() } else { place.name };
-        let target = Target::Resource {
+        let target = AuthorizationTarget::Resource {
             group: of.group.to_string(),
             version: of.version.to_string(),
             resource: of.resource.to_string(),
@@ -63,42 +68,46 @@ impl LocalClient {
             namespace: place.namespace.unwrap_or_default().to_owned(),
             name: name.to_owned(),
         };
-        let access = Access { verb: verb.to_owned(), target, fields: fields.clone() };
+        let access = RequestAttributes { verb: verb.to_owned(), target, fields: fields.clone() };
         self.plane.authority.require(&self.user, &access)
     }
 
-    /// The API of the aggregated server that has this resource, if one has.
-    fn remote(&self, of: &Gvr) -> Option<Remote<'_>> {
-        let to = aggregate::serving(&self.plane, &of.group, &of.version)?;
-        Some(Remote { plane: &self.plane, user: &self.user, to })
+    /// Returns a client for the aggregated server that serves this resource, if any.
+    fn remote(&self, of: &Gvr) -> Option<RemoteClient<'_>> {
+        let to = aggregate::api_for_group_version(&self.plane, &of.group, &of.version)?;
+        Some(RemoteClient { plane: &self.plane, user: &self.user, to })
     }
 
-    /// A request along the path of those from outside. It carries no fence, so it is not for writes to the store.
+    /// Sends a request through the HTTP pipeline. It is not fenced, so do not use it to write to the store.
     async fn request(&self, method: Method, path: &str, json: String) -> Result<Arc<[u8]>, Status> {
         let request = http::Request::builder()
             .method(method)
             .uri(path)
             .header(ACCEPT, "application/json")
             .header(CONTENT_TYPE, "application/json")
-            .extension(Admitted(self.user.clone()))
+            .extension(PreauthorizedUser(self.user.clone()))
             .body(body::full(json))
             .map_err(|cause| Status::bad_request(cause.to_string()))?;
         let exchange = Box::pin(async {
             let response = pipeline::handle(self.plane.clone(), Arc::default(), request).await;
             let code = response.status();
-            let bytes = body::read_within(response.into_body(), RAW_BYTES).await?;
-            if code.is_success() { Ok(Arc::from(&*bytes)) } else { Err(aggregate::refusal(code, &bytes)) }
+            let bytes = body::read_within(response.into_body(), MAX_RAW_BYTES).await?;
+            if code.is_success() {
+                Ok(Arc::from(&*bytes))
+            } else {
+                Err(aggregate::status_from_response(code, &bytes))
+            }
         });
-        let answer = tokio::time::timeout(RAW_TIMEOUT, exchange).await;
-        answer.unwrap_or_else(|_| Err(Status::timeout("context deadline exceeded")))
+        let result = tokio::time::timeout(RAW_TIMEOUT, exchange).await;
+        result.unwrap_or_else(|_| Err(Status::timeout("context deadline exceeded")))
     }
 
-    /// What a subresource answered, as the object it is about.
-    fn object(&self, of: &Gvr, output: Output) -> Result<Arc<Object>, Status> {
+    /// Converts a subresource's output to an object.
+    fn object(&self, of: &Gvr, output: RegistryResponse) -> Result<Arc<Object>, Status> {
         match output {
-            Output::Object(object) => Ok(object),
-            Output::Document(document) => from_document(&document),
-            Output::Status(status) if status.status == "Success" => {
+            RegistryResponse::Object(object) => Ok(object),
+            RegistryResponse::Document(document) => from_document(&document),
+            RegistryResponse::Status(status) if status.status == "Success" => {
                 let mut document = Document::default();
                 if let Some(details) = &status.details {
                     document.set("metadata.name", details.name.clone());
@@ -107,14 +116,14 @@ impl LocalClient {
                 document.set("apiVersion", of.api_version());
                 from_document(&document)
             }
-            Output::Status(status) => Err(*status),
+            RegistryResponse::Status(status) => Err(*status),
         }
     }
 }
 
-/// What a verb is on, beside the resource.
+/// The namespace, name and subresource of a request.
 #[derive(Clone, Copy, Default)]
-struct Place<'a> {
+struct RequestTarget<'a> {
     namespace: Option<&'a str>,
     name: &'a str,
     subresource: &'a str,
@@ -124,8 +133,8 @@ fn from_document(document: &Document) -> Result<Arc<Object>, Status> {
     Object::from_document(document).map(Arc::new).map_err(|cause| Status::internal(cause.to_string()))
 }
 
-/// Field managers as upstream's processes call themselves.
-fn manager_of(user: &str) -> String {
+/// Returns the field manager name that the corresponding upstream component uses.
+fn field_manager_for(user: &str) -> String {
     if user.starts_with("system:serviceaccount:kube-system:") {
         return "kube-controller-manager".to_owned();
     }
@@ -133,9 +142,9 @@ fn manager_of(user: &str) -> String {
 }
 
 #[async_trait]
-impl Api for LocalClient {
+impl ApiClient for LocalClient {
     async fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
-        let place = Place { namespace, name, ..Place::default() };
+        let place = RequestTarget { namespace, name, ..RequestTarget::default() };
         self.authorize("get", of, place, &FieldSelector::default())?;
         if let Some(remote) = self.remote(of) {
             return remote.get(of, namespace, name).await;
@@ -145,34 +154,39 @@ impl Api for LocalClient {
 
     async fn list(&self, of: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
         let namespace = options.namespace.as_deref();
-        self.authorize("list", of, Place { namespace, ..Place::default() }, &options.fields)?;
+        self.authorize("list", of, RequestTarget { namespace, ..RequestTarget::default() }, &options.fields)?;
         if let Some(remote) = self.remote(of) {
             return remote.list(of, &options).await;
         }
-        let wanted = tenant_registry::ListOptions {
+        let list_options = tenant_registry::ListOptions {
             labels: options.labels.clone(),
             fields: options.fields.clone(),
             ..tenant_registry::ListOptions::default()
         };
-        let list = self.plane.registry().list(&self.context(), of, namespace, &wanted).await?;
+        let list = self.plane.registry().list(&self.context(), of, namespace, &list_options).await?;
         Ok(ObjectList { revision: list.revision, items: list.items })
     }
 
     async fn watch(&self, of: &Gvr, options: WatchOptions) -> Result<WatchStream, Status> {
         let namespace = options.namespace.as_deref();
-        self.authorize("watch", of, Place { namespace, ..Place::default() }, &options.fields)?;
+        self.authorize(
+            "watch",
+            of,
+            RequestTarget { namespace, ..RequestTarget::default() },
+            &options.fields,
+        )?;
         if let Some(remote) = self.remote(of) {
             return remote.watch(of, &options).await;
         }
-        let wanted = tenant_registry::WatchOptions {
+        let watch_options = tenant_registry::WatchOptions {
             labels: options.labels.clone(),
             fields: options.fields.clone(),
             resource_version: options.after.to_string(),
-            // No bookmarks: they need a timer per watch, and a loop in this process resumes by listing.
+            // No bookmarks: they need a timer per watch, and in-process controllers resume by listing.
             allow_bookmarks: false,
             ..tenant_registry::WatchOptions::default()
         };
-        let watch = self.plane.registry().watch(&self.context(), of, namespace, &wanted).await?;
+        let watch = self.plane.registry().watch(&self.context(), of, namespace, &watch_options).await?;
         let events = futures::stream::unfold(Some(watch), |watch| async move {
             let mut watch = watch?;
             match watch.next().await? {
@@ -182,9 +196,9 @@ impl Api for LocalClient {
                 }
                 Ok(WatchItem::Change { change, object, .. }) => {
                     let event = match change {
-                        Change::Added => WatchEvent::Added(object),
-                        Change::Modified => WatchEvent::Modified(object),
-                        Change::Deleted => WatchEvent::Deleted(object),
+                        WatchEventType::Added => WatchEvent::Added(object),
+                        WatchEventType::Modified => WatchEvent::Modified(object),
+                        WatchEventType::Deleted => WatchEvent::Deleted(object),
                     };
                     Some((Ok(event), Some(watch)))
                 }
@@ -201,10 +215,15 @@ impl Api for LocalClient {
     ) -> Result<Arc<Object>, Status> {
         let namespace = options.namespace.as_deref();
         let Some((name, subresource)) = &options.subresource else {
-            self.authorize("create", of, Place { namespace, ..Place::default() }, &FieldSelector::default())?;
+            self.authorize(
+                "create",
+                of,
+                RequestTarget { namespace, ..RequestTarget::default() },
+                &FieldSelector::default(),
+            )?;
             if review::GROUPS.contains(&&*of.group) {
                 let (plane, namespace) = (&self.plane, namespace.unwrap_or_default());
-                let answer = review::evaluate(
+                let result = review::evaluate(
                     &of.resource,
                     &plane.authenticator,
                     &plane.authority,
@@ -212,12 +231,17 @@ impl Api for LocalClient {
                     namespace,
                     object,
                 );
-                return from_document(&answer.ok_or_else(Status::no_route)??);
+                return from_document(&result.ok_or_else(Status::no_route)??);
             }
             let written = self.plane.registry().create(&self.context(), of, namespace, object).await?;
             return Ok(written.object);
         };
-        self.authorize("create", of, Place { namespace, name, subresource }, &FieldSelector::default())?;
+        self.authorize(
+            "create",
+            of,
+            RequestTarget { namespace, name, subresource },
+            &FieldSelector::default(),
+        )?;
         let registry = self.plane.registry();
         if *subresource == "token" {
             let namespace = namespace.unwrap_or_default();
@@ -239,7 +263,7 @@ impl Api for LocalClient {
     ) -> Result<Arc<Object>, Status> {
         let (namespace, name) = (object.namespace().to_owned(), object.name().to_owned());
         let namespace = (!namespace.is_empty()).then_some(namespace.as_str());
-        let place = Place { namespace, name: &name, subresource: subresource.unwrap_or_default() };
+        let place = RequestTarget { namespace, name: &name, subresource: subresource.unwrap_or_default() };
         self.authorize("update", of, place, &FieldSelector::default())?;
         if let (Some("scale"), Some(namespace)) = (subresource, namespace)
             && let Some(remote) = self.remote(of)
@@ -268,9 +292,9 @@ impl Api for LocalClient {
         subresource: Option<&str>,
         namespace: Option<&str>,
         name: &str,
-        patch: Patch,
+        patch: PatchRequest,
     ) -> Result<Arc<Object>, Status> {
-        let place = Place { namespace, name, subresource: subresource.unwrap_or_default() };
+        let place = RequestTarget { namespace, name, subresource: subresource.unwrap_or_default() };
         self.authorize("patch", of, place, &FieldSelector::default())?;
         if subresource.is_none()
             && let Some(remote) = self.remote(of)
@@ -299,7 +323,7 @@ impl Api for LocalClient {
         self.authorize(
             "delete",
             of,
-            Place { namespace, name, ..Place::default() },
+            RequestTarget { namespace, name, ..RequestTarget::default() },
             &FieldSelector::default(),
         )?;
         if let Some(remote) = self.remote(of) {
@@ -312,7 +336,7 @@ impl Api for LocalClient {
         self.request(Method::GET, path, String::new()).await
     }
 
-    async fn elsewhere(&self) -> Elsewhere {
-        aggregate::served(&self.plane).await
+    async fn aggregated_apis(&self) -> AggregatedApis {
+        aggregate::served_resources(&self.plane).await
     }
 }

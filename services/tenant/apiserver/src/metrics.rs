@@ -1,9 +1,9 @@
-//! Prometheus metrics, with upstream's names where upstream has one.
+//! Prometheus metrics, with upstream's names where they exist.
 //!
-//! A family is empty until its first request, so an idle cluster's metrics cost next to nothing. Labels hold
-//! only what was found in the table of resources: a client cannot make up series.
+//! A family is empty until its first request, so an idle cluster's metrics cost almost nothing. Labels only
+//! contain known resources, so clients cannot create arbitrary series.
 //!
-//! Not here: the cell's own metrics (`base-telemetry`), those of flow control (`flow`).
+//! Not here: the cell's metrics (`base-telemetry`), flow control metrics (`flowcontrol`).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use prometheus_client::registry::Registry;
 use tenant_admission::WebhookMetrics;
 
 use crate::VERSION;
-use crate::flow::{FlowControl, about_bytes};
+use crate::flow::{FlowControl, estimate_bytes};
 use crate::input::APPLY_PATCH;
 use crate::request::RequestInfo;
 
-/// Upstream's buckets of `apiserver_request_duration_seconds`; the first two are none of `_sli_duration_seconds`.
+/// Upstream's buckets for `apiserver_request_duration_seconds`. `_sli_duration_seconds` omits the first two.
 const SECONDS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0,
     20.0, 30.0, 45.0, 60.0,
@@ -33,7 +33,7 @@ const SECONDS: [f64; 23] = [
 const RESPONSE_BYTES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 const EVENT_BYTES: [f64; 8] = [1024.0, 2048.0, 4096.0, 8192.0, 16384.0, 32768.0, 65536.0, 131072.0];
 
-/// What a request is about.
+/// Metric labels that describe a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
     pub verb: &'static str,
@@ -46,7 +46,8 @@ pub struct RequestLabels {
 }
 
 impl RequestLabels {
-    /// What the request's span is called: `LIST apps/v1/deployments`. As few names as there are series.
+    /// Returns the span name, such as `LIST apps/v1/deployments`. Its cardinality is bounded like that of the
+    /// series.
     pub fn span_name(&self) -> String {
         let path = [&self.group, &self.version, &self.resource, &self.subresource];
         let path: Vec<&str> = path.into_iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
@@ -55,18 +56,18 @@ impl RequestLabels {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct DryRun {
+struct DryRunLabel {
     dry_run: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Outcome {
+struct OutcomeLabels {
     code: u16,
     system_client: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Code {
+struct CodeLabel {
     code: u16,
 }
 
@@ -97,13 +98,13 @@ type Histograms<L> = Family<L, Histogram, fn() -> Histogram>;
 
 /// One cluster's metrics.
 #[derive(Debug)]
-pub struct Metrics {
-    requests: Family<((RequestLabels, DryRun), Outcome), Counter>,
-    durations: Histograms<(RequestLabels, DryRun)>,
+pub struct ApiServerMetrics {
+    requests: Family<((RequestLabels, DryRunLabel), OutcomeLabels), Counter>,
+    durations: Histograms<(RequestLabels, DryRunLabel)>,
     /// Without the time spent waiting for a seat.
-    own_durations: Histograms<RequestLabels>,
+    sli_durations: Histograms<RequestLabels>,
     sizes: Histograms<RequestLabels>,
-    terminated: Family<(RequestLabels, Code), Counter>,
+    terminated: Family<(RequestLabels, CodeLabel), Counter>,
     inflight: Family<KindLabel, Gauge>,
     waiting: Family<KindLabel, Gauge>,
     long_running: Family<RequestLabels, Gauge>,
@@ -115,27 +116,27 @@ pub struct Metrics {
     custom: Mutex<HashSet<(String, String, String)>>,
 }
 
-/// Definitions come and go, series stay: this many custom resources are told apart.
-const CUSTOM_RESOURCES: usize = 512;
+/// Maximum custom resources with their own labels. Series remain after a CRD is deleted.
+const MAX_CUSTOM_RESOURCES: usize = 512;
 
-/// What came of one request.
+/// The outcome of one request.
 #[derive(Debug, Clone, Copy)]
-pub struct Answered {
+pub struct CompletedRequest {
     pub code: u16,
     pub dry_run: &'static str,
     pub system_client: &'static str,
     pub took: Duration,
-    /// Of that, for a seat.
+    /// The part of the duration spent waiting for a seat.
     pub waited: Duration,
     pub long_running: bool,
 }
 
-impl Metrics {
-    pub fn new() -> Metrics {
-        Metrics {
+impl ApiServerMetrics {
+    pub fn new() -> ApiServerMetrics {
+        ApiServerMetrics {
             requests: Family::default(),
             durations: Family::new_with_constructor(|| Histogram::new(SECONDS)),
-            own_durations: Family::new_with_constructor(|| Histogram::new(SECONDS.into_iter().skip(2))),
+            sli_durations: Family::new_with_constructor(|| Histogram::new(SECONDS.into_iter().skip(2))),
             sizes: Family::new_with_constructor(|| Histogram::new(RESPONSE_BYTES)),
             terminated: Family::default(),
             inflight: Family::default(),
@@ -149,35 +150,35 @@ impl Metrics {
         }
     }
 
-    /// Whether a custom resource that is served may be a label.
-    pub fn takes_custom(&self, group: &str, version: &str, resource: &str) -> bool {
+    /// Returns true if a served custom resource may be used as a label, and counts it toward the limit.
+    pub fn admit_custom_label(&self, group: &str, version: &str, resource: &str) -> bool {
         let mut custom = self.custom.lock();
         let key = (group.to_owned(), version.to_owned(), resource.to_owned());
-        custom.contains(&key) || (custom.len() < CUSTOM_RESOURCES && custom.insert(key))
+        custom.contains(&key) || (custom.len() < MAX_CUSTOM_RESOURCES && custom.insert(key))
     }
 
-    /// One request was answered.
-    pub fn answered(&self, labels: RequestLabels, answered: &Answered) {
-        let Answered { code, dry_run, system_client, took, waited, long_running } = *answered;
-        let dry_run = DryRun { dry_run };
+    /// Records a completed request.
+    pub fn record_request(&self, labels: RequestLabels, answered: &CompletedRequest) {
+        let CompletedRequest { code, dry_run, system_client, took, waited, long_running } = *answered;
+        let dry_run = DryRunLabel { dry_run };
         if !long_running {
             if dry_run.dry_run.is_empty() {
                 let own = took.saturating_sub(waited).as_secs_f64();
-                self.own_durations.get_or_create(&labels).observe(own);
+                self.sli_durations.get_or_create(&labels).observe(own);
             }
             self.durations.get_or_create(&(labels.clone(), dry_run)).observe(took.as_secs_f64());
         }
-        self.requests.get_or_create(&((labels, dry_run), Outcome { code, system_client })).inc();
+        self.requests.get_or_create(&((labels, dry_run), OutcomeLabels { code, system_client })).inc();
     }
-    /// How many bytes answers have: to be told when the last has been sent.
+    /// Returns the response size histogram, to be updated after the last byte is sent.
     pub fn sizes(&self, labels: &RequestLabels) -> Histogram {
         self.sizes.get_or_create(labels).clone()
     }
-    /// Given up by this server: too many requests, or too long.
+    /// Counts a request that the server terminated because of overload or a timeout.
     pub fn terminated(&self, labels: RequestLabels, code: u16) {
-        self.terminated.get_or_create(&(labels, Code { code })).inc();
+        self.terminated.get_or_create(&(labels, CodeLabel { code })).inc();
     }
-    /// Counts a request while the guard lives: while it is worked on, or waits for that.
+    /// Counts a request as in flight until the guard is dropped.
     pub fn in_flight(&self, method: &Method) -> GaugeGuard {
         GaugeGuard::up(self.inflight.get_or_create(&kind_of(method)).clone())
     }
@@ -187,13 +188,13 @@ impl Metrics {
     pub fn long_running(&self, labels: &RequestLabels) -> GaugeGuard {
         GaugeGuard::up(self.long_running.get_or_create(labels).clone())
     }
-    pub fn watch_events(&self, group: &str, version: &str, resource: &str) -> WatchEvents {
+    pub fn watch_events(&self, group: &str, version: &str, resource: &str) -> WatchEventMetrics {
         let labels = WatchLabels {
             group: group.to_owned(),
             version: version.to_owned(),
             resource: resource.to_owned(),
         };
-        WatchEvents {
+        WatchEventMetrics {
             sent: self.watch_events.get_or_create(&labels).clone(),
             sizes: self.watch_sizes.get_or_create(&labels).clone(),
         }
@@ -202,21 +203,21 @@ impl Metrics {
         self.panics.inc();
     }
 
-    /// The exposition, with what flow control counts, what is stored now, and the aggregated APIs (name, available).
+    /// Renders all metrics, including flow control, storage and the aggregated APIs (name, available).
     pub fn expose<'a>(
         &self,
         flow: &FlowControl,
         objects: &tenant_registry::Registry,
         aggregated: impl Iterator<Item = (&'a str, bool)>,
     ) -> String {
-        // Made per scrape from handles: a registry kept per idle cluster would cost more than it saves.
+        // Build the registry per scrape: keeping one per idle cluster would cost more than it saves.
         let mut registry = Registry::default();
         registry.register("kubernetes_build_info", "Version of this API server", build_info());
         let own = registry.sub_registry_with_prefix("apiserver");
         own.register("request", "Requests by verb, resource and response code", self.requests.clone());
         own.register("request_duration_seconds", "Response latency", self.durations.clone());
         let without = "Response latency without the time that requests waited for a seat";
-        own.register("request_sli_duration_seconds", without, self.own_durations.clone());
+        own.register("request_sli_duration_seconds", without, self.sli_durations.clone());
         own.register("response_sizes", "Response sizes of read requests in bytes", self.sizes.clone());
         own.register(
             "request_terminations",
@@ -262,16 +263,16 @@ fn build_info() -> Family<[(&'static str, &'static str); 3], Gauge> {
     info
 }
 
-/// How many objects of each resource there are, and how large they are about.
+/// Registers object counts and estimated sizes per resource, and storage usage and quota.
 fn expose_stored(own: &mut Registry, objects: &tenant_registry::Registry) {
     let space = objects.group().space();
     let counts: Family<StoredLabels, Gauge> = Family::default();
     let bytes: Family<StoredLabels, Gauge> = Family::default();
     let old: Family<[(&'static str, String); 1], Gauge> = Family::default();
-    let catalogue = objects.catalogue();
-    let custom = catalogue.served().iter().map(|one| one.info());
+    let catalog = objects.crd_catalog();
+    let custom = catalog.served().iter().map(|one| one.info());
     let mut seen = HashSet::new();
-    let stored = |one: &&ResourceInfo| one.hashed.is_some();
+    let stored = |one: &&ResourceInfo| one.storage_hash_gvk.is_some();
     for one in kinds().resources().iter().filter(stored).chain(custom) {
         if !seen.insert(&one.collection) {
             continue;
@@ -283,7 +284,7 @@ fn expose_stored(own: &mut Registry, objects: &tenant_registry::Registry) {
         old.get_or_create(&[("resource", name)]).set(count);
         let labels = StoredLabels { group, resource };
         counts.get_or_create(&labels).set(count);
-        let about = i64::try_from(about_bytes(&snapshot, None)).unwrap_or(i64::MAX);
+        let about = i64::try_from(estimate_bytes(&snapshot, None)).unwrap_or(i64::MAX);
         bytes.get_or_create(&labels).set(about);
     }
     own.register("resource_objects", "Stored objects by resource", counts);
@@ -326,7 +327,7 @@ pub fn verb_label(info: &RequestInfo, method: &Method, content_type: Option<&str
     }
 }
 
-/// Who of the control plane's own programs asks.
+/// Returns the control plane component named by the user agent, or an empty string.
 pub fn system_client(agent: Option<&str>) -> &'static str {
     let name = agent.and_then(|agent| agent.split_once('/')).map_or("", |(name, _)| name);
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler"]
@@ -335,21 +336,21 @@ pub fn system_client(agent: Option<&str>) -> &'static str {
         .unwrap_or_default()
 }
 
-/// Counts what one watch sends.
+/// Metrics for the events of one watch.
 #[derive(Debug)]
-pub struct WatchEvents {
+pub struct WatchEventMetrics {
     sent: Counter,
     sizes: Histogram,
 }
 
-impl WatchEvents {
+impl WatchEventMetrics {
     pub fn sent(&self, bytes: usize) {
         self.sent.inc();
         self.sizes.observe(bytes as f64);
     }
 }
 
-/// Down when dropped.
+/// Decrements a gauge when dropped.
 #[derive(Debug)]
 pub struct GaugeGuard(Gauge);
 
@@ -368,11 +369,11 @@ impl Drop for GaugeGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::query::Query;
+    use crate::query::QueryParams;
 
     #[test]
     fn verbs_are_spelt_as_upstream_spells_them() {
-        for (method, url, content_type, wanted) in [
+        for (method, url, content_type, expected) in [
             ("GET", "/api/v1/pods", None, "LIST cluster"),
             ("HEAD", "/api/v1/pods", None, "LIST cluster"),
             ("GET", "/api/v1/namespaces/a/pods", None, "LIST namespace"),
@@ -390,9 +391,9 @@ mod tests {
         ] {
             let (path, query) = url.split_once('?').map_or((url, None), |(path, query)| (path, Some(query)));
             let method = Method::from_bytes(method.as_bytes()).unwrap();
-            let info = RequestInfo::parse(&method, path, &Query::parse(query));
+            let info = RequestInfo::parse(&method, path, &QueryParams::parse(query));
             let got = format!("{} {}", verb_label(&info, &method, content_type), info.scope());
-            assert_eq!(got, wanted, "{method} {url}");
+            assert_eq!(got, expected, "{method} {url}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Room for a service of the host's on a cluster's own port.
+//! Lets the host process serve additional paths on a cluster's port.
 //!
-//! Nodes open their tunnel on the connection they already trust: same certificate, same name, same address.
-//! The API server authenticates such a request and then hands it over.
+//! Nodes open their tunnel to the endpoint that they already trust, with the same certificate, name and
+//! address. The API server authenticates the request and hands it over.
 //!
 //! Not here: the tunnel itself (`base-tunnel`).
 
@@ -11,9 +11,9 @@ use tenant_client::UserInfo;
 use crate::body::{Request, Response};
 
 #[async_trait]
-pub trait Mount: Send + Sync + 'static {
-    /// Whether a path is this service's. Asked for every request that names no resource.
+pub trait MountedService: Send + Sync + 'static {
+    /// Returns true if this service handles `path`. Called for every non-resource request.
     fn claims(&self, path: &str) -> bool;
-    /// Answers; whether `user` may is the service's to decide. No flow control, no time limit.
+    /// Handles a request. The service must authorize `user` itself. No flow control or timeout applies.
     async fn serve(&self, user: UserInfo, request: Request) -> Response;
 }

@@ -1,144 +1,157 @@
-//! Which encoding, and which shape, a client wants back.
+//! Content negotiation: the encoding and representation that a client requests.
 //!
-//! [`Accept::parse`] reads the header once; [`Accept::choose`] picks among what an endpoint can send. Pure.
+//! `Accept::parse` reads the header once, and `Accept::choose` selects among an endpoint's formats. Both are
+//! pure.
 //!
 //! Not here: encoding (`encode`).
 
 use api_kinds::ResourceInfo;
 use api_machinery::Status;
 
-use crate::query::Query;
+use crate::query::QueryParams;
 
-/// A serialisation.
+/// A serialization format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Media {
+pub enum MediaType {
     Json,
     Yaml,
     Protobuf,
 }
 
-impl Media {
-    /// What upstream offers, in its order.
-    const ALL: &[Media] = &[Media::Json, Media::Yaml, Media::Protobuf];
-    const STREAMS: [Media; 2] = [Media::Json, Media::Protobuf];
+impl MediaType {
+    /// The media types that upstream offers, in its order.
+    const ALL: &[MediaType] = &[MediaType::Json, MediaType::Yaml, MediaType::Protobuf];
+    const STREAMS: [MediaType; 2] = [MediaType::Json, MediaType::Protobuf];
 
     pub fn content_type(self) -> &'static str {
         match self {
-            Media::Json => "application/json",
-            Media::Yaml => "application/yaml",
-            Media::Protobuf => "application/vnd.kubernetes.protobuf",
+            MediaType::Json => "application/json",
+            MediaType::Yaml => "application/yaml",
+            MediaType::Protobuf => "application/vnd.kubernetes.protobuf",
         }
     }
     /// From a media type without parameters.
-    fn named(essence: &str) -> Option<Media> {
-        [Media::Json, Media::Yaml, Media::Protobuf].into_iter().find(|media| media.content_type() == essence)
+    fn named(essence: &str) -> Option<MediaType> {
+        [MediaType::Json, MediaType::Yaml, MediaType::Protobuf]
+            .into_iter()
+            .find(|media| media.content_type() == essence)
     }
 }
 
-/// What an object is turned into before it is encoded.
+/// The representation that an object is converted to before encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Shape {
+pub enum Representation {
     #[default]
-    Itself,
+    Object,
     Table,
     PartialMetadata,
 }
 
-/// `g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList`, which is a shape of its own.
+/// The discovery format. `g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList` selects aggregated discovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Discovery {
+pub enum DiscoveryFormat {
     Plain,
     /// Everything in one document.
-    Aggregated(Chosen),
+    Aggregated(NegotiatedFormat),
 }
 
-/// The answer's form.
+/// The result of content negotiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Chosen {
-    pub media: Media,
-    pub shape: Shape,
-    /// The kind that was asked for is one of lists.
-    pub of_list: bool,
+pub struct NegotiatedFormat {
+    pub media: MediaType,
+    pub shape: Representation,
+    /// True if the requested kind is a list kind.
+    pub is_list_kind: bool,
     /// Two-space indentation; JSON only.
     pub pretty: bool,
 }
 
-impl Chosen {
-    pub const JSON: Chosen =
-        Chosen { media: Media::Json, shape: Shape::Itself, of_list: false, pretty: false };
+impl NegotiatedFormat {
+    pub const JSON: NegotiatedFormat = NegotiatedFormat {
+        media: MediaType::Json,
+        shape: Representation::Object,
+        is_list_kind: false,
+        pretty: false,
+    };
 }
 
-/// What an endpoint can send.
+/// The formats that an endpoint supports.
 #[derive(Debug, Clone, Copy)]
-pub struct Offer {
-    pub media: &'static [Media],
-    /// Table and PartialObjectMetadata: for what has metadata.
+pub struct SupportedFormats {
+    pub media: &'static [MediaType],
+    /// Supports Table and PartialObjectMetadata, which require object metadata.
     pub shapes: bool,
-    /// Custom resources have no protobuf; their metadata alone has.
+    /// True for custom resources, which support protobuf only for their metadata.
     pub schemaless: bool,
-    /// A collection's, which can be sent as a stream too.
-    pub listed: bool,
+    /// True for collections, which can also be streamed.
+    pub is_collection: bool,
 }
 
-impl Offer {
-    pub const OBJECTS: Offer = Offer { media: Media::ALL, shapes: true, schemaless: false, listed: false };
-    /// Reviews, scale of nothing, errors: one shape only.
-    pub const PLAIN: Offer = Offer { shapes: false, ..Offer::OBJECTS };
-    pub const JSON: Offer = Offer { media: &[Media::Json], ..Offer::PLAIN };
+impl SupportedFormats {
+    pub const OBJECTS: SupportedFormats =
+        SupportedFormats { media: MediaType::ALL, shapes: true, schemaless: false, is_collection: false };
+    /// For reviews, errors and other responses with a single representation.
+    pub const PLAIN: SupportedFormats = SupportedFormats { shapes: false, ..SupportedFormats::OBJECTS };
+    pub const JSON: SupportedFormats =
+        SupportedFormats { media: &[MediaType::Json], ..SupportedFormats::PLAIN };
 
-    /// [`Offer::OBJECTS`], as far as a resource's objects have it.
-    pub fn of(resource: &ResourceInfo) -> Offer {
-        Offer { schemaless: resource.is_custom(), ..Offer::OBJECTS }
+    /// Returns the formats that the objects of `resource` support.
+    pub fn for_resource(resource: &ResourceInfo) -> SupportedFormats {
+        SupportedFormats { schemaless: resource.is_custom(), ..SupportedFormats::OBJECTS }
     }
 }
 
-/// A parsed `Accept` header, best clause first. Facts: the `goautoneg` package that upstream reads it with, and its
-/// `negotiation.NegotiateMediaTypeOptions`. Names are told apart by case, and `q=0` is the last choice, not a refusal.
+/// A parsed `Accept` header, best clause first. Names are case-sensitive, and `q=0` means the last choice
+/// rather than a refusal.
+///
+/// Upstream: the `goautoneg` package and `negotiation.NegotiateMediaTypeOptions`.
 #[derive(Debug, Clone, Default)]
 pub struct Accept {
-    clauses: Vec<Clause>,
-    /// There is a header, though nothing of it may be a clause.
+    clauses: Vec<AcceptClause>,
+    /// True if the header is present, even if it has no valid clause.
     given: bool,
     pretty: bool,
 }
 
 #[derive(Debug, Clone)]
-struct Clause {
+struct AcceptClause {
     /// `application/json`, `application/*`, `*/*`
     range: String,
     quality: f32,
     parameters: Vec<(String, String)>,
 }
 
-impl Clause {
+impl AcceptClause {
     /// The last one counts.
     fn parameter(&self, name: &str) -> Option<&str> {
         self.parameters.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    fn means(&self, media: Media) -> bool {
+    fn matches(&self, media: MediaType) -> bool {
         let of = media.content_type();
         self.range == of
             || self.range == "*/*"
             || self.range.strip_suffix('*').is_some_and(|start| start.ends_with('/') && of.starts_with(start))
     }
 
-    fn is_before(&self, other: &Clause) -> bool {
-        let any = |clause: &Clause| clause.range.starts_with('*');
-        let any_of = |clause: &Clause| clause.range.ends_with('*');
+    fn is_before(&self, other: &AcceptClause) -> bool {
+        let any = |clause: &AcceptClause| clause.range.starts_with('*');
+        let any_of = |clause: &AcceptClause| clause.range.ends_with('*');
         self.quality > other.quality || (!any(self) && any(other)) || (!any_of(self) && any_of(other))
     }
 }
 
-/// Clauses read of one header: far more than any client sends, far fewer than would be work.
-const CLAUSES: usize = 32;
+/// Maximum clauses parsed per header: more than any client sends, but still cheap.
+const MAX_CLAUSES: usize = 32;
 
 impl Accept {
-    /// `user_agent` decides about indentation when the client did not: people read what curl prints.
-    pub fn parse(header: Option<&str>, query: &Query, user_agent: Option<&str>) -> Accept {
-        let mut clauses: Vec<Clause> =
-            header.unwrap_or_default().split(',').take(CLAUSES).filter_map(parse_clause).collect();
-        // By insertion, as Go sorts what is short: the order it goes by is none that others would take.
+    /// Parses the header. Without a `pretty` parameter, output is indented for user agents such as curl,
+    /// which people read.
+    pub fn parse(header: Option<&str>, query: &QueryParams, user_agent: Option<&str>) -> Accept {
+        let mut clauses: Vec<AcceptClause> =
+            header.unwrap_or_default().split(',').take(MAX_CLAUSES).filter_map(parse_clause).collect();
+        // Use insertion sort, as Go does for short slices. The comparison is not a total order, so the
+        // algorithm matters.
         for from in 1..clauses.len() {
             let mut at = from;
             while at > 0 && clauses[at].is_before(&clauses[at - 1]) {
@@ -146,7 +159,7 @@ impl Accept {
                 at -= 1;
             }
         }
-        let pretty = match query.text("pretty") {
+        let pretty = match query.non_empty("pretty") {
             Some(value) => matches!(value, "1" | "t" | "T" | "true" | "TRUE" | "True"),
             None => user_agent.is_some_and(|agent| {
                 ["curl", "Wget", "Mozilla/5.0"].iter().any(|one| agent.starts_with(one))
@@ -156,23 +169,24 @@ impl Accept {
     }
 
     /// The first clause that `offer` can satisfy; no header means JSON. 406 when nothing fits.
-    pub fn choose(&self, offer: Offer) -> Result<Chosen, Status> {
+    pub fn choose(&self, offer: SupportedFormats) -> Result<NegotiatedFormat, Status> {
         if !offer.schemaless {
             self.route(offer)?;
         }
         self.negotiate(offer)
     }
 
-    /// Upstream's router looks first, where there is one: it wants types by their full names.
-    pub fn route(&self, offer: Offer) -> Result<(), Status> {
-        let known =
-            |clause: &Clause| clause.range == "*/*" || offer.media.map_types().contains(&&*clause.range);
+    /// Applies the check of upstream's router, which requires full media type names or `*/*`.
+    pub fn route(&self, offer: SupportedFormats) -> Result<(), Status> {
+        let known = |clause: &AcceptClause| {
+            clause.range == "*/*" || offer.media.map_types().contains(&&*clause.range)
+        };
         if self.given && !self.clauses.iter().any(known) {
-            let streams = Media::STREAMS.map(|media| format!(", {}", streamed(media)));
+            let streams = MediaType::STREAMS.map(|media| format!(", {}", streamed(media)));
             let mut status = Status::not_acceptable(format!(
                 "406: Not Acceptable\n\nAvailable representations: {}{}",
                 offer.media.map_types().join(", "),
-                if offer.listed { streams.concat() } else { String::new() }
+                if offer.is_collection { streams.concat() } else { String::new() }
             ));
             status.details = Some(Default::default());
             return Err(status);
@@ -181,79 +195,94 @@ impl Accept {
     }
 
     /// [`Accept::choose`] where no router is in front.
-    pub fn negotiate(&self, offer: Offer) -> Result<Chosen, Status> {
+    pub fn negotiate(&self, offer: SupportedFormats) -> Result<NegotiatedFormat, Status> {
         if !self.given {
-            return Ok(Chosen { pretty: self.pretty, ..Chosen::JSON });
+            return Ok(NegotiatedFormat { pretty: self.pretty, ..NegotiatedFormat::JSON });
         }
         let chosen = self.clauses.iter().find_map(|clause| {
-            let mut meant = offer.media.iter().filter(|media| clause.means(**media));
+            let mut meant = offer.media.iter().filter(|media| clause.matches(**media));
             meant.find_map(|media| self.satisfy(clause, *media, offer))
         });
         chosen.ok_or_else(|| not_acceptable(&offer.media.map_types()))
     }
 
-    /// For a watch. YAML has no frames, and who prefers it gets nothing else either.
-    pub fn choose_stream(&self, offer: Offer) -> Result<Chosen, Status> {
+    /// Negotiates a watch format. YAML has no framing, so a client that prefers it gets 406.
+    pub fn choose_stream(&self, offer: SupportedFormats) -> Result<NegotiatedFormat, Status> {
         let chosen = self.choose(offer)?;
-        if chosen.media == Media::Yaml {
-            return Err(not_acceptable(&Media::STREAMS.map(streamed).each_ref().map(String::as_str)));
+        if chosen.media == MediaType::Yaml {
+            return Err(not_acceptable(&MediaType::STREAMS.map(streamed).each_ref().map(String::as_str)));
         }
         Ok(chosen)
     }
 
-    fn satisfy(&self, clause: &Clause, media: Media, offer: Offer) -> Option<Chosen> {
+    fn satisfy(
+        &self,
+        clause: &AcceptClause,
+        media: MediaType,
+        offer: SupportedFormats,
+    ) -> Option<NegotiatedFormat> {
         let asked = |name: &str| clause.parameter(name);
         let (shape, of_list) = match (asked("as"), asked("g"), asked("v")) {
-            (None, None, None) => (Shape::Itself, false),
+            (None, None, None) => (Representation::Object, false),
             (Some(kind), Some("meta.k8s.io"), Some("v1" | "v1beta1")) if offer.shapes => match kind {
-                "Table" if media != Media::Protobuf => (Shape::Table, false),
-                "PartialObjectMetadata" => (Shape::PartialMetadata, false),
-                "PartialObjectMetadataList" => (Shape::PartialMetadata, true),
+                "Table" if media != MediaType::Protobuf => (Representation::Table, false),
+                "PartialObjectMetadata" => (Representation::PartialMetadata, false),
+                "PartialObjectMetadataList" => (Representation::PartialMetadata, true),
                 _ => return None,
             },
             _ => return None,
         };
-        let streams = asked("stream").is_none_or(|how| how == "watch" && media != Media::Yaml);
+        let streams = asked("stream").is_none_or(|how| how == "watch" && media != MediaType::Yaml);
         let known_version = asked("sv").is_none_or(|version| version == "v1" && offer.shapes);
-        let has_schema = !offer.schemaless || media != Media::Protobuf || shape != Shape::Itself;
-        let pretty = (asked("pretty") == Some("1") || self.pretty) && media == Media::Json;
-        (streams && known_version && has_schema).then_some(Chosen { media, shape, of_list, pretty })
+        let has_schema = !offer.schemaless || media != MediaType::Protobuf || shape != Representation::Object;
+        let pretty = (asked("pretty") == Some("1") || self.pretty) && media == MediaType::Json;
+        (streams && known_version && has_schema).then_some(NegotiatedFormat {
+            media,
+            shape,
+            is_list_kind: of_list,
+            pretty,
+        })
     }
 
-    /// For errors: whatever can be had, JSON when nothing can.
-    pub fn choose_for_error(&self) -> Chosen {
-        // A client that wants `as=Table` alone in JSON gets its Status in JSON, as a person would read it.
-        self.negotiate(Offer::PLAIN).unwrap_or(Chosen { pretty: true, ..Chosen::JSON })
+    /// Negotiates the format of an error, falling back to JSON.
+    pub fn choose_for_error(&self) -> NegotiatedFormat {
+        // A client that accepts only `as=Table` gets its `Status` as indented JSON.
+        self.negotiate(SupportedFormats::PLAIN)
+            .unwrap_or(NegotiatedFormat { pretty: true, ..NegotiatedFormat::JSON })
     }
 
-    /// `/api` and `/apis` in one document, or as they always were.
-    pub fn discovery(&self) -> Discovery {
+    /// Chooses between aggregated and legacy discovery for `/api` and `/apis`.
+    pub fn discovery(&self) -> DiscoveryFormat {
         for clause in &self.clauses {
-            let Some(&media) = Media::ALL.iter().find(|media| clause.means(**media)) else { continue };
+            let Some(&media) = MediaType::ALL.iter().find(|media| clause.matches(**media)) else { continue };
             match (clause.parameter("g"), clause.parameter("v"), clause.parameter("as")) {
-                // Upstream no longer has the version's beta.
+                // Upstream no longer serves `v2beta1`.
                 (Some("apidiscovery.k8s.io"), Some("v2"), Some("APIGroupDiscoveryList")) => {
-                    let pretty = self.pretty && media == Media::Json;
-                    return Discovery::Aggregated(Chosen { media, pretty, ..Chosen::JSON });
+                    let pretty = self.pretty && media == MediaType::Json;
+                    return DiscoveryFormat::Aggregated(NegotiatedFormat {
+                        media,
+                        pretty,
+                        ..NegotiatedFormat::JSON
+                    });
                 }
-                (None, None, None) => return Discovery::Plain,
+                (None, None, None) => return DiscoveryFormat::Plain,
                 _ => {}
             }
         }
-        Discovery::Plain
+        DiscoveryFormat::Plain
     }
 
     /// Whether a clause names exactly this media type (parameters ignored); for OpenAPI's own types.
-    pub fn names(&self, media_type: &str) -> bool {
+    pub fn lists_media_type(&self, media_type: &str) -> bool {
         self.clauses.iter().any(|clause| clause.range == media_type)
     }
-    /// No header: anything goes.
+    /// Returns true if there is no header, so any format is acceptable.
     pub fn is_empty(&self) -> bool {
         !self.given
     }
 }
 
-fn streamed(media: Media) -> String {
+fn streamed(media: MediaType) -> String {
     format!("{};stream=watch", media.content_type())
 }
 
@@ -261,7 +290,7 @@ fn not_acceptable(accepted: &[&str]) -> Status {
     Status::not_acceptable(format!("only the following media types are accepted: {}", accepted.join(", ")))
 }
 
-fn parse_clause(text: &str) -> Option<Clause> {
+fn parse_clause(text: &str) -> Option<AcceptClause> {
     let mut parts = text.split(';');
     let range = parts.next()?;
     let (kind, subtype) = match range.split_once('/') {
@@ -272,7 +301,8 @@ fn parse_clause(text: &str) -> Option<Clause> {
     if subtype.contains('/') {
         return None;
     }
-    let mut clause = Clause { range: format!("{kind}/{subtype}"), quality: 1.0, parameters: Vec::new() };
+    let mut clause =
+        AcceptClause { range: format!("{kind}/{subtype}"), quality: 1.0, parameters: Vec::new() };
     for part in parts {
         let Some((key, value)) = part.split_once('=') else { continue };
         if value.is_empty() || value.contains('=') {
@@ -286,7 +316,7 @@ fn parse_clause(text: &str) -> Option<Clause> {
     Some(clause)
 }
 
-/// What a request body is written in.
+/// The media type of a request body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContentType {
     /// Lower case, without parameters; empty when the header is absent.
@@ -297,24 +327,25 @@ impl ContentType {
     pub fn parse(header: Option<&str>) -> ContentType {
         let header = header.unwrap_or_default();
         let essence = header.split(';').next().unwrap_or_default().trim();
-        // Parameters of nothing are no type; nothing at all means the usual one.
+        // Parameters without a type are invalid. An absent header means the default type.
         let essence = if essence.is_empty() && !header.is_empty() { ";" } else { essence };
         ContentType { essence: essence.to_ascii_lowercase() }
     }
     /// For a body that is an object. Absent means JSON, as upstream has it.
-    pub fn media(&self) -> Result<Media, Status> {
+    pub fn media(&self) -> Result<MediaType, Status> {
         if self.essence.is_empty() {
-            return Ok(Media::Json);
+            return Ok(MediaType::Json);
         }
-        Media::named(&self.essence)
-            .ok_or_else(|| Status::unsupported_media_type(&self.essence, &Offer::OBJECTS.media.map_types()))
+        MediaType::named(&self.essence).ok_or_else(|| {
+            Status::unsupported_media_type(&self.essence, &SupportedFormats::OBJECTS.media.map_types())
+        })
     }
 }
 
 trait MapTypes {
     fn map_types(&self) -> Vec<&'static str>;
 }
-impl MapTypes for &'static [Media] {
+impl MapTypes for &'static [MediaType] {
     fn map_types(&self) -> Vec<&'static str> {
         self.iter().map(|media| media.content_type()).collect()
     }
@@ -324,43 +355,44 @@ impl MapTypes for &'static [Media] {
 mod tests {
     use super::*;
 
-    const TEXT: Offer = Offer { media: &[Media::Json, Media::Yaml], ..Offer::OBJECTS };
-    const CUSTOM: Offer = Offer { schemaless: true, ..Offer::OBJECTS };
+    const TEXT: SupportedFormats =
+        SupportedFormats { media: &[MediaType::Json, MediaType::Yaml], ..SupportedFormats::OBJECTS };
+    const CUSTOM: SupportedFormats = SupportedFormats { schemaless: true, ..SupportedFormats::OBJECTS };
     const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
 
     #[test]
-    fn the_best_clause_that_can_be_had_wins() {
-        for (accept, offer, wanted) in [
-            (None, Offer::OBJECTS, "json itself"),
-            (Some("*/*"), Offer::OBJECTS, "json itself"),
-            (Some("application/json"), Offer::OBJECTS, "json itself"),
-            (Some("application/vnd.kubernetes.protobuf, */*"), Offer::OBJECTS, "protobuf itself"),
+    fn selects_best_supported_clause() {
+        for (accept, offer, expected) in [
+            (None, SupportedFormats::OBJECTS, "json itself"),
+            (Some("*/*"), SupportedFormats::OBJECTS, "json itself"),
+            (Some("application/json"), SupportedFormats::OBJECTS, "json itself"),
+            (Some("application/vnd.kubernetes.protobuf, */*"), SupportedFormats::OBJECTS, "protobuf itself"),
             (Some("application/vnd.kubernetes.protobuf,application/json"), TEXT, "json itself"),
-            (Some("application/yaml;q=0.5,application/json;q=0.9"), Offer::OBJECTS, "json itself"),
-            (Some("application/yaml"), Offer::OBJECTS, "yaml itself"),
-            (Some("application/json;q=0"), Offer::OBJECTS, "json itself"),
-            (Some("application/json;q=x,application/yaml;q=0.1"), Offer::OBJECTS, "yaml itself"),
-            (Some("*/*, application/yaml"), Offer::OBJECTS, "yaml itself"),
-            (Some("*"), Offer::OBJECTS, "json itself"),
-            (Some("text/*"), Offer::OBJECTS, "406"),
-            (Some("Application/JSON"), Offer::OBJECTS, "406"),
-            (Some("application"), Offer::OBJECTS, "406"),
-            (Some("application/json;foo=bar"), Offer::OBJECTS, "json itself"),
-            (Some("application/json;stream=watch"), Offer::OBJECTS, "json itself"),
-            (Some("application/json;stream=foo"), Offer::OBJECTS, "406"),
-            (Some("application/json;g=meta.k8s.io"), Offer::OBJECTS, "406"),
-            (Some("*/*;as=Table;v=v1;g=meta.k8s.io"), Offer::OBJECTS, "json table"),
-            (Some("text/html"), Offer::OBJECTS, "406"),
-            (Some(TABLE), Offer::OBJECTS, "json table"),
-            (Some(TABLE), Offer::PLAIN, "json itself"),
-            (Some("application/json;as=Table;v=v1;g=meta.k8s.io"), Offer::PLAIN, "406"),
-            (Some("application/json;as=Table;v=v2;g=meta.k8s.io"), Offer::OBJECTS, "406"),
+            (Some("application/yaml;q=0.5,application/json;q=0.9"), SupportedFormats::OBJECTS, "json itself"),
+            (Some("application/yaml"), SupportedFormats::OBJECTS, "yaml itself"),
+            (Some("application/json;q=0"), SupportedFormats::OBJECTS, "json itself"),
+            (Some("application/json;q=x,application/yaml;q=0.1"), SupportedFormats::OBJECTS, "yaml itself"),
+            (Some("*/*, application/yaml"), SupportedFormats::OBJECTS, "yaml itself"),
+            (Some("*"), SupportedFormats::OBJECTS, "json itself"),
+            (Some("text/*"), SupportedFormats::OBJECTS, "406"),
+            (Some("Application/JSON"), SupportedFormats::OBJECTS, "406"),
+            (Some("application"), SupportedFormats::OBJECTS, "406"),
+            (Some("application/json;foo=bar"), SupportedFormats::OBJECTS, "json itself"),
+            (Some("application/json;stream=watch"), SupportedFormats::OBJECTS, "json itself"),
+            (Some("application/json;stream=foo"), SupportedFormats::OBJECTS, "406"),
+            (Some("application/json;g=meta.k8s.io"), SupportedFormats::OBJECTS, "406"),
+            (Some("*/*;as=Table;v=v1;g=meta.k8s.io"), SupportedFormats::OBJECTS, "json table"),
+            (Some("text/html"), SupportedFormats::OBJECTS, "406"),
+            (Some(TABLE), SupportedFormats::OBJECTS, "json table"),
+            (Some(TABLE), SupportedFormats::PLAIN, "json itself"),
+            (Some("application/json;as=Table;v=v1;g=meta.k8s.io"), SupportedFormats::PLAIN, "406"),
+            (Some("application/json;as=Table;v=v2;g=meta.k8s.io"), SupportedFormats::OBJECTS, "406"),
             (
                 Some("application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"),
-                Offer::OBJECTS,
+                SupportedFormats::OBJECTS,
                 "protobuf metadata",
             ),
-            (Some("application/json;pretty=1"), Offer::OBJECTS, "json itself pretty"),
+            (Some("application/json;pretty=1"), SupportedFormats::OBJECTS, "json itself pretty"),
             (Some("application/vnd.kubernetes.protobuf,application/json"), CUSTOM, "json itself"),
             (Some("application/vnd.kubernetes.protobuf"), CUSTOM, "406"),
             (
@@ -369,31 +401,31 @@ mod tests {
                 "protobuf metadata",
             ),
         ] {
-            let got = match Accept::parse(accept, &Query::default(), None).choose(offer) {
+            let got = match Accept::parse(accept, &QueryParams::default(), None).choose(offer) {
                 Err(status) => status.code.to_string(),
                 Ok(chosen) => shown(chosen),
             };
-            assert_eq!(got, wanted, "{accept:?}");
+            assert_eq!(got, expected, "{accept:?}");
         }
     }
 
-    fn shown(chosen: Chosen) -> String {
+    fn shown(chosen: NegotiatedFormat) -> String {
         let media = match chosen.media {
-            Media::Json => "json",
-            Media::Yaml => "yaml",
-            Media::Protobuf => "protobuf",
+            MediaType::Json => "json",
+            MediaType::Yaml => "yaml",
+            MediaType::Protobuf => "protobuf",
         };
         let shape = match chosen.shape {
-            Shape::Itself => "itself",
-            Shape::Table => "table",
-            Shape::PartialMetadata => "metadata",
+            Representation::Object => "itself",
+            Representation::Table => "table",
+            Representation::PartialMetadata => "metadata",
         };
         format!("{media} {shape}{}", if chosen.pretty { " pretty" } else { "" })
     }
 
     #[test]
     fn a_watch_has_no_yaml() {
-        for (accept, wanted) in [
+        for (accept, expected) in [
             (
                 "application/yaml, application/json",
                 "only the following media types are accepted: application/json;stream=watch, application/vnd.kubernetes.protobuf;stream=watch",
@@ -401,42 +433,53 @@ mod tests {
             ("application/json;stream=watch", "json itself"),
             ("application/vnd.kubernetes.protobuf;stream=watch", "protobuf itself"),
         ] {
-            let chosen = Accept::parse(Some(accept), &Query::default(), None).choose_stream(Offer::OBJECTS);
-            assert_eq!(chosen.map_or_else(|status| status.message, shown), wanted, "{accept}");
+            let chosen = Accept::parse(Some(accept), &QueryParams::default(), None)
+                .choose_stream(SupportedFormats::OBJECTS);
+            assert_eq!(chosen.map_or_else(|status| status.message, shown), expected, "{accept}");
         }
     }
 
     #[test]
     fn discovery_is_aggregated_only_on_request() {
-        for (accept, wanted) in [
-            (None, Discovery::Plain),
-            (Some("application/json"), Discovery::Plain),
+        for (accept, expected) in [
+            (None, DiscoveryFormat::Plain),
+            (Some("application/json"), DiscoveryFormat::Plain),
             (
                 Some("application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json"),
-                Discovery::Aggregated(Chosen::JSON),
+                DiscoveryFormat::Aggregated(NegotiatedFormat::JSON),
             ),
             (
                 Some("application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"),
-                Discovery::Plain,
+                DiscoveryFormat::Plain,
             ),
             (
                 Some("application/yaml;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"),
-                Discovery::Aggregated(Chosen { media: Media::Yaml, ..Chosen::JSON }),
+                DiscoveryFormat::Aggregated(NegotiatedFormat {
+                    media: MediaType::Yaml,
+                    ..NegotiatedFormat::JSON
+                }),
             ),
             (
                 Some(
                     "application/vnd.kubernetes.protobuf;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
                 ),
-                Discovery::Aggregated(Chosen { media: Media::Protobuf, ..Chosen::JSON }),
+                DiscoveryFormat::Aggregated(NegotiatedFormat {
+                    media: MediaType::Protobuf,
+                    ..NegotiatedFormat::JSON
+                }),
             ),
         ] {
-            assert_eq!(Accept::parse(accept, &Query::default(), None).discovery(), wanted, "{accept:?}");
+            assert_eq!(
+                Accept::parse(accept, &QueryParams::default(), None).discovery(),
+                expected,
+                "{accept:?}"
+            );
         }
     }
 
     #[test]
-    fn people_get_indentation() {
-        for (query, agent, wanted) in [
+    fn indents_for_interactive_user_agents() {
+        for (query, agent, expected) in [
             ("", Some("curl/8.1"), true),
             ("", Some("kubectl/v1.36"), false),
             ("pretty=true", None, true),
@@ -444,8 +487,12 @@ mod tests {
             ("pretty=", Some("curl/8.1"), true),
             ("pretty=false", Some("curl/8.1"), false),
         ] {
-            let accept = Accept::parse(None, &Query::parse(Some(query)), agent);
-            assert_eq!(accept.choose(Offer::OBJECTS).unwrap().pretty, wanted, "{query} {agent:?}");
+            let accept = Accept::parse(None, &QueryParams::parse(Some(query)), agent);
+            assert_eq!(
+                accept.choose(SupportedFormats::OBJECTS).unwrap().pretty,
+                expected,
+                "{query} {agent:?}"
+            );
         }
     }
 }

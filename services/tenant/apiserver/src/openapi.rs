@@ -1,97 +1,98 @@
-//! `/openapi/v2` and `/openapi/v3`, from `api-schema`.
+//! Serves `/openapi/v2` and `/openapi/v3`, built by `api-schema`.
 //!
-//! Documents are kept compressed and are sent that way to whoever takes it. A v3 document asked for by its
-//! hash never changes under that URL, so clients may keep it for ever.
+//! Documents are stored compressed and sent that way to clients that accept gzip. A v3 document requested by
+//! hash is immutable, so clients may cache it forever.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use api_kinds::ResourceInfo;
 use api_machinery::Status;
-use api_schema::{Custom, Document, Foreign};
-use base_turns::aside;
+use api_schema::{AggregatedSpec, CustomResourceSchema, OpenApiDocument};
+use base_turns::offload;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, VARY};
 use http::{HeaderValue, StatusCode};
 use serde_json::Value;
-use tenant_registry::{Catalogue, Dialect};
+use tenant_registry::{CrdCatalog, OpenApiVersion};
 
-use crate::aggregate::Elsewhere;
+use crate::aggregate::AggregatedApi;
 use crate::body::{Response, empty, full};
-use crate::discovery::{Documents, tagged};
-use crate::negotiate::Media;
-use crate::pipeline::Call;
+use crate::discovery::{DocumentCache, with_etag};
+use crate::negotiate::MediaType;
+use crate::pipeline::ApiRequest;
 use crate::plane::ControlPlane;
 use crate::{aggregate, encode};
 
-/// The documents of one cluster.
-struct Book {
+/// Builds and caches the OpenAPI documents of one cluster.
+struct OpenApiBuilder {
     plane: Arc<ControlPlane>,
-    catalogue: Arc<Catalogue>,
+    catalog: Arc<CrdCatalog>,
 }
 
-/// The OpenAPI 2 document of a cluster with aggregated APIs, for as long as none of them says anything new.
-pub struct Joined {
-    catalogue: Arc<Catalogue>,
-    foreign: Vec<Arc<Foreign>>,
-    json: OnceLock<Document>,
-    protobuf: OnceLock<Document>,
+/// The merged OpenAPI 2 document of a cluster with aggregated APIs. Cached until one of its inputs changes.
+pub struct MergedOpenApi {
+    catalog: Arc<CrdCatalog>,
+    foreign: Vec<Arc<AggregatedSpec>>,
+    json: OnceLock<OpenApiDocument>,
+    protobuf: OnceLock<OpenApiDocument>,
 }
 
-impl Book {
-    fn of(call: &Call) -> Book {
-        Book { plane: call.plane.clone(), catalogue: call.plane.registry().catalogue() }
+impl OpenApiBuilder {
+    fn new(call: &ApiRequest) -> OpenApiBuilder {
+        OpenApiBuilder { plane: call.plane.clone(), catalog: call.plane.registry().crd_catalog() }
     }
 
     /// Custom resources of `version` (`example.com/v1`), or all, with their schemas.
-    fn custom(&self, version: Option<&str>, dialect: Dialect) -> Vec<(&ResourceInfo, Value)> {
-        let all = self.catalogue.served().iter();
-        let wanted = all.filter(|one| version.is_none_or(|version| one.info().gvr.api_version() == version));
-        wanted.map(|one| (one.info(), one.published(dialect))).collect()
+    fn custom(&self, version: Option<&str>, dialect: OpenApiVersion) -> Vec<(&ResourceInfo, Value)> {
+        let all = self.catalog.served().iter();
+        let selected =
+            all.filter(|one| version.is_none_or(|version| one.info().gvr.api_version() == version));
+        selected.map(|one| (one.info(), one.openapi_schema(dialect))).collect()
     }
 
-    /// Makes a document unless it is there already. With hundreds of definitions that takes a second.
-    async fn kept(&self, key: &str, make: impl FnOnce() -> Document) -> Document {
-        let kept = &Documents::of(&self.catalogue).openapi;
-        let known = || kept.lock().get(key).cloned();
+    /// Returns the cached document or builds it, which takes a second with hundreds of CRDs.
+    async fn get_or_build(&self, key: &str, make: impl FnOnce() -> OpenApiDocument) -> OpenApiDocument {
+        let cache = &DocumentCache::for_catalog(&self.catalog).openapi;
+        let known = || cache.lock().get(key).cloned();
         if let Some(found) = known() {
             return found;
         }
         let make = || {
-            // Another may have made it while this one waited.
+            // Another request may have built it while this one waited.
             if let Some(found) = known() {
                 return found;
             }
             let made = make();
-            kept.lock().entry(key.to_owned()).or_insert(made).clone()
+            cache.lock().entry(key.to_owned()).or_insert(made).clone()
         };
-        aside(make).await
+        offload(make).await
     }
 
-    async fn v2(&self, protobuf: bool) -> Document {
+    async fn v2(&self, protobuf: bool) -> OpenApiDocument {
         let foreign = aggregate::openapi_parts(&self.plane).await;
         if !foreign.is_empty() {
-            return self.joined(foreign, protobuf).await;
+            return self.merged_v2(foreign, protobuf).await;
         }
-        if self.catalogue.is_empty() {
-            return aside(if protobuf { api_schema::v2_protobuf } else { api_schema::v2 }).await;
+        if self.catalog.is_empty() {
+            return offload(if protobuf { api_schema::v2_protobuf } else { api_schema::v2 }).await;
         }
-        self.kept(if protobuf { "v2.pb" } else { "v2" }, || self.v2_of(&[], protobuf)).await
+        self.get_or_build(if protobuf { "v2.pb" } else { "v2" }, || self.build_v2(&[], protobuf)).await
     }
 
-    async fn joined(&self, foreign: Vec<Arc<Foreign>>, protobuf: bool) -> Document {
+    async fn merged_v2(&self, foreign: Vec<Arc<AggregatedSpec>>, protobuf: bool) -> OpenApiDocument {
         let joined = {
             let mut known = self.plane.aggregated.openapi.lock();
-            let same = |known: &&Arc<Joined>| {
-                Arc::ptr_eq(&known.catalogue, &self.catalogue)
+            let same = |known: &&Arc<MergedOpenApi>| {
+                Arc::ptr_eq(&known.catalog, &self.catalog)
                     && known.foreign.len() == foreign.len()
                     && known.foreign.iter().zip(&foreign).all(|(a, b)| Arc::ptr_eq(a, b))
             };
             match known.as_ref().filter(same) {
                 Some(known) => known.clone(),
                 None => {
-                    let catalogue = self.catalogue.clone();
+                    let catalog = self.catalog.clone();
                     let (json, protobuf) = (OnceLock::new(), OnceLock::new());
-                    known.insert(Arc::new(Joined { catalogue, foreign, json, protobuf })).clone()
+                    known.insert(Arc::new(MergedOpenApi { catalog, foreign, json, protobuf })).clone()
                 }
             }
         };
@@ -99,12 +100,14 @@ impl Book {
         if let Some(made) = place.get() {
             return made.clone();
         }
-        aside(|| place.get_or_init(|| self.v2_of(&joined.foreign, protobuf)).clone()).await
+        offload(|| place.get_or_init(|| self.build_v2(&joined.foreign, protobuf)).clone()).await
     }
 
-    fn v2_of(&self, foreign: &[Arc<Foreign>], protobuf: bool) -> Document {
-        let mut own = self.custom(None, Dialect::V2);
-        own.retain(|(info, _)| aggregate::serving(&self.plane, &info.gvr.group, &info.gvr.version).is_none());
+    fn build_v2(&self, foreign: &[Arc<AggregatedSpec>], protobuf: bool) -> OpenApiDocument {
+        let mut own = self.custom(None, OpenApiVersion::V2);
+        own.retain(|(info, _)| {
+            aggregate::api_for_group_version(&self.plane, &info.gvr.group, &info.gvr.version).is_none()
+        });
         let custom = customs(&own);
         if protobuf {
             api_schema::v2_protobuf_with(&custom, foreign)
@@ -113,105 +116,118 @@ impl Book {
         }
     }
 
-    async fn v3(&self, path: &str) -> Option<Document> {
+    async fn v3(&self, path: &str) -> Option<OpenApiDocument> {
         let hash = self.hashes().into_iter().find(|(known, _)| known == path).map(|(_, hash)| hash);
-        let Some(hash) = hash else { return aside(|| api_schema::v3(path)).await };
+        let Some(hash) = hash else { return offload(|| api_schema::v3(path)).await };
         let make = || {
-            let own = self.custom(path.strip_prefix("apis/"), Dialect::V3);
+            let own = self.custom(path.strip_prefix("apis/"), OpenApiVersion::V3);
             api_schema::v3_with(path, &customs(&own), hash)
         };
-        Some(self.kept(path, make).await)
+        Some(self.get_or_build(path, make).await)
     }
 
-    /// Path and hash of every document with custom resources: of what goes into it, so that the index makes none.
+    /// Returns the path and hash of each document with custom resources. The hash covers the inputs, so the
+    /// index does not need to build the documents.
     fn hashes(&self) -> Vec<(String, Arc<str>)> {
         let mut versions: BTreeMap<String, String> = BTreeMap::new();
-        for one in self.catalogue.served() {
+        for one in self.catalog.served() {
             let info = one.info();
-            let says = versions.entry(format!("apis/{}", info.gvr.api_version())).or_default();
-            *says += &format!("{:?} {:?}\n", one.edition(), info);
+            let inputs = versions.entry(format!("apis/{}", info.gvr.api_version())).or_default();
+            *inputs += &format!("{:?} {:?}\n", one.spec_version(), info);
         }
-        versions.into_iter().map(|(path, says)| (path, api_schema::hash_of(says.as_bytes()))).collect()
+        versions
+            .into_iter()
+            .map(|(path, inputs)| (path, api_schema::custom_hash(inputs.as_bytes())))
+            .collect()
     }
 }
 
-fn customs<'a>(own: &'a [(&'a ResourceInfo, Value)]) -> Vec<Custom<'a>> {
-    own.iter().map(|(info, schema)| Custom { info, schema }).collect()
+fn customs<'a>(own: &'a [(&'a ResourceInfo, Value)]) -> Vec<CustomResourceSchema<'a>> {
+    own.iter().map(|(info, schema)| CustomResourceSchema { info, schema }).collect()
 }
 
-/// `path` follows `/openapi/`. `None` for what is no such document; those of aggregated servers are their own.
-pub async fn answer(call: &Call, path: &str) -> Option<Result<Response, Status>> {
+/// Serves `path`, the part after `/openapi/`. Returns `None` if it is not an OpenAPI path. Aggregated servers
+/// serve their own documents.
+pub async fn handle(call: &ApiRequest, path: &str) -> Option<Result<Response, Status>> {
     match path.trim_end_matches('/') {
         "v2" => Some(v2(call).await),
         "v3" => Some(Ok(index(call).await)),
         path => {
             let path = path.strip_prefix("v3/")?;
-            let found = Book::of(call).v3(path).await;
+            let found = OpenApiBuilder::new(call).v3(path).await;
             Some(Ok(match found {
-                None => without_words(StatusCode::NOT_FOUND),
-                Some(_) if !takes_json(call) => without_words(StatusCode::NOT_ACCEPTABLE),
+                None => empty_response(StatusCode::NOT_FOUND),
+                Some(_) if !accepts_json(call) => empty_response(StatusCode::NOT_ACCEPTABLE),
                 Some(found) => v3(call, path, &found),
             }))
         }
     }
 }
 
-/// The OpenAPI 3 document of a version whose server speaks OpenAPI 2 alone. `None` where the server is to be asked.
-pub async fn converted(call: &Call, of: &Elsewhere) -> Option<Result<Response, Status>> {
+/// Serves a converted OpenAPI 3 document for a server that only supports OpenAPI 2. Returns `None` if the
+/// request should be proxied.
+pub async fn serve_converted_v3(call: &ApiRequest, of: &AggregatedApi) -> Option<Result<Response, Status>> {
     let path = call.info.path.trim_end_matches('/').strip_prefix("/openapi/v3/")?;
     if path != format!("apis/{}", of.api_version()) {
         return None;
     }
-    let said = aggregate::openapi_v2_alone(&call.plane, of).await?;
-    let Some(found) = said.v3() else {
+    let v2_document = aggregate::openapi_v2_fallback(&call.plane, of).await?;
+    let Some(found) = v2_document.v3() else {
         return Some(Err(Status::internal(format!("the OpenAPI document of {} is too large", of.name))));
     };
-    Some(Ok(if takes_json(call) { v3(call, path, found) } else { without_words(StatusCode::NOT_ACCEPTABLE) }))
+    Some(Ok(if accepts_json(call) {
+        v3(call, path, found)
+    } else {
+        empty_response(StatusCode::NOT_ACCEPTABLE)
+    }))
 }
 
-/// The names under which clients ask for OpenAPI 2 as protobuf, and the one it is sent under.
-const V2_PROTOBUF_ASKED: [&str; 2] = [
+/// Media types that clients use to request OpenAPI 2 as protobuf, and the type of the response.
+const V2_PROTOBUF_ACCEPTED: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
 const V2_PROTOBUF_SENT: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-async fn v2(call: &Call) -> Result<Response, Status> {
-    if V2_PROTOBUF_ASKED.iter().any(|asked| call.accept.names(asked)) {
-        return Ok(document(call, &Book::of(call).v2(true).await, V2_PROTOBUF_SENT));
+async fn v2(call: &ApiRequest) -> Result<Response, Status> {
+    if V2_PROTOBUF_ACCEPTED.iter().any(|asked| call.accept.lists_media_type(asked)) {
+        return Ok(document(call, &OpenApiBuilder::new(call).v2(true).await, V2_PROTOBUF_SENT));
     }
-    if !takes_json(call) {
-        return Ok(without_words(StatusCode::NOT_ACCEPTABLE));
+    if !accepts_json(call) {
+        return Ok(empty_response(StatusCode::NOT_ACCEPTABLE));
     }
-    Ok(document(call, &Book::of(call).v2(false).await, Media::Json.content_type()))
+    Ok(document(call, &OpenApiBuilder::new(call).v2(false).await, MediaType::Json.content_type()))
 }
 
-/// OpenAPI 3 is made as JSON alone. Upstream has it as protobuf too, which no client of its own asks for.
-fn takes_json(call: &Call) -> bool {
+/// Returns true if the client accepts JSON, the only OpenAPI 3 format here. Upstream also offers protobuf,
+/// but none of its clients request it.
+fn accepts_json(call: &ApiRequest) -> bool {
     call.accept.is_empty()
-        || ["application/json", "application/*", "*/*"].iter().any(|range| call.accept.names(range))
+        || ["application/json", "application/*", "*/*"]
+            .iter()
+            .any(|range| call.accept.lists_media_type(range))
 }
 
-/// Refused as upstream refuses here: by the code alone.
-fn without_words(code: StatusCode) -> Response {
+/// Builds a response without a body, as upstream does for errors here.
+fn empty_response(code: StatusCode) -> Response {
     let mut response = Response::new(empty());
     *response.status_mut() = code;
     response
 }
 
-async fn index(call: &Call) -> Response {
-    let mut hashes = Book::of(call).hashes();
+async fn index(call: &ApiRequest) -> Response {
+    let mut hashes = OpenApiBuilder::new(call).hashes();
     hashes.extend(aggregate::openapi_hashes(&call.plane).await);
     let body = api_schema::v3_index(&hashes);
     let etag = encode::etag(&body);
-    // Upstream leaves it to Go to find out what this is, which takes it for text.
-    tagged(call, &etag, || encode::bytes(call.gzip, 200, "text/plain; charset=utf-8", body))
+    // Upstream relies on Go's content sniffing, which detects plain text.
+    with_etag(call, &etag, || encode::bytes(call.gzip, 200, "text/plain; charset=utf-8", body))
 }
 
-fn v3(call: &Call, path: &str, found: &Document) -> Response {
+fn v3(call: &ApiRequest, path: &str, found: &OpenApiDocument) -> Response {
     let asked = call.query.get("hash");
     if asked.is_some_and(|hash| hash != &*found.hash) {
-        // An old hash: the document has moved on, and so must its URL.
+        // The hash is outdated, so redirect to the current URL.
         let mut response = Response::new(empty());
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
         if let Ok(to) = HeaderValue::from_str(&format!("/openapi/v3/{path}?hash={}", found.hash)) {
@@ -219,7 +235,7 @@ fn v3(call: &Call, path: &str, found: &Document) -> Response {
         }
         return response;
     }
-    let mut response = document(call, found, Media::Json.content_type());
+    let mut response = document(call, found, MediaType::Json.content_type());
     if asked.is_some() {
         response
             .headers_mut()
@@ -228,8 +244,8 @@ fn v3(call: &Call, path: &str, found: &Document) -> Response {
     response
 }
 
-fn document(call: &Call, found: &Document, content_type: &'static str) -> Response {
-    let mut response = tagged(call, &format!("\"{}\"", found.hash), || {
+fn document(call: &ApiRequest, found: &OpenApiDocument, content_type: &'static str) -> Response {
+    let mut response = with_etag(call, &format!("\"{}\"", found.hash), || {
         if !call.gzip {
             return encode::bytes(false, 200, content_type, found.json());
         }

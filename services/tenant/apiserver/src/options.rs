@@ -1,29 +1,31 @@
-//! Query parameters as the options of a verb.
+//! Parses and validates query parameters into the options of each verb.
 //!
-//! Upstream decodes them as `ListOptions`, `CreateOptions` and their kin and validates; so do we, with its
-//! words. What an option means is the registry's.
+//! Upstream decodes them as `ListOptions`, `CreateOptions` and so on. The error messages here match
+//! upstream's.
+//!
+//! Not here: the effect of each option (`tenant-registry`).
 
 use std::time::Duration;
 
-use api_machinery::{Field, FieldError, FieldSelector, LabelSelector, Status};
+use api_machinery::{FieldError, FieldPath, FieldSelector, LabelSelector, Status};
 use serde_json::Value;
-use tenant_client::{DeleteOptions, Propagation};
+use tenant_client::{DeleteOptions, PropagationPolicy};
 use tenant_registry::{FieldValidation, GetOptions, ListOptions, WatchOptions};
 
-use crate::query::Query;
+use crate::query::QueryParams;
 
-pub fn get(query: &Query) -> GetOptions {
+pub fn get(query: &QueryParams) -> GetOptions {
     GetOptions { resource_version: text(query, "resourceVersion") }
 }
 
-pub fn list(query: &Query) -> Result<ListOptions, Status> {
+pub fn list(query: &QueryParams) -> Result<ListOptions, Status> {
     let limit = query.int("limit")?.unwrap_or(0);
-    // Means nothing here, and has to be a number all the same.
+    // A list ignores `timeoutSeconds`, but the value must still be an integer.
     query.int("timeoutSeconds")?;
     Ok(ListOptions {
         labels: labels(query)?,
         fields: fields(query)?,
-        // Negative limits read as none upstream.
+        // Upstream treats a negative limit as no limit.
         limit: u64::try_from(limit).unwrap_or(0),
         continue_token: text(query, "continue"),
         resource_version: text(query, "resourceVersion"),
@@ -32,11 +34,11 @@ pub fn list(query: &Query) -> Result<ListOptions, Status> {
     })
 }
 
-fn initial_events(query: &Query) -> Option<bool> {
-    query.text("sendInitialEvents").map(|_| query.flag("sendInitialEvents"))
+fn initial_events(query: &QueryParams) -> Option<bool> {
+    query.non_empty("sendInitialEvents").map(|_| query.flag("sendInitialEvents"))
 }
 
-pub fn watch(query: &Query) -> Result<WatchOptions, Status> {
+pub fn watch(query: &QueryParams) -> Result<WatchOptions, Status> {
     Ok(WatchOptions {
         labels: labels(query)?,
         fields: fields(query)?,
@@ -47,28 +49,28 @@ pub fn watch(query: &Query) -> Result<WatchOptions, Status> {
     })
 }
 
-pub fn labels(query: &Query) -> Result<LabelSelector, Status> {
+pub fn labels(query: &QueryParams) -> Result<LabelSelector, Status> {
     LabelSelector::parse(query.get("labelSelector").unwrap_or_default())
         .map_err(|err| Status::bad_request(err.to_string()))
 }
 
-pub fn fields(query: &Query) -> Result<FieldSelector, Status> {
+pub fn fields(query: &QueryParams) -> Result<FieldSelector, Status> {
     FieldSelector::parse(query.get("fieldSelector").unwrap_or_default())
         .map_err(|err| Status::bad_request(err.to_string()))
 }
 
-/// A year: what asks for more means "for ever", and no connection lasts that long.
-const LONGEST_WATCH_SECONDS: u64 = 365 * 24 * 3600;
+/// Upper bound on `timeoutSeconds`: one year, which is longer than any connection lasts.
+const MAX_WATCH_SECONDS: u64 = 365 * 24 * 3600;
 
-/// How long a watch lasts, when the client says so.
-pub fn timeout(query: &Query) -> Result<Option<Duration>, Status> {
+/// Returns the watch timeout from `timeoutSeconds`, or `None` if it is absent or not positive.
+pub fn timeout(query: &QueryParams) -> Result<Option<Duration>, Status> {
     let seconds = query.int("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok());
-    // Clocks do not reach as far as numbers do.
-    let seconds = seconds.filter(|seconds| *seconds > 0).map(|seconds| seconds.min(LONGEST_WATCH_SECONDS));
+    // Cap the value so that computing the deadline cannot overflow.
+    let seconds = seconds.filter(|seconds| *seconds > 0).map(|seconds| seconds.min(MAX_WATCH_SECONDS));
     Ok(seconds.map(Duration::from_secs))
 }
 
-/// What create, update and patch have in common.
+/// Options shared by create, update and patch.
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
     pub dry_run: bool,
@@ -77,14 +79,18 @@ pub struct WriteOptions {
     pub force: bool,
 }
 
-/// `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`: whose validation it is, for the message.
-pub fn write(query: &Query, kind: &str, apply: bool) -> Result<WriteOptions, Status> {
+/// Parses the options of a write. `kind` (`CreateOptions`, `UpdateOptions` or `PatchOptions`) is named in
+/// validation errors. `apply` is true for server-side apply.
+///
+/// # Errors
+/// Returns `Invalid` (422) with one cause per invalid option.
+pub fn write(query: &QueryParams, kind: &str, apply: bool) -> Result<WriteOptions, Status> {
     let mut errors = Vec::new();
     let dry_run = dry_run(query.all("dryRun"), &mut errors);
-    let field_manager = query.text("fieldManager").map(str::to_owned);
+    let field_manager = query.non_empty("fieldManager").map(str::to_owned);
     match &field_manager {
-        Some(name) => check_manager(name, &mut errors),
-        None if apply => errors.push(Field::new("fieldManager").required("is required for apply patch")),
+        Some(name) => validate_field_manager(name, &mut errors),
+        None if apply => errors.push(FieldPath::new("fieldManager").required("is required for apply patch")),
         None => {}
     }
     let field_validation = match query.get("fieldValidation").unwrap_or_default() {
@@ -94,13 +100,13 @@ pub fn write(query: &Query, kind: &str, apply: bool) -> Result<WriteOptions, Sta
         "Strict" => FieldValidation::Strict,
         other => {
             let supported = ["", "Ignore", "Strict", "Warn"];
-            errors.push(Field::new("fieldValidation").not_supported(other, &supported));
+            errors.push(FieldPath::new("fieldValidation").not_supported(other, &supported));
             FieldValidation::default()
         }
     };
     let force = query.flag("force");
-    if query.text("force").is_some() && !apply && kind == "PatchOptions" {
-        errors.push(Field::new("force").forbidden("may not be specified for non-apply patch"));
+    if query.non_empty("force").is_some() && !apply && kind == "PatchOptions" {
+        errors.push(FieldPath::new("force").forbidden("may not be specified for non-apply patch"));
     }
     if !errors.is_empty() {
         return Err(Status::invalid("meta.k8s.io", kind, "", &errors));
@@ -108,30 +114,32 @@ pub fn write(query: &Query, kind: &str, apply: bool) -> Result<WriteOptions, Sta
     Ok(WriteOptions { dry_run, field_manager, field_validation, force })
 }
 
-/// Upstream's bound, so that managers written here can be read there.
-const MANAGER_BYTES: usize = 128;
+/// Maximum length of a field manager name. It matches upstream, so that objects written here are also valid
+/// there.
+const MAX_FIELD_MANAGER_BYTES: usize = 128;
 
-fn check_manager(name: &str, errors: &mut Vec<FieldError>) {
-    let field = Field::new("fieldManager");
-    if name.len() > MANAGER_BYTES {
-        errors.push(field.too_long(MANAGER_BYTES));
+fn validate_field_manager(name: &str, errors: &mut Vec<FieldError>) {
+    let field = FieldPath::new("fieldManager");
+    if name.len() > MAX_FIELD_MANAGER_BYTES {
+        errors.push(field.too_long(MAX_FIELD_MANAGER_BYTES));
     }
     for (at, found) in name.char_indices().filter(|(_, found)| found.is_control()) {
-        let why = format!("invalid character U+{:04X} (at position {at})", u32::from(found));
-        errors.push(field.invalid(name, why));
+        let message = format!("invalid character U+{:04X} (at position {at})", u32::from(found));
+        errors.push(field.invalid(name, message));
     }
 }
 
 fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldError>) -> bool {
     let values: Vec<&str> = values.collect();
     if values.iter().any(|value| *value != "All") {
-        errors.push(Field::new("dryRun").not_supported(values.as_slice(), &["All"]));
+        errors.push(FieldPath::new("dryRun").not_supported(values.as_slice(), &["All"]));
     }
     !values.is_empty()
 }
 
-/// `DeleteOptions` out of the body if it is there, else out of the query; and whether it is a dry run.
-pub fn delete(query: &Query, body: Option<&Value>) -> Result<(DeleteOptions, bool), Status> {
+/// Parses `DeleteOptions` from the body if there is one, otherwise from the query. Also returns true for a
+/// dry run.
+pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOptions, bool), Status> {
     let mut errors = Vec::new();
     let mut options = DeleteOptions::default();
     let (orphan, policy, dry);
@@ -148,15 +156,16 @@ pub fn delete(query: &Query, body: Option<&Value>) -> Result<(DeleteOptions, boo
         }
         None => {
             dry = dry_run(query.all("dryRun"), &mut errors);
-            orphan = query.text("orphanDependents").map(|_| query.flag("orphanDependents"));
+            orphan = query.non_empty("orphanDependents").map(|_| query.flag("orphanDependents"));
             policy = query.get("propagationPolicy").map(str::to_owned);
             options.grace_period_seconds = query.int("gracePeriodSeconds")?;
             options.uid = query.get("uid").map(str::to_owned);
-            // Of a list that is deleted too, where it hardly is what was meant.
+            // For `deletecollection`, this parameter also becomes a precondition, although the client
+            // probably meant it for the list.
             options.resource_version = query.get("resourceVersion").map(str::to_owned);
         }
     }
-    let field = Field::new("propagationPolicy");
+    let field = FieldPath::new("propagationPolicy");
     options.propagation = match (policy.as_deref(), orphan) {
         (Some(_), Some(_)) => {
             errors.push(field.invalid(
@@ -165,15 +174,15 @@ pub fn delete(query: &Query, body: Option<&Value>) -> Result<(DeleteOptions, boo
             ));
             None
         }
-        (Some("Background"), None) => Some(Propagation::Background),
-        (Some("Foreground"), None) => Some(Propagation::Foreground),
-        (Some("Orphan"), None) => Some(Propagation::Orphan),
+        (Some("Background"), None) => Some(PropagationPolicy::Background),
+        (Some("Foreground"), None) => Some(PropagationPolicy::Foreground),
+        (Some("Orphan"), None) => Some(PropagationPolicy::Orphan),
         (Some(other), None) => {
             errors.push(field.not_supported(other, &["Foreground", "Background", "Orphan", "nil"]));
             None
         }
-        (None, Some(true)) => Some(Propagation::Orphan),
-        (None, Some(false)) => Some(Propagation::Background),
+        (None, Some(true)) => Some(PropagationPolicy::Orphan),
+        (None, Some(false)) => Some(PropagationPolicy::Background),
         (None, None) => None,
     };
     if !errors.is_empty() {
@@ -182,13 +191,14 @@ pub fn delete(query: &Query, body: Option<&Value>) -> Result<(DeleteOptions, boo
     Ok((options, dry))
 }
 
-fn text(query: &Query, name: &str) -> String {
+fn text(query: &QueryParams, name: &str) -> String {
     query.get(name).unwrap_or_default().to_owned()
 }
 
-/// How long `timeout=` says, in Go's form. What is not positive is nothing.
+/// Parses the `timeout` parameter as a Go duration. Negative values become zero.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    api_machinery::go::duration(text).map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
+    api_machinery::go::parse_duration(text)
+        .map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -196,8 +206,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_options_are_named() {
-        for (raw, kind, apply, wanted) in [
+    fn invalid_write_options_are_reported_by_field() {
+        for (raw, kind, apply, expected) in [
             ("", "CreateOptions", false, Ok(())),
             ("dryRun=All&fieldManager=me&fieldValidation=Strict", "CreateOptions", false, Ok(())),
             (
@@ -225,10 +235,10 @@ mod tests {
                 ),
             ),
         ] {
-            let got = write(&Query::parse(Some(raw)), kind, apply);
+            let actual = write(&QueryParams::parse(Some(raw)), kind, apply);
             assert_eq!(
-                got.map(|_| ()).map_err(|status| status.message),
-                wanted.map_err(str::to_owned),
+                actual.map(|_| ()).map_err(|status| status.message),
+                expected.map_err(str::to_owned),
                 "{raw}"
             );
         }
@@ -237,7 +247,7 @@ mod tests {
     #[test]
     fn delete_options_come_from_body_or_query() {
         use serde_json::json;
-        for (raw, body, wanted) in [
+        for (raw, body, expected) in [
             ("", None, "None None dry=false"),
             ("propagationPolicy=Orphan&gracePeriodSeconds=3", None, "Some(Orphan) Some(3) dry=false"),
             (
@@ -248,13 +258,13 @@ mod tests {
             ("", Some(json!({"orphanDependents": true})), "Some(Orphan) None dry=false"),
             ("propagationPolicy=Often", None, "422"),
         ] {
-            let got = match delete(&Query::parse(Some(raw)), body.as_ref()) {
+            let actual = match delete(&QueryParams::parse(Some(raw)), body.as_ref()) {
                 Ok((options, dry)) => {
                     format!("{:?} {:?} dry={dry}", options.propagation, options.grace_period_seconds)
                 }
                 Err(status) => status.code.to_string(),
             };
-            assert_eq!(got, wanted, "{raw} {body:?}");
+            assert_eq!(actual, expected, "{raw} {body:?}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Everything that is no resource: version, health, metrics, discovery, OpenAPI, token keys.
+//! Handlers for non-resource URLs: version, health, metrics, discovery, OpenAPI and service account issuer
+//! keys.
 
 use api_kinds::kinds;
 use api_machinery::Status;
@@ -6,14 +7,14 @@ use http::header::X_CONTENT_TYPE_OPTIONS;
 use http::{HeaderValue, Method};
 use serde_json::{Value, json};
 
-use crate::aggregate::{self, Merged};
+use crate::aggregate::{self, MergedDiscovery};
 use crate::body::{Response, full};
-use crate::negotiate::Offer;
-use crate::pipeline::Call;
+use crate::negotiate::SupportedFormats;
+use crate::pipeline::ApiRequest;
 use crate::{VERSION, discovery, encode, health, openapi, resource_metrics};
 
-/// Paths that `/` lists beside those of API groups.
-const LISTED: [&str; 14] = [
+/// Paths that `/` lists in addition to those of API groups and health checks.
+const INDEX_PATHS: [&str; 14] = [
     "/.well-known/openid-configuration",
     "/api",
     "/api/v1",
@@ -30,60 +31,64 @@ const LISTED: [&str; 14] = [
     "/version",
 ];
 
-pub async fn answer(call: &Call) -> Result<Response, Status> {
+pub async fn handle(call: &ApiRequest) -> Result<Response, Status> {
     let path = call.info.path.as_str();
-    let is_allowed = call.method == Method::GET || is_for_all_methods(path);
+    let is_allowed = call.method == Method::GET || accepts_any_method(path);
     if !is_allowed && !path.starts_with("/api") {
         return Err(Status::method_not_allowed());
     }
     match path {
-        "/" | "/index.html" => return Ok(index(call, Merged::of(&call.plane).await.as_deref())),
+        "/" | "/index.html" => {
+            return Ok(index(call, MergedDiscovery::current(&call.plane).await.as_deref()));
+        }
         "/version" | "/version/" => {
-            call.accept.route(Offer::JSON)?;
-            return Ok(json_answer(call, &version()));
+            call.accept.route(SupportedFormats::JSON)?;
+            return Ok(json_response(call, &version()));
         }
         "/metrics" => return Ok(metrics(call)),
         "/.well-known/openid-configuration" => {
             let document = call.plane.pki().issuer().discovery().to_string();
-            return Ok(plain(200, "application/json", document));
+            return Ok(plain_response(200, "application/json", document));
         }
         "/openid/v1/jwks" => {
             let keys = call.plane.pki().issuer().jwks().to_string();
-            return Ok(plain(200, "application/jwk-set+json", keys));
+            return Ok(plain_response(200, "application/jwk-set+json", keys));
         }
         _ => {}
     }
-    if let Some(check) = health::Check::of(path) {
-        return Ok(health::answer(call, &check).await);
+    if let Some(check) = health::HealthEndpoint::from_path(path) {
+        return Ok(health::handle(call, &check).await);
     }
     let found = match path.strip_prefix("/openapi/") {
-        Some(document) => openapi::answer(call, document).await,
+        Some(document) => openapi::handle(call, document).await,
         None => {
-            // What other servers have is asked for only where it is shown.
-            let merged = if path.starts_with("/apis") { Merged::of(&call.plane).await } else { None };
-            discovery::answer(call, merged.as_deref())
+            // Fetch the discovery documents of aggregated API servers only for paths that include them.
+            let merged =
+                if path.starts_with("/apis") { MergedDiscovery::current(&call.plane).await } else { None };
+            discovery::handle(call, merged.as_deref())
         }
     };
     let missing = found.as_ref().is_none_or(|found| found.as_ref().is_err_and(Status::is_not_found));
-    if missing && !is_below_api(call) {
-        return Ok(nothing());
+    if missing && !is_under_served_group(call) {
+        return Ok(page_not_found());
     }
-    // Only what is there can refuse to be written to.
+    // A path that does not exist returns 404 rather than 405.
     if !missing && !is_allowed {
         return Err(Status::method_not_allowed());
     }
     found.unwrap_or_else(|| Err(Status::no_route()))
 }
 
-/// Where nobody serves anything.
-pub fn nothing() -> Response {
-    let mut response = plain(404, "text/plain; charset=utf-8", "404 page not found\n");
+/// Returns the plain-text 404 response for a path that has no handler.
+pub fn page_not_found() -> Response {
+    let mut response = plain_response(404, "text/plain; charset=utf-8", "404 page not found\n");
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// As upstream has it: documents of a version and of tokens are there to be got, all else answers whatever the method.
-fn is_for_all_methods(path: &str) -> bool {
+/// Returns true if the path accepts every HTTP method. As in upstream, only the version, some discovery
+/// documents and the service account issuer documents are restricted to GET.
+fn accepts_any_method(path: &str) -> bool {
     let parts: Vec<&str> = path.trim_end_matches('/').split('/').skip(1).collect();
     !matches!(
         parts[..],
@@ -96,28 +101,28 @@ fn is_for_all_methods(path: &str) -> bool {
     )
 }
 
-/// Whether somebody serves this path's group, and so says in a `Status` that it lacks what is asked for.
-pub fn is_below_api(call: &Call) -> bool {
+/// Returns true if the path is under a served API group. A 404 is then a `Status` instead of plain text.
+pub fn is_under_served_group(call: &ApiRequest) -> bool {
     let mut parts = call.info.path.split('/').skip(1);
     match (parts.next(), parts.next()) {
         (Some("api"), _) | (Some("apis"), Some(resource_metrics::GROUP)) => true,
         (Some("apis"), Some(group)) => {
-            let catalogue = call.plane.registry().catalogue();
+            let catalog = call.plane.registry().crd_catalog();
             kinds().groups().iter().any(|(known, _)| *known == group)
-                || catalogue.served().iter().any(|one| *one.info().gvr.group == *group)
+                || catalog.served().iter().any(|one| *one.info().gvr.group == *group)
         }
         _ => false,
     }
 }
 
-fn index(call: &Call, merged: Option<&Merged>) -> Response {
-    let mut paths: Vec<String> = LISTED.iter().map(|&path| path.to_owned()).collect();
-    paths.extend(discovery::group_paths(&call.plane.registry().catalogue()));
-    paths.extend(merged.map(Merged::paths).unwrap_or_default());
+fn index(call: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
+    let mut paths: Vec<String> = INDEX_PATHS.iter().map(|&path| path.to_owned()).collect();
+    paths.extend(discovery::group_paths(&call.plane.registry().crd_catalog()));
+    paths.extend(merged.map(MergedDiscovery::paths).unwrap_or_default());
     paths.extend(health::paths());
     paths.sort();
     paths.dedup();
-    json_answer(call, &json!({"paths": paths}))
+    json_response(call, &json!({"paths": paths}))
 }
 
 pub fn version() -> Value {
@@ -134,26 +139,26 @@ pub fn version() -> Value {
         "gitCommit": env!("CARGO_PKG_VERSION"),
         "gitTreeState": "clean",
         "buildDate": "2026-11-30T00:00:00Z",
-        // Clients print these; `compiler` says honestly that this is no Go program.
+        // Clients print these fields. `compiler` shows that this is not a Go program.
         "goVersion": "none",
         "compiler": "rustc",
         "platform": format!("linux/{}", match std::env::consts::ARCH { "x86_64" => "amd64", "aarch64" => "arm64", other => other }),
     })
 }
 
-fn metrics(call: &Call) -> Response {
-    let registered = aggregate::registered(&call.plane);
-    let aggregated = registered.elsewhere.iter().map(|one| (one.name.as_str(), one.available));
+fn metrics(call: &ApiRequest) -> Response {
+    let registered = aggregate::api_service_index(&call.plane);
+    let aggregated = registered.aggregated.iter().map(|one| (one.name.as_str(), one.available));
     let text = call.plane.metrics.expose(&call.plane.flow, call.plane.registry(), aggregated);
     encode::bytes(call.gzip, 200, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
 }
 
-fn json_answer(call: &Call, value: &Value) -> Response {
+fn json_response(call: &ApiRequest, value: &Value) -> Response {
     let bytes = serde_json::to_vec_pretty(value).unwrap_or_default();
     encode::bytes(call.gzip, 200, "application/json", bytes)
 }
 
-pub fn plain(code: u16, content_type: &'static str, body: impl Into<bytes::Bytes>) -> Response {
+pub fn plain_response(code: u16, content_type: &'static str, body: impl Into<bytes::Bytes>) -> Response {
     let mut response = Response::new(full(body.into()));
     *response.status_mut() =
         http::StatusCode::from_u16(code).unwrap_or(http::StatusCode::INTERNAL_SERVER_ERROR);

@@ -1,15 +1,18 @@
-//! The one path every request takes.
+//! The filter chain that every HTTP request passes through. Start at `handle`.
 //!
-//! Request id and span, then: authenticate (and impersonate), flow control, authorize, answer. Whatever goes
-//! wrong on the way is a [`Status`] and is encoded in one place, at the end, as are the headers, metrics and
-//! warnings every answer carries. A panic costs its own request a 500 and nobody else anything.
+//! The order is: request ID and tracing span, authentication (including impersonation), flow control,
+//! authorization, handler. Flow control therefore classifies the impersonated user. Requests for a mounted
+//! service leave the chain after authentication.
+//!
+//! Errors are [`Status`] values and are encoded in one place at the end, where the common response headers,
+//! warnings and metrics are also added. A panic fails only its own request, with a 500.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::Status;
-use base_telemetry::Caller;
+use base_telemetry::CallerTrust;
 use bytes::Bytes;
 use futures::FutureExt;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
@@ -18,8 +21,8 @@ use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
-use tenant_admission::{Annotations, Warnings};
-use tenant_auth::{Credentials, Refusal};
+use tenant_admission::{AuditAnnotations, WarningRecorder};
+use tenant_auth::{AuthenticationError, RequestCredentials};
 use tenant_client::UserInfo;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -27,83 +30,89 @@ use tracing::{Instrument, Span};
 
 use crate::body::{self, BODY_LIMIT_BYTES, Body, Request, Response};
 use crate::connection::PeerCertificates;
-use crate::flow::{self, Classified, Rejected};
-use crate::metrics::{Answered, GaugeGuard, RequestLabels, system_client, verb_label};
+use crate::flow::{self, Classification, FlowRejection};
+use crate::history::PreauthorizedUser;
+use crate::metrics::{CompletedRequest, GaugeGuard, RequestLabels, system_client, verb_label};
 use crate::negotiate::Accept;
-use crate::past::Admitted;
 use crate::plane::ControlPlane;
-use crate::query::{self, Query};
+use crate::query::{self, QueryParams};
 use crate::request::RequestInfo;
 use crate::{aggregate, encode, options, paths, resources};
 
-/// Requests that do not last are given up after this long: upstream's `--request-timeout`.
+/// Default and maximum timeout of requests that are not long-running. Matches upstream's `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A request that passed authentication and authorization; what handlers read.
-pub struct Call {
+/// An authenticated and authorized request, as handlers receive it. The body is passed separately, in
+/// `RequestPayload`.
+pub struct ApiRequest {
     pub plane: Arc<ControlPlane>,
     pub method: Method,
     pub uri: Uri,
     pub headers: HeaderMap,
     pub info: RequestInfo,
-    pub query: Query,
+    pub query: QueryParams,
     pub accept: Accept,
-    /// The client takes gzip.
+    /// True if the client accepts gzip encoding.
     pub gzip: bool,
     pub user: UserInfo,
     pub request_id: Arc<str>,
-    /// When it is given up; what lasts is not.
-    pub until: Option<Instant>,
-    pub warnings: Warnings,
-    pub annotations: Annotations,
-    /// Room for a large body, held until the answer is made.
-    room: Mutex<Option<OwnedSemaphorePermit>>,
-    /// Whoever carries on with the connection takes it along; else the answer's body does.
-    pub running: Mutex<Option<GaugeGuard>>,
+    /// Request deadline. `None` for long-running requests such as watches.
+    pub deadline: Option<Instant>,
+    pub warnings: WarningRecorder,
+    pub annotations: AuditAnnotations,
+    /// This request's share of the cluster's budget for large bodies, held until the handler returns.
+    body_permit: Mutex<Option<OwnedSemaphorePermit>>,
+    /// Counts this request in the long-running gauge. A task that takes over the connection takes the guard.
+    /// Otherwise the response body holds it.
+    pub long_running_guard: Mutex<Option<GaugeGuard>>,
 }
 
-/// Bodies up to this size are what nearly all requests have, and wait for nobody.
+/// Bodies up to this size do not wait for the large-body budget. Nearly all requests are below it.
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 
-/// What can be taken from a request only once.
-pub struct Inbound {
+/// The parts of a request that can be consumed only once.
+pub struct RequestPayload {
     pub body: Body,
     pub upgrade: Option<OnUpgrade>,
 }
 
-impl Call {
+impl ApiRequest {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// All of the request's body; 413 beyond the limit. A large one waits until its cluster has room for it, so
-    /// that no number of requests makes this process hold more than it can.
-    pub async fn read(&self, body: Body) -> Result<Bytes, Status> {
-        let most = BODY_LIMIT_BYTES as u64;
-        let expected = body.size_hint().upper().unwrap_or(most).min(most);
+    /// Reads the whole request body. A large body first waits for the cluster's large-body budget, which
+    /// bounds memory use regardless of the number of requests.
+    ///
+    /// # Errors
+    /// Returns 413 if the body exceeds the size limit.
+    pub async fn read_body(&self, body: Body) -> Result<Bytes, Status> {
+        let max_bytes = BODY_LIMIT_BYTES as u64;
+        let expected = body.size_hint().upper().unwrap_or(max_bytes).min(max_bytes);
         if expected > SMALL_BODY_BYTES {
             let kib = u32::try_from(expected.div_ceil(1024)).unwrap_or(u32::MAX);
-            let room = self.plane.bodies.clone().acquire_many_owned(kib).await;
-            *self.room.lock() = Some(room.map_err(|_| Status::unavailable("the server is stopping"))?);
+            let permit = self.plane.body_budget.clone().acquire_many_owned(kib).await;
+            *self.body_permit.lock() =
+                Some(permit.map_err(|_| Status::unavailable("the server is stopping"))?);
         }
         body::read(body).await
     }
 }
 
-/// Answers one request. Never fails: a failure is an answer.
+/// Handles one request. Errors and panics are converted to error responses.
 pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: Request) -> Response {
     let started = plane.clock.monotonic();
     let request_id = request_id(request.headers());
-    let query = Query::parse(request.uri().query());
+    let query = QueryParams::parse(request.uri().query());
     let info = RequestInfo::parse(request.method(), request.uri().path(), &query);
-    let accept = Accept::parse(text(&request, &ACCEPT), &query, text(&request, &USER_AGENT));
-    let gzip = text(&request, &ACCEPT_ENCODING).is_some_and(|value| {
+    let accept = Accept::parse(header_str(&request, &ACCEPT), &query, header_str(&request, &USER_AGENT));
+    let gzip = header_str(&request, &ACCEPT_ENCODING).is_some_and(|value| {
         value.split(',').any(|one| one.split(';').next().is_some_and(|name| name.trim() == "gzip"))
     });
     let long_running = info.is_long_running();
     let labels = labels(&plane, &info, &request);
-    let dry_run = if query.text("dryRun").is_some() { "All" } else { "" };
-    let system_client = system_client(text(&request, &USER_AGENT));
+    let dry_run = if query.non_empty("dryRun").is_some() { "All" } else { "" };
+    let system_client = system_client(header_str(&request, &USER_AGENT));
     let error_form = accept.choose_for_error();
     let span = tracing::info_span!(
         "request",
@@ -113,10 +122,10 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         path = %info.path,
         otel.kind = "server",
     );
-    let warnings = Warnings::default();
+    let warnings = WarningRecorder::default();
 
-    let annotations = Annotations::default();
-    let arrival = Arrival {
+    let annotations = AuditAnnotations::default();
+    let parsed = ParsedRequest {
         request,
         query,
         info,
@@ -127,9 +136,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         annotations: annotations.clone(),
         running: long_running.then(|| plane.metrics.long_running(&labels)),
     };
-    let request_id = arrival.request_id.clone();
-    let mut classified = Classified::default();
-    let work = process(plane.clone(), peer, arrival, span.clone(), &mut classified);
+    let request_id = parsed.request_id.clone();
+    let mut classified = Classification::default();
+    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classified);
     let work = AssertUnwindSafe(work);
     let mut response = match work.catch_unwind().await {
         Ok(Ok(response)) => response,
@@ -143,9 +152,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         }
         Err(panic) => {
             plane.metrics.panicked();
-            let what = panic_text(&*panic);
-            span.in_scope(|| tracing::error!(what, "request panicked"));
-            // The client learns that it failed and by which id to ask; what failed is the operator's.
+            let panic_message = panic_text(&*panic);
+            span.in_scope(|| tracing::error!(panic_message, "request panicked"));
+            // The client receives only the request ID. The panic message is logged for the operator.
             let status = Status::internal(format!("the request failed in the server (id {request_id})"));
             encode::status(&status, error_form)
         }
@@ -158,71 +167,71 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     for (key, value) in annotations.take() {
         span.in_scope(|| tracing::debug!(key, value, "audit annotation"));
     }
-    base_telemetry::answered(&span, code, || labels.span_name());
+    base_telemetry::record_response(&span, code, || labels.span_name());
     if matches!(labels.verb, "GET" | "LIST") {
-        response = measured(&plane, &labels, response);
+        response = with_size_metric(&plane, &labels, response);
     }
     if matches!(code, 429 | 504) {
         plane.metrics.terminated(labels.clone(), code);
     }
     let took = plane.clock.monotonic().saturating_sub(started);
-    let answered = Answered { code, dry_run, system_client, took, waited, long_running };
-    plane.metrics.answered(labels, &answered);
+    let answered = CompletedRequest { code, dry_run, system_client, took, waited, long_running };
+    plane.metrics.record_request(labels, &answered);
     response
 }
 
-struct Arrival {
+struct ParsedRequest {
     request: Request,
-    query: Query,
+    query: QueryParams,
     info: RequestInfo,
     accept: Accept,
     gzip: bool,
     request_id: Arc<str>,
-    warnings: Warnings,
-    annotations: Annotations,
-    /// Of a request that lasts: counts it while it does.
+    warnings: WarningRecorder,
+    annotations: AuditAnnotations,
+    /// Set for long-running requests: counts the request in the gauge until it ends.
     running: Option<GaugeGuard>,
 }
 
 async fn process(
     plane: Arc<ControlPlane>,
     peer: PeerCertificates,
-    arrival: Arrival,
+    parsed: ParsedRequest,
     span: Span,
-    classified: &mut Classified,
+    classified: &mut Classification,
 ) -> Result<Response, Status> {
-    if query::has_broken_escape(&arrival.info.path) {
-        return Ok(paths::plain(400, "text/plain; charset=utf-8", "400 Bad Request"));
+    if query::has_invalid_escape(&parsed.info.path) {
+        return Ok(paths::plain_response(400, "text/plain; charset=utf-8", "400 Bad Request"));
     }
-    // Upstream looks at it before it looks at who asks; what lasts has a time of its own.
-    let lasts = arrival.running.is_some();
-    let limit = if lasts { REQUEST_TIMEOUT } else { time_limit(&arrival.query)? };
-    let user = match arrival.request.extensions().get() {
-        Some(Admitted(user)) => user.clone(),
-        None => authenticate(&plane, peer, arrival.request.headers(), &span)?,
+    // Upstream validates `timeout` before authentication. Long-running requests ignore the parameter.
+    let long_running = parsed.running.is_some();
+    let limit = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
+    let user = match parsed.request.extensions().get() {
+        Some(PreauthorizedUser(user)) => user.clone(),
+        None => authenticate(&plane, peer, parsed.request.headers(), &span)?,
     };
-    let headers = arrival.request.headers();
+    let headers = parsed.request.headers();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    base_telemetry::continue_trace(&span, header, trust(&user));
-    serve(plane, arrival, limit, user, classified).instrument(span).await
+    base_telemetry::continue_trace(&span, header, trace_trust(&user));
+    serve(plane, parsed, limit, user, classified).instrument(span).await
 }
 
-/// Upstream's rule (`WithTracing` of its API server): only these groups' traces go on here, since whoever
-/// names a trace also says whether it is recorded.
-fn trust(user: &UserInfo) -> Caller {
+/// Decides whether to continue the caller's trace. As in upstream's `WithTracing` filter, only these groups
+/// are trusted, because the caller's trace context also controls sampling.
+fn trace_trust(user: &UserInfo) -> CallerTrust {
     let trusted = |group: &String| group == UserInfo::MASTERS || group == "system:monitoring";
-    if user.groups.iter().any(trusted) { Caller::Trusted } else { Caller::Stranger }
+    if user.groups.iter().any(trusted) { CallerTrust::Trusted } else { CallerTrust::Untrusted }
 }
 
 async fn serve(
     plane: Arc<ControlPlane>,
-    arrival: Arrival,
+    parsed: ParsedRequest,
     limit: Duration,
     user: UserInfo,
-    classified: &mut Classified,
+    classified: &mut Classification,
 ) -> Result<Response, Status> {
-    let Arrival { mut request, query, info, accept, gzip, request_id, warnings, annotations, running } =
-        arrival;
+    let ParsedRequest { mut request, query, info, accept, gzip, request_id, warnings, annotations, running } =
+        parsed;
     let long_running = running.is_some();
 
     if info.resource.is_none()
@@ -231,27 +240,27 @@ async fn serve(
         return Ok(mount.serve(user, request).await);
     }
 
-    // Of what lasts, a watch alone holds a seat, and only until it has begun.
+    // Among long-running requests, only a watch takes a seat, and only until it is established.
     let seat = if long_running && info.verb != "watch" {
         None
     } else {
-        let width = flow::width(&plane.registry, &info, &query);
+        let width = flow::estimate_width(&plane.registry, &info, &query);
         let waiting = plane.metrics.waiting(request.method());
         match plane.flow.enter(&user, &info, width, limit / 4, classified).await {
             Ok(seat) => {
                 drop(waiting);
                 Some((seat, plane.metrics.in_flight(request.method())))
             }
-            Err(rejected) => return Ok(too_many(&rejected)),
+            Err(rejected) => return Ok(too_many_requests(&rejected)),
         }
     };
-    if plane.flow.is_untended() {
-        flow::put_in_place(&plane);
+    if plane.flow.try_begin_reconcile() {
+        flow::spawn_reconcile(&plane);
     }
 
     let mut access = info.access();
     if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
-        // A selector that cannot be read is refused further on, in the words of its own error.
+        // An invalid selector is rejected later by the handler, with the parser's error message.
         access.fields = options::fields(&query).unwrap_or_default();
     }
     plane.authority.require(&user, &access)?;
@@ -259,7 +268,7 @@ async fn serve(
     let upgrade =
         request.headers().contains_key(http::header::UPGRADE).then(|| hyper::upgrade::on(&mut request));
     let (parts, body) = request.into_parts();
-    let call = Call {
+    let call = ApiRequest {
         plane,
         method: parts.method,
         uri: parts.uri,
@@ -270,38 +279,40 @@ async fn serve(
         gzip,
         user,
         request_id,
-        until: (!long_running).then(|| Instant::now() + limit),
+        deadline: (!long_running).then(|| Instant::now() + limit),
         warnings,
         annotations,
-        room: Mutex::default(),
-        running: Mutex::new(running),
+        body_permit: Mutex::default(),
+        long_running_guard: Mutex::new(running),
     };
-    let inbound = Inbound { body, upgrade };
-    // Boxed: the handlers' states are large, and most connections sit idle most of the time.
-    let answer = async {
-        if let Some(elsewhere) = aggregate::responsible(&call.plane, &call.info.path) {
-            return aggregate::answer(&call, &elsewhere, inbound).await;
+    let payload = RequestPayload { body, upgrade };
+    // Box the future, because handler futures are large and most connections are idle most of the time.
+    let handler = async {
+        if let Some(api_service) = aggregate::api_for_path(&call.plane, &call.info.path) {
+            return aggregate::handle(&call, &api_service, payload).await;
         }
         match &call.info.resource {
-            Some(at) => match resources::answer(&call, at, inbound).await {
-                Err(status) if status.code == 404 && !paths::is_below_api(&call) => Ok(paths::nothing()),
-                answered => answered,
+            Some(at) => match resources::handle(&call, at, payload).await {
+                Err(status) if status.code == 404 && !paths::is_under_served_group(&call) => {
+                    Ok(paths::page_not_found())
+                }
+                result => result,
             },
-            None => paths::answer(&call).await,
+            None => paths::handle(&call).await,
         }
     }
     .boxed();
     let response = if long_running {
-        answer.await
+        handler.await
     } else {
-        tokio::time::timeout(limit, answer).await.unwrap_or_else(|_| {
+        tokio::time::timeout(limit, handler).await.unwrap_or_else(|_| {
             Err(Status::timeout(
                 "Timeout: request did not complete within requested timeout - context deadline exceeded",
             ))
         })
     };
     drop(seat);
-    match call.running.lock().take() {
+    match call.long_running_guard.lock().take() {
         None => response,
         Some(running) => {
             let until_sent = |body| {
@@ -314,49 +325,51 @@ async fn serve(
     }
 }
 
-/// How long a request may take: what the client says, up to what this server allows.
-fn time_limit(query: &Query) -> Result<Duration, Status> {
-    let Some(text) = query.text("timeout") else { return Ok(REQUEST_TIMEOUT) };
-    let wanted = options::duration(text).map_err(|why| {
-        Status::bad_request(format!("invalid timeout specified in the request URL - {why}"))
+/// Returns the request timeout: the client's `timeout` parameter, capped at `REQUEST_TIMEOUT`.
+fn request_timeout(query: &QueryParams) -> Result<Duration, Status> {
+    let Some(text) = query.non_empty("timeout") else { return Ok(REQUEST_TIMEOUT) };
+    let requested = options::duration(text).map_err(|reason| {
+        Status::bad_request(format!("invalid timeout specified in the request URL - {reason}"))
     })?;
-    Ok(if wanted.is_zero() { REQUEST_TIMEOUT } else { wanted.min(REQUEST_TIMEOUT) })
+    Ok(if requested.is_zero() { REQUEST_TIMEOUT } else { requested.min(REQUEST_TIMEOUT) })
 }
 
-/// In upstream's form: text, since nobody has looked yet at what the client takes.
-fn too_many(rejected: &Rejected) -> Response {
+/// Builds the 429 response. As in upstream, it is plain text, because flow control runs before content
+/// negotiation.
+fn too_many_requests(rejected: &FlowRejection) -> Response {
     let text = "Too many requests, please try again later.\n";
-    let mut response = paths::plain(429, "text/plain; charset=utf-8", text);
+    let mut response = paths::plain_response(429, "text/plain; charset=utf-8", text);
     let headers = response.headers_mut();
     headers.insert(http::header::RETRY_AFTER, HeaderValue::from(rejected.retry_after_seconds));
     headers.insert(http::header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// Takes the certificates, so that they are gone before anything is waited for.
+/// Authenticates the request and applies impersonation. Takes `peer` by value so that the certificates are
+/// dropped before the next await.
 fn authenticate(
     plane: &ControlPlane,
     peer: PeerCertificates,
     headers: &HeaderMap,
     span: &Span,
 ) -> Result<UserInfo, Status> {
-    let credentials = Credentials { peer_certificates: &peer, headers };
+    let credentials = RequestCredentials { peer_certificates: &peer, headers };
     match plane.authenticator.authenticate(&credentials, &*plane.authority) {
         Ok(identity) => Ok(identity.user),
         Err(refusal) => {
-            if let Refusal::Unauthorized(why) = &refusal {
-                tracing::debug!(parent: span, why, "unauthorized");
+            if let AuthenticationError::Unauthorized(reason) = &refusal {
+                tracing::debug!(parent: span, reason, "unauthorized");
             }
             Err(refusal.to_status())
         }
     }
 }
 
-fn text<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
+fn header_str<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
     request.headers().get(name)?.to_str().ok()
 }
 
-/// The client's own id if it sent a sensible one, as upstream's audit id.
+/// Returns the client's `Audit-ID` header if it is well formed, as upstream does, or else a new UUID.
 fn request_id(headers: &HeaderMap) -> Arc<str> {
     let given = headers.get("audit-id").and_then(|value| value.to_str().ok());
     match given.filter(|id| id.len() <= 64 && id.bytes().all(|b| b.is_ascii_graphic())) {
@@ -367,7 +380,7 @@ fn request_id(headers: &HeaderMap) -> Arc<str> {
 
 fn labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> RequestLabels {
     let mut labels = RequestLabels {
-        verb: verb_label(info, request.method(), text(request, &CONTENT_TYPE)),
+        verb: verb_label(info, request.method(), header_str(request, &CONTENT_TYPE)),
         group: String::new(),
         version: String::new(),
         resource: String::new(),
@@ -375,10 +388,11 @@ fn labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> Reques
         scope: info.scope(),
         component: "apiserver",
     };
-    // Only what is served becomes a label, and of custom resources a bounded number: nobody can invent series.
+    // Only served resources become label values, and only a bounded number of custom resources, so clients
+    // cannot create arbitrary time series.
     if let Some(at) = &info.resource
         && let Some(resource) = resources::lookup(&plane.registry, at)
-        && (!resource.is_custom() || plane.metrics.takes_custom(&at.group, &at.version, &at.resource))
+        && (!resource.is_custom() || plane.metrics.admit_custom_label(&at.group, &at.version, &at.resource))
     {
         labels.group = at.group.clone();
         labels.version = at.version.clone();
@@ -390,36 +404,36 @@ fn labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> Reques
     labels
 }
 
-/// `answer` with its size told to the metrics once it has been sent.
-fn measured(plane: &ControlPlane, labels: &RequestLabels, answer: Response) -> Response {
-    struct Sent {
+/// Wraps `response` so that its size is recorded in the metrics after it has been sent.
+fn with_size_metric(plane: &ControlPlane, labels: &RequestLabels, response: Response) -> Response {
+    struct SizeRecorder {
         bytes: f64,
         sizes: Histogram,
     }
-    impl Sent {
+    impl SizeRecorder {
         fn add(&mut self, bytes: f64) {
             self.bytes += bytes;
         }
     }
-    impl Drop for Sent {
+    impl Drop for SizeRecorder {
         fn drop(&mut self) {
             self.sizes.observe(self.bytes);
         }
     }
-    let mut sent = Sent { bytes: 0.0, sizes: plane.metrics.sizes(labels) };
-    if let Some(exactly) = answer.body().size_hint().exact() {
+    let mut sent = SizeRecorder { bytes: 0.0, sizes: plane.metrics.sizes(labels) };
+    if let Some(exactly) = response.body().size_hint().exact() {
         sent.add(exactly as f64);
-        return answer;
+        return response;
     }
-    answer.map(|body| body::observed(body, move |bytes| sent.add(bytes as f64)))
+    response.map(|body| body::observed(body, move |bytes| sent.add(bytes as f64)))
 }
 
-fn finish_headers(headers: &mut HeaderMap, request_id: &str, warnings: &Warnings) {
+fn finish_headers(headers: &mut HeaderMap, request_id: &str, warnings: &WarningRecorder) {
     if let Ok(value) = HeaderValue::from_str(request_id) {
         headers.insert(HeaderName::from_static("audit-id"), value);
     }
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
-    for text in shortened(warnings.take()) {
+    for text in truncate_warnings(warnings.take()) {
         let quoted: String = text
             .chars()
             .flat_map(|c| {
@@ -433,18 +447,19 @@ fn finish_headers(headers: &mut HeaderMap, request_id: &str, warnings: &Warnings
     }
 }
 
-/// Upstream's bounds: where there is more text than this in all, each warning says only so much of it.
-fn shortened(mut warnings: Vec<String>) -> Vec<String> {
-    const IN_ALL: usize = 4 * 1024;
-    const EACH: usize = 256;
+/// Applies upstream's limits. If the warnings exceed 4,096 characters in total, each is truncated to 256
+/// characters, and those still beyond the total are dropped.
+fn truncate_warnings(mut warnings: Vec<String>) -> Vec<String> {
+    const MAX_TOTAL_CHARS: usize = 4 * 1024;
+    const MAX_WARNING_CHARS: usize = 256;
     let length = |text: &String| text.chars().count();
-    if warnings.iter().map(length).sum::<usize>() <= IN_ALL {
+    if warnings.iter().map(length).sum::<usize>() <= MAX_TOTAL_CHARS {
         return warnings;
     }
     let mut written = 0;
     warnings.retain_mut(|text| {
-        let fits = written < IN_ALL;
-        if let Some((end, _)) = text.char_indices().nth(EACH) {
+        let fits = written < MAX_TOTAL_CHARS;
+        if let Some((end, _)) = text.char_indices().nth(MAX_WARNING_CHARS) {
             text.truncate(end);
         }
         written += length(text);

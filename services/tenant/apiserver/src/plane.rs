@@ -1,4 +1,4 @@
-//! One cluster's API server.
+//! Construction and shared state of one cluster's API server.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
@@ -6,51 +6,51 @@ use std::time::Duration;
 
 use base_clock::SharedClock;
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use base_net::tls::{self, ClientAuth, TlsError};
-use base_turns::{InTurn, Lane};
+use base_turns::{ScheduledFuture, TenantShare};
 use store_mvcc::Term;
-use store_raft::Group;
-use tenant_auth::{Authenticator, Authority, ClusterPki, NoEscalation, Revocation};
+use store_raft::RaftGroup;
+use tenant_auth::{Authenticator, ClusterAuthorizer, ClusterPki, RbacEscalationCheck, UserRevocation};
 use tenant_client::{NodeDialer, SharedApi, SharedAuthorizer, UserInfo};
-use tenant_outbound::{ClusterOutbound, Egress, Outbound};
+use tenant_outbound::{ClusterOutbound, EgressDialer, Outbound};
 use tenant_registry::Registry;
 use tokio::sync::Semaphore;
 
-use crate::aggregate::Aggregated;
+use crate::aggregate::AggregationState;
 use crate::flow::FlowControl;
-use crate::home::Home;
 use crate::local::LocalClient;
-use crate::metrics::Metrics;
-use crate::mount::Mount;
-use crate::resource_metrics::Samples;
-use crate::services::Services;
+use crate::loopback::LoopbackOutbound;
+use crate::metrics::ApiServerMetrics;
+use crate::mount::MountedService;
+use crate::resource_metrics::ScrapeCache;
+use crate::services::ServiceDirectory;
 
-/// The Service `kubernetes`: pods dial it, so the certificate must name it.
+/// Cluster IP of the `kubernetes` Service. Pods connect to it, so the serving certificate must include it.
 const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 
-/// What large request bodies of one cluster may add up to while they are worked on: eight of the largest. Taken
-/// apart, a body is up to a hundred times its size, and other clusters live in the same process.
-const LARGE_BODIES_KIB: usize = 8 * 3 * 1024;
+/// Per-cluster budget for large request bodies in flight: eight bodies of the maximum size. A parsed body can
+/// take 100 times its wire size, and other clusters share the process.
+const LARGE_BODY_BUDGET_KIB: usize = 8 * 3 * 1024;
 
-/// What a control plane is made of.
-pub struct Config {
+/// The dependencies and settings that [`ControlPlane::start`] needs.
+pub struct ControlPlaneConfig {
     pub tenant: TenantId,
-    /// Bootstrapped already (`tenant_registry::bootstrap`).
-    pub group: Group,
+    /// The cluster's Raft group. It must already be bootstrapped (`tenant_registry::bootstrap`).
+    pub group: RaftGroup,
     pub pki: ClusterPki,
     pub clock: SharedClock,
-    /// How to reach nodes; without it logs, exec and proxies answer that no node is connected.
+    /// Opens connections to nodes. If `None`, log, exec and proxy requests fail because no node is connected.
     pub dialer: Option<Arc<dyn NodeDialer>>,
-    /// The process's way to addresses on the internet that tenants name.
-    pub egress: Arc<Egress>,
-    /// A service of the host's on the same port (node tunnels).
-    pub mount: Option<Arc<dyn Mount>>,
-    /// What the serving certificate names, beside what every cluster's does.
+    /// The process-wide dialer and address policy for destinations that tenants configure.
+    pub egress: Arc<EgressDialer>,
+    /// An additional service that the host serves on the same port, such as node tunnels.
+    pub mount: Option<Arc<dyn MountedService>>,
+    /// DNS names for the serving certificate, in addition to the names that every cluster has.
     pub dns_names: Vec<String>,
     pub ip_addresses: Vec<IpAddr>,
-    /// Connections end when these do.
-    pub tasks: Tasks,
+    /// Parent task group. Stopping it closes the control plane's connections.
+    pub tasks: TaskGroup,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -63,65 +63,92 @@ pub enum StartError {
     Tls(#[source] TlsError),
 }
 
-/// One cluster's API server. Share it; it needs no task of its own.
+/// The Kubernetes API server of one cluster.
+///
+/// Create it with [`ControlPlane::start`] and share it through the returned `Arc`. It has no listener or
+/// background task of its own: the host passes connections to it. In-process components such as controllers
+/// use [`ControlPlane::client`].
 pub struct ControlPlane {
     pub(crate) tenant: TenantId,
-    /// For spans and logs; formatting a UUID per request would show in profiles.
+    /// The tenant ID as a string, for spans and logs. Formatting a UUID on every request would be measurable.
     pub(crate) tenant_text: Arc<str>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) authenticator: Authenticator,
-    pub(crate) authority: Arc<Authority>,
+    pub(crate) authority: Arc<ClusterAuthorizer>,
     pub(crate) pki: ClusterPki,
     pub(crate) clock: SharedClock,
     pub(crate) dialer: Option<Arc<dyn NodeDialer>>,
-    pub(crate) egress: Arc<Egress>,
-    /// The way to webhooks and the like.
+    pub(crate) egress: Arc<EgressDialer>,
+    /// Client for webhooks and other endpoints that the tenant configures.
     pub(crate) outbound: Arc<dyn Outbound>,
-    pub(crate) mount: Option<Arc<dyn Mount>>,
+    pub(crate) mount: Option<Arc<dyn MountedService>>,
     pub(crate) flow: FlowControl,
-    /// See [`crate::pipeline::Call::read`].
-    pub(crate) bodies: Arc<Semaphore>,
-    pub(crate) metrics: Metrics,
-    pub(crate) tasks: Tasks,
-    /// This cluster's part of the processor.
-    pub(crate) lane: Lane,
-    /// What is shown to aggregated API servers, made with the first request for one.
-    pub(crate) front_proxy: OnceLock<Arc<base_net::pki::Issued>>,
-    pub(crate) aggregated: Aggregated,
-    pub(crate) samples: Samples,
-    /// Made with the first request that needs a kubelet.
+    /// Budget for large request bodies, in KiB. See `ApiRequest::read_body`.
+    pub(crate) body_budget: Arc<Semaphore>,
+    pub(crate) metrics: ApiServerMetrics,
+    pub(crate) tasks: TaskGroup,
+    /// This cluster's share in the fair CPU scheduler.
+    pub(crate) cpu_share: TenantShare,
+    /// Client certificate presented to aggregated API servers. Issued on first use.
+    pub(crate) front_proxy: OnceLock<Arc<base_net::pki::CertificateAndKey>>,
+    pub(crate) aggregated: AggregationState,
+    pub(crate) samples: ScrapeCache,
+    /// TLS client configuration for kubelets. Built on first use.
     pub(crate) kubelet_tls: OnceLock<Arc<rustls::ClientConfig>>,
     tls: Arc<rustls::ServerConfig>,
 }
 
 impl ControlPlane {
-    /// Ready to serve when it returns. Starts nothing that runs.
-    pub fn start(config: Config) -> Result<Arc<ControlPlane>, StartError> {
-        ControlPlane::start_in(Lane::new(), config)
+    /// Creates the API server with a new CPU share. It is ready to serve on return, and no task is spawned.
+    ///
+    /// # Errors
+    /// Returns [`StartError`] if the cluster's keys cannot be loaded, or if the serving certificate or the
+    /// TLS configuration cannot be created.
+    pub fn start(config: ControlPlaneConfig) -> Result<Arc<ControlPlane>, StartError> {
+        ControlPlane::start_with_share(TenantShare::new(), config)
     }
 
-    /// The same for a cluster that has its part of the processor already, since its connections outlast its planes.
-    pub fn start_in(lane: Lane, config: Config) -> Result<Arc<ControlPlane>, StartError> {
-        let Config { tenant, group, pki, clock, dialer, egress, mount, dns_names, ip_addresses, tasks } =
-            config;
+    /// Like [`ControlPlane::start`], but uses an existing CPU share. A cluster keeps its share because its
+    /// connections can outlive a `ControlPlane`.
+    pub fn start_with_share(
+        cpu_share: TenantShare,
+        config: ControlPlaneConfig,
+    ) -> Result<Arc<ControlPlane>, StartError> {
+        let ControlPlaneConfig {
+            tenant,
+            group,
+            pki,
+            clock,
+            dialer,
+            egress,
+            mount,
+            dns_names,
+            ip_addresses,
+            tasks,
+        } = config;
         let tasks = tasks.child();
         let tls = serving_tls(&serving_identity(&pki, &dns_names, ip_addresses)?, &pki.client_ca_bundle())?;
-        let authority = Arc::new(Authority::new(group.space().clone()));
+        let authority = Arc::new(ClusterAuthorizer::new(group.space().clone()));
         let authorizer: SharedAuthorizer = authority.clone();
-        let services = Arc::new(Services(group.space().clone()));
-        let home = Home::new(ClusterOutbound::new(services, dialer.clone(), egress.clone(), tasks.clone()));
-        let outbound: Arc<dyn Outbound> = home.clone();
-        let metrics = Metrics::new();
+        let services = Arc::new(ServiceDirectory(group.space().clone()));
+        let loopback = LoopbackOutbound::new(ClusterOutbound::new(
+            services,
+            dialer.clone(),
+            egress.clone(),
+            tasks.clone(),
+        ));
+        let outbound: Arc<dyn Outbound> = loopback.clone();
+        let metrics = ApiServerMetrics::new();
         let registry = Registry::new(
             group.clone(),
             Arc::new(
                 tenant_admission::extended_chain(outbound.clone(), &metrics.webhooks)
-                    .with(Arc::new(NoEscalation::new(authority.clone()))),
+                    .with(Arc::new(RbacEscalationCheck::new(authority.clone()))),
             ),
             authorizer,
             clock.clone(),
         );
-        registry.call_through(outbound.clone());
+        registry.set_outbound(outbound.clone());
         let authenticator =
             Authenticator::new(&pki, group.space().clone(), clock.clone()).map_err(StartError::Keys)?;
         let plane = Arc::new(ControlPlane {
@@ -137,18 +164,18 @@ impl ControlPlane {
             outbound,
             mount,
             flow: FlowControl::new(group.space().clone()),
-            bodies: Arc::new(Semaphore::new(LARGE_BODIES_KIB)),
+            body_budget: Arc::new(Semaphore::new(LARGE_BODY_BUDGET_KIB)),
             metrics,
             tasks,
-            lane,
+            cpu_share,
             front_proxy: OnceLock::new(),
-            aggregated: Aggregated::default(),
-            samples: Samples::default(),
+            aggregated: AggregationState::default(),
+            samples: ScrapeCache::default(),
             kubelet_tls: OnceLock::new(),
             tls,
         });
-        home.is(&plane);
-        crate::token_use::record(&plane);
+        loopback.attach(&plane);
+        crate::token_use::start_tracking(&plane);
         Ok(plane)
     }
 
@@ -156,7 +183,7 @@ impl ControlPlane {
         self.tenant
     }
 
-    /// For whoever accepts connections and tells clusters apart by SNI.
+    /// Returns the TLS configuration, for a listener that selects the cluster by SNI.
     pub fn tls_config(&self) -> Arc<rustls::ServerConfig> {
         self.tls.clone()
     }
@@ -165,8 +192,8 @@ impl ControlPlane {
         &self.pki
     }
 
-    /// Whose certificates and tokens are refused from now on; whole.
-    pub fn revoke(&self, all: impl IntoIterator<Item = Revocation>) {
+    /// Replaces the complete list of revocations. Matching certificates and tokens are rejected from now on.
+    pub fn revoke(&self, all: impl IntoIterator<Item = UserRevocation>) {
         self.authenticator.revoke(all);
     }
 
@@ -174,24 +201,26 @@ impl ControlPlane {
         &self.registry
     }
 
-    /// The way to what the cluster's owner configured elsewhere.
+    /// Returns the client for endpoints that the cluster's owner configured, such as webhooks.
     pub fn outbound(&self) -> &Arc<dyn Outbound> {
         &self.outbound
     }
 
-    /// The API under an identity of this process. Writes carry `fence`: refused in any other Raft term.
+    /// Returns an in-process API client that acts as `user`. If `fence` is set, writes are rejected in any
+    /// other Raft term.
     pub fn client(self: &Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> SharedApi {
         Arc::new(LocalClient::new(self.clone(), user, fence))
     }
 
-    /// `work` of this cluster, which computes when it is the cluster's turn: whatever runs in a process that others
-    /// share and is a tenant's doing.
-    pub fn in_turn<F: Future>(&self, work: F) -> InTurn<F> {
-        self.lane.in_turn(work)
+    /// Wraps `work` so that it runs under this cluster's share of the fair CPU scheduler. Use it for all work
+    /// that a tenant causes in a shared process.
+    pub fn with_cpu_share<F: Future>(&self, work: F) -> ScheduledFuture<F> {
+        self.cpu_share.schedule(work)
     }
 
-    /// The API as the API server itself, for what it looks after on the replica that leads.
-    pub(crate) fn own_client(self: &Arc<ControlPlane>, term: Term) -> SharedApi {
+    /// Returns a client that acts as `system:apiserver`, for the API server's own controllers on the leader.
+    /// Writes are fenced to `term`.
+    pub(crate) fn system_client(self: &Arc<ControlPlane>, term: Term) -> SharedApi {
         let user = UserInfo {
             name: "system:apiserver".to_owned(),
             groups: vec![UserInfo::MASTERS.to_owned()],
@@ -200,18 +229,19 @@ impl ControlPlane {
         self.client(user, Some(term))
     }
 
-    /// Ends connections and watches; waits `patience` at most. True when all ended.
-    pub async fn stop(&self, patience: Duration) -> bool {
-        self.tasks.stop(patience).await
+    /// Closes connections and watches, and waits up to `timeout` for them to end. Returns true if all ended
+    /// in time.
+    pub async fn stop(&self, timeout: Duration) -> bool {
+        self.tasks.stop(timeout).await
     }
 }
 
-/// A serving certificate for these names and addresses, and for those that every cluster has.
+/// Issues a serving certificate for the given names and addresses, plus those that every cluster has.
 pub(crate) fn serving_identity(
     pki: &ClusterPki,
     dns_names: &[String],
     mut ip_addresses: Vec<IpAddr>,
-) -> Result<base_net::pki::Issued, StartError> {
+) -> Result<base_net::pki::CertificateAndKey, StartError> {
     for own in [SERVICE_IP, IpAddr::V4(Ipv4Addr::LOCALHOST)] {
         if !ip_addresses.contains(&own) {
             ip_addresses.push(own);
@@ -221,13 +251,13 @@ pub(crate) fn serving_identity(
 }
 
 pub(crate) fn serving_tls(
-    identity: &base_net::pki::Issued,
+    identity: &base_net::pki::CertificateAndKey,
     client_ca_bundle: &str,
 ) -> Result<Arc<rustls::ServerConfig>, StartError> {
     let tls = tls::server(identity, Some((client_ca_bundle, ClientAuth::Optional)), &["h2", "http/1.1"])
         .map_err(StartError::Tls)?;
-    // A session cache of its own per cluster would be most of what an idle one costs, and a shared one
-    // would let a session of one cluster be resumed in another.
+    // Disable session resumption. A cache per cluster would dominate the memory of an idle cluster, and a
+    // shared cache would allow one cluster's session to be resumed in another.
     let mut tls = Arc::unwrap_or_clone(tls);
     tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;

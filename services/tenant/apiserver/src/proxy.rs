@@ -1,11 +1,12 @@
-//! `pods|services|nodes/<name>/proxy`: HTTP to something inside the cluster, through a node's tunnel.
+//! The `proxy` subresource of pods, services and nodes: forwards HTTP into the cluster through a node's
+//! tunnel.
 //!
-//! The name may carry a scheme and a port: `https:web:8443`. For a Service this server picks a ready
-//! endpoint itself, so no node needs a proxy for it.
+//! The name may include a scheme and a port, as in `https:web:8443`. For a Service, the API server picks a
+//! ready endpoint itself, so the node does not need a Service proxy.
 
 use std::net::{IpAddr, SocketAddr};
 
-use api_machinery::{Document, Gvr, LabelSelector, Requirement, Status};
+use api_machinery::{Document, Gvr, LabelRequirement, LabelSelector, Status};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use http::header::{
@@ -17,20 +18,20 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1::SendRequest;
 use rustls_pki_types::ServerName;
-use tenant_outbound::{Endpoint, port_name, ready_endpoints};
-use tenant_registry::{Context, ListOptions};
+use tenant_outbound::{ReadyEndpoint, port_name, ready_endpoints};
+use tenant_registry::{ListOptions, RequestContext};
 
 use crate::body::{self, Body, Response, empty, erase};
-use crate::kubelet::{self, Kubelet, PODS};
-use crate::links::{Links, Page};
-use crate::pipeline::{Call, Inbound};
+use crate::kubelet::{self, KubeletConnection, PODS};
+use crate::links::{HtmlRewriter, LinkRewriter};
+use crate::pipeline::{ApiRequest, RequestPayload};
 use crate::request::ResourcePath;
 use crate::streams;
 
 const SERVICES: Gvr = Gvr::core("services");
 const ENDPOINT_SLICES: Gvr = Gvr::new("discovery.k8s.io", "v1", "endpointslices");
 
-/// Headers that end at each hop.
+/// Hop-by-hop headers, which a proxy must not forward.
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
     "keep-alive",
@@ -48,28 +49,32 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// `[scheme:]name[:port]`
+/// A parsed `[scheme:]name[:port]`.
 #[derive(Debug, PartialEq, Eq)]
-struct Named<'a> {
+struct ProxyTarget<'a> {
     scheme: &'a str,
     name: &'a str,
     port: &'a str,
 }
 
-fn parse_name(text: &str) -> Option<Named<'_>> {
+fn parse_name(text: &str) -> Option<ProxyTarget<'_>> {
     let parts: Vec<&str> = text.split(':').collect();
     let named = match parts[..] {
-        [name] => Named { scheme: "", name, port: "" },
-        [name, port] => Named { scheme: "", name, port },
-        [scheme, name, port] if matches!(scheme, "" | "http" | "https") => Named { scheme, name, port },
+        [name] => ProxyTarget { scheme: "", name, port: "" },
+        [name, port] => ProxyTarget { scheme: "", name, port },
+        [scheme, name, port] if matches!(scheme, "" | "http" | "https") => ProxyTarget { scheme, name, port },
         _ => return None,
     };
     (!named.name.is_empty()).then_some(named)
 }
 
-pub async fn answer(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<Response, Status> {
+pub async fn handle(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    payload: RequestPayload,
+) -> Result<Response, Status> {
     if at.rest.is_none() && matches!(call.method, Method::GET | Method::HEAD) {
-        // Relative links of what is behind must resolve below the proxy's own path.
+        // Add a trailing slash so that the backend's relative links resolve under the proxy path.
         return redirect(call);
     }
     let Some(named) = parse_name(&at.name) else {
@@ -77,9 +82,9 @@ pub async fn answer(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<
         return Err(Status::bad_request(format!("invalid {kind} request {:?}", at.name)));
     };
     let mut backend = match at.resource.as_str() {
-        "pods" => pod(call, at, &named).await?,
-        "services" => service(call, at, &named).await?,
-        _ => node(call, at, &named).await?,
+        "pods" => connect_to_pod(call, at, &named).await?,
+        "services" => connect_to_service(call, at, &named).await?,
+        _ => connect_to_node(call, at, &named).await?,
     };
     let path = at.rest.as_deref().unwrap_or("/");
     let target = match call.uri.query() {
@@ -88,16 +93,16 @@ pub async fn answer(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<
     };
     let upgrading = call.headers.contains_key(UPGRADE);
     let headers = forwarded_headers(call, &backend.authority, upgrading);
-    let body = if upgrading { empty() } else { inbound.body };
-    let request = streams::build(call.method.clone(), &target, headers, body)?;
+    let body = if upgrading { empty() } else { payload.body };
+    let request = streams::build_request(call.method.clone(), &target, headers, body)?;
     let response = backend.send(request).await?;
     if upgrading && response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return streams::join(call, inbound.upgrade, response);
+        return streams::relay_upgraded(call, payload.upgrade, response);
     }
-    returned(call, at, backend.authority, response)
+    rewrite_response(call, at, backend.authority, response)
 }
 
-fn redirect(call: &Call) -> Result<Response, Status> {
+fn redirect(call: &ApiRequest) -> Result<Response, Status> {
     let mut to = format!("{}/", call.uri.path());
     if let Some(query) = call.uri.query() {
         to += &format!("?{query}");
@@ -109,7 +114,7 @@ fn redirect(call: &Call) -> Result<Response, Status> {
     Ok(response)
 }
 
-fn forwarded_headers(call: &Call, authority: &str, upgrading: bool) -> HeaderMap {
+fn forwarded_headers(call: &ApiRequest, authority: &str, upgrading: bool) -> HeaderMap {
     let mut headers = call.headers.clone();
     streams::strip_credentials(&mut headers);
     if !upgrading {
@@ -124,8 +129,8 @@ fn forwarded_headers(call: &Call, authority: &str, upgrading: bool) -> HeaderMap
     headers
 }
 
-fn returned(
-    call: &Call,
+fn rewrite_response(
+    call: &ApiRequest,
     at: &ResourcePath,
     authority: String,
     response: http::Response<Body>,
@@ -135,35 +140,36 @@ fn returned(
     strip_cors(&mut parts.headers);
     let own = call.uri.path();
     let base = own.strip_suffix(at.rest.as_deref().unwrap_or_default()).unwrap_or(own);
-    let asked = call.uri.authority().map(Authority::as_str).or(call.header("host")).unwrap_or_default();
-    let links = Links { base: base.to_owned(), hosts: [authority, asked.to_owned()] };
-    // A redirect inside the backend must stay below the proxy.
-    if let Some(to) = parts.headers.get(LOCATION).and_then(|to| links.lead(to.to_str().ok()?)) {
+    let request_host =
+        call.uri.authority().map(Authority::as_str).or(call.header("host")).unwrap_or_default();
+    let links = LinkRewriter { base: base.to_owned(), hosts: [authority, request_host.to_owned()] };
+    // Rewrite a redirect within the backend so that it stays under the proxy path.
+    if let Some(to) = parts.headers.get(LOCATION).and_then(|to| links.rewrite(to.to_str().ok()?)) {
         let to = HeaderValue::from_str(&to).map_err(|cause| Status::internal(cause.to_string()))?;
         parts.headers.insert(LOCATION, to);
         return Ok(Response::from_parts(parts, body));
     }
-    let said = |name| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let is_page = said(CONTENT_TYPE).split(';').next().is_some_and(|kind| kind.trim() == "text/html");
-    let packed = said(CONTENT_ENCODING);
-    if !is_page || !matches!(packed, "" | "gzip") || call.method == Method::HEAD {
+    let header = |name| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let is_page = header(CONTENT_TYPE).split(';').next().is_some_and(|kind| kind.trim() == "text/html");
+    let encoding = header(CONTENT_ENCODING);
+    if !is_page || !matches!(encoding, "" | "gzip") || call.method == Method::HEAD {
         return Ok(Response::from_parts(parts, body));
     }
-    let page = Page::new(links, !packed.is_empty());
+    let page = HtmlRewriter::new(links, !encoding.is_empty());
     parts.headers.remove(CONTENT_LENGTH);
     parts.headers.remove(CONTENT_ENCODING);
-    Ok(Response::from_parts(parts, read_on(page, body)))
+    Ok(Response::from_parts(parts, rewrite_html_body(page, body)))
 }
 
-/// A page on its way, with its links led through the proxy.
-fn read_on(page: Page, body: Body) -> Body {
+/// Streams an HTML body and rewrites its links to go through the proxy.
+fn rewrite_html_body(page: HtmlRewriter, body: Body) -> Body {
     let state = (Some(page), body.into_data_stream(), Bytes::new());
     body::stream(futures::stream::try_unfold(state, |(page, mut body, mut more)| async move {
         let Some(mut page) = page else { return Ok(None) };
         if more.is_empty() {
             match body.try_next().await? {
                 Some(next) => more = next,
-                None => return Ok(Some((page.end()?.into(), (None, body, more)))),
+                None => return Ok(Some((page.finish()?.into(), (None, body, more)))),
             }
         }
         let passed = page.push(&mut more)?;
@@ -171,7 +177,7 @@ fn read_on(page: Page, body: Body) -> Body {
     }))
 }
 
-/// Which pages may read an answer is for this server to say, and not for the one behind it.
+/// Removes the backend's CORS headers, because only the API server may set the CORS policy.
 pub fn strip_cors(headers: &mut HeaderMap) {
     for name in [
         ACCESS_CONTROL_ALLOW_CREDENTIALS,
@@ -183,29 +189,34 @@ pub fn strip_cors(headers: &mut HeaderMap) {
     }
 }
 
-/// A connection to what is proxied to.
-struct Backend {
-    sender: Sender,
+/// A connection to the proxy target.
+struct ProxyBackend {
+    sender: BackendSender,
     authority: String,
 }
 
-enum Sender {
+enum BackendSender {
     Direct(SendRequest<Body>),
-    Kubelet(Kubelet),
+    Kubelet(KubeletConnection),
 }
 
-impl Backend {
+impl ProxyBackend {
     async fn send(&mut self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         match &mut self.sender {
-            Sender::Kubelet(kubelet) => kubelet.forward(request).await,
-            Sender::Direct(sender) => match sender.send_request(request).await {
+            BackendSender::Kubelet(kubelet) => kubelet.forward(request).await,
+            BackendSender::Direct(sender) => match sender.send_request(request).await {
                 Ok(response) => Ok(response.map(erase)),
                 Err(cause) => Err(Status::unavailable(format!("error trying to reach service: {cause}"))),
             },
         }
     }
 
-    async fn connect(call: &Call, node: &str, address: SocketAddr, scheme: &str) -> Result<Backend, Status> {
+    async fn connect(
+        call: &ApiRequest,
+        node: &str,
+        address: SocketAddr,
+        scheme: &str,
+    ) -> Result<ProxyBackend, Status> {
         let unreachable =
             |cause: String| Status::unavailable(format!("error trying to reach service: {cause}"));
         if !call.plane.egress.may_reach_inside(address) {
@@ -213,7 +224,7 @@ impl Backend {
         }
         let stream = kubelet::dial(&call.plane, node, address).await.map_err(unreachable)?;
         let sender = if scheme == "https" {
-            let tls = tokio_rustls::TlsConnector::from(tenant_outbound::unverified())
+            let tls = tokio_rustls::TlsConnector::from(tenant_outbound::unverified_tls_config())
                 .connect(ServerName::IpAddress(address.ip().into()), stream)
                 .await
                 .map_err(|cause| unreachable(format!("tls: {cause}")))?;
@@ -221,11 +232,18 @@ impl Backend {
         } else {
             kubelet::handshake(&call.plane, stream).await
         };
-        Ok(Backend { sender: Sender::Direct(sender.map_err(unreachable)?), authority: address.to_string() })
+        Ok(ProxyBackend {
+            sender: BackendSender::Direct(sender.map_err(unreachable)?),
+            authority: address.to_string(),
+        })
     }
 }
 
-async fn pod(call: &Call, at: &ResourcePath, named: &Named<'_>) -> Result<Backend, Status> {
+async fn connect_to_pod(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    named: &ProxyTarget<'_>,
+) -> Result<ProxyBackend, Status> {
     let pod = kubelet::get(call, &PODS, Some(&at.namespace), named.name).await?;
     let port = if named.port.is_empty() {
         first_port(&pod).unwrap_or(if named.scheme == "https" { 443 } else { 80 })
@@ -235,7 +253,9 @@ async fn pod(call: &Call, at: &ResourcePath, named: &Named<'_>) -> Result<Backen
     let ip = pod.get_str("status.podIP").and_then(|ip| ip.parse::<IpAddr>().ok());
     let node = pod.get_str("spec.nodeName").filter(|node| !node.is_empty());
     match (ip, node) {
-        (Some(ip), Some(node)) => Backend::connect(call, node, SocketAddr::new(ip, port), named.scheme).await,
+        (Some(ip), Some(node)) => {
+            ProxyBackend::connect(call, node, SocketAddr::new(ip, port), named.scheme).await
+        }
         _ => Err(Status::bad_request("address not allowed")),
     }
 }
@@ -247,41 +267,45 @@ fn first_port(pod: &Document) -> Option<u16> {
     u16::try_from(port).ok()
 }
 
-async fn service(call: &Call, at: &ResourcePath, named: &Named<'_>) -> Result<Backend, Status> {
+async fn connect_to_service(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    named: &ProxyTarget<'_>,
+) -> Result<ProxyBackend, Status> {
     let service = kubelet::get(call, &SERVICES, Some(&at.namespace), named.name).await?;
     let Some(port_name) = port_name(&service, named.port) else {
-        let why = match named.port.parse::<i64>() {
+        let reason = match named.port.parse::<i64>() {
             Ok(port) => format!("no service port {port} found for service {:?}", named.name),
             Err(_) => format!("no endpoints available for service {:?}", at.name),
         };
-        return Err(Status::unavailable(why));
+        return Err(Status::unavailable(reason));
     };
     let labels = LabelSelector {
-        requirements: vec![Requirement::In(
+        requirements: vec![LabelRequirement::In(
             "kubernetes.io/service-name".to_owned(),
             vec![named.name.to_owned()],
         )],
     };
     let options = ListOptions { labels, resource_version: "0".to_owned(), ..ListOptions::default() };
-    let ctx = Context::of(call.user.clone());
+    let ctx = RequestContext::for_user(call.user.clone());
     let slices = call.plane.registry().list(&ctx, &ENDPOINT_SLICES, Some(&at.namespace), &options).await?;
     let mut candidates = Vec::new();
     for slice in &slices.items {
-        let slice = kubelet::taken_apart(slice)?;
+        let slice = kubelet::parse_stored(slice)?;
         candidates.extend(ready_endpoints(&slice, &port_name));
     }
     if candidates.is_empty() {
         return Err(Status::unavailable(format!("no endpoints available for service {:?}", named.name)));
     }
-    // The request's own random id spreads load well enough without a random generator.
+    // Hashing the random request ID spreads the load well enough without a random number generator.
     let seed = call
         .request_id
         .bytes()
         .fold(0usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
-    let Endpoint { address, node } = candidates.swap_remove(seed % candidates.len());
+    let ReadyEndpoint { address, node } = candidates.swap_remove(seed % candidates.len());
     let node = match node {
         Some(node) => node,
-        // Endpoints that somebody wrote by hand name no node: any that is connected may try.
+        // Manually created endpoints may have no node name. Use any connected node.
         None => call
             .plane
             .dialer
@@ -289,10 +313,14 @@ async fn service(call: &Call, at: &ResourcePath, named: &Named<'_>) -> Result<Ba
             .and_then(|dialer| dialer.connected().into_iter().next())
             .unwrap_or_default(),
     };
-    Backend::connect(call, &node, address, named.scheme).await
+    ProxyBackend::connect(call, &node, address, named.scheme).await
 }
 
-async fn node(call: &Call, at: &ResourcePath, named: &Named<'_>) -> Result<Backend, Status> {
+async fn connect_to_node(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    named: &ProxyTarget<'_>,
+) -> Result<ProxyBackend, Status> {
     let kubelet = kubelet::address(&call.plane, named.name).await?;
     let port = match named.port {
         "" => kubelet.port(),
@@ -305,13 +333,13 @@ async fn node(call: &Call, at: &ResourcePath, named: &Named<'_>) -> Result<Backe
         return Err(Status::bad_request("address not allowed"));
     }
     if address != kubelet {
-        // Whatever else listens there is not shown who we are.
-        return Backend::connect(call, named.name, address, named.scheme).await;
+        // Do not present the kubelet client certificate to other ports on the node.
+        return ProxyBackend::connect(call, named.name, address, named.scheme).await;
     }
-    let kubelet = Kubelet::connect(&call.plane, named.name, address).await;
-    let kubelet = kubelet.map_err(|failed| failed.proxying())?;
+    let kubelet = KubeletConnection::connect(&call.plane, named.name, address).await;
+    let kubelet = kubelet.map_err(|failed| failed.to_proxy_status())?;
     let authority = kubelet.authority().to_owned();
-    Ok(Backend { sender: Sender::Kubelet(kubelet), authority })
+    Ok(ProxyBackend { sender: BackendSender::Kubelet(kubelet), authority })
 }
 
 #[cfg(test)]
@@ -320,7 +348,7 @@ mod tests {
 
     #[test]
     fn names_carry_scheme_and_port() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("web", Some(("", "web", ""))),
             ("web:http", Some(("", "web", "http"))),
             ("https:web:8443", Some(("https", "web", "8443"))),
@@ -329,8 +357,8 @@ mod tests {
             ("a:b:c:d", None),
             ("", None),
         ] {
-            let got = parse_name(text).map(|named| (named.scheme, named.name, named.port));
-            assert_eq!(got, wanted, "{text:?}");
+            let actual = parse_name(text).map(|named| (named.scheme, named.name, named.port));
+            assert_eq!(actual, expected, "{text:?}");
         }
     }
 }

@@ -1,21 +1,22 @@
-//! Query parameters, decoded once.
+//! Parsing of URL query parameters, and percent-encoding.
 
 use std::borrow::Cow;
 use std::num::{IntErrorKind, ParseIntError};
 
 use api_machinery::Status;
 
-/// The parameters of one request, in order. Bounded by the size hyper allows a request line.
+/// The decoded query parameters of one request, in order. Their size is bounded by hyper's limit on the
+/// request line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Query(Vec<(String, String)>);
+pub struct QueryParams(Vec<(String, String)>);
 
-impl Query {
-    /// From the part of a URL behind `?`. As Go reads it: a pair with a broken escape or a semicolon is not there.
-    /// What is no UTF-8 is kept lossily: it will match nothing.
-    pub fn parse(raw: Option<&str>) -> Query {
+impl QueryParams {
+    /// Parses the part of a URL after `?`. As in Go, a pair with an invalid escape or a semicolon is dropped.
+    /// Invalid UTF-8 is converted lossily, so it matches nothing.
+    pub fn parse(raw: Option<&str>) -> QueryParams {
         let pairs = raw.unwrap_or_default().split('&');
-        let whole = pairs.filter(|pair| !pair.is_empty() && !pair.contains(';') && !has_broken_escape(pair));
-        Query(
+        let whole = pairs.filter(|pair| !pair.is_empty() && !pair.contains(';') && !has_invalid_escape(pair));
+        QueryParams(
             whole
                 .map(|pair| {
                     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -28,41 +29,42 @@ impl Query {
         )
     }
 
-    /// The first value of `name`; an absent parameter and an empty one differ.
+    /// Returns the first value of `name`. An empty parameter is `Some("")`.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
-    /// The first value of `name` unless it is empty, which upstream treats as absent.
-    pub fn text(&self, name: &str) -> Option<&str> {
+    /// Returns the first value of `name` unless it is empty, which upstream treats as absent.
+    pub fn non_empty(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|value| !value.is_empty())
     }
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> + 'a {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
-    /// As upstream converts to bool: absent, `false` and `0` (any case) are false, everything else is true.
+    /// Parses a boolean as upstream does: absent, `0` and `false` (in any case) are false, and everything
+    /// else is true.
     pub fn flag(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| !(value.eq_ignore_ascii_case("false") || value == "0"))
     }
-    /// A whole number, if given. Garbage is the client's fault.
+    /// Parses an integer parameter, if present. Returns `BadRequest` (400) if the value is invalid.
     pub fn int(&self, name: &str) -> Result<Option<i64>, Status> {
         let Some(text) = self.get(name) else { return Ok(None) };
         text.parse().map(Some).map_err(|cause: ParseIntError| {
-            let why = match cause.kind() {
+            let reason = match cause.kind() {
                 IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
                 _ => "invalid syntax",
             };
-            Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: {why}"))
+            Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: {reason}"))
         })
     }
 }
 
-/// Whether a `%` starts no escape.
-pub fn has_broken_escape(text: &str) -> bool {
+/// Returns true if a `%` is not followed by two hexadecimal digits.
+pub fn has_invalid_escape(text: &str) -> bool {
     let mut parts = text.split('%').skip(1);
     parts.any(|part| !part.as_bytes().get(..2).is_some_and(|pair| pair.iter().all(u8::is_ascii_hexdigit)))
 }
 
-/// Percent-decoding. A `%` that starts no escape stays as it is.
+/// Percent-decodes `text`. A `%` that does not start a valid escape is kept.
 pub fn decode(text: &str) -> Cow<'_, str> {
     if !text.contains('%') {
         return Cow::Borrowed(text);
@@ -86,7 +88,7 @@ pub fn decode(text: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&out).into_owned())
 }
 
-/// Percent-encodes everything but unreserved characters: good for a path segment and for a query value.
+/// Percent-encodes all but unreserved characters. The result is safe in a path segment and in a query value.
 pub fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -109,7 +111,7 @@ mod tests {
 
     #[test]
     fn parameters_are_decoded() {
-        for (raw, name, wanted) in [
+        for (raw, name, expected) in [
             ("a=b", "a", Some("b")),
             ("labelSelector=app%3Dweb%2Ctier", "labelSelector", Some("app=web,tier")),
             ("x=1+2", "x", Some("1 2")),
@@ -120,13 +122,13 @@ mod tests {
             ("y=1", "x", None),
             ("command=a&command=b", "command", Some("a")),
         ] {
-            assert_eq!(Query::parse(Some(raw)).get(name), wanted, "{raw}");
+            assert_eq!(QueryParams::parse(Some(raw)).get(name), expected, "{raw}");
         }
     }
 
     #[test]
-    fn flags_read_as_upstream_reads_them() {
-        for (raw, wanted) in [
+    fn boolean_parameters_match_upstream() {
+        for (raw, expected) in [
             ("w=true", true),
             ("w=1", true),
             ("w", true),
@@ -135,7 +137,7 @@ mod tests {
             ("w=False", false),
             ("", false),
         ] {
-            assert_eq!(Query::parse(Some(raw)).flag("w"), wanted, "{raw}");
+            assert_eq!(QueryParams::parse(Some(raw)).flag("w"), expected, "{raw}");
         }
     }
 }

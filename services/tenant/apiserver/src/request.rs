@@ -1,21 +1,23 @@
-//! What a request asks for, read off its method and URL.
+//! Derives the verb and the resource of a request from its method and URL.
 //!
-//! [`RequestInfo::parse`] is pure and is the only place that knows the shape of Kubernetes URLs:
-//! authorization, routing, metrics and audit all read its result, so they cannot disagree.
+//! [`RequestInfo::parse`] is a pure function and the only parser of Kubernetes URLs. Authorization, routing,
+//! metrics and audit all use its result, so they cannot disagree.
 //!
-//! Not here: whether the resource exists (`route`), or what the body says.
+//! Not here: checking that the resource exists (`resources`), and parsing the body.
+//!
+//! Upstream: `apiserver/pkg/endpoints/request/requestinfo.go`.
 
 use http::Method;
-use tenant_client::{Access, Target};
+use tenant_client::{AuthorizationTarget, RequestAttributes};
 
-use crate::query::{Query, decode};
+use crate::query::{QueryParams, decode};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestInfo {
-    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`; for a path that
-    /// names no resource the lower-case HTTP method.
+    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or `deletecollection`. For a
+    /// non-resource URL, the lowercase HTTP method.
     pub verb: String,
-    /// As sent, without the query.
+    /// The path as the client sent it, without the query.
     pub path: String,
     pub resource: Option<ResourcePath>,
 }
@@ -33,19 +35,20 @@ pub struct ResourcePath {
     /// `namespace` is the Namespace's own name.
     pub inside_namespace: bool,
     pub name: String,
-    /// True when `name` was a path segment, false when a field selector pinned it down.
+    /// True if `name` came from the path rather than from a field selector.
     pub named_in_path: bool,
-    /// What follows the subresource, still encoded, with its leading slash: where a proxied request goes.
-    /// `None` when not even a slash follows.
+    /// The path after the subresource, still percent-encoded and with its leading slash. Proxied requests are
+    /// sent to it. `None` if nothing follows, not even a slash.
     pub rest: Option<String>,
 }
 
-/// Subresources of a namespace itself; `/namespaces/x/<anything else>` is a resource inside it.
+/// Subresources of the Namespace object. Any other `/namespaces/x/<segment>` is a resource in that namespace.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
 impl RequestInfo {
-    /// Takes the URL's path as sent (still percent-encoded). Never fails: what is no resource is a path.
-    pub fn parse(method: &Method, path: &str, query: &Query) -> RequestInfo {
+    /// Parses a request. `path` must still be percent-encoded. A path that does not name a resource is
+    /// treated as a non-resource URL.
+    pub fn parse(method: &Method, path: &str, query: &QueryParams) -> RequestInfo {
         let plain = || RequestInfo {
             verb: method.as_str().to_ascii_lowercase(),
             path: path.to_owned(),
@@ -53,9 +56,9 @@ impl RequestInfo {
         };
         let trimmed = path.trim_matches('/');
         let raw: Vec<&str> = if trimmed.is_empty() { Vec::new() } else { trimmed.split('/').collect() };
-        // However a client escapes a word, it is the same word.
+        // Compare decoded segments so that percent-encoding cannot change the result.
         let is = |at: usize, word: &str| raw.get(at).is_some_and(|part| decode(part) == word);
-        // `/api/v1/x` at least; `/api/v1` and `/apis/apps/v1` are discovery.
+        // A resource URL is at least `/api/v1/x`. `/api/v1` and `/apis/apps/v1` are discovery paths.
         let (group, mut at) = match raw.len() {
             3.. if is(0, "api") => (String::new(), 1),
             4.. if is(0, "apis") => (decode(raw[1]).into_owned(), 2),
@@ -71,7 +74,7 @@ impl RequestInfo {
             Method::DELETE => "delete",
             _ => "",
         };
-        // The old watch prefix, still answered by upstream: /api/v1/watch/namespaces/x/pods
+        // The deprecated watch prefix, which upstream still serves: `/api/v1/watch/namespaces/x/pods`.
         let mut old_watch = false;
         if is(at, "watch") {
             if raw.len() < at + 2 {
@@ -105,7 +108,7 @@ impl RequestInfo {
             rest: None,
         };
         if parts.len() > 3 {
-            // A trailing slash matters to whoever is proxied to.
+            // Keep a trailing slash, because it can matter to the proxy backend.
             let tail = if path.ends_with('/') { "/" } else { "" };
             resource.rest = Some(format!("/{}{tail}", parts[3..].join("/")));
         } else if parts.len() == 3 && path.ends_with('/') {
@@ -118,22 +121,22 @@ impl RequestInfo {
                 _ => {}
             }
             if matches!(verb, "list" | "watch" | "deletecollection")
-                && let Some(name) = query.text("fieldSelector").and_then(single_name)
+                && let Some(name) = query.non_empty("fieldSelector").and_then(single_name)
             {
                 resource.name = name;
             }
         } else if verb == "get" && resource.subresource.is_empty() && query.flag("watch") && !old_watch {
-            // `GET …/pods/x?watch=1` is a get: upstream looks at `watch` only where no name is given.
+            // `GET …/pods/x?watch=1` is a get. Upstream honors `watch` only if the path has no name.
             verb = "get";
         }
         RequestInfo { verb: verb.to_owned(), path: path.to_owned(), resource: Some(resource) }
     }
 
-    /// The question for an authorizer.
-    pub fn access(&self) -> Access {
+    /// Returns the attributes to pass to the authorizer.
+    pub fn access(&self) -> RequestAttributes {
         let target = match &self.resource {
-            None => Target::Path(self.path.clone()),
-            Some(at) => Target::Resource {
+            None => AuthorizationTarget::Path(self.path.clone()),
+            Some(at) => AuthorizationTarget::Resource {
                 group: at.group.clone(),
                 version: at.version.clone(),
                 resource: at.resource.clone(),
@@ -142,10 +145,11 @@ impl RequestInfo {
                 name: at.name.clone(),
             },
         };
-        Access { verb: self.verb.clone(), target, ..Access::default() }
+        RequestAttributes { verb: self.verb.clone(), target, ..RequestAttributes::default() }
     }
 
-    /// Requests that last as long as the client likes.
+    /// Returns true for watch, exec, attach, port-forward, proxy and log requests, which have no request
+    /// timeout.
     pub fn is_long_running(&self) -> bool {
         self.resource.as_ref().is_some_and(|at| {
             self.verb == "watch"
@@ -153,7 +157,8 @@ impl RequestInfo {
         })
     }
 
-    /// `resource`, `namespace` or `cluster`: the label upstream's metrics have.
+    /// Returns the `scope` label of upstream's metrics: `resource`, `namespace`, `cluster`, or empty for a
+    /// non-resource URL.
     pub fn scope(&self) -> &'static str {
         match &self.resource {
             Some(at) if !at.name.is_empty() || self.verb == "create" => "resource",
@@ -164,7 +169,7 @@ impl RequestInfo {
     }
 }
 
-/// The name a field selector pins down, if it may stand for a path segment.
+/// Returns the name that a field selector requires, if it is a valid path segment.
 fn single_name(selector: &str) -> Option<String> {
     let parsed = api_machinery::FieldSelector::parse(selector).ok()?;
     let name = parsed.single_name()?;
@@ -177,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_read_as_upstream_reads_them() {
+    fn url_parsing_matches_upstream() {
         let rows = [
             ("GET", "/", "get path"),
             ("GET", "/healthz", "get path"),
@@ -223,14 +228,14 @@ mod tests {
                 "get /v1 services ns=b name=web sub=proxy rest=/",
             ),
         ];
-        for (method, url, wanted) in rows {
+        for (method, url, expected) in rows {
             let (path, query) = url.split_once('?').map_or((url, None), |(path, query)| (path, Some(query)));
-            let info = RequestInfo::parse(&method.parse().unwrap(), path, &Query::parse(query));
-            assert_eq!(shown(&info), wanted, "{method} {url}");
+            let info = RequestInfo::parse(&method.parse().unwrap(), path, &QueryParams::parse(query));
+            assert_eq!(summarize(&info), expected, "{method} {url}");
         }
     }
 
-    fn shown(info: &RequestInfo) -> String {
+    fn summarize(info: &RequestInfo) -> String {
         let Some(at) = &info.resource else { return format!("{} path", info.verb) };
         let mut out = format!("{} {}/{} {}", info.verb, at.group, at.version, at.resource);
         for (label, value) in [("ns", &at.namespace), ("name", &at.name), ("sub", &at.subresource)] {

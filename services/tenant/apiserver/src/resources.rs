@@ -1,68 +1,73 @@
-//! Verbs on resources: what a URL and a method ask for, as calls of the registry and answers in bytes.
+//! Handlers for resource verbs: maps each request to a registry call and encodes the result.
 //!
-//! Not here: what the verbs do (`tenant-registry`), streams (`watch`, `kubelet`, `proxy`).
+//! Not here: the semantics of the verbs (`tenant-registry`), and streaming (`watch`, `kubelet`, `proxy`).
 
 use std::borrow::Cow;
 
 use api_kinds::{ResourceInfo, Subresource, kinds};
 use api_machinery::Status;
 use http::Method;
-use tenant_registry::{Context, Deleted, Output, Registry, Resource};
+use tenant_registry::{DeleteOutcome, Registry, RegistryResponse, RequestContext, ResourceHandle};
 
 use crate::body::Response;
-use crate::encode::{self, Form};
-use crate::input::Shape;
+use crate::encode::{self, ResponseFormat};
+use crate::input::ExpectedType;
 use crate::lists;
-use crate::negotiate::{self, Offer};
+use crate::negotiate::{self, SupportedFormats};
 use crate::options::{self, WriteOptions};
-use crate::pipeline::{Call, Inbound};
+use crate::pipeline::{ApiRequest, RequestPayload};
 use crate::request::ResourcePath;
-use crate::tables::Include;
+use crate::tables::IncludeObject;
 use crate::{components, connect, input, kubelet, proxy, resource_metrics, reviews, watch};
 
-/// What a URL's resource is in this cluster.
-pub fn lookup(registry: &Registry, at: &ResourcePath) -> Option<Resource> {
+/// Looks up the resource that a URL names in this cluster.
+pub fn lookup(registry: &Registry, at: &ResourcePath) -> Option<ResourceHandle> {
     registry.find(&at.group, &at.version, &at.resource)
 }
 
-pub async fn answer(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<Response, Status> {
+pub async fn handle(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    payload: RequestPayload,
+) -> Result<Response, Status> {
     if let Some(resource) = resource_metrics::find(at) {
-        return Box::pin(resource_metrics::answer(call, at, resource)).await;
+        return Box::pin(resource_metrics::handle(call, at, resource)).await;
     }
     let resource = &call.plane.registry().find_served(&at.group, &at.version, &at.resource).await?;
-    check_place(resource, at, &call.info.verb)?;
+    check_scope(resource, at, &call.info.verb)?;
     check_name(at)?;
     if !at.subresource.is_empty() {
         let subresource = resource.subresource(&at.subresource).ok_or_else(Status::no_route)?;
-        return answer_subresource(call, at, resource, subresource, inbound).await;
+        return handle_subresource(call, at, resource, subresource, payload).await;
     }
-    // The old prefix makes a watch of any method.
-    let is_watched = call.info.verb == "watch" && call.method != Method::GET;
+    // The deprecated `/watch/` prefix sets the verb to `watch` for every HTTP method, but only GET is
+    // allowed.
+    let is_non_get_watch = call.info.verb == "watch" && call.method != Method::GET;
     if matches!(call.method, Method::OPTIONS | Method::HEAD)
-        || is_watched
+        || is_non_get_watch
         || !resource.allows(&call.info.verb)
     {
         return Err(Status::method_not_allowed());
     }
-    // Authorization looked at the URL's name. A body that could say another, or a verb that finds no name in
-    // the URL, would act on something else than what was allowed.
+    // Authorization checked the name in the URL. Reject a create that has a name there, or an update that has
+    // none, because it could act on a different object than the authorized one.
     if at.named_in_path != matches!(call.info.verb.as_str(), "get" | "update" | "patch" | "delete")
         && call.info.verb != "watch"
     {
         return Err(Status::method_not_allowed());
     }
-    if let Some(why) = deprecation(resource) {
-        call.warnings.add(why);
+    if let Some(warning) = deprecation_warning(resource) {
+        call.warnings.add(warning);
     }
     if !resource.is_custom() {
         if tenant_auth::review::GROUPS.contains(&at.group.as_str()) {
-            return reviews::answer(call, at, resource, inbound.body).await;
+            return reviews::handle(call, at, resource, payload.body).await;
         }
         if resource.gvk.kind == "ComponentStatus" {
-            return components::answer(call, at, resource).await;
+            return components::handle(call, at, resource).await;
         }
         if resource.gvk.kind == "Binding" {
-            return bind(call, at, resource, inbound).await;
+            return bind(call, at, resource, payload).await;
         }
     }
     let registry = call.plane.registry();
@@ -70,83 +75,93 @@ pub async fn answer(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<
     let namespace = namespace_of(resource, at);
     match call.info.verb.as_str() {
         "get" => {
-            let form = call.form_of(resource, false)?;
+            let form = call.negotiate_for(resource, false)?;
             let ctx = call.context(&WriteOptions::default());
             let options = options::get(&call.query);
             let object = registry.get(&ctx, gvr, namespace, &at.name, &options).await?;
             encode::object(&form, 200, resource, &object)
         }
         "list" => {
-            let form = call.form_of(resource, true)?;
+            let form = call.negotiate_for(resource, true)?;
             let ctx = call.context(&WriteOptions::default());
             let options = options::list(&call.query)?;
             let (list, rest) = registry.scan(&ctx, gvr, namespace, &options).await?;
-            lists::answer_scan(&form, resource, list, rest).await
+            lists::respond_with_scan(&form, resource, list, rest).await
         }
         "watch" => {
             let ctx = call.context(&WriteOptions::default());
-            watch::answer(call, at, resource, inbound.upgrade, &ctx).await
+            watch::handle(call, at, resource, payload.upgrade, &ctx).await
         }
         "create" => {
-            let form = call.form_of(resource, false)?;
+            let form = call.negotiate_for(resource, false)?;
             let options = options::write(&call.query, "CreateOptions", false)?;
-            let document =
-                input::object(call, inbound.body, &Shape::of(resource), options.field_validation).await?;
+            let document = input::object(
+                call,
+                payload.body,
+                &ExpectedType::for_resource(resource),
+                options.field_validation,
+            )
+            .await?;
             let written = registry.create(&call.context(&options), gvr, namespace, document).await?;
             encode::object(&form, 201, resource, &written.object)
         }
         "update" => {
-            let form = call.form_of(resource, false)?;
+            let form = call.negotiate_for(resource, false)?;
             let options = options::write(&call.query, "UpdateOptions", false)?;
-            let document =
-                input::object(call, inbound.body, &Shape::of(resource), options.field_validation).await?;
+            let document = input::object(
+                call,
+                payload.body,
+                &ExpectedType::for_resource(resource),
+                options.field_validation,
+            )
+            .await?;
             let ctx = call.context(&options);
             let written = registry.update(&ctx, gvr, namespace, &at.name, document).await?;
             encode::object(&form, if written.created { 201 } else { 200 }, resource, &written.object)
         }
         "patch" => {
-            let form = call.form_of(resource, false)?;
+            let form = call.negotiate_for(resource, false)?;
             let options = options::write(&call.query, "PatchOptions", input::is_apply(call))?;
-            let patch = input::patch(call, inbound.body, !resource.is_custom(), &options).await?;
+            let patch = input::patch(call, payload.body, !resource.is_custom(), &options).await?;
             let ctx = call.context(&options);
             let written = registry.patch(&ctx, gvr, namespace, &at.name, &patch).await?;
             encode::object(&form, if written.created { 201 } else { 200 }, resource, &written.object)
         }
         "delete" => {
-            let form = call.form_of(resource, false)?;
-            let body = input::delete_options(call, inbound.body).await?;
+            let form = call.negotiate_for(resource, false)?;
+            let body = input::delete_options(call, payload.body).await?;
             let (options, dry_run) = options::delete(&call.query, body.as_ref())?;
             let ctx = call.context(&WriteOptions { dry_run, ..WriteOptions::default() });
             match registry.delete(&ctx, gvr, namespace, &at.name, &options).await? {
-                Deleted::Gone(output) => answer_output(&form, 200, resource, output),
-                Deleted::Pending(object) => encode::object(&form, 200, resource, &object),
+                DeleteOutcome::Removed(output) => encode_output(&form, 200, resource, output),
+                DeleteOutcome::Pending(object) => encode::object(&form, 200, resource, &object),
             }
         }
         "deletecollection" => {
-            let form = call.form_of(resource, true)?;
-            let body = input::delete_options(call, inbound.body).await?;
+            let form = call.negotiate_for(resource, true)?;
+            let body = input::delete_options(call, payload.body).await?;
             let (options, dry_run) = options::delete(&call.query, body.as_ref())?;
             let list = options::list(&call.query)?;
             let ctx = call.context(&WriteOptions { dry_run, ..WriteOptions::default() });
             let deleted = registry.delete_collection(&ctx, gvr, namespace, &list, &options).await?;
-            lists::answer(&form, resource, deleted).await
+            lists::respond(&form, resource, deleted).await
         }
         _ => Err(Status::method_not_allowed()),
     }
 }
 
-async fn answer_subresource(
-    call: &Call,
+async fn handle_subresource(
+    call: &ApiRequest,
     at: &ResourcePath,
-    resource: &Resource,
+    resource: &ResourceHandle,
     subresource: &Subresource,
-    inbound: Inbound,
+    payload: RequestPayload,
 ) -> Result<Response, Status> {
     if at.name.is_empty() || (at.rest.as_deref().is_some_and(|rest| rest != "/") && at.subresource != "proxy")
     {
         return Err(Status::no_route());
     }
-    // Discovery has no verb for some methods, and what is proxied to may well have an answer.
+    // OPTIONS and HEAD have no verb in discovery, but a proxy backend may support them.
     let is_allowed = match call.method {
         Method::OPTIONS | Method::HEAD => at.subresource == "proxy",
         _ => subresource.allows(&call.info.verb),
@@ -160,20 +175,24 @@ async fn answer_subresource(
         connect::admit(call, at, resource, subresource).await?;
     }
     match at.subresource.as_str() {
-        "log" => return kubelet::log(call, at, inbound).await,
-        "exec" | "attach" | "portforward" => return kubelet::stream(call, at, inbound).await,
-        "proxy" => return proxy::answer(call, at, inbound).await,
-        "token" => return reviews::token(call, at, resource, subresource, inbound.body).await,
+        "log" => return kubelet::log(call, at, payload).await,
+        "exec" | "attach" | "portforward" => return kubelet::stream(call, at, payload).await,
+        "proxy" => return proxy::handle(call, at, payload).await,
+        "token" => return reviews::create_token(call, at, resource, subresource, payload.body).await,
         _ => {}
     }
     let registry = call.plane.registry();
-    // `status` and its like carry their parent's kind, which has the parent's shape.
-    let own = subresource.gvk == resource.gvk;
-    let form = call.form(if own { Offer::of(resource) } else { Offer::OBJECTS })?;
-    let message = kinds().kind_message(&subresource.gvk).filter(|_| !own);
+    // Subresources such as `status` have their parent's kind and schema.
+    let has_parent_kind = subresource.gvk == resource.gvk;
+    let form = call.negotiate(if has_parent_kind {
+        SupportedFormats::for_resource(resource)
+    } else {
+        SupportedFormats::OBJECTS
+    })?;
+    let message = kinds().kind_message(&subresource.gvk).filter(|_| !has_parent_kind);
     let shape = match message {
-        Some(message) => Shape { kind: &subresource.gvk, message: message.id, schema: None },
-        None => Shape { kind: &subresource.gvk, ..Shape::of(resource) },
+        Some(message) => ExpectedType { kind: &subresource.gvk, message: message.id, schema: None },
+        None => ExpectedType { kind: &subresource.gvk, ..ExpectedType::for_resource(resource) },
     };
     let (code, output) = match call.info.verb.as_str() {
         "get" => {
@@ -183,7 +202,7 @@ async fn answer_subresource(
         }
         "create" => {
             let options = options::write(&call.query, "CreateOptions", false)?;
-            let document = input::object(call, inbound.body, &shape, options.field_validation).await?;
+            let document = input::object(call, payload.body, &shape, options.field_validation).await?;
             let ctx = call.context(&options);
             (
                 201,
@@ -194,7 +213,7 @@ async fn answer_subresource(
         }
         "update" => {
             let options = options::write(&call.query, "UpdateOptions", false)?;
-            let document = input::object(call, inbound.body, &shape, options.field_validation).await?;
+            let document = input::object(call, payload.body, &shape, options.field_validation).await?;
             let ctx = call.context(&options);
             (
                 200,
@@ -205,25 +224,27 @@ async fn answer_subresource(
         }
         "patch" => {
             let options = options::write(&call.query, "PatchOptions", input::is_apply(call))?;
-            let patch = input::patch(call, inbound.body, !resource.is_custom(), &options).await?;
+            let patch = input::patch(call, payload.body, !resource.is_custom(), &options).await?;
             let ctx = call.context(&options);
             (200, registry.patch_subresource(&ctx, gvr, namespace, &at.name, &at.subresource, &patch).await?)
         }
         _ => return Err(Status::method_not_allowed()),
     };
-    answer_output(&form, code, resource, output)
+    encode_output(&form, code, resource, output)
 }
 
-/// `POST …/bindings`: the old way to say `pods/<name>/binding`.
+/// Handles `POST …/bindings`, the legacy form of `pods/<name>/binding`.
 async fn bind(
-    call: &Call,
+    call: &ApiRequest,
     at: &ResourcePath,
-    resource: &Resource,
-    inbound: Inbound,
+    resource: &ResourceHandle,
+    payload: RequestPayload,
 ) -> Result<Response, Status> {
-    let form = call.form(Offer::PLAIN)?;
+    let form = call.negotiate(SupportedFormats::PLAIN)?;
     let options = options::write(&call.query, "CreateOptions", false)?;
-    let binding = input::object(call, inbound.body, &Shape::of(resource), options.field_validation).await?;
+    let binding =
+        input::object(call, payload.body, &ExpectedType::for_resource(resource), options.field_validation)
+            .await?;
     let name = binding.name().to_owned();
     if name.is_empty() {
         return Err(Status::bad_request("Name parameter required."));
@@ -235,33 +256,34 @@ async fn bind(
         .registry()
         .create_subresource(&ctx, &kubelet::PODS, namespace, &name, "binding", binding)
         .await?;
-    answer_output(&form, 201, resource, output)
+    encode_output(&form, 201, resource, output)
 }
 
-pub fn answer_output(
-    form: &Form,
+pub fn encode_output(
+    form: &ResponseFormat,
     code: u16,
-    resource: &Resource,
-    output: Output,
+    resource: &ResourceHandle,
+    output: RegistryResponse,
 ) -> Result<Response, Status> {
     match output {
-        Output::Object(object) => encode::object(form, code, resource, &object),
-        Output::Document(document) => encode::document(form, code, &document),
-        Output::Status(status) => {
+        RegistryResponse::Object(object) => encode::object(form, code, resource, &object),
+        RegistryResponse::Document(document) => encode::document(form, code, &document),
+        RegistryResponse::Status(status) => {
             let mut status = *status;
-            // What is made says so in its code as well; what is deleted has none.
+            // A success `Status` includes the code after a create, but not after a delete.
             if status.status == "Success" {
                 status.code = if code == 200 { 0 } else { code };
-                return Ok(encode::status_as(&status, code, form.chosen));
+                return Ok(encode::status_with_code(&status, code, form.chosen));
             }
             Ok(encode::status(&status, form.chosen))
         }
     }
 }
 
-/// Namespaced resources live below a namespace, others do not; only lists may look at all namespaces. What is never
-/// stored has no objects below it.
-fn check_place(resource: &ResourceInfo, at: &ResourcePath, verb: &str) -> Result<(), Status> {
+/// Checks that the URL matches the resource's scope. Namespaced resources need a namespace, except for list
+/// and watch, and cluster-scoped resources must not have one. Resources that are never stored have no named
+/// objects.
+fn check_scope(resource: &ResourceInfo, at: &ResourcePath, verb: &str) -> Result<(), Status> {
     let has_objects = resource.allows("get") || !resource.subresources.is_empty();
     if at.named_in_path && !has_objects {
         return Err(Status::no_route());
@@ -279,29 +301,30 @@ fn check_place(resource: &ResourceInfo, at: &ResourcePath, verb: &str) -> Result
         _ if !resource.allows("list") => Err(Status::no_route()),
         "list" | "watch" => Ok(()),
         _ if at.named_in_path || resource.is_custom() => Err(Status::no_route()),
-        // The collection exists, but nothing can be put into or taken out of all namespaces at once.
+        // The collection exists, but create and delete are not allowed across all namespaces.
         _ => Err(Status::method_not_allowed()),
     }
 }
 
-/// A name that is no segment of a path is nobody's: upstream splits paths after it has decoded them.
+/// Rejects names that are not valid path segments. A name with `/` returns 404, because upstream splits the
+/// path after decoding it.
 fn check_name(at: &ResourcePath) -> Result<(), Status> {
-    let why = match at.name.as_str() {
+    let reason = match at.name.as_str() {
         name if name.contains('/') => return Err(Status::no_route()),
         "." => "may not be '.'",
         ".." => "may not be '..'",
         name if name.contains('%') => "may not contain '%'",
         _ => return Ok(()),
     };
-    Err(Status::bad_request(format!("Name parameter invalid: {:?}: {why}", at.name)))
+    Err(Status::bad_request(format!("Name parameter invalid: {:?}: {reason}", at.name)))
 }
 
 fn namespace_of<'a>(resource: &ResourceInfo, at: &'a ResourcePath) -> Option<&'a str> {
     (resource.namespaced && !at.namespace.is_empty()).then_some(at.namespace.as_str())
 }
 
-/// What every request for an old resource is told.
-fn deprecation(resource: &Resource) -> Option<Cow<'_, str>> {
+/// Returns the warning to send with every response for a deprecated resource.
+fn deprecation_warning(resource: &ResourceHandle) -> Option<Cow<'_, str>> {
     if let Some(custom) = resource.custom() {
         return custom.deprecation().map(Cow::Borrowed);
     }
@@ -314,44 +337,50 @@ fn deprecation(resource: &Resource) -> Option<Cow<'_, str>> {
     }
 }
 
-impl Call {
-    /// How the answer is to look; 406 before anything is done.
-    pub fn form(&self, offer: Offer) -> Result<Form, Status> {
+impl ApiRequest {
+    /// Negotiates the response format. Call it first, so that a 406 has no side effects.
+    pub fn negotiate(&self, offer: SupportedFormats) -> Result<ResponseFormat, Status> {
         let chosen = self.accept.choose(offer)?;
-        Ok(Form {
+        Ok(ResponseFormat {
             chosen,
             gzip: self.gzip,
-            include: Include::of(&self.query, chosen.shape)?,
+            include: IncludeObject::from_query(&self.query, chosen.shape)?,
             now: self.plane.clock.now(),
         })
     }
 
-    /// [`Call::form`] of `resource`'s objects, one or `many`: whoever asks for the metadata of the other is told so.
-    fn form_of(&self, resource: &Resource, many: bool) -> Result<Form, Status> {
+    /// Negotiates the format for one object of `resource`, or for a list if `is_list` is true. Returns 406 if
+    /// the client requests `PartialObjectMetadata` for a list, or the reverse.
+    fn negotiate_for(&self, resource: &ResourceHandle, is_list: bool) -> Result<ResponseFormat, Status> {
         let listed = self.info.verb == "list";
-        let form = self.form(Offer { listed, ..Offer::of(resource) })?;
-        if form.chosen.shape != negotiate::Shape::PartialMetadata || form.chosen.of_list == many {
+        let form = self.negotiate(SupportedFormats {
+            is_collection: listed,
+            ..SupportedFormats::for_resource(resource)
+        })?;
+        if form.chosen.shape != negotiate::Representation::PartialMetadata
+            || form.chosen.is_list_kind == is_list
+        {
             return Ok(form);
         }
-        let (asked, is) = if many { ("", "a list") } else { ("List", "not a list") };
+        let (suffix, is) = if is_list { ("", "a list") } else { ("List", "not a list") };
         Err(Status::not_acceptable(format!(
-            "you requested PartialObjectMetadata{asked}, but the requested object is {is} ({})",
-            go_type(resource, many)
+            "you requested PartialObjectMetadata{suffix}, but the requested object is {is} ({})",
+            go_type(resource, is_list)
         )))
     }
 
-    /// Who asks, for the registry.
-    pub fn context(&self, options: &WriteOptions) -> Context {
-        let agent = || manager_of(self.header("user-agent").unwrap_or_default());
-        Context {
+    /// Builds the registry context: the user, the write options and the deadline.
+    pub fn context(&self, options: &WriteOptions) -> RequestContext {
+        let agent = || manager_from_user_agent(self.header("user-agent").unwrap_or_default());
+        RequestContext {
             user: self.user.clone(),
             dry_run: options.dry_run,
             field_manager: options.field_manager.clone().unwrap_or_else(agent),
-            named_manager: options.field_manager.is_some(),
+            explicit_field_manager: options.field_manager.is_some(),
             field_validation: options.field_validation,
             fence: None,
             request_id: self.request_id.clone(),
-            until: self.until,
+            deadline: self.deadline,
             warnings: self.warnings.clone(),
             annotations: self.annotations.clone(),
             admitted: false,
@@ -359,9 +388,9 @@ impl Call {
     }
 }
 
-/// What upstream's program calls a resource's objects, as far as its messages show it.
-fn go_type(resource: &Resource, many: bool) -> String {
-    let list = if many { "List" } else { "" };
+/// Returns the name of upstream's Go type for the resource, as it appears in error messages.
+fn go_type(resource: &ResourceHandle, is_list: bool) -> String {
+    let list = if is_list { "List" } else { "" };
     if resource.is_custom() {
         return format!("*unstructured.Unstructured{list}");
     }
@@ -372,8 +401,8 @@ fn go_type(resource: &Resource, many: bool) -> String {
     format!("*{package}.{}{list}", resource.gvk.kind)
 }
 
-/// The first word of the user agent, as upstream names managers that did not name themselves.
-fn manager_of(agent: &str) -> String {
+/// Returns the default field manager name. As in upstream, it is the user agent up to the first `/`.
+fn manager_from_user_agent(agent: &str) -> String {
     let word = agent.split('/').next().unwrap_or_default();
     let printable = word.chars().filter(|c| !c.is_control());
     let mut name = String::new();
@@ -391,19 +420,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manager_is_the_first_word_of_the_agent() {
-        for (agent, wanted) in [
+    fn default_field_manager_is_user_agent_prefix() {
+        for (agent, expected) in [
             ("kubectl/v1.36.0 (linux/amd64) kubernetes/abc", "kubectl"),
             ("e2e.test/v1.36 -- [sig-x]", "e2e.test"),
             ("", ""),
             ("curl", "curl"),
         ] {
-            assert_eq!(manager_of(agent), wanted);
+            assert_eq!(manager_from_user_agent(agent), expected);
         }
     }
 
     #[test]
-    fn scopes_are_told_apart() {
+    fn url_must_match_resource_scope() {
         let at = |resource: &str, namespace: &str, named: bool| ResourcePath {
             version: "v1".to_owned(),
             resource: resource.to_owned(),
@@ -411,7 +440,7 @@ mod tests {
             named_in_path: named,
             ..ResourcePath::default()
         };
-        for (path, verb, wanted) in [
+        for (path, verb, expected) in [
             (at("pods", "blue", true), "get", 200),
             (at("pods", "", false), "list", 200),
             (at("pods", "", false), "create", 405),
@@ -420,9 +449,9 @@ mod tests {
             (at("nodes", "", true), "get", 200),
             (at("namespaces", "blue", true), "get", 200),
         ] {
-            let got = check_place(kinds().find("", "v1", &path.resource).unwrap(), &path, verb)
+            let actual = check_scope(kinds().find("", "v1", &path.resource).unwrap(), &path, verb)
                 .map_or_else(|status| status.code, |()| 200);
-            assert_eq!(got, wanted, "{path:?} {verb}");
+            assert_eq!(actual, expected, "{path:?} {verb}");
         }
     }
 
@@ -446,7 +475,7 @@ mod tests {
             let target = info.resource.unwrap();
             let resource = kinds().find("", "v1", &target.resource).unwrap();
             let actual =
-                check_place(resource, &target, &info.verb).map_or_else(|status| status.code, |()| 200);
+                check_scope(resource, &target, &info.verb).map_or_else(|status| status.code, |()| 200);
             assert_eq!(actual, expected, "{method} {path}");
         }
     }

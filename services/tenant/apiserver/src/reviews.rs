@@ -1,5 +1,5 @@
-//! Questions that are created: reviews and token requests. Nothing of them is stored, but webhooks see them like
-//! anything else that is created.
+//! Handlers for reviews and token requests. These objects are created but never stored. They pass through
+//! admission like any other create.
 
 use api_kinds::{ResourceInfo, Subresource, kinds};
 use api_machinery::{Document, Status};
@@ -8,64 +8,64 @@ use serde_json::Map;
 use tenant_auth::{issue_token, review};
 
 use crate::body::{Body, Response};
-use crate::input::Shape;
-use crate::negotiate::Offer;
-use crate::pipeline::Call;
+use crate::input::ExpectedType;
+use crate::negotiate::SupportedFormats;
+use crate::pipeline::ApiRequest;
 use crate::request::ResourcePath;
 use crate::{encode, input, options};
 
-pub async fn answer(
-    call: &Call,
+pub async fn handle(
+    call: &ApiRequest,
     at: &ResourcePath,
     resource: &ResourceInfo,
     body: Body,
 ) -> Result<Response, Status> {
-    let form = call.form(Offer::PLAIN)?;
+    let form = call.negotiate(SupportedFormats::PLAIN)?;
     let options = options::write(&call.query, "CreateOptions", false)?;
-    let mut question =
-        input::object(call, body, &Shape::built_in(resource), options.field_validation).await?;
+    let mut review_object =
+        input::object(call, body, &ExpectedType::built_in(resource), options.field_validation).await?;
     let plane = &call.plane;
     let ctx = call.context(&options);
-    let name = question.name().to_owned();
+    let name = review_object.name().to_owned();
     plane
         .registry()
-        .admit_subresource(&ctx, resource, &resource.gvk, &at.namespace, &name, "", &mut question)
+        .admit_subresource(&ctx, resource, &resource.gvk, &at.namespace, &name, "", &mut review_object)
         .await?;
     match &*resource.gvk.kind {
-        // Of these upstream answers with an object of its own.
+        // For these kinds, upstream responds with a new object instead of echoing the request.
         "SelfSubjectReview" => {
-            question = Document::default();
-            question.set("apiVersion", resource.gvk.api_version());
-            question.set("kind", resource.gvk.kind.to_string());
-            question.set("metadata.creationTimestamp", rfc3339(plane.clock.now()));
+            review_object = Document::default();
+            review_object.set("apiVersion", resource.gvk.api_version());
+            review_object.set("kind", resource.gvk.kind.to_string());
+            review_object.set("metadata.creationTimestamp", rfc3339(plane.clock.now()));
         }
-        "SelfSubjectRulesReview" => question.set("metadata", Map::new()),
+        "SelfSubjectRulesReview" => review_object.set("metadata", Map::new()),
         _ => {}
     }
-    let answered = review::evaluate(
+    let result = review::evaluate(
         &at.resource,
         &plane.authenticator,
         &plane.authority,
         &call.user,
         &at.namespace,
-        question,
+        review_object,
     );
-    let document = answered.ok_or_else(Status::no_route)??;
+    let document = result.ok_or_else(Status::no_route)??;
     encode::document(&form, 201, &document)
 }
 
-/// `serviceaccounts/<name>/token`
-pub async fn token(
-    call: &Call,
+/// Handles `serviceaccounts/<name>/token`.
+pub async fn create_token(
+    call: &ApiRequest,
     at: &ResourcePath,
     resource: &ResourceInfo,
     subresource: &Subresource,
     body: Body,
 ) -> Result<Response, Status> {
-    let form = call.form(Offer::PLAIN)?;
+    let form = call.negotiate(SupportedFormats::PLAIN)?;
     let options = options::write(&call.query, "CreateOptions", false)?;
     let message = kinds().kind_message(&subresource.gvk).map_or(resource.message, |message| message.id);
-    let shape = Shape { kind: &subresource.gvk, message, schema: None };
+    let shape = ExpectedType { kind: &subresource.gvk, message, schema: None };
     let mut request = input::object(call, body, &shape, options.field_validation).await?;
     request.set_default("spec.expirationSeconds", 3600);
     let ctx = call.context(&options);

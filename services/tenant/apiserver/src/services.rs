@@ -1,20 +1,20 @@
-//! The cluster's Services, for whoever is reached through one.
+//! Looks up Services and EndpointSlices for outbound connections to webhooks and aggregated API servers.
 
 use std::sync::Arc;
 
 use api_machinery::Document;
-use store_mvcc::{Key, Space};
-use tenant_outbound::Directory;
-use tenant_registry::object;
+use store_mvcc::{KeySpace, StoreKey};
+use tenant_outbound::ServiceResolver;
+use tenant_registry::object_from_entry;
 
-/// Reads Services and their endpoints straight from the key space: who may be reached is decided there and not
-/// by who asks.
-pub struct Services(pub Arc<Space>);
+/// Reads Services and EndpointSlices directly from the key space, without authorization. The reachable
+/// endpoints depend on the stored objects, not on the requesting user.
+pub struct ServiceDirectory(pub Arc<KeySpace>);
 
-impl Directory for Services {
+impl ServiceResolver for ServiceDirectory {
     fn service(&self, namespace: &str, name: &str) -> Option<Document> {
-        let entry = self.0.get(&Key::new("services", format!("{namespace}/{name}")))?;
-        object(&entry).ok()?.to_document().ok()
+        let entry = self.0.get(&StoreKey::new("services", format!("{namespace}/{name}")))?;
+        object_from_entry(&entry).ok()?.to_document().ok()
     }
 
     fn endpoint_slices(&self, namespace: &str, service: &str) -> Vec<Document> {
@@ -25,7 +25,7 @@ impl Directory for Services {
         };
         snapshot
             .range(&prefix, None)
-            .filter_map(|entry| object(entry).ok())
+            .filter_map(|entry| object_from_entry(entry).ok())
             .filter(of_service)
             .filter_map(|object| object.to_document().ok())
             .collect()

@@ -1,9 +1,9 @@
-//! Connections that stop being HTTP: upgrades passed through to a kubelet or a proxied server, and
-//! WebSockets that this server itself sends on.
+//! Upgraded connections: upgrades relayed to a kubelet or a proxy backend, and WebSockets that the API server
+//! serves itself.
 //!
-//! Exec, attach and port-forward come as WebSocket (`v5.channel.k8s.io`, `v4.channel.k8s.io`, or SPDY inside
-//! one) or as SPDY/3.1. The API server reads none of it: it repeats the client's handshake towards the
-//! kubelet, answers with the kubelet's, and then carries bytes both ways.
+//! Exec, attach and port-forward use WebSocket (`v5.channel.k8s.io`, `v4.channel.k8s.io`, or tunneled SPDY)
+//! or SPDY/3.1. The API server does not interpret these protocols. It forwards the client's handshake to the
+//! kubelet, returns the kubelet's response, and then copies bytes in both directions.
 
 use api_machinery::Status;
 use base64::Engine;
@@ -20,25 +20,26 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
 use crate::body::{Body, Response, empty};
-use crate::frames::Apart;
-use crate::kubelet::Kubelet;
-use crate::pipeline::Call;
+use crate::frames::FrameSplitter;
+use crate::kubelet::KubeletConnection;
+use crate::pipeline::ApiRequest;
 use crate::proxy;
 
 pub fn is_websocket(headers: &HeaderMap) -> bool {
-    let has = |name, wanted: &str| {
+    let has = |name, expected: &str| {
         headers
             .get_all(name)
             .iter()
             .filter_map(|value| value.to_str().ok())
             .flat_map(|line| line.split(','))
-            .any(|one| one.trim().eq_ignore_ascii_case(wanted))
+            .any(|one| one.trim().eq_ignore_ascii_case(expected))
     };
     has(CONNECTION, "upgrade") && has(UPGRADE, "websocket")
 }
 
-/// What exec and its kin need; everything else is told so before a kubelet is troubled.
-pub fn require_upgrade(call: &Call) -> Result<(), Status> {
+/// Returns `BadRequest` (400) unless the request upgrades to WebSocket or SPDY/3.1. Exec, attach and
+/// port-forward check this before contacting the kubelet.
+pub fn require_upgrade(call: &ApiRequest) -> Result<(), Status> {
     let upgrade = call.header("upgrade").unwrap_or_default();
     if is_websocket(&call.headers) || upgrade.eq_ignore_ascii_case("SPDY/3.1") {
         return Ok(());
@@ -49,24 +50,24 @@ pub fn require_upgrade(call: &Call) -> Result<(), Status> {
     Err(Status::bad_request(format!("unable to upgrade to {upgrade}: expected websocket or SPDY/3.1")))
 }
 
-/// Repeats the client's upgrade towards `target` on a kubelet and joins the two connections.
+/// Forwards the client's upgrade request to `target` on a kubelet and relays between the two connections.
 pub async fn tunnel(
-    call: &Call,
+    call: &ApiRequest,
     upgrade: Option<OnUpgrade>,
-    mut kubelet: Kubelet,
+    mut kubelet: KubeletConnection,
     target: &str,
 ) -> Result<Response, Status> {
     let mut headers = call.headers.clone();
-    // Who the client is was settled here; its credentials are none of the node's business.
+    // The client is already authenticated, and its credentials must not reach the node.
     strip_credentials(&mut headers);
     if let Ok(host) = HeaderValue::from_str(kubelet.authority()) {
         headers.insert(HOST, host);
     }
-    let request = build(call.method.clone(), target, headers, empty())?;
+    let request = build_request(call.method.clone(), target, headers, empty())?;
     let response = kubelet.forward(request).await?;
     match response.status() {
-        StatusCode::SWITCHING_PROTOCOLS => join(call, upgrade, response),
-        // In the kubelet's own words: clients show them behind their own.
+        StatusCode::SWITCHING_PROTOCOLS => relay_upgraded(call, upgrade, response),
+        // Return the kubelet's error unchanged. Clients append it to their own message.
         code if code.as_u16() >= 400 => {
             let (mut parts, body) = response.into_parts();
             proxy::strip_hop_by_hop(&mut parts.headers);
@@ -76,9 +77,10 @@ pub async fn tunnel(
     }
 }
 
-/// Answers the client with the backend's 101 and carries bytes both ways until both are done.
-pub fn join(
-    call: &Call,
+/// Returns the backend's 101 response and spawns a task that copies bytes in both directions until both sides
+/// close.
+pub fn relay_upgraded(
+    call: &ApiRequest,
     upgrade: Option<OnUpgrade>,
     mut response: http::Response<Body>,
 ) -> Result<Response, Status> {
@@ -87,8 +89,8 @@ pub fn join(
     let frames = is_websocket(response.headers());
     let plane = call.plane.clone();
     let span = tracing::Span::current();
-    let running = call.running.lock().take();
-    let relay = plane.in_turn(async move {
+    let running = call.long_running_guard.lock().take();
+    let relay = plane.with_cpu_share(async move {
         let _running = running;
         let (client, backend) = match tokio::try_join!(client, backend) {
             Ok(both) => both,
@@ -99,7 +101,7 @@ pub fn join(
         };
         let (client, backend) = (TokioIo::new(client), TokioIo::new(backend));
         let relayed = if frames {
-            base_net::relay(client, Apart::new(backend)).await
+            base_net::relay(client, FrameSplitter::new(backend)).await
         } else {
             base_net::relay(client, backend).await
         };
@@ -109,13 +111,13 @@ pub fn join(
     });
     plane.tasks.spawn(relay);
     let (parts, _) = response.into_parts();
-    let mut answer = Response::new(empty());
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *answer.headers_mut() = parts.headers;
-    Ok(answer)
+    let mut client_response = Response::new(empty());
+    *client_response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    *client_response.headers_mut() = parts.headers;
+    Ok(client_response)
 }
 
-pub fn build(
+pub fn build_request(
     method: Method,
     target: &str,
     headers: HeaderMap,
@@ -143,7 +145,7 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
     for name in named {
         headers.remove(name);
     }
-    // A bearer token can hide among a WebSocket's subprotocols.
+    // A bearer token can also be passed as a WebSocket subprotocol.
     let kept: Vec<String> = headers
         .get_all(SEC_WEBSOCKET_PROTOCOL)
         .iter()
@@ -161,11 +163,13 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
     }
 }
 
-/// Sends `chunks` as the messages of a WebSocket: logs and watches, for clients that have nothing else.
+/// Sends each of `chunks` as a WebSocket message. Used for logs and watches when the client requests a
+/// WebSocket.
 ///
-/// `protocols` are those the endpoint speaks; one that begins with `base64.` gets text messages.
+/// `protocols` lists the supported subprotocols. Those that start with `base64.` use base64-encoded text
+/// messages.
 pub fn send_websocket<S, E>(
-    call: &Call,
+    call: &ApiRequest,
     upgrade: Option<OnUpgrade>,
     chunks: S,
     protocols: &[&'static str],
@@ -179,7 +183,7 @@ where
     let accept = HeaderValue::from_str(&derive_accept_key(key.as_bytes()))
         .map_err(|_| Status::bad_request("bad WebSocket key"))?;
     let upgrade = upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
-    let asked: Vec<&str> = call
+    let requested: Vec<&str> = call
         .headers
         .get_all(SEC_WEBSOCKET_PROTOCOL)
         .iter()
@@ -187,10 +191,10 @@ where
         .flat_map(|line| line.split(','))
         .map(str::trim)
         .collect();
-    let chosen = asked.iter().find_map(|one| protocols.iter().find(|known| *known == one)).copied();
-    let mut answer = Response::new(empty());
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let headers = answer.headers_mut();
+    let chosen = requested.iter().find_map(|one| protocols.iter().find(|known| *known == one)).copied();
+    let mut response = Response::new(empty());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let headers = response.headers_mut();
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
@@ -199,10 +203,10 @@ where
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
     }
     let base64 = chosen.is_some_and(|protocol| protocol.starts_with("base64."));
-    // Watch events are text; logs are whatever the container wrote.
+    // Watch events are text. Logs are arbitrary bytes.
     let text = protocols.is_empty();
-    let running = call.running.lock().take();
-    let sending = call.plane.in_turn(async move {
+    let running = call.long_running_guard.lock().take();
+    let sending = call.plane.with_cpu_share(async move {
         let _running = running;
         let Ok(upgraded) = upgrade.await else { return };
         let mut socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
@@ -222,7 +226,7 @@ where
                         return;
                     }
                 }
-                // What the client says matters only when it leaves; pings are answered while reading.
+                // Client messages are ignored except for close. Reading also responds to pings.
                 from = socket.next() => match from {
                     Some(Ok(Message::Close(_))) | Some(Err(_)) | None => return,
                     Some(Ok(_)) => {}
@@ -232,5 +236,5 @@ where
         let _ = socket.close(None).await;
     });
     call.plane.tasks.spawn(sending);
-    Ok(answer)
+    Ok(response)
 }

@@ -1,33 +1,34 @@
-//! Tables for `kubectl get`: columns and cells are `api-wire`'s, what a row carries is chosen here.
+//! Renders `Table` responses for `kubectl get`. `api-wire` defines the columns and cells. This module selects
+//! the object that each row embeds.
 
 use std::sync::Arc;
 
 use api_machinery::{Object, Status};
-use api_wire::table::{self, Column, CustomColumns, Head};
+use api_wire::table::{self, CustomColumns, TableColumn, TableHeader};
 use jiff::Timestamp;
-use tenant_registry::{CustomResource, List, Resource, stored_object};
+use tenant_registry::{CustomResource, ObjectList, ResourceHandle, stored_object};
 
 use crate::encode::partial_metadata;
-use crate::negotiate::Shape;
-use crate::query::Query;
+use crate::negotiate::Representation;
+use crate::query::QueryParams;
 
-/// What each row carries beside its cells.
+/// The `includeObject` parameter: the part of the object that each row embeds in addition to its cells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Include {
+pub enum IncludeObject {
     None,
     #[default]
     Metadata,
     Object,
 }
 
-impl Include {
-    /// Of an answer of this shape: asked for with a table alone.
-    pub fn of(query: &Query, shape: Shape) -> Result<Include, Status> {
+impl IncludeObject {
+    /// Parses `includeObject`. The parameter is ignored unless `shape` is a table.
+    pub fn from_query(query: &QueryParams, shape: Representation) -> Result<IncludeObject, Status> {
         match query.get("includeObject").unwrap_or_default() {
-            _ if shape != Shape::Table => Ok(Include::Metadata),
-            "" | "Metadata" => Ok(Include::Metadata),
-            "None" => Ok(Include::None),
-            "Object" => Ok(Include::Object),
+            _ if shape != Representation::Table => Ok(IncludeObject::Metadata),
+            "" | "Metadata" => Ok(IncludeObject::Metadata),
+            "None" => Ok(IncludeObject::None),
+            "Object" => Ok(IncludeObject::Object),
             other => Err(Status::bad_request(format!(
                 "Unable to convert to Table as requested: includeObject: Invalid value: {other:?}: must be 'Metadata', 'Object', 'None', or empty"
             ))),
@@ -35,18 +36,18 @@ impl Include {
     }
 }
 
-/// The JSON of a Table. `columns` is false for a watch's later events.
+/// Renders a `Table` as JSON. `columns` is false for all but the first event of a watch.
 pub fn render(
-    resource: &Resource,
+    resource: &ResourceHandle,
     items: &[Arc<Object>],
-    list: &List,
-    include: Include,
+    list: &ObjectList,
+    include: IncludeObject,
     columns: bool,
     now: Timestamp,
 ) -> Vec<u8> {
-    let custom = resource.custom().map(columns_of);
-    let all: &[Column] = custom.map_or_else(|| table::columns(resource), CustomColumns::columns);
-    let head = Head {
+    let custom = resource.custom().map(printer_columns);
+    let all: &[TableColumn] = custom.map_or_else(|| table::columns(resource), CustomColumns::columns);
+    let head = TableHeader {
         api_version: "meta.k8s.io/v1",
         resource_version: Some(list.revision),
         continue_token: list.continue_token.as_deref(),
@@ -54,9 +55,9 @@ pub fn render(
         columns: columns.then_some(all),
     };
     let put = |object: &Object, out: &mut Vec<u8>| match include {
-        Include::None => {}
-        Include::Metadata => partial_metadata(object, out),
-        Include::Object => object.write_json(Some(&resource.gvk), out),
+        IncludeObject::None => {}
+        IncludeObject::Metadata => partial_metadata(object, out),
+        IncludeObject::Object => object.write_json(Some(&resource.gvk), out),
     };
     let rows = items.iter().map(|item| {
         let mut member = Vec::new();
@@ -64,7 +65,7 @@ pub fn render(
         match custom {
             Some(custom) => (custom.cells(item, now), None, member),
             None => {
-                // Both faces of an event have the same row.
+                // A core Event and its `events.k8s.io` form have the same row.
                 let stored = stored_object(resource, item);
                 (table::cells(resource, &stored, now), table::conditions(resource, &stored), member)
             }
@@ -73,11 +74,12 @@ pub fn render(
     table::write_rows(&head, rows)
 }
 
-/// Read once per definition. Columns that cannot be read leave the age alone, as upstream does.
-fn columns_of(custom: &CustomResource) -> &CustomColumns {
+/// Returns the printer columns, parsed once per CRD. If they are invalid, falls back to the Age column, as
+/// upstream does.
+fn printer_columns(custom: &CustomResource) -> &CustomColumns {
     custom.memo().get_or_init(|| {
-        CustomColumns::parse(custom.printer_columns()).unwrap_or_else(|why| {
-            tracing::info!(resource = %custom.info().gvr, why, "failed to parse the printer columns");
+        CustomColumns::parse(custom.printer_columns()).unwrap_or_else(|reason| {
+            tracing::info!(resource = %custom.info().gvr, reason, "failed to parse the printer columns");
             CustomColumns::parse(&[]).expect("the default Age column is valid")
         })
     })

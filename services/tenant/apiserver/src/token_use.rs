@@ -1,30 +1,31 @@
-//! Records on its Secret the day on which a legacy service-account token was last used (KEP-2799).
+//! Records the last-used date of a legacy service account token on its Secret (KEP-2799).
 
 use std::sync::Arc;
 
 use api_machinery::Gvr;
 use serde_json::json;
 use tenant_auth::LegacyTokenUse;
-use tenant_client::{Patch, UserInfo};
+use tenant_client::{PatchRequest, UserInfo};
 use tokio::sync::Semaphore;
 
 use crate::plane::ControlPlane;
 
-/// Writes under way. Requests do not wait for them, and a use that finds no room is recorded with the next one.
-const WRITES_AT_ONCE: usize = 8;
+/// Limits concurrent label writes. Requests do not wait for them. A use that exceeds the limit is skipped,
+/// and the next use is recorded instead.
+const MAX_CONCURRENT_WRITES: usize = 8;
 
-/// From now on, for as long as `plane` lives.
-pub fn record(plane: &Arc<ControlPlane>) {
+/// Starts recording legacy token use for the lifetime of `plane`.
+pub fn start_tracking(plane: &Arc<ControlPlane>) {
     let weak = Arc::downgrade(plane);
-    let room = Arc::new(Semaphore::new(WRITES_AT_ONCE));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES));
     plane.authenticator.on_legacy_token_use(move |used| {
-        let (Some(plane), Ok(permit)) = (weak.upgrade(), room.clone().try_acquire_owned()) else { return };
+        let (Some(plane), Ok(permit)) = (weak.upgrade(), permits.clone().try_acquire_owned()) else { return };
         let mut server = UserInfo::component("system:apiserver");
         server.groups.push(UserInfo::MASTERS.to_owned());
         let api = plane.client(server, None);
-        plane.tasks.spawn(plane.in_turn(async move {
+        plane.tasks.spawn(plane.with_cpu_share(async move {
             let LegacyTokenUse { namespace, secret, day } = used;
-            let patch = Patch::Merge(json!({"metadata": {"labels": {LegacyTokenUse::LABEL: day}}}));
+            let patch = PatchRequest::Merge(json!({"metadata": {"labels": {LegacyTokenUse::LABEL: day}}}));
             if let Err(status) =
                 api.patch(&Gvr::core("secrets"), None, Some(&namespace), &secret, patch).await
             {

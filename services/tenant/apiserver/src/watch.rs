@@ -1,9 +1,9 @@
-//! Watches as HTTP: a body that grows by one frame per event.
+//! Serves watches over HTTP, as a streaming body with one frame per event.
 //!
-//! A frame that depends on the event alone is made once and kept in the event's memo, so that a thousand
-//! watchers of one resource cost one encoding. There is no task per watch: the connection polls the body.
+//! A frame that depends only on the event is encoded once and cached in the event's memo, so all watchers of
+//! a resource share one encoding. There is no task per watch: the connection polls the body.
 //!
-//! Not here: which events a watch sees (`tenant-registry`).
+//! Not here: selecting the events of a watch (`tenant-registry`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,56 +16,59 @@ use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
-use tenant_registry::{Change, Context, Resource, Watch, WatchItem};
+use tenant_registry::{RequestContext, ResourceHandle, ResourceWatch, WatchEventType, WatchItem};
 
-use crate::body::{BodyError, Response, stream, while_read};
-use crate::metrics::WatchEvents;
-use crate::negotiate::{Chosen, Media, Offer, Shape};
-use crate::pipeline::Call;
+use crate::body::{BodyError, Response, stream, with_stall_timeout};
+use crate::metrics::WatchEventMetrics;
+use crate::negotiate::{MediaType, NegotiatedFormat, Representation, SupportedFormats};
+use crate::pipeline::ApiRequest;
 use crate::request::ResourcePath;
-use crate::tables::Include;
+use crate::tables::IncludeObject;
 use crate::{encode, options, streams, wire};
 
-/// A watch without `timeoutSeconds` ends after this long or up to twice as long: upstream's
-/// `--min-request-timeout`, spread so that clients do not come back all at once.
-const LIFETIME: Duration = Duration::from_secs(1800);
+/// A watch without `timeoutSeconds` ends after one to two times this duration, so that clients do not all
+/// reconnect at once. Matches upstream's `--min-request-timeout`.
+const MIN_WATCH_TIMEOUT: Duration = Duration::from_secs(1800);
 
 const STATUS: Gvk = Gvk::new("", "v1", "Status");
 
-/// Frames that are ready go out together up to this size.
+/// Frames that are ready are batched into chunks of about this size.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Encodings of one event that are kept: core and `events.k8s.io` faces in JSON and protobuf, whole and as
-/// metadata, are all that occur in numbers.
-const KEPT_FRAMES: usize = 8;
+/// Maximum number of cached encodings per event. The common ones are two API groups (core and
+/// `events.k8s.io`), in JSON or protobuf, as a full object or as metadata.
+const MAX_CACHED_FRAMES: usize = 8;
 
-pub async fn answer(
-    call: &Call,
+pub async fn handle(
+    call: &ApiRequest,
     at: &ResourcePath,
-    resource: &Resource,
+    resource: &ResourceHandle,
     upgrade: Option<OnUpgrade>,
-    ctx: &Context,
+    ctx: &RequestContext,
 ) -> Result<Response, Status> {
-    let chosen = call.accept.choose_stream(Offer { listed: true, ..Offer::of(resource) })?;
+    let chosen = call.accept.choose_stream(SupportedFormats {
+        is_collection: true,
+        ..SupportedFormats::for_resource(resource)
+    })?;
     let mut options = options::watch(&call.query)?;
     if at.named_in_path {
-        // The old `/watch/…/<name>` form says in the path what the others say in a selector.
+        // The deprecated `/watch/…/<name>` form has the name in the path instead of in a field selector.
         options.fields.terms.push(("metadata.name".to_owned(), at.name.clone(), true));
     }
-    let include = Include::of(&call.query, chosen.shape)?;
+    let include = IncludeObject::from_query(&call.query, chosen.shape)?;
     let namespace = (!at.namespace.is_empty()).then_some(at.namespace.as_str());
-    let lifetime = options::timeout(&call.query)?.unwrap_or_else(|| spread(&call.request_id));
+    let lifetime = options::timeout(&call.query)?.unwrap_or_else(|| jittered_timeout(&call.request_id));
     let bookmarks = options.allow_bookmarks;
     let plane = &call.plane;
     let watch = plane.registry().watch(ctx, &resource.gvr, namespace, &options).await;
-    // A revision that is gone, or is still to come, is told in the stream, where client-go looks for it.
+    // A compacted or future revision is reported as an error event in the stream, where client-go expects it.
     let watch = match watch {
         Err(status) if status.code != 410 && !status.is_too_large_resource_version() => return Err(status),
         other => other,
     };
     let gvr = &resource.gvr;
     let (stopping, timeout) = (plane.tasks.stopping(), tokio::time::sleep(lifetime));
-    let frames = Frames {
+    let frames = WatchEncoder {
         watch,
         resource: resource.clone(),
         chosen,
@@ -73,7 +76,7 @@ pub async fn answer(
         clock: plane.clock.clone(),
         columns_sent: false,
         bookmarks,
-        over: Box::pin(async move { stopping.run_until_cancelled(timeout).await.unwrap_or_default() }),
+        done: Box::pin(async move { stopping.run_until_cancelled(timeout).await.unwrap_or_default() }),
         api_version: gvr.api_version().into(),
         events: plane.metrics.watch_events(&gvr.group, &gvr.version, &gvr.resource),
         ended: false,
@@ -81,49 +84,52 @@ pub async fn answer(
     if streams::is_websocket(&call.headers) {
         return streams::send_websocket(call, upgrade, frames.into_stream(false), &[]);
     }
-    let mut response = Response::new(while_read(stream(frames.into_stream(true))));
+    let mut response = Response::new(with_stall_timeout(stream(frames.into_stream(true))));
     let content_type = match chosen.media {
-        Media::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
+        MediaType::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
         _ => "application/json",
     };
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     Ok(response)
 }
 
-/// [`LIFETIME`] to twice that, by the request's random id.
-fn spread(request_id: &str) -> Duration {
+/// Returns one to two times `MIN_WATCH_TIMEOUT`, using the random request ID as the source of jitter.
+fn jittered_timeout(request_id: &str) -> Duration {
     let sum = request_id.bytes().fold(7u64, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte)));
-    LIFETIME + Duration::from_secs(sum % LIFETIME.as_secs())
+    MIN_WATCH_TIMEOUT + Duration::from_secs(sum % MIN_WATCH_TIMEOUT.as_secs())
 }
 
-struct Frames {
-    watch: Result<Watch, Status>,
-    resource: Resource,
-    chosen: Chosen,
-    include: Include,
+struct WatchEncoder {
+    watch: Result<ResourceWatch, Status>,
+    resource: ResourceHandle,
+    chosen: NegotiatedFormat,
+    include: IncludeObject,
     clock: base_clock::SharedClock,
-    /// A table names its columns in the first event only.
+    /// A table includes its column definitions only in the first event.
     columns_sent: bool,
     bookmarks: bool,
-    /// The watch's time is up, or the plane stops. Made once: a timer for each event costs more than the event.
-    over: BoxFuture<'static, ()>,
+    /// Completes when the watch times out or the control plane stops. Created once, because a timer per event
+    /// would cost more than the event itself.
+    done: BoxFuture<'static, ()>,
     api_version: Arc<str>,
-    events: WatchEvents,
+    events: WatchEventMetrics,
     ended: bool,
 }
 
-impl Frames {
-    /// Chunks of frames; with `together`, those that are ready share one.
-    fn into_stream(self, together: bool) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
+impl WatchEncoder {
+    /// Converts the watch into a stream of chunks. If `batch` is true, frames that are ready share one chunk.
+    fn into_stream(self, batch: bool) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
         futures::stream::unfold(self, move |mut frames| async move {
             let first = frames.next().await?;
-            if !together {
+            if !batch {
                 return Some((Ok(first), frames));
             }
             let mut chunk: Option<BytesMut> = None;
             while chunk.as_ref().map_or(first.len(), BytesMut::len) < CHUNK_BYTES && !frames.ended {
-                // Only what is there: a client must not wait for the next event to see this one.
-                let Some(item) = frames.watch.as_mut().ok().and_then(Watch::next_ready) else { break };
+                // Batch only events that are ready, so that this event is not delayed until the next one.
+                let Some(item) = frames.watch.as_mut().ok().and_then(ResourceWatch::next_ready) else {
+                    break;
+                };
                 let more = frames.frame(&item);
                 chunk.get_or_insert_with(|| BytesMut::from(&first[..])).extend_from_slice(&more);
             }
@@ -131,7 +137,7 @@ impl Frames {
         })
     }
 
-    /// The next frame; `None` once the watch is over. Dropping the future loses nothing.
+    /// Returns the next frame, or `None` after the watch has ended. Cancel safe.
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
@@ -145,9 +151,9 @@ impl Frames {
         };
         let item = tokio::select! {
             biased;
-            () = &mut self.over => {
+            () = &mut self.done => {
                 self.ended = true;
-                // The last word lets the client resume from here instead of from its last event.
+                // A final bookmark lets the client resume from this revision instead of from its last event.
                 let last = watch.bookmark().filter(|_| self.bookmarks)?;
                 return Some(self.frame(&last));
             }
@@ -177,17 +183,18 @@ impl Frames {
             WatchItem::Bookmark { revision, initial_events_end } => {
                 let object =
                     encode::bookmark_object(self.chosen, &self.resource, *revision, *initial_events_end);
-                envelope(self.chosen, "BOOKMARK", object, &self.resource)
+                object_frame(self.chosen, "BOOKMARK", object, &self.resource)
             }
             WatchItem::Change { change, object, event } => {
                 let make = |columns: bool| {
                     let now = self.clock.now();
                     let json =
                         encode::event_object(self.chosen, &self.resource, object, self.include, columns, now);
-                    envelope(self.chosen, change.as_str(), json, &self.resource)
+                    object_frame(self.chosen, change.as_str(), json, &self.resource)
                 };
-                if self.chosen.shape == Shape::Table {
-                    // Ages differ by the second and columns by the watcher: not worth sharing.
+                if self.chosen.shape == Representation::Table {
+                    // Table frames are not cached, because ages change every second and the columns depend on
+                    // the watcher.
                     let columns = !std::mem::replace(&mut self.columns_sent, true);
                     return make(columns);
                 }
@@ -200,8 +207,8 @@ impl Frames {
                             media: self.chosen.media,
                             shape: self.chosen.shape,
                         };
-                        let kept: &Kept = event.memo.get_or_init(Kept::default);
-                        kept.get_or_make(key, || make(false))
+                        let cached: &FrameCache = event.memo.get_or_init(FrameCache::default);
+                        cached.get_or_make(key, || make(false))
                     }
                 }
             }
@@ -211,51 +218,52 @@ impl Frames {
 
 #[derive(Debug, PartialEq, Eq)]
 struct FrameKey {
-    change: Change,
+    change: WatchEventType,
     api_version: Arc<str>,
-    media: Media,
-    shape: Shape,
+    media: MediaType,
+    shape: Representation,
 }
 
-/// Frames of one event, in the event's memo.
+/// The encoded frames of one event, stored in the event's memo.
 #[derive(Default)]
-struct Kept(Mutex<Vec<(FrameKey, Bytes)>>);
+struct FrameCache(Mutex<Vec<(FrameKey, Bytes)>>);
 
-impl Kept {
+impl FrameCache {
     fn get_or_make(&self, key: FrameKey, make: impl FnOnce() -> Bytes) -> Bytes {
-        let mut kept = self.0.lock();
-        if let Some((_, frame)) = kept.iter().find(|(known, _)| *known == key) {
+        let mut cached = self.0.lock();
+        if let Some((_, frame)) = cached.iter().find(|(known, _)| *known == key) {
             return frame.clone();
         }
         let frame = make();
-        if kept.len() < KEPT_FRAMES {
-            kept.push((key, frame.clone()));
+        if cached.len() < MAX_CACHED_FRAMES {
+            cached.push((key, frame.clone()));
         }
         frame
     }
 }
 
-fn error_frame(chosen: Chosen, status: &Status) -> Bytes {
+fn error_frame(chosen: NegotiatedFormat, status: &Status) -> Bytes {
     let json = serde_json::to_vec(status).unwrap_or_default();
-    wrap(chosen, "ERROR", json, &STATUS)
+    encode_frame(chosen, "ERROR", json, &STATUS)
 }
 
-fn envelope(chosen: Chosen, kind: &str, object: Vec<u8>, resource: &Resource) -> Bytes {
+fn object_frame(chosen: NegotiatedFormat, kind: &str, object: Vec<u8>, resource: &ResourceHandle) -> Bytes {
     match chosen.shape {
-        Shape::Itself => wrap(chosen, kind, object, &resource.gvk),
-        Shape::PartialMetadata => {
-            wrap(chosen, kind, object, &Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"))
+        Representation::Object => encode_frame(chosen, kind, object, &resource.gvk),
+        Representation::PartialMetadata => {
+            encode_frame(chosen, kind, object, &Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"))
         }
-        Shape::Table => wrap(chosen, kind, object, &Gvk::new("meta.k8s.io", "v1", "Table")),
+        Representation::Table => encode_frame(chosen, kind, object, &Gvk::new("meta.k8s.io", "v1", "Table")),
     }
 }
 
-fn wrap(chosen: Chosen, kind: &str, object: Vec<u8>, gvk: &Gvk) -> Bytes {
-    if chosen.media == Media::Protobuf {
+fn encode_frame(chosen: NegotiatedFormat, kind: &str, object: Vec<u8>, gvk: &Gvk) -> Bytes {
+    if chosen.media == MediaType::Protobuf {
         return match wire::protobuf_frame(kind, gvk, &object) {
             Ok(frame) => frame.into(),
             Err(status) => {
-                // The client must hear that it misses something: it lists again and sees the same error there.
+                // Report the error so that the client knows it missed an event. It then relists and gets the
+                // same error.
                 let error = serde_json::to_vec(&status).unwrap_or_default();
                 wire::protobuf_frame("ERROR", &STATUS, &error).map(Bytes::from).unwrap_or_default()
             }

@@ -1,30 +1,31 @@
-//! Between JSON, which everything here is made in, and what else goes over the wire.
+//! Converts between JSON, in which all responses are first built, and the other wire formats (YAML and
+//! protobuf).
 
 use api_machinery::{Gvk, Status};
 use api_wire::{protobuf, yaml};
 use serde_json::Value;
 
-/// Compact JSON as YAML text.
-pub fn yaml_of_json(json: &[u8]) -> Result<Vec<u8>, Status> {
-    Ok(yaml::from_json(&value(json)?).into_bytes())
+/// Converts compact JSON to YAML.
+pub fn json_to_yaml(json: &[u8]) -> Result<Vec<u8>, Status> {
+    Ok(yaml::from_json(&parse_json(json)?).into_bytes())
 }
 
-/// Compact JSON of a kind as a protobuf body with its envelope.
-pub fn protobuf_of_json(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, Status> {
+/// Converts the compact JSON of an object to a protobuf body, including the envelope.
+pub fn json_to_protobuf(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, Status> {
     Ok(protobuf::envelope(gvk, &protobuf_item(gvk, json)?))
 }
 
-/// One item of a list, from its compact JSON.
+/// Converts the compact JSON of one list item to protobuf, without an envelope.
 pub fn protobuf_item(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, Status> {
     protobuf::transcode(gvk, json).map_err(|cause| unencodable(&cause))
 }
 
-/// A list of such items. `metadata` is the list's.
+/// Encodes a list of items from `protobuf_item`. `metadata` is the list's metadata.
 pub fn protobuf_list(gvk: &Gvk, metadata: &Value, items: &[Vec<u8>]) -> Result<Vec<u8>, Status> {
     protobuf::encode_list(gvk, metadata, items).map_err(|cause| unencodable(&cause))
 }
 
-/// What comes before the first item of a list that is sent item by item.
+/// Encodes the bytes that precede the first item of a streamed list.
 pub fn protobuf_list_head(
     gvk: &Gvk,
     metadata: &Value,
@@ -33,29 +34,29 @@ pub fn protobuf_list_head(
     protobuf::list_head(gvk, metadata, lengths).map_err(|cause| unencodable(&cause))
 }
 
-/// A protobuf body as JSON. `expected` is what it is if it does not say.
-pub fn json_of_protobuf(body: &[u8], expected: &Gvk) -> Result<Vec<u8>, String> {
+/// Converts a protobuf body to JSON. `expected` is the kind to assume if the envelope has none.
+pub fn protobuf_to_json(body: &[u8], expected: &Gvk) -> Result<Vec<u8>, String> {
     let (_, value) = protobuf::decode(body, Some(expected)).map_err(|cause| cause.to_string())?;
     serde_json::to_vec(&value).map_err(|cause| cause.to_string())
 }
 
-/// One frame of a protobuf watch, length and all.
+/// Encodes one frame of a protobuf watch, including its length prefix.
 pub fn protobuf_frame(kind: &str, gvk: &Gvk, object: &[u8]) -> Result<Vec<u8>, Status> {
-    Ok(protobuf::watch_frame(kind, &protobuf_of_json(gvk, object)?))
+    Ok(protobuf::watch_frame(kind, &json_to_protobuf(gvk, object)?))
 }
 
-fn value(json: &[u8]) -> Result<Value, Status> {
+fn parse_json(json: &[u8]) -> Result<Value, Status> {
     serde_json::from_slice(json).map_err(|cause| Status::internal(cause.to_string()))
 }
 
-/// A stored object that protobuf cannot say; the client can still have it as JSON.
+/// Returns the 406 for a stored object that protobuf cannot represent. The client can still request JSON.
 fn unencodable(cause: &protobuf::ProtobufError) -> Status {
     Status::not_acceptable(format!(
         "only the following media types are accepted: application/json, application/yaml ({cause})"
     ))
 }
 
-/// Two-space indentation that keeps the order of members, which parsing and printing again would not.
+/// Indents JSON by two spaces. Unlike parsing and reserializing, this preserves the order of members.
 pub fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
@@ -110,8 +111,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn indentation_changes_nothing_but_space() {
-        for (compact, wanted) in [
+    fn indent_changes_only_whitespace() {
+        for (compact, expected) in [
             ("{}", "{}"),
             (r#"{"a":1}"#, "{\n  \"a\": 1\n}"),
             (
@@ -119,7 +120,7 @@ mod tests {
                 "{\n  \"b\": [\n    1,\n    {}\n  ],\n  \"a\": \"x{,:\\\"}\"\n}",
             ),
         ] {
-            assert_eq!(String::from_utf8(indent(compact.as_bytes())).unwrap(), wanted);
+            assert_eq!(String::from_utf8(indent(compact.as_bytes())).unwrap(), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! An aggregated API server behind the cluster's address, from its registration to its end.
+//! Tests the life cycle of an aggregated API server, from registration to removal.
 
 mod support;
 #[path = "support/wardle.rs"]
@@ -10,89 +10,93 @@ use base_clock::SystemClock;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use store_mvcc::Term;
-use support::{Answer, Cluster, cluster_of};
+use support::{TestCluster, TestResponse, cluster_with_pki};
 use tenant_auth::ClusterPki;
-use tenant_client::{DeleteOptions, ListOptions, Patch, UserInfo, WatchEvent, WatchOptions};
-use tenant_outbound::testing::OneNode;
+use tenant_client::{DeleteOptions, ListOptions, PatchRequest, UserInfo, WatchEvent, WatchOptions};
+use tenant_outbound::testing::FakeNodeDialer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use wardle::{VERSION, Wardle};
+use wardle::{VERSION, WardleServer};
 
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
-const OWN: &str = "/apis/apiregistration.k8s.io/v1/apiservices/v1alpha1.wardle.example.com";
+const WARDLE_API_SERVICE: &str = "/apis/apiregistration.k8s.io/v1/apiservices/v1alpha1.wardle.example.com";
 const SERVICES: &str = "/api/v1/namespaces/wardle/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/wardle/endpointslices";
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-async fn start() -> (Cluster, Wardle) {
+async fn start() -> (TestCluster, WardleServer) {
     let pki = ClusterPki::generate().unwrap();
-    let wardle = Wardle::start(pki.front_proxy_ca().cert_pem()).await;
-    let node = OneNode::new("n1", wardle.server.address);
-    let cluster = cluster_of(pki, Some(node), SystemClock::shared()).await;
-    make(&cluster, "/api/v1/namespaces", json!({"metadata": {"name": "wardle"}})).await;
-    // What the replica that leads does.
+    let wardle = WardleServer::start(pki.front_proxy_ca().cert_pem()).await;
+    let node = FakeNodeDialer::new("n1", wardle.server.address);
+    let cluster = cluster_with_pki(pki, Some(node), SystemClock::shared()).await;
+    create(&cluster, "/api/v1/namespaces", json!({"metadata": {"name": "wardle"}})).await;
+    // Start the availability controller, as the leader does.
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
     (cluster, wardle)
 }
 
-/// One that is registered and answers.
-async fn available() -> (Cluster, Wardle) {
+/// Starts a cluster with an aggregated API server that is registered and available.
+async fn start_available() -> (TestCluster, WardleServer) {
     let (cluster, wardle) = start().await;
-    make(&cluster, SERVICES, wardle.service()).await;
-    make(&cluster, SLICES, wardle.endpoints(true)).await;
-    make(&cluster, API_SERVICES, wardle.api_service()).await;
-    available_is(&cluster, "True Passed: all checks passed").await;
+    create(&cluster, SERVICES, wardle.service()).await;
+    create(&cluster, SLICES, wardle.endpoints(true)).await;
+    create(&cluster, API_SERVICES, wardle.api_service()).await;
+    wait_for_available_condition(&cluster, "True Passed: all checks passed").await;
     (cluster, wardle)
 }
 
-async fn make(cluster: &Cluster, path: &str, object: Value) {
-    let made = cluster.admin_send("POST", path, object).await;
-    assert_eq!(made.code, 201, "{path}: {}", made.text());
+async fn create(cluster: &TestCluster, path: &str, object: Value) {
+    let created = cluster.admin_send("POST", path, object).await;
+    assert_eq!(created.code, 201, "{path}: {}", created.text());
 }
 
-async fn get(cluster: &Cluster, path: &str, accept: &str) -> Answer {
+async fn get(cluster: &TestCluster, path: &str, accept: &str) -> TestResponse {
     cluster.send(Some(&cluster.admin()), "GET", path, &[("accept", accept)], "").await
 }
 
-async fn available_is(cluster: &Cluster, wanted: &str) {
-    let mut said = String::new();
+async fn wait_for_available_condition(cluster: &TestCluster, expected: &str) {
+    let mut condition = String::new();
     for _ in 0..200 {
-        let service = get(cluster, OWN, "").await.json();
+        let service = get(cluster, WARDLE_API_SERVICE, "").await.json();
         let conditions = service["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let own = conditions.iter().find(|one| one["type"] == "Available").cloned().unwrap_or_default();
         let text = |name: &str| own[name].as_str().unwrap_or_default().to_owned();
-        said = format!("{} {}: {}", text("status"), text("reason"), text("message"));
-        if said.starts_with(wanted) {
+        condition = format!("{} {}: {}", text("status"), text("reason"), text("message"));
+        if condition.starts_with(expected) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("expected condition {wanted:?}, got {said:?}");
+    panic!("expected condition {expected:?}, got {condition:?}");
 }
 
 #[tokio::test]
-async fn a_server_is_available_once_everything_behind_it_is() {
+async fn api_service_is_available_once_service_and_endpoints_are_ready() {
     let (cluster, wardle) = start().await;
-    make(&cluster, API_SERVICES, wardle.api_service()).await;
-    available_is(&cluster, "False ServiceNotFound: service/api in \"wardle\" is not present").await;
+    create(&cluster, API_SERVICES, wardle.api_service()).await;
+    wait_for_available_condition(&cluster, "False ServiceNotFound: service/api in \"wardle\" is not present")
+        .await;
     let mut wrong_port = wardle.service();
     wrong_port["spec"]["ports"][0]["port"] = 80.into();
-    make(&cluster, SERVICES, wrong_port).await;
-    available_is(&cluster, "False ServicePortError: service/api in \"wardle\" is not listening on port 7443")
-        .await;
+    create(&cluster, SERVICES, wrong_port).await;
+    wait_for_available_condition(
+        &cluster,
+        "False ServicePortError: service/api in \"wardle\" is not listening on port 7443",
+    )
+    .await;
     let port = json!({"spec": {"ports": [{"port": 7443, "targetPort": 8443, "protocol": "TCP"}]}});
     cluster.admin_send("PATCH", &format!("{SERVICES}/api"), port).await;
-    available_is(
+    wait_for_available_condition(
         &cluster,
         "False EndpointsNotFound: cannot find endpointslices for service/api in \"wardle\"",
     )
     .await;
-    make(&cluster, SLICES, wardle.endpoints(false)).await;
+    create(&cluster, SLICES, wardle.endpoints(false)).await;
     let missing = "False MissingEndpoints: endpointslices for service/api in \"wardle\" have no addresses with port name \"\"";
-    available_is(&cluster, missing).await;
+    wait_for_available_condition(&cluster, missing).await;
 
-    // Until then its group is there, and nobody knows what is in it.
+    // While the server is unavailable, discovery lists its group but not its resources.
     let flunders = format!("/apis/{VERSION}/flunders");
-    for (path, accept, code, wanted) in [
+    for (path, accept, code, expected) in [
         (flunders.as_str(), "", 503, "service unavailable\n"),
         ("/apis", "", 200, "\"groupVersion\":\"wardle.example.com/v1alpha1\""),
         ("/apis/wardle.example.com", "", 200, "\"kind\":\"APIGroup\""),
@@ -100,36 +104,36 @@ async fn a_server_is_available_once_everything_behind_it_is() {
         ("/openapi/v2", "", 200, "\"swagger\":\"2.0\""),
         ("/metrics", "", 200, "aggregator_unavailable_apiservice{name=\"v1alpha1.wardle.example.com\"} 1"),
     ] {
-        let answer = get(&cluster, path, accept).await;
-        assert_eq!(answer.code, code, "{path}");
-        assert!(answer.text().contains(wanted), "{path} {accept}: {:.3000}", answer.text());
+        let response = get(&cluster, path, accept).await;
+        assert_eq!(response.code, code, "{path}");
+        assert!(response.text().contains(expected), "{path} {accept}: {:.3000}", response.text());
     }
     let ready = json!({"endpoints": [{"addresses": ["10.244.0.5"], "nodeName": "n1", "conditions": {"ready": true}}]});
     cluster.admin_send("PATCH", &format!("{SLICES}/api-1"), ready).await;
-    available_is(&cluster, "True Passed: all checks passed").await;
+    wait_for_available_condition(&cluster, "True Passed: all checks passed").await;
     assert_eq!(get(&cluster, &flunders, "").await.code, 200);
 
-    // Conditions of others stay as they are.
+    // Other conditions are preserved.
     let other =
         json!([{"op": "add", "path": "/status/conditions/-", "value": {"type": "Mine", "status": "True"}}]);
     let headers = [("content-type", "application/json-patch+json")];
-    let status = format!("{OWN}/status");
+    let status = format!("{WARDLE_API_SERVICE}/status");
     let set = cluster.send(Some(&cluster.admin()), "PATCH", &status, &headers, other.to_string()).await;
     assert_eq!(set.code, 200, "{}", set.text());
     cluster.admin_send("DELETE", &format!("{SERVICES}/api"), Value::Null).await;
-    available_is(&cluster, "False ServiceNotFound").await;
-    assert_eq!(get(&cluster, OWN, "").await.json()["status"]["conditions"][1]["type"], "Mine");
+    wait_for_available_condition(&cluster, "False ServiceNotFound").await;
+    assert_eq!(get(&cluster, WARDLE_API_SERVICE, "").await.json()["status"]["conditions"][1]["type"], "Mine");
 
-    cluster.admin_send("DELETE", OWN, Value::Null).await;
+    cluster.admin_send("DELETE", WARDLE_API_SERVICE, Value::Null).await;
     assert_eq!(get(&cluster, &flunders, "").await.code, 404);
     assert!(!get(&cluster, "/apis", "").await.text().contains("wardle"));
 }
 
 #[tokio::test]
-async fn requests_are_passed_on_under_the_users_name() {
-    let (cluster, _wardle) = available().await;
+async fn requests_are_proxied_with_the_users_identity() {
+    let (cluster, _wardle) = start_available().await;
     let base = format!("/apis/{VERSION}");
-    // What a client says of itself in the proxy's words counts for nothing.
+    // Front-proxy headers sent by the client are ignored.
     let headers = [("x-remote-user", "root"), ("x-remote-group", "system:masters")];
     let who = cluster.send(Some(&cluster.admin()), "GET", &format!("{base}/whoami?a=b"), &headers, "").await;
     assert_eq!(who.code, 200, "{}", who.text());
@@ -138,14 +142,14 @@ async fn requests_are_passed_on_under_the_users_name() {
         json!({"user": "admin", "groups": ["system:masters", "system:authenticated"], "told": [],
             "host": ["api.wardle.svc:7443"], "audit": 1, "forwarded": [format!("{base}/whoami")]})
     );
-    let nobody = cluster.pki.issue_client("eve", &[], Duration::from_secs(3600)).unwrap();
+    let unprivileged = cluster.pki.issue_client("eve", &[], Duration::from_secs(3600)).unwrap();
     let flunders = format!("{base}/namespaces/default/flunders");
-    let refused = cluster.send(Some(&nobody), "GET", &flunders, &[], "").await;
+    let refused = cluster.send(Some(&unprivileged), "GET", &flunders, &[], "").await;
     assert_eq!(refused.code, 403, "{}", refused.text());
 
-    let made = cluster.admin_send("POST", &flunders, json!({"metadata": {"name": "a"}})).await;
-    assert_eq!((made.code, made.json()["metadata"]["namespace"].clone()), (200, json!("default")));
-    for (path, code, wanted) in [
+    let created = cluster.admin_send("POST", &flunders, json!({"metadata": {"name": "a"}})).await;
+    assert_eq!((created.code, created.json()["metadata"]["namespace"].clone()), (200, json!("default")));
+    for (path, code, expected) in [
         (flunders.clone(), 200, "\"FlunderList\""),
         (format!("{flunders}?watch=true&resourceVersion=0"), 200, "\"type\":\"ADDED\""),
         (format!("{flunders}/b"), 404, "no such flunder"),
@@ -155,13 +159,14 @@ async fn requests_are_passed_on_under_the_users_name() {
             "the backend attempted to redirect this request, which is not permitted",
         ),
     ] {
-        let answer = get(&cluster, &path, "").await;
-        assert_eq!(answer.code, code, "{path}: {}", answer.text());
-        assert!(answer.text().contains(wanted), "{path}: {}", answer.text());
+        let reply = get(&cluster, &path, "").await;
+        assert_eq!(reply.code, code, "{path}: {}", reply.text());
+        assert!(reply.text().contains(expected), "{path}: {}", reply.text());
     }
 
     let upgrade = [("connection", "Upgrade"), ("upgrade", "echo")];
-    let response = cluster.open(Some(&cluster.admin()), "GET", &format!("{base}/echo"), &upgrade, "").await;
+    let response =
+        cluster.send_streaming(Some(&cluster.admin()), "GET", &format!("{base}/echo"), &upgrade, "").await;
     assert_eq!(response.status(), 101);
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
     stream.write_all(b"hello").await.unwrap();
@@ -171,11 +176,11 @@ async fn requests_are_passed_on_under_the_users_name() {
 }
 
 #[tokio::test]
-async fn documents_are_one_with_the_clusters_own() {
-    let (cluster, wardle) = available().await;
+async fn discovery_and_openapi_are_merged() {
+    let (cluster, wardle) = start_available().await;
     let index = get(&cluster, "/openapi/v3", "").await;
     let resource = "\"resource\":\"flunders\",\"responseKind\":{\"group\":\"wardle.example.com\",\"kind\":\"Flunder\",\"version\":\"v1alpha1\"}";
-    for (path, accept, wanted) in [
+    for (path, accept, expected) in [
         ("/apis", AGGREGATED, resource),
         ("/apis", AGGREGATED, "\"shortNames\":[\"fl\"]"),
         ("/openapi/v3", "", "/openapi/v3/apis/wardle.example.com/v1alpha1?hash=ABC"),
@@ -189,11 +194,15 @@ async fn documents_are_one_with_the_clusters_own() {
         ("/openapi/v2", "", "\"/apis/wardle.example.com/v1alpha1/flunders\""),
         ("/", "", "/apis/wardle.example.com/v1alpha1"),
     ] {
-        let answer = get(&cluster, path, accept).await;
-        assert_eq!(answer.code, 200, "{path}");
-        assert!(answer.text().contains(wanted), "{path} {accept} lacks {wanted}: {:.3000}", answer.text());
+        let response = get(&cluster, path, accept).await;
+        assert_eq!(response.code, 200, "{path}");
+        assert!(
+            response.text().contains(expected),
+            "{path} {accept} lacks {expected}: {:.3000}",
+            response.text()
+        );
         if path.starts_with("/openapi/v2") || path == "/apis" {
-            let known = [("accept", accept), ("if-none-match", answer.header("etag"))];
+            let known = [("accept", accept), ("if-none-match", response.header("etag"))];
             let again = cluster.send(Some(&cluster.admin()), "GET", path, &known, "").await;
             assert_eq!(again.code, 304, "{path}");
         }
@@ -205,13 +214,16 @@ async fn documents_are_one_with_the_clusters_own() {
         (names[0], names[1], &names[names.len() - 2..]),
         ("apiregistration.k8s.io", "apps", &["wardle.example.com", "metrics.k8s.io"][..])
     );
-    // One that has gone silent is left out, and costs the others nothing.
+    // An unresponsive server is omitted and does not affect the other APIs.
     drop(wardle);
-    available_is(&cluster, "True").await;
+    wait_for_available_condition(&cluster, "True").await;
     let touched = json!({"metadata": {"labels": {"a": "b"}}});
-    assert_eq!(cluster.admin_send("PATCH", OWN, touched).await.code, 200);
-    available_is(&cluster, "False FailedDiscoveryCheck: failing or missing response from https://10.96.")
-        .await;
+    assert_eq!(cluster.admin_send("PATCH", WARDLE_API_SERVICE, touched).await.code, 200);
+    wait_for_available_condition(
+        &cluster,
+        "False FailedDiscoveryCheck: failing or missing response from https://10.96.",
+    )
+    .await;
     assert!(get(&cluster, "/apis", AGGREGATED).await.text().contains("\"freshness\":\"Stale\""));
     let without = get(&cluster, "/openapi/v3", "").await;
     assert!(!without.text().contains("wardle"));
@@ -220,53 +232,56 @@ async fn documents_are_one_with_the_clusters_own() {
 }
 
 #[tokio::test]
-async fn a_server_from_before_openapi_3_is_described_in_it() {
-    let (cluster, wardle) = available().await;
-    wardle.flunders.is_old.store(true, std::sync::atomic::Ordering::Relaxed);
+async fn openapi_v2_only_server_is_converted_to_v3() {
+    let (cluster, wardle) = start_available().await;
+    wardle.flunders.openapi_v2_only.store(true, std::sync::atomic::Ordering::Relaxed);
     let index = get(&cluster, "/openapi/v3", "").await.json();
     let own = index["paths"][format!("apis/{VERSION}")]["serverRelativeURL"].as_str().unwrap().to_owned();
-    let said = get(&cluster, &own, "").await;
-    assert_eq!((said.code, said.header("cache-control")), (200, "public, immutable, max-age=31536000"));
-    let said = said.json();
+    let document = get(&cluster, &own, "").await;
+    assert_eq!(
+        (document.code, document.header("cache-control")),
+        (200, "public, immutable, max-age=31536000")
+    );
+    let document = document.json();
     let flunder = "com.example.wardle.v1alpha1.Flunder";
-    assert_eq!(said["openapi"], "3.0.0");
-    assert_eq!(said["components"]["schemas"][flunder]["description"], "Of no use");
-    let answer = &said["paths"][format!("/apis/{VERSION}/flunders")]["get"]["responses"]["200"];
-    let schema = &answer["content"]["application/json"]["schema"]["$ref"];
+    assert_eq!(document["openapi"], "3.0.0");
+    assert_eq!(document["components"]["schemas"][flunder]["description"], "Of no use");
+    let ok_response = &document["paths"][format!("/apis/{VERSION}/flunders")]["get"]["responses"]["200"];
+    let schema = &ok_response["content"]["application/json"]["schema"]["$ref"];
     assert_eq!(*schema, format!("#/components/schemas/{flunder}"));
-    // An old URL leads to the new one.
+    // A URL with a stale hash redirects to the current one.
     let moved = get(&cluster, &format!("/openapi/v3/apis/{VERSION}?hash=OLD"), "").await;
     assert_eq!((moved.code, moved.header("location")), (301, own.as_str()));
 }
 
 #[tokio::test]
-async fn a_webhook_may_be_one_of_the_clusters_own_apis() {
-    let (cluster, _wardle) = available().await;
+async fn webhook_can_target_the_clusters_own_api() {
+    let (cluster, _wardle) = start_available().await;
     let service =
         json!({"namespace": "default", "name": "kubernetes", "path": format!("/apis/{VERSION}/reviews")});
     let rule = json!({"operations": ["UPDATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
     let hook = json!({"name": "own.example.com", "clientConfig": {"service": service}, "rules": [rule],
         "sideEffects": "None", "admissionReviewVersions": ["v1"]});
     let maps = "/api/v1/namespaces/default/configmaps";
-    // One without any field has no owners, and gets none later.
-    make(&cluster, maps, json!({"metadata": {"name": "a"}, "data": {"a": "a"}})).await;
+    // An object without fields has no managed fields and gets none later, so give it some data.
+    create(&cluster, maps, json!({"metadata": {"name": "a"}, "data": {"a": "a"}})).await;
     let own = r#"["managedFields", "name", "namespace"]"#;
     let all = r#"["creationTimestamp", "managedFields", "name", "namespace", "resourceVersion", "uid"]"#;
-    // Whoever may change an object sees it as it was sent, and nobody has longer than the client.
-    for (kind, query, told, waits) in [
+    // A mutating webhook sees the object as it was sent. No webhook gets a longer timeout than the client's.
+    for (kind, query, metadata_keys, waits) in [
         ("mutating", "", own, "timeout=10s"),
         ("mutating", "?timeout=5s", own, "timeout=5s"),
         ("validating", "?timeout=50s", all, "timeout=10s"),
     ] {
         let hooks = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
-        make(&cluster, &hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]})).await;
+        create(&cluster, &hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]})).await;
         let changed = json!({"metadata": {"name": "a"}, "data": {"a": "b"}});
         let refused = cluster.admin_send("PUT", &format!("{maps}/a{query}"), changed).await;
         assert_eq!(
             refused.json()["message"],
             format!(
                 "admission webhook \"own.example.com\" denied the request: system:apiserver of \
-                 [\"system:masters\", \"system:authenticated\"] tells {told} and waits {waits}"
+                 [\"system:masters\", \"system:authenticated\"] tells {metadata_keys} and waits {waits}"
             )
         );
         cluster.admin_send("DELETE", &format!("{hooks}/own"), Value::Null).await;
@@ -274,14 +289,14 @@ async fn a_webhook_may_be_one_of_the_clusters_own_apis() {
 }
 
 #[tokio::test]
-async fn loops_reach_its_objects_like_any_other() {
+async fn in_process_client_reaches_aggregated_resources() {
     use futures::StreamExt;
-    let (cluster, wardle) = available().await;
+    let (cluster, wardle) = start_available().await;
     let user = UserInfo { groups: vec![UserInfo::MASTERS.to_owned()], ..UserInfo::component("collector") };
     let api = cluster.plane.client(user, None);
-    let elsewhere = api.elsewhere().await;
+    let elsewhere = api.aggregated_apis().await;
     let [flunders] = elsewhere.served.as_slice() else { panic!("{elsewhere:?}") };
-    assert!(flunders.namespaced && elsewhere.silent.is_empty());
+    assert!(flunders.namespaced && elsewhere.unavailable.is_empty());
     let of = &flunders.gvr;
     wardle.flunders.put("default", "a", json!({"finalizers": ["example.com/hold"]}));
     wardle.flunders.put("other", "b", json!({}));
@@ -292,7 +307,7 @@ async fn loops_reach_its_objects_like_any_other() {
     api.delete(of, Some("default"), "a", DeleteOptions::default()).await.unwrap();
     let held = api.get(of, Some("default"), "a").await.unwrap();
     assert!(held.header.deleting_since.is_some());
-    let free = Patch::Merge(json!({"metadata": {"finalizers": null}}));
+    let free = PatchRequest::Merge(json!({"metadata": {"finalizers": null}}));
     api.patch(of, None, Some("default"), "a", free).await.unwrap();
     assert!(api.get(of, Some("default"), "a").await.unwrap_err().is_not_found());
     let watch = api.watch(of, WatchOptions { after: 2, ..WatchOptions::default() }).await.unwrap();

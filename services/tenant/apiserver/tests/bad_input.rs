@@ -1,4 +1,4 @@
-//! What clients get for requests that are wrong: code, reason and words of upstream's Status.
+//! Checks that invalid requests get the same `Status` code, reason and message as in upstream.
 
 mod support;
 
@@ -10,11 +10,11 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test]
-async fn every_mistake_has_its_status() {
+async fn invalid_requests_return_the_expected_status() {
     let cluster = cluster().await;
-    let made =
+    let created =
         cluster.admin_send("POST", MAPS, json!({"metadata": {"name": "here"}, "data": {"a": "1"}})).await;
-    assert_eq!(made.code, 201, "{}", made.text());
+    assert_eq!(created.code, 201, "{}", created.text());
     let stale = json!({"metadata": {"name": "here", "resourceVersion": "1"}, "data": {"a": "2"}}).to_string();
     let big = format!(
         "{{\"metadata\":{{\"name\":\"big\"}},\"data\":{{\"x\":\"{}\"}}}}",
@@ -271,23 +271,24 @@ async fn every_mistake_has_its_status() {
         if !accept.is_empty() {
             headers.push(("accept", accept));
         }
-        let answer = cluster.send(Some(&admin), method, path, &headers, body.to_owned()).await;
-        let shown = format!("{method} {path} {}: {}", &body[..body.len().min(60)], answer.text());
-        let status = answer.json();
-        assert_eq!(answer.code, code, "{shown}");
+        let response = cluster.send(Some(&admin), method, path, &headers, body.to_owned()).await;
+        let shown = format!("{method} {path} {}: {}", &body[..body.len().min(60)], response.text());
+        let status = response.json();
+        assert_eq!(response.code, code, "{shown}");
         assert_eq!(status["kind"], "Status", "{shown}");
         assert_eq!(status["status"], "Failure", "{shown}");
         assert_eq!(status["code"], code, "{shown}");
         assert_eq!(status["reason"], reason, "{shown}");
         assert!(status["message"].as_str().unwrap().contains(message), "{shown}");
-        assert!(!answer.header("audit-id").is_empty(), "{shown}");
+        assert!(!response.header("audit-id").is_empty(), "{shown}");
     }
 }
 
-/// What a server of upstream's answered to the same requests. `recorded/refusals.txt` has them apart by empty
-/// lines: the request, its headers, its body behind bars, and the answer behind `=`.
+/// Compares errors with responses recorded from an upstream API server. In `recorded/refusals.txt`, cases are
+/// separated by blank lines. Each has the request line, the headers, the body (prefixed with `|`) and the
+/// response (prefixed with `=`).
 #[tokio::test]
-async fn refusals_are_upstreams() {
+async fn errors_match_recorded_upstream_responses() {
     let cluster = cluster().await;
     let admin = cluster.admin();
     for (path, name) in [("namespaces", "recorded"), ("namespaces/recorded/configmaps", "here")] {
@@ -298,7 +299,7 @@ async fn refusals_are_upstreams() {
     for row in
         include_str!("recorded/refusals.txt").trim_end().split("\n\n").filter(|row| !row.starts_with('#'))
     {
-        let (request, wanted) = row.trim_end().split_once("\n= ").expect("a request and its response");
+        let (request, expected) = row.trim_end().split_once("\n= ").expect("a request and its response");
         let mut lines = request.lines();
         let (method, path) = lines.next().and_then(|line| line.split_once(' ')).expect("a request");
         let (body, headers): (Vec<&str>, Vec<&str>) = lines.partition(|line| line.starts_with('|'));
@@ -308,31 +309,31 @@ async fn refusals_are_upstreams() {
             headers.push(("content-type", JSON));
         }
         let body: Vec<&str> = body.iter().map(|line| line.strip_prefix("| ").unwrap_or_default()).collect();
-        let answer = cluster.send(Some(&admin), method, path, &headers, body.join("\n")).await;
-        let status = answer.json();
+        let response = cluster.send(Some(&admin), method, path, &headers, body.join("\n")).await;
+        let status = response.json();
         let message = status["message"].as_str().unwrap_or_default().replace('\n', "\\n");
         let reason = status["reason"].as_str().unwrap_or("-");
-        let got = format!("{} {reason}: {}", answer.code, message.trim_end());
-        if got != wanted {
-            differences += &format!("{request}\n- {wanted}\n+ {got}\n\n");
+        let actual = format!("{} {reason}: {}", response.code, message.trim_end());
+        if actual != expected {
+            differences += &format!("{request}\n- {expected}\n+ {actual}\n\n");
         }
     }
     assert!(differences.is_empty(), "- upstream, + ours\n{differences}");
 }
 
 #[tokio::test]
-async fn what_is_no_object_is_answered_in_text() {
+async fn non_resource_paths_respond_in_plain_text() {
     let cluster = cluster().await;
     let admin = cluster.admin();
-    let nothing = "404 page not found\n";
-    for (method, path, code, wanted) in [
-        ("GET", "/nowhere", 404, nothing),
-        ("GET", "/apis/nobody.example.com", 404, nothing),
-        ("GET", "/apis/nobody.example.com/v1/widgets", 404, nothing),
-        ("GET", "//api/v1", 404, nothing),
-        ("GET", "/healthz/", 404, nothing),
-        ("GET", "/readyz/nope", 404, nothing),
-        ("GET", "/openid", 404, nothing),
+    let not_found = "404 page not found\n";
+    for (method, path, code, expected) in [
+        ("GET", "/nowhere", 404, not_found),
+        ("GET", "/apis/nobody.example.com", 404, not_found),
+        ("GET", "/apis/nobody.example.com/v1/widgets", 404, not_found),
+        ("GET", "//api/v1", 404, not_found),
+        ("GET", "/healthz/", 404, not_found),
+        ("GET", "/readyz/nope", 404, not_found),
+        ("GET", "/openid", 404, not_found),
         ("GET", "/api/v1/nodes/%zz", 400, "400 Bad Request"),
         ("POST", "/healthz", 200, "ok"),
         ("GET", "/livez/ping?verbose", 200, "ok"),
@@ -346,29 +347,29 @@ async fn what_is_no_object_is_answered_in_text() {
         ("HEAD", "/version", 405, ""),
         ("HEAD", "/api/v1/nodes/x", 405, ""),
     ] {
-        let answer = cluster.send(Some(&admin), method, path, &[], "").await;
-        assert_eq!((answer.code, answer.text().as_str()), (code, wanted), "{method} {path}");
+        let response = cluster.send(Some(&admin), method, path, &[], "").await;
+        assert_eq!((response.code, response.text().as_str()), (code, expected), "{method} {path}");
         if method != "HEAD" {
-            assert_eq!(answer.header("content-type"), "text/plain; charset=utf-8", "{method} {path}");
+            assert_eq!(response.header("content-type"), "text/plain; charset=utf-8", "{method} {path}");
         }
     }
 }
 
 #[tokio::test]
-async fn strangers_are_told_apart() {
+async fn unauthorized_and_foreign_credentials_are_rejected() {
     let blue = cluster().await;
     let red = cluster().await;
     let user = blue.pki.issue_client("jane", &["developers"], std::time::Duration::from_secs(3600)).unwrap();
-    let list = |headers: Vec<(&'static str, String)>, identity: Option<base_net::pki::Issued>| {
+    let list = |headers: Vec<(&'static str, String)>, identity: Option<base_net::pki::CertificateAndKey>| {
         let blue = &blue;
         async move {
             let headers: Vec<(&str, &str)> =
                 headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-            let answer = blue.send(identity.as_ref(), "GET", PODS, &headers, "").await;
-            (answer.code, answer.json()["message"].as_str().unwrap_or_default().to_owned())
+            let response = blue.send(identity.as_ref(), "GET", PODS, &headers, "").await;
+            (response.code, response.json()["message"].as_str().unwrap_or_default().to_owned())
         }
     };
-    // A token of the red cluster's own issuer, good in red.
+    // A token issued by the red cluster, which is valid only there.
     let token = red
         .admin_send(
             "POST",
@@ -403,11 +404,11 @@ async fn strangers_are_told_apart() {
         own.text()
     );
 
-    // A certificate of another cluster's authority does not get past TLS.
+    // A certificate from another cluster's CA fails the TLS handshake.
     let intruder = red.admin();
     let refused = match blue.connect(Some(&intruder)).await {
         Err(_) => true,
-        // TLS 1.3 clients learn of the refusal when they read.
+        // A TLS 1.3 client sees the rejection only on its first read.
         Ok(mut stream) => {
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
             let _ = stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await;

@@ -1,10 +1,10 @@
-//! Custom resources over real HTTP: every form, every document, every refusal.
+//! Tests custom resources over HTTP: response formats, discovery, OpenAPI and errors.
 
 mod support;
 
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use support::{Cluster, cluster};
+use support::{TestCluster, cluster};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
@@ -33,28 +33,28 @@ fn widget(name: &str) -> Value {
     json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": name}, "spec": {}})
 }
 
-/// Plays the controller that establishes definitions.
-async fn define(cluster: &Cluster) {
-    let made = cluster.admin_send("POST", DEFINITIONS, definition()).await;
-    assert_eq!(made.code, 201, "{}", made.text());
-    let status = json!({"status": {"acceptedNames": made.json()["spec"]["names"], "conditions": [
+/// Creates the CRD and marks it as established, as the controller would.
+async fn create_established_crd(cluster: &TestCluster) {
+    let created = cluster.admin_send("POST", DEFINITIONS, definition()).await;
+    assert_eq!(created.code, 201, "{}", created.text());
+    let status = json!({"status": {"acceptedNames": created.json()["spec"]["names"], "conditions": [
         {"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]}});
     let set = cluster.admin_send("PATCH", &format!("{DEFINITIONS}/widgets.example.com/status"), status).await;
     assert_eq!(set.code, 200, "{}", set.text());
 }
 
 #[tokio::test]
-async fn custom_objects_have_every_form() {
+async fn custom_resources_are_served_in_every_format() {
     let cluster = cluster().await;
     let before = cluster.admin_send("GET", WIDGETS, Value::Null).await;
     assert_eq!((before.code, before.text().as_str()), (404, "404 page not found\n"));
-    define(&cluster).await;
-    let made = cluster.admin_send("POST", WIDGETS, widget("a")).await;
-    assert_eq!(made.code, 201, "{}", made.text());
+    create_established_crd(&cluster).await;
+    let created = cluster.admin_send("POST", WIDGETS, widget("a")).await;
+    assert_eq!(created.code, 201, "{}", created.text());
     let admin = cluster.admin();
     let one = &format!("{WIDGETS}/a");
     let all = "/apis/example.com/v1/widgets";
-    for (path, accept, code, pointer, wanted) in [
+    for (path, accept, code, pointer, expected) in [
         (one.as_str(), "application/json", 200, "/spec/size", json!(1)),
         (one, "application/json", 200, "/metadata/generation", json!(1)),
         (one, "application/vnd.kubernetes.protobuf, application/json", 200, "/kind", json!("Widget")),
@@ -102,11 +102,11 @@ async fn custom_objects_have_every_form() {
         ),
     ] {
         let headers: Vec<(&str, &str)> = if accept.is_empty() { vec![] } else { vec![("accept", accept)] };
-        let answer = cluster.send(Some(&admin), "GET", path, &headers, "").await;
-        assert_eq!(answer.code, code, "{path} {accept}: {}", answer.text());
-        if !answer.header("content-type").contains("protobuf") {
-            let got = answer.json().pointer(pointer).cloned().unwrap_or_default();
-            assert_eq!(got, wanted, "{path} {accept} {pointer}: {}", answer.text());
+        let response = cluster.send(Some(&admin), "GET", path, &headers, "").await;
+        assert_eq!(response.code, code, "{path} {accept}: {}", response.text());
+        if !response.header("content-type").contains("protobuf") {
+            let actual = response.json().pointer(pointer).cloned().unwrap_or_default();
+            assert_eq!(actual, expected, "{path} {accept} {pointer}: {}", response.text());
         }
     }
     let old = cluster.admin_send("GET", "/apis/example.com/v1alpha1/widgets", Value::Null).await;
@@ -116,9 +116,9 @@ async fn custom_objects_have_every_form() {
 }
 
 #[tokio::test]
-async fn bodies_are_checked_as_upstream_checks_them() {
+async fn body_validation_matches_upstream() {
     let cluster = cluster().await;
-    define(&cluster).await;
+    create_established_crd(&cluster).await;
     let admin = cluster.admin();
     let whole = |rest: &str| {
         format!(
@@ -242,14 +242,14 @@ async fn bodies_are_checked_as_upstream_checks_them() {
             "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  line 5: key \"size\" already set in map",
         ),
     ] {
-        let answer = cluster
+        let response = cluster
             .send(Some(&admin), method, &format!("{WIDGETS}{path}"), &[("content-type", kind)], body.clone())
             .await;
-        assert_eq!(answer.code, code, "{method} {path} {body}: {}", answer.text());
-        let said = answer.json()["message"].as_str().unwrap_or_default().to_owned();
+        assert_eq!(response.code, code, "{method} {path} {body}: {}", response.text());
+        let actual = response.json()["message"].as_str().unwrap_or_default().to_owned();
         assert!(
-            said.starts_with(message) || said.contains(message),
-            "{method} {path} {body}:\n{said}\n{message}"
+            actual.starts_with(message) || actual.contains(message),
+            "{method} {path} {body}:\n{actual}\n{message}"
         );
     }
     let warned = cluster
@@ -263,7 +263,7 @@ async fn bodies_are_checked_as_upstream_checks_them() {
 }
 
 #[tokio::test]
-async fn documents_show_custom_resources_while_they_are_served() {
+async fn discovery_and_openapi_list_served_custom_resources() {
     let cluster = cluster().await;
     let admin = cluster.admin();
     let get = |path: &'static str, accept: &'static str| {
@@ -276,8 +276,8 @@ async fn documents_show_custom_resources_while_they_are_served() {
     let none = get("/apis/example.com", "application/json").await;
     assert_eq!(none.code, 404);
     let index = get("/openapi/v3", "application/json").await;
-    define(&cluster).await;
-    for (path, accept, wanted) in [
+    create_established_crd(&cluster).await;
+    for (path, accept, expected) in [
         (
             "/apis",
             "application/json",
@@ -301,16 +301,21 @@ async fn documents_show_custom_resources_while_they_are_served() {
         ("/apis/example.com/v1", "application/yaml", "groupVersion: example.com/v1\n"),
         ("/", "application/json", "/apis/example.com/v1alpha1"),
     ] {
-        let answer = get(path, accept).await;
-        assert_eq!(answer.code, 200, "{path}");
-        assert!(answer.text().contains(wanted), "{path} {accept} lacks {wanted}: {:.4000}", answer.text());
+        let response = get(path, accept).await;
+        assert_eq!(response.code, 200, "{path}");
+        assert!(
+            response.text().contains(expected),
+            "{path} {accept} lacks {expected}: {:.4000}",
+            response.text()
+        );
     }
     let protobuf = get("/openapi/v2", "application/com.github.proto-openapi.spec.v2.v1.0+protobuf").await;
     assert!(protobuf.body.windows(21).any(|part| part == b"com.example.v1.Widget"));
     let then = get("/openapi/v3", "application/json").await;
     assert_ne!(then.header("etag"), index.header("etag"));
-    let gone = cluster.admin_send("DELETE", &format!("{DEFINITIONS}/widgets.example.com"), Value::Null).await;
-    assert_eq!((gone.code, gone.json()["kind"].clone()), (200, json!("CustomResourceDefinition")));
+    let deleted =
+        cluster.admin_send("DELETE", &format!("{DEFINITIONS}/widgets.example.com"), Value::Null).await;
+    assert_eq!((deleted.code, deleted.json()["kind"].clone()), (200, json!("CustomResourceDefinition")));
     let ending = get("/apis/example.com/v1", "application/json").await;
     assert!(!ending.text().contains("\"create\""), "{}", ending.text());
     let free = json!({"metadata": {"finalizers": null}});
@@ -323,12 +328,13 @@ async fn documents_show_custom_resources_while_they_are_served() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_with_its_definition() {
+async fn watch_ends_when_its_crd_is_deleted() {
     let cluster = cluster().await;
-    define(&cluster).await;
+    create_established_crd(&cluster).await;
     let admin = cluster.admin();
-    let response =
-        cluster.open(Some(&admin), "GET", &format!("{WIDGETS}?watch=1&resourceVersion=0"), &[], "").await;
+    let response = cluster
+        .send_streaming(Some(&admin), "GET", &format!("{WIDGETS}?watch=1&resourceVersion=0"), &[], "")
+        .await;
     assert_eq!(response.status(), 200);
     let mut body = response.into_body();
     cluster.admin_send("POST", WIDGETS, widget("a")).await;

@@ -1,16 +1,16 @@
-//! What clients do all day, over real HTTP: write, read in every form, watch, discover.
+//! Tests common client workflows over HTTP: writes, reads in every format, watches and discovery.
 
 mod support;
 
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use support::{Cluster, cluster};
+use support::{TestCluster, cluster};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 #[tokio::test]
-async fn an_object_lives_and_is_shown_in_every_form() {
+async fn object_life_cycle_in_every_format() {
     let cluster = cluster().await;
     let one = &format!("{MAPS}/one");
     let created = cluster
@@ -27,8 +27,8 @@ async fn an_object_lives_and_is_shown_in_every_form() {
     assert!(!object["metadata"]["uid"].as_str().unwrap().is_empty());
 
     let admin = cluster.admin();
-    // path, accept, part of the content type, pointer into the answer, what is there
-    for (path, accept, content_type, pointer, wanted) in [
+    // path, accept, part of the content type, JSON pointer into the response, expected value
+    for (path, accept, content_type, pointer, expected) in [
         (one.as_str(), "application/json", "application/json", "/data/k", json!("v")),
         (one, "*/*", "application/json", "/apiVersion", json!("v1")),
         (one, TABLE, "application/json", "/kind", json!("Table")),
@@ -67,11 +67,11 @@ async fn an_object_lives_and_is_shown_in_every_form() {
         (&format!("{MAPS}?labelSelector=app%3Dy"), "", "application/json", "/items", json!([])),
     ] {
         let headers: Vec<(&str, &str)> = if accept.is_empty() { vec![] } else { vec![("accept", accept)] };
-        let answer = cluster.send(Some(&admin), "GET", path, &headers, "").await;
-        assert_eq!(answer.code, 200, "{path} {accept}: {}", answer.text());
-        assert!(answer.header("content-type").contains(content_type), "{path} {accept}");
-        let got = answer.json().pointer(pointer).cloned().unwrap_or_default();
-        assert_eq!(got, wanted, "{path} {accept} {pointer}: {}", answer.text());
+        let response = cluster.send(Some(&admin), "GET", path, &headers, "").await;
+        assert_eq!(response.code, 200, "{path} {accept}: {}", response.text());
+        assert!(response.header("content-type").contains(content_type), "{path} {accept}");
+        let actual = response.json().pointer(pointer).cloned().unwrap_or_default();
+        assert_eq!(actual, expected, "{path} {accept} {pointer}: {}", response.text());
     }
     let yaml = cluster.send(Some(&admin), "GET", one, &[("accept", "application/yaml")], "").await;
     assert!(yaml.text().contains("kind: ConfigMap"), "{}", yaml.text());
@@ -87,7 +87,7 @@ async fn an_object_lives_and_is_shown_in_every_form() {
 }
 
 #[tokio::test]
-async fn a_watch_misses_nothing_and_ends_in_time() {
+async fn watch_delivers_all_events_and_times_out() {
     let cluster = cluster().await;
     let list = cluster.admin_send("GET", MAPS, Value::Null).await.json();
     let revision = list["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
@@ -96,10 +96,10 @@ async fn a_watch_misses_nothing_and_ends_in_time() {
         ("PATCH", format!("{MAPS}/a"), json!({"data": {"k": "v"}})),
         ("DELETE", format!("{MAPS}/a"), Value::Null),
     ] {
-        let answer = cluster.admin_send(method, &path, body).await;
-        assert!(answer.code < 300, "{}", answer.text());
+        let response = cluster.admin_send(method, &path, body).await;
+        assert!(response.code < 300, "{}", response.text());
     }
-    let events = watched(
+    let events = collect_watch_events(
         &cluster,
         &format!("{MAPS}?watch=1&resourceVersion={revision}&timeoutSeconds=1&allowWatchBookmarks=true"),
     )
@@ -115,34 +115,34 @@ async fn a_watch_misses_nothing_and_ends_in_time() {
         .collect();
     assert!(revisions.is_sorted(), "{revisions:?}");
 
-    // Initial events, their end marked; then a revision that never was.
+    // Initial events are followed by a bookmark that marks their end.
     cluster.admin_send("POST", MAPS, json!({"metadata": {"name": "b"}})).await;
-    let events = watched(&cluster, &format!("{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1")).await;
+    let events = collect_watch_events(&cluster, &format!("{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1")).await;
     assert_eq!(events[0]["type"], "ADDED");
     let end = events.iter().find(|event| event["type"] == "BOOKMARK").unwrap();
     assert_eq!(end["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
 }
 
-/// Whoever is told that a revision is still to come tries again; an answer without events would be taken for all.
+/// A client retries after this error. It would mistake a response without events for an empty collection.
 #[tokio::test]
-async fn a_revision_to_come_is_told_in_the_watch() {
+async fn future_revision_is_reported_as_a_watch_error_event() {
     let cluster = cluster().await;
     let path = "/api/v1/configmaps?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&resourceVersion=99999999&timeoutSeconds=9";
-    let events = watched(&cluster, path).await;
+    let events = collect_watch_events(&cluster, path).await;
     let [event] = &events[..] else { panic!("{events:?}") };
     assert_eq!(event["type"], "ERROR");
-    for (pointer, wanted) in [
+    for (pointer, expected) in [
         ("/object/code", json!(504)),
         ("/object/reason", json!("Timeout")),
         ("/object/details/retryAfterSeconds", json!(1)),
         ("/object/details/causes/0/reason", json!("ResourceVersionTooLarge")),
     ] {
-        assert_eq!(event.pointer(pointer), Some(&wanted), "{pointer}");
+        assert_eq!(event.pointer(pointer), Some(&expected), "{pointer}");
     }
 }
 
 #[tokio::test]
-async fn owners_count_once_and_clients_are_told() {
+async fn duplicate_owner_references_are_removed_with_a_warning() {
     let cluster = cluster().await;
     let owner = |name: &str, uid: &str| json!({"apiVersion": "v1", "kind": "A", "name": name, "uid": uid});
     let (b, c, other) = (owner("b", "1"), owner("c", "1"), owner("c", "2"));
@@ -151,7 +151,7 @@ async fn owners_count_once_and_clients_are_told() {
     let again = json!([{"op": "add", "path": "/metadata/ownerReferences/-", "value": b}]);
     let sent = " contains duplicate entries; API server dedups";
     let patched = " contains duplicate entries after mutating admission happens; API server dedups";
-    for (method, path, content_type, body, owners, told) in [
+    for (method, path, content_type, body, owners, expected_warning) in [
         ("POST", MAPS, "application/json", of(&[&b, &b, &c, &other, &other]), 3, Some((sent, "1, 2"))),
         ("PUT", &one, "application/json", of(&[&b, &b]), 1, Some((sent, "1"))),
         ("PATCH", &one, "application/json-patch+json", again, 1, Some((patched, "1"))),
@@ -159,14 +159,14 @@ async fn owners_count_once_and_clients_are_told() {
         ("PUT", &one, "application/json", of(&[&b, &c]), 2, None),
     ] {
         let headers = [("content-type", content_type)];
-        let answer = cluster.send(Some(&cluster.admin()), method, path, &headers, body.to_string()).await;
+        let response = cluster.send(Some(&cluster.admin()), method, path, &headers, body.to_string()).await;
         assert_eq!(
-            answer.json()["metadata"]["ownerReferences"].as_array().map(Vec::len),
+            response.json()["metadata"]["ownerReferences"].as_array().map(Vec::len),
             Some(owners),
             "{body}"
         );
-        let warning = answer.header("warning");
-        match told {
+        let warning = response.header("warning");
+        match expected_warning {
             None => assert_eq!(warning, "", "{body}"),
             Some((when, which)) => {
                 assert!(
@@ -178,8 +178,8 @@ async fn owners_count_once_and_clients_are_told() {
     }
 }
 
-async fn watched(cluster: &Cluster, path: &str) -> Vec<Value> {
-    let response = cluster.open(Some(&cluster.admin()), "GET", path, &[], "").await;
+async fn collect_watch_events(cluster: &TestCluster, path: &str) -> Vec<Value> {
+    let response = cluster.send_streaming(Some(&cluster.admin()), "GET", path, &[], "").await;
     assert_eq!(response.status(), 200);
     let body = response.into_body().collect().await.unwrap().to_bytes();
     body.split(|byte| *byte == b'\n')
@@ -189,11 +189,11 @@ async fn watched(cluster: &Cluster, path: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn paths_beside_resources_answer() {
+async fn non_resource_paths_are_served() {
     let cluster = cluster().await;
     let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
     let admin = cluster.admin();
-    for (path, accept, wanted) in [
+    for (path, accept, expected) in [
         ("/version", "", "v1.36.0"),
         ("/readyz", "", "ok"),
         ("/readyz?verbose", "", "[+]raft ok\n"),
@@ -211,31 +211,31 @@ async fn paths_beside_resources_answer() {
         ("/", "", "/readyz/raft"),
     ] {
         let headers: Vec<(&str, &str)> = if accept.is_empty() { vec![] } else { vec![("accept", accept)] };
-        let answer = cluster.send(Some(&admin), "GET", path, &headers, "").await;
-        assert_eq!(answer.code, 200, "{path}");
-        assert!(answer.text().contains(wanted), "{path}: {}", answer.text());
-        let etag = answer.header("etag").to_owned();
+        let response = cluster.send(Some(&admin), "GET", path, &headers, "").await;
+        assert_eq!(response.code, 200, "{path}");
+        assert!(response.text().contains(expected), "{path}: {}", response.text());
+        let etag = response.header("etag").to_owned();
         if !etag.is_empty() {
             let mut headers = headers;
             headers.push(("if-none-match", &etag));
             assert_eq!(cluster.send(Some(&admin), "GET", path, &headers, "").await.code, 304, "{path}");
         }
     }
-    // Strangers may see that the cluster is well, and no more.
+    // Anonymous users may read only health and version.
     for (path, code) in [("/readyz", 200), ("/version", 200), ("/metrics", 403), ("/api", 403)] {
         assert_eq!(cluster.send(None, "GET", path, &[], "").await.code, code, "{path}");
     }
 }
 
 #[tokio::test]
-async fn flow_schemas_decide_and_are_kept() {
+async fn flow_schemas_classify_requests_and_defaults_are_restored() {
     let cluster = cluster().await;
     let group = "/apis/flowcontrol.apiserver.k8s.io/v1";
     let (schemas, levels) = (format!("{group}/flowschemas"), format!("{group}/prioritylevelconfigurations"));
     let make = async |path: &str, object: Value| {
-        let made = cluster.admin_send("POST", path, object).await;
-        assert_eq!(made.code, 201, "{}", made.text());
-        made.json()["metadata"]["uid"].as_str().unwrap().to_owned()
+        let created = cluster.admin_send("POST", path, object).await;
+        assert_eq!(created.code, 201, "{}", created.text());
+        created.json()["metadata"]["uid"].as_str().unwrap().to_owned()
     };
     let level = json!({"metadata": {"name": "slow"}, "spec": {"type": "Limited", "limited":
         {"nominalConcurrencyShares": 1, "limitResponse": {"type": "Reject"}}}});
@@ -246,22 +246,22 @@ async fn flow_schemas_decide_and_are_kept() {
     let uids = [make(&schemas, schema).await, make(&levels, level).await];
     let jane = cluster.pki.issue_client("jane", &[], std::time::Duration::from_secs(3600)).unwrap();
     let classes = async |path: &str| {
-        let answer = cluster.send(Some(&jane), "GET", path, &[], "").await;
+        let response = cluster.send(Some(&jane), "GET", path, &[], "").await;
         ["flowschema", "prioritylevel"]
-            .map(|of| answer.header(&format!("x-kubernetes-pf-{of}-uid")).to_owned())
+            .map(|of| response.header(&format!("x-kubernetes-pf-{of}-uid")).to_owned())
     };
     assert_eq!(classes("/version").await, uids);
     let others = classes("/api").await;
     assert!(others.iter().all(|uid| uid.len() == 36 && !uids.contains(uid)), "{others:?}");
 
-    // What is missing is made again, and each schema is told whether its level exists.
-    let gone = cluster.admin_send("DELETE", &format!("{schemas}/probes"), Value::Null).await;
-    assert_eq!(gone.code, 200, "{}", gone.text());
+    // A deleted default is recreated, and each schema's status reports whether its priority level exists.
+    let deleted = cluster.admin_send("DELETE", &format!("{schemas}/probes"), Value::Null).await;
+    assert_eq!(deleted.code, 200, "{}", deleted.text());
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    for (path, wanted) in [("jane", "\"status\":\"False\""), ("probes", "\"matchingPrecedence\":2")] {
+    for (path, expected) in [("jane", "\"status\":\"False\""), ("probes", "\"matchingPrecedence\":2")] {
         loop {
             let found = cluster.admin_send("GET", &format!("{schemas}/{path}"), Value::Null).await.text();
-            if found.contains(wanted) {
+            if found.contains(expected) {
                 break;
             }
             assert!(std::time::Instant::now() < deadline, "{path}: {found}");
@@ -271,16 +271,16 @@ async fn flow_schemas_decide_and_are_kept() {
 }
 
 #[tokio::test]
-async fn reviews_answer_and_are_not_stored() {
+async fn reviews_are_evaluated_and_not_stored() {
     let cluster = cluster().await;
-    let made = cluster
+    let created = cluster
         .admin_send(
             "POST",
             "/api/v1/namespaces/default/serviceaccounts",
             json!({"metadata": {"name": "robot"}}),
         )
         .await;
-    assert_eq!(made.code, 201, "{}", made.text());
+    assert_eq!(created.code, 201, "{}", created.text());
     let token = cluster
         .admin_send(
             "POST",
@@ -290,7 +290,7 @@ async fn reviews_answer_and_are_not_stored() {
         .await;
     assert_eq!(token.code, 201, "{}", token.text());
     let token = token.json()["status"]["token"].as_str().unwrap().to_owned();
-    for (path, body, pointer, wanted) in [
+    for (path, body, pointer, expected) in [
         (
             "/apis/authentication.k8s.io/v1/tokenreviews",
             json!({"spec": {"token": token}}),
@@ -316,9 +316,9 @@ async fn reviews_answer_and_are_not_stored() {
             json!(false),
         ),
     ] {
-        let answer = cluster.admin_send("POST", path, body).await;
-        assert_eq!(answer.code, 201, "{path}: {}", answer.text());
-        assert_eq!(answer.json().pointer(pointer), Some(&wanted), "{path}: {}", answer.text());
+        let response = cluster.admin_send("POST", path, body).await;
+        assert_eq!(response.code, 201, "{path}: {}", response.text());
+        assert_eq!(response.json().pointer(pointer), Some(&expected), "{path}: {}", response.text());
     }
     let bearer = format!("Bearer {token}");
     let me = cluster
@@ -352,7 +352,7 @@ async fn reviews_answer_and_are_not_stored() {
 }
 
 #[tokio::test]
-async fn typed_clients_speak_protobuf() {
+async fn protobuf_requests_and_responses_work() {
     use api_machinery::Gvk;
     use api_wire::protobuf;
     const BINARY: &str = "application/vnd.kubernetes.protobuf";
@@ -362,9 +362,9 @@ async fn typed_clients_speak_protobuf() {
     let body = protobuf::encode(&gvk, &json!({"metadata": {"name": "binary"}, "data": {"k": "v"}})).unwrap();
     let headers =
         [("content-type", BINARY), ("accept", "application/vnd.kubernetes.protobuf,application/json")];
-    let made = cluster.send(Some(&admin), "POST", MAPS, &headers, body).await;
-    assert_eq!((made.code, made.header("content-type")), (201, BINARY), "{}", made.text());
-    let (kind, object) = protobuf::decode(&made.body, None).unwrap();
+    let created = cluster.send(Some(&admin), "POST", MAPS, &headers, body).await;
+    assert_eq!((created.code, created.header("content-type")), (201, BINARY), "{}", created.text());
+    let (kind, object) = protobuf::decode(&created.body, None).unwrap();
     assert_eq!((kind, &object["data"]["k"]), (gvk, &json!("v")));
 
     let list = cluster.send(Some(&admin), "GET", MAPS, &[("accept", BINARY)], "").await;
@@ -401,7 +401,7 @@ async fn typed_clients_speak_protobuf() {
 }
 
 #[tokio::test]
-async fn loops_beside_the_server_take_the_same_road() {
+async fn in_process_client_is_authorized_and_fenced() {
     use api_machinery::{Document, Gvr};
     use futures::StreamExt;
     use tenant_client::{CreateOptions, ListOptions, UserInfo, WatchEvent, WatchOptions};
@@ -420,12 +420,12 @@ async fn loops_beside_the_server_take_the_same_road() {
     let before = client.list(&maps, ListOptions::default()).await.unwrap().revision;
     let options = WatchOptions { after: before, ..WatchOptions::default() };
     let mut watch = client.watch(&maps, options).await.unwrap();
-    let made = client.create(&maps, document("a"), here.clone()).await.unwrap();
+    let created = client.create(&maps, document("a"), here.clone()).await.unwrap();
     match watch.next().await {
-        Some(Ok(WatchEvent::Added(seen))) => assert_eq!(seen.header.uid, made.header.uid),
+        Some(Ok(WatchEvent::Added(observed))) => assert_eq!(observed.header.uid, created.header.uid),
         other => panic!("{other:?}"),
     }
-    // A loop that outlived its leadership changes nothing.
+    // A controller that outlives its leader term cannot write.
     let fenced = cluster.plane.client(admin, Some(store_mvcc::Term(999)));
     let refused = fenced.create(&maps, document("b"), here).await.unwrap_err();
     assert_eq!(refused.code, 409, "{refused}");
@@ -433,7 +433,7 @@ async fn loops_beside_the_server_take_the_same_road() {
 }
 
 #[tokio::test]
-async fn concurrent_watches_see_one_order() {
+async fn concurrent_watches_see_the_same_order() {
     let cluster = cluster().await;
     let list = cluster.admin_send("GET", MAPS, Value::Null).await.json();
     let revision = list["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
@@ -442,12 +442,13 @@ async fn concurrent_watches_see_one_order() {
             let body = json!({"metadata": {"name": format!("many-{index}")}});
             cluster.admin_send("POST", MAPS, body)
         });
-        for answer in futures::future::join_all(makes).await {
-            assert_eq!(answer.code, 201, "{}", answer.text());
+        for response in futures::future::join_all(makes).await {
+            assert_eq!(response.code, 201, "{}", response.text());
         }
     };
     let path = format!("{MAPS}?watch=1&resourceVersion={revision}&timeoutSeconds=4");
-    let ((), one, two) = tokio::join!(creating, watched(&cluster, &path), watched(&cluster, &path));
+    let ((), one, two) =
+        tokio::join!(creating, collect_watch_events(&cluster, &path), collect_watch_events(&cluster, &path));
     assert_eq!(one.len(), 40);
     assert_eq!(one, two);
 }

@@ -1,4 +1,5 @@
-//! What a hostile tenant, pod or node tries, over real TLS and HTTP: each row is a way round a check.
+//! Security tests over real TLS and HTTP. Each case is an attempt by a hostile tenant, pod or node to bypass
+//! a check.
 
 mod support;
 
@@ -8,12 +9,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use base_clock::SystemClock;
-use base_net::pki::Issued;
+use base_net::pki::CertificateAndKey;
 use serde_json::{Value, json};
 use store_mvcc::Term;
-use support::{Answer, Cluster, cluster, cluster_with, cluster_within};
+use support::{TestCluster, TestResponse, cluster, cluster_with_dialer, cluster_with_egress};
 use tenant_auth::ClusterPki;
-use tenant_client::{NodeDialer, Stream};
+use tenant_client::{NodeDialer, NodeStream};
 use tenant_outbound::EgressConfig;
 
 const JSON: &str = "application/json";
@@ -22,27 +23,27 @@ const APPLY: &str = "application/apply-patch+yaml";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-fn identity(cluster: &Cluster, user: &str, groups: &[&str]) -> Issued {
+fn identity(cluster: &TestCluster, user: &str, groups: &[&str]) -> CertificateAndKey {
     cluster.pki.issue_client(user, groups, Duration::from_secs(3600)).unwrap()
 }
 
-/// A user with these rules in the namespace `default`.
-async fn user_with(cluster: &Cluster, name: &str, rules: Value) -> Issued {
+/// Creates a user who has these RBAC rules in the `default` namespace.
+async fn user_with(cluster: &TestCluster, name: &str, rules: Value) -> CertificateAndKey {
     let group = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
     let role = json!({"metadata": {"name": name}, "rules": rules});
     let binding = json!({"metadata": {"name": name},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name},
         "subjects": [{"kind": "User", "name": name, "apiGroup": "rbac.authorization.k8s.io"}]});
     for (resource, object) in [("roles", role), ("rolebindings", binding)] {
-        let made = cluster.admin_send("POST", &format!("{group}/{resource}"), object).await;
-        assert_eq!(made.code, 201, "{}", made.text());
+        let created = cluster.admin_send("POST", &format!("{group}/{resource}"), object).await;
+        assert_eq!(created.code, 201, "{}", created.text());
     }
     identity(cluster, name, &[])
 }
 
-async fn make(cluster: &Cluster, path: &str, object: Value) {
-    let made = cluster.admin_send("POST", path, object).await;
-    assert_eq!(made.code, 201, "{path}: {}", made.text());
+async fn create(cluster: &TestCluster, path: &str, object: Value) {
+    let created = cluster.admin_send("POST", path, object).await;
+    assert_eq!(created.code, 201, "{path}: {}", created.text());
 }
 
 fn pod(name: &str, spec: Value) -> Value {
@@ -54,25 +55,25 @@ fn pod(name: &str, spec: Value) -> Value {
     pod
 }
 
-async fn with_default_account() -> Cluster {
+async fn with_default_account() -> TestCluster {
     with_account(cluster().await).await
 }
 
-async fn with_account(cluster: Cluster) -> Cluster {
+async fn with_account(cluster: TestCluster) -> TestCluster {
     let path = "/api/v1/namespaces/default/serviceaccounts";
-    make(&cluster, path, json!({"metadata": {"name": "default"}})).await;
+    create(&cluster, path, json!({"metadata": {"name": "default"}})).await;
     cluster
 }
 
-fn refused(answer: &Answer, code: u16, wanted: &str, row: &str) {
-    assert_eq!(answer.code, code, "{row}: {}", answer.text());
-    assert!(answer.text().contains(wanted), "{row}: {}", answer.text());
+fn assert_response(response: &TestResponse, code: u16, expected: &str, row: &str) {
+    assert_eq!(response.code, code, "{row}: {}", response.text());
+    assert!(response.text().contains(expected), "{row}: {}", response.text());
 }
 
 #[tokio::test]
-async fn rights_to_change_are_no_rights_to_create() {
+async fn update_and_patch_permissions_do_not_allow_create() {
     let cluster = cluster().await;
-    make(&cluster, MAPS, json!({"metadata": {"name": "here"}})).await;
+    create(&cluster, MAPS, json!({"metadata": {"name": "here"}})).await;
     let rules = json!([
         {"apiGroups": [""], "resources": ["configmaps", "serviceaccounts"], "verbs": ["patch", "update"]},
         {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["update"]},
@@ -82,44 +83,44 @@ async fn rights_to_change_are_no_rights_to_create() {
     let map = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
     let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "l"}});
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l";
-    for (method, path, kind, body, code, wanted) in [
+    for (method, path, kind, body, code, expected) in [
         ("PATCH", format!("{MAPS}/new?fieldManager=m"), APPLY, map("new"), 403, "cannot create resource"),
         ("PATCH", format!("{MAPS}/here?fieldManager=m"), APPLY, map("here"), 200, ""),
         ("PUT", leases.to_owned(), JSON, lease, 403, "cannot create resource"),
-        // Allowed to create what is called "mine", whatever the body then says it is called.
+        // The user may create only "mine", and must not be able to put a different name in the body.
         ("POST", format!("{MAPS}/mine"), JSON, map("other"), 405, ""),
         ("POST", MAPS.to_owned(), JSON, map("mine"), 403, "cannot create resource"),
         ("PUT", MAPS.to_owned(), JSON, map("here"), 405, ""),
         ("PATCH", MAPS.to_owned(), MERGE, map("here"), 405, ""),
-        // Names in the URL are the names acted on, however they are written.
+        // The name in the body must match the name in the URL.
         ("PUT", format!("{MAPS}/here"), JSON, map("other"), 400, "does not match the name on the URL"),
     ] {
-        let answer =
+        let response =
             cluster.send(Some(&user), method, &path, &[("content-type", kind)], body.to_string()).await;
-        refused(&answer, code, wanted, &format!("{method} {path}"));
+        assert_response(&response, code, expected, &format!("{method} {path}"));
     }
 }
 
 #[tokio::test]
-async fn running_things_in_a_pod_is_no_reading() {
+async fn exec_attach_and_port_forward_require_create_permission() {
     let cluster = with_default_account().await;
-    make(&cluster, PODS, pod("web", json!({}))).await;
+    create(&cluster, PODS, pod("web", json!({}))).await;
     let verbs = |verbs: Value| json!([{"apiGroups": [""], "resources": ["pods/exec", "pods/attach", "pods/portforward"], "verbs": verbs}]);
     let reader = user_with(&cluster, "reader", verbs(json!(["get"]))).await;
     let both = user_with(&cluster, "both", verbs(json!(["get", "create"]))).await;
     for how in ["exec?command=id&stdout=1", "attach?stdout=1", "portforward?ports=80"] {
         let headers = [("connection", "Upgrade"), ("upgrade", "websocket")];
         let path = format!("{PODS}/web/{how}");
-        let answer = cluster.send(Some(&reader), "GET", &path, &headers, "").await;
-        refused(&answer, 403, "cannot create resource", &path);
-        // Who may is told what is the matter with the pod.
-        let answer = cluster.send(Some(&both), "GET", &path, &headers, "").await;
-        refused(&answer, 400, "does not have a host assigned", &path);
+        let response = cluster.send(Some(&reader), "GET", &path, &headers, "").await;
+        assert_response(&response, 403, "cannot create resource", &path);
+        // An authorized user gets the error about the pod instead.
+        let response = cluster.send(Some(&both), "GET", &path, &headers, "").await;
+        assert_response(&response, 400, "does not have a host assigned", &path);
     }
 }
 
 #[tokio::test]
-async fn rules_that_multiply_are_refused_before_they_do() {
+async fn combinatorial_rbac_rules_are_rejected_before_expansion() {
     let cluster = cluster().await;
     let rules =
         json!([{"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles"], "verbs": ["create"]}]);
@@ -127,9 +128,9 @@ async fn rules_that_multiply_are_refused_before_they_do() {
     let many: Vec<String> = (0..2000).map(|n| format!("x{n}")).collect();
     let role = |rule: Value| json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "r"}, "rules": [rule]});
     let path = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
-    // Sixteen million millions of combinations in 80 KiB.
+    // 16 trillion combinations in 80 KiB.
     let bomb = role(json!({"apiGroups": many, "resources": many, "resourceNames": many, "verbs": many}));
-    for (body, code, wanted) in [
+    for (body, code, expected) in [
         (bomb, 403, "can not be compared"),
         (
             role(json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]})),
@@ -145,19 +146,19 @@ async fn rules_that_multiply_are_refused_before_they_do() {
         ),
     ] {
         let sent = cluster.send(Some(&user), "POST", path, &[("content-type", JSON)], body.to_string());
-        let answer =
+        let response =
             tokio::time::timeout(Duration::from_secs(20), sent).await.expect("a response before the timeout");
-        refused(&answer, code, wanted, "role");
+        assert_response(&response, code, expected, "role");
     }
 }
 
 #[tokio::test]
-async fn a_node_reaches_nothing_by_inventing_pods() {
+async fn node_cannot_gain_access_through_mirror_pods() {
     let cluster = with_default_account().await;
     let node = identity(&cluster, "system:node:n1", &["system:nodes"]);
-    make(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
-    make(&cluster, "/api/v1/namespaces/default/secrets", json!({"metadata": {"name": "root"}})).await;
-    make(&cluster, PODS, pod("unbound", json!({}))).await;
+    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    create(&cluster, "/api/v1/namespaces/default/secrets", json!({"metadata": {"name": "root"}})).await;
+    create(&cluster, PODS, pod("unbound", json!({}))).await;
     let uid =
         cluster.admin_send("GET", "/api/v1/nodes/n1", Value::Null).await.json()["metadata"]["uid"].clone();
     let mirror = |name: &str, spec: Value| {
@@ -182,7 +183,7 @@ async fn a_node_reaches_nothing_by_inventing_pods() {
         }
         json!({"volumes": [volume]})
     };
-    for (what, spec) in [
+    for (resource, spec) in [
         ("secrets", volume(json!({"secret": {"secretName": "root"}}))),
         ("configmaps", volume(json!({"configMap": {"name": "m"}}))),
         ("persistentvolumeclaims", volume(json!({"persistentVolumeClaim": {"claimName": "c"}}))),
@@ -200,19 +201,19 @@ async fn a_node_reaches_nothing_by_inventing_pods() {
         ("serviceaccounts", json!({"serviceAccountName": "default"})),
     ] {
         let body = mirror("fake", spec).to_string();
-        let answer = cluster.send(Some(&node), "POST", PODS, &[("content-type", JSON)], body.clone()).await;
-        refused(&answer, 403, &format!("can not create pods that reference {what}"), &body);
+        let response = cluster.send(Some(&node), "POST", PODS, &[("content-type", JSON)], body.clone()).await;
+        assert_response(&response, 403, &format!("can not create pods that reference {resource}"), &body);
     }
-    // An honest one stays what it is.
+    // A legitimate mirror pod is accepted, but cannot be turned into a regular pod.
     let body = mirror("static", json!({})).to_string();
-    let answer = cluster.send(Some(&node), "POST", PODS, &[("content-type", JSON)], body).await;
-    assert_eq!(answer.code, 201, "{}", answer.text());
+    let response = cluster.send(Some(&node), "POST", PODS, &[("content-type", JSON)], body).await;
+    assert_eq!(response.code, 201, "{}", response.text());
     let secret = "/api/v1/namespaces/default/secrets/root";
     let slice = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceSlice", "metadata": {"name": "s"},
         "spec": {"driver": "d.example.com", "nodeName": "n2", "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}});
     let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "unbound"}});
     let unmirrored = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": null}}});
-    for (method, path, kind, body, code, wanted) in [
+    for (method, path, kind, body, code, expected) in [
         (
             "PATCH",
             format!("{PODS}/static/status"),
@@ -228,18 +229,18 @@ async fn a_node_reaches_nothing_by_inventing_pods() {
         ("PATCH", "/api/v1/nodes/n2/status".to_owned(), MERGE, json!({}), 404, ""),
     ] {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let answer = cluster.send(Some(&node), method, &path, &[("content-type", kind)], body).await;
-        refused(&answer, code, wanted, &format!("{method} {path}"));
+        let response = cluster.send(Some(&node), method, &path, &[("content-type", kind)], body).await;
+        assert_response(&response, code, expected, &format!("{method} {path}"));
     }
 }
 
-/// Connects to nothing; what got this far was let through, and is remembered.
+/// A dialer that records each address and then fails. A recorded address has passed all checks.
 #[derive(Default)]
-struct Anywhere(Mutex<Vec<SocketAddr>>);
+struct RecordingDialer(Mutex<Vec<SocketAddr>>);
 
 #[async_trait]
-impl NodeDialer for Anywhere {
-    async fn dial(&self, node: &str, address: SocketAddr) -> std::io::Result<Box<dyn Stream>> {
+impl NodeDialer for RecordingDialer {
+    async fn dial(&self, node: &str, address: SocketAddr) -> std::io::Result<Box<dyn NodeStream>> {
         self.0.lock().unwrap().push(address);
         Err(std::io::Error::other(format!("{node} was asked for {address}")))
     }
@@ -249,10 +250,10 @@ impl NodeDialer for Anywhere {
 }
 
 #[tokio::test]
-async fn proxies_go_to_pods_and_nowhere_else() {
-    let cluster = with_account(cluster_with(Some(Arc::new(Anywhere::default()))).await).await;
-    make(&cluster, PODS, pod("web", json!({"nodeName": "n1"}))).await;
-    for (ip, code, wanted) in [
+async fn proxy_rejects_loopback_and_link_local_addresses() {
+    let cluster = with_account(cluster_with_dialer(Some(Arc::new(RecordingDialer::default()))).await).await;
+    create(&cluster, PODS, pod("web", json!({"nodeName": "n1"}))).await;
+    for (ip, code, expected) in [
         ("127.0.0.1", 400, "address not allowed"),
         ("169.254.169.254", 400, "address not allowed"),
         ("0.0.0.0", 400, "address not allowed"),
@@ -263,12 +264,12 @@ async fn proxies_go_to_pods_and_nowhere_else() {
         let status = json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}});
         let patched = cluster.admin_send("PATCH", &format!("{PODS}/web/status"), status).await;
         assert_eq!(patched.code, 200, "{ip}: {}", patched.text());
-        let answer = cluster.admin_send("GET", &format!("{PODS}/web/proxy/"), Value::Null).await;
-        refused(&answer, code, wanted, ip);
+        let response = cluster.admin_send("GET", &format!("{PODS}/web/proxy/"), Value::Null).await;
+        assert_response(&response, code, expected, ip);
     }
-    // The same of a node's address, which whoever may write its status chooses.
-    make(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
-    for (ip, code, wanted) in [
+    // The same applies to node addresses, which any user who can write the node's status controls.
+    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    for (ip, code, expected) in [
         ("127.0.0.1", 400, "address not allowed"),
         ("169.254.169.254", 400, "address not allowed"),
         ("::ffff:127.0.0.1", 400, "address not allowed"),
@@ -279,64 +280,65 @@ async fn proxies_go_to_pods_and_nowhere_else() {
         assert_eq!(patched.code, 200, "{ip}: {}", patched.text());
         for node in ["n1", "n1:10250", "n1:9100", "https:n1:443"] {
             let path = format!("/api/v1/nodes/{node}/proxy/metrics");
-            refused(&cluster.admin_send("GET", &path, Value::Null).await, code, wanted, ip);
+            assert_response(&cluster.admin_send("GET", &path, Value::Null).await, code, expected, ip);
         }
-        // Logs and exec name the address, as they do for one that does not answer.
+        // Log and exec errors include the address, as they do for an unreachable node.
         let log = cluster.admin_send("GET", &format!("{PODS}/web/log"), Value::Null).await;
-        let wanted = if code == 400 { "address not allowed" } else { wanted };
-        refused(&log, 500, wanted, ip);
+        let expected = if code == 400 { "address not allowed" } else { expected };
+        assert_response(&log, 500, expected, ip);
     }
-    // And of endpoints that are written by hand.
+    // Manually created endpoints are also dialed through a node.
     let service = json!({"metadata": {"name": "hand"}, "spec": {"ports": [{"port": 80}]}});
-    make(&cluster, "/api/v1/namespaces/default/services", service).await;
+    create(&cluster, "/api/v1/namespaces/default/services", service).await;
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-    for (at, ip, code, wanted) in [
+    for (at, ip, code, expected) in [
         (1, "10.0.0.9", 503, "n1 was asked for 10.0.0.9:80"),
         (2, "10.244.0.77", 503, "n1 was asked for 10.244.0.77:80"),
     ] {
         let slice = json!({"metadata": {"name": format!("hand-{at}"), "labels": {"kubernetes.io/service-name": "hand"}},
             "addressType": "IPv4", "ports": [{"name": "", "port": 80}], "endpoints": [{"addresses": [ip]}]});
-        make(&cluster, slices, slice).await;
-        let answer =
+        create(&cluster, slices, slice).await;
+        let response =
             cluster.admin_send("GET", "/api/v1/namespaces/default/services/hand/proxy/", Value::Null).await;
-        refused(&answer, code, wanted, ip);
-        let gone = cluster.admin_send("DELETE", &format!("{slices}/hand-{at}"), Value::Null).await;
-        assert_eq!(gone.code, 200, "{}", gone.text());
+        assert_response(&response, code, expected, ip);
+        let deleted = cluster.admin_send("DELETE", &format!("{slices}/hand-{at}"), Value::Null).await;
+        assert_eq!(deleted.code, 200, "{}", deleted.text());
     }
-    // A node called like us would be trusted with our own certificate.
+    // For a node with one of the API server's names, the API server's own certificate would pass as the
+    // kubelet's.
     for name in ["kubernetes", "localhost"] {
-        make(&cluster, "/api/v1/nodes", json!({"metadata": {"name": name}})).await;
+        create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": name}})).await;
         let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "10.96.0.1"}]}});
         let patched = cluster.admin_send("PATCH", &format!("/api/v1/nodes/{name}/status"), status).await;
         assert_eq!(patched.code, 200, "{}", patched.text());
         let kubelet = format!("/api/v1/nodes/{name}/proxy/api");
-        let answer = cluster.admin_send("GET", &kubelet, Value::Null).await;
-        refused(&answer, 503, "is the API server's own", name);
+        let response = cluster.admin_send("GET", &kubelet, Value::Null).await;
+        assert_response(&response, 503, "is the API server's own", name);
     }
-    // What kubelets are shown opens nothing here.
+    // The identity that is presented to kubelets has no permissions on the API server.
     let shown = identity(&cluster, "kube-apiserver-kubelet-client", &[]);
-    let answer = cluster.send(Some(&shown), "GET", "/api/v1/secrets", &[], "").await;
-    assert_eq!(answer.code, 403, "{}", answer.text());
+    let response = cluster.send(Some(&shown), "GET", "/api/v1/secrets", &[], "").await;
+    assert_eq!(response.code, 403, "{}", response.text());
 }
 
-/// Every address that a tenant can write, and every request that follows it.
+/// Covers every address field that a tenant can write, and every request that dials such an address.
 #[tokio::test]
-async fn no_status_leads_to_the_provider() {
+async fn tenant_addresses_cannot_reach_the_operator_network() {
     let (manager, cell) = ("10.200.0.1", "10.200.0.2");
     let network = EgressConfig {
         refuse: vec![manager.to_owned()],
         never: [80, 443, 7443, 10250].map(|port| SocketAddr::new(cell.parse().unwrap(), port)).to_vec(),
         ..EgressConfig::default()
     };
-    let node = Arc::new(Anywhere::default());
+    let node = Arc::new(RecordingDialer::default());
     let pki = ClusterPki::generate().unwrap();
-    let cluster = cluster_within(pki, Some(node.clone()), SystemClock::shared(), &network).await;
+    let cluster = cluster_with_egress(pki, Some(node.clone()), SystemClock::shared(), &network).await;
     let cluster = with_account(cluster).await;
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
-    make(&cluster, PODS, pod("web", json!({"nodeName": "n1"}))).await;
-    make(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    create(&cluster, PODS, pod("web", json!({"nodeName": "n1"}))).await;
+    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
     let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 443}, {"name": "c", "port": 7443}]);
-    make(
+    create(
         &cluster,
         "/api/v1/namespaces/default/services",
         json!({"metadata": {"name": "s"}, "spec": {"ports": ports}}),
@@ -346,10 +348,10 @@ async fn no_status_leads_to_the_provider() {
     let hook = json!({"metadata": {"name": "h"}, "webhooks": [{"name": "h.example.com", "sideEffects": "None",
         "admissionReviewVersions": ["v1"], "clientConfig": {"service": service}, "failurePolicy": "Fail",
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"], "operations": ["*"]}]}]});
-    make(&cluster, "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", hook).await;
+    create(&cluster, "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", hook).await;
     let aggregated = json!({"metadata": {"name": "v1.a.example.com"}, "spec": {"group": "a.example.com", "version": "v1",
         "groupPriorityMinimum": 2000, "versionPriority": 200, "insecureSkipTLSVerify": true, "service": service}});
-    make(&cluster, "/apis/apiregistration.k8s.io/v1/apiservices", aggregated).await;
+    create(&cluster, "/apis/apiregistration.k8s.io/v1/apiservices", aggregated).await;
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
     for (ip, reached) in [
         ("127.0.0.1", false),
@@ -370,7 +372,7 @@ async fn no_status_leads_to_the_provider() {
             let patched = cluster.admin_send("PATCH", &path, json!({"status": status})).await;
             assert_eq!(patched.code, 200, "{ip}: {}", patched.text());
         }
-        // Validation refuses some already; the others go on to whoever follows them.
+        // Validation rejects some of these addresses. The others must be rejected when they are dialed.
         let slice = json!({"metadata": {"name": "s-1", "labels": {"kubernetes.io/service-name": "s"}},
             "addressType": "IPv4", "ports": ports, "endpoints": [{"addresses": [ip], "nodeName": "n1"}]});
         cluster.admin_send("POST", slices, slice).await;
@@ -386,11 +388,11 @@ async fn no_status_leads_to_the_provider() {
             ("POST", "/api/v1/namespaces/default/secrets".to_owned(), secret),
             ("GET", "/apis/a.example.com/v1/things".to_owned(), Value::Null),
         ] {
-            let answer = cluster.admin_send(method, &path, body).await;
-            assert!(answer.code >= 400, "{ip} {path}: {}", answer.text());
+            let response = cluster.admin_send(method, &path, body).await;
+            assert!(response.code >= 400, "{ip} {path}: {}", response.text());
         }
         let dialled = std::mem::take(&mut *node.0.lock().unwrap());
-        // All but the aggregated API, which is not available.
+        // Every request dials, except the one for the aggregated API, which is unavailable.
         assert_eq!(dialled.len() >= 8, reached, "{ip}: {dialled:?}");
         assert!(reached || dialled.is_empty(), "{ip}: {dialled:?}");
         cluster.admin_send("DELETE", &format!("{slices}/s-1"), Value::Null).await;
@@ -398,31 +400,31 @@ async fn no_status_leads_to_the_provider() {
 }
 
 #[tokio::test]
-async fn nobody_is_certified_into_the_masters() {
+async fn csr_for_system_masters_is_rejected() {
     use base64::Engine;
     let cluster = cluster().await;
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-    let profile = base_net::pki::Profile {
+    let profile = base_net::pki::CertificateProfile {
         common_name: "eve".to_owned(),
         organizations: vec!["system:masters".to_owned()],
-        ..base_net::pki::Profile::default()
+        ..base_net::pki::CertificateProfile::default()
     };
-    let (request, _) = base_net::pki::request(&profile).unwrap();
+    let (request, _) = base_net::pki::generate_csr(&profile).unwrap();
     let request = base64::engine::general_purpose::STANDARD.encode(request);
-    for (signer, code, wanted) in [
+    for (signer, code, expected) in [
         ("kubernetes.io/kube-apiserver-client", 403, "system:masters group is not allowed"),
         ("kubernetes.io/legacy-unknown", 422, "the legacy signerName is not allowed via this API version"),
     ] {
-        let asked = json!({"metadata": {"name": "eve"}, "spec": {"request": request, "signerName": signer,
+        let csr = json!({"metadata": {"name": "eve"}, "spec": {"request": request, "signerName": signer,
             "usages": ["client auth", "digital signature"]}});
-        refused(&cluster.admin_send("POST", path, asked).await, code, wanted, signer);
+        assert_response(&cluster.admin_send("POST", path, csr).await, code, expected, signer);
     }
 }
 
 #[tokio::test]
-async fn urls_reach_what_they_name() {
+async fn urls_cannot_reach_keys_or_unauthorized_objects() {
     let cluster = cluster().await;
-    make(&cluster, MAPS, json!({"metadata": {"name": "here"}})).await;
+    create(&cluster, MAPS, json!({"metadata": {"name": "here"}})).await;
     let reader = user_with(
         &cluster,
         "named",
@@ -430,7 +432,7 @@ async fn urls_reach_what_they_name() {
     )
     .await;
     for (who, path, code) in [
-        // Keys of the cluster live in a collection that no URL names.
+        // The cluster's keys are stored in a collection that no URL can address.
         ("admin", "/api/v1/_keys", 404),
         ("admin", "/api/v1/_keys/ca.key", 404),
         ("admin", "/apis/_keys/v1/ca.key", 404),
@@ -439,7 +441,7 @@ async fn urls_reach_what_they_name() {
         ("admin", "/api/v1/namespaces/default/configmaps/..%2F..%2F_keys%2Fca.key", 404),
         ("admin", "/api/v1/namespaces/default/..%2F_keys/ca.key", 404),
         ("admin", "/api/v1/nodes/..%2F_keys%2Fca.key", 404),
-        // No namespace is not every namespace.
+        // An empty namespace must not match objects in other namespaces.
         ("admin", "/api/v1/namespaces//configmaps/default%2Fhere", 404),
         ("admin", "/api/v1/configmaps/default%2Fhere", 404),
         ("admin", "/api/v1/namespaces/default%2Fhere/configmaps/", 200),
@@ -459,23 +461,23 @@ async fn urls_reach_what_they_name() {
         ("named", "/api/v1/watch/namespaces/default/configmaps?timeoutSeconds=1", 403),
     ] {
         let identity = if who == "admin" { cluster.admin() } else { reader.clone() };
-        let answer = cluster.send(Some(&identity), "GET", path, &[], "").await;
-        assert_eq!(answer.code, code, "{who} {path}: {}", answer.text());
-        assert!(!answer.text().contains("PRIVATE KEY"), "{path}");
+        let reply = cluster.send(Some(&identity), "GET", path, &[], "").await;
+        assert_eq!(reply.code, code, "{who} {path}: {}", reply.text());
+        assert!(!reply.text().contains("PRIVATE KEY"), "{path}");
         if path.ends_with("configmaps/") {
-            assert_eq!(answer.json()["items"], json!([]), "{path}");
+            assert_eq!(reply.json()["items"], json!([]), "{path}");
         }
     }
-    // A number no clock can hold is a long time, not a panic.
+    // A huge timeout is capped and does not cause a panic.
     for seconds in ["9223372036854775807", "99999999999999999"] {
         let path = format!("{MAPS}?watch=1&timeoutSeconds={seconds}");
-        let response = cluster.open(Some(&cluster.admin()), "GET", &path, &[], "").await;
+        let response = cluster.send_streaming(Some(&cluster.admin()), "GET", &path, &[], "").await;
         assert_eq!(response.status(), 200, "{seconds}");
     }
 }
 
 #[tokio::test]
-async fn large_bodies_wait_for_room_and_small_ones_do_not() {
+async fn large_bodies_wait_for_the_budget_and_small_ones_do_not() {
     use tokio::io::AsyncWriteExt;
     let cluster = cluster().await;
     let head = format!(
@@ -488,13 +490,13 @@ async fn large_bodies_wait_for_room_and_small_ones_do_not() {
         held.push(stream);
     }
     let big = json!({"metadata": {"name": "big"}, "data": {"x": "x".repeat(100 * 1024)}});
-    // Until the eight are all known to the server, another may still find room.
+    // Until the server has received all eight requests, another one may still fit in the budget.
     let mut waited = false;
     for _ in 0..50 {
         let path = format!("{MAPS}?dryRun=All");
         let sent = cluster.admin_send("POST", &path, big.clone());
         match tokio::time::timeout(Duration::from_millis(500), sent).await {
-            Ok(answer) => assert_eq!(answer.code, 201, "{}", answer.text()),
+            Ok(response) => assert_eq!(response.code, 201, "{}", response.text()),
             Err(_) => {
                 waited = true;
                 break;
@@ -502,15 +504,15 @@ async fn large_bodies_wait_for_room_and_small_ones_do_not() {
         }
     }
     assert!(waited, "a ninth large body did not wait");
-    make(&cluster, MAPS, json!({"metadata": {"name": "small"}})).await;
+    create(&cluster, MAPS, json!({"metadata": {"name": "small"}})).await;
     drop(held);
-    make(&cluster, MAPS, big).await;
+    create(&cluster, MAPS, big).await;
 }
 
-/// A webhook may be one of the cluster's own APIs. One whose call meets it again would never end, in a process that
-/// other clusters live in.
+/// A webhook may target the cluster's own API. If that call triggers the same webhook, the recursion must
+/// end, because other clusters share the process.
 #[tokio::test]
-async fn a_webhook_that_calls_itself_hurts_nobody() {
+async fn recursive_webhook_fails_quickly() {
     let cluster = cluster().await;
     let path = "/api/v1/namespaces/default/pods/x/proxy";
     let pod = json!({"metadata": {"name": "x"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
@@ -521,31 +523,31 @@ async fn a_webhook_that_calls_itself_hurts_nobody() {
         let service = json!({"namespace": "default", "name": "kubernetes", "path": path});
         let hook = json!({"name": "own.example.com", "clientConfig": {"service": service}, "rules": [rule],
             "failurePolicy": policy, "sideEffects": "None", "admissionReviewVersions": ["v1"], "timeoutSeconds": 2});
-        let made = cluster
+        let created = cluster
             .admin_send("POST", &hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]}))
             .await;
-        assert_eq!(made.code, 201, "{}", made.text());
+        assert_eq!(created.code, 201, "{}", created.text());
         let started = std::time::Instant::now();
-        let answer = cluster.admin_send("POST", path, json!({})).await;
-        assert!(answer.code >= 400, "{kind}: {}", answer.text());
+        let response = cluster.admin_send("POST", path, json!({})).await;
+        assert!(response.code >= 400, "{kind}: {}", response.text());
         assert!(started.elapsed() < Duration::from_secs(1), "{kind}: {:?}", started.elapsed());
         cluster.admin_send("DELETE", &format!("{hooks}/own"), Value::Null).await;
     }
 }
 
-/// The same for an aggregated API whose server is the one that asks.
+/// The same applies to an APIService that points back to this API server.
 #[tokio::test]
-async fn a_server_behind_itself_hurts_nobody() {
+async fn recursive_api_service_does_not_hang() {
     let cluster = cluster().await;
     let services = "/apis/apiregistration.k8s.io/v1/apiservices";
     let service = json!({"metadata": {"name": "v1.loop.example.com"}, "spec": {"group": "loop.example.com", "version": "v1",
         "groupPriorityMinimum": 1, "versionPriority": 1, "insecureSkipTLSVerify": true,
         "service": {"namespace": "default", "name": "kubernetes"}}});
-    let made = cluster.admin_send("POST", services, service).await;
-    assert_eq!(made.code, 201, "{}", made.text());
-    // Its owner says so, whatever the server finds.
-    let said = json!({"status": {"conditions": [{"type": "Available", "status": "True"}]}});
-    let noted = cluster.admin_send("PATCH", &format!("{services}/v1.loop.example.com/status"), said).await;
+    let created = cluster.admin_send("POST", services, service).await;
+    assert_eq!(created.code, 201, "{}", created.text());
+    // The cluster's owner can set `Available` regardless of the availability check.
+    let status = json!({"status": {"conditions": [{"type": "Available", "status": "True"}]}});
+    let noted = cluster.admin_send("PATCH", &format!("{services}/v1.loop.example.com/status"), status).await;
     assert_eq!(noted.code, 200, "{}", noted.text());
     for path in
         ["/apis", "/openapi/v2", "/openapi/v3", "/apis/loop.example.com/v1", "/apis/loop.example.com/v1/x"]

@@ -1,4 +1,4 @@
-//! Lists too large to be one piece: every form says the same, and what waits to be read takes bounded room.
+//! Tests large, streamed lists: all formats return the same data, and unread responses use bounded memory.
 
 mod support;
 
@@ -6,34 +6,35 @@ use std::io::Read;
 
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use support::{Cluster, cluster};
+use support::{TestCluster, cluster};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const PARTIAL: &str = "as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 
-/// Lengths of their values in base64: on both sides of what is sent from where it is stored.
+/// Base64 lengths of the Secret values, both below and above the size at which an object is sent without
+/// copying.
 const LENGTHS: [usize; 5] = [4, 8_000, 15_996, 60_000, 1_000_000];
 
-async fn with_secrets(count: usize) -> Cluster {
+async fn with_secrets(count: usize) -> TestCluster {
     let cluster = cluster().await;
     for number in 0..count {
         let value = "QUJD".repeat(LENGTHS[number % LENGTHS.len()] / 4);
         let body = json!({"metadata": {"name": format!("s{number:03}"), "labels": {"n": "x"}},
             "data": {"x": value}});
-        let made = cluster.admin_send("POST", SECRETS, body).await;
-        assert_eq!(made.code, 201, "{}", made.text());
+        let created = cluster.admin_send("POST", SECRETS, body).await;
+        assert_eq!(created.code, 201, "{}", created.text());
     }
     cluster
 }
 
-async fn list(cluster: &Cluster, headers: &[(&str, &str)]) -> support::Answer {
-    let answer = cluster.send(Some(&cluster.admin()), "GET", SECRETS, headers, "").await;
-    assert_eq!(answer.code, 200, "{}", answer.text());
-    answer
+async fn list(cluster: &TestCluster, headers: &[(&str, &str)]) -> support::TestResponse {
+    let response = cluster.send(Some(&cluster.admin()), "GET", SECRETS, headers, "").await;
+    assert_eq!(response.code, 200, "{}", response.text());
+    response
 }
 
-/// A list in protobuf as the JSON it stands for.
+/// Decodes a protobuf list to JSON and checks its kind.
 fn decoded(body: &[u8], kind: &'static str, group: &'static str) -> Value {
     let (gvk, value) = api_wire::protobuf::decode(body, None).unwrap();
     let version = if group.is_empty() { "v1" } else { "meta.k8s.io/v1" };
@@ -48,14 +49,14 @@ fn names_and_values(list: &Value) -> Vec<(String, usize)> {
 }
 
 #[tokio::test]
-async fn every_form_says_the_same() {
+async fn all_formats_return_the_same_list() {
     let cluster = with_secrets(10).await;
     let plain = list(&cluster, &[]).await;
     assert!(plain.body.ends_with(b"]}\n") && plain.body.len() > 2_000_000);
     let json = plain.json();
-    let wanted: Vec<(String, usize)> =
+    let expected: Vec<(String, usize)> =
         (0..10).map(|number| (format!("s{number:03}"), LENGTHS[number % LENGTHS.len()])).collect();
-    assert_eq!(names_and_values(&json), wanted);
+    assert_eq!(names_and_values(&json), expected);
     assert!(
         json["metadata"]["resourceVersion"].is_string() && json["items"][0]["kind"].is_null(),
         "{}",
@@ -64,11 +65,11 @@ async fn every_form_says_the_same() {
     let one = cluster.send(Some(&cluster.admin()), "GET", &format!("{SECRETS}/s004"), &[], "").await.json();
     assert_eq!(json["items"][4]["metadata"], one["metadata"]);
 
-    let packed = list(&cluster, &[("accept-encoding", "gzip")]).await;
-    assert_eq!(packed.header("content-encoding"), "gzip");
-    let mut unpacked = Vec::new();
-    flate2::read::GzDecoder::new(&*packed.body).read_to_end(&mut unpacked).unwrap();
-    assert!(unpacked == plain.body, "the decompressed body differs from the plain body");
+    let compressed = list(&cluster, &[("accept-encoding", "gzip")]).await;
+    assert_eq!(compressed.header("content-encoding"), "gzip");
+    let mut decompressed = Vec::new();
+    flate2::read::GzDecoder::new(&*compressed.body).read_to_end(&mut decompressed).unwrap();
+    assert!(decompressed == plain.body, "the decompressed body differs from the plain body");
 
     let protobuf = list(&cluster, &[("accept", PROTOBUF)]).await;
     assert_eq!(decoded(&protobuf.body, "SecretList", "")["items"], json["items"]);
@@ -89,15 +90,15 @@ async fn every_form_says_the_same() {
 }
 
 #[tokio::test]
-async fn unread_answers_take_bounded_room() {
+async fn unread_responses_use_bounded_memory() {
     let cluster = with_secrets(110).await;
     let alone = list(&cluster, &[("accept", PROTOBUF)]).await;
     assert!(alone.body.len() > 16_000_000);
-    // Nobody reads these. As they are kept whole while there is room, the room is gone then.
+    // These responses are not read. They are buffered in full while the budget allows, so they exhaust it.
     let mut unread = Vec::new();
     for _ in 0..5 {
         let admin = cluster.admin();
-        unread.push(cluster.open(Some(&admin), "GET", SECRETS, &[("accept", PROTOBUF)], "").await);
+        unread.push(cluster.send_streaming(Some(&admin), "GET", SECRETS, &[("accept", PROTOBUF)], "").await);
     }
     let beside = list(&cluster, &[("accept", PROTOBUF)]).await;
     assert!(beside.body == alone.body, "the list differs when the budget is exhausted");
@@ -111,8 +112,9 @@ async fn unread_answers_take_bounded_room() {
     drop(unread);
     for _ in 0..100 {
         let admin = cluster.admin();
-        let answer = cluster.send(Some(&admin), "GET", SECRETS, &[("accept", "application/yaml")], "").await;
-        if answer.code == 200 {
+        let response =
+            cluster.send(Some(&admin), "GET", SECRETS, &[("accept", "application/yaml")], "").await;
+        if response.code == 200 {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
@@ -120,24 +122,24 @@ async fn unread_answers_take_bounded_room() {
     panic!("the budget was not released");
 }
 
-/// Objects are looked up while the answer is read, and are those of its revision all the same.
+/// Objects are fetched while the response is being read, but they must all be from the list's revision.
 #[tokio::test]
-async fn a_list_that_is_read_late_is_of_one_moment() {
+async fn slowly_read_list_is_a_consistent_snapshot() {
     let cluster = cluster().await;
     let create = async |name: String| {
         let body = json!({"metadata": {"name": name}, "data": {"x": "QUJD"}});
         assert_eq!(cluster.admin_send("POST", SECRETS, body).await.code, 201);
     };
-    let wanted: Vec<(String, usize)> = (0..1024).map(|number| (format!("s{number:04}"), 4)).collect();
-    for (name, _) in &wanted {
+    let expected: Vec<(String, usize)> = (0..1024).map(|number| (format!("s{number:04}"), 4)).collect();
+    for (name, _) in &expected {
         create(name.clone()).await;
     }
     let protobuf = list(&cluster, &[("accept", PROTOBUF)]).await;
-    assert_eq!(names_and_values(&decoded(&protobuf.body, "SecretList", "")), wanted);
+    assert_eq!(names_and_values(&decoded(&protobuf.body, "SecretList", "")), expected);
 
-    let unread = cluster.open(Some(&cluster.admin()), "GET", SECRETS, &[], "").await;
+    let unread = cluster.send_streaming(Some(&cluster.admin()), "GET", SECRETS, &[], "").await;
     create("s9999".to_owned()).await;
     assert_eq!(cluster.admin_send("DELETE", &format!("{SECRETS}/s1000"), json!({})).await.code, 200);
     let body = unread.into_body().collect().await.unwrap().to_bytes();
-    assert_eq!(names_and_values(&serde_json::from_slice(&body).unwrap()), wanted);
+    assert_eq!(names_and_values(&serde_json::from_slice(&body).unwrap()), expected);
 }

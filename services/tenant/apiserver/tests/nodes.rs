@@ -1,4 +1,4 @@
-//! Logs and exec as far as the kubelet's door: a kubelet of the test's own answers behind a dialer.
+//! Tests logs, exec and proxy requests against a fake kubelet behind a `NodeDialer`.
 
 mod support;
 
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use base_clock::SystemClock;
-use base_net::pki::Profile;
+use base_net::pki::CertificateProfile;
 use base_net::tls::{self, ClientAuth};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -15,24 +15,25 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use support::cluster_of;
+use support::cluster_with_pki;
 use tenant_auth::ClusterPki;
-use tenant_client::{NodeDialer, Stream};
+use tenant_client::{NodeDialer, NodeStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// Serves what it is asked for, over TLS with a certificate in the node's name.
+/// A dialer that serves a fake pod and a fake kubelet. The kubelet uses TLS with a certificate for the node's
+/// name.
 struct FakeNode {
     tls: Arc<rustls::ServerConfig>,
 }
 
 #[async_trait]
 impl NodeDialer for FakeNode {
-    async fn dial(&self, node: &str, address: SocketAddr) -> std::io::Result<Box<dyn Stream>> {
+    async fn dial(&self, node: &str, address: SocketAddr) -> std::io::Result<Box<dyn NodeStream>> {
         let (near, far) = tokio::io::duplex(64 * 1024);
         if node == "n1" && address.to_string() == "10.244.0.5:8080" {
             // A pod that serves plain HTTP.
             tokio::spawn(async move {
-                let service = service_fn(pod);
+                let service = service_fn(fake_pod);
                 let _ = hyper::server::conn::http1::Builder::new()
                     .serve_connection(TokioIo::new(far), service)
                     .await;
@@ -46,7 +47,7 @@ impl NodeDialer for FakeNode {
         tokio::spawn(async move {
             let Ok(stream) = acceptor.accept(far).await else { return };
             let authenticated = stream.get_ref().1.peer_certificates().is_some();
-            let service = service_fn(move |request| kubelet(request, authenticated));
+            let service = service_fn(move |request| fake_kubelet(request, authenticated));
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .with_upgrades()
@@ -59,13 +60,14 @@ impl NodeDialer for FakeNode {
     }
 }
 
-async fn pod(
+async fn fake_pod(
     request: http::Request<Incoming>,
 ) -> Result<http::Response<Full<Bytes>>, std::convert::Infallible> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
-    let told = parts.headers.contains_key("authorization");
-    let shown = format!("{} {} {} told={told}", parts.method, parts.uri, String::from_utf8_lossy(&body));
+    let has_authorization = parts.headers.contains_key("authorization");
+    let shown =
+        format!("{} {} {} told={has_authorization}", parts.method, parts.uri, String::from_utf8_lossy(&body));
     let mut response = http::Response::new(Full::new(Bytes::from(shown)));
     if parts.uri.path() == "/moved" {
         *response.status_mut() = http::StatusCode::FOUND;
@@ -80,7 +82,7 @@ async fn pod(
     Ok(response)
 }
 
-async fn kubelet(
+async fn fake_kubelet(
     mut request: http::Request<Incoming>,
     authenticated: bool,
 ) -> Result<http::Response<Full<Bytes>>, std::convert::Infallible> {
@@ -118,26 +120,26 @@ async fn kubelet(
     Ok(response)
 }
 
-async fn cluster_with_node() -> support::Cluster {
+async fn cluster_with_node() -> support::TestCluster {
     let pki = ClusterPki::generate().unwrap();
     let identity = pki
         .ca()
-        .issue(&Profile {
+        .issue(&CertificateProfile {
             common_name: "system:node:n1".to_owned(),
             dns_names: vec!["n1".to_owned()],
             server: true,
             lifetime: base_net::pki::YEAR,
-            ..Profile::default()
+            ..CertificateProfile::default()
         })
         .unwrap();
     let tls = tls::server(&identity, Some((pki.ca_pem(), ClientAuth::Required)), &["http/1.1"]).unwrap();
-    let cluster = cluster_of(pki, Some(Arc::new(FakeNode { tls })), SystemClock::shared()).await;
+    let cluster = cluster_with_pki(pki, Some(Arc::new(FakeNode { tls })), SystemClock::shared()).await;
     let node = json!({
         "metadata": {"name": "n1"},
         "status": {"addresses": [{"type": "InternalIP", "address": "172.31.240.2"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}},
     });
-    let made = cluster.admin_send("POST", "/api/v1/nodes", node.clone()).await;
-    assert_eq!(made.code, 201, "{}", made.text());
+    let created = cluster.admin_send("POST", "/api/v1/nodes", node.clone()).await;
+    assert_eq!(created.code, 201, "{}", created.text());
     let reported =
         cluster.admin_send("PATCH", "/api/v1/nodes/n1/status", json!({"status": node["status"]})).await;
     assert_eq!(reported.code, 200, "{}", reported.text());
@@ -155,8 +157,8 @@ async fn cluster_with_node() -> support::Cluster {
         if !node.is_empty() {
             pod["spec"]["nodeName"] = node.into();
         }
-        let made = cluster.admin_send("POST", "/api/v1/namespaces/default/pods", pod).await;
-        assert_eq!(made.code, 201, "{}", made.text());
+        let created = cluster.admin_send("POST", "/api/v1/namespaces/default/pods", pod).await;
+        assert_eq!(created.code, 201, "{}", created.text());
     }
     cluster
 }
@@ -164,7 +166,7 @@ async fn cluster_with_node() -> support::Cluster {
 #[tokio::test]
 async fn logs_come_from_the_pods_node() {
     let cluster = cluster_with_node().await;
-    for (path, code, wanted) in [
+    for (path, code, expected) in [
         ("web/log", 200, "/containerLogs/default/web/c authenticated=true\n"),
         (
             "web/log?tailLines=5&container=c",
@@ -178,10 +180,10 @@ async fn logs_come_from_the_pods_node() {
         ("gone/log", 404, "pods \\\"gone\\\" not found"),
         ("web/exec?command=ls&stdout=1", 400, "Upgrade request required"),
     ] {
-        let answer =
+        let response =
             cluster.admin_send("GET", &format!("/api/v1/namespaces/default/pods/{path}"), Value::Null).await;
-        assert_eq!(answer.code, code, "{path}: {}", answer.text());
-        assert!(answer.text().contains(wanted), "{path}: {}", answer.text());
+        assert_eq!(response.code, code, "{path}: {}", response.text());
+        assert!(response.text().contains(expected), "{path}: {}", response.text());
     }
 }
 
@@ -196,7 +198,7 @@ async fn exec_is_a_tunnel_to_the_kubelet() {
         ("sec-websocket-version", "13"),
         ("sec-websocket-protocol", "v5.channel.k8s.io"),
     ];
-    let response = cluster.open(Some(&cluster.admin()), "GET", path, &websocket, "").await;
+    let response = cluster.send_streaming(Some(&cluster.admin()), "GET", path, &websocket, "").await;
     assert_eq!(response.status(), 101);
     assert_eq!(response.headers()["sec-websocket-protocol"], "v5.channel.k8s.io");
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
@@ -205,11 +207,12 @@ async fn exec_is_a_tunnel_to_the_kubelet() {
     stream.read_to_end(&mut echoed).await.unwrap();
     assert_eq!(echoed, b"hello");
 
-    // What the client upgrades to is the kubelet's to know, as long as it is a thing kubelets know.
+    // Upgrades are passed to the kubelet only for protocols that kubelets support.
     for (upgrade, code) in [("SPDY/3.1", 101), ("h2c", 400)] {
         let headers = [("connection", "Upgrade"), ("upgrade", upgrade)];
-        let answer = cluster.open(Some(&cluster.admin()), "POST", path, &headers, "").await;
-        assert_eq!(answer.status(), code, "{upgrade}");
+        let upgrade_response =
+            cluster.send_streaming(Some(&cluster.admin()), "POST", path, &headers, "").await;
+        assert_eq!(upgrade_response.status(), code, "{upgrade}");
     }
 }
 
@@ -224,7 +227,7 @@ async fn logs_come_over_websocket_too() {
         ("sec-websocket-protocol", "binary.k8s.io"),
     ];
     let path = "/api/v1/namespaces/default/pods/web/log";
-    let response = cluster.open(Some(&cluster.admin()), "GET", path, &websocket, "").await;
+    let response = cluster.send_streaming(Some(&cluster.admin()), "GET", path, &websocket, "").await;
     assert_eq!(response.status(), 101);
     assert_eq!(response.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     assert_eq!(response.headers()["sec-websocket-protocol"], "binary.k8s.io");
@@ -247,8 +250,8 @@ async fn pods_services_and_nodes_are_proxied_to() {
     assert_eq!(patched.code, 200, "{}", patched.text());
     for name in ["web", "empty"] {
         let service = json!({"metadata": {"name": name}, "spec": {"ports": [{"name": "http", "port": 80, "targetPort": 8080}]}});
-        let made = admin("POST", "/api/v1/namespaces/default/services", service).await;
-        assert_eq!(made.code, 201, "{}", made.text());
+        let created = admin("POST", "/api/v1/namespaces/default/services", service).await;
+        assert_eq!(created.code, 201, "{}", created.text());
     }
     let slice = json!({
         "metadata": {"name": "web-1", "labels": {"kubernetes.io/service-name": "web"}},
@@ -256,10 +259,10 @@ async fn pods_services_and_nodes_are_proxied_to() {
         "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}],
         "endpoints": [{"addresses": ["10.244.0.5"], "nodeName": "n1", "conditions": {"ready": true}}],
     });
-    let made = admin("POST", "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", slice).await;
-    assert_eq!(made.code, 201, "{}", made.text());
+    let created = admin("POST", "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", slice).await;
+    assert_eq!(created.code, 201, "{}", created.text());
 
-    for (method, path, code, wanted) in [
+    for (method, path, code, expected) in [
         ("GET", "/api/v1/namespaces/default/pods/web:8080/proxy/a/b?q=1", 200, "GET /a/b?q=1  told=false"),
         ("POST", "/api/v1/namespaces/default/pods/web:8080/proxy/", 200, "POST / {} told=false"),
         ("OPTIONS", "/api/v1/namespaces/default/pods/web:8080/proxy?q=1", 200, "OPTIONS /?q=1"),
@@ -289,13 +292,13 @@ async fn pods_services_and_nodes_are_proxied_to() {
         ("GET", "/api/v1/namespaces/default/pods/ftp:web:1/proxy/", 400, "invalid pod request"),
     ] {
         let body = if method == "POST" { json!({}) } else { Value::Null };
-        let answer = cluster.admin_send(method, path, body).await;
-        assert_eq!(answer.code, code, "{path}: {}", answer.text());
-        assert!(answer.text().contains(wanted), "{path}: {}", answer.text());
+        let response = cluster.admin_send(method, path, body).await;
+        assert_eq!(response.code, code, "{path}: {}", response.text());
+        assert!(response.text().contains(expected), "{path}: {}", response.text());
         match code {
-            301 => assert_eq!(answer.header("location"), format!("{path}/")),
+            301 => assert_eq!(response.header("location"), format!("{path}/")),
             302 => {
-                assert_eq!(answer.header("location"), "/api/v1/namespaces/default/services/web/proxy/there")
+                assert_eq!(response.header("location"), "/api/v1/namespaces/default/services/web/proxy/there")
             }
             _ => {}
         }

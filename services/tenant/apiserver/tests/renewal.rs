@@ -1,4 +1,5 @@
-//! A cluster that an earlier version made gets the roles of today once it is led.
+//! Checks that the leader reconciles the default RBAC objects and APIServices of a cluster created by an
+//! earlier version.
 
 mod support;
 
@@ -6,16 +7,16 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use store_mvcc::Term;
-use support::Cluster;
+use support::TestCluster;
 
 const GROUP: &str = "/apis/rbac.authorization.k8s.io/v1";
 
-async fn read(cluster: &Cluster, path: &str) -> Value {
+async fn read(cluster: &TestCluster, path: &str) -> Value {
     cluster.admin_send("GET", &format!("{GROUP}/{path}"), Value::Null).await.json()
 }
 
-/// Everything of RBAC by its resource version.
-async fn versions(cluster: &Cluster) -> BTreeMap<String, String> {
+/// Returns the resource version of every RBAC object.
+async fn versions(cluster: &TestCluster) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     for resource in ["clusterroles", "clusterrolebindings", "roles", "rolebindings"] {
         for item in read(cluster, resource).await["items"].as_array().unwrap() {
@@ -28,14 +29,14 @@ async fn versions(cluster: &Cluster) -> BTreeMap<String, String> {
 }
 
 #[tokio::test]
-async fn an_older_clusters_roles_become_todays() {
+async fn default_rbac_is_reconciled() {
     let cluster = support::cluster().await;
-    let term: Term = cluster.plane.registry().leading().unwrap();
+    let term: Term = cluster.plane.registry().leader_term().unwrap();
     let fresh = versions(&cluster).await;
-    tenant_apiserver::renew_roles(cluster.plane.clone(), term).await;
+    tenant_apiserver::reconcile_rbac(cluster.plane.clone(), term).await;
     assert_eq!(versions(&cluster).await, fresh, "a new cluster must not be modified");
 
-    // What the first version granted every node.
+    // The permissions that the first version granted to every node.
     let rule = |group: &str, resources: Value| json!({"apiGroups": [group], "resources": resources, "verbs": ["get", "list", "watch"]});
     let wide = json!([
         rule("", json!(["endpoints", "namespaces", "nodes", "pods", "services"])),
@@ -61,23 +62,23 @@ async fn an_older_clusters_roles_become_todays() {
         ("DELETE", "clusterrolebindings/roadstead:node-agent", Value::Null),
     ];
     for (method, path, body) in steps {
-        let answer = cluster.admin_send(method, &format!("{GROUP}/{path}"), body).await;
-        assert_eq!(answer.code, 200, "{method} {path}: {}", answer.text());
+        let response = cluster.admin_send(method, &format!("{GROUP}/{path}"), body).await;
+        assert_eq!(response.code, 200, "{method} {path}: {}", response.text());
     }
     let other = json!({"metadata": {"name": "roadstead:node-agent"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": "system:nodes"}]});
-    let answer = cluster.admin_send("POST", &format!("{GROUP}/clusterrolebindings"), other).await;
-    assert_eq!(answer.code, 201, "{}", answer.text());
+    let response = cluster.admin_send("POST", &format!("{GROUP}/clusterrolebindings"), other).await;
+    assert_eq!(response.code, 201, "{}", response.text());
 
-    // Nobody writes for a term that is over.
-    let old = tenant_apiserver::renew_roles(cluster.plane.clone(), Term(term.0 + 1));
+    // Writes fenced to a different term are rejected.
+    let old = tenant_apiserver::reconcile_rbac(cluster.plane.clone(), Term(term.0 + 1));
     let waited = tokio::time::timeout(std::time::Duration::from_millis(300), old).await;
     assert!(waited.is_err(), "reconciliation must retry until it is canceled");
     assert_eq!(read(&cluster, "clusterroles/roadstead:node-agent").await["rules"], wide);
 
-    // As the leader's loops do it: on a task of its own.
-    tokio::spawn(tenant_apiserver::renew_roles(cluster.plane.clone(), term)).await.unwrap();
+    // Run it in a separate task, as the leader does.
+    tokio::spawn(tenant_apiserver::reconcile_rbac(cluster.plane.clone(), term)).await.unwrap();
     let agent = read(&cluster, "clusterroles/roadstead:node-agent").await;
     let impersonates = json!([{"apiGroups": [""], "resources": ["users"],
         "resourceNames": ["system:kube-proxy"], "verbs": ["impersonate"]}]);
@@ -90,48 +91,48 @@ async fn an_older_clusters_roles_become_todays() {
     );
     let dns = read(&cluster, "clusterroles/system:kube-dns").await;
     assert_eq!(dns["rules"], json!([mine]), "a role with autoupdate=false must not be modified");
-    for (path, wanted) in [
+    for (path, expected) in [
         ("clusterrolebindings/system:discovery", "system:discovery"),
         ("clusterrolebindings/roadstead:node-agent", "roadstead:node-agent"),
         ("clusterrolebindings/kubeadm:cluster-admins", ""),
     ] {
         let binding = read(&cluster, path).await;
-        assert_eq!(binding["roleRef"]["name"].as_str().unwrap_or_default(), wanted, "{path}");
+        assert_eq!(binding["roleRef"]["name"].as_str().unwrap_or_default(), expected, "{path}");
     }
     let role = read(&cluster, "namespaces/kube-public/roles/roadstead:cluster-info").await;
     assert_eq!(role["rules"][0]["verbs"], json!(["create"]));
 
-    let renewed = versions(&cluster).await;
-    tenant_apiserver::renew_roles(cluster.plane.clone(), term).await;
-    assert_eq!(versions(&cluster).await, renewed, "reconciliation must be idempotent");
+    let reconciled = versions(&cluster).await;
+    tenant_apiserver::reconcile_rbac(cluster.plane.clone(), term).await;
+    assert_eq!(versions(&cluster).await, reconciled, "reconciliation must be idempotent");
 }
 
 #[tokio::test]
-async fn an_older_clusters_api_services_become_todays() {
+async fn default_api_services_are_reconciled() {
     const ALL: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
     const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
     let cluster = support::cluster().await;
     let read = async |name: &str| cluster.admin_send("GET", &format!("{ALL}/{name}"), Value::Null).await;
     let other = json!({"spec": {"versionPriority": 7}});
-    let gone = json!({"metadata": {"name": "v1beta9.apps", "labels": {MANAGED: "onstart"}},
+    let obsolete = json!({"metadata": {"name": "v1beta9.apps", "labels": {MANAGED: "onstart"}},
         "spec": {"group": "apps", "version": "v1beta9", "groupPriorityMinimum": 1, "versionPriority": 1}});
     for (method, path, body) in [
         ("PATCH", "/v1.apps", other.clone()),
         ("PATCH", "/v1.policy", json!({"metadata": {"labels": {MANAGED: null}}, "spec": other["spec"]})),
         ("DELETE", "/v1.batch", Value::Null),
-        ("POST", "", gone),
+        ("POST", "", obsolete),
     ] {
-        let answer = cluster.admin_send(method, &format!("{ALL}{path}"), body).await;
-        assert!(matches!(answer.code, 200 | 201), "{method} {path}: {}", answer.text());
+        let response = cluster.admin_send(method, &format!("{ALL}{path}"), body).await;
+        assert!(matches!(response.code, 200 | 201), "{method} {path}: {}", response.text());
     }
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
-    let mended = async {
-        // The last that is done.
+    let reconciled = async {
+        // Deleting obsolete APIServices is the last step.
         while read("v1beta9.apps").await.code != 404 {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(20), mended)
+    tokio::time::timeout(std::time::Duration::from_secs(20), reconciled)
         .await
         .expect("the APIService of a version that is no longer served is deleted");
     assert_eq!(read("v1.apps").await.json()["spec"]["versionPriority"], 15);

@@ -1,11 +1,12 @@
-//! From what a request carries to who sent it.
+//! Authenticates a request from its credentials.
 //!
-//! In order: a front proxy's word (only with a certificate of the front-proxy authority), a client
-//! certificate, a bearer token, nobody. The first that succeeds decides; a bearer token that fails is a
-//! 401 and never falls back to anonymous. Impersonation comes last and is authorized like any request.
+//! The methods are tried in order: front proxy headers (only with a certificate from the front-proxy CA), a
+//! client certificate, a bearer token, and anonymous. The first that succeeds decides. An invalid bearer
+//! token results in a 401 and never falls back to anonymous. Impersonation is applied last and is authorized
+//! like any request.
 //!
-//! TLS has already verified that certificates chain to one of the two authorities, are in their time and
-//! are meant for clients; what is left is to see which authority it was and whom they name.
+//! TLS has already verified that the certificate chains to one of the two CAs, is within its validity period
+//! and is a client certificate. This module only determines which CA signed it and which user it names.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -19,86 +20,92 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
-use store_mvcc::{Key, Revision, Space};
-use tenant_client::{Access, Authorizer, Target, UserInfo};
+use store_mvcc::{KeySpace, Revision, StoreKey};
+use tenant_client::{AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::authority::require;
+use crate::authorizer::require;
 use crate::bootstrap_token;
 use crate::legacy_token::{self, LegacyTokenUse};
-use crate::person_token;
 use crate::pki::{ClusterPki, PkiEntryError};
-use crate::revocations::{Revocation, Revocations};
+use crate::revocations::{RevocationList, UserRevocation};
 use crate::stored;
-use crate::token::{Claims, ISSUER, Reference, TokenError, TokenKeys};
+use crate::token::{ISSUER, ObjectRef, TokenClaims, TokenError, TokenKeys};
+use crate::user_token;
 
-/// What a request carries.
+/// The credentials of a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Credentials<'a> {
-    /// The client's chain as TLS verified it, leaf first; empty without a client certificate.
+pub struct RequestCredentials<'a> {
+    /// The client's certificate chain as verified by TLS, leaf first. Empty if there is no client
+    /// certificate.
     pub peer_certificates: &'a [CertificateDer<'a>],
     pub headers: &'a HeaderMap,
 }
 
-/// Who sent a request.
+/// The result of authenticating a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
-    /// Whom the request acts as.
+pub struct RequestIdentity {
+    /// The effective user, after impersonation.
     pub user: UserInfo,
-    /// Who it really is, when it impersonates; for audit.
+    /// The authenticated user, if the request impersonates another. Used for audit.
     pub impersonator: Option<UserInfo>,
 }
 
-/// Why a request goes no further.
+/// The reason why authentication failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum Refusal {
-    /// 401. The reason is for the log: a client hears `Unauthorized`.
+pub enum AuthenticationError {
+    /// Invalid credentials (401). The reason is only for the log; the client receives `Unauthorized`.
     #[error("unauthorized: {0}")]
     Unauthorized(String),
-    /// An impersonation that is not allowed, or makes no sense.
+    /// The impersonation is forbidden or malformed.
     #[error("{0}")]
     Impersonation(Box<Status>),
 }
 
-impl Refusal {
-    /// What the client is sent.
+impl AuthenticationError {
+    /// Returns the status to send to the client.
     pub fn to_status(&self) -> Status {
         match self {
-            Refusal::Unauthorized(_) => Status::unauthorized(),
-            Refusal::Impersonation(status) => status.as_ref().clone(),
+            AuthenticationError::Unauthorized(_) => Status::unauthorized(),
+            AuthenticationError::Impersonation(status) => status.as_ref().clone(),
         }
     }
 }
 
-/// Tokens whose signature and bindings were found good, at most. A token is checked by its pods many
-/// times a minute and costs a signature verification each time; forgetting one costs only that.
-const REMEMBERED_TOKENS: usize = 512;
+/// Maximum cached verified tokens. Pods use their tokens many times a minute, and each uncached use costs a
+/// signature verification. Eviction costs only that verification.
+const MAX_CACHED_TOKENS: usize = 512;
 
-/// What was deleted counts as gone only this much later, for clocks that differ (upstream's leeway).
+/// A token stays valid this long after the `deletionTimestamp` of its bound object, to allow for clock skew.
+/// The value is upstream's.
 const DELETION_LEEWAY_SECONDS: i64 = 60;
 
 /// See [`base_net::pki::BACKDATE`].
 pub(crate) const BACKDATE_SECONDS: i64 = base_net::pki::BACKDATE.as_secs().cast_signed();
 
 /// Authenticates requests to one cluster.
+///
+/// It supports client certificates, front proxy headers, service account tokens (bound and legacy), bootstrap
+/// tokens, user tokens and impersonation. All lookups read the in-memory key space. Verified service account
+/// tokens are cached, and checked again when an object that they are bound to changes.
 pub struct Authenticator {
-    space: Arc<Space>,
+    key_space: Arc<KeySpace>,
     clock: SharedClock,
     keys: TokenKeys,
-    /// Subject of the front-proxy authority, DER.
+    /// The DER-encoded subject of the front-proxy CA.
     front_proxy_subject: Vec<u8>,
-    remembered: Mutex<HashMap<[u8; 32], Remembered>>,
-    revocations: Revocations,
+    token_cache: Mutex<HashMap<[u8; 32], CachedToken>>,
+    revocations: RevocationList,
     legacy_token_use: OnceLock<Box<dyn Fn(LegacyTokenUse) + Send + Sync>>,
 }
 
-/// A token that was good, and what that rested on.
+/// A verified token, and the state that its validity depends on.
 #[derive(Debug, Clone)]
-struct Remembered {
-    claims: Arc<Claims>,
-    /// Entries that were looked at, as they were.
-    seen: Vec<(Key, Revision)>,
-    /// When one of them, being deleted, counts as gone.
+struct CachedToken {
+    claims: Arc<TokenClaims>,
+    /// The keys and revisions of the objects that the token is bound to.
+    bound_revisions: Vec<(StoreKey, Revision)>,
+    /// The time at which the token becomes invalid because one of those objects is being deleted.
     until: Option<Timestamp>,
 }
 
@@ -109,121 +116,142 @@ impl std::fmt::Debug for Authenticator {
 }
 
 impl Authenticator {
-    /// Over the cluster's key space, in which accounts, pods and bootstrap tokens are looked up.
+    /// Creates an authenticator that looks up service accounts, pods and bootstrap tokens in `key_space`.
+    ///
+    /// # Errors
+    /// Fails if the certificate of the front-proxy CA cannot be parsed.
     pub fn new(
         pki: &ClusterPki,
-        space: Arc<Space>,
+        key_space: Arc<KeySpace>,
         clock: SharedClock,
     ) -> Result<Authenticator, PkiEntryError> {
-        let what = "front-proxy CA";
-        let der = pki.front_proxy_ca().cert_der().map_err(|cause| PkiEntryError::Pki { what, cause })?;
-        let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| PkiEntryError::NotText(what))?;
+        let name = "front-proxy CA";
+        let der =
+            pki.front_proxy_ca().cert_der().map_err(|cause| PkiEntryError::Pki { item: name, cause })?;
+        let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| PkiEntryError::NotText(name))?;
         Ok(Authenticator {
-            space,
+            key_space,
             clock,
             keys: pki.issuer().keys().clone(),
             front_proxy_subject: certificate.subject().as_raw().to_vec(),
-            remembered: Mutex::default(),
-            revocations: Revocations::default(),
+            token_cache: Mutex::default(),
+            revocations: RevocationList::default(),
             legacy_token_use: OnceLock::new(),
         })
     }
 
-    /// Names, once, who records the use of legacy tokens. Requests wait while `record` runs.
+    /// Sets the callback that records the use of legacy tokens. Only the first call has an effect. `record`
+    /// runs on the request path, so it must be fast.
     pub fn on_legacy_token_use(&self, record: impl Fn(LegacyTokenUse) + Send + Sync + 'static) {
         self.legacy_token_use.get_or_init(|| Box::new(record));
     }
 
-    /// Refuses these from now on, and what was refused before no more.
-    pub fn revoke(&self, all: impl IntoIterator<Item = Revocation>) {
+    /// Replaces the set of revocations. Credentials that only the previous set revoked become valid again.
+    pub fn revoke(&self, all: impl IntoIterator<Item = UserRevocation>) {
         self.revocations.replace(all);
     }
 
-    /// Who sent the request, impersonation included; `authorizer` is asked whether it may impersonate.
+    /// Authenticates a request and applies its impersonation headers.
+    ///
+    /// A request without credentials authenticates as `system:anonymous`. `authorizer` decides whether the
+    /// user may impersonate.
+    ///
+    /// # Errors
+    /// `Unauthorized` (401) for an invalid token or revoked credentials. `Impersonation` for forbidden (403)
+    /// or malformed (400) impersonation.
     pub fn authenticate(
         &self,
-        credentials: &Credentials<'_>,
+        credentials: &RequestCredentials<'_>,
         authorizer: &dyn Authorizer,
-    ) -> Result<Identity, Refusal> {
-        let user = self.sender(credentials)?;
-        match impersonated(credentials.headers, &user, authorizer) {
-            Ok(None) => Ok(Identity { user, impersonator: None }),
-            Ok(Some(other)) => Ok(Identity { user: other, impersonator: Some(user) }),
-            Err(status) => Err(Refusal::Impersonation(Box::new(status))),
+    ) -> Result<RequestIdentity, AuthenticationError> {
+        let user = self.authenticate_sender(credentials)?;
+        match impersonate(credentials.headers, &user, authorizer) {
+            Ok(None) => Ok(RequestIdentity { user, impersonator: None }),
+            Ok(Some(other)) => Ok(RequestIdentity { user: other, impersonator: Some(user) }),
+            Err(status) => Err(AuthenticationError::Impersonation(Box::new(status))),
         }
     }
 
-    /// Who a bearer token belongs to, and the audiences it shares with `audiences` (empty: the API
-    /// server's own). This is TokenReview's question too.
+    /// Authenticates a bearer token, for a request or a TokenReview.
+    ///
+    /// Returns the user and the audiences that the token has in common with `audiences`. An empty list means
+    /// the API server's own audience.
+    ///
+    /// # Errors
+    /// [`TokenError::Foreign`] if no issuer of this cluster recognizes the token. Another [`TokenError`] if
+    /// the token is expired, revoked or otherwise invalid.
     pub fn authenticate_token(
         &self,
         token: &str,
         audiences: &[String],
     ) -> Result<(UserInfo, Vec<String>), TokenError> {
         let own = [ISSUER.to_owned()];
-        let wanted = if audiences.is_empty() { &own } else { audiences };
+        let accepted_audiences = if audiences.is_empty() { &own } else { audiences };
         let now = self.clock.now();
         if bootstrap_token::split(token).is_some() {
-            // Bootstrap tokens speak to the API server alone.
-            if !wanted.contains(&own[0]) {
+            // Bootstrap tokens are valid only for the API server's audience.
+            if !accepted_audiences.contains(&own[0]) {
                 return Err(TokenError::Foreign);
             }
             let mut user =
-                bootstrap_token::authenticate(&self.space, token, now).ok_or(TokenError::Foreign)?;
+                bootstrap_token::authenticate(&self.key_space, token, now).ok_or(TokenError::Foreign)?;
             user.groups.push(UserInfo::AUTHENTICATED.to_owned());
             return Ok((user, own.to_vec()));
         }
-        // People's tokens speak to the API server alone, too.
-        if wanted.contains(&own[0]) {
-            match person_token::authenticate(&self.keys, token, now) {
+        // User tokens are also valid only for the API server's audience.
+        if accepted_audiences.contains(&own[0]) {
+            match user_token::authenticate(&self.keys, token, now) {
                 Err(TokenError::Foreign) => {}
-                Ok((user, issued)) if self.revocations.refuses(&user.name, issued) => {
+                Ok((user, issued)) if self.revocations.is_revoked(&user.name, issued) => {
                     return Err(TokenError::Invalid(format!("the token of {} is revoked", user.name)));
                 }
                 decided => return decided.map(|(user, _)| (user, own.to_vec())),
             }
         }
-        let claims = match self.verified(token, now) {
-            Err(TokenError::Foreign) if wanted.contains(&own[0]) => {
+        let claims = match self.verify_cached(token, now) {
+            Err(TokenError::Foreign) if accepted_audiences.contains(&own[0]) => {
                 let record = |used| {
                     if let Some(record) = self.legacy_token_use.get() {
                         record(used);
                     }
                 };
-                let user = legacy_token::authenticate(&self.keys, &self.space, token, now, record)?;
+                let user = legacy_token::authenticate(&self.keys, &self.key_space, token, now, record)?;
                 return Ok((user, own.to_vec()));
             }
             verified => verified?,
         };
-        let shared = claims.check(now, wanted)?;
+        let shared = claims.check(now, accepted_audiences)?;
         Ok((service_account(&claims), shared))
     }
 
-    fn sender(&self, credentials: &Credentials<'_>) -> Result<UserInfo, Refusal> {
-        let unauthorized = |why: &str| Refusal::Unauthorized(why.to_owned());
+    fn authenticate_sender(
+        &self,
+        credentials: &RequestCredentials<'_>,
+    ) -> Result<UserInfo, AuthenticationError> {
+        let unauthorized = |reason: &str| AuthenticationError::Unauthorized(reason.to_owned());
         if let Some(leaf) = credentials.peer_certificates.first() {
             let (_, certificate) = X509Certificate::from_der(leaf)
                 .map_err(|_| unauthorized("failed to parse client certificate"))?;
             if certificate.issuer().as_raw() == self.front_proxy_subject {
-                if let Some(user) = front_proxied(credentials.headers) {
-                    return Ok(authenticated(user));
+                if let Some(user) = user_from_front_proxy(credentials.headers) {
+                    return Ok(with_authenticated_group(user));
                 }
-            } else if let Some(user) = certified(&certificate, leaf) {
+            } else if let Some(user) = user_from_certificate(&certificate, leaf) {
                 let issued = certificate.validity().not_before.timestamp() + BACKDATE_SECONDS;
-                if self.revocations.refuses(&user.name, issued) {
-                    return Err(Refusal::Unauthorized(format!(
+                if self.revocations.is_revoked(&user.name, issued) {
+                    return Err(AuthenticationError::Unauthorized(format!(
                         "the certificate of {} is revoked",
                         user.name
                     )));
                 }
-                return Ok(authenticated(user));
+                return Ok(with_authenticated_group(user));
             }
         }
-        match bearer(credentials.headers) {
+        match bearer_token(credentials.headers) {
             Some(token) => match self.authenticate_token(&token, &[]) {
                 Ok((user, _)) => Ok(user),
                 Err(TokenError::Foreign) => Err(unauthorized("invalid bearer token")),
-                Err(other) => Err(Refusal::Unauthorized(other.to_string())),
+                Err(other) => Err(AuthenticationError::Unauthorized(other.to_string())),
             },
             None => Ok(UserInfo {
                 name: "system:anonymous".to_owned(),
@@ -233,99 +261,104 @@ impl Authenticator {
         }
     }
 
-    /// Claims of a token that is signed by us and whose bindings still hold.
-    fn verified(&self, token: &str, now: Timestamp) -> Result<Arc<Claims>, TokenError> {
+    /// Returns the claims of a token that this cluster signed and whose bound objects still exist.
+    fn verify_cached(&self, token: &str, now: Timestamp) -> Result<Arc<TokenClaims>, TokenError> {
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        let known = self.remembered.lock().get(&hash).cloned();
+        let known = self.token_cache.lock().get(&hash).cloned();
         if let Some(known) = &known {
-            let unchanged = |(key, revision): &(Key, Revision)| {
-                self.space.get(key).is_some_and(|entry| entry.modified == *revision)
+            let unchanged = |(key, revision): &(StoreKey, Revision)| {
+                self.key_space.get(key).is_some_and(|entry| entry.modified == *revision)
             };
-            if known.until.is_none_or(|until| now < until) && known.seen.iter().all(unchanged) {
+            if known.until.is_none_or(|until| now < until) && known.bound_revisions.iter().all(unchanged) {
                 return Ok(known.claims.clone());
             }
         }
-        // The signature of a known token needn't be verified again, only what it is bound to.
+        // For a cached token, skip the signature and check only the bound objects again.
         let claims = match known {
             Some(known) => known.claims,
             None => Arc::new(self.keys.verify(token)?),
         };
-        let (seen, until) = self.check_bindings(&claims, now)?;
-        let mut remembered = self.remembered.lock();
-        if remembered.len() >= REMEMBERED_TOKENS {
-            remembered.clear();
+        let (bound_revisions, until) = self.check_bindings(&claims, now)?;
+        let mut token_cache = self.token_cache.lock();
+        if token_cache.len() >= MAX_CACHED_TOKENS {
+            token_cache.clear();
         }
-        remembered.insert(hash, Remembered { claims: claims.clone(), seen, until });
+        token_cache.insert(hash, CachedToken { claims: claims.clone(), bound_revisions, until });
         Ok(claims)
     }
 
-    /// The account and what the token is bound to exist, with the uids the token names.
+    /// Checks that the service account and the bound objects exist and have the UIDs in the token.
     #[allow(clippy::type_complexity)]
     fn check_bindings(
         &self,
-        claims: &Claims,
+        claims: &TokenClaims,
         now: Timestamp,
-    ) -> Result<(Vec<(Key, Revision)>, Option<Timestamp>), TokenError> {
-        let mut seen = Vec::new();
+    ) -> Result<(Vec<(StoreKey, Revision)>, Option<Timestamp>), TokenError> {
+        let mut bound_revisions = Vec::new();
         let mut until: Option<Timestamp> = None;
-        let mut check = |what: &str, key: Key, wanted: &Reference| {
+        let mut check = |kind: &str, key: StoreKey, expected: &ObjectRef| {
             let invalidated = || TokenError::Invalid("service account token has been invalidated".to_owned());
-            let found = stored::find(&self.space, &key).ok_or_else(invalidated)?;
-            if found.uid != wanted.uid {
+            let found = stored::find(&self.key_space, &key).ok_or_else(invalidated)?;
+            if found.uid != expected.uid {
                 return Err(TokenError::Invalid(format!(
-                    "{what} UID ({}) does not match claim ({})",
-                    found.uid, wanted.uid
+                    "{kind} UID ({}) does not match claim ({})",
+                    found.uid, expected.uid
                 )));
             }
             if let Some(since) = found.deleting_since {
-                let gone = since
+                let invalid_at = since
                     .checked_add(jiff::SignedDuration::from_secs(DELETION_LEEWAY_SECONDS))
                     .unwrap_or(Timestamp::MAX);
-                if gone <= now {
+                if invalid_at <= now {
                     return Err(invalidated());
                 }
-                until = Some(until.map_or(gone, |other| other.min(gone)));
+                until = Some(until.map_or(invalid_at, |other| other.min(invalid_at)));
             }
-            seen.push((key, found.entry.modified));
+            bound_revisions.push((key, found.entry.modified));
             Ok(())
         };
-        let about = &claims.kubernetes;
-        let account = &about.serviceaccount;
-        check("service account", stored::key("serviceaccounts", &about.namespace, &account.name), account)?;
-        if let Some(secret) = &about.secret {
-            check("secret", stored::key("secrets", &about.namespace, &secret.name), secret)?;
+        let kubernetes = &claims.kubernetes;
+        let account = &kubernetes.serviceaccount;
+        check(
+            "service account",
+            stored::key("serviceaccounts", &kubernetes.namespace, &account.name),
+            account,
+        )?;
+        if let Some(secret) = &kubernetes.secret {
+            check("secret", stored::key("secrets", &kubernetes.namespace, &secret.name), secret)?;
         }
-        if let Some(pod) = &about.pod {
-            check("pod", stored::key("pods", &about.namespace, &pod.name), pod)?;
-        } else if let Some(node) = &about.node {
-            // With a pod the node is a mere remark; without one the token is bound to it.
+        if let Some(pod) = &kubernetes.pod {
+            check("pod", stored::key("pods", &kubernetes.namespace, &pod.name), pod)?;
+        } else if let Some(node) = &kubernetes.node {
+            // In a pod-bound token the node is only informational. Without a pod, the token is bound to the
+            // node.
             check("node", stored::key("nodes", "", &node.name), node)?;
         }
-        Ok((seen, until))
+        Ok((bound_revisions, until))
     }
 }
 
-fn authenticated(mut user: UserInfo) -> UserInfo {
-    if user.name != "system:anonymous" && !user.is_in(UserInfo::AUTHENTICATED) {
+fn with_authenticated_group(mut user: UserInfo) -> UserInfo {
+    if user.name != "system:anonymous" && !user.is_in_group(UserInfo::AUTHENTICATED) {
         user.groups.push(UserInfo::AUTHENTICATED.to_owned());
     }
     user
 }
 
-fn service_account(claims: &Claims) -> UserInfo {
-    let about = &claims.kubernetes;
-    let mut user = UserInfo::service_account(&about.namespace, &about.serviceaccount.name);
-    user.uid = about.serviceaccount.uid.clone();
+fn service_account(claims: &TokenClaims) -> UserInfo {
+    let kubernetes = &claims.kubernetes;
+    let mut user = UserInfo::service_account(&kubernetes.namespace, &kubernetes.serviceaccount.name);
+    user.uid = kubernetes.serviceaccount.uid.clone();
     let mut extra = |key: &str, value: &str| {
         if !value.is_empty() {
             user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value.to_owned()]);
         }
     };
-    if let Some(pod) = &about.pod {
+    if let Some(pod) = &kubernetes.pod {
         extra("pod-name", &pod.name);
         extra("pod-uid", &pod.uid);
     }
-    if let Some(node) = &about.node {
+    if let Some(node) = &kubernetes.node {
         extra("node-name", &node.name);
         extra("node-uid", &node.uid);
     }
@@ -335,8 +368,9 @@ fn service_account(claims: &Claims) -> UserInfo {
     user
 }
 
-/// CN is the user, each O a group. A certificate without a CN names nobody.
-pub(crate) fn certified(certificate: &X509Certificate<'_>, der: &[u8]) -> Option<UserInfo> {
+/// Returns the user that a certificate names: the CN is the user name and each O is a group. Returns `None`
+/// if there is no CN or it is not a client certificate.
+pub(crate) fn user_from_certificate(certificate: &X509Certificate<'_>, der: &[u8]) -> Option<UserInfo> {
     if let Ok(Some(usage)) = certificate.extended_key_usage()
         && !usage.value.client_auth
         && !usage.value.any
@@ -351,45 +385,46 @@ pub(crate) fn certified(certificate: &X509Certificate<'_>, der: &[u8]) -> Option
     Some(UserInfo { name: name.to_owned(), uid: String::new(), groups, extra })
 }
 
-/// What an aggregating proxy says about the user it has authenticated.
-fn front_proxied(headers: &HeaderMap) -> Option<UserInfo> {
-    let name = first(headers, "x-remote-user").filter(|name| !name.is_empty())?;
+/// Returns the user from the `X-Remote-*` headers that an authenticating front proxy set.
+fn user_from_front_proxy(headers: &HeaderMap) -> Option<UserInfo> {
+    let name = first_header(headers, "x-remote-user").filter(|name| !name.is_empty())?;
     Some(UserInfo {
         name,
-        uid: first(headers, "x-remote-uid").unwrap_or_default(),
-        groups: all(headers, "x-remote-group"),
+        uid: first_header(headers, "x-remote-uid").unwrap_or_default(),
+        groups: all_headers(headers, "x-remote-group"),
         extra: extras(headers, "x-remote-extra-"),
     })
 }
 
-/// The token of `Authorization: Bearer`, or of a WebSocket subprotocol, since browsers can't set headers
-/// on those. An empty one counts as none, as it does upstream.
-pub(crate) fn bearer(headers: &HeaderMap) -> Option<String> {
-    if let Some(text) = first(headers, "authorization") {
-        let mut words = text.trim().splitn(3, ' ');
-        if words.next().is_some_and(|scheme| scheme.eq_ignore_ascii_case("bearer")) {
-            return words.next().filter(|token| !token.is_empty()).map(str::to_owned);
+/// Returns the token from `Authorization: Bearer`, or from a WebSocket subprotocol, because browsers cannot
+/// set headers on WebSocket requests. An empty token counts as none, as upstream.
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<String> {
+    if let Some(text) = first_header(headers, "authorization") {
+        let mut parts = text.trim().splitn(3, ' ');
+        if parts.next().is_some_and(|scheme| scheme.eq_ignore_ascii_case("bearer")) {
+            return parts.next().filter(|token| !token.is_empty()).map(str::to_owned);
         }
     }
-    let protocols = all(headers, "sec-websocket-protocol");
+    let protocols = all_headers(headers, "sec-websocket-protocol");
     let token = protocols
         .iter()
         .flat_map(|line| line.split(','))
         .find_map(|one| one.trim().strip_prefix("base64url.bearer.authorization.k8s.io."))?;
-    // A token that doesn't decode is refused further on rather than ignored here.
+    // A token that fails to decode is rejected later instead of being ignored here.
     let decoded = URL_SAFE_NO_PAD.decode(token.trim_end_matches('=')).unwrap_or_default();
     Some(String::from_utf8(decoded).unwrap_or_default())
 }
 
-/// Whom the headers ask to act as, once `user` was found to be allowed to.
-fn impersonated(
+/// Returns the user that the impersonation headers name, after checking that `user` may impersonate each
+/// attribute.
+fn impersonate(
     headers: &HeaderMap,
     user: &UserInfo,
     authorizer: &dyn Authorizer,
 ) -> Result<Option<UserInfo>, Status> {
-    let name = first(headers, "impersonate-user").filter(|name| !name.is_empty());
-    let groups = all(headers, "impersonate-group");
-    let uid = first(headers, "impersonate-uid").unwrap_or_default();
+    let name = first_header(headers, "impersonate-user").filter(|name| !name.is_empty());
+    let groups = all_headers(headers, "impersonate-group");
+    let uid = first_header(headers, "impersonate-uid").unwrap_or_default();
     let extra = extras(headers, "impersonate-extra-");
     let Some(name) = name else {
         if groups.is_empty() && uid.is_empty() && extra.is_empty() {
@@ -408,8 +443,8 @@ fn impersonated(
         )));
     };
 
-    let ask = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
-        let target = Target::Resource {
+    let authorize = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
+        let target = AuthorizationTarget::Resource {
             group: group.to_owned(),
             version: "v1".to_owned(),
             resource: resource.to_owned(),
@@ -417,24 +452,25 @@ fn impersonated(
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
-        let access = Access { verb: "impersonate".to_owned(), target, ..Access::default() };
+        let access =
+            RequestAttributes { verb: "impersonate".to_owned(), target, ..RequestAttributes::default() };
         require(authorizer, user, &access)
     };
     let account = name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
     match account {
-        Some((namespace, account)) => ask("", "serviceaccounts", "", namespace, account)?,
-        None => ask("", "users", "", "", &name)?,
+        Some((namespace, account)) => authorize("", "serviceaccounts", "", namespace, account)?,
+        None => authorize("", "users", "", "", &name)?,
     }
     for group in &groups {
-        ask("", "groups", "", "", group)?;
+        authorize("", "groups", "", "", group)?;
     }
     for (key, values) in &extra {
         for value in values {
-            ask("authentication.k8s.io", "userextras", key, "", value)?;
+            authorize("authentication.k8s.io", "userextras", key, "", value)?;
         }
     }
     if !uid.is_empty() {
-        ask("authentication.k8s.io", "uids", "", "", &uid)?;
+        authorize("authentication.k8s.io", "uids", "", "", &uid)?;
     }
 
     let mut other = UserInfo { name, uid, groups, extra };
@@ -445,25 +481,25 @@ fn impersonated(
         other.groups = UserInfo::service_account(namespace, account).groups;
     }
     if other.name == "system:anonymous" {
-        if !other.is_in(UserInfo::UNAUTHENTICATED) {
+        if !other.is_in_group(UserInfo::UNAUTHENTICATED) {
             other.groups.push(UserInfo::UNAUTHENTICATED.to_owned());
         }
-    } else if !other.is_in(UserInfo::AUTHENTICATED) && !other.is_in(UserInfo::UNAUTHENTICATED) {
+    } else if !other.is_in_group(UserInfo::AUTHENTICATED) && !other.is_in_group(UserInfo::UNAUTHENTICATED) {
         other.groups.push(UserInfo::AUTHENTICATED.to_owned());
     }
     Ok(Some(other))
 }
 
-fn first(headers: &HeaderMap, name: &str) -> Option<String> {
+fn first_header(headers: &HeaderMap, name: &str) -> Option<String> {
     let value = headers.get(name)?;
     Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
 }
 
-fn all(headers: &HeaderMap, name: &str) -> Vec<String> {
+fn all_headers(headers: &HeaderMap, name: &str) -> Vec<String> {
     headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
 }
 
-/// Headers that begin with `prefix`; the rest of the name, percent-decoded, is the key.
+/// Collects the headers that start with `prefix`. The rest of the header name, percent-decoded, is the key.
 fn extras(headers: &HeaderMap, prefix: &str) -> BTreeMap<String, Vec<String>> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in headers {
@@ -475,7 +511,7 @@ fn extras(headers: &HeaderMap, prefix: &str) -> BTreeMap<String, Vec<String>> {
     found
 }
 
-/// What can't be decoded stays as it is.
+/// Percent-decodes `text`. Invalid sequences are left unchanged.
 fn percent_decoded(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());

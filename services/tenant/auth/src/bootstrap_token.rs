@@ -1,4 +1,7 @@
-//! Bootstrap tokens: `abcdef.0123456789abcdef`, kept as Secrets in kube-system, with which nodes join.
+//! Bootstrap tokens, which nodes use to join. They have the form `abcdef.0123456789abcdef` and are stored as
+//! Secrets in `kube-system`.
+//!
+//! Upstream: `plugin/pkg/auth/authenticator/token/bootstrap/bootstrap.go`.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::Engine;
@@ -6,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use store_mvcc::Space;
+use store_mvcc::KeySpace;
 use tenant_client::UserInfo;
 
 use crate::stored;
@@ -15,39 +18,41 @@ const NAMESPACE: &str = "kube-system";
 const DEFAULT_GROUP: &str = "system:bootstrappers";
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 
-/// On a token's Secret: the only node that it may become. In the `extra` of who comes with such a token, and
-/// from there in its certificate requests, where nobody can take it off again.
-pub const NODE_OF_TOKEN: &str = "roadstead.dev/node";
+/// The annotation on a token's Secret that restricts the token to one node name. It is copied to the user's
+/// `extra`, and from there into the user's CertificateSigningRequests, where it cannot be removed.
+pub const TOKEN_NODE_ANNOTATION: &str = "roadstead.dev/node";
 
-/// Id and secret, if `token` has the form of one.
+/// Returns the token ID and secret if `token` has the form of a bootstrap token.
 pub(crate) fn split(token: &str) -> Option<(&str, &str)> {
     let (id, secret) = token.split_once('.')?;
-    let fine = |text: &str, length| {
+    let is_valid = |text: &str, length| {
         text.len() == length && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
     };
-    (fine(id, 6) && fine(secret, 16)).then_some((id, secret))
+    (is_valid(id, 6) && is_valid(secret, 16)).then_some((id, secret))
 }
 
-/// The bootstrapper that `token` belongs to, if it is good for authentication at `now`.
+/// Returns the token's user if the token is valid for authentication at `now`.
 ///
-/// Every reason not to is the same `None`: which one is nobody's business who can't read the Secret.
-pub(crate) fn authenticate(space: &Space, token: &str, now: Timestamp) -> Option<UserInfo> {
+/// All failures return the same `None`, so that a caller who cannot read the Secret learns nothing about the
+/// cause.
+pub(crate) fn authenticate(key_space: &KeySpace, token: &str, now: Timestamp) -> Option<UserInfo> {
     #[derive(Default, Deserialize)]
-    struct Metadata {
+    struct SecretMetadata {
         #[serde(default)]
         annotations: BTreeMap<String, String>,
     }
     #[derive(Deserialize)]
     struct Secret {
         #[serde(default)]
-        metadata: Metadata,
+        metadata: SecretMetadata,
         #[serde(default)]
         data: BTreeMap<String, String>,
         #[serde(default)]
         r#type: String,
     }
     let (id, secret) = split(token)?;
-    let found = stored::find(space, &stored::key("secrets", NAMESPACE, &format!("bootstrap-token-{id}")))?;
+    let found =
+        stored::find(key_space, &stored::key("secrets", NAMESPACE, &format!("bootstrap-token-{id}")))?;
     if found.deleting_since.is_some() {
         return None;
     }
@@ -64,7 +69,7 @@ pub(crate) fn authenticate(space: &Space, token: &str, now: Timestamp) -> Option
         return None;
     }
     if let Some(expiration) = field("expiration").filter(|text| !text.is_empty()) {
-        // A time that can't be read counts as past.
+        // An expiration that cannot be parsed counts as expired.
         if expiration.parse::<Timestamp>().ok().is_none_or(|until| until <= now) {
             return None;
         }
@@ -74,7 +79,7 @@ pub(crate) fn authenticate(space: &Space, token: &str, now: Timestamp) -> Option
     }
     let mut groups = vec![DEFAULT_GROUP.to_owned()];
     for group in field("auth-extra-groups").unwrap_or_default().split(',').filter(|one| !one.is_empty()) {
-        // One bad group spoils the token, or a typo would quietly take rights away.
+        // One invalid group invalidates the token. Otherwise a typo would silently remove permissions.
         if !is_bootstrap_group(group) {
             return None;
         }
@@ -82,24 +87,25 @@ pub(crate) fn authenticate(space: &Space, token: &str, now: Timestamp) -> Option
             groups.push(group.to_owned());
         }
     }
-    let node = stored.metadata.annotations.get(NODE_OF_TOKEN);
-    let extra = node.map(|node| (NODE_OF_TOKEN.to_owned(), vec![node.clone()])).into_iter().collect();
+    let node = stored.metadata.annotations.get(TOKEN_NODE_ANNOTATION);
+    let extra = node.map(|node| (TOKEN_NODE_ANNOTATION.to_owned(), vec![node.clone()])).into_iter().collect();
     Some(UserInfo { name: format!("system:bootstrap:{id}"), groups, extra, ..UserInfo::default() })
 }
 
-/// Every token that is good for authentication at `now`.
-pub(crate) fn all(space: &Space, now: Timestamp) -> Vec<String> {
-    let (secrets, prefix) = (space.snapshot("secrets"), format!("{NAMESPACE}/bootstrap-token-"));
+/// Returns every token that is valid for authentication at `now`.
+pub(crate) fn valid_tokens(key_space: &KeySpace, now: Timestamp) -> Vec<String> {
+    let (secrets, prefix) = (key_space.snapshot("secrets"), format!("{NAMESPACE}/bootstrap-token-"));
     let tokens = secrets.range(&prefix, None).filter_map(|entry| {
         let stored: serde_json::Value = stored::body(entry)?;
         let secret =
             String::from_utf8(STANDARD.decode(stored["data"]["token-secret"].as_str()?).ok()?).ok()?;
         Some(format!("{}.{secret}", entry.key.name.strip_prefix(&prefix)?))
     });
-    tokens.filter(|token| authenticate(space, token, now).is_some()).collect()
+    tokens.filter(|token| authenticate(key_space, token, now).is_some()).collect()
 }
 
-/// `system:bootstrappers:` and letters, digits, `:`, `-`, not ending in the latter two.
+/// Returns true for `system:bootstrappers:` followed by lowercase letters, digits, `:` and `-`, ending in a
+/// letter or digit.
 fn is_bootstrap_group(group: &str) -> bool {
     let Some(rest) = group.strip_prefix("system:bootstrappers:") else { return false };
     let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();

@@ -1,8 +1,12 @@
-//! Service-account tokens that live in a Secret of type `kubernetes.io/service-account-token` (KEP-2799).
+//! Legacy service account tokens, stored in Secrets of type `kubernetes.io/service-account-token` (KEP-2799).
 //!
-//! They have no expiry and no audience. One is valid while its Secret holds it and its account exists.
+//! They have no expiry and no audience. A token is valid while its Secret contains it and its service account
+//! exists.
 //!
-//! Not here: putting them into Secrets and cleaning up (`tenant-controllers`), recording their use (the API server).
+//! Upstream: `pkg/serviceaccount/legacy.go`.
+//!
+//! Not here: writing tokens to Secrets and cleaning them up (`tenant-controllers`), recording their use (the
+//! API server).
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::Engine;
@@ -10,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use store_mvcc::Space;
+use store_mvcc::KeySpace;
 use tenant_client::UserInfo;
 
 use crate::stored;
@@ -26,17 +30,17 @@ pub struct LegacyTokenUse {
     pub namespace: String,
     /// Name of the Secret.
     pub secret: String,
-    /// `2026-11-30`, in UTC.
+    /// The day in UTC, such as `2026-11-30`.
     pub day: String,
 }
 
 impl LegacyTokenUse {
-    /// The Secret's label that records it.
+    /// The label on the Secret that records the day of last use.
     pub const LABEL: &str = "kubernetes.io/legacy-token-last-used";
 }
 
 #[derive(Serialize, Deserialize)]
-struct Claims {
+struct LegacyClaims {
     iss: String,
     #[serde(rename = "kubernetes.io/serviceaccount/namespace")]
     namespace: String,
@@ -50,10 +54,15 @@ struct Claims {
 }
 
 impl TokenIssuer {
-    /// A legacy token of the ServiceAccount `account`, valid once the Secret `secret` of its namespace holds it.
-    pub fn sign_legacy(&self, account: &api_machinery::Header, secret: &str) -> Result<String, TokenError> {
+    /// Signs a legacy token for the ServiceAccount `account`. It becomes valid when it is stored in the
+    /// Secret `secret` in the same namespace.
+    pub fn sign_legacy(
+        &self,
+        account: &api_machinery::ObjectHeader,
+        secret: &str,
+    ) -> Result<String, TokenError> {
         let namespace = account.namespace.as_deref().unwrap_or_default();
-        self.sign_claims(&Claims {
+        self.sign_claims(&LegacyClaims {
             iss: ISSUER.to_owned(),
             namespace: namespace.to_owned(),
             secret: secret.to_owned(),
@@ -64,24 +73,27 @@ impl TokenIssuer {
     }
 }
 
-/// Whose token it is. `used` hears also of one that the cleaner has invalidated, which keeps it from being deleted.
+/// Returns the token's user. `used` is also called for a token that the cleaner has invalidated, which
+/// prevents its deletion.
 pub(crate) fn authenticate(
     keys: &TokenKeys,
-    space: &Space,
+    key_space: &KeySpace,
     token: &str,
     now: Timestamp,
     used: impl FnOnce(LegacyTokenUse),
 ) -> Result<UserInfo, TokenError> {
     let invalidated = || TokenError::Invalid("Token has been invalidated".to_owned());
-    let claims: Claims = serde_json::from_slice(&keys.signed(token, ISSUER)?).map_err(|_| invalidated())?;
-    let Claims { namespace, secret, account, account_uid, .. } = claims;
+    let claims: LegacyClaims =
+        serde_json::from_slice(&keys.verified_payload(token, ISSUER)?).map_err(|_| invalidated())?;
+    let LegacyClaims { namespace, secret, account, account_uid, .. } = claims;
     let live = |collection, name| {
-        let found = stored::find(space, &stored::key(collection, &namespace, name));
+        let found = stored::find(key_space, &stored::key(collection, &namespace, name));
         found.filter(|found| found.deleting_since.is_none()).ok_or_else(invalidated)
     };
     let body: Value = stored::body(&live("secrets", &secret)?.entry).ok_or_else(invalidated)?;
-    let held = body["data"]["token"].as_str().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();
-    if verify_slices_are_equal(&held, token.as_bytes()).is_err() {
+    let stored_token =
+        body["data"]["token"].as_str().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();
+    if verify_slices_are_equal(&stored_token, token.as_bytes()).is_err() {
         return Err(TokenError::Invalid("Token does not match server's copy".to_owned()));
     }
     if live("serviceaccounts", &account)?.uid != account_uid {
@@ -89,7 +101,7 @@ pub(crate) fn authenticate(
     }
     let labels = &body["metadata"]["labels"];
     let day = now.strftime("%F").to_string();
-    // Never backwards: around midnight, replicas disagree about the day.
+    // Never move the day backward: replicas can disagree about it around midnight.
     if labels[LegacyTokenUse::LABEL].as_str().is_none_or(|recorded| recorded < day.as_str()) {
         used(LegacyTokenUse { namespace: namespace.clone(), secret: secret.clone(), day });
     }

@@ -1,24 +1,26 @@
-//! Who is asking, and may they.
+//! Authentication and authorization for one cluster.
 //!
-//! [`Authenticator`] turns a certificate, a bearer token or nothing into a `UserInfo`; [`Authority`]
-//! answers whether that user may do a thing (the masters' bypass, then the node authorizer, then
-//! [`Rbac`]). [`ClusterPki`] holds the keys of one cluster, [`TokenIssuer`] signs service-account tokens,
-//! [`issue_person_token`] those of signed-in people, [`policy::default_objects`] is what RBAC starts with,
-//! [`review`] answers the review APIs (SubjectAccessReview and its kin), and [`NoEscalation`] goes into the
-//! admission chain. Start at [`Authenticator::authenticate`] and [`Rbac`].
+//! [`Authenticator`] turns a client certificate, a bearer token or no credentials into a `UserInfo`.
+//! [`ClusterAuthorizer`] decides whether that user may make a request: it allows `system:masters`, then
+//! consults the node authorizer, then [`RbacAuthorizer`]. Start reading at [`Authenticator::authenticate`]
+//! and [`RbacAuthorizer`].
 //!
-//! Everything reads the cluster's key space directly, in memory: a request is decided without waiting.
-//! Rules parsed from bodies that many clusters share are shared too, and so is the whole index of a
-//! cluster that still has exactly the default objects.
+//! [`ClusterPki`] holds the keys of one cluster. [`TokenIssuer`] signs service account tokens, and
+//! [`issue_user_token`] issues tokens for signed-in users. [`policy::default_objects`] returns the default
+//! RBAC objects. [`review`] implements SubjectAccessReview and the other review APIs. [`RbacEscalationCheck`]
+//! is part of the admission chain.
 //!
-//! Not here: TLS handshakes (`base-net`), HTTP, writing anything, audit.
+//! All checks read the cluster's in-memory key space directly, so they never wait. Rules parsed from bodies
+//! that many clusters share are shared too, as is the whole RBAC index of clusters that have exactly the
+//! default objects.
+//!
+//! Not here: TLS handshakes (`base-net`), HTTP, writes to the store, and audit.
 
 mod authenticate;
-mod authority;
+mod authorizer;
 mod bootstrap_token;
 mod legacy_token;
 mod node;
-mod person_token;
 mod pki;
 pub mod policy;
 mod rbac;
@@ -27,17 +29,20 @@ mod revocations;
 mod stored;
 mod token;
 mod token_request;
+mod user_token;
 mod verifier;
 
-pub use authenticate::{Authenticator, Credentials, Identity, Refusal};
-pub use authority::{Authority, forbidden};
-pub use bootstrap_token::NODE_OF_TOKEN;
+pub use authenticate::{AuthenticationError, Authenticator, RequestCredentials, RequestIdentity};
+pub use authorizer::{ClusterAuthorizer, forbidden};
+pub use bootstrap_token::TOKEN_NODE_ANNOTATION;
 pub use legacy_token::LegacyTokenUse;
 pub use node::NodeAuthorizer;
-pub use person_token::{LONGEST_PERSON_TOKEN_SECONDS, issue_person_token};
 pub use pki::{API_SERVER_NAMES, ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};
-pub use rbac::{Grant, NoEscalation, Rbac, Rule, covers};
-pub use revocations::Revocation;
-pub use token::{BoundTo, Claims, ISSUER, KubernetesClaims, Reference, TokenError, TokenIssuer, TokenKeys};
+pub use rbac::{PolicyRule, RbacAuthorizer, RbacEscalationCheck, RuleGrant, uncovered_rules};
+pub use revocations::UserRevocation;
+pub use token::{
+    ISSUER, KubernetesClaims, ObjectRef, TokenBinding, TokenClaims, TokenError, TokenIssuer, TokenKeys,
+};
 pub use token_request::issue_token;
-pub use verifier::Verifier;
+pub use user_token::{MAX_USER_TOKEN_SECONDS, issue_user_token};
+pub use verifier::CredentialVerifier;

@@ -1,26 +1,29 @@
-//! What a node may do: run the pods bound to it.
+//! The node authorizer: gives a node the access that it needs to run its pods.
 //!
-//! A node (`system:node:<name>` in `system:nodes`) may read the objects its pods refer to and write its
-//! own; who it may create or change in detail is the NodeRestriction admission's. Upstream keeps a graph
-//! of all objects; here the pods by node are the only index, brought up to date from the store's events
-//! when a node asks, so a cluster without nodes pays nothing. Everything else is looked up.
+//! A node (`system:node:<name>` in the group `system:nodes`) may read the objects that its pods refer to, and
+//! write its own objects. The NodeRestriction admission plug-in limits those writes further. Upstream
+//! maintains a graph of all objects. Here the only index is pods by node. It is updated from the store's
+//! events when a node makes a request, so a cluster without nodes has no cost. Everything else is looked up
+//! directly.
+//!
+//! Upstream: `plugin/pkg/auth/authorizer/node/node_authorizer.go`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use store_mvcc::{Entry, EventKind, Key, Space, Watch};
-use tenant_client::{Access, Authorizer, Decision, Target, UserInfo};
+use store_mvcc::{CollectionWatch, EventKind, KeySpace, StoreKey, StoredEntry};
+use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
 use crate::policy;
-use crate::rbac::Rule;
+use crate::rbac::PolicyRule;
 use crate::stored;
 
-/// Decides for nodes; has no opinion on anybody else.
+/// Authorizes requests from nodes. Has no opinion on other users.
 pub struct NodeAuthorizer {
-    space: Arc<Space>,
-    rules: Vec<Rule>,
+    key_space: Arc<KeySpace>,
+    rules: Vec<PolicyRule>,
     pods: Mutex<Option<PodIndex>>,
 }
 
@@ -30,21 +33,21 @@ impl std::fmt::Debug for NodeAuthorizer {
     }
 }
 
-/// Bound pods, and the watch that keeps them current. The watch reads the collection's shared ring of
-/// events when a node asks; nothing runs in between.
+/// The bound pods by node, and the watch that keeps them current. The watch reads the collection's shared
+/// event buffer during a node's request; there is no background task.
 struct PodIndex {
-    watch: Watch,
-    nodes: HashMap<Box<str>, BTreeMap<Arc<str>, Pod>>,
+    watch: CollectionWatch,
+    nodes: HashMap<Box<str>, BTreeMap<Arc<str>, PodReferences>>,
 }
 
-/// What a pod refers to, in its own namespace.
+/// The objects that a pod refers to in its own namespace.
 #[derive(Debug, Default)]
-struct Pod {
-    references: Vec<(Kind, Box<str>)>,
+struct PodReferences {
+    references: Vec<(ReferenceKind, Box<str>)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ReferenceKind {
     Secret,
     ConfigMap,
     Claim,
@@ -52,74 +55,84 @@ enum Kind {
     ResourceClaim,
 }
 
-/// The node that `user` is: `Some("")` for one that doesn't say which.
+/// Returns the node name if `user` is a node. The name is empty if the user name has none.
 fn node_of(user: &UserInfo) -> Option<&str> {
-    if !user.is_in("system:nodes") {
+    if !user.is_in_group("system:nodes") {
         return None;
     }
     user.name.strip_prefix("system:node:")
 }
 
-fn no(reason: impl Into<String>) -> Decision {
-    Decision::NoOpinion { reason: reason.into() }
+fn no_opinion(reason: impl Into<String>) -> AuthorizationDecision {
+    AuthorizationDecision::NoOpinion { reason: reason.into() }
 }
 
-fn yes() -> Decision {
-    Decision::Allow { reason: String::new() }
+fn allow() -> AuthorizationDecision {
+    AuthorizationDecision::Allow { reason: String::new() }
 }
 
 impl Authorizer for NodeAuthorizer {
-    fn decide(&self, user: &UserInfo, access: &Access) -> Decision {
-        let Some(node) = node_of(user) else { return no("") };
+    fn authorize(&self, user: &UserInfo, access: &RequestAttributes) -> AuthorizationDecision {
+        let Some(node) = node_of(user) else { return no_opinion("") };
         if node.is_empty() {
-            return no(format!("unknown node for user {:?}", user.name));
+            return no_opinion(format!("unknown node for user {:?}", user.name));
         }
-        if let Target::Resource { group, resource, subresource, namespace, name, .. } = &access.target {
-            let ask = Ask { node, verb: &access.verb, subresource, namespace, name, access };
+        if let AuthorizationTarget::Resource { group, resource, subresource, namespace, name, .. } =
+            &access.target
+        {
+            let request = NodeRequest { node, verb: &access.verb, subresource, namespace, name, access };
             match (group.as_str(), resource.as_str()) {
-                ("", "secrets") => return self.read(&ask, Kind::Secret),
-                ("", "configmaps") => return self.read(&ask, Kind::ConfigMap),
+                ("", "secrets") => return self.authorize_read(&request, ReferenceKind::Secret),
+                ("", "configmaps") => return self.authorize_read(&request, ReferenceKind::ConfigMap),
                 ("", "persistentvolumeclaims") if subresource == "status" => {
-                    return match ask.verb {
-                        "update" | "patch" => self.related(&ask, |index| index.refers(&ask, Kind::Claim)),
-                        _ => no("can only get/update/patch this type"),
+                    return match request.verb {
+                        "update" | "patch" => self.allow_if_related(&request, |index| {
+                            index.is_referenced(&request, ReferenceKind::Claim)
+                        }),
+                        _ => no_opinion("can only get/update/patch this type"),
                     };
                 }
                 ("", "persistentvolumeclaims") => {
-                    return self.get(&ask, |index| index.refers(&ask, Kind::Claim));
+                    return self.authorize_get(&request, |index| {
+                        index.is_referenced(&request, ReferenceKind::Claim)
+                    });
                 }
-                ("", "persistentvolumes") => return self.get(&ask, |index| self.volume_is_near(index, &ask)),
+                ("", "persistentvolumes") => {
+                    return self.authorize_get(&request, |index| self.node_uses_volume(index, &request));
+                }
                 ("resource.k8s.io", "resourceclaims") => {
-                    return self.get(&ask, |index| index.refers(&ask, Kind::ResourceClaim));
+                    return self.authorize_get(&request, |index| {
+                        index.is_referenced(&request, ReferenceKind::ResourceClaim)
+                    });
                 }
                 ("storage.k8s.io", "volumeattachments") => {
-                    return self.get(&ask, |_| self.names_node("volumeattachments", &ask));
+                    return self.authorize_get(&request, |_| self.names_node("volumeattachments", &request));
                 }
-                ("", "serviceaccounts") => return self.service_account(&ask),
-                ("coordination.k8s.io", "leases") => return lease(&ask),
-                ("storage.k8s.io", "csinodes") => return csi_node(&ask),
-                ("resource.k8s.io", "resourceslices") => return self.resource_slice(&ask),
-                ("", "nodes") => return own_node(&ask),
-                ("", "pods") => return self.pod(&ask),
+                ("", "serviceaccounts") => return self.authorize_service_account(&request),
+                ("coordination.k8s.io", "leases") => return authorize_lease(&request),
+                ("storage.k8s.io", "csinodes") => return authorize_csi_node(&request),
+                ("resource.k8s.io", "resourceslices") => return self.authorize_resource_slice(&request),
+                ("", "nodes") => return authorize_node(&request),
+                ("", "pods") => return self.authorize_pod(&request),
                 _ => {}
             }
         }
-        if self.rules.iter().any(|rule| rule.allows(access)) { yes() } else { no("") }
+        if self.rules.iter().any(|rule| rule.allows(access)) { allow() } else { no_opinion("") }
     }
 }
 
-/// One question of one node's.
-struct Ask<'a> {
+/// The attributes of one request from a node.
+struct NodeRequest<'a> {
     node: &'a str,
     verb: &'a str,
     subresource: &'a str,
     namespace: &'a str,
     name: &'a str,
-    access: &'a Access,
+    access: &'a RequestAttributes,
 }
 
-impl Ask<'_> {
-    /// Whether the request's field selector pins `field` to this node.
+impl NodeRequest<'_> {
+    /// Returns true if the request's field selector requires `field` to equal this node's name.
     fn selects_own(&self, field: &str) -> bool {
         let terms = &self.access.fields.terms;
         terms.iter().any(|(path, value, equal)| *equal && path == field && value == self.node)
@@ -127,114 +140,127 @@ impl Ask<'_> {
 }
 
 impl NodeAuthorizer {
-    pub fn new(space: Arc<Space>) -> NodeAuthorizer {
-        NodeAuthorizer { space, rules: policy::node_rules(), pods: Mutex::new(None) }
+    pub fn new(key_space: Arc<KeySpace>) -> NodeAuthorizer {
+        NodeAuthorizer { key_space, rules: policy::node_rules(), pods: Mutex::new(None) }
     }
 
-    fn related(&self, ask: &Ask<'_>, test: impl FnOnce(&PodIndex) -> bool) -> Decision {
-        if ask.name.is_empty() {
-            return no("No Object name found");
+    fn allow_if_related(
+        &self,
+        request: &NodeRequest<'_>,
+        test: impl FnOnce(&PodIndex) -> bool,
+    ) -> AuthorizationDecision {
+        if request.name.is_empty() {
+            return no_opinion("No Object name found");
         }
         if self.with_pods(test) {
-            yes()
+            allow()
         } else {
-            no(format!("no relationship found between node '{}' and this object", ask.node))
+            no_opinion(format!("no relationship found between node '{}' and this object", request.node))
         }
     }
 
-    fn get(&self, ask: &Ask<'_>, test: impl FnOnce(&PodIndex) -> bool) -> Decision {
-        if ask.verb != "get" {
-            return no("can only get individual resources of this type");
+    fn authorize_get(
+        &self,
+        request: &NodeRequest<'_>,
+        test: impl FnOnce(&PodIndex) -> bool,
+    ) -> AuthorizationDecision {
+        if request.verb != "get" {
+            return no_opinion("can only get individual resources of this type");
         }
-        if !ask.subresource.is_empty() {
-            return no("cannot get subresource");
+        if !request.subresource.is_empty() {
+            return no_opinion("cannot get subresource");
         }
-        self.related(ask, test)
+        self.allow_if_related(request, test)
     }
 
-    /// Lists and watches of one object by name are reads of it too: kubelets watch what they mount.
-    fn read(&self, ask: &Ask<'_>, kind: Kind) -> Decision {
-        if !matches!(ask.verb, "get" | "list" | "watch") {
-            return no("can only read resources of this type");
+    /// Also allows a list or watch of one object by name, because kubelets watch the objects that they mount.
+    fn authorize_read(&self, request: &NodeRequest<'_>, kind: ReferenceKind) -> AuthorizationDecision {
+        if !matches!(request.verb, "get" | "list" | "watch") {
+            return no_opinion("can only read resources of this type");
         }
-        if !ask.subresource.is_empty() {
-            return no("cannot read subresource");
+        if !request.subresource.is_empty() {
+            return no_opinion("cannot read subresource");
         }
-        if ask.namespace.is_empty() {
-            return no("can only read namespaced object of this type");
+        if request.namespace.is_empty() {
+            return no_opinion("can only read namespaced object of this type");
         }
-        self.related(ask, |index| {
-            index.refers(ask, kind) || (kind == Kind::Secret && self.volume_secret_is_near(index, ask))
+        self.allow_if_related(request, |index| {
+            index.is_referenced(request, kind)
+                || (kind == ReferenceKind::Secret && self.node_uses_volume_secret(index, request))
         })
     }
 
-    fn service_account(&self, ask: &Ask<'_>) -> Decision {
-        if ask.verb == "get" && ask.subresource.is_empty() {
-            return self.read(ask, Kind::ServiceAccount);
+    fn authorize_service_account(&self, request: &NodeRequest<'_>) -> AuthorizationDecision {
+        if request.verb == "get" && request.subresource.is_empty() {
+            return self.authorize_read(request, ReferenceKind::ServiceAccount);
         }
-        if ask.verb != "create" || ask.name.is_empty() {
-            return no("can only create tokens for individual service accounts");
+        if request.verb != "create" || request.name.is_empty() {
+            return no_opinion("can only create tokens for individual service accounts");
         }
-        if ask.subresource != "token" {
-            return no("can only create token subresource of serviceaccount");
+        if request.subresource != "token" {
+            return no_opinion("can only create token subresource of serviceaccount");
         }
-        self.related(ask, |index| index.refers(ask, Kind::ServiceAccount))
+        self.allow_if_related(request, |index| index.is_referenced(request, ReferenceKind::ServiceAccount))
     }
 
-    fn pod(&self, ask: &Ask<'_>) -> Decision {
-        match (ask.subresource, ask.verb) {
-            ("", "get") => self.get(ask, |index| index.has(ask)),
-            ("", "list" | "watch") if ask.selects_own("spec.nodeName") => yes(),
-            ("", "list" | "watch") if !ask.name.is_empty() => self.related(ask, |index| index.has(ask)),
-            ("", "list" | "watch") => no("can only list/watch pods with spec.nodeName field selector"),
+    fn authorize_pod(&self, request: &NodeRequest<'_>) -> AuthorizationDecision {
+        match (request.subresource, request.verb) {
+            ("", "get") => self.authorize_get(request, |index| index.contains_pod(request)),
+            ("", "list" | "watch") if request.selects_own("spec.nodeName") => allow(),
+            ("", "list" | "watch") if !request.name.is_empty() => {
+                self.allow_if_related(request, |index| index.contains_pod(request))
+            }
+            ("", "list" | "watch") => {
+                no_opinion("can only list/watch pods with spec.nodeName field selector")
+            }
             // NodeRestriction limits these to mirror pods and pods of this node.
-            ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => yes(),
-            _ => no(""),
+            ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => allow(),
+            _ => no_opinion(""),
         }
     }
 
-    fn resource_slice(&self, ask: &Ask<'_>) -> Decision {
-        if !ask.subresource.is_empty() {
-            return no("cannot authorize ResourceSlice subresources");
+    fn authorize_resource_slice(&self, request: &NodeRequest<'_>) -> AuthorizationDecision {
+        if !request.subresource.is_empty() {
+            return no_opinion("cannot authorize ResourceSlice subresources");
         }
-        match ask.verb {
-            "create" => yes(),
+        match request.verb {
+            "create" => allow(),
             "get" | "update" | "patch" | "delete" => {
-                self.related(ask, |_| self.names_node("resourceslices", ask))
+                self.allow_if_related(request, |_| self.names_node("resourceslices", request))
             }
-            "watch" | "list" | "deletecollection" if ask.selects_own("spec.nodeName") => yes(),
+            "watch" | "list" | "deletecollection" if request.selects_own("spec.nodeName") => allow(),
             "watch" | "list" | "deletecollection" => {
-                no("can only list/watch/deletecollection resourceslices with nodeName field selector")
+                no_opinion("can only list/watch/deletecollection resourceslices with nodeName field selector")
             }
-            _ => no(
+            _ => no_opinion(
                 "only the following verbs are allowed for a ResourceSlice: get, watch, list, create, update, patch, delete, deletecollection",
             ),
         }
     }
 
-    /// Whether a cluster-scoped object's `spec.nodeName` is the asking node.
-    fn names_node(&self, collection: &str, ask: &Ask<'_>) -> bool {
-        let body = self.body(&stored::key(collection, "", ask.name));
-        body.is_some_and(|body| text(&body, "/spec/nodeName") == Some(ask.node))
+    /// Returns true if the cluster-scoped object's `spec.nodeName` is the requesting node.
+    fn names_node(&self, collection: &str, request: &NodeRequest<'_>) -> bool {
+        let body = self.body(&stored::key(collection, "", request.name));
+        body.is_some_and(|body| text(&body, "/spec/nodeName") == Some(request.node))
     }
 
-    /// Whether a pod of the node uses the claim that a volume is bound to.
-    fn volume_is_near(&self, index: &PodIndex, ask: &Ask<'_>) -> bool {
-        let Some(body) = self.body(&stored::key("persistentvolumes", "", ask.name)) else { return false };
+    /// Returns true if a pod on the node uses the claim that the volume is bound to.
+    fn node_uses_volume(&self, index: &PodIndex, request: &NodeRequest<'_>) -> bool {
+        let Some(body) = self.body(&stored::key("persistentvolumes", "", request.name)) else { return false };
         let (Some(namespace), Some(name)) =
             (text(&body, "/spec/claimRef/namespace"), text(&body, "/spec/claimRef/name"))
         else {
             return false;
         };
-        index.refers(&Ask { namespace, name, ..*ask }, Kind::Claim)
+        index.is_referenced(&NodeRequest { namespace, name, ..*request }, ReferenceKind::Claim)
     }
 
-    /// Whether a volume that a pod of the node uses names this secret.
-    fn volume_secret_is_near(&self, index: &PodIndex, ask: &Ask<'_>) -> bool {
-        let pods = index.nodes.get(ask.node).into_iter().flatten();
+    /// Returns true if a volume that a pod on the node uses refers to this Secret.
+    fn node_uses_volume_secret(&self, index: &PodIndex, request: &NodeRequest<'_>) -> bool {
+        let pods = index.nodes.get(request.node).into_iter().flatten();
         let claims = pods.flat_map(|(key, pod)| {
             let namespace = key.split_once('/').map_or("", |(namespace, _)| namespace);
-            let claims = pod.references.iter().filter(|(kind, _)| *kind == Kind::Claim);
+            let claims = pod.references.iter().filter(|(kind, _)| *kind == ReferenceKind::Claim);
             claims.map(move |(_, name)| (namespace, name))
         });
         for (namespace, claim) in claims {
@@ -244,38 +270,40 @@ impl NodeAuthorizer {
                 });
             let Some(volume) = volume else { continue };
             let claimed = (text(&volume, "/spec/claimRef/namespace"), text(&volume, "/spec/claimRef/name"));
-            // A claim may name any volume; only the volume's own word binds them.
-            if claimed == (Some(namespace), Some(claim)) && names_secret(&volume["spec"], namespace, ask) {
+            // A claim can name any volume. Only the volume's `claimRef` proves the binding.
+            if claimed == (Some(namespace), Some(claim)) && names_secret(&volume["spec"], namespace, request)
+            {
                 return true;
             }
         }
         false
     }
 
-    fn body(&self, key: &Key) -> Option<Value> {
-        stored::body(&*self.space.get(key)?)
+    fn body(&self, key: &StoreKey) -> Option<Value> {
+        stored::body(&*self.key_space.get(key)?)
     }
 
-    /// Runs `test` on the index as of now. Without one (the key space is being closed) nothing is related.
+    /// Updates the index and runs `test` on it. Returns false if there is no index because the key space is
+    /// closing.
     fn with_pods(&self, test: impl FnOnce(&PodIndex) -> bool) -> bool {
         let mut pods = self.pods.lock();
-        let current = pods.take().and_then(PodIndex::follow).or_else(|| PodIndex::build(&self.space));
+        let current = pods.take().and_then(PodIndex::catch_up).or_else(|| PodIndex::build(&self.key_space));
         *pods = current;
         pods.as_ref().is_some_and(test)
     }
 }
 
 impl PodIndex {
-    fn build(space: &Arc<Space>) -> Option<PodIndex> {
-        let all = space.snapshot("pods");
-        let watch = space.watch("pods", all.revision).ok()?;
+    fn build(key_space: &Arc<KeySpace>) -> Option<PodIndex> {
+        let all = key_space.snapshot("pods");
+        let watch = key_space.watch("pods", all.revision).ok()?;
         let mut index = PodIndex { watch, nodes: HashMap::new() };
         all.entries.values().for_each(|entry| index.add(entry));
-        index.follow()
+        index.catch_up()
     }
 
-    /// `None` when the ring no longer reaches back to where this index is.
-    fn follow(mut self) -> Option<PodIndex> {
+    /// Applies new events. Returns `None` if the event buffer no longer reaches back to the index's revision.
+    fn catch_up(mut self) -> Option<PodIndex> {
         loop {
             let events = self.watch.poll().ok()?.events;
             if events.is_empty() {
@@ -295,13 +323,13 @@ impl PodIndex {
         }
     }
 
-    fn add(&mut self, entry: &Entry) {
+    fn add(&mut self, entry: &StoredEntry) {
         if let Some((node, pod)) = bound_pod(entry) {
             self.nodes.entry(node).or_default().insert(entry.key.name.clone(), pod);
         }
     }
 
-    fn remove(&mut self, entry: &Entry) {
+    fn remove(&mut self, entry: &StoredEntry) {
         if let Some((node, _)) = bound_pod(entry)
             && let Some(pods) = self.nodes.get_mut(&node)
         {
@@ -312,61 +340,65 @@ impl PodIndex {
         }
     }
 
-    /// Whether the pod asked about is bound to the node.
-    fn has(&self, ask: &Ask<'_>) -> bool {
-        let key = format!("{}/{}", ask.namespace, ask.name);
-        self.nodes.get(ask.node).is_some_and(|pods| pods.contains_key(key.as_str()))
+    /// Returns true if the requested pod is bound to the node.
+    fn contains_pod(&self, request: &NodeRequest<'_>) -> bool {
+        let key = format!("{}/{}", request.namespace, request.name);
+        self.nodes.get(request.node).is_some_and(|pods| pods.contains_key(key.as_str()))
     }
 
-    /// Whether a pod bound to the node refers to the object asked about.
-    fn refers(&self, ask: &Ask<'_>, wanted: Kind) -> bool {
-        let Some(pods) = self.nodes.get(ask.node) else { return false };
-        let prefix: Arc<str> = format!("{}/", ask.namespace).into();
-        pods.range(prefix.clone()..)
-            .take_while(|(key, _)| key.starts_with(&*prefix))
-            .any(|(_, pod)| pod.references.iter().any(|(kind, name)| *kind == wanted && **name == *ask.name))
+    /// Returns true if a pod bound to the node refers to the requested object.
+    fn is_referenced(&self, request: &NodeRequest<'_>, expected: ReferenceKind) -> bool {
+        let Some(pods) = self.nodes.get(request.node) else { return false };
+        let prefix: Arc<str> = format!("{}/", request.namespace).into();
+        pods.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix)).any(|(_, pod)| {
+            pod.references.iter().any(|(kind, name)| *kind == expected && **name == *request.name)
+        })
     }
 }
 
-fn own_node(ask: &Ask<'_>) -> Decision {
-    match (ask.subresource, ask.verb) {
-        // NodeRestriction limits writes to its own object. Reads compare names, since a kubelet looks for
-        // its Node before there is one.
-        ("", "create" | "update" | "patch") | ("status", "update" | "patch") => yes(),
-        ("", "get" | "list" | "watch") => match ask.name {
-            name if name == ask.node => yes(),
-            "" => no(format!("node '{}' cannot read all nodes, only its own Node object", ask.node)),
-            other => no(format!("node '{}' cannot read '{other}', only its own Node object", ask.node)),
+fn authorize_node(request: &NodeRequest<'_>) -> AuthorizationDecision {
+    match (request.subresource, request.verb) {
+        // NodeRestriction limits writes to the node's own object. Reads are checked by name, because a
+        // kubelet looks for its Node before it exists.
+        ("", "create" | "update" | "patch") | ("status", "update" | "patch") => allow(),
+        ("", "get" | "list" | "watch") => match request.name {
+            name if name == request.node => allow(),
+            "" => {
+                no_opinion(format!("node '{}' cannot read all nodes, only its own Node object", request.node))
+            }
+            other => {
+                no_opinion(format!("node '{}' cannot read '{other}', only its own Node object", request.node))
+            }
         },
-        _ => no(""),
+        _ => no_opinion(""),
     }
 }
 
-fn lease(ask: &Ask<'_>) -> Decision {
-    if !matches!(ask.verb, "get" | "create" | "update" | "patch" | "delete") {
-        return no("can only get, create, update, patch, or delete a node lease");
+fn authorize_lease(request: &NodeRequest<'_>) -> AuthorizationDecision {
+    if !matches!(request.verb, "get" | "create" | "update" | "patch" | "delete") {
+        return no_opinion("can only get, create, update, patch, or delete a node lease");
     }
-    if ask.namespace != "kube-node-lease" {
-        return no("can only access leases in the \"kube-node-lease\" system namespace");
+    if request.namespace != "kube-node-lease" {
+        return no_opinion("can only access leases in the \"kube-node-lease\" system namespace");
     }
-    // The name of what is being created isn't known here; NodeRestriction sees it.
-    if ask.verb != "create" && ask.name != ask.node {
-        return no("can only access node lease with the same name as the requesting node");
+    // The name of a new object is not known here; NodeRestriction checks it.
+    if request.verb != "create" && request.name != request.node {
+        return no_opinion("can only access node lease with the same name as the requesting node");
     }
-    yes()
+    allow()
 }
 
-fn csi_node(ask: &Ask<'_>) -> Decision {
-    if !matches!(ask.verb, "get" | "create" | "update" | "patch" | "delete") {
-        return no("can only get, create, update, patch, or delete a CSINode");
+fn authorize_csi_node(request: &NodeRequest<'_>) -> AuthorizationDecision {
+    if !matches!(request.verb, "get" | "create" | "update" | "patch" | "delete") {
+        return no_opinion("can only get, create, update, patch, or delete a CSINode");
     }
-    if !ask.subresource.is_empty() {
-        return no("cannot authorize CSINode subresources");
+    if !request.subresource.is_empty() {
+        return no_opinion("cannot authorize CSINode subresources");
     }
-    if ask.verb != "create" && ask.name != ask.node {
-        return no("can only access CSINode with the same name as the requesting node");
+    if request.verb != "create" && request.name != request.node {
+        return no_opinion("can only access CSINode with the same name as the requesting node");
     }
-    yes()
+    allow()
 }
 
 fn text<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
@@ -377,12 +409,12 @@ fn items<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-/// The node a pod is bound to, and what the pod refers to.
-fn bound_pod(entry: &Entry) -> Option<(Box<str>, Pod)> {
+/// Returns the pod's node and the objects that the pod refers to.
+fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
     let body: Value = stored::body(entry)?;
     let node = text(&body, "/spec/nodeName")?;
     let mut references = Vec::new();
-    // A mirror pod is the node's own invention: were its references believed, a node could read anything.
+    // A node creates its own mirror pods. If their references were trusted, a node could read any object.
     let mirror = body
         .pointer("/metadata/annotations")
         .is_some_and(|all| all.get("kubernetes.io/config.mirror").is_some());
@@ -391,64 +423,67 @@ fn bound_pod(entry: &Entry) -> Option<(Box<str>, Pod)> {
             if let Some(name) = name
                 && !references
                     .iter()
-                    .any(|(other, known): &(Kind, Box<str>)| *other == kind && **known == *name)
+                    .any(|(other, known): &(ReferenceKind, Box<str>)| *other == kind && **known == *name)
             {
                 references.push((kind, name.into()));
             }
         };
-        refer(Kind::ServiceAccount, text(&body, "/spec/serviceAccountName"));
+        refer(ReferenceKind::ServiceAccount, text(&body, "/spec/serviceAccountName"));
         for secret in items(&body, "/spec/imagePullSecrets") {
-            refer(Kind::Secret, text(secret, "/name"));
+            refer(ReferenceKind::Secret, text(secret, "/name"));
         }
         for list in ["/spec/containers", "/spec/initContainers", "/spec/ephemeralContainers"] {
             for container in items(&body, list) {
                 for source in items(container, "/envFrom") {
-                    refer(Kind::Secret, text(source, "/secretRef/name"));
-                    refer(Kind::ConfigMap, text(source, "/configMapRef/name"));
+                    refer(ReferenceKind::Secret, text(source, "/secretRef/name"));
+                    refer(ReferenceKind::ConfigMap, text(source, "/configMapRef/name"));
                 }
                 for variable in items(container, "/env") {
-                    refer(Kind::Secret, text(variable, "/valueFrom/secretKeyRef/name"));
-                    refer(Kind::ConfigMap, text(variable, "/valueFrom/configMapKeyRef/name"));
+                    refer(ReferenceKind::Secret, text(variable, "/valueFrom/secretKeyRef/name"));
+                    refer(ReferenceKind::ConfigMap, text(variable, "/valueFrom/configMapKeyRef/name"));
                 }
             }
         }
         let pod_name = text(&body, "/metadata/name").unwrap_or_default();
         for volume in items(&body, "/spec/volumes") {
-            refer(Kind::Secret, text(volume, "/secret/secretName"));
-            refer(Kind::ConfigMap, text(volume, "/configMap/name"));
-            refer(Kind::Claim, text(volume, "/persistentVolumeClaim/claimName"));
+            refer(ReferenceKind::Secret, text(volume, "/secret/secretName"));
+            refer(ReferenceKind::ConfigMap, text(volume, "/configMap/name"));
+            refer(ReferenceKind::Claim, text(volume, "/persistentVolumeClaim/claimName"));
             if volume.get("ephemeral").is_some() {
                 let claim = format!("{pod_name}-{}", text(volume, "/name").unwrap_or_default());
-                refer(Kind::Claim, Some(&claim));
+                refer(ReferenceKind::Claim, Some(&claim));
             }
             for source in items(volume, "/projected/sources") {
-                refer(Kind::Secret, text(source, "/secret/name"));
-                refer(Kind::ConfigMap, text(source, "/configMap/name"));
+                refer(ReferenceKind::Secret, text(source, "/secret/name"));
+                refer(ReferenceKind::ConfigMap, text(source, "/configMap/name"));
             }
-            // What remains are drivers with a secret of their own (cephfs, rbd, iscsi, csi, azureFile, …).
+            // Other volume types that have their own Secret (cephfs, rbd, iscsi, csi, azureFile, …).
             for driver in volume.as_object().into_iter().flat_map(|volume| volume.values()) {
-                refer(Kind::Secret, text(driver, "/secretRef/name"));
-                refer(Kind::Secret, text(driver, "/nodePublishSecretRef/name"));
-                refer(Kind::Secret, text(driver, "/secretName"));
+                refer(ReferenceKind::Secret, text(driver, "/secretRef/name"));
+                refer(ReferenceKind::Secret, text(driver, "/nodePublishSecretRef/name"));
+                refer(ReferenceKind::Secret, text(driver, "/secretName"));
             }
         }
         for claim in items(&body, "/spec/resourceClaims") {
-            refer(Kind::ResourceClaim, text(claim, "/resourceClaimName"));
+            refer(ReferenceKind::ResourceClaim, text(claim, "/resourceClaimName"));
         }
         for claim in items(&body, "/status/resourceClaimStatuses") {
-            refer(Kind::ResourceClaim, text(claim, "/resourceClaimName"));
+            refer(ReferenceKind::ResourceClaim, text(claim, "/resourceClaimName"));
         }
-        refer(Kind::ResourceClaim, text(&body, "/status/extendedResourceClaimStatus/resourceClaimName"));
+        refer(
+            ReferenceKind::ResourceClaim,
+            text(&body, "/status/extendedResourceClaimStatus/resourceClaimName"),
+        );
     }
-    Some((node.into(), Pod { references }))
+    Some((node.into(), PodReferences { references }))
 }
 
-/// Whether a volume's source names the secret asked about; without a namespace of its own it means the
-/// claim's.
-fn names_secret(spec: &Value, claim_namespace: &str, ask: &Ask<'_>) -> bool {
+/// Returns true if the volume's source refers to the requested Secret. A reference without a namespace uses
+/// the claim's.
+fn names_secret(spec: &Value, claim_namespace: &str, request: &NodeRequest<'_>) -> bool {
     let sources = spec.as_object().into_iter().flat_map(|spec| spec.values());
     sources.filter_map(Value::as_object).any(|source| {
-        // What a CSI driver's controller needs is not the node's to read.
+        // Nodes must not read the Secrets of a CSI driver's controller.
         let named = source.iter().filter(|(field, _)| {
             (field.ends_with("SecretRef") && !field.starts_with("controller")) || *field == "secretRef"
         });
@@ -458,7 +493,9 @@ fn names_secret(spec: &Value, claim_namespace: &str, ask: &Ask<'_>) -> bool {
         let field = |name: &str| source.get(name).and_then(Value::as_str);
         let azure =
             field("secretName").map(|name| (field("secretNamespace").unwrap_or(claim_namespace), name));
-        by_reference.chain(azure).any(|(namespace, name)| namespace == ask.namespace && name == ask.name)
+        by_reference
+            .chain(azure)
+            .any(|(namespace, name)| namespace == request.namespace && name == request.name)
     })
 }
 
@@ -466,7 +503,7 @@ fn names_secret(spec: &Value, claim_namespace: &str, ask: &Ask<'_>) -> bool {
 mod tests {
     use api_machinery::FieldSelector;
     use serde_json::json;
-    use store_mvcc::{Command, Expect, Limits, Op, Term};
+    use store_mvcc::{KeyPrecondition, KeySpaceLimits, Term, WriteCommand, WriteOp};
 
     use super::*;
     use crate::rbac::tests::put;
@@ -477,10 +514,10 @@ mod tests {
         pod
     }
 
-    fn cluster() -> Arc<Space> {
-        let space = Arc::new(Space::new(Limits::default()));
+    fn cluster() -> Arc<KeySpace> {
+        let key_space = Arc::new(KeySpace::new(KeySpaceLimits::default()));
         put(
-            &space,
+            &key_space,
             "pods",
             pod(
                 "web",
@@ -501,46 +538,51 @@ mod tests {
             ),
         );
         put(
-            &space,
+            &key_space,
             "pods",
             pod("other", "n2", json!({"volumes": [{"name": "a", "secret": {"secretName": "theirs"}}]})),
         );
         let mut mirror =
             pod("mirror", "n1", json!({"volumes": [{"name": "a", "secret": {"secretName": "claimed"}}]}));
         mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
-        put(&space, "pods", mirror);
+        put(&key_space, "pods", mirror);
         put(
-            &space,
+            &key_space,
             "persistentvolumeclaims",
             json!({"metadata": {"name": "data", "namespace": "blue"}, "spec": {"volumeName": "pv1"}}),
         );
         put(
-            &space,
+            &key_space,
             "persistentvolumes",
             json!({"metadata": {"name": "pv1"}, "spec": {
             "claimRef": {"namespace": "blue", "name": "data"},
             "csi": {"nodeStageSecretRef": {"namespace": "storage", "name": "stage"}, "controllerPublishSecretRef": {"namespace": "storage", "name": "control"}}}}),
         );
         put(
-            &space,
+            &key_space,
             "persistentvolumes",
             json!({"metadata": {"name": "pv2"}, "spec": {"claimRef": {"namespace": "blue", "name": "else"}}}),
         );
-        put(&space, "volumeattachments", json!({"metadata": {"name": "va1"}, "spec": {"nodeName": "n1"}}));
-        space
+        put(
+            &key_space,
+            "volumeattachments",
+            json!({"metadata": {"name": "va1"}, "spec": {"nodeName": "n1"}}),
+        );
+        key_space
     }
 
-    /// `get secrets blue/x`; a subresource after a slash, a group after a dot.
-    fn access(text: &str) -> Access {
-        let mut words = text.split(' ');
-        let mut word = || words.next().unwrap_or_default().to_owned();
+    /// Parses a request such as `get secrets blue/x`. A subresource follows a slash, and a group follows a
+    /// dot.
+    fn access(text: &str) -> RequestAttributes {
+        let mut parts = text.split(' ');
+        let mut word = || parts.next().unwrap_or_default().to_owned();
         let verb = word();
         let resource = word();
         let name = word();
         let (resource, group) = resource.split_once('.').unwrap_or((&resource, ""));
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         let (namespace, name) = name.split_once('/').unwrap_or(("", &name));
-        let target = Target::Resource {
+        let target = AuthorizationTarget::Resource {
             group: group.to_owned(),
             version: "v1".to_owned(),
             resource: resource.to_owned(),
@@ -548,7 +590,7 @@ mod tests {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
-        Access { verb, target, fields: FieldSelector::parse(&word()).unwrap() }
+        RequestAttributes { verb, target, fields: FieldSelector::parse(&word()).unwrap() }
     }
 
     fn node(name: &str) -> UserInfo {
@@ -560,9 +602,9 @@ mod tests {
     }
 
     #[test]
-    fn a_node_reads_what_its_pods_refer_to_and_writes_its_own() {
+    fn node_reads_referenced_objects_and_writes_its_own() {
         let authorizer = NodeAuthorizer::new(cluster());
-        for (what, wanted) in [
+        for (request, expected) in [
             ("get secrets blue/mounted", true),
             ("watch secrets blue/mounted", true),
             ("get secrets blue/env", true),
@@ -606,31 +648,31 @@ mod tests {
             ("list services ", true),
             ("create deployments.apps blue/x", false),
         ] {
-            let decision = authorizer.decide(&node("n1"), &access(what));
-            assert_eq!(decision.is_allowed(), wanted, "{what}: {decision:?}");
+            let decision = authorizer.authorize(&node("n1"), &access(request));
+            assert_eq!(decision.is_allowed(), expected, "{request}: {decision:?}");
         }
         let person = UserInfo { name: "system:node:n1".to_owned(), ..UserInfo::default() };
         assert!(
-            !authorizer.decide(&person, &access("get nodes n1")).is_allowed(),
+            !authorizer.authorize(&person, &access("get nodes n1")).is_allowed(),
             "a node must be in the system:nodes group"
         );
     }
 
     #[test]
-    fn rights_end_with_the_pod() {
-        let space = cluster();
-        let authorizer = NodeAuthorizer::new(space.clone());
+    fn access_ends_when_the_pod_is_deleted() {
+        let key_space = cluster();
+        let authorizer = NodeAuthorizer::new(key_space.clone());
         let read = access("get secrets blue/mounted");
-        assert!(authorizer.decide(&node("n1"), &read).is_allowed());
-        assert!(!authorizer.decide(&node("n2"), &read).is_allowed());
+        assert!(authorizer.authorize(&node("n1"), &read).is_allowed());
+        assert!(!authorizer.authorize(&node("n2"), &read).is_allowed());
         put(
-            &space,
+            &key_space,
             "pods",
             pod("copy", "n2", json!({"volumes": [{"name": "a", "secret": {"secretName": "mounted"}}]})),
         );
-        let gone = Op::Delete { key: Key::new("pods", "blue/web"), expect: Expect::Any };
-        space.apply(Term(1), &Command { ops: vec![gone], ..Command::default() }).unwrap();
-        assert!(!authorizer.decide(&node("n1"), &read).is_allowed());
-        assert!(authorizer.decide(&node("n2"), &read).is_allowed());
+        let delete = WriteOp::Delete { key: StoreKey::new("pods", "blue/web"), expect: KeyPrecondition::Any };
+        key_space.apply(Term(1), &WriteCommand { ops: vec![delete], ..WriteCommand::default() }).unwrap();
+        assert!(!authorizer.authorize(&node("n1"), &read).is_allowed());
+        assert!(authorizer.authorize(&node("n2"), &read).is_allowed());
     }
 }

@@ -1,29 +1,30 @@
 //! The keys of one cluster.
 //!
-//! Two authorities (clients and servers; front proxies) and the key that signs service-account tokens.
-//! Two and not one, since whoever holds a front-proxy certificate may name any user.
+//! There are two CAs, one for clients and servers and one for front proxies, and the key that signs service
+//! account tokens. The front-proxy CA is separate because the holder of a front-proxy certificate can act as
+//! any user.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use base_net::pki::{Ca, Issued, PkiError, Profile, YEAR};
+use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, PkiError, YEAR};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
 use crate::token::TokenIssuer;
 
-/// Why stored keys can not be used.
+/// An error from generating or loading a cluster's keys.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiEntryError {
     #[error("the cluster has no {0}")]
     Missing(&'static str),
     #[error("the cluster's {0} is not valid UTF-8")]
     NotText(&'static str),
-    #[error("the cluster's {what} is invalid")]
+    #[error("the cluster's {item} is invalid")]
     Pki {
-        what: &'static str,
+        item: &'static str,
         #[source]
         cause: PkiError,
     },
@@ -31,7 +32,10 @@ pub enum PkiEntryError {
     Token(#[source] crate::token::TokenError),
 }
 
-/// Who signs, in one cluster. Cheap to clone.
+/// The signing keys of one cluster: the cluster CA, the front-proxy CA and the service account token issuer.
+///
+/// Create them with [`ClusterPki::generate`], store them with [`ClusterPki::to_entries`], and load them with
+/// [`ClusterPki::from_entries`]. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct ClusterPki {
     ca: Arc<Ca>,
@@ -45,7 +49,7 @@ const FRONT_PROXY_CERT: &str = "front-proxy-ca.crt";
 const FRONT_PROXY_KEY: &str = "front-proxy-ca.key";
 const SERVICE_ACCOUNT_KEY: &str = "sa.key";
 
-/// What every cluster's API server is called by its own pods.
+/// The DNS names under which pods reach the API server, the same in every cluster.
 pub const API_SERVER_NAMES: [&str; 5] = [
     "kubernetes",
     "kubernetes.default",
@@ -54,20 +58,21 @@ pub const API_SERVER_NAMES: [&str; 5] = [
     "localhost",
 ];
 
-/// Whether a name is the API server's in every cluster. Nobody else may be certified or trusted under it.
+/// Returns true if `name` is one of the API server's standard DNS names. No other server may get a
+/// certificate for it or be trusted under it.
 pub fn is_api_server_name(name: &str) -> bool {
     API_SERVER_NAMES.iter().any(|own| own.eq_ignore_ascii_case(name))
 }
 
 impl ClusterPki {
-    /// kubeadm's user of `admin.conf`; its rights come from the binding `kubeadm:cluster-admins`, so that
-    /// they can be taken away, unlike those of `system:masters`.
+    /// The user in kubeadm's `admin.conf`. Its permissions come from the binding `kubeadm:cluster-admins`, so
+    /// they can be revoked, unlike those of `system:masters`.
     pub const ADMIN_USER: &'static str = "kubernetes-admin";
     pub const ADMIN_GROUP: &'static str = "kubeadm:cluster-admins";
 
-    /// Fresh keys: three of P-256, a few milliseconds.
+    /// Generates three new P-256 keys. This takes a few milliseconds.
     pub fn generate() -> Result<ClusterPki, PkiEntryError> {
-        let make = |what, name| Ca::generate(name).map_err(|cause| PkiEntryError::Pki { what, cause });
+        let make = |item, name| Ca::generate(name).map_err(|cause| PkiEntryError::Pki { item, cause });
         Ok(ClusterPki {
             ca: Arc::new(make("CA", "kubernetes")?),
             front_proxy_ca: Arc::new(make("front-proxy CA", "front-proxy-ca")?),
@@ -75,7 +80,7 @@ impl ClusterPki {
         })
     }
 
-    /// Names and blobs for the internal collection `_keys`.
+    /// Returns the keys and certificates as named PEM entries for the internal collection `_keys`.
     pub fn to_entries(&self) -> Vec<(&'static str, Bytes)> {
         let text = |pem: &str| Bytes::copy_from_slice(pem.as_bytes());
         vec![
@@ -87,7 +92,10 @@ impl ClusterPki {
         ]
     }
 
-    /// The inverse of [`ClusterPki::to_entries`]; `entry` looks a blob up by its name.
+    /// The inverse of [`ClusterPki::to_entries`]. `entry` looks up an entry by name.
+    ///
+    /// # Errors
+    /// Fails if an entry is missing or is not valid PEM.
     pub fn from_entries(entry: impl Fn(&str) -> Option<Bytes>) -> Result<ClusterPki, PkiEntryError> {
         let text = |name: &'static str| {
             let blob = entry(name).ok_or(PkiEntryError::Missing(name))?;
@@ -95,7 +103,7 @@ impl ClusterPki {
         };
         let ca = |cert, key| {
             let made = Ca::from_pem(&text(cert)?, &text(key)?);
-            made.map(Arc::new).map_err(|cause| PkiEntryError::Pki { what: cert, cause })
+            made.map(Arc::new).map_err(|cause| PkiEntryError::Pki { item: cert, cause })
         };
         let issuer = TokenIssuer::from_pem(&text(SERVICE_ACCOUNT_KEY)?).map_err(PkiEntryError::Token)?;
         Ok(ClusterPki {
@@ -114,84 +122,96 @@ impl ClusterPki {
     pub fn issuer(&self) -> &Arc<TokenIssuer> {
         &self.issuer
     }
-    /// What clients trust: `kube-root-ca.crt`, `certificate-authority-data`.
+    /// Returns the CA certificate that clients trust, as in `kube-root-ca.crt` and
+    /// `certificate-authority-data`.
     pub fn ca_pem(&self) -> &str {
         self.ca.cert_pem()
     }
-    /// What the API server's TLS accepts client certificates from: both authorities. Which of the two
-    /// signed decides what the certificate means; [`crate::Authenticator`] looks.
+    /// Returns both CA certificates, for verifying client certificates in TLS. [`crate::Authenticator`]
+    /// interprets a certificate according to the CA that signed it.
     pub fn client_ca_bundle(&self) -> String {
         format!("{}{}", self.ca.cert_pem(), self.front_proxy_ca.cert_pem())
     }
 
-    /// The API server's certificate: `names` and `addresses`, and what pods call it by.
-    pub fn server_identity(&self, names: &[String], addresses: &[IpAddr]) -> Result<Issued, PkiError> {
+    /// Issues the API server's serving certificate for `names`, `addresses` and the standard in-cluster
+    /// names.
+    pub fn server_identity(
+        &self,
+        names: &[String],
+        addresses: &[IpAddr],
+    ) -> Result<CertificateAndKey, PkiError> {
         let mut dns_names: Vec<String> = names.to_vec();
         for name in API_SERVER_NAMES {
             if !dns_names.iter().any(|one| one == name) {
                 dns_names.push(name.to_owned());
             }
         }
-        self.ca.issue(&Profile {
+        self.ca.issue(&CertificateProfile {
             common_name: "kube-apiserver".to_owned(),
             dns_names,
             ip_addresses: addresses.to_vec(),
             server: true,
             lifetime: YEAR,
-            ..Profile::default()
+            ..CertificateProfile::default()
         })
     }
 
-    /// A client certificate for `user` in `groups`.
-    pub fn issue_client(&self, user: &str, groups: &[&str], lifetime: Duration) -> Result<Issued, PkiError> {
+    /// Issues a client certificate for `user` in `groups`.
+    pub fn issue_client(
+        &self,
+        user: &str,
+        groups: &[&str],
+        lifetime: Duration,
+    ) -> Result<CertificateAndKey, PkiError> {
         self.issue_client_at(user, groups, SystemTime::now(), lifetime)
     }
 
-    /// The same, made at `now` as far as it says: what a revocation goes by.
+    /// Like [`ClusterPki::issue_client`], with `now` as the issue time. Revocations are compared with that
+    /// time.
     pub fn issue_client_at(
         &self,
         user: &str,
         groups: &[&str],
         now: SystemTime,
         lifetime: Duration,
-    ) -> Result<Issued, PkiError> {
-        let profile = Profile {
+    ) -> Result<CertificateAndKey, PkiError> {
+        let profile = CertificateProfile {
             common_name: user.to_owned(),
             organizations: groups.iter().map(|&group| group.to_owned()).collect(),
             client: true,
             lifetime,
-            ..Profile::default()
+            ..CertificateProfile::default()
         };
         self.ca.issue_at(&profile, now)
     }
 
-    /// What an admin kubeconfig carries.
-    pub fn admin_kubeconfig_cert(&self) -> Result<Issued, PkiError> {
+    /// Issues the client certificate for an admin kubeconfig.
+    pub fn admin_kubeconfig_cert(&self) -> Result<CertificateAndKey, PkiError> {
         self.issue_client(ClusterPki::ADMIN_USER, &[ClusterPki::ADMIN_GROUP], YEAR)
     }
 
-    /// The certificate with which the API server shows itself to kubelets and aggregated API servers.
-    pub fn front_proxy_client(&self) -> Result<Issued, PkiError> {
-        self.front_proxy_ca.issue(&Profile {
+    /// Issues the client certificate that the API server presents to kubelets and aggregated API servers.
+    pub fn front_proxy_client(&self) -> Result<CertificateAndKey, PkiError> {
+        self.front_proxy_ca.issue(&CertificateProfile {
             common_name: "front-proxy-client".to_owned(),
             client: true,
             lifetime: YEAR,
-            ..Profile::default()
+            ..CertificateProfile::default()
         })
     }
 }
 
-/// A kubeconfig with one cluster, user and context. `server` is a URL; `tls_server_name` is the name in
-/// the certificate where the URL's host is another.
+/// Returns a kubeconfig in YAML with one cluster, user and context. `server` is a URL. Set `tls_server_name`
+/// if the name in the server's certificate differs from the URL's host.
 pub fn kubeconfig(
     name: &str,
     server: &str,
     tls_server_name: Option<&str>,
     ca_pem: &str,
     user: &str,
-    identity: &Issued,
+    identity: &CertificateAndKey,
 ) -> String {
-    // JSON strings are YAML strings, so quoting is JSON's.
+    // Every JSON string is a valid YAML string, so JSON quoting works here.
     let quote = |text: &str| serde_json::Value::from(text).to_string();
     let sni =
         tls_server_name.map(|name| format!("    tls-server-name: {}\n", quote(name))).unwrap_or_default();
@@ -212,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_survive_being_stored() {
+    fn keys_round_trip_through_entries() {
         let pki = ClusterPki::generate().unwrap();
         let entries = pki.to_entries();
         let find = |name: &str| entries.iter().find(|(one, _)| *one == name).map(|(_, blob)| blob.clone());
@@ -222,9 +242,9 @@ mod tests {
         for missing in entries.iter().map(|(name, _)| *name) {
             let without = |name: &str| if name == missing { None } else { find(name) };
             assert!(ClusterPki::from_entries(without).is_err(), "{missing} is needed");
-            let spoilt =
+            let corrupted =
                 |name: &str| if name == missing { Some(Bytes::from_static(b"no")) } else { find(name) };
-            assert!(ClusterPki::from_entries(spoilt).is_err(), "{missing} is checked");
+            assert!(ClusterPki::from_entries(corrupted).is_err(), "{missing} is checked");
         }
     }
 }

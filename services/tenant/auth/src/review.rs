@@ -1,27 +1,28 @@
-//! The review APIs: questions that are created and come back with an answer, and are never stored.
+//! The review APIs. A client creates a review object and receives it back with the result; it is never
+//! stored.
 //!
-//! Each function takes the decoded document and gives it back with its `status` filled.
+//! Each function takes the decoded document and returns it with `status` set.
 
 use std::collections::BTreeMap;
 
-use api_machinery::{Document, Field, FieldError, FieldSelector, Status, shown};
+use api_machinery::{Document, FieldError, FieldPath, FieldSelector, Status, truncate_value};
 use serde_json::{Map, Value, json};
-use tenant_client::{Access, Authorizer, Decision, Target, UserInfo};
+use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
 use crate::authenticate::Authenticator;
-use crate::rbac::Rbac;
+use crate::rbac::RbacAuthorizer;
 use crate::token::TokenError;
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
-/// TokenReview: whose token is this?
+/// Handles a TokenReview: authenticates a token.
 pub fn token(authenticator: &Authenticator, mut review: Document) -> Result<Document, Status> {
     let token = review.get_str("spec.token").unwrap_or_default().to_owned();
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
-    let audiences: Vec<String> = texts(review.get("spec.audiences"));
+    let audiences: Vec<String> = string_list(review.get("spec.audiences"));
     let status = match authenticator.authenticate_token(&token, &audiences) {
         Ok((user, shared)) => json!({"authenticated": true, "user": user_value(&user), "audiences": shared}),
         Err(TokenError::Foreign) => json!({"user": {}, "error": "invalid bearer token"}),
@@ -31,21 +32,21 @@ pub fn token(authenticator: &Authenticator, mut review: Document) -> Result<Docu
     Ok(review)
 }
 
-/// SelfSubjectReview: who am I?
+/// Handles a SelfSubjectReview: returns the caller's identity.
 pub fn self_subject(user: &UserInfo, mut review: Document) -> Document {
     review.set("status", json!({"userInfo": user_value(user)}));
     review
 }
 
-/// SubjectAccessReview: may this user?
+/// Handles a SubjectAccessReview: checks whether the given user may make a request.
 pub fn subject_access(authorizer: &dyn Authorizer, review: Document) -> Result<Document, Status> {
     let (user, mut errors) = subject(&review);
     errors.extend(check_attributes(&review));
     errors.extend(check_metadata(&review, "", "must be empty"));
-    answer(authorizer, &user, review, &errors)
+    complete_access_review(authorizer, &user, review, &errors)
 }
 
-/// SelfSubjectAccessReview: may I?
+/// Handles a SelfSubjectAccessReview: checks whether the caller may make a request.
 pub fn self_subject_access(
     authorizer: &dyn Authorizer,
     user: &UserInfo,
@@ -53,10 +54,10 @@ pub fn self_subject_access(
 ) -> Result<Document, Status> {
     let mut errors = check_attributes(&review);
     errors.extend(check_metadata(&review, "", "must be empty"));
-    answer(authorizer, user, review, &errors)
+    complete_access_review(authorizer, user, review, &errors)
 }
 
-/// LocalSubjectAccessReview: may this user, in this namespace?
+/// Handles a LocalSubjectAccessReview: checks whether the given user may make a request in `namespace`.
 pub fn local_subject_access(
     authorizer: &dyn Authorizer,
     namespace: &str,
@@ -65,51 +66,55 @@ pub fn local_subject_access(
     review.set("metadata.namespace", namespace);
     let (user, mut errors) = subject(&review);
     errors.extend(check_attributes(&review));
-    let spec = Field::new("spec");
-    let asked = review.get_str("spec.resourceAttributes.namespace").unwrap_or_default();
-    if asked != namespace {
+    let spec = FieldPath::new("spec");
+    let requested = review.get_str("spec.resourceAttributes.namespace").unwrap_or_default();
+    if requested != namespace {
         let field = spec.child("resourceAttributes").child("namespace");
-        errors.push(field.invalid(asked, "must match metadata.namespace"));
+        errors.push(field.invalid(requested, "must match metadata.namespace"));
     }
-    if present(&review, "spec.nonResourceAttributes") {
+    if is_present(&review, "spec.nonResourceAttributes") {
         errors.push(spec.child("nonResourceAttributes").invalid(
             review.get("spec.nonResourceAttributes").cloned().unwrap_or_default(),
             "disallowed on this kind of request",
         ));
     }
     errors.extend(check_metadata(&review, "namespace", "must be empty except for namespace"));
-    answer(authorizer, &user, review, &errors)
+    complete_access_review(authorizer, &user, review, &errors)
 }
 
-/// SelfSubjectRulesReview: what may I, in this namespace?
-pub fn self_subject_rules(rbac: &Rbac, user: &UserInfo, mut review: Document) -> Result<Document, Status> {
+/// Handles a SelfSubjectRulesReview: lists the caller's permissions in a namespace.
+pub fn self_subject_rules(
+    rbac: &RbacAuthorizer,
+    user: &UserInfo,
+    mut review: Document,
+) -> Result<Document, Status> {
     let namespace = review.get_str("spec.namespace").unwrap_or_default().to_owned();
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
     }
     let (grants, missing) = rbac.grants(user, &namespace);
     let mut rules: Vec<_> = grants.into_iter().map(|grant| grant.rule).collect();
-    if user.is_in(UserInfo::MASTERS) {
-        // Their rights come from no rule, but this is what they amount to.
-        rules.extend(crate::rbac::Rule::full_authority());
+    if user.is_in_group(UserInfo::MASTERS) {
+        // The permissions of `system:masters` come from no rule, but are equivalent to these.
+        rules.extend(crate::rbac::PolicyRule::full_authority());
     }
     let mut resources = Vec::new();
     let mut paths = Vec::new();
     for rule in rules {
         if !rule.resources.is_empty() {
-            let mut shown =
+            let mut resource_rule =
                 json!({"verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources});
             if !rule.resource_names.is_empty() {
-                shown["resourceNames"] = json!(rule.resource_names);
+                resource_rule["resourceNames"] = json!(rule.resource_names);
             }
-            resources.push(shown);
+            resources.push(resource_rule);
         }
         if !rule.non_resource_urls.is_empty() {
             paths.push(json!({"verbs": rule.verbs, "nonResourceURLs": rule.non_resource_urls}));
         }
     }
     let mut errors = missing;
-    let is_node = user.is_in("system:nodes");
+    let is_node = user.is_in_group("system:nodes");
     if is_node {
         errors.insert(0, "node authorizer does not support user rule resolution".to_owned());
     }
@@ -119,13 +124,13 @@ pub fn self_subject_rules(rbac: &Rbac, user: &UserInfo, mut review: Document) ->
     if !errors.is_empty() {
         status["evaluationError"] = errors.join(", ").into();
     }
-    // Upstream answers without the question.
+    // Upstream's response has an empty `spec`.
     review.set("spec", json!({}));
     review.set("status", status);
     Ok(review)
 }
 
-/// `UserInfo` as the API shows it.
+/// Returns the API's JSON form of a `UserInfo`.
 pub fn user_value(user: &UserInfo) -> Value {
     let mut value = Map::new();
     value.insert("username".to_owned(), user.name.clone().into());
@@ -141,27 +146,29 @@ pub fn user_value(user: &UserInfo) -> Value {
     Value::Object(value)
 }
 
-/// A question has no name, labels or the like. Who asked is recorded on the way here.
-fn check_metadata(review: &Document, but: &str, why: &str) -> Option<FieldError> {
+/// A review must have no metadata except `allowed_key` and `managedFields`, which the server adds before this
+/// check.
+fn check_metadata(review: &Document, allowed_key: &str, reason: &str) -> Option<FieldError> {
     let metadata = review.metadata()?;
-    let says_more = metadata.keys().any(|name| name != but && name != "managedFields");
-    says_more.then(|| Field::new("metadata").invalid(shown(&metadata.clone().into()), why))
+    let has_other_keys = metadata.keys().any(|name| name != allowed_key && name != "managedFields");
+    has_other_keys
+        .then(|| FieldPath::new("metadata").invalid(truncate_value(&metadata.clone().into()), reason))
 }
 
-fn answer(
+fn complete_access_review(
     authorizer: &dyn Authorizer,
     user: &UserInfo,
     mut review: Document,
     errors: &[FieldError],
 ) -> Result<Document, Status> {
     if !errors.is_empty() {
-        // Upstream names neither.
+        // Upstream's error has neither a kind nor a name.
         return Err(Status::invalid(AUTHORIZATION, "", "", errors));
     }
-    let (allowed, denied, reason) = match authorizer.decide(user, &access(&review)) {
-        Decision::Allow { reason } => (true, false, reason),
-        Decision::NoOpinion { reason } => (false, false, reason),
-        Decision::Deny { reason } => (false, true, reason),
+    let (allowed, denied, reason) = match authorizer.authorize(user, &access(&review)) {
+        AuthorizationDecision::Allow { reason } => (true, false, reason),
+        AuthorizationDecision::NoOpinion { reason } => (false, false, reason),
+        AuthorizationDecision::Deny { reason } => (false, true, reason),
     };
     let mut status = Map::new();
     status.insert("allowed".to_owned(), allowed.into());
@@ -178,25 +185,25 @@ fn answer(
 fn subject(review: &Document) -> (UserInfo, Vec<FieldError>) {
     let extra = review.get("spec.extra").and_then(Value::as_object).into_iter().flatten();
     let extra: BTreeMap<String, Vec<String>> =
-        extra.map(|(key, values)| (key.to_lowercase(), texts(Some(values)))).collect();
+        extra.map(|(key, values)| (key.to_lowercase(), string_list(Some(values)))).collect();
     let user = UserInfo {
         name: review.get_str("spec.user").unwrap_or_default().to_owned(),
         uid: review.get_str("spec.uid").unwrap_or_default().to_owned(),
-        groups: texts(review.get("spec.groups")),
+        groups: string_list(review.get("spec.groups")),
         extra,
     };
     let mut errors = Vec::new();
     if user.name.is_empty() && user.groups.is_empty() {
-        let field = Field::new("spec").child("user");
+        let field = FieldPath::new("spec").child("user");
         errors.push(field.invalid("", "at least one of user or group must be specified"));
     }
     (user, errors)
 }
 
 fn check_attributes(review: &Document) -> Vec<FieldError> {
-    let spec = Field::new("spec");
-    let resource = present(review, "spec.resourceAttributes");
-    let path = present(review, "spec.nonResourceAttributes");
+    let spec = FieldPath::new("spec");
+    let resource = is_present(review, "spec.resourceAttributes");
+    let path = is_present(review, "spec.nonResourceAttributes");
     match (resource, path) {
         (true, true) => vec![spec.child("nonResourceAttributes").invalid(
             review.get("spec.nonResourceAttributes").cloned().unwrap_or_default(),
@@ -210,25 +217,26 @@ fn check_attributes(review: &Document) -> Vec<FieldError> {
     }
 }
 
-fn present(review: &Document, path: &str) -> bool {
+fn is_present(review: &Document, path: &str) -> bool {
     review.get(path).is_some_and(|value| !value.is_null())
 }
 
-fn access(review: &Document) -> Access {
+fn access(review: &Document) -> RequestAttributes {
     let text = |path: &str| review.get_str(path).unwrap_or_default().to_owned();
-    if present(review, "spec.nonResourceAttributes") {
-        return Access {
+    if is_present(review, "spec.nonResourceAttributes") {
+        return RequestAttributes {
             verb: text("spec.nonResourceAttributes.verb"),
-            target: Target::Path(text("spec.nonResourceAttributes.path")),
-            ..Access::default()
+            target: AuthorizationTarget::Path(text("spec.nonResourceAttributes.path")),
+            ..RequestAttributes::default()
         };
     }
-    let of = |field: &str| text(&format!("spec.resourceAttributes.{field}"));
-    let raw = of("fieldSelector.rawSelector");
+    let attribute = |field: &str| text(&format!("spec.resourceAttributes.{field}"));
+    let raw = attribute("fieldSelector.rawSelector");
     let mut fields = FieldSelector::parse(&raw).unwrap_or_default();
     for requirement in review.get_array("spec.resourceAttributes.fieldSelector.requirements") {
-        // Only equality narrows what a node may see; other operators merely don't help.
-        let values = texts(requirement.get("values"));
+        // Only equality can restrict a request to a node's own objects. Ignoring other operators never grants
+        // more.
+        let values = string_list(requirement.get("values"));
         if let (Some("In"), Some(key), [value]) = (
             requirement.get("operator").and_then(Value::as_str),
             requirement.get("key").and_then(Value::as_str),
@@ -237,32 +245,36 @@ fn access(review: &Document) -> Access {
             fields.terms.push((key.to_owned(), value.clone(), true));
         }
     }
-    Access {
-        verb: of("verb"),
-        target: Target::Resource {
-            group: of("group"),
-            version: of("version"),
-            resource: of("resource"),
-            subresource: of("subresource"),
-            namespace: of("namespace"),
-            name: of("name"),
+    RequestAttributes {
+        verb: attribute("verb"),
+        target: AuthorizationTarget::Resource {
+            group: attribute("group"),
+            version: attribute("version"),
+            resource: attribute("resource"),
+            subresource: attribute("subresource"),
+            namespace: attribute("namespace"),
+            name: attribute("name"),
         },
         fields,
     }
 }
 
-fn texts(value: Option<&Value>) -> Vec<String> {
+fn string_list(value: Option<&Value>) -> Vec<String> {
     let items = value.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     items.iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// A review of a kind this module answers, by its resource; `None` for any other resource.
+/// Handles the review for `resource`. Returns `None` if it is not a review resource.
 ///
-/// `namespace` is the request's, for LocalSubjectAccessReview.
+/// `user` is the caller. `namespace` is the request's namespace, used for LocalSubjectAccessReview.
+///
+/// # Errors
+/// `BadRequest` (400) or `Invalid` (422) for a malformed review. A denied request is not an error: the result
+/// is in the returned `status`.
 pub fn evaluate(
     resource: &str,
     authenticator: &Authenticator,
-    authority: &crate::Authority,
+    authorizer: &crate::ClusterAuthorizer,
     user: &UserInfo,
     namespace: &str,
     review: Document,
@@ -270,13 +282,13 @@ pub fn evaluate(
     Some(match resource {
         "tokenreviews" => token(authenticator, review),
         "selfsubjectreviews" => Ok(self_subject(user, review)),
-        "subjectaccessreviews" => subject_access(authority, review),
-        "selfsubjectaccessreviews" => self_subject_access(authority, user, review),
-        "localsubjectaccessreviews" => local_subject_access(authority, namespace, review),
-        "selfsubjectrulesreviews" => self_subject_rules(authority.rbac(), user, review),
+        "subjectaccessreviews" => subject_access(authorizer, review),
+        "selfsubjectaccessreviews" => self_subject_access(authorizer, user, review),
+        "localsubjectaccessreviews" => local_subject_access(authorizer, namespace, review),
+        "selfsubjectrulesreviews" => self_subject_rules(authorizer.rbac(), user, review),
         _ => return None,
     })
 }
 
-/// Groups whose resources [`evaluate`] answers.
+/// The API groups of the resources that [`evaluate`] handles.
 pub const GROUPS: [&str; 2] = [AUTHENTICATION, AUTHORIZATION];

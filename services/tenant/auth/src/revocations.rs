@@ -1,53 +1,57 @@
-//! Whose certificates and tokens are refused although nothing is wrong with them: their person left, or may less.
+//! Revocation of otherwise valid certificates and tokens, for users who were removed or whose role was
+//! reduced.
 //!
-//! Given whole by whoever hosts the cluster, which keeps them on disk; so they hold while the manager is away.
+//! The cell that hosts the cluster provides the complete list and stores it on disk, so revocations stay in
+//! effect while the manager is unavailable.
 //!
-//! Not here: who is removed and when (the manager), and what the cluster itself let in, such as accounts of its own.
+//! Not here: deciding which users are revoked and when (the manager), and identities that the cluster manages
+//! itself, such as service accounts.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-/// What was issued to `user` until `before_ms` (since 1970) is refused.
+/// Revokes the credentials that were issued to `user` up to `before_ms` (Unix time in milliseconds).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Revocation {
-    /// Empty: everybody whom the manager names.
+pub struct UserRevocation {
+    /// The user name. An empty name means all users that the manager issues credentials for.
     pub user: String,
     pub before_ms: i64,
 }
 
-/// Those of one cluster.
+/// The revocations of one cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Revocations(RwLock<Arc<HashMap<String, i64>>>);
+pub(crate) struct RevocationList(RwLock<Arc<HashMap<String, i64>>>);
 
-impl Revocations {
-    /// In the place of all that were known.
-    pub(crate) fn replace(&self, all: impl IntoIterator<Item = Revocation>) {
+impl RevocationList {
+    /// Replaces all revocations.
+    pub(crate) fn replace(&self, all: impl IntoIterator<Item = UserRevocation>) {
         let mut known = HashMap::new();
-        for Revocation { user, before_ms } in all {
+        for UserRevocation { user, before_ms } in all {
             let before: &mut i64 = known.entry(user).or_insert(before_ms);
             *before = (*before).max(before_ms);
         }
         *self.0.write() = Arc::new(known);
     }
 
-    /// Whether what `user` got in second `issued_seconds` is refused. That second's beginning counts, since no
-    /// certificate says more: rather one too many than one too few.
-    pub(crate) fn refuses(&self, user: &str, issued_seconds: i64) -> bool {
+    /// Returns true if a credential issued to `user` at `issued_seconds` is revoked. Certificates have only
+    /// second precision, so the start of that second is used, which errs toward revoking.
+    pub(crate) fn is_revoked(&self, user: &str, issued_seconds: i64) -> bool {
         let known = self.0.read();
-        // Nearly always there are none, and every request asks.
+        // Fast path: this runs for every request, and the list is almost always empty.
         if known.is_empty() {
             return false;
         }
         let issued_ms = issued_seconds.saturating_mul(1000);
         let after = |name: &str| known.get(name).is_none_or(|before_ms| issued_ms > *before_ms);
-        !after(user) || is_person(user) && !after("")
+        !after(user) || is_manager_user(user) && !after("")
     }
 }
 
-/// Whom the manager names: a mail address, or a token of its API. Nodes, accounts and components are none of these.
-fn is_person(user: &str) -> bool {
+/// Returns true for user names that the manager issues: an email address or an API token. Nodes, service
+/// accounts and components never match.
+fn is_manager_user(user: &str) -> bool {
     !user.starts_with("system:") && (user.contains('@') || user.starts_with("token:"))
 }
 
@@ -56,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_issued_until_then_is_refused() {
-        let revocations = Revocations::default();
-        assert!(!revocations.refuses("ann@example.com", 0), "none are known");
-        let one = |user: &str, before_ms| Revocation { user: user.to_owned(), before_ms };
+    fn revokes_credentials_issued_up_to_the_cutoff() {
+        let revocations = RevocationList::default();
+        assert!(!revocations.is_revoked("ann@example.com", 0), "none are known");
+        let one = |user: &str, before_ms| UserRevocation { user: user.to_owned(), before_ms };
         revocations.replace([one("ann@example.com", 10_500), one("ann@example.com", 5_000), one("", 3_000)]);
-        for (user, issued, refused) in [
+        for (user, issued, is_rejected) in [
             ("ann@example.com", 9, true),
             ("ann@example.com", 10, true),
             ("ann@example.com", 11, false),
@@ -73,9 +77,9 @@ mod tests {
             ("system:node:n1@example.com", 1, false),
             ("kubernetes-admin", 1, false),
         ] {
-            assert_eq!(revocations.refuses(user, issued), refused, "{user} {issued}");
+            assert_eq!(revocations.is_revoked(user, issued), is_rejected, "{user} {issued}");
         }
         revocations.replace([]);
-        assert!(!revocations.refuses("ann@example.com", 1), "the list is replaced as a whole");
+        assert!(!revocations.is_revoked("ann@example.com", 1), "the list is replaced as a whole");
     }
 }

@@ -1,57 +1,57 @@
-//! Reading the few facts that authentication needs off stored objects.
+//! Reads the few fields that authentication needs from stored objects.
 //!
-//! Bodies are parsed here into what is asked for and nothing else; the entry's memo belongs to the
-//! registry.
+//! Only the requested fields are parsed. The entry's cached parse result is not used, because it belongs to
+//! the registry.
 
 use std::sync::Arc;
 
-use api_machinery::Stamp;
+use api_machinery::ObjectStamp;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use store_mvcc::{Entry, Key, Space};
+use store_mvcc::{KeySpace, StoreKey, StoredEntry};
 
-/// The name of an entry: `<namespace>/<name>`, or `<name>` for cluster scope.
-pub(crate) fn key(collection: &str, namespace: &str, name: &str) -> Key {
+/// Returns the store key of an object. Its name is `<namespace>/<name>`, or `<name>` for cluster scope.
+pub(crate) fn key(collection: &str, namespace: &str, name: &str) -> StoreKey {
     if namespace.is_empty() {
-        Key::new(collection, name)
+        StoreKey::new(collection, name)
     } else {
-        Key::new(collection, format!("{namespace}/{name}"))
+        StoreKey::new(collection, format!("{namespace}/{name}"))
     }
 }
 
-/// A stored object and who it is.
+/// A store entry with its UID and deletion timestamp.
 #[derive(Debug)]
-pub(crate) struct Found {
-    pub entry: Arc<Entry>,
+pub(crate) struct StoredObject {
+    pub entry: Arc<StoredEntry>,
     pub uid: String,
     pub deleting_since: Option<Timestamp>,
 }
 
-/// `None` when it isn't there, or isn't an object of ours.
-pub(crate) fn find(space: &Space, key: &Key) -> Option<Found> {
+/// Returns `None` if the key does not exist or its value is not a valid object.
+pub(crate) fn find(key_space: &KeySpace, key: &StoreKey) -> Option<StoredObject> {
     #[derive(Deserialize)]
-    struct Outer {
-        metadata: Meta,
+    struct StoredBody {
+        metadata: StoredMetadata,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Meta {
+    struct StoredMetadata {
         #[serde(default)]
         deletion_timestamp: Option<Timestamp>,
     }
-    let entry = space.get(key)?;
-    let stamp = Stamp::decode(&entry.value.stamp).ok()?;
-    let Outer { metadata } = body(&entry)?;
-    Some(Found { entry, uid: stamp.uid.to_string(), deleting_since: metadata.deletion_timestamp })
+    let entry = key_space.get(key)?;
+    let stamp = ObjectStamp::decode(&entry.value.stamp).ok()?;
+    let StoredBody { metadata } = body(&entry)?;
+    Some(StoredObject { entry, uid: stamp.uid.to_string(), deleting_since: metadata.deletion_timestamp })
 }
 
-/// The parts of a body that `T` names. Whoever reads this way says with `#[serde(default)]` what may lack.
-pub(crate) fn body<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
+/// Parses the fields of the body that `T` declares. Mark fields that may be absent with `#[serde(default)]`.
+pub(crate) fn body<T: DeserializeOwned>(entry: &StoredEntry) -> Option<T> {
     match serde_json::from_slice(&entry.value.body) {
         Ok(parsed) => Some(parsed),
         Err(cause) => {
-            // What is stored was validated, so this is corruption or an older version's mistake.
+            // Stored objects were validated, so this indicates corruption or a bug in an older version.
             tracing::warn!(key = %entry.key, %cause, "failed to parse stored object");
             None
         }

@@ -1,10 +1,13 @@
-//! Service-account tokens: JWTs signed with ES256.
+//! Service account tokens: JWTs signed with ES256.
 //!
-//! [`TokenIssuer`] signs and publishes its key ([`TokenIssuer::jwks`]); [`TokenKeys`] verifies. Whether
-//! the account, pod, secret or node a token names still exists is the [`crate::Authenticator`]'s to ask.
+//! [`TokenIssuer`] signs tokens and publishes its public key ([`TokenIssuer::jwks`]). [`TokenKeys`] verifies
+//! them. [`crate::Authenticator`] checks that the service account, pod, Secret or node named in a token still
+//! exists.
 //!
-//! Not here: other issuers (OIDC), other algorithms. A header that names one is refused before anything
-//! is computed from it.
+//! Upstream: `pkg/serviceaccount/jwt.go`, `pkg/serviceaccount/claims.go`.
+//!
+//! Not here: other issuers (OIDC) and other algorithms. A token that names one is rejected before any
+//! signature is computed.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
@@ -22,13 +25,13 @@ use sha2::{Digest, Sha256};
 /// The issuer of every cluster's service-account tokens, and their default audience.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// Where the key set is published, below the API server's address.
+/// The path of the JSON Web Key Set on the API server.
 const JWKS_PATH: &str = "/openid/v1/jwks";
 
-/// Longer tokens are refused unread: ours are under 2 KiB, and this one comes from strangers.
+/// Longer tokens are rejected without parsing. Our tokens are under 2 KiB, and this input is unauthenticated.
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 
-/// Clocks of issuer and verifier may differ by this much.
+/// The allowed clock skew between issuer and verifier.
 pub(crate) const LEEWAY_SECONDS: i64 = 60;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,14 +40,14 @@ pub enum TokenError {
     Key,
     #[error("failed to sign token")]
     Sign,
-    /// Not a token of this issuer at all: others may try.
+    /// The token is not from this issuer, so another authenticator may accept it.
     #[error("not a service account token of this cluster")]
     Foreign,
     #[error("{0}")]
     Invalid(String),
 }
 
-/// Signs tokens.
+/// Signs a cluster's service account tokens and user tokens with its P-256 key.
 pub struct TokenIssuer {
     key: EcdsaKeyPair,
     key_pem: String,
@@ -72,7 +75,7 @@ impl TokenIssuer {
         TokenIssuer::from_pem(&pem)
     }
 
-    /// From a PKCS#8 key, PEM.
+    /// Loads a PEM-encoded PKCS#8 key.
     pub fn from_pem(key_pem: &str) -> Result<TokenIssuer, TokenError> {
         let der = PrivatePkcs8KeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|_| TokenError::Key)?;
         let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der.secret_pkcs8_der())
@@ -87,12 +90,12 @@ impl TokenIssuer {
     pub fn key_id(&self) -> &str {
         &self.keys.key_id
     }
-    /// What verifies this issuer's tokens.
+    /// Returns the public key that verifies this issuer's tokens.
     pub fn keys(&self) -> &TokenKeys {
         &self.keys
     }
 
-    pub fn sign(&self, claims: &Claims) -> Result<String, TokenError> {
+    pub fn sign(&self, claims: &TokenClaims) -> Result<String, TokenError> {
         self.sign_claims(claims)
     }
 
@@ -109,7 +112,7 @@ impl TokenIssuer {
         Ok(token)
     }
 
-    /// `/.well-known/openid-configuration`
+    /// Returns the document for `/.well-known/openid-configuration`.
     pub fn discovery(&self) -> serde_json::Value {
         json!({
             "issuer": ISSUER,
@@ -120,7 +123,7 @@ impl TokenIssuer {
         })
     }
 
-    /// `/openid/v1/jwks`, to be sent as `application/jwk-set+json`.
+    /// Returns the document for `/openid/v1/jwks`, to be served as `application/jwk-set+json`.
     pub fn jwks(&self) -> serde_json::Value {
         // An uncompressed point: 0x04, then x and y of 32 bytes each.
         let (x, y) = self.keys.point[1..].split_at(32);
@@ -131,7 +134,7 @@ impl TokenIssuer {
     }
 }
 
-/// Verifies tokens: the public half.
+/// The public key that verifies tokens.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TokenKeys {
     key_id: String,
@@ -140,8 +143,8 @@ pub struct TokenKeys {
 
 impl TokenKeys {
     fn new(point: Vec<u8>) -> TokenKeys {
-        // SubjectPublicKeyInfo of a P-256 key up to its point. The key id is the hash of the whole, as
-        // upstream derives it, so that keys moved from elsewhere keep their ids.
+        // The SubjectPublicKeyInfo prefix of a P-256 key, up to the point. As upstream, the key ID is the
+        // hash of the whole structure, so imported keys keep their IDs.
         const SPKI: [u8; 26] = [
             0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
             0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
@@ -152,24 +155,24 @@ impl TokenKeys {
         TokenKeys { key_id: URL_SAFE_NO_PAD.encode(hash.finalize()), point }
     }
 
-    /// Whose it is and what it says, if the signature holds. Time and audience are checked by
-    /// [`Claims::check`].
-    pub fn verify(&self, token: &str) -> Result<Claims, TokenError> {
-        let payload = self.signed(token, ISSUER)?;
+    /// Verifies the issuer and signature of a service account token and returns its claims.
+    /// [`TokenClaims::check`] checks time and audience.
+    pub fn verify(&self, token: &str) -> Result<TokenClaims, TokenError> {
+        let payload = self.verified_payload(token, ISSUER)?;
         serde_json::from_slice(&payload)
             .map_err(|_| TokenError::Invalid("service account token has unreadable claims".to_owned()))
     }
 
-    /// The payload of a token that `issuer` signed with this key.
-    pub(crate) fn signed(&self, token: &str, issuer: &str) -> Result<Vec<u8>, TokenError> {
+    /// Returns the payload if the token names `issuer` and is signed with this key.
+    pub(crate) fn verified_payload(&self, token: &str, issuer: &str) -> Result<Vec<u8>, TokenError> {
         #[derive(Deserialize)]
-        struct Header {
+        struct JwtHeader {
             alg: String,
             #[serde(default)]
             kid: Option<String>,
         }
         #[derive(Deserialize)]
-        struct Issuer {
+        struct IssuerClaim {
             iss: String,
         }
         if token.len() > MAX_TOKEN_BYTES {
@@ -179,13 +182,14 @@ impl TokenKeys {
         let (header, payload) = signed.split_once('.').ok_or(TokenError::Foreign)?;
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Foreign);
         let payload = decode(payload)?;
-        // The issuer is read unverified, only to tell a stranger's token from a bad one of ours.
-        let Issuer { iss } = serde_json::from_slice(&payload).map_err(|_| TokenError::Foreign)?;
+        // The issuer is read before verification, only to distinguish another issuer's token from an invalid
+        // one of ours.
+        let IssuerClaim { iss } = serde_json::from_slice(&payload).map_err(|_| TokenError::Foreign)?;
         if iss != issuer {
             return Err(TokenError::Foreign);
         }
-        let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| TokenError::Foreign)?;
-        let invalid = |why: &str| TokenError::Invalid(why.to_owned());
+        let header: JwtHeader = serde_json::from_slice(&decode(header)?).map_err(|_| TokenError::Foreign)?;
+        let invalid = |reason: &str| TokenError::Invalid(reason.to_owned());
         if header.alg != "ES256" {
             return Err(invalid("invalid bearer token: unexpected signature algorithm"));
         }
@@ -199,12 +203,12 @@ impl TokenKeys {
     }
 }
 
-/// What a token says.
+/// The JWT claims of a service account token.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Claims {
+pub struct TokenClaims {
     #[serde(default, deserialize_with = "one_or_many")]
     pub aud: Vec<String>,
-    /// Seconds since 1970, like `iat` and `nbf`.
+    /// The expiration time in Unix seconds, the same unit as `iat` and `nbf`.
     pub exp: i64,
     #[serde(default)]
     pub iat: i64,
@@ -222,55 +226,55 @@ pub struct Claims {
 pub struct KubernetesClaims {
     pub namespace: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<Reference>,
+    pub node: Option<ObjectRef>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pod: Option<Reference>,
+    pub pod: Option<ObjectRef>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub secret: Option<Reference>,
-    pub serviceaccount: Reference,
+    pub secret: Option<ObjectRef>,
+    pub serviceaccount: ObjectRef,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warnafter: Option<i64>,
 }
 
-/// A name and the uid that the name must still have.
+/// The name and UID of an object. The token is valid only while the named object has that UID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reference {
+pub struct ObjectRef {
     #[serde(default)]
     pub name: String,
     #[serde(default)]
     pub uid: String,
 }
 
-/// The object whose deletion ends a token.
+/// The object whose deletion invalidates a token.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum BoundTo {
+pub enum TokenBinding {
     #[default]
     Nothing,
-    /// And the node it runs on, as a fact for whoever inspects the token.
-    Pod(Reference, Option<Reference>),
-    Secret(Reference),
-    Node(Reference),
+    /// A pod and its node. The node is only informational.
+    Pod(ObjectRef, Option<ObjectRef>),
+    Secret(ObjectRef),
+    Node(ObjectRef),
 }
 
-impl Claims {
-    /// Claims of a fresh token, valid from `now` for `seconds`.
+impl TokenClaims {
+    /// Returns the claims of a new token that is valid from `now` for `seconds`.
     pub fn new(
         namespace: &str,
-        account: Reference,
-        bound: BoundTo,
+        account: ObjectRef,
+        bound: TokenBinding,
         audiences: Vec<String>,
         now: Timestamp,
         seconds: i64,
-    ) -> Claims {
+    ) -> TokenClaims {
         let now = now.as_second();
         let (mut pod, mut node, mut secret) = (None, None, None);
         match bound {
-            BoundTo::Nothing => {}
-            BoundTo::Pod(to, on) => (pod, node) = (Some(to), on),
-            BoundTo::Secret(to) => secret = Some(to),
-            BoundTo::Node(to) => node = Some(to),
+            TokenBinding::Nothing => {}
+            TokenBinding::Pod(to, on) => (pod, node) = (Some(to), on),
+            TokenBinding::Secret(to) => secret = Some(to),
+            TokenBinding::Node(to) => node = Some(to),
         }
-        Claims {
+        TokenClaims {
             aud: audiences,
             exp: now.saturating_add(seconds),
             iat: now,
@@ -289,11 +293,14 @@ impl Claims {
         }
     }
 
-    /// Time, and that the subject is the account the private claims name. Gives the audiences that
-    /// `wanted` and the token share; none shared is an error.
-    pub fn check(&self, now: Timestamp, wanted: &[String]) -> Result<Vec<String>, TokenError> {
+    /// Checks the validity period, and that the subject matches the service account in the private claims.
+    /// Returns the audiences that the token has in common with `target_audiences`.
+    ///
+    /// # Errors
+    /// Fails if a check fails or there is no common audience.
+    pub fn check(&self, now: Timestamp, target_audiences: &[String]) -> Result<Vec<String>, TokenError> {
         let now = now.as_second();
-        let invalid = |why: &str| Err(TokenError::Invalid(why.to_owned()));
+        let invalid = |reason: &str| Err(TokenError::Invalid(reason.to_owned()));
         if now > self.exp.saturating_add(LEEWAY_SECONDS) {
             return invalid("service account token has expired");
         }
@@ -307,10 +314,11 @@ impl Claims {
         if self.sub != format!("system:serviceaccount:{namespace}:{}", serviceaccount.name) {
             return invalid("service account token's subject does not match its claims");
         }
-        let shared: Vec<String> = self.aud.iter().filter(|one| wanted.contains(one)).cloned().collect();
+        let shared: Vec<String> =
+            self.aud.iter().filter(|one| target_audiences.contains(one)).cloned().collect();
         if shared.is_empty() {
             return Err(TokenError::Invalid(format!(
-                "token audiences {:?} is invalid for the target audiences {wanted:?}",
+                "token audiences {:?} is invalid for the target audiences {target_audiences:?}",
                 self.aud
             )));
         }
@@ -318,17 +326,17 @@ impl Claims {
     }
 }
 
-/// RFC 7519 lets `aud` be one string.
+/// RFC 7519 allows `aud` to be a single string.
 fn one_or_many<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Either {
+    enum OneOrMany {
         One(String),
         Many(Vec<String>),
     }
-    Ok(match Either::deserialize(from)? {
-        Either::One(one) => vec![one],
-        Either::Many(many) => many,
+    Ok(match OneOrMany::deserialize(from)? {
+        OneOrMany::One(one) => vec![one],
+        OneOrMany::Many(many) => many,
     })
 }
 
@@ -336,13 +344,13 @@ fn one_or_many<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>,
 mod tests {
     use super::*;
 
-    fn claims(now: Timestamp) -> Claims {
-        let account = Reference { name: "default".to_owned(), uid: "u1".to_owned() };
-        Claims::new("blue", account, BoundTo::Nothing, vec![ISSUER.to_owned()], now, 3600)
+    fn claims(now: Timestamp) -> TokenClaims {
+        let account = ObjectRef { name: "default".to_owned(), uid: "u1".to_owned() };
+        TokenClaims::new("blue", account, TokenBinding::Nothing, vec![ISSUER.to_owned()], now, 3600)
     }
 
     #[test]
-    fn a_token_says_what_was_signed_and_no_more() {
+    fn verifies_signed_tokens_and_rejects_forged_ones() {
         let now: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
         let issuer = TokenIssuer::generate().unwrap();
         let other = TokenIssuer::generate().unwrap();
@@ -379,9 +387,9 @@ mod tests {
         }
     }
 
-    fn claims_with_jti(token: &str, issuer: &TokenIssuer) -> Claims {
+    fn claims_with_jti(token: &str, issuer: &TokenIssuer) -> TokenClaims {
         let jti = issuer.keys().verify(token).unwrap().jti;
-        Claims { jti, ..claims("2026-11-30T21:00:00Z".parse().unwrap()) }
+        TokenClaims { jti, ..claims("2026-11-30T21:00:00Z".parse().unwrap()) }
     }
 
     #[test]
@@ -390,7 +398,7 @@ mod tests {
         let later = |seconds| now + jiff::SignedDuration::from_secs(seconds);
         let own = vec![ISSUER.to_owned()];
         let vault = vec!["vault".to_owned()];
-        for (row, at, wanted, fine) in [
+        for (row, at, expected, is_ok) in [
             ("fresh", now, &own, true),
             ("a lagging clock", later(-30), &own, true),
             ("not valid yet", later(-300), &own, false),
@@ -398,9 +406,9 @@ mod tests {
             ("expired", later(3700), &own, false),
             ("another audience", now, &vault, false),
         ] {
-            assert_eq!(claims(now).check(at, wanted).is_ok(), fine, "{row}");
+            assert_eq!(claims(now).check(at, expected).is_ok(), is_ok, "{row}");
         }
-        let stolen = Claims { sub: "system:serviceaccount:red:admin".to_owned(), ..claims(now) };
+        let stolen = TokenClaims { sub: "system:serviceaccount:red:admin".to_owned(), ..claims(now) };
         assert!(stolen.check(now, &own).is_err());
     }
 

@@ -1,26 +1,36 @@
-//! The `token` subresource of service accounts.
+//! The `token` subresource of service accounts (TokenRequest).
+//!
+//! Upstream: `pkg/registry/core/serviceaccount/storage/token.go`.
 
-use api_machinery::{Document, Field, Gvr, Reason, Status};
+use api_machinery::{Document, FieldPath, Gvr, Status, StatusReason};
 use base_clock::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use store_mvcc::Space;
+use store_mvcc::KeySpace;
 
-use crate::stored::{self, Found};
-use crate::token::{BoundTo, Claims, ISSUER, Reference, TokenIssuer};
+use crate::stored::{self, StoredObject};
+use crate::token::{ISSUER, ObjectRef, TokenBinding, TokenClaims, TokenIssuer};
 
 const MIN_SECONDS: i64 = 10 * 60;
 const MAX_SECONDS: i64 = 1 << 32;
 const DEFAULT_SECONDS: i64 = 60 * 60;
 
-/// What the ServiceAccount admission asks for in a pod's projected token. Clients that never read the file
-/// again must not break after an hour, so such a token is good for a year and only warns earlier.
+/// The lifetime that the ServiceAccount admission plug-in requests for a pod's projected token. Clients that
+/// never reload the file must not break after an hour, so such a token is valid for a year and gets a
+/// `warnafter` claim.
 const INJECTED_SECONDS: i64 = 60 * 60 + 7;
 const EXTENDED_SECONDS: i64 = 365 * 24 * 60 * 60;
 
-/// Answers a TokenRequest (its `spec` defaulted or not) for the account `namespace`/`name`.
+/// Handles a TokenRequest for the service account `namespace`/`name`.
+///
+/// Missing `spec` fields get their defaults: a lifetime of one hour and the API server's audience. Returns
+/// the request with `status.token` and `status.expirationTimestamp` set.
+///
+/// # Errors
+/// `NotFound` (404) if the account or bound object is missing, `Conflict` (409) for a UID mismatch, `Invalid`
+/// (422) for a lifetime out of range or a mismatched name, and `BadRequest` (400) for an unsupported binding.
 pub fn issue_token(
-    space: &Space,
+    key_space: &KeySpace,
     issuer: &TokenIssuer,
     namespace: &str,
     name: &str,
@@ -30,16 +40,16 @@ pub fn issue_token(
     let accounts = Gvr::core("serviceaccounts");
     let invalid =
         |name: &str, error| Status::invalid("authentication.k8s.io", "TokenRequest", name, &[error]);
-    let metadata = Field::new("metadata");
-    for (field, given, wanted) in
+    let metadata = FieldPath::new("metadata");
+    for (field, given, expected) in
         [("name", request.name(), name), ("namespace", request.namespace(), namespace)]
     {
-        if !given.is_empty() && given != wanted {
+        if !given.is_empty() && given != expected {
             let detail = format!("must match the service account {field} if specified");
             return Err(invalid(name, metadata.child(field).invalid(given, detail)));
         }
     }
-    let account = find(space, &accounts, namespace, name)?;
+    let account = find(key_space, &accounts, namespace, name)?;
     if !request.uid().is_empty() && request.uid() != account.uid {
         return Err(conflict(
             "TokenRequest.authentication.k8s.io",
@@ -53,7 +63,7 @@ pub fn issue_token(
     }
 
     let seconds = request.get_i64("spec.expirationSeconds").unwrap_or(DEFAULT_SECONDS);
-    let expiration = Field::new("spec").child("expirationSeconds");
+    let expiration = FieldPath::new("spec").child("expirationSeconds");
     if seconds < MIN_SECONDS {
         let error = expiration.invalid(seconds, "may not specify a duration less than 10 minutes");
         return Err(invalid("", error));
@@ -68,13 +78,13 @@ pub fn issue_token(
         audiences.push(ISSUER.to_owned());
     }
 
-    let bound = bound_object(space, namespace, name, &request)?;
+    let bound = bound_object(key_space, namespace, name, &request)?;
     let injected = seconds == INJECTED_SECONDS
-        && matches!(bound, BoundTo::Pod(..))
+        && matches!(bound, TokenBinding::Pod(..))
         && audiences.iter().all(|audience| audience == ISSUER);
-    let lives = if injected { EXTENDED_SECONDS } else { seconds };
-    let reference = Reference { name: name.to_owned(), uid: account.uid.clone() };
-    let mut claims = Claims::new(namespace, reference, bound, audiences.clone(), now, lives);
+    let lifetime = if injected { EXTENDED_SECONDS } else { seconds };
+    let reference = ObjectRef { name: name.to_owned(), uid: account.uid.clone() };
+    let mut claims = TokenClaims::new(namespace, reference, bound, audiences.clone(), now, lifetime);
     if injected {
         claims.kubernetes.warnafter = Some(now.as_second().saturating_add(seconds));
     }
@@ -97,18 +107,18 @@ pub fn issue_token(
 }
 
 fn bound_object(
-    space: &Space,
+    key_space: &KeySpace,
     namespace: &str,
     account: &str,
     request: &Document,
-) -> Result<BoundTo, Status> {
+) -> Result<TokenBinding, Status> {
     let text = |field: &str| request.get_str(&format!("spec.boundObjectRef.{field}")).unwrap_or_default();
     if request.get("spec.boundObjectRef").is_none_or(Value::is_null) {
-        return Ok(BoundTo::Nothing);
+        return Ok(TokenBinding::Nothing);
     }
     let (kind, name) = (text("kind"), text("name"));
     let core = matches!(text("apiVersion"), "v1" | "");
-    let (resource, within) = match kind {
+    let (resource, object_namespace) = match kind {
         "Pod" if core => ("pods", namespace),
         "Secret" if core => ("secrets", namespace),
         "Node" if core => ("nodes", ""),
@@ -119,21 +129,21 @@ fn bound_object(
             return Err(Status::bad_request(message));
         }
     };
-    let found = find(space, &Gvr::core(resource), within, name)?;
-    let wanted = text("uid");
-    if !wanted.is_empty() && wanted != found.uid {
+    let found = find(key_space, &Gvr::core(resource), object_namespace, name)?;
+    let expected = text("uid");
+    if !expected.is_empty() && expected != found.uid {
         return Err(conflict(
             kind,
             name,
             &format!(
-                "the UID in the bound object reference ({wanted}) does not match the UID in record. The object might have been deleted and then recreated"
+                "the UID in the bound object reference ({expected}) does not match the UID in record. The object might have been deleted and then recreated"
             ),
         ));
     }
-    let reference = Reference { name: name.to_owned(), uid: found.uid.clone() };
+    let reference = ObjectRef { name: name.to_owned(), uid: found.uid.clone() };
     Ok(match kind {
-        "Secret" => BoundTo::Secret(reference),
-        "Node" => BoundTo::Node(reference),
+        "Secret" => TokenBinding::Secret(reference),
+        "Node" => TokenBinding::Node(reference),
         _ => {
             let pod: Value = stored::body(&found.entry).unwrap_or_default();
             let field = |name: &str| {
@@ -144,22 +154,26 @@ fn bound_object(
                     "cannot bind token for serviceaccount {account:?} to pod running with different serviceaccount name."
                 )));
             }
-            let node = Some(field("nodeName")).filter(|name| !name.is_empty()).map(|name| Reference {
+            let node = Some(field("nodeName")).filter(|name| !name.is_empty()).map(|name| ObjectRef {
                 name: name.to_owned(),
-                uid: stored::find(space, &stored::key("nodes", "", name))
+                uid: stored::find(key_space, &stored::key("nodes", "", name))
                     .map(|node| node.uid)
                     .unwrap_or_default(),
             });
-            BoundTo::Pod(reference, node)
+            TokenBinding::Pod(reference, node)
         }
     })
 }
 
-fn find(space: &Space, of: &Gvr, namespace: &str, name: &str) -> Result<Found, Status> {
-    stored::find(space, &stored::key(&of.resource, namespace, name))
-        .ok_or_else(|| Status::not_found(of, name))
+fn find(key_space: &KeySpace, gvr: &Gvr, namespace: &str, name: &str) -> Result<StoredObject, Status> {
+    stored::find(key_space, &stored::key(&gvr.resource, namespace, name))
+        .ok_or_else(|| Status::not_found(gvr, name))
 }
 
-fn conflict(what: &str, name: &str, why: &str) -> Status {
-    Status::failure(409, Reason::Conflict, format!("Operation cannot be fulfilled on {what} {name:?}: {why}"))
+fn conflict(kind: &str, name: &str, reason: &str) -> Status {
+    Status::failure(
+        409,
+        StatusReason::Conflict,
+        format!("Operation cannot be fulfilled on {kind} {name:?}: {reason}"),
+    )
 }

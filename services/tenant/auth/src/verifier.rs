@@ -1,68 +1,73 @@
-//! Whether a request carries a credential of the cluster's, decided without the cluster's objects.
+//! Checks whether a request has a credential of the cluster, without reading the cluster's objects.
 //!
-//! For hibernated clusters, which a stranger must not be able to wake. A [`Verifier`] lets nobody in: whom it knows
-//! is authenticated again by the woken cluster, which also sees whether a token's account and pod still exist.
+//! This prevents unauthenticated clients from waking a hibernated cluster. A [`CredentialVerifier`] grants no
+//! access. The cluster authenticates the request again after it wakes, and then also checks that a token's
+//! service account and pod still exist.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use store_mvcc::Space;
+use store_mvcc::KeySpace;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::authenticate::{BACKDATE_SECONDS, Credentials, bearer, certified};
-use crate::revocations::{Revocation, Revocations};
+use crate::authenticate::{BACKDATE_SECONDS, RequestCredentials, bearer_token, user_from_certificate};
+use crate::revocations::{RevocationList, UserRevocation};
 use crate::token::{ISSUER, TokenKeys};
-use crate::{ClusterPki, bootstrap_token, legacy_token, person_token};
+use crate::{ClusterPki, bootstrap_token, legacy_token, user_token};
 
-/// Public keys and hashes; nothing in it is a credential.
+/// The data needed to recognize a hibernated cluster's credentials. It holds only public keys and hashes, and
+/// no secrets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Verifier {
+pub struct CredentialVerifier {
     keys: TokenKeys,
-    /// SHA-256 of each. When one expires the cluster is woken to delete it, and gets another verifier.
+    /// The SHA-256 hashes of the valid bootstrap tokens. When one expires, the cluster wakes to delete it and
+    /// gets a new verifier.
     bootstrap_tokens: Vec<String>,
 }
 
-impl Verifier {
-    /// Of the cluster as it is at `now`.
-    pub fn new(pki: &ClusterPki, space: &Space, now: Timestamp) -> Verifier {
-        let bootstrap_tokens = bootstrap_token::all(space, now).iter().map(|token| hash(token)).collect();
-        Verifier { keys: pki.issuer().keys().clone(), bootstrap_tokens }
+impl CredentialVerifier {
+    /// Captures the cluster's state at `now`.
+    pub fn new(pki: &ClusterPki, key_space: &KeySpace, now: Timestamp) -> CredentialVerifier {
+        let bootstrap_tokens =
+            bootstrap_token::valid_tokens(key_space, now).iter().map(|token| hash(token)).collect();
+        CredentialVerifier { keys: pki.issuer().keys().clone(), bootstrap_tokens }
     }
 
-    /// Whether the credential is the cluster's, in its time and not revoked. TLS has verified the certificates.
-    pub fn knows(
+    /// Returns true if the cluster issued the credential and it is neither expired nor revoked. Certificates
+    /// must already be verified by TLS.
+    pub fn recognizes(
         &self,
-        credentials: &Credentials<'_>,
-        revoked: impl IntoIterator<Item = Revocation>,
+        credentials: &RequestCredentials<'_>,
+        revoked: impl IntoIterator<Item = UserRevocation>,
         now: Timestamp,
     ) -> bool {
-        let revocations = Revocations::default();
+        let revocations = RevocationList::default();
         revocations.replace(revoked);
         if let Some(leaf) = credentials.peer_certificates.first()
             && let Ok((_, certificate)) = X509Certificate::from_der(leaf)
-            && let Some(user) = certified(&certificate, leaf)
+            && let Some(user) = user_from_certificate(&certificate, leaf)
         {
             let issued = certificate.validity().not_before.timestamp() + BACKDATE_SECONDS;
-            return !revocations.refuses(&user.name, issued);
+            return !revocations.is_revoked(&user.name, issued);
         }
-        let Some(token) = bearer(credentials.headers) else { return false };
+        let Some(token) = bearer_token(credentials.headers) else { return false };
         if bootstrap_token::split(&token).is_some() {
             return self.bootstrap_tokens.contains(&hash(&token));
         }
-        if let Ok((user, issued)) = person_token::authenticate(&self.keys, &token, now) {
-            return !revocations.refuses(&user.name, issued);
+        if let Ok((user, issued)) = user_token::authenticate(&self.keys, &token, now) {
+            return !revocations.is_revoked(&user.name, issued);
         }
-        if self.keys.signed(&token, legacy_token::ISSUER).is_ok() {
+        if self.keys.verified_payload(&token, legacy_token::ISSUER).is_ok() {
             return true;
         }
         self.keys.verify(&token).is_ok_and(|claims| claims.check(now, &[ISSUER.to_owned()]).is_ok())
     }
 }
 
-impl Credentials<'_> {
-    /// Whether there is neither a certificate nor a token, good or bad.
-    pub fn are_absent(&self) -> bool {
-        self.peer_certificates.is_empty() && bearer(self.headers).is_none()
+impl RequestCredentials<'_> {
+    /// Returns true if the request has neither a certificate nor a token, valid or not.
+    pub fn is_empty(&self) -> bool {
+        self.peer_certificates.is_empty() && bearer_token(self.headers).is_none()
     }
 }
 
@@ -74,28 +79,34 @@ fn hash(token: &str) -> String {
 mod tests {
     use base_net::pki::{YEAR, certs_from_pem};
     use http::HeaderMap;
-    use store_mvcc::Limits;
+    use store_mvcc::KeySpaceLimits;
 
     use super::*;
-    use crate::{BoundTo, Claims, Reference, issue_person_token};
+    use crate::{ObjectRef, TokenBinding, TokenClaims, issue_user_token};
 
     #[test]
-    fn only_what_the_cluster_issued_and_still_honours_is_known() {
+    fn recognizes_only_valid_credentials_of_this_cluster() {
         let (ours, theirs) = (ClusterPki::generate().unwrap(), ClusterPki::generate().unwrap());
         let now = Timestamp::now();
-        let verifier = Verifier::new(&ours, &Space::new(Limits::default()), now);
-        let knows = |credentials: Credentials<'_>| {
-            let revoked = Revocation { user: "gone@example.com".to_owned(), before_ms: i64::MAX };
-            verifier.knows(&credentials, [revoked], now)
+        let verifier = CredentialVerifier::new(&ours, &KeySpace::new(KeySpaceLimits::default()), now);
+        let recognizes = |credentials: RequestCredentials<'_>| {
+            let revoked = UserRevocation { user: "gone@example.com".to_owned(), before_ms: i64::MAX };
+            verifier.recognizes(&credentials, [revoked], now)
         };
-        let person = |pki: &ClusterPki, user| issue_person_token(pki.issuer(), user, &[], now, 60).unwrap().0;
+        let person = |pki: &ClusterPki, user| issue_user_token(pki.issuer(), user, &[], now, 60).unwrap().0;
         let account = |pki: &ClusterPki, audience: &str, seconds| {
             let audiences = vec![audience.to_owned()];
-            let claims =
-                Claims::new("default", Reference::default(), BoundTo::Nothing, audiences, now, seconds);
+            let claims = TokenClaims::new(
+                "default",
+                ObjectRef::default(),
+                TokenBinding::Nothing,
+                audiences,
+                now,
+                seconds,
+            );
             pki.issuer().sign(&claims).unwrap()
         };
-        for (what, token, known) in [
+        for (case, token, known) in [
             ("a person", person(&ours, "ann@example.com"), true),
             ("a person who was removed", person(&ours, "gone@example.com"), false),
             ("a person of another cluster", person(&theirs, "ann@example.com"), false),
@@ -108,11 +119,18 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
-            assert_eq!(knows(Credentials { peer_certificates: &[], headers: &headers }), known, "{what}");
+            assert_eq!(
+                recognizes(RequestCredentials { peer_certificates: &[], headers: &headers }),
+                known,
+                "{case}"
+            );
         }
         for (user, known) in [("ann@example.com", true), ("gone@example.com", false)] {
             let chain = certs_from_pem(&ours.issue_client(user, &[], YEAR).unwrap().cert_pem).unwrap();
-            assert_eq!(knows(Credentials { peer_certificates: &chain, headers: &HeaderMap::new() }), known);
+            assert_eq!(
+                recognizes(RequestCredentials { peer_certificates: &chain, headers: &HeaderMap::new() }),
+                known
+            );
         }
     }
 }

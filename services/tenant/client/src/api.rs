@@ -1,4 +1,4 @@
-//! The trait and its words.
+//! The `ApiClient` trait and its request and response types.
 
 use std::sync::Arc;
 
@@ -7,64 +7,71 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use serde_json::Value;
 
-/// One identity's access to one cluster. Every error is the [`Status`] a remote client would get.
+/// Access to one cluster's API under one identity. Every error is the [`Status`] that a remote client would
+/// get.
 ///
-/// `namespace` is `None` for cluster-scoped resources, and in lists and watches for all namespaces.
-/// `subresource` is `None` for the object itself, else `"status"`, `"scale"`, `"binding"`, ….
+/// `namespace` is `None` for cluster-scoped resources, and for lists and watches across all namespaces.
+/// `subresource` is `None` for the object itself, or a name such as `"status"`, `"scale"` or `"binding"`.
 #[async_trait]
-pub trait Api: Send + Sync + 'static {
-    async fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status>;
-    async fn list(&self, of: &Gvr, options: ListOptions) -> Result<ObjectList, Status>;
-    async fn watch(&self, of: &Gvr, options: WatchOptions) -> Result<WatchStream, Status>;
-    /// Creates, or posts to a subresource (`pods/x/binding`: `name` is then the object's).
-    async fn create(&self, of: &Gvr, object: Document, options: CreateOptions)
-    -> Result<Arc<Object>, Status>;
-    /// Replaces; name, namespace and resourceVersion are the document's own.
+pub trait ApiClient: Send + Sync + 'static {
+    async fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status>;
+    async fn list(&self, gvr: &Gvr, options: ListOptions) -> Result<ObjectList, Status>;
+    async fn watch(&self, gvr: &Gvr, options: WatchOptions) -> Result<WatchStream, Status>;
+    /// Creates an object, or posts to a subresource such as `pods/NAME/binding` if `options.subresource` is
+    /// set.
+    async fn create(
+        &self,
+        gvr: &Gvr,
+        object: Document,
+        options: CreateOptions,
+    ) -> Result<Arc<Object>, Status>;
+    /// Replaces an object. The name, namespace and `resourceVersion` are taken from the document.
     async fn update(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         subresource: Option<&str>,
         object: Document,
     ) -> Result<Arc<Object>, Status>;
     async fn patch(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         subresource: Option<&str>,
         namespace: Option<&str>,
         name: &str,
-        patch: Patch,
+        patch: PatchRequest,
     ) -> Result<Arc<Object>, Status>;
     async fn delete(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         options: DeleteOptions,
     ) -> Result<(), Status>;
-    /// The JSON that a GET of `path` (with its query, escaped) answers: for what is no stored object, as a scale,
-    /// metrics or one page of a list.
+    /// Returns the JSON response to a GET of `path`, which includes the escaped query. Use it for data that
+    /// is not a stored object, such as a scale, metrics or one page of a list.
     async fn get_raw(&self, _path: &str) -> Result<Arc<[u8]>, Status> {
         Err(Status::method_not_allowed())
     }
-    /// What aggregated API servers have. Their resources are reached like any other; nothing where there are none.
-    async fn elsewhere(&self) -> Elsewhere {
-        Elsewhere::default()
+    /// Returns the resources of aggregated API servers, or an empty result if there are none. These resources
+    /// are accessed like any others.
+    async fn aggregated_apis(&self) -> AggregatedApis {
+        AggregatedApis::default()
     }
 }
 
-pub type SharedApi = Arc<dyn Api>;
+pub type SharedApi = Arc<dyn ApiClient>;
 
-/// See [`Api::elsewhere`].
+/// The discovery result for aggregated API servers; see [`ApiClient::aggregated_apis`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Elsewhere {
-    /// In the version that clients prefer.
-    pub served: Vec<ServedElsewhere>,
-    /// Versions (`wardle.example.com/v1alpha1`) whose server does not say what it has.
-    pub silent: Vec<String>,
+pub struct AggregatedApis {
+    /// The resources, each in its preferred version.
+    pub served: Vec<AggregatedResource>,
+    /// The group versions (`wardle.example.com/v1alpha1`) for which discovery failed.
+    pub unavailable: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServedElsewhere {
+pub struct AggregatedResource {
     pub gvr: Gvr,
     pub gvk: Gvk,
     pub namespaced: bool,
@@ -74,7 +81,7 @@ pub struct ServedElsewhere {
 #[derive(Debug, Clone, Default)]
 pub struct CreateOptions {
     pub namespace: Option<String>,
-    /// For subresources that are created: the object's name, and `binding`, `eviction`, `token`.
+    /// To create a subresource: the object's name, and `binding`, `eviction` or `token`.
     pub subresource: Option<(String, &'static str)>,
 }
 
@@ -87,7 +94,7 @@ pub struct ListOptions {
 
 #[derive(Debug, Clone)]
 pub struct ObjectList {
-    /// Where a watch that misses nothing starts.
+    /// The revision of the list. A watch that starts here misses no events.
     pub revision: u64,
     pub items: Vec<Arc<Object>>,
 }
@@ -97,7 +104,7 @@ pub struct WatchOptions {
     pub namespace: Option<String>,
     pub labels: LabelSelector,
     pub fields: FieldSelector,
-    /// Events after this revision.
+    /// The watch delivers events after this revision.
     pub after: u64,
 }
 
@@ -106,15 +113,15 @@ pub enum WatchEvent {
     Added(Arc<Object>),
     Modified(Arc<Object>),
     Deleted(Arc<Object>),
-    /// Nothing up to this revision is still to come.
+    /// All events up to this revision have been delivered.
     Bookmark(u64),
 }
 
-/// Ends after its first error; a 410 means: list again.
+/// A stream of watch events that ends after its first error. After a 410 error, the client must list again.
 pub type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 
 #[derive(Debug, Clone)]
-pub enum Patch {
+pub enum PatchRequest {
     /// RFC 6902
     Json(Value),
     /// RFC 7396
@@ -130,15 +137,15 @@ pub enum Patch {
 
 #[derive(Debug, Clone, Default)]
 pub struct DeleteOptions {
-    pub propagation: Option<Propagation>,
+    pub propagation: Option<PropagationPolicy>,
     pub grace_period_seconds: Option<i64>,
-    /// Preconditions: 409 unless they hold.
+    /// Preconditions. The request fails with 409 if they do not hold.
     pub uid: Option<String>,
     pub resource_version: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Propagation {
+pub enum PropagationPolicy {
     Background,
     Foreground,
     Orphan,

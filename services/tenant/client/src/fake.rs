@@ -1,17 +1,18 @@
-//! A cluster's API in memory, for tests of whatever works through [`Api`].
+//! An in-memory fake of a cluster's API, for testing code that uses [`ApiClient`].
 //!
-//! It keeps the promises controllers lean on: one revision counter, optimistic updates, watches that miss
-//! nothing, status apart from spec, generation, finalizers and graceful deletion, binding. It refuses on
-//! request ([`FakeApi::fail_next`], [`FakeApi::compact`]), so that retries are tested too.
-//! Start at [`FakeApi::new`]; [`FakeApi::put`] and [`FakeApi::read`] are shorthands for a test's own hands.
+//! It provides the guarantees that controllers depend on: one revision counter, optimistic concurrency,
+//! watches that miss no events, the status subresource, generations, finalizers, graceful deletion and
+//! binding. Failures can be injected with [`FakeApi::fail_next`] and [`FakeApi::compact`] to test retries.
+//! Start at [`FakeApi::new`]; [`FakeApi::put`] and [`FakeApi::read`] give tests direct access to the objects.
 //!
-//! Not here: authorization, defaulting, validation, admission. What the real server refuses, this may take.
+//! Not here: authorization, defaulting, validation and admission. The fake may accept requests that the real
+//! server rejects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use api_machinery::{Document, Gvr, Object, Reason, Status};
+use api_machinery::{Document, Gvr, Object, Status, StatusReason};
 use async_trait::async_trait;
 use base_clock::{SharedClock, rfc3339};
 use futures::StreamExt;
@@ -21,38 +22,38 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use crate::{
-    Api, CreateOptions, DeleteOptions, ListOptions, ObjectList, Patch, Propagation, WatchEvent, WatchOptions,
-    WatchStream,
+    ApiClient, CreateOptions, DeleteOptions, ListOptions, ObjectList, PatchRequest, PropagationPolicy,
+    WatchEvent, WatchOptions, WatchStream,
 };
 
-/// Clones are handles on the same cluster.
+/// The fake API. Clones share the same cluster.
 #[derive(Clone)]
 pub struct FakeApi {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FakeState>>,
     revision: Arc<watch::Sender<u64>>,
     clock: SharedClock,
-    /// How many ids were made, if they are to be the same in every run.
+    /// The counter for deterministic IDs. `None` means that IDs are random.
     ids: Option<Arc<AtomicU64>>,
 }
 
-type Key = (String, String, String);
+type ObjectKey = (String, String, String);
 
 #[derive(Default)]
-struct State {
-    objects: BTreeMap<Key, Arc<Object>>,
-    /// Kind per stored resource, so that what is read back can be updated.
+struct FakeState {
+    objects: BTreeMap<ObjectKey, Arc<Object>>,
+    /// The event log for watches: revision, resource and event.
     log: Vec<(u64, String, WatchEvent)>,
     revision: u64,
     compacted: u64,
-    refusals: VecDeque<(&'static str, String, Status)>,
+    injected_failures: VecDeque<(&'static str, String, Status)>,
     writes: Vec<String>,
-    /// Group and subresource: what SubjectAccessReviews are answered by.
+    /// The `(group, subresource)` pairs that SubjectAccessReviews allow.
     grants: Vec<(String, String)>,
 }
 
 impl FakeApi {
     pub fn new(clock: SharedClock) -> FakeApi {
-        let state = State { revision: 1, ..State::default() };
+        let state = FakeState { revision: 1, ..FakeState::default() };
         FakeApi {
             state: Arc::new(Mutex::new(state)),
             revision: Arc::new(watch::channel(1).0),
@@ -60,20 +61,21 @@ impl FakeApi {
             ids: None,
         }
     }
-    /// With uids and generated names that are the same in every run.
-    pub fn repeatable(clock: SharedClock) -> FakeApi {
+    /// Creates a fake whose UIDs and generated names are the same in every run.
+    pub fn deterministic(clock: SharedClock) -> FakeApi {
         FakeApi { ids: Some(Arc::default()), ..FakeApi::new(clock) }
     }
 
-    /// The next `verb` (`create`, `update`, `patch`, `delete`, `list`, `watch`) on `resource` is refused.
+    /// Makes the next `verb` (`create`, `update`, `patch`, `delete`, `list`, `watch`) on `resource` fail with
+    /// `status`.
     pub fn fail_next(&self, verb: &'static str, resource: &str, status: Status) {
-        self.state.lock().refusals.push_back((verb, resource.to_owned(), status));
+        self.state.lock().injected_failures.push_back((verb, resource.to_owned(), status));
     }
-    /// SubjectAccessReviews of users in `group` about `subresource` are allowed from now on.
+    /// Makes SubjectAccessReviews allow `subresource` for users in `group`.
     pub fn grant(&self, group: &str, subresource: &str) {
         self.state.lock().grants.push((group.to_owned(), subresource.to_owned()));
     }
-    /// Watches from before now end in 410.
+    /// Compacts the history, so that watches from earlier revisions fail with 410.
     pub fn compact(&self) {
         let mut state = self.state.lock();
         state.compacted = state.revision;
@@ -86,48 +88,56 @@ impl FakeApi {
     pub fn writes(&self) -> Vec<String> {
         self.state.lock().writes.clone()
     }
-    pub fn forget_writes(&self) {
+    pub fn clear_writes(&self) {
         self.state.lock().writes.clear();
     }
     pub fn revision(&self) -> u64 {
         self.state.lock().revision
     }
 
-    /// Creates or replaces an object, status and all, as a test's own hands.
-    pub fn put(&self, of: &Gvr, value: Value) -> Arc<Object> {
+    /// Creates or replaces an object directly, including its status.
+    pub fn put(&self, gvr: &Gvr, value: Value) -> Arc<Object> {
         let mut document = Document::from_value(value).expect("the value must be a JSON object");
-        let key = key(of, document.namespace(), document.name());
+        let key = key(gvr, document.namespace(), document.name());
         let mut state = self.state.lock();
         let old = state.objects.get(&key).cloned();
         self.stamp(&mut document, old.as_deref());
-        let object = self.store(&mut state, of, key, document);
+        let object = self.store(&mut state, gvr, key, document);
         drop(state);
-        self.tell();
+        self.notify_watchers();
         object
     }
     /// The object as JSON, if it exists.
-    pub fn read(&self, of: &Gvr, namespace: &str, name: &str) -> Option<Value> {
-        let object = self.state.lock().objects.get(&key(of, namespace, name)).cloned()?;
+    pub fn read(&self, gvr: &Gvr, namespace: &str, name: &str) -> Option<Value> {
+        let object = self.state.lock().objects.get(&key(gvr, namespace, name)).cloned()?;
         object.to_document().ok().map(Document::into_value)
     }
-    pub fn all(&self, of: &Gvr) -> Vec<Value> {
-        let wanted = of.group_resource();
+    pub fn all(&self, gvr: &Gvr) -> Vec<Value> {
+        let resource_name = gvr.group_resource();
         let state = self.state.lock();
-        let objects = state.objects.iter().filter(|((resource, _, _), _)| *resource == wanted);
+        let objects = state.objects.iter().filter(|((resource, _, _), _)| *resource == resource_name);
         objects.filter_map(|(_, object)| Some(object.to_document().ok()?.into_value())).collect()
     }
-    /// Removes an object at once, whatever its finalizers.
-    pub fn remove(&self, of: &Gvr, namespace: &str, name: &str) {
+    /// Removes an object immediately, ignoring its finalizers.
+    pub fn remove(&self, gvr: &Gvr, namespace: &str, name: &str) {
         let mut state = self.state.lock();
-        Self::drop_object(&mut state, of, &key(of, namespace, name));
+        Self::drop_object(&mut state, gvr, &key(gvr, namespace, name));
         drop(state);
-        self.tell();
+        self.notify_watchers();
     }
 
-    fn refuse(&self, state: &mut State, verb: &'static str, of: &Gvr) -> Result<(), Status> {
-        let wanted = of.resource.as_ref();
-        let at = state.refusals.iter().position(|(v, resource, _)| *v == verb && resource == wanted);
-        match at.and_then(|at| state.refusals.remove(at)) {
+    fn take_injected_failure(
+        &self,
+        state: &mut FakeState,
+        verb: &'static str,
+        gvr: &Gvr,
+    ) -> Result<(), Status> {
+        let resource_name = gvr.resource.as_ref();
+        let at = state
+            .injected_failures
+            .iter()
+            .position(|(v, resource, _)| *v == verb && resource == resource_name);
+        match at.and_then(|at| state.injected_failures.remove(at)) {
             Some((_, _, status)) => Err(status),
             None => Ok(()),
         }
@@ -135,7 +145,7 @@ impl FakeApi {
 
     fn id(&self) -> Uuid {
         let Some(ids) = &self.ids else { return Uuid::new_v4() };
-        // In the first five digits, of which names are made.
+        // Put the counter in the first five hex digits, which generated names use.
         Uuid::from_u128(u128::from(ids.fetch_add(1, Ordering::Relaxed) + 1).rotate_right(20))
     }
 
@@ -155,11 +165,11 @@ impl FakeApi {
         }
     }
 
-    fn store(&self, state: &mut State, of: &Gvr, key: Key, mut document: Document) -> Arc<Object> {
+    fn store(&self, state: &mut FakeState, gvr: &Gvr, key: ObjectKey, mut document: Document) -> Arc<Object> {
         state.revision += 1;
         document.set("metadata.resourceVersion", state.revision.to_string());
         if document.api_version().is_empty() {
-            document.set("apiVersion", of.api_version());
+            document.set("apiVersion", gvr.api_version());
         }
         let object = Arc::new(Object::from_document(&document).expect("a document has a stored form"));
         let event = match state.objects.insert(key.clone(), object.clone()) {
@@ -170,24 +180,24 @@ impl FakeApi {
         object
     }
 
-    fn drop_object(state: &mut State, of: &Gvr, key: &Key) {
+    fn drop_object(state: &mut FakeState, gvr: &Gvr, key: &ObjectKey) {
         let Some(old) = state.objects.remove(key) else { return };
         state.revision += 1;
         let mut last = old.to_document().expect("it was stored");
         last.set("metadata.resourceVersion", state.revision.to_string());
-        last.set("apiVersion", of.api_version());
+        last.set("apiVersion", gvr.api_version());
         let last = Arc::new(Object::from_document(&last).expect("it was stored"));
         state.log.push((state.revision, key.0.clone(), WatchEvent::Deleted(last)));
     }
 
-    fn tell(&self) {
+    fn notify_watchers(&self) {
         let now = self.state.lock().revision;
         self.revision.send_replace(now);
     }
 
     fn change(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         verb: &'static str,
         subresource: Option<&str>,
         namespace: &str,
@@ -195,88 +205,94 @@ impl FakeApi {
         with: impl FnOnce(Document) -> Result<Document, Status>,
     ) -> Result<Arc<Object>, Status> {
         let mut state = self.state.lock();
-        self.refuse(&mut state, verb, of)?;
-        let at = key(of, namespace, name);
-        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(of, name)) };
+        self.take_injected_failure(&mut state, verb, gvr)?;
+        let at = key(gvr, namespace, name);
+        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(gvr, name)) };
         let before = old.to_document().map_err(|err| Status::internal(err.to_string()))?;
-        let asked = with(before.clone())?;
-        let version = asked.resource_version();
+        let requested = with(before.clone())?;
+        let version = requested.resource_version();
         if !version.is_empty() && version != before.resource_version() {
-            return Err(Status::stale(of, name));
+            return Err(Status::stale(gvr, name));
         }
         let mut after = before.clone();
         match subresource {
             None => {
-                after = asked;
+                after = requested;
                 after.keep_status_of(&before);
                 self.stamp(&mut after, Some(&old));
                 let changed = after.spec() != before.spec();
                 after.set_generation(before.generation() + i64::from(changed));
-                for kept in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
-                    match before.get(&format!("metadata.{kept}")) {
-                        Some(value) => after.set(&format!("metadata.{kept}"), value.clone()),
-                        None => drop(after.remove(&format!("metadata.{kept}"))),
+                for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
+                    match before.get(&format!("metadata.{field}")) {
+                        Some(value) => after.set(&format!("metadata.{field}"), value.clone()),
+                        None => drop(after.remove(&format!("metadata.{field}"))),
                     }
                 }
             }
             Some("status" | "approval") => {
-                match asked.status() {
+                match requested.status() {
                     Some(status) => after.set("status", status.clone()),
                     None => after.clear_status(),
                 }
-                // As the server has it: the status, and metadata. Service controllers set finalizers so, and
-                // Deployments note their revision.
+                // As in the real server, status updates may also change metadata. Service controllers set
+                // finalizers this way, and the Deployment controller sets its revision annotation.
                 for path in ["metadata.finalizers", "metadata.annotations"] {
-                    match asked.get(path) {
-                        Some(said) => after.set(path, said.clone()),
+                    match requested.get(path) {
+                        Some(new_value) => after.set(path, new_value.clone()),
                         None => drop(after.remove(path)),
                     }
                 }
             }
             Some("finalize") => {
-                after.set("spec.finalizers", asked.get("spec.finalizers").cloned().unwrap_or(json!([])));
+                after.set("spec.finalizers", requested.get("spec.finalizers").cloned().unwrap_or(json!([])));
             }
             Some("scale") => {
-                let replicas = asked.get("spec.replicas").cloned().unwrap_or(Value::Null);
+                let replicas = requested.get("spec.replicas").cloned().unwrap_or(Value::Null);
                 after.set("spec.replicas", replicas);
                 after.set_generation(before.generation() + 1);
             }
             Some(other) => return Err(Status::bad_request(format!("no subresource {other}"))),
         }
         after.set("metadata.resourceVersion", before.resource_version().to_owned());
-        state.writes.push(format!("{verb} {}{} {namespace}/{name}", of.resource, suffix(subresource)));
+        state.writes.push(format!("{verb} {}{} {namespace}/{name}", gvr.resource, suffix(subresource)));
         let unchanged = without_type(&after) == without_type(&before);
         if unchanged {
             return Ok(old);
         }
-        let is_namespace = of.resource == "namespaces";
-        let held = !after.finalizers().is_empty()
+        let is_namespace = gvr.resource == "namespaces";
+        let has_finalizers = !after.finalizers().is_empty()
             || (is_namespace && !after.get_array("spec.finalizers").is_empty());
-        after.set("apiVersion", of.api_version());
+        after.set("apiVersion", gvr.api_version());
         let object = if after.is_deleting()
-            && !held
-            && (of.resource != "pods" || is_over(&after) || !is_assigned(&after))
+            && !has_finalizers
+            && (gvr.resource != "pods" || is_terminal(&after) || !is_assigned(&after))
         {
             let object = Arc::new(Object::from_document(&after).expect("a document has a stored form"));
-            Self::drop_object(&mut state, of, &at);
+            Self::drop_object(&mut state, gvr, &at);
             object
         } else {
-            self.store(&mut state, of, at, after)
+            self.store(&mut state, gvr, at, after)
         };
         drop(state);
-        self.tell();
+        self.notify_watchers();
         Ok(object)
     }
 
-    fn bind(&self, of: &Gvr, namespace: &str, name: &str, binding: &Document) -> Result<Arc<Object>, Status> {
+    fn bind(
+        &self,
+        gvr: &Gvr,
+        namespace: &str,
+        name: &str,
+        binding: &Document,
+    ) -> Result<Arc<Object>, Status> {
         let mut state = self.state.lock();
-        self.refuse(&mut state, "bind", of)?;
-        let at = key(of, namespace, name);
-        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(of, name)) };
+        self.take_injected_failure(&mut state, "bind", gvr)?;
+        let at = key(gvr, namespace, name);
+        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(gvr, name)) };
         let mut after = old.to_document().map_err(|err| Status::internal(err.to_string()))?;
         if let Some(node) = after.get_str("spec.nodeName").filter(|node| !node.is_empty()) {
             return Err(Status::conflict(
-                of,
+                gvr,
                 name,
                 &format!("pod {name} is already assigned to node {node:?}"),
             ));
@@ -286,33 +302,33 @@ impl FakeApi {
         conditions.retain(|condition| condition["type"] != "PodScheduled");
         conditions.push(json!({"type": "PodScheduled", "status": "True"}));
         after.set("status.conditions", conditions);
-        after.set("apiVersion", of.api_version());
+        after.set("apiVersion", gvr.api_version());
         state.writes.push(format!("bind pods {namespace}/{name}"));
-        let object = self.store(&mut state, of, at, after);
+        let object = self.store(&mut state, gvr, at, after);
         drop(state);
-        self.tell();
+        self.notify_watchers();
         Ok(object)
     }
 }
 
 #[async_trait]
-impl Api for FakeApi {
-    async fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
+impl ApiClient for FakeApi {
+    async fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
         let mut state = self.state.lock();
-        self.refuse(&mut state, "get", of)?;
-        let found = state.objects.get(&key(of, namespace.unwrap_or_default(), name)).cloned();
-        found.ok_or_else(|| Status::not_found(of, name))
+        self.take_injected_failure(&mut state, "get", gvr)?;
+        let found = state.objects.get(&key(gvr, namespace.unwrap_or_default(), name)).cloned();
+        found.ok_or_else(|| Status::not_found(gvr, name))
     }
 
-    async fn list(&self, of: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
+    async fn list(&self, gvr: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
         let mut state = self.state.lock();
-        self.refuse(&mut state, "list", of)?;
-        let wanted = of.group_resource();
+        self.take_injected_failure(&mut state, "list", gvr)?;
+        let resource_name = gvr.group_resource();
         let items = state
             .objects
             .iter()
             .filter(|((resource, namespace, _), object)| {
-                *resource == wanted
+                *resource == resource_name
                     && options.namespace.as_ref().is_none_or(|one| one == namespace)
                     && options.labels.matches(&object.header.labels)
                     && options.fields.matches(|path| field_text(object, path))
@@ -322,13 +338,13 @@ impl Api for FakeApi {
         Ok(ObjectList { revision: state.revision, items })
     }
 
-    async fn watch(&self, of: &Gvr, options: WatchOptions) -> Result<WatchStream, Status> {
-        self.refuse(&mut self.state.lock(), "watch", of)?;
-        let wanted = of.group_resource();
+    async fn watch(&self, gvr: &Gvr, options: WatchOptions) -> Result<WatchStream, Status> {
+        self.take_injected_failure(&mut self.state.lock(), "watch", gvr)?;
+        let resource_name = gvr.group_resource();
         let state = self.state.clone();
         let from = (options.after, self.revision.subscribe(), false);
         let stream = futures::stream::unfold(from, move |(mut after, mut revision, ended)| {
-            let (state, wanted, options) = (state.clone(), wanted.clone(), options.clone());
+            let (state, resource_name, options) = (state.clone(), resource_name.clone(), options.clone());
             async move {
                 if ended {
                     return None;
@@ -339,8 +355,8 @@ impl Api for FakeApi {
                     {
                         let state = state.lock();
                         if after < state.compacted {
-                            let gone = Err(Status::expired("too old resource version"));
-                            return Some((vec![gone], (after, revision, true)));
+                            let expired = Err(Status::expired("too old resource version"));
+                            return Some((vec![expired], (after, revision, true)));
                         }
                         let first = state.log.partition_point(|(at, _, _)| *at <= after);
                         for (_, resource, event) in &state.log[first..] {
@@ -355,7 +371,7 @@ impl Api for FakeApi {
                                 .namespace
                                 .as_ref()
                                 .is_none_or(|one| header.namespace.as_deref() == Some(one));
-                            if *resource == wanted
+                            if *resource == resource_name
                                 && here
                                 && options.labels.matches(&header.labels)
                                 && options.fields.matches(|path| field_text(object, path))
@@ -379,23 +395,23 @@ impl Api for FakeApi {
 
     async fn create(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         mut object: Document,
         options: CreateOptions,
     ) -> Result<Arc<Object>, Status> {
         let namespace = options.namespace.clone().unwrap_or_else(|| object.namespace().to_owned());
         match &options.subresource {
-            Some((name, "binding")) => return self.bind(of, &namespace, name, &object),
+            Some((name, "binding")) => return self.bind(gvr, &namespace, name, &object),
             Some((name, "eviction")) => {
-                self.delete(of, Some(&namespace), name, DeleteOptions::default()).await?;
+                self.delete(gvr, Some(&namespace), name, DeleteOptions::default()).await?;
                 return Ok(Arc::new(Object::from_document(&object).expect("a document has a stored form")));
             }
             Some((_, other)) => return Err(Status::bad_request(format!("no subresource {other}"))),
             None => {}
         }
         let mut state = self.state.lock();
-        self.refuse(&mut state, "create", of)?;
-        if of.resource == "subjectaccessreviews" {
+        self.take_injected_failure(&mut state, "create", gvr)?;
+        if gvr.resource == "subjectaccessreviews" {
             let about = object.get_str("spec.resourceAttributes.subresource").unwrap_or_default();
             let groups = object.get_array("spec.groups");
             let allowed = state.grants.iter().any(|(group, subresource)| {
@@ -414,56 +430,56 @@ impl Api for FakeApi {
             let name = format!("{}{}", object.generate_name(), &suffix[..5]);
             object.set("metadata.name", name);
         }
-        let at = key(of, &namespace, object.name());
+        let at = key(gvr, &namespace, object.name());
         if state.objects.contains_key(&at) {
-            return Err(Status::already_exists(of, object.name()));
+            return Err(Status::already_exists(gvr, object.name()));
         }
         object.remove("metadata.uid");
         object.remove("metadata.creationTimestamp");
-        if of.resource == "namespaces" {
+        if gvr.resource == "namespaces" {
             object.set_default("spec.finalizers", json!(["kubernetes"]));
             object.set_default("status.phase", "Active");
         }
-        if of.resource == "pods" {
+        if gvr.resource == "pods" {
             object.set_default("status.phase", "Pending");
         }
         self.stamp(&mut object, None);
-        state.writes.push(format!("create {} {namespace}/{}", of.resource, object.name()));
-        let object = self.store(&mut state, of, at, object);
+        state.writes.push(format!("create {} {namespace}/{}", gvr.resource, object.name()));
+        let object = self.store(&mut state, gvr, at, object);
         drop(state);
-        self.tell();
+        self.notify_watchers();
         Ok(object)
     }
 
     async fn update(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         subresource: Option<&str>,
         object: Document,
     ) -> Result<Arc<Object>, Status> {
         let (namespace, name) = (object.namespace().to_owned(), object.name().to_owned());
-        self.change(of, "update", subresource, &namespace, &name, |_| Ok(object))
+        self.change(gvr, "update", subresource, &namespace, &name, |_| Ok(object))
     }
 
     async fn patch(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         subresource: Option<&str>,
         namespace: Option<&str>,
         name: &str,
-        patch: Patch,
+        patch: PatchRequest,
     ) -> Result<Arc<Object>, Status> {
-        self.change(of, "patch", subresource, namespace.unwrap_or_default(), name, |old| {
+        self.change(gvr, "patch", subresource, namespace.unwrap_or_default(), name, |old| {
             let mut value = old.into_value();
             match patch {
-                Patch::Merge(patch) => merge(&mut value, patch, false),
-                Patch::Strategic(patch) => merge(&mut value, patch, true),
-                Patch::Apply { document, .. } => merge(&mut value, document, true),
-                Patch::Json(patch) => {
+                PatchRequest::Merge(patch) => merge(&mut value, patch, false),
+                PatchRequest::Strategic(patch) => merge(&mut value, patch, true),
+                PatchRequest::Apply { document, .. } => merge(&mut value, document, true),
+                PatchRequest::Json(patch) => {
                     let patch: json_patch::Patch =
                         serde_json::from_value(patch).map_err(|err| Status::bad_request(err.to_string()))?;
                     json_patch::patch(&mut value, &patch)
-                        .map_err(|err| Status::failure(422, Reason::Invalid, err.to_string()))?;
+                        .map_err(|err| Status::failure(422, StatusReason::Invalid, err.to_string()))?;
                 }
             }
             Document::from_value(value).ok_or_else(|| Status::bad_request("not an object"))
@@ -472,40 +488,47 @@ impl Api for FakeApi {
 
     async fn delete(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         options: DeleteOptions,
     ) -> Result<(), Status> {
         let namespace = namespace.unwrap_or_default();
         let mut state = self.state.lock();
-        self.refuse(&mut state, "delete", of)?;
-        let at = key(of, namespace, name);
-        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(of, name)) };
+        self.take_injected_failure(&mut state, "delete", gvr)?;
+        let at = key(gvr, namespace, name);
+        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(gvr, name)) };
         if options.uid.as_ref().is_some_and(|uid| *uid != old.header.uid.to_string()) {
-            return Err(Status::conflict(of, name, "the UID in the precondition does not match"));
+            return Err(Status::conflict(gvr, name, "the UID in the precondition does not match"));
         }
-        if options.resource_version.as_ref().is_some_and(|wanted| *wanted != old.header.revision.to_string())
+        if options
+            .resource_version
+            .as_ref()
+            .is_some_and(|expected| *expected != old.header.revision.to_string())
         {
-            return Err(Status::conflict(of, name, "the resourceVersion in the precondition does not match"));
+            return Err(Status::conflict(
+                gvr,
+                name,
+                "the resourceVersion in the precondition does not match",
+            ));
         }
-        state.writes.push(format!("delete {} {namespace}/{name}", of.resource));
+        state.writes.push(format!("delete {} {namespace}/{name}", gvr.resource));
         let mut document = old.to_document().map_err(|err| Status::internal(err.to_string()))?;
-        document.set("apiVersion", of.api_version());
+        document.set("apiVersion", gvr.api_version());
         let mut finalizers: Vec<String> = document.finalizers().into_iter().map(str::to_owned).collect();
         finalizers.retain(|one| !["orphan", "foregroundDeletion"].contains(&one.as_str()));
         match options.propagation {
-            Some(Propagation::Foreground) => finalizers.push("foregroundDeletion".to_owned()),
-            Some(Propagation::Orphan) => finalizers.push("orphan".to_owned()),
-            Some(Propagation::Background) | None => {}
+            Some(PropagationPolicy::Foreground) => finalizers.push("foregroundDeletion".to_owned()),
+            Some(PropagationPolicy::Orphan) => finalizers.push("orphan".to_owned()),
+            Some(PropagationPolicy::Background) | None => {}
         }
-        let is_namespace = of.resource == "namespaces" && !document.get_array("spec.finalizers").is_empty();
-        let graceful = of.resource == "pods"
+        let is_namespace = gvr.resource == "namespaces" && !document.get_array("spec.finalizers").is_empty();
+        let graceful = gvr.resource == "pods"
             && options.grace_period_seconds != Some(0)
             && is_assigned(&document)
-            && !is_over(&document);
+            && !is_terminal(&document);
         if finalizers.is_empty() && !is_namespace && !graceful {
-            Self::drop_object(&mut state, of, &at);
+            Self::drop_object(&mut state, gvr, &at);
         } else {
             let before = document.clone();
             document.set("metadata.finalizers", finalizers);
@@ -514,31 +537,31 @@ impl Api for FakeApi {
             if is_namespace {
                 document.set("status.phase", "Terminating");
             }
-            // Deleted already: nothing new to tell anybody.
+            // If the object was already being deleted, there is no new event.
             if document != before {
-                self.store(&mut state, of, at, document);
+                self.store(&mut state, gvr, at, document);
             }
         }
         drop(state);
-        self.tell();
+        self.notify_watchers();
         Ok(())
     }
 }
 
-fn key(of: &Gvr, namespace: &str, name: &str) -> Key {
-    (of.group_resource(), namespace.to_owned(), name.to_owned())
+fn key(gvr: &Gvr, namespace: &str, name: &str) -> ObjectKey {
+    (gvr.group_resource(), namespace.to_owned(), name.to_owned())
 }
 
 fn suffix(subresource: Option<&str>) -> String {
     subresource.map(|one| format!("/{one}")).unwrap_or_default()
 }
 
-/// A kubelet has to end it first.
+/// Returns true if the pod has a node, whose kubelet must stop it before it is removed.
 fn is_assigned(pod: &Document) -> bool {
     pod.get_str("spec.nodeName").is_some_and(|node| !node.is_empty())
 }
 
-fn is_over(pod: &Document) -> bool {
+fn is_terminal(pod: &Document) -> bool {
     matches!(pod.get_str("status.phase"), Some("Succeeded" | "Failed"))
 }
 
@@ -561,8 +584,8 @@ fn field_text(object: &Object, path: &str) -> String {
     }
 }
 
-/// RFC 7396; with `by_key`, lists of objects are joined by `type`, `uid` or `name`, which is near enough to a
-/// strategic merge for what controllers send.
+/// Applies a JSON merge patch (RFC 7396). With `by_key`, lists of objects are merged by `type`, `uid` or
+/// `name`, which approximates a strategic merge patch well enough for controllers.
 fn merge(target: &mut Value, patch: Value, by_key: bool) {
     let Value::Object(patch) = patch else {
         *target = patch;
@@ -628,13 +651,16 @@ impl base_clock::Clock for TokioClock {
     }
 }
 
-/// Waits until `holds`, a minute of (paused) time at most; then says what was waited for.
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+/// Polls `condition` for up to one minute of (paused) time.
+///
+/// # Panics
+/// Panics with `description` on timeout.
+pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..6000 {
-        if holds() {
+        if condition() {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
-    panic!("timed out waiting until: {what}");
+    panic!("timed out waiting until: {description}");
 }

@@ -1,4 +1,4 @@
-//! Who asks, and what for: the words that authentication, authorization, admission and audit share.
+//! User identities and request attributes, shared by authentication, authorization, admission and audit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api_machinery::FieldSelector;
 use async_trait::async_trait;
 
-/// `authentication.k8s.io/v1` UserInfo.
+/// An authenticated user, as in the `UserInfo` of `authentication.k8s.io/v1`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserInfo {
     pub name: String,
@@ -20,7 +20,7 @@ impl UserInfo {
     pub const AUTHENTICATED: &'static str = "system:authenticated";
     pub const UNAUTHENTICATED: &'static str = "system:unauthenticated";
 
-    /// `system:kube-scheduler` and the like.
+    /// Returns the identity of a control plane component, such as `system:kube-scheduler`.
     pub fn component(name: &str) -> UserInfo {
         UserInfo {
             name: name.to_owned(),
@@ -28,7 +28,7 @@ impl UserInfo {
             ..UserInfo::default()
         }
     }
-    /// A ServiceAccount: how the controllers of kube-controller-manager identify themselves.
+    /// Returns the identity of a ServiceAccount, as the controllers of kube-controller-manager use.
     pub fn service_account(namespace: &str, name: &str) -> UserInfo {
         UserInfo {
             name: format!("system:serviceaccount:{namespace}:{name}"),
@@ -40,24 +40,27 @@ impl UserInfo {
             ..UserInfo::default()
         }
     }
-    pub fn is_in(&self, group: &str) -> bool {
+    pub fn is_in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|one| one == group)
     }
 }
 
-/// What is asked for, as RBAC sees it.
+/// The attributes of a request that authorizers evaluate.
+///
+/// Upstream: `authorizer.Attributes` in `apiserver/pkg/authorization/authorizer/interfaces.go`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct RequestAttributes {
     /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`, or the
     /// lower-case HTTP method for a path.
     pub verb: String,
-    pub target: Target,
-    /// The field selector of a list, watch or deletecollection: nodes may list their own pods only.
+    pub target: AuthorizationTarget,
+    /// The field selector of a list, watch or deletecollection. It is needed because nodes may list only
+    /// their own pods.
     pub fields: FieldSelector,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+pub enum AuthorizationTarget {
     Resource {
         group: String,
         version: String,
@@ -66,57 +69,58 @@ pub enum Target {
         subresource: String,
         /// Empty for cluster scope or all namespaces.
         namespace: String,
-        /// Empty where the request names no object.
+        /// Empty if the request names no object.
         name: String,
     },
-    /// `/healthz`, `/metrics`, …
+    /// A non-resource URL, such as `/healthz` or `/metrics`.
     Path(String),
 }
 
-impl Default for Target {
-    fn default() -> Target {
-        Target::Path(String::new())
+impl Default for AuthorizationTarget {
+    fn default() -> AuthorizationTarget {
+        AuthorizationTarget::Path(String::new())
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Decision {
+pub enum AuthorizationDecision {
     Allow {
         reason: String,
     },
-    /// Nobody said yes.
+    /// No authorizer allowed the request.
     NoOpinion {
         reason: String,
     },
-    /// Somebody said no.
+    /// An authorizer explicitly denied the request.
     Deny {
         reason: String,
     },
 }
 
-impl Decision {
+impl AuthorizationDecision {
     pub fn is_allowed(&self) -> bool {
-        matches!(self, Decision::Allow { .. })
+        matches!(self, AuthorizationDecision::Allow { .. })
     }
 }
 
-/// Answers from memory: it is asked once or more per request.
+/// Decides whether a user may make a request. It is called at least once per request, so it must use only
+/// in-memory data.
 pub trait Authorizer: Send + Sync + 'static {
-    fn decide(&self, user: &UserInfo, access: &Access) -> Decision;
+    fn authorize(&self, user: &UserInfo, access: &RequestAttributes) -> AuthorizationDecision;
 }
 
 pub type SharedAuthorizer = Arc<dyn Authorizer>;
 
-/// A byte stream to something only a node can reach.
-pub trait Stream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
-impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> Stream for T {}
+/// A byte stream to an address that only a node can reach.
+pub trait NodeStream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
+impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> NodeStream for T {}
 
-/// Opens connections from the API server to or through the nodes of its cluster (DESIGN §7: one outbound
-/// tunnel per node carries them).
+/// Opens connections from the API server to or through the nodes of its cluster. Each node's outbound tunnel
+/// carries them (see `docs/architecture.md`).
 #[async_trait]
 pub trait NodeDialer: Send + Sync + 'static {
-    /// To `address` (`127.0.0.1:10250`, `10.244.0.7:8080`) as seen from `node`.
-    async fn dial(&self, node: &str, address: std::net::SocketAddr) -> std::io::Result<Box<dyn Stream>>;
-    /// Nodes with an open tunnel, for choosing one to reach a Service through.
+    /// Connects to `address` (such as `127.0.0.1:10250` or `10.244.0.7:8080`) from `node`.
+    async fn dial(&self, node: &str, address: std::net::SocketAddr) -> std::io::Result<Box<dyn NodeStream>>;
+    /// Returns the nodes that have an open tunnel. Used to choose a node through which to reach a Service.
     fn connected(&self) -> Vec<String>;
 }

@@ -1,7 +1,7 @@
-//! The leader's Lease in kube-system.
+//! The leader's Lease in `kube-system`.
 //!
-//! It reports who leads; the Raft term decides it (DESIGN §5). So it is renewed only while there is work:
-//! an idle tenant writes nothing.
+//! The Lease only reports the leader; Raft elects it (see `docs/architecture.md`). It is therefore renewed
+//! only while there is work, so that an idle tenant writes nothing.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use api_machinery::{Document, Gvr, Status};
 use base_clock::{Timestamp, rfc3339_micro};
 use serde_json::json;
 
-/// Between renewals while there is work.
-pub const RENEW: Duration = Duration::from_secs(10);
+/// The interval between renewals while there is work.
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const LEASES: Gvr = Gvr::new("coordination.k8s.io", "v1", "leases");
 
-/// Writes the Lease `name` for `holder`. Failing is nobody's trouble: the next renewal tries again.
-/// By get and update, not by patch: that is what the roles of these components allow.
+/// Writes the Lease `name` for `holder`. A failure is only logged, because the next renewal retries. Uses get
+/// and update instead of patch, because the components' roles allow only those.
 pub async fn renew(api: SharedApi, name: &'static str, holder: String, now: Timestamp, taking_over: bool) {
     if let Err(status) = write(&api, name, &holder, now, taking_over).await {
         tracing::debug!(lease = name, %status, "failed to renew leader lease");

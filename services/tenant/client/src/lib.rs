@@ -1,10 +1,10 @@
-//! The API as components in the same process see it.
+//! The Kubernetes API client for components in the same process.
 //!
-//! Scheduler and controllers reach the store through [`Api`] alone: it authorizes, admits and audits
-//! them under their own identity like any client (DESIGN §4.1), but hands out shared [`Object`]s, so that
-//! a list costs pointers and no copy of anything is kept.
+//! The scheduler and controllers reach the store only through [`ApiClient`]. Their requests are authorized,
+//! admitted and audited under their own identity, like those of any client (see `docs/architecture.md`).
+//! Results are shared [`Object`]s, so a list costs only pointers and nothing is copied.
 //!
-//! Not here: HTTP (nodes use a stock client), deciding anything.
+//! Not here: HTTP (nodes use a standard client), and any decision logic.
 
 mod api;
 #[cfg(feature = "testing")]
@@ -14,8 +14,11 @@ pub mod lease;
 mod recorder;
 
 pub use api::{
-    Api, CreateOptions, DeleteOptions, Elsewhere, ListOptions, ObjectList, Patch, Propagation,
-    ServedElsewhere, SharedApi, WatchEvent, WatchOptions, WatchStream,
+    AggregatedApis, AggregatedResource, ApiClient, CreateOptions, DeleteOptions, ListOptions, ObjectList,
+    PatchRequest, PropagationPolicy, SharedApi, WatchEvent, WatchOptions, WatchStream,
 };
-pub use identity::{Access, Authorizer, Decision, NodeDialer, SharedAuthorizer, Stream, Target, UserInfo};
-pub use recorder::Recorder;
+pub use identity::{
+    AuthorizationDecision, AuthorizationTarget, Authorizer, NodeDialer, NodeStream, RequestAttributes,
+    SharedAuthorizer, UserInfo,
+};
+pub use recorder::EventRecorder;

@@ -1,66 +1,68 @@
-//! Writes the Events of one component: best effort, counted, bounded.
+//! Writes the Events of one component on a best-effort basis, with deduplication and bounded memory.
 //!
-//! [`Recorder::record`] starts a write and returns; [`Recorder::next`] must be polled for it to go on.
+//! [`EventRecorder::record`] queues a write and returns. The caller must poll [`EventRecorder::next`] to
+//! drive the writes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr, Status};
-use api_reconcile::{Correlator, EventText, Recorded, Regarding};
+use api_reconcile::{CorrelatedEvent, EventCorrelator, EventText, InvolvedObject};
 use base_clock::{Timestamp, rfc3339};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde_json::json;
 
-use crate::{CreateOptions, Patch, SharedApi};
+use crate::{CreateOptions, PatchRequest, SharedApi};
 
 const EVENTS: Gvr = Gvr::core("events");
-/// Events being written at a time: they must not crowd out the work they tell of.
-const AT_ONCE: usize = 16;
-/// Events that wait for their turn, as in client-go; more are dropped.
-const BACKLOG: usize = 1000;
-/// A message may quote a tenant's webhook at any length.
-const MESSAGE_CHARS: usize = 4096;
-/// What a name of 253 characters leaves beside the suffix.
-const NAME_CHARS: usize = 236;
+/// Maximum concurrent Event writes. It is low so that Events do not slow down the work that they report.
+const MAX_CONCURRENT_WRITES: usize = 16;
+/// Maximum queued Events, the same as in client-go. Further Events are dropped.
+const MAX_QUEUED_EVENTS: usize = 1000;
+/// Maximum message length. A message can quote a tenant's webhook, whose output has no limit.
+const MAX_MESSAGE_CHARS: usize = 4096;
+/// Maximum length of the object name in an Event name: 253 characters minus the ID suffix.
+const MAX_NAME_CHARS: usize = 236;
 
 #[derive(Default)]
-pub struct Recorder {
-    correlator: Correlator,
-    waiting: VecDeque<Write>,
+pub struct EventRecorder {
+    correlator: EventCorrelator,
+    waiting: VecDeque<EventWrite>,
     writes: FuturesUnordered<BoxFuture<'static, u64>>,
-    /// Ids of `writes`: two writes of one Event must not overtake each other.
+    /// The Event IDs in `writes`. Two writes of the same Event must not be reordered.
     writing: Vec<u64>,
-    /// Ids are nanoseconds since the epoch, made unique.
+    /// IDs are Unix times in nanoseconds, incremented if needed to be unique.
     last_id: u64,
 }
 
-struct Write {
+struct EventWrite {
     api: SharedApi,
     component: String,
-    regarding: Regarding,
+    regarding: InvolvedObject,
     warning: bool,
     reason: &'static str,
-    recorded: Recorded,
+    recorded: CorrelatedEvent,
     at: Timestamp,
 }
 
-impl Recorder {
-    /// Writes an Event as `component` through `api`, or raises the count of the one that says the same.
+impl EventRecorder {
+    /// Queues an Event from `component`, or increments the count of an identical Event. `now` holds the
+    /// wall-clock time and the monotonic time.
     pub fn record(
         &mut self,
         api: &SharedApi,
         component: &str,
-        regarding: Regarding,
+        regarding: InvolvedObject,
         mut text: EventText,
         now: (Timestamp, Duration),
     ) {
-        if self.waiting.len() >= BACKLOG {
+        if self.waiting.len() >= MAX_QUEUED_EVENTS {
             return;
         }
         let (at, mono) = now;
-        if let Some((end, _)) = text.message.char_indices().nth(MESSAGE_CHARS) {
+        if let Some((end, _)) = text.message.char_indices().nth(MAX_MESSAGE_CHARS) {
             text.message.truncate(end);
         }
         self.last_id = u64::try_from(at.as_nanosecond()).unwrap_or(0).max(self.last_id + 1);
@@ -71,7 +73,7 @@ impl Recorder {
             self.waiting.retain(|earlier| earlier.recorded.id != recorded.id);
         }
         let (api, component, EventText { warning, reason, .. }) = (api.clone(), component.to_owned(), text);
-        self.waiting.push_back(Write { api, component, regarding, warning, reason, recorded, at });
+        self.waiting.push_back(EventWrite { api, component, regarding, warning, reason, recorded, at });
         self.start();
     }
 
@@ -79,7 +81,7 @@ impl Recorder {
         self.writes.is_empty()
     }
 
-    /// Waits for one write; for ever when none is under way.
+    /// Waits for one write to finish. Never returns if no write is in progress.
     pub async fn next(&mut self) {
         let Some(id) = self.writes.next().await else { return std::future::pending().await };
         self.writing.retain(|other| *other != id);
@@ -90,7 +92,7 @@ impl Recorder {
     }
 
     fn start(&mut self) {
-        while self.writes.len() < AT_ONCE
+        while self.writes.len() < MAX_CONCURRENT_WRITES
             && let Some(at) = self.waiting.iter().position(|one| !self.writing.contains(&one.recorded.id))
             && let Some(write) = self.waiting.remove(at)
         {
@@ -106,17 +108,19 @@ impl Recorder {
     }
 }
 
-impl Write {
+impl EventWrite {
     async fn send(&self) -> Result<(), Status> {
-        let Write { api, component, regarding, recorded: Recorded { id, count, message }, .. } = self;
+        let EventWrite {
+            api, component, regarding, recorded: CorrelatedEvent { id, count, message }, ..
+        } = self;
         let namespace = regarding.namespace.as_deref().unwrap_or("default");
-        let (name, at) = (format!("{:.NAME_CHARS$}.{id:016x}", regarding.name), rfc3339(self.at));
+        let (name, at) = (format!("{:.MAX_NAME_CHARS$}.{id:016x}", regarding.name), rfc3339(self.at));
         if *count > 1 {
-            let patch = Patch::Merge(json!({"count": count, "lastTimestamp": at, "message": message}));
+            let patch = PatchRequest::Merge(json!({"count": count, "lastTimestamp": at, "message": message}));
             match api.patch(&EVENTS, None, Some(namespace), &name, patch).await {
-                // It has expired, or was never written.
+                // The Event has expired or was never written, so create it.
                 Err(status) if status.is_not_found() => {}
-                answer => return answer.map(drop),
+                response => return response.map(drop),
             }
         }
         let first = Timestamp::from_nanosecond(i128::from(*id)).map_or(self.at, |first| first.min(self.at));

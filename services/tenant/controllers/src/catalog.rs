@@ -1,72 +1,78 @@
-//! The resources that are watched, and how much of each is kept.
+//! The watched resources, and which objects of each are cached.
 //!
-//! Resources that a controller names have fixed places at the front ([`res`]); whatever else the cluster
-//! serves follows and is watched for the garbage collector only, which keeps just the objects that have
-//! owners or finalizers: the hundreds of default objects of a fresh cluster cost nothing here.
+//! Resources that controllers refer to by name have fixed IDs at the start of the catalog ([`res`]). All
+//! other served resources follow and are watched only for the garbage collector, which caches just the
+//! objects with owners or finalizers. The hundreds of default objects of a new cluster therefore use no
+//! memory here.
 
 use std::sync::{Arc, LazyLock};
 
 use api_machinery::{Gvk, Gvr, Object};
 
-/// A resource's place in the [`Catalog`].
+/// The index of a resource in the [`ResourceCatalog`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResourceId(pub(crate) u16);
 
+/// A resource that the controllers watch.
 #[derive(Debug, Clone)]
-pub struct Resource {
+pub struct WatchedResource {
     pub gvr: Gvr,
     pub gvk: Gvk,
     pub namespaced: bool,
-    /// Can be listed, watched and deleted: the garbage collector and namespace deletion take part.
+    /// True if the resource supports list, watch and delete, which garbage collection and namespace deletion
+    /// require.
     pub collectable: bool,
-    keep: fn(&Object) -> bool,
-    /// Of a definition that is gone: its place is kept, since keys may still name it, and is taken again by a
-    /// namesake.
-    gone: bool,
-    origin: Origin,
+    cache_filter: fn(&Object) -> bool,
+    /// True if the resource is no longer served. Its ID stays reserved because keys may still refer to it,
+    /// and is reused if a resource with the same name appears.
+    removed: bool,
+    origin: ResourceOrigin,
 }
 
-/// Who says that a resource exists.
+/// The source of a resource's definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ResourceOrigin {
     BuiltIn,
-    Definition,
-    /// An aggregated API server, which also has its objects.
-    Elsewhere,
+    Crd,
+    /// An aggregated API server, which also stores the objects.
+    Aggregated,
 }
 
-impl Resource {
-    /// Another server has its objects, and may be slow to say which, or dead.
-    pub fn is_elsewhere(&self) -> bool {
-        self.origin == Origin::Elsewhere
+impl WatchedResource {
+    /// Returns true if an aggregated API server stores the objects. Such a server may be slow or unavailable.
+    pub fn is_aggregated(&self) -> bool {
+        self.origin == ResourceOrigin::Aggregated
     }
 }
 
-/// Clusters that serve the same share one list.
+/// The list of resources that a cluster serves, indexed by [`ResourceId`].
+///
+/// Clones share the list until one of them changes, so clusters with only built-in resources share a single
+/// copy.
 #[derive(Debug, Clone)]
-pub struct Catalog {
-    resources: Arc<Vec<Resource>>,
+pub struct ResourceCatalog {
+    resources: Arc<Vec<WatchedResource>>,
 }
 
 macro_rules! known {
-    ($($id:ident $group:literal $version:literal $resource:literal $kind:literal $namespaced:literal $keep:ident;)*) => {
-        /// The resources that controllers name.
+    ($($id:ident $group:literal $version:literal $resource:literal $kind:literal $namespaced:literal $cache_filter:ident;)*) => {
+        /// IDs of the resources that controllers refer to by name.
         pub mod res {
             use super::ResourceId;
             #[allow(non_camel_case_types, clippy::upper_case_acronyms)]
             #[derive(Clone, Copy)]
-            enum Place { $($id),* }
-            $(pub const $id: ResourceId = ResourceId(Place::$id as u16);)*
+            enum ResourceIndex { $($id),* }
+            $(pub const $id: ResourceId = ResourceId(ResourceIndex::$id as u16);)*
         }
-        fn known() -> Vec<Resource> {
-            vec![$(Resource {
+        fn known() -> Vec<WatchedResource> {
+            vec![$(WatchedResource {
                 gvr: Gvr::new($group, $version, $resource),
                 gvk: Gvk::new($group, $version, $kind),
                 namespaced: $namespaced,
                 collectable: true,
-                keep: $keep,
-                gone: false,
-                origin: Origin::BuiltIn,
+                cache_filter: $cache_filter,
+                removed: false,
+                origin: ResourceOrigin::BuiltIn,
             }),*]
         }
     };
@@ -80,8 +86,8 @@ known! {
     ENDPOINTS "" "v1" "endpoints" "Endpoints" true all;
     SLICES "discovery.k8s.io" "v1" "endpointslices" "EndpointSlice" true all;
     SERVICE_ACCOUNTS "" "v1" "serviceaccounts" "ServiceAccount" true all;
-    CONFIG_MAPS "" "v1" "configmaps" "ConfigMap" true published;
-    SECRETS "" "v1" "secrets" "Secret" true token;
+    CONFIG_MAPS "" "v1" "configmaps" "ConfigMap" true is_published_config_map;
+    SECRETS "" "v1" "secrets" "Secret" true is_token_secret;
     REPLICATION_CONTROLLERS "" "v1" "replicationcontrollers" "ReplicationController" true all;
     QUOTAS "" "v1" "resourcequotas" "ResourceQuota" true all;
     CLAIMS "" "v1" "persistentvolumeclaims" "PersistentVolumeClaim" true all;
@@ -103,64 +109,66 @@ known! {
     REVISIONS "apps" "v1" "controllerrevisions" "ControllerRevision" true all;
     JOBS "batch" "v1" "jobs" "Job" true all;
     CRON_JOBS "batch" "v1" "cronjobs" "CronJob" true all;
-    LEASES "coordination.k8s.io" "v1" "leases" "Lease" true node_lease;
+    LEASES "coordination.k8s.io" "v1" "leases" "Lease" true is_node_lease;
     SIGNING_REQUESTS "certificates.k8s.io" "v1" "certificatesigningrequests" "CertificateSigningRequest" false all;
     NETWORK_POLICIES "networking.k8s.io" "v1" "networkpolicies" "NetworkPolicy" true all;
     BUDGETS "policy" "v1" "poddisruptionbudgets" "PodDisruptionBudget" true all;
     DEFINITIONS "apiextensions.k8s.io" "v1" "customresourcedefinitions" "CustomResourceDefinition" false all;
     VALIDATING_POLICIES "admissionregistration.k8s.io" "v1" "validatingadmissionpolicies" "ValidatingAdmissionPolicy" false all;
-    API_SERVICES "apiregistration.k8s.io" "v1" "apiservices" "APIService" false elsewhere;
-    CLUSTER_ROLES "rbac.authorization.k8s.io" "v1" "clusterroles" "ClusterRole" false aggregated;
+    API_SERVICES "apiregistration.k8s.io" "v1" "apiservices" "APIService" false is_remote_api_service;
+    CLUSTER_ROLES "rbac.authorization.k8s.io" "v1" "clusterroles" "ClusterRole" false is_aggregation_role;
 }
 
 fn all(_: &Object) -> bool {
     true
 }
-/// What the garbage collector must know about an object it only might have to act on.
-fn owned(object: &Object) -> bool {
+/// Returns true if the garbage collector may have to act on the object: it has owners or finalizers, or is
+/// being deleted.
+fn is_gc_relevant(object: &Object) -> bool {
     let header = &object.header;
     !header.owners.is_empty() || !header.finalizers.is_empty() || header.deleting_since.is_some()
 }
-fn published(object: &Object) -> bool {
-    matches!(&*object.header.name, "kube-root-ca.crt" | "cluster-info") || owned(object)
+fn is_published_config_map(object: &Object) -> bool {
+    matches!(&*object.header.name, "kube-root-ca.crt" | "cluster-info") || is_gc_relevant(object)
 }
-/// Secrets that hold a bootstrap token or a service account's.
-fn token(object: &Object) -> bool {
+/// Selects Secrets that hold a bootstrap token or a service account token.
+fn is_token_secret(object: &Object) -> bool {
     let header = &object.header;
     (header.namespace.as_deref() == Some("kube-system") && header.name.starts_with("bootstrap-token-"))
         || crate::tokens::account_of(object).is_some()
-        || owned(object)
+        || is_gc_relevant(object)
 }
-fn node_lease(object: &Object) -> bool {
-    object.header.namespace.as_deref() == Some("kube-node-lease") || owned(object)
+fn is_node_lease(object: &Object) -> bool {
+    object.header.namespace.as_deref() == Some("kube-node-lease") || is_gc_relevant(object)
 }
-fn aggregated(object: &Object) -> bool {
-    let labelled = object.header.labels.keys().any(|key| key != "kubernetes.io/bootstrapping");
-    labelled || owned(object) || contains(object.body(), b"\"aggregationRule\"")
+fn is_aggregation_role(object: &Object) -> bool {
+    let labeled = object.header.labels.keys().any(|key| key != "kubernetes.io/bootstrapping");
+    labeled || is_gc_relevant(object) || contains(object.body(), b"\"aggregationRule\"")
 }
-pub(crate) fn elsewhere(service: &Object) -> bool {
-    contains(service.body(), b"\"service\":{") || owned(service)
+pub(crate) fn is_remote_api_service(service: &Object) -> bool {
+    contains(service.body(), b"\"service\":{") || is_gc_relevant(service)
 }
 fn contains(haystack: &[u8], needle: &[u8]) -> bool {
     haystack.windows(needle.len()).any(|window| window == needle)
 }
 
-impl Catalog {
-    /// The resources that controllers name, and nothing else.
-    pub fn known() -> Catalog {
-        Catalog { resources: Arc::new(known()) }
+impl ResourceCatalog {
+    /// Returns a catalog with only the resources that controllers refer to by name.
+    pub fn known() -> ResourceCatalog {
+        ResourceCatalog { resources: Arc::new(known()) }
     }
 
-    /// Everything the built-in groups serve that can be listed, watched and deleted, in its stored version.
-    pub fn built_in() -> Catalog {
-        static BUILT_IN: LazyLock<Catalog> = LazyLock::new(Catalog::make_built_in);
+    /// Returns a catalog of all built-in resources that support list, watch and delete, each in its storage
+    /// version.
+    pub fn built_in() -> ResourceCatalog {
+        static BUILT_IN: LazyLock<ResourceCatalog> = LazyLock::new(ResourceCatalog::make_built_in);
         BUILT_IN.clone()
     }
 
-    fn make_built_in() -> Catalog {
-        let wanted = ["list", "watch", "delete"];
-        api_kinds::kinds().resources().iter().fold(Catalog::known(), |catalog, info| {
-            let collectable = wanted.iter().all(|verb| info.allows(verb));
+    fn make_built_in() -> ResourceCatalog {
+        let required_verbs = ["list", "watch", "delete"];
+        api_kinds::kinds().resources().iter().fold(ResourceCatalog::known(), |catalog, info| {
+            let collectable = required_verbs.iter().all(|verb| info.allows(verb));
             if !collectable || info.storage != info.gvr {
                 return catalog;
             }
@@ -168,74 +176,87 @@ impl Catalog {
         })
     }
 
-    /// Adds a resource the cluster serves besides; one that is known already (in whatever version) stays.
-    pub fn with(mut self, gvr: Gvr, gvk: Gvk, namespaced: bool) -> Catalog {
-        let same = |known: &Resource| known.gvr.group == gvr.group && known.gvr.resource == gvr.resource;
-        // Events are the one resource upstream's collector leaves alone; they expire by themselves.
+    /// Adds a resource. Does nothing if the catalog already has it in any version.
+    pub fn with(mut self, gvr: Gvr, gvk: Gvk, namespaced: bool) -> ResourceCatalog {
+        let same = |existing: &WatchedResource| {
+            existing.gvr.group == gvr.group && existing.gvr.resource == gvr.resource
+        };
+        // Events are the only resource that upstream's garbage collector ignores. They expire on their own.
         let is_event = gvr.resource == "events" && matches!(&*gvr.group, "" | "events.k8s.io");
         if !is_event && !self.resources.iter().any(same) {
-            Arc::make_mut(&mut self.resources).push(Resource {
+            Arc::make_mut(&mut self.resources).push(WatchedResource {
                 gvr,
                 gvk,
                 namespaced,
                 collectable: true,
-                keep: owned,
-                gone: false,
-                origin: Origin::BuiltIn,
+                cache_filter: is_gc_relevant,
+                removed: false,
+                origin: ResourceOrigin::BuiltIn,
             });
         }
         self
     }
 
-    /// A resource the cluster serves from now on, or in another version than before. `None` when that is no news,
-    /// or when one of another origin has its place.
-    pub(crate) fn serve(
+    /// Registers a newly served resource, or a new version of one. Returns `None` if nothing changed, or if a
+    /// resource of another origin has the same name.
+    pub(crate) fn register(
         &mut self,
         gvr: Gvr,
         gvk: Gvk,
         namespaced: bool,
-        origin: Origin,
+        origin: ResourceOrigin,
     ) -> Option<ResourceId> {
-        let same = |known: &Resource| known.gvr.group == gvr.group && known.gvr.resource == gvr.resource;
-        let wanted = Resource {
+        let same = |existing: &WatchedResource| {
+            existing.gvr.group == gvr.group && existing.gvr.resource == gvr.resource
+        };
+        let entry = WatchedResource {
             gvr: gvr.clone(),
             gvk,
             namespaced,
             collectable: true,
-            keep: owned,
-            gone: false,
+            cache_filter: is_gc_relevant,
+            removed: false,
             origin,
         };
         let Some(at) = self.resources.iter().position(same) else {
-            // The last place there is a number for stays empty.
+            // Ignore the resource if no `u16` ID is left.
             let id = ResourceId(u16::try_from(self.resources.len()).ok()?);
-            Arc::make_mut(&mut self.resources).push(wanted);
+            Arc::make_mut(&mut self.resources).push(entry);
             return Some(id);
         };
-        let known = &self.resources[at];
-        let other = known.origin == Origin::BuiltIn || (!known.gone && known.origin != origin);
-        if other || (!known.gone && known.gvr == gvr && known.gvk == wanted.gvk) {
+        let existing = &self.resources[at];
+        let other =
+            existing.origin == ResourceOrigin::BuiltIn || (!existing.removed && existing.origin != origin);
+        if other || (!existing.removed && existing.gvr == gvr && existing.gvk == entry.gvk) {
             return None;
         }
-        Arc::make_mut(&mut self.resources)[at] = wanted;
+        Arc::make_mut(&mut self.resources)[at] = entry;
         u16::try_from(at).ok().map(ResourceId)
     }
 
-    /// A resource that is served no longer.
-    pub(crate) fn retire(&mut self, plural: &str, group: &str, origin: Origin) -> Option<ResourceId> {
-        let at = self.resources.iter().position(|known| {
-            known.origin == origin && !known.gone && known.gvr.resource == plural && known.gvr.group == group
+    /// Marks a resource as no longer served.
+    pub(crate) fn unregister(
+        &mut self,
+        plural: &str,
+        group: &str,
+        origin: ResourceOrigin,
+    ) -> Option<ResourceId> {
+        let at = self.resources.iter().position(|existing| {
+            existing.origin == origin
+                && !existing.removed
+                && existing.gvr.resource == plural
+                && existing.gvr.group == group
         })?;
-        Arc::make_mut(&mut self.resources)[at].gone = true;
+        Arc::make_mut(&mut self.resources)[at].removed = true;
         u16::try_from(at).ok().map(ResourceId)
     }
 
-    pub fn get(&self, id: ResourceId) -> &Resource {
+    pub fn get(&self, id: ResourceId) -> &WatchedResource {
         &self.resources[usize::from(id.0)]
     }
-    /// All that is served.
+    /// Returns the IDs of all served resources.
     pub fn ids(&self) -> impl Iterator<Item = ResourceId> + use<'_> {
-        let served = self.resources.iter().enumerate().filter(|(_, known)| !known.gone);
+        let served = self.resources.iter().enumerate().filter(|(_, existing)| !existing.removed);
         served.filter_map(|(at, _)| u16::try_from(at).ok()).map(ResourceId)
     }
     pub fn len(&self) -> usize {
@@ -246,19 +267,20 @@ impl Catalog {
     }
     pub fn by_gvr(&self, gvr: &Gvr) -> Option<ResourceId> {
         self.ids().find(|id| {
-            let known = &self.get(*id).gvr;
-            known.group == gvr.group && known.resource == gvr.resource
+            let existing = &self.get(*id).gvr;
+            existing.group == gvr.group && existing.resource == gvr.resource
         })
     }
-    /// By group and kind, whatever the version: owner references outlive versions.
+    /// Looks up a resource by group and kind. The version is ignored, because owner references outlive API
+    /// versions.
     pub fn by_kind(&self, api_version: &str, kind: &str) -> Option<ResourceId> {
-        let wanted = Gvk::parse(api_version, kind)?;
+        let gvk = Gvk::parse(api_version, kind)?;
         self.ids().find(|id| {
-            let known = &self.get(*id).gvk;
-            known.group == wanted.group && known.kind == wanted.kind
+            let existing = &self.get(*id).gvk;
+            existing.group == gvk.group && existing.kind == gvk.kind
         })
     }
-    pub(crate) fn keeps(&self, id: ResourceId, object: &Object) -> bool {
-        (self.get(id).keep)(object)
+    pub(crate) fn should_cache(&self, id: ResourceId, object: &Object) -> bool {
+        (self.get(id).cache_filter)(object)
     }
 }

@@ -1,110 +1,126 @@
-//! What a controller is.
+//! The [`Controller`] trait and the types that it receives.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Object, Quantity, Status};
-use api_reconcile::Plan;
+use api_reconcile::ReconcilePlan;
 use base_clock::Timestamp;
-use tenant_client::Elsewhere;
+use tenant_client::AggregatedApis;
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::ResourceId;
-use crate::world::World;
+use crate::pending_work::TimerKind;
 
-/// What a controller looks at: usually an object of its own kind.
+/// A work queue key: identifies the object to reconcile, usually one of the controller's own kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key {
-    pub of: ResourceId,
+pub struct ObjectKey {
+    pub resource: ResourceId,
     /// Empty for cluster-scoped objects.
     pub namespace: Arc<str>,
     pub name: Arc<str>,
 }
 
-impl Key {
-    pub fn new(of: ResourceId, namespace: &str, name: &str) -> Key {
-        Key { of, namespace: namespace.into(), name: name.into() }
+impl ObjectKey {
+    pub fn new(resource: ResourceId, namespace: &str, name: &str) -> ObjectKey {
+        ObjectKey { resource, namespace: namespace.into(), name: name.into() }
     }
-    pub fn of(of: ResourceId, object: &Object) -> Key {
-        Key::new(of, object.header.namespace.as_deref().unwrap_or_default(), &object.header.name)
+    /// Returns the key of `object`, which belongs to `resource`.
+    pub fn for_object(resource: ResourceId, object: &Object) -> ObjectKey {
+        ObjectKey::new(resource, object.header.namespace.as_deref().unwrap_or_default(), &object.header.name)
     }
 }
 
-/// One moment, by both clocks.
+/// The current time on both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Now {
+pub struct ClockReading {
+    /// Wall clock time, for comparison with timestamps in objects.
     pub wall: Timestamp,
+    /// Monotonic time since an arbitrary start, for in-memory timers.
     pub mono: Duration,
 }
 
+/// The type of an [`ObjectChange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// Found by a list, or new.
-    Seen,
-    Changed,
-    Gone,
+    /// The object is new, or was returned by a list.
+    Added,
+    Modified,
+    Deleted,
 }
 
-/// Something the world has just taken in.
+/// A change that has just been applied to the [`InformerCache`].
 #[derive(Debug, Clone, Copy)]
-pub struct Change<'a> {
-    pub of: ResourceId,
+pub struct ObjectChange<'a> {
+    pub resource: ResourceId,
     pub kind: ChangeKind,
     pub object: &'a Arc<Object>,
-    /// What was known before, if it was kept.
+    /// The previous version of the object, if it was cached.
     pub old: Option<&'a Arc<Object>>,
 }
 
-/// What a controller learns from the API when its plan asked.
+/// The result of an action in a controller's plan. It is passed to [`Controller::on_result`].
 #[derive(Debug, Clone, PartialEq)]
-pub enum News {
-    /// `Action::Verify`: whether the object with this uid exists.
+pub enum ActionResult {
+    /// Result of an existence check for the object with this UID.
     Verified { uid: String, exists: bool, waits_for_dependents: bool },
-    /// `Action::Review`: whether the user may.
+    /// Result of a SubjectAccessReview.
     Reviewed { subresource: &'static str, allowed: bool },
-    /// `Action::Discover`: what other API servers have.
-    Discovered(Elsewhere),
-    /// `Action::Purge`: what is left in the namespace, and what stands in the way of deleting it.
-    Purged { resource: String, left: usize, finalizers: Vec<String>, error: Option<String> },
-    /// `Action::Read`: JSON, or why not.
-    Read { path: String, answer: Result<Arc<[u8]>, Box<Status>> },
-    /// `Action::Count`: the sums by the quota's names, and over how many objects.
+    /// Result of discovery: the resources of aggregated API servers.
+    Discovered(AggregatedApis),
+    /// Result of deleting all objects of a resource: the number that remain, their finalizers, and any error.
+    Purged { resource: String, remaining: usize, finalizers: Vec<String>, error: Option<String> },
+    /// Result of a GET request: the JSON body or the error.
+    Read { path: String, response: Result<Arc<[u8]>, Box<Status>> },
+    /// Result of a quota count: usage by quota resource name, and the number of objects counted.
     Counted { used: BTreeMap<String, Quantity>, objects: usize },
-    /// `Action::Sign`: why not.
+    /// A certificate request could not be signed.
     SignFailed { message: String },
 }
 
-/// One controller of one tenant.
+/// A level-triggered controller for one tenant.
 ///
-/// It may keep what it has seen (when a Lease last moved), never what it has decided: every round reads the
-/// world anew, so a lost hint costs time, not truth.
+/// The supervisor calls `keys_for_event` for each change to a watched resource, and then `plan` for each
+/// enqueued key. It executes the plan and reports back through `on_result` and `on_error`.
+///
+/// A controller may store observations, such as when a Lease last changed, but never decisions. Every
+/// reconcile reads the cache again, so lost state can cause a delay but not a wrong result.
 pub trait Controller: Send {
-    /// Whose hand writes: `deployment-controller`.
+    /// The controller's name, which determines the identity that it writes as. Example:
+    /// `deployment-controller`.
     fn name(&self) -> &'static str;
-    /// Whom its Events are from, where upstream has another name for that.
-    fn source(&self) -> &'static str {
+    /// The source component of its Events. Override this where upstream uses a name other than `name`.
+    fn event_source(&self) -> &'static str {
         self.name()
     }
-    /// Its plans wait until all of these have been listed.
+    /// The resources that it watches. `plan` is not called until all of them have been listed.
     fn resources(&self) -> &'static [ResourceId];
-    /// Which keys to look at after `change`.
-    fn concerns(&mut self, world: &World, change: &Change<'_>, now: Now, wake: &mut dyn FnMut(Key));
-    /// What to do about `key`. Reads nothing but its arguments.
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan;
-    /// The answer to a question a plan asked; the key is looked at again afterwards.
-    fn learn(&mut self, _key: &Key, _news: &News) {}
-    /// A round for `key` failed; it will be looked at again. For conditions that say so, nothing else.
-    fn failed(&mut self, _key: &Key, _status: &Status) {}
-    /// Its plans compute for longer than other clusters should wait.
-    fn takes_long(&self) -> bool {
+    /// Calls `enqueue` for each key that must be reconciled after `change`.
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    );
+    /// Returns the actions that bring `key` to its desired state. Performs no I/O.
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan;
+    /// Receives the result of an action in the last plan. The key is reconciled again afterward.
+    fn on_result(&mut self, _key: &ObjectKey, _result: &ActionResult) {}
+    /// Called when the plan for `key` failed. The key is retried anyway, so use this only to report the
+    /// failure, for example in a condition.
+    fn on_error(&mut self, _key: &ObjectKey, _status: &Status) {}
+    /// Returns true if `plan` may use the CPU for long enough to delay other clusters.
+    fn is_cpu_intensive(&self) -> bool {
         false
     }
-    /// Whether it may be stopped while it waits for something.
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::InMemory
+    /// Returns the kind of the controller's timers, which determines whether it may be stopped while one is
+    /// pending.
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::InMemory
     }
-    /// Rounds at a time. Upstream's default for most controllers is 5.
+    /// Maximum number of concurrent reconciles. Upstream's default for most controllers is 5.
     fn workers(&self) -> usize {
         5
     }

@@ -1,42 +1,43 @@
-//! Small readings of Kubernetes JSON, and small writes, that several controllers share.
+//! Shared helpers that read Kubernetes JSON and build write actions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_machinery::{Document, Gvk, LabelSelector, Object, Requirement};
-use api_reconcile::{Action, Deletion, PatchKind, Regarding};
+use api_machinery::{Document, Gvk, LabelRequirement, LabelSelector, Object};
+use api_reconcile::{DeleteRequest, InvolvedObject, PatchKind, ReconcileAction};
 use base_clock::{Timestamp, rfc3339};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
-use crate::catalog::{Resource, ResourceId, res};
-use crate::controller::Key;
-use crate::world::World;
+use crate::cache::InformerCache;
+use crate::catalog::{ResourceId, WatchedResource, res};
+use crate::controller::ObjectKey;
 
-/// `metav1.LabelSelector`. `None` in, nothing selected; an empty one selects everything. `None` out for an
-/// operator that does not exist: validation refused it, so nothing may be done in its name.
+/// Parses a `metav1.LabelSelector`. An empty selector matches everything. Returns `None`, which callers treat
+/// as matching nothing, if the selector is absent or has an unknown operator.
 pub(crate) fn selector(value: Option<&Value>) -> Option<LabelSelector> {
     let value = value?.as_object()?;
     let mut requirements = Vec::new();
-    for (key, wanted) in value.get("matchLabels").and_then(Value::as_object).into_iter().flatten() {
-        requirements.push(Requirement::In(key.clone(), vec![wanted.as_str()?.to_owned()]));
+    for (key, label_value) in value.get("matchLabels").and_then(Value::as_object).into_iter().flatten() {
+        requirements.push(LabelRequirement::In(key.clone(), vec![label_value.as_str()?.to_owned()]));
     }
     for expression in value.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
         let key = expression.get("key")?.as_str()?.to_owned();
         let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
         let values: Vec<String> = values.filter_map(|value| value.as_str().map(str::to_owned)).collect();
         requirements.push(match expression.get("operator")?.as_str()? {
-            "In" => Requirement::In(key, values),
-            "NotIn" => Requirement::NotIn(key, values),
-            "Exists" => Requirement::Exists(key),
-            "DoesNotExist" => Requirement::NotExists(key),
+            "In" => LabelRequirement::In(key, values),
+            "NotIn" => LabelRequirement::NotIn(key, values),
+            "Exists" => LabelRequirement::Exists(key),
+            "DoesNotExist" => LabelRequirement::NotExists(key),
             _ => return None,
         });
     }
     Some(LabelSelector { requirements })
 }
 
-/// An equality selector (`spec.selector` of Services). Empty selects nothing, as there.
+/// Parses an equality selector, such as a Service's `spec.selector`. Returns `None` if it is empty, because
+/// it then selects nothing.
 pub(crate) fn map_selector(value: Option<&Value>) -> Option<LabelSelector> {
     let labels = strings(value?);
     if labels.is_empty() { None } else { Some(LabelSelector::from_map(&labels)) }
@@ -47,17 +48,17 @@ pub(crate) fn strings(value: &Value) -> BTreeMap<String, String> {
     members.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
-/// The object as a document with apiVersion and kind, to be changed and written back.
-pub(crate) fn document(resource: &Resource, object: &Object) -> Option<Document> {
+/// Returns the object as a document with `apiVersion` and `kind`, ready to be modified and written back.
+pub(crate) fn document(resource: &WatchedResource, object: &Object) -> Option<Document> {
     let mut document = object.to_document().ok()?;
     document.set("apiVersion", resource.gvk.api_version());
     document.set("kind", resource.gvk.kind.to_string());
     Some(document)
 }
 
-/// What an Event about `object` says it is about.
-pub(crate) fn regarding(gvk: &Gvk, object: &Object) -> Regarding {
-    Regarding {
+/// Returns the reference to `object` for use in an Event.
+pub(crate) fn regarding(gvk: &Gvk, object: &Object) -> InvolvedObject {
+    InvolvedObject {
         api_version: gvk.api_version(),
         kind: gvk.kind.to_string(),
         namespace: object.header.namespace.as_deref().map(str::to_owned),
@@ -67,7 +68,7 @@ pub(crate) fn regarding(gvk: &Gvk, object: &Object) -> Regarding {
     }
 }
 
-/// `ownerReferences` entry of a controller.
+/// Returns the `ownerReferences` entry that names `owner` as the controller.
 pub(crate) fn controller_reference(gvk: &Gvk, owner: &Object) -> Value {
     json!({
         "apiVersion": gvk.api_version(), "kind": gvk.kind, "name": owner.header.name,
@@ -75,9 +76,9 @@ pub(crate) fn controller_reference(gvk: &Gvk, owner: &Object) -> Value {
     })
 }
 
-pub(crate) fn deletion(world: &World, of: ResourceId, object: &Object) -> Deletion {
-    Deletion {
-        of: world.catalog().get(of).gvr.clone(),
+pub(crate) fn deletion(cache: &InformerCache, resource: ResourceId, object: &Object) -> DeleteRequest {
+    DeleteRequest {
+        gvr: cache.catalog().get(resource).gvr.clone(),
         namespace: object.header.namespace.as_deref().map(str::to_owned),
         name: object.header.name.to_string(),
         uid: object.header.uid.to_string(),
@@ -87,46 +88,53 @@ pub(crate) fn deletion(world: &World, of: ResourceId, object: &Object) -> Deleti
     }
 }
 
-/// The object at `key`, and its [`document`].
-pub(crate) fn open<'a>(world: &'a World, key: &Key) -> Option<(&'a Arc<Object>, Document)> {
-    let object = world.at(key)?;
-    Some((object, document(world.catalog().get(key.of), object)?))
+/// Returns the object at `key` and its [`document`].
+pub(crate) fn get_with_document<'a>(
+    cache: &'a InformerCache,
+    key: &ObjectKey,
+) -> Option<(&'a Arc<Object>, Document)> {
+    let object = cache.get_by_key(key)?;
+    Some((object, document(cache.catalog().get(key.resource), object)?))
 }
 
-/// A create, in the namespace that the object names.
-pub(crate) fn create(world: &World, of: ResourceId, mut object: Document) -> Action {
-    let resource = world.catalog().get(of);
+/// Returns an action that creates the object in its own namespace.
+pub(crate) fn create(cache: &InformerCache, id: ResourceId, mut object: Document) -> ReconcileAction {
+    let resource = cache.catalog().get(id);
     object.set("apiVersion", resource.gvk.api_version());
     object.set("kind", resource.gvk.kind.to_string());
     let namespace = resource.namespaced.then(|| object.namespace().to_owned());
-    Action::Create { of: resource.gvr.clone(), namespace, object }
+    ReconcileAction::Create { gvr: resource.gvr.clone(), namespace, object }
 }
 
-/// An update of the status, unless the document has it already.
+/// Returns a status update, or `None` if the document already has this status.
 pub(crate) fn write_status(
-    world: &World,
-    of: ResourceId,
+    cache: &InformerCache,
+    resource: ResourceId,
     document: &Document,
     status: Value,
-) -> Option<Action> {
+) -> Option<ReconcileAction> {
     (*document.status().unwrap_or(&json!({})) != status).then(|| {
         let mut object = document.clone();
         object.set("status", status);
-        Action::Update { of: world.catalog().get(of).gvr.clone(), subresource: Some("status"), object }
+        ReconcileAction::Update {
+            gvr: cache.catalog().get(resource).gvr.clone(),
+            subresource: Some("status"),
+            object,
+        }
     })
 }
 
-/// A merge patch of this very version of the object.
+/// Returns a merge patch that is conditional on the object's current `resourceVersion`.
 pub(crate) fn patch(
-    world: &World,
-    of: ResourceId,
+    cache: &InformerCache,
+    resource: ResourceId,
     object: &Object,
     subresource: Option<&'static str>,
     mut patch: Value,
-) -> Action {
+) -> ReconcileAction {
     patch["metadata"]["resourceVersion"] = json!(object.header.revision.to_string());
-    Action::Patch {
-        of: world.catalog().get(of).gvr.clone(),
+    ReconcileAction::Patch {
+        gvr: cache.catalog().get(resource).gvr.clone(),
         subresource,
         namespace: object.header.namespace.as_deref().map(str::to_owned),
         name: object.header.name.to_string(),
@@ -135,37 +143,43 @@ pub(crate) fn patch(
     }
 }
 
-/// A [`patch`] of metadata, in which an empty list removes its field.
-pub(crate) fn patch_metadata(world: &World, of: ResourceId, object: &Object, mut metadata: Value) -> Action {
+/// Returns a [`patch`] of the metadata. An empty list removes its field.
+pub(crate) fn patch_metadata(
+    cache: &InformerCache,
+    resource: ResourceId,
+    object: &Object,
+    mut metadata: Value,
+) -> ReconcileAction {
     for value in metadata.as_object_mut().into_iter().flat_map(Map::values_mut) {
         if value.as_array().is_some_and(Vec::is_empty) {
             *value = Value::Null;
         }
     }
-    patch(world, of, object, None, json!({"metadata": metadata}))
+    patch(cache, resource, object, None, json!({"metadata": metadata}))
 }
 
-/// Merges into the status of this very version of a pod, conditions by their type.
-pub(crate) fn patch_pod_status(world: &World, pod: &Object, status: Value) -> Action {
-    let mut action = patch(world, res::PODS, pod, Some("status"), json!({"status": status}));
-    if let Action::Patch { kind, .. } = &mut action {
+/// Returns a strategic merge patch of a pod's status, conditional on its `resourceVersion`. Conditions are
+/// merged by type.
+pub(crate) fn patch_pod_status(cache: &InformerCache, pod: &Object, status: Value) -> ReconcileAction {
+    let mut action = patch(cache, res::PODS, pod, Some("status"), json!({"status": status}));
+    if let ReconcileAction::Patch { kind, .. } = &mut action {
         *kind = PatchKind::Strategic;
     }
     action
 }
 
-/// Lets a round go on only if the API still has the object.
-pub(crate) fn require(world: &World, of: ResourceId, object: &Object) -> Action {
-    let Deletion { of, namespace, name, uid, .. } = deletion(world, of, object);
-    Action::Require { of, namespace, name, uid }
+/// Returns an action that aborts the rest of the plan unless the object still exists in the API.
+pub(crate) fn require(cache: &InformerCache, resource: ResourceId, object: &Object) -> ReconcileAction {
+    let DeleteRequest { gvr: resource, namespace, name, uid, .. } = deletion(cache, resource, object);
+    ReconcileAction::RequireLive { gvr: resource, namespace, name, uid }
 }
 
-/// Counts that are zero are left out unless upstream always sends them.
+/// Sets a count. Zero is omitted unless `always` is set, for the fields that upstream always serializes.
 pub(crate) fn set_count(status: &mut Value, field: &str, count: i64, always: bool) {
     set_unless_empty(status, field, (count != 0 || always).then_some(count));
 }
 
-/// Sets a field, or removes it for null and for an empty text, list or map.
+/// Sets a field, or removes it if the value is null or an empty string, list or map.
 pub(crate) fn set_unless_empty(object: &mut Value, field: &str, value: impl Into<Value>) {
     let (Some(map), value) = (object.as_object_mut(), value.into()) else { return };
     if [Value::Null, json!(""), json!([]), json!({})].contains(&value) {
@@ -175,13 +189,13 @@ pub(crate) fn set_unless_empty(object: &mut Value, field: &str, value: impl Into
     }
 }
 
-/// A condition of `status.conditions` by type.
+/// Finds an entry of `status.conditions` by type.
 pub(crate) fn condition<'a>(conditions: &'a [Value], kind: &str) -> Option<&'a Value> {
     conditions.iter().find(|condition| condition["type"] == kind)
 }
 
-/// Sets a condition; the transition time moves only with the status. With `updates`, `lastUpdateTime` is
-/// kept too and moves with anything. False when nothing changed.
+/// Sets a condition. `lastTransitionTime` changes only with the status. If `updates` is true,
+/// `lastUpdateTime` is set on every change. Returns true if anything changed.
 pub(crate) fn set_condition(
     conditions: &mut Vec<Value>,
     kind: &str,
@@ -218,7 +232,7 @@ pub(crate) fn set_condition(
     true
 }
 
-/// `text` as one segment of a path, or as a value of a query.
+/// Percent-encodes `text` for use as a path segment or query value.
 pub(crate) fn escape(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
     utf8_percent_encode(text, ESCAPED).to_string()
@@ -228,7 +242,8 @@ pub(crate) fn time(value: Option<&Value>) -> Option<Timestamp> {
     value?.as_str()?.parse().ok()
 }
 
-/// `25%` of `total`, rounded as asked, or the number itself. `None` for anything else.
+/// Resolves an IntOrString: an integer is returned as is, and a string such as `25%` is taken of `total`.
+/// Returns `None` for other values.
 pub(crate) fn int_or_percent(value: Option<&Value>, total: i64, round_up: bool) -> Option<i64> {
     match value? {
         Value::Number(number) => number.as_i64(),
@@ -245,7 +260,7 @@ pub(crate) fn int_or_percent(value: Option<&Value>, total: i64, round_up: bool) 
     }
 }
 
-/// Seconds from `from` to `to`; negative when it lies the other way.
+/// Returns the seconds from `from` to `to`. The result is negative if `to` is earlier.
 pub(crate) fn seconds_between(from: Timestamp, to: Timestamp) -> i64 {
     to.as_second() - from.as_second()
 }
@@ -255,8 +270,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentages_round_as_asked() {
-        for (value, total, up, wanted) in [
+    fn percentages_round_up_or_down() {
+        for (value, total, up, expected) in [
             (json!(3), 10, true, Some(3)),
             (json!("25%"), 10, true, Some(3)),
             (json!("25%"), 10, false, Some(2)),
@@ -266,12 +281,12 @@ mod tests {
             (json!("5"), 7, true, None),
             (json!(null), 7, true, None),
         ] {
-            assert_eq!(int_or_percent(Some(&value), total, up), wanted, "{value} of {total}");
+            assert_eq!(int_or_percent(Some(&value), total, up), expected, "{value} of {total}");
         }
     }
 
     #[test]
-    fn a_condition_moves_its_transition_only_with_its_status() {
+    fn transition_time_changes_only_with_status() {
         let at = |second: i64| Timestamp::from_second(second).unwrap();
         let mut conditions = Vec::new();
         assert!(set_condition(&mut conditions, "Ready", "True", "a", "", at(0), false));
@@ -286,7 +301,7 @@ mod tests {
     #[test]
     fn selectors_read_both_forms() {
         let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
-        for (value, wanted) in [
+        for (value, expected) in [
             (json!({}), Some(true)),
             (json!({"matchLabels": {"app": "web"}}), Some(true)),
             (
@@ -297,7 +312,7 @@ mod tests {
             (json!({"matchExpressions": [{"key": "x", "operator": "Perhaps"}]}), None),
             (json!(null), None),
         ] {
-            assert_eq!(selector(Some(&value)).map(|one| one.matches(&labels)), wanted, "{value}");
+            assert_eq!(selector(Some(&value)).map(|item| item.matches(&labels)), expected, "{value}");
         }
     }
 }

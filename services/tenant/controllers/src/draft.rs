@@ -1,40 +1,45 @@
-//! An object taken apart, to be read, changed and written back at the revision at which it was seen.
+//! A parsed copy of a cached object that can be modified and written back, conditional on the cached
+//! revision.
 
 use std::ops::{Deref, DerefMut};
 
 use api_machinery::{Document, Object, Quantity};
-use api_reconcile::{Action, EventText};
+use api_reconcile::{EventText, ReconcileAction};
 use serde_json::Value;
 
-use crate::catalog::{Resource, ResourceId};
-use crate::controller::Key;
+use crate::cache::InformerCache;
+use crate::catalog::{ResourceId, WatchedResource};
+use crate::controller::ObjectKey;
 use crate::convert;
-use crate::world::World;
 
-/// A [`Document`] that knows its resource.
+/// A [`Document`] together with its resource and the cached object that it was parsed from.
 #[derive(Clone)]
-pub(crate) struct Draft<'a> {
-    /// As it was seen.
+pub(crate) struct ObjectDraft<'a> {
+    /// The unmodified cached object.
     pub object: &'a Object,
-    resource: &'a Resource,
+    resource: &'a WatchedResource,
     document: Document,
 }
 
-impl<'a> Draft<'a> {
-    pub fn at(world: &'a World, key: &Key) -> Option<Draft<'a>> {
-        let (resource, object) = (world.catalog().get(key.of), world.at(key)?);
-        Some(Draft { object, resource, document: convert::document(resource, object)? })
+impl<'a> ObjectDraft<'a> {
+    pub fn load(cache: &'a InformerCache, key: &ObjectKey) -> Option<ObjectDraft<'a>> {
+        let (resource, object) = (cache.catalog().get(key.resource), cache.get_by_key(key)?);
+        Some(ObjectDraft { object, resource, document: convert::document(resource, object)? })
     }
-    /// Of a cluster-scoped object.
-    pub fn named(world: &'a World, of: ResourceId, name: &str) -> Option<Draft<'a>> {
-        Draft::at(world, &Key::new(of, "", name))
+    /// Loads a cluster-scoped object by name.
+    pub fn load_by_name(
+        cache: &'a InformerCache,
+        resource: ResourceId,
+        name: &str,
+    ) -> Option<ObjectDraft<'a>> {
+        ObjectDraft::load(cache, &ObjectKey::new(resource, "", name))
     }
 
-    /// Empty when absent.
+    /// Returns the string at `path`, or an empty string if it is absent.
     pub fn text(&self, path: &str) -> &str {
         self.get_str(path).unwrap_or_default()
     }
-    /// Zero when absent.
+    /// Returns the quantity at `path`, or zero if it is absent.
     pub fn quantity(&self, path: &str) -> Quantity {
         self.get(path).and_then(|value| Quantity::from_json(value).ok()).unwrap_or_default()
     }
@@ -42,63 +47,70 @@ impl<'a> Draft<'a> {
     pub fn annotate(&mut self, key: &str, value: &str) {
         self.object_mut("metadata.annotations").insert(key.to_owned(), value.into());
     }
-    /// Whether it was there.
+    /// Removes an annotation. Returns true if it was present.
     pub fn remove_annotation(&mut self, key: &str) -> bool {
         self.object_mut("metadata.annotations").remove(key).is_some()
     }
-    /// Whether that changed anything.
+    /// Adds or removes a finalizer. Returns true if the object changed.
     pub fn set_finalizer(&mut self, finalizer: &str, present: bool) -> bool {
         if self.finalizers().contains(&finalizer) == present {
             return false;
         }
-        let others = self.finalizers().into_iter().filter(|one| *one != finalizer);
+        let others = self.finalizers().into_iter().filter(|item| *item != finalizer);
         let finalizers: Value = others.chain(present.then_some(finalizer)).collect();
         self.set("metadata.finalizers", finalizers);
         true
     }
 
-    pub fn update(&self) -> Action {
-        Action::Update { of: self.resource.gvr.clone(), subresource: None, object: self.document.clone() }
+    pub fn update(&self) -> ReconcileAction {
+        ReconcileAction::Update {
+            gvr: self.resource.gvr.clone(),
+            subresource: None,
+            object: self.document.clone(),
+        }
     }
-    pub fn update_status(&self) -> Action {
-        Action::Update {
-            of: self.resource.gvr.clone(),
+    pub fn update_status(&self) -> ReconcileAction {
+        ReconcileAction::Update {
+            gvr: self.resource.gvr.clone(),
             subresource: Some("status"),
             object: self.document.clone(),
         }
     }
-    /// An Event about it.
-    pub fn normal(&self, reason: &'static str, message: impl Into<String>) -> Action {
-        Action::Event(convert::regarding(&self.resource.gvk, self.object), EventText::normal(reason, message))
+    /// Returns an action that records a Normal Event for this object.
+    pub fn normal_event(&self, reason: &'static str, message: impl Into<String>) -> ReconcileAction {
+        ReconcileAction::Event(
+            convert::regarding(&self.resource.gvk, self.object),
+            EventText::normal(reason, message),
+        )
     }
-    /// An Event about it.
-    pub fn warning(&self, reason: &'static str, message: impl Into<String>) -> Action {
-        Action::Event(
+    /// Returns an action that records a Warning Event for this object.
+    pub fn warning_event(&self, reason: &'static str, message: impl Into<String>) -> ReconcileAction {
+        ReconcileAction::Event(
             convert::regarding(&self.resource.gvk, self.object),
             EventText::warning(reason, message),
         )
     }
 }
 
-impl Deref for Draft<'_> {
+impl Deref for ObjectDraft<'_> {
     type Target = Document;
     fn deref(&self) -> &Document {
         &self.document
     }
 }
 
-impl DerefMut for Draft<'_> {
+impl DerefMut for ObjectDraft<'_> {
     fn deref_mut(&mut self) -> &mut Document {
         &mut self.document
     }
 }
 
-/// Creates `value`, which needs no `apiVersion` and `kind`.
-pub(crate) fn create(world: &World, of: ResourceId, value: Value) -> Action {
-    let resource = world.catalog().get(of);
+/// Returns an action that creates `value`. `apiVersion` and `kind` are filled in.
+pub(crate) fn create(cache: &InformerCache, id: ResourceId, value: Value) -> ReconcileAction {
+    let resource = cache.catalog().get(id);
     let mut object = Document::from_value(value).unwrap_or_default();
     object.set("apiVersion", resource.gvk.api_version());
     object.set("kind", &*resource.gvk.kind);
     let namespace = resource.namespaced.then(|| object.namespace().to_owned());
-    Action::Create { of: resource.gvr.clone(), namespace, object }
+    ReconcileAction::Create { gvr: resource.gvr.clone(), namespace, object }
 }

@@ -1,30 +1,31 @@
-//! The loops of kube-controller-manager.
+//! The built-in Kubernetes controllers: the equivalent of kube-controller-manager.
 //!
-//! One supervisor task per tenant watches every resource once ([`World`] is what it has seen), tells the
-//! controllers which keys to look at, and applies the plans they answer with. A controller is a pure
-//! function of the world, a key and a moment; see `controller` for the trait, any folder beside it for an
-//! instance, and `supervisor` for the loop. [`Controllers::run`] is where a cell starts.
+//! One supervisor task per tenant watches each resource once and stores the objects in an [`InformerCache`].
+//! It maps each change to the keys that the controllers must reconcile, and executes the plans that they
+//! return. A controller is a pure function of the cache, a key and the current time. See `controller` for the
+//! trait, any subdirectory for an implementation, and `supervisor` for the event loop. A cell starts
+//! everything with [`ControllerManager::run`].
 //!
-//! Idle tenants are idle: no timers run, no task waits but the one, a controller whose kinds have no objects
-//! holds nothing.
+//! An idle tenant costs almost nothing: no timers run, only the supervisor task exists, and a controller
+//! whose kinds have no objects holds no state.
 //!
-//! Not here: who may write (the API decides), what is durable (the store does), leadership (the caller
-//! starts and stops [`Controllers::run`] with it).
+//! Not here: authorization (the API server), durability (the store), leader election (the caller starts and
+//! stops [`ControllerManager::run`] when leadership changes).
 
-mod agenda;
+mod cache;
 mod catalog;
 mod controller;
 mod convert;
 mod draft;
+mod pending_work;
 #[cfg(test)]
 mod properties;
 mod references;
 mod runner;
-#[cfg(test)]
-mod scene;
 mod source;
 mod supervisor;
-mod world;
+#[cfg(test)]
+mod test_fixture;
 
 mod addresses;
 mod autoscaling;
@@ -39,61 +40,67 @@ mod tokens;
 mod volumes;
 mod workloads;
 
-pub use agenda::{Agenda, Outlook, Timers};
-pub use catalog::{Catalog, Resource, ResourceId};
-pub use controller::{Change, ChangeKind, Controller, Key, News, Now};
-pub use runner::{SignError, SignProfile, Signer};
-pub use supervisor::{Config, Controllers, identity};
+pub use cache::InformerCache;
+pub use catalog::{ResourceCatalog, ResourceId, WatchedResource};
+pub use controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
+pub use pending_work::{PendingWork, PendingWorkProbe, TimerKind};
+pub use runner::{CertificateSigner, SignError, SignProfile};
+pub use supervisor::{ControllerManager, ControllerManagerConfig, identity};
 pub use tokens::secrets::TokenSigner;
-pub use world::World;
 
-/// Every controller of a cluster.
-fn all_controllers(config: &Config) -> Vec<Box<dyn Controller>> {
+/// Creates all controllers of a cluster.
+fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>> {
     vec![
-        Box::new(workloads::deployment::Deployments::default()),
-        Box::new(workloads::replicas::ReplicaSets::new()),
-        Box::new(workloads::replicas::ReplicaSets::old()),
-        Box::new(workloads::daemon::DaemonSets::default()),
-        Box::new(workloads::stateful::StatefulSets),
-        Box::new(workloads::job::Jobs::default()),
-        Box::new(workloads::cron::CronJobs),
-        Box::new(workloads::ttl::FinishedJobs),
-        Box::new(policies::budgets::Budgets::default()),
-        Box::new(policies::quotas::Quotas::default()),
-        Box::new(policies::roles::AggregatedRoles),
-        Box::new(policies::types::PolicyTypes),
-        Box::new(endpoints::slices::Slices::default()),
-        Box::new(endpoints::legacy::LegacyEndpoints::default()),
-        Box::new(endpoints::peers::PolicyPeers::default()),
-        Box::new(endpoints::mirror::Mirror),
-        Box::new(cluster::namespaces::Namespaces::default()),
-        Box::new(cluster::accounts::DefaultAccounts),
-        Box::new(cluster::accounts::RootCertificates::new(&config.root_ca_pem)),
-        Box::new(cluster::endpoint::ApiService::new(config.api_service, config.api_end)),
-        Box::new(cluster::definitions::Names::default()),
-        Box::new(cluster::definitions::Cleanup::default()),
-        Box::new(cluster::migration::StorageMigration::default()),
+        Box::new(workloads::deployment::DeploymentController::default()),
+        Box::new(workloads::replicas::ReplicaSetController::new()),
+        Box::new(workloads::replicas::ReplicaSetController::for_replication_controllers()),
+        Box::new(workloads::daemon::DaemonSetController::default()),
+        Box::new(workloads::stateful::StatefulSetController),
+        Box::new(workloads::job::JobController::default()),
+        Box::new(workloads::cron::CronJobController),
+        Box::new(workloads::ttl::TtlAfterFinishedController),
+        Box::new(policies::budgets::DisruptionController::default()),
+        Box::new(policies::quotas::ResourceQuotaController::default()),
+        Box::new(policies::roles::ClusterRoleAggregationController),
+        Box::new(policies::types::PolicyStatusController),
+        Box::new(endpoints::slices::EndpointSliceController::default()),
+        Box::new(endpoints::legacy::EndpointsController::default()),
+        Box::new(endpoints::peers::PolicyPeerController::default()),
+        Box::new(endpoints::mirror::EndpointSliceMirroringController),
+        Box::new(cluster::namespaces::NamespaceController::default()),
+        Box::new(cluster::accounts::ServiceAccountController),
+        Box::new(cluster::accounts::RootCaPublisher::new(&config.root_ca_pem)),
+        Box::new(cluster::endpoint::KubernetesServiceController::new(
+            config.api_service_ip,
+            config.api_endpoint,
+        )),
+        Box::new(cluster::definitions::CrdNamingController::default()),
+        Box::new(cluster::definitions::CrdFinalizerController::default()),
+        Box::new(cluster::migration::StorageMigrationController::default()),
         Box::new(cluster::garbage::GarbageCollector::default()),
-        Box::new(nodes::lifecycle::NodeLifecycle::default()),
-        Box::new(nodes::eviction::TaintEviction::default()),
-        Box::new(nodes::ranges::PodRanges::of_cluster(config.dual_stack)),
-        Box::new(nodes::pod_gc::PodCollector::default()),
-        Box::new(autoscaling::Autoscalers::default()),
-        Box::new(addresses::cidrs::ServiceCidrs::default()),
-        Box::new(addresses::repair::AddressRepair::default()),
-        Box::new(tokens::secrets::TokenSecrets::new(config.token_signer.clone(), &config.root_ca_pem)),
+        Box::new(nodes::lifecycle::NodeLifecycleController::default()),
+        Box::new(nodes::eviction::TaintEvictionController::default()),
+        Box::new(nodes::ranges::NodeIpamController::with_default_ranges(config.dual_stack)),
+        Box::new(nodes::pod_gc::PodGcController::default()),
+        Box::new(autoscaling::HpaController::default()),
+        Box::new(addresses::cidrs::ServiceCidrController::default()),
+        Box::new(addresses::repair::IpAddressRepairController::default()),
+        Box::new(tokens::secrets::TokenSecretController::new(
+            config.token_signer.clone(),
+            &config.root_ca_pem,
+        )),
         Box::new(tokens::cleaner::LegacyTokenCleaner::default()),
-        Box::new(volumes::binder::Binder::default()),
-        Box::new(volumes::local_path::LocalPath::default()),
-        Box::new(volumes::attach::AttachDetach::default()),
-        Box::new(volumes::ephemeral::EphemeralVolumes::default()),
-        Box::new(volumes::expansion::Expansion),
-        Box::new(volumes::protection::Protection::of_claims()),
-        Box::new(volumes::protection::Protection::of_volumes()),
-        Box::new(volumes::protection::Protection::of_attributes_classes()),
-        Box::new(devices::claims::ResourceClaims::default()),
+        Box::new(volumes::binder::PersistentVolumeBinder::default()),
+        Box::new(volumes::local_path::LocalPathProvisioner::default()),
+        Box::new(volumes::attach::AttachDetachController::default()),
+        Box::new(volumes::ephemeral::EphemeralVolumeController::default()),
+        Box::new(volumes::expansion::ExpandController),
+        Box::new(volumes::protection::StorageProtectionController::for_claims()),
+        Box::new(volumes::protection::StorageProtectionController::for_volumes()),
+        Box::new(volumes::protection::StorageProtectionController::for_attributes_classes()),
+        Box::new(devices::claims::ResourceClaimController::default()),
         Box::new(devices::eviction::DeviceTaintEviction::default()),
-        Box::new(certificates::Certificates::default()),
+        Box::new(certificates::CsrController::default()),
         Box::new(bootstrap::ClusterInfoSigner::new(config.cluster_info.clone())),
         Box::new(bootstrap::TokenCleaner),
     ]

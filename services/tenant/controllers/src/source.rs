@@ -1,7 +1,8 @@
-//! One resource, listed and watched for ever.
+//! Lists and watches one resource indefinitely, like client-go's reflector.
 //!
-//! A cluster has a hundred of these and a cell thousands of clusters, nearly all of them idle: so a [`Source`]
-//! that follows its watch is a few words, and what lists, opens and waits lives in a box only while it runs.
+//! A cluster has about a hundred of these and a cell has thousands of mostly idle clusters. A
+//! [`ResourceWatcher`] with an open watch is therefore only a few machine words. The futures for listing,
+//! opening a watch and backing off are boxed and exist only while they run.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,79 +17,79 @@ use futures::stream::{Stream, StreamExt};
 use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions, WatchStream};
 use tokio::sync::Semaphore;
 
-use crate::catalog::{Catalog, ResourceId};
+use crate::catalog::{ResourceCatalog, ResourceId};
 
-pub(crate) enum Signal {
+pub(crate) enum WatcherEvent {
     Listed { revision: u64, items: Vec<Arc<Object>> },
     Event(WatchEvent),
 }
 
-/// A failing list or watch is tried again this often; a resource the server doesn't serve at all is asked
-/// for rarely, since that changes only with a release.
-const RETRY: Backoff = Backoff { first: Duration::from_millis(100), most: Duration::from_secs(30) };
-const NOT_SERVED: Duration = Duration::from_secs(600);
+/// Backoff for a failed list or watch. A resource that the server does not serve is retried only after
+/// `NOT_SERVED_RETRY_INTERVAL`, because that changes only with a release.
+const RETRY_BACKOFF: Backoff = Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(30) };
+const NOT_SERVED_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A stream that does not end, unless it is retired.
-pub(crate) struct Source {
+/// A stream of list results and watch events. It ends only when it is stopped.
+pub(crate) struct ResourceWatcher {
     api: SharedApi,
-    catalog: Arc<Catalog>,
+    catalog: Arc<ResourceCatalog>,
     id: ResourceId,
     lists: Arc<Semaphore>,
-    /// Set once nobody wants to hear of the resource any more; of custom resources alone.
-    retired: Option<Arc<AtomicBool>>,
-    state: State,
+    /// Set to true to end the stream. `None` for built-in resources, which are never removed.
+    stopped: Option<Arc<AtomicBool>>,
+    state: WatcherState,
 }
 
-enum State {
-    Working(BoxFuture<'static, (Option<Signal>, Next)>),
-    Following { stream: WatchStream, after: u64 },
+enum WatcherState {
+    Connecting(BoxFuture<'static, (Option<WatcherEvent>, WatcherStep)>),
+    Watching { stream: WatchStream, after: u64 },
 }
 
-/// What to do after waiting `wait`.
-enum Next {
+/// The watcher's next step, which starts after the delay `wait`.
+enum WatcherStep {
     List { wait: Duration, failures: u32 },
     Watch { wait: Duration, failures: u32, after: u64 },
     Follow { stream: WatchStream, after: u64 },
 }
 
-impl Source {
-    /// `lists` bounds how many lists the tenant's supervisor makes at a time.
+impl ResourceWatcher {
+    /// `lists` limits the number of concurrent list requests of the tenant's supervisor.
     pub(crate) fn new(
         api: SharedApi,
-        catalog: Arc<Catalog>,
+        catalog: Arc<ResourceCatalog>,
         id: ResourceId,
         lists: Arc<Semaphore>,
-        retired: Option<Arc<AtomicBool>>,
-    ) -> Source {
-        let start = Next::List { wait: Duration::ZERO, failures: 0 };
-        let state = begin(&api, &catalog.get(id).gvr, &lists, start);
-        Source { api, catalog, id, lists, retired, state }
+        stopped: Option<Arc<AtomicBool>>,
+    ) -> ResourceWatcher {
+        let start = WatcherStep::List { wait: Duration::ZERO, failures: 0 };
+        let state = state_for_step(&api, &catalog.get(id).gvr, &lists, start);
+        ResourceWatcher { api, catalog, id, lists, stopped, state }
     }
 
-    fn go(&mut self, next: Next) {
-        self.state = begin(&self.api, &self.catalog.get(self.id).gvr, &self.lists, next);
+    fn start_step(&mut self, next: WatcherStep) {
+        self.state = state_for_step(&self.api, &self.catalog.get(self.id).gvr, &self.lists, next);
     }
 }
 
-impl Stream for Source {
-    type Item = (ResourceId, Signal);
+impl Stream for ResourceWatcher {
+    type Item = (ResourceId, WatcherEvent);
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<(ResourceId, Signal)>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<(ResourceId, WatcherEvent)>> {
         let this = &mut *self;
         loop {
-            if this.retired.as_ref().is_some_and(|retired| retired.load(Ordering::Relaxed)) {
+            if this.stopped.as_ref().is_some_and(|stopped| stopped.load(Ordering::Relaxed)) {
                 return Poll::Ready(None);
             }
             let next = match &mut this.state {
-                State::Working(work) => {
-                    let (signal, next) = ready!(work.poll_unpin(cx));
-                    if let Some(signal) = signal {
-                        this.go(next);
-                        return Poll::Ready(Some((this.id, signal)));
+                WatcherState::Connecting(work) => {
+                    let (watcher_event, next) = ready!(work.poll_unpin(cx));
+                    if let Some(watcher_event) = watcher_event {
+                        this.start_step(next);
+                        return Poll::Ready(Some((this.id, watcher_event)));
                     }
                     next
                 }
-                State::Following { stream, after } => match ready!(stream.poll_next_unpin(cx)) {
+                WatcherState::Watching { stream, after } => match ready!(stream.poll_next_unpin(cx)) {
                     Some(Ok(event)) => {
                         *after = match &event {
                             WatchEvent::Added(object)
@@ -96,81 +97,90 @@ impl Stream for Source {
                             | WatchEvent::Deleted(object) => object.header.revision.max(*after),
                             WatchEvent::Bookmark(revision) => (*revision).max(*after),
                         };
-                        return Poll::Ready(Some((this.id, Signal::Event(event))));
+                        return Poll::Ready(Some((this.id, WatcherEvent::Event(event))));
                     }
-                    // An aggregated server may say so each time.
-                    Some(Err(status)) if status.code == 410 => Next::List { wait: RETRY.first, failures: 0 },
+                    // Wait before relisting, because an aggregated server may return 410 every time.
+                    Some(Err(status)) if status.code == 410 => {
+                        WatcherStep::List { wait: RETRY_BACKOFF.initial, failures: 0 }
+                    }
                     Some(Err(status)) => {
-                        let wait = pause(&this.catalog.get(this.id).gvr, "watch", &status, 1);
-                        Next::Watch { wait, failures: 1, after: *after }
+                        let wait = retry_delay(&this.catalog.get(this.id).gvr, "watch", &status, 1);
+                        WatcherStep::Watch { wait, failures: 1, after: *after }
                     }
-                    // Servers end watches now and then; a pause keeps one that ends them at once from spinning.
-                    None => Next::Watch { wait: RETRY.first, failures: 0, after: *after },
+                    // Servers close watches from time to time. The delay prevents a busy loop if one closes
+                    // them immediately.
+                    None => WatcherStep::Watch { wait: RETRY_BACKOFF.initial, failures: 0, after: *after },
                 },
             };
-            this.go(next);
+            this.start_step(next);
         }
     }
 }
 
-fn begin(api: &SharedApi, of: &Gvr, lists: &Arc<Semaphore>, next: Next) -> State {
+fn state_for_step(api: &SharedApi, gvr: &Gvr, lists: &Arc<Semaphore>, next: WatcherStep) -> WatcherState {
     match next {
-        Next::List { wait, failures } => {
-            State::Working(list(api.clone(), of.clone(), lists.clone(), wait, failures).boxed())
+        WatcherStep::List { wait, failures } => {
+            WatcherState::Connecting(list(api.clone(), gvr.clone(), lists.clone(), wait, failures).boxed())
         }
-        Next::Watch { wait, failures, after } => {
-            State::Working(watch(api.clone(), of.clone(), wait, failures, after).boxed())
+        WatcherStep::Watch { wait, failures, after } => {
+            WatcherState::Connecting(watch(api.clone(), gvr.clone(), wait, failures, after).boxed())
         }
-        Next::Follow { stream, after } => State::Following { stream, after },
+        WatcherStep::Follow { stream, after } => WatcherState::Watching { stream, after },
     }
 }
 
 async fn list(
     api: SharedApi,
-    of: Gvr,
+    gvr: Gvr,
     lists: Arc<Semaphore>,
     wait: Duration,
     failures: u32,
-) -> (Option<Signal>, Next) {
+) -> (Option<WatcherEvent>, WatcherStep) {
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
     // The semaphore is never closed.
     let permit = lists.acquire().await.ok();
-    let answer = api.list(&of, ListOptions::default()).await;
+    let response = api.list(&gvr, ListOptions::default()).await;
     drop(permit);
-    match answer {
+    match response {
         Ok(list) => {
-            let next = Next::Watch { wait: Duration::ZERO, failures: 0, after: list.revision };
-            (Some(Signal::Listed { revision: list.revision, items: list.items }), next)
+            let next = WatcherStep::Watch { wait: Duration::ZERO, failures: 0, after: list.revision };
+            (Some(WatcherEvent::Listed { revision: list.revision, items: list.items }), next)
         }
         Err(status) => {
             let failures = failures + 1;
-            (None, Next::List { wait: pause(&of, "list", &status, failures), failures })
+            (None, WatcherStep::List { wait: retry_delay(&gvr, "list", &status, failures), failures })
         }
     }
 }
 
-async fn watch(api: SharedApi, of: Gvr, wait: Duration, failures: u32, after: u64) -> (Option<Signal>, Next) {
+async fn watch(
+    api: SharedApi,
+    gvr: Gvr,
+    wait: Duration,
+    failures: u32,
+    after: u64,
+) -> (Option<WatcherEvent>, WatcherStep) {
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
-    let next = match api.watch(&of, WatchOptions { after, ..WatchOptions::default() }).await {
-        Ok(stream) => Next::Follow { stream, after },
-        Err(status) if status.code == 410 => Next::List { wait: RETRY.first, failures },
+    let next = match api.watch(&gvr, WatchOptions { after, ..WatchOptions::default() }).await {
+        Ok(stream) => WatcherStep::Follow { stream, after },
+        Err(status) if status.code == 410 => WatcherStep::List { wait: RETRY_BACKOFF.initial, failures },
         Err(status) => {
             let failures = failures + 1;
-            Next::Watch { wait: pause(&of, "watch", &status, failures), failures, after }
+            WatcherStep::Watch { wait: retry_delay(&gvr, "watch", &status, failures), failures, after }
         }
     };
     (None, next)
 }
 
-fn pause(of: &Gvr, verb: &str, status: &Status, failures: u32) -> Duration {
+fn retry_delay(gvr: &Gvr, verb: &str, status: &Status, failures: u32) -> Duration {
     let wait = match status.code {
-        404 | 405 => NOT_SERVED,
-        _ => RETRY.after(failures),
+        404 | 405 => NOT_SERVED_RETRY_INTERVAL,
+        _ => RETRY_BACKOFF.after(failures),
     };
-    tracing::debug!(resource = %of, verb, %status, wait_ms = wait.as_millis() as u64, "failed to list or watch; will retry");
+    tracing::debug!(resource = %gvr, verb, %status, wait_ms = wait.as_millis() as u64, "failed to list or watch; will retry");
     wait
 }

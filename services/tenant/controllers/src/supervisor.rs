@@ -1,8 +1,8 @@
-//! One task that runs all controllers of one tenant.
+//! The supervisor: one task that runs all controllers of one tenant.
 //!
-//! It takes in what the sources show, wakes the controllers concerned, starts their plans' writes and takes
-//! in what came of them: all state is its own, so there is no lock, and a plan always sees a world that
-//! stands still. Writes of different keys run at the same time, inside this task.
+//! It applies watch events to the cache, enqueues the affected keys, starts the writes of the resulting
+//! plans, and processes their results. It owns all state, so there are no locks and the cache never changes
+//! during a call to `plan`. Writes for different keys run concurrently inside this task.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -10,74 +10,82 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api_machinery::{Gvk, Gvr, Object};
-use api_reconcile::{Backoff, Queue};
+use api_reconcile::{Backoff, WorkQueue};
 use base_clock::SharedClock;
-use base_turns::aside;
+use base_turns::offload;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, SelectAll, StreamExt};
 use futures::{FutureExt, Stream};
-use tenant_client::{Elsewhere, Recorder, ServedElsewhere, SharedApi, UserInfo, WatchEvent, lease};
+use tenant_client::{
+    AggregatedApis, AggregatedResource, EventRecorder, SharedApi, UserInfo, WatchEvent, lease,
+};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::agenda::{Agenda, Outlook, Timers};
-use crate::catalog::{self, Catalog, Origin, ResourceId, res};
+use crate::cache::InformerCache;
+use crate::catalog::{self, ResourceCatalog, ResourceId, ResourceOrigin, res};
 use crate::cluster::definitions;
 use crate::cluster::endpoint::API_SERVER;
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
-use crate::runner::{Done, Job, Signer};
-use crate::source::{Signal, Source};
-use crate::world::World;
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::pending_work::{PendingWork, PendingWorkProbe, TimerKind};
+use crate::runner::{CertificateSigner, PlanJob, PlanOutcome};
+use crate::source::{ResourceWatcher, WatcherEvent};
 
-/// What a cell knows about a tenant before its controllers start.
+/// The settings of one tenant's controllers. Start with [`ControllerManagerConfig::new`] and override the
+/// fields that differ.
 #[derive(Clone)]
-pub struct Config {
-    /// Who leads, for the Lease in kube-system.
+pub struct ControllerManagerConfig {
+    /// The leader's identity, recorded in the Lease in kube-system.
     pub holder: String,
-    /// PEM of the cluster's CA: `kube-root-ca.crt` and `cluster-info` publish it.
+    /// The cluster's CA certificate in PEM format, published in `kube-root-ca.crt` and `cluster-info`.
     pub root_ca_pem: String,
-    /// Kubeconfig (server and CA, no credentials) that `kube-public/cluster-info` carries; without one the
-    /// ConfigMap is only signed, not made.
+    /// The kubeconfig (server and CA, no credentials) for `kube-public/cluster-info`. If `None`, an existing
+    /// ConfigMap is signed but none is created.
     pub cluster_info: Option<String>,
-    /// Without one, certificate requests are approved but not signed.
-    pub signer: Option<Arc<dyn Signer>>,
-    /// Without one, Secrets of service accounts get no token.
+    /// If `None`, certificate requests are approved but not signed.
+    pub signer: Option<Arc<dyn CertificateSigner>>,
+    /// If `None`, service account Secrets are not given a token.
     pub token_signer: Option<crate::TokenSigner>,
-    /// Nodes get a block of IPv6 addresses for their pods too.
+    /// If true, nodes also get an IPv6 pod CIDR.
     pub dual_stack: bool,
-    /// Address of the Service `kubernetes`, and where it leads: what the cluster was made with.
-    pub api_service: std::net::Ipv4Addr,
-    pub api_end: (std::net::Ipv4Addr, u16),
-    /// Every resource the cluster serves; [`Catalog::built_in`] unless custom resources come to it.
-    pub catalog: Catalog,
-    /// Through which the host asks what is left to do.
-    pub agenda: Arc<Agenda>,
+    /// The cluster IP of the Service `kubernetes`. This and `api_endpoint` must match the values that the
+    /// cluster was created with.
+    pub api_service_ip: std::net::Ipv4Addr,
+    /// The IP address and port behind the Service `kubernetes`.
+    pub api_endpoint: (std::net::Ipv4Addr, u16),
+    /// The resources that the cluster serves at startup, normally [`ResourceCatalog::built_in`].
+    pub catalog: ResourceCatalog,
+    /// The handle through which the host queries pending work.
+    pub pending_work: Arc<PendingWorkProbe>,
 }
 
-impl Config {
-    /// The settings every cluster shares; the caller fills in what differs.
-    pub fn new(holder: impl Into<String>, root_ca_pem: impl Into<String>) -> Config {
-        Config {
+impl ControllerManagerConfig {
+    /// Returns the default settings: single stack, no signers, and the built-in resources.
+    pub fn new(holder: impl Into<String>, root_ca_pem: impl Into<String>) -> ControllerManagerConfig {
+        ControllerManagerConfig {
             holder: holder.into(),
             root_ca_pem: root_ca_pem.into(),
             cluster_info: None,
             signer: None,
             token_signer: None,
             dual_stack: false,
-            api_service: std::net::Ipv4Addr::new(10, 96, 0, 1),
-            // Nobody's address (RFC 5737). Pods reach the Service `kubernetes` through their node's agent and its
-            // tunnel; nothing dials what the EndpointSlice holds. It becomes the gateway's address and the
-            // cluster's own port there when stock kubelets can join (DESIGN §7).
-            api_end: (std::net::Ipv4Addr::new(192, 0, 2, 1), 6443),
-            catalog: Catalog::built_in(),
-            agenda: Arc::default(),
+            api_service_ip: std::net::Ipv4Addr::new(10, 96, 0, 1),
+            // A documentation address (RFC 5737). Pods reach the Service `kubernetes` through their node's
+            // agent and its tunnel, so nothing connects to the address in the EndpointSlice. When stock
+            // kubelets can join, this is replaced by the gateway's address and the cluster's own port there
+            // (`docs/architecture.md`).
+            api_endpoint: (std::net::Ipv4Addr::new(192, 0, 2, 1), 6443),
+            catalog: ResourceCatalog::built_in(),
+            pending_work: Arc::default(),
         }
     }
 }
 
-/// Whom a component name given to `api_for` stands for: `kube-controller-manager` and its like are users of
-/// their own, controllers are ServiceAccounts in kube-system, as upstream. What the API server keeps itself
-/// it also writes itself.
+/// Returns the user identity for a component name that is passed to `api_for`.
+///
+/// As upstream, `kube-controller-manager` and other `kube-*` components are users (`system:<name>`), and
+/// individual controllers are ServiceAccounts in kube-system. Controllers that upstream runs inside the API
+/// server write as `system:apiserver`.
 pub fn identity(component: &str) -> UserInfo {
     if component == API_SERVER {
         let mut server = UserInfo::component("system:apiserver");
@@ -90,157 +98,165 @@ pub fn identity(component: &str) -> UserInfo {
     }
 }
 
-/// The name under which the supervisor watches.
-pub(crate) const WATCHER: &str = "kube-controller-manager";
-/// Lists a starting tenant makes at a time: a cell that starts a thousand tenants must not list a thousand
-/// times seventy resources at once.
-const LISTS_AT_ONCE: usize = 4;
-/// Signals taken in before plans are made again: enough to see a burst as one, few enough to stay prompt.
-const SIGNALS_AT_ONCE: usize = 512;
-/// Objects of aggregated servers that are remembered together. A server can make up as many as it likes, and one that
-/// does is left to itself.
-const ELSEWHERE_OBJECTS: usize = 20_000;
-/// Aggregated servers have other resources after an upgrade of theirs, which no watch tells.
-const DISCOVER_AGAIN: Duration = Duration::from_secs(60);
+/// The component name that the supervisor uses for lists and watches.
+pub(crate) const CONTROLLER_MANAGER: &str = "kube-controller-manager";
+/// Maximum concurrent list requests per tenant. A cell that starts a thousand tenants must not list seventy
+/// resources for each of them at once.
+const MAX_CONCURRENT_LISTS: usize = 4;
+/// Maximum watch events processed before planning again. This is enough to coalesce a burst while keeping
+/// latency low.
+const MAX_EVENT_BATCH: usize = 512;
+/// Maximum total number of cached objects from aggregated servers. Such a server can return any number of
+/// objects, so a resource that exceeds the limit is no longer watched.
+const MAX_AGGREGATED_OBJECTS: usize = 20_000;
+/// Interval between discoveries of aggregated servers. An upgrade can change their resources without any
+/// watch event.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What one controller may plan, or all may take in, before others have their turn.
-const SLICE: Duration = Duration::from_millis(4);
-/// A key whose plan took longer than this rests for `REST_FACTOR` times as long. So a workload of thousands of pods
-/// is planned once for hundreds of their changes, and a small one without any delay.
-const LONG_PLAN: Duration = Duration::from_micros(500);
-const REST_FACTOR: u32 = 10;
-/// A plan also seems long when the process was held up in it. With few pods, that is the likelier reason.
-const FEW_PODS: usize = 200;
-const LONGEST_REST: Duration = Duration::from_millis(500);
-/// Tenants choose deadlines, up to the greatest number there is.
-const LONGEST_WAIT: Duration = Duration::from_secs(366 * 24 * 3600);
+/// Maximum time for one controller's planning, or for processing watch events, before other work gets to run.
+const TIME_SLICE: Duration = Duration::from_millis(4);
+/// A key whose plan takes longer than this is not planned again for `COOLDOWN_FACTOR` times that duration. A
+/// workload with thousands of pods is then planned once per hundreds of changes, and a small one without
+/// delay.
+const SLOW_PLAN_THRESHOLD: Duration = Duration::from_micros(500);
+const COOLDOWN_FACTOR: u32 = 10;
+/// No cooldown applies with this many pods or fewer. A slow plan is then more likely caused by the process
+/// being descheduled.
+const COOLDOWN_POD_THRESHOLD: usize = 200;
+const MAX_COOLDOWN: Duration = Duration::from_millis(500);
+/// Maximum requeue delay. Tenants can set arbitrarily large deadlines, which would overflow a timer.
+const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(366 * 24 * 3600);
 
-pub struct Controllers;
+/// The entry point that runs a tenant's controllers.
+pub struct ControllerManager;
 
-impl Controllers {
-    /// Runs until `stop`. Start it with leadership, stop it with its loss; nothing survives in between.
-    /// `api_for` gives access under the identity that [`identity`] says.
+impl ControllerManager {
+    /// Runs all controllers until `stop` is canceled.
+    ///
+    /// Start this when the replica becomes leader and stop it when leadership is lost. No in-memory state is
+    /// kept between runs. `api_for` receives a component name and must return a client that acts as
+    /// [`identity`] of that name. Failed requests are retried with backoff and never end the run.
     pub async fn run(
         api_for: impl Fn(&str) -> SharedApi + Send + 'static,
         clock: SharedClock,
-        config: Config,
+        config: ControllerManagerConfig,
         stop: CancellationToken,
     ) {
         let controllers = crate::all_controllers(&config);
-        Controllers::run_these(controllers, api_for, clock, config, stop).await;
+        ControllerManager::run_with(controllers, api_for, clock, config, stop).await;
     }
 
-    /// As [`Controllers::run`], with a choice of controllers.
-    pub async fn run_these(
+    /// Like [`ControllerManager::run`], but runs only the given controllers.
+    pub async fn run_with(
         controllers: Vec<Box<dyn Controller>>,
         api_for: impl Fn(&str) -> SharedApi + Send + 'static,
         clock: SharedClock,
-        config: Config,
+        config: ControllerManagerConfig,
         stop: CancellationToken,
     ) {
-        let mut supervisor = Supervisor::new(controllers, Box::new(api_for), clock, config);
+        let mut supervisor = ControllerSupervisor::new(controllers, Box::new(api_for), clock, config);
         supervisor.run(&stop).await;
     }
 }
 
-type Sources = SelectAll<Source>;
+type WatcherSet = SelectAll<ResourceWatcher>;
 
-struct Desk {
+struct ControllerSlot {
     controller: Box<dyn Controller>,
-    queue: Queue<Key>,
+    queue: WorkQueue<ObjectKey>,
     api: Option<SharedApi>,
-    /// Keys whose last plan took long, and until when they are not planned again.
-    resting: HashMap<Key, Duration>,
-    /// Keys whose `Action::Read` has been answered. They keep their worker and are planned first: at the end of the
-    /// queue, thousands could each be holding megabytes from a tenant's server.
-    answered: Vec<Key>,
+    /// Keys whose last plan was slow, with the time until which they are not planned again.
+    cooldowns: HashMap<ObjectKey, Duration>,
+    /// Keys whose read has completed. They keep their worker and are planned first. At the end of the queue,
+    /// thousands of them could each hold megabytes of response from a tenant's server.
+    completed_reads: Vec<ObjectKey>,
 }
 
-impl Desk {
-    fn next_key(&mut self, now: Duration) -> Option<Key> {
-        if !self.answered.is_empty() || self.queue.working() >= self.controller.workers() {
-            return self.answered.pop();
+impl ControllerSlot {
+    fn next_key(&mut self, now: Duration) -> Option<ObjectKey> {
+        if !self.completed_reads.is_empty() || self.queue.processing_count() >= self.controller.workers() {
+            return self.completed_reads.pop();
         }
         loop {
             let key = self.queue.pop(now)?;
-            let Some(until) = self.resting.get(&key) else { return Some(key) };
+            let Some(until) = self.cooldowns.get(&key) else { return Some(key) };
             self.queue.add_at(key.clone(), *until);
             self.queue.done(&key);
         }
     }
 }
 
-struct Supervisor {
-    agenda: Arc<Agenda>,
-    desks: Vec<Desk>,
-    /// Which desks a resource concerns.
-    concerned: Vec<Vec<usize>>,
-    lists: Arc<Semaphore>,
-    /// The same for those of aggregated servers: one that hangs must not hold up the cluster's own.
-    lists_elsewhere: Arc<Semaphore>,
-    /// And for custom resources, whose conversion may hang.
-    lists_custom: Arc<Semaphore>,
-    /// Resources that aggregated servers have.
-    elsewhere: BTreeSet<ResourceId>,
-    /// Resources that are watched while they are served, and how their source is told to end.
-    passing: HashMap<ResourceId, Arc<AtomicBool>>,
-    /// Sources that are to be followed from now on.
-    fresh: Vec<Source>,
-    world: World,
-    catalog: Arc<Catalog>,
+struct ControllerSupervisor {
+    pending_work: Arc<PendingWorkProbe>,
+    slots: Vec<ControllerSlot>,
+    /// For each resource, the indexes of the slots that watch it.
+    subscribers: Vec<Vec<usize>>,
+    builtin_list_permits: Arc<Semaphore>,
+    /// A separate limit for aggregated servers, so that one that hangs does not block the built-in resources.
+    aggregated_list_permits: Arc<Semaphore>,
+    /// A separate limit for custom resources, whose conversion webhook may hang.
+    custom_list_permits: Arc<Semaphore>,
+    /// Resources that aggregated servers provide.
+    aggregated: BTreeSet<ResourceId>,
+    /// The stop flags of the watchers of custom and aggregated resources.
+    stop_flags: HashMap<ResourceId, Arc<AtomicBool>>,
+    /// Watchers that have not yet been added to the event loop.
+    new_watchers: Vec<ResourceWatcher>,
+    cache: InformerCache,
+    catalog: Arc<ResourceCatalog>,
     api_for: Box<dyn Fn(&str) -> SharedApi + Send>,
     apis: HashMap<&'static str, SharedApi>,
     clock: SharedClock,
     holder: String,
-    signer: Option<Arc<dyn Signer>>,
-    jobs: FuturesUnordered<BoxFuture<'static, Done>>,
-    recorder: Recorder,
+    signer: Option<Arc<dyn CertificateSigner>>,
+    jobs: FuturesUnordered<BoxFuture<'static, PlanOutcome>>,
+    recorder: EventRecorder,
     lease_write: Option<BoxFuture<'static, ()>>,
     lease_renewed: Option<Duration>,
-    /// When to ask what aggregated API servers have; never in a cluster without.
+    /// Time of the next discovery of aggregated servers. `None` if the cluster has none.
     discover_at: Option<Duration>,
-    discovery: Option<BoxFuture<'static, Elsewhere>>,
+    discovery: Option<BoxFuture<'static, AggregatedApis>>,
 }
 
-impl Supervisor {
+impl ControllerSupervisor {
     fn new(
         controllers: Vec<Box<dyn Controller>>,
         api_for: Box<dyn Fn(&str) -> SharedApi + Send>,
         clock: SharedClock,
-        config: Config,
-    ) -> Supervisor {
+        config: ControllerManagerConfig,
+    ) -> ControllerSupervisor {
         let catalog = Arc::new(config.catalog);
-        let mut concerned = vec![Vec::new(); catalog.len()];
+        let mut subscribers = vec![Vec::new(); catalog.len()];
         for (at, controller) in controllers.iter().enumerate() {
             for id in controller.resources() {
-                concerned[usize::from(id.0)].push(at);
+                subscribers[usize::from(id.0)].push(at);
             }
-            // The collector is concerned by everything, and says so by naming nothing.
+            // An empty resource list subscribes to all resources, as the garbage collector does.
             if controller.resources().is_empty() {
-                concerned.iter_mut().for_each(|list| list.push(at));
+                subscribers.iter_mut().for_each(|list| list.push(at));
             }
         }
-        let desks = controllers
+        let slots = controllers
             .into_iter()
-            .map(|controller| Desk {
+            .map(|controller| ControllerSlot {
                 controller,
-                queue: Queue::new(Backoff::CONTROLLER),
+                queue: WorkQueue::new(Backoff::CONTROLLER),
                 api: None,
-                resting: HashMap::new(),
-                answered: Vec::new(),
+                cooldowns: HashMap::new(),
+                completed_reads: Vec::new(),
             })
             .collect();
-        Supervisor {
-            agenda: config.agenda,
-            desks,
-            concerned,
-            lists: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
-            lists_elsewhere: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
-            lists_custom: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
-            elsewhere: BTreeSet::new(),
-            passing: HashMap::new(),
-            fresh: Vec::new(),
-            world: World::new(catalog.clone()),
+        ControllerSupervisor {
+            pending_work: config.pending_work,
+            slots,
+            subscribers,
+            builtin_list_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
+            aggregated_list_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
+            custom_list_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
+            aggregated: BTreeSet::new(),
+            stop_flags: HashMap::new(),
+            new_watchers: Vec::new(),
+            cache: InformerCache::new(catalog.clone()),
             catalog,
             api_for,
             apis: HashMap::new(),
@@ -248,7 +264,7 @@ impl Supervisor {
             holder: config.holder,
             signer: config.signer,
             jobs: FuturesUnordered::new(),
-            recorder: Recorder::default(),
+            recorder: EventRecorder::default(),
             lease_write: None,
             lease_renewed: None,
             discover_at: None,
@@ -257,23 +273,23 @@ impl Supervisor {
     }
 
     async fn run(&mut self, stop: &CancellationToken) {
-        let watcher = self.api(WATCHER);
-        let mut sources: Sources = SelectAll::new();
+        let client = self.api(CONTROLLER_MANAGER);
+        let mut watchers: WatcherSet = SelectAll::new();
         for id in self.catalog.ids() {
-            if !self.concerned[usize::from(id.0)].is_empty() {
-                let lists = self.lists.clone();
-                sources.push(Source::new(watcher.clone(), self.catalog.clone(), id, lists, None));
+            if !self.subscribers[usize::from(id.0)].is_empty() {
+                let lists = self.builtin_list_permits.clone();
+                watchers.push(ResourceWatcher::new(client.clone(), self.catalog.clone(), id, lists, None));
             }
         }
         let mut yielded = self.clock.monotonic();
         loop {
-            self.drain(&mut sources);
-            sources.extend(self.fresh.drain(..));
-            let is_long =
-                self.desks.iter().any(|desk| desk.controller.takes_long() && desk.queue.has_ready());
-            let wake_at = if is_long { aside(|| self.dispatch()).await } else { self.dispatch() };
+            self.drain(&mut watchers);
+            watchers.extend(self.new_watchers.drain(..));
+            let is_cpu_intensive =
+                self.slots.iter().any(|slot| slot.controller.is_cpu_intensive() && slot.queue.has_ready());
+            let wake_at = if is_cpu_intensive { offload(|| self.dispatch()).await } else { self.dispatch() };
             let now = self.clock.monotonic();
-            if now.saturating_sub(yielded) > SLICE {
+            if now.saturating_sub(yielded) > TIME_SLICE {
                 tokio::task::yield_now().await;
                 yielded = self.clock.monotonic();
             }
@@ -292,264 +308,269 @@ impl Supervisor {
                 () = self.recorder.next(), if !self.recorder.is_idle() => {}
                 found = wait_for(&mut self.discovery), if self.discovery.is_some() => {
                     self.discovery = None;
-                    self.learn(found);
+                    self.apply_discovery(found);
                 }
                 () = wait_for(&mut self.lease_write), if self.lease_write.is_some() => self.lease_write = None,
-                Some((id, signal)) = sources.next() => self.take_in(id, signal),
+                Some((id, event)) = watchers.next() => self.handle_watcher_event(id, event),
                 () = sleep => {}
-                // Last: all that has happened is taken in before.
-                () = self.agenda.asked.notified() => {
-                    self.agenda.answer.send_replace(self.outlook());
+                // This branch is last so that all earlier events are processed before the query is handled.
+                () = self.pending_work.requested.notified() => {
+                    self.pending_work.response.send_replace(self.compute_pending_work());
                 }
             }
         }
     }
 
-    fn outlook(&self) -> Outlook {
-        let (world, now) = (&self.world, self.now());
+    fn compute_pending_work(&self) -> PendingWork {
+        let (cache, now) = (&self.cache, self.now());
         let writes = !self.jobs.is_empty() || !self.recorder.is_idle() || self.lease_write.is_some();
-        // What aggregated servers have changes without a write here.
-        let aggregates = world.all(res::API_SERVICES).any(|service| catalog::elsewhere(service));
-        // The scheduler's work, and it has timers for it.
+        // Objects in aggregated servers can change without a write to this cluster's store.
+        let aggregates = cache.all(res::API_SERVICES).any(|service| catalog::is_remote_api_service(service));
+        // Unscheduled pods are pending work for the scheduler, which has its own timers.
         let schedules =
-            world.count(res::NODES) > 0 && world.all(res::PODS).any(|pod| world.node_of(pod).is_none());
+            cache.count(res::NODES) > 0 && cache.all(res::PODS).any(|pod| cache.node_of(pod).is_none());
         if writes || aggregates || schedules {
-            return Outlook::Busy;
+            return PendingWork::Busy;
         }
         let mut timers = Vec::new();
-        for Desk { controller, queue, .. } in &self.desks {
-            if queue.has_ready() || !controller.resources().iter().all(|id| world.is_synced(*id)) {
-                return Outlook::Busy;
+        for ControllerSlot { controller, queue, .. } in &self.slots {
+            if queue.has_ready() || !controller.resources().iter().all(|id| cache.is_synced(*id)) {
+                return PendingWork::Busy;
             }
-            match queue.next_at().map(|at| (at, controller.timers(world, now))) {
-                Some((_, Timers::InMemory)) => return Outlook::Busy,
-                Some((at, Timers::Stored)) => timers.push(at.saturating_sub(now.mono)),
-                Some((_, Timers::Heartbeats)) | None => {}
+            match queue.next_at().map(|at| (at, controller.timer_kind(cache, now))) {
+                Some((_, TimerKind::InMemory)) => return PendingWork::Busy,
+                Some((at, TimerKind::Stored)) => timers.push(at.saturating_sub(now.mono)),
+                Some((_, TimerKind::Heartbeats)) | None => {}
             }
         }
-        Outlook::Idle { due: timers.into_iter().min().and_then(|left| now.wall.checked_add(left).ok()) }
+        PendingWork::Idle { due: timers.into_iter().min().and_then(|left| now.wall.checked_add(left).ok()) }
     }
 
-    /// Asks what aggregated servers have, if it is time to and nobody is asking. Returns when it will be.
+    /// Starts discovery of aggregated servers if it is due and not already running. Otherwise returns the
+    /// time at which it is due, if any.
     fn discover(&mut self, now: Duration) -> Option<Duration> {
         let at = self.discover_at.filter(|_| self.discovery.is_none())?;
         if at > now {
             return Some(at);
         }
         self.discover_at = None;
-        let api = self.api(WATCHER);
-        self.discovery = Some(async move { api.elsewhere().await }.boxed());
+        let api = self.api(CONTROLLER_MANAGER);
+        self.discovery = Some(async move { api.aggregated_apis().await }.boxed());
         None
     }
 
-    /// Takes in what else is there already, so that a burst is planned once.
-    fn drain(&mut self, sources: &mut Sources) {
-        let until = self.clock.monotonic() + SLICE;
-        for _ in 0..SIGNALS_AT_ONCE {
+    /// Processes the watch events that are already available, so that a burst is planned only once.
+    fn drain(&mut self, watchers: &mut WatcherSet) {
+        let until = self.clock.monotonic() + TIME_SLICE;
+        for _ in 0..MAX_EVENT_BATCH {
             if self.clock.monotonic() > until {
                 break;
             }
-            match sources.next().now_or_never() {
-                Some(Some((id, signal))) => self.take_in(id, signal),
+            match watchers.next().now_or_never() {
+                Some(Some((id, event))) => self.handle_watcher_event(id, event),
                 _ => break,
             }
         }
     }
 
-    fn take_in(&mut self, id: ResourceId, signal: Signal) {
-        match signal {
-            Signal::Listed { revision, items } => {
-                for gone in self.world.listed(id, revision, &items) {
-                    self.announce(id, ChangeKind::Gone, &gone, Some(&gone));
+    fn handle_watcher_event(&mut self, id: ResourceId, event: WatcherEvent) {
+        match event {
+            WatcherEvent::Listed { revision, items } => {
+                for removed in self.cache.observe_list(id, revision, &items) {
+                    self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed));
                 }
                 for object in items {
-                    self.saw(id, &object);
+                    self.observe(id, &object);
                 }
             }
-            Signal::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => self.saw(id, &object),
-            Signal::Event(WatchEvent::Deleted(object)) => {
-                let old = self.world.lost(id, &object);
-                self.announce(id, ChangeKind::Gone, &object, old.as_ref());
+            WatcherEvent::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
+                self.observe(id, &object)
             }
-            Signal::Event(WatchEvent::Bookmark(revision)) => self.world.reached(id, revision),
+            WatcherEvent::Event(WatchEvent::Deleted(object)) => {
+                let old = self.cache.observe_deletion(id, &object);
+                self.notify_controllers(id, ChangeKind::Deleted, &object, old.as_ref());
+            }
+            WatcherEvent::Event(WatchEvent::Bookmark(revision)) => self.cache.observe_bookmark(id, revision),
         }
-        if self.elsewhere.contains(&id) {
-            self.bound_elsewhere(id);
+        if self.aggregated.contains(&id) {
+            self.enforce_aggregated_limit(id);
         }
     }
 
-    /// Forgets `latest` when there is too much from aggregated servers. It is looked at again with the next
-    /// discovery.
-    fn bound_elsewhere(&mut self, latest: ResourceId) {
-        let held: usize = self.elsewhere.iter().map(|id| self.world.count(*id)).sum();
-        if held > ELSEWHERE_OBJECTS {
+    /// Stops watching `latest` if too many objects from aggregated servers are cached. The next discovery
+    /// adds it again.
+    fn enforce_aggregated_limit(&mut self, latest: ResourceId) {
+        let held: usize = self.aggregated.iter().map(|id| self.cache.count(*id)).sum();
+        if held > MAX_AGGREGATED_OBJECTS {
             let gvr = self.catalog.get(latest).gvr.clone();
             tracing::warn!(resource = %gvr, "aggregated API server has too many objects; disabling garbage collection for this resource");
-            self.forget(&gvr.resource, &gvr.group, Origin::Elsewhere);
+            self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated);
         }
     }
 
-    fn saw(&mut self, id: ResourceId, object: &Arc<Object>) {
-        if let Some(old) = self.world.saw(id, object) {
-            let kind = if old.is_some() { ChangeKind::Changed } else { ChangeKind::Seen };
-            self.announce(id, kind, object, old.as_ref());
+    fn observe(&mut self, id: ResourceId, object: &Arc<Object>) {
+        if let Some(old) = self.cache.observe(id, object) {
+            let kind = if old.is_some() { ChangeKind::Modified } else { ChangeKind::Added };
+            self.notify_controllers(id, kind, object, old.as_ref());
         }
     }
 
-    /// Watches what a definition serves, if that is news.
-    fn serve(&mut self, definition: &Object) {
-        if let Some((gvr, gvk, namespaced)) = definitions::served(definition) {
-            self.follow(gvr, gvk, namespaced, Origin::Definition);
+    /// Starts watching the resource of a CRD if it is new or has changed.
+    fn watch_crd(&mut self, definition: &Object) {
+        if let Some((gvr, gvk, namespaced)) = definitions::served_resource(definition) {
+            self.start_watching(gvr, gvk, namespaced, ResourceOrigin::Crd);
         }
     }
 
-    /// Forgets what a definition that is gone has served.
-    fn retire(&mut self, definition: &Object) {
+    /// Stops watching the resource of a deleted CRD.
+    fn unwatch_crd(&mut self, definition: &Object) {
         if let Some((plural, group)) = definition.header.name.split_once('.') {
-            self.forget(plural, group, Origin::Definition);
+            self.stop_watching(plural, group, ResourceOrigin::Crd);
         }
     }
 
-    /// Watches what aggregated servers have, as far as it can be, and forgets what they have no longer. Of a server
-    /// that says nothing, what was known stays.
-    fn learn(&mut self, elsewhere: Elsewhere) {
-        let wanted = |one: &ServedElsewhere| {
-            ["list", "watch", "delete"].iter().all(|verb| one.verbs.iter().any(|known| known == verb))
+    /// Starts watching the aggregated resources that support it, and stops watching those that are no longer
+    /// served. The resources of a server whose discovery failed are kept.
+    fn apply_discovery(&mut self, aggregated: AggregatedApis) {
+        let is_collectable = |item: &AggregatedResource| {
+            ["list", "watch", "delete"].iter().all(|verb| item.verbs.iter().any(|existing| existing == verb))
         };
-        let Elsewhere { mut served, silent } = elsewhere;
-        served.retain(wanted);
-        let known: Vec<Gvr> = self
+        let AggregatedApis { mut served, unavailable: failed } = aggregated;
+        served.retain(is_collectable);
+        let existing: Vec<Gvr> = self
             .catalog
             .ids()
             .map(|id| self.catalog.get(id))
-            .filter(|known| known.is_elsewhere() && !silent.contains(&known.gvr.api_version()))
-            .map(|known| known.gvr.clone())
+            .filter(|existing| existing.is_aggregated() && !failed.contains(&existing.gvr.api_version()))
+            .map(|existing| existing.gvr.clone())
             .collect();
-        for gvr in known {
-            if !served.iter().any(|one| one.gvr.group == gvr.group && one.gvr.resource == gvr.resource) {
-                self.forget(&gvr.resource, &gvr.group, Origin::Elsewhere);
+        for gvr in existing {
+            if !served.iter().any(|item| item.gvr.group == gvr.group && item.gvr.resource == gvr.resource) {
+                self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated);
             }
         }
-        for one in served {
-            self.follow(one.gvr, one.gvk, one.namespaced, Origin::Elsewhere);
+        for item in served {
+            self.start_watching(item.gvr, item.gvk, item.namespaced, ResourceOrigin::Aggregated);
         }
-        let some = self.world.count(res::API_SERVICES) > 0;
-        self.discover_at = some.then(|| self.now().mono + DISCOVER_AGAIN);
+        let has_api_services = self.cache.count(res::API_SERVICES) > 0;
+        self.discover_at = has_api_services.then(|| self.now().mono + DISCOVERY_INTERVAL);
     }
 
-    fn follow(&mut self, gvr: Gvr, gvk: Gvk, namespaced: bool, origin: Origin) {
-        let mut catalog = Catalog::clone(&self.catalog);
-        let Some(id) = catalog.serve(gvr, gvk, namespaced, origin) else { return };
+    fn start_watching(&mut self, gvr: Gvr, gvk: Gvk, namespaced: bool, origin: ResourceOrigin) {
+        let mut catalog = ResourceCatalog::clone(&self.catalog);
+        let Some(id) = catalog.register(gvr, gvk, namespaced, origin) else { return };
         self.catalog = Arc::new(catalog);
-        self.world.serves(self.catalog.clone());
-        let everything = |desk: &Desk| desk.controller.resources().is_empty();
-        let concerned = (0..self.desks.len()).filter(|at| everything(&self.desks[*at])).collect::<Vec<_>>();
-        if concerned.is_empty() {
+        self.cache.set_catalog(self.catalog.clone());
+        let everything = |slot: &ControllerSlot| slot.controller.resources().is_empty();
+        let subscribers = (0..self.slots.len()).filter(|at| everything(&self.slots[*at])).collect::<Vec<_>>();
+        if subscribers.is_empty() {
             return;
         }
-        self.concerned.resize(self.catalog.len(), Vec::new());
-        self.concerned[usize::from(id.0)] = concerned;
-        let retired = Arc::new(AtomicBool::new(false));
-        if let Some(before) = self.passing.insert(id, retired.clone()) {
+        self.subscribers.resize(self.catalog.len(), Vec::new());
+        self.subscribers[usize::from(id.0)] = subscribers;
+        let stopped = Arc::new(AtomicBool::new(false));
+        if let Some(before) = self.stop_flags.insert(id, stopped.clone()) {
             before.store(true, Ordering::Relaxed);
         }
-        let api = self.api(WATCHER);
+        let api = self.api(CONTROLLER_MANAGER);
         let lists = match origin {
-            Origin::Elsewhere => self.lists_elsewhere.clone(),
-            Origin::Definition => self.lists_custom.clone(),
-            Origin::BuiltIn => self.lists.clone(),
+            ResourceOrigin::Aggregated => self.aggregated_list_permits.clone(),
+            ResourceOrigin::Crd => self.custom_list_permits.clone(),
+            ResourceOrigin::BuiltIn => self.builtin_list_permits.clone(),
         };
-        if origin == Origin::Elsewhere {
-            self.elsewhere.insert(id);
+        if origin == ResourceOrigin::Aggregated {
+            self.aggregated.insert(id);
         }
-        self.fresh.push(Source::new(api, self.catalog.clone(), id, lists, Some(retired)));
+        self.new_watchers.push(ResourceWatcher::new(api, self.catalog.clone(), id, lists, Some(stopped)));
     }
 
-    fn forget(&mut self, plural: &str, group: &str, origin: Origin) {
-        let mut catalog = Catalog::clone(&self.catalog);
-        let Some(id) = catalog.retire(plural, group, origin) else { return };
+    fn stop_watching(&mut self, plural: &str, group: &str, origin: ResourceOrigin) {
+        let mut catalog = ResourceCatalog::clone(&self.catalog);
+        let Some(id) = catalog.unregister(plural, group, origin) else { return };
         self.catalog = Arc::new(catalog);
-        self.elsewhere.remove(&id);
-        for gone in self.world.retire(id) {
-            self.announce(id, ChangeKind::Gone, &gone, Some(&gone));
+        self.aggregated.remove(&id);
+        for removed in self.cache.remove_resource(id) {
+            self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed));
         }
-        self.world.serves(self.catalog.clone());
-        if let Some(source) = self.passing.remove(&id) {
+        self.cache.set_catalog(self.catalog.clone());
+        if let Some(source) = self.stop_flags.remove(&id) {
             source.store(true, Ordering::Relaxed);
         }
     }
 
-    fn announce(
+    fn notify_controllers(
         &mut self,
-        of: ResourceId,
+        resource: ResourceId,
         kind: ChangeKind,
         object: &Arc<Object>,
         old: Option<&Arc<Object>>,
     ) {
         let now = self.now();
-        let change = Change { of, kind, object, old };
-        for at in &self.concerned[usize::from(of.0)] {
-            let Desk { controller, queue, .. } = &mut self.desks[*at];
-            controller.concerns(&self.world, &change, now, &mut |key| queue.add(key));
+        let change = ObjectChange { resource, kind, object, old };
+        for at in &self.subscribers[usize::from(resource.0)] {
+            let ControllerSlot { controller, queue, .. } = &mut self.slots[*at];
+            controller.keys_for_event(&self.cache, &change, now, &mut |key| queue.add(key));
         }
-        if of == res::DEFINITIONS {
+        if resource == res::DEFINITIONS {
             match kind {
-                ChangeKind::Gone => self.retire(object),
-                ChangeKind::Seen | ChangeKind::Changed => self.serve(object),
+                ChangeKind::Deleted => self.unwatch_crd(object),
+                ChangeKind::Added | ChangeKind::Modified => self.watch_crd(object),
             }
         }
-        if of == res::API_SERVICES && catalog::elsewhere(object) {
+        if resource == res::API_SERVICES && catalog::is_remote_api_service(object) {
             self.discover_at = Some(now.mono);
         }
     }
 
-    /// Plans for every key that is ready, as far as workers allow. Returns when the next delayed key is due.
+    /// Plans every ready key, up to each controller's worker limit. Returns the time at which the next
+    /// delayed key is due.
     fn dispatch(&mut self) -> Option<Duration> {
         let now = self.now();
         let mut worked = false;
-        for at in 0..self.desks.len() {
-            let synced = self.desks[at].controller.resources().iter().all(|id| self.world.is_synced(*id));
+        for at in 0..self.slots.len() {
+            let synced = self.slots[at].controller.resources().iter().all(|id| self.cache.is_synced(*id));
             if !synced {
                 continue;
             }
-            self.desks[at].resting.retain(|_, until| *until > now.mono);
+            self.slots[at].cooldowns.retain(|_, until| *until > now.mono);
             let mut spent = Duration::ZERO;
-            while spent < SLICE {
-                let desk = &mut self.desks[at];
-                let Some(key) = desk.next_key(now.mono) else { break };
+            while spent < TIME_SLICE {
+                let slot = &mut self.slots[at];
+                let Some(key) = slot.next_key(now.mono) else { break };
                 let started = self.clock.monotonic();
-                let plan = desk.controller.plan(&self.world, &key, now);
+                let plan = slot.controller.plan(&self.cache, &key, now);
                 let took = self.clock.monotonic().saturating_sub(started);
                 spent += took;
-                if took > LONG_PLAN && self.world.count(res::PODS) > FEW_PODS {
-                    desk.resting.insert(key.clone(), started + took + (took * REST_FACTOR).min(LONGEST_REST));
+                if took > SLOW_PLAN_THRESHOLD && self.cache.count(res::PODS) > COOLDOWN_POD_THRESHOLD {
+                    slot.cooldowns
+                        .insert(key.clone(), started + took + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
                 }
-                if plan.is_nothing() {
-                    if let Some(wait) = plan.again_after {
-                        desk.queue.add_at(key.clone(), now.mono + wait.min(LONGEST_WAIT));
+                if plan.has_no_actions() {
+                    if let Some(wait) = plan.requeue_after {
+                        slot.queue.add_at(key.clone(), now.mono + wait.min(MAX_REQUEUE_DELAY));
                     }
-                    // A short pause between two tries is no success.
-                    if plan.again_after.is_none_or(|wait| wait > LONGEST_REST) {
-                        desk.queue.forget(&key);
+                    // Do not reset the backoff for a short delay between two attempts.
+                    if plan.requeue_after.is_none_or(|wait| wait > MAX_COOLDOWN) {
+                        slot.queue.forget(&key);
                     }
-                    desk.queue.done(&key);
+                    slot.queue.done(&key);
                     continue;
                 }
                 worked = true;
-                let name = desk.controller.name();
-                let api = match &desk.api {
+                let name = slot.controller.name();
+                let api = match &slot.api {
                     Some(api) => api.clone(),
                     None => {
                         let api = self.api(name);
-                        self.desks[at].api = Some(api.clone());
+                        self.slots[at].api = Some(api.clone());
                         api
                     }
                 };
-                let job = Job {
+                let job = PlanJob {
                     controller: at,
                     key,
                     actions: plan.actions,
-                    again_after: plan.again_after,
+                    again_after: plan.requeue_after,
                     api,
                     catalog: self.catalog.clone(),
                     signer: self.signer.clone(),
@@ -560,54 +581,56 @@ impl Supervisor {
         if worked || self.lease_renewed.is_none() {
             self.renew_lease(now);
         }
-        // Desks that wait for a list, or have all workers busy, are woken by those, not by a timer.
-        self.desks
+        // Slots that are waiting for a list or have no free worker need no timer. The list or a finished job
+        // wakes the loop.
+        self.slots
             .iter()
-            .filter(|desk| desk.queue.working() < desk.controller.workers())
-            .filter(|desk| desk.controller.resources().iter().all(|id| self.world.is_synced(*id)))
-            .filter_map(|desk| if desk.queue.has_ready() { Some(now.mono) } else { desk.queue.next_at() })
+            .filter(|slot| slot.queue.processing_count() < slot.controller.workers())
+            .filter(|slot| slot.controller.resources().iter().all(|id| self.cache.is_synced(*id)))
+            .filter_map(|slot| if slot.queue.has_ready() { Some(now.mono) } else { slot.queue.next_at() })
             .min()
     }
 
-    fn finish(&mut self, done: Done) {
+    fn finish(&mut self, done: PlanOutcome) {
         let now = self.now();
         for (id, deletion) in &done.deleted {
             let namespace = deletion.namespace.as_deref().unwrap_or_default();
-            self.world.deleted(*id, namespace, &deletion.name, &deletion.uid);
+            self.cache.record_delete(*id, namespace, &deletion.name, &deletion.uid);
         }
-        for (id, object) in &done.wrote {
-            if let Some(old) = self.world.wrote(*id, object) {
-                let kind = if old.is_some() { ChangeKind::Changed } else { ChangeKind::Seen };
-                self.announce(*id, kind, object, old.as_ref());
+        for (id, object) in &done.written {
+            if let Some(old) = self.cache.record_write(*id, object) {
+                let kind = if old.is_some() { ChangeKind::Modified } else { ChangeKind::Added };
+                self.notify_controllers(*id, kind, object, old.as_ref());
             }
         }
-        let name = self.desks[done.controller].controller.name();
+        let name = self.slots[done.controller].controller.name();
         if !done.events.is_empty() {
-            let (api, source) = (self.api(name), self.desks[done.controller].controller.source());
+            let (api, source) = (self.api(name), self.slots[done.controller].controller.event_source());
             for (regarding, text) in done.events {
                 self.recorder.record(&api, source, regarding, text, (now.wall, now.mono));
             }
         }
-        let desk = &mut self.desks[done.controller];
-        for news in &done.news {
-            desk.controller.learn(&done.key, news);
+        let slot = &mut self.slots[done.controller];
+        for result in &done.results {
+            slot.controller.on_result(&done.key, result);
         }
         let is_ok = done.result.is_ok();
-        if is_ok && done.news.iter().any(|news| matches!(news, News::Read { .. })) {
-            return desk.answered.push(done.key);
+        if is_ok && done.results.iter().any(|result| matches!(result, ActionResult::Read { .. })) {
+            return slot.completed_reads.push(done.key);
         }
         match done.result {
             Ok(()) => {
-                // A question that was answered says nothing of whether the write after it fails again.
-                if done.news.is_empty() {
-                    desk.queue.forget(&done.key);
+                // Do not reset the backoff after a successful read, because the write that follows may fail
+                // again.
+                if done.results.is_empty() {
+                    slot.queue.forget(&done.key);
                 } else {
-                    desk.queue.add(done.key.clone());
+                    slot.queue.add(done.key.clone());
                 }
             }
             Err(status) => {
-                desk.controller.failed(&done.key, &status);
-                let wait = desk.queue.retry(&done.key, now.mono);
+                slot.controller.on_error(&done.key, &status);
+                let wait = slot.queue.retry(&done.key, now.mono);
                 let key = format!("{}/{}", done.key.namespace, done.key.name);
                 let wait_ms = wait.as_millis() as u64;
                 if status.is_conflict() {
@@ -617,20 +640,21 @@ impl Supervisor {
                 }
             }
         }
-        // Also after a failure, whose backoff may be far longer than a deadline.
-        if let Some(wait) = done.again_after.filter(|wait| is_ok || *wait > LONGEST_REST) {
-            desk.queue.add_at(done.key.clone(), now.mono + wait.min(LONGEST_WAIT));
+        // Requeue after a failure too, because the backoff may end long after the plan's deadline.
+        if let Some(wait) = done.again_after.filter(|wait| is_ok || *wait > MAX_COOLDOWN) {
+            slot.queue.add_at(done.key.clone(), now.mono + wait.min(MAX_REQUEUE_DELAY));
         }
-        desk.queue.done(&done.key);
+        slot.queue.done(&done.key);
     }
 
-    fn renew_lease(&mut self, now: Now) {
-        let due = self.lease_renewed.is_none_or(|at| now.mono.saturating_sub(at) >= lease::RENEW);
+    fn renew_lease(&mut self, now: ClockReading) {
+        let due = self.lease_renewed.is_none_or(|at| now.mono.saturating_sub(at) >= lease::RENEW_INTERVAL);
         if due && self.lease_write.is_none() {
             let first = self.lease_renewed.is_none();
             self.lease_renewed = Some(now.mono);
-            let api = self.api(WATCHER);
-            self.lease_write = Some(lease::renew(api, WATCHER, self.holder.clone(), now.wall, first).boxed());
+            let api = self.api(CONTROLLER_MANAGER);
+            self.lease_write =
+                Some(lease::renew(api, CONTROLLER_MANAGER, self.holder.clone(), now.wall, first).boxed());
         }
     }
 
@@ -638,8 +662,8 @@ impl Supervisor {
         self.apis.entry(component).or_insert_with(|| (self.api_for)(component)).clone()
     }
 
-    fn now(&self) -> Now {
-        Now { wall: self.clock.now(), mono: self.clock.monotonic() }
+    fn now(&self) -> ClockReading {
+        ClockReading { wall: self.clock.now(), mono: self.clock.monotonic() }
     }
 }
 
@@ -650,10 +674,10 @@ async fn wait_for<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
-/// `SelectAll` must stay a stream that can be polled in `select!` and in `drain` alike.
+/// Compile-time check that `SelectAll` remains a stream that both `select!` and `drain` can poll.
 const _: fn() = || {
     fn assert_stream<T: Stream + Unpin>() {}
-    assert_stream::<Sources>();
+    assert_stream::<WatcherSet>();
 };
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! What an idle tenant's controllers cost. Rather a measurement than a test: the bound is far above it.
+//! Measures the memory use of an idle tenant's controllers. The asserted limit is far above the expected
+//! value.
 
 mod support;
 
@@ -6,7 +7,7 @@ use std::time::Duration;
 
 use support::*;
 
-/// Memory of this process that is not shared, in bytes; `None` where the system doesn't say.
+/// Returns the private memory of this process in bytes, or `None` if the system does not report it.
 fn resident() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find(|line| line.starts_with("RssAnon:"))?;
@@ -16,19 +17,19 @@ fn resident() -> Option<u64> {
 #[tokio::test(start_paused = true)]
 async fn an_idle_tenant_is_small() {
     const TENANTS: u64 = 100;
-    let furnished = || {
+    let with_namespaces = || {
         let tenant = cluster();
         ["default", "kube-system", "kube-public", "kube-node-lease"]
             .iter()
             .for_each(|name| tenant.namespace(name));
         tenant
     };
-    // The first one also loads what all share.
-    let mut tenants = vec![furnished()];
+    // The first tenant also initializes the shared state.
+    let mut tenants = vec![with_namespaces()];
     tokio::time::sleep(Duration::from_secs(60)).await;
     let Some(before) = resident() else { return };
     for _ in 0..TENANTS {
-        tenants.push(furnished());
+        tenants.push(with_namespaces());
         tokio::time::sleep(Duration::from_secs(10)).await;
     }
     let each = (resident().unwrap_or(before).saturating_sub(before)) / TENANTS;

@@ -1,4 +1,4 @@
-//! Budgets, quotas, role sums, schedules and expiry against a cluster in memory.
+//! Tests disruption budgets, quotas, role aggregation, CronJobs and Job TTLs against an in-memory cluster.
 
 mod support;
 
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use support::*;
-use tenant_client::fake::until;
+use tenant_client::fake::wait_until;
 
 #[tokio::test(start_paused = true)]
-async fn a_budget_says_how_many_may_go() {
+async fn budget_reports_allowed_disruptions() {
     let cluster = cluster();
     cluster.run_pods();
     cluster.api.put(&DEPLOYMENTS, deployment("web", "one", 4));
@@ -28,7 +28,7 @@ async fn a_budget_says_how_many_may_go() {
         );
     }
     for (name, allowed, desired) in [("least", 1, 3), ("percent", 2, 2), ("most", 1, 3), ("none", 0, 4)] {
-        until(name, || {
+        wait_until(name, || {
             let status = cluster.read(&BUDGETS, name)["status"].clone();
             status["disruptionsAllowed"] == allowed
                 && status["desiredHealthy"] == desired
@@ -64,21 +64,21 @@ async fn a_quota_is_counted_up_and_down() {
         json!({"hard": {"pods": "5", "requests.cpu": "2", "limits.memory": "4Gi", "secrets": "9", "count/deployments.apps": "3"}}),
     );
     quota("best", json!({"hard": {"pods": "5"}, "scopes": ["BestEffort"]}));
-    let wanted = json!({"pods": "2", "requests.cpu": "1500m", "limits.memory": "2Gi", "secrets": "0", "count/deployments.apps": "0"});
-    until("counted", || used("q") == wanted).await;
+    let expected = json!({"pods": "2", "requests.cpu": "1500m", "limits.memory": "2Gi", "secrets": "0", "count/deployments.apps": "0"});
+    wait_until("counted", || used("q") == expected).await;
     pod("c", json!([{"name": "c"}]));
     cluster.api.put(
         &SECRETS,
         json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s", "namespace": "d"}}),
     );
-    until("more", || used("q")["pods"] == "3" && used("q")["secrets"] == "1").await;
-    until("scoped", || used("best") == json!({"pods": "1"})).await;
+    wait_until("more", || used("q")["pods"] == "3" && used("q")["secrets"] == "1").await;
+    wait_until("scoped", || used("best") == json!({"pods": "1"})).await;
     cluster.api.remove(&PODS, "d", "b");
-    until("less", || used("q")["requests.cpu"] == "500m").await;
+    wait_until("less", || used("q")["requests.cpu"] == "500m").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_role_is_the_sum_of_others() {
+async fn aggregated_role_combines_selected_roles() {
     let cluster = cluster();
     let roles = api_machinery::Gvr::new("rbac.authorization.k8s.io", "v1", "clusterroles");
     let rule = |resource: &str| json!({"apiGroups": [""], "resources": [resource], "verbs": ["get"]});
@@ -96,11 +96,12 @@ async fn a_role_is_the_sum_of_others() {
     role("a", json!({"to-sum": "true"}), json!({"rules": [rule("pods")]}));
     role("b", json!({"to-sum": "false"}), json!({"rules": [rule("nodes")]}));
     let rules = || cluster.api.read(&roles, "", "sum").unwrap()["rules"].clone();
-    until("one", || rules() == json!([rule("pods")])).await;
+    wait_until("one", || rules() == json!([rule("pods")])).await;
     role("b", json!({"to-sum": "true"}), json!({"rules": [rule("nodes"), rule("pods")]}));
-    until("both, once each", || rules() == json!([rule("pods"), rule("nodes")])).await;
+    wait_until("both, once each", || rules() == json!([rule("pods"), rule("nodes")])).await;
     cluster.api.remove(&roles, "", "a");
-    until("only the rules of the remaining role", || rules() == json!([rule("nodes"), rule("pods")])).await;
+    wait_until("only the rules of the remaining role", || rules() == json!([rule("nodes"), rule("pods")]))
+        .await;
 }
 
 fn cron(name: &str, policy: &str, image: &str) -> Value {
@@ -113,11 +114,11 @@ fn cron(name: &str, policy: &str, image: &str) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_schedule_makes_jobs_and_keeps_a_few() {
+async fn cron_job_creates_jobs_and_limits_history() {
     let cluster = cluster();
     cluster.run_pods();
     let mut value = cron("tick", "Allow", "task");
-    // Each Job's own selector, as the API server makes it, is what keeps their pods apart.
+    // In a real cluster, the API server generates a selector for each Job, which keeps their pods separate.
     value["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0]["image"] = json!("task");
     cluster.api.put(&CRON_JOBS, value);
     tokio::time::sleep(Duration::from_secs(5 * 60 + 10)).await;
@@ -126,13 +127,13 @@ async fn a_schedule_makes_jobs_and_keeps_a_few() {
     assert!(cluster.count(&JOBS) <= 3, "{:?}", cluster.names(&JOBS));
     assert!(cluster.read(&CRON_JOBS, "tick")["status"]["lastScheduleTime"].is_string());
     cluster.patch(&CRON_JOBS, "tick", json!({"spec": {"suspend": true}})).await;
-    cluster.api.forget_writes();
+    cluster.api.clear_writes();
     tokio::time::sleep(Duration::from_secs(300)).await;
     assert!(cluster.api.writes().iter().all(|write| !write.starts_with("create jobs")));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_schedule_that_forbids_waits_for_the_last_run() {
+async fn forbid_policy_waits_for_previous_job() {
     let cluster = cluster();
     cluster.run_pods();
     cluster.api.put(&CRON_JOBS, cron("slow", "Forbid", "server"));
@@ -143,7 +144,7 @@ async fn a_schedule_that_forbids_waits_for_the_last_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_finished_job_expires_when_it_asks_to() {
+async fn finished_job_is_deleted_after_its_ttl() {
     let cluster = cluster();
     let at = base_clock::rfc3339(cluster.clock.now());
     for (name, ttl) in [("goes", json!(100)), ("stays", json!(null))] {
@@ -154,5 +155,5 @@ async fn a_finished_job_expires_when_it_asks_to() {
     tokio::time::sleep(Duration::from_secs(90)).await;
     assert_eq!(cluster.count(&JOBS), 2);
     tokio::time::sleep(Duration::from_secs(20)).await;
-    until("the Job is deleted", || cluster.names(&JOBS) == ["stays"]).await;
+    wait_until("the Job is deleted", || cluster.names(&JOBS) == ["stays"]).await;
 }

@@ -1,6 +1,7 @@
-//! Controllers and scheduler on the real API server: its roles, admission, defaults and validation.
+//! Tests the controllers and the scheduler against the real API server, with its roles, admission, defaulting
+//! and validation.
 //!
-//! A store in memory and hands that do a kubelet's part; everything else is what ships.
+//! The store is in memory and the kubelet is simulated. Everything else is production code.
 
 #[path = "../../apiserver/tests/support/wardle.rs"]
 mod wardle;
@@ -11,18 +12,19 @@ use std::time::Duration;
 use api_machinery::{Document, Gvr, Object};
 use base_clock::{SystemClock, rfc3339};
 use base_ids::TenantId;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
-use store_mvcc::{Limits, Term};
-use store_raft::Group;
+use store_mvcc::{KeySpaceLimits, Term};
+use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 use tenant_auth::{ClusterPki, policy};
 use tenant_client::{
-    CreateOptions, DeleteOptions, ListOptions, NodeDialer, Patch, Propagation, SharedApi, UserInfo,
+    CreateOptions, DeleteOptions, ListOptions, NodeDialer, PatchRequest, PropagationPolicy, SharedApi,
+    UserInfo,
 };
-use tenant_controllers::Controllers;
+use tenant_controllers::ControllerManager;
 use tenant_registry::bootstrap;
 use tenant_scheduler::Scheduler;
 use tokio_util::sync::CancellationToken;
@@ -39,28 +41,28 @@ const SLICES: Gvr = Gvr::new("discovery.k8s.io", "v1", "endpointslices");
 const LEASES: Gvr = Gvr::new("coordination.k8s.io", "v1", "leases");
 const REQUESTS: Gvr = Gvr::new("certificates.k8s.io", "v1", "certificatesigningrequests");
 
-struct Cluster {
+struct TestCluster {
     api: SharedApi,
     plane: Arc<ControlPlane>,
     stop: CancellationToken,
 }
 
-impl Drop for Cluster {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-async fn start() -> Cluster {
+async fn start() -> TestCluster {
     start_with(ClusterPki::generate().unwrap(), None).await
 }
 
-async fn start_with(pki: ClusterPki, dialer: Option<Arc<dyn NodeDialer>>) -> Cluster {
+async fn start_with(pki: ClusterPki, dialer: Option<Arc<dyn NodeDialer>>) -> TestCluster {
     start_on(SystemClock::shared(), pki, dialer).await
 }
 
 /// For tests with paused time.
-async fn start_paused() -> Cluster {
+async fn start_paused() -> TestCluster {
     start_on(tenant_client::fake::TokioClock::shared(), ClusterPki::generate().unwrap(), None).await
 }
 
@@ -68,13 +70,13 @@ async fn start_on(
     clock: base_clock::SharedClock,
     pki: ClusterPki,
     dialer: Option<Arc<dyn NodeDialer>>,
-) -> Cluster {
+) -> TestCluster {
     let _ = tracing_subscriber::fmt()
         .with_env_filter("tenant_controllers=debug,tenant_scheduler=debug")
         .with_test_writer()
         .try_init();
-    let group = Group::in_memory(Limits::default());
-    let first = bootstrap::command(&bootstrap::Options {
+    let group = RaftGroup::in_memory(KeySpaceLimits::default());
+    let first = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -84,17 +86,17 @@ async fn start_on(
     })
     .unwrap();
     group.write(first).await.unwrap();
-    let plane = ControlPlane::start(tenant_apiserver::Config {
+    let plane = ControlPlane::start(tenant_apiserver::ControlPlaneConfig {
         tenant: TenantId::generate(),
         group,
         pki: pki.clone(),
         clock: clock.clone(),
         dialer,
-        egress: tenant_outbound::Egress::new(&tenant_outbound::EgressConfig::default()).unwrap(),
+        egress: tenant_outbound::EgressDialer::new(&tenant_outbound::EgressConfig::default()).unwrap(),
         mount: None,
         dns_names: Vec::new(),
         ip_addresses: Vec::new(),
-        tasks: Tasks::new(),
+        tasks: TaskGroup::new(),
     })
     .unwrap();
     let admin = UserInfo {
@@ -105,47 +107,47 @@ async fn start_on(
     let stop = CancellationToken::new();
     let loops = plane.clone();
     let api_for = move |component: &str| loops.client(tenant_controllers::identity(component), None);
-    let scheduler = tenant_scheduler::Config { holder: "cell-1".to_owned() };
+    let scheduler = tenant_scheduler::SchedulerOptions { holder: "cell-1".to_owned() };
     tokio::spawn(Scheduler::run(api_for("kube-scheduler"), clock.clone(), scheduler, stop.clone()));
-    let mut config = tenant_controllers::Config::new("cell-1", pki.ca_pem());
+    let mut config = tenant_controllers::ControllerManagerConfig::new("cell-1", pki.ca_pem());
     config.token_signer =
         Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok()));
-    tokio::spawn(Controllers::run(api_for, clock, config, stop.clone()));
-    Cluster { api: plane.client(admin, None), plane, stop }
+    tokio::spawn(ControllerManager::run(api_for, clock, config, stop.clone()));
+    TestCluster { api: plane.client(admin, None), plane, stop }
 }
 
-impl Cluster {
-    async fn create(&self, of: &Gvr, namespace: &str, value: Value) -> Arc<Object> {
+impl TestCluster {
+    async fn create(&self, resource: &Gvr, namespace: &str, value: Value) -> Arc<Object> {
         let options = CreateOptions {
             namespace: Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty()),
             subresource: None,
         };
-        let what = value.to_string();
-        let answer = self.api.create(of, Document::from_value(value).unwrap(), options).await;
-        answer.unwrap_or_else(|status| panic!("{status:?} for {what}"))
+        let description = value.to_string();
+        let response = self.api.create(resource, Document::from_value(value).unwrap(), options).await;
+        response.unwrap_or_else(|status| panic!("{status:?} for {description}"))
     }
-    async fn read(&self, of: &Gvr, namespace: &str, name: &str) -> Value {
+    async fn read(&self, resource: &Gvr, namespace: &str, name: &str) -> Value {
         let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
-        match self.api.get(of, namespace, name).await {
+        match self.api.get(resource, namespace, name).await {
             Ok(object) => object.to_document().unwrap().into_value(),
             Err(status) if status.is_not_found() => Value::Null,
             Err(status) => panic!("{status:?}"),
         }
     }
-    /// What a GET of `path` answers; null for an error.
+    /// Returns the JSON response to a GET of `path`, or null on error.
     async fn get(&self, path: &str) -> Value {
         self.api.get_raw(path).await.map_or(Value::Null, |json| serde_json::from_slice(&json).unwrap())
     }
-    async fn merge(&self, of: &Gvr, namespace: &str, name: &str, patch: Value) {
+    async fn merge(&self, resource: &Gvr, namespace: &str, name: &str, patch: Value) {
         let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
-        self.api.patch(of, None, namespace, name, Patch::Merge(patch)).await.unwrap();
+        self.api.patch(resource, None, namespace, name, PatchRequest::Merge(patch)).await.unwrap();
     }
-    async fn all(&self, of: &Gvr, namespace: &str) -> Vec<Value> {
+    async fn all(&self, resource: &Gvr, namespace: &str) -> Vec<Value> {
         let options = ListOptions { namespace: Some(namespace.to_owned()), ..ListOptions::default() };
-        let items = self.api.list(of, options).await.unwrap().items;
+        let items = self.api.list(resource, options).await.unwrap().items;
         items.iter().map(|object| object.to_document().unwrap().into_value()).collect()
     }
-    /// A node that is Ready, and a kubelet that runs whatever is bound to it.
+    /// Creates a Ready node and starts a simulated kubelet that runs all bound pods.
     async fn node(&self, name: &str) {
         self.create(&NODES, "", json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}))
             .await;
@@ -155,7 +157,7 @@ impl Cluster {
             "addresses": [{"type": "Hostname", "address": name}, {"type": "InternalIP", "address": "10.0.0.1"}],
             "conditions": [{"type": "Ready", "status": "True", "reason": "KubeletReady", "message": "",
                 "lastHeartbeatTime": at, "lastTransitionTime": at}]}});
-        self.api.patch(&NODES, Some("status"), None, name, Patch::Merge(status)).await.unwrap();
+        self.api.patch(&NODES, Some("status"), None, name, PatchRequest::Merge(status)).await.unwrap();
         self.create(
             &LEASES,
             "kube-node-lease",
@@ -168,21 +170,21 @@ impl Cluster {
             let mut last = 0u8;
             while !stop.is_cancelled() {
                 for pod in api.list(&PODS, ListOptions::default()).await.unwrap().items {
-                    run(&api, &pod, &mut last).await;
+                    sync_pod(&api, &pod, &mut last).await;
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
     }
-    async fn delete(&self, of: &Gvr, namespace: &str, name: &str, propagation: Propagation) {
+    async fn delete(&self, resource: &Gvr, namespace: &str, name: &str, propagation: PropagationPolicy) {
         let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
         let options = DeleteOptions { propagation: Some(propagation), ..DeleteOptions::default() };
-        self.api.delete(of, namespace, name, options).await.unwrap();
+        self.api.delete(resource, namespace, name, options).await.unwrap();
     }
 }
 
-/// One look of a kubelet at one pod.
-async fn run(api: &SharedApi, pod: &Object, last: &mut u8) {
+/// Simulates one kubelet sync of one pod.
+async fn sync_pod(api: &SharedApi, pod: &Object, last: &mut u8) {
     let namespace = pod.header.namespace.as_deref().unwrap();
     let value = pod.to_document().unwrap().into_value();
     if value["spec"]["nodeName"].is_null() {
@@ -194,7 +196,7 @@ async fn run(api: &SharedApi, pod: &Object, last: &mut u8) {
         if !over && !pod.header.finalizers.is_empty() {
             let status = json!({"status": {"phase": "Failed"}});
             let _ = api
-                .patch(&PODS, Some("status"), Some(namespace), &pod.header.name, Patch::Merge(status))
+                .patch(&PODS, Some("status"), Some(namespace), &pod.header.name, PatchRequest::Merge(status))
                 .await;
         }
         let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
@@ -213,9 +215,9 @@ async fn run(api: &SharedApi, pod: &Object, last: &mut u8) {
         json!({"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}], "startTime": at,
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": at}]})
     };
-    let patch = Patch::Strategic(json!({"status": status}));
-    let answer = api.patch(&PODS, Some("status"), Some(namespace), &pod.header.name, patch).await;
-    if let Err(status) = answer {
+    let patch = PatchRequest::Strategic(json!({"status": status}));
+    let response = api.patch(&PODS, Some("status"), Some(namespace), &pod.header.name, patch).await;
+    if let Err(status) = response {
         println!("kubelet: {status}");
     }
 }
@@ -231,7 +233,7 @@ macro_rules! until {
     };
 }
 
-// Below the macro, which they use.
+// These modules are declared after the macro because they use it.
 #[path = "real/autoscaling.rs"]
 mod autoscaling;
 #[path = "real/devices.rs"]
@@ -253,7 +255,7 @@ fn workload(kind: &str, name: &str, rest: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_comes_to_life() {
+async fn workloads_run_and_are_deleted_end_to_end() {
     let cluster = start().await;
     cluster.node("n1").await;
     until!("addresses for pods", cluster.read(&NODES, "", "n1").await["spec"]["podCIDR"] == "10.244.0.0/24");
@@ -298,7 +300,11 @@ async fn a_cluster_comes_to_life() {
     assert_eq!(web["metadata"]["generation"], 1, "the spec has not changed");
 
     let patch = json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "two"}]}}}});
-    cluster.api.patch(&DEPLOYMENTS, None, Some("default"), "web", Patch::Strategic(patch)).await.unwrap();
+    cluster
+        .api
+        .patch(&DEPLOYMENTS, None, Some("default"), "web", PatchRequest::Strategic(patch))
+        .await
+        .unwrap();
     until!("rolled out", {
         let pods = cluster.all(&PODS, "default").await;
         pods.len() == 3 && pods.iter().all(|pod| pod["spec"]["containers"][0]["image"] == "two")
@@ -327,13 +333,13 @@ async fn a_cluster_comes_to_life() {
     );
     until!("the Job has the Complete condition", {
         let conditions = cluster.read(&JOBS, "default", "sum").await["status"]["conditions"].clone();
-        conditions.as_array().is_some_and(|all| all.iter().any(|one| one["type"] == "Complete"))
+        conditions.as_array().is_some_and(|all| all.iter().any(|item| item["type"] == "Complete"))
     });
 
-    cluster.delete(&DEPLOYMENTS, "default", "web", Propagation::Background).await;
-    cluster.delete(&STATEFUL_SETS, "default", "db", Propagation::Foreground).await;
-    cluster.delete(&DAEMON_SETS, "default", "ds", Propagation::Foreground).await;
-    cluster.delete(&JOBS, "default", "sum", Propagation::Background).await;
+    cluster.delete(&DEPLOYMENTS, "default", "web", PropagationPolicy::Background).await;
+    cluster.delete(&STATEFUL_SETS, "default", "db", PropagationPolicy::Foreground).await;
+    cluster.delete(&DAEMON_SETS, "default", "ds", PropagationPolicy::Foreground).await;
+    cluster.delete(&JOBS, "default", "sum", PropagationPolicy::Background).await;
     until!("their pods are gone", cluster.all(&PODS, "default").await.is_empty());
     until!("the ReplicaSets are deleted", cluster.all(&REPLICA_SETS, "default").await.is_empty());
     until!(
@@ -352,7 +358,7 @@ async fn a_cluster_comes_to_life() {
     for reason in ["ScalingReplicaSet", "SuccessfulCreate", "Scheduled"] {
         assert!(reasons.contains(&json!(reason)), "{reason} in {reasons:?}");
     }
-    // Nothing is left to do, so nothing is written: an idle tenant must be able to doze.
+    // With no work left, nothing may be written, or the tenant could never become idle.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let revision = || cluster.plane.registry().group().space().revision();
     let before = revision();
@@ -361,7 +367,7 @@ async fn a_cluster_comes_to_life() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_goes_with_all_that_is_in_it() {
+async fn namespace_is_deleted_with_its_contents() {
     let cluster = start().await;
     cluster.node("n1").await;
     cluster
@@ -376,13 +382,13 @@ async fn a_namespace_goes_with_all_that_is_in_it() {
     value["metadata"]["namespace"] = json!("busy");
     cluster.create(&DEPLOYMENTS, "busy", value).await;
     until!("pods", cluster.all(&PODS, "busy").await.len() == 2);
-    cluster.delete(&NAMESPACES, "", "busy", Propagation::Background).await;
+    cluster.delete(&NAMESPACES, "", "busy", PropagationPolicy::Background).await;
     until!("it is gone", cluster.read(&NAMESPACES, "", "busy").await.is_null());
     assert!(cluster.all(&PODS, "busy").await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_says_how_its_pods_are_placed() {
+async fn scheduler_profiles_are_read_from_config_map() {
     let cluster = start().await;
     cluster.node("n1").await;
     let accounts = Gvr::core("serviceaccounts");
@@ -421,9 +427,9 @@ async fn a_joining_node_is_approved() {
     let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
         "metadata": {"name": "csr-1"}, "spec": {"request": BASE64.encode(pem),
             "signerName": "kubernetes.io/kube-apiserver-client-kubelet", "usages": ["digital signature", "client auth"]}});
-    let made =
+    let created =
         joining.create(&REQUESTS, Document::from_value(request).unwrap(), CreateOptions::default()).await;
-    made.unwrap_or_else(|status| panic!("{status:?}"));
+    created.unwrap_or_else(|status| panic!("{status:?}"));
     until!("approved", {
         let conditions = cluster.read(&REQUESTS, "", "csr-1").await["status"]["conditions"].clone();
         conditions[0]["type"] == "Approved"
@@ -431,10 +437,10 @@ async fn a_joining_node_is_approved() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn aggregated_objects_end_with_their_owners_and_namespaces() {
+async fn aggregated_objects_are_deleted_with_their_owners_and_namespaces() {
     let pki = ClusterPki::generate().unwrap();
-    let wardle = wardle::Wardle::start(pki.front_proxy_ca().cert_pem()).await;
-    let node = tenant_outbound::testing::OneNode::new("n1", wardle.server.address);
+    let wardle = wardle::WardleServer::start(pki.front_proxy_ca().cert_pem()).await;
+    let node = tenant_outbound::testing::FakeNodeDialer::new("n1", wardle.server.address);
     let cluster = start_with(pki, Some(node)).await;
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
     let maps = Gvr::core("configmaps");
@@ -450,7 +456,7 @@ async fn aggregated_objects_end_with_their_owners_and_namespaces() {
     let name = "v1alpha1.wardle.example.com";
     until!("it is available", available(cluster.read(&services, "", name).await, "True"));
 
-    // Owned either way round.
+    // Test ownership in both directions between built-in and aggregated objects.
     let map = |name: &str, owners: Value| {
         json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": name, "namespace": "d", "ownerReferences": owners}})
@@ -462,24 +468,24 @@ async fn aggregated_objects_end_with_their_owners_and_namespaces() {
     wardle.flunders.put("d", "gone", json!({"uid": uid}));
     let reference = json!([{"apiVersion": wardle::VERSION, "kind": "Flunder", "name": "gone", "uid": uid}]);
     cluster.create(&maps, "d", map("orphan", reference)).await;
-    cluster.delete(&maps, "d", "owner", Propagation::Background).await;
+    cluster.delete(&maps, "d", "owner", PropagationPolicy::Background).await;
     until!("the flunder is deleted with its owner", wardle.flunders.names() == ["d/gone"]);
     let flunders = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
     assert!(!cluster.read(&maps, "d", "orphan").await.is_null());
-    cluster.delete(&flunders, "d", "gone", Propagation::Background).await;
+    cluster.delete(&flunders, "d", "gone", PropagationPolicy::Background).await;
     until!("the ConfigMap is deleted with its flunder", cluster.read(&maps, "d", "orphan").await.is_null());
 
-    // A namespace waits for what is left, and for who does not say.
+    // Namespace deletion waits for remaining objects and for servers whose discovery fails.
     wardle.flunders.put("d", "held", json!({"finalizers": ["example.com/hold"]}));
     wardle.flunders.put("d", "free", json!({}));
     let condition = |namespace: Value, kind: &str| {
         let conditions = namespace["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let found = conditions.into_iter().find(|one| one["type"] == kind).unwrap_or_default();
+        let found = conditions.into_iter().find(|item| item["type"] == kind).unwrap_or_default();
         let text = |name: &str| found[name].as_str().unwrap_or_default().to_owned();
         format!("{} {}: {}", text("status"), text("reason"), text("message"))
     };
-    cluster.delete(&NAMESPACES, "", "d", Propagation::Background).await;
-    for (kind, wanted) in [
+    cluster.delete(&NAMESPACES, "", "d", PropagationPolicy::Background).await;
+    for (kind, expected) in [
         (
             "NamespaceContentRemaining",
             "True SomeResourcesRemain: Some resources are remaining: flunders.wardle.example.com has 1 resource instances",
@@ -495,16 +501,17 @@ async fn aggregated_objects_end_with_their_owners_and_namespaces() {
     ] {
         until!(
             "the condition is reported",
-            condition(cluster.read(&NAMESPACES, "", "d").await, kind) == wanted
+            condition(cluster.read(&NAMESPACES, "", "d").await, kind) == expected
         );
     }
     assert_eq!(wardle.flunders.names(), ["d/held"]);
-    let ready = |ready: bool| Patch::Merge(json!({"endpoints": wardle.endpoints(ready)["endpoints"]}));
+    let ready = |ready: bool| PatchRequest::Merge(json!({"endpoints": wardle.endpoints(ready)["endpoints"]}));
     cluster.api.patch(&SLICES, None, Some("wardle"), "api-1", ready(false)).await.unwrap();
-    let silent = "True DiscoveryFailed: Discovery failed for some groups, 1 failing: unable to retrieve the complete list of server APIs: wardle.example.com/v1alpha1: stale GroupVersion discovery: wardle.example.com/v1alpha1";
+    let discovery_failed = "True DiscoveryFailed: Discovery failed for some groups, 1 failing: unable to retrieve the complete list of server APIs: wardle.example.com/v1alpha1: stale GroupVersion discovery: wardle.example.com/v1alpha1";
     until!(
         "the discovery failure is reported",
-        condition(cluster.read(&NAMESPACES, "", "d").await, "NamespaceDeletionDiscoveryFailure") == silent
+        condition(cluster.read(&NAMESPACES, "", "d").await, "NamespaceDeletionDiscoveryFailure")
+            == discovery_failed
     );
     wardle.flunders.put("d", "held", json!({"deletionTimestamp": "2026-12-01T00:00:00Z"}));
     assert!(!cluster.read(&NAMESPACES, "", "d").await.is_null());
@@ -513,10 +520,10 @@ async fn aggregated_objects_end_with_their_owners_and_namespaces() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_that_hangs_is_named_and_holds_up_nothing_else() {
-    // The kernel takes its connections, and nobody ever reads them.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let node = tenant_outbound::testing::OneNode::new("n1", silent.local_addr().unwrap());
+async fn hanging_webhook_is_reported_and_blocks_no_other_workload() {
+    // The kernel accepts connections to this listener, but nothing reads from them.
+    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = tenant_outbound::testing::FakeNodeDialer::new("n1", hanging.local_addr().unwrap());
     let cluster = start_with(ClusterPki::generate().unwrap(), Some(node)).await;
     until!("an account", !cluster.read(&Gvr::core("serviceaccounts"), "default", "default").await.is_null());
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "hook"}, "spec": {"ports": [{"port": 443}]}});
@@ -538,13 +545,13 @@ async fn a_webhook_that_hangs_is_named_and_holds_up_nothing_else() {
             .create(&DEPLOYMENTS, "default", workload("Deployment", name, json!({"replicas": replicas})))
             .await;
     }
-    let names_it = |one: &Value| {
-        one["reason"] == "FailedCreate" && one["message"].to_string().contains("hangs.example.com")
+    let names_it = |item: &Value| {
+        item["reason"] == "FailedCreate" && item["message"].to_string().contains("hangs.example.com")
     };
     let conditions =
         async || cluster.read(&DEPLOYMENTS, "default", "held").await["status"]["conditions"].take();
     until!("the other has its pods", cluster.all(&PODS, "default").await.len() == 2);
     until!("a condition", conditions().await.as_array().is_some_and(|all| all.iter().any(names_it)));
     until!("an Event", cluster.all(&Gvr::core("events"), "default").await.iter().any(names_it));
-    assert!(silent.set_nonblocking(true).and_then(|()| silent.accept()).is_ok(), "it was called");
+    assert!(hanging.set_nonblocking(true).and_then(|()| hanging.accept()).is_ok(), "it was called");
 }

@@ -1,12 +1,12 @@
-//! What is kept while in use, rings of owners, and mirrored Endpoints, against a cluster in memory.
+//! Tests storage protection, ownership cycles and Endpoints mirroring against an in-memory cluster.
 
 mod support;
 
 use api_machinery::Gvr;
 use serde_json::{Value, json};
 use support::*;
-use tenant_client::fake::until;
-use tenant_client::{Api, DeleteOptions, Propagation};
+use tenant_client::fake::wait_until;
+use tenant_client::{ApiClient, DeleteOptions, PropagationPolicy};
 
 const CLAIMS: Gvr = Gvr::core("persistentvolumeclaims");
 const VOLUMES: Gvr = Gvr::core("persistentvolumes");
@@ -19,7 +19,7 @@ fn user(node: &str) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_in_use_stays_until_it_is_not() {
+async fn deletion_is_blocked_while_object_is_in_use() {
     let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
         "metadata": {"name": "x", "namespace": "d", "finalizers": ["kubernetes.io/pvc-protection"]},
         "spec": {"volumeAttributesClassName": "x"}});
@@ -33,8 +33,8 @@ async fn what_is_in_use_stays_until_it_is_not() {
     bound["spec"]["claimRef"] = holder["metadata"].clone();
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttributesClass",
         "metadata": {"name": "x", "finalizers": ["kubernetes.io/vac-protection"]}, "driverName": "d"});
-    // What is deleted, what is there besides, and whether it may go.
-    for (of, namespace, object, besides, goes) in [
+    // Columns: the object to delete, another existing object, and whether the deletion should complete.
+    for (resource, namespace, object, besides, is_deleted) in [
         (&CLAIMS, Some("d"), &claim, None, true),
         (&CLAIMS, Some("d"), &claim, Some((&PODS, user(""))), true),
         (&CLAIMS, Some("d"), &claim, Some((&PODS, user("n1"))), false),
@@ -46,20 +46,20 @@ async fn what_is_in_use_stays_until_it_is_not() {
         let cluster = cluster();
         cluster.namespace("d");
         cluster.api.put(&NODES, json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}}));
-        let what = format!("{of:?} beside {besides:?}");
-        if let Some((of, object)) = &besides {
-            cluster.api.put(of, object.clone());
+        let description = format!("{resource:?} beside {besides:?}");
+        if let Some((resource, object)) = &besides {
+            cluster.api.put(resource, object.clone());
         }
-        cluster.api.put(of, object.clone());
-        cluster.api.delete(of, namespace, "x", DeleteOptions::default()).await.unwrap();
+        cluster.api.put(resource, object.clone());
+        cluster.api.delete(resource, namespace, "x", DeleteOptions::default()).await.unwrap();
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
-        let left = cluster.api.read(of, namespace.unwrap_or_default(), "x");
-        assert_eq!(left.is_none(), goes, "{what}: {left:?}");
-        let Some((user_of, _)) = besides.filter(|_| !goes) else { continue };
+        let left = cluster.api.read(resource, namespace.unwrap_or_default(), "x");
+        assert_eq!(left.is_none(), is_deleted, "{description}: {left:?}");
+        let Some((user_of, _)) = besides.filter(|_| !is_deleted) else { continue };
         let name = if *user_of == PODS { "p" } else { "x" };
         cluster.api.remove(user_of, "d", name);
-        until("the unused object is deleted", || {
-            cluster.api.read(of, namespace.unwrap_or_default(), "x").is_none()
+        wait_until("the unused object is deleted", || {
+            cluster.api.read(resource, namespace.unwrap_or_default(), "x").is_none()
         })
         .await;
     }
@@ -73,7 +73,7 @@ async fn a_class_is_protected_from_the_start() {
         json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttributesClass",
             "metadata": {"name": "x"}, "driverName": "d"}),
     );
-    until("protected", || {
+    wait_until("protected", || {
         let class = cluster.api.read(&ATTRIBUTES, "", "x").unwrap_or_default();
         class["metadata"]["finalizers"] == json!(["kubernetes.io/vac-protection"])
     })
@@ -81,7 +81,7 @@ async fn a_class_is_protected_from_the_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn owners_in_a_ring_block_nobody() {
+async fn ownership_cycle_does_not_block_deletion() {
     let cluster = cluster();
     cluster.namespace("d");
     let uid = |name: &str| format!("00000000-0000-0000-0000-00000000000{name}");
@@ -94,16 +94,17 @@ async fn owners_in_a_ring_block_nobody() {
                     "controller": true, "blockOwnerDeletion": true}]}}),
         );
     }
-    let foreground = DeleteOptions { propagation: Some(Propagation::Foreground), ..DeleteOptions::default() };
+    let foreground =
+        DeleteOptions { propagation: Some(PropagationPolicy::Foreground), ..DeleteOptions::default() };
     cluster.api.delete(&CONFIG_MAPS, Some("d"), "1", foreground).await.unwrap();
-    until("all are gone", || {
+    wait_until("all are gone", || {
         ["1", "2", "3"].iter().all(|name| cluster.api.read(&CONFIG_MAPS, "d", name).is_none())
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn hand_made_endpoints_are_mirrored() {
+async fn user_managed_endpoints_are_mirrored() {
     let cluster = cluster();
     cluster.namespace("d");
     cluster.api.put(
@@ -111,15 +112,15 @@ async fn hand_made_endpoints_are_mirrored() {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "namespace": "d"},
             "spec": {"clusterIP": "10.96.0.7", "ports": [{"name": "http", "port": 80}]}}),
     );
-    let made = |ip: &str, labels: Value| {
+    let endpoints = |ip: &str, labels: Value| {
         json!({"apiVersion": "v1", "kind": "Endpoints",
             "metadata": {"name": "web", "namespace": "d", "labels": labels},
             "subsets": [{"ports": [{"port": 80, "protocol": "TCP"}], "addresses": [{"ip": ip}],
                 "notReadyAddresses": [{"ip": "fd00::1"}]}]})
     };
-    let seen = || {
+    let mirrored = || {
         let slices = cluster.api.all(&SLICES);
-        let mut seen: Vec<String> = slices
+        let mut mirrored: Vec<String> = slices
             .iter()
             .map(|slice| {
                 let endpoint = &slice["endpoints"][0];
@@ -133,17 +134,19 @@ async fn hand_made_endpoints_are_mirrored() {
                 .replace('"', "")
             })
             .collect();
-        seen.sort();
-        seen
+        mirrored.sort();
+        mirrored
     };
-    cluster.api.put(&ENDPOINTS, made("10.1.2.3", json!({})));
-    until("mirrored", || seen() == ["IPv4 10.1.2.3:80 true", "IPv6 fd00::1:80 false"]).await;
-    cluster.api.put(&ENDPOINTS, made("10.2.3.4", json!({})));
-    until("updated", || seen() == ["IPv4 10.2.3.4:80 true", "IPv6 fd00::1:80 false"]).await;
-    cluster.api.put(&ENDPOINTS, made("10.2.3.4", json!({"endpointslice.kubernetes.io/skip-mirror": "true"})));
-    until("mirroring is skipped", || seen().is_empty()).await;
-    cluster.api.put(&ENDPOINTS, made("10.2.3.4", json!({})));
-    until("again", || seen().len() == 2).await;
+    cluster.api.put(&ENDPOINTS, endpoints("10.1.2.3", json!({})));
+    wait_until("mirrored", || mirrored() == ["IPv4 10.1.2.3:80 true", "IPv6 fd00::1:80 false"]).await;
+    cluster.api.put(&ENDPOINTS, endpoints("10.2.3.4", json!({})));
+    wait_until("updated", || mirrored() == ["IPv4 10.2.3.4:80 true", "IPv6 fd00::1:80 false"]).await;
+    cluster
+        .api
+        .put(&ENDPOINTS, endpoints("10.2.3.4", json!({"endpointslice.kubernetes.io/skip-mirror": "true"})));
+    wait_until("mirroring is skipped", || mirrored().is_empty()).await;
+    cluster.api.put(&ENDPOINTS, endpoints("10.2.3.4", json!({})));
+    wait_until("again", || mirrored().len() == 2).await;
     cluster.api.remove(&ENDPOINTS, "d", "web");
-    until("gone", || seen().is_empty()).await;
+    wait_until("gone", || mirrored().is_empty()).await;
 }

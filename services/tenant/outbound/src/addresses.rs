@@ -1,16 +1,16 @@
-//! Which addresses a tenant may send this process to.
+//! Decides which addresses a tenant may make this process connect to.
 //!
-//! Two questions, by where the connection starts: [`is_public`] for what this process dials itself, and
-//! [`is_inside_cluster`] for what a node dials for it. Both look at the address that will be dialled, in its
-//! canonical form, so no notation of it (mapped, decimal, octal, a name) makes a difference.
+//! [`is_public`] applies to connections that this process opens, and [`is_inside_cluster`] to those that a
+//! node opens for it. Both check the canonical form of the address that will be dialed, so its notation
+//! (mapped, decimal, octal or a name) makes no difference.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-/// `10.0.0.0/8`, `2001:db8::/32`; a single address is a network of one.
+/// An IP network such as `10.0.0.0/8` or `2001:db8::/32`. A single address is a network of size one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
+pub struct IpNetwork {
     address: IpAddr,
     bits: u8,
 }
@@ -21,7 +21,7 @@ pub struct Network {
 )]
 pub struct NetworkError(pub String);
 
-impl Network {
+impl IpNetwork {
     pub fn contains(&self, ip: IpAddr) -> bool {
         match (self.address, ip.to_canonical()) {
             (IpAddr::V4(net), IpAddr::V4(ip)) => {
@@ -39,69 +39,70 @@ impl Network {
     }
 }
 
-impl From<IpAddr> for Network {
-    fn from(ip: IpAddr) -> Network {
+impl From<IpAddr> for IpNetwork {
+    fn from(ip: IpAddr) -> IpNetwork {
         let address = ip.to_canonical();
-        Network { address, bits: if address.is_ipv4() { 32 } else { 128 } }
+        IpNetwork { address, bits: if address.is_ipv4() { 32 } else { 128 } }
     }
 }
 
-impl FromStr for Network {
+impl FromStr for IpNetwork {
     type Err = NetworkError;
 
-    fn from_str(text: &str) -> Result<Network, NetworkError> {
+    fn from_str(text: &str) -> Result<IpNetwork, NetworkError> {
         let wrong = || NetworkError(text.to_owned());
         let (address, bits) = match text.split_once('/') {
             Some((address, bits)) => (address, Some(bits.parse::<u8>().map_err(|_| wrong())?)),
             None => (text, None),
         };
         let address: IpAddr = address.parse().map_err(|_| wrong())?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.unwrap_or(most);
-        if bits > most {
+        let max_bits = if address.is_ipv4() { 32 } else { 128 };
+        let bits = bits.unwrap_or(max_bits);
+        if bits > max_bits {
             return Err(wrong());
         }
-        Ok(Network { address, bits })
+        Ok(IpNetwork { address, bits })
     }
 }
 
-impl fmt::Display for Network {
+impl fmt::Display for IpNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.address, self.bits)
     }
 }
 
-/// An exception that the provider makes: a network, or one port of an address.
+/// A non-public target that the operator allows: a network, or one port of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Allowed {
-    pub network: Network,
+pub struct AllowedTarget {
+    pub network: IpNetwork,
     pub port: Option<u16>,
 }
 
-impl Allowed {
+impl AllowedTarget {
     pub fn covers(&self, address: SocketAddr) -> bool {
         self.network.contains(address.ip()) && self.port.is_none_or(|port| port == address.port())
     }
 }
 
-impl FromStr for Allowed {
+impl FromStr for AllowedTarget {
     type Err = NetworkError;
 
-    /// A network, or an address with a port.
-    fn from_str(text: &str) -> Result<Allowed, NetworkError> {
+    /// Parses a network, or an address with a port.
+    fn from_str(text: &str) -> Result<AllowedTarget, NetworkError> {
         if let Ok(address) = text.parse::<SocketAddr>() {
-            return Ok(Allowed { network: address.ip().into(), port: Some(address.port()) });
+            return Ok(AllowedTarget { network: address.ip().into(), port: Some(address.port()) });
         }
-        Ok(Allowed { network: text.parse()?, port: None })
+        Ok(AllowedTarget { network: text.parse()?, port: None })
     }
 }
 
-/// Whether an address is one that anybody on the internet could reach: not this machine, not its link, not a
-/// private network, and none of the ranges that embed such addresses.
+/// Returns true if an address is publicly routable. That excludes loopback, link-local and private addresses,
+/// and the ranges that embed them.
 ///
-/// For IPv6 only what is assigned as global unicast counts; everything else (unique local, link-local,
-/// NAT64, Teredo, 6to4) is either private or a way to write an IPv4 address that would be refused.
-/// Facts: the IANA special-purpose address registries.
+/// For IPv6, only global unicast addresses count. The others (unique local, link-local, NAT64, Teredo, 6to4)
+/// are either private or can encode an IPv4 address that would be rejected.
+///
+/// Source: the IANA special-purpose address registries.
 pub fn is_public(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => is_public_v4(ip),
@@ -114,7 +115,7 @@ fn is_public_v4(ip: Ipv4Addr) -> bool {
     !matches!(
         (a, b, c),
         (0 | 10 | 127, _, _)
-            | (100, 64..=127, _) // carrier-grade NAT; clouds put services there as well
+            | (100, 64..=127, _) // carrier-grade NAT, which clouds also use for internal services
             | (169, 254, _)
             | (172, 16..=31, _)
             | (192, 0, 0 | 2)
@@ -132,7 +133,7 @@ fn is_public_v6(ip: Ipv6Addr) -> bool {
     let global_unicast = a & 0xe000 == 0x2000;
     let special = matches!(
         (a, b),
-        (0x2001, 0..0x0200) // protocol assignments, Teredo among them
+        (0x2001, 0..0x0200) // protocol assignments, including Teredo
             | (0x2001, 0x0db8)
             | (0x2002, _)
             | (0x3fff, 0..0x1000)
@@ -140,9 +141,9 @@ fn is_public_v6(ip: Ipv6Addr) -> bool {
     global_unicast && !special
 }
 
-/// Whether a node may be asked to connect to it. What it reaches is the tenant's own, except for the node's
-/// loopback and link-local addresses, where agents and clouds keep their credentials: no pod lives there,
-/// whatever somebody wrote into its status.
+/// Returns true if a node may connect to `ip` for this process. A node's network belongs to the tenant, but
+/// its loopback and link-local addresses are excluded, because agents and clouds serve credentials there. No
+/// pod has such an address, regardless of its status.
 pub fn is_inside_cluster(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
@@ -165,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_internet_is_public_and_only_pods_are_inside() {
+    fn addresses_are_classified_as_public_or_in_cluster() {
         for (ip, public, inside) in [
             ("8.8.8.8", true, true),
             ("1.1.1.1", true, true),
@@ -218,8 +219,8 @@ mod tests {
     }
 
     #[test]
-    fn networks_and_exceptions_are_read() {
-        for (network, ip, wanted) in [
+    fn parses_networks_and_allowed_targets() {
+        for (network, ip, expected) in [
             ("10.0.0.0/8", "10.9.9.9", true),
             ("10.0.0.0/8", "11.0.0.1", false),
             ("10.0.0.0/8", "::ffff:10.1.1.1", true),
@@ -231,25 +232,25 @@ mod tests {
             ("2001:db8::/32", "2001:db8:1::1", true),
         ] {
             assert_eq!(
-                network.parse::<Network>().unwrap().contains(ip.parse().unwrap()),
-                wanted,
+                network.parse::<IpNetwork>().unwrap().contains(ip.parse().unwrap()),
+                expected,
                 "{network} {ip}"
             );
         }
-        for (text, address, wanted) in [
+        for (text, address, expected) in [
             ("127.0.0.1:8443", "127.0.0.1:8443", true),
             ("127.0.0.1:8443", "127.0.0.1:8444", false),
             ("127.0.0.0/8", "127.0.0.5:1", true),
             ("[::1]:443", "[::1]:443", true),
         ] {
             assert_eq!(
-                text.parse::<Allowed>().unwrap().covers(address.parse().unwrap()),
-                wanted,
+                text.parse::<AllowedTarget>().unwrap().covers(address.parse().unwrap()),
+                expected,
                 "{text} {address}"
             );
         }
         for wrong in ["", "10.0.0.0/33", "x", "10.0.0/8", "::/129", "10.0.0.0/8:443"] {
-            assert!(wrong.parse::<Allowed>().is_err(), "{wrong:?}");
+            assert!(wrong.parse::<AllowedTarget>().is_err(), "{wrong:?}");
         }
     }
 }

@@ -1,112 +1,121 @@
-//! One cluster's way out.
+//! The outbound client of one cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http::header::HOST;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
-use tenant_client::{NodeDialer, Stream};
+use tenant_client::{NodeDialer, NodeStream};
 use tokio::sync::Semaphore;
 
-use crate::destination::{Destination, Limits, OutboundError, Place};
-use crate::egress::Egress;
-use crate::endpoints::{Directory, Way, pick};
-use crate::pool::{Key, Pool, Rules, Sender};
-use crate::tls::{Configs, in_gos_words};
+use crate::destination::{CallLimits, Destination, DestinationLocation, OutboundError};
+use crate::egress::EgressDialer;
+use crate::endpoints::{DialTarget, ServiceResolver, resolve_service};
+use crate::pool::{ConnectionPool, PoolKey, RequestSender, TlsConfigRef};
+use crate::tls::{TlsConfigCache, go_tls_error};
 
-/// The only way to an address that a tenant chose.
+/// Sends requests to addresses that a tenant chose. No other code may connect to such an address.
 #[async_trait]
 pub trait Outbound: Send + Sync + 'static {
-    /// One request and its whole answer, whatever its code; a redirect is an answer like any other. The
-    /// request's target is a path ([`Destination::target`]); `Host` is set here.
+    /// Sends one HTTPS request and returns the complete response, regardless of its status code. Redirects
+    /// are returned, not followed. The request's URI must be a path ([`Destination::target`]), and the `Host`
+    /// header is set here.
+    ///
+    /// # Errors
+    /// `Refused` if the address is not allowed, `NoHost` or `NoEndpoint` if it cannot be resolved, `Timeout`
+    /// or `TooLarge` if a limit is exceeded, and otherwise a connection, TLS or HTTP error.
     async fn call(
         &self,
         to: &Destination,
         request: Request<Bytes>,
-        limits: Limits,
+        limits: CallLimits,
     ) -> Result<Response<Bytes>, OutboundError>;
 
-    /// A TLS connection, for what streams or is upgraded.
-    async fn connect(&self, to: &Destination, timeout: Duration) -> Result<Connection, OutboundError>;
+    /// Opens a TLS connection for streaming or upgraded requests. `timeout` covers only the connection setup.
+    async fn connect(&self, to: &Destination, timeout: Duration)
+    -> Result<OutboundConnection, OutboundError>;
 }
 
-/// Bytes to a destination whose certificate was checked.
-pub struct Connection {
-    pub stream: Box<dyn Stream>,
+/// A TLS connection to a destination, verified according to its [`ServerTrust`].
+pub struct OutboundConnection {
+    pub stream: Box<dyn NodeStream>,
     /// For the `Host` header.
     pub authority: String,
 }
 
-/// Calls of one cluster under way: more than its webhooks need while they answer, and few enough that one
-/// cluster whose webhooks hang holds little of the process.
-const CALLS: usize = 128;
+/// Maximum number of concurrent calls per cluster. It is more than responsive webhooks need, and low enough
+/// that hanging webhooks use few of the process's resources.
+const MAX_CONCURRENT_CALLS: usize = 128;
 
-/// See [`Outbound`].
+/// The [`Outbound`] implementation of one cluster, with its own call budget and connection pool.
 pub struct ClusterOutbound {
-    directory: Arc<dyn Directory>,
+    directory: Arc<dyn ServiceResolver>,
     dialer: Option<Arc<dyn NodeDialer>>,
-    egress: Arc<Egress>,
+    egress: Arc<EgressDialer>,
     budget: Semaphore,
-    configs: Configs,
-    pool: Arc<Pool>,
-    /// Connections end with these.
-    tasks: Tasks,
+    configs: TlsConfigCache,
+    pool: Arc<ConnectionPool>,
+    /// Runs the connections, which close when this group is stopped.
+    tasks: TaskGroup,
 }
 
-/// Where a destination is, right now.
-struct Route {
-    key: Key,
+/// The current route to a destination.
+struct OutboundRoute {
+    key: PoolKey,
     server_name: ServerName<'static>,
 }
 
 impl ClusterOutbound {
-    /// Without a `dialer` no node is connected, and only URLs can be reached.
+    /// Creates the client. Without a `dialer`, no node can be used, so only external hosts are reachable.
     pub fn new(
-        directory: Arc<dyn Directory>,
+        directory: Arc<dyn ServiceResolver>,
         dialer: Option<Arc<dyn NodeDialer>>,
-        egress: Arc<Egress>,
-        tasks: Tasks,
+        egress: Arc<EgressDialer>,
+        tasks: TaskGroup,
     ) -> Arc<ClusterOutbound> {
         Arc::new(ClusterOutbound {
             directory,
             dialer,
             egress,
-            budget: Semaphore::new(CALLS),
-            configs: Configs::default(),
+            budget: Semaphore::new(MAX_CONCURRENT_CALLS),
+            configs: TlsConfigCache::default(),
             pool: Arc::default(),
             tasks,
         })
     }
 
-    fn route(&self, to: &Destination) -> Result<Route, OutboundError> {
-        let config = self.configs.of(to)?;
-        let (name, way) = match &to.place {
-            Place::Url(url) => {
+    fn route(&self, to: &Destination) -> Result<OutboundRoute, OutboundError> {
+        let config = self.configs.get_or_build(to)?;
+        let (name, dial_target) = match &to.location {
+            DestinationLocation::Url(url) => {
                 let host = url.host().unwrap_or_default().to_owned();
-                (host.clone(), Way::Out(host, url.port_u16().unwrap_or(443)))
+                (host.clone(), DialTarget::External(host, url.port_u16().unwrap_or(443)))
             }
-            Place::Service { namespace, name, port, .. } => {
+            DestinationLocation::Service { namespace, name, port, .. } => {
                 let connected = self.dialer.as_ref().map(|dialer| dialer.connected()).unwrap_or_default();
-                let way = pick(&*self.directory, namespace, name, *port, &connected)
+                let dial_target = resolve_service(&*self.directory, namespace, name, *port, &connected)
                     .map_err(OutboundError::NoEndpoint)?;
-                (format!("{name}.{namespace}.svc"), way)
+                (format!("{name}.{namespace}.svc"), dial_target)
             }
         };
         let bare = name.trim_start_matches('[').trim_end_matches(']').to_owned();
         let server_name = ServerName::try_from(bare)
             .map_err(|_| OutboundError::Tls(format!("tls: {name:?} is not a valid server name")))?;
-        Ok(Route { key: Key { authority: to.authority(), way, tls: Rules(config) }, server_name })
+        Ok(OutboundRoute {
+            key: PoolKey { authority: to.authority(), dial_target, tls: TlsConfigRef(config) },
+            server_name,
+        })
     }
 
-    async fn open(&self, route: &Route) -> Result<Box<dyn Stream>, OutboundError> {
-        let tcp: Box<dyn Stream> = match &route.key.way {
-            Way::Through(node, address) => {
+    async fn open(&self, route: &OutboundRoute) -> Result<Box<dyn NodeStream>, OutboundError> {
+        let tcp: Box<dyn NodeStream> = match &route.key.dial_target {
+            DialTarget::ViaNode(node, address) => {
                 if !self.egress.may_reach_inside(*address) {
                     return Err(OutboundError::Refused(*address));
                 }
@@ -115,25 +124,25 @@ impl ClusterOutbound {
                 })?;
                 dialer.dial(node, *address).await.map_err(|cause| OutboundError::Connect {
                     address: *address,
-                    cause: crate::egress::in_gos_words(cause),
+                    cause: crate::egress::go_connect_error(cause),
                 })?
             }
-            Way::Out(host, port) => Box::new(self.egress.dial(host, *port).await?),
+            DialTarget::External(host, port) => Box::new(self.egress.dial(host, *port).await?),
         };
         let tls = tokio_rustls::TlsConnector::from(route.key.tls.0.clone())
             .connect(route.server_name.clone(), tcp)
             .await
-            .map_err(|cause| OutboundError::Tls(in_gos_words(&cause, &route.server_name.to_str())))?;
+            .map_err(|cause| OutboundError::Tls(go_tls_error(&cause, &route.server_name.to_str())))?;
         Ok(Box::new(tls))
     }
 
-    async fn fresh(&self, route: &Route) -> Result<Sender, OutboundError> {
+    async fn new_http_connection(&self, route: &OutboundRoute) -> Result<RequestSender, OutboundError> {
         let stream = self.open(route).await?;
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|cause| OutboundError::Http(cause.to_string()))?;
         self.tasks.spawn(async move {
-            // How it ended is told to whoever waits for the response.
+            // A connection error is reported to the caller that waits for the response.
             let _ = connection.await;
         });
         Ok(sender)
@@ -145,18 +154,18 @@ impl ClusterOutbound {
         request: Request<Bytes>,
         response_bytes: usize,
     ) -> Result<Response<Bytes>, OutboundError> {
-        let _turn = self.budget.acquire().await.map_err(|_| OutboundError::Busy)?;
+        let _permit = self.budget.acquire().await.map_err(|_| OutboundError::Busy)?;
         let route = self.route(to)?;
         let mut request = request.map(Full::new);
         let host = HeaderValue::from_str(&route.key.authority)
             .map_err(|_| OutboundError::Http(format!("{:?} is not a valid host", route.key.authority)))?;
         request.headers_mut().insert(HOST, host);
-        let mut kept = self.pool.take(&route.key);
+        let mut pooled = self.pool.take(&route.key);
         loop {
-            let reused = kept.is_some();
-            let mut sender = match kept.take() {
+            let reused = pooled.is_some();
+            let mut sender = match pooled.take() {
                 Some(sender) => sender,
-                None => self.fresh(&route).await?,
+                None => self.new_http_connection(&route).await?,
             };
             if sender.ready().await.is_err() && reused {
                 continue;
@@ -174,17 +183,18 @@ impl ClusterOutbound {
                     self.pool.put(route.key, sender, &self.tasks);
                     return Ok(Response::from_parts(parts, body.to_bytes()));
                 }
-                // The other side had closed an idle connection and has seen nothing of the request.
+                // If the server had closed the idle connection and the request was not sent, retry on a new
+                // one.
                 Err(mut failed) => match failed.take_message() {
                     Some(unsent) if reused => request = unsent,
-                    _ => return Err(OutboundError::Http(http_words(&failed.into_error()))),
+                    _ => return Err(OutboundError::Http(go_http_error(&failed.into_error()))),
                 },
             }
         }
     }
 }
 
-fn http_words(cause: &hyper::Error) -> String {
+fn go_http_error(cause: &hyper::Error) -> String {
     if cause.is_incomplete_message() || cause.is_canceled() {
         return "EOF".to_owned();
     }
@@ -200,17 +210,21 @@ impl Outbound for ClusterOutbound {
         &self,
         to: &Destination,
         request: Request<Bytes>,
-        limits: Limits,
+        limits: CallLimits,
     ) -> Result<Response<Bytes>, OutboundError> {
         let exchange = self.exchange(to, request, limits.response_bytes);
         tokio::time::timeout(limits.timeout, exchange).await.map_err(|_| OutboundError::Timeout)?
     }
 
-    async fn connect(&self, to: &Destination, timeout: Duration) -> Result<Connection, OutboundError> {
+    async fn connect(
+        &self,
+        to: &Destination,
+        timeout: Duration,
+    ) -> Result<OutboundConnection, OutboundError> {
         let open = async {
             let route = self.route(to)?;
             let stream = self.open(&route).await?;
-            Ok(Connection { stream, authority: route.key.authority })
+            Ok(OutboundConnection { stream, authority: route.key.authority })
         };
         tokio::time::timeout(timeout, open).await.map_err(|_| OutboundError::Timeout)?
     }

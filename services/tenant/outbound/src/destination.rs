@@ -1,64 +1,68 @@
-//! Where to, trusting whom, within which limits, and why it failed.
+//! Destinations, limits and errors of outbound calls.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::pki::Issued;
+use base_net::pki::CertificateAndKey;
 use base64::Engine;
 use http::Uri;
 use serde_json::Value;
 
-/// Where a call goes and how the other side proves who it is.
+/// The target of an outbound call and the way its server is authenticated.
 #[derive(Debug, Clone)]
 pub struct Destination {
-    pub place: Place,
-    pub trust: Trust,
-    /// Shown to the other side when it asks for a certificate: a front proxy's.
-    pub identity: Option<Arc<Issued>>,
+    pub location: DestinationLocation,
+    pub trust: ServerTrust,
+    /// The client certificate to present if the server requests one, such as the front proxy's.
+    pub identity: Option<Arc<CertificateAndKey>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
-    /// `https`, on the internet.
+pub enum DestinationLocation {
+    /// An `https` URL outside the cluster.
     Url(Uri),
-    /// In the cluster.
+    /// A Service in the cluster.
     Service { namespace: String, name: String, port: u16, path: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Trust {
-    /// The authorities this machine trusts.
+pub enum ServerTrust {
+    /// Trust the machine's root CAs.
     System,
-    /// PEM; these and no others.
+    /// Trust only the CAs in this PEM bundle.
     Ca(Arc<str>),
-    /// Whoever answers. Only where upstream has a setting for it (`insecureSkipTLSVerify`).
-    Anyone,
+    /// Skip verification. Use it only where upstream has a setting for that (`insecureSkipTLSVerify`).
+    Insecure,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DestinationError {
     #[error("webhook configuration must have either service or URL")]
-    Nowhere,
+    MissingTarget,
     #[error("Unparsable URL: {0}")]
     Url(String),
     #[error("unable to load root certificates: unable to parse bytes as PEM block")]
     Ca,
 }
 
-/// What a Service's port is where nobody said.
+/// The port of a Service reference that specifies none.
 const DEFAULT_PORT: u16 = 443;
 
 impl Destination {
-    /// From a `clientConfig` as admission webhooks and conversions of custom resources have it: `url` or
-    /// `service`, and `caBundle` in base64.
+    /// Parses the `clientConfig` of an admission or conversion webhook: `url` or `service`, and an optional
+    /// base64 `caBundle`. Without a bundle, the system's root CAs are trusted.
+    ///
+    /// # Errors
+    /// Fails if neither target is set, if the URL is not `https` or contains credentials, or if the bundle
+    /// cannot be decoded.
     pub fn from_client_config(config: &Value) -> Result<Destination, DestinationError> {
         let text = |pointer: &str| config.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-        let place = if config.get("service").is_some_and(Value::is_object) {
+        let location = if config.get("service").is_some_and(Value::is_object) {
             let port = config.pointer("/service/port").and_then(Value::as_u64);
             let path = text("/service/path");
-            Place::Service {
+            DestinationLocation::Service {
                 namespace: text("/service/namespace").to_owned(),
                 name: text("/service/name").to_owned(),
                 port: port
@@ -70,40 +74,43 @@ impl Destination {
         } else {
             let url = text("/url");
             if url.is_empty() {
-                return Err(DestinationError::Nowhere);
+                return Err(DestinationError::MissingTarget);
             }
-            Place::Url(parse_url(url)?)
+            DestinationLocation::Url(parse_url(url)?)
         };
         let trust = match text("/caBundle") {
-            "" => Trust::System,
+            "" => ServerTrust::System,
             encoded => {
                 let pem = base64::engine::general_purpose::STANDARD
                     .decode(encoded)
                     .ok()
                     .and_then(|bytes| String::from_utf8(bytes).ok())
                     .ok_or(DestinationError::Ca)?;
-                Trust::Ca(pem.into())
+                ServerTrust::Ca(pem.into())
             }
         };
-        Ok(Destination { place, trust, identity: None })
+        Ok(Destination { location, trust, identity: None })
     }
 
-    /// `https://web.default.svc:443`: what errors call it, and what its certificate must name.
+    /// Returns the base URL, such as `https://web.default.svc:443`. Errors show it, and the server's
+    /// certificate must name its host.
     pub fn base(&self) -> String {
-        match &self.place {
-            Place::Url(url) => {
+        match &self.location {
+            DestinationLocation::Url(url) => {
                 let port = url.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
                 format!("https://{}{port}", url.host().unwrap_or_default())
             }
-            Place::Service { namespace, name, port, .. } => format!("https://{name}.{namespace}.svc:{port}"),
+            DestinationLocation::Service { namespace, name, port, .. } => {
+                format!("https://{name}.{namespace}.svc:{port}")
+            }
         }
     }
 
-    /// Path and query of a request.
+    /// Returns the path and query for a request to this destination.
     pub fn target(&self, query: &str) -> String {
-        let path = match &self.place {
-            Place::Url(url) => url.path(),
-            Place::Service { path, .. } => path,
+        let path = match &self.location {
+            DestinationLocation::Url(url) => url.path(),
+            DestinationLocation::Service { path, .. } => path,
         };
         let path = if path.is_empty() { "/" } else { path };
         if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
@@ -119,7 +126,8 @@ fn parse_url(text: &str) -> Result<Uri, DestinationError> {
     let wrong = || DestinationError::Url(text.to_owned());
     let uri: Uri = text.parse().map_err(|_| wrong())?;
     let authority = uri.authority().ok_or_else(wrong)?;
-    // Credentials in a URL would be sent to nobody, but read by whoever may read the configuration.
+    // Reject credentials in a URL. They would never be sent, but anyone who can read the configuration would
+    // see them.
     if uri.scheme_str() != Some("https") || authority.host().is_empty() || authority.as_str().contains('@') {
         return Err(wrong());
     }
@@ -127,19 +135,20 @@ fn parse_url(text: &str) -> Result<Uri, DestinationError> {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// For everything: waiting for the cluster's budget, resolving, connecting, TLS, the answer's last byte.
+pub struct CallLimits {
+    /// Total timeout, covering the wait for the cluster's budget, DNS, connecting, TLS and the whole
+    /// response.
     pub timeout: Duration,
     pub response_bytes: usize,
 }
 
-/// Why there is no answer. Texts are those of Go's HTTP client where it has one, since that is what people
-/// search for.
+/// The reason why a call got no response. The messages match those of Go's HTTP client where possible,
+/// because users search for them.
 #[derive(Debug, thiserror::Error)]
 pub enum OutboundError {
     #[error("dial tcp {0}: address not allowed")]
     Refused(SocketAddr),
-    /// Does not say whether the name exists: the provider's own names would be read off it.
+    /// Does not reveal whether the name exists, which would leak the operator's internal names.
     #[error("dial tcp: lookup {0}: no such host")]
     NoHost(String),
     #[error("{0}")]
@@ -161,7 +170,7 @@ pub enum OutboundError {
 }
 
 impl OutboundError {
-    /// Whether the other side kept us waiting, rather than saying no.
+    /// Returns true if the call timed out instead of being rejected.
     pub fn is_timeout(&self) -> bool {
         matches!(self, OutboundError::Timeout)
     }
@@ -174,8 +183,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_config_is_a_destination() {
-        for (config, wanted) in [
+    fn parses_client_config() {
+        for (config, expected) in [
             (
                 json!({"url": "https://hooks.example.com/a/b"}),
                 Ok(("https://hooks.example.com", "/a/b?timeout=10s")),
@@ -204,9 +213,9 @@ mod tests {
             let got = Destination::from_client_config(&config)
                 .map(|to| (to.base(), to.target("timeout=10s")))
                 .map_err(|cause| cause.to_string());
-            let wanted =
-                wanted.map(|(base, target)| (base.to_owned(), target.to_owned())).map_err(str::to_owned);
-            assert_eq!(got, wanted, "{config}");
+            let expected =
+                expected.map(|(base, target)| (base.to_owned(), target.to_owned())).map_err(str::to_owned);
+            assert_eq!(got, expected, "{config}");
         }
     }
 }

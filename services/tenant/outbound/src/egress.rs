@@ -1,4 +1,5 @@
-//! Out to the internet: a name resolved once, every address checked, the checked address dialled.
+//! Dials external hosts. A name is resolved once, every address is checked, and only a checked address is
+//! dialed.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -10,25 +11,25 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-use crate::addresses::{Allowed, Network, NetworkError, is_public};
+use crate::addresses::{AllowedTarget, IpNetwork, NetworkError, is_public};
 use crate::destination::OutboundError;
 
-/// What a provider says about its own network.
+/// The operator's rules for the addresses that tenants may reach.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EgressConfig {
-    /// Exceptions that tenants may reach although they are not public: `10.1.2.0/24`, `127.0.0.1:8443`.
+    /// Non-public networks or addresses that tenants may reach, such as `10.1.2.0/24` or `127.0.0.1:8443`.
     pub allow: Vec<String>,
-    /// Public addresses that are the provider's and that tenants may not reach from here.
+    /// The operator's own networks, which tenants may not reach even if they are public.
     pub refuse: Vec<String>,
-    /// What no exception lets a tenant reach: where the fleet itself listens. As IP:PORT; an unspecified IP is
-    /// every address of this machine.
+    /// The fleet's own listen addresses as IP:PORT, which tenants may never reach, even through `allow`. An
+    /// unspecified IP means every address of this machine.
     pub never: Vec<SocketAddr>,
 }
 
-/// Answers a name with addresses. A trait, so that a test can let the answer change.
+/// Resolves a host name to addresses. It is a trait so that tests can control the results.
 #[async_trait]
-pub trait Resolve: Send + Sync + 'static {
+pub trait HostResolver: Send + Sync + 'static {
     async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>>;
 }
 
@@ -37,64 +38,67 @@ pub trait Resolve: Send + Sync + 'static {
 pub struct SystemResolver;
 
 #[async_trait]
-impl Resolve for SystemResolver {
+impl HostResolver for SystemResolver {
     async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
-        // Absolute: the machine's search list would turn a tenant's short name into one of the provider's.
+        // Use an absolute name, or the machine's search list could expand a tenant's short name to one of the
+        // operator's.
         let absolute = if host.ends_with('.') { host.to_owned() } else { format!("{host}.") };
         Ok(tokio::net::lookup_host((absolute, 0)).await?.map(|address| address.ip()).collect())
     }
 }
 
-/// Lookups at a time, of all clusters: each blocks one of the runtime's threads, and a name server that does
-/// not answer must not take all of them.
-const LOOKUPS: usize = 32;
-/// Of a name's addresses, how many are tried.
-const TRIED: usize = 4;
+/// Maximum number of concurrent DNS lookups for all clusters. Each blocks a runtime thread, and an
+/// unresponsive name server must not use them all.
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
+/// Maximum number of a name's addresses that are tried.
+const MAX_DIAL_ATTEMPTS: usize = 4;
 
-/// The process's egress dialer. One for all clusters.
-pub struct Egress {
-    allow: Vec<Allowed>,
-    refuse: RwLock<Vec<Network>>,
+/// Connects to external hosts for tenants and enforces the [`EgressConfig`]. All clusters of a process share
+/// one dialer.
+pub struct EgressDialer {
+    allow: Vec<AllowedTarget>,
+    refuse: RwLock<Vec<IpNetwork>>,
     never: Vec<SocketAddr>,
-    resolver: Arc<dyn Resolve>,
+    resolver: Arc<dyn HostResolver>,
     lookups: Arc<Semaphore>,
 }
 
-impl Egress {
-    pub fn new(config: &EgressConfig) -> Result<Arc<Egress>, NetworkError> {
-        Egress::with_resolver(config, Arc::new(SystemResolver))
+impl EgressDialer {
+    pub fn new(config: &EgressConfig) -> Result<Arc<EgressDialer>, NetworkError> {
+        EgressDialer::with_resolver(config, Arc::new(SystemResolver))
     }
 
     pub fn with_resolver(
         config: &EgressConfig,
-        resolver: Arc<dyn Resolve>,
-    ) -> Result<Arc<Egress>, NetworkError> {
+        resolver: Arc<dyn HostResolver>,
+    ) -> Result<Arc<EgressDialer>, NetworkError> {
         let allow = config.allow.iter().map(|one| one.parse()).collect::<Result<_, _>>()?;
         let refuse = config.refuse.iter().map(|one| one.parse()).collect::<Result<_, _>>()?;
-        Ok(Arc::new(Egress {
+        Ok(Arc::new(EgressDialer {
             allow,
             refuse: RwLock::new(refuse),
             never: config.never.clone(),
             resolver,
-            lookups: Arc::new(Semaphore::new(LOOKUPS)),
+            lookups: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
         }))
     }
 
-    /// One more address of the provider's: the manager, another cell.
+    /// Blocks another address of the operator, such as that of the manager or another cell.
     pub fn refuse(&self, ip: IpAddr) {
-        let network = Network::from(ip);
+        let network = IpNetwork::from(ip);
         let mut refuse = self.refuse.write();
         if !refuse.contains(&network) {
             refuse.push(network);
         }
     }
 
-    /// Whether an address belongs to the provider, by configuration or because it is this machine's.
-    pub fn is_providers(&self, ip: IpAddr) -> bool {
+    /// Returns true if an address belongs to the operator, either by configuration or because it is local to
+    /// this machine.
+    pub fn is_operator_address(&self, ip: IpAddr) -> bool {
         self.refuse.read().iter().any(|network| network.contains(ip)) || is_this_machine(ip)
     }
 
-    fn is_the_fleets(&self, address: SocketAddr) -> bool {
+    fn is_fleet_listener(&self, address: SocketAddr) -> bool {
         let (ip, port) = (address.ip().to_canonical(), address.port());
         self.never.iter().any(|one| {
             let here = || one.ip().is_unspecified() && is_this_machine(ip);
@@ -102,20 +106,20 @@ impl Egress {
         })
     }
 
-    /// Whether this process may connect there for a tenant.
+    /// Returns true if this process may connect to `address` for a tenant.
     pub fn may_reach(&self, address: SocketAddr) -> bool {
-        if self.is_the_fleets(address) {
+        if self.is_fleet_listener(address) {
             return false;
         }
         if self.allow.iter().any(|one| one.covers(address)) {
             return true;
         }
-        is_public(address.ip()) && !self.is_providers(address.ip())
+        is_public(address.ip()) && !self.is_operator_address(address.ip())
     }
 
-    /// Whether a node may be asked to connect there.
+    /// Returns true if a node may connect to `address` for this process.
     pub fn may_reach_inside(&self, address: SocketAddr) -> bool {
-        if self.is_the_fleets(address) {
+        if self.is_fleet_listener(address) {
             return false;
         }
         if self.allow.iter().any(|one| one.covers(address)) {
@@ -125,7 +129,12 @@ impl Egress {
             && !self.refuse.read().iter().any(|network| network.contains(address.ip()))
     }
 
-    /// Connects to `host` (a name or an address, in brackets if IPv6). Gives up when it is dropped.
+    /// Connects to `host`, which is a name or an address (in brackets if IPv6). It has no timeout, so drop
+    /// the future to cancel it.
+    ///
+    /// # Errors
+    /// `Refused` for a literal address that is not allowed, `NoHost` for a name without allowed addresses,
+    /// and `Connect` if all attempts fail.
     pub async fn dial(&self, host: &str, port: u16) -> Result<TcpStream, OutboundError> {
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let candidates = match bare.parse::<IpAddr>() {
@@ -136,31 +145,33 @@ impl Egress {
                 }
                 vec![address]
             }
-            Err(_) => self.resolved(bare, port).await?,
+            Err(_) => self.resolve_allowed(bare, port).await?,
         };
         let mut last = OutboundError::NoHost(bare.to_owned());
-        for address in candidates.into_iter().take(TRIED) {
+        for address in candidates.into_iter().take(MAX_DIAL_ATTEMPTS) {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
                     let _ = stream.set_nodelay(true);
                     return Ok(stream);
                 }
-                Err(cause) => last = OutboundError::Connect { address, cause: in_gos_words(cause) },
+                Err(cause) => last = OutboundError::Connect { address, cause: go_connect_error(cause) },
             }
         }
         Err(last)
     }
 
-    /// What may be dialled of what the name resolves to, now. Nobody asks again before it is.
-    async fn resolved(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, OutboundError> {
+    /// Resolves `host` and returns the allowed addresses. They are dialed without a second lookup, which
+    /// prevents DNS rebinding.
+    async fn resolve_allowed(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, OutboundError> {
         let no_host = || OutboundError::NoHost(host.to_owned());
         let permit = self.lookups.clone().acquire_owned().await.map_err(|_| no_host())?;
         let (resolver, name) = (self.resolver.clone(), host.to_owned());
-        // In a task of its own: a caller that gives up leaves its lookup's thread behind, and the permit with it.
+        // Use a separate task, so that the permit is held until the lookup's thread finishes, even if the
+        // caller is canceled.
         let lookup = tokio::spawn(async move {
-            let answer = resolver.resolve(&name).await;
+            let result = resolver.resolve(&name).await;
             drop(permit);
-            answer
+            result
         });
         let found = lookup.await.map_err(|_| no_host())?.map_err(|_| no_host())?;
         let addresses: Vec<SocketAddr> = found
@@ -172,14 +183,15 @@ impl Egress {
     }
 }
 
-/// One of this machine's own addresses can be bound; nobody else's can.
+/// Returns true if `ip` is local. Only local addresses can be bound.
 fn is_this_machine(ip: IpAddr) -> bool {
     UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok()
 }
 
-/// `connect: connection refused`, without the operating system's number.
-pub(crate) fn in_gos_words(cause: io::Error) -> io::Error {
-    let words = match cause.kind() {
+/// Rewrites a connection error in Go's wording, such as `connect: connection refused`, without the OS error
+/// number.
+pub(crate) fn go_connect_error(cause: io::Error) -> io::Error {
+    let message = match cause.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused",
         io::ErrorKind::HostUnreachable => "connect: no route to host",
         io::ErrorKind::NetworkUnreachable => "connect: network is unreachable",
@@ -187,7 +199,7 @@ pub(crate) fn in_gos_words(cause: io::Error) -> io::Error {
         io::ErrorKind::ConnectionReset => "connection reset by peer",
         _ => return cause,
     };
-    io::Error::new(cause.kind(), words)
+    io::Error::new(cause.kind(), message)
 }
 
 #[cfg(test)]
@@ -199,19 +211,19 @@ mod tests {
 
     use super::*;
 
-    /// Answers in turn, and the last one for ever.
-    struct Script(Mutex<VecDeque<Vec<IpAddr>>>, Mutex<usize>);
+    /// Returns the given results in order, and then repeats the last one.
+    struct ScriptedResolver(Mutex<VecDeque<Vec<IpAddr>>>, Mutex<usize>);
 
-    impl Script {
-        fn new(answers: &[&[&str]]) -> Arc<Script> {
+    impl ScriptedResolver {
+        fn new(answers: &[&[&str]]) -> Arc<ScriptedResolver> {
             let answers =
                 answers.iter().map(|one| one.iter().map(|ip| ip.parse().unwrap()).collect()).collect();
-            Arc::new(Script(Mutex::new(answers), Mutex::new(0)))
+            Arc::new(ScriptedResolver(Mutex::new(answers), Mutex::new(0)))
         }
     }
 
     #[async_trait]
-    impl Resolve for Script {
+    impl HostResolver for ScriptedResolver {
         async fn resolve(&self, _host: &str) -> io::Result<Vec<IpAddr>> {
             *self.1.lock() += 1;
             let mut answers = self.0.lock();
@@ -227,43 +239,45 @@ mod tests {
 
     #[tokio::test]
     async fn a_literal_address_is_refused_in_every_notation() {
-        let egress = Egress::with_resolver(&config(&[], &["198.41.0.4"]), Script::new(&[])).unwrap();
-        for (host, wanted) in [
+        let egress =
+            EgressDialer::with_resolver(&config(&[], &["198.41.0.4"]), ScriptedResolver::new(&[])).unwrap();
+        for (host, expected) in [
             ("127.0.0.1", "dial tcp 127.0.0.1:443: address not allowed"),
             ("169.254.169.254", "dial tcp 169.254.169.254:443: address not allowed"),
             ("[::1]", "dial tcp [::1]:443: address not allowed"),
             ("[::ffff:127.0.0.1]", "dial tcp 127.0.0.1:443: address not allowed"),
             ("[::ffff:a9fe:a9fe]", "dial tcp 169.254.169.254:443: address not allowed"),
-            // A cell or the manager, on a public address of the provider's.
+            // A cell or the manager, on one of the operator's public addresses.
             ("198.41.0.4", "dial tcp 198.41.0.4:443: address not allowed"),
-            // Not addresses to us, so names; whatever a resolver makes of them is checked like any answer.
+            // These are treated as names, and the resolver's results are checked like any others.
             ("2130706433", "dial tcp: lookup 2130706433: no such host"),
             ("0x7f000001", "dial tcp: lookup 0x7f000001: no such host"),
             ("0177.0.0.1", "dial tcp: lookup 0177.0.0.1: no such host"),
             ("127.1", "dial tcp: lookup 127.1: no such host"),
             ("localhost", "dial tcp: lookup localhost: no such host"),
         ] {
-            assert_eq!(egress.dial(host, 443).await.unwrap_err().to_string(), wanted, "{host}");
+            assert_eq!(egress.dial(host, 443).await.unwrap_err().to_string(), expected, "{host}");
         }
     }
 
     #[tokio::test]
-    async fn a_resolver_that_reads_odd_notations_changes_nothing() {
+    async fn resolved_addresses_are_checked_for_unusual_notations() {
         for ip in ["127.0.0.1", "10.0.0.1", "169.254.169.254", "::1", "::ffff:127.0.0.1", "64:ff9b::7f00:1"] {
-            let egress = Egress::with_resolver(&config(&[], &[]), Script::new(&[&[ip]])).unwrap();
+            let egress =
+                EgressDialer::with_resolver(&config(&[], &[]), ScriptedResolver::new(&[&[ip]])).unwrap();
             let got = egress.dial("0177.0.0.1", 443).await.unwrap_err().to_string();
             assert_eq!(got, "dial tcp: lookup 0177.0.0.1: no such host", "{ip}");
         }
     }
 
     #[tokio::test]
-    async fn an_answer_is_asked_for_once_and_what_was_checked_is_dialled() {
+    async fn name_is_resolved_once_per_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let allowed = format!("127.0.0.1:{port}");
-        // First an address that may be reached, then one that may not: a second question would meet it.
-        let script = Script::new(&[&["127.0.0.1"], &["127.0.0.2"]]);
-        let egress = Egress::with_resolver(&config(&[&allowed], &[]), script.clone()).unwrap();
+        // The first result is allowed and the second is not, so a second lookup would fail.
+        let script = ScriptedResolver::new(&[&["127.0.0.1"], &["127.0.0.2"]]);
+        let egress = EgressDialer::with_resolver(&config(&[&allowed], &[]), script.clone()).unwrap();
         let stream = egress.dial("rebinding.example.com", port).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
         assert_eq!(*script.1.lock(), 1, "one lookup per connection");
@@ -272,21 +286,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_several_addresses_only_those_that_may_be_reached_are_dialled() {
+    async fn only_allowed_addresses_of_a_name_are_dialed() {
         let listener = TcpListener::bind("127.0.0.3:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let allowed = format!("127.0.0.3:{port}");
-        let script = Script::new(&[&["169.254.169.254", "127.0.0.1", "127.0.0.3"]]);
-        let egress = Egress::with_resolver(&config(&[&allowed], &[]), script).unwrap();
+        let script = ScriptedResolver::new(&[&["169.254.169.254", "127.0.0.1", "127.0.0.3"]]);
+        let egress = EgressDialer::with_resolver(&config(&[&allowed], &[]), script).unwrap();
         let stream = egress.dial("mixed.example.com", port).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
     }
 
     #[test]
-    fn where_the_fleet_listens_no_exception_leads() {
+    fn fleet_listeners_are_refused_despite_allow_rules() {
         let never = ["127.0.0.1:8443", "0.0.0.0:9443"].map(|one| one.parse().unwrap()).to_vec();
         let egress =
-            Egress::new(&EgressConfig { never, ..config(&["127.0.0.0/8", "10.0.0.0/8"], &[]) }).unwrap();
+            EgressDialer::new(&EgressConfig { never, ..config(&["127.0.0.0/8", "10.0.0.0/8"], &[]) })
+                .unwrap();
         for (address, allowed) in [
             ("127.0.0.1:8443", false),
             ("[::ffff:127.0.0.1]:8443", false),
@@ -302,8 +317,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_providers_is_refused_even_if_public() {
-        let egress = Egress::new(&config(&["10.1.0.0/16"], &["8.8.8.0/24"])).unwrap();
+    fn operator_addresses_are_refused_even_if_public() {
+        let egress = EgressDialer::new(&config(&["10.1.0.0/16"], &["8.8.8.0/24"])).unwrap();
         egress.refuse("9.9.9.9".parse().unwrap());
         for (address, out, inside) in [
             ("8.8.4.4:443", true, true),

@@ -1,48 +1,49 @@
-//! Which address stands behind a Service.
+//! Resolves a Service to one of its endpoints.
 
 use std::net::{IpAddr, SocketAddr};
 
 use api_machinery::Document;
 use serde_json::Value;
 
-/// The Services of one cluster, as they are now.
-pub trait Directory: Send + Sync + 'static {
+/// Looks up the current Services and EndpointSlices of one cluster.
+pub trait ServiceResolver: Send + Sync + 'static {
     fn service(&self, namespace: &str, name: &str) -> Option<Document>;
     /// The EndpointSlices of a Service.
     fn endpoint_slices(&self, namespace: &str, service: &str) -> Vec<Document>;
 }
 
-/// A ready endpoint and the node that runs it, if somebody said.
+/// A ready endpoint, with the node that runs it if that is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint {
+pub struct ReadyEndpoint {
     pub address: SocketAddr,
     pub node: Option<String>,
 }
 
-/// The name of the Service's port that is meant, by name or number; an unnamed port's is "". `None` when there
-/// is no such port.
-pub fn port_name(service: &Document, asked: &str) -> Option<String> {
+/// Finds a Service port by name or number and returns its name, which is empty for an unnamed port. Returns
+/// `None` if there is no such port.
+pub fn port_name(service: &Document, requested: &str) -> Option<String> {
     let ports = service.get_array("spec.ports");
     let name = |port: &Value| port.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
-    if asked.is_empty() {
+    if requested.is_empty() {
         return match ports {
             [] => Some(String::new()),
             [only] => Some(name(only)),
-            // Several and none named: upstream takes the unnamed one, which cannot be among several.
+            // Upstream would use the unnamed port, but a Service with several ports has none.
             _ => None,
         };
     }
-    let number = asked.parse::<u64>().ok();
+    let number = requested.parse::<u64>().ok();
     ports
         .iter()
         .find(|port| {
-            name(port) == asked || (number.is_some() && port.get("port").and_then(Value::as_u64) == number)
+            name(port) == requested
+                || (number.is_some() && port.get("port").and_then(Value::as_u64) == number)
         })
         .map(name)
 }
 
-/// Of one EndpointSlice.
-pub fn ready_endpoints(slice: &Document, port_name: &str) -> Vec<Endpoint> {
+/// Returns the ready endpoints of one EndpointSlice for the named port.
+pub fn ready_endpoints(slice: &Document, port_name: &str) -> Vec<ReadyEndpoint> {
     let port = slice
         .get_array("ports")
         .iter()
@@ -59,51 +60,53 @@ pub fn ready_endpoints(slice: &Document, port_name: &str) -> Vec<Endpoint> {
                 endpoint.get("addresses").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
             addresses.iter().filter_map(move |address| {
                 let ip = address.as_str()?.parse::<IpAddr>().ok()?;
-                Some(Endpoint { address: SocketAddr::new(ip, port), node: node.clone() })
+                Some(ReadyEndpoint { address: SocketAddr::new(ip, port), node: node.clone() })
             })
         })
         .collect()
 }
 
-/// How a destination is reached, right now.
+/// The network path to a destination.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Way {
+pub(crate) enum DialTarget {
     /// An address inside the cluster, through this node.
-    Through(String, SocketAddr),
+    ViaNode(String, SocketAddr),
     /// A host on the internet.
-    Out(String, u16),
+    External(String, u16),
 }
 
-/// Where a Service leads: to one of its endpoints by chance, on a node that is connected if there is one; or to
-/// the name it stands for. Errors are upstream's words.
-pub(crate) fn pick(
-    directory: &dyn Directory,
+/// Resolves a Service to a random ready endpoint, preferring connected nodes, or to its external name. The
+/// error messages are upstream's.
+pub(crate) fn resolve_service(
+    directory: &dyn ServiceResolver,
     namespace: &str,
     name: &str,
     port: u16,
     connected: &[String],
-) -> Result<Way, String> {
+) -> Result<DialTarget, String> {
     let service = directory.service(namespace, name).ok_or_else(|| format!("service {name:?} not found"))?;
     match service.get_str("spec.type").unwrap_or("ClusterIP") {
         "ClusterIP" | "NodePort" | "LoadBalancer" => {}
         "ExternalName" => {
             let host = service.get_str("spec.externalName").unwrap_or_default();
-            return Ok(Way::Out(host.to_owned(), port));
+            return Ok(DialTarget::External(host.to_owned(), port));
         }
         kind => return Err(format!("unsupported service type {kind:?}")),
     }
     let port_name = port_name(&service, &port.to_string())
         .ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
     let slices = directory.endpoint_slices(namespace, name);
-    let mut endpoints: Vec<Endpoint> =
+    let mut endpoints: Vec<ReadyEndpoint> =
         slices.iter().flat_map(|slice| ready_endpoints(slice, &port_name)).collect();
-    let reachable = |endpoint: &Endpoint| endpoint.node.as_ref().is_none_or(|node| connected.contains(node));
+    let reachable =
+        |endpoint: &ReadyEndpoint| endpoint.node.as_ref().is_none_or(|node| connected.contains(node));
     if endpoints.iter().any(reachable) {
         endpoints.retain(reachable);
     }
-    // A pod behind a dual-stack Service need not listen in the second family: upstream dials `clusterIP`.
+    // Prefer the primary family, as upstream does by dialing `clusterIP`. A pod behind a dual-stack Service
+    // may not listen on the second.
     let ipv6_first = service.get_array("spec.ipFamilies").first().is_some_and(|family| family == "IPv6");
-    let is_primary = |endpoint: &Endpoint| endpoint.address.is_ipv6() == ipv6_first;
+    let is_primary = |endpoint: &ReadyEndpoint| endpoint.address.is_ipv6() == ipv6_first;
     if endpoints.iter().any(is_primary) {
         endpoints.retain(is_primary);
     }
@@ -111,9 +114,9 @@ pub(crate) fn pick(
         return Err(format!("no endpoints available for service {name:?}"));
     }
     let chosen = endpoints.swap_remove(rand::random_range(0..endpoints.len()));
-    // Endpoints that somebody wrote by hand name no node: any that is connected may try.
+    // Manually created endpoints have no node, so any connected node is used.
     let node = chosen.node.or_else(|| connected.first().cloned());
-    node.map(|node| Way::Through(node, chosen.address))
+    node.map(|node| DialTarget::ViaNode(node, chosen.address))
         .ok_or_else(|| format!("dial tcp {}: no node is connected", chosen.address))
 }
 
@@ -123,9 +126,9 @@ mod tests {
 
     use super::*;
 
-    struct One(Value, Vec<Value>);
+    struct FakeDirectory(Value, Vec<Value>);
 
-    impl Directory for One {
+    impl ServiceResolver for FakeDirectory {
         fn service(&self, _namespace: &str, name: &str) -> Option<Document> {
             (name == "web").then(|| Document::from_value(self.0.clone())).flatten()
         }
@@ -156,22 +159,22 @@ mod tests {
 
         let service =
             Document::from_value(json!({"spec": {"ports": [{"name": "http", "port": 80}]}})).unwrap();
-        for (asked, wanted) in
+        for (requested, expected) in
             [("", Some("http")), ("80", Some("http")), ("http", Some("http")), ("81", None)]
         {
-            assert_eq!(port_name(&service, asked).as_deref(), wanted, "{asked:?}");
+            assert_eq!(port_name(&service, requested).as_deref(), expected, "{requested:?}");
         }
     }
 
     #[test]
-    fn a_service_is_one_of_its_ready_endpoints() {
+    fn service_resolves_to_a_ready_endpoint() {
         let service = |kind: &str| json!({"spec": {"type": kind, "ports": [{"port": 443}], "externalName": "a.example.com"}});
         let slice = |endpoints: Value| json!({"ports": [{"name": "", "port": 8443}], "endpoints": endpoints});
         let at = |ip: &str, node: &str| json!({"addresses": [ip], "nodeName": node});
         let by_hand = json!([{"addresses": ["10.9.9.9"]}]);
-        for (kind, endpoints, connected, name, port, wanted) in [
+        for (kind, endpoints, connected, name, port, expected) in [
             ("ClusterIP", json!([at("10.244.0.5", "n1")]), &["n1"][..], "web", 443, Ok("10.244.0.5:8443 n1")),
-            // The one whose node is connected.
+            // An endpoint on a connected node is preferred.
             (
                 "NodePort",
                 json!([at("10.1.1.1", "n2"), at("10.1.1.2", "n1")]),
@@ -180,7 +183,7 @@ mod tests {
                 443,
                 Ok("10.1.1.2:8443 n1"),
             ),
-            // The one of the primary family.
+            // An endpoint of the primary family is preferred.
             (
                 "ClusterIP",
                 json!([vec![at("fd00::1", "n1"); 50], vec![at("10.1.1.2", "n1")]].concat()),
@@ -189,7 +192,7 @@ mod tests {
                 443,
                 Ok("10.1.1.2:8443 n1"),
             ),
-            // None is: the dialer's own words say so.
+            // If no endpoint's node is connected, the dialer reports the error later.
             ("ClusterIP", json!([at("10.1.1.1", "n2")]), &["n1"], "web", 443, Ok("10.1.1.1:8443 n2")),
             ("LoadBalancer", by_hand.clone(), &["n1"], "web", 443, Ok("10.9.9.9:8443 n1")),
             ("ClusterIP", by_hand, &[], "web", 443, Err("dial tcp 10.9.9.9:8443: no node is connected")),
@@ -205,13 +208,13 @@ mod tests {
             ("ExternalName", json!([]), &["n1"], "web", 443, Ok("a.example.com:443")),
             ("ClusterIP", json!([]), &["n1"], "wob", 443, Err("service \"wob\" not found")),
         ] {
-            let directory = One(service(kind), vec![slice(endpoints.clone())]);
+            let directory = FakeDirectory(service(kind), vec![slice(endpoints.clone())]);
             let connected: Vec<String> = connected.iter().map(|&node| node.to_owned()).collect();
-            let got = pick(&directory, "ns", name, port, &connected).map(|way| match way {
-                Way::Through(node, at) => format!("{at} {node}"),
-                Way::Out(host, port) => format!("{host}:{port}"),
+            let got = resolve_service(&directory, "ns", name, port, &connected).map(|way| match way {
+                DialTarget::ViaNode(node, at) => format!("{at} {node}"),
+                DialTarget::External(host, port) => format!("{host}:{port}"),
             });
-            assert_eq!(got, wanted.map(str::to_owned).map_err(str::to_owned), "{kind} {endpoints}");
+            assert_eq!(got, expected.map(str::to_owned).map_err(str::to_owned), "{kind} {endpoints}");
         }
     }
 }

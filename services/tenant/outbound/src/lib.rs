@@ -1,18 +1,20 @@
-//! The one way out to an address that a tenant chose.
+//! The only way to connect to an address that a tenant chose.
 //!
-//! A cluster's owner decides where webhooks, conversions and aggregated API servers are. Whoever can make
-//! this process connect could otherwise reach what only the provider may: loopback, a cloud's metadata, the
-//! manager, another tenant's cell. So everything goes through [`Outbound`]:
+//! A cluster's owner sets the addresses of admission webhooks, conversion webhooks and aggregated API
+//! servers. Without checks, a tenant could make this process connect to targets that only the operator may
+//! reach (server-side request forgery): loopback, cloud metadata, the manager or another cell. All such
+//! connections therefore use [`Outbound`]:
 //!
-//! - a **Service** is reached through the node tunnel of the node that runs the chosen endpoint
-//!   (`cluster`, `endpoints`), as the tenant's own pods would reach it;
-//! - a **URL** is reached by [`Egress`], which resolves a name once, checks every address it got and connects
-//!   to exactly what it checked. It follows no redirect.
+//! - A **Service** is reached through the tunnel of the node that runs the chosen endpoint (`cluster`,
+//!   `endpoints`), as the tenant's own pods would reach it.
+//! - A **URL** is reached through [`EgressDialer`], which resolves the name once, checks every address and
+//!   connects only to checked addresses. It does not follow redirects.
 //!
-//! What may be reached is decided in `addresses`, on parsed addresses and never on text: start there.
-//! Calls of one cluster share a budget, so that a slow webhook of one holds nobody else's sockets.
+//! Start with `addresses`, which decides on parsed addresses, never on text, whether a target is allowed.
+//! Each cluster has its own connection budget, so its slow webhook cannot use up the sockets of others.
 //!
-//! Not here: what is said (`tenant-admission`, conversion, the aggregator), kubelets (`tenant-apiserver`).
+//! Not here: request contents (`tenant-admission`, conversion, the aggregator), and connections to kubelets
+//! (`tenant-apiserver`).
 
 mod addresses;
 mod cluster;
@@ -24,9 +26,11 @@ mod pool;
 pub mod testing;
 mod tls;
 
-pub use addresses::{Allowed, Network, NetworkError, is_inside_cluster, is_public};
-pub use cluster::{ClusterOutbound, Connection, Outbound};
-pub use destination::{Destination, DestinationError, Limits, OutboundError, Place, Trust};
-pub use egress::{Egress, EgressConfig, Resolve, SystemResolver};
-pub use endpoints::{Directory, Endpoint, port_name, ready_endpoints};
-pub use tls::unverified;
+pub use addresses::{AllowedTarget, IpNetwork, NetworkError, is_inside_cluster, is_public};
+pub use cluster::{ClusterOutbound, Outbound, OutboundConnection};
+pub use destination::{
+    CallLimits, Destination, DestinationError, DestinationLocation, OutboundError, ServerTrust,
+};
+pub use egress::{EgressConfig, EgressDialer, HostResolver, SystemResolver};
+pub use endpoints::{ReadyEndpoint, ServiceResolver, port_name, ready_endpoints};
+pub use tls::unverified_tls_config;

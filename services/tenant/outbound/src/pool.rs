@@ -1,66 +1,66 @@
-//! Idle connections, kept for the next call to the same place.
+//! A pool of idle connections for later calls to the same destination.
 //!
-//! A TLS handshake through a node's tunnel costs more than most webhooks take to answer, and a webhook may be
-//! called on every write. What is idle is few and for a short time: a cluster that calls nobody holds nothing.
+//! A TLS handshake through a node's tunnel takes longer than most webhook calls, and a webhook may be called
+//! on every write. Few connections are kept, and only briefly, so a cluster that makes no calls holds none.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::endpoints::Way;
+use crate::endpoints::DialTarget;
 
-pub(crate) type Sender = SendRequest<Full<Bytes>>;
+pub(crate) type RequestSender = SendRequest<Full<Bytes>>;
 
-/// What makes two connections interchangeable: whom they are for, which way they go, and under which TLS rules.
+/// Identifies interchangeable connections by their authority, network path and TLS configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Key {
+pub(crate) struct PoolKey {
     pub(crate) authority: String,
-    pub(crate) way: Way,
-    pub(crate) tls: Rules,
+    pub(crate) dial_target: DialTarget,
+    pub(crate) tls: TlsConfigRef,
 }
 
-/// A client configuration, equal to itself alone. Held, so that no other can come to lie at its address.
+/// A TLS configuration that is compared by pointer. Holding the `Arc` keeps its address from being reused.
 #[derive(Debug, Clone)]
-pub(crate) struct Rules(pub(crate) Arc<rustls::ClientConfig>);
+pub(crate) struct TlsConfigRef(pub(crate) Arc<rustls::ClientConfig>);
 
-impl PartialEq for Rules {
-    fn eq(&self, other: &Rules) -> bool {
+impl PartialEq for TlsConfigRef {
+    fn eq(&self, other: &TlsConfigRef) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
-impl Eq for Rules {}
-impl std::hash::Hash for Rules {
+impl Eq for TlsConfigRef {}
+impl std::hash::Hash for TlsConfigRef {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         Arc::as_ptr(&self.0).hash(state);
     }
 }
 
-/// Less than the 90 s for which Go servers keep an idle connection.
-const IDLE: Duration = Duration::from_secs(30);
-const PER_PLACE: usize = 8;
-const IN_ALL: usize = 64;
+/// Time that an idle connection is kept. It is less than the 90 s that Go servers allow.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_IDLE_PER_KEY: usize = 8;
+const MAX_IDLE_TOTAL: usize = 64;
 
 #[derive(Default)]
-pub(crate) struct Pool(Mutex<State>);
+pub(crate) struct ConnectionPool(Mutex<PoolState>);
 
 #[derive(Default)]
-struct State {
-    idle: HashMap<Key, Vec<(Sender, Instant)>>,
+struct PoolState {
+    idle: HashMap<PoolKey, Vec<(RequestSender, Instant)>>,
     count: usize,
-    /// A task is looking after what is idle.
-    swept: bool,
+    /// True while the task that closes idle connections is running.
+    sweeper_running: bool,
 }
 
-impl Pool {
-    /// The newest one that the other side has not closed.
-    pub(crate) fn take(&self, key: &Key) -> Option<Sender> {
+impl ConnectionPool {
+    /// Takes the newest idle connection that the server has not closed.
+    pub(crate) fn take(&self, key: &PoolKey) -> Option<RequestSender> {
         let mut state = self.0.lock();
         let mut found = None;
         if let Some(senders) = state.idle.get_mut(key) {
@@ -80,42 +80,43 @@ impl Pool {
         found
     }
 
-    pub(crate) fn put(self: &Arc<Pool>, key: Key, sender: Sender, tasks: &Tasks) {
+    pub(crate) fn put(self: &Arc<ConnectionPool>, key: PoolKey, sender: RequestSender, tasks: &TaskGroup) {
         let mut state = self.0.lock();
-        if sender.is_closed() || state.count >= IN_ALL {
+        if sender.is_closed() || state.count >= MAX_IDLE_TOTAL {
             return;
         }
         let senders = state.idle.entry(key).or_default();
-        if senders.len() >= PER_PLACE {
+        if senders.len() >= MAX_IDLE_PER_KEY {
             return;
         }
         senders.push((sender, Instant::now()));
         state.count += 1;
-        if !std::mem::replace(&mut state.swept, true) {
+        if !std::mem::replace(&mut state.sweeper_running, true) {
             tasks.spawn(sweep(Arc::downgrade(self)));
         }
     }
 
-    /// Closes what has been idle for long; false when nothing is left.
-    fn shrink(&self) -> bool {
+    /// Closes the connections that have been idle too long. Returns false if none are left.
+    fn close_expired(&self) -> bool {
         let mut state = self.0.lock();
         let now = Instant::now();
         state.idle.retain(|_, senders| {
-            senders.retain(|(sender, since)| !sender.is_closed() && now.duration_since(*since) < IDLE);
+            senders
+                .retain(|(sender, since)| !sender.is_closed() && now.duration_since(*since) < IDLE_TIMEOUT);
             !senders.is_empty()
         });
         state.count = state.idle.values().map(Vec::len).sum();
-        state.swept = state.count > 0;
-        state.swept
+        state.sweeper_running = state.count > 0;
+        state.sweeper_running
     }
 }
 
-/// Runs only while something is idle.
-async fn sweep(pool: Weak<Pool>) {
+/// Periodically closes expired connections, and exits when the pool is empty.
+async fn sweep(pool: Weak<ConnectionPool>) {
     loop {
-        tokio::time::sleep(IDLE / 2).await;
+        tokio::time::sleep(IDLE_TIMEOUT / 2).await;
         match pool.upgrade() {
-            Some(pool) if pool.shrink() => {}
+            Some(pool) if pool.close_expired() => {}
             _ => return,
         }
     }

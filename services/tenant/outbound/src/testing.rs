@@ -1,4 +1,4 @@
-//! A TLS server on loopback that counts and answers, and a dialer that stands in for a node.
+//! Test helpers: a loopback TLS server that counts requests, and a fake node dialer.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use api_machinery::Document;
 use async_trait::async_trait;
-use base_net::pki::{Ca, Issued, Profile, YEAR};
+use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tls::ClientAuth;
 use bytes::Bytes;
 use http::{Request, Response};
@@ -16,17 +16,17 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tenant_client::{NodeDialer, Stream};
+use tenant_client::{NodeDialer, NodeStream};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::endpoints::Directory;
+use crate::endpoints::ServiceResolver;
 
-type Answer = Arc<dyn Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync>;
+type RequestHandler = Arc<dyn Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync>;
 
-/// Serves until it is dropped.
+/// A TLS server that runs until it is dropped.
 pub struct TlsServer {
     pub address: SocketAddr,
-    /// What signed its certificate.
+    /// The CA that signed the server's certificate.
     pub ca_pem: String,
     connections: Arc<AtomicUsize>,
     requests: Arc<AtomicUsize>,
@@ -39,10 +39,10 @@ impl Drop for TlsServer {
     }
 }
 
-/// A certificate for `names` under a fresh authority, and that authority.
-pub fn certificate(names: &[&str]) -> (Issued, Ca) {
+/// Returns a certificate for `names` and the new CA that issued it.
+pub fn certificate(names: &[&str]) -> (CertificateAndKey, Ca) {
     let ca = Ca::generate("test").expect("failed to generate a CA");
-    let profile = Profile {
+    let profile = CertificateProfile {
         common_name: names[0].to_owned(),
         dns_names: names
             .iter()
@@ -52,27 +52,28 @@ pub fn certificate(names: &[&str]) -> (Issued, Ca) {
         ip_addresses: names.iter().filter_map(|name| name.parse().ok()).collect(),
         server: true,
         lifetime: YEAR,
-        ..Profile::default()
+        ..CertificateProfile::default()
     };
     (ca.issue(&profile).expect("failed to issue a certificate"), ca)
 }
 
 impl TlsServer {
-    /// Answers every request with `answer`; a delay is what `Response::extensions` says as a `Duration`.
+    /// Starts a server that responds with `handler`. A `Duration` in the response's extensions delays it.
     pub async fn start(
         names: &[&str],
-        answer: impl Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync + 'static,
+        handler: impl Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync + 'static,
     ) -> TlsServer {
         let (identity, ca) = certificate(names);
-        TlsServer::with(&identity, ca.cert_pem(), None, answer).await
+        TlsServer::start_with_identity(&identity, ca.cert_pem(), None, handler).await
     }
 
-    /// With a certificate made elsewhere, and asking clients for one signed by `client_ca`.
-    pub async fn with(
-        identity: &Issued,
+    /// Like `start`, with a given certificate. If `client_ca` is set, clients must present a certificate
+    /// signed by it.
+    pub async fn start_with_identity(
+        identity: &CertificateAndKey,
         ca_pem: &str,
         client_ca: Option<&str>,
-        answer: impl Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync + 'static,
+        handler: impl Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync + 'static,
     ) -> TlsServer {
         let config =
             base_net::tls::server(identity, client_ca.map(|ca| (ca, ClientAuth::Required)), &["http/1.1"])
@@ -80,23 +81,24 @@ impl TlsServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a port");
         let address = listener.local_addr().expect("bound");
         let (connections, requests) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let (opened, asked) = (connections.clone(), requests.clone());
-        let answer: Answer = Arc::new(answer);
+        let (opened, request_count) = (connections.clone(), requests.clone());
+        let handler: RequestHandler = Arc::new(handler);
         let acceptor = tokio_rustls::TlsAcceptor::from(config);
         let task = tokio::spawn(async move {
             let mut served = tokio::task::JoinSet::new();
             while let Ok((tcp, _)) = listener.accept().await {
                 opened.fetch_add(1, Ordering::SeqCst);
-                let (acceptor, answer, asked) = (acceptor.clone(), answer.clone(), asked.clone());
+                let (acceptor, handler, request_count) =
+                    (acceptor.clone(), handler.clone(), request_count.clone());
                 served.spawn(async move {
                     let Ok(tls) = acceptor.accept(tcp).await else { return };
                     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-                        let (answer, asked) = (answer.clone(), asked.clone());
+                        let (handler, request_count) = (handler.clone(), request_count.clone());
                         async move {
-                            asked.fetch_add(1, Ordering::SeqCst);
+                            request_count.fetch_add(1, Ordering::SeqCst);
                             let (parts, body) = request.into_parts();
                             let body = body.collect().await?.to_bytes();
-                            let response = answer(Request::from_parts(parts, body));
+                            let response = handler(Request::from_parts(parts, body));
                             if let Some(delay) = response.extensions().get::<std::time::Duration>() {
                                 tokio::time::sleep(*delay).await;
                             }
@@ -119,26 +121,26 @@ impl TlsServer {
     }
 }
 
-/// Whatever a node is asked to dial ends at one address; what was asked is remembered.
-pub struct OneNode {
+/// A fake dialer with one node. It records each requested address and always connects to `to`.
+pub struct FakeNodeDialer {
     pub node: &'static str,
     pub to: SocketAddr,
-    pub dialled: Mutex<Vec<SocketAddr>>,
+    pub dialed: Mutex<Vec<SocketAddr>>,
 }
 
-impl OneNode {
-    pub fn new(node: &'static str, to: SocketAddr) -> Arc<OneNode> {
-        Arc::new(OneNode { node, to, dialled: Mutex::default() })
+impl FakeNodeDialer {
+    pub fn new(node: &'static str, to: SocketAddr) -> Arc<FakeNodeDialer> {
+        Arc::new(FakeNodeDialer { node, to, dialed: Mutex::default() })
     }
 }
 
 #[async_trait]
-impl NodeDialer for OneNode {
-    async fn dial(&self, node: &str, address: SocketAddr) -> io::Result<Box<dyn Stream>> {
+impl NodeDialer for FakeNodeDialer {
+    async fn dial(&self, node: &str, address: SocketAddr) -> io::Result<Box<dyn NodeStream>> {
         if node != self.node {
             return Err(io::Error::other(format!("no tunnel to node {node:?}")));
         }
-        self.dialled.lock().push(address);
+        self.dialed.lock().push(address);
         Ok(Box::new(TcpStream::connect(self.to).await?))
     }
     fn connected(&self) -> Vec<String> {
@@ -146,10 +148,10 @@ impl NodeDialer for OneNode {
     }
 }
 
-/// One Service `ns/web` on port 443 with given EndpointSlices.
-pub struct OneService(pub Vec<Value>);
+/// A directory with one Service, `ns/web` on port 443, and the given EndpointSlices.
+pub struct FakeServiceDirectory(pub Vec<Value>);
 
-impl Directory for OneService {
+impl ServiceResolver for FakeServiceDirectory {
     fn service(&self, namespace: &str, name: &str) -> Option<Document> {
         let known = (namespace, name) == ("ns", "web");
         let service = serde_json::json!({"spec": {"type": "ClusterIP", "ports": [{"port": 443}]}});

@@ -1,4 +1,4 @@
-//! TLS towards what a tenant named: whom to trust, and Go's words when that fails.
+//! TLS client configurations for tenant-chosen servers, and TLS errors in Go's wording.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -12,48 +12,49 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::destination::{Destination, OutboundError, Trust};
+use crate::destination::{Destination, OutboundError, ServerTrust};
 
-/// Configurations kept per cluster: more than a cluster has webhooks. Beyond it all are made anew.
-const KEPT: usize = 64;
+/// Maximum number of cached configurations per cluster, which is more than a cluster has webhooks. The cache
+/// is cleared when it is full.
+const MAX_CACHED_CONFIGS: usize = 64;
 
-/// One cluster's client configurations, by whom they trust and what they show.
+/// One cluster's TLS client configurations, by trusted CAs and client certificate.
 #[derive(Default)]
-pub(crate) struct Configs(Mutex<HashMap<Asked, Arc<ClientConfig>>>);
+pub(crate) struct TlsConfigCache(Mutex<HashMap<TlsConfigKey, Arc<ClientConfig>>>);
 
-/// The authorities, and how they are used with which certificate.
-type Asked = (Option<Arc<str>>, String);
+/// The CA bundle, and a string with the trust mode and the client certificate.
+type TlsConfigKey = (Option<Arc<str>>, String);
 
-impl Configs {
-    pub(crate) fn of(&self, to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
+impl TlsConfigCache {
+    pub(crate) fn get_or_build(&self, to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
         let (ca, kind) = match &to.trust {
-            Trust::System if to.identity.is_none() => return system(),
-            Trust::System => (None, "system"),
-            Trust::Ca(pem) => (Some(pem.clone()), "ca"),
-            Trust::Anyone => (None, "anyone"),
+            ServerTrust::System if to.identity.is_none() => return system_config(),
+            ServerTrust::System => (None, "system"),
+            ServerTrust::Ca(pem) => (Some(pem.clone()), "ca"),
+            ServerTrust::Insecure => (None, "anyone"),
         };
         let shown = to.identity.as_ref().map(|issued| issued.cert_pem.as_str()).unwrap_or_default();
         let key = (ca, format!("{kind} {shown}"));
         if let Some(found) = self.0.lock().get(&key) {
             return Ok(found.clone());
         }
-        let made = make(to)?;
-        let mut kept = self.0.lock();
-        if kept.len() >= KEPT {
-            kept.clear();
+        let made = build_config(to)?;
+        let mut cache = self.0.lock();
+        if cache.len() >= MAX_CACHED_CONFIGS {
+            cache.clear();
         }
-        kept.insert(key, made.clone());
+        cache.insert(key, made.clone());
         Ok(made)
     }
 }
 
-fn make(to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
+fn build_config(to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
     base_net::tls::install_crypto_provider();
     let failed = |cause: &dyn std::fmt::Display| OutboundError::Trust(cause.to_string());
     let verifier: Arc<dyn ServerCertVerifier> = match &to.trust {
-        Trust::System => Arc::new(Trusting::new(system_roots()?)?),
-        Trust::Ca(pem) => Arc::new(Trusting::new(roots_of(pem)?)?),
-        Trust::Anyone => Arc::new(AnyCertificate),
+        ServerTrust::System => Arc::new(RootOrLeafVerifier::new(system_roots()?)?),
+        ServerTrust::Ca(pem) => Arc::new(RootOrLeafVerifier::new(parse_ca_bundle(pem)?)?),
+        ServerTrust::Insecure => Arc::new(AnyCertificate),
     };
     let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match &to.identity {
@@ -64,18 +65,19 @@ fn make(to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
         }
         None => builder.with_no_client_auth(),
     };
-    // Upstream speaks HTTP/1.1 to webhooks, so that requests spread over what is behind a Service.
+    // Upstream uses HTTP/1.1 for webhooks, so that requests are spread over a Service's endpoints.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// What most webhooks on the internet need: made once for all clusters, for it holds 140 certificates.
-fn system() -> Result<Arc<ClientConfig>, OutboundError> {
+/// Returns the configuration that trusts the system's root CAs, which most external webhooks use. All
+/// clusters share it, because it holds about 140 certificates.
+fn system_config() -> Result<Arc<ClientConfig>, OutboundError> {
     static MADE: LazyLock<Result<Arc<ClientConfig>, String>> = LazyLock::new(|| {
-        let place = crate::destination::Place::Url(http::Uri::default());
-        let to = Destination { place, trust: Trust::System, identity: None };
-        // With an identity of none this is what the cache would hold.
-        make(&to).map_err(|cause| cause.to_string())
+        let location = crate::destination::DestinationLocation::Url(http::Uri::default());
+        let to = Destination { location, trust: ServerTrust::System, identity: None };
+        // This equals the cached configuration for a destination without a client certificate.
+        build_config(&to).map_err(|cause| cause.to_string())
     });
     MADE.clone().map_err(OutboundError::Trust)
 }
@@ -88,8 +90,8 @@ fn system_roots() -> Result<Vec<CertificateDer<'static>>, OutboundError> {
     Ok(found.certs)
 }
 
-/// What of a bundle can be read; upstream skips the rest.
-fn roots_of(pem: &str) -> Result<Vec<CertificateDer<'static>>, OutboundError> {
+/// Parses a CA bundle, skipping invalid certificates as upstream does.
+fn parse_ca_bundle(pem: &str) -> Result<Vec<CertificateDer<'static>>, OutboundError> {
     use rustls_pki_types::pem::PemObject;
     let readable: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok).collect();
     if readable.is_empty() {
@@ -98,28 +100,28 @@ fn roots_of(pem: &str) -> Result<Vec<CertificateDer<'static>>, OutboundError> {
     Ok(readable)
 }
 
-/// Verifies against given roots; a root may also be the server's own certificate.
+/// Verifies a server against the given roots, and also accepts a root as the server's own certificate.
 ///
-/// Many webhooks are given one self-signed certificate and are configured to trust just that. Go takes it;
-/// webpki refuses a certificate that could sign others as a server's, whoever trusts it.
+/// Many webhooks use one self-signed certificate and configure it as their CA. Go accepts that, but webpki
+/// rejects a CA certificate as a server certificate even if it is trusted.
 #[derive(Debug)]
-struct Trusting {
+struct RootOrLeafVerifier {
     inner: Arc<WebPkiServerVerifier>,
     roots: Vec<CertificateDer<'static>>,
 }
 
-impl Trusting {
-    fn new(roots: Vec<CertificateDer<'static>>) -> Result<Trusting, OutboundError> {
+impl RootOrLeafVerifier {
+    fn new(roots: Vec<CertificateDer<'static>>) -> Result<RootOrLeafVerifier, OutboundError> {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
         let inner = WebPkiServerVerifier::builder(Arc::new(store))
             .build()
             .map_err(|cause| OutboundError::Trust(cause.to_string()))?;
-        Ok(Trusting { inner, roots })
+        Ok(RootOrLeafVerifier { inner, roots })
     }
 
-    /// Is one of the roots itself, names what was asked for and is in its time.
-    fn is_root_itself(
+    /// Checks that `leaf` is one of the roots, matches `name` and is within its validity period.
+    fn verify_root_as_leaf(
         &self,
         leaf: &CertificateDer<'_>,
         name: &ServerName<'_>,
@@ -143,7 +145,7 @@ impl Trusting {
     }
 }
 
-impl ServerCertVerifier for Trusting {
+impl ServerCertVerifier for RootOrLeafVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -155,7 +157,7 @@ impl ServerCertVerifier for Trusting {
         match self.inner.verify_server_cert(leaf, intermediates, name, ocsp, now) {
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::Other(_) | CertificateError::UnknownIssuer,
-            )) if self.is_root_itself(leaf, name, now).is_ok() => Ok(ServerCertVerified::assertion()),
+            )) if self.verify_root_as_leaf(leaf, name, now).is_ok() => Ok(ServerCertVerified::assertion()),
             other => other,
         }
     }
@@ -183,9 +185,10 @@ impl ServerCertVerifier for Trusting {
     }
 }
 
-/// TLS without checking who answers, for `pods|services/proxy` as upstream has it: their certificates are the
-/// tenant's own and name nothing we know. The connection stays inside the cluster's tunnel.
-pub fn unverified() -> Arc<ClientConfig> {
+/// Returns a TLS configuration that skips server verification, for `pods/proxy` and `services/proxy` as
+/// upstream does. Those certificates belong to the tenant and have no name that we know. The connection stays
+/// inside the cluster's tunnel.
+pub fn unverified_tls_config() -> Arc<ClientConfig> {
     base_net::tls::install_crypto_provider();
     let config = ClientConfig::builder()
         .dangerous()
@@ -197,7 +200,7 @@ pub fn unverified() -> Arc<ClientConfig> {
 #[derive(Debug)]
 struct AnyCertificate;
 
-fn provider() -> Result<&'static Arc<CryptoProvider>, rustls::Error> {
+fn crypto_provider() -> Result<&'static Arc<CryptoProvider>, rustls::Error> {
     CryptoProvider::get_default().ok_or_else(|| rustls::Error::General("no crypto provider".to_owned()))
 }
 
@@ -219,7 +222,7 @@ impl ServerCertVerifier for AnyCertificate {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &provider()?.signature_verification_algorithms)
+        verify_tls12_signature(message, cert, dss, &crypto_provider()?.signature_verification_algorithms)
     }
 
     fn verify_tls13_signature(
@@ -228,22 +231,22 @@ impl ServerCertVerifier for AnyCertificate {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &provider()?.signature_verification_algorithms)
+        verify_tls13_signature(message, cert, dss, &crypto_provider()?.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider()
+        crypto_provider()
             .map(|provider| provider.signature_verification_algorithms.supported_schemes())
             .unwrap_or_default()
     }
 }
 
-/// Why a handshake failed, as people know it from Go.
-pub(crate) fn in_gos_words(cause: &std::io::Error, name: &str) -> String {
+/// Formats a handshake error in Go's wording.
+pub(crate) fn go_tls_error(cause: &std::io::Error, name: &str) -> String {
     let inner = cause.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let x509 = |what: String| format!("tls: failed to verify certificate: x509: {what}");
+    let x509 = |detail: String| format!("tls: failed to verify certificate: x509: {detail}");
     match inner {
-        Some(rustls::Error::InvalidCertificate(why)) => match why {
+        Some(rustls::Error::InvalidCertificate(cert_error)) => match cert_error {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 x509("certificate signed by unknown authority".to_owned())
             }
@@ -263,6 +266,8 @@ pub(crate) fn in_gos_words(cause: &std::io::Error, name: &str) -> String {
         }
         Some(other) => format!("tls: {other}"),
         None if cause.kind() == std::io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
-        None => crate::egress::in_gos_words(std::io::Error::new(cause.kind(), cause.to_string())).to_string(),
+        None => {
+            crate::egress::go_connect_error(std::io::Error::new(cause.kind(), cause.to_string())).to_string()
+        }
     }
 }

@@ -1,40 +1,43 @@
-//! Calls over real TLS on loopback: what is answered, what is refused, and in which words.
+//! Tests calls over real TLS on loopback: responses, rejections and error messages.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http::{Request, Response};
 use serde_json::{Value, json};
-use tenant_outbound::testing::{OneNode, OneService, TlsServer, certificate};
-use tenant_outbound::{ClusterOutbound, Destination, Egress, EgressConfig, Limits, Outbound, Place, Trust};
+use tenant_outbound::testing::{FakeNodeDialer, FakeServiceDirectory, TlsServer, certificate};
+use tenant_outbound::{
+    CallLimits, ClusterOutbound, Destination, DestinationLocation, EgressConfig, EgressDialer, Outbound,
+    ServerTrust,
+};
 
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), response_bytes: 1024 };
+const LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(5), response_bytes: 1024 };
 
-fn egress(allow: &[String]) -> Arc<Egress> {
-    Egress::new(&EgressConfig { allow: allow.to_vec(), ..EgressConfig::default() }).unwrap()
+fn egress(allow: &[String]) -> Arc<EgressDialer> {
+    EgressDialer::new(&EgressConfig { allow: allow.to_vec(), ..EgressConfig::default() }).unwrap()
 }
 
-fn out(allow: &[String]) -> Arc<ClusterOutbound> {
-    ClusterOutbound::new(Arc::new(OneService(Vec::new())), None, egress(allow), Tasks::new())
+fn outbound_client(allow: &[String]) -> Arc<ClusterOutbound> {
+    ClusterOutbound::new(Arc::new(FakeServiceDirectory(Vec::new())), None, egress(allow), TaskGroup::new())
 }
 
-fn url(address: SocketAddr, path: &str, trust: Trust) -> Destination {
-    let place = Place::Url(format!("https://{address}{path}").parse().unwrap());
-    Destination { place, trust, identity: None }
+fn url(address: SocketAddr, path: &str, trust: ServerTrust) -> Destination {
+    let location = DestinationLocation::Url(format!("https://{address}{path}").parse().unwrap());
+    Destination { location, trust, identity: None }
 }
 
-fn ca(server: &TlsServer) -> Trust {
-    Trust::Ca(server.ca_pem.as_str().into())
+fn ca(server: &TlsServer) -> ServerTrust {
+    ServerTrust::Ca(server.ca_pem.as_str().into())
 }
 
 fn post(to: &Destination, body: &str) -> Request<Bytes> {
     Request::post(to.target("")).body(Bytes::copy_from_slice(body.as_bytes())).unwrap()
 }
 
-async fn said(out: &ClusterOutbound, to: &Destination, limits: Limits) -> String {
+async fn call_result(out: &ClusterOutbound, to: &Destination, limits: CallLimits) -> String {
     match out.call(to, post(to, "hello"), limits).await {
         Ok(response) => {
             format!("{} {}", response.status().as_u16(), String::from_utf8_lossy(response.body()))
@@ -43,7 +46,7 @@ async fn said(out: &ClusterOutbound, to: &Destination, limits: Limits) -> String
     }
 }
 
-fn answer(request: Request<Bytes>) -> Response<Bytes> {
+fn handle(request: Request<Bytes>) -> Response<Bytes> {
     let path = request.uri().path().to_owned();
     match path.as_str() {
         "/redirect" => Response::builder()
@@ -66,25 +69,25 @@ fn answer(request: Request<Bytes>) -> Response<Bytes> {
 
 #[tokio::test]
 async fn a_url_is_called_within_its_limits() {
-    let server = TlsServer::start(&["127.0.0.1"], answer).await;
-    let other = TlsServer::start(&["127.0.0.1"], answer).await;
-    let wrong_name = TlsServer::start(&["else.example.com"], answer).await;
+    let server = TlsServer::start(&["127.0.0.1"], handle).await;
+    let other = TlsServer::start(&["127.0.0.1"], handle).await;
+    let wrong_name = TlsServer::start(&["else.example.com"], handle).await;
     let address = server.address;
-    let out = out(&[address.to_string(), wrong_name.address.to_string()]);
-    let short = Limits { timeout: Duration::from_millis(300), ..LIMITS };
-    for (to, limits, wanted) in [
+    let out = outbound_client(&[address.to_string(), wrong_name.address.to_string()]);
+    let short = CallLimits { timeout: Duration::from_millis(300), ..LIMITS };
+    for (to, limits, expected) in [
         (url(address, "/a", ca(&server)), LIMITS, format!("200 {address} /a hello")),
         (url(address, "/redirect", ca(&server)), LIMITS, "307 ".to_owned()),
         (url(address, "/long", ca(&server)), LIMITS, "the response is longer than 1024 bytes".to_owned()),
         (url(address, "/slow", ca(&server)), short, "context deadline exceeded".to_owned()),
-        (url(address, "/a", Trust::Anyone), LIMITS, format!("200 {address} /a hello")),
+        (url(address, "/a", ServerTrust::Insecure), LIMITS, format!("200 {address} /a hello")),
         (
             url(address, "/a", ca(&other)),
             LIMITS,
             "tls: failed to verify certificate: x509: certificate signed by unknown authority".to_owned(),
         ),
         (
-            url(address, "/a", Trust::System),
+            url(address, "/a", ServerTrust::System),
             LIMITS,
             "tls: failed to verify certificate: x509: certificate signed by unknown authority".to_owned(),
         ),
@@ -94,7 +97,7 @@ async fn a_url_is_called_within_its_limits() {
             "tls: failed to verify certificate: x509: certificate is not valid for 127.0.0.1".to_owned(),
         ),
         (
-            url(address, "/a", Trust::Ca("nothing".into())),
+            url(address, "/a", ServerTrust::Ca("nothing".into())),
             LIMITS,
             "unable to load root certificates: unable to parse bytes as PEM block".to_owned(),
         ),
@@ -104,35 +107,35 @@ async fn a_url_is_called_within_its_limits() {
             format!("dial tcp {}: address not allowed", other.address),
         ),
     ] {
-        assert_eq!(said(&out, &to, limits).await, wanted);
+        assert_eq!(call_result(&out, &to, limits).await, expected);
     }
     assert_eq!(other.connections(), 0, "a disallowed address was not dialed");
 }
 
 #[tokio::test]
 async fn a_certificate_that_is_its_own_root_is_trusted() {
-    // As `openssl req -x509` makes them: able to sign, and used as a server's.
+    // Like a certificate from `openssl req -x509`: a CA certificate that is used as a server certificate.
     let own = |name: &str| {
         let mut params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let key = rcgen::KeyPair::generate().unwrap();
         let cert_pem = params.self_signed(&key).unwrap().pem();
-        base_net::pki::Issued { cert_pem, key_pem: key.serialize_pem() }
+        base_net::pki::CertificateAndKey { cert_pem, key_pem: key.serialize_pem() }
     };
-    for (name, trusted, wanted) in
+    for (name, trusted, expected) in
         [("127.0.0.1", true, true), ("127.0.0.1", false, false), ("else.example.com", true, false)]
     {
         let identity = own(name);
-        let server = TlsServer::with(&identity, &identity.cert_pem, None, answer).await;
+        let server = TlsServer::start_with_identity(&identity, &identity.cert_pem, None, handle).await;
         let pem = if trusted { identity.cert_pem.clone() } else { own(name).cert_pem };
-        let got = said(
-            &out(&[server.address.to_string()]),
-            &url(server.address, "/", Trust::Ca(pem.into())),
+        let got = call_result(
+            &outbound_client(&[server.address.to_string()]),
+            &url(server.address, "/", ServerTrust::Ca(pem.into())),
             LIMITS,
         )
         .await;
-        assert_eq!(got.starts_with("200 "), wanted, "{name} {trusted}: {got}");
-        assert!(wanted || got.starts_with("tls: failed to verify certificate: x509: "), "{got}");
+        assert_eq!(got.starts_with("200 "), expected, "{name} {trusted}: {got}");
+        assert!(expected || got.starts_with("tls: failed to verify certificate: x509: "), "{got}");
     }
 }
 
@@ -146,11 +149,11 @@ async fn connections_are_reused_and_replaced_when_the_other_side_closes_them() {
         response
     })
     .await;
-    let out = out(&[server.address.to_string()]);
+    let out = outbound_client(&[server.address.to_string()]);
     let (keep, close) =
         (url(server.address, "/keep", ca(&server)), url(server.address, "/close", ca(&server)));
     for (to, connections) in [(&keep, 1), (&keep, 1), (&close, 1), (&keep, 2), (&keep, 2)] {
-        assert_eq!(said(&out, to, LIMITS).await, "200 ok");
+        assert_eq!(call_result(&out, to, LIMITS).await, "200 ok");
         assert_eq!(server.connections(), connections);
     }
     assert_eq!(server.requests(), 5);
@@ -166,13 +169,13 @@ fn slice(ip: &str, port: u16, node: Option<&str>) -> Value {
 
 #[tokio::test]
 async fn a_service_is_called_through_the_node_that_runs_its_endpoint() {
-    let server = TlsServer::start(&["web.ns.svc"], answer).await;
-    let provider =
-        Egress::new(&EgressConfig { refuse: vec!["198.41.0.4".to_owned()], ..EgressConfig::default() })
+    let server = TlsServer::start(&["web.ns.svc"], handle).await;
+    let egress_dialer =
+        EgressDialer::new(&EgressConfig { refuse: vec!["198.41.0.4".to_owned()], ..EgressConfig::default() })
             .unwrap();
-    // The manager and another cell, on addresses of their own.
-    provider.refuse("10.200.0.1".parse().unwrap());
-    for (ip, node, wanted) in [
+    // The address of the manager or another cell.
+    egress_dialer.refuse("10.200.0.1".parse().unwrap());
+    for (ip, node, expected) in [
         ("10.244.0.5", Some("n1"), "200 web.ns.svc:443 /check hello"),
         ("10.244.0.5", None, "200 web.ns.svc:443 /check hello"),
         ("127.0.0.1", Some("n1"), "dial tcp 127.0.0.1:8443: address not allowed"),
@@ -183,37 +186,57 @@ async fn a_service_is_called_through_the_node_that_runs_its_endpoint() {
         ("198.41.0.4", None, "dial tcp 198.41.0.4:8443: address not allowed"),
         ("10.200.0.1", Some("n1"), "dial tcp 10.200.0.1:8443: address not allowed"),
     ] {
-        let node_dialer = OneNode::new("n1", server.address);
-        let directory = Arc::new(OneService(vec![slice(ip, 8443, node)]));
-        let out = ClusterOutbound::new(directory, Some(node_dialer.clone()), provider.clone(), Tasks::new());
-        let place =
-            Place::Service { namespace: "ns".into(), name: "web".into(), port: 443, path: "/check".into() };
-        let to = Destination { place, trust: ca(&server), identity: None };
-        assert_eq!(said(&out, &to, LIMITS).await, wanted, "{ip}");
-        let dialled = node_dialer.dialled.lock().len();
-        assert_eq!(dialled, usize::from(wanted.starts_with("200")), "{ip}: dialled {dialled}");
+        let node_dialer = FakeNodeDialer::new("n1", server.address);
+        let directory = Arc::new(FakeServiceDirectory(vec![slice(ip, 8443, node)]));
+        let out = ClusterOutbound::new(
+            directory,
+            Some(node_dialer.clone()),
+            egress_dialer.clone(),
+            TaskGroup::new(),
+        );
+        let location = DestinationLocation::Service {
+            namespace: "ns".into(),
+            name: "web".into(),
+            port: 443,
+            path: "/check".into(),
+        };
+        let to = Destination { location, trust: ca(&server), identity: None };
+        assert_eq!(call_result(&out, &to, LIMITS).await, expected, "{ip}");
+        let dialled = node_dialer.dialed.lock().len();
+        assert_eq!(dialled, usize::from(expected.starts_with("200")), "{ip}: dialled {dialled}");
     }
 }
 
 #[tokio::test]
-async fn a_front_proxy_shows_its_certificate() {
+async fn front_proxy_presents_its_client_certificate() {
     let (identity, server_ca) = certificate(&["web.ns.svc"]);
     let (shown, client_ca) = certificate(&["front-proxy-client"]);
-    let server = TlsServer::with(&identity, server_ca.cert_pem(), Some(client_ca.cert_pem()), answer).await;
-    let directory = Arc::new(OneService(vec![slice("10.244.0.5", 8443, Some("n1"))]));
-    let out =
-        ClusterOutbound::new(directory, Some(OneNode::new("n1", server.address)), egress(&[]), Tasks::new());
-    let place = Place::Service { namespace: "ns".into(), name: "web".into(), port: 443, path: "/".into() };
-    let client = base_net::pki::Profile {
+    let server =
+        TlsServer::start_with_identity(&identity, server_ca.cert_pem(), Some(client_ca.cert_pem()), handle)
+            .await;
+    let directory = Arc::new(FakeServiceDirectory(vec![slice("10.244.0.5", 8443, Some("n1"))]));
+    let out = ClusterOutbound::new(
+        directory,
+        Some(FakeNodeDialer::new("n1", server.address)),
+        egress(&[]),
+        TaskGroup::new(),
+    );
+    let location = DestinationLocation::Service {
+        namespace: "ns".into(),
+        name: "web".into(),
+        port: 443,
+        path: "/".into(),
+    };
+    let client = base_net::pki::CertificateProfile {
         common_name: "front-proxy-client".to_owned(),
         client: true,
         lifetime: base_net::pki::YEAR,
-        ..base_net::pki::Profile::default()
+        ..base_net::pki::CertificateProfile::default()
     };
-    let shown = base_net::pki::Issued { ..client_ca.issue(&client).unwrap_or(shown) };
-    let to = Destination { place, trust: ca(&server), identity: Some(Arc::new(shown)) };
-    assert_eq!(said(&out, &to, LIMITS).await, "200 web.ns.svc:443 / hello");
+    let shown = base_net::pki::CertificateAndKey { ..client_ca.issue(&client).unwrap_or(shown) };
+    let to = Destination { location, trust: ca(&server), identity: Some(Arc::new(shown)) };
+    assert_eq!(call_result(&out, &to, LIMITS).await, "200 web.ns.svc:443 / hello");
     let without = Destination { identity: None, ..to };
-    let got = said(&out, &without, LIMITS).await;
+    let got = call_result(&out, &without, LIMITS).await;
     assert!(!got.starts_with("200"), "{got}");
 }

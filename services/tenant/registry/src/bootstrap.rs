@@ -1,47 +1,48 @@
-//! The first command of a cluster: what is there before anybody asks.
+//! Builds the first command of a cluster, which creates its default objects.
 //!
-//! All of it is one log entry. Objects that every cluster has alike are encoded once per process and put as
-//! shared bodies, so that a new cluster costs their stamps only; its own (keys, CA bundles) are a handful.
+//! Everything is written in one log entry. Objects that are identical in every cluster are encoded once per
+//! process and stored as shared bodies, so a new cluster only pays for their stamps. Only a few entries
+//! (keys, CA bundles) are specific to the cluster.
 //!
-//! Not here: what controllers make (default ServiceAccounts, `kube-root-ca.crt`), RBAC's objects themselves
-//! (`tenant_auth::policy`, passed in).
+//! Not here: objects created by controllers (default ServiceAccounts, `kube-root-ca.crt`), and the
+//! definitions of the RBAC objects (`tenant_auth::policy`, passed in).
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use api_kinds::{ResourceInfo, defaults, kinds};
-use api_machinery::{Document, Gvr, Stamp};
+use api_machinery::{Document, Gvr, ObjectStamp};
 use base_clock::rfc3339;
 use bytes::Bytes;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use store_mvcc::{Command, Expect, Key, Op, Space};
+use store_mvcc::{KeyPrecondition, KeySpace, StoreKey, WriteCommand, WriteOp};
 use uuid::Uuid;
 
 use crate::kinds::service_allocation::ip_address;
 use crate::kinds::strategy;
 use crate::registry::{key, key_name, stored_value};
-use crate::strategy::Generation;
+use crate::strategy::GenerationPolicy;
 
-/// Where keys and certificates live; the API has no way to name it.
-pub const KEYS: &str = "_keys";
+/// The internal collection that holds keys and certificates. It is not reachable through the API.
+pub const KEYS_COLLECTION: &str = "_keys";
 pub const KUBERNETES_IP: &str = "10.96.0.1";
 
-/// Present in a dual-stack cluster. Internal, so that neither an edited ServiceCIDR nor a restore can give Services
-/// other families than pods have.
-static DUAL_STACK: LazyLock<Key> = LazyLock::new(|| Key::new("_network", "dual-stack"));
+/// This key exists in a dual-stack cluster. It is internal, so that neither editing a ServiceCIDR nor a
+/// restore can give Services different IP families than pods.
+static DUAL_STACK_KEY: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_network", "dual-stack"));
 
-/// What is this cluster's own.
-pub struct Options {
+/// The cluster-specific inputs of the bootstrap command.
+pub struct BootstrapOptions {
     pub now: Timestamp,
-    /// Name and content, for the internal collection of keys.
+    /// Names and contents of the entries in [`KEYS_COLLECTION`].
     pub keys: Vec<(&'static str, Bytes)>,
-    /// For ConfigMap kube-system/extension-apiserver-authentication.
+    /// The client CA, published in the ConfigMap `kube-system/extension-apiserver-authentication`.
     pub client_ca_pem: String,
     pub front_proxy_ca_pem: String,
-    /// Further objects that every cluster has alike: RBAC.
+    /// Additional objects that are identical in every cluster, such as the RBAC defaults.
     pub defaults: &'static [(Gvr, Document)],
     /// Pods and Services get IPv6 addresses as well as IPv4 ones (KEP-563), for the cluster's whole life.
     pub dual_stack: bool,
@@ -53,113 +54,125 @@ pub enum BootstrapError {
     UnknownResource(Gvr),
 }
 
-/// The command that makes an empty key space a cluster.
-pub fn command(options: &Options) -> Result<Command, BootstrapError> {
+/// Builds the command that initializes an empty key space. It stores the keys, system namespaces, priority
+/// classes, flow control objects, APIServices, `options.defaults` and the `kubernetes` Service.
+///
+/// Every put requires its key to be absent, so the command cannot overwrite an existing cluster.
+///
+/// # Errors
+/// `UnknownResource` if a default object is not of a built-in resource.
+pub fn command(options: &BootstrapOptions) -> Result<WriteCommand, BootstrapError> {
     let mut ops = Vec::new();
-    let keys = options.keys.iter().map(|(name, content)| (Key::new(KEYS, *name), content.clone()));
-    let dual_stack = options.dual_stack.then(|| (DUAL_STACK.clone(), Bytes::new()));
+    let keys =
+        options.keys.iter().map(|(name, content)| (StoreKey::new(KEYS_COLLECTION, *name), content.clone()));
+    let dual_stack = options.dual_stack.then(|| (DUAL_STACK_KEY.clone(), Bytes::new()));
     for (key, body) in keys.chain(dual_stack) {
-        ops.push(Op::Put {
+        ops.push(WriteOp::Put {
             key,
-            value: store_mvcc::Value { body, stamp: Bytes::new() },
-            expect: Expect::Absent,
+            value: store_mvcc::StoredValue { body, stamp: Bytes::new() },
+            expect: KeyPrecondition::Absent,
             expires_at_ms: None,
             shared: false,
         });
     }
-    for template in shared(options.defaults)?.iter() {
-        let stamp =
-            Stamp { uid: Uuid::new_v4(), created: options.now, api_version: template.api_version.clone() };
-        ops.push(Op::Put {
+    for template in shared_templates(options.defaults)?.iter() {
+        let stamp = ObjectStamp {
+            uid: Uuid::new_v4(),
+            created: options.now,
+            api_version: template.api_version.clone(),
+        };
+        ops.push(WriteOp::Put {
             key: template.key.clone(),
-            value: store_mvcc::Value { body: template.body.clone(), stamp: stamp.encode() },
-            expect: Expect::Absent,
+            value: store_mvcc::StoredValue { body: template.body.clone(), stamp: stamp.encode() },
+            expect: KeyPrecondition::Absent,
             expires_at_ms: None,
             shared: true,
         });
     }
-    for (gvr, document) in own(options) {
+    for (gvr, document) in cluster_objects(options) {
         let resource = kinds().resource(&gvr).ok_or(BootstrapError::UnknownResource(gvr))?;
-        ops.push(Op::Put {
+        ops.push(WriteOp::Put {
             key: key(resource, document.namespace(), document.name()),
             value: stored_value(&document),
-            expect: Expect::Absent,
+            expect: KeyPrecondition::Absent,
             expires_at_ms: None,
             shared: false,
         });
     }
-    Ok(Command { ops, at_ms: options.now.as_millisecond(), ..Command::default() })
+    Ok(WriteCommand { ops, at_ms: options.now.as_millisecond(), ..WriteCommand::default() })
 }
 
-/// Whether the cluster was made with [`Options::dual_stack`].
-pub fn is_dual_stack(space: &Space) -> bool {
-    space.get(&DUAL_STACK).is_some()
+/// Returns true if the cluster was created with [`BootstrapOptions::dual_stack`].
+pub fn is_dual_stack(space: &KeySpace) -> bool {
+    space.get(&DUAL_STACK_KEY).is_some()
 }
 
-/// The ranges of the default ServiceCIDR, the primary family's first.
+/// Returns the ranges of the default ServiceCIDR, with the primary family first.
 pub fn service_cidrs(dual_stack: bool) -> &'static [&'static str] {
     const IPV4: &str = "10.96.0.0/16";
     if dual_stack { &[IPV4, "fd52:10:96::/112"] } else { &[IPV4] }
 }
 
-/// Those of `defaults` that a cluster lacks, or has otherwise than a new one would.
+/// Returns the entries of `defaults` that are missing from the cluster or differ from those of a new cluster.
 ///
-/// Bodies are compared, not parsed: this is asked of every cluster whose loops start, and most have them all.
-pub fn changed(
-    space: &Space,
+/// Bodies are compared without parsing, because this runs whenever a cluster's controllers start and usually
+/// finds nothing.
+pub fn outdated_defaults(
+    space: &KeySpace,
     defaults: &'static [(Gvr, Document)],
 ) -> Result<Vec<&'static (Gvr, Document)>, BootstrapError> {
-    let templates = shared(defaults)?;
+    let templates = shared_templates(defaults)?;
     let of_defaults = templates.iter().skip(templates.len() - defaults.len());
-    let is_there =
-        |template: &Template| space.get(&template.key).is_some_and(|entry| entry.value.body == template.body);
+    let is_there = |template: &ObjectTemplate| {
+        space.get(&template.key).is_some_and(|entry| entry.value.body == template.body)
+    };
     let changed = defaults.iter().zip(of_defaults).filter(|(_, template)| !is_there(template));
     Ok(changed.map(|(default, _)| default).collect())
 }
 
-struct Template {
-    key: Key,
+struct ObjectTemplate {
+    key: StoreKey,
     body: Bytes,
     api_version: String,
 }
 
-type Templates = Arc<Vec<Template>>;
+type SharedTemplates = Arc<Vec<ObjectTemplate>>;
 
-/// Encoded once for each set of extra defaults; in practice there is one set, per emulated version one more.
-const MAX_SETS: usize = 8;
+/// Maximum number of cached template sets. In practice there is one set, plus one per emulated version.
+const MAX_CACHED_SETS: usize = 8;
 
-fn shared(extra: &'static [(Gvr, Document)]) -> Result<Templates, BootstrapError> {
-    static SETS: LazyLock<Mutex<HashMap<(usize, usize), Templates>>> = LazyLock::new(Mutex::default);
-    // What lives for ever is known by where it lies.
-    let which = (extra.as_ptr().addr(), extra.len());
-    if let Some(found) = SETS.lock().get(&which) {
+fn shared_templates(extra: &'static [(Gvr, Document)]) -> Result<SharedTemplates, BootstrapError> {
+    static SETS: LazyLock<Mutex<HashMap<(usize, usize), SharedTemplates>>> = LazyLock::new(Mutex::default);
+    // A static slice is identified by its address and length.
+    let cache_key = (extra.as_ptr().addr(), extra.len());
+    if let Some(found) = SETS.lock().get(&cache_key) {
         return Ok(found.clone());
     }
     let mut templates = Vec::new();
-    for (gvr, document) in builtin().iter().chain(extra) {
+    for (gvr, document) in builtin_objects().iter().chain(extra) {
         let resource = kinds().resource(gvr).ok_or_else(|| BootstrapError::UnknownResource(gvr.clone()))?;
-        let document = complete(resource, document);
+        let document = with_defaults(resource, document);
         let (body, _) = document.to_stored();
         let name = key_name(resource, document.namespace(), document.name());
-        let key = Key::new(&*resource.collection, name);
-        templates.push(Template { key, body, api_version: resource.storage.api_version() });
+        let key = StoreKey::new(&*resource.collection, name);
+        templates.push(ObjectTemplate { key, body, api_version: resource.storage.api_version() });
     }
     let templates = Arc::new(templates);
     let mut sets = SETS.lock();
-    if sets.len() < MAX_SETS {
-        sets.insert(which, templates.clone());
+    if sets.len() < MAX_CACHED_SETS {
+        sets.insert(cache_key, templates.clone());
     }
     Ok(templates)
 }
 
-/// `document` with its defaults, as if it had been created over the API.
-fn complete(resource: &ResourceInfo, document: &Document) -> Document {
+/// Returns `document` with defaults applied, as if it had been created through the API.
+fn with_defaults(resource: &ResourceInfo, document: &Document) -> Document {
     let mut document = document.clone();
     document.set("apiVersion", resource.storage.api_version());
     document.set("kind", resource.gvk.kind.to_string());
     defaults::apply(resource.message, &mut document);
     strategy(resource).defaults(&mut document);
-    if strategy(resource).generation() != Generation::Never {
+    if strategy(resource).generation_policy() != GenerationPolicy::Never {
         document.set_generation(1);
     }
     document
@@ -169,9 +182,9 @@ fn document(value: Value) -> Document {
     Document::from_value(value).unwrap_or_default()
 }
 
-// ---- what every cluster has alike ----
+// ---- objects that are identical in every cluster ----
 
-fn builtin() -> Vec<(Gvr, Document)> {
+fn builtin_objects() -> Vec<(Gvr, Document)> {
     let mut all = Vec::new();
     for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
         let value = json!({"metadata": {"name": name},
@@ -199,15 +212,15 @@ fn builtin() -> Vec<(Gvr, Document)> {
     all
 }
 
-/// What is served here, as `kubectl get apiservices` lists it. Priorities are upstream's
-/// (`pkg/controlplane/apiserver/aggregator.go`, `cmd/kube-apiserver/app/aggregator.go`).
+/// Returns the APIServices of the built-in groups, as listed by `kubectl get apiservices`. The priorities are
+/// upstream's (`pkg/controlplane/apiserver/aggregator.go`, `cmd/kube-apiserver/app/aggregator.go`).
 pub fn api_services() -> &'static [(Gvr, Document)] {
     static ALL: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(make_api_services);
     &ALL
 }
 
 fn make_api_services() -> Vec<(Gvr, Document)> {
-    let of = Gvr::new("apiregistration.k8s.io", "v1", "apiservices");
+    let gvr = Gvr::new("apiregistration.k8s.io", "v1", "apiservices");
     let mut all = Vec::new();
     for (group, versions) in kinds().groups() {
         let minimum = match group {
@@ -229,11 +242,11 @@ fn make_api_services() -> Vec<(Gvr, Document)> {
             "node.k8s.io" => 16_300,
             "discovery.k8s.io" | "resource.k8s.io" => 16_200,
             "flowcontrol.apiserver.k8s.io" => 16_100,
-            // The aggregator itself is no APIService.
+            // The aggregator's own group has no APIService.
             _ => continue,
         };
         for version in versions {
-            let own = match (group, version) {
+            let version_priority = match (group, version) {
                 ("", _) => 1,
                 ("autoscaling", "v2") => 30,
                 ("flowcontrol.apiserver.k8s.io" | "resource.k8s.io", "v1") => 21,
@@ -242,28 +255,29 @@ fn make_api_services() -> Vec<(Gvr, Document)> {
             let value = json!({
                 "metadata": {"name": format!("{version}.{group}"),
                     "labels": {"kube-aggregator.kubernetes.io/automanaged": "onstart"}},
-                "spec": {"group": group, "version": version, "groupPriorityMinimum": minimum, "versionPriority": own},
+                "spec": {"group": group, "version": version, "groupPriorityMinimum": minimum, "versionPriority": version_priority},
                 "status": {"conditions": [{"type": "Available", "status": "True", "reason": "Local",
                     "message": "Local APIServices are always available"}]},
             });
-            all.push((of.clone(), document(value)));
+            all.push((gvr.clone(), document(value)));
         }
     }
     all
 }
 
-const FLOW: &str = "flowcontrol.apiserver.k8s.io";
+const FLOW_CONTROL_GROUP: &str = "flowcontrol.apiserver.k8s.io";
 const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 
-/// Names of the level and the schema that every cluster must have: the first and the last to be looked at.
+/// Names of the mandatory priority levels and flow schemas. These schemas are matched first and last.
 pub const MANDATORY_FLOWS: [&str; 2] = ["exempt", "catch-all"];
 
-/// The PriorityLevelConfigurations and FlowSchemas that every cluster begins with and gets back.
+/// Returns the default PriorityLevelConfigurations and FlowSchemas. Every cluster starts with them, and they
+/// are recreated if deleted.
 pub fn flow_control() -> &'static [(Gvr, Document)] {
     static ALL: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
         let all = priority_levels().into_iter().chain(flow_schemas());
         all.filter_map(|(gvr, object)| {
-            let object = complete(kinds().resource(&gvr)?, &object);
+            let object = with_defaults(kinds().resource(&gvr)?, &object);
             Some((gvr, object))
         })
         .collect()
@@ -271,19 +285,24 @@ pub fn flow_control() -> &'static [(Gvr, Document)] {
     &ALL
 }
 
-struct Level {
+struct PriorityLevelDefault {
     name: &'static str,
     shares: i64,
     lendable_percent: i64,
-    /// Queues and hand size, where requests wait rather than be rejected.
+    /// Number of queues and hand size. `None` if excess requests are rejected instead of queued.
     queues: Option<(i64, i64)>,
 }
 
-const fn level(name: &'static str, shares: i64, lendable_percent: i64, queues: Option<(i64, i64)>) -> Level {
-    Level { name, shares, lendable_percent, queues }
+const fn level(
+    name: &'static str,
+    shares: i64,
+    lendable_percent: i64,
+    queues: Option<(i64, i64)>,
+) -> PriorityLevelDefault {
+    PriorityLevelDefault { name, shares, lendable_percent, queues }
 }
 
-const LEVELS: [Level; 7] = [
+const LEVELS: [PriorityLevelDefault; 7] = [
     level("catch-all", 5, 0, None),
     level("system", 30, 33, Some((64, 6))),
     level("node-high", 40, 25, Some((64, 6))),
@@ -294,12 +313,12 @@ const LEVELS: [Level; 7] = [
 ];
 
 fn priority_levels() -> Vec<(Gvr, Document)> {
-    let gvr = Gvr::new(FLOW, "v1", "prioritylevelconfigurations");
+    let gvr = Gvr::new(FLOW_CONTROL_GROUP, "v1", "prioritylevelconfigurations");
     let metadata = |name: &str| json!({"name": name, "annotations": {AUTO_UPDATE: "true"}});
     let exempt = json!({"metadata": metadata("exempt"), "spec": {"type": "Exempt",
         "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}}, "status": {}});
     let mut all = vec![(gvr.clone(), document(exempt))];
-    for Level { name, shares, lendable_percent: lendable, queues } in LEVELS {
+    for PriorityLevelDefault { name, shares, lendable_percent: lendable, queues } in LEVELS {
         let response = match queues {
             None => json!({"type": "Reject"}),
             Some((queues, hand)) => json!({"type": "Queue",
@@ -312,7 +331,8 @@ fn priority_levels() -> Vec<(Gvr, Document)> {
     all
 }
 
-/// Of the flow schemas and priority levels that every request must be able to fall back on: nobody changes them.
+/// Returns the required spec of a mandatory flow schema or priority level. These cannot be changed, because
+/// every request must be able to fall back on them.
 pub(crate) fn mandatory_spec(resource: &str, name: &str) -> Option<Value> {
     if !matches!(name, "catch-all" | "exempt") {
         return None;
@@ -322,12 +342,12 @@ pub(crate) fn mandatory_spec(resource: &str, name: &str) -> Option<Value> {
 }
 
 fn flow_schemas() -> Vec<(Gvr, Document)> {
-    let gvr = Gvr::new(FLOW, "v1", "flowschemas");
+    let gvr = Gvr::new(FLOW_CONTROL_GROUP, "v1", "flowschemas");
     let group = |name: &str| json!({"kind": "Group", "group": {"name": name}});
     let user = |name: &str| json!({"kind": "User", "user": {"name": name}});
     let system_accounts =
         || json!({"kind": "ServiceAccount", "serviceAccount": {"name": "*", "namespace": "kube-system"}});
-    let everybody = || vec![group("system:unauthenticated"), group("system:authenticated")];
+    let all_users = || vec![group("system:unauthenticated"), group("system:authenticated")];
     let rule = |verbs: Value, api_group: &str, resources: Value, cluster: bool| {
         let mut rule =
             json!({"verbs": verbs, "apiGroups": [api_group], "resources": resources, "namespaces": ["*"]});
@@ -340,7 +360,7 @@ fn flow_schemas() -> Vec<(Gvr, Document)> {
         json!({"subjects": subjects, "resourceRules": [rule(json!(["*"]), "*", json!(["*"]), true)],
             "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}]})
     };
-    let probes = json!({"subjects": everybody(),
+    let probes = json!({"subjects": all_users(),
         "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/healthz", "/readyz", "/livez"]}]});
     let election = json!({
         "subjects": [user("system:kube-controller-manager"), user("system:kube-scheduler"), system_accounts()],
@@ -383,13 +403,13 @@ fn flow_schemas() -> Vec<(Gvr, Document)> {
             by_user,
             everything(vec![group("system:serviceaccounts")]),
         ),
-        ("global-default", "global-default", 9900, by_user, everything(everybody())),
-        ("catch-all", "catch-all", 10_000, by_user, everything(everybody())),
+        ("global-default", "global-default", 9900, by_user, everything(all_users())),
+        ("catch-all", "catch-all", 10_000, by_user, everything(all_users())),
     ];
     let schema = |(name, level, precedence, method, rule): (&str, &str, i64, Option<&str>, Value)| {
         let mut schema = json!({"metadata": {"name": name, "annotations": {AUTO_UPDATE: "true"}},
             "spec": {"priorityLevelConfiguration": {"name": level}, "matchingPrecedence": precedence, "rules": [rule]},
-            // Without a time, which would make these bodies every cluster's own.
+            // No timestamp, so that all clusters can share these bodies.
             "status": {"conditions": [{"type": "Dangling", "status": "False", "reason": "Found", "message": format!(
                 "This FlowSchema references the PriorityLevelConfiguration object named {level:?} and it exists")}]}});
         if let Some(method) = method {
@@ -400,9 +420,9 @@ fn flow_schemas() -> Vec<(Gvr, Document)> {
     rows.into_iter().map(schema).collect()
 }
 
-// ---- what is this cluster's own ----
+// ---- cluster-specific objects ----
 
-fn own(options: &Options) -> Vec<(Gvr, Document)> {
+fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
     let now = rfc3339(options.now);
     let stamped = |value: Value| {
         let mut document = document(value);
@@ -466,6 +486,6 @@ fn own(options: &Options) -> Vec<(Gvr, Document)> {
     all
 }
 
-/// Where the Service `kubernetes` ends. Nodes carry it over their tunnels and never dial it (DESIGN §7), so it
-/// is an address that is nobody's by standard (RFC 5737).
+/// The endpoint address of the `kubernetes` Service. Nodes route it through their tunnels and never dial it
+/// (`docs/architecture.md`), so it is a reserved documentation address (RFC 5737).
 const API_ADDRESS: &str = "192.0.2.1";

@@ -1,61 +1,65 @@
-//! What comes with a request, and what goes back.
+//! Request context, options and result types of the registry.
 
 use std::sync::Arc;
 
 use api_machinery::{Document, FieldSelector, LabelSelector, Object, Status};
 use store_mvcc::Term;
-use tenant_admission::{Annotations, Options, Warnings};
+use tenant_admission::{AdmissionOptions, AuditAnnotations, WarningRecorder};
 use tenant_client::{DeleteOptions, UserInfo};
 use tokio::time::Instant;
 
-/// Everything about a request that is not what it asks for.
+/// The user and the options that apply to a whole request, independent of its verb and object.
 #[derive(Debug, Clone, Default)]
-pub struct Context {
+pub struct RequestContext {
     pub user: UserInfo,
-    /// Decide everything, store nothing.
+    /// Run admission and validation, but store nothing.
     pub dry_run: bool,
-    /// Who owns the fields that this request sets; from `fieldManager` or else the user agent's first word.
+    /// The owner of the fields that this request sets. It comes from `fieldManager`, or else from the first
+    /// word of the user agent.
     pub field_manager: String,
-    /// The client said so itself. Webhooks are told only then.
-    pub named_manager: bool,
+    /// True if the client set `fieldManager` explicitly. Only then is it passed to webhooks.
+    pub explicit_field_manager: bool,
     pub field_validation: FieldValidation,
-    /// Of loops that run on the leader: a write is refused in any other term.
+    /// The leader term of the in-process controller that sends the request. A write is rejected in any other
+    /// term. `None` for external clients.
     pub fence: Option<Term>,
     pub request_id: Arc<str>,
-    /// When it is given up.
-    pub until: Option<Instant>,
-    /// For `Warning` headers.
-    pub warnings: Warnings,
-    /// For the audit event.
-    pub annotations: Annotations,
-    /// Part of a request that was admitted as a whole: what a binding or an eviction does to its pod.
+    /// The request deadline, if there is one.
+    pub deadline: Option<Instant>,
+    /// Collects the response's `Warning` headers.
+    pub warnings: WarningRecorder,
+    /// Collects annotations for the audit event.
+    pub annotations: AuditAnnotations,
+    /// Skips admission because the enclosing request was already admitted, as when a binding or eviction
+    /// updates its pod.
     pub admitted: bool,
 }
 
-impl Context {
-    /// A loop of this process asks. Of custom resources loops read metadata alone, which no conversion changes: they
-    /// must not stand still because a webhook of the cluster's does.
-    pub(crate) fn is_loop(&self) -> bool {
+impl RequestContext {
+    /// Returns true if an in-process controller sent the request. Controllers read only the metadata of
+    /// custom resources, so conversion webhooks are skipped for them and a failing webhook cannot block them.
+    pub(crate) fn is_internal(&self) -> bool {
         self.fence.is_some()
     }
-    pub fn of(user: UserInfo) -> Context {
-        Context { field_manager: user.name.clone(), user, ..Context::default() }
+    /// Returns a default context for `user`, with the user's name as the field manager.
+    pub fn for_user(user: UserInfo) -> RequestContext {
+        RequestContext { field_manager: user.name.clone(), user, ..RequestContext::default() }
     }
-    /// As admission is told them.
-    pub(crate) fn options<'a>(&'a self, delete: Option<&'a DeleteOptions>) -> Options<'a> {
+    /// Returns the request options that are passed to admission.
+    pub(crate) fn admission_options<'a>(&'a self, delete: Option<&'a DeleteOptions>) -> AdmissionOptions<'a> {
         let field_validation = match self.field_validation {
             FieldValidation::Ignore => "Ignore",
-            // What the server does unless it is told.
+            // `Warn` is the server's default, so it is left unset.
             FieldValidation::Warn => "",
             FieldValidation::Strict => "Strict",
         };
-        let field_manager = if self.named_manager { &*self.field_manager } else { "" };
-        Options { field_manager, field_validation, delete, until: self.until }
+        let field_manager = if self.explicit_field_manager { &*self.field_manager } else { "" };
+        AdmissionOptions { field_manager, field_validation, delete, deadline: self.deadline }
     }
 }
 
-/// What to do about unknown and duplicate fields. Bodies are checked where they are decoded; here it
-/// matters for patches, whose result is known only after they were applied.
+/// Specifies how unknown and duplicate fields are handled. Request bodies are checked when they are decoded.
+/// The registry checks patches, whose result is only known after they are applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FieldValidation {
     Ignore,
@@ -64,7 +68,7 @@ pub enum FieldValidation {
     Strict,
 }
 
-/// `resourceVersion` as the client sent it; empty when it did not.
+/// Options of a get. `resource_version` is the client's value, or empty if unset.
 #[derive(Debug, Clone, Default)]
 pub struct GetOptions {
     pub resource_version: String,
@@ -80,7 +84,7 @@ pub struct ListOptions {
     pub resource_version: String,
     /// Empty, `Exact` or `NotOlderThan`.
     pub resource_version_match: String,
-    /// Of watches alone: a list that has it is refused.
+    /// Valid only for watches. A list that sets it is rejected.
     pub send_initial_events: Option<bool>,
 }
 
@@ -94,36 +98,38 @@ pub struct WatchOptions {
     pub allow_bookmarks: bool,
 }
 
+/// One page of a list, read at `revision`.
 #[derive(Debug, Clone, Default)]
-pub struct List {
+pub struct ObjectList {
     pub revision: u64,
     pub items: Vec<Arc<Object>>,
-    /// Where the next page begins; `None` on the last one.
+    /// The token for the next page. `None` on the last page.
     pub continue_token: Option<String>,
-    /// Known only for lists without selectors.
+    /// The number of remaining items. It is only known for lists without selectors.
     pub remaining: Option<u64>,
 }
 
+/// The result of a create, update or patch.
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct WrittenObject {
     pub object: Arc<Object>,
-    /// An update or apply that created: 201.
+    /// True if the object was created, possibly by an update or apply. The HTTP status is then 201.
     pub created: bool,
 }
 
 #[derive(Debug, Clone)]
-pub enum Deleted {
-    /// Gone; the body to answer with is a `Status`, or for some kinds the object as it was last.
-    Gone(Output),
-    /// Finalizers or a grace period hold it back: the object as it is now.
+pub enum DeleteOutcome {
+    /// The object was removed. The response is a `Status`, or for some kinds the object's last state.
+    Removed(RegistryResponse),
+    /// Finalizers or a grace period delay the removal. Holds the object's current state.
     Pending(Arc<Object>),
 }
 
-/// What a subresource answers with.
+/// The response to a subresource request or a deletion.
 #[derive(Debug, Clone)]
-pub enum Output {
+pub enum RegistryResponse {
     Object(Arc<Object>),
-    /// Of a kind that is not stored (`Scale`), with its apiVersion and kind.
+    /// An object of a kind that is not stored (`Scale`), with its `apiVersion` and `kind`.
     Document(Document),
     Status(Box<Status>),
 }

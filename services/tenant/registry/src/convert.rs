@@ -1,7 +1,7 @@
-//! Between the version a client speaks and the version the store keeps.
+//! Converts built-in objects between the served version and the storage version.
 //!
-//! Nearly all kinds have the same body in every served version. The exceptions are here: events, which have
-//! two faces in two groups, and HorizontalPodAutoscalers, whose v1 hides what it cannot say in annotations.
+//! Most kinds have the same body in every served version. The exceptions are Events, which are served in two
+//! API groups, and HorizontalPodAutoscalers, whose v1 keeps newer fields in annotations.
 //!
 //! Not here: custom resources (`custom/versions.rs`).
 
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use api_kinds::ResourceInfo;
 use api_machinery::{Document, Object, Status};
 
-/// A stored object as `resource` shows it; the same `Arc` where nothing differs.
+/// Converts a stored object to the version of `resource`. Returns the same `Arc` if the body does not change.
 pub(crate) fn served_object(resource: &ResourceInfo, object: &Arc<Object>) -> Result<Arc<Object>, Status> {
     if !changes_body(resource) {
         return Ok(object.clone());
@@ -23,7 +23,8 @@ pub(crate) fn served_object(resource: &ResourceInfo, object: &Arc<Object>) -> Re
     Ok(Arc::new(converted))
 }
 
-/// The way back, for what is made of an object's stored form; the same `Arc` where nothing differs.
+/// Converts a served object back to its storage version. Returns the same `Arc` if the body does not change
+/// or cannot be parsed.
 pub fn stored_object(resource: &ResourceInfo, object: &Arc<Object>) -> Arc<Object> {
     if !changes_body(resource) {
         return object.clone();
@@ -37,49 +38,49 @@ pub(crate) fn to_served(resource: &ResourceInfo, document: &mut Document) {
     document.set("apiVersion", resource.gvk.api_version());
     document.set("kind", resource.gvk.kind.to_string());
     match conversion(resource) {
-        Conversion::None => {}
-        Conversion::Event => rename(document, EVENT_FIELDS, false),
-        Conversion::Autoscaler => autoscaler::to_v1(document),
+        BuiltinConversion::None => {}
+        BuiltinConversion::Event => rename(document, EVENT_FIELDS, false),
+        BuiltinConversion::Autoscaler => autoscaler::to_v1(document),
     }
 }
 
 pub(crate) fn to_storage(resource: &ResourceInfo, document: &mut Document) {
     if resource.is_custom() {
-        // Decided on in the version asked for; see `custom/versions.rs`.
+        // Custom resources are processed in the requested version. See `custom/versions.rs`.
         return;
     }
     document.set("apiVersion", resource.storage.api_version());
     document.set("kind", resource.gvk.kind.to_string());
     match conversion(resource) {
-        Conversion::None => {}
-        Conversion::Event => rename(document, EVENT_FIELDS, true),
-        Conversion::Autoscaler => autoscaler::to_v2(document),
+        BuiltinConversion::None => {}
+        BuiltinConversion::Event => rename(document, EVENT_FIELDS, true),
+        BuiltinConversion::Autoscaler => autoscaler::to_v2(document),
     }
 }
 
-enum Conversion {
+enum BuiltinConversion {
     None,
     Event,
     Autoscaler,
 }
 
-fn conversion(resource: &ResourceInfo) -> Conversion {
+fn conversion(resource: &ResourceInfo) -> BuiltinConversion {
     if resource.is_custom() {
-        return Conversion::None;
+        return BuiltinConversion::None;
     }
     match (&*resource.gvk.group, &*resource.gvk.version, &*resource.gvk.kind) {
-        ("events.k8s.io", _, "Event") => Conversion::Event,
-        ("autoscaling", "v1", "HorizontalPodAutoscaler") => Conversion::Autoscaler,
-        _ => Conversion::None,
+        ("events.k8s.io", _, "Event") => BuiltinConversion::Event,
+        ("autoscaling", "v1", "HorizontalPodAutoscaler") => BuiltinConversion::Autoscaler,
+        _ => BuiltinConversion::None,
     }
 }
 
-/// Whether the version of `resource` has other fields than the one that is stored.
+/// Returns true if the version of `resource` has different fields than the storage version.
 pub(crate) fn changes_body(resource: &ResourceInfo) -> bool {
-    !matches!(conversion(resource), Conversion::None)
+    !matches!(conversion(resource), BuiltinConversion::None)
 }
 
-/// Core name and `events.k8s.io` name of what the two faces of an event call differently.
+/// Event fields whose names differ, as pairs of the core name and the `events.k8s.io` name.
 const EVENT_FIELDS: &[(&str, &str)] = &[
     ("involvedObject", "regarding"),
     ("message", "note"),

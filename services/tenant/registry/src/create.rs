@@ -1,86 +1,111 @@
-//! `create`.
+//! The `create` verb.
+//!
+//! Upstream: `apiserver/pkg/registry/rest/create.go`.
 
 use std::time::Duration;
 
 use api_kinds::defaults;
 use api_machinery::{Document, Gvr, Status};
-use store_mvcc::{Expect, Key, Op, Rejected};
+use store_mvcc::{ApplyError, KeyPrecondition, StoreKey, WriteOp};
 use store_raft::WriteError;
-use tenant_admission::{Attributes, Operation, Reinvocation, SideWrite};
+use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext, SideWrite};
 use tokio::time::Instant;
 
-use crate::context::{Context, Written};
+use crate::context::{RequestContext, WrittenObject};
 use crate::convert;
 use crate::error::write_status;
 use crate::limit::put_within_limit;
 use crate::manage;
-use crate::metadata::{self, Named};
+use crate::metadata::{self, DedupStage};
 use crate::normalize::normalize;
 use crate::read::parse_revision;
-use crate::registry::{Registry, key, object, stored_value, unstored};
-use crate::resource::Resource;
-use crate::strategy::{Moment, Write, judged};
-use crate::update::Ownership;
+use crate::registry::{Registry, key, object_from_entry, stored_value, unstored_object};
+use crate::resource::ResourceHandle;
+use crate::strategy::{WriteContext, WriteScope, run_validation};
+use crate::update::FieldTracking;
 use crate::validation::meta;
 
-/// Names tried for one `generateName`; with 27^5 suffixes the second already succeeds in practice.
-const NAME_TRIES: usize = 8;
-/// How long a write is decided again because something it depends on moved: about as long as a request may take, and
-/// so long do upstream's as well. Each loser of a round had a winner.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Maximum number of names tried for one `generateName`. With 27^5 suffixes, the second attempt succeeds in
+/// practice.
+const MAX_NAME_ATTEMPTS: usize = 8;
+/// Time for which a write without a deadline is retried after conflicts. It is about the timeout of a
+/// request, as upstream. Every conflict means that another write succeeded, so the system makes progress.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The rounds of one write, until the request or [`PATIENCE`] is at its end.
-pub(crate) fn rounds(ctx: &Context) -> impl Iterator<Item = ()> + use<> {
-    let end = ctx.until.unwrap_or_else(|| Instant::now() + PATIENCE);
+/// Yields one item per attempt of a write, until the request deadline or, without one, `RETRY_TIMEOUT`.
+pub(crate) fn attempts(ctx: &RequestContext) -> impl Iterator<Item = ()> + use<> {
+    let end = ctx.deadline.unwrap_or_else(|| Instant::now() + RETRY_TIMEOUT);
     std::iter::repeat_with(Instant::now).take_while(move |now| *now < end).map(drop)
 }
 
 impl Registry {
+    /// Creates an object: applies defaults, runs mutating admission, validates, runs validating admission and
+    /// stores it.
+    ///
+    /// `object` is the decoded request body in the API version of `gvr`. `namespace` comes from the URL and
+    /// is `None` for cluster-scoped resources. If the object has only `generateName`, up to eight names are
+    /// tried. Allocations and quota usage are committed in the same command, and conflicts on them are
+    /// retried until the request deadline.
+    ///
+    /// Returns the stored object in the requested version, with `uid`, `creationTimestamp` and
+    /// `resourceVersion` set. With `ctx.dry_run`, nothing is stored. Warnings are added to `ctx.warnings`.
+    ///
+    /// # Errors
+    /// - `BadRequest` (400): the body is malformed, or its kind or namespace does not match the request.
+    /// - `Forbidden` (403): admission denied the request.
+    /// - `NotFound` (404): the resource is unknown.
+    /// - `AlreadyExists` (409): the name is taken.
+    /// - `Conflict` (409): retries reached the deadline.
+    /// - `Invalid` (422): validation failed, with one cause per field.
+    ///
+    /// It also fails if the object is too large or the store cannot commit the write.
+    ///
+    /// Upstream: `Store.Create` in `apiserver/pkg/registry/generic/registry/store.go`.
     pub async fn create(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         object: Document,
-    ) -> Result<Written, Status> {
-        let resource = self.resource(of)?;
-        if resource.hashed.is_none() {
+    ) -> Result<WrittenObject, Status> {
+        let resource = self.resource(gvr)?;
+        if resource.storage_hash_gvk.is_none() {
             return self.create_unstored(ctx, &resource, namespace, object).await;
         }
-        let mut object = self.decoded(&resource, namespace, object)?;
-        metadata::merge_owners(&mut object, Named::ByClient, &ctx.warnings);
-        self.create_decoded(ctx, &resource, object, Ownership::Update).await
+        let mut object = self.prepare_body(&resource, namespace, object)?;
+        metadata::dedup_owner_references(&mut object, DedupStage::BeforeAdmission, &ctx.warnings);
+        self.create_decoded(ctx, &resource, object, FieldTracking::Update).await
     }
 
-    /// A kind that is a verb in disguise. Reviews are answered by the API server; what is left is the old way
-    /// to bind a pod, which does the same as `pods/binding`.
+    /// Handles a create of a kind that is not stored. The API server handles reviews itself, which leaves the
+    /// legacy `bindings` resource, equivalent to `pods/binding`.
     async fn create_unstored(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         namespace: Option<&str>,
         object: Document,
-    ) -> Result<Written, Status> {
+    ) -> Result<WrittenObject, Status> {
         if &*resource.collection != "bindings" {
             return Err(Status::method_not_allowed());
         }
         let name = object.name().to_owned();
         let pods = Gvr::core("pods");
         self.create_subresource(ctx, &pods, namespace, &name, "binding", object.clone()).await?;
-        Ok(Written { object: unstored(resource, &object)?, created: true })
+        Ok(WrittenObject { object: unstored_object(resource, &object)?, created: true })
     }
 
-    /// Type, namespace and form of a body; in the storage version afterwards.
-    pub(crate) fn decoded(
+    /// Checks the type and namespace of a request body, normalizes it and converts it to the storage version.
+    pub(crate) fn prepare_body(
         &self,
-        resource: &Resource,
+        resource: &ResourceHandle,
         namespace: Option<&str>,
         mut object: Document,
     ) -> Result<Document, Status> {
         metadata::check_type(&resource.gvk, &mut object)?;
         normalize(resource.message, &resource.gvk, &mut object)?;
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
-            // Unknown fields were reported where the body was read, if anybody wanted to hear of them.
+            // Unknown fields were already reported during decoding, according to `fieldValidation`.
             schema.prune(&mut object).map_err(Status::bad_request)?;
         }
         metadata::check_namespace(resource, namespace, &mut object)?;
@@ -90,69 +115,72 @@ impl Registry {
 
     pub(crate) async fn create_decoded(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         template: Document,
-        ownership: Ownership,
-    ) -> Result<Written, Status> {
+        ownership: FieldTracking,
+    ) -> Result<WrittenObject, Status> {
         check_revision(&template)?;
         let generated = template.name().is_empty() && !template.generate_name().is_empty();
-        let mut names_left = NAME_TRIES;
-        for () in rounds(ctx) {
-            let (object, mut ops) = self.decide_create(ctx, resource, template.clone(), ownership).await?;
+        let mut names_left = MAX_NAME_ATTEMPTS;
+        for () in attempts(ctx) {
+            let (object, mut ops) = self.plan_create(ctx, resource, template.clone(), ownership).await?;
             let name = object.name().to_owned();
             let main = key(resource, object.namespace(), &name);
             if ctx.dry_run {
                 return match self.group.space().get(&main) {
-                    Some(found) => Err(self.exists(resource, &name, &found)),
-                    None => Ok(Written { object: unstored(resource, &object)?, created: true }),
+                    Some(found) => Err(self.already_exists_status(resource, &name, &found)),
+                    None => Ok(WrittenObject { object: unstored_object(resource, &object)?, created: true }),
                 };
             }
             let now_ms = self.now().as_millisecond();
-            let stored = self.closed(resource, &object).await?;
-            ops.insert(0, put_within_limit(resource, main.clone(), stored, Expect::Absent, now_ms)?);
+            let stored = self.to_storage_version(resource, &object).await?;
+            ops.insert(0, put_within_limit(resource, main.clone(), stored, KeyPrecondition::Absent, now_ms)?);
             match self.group.write(self.command(ctx, ops)).await {
                 Ok(applied) => {
                     let entry = applied.into_iter().next().and_then(|first| first.entry);
                     let entry = entry.ok_or_else(|| Status::internal("the store gave no entry for a put"))?;
-                    return Ok(Written { object: self.served(resource, &entry).await?, created: true });
+                    return Ok(WrittenObject {
+                        object: self.served_object(resource, &entry).await?,
+                        created: true,
+                    });
                 }
-                Err(WriteError::Rejected(Rejected::Conflict { op: 0, found: Some(found), .. })) => {
+                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: Some(found), .. })) => {
                     if generated && names_left > 1 {
                         names_left -= 1;
                         continue;
                     }
-                    return Err(self.exists(resource, &name, &found));
+                    return Err(self.already_exists_status(resource, &name, &found));
                 }
-                // An address or a quota moved under this request: decide again.
-                Err(WriteError::Rejected(Rejected::Conflict { .. })) => tokio::task::yield_now().await,
+                // An allocation or a quota changed concurrently, so retry.
+                Err(WriteError::Rejected(ApplyError::Conflict { .. })) => tokio::task::yield_now().await,
                 Err(other) => return Err(write_status(&other)),
             }
         }
         Err(Status::conflict(&resource.gvr, template.name(), "too many concurrent writers; please try again"))
     }
 
-    /// The object as it is to be stored, and what must be committed with it.
-    async fn decide_create(
+    /// Returns the object to store and the other operations that must be committed with it.
+    async fn plan_create(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         mut object: Document,
-        ownership: Ownership,
-    ) -> Result<(Document, Vec<Op>), Status> {
+        ownership: FieldTracking,
+    ) -> Result<(Document, Vec<WriteOp>), Status> {
         let strategy = resource.strategy();
         let now = self.now();
-        let asked_name = object.name().to_owned();
+        let requested_name = object.name().to_owned();
         let prefix = object.generate_name().to_owned();
         let namespace = object.namespace().to_owned();
-        if let Some(why) = strategy.refuses_new() {
-            return Err(Status::forbidden(&resource.gvr, &asked_name, why));
+        if let Some(detail) = strategy.create_forbidden_reason() {
+            return Err(Status::forbidden(&resource.gvr, &requested_name, detail));
         }
-        if asked_name.is_empty() && prefix.is_empty() {
+        if requested_name.is_empty() && prefix.is_empty() {
             let errors = meta::validate(&object, resource.namespaced, strategy);
-            return Err(self.invalid(resource, &asked_name, &errors));
+            return Err(self.invalid_status(resource, &requested_name, &errors));
         }
-        metadata::wipe(&mut object);
+        metadata::wipe_system_fields(&mut object);
         let message = self.storage_message(resource);
         defaults::apply(message, &mut object);
         strategy.defaults(&mut object);
@@ -162,51 +190,51 @@ impl Registry {
         if has_status && object.get("status").is_none() {
             object.set("status", serde_json::Map::new());
         }
-        // What admission adds, nobody has asked for: it has no owner.
-        if ownership == Ownership::Update {
-            manage::written(self, ctx, resource, "", &mut object, None, now);
+        // Track ownership before admission, so that fields added by admission have no manager.
+        if ownership == FieldTracking::Update {
+            manage::track_write(self, ctx, resource, "", &mut object, None, now);
         }
 
-        let attributes = Attributes {
-            operation: Operation::Create,
+        let attributes = AdmissionAttributes {
+            operation: AdmissionOperation::Create,
             gvr: &resource.gvr,
             gvk: &resource.gvk,
             namespace: &namespace,
-            name: if asked_name.is_empty() { &prefix } else { &asked_name },
-            asked_name: &asked_name,
+            name: if requested_name.is_empty() { &prefix } else { &requested_name },
+            request_name: &requested_name,
             subresource: "",
             user: &ctx.user,
             dry_run: ctx.dry_run,
-            options: ctx.options(None),
+            options: ctx.admission_options(None),
             internal: ctx.fence.is_some(),
             warnings: &ctx.warnings,
             annotations: &ctx.annotations,
             lookup: self,
-            reinvocation: Reinvocation::default(),
+            reinvocation: ReinvocationContext::default(),
         };
         self.admission.admit(&attributes, Some(&mut object), None).await?;
-        metadata::merge_owners(&mut object, Named::ByAdmission, &ctx.warnings);
+        metadata::dedup_owner_references(&mut object, DedupStage::AfterAdmission, &ctx.warnings);
         check_revision(&object)?;
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
-            // Whatever a plug-in or a webhook put in, no field comes in that the schema does not have.
+            // Prune any unknown fields that a plug-in or webhook added.
             schema.prune(&mut object).map_err(Status::bad_request)?;
         }
-        // A webhook may choose the name, but not where the object goes.
-        metadata::check_place(&namespace, &mut object)?;
+        // A webhook may choose the name, but may not change the namespace.
+        metadata::ensure_namespace_unchanged(&namespace, &mut object)?;
         if object.name().is_empty() && !object.generate_name().is_empty() {
             object.set("metadata.name", metadata::generate_name(object.generate_name()));
         }
         let name = object.name().to_owned();
         if name.is_empty() {
             let errors = meta::validate(&object, resource.namespaced, strategy);
-            return Err(self.invalid(resource, &name, &errors));
+            return Err(self.invalid_status(resource, &name, &errors));
         }
         defaults::apply(message, &mut object);
         strategy.defaults(&mut object);
 
-        let attributes = Attributes { name: &name, asked_name: &name, ..attributes };
-        metadata::stamp_new(&mut object, now, strategy.generation());
-        let moment = Moment {
+        let attributes = AdmissionAttributes { name: &name, request_name: &name, ..attributes };
+        metadata::fill_system_fields(&mut object, now, strategy.generation_policy());
+        let write_ctx = WriteContext {
             now,
             user: &ctx.user,
             requested: &resource.gvr,
@@ -217,70 +245,81 @@ impl Registry {
         if has_status {
             object.set("status", serde_json::Map::new());
         }
-        strategy.prepare_for_create(&moment, &mut object);
+        strategy.prepare_for_create(&write_ctx, &mut object);
         defaults::apply_to(message, &mut object, "status");
-        let mut ops = strategy.allocate(&moment, Some(&mut object), None)?;
+        let mut ops = strategy.allocate(&write_ctx, Some(&mut object), None)?;
 
         let mut errors = meta::validate(&object, resource.namespaced, strategy);
-        let (found, warnings) = judged(strategy, &object, None, Write::Object).await;
+        let (found, warnings) = run_validation(strategy, &object, None, WriteScope::Object).await;
         errors.extend(found);
-        errors.extend(strategy.validate_within(&moment, &object, None, Write::Object));
+        errors.extend(strategy.validate_in_context(&write_ctx, &object, None, WriteScope::Object));
         if !errors.is_empty() {
-            return Err(self.invalid(resource, &name, &errors));
+            return Err(self.invalid_status(resource, &name, &errors));
         }
         warnings.into_iter().for_each(|text| ctx.warnings.add(text));
         let writes = self.admission.validate(&attributes, Some(&object), None).await?;
-        ops.extend(self.side_ops(writes)?);
+        ops.extend(self.side_write_ops(writes)?);
         Ok((object, ops))
     }
 
-    pub(crate) fn invalid(
+    pub(crate) fn invalid_status(
         &self,
-        resource: &Resource,
+        resource: &ResourceHandle,
         name: &str,
         errors: &[api_machinery::FieldError],
     ) -> Status {
-        // Events of both groups are the core's.
+        // Use the storage group, so that Events of both API groups are reported as core Events.
         Status::invalid(&resource.storage.group, &resource.gvk.kind, name, errors)
     }
 
-    pub(crate) fn storage_message(&self, resource: &Resource) -> api_kinds::MessageId {
+    pub(crate) fn storage_message(&self, resource: &ResourceHandle) -> api_kinds::MessageId {
         self.kinds.stored(resource).map_or(resource.message, |stored| stored.message)
     }
 
-    pub(crate) fn side_ops(&self, writes: Vec<SideWrite>) -> Result<Vec<Op>, Status> {
+    pub(crate) fn side_write_ops(&self, writes: Vec<SideWrite>) -> Result<Vec<WriteOp>, Status> {
         let mut ops = Vec::new();
         for write in writes {
             let resource = self.resource(&write.gvr)?;
             let key = key(&resource, write.namespace.as_deref().unwrap_or_default(), &write.name);
-            let expect = Expect::At(store_mvcc::Revision(write.at));
+            let expect = KeyPrecondition::At(store_mvcc::Revision(write.read_revision));
             ops.push(put(&resource, key, &write.document, expect, self.now().as_millisecond()));
         }
         Ok(ops)
     }
 
-    fn exists(&self, resource: &Resource, name: &str, found: &store_mvcc::Entry) -> Status {
+    fn already_exists_status(
+        &self,
+        resource: &ResourceHandle,
+        name: &str,
+        found: &store_mvcc::StoredEntry,
+    ) -> Status {
         let mut status = Status::already_exists(&resource.gvr, name);
-        if object(found).is_ok_and(|object| object.header.deleting_since.is_some()) {
+        if object_from_entry(found).is_ok_and(|object| object.header.deleting_since.is_some()) {
             status.message = format!("object is being deleted: {}", status.message);
         }
         status
     }
 }
 
-/// What is not there yet has no revision to insist on.
+/// Rejects a new object that has a `resourceVersion`.
 fn check_revision(new: &Document) -> Result<(), Status> {
     match parse_revision(new.resource_version()) {
         Ok(Some(1..)) => {
             Err(Status::unclassified("resourceVersion should not be set on objects to be created"))
         }
-        // What is no revision at all is nothing.
+        // A value that is not a valid revision is ignored.
         _ => Ok(()),
     }
 }
 
-/// The op that stores `document`, with the expiry its kind has.
-pub(crate) fn put(resource: &Resource, key: Key, document: &Document, expect: Expect, now_ms: i64) -> Op {
-    let expires_at_ms = resource.strategy().lives_ms().map(|lives| now_ms + lives);
-    Op::Put { key, value: stored_value(document), expect, expires_at_ms, shared: false }
+/// Returns the operation that stores `document`, with its kind's time to live.
+pub(crate) fn put(
+    resource: &ResourceHandle,
+    key: StoreKey,
+    document: &Document,
+    expect: KeyPrecondition,
+    now_ms: i64,
+) -> WriteOp {
+    let expires_at_ms = resource.strategy().ttl_ms().map(|lives| now_ms + lives);
+    WriteOp::Put { key, value: stored_value(document), expect, expires_at_ms, shared: false }
 }

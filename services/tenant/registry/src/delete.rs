@@ -1,55 +1,75 @@
-//! `delete` and `deletecollection`.
+//! The `delete` and `deletecollection` verbs.
 //!
-//! Deleting is a mark, then a wait, then the end. What waits: a grace period (pods), finalizers (anything),
-//! content (namespaces). The end comes here if nothing waits, else with the update that lifts the last
-//! reason (`update`).
+//! An object is removed at once unless something delays it: a grace period (pods), finalizers (any kind) or
+//! remaining content (namespaces). In that case it is marked with `deletionTimestamp`, and the update that
+//! clears the last of these removes it (`update`).
+//!
+//! Upstream: `apiserver/pkg/registry/rest/delete.go`.
 
 use std::sync::Arc;
 
-use api_machinery::{Details, Document, Gvr, Status};
+use api_machinery::{Document, Gvr, Status, StatusDetails};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use store_mvcc::{Command, Expect, Op, Rejected};
+use store_mvcc::{ApplyError, KeyPrecondition, WriteCommand, WriteOp};
 use store_raft::WriteError;
-use tenant_admission::{Attributes, Operation, Reinvocation};
-use tenant_client::{DeleteOptions, Propagation};
+use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
+use tenant_client::{DeleteOptions, PropagationPolicy};
 
-use crate::context::{Context, Deleted, List, ListOptions, Output};
-use crate::create::{put, rounds};
+use crate::context::{DeleteOutcome, ListOptions, ObjectList, RegistryResponse, RequestContext};
+use crate::create::{attempts, put};
 use crate::error::write_status;
 use crate::metadata;
-use crate::registry::{Registry, key, unstored};
-use crate::resource::Resource;
-use crate::strategy::{GarbagePolicy, Moment, Strategy};
+use crate::registry::{Registry, key, unstored_object};
+use crate::resource::ResourceHandle;
+use crate::strategy::{GarbageCollectionPolicy, Strategy, WriteContext};
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 
 impl Registry {
+    /// Deletes an object, or marks it for deletion if a grace period or finalizers apply.
+    ///
+    /// `options` holds the UID and `resourceVersion` preconditions, the grace period in seconds and the
+    /// propagation policy. `Orphan` and `Foreground` propagation add the matching finalizer for the garbage
+    /// collector. Repeating a delete can shorten a grace period but not extend it. Allocations, such as a
+    /// Service's addresses, are released in the command that removes the object.
+    ///
+    /// Returns [`DeleteOutcome::Removed`] if the object was removed, or [`DeleteOutcome::Pending`] with the
+    /// marked object. With `ctx.dry_run`, nothing is changed.
+    ///
+    /// # Errors
+    /// - `Forbidden` (403): admission denied the request.
+    /// - `NotFound` (404): the resource or object does not exist.
+    /// - `Conflict` (409): a precondition does not match, or retries reached the deadline.
+    ///
+    /// It also fails if the store cannot commit the write.
+    ///
+    /// Upstream: `Store.Delete` in `apiserver/pkg/registry/generic/registry/store.go`.
     pub async fn delete(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         options: &DeleteOptions,
-    ) -> Result<Deleted, Status> {
-        let resource = self.resource(of)?;
+    ) -> Result<DeleteOutcome, Status> {
+        let resource = self.resource(gvr)?;
         self.delete_one(ctx, &resource, namespace.unwrap_or_default(), name, name, options).await
     }
 
-    /// Deletes what the list options select, one by one; what vanished meanwhile is no error. Gives the
-    /// objects as they were.
+    /// Deletes the objects that `list` selects, one by one, and returns them as they were before. Objects
+    /// that were deleted concurrently are ignored. Any other error stops the operation.
     pub async fn delete_collection(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         list: &ListOptions,
         options: &DeleteOptions,
-    ) -> Result<List, Status> {
-        let resource = self.resource(of)?;
-        let found = self.list(ctx, of, namespace, list).await?;
+    ) -> Result<ObjectList, Status> {
+        let resource = self.resource(gvr)?;
+        let found = self.list(ctx, gvr, namespace, list).await?;
         for item in &found.items {
             let namespace = item.header.namespace.as_deref().unwrap_or_default();
             match self.delete_one(ctx, &resource, namespace, &item.header.name, "", options).await {
@@ -62,13 +82,13 @@ impl Registry {
 
     async fn delete_one(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         namespace: &str,
         name: &str,
-        asked_name: &str,
+        requested_name: &str,
         options: &DeleteOptions,
-    ) -> Result<Deleted, Status> {
+    ) -> Result<DeleteOutcome, Status> {
         let strategy = resource.strategy();
         if options.propagation.is_none()
             && let Some(text) = strategy.warning_on_default_deletion()
@@ -77,12 +97,12 @@ impl Registry {
         }
         let mut found = self.entry(resource, namespace, name);
         if found.is_none() {
-            self.barrier().await?;
+            self.read_barrier().await?;
             found = self.entry(resource, namespace, name);
         }
-        for (round, ()) in rounds(ctx).enumerate() {
+        for (round, ()) in attempts(ctx).enumerate() {
             let entry = found.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
-            let old = self.opened(resource, &entry).await?;
+            let old = self.load_for_write(resource, &entry).await?;
             let checked = check_preconditions(resource, &old, options);
             let writes =
                 checked.is_ok() && old.get_str("metadata.deletionTimestamp").is_none() && !ctx.dry_run;
@@ -91,42 +111,44 @@ impl Registry {
                 continue;
             }
             checked?;
-            let attributes = Attributes {
-                operation: Operation::Delete,
+            let attributes = AdmissionAttributes {
+                operation: AdmissionOperation::Delete,
                 gvr: &resource.gvr,
                 gvk: &resource.gvk,
                 namespace,
                 name,
-                asked_name,
+                request_name: requested_name,
                 subresource: "",
                 user: &ctx.user,
                 dry_run: ctx.dry_run,
-                options: ctx.options(Some(options)),
+                options: ctx.admission_options(Some(options)),
                 internal: ctx.fence.is_some(),
                 warnings: &ctx.warnings,
                 annotations: &ctx.annotations,
                 lookup: self,
-                reinvocation: Reinvocation::default(),
+                reinvocation: ReinvocationContext::default(),
             };
             let mut ops = Vec::new();
             if !ctx.admitted {
                 self.admission.admit(&attributes, None, Some(&old)).await?;
                 let writes = self.admission.validate(&attributes, None, Some(&old)).await?;
-                ops = self.side_ops(writes)?;
+                ops = self.side_write_ops(writes)?;
             }
 
             let now = self.now();
-            let step = next_step(strategy, &old, options, now);
+            let step = plan_delete(strategy, &old, options, now);
             let key = key(resource, namespace, name);
-            let expect = Expect::At(entry.modified);
+            let expect = KeyPrecondition::At(entry.modified);
             let op = match &step {
-                Step::Waits => return Ok(Deleted::Pending(self.served(resource, &entry).await?)),
-                Step::Mark(marked) => {
-                    let stored = self.closed(resource, marked).await?;
+                DeleteAction::Unchanged => {
+                    return Ok(DeleteOutcome::Pending(self.served_object(resource, &entry).await?));
+                }
+                DeleteAction::Mark(marked) => {
+                    let stored = self.to_storage_version(resource, marked).await?;
                     put(resource, key, &stored, expect, now.as_millisecond())
                 }
-                Step::Remove => {
-                    let moment = Moment {
+                DeleteAction::Remove => {
+                    let write_ctx = WriteContext {
                         now,
                         user: &ctx.user,
                         requested: &resource.gvr,
@@ -134,37 +156,41 @@ impl Registry {
                         lookup: self,
                         space: self.group.space(),
                     };
-                    ops.extend(strategy.allocate(&moment, None, Some(&old))?);
-                    Op::Delete { key, expect }
+                    ops.extend(strategy.allocate(&write_ctx, None, Some(&old))?);
+                    WriteOp::Delete { key, expect }
                 }
             };
             if ctx.dry_run {
                 return match step {
-                    Step::Mark(marked) => Ok(Deleted::Pending(unstored(resource, &marked)?)),
-                    _ => Ok(Deleted::Gone(self.last_words(
+                    DeleteAction::Mark(marked) => {
+                        Ok(DeleteOutcome::Pending(unstored_object(resource, &marked)?))
+                    }
+                    _ => Ok(DeleteOutcome::Removed(self.deletion_response(
                         resource,
                         strategy,
                         &old,
-                        self.served(resource, &entry).await?,
+                        self.served_object(resource, &entry).await?,
                     ))),
                 };
             }
             ops.insert(0, op);
-            match self.group.write(Command { leads_to_delete: true, ..self.command(ctx, ops) }).await {
+            match self.group.write(WriteCommand { leads_to_delete: true, ..self.command(ctx, ops) }).await {
                 Ok(applied) => {
                     let first = applied.into_iter().next().and_then(|first| first.entry);
                     return match first {
-                        Some(entry) => Ok(Deleted::Pending(self.served(resource, &entry).await?)),
-                        None => Ok(Deleted::Gone(self.last_words(
+                        Some(entry) => {
+                            Ok(DeleteOutcome::Pending(self.served_object(resource, &entry).await?))
+                        }
+                        None => Ok(DeleteOutcome::Removed(self.deletion_response(
                             resource,
                             strategy,
                             &old,
-                            self.served(resource, &entry).await?,
+                            self.served_object(resource, &entry).await?,
                         ))),
                     };
                 }
-                Err(WriteError::Rejected(Rejected::Conflict { op: 0, found: now, .. })) => found = now,
-                Err(WriteError::Rejected(Rejected::Conflict { .. })) => {
+                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: now, .. })) => found = now,
+                Err(WriteError::Rejected(ApplyError::Conflict { .. })) => {
                     tokio::task::yield_now().await;
                     found = self.entry(resource, namespace, name);
                 }
@@ -174,52 +200,57 @@ impl Registry {
         Err(Status::stale(&resource.gvr, name))
     }
 
-    fn last_words(
+    fn deletion_response(
         &self,
-        resource: &Resource,
+        resource: &ResourceHandle,
         strategy: &dyn Strategy,
         old: &Document,
         object: Arc<api_machinery::Object>,
-    ) -> Output {
-        if strategy.returns_deleted() {
-            return Output::Object(object);
+    ) -> RegistryResponse {
+        if strategy.return_deleted_object() {
+            return RegistryResponse::Object(object);
         }
-        Output::Status(Box::new(Status::success(Details {
+        RegistryResponse::Status(Box::new(Status::success(StatusDetails {
             name: old.name().to_owned(),
             group: resource.gvr.group.to_string(),
             kind: resource.gvr.resource.to_string(),
             uid: old.uid().to_owned(),
-            ..Details::default()
+            ..StatusDetails::default()
         })))
     }
 }
 
 #[derive(Debug, PartialEq)]
-enum Step {
-    /// Already on its way and this request doesn't hurry it.
-    Waits,
+enum DeleteAction {
+    /// The object is already being deleted, and this request changes nothing.
+    Unchanged,
     Mark(Document),
     Remove,
 }
 
-/// What deleting `old` comes to, now.
-fn next_step(strategy: &dyn Strategy, old: &Document, options: &DeleteOptions, now: Timestamp) -> Step {
+/// Returns the action that deleting `old` requires at time `now`.
+fn plan_delete(
+    strategy: &dyn Strategy,
+    old: &Document,
+    options: &DeleteOptions,
+    now: Timestamp,
+) -> DeleteAction {
     let mut new = old.clone();
     let mut graceful = false;
-    if let Some(grace) = strategy.grace_seconds(old, options.grace_period_seconds) {
+    if let Some(grace) = strategy.grace_period_seconds(old, options.grace_period_seconds) {
         if old.is_deleting() {
-            // On its way already: only a shorter grace changes anything.
+            // The object is already being deleted. Only a shorter grace period has an effect.
             if let Some(running) = old.get_i64("metadata.deletionGracePeriodSeconds") {
                 match options.grace_period_seconds {
-                    Some(asked) if asked.max(0) < running => {
-                        let asked = asked.max(0);
+                    Some(requested) if requested.max(0) < running => {
+                        let requested = requested.max(0);
                         let end = metadata::deletion_time(old).unwrap_or(now);
                         let end =
-                            end.saturating_add(SignedDuration::from_secs(asked - running)).unwrap_or(now);
-                        metadata::mark_deleting(&mut new, end, asked);
+                            end.saturating_add(SignedDuration::from_secs(requested - running)).unwrap_or(now);
+                        metadata::mark_deleting(&mut new, end, requested);
                         graceful = true;
                     }
-                    _ => return Step::Waits,
+                    _ => return DeleteAction::Unchanged,
                 }
             }
         } else {
@@ -228,9 +259,9 @@ fn next_step(strategy: &dyn Strategy, old: &Document, options: &DeleteOptions, n
             graceful = true;
         }
     }
-    let mut finalizers = finalizers_after(strategy, &new, options);
+    let mut finalizers = finalizers_for_propagation(strategy, &new, options);
     if let Some(last) = strategy
-        .last_finalizer()
+        .deletion_finalizer()
         .filter(|last| !old.is_deleting() && !finalizers.iter().any(|one| one == last))
     {
         finalizers.push(last.to_owned());
@@ -240,31 +271,35 @@ fn next_step(strategy: &dyn Strategy, old: &Document, options: &DeleteOptions, n
     } else {
         new.set("metadata.finalizers", Value::from(finalizers.clone()));
     }
-    let held = !finalizers.is_empty() || !strategy.may_vanish(&new);
+    let held = !finalizers.is_empty() || !strategy.can_remove(&new);
     if held && !graceful && !new.is_deleting() {
         metadata::mark_deleting(&mut new, now, 0);
     }
     let waits_for_grace = graceful && new.get_i64("metadata.deletionGracePeriodSeconds").unwrap_or(0) > 0;
     if !held && !waits_for_grace {
-        return Step::Remove;
+        return DeleteAction::Remove;
     }
-    strategy.mark(&mut new, now);
-    if new == *old { Step::Waits } else { Step::Mark(new) }
+    strategy.mark_for_deletion(&mut new, now);
+    if new == *old { DeleteAction::Unchanged } else { DeleteAction::Mark(new) }
 }
 
-/// The finalizers the object has once the wish about its dependents is written into them.
-fn finalizers_after(strategy: &dyn Strategy, object: &Document, options: &DeleteOptions) -> Vec<String> {
+/// Returns the object's finalizers after applying the propagation policy.
+fn finalizers_for_propagation(
+    strategy: &dyn Strategy,
+    object: &Document,
+    options: &DeleteOptions,
+) -> Vec<String> {
     let present: Vec<&str> = object.finalizers();
     let policy = strategy.garbage_policy();
     let (orphan, foreground) = match (policy, options.propagation) {
-        (GarbagePolicy::Unsupported, _) => (false, false),
-        (_, Some(Propagation::Orphan)) => (true, false),
-        (_, Some(Propagation::Foreground)) => (false, true),
-        (_, Some(Propagation::Background)) => (false, false),
+        (GarbageCollectionPolicy::Unsupported, _) => (false, false),
+        (_, Some(PropagationPolicy::Orphan)) => (true, false),
+        (_, Some(PropagationPolicy::Foreground)) => (false, true),
+        (_, Some(PropagationPolicy::Background)) => (false, false),
         (policy, None) => {
             let orphan = present.contains(&ORPHAN);
             let foreground = present.contains(&FOREGROUND);
-            (orphan || (!foreground && policy == GarbagePolicy::Orphan), foreground)
+            (orphan || (!foreground && policy == GarbageCollectionPolicy::Orphan), foreground)
         }
     };
     let mut finalizers: Vec<String> = present
@@ -282,30 +317,30 @@ fn finalizers_after(strategy: &dyn Strategy, object: &Document, options: &Delete
 }
 
 pub(crate) fn check_preconditions(
-    resource: &Resource,
+    resource: &ResourceHandle,
     old: &Document,
     options: &DeleteOptions,
 ) -> Result<(), Status> {
-    // Here upstream says the kind where it otherwise says the resource.
-    let of = Gvr { resource: resource.gvk.kind.clone(), ..resource.gvr.clone() };
-    let conflict = |why: &str| Status::conflict(&of, old.name(), why);
+    // Upstream's message names the kind here instead of the resource.
+    let gvr = Gvr { resource: resource.gvk.kind.clone(), ..resource.gvr.clone() };
+    let conflict = |detail: &str| Status::conflict(&gvr, old.name(), detail);
     if let Some(uid) = &options.uid
         && uid != old.uid()
     {
-        let why = format!(
+        let detail = format!(
             "the UID in the precondition ({uid}) does not match the UID in record ({}). The object might have been deleted and then recreated",
             old.uid()
         );
-        return Err(conflict(&why));
+        return Err(conflict(&detail));
     }
     if let Some(revision) = &options.resource_version
         && revision != old.resource_version()
     {
-        let why = format!(
+        let detail = format!(
             "the ResourceVersion in the precondition ({revision}) does not match the ResourceVersion in record ({}). The object might have been modified",
             old.resource_version()
         );
-        return Err(conflict(&why));
+        return Err(conflict(&detail));
     }
     Ok(())
 }

@@ -1,32 +1,32 @@
-//! The store's refusals in the API's words.
+//! Converts store errors to Kubernetes `Status` errors.
 
-use api_machinery::{Reason, Status};
-use store_mvcc::{ReadError, Rejected};
+use api_machinery::{Status, StatusReason};
+use store_mvcc::{ApplyError, ReadError};
 use store_raft::WriteError;
 
-/// For failures that are nobody's conflict; conflicts are told apart where the operation is known.
+/// Converts a write error. Callers handle conflicts themselves where they know which operation failed.
 pub(crate) fn write_status(cause: &WriteError) -> Status {
     match cause {
-        WriteError::Rejected(Rejected::Conflict { .. }) => Status::failure(
+        WriteError::Rejected(ApplyError::Conflict { .. }) => Status::failure(
             409,
-            Reason::Conflict,
+            StatusReason::Conflict,
             "the object has been modified; please apply your changes to the latest version and try again",
         ),
-        WriteError::Rejected(Rejected::Fenced { .. }) => Status::failure(
+        WriteError::Rejected(ApplyError::Fenced { .. }) => Status::failure(
             409,
-            Reason::Conflict,
+            StatusReason::Conflict,
             "the component that sent this write is no longer the leader; nothing was changed",
         ),
-        WriteError::Rejected(Rejected::OverQuota { used, quota }) => Status::failure(
+        WriteError::Rejected(ApplyError::OverQuota { used, quota }) => Status::failure(
             403,
-            Reason::Forbidden,
+            StatusReason::Forbidden,
             format!(
                 "the cluster's store is full: it holds {used} bytes and its quota is {quota}; deleting still works"
             ),
         ),
-        WriteError::Rejected(Rejected::OverKeyQuota { used, quota }) => Status::failure(
+        WriteError::Rejected(ApplyError::OverKeyQuota { used, quota }) => Status::failure(
             403,
-            Reason::Forbidden,
+            StatusReason::Forbidden,
             format!(
                 "the cluster's store is full: it holds {used} objects and its quota is {quota}; deleting still works"
             ),
@@ -52,13 +52,15 @@ pub(crate) fn write_status(cause: &WriteError) -> Status {
     }
 }
 
-/// For reads at a revision.
+/// Converts the error of a read at a revision.
 pub(crate) fn read_status(cause: &ReadError) -> Status {
     match cause {
-        ReadError::Compacted { asked, oldest } => {
-            Status::expired(format!("too old resource version: {asked} ({oldest})"))
+        ReadError::Compacted { asked: requested, oldest } => {
+            Status::expired(format!("too old resource version: {requested} ({oldest})"))
         }
-        ReadError::Future { asked, current } => Status::too_large_resource_version(asked.0, current.0),
+        ReadError::Future { asked: requested, current } => {
+            Status::too_large_resource_version(requested.0, current.0)
+        }
         ReadError::Closed => Status::unavailable("the cluster is being moved or shut down").retry_after(1),
     }
 }

@@ -1,16 +1,19 @@
-//! The one generic path below HTTP: every verb on every kind, over one tenant's key space.
+//! Implements every API verb for every kind, on top of one cluster's key space and below the HTTP layer.
 //!
-//! [`Registry`] reads (`read`, `watch`), writes (`create`, `update`, `patch`, `delete`) and serves the
-//! subresources that are more than a part of the object (`subresource`). How a kind differs is said by its
-//! [`Strategy`], one file per kind or small family under `kinds/`: read `strategy.rs`, then any one of them.
-//! [`bootstrap`] is the first command of a new cluster.
+//! [`Registry`] handles reads (`read`, `watch`), writes (`create`, `update`, `patch`, `delete`) and
+//! subresources (`subresource`). Kind-specific behavior is in a [`Strategy`], with one file per kind or
+//! family under `kinds/`. Start with `strategy.rs`, then read any of those files. [`bootstrap`] builds the
+//! first command of a new cluster.
 //!
-//! A write is decided on this replica from the newest state it knows and committed as one command that
-//! names the revisions it was decided on; if they moved, it is decided again. What must change together
-//! (a Service and the address it takes, a pod and the quota it uses) is one command.
+//! Writes use optimistic concurrency. A write is computed from this replica's latest state and committed as
+//! one command, with the revisions it read as preconditions. If they have changed, the write is computed
+//! again. Changes that must be atomic (a Service and its IP address, a pod and its quota usage) share one
+//! command.
 //!
-//! Not here: HTTP, encodings, authentication and authorization (`tenant-apiserver`, `tenant-auth`),
-//! policies on content (`tenant-admission`).
+//! Not here: HTTP, encodings, authentication and authorization (`tenant-apiserver`, `tenant-auth`), admission
+//! policies (`tenant-admission`).
+//!
+//! Upstream: `apiserver/pkg/registry/generic/registry/store.go` and `pkg/registry/`.
 
 pub mod bootstrap;
 mod context;
@@ -34,15 +37,16 @@ mod update;
 mod validation;
 mod watch;
 
-pub use api_structural::Dialect;
+pub use api_structural::OpenApiVersion;
 pub use context::{
-    Context, Deleted, FieldValidation, GetOptions, List, ListOptions, Output, WatchOptions, Written,
+    DeleteOutcome, FieldValidation, GetOptions, ListOptions, ObjectList, RegistryResponse, RequestContext,
+    WatchOptions, WrittenObject,
 };
 pub use convert::stored_object;
-pub use custom::{Catalogue, CustomResource, Scale, Schema};
+pub use custom::{CrdCatalog, CrdSchema, CustomResource, ScaleFieldPaths};
 pub use kinds::service_allocation::service_allocations;
-pub use read::Scan;
-pub use registry::{Registry, object};
-pub use resource::Resource;
-pub use strategy::{GarbagePolicy, Moment, NameRule, Strategy, Write};
-pub use watch::{Change, Watch, WatchItem};
+pub use read::ListScan;
+pub use registry::{Registry, object_from_entry};
+pub use resource::ResourceHandle;
+pub use strategy::{GarbageCollectionPolicy, NameRule, Strategy, WriteContext, WriteScope};
+pub use watch::{ResourceWatch, WatchEventType, WatchItem};

@@ -1,33 +1,33 @@
-//! How large an object may become in the store.
+//! The size limit of stored objects.
 //!
-//! Upstream the bound is etcd's (`--max-request-bytes`, 1.5 MiB), on what is written there: protobuf for
-//! built-in kinds, JSON for custom ones. Here everything is stored as JSON, so that a built-in object that is
-//! too large as JSON is measured once more as the protobuf it would be.
+//! Upstream's limit is etcd's (`--max-request-bytes`, 1.5 MiB) and applies to the stored form: protobuf for
+//! built-in kinds and JSON for custom ones. Roadstead stores everything as JSON, so a built-in object that is
+//! too large as JSON is measured again as protobuf.
 //!
-//! Not here: the bound on a request's body (`tenant-apiserver`, 3 MiB) and on one entry of the log
-//! (`store-log`), which is far above this one.
+//! Not here: the limits on a request body (`tenant-apiserver`, 3 MiB) and on a log entry (`store-log`), which
+//! is much higher.
 
 use std::borrow::Cow;
 
-use api_machinery::{Document, Reason, Status};
-use store_mvcc::{Expect, Key, Op};
+use api_machinery::{Document, Status, StatusReason};
+use store_mvcc::{KeyPrecondition, StoreKey, WriteOp};
 
 use crate::create::put;
-use crate::resource::Resource;
+use crate::resource::ResourceHandle;
 
 /// etcd's default. <https://etcd.io/docs/v3.6/dev-guide/limit/>
 const OBJECT_LIMIT_BYTES: usize = 1536 * 1024;
 
-/// [`put`] for what a request asks to store. Where only `metadata.managedFields` make it too large, it goes
-/// without them, as upstream's second try does; otherwise the refusal has etcd's words, which clients look
-/// for.
+/// Like [`put`], but enforces the size limit. If the object only fits without `metadata.managedFields`, it is
+/// stored without them, as upstream's retry does. Otherwise the error has etcd's message, which clients match
+/// on.
 pub(crate) fn put_within_limit(
-    resource: &Resource,
-    key: Key,
+    resource: &ResourceHandle,
+    key: StoreKey,
     stored: Cow<'_, Document>,
-    expect: Expect,
+    expect: KeyPrecondition,
     now_ms: i64,
-) -> Result<Op, Status> {
+) -> Result<WriteOp, Status> {
     let op = put(resource, key.clone(), &stored, expect, now_ms);
     if fits(resource, &stored, &op) {
         return Ok(op);
@@ -38,13 +38,13 @@ pub(crate) fn put_within_limit(
     if fits(resource, &bare, &op) {
         return Ok(op);
     }
-    let mut refusal = Status::failure(500, Reason::Unknown, "etcdserver: request is too large");
+    let mut refusal = Status::failure(500, StatusReason::Unknown, "etcdserver: request is too large");
     refusal.reason = None;
     Err(refusal)
 }
 
-fn fits(resource: &Resource, document: &Document, op: &Op) -> bool {
-    let Op::Put { value, .. } = op else { return true };
+fn fits(resource: &ResourceHandle, document: &Document, op: &WriteOp) -> bool {
+    let WriteOp::Put { value, .. } = op else { return true };
     if value.body.len() <= OBJECT_LIMIT_BYTES {
         return true;
     }

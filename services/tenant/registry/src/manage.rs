@@ -1,21 +1,23 @@
-//! Which manager owns which field: the bookkeeping of `metadata.managedFields` around a write.
+//! Maintains `metadata.managedFields`, which records the manager of each field.
+//!
+//! Upstream: `apimachinery/pkg/util/managedfields`.
 
 use std::fmt;
 
 use api_kinds::ResourceInfo;
 use api_machinery::Document;
-use api_patch::{Converted, Tracking, Versions, track_update};
+use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, track_update};
 use jiff::Timestamp;
 
-use crate::context::Context;
+use crate::context::RequestContext;
 use crate::convert;
 use crate::metadata::manager;
 use crate::registry::Registry;
-use crate::resource::Resource;
+use crate::resource::ResourceHandle;
 use crate::strategy::Strategy;
 
-/// What a write to `subresource` does not write, whatever it sends: upstream's `GetResetFields`.
-pub(crate) fn ignored(
+/// Returns the fields that a write to `subresource` cannot change. This is upstream's `GetResetFields`.
+pub(crate) fn reset_fields(
     resource: &ResourceInfo,
     strategy: &dyn Strategy,
     subresource: &str,
@@ -44,20 +46,20 @@ pub(crate) fn ignored(
     }
 }
 
-/// The versions of one resource, as the cluster has them.
-pub(crate) struct VersionsOf<'a> {
+/// Converts between the versions of one resource for field tracking.
+pub(crate) struct ResourceVersions<'a> {
     registry: &'a Registry,
-    resource: &'a Resource,
+    resource: &'a ResourceHandle,
 }
 
-impl fmt::Debug for VersionsOf<'_> {
+impl fmt::Debug for ResourceVersions<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "versions of {:?}", self.resource)
     }
 }
 
-impl Versions for VersionsOf<'_> {
-    fn convert(&self, object: &Document, api_version: &str) -> Option<Converted> {
+impl VersionConverter for ResourceVersions<'_> {
+    fn convert(&self, object: &Document, api_version: &str) -> Option<ConvertedObject> {
         let find = |api_version: &str| {
             let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
             let found = self.registry.find(group, version, &self.resource.gvr.resource);
@@ -66,75 +68,85 @@ impl Versions for VersionsOf<'_> {
         let (from, to) = (find(object.api_version())?, find(api_version)?);
         let mut object = object.clone();
         match to.custom() {
-            // Also where a webhook converts, which nobody waits for here: fields are taken to keep their names.
+            // Conversion webhooks are not called here. Fields are assumed to have the same names in all
+            // versions.
             Some(_) => object.set("apiVersion", api_version),
             None => {
                 convert::to_storage(&from, &mut object);
                 convert::to_served(&to, &mut object);
             }
         }
-        let schema = to.custom().and_then(|custom| custom.schema()).map(|schema| schema.shape().clone());
-        Some(Converted { object, message: to.message, schema })
+        let schema = to.custom().and_then(|custom| custom.schema()).map(|schema| schema.structural().clone());
+        Some(ConvertedObject { object, message: to.message, schema })
     }
 }
 
-/// Of what is created without being stored: nobody has written it in another version.
+/// The converter for objects that are not stored and so have no other version.
 #[derive(Debug)]
-struct Unstored;
+struct NoOtherVersions;
 
-impl Versions for Unstored {
-    fn convert(&self, _object: &Document, _api_version: &str) -> Option<Converted> {
+impl VersionConverter for NoOtherVersions {
+    fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
         None
     }
 }
 
-/// What is created without being stored has owners as well, for as long as it lasts.
-pub(crate) fn asked(
-    ctx: &Context,
+/// Records field ownership on a request body that is not stored, such as a Binding.
+pub(crate) fn track_unstored(
+    ctx: &RequestContext,
     message: api_kinds::MessageId,
     api_version: &str,
     subresource: &str,
     body: &mut Document,
     now: Timestamp,
 ) {
-    let (manager, versions) = (manager(ctx), &Unstored);
-    let tracking =
-        Tracking { message, schema: None, api_version, manager, subresource, now, ignored: &[], versions };
+    let (manager, versions) = (manager(ctx), &NoOtherVersions);
+    let tracking = FieldManagerContext {
+        message,
+        schema: None,
+        api_version,
+        manager,
+        subresource,
+        now,
+        ignored: &[],
+        versions,
+    };
     track_update(&tracking, None, body);
 }
 
-/// Calls `work` with what is to be known of a write, in the version that it came in.
-pub(crate) fn tracked<T>(
+/// Calls `work` with the field tracking context of a write, in the request's API version.
+pub(crate) fn with_tracking<T>(
     registry: &Registry,
-    ctx: &Context,
-    resource: &Resource,
+    ctx: &RequestContext,
+    resource: &ResourceHandle,
     subresource: &str,
     now: Timestamp,
-    work: impl FnOnce(&Tracking<'_>) -> T,
+    work: impl FnOnce(&FieldManagerContext<'_>) -> T,
 ) -> T {
-    work(&Tracking {
+    work(&FieldManagerContext {
         message: resource.message,
-        schema: resource.custom().and_then(|custom| custom.schema()).map(|schema| schema.shape()),
+        schema: resource.custom().and_then(|custom| custom.schema()).map(|schema| schema.structural()),
         api_version: &resource.gvk.api_version(),
         manager: manager(ctx),
         subresource,
         now,
-        ignored: ignored(resource, resource.strategy(), subresource),
-        versions: &VersionsOf { registry, resource },
+        ignored: reset_fields(resource, resource.strategy(), subresource),
+        versions: &ResourceVersions { registry, resource },
     })
 }
 
-/// Records who wrote `new`, over `old` unless it is created. Both are in the version that writes are decided in.
-pub(crate) fn written(
+/// Records the request's manager as the owner of the fields that differ between `old` and `new`. `old` is
+/// `None` on create. Both are in the version that `load_for_write` returns.
+pub(crate) fn track_write(
     registry: &Registry,
-    ctx: &Context,
-    resource: &Resource,
+    ctx: &RequestContext,
+    resource: &ResourceHandle,
     subresource: &str,
     new: &mut Document,
     old: Option<&Document>,
     now: Timestamp,
 ) {
-    tracked(registry, ctx, resource, subresource, now, |tracking| {
+    with_tracking(registry, ctx, resource, subresource, now, |tracking| {
         if resource.is_custom() || !convert::changes_body(resource) {
             return track_update(tracking, old, new);
         }

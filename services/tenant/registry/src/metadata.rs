@@ -1,27 +1,29 @@
-//! The part of `metadata` that is the server's: who an object is, since when, in which generation.
+//! The server-managed parts of `metadata`: identity, timestamps and generation.
+//!
+//! Upstream: `apiserver/pkg/registry/rest/meta.go` and `apiserver/pkg/storage/names/generate.go`.
 
 use std::collections::HashSet;
 
 use api_kinds::ResourceInfo;
-use api_machinery::{Document, Field, FieldError, Gvk, Status};
+use api_machinery::{Document, FieldError, FieldPath, Gvk, Status};
 use base_clock::rfc3339;
 use jiff::Timestamp;
 use rand::Rng;
 use serde_json::Value;
-use tenant_admission::Warnings;
+use tenant_admission::WarningRecorder;
 use uuid::Uuid;
 
-use crate::context::Context;
-use crate::strategy::Generation;
+use crate::context::RequestContext;
+use crate::strategy::GenerationPolicy;
 
 /// Names made from `generateName` end in this many random characters.
-const SUFFIX: usize = 5;
-/// What goes before the suffix is cut so that the name stays a label.
-const MAX_GENERATED: usize = 63;
-/// No vowels and nothing easily confused, so that no words appear.
+const SUFFIX_LEN: usize = 5;
+/// Maximum length of a generated name. The prefix is truncated so that the name is a valid DNS label.
+const MAX_GENERATED_NAME_LEN: usize = 63;
+/// The suffix characters. Vowels and look-alike digits are left out so that no words are formed.
 const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// `apiVersion` and `kind` must be the request's or absent.
+/// Checks that `apiVersion` and `kind` match the request or are missing, and sets them.
 pub(crate) fn check_type(gvk: &Gvk, document: &mut Document) -> Result<(), Status> {
     let (version, kind) = (gvk.api_version(), &*gvk.kind);
     let given = document.api_version();
@@ -44,15 +46,15 @@ pub(crate) fn check_type(gvk: &Gvk, document: &mut Document) -> Result<(), Statu
     Ok(())
 }
 
-/// A patch may have given a custom object another type, which is judged like any field.
+/// Checks that a patch did not change a custom object's type. A mismatch is reported as a field error.
 pub(crate) fn check_custom_type(gvk: &Gvk, document: &Document) -> Result<(), Status> {
     let given = [
         ("kind", document.kind(), gvk.kind.to_string()),
         ("apiVersion", document.api_version(), gvk.api_version()),
     ];
-    let wrong = given.iter().filter(|(_, given, wanted)| given != wanted);
+    let wrong = given.iter().filter(|(_, given, expected)| given != expected);
     let errors: Vec<FieldError> = wrong
-        .map(|(field, given, wanted)| Field::new(field).invalid(*given, format!("must be {wanted}")))
+        .map(|(field, given, expected)| FieldPath::new(field).invalid(*given, format!("must be {expected}")))
         .collect();
     match errors.is_empty() {
         true => Ok(()),
@@ -60,7 +62,7 @@ pub(crate) fn check_custom_type(gvk: &Gvk, document: &Document) -> Result<(), St
     }
 }
 
-/// Brings the body's namespace in line with the URL's.
+/// Checks that the body's namespace matches the URL's, and sets it if it is missing.
 pub(crate) fn check_namespace(
     resource: &ResourceInfo,
     namespace: Option<&str>,
@@ -70,23 +72,23 @@ pub(crate) fn check_namespace(
         document.metadata_mut().remove("namespace");
         return Ok(String::new());
     }
-    let wanted = namespace.unwrap_or_default();
-    if wanted.is_empty() {
+    let expected = namespace.unwrap_or_default();
+    if expected.is_empty() {
         return Err(Status::bad_request("namespace is required to create or update a namespaced object"));
     }
     match document.namespace() {
-        "" => document.set("metadata.namespace", wanted),
-        given if given != wanted => {
+        "" => document.set("metadata.namespace", expected),
+        given if given != expected => {
             return Err(Status::bad_request(
                 "the namespace of the provided object does not match the namespace sent on the request",
             ));
         }
         _ => {}
     }
-    Ok(wanted.to_owned())
+    Ok(expected.to_owned())
 }
 
-/// The body must say the URL's name too.
+/// Checks that the body's name matches the URL's.
 pub(crate) fn check_name(name: &str, document: &Document) -> Result<(), Status> {
     match document.name() {
         "" => Err(Status::bad_request(format!(
@@ -99,16 +101,16 @@ pub(crate) fn check_name(name: &str, document: &Document) -> Result<(), Status> 
     }
 }
 
-/// When owners are looked through for some that are named twice.
+/// The stage at which duplicate owner references are removed. It selects the warning's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Named {
-    ByClient,
-    /// By a patch or by whoever changed the object on its way.
-    ByAdmission,
+pub(crate) enum DedupStage {
+    BeforeAdmission,
+    /// The duplicates come from a patch or from mutating admission.
+    AfterAdmission,
 }
 
-/// Owners that are named twice count once, and the client is told.
-pub(crate) fn merge_owners(document: &mut Document, named: Named, warnings: &Warnings) {
+/// Removes duplicate owner references and adds a warning.
+pub(crate) fn dedup_owner_references(document: &mut Document, stage: DedupStage, warnings: &WarningRecorder) {
     let Some(Value::Array(owners)) = document.get_mut("metadata.ownerReferences") else { return };
     if owners.len() < 2 {
         return;
@@ -125,9 +127,9 @@ pub(crate) fn merge_owners(document: &mut Document, named: Named, warnings: &War
     if twice.is_empty() {
         return;
     }
-    let when = match named {
-        Named::ByClient => "",
-        Named::ByAdmission => " after mutating admission happens",
+    let when = match stage {
+        DedupStage::BeforeAdmission => "",
+        DedupStage::AfterAdmission => " after mutating admission happens",
     };
     warnings.add(format!(
         ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
@@ -135,8 +137,8 @@ pub(crate) fn merge_owners(document: &mut Document, named: Named, warnings: &War
     ));
 }
 
-/// After admission: an object stays in the namespace that the request was allowed in.
-pub(crate) fn check_place(namespace: &str, document: &mut Document) -> Result<(), Status> {
+/// Checks that admission did not move the object out of the namespace that the request was authorized for.
+pub(crate) fn ensure_namespace_unchanged(namespace: &str, document: &mut Document) -> Result<(), Status> {
     if document.namespace() == namespace {
         return Ok(());
     }
@@ -155,36 +157,36 @@ pub(crate) fn check_place(namespace: &str, document: &mut Document) -> Result<()
 
 pub(crate) fn generate_name(prefix: &str) -> String {
     let mut rng = rand::rng();
-    let mut cut = prefix.len().min(MAX_GENERATED - SUFFIX);
+    let mut cut = prefix.len().min(MAX_GENERATED_NAME_LEN - SUFFIX_LEN);
     while !prefix.is_char_boundary(cut) {
         cut -= 1;
     }
-    let suffix = (0..SUFFIX).map(|_| ALPHABET[rng.random_range(0..ALPHABET.len())] as char);
+    let suffix = (0..SUFFIX_LEN).map(|_| ALPHABET[rng.random_range(0..ALPHABET.len())] as char);
     prefix[..cut].chars().chain(suffix).collect()
 }
 
-/// For a new object: what the client said about its being does not count.
-pub(crate) fn wipe(document: &mut Document) {
+/// Removes the server-managed fields that a client sent on a new object.
+pub(crate) fn wipe_system_fields(document: &mut Document) {
     let metadata = document.metadata_mut();
     for name in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"] {
         metadata.remove(name);
     }
 }
 
-/// Gives a new object its being, whatever admission made of it.
-pub(crate) fn stamp_new(document: &mut Document, now: Timestamp, generation: Generation) {
-    wipe(document);
+/// Sets the UID, creation time and generation of a new object, overriding any values from admission.
+pub(crate) fn fill_system_fields(document: &mut Document, now: Timestamp, generation: GenerationPolicy) {
+    wipe_system_fields(document);
     let metadata = document.metadata_mut();
     metadata.remove("resourceVersion");
     metadata.insert("uid".to_owned(), Uuid::new_v4().to_string().into());
     metadata.insert("creationTimestamp".to_owned(), rfc3339(now).into());
-    if generation != Generation::Never {
+    if generation != GenerationPolicy::Never {
         metadata.insert("generation".to_owned(), 1.into());
     }
 }
 
-/// For an update: the server's fields stay as they are, whatever the client sent.
-pub(crate) fn carry(new: &mut Document, old: &Document) {
+/// Copies the server-managed fields from `old`, overriding any values that the client sent.
+pub(crate) fn copy_system_fields(new: &mut Document, old: &Document) {
     let before = old.metadata();
     let metadata = new.metadata_mut();
     for name in [
@@ -201,7 +203,7 @@ pub(crate) fn carry(new: &mut Document, old: &Document) {
         match before.and_then(|before| before.get(name)) {
             Some(value) if metadata.get(name) == Some(value) => {}
             Some(value) => {
-                // Clients may drop generateName; setting or changing it is no use but no error either.
+                // A client may remove `generateName`. Setting or changing it is silently ignored.
                 if name != "generateName" || metadata.contains_key(name) {
                     metadata.insert(name.to_owned(), value.clone());
                 }
@@ -214,20 +216,20 @@ pub(crate) fn carry(new: &mut Document, old: &Document) {
     metadata.remove("selfLink");
 }
 
-/// What a client that replaces an object need not say of it.
-const UNSAID: [&str; 4] = ["uid", "creationTimestamp", "resourceVersion", "generation"];
+/// The metadata fields that a client may omit in an update.
+const OMITTABLE_FIELDS: [&str; 4] = ["uid", "creationTimestamp", "resourceVersion", "generation"];
 
-/// Whoever may still change the object sees it as it was sent: gives what the client left out.
-pub(crate) fn unsaid(new: &Document) -> Vec<&'static str> {
-    let said = |name: &&str| new.metadata().is_some_and(|metadata| metadata.contains_key(*name));
-    UNSAID.into_iter().filter(|name| !said(name)).collect()
+/// Returns the fields that the client omitted, so that mutating admission can see the object as it was sent.
+pub(crate) fn omitted_fields(new: &Document) -> Vec<&'static str> {
+    let is_present = |name: &&str| new.metadata().is_some_and(|metadata| metadata.contains_key(*name));
+    OMITTABLE_FIELDS.into_iter().filter(|name| !is_present(name)).collect()
 }
 
-/// Puts back what was [`unsaid`], as far as nobody has said it since.
-pub(crate) fn complete(new: &mut Document, old: &Document, unsaid: &[&str]) {
+/// Restores the `omitted` fields from `old`, unless admission has set them.
+pub(crate) fn restore_omitted_fields(new: &mut Document, old: &Document, omitted: &[&str]) {
     let before = old.metadata().cloned().unwrap_or_default();
     let metadata = new.metadata_mut();
-    for name in unsaid {
+    for name in omitted {
         if !metadata.contains_key(*name)
             && let Some(value) = before.get(*name)
         {
@@ -236,9 +238,9 @@ pub(crate) fn complete(new: &mut Document, old: &Document, unsaid: &[&str]) {
     }
 }
 
-/// For kinds whose status update is about nothing but the status: labels, finalizers and the like stay. Who owns the
-/// status was recorded on the way here.
-pub(crate) fn keep_but_managers(new: &mut Document, old: &Document) {
+/// Restores the old metadata, for kinds whose status update may not change labels, finalizers and so on.
+/// `managedFields` is kept, because it already records this update.
+pub(crate) fn reset_metadata_for_status(new: &mut Document, old: &Document) {
     let managed = new.metadata_mut().remove("managedFields");
     let mut metadata = old.metadata().cloned().unwrap_or_default();
     metadata.remove("managedFields");
@@ -246,25 +248,25 @@ pub(crate) fn keep_but_managers(new: &mut Document, old: &Document) {
     new.0.insert("metadata".to_owned(), metadata.into());
 }
 
-/// Whether the change counts as a new generation.
-pub(crate) fn next_generation(rule: Generation, new: &mut Document, old: &Document) {
+/// Sets the generation of `new`, incrementing it if the change counts under `rule`.
+pub(crate) fn next_generation(rule: GenerationPolicy, new: &mut Document, old: &Document) {
     const NO_CONTENT: [&str; 4] = ["metadata", "status", "apiVersion", "kind"];
     let differs = |path: &str| new.get(path) != old.get(path);
     let changed = match rule {
-        Generation::Never | Generation::First => return,
-        Generation::OnSpec => differs("spec"),
-        Generation::OnSpecOrAnnotations => differs("spec") || differs("metadata.annotations"),
-        Generation::OnContent => content(new, &NO_CONTENT).ne(content(old, &NO_CONTENT)),
-        Generation::OnContentOrLabels => {
+        GenerationPolicy::Never | GenerationPolicy::AlwaysOne => return,
+        GenerationPolicy::OnSpec => differs("spec"),
+        GenerationPolicy::OnSpecOrAnnotations => differs("spec") || differs("metadata.annotations"),
+        GenerationPolicy::OnContent => content(new, &NO_CONTENT).ne(content(old, &NO_CONTENT)),
+        GenerationPolicy::OnContentOrLabels => {
             differs("metadata.labels") || content(new, &NO_CONTENT).ne(content(old, &NO_CONTENT))
         }
-        Generation::OnEverything => content(new, &["metadata", "apiVersion", "kind"])
+        GenerationPolicy::OnEverything => content(new, &["metadata", "apiVersion", "kind"])
             .ne(content(old, &["metadata", "apiVersion", "kind"])),
     };
     new.set_generation(old.generation() + i64::from(changed));
 }
 
-/// All members but `skipped`.
+/// Iterates over the top-level fields except `skipped`.
 fn content<'a>(
     document: &'a Document,
     skipped: &'a [&'a str],
@@ -272,7 +274,7 @@ fn content<'a>(
     document.0.iter().filter(|(name, _)| !skipped.contains(&name.as_str()))
 }
 
-/// Marks for deletion; the first mark is a new generation of kinds that have one.
+/// Marks an object for deletion. The first mark increments the generation, if the kind has one.
 pub(crate) fn mark_deleting(document: &mut Document, at: Timestamp, grace_seconds: i64) {
     if !document.is_deleting() && document.generation() > 0 {
         document.set_generation(document.generation() + 1);
@@ -281,12 +283,12 @@ pub(crate) fn mark_deleting(document: &mut Document, at: Timestamp, grace_second
     document.set("metadata.deletionGracePeriodSeconds", grace_seconds);
 }
 
-/// The time a deleting object's grace ends.
+/// Returns the time at which the grace period of a marked object ends.
 pub(crate) fn deletion_time(document: &Document) -> Option<Timestamp> {
     document.get_str("metadata.deletionTimestamp")?.parse().ok()
 }
 
-/// 409 where the body names another incarnation of the object.
+/// Returns 409 if the body has a different UID than the stored object.
 pub(crate) fn check_uid(
     resource: &ResourceInfo,
     given: &str,
@@ -306,7 +308,7 @@ pub(crate) fn check_uid(
     ))
 }
 
-/// Everything but what changes by itself: whether a write would change anything worth a revision.
+/// Returns true if the documents are equal except for `managedFields`.
 pub(crate) fn same_content(new: &Document, old: &Document) -> bool {
     let skip = |name: &str| name == "managedFields";
     let (Some(new_meta), Some(old_meta)) = (new.metadata(), old.metadata()) else { return false };
@@ -320,7 +322,7 @@ pub(crate) fn same_content(new: &Document, old: &Document) -> bool {
         && new_meta.iter().filter(|(name, _)| !skip(name)).eq(old_meta.iter().filter(|(name, _)| !skip(name)))
 }
 
-/// The manager a request's fields are recorded under.
-pub(crate) fn manager(ctx: &Context) -> &str {
+/// Returns the field manager of a request.
+pub(crate) fn manager(ctx: &RequestContext) -> &str {
     if ctx.field_manager.is_empty() { "unknown" } else { &ctx.field_manager }
 }

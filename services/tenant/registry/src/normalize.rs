@@ -1,8 +1,9 @@
-//! Brings a decoded body into the form upstream would send it back in.
+//! Normalizes a decoded body to the form in which upstream would return it.
 //!
-//! Upstream decodes into structs and encodes them again, which drops nulls, zeros that say nothing and empty
-//! optional lists and maps, prints quantities canonically and cuts times. Our documents are kept as they came, so
-//! the same is done here, by the field table. Unknown fields were dealt with by the decoder and are left alone.
+//! Upstream decodes into structs and encodes them again. That drops nulls, omitted zero values and empty
+//! optional lists and maps, makes quantities canonical and truncates times. Roadstead stores documents as
+//! JSON, so this module does the same using the field table. Unknown fields are left alone, because the
+//! decoder handles them.
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, kinds};
 use api_machinery::{Document, Gvk, Quantity, Status};
@@ -11,25 +12,26 @@ use base64::{DecodeError, Engine};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-/// Maps of quantities are lists of resources here.
+/// The prefix of core types, in which maps of quantities are resource lists.
 const CORE: &str = "io.k8s.api.core.v1.";
 
-/// Objects in lists, of one document. A body could hold a million empty containers; each would get defaults and
-/// half a dozen errors.
+/// Maximum number of objects in all lists of one document. Without it, a body could hold a million empty
+/// containers, each getting defaults and half a dozen errors.
 const MAX_ITEMS: usize = 50_000;
 
-/// 400 for values that no decoder would take, malformed quantities and times, and for lists beyond all bounds.
+/// Normalizes `document` in place. Returns 400 for undecodable values, such as malformed quantities and
+/// times, and for too many list items.
 pub(crate) fn normalize(message: MessageId, gvk: &Gvk, document: &mut Document) -> Result<(), Status> {
     let mut items_left = MAX_ITEMS;
-    walk(message, &mut document.0, &mut items_left).map_err(|why| {
+    walk(message, &mut document.0, &mut items_left).map_err(|detail| {
         Status::bad_request(format!(
-            "{} in version {:?} cannot be handled as a {}: {why}",
+            "{} in version {:?} cannot be handled as a {}: {detail}",
             gvk.kind, gvk.version, gvk.kind
         ))
     })
 }
 
-/// `items_left` is how many more objects in lists there may be.
+/// Normalizes one message. `items_left` is the remaining budget of list items.
 fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut usize) -> Result<(), String> {
     let message = kinds().message(message);
     let mut drop = Vec::new();
@@ -38,8 +40,8 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
         match (field.cardinality, &mut *value) {
             (_, Value::Null) => drop.push(name.clone()),
             (Cardinality::One, value) => {
-                one(field, value, items_left)?;
-                if field.says_nothing(value) {
+                normalize_value(field, value, items_left)?;
+                if field.is_unset_value(value) {
                     drop.push(name.clone());
                 }
             }
@@ -49,7 +51,7 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
                     *items_left = items_left.checked_sub(items.len()).ok_or_else(too_many)?;
                 }
                 for item in items.iter_mut() {
-                    one(field, item, items_left)?;
+                    normalize_value(field, item, items_left)?;
                 }
                 if items.is_empty() && !field.required {
                     drop.push(name.clone());
@@ -57,7 +59,7 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
             }
             (Cardinality::Map, Value::Object(items)) => {
                 for item in items.values_mut() {
-                    one(field, item, items_left)?;
+                    normalize_value(field, item, items_left)?;
                     if field.kind == FieldKind::Quantity && message.name.starts_with(CORE) {
                         let amount = Quantity::from_json(item).map_err(|cause| cause.to_string())?;
                         *item = amount.to_milli().to_string().into();
@@ -67,7 +69,8 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
                     drop.push(name.clone());
                 }
             }
-            // Of another type than the table says: the decoder has refused it, or the kind is open.
+            // The type differs from the field table. Either the decoder has rejected it or the kind is
+            // schemaless.
             (Cardinality::List | Cardinality::Map, _) => {}
         }
     }
@@ -77,7 +80,7 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
     Ok(())
 }
 
-fn one(field: &FieldInfo, value: &mut Value, items_left: &mut usize) -> Result<(), String> {
+fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize) -> Result<(), String> {
     match (field.kind, &mut *value) {
         (FieldKind::Message(id), Value::Object(inner)) => walk(id, inner, items_left)?,
         (FieldKind::Quantity, Value::Null) => *value = Value::from("0"),
@@ -86,7 +89,10 @@ fn one(field: &FieldInfo, value: &mut Value, items_left: &mut usize) -> Result<(
         }
         (FieldKind::Bytes, Value::String(text)) => {
             if let Err(cause) = STANDARD.decode(text.as_str()) {
-                return Err(format!("illegal base64 data at input byte {}", odd_byte(&cause, text.len())));
+                return Err(format!(
+                    "illegal base64 data at input byte {}",
+                    error_offset(&cause, text.len())
+                ));
             }
         }
         (FieldKind::Time, Value::String(text)) => *value = base_clock::rfc3339(time(text)?).into(),
@@ -96,11 +102,11 @@ fn one(field: &FieldInfo, value: &mut Value, items_left: &mut usize) -> Result<(
     Ok(())
 }
 
-/// Where Go would stop reading.
-fn odd_byte(cause: &DecodeError, length: usize) -> usize {
+/// Returns the offset at which Go's decoder would report the error.
+fn error_offset(cause: &DecodeError, length: usize) -> usize {
     match cause {
         DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => *at,
-        // What is incomplete are the last characters of four.
+        // The last group of four characters is incomplete.
         DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => length - length % 4,
     }
 }

@@ -1,62 +1,81 @@
-//! `patch`: the four patch types on an object, and on the views that some subresources are.
+//! The `patch` verb: the four patch types, applied to objects and to subresource views.
+//!
+//! Upstream: `apiserver/pkg/endpoints/handlers/patch.go`.
 
 use api_kinds::MessageId;
-use api_machinery::{Document, Field, Gvk, Gvr, Status, go};
+use api_machinery::{Document, FieldPath, Gvk, Gvr, Status, go};
 use api_patch::PatchError;
 use serde_json::Value;
-use tenant_client::Patch;
+use tenant_client::PatchRequest;
 
-use crate::context::{Context, FieldValidation, Written};
+use crate::context::{FieldValidation, RequestContext, WrittenObject};
 use crate::convert;
-use crate::create::rounds;
-use crate::custom::Schema;
+use crate::create::attempts;
+use crate::custom::CrdSchema;
 use crate::manage;
 use crate::metadata;
 use crate::normalize::normalize;
 use crate::registry::Registry;
-use crate::resource::Resource;
-use crate::update::{Ownership, Part, Target};
+use crate::resource::ResourceHandle;
+use crate::update::{FieldTracking, UpdatePart, UpdateTarget};
 
-/// What a patched document must be.
-pub(crate) struct Shape<'a> {
+/// The type information that a patched document is checked against.
+pub(crate) struct PatchSchema<'a> {
     pub(crate) message: MessageId,
-    /// Of a custom resource.
-    pub(crate) schema: Option<&'a Schema>,
+    /// Set for custom resources.
+    pub(crate) schema: Option<&'a CrdSchema>,
 }
 
-impl<'a> Shape<'a> {
-    fn of(resource: &'a Resource) -> Shape<'a> {
+impl<'a> PatchSchema<'a> {
+    fn for_resource(resource: &'a ResourceHandle) -> PatchSchema<'a> {
         let schema = resource.custom().and_then(|custom| custom.schema());
-        Shape { message: resource.message, schema }
+        PatchSchema { message: resource.message, schema }
     }
 }
 
 impl Registry {
-    /// Patches an object. Without a resourceVersion in the patch it is applied again to whatever another
-    /// writer left; server-side apply creates what is missing. For subresources see
-    /// [`Registry::patch_subresource`].
+    /// Patches an object with a JSON patch, merge patch, strategic merge patch or server-side apply.
+    ///
+    /// The patch is applied to the current object in the API version of `gvr`. The result is admitted,
+    /// validated and stored like an update. If another writer changes the object first, the patch is applied
+    /// again, unless it sets `resourceVersion`. Server-side apply creates a missing object if the user may
+    /// also `create` it. Unknown fields in the result are handled according to `ctx.field_validation`.
+    ///
+    /// Returns the stored object, with `created` set if an apply created it. With `ctx.dry_run`, nothing is
+    /// stored. For subresources, see [`Registry::patch_subresource`].
+    ///
+    /// # Errors
+    /// - `BadRequest` (400): the patch is malformed, or changes the name or namespace.
+    /// - `Forbidden` (403): admission denied the request, or the user may not create the object.
+    /// - `NotFound` (404): the resource is unknown, or the object does not exist and the patch is not an
+    ///   apply.
+    /// - `Conflict` (409): the `resourceVersion` is stale, or an apply without `force` conflicts with another
+    ///   field manager.
+    /// - `Invalid` (422): the patched object fails validation.
+    ///
+    /// Upstream: `apiserver/pkg/endpoints/handlers/patch.go`.
     pub async fn patch(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
-        patch: &Patch,
-    ) -> Result<Written, Status> {
-        let resource = &self.resource(of)?;
-        let applying = matches!(patch, Patch::Apply { .. });
-        let target = Target {
+        patch: &PatchRequest,
+    ) -> Result<WrittenObject, Status> {
+        let resource = &self.resource(gvr)?;
+        let applying = matches!(patch, PatchRequest::Apply { .. });
+        let target = UpdateTarget {
             resource,
             namespace: namespace.unwrap_or_default(),
             name,
-            part: Part::Object,
-            ownership: if applying { Ownership::Settled } else { Ownership::Update },
-            // A patch says what is to change, so what else changed is no matter.
+            part: UpdatePart::Object,
+            ownership: if applying { FieldTracking::Skip } else { FieldTracking::Update },
+            // A patch describes only its own changes, so it needs no `resourceVersion`.
             unconditional: true,
         };
         let missing = Status::not_found(&resource.gvr, name).message;
-        for () in rounds(ctx) {
-            if let Patch::Apply { document, .. } = patch
+        for () in attempts(ctx) {
+            if let PatchRequest::Apply { document, .. } = patch
                 && self.entry(resource, target.namespace, name).is_none()
             {
                 match self.apply_new(ctx, resource, namespace, name, document).await {
@@ -64,11 +83,11 @@ impl Registry {
                     other => return other,
                 }
             }
-            let mut make = |old: &Document| self.patched_object(ctx, resource, old, patch, "");
-            match self.modify(ctx, &target, &mut make).await {
-                // Deleted since it was looked for, so that an apply makes it anew.
+            let mut make = |old: &Document| self.patch_object(ctx, resource, old, patch, "");
+            match self.guaranteed_update(ctx, &target, &mut make).await {
+                // The object was deleted after the lookup. Retry, so that the apply creates it.
                 Err(status) if applying && status.message == missing => {}
-                patched => return Ok(Written { object: patched?, created: false }),
+                patched => return Ok(WrittenObject { object: patched?, created: false }),
             }
         }
         Err(Status::stale(&resource.gvr, name))
@@ -76,53 +95,54 @@ impl Registry {
 
     async fn apply_new(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         namespace: Option<&str>,
         name: &str,
         config: &Value,
-    ) -> Result<Written, Status> {
-        let config = configuration(&resource.gvk, config)?;
+    ) -> Result<WrittenObject, Status> {
+        let config = parse_apply_config(&resource.gvk, config)?;
         if !config.uid().is_empty() {
-            let why = format!(
+            let detail = format!(
                 "uid mismatch: the provided object specified uid {}, and no existing object was found",
                 config.uid()
             );
-            return Err(Status::conflict(&resource.gvr, name, &why));
+            return Err(Status::conflict(&resource.gvr, name, &detail));
         }
-        let mut object = self.applied(ctx, resource, None, &config, "", false)?;
+        let mut object = self.apply_config(ctx, resource, None, &config, "", false)?;
         object.metadata_mut().remove("resourceVersion");
-        let object = self.decoded(resource, namespace, object)?;
+        let object = self.prepare_body(resource, namespace, object)?;
         metadata::check_name(name, &object)?;
-        self.may_create(ctx, resource, namespace.unwrap_or_default(), name)?;
-        self.create_decoded(ctx, resource, object, Ownership::Settled).await
+        self.authorize_create(ctx, resource, namespace.unwrap_or_default(), name)?;
+        self.create_decoded(ctx, resource, object, FieldTracking::Skip).await
     }
 
-    /// `old`, patched; in and out in the storage version.
-    pub(crate) fn patched_object(
+    /// Applies `patch` to `old`. Both the input and the result are in the storage version.
+    pub(crate) fn patch_object(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         old: &Document,
-        patch: &Patch,
+        patch: &PatchRequest,
         subresource: &str,
     ) -> Result<Document, Status> {
         let mut current = old.clone();
         convert::to_served(resource, &mut current);
         let mut new = match patch {
-            Patch::Apply { document, force, .. } => {
-                let config = configuration(&resource.gvk, document)?;
-                let mut new = self.applied(ctx, resource, Some(&current), &config, subresource, *force)?;
-                // A configuration may insist on a revision like any other write.
+            PatchRequest::Apply { document, force, .. } => {
+                let config = parse_apply_config(&resource.gvk, document)?;
+                let mut new =
+                    self.apply_config(ctx, resource, Some(&current), &config, subresource, *force)?;
+                // An apply configuration may set a `resourceVersion` precondition like any other write.
                 if !config.resource_version().is_empty() {
                     new.set("metadata.resourceVersion", config.resource_version());
                 }
                 new
             }
-            _ => self.patched(ctx, &Shape::of(resource), current, patch)?,
+            _ => self.patch_document(ctx, &PatchSchema::for_resource(resource), current, patch)?,
         };
-        if matches!(patch, Patch::Strategic(_)) {
-            // It can't say what kind the object is.
+        if matches!(patch, PatchRequest::Strategic(_)) {
+            // A strategic merge patch cannot change the object's type.
             new.set("apiVersion", resource.gvk.api_version());
             new.set("kind", resource.gvk.kind.to_string());
         }
@@ -133,76 +153,77 @@ impl Registry {
         metadata::check_namespace(resource, Some(old.namespace()), &mut new)?;
         metadata::check_name(old.name(), &new)?;
         if !new.uid().is_empty() && new.uid() != old.uid() {
-            let error = Field::new("metadata.uid").invalid(new.uid(), "field is immutable");
-            return Err(self.invalid(resource, old.name(), &[error]));
+            let error = FieldPath::new("metadata.uid").invalid(new.uid(), "field is immutable");
+            return Err(self.invalid_status(resource, old.name(), &[error]));
         }
         normalize(resource.message, &resource.gvk, &mut new)?;
         convert::to_storage(resource, &mut new);
         Ok(new)
     }
 
-    /// `current`, patched and checked against the shape of its kind.
-    pub(crate) fn patched(
+    /// Applies a patch other than an apply to `current` and checks the result against the kind's schema.
+    pub(crate) fn patch_document(
         &self,
-        ctx: &Context,
-        shape: &Shape<'_>,
+        ctx: &RequestContext,
+        shape: &PatchSchema<'_>,
         current: Document,
-        patch: &Patch,
+        patch: &PatchRequest,
     ) -> Result<Document, Status> {
-        let Shape { message, schema } = *shape;
+        let PatchSchema { message, schema } = *shape;
         let before = current.into_value();
         let merged = || match patch {
-            Patch::Json(operations) => {
+            PatchRequest::Json(operations) => {
                 api_patch::json_patch(&before, operations).map_err(|cause| patch_status(&cause))
             }
-            Patch::Merge(changes) => Ok(api_patch::merge_patch(&before, changes)),
-            Patch::Strategic(changes) => {
+            PatchRequest::Merge(changes) => Ok(api_patch::merge_patch(&before, changes)),
+            PatchRequest::Strategic(changes) => {
                 api_patch::strategic_merge(message, &before, changes).map_err(|cause| patch_status(&cause))
             }
-            Patch::Apply { .. } => Err(Status::internal(
+            PatchRequest::Apply { .. } => Err(Status::internal(
                 "server-side apply requires field tracking and cannot be handled as a plain patch",
             )),
         };
         let after = merged()?;
-        // What a strategic patch has made is converted, what the others have made is decoded; mistakes are shown
-        // with the patch or with the outcome, which is made once more for that.
-        let invalid = |why: String| {
+        // As upstream, the result of a strategic merge patch is converted and other results are decoded. An
+        // error quotes the patch in the first case, and otherwise the result, which is computed again for
+        // that.
+        let invalid = |detail: String| {
             let shown = match patch {
-                Patch::Strategic(changes) => go::plain(changes),
+                PatchRequest::Strategic(changes) => go::format_value(changes),
                 _ => merged().map(|after| after.to_string()).unwrap_or_default(),
             };
-            Status::invalid("", "", "", &[Field::new("patch").invalid(shown, why)])
+            Status::invalid("", "", "", &[FieldPath::new("patch").invalid(shown, detail)])
         };
         let mut after = Document::from_value(after)
             .ok_or_else(|| Status::bad_request("the patched object is not a JSON object"))?;
         let checked = match patch {
-            Patch::Strategic(_) => api_patch::restore(message, &mut after),
-            _ => api_patch::check(message, &mut after),
+            PatchRequest::Strategic(_) => api_patch::canonicalize_unstructured(message, &mut after),
+            _ => api_patch::canonicalize(message, &mut after),
         };
         let mut problems = checked.map_err(|cause| invalid(cause.to_string()))?;
         if let Some(schema) = schema {
             problems.extend(schema.prune(&mut after).map_err(Status::bad_request)?);
         }
-        self.report(ctx, problems, invalid)?;
+        self.report_field_problems(ctx, problems, invalid)?;
         Ok(after)
     }
 
-    /// `config` merged into `live`, in canonical form.
-    fn applied(
+    /// Merges the apply configuration `config` into `live` and returns the result in canonical form.
+    fn apply_config(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         live: Option<&Document>,
         config: &Document,
         subresource: &str,
         force: bool,
     ) -> Result<Document, Status> {
-        let merged = manage::tracked(self, ctx, resource, subresource, self.now(), |tracking| {
+        let merged = manage::with_tracking(self, ctx, resource, subresource, self.now(), |tracking| {
             api_patch::apply(tracking, live, config, force)
         });
         let mut new = merged.map_err(|cause| patch_status(&cause))?;
-        // Nobody could say a field that the kind doesn't have, so nothing is dropped silently.
-        api_patch::restore(resource.message, &mut new).map_err(|cause| {
+        // The apply has already rejected unknown fields, so nothing is dropped silently here.
+        api_patch::canonicalize_unstructured(resource.message, &mut new).map_err(|cause| {
             let (namespace, name) = (config.namespace(), config.name());
             let kind = go_kind(&resource.gvk);
             patch_status(&PatchError::Internal(format!(
@@ -215,9 +236,9 @@ impl Registry {
         Ok(new)
     }
 
-    fn report(
+    fn report_field_problems(
         &self,
-        ctx: &Context,
+        ctx: &RequestContext,
         problems: Vec<String>,
         refuse: impl FnOnce(String) -> Status,
     ) -> Result<(), Status> {
@@ -233,8 +254,8 @@ impl Registry {
     }
 }
 
-/// What an apply says, of the kind that the URL means.
-pub(crate) fn configuration(gvk: &Gvk, config: &Value) -> Result<Document, Status> {
+/// Parses an apply configuration and checks that it has the kind that the URL implies.
+pub(crate) fn parse_apply_config(gvk: &Gvk, config: &Value) -> Result<Document, Status> {
     let config = Document::from_value(config.clone())
         .ok_or_else(|| Status::bad_request("error decoding YAML: the configuration is not an object"))?;
     if config.api_version() == gvk.api_version() && config.kind() == gvk.kind {
@@ -244,7 +265,7 @@ pub(crate) fn configuration(gvk: &Gvk, config: &Value) -> Result<Document, Statu
     Err(Status::bad_request(format!("invalid object type: {group}/{version}, Kind={}", config.kind())))
 }
 
-/// `apps/v1, Kind=Deployment`, `/v1, Kind=Pod`
+/// Formats a kind as Go does: `apps/v1, Kind=Deployment` or `/v1, Kind=Pod`.
 fn go_kind(gvk: &Gvk) -> String {
     format!("{}/{}, Kind={}", gvk.group, gvk.version, gvk.kind)
 }

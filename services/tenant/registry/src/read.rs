@@ -1,145 +1,176 @@
-//! `get` and `list`.
+//! The `get` and `list` verbs.
 //!
-//! What `resourceVersion` means follows
-//! <https://kubernetes.io/docs/reference/using-api/api-concepts/#resource-versions>: unset is linearizable,
-//! `0` is whatever this replica has, a number is "not older than" unless the client asks for exactly it.
+//! `resourceVersion` follows
+//! <https://kubernetes.io/docs/reference/using-api/api-concepts/#resource-versions>. Unset means a
+//! linearizable read, `0` means this replica's current state, and any other number means "not older than"
+//! unless the client requests an exact match.
 
 mod token;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Field, FieldError, FieldSelector, Gvr, LabelSelector, Object, Status, mark};
-use store_mvcc::{ReadError, Revision, Snapshot};
+use api_machinery::{FieldError, FieldPath, FieldSelector, Gvr, LabelSelector, Object, Status, label_bloom};
+use store_mvcc::{CollectionSnapshot, ReadError, Revision};
 
-use crate::context::{Context, GetOptions, List, ListOptions};
+use crate::context::{GetOptions, ListOptions, ObjectList, RequestContext};
 use crate::convert;
 use crate::error::read_status;
-use crate::registry::{Registry, key_name, object};
-use crate::resource::Resource;
-use token::Token;
+use crate::registry::{Registry, key_name, object_from_entry};
+use crate::resource::ResourceHandle;
+use token::ContinueToken;
 
 /// How long a read waits for a revision that this replica has not applied yet; upstream's watch cache
 /// waits as long.
 const FRESHNESS_WAIT: Duration = Duration::from_secs(3);
 
-/// Objects of a [`Scan`] that are looked up at once: enough that finding the place again costs nothing beside them.
-const SCAN_OBJECTS: u64 = 256;
+/// Number of objects that a [`ListScan`] reads per batch. It is large enough that the seek before each batch
+/// is negligible.
+const SCAN_BATCH_SIZE: u64 = 256;
 
 impl Registry {
+    /// Returns one object in the API version of `gvr`. The read is linearizable unless `options` sets a
+    /// `resourceVersion`.
+    ///
+    /// # Errors
+    /// `NotFound` (404) if the resource or object does not exist. `Timeout` (504) if this replica does not
+    /// reach the requested revision within three seconds.
     pub async fn get(
         &self,
-        _ctx: &Context,
-        of: &Gvr,
+        _ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         options: &GetOptions,
     ) -> Result<Arc<Object>, Status> {
-        let resource = self.resource(of)?;
-        // Upstream has no reason for this one.
-        let asked = parse_revision(&options.resource_version)
+        let resource = self.resource(gvr)?;
+        // Upstream returns this error without a `reason`.
+        let requested = parse_revision(&options.resource_version)
             .map_err(|error| Status::unclassified(error.to_string()))?;
-        match asked {
-            None => drop(self.barrier().await?),
+        match requested {
+            None => drop(self.read_barrier().await?),
             Some(0) => {}
-            Some(at_least) => self.wait_for(at_least).await?,
+            Some(at_least) => self.wait_for_revision(at_least).await?,
         }
         let entry = self
             .entry(&resource, namespace.unwrap_or_default(), name)
             .ok_or_else(|| Status::not_found(&resource.gvr, name))?;
-        self.served(&resource, &entry).await
+        self.served_object(&resource, &entry).await
     }
 
+    /// Lists the objects that match the label and field selectors, in key order and from one consistent
+    /// snapshot.
+    ///
+    /// `namespace` is `None` for all namespaces or for a cluster-scoped resource. Without a `resourceVersion`
+    /// the read is linearizable. With `0` it uses this replica's current state and ignores `limit`. Any other
+    /// value means "not older than", unless `resourceVersionMatch` is `Exact`, or is unset while `limit` is
+    /// set.
+    ///
+    /// Returns the items in the API version of `gvr` and the snapshot's revision. If `limit` cuts the list
+    /// short, the result has a continue token for the next page of the same snapshot. Use [`Registry::scan`]
+    /// to stream a large list.
+    ///
+    /// # Errors
+    /// - `BadRequest` (400): the `resourceVersion` or continue token is malformed, or a field is not
+    ///   selectable.
+    /// - `NotFound` (404): the resource is unknown.
+    /// - `Expired` (410): the revision was compacted or the continue token is too old.
+    /// - `Invalid` (422): the options contradict each other.
+    /// - `Timeout` (504): this replica does not reach the requested revision within three seconds.
+    ///
+    /// Upstream: `Store.List` in `apiserver/pkg/registry/generic/registry/store.go`.
     pub async fn list(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         options: &ListOptions,
-    ) -> Result<List, Status> {
-        let (mut list, rest) = self.scan(ctx, of, namespace, options).await?;
+    ) -> Result<ObjectList, Status> {
+        let (mut list, rest) = self.scan(ctx, gvr, namespace, options).await?;
         rest.append_to(&mut list)?;
         Ok(list)
     }
 
-    /// [`Registry::list`] for whoever can begin before all objects were looked up: the list with its first items,
-    /// and the others, which are of the same revision whenever they are taken.
+    /// Like [`Registry::list`], for callers that stream the response. Returns the list with its first items
+    /// and an iterator over the remaining items, all from the same revision.
     pub async fn scan(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         options: &ListOptions,
-    ) -> Result<(List, Scan), Status> {
-        let resource = &self.resource(of)?;
+    ) -> Result<(ObjectList, ListScan), Status> {
+        let resource = &self.resource(gvr)?;
         check_list_options(options)?;
-        let selection = Selection::new(resource, namespace, &options.labels, &options.fields)?;
+        let selection = SelectionPredicate::new(resource, namespace, &options.labels, &options.fields)?;
 
         let mut after = None;
         let mut begun_ms = self.now().as_millisecond();
-        let mut asked = None;
+        let mut requested = None;
         let snapshot = if options.continue_token.is_empty() {
-            asked = parse_revision(&options.resource_version)
+            requested = parse_revision(&options.resource_version)
                 .map_err(|error| Status::bad_request(format!("invalid resource version: {error}")))?;
-            self.snapshot_for(resource, options, asked).await?
+            self.snapshot_for(resource, options, requested).await?
         } else {
-            let token = Token::decode(&options.continue_token)
-                .map_err(|why| Status::bad_request(format!("invalid continue token: {why}")))?;
+            let token = ContinueToken::decode(&options.continue_token)
+                .map_err(|detail| Status::bad_request(format!("invalid continue token: {detail}")))?;
             if !matches!(&*options.resource_version, "" | "0") {
-                let why = "specifying resource version is not allowed when using continue";
-                return Err(Status::bad_request(why));
+                let detail = "specifying resource version is not allowed when using continue";
+                return Err(Status::bad_request(detail));
             }
             let start = selection.prefix.clone() + &token.start;
-            let snapshot = self.snapshot_of_token(resource, &token, begun_ms).await?;
+            let snapshot = self.snapshot_for_token(resource, &token, begun_ms).await?;
             after = Some(start);
             if token.rv >= 0 {
                 begun_ms = token.begun_ms;
             }
             snapshot
         };
-        // Upstream's watch cache knows no pages; clients that ask for "0" expect everything at once.
-        let limit = if asked == Some(0) { 0 } else { options.limit };
-        let by_webhook = resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_loop());
+        // Upstream's watch cache does not paginate, so clients that request "0" expect the whole list.
+        let limit = if requested == Some(0) { 0 } else { options.limit };
+        let by_webhook = resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_internal());
         let revision = snapshot.revision.0;
         if limit == 0 && by_webhook.is_none() {
-            let mut rest = Scan(Some(Cursor { selection, snapshot, after: after.map(Arc::from) }));
+            let mut rest = ListScan(Some(ScanCursor { selection, snapshot, after: after.map(Arc::from) }));
             let items = rest.next().transpose()?.unwrap_or_default();
-            return Ok((List { revision, items, ..List::default() }, rest));
+            return Ok((ObjectList { revision, items, ..ObjectList::default() }, rest));
         }
-        let Page { items, more_after } = page(&selection, &snapshot, after.as_deref(), limit)?;
-        let mut list = List { revision, items, ..List::default() };
+        let ListPage { items, more_after } = read_page(&selection, &snapshot, after.as_deref(), limit)?;
+        let mut list = ObjectList { revision, items, ..ObjectList::default() };
         if let Some(last) = more_after {
             let start = last.strip_prefix(&*selection.prefix).unwrap_or_default();
-            list.continue_token = Some(Token::new(revision, start, begun_ms).encode());
+            list.continue_token = Some(ContinueToken::new(revision, start, begun_ms).encode());
             let remaining = || snapshot.range(&selection.prefix, Some(&last)).count() as u64;
             list.remaining = selection.is_everything().then(remaining);
         }
         if let Some(custom) = by_webhook {
-            // The webhook gets all of them in one call, and only then shows what selectors look at.
+            // Convert all items in one webhook call. Field selectors can only be evaluated on the converted
+            // objects.
             self.serve_all(custom, &mut list.items).await?;
-            list.items.retain(|item| selection.selects(item));
+            list.items.retain(|item| selection.matches(item));
         }
-        Ok((list, Scan::default()))
+        Ok((list, ListScan::default()))
     }
 
     async fn snapshot_for(
         &self,
-        resource: &Resource,
+        resource: &ResourceHandle,
         options: &ListOptions,
-        asked: Option<u64>,
-    ) -> Result<Snapshot, Status> {
+        requested: Option<u64>,
+    ) -> Result<CollectionSnapshot, Status> {
         let space = self.group.space();
-        match asked {
+        match requested {
             None => {
-                self.barrier().await?;
+                self.read_barrier().await?;
                 Ok(space.snapshot(&resource.collection))
             }
             Some(0) => Ok(space.snapshot(&resource.collection)),
             Some(at) => {
-                self.wait_for(at).await?;
+                self.wait_for_revision(at).await?;
                 let exact = match &*options.resource_version_match {
                     "Exact" => true,
-                    // From before there was a match parameter: a limited list at a revision is exact.
+                    // Legacy behavior from before `resourceVersionMatch`: a list with a limit and a revision
+                    // is exact.
                     "" => options.limit > 0,
                     _ => false,
                 };
@@ -156,40 +187,40 @@ impl Registry {
         }
     }
 
-    async fn snapshot_of_token(
+    async fn snapshot_for_token(
         &self,
-        resource: &Resource,
-        token: &Token,
+        resource: &ResourceHandle,
+        token: &ContinueToken,
         now_ms: i64,
-    ) -> Result<Snapshot, Status> {
+    ) -> Result<CollectionSnapshot, Status> {
         let space = self.group.space();
         let Ok(at) = u64::try_from(token.rv) else {
-            // Handed out with a 410: goes on inconsistently, from now.
-            self.barrier().await?;
+            // This token was sent with a 410. It continues inconsistently from the latest revision.
+            self.read_barrier().await?;
             return Ok(space.snapshot(&resource.collection));
         };
-        let too_old = || Status::expired_with_continue(CONTINUE_TOO_OLD, token.renewed().encode());
-        // Where nothing has changed the past could be shown for ever, but how long a token lives must not
-        // depend on who else writes: clients are promised that stale ones end.
+        let too_old = || Status::expired_with_continue(CONTINUE_TOO_OLD, token.at_latest_revision().encode());
+        // Without writes, an old snapshot would stay readable forever. Expire tokens by age anyway, because
+        // clients rely on expiry and it must not depend on other writers.
         if now_ms.saturating_sub(token.begun_ms) > space.limits().history_ms {
             return Err(too_old());
         }
-        self.wait_for(at).await?;
+        self.wait_for_revision(at).await?;
         space.snapshot_at(&resource.collection, Revision(at)).map_err(|cause| match cause {
             ReadError::Compacted { .. } => too_old(),
             other => read_status(&other),
         })
     }
 
-    /// Until this replica has applied `at_least`; 504 if that takes too long, as for a revision from
-    /// another cluster.
-    pub(crate) async fn wait_for(&self, at_least: u64) -> Result<(), Status> {
+    /// Waits until this replica has applied revision `at_least`. Returns 504 on timeout, for example for a
+    /// revision from another cluster.
+    pub(crate) async fn wait_for_revision(&self, at_least: u64) -> Result<(), Status> {
         let space = self.group.space();
         if space.revision().0 >= at_least {
             return Ok(());
         }
-        // A follower may be behind what another replica told the client.
-        if self.barrier().await? >= at_least {
+        // A follower may be behind the revision that another replica returned to the client.
+        if self.read_barrier().await? >= at_least {
             return Ok(());
         }
         let deadline = tokio::time::Instant::now() + FRESHNESS_WAIT;
@@ -205,19 +236,19 @@ impl Registry {
 
 const CONTINUE_TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-/// The items of a list that have not been looked up yet, some at a time. By default there are none.
+/// An iterator over the remaining items of a list, in batches. The default value is empty.
 #[derive(Default)]
-pub struct Scan(Option<Cursor>);
+pub struct ListScan(Option<ScanCursor>);
 
-struct Cursor {
-    selection: Selection,
-    snapshot: Snapshot,
+struct ScanCursor {
+    selection: SelectionPredicate,
+    snapshot: CollectionSnapshot,
     after: Option<Arc<str>>,
 }
 
-impl Scan {
-    /// Makes `list` whole. 500 for an object that cannot be read.
-    pub fn append_to(self, list: &mut List) -> Result<(), Status> {
+impl ListScan {
+    /// Appends all remaining items to `list`. Returns 500 if an object cannot be read.
+    pub fn append_to(self, list: &mut ObjectList) -> Result<(), Status> {
         for items in self {
             list.items.extend(items?);
         }
@@ -225,35 +256,40 @@ impl Scan {
     }
 }
 
-impl Iterator for Scan {
+impl Iterator for ListScan {
     type Item = Result<Vec<Arc<Object>>, Status>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let cursor = self.0.take()?;
-        let found = page(&cursor.selection, &cursor.snapshot, cursor.after.as_deref(), SCAN_OBJECTS);
-        Some(found.map(|Page { items, more_after }| {
-            self.0 = more_after.map(|last| Cursor { after: Some(last), ..cursor });
+        let found = read_page(&cursor.selection, &cursor.snapshot, cursor.after.as_deref(), SCAN_BATCH_SIZE);
+        Some(found.map(|ListPage { items, more_after }| {
+            self.0 = more_after.map(|last| ScanCursor { after: Some(last), ..cursor });
             items
         }))
     }
 }
 
 #[derive(Default)]
-struct Page {
+struct ListPage {
     items: Vec<Arc<Object>>,
     /// The last item's key, if another selected object follows it.
     more_after: Option<Arc<str>>,
 }
 
-/// Up to `limit` selected objects; all of them for 0.
-fn page(selection: &Selection, snapshot: &Snapshot, after: Option<&str>, limit: u64) -> Result<Page, Status> {
+/// Returns up to `limit` selected objects, or all of them if `limit` is 0.
+fn read_page(
+    selection: &SelectionPredicate,
+    snapshot: &CollectionSnapshot,
+    after: Option<&str>,
+    limit: u64,
+) -> Result<ListPage, Status> {
     let resource = &selection.resource;
-    let mut page = Page::default();
-    // One name pins the answer down: no walk over the collection.
+    let mut page = ListPage::default();
+    // A selector on one name needs only a lookup instead of a scan.
     if let Some(name) = selection.single_key(resource) {
         if let Some(entry) = snapshot.entries.get(&*name) {
-            let found = shown(resource, entry)?;
-            if selection.may_select(&found) {
+            let found = object_for_selection(resource, entry)?;
+            if selection.may_match(&found) {
                 page.items.push(convert::served_object(resource, &found)?);
             }
         }
@@ -264,8 +300,8 @@ fn page(selection: &Selection, snapshot: &Snapshot, after: Option<&str>, limit: 
         if selection.rules_out(entry) {
             continue;
         }
-        let found = shown(resource, entry)?;
-        if !selection.may_select(&found) {
+        let found = object_for_selection(resource, entry)?;
+        if !selection.may_match(&found) {
             continue;
         }
         if limit > 0 && page.items.len() as u64 == limit {
@@ -278,42 +314,45 @@ fn page(selection: &Selection, snapshot: &Snapshot, after: Option<&str>, limit: 
     Ok(page)
 }
 
-/// What selectors look at: the object as it is stored or, for custom resources, as their version shows it. Those
-/// that a webhook converts are converted later, all at once.
-pub(crate) fn shown(resource: &Resource, entry: &store_mvcc::Entry) -> Result<Arc<Object>, Status> {
+/// Returns the object that selectors are evaluated on: the stored object or, for a custom resource, the
+/// object in the requested version. Objects that need a conversion webhook are converted later, in one batch.
+pub(crate) fn object_for_selection(
+    resource: &ResourceHandle,
+    entry: &store_mvcc::StoredEntry,
+) -> Result<Arc<Object>, Status> {
     match resource.custom().filter(|custom| !custom.may_need_webhook()) {
         Some(custom) => custom.serve(entry),
-        None => object(entry),
+        None => object_from_entry(entry),
     }
 }
 
-/// Which objects of a collection a list or watch is about.
+/// The namespace and selectors of a list or watch.
 #[derive(Clone)]
-pub(crate) struct Selection {
+pub(crate) struct SelectionPredicate {
     /// `<namespace>/`, or empty for everything.
     pub(crate) prefix: String,
     labels: LabelSelector,
     fields: FieldSelector,
-    /// What [`Selection::rules_out`] asks of an entry's mark.
+    /// The label summary that an entry's mark must match. See `rules_out`.
     marks: u64,
-    resource: Resource,
+    resource: ResourceHandle,
 }
 
-impl Selection {
+impl SelectionPredicate {
     pub(crate) fn new(
-        resource: &Resource,
+        resource: &ResourceHandle,
         namespace: Option<&str>,
         labels: &LabelSelector,
         fields: &FieldSelector,
-    ) -> Result<Selection, Status> {
+    ) -> Result<SelectionPredicate, Status> {
         let strategy = resource.strategy();
         for (path, _, _) in &fields.terms {
             let known = path == "metadata.name"
                 || (resource.namespaced && path == "metadata.namespace")
-                || strategy.selects(path);
+                || strategy.is_selectable(path);
             if !known {
-                let says_which = resource.is_custom() || !strategy.selectable().is_empty();
-                return Err(Status::bad_request(if says_which {
+                let has_selectable_fields = resource.is_custom() || !strategy.selectable_fields().is_empty();
+                return Err(Status::bad_request(if has_selectable_fields {
                     format!("field label not supported: {path}")
                 } else {
                     format!(
@@ -326,8 +365,8 @@ impl Selection {
             Some(namespace) => format!("{namespace}/"),
             None => String::new(),
         };
-        let marks = mark::of_selector(labels);
-        Ok(Selection {
+        let marks = label_bloom::required_bits(labels);
+        Ok(SelectionPredicate {
             prefix,
             labels: labels.clone(),
             fields: fields.clone(),
@@ -341,7 +380,7 @@ impl Selection {
     }
 
     /// The one key that can match, if the selectors name it.
-    fn single_key(&self, resource: &Resource) -> Option<String> {
+    fn single_key(&self, resource: &ResourceHandle) -> Option<String> {
         let name = self.fields.single_name()?;
         if !resource.namespaced {
             return Some(key_name(resource, "", name));
@@ -350,48 +389,49 @@ impl Selection {
         Some(key_name(resource, namespace, name))
     }
 
-    /// Whether its labels alone say that it is not selected, at a glance. What never was looked at has no mark.
-    pub(crate) fn rules_out(&self, entry: &store_mvcc::Entry) -> bool {
-        mark::rules_out(entry.mark.get(), self.marks)
+    /// Returns true if the entry's label mark excludes it, without parsing the object. An entry that was
+    /// never parsed has no mark and is not excluded.
+    pub(crate) fn rules_out(&self, entry: &store_mvcc::StoredEntry) -> bool {
+        label_bloom::rules_out(entry.mark.get(), self.marks)
     }
 
-    /// [`Selection::selects`], as far as it can be said of an object that a webhook is still to convert.
-    pub(crate) fn may_select(&self, object: &Object) -> bool {
+    /// Like `matches`, but checks only the labels of an object that still needs webhook conversion.
+    pub(crate) fn may_match(&self, object: &Object) -> bool {
         let waits = self.resource.custom().is_some_and(|custom| custom.needs_webhook(object));
-        if waits { self.labels.matches(&object.header.labels) } else { self.selects(object) }
+        if waits { self.labels.matches(&object.header.labels) } else { self.matches(object) }
     }
 
     pub(crate) fn in_scope(&self, key: &str) -> bool {
         key.starts_with(&self.prefix)
     }
 
-    pub(crate) fn selects(&self, object: &Object) -> bool {
+    pub(crate) fn matches(&self, object: &Object) -> bool {
         self.labels.matches(&object.header.labels)
             && (self.fields.is_everything()
                 || self.fields.matches(|path| match path {
                     "metadata.name" => object.header.name.to_string(),
                     "metadata.namespace" => object.header.namespace.as_deref().unwrap_or_default().to_owned(),
-                    other => self.resource.strategy().select(object, other),
+                    other => self.resource.strategy().field_value(object, other),
                 }))
     }
 }
 
-/// `None` when unset.
+/// Parses a `resourceVersion`. Returns `None` if it is empty.
 pub(crate) fn parse_revision(text: &str) -> Result<Option<u64>, FieldError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let why = match text.parse() {
+    let detail = match text.parse() {
         _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => "invalid syntax",
         Ok(revision) => return Ok(Some(revision)),
         Err(_) => "value out of range",
     };
-    let why = format!("strconv.ParseUint: parsing {text:?}: {why}");
-    Err(Field::new("resourceVersion").invalid(text, why))
+    let detail = format!("strconv.ParseUint: parsing {text:?}: {detail}");
+    Err(FieldPath::new("resourceVersion").invalid(text, detail))
 }
 
 fn check_list_options(options: &ListOptions) -> Result<(), Status> {
-    let field = Field::new("resourceVersionMatch");
+    let field = FieldPath::new("resourceVersionMatch");
     let mut errors = Vec::new();
     let matched = &*options.resource_version_match;
     if !matched.is_empty() {
@@ -413,7 +453,7 @@ fn check_list_options(options: &ListOptions) -> Result<(), Status> {
         }
     }
     if options.send_initial_events.is_some() {
-        errors.push(Field::new("sendInitialEvents").forbidden("sendInitialEvents is forbidden for list"));
+        errors.push(FieldPath::new("sendInitialEvents").forbidden("sendInitialEvents is forbidden for list"));
     }
     if errors.is_empty() { Ok(()) } else { Err(invalid_options(&errors)) }
 }

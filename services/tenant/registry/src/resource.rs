@@ -1,4 +1,4 @@
-//! One resource in one version, as everything above the store names it.
+//! A handle to one version of a built-in or custom resource.
 
 use std::fmt;
 use std::ops::Deref;
@@ -10,57 +10,57 @@ use crate::custom::CustomResource;
 use crate::kinds;
 use crate::strategy::Strategy;
 
-/// A handle that is cheap to clone: built in, or made by a CustomResourceDefinition. Derefs to what both have.
+/// A cheap, cloneable handle to a built-in or custom resource. It dereferences to the common `ResourceInfo`.
 ///
-/// A handle on a custom resource stays good after its definition has changed or gone; it is of the cluster as
-/// it was when the request looked it up.
+/// A handle to a custom resource stays valid after its CRD is changed or deleted. It reflects the CRD at the
+/// time of the lookup.
 #[derive(Clone)]
-pub struct Resource(Inner);
+pub struct ResourceHandle(ResourceSource);
 
 #[derive(Clone)]
-enum Inner {
+enum ResourceSource {
     BuiltIn(&'static ResourceInfo),
     Custom(Arc<CustomResource>),
 }
 
-impl Resource {
-    /// What a CustomResourceDefinition says about it; `None` for what is built in.
+impl ResourceHandle {
+    /// Returns the custom resource, or `None` for a built-in resource.
     pub fn custom(&self) -> Option<&CustomResource> {
         match &self.0 {
-            Inner::BuiltIn(_) => None,
-            Inner::Custom(custom) => Some(custom),
+            ResourceSource::BuiltIn(_) => None,
+            ResourceSource::Custom(custom) => Some(custom),
         }
     }
     pub(crate) fn strategy(&self) -> &dyn Strategy {
         match &self.0 {
-            Inner::BuiltIn(info) => kinds::strategy(info),
-            Inner::Custom(custom) => &**custom,
+            ResourceSource::BuiltIn(info) => kinds::strategy(info),
+            ResourceSource::Custom(custom) => &**custom,
         }
     }
 }
 
-impl Deref for Resource {
+impl Deref for ResourceHandle {
     type Target = ResourceInfo;
     fn deref(&self) -> &ResourceInfo {
         match &self.0 {
-            Inner::BuiltIn(info) => info,
-            Inner::Custom(custom) => custom.info(),
+            ResourceSource::BuiltIn(info) => info,
+            ResourceSource::Custom(custom) => custom.info(),
         }
     }
 }
 
-impl From<&'static ResourceInfo> for Resource {
-    fn from(info: &'static ResourceInfo) -> Resource {
-        Resource(Inner::BuiltIn(info))
+impl From<&'static ResourceInfo> for ResourceHandle {
+    fn from(info: &'static ResourceInfo) -> ResourceHandle {
+        ResourceHandle(ResourceSource::BuiltIn(info))
     }
 }
-impl From<Arc<CustomResource>> for Resource {
-    fn from(custom: Arc<CustomResource>) -> Resource {
-        Resource(Inner::Custom(custom))
+impl From<Arc<CustomResource>> for ResourceHandle {
+    fn from(custom: Arc<CustomResource>) -> ResourceHandle {
+        ResourceHandle(ResourceSource::Custom(custom))
     }
 }
 
-impl fmt::Debug for Resource {
+impl fmt::Debug for ResourceHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.gvr)
     }

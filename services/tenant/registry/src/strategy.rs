@@ -1,88 +1,96 @@
-//! How a kind differs from the generic path.
+//! The [`Strategy`] trait, which holds the kind-specific behavior of the generic verbs.
+//!
+//! Upstream: `RESTCreateStrategy`, `RESTUpdateStrategy` and `RESTDeleteStrategy` in
+//! `apiserver/pkg/registry/rest/` (`create.go`, `update.go`, `delete.go`).
 
 use api_kinds::ResourceInfo;
 use api_machinery::{Document, FieldError, Gvr, Object, Status};
 use jiff::Timestamp;
-use store_mvcc::{Op, Space};
-use tenant_admission::Lookup;
+use store_mvcc::{KeySpace, WriteOp};
+use tenant_admission::ClusterLookup;
 use tenant_client::UserInfo;
 
-/// The circumstances of a write.
-pub struct Moment<'a> {
+/// The time, user and cluster state that a strategy may use during a write.
+pub struct WriteContext<'a> {
     pub now: Timestamp,
     pub user: &'a UserInfo,
-    /// As the request named it; the document is in the storage version.
+    /// The resource in the version that the request used. The document is in the storage version.
     pub requested: &'a Gvr,
     pub resource: &'a ResourceInfo,
-    pub lookup: &'a dyn Lookup,
-    /// For what is kept under internal collections: node ports in use.
-    pub space: &'a Space,
+    pub lookup: &'a dyn ClusterLookup,
+    /// Gives access to internal collections, such as the allocated node ports.
+    pub space: &'a KeySpace,
 }
 
-/// What `metadata.name` may be.
+/// The format that `metadata.name` must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NameRule {
     /// `a.b-c`, at most 253 bytes.
     DnsSubdomain,
     /// `a-b`, at most 63 bytes.
     DnsLabel,
-    /// Anything that is one segment of a path: RBAC.
+    /// Any valid URL path segment. RBAC uses this.
     PathSegment,
-    /// An address, written the one canonical way: an IPAddress names what it holds.
+    /// An IP address in canonical form. An IPAddress object is named after its address.
     IpAddress,
 }
 
-/// Whether dependents follow their owner into deletion unless the client says.
+/// The default deletion propagation of a kind, used if the client specifies none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GarbagePolicy {
+pub enum GarbageCollectionPolicy {
     Background,
     Orphan,
-    /// Has no dependents and takes no such finalizers: Events.
+    /// The kind has no dependents and takes no garbage collection finalizers. Events use this.
     Unsupported,
 }
 
-/// When `metadata.generation` counts up.
+/// Specifies which changes increment `metadata.generation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Generation {
-    /// The kind has none.
+pub enum GenerationPolicy {
+    /// The kind has no generation.
     Never,
     OnSpec,
-    /// Deployments, whose annotations travel to their ReplicaSets.
+    /// Used by Deployments, whose annotations are copied to their ReplicaSets.
     OnSpecOrAnnotations,
-    /// On anything but metadata and status: kinds without a spec.
+    /// Any change outside metadata and status. Used by kinds without a spec.
     OnContent,
-    /// EndpointSlices, which are found by their labels.
+    /// Used by EndpointSlices, which are selected by their labels.
     OnContentOrLabels,
-    /// Stays the first: PriorityClasses.
-    First,
-    /// On anything but metadata: custom resources without a status of their own.
+    /// The generation is always 1. Used by PriorityClasses.
+    AlwaysOne,
+    /// Any change outside metadata. Used by custom resources without a status subresource.
     OnEverything,
 }
 
-/// What is written.
+/// Specifies whether a write targets the object or its status subresource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Write {
+pub enum WriteScope {
     Object,
     Status,
 }
 
-/// How one kind differs. Documents are in the storage version; `old` is what is stored.
+/// The behavior that is specific to one kind: defaults, validation, warnings and deletion rules.
 ///
-/// The generic path has done metadata, `resourceVersion` and the like before it asks here.
+/// Every method has a default, so a kind implements only its differences. Documents are in the storage
+/// version, and `old` is the stored object. The generic code handles metadata and `resourceVersion`.
+///
+/// A write calls `defaults`, `prepare_for_create` or `prepare_for_update`, `allocate`, the validation methods
+/// and `warnings`, in that order.
 pub trait Strategy: Send + Sync {
-    fn names(&self) -> NameRule {
+    fn name_rule(&self) -> NameRule {
         NameRule::DnsSubdomain
     }
-    fn generation(&self) -> Generation {
-        Generation::Never
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::Never
     }
-    /// Upstream's `SetDefaults_*` for the kind, where the field table cannot say it. Applied before and
-    /// after admission, so it must be idempotent.
+    /// Applies the parts of upstream's `SetDefaults_*` that the field table cannot express. It runs before
+    /// and after admission, so it must be idempotent.
     fn defaults(&self, _new: &mut Document) {}
-    fn prepare_for_create(&self, _moment: &Moment<'_>, _new: &mut Document) {}
-    fn prepare_for_update(&self, _moment: &Moment<'_>, _new: &mut Document, _old: &Document) {}
-    /// `new` has the client's status on everything else of `old`.
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, _new: &mut Document, _old: &Document) {}
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, _new: &mut Document) {}
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, _new: &mut Document, _old: &Document) {}
+    /// Prepares a status update. `new` has the client's status, and the rest comes from `old`.
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, _new: &mut Document, _old: &Document) {
+    }
     fn validate(&self, _new: &Document) -> Vec<FieldError> {
         Vec::new()
     }
@@ -93,168 +101,172 @@ pub trait Strategy: Send + Sync {
     fn validate_status_update(&self, _new: &Document, _old: &Document) -> Vec<FieldError> {
         Vec::new()
     }
-    /// Rules about more than the object: the version that the client used, its rights, the namespace. Beside the
-    /// other checks of the same write.
-    fn validate_within(
+    /// Checks rules that depend on more than the object, such as the requested version, the user's
+    /// permissions or the namespace. It runs in addition to the other validation.
+    fn validate_in_context(
         &self,
-        _moment: &Moment<'_>,
+        _write_ctx: &WriteContext<'_>,
         _new: &Document,
         _old: Option<&Document>,
-        _write: Write,
+        _write: WriteScope,
     ) -> Vec<FieldError> {
         Vec::new()
     }
     fn warnings(&self, _new: &Document, _old: Option<&Document>) -> Vec<String> {
         Vec::new()
     }
-    /// [`Strategy::warnings`] of a write to the status.
+    /// Like [`Strategy::warnings`], for a status update.
     fn status_warnings(&self, _new: &Document) -> Vec<String> {
         Vec::new()
     }
-    /// All of the validation that `write` asks for; whoever finds warnings on the way leaves them in `warnings`.
-    fn judge(
+    /// Runs the validation that applies to `write`. Warnings found during validation are added to `warnings`.
+    fn validate_write(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         _warnings: &mut Vec<String>,
     ) -> Vec<FieldError> {
         match (write, old) {
-            (Write::Status, Some(old)) => self.validate_status_update(new, old),
-            (Write::Object, Some(old)) => self.validate_update(new, old),
+            (WriteScope::Status, Some(old)) => self.validate_status_update(new, old),
+            (WriteScope::Object, Some(old)) => self.validate_update(new, old),
             (_, None) => self.validate(new),
         }
     }
-    /// [`Strategy::judge`], or `None` where that takes longer than other clusters should wait: there are programs in
-    /// the object, or it is judged by some.
-    fn judge_briefly(
+    /// Like [`Strategy::validate_write`], but returns `None` if validation would be slow enough to delay
+    /// other clusters, for example because it compiles or evaluates CEL. The caller then offloads it.
+    fn try_validate_inline(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
     ) -> Option<Vec<FieldError>> {
-        Some(self.judge(new, old, write, warnings))
+        Some(self.validate_write(new, old, write, warnings))
     }
-    /// For a deletion that leaves it to the server what becomes of the dependents.
+    /// Returns the warning for a deletion that specifies no propagation policy.
     fn warning_on_default_deletion(&self) -> Option<&'static str> {
         None
     }
-    /// Takes what this object needs exclusively (addresses, ports), before validation: fills it into `new`
-    /// and returns the ops that hold it, to be committed in the same command. `new` is `None` on delete.
+    /// Allocates or releases the object's exclusive resources (addresses, ports) before validation. Writes
+    /// them into `new` and returns the operations to commit in the same command. `new` is `None` on delete.
     fn allocate(
         &self,
-        _moment: &Moment<'_>,
+        _write_ctx: &WriteContext<'_>,
         _new: Option<&mut Document>,
         _old: Option<&Document>,
-    ) -> Result<Vec<Op>, Status> {
+    ) -> Result<Vec<WriteOp>, Status> {
         Ok(Vec::new())
     }
-    /// Paths that field selectors may name, beside `metadata.name` and `metadata.namespace`.
-    fn selectable(&self) -> &'static [&'static str] {
+    /// Returns the paths that field selectors may use, besides `metadata.name` and `metadata.namespace`.
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &[]
     }
-    /// [`Strategy::selectable`], asked for one path.
-    fn selects(&self, path: &str) -> bool {
-        self.selectable().contains(&path)
+    /// Returns true if field selectors may use `path`.
+    fn is_selectable(&self, path: &str) -> bool {
+        self.selectable_fields().contains(&path)
     }
-    /// The text of a selectable field.
-    fn select(&self, object: &Object, path: &str) -> String {
+    /// Returns the value of a selectable field as a string.
+    fn field_value(&self, object: &Object, path: &str) -> String {
         field_text(object, path)
     }
-    /// PUT on a name that does not exist creates it.
-    fn creates_on_update(&self) -> bool {
+    /// Returns true if a PUT creates an object that does not exist.
+    fn allow_create_on_update(&self) -> bool {
         false
     }
-    /// PUT without a resourceVersion overwrites whatever is there.
-    fn updates_unconditionally(&self) -> bool {
+    /// Returns true if a PUT without a `resourceVersion` overwrites the stored object.
+    fn allow_unconditional_update(&self) -> bool {
         true
     }
-    fn garbage_policy(&self) -> GarbagePolicy {
-        GarbagePolicy::Background
+    fn garbage_policy(&self) -> GarbageCollectionPolicy {
+        GarbageCollectionPolicy::Background
     }
-    /// Seconds of grace a deletion has; `None` for kinds that know no grace.
-    fn grace_seconds(&self, _object: &Document, _asked: Option<i64>) -> Option<i64> {
+    /// Returns the grace period of a deletion in seconds, or `None` if the kind has no graceful deletion.
+    fn grace_period_seconds(&self, _object: &Document, _requested: Option<i64>) -> Option<i64> {
         None
     }
-    /// May an object that is marked as deleted, without finalizers and grace, be removed?
-    fn may_vanish(&self, _object: &Document) -> bool {
+    /// Returns true if an object that is marked for deletion may be removed once it has no finalizers and no
+    /// grace period left.
+    fn can_remove(&self, _object: &Document) -> bool {
         true
     }
-    /// Whether other objects cannot go before the controller has written this one, even on a full disk.
-    fn holds_up_deletions(&self) -> bool {
+    /// Returns true if other objects cannot be deleted until a controller has written this one. Such writes
+    /// are allowed even on a full disk.
+    fn blocks_deletions(&self) -> bool {
         false
     }
-    /// What a kind adds when an object is marked as deleted: a phase.
-    fn mark(&self, _object: &mut Document, _now: Timestamp) {}
-    /// DELETE answers with the object itself.
-    fn returns_deleted(&self) -> bool {
+    /// Makes kind-specific changes, such as setting a phase, when an object is marked for deletion.
+    fn mark_for_deletion(&self, _object: &mut Document, _now: Timestamp) {}
+    /// Returns true if DELETE responds with the object instead of a `Status`.
+    fn return_deleted_object(&self) -> bool {
         false
     }
-    /// Milliseconds that the object lives after its last write.
-    fn lives_ms(&self) -> Option<i64> {
+    /// Returns the time to live in milliseconds, counted from the last write.
+    fn ttl_ms(&self) -> Option<i64> {
         None
     }
-    /// Has a status that only the status subresource may change.
+    /// Returns true if only the status subresource may change the status.
     fn separates_status(&self) -> bool {
         true
     }
-    /// A new object has a status, if an empty one: upstream's is a struct and so is always there.
+    /// Returns true if a new object gets an empty status. Upstream's status is a struct, so it is always
+    /// present.
     fn has_empty_status(&self) -> bool {
         true
     }
-    /// Finalizers need no domain in their name: kinds that upstream checks less strictly.
-    fn takes_any_finalizer(&self) -> bool {
+    /// Returns true if finalizer names need no domain prefix. Upstream checks some kinds less strictly.
+    fn allow_unqualified_finalizers(&self) -> bool {
         false
     }
-    /// Why no object may be created at the moment.
-    fn refuses_new(&self) -> Option<&'static str> {
+    /// Returns the reason why objects cannot currently be created, if any.
+    fn create_forbidden_reason(&self) -> Option<&'static str> {
         None
     }
-    /// A finalizer that is put on what is deleted, so that something is done first.
-    fn last_finalizer(&self) -> Option<&'static str> {
+    /// Returns a finalizer that is added on deletion, so that cleanup runs before the object is removed.
+    fn deletion_finalizer(&self) -> Option<&'static str> {
         None
     }
 }
 
-/// What is wrong with a write and what it is warned of, without keeping other clusters from their turns.
-pub(crate) async fn judged(
+/// Validates a write and returns its errors and warnings. Slow validation is offloaded so that it does not
+/// delay other clusters.
+pub(crate) async fn run_validation(
     strategy: &dyn Strategy,
     new: &Document,
     old: Option<&Document>,
-    write: Write,
+    write: WriteScope,
 ) -> (Vec<FieldError>, Vec<String>) {
     let with_warnings = |errors: Vec<FieldError>, mut warnings: Vec<String>| {
         if errors.is_empty() {
             warnings.extend(match write {
-                Write::Object => strategy.warnings(new, old),
-                Write::Status => strategy.status_warnings(new),
+                WriteScope::Object => strategy.warnings(new, old),
+                WriteScope::Status => strategy.status_warnings(new),
             });
         }
         (errors, warnings)
     };
     let mut warnings = Vec::new();
-    if let Some(errors) = strategy.judge_briefly(new, old, write, &mut warnings) {
+    if let Some(errors) = strategy.try_validate_inline(new, old, write, &mut warnings) {
         return with_warnings(errors, warnings);
     }
-    base_turns::aside(|| {
+    base_turns::offload(|| {
         let mut warnings = Vec::new();
-        let errors = strategy.judge(new, old, write, &mut warnings);
+        let errors = strategy.validate_write(new, old, write, &mut warnings);
         with_warnings(errors, warnings)
     })
     .await
 }
 
-/// The strategy of kinds that have nothing to say.
-pub(crate) struct Generic(pub Generation);
+/// The strategy of kinds without specific behavior.
+pub(crate) struct DefaultStrategy(pub GenerationPolicy);
 
-impl Strategy for Generic {
-    fn generation(&self) -> Generation {
+impl Strategy for DefaultStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
         self.0
     }
 }
 
-/// A scalar of the object as selectors compare it: absent is empty.
+/// Returns a scalar field as the string that selectors compare. A missing field is empty.
 pub(crate) fn field_text(object: &Object, path: &str) -> String {
     match object.field(path) {
         None | Some(serde_json::Value::Null) => String::new(),

@@ -1,50 +1,54 @@
-//! Subresources that are more than a part of the object.
+//! Subresources that are backed by stored objects.
 //!
-//! `status`, `finalize`, `approval`, `ephemeralcontainers` and `resize` replace a part of their object and take
-//! the same way as any update; `scale` is a view of another kind; `binding` and `eviction` are verbs.
+//! `status`, `finalize`, `approval`, `ephemeralcontainers` and `resize` replace a part of their object
+//! through the normal update path. `scale` is a view with a different kind. `binding` and `eviction` are
+//! actions.
 //!
-//! Not here: `token`, `log`, `exec` and the like, which store nothing (`tenant-apiserver`).
+//! Not here: `token`, `log`, `exec` and others that store nothing (`tenant-apiserver`).
+//!
+//! Upstream, for bindings and evictions: `pkg/registry/core/pod/storage/storage.go` and `eviction.go`.
 
 use api_kinds::{MessageId, ResourceInfo};
-use api_machinery::{Cause, Document, Field, FieldError, Gvk, Gvr, Status};
-use api_patch::{Converted, Tracking, Versions, scale, track_update};
+use api_machinery::{Document, FieldError, FieldPath, Gvk, Gvr, Status, StatusCause};
+use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, scale, track_update};
 use serde_json::{Map, Value, json};
-use tenant_admission::{Attributes, Operation, Reinvocation};
-use tenant_client::{DeleteOptions, Patch, Propagation};
+use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
+use tenant_client::{DeleteOptions, PatchRequest, PropagationPolicy};
 
-use crate::context::{Context, Deleted, GetOptions, Output};
+use crate::context::{DeleteOutcome, GetOptions, RegistryResponse, RequestContext};
 use crate::custom::CustomResource;
 use crate::delete::check_preconditions;
 use crate::kinds;
 use crate::manage;
-use crate::metadata::{self, Named};
-use crate::patch::{Shape, configuration, patch_status};
+use crate::metadata::{self, DedupStage};
+use crate::patch::{PatchSchema, parse_apply_config, patch_status};
 use crate::registry::Registry;
-use crate::resource::Resource;
-use crate::update::{Ownership, Part, Target};
+use crate::resource::ResourceHandle;
+use crate::update::{FieldTracking, UpdatePart, UpdateTarget};
 use crate::validation::meta::finalizer_name;
 use crate::validation::pod_update;
 use crate::validation::selector::selector_text;
 
-/// Evictions a budget may have pending: more means that its controller is not keeping up.
+/// Maximum number of pending evictions per disruption budget. More means that its controller is not keeping
+/// up.
 const MAX_DISRUPTED_PODS: usize = 2000;
 
 impl Registry {
-    /// GET on `status`, `scale` and the like: the object, or the view of it.
+    /// Handles GET on a subresource. Returns a `Scale` for `scale`, and otherwise the whole object.
     pub async fn get_subresource(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         subresource: &str,
         options: &GetOptions,
-    ) -> Result<Output, Status> {
-        let resource = &self.resource(of)?;
+    ) -> Result<RegistryResponse, Status> {
+        let resource = &self.resource(gvr)?;
         resource.subresource(subresource).ok_or_else(Status::no_route)?;
-        let object = self.get(ctx, of, namespace, name, options).await?;
+        let object = self.get(ctx, gvr, namespace, name, options).await?;
         if subresource != "scale" {
-            return Ok(Output::Object(object));
+            return Ok(RegistryResponse::Object(object));
         }
         let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         if let Some(at) = resource.custom().and_then(CustomResource::scale)
@@ -53,80 +57,83 @@ impl Registry {
             let field = &at.spec_replicas;
             return Err(Status::internal(format!("the spec replicas field \".{field}\" does not exist")));
         }
-        Ok(Output::Document(scale_of(resource, &document)?))
+        Ok(RegistryResponse::Document(to_scale(resource, &document)?))
     }
 
     /// PUT on a subresource.
     pub async fn update_subresource(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         subresource: &str,
         body: Document,
-    ) -> Result<Output, Status> {
-        let resource = &self.resource(of)?;
+    ) -> Result<RegistryResponse, Status> {
+        let resource = &self.resource(gvr)?;
         let known = resource.subresource(subresource).ok_or_else(Status::no_route)?;
         if subresource == "scale" {
             let mut body = body;
             metadata::check_type(&known.gvk, &mut body)?;
             metadata::check_namespace(resource, namespace, &mut body)?;
             metadata::check_name(name, &body)?;
-            let mut make = |before: &Document| Ok(self.written_scale(ctx, before, body.clone()));
-            return self.scale(ctx, resource, namespace, name, &mut make).await;
+            let mut make = |before: &Document| Ok(self.track_scale_update(ctx, before, body.clone()));
+            return self.update_scale(ctx, resource, namespace, name, &mut make).await;
         }
-        let mut body = self.decoded(resource, namespace, body)?;
+        let mut body = self.prepare_body(resource, namespace, body)?;
         metadata::check_name(name, &body)?;
-        metadata::merge_owners(&mut body, Named::ByClient, &ctx.warnings);
-        let target = part_target(resource, namespace, name, subresource, Ownership::Update)?;
-        Ok(Output::Object(self.modify(ctx, &target, &mut |_| Ok(body.clone())).await?))
+        metadata::dedup_owner_references(&mut body, DedupStage::BeforeAdmission, &ctx.warnings);
+        let target = part_target(resource, namespace, name, subresource, FieldTracking::Update)?;
+        Ok(RegistryResponse::Object(self.guaranteed_update(ctx, &target, &mut |_| Ok(body.clone())).await?))
     }
 
     /// PATCH on a subresource; see [`Registry::patch`] for the object itself.
     pub async fn patch_subresource(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         subresource: &str,
-        patch: &Patch,
-    ) -> Result<Output, Status> {
-        let resource = &self.resource(of)?;
+        patch: &PatchRequest,
+    ) -> Result<RegistryResponse, Status> {
+        let resource = &self.resource(gvr)?;
         let known = resource.subresource(subresource).ok_or_else(Status::no_route)?;
         if subresource == "scale" {
             let message = self.kinds.kind_message(&known.gvk).ok_or_else(Status::no_route)?.id;
-            let shape = Shape { message, schema: None };
-            if let Patch::Apply { document, force, .. } = patch {
-                let config = configuration(&known.gvk, document)?;
-                let mut make = |scale: &Document| self.applied_scale(ctx, message, scale, &config, *force);
-                return self.scale(ctx, resource, namespace, name, &mut make).await;
+            let shape = PatchSchema { message, schema: None };
+            if let PatchRequest::Apply { document, force, .. } = patch {
+                let config = parse_apply_config(&known.gvk, document)?;
+                let mut make = |scale: &Document| self.apply_scale(ctx, message, scale, &config, *force);
+                return self.update_scale(ctx, resource, namespace, name, &mut make).await;
             }
             let mut make = |before: &Document| {
-                let new = self.patched(ctx, &shape, before.clone(), patch)?;
-                Ok(self.written_scale(ctx, before, new))
+                let new = self.patch_document(ctx, &shape, before.clone(), patch)?;
+                Ok(self.track_scale_update(ctx, before, new))
             };
-            return self.scale(ctx, resource, namespace, name, &mut make).await;
+            return self.update_scale(ctx, resource, namespace, name, &mut make).await;
         }
-        let ownership =
-            if matches!(patch, Patch::Apply { .. }) { Ownership::Settled } else { Ownership::Update };
+        let ownership = if matches!(patch, PatchRequest::Apply { .. }) {
+            FieldTracking::Skip
+        } else {
+            FieldTracking::Update
+        };
         let target = part_target(resource, namespace, name, subresource, ownership)?;
-        let mut make = |old: &Document| self.patched_object(ctx, resource, old, patch, subresource);
-        Ok(Output::Object(self.modify(ctx, &target, &mut make).await?))
+        let mut make = |old: &Document| self.patch_object(ctx, resource, old, patch, subresource);
+        Ok(RegistryResponse::Object(self.guaranteed_update(ctx, &target, &mut make).await?))
     }
 
     /// POST on a subresource: `binding` and `eviction`.
     pub async fn create_subresource(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         subresource: &str,
         mut body: Document,
-    ) -> Result<Output, Status> {
-        let resource = &self.resource(of)?;
+    ) -> Result<RegistryResponse, Status> {
+        let resource = &self.resource(gvr)?;
         let known = resource.subresource(subresource).ok_or_else(Status::no_route)?;
         let pods = &*resource.collection == "pods";
         if !pods || !matches!(subresource, "binding" | "eviction") {
@@ -143,7 +150,7 @@ impl Registry {
             return Err(Status::bad_request(format!("name in URL does not match name in {kind} object")));
         }
         self.admit_subresource(ctx, resource, &known.gvk, namespace, name, subresource, &mut body).await?;
-        let ctx = &Context { admitted: true, ..ctx.clone() };
+        let ctx = &RequestContext { admitted: true, ..ctx.clone() };
         if subresource == "binding" {
             self.bind(ctx, resource, namespace, name, &body).await
         } else {
@@ -151,11 +158,11 @@ impl Registry {
         }
     }
 
-    /// Admission of a body that is not stored. Also for `token`, which the API server answers itself.
-    #[allow(clippy::too_many_arguments)] // The words of a request; a struct would only rename them.
+    /// Runs admission on a subresource body that is not stored. The API server also uses this for `token`.
+    #[allow(clippy::too_many_arguments)] // These are the request's attributes; a struct would only rename them.
     pub async fn admit_subresource(
         &self,
-        ctx: &Context,
+        ctx: &RequestContext,
         resource: &ResourceInfo,
         gvk: &Gvk,
         namespace: &str,
@@ -163,14 +170,25 @@ impl Registry {
         subresource: &str,
         body: &mut Document,
     ) -> Result<(), Status> {
-        self.admit_unstored(Operation::Create, ctx, resource, gvk, namespace, name, subresource, body).await
+        self.admit_unstored(
+            AdmissionOperation::Create,
+            ctx,
+            resource,
+            gvk,
+            namespace,
+            name,
+            subresource,
+            body,
+        )
+        .await
     }
 
-    /// Admission of `exec`, `proxy` and the like, which end in a connection. Their options are their object.
+    /// Runs admission for `exec`, `proxy` and other connect requests. The request's options are the admitted
+    /// object.
     #[allow(clippy::too_many_arguments)] // As above.
     pub async fn admit_connect(
         &self,
-        ctx: &Context,
+        ctx: &RequestContext,
         resource: &ResourceInfo,
         gvk: &Gvk,
         namespace: &str,
@@ -178,15 +196,24 @@ impl Registry {
         subresource: &str,
         options: &mut Document,
     ) -> Result<(), Status> {
-        self.admit_unstored(Operation::Connect, ctx, resource, gvk, namespace, name, subresource, options)
-            .await
+        self.admit_unstored(
+            AdmissionOperation::Connect,
+            ctx,
+            resource,
+            gvk,
+            namespace,
+            name,
+            subresource,
+            options,
+        )
+        .await
     }
 
     #[allow(clippy::too_many_arguments)] // As above.
     async fn admit_unstored(
         &self,
-        operation: Operation,
-        ctx: &Context,
+        operation: AdmissionOperation,
+        ctx: &RequestContext,
         resource: &ResourceInfo,
         gvk: &Gvk,
         namespace: &str,
@@ -194,30 +221,31 @@ impl Registry {
         subresource: &str,
         body: &mut Document,
     ) -> Result<(), Status> {
-        let attributes = Attributes {
+        let attributes = AdmissionAttributes {
             operation,
             gvr: &resource.gvr,
             gvk,
             namespace,
             name,
-            asked_name: name,
+            request_name: name,
             subresource,
             user: &ctx.user,
             dry_run: ctx.dry_run,
-            options: ctx.options(None),
+            options: ctx.admission_options(None),
             internal: ctx.fence.is_some(),
             warnings: &ctx.warnings,
             annotations: &ctx.annotations,
             lookup: self,
-            reinvocation: Reinvocation::default(),
+            reinvocation: ReinvocationContext::default(),
         };
-        // Managers of a Binding are stored nowhere; our own scheduler's would be a seventh of what it costs.
+        // Skip field tracking for the built-in scheduler's Bindings. It is never stored and would be a
+        // seventh of their cost.
         let is_own_binding = attributes.internal && subresource == "binding";
-        if operation == Operation::Create
+        if operation == AdmissionOperation::Create
             && !is_own_binding
             && let Some(message) = self.kinds.kind_message(gvk)
         {
-            manage::asked(ctx, message.id, &gvk.api_version(), subresource, body, self.now());
+            manage::track_unstored(ctx, message.id, &gvk.api_version(), subresource, body, self.now());
         }
         self.admission.admit(&attributes, Some(body), None).await?;
         self.admission.validate(&attributes, Some(body), None).await?;
@@ -226,46 +254,46 @@ impl Registry {
 
     // ---- scale ----
 
-    async fn scale(
+    async fn update_scale(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         namespace: Option<&str>,
         name: &str,
         make: &mut (dyn FnMut(&Document) -> Result<Document, Status> + Send),
-    ) -> Result<Output, Status> {
-        let mut target = part_target(resource, namespace, name, "scale", Ownership::Settled)?;
+    ) -> Result<RegistryResponse, Status> {
+        let mut target = part_target(resource, namespace, name, "scale", FieldTracking::Skip)?;
         target.unconditional = true;
         let path = replicas_path(resource);
         let mut reshape = |old: &Document| {
-            let mut before = scale_of(resource, old)?;
-            scale::lend(old, path, &mut before);
+            let mut before = to_scale(resource, old)?;
+            scale::copy_to_scale(old, path, &mut before);
             let scale = make(&before)?;
             let mut new = old.clone();
-            rescale(resource, &mut new, &scale)?;
-            scale::give_back(&scale, path, &resource.gvk.api_version(), &mut new);
-            // The scale's own preconditions hold for the object behind it.
+            set_replicas_from_scale(resource, &mut new, &scale)?;
+            scale::copy_to_parent(&scale, path, &resource.gvk.api_version(), &mut new);
+            // The Scale's preconditions apply to the underlying object.
             new.set("metadata.resourceVersion", scale.resource_version());
             new.set("metadata.uid", scale.uid());
             Ok(new)
         };
-        let object = self.modify(ctx, &target, &mut reshape).await?;
+        let object = self.guaranteed_update(ctx, &target, &mut reshape).await?;
         let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
-        Ok(Output::Document(scale_of(resource, &document)?))
+        Ok(RegistryResponse::Document(to_scale(resource, &document)?))
     }
 
-    /// `new` with who owns its replicas now.
-    fn written_scale(&self, ctx: &Context, before: &Document, mut new: Document) -> Document {
+    /// Returns `new` with the ownership of its replicas field updated.
+    fn track_scale_update(&self, ctx: &RequestContext, before: &Document, mut new: Document) -> Document {
         if let Some(scale) = self.kinds.kind_message(&Gvk::new("autoscaling", "v1", "Scale")) {
             track_update(&self.scale_tracking(ctx, scale.id), Some(before), &mut new);
         }
         new
     }
 
-    /// Server-side apply of a scale, whose managers are those of the replicas behind it.
-    fn applied_scale(
+    /// Server-side applies a Scale. Its field managers are those of the underlying replicas field.
+    fn apply_scale(
         &self,
-        ctx: &Context,
+        ctx: &RequestContext,
         message: MessageId,
         scale: &Document,
         config: &Document,
@@ -275,8 +303,8 @@ impl Registry {
         api_patch::apply(&tracking, Some(scale), config, force).map_err(|cause| patch_status(&cause))
     }
 
-    fn scale_tracking<'a>(&self, ctx: &'a Context, message: MessageId) -> Tracking<'a> {
-        Tracking {
+    fn scale_tracking<'a>(&self, ctx: &'a RequestContext, message: MessageId) -> FieldManagerContext<'a> {
+        FieldManagerContext {
             message,
             schema: None,
             api_version: "autoscaling/v1",
@@ -292,26 +320,26 @@ impl Registry {
 
     async fn bind(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         namespace: &str,
         name: &str,
         binding: &Document,
-    ) -> Result<Output, Status> {
+    ) -> Result<RegistryResponse, Status> {
         let node = binding.get_str("target.name").unwrap_or_default().to_owned();
         let kind = binding.get_str("target.kind").unwrap_or_default();
         if !kind.is_empty() && kind != "Node" {
-            let error = Field::new("target.kind").not_supported(kind, &["Node", "<empty>"]);
+            let error = FieldPath::new("target.kind").not_supported(kind, &["Node", "<empty>"]);
             return Err(Status::invalid("", "Binding", name, &[error]));
         }
         if node.is_empty() {
-            let error = Field::new("target.name").required("");
+            let error = FieldPath::new("target.name").required("");
             return Err(Status::invalid("", "Binding", name, &[error]));
         }
-        let of = Gvr::core("pods/binding");
-        let refuse = |why: String| Status::conflict(&of, name, &why);
+        let gvr = Gvr::core("pods/binding");
+        let refuse = |detail: String| Status::conflict(&gvr, name, &detail);
         let now = self.now();
-        let target = part_target(resource, Some(namespace), name, "binding", Ownership::Settled)?;
+        let target = part_target(resource, Some(namespace), name, "binding", FieldTracking::Skip)?;
         let mut make = |old: &Document| {
             if old.is_deleting() {
                 return Err(refuse(format!("pod {name} is being deleted, cannot be assigned to a host")));
@@ -337,40 +365,41 @@ impl Registry {
             new.set("metadata.resourceVersion", binding.resource_version());
             Ok(new)
         };
-        self.modify(ctx, &target, &mut make).await?;
-        Ok(Output::Status(Box::new(created())))
+        self.guaranteed_update(ctx, &target, &mut make).await?;
+        Ok(RegistryResponse::Status(Box::new(created_status())))
     }
 
     // ---- eviction ----
 
     async fn evict(
         &self,
-        ctx: &Context,
-        resource: &Resource,
+        ctx: &RequestContext,
+        resource: &ResourceHandle,
         namespace: &str,
         name: &str,
         eviction: &Document,
-    ) -> Result<Output, Status> {
+    ) -> Result<RegistryResponse, Status> {
         let mut options = delete_options(eviction.get("deleteOptions"));
         let dry_run = ctx.dry_run || !eviction.get_array("deleteOptions.dryRun").is_empty();
-        let ctx = &Context { dry_run, ..ctx.clone() };
+        let ctx = &RequestContext { dry_run, ..ctx.clone() };
         let pod = self.get(ctx, &resource.gvr, Some(namespace), name, &GetOptions::default()).await?;
         let document = pod.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         check_preconditions(resource, &document, &options)?;
         let phase = document.get_str("status.phase").unwrap_or_default();
-        let over = matches!(phase, "Succeeded" | "Failed") || document.is_deleting();
-        if !over && phase != "Pending" {
-            let guarded = self.ask_budget(ctx, namespace, &document).await?;
-            if guarded == Budget::Unneeded && options.resource_version.is_none() {
-                // It must not have become healthy since it was found not to be.
+        let finished = matches!(phase, "Succeeded" | "Failed") || document.is_deleting();
+        if !finished && phase != "Pending" {
+            let guarded = self.check_and_decrement_budget(ctx, namespace, &document).await?;
+            if guarded == BudgetCheck::Exempt && options.resource_version.is_none() {
+                // Add a precondition, so that the eviction fails if the pod has become healthy since the
+                // check.
                 options.resource_version = Some(pod.header.revision.to_string());
             }
-        } else if !over && options.resource_version.is_none() {
+        } else if !finished && options.resource_version.is_none() {
             options.resource_version = Some(pod.header.revision.to_string());
         }
         if !ctx.dry_run {
             let now = self.now();
-            let target = part_target(resource, Some(namespace), name, "eviction", Ownership::Settled)?;
+            let target = part_target(resource, Some(namespace), name, "eviction", FieldTracking::Skip)?;
             let (uid, revision) = (options.uid.clone(), options.resource_version.clone());
             let mut make = |old: &Document| {
                 let mut new = old.clone();
@@ -381,23 +410,30 @@ impl Registry {
                 new.set("metadata.resourceVersion", revision.clone().unwrap_or_default());
                 Ok(new)
             };
-            let marked = self.modify(ctx, &target, &mut make).await?;
+            let marked = self.guaranteed_update(ctx, &target, &mut make).await?;
             if options.resource_version.is_some() {
                 options.resource_version = Some(marked.header.revision.to_string());
             }
         }
         match self.delete(ctx, &resource.gvr, Some(namespace), name, &options).await? {
-            Deleted::Gone(_) | Deleted::Pending(_) => Ok(Output::Status(Box::new(created()))),
+            DeleteOutcome::Removed(_) | DeleteOutcome::Pending(_) => {
+                Ok(RegistryResponse::Status(Box::new(created_status())))
+            }
         }
     }
 
-    /// Takes one disruption from the budget that covers the pod, if one does.
-    async fn ask_budget(&self, ctx: &Context, namespace: &str, pod: &Document) -> Result<Budget, Status> {
-        use tenant_admission::Lookup;
-        let of = Gvr::new("policy", "v1", "poddisruptionbudgets");
+    /// Deducts one disruption from the budget that covers the pod, if there is one.
+    async fn check_and_decrement_budget(
+        &self,
+        ctx: &RequestContext,
+        namespace: &str,
+        pod: &Document,
+    ) -> Result<BudgetCheck, Status> {
+        use tenant_admission::ClusterLookup;
+        let gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
         let labels = pod.labels();
         let covering: Vec<_> = self
-            .list_now(&of, namespace)
+            .list_local(&gvr, namespace)
             .into_iter()
             .filter(|budget| {
                 let selector = budget.field("spec.selector");
@@ -405,12 +441,12 @@ impl Registry {
             })
             .collect();
         let budget = match &covering[..] {
-            [] => return Ok(Budget::None),
+            [] => return Ok(BudgetCheck::None),
             [one] => one,
             _ => {
                 return Err(Status::failure(
                     500,
-                    api_machinery::Reason::InternalError,
+                    api_machinery::StatusReason::InternalError,
                     "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
                 ));
             }
@@ -420,46 +456,47 @@ impl Registry {
             let always = budget.field("spec.unhealthyPodEvictionPolicy") == Some(Value::from("AlwaysAllow"));
             let (current, desired) = (number("status.currentHealthy"), number("status.desiredHealthy"));
             if always || (current >= desired && desired > 0) {
-                return Ok(Budget::Unneeded);
+                return Ok(BudgetCheck::Exempt);
             }
         }
-        let resource = &self.resource(&of)?;
+        let resource = &self.resource(&gvr)?;
         let name = budget.header.name.to_string();
-        let target = Target {
+        let target = UpdateTarget {
             resource,
             namespace,
             name: &name,
-            part: Part::Subresource("status"),
-            ownership: Ownership::Update,
+            part: UpdatePart::Subresource("status"),
+            ownership: FieldTracking::Update,
             unconditional: true,
         };
-        let now = Lookup::now(self);
+        let now = ClusterLookup::now(self);
         let mut make = |old: &Document| take_disruption(old, pod.name(), now);
-        self.modify(ctx, &target, &mut make).await?;
-        Ok(Budget::Taken)
+        self.guaranteed_update(ctx, &target, &mut make).await?;
+        Ok(BudgetCheck::Decremented)
     }
 
-    fn list_now(&self, of: &Gvr, namespace: &str) -> Vec<std::sync::Arc<api_machinery::Object>> {
-        tenant_admission::Lookup::list(self, of, Some(namespace))
+    fn list_local(&self, gvr: &Gvr, namespace: &str) -> Vec<std::sync::Arc<api_machinery::Object>> {
+        tenant_admission::ClusterLookup::list(self, gvr, Some(namespace))
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Budget {
+enum BudgetCheck {
     /// No budget covers the pod.
     None,
-    /// The pod is not healthy and so takes nothing away.
-    Unneeded,
-    Taken,
+    /// The pod is unhealthy, so evicting it does not use the budget.
+    Exempt,
+    Decremented,
 }
 
 fn take_disruption(budget: &Document, pod: &str, now: jiff::Timestamp) -> Result<Document, Status> {
-    let of = Gvr::new("policy", "v1", "poddisruptionbudget");
+    let gvr = Gvr::new("policy", "v1", "poddisruptionbudget");
     let name = budget.name();
     let number = |path: &str| budget.get_i64(path).unwrap_or(0);
-    let violated = |retry: u32, why: String| {
+    let violated = |retry: u32, detail: String| {
         let text = "Cannot evict pod as it would violate the pod's disruption budget.";
-        let cause = Cause { reason: "DisruptionBudget".to_owned(), message: why, field: String::new() };
+        let cause =
+            StatusCause { reason: "DisruptionBudget".to_owned(), message: detail, field: String::new() };
         Status::too_many_requests(text, retry).with_cause(cause)
     };
     if number("status.observedGeneration") < budget.generation() {
@@ -470,12 +507,12 @@ fn take_disruption(budget: &Document, pod: &str, now: jiff::Timestamp) -> Result
     }
     let allowed = number("status.disruptionsAllowed");
     if allowed < 0 {
-        return Err(Status::forbidden(&of, name, "pdb disruptions allowed is negative"));
+        return Err(Status::forbidden(&gvr, name, "pdb disruptions allowed is negative"));
     }
     let disrupted = budget.get("status.disruptedPods").and_then(Value::as_object).map_or(0, Map::len);
     if disrupted > MAX_DISRUPTED_PODS {
         return Err(Status::forbidden(
-            &of,
+            &gvr,
             name,
             "DisruptedPods map too big - too many evictions not confirmed by PDB controller",
         ));
@@ -489,7 +526,7 @@ fn take_disruption(budget: &Document, pod: &str, now: jiff::Timestamp) -> Result
         };
         let (reason, message) = (text("reason"), text("message"));
         let (desired, current) = (number("status.desiredHealthy"), number("status.currentHealthy"));
-        let why = if reason == "SyncFailed" && !message.is_empty() {
+        let detail = if reason == "SyncFailed" && !message.is_empty() {
             format!(
                 "The disruption budget {name} does not allow evicting pods currently because it failed sync: {message}"
             )
@@ -502,7 +539,7 @@ fn take_disruption(budget: &Document, pod: &str, now: jiff::Timestamp) -> Result
         } else {
             format!("The disruption budget {name} does not allow evicting pods currently")
         };
-        return Err(violated(0, why));
+        return Err(violated(0, detail));
     }
     let mut new = budget.clone();
     new.metadata_mut().remove("resourceVersion");
@@ -521,31 +558,31 @@ fn take_disruption(budget: &Document, pod: &str, now: jiff::Timestamp) -> Result
     Ok(new)
 }
 
-/// A scale has no other.
+/// The version converter for Scale, which has only one version.
 #[derive(Debug)]
 struct OneVersion;
 
-impl Versions for OneVersion {
-    fn convert(&self, _object: &Document, _api_version: &str) -> Option<Converted> {
+impl VersionConverter for OneVersion {
+    fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
         None
     }
 }
 
-/// What binding and eviction answer.
-fn created() -> Status {
-    let mut status = Status::success(api_machinery::Details::default());
+/// Returns the 201 status that is the response to a binding or eviction.
+fn created_status() -> Status {
+    let mut status = Status::success(api_machinery::StatusDetails::default());
     status.details = None;
     status.code = 201;
     status
 }
 
-/// `DeleteOptions` from a body.
+/// Parses `DeleteOptions` from a request body.
 pub(crate) fn delete_options(body: Option<&Value>) -> DeleteOptions {
     let text = |pointer: &str| body?.pointer(pointer)?.as_str().map(str::to_owned);
     let propagation = match text("/propagationPolicy").as_deref() {
-        Some("Orphan") => Some(Propagation::Orphan),
-        Some("Foreground") => Some(Propagation::Foreground),
-        Some("Background") => Some(Propagation::Background),
+        Some("Orphan") => Some(PropagationPolicy::Orphan),
+        Some("Foreground") => Some(PropagationPolicy::Foreground),
+        Some("Background") => Some(PropagationPolicy::Background),
         _ => None,
     };
     DeleteOptions {
@@ -557,30 +594,43 @@ pub(crate) fn delete_options(body: Option<&Value>) -> DeleteOptions {
 }
 
 fn part_target<'a>(
-    resource: &'a Resource,
+    resource: &'a ResourceHandle,
     namespace: Option<&'a str>,
     name: &'a str,
     subresource: &str,
-    ownership: Ownership,
-) -> Result<Target<'a>, Status> {
+    ownership: FieldTracking,
+) -> Result<UpdateTarget<'a>, Status> {
     let part = match subresource {
-        "status" => Part::Status,
-        "scale" => Part::SCALE,
-        "binding" => Part::Subresource("binding"),
-        "eviction" => Part::Subresource("eviction"),
-        "finalize" => Part::Subresource("finalize"),
-        "approval" => Part::Subresource("approval"),
-        "ephemeralcontainers" => Part::Subresource("ephemeralcontainers"),
-        "resize" => Part::Subresource("resize"),
+        "status" => UpdatePart::Status,
+        "scale" => UpdatePart::SCALE,
+        "binding" => UpdatePart::Subresource("binding"),
+        "eviction" => UpdatePart::Subresource("eviction"),
+        "finalize" => UpdatePart::Subresource("finalize"),
+        "approval" => UpdatePart::Subresource("approval"),
+        "ephemeralcontainers" => UpdatePart::Subresource("ephemeralcontainers"),
+        "resize" => UpdatePart::Subresource("resize"),
         _ => return Err(Status::method_not_allowed()),
     };
-    let unconditional = resource.strategy().updates_unconditionally();
-    Ok(Target { resource, namespace: namespace.unwrap_or_default(), name, part, ownership, unconditional })
+    let unconditional = resource.strategy().allow_unconditional_update();
+    Ok(UpdateTarget {
+        resource,
+        namespace: namespace.unwrap_or_default(),
+        name,
+        part,
+        ownership,
+        unconditional,
+    })
 }
 
-/// Takes back of `new` what the subresource is not about. What binds, evicts and scales has changed nothing else.
-pub(crate) fn confine(subresource: &str, new: &mut Document, old: &Document, now: jiff::Timestamp) {
-    // All of the old object but `path`. Some let labels, annotations and the like change along with it.
+/// Resets the fields of `new` that the subresource may not change. Binding, eviction and scale need no reset,
+/// because they change only their own fields.
+pub(crate) fn reset_other_fields(
+    subresource: &str,
+    new: &mut Document,
+    old: &Document,
+    now: jiff::Timestamp,
+) {
+    // Restores the old object except for `path`. Some subresources also allow metadata changes.
     let keep = |new: &mut Document, path: &str, with_metadata: bool| {
         let sent = std::mem::replace(new, old.clone());
         let taken = if with_metadata { "metadata" } else { "metadata.managedFields" };
@@ -599,7 +649,7 @@ pub(crate) fn confine(subresource: &str, new: &mut Document, old: &Document, now
         }
         "ephemeralcontainers" => keep(new, "spec.ephemeralContainers", false),
         "resize" => {
-            let spec = pod_update::resized(new, old);
+            let spec = pod_update::resized_spec(new, old);
             new.set("spec", spec);
             keep(new, "spec", false);
         }
@@ -607,11 +657,15 @@ pub(crate) fn confine(subresource: &str, new: &mut Document, old: &Document, now
     }
 }
 
-/// What speaks against a change that was [`confine`]d.
-pub(crate) fn judge(subresource: &str, new: &Document, old: &Document) -> Vec<FieldError> {
+/// Validates a subresource update after `reset_other_fields`.
+pub(crate) fn validate_subresource_update(
+    subresource: &str,
+    new: &Document,
+    old: &Document,
+) -> Vec<FieldError> {
     match subresource {
         "finalize" => {
-            let field = Field::new("spec.finalizers");
+            let field = FieldPath::new("spec.finalizers");
             let names = new.get_array("spec.finalizers").iter().map(|name| name.as_str().unwrap_or_default());
             names.enumerate().flat_map(|(at, name)| finalizer_name(name, &field.index(at))).collect()
         }
@@ -622,24 +676,28 @@ pub(crate) fn judge(subresource: &str, new: &Document, old: &Document) -> Vec<Fi
     }
 }
 
-/// What a Scale asks for, in the object behind it.
-pub(crate) fn rescale(resource: &Resource, object: &mut Document, scale: &Document) -> Result<(), Status> {
+/// Copies the replica count of a Scale to the underlying object.
+pub(crate) fn set_replicas_from_scale(
+    resource: &ResourceHandle,
+    object: &mut Document,
+    scale: &Document,
+) -> Result<(), Status> {
     let replicas = scale.get_i64("spec.replicas").unwrap_or(0);
     if replicas < 0 {
-        let error = Field::new("spec.replicas").invalid(replicas, "must be greater than or equal to 0");
+        let error = FieldPath::new("spec.replicas").invalid(replicas, "must be greater than or equal to 0");
         return Err(Status::invalid("autoscaling", "Scale", object.name(), &[error]));
     }
     object.set(replicas_path(resource), replicas);
     Ok(())
 }
 
-pub(crate) fn replicas_path(resource: &Resource) -> &str {
+pub(crate) fn replicas_path(resource: &ResourceHandle) -> &str {
     resource.custom().and_then(CustomResource::scale).map_or("spec.replicas", |at| &at.spec_replicas)
 }
 
-/// `autoscaling/v1` Scale of anything with `spec.replicas`, or of a custom resource whose definition says where
-/// its replicas are.
-pub(crate) fn scale_of(resource: &Resource, object: &Document) -> Result<Document, Status> {
+/// Builds the `autoscaling/v1` Scale of an object with `spec.replicas`, or of a custom resource whose CRD
+/// defines scale paths.
+pub(crate) fn to_scale(resource: &ResourceHandle, object: &Document) -> Result<Document, Status> {
     let custom = resource.custom().and_then(CustomResource::scale);
     let mut metadata = Map::new();
     for name in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
@@ -653,7 +711,7 @@ pub(crate) fn scale_of(resource: &Resource, object: &Document) -> Result<Documen
     scale.set("metadata", metadata);
     let (spec, status) =
         custom.map_or(("spec.replicas", "status.replicas"), |at| (&*at.spec_replicas, &*at.status_replicas));
-    // Where none are written down, a change of the scale begins from none; only showing it is refused.
+    // A missing replica count is treated as 0 for updates. Only a GET rejects it.
     let replicas = object.get_i64(spec).unwrap_or(0);
     scale.set("spec", json!({}));
     if replicas != 0 {

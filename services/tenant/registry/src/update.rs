@@ -1,99 +1,126 @@
-//! `update`, and the loop that every change of an existing object goes through.
+//! The `update` verb, and the retry loop used by every change to an existing object.
+//!
+//! Upstream: `apiserver/pkg/registry/rest/update.go`.
 
 use std::sync::Arc;
 
 use api_kinds::defaults;
 use api_machinery::{Document, Gvr, Status};
-use api_patch::{same_but_for_times, scale};
-use store_mvcc::{Command, Entry, Expect, Op, Rejected};
+use api_patch::{managed_fields_equal_ignoring_time, scale};
+use store_mvcc::{ApplyError, KeyPrecondition, StoredEntry, WriteCommand, WriteOp};
 use store_raft::WriteError;
-use tenant_admission::{Attributes, Operation, Reinvocation};
+use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
 
-use crate::context::{Context, Written};
-use crate::create::rounds;
+use crate::context::{RequestContext, WrittenObject};
+use crate::create::attempts;
 use crate::error::write_status;
 use crate::limit::put_within_limit;
 use crate::manage;
-use crate::metadata::{self, Named};
+use crate::metadata::{self, DedupStage};
 use crate::read::parse_revision;
-use crate::registry::{Registry, key, unstored};
-use crate::resource::Resource;
-use crate::strategy::{Moment, Strategy, Write, judged};
-use crate::subresource::{self, replicas_path, rescale, scale_of};
+use crate::registry::{Registry, key, unstored_object};
+use crate::resource::ResourceHandle;
+use crate::strategy::{Strategy, WriteContext, WriteScope, run_validation};
+use crate::subresource::{self, replicas_path, set_replicas_from_scale, to_scale};
 use crate::validation::meta;
 
-/// Which part of the object a change may touch.
+/// The part of an object that an update may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
-    /// All but the status, where the kind separates it.
+pub(crate) enum UpdatePart {
+    /// Everything, except the status if the kind has a status subresource.
     Object,
-    /// The status, and nothing else but metadata.
+    /// Only the status and metadata.
     Status,
-    /// What the subresource is about: see [`subresource::confine`].
+    /// The fields of one subresource. See [`subresource::reset_other_fields`].
     Subresource(&'static str),
 }
 
-impl Part {
-    /// Admission is shown the `Scale`, not the object behind it.
-    pub(crate) const SCALE: Part = Part::Subresource("scale");
+impl UpdatePart {
+    /// The scale subresource. Admission receives the `Scale` instead of the underlying object.
+    pub(crate) const SCALE: UpdatePart = UpdatePart::Subresource("scale");
 
-    /// Changes what somebody wants, which is a new generation; binding a pod, say, only records what is.
-    fn wants(self) -> bool {
-        matches!(self, Part::Object | Part::Subresource("scale" | "resize" | "ephemeralcontainers"))
+    /// Returns true if this part changes the desired state and can increment the generation. Binding a pod,
+    /// for example, does not.
+    fn changes_desired_state(self) -> bool {
+        matches!(
+            self,
+            UpdatePart::Object | UpdatePart::Subresource("scale" | "resize" | "ephemeralcontainers")
+        )
     }
     pub(crate) fn subresource(self) -> &'static str {
         match self {
-            Part::Object => "",
-            Part::Status => "status",
-            Part::Subresource(name) => name,
+            UpdatePart::Object => "",
+            UpdatePart::Status => "status",
+            UpdatePart::Subresource(name) => name,
         }
     }
 }
 
-/// Who wrote, for managed fields.
+/// Specifies how an update is recorded in `managedFields`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ownership {
-    /// The fields that changed are now the request's manager's.
+pub(crate) enum FieldTracking {
+    /// The request's field manager takes ownership of the changed fields.
     Update,
-    /// Server-side apply has recorded ownership already; or the server itself writes, which owns nothing.
-    Settled,
+    /// Nothing is recorded: server-side apply has already done it, or the server itself is the writer.
+    Skip,
 }
 
-pub(crate) struct Target<'a> {
-    pub(crate) resource: &'a Resource,
+pub(crate) struct UpdateTarget<'a> {
+    pub(crate) resource: &'a ResourceHandle,
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
-    pub(crate) part: Part,
-    pub(crate) ownership: Ownership,
-    /// A change without a resourceVersion is decided again when it meets another one.
+    pub(crate) part: UpdatePart,
+    pub(crate) ownership: FieldTracking,
+    /// True if an update without a `resourceVersion` is allowed. It is retried after a conflict.
     pub(crate) unconditional: bool,
 }
 
 impl Registry {
-    /// Replaces an object or its status. Other subresources that take a PUT (`scale`, `approval`, `finalize`,
-    /// `ephemeralcontainers`, `resize`) are found in `subresource`.
+    /// Replaces an object: applies defaults, runs admission, validates the change and stores it.
+    ///
+    /// `object` is the complete new object in the API version of `gvr`. If it has a `resourceVersion`, that
+    /// must be the stored one. Without one, the update overwrites the stored object if the kind allows it.
+    /// The status is kept if the kind has a status subresource. A few kinds, such as Leases, create a missing
+    /// object. An update that removes the last finalizer from an object marked for deletion removes the
+    /// object, unless a grace period remains.
+    ///
+    /// Returns the stored object. An update that changes nothing normally writes nothing and keeps the
+    /// `resourceVersion`. With `ctx.dry_run`, nothing is stored. For `status` and the other subresources, see
+    /// [`Registry::update_subresource`].
+    ///
+    /// # Errors
+    /// - `BadRequest` (400): the body is malformed, or its kind, name or namespace does not match the
+    ///   request.
+    /// - `Forbidden` (403): admission denied the request, or the user may not create the missing object.
+    /// - `NotFound` (404): the resource or object does not exist.
+    /// - `Conflict` (409): the `resourceVersion` or UID does not match the stored object.
+    /// - `Invalid` (422): validation failed, or a required `resourceVersion` is missing.
+    ///
+    /// It also fails if the object is too large or the store cannot commit the write.
+    ///
+    /// Upstream: `Store.Update` in `apiserver/pkg/registry/generic/registry/store.go`.
     pub async fn update(
         &self,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         object: Document,
-    ) -> Result<Written, Status> {
-        let resource = &self.resource(of)?;
-        let mut object = self.decoded(resource, namespace, object)?;
+    ) -> Result<WrittenObject, Status> {
+        let resource = &self.resource(gvr)?;
+        let mut object = self.prepare_body(resource, namespace, object)?;
         metadata::check_name(name, &object)?;
-        metadata::merge_owners(&mut object, Named::ByClient, &ctx.warnings);
-        let target = Target {
+        metadata::dedup_owner_references(&mut object, DedupStage::BeforeAdmission, &ctx.warnings);
+        let target = UpdateTarget {
             resource,
             namespace: namespace.unwrap_or_default(),
             name,
-            part: Part::Object,
-            ownership: Ownership::Update,
-            unconditional: resource.strategy().updates_unconditionally(),
+            part: UpdatePart::Object,
+            ownership: FieldTracking::Update,
+            unconditional: resource.strategy().allow_unconditional_update(),
         };
         let missing = self.entry(resource, target.namespace, name).is_none();
-        if missing && resource.strategy().creates_on_update() {
+        if missing && resource.strategy().allow_create_on_update() {
             if !object.uid().is_empty() {
                 return Err(Status::conflict(
                     &resource.gvr,
@@ -104,45 +131,51 @@ impl Registry {
                     ),
                 ));
             }
-            self.may_create(ctx, resource, target.namespace, name)?;
+            self.authorize_create(ctx, resource, target.namespace, name)?;
             let mut new = object.clone();
-            // Whatever revision it names, there is none to compare it with.
+            // There is no stored revision to compare with.
             new.metadata_mut().remove("resourceVersion");
-            match self.create_decoded(ctx, resource, new, Ownership::Update).await {
-                // Somebody was quicker: then it is an update after all.
+            match self.create_decoded(ctx, resource, new, FieldTracking::Update).await {
+                // Another writer created the object first, so update it instead.
                 Err(status) if status.is_already_exists() => {}
                 other => return other,
             }
         }
-        let written = self.modify(ctx, &target, &mut |_| Ok(object.clone())).await?;
-        Ok(Written { object: written, created: false })
+        let written = self.guaranteed_update(ctx, &target, &mut |_| Ok(object.clone())).await?;
+        Ok(WrittenObject { object: written, created: false })
     }
 
-    /// Reads, lets `make` say what the object is to become, checks and writes; again if another was quicker
-    /// and the client did not insist on a revision. `make` works in the storage version.
-    pub(crate) async fn modify(
+    /// Reads the object, calls `make` to compute the new one, validates it and writes it. Retries after a
+    /// conflict unless the client specified a `resourceVersion`. `make` works on the document from
+    /// `load_for_write`.
+    ///
+    /// Upstream calls this `GuaranteedUpdate`.
+    pub(crate) async fn guaranteed_update(
         &self,
-        ctx: &Context,
-        target: &Target<'_>,
+        ctx: &RequestContext,
+        target: &UpdateTarget<'_>,
         make: &mut (dyn FnMut(&Document) -> Result<Document, Status> + Send),
     ) -> Result<Arc<api_machinery::Object>, Status> {
-        let Target { resource, namespace, name, .. } = *target;
-        let mut found: Option<Arc<Entry>> = self.entry(resource, namespace, name);
+        let UpdateTarget { resource, namespace, name, .. } = *target;
+        let mut found: Option<Arc<StoredEntry>> = self.entry(resource, namespace, name);
         if found.is_none() {
-            // A follower may not have applied the creation yet; a 404 must be the truth.
-            self.barrier().await?;
+            // A follower may not have applied the create yet, so confirm before returning 404.
+            self.read_barrier().await?;
             found = self.entry(resource, namespace, name);
         }
-        for (round, ()) in rounds(ctx).enumerate() {
+        for (round, ()) in attempts(ctx).enumerate() {
             let entry = found.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
-            let old = self.opened(resource, &entry).await?;
+            let old = self.load_for_write(resource, &entry).await?;
             let decided = match make(&old) {
-                Ok(new) => self.decide_update(ctx, target, new, &old).await,
+                Ok(new) => self.plan_update(ctx, target, new, &old).await,
                 Err(status) => Err(status),
             };
-            // Migrators move objects to a new storage version by writes that change nothing, and then drop the old one.
+            // Storage version migrators rewrite objects with no-op updates and then remove the old version,
+            // so these updates must be stored.
             let decided = match decided {
-                Ok(None) if resource.custom().is_some_and(|custom| custom.is_in_former_version(&entry)) => {
+                Ok(None)
+                    if resource.custom().is_some_and(|custom| custom.needs_storage_migration(&entry)) =>
+                {
                     Ok(Some((old, Vec::new())))
                 }
                 decided => decided,
@@ -152,37 +185,37 @@ impl Registry {
                 found = self.entry(resource, namespace, name);
                 continue;
             }
-            let Some((new, mut ops)) = decided? else { return self.served(resource, &entry).await };
+            let Some((new, mut ops)) = decided? else { return self.served_object(resource, &entry).await };
             if ctx.dry_run {
-                return unstored(resource, &new);
+                return unstored_object(resource, &new);
             }
             let key = key(resource, namespace, name);
-            let expect = Expect::At(entry.modified);
-            let vanishes = vanishes(resource, &new);
+            let expect = KeyPrecondition::At(entry.modified);
+            let should_remove = should_delete_during_update(resource, &new);
             ops.insert(
                 0,
-                if vanishes {
-                    Op::Delete { key, expect }
+                if should_remove {
+                    WriteOp::Delete { key, expect }
                 } else {
-                    let stored = self.closed(resource, &new).await?;
+                    let stored = self.to_storage_version(resource, &new).await?;
                     put_within_limit(resource, key, stored, expect, self.now().as_millisecond())?
                 },
             );
             let leads_to_delete =
-                new.is_deleting() || (ctx.fence.is_some() && resource.strategy().holds_up_deletions());
-            let command = Command { leads_to_delete, ..self.command(ctx, ops) };
+                new.is_deleting() || (ctx.fence.is_some() && resource.strategy().blocks_deletions());
+            let command = WriteCommand { leads_to_delete, ..self.command(ctx, ops) };
             match self.group.write(command).await {
                 Ok(applied) => {
                     let first = applied.into_iter().next();
                     return match first.and_then(|first| first.entry) {
-                        Some(entry) => self.served(resource, &entry).await,
-                        None => unstored(resource, &new),
+                        Some(entry) => self.served_object(resource, &entry).await,
+                        None => unstored_object(resource, &new),
                     };
                 }
-                // Another was quicker. Whoever insists on a revision is refused when it is compared again; a
-                // patch has none of its own and is applied to what is there now.
-                Err(WriteError::Rejected(Rejected::Conflict { op: 0, found: now, .. })) => found = now,
-                Err(WriteError::Rejected(Rejected::Conflict { .. })) => {
+                // Another writer came first. On retry, a request with a `resourceVersion` fails the
+                // comparison, and a patch without one is applied to the new state.
+                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: now, .. })) => found = now,
+                Err(WriteError::Rejected(ApplyError::Conflict { .. })) => {
                     tokio::task::yield_now().await;
                     found = self.entry(resource, namespace, name);
                 }
@@ -192,24 +225,24 @@ impl Registry {
         Err(Status::stale(&resource.gvr, name))
     }
 
-    /// `None` when the change changes nothing.
-    async fn decide_update(
+    /// Returns the object to store and the other operations to commit with it, or `None` if nothing changes.
+    async fn plan_update(
         &self,
-        ctx: &Context,
-        target: &Target<'_>,
+        ctx: &RequestContext,
+        target: &UpdateTarget<'_>,
         mut new: Document,
         old: &Document,
-    ) -> Result<Option<(Document, Vec<Op>)>, Status> {
-        let Target { resource, namespace, name, part, .. } = *target;
+    ) -> Result<Option<(Document, Vec<WriteOp>)>, Status> {
+        let UpdateTarget { resource, namespace, name, part, .. } = *target;
         let strategy = resource.strategy();
         let now = self.now();
         let path = key(resource, namespace, name).to_string();
         metadata::check_uid(resource, new.uid(), old, &path)?;
         let mut revision = new.resource_version().to_owned();
-        let unsaid = metadata::unsaid(&new);
-        let marked = meta::validate_deletion(&new, old);
-        metadata::carry(&mut new, old);
-        let moment = Moment {
+        let omitted = metadata::omitted_fields(&new);
+        let deletion_errors = meta::validate_deletion(&new, old);
+        metadata::copy_system_fields(&mut new, old);
+        let write_ctx = WriteContext {
             now,
             user: &ctx.user,
             requested: &resource.gvr,
@@ -217,169 +250,181 @@ impl Registry {
             lookup: self,
             space: self.group.space(),
         };
-        // For managers and for admission, and once more below. A binding has neither, and comes by the thousand.
-        if part != Part::Subresource("binding") {
-            self.settle(&moment, target, &mut new, old);
+        // Field tracking and admission need the defaulted object, and defaulting runs again below. Bindings
+        // need neither and are very frequent.
+        if part != UpdatePart::Subresource("binding") {
+            self.default_and_reset(&write_ctx, target, &mut new, old);
         }
-        // What admission adds, nobody has asked for: it has no owner.
-        if target.ownership == Ownership::Update {
-            manage::written(self, ctx, resource, part.subresource(), &mut new, Some(old), now);
+        // Track ownership before admission, so that fields added by admission have no manager.
+        if target.ownership == FieldTracking::Update {
+            manage::track_write(self, ctx, resource, part.subresource(), &mut new, Some(old), now);
         }
 
-        let attributes = Attributes {
-            operation: Operation::Update,
+        let attributes = AdmissionAttributes {
+            operation: AdmissionOperation::Update,
             gvr: &resource.gvr,
             gvk: resource.subresource(part.subresource()).map_or(&resource.gvk, |known| &known.gvk),
             namespace,
             name,
-            asked_name: name,
+            request_name: name,
             subresource: part.subresource(),
             user: &ctx.user,
             dry_run: ctx.dry_run,
-            options: ctx.options(None),
+            options: ctx.admission_options(None),
             internal: ctx.fence.is_some(),
             warnings: &ctx.warnings,
             annotations: &ctx.annotations,
             lookup: self,
-            reinvocation: Reinvocation::default(),
+            reinvocation: ReinvocationContext::default(),
         };
         if !ctx.admitted {
-            // Whoever looks on sees the revision that was named, be it an old one.
+            // Admission sees the `resourceVersion` that the client sent, even if it is stale.
             if !revision.is_empty() {
                 new.set("metadata.resourceVersion", revision);
             }
-            if part == Part::SCALE {
-                // Here the two come with their managers; whoever only looks on is shown them without.
+            if part == UpdatePart::SCALE {
+                // Mutating admission receives both Scales with their managed fields. Validating admission
+                // receives them without.
                 let path = replicas_path(resource);
-                let (mut scale, mut scale_before) = (scale_of(resource, &new)?, scale_of(resource, old)?);
-                scale::lend(&new, path, &mut scale);
-                scale::lend(old, path, &mut scale_before);
+                let (mut scale, mut scale_before) = (to_scale(resource, &new)?, to_scale(resource, old)?);
+                scale::copy_to_scale(&new, path, &mut scale);
+                scale::copy_to_scale(old, path, &mut scale_before);
                 self.admission.admit(&attributes, Some(&mut scale), Some(&scale_before)).await?;
-                rescale(resource, &mut new, &scale)?;
-                scale::give_back(&scale, path, &resource.gvk.api_version(), &mut new);
+                set_replicas_from_scale(resource, &mut new, &scale)?;
+                scale::copy_to_parent(&scale, path, &resource.gvk.api_version(), &mut new);
                 revision = scale.resource_version().to_owned();
             } else {
-                new.metadata_mut().retain(|name, _| !unsaid.contains(&name.as_str()));
+                new.metadata_mut().retain(|name, _| !omitted.contains(&name.as_str()));
                 self.admission.admit(&attributes, Some(&mut new), Some(old)).await?;
-                metadata::merge_owners(&mut new, Named::ByAdmission, &ctx.warnings);
+                metadata::dedup_owner_references(&mut new, DedupStage::AfterAdmission, &ctx.warnings);
                 revision = new.resource_version().to_owned();
-                metadata::complete(&mut new, old, &unsaid);
+                metadata::restore_omitted_fields(&mut new, old, &omitted);
             }
         }
-        // Also whoever named another one on the way.
+        // This also checks a `resourceVersion` that admission changed.
         self.check_revision(target, &revision, old)?;
-        metadata::check_place(namespace, &mut new)?;
+        metadata::ensure_namespace_unchanged(namespace, &mut new)?;
         let errors = meta::validate_identity(&new, old);
         if !errors.is_empty() {
-            return Err(self.invalid(resource, new.name(), &errors));
+            return Err(self.invalid_status(resource, new.name(), &errors));
         }
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
-            // Whatever a plug-in or a webhook put in, no field comes in that the schema does not have.
+            // Prune any unknown fields that a plug-in or webhook added.
             schema.prune(&mut new).map_err(Status::bad_request)?;
         }
-        metadata::carry(&mut new, old);
-        // Only now: whoever looked on, and who owns what, has seen all that was sent.
-        if let Part::Subresource(name) = part {
-            subresource::confine(name, &mut new, old, now);
+        metadata::copy_system_fields(&mut new, old);
+        // Reset other fields only now, because admission and field tracking must see everything that was
+        // sent.
+        if let UpdatePart::Subresource(name) = part {
+            subresource::reset_other_fields(name, &mut new, old, now);
         }
-        self.settle(&moment, target, &mut new, old);
+        self.default_and_reset(&write_ctx, target, &mut new, old);
 
         let mut ops = Vec::new();
-        if part != Part::Status {
-            if part == Part::Object {
-                strategy.prepare_for_update(&moment, &mut new, old);
+        if part != UpdatePart::Status {
+            if part == UpdatePart::Object {
+                strategy.prepare_for_update(&write_ctx, &mut new, old);
             }
-            if part.wants() {
-                metadata::next_generation(strategy.generation(), &mut new, old);
+            if part.changes_desired_state() {
+                metadata::next_generation(strategy.generation_policy(), &mut new, old);
             }
-            ops = strategy.allocate(&moment, Some(&mut new), Some(old))?;
+            ops = strategy.allocate(&write_ctx, Some(&mut new), Some(old))?;
         }
 
         let mut errors = meta::validate(&new, resource.namespaced, strategy);
         errors.extend(meta::validate_update(&new, old));
-        errors.extend(marked);
+        errors.extend(deletion_errors);
         let (found, warnings) = match part {
-            Part::Object | Part::Status => {
-                let write = if part == Part::Object { Write::Object } else { Write::Status };
-                let (mut found, warnings) = judged(strategy, &new, Some(old), write).await;
-                found.extend(strategy.validate_within(&moment, &new, Some(old), write));
+            UpdatePart::Object | UpdatePart::Status => {
+                let write = if part == UpdatePart::Object { WriteScope::Object } else { WriteScope::Status };
+                let (mut found, warnings) = run_validation(strategy, &new, Some(old), write).await;
+                found.extend(strategy.validate_in_context(&write_ctx, &new, Some(old), write));
                 (found, warnings)
             }
-            // Whatever is behind a custom resource's scale, the definition's rules hold for it.
-            Part::Subresource("scale") if resource.is_custom() => {
-                judged(strategy, &new, Some(old), Write::Object).await
+            // The CRD's validation rules also apply to updates through the scale subresource.
+            UpdatePart::Subresource("scale") if resource.is_custom() => {
+                run_validation(strategy, &new, Some(old), WriteScope::Object).await
             }
-            Part::Subresource(name) => (subresource::judge(name, &new, old), Vec::new()),
+            UpdatePart::Subresource(name) => {
+                (subresource::validate_subresource_update(name, &new, old), Vec::new())
+            }
         };
         errors.extend(found);
         if !errors.is_empty() {
-            return Err(self.invalid(resource, name, &errors));
+            return Err(self.invalid_status(resource, name, &errors));
         }
         warnings.into_iter().for_each(|text| ctx.warnings.add(text));
         if !ctx.admitted {
-            let writes = if part == Part::SCALE {
-                let (scale, scale_before) = (scale_of(resource, &new)?, scale_of(resource, old)?);
+            let writes = if part == UpdatePart::SCALE {
+                let (scale, scale_before) = (to_scale(resource, &new)?, to_scale(resource, old)?);
                 self.admission.validate(&attributes, Some(&scale), Some(&scale_before)).await?
             } else {
                 self.admission.validate(&attributes, Some(&new), Some(old)).await?
             };
-            ops.extend(self.side_ops(writes)?);
+            ops.extend(self.side_write_ops(writes)?);
         }
-        if vanishes(resource, &new) {
-            ops.extend(strategy.allocate(&moment, None, Some(old))?);
+        if should_delete_during_update(resource, &new) {
+            ops.extend(strategy.allocate(&write_ctx, None, Some(old))?);
             return Ok(Some((new, ops)));
         }
-        // Owners alone may be what a client came to change: that is how `kubectl apply --server-side` takes
-        // over what it once applied itself. When they last said so is not.
-        let same = metadata::same_content(&new, old) && same_but_for_times(&new, old);
-        if same && ops.is_empty() && strategy.lives_ms().is_none() {
+        // A change of field ownership alone counts as a change: `kubectl apply --server-side` uses it to take
+        // over fields from client-side apply. A change of only the ownership timestamps does not.
+        let same = metadata::same_content(&new, old) && managed_fields_equal_ignoring_time(&new, old);
+        if same && ops.is_empty() && strategy.ttl_ms().is_none() {
             return Ok(None);
         }
         Ok(Some((new, ops)))
     }
 
-    /// Defaults filled in, and taken back what this part of the object may not change.
-    fn settle(&self, moment: &Moment<'_>, target: &Target<'_>, new: &mut Document, old: &Document) {
-        let Target { resource, part, .. } = *target;
+    /// Applies defaults and resets the fields that this part may not change.
+    fn default_and_reset(
+        &self,
+        write_ctx: &WriteContext<'_>,
+        target: &UpdateTarget<'_>,
+        new: &mut Document,
+        old: &Document,
+    ) {
+        let UpdateTarget { resource, part, .. } = *target;
         let strategy = resource.strategy();
-        // A schema's defaults are for what was sent: what is kept of the old object is as it was read.
+        // Schema defaults apply only to the submitted object. Fields kept from the old object stay as they
+        // were read.
         let custom = resource.is_custom();
-        if custom && !matches!(part, Part::Subresource(_)) {
+        if custom && !matches!(part, UpdatePart::Subresource(_)) {
             strategy.defaults(new);
         }
-        self.confine(moment, strategy, part, new, old);
+        self.reset_other_parts(write_ctx, strategy, part, new, old);
         if !custom {
             defaults::apply(self.storage_message(resource), new);
             strategy.defaults(new);
         }
     }
 
-    /// Takes back what this part of the object may not change.
-    fn confine(
+    /// Resets the fields that this part may not change to their old values.
+    fn reset_other_parts(
         &self,
-        moment: &Moment<'_>,
+        write_ctx: &WriteContext<'_>,
         strategy: &dyn Strategy,
-        part: Part,
+        part: UpdatePart,
         new: &mut Document,
         old: &Document,
     ) {
         match part {
-            Part::Object => {
-                if strategy.separates_status() && moment.resource.subresource("status").is_some() {
+            UpdatePart::Object => {
+                if strategy.separates_status() && write_ctx.resource.subresource("status").is_some() {
                     new.keep_status_of(old);
                 }
             }
-            Part::Status => {
+            UpdatePart::Status => {
                 let status = new.0.remove("status");
-                // Nearly always the rest is as it was, and comparing is far cheaper than copying.
+                // The other fields are nearly always unchanged, and comparing is much cheaper than copying.
                 new.0.retain(|name, value| name == "metadata" || old.0.get(name) == Some(value));
                 for (name, value) in &old.0 {
                     if name != "status" && !new.0.contains_key(name) {
                         new.0.insert(name.clone(), value.clone());
                     }
                 }
-                // Some kinds keep labels, or all of it, from whoever speaks of the status.
-                for path in manage::ignored(moment.resource, strategy, "status") {
+                // Some kinds do not let a status update change labels, or any metadata.
+                for path in manage::reset_fields(write_ctx.resource, strategy, "status") {
                     if *path == "metadata" {
                         let owners = new.remove("metadata.managedFields");
                         new.0.extend(old.metadata().cloned().map(|all| ("metadata".to_owned(), all.into())));
@@ -398,36 +443,42 @@ impl Registry {
                     Some(status) => new.0.insert("status".to_owned(), status),
                     None => new.0.remove("status"),
                 };
-                strategy.prepare_for_status_update(moment, new, old);
+                strategy.prepare_for_status_update(write_ctx, new, old);
             }
-            Part::Subresource(_) => {}
+            UpdatePart::Subresource(_) => {}
         }
     }
 
-    /// Whoever names a revision means the one that is there. For some kinds it has to be named.
-    fn check_revision(&self, target: &Target<'_>, named: &str, old: &Document) -> Result<(), Status> {
-        let parsed = parse_revision(named).map_err(|error| Status::unclassified(error.detail))?;
+    /// Checks that the requested `resourceVersion` is the stored one. Some kinds require it to be set.
+    fn check_revision(
+        &self,
+        target: &UpdateTarget<'_>,
+        requested: &str,
+        old: &Document,
+    ) -> Result<(), Status> {
+        let parsed = parse_revision(requested).map_err(|error| Status::unclassified(error.detail))?;
         if matches!(parsed, None | Some(0)) {
             if target.unconditional {
                 return Ok(());
             }
-            let field = api_machinery::Field::new("metadata.resourceVersion");
+            let field = api_machinery::FieldPath::new("metadata.resourceVersion");
             let error = field.invalid(0, "must be specified for an update");
-            // Upstream has only the resource at hand where the kind should be.
-            let of = &target.resource.gvr;
-            return Err(Status::invalid(&of.group, &of.resource, target.name, &[error]));
+            // Upstream's message has the resource here in place of the kind.
+            let gvr = &target.resource.gvr;
+            return Err(Status::invalid(&gvr.group, &gvr.resource, target.name, &[error]));
         }
-        if named == old.resource_version() {
+        if requested == old.resource_version() {
             return Ok(());
         }
         Err(Status::stale(&target.resource.gvr, old.name()))
     }
 }
 
-/// A deleted object whose last finalizer and grace are gone ceases to exist with the update that says so.
-fn vanishes(resource: &Resource, new: &Document) -> bool {
+/// Returns true if this update removes the object: it is marked for deletion and has no finalizers or grace
+/// period left.
+fn should_delete_during_update(resource: &ResourceHandle, new: &Document) -> bool {
     new.is_deleting()
         && new.finalizers().is_empty()
         && new.get_i64("metadata.deletionGracePeriodSeconds").unwrap_or(0) == 0
-        && resource.strategy().may_vanish(new)
+        && resource.strategy().can_remove(new)
 }

@@ -1,42 +1,45 @@
-//! `watch`: the store's events as one client is to see them.
+//! The `watch` verb: converts store events to the watch events of one client.
 //!
-//! A watch has a cursor into the collection's ring and no queue of its own beyond the initial objects.
-//! Selectors turn events: an object that begins to match was ADDED, one that no longer does was DELETED.
+//! A watch is a cursor into the collection's ring buffer and has no queue of its own, apart from the initial
+//! objects. Selectors change event types: an object that starts to match is ADDED, and one that stops
+//! matching is DELETED.
+//!
+//! Upstream: `apiserver/pkg/storage/cacher/cache_watcher.go`.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Field, Gvr, Object, Status};
-use store_mvcc::{Batch, Event, EventKind, ReadError, Revision};
+use api_machinery::{FieldPath, Gvr, Object, Status};
+use store_mvcc::{EventKind, ReadError, Revision, StoreEvent, WatchBatch};
 use tokio::time::{Instant, Sleep};
 
-use crate::context::{Context, WatchOptions};
+use crate::context::{RequestContext, WatchOptions};
 use crate::convert;
-use crate::custom::{CustomResource, DEFINITIONS};
+use crate::custom::{CRD_COLLECTION, CustomResource};
 use crate::error::read_status;
-use crate::read::{Selection, invalid_options, parse_revision, shown};
+use crate::read::{SelectionPredicate, invalid_options, object_for_selection, parse_revision};
 use crate::registry::Registry;
-use crate::resource::Resource;
+use crate::resource::ResourceHandle;
 
-/// Watchers that asked for bookmarks get one this often, so that they resume from a fresh revision.
-const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
+/// Interval between bookmarks for watchers that request them, so that they can resume from a recent revision.
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Change {
+pub enum WatchEventType {
     Added,
     Modified,
     Deleted,
 }
 
-impl Change {
-    /// As the wire has it.
+impl WatchEventType {
+    /// Returns the event type as it appears in the API.
     pub fn as_str(self) -> &'static str {
         match self {
-            Change::Added => "ADDED",
-            Change::Modified => "MODIFIED",
-            Change::Deleted => "DELETED",
+            WatchEventType::Added => "ADDED",
+            WatchEventType::Modified => "MODIFIED",
+            WatchEventType::Deleted => "DELETED",
         }
     }
 }
@@ -44,11 +47,12 @@ impl Change {
 #[derive(Debug, Clone)]
 pub enum WatchItem {
     Change {
-        change: Change,
+        change: WatchEventType,
         object: Arc<Object>,
-        /// The event behind it, whose memo can hold encoded frames for all watchers. `None` for initial
-        /// objects and where a selector made this watcher's view its own (entry and exit).
-        event: Option<Arc<Event>>,
+        /// The underlying store event, whose memo can cache encoded frames for all watchers. `None` for
+        /// initial objects and for events that are specific to this watcher because the object entered or
+        /// left its selector.
+        event: Option<Arc<StoreEvent>>,
     },
     Bookmark {
         revision: u64,
@@ -57,79 +61,103 @@ pub enum WatchItem {
     },
 }
 
-/// One running watch. Dropping it ends it.
-pub struct Watch {
-    resource: Resource,
-    selection: Selection,
-    inner: store_mvcc::Watch,
-    /// Events that the cursor has passed and that are not in `ready` yet. Here and in no future, which may be dropped
-    /// while it waits for a conversion webhook.
-    taken: Vec<Arc<Event>>,
+/// A running watch. Read it with [`ResourceWatch::next`] and drop it to end it.
+pub struct ResourceWatch {
+    resource: ResourceHandle,
+    selection: SelectionPredicate,
+    inner: store_mvcc::CollectionWatch,
+    /// Events that were read from the store but are not yet in `ready`. They are kept here because a future
+    /// that waits for a conversion webhook may be dropped.
+    pending: Vec<Arc<StoreEvent>>,
     ready: VecDeque<WatchItem>,
-    /// Events up to here are not this watcher's business, though the cursor may pass them.
+    /// Events up to and including this revision are skipped.
     after: u64,
-    /// Runs whatever happens in the collection: who is shown nothing of a busy one needs bookmarks most.
+    /// The bookmark timer. Events do not reset it, because a watcher that filters out all events of a busy
+    /// collection needs bookmarks most.
     next_bookmark: Option<Pin<Box<Sleep>>>,
     failed: bool,
-    /// Of a custom resource's watch, which ends with its definition.
-    definition: Option<Box<Followed>>,
-    /// Whether webhooks are asked what objects look like in this version.
+    /// Set for a custom resource, whose watch ends when its CRD changes or is deleted.
+    definition: Option<Box<CrdWatch>>,
+    /// True if conversion webhooks are called for this watch.
     converts: bool,
 }
 
-/// The definitions, as long as a watch depends on one of them.
-struct Followed {
+/// A watch on the CRD collection, held by the watch of a custom resource.
+struct CrdWatch {
     registry: Arc<Registry>,
-    changes: store_mvcc::Watch,
+    changes: store_mvcc::CollectionWatch,
 }
 
-/// An event, its object and the object before, as a watcher is shown them.
-type Seen = (Arc<Event>, Arc<Object>, Option<Arc<Object>>);
+/// An event with its object and the previous object, both as this watcher sees them.
+type DecodedEvent = (Arc<StoreEvent>, Arc<Object>, Option<Arc<Object>>);
 
-enum Woken {
-    Events(Result<Batch, ReadError>),
-    /// Something about definitions is new.
+enum WakeReason {
+    Events(Result<WatchBatch, ReadError>),
+    /// A CRD has changed.
     Definitions,
     BookmarkDue,
 }
 
 impl Registry {
-    /// `Err` for a request that is wrong, or whose revision is gone: 410, list again.
+    /// Starts a watch on the objects that match the label and field selectors.
+    ///
+    /// `namespace` is `None` for all namespaces or for a cluster-scoped resource. If `resourceVersion` is
+    /// unset or `0`, the watch begins with an ADDED event for every existing object. Otherwise it begins
+    /// after that revision. `send_initial_events` overrides this choice. An unset `resourceVersion` first
+    /// waits for a read barrier. With `allow_bookmarks`, a bookmark marks the end of the initial events and
+    /// another follows every minute.
+    ///
+    /// The returned [`ResourceWatch`] yields events in revision order, with objects in the API version of
+    /// `gvr`. The watch of a custom resource ends when its CRD's spec changes or the CRD is deleted.
+    ///
+    /// # Errors
+    /// - `BadRequest` (400): a field is not selectable.
+    /// - `NotFound` (404): the resource is unknown.
+    /// - `Expired` (410): the revision was compacted, and the client must list again.
+    /// - `Invalid` (422): the options contradict each other.
+    /// - `Timeout` (504): initial events were requested at a revision that this replica does not reach within
+    ///   three seconds.
+    ///
+    /// Upstream: `Store.Watch` in `apiserver/pkg/registry/generic/registry/store.go`.
     pub async fn watch(
         self: &Arc<Registry>,
-        ctx: &Context,
-        of: &Gvr,
+        ctx: &RequestContext,
+        gvr: &Gvr,
         namespace: Option<&str>,
         options: &WatchOptions,
-    ) -> Result<Watch, Status> {
-        let resource = &self.resource(of)?;
+    ) -> Result<ResourceWatch, Status> {
+        let resource = &self.resource(gvr)?;
         check_watch_options(options)?;
-        let selection = Selection::new(resource, namespace, &options.labels, &options.fields)?;
-        let asked = parse_revision(&options.resource_version)
+        let selection = SelectionPredicate::new(resource, namespace, &options.labels, &options.fields)?;
+        let requested = parse_revision(&options.resource_version)
             .map_err(|error| Status::unclassified(error.to_string()))?;
         let space = self.group.space();
         let initial = match options.send_initial_events {
-            Some(wanted) => wanted,
-            None => matches!(asked, None | Some(0)),
+            Some(send) => send,
+            None => matches!(requested, None | Some(0)),
         };
-        if asked.is_none() {
-            self.barrier().await?;
+        if requested.is_none() {
+            self.read_barrier().await?;
         }
         let mut ready = VecDeque::new();
-        let start = match asked {
+        let start = match requested {
             _ if initial => {
-                if let Some(at_least) = asked.filter(|at| *at > 0) {
-                    self.wait_for(at_least).await?;
+                if let Some(at_least) = requested.filter(|at| *at > 0) {
+                    self.wait_for_revision(at_least).await?;
                 }
                 let snapshot = space.snapshot(&resource.collection);
                 for entry in snapshot.range(&selection.prefix, None) {
                     if selection.rules_out(entry) {
                         continue;
                     }
-                    let found = shown(resource, entry)?;
-                    if selection.may_select(&found) {
+                    let found = object_for_selection(resource, entry)?;
+                    if selection.may_match(&found) {
                         let object = convert::served_object(resource, &found)?;
-                        ready.push_back(WatchItem::Change { change: Change::Added, object, event: None });
+                        ready.push_back(WatchItem::Change {
+                            change: WatchEventType::Added,
+                            object,
+                            event: None,
+                        });
                     }
                 }
                 if options.allow_bookmarks {
@@ -143,52 +171,53 @@ impl Registry {
             None | Some(0) => space.revision().0,
             Some(after) => after,
         };
-        // A revision this replica has not reached is waited for by reading on and skipping what is older.
+        // If this replica has not reached the revision, start from its current one and skip events up to
+        // `start`.
         let cursor = Revision(start.min(space.revision().0));
         let inner = space.watch(&resource.collection, cursor).map_err(|cause| match cause {
-            ReadError::Compacted { asked, oldest } => {
-                Status::expired(format!("too old resource version: {asked} ({oldest})"))
+            ReadError::Compacted { asked: requested, oldest } => {
+                Status::expired(format!("too old resource version: {requested} ({oldest})"))
             }
             other => read_status(&other),
         })?;
         let definition = match resource.custom() {
             None => None,
-            Some(_) => Some(Box::new(self.follow().map_err(|cause| read_status(&cause))?)),
+            Some(_) => Some(Box::new(self.watch_crds().map_err(|cause| read_status(&cause))?)),
         };
-        let mut watch = Watch {
+        let mut watch = ResourceWatch {
             resource: resource.clone(),
             selection,
             inner,
-            taken: Vec::new(),
+            pending: Vec::new(),
             ready,
             after: start,
-            next_bookmark: options.allow_bookmarks.then(|| Box::pin(tokio::time::sleep(BOOKMARK_EVERY))),
+            next_bookmark: options.allow_bookmarks.then(|| Box::pin(tokio::time::sleep(BOOKMARK_INTERVAL))),
             failed: false,
             definition,
-            converts: !ctx.is_loop(),
+            converts: !ctx.is_internal(),
         };
         watch.convert_ready().await?;
         Ok(watch)
     }
 
-    fn follow(self: &Arc<Registry>) -> Result<Followed, ReadError> {
+    fn watch_crds(self: &Arc<Registry>) -> Result<CrdWatch, ReadError> {
         let space = self.group.space();
-        Ok(Followed { registry: self.clone(), changes: space.watch(DEFINITIONS, space.revision())? })
+        Ok(CrdWatch { registry: self.clone(), changes: space.watch(CRD_COLLECTION, space.revision())? })
     }
 }
 
-impl Watch {
-    /// The next thing to send; `None` once the watch has ended. Dropping the future loses nothing.
+impl ResourceWatch {
+    /// Returns the next item to send, or `None` once the watch has ended. This method is cancel safe.
     ///
-    /// An `Err` is sent as an ERROR event and is the last item.
+    /// An `Err` is the last item and is sent as an ERROR event.
     pub async fn next(&mut self) -> Option<Result<WatchItem, Status>> {
         loop {
             if let Some(item) = self.ready.pop_front() {
                 return Some(Ok(item));
             }
-            if !self.taken.is_empty() {
-                if let Err(status) = self.take_in().await {
-                    self.taken.clear();
+            if !self.pending.is_empty() {
+                if let Err(status) = self.process_pending().await {
+                    self.pending.clear();
                     self.ready.clear();
                     self.failed = true;
                     return Some(Err(status));
@@ -198,18 +227,18 @@ impl Watch {
             if self.failed {
                 return None;
             }
-            let batch = match self.woken().await {
-                Woken::Events(batch) => batch,
-                Woken::BookmarkDue => return self.bookmark().map(Ok),
-                Woken::Definitions if self.is_defined() => continue,
-                Woken::Definitions => {
-                    // What happened to the objects before their definition went is still told.
+            let batch = match self.wait().await {
+                WakeReason::Events(batch) => batch,
+                WakeReason::BookmarkDue => return self.bookmark().map(Ok),
+                WakeReason::Definitions if self.check_crd_unchanged() => continue,
+                WakeReason::Definitions => {
+                    // Still deliver the events that happened before the CRD changed or was deleted.
                     self.failed = true;
                     self.inner.poll()
                 }
             };
             match batch {
-                Ok(batch) => self.taken = batch.events,
+                Ok(batch) => self.pending = batch.events,
                 Err(ReadError::Closed) => self.failed = true,
                 Err(cause) => {
                     self.failed = true;
@@ -219,53 +248,53 @@ impl Watch {
         }
     }
 
-    /// What [`Watch::next`] has at hand without looking for more.
+    /// Returns the next item if one is already buffered, without waiting.
     pub fn next_ready(&mut self) -> Option<WatchItem> {
         self.ready.pop_front()
     }
 
-    /// Turns `taken` into what it means to this watcher, in `ready`.
-    async fn take_in(&mut self) -> Result<(), Status> {
-        let mut seen = Vec::with_capacity(self.taken.len());
-        for event in &self.taken {
+    /// Filters and converts the events in `pending` and moves them to `ready`.
+    async fn process_pending(&mut self) -> Result<(), Status> {
+        let mut decoded = Vec::with_capacity(self.pending.len());
+        for event in &self.pending {
             if event.revision.0 <= self.after || !self.selection.in_scope(&event.entry.key.name) {
                 continue;
             }
-            let now = shown(&self.resource, &event.entry)?;
+            let now = object_for_selection(&self.resource, &event.entry)?;
             let before = match (&event.previous, event.kind) {
-                (Some(previous), EventKind::Put) => Some(shown(&self.resource, previous)?),
+                (Some(previous), EventKind::Put) => Some(object_for_selection(&self.resource, previous)?),
                 _ => None,
             };
-            seen.push((event.clone(), now, before));
+            decoded.push((event.clone(), now, before));
         }
-        self.convert(&mut seen).await?;
-        self.taken = Vec::new();
-        for (event, now, before) in seen {
-            if let Some(item) = self.view(event, now, before)? {
+        self.convert(&mut decoded).await?;
+        self.pending = Vec::new();
+        for (event, now, before) in decoded {
+            if let Some(item) = self.to_watch_item(event, now, before)? {
                 self.ready.push_back(item);
             }
         }
         Ok(())
     }
 
-    /// Of a resource whose objects a webhook may have to convert: the resource, and who asks.
+    /// Returns the resource and the registry if this watch may need a conversion webhook.
     fn converter(&self) -> Option<(&CustomResource, &Arc<Registry>)> {
         let custom = self.resource.custom().filter(|custom| custom.may_need_webhook())?;
         self.definition.as_ref().filter(|_| self.converts).map(|followed| (custom, &followed.registry))
     }
 
-    /// Where only a webhook can say what objects look like, it is asked once for all of them.
-    async fn convert(&self, seen: &mut [Seen]) -> Result<(), Status> {
+    /// Converts the objects that need a webhook, all in one call.
+    async fn convert(&self, decoded: &mut [DecodedEvent]) -> Result<(), Status> {
         let Some((custom, registry)) = self.converter() else { return Ok(()) };
         let mut objects: Vec<Arc<Object>> = Vec::new();
-        for (_, now, before) in seen.iter() {
+        for (_, now, before) in decoded.iter() {
             objects.push(now.clone());
             objects.extend(before.clone());
         }
-        // Boxed: most watches never ask a webhook, and need no room for the call.
+        // Boxed so that the many watches that never call a webhook keep a small future.
         Box::pin(registry.serve_all(custom, &mut objects)).await?;
         let mut converted = objects.into_iter();
-        for (_, now, before) in seen {
+        for (_, now, before) in decoded {
             for slot in [Some(now), before.as_mut()].into_iter().flatten() {
                 if let Some(object) = converted.next() {
                     *slot = object;
@@ -275,36 +304,36 @@ impl Watch {
         Ok(())
     }
 
-    async fn woken(&mut self) -> Woken {
+    async fn wait(&mut self) -> WakeReason {
         let due = async {
             let timer = self.next_bookmark.as_mut()?;
             timer.as_mut().await;
-            timer.as_mut().reset(Instant::now() + BOOKMARK_EVERY);
+            timer.as_mut().reset(Instant::now() + BOOKMARK_INTERVAL);
             Some(())
         };
-        // Boxed: built-in resources, of which there are most watches, need no room for it.
+        // Boxed so that watches of built-in resources, which are the majority, keep a small future.
         let redefined = async { Some(Box::pin(self.definition.as_mut()?.changes.next()).await) };
         tokio::select! {
             biased;
-            Some(()) = due => Woken::BookmarkDue,
-            batch = self.inner.next() => Woken::Events(batch),
-            Some(_) = redefined => Woken::Definitions,
+            Some(()) = due => WakeReason::BookmarkDue,
+            batch = self.inner.next() => WakeReason::Events(batch),
+            Some(_) = redefined => WakeReason::Definitions,
         }
     }
 
-    /// `false` when the definition is gone or says something else: clients begin anew then, and see objects as
-    /// they have come to be.
-    fn is_defined(&mut self) -> bool {
+    /// Returns false if the CRD was deleted or its spec changed. The watch then ends, so that the client
+    /// restarts it and sees the objects under the new schema.
+    fn check_crd_unchanged(&mut self) -> bool {
         let Some(followed) = &mut self.definition else { return true };
-        let of = &self.resource.gvr;
-        let edition = |resource: &Resource| resource.custom().map(CustomResource::edition);
-        let found = followed.registry.find(&of.group, &of.version, &of.resource);
-        if found.is_none_or(|found| edition(&found) != edition(&self.resource)) {
+        let gvr = &self.resource.gvr;
+        let spec_version = |resource: &ResourceHandle| resource.custom().map(CustomResource::spec_version);
+        let found = followed.registry.find(&gvr.group, &gvr.version, &gvr.resource);
+        if found.is_none_or(|found| spec_version(&found) != spec_version(&self.resource)) {
             return false;
         }
-        // A history that is gone is no loss: what counts is how it is now.
+        // Compacted history does not matter here, because only the CRD's current state is needed.
         if followed.changes.poll().is_err() {
-            match followed.registry.follow() {
+            match followed.registry.watch_crds() {
                 Ok(fresh) => **followed = fresh,
                 Err(_) => return false,
             }
@@ -312,7 +341,7 @@ impl Watch {
         true
     }
 
-    /// The same for the objects a watch begins with.
+    /// Converts the initial objects that need a webhook, then applies the selectors to them.
     async fn convert_ready(&mut self) -> Result<(), Status> {
         let Some((custom, registry)) = self.converter() else { return Ok(()) };
         let objects = self.ready.iter().filter_map(|item| match item {
@@ -331,79 +360,85 @@ impl Watch {
         }
         let selection = &self.selection;
         self.ready.retain(|item| match item {
-            WatchItem::Change { object, .. } => selection.selects(object),
+            WatchItem::Change { object, .. } => selection.matches(object),
             WatchItem::Bookmark { .. } => true,
         });
         Ok(())
     }
 
-    /// A bookmark at what this watcher has seen; for the last word before a timeout as well. `None` while there are
-    /// events that it would overtake.
+    /// Returns a bookmark at the revision that this watcher has reached, for example to send before a
+    /// timeout. Returns `None` while earlier events are still undelivered.
     pub fn bookmark(&mut self) -> Option<WatchItem> {
-        if !self.ready.is_empty() || !self.taken.is_empty() {
+        if !self.ready.is_empty() || !self.pending.is_empty() {
             return None;
         }
-        let mut seen = self.inner.cursor();
-        // An error is found again by whoever goes on.
+        let mut reached = self.inner.cursor();
+        // The next read reports the error again.
         match self.inner.poll() {
-            Ok(batch) if batch.events.is_empty() => seen = batch.revision,
-            Ok(batch) => self.taken = batch.events,
+            Ok(batch) if batch.events.is_empty() => reached = batch.revision,
+            Ok(batch) => self.pending = batch.events,
             Err(_) => {}
         }
-        Some(WatchItem::Bookmark { revision: seen.0.max(self.after), initial_events_end: false })
+        Some(WatchItem::Bookmark { revision: reached.0.max(self.after), initial_events_end: false })
     }
 
     pub fn into_stream(self) -> impl futures::Stream<Item = Result<WatchItem, Status>> + Send {
         futures::stream::unfold(self, |mut watch| async move { watch.next().await.map(|item| (item, watch)) })
     }
 
-    /// What an event means to this watcher; nothing, for most events of a busy collection. `now` is what the
-    /// event's entry looks like to it, `before` what that was before.
-    fn view(
+    /// Returns the item for an event, or `None` if the selectors filter it out. `now` and `before` are the
+    /// new and previous object as this watcher sees them.
+    fn to_watch_item(
         &self,
-        event: Arc<Event>,
+        event: Arc<StoreEvent>,
         now: Arc<Object>,
         before: Option<Arc<Object>>,
     ) -> Result<Option<WatchItem>, Status> {
         let served = |object: &Arc<Object>| convert::served_object(&self.resource, object);
-        let selected = self.selection.selects(&now);
+        let selected = self.selection.matches(&now);
         if event.kind == EventKind::Delete {
             if !selected {
                 return Ok(None);
             }
             let object = served(&at_revision(&now, event.revision))?;
-            return Ok(Some(WatchItem::Change { change: Change::Deleted, object, event: Some(event) }));
+            return Ok(Some(WatchItem::Change {
+                change: WatchEventType::Deleted,
+                object,
+                event: Some(event),
+            }));
         }
-        let was_selected = before.as_ref().is_some_and(|before| self.selection.selects(before));
+        let was_selected = before.as_ref().is_some_and(|before| self.selection.matches(before));
         let item = match (was_selected, selected) {
             (false, false) => return Ok(None),
             (false, true) => {
                 let entered = event.previous.is_some();
                 let event = (!entered).then_some(event);
-                WatchItem::Change { change: Change::Added, object: served(&now)?, event }
+                WatchItem::Change { change: WatchEventType::Added, object: served(&now)?, event }
             }
-            (true, true) => {
-                WatchItem::Change { change: Change::Modified, object: served(&now)?, event: Some(event) }
-            }
+            (true, true) => WatchItem::Change {
+                change: WatchEventType::Modified,
+                object: served(&now)?,
+                event: Some(event),
+            },
             (true, false) => {
                 let Some(before) = before else { return Ok(None) };
                 let object = served(&at_revision(&before, event.revision))?;
-                WatchItem::Change { change: Change::Deleted, object, event: None }
+                WatchItem::Change { change: WatchEventType::Deleted, object, event: None }
             }
         };
         Ok(Some(item))
     }
 }
 
-/// The object as it last was, at the moment it went away: clients resume from that revision.
+/// Returns the object's last state with the revision of its removal, from which clients resume.
 fn at_revision(object: &Arc<Object>, revision: Revision) -> Arc<Object> {
-    let mut gone = Object::clone(object);
-    gone.header.revision = revision.0;
-    Arc::new(gone)
+    let mut last_state = Object::clone(object);
+    last_state.header.revision = revision.0;
+    Arc::new(last_state)
 }
 
 fn check_watch_options(options: &WatchOptions) -> Result<(), Status> {
-    let field = Field::new("resourceVersionMatch");
+    let field = FieldPath::new("resourceVersionMatch");
     let matched = &*options.resource_version_match;
     let mut errors = Vec::new();
     if options.send_initial_events.is_some() && matched != "NotOlderThan" {

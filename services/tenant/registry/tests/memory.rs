@@ -1,7 +1,7 @@
-//! What an object costs in memory once it was asked for: its JSON, half as much again, and 300 bytes.
+//! Checks the memory used by an object that has been read: at most 1.5 times its JSON plus 300 bytes.
 //!
-//! Counted is what is asked of the allocator, which rounds it up by an eighth or so and needs pages of its own;
-//! the bounds here leave room for that. `cargo xtask bench` measures the whole process.
+//! The test counts bytes requested from the allocator, which adds about an eighth and its own pages. The
+//! bounds here leave room for that. `cargo xtask bench` measures the whole process.
 
 use std::alloc::System;
 use std::sync::Arc;
@@ -10,25 +10,25 @@ use api_machinery::{Document, Gvk, LabelSelector};
 use base_clock::ManualClock;
 use cap::Cap;
 use serde_json::{Value, json};
-use store_mvcc::Limits;
-use store_raft::Group;
-use tenant_admission::Chain;
-use tenant_client::{Access, Authorizer, Decision, UserInfo};
-use tenant_registry::{Context, ListOptions, Registry, bootstrap};
+use store_mvcc::KeySpaceLimits;
+use store_raft::RaftGroup;
+use tenant_admission::AdmissionChain;
+use tenant_client::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
+use tenant_registry::{ListOptions, Registry, RequestContext, bootstrap};
 
 #[global_allocator]
 static ALLOCATOR: Cap<System> = Cap::new(System, usize::MAX);
 
 const OBJECTS: usize = 2_000;
 
-struct Everything;
-impl Authorizer for Everything {
-    fn decide(&self, _user: &UserInfo, _access: &Access) -> Decision {
-        Decision::Allow { reason: "test".to_owned() }
+struct AllowAll;
+impl Authorizer for AllowAll {
+    fn authorize(&self, _user: &UserInfo, _access: &RequestAttributes) -> AuthorizationDecision {
+        AuthorizationDecision::Allow { reason: "test".to_owned() }
     }
 }
 
-/// One test, since whatever else the process does is counted with it.
+/// This is a single test because all allocations of the process are counted.
 #[tokio::test]
 async fn objects_cost_little_more_than_their_json() {
     check("configmaps", "ConfigMap", |number| {
@@ -45,7 +45,7 @@ async fn objects_cost_little_more_than_their_json() {
                 "ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-7d4b9c6f5",
                     "uid": "0190163d-8694-739b-aea5-966c26f8ad91", "controller": true}]
             },
-            // With what admission gives every pod.
+            // Include the fields that admission adds to every pod.
             "spec": {
                 "serviceAccountName": "default",
                 "containers": [{
@@ -78,24 +78,24 @@ async fn check(plural: &str, kind: &'static str, object: impl Fn(usize) -> Value
     let registry = cluster().await;
     let mut user = UserInfo::component("tester");
     user.groups.push(UserInfo::MASTERS.to_owned());
-    let ctx = Context { field_manager: "tester".to_owned(), ..Context::of(user) };
-    let of = registry.find("", "v1", plural).expect("a built-in kind").gvr.clone();
+    let ctx = RequestContext { field_manager: "tester".to_owned(), ..RequestContext::for_user(user) };
+    let resource = registry.find("", "v1", plural).expect("a built-in kind").gvr.clone();
     let create = async |number| {
         let document = Document::from_value(object(number)).expect("an object");
-        let created = registry.create(&ctx, &of, Some("default"), document).await.expect("created");
+        let created = registry.create(&ctx, &resource, Some("default"), document).await.expect("created");
         created.object.to_json(&Gvk::new("", "v1", kind)).len()
     };
-    // What the first one makes for all that follow is not an object's.
+    // Warm up, so that one-time allocations are not counted.
     create(OBJECTS).await;
     let before = ALLOCATOR.allocated();
     let mut shown = 0;
     for number in 0..OBJECTS {
         shown = create(number).await;
     }
-    // Whoever lists by a label looks at the header of everything.
+    // A list with a label selector parses and caches the header of every object.
     let labels = LabelSelector::parse("none!=x").expect("a selector");
     let options = ListOptions { labels, ..ListOptions::default() };
-    let listed = registry.list(&ctx, &of, Some("default"), &options).await.expect("a list");
+    let listed = registry.list(&ctx, &resource, Some("default"), &options).await.expect("a list");
     assert_eq!(listed.items.len(), OBJECTS + 1);
     drop(listed);
     let each = (ALLOCATOR.allocated() - before) / OBJECTS;
@@ -105,8 +105,8 @@ async fn check(plural: &str, kind: &'static str, object: impl Fn(usize) -> Value
 
 async fn cluster() -> Arc<Registry> {
     let now = "2026-11-30T21:00:00Z".parse().expect("a time");
-    let group = Group::in_memory(Limits::default());
-    let first = bootstrap::command(&bootstrap::Options {
+    let group = RaftGroup::in_memory(KeySpaceLimits::default());
+    let first = bootstrap::command(&bootstrap::BootstrapOptions {
         now,
         keys: Vec::new(),
         client_ca_pem: "ca".to_owned(),
@@ -116,5 +116,5 @@ async fn cluster() -> Arc<Registry> {
     });
     group.write(first.expect("the first command")).await.expect("written");
     let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().expect("a time"));
-    Registry::new(group, Arc::new(Chain::default()), Arc::new(Everything), clock)
+    Registry::new(group, Arc::new(AdmissionChain::default()), Arc::new(AllowAll), clock)
 }

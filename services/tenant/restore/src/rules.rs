@@ -1,90 +1,99 @@
-//! What becomes of each kind of object when its cluster goes back in time, or is copied.
+//! Defines how each kind of object is treated in a restore or fork.
 
 use std::sync::Arc;
 
 use api_machinery::Document;
 use serde_json::json;
-use store_mvcc::{Entry, Key, Value};
+use store_mvcc::{StoreKey, StoredEntry, StoredValue};
 use uuid::Uuid;
 
-use crate::{document, object, unwritten};
+use crate::{document, new_entry, object};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
-    /// Describes the world outside the store, or the cluster's identity; neither goes back in time.
-    Present,
-    /// A Secret that lets somebody into the cluster. Deleting it was a revocation.
+pub(crate) enum RestoreClass {
+    /// Describes external state or the cluster's identity, so it is never restored.
+    KeepCurrent,
+    /// A Secret that grants access to the cluster. Deleting it revoked that access.
     Token,
     Rbac,
     Pod,
-    /// An address or node port that is held for a Service.
+    /// An address or node port that is allocated to a Service.
     Allocation,
     Ordinary,
 }
 
-/// Whether a collection goes into the archive. Internal ones do not, so private keys stay in the cluster's own
-/// group. Nor do Leases: an old one is of no use, and heartbeats would keep an idle cluster's archive busy.
-pub fn is_archived(collection: &str) -> bool {
+/// Returns true if a collection is included in backups. Internal collections are not, so private keys stay in
+/// the cluster's Raft group. Leases are not either: an old one is useless, and heartbeats would keep an idle
+/// cluster's backup busy.
+pub fn is_backed_up(collection: &str) -> bool {
     !collection.starts_with('_') && collection != "leases"
 }
 
-/// Whether a read-only view of the past has `entry`: what an aggregated API server held then is not known.
-pub fn viewable(entry: &Entry) -> bool {
+/// Returns true if a read-only view of the past includes `entry`. Aggregated APIServices are left out,
+/// because their past content is unknown.
+pub fn is_viewable(entry: &StoredEntry) -> bool {
     !is_aggregated(entry)
 }
 
-pub(crate) fn class(entry: &Entry) -> Class {
+pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
     let name = &*entry.key.name;
     match &*entry.key.collection {
-        "_nodeports" => Class::Allocation,
-        "ipaddresses" if is(entry, "spec.parentRef.resource", &["services"]) => Class::Allocation,
-        collection if !is_archived(collection) => Class::Present,
-        "nodes" | "csinodes" | "volumeattachments" | "csistoragecapacities" | "resourceslices" => {
-            Class::Present
+        "_nodeports" => RestoreClass::Allocation,
+        "ipaddresses" if field_is_one_of(entry, "spec.parentRef.resource", &["services"]) => {
+            RestoreClass::Allocation
         }
-        "certificatesigningrequests" | "events" => Class::Present,
-        "configmaps" if name.ends_with("/kube-root-ca.crt") || CA_BUNDLES.contains(&name) => Class::Present,
-        "secrets" if is(entry, "type", &TOKEN_TYPES) => Class::Token,
-        "roles" | "rolebindings" | "clusterroles" | "clusterrolebindings" => Class::Rbac,
-        "pods" => Class::Pod,
-        _ => Class::Ordinary,
+        collection if !is_backed_up(collection) => RestoreClass::KeepCurrent,
+        "nodes" | "csinodes" | "volumeattachments" | "csistoragecapacities" | "resourceslices" => {
+            RestoreClass::KeepCurrent
+        }
+        "certificatesigningrequests" | "events" => RestoreClass::KeepCurrent,
+        "configmaps" if name.ends_with("/kube-root-ca.crt") || CA_BUNDLES.contains(&name) => {
+            RestoreClass::KeepCurrent
+        }
+        "secrets" if field_is_one_of(entry, "type", &TOKEN_TYPES) => RestoreClass::Token,
+        "roles" | "rolebindings" | "clusterroles" | "clusterrolebindings" => RestoreClass::Rbac,
+        "pods" => RestoreClass::Pod,
+        _ => RestoreClass::Ordinary,
     }
 }
 
 const CA_BUNDLES: [&str; 2] = ["kube-public/cluster-info", "kube-system/extension-apiserver-authentication"];
 const TOKEN_TYPES: [&str; 2] = ["bootstrap.kubernetes.io/token", "kubernetes.io/service-account-token"];
 
-/// Whether a write to `key` is only right for the entry that it was planned against.
-pub(crate) fn is_guarded(key: &Key) -> bool {
+/// Returns true if a write to `key` is only correct while the entry is unchanged since planning.
+pub(crate) fn is_guarded(key: &StoreKey) -> bool {
     matches!(&*key.collection, "serviceaccounts" | "secrets" | "services" | "ipaddresses" | "_nodeports")
 }
 
-/// What is written for `past` where `current` is now; `None` if it does not come back.
+/// Returns the entry to write when `past` is restored over `current`, or `None` if it is not restored.
 ///
-/// Objects keep their uid, which owner references and claims name. But tokens are bound to the uids of
-/// ServiceAccounts, Secrets and Pods, and ended with them: those come back with a new one.
-pub(crate) fn revived(past: &Arc<Entry>, current: Option<&Arc<Entry>>) -> Option<Arc<Entry>> {
+/// Objects keep their UID, because owner references and claims refer to it. Deleted ServiceAccounts, Secrets
+/// and Pods get a new UID, because tokens bound to the old one must stay invalid.
+pub(crate) fn restored_entry(
+    past: &Arc<StoredEntry>,
+    current: Option<&Arc<StoredEntry>>,
+) -> Option<Arc<StoredEntry>> {
     let uid = || {
         let current = current.and_then(|entry| object(entry));
         current.map_or_else(Uuid::new_v4, |object| object.header.uid).to_string()
     };
-    match class(past) {
-        Class::Present | Class::Token | Class::Allocation => None,
-        Class::Pod if is_controlled(past) || !crate::is_live(past) => None,
-        Class::Pod => edited(past, |pod| {
+    match classify(past) {
+        RestoreClass::KeepCurrent | RestoreClass::Token | RestoreClass::Allocation => None,
+        RestoreClass::Pod if is_controlled(past) || !crate::is_live(past) => None,
+        RestoreClass::Pod => edited(past, |pod| {
             pod.set("metadata.uid", uid());
             pod.remove("spec.nodeName");
-            // One that had finished does not run a second time.
+            // A finished pod must not run again.
             if !matches!(pod.get_str("status.phase"), Some("Succeeded" | "Failed")) {
                 let class = pod.remove("status.qosClass");
                 pod.set("status", json!({"phase": "Pending"}));
                 class.into_iter().for_each(|class| pod.set("status.qosClass", class));
             }
         }),
-        Class::Ordinary if matches!(&*past.key.collection, "serviceaccounts" | "secrets") => {
+        RestoreClass::Ordinary if matches!(&*past.key.collection, "serviceaccounts" | "secrets") => {
             edited(past, |object| {
                 object.set("metadata.uid", uid());
-                // Tokens end when the deletion begins, however long a finalizer holds it up.
+                // Tokens become invalid when deletion begins, even if a finalizer delays it.
                 let deleting =
                     current.and_then(|entry| document(entry)?.remove("metadata.deletionTimestamp"));
                 if deleting.is_some() && !object.is_deleting() {
@@ -92,21 +101,23 @@ pub(crate) fn revived(past: &Arc<Entry>, current: Option<&Arc<Entry>>) -> Option
                 }
             })
         }
-        Class::Rbac | Class::Ordinary => Some(past.clone()),
+        RestoreClass::Rbac | RestoreClass::Ordinary => Some(past.clone()),
     }
 }
 
-/// `entry` for a fork, which must not call the source's webhooks, claim its balancers or delete its disks.
-pub(crate) fn detached(entry: &Arc<Entry>) -> Option<Arc<Entry>> {
+/// Adapts `entry` for a fork, which must not call the source's webhooks, claim its load balancers or delete
+/// its disks. Returns `None` to leave it out.
+pub(crate) fn entry_for_fork(entry: &Arc<StoredEntry>) -> Option<Arc<StoredEntry>> {
     match &*entry.key.collection {
         "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => None,
         _ if is_aggregated(entry) => None,
         "customresourcedefinitions" => edited(entry, |definition| {
-            // Conversion then fails and says why. Without a webhook it would succeed, and be wrong.
+            // Point at a missing Service, so that conversion fails with a clear error. Without a webhook it
+            // would succeed with wrong results.
             if definition.remove("spec.conversion.webhook.clientConfig.url").is_some() {
-                let nobody =
+                let missing_service =
                     json!({"namespace": "kube-system", "name": "webhook-removed-by-fork", "port": 443});
-                definition.set("spec.conversion.webhook.clientConfig.service", nobody);
+                definition.set("spec.conversion.webhook.clientConfig.service", missing_service);
             }
         }),
         "services" | "ingresses" => {
@@ -119,21 +130,21 @@ pub(crate) fn detached(entry: &Arc<Entry>) -> Option<Arc<Entry>> {
     }
 }
 
-pub(crate) fn is_controlled(entry: &Entry) -> bool {
+pub(crate) fn is_controlled(entry: &StoredEntry) -> bool {
     object(entry).is_some_and(|object| object.controller().is_some())
 }
 
-fn is_aggregated(entry: &Entry) -> bool {
+fn is_aggregated(entry: &StoredEntry) -> bool {
     &*entry.key.collection == "apiservices"
         && object(entry).and_then(|one| one.field("spec.service.name")).is_some()
 }
 
-fn is(entry: &Entry, path: &str, any_of: &[&str]) -> bool {
+fn field_is_one_of(entry: &StoredEntry, path: &str, any_of: &[&str]) -> bool {
     let found = object(entry).and_then(|object| object.field(path));
     found.is_some_and(|found| any_of.iter().any(|one| found == *one))
 }
 
-fn edited(entry: &Arc<Entry>, edit: impl FnOnce(&mut Document)) -> Option<Arc<Entry>> {
+fn edited(entry: &Arc<StoredEntry>, edit: impl FnOnce(&mut Document)) -> Option<Arc<StoredEntry>> {
     let before = document(entry)?;
     let mut after = before.clone();
     edit(&mut after);
@@ -141,5 +152,5 @@ fn edited(entry: &Arc<Entry>, edit: impl FnOnce(&mut Document)) -> Option<Arc<En
         return Some(entry.clone());
     }
     let (body, stamp) = after.to_stored();
-    Some(unwritten(entry.key.clone(), Value { body, stamp: stamp.encode() }))
+    Some(new_entry(entry.key.clone(), StoredValue { body, stamp: stamp.encode() }))
 }

@@ -1,4 +1,4 @@
-//! Each case is a cluster then and now, and the writes between them.
+//! Each test case is a past state, a current state and the expected writes.
 
 use serde_json::{Value as Json, json};
 use uuid::Uuid;
@@ -7,34 +7,35 @@ use super::*;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
-/// `"collection name"` and the object, whose uid follows from that; beside the namespace `a`.
-fn cluster(objects: &[(&str, Json)]) -> Entries {
-    let entry = |(place, body): &(&str, Json)| {
-        let key = key(place);
+/// Builds a state with namespace `a` and the given objects. Each is keyed by `"collection name"`, from which
+/// its UID is derived.
+fn cluster(objects: &[(&str, Json)]) -> EntryMap {
+    let entry = |(location, body): &(&str, Json)| {
+        let key = key(location);
         let mut document = Document::from_value(body.clone()).unwrap();
         let (namespace, name) = key.name.split_once('/').unwrap_or(("", &key.name));
         document.set("metadata.namespace", namespace);
         document.set("metadata.name", name);
-        document.set_default("metadata.uid", uid(place));
+        document.set_default("metadata.uid", uid(location));
         let (body, stamp) = document.to_stored();
-        (key.clone(), unwritten(key, Value { body, stamp: stamp.encode() }))
+        (key.clone(), new_entry(key, StoredValue { body, stamp: stamp.encode() }))
     };
     [("namespaces a", json!({}))].iter().chain(objects).map(entry).collect()
 }
 
-fn key(place: &str) -> Key {
-    let (collection, name) = place.split_once(' ').unwrap();
-    Key::new(collection, name)
+fn key(location: &str) -> StoreKey {
+    let (collection, name) = location.split_once(' ').unwrap();
+    StoreKey::new(collection, name)
 }
 
-fn uid(place: &str) -> String {
-    Uuid::new_v5(&Uuid::nil(), place.as_bytes()).to_string()
+fn uid(location: &str) -> String {
+    Uuid::new_v5(&Uuid::nil(), location.as_bytes()).to_string()
 }
 
-fn owned_by(place: &str) -> Json {
-    let name = place.rsplit('/').next();
+fn owned_by(location: &str) -> Json {
+    let name = location.rsplit('/').next();
     let owner =
-        json!({"apiVersion": "v1", "kind": "Owner", "name": name, "uid": uid(place), "controller": true});
+        json!({"apiVersion": "v1", "kind": "Owner", "name": name, "uid": uid(location), "controller": true});
     json!({"metadata": {"ownerReferences": [owner]}})
 }
 
@@ -42,26 +43,28 @@ fn service() -> Json {
     json!({"spec": {"type": "NodePort", "clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ports": [{"nodePort": 30001}]}})
 }
 
-fn said(plan: &Plan) -> String {
-    let sign = |op: &Op| if matches!(op, Op::Put { .. }) { '+' } else { '-' };
+fn describe(plan: &RestorePlan) -> String {
+    let sign = |op: &WriteOp| if matches!(op, WriteOp::Put { .. }) { '+' } else { '-' };
     let ops = plan.ops.iter().map(|op| format!("{}{} {}", sign(op), op.key().collection, op.key().name));
     ops.collect::<Vec<_>>().join(", ")
 }
 
-fn applied(mut entries: Entries, ops: &[Op]) -> Entries {
+fn applied(mut entries: EntryMap, ops: &[WriteOp]) -> EntryMap {
     for op in ops {
         match op {
-            Op::Put { key, value, .. } => entries.insert(key.clone(), unwritten(key.clone(), value.clone())),
-            Op::Delete { key, .. } => entries.remove(key),
+            WriteOp::Put { key, value, .. } => {
+                entries.insert(key.clone(), new_entry(key.clone(), value.clone()))
+            }
+            WriteOp::Delete { key, .. } => entries.remove(key),
         };
     }
     entries
 }
 
 #[test]
-fn what_comes_back_and_what_goes() {
-    // Whether it comes back when it was deleted since, goes when it was made since, and is in a fork.
-    for (place, body, wanted) in [
+fn each_kind_is_restored_deleted_and_forked_by_its_rule() {
+    // Columns: restored if deleted since, deleted if created since, included in a fork.
+    for (location, body, expected) in [
         ("configmaps a/x", json!({}), [true, true, true]),
         ("example.com/nodes x", json!({}), [true, true, true]),
         ("secrets a/x", json!({"type": "Opaque"}), [true, true, true]),
@@ -78,21 +81,21 @@ fn what_comes_back_and_what_goes() {
         ("validatingwebhookconfigurations x", json!({}), [true, true, false]),
         ("apiservices x", json!({"spec": {"service": {"name": "x"}}}), [true, true, false]),
     ] {
-        let (with, without) = (cluster(&[(place, body.clone())]), cluster(&[]));
+        let (with, without) = (cluster(&[(location, body.clone())]), cluster(&[]));
         let plans = [
             restore(&without, &with, false, NOW),
             restore(&with, &without, false, NOW),
             fork(&without, &with, NOW),
         ];
-        assert_eq!(plans.map(|plan| !plan.ops.is_empty()), wanted, "{place} {body}");
-        assert_eq!(said(&restore(&with, &with, true, NOW)), "", "{place}");
+        assert_eq!(plans.map(|plan| !plan.ops.is_empty()), expected, "{location} {body}");
+        assert_eq!(describe(&restore(&with, &with, true, NOW)), "", "{location}");
     }
 }
 
 #[test]
-fn a_uid_that_tokens_were_bound_to_never_returns() {
+fn token_bound_uids_are_never_restored() {
     let deleting = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
-    for (place, now, returns) in [
+    for (location, now, returns) in [
         ("deployments a/x", None, true),
         ("pods a/x", None, false),
         ("secrets a/x", None, false),
@@ -101,16 +104,16 @@ fn a_uid_that_tokens_were_bound_to_never_returns() {
         ("serviceaccounts a/x", Some(deleting), false),
         ("serviceaccounts a/x", Some(json!({"changed": true})), true),
     ] {
-        let current = cluster(now.map(|body| (place, body)).as_slice());
-        let plan = restore(&current, &cluster(&[(place, json!({}))]), true, NOW);
-        let restored = document(&applied(current, &plan.ops)[&key(place)]).unwrap();
-        assert_eq!(restored.uid() == uid(place), returns, "{place}");
+        let current = cluster(now.map(|body| (location, body)).as_slice());
+        let plan = restore(&current, &cluster(&[(location, json!({}))]), true, NOW);
+        let restored = document(&applied(current, &plan.ops)[&key(location)]).unwrap();
+        assert_eq!(restored.uid() == uid(location), returns, "{location}");
     }
 }
 
 #[test]
-fn a_fork_holds_on_to_nothing_of_its_source() {
-    for (place, path, then, wanted) in [
+fn fork_drops_references_to_source_resources() {
+    for (location, path, then, expected) in [
         ("pods a/x", "spec.nodeName", "node-1", None),
         ("pods a/x", "status.phase", "Running", Some("Pending")),
         ("pods a/x", "status.phase", "Succeeded", Some("Succeeded")),
@@ -125,32 +128,32 @@ fn a_fork_holds_on_to_nothing_of_its_source() {
     ] {
         let mut body = Document::default();
         body.set(path, then);
-        let plan = fork(&cluster(&[]), &cluster(&[(place, body.into_value())]), NOW);
-        let forked = document(&applied(Entries::new(), &plan.ops)[&key(place)]).unwrap();
-        assert_eq!(forked.get_str(path), wanted, "{place} {path}");
+        let plan = fork(&cluster(&[]), &cluster(&[(location, body.into_value())]), NOW);
+        let forked = document(&applied(EntryMap::new(), &plan.ops)[&key(location)]).unwrap();
+        assert_eq!(forked.get_str(path), expected, "{location} {path}");
     }
 }
 
 #[test]
-fn a_restore_that_was_cut_short_anywhere_is_finished_by_planning_again() {
+fn interrupted_restore_is_completed_by_replanning() {
     let past = cluster(&[("services a/x", service()), ("secrets a/x", json!({})), ("roles a/x", json!({}))]);
     let current =
         cluster(&[("namespaces b", json!({})), ("leases b/x", json!({})), ("roles b/x", json!({}))]);
     let plan = restore(&current, &past, false, NOW);
-    let wanted = "-leases b/x, -namespaces b, -roles b/x, +_nodeports 30001, +ipaddresses 10.96.0.9, +secrets a/x, +services a/x";
-    assert_eq!((said(&plan).as_str(), plan.rbac_withheld, plan.growth_keys), (wanted, 1, 1));
+    let expected = "-leases b/x, -namespaces b, -roles b/x, +_nodeports 30001, +ipaddresses 10.96.0.9, +secrets a/x, +services a/x";
+    assert_eq!((describe(&plan).as_str(), plan.rbac_withheld, plan.growth_keys), (expected, 1, 1));
     for done in 0..=plan.ops.len() {
         let rest = restore(&applied(current.clone(), &plan.ops[..done]), &past, false, NOW);
         assert!(
-            rest.ops.iter().map(Op::key).eq(plan.ops[done..].iter().map(Op::key)),
+            rest.ops.iter().map(WriteOp::key).eq(plan.ops[done..].iter().map(WriteOp::key)),
             "{done}: {}",
-            said(&rest)
+            describe(&rest)
         );
     }
 }
 
 #[test]
-fn an_undo_brings_back_what_the_deletion_took_along_or_says_why_not() {
+fn undelete_restores_dependents_or_reports_the_reason() {
     let past = cluster(&[
         ("namespaces b", json!({})),
         ("rolebindings b/x", json!({})),
@@ -163,7 +166,7 @@ fn an_undo_brings_back_what_the_deletion_took_along_or_says_why_not() {
         ("example.com/widgets b/x", json!({})),
     ]);
     let current = cluster(&[("_nodeports 30001", json!({}))]);
-    for (resource, namespace, name, wanted) in [
+    for (resource, namespace, name, expected) in [
         ("ns", "", "b", "+namespaces b, +rolebindings b/x"),
         ("deployments.apps", "a", "x", "+deployments a/x, +replicasets a/x"),
         (
@@ -186,21 +189,21 @@ fn an_undo_brings_back_what_the_deletion_took_along_or_says_why_not() {
         ("cm", "a", "x", "no deleted configmaps \"a/x\""),
         ("_keys", "", "ca", "PLURAL.GROUP"),
     ] {
-        let planned = key_of(resource, Some(namespace), name).and_then(|root| {
+        let planned = object_key(resource, Some(namespace), name).and_then(|root| {
             check_undelete(&current, &past, &root)?;
             undelete(&current, &past, &root, NOW)
         });
         match planned {
-            Ok(plan) => assert_eq!(said(&plan), wanted),
-            Err(error) => assert!(error.to_string().ends_with(wanted), "{resource}: {error}"),
+            Ok(plan) => assert_eq!(describe(&plan), expected),
+            Err(error) => assert!(error.to_string().ends_with(expected), "{resource}: {error}"),
         }
     }
 }
 
 #[test]
-fn a_volume_is_never_back_before_its_claim() {
+fn volume_is_restored_after_its_claim() {
     let volume = |phase: &str| ("persistentvolumes v", json!({"status": {"phase": phase}}));
     let past = cluster(&[("persistentvolumeclaims a/c", json!({})), volume("Bound")]);
     let plan = restore(&cluster(&[volume("Released")]), &past, false, NOW);
-    assert_eq!(said(&plan), "+persistentvolumeclaims a/c, +persistentvolumes v");
+    assert_eq!(describe(&plan), "+persistentvolumeclaims a/c, +persistentvolumes v");
 }

@@ -1,34 +1,39 @@
-//! Brings back one object and what its deletion took along. Nothing that exists is changed.
+//! Restores one deleted object and the objects that were deleted with it. Existing objects are not changed.
 
 use std::collections::{BTreeSet, HashMap};
 
 use api_kinds::kinds;
 use jiff::Timestamp;
-use store_mvcc::{Entries, Entry, Key};
+use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 
-use crate::{Plan, allocations, difference, namespace_of, object, rules};
+use crate::{RestorePlan, allocations, difference, namespace_of, object, rules};
 
-/// Why a deletion cannot be undone; nothing was written.
+/// The reason why a deletion cannot be undone. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum UndeleteError {
     #[error("unknown resource {0:?}; name a custom resource as PLURAL.GROUP")]
     UnknownResource(String),
-    #[error("{} exists, so there is no deletion to undo", named(.0))]
-    Exists(Key),
-    #[error("{} is still being deleted; retry once the deletion has finished", named(.0))]
-    Terminating(Key),
-    #[error("the backup holds no deleted {}", named(.0))]
-    NotArchived(Key),
-    #[error("{} cannot be restored: tokens, nodes and objects that a controller recreates stay deleted", named(.0))]
-    StaysDeleted(Key),
-    #[error("it belongs to {}, which is deleted as well; undo that first", named(.0))]
-    ParentMissing(Key),
-    #[error("{} is now held by another Service", named(.0))]
-    Taken(Key),
+    #[error("{} exists, so there is no deletion to undo", describe_key(.0))]
+    Exists(StoreKey),
+    #[error("{} is still being deleted; retry once the deletion has finished", describe_key(.0))]
+    Terminating(StoreKey),
+    #[error("the backup holds no deleted {}", describe_key(.0))]
+    NotInBackup(StoreKey),
+    #[error("{} cannot be restored: tokens, nodes and objects that a controller recreates stay deleted", describe_key(.0))]
+    NotRestorable(StoreKey),
+    #[error("it belongs to {}, which is deleted as well; undo that first", describe_key(.0))]
+    ParentMissing(StoreKey),
+    #[error("{} is now held by another Service", describe_key(.0))]
+    AllocationConflict(StoreKey),
 }
 
-/// Where an object is stored. `resource` as kubectl takes it, a custom one as `PLURAL.GROUP`.
-pub fn key_of(resource: &str, namespace: Option<&str>, name: &str) -> Result<Key, UndeleteError> {
+/// Returns the store key of an object. `resource` is a plural, singular or short name as in kubectl, or
+/// `PLURAL.GROUP` for a custom resource. For a namespaced built-in resource, `namespace` defaults to
+/// `default`.
+///
+/// # Errors
+/// `UnknownResource` if `resource` has no group and is not built in.
+pub fn object_key(resource: &str, namespace: Option<&str>, name: &str) -> Result<StoreKey, UndeleteError> {
     let (word, group) =
         resource.split_once('.').map_or((resource, None), |(word, group)| (word, Some(group)));
     let built_in = kinds().resources().iter().find(|one| {
@@ -42,75 +47,85 @@ pub fn key_of(resource: &str, namespace: Option<&str>, name: &str) -> Result<Key
         (None, Some(group)) => (format!("{group}/{word}"), namespace),
         (None, None) => return Err(UndeleteError::UnknownResource(resource.to_owned())),
     };
-    Ok(Key::new(
+    Ok(StoreKey::new(
         collection,
         namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}/{name}")),
     ))
 }
 
-/// Whether `entry` is an object whose deletion has not begun.
-pub fn is_live(entry: &Entry) -> bool {
+/// Returns true if `entry` is an API object that is not marked for deletion.
+pub fn is_live(entry: &StoredEntry) -> bool {
     object(entry).is_some_and(|object| object.header.deleting_since.is_none())
 }
 
-/// Whether there is a deletion of `root` to undo, and it would not be deleted again at once.
-pub fn check_undelete(current: &Entries, past: &Entries, root: &Key) -> Result<(), UndeleteError> {
+/// Checks that `root` was deleted, can be restored from `past`, and would not be garbage collected again
+/// immediately.
+///
+/// # Errors
+/// `Exists` or `Terminating` if it is still in `current`, `NotInBackup` if it is not in `past`,
+/// `NotRestorable` if its kind is never restored, and `ParentMissing` if its namespace, CRD or owner is
+/// deleted too.
+pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> Result<(), UndeleteError> {
     match current.get(root) {
         Some(entry) if is_live(entry) => return Err(UndeleteError::Exists(root.clone())),
         Some(_) => return Err(UndeleteError::Terminating(root.clone())),
         None => {}
     }
-    let entry = past.get(root).ok_or_else(|| UndeleteError::NotArchived(root.clone()))?;
-    rules::revived(entry, None).ok_or_else(|| UndeleteError::StaysDeleted(root.clone()))?;
-    if let Some(missing) = containers(root).find(|key| !current.get(key).is_some_and(|entry| is_live(entry)))
+    let entry = past.get(root).ok_or_else(|| UndeleteError::NotInBackup(root.clone()))?;
+    rules::restored_entry(entry, None).ok_or_else(|| UndeleteError::NotRestorable(root.clone()))?;
+    if let Some(missing) = parent_keys(root).find(|key| !current.get(key).is_some_and(|entry| is_live(entry)))
     {
         return Err(UndeleteError::ParentMissing(missing));
     }
     let owners = object(entry).map(|object| object.header.owners).unwrap_or_default();
-    let is_owner = |entry: &Entry| {
+    let is_owner = |entry: &StoredEntry| {
         let mut by_name = owners.iter().filter(|owner| entry.key.name.ends_with(&owner.name));
         by_name.any(|owner| object(entry).is_some_and(|object| object.header.uid.to_string() == owner.uid))
     };
     match owners.first() {
         Some(owner) if !current.values().any(|entry| is_owner(entry)) => {
-            Err(UndeleteError::ParentMissing(Key::new(&*owner.kind, &*owner.name)))
+            Err(UndeleteError::ParentMissing(StoreKey::new(&*owner.kind, &*owner.name)))
         }
         _ => Ok(()),
     }
 }
 
-/// Brings back `root` from `past`, the state just before its deletion began, with all that it contained or owned.
+/// Plans the writes that restore `root` and everything it contained or owned. `past` is the state just before
+/// its deletion began. Call [`check_undelete`] first.
+///
+/// # Errors
+/// `AllocationConflict` if another Service now holds an address or node port of a restored Service.
 pub fn undelete(
-    current: &Entries,
-    past: &Entries,
-    root: &Key,
+    current: &EntryMap,
+    past: &EntryMap,
+    root: &StoreKey,
     now: Timestamp,
-) -> Result<Plan, UndeleteError> {
-    let family = family(past, root);
-    let has = |key: Key| family.contains(&key) || current.contains_key(&key);
-    let missing = family.iter().filter(|key| !current.contains_key(key) && containers(key).all(has));
-    let revived = missing.filter_map(|key| rules::revived(past.get(key)?, None));
-    let mut wanted: Entries = revived.map(|entry| (entry.key.clone(), entry)).collect();
-    for allocation in allocations(&wanted, now) {
+) -> Result<RestorePlan, UndeleteError> {
+    let family = with_dependents(past, root);
+    let has = |key: StoreKey| family.contains(&key) || current.contains_key(&key);
+    let missing = family.iter().filter(|key| !current.contains_key(key) && parent_keys(key).all(has));
+    let revived = missing.filter_map(|key| rules::restored_entry(past.get(key)?, None));
+    let mut desired: EntryMap = revived.map(|entry| (entry.key.clone(), entry)).collect();
+    for allocation in allocations(&desired, now) {
         match current.get(&allocation.key) {
-            None => drop(wanted.insert(allocation.key.clone(), allocation)),
+            None => drop(desired.insert(allocation.key.clone(), allocation)),
             Some(held) if held.value.body == allocation.value.body => {}
-            Some(held) => return Err(UndeleteError::Taken(held.key.clone())),
+            Some(held) => return Err(UndeleteError::AllocationConflict(held.key.clone())),
         }
     }
-    Ok(difference(&Entries::new(), &wanted))
+    Ok(difference(&EntryMap::new(), &desired))
 }
 
-/// `root` and everything that is deleted along with it, but for what was on its way out anyway.
-fn family<'a>(past: &'a Entries, root: &'a Key) -> BTreeSet<&'a Key> {
+/// Returns `root` and everything that is deleted with it, except objects that were already being deleted.
+fn with_dependents<'a>(past: &'a EntryMap, root: &'a StoreKey) -> BTreeSet<&'a StoreKey> {
     let headers = past.iter().filter_map(|(key, entry)| Some((key, object(entry)?.header)));
     let headers: Vec<_> = headers.filter(|(_, header)| header.deleting_since.is_none()).collect();
-    let by_uid: HashMap<String, &Key> =
+    let by_uid: HashMap<String, &StoreKey> =
         headers.iter().map(|(key, header)| (header.uid.to_string(), *key)).collect();
-    let mut children: HashMap<Key, Vec<&Key>> = HashMap::new();
+    let mut children: HashMap<StoreKey, Vec<&StoreKey>> = HashMap::new();
     for (key, header) in &headers {
         let owners = header.owners.iter().filter_map(|owner| by_uid.get(&owner.uid).copied().cloned());
-        for parent in containers(key).chain(owners) {
+        for parent in parent_keys(key).chain(owners) {
             children.entry(parent).or_default().push(key);
         }
     }
@@ -122,14 +137,14 @@ fn family<'a>(past: &'a Entries, root: &'a Key) -> BTreeSet<&'a Key> {
     family
 }
 
-/// The Namespace and the CustomResourceDefinition without which `key` cannot exist.
-fn containers(key: &Key) -> impl Iterator<Item = Key> + use<> {
+/// Returns the keys of the Namespace and the CRD that `key` depends on.
+fn parent_keys(key: &StoreKey) -> impl Iterator<Item = StoreKey> + use<> {
     let definition = key.collection.split_once('/');
-    let definition =
-        definition.map(|(group, plural)| Key::new("customresourcedefinitions", format!("{plural}.{group}")));
+    let definition = definition
+        .map(|(group, plural)| StoreKey::new("customresourcedefinitions", format!("{plural}.{group}")));
     namespace_of(key).into_iter().chain(definition)
 }
 
-fn named(key: &Key) -> String {
+fn describe_key(key: &StoreKey) -> String {
     format!("{} {:?}", key.collection.trim_start_matches('_'), key.name)
 }

@@ -1,33 +1,36 @@
-//! Pre-bind for DynamicResources: ResourceClaims get their allocation, and the pod its place in `reservedFor`.
+//! The pre-bind step of DynamicResources: writes each ResourceClaim's allocation and adds the pod to
+//! `reservedFor`.
 //!
-//! Every write names the version it was decided on, so that none overtakes the claim controller or a driver.
+//! Every write carries the `resourceVersion` that it is based on, so that it cannot overwrite a change by the
+//! claim controller or a driver.
 
 use std::time::Duration;
 
 use api_machinery::{Gvk, Gvr, Status};
-use api_placement::{PodInfo, Reservation};
+use api_placement::{ClaimReservation, PodInfo};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus,
 };
 use serde_json::{Value, json};
-use tenant_client::{Patch, SharedApi};
+use tenant_client::{PatchRequest, SharedApi};
 
-use crate::writes::LOOK_AGAIN;
+use crate::writes::POLL_BACKOFF;
 
 pub(crate) const CLAIMS: Gvr = Gvr::new("resource.k8s.io", "v1", "resourceclaims");
 const CLAIM: Gvk = Gvk::new("resource.k8s.io", "v1", "ResourceClaim");
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// Of the 256 pods that may reserve one claim at the same time, one gets through each time.
-const TRIES: usize = 300;
+/// Maximum attempts after conflicts. Up to 256 pods can reserve one claim concurrently, and at least one
+/// succeeds in each round.
+const MAX_ATTEMPTS: usize = 300;
 
-/// `now` becomes the time of a new allocation.
+/// Reserves the claim for the pod. `now` is the timestamp for a new allocation.
 pub(crate) async fn reserve(
     api: &SharedApi,
     pod: &PodInfo,
-    one: &Reservation,
+    one: &ClaimReservation,
     now: &str,
 ) -> Result<(), Status> {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         match try_to_reserve(api, pod, one, now).await {
             Err(status) if status.is_conflict() => {}
             done => return done,
@@ -36,19 +39,24 @@ pub(crate) async fn reserve(
     Err(Status::stale(&CLAIMS, &one.claim.1))
 }
 
-async fn try_to_reserve(api: &SharedApi, pod: &PodInfo, one: &Reservation, now: &str) -> Result<(), Status> {
+async fn try_to_reserve(
+    api: &SharedApi,
+    pod: &PodInfo,
+    one: &ClaimReservation,
+    now: &str,
+) -> Result<(), Status> {
     let mut claim = read(api, one).await?;
     let status = claim.status.take().unwrap_or_default();
     if claim.metadata.deletion_timestamp.is_some() {
-        return Err(trouble(one, "got deleted in the meantime"));
+        return Err(claim_error(one, "got deleted in the meantime"));
     }
     let mut change = json!({});
     match &status.allocation {
         Some(has) if is_same(has, &one.allocation) => {}
-        Some(_) => return Err(trouble(one, "got allocated elsewhere in the meantime")),
-        None if !one.is_new => return Err(trouble(one, "got deallocated in the meantime")),
+        Some(_) => return Err(claim_error(one, "got allocated elsewhere in the meantime")),
+        None if !one.is_new => return Err(claim_error(one, "got deallocated in the meantime")),
         None => {
-            // First, so that no claim vanishes while its devices are in use.
+            // Add the finalizer first, so that the claim cannot be deleted while its devices are in use.
             let mut finalizers = claim.metadata.finalizers.take().unwrap_or_default();
             if !finalizers.iter().any(|one| one == FINALIZER) {
                 finalizers.push(FINALIZER.to_owned());
@@ -68,9 +76,10 @@ async fn try_to_reserve(api: &SharedApi, pod: &PodInfo, one: &Reservation, now: 
     write(api, &mut claim, Some("status"), json!({"status": change})).await
 }
 
-/// Takes a pod that is known not to be bound out of the claim, and the devices too if nobody else is in it.
-pub(crate) async fn release(api: &SharedApi, pod: &PodInfo, one: &Reservation) -> Result<(), Status> {
-    for _ in 0..TRIES {
+/// Removes a pod that is known to be unbound from `reservedFor`. Also deallocates the claim if it has no
+/// other consumers.
+pub(crate) async fn release(api: &SharedApi, pod: &PodInfo, one: &ClaimReservation) -> Result<(), Status> {
+    for _ in 0..MAX_ATTEMPTS {
         let mut claim = read(api, one).await?;
         let status = claim.status.take().unwrap_or_default();
         if !status.allocation.is_some_and(|has| is_same(&has, &one.allocation)) {
@@ -90,48 +99,55 @@ pub(crate) async fn release(api: &SharedApi, pod: &PodInfo, one: &Reservation) -
     Err(Status::stale(&CLAIMS, &one.claim.1))
 }
 
-/// Some of its devices have to be attached before a pod is bound (KEP-5007).
-pub(crate) fn has_conditions(one: &Reservation) -> bool {
+/// Returns true if some of the claim's devices must be attached before the pod is bound (KEP-5007).
+pub(crate) fn has_conditions(one: &ClaimReservation) -> bool {
     is_ready(one, &ResourceClaimStatus::default()).is_ok_and(|ready| !ready)
 }
 
-/// Until drivers have set all binding conditions, or one that says they never will.
-pub(crate) async fn attached(api: &SharedApi, all: &[Reservation], within: Duration) -> Result<(), Status> {
+/// Waits until the drivers have set all binding conditions. Fails on a binding failure condition or on
+/// timeout.
+pub(crate) async fn wait_until_attached(
+    api: &SharedApi,
+    all: &[ClaimReservation],
+    timeout: Duration,
+) -> Result<(), Status> {
     let wait = async {
         for one in all.iter().filter(|one| has_conditions(one)) {
-            let mut looks = 0;
+            let mut attempts = 0;
             while !is_ready(one, &read(api, one).await?.status.unwrap_or_default())? {
-                looks += 1;
-                tokio::time::sleep(LOOK_AGAIN.after(looks)).await;
+                attempts += 1;
+                tokio::time::sleep(POLL_BACKOFF.after(attempts)).await;
             }
         }
         Ok(())
     };
-    tokio::time::timeout(within, wait)
+    tokio::time::timeout(timeout, wait)
         .await
         .unwrap_or_else(|_| Err(Status::unclassified("device binding timeout")))
 }
 
-fn is_ready(one: &Reservation, status: &ResourceClaimStatus) -> Result<bool, Status> {
+fn is_ready(one: &ClaimReservation, status: &ResourceClaimStatus) -> Result<bool, Status> {
     let mut ready = true;
     for result in one.allocation.devices.iter().flat_map(|devices| devices.results.iter().flatten()) {
         let id = (&result.driver, &result.pool, &result.device);
         let holds = |name: &String| {
-            let said = status.devices.iter().flatten().filter(|of| (&of.driver, &of.pool, &of.device) == id);
-            said.flat_map(|of| of.conditions.iter().flatten())
+            let reported =
+                status.devices.iter().flatten().filter(|of| (&of.driver, &of.pool, &of.device) == id);
+            reported
+                .flat_map(|of| of.conditions.iter().flatten())
                 .any(|it| it.type_ == *name && it.status == "True")
         };
         if let Some(name) = result.binding_failure_conditions.iter().flatten().find(|name| holds(name)) {
-            return Err(trouble(one, &format!("binding failed: device {} is {name}", result.device)));
+            return Err(claim_error(one, &format!("binding failed: device {} is {name}", result.device)));
         }
         ready &= result.binding_conditions.iter().flatten().all(holds);
     }
     Ok(ready)
 }
 
-/// The claims that were to be allocated, as they are now. Does not give up: a write that seemed to fail may
-/// have happened, and until that is known its devices must not go to anybody else.
-pub(crate) async fn read_back(api: &SharedApi, all: &[Reservation]) -> Vec<ResourceClaim> {
+/// Reads the current state of the claims that were to be allocated. Retries forever: a write that appeared to
+/// fail may have succeeded, and until that is known the devices must not be allocated again.
+pub(crate) async fn read_back(api: &SharedApi, all: &[ClaimReservation]) -> Vec<ResourceClaim> {
     let mut claims = Vec::new();
     for one in all.iter().filter(|one| one.is_new) {
         let mut failures = 0u32;
@@ -140,14 +156,14 @@ pub(crate) async fn read_back(api: &SharedApi, all: &[Reservation]) -> Vec<Resou
                 Err(status) if !status.is_not_found() => failures = failures.saturating_add(1),
                 known => break known.ok(),
             }
-            tokio::time::sleep(LOOK_AGAIN.after(failures)).await;
+            tokio::time::sleep(POLL_BACKOFF.after(failures)).await;
         });
     }
     claims
 }
 
-/// A namesake is not found.
-async fn read(api: &SharedApi, one: &Reservation) -> Result<ResourceClaim, Status> {
+/// Reads the claim. Returns `NotFound` if the name now belongs to a claim with another UID.
+async fn read(api: &SharedApi, one: &ClaimReservation) -> Result<ResourceClaim, Status> {
     let (namespace, name) = &one.claim;
     let claim = api.get(&CLAIMS, Some(namespace), name).await?;
     if claim.header.uid.to_string() != one.uid {
@@ -156,7 +172,7 @@ async fn read(api: &SharedApi, one: &Reservation) -> Result<ResourceClaim, Statu
     claim.view(&CLAIM).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Moves the resourceVersion of `claim` on.
+/// Patches the claim and updates the `resourceVersion` in `claim`.
 async fn write(
     api: &SharedApi,
     claim: &mut ResourceClaim,
@@ -166,12 +182,13 @@ async fn write(
     let meta = &mut claim.metadata;
     patch["metadata"]["resourceVersion"] = json!(meta.resource_version);
     let (namespace, name) = (meta.namespace.as_deref(), meta.name.as_deref().unwrap_or_default());
-    let written = api.patch(&CLAIMS, subresource, namespace, name, Patch::Merge(patch)).await?;
+    let written = api.patch(&CLAIMS, subresource, namespace, name, PatchRequest::Merge(patch)).await?;
     meta.resource_version = Some(written.header.revision.to_string());
     Ok(())
 }
 
-/// The same devices for the same nodes, however the API has spelled the rest.
+/// Returns true if both allocations have the same devices and node selector. Other fields are ignored,
+/// because the API may normalize them.
 fn is_same(one: &AllocationResult, other: &AllocationResult) -> bool {
     let [ours, theirs] = [one, other].map(|allocation| {
         let results = allocation.devices.iter().flat_map(|devices| devices.results.iter().flatten());
@@ -180,6 +197,6 @@ fn is_same(one: &AllocationResult, other: &AllocationResult) -> bool {
     one.node_selector == other.node_selector && ours.eq(theirs)
 }
 
-fn trouble(one: &Reservation, what: &str) -> Status {
-    Status::unclassified(format!("claim {}/{} {what}", one.claim.0, one.claim.1))
+fn claim_error(one: &ClaimReservation, message: &str) -> Status {
+    Status::unclassified(format!("claim {}/{} {message}", one.claim.0, one.claim.1))
 }

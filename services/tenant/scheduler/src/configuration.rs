@@ -1,16 +1,18 @@
-//! The KubeSchedulerConfiguration in a ConfigMap.
+//! Reads the KubeSchedulerConfiguration from a ConfigMap.
 
 use std::collections::BTreeMap;
 
 use api_machinery::Object;
-use api_placement::Configuration;
+use api_placement::SchedulerConfiguration;
 use api_wire::yaml;
 
-/// Lists in it are gone through for every node; a configuration that spells out all defaults has 3 KiB.
+/// Maximum configuration size, because its lists are scanned for every node. A configuration that spells out
+/// all defaults is 3 KiB.
 const MAX_BYTES: usize = 64 * 1024;
 
-/// Under whatever key: `kubectl create configmap --from-file` takes the file's name.
-pub(crate) fn read(map: &Object) -> Result<Configuration, String> {
+/// Parses the ConfigMap's only entry. Any key is accepted, because `kubectl create configmap --from-file`
+/// uses the file name.
+pub(crate) fn read(map: &Object) -> Result<SchedulerConfiguration, String> {
     let data = map.field("data").unwrap_or_default();
     let data: BTreeMap<String, String> = serde_json::from_value(data).unwrap_or_default();
     let (Some(text), 1) = (data.values().next(), data.len()) else {
@@ -23,5 +25,5 @@ pub(crate) fn read(map: &Object) -> Result<Configuration, String> {
         ));
     }
     let document = yaml::read(text.as_bytes()).map_err(|error| error.to_string())?.value;
-    Configuration::read(&document).map_err(|errors| errors.join("; "))
+    SchedulerConfiguration::read(&document).map_err(|errors| errors.join("; "))
 }

@@ -1,22 +1,25 @@
-//! Binds pods to nodes.
+//! The pod scheduler: binds pods to nodes.
 //!
-//! [`Scheduler::run`] is one task per cluster: it tells a [`Cluster`](api_placement::Cluster) of every event,
-//! asks `api_placement::place` for one pod after the other, and binds through the API. A pod counts as
-//! placed from the moment it was decided, so decisions run ahead of the watch. `waiting` says in which order
-//! pods come and when one that did not fit comes again; `state` is what is known; `sources` what is watched,
-//! `writes` and `claims` what is written; `scheduler` is the loop.
+//! [`Scheduler::run`] is one task per cluster. It applies every watch event to a
+//! [`SchedulerCache`](api_placement::SchedulerCache), calls `api_placement::schedule_pod` for one pod at a
+//! time, and binds through the API. A pod is assumed to be on its node as soon as the decision is made, so
+//! decisions do not wait for the watch.
 //!
-//! Profiles, weights and arguments of plug-ins come from the ConfigMap `kube-scheduler` in `kube-system`, whose one
-//! entry is a KubeSchedulerConfiguration: what a file is to a scheduler of one's own.
+//! `queue` orders pending pods and decides when to retry them. `state` holds the observed and assumed state,
+//! and `informers` the watches. `writes` and `claims` make the API writes, and `scheduler` is the main loop.
 //!
-//! Not here: the rules (`api-placement`).
+//! Profiles, weights and plug-in arguments come from the ConfigMap `kube-scheduler` in `kube-system`. Its
+//! single entry is a KubeSchedulerConfiguration, which replaces the configuration file of a self-hosted
+//! scheduler.
+//!
+//! Not here: the filter and score logic (`api-placement`).
 
 mod claims;
 mod configuration;
+mod informers;
+mod queue;
 mod scheduler;
-mod sources;
 mod state;
-mod waiting;
 mod writes;
 
-pub use scheduler::{Config, Scheduler};
+pub use scheduler::{Scheduler, SchedulerOptions};

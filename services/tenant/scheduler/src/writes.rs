@@ -1,17 +1,17 @@
-//! What the scheduler writes, as futures that say how it went.
+//! The scheduler's API writes, as futures that return their outcome.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr, Status};
-use api_placement::{Placement, PodInfo, Reservation, VolumeWrite};
+use api_placement::{ClaimReservation, PodInfo, ScheduleResult, VolumeWrite};
 use api_reconcile::Backoff;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde_json::{Value, json};
-use tenant_client::{CreateOptions, DeleteOptions, Patch, SharedApi};
+use tenant_client::{CreateOptions, DeleteOptions, PatchRequest, SharedApi};
 
 use crate::claims;
-use crate::waiting::Key;
+use crate::queue::ObjectKey;
 
 const PODS: Gvr = Gvr::core("pods");
 const VOLUMES: Gvr = Gvr::core("persistentvolumes");
@@ -23,96 +23,107 @@ const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 pub(crate) const UNSCHEDULABLE: &str = "Unschedulable";
 pub(crate) const SCHEDULER_ERROR: &str = "SchedulerError";
 
-pub(crate) enum Written {
+pub(crate) enum WriteOutcome {
     Bound {
-        key: Key,
+        key: ObjectKey,
         pod: Arc<PodInfo>,
-        placement: Placement,
-        /// Those it allocated, as they were afterwards.
+        placement: ScheduleResult,
+        /// The claims that were to be allocated, as read after the writes.
         claims: Vec<ResourceClaim>,
-        /// What to tell the pod.
+        /// On failure, the message to report on the pod.
         result: Result<(), String>,
     },
-    /// Asked to leave to make room for the pod `by`.
+    /// A victim was deleted to make room for the pod `by`.
     Evicted {
         victim: Arc<PodInfo>,
-        by: Key,
+        by: ObjectKey,
         result: Result<(), Status>,
     },
-    Told {
+    StatusWritten {
         pod: Arc<PodInfo>,
         result: Result<(), Status>,
     },
 }
 
-/// What only a pod with volumes or devices needs.
-pub(crate) struct Preparation {
+/// Settings for the pre-bind step of a pod with volumes or devices.
+pub(crate) struct PreBindOptions {
     pub volumes_timeout: Duration,
     pub devices_timeout: Duration,
     /// RFC 3339.
     pub now: String,
 }
 
-/// Binds a pod that needs nothing else.
-pub(crate) async fn bind(api: SharedApi, key: Key, pod: Arc<PodInfo>, placement: Placement) -> Written {
+/// Binds a pod that needs no pre-bind step.
+pub(crate) async fn bind(
+    api: SharedApi,
+    key: ObjectKey,
+    pod: Arc<PodInfo>,
+    placement: ScheduleResult,
+) -> WriteOutcome {
     let result = post_binding(&api, &pod, &placement.node).await;
-    Written::Bound { key, pod, placement, claims: Vec::new(), result }
+    WriteOutcome::Bound { key, pod, placement, claims: Vec::new(), result }
 }
 
-/// Binds the pod after its volumes and devices.
+/// Prepares the pod's volumes and devices, and then binds it.
 pub(crate) async fn prepare_and_bind(
     api: SharedApi,
-    key: Key,
+    key: ObjectKey,
     pod: Arc<PodInfo>,
-    placement: Placement,
-    how: Preparation,
-) -> Written {
-    let result = match pre_bind(&api, &pod, &placement, &how).await {
-        // Should this fail, the claims stay the pod's: it may have been bound all the same.
+    placement: ScheduleResult,
+    options: PreBindOptions,
+) -> WriteOutcome {
+    let result = match pre_bind(&api, &pod, &placement, &options).await {
+        // If this fails, the claims stay reserved, because the pod may have been bound anyway.
         Ok(()) => post_binding(&api, &pod, &placement.node).await,
-        Err(why) => {
+        Err(error) => {
             for one in &placement.claims {
                 if let Err(status) = release(&api, &pod, one).await {
                     tracing::debug!(pod = %pod.name, %status, "failed to release resource claim; it stays reserved until the next attempt");
                 }
             }
-            Err(why)
+            Err(error)
         }
     };
     let claims = claims::read_back(&api, &placement.claims).await;
-    Written::Bound { key, pod, placement, claims, result }
+    WriteOutcome::Bound { key, pod, placement, claims, result }
 }
 
 async fn pre_bind(
     api: &SharedApi,
     pod: &PodInfo,
-    placement: &Placement,
-    how: &Preparation,
+    placement: &ScheduleResult,
+    options: &PreBindOptions,
 ) -> Result<(), String> {
     let by = |plugin: &'static str| {
-        move |why: Status| format!("running PreBind plugin {plugin:?}: {}", why.message)
+        move |error: Status| format!("running PreBind plugin {plugin:?}: {}", error.message)
     };
-    // So that autoscalers and the next leader know of it while it waits (KEP-5278).
+    // Publish the node, so that autoscalers and the next leader know about it during the wait (KEP-5278).
     if (!placement.volumes.is_empty() || placement.claims.iter().any(claims::has_conditions))
         && let Err(status) = patch_status(api, pod, json!({"nominatedNodeName": placement.node})).await
     {
         tracing::debug!(pod = %pod.name, %status, "failed to set nominatedNodeName before pre-bind");
     }
-    prepare(api, &placement.volumes, how.volumes_timeout).await.map_err(by("VolumeBinding"))?;
+    bind_volumes(api, &placement.volumes, options.volumes_timeout).await.map_err(by("VolumeBinding"))?;
     for one in &placement.claims {
-        claims::reserve(api, pod, one, &how.now).await.map_err(by("DynamicResources"))?;
+        claims::reserve(api, pod, one, &options.now).await.map_err(by("DynamicResources"))?;
     }
-    claims::attached(api, &placement.claims, how.devices_timeout).await.map_err(by("DynamicResources"))
+    claims::wait_until_attached(api, &placement.claims, options.devices_timeout)
+        .await
+        .map_err(by("DynamicResources"))
 }
 
-/// Post-filter: gives up a claim's devices, so that it may get others.
-pub(crate) async fn deallocate(api: SharedApi, pod: Arc<PodInfo>, claim: Box<Reservation>) -> Written {
+/// Post-filter: deallocates a claim, so that it can get other devices.
+pub(crate) async fn deallocate(
+    api: SharedApi,
+    pod: Arc<PodInfo>,
+    claim: Box<ClaimReservation>,
+) -> WriteOutcome {
     let result = release(&api, &pod, &claim).await;
-    Written::Told { pod, result }
+    WriteOutcome::StatusWritten { pod, result }
 }
 
-/// Unless the pod has a node after all, by a binding that seemed to fail.
-async fn release(api: &SharedApi, pod: &PodInfo, claim: &Reservation) -> Result<(), Status> {
+/// Releases the claim, unless the pod has a node because a binding that appeared to fail succeeded.
+async fn release(api: &SharedApi, pod: &PodInfo, claim: &ClaimReservation) -> Result<(), Status> {
     match api.get(&PODS, Some(&pod.namespace), &pod.name).await {
         Ok(live) if live.field("spec.nodeName").is_some_and(|node| node != "") => Ok(()),
         Err(status) if !status.is_not_found() => Err(status),
@@ -131,46 +142,46 @@ async fn post_binding(api: &SharedApi, pod: &PodInfo, node: &str) -> Result<(), 
         subresource: Some((pod.name.clone(), "binding")),
     };
     let binding = Document::from_value(binding).unwrap_or_default();
-    let answer = api.create(&PODS, binding, options).await;
-    answer.map(drop).map_err(|why| format!("running Bind plugin \"DefaultBinder\": {}", why.message))
+    let response = api.create(&PODS, binding, options).await;
+    response.map(drop).map_err(|error| format!("running Bind plugin \"DefaultBinder\": {}", error.message))
 }
 
-pub(crate) const LOOK_AGAIN: Backoff =
-    Backoff { first: Duration::from_millis(50), most: Duration::from_secs(1) };
+pub(crate) const POLL_BACKOFF: Backoff =
+    Backoff { initial: Duration::from_millis(50), max: Duration::from_secs(1) };
 
-/// Says which volumes the claims get, or where theirs are to be made, and waits until that is done.
-async fn prepare(api: &SharedApi, writes: &[VolumeWrite], within: Duration) -> Result<(), Status> {
+/// Binds the claims to their volumes or requests provisioning, and waits until all claims are bound.
+async fn bind_volumes(api: &SharedApi, writes: &[VolumeWrite], timeout: Duration) -> Result<(), Status> {
     for write in writes {
         match write {
             VolumeWrite::Bind { volume, claim: (namespace, name), uid } => {
                 let known = api.get(&VOLUMES, None, volume).await?;
                 let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
                     "namespace": namespace, "name": name, "uid": uid});
-                // Refused should somebody else have been quicker.
+                // The `resourceVersion` makes this fail if another writer changed the volume first.
                 let patch = json!({"metadata": {"resourceVersion": known.header.revision.to_string(),
                     "annotations": {"pv.kubernetes.io/bound-by-controller": "yes"}}, "spec": {"claimRef": claim}});
-                api.patch(&VOLUMES, None, None, volume, Patch::Merge(patch)).await?;
+                api.patch(&VOLUMES, None, None, volume, PatchRequest::Merge(patch)).await?;
             }
             VolumeWrite::Provision { claim: (namespace, name), node } => {
                 let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
-                api.patch(&CLAIMS, None, Some(namespace), name, Patch::Merge(patch)).await?;
+                api.patch(&CLAIMS, None, Some(namespace), name, PatchRequest::Merge(patch)).await?;
             }
         }
     }
     if writes.is_empty() {
         return Ok(());
     }
-    match tokio::time::timeout(within, bound(api, writes)).await {
+    match tokio::time::timeout(timeout, wait_until_claims_bound(api, writes)).await {
         Ok(done) => done,
         Err(_) => Err(Status::unclassified("binding volumes: context deadline exceeded")),
     }
 }
 
-async fn bound(api: &SharedApi, writes: &[VolumeWrite]) -> Result<(), Status> {
+async fn wait_until_claims_bound(api: &SharedApi, writes: &[VolumeWrite]) -> Result<(), Status> {
     for write in writes {
         let (VolumeWrite::Bind { claim, .. } | VolumeWrite::Provision { claim, .. }) = write;
         let (namespace, name) = claim;
-        let mut looks = 0;
+        let mut attempts = 0;
         loop {
             let claim = api.get(&CLAIMS, Some(namespace), name).await?;
             let annotations = claim.field("metadata.annotations").unwrap_or_default();
@@ -178,7 +189,7 @@ async fn bound(api: &SharedApi, writes: &[VolumeWrite]) -> Result<(), Status> {
             if has_volume && !annotations[BIND_COMPLETED].is_null() {
                 break;
             }
-            // A provisioner that can't help there takes the node away again.
+            // A provisioner that cannot provision on the node removes the selected-node annotation.
             let gave_up =
                 matches!(write, VolumeWrite::Provision { node, .. } if annotations[SELECTED_NODE] != **node);
             if gave_up {
@@ -186,22 +197,23 @@ async fn bound(api: &SharedApi, writes: &[VolumeWrite]) -> Result<(), Status> {
                     "binding volumes: provisioning failed for PVC {name:?}"
                 )));
             }
-            looks += 1;
-            tokio::time::sleep(LOOK_AGAIN.after(looks)).await;
+            attempts += 1;
+            tokio::time::sleep(POLL_BACKOFF.after(attempts)).await;
         }
     }
     Ok(())
 }
 
-/// Why a pod waits, `since` when that is new; with `nominated`, where room is made for it (nowhere if empty).
-pub(crate) async fn tell(
+/// Sets the `PodScheduled` condition to false. `since` is the transition time, if the condition is new.
+/// `nominated` sets `nominatedNodeName`, or clears it if empty.
+pub(crate) async fn write_unscheduled_condition(
     api: SharedApi,
     pod: Arc<PodInfo>,
     reason: &'static str,
     message: String,
     nominated: Option<String>,
     since: Option<String>,
-) -> Written {
+) -> WriteOutcome {
     let mut condition = json!({
         "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
         "lastProbeTime": null, "observedGeneration": pod.generation,
@@ -217,10 +229,11 @@ pub(crate) async fn tell(
         SCHEDULER_ERROR => patch_status_while_unbound(&api, &pod, status).await,
         _ => patch_status(&api, &pod, status).await,
     };
-    Written::Told { pod, result }
+    WriteOutcome::StatusWritten { pod, result }
 }
 
-/// Somebody else may have bound the pod, or a binding of ours that seemed to fail: it is scheduled then.
+/// Patches the status unless the pod has a node. Another client may have bound it, or our binding may have
+/// succeeded despite an error.
 async fn patch_status_while_unbound(api: &SharedApi, pod: &PodInfo, status: Value) -> Result<(), Status> {
     let live = api.get(&PODS, Some(&pod.namespace), &pod.name).await?;
     if live.field("spec.nodeName").is_some_and(|node| node != "") {
@@ -229,37 +242,38 @@ async fn patch_status_while_unbound(api: &SharedApi, pod: &PodInfo, status: Valu
     patch_status(api, pod, status).await
 }
 
-pub(crate) async fn clear_nomination(api: SharedApi, pod: Arc<PodInfo>) -> Written {
+pub(crate) async fn clear_nomination(api: SharedApi, pod: Arc<PodInfo>) -> WriteOutcome {
     let result = patch_status(&api, &pod, json!({"nominatedNodeName": null})).await;
-    Written::Told { pod, result }
+    WriteOutcome::StatusWritten { pod, result }
 }
 
-/// For a more important pod of this scheduler.
+/// Deletes a victim to make room for a higher-priority pod.
 pub(crate) async fn evict(
     api: SharedApi,
     victim: Arc<PodInfo>,
-    by: Key,
+    by: ObjectKey,
     scheduler: String,
     now: String,
-) -> Written {
+) -> WriteOutcome {
     let condition = json!({"conditions": [{
         "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler",
         "message": format!("{scheduler}: preempting to accommodate a higher priority pod"),
         "observedGeneration": victim.generation, "lastTransitionTime": now,
     }]});
-    // The mark is a courtesy to whoever counts disruptions; the delete is what makes room.
+    // The condition only informs controllers that count disruptions, so delete the victim even if the patch
+    // fails.
     if let Err(status) = patch_status(&api, &victim, condition).await {
         tracing::debug!(pod = %victim.name, %status, "failed to set DisruptionTarget condition on victim");
     }
     let options = DeleteOptions { uid: Some(victim.uid.clone()), ..DeleteOptions::default() };
     let result = match api.delete(&PODS, Some(&victim.namespace), &victim.name, options).await {
         Err(status) if status.is_not_found() => Ok(()),
-        answer => answer,
+        response => response,
     };
-    Written::Evicted { victim, by, result }
+    WriteOutcome::Evicted { victim, by, result }
 }
 
 async fn patch_status(api: &SharedApi, pod: &PodInfo, status: Value) -> Result<(), Status> {
-    let patch = Patch::Strategic(json!({"metadata": {"uid": pod.uid}, "status": status}));
+    let patch = PatchRequest::Strategic(json!({"metadata": {"uid": pod.uid}, "status": status}));
     api.patch(&PODS, Some("status"), Some(&pod.namespace), &pod.name, patch).await.map(drop)
 }

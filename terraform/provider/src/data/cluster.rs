@@ -1,17 +1,17 @@
-//! `data.roadstead_cluster`: a cluster that somebody else made.
+//! `data.roadstead_cluster`: looks up an existing cluster.
 
 use async_trait::async_trait;
 
 use crate::diagnostic::Diagnostic;
-use crate::resource::{Call, DataSource, client_refused};
+use crate::resource::{DataSource, RequestContext, client_diagnostic};
 use crate::resources::checks;
 use crate::schema::{Attribute, Schema};
-use crate::value::Object;
+use crate::value::AttributeMap;
 
-pub struct Cluster;
+pub struct ClusterDataSource;
 
 #[async_trait]
-impl DataSource for Cluster {
+impl DataSource for ClusterDataSource {
     fn type_name(&self) -> &'static str {
         "roadstead_cluster"
     }
@@ -22,13 +22,13 @@ impl DataSource for Cluster {
             attributes: vec![
                 Attribute::text("cluster", "Name or ID of the cluster.")
                     .required()
-                    .checked(checks::reference),
+                    .with_validator(checks::reference),
                 Attribute::text(
                     "organization",
                     "Organization that owns the cluster. Defaults to the provider's `organization`.",
                 )
-                .chosen()
-                .checked(checks::name),
+                .optional_computed()
+                .with_validator(checks::name),
                 Attribute::text("id", "Immutable cluster ID.").computed(),
                 Attribute::text("name", "Name of the cluster.").computed(),
                 Attribute::text("state", "State of the cluster: `creating`, `ready` or `deleting`.")
@@ -56,18 +56,18 @@ impl DataSource for Cluster {
         }
     }
 
-    async fn read(&self, call: &Call, config: &Object) -> Result<Object, Diagnostic> {
+    async fn read(&self, call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
         let org = call.organization(config)?;
         let text = config.text("cluster").unwrap_or_default();
         let reference: fleet_model::ClusterRef = text.parse().map_err(|_| {
-            let why = checks::reference(&text.into()).err().unwrap_or_default();
-            Diagnostic::error("Invalid cluster", why).at("cluster")
+            let reason = checks::reference(&text.into()).err().unwrap_or_default();
+            Diagnostic::error("Invalid cluster", reason).at("cluster")
         })?;
         let cluster = call.client().cluster(&org, reference).await.map_err(|error| {
-            client_refused(&format!("read the cluster {text} of {org}"), &error).at("cluster")
+            client_diagnostic(&format!("read the cluster {text} of {org}"), &error).at("cluster")
         })?;
         let cells = cluster.cells.iter().map(|cell| cell.to_string().into()).collect();
-        Ok(Object::default()
+        Ok(AttributeMap::default()
             .with("cluster", text)
             .with("organization", org.as_str())
             .with("id", cluster.id.to_string())
@@ -77,7 +77,7 @@ impl DataSource for Cluster {
             .with("replicas", u32::from(cluster.replicas))
             .with("cloud_provider", cluster.provider.as_str())
             .with("dual_stack", cluster.dual_stack)
-            .with("cells", crate::value::Value::List(cells))
+            .with("cells", crate::value::TerraformValue::List(cells))
             .with("labels", &cluster.labels)
             .with("server_name", cluster.server_name.as_str())
             .with("created_at", cluster.created_at.to_string()))

@@ -1,33 +1,35 @@
-//! `data.roadstead_kubeconfig`: access to a cluster for the length of one run.
+//! `data.roadstead_kubeconfig`: cluster credentials for a single Terraform run.
 
 use async_trait::async_trait;
 
 use crate::diagnostic::Diagnostic;
-use crate::resource::{Call, DataSource};
+use crate::resource::{DataSource, RequestContext};
 use crate::resources::{checks, kubeconfig};
 use crate::schema::{Attribute, Schema};
-use crate::value::Object;
+use crate::value::AttributeMap;
 
-pub struct Kubeconfig;
+pub struct KubeconfigDataSource;
 
 #[async_trait]
-impl DataSource for Kubeconfig {
+impl DataSource for KubeconfigDataSource {
     fn type_name(&self) -> &'static str {
         "roadstead_kubeconfig"
     }
 
     fn schema(&self) -> Schema {
         let mut attributes = vec![
-            Attribute::text("cluster", "Name or ID of the cluster.").required().checked(checks::reference),
+            Attribute::text("cluster", "Name or ID of the cluster.")
+                .required()
+                .with_validator(checks::reference),
             Attribute::text(
                 "organization",
                 "Organization that owns the cluster. Defaults to the provider's `organization`.",
             )
-            .chosen()
-            .checked(checks::name),
+            .optional_computed()
+            .with_validator(checks::name),
             Attribute::text("id", "ID of the cluster.").computed(),
         ];
-        attributes.extend(kubeconfig::parts_schema());
+        attributes.extend(kubeconfig::output_attributes());
         Schema {
             description: "Issues cluster credentials for the identity that the provider authenticates as. Every read \
              issues a new certificate, so use this data source to configure other providers. For \
@@ -36,7 +38,7 @@ impl DataSource for Kubeconfig {
         }
     }
 
-    async fn read(&self, call: &Call, config: &Object) -> Result<Object, Diagnostic> {
+    async fn read(&self, call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
         kubeconfig::issue(call, config).await
     }
 }

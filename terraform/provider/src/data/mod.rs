@@ -1,4 +1,4 @@
-//! Every data source, one file each.
+//! The data sources, one per file.
 
 mod cluster;
 mod kubeconfig;
@@ -7,5 +7,9 @@ mod versions;
 use crate::resource::DataSource;
 
 pub fn all() -> Vec<Box<dyn DataSource>> {
-    vec![Box::new(cluster::Cluster), Box::new(kubeconfig::Kubeconfig), Box::new(versions::Versions)]
+    vec![
+        Box::new(cluster::ClusterDataSource),
+        Box::new(kubeconfig::KubeconfigDataSource),
+        Box::new(versions::VersionsDataSource),
+    ]
 }

@@ -1,16 +1,16 @@
-//! `data.roadstead_versions`: the Kubernetes versions that clusters can have.
+//! `data.roadstead_versions`: the supported Kubernetes versions.
 
 use async_trait::async_trait;
 
 use crate::diagnostic::Diagnostic;
-use crate::resource::{Call, DataSource, client_refused};
+use crate::resource::{DataSource, RequestContext, client_diagnostic};
 use crate::schema::{Attribute, Schema};
-use crate::value::{Object, Value};
+use crate::value::{AttributeMap, TerraformValue};
 
-pub struct Versions;
+pub struct VersionsDataSource;
 
 #[async_trait]
-impl DataSource for Versions {
+impl DataSource for VersionsDataSource {
     fn type_name(&self) -> &'static str {
         "roadstead_versions"
     }
@@ -26,14 +26,14 @@ impl DataSource for Versions {
         }
     }
 
-    async fn read(&self, call: &Call, _config: &Object) -> Result<Object, Diagnostic> {
+    async fn read(&self, call: &RequestContext, _config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
         let versions = call
             .client()
             .versions()
             .await
-            .map_err(|error| client_refused("list the Kubernetes versions", &error))?;
+            .map_err(|error| client_diagnostic("list the Kubernetes versions", &error))?;
         let default = versions.iter().find(|one| one.default).map(|one| one.version.clone());
         let all = versions.into_iter().map(|one| one.version.into()).collect();
-        Ok(Object::default().with("default", default).with("versions", Value::List(all)))
+        Ok(AttributeMap::default().with("default", default).with("versions", TerraformValue::List(all)))
     }
 }

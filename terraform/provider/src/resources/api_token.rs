@@ -1,22 +1,22 @@
-//! `roadstead_api_token`: a token for the manager's REST API, for programs.
+//! `roadstead_api_token`: a token with which programs call the manager's REST API.
 
 use async_trait::async_trait;
 use base_ids::Slug;
-use fleet_client::{Client, ClientError};
+use fleet_client::{ClientError, ManagerClient};
 use fleet_model::{ApiToken, CreateToken, CreatedToken, Role};
 
 use crate::diagnostic::Diagnostic;
-use crate::resource::{Call, Failed, Resource, client_refused};
+use crate::resource::{ApplyError, RequestContext, Resource, client_diagnostic};
 use crate::resources::checks;
 use crate::schema::{Attribute, Schema};
-use crate::value::{Object, Value};
+use crate::value::{AttributeMap, TerraformValue};
 
 const TYPE: &str = "roadstead_api_token";
 
-pub struct ApiTokens;
+pub struct ApiTokenResource;
 
 #[async_trait]
-impl Resource for ApiTokens {
+impl Resource for ApiTokenResource {
     fn type_name(&self) -> &'static str {
         TYPE
     }
@@ -26,31 +26,33 @@ impl Resource for ApiTokens {
             description: "An API token of an organization. Changing any argument replaces the token. If the token has \
              expired or was deleted, the next apply creates a new one.",
             attributes: vec![
-                Attribute::text("description", "Description of the token's purpose.").required().replaces(),
+                Attribute::text("description", "Description of the token's purpose.")
+                    .required()
+                    .requires_replace(),
                 Attribute::text("role", "Role of the token: `admin`, `developer` or `viewer`.")
                     .required()
-                    .replaces()
-                    .checked(check_role),
+                    .requires_replace()
+                    .with_validator(check_role),
                 Attribute::text(
                     "organization",
                     "Organization that owns the token. Defaults to the provider's `organization`.",
                 )
-                .chosen()
-                .replaces()
-                .checked(checks::name),
+                .optional_computed()
+                .requires_replace()
+                .with_validator(checks::name),
                 Attribute::text(
                     "cluster",
                     "Name or ID of the only cluster that the token can access. By default, it can access \
                      all clusters of the organization.",
                 )
-                .replaces()
-                .checked(checks::reference),
+                .requires_replace()
+                .with_validator(checks::reference),
                 Attribute::number(
                     "expires_in_seconds",
                     "Lifetime of the token in seconds. By default, the token does not expire.",
                 )
-                .replaces()
-                .checked(checks::seconds),
+                .requires_replace()
+                .with_validator(checks::seconds),
                 Attribute::text("id", "ID of the token.").computed(),
                 Attribute::text("secret", "Secret value, for use in the `Authorization: Bearer` header.")
                     .computed()
@@ -65,10 +67,14 @@ impl Resource for ApiTokens {
         }
     }
 
-    async fn create(&self, call: &Call, planned: &Object) -> Result<Object, Failed> {
+    async fn create(
+        &self,
+        call: &RequestContext,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
         let org = call.organization(planned)?;
         let request = request(planned, &org)?;
-        let made = call
+        let created = call
             .create_once(
                 TYPE,
                 org.as_str(),
@@ -77,37 +83,46 @@ impl Resource for ApiTokens {
                     let request = request.clone();
                     async move { client.create_token(&request).await }
                 },
-                |client, id| async move { Ok(listed(&client, &id).await?.is_some()) },
-                |made: &CreatedToken| made.token.id.clone(),
+                |client, id| async move { Ok(find_valid_token(&client, &id).await?.is_some()) },
+                |created: &CreatedToken| created.token.id.clone(),
             )
             .await
-            .map_err(|error| error.told("create an API token"))?;
-        Ok(state_of(&made.token, &made.secret, planned).with("organization", org.as_str()))
+            .map_err(|error| error.to_diagnostic("create an API token"))?;
+        Ok(to_state(&created.token, &created.secret, planned).with("organization", org.as_str()))
     }
 
-    async fn read(&self, call: &Call, state: &Object) -> Result<Option<Object>, Diagnostic> {
+    async fn read(
+        &self,
+        call: &RequestContext,
+        state: &AttributeMap,
+    ) -> Result<Option<AttributeMap>, Diagnostic> {
         let Some(id) = state.text("id") else { return Ok(None) };
-        let found = listed(call.client(), id)
+        let found = find_valid_token(call.client(), id)
             .await
-            .map_err(|error| client_refused(&format!("read the API token {id}"), &error))?;
+            .map_err(|error| client_diagnostic(&format!("read the API token {id}"), &error))?;
         Ok(found.map(|_| state.clone()))
     }
 
-    async fn update(&self, _call: &Call, _state: &Object, planned: &Object) -> Result<Object, Failed> {
-        // Every attribute replaces, so there is nothing to do here.
+    async fn update(
+        &self,
+        _call: &RequestContext,
+        _state: &AttributeMap,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
+        // Every attribute forces a replacement, so there is nothing to update.
         Ok(planned.clone())
     }
 
-    async fn delete(&self, call: &Call, state: &Object) -> Result<(), Diagnostic> {
+    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
         let Some(id) = state.text("id") else { return Ok(()) };
         match call.client().delete_token(id).await {
             Ok(()) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
-            Err(error) => Err(client_refused(&format!("delete the API token {id}"), &error)),
+            Err(error) => Err(client_diagnostic(&format!("delete the API token {id}"), &error)),
         }
     }
 
-    async fn import(&self, _call: &Call, id: &str) -> Result<Object, Diagnostic> {
+    async fn import(&self, _call: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
         Err(Diagnostic::error(
             "API tokens cannot be imported",
             format!(
@@ -118,44 +133,45 @@ impl Resource for ApiTokens {
     }
 }
 
-/// The token, if it is there and still good.
-async fn listed(client: &Client, id: &str) -> Result<Option<ApiToken>, ClientError> {
+/// Returns the token if it exists and has not expired.
+async fn find_valid_token(client: &ManagerClient, id: &str) -> Result<Option<ApiToken>, ClientError> {
     let now = jiff::Timestamp::now();
     let tokens = client.tokens(None).await?;
     Ok(tokens.into_iter().find(|token| token.id == id && token.expires_at.is_none_or(|at| at > now)))
 }
 
-/// The provider's own role is not for sale: a state file is no place for a token that may everything.
-fn check_role(value: &Value) -> Result<(), String> {
-    let Value::Text(text) = value else { return Ok(()) };
+/// Rejects the operator's role (`provider`), because a token with unlimited access must not be stored in a
+/// state file.
+fn check_role(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Text(text) = value else { return Ok(()) };
     match Role::parse(text) {
         Some(role) if role != Role::Provider => Ok(()),
         _ => Err(format!("{text:?} is not a valid role. Use admin, developer or viewer.")),
     }
 }
 
-fn request(planned: &Object, org: &Slug) -> Result<CreateToken, Diagnostic> {
+fn request(planned: &AttributeMap, org: &Slug) -> Result<CreateToken, Diagnostic> {
     let role = planned.text("role").unwrap_or_default();
     let role = check_role(&role.into())
         .and_then(|()| Role::parse(role).ok_or_else(|| "A value is required.".to_owned()))
-        .map_err(|why| Diagnostic::error("Invalid role", why).at("role"))?;
+        .map_err(|reason| Diagnostic::error("Invalid role", reason).at("role"))?;
     Ok(CreateToken {
         description: planned.text("description").unwrap_or_default().to_owned(),
         role,
         organization: Some(org.clone()),
         cluster: planned.text("cluster").map(str::to_owned),
-        expires_in_seconds: planned.whole("expires_in_seconds"),
+        expires_in_seconds: planned.unsigned("expires_in_seconds"),
     })
 }
 
-fn state_of(token: &ApiToken, secret: &str, planned: &Object) -> Object {
-    let kept = |name: &str| planned.get(name).clone();
-    Object::default()
-        .with("description", kept("description"))
-        .with("role", kept("role"))
-        .with("organization", kept("organization"))
-        .with("cluster", kept("cluster"))
-        .with("expires_in_seconds", kept("expires_in_seconds"))
+fn to_state(token: &ApiToken, secret: &str, planned: &AttributeMap) -> AttributeMap {
+    let preserved = |name: &str| planned.get(name).clone();
+    AttributeMap::default()
+        .with("description", preserved("description"))
+        .with("role", preserved("role"))
+        .with("organization", preserved("organization"))
+        .with("cluster", preserved("cluster"))
+        .with("expires_in_seconds", preserved("expires_in_seconds"))
         .with("id", token.id.as_str())
         .with("secret", secret)
         .with("created_at", token.created_at.to_string())
@@ -168,10 +184,10 @@ mod tests {
     use crate::plan::plan;
 
     #[test]
-    fn requests_say_what_is_configured() {
+    fn request_matches_the_configuration() {
         let org: Slug = "acme".parse().unwrap();
-        let config = |role: &str| Object::default().with("description", "ci").with("role", role);
-        for (config, wanted) in [
+        let config = |role: &str| AttributeMap::default().with("description", "ci").with("role", role);
+        for (config, expected) in [
             (config("admin"), Ok(r#"{"description":"ci","role":"admin","organization":"acme"}"#)),
             (
                 config("viewer").with("expires_in_seconds", 60u32).with("cluster", "web"),
@@ -182,14 +198,14 @@ mod tests {
             (config("provider"), Err("role")),
             (config("root"), Err("role")),
         ] {
-            let planned = plan(&ApiTokens.schema(), None, &config).state;
-            let said = request(&planned, &org).map(|request| serde_json::to_string(&request).unwrap());
-            match (said, wanted) {
-                (Ok(said), Ok(wanted)) => assert_eq!(said, wanted),
-                (Err(said), Err(attribute)) => {
-                    assert!(said.to_string().starts_with(attribute), "{said}");
+            let planned = plan(&ApiTokenResource.schema(), None, &config).state;
+            let actual = request(&planned, &org).map(|request| serde_json::to_string(&request).unwrap());
+            match (actual, expected) {
+                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
+                (Err(actual), Err(attribute)) => {
+                    assert!(actual.to_string().starts_with(attribute), "{actual}");
                 }
-                (said, wanted) => panic!("{said:?}, not {wanted:?}"),
+                (actual, expected) => panic!("{actual:?}, not {expected:?}"),
             }
         }
     }

@@ -1,15 +1,15 @@
-//! What values must look like, where Terraform's types do not say it. The manager checks again; these are
-//! for a person who plans.
+//! Validates attribute values beyond their Terraform types, so that users see errors at plan time. The
+//! manager validates them again.
 
 use base_ids::Slug;
 use fleet_model::FieldProblem;
 use fleet_model::labels::{Labels, check_labels};
 
-use crate::value::{Value, whole};
+use crate::value::{TerraformValue, exact_u32};
 
-/// The name of an organisation, a cluster, a pool.
-pub fn name(value: &Value) -> Result<(), String> {
-    let Value::Text(text) = value else { return Ok(()) };
+/// Checks the name of an organization, cluster or node pool.
+pub fn name(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Text(text) = value else { return Ok(()) };
     match text.parse::<Slug>() {
         Ok(_) => Ok(()),
         Err(_) => Err(format!(
@@ -19,61 +19,64 @@ pub fn name(value: &Value) -> Result<(), String> {
     }
 }
 
-/// The name or the id of a cluster.
-pub fn reference(value: &Value) -> Result<(), String> {
-    let Value::Text(text) = value else { return Ok(()) };
+/// Checks the name or ID of a cluster.
+pub fn reference(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Text(text) = value else { return Ok(()) };
     match text.parse::<fleet_model::ClusterRef>() {
         Ok(_) => Ok(()),
         Err(_) => Err(format!("{text:?} is not a valid cluster name or ID.")),
     }
 }
 
-/// Labels in Kubernetes' syntax.
-pub fn labels(value: &Value) -> Result<(), String> {
-    let Value::Map(items) = value else { return Ok(()) };
+/// Checks that labels follow the Kubernetes syntax.
+pub fn labels(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Map(items) = value else { return Ok(()) };
     let mut labels = Labels::new();
     for (key, value) in items {
         match value {
-            Value::Text(text) => drop(labels.insert(key.clone(), text.clone())),
+            TerraformValue::Text(text) => drop(labels.insert(key.clone(), text.clone())),
             _ => return Err(format!("Label {key:?} has no value. Use \"\" for an empty value.")),
         }
     }
-    first(check_labels(&labels))
+    first_problem(check_labels(&labels))
 }
 
-pub fn replicas(value: &Value) -> Result<(), String> {
+pub fn replicas(value: &TerraformValue) -> Result<(), String> {
     match value {
-        Value::Number(number) if [1.0, 3.0, 5.0].contains(number) => Ok(()),
-        Value::Number(number) => Err(format!("The number of replicas must be 1, 3 or 5, not {number}.")),
+        TerraformValue::Number(number) if [1.0, 3.0, 5.0].contains(number) => Ok(()),
+        TerraformValue::Number(number) => {
+            Err(format!("The number of replicas must be 1, 3 or 5, not {number}."))
+        }
         _ => Ok(()),
     }
 }
 
-pub fn size(value: &Value) -> Result<(), String> {
-    count(value, 0, fleet_model::MAX_POOL_SIZE, "machines")
+pub fn size(value: &TerraformValue) -> Result<(), String> {
+    check_range(value, 0, fleet_model::MAX_POOL_SIZE, "machines")
 }
 
-/// How long a join token may live: Kubernetes' own limit does not exist, the manager's is 30 days.
-pub fn join_token_seconds(value: &Value) -> Result<(), String> {
-    count(value, 1, 30 * 24 * 3600, "seconds")
+/// Checks the lifetime of a join token. Kubernetes has no limit, but the manager allows at most 30 days.
+pub fn join_token_seconds(value: &TerraformValue) -> Result<(), String> {
+    check_range(value, 1, 30 * 24 * 3600, "seconds")
 }
 
-pub fn seconds(value: &Value) -> Result<(), String> {
-    count(value, 1, u32::MAX, "seconds")
+pub fn seconds(value: &TerraformValue) -> Result<(), String> {
+    check_range(value, 1, u32::MAX, "seconds")
 }
 
-fn count(value: &Value, least: u32, most: u32, of: &str) -> Result<(), String> {
-    let Value::Number(number) = value else { return Ok(()) };
-    match whole(*number) {
-        Some(number) if (least..=most).contains(&number) => Ok(()),
-        _ => Err(format!("{number} is not a whole number of {of} from {least} to {most}.")),
+fn check_range(value: &TerraformValue, min: u32, max: u32, unit: &str) -> Result<(), String> {
+    let TerraformValue::Number(number) = value else { return Ok(()) };
+    match exact_u32(*number) {
+        Some(number) if (min..=max).contains(&number) => Ok(()),
+        _ => Err(format!("{number} is not a whole number of {unit} from {min} to {max}.")),
     }
 }
 
-/// The first fault of many: a diagnostic is about one attribute, and the next plan names the next.
-pub fn first(faults: Vec<FieldProblem>) -> Result<(), String> {
-    match faults.into_iter().next() {
-        Some(fault) => Err(sentence(fault.detail)),
+/// Returns the first of several problems. A diagnostic has one message, and the next plan reports the next
+/// problem.
+pub fn first_problem(problems: Vec<FieldProblem>) -> Result<(), String> {
+    match problems.into_iter().next() {
+        Some(problem) => Err(sentence(problem.detail)),
         None => Ok(()),
     }
 }
@@ -91,13 +94,13 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::schema::Check;
+    use crate::schema::ValueValidator;
 
     #[test]
-    fn values_are_judged_before_anything_is_made() {
-        let label = |value: Value| Value::Map(BTreeMap::from([("team".to_owned(), value)]));
-        for (check, value, wanted) in [
-            (name as Check, Value::from("web"), "fine"),
+    fn validates_values_at_plan_time() {
+        let label = |value: TerraformValue| TerraformValue::Map(BTreeMap::from([("team".to_owned(), value)]));
+        for (check, value, expected) in [
+            (name as ValueValidator, TerraformValue::from("web"), "fine"),
             (name, "Web".into(), "\"Web\" is not a valid name"),
             (name, "../x".into(), "\"../x\" is not a valid name"),
             (name, "".into(), "\"\" is not a valid name"),
@@ -107,21 +110,21 @@ mod tests {
             (labels, label("red".into()), "fine"),
             (labels, label("".into()), "fine"),
             (labels, label("a/b".into()), "Label \"team\": value \"a/b\""),
-            (labels, label(Value::Null), "Label \"team\" has no value"),
+            (labels, label(TerraformValue::Null), "Label \"team\" has no value"),
             (replicas, 1u32.into(), "fine"),
             (replicas, 3u32.into(), "fine"),
             (replicas, 2u32.into(), "The number of replicas must be 1, 3 or 5, not 2."),
             (size, 0u32.into(), "fine"),
             (size, 1000u32.into(), "fine"),
             (size, 1001u32.into(), "1001 is not a whole number of machines from 0 to 1000."),
-            (size, Value::Number(-1.0), "-1 is not"),
-            (size, Value::Number(1.5), "1.5 is not"),
-            (size, Value::Number(f64::NAN), "NaN is not"),
+            (size, TerraformValue::Number(-1.0), "-1 is not"),
+            (size, TerraformValue::Number(1.5), "1.5 is not"),
+            (size, TerraformValue::Number(f64::NAN), "NaN is not"),
             (seconds, 0u32.into(), "0 is not"),
             (join_token_seconds, 2_592_001u32.into(), "2592001 is not"),
         ] {
-            let said = check(&value).err().unwrap_or_else(|| "fine".to_owned());
-            assert!(said.starts_with(wanted), "{value:?}: {said}");
+            let actual = check(&value).err().unwrap_or_else(|| "fine".to_owned());
+            assert!(actual.starts_with(expected), "{value:?}: {actual}");
         }
     }
 }

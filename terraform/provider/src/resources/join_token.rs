@@ -1,24 +1,24 @@
-//! `roadstead_join_token`: what a machine of one's own needs to join. Short-lived by nature: once it has
-//! expired, the next apply makes another one.
+//! `roadstead_join_token`: the credentials with which a user's own machine joins a cluster. Tokens are
+//! short-lived, and the next apply replaces an expired one.
 
 use async_trait::async_trait;
 use base_ids::Slug;
-use fleet_client::{Client, ClientError};
+use fleet_client::{ClientError, ManagerClient};
 use fleet_model::{ClusterRef, CreateJoinToken, JoinToken};
 
 use crate::diagnostic::Diagnostic;
-use crate::resource::{Call, Failed, Resource, client_refused};
+use crate::resource::{ApplyError, RequestContext, Resource, client_diagnostic};
 use crate::resources::checks;
-use crate::resources::cluster::named;
+use crate::resources::cluster::find_cluster;
 use crate::schema::{Attribute, Schema};
-use crate::value::Object;
+use crate::value::AttributeMap;
 
 const TYPE: &str = "roadstead_join_token";
 
-pub struct JoinTokens;
+pub struct JoinTokenResource;
 
 #[async_trait]
-impl Resource for JoinTokens {
+impl Resource for JoinTokenResource {
     fn type_name(&self) -> &'static str {
         TYPE
     }
@@ -30,23 +30,23 @@ impl Resource for JoinTokens {
             attributes: vec![
                 Attribute::text("cluster", "ID or name of the cluster.")
                     .required()
-                    .replaces()
+                    .requires_replace()
                     .same_as(&["cluster_id"])
-                    .checked(checks::reference),
+                    .with_validator(checks::reference),
                 Attribute::text(
                     "organization",
                     "Organization that owns the cluster. Defaults to the provider's `organization`.",
                 )
-                .chosen()
-                .replaces()
-                .checked(checks::name),
-                Attribute::text("description", "Description of the token's purpose.").replaces(),
+                .optional_computed()
+                .requires_replace()
+                .with_validator(checks::name),
+                Attribute::text("description", "Description of the token's purpose.").requires_replace(),
                 Attribute::number(
                     "expires_in_seconds",
                     "Lifetime of the token in seconds. Defaults to one day. The maximum is 30 days.",
                 )
-                .replaces()
-                .checked(checks::join_token_seconds),
+                .requires_replace()
+                .with_validator(checks::join_token_seconds),
                 Attribute::text("id", "Six-character public ID of the token.").computed(),
                 Attribute::text("cluster_id", "ID of the cluster.").computed(),
                 Attribute::text("token", "Secret value of the token.").computed().sensitive(),
@@ -67,17 +67,21 @@ impl Resource for JoinTokens {
         }
     }
 
-    async fn create(&self, call: &Call, planned: &Object) -> Result<Object, Failed> {
+    async fn create(
+        &self,
+        call: &RequestContext,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
         let org = call.organization(planned)?;
         let cluster = cluster_of(planned)?;
         let request = request(planned);
-        let doing = format!("create a join token for {cluster}");
+        let action = format!("create a join token for {cluster}");
         let found = call
             .client()
             .cluster(&org, &cluster)
             .await
-            .map_err(|error| client_refused(&doing, &error).at("cluster"))?;
-        let made = call
+            .map_err(|error| client_diagnostic(&action, &error).at("cluster"))?;
+        let created = call
             .create_once(
                 TYPE,
                 &format!("{org}/{}", found.id),
@@ -88,44 +92,54 @@ impl Resource for JoinTokens {
                 },
                 |client, id| {
                     let org = org.clone();
-                    async move { is_listed(&client, &org, &ClusterRef::Id(found.id), &id).await }
+                    async move { token_exists(&client, &org, &ClusterRef::Id(found.id), &id).await }
                 },
                 |token: &JoinToken| token.id.clone(),
             )
             .await
-            .map_err(|error| error.told(&doing))?;
-        Ok(state_of(&made, planned)
+            .map_err(|error| error.to_diagnostic(&action))?;
+        Ok(to_state(&created, planned)
             .with("organization", org.as_str())
             .with("cluster_id", found.id.to_string()))
     }
 
-    async fn read(&self, call: &Call, state: &Object) -> Result<Option<Object>, Diagnostic> {
+    async fn read(
+        &self,
+        call: &RequestContext,
+        state: &AttributeMap,
+    ) -> Result<Option<AttributeMap>, Diagnostic> {
         let org = call.organization(state)?;
         let cluster = cluster_of(state)?;
         let Some(id) = state.text("id") else { return Ok(None) };
-        let there = is_listed(call.client(), &org, &cluster, id)
+        let exists = token_exists(call.client(), &org, &cluster, id)
             .await
-            .map_err(|error| client_refused(&format!("read the join tokens of {cluster}"), &error))?;
-        Ok(there.then(|| state.clone()))
+            .map_err(|error| client_diagnostic(&format!("read the join tokens of {cluster}"), &error))?;
+        Ok(exists.then(|| state.clone()))
     }
 
-    async fn update(&self, _call: &Call, _state: &Object, planned: &Object) -> Result<Object, Failed> {
-        // The cluster in other words; what can change replaces.
+    async fn update(
+        &self,
+        _call: &RequestContext,
+        _state: &AttributeMap,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
+        // Only the form of the cluster reference (name or ID) can change in place. All other changes replace
+        // the token.
         Ok(planned.clone())
     }
 
-    async fn delete(&self, call: &Call, state: &Object) -> Result<(), Diagnostic> {
+    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
         let org = call.organization(state)?;
         let cluster = cluster_of(state)?;
         let Some(id) = state.text("id") else { return Ok(()) };
         match call.client().delete_join_token(&org, cluster, id).await {
             Ok(()) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
-            Err(error) => Err(client_refused(&format!("delete the join token {id}"), &error)),
+            Err(error) => Err(client_diagnostic(&format!("delete the join token {id}"), &error)),
         }
     }
 
-    async fn import(&self, _call: &Call, id: &str) -> Result<Object, Diagnostic> {
+    async fn import(&self, _call: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
         Err(Diagnostic::error(
             "Join tokens cannot be imported",
             format!(
@@ -136,9 +150,15 @@ impl Resource for JoinTokens {
     }
 }
 
-/// Whether the cluster is there and lists it. Expired ones are removed by the cluster itself.
-async fn is_listed(client: &Client, org: &Slug, cluster: &ClusterRef, id: &str) -> Result<bool, ClientError> {
-    if named(client, org, &cluster.to_string()).await?.is_none() {
+/// Returns true if the cluster exists and has this unexpired token. The cluster deletes expired tokens by
+/// itself.
+async fn token_exists(
+    client: &ManagerClient,
+    org: &Slug,
+    cluster: &ClusterRef,
+    id: &str,
+) -> Result<bool, ClientError> {
+    if find_cluster(client, org, &cluster.to_string()).await?.is_none() {
         return Ok(false);
     }
     let now = jiff::Timestamp::now();
@@ -146,14 +166,14 @@ async fn is_listed(client: &Client, org: &Slug, cluster: &ClusterRef, id: &str) 
     Ok(listed.iter().any(|token| token.id == id && token.expires_at.is_none_or(|at| at > now)))
 }
 
-fn request(planned: &Object) -> CreateJoinToken {
+fn request(planned: &AttributeMap) -> CreateJoinToken {
     CreateJoinToken {
-        expires_in_seconds: planned.whole("expires_in_seconds"),
+        expires_in_seconds: planned.unsigned("expires_in_seconds"),
         description: planned.text("description").map(str::to_owned),
     }
 }
 
-fn cluster_of(object: &Object) -> Result<ClusterRef, Diagnostic> {
+fn cluster_of(object: &AttributeMap) -> Result<ClusterRef, Diagnostic> {
     let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
     text.parse().map_err(|_| {
         Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
@@ -161,12 +181,12 @@ fn cluster_of(object: &Object) -> Result<ClusterRef, Diagnostic> {
     })
 }
 
-fn state_of(token: &JoinToken, planned: &Object) -> Object {
-    let kept = |name: &str| planned.get(name).clone();
-    Object::default()
-        .with("cluster", kept("cluster"))
-        .with("description", kept("description"))
-        .with("expires_in_seconds", kept("expires_in_seconds"))
+fn to_state(token: &JoinToken, planned: &AttributeMap) -> AttributeMap {
+    let preserved = |name: &str| planned.get(name).clone();
+    AttributeMap::default()
+        .with("cluster", preserved("cluster"))
+        .with("description", preserved("description"))
+        .with("expires_in_seconds", preserved("expires_in_seconds"))
         .with("id", token.id.as_str())
         .with("token", token.token.as_str())
         .with("command", token.command.as_str())
@@ -182,25 +202,25 @@ mod tests {
     use crate::plan::plan;
 
     #[test]
-    fn requests_say_what_is_configured_and_a_second_plan_is_empty() {
-        let config = Object::default().with("cluster", "web");
-        for (config, wanted) in [
+    fn request_matches_the_configuration_and_second_plan_is_empty() {
+        let config = AttributeMap::default().with("cluster", "web");
+        for (config, expected) in [
             (config.clone(), "{}"),
             (
                 config.with("expires_in_seconds", 60u32).with("description", "rack 7"),
                 r#"{"expires_in_seconds":60,"description":"rack 7"}"#,
             ),
         ] {
-            let planned = plan(&JoinTokens.schema(), None, &config).state;
-            assert_eq!(serde_json::to_string(&request(&planned)).unwrap(), wanted);
+            let planned = plan(&JoinTokenResource.schema(), None, &config).state;
+            assert_eq!(serde_json::to_string(&request(&planned)).unwrap(), expected);
             let token: JoinToken = serde_json::from_value(serde_json::json!({
                 "id": "abcdef", "token": "abcdef.0123456789abcdef", "ca_cert_hash": "sha256:00",
                 "server": "https://127.0.0.1:6443", "tls_server_name": "c1.roadstead.local", "command": "x",
                 "expires_at": "2026-01-02T00:00:00Z",
             }))
             .unwrap();
-            let state = state_of(&token, &planned).with("organization", "acme").with("cluster_id", "9");
-            assert_eq!(plan(&JoinTokens.schema(), Some(&state), &config).state, state);
+            let state = to_state(&token, &planned).with("organization", "acme").with("cluster_id", "9");
+            assert_eq!(plan(&JoinTokenResource.schema(), Some(&state), &config).state, state);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! `roadstead_kubeconfig`: access to a cluster that stays the same from plan to plan.
+//! `roadstead_kubeconfig`: cluster credentials that stay the same between plans.
 //!
-//! The data source of the same name issues a new certificate each time it is read, so an output made of it
-//! changes with every plan. This one is issued once, kept in the state, and renewed before it expires.
+//! The data source of the same name issues a new certificate on every read, so an output based on it changes
+//! with every plan. This resource issues one certificate, stores it in the state and renews it before it
+//! expires.
 
 use async_trait::async_trait;
 use base64::Engine;
@@ -11,19 +12,20 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value as Json;
 
 use crate::diagnostic::Diagnostic;
-use crate::resource::{Call, Failed, Resource, client_refused};
+use crate::resource::{ApplyError, RequestContext, Resource, client_diagnostic};
 use crate::resources::checks;
-use crate::resources::cluster::named;
+use crate::resources::cluster::find_cluster;
 use crate::schema::{Attribute, Schema};
-use crate::value::Object;
+use crate::value::AttributeMap;
 
-/// So long before its end a certificate is renewed, unless that is most of its life: then with a third of it left.
-const RENEWAL: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// A certificate is renewed this long before it expires, or when a third of its lifetime is left, whichever
+/// is later.
+const RENEW_BEFORE: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-pub struct Kubeconfigs;
+pub struct KubeconfigResource;
 
 #[async_trait]
-impl Resource for Kubeconfigs {
+impl Resource for KubeconfigResource {
     fn type_name(&self) -> &'static str {
         "roadstead_kubeconfig"
     }
@@ -32,19 +34,19 @@ impl Resource for Kubeconfigs {
         let mut attributes = vec![
             Attribute::text("cluster", "ID or name of the cluster.")
                 .required()
-                .replaces()
+                .requires_replace()
                 .same_as(&["id"])
-                .checked(checks::reference),
+                .with_validator(checks::reference),
             Attribute::text(
                 "organization",
                 "Organization that owns the cluster. Defaults to the provider's `organization`.",
             )
-            .chosen()
-            .replaces()
-            .checked(checks::name),
+            .optional_computed()
+            .requires_replace()
+            .with_validator(checks::name),
             Attribute::text("id", "ID of the cluster.").computed(),
         ];
-        attributes.extend(parts_schema());
+        attributes.extend(output_attributes());
         Schema {
             description: "Cluster credentials for the identity that the provider authenticates as. They are issued \
              once and renewed by an apply in the last 7 days (at most the last third) of their lifetime. \
@@ -55,29 +57,43 @@ impl Resource for Kubeconfigs {
         }
     }
 
-    async fn create(&self, call: &Call, planned: &Object) -> Result<Object, Failed> {
+    async fn create(
+        &self,
+        call: &RequestContext,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
         Ok(issue(call, planned).await?)
     }
 
-    async fn read(&self, call: &Call, state: &Object) -> Result<Option<Object>, Diagnostic> {
+    async fn read(
+        &self,
+        call: &RequestContext,
+        state: &AttributeMap,
+    ) -> Result<Option<AttributeMap>, Diagnostic> {
         let org = call.organization(state)?;
         let Some(id) = state.text("id") else { return Ok(None) };
-        let found = named(call.client(), &org, id)
+        let found = find_cluster(call.client(), &org, id)
             .await
-            .map_err(|error| client_refused(&format!("read the cluster {id}"), &error))?;
+            .map_err(|error| client_diagnostic(&format!("read the cluster {id}"), &error))?;
         Ok((found.is_some() && is_fresh(state, Timestamp::now())).then(|| state.clone()))
     }
 
-    async fn update(&self, _call: &Call, _state: &Object, planned: &Object) -> Result<Object, Failed> {
-        // The cluster in other words; what can change replaces.
+    async fn update(
+        &self,
+        _call: &RequestContext,
+        _state: &AttributeMap,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
+        // Only the form of the cluster reference (name or ID) can change in place. All other changes replace
+        // the kubeconfig.
         Ok(planned.clone())
     }
 
-    async fn delete(&self, _call: &Call, _state: &Object) -> Result<(), Diagnostic> {
+    async fn delete(&self, _call: &RequestContext, _state: &AttributeMap) -> Result<(), Diagnostic> {
         Ok(())
     }
 
-    async fn import(&self, _call: &Call, _id: &str) -> Result<Object, Diagnostic> {
+    async fn import(&self, _call: &RequestContext, _id: &str) -> Result<AttributeMap, Diagnostic> {
         Err(Diagnostic::error(
             "Kubeconfigs cannot be imported",
             "The manager does not store kubeconfigs. Create a new one with Terraform.",
@@ -85,8 +101,8 @@ impl Resource for Kubeconfigs {
     }
 }
 
-/// What resource and data source give out.
-pub(crate) fn parts_schema() -> Vec<Attribute> {
+/// Returns the output attributes that the resource and the data source share.
+pub(crate) fn output_attributes() -> Vec<Attribute> {
     vec![
         Attribute::text(
             "kubeconfig",
@@ -106,21 +122,21 @@ pub(crate) fn parts_schema() -> Vec<Attribute> {
     ]
 }
 
-/// Has a kubeconfig issued for the cluster that `wanted` names, and takes it apart.
-pub(crate) async fn issue(call: &Call, wanted: &Object) -> Result<Object, Diagnostic> {
-    let org = call.organization(wanted)?;
-    let text = wanted.text("cluster").unwrap_or_default();
+/// Requests a kubeconfig for the cluster in `config` and parses it into attributes.
+pub(crate) async fn issue(call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
+    let org = call.organization(config)?;
+    let text = config.text("cluster").unwrap_or_default();
     let cluster: ClusterRef = text.parse().map_err(|_| {
         Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
             .at("cluster")
     })?;
-    let doing = format!("issue a kubeconfig for {cluster}");
-    let failed = |error| client_refused(&doing, &error).at("cluster");
+    let action = format!("issue a kubeconfig for {cluster}");
+    let failed = |error| client_diagnostic(&action, &error).at("cluster");
     let found = call.client().cluster(&org, cluster).await.map_err(failed)?;
     let yaml = call.client().kubeconfig(&org, found.id).await.map_err(failed)?.kubeconfig;
-    let parts = take_apart(&yaml).ok_or_else(|| {
+    let parts = parse_kubeconfig(&yaml).ok_or_else(|| {
         Diagnostic::error(
-            format!("Cannot {doing}"),
+            format!("Cannot {action}"),
             "The manager returned a kubeconfig that this provider cannot parse. Use the provider version \
              that matches the manager.",
         )
@@ -128,13 +144,13 @@ pub(crate) async fn issue(call: &Call, wanted: &Object) -> Result<Object, Diagno
     Ok(parts.with("cluster", text).with("organization", org.as_str()).with("id", found.id.to_string()))
 }
 
-fn take_apart(yaml: &str) -> Option<Object> {
+fn parse_kubeconfig(yaml: &str) -> Option<AttributeMap> {
     let parsed: Json = serde_yaml::from_str(yaml).ok()?;
     let text = |pointer: &str| parsed.pointer(pointer).and_then(Json::as_str);
     let pem = |pointer: &str| String::from_utf8(STANDARD.decode(text(pointer)?).ok()?).ok();
     let certificate = pem("/users/0/user/client-certificate-data")?;
     Some(
-        Object::default()
+        AttributeMap::default()
             .with("kubeconfig", yaml)
             .with("host", text("/clusters/0/cluster/server")?)
             .with("tls_server_name", text("/clusters/0/cluster/tls-server-name"))
@@ -149,7 +165,7 @@ fn expiry(pem: &str) -> Option<Timestamp> {
     Some(validity(pem)?.1)
 }
 
-/// From when until when.
+/// Returns the start and end of the certificate's validity.
 fn validity(pem: &str) -> Option<(Timestamp, Timestamp)> {
     let chain = base_net::pki::certs_from_pem(pem).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
@@ -157,29 +173,29 @@ fn validity(pem: &str) -> Option<(Timestamp, Timestamp)> {
     Some((at(certificate.validity().not_before)?, at(certificate.validity().not_after)?))
 }
 
-/// Whether it is far enough from its end.
-fn is_fresh(state: &Object, now: Timestamp) -> bool {
+/// Returns true if the certificate is not yet due for renewal.
+fn is_fresh(state: &AttributeMap, now: Timestamp) -> bool {
     state.text("client_certificate").and_then(validity).is_some_and(|(begin, end)| {
         let third = end.duration_since(begin) / 3;
-        end.duration_since(now) > third.min(RENEWAL)
+        end.duration_since(now) > third.min(RENEW_BEFORE)
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use base_net::pki::{Ca, Profile, YEAR};
+    use base_net::pki::{Ca, CertificateProfile, YEAR};
 
     use super::*;
 
     #[test]
-    fn a_kubeconfig_is_taken_apart() {
+    fn parses_a_kubeconfig_and_detects_when_renewal_is_due() {
         let ca = Ca::generate("kubernetes").unwrap();
         let issued = ca
-            .issue(&Profile {
+            .issue(&CertificateProfile {
                 common_name: "ann".to_owned(),
                 client: true,
                 lifetime: YEAR,
-                ..Profile::default()
+                ..CertificateProfile::default()
             })
             .unwrap();
         let data = |text: &str| STANDARD.encode(text);
@@ -191,8 +207,8 @@ mod tests {
             data(&issued.cert_pem),
             data(&issued.key_pem),
         );
-        let parts = take_apart(&yaml).unwrap();
-        for (name, wanted) in [
+        let parts = parse_kubeconfig(&yaml).unwrap();
+        for (name, expected) in [
             ("host", "https://127.0.0.1:6443"),
             ("tls_server_name", "c1.roadstead.local"),
             ("cluster_ca_certificate", ca.cert_pem()),
@@ -200,7 +216,7 @@ mod tests {
             ("client_key", &issued.key_pem),
             ("kubeconfig", &yaml),
         ] {
-            assert_eq!(parts.text(name), Some(wanted), "{name}");
+            assert_eq!(parts.text(name), Some(expected), "{name}");
         }
         let now = Timestamp::now();
         for (life, hours, fresh) in [
@@ -212,8 +228,12 @@ mod tests {
             (YEAR / 365, 15, true),
             (YEAR / 365, 17, false),
         ] {
-            let profile =
-                Profile { common_name: "ann".to_owned(), client: true, lifetime: life, ..Profile::default() };
+            let profile = CertificateProfile {
+                common_name: "ann".to_owned(),
+                client: true,
+                lifetime: life,
+                ..CertificateProfile::default()
+            };
             let state = parts.clone().with("client_certificate", ca.issue(&profile).unwrap().cert_pem);
             assert_eq!(
                 is_fresh(&state, now + SignedDuration::from_hours(hours)),
@@ -222,7 +242,7 @@ mod tests {
             );
         }
         for broken in ["", "a: [", "clusters: []", &yaml.replace("client-key-data", "x")] {
-            assert!(take_apart(broken).is_none(), "{broken}");
+            assert!(parse_kubeconfig(broken).is_none(), "{broken}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Every resource, one file each; and what they share.
+//! The resources, one per file, and their shared helpers.
 
 pub mod checks;
 pub mod timeouts;
@@ -13,20 +13,21 @@ use std::str::FromStr;
 
 use crate::diagnostic::Diagnostic;
 use crate::resource::Resource;
-use crate::value::Object;
+use crate::value::AttributeMap;
 
 pub fn all() -> Vec<Box<dyn Resource>> {
     vec![
-        Box::new(cluster::Clusters),
-        Box::new(node_pool::NodePools),
-        Box::new(join_token::JoinTokens),
-        Box::new(api_token::ApiTokens),
-        Box::new(kubeconfig::Kubeconfigs),
+        Box::new(cluster::ClusterResource),
+        Box::new(node_pool::NodePoolResource),
+        Box::new(join_token::JoinTokenResource),
+        Box::new(api_token::ApiTokenResource),
+        Box::new(kubeconfig::KubeconfigResource),
     ]
 }
 
-/// The id in a state, of what `kind` says. States are files that people edit.
-fn id_of<T: FromStr>(state: &Object, kind: &str) -> Result<T, Diagnostic> {
+/// Parses the ID of a resource of type `kind` from a state. It may be invalid, because users can edit state
+/// files.
+fn id_of<T: FromStr>(state: &AttributeMap, kind: &str) -> Result<T, Diagnostic> {
     let text = state.text("id").unwrap_or_default();
     text.parse().map_err(|_| {
         Diagnostic::error(
@@ -45,22 +46,24 @@ mod tests {
     use super::*;
     use crate::schema::Attribute;
 
-    /// Words that Terraform keeps for itself in a resource block.
+    /// Names that Terraform reserves in a resource block.
     const RESERVED: &[&str] =
         &["count", "for_each", "depends_on", "lifecycle", "provider", "provisioner", "connection"];
 
     #[test]
-    fn every_schema_is_one_that_terraform_takes() {
+    fn all_schemas_are_valid_for_terraform() {
         fn check(type_name: &str, attributes: &[Attribute]) {
             let mut names: Vec<&str> = attributes.iter().map(|one| one.name).collect();
             names.sort_unstable();
             names.dedup();
             assert_eq!(names.len(), attributes.len(), "{type_name}: duplicate attribute name");
             for one in attributes {
-                let fine = one.name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-                assert!(fine && !RESERVED.contains(&one.name), "{type_name}.{}", one.name);
+                let is_valid = one.name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+                assert!(is_valid && !RESERVED.contains(&one.name), "{type_name}.{}", one.name);
                 assert!(!one.description.is_empty(), "{type_name}.{} has no description", one.name);
-                if let crate::schema::Kind::Single(of) | crate::schema::Kind::Set(of) = &one.kind {
+                if let crate::schema::AttributeType::Single(of) | crate::schema::AttributeType::Set(of) =
+                    &one.kind
+                {
                     check(&format!("{type_name}.{}", one.name), of);
                 }
                 for other in one.same_as {
@@ -83,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_marked() {
+    fn secrets_are_marked_sensitive() {
         for resource in all() {
             for attribute in resource.schema().attributes {
                 let secret =

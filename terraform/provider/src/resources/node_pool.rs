@@ -1,36 +1,39 @@
-//! `roadstead_node_pool`: like machines that a cluster's controllers make and remove.
+//! `roadstead_node_pool`: a group of identical machines that a cluster's controllers create and delete.
 
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use base_ids::{NodePoolId, Slug};
-use fleet_client::{Client, ClientError};
+use fleet_client::{ClientError, ManagerClient};
 use fleet_model::{
     ClusterRef, CreateNodePool, NodePool, NodePoolRef, NodePoolState, Taint, TaintEffect, UpdateNodePool,
     check_taints,
 };
 
 use crate::diagnostic::Diagnostic;
-use crate::resource::{Call, Failed, Looked, Resource, client_refused, create_when_free};
-use crate::resources::cluster::{finished, labels_change, labels_of, name_of};
+use crate::resource::{
+    ApplyError, PollResult, RequestContext, Resource, client_diagnostic, create_when_name_is_free,
+};
+use crate::resources::cluster::{labels_patch, labels_to_value, name_of, wait_for_operation};
 use crate::resources::{checks, timeouts};
 use crate::schema::{Attribute, Schema};
-use crate::value::{Object, Value};
+use crate::value::{AttributeMap, TerraformValue};
 
 const TYPE: &str = "roadstead_node_pool";
 
-/// A provider that fails for so long will not recover by being waited for.
-const FAILED_FOR: Duration = Duration::from_secs(60);
+/// Waiting stops after a pool has been failing for this long, because the cloud provider is then unlikely to
+/// recover by itself.
+const MAX_FAILURE_DURATION: Duration = Duration::from_secs(60);
 
-pub struct NodePools;
+pub struct NodePoolResource;
 
 #[async_trait]
-impl Resource for NodePools {
+impl Resource for NodePoolResource {
     fn type_name(&self) -> &'static str {
         TYPE
     }
 
-    fn patience(&self) -> Duration {
+    fn default_timeout(&self) -> Duration {
         Duration::from_secs(20 * 60)
     }
 
@@ -47,63 +50,68 @@ impl Resource for NodePools {
             attributes: vec![
                 Attribute::text("name", "Name of the node pool, unique within the cluster. Can be updated in place.")
                     .required()
-                    .checked(checks::name),
+                    .with_validator(checks::name),
                 Attribute::text("cluster", "ID or name of the cluster. Changing it to another cluster replaces the node pool.")
                     .required()
-                    .replaces()
+                    .requires_replace()
                     .same_as(&["cluster_id", "cluster_name"])
-                    .checked(checks::reference),
+                    .with_validator(checks::reference),
                 Attribute::text("organization", "Organization that owns the cluster. Defaults to the provider's `organization`.")
-                    .chosen()
-                    .replaces()
-                    .checked(checks::name),
+                    .optional_computed()
+                    .requires_replace()
+                    .with_validator(checks::name),
                 Attribute::number("size", "Desired number of machines, from 0 to 1000. Can be updated in place.")
                     .required()
-                    .checked(checks::size),
+                    .with_validator(checks::size),
                 Attribute::text("machine_type", "Machine type. Defaults to the cloud provider's default type. Changing it replaces the node pool.")
-                    .chosen()
-                    .replaces(),
+                    .optional_computed()
+                    .requires_replace(),
                 Attribute::text(
                     "cloud_provider",
                     "Cloud provider that creates the machines. Defaults to the cluster's cloud provider. \
                      Changing it replaces the node pool.",
                 )
-                .chosen()
-                .replaces(),
-                Attribute::text_map("labels", "Labels for the pool's nodes. Can be updated in place.").checked(checks::labels),
+                .optional_computed()
+                .requires_replace(),
+                Attribute::text_map("labels", "Labels for the pool's nodes. Can be updated in place.").with_validator(checks::labels),
                 Attribute::set("taints", "Taints for the pool's nodes. Changing them replaces the node pool.", taint)
-                    .replaces()
-                    .checked(check_all_taints),
+                    .requires_replace()
+                    .with_validator(check_all_taints),
                 Attribute::bool("wait_for_ready", "If true, create and update wait until all nodes are Ready. Defaults to true.")
                     .default(true),
                 Attribute::text("id", "Immutable node pool ID.").computed(),
                 Attribute::text("cluster_id", "ID of the cluster.").computed(),
-                Attribute::text("cluster_name", "Name of the cluster.").reported(),
+                Attribute::text("cluster_name", "Name of the cluster.").volatile(),
                 Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
-                Attribute::text("state", "State of the node pool: `provisioning`, `ready`, `resizing` or `failed`.").reported(),
-                Attribute::number("ready", "Number of nodes that are Ready.").reported(),
+                Attribute::text("state", "State of the node pool: `provisioning`, `ready`, `resizing` or `failed`.").volatile(),
+                Attribute::number("ready", "Number of nodes that are Ready.").volatile(),
                 timeouts::attribute(),
             ],
         }
     }
 
-    async fn create(&self, call: &Call, planned: &Object) -> Result<Object, Failed> {
+    async fn create(
+        &self,
+        call: &RequestContext,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
         let org = call.organization(planned)?;
-        let given = cluster_of(planned)?;
+        let cluster_ref = cluster_of(planned)?;
         let request = request(planned)?;
-        let what = format!("create the node pool {} of {given}", request.name);
-        // Before anything is made: a pool whose state lacks the cluster's id is lost when the cluster is renamed.
-        let found = call.client().cluster(&org, given).await;
-        let id = found.map_err(|error| client_refused(&what, &error).at("cluster"))?.id;
+        let action = format!("create the node pool {} of {cluster_ref}", request.name);
+        // Resolve the cluster ID first. A pool whose state has only the cluster's name is lost when the
+        // cluster is renamed.
+        let found = call.client().cluster(&org, cluster_ref).await;
+        let id = found.map_err(|error| client_diagnostic(&action, &error).at("cluster"))?.id;
         let cluster = ClusterRef::Id(id);
-        let create = |call: Call| {
+        let create = |call: RequestContext| {
             let (org, cluster, request) = (org.clone(), cluster.clone(), request.clone());
             async move {
-                let place = format!("{org}/{cluster}");
+                let scope = format!("{org}/{cluster}");
                 let at = (org, cluster);
                 call.create_once(
                     TYPE,
-                    &place,
+                    &scope,
                     &request,
                     |client| {
                         let ((org, cluster), request) = (at.clone(), request.clone());
@@ -111,75 +119,86 @@ impl Resource for NodePools {
                     },
                     |client, id| {
                         let (org, cluster) = at.clone();
-                        async move { Ok(pool_of(&client, &org, &cluster, &id).await?.is_some()) }
+                        async move { Ok(find_pool(&client, &org, &cluster, &id).await?.is_some()) }
                     },
                     |pool: &NodePool| pool.id.to_string(),
                 )
                 .await
             }
         };
-        let is_leaving = |client: Client| {
+        let is_deleting = |client: ManagerClient| {
             let (org, cluster, name) = (org.clone(), cluster.clone(), request.name.clone());
             async move {
-                let found = pool_of(&client, &org, &cluster, name.as_str()).await?;
+                let found = find_pool(&client, &org, &cluster, name.as_str()).await?;
                 Ok(found.is_some_and(|pool| pool.state == NodePoolState::Deleting))
             }
         };
-        let made = create_when_free(call, create, is_leaving).await.map_err(|error| error.told(&what))?;
-        let mut begun = state_of(&made, planned);
-        begun.set("organization", org.as_str());
-        begun.set("cluster_id", id.to_string());
-        match settled(call, &org, &begun, made).await {
-            Ok(pool) => Ok(state_of(&pool, &begun)),
-            Err(why) => Err(why.leaving(begun)),
+        let created = create_when_name_is_free(call, create, is_deleting)
+            .await
+            .map_err(|error| error.to_diagnostic(&action))?;
+        let mut partial_state = to_state(&created, planned);
+        partial_state.set("organization", org.as_str());
+        partial_state.set("cluster_id", id.to_string());
+        match wait_until_ready(call, &org, &partial_state, created).await {
+            Ok(pool) => Ok(to_state(&pool, &partial_state)),
+            Err(reason) => Err(reason.with_partial_state(partial_state)),
         }
     }
 
-    async fn read(&self, call: &Call, state: &Object) -> Result<Option<Object>, Diagnostic> {
+    async fn read(
+        &self,
+        call: &RequestContext,
+        state: &AttributeMap,
+    ) -> Result<Option<AttributeMap>, Diagnostic> {
         let org = call.organization(state)?;
         let cluster = cluster_of(state)?;
         let Some(reference) = state.text("id").or_else(|| state.text("name")) else { return Ok(None) };
-        let found = pool_of(call.client(), &org, &cluster, reference)
+        let found = find_pool(call.client(), &org, &cluster, reference)
             .await
-            .map_err(|error| client_refused(&format!("read the node pool {reference}"), &error))?;
-        Ok(found.filter(|one| one.state != NodePoolState::Deleting).map(|pool| state_of(&pool, state)))
+            .map_err(|error| client_diagnostic(&format!("read the node pool {reference}"), &error))?;
+        Ok(found.filter(|one| one.state != NodePoolState::Deleting).map(|pool| to_state(&pool, state)))
     }
 
-    async fn update(&self, call: &Call, state: &Object, planned: &Object) -> Result<Object, Failed> {
+    async fn update(
+        &self,
+        call: &RequestContext,
+        state: &AttributeMap,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
         let org = call.organization(state)?;
         let (cluster, id) = (cluster_of(state)?, id_of(state)?);
-        let change = change(state, planned)?;
-        let doing = format!("update the node pool {}", state.text("name").unwrap_or_default());
+        let change = update_request(state, planned)?;
+        let action = format!("update the node pool {}", state.text("name").unwrap_or_default());
         let changed = if change == UpdateNodePool::default() {
             call.client().node_pool(&org, cluster, id).await
         } else {
             call.client().update_node_pool(&org, cluster, id, &change).await
         };
-        let pool = changed.map_err(|error| client_refused(&doing, &error))?;
-        let mut begun = state_of(&pool, planned);
-        begun.set("organization", org.as_str());
-        begun.set("cluster_id", state.get("cluster_id").clone());
-        match settled(call, &org, &begun, pool).await {
-            Ok(pool) => Ok(state_of(&pool, &begun)),
-            // The new size is wanted and known to the manager; only the waiting failed.
-            Err(why) => Err(why.leaving(begun)),
+        let pool = changed.map_err(|error| client_diagnostic(&action, &error))?;
+        let mut partial_state = to_state(&pool, planned);
+        partial_state.set("organization", org.as_str());
+        partial_state.set("cluster_id", state.get("cluster_id").clone());
+        match wait_until_ready(call, &org, &partial_state, pool).await {
+            Ok(pool) => Ok(to_state(&pool, &partial_state)),
+            // The manager has accepted the new size. Only the wait failed.
+            Err(reason) => Err(reason.with_partial_state(partial_state)),
         }
     }
 
-    async fn delete(&self, call: &Call, state: &Object) -> Result<(), Diagnostic> {
+    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
         let org = call.organization(state)?;
         let (cluster, id) = (cluster_of(state)?, id_of(state)?);
-        let doing = format!("delete the node pool {}", state.text("name").unwrap_or_default());
+        let action = format!("delete the node pool {}", state.text("name").unwrap_or_default());
         let operation = match call.client().delete_node_pool(&org, cluster, id).await {
             Ok(operation) => operation,
             Err(error) if error.is_not_found() => return Ok(()),
-            Err(error) => return Err(client_refused(&doing, &error)),
+            Err(error) => return Err(client_diagnostic(&action, &error)),
         };
-        finished(call, &org, operation.id).await.map_err(|why| why.told(&doing))
+        wait_for_operation(call, &org, operation.id).await.map_err(|reason| reason.into_diagnostic(&action))
     }
 
-    async fn import(&self, call: &Call, id: &str) -> Result<Object, Diagnostic> {
-        let form = || {
+    async fn import(&self, call: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
+        let invalid_id = || {
             Diagnostic::error(
                 "Invalid import ID for a node pool",
                 format!(
@@ -188,25 +207,25 @@ impl Resource for NodePools {
             )
         };
         let parts: Vec<&str> = id.split('/').collect();
-        let [org, cluster, pool] = parts[..] else { return Err(form()) };
-        let org: Slug = org.parse().map_err(|_| form())?;
-        let cluster: ClusterRef = cluster.parse().map_err(|_| form())?;
-        let pool: NodePoolRef = pool.parse().map_err(|_| form())?;
-        let failed = |error: ClientError| client_refused(&format!("import the node pool {id}"), &error);
+        let [org, cluster, pool] = parts[..] else { return Err(invalid_id()) };
+        let org: Slug = org.parse().map_err(|_| invalid_id())?;
+        let cluster: ClusterRef = cluster.parse().map_err(|_| invalid_id())?;
+        let pool: NodePoolRef = pool.parse().map_err(|_| invalid_id())?;
+        let failed = |error: ClientError| client_diagnostic(&format!("import the node pool {id}"), &error);
         let found = call.client().cluster(&org, cluster).await.map_err(failed)?;
         let pool = call.client().node_pool(&org, found.id, pool).await.map_err(failed)?;
-        // A configuration that follows the documentation names the cluster by its id.
-        let before = Object::default()
+        // The documentation recommends referring to the cluster by ID, so import it in that form.
+        let before = AttributeMap::default()
             .with("cluster", found.id.to_string())
             .with("cluster_id", found.id.to_string())
             .with("organization", org.as_str());
-        Ok(state_of(&pool, &before))
+        Ok(to_state(&pool, &before))
     }
 }
 
-/// The pool of this name or id; `None` if there is none, or no such cluster.
-async fn pool_of(
-    client: &Client,
+/// Returns the pool with this name or ID, or `None` if the pool or its cluster does not exist.
+async fn find_pool(
+    client: &ManagerClient,
     org: &Slug,
     cluster: &ClusterRef,
     reference: &str,
@@ -219,14 +238,19 @@ async fn pool_of(
     }
 }
 
-/// Waits until all of its nodes are Ready, if that is wanted.
-async fn settled(call: &Call, org: &Slug, state: &Object, pool: NodePool) -> Result<NodePool, Diagnostic> {
+/// Waits until all nodes of the pool are Ready, unless `wait_for_ready` is false.
+async fn wait_until_ready(
+    call: &RequestContext,
+    org: &Slug,
+    state: &AttributeMap,
+    pool: NodePool,
+) -> Result<NodePool, Diagnostic> {
     if state.bool("wait_for_ready") == Some(false) {
         return Ok(pool);
     }
     let cluster = cluster_of(state)?;
     let failing: std::sync::Mutex<Option<Instant>> = std::sync::Mutex::default();
-    let looked = call.wait_for(|| async {
+    let result = call.wait_for(|| async {
         let found = call.client().node_pool(org, &cluster, pool.id).await?;
         let mut failing = failing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let since = match found.state {
@@ -236,30 +260,30 @@ async fn settled(call: &Call, org: &Slug, state: &Object, pool: NodePool) -> Res
                 Instant::now()
             }
         };
-        Ok(look(found, since.elapsed()))
+        Ok(poll_result(found, since.elapsed()))
     });
-    looked.await.map_err(|why| why.told("start the node pool's nodes"))
+    result.await.map_err(|reason| reason.into_diagnostic("start the node pool's nodes"))
 }
 
-fn look(pool: NodePool, failing_for: Duration) -> Looked<NodePool> {
+fn poll_result(pool: NodePool, failing_for: Duration) -> PollResult<NodePool> {
     let message = pool.message.clone().unwrap_or_default();
     let progress = format!("{} of {} nodes are Ready {message}", pool.ready, pool.size).trim_end().to_owned();
     match pool.state {
-        NodePoolState::Ready => Looked::Done(pool),
-        NodePoolState::Deleting => Looked::Failed("the node pool is being deleted".to_owned()),
-        NodePoolState::Failed if failing_for >= FAILED_FOR => Looked::Failed(progress),
+        NodePoolState::Ready => PollResult::Done(pool),
+        NodePoolState::Deleting => PollResult::Failed("the node pool is being deleted".to_owned()),
+        NodePoolState::Failed if failing_for >= MAX_FAILURE_DURATION => PollResult::Failed(progress),
         NodePoolState::Failed | NodePoolState::Provisioning | NodePoolState::Resizing => {
-            Looked::NotYet(progress)
+            PollResult::Pending(progress)
         }
     }
 }
 
-fn check_all_taints(value: &Value) -> Result<(), String> {
-    taints(&Object::default().with("taints", value.clone())).map(drop)
+fn check_all_taints(value: &TerraformValue) -> Result<(), String> {
+    taints(&AttributeMap::default().with("taints", value.clone())).map(drop)
 }
 
-fn taints(object: &Object) -> Result<Vec<Taint>, String> {
-    let taint = |one: &Object| {
+fn taints(object: &AttributeMap) -> Result<Vec<Taint>, String> {
+    let taint = |one: &AttributeMap| {
         let effect = one.text("effect").unwrap_or_default();
         Ok(Taint {
             key: one.text("key").unwrap_or_default().to_owned(),
@@ -272,16 +296,17 @@ fn taints(object: &Object) -> Result<Vec<Taint>, String> {
         })
     };
     let taints: Vec<Taint> = object.objects("taints").iter().map(taint).collect::<Result<_, String>>()?;
-    checks::first(check_taints(&taints))?;
+    checks::first_problem(check_taints(&taints))?;
     Ok(taints)
 }
 
-/// As a state has them: a taint without a value may be written with `""` or without, and the choice stays.
-fn taints_of(taints: &[Taint], before: &Object) -> Value {
-    if taints.is_empty() && !matches!(before.get("taints"), Value::List(_)) {
-        return Value::Null;
+/// Converts taints into a state value. An empty taint value can be written as `""` or omitted, and the user's
+/// form is preserved.
+fn taints_to_value(taints: &[Taint], before: &AttributeMap) -> TerraformValue {
+    if taints.is_empty() && !matches!(before.get("taints"), TerraformValue::List(_)) {
+        return TerraformValue::Null;
     }
-    let spelt_out: Vec<String> = before
+    let explicit_empty: Vec<String> = before
         .objects("taints")
         .iter()
         .filter(|one| one.text("value") == Some(""))
@@ -289,48 +314,48 @@ fn taints_of(taints: &[Taint], before: &Object) -> Value {
         .collect();
     let object = |taint: &Taint| {
         let empty = taint.value.is_empty()
-            && !spelt_out.contains(&format!("{}:{}", taint.key, taint.effect.as_str()));
-        let value = if empty { Value::Null } else { taint.value.as_str().into() };
-        Value::from(
-            Object::default()
+            && !explicit_empty.contains(&format!("{}:{}", taint.key, taint.effect.as_str()));
+        let value = if empty { TerraformValue::Null } else { taint.value.as_str().into() };
+        TerraformValue::from(
+            AttributeMap::default()
                 .with("key", taint.key.as_str())
                 .with("value", value)
                 .with("effect", taint.effect.as_str()),
         )
     };
-    Value::List(taints.iter().map(object).collect())
+    TerraformValue::List(taints.iter().map(object).collect())
 }
 
-fn request(planned: &Object) -> Result<CreateNodePool, Diagnostic> {
+fn request(planned: &AttributeMap) -> Result<CreateNodePool, Diagnostic> {
     Ok(CreateNodePool {
         name: name_of(planned)?,
         size: size_of(planned)?,
         machine_type: planned.text("machine_type").map(str::to_owned),
         labels: planned.text_map("labels"),
-        taints: taints(planned).map_err(|why| Diagnostic::error("Invalid taints", why).at("taints"))?,
+        taints: taints(planned).map_err(|reason| Diagnostic::error("Invalid taints", reason).at("taints"))?,
         provider: planned.text("cloud_provider").map(str::to_owned),
     })
 }
 
-fn change(state: &Object, planned: &Object) -> Result<UpdateNodePool, Diagnostic> {
+fn update_request(state: &AttributeMap, planned: &AttributeMap) -> Result<UpdateNodePool, Diagnostic> {
     let (name, size) = (name_of(planned)?, size_of(planned)?);
     Ok(UpdateNodePool {
         name: (state.text("name") != Some(name.as_str())).then_some(name),
-        size: (state.whole("size") != Some(size)).then_some(size),
-        labels: labels_change(state, planned),
+        size: (state.unsigned("size") != Some(size)).then_some(size),
+        labels: labels_patch(state, planned),
     })
 }
 
-fn size_of(planned: &Object) -> Result<u32, Diagnostic> {
-    planned.whole("size").ok_or_else(|| {
-        let why =
+fn size_of(planned: &AttributeMap) -> Result<u32, Diagnostic> {
+    planned.unsigned("size").ok_or_else(|| {
+        let reason =
             checks::size(planned.get("size")).err().unwrap_or_else(|| "A value is required.".to_owned());
-        Diagnostic::error("Invalid size", why).at("size")
+        Diagnostic::error("Invalid size", reason).at("size")
     })
 }
 
-/// The cluster's id once it is known: names change.
-fn cluster_of(object: &Object) -> Result<ClusterRef, Diagnostic> {
+/// Returns the cluster reference. The ID is preferred once it is known, because names can change.
+fn cluster_of(object: &AttributeMap) -> Result<ClusterRef, Diagnostic> {
     let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
     text.parse().map_err(|_| {
         Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
@@ -338,32 +363,32 @@ fn cluster_of(object: &Object) -> Result<ClusterRef, Diagnostic> {
     })
 }
 
-fn id_of(state: &Object) -> Result<NodePoolId, Diagnostic> {
+fn id_of(state: &AttributeMap) -> Result<NodePoolId, Diagnostic> {
     super::id_of(state, "node pool")
 }
 
-/// The pool as a state; `before` is the plan or the state that it follows, and has what the pool does not
-/// say of itself.
-fn state_of(pool: &NodePool, before: &Object) -> Object {
-    let kept = |name: &str| before.get(name).clone();
+/// Converts a pool into a state. `before` is the preceding plan or state, which supplies the attributes that
+/// the manager does not return.
+fn to_state(pool: &NodePool, before: &AttributeMap) -> AttributeMap {
+    let preserved = |name: &str| before.get(name).clone();
     let wait = before.bool("wait_for_ready").unwrap_or(true);
-    Object::default()
+    AttributeMap::default()
         .with("name", pool.name.as_str())
-        .with("cluster", kept("cluster"))
-        .with("organization", kept("organization"))
+        .with("cluster", preserved("cluster"))
+        .with("organization", preserved("organization"))
         .with("size", pool.size)
         .with("machine_type", pool.machine_type.as_str())
         .with("cloud_provider", pool.provider.as_str())
-        .with("labels", labels_of(&pool.labels, before))
-        .with("taints", taints_of(&pool.taints, before))
+        .with("labels", labels_to_value(&pool.labels, before))
+        .with("taints", taints_to_value(&pool.taints, before))
         .with("wait_for_ready", wait)
         .with("id", pool.id.to_string())
-        .with("cluster_id", kept("cluster_id"))
+        .with("cluster_id", preserved("cluster_id"))
         .with("cluster_name", pool.cluster.as_str())
         .with("created_at", pool.created_at.to_string())
         .with("state", pool.state.as_str())
         .with("ready", pool.ready)
-        .with("timeouts", kept("timeouts"))
+        .with("timeouts", preserved("timeouts"))
 }
 
 #[cfg(test)]
@@ -391,85 +416,89 @@ mod tests {
         .unwrap()
     }
 
-    fn taint(value: Value) -> Value {
-        let one = Object::default().with("key", "gpu").with("value", value).with("effect", "NoSchedule");
-        Value::List(vec![one.into()])
+    fn taint(value: TerraformValue) -> TerraformValue {
+        let one =
+            AttributeMap::default().with("key", "gpu").with("value", value).with("effect", "NoSchedule");
+        TerraformValue::List(vec![one.into()])
     }
 
-    fn config() -> Object {
-        Object::default()
+    fn config() -> AttributeMap {
+        AttributeMap::default()
             .with("name", "workers")
             .with("cluster", CLUSTER)
             .with("size", 2u32)
-            .with("taints", taint(Value::Null))
+            .with("taints", taint(TerraformValue::Null))
     }
 
-    fn made(config: &Object) -> Object {
-        let mut planned = plan(&NodePools.schema(), None, config).state;
+    fn created_state(config: &AttributeMap) -> AttributeMap {
+        let mut planned = plan(&NodePoolResource.schema(), None, config).state;
         planned.set("organization", "acme");
         planned.set("cluster_id", CLUSTER);
-        state_of(&pool(), &planned)
+        to_state(&pool(), &planned)
     }
 
     #[test]
-    fn what_is_configured_is_what_is_asked_for() {
-        for (config, wanted) in [
+    fn request_matches_the_configuration() {
+        for (config, expected) in [
             (
                 config(),
                 r#"{"name":"workers","size":2,"taints":[{"key":"gpu","value":"","effect":"NoSchedule"}]}"#,
             ),
             (
-                config().with("taints", Value::Null).with("cloud_provider", "aws").with("machine_type", "m7"),
+                config()
+                    .with("taints", TerraformValue::Null)
+                    .with("cloud_provider", "aws")
+                    .with("machine_type", "m7"),
                 r#"{"name":"workers","size":2,"machine_type":"m7","provider":"aws"}"#,
             ),
         ] {
-            let planned = plan(&NodePools.schema(), None, &config).state;
-            assert_eq!(serde_json::to_string(&request(&planned).unwrap()).unwrap(), wanted);
+            let planned = plan(&NodePoolResource.schema(), None, &config).state;
+            assert_eq!(serde_json::to_string(&request(&planned).unwrap()).unwrap(), expected);
         }
     }
 
     #[test]
-    fn changes_are_in_place_or_replacing() {
-        let state = made(&config());
-        for (config, wanted) in [
+    fn changes_update_or_replace() {
+        let state = created_state(&config());
+        for (config, expected) in [
             (config(), "{}"),
             (config().with("size", 0u32), r#"{"size":0}"#),
             (config().with("name", "w2").with("size", 3u32), r#"{"name":"w2","size":3}"#),
-            // The same cluster by its name: another spelling, nothing to do.
+            // The name refers to the same cluster, so nothing changes.
             (config().with("cluster", "web"), "{}"),
             (config().with("cluster", "shop"), "replaced by cluster"),
-            (config().with("cluster", Value::Unknown), "replaced by cluster"),
-            (config().with("taints", Value::Null), "replaced by taints"),
+            (config().with("cluster", TerraformValue::Unknown), "replaced by cluster"),
+            (config().with("taints", TerraformValue::Null), "replaced by taints"),
             (config().with("machine_type", "large"), "replaced by machine_type"),
             (config().with("cloud_provider", "aws"), "replaced by cloud_provider"),
         ] {
-            let planned = plan(&NodePools.schema(), Some(&state), &config);
-            let said = if planned.replaced_by.is_empty() {
-                serde_json::to_string(&change(&state, &planned.state).unwrap()).unwrap()
+            let planned = plan(&NodePoolResource.schema(), Some(&state), &config);
+            let actual = if planned.requires_replace.is_empty() {
+                serde_json::to_string(&update_request(&state, &planned.state).unwrap()).unwrap()
             } else {
-                format!("replaced by {}", planned.replaced_by.join(", "))
+                format!("replaced by {}", planned.requires_replace.join(", "))
             };
-            assert_eq!(said, wanted);
+            assert_eq!(actual, expected);
         }
     }
 
     #[test]
-    fn a_second_plan_is_empty_however_it_is_written() {
+    fn second_plan_is_empty_for_equivalent_configurations() {
         for config in [
             config(),
             config().with("taints", taint("".into())),
             config().with("cluster", "web"),
             config().with("wait_for_ready", false),
         ] {
-            let state = made(&config);
-            let read = state_of(&pool(), &state);
-            assert_eq!(plan(&NodePools.schema(), Some(&read), &config).state, read, "{config:?}");
+            let state = created_state(&config);
+            let read = to_state(&pool(), &state);
+            assert_eq!(plan(&NodePoolResource.schema(), Some(&read), &config).state, read, "{config:?}");
         }
     }
 
     #[test]
-    fn waiting_ends_when_it_should() {
-        for (state, seconds, wanted) in [
+    fn waiting_stops_on_ready_deleting_or_lasting_failure() {
+        for (state, seconds, expected) in [
             (NodePoolState::Ready, 0, "done"),
             (NodePoolState::Provisioning, 0, "wait"),
             (NodePoolState::Resizing, 9999, "wait"),
@@ -477,26 +506,26 @@ mod tests {
             (NodePoolState::Failed, 60, "failed"),
             (NodePoolState::Deleting, 0, "failed"),
         ] {
-            let said = match look(NodePool { state, ..pool() }, Duration::from_secs(seconds)) {
-                Looked::Done(_) => "done",
-                Looked::NotYet(_) => "wait",
-                Looked::Failed(_) => "failed",
+            let actual = match poll_result(NodePool { state, ..pool() }, Duration::from_secs(seconds)) {
+                PollResult::Done(_) => "done",
+                PollResult::Pending(_) => "wait",
+                PollResult::Failed(_) => "failed",
             };
-            assert_eq!(said, wanted, "{state:?} for {seconds} s");
+            assert_eq!(actual, expected, "{state:?} for {seconds} s");
         }
     }
 
     #[test]
-    fn taints_are_judged_while_planning() {
-        for (key, effect, wanted) in [
+    fn validates_taints_at_plan_time() {
+        for (key, effect, expected) in [
             ("gpu", "NoSchedule", "fine"),
             ("gpu", "Never", "\"Never\" is not a valid taint effect"),
             ("g pu", "NoExecute", "Taint: key \"g pu\""),
         ] {
-            let one = Object::default().with("key", key).with("effect", effect);
-            let said = check_all_taints(&Value::List(vec![one.into()]));
-            let said = said.err().unwrap_or_else(|| "fine".to_owned());
-            assert!(said.starts_with(wanted), "{said}");
+            let one = AttributeMap::default().with("key", key).with("effect", effect);
+            let actual = check_all_taints(&TerraformValue::List(vec![one.into()]));
+            let actual = actual.err().unwrap_or_else(|| "fine".to_owned());
+            assert!(actual.starts_with(expected), "{actual}");
         }
     }
 }

@@ -1,16 +1,16 @@
-//! `timeouts = { create = "10m" }`: how long a person is willing to wait.
+//! The `timeouts` attribute, for example `timeouts = { create = "10m" }`.
 
 use std::time::Duration;
 
 use jiff::SignedDuration;
 
 use crate::schema::Attribute;
-use crate::value::{Object, Value};
+use crate::value::{AttributeMap, TerraformValue};
 
 const NAME: &str = "timeouts";
 
-/// Longer than anything takes, short enough not to overflow a clock.
-const MOST: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The longest allowed timeout. It exceeds any real operation, and cannot overflow a deadline.
+const MAX_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 pub fn attribute() -> Attribute {
     let one = |name, description| Attribute::text(name, description);
@@ -24,13 +24,13 @@ pub fn attribute() -> Attribute {
             one("delete", "Timeout for deleting the resource."),
         ],
     )
-    .checked(check)
+    .with_validator(check)
 }
 
-fn check(value: &Value) -> Result<(), String> {
-    let Value::Map(items) = value else { return Ok(()) };
+fn check(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Map(items) = value else { return Ok(()) };
     for (name, value) in items {
-        if let Value::Text(text) = value {
+        if let TerraformValue::Text(text) = value {
             parse(text).ok_or_else(|| {
                 format!(
                     "{name} = {text:?} is not a valid duration between 1s and 7 days. Use a value such \
@@ -42,15 +42,15 @@ fn check(value: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// What an object says about `verb` (create, update or delete).
-pub fn of(object: Option<&Object>, verb: &str) -> Option<Duration> {
+/// Returns the object's timeout for `verb` (create, update or delete), if it sets one.
+pub fn configured_timeout(object: Option<&AttributeMap>, verb: &str) -> Option<Duration> {
     parse(object?.object(NAME)?.text(verb)?)
 }
 
 fn parse(text: &str) -> Option<Duration> {
     let parsed: SignedDuration = text.parse().ok()?;
     let length = Duration::try_from(parsed).ok()?;
-    (length >= Duration::from_secs(1) && length <= MOST).then_some(length)
+    (length >= Duration::from_secs(1) && length <= MAX_TIMEOUT).then_some(length)
 }
 
 #[cfg(test)]
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_of_time() {
+    fn parses_and_validates_durations() {
         for (text, seconds) in [
             ("10m", Some(600)),
             ("90s", Some(90)),
@@ -71,11 +71,15 @@ mod tests {
             ("99999999999999h", None),
             ("8000h", None),
         ] {
-            let object = Object::default().with(NAME, Object::default().with("create", text));
-            assert_eq!(of(Some(&object), "create").map(|length| length.as_secs()), seconds, "{text:?}");
+            let object = AttributeMap::default().with(NAME, AttributeMap::default().with("create", text));
+            assert_eq!(
+                configured_timeout(Some(&object), "create").map(|length| length.as_secs()),
+                seconds,
+                "{text:?}"
+            );
             assert_eq!(check(object.get(NAME)).is_ok(), seconds.is_some(), "{text:?}");
-            assert_eq!(of(Some(&object), "delete"), None);
+            assert_eq!(configured_timeout(Some(&object), "delete"), None);
         }
-        assert_eq!(of(Some(&Object::default()), "create"), None);
+        assert_eq!(configured_timeout(Some(&AttributeMap::default()), "create"), None);
     }
 }

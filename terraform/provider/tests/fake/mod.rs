@@ -1,7 +1,7 @@
-//! A manager that is one table in memory, with the REST API that the provider uses and switches for what
-//! goes wrong in the world: no answer, refusals, pools that never come up.
+//! An in-memory manager with the part of the REST API that the provider uses. It can simulate lost responses,
+//! rejected requests and pools that never become ready.
 //!
-//! Not here: what the real one decides; `tests/tests/terraform.rs` drives that.
+//! Not here: the real manager's logic, which `tests/tests/terraform.rs` tests.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::serve::Listener;
-use base_net::pki::{Ca, Profile, YEAR};
+use base_net::pki::{Ca, CertificateProfile, YEAR};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -23,50 +23,51 @@ use tokio_rustls::server::TlsStream;
 pub const TOKEN: &str = "rs_fake";
 
 #[derive(Debug, Default)]
-pub struct World {
+pub struct ManagerState {
     pub clusters: Vec<Value>,
     pub pools: Vec<Value>,
     pub join_tokens: Vec<Value>,
     pub tokens: Vec<Value>,
-    /// First answers, by key.
-    answers: HashMap<String, (String, StatusCode, Value)>,
+    /// The first response for each idempotency key.
+    responses: HashMap<String, (String, StatusCode, Value)>,
     operations: u32,
-    /// `METHOD path`, in order, of everything but reads.
+    /// `METHOD path` of every request except reads, in order.
     pub changes: Vec<String>,
-    /// Changes are made and never answered.
-    pub silent: bool,
-    /// So many creations are made, and then said to be going on still, as after a crash of the manager.
+    /// If true, changes are applied but get no response.
+    pub drop_responses: bool,
+    /// The number of create requests that are applied but reported as still in progress, as after a manager
+    /// crash.
     pub still_running: u32,
-    /// Every request is refused with this.
-    pub refuse: Option<u16>,
-    /// State of new and changed pools, and their message; `ready` else.
+    /// If set, every request is rejected with this status.
+    pub reject_with: Option<u16>,
+    /// The state and message of created and updated pools. The default state is `ready`.
     pub pool_state: Option<(&'static str, &'static str)>,
 }
 
 #[derive(Clone)]
-pub struct Fake {
-    world: Arc<Mutex<World>>,
+pub struct FakeManager {
+    state: Arc<Mutex<ManagerState>>,
     kubeconfig: Arc<String>,
     pub server: String,
     pub ca_pem: String,
 }
 
-impl Fake {
-    /// Serves on a port of its own, on `runtime`, for as long as that lives.
-    pub fn start(runtime: &tokio::runtime::Runtime) -> anyhow::Result<Fake> {
+impl FakeManager {
+    /// Serves on a free port for as long as `runtime` lives.
+    pub fn start(runtime: &tokio::runtime::Runtime) -> anyhow::Result<FakeManager> {
         let ca = Ca::generate("fake")?;
-        let identity = ca.issue(&Profile {
+        let identity = ca.issue(&CertificateProfile {
             common_name: "manager".to_owned(),
             ip_addresses: vec!["127.0.0.1".parse()?],
             server: true,
             lifetime: YEAR,
-            ..Profile::default()
+            ..CertificateProfile::default()
         })?;
-        let person = ca.issue(&Profile {
+        let person = ca.issue(&CertificateProfile {
             common_name: "ann".to_owned(),
             client: true,
             lifetime: YEAR,
-            ..Profile::default()
+            ..CertificateProfile::default()
         })?;
         let data = |text: &str| STANDARD.encode(text);
         let kubeconfig = serde_json::to_string(&json!({
@@ -84,28 +85,28 @@ impl Fake {
         }))?;
         let acceptor = TlsAcceptor::from(base_net::tls::server(&identity, None, &["http/1.1"])?);
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
-        let fake = Fake {
-            world: Arc::default(),
+        let fake = FakeManager {
+            state: Arc::default(),
             kubeconfig: Arc::new(kubeconfig),
             server: format!("https://{}", listener.local_addr()?),
             ca_pem: ca.cert_pem().to_owned(),
         };
         let app = Router::new().fallback(serve).with_state(fake.clone());
-        runtime.spawn(async move { axum::serve(Tls { listener, acceptor }, app).await });
+        runtime.spawn(async move { axum::serve(TlsListener { listener, acceptor }, app).await });
         Ok(fake)
     }
 
-    pub fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn state(&self) -> MutexGuard<'_, ManagerState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct Tls {
+struct TlsListener {
     listener: TcpListener,
     acceptor: TlsAcceptor,
 }
 
-impl Listener for Tls {
+impl Listener for TlsListener {
     type Io = TlsStream<TcpStream>;
     type Addr = std::net::SocketAddr;
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
@@ -122,38 +123,38 @@ impl Listener for Tls {
 }
 
 async fn serve(
-    State(fake): State<Fake>,
+    State(fake): State<FakeManager>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let (status, answer, silent, going_on) = {
-        let mut world = fake.world();
-        let (mut status, mut answer) = if text("authorization") != format!("Bearer {TOKEN}") {
+    let (status, payload, drop_response, in_progress) = {
+        let mut state = fake.state();
+        let (mut status, mut payload) = if text("authorization") != format!("Bearer {TOKEN}") {
             problem(401, "sign in first")
-        } else if let Some(status) = world.refuse {
+        } else if let Some(status) = state.reject_with {
             problem(status, "not today")
         } else {
             let body = String::from_utf8_lossy(&body).into_owned();
-            world.keyed(&fake, &method, uri.path(), text("idempotency-key"), &body)
+            state.handle_idempotent(&fake, &method, uri.path(), text("idempotency-key"), &body)
         };
-        let going_on = method == Method::POST && world.still_running > 0;
-        if going_on {
-            world.still_running -= 1;
-            (status, answer) = problem(409, "the first request with this key is not answered yet");
+        let in_progress = method == Method::POST && state.still_running > 0;
+        if in_progress {
+            state.still_running -= 1;
+            (status, payload) = problem(409, "the first request with this key is not answered yet");
         }
-        (status, answer, world.silent && method != Method::GET, going_on)
+        (status, payload, state.drop_responses && method != Method::GET, in_progress)
     };
-    if silent {
-        // The change is made; its answer is lost.
+    if drop_response {
+        // The change is applied, but the response is lost.
         std::future::pending::<()>().await;
     }
     let kind = if status.is_success() { "application/json" } else { "application/problem+json" };
-    let body = if status == StatusCode::NO_CONTENT { String::new() } else { answer.to_string() };
+    let body = if status == StatusCode::NO_CONTENT { String::new() } else { payload.to_string() };
     let mut response = (status, [("content-type", kind)], body).into_response();
-    if going_on {
+    if in_progress {
         response.headers_mut().insert("retry-after", HeaderValue::from_static("1"));
     }
     response
@@ -165,21 +166,21 @@ fn problem(status: u16, detail: &str) -> (StatusCode, Value) {
     (code, json!({"type": "about:blank", "title": title, "status": status, "detail": detail}))
 }
 
-fn is(object: &Value, reference: &str) -> bool {
+fn has_id_or_name(object: &Value, reference: &str) -> bool {
     object["id"] == reference || object["name"] == reference
 }
 
-impl World {
-    fn keyed(
+impl ManagerState {
+    fn handle_idempotent(
         &mut self,
-        fake: &Fake,
+        fake: &FakeManager,
         method: &Method,
         path: &str,
         key: &str,
         body: &str,
     ) -> (StatusCode, Value) {
-        if let Some((first, status, answer)) = self.answers.get(key) {
-            return if first == body { (*status, answer.clone()) } else { problem(422, "another body") };
+        if let Some((first, status, payload)) = self.responses.get(key) {
+            return if first == body { (*status, payload.clone()) } else { problem(422, "another body") };
         }
         if *method != Method::GET {
             self.changes.push(format!("{method} {path}"));
@@ -187,15 +188,21 @@ impl World {
         let request: Value = serde_json::from_str(body).unwrap_or(Value::Null);
         let path = path.strip_prefix("/api/v1/").unwrap_or_default();
         let parts: Vec<&str> = path.split('/').collect();
-        let (status, answer) = self.answer(fake, method.as_str(), &parts, &request);
+        let (status, payload) = self.handle(fake, method.as_str(), &parts, &request);
         if !key.is_empty() {
-            self.answers.insert(key.to_owned(), (body.to_owned(), status, answer.clone()));
+            self.responses.insert(key.to_owned(), (body.to_owned(), status, payload.clone()));
         }
-        (status, answer)
+        (status, payload)
     }
 
-    fn answer(&mut self, fake: &Fake, method: &str, parts: &[&str], request: &Value) -> (StatusCode, Value) {
-        let missing = |what: &str| problem(404, &format!("no such {what}"));
+    fn handle(
+        &mut self,
+        fake: &FakeManager,
+        method: &str,
+        parts: &[&str],
+        request: &Value,
+    ) -> (StatusCode, Value) {
+        let missing = |kind: &str| problem(404, &format!("no such {kind}"));
         match (method, parts) {
             ("GET", ["versions"]) => page(&[json!({"version": "v1.36.0", "default": true})]),
             ("GET", ["tokens"]) => page(&self.tokens),
@@ -212,7 +219,7 @@ impl World {
                 (StatusCode::NO_CONTENT, Value::Null)
             }
             (_, ["organizations", org, ..]) if *org != "acme" => missing("organization"),
-            ("GET", [_, _, "operations", operation]) => (StatusCode::OK, finished(operation)),
+            ("GET", [_, _, "operations", operation]) => (StatusCode::OK, finished_operation(operation)),
             ("POST", [_, org, "clusters"]) => {
                 if self.clusters.iter().any(|one| one["name"] == request["name"]) {
                     return problem(409, "a cluster of this name exists");
@@ -227,18 +234,18 @@ impl World {
                 (StatusCode::CREATED, cluster)
             }
             (_, [_, _, "clusters", cluster, rest @ ..]) => {
-                let Some(at) = self.clusters.iter().position(|one| is(one, cluster)) else {
+                let Some(at) = self.clusters.iter().position(|one| has_id_or_name(one, cluster)) else {
                     return missing("cluster");
                 };
-                self.of_cluster(fake, method, at, rest, request)
+                self.handle_cluster(fake, method, at, rest, request)
             }
             _ => missing("path"),
         }
     }
 
-    fn of_cluster(
+    fn handle_cluster(
         &mut self,
-        fake: &Fake,
+        fake: &FakeManager,
         method: &str,
         at: usize,
         parts: &[&str],
@@ -253,7 +260,7 @@ impl World {
             }
             ("DELETE", []) => {
                 self.clusters.remove(at);
-                self.begun()
+                self.start_operation()
             }
             ("POST", ["kubeconfig"]) => (
                 StatusCode::CREATED,
@@ -267,13 +274,13 @@ impl World {
                     "id": token, "description": request["description"].as_str().unwrap_or_default(),
                     "expires_at": "2999-01-01T00:00:00Z",
                 }));
-                let answer = json!({
+                let payload = json!({
                     "id": token, "token": format!("{token}.0123456789abcdef"), "ca_cert_hash": "sha256:00",
                     "server": "https://127.0.0.1:6443", "tls_server_name": "c1.roadstead.local",
                     "command": format!("roadstead node join --token {token}.0123456789abcdef"),
                     "expires_at": "2999-01-01T00:00:00Z",
                 });
-                (StatusCode::CREATED, answer)
+                (StatusCode::CREATED, payload)
             }
             ("DELETE", ["join-tokens", token]) => {
                 self.join_tokens.retain(|one| one["id"] != **token);
@@ -286,24 +293,24 @@ impl World {
                     "created_at": "2026-01-01T00:00:00Z",
                 });
                 merge(&mut pool, request);
-                self.stand(&mut pool);
+                self.set_pool_status(&mut pool);
                 self.pools.push(pool.clone());
                 (StatusCode::CREATED, pool)
             }
             (_, ["nodepools", pool]) => {
-                let Some(at) = self.pools.iter().position(|one| is(one, pool)) else {
+                let Some(at) = self.pools.iter().position(|one| has_id_or_name(one, pool)) else {
                     return problem(404, "no such node pool");
                 };
                 match method {
                     "PATCH" => {
                         let mut pool = self.pools[at].clone();
                         merge(&mut pool, request);
-                        self.stand(&mut pool);
+                        self.set_pool_status(&mut pool);
                         self.pools[at] = pool;
                     }
                     "DELETE" => {
                         self.pools.remove(at);
-                        return self.begun();
+                        return self.start_operation();
                     }
                     _ => {}
                 }
@@ -313,16 +320,16 @@ impl World {
         }
     }
 
-    fn stand(&self, pool: &mut Value) {
+    fn set_pool_status(&self, pool: &mut Value) {
         let (state, message) = self.pool_state.unwrap_or(("ready", ""));
         pool["state"] = state.into();
         pool["message"] = message.into();
         pool["ready"] = if state == "ready" { pool["size"].clone() } else { 0.into() };
     }
 
-    fn begun(&mut self) -> (StatusCode, Value) {
+    fn start_operation(&mut self) -> (StatusCode, Value) {
         self.operations += 1;
-        (StatusCode::ACCEPTED, finished(&id(3, self.operations as usize)))
+        (StatusCode::ACCEPTED, finished_operation(&id(3, self.operations as usize)))
     }
 }
 
@@ -330,7 +337,7 @@ fn id(kind: usize, number: usize) -> String {
     format!("01938f5e-7c1a-7c3b-9d1f-{kind:04}{number:08}")
 }
 
-fn finished(id: &str) -> Value {
+fn finished_operation(id: &str) -> Value {
     json!({
         "id": id, "kind": "cluster.delete", "organization": "acme", "target": "x", "state": "succeeded",
         "progress": 100, "message": "", "created_at": "2026-01-01T00:00:00Z",

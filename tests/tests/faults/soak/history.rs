@@ -1,4 +1,5 @@
-//! Every version of every pod and of its owner, in the order of the store; and whether a pod was ever one too many.
+//! Records every version of every pod and its owner in revision order, and checks that no controller ever
+//! created an excess pod.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -10,25 +11,25 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::workloads::QUOTA;
-use super::{APPS, Api, BATCH, CORE, is_deleting, name, number};
+use super::{APPS, BATCH, CORE, SoakClient, is_deleting, name, number};
 use crate::clients::revision;
 
 const PINNED_TO: &str = "/spec/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution";
 
 /// Watch events by revision.
 #[derive(Default)]
-pub struct History(RefCell<BTreeMap<u64, Value>>);
+pub struct PodHistory(RefCell<BTreeMap<u64, Value>>);
 
-impl History {
-    /// Ends only if a watch cannot be resumed.
-    pub async fn follow(&self, api: &Api, after: u64) -> Result<()> {
+impl PodHistory {
+    /// Records events. Returns only if a watch cannot be resumed.
+    pub async fn follow(&self, api: &SoakClient, after: u64) -> Result<()> {
         let all = [(CORE, "pods"), (CORE, "replicationcontrollers"), (APPS, "replicasets"), (BATCH, "jobs")];
         try_join_all(all.map(|(base, resource)| self.watch(api, format!("{base}/{resource}"), after)))
             .await
             .map(drop)
     }
 
-    async fn watch(&self, api: &Api, path: String, mut after: u64) -> Result<()> {
+    async fn watch(&self, api: &SoakClient, path: String, mut after: u64) -> Result<()> {
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let path = format!("{path}?watch=1&timeoutSeconds=1&resourceVersion={after}");
@@ -47,8 +48,8 @@ impl History {
         }
     }
 
-    /// Once everything is deleted: whether the watches have told so.
-    pub fn is_whole(&self) -> Result<()> {
+    /// Checks that the watches have reported the deletion of every object. Call it after deleting everything.
+    pub fn check_complete(&self) -> Result<()> {
         let count = |kind: &str| self.0.borrow().values().filter(|event| event["type"] == kind).count();
         ensure!(count("ADDED") > 0 && count("ADDED") == count("DELETED"), "objects are still there");
         Ok(())
@@ -57,7 +58,7 @@ impl History {
     pub fn check(&self) -> Result<()> {
         let events = self.0.borrow();
         let (mut pods, mut owners) = (HashMap::new(), HashMap::<&Value, Vec<&Value>>::new());
-        let mut made = 0;
+        let mut created = 0;
         for (revision, event) in events.iter() {
             let (object, uid) = (&event["object"], &event["object"]["metadata"]["uid"]);
             if object["kind"] != "Pod" {
@@ -65,26 +66,27 @@ impl History {
             } else if event["type"] == "DELETED" {
                 pods.remove(uid);
             } else if pods.insert(uid, object).is_none() {
-                made += 1;
+                created += 1;
                 let versions = owners.get(&owner(object)["uid"]).map_or(&[][..], Vec::as_slice);
                 let all: Vec<&Value> = pods.values().copied().collect();
-                is_allowed(object, &all, versions)
+                check_allowed(object, &all, versions)
                     .with_context(|| format!("{} at {revision}", name(object)))?;
             }
         }
-        println!("{made} pods were created, none in excess");
+        println!("{created} pods were created, none in excess");
         Ok(())
     }
 }
 
-/// `pods` include the `new` one; `versions` are those of its owner so far.
-fn is_allowed(new: &Value, pods: &[&Value], versions: &[&Value]) -> Result<()> {
+/// Checks that the `new` pod was allowed. `pods` includes it, and `versions` holds its owner's versions so
+/// far.
+fn check_allowed(new: &Value, pods: &[&Value], versions: &[&Value]) -> Result<()> {
     let label = |pod: &Value, key: &str| pod["metadata"]["labels"][key].clone();
     ensure!(pods.iter().filter(|pod| label(pod, "app") == "greedy").count() <= QUOTA, "beyond the quota");
     let siblings = || pods.iter().filter(|pod| owner(pod)["uid"] == owner(new)["uid"] && !is_deleting(pod));
     let alike = |by: &dyn Fn(&Value) -> Value| siblings().filter(|pod| by(pod) == by(new)).count();
-    let (count, most) = match owner(new)["kind"].as_str().context("it has no owner")? {
-        // Names see to it.
+    let (count, max) = match owner(new)["kind"].as_str().context("it has no owner")? {
+        // Fixed pod names prevent duplicates.
         "StatefulSet" => return Ok(()),
         "DaemonSet" if label(new, "app") == "surging" => {
             (alike(&|pod| json!([pod.pointer(PINNED_TO), label(pod, "controller-revision-hash")])), 1)
@@ -94,14 +96,14 @@ fn is_allowed(new: &Value, pods: &[&Value], versions: &[&Value]) -> Result<()> {
             (alike(&|pod| label(pod, "batch.kubernetes.io/job-completion-index")), 1)
         }
         "Job" => (siblings().count(), number(&versions.last().context("no Job")?["spec"]["completions"])),
-        // The controller may be acting on any size since the one it has last acknowledged.
+        // The controller may be acting on any replica count since its last observed generation.
         _ => {
             let observed = number(&versions.last().context("no set")?["status"]["observedGeneration"]);
             let open = versions.iter().filter(|set| number(&set["metadata"]["generation"]) >= observed);
             (siblings().count(), open.map(|set| number(&set["spec"]["replicas"])).max().unwrap_or(0))
         }
     };
-    ensure!(count <= most, "{count} pods where {most} are allowed");
+    ensure!(count <= max, "{count} pods where {max} are allowed");
     Ok(())
 }
 

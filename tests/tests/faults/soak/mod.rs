@@ -1,7 +1,8 @@
-//! Random edits of random workloads on fake nodes, while leaders are killed, and stopped until another leads.
+//! Applies random edits to random workloads on fake nodes, while leaders are killed or paused until another
+//! cell takes over.
 //!
-//! In the end every workload has what it wants; `history` has seen no pod that should not have been; and deleting the
-//! workloads leaves nothing. `ROADSTEAD_SOAK_SECONDS=600` is the long run.
+//! At the end, every workload must have converged, `history` must have seen no excess pod, and deleting the
+//! workloads must leave nothing behind. Set `ROADSTEAD_SOAK_SECONDS=600` for the long run.
 
 mod history;
 mod nodes;
@@ -17,14 +18,14 @@ use rand::prelude::*;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::cells::{ALL, Cells, others, with_cells};
+use crate::cells::{ALL, TestCells, others, with_cells};
 use crate::eventually;
-use history::History;
+use history::PodHistory;
 
 const CORE: &str = "/api/v1/namespaces/default";
 const APPS: &str = "/apis/apps/v1/namespaces/default";
 const BATCH: &str = "/apis/batch/v1/namespaces/default";
-const BETWEEN_EDITS: Duration = Duration::from_millis(200);
+const EDIT_INTERVAL: Duration = Duration::from_millis(200);
 const EDITS_PER_FAULT: usize = 20;
 
 #[test]
@@ -32,14 +33,15 @@ fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
     with_cells("soak::workloads_converge_through_restarts_and_leader_changes", async |cells| {
         let seconds = std::env::var("ROADSTEAD_SOAK_SECONDS").map_or(Ok(12), |text| text.parse())?;
         let replicas = ALL.iter().map(|cell| cells.api(*cell)).collect::<Result<_>>()?;
-        let (api, history) = (Api { replicas, current: Cell::new(0) }, History::default());
+        let (api, history) = (SoakClient { replicas, current: Cell::new(0) }, PodHistory::default());
         let start = eventually("there is a revision", async || api.revision().await).await?;
         let soak = async {
             workloads::prepare(&api).await?;
-            disturb(cells, &api, Duration::from_secs(seconds)).await?;
-            eventually("all workloads have converged", async || workloads::is_converged(&api).await).await?;
+            edit_under_faults(cells, &api, Duration::from_secs(seconds)).await?;
+            eventually("all workloads have converged", async || workloads::check_converged(&api).await)
+                .await?;
             eventually("nothing is left", async || workloads::clear(&api).await).await?;
-            eventually("the history is complete", async || history.is_whole()).await
+            eventually("the history is complete", async || history.check_complete()).await
         };
         tokio::select! {
             outcome = soak => outcome?,
@@ -50,17 +52,18 @@ fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
     })
 }
 
-/// However slow the machine, there is a fault of each kind.
-async fn disturb(cells: &mut Cells, api: &Api, time: Duration) -> Result<()> {
+/// Edits workloads and injects faults for `time`. At least one fault of each kind occurs, even on a slow
+/// machine.
+async fn edit_under_faults(cells: &mut TestCells, api: &SoakClient, time: Duration) -> Result<()> {
     let (mut random, started, mut faults) = (StdRng::seed_from_u64(6), Instant::now(), 0);
     while faults < 2 || started.elapsed() < time {
         let leader = cells.leader().await?;
         api.current.set(others(leader)[0]);
         for _ in 0..EDITS_PER_FAULT {
-            tokio::time::sleep(BETWEEN_EDITS).await;
+            tokio::time::sleep(EDIT_INTERVAL).await;
             workloads::edit(api, &mut random).await?;
         }
-        // In the middle of what the last edit has set off.
+        // Inject the fault while the controllers are handling the last edit.
         tokio::time::sleep(Duration::from_millis(random.random_range(0..40))).await;
         let restarts = faults % 2 == 0;
         if restarts { cells.kill(leader) } else { cells.signal(leader, Signal::SIGSTOP) }?;
@@ -70,20 +73,20 @@ async fn disturb(cells: &mut Cells, api: &Api, time: Duration) -> Result<()> {
         })
         .await?;
         if restarts { cells.start(leader) } else { cells.signal(leader, Signal::SIGCONT) }?;
-        cells.serves(leader).await?;
+        cells.wait_until_serving(leader).await?;
         faults += 1;
     }
     println!("{} edits, {faults} leader changes", faults * (EDITS_PER_FAULT + 1));
     Ok(())
 }
 
-/// The cluster, through a replica that is not being harmed.
-struct Api {
+/// A client for the cluster that uses a healthy replica.
+struct SoakClient {
     replicas: Vec<ApiClient>,
     current: Cell<usize>,
 }
 
-impl Api {
+impl SoakClient {
     fn client(&self) -> &ApiClient {
         &self.replicas[self.current.get()]
     }
@@ -93,24 +96,24 @@ impl Api {
     async fn list(&self, path: &str) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(self.client().get(path).await?["items"].take())?)
     }
-    /// That it exists is as good.
+    /// Creates an object. An existing object counts as success.
     async fn create(&self, path: &str, object: &Value) -> Result<()> {
-        let (code, answer) = self.client().call(Method::POST, path, Some(object)).await?;
-        ensure!([201, 409].contains(&code), "{path}: {answer}");
+        let (code, response) = self.client().call(Method::POST, path, Some(object)).await?;
+        ensure!([201, 409].contains(&code), "{path}: {response}");
         Ok(())
     }
-    /// That it is gone is as good, here and in `delete`.
+    /// Patches an object. Here and in `delete`, a missing object counts as success.
     async fn patch(&self, path: &str, patch: &Value) -> Result<()> {
         let request =
             self.client().request(Method::PATCH, path).header("content-type", "application/merge-patch+json");
-        let answer = request.body(patch.to_string()).send().await?;
-        ensure!([200, 404].contains(&answer.status().as_u16()), "{path}: {}", answer.text().await?);
+        let response = request.body(patch.to_string()).send().await?;
+        ensure!([200, 404].contains(&response.status().as_u16()), "{path}: {}", response.text().await?);
         Ok(())
     }
     async fn delete(&self, path: &str, mut options: Value) -> Result<()> {
         (options["apiVersion"], options["kind"]) = (json!("v1"), json!("DeleteOptions"));
-        let (code, answer) = self.client().call(Method::DELETE, path, Some(&options)).await?;
-        ensure!([200, 202, 404].contains(&code), "{path}: {answer}");
+        let (code, response) = self.client().call(Method::DELETE, path, Some(&options)).await?;
+        ensure!([200, 202, 404].contains(&code), "{path}: {response}");
         Ok(())
     }
 }
@@ -123,7 +126,7 @@ fn is_deleting(object: &Value) -> bool {
     !object["metadata"]["deletionTimestamp"].is_null()
 }
 
-/// Zero is left out.
+/// Returns a number from a status or spec. A missing field means zero.
 fn number(value: &Value) -> usize {
     value.as_u64().unwrap_or(0) as usize
 }

@@ -1,4 +1,4 @@
-//! Nodes that exist in the API alone. Pods become ready at once, and those of Jobs succeed.
+//! Nodes that exist only as API objects. Their pods become ready immediately, and pods of Jobs succeed.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use anyhow::Result;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::{Api, CORE, is_deleting, name};
+use super::{CORE, SoakClient, is_deleting, name};
 use crate::eventually;
 
 pub const NODES: usize = 3;
 
-pub async fn run(api: &Api) -> Result<()> {
-    tokio::try_join!(report(api), tend(api)).map(drop)
+pub async fn run(api: &SoakClient) -> Result<()> {
+    tokio::try_join!(report_node_status(api), sync_pods(api)).map(drop)
 }
 
-async fn report(api: &Api) -> Result<()> {
+async fn report_node_status(api: &SoakClient) -> Result<()> {
     for year in 2000.. {
         let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": format!("{year}-01-01T00:00:00Z")});
         let status = json!({"status": {"capacity": {"cpu": "8", "pods": "110"}, "allocatable": {"cpu": "8", "pods": "110"}, "conditions": [ready]}});
@@ -31,17 +31,17 @@ async fn report(api: &Api) -> Result<()> {
     Ok(())
 }
 
-async fn tend(api: &Api) -> Result<()> {
+async fn sync_pods(api: &SoakClient) -> Result<()> {
     loop {
         let pods =
             api.list(&format!("{CORE}/pods?fieldSelector=spec.nodeName!%3D")).await.unwrap_or_default();
-        // What fails is found again.
-        join_all(pods.iter().map(|pod| tend_pod(api, pod))).await;
+        // Failed updates are retried in the next iteration.
+        join_all(pods.iter().map(|pod| sync_pod(api, pod))).await;
         tokio::time::sleep(Duration::from_millis(150)).await;
     }
 }
 
-async fn tend_pod(api: &Api, pod: &Value) -> Result<()> {
+async fn sync_pod(api: &SoakClient, pod: &Value) -> Result<()> {
     let (path, metadata) = (format!("{CORE}/pods/{}", name(pod)), &pod["metadata"]);
     if is_deleting(pod) {
         return api

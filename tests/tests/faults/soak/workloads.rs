@@ -1,18 +1,18 @@
-//! The workloads, what is done to them, and what they should come to.
+//! The soak test's workloads, their random edits and their expected final state.
 
 use anyhow::{Result, ensure};
 use rand::prelude::*;
 use serde_json::{Value, json};
 
 use super::nodes::NODES;
-use super::{APPS, Api, BATCH, CORE, is_deleting, name, number};
+use super::{APPS, BATCH, CORE, SoakClient, is_deleting, name, number};
 use crate::eventually;
 
-/// Pods that a quota allows the workload `greedy`, which always wants more.
+/// The pod quota of the workload `greedy`, which always requests more.
 pub const QUOTA: usize = 2;
 const HISTORY_LIMIT: usize = 1;
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-/// Each with the label `app` of its pods, which is also its name.
+/// All workloads, as (API path, resource, name). The name is also the `app` label of their pods.
 const ALL: [(&str, &str, &str); 10] = [
     (APPS, "deployments", "rolling"),
     (APPS, "deployments", "recreate"),
@@ -26,7 +26,7 @@ const ALL: [(&str, &str, &str); 10] = [
     (APPS, "replicasets", "greedy"),
 ];
 
-pub async fn prepare(api: &Api) -> Result<()> {
+pub async fn prepare(api: &SoakClient) -> Result<()> {
     let metadata = json!({"name": "soak", "labels": {"app": "soak"}});
     let quota = json!({"hard": {"pods": QUOTA.to_string()}, "scopes": ["NotBestEffort"]});
     let service = json!({"selector": {"app": "rolling"}, "ports": [{"port": 80}]});
@@ -37,7 +37,7 @@ pub async fn prepare(api: &Api) -> Result<()> {
     Ok(())
 }
 
-pub async fn edit(api: &Api, random: &mut StdRng) -> Result<()> {
+pub async fn edit(api: &SoakClient, random: &mut StdRng) -> Result<()> {
     let (base, resource, app) = ALL[random.random_range(0..ALL.len())];
     let (kind, size) = (random.random_range(0..10), random.random_range(0..6usize));
     let path = format!("{base}/{resource}/{app}");
@@ -56,7 +56,7 @@ pub async fn edit(api: &Api, random: &mut StdRng) -> Result<()> {
                 api.delete(&path, json!({"propagationPolicy": (["Background", "Foreground"][size % 2])}))
                     .await
             }
-            // Not of Jobs, whose backoff would outlast the test.
+            // Do not delete pods of Jobs, whose backoff would outlast the test.
             1 | 2 if resource != "jobs" => match pods_of(api, app).await?.iter().cycle().nth(size) {
                 Some(pod) => api.delete(&format!("{CORE}/pods/{}", name(pod)), json!({})).await,
                 None => Ok(()),
@@ -67,7 +67,7 @@ pub async fn edit(api: &Api, random: &mut StdRng) -> Result<()> {
     .await
 }
 
-pub async fn is_converged(api: &Api) -> Result<()> {
+pub async fn check_converged(api: &SoakClient) -> Result<()> {
     for (base, resource, app) in ALL {
         let found = api.list(&format!("{base}/{resource}?fieldSelector=metadata.name%3D{app}")).await?;
         let pods = pods_of(api, app).await?;
@@ -76,7 +76,7 @@ pub async fn is_converged(api: &Api) -> Result<()> {
             continue;
         };
         let (spec, status) = (&workload["spec"], &workload["status"]);
-        let (wanted, reported, phase) = match resource {
+        let (expected, reported, phase) = match resource {
             "jobs" if spec["suspend"] == true => (number(&status["succeeded"]), "succeeded", "Succeeded"),
             "jobs" => (number(&spec["completions"]), "succeeded", "Succeeded"),
             "daemonsets" => (NODES, "numberAvailable", "Running"),
@@ -89,16 +89,16 @@ pub async fn is_converged(api: &Api) -> Result<()> {
                 && pod["status"]["phase"] == phase
                 && image(&pod["spec"]) == image(&spec["template"]["spec"])
         };
-        let is_whole =
-            pods.len() == wanted && number(&status[reported]) == wanted && pods.iter().all(is_right);
+        let is_complete =
+            pods.len() == expected && number(&status[reported]) == expected && pods.iter().all(is_right);
         ensure!(
-            is_whole && status["failed"].is_null() && !is_deleting(workload),
+            is_complete && status["failed"].is_null() && !is_deleting(workload),
             "{app} has {} pods: {spec} {status}",
             pods.len()
         );
         for history in ["replicasets", "controllerrevisions"] {
-            let kept = api.list(&format!("{APPS}/{history}?labelSelector=app%3D{app}")).await?.len();
-            ensure!(kept <= 1 + HISTORY_LIMIT, "{app} has {kept} {history}");
+            let retained = api.list(&format!("{APPS}/{history}?labelSelector=app%3D{app}")).await?.len();
+            ensure!(retained <= 1 + HISTORY_LIMIT, "{app} has {retained} {history}");
         }
     }
     let slices = api.list(&format!("{SLICES}?labelSelector=app")).await?;
@@ -109,13 +109,14 @@ pub async fn is_converged(api: &Api) -> Result<()> {
     Ok(())
 }
 
-/// Deletes what the test has made; succeeds once all that controllers made of it is gone too.
-pub async fn clear(api: &Api) -> Result<()> {
+/// Deletes the test's objects. Succeeds once all their dependents have been deleted as well.
+pub async fn clear(api: &SoakClient) -> Result<()> {
     for (base, resource, app) in ALL.into_iter().chain([(CORE, "services", "soak")]) {
         api.delete(&format!("{base}/{resource}/{app}"), json!({"propagationPolicy": "Background"})).await?;
     }
-    let made = [(CORE, "pods"), (CORE, "endpoints"), (APPS, "replicasets"), (APPS, "controllerrevisions")];
-    for path in made.iter().map(|(base, resource)| format!("{base}/{resource}")).chain([SLICES.to_owned()]) {
+    let created = [(CORE, "pods"), (CORE, "endpoints"), (APPS, "replicasets"), (APPS, "controllerrevisions")];
+    for path in created.iter().map(|(base, resource)| format!("{base}/{resource}")).chain([SLICES.to_owned()])
+    {
         let left = api.list(&format!("{path}?labelSelector=app")).await?;
         ensure!(left.is_empty(), "left in {path}: {}", left[0]);
     }
@@ -124,7 +125,7 @@ pub async fn clear(api: &Api) -> Result<()> {
     Ok(())
 }
 
-async fn pods_of(api: &Api, app: &str) -> Result<Vec<Value>> {
+async fn pods_of(api: &SoakClient, app: &str) -> Result<Vec<Value>> {
     api.list(&format!("{CORE}/pods?labelSelector=app%3D{app}")).await
 }
 

@@ -1,67 +1,71 @@
-//! What calls are estimated at. First what Kubernetes says of a function (`k8s.io/apiserver/pkg/cel/library/
-//! cost.go`), then the extensions of cel-go, then the standard by overload.
+//! Cost estimates for function calls. They come from the cel-go extensions, the Kubernetes libraries
+//! (`k8s.io/apiserver/pkg/cel/library/cost.go`, by function name) and the standard library (by overload).
 
-use super::range::{CostRange, Size, fixed};
-use super::{Coster, EntrySize, Node, is_logic};
-use crate::ast::{Expr, Kind, op};
-use crate::runtime_cost::{AUTHORIZE, LIST, REGEX_FACTOR, STRING_FACTOR, STRUCT};
+use super::range::{CostRange, SizeRange, fixed};
+use super::{CostEstimator, CostNode, EntrySize, is_logic};
+use crate::ast::{Expr, ExprKind, op};
+use crate::runtime_cost::{
+    AUTHZ_CHECK_COST, LIST_CREATE_COST, REGEX_FACTOR, STRING_FACTOR, STRUCT_CREATE_COST,
+};
 use crate::types::Type;
 use crate::value::Value;
 
-pub(super) struct Estimate {
+pub(super) struct CallEstimate {
     pub cost: CostRange,
-    pub size: Option<Size>,
+    pub size: Option<SizeRange>,
 }
 
-fn only(cost: CostRange) -> Option<Estimate> {
-    Some(Estimate { cost, size: None })
+fn cost_only(cost: CostRange) -> Option<CallEstimate> {
+    Some(CallEstimate { cost, size: None })
 }
-fn sized(cost: CostRange, size: Size) -> Option<Estimate> {
-    Some(Estimate { cost, size: Some(size) })
+fn cost_and_size(cost: CostRange, size: SizeRange) -> Option<CallEstimate> {
+    Some(CallEstimate { cost, size: Some(size) })
 }
 
-/// Bytes of an address.
-const ADDRESS: Size = Size { min: 4, max: 16 };
-/// The longest pattern of a named format, for estimates.
-const NAME_PATTERN: f64 = 128.0;
-/// The longest name of one.
-const NAME: u64 = 64;
+/// Size of an IP address in bytes.
+const IP_ADDRESS_SIZE: SizeRange = SizeRange { min: 4, max: 16 };
+/// Maximum length of the regular expression of a named format, as assumed in estimates.
+const MAX_FORMAT_REGEX_LEN: f64 = 128.0;
+/// Maximum length of the name of a named format.
+const MAX_FORMAT_NAME_LEN: u64 = 64;
 
-impl<'c> Coster<'c> {
+impl<'c> CostEstimator<'c> {
     pub(super) fn overload(
         &mut self,
         expr: &'c Expr,
         function: &str,
         overload: &str,
-        target: Option<&Node<'c>>,
-        args: &[Node<'c>],
+        target: Option<&CostNode<'c>>,
+        args: &[CostNode<'c>],
         costs: &[CostRange],
-    ) -> Estimate {
-        let of_args = costs.iter().fold(fixed(0), |sum, cost| sum.add(*cost));
+    ) -> CallEstimate {
+        let args_cost = costs.iter().fold(fixed(0), |sum, cost| sum.add(*cost));
         let own = self
             .extension(overload, target, args)
             .or_else(|| self.kubernetes(function, overload, target, args));
         if let Some(own) = own {
-            return Estimate { cost: own.cost.add(of_args), size: own.size };
+            return CallEstimate { cost: own.cost.add(args_cost), size: own.size };
         }
-        self.standard(expr, function, overload, target, args, costs, of_args)
+        self.standard(expr, function, overload, target, args, costs, args_cost)
     }
 
-    /// The size as cel-go takes it, which never asks what is declared: that was asked before.
-    fn known(node: &Node<'c>) -> Size {
-        node.computed.unwrap_or(Size::UNKNOWN)
+    /// Returns the computed size, as cel-go does. Declared sizes were already applied when the node was
+    /// built.
+    fn computed_size(node: &CostNode<'c>) -> SizeRange {
+        node.computed.unwrap_or(SizeRange::UNKNOWN)
     }
 
     fn kubernetes(
         &self,
         function: &str,
         overload: &str,
-        target: Option<&Node<'c>>,
-        args: &[Node<'c>],
-    ) -> Option<Estimate> {
-        let reading = |node: &Node<'c>, times: f64| self.size_of(node).factor(times * STRING_FACTOR);
+        target: Option<&CostNode<'c>>,
+        args: &[CostNode<'c>],
+    ) -> Option<CallEstimate> {
+        let traversal_cost =
+            |node: &CostNode<'c>, times: f64| self.size_of(node).factor(times * STRING_FACTOR);
         match function {
-            "check" => only(fixed(AUTHORIZE)),
+            "check" => cost_only(fixed(AUTHZ_CHECK_COST)),
             "serviceAccount"
             | "path"
             | "group"
@@ -99,112 +103,128 @@ impl<'c> Coster<'c> {
             | "getHost"
             | "getPort"
             | "getEscapedPath"
-            | "getQuery" => only(fixed(1)),
+            | "getQuery" => cost_only(fixed(1)),
             "fieldSelector" | "labelSelector" => {
                 let length = self.size_of(args.first()?);
-                let requirements = length.factor(0.5).factor((LIST + STRUCT) as f64);
-                only(fixed(LIST).add(length.factor(STRING_FACTOR)).add(requirements))
+                let requirements = length.factor(0.5).factor((LIST_CREATE_COST + STRUCT_CREATE_COST) as f64);
+                cost_only(fixed(LIST_CREATE_COST).add(length.factor(STRING_FACTOR)).add(requirements))
             }
             "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => {
                 let target = target?;
                 let size = self.size_of(target);
-                let Some(elements) = self.elements(target) else { return only(size.factor(STRING_FACTOR)) };
+                let Some(elements) = self.elements(target) else {
+                    return cost_only(size.factor(STRING_FACTOR));
+                };
                 let mut each = fixed(1);
                 if matches!(elements.ty, Type::String | Type::Bytes) {
-                    each = each.add(reading(&elements, 1.0));
+                    each = each.add(traversal_cost(&elements, 1.0));
                 }
-                only(size.times_cost(each))
+                cost_only(size.times_cost(each))
             }
-            "url" | "jsonpatch.escapeKey" => sized(reading(args.first()?, 1.0), self.size_of(args.first()?)),
+            "url" | "jsonpatch.escapeKey" => {
+                cost_and_size(traversal_cost(args.first()?, 1.0), self.size_of(args.first()?))
+            }
             "lowerAscii" | "upperAscii" | "substring" | "trim" => {
-                sized(reading(target?, 1.0), self.size_of(target?))
+                cost_and_size(traversal_cost(target?, 1.0), self.size_of(target?))
             }
             "replace" => {
                 let [old, new, ..] = args else { return None };
-                let size = replaced(self.size_of(target?), self.size_of(old), self.size_of(new));
-                sized(reading(target?, 2.0), size)
+                let size = size_after_replace(self.size_of(target?), self.size_of(old), self.size_of(new));
+                cost_and_size(traversal_cost(target?, 2.0), size)
             }
             "split" => {
                 let mut max = self.size_of(target?).max;
-                if let Some(Expr { kind: Kind::Literal(Value::Int(limit)), .. }) =
+                if let Some(Expr { kind: ExprKind::Literal(Value::Int(limit)), .. }) =
                     args.get(1).and_then(|arg| arg.expr)
                 {
                     max = *limit as u64;
                 }
-                sized(reading(target?, 2.0), Size { min: 0, max })
+                cost_and_size(traversal_cost(target?, 2.0), SizeRange { min: 0, max })
             }
             "join" => {
                 let target = target?;
                 let count = self.size_of(target);
                 let mut size = match self.elements(target) {
                     Some(elements) => count.times(self.size_of(&elements)),
-                    None => Size::fixed(0),
+                    None => SizeRange::fixed(0),
                 };
                 if let Some(separator) = args.first() {
-                    let between = Size { min: count.min.saturating_sub(1), max: count.max.saturating_sub(1) };
+                    let between =
+                        SizeRange { min: count.min.saturating_sub(1), max: count.max.saturating_sub(1) };
                     size = size.add(self.size_of(separator).times(between));
                 }
-                sized(size.factor(STRING_FACTOR), size)
+                cost_and_size(size.factor(STRING_FACTOR), size)
             }
             "find" | "findAll" => {
                 let text = self.size_of(target?);
                 let pattern = self.size_of(args.first()?).factor(REGEX_FACTOR);
-                let read = text.add(Size::fixed(1)).factor(STRING_FACTOR);
-                sized(read.times(pattern), Size { min: 0, max: text.max })
+                let read = text.add(SizeRange::fixed(1)).factor(STRING_FACTOR);
+                cost_and_size(read.times(pattern), SizeRange { min: 0, max: text.max })
             }
-            "ip" if overload == "cidr_ip" => only(fixed(1)),
+            "ip" if overload == "cidr_ip" => cost_only(fixed(1)),
             "cidr" | "isIP" | "isCIDR" | "ip" | "quantity" | "isQuantity" | "semver" | "isSemver" => {
-                only(reading(args.first()?, 1.0))
+                cost_only(traversal_cost(args.first()?, 1.0))
             }
-            "ip.isCanonical" => only(reading(args.first()?, 2.0)),
+            "ip.isCanonical" => cost_only(traversal_cost(args.first()?, 2.0)),
             "containsIP" | "containsCIDR" => {
                 let arg = args.first()?;
-                let mut cost = ADDRESS.add(ADDRESS).factor(STRING_FACTOR);
+                let mut cost = IP_ADDRESS_SIZE.add(IP_ADDRESS_SIZE).factor(STRING_FACTOR);
                 if function == "containsCIDR" {
-                    cost = cost.add(ADDRESS.factor(STRING_FACTOR)).add(fixed(1));
+                    cost = cost.add(IP_ADDRESS_SIZE.factor(STRING_FACTOR)).add(fixed(1));
                 }
                 if overload.ends_with("_string") {
-                    cost = cost.add(reading(arg, 1.0));
+                    cost = cost.add(traversal_cost(arg, 1.0));
                 }
-                only(cost)
+                cost_only(cost)
             }
-            "validate" => only(reading(args.first()?, 1.0).factor(NAME_PATTERN * REGEX_FACTOR)),
+            "validate" => {
+                cost_only(traversal_cost(args.first()?, 1.0).factor(MAX_FORMAT_REGEX_LEN * REGEX_FACTOR))
+            }
             op::EQUALS => self.kubernetes_equality(args),
             _ => None,
         }
     }
 
-    fn kubernetes_equality(&self, args: &[Node<'c>]) -> Option<Estimate> {
+    fn kubernetes_equality(&self, args: &[CostNode<'c>]) -> Option<CallEstimate> {
         let [one, two] = args else { return None };
         let (Type::Opaque(name), Type::Opaque(other)) = (&one.ty, &two.ty) else { return None };
         if name != other {
             return None;
         }
         match *name {
-            "kubernetes.NamedFormat" => only(CostRange { min: 1, max: NAME }.factor(STRING_FACTOR)),
-            // Both of upstream's sizes are of the right-hand side.
+            "kubernetes.NamedFormat" => {
+                cost_only(CostRange { min: 1, max: MAX_FORMAT_NAME_LEN }.factor(STRING_FACTOR))
+            }
+            // Upstream takes both sizes from the right-hand side.
             "kubernetes.URL" => {
                 let max = two.computed.map_or(1, |size| size.max);
-                only(CostRange { min: 1, max }.factor(STRING_FACTOR))
+                cost_only(CostRange { min: 1, max }.factor(STRING_FACTOR))
             }
-            _ => only(fixed(1)),
+            _ => cost_only(fixed(1)),
         }
     }
 
-    fn extension(&self, overload: &str, target: Option<&Node<'c>>, args: &[Node<'c>]) -> Option<Estimate> {
-        let allocating = |factor: f64, size: Size| sized(size.factor(factor).add(fixed(1 + LIST)), size);
-        let int = |node: &Node<'c>, otherwise: u64| match node.expr.map(|expr| &expr.kind) {
-            Some(Kind::Literal(Value::Int(value))) => u64::try_from(*value).unwrap_or(0),
+    fn extension(
+        &self,
+        overload: &str,
+        target: Option<&CostNode<'c>>,
+        args: &[CostNode<'c>],
+    ) -> Option<CallEstimate> {
+        let allocating = |factor: f64, size: SizeRange| {
+            cost_and_size(size.factor(factor).add(fixed(1 + LIST_CREATE_COST)), size)
+        };
+        let int = |node: &CostNode<'c>, otherwise: u64| match node.expr.map(|expr| &expr.kind) {
+            Some(ExprKind::Literal(Value::Int(value))) => u64::try_from(*value).unwrap_or(0),
             _ => otherwise,
         };
         match overload {
             "list_slice" => {
                 let [start, end] = args else { return None };
                 let max = self.size_of(target?).max;
-                // Wraps around in upstream as well, which makes it as expensive as can be.
-                allocating(1.0, Size::fixed(int(end, max).wrapping_sub(int(start, 0))))
+                // The subtraction also wraps around in upstream, which produces a huge cost.
+                allocating(1.0, SizeRange::fixed(int(end, max).wrapping_sub(int(start, 0))))
             }
-            "lists_range" => allocating(1.0, Size::fixed(int(args.first()?, u64::MAX))),
+            "lists_range" => allocating(1.0, SizeRange::fixed(int(args.first()?, u64::MAX))),
             "list_reverse" => allocating(1.0, self.size_of(target?)),
             "list_flatten" | "list_flatten_int" => {
                 let depth = args.first().map_or(1, |depth| int(depth, u64::MAX));
@@ -217,7 +237,7 @@ impl<'c> Coster<'c> {
             "list_sets_contains_list" | "list_sets_intersects_list" | "list_sets_equivalent_list" => {
                 let [one, two] = args else { return None };
                 let times = if overload == "list_sets_equivalent_list" { 2.0 } else { 1.0 };
-                only(self.size_of(one).times(self.size_of(two)).factor(times).add(fixed(1)))
+                cost_only(self.size_of(one).times(self.size_of(two)).factor(times).add(fixed(1)))
             }
             _ => {
                 let keys = match (overload.ends_with("_sort"), overload.ends_with("_sortByAssociatedKeys")) {
@@ -238,56 +258,59 @@ impl<'c> Coster<'c> {
         expr: &'c Expr,
         function: &str,
         overload: &str,
-        target: Option<&Node<'c>>,
-        args: &[Node<'c>],
+        target: Option<&CostNode<'c>>,
+        args: &[CostNode<'c>],
         costs: &[CostRange],
-        of_args: CostRange,
-    ) -> Estimate {
-        let with = |cost: CostRange, size: Option<Size>| Estimate { cost: cost.add(of_args), size };
+        args_cost: CostRange,
+    ) -> CallEstimate {
+        let with =
+            |cost: CostRange, size: Option<SizeRange>| CallEstimate { cost: cost.add(args_cost), size };
         if is_logic(function)
             && let [one, two] = costs
         {
-            // Only the first may have to be looked at.
-            return Estimate { cost: CostRange { min: one.min, max: one.add(*two).max }, size: None };
+            // With short-circuiting, only the first operand may be evaluated.
+            return CallEstimate { cost: CostRange { min: one.min, max: one.add(*two).max }, size: None };
         }
         match (overload, target, args) {
             ("conditional", _, [_, truthy, falsy]) => {
-                let size = Self::known(truthy).union(Self::known(falsy));
-                let entry = self.either_entry(truthy, falsy);
+                let size = Self::computed_size(truthy).union(Self::computed_size(falsy));
+                let entry = self.union_entry_size(truthy, falsy);
                 self.set_entry(expr, entry);
                 let [condition, truthy, falsy] = costs else { return with(fixed(1), None) };
-                Estimate { cost: condition.add(truthy.union(*falsy)), size: Some(size) }
+                CallEstimate { cost: condition.add(truthy.union(*falsy)), size: Some(size) }
             }
-            ("string_format", Some(target), _) => with(Self::known(target).factor(STRING_FACTOR), None),
+            ("string_format", Some(target), _) => {
+                with(Self::computed_size(target).factor(STRING_FACTOR), None)
+            }
             ("string_to_bytes", _, [arg]) => {
-                let size = Self::known(arg);
-                let result = Size { min: size.min, max: size.max.wrapping_mul(4) };
+                let size = Self::computed_size(arg);
+                let result = SizeRange { min: size.min, max: size.max.wrapping_mul(4) };
                 with(size.factor(STRING_FACTOR), Some(result))
             }
             ("bytes_to_string", _, [arg]) => {
-                let size = Self::known(arg);
-                with(size.factor(STRING_FACTOR), Some(Size { min: size.min / 4, max: size.max }))
+                let size = Self::computed_size(arg);
+                with(size.factor(STRING_FACTOR), Some(SizeRange { min: size.min / 4, max: size.max }))
             }
             ("strings_quote", _, [arg]) => {
-                let size = Self::known(arg);
+                let size = Self::computed_size(arg);
                 let max = size.max.wrapping_mul(2).wrapping_add(2);
-                with(size.factor(STRING_FACTOR), Some(Size { min: size.min.wrapping_add(2), max }))
+                with(size.factor(STRING_FACTOR), Some(SizeRange { min: size.min.wrapping_add(2), max }))
             }
             ("starts_with_string" | "ends_with_string", _, [arg]) => {
-                with(Self::known(arg).factor(STRING_FACTOR), None)
+                with(Self::computed_size(arg).factor(STRING_FACTOR), None)
             }
-            ("in_list", _, [_, list]) => with(Self::known(list).factor(1.0), None),
+            ("in_list", _, [_, list]) => with(Self::computed_size(list).factor(1.0), None),
             ("matches_string", Some(target), [pattern]) => {
-                let text = Self::known(target).add(Size::fixed(1)).factor(STRING_FACTOR);
-                with(text.times(Self::known(pattern).factor(REGEX_FACTOR)), None)
+                let text = Self::computed_size(target).add(SizeRange::fixed(1)).factor(STRING_FACTOR);
+                with(text.times(Self::computed_size(pattern).factor(REGEX_FACTOR)), None)
             }
             ("contains_string", Some(target), [part]) => {
-                let text = Self::known(target).factor(STRING_FACTOR);
-                with(text.times(Self::known(part).factor(STRING_FACTOR)), None)
+                let text = Self::computed_size(target).factor(STRING_FACTOR);
+                with(text.times(Self::computed_size(part).factor(STRING_FACTOR)), None)
             }
             ("add_string" | "add_bytes" | "add_list", _, [one, two]) => {
-                let size = Self::known(one).add(Self::known(two));
-                let entry = self.either_entry(one, two);
+                let size = Self::computed_size(one).add(Self::computed_size(two));
+                let entry = self.union_entry_size(one, two);
                 self.set_entry(expr, entry);
                 let cost = if overload == "add_list" { fixed(1) } else { size.factor(STRING_FACTOR) };
                 with(cost, Some(size))
@@ -306,23 +329,23 @@ impl<'c> Coster<'c> {
                 _,
                 [one, two],
             ) => {
-                let max = Self::known(one).max.min(Self::known(two).max);
+                let max = Self::computed_size(one).max.min(Self::computed_size(two).max);
                 with(CostRange { min: u64::from(max > 0), max }.factor(STRING_FACTOR), None)
             }
             _ => with(fixed(1), None),
         }
     }
 
-    fn either_entry(&self, one: &Node<'c>, two: &Node<'c>) -> Option<EntrySize> {
+    fn union_entry_size(&self, one: &CostNode<'c>, two: &CostNode<'c>) -> Option<EntrySize> {
         EntrySize::union(self.entry(one.expr?), self.entry(two.expr?))
     }
 }
 
-/// How long a text may be once `old` is replaced by `new` in it.
-fn replaced(text: Size, old: Size, new: Size) -> Size {
-    let (mut count, mut kept) = (Size::fixed(0), Size::fixed(0));
+/// Returns the size range of `text` after `old` is replaced by `new`.
+fn size_after_replace(text: SizeRange, old: SizeRange, new: SizeRange) -> SizeRange {
+    let (mut count, mut kept) = (SizeRange::fixed(0), SizeRange::fixed(0));
     if old.min == 0 {
-        // The empty text is found around every character.
+        // The empty string matches before and after every character.
         count.max = text.max.saturating_add(1);
         kept.max = text.max;
     } else if new.max <= old.min {
@@ -347,7 +370,7 @@ mod tests {
 
     #[test]
     fn replacing_changes_the_length() {
-        let size = |min, max| Size { min, max };
+        let size = |min, max| SizeRange { min, max };
         for (text, old, new, expected) in [
             (size(3, 3), size(0, 0), size(1, 1), size(7, 7)),
             (size(3, 3), size(1, 1), size(0, 0), size(0, 3)),
@@ -356,7 +379,7 @@ mod tests {
             (size(4, 4), size(1, 1), size(1, 2), size(4, 8)),
             (size(4, 4), size(1, 2), size(1, 1), size(2, 4)),
         ] {
-            assert_eq!(replaced(text, old, new), expected, "{text:?} {old:?} {new:?}");
+            assert_eq!(size_after_replace(text, old, new), expected, "{text:?} {old:?} {new:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Ranges of sizes and costs. Arithmetic stops at the largest number there is.
+//! Size and cost ranges with saturating arithmetic.
 
-/// From the least to the most that something costs.
+/// The estimated minimum and maximum cost, in CEL cost units.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CostRange {
     pub min: u64,
@@ -8,7 +8,7 @@ pub struct CostRange {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct SizeRange {
     pub min: u64,
     pub max: u64,
 }
@@ -18,7 +18,7 @@ pub(super) fn fixed(cost: u64) -> CostRange {
 }
 
 fn scaled(amount: u64, factor: f64) -> u64 {
-    // A cast of what does not fit gives the largest number.
+    // A float-to-integer cast saturates at `u64::MAX`.
     (amount as f64 * factor).ceil() as u64
 }
 
@@ -37,17 +37,17 @@ impl CostRange {
     }
 }
 
-impl Size {
-    pub const UNKNOWN: Size = Size { min: 0, max: u64::MAX };
+impl SizeRange {
+    pub const UNKNOWN: SizeRange = SizeRange { min: 0, max: u64::MAX };
 
-    pub fn fixed(size: u64) -> Size {
-        Size { min: size, max: size }
+    pub fn fixed(size: u64) -> SizeRange {
+        SizeRange { min: size, max: size }
     }
-    pub fn add(self, other: Size) -> Size {
-        Size { min: self.min.saturating_add(other.min), max: self.max.saturating_add(other.max) }
+    pub fn add(self, other: SizeRange) -> SizeRange {
+        SizeRange { min: self.min.saturating_add(other.min), max: self.max.saturating_add(other.max) }
     }
-    pub fn times(self, other: Size) -> Size {
-        Size { min: self.min.saturating_mul(other.min), max: self.max.saturating_mul(other.max) }
+    pub fn times(self, other: SizeRange) -> SizeRange {
+        SizeRange { min: self.min.saturating_mul(other.min), max: self.max.saturating_mul(other.max) }
     }
     pub fn factor(self, factor: f64) -> CostRange {
         CostRange { min: scaled(self.min, factor), max: scaled(self.max, factor) }
@@ -55,7 +55,7 @@ impl Size {
     pub fn times_cost(self, cost: CostRange) -> CostRange {
         CostRange { min: self.min.saturating_mul(cost.min), max: self.max.saturating_mul(cost.max) }
     }
-    pub fn union(self, other: Size) -> Size {
-        Size { min: self.min.min(other.min), max: self.max.max(other.max) }
+    pub fn union(self, other: SizeRange) -> SizeRange {
+        SizeRange { min: self.min.min(other.min), max: self.max.max(other.max) }
     }
 }

@@ -1,43 +1,51 @@
-//! The calls that gather a question for the authorizer, and what can be asked of its decision.
+//! The `authorizer` library: functions that build an authorization check and inspect its decision.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/library/authz.go`.
 
-use super::{Body, named, no_overload};
-use crate::authorize::{AuthorizerValue, Question, ResourceQuestion, Stage, What};
-use crate::eval::{EvalError, Outcome, bool_value, text_value};
-use crate::plan::Call;
-use crate::value::{Opaque, Value};
+use super::{FunctionImpl, named, no_overload};
+use crate::authorize::{AuthorizerValue, AuthzRequest, AuthzTarget, CheckStage, ResourceCheck};
+use crate::eval::{EvalError, EvalResult, bool_value, text_value};
+use crate::plan::PlannedCall;
+use crate::value::{OpaqueValue, Value};
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("path", |_, call, args| match with_text(args) {
-        Some((AuthorizerValue { stage: Stage::Authorizer, .. }, path)) if path.trim().is_empty() => {
+        Some((AuthorizerValue { stage: CheckStage::Authorizer, .. }, path)) if path.trim().is_empty() => {
             Err(EvalError::failed("path must not be empty"))
         }
-        Some((value @ AuthorizerValue { stage: Stage::Authorizer, .. }, path)) => {
-            next(value, Stage::Path(path.to_owned()))
+        Some((value @ AuthorizerValue { stage: CheckStage::Authorizer, .. }, path)) => {
+            with_stage(value, CheckStage::Path(path.to_owned()))
         }
         _ => no_overload(call, args),
     }),
     ("group", |_, call, args| match with_text(args) {
-        Some((value @ AuthorizerValue { stage: Stage::Authorizer, .. }, group)) => {
-            next(value, Stage::Group(group.to_owned()))
+        Some((value @ AuthorizerValue { stage: CheckStage::Authorizer, .. }, group)) => {
+            with_stage(value, CheckStage::Group(group.to_owned()))
         }
         _ => no_overload(call, args),
     }),
     ("serviceAccount", service_account),
     ("resource", |_, call, args| match with_text(args) {
-        Some((AuthorizerValue { stage: Stage::Group(_), .. }, resource)) if resource.trim().is_empty() => {
+        Some((AuthorizerValue { stage: CheckStage::Group(_), .. }, resource))
+            if resource.trim().is_empty() =>
+        {
             Err(EvalError::failed("resource must not be empty"))
         }
-        Some((value @ AuthorizerValue { stage: Stage::Group(group), .. }, resource)) => {
+        Some((value @ AuthorizerValue { stage: CheckStage::Group(group), .. }, resource)) => {
             let (group, resource) = (group.clone(), resource.to_owned());
-            next(value, Stage::Resource(ResourceQuestion { group, resource, ..Default::default() }))
+            with_stage(value, CheckStage::Resource(ResourceCheck { group, resource, ..Default::default() }))
         }
         _ => no_overload(call, args),
     }),
-    ("subresource", |_, call, args| refine(call, args, |question, text| question.subresource = text)),
-    ("namespace", |_, call, args| refine(call, args, |question, text| question.namespace = text)),
-    ("name", |_, call, args| refine(call, args, |question, text| question.name = text)),
-    ("fieldSelector", |_, call, args| refine(call, args, |question, text| question.field_selector = text)),
-    ("labelSelector", |_, call, args| refine(call, args, |question, text| question.label_selector = text)),
+    ("subresource", |_, call, args| set_attribute(call, args, |request, text| request.subresource = text)),
+    ("namespace", |_, call, args| set_attribute(call, args, |request, text| request.namespace = text)),
+    ("name", |_, call, args| set_attribute(call, args, |request, text| request.name = text)),
+    ("fieldSelector", |_, call, args| {
+        set_attribute(call, args, |request, text| request.field_selector = text)
+    }),
+    ("labelSelector", |_, call, args| {
+        set_attribute(call, args, |request, text| request.label_selector = text)
+    }),
     ("check", check),
     ("errored", |_, call, args| match decision(args) {
         Some(decision) => bool_value(decision.error.is_some()),
@@ -60,7 +68,7 @@ pub(super) const BODIES: &[(&str, Body)] = &[
 fn authorizer<'v>(value: Option<&'v Value<'_>>) -> Option<&'v AuthorizerValue> {
     match value {
         Some(Value::Opaque(value)) => match &**value {
-            Opaque::Authorizer(value) => Some(value),
+            OpaqueValue::Authorizer(value) => Some(value),
             _ => None,
         },
         _ => None,
@@ -74,24 +82,32 @@ fn with_text<'v>(args: &'v [Value<'_>]) -> Option<(&'v AuthorizerValue, &'v str)
     }
 }
 
-fn next<'a>(value: &AuthorizerValue, stage: Stage) -> Outcome<'a> {
-    Ok(Value::opaque(Opaque::Authorizer(AuthorizerValue { stage, ..value.clone() })))
+fn with_stage<'a>(value: &AuthorizerValue, stage: CheckStage) -> EvalResult<'a> {
+    Ok(Value::opaque(OpaqueValue::Authorizer(AuthorizerValue { stage, ..value.clone() })))
 }
 
-fn refine<'a>(call: &Call, args: &[Value<'a>], set: fn(&mut ResourceQuestion, String)) -> Outcome<'a> {
+fn set_attribute<'a>(
+    call: &PlannedCall,
+    args: &[Value<'a>],
+    set: fn(&mut ResourceCheck, String),
+) -> EvalResult<'a> {
     match with_text(args) {
-        Some((value @ AuthorizerValue { stage: Stage::Resource(question), .. }, text)) => {
-            let mut question = question.clone();
-            set(&mut question, text.to_owned());
-            next(value, Stage::Resource(question))
+        Some((value @ AuthorizerValue { stage: CheckStage::Resource(request), .. }, text)) => {
+            let mut request = request.clone();
+            set(&mut request, text.to_owned());
+            with_stage(value, CheckStage::Resource(request))
         }
         _ => no_overload(call, args),
     }
 }
 
-fn service_account<'a>(_: &mut crate::eval::Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn service_account<'a>(
+    _: &mut crate::eval::CostMeter,
+    call: &PlannedCall,
+    args: &[Value<'a>],
+) -> EvalResult<'a> {
     let [value, Value::String(namespace), Value::String(name)] = args else { return no_overload(call, args) };
-    let Some(value @ AuthorizerValue { stage: Stage::Authorizer, .. }) = authorizer(Some(value)) else {
+    let Some(value @ AuthorizerValue { stage: CheckStage::Authorizer, .. }) = authorizer(Some(value)) else {
         return no_overload(call, args);
     };
     if !named::is_dns_subdomain(name) {
@@ -101,23 +117,24 @@ fn service_account<'a>(_: &mut crate::eval::Meter, call: &Call, args: &[Value<'a
         return Err(EvalError::failed("Invalid service account namespace"));
     }
     let service_account = Some((namespace.as_str().to_owned(), name.as_str().to_owned()));
-    Ok(Value::opaque(Opaque::Authorizer(AuthorizerValue { service_account, ..value.clone() })))
+    Ok(Value::opaque(OpaqueValue::Authorizer(AuthorizerValue { service_account, ..value.clone() })))
 }
 
-fn check<'a>(_: &mut crate::eval::Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn check<'a>(_: &mut crate::eval::CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let Some((value, verb)) = with_text(args) else { return no_overload(call, args) };
-    let what = match &value.stage {
-        Stage::Path(path) => What::Path(path.clone()),
-        Stage::Resource(question) => What::Resource(question.clone()),
+    let target = match &value.stage {
+        CheckStage::Path(path) => AuthzTarget::Path(path.clone()),
+        CheckStage::Resource(request) => AuthzTarget::Resource(request.clone()),
         _ => return no_overload(call, args),
     };
-    let question = Question { verb: verb.to_owned(), service_account: value.service_account.clone(), what };
-    next(value, Stage::Decision(value.by.check(&question)))
+    let request =
+        AuthzRequest { verb: verb.to_owned(), service_account: value.service_account.clone(), target };
+    with_stage(value, CheckStage::Decision(value.authorizer.check(&request)))
 }
 
-fn decision<'v>(args: &'v [Value<'_>]) -> Option<&'v crate::authorize::Decision> {
+fn decision<'v>(args: &'v [Value<'_>]) -> Option<&'v crate::authorize::AuthzDecision> {
     match &authorizer(args.first())?.stage {
-        Stage::Decision(decision) => Some(decision),
+        CheckStage::Decision(decision) => Some(decision),
         _ => None,
     }
 }

@@ -1,59 +1,60 @@
-//! `'%s has %d'.format([...])`, as cel-go's strings extension of version 2 does it, for the locale en_US.
+//! The `format` function (`'%s has %d'.format([...])`) of cel-go's strings extension, version 2, with the
+//! `en_US` locale.
 
 use super::{MAX_TEXT_BYTES, standard};
-use crate::eval::{EvalError, Meter};
-use crate::value::{List, Value, quote_go};
+use crate::eval::{CostMeter, EvalError};
+use crate::value::{ListValue, Value, quote_go};
 
-/// Digits after the point that may be asked for; more than any double has.
+/// Maximum number of digits after the decimal point. This exceeds the precision of a double.
 const MAX_PRECISION: usize = 1000;
 
 fn check_length(bytes: usize) -> Result<(), EvalError> {
     if bytes > MAX_TEXT_BYTES { Err(EvalError::failed("resulting text is too long")) } else { Ok(()) }
 }
 
-/// One clause of a format: `%.3f`.
+/// One formatting clause, such as `%.3f`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Clause {
+pub(crate) struct FormatClause {
     pub verb: char,
     pub precision: Option<usize>,
 }
 
 #[derive(Debug, PartialEq)]
-pub(crate) enum Piece<'t> {
+pub(crate) enum FormatPart<'t> {
     Text(&'t str),
-    Clause(Clause),
+    Clause(FormatClause),
 }
 
-/// The pieces up to the first that is wrong, and what is wrong with it.
-pub(crate) fn pieces(text: &str) -> (Vec<Piece<'_>>, Option<String>) {
-    let mut pieces = Vec::new();
+/// Parses a format string. Returns the parts before the first invalid clause, and that clause's error.
+pub(crate) fn parse_format(text: &str) -> (Vec<FormatPart<'_>>, Option<String>) {
+    let mut parts = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find('%') {
         if at > 0 {
-            pieces.push(Piece::Text(&rest[..at]));
+            parts.push(FormatPart::Text(&rest[..at]));
         }
         rest = &rest[at + 1..];
         if let Some(after) = rest.strip_prefix('%') {
-            pieces.push(Piece::Text("%"));
+            parts.push(FormatPart::Text("%"));
             rest = after;
             continue;
         }
         match clause(rest) {
             Ok((clause, after)) => {
-                pieces.push(Piece::Clause(clause));
+                parts.push(FormatPart::Clause(clause));
                 rest = after;
             }
-            Err(message) => return (pieces, Some(message)),
+            Err(message) => return (parts, Some(message)),
         }
     }
     if !rest.is_empty() {
-        pieces.push(Piece::Text(rest));
+        parts.push(FormatPart::Text(rest));
     }
-    (pieces, None)
+    (parts, None)
 }
 
-fn clause(rest: &str) -> Result<(Clause, &str), String> {
-    const WRONG: &str = "could not parse formatting clause";
+fn clause(rest: &str) -> Result<(FormatClause, &str), String> {
+    const ERROR_PREFIX: &str = "could not parse formatting clause";
     let mut precision = None;
     let mut rest = rest;
     if rest.is_empty() {
@@ -62,25 +63,28 @@ fn clause(rest: &str) -> Result<(Clause, &str), String> {
     if let Some(digits) = rest.strip_prefix('.') {
         let Some(end) = digits.find(|c: char| !c.is_ascii_digit()) else {
             return Err(format!(
-                "{WRONG}: error while parsing precision: could not find end of precision specifier"
+                "{ERROR_PREFIX}: error while parsing precision: could not find end of precision specifier"
             ));
         };
         let number = digits[..end].parse::<usize>().ok().filter(|number| *number <= MAX_PRECISION);
         precision = Some(number.ok_or_else(|| {
-            let spelt = quote_go(&digits[..end]);
-            format!("{WRONG}: error while parsing precision: error while converting precision to integer: strconv.Atoi: parsing {spelt}: invalid syntax")
+            let raw_text = quote_go(&digits[..end]);
+            format!("{ERROR_PREFIX}: error while parsing precision: error while converting precision to integer: strconv.Atoi: parsing {raw_text}: invalid syntax")
         })?);
         rest = &digits[end..];
     }
     let verb = rest.chars().next().unwrap_or('\0');
     if !"sdfebxXo".contains(verb) {
-        return Err(format!("{WRONG}: unrecognized formatting clause {}", quote_go(&verb.to_string())));
+        return Err(format!(
+            "{ERROR_PREFIX}: unrecognized formatting clause {}",
+            quote_go(&verb.to_string())
+        ));
     }
-    Ok((Clause { verb, precision }, &rest[verb.len_utf8()..]))
+    Ok((FormatClause { verb, precision }, &rest[verb.len_utf8()..]))
 }
 
-/// What a clause takes, for the message when it gets something else.
-pub(crate) fn refusal(verb: char, given: &str) -> String {
+/// Returns the error message for an argument of type `given`, which the clause does not accept.
+pub(crate) fn type_error_message(verb: char, given: &str) -> String {
     let takes = match verb {
         's' => {
             "string clause can only be used on strings, bools, bytes, ints, doubles, maps, lists, types, durations, and timestamps"
@@ -95,14 +99,14 @@ pub(crate) fn refusal(verb: char, given: &str) -> String {
     format!("{takes}, was given {given}")
 }
 
-pub(super) fn format(text: &str, args: &List<'_>, meter: &mut Meter) -> Result<String, EvalError> {
-    let (pieces, wrong) = pieces(text);
+pub(super) fn format(text: &str, args: &ListValue<'_>, meter: &mut CostMeter) -> Result<String, EvalError> {
+    let (parts, parse_error) = parse_format(text);
     let mut out = String::new();
     let mut next = 0;
-    for piece in pieces {
-        match piece {
-            Piece::Text(text) => out.push_str(text),
-            Piece::Clause(clause) => {
+    for part in parts {
+        match part {
+            FormatPart::Text(text) => out.push_str(text),
+            FormatPart::Clause(clause) => {
                 let arg = args
                     .get(next)
                     .unwrap_or_else(|| Err(EvalError::failed(format!("index {next} out of range"))))?;
@@ -112,17 +116,26 @@ pub(super) fn format(text: &str, args: &List<'_>, meter: &mut Meter) -> Result<S
         }
         check_length(out.len())?;
     }
-    meter.produce(out.len())?;
-    match wrong {
+    meter.count_output(out.len())?;
+    match parse_error {
         Some(_) if args.get(next).is_none() => Err(EvalError::failed(format!("index {next} out of range"))),
         Some(message) => Err(EvalError::failed(message)),
         None => Ok(out),
     }
 }
 
-fn write(out: &mut String, clause: Clause, arg: &Value<'_>, meter: &mut Meter) -> Result<(), EvalError> {
-    let refused =
-        || EvalError::failed(format!("error during formatting: {}", refusal(clause.verb, arg.type_name())));
+fn write(
+    out: &mut String,
+    clause: FormatClause,
+    arg: &Value<'_>,
+    meter: &mut CostMeter,
+) -> Result<(), EvalError> {
+    let type_error = || {
+        EvalError::failed(format!(
+            "error during formatting: {}",
+            type_error_message(clause.verb, arg.type_name())
+        ))
+    };
     let precision = clause.precision.unwrap_or(6);
     let double = match arg {
         Value::Double(value) => Some(*value),
@@ -135,11 +148,11 @@ fn write(out: &mut String, clause: Clause, arg: &Value<'_>, meter: &mut Meter) -
         _ => None,
     };
     let text = match (clause.verb, arg) {
-        ('s', arg) => return show(out, arg, meter, &refused),
+        ('s', arg) => return write_string(out, arg, meter, &type_error),
         ('d', Value::Int(value)) => value.to_string(),
         ('d', Value::Uint(value)) => value.to_string(),
-        ('f', _) => fixed(double.ok_or_else(refused)?, precision),
-        ('e', _) => scientific(double.ok_or_else(refused)?, precision),
+        ('f', _) => fixed(double.ok_or_else(type_error)?, precision),
+        ('e', _) => scientific(double.ok_or_else(type_error)?, precision),
         ('b', Value::Int(value)) => signed(*value, |value| format!("{value:b}")),
         ('b', Value::Uint(value)) => format!("{value:b}"),
         ('b', Value::Bool(value)) => u8::from(*value).to_string(),
@@ -159,7 +172,7 @@ fn write(out: &mut String, clause: Clause, arg: &Value<'_>, meter: &mut Meter) -
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             if clause.verb == 'X' { hex.to_uppercase() } else { hex }
         }
-        _ => return Err(refused()),
+        _ => return Err(type_error()),
     };
     out.push_str(&text);
     Ok(())
@@ -170,10 +183,10 @@ fn signed(value: i64, digits: impl Fn(u64) -> String) -> String {
     format!("{sign}{}", digits(value.unsigned_abs()))
 }
 
-/// With a comma between thousands.
+/// Formats in fixed-point notation, with commas as thousands separators.
 fn fixed(value: f64, precision: usize) -> String {
     if !value.is_finite() {
-        return special(value);
+        return non_finite(value);
     }
     let plain = format!("{:.precision$}", value.abs());
     let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
@@ -194,10 +207,10 @@ fn fixed(value: f64, precision: usize) -> String {
     out
 }
 
-/// `3.140000×10⁰⁰`.
+/// Formats in scientific notation, such as `3.140000×10⁰⁰`.
 fn scientific(value: f64, precision: usize) -> String {
     if !value.is_finite() {
-        return special(value);
+        return non_finite(value);
     }
     let plain = format!("{value:.precision$e}");
     let (mantissa, exponent) = plain.split_once('e').unwrap_or((&plain, "0"));
@@ -218,7 +231,7 @@ fn scientific(value: f64, precision: usize) -> String {
     format!("{mantissa}×10{sign}{raised}")
 }
 
-fn special(value: f64) -> String {
+fn non_finite(value: f64) -> String {
     if value.is_nan() {
         "NaN"
     } else if value > 0.0 {
@@ -229,23 +242,23 @@ fn special(value: f64) -> String {
     .to_owned()
 }
 
-/// `%s`: what is in a list or map is written as a literal of CEL would be.
-fn show(
+/// Implements `%s`. Elements of lists and maps are written as CEL literals.
+fn write_string(
     out: &mut String,
     arg: &Value<'_>,
-    meter: &mut Meter,
-    refused: &dyn Fn() -> EvalError,
+    meter: &mut CostMeter,
+    type_error: &dyn Fn() -> EvalError,
 ) -> Result<(), EvalError> {
-    meter.work(1)?;
+    meter.count_work(1)?;
     check_length(out.len())?;
-    crate::stack::deep(|| show_parts(out, arg, meter, refused))
+    crate::stack::ensure_stack(|| write_string_inner(out, arg, meter, type_error))
 }
 
-fn show_parts(
+fn write_string_inner(
     out: &mut String,
     arg: &Value<'_>,
-    meter: &mut Meter,
-    refused: &dyn Fn() -> EvalError,
+    meter: &mut CostMeter,
+    type_error: &dyn Fn() -> EvalError,
 ) -> Result<(), EvalError> {
     match arg {
         Value::Null => out.push_str("null"),
@@ -286,17 +299,17 @@ fn show_parts(
             }
             out.push('}');
         }
-        Value::Opaque(_) | Value::Struct(_) | Value::Optional(_) => return Err(refused()),
+        Value::Opaque(_) | Value::Struct(_) | Value::Optional(_) => return Err(type_error()),
         other => match standard::as_text(other) {
             Some(text) => out.push_str(&text),
-            None => return Err(refused()),
+            None => return Err(type_error()),
         },
     }
     Ok(())
 }
 
-fn literal(out: &mut String, value: &Value<'_>, meter: &mut Meter) -> Result<(), EvalError> {
-    let refused = || {
+fn literal(out: &mut String, value: &Value<'_>, meter: &mut CostMeter) -> Result<(), EvalError> {
+    let type_error = || {
         let message = format!("no formatting function for {}", value.type_name());
         EvalError::failed(format!("error during formatting: {message}"))
     };
@@ -312,10 +325,10 @@ fn literal(out: &mut String, value: &Value<'_>, meter: &mut Meter) -> Result<(),
         Value::Double(double) => out.push_str(&format!("{double:.6}")),
         Value::Timestamp(_) | Value::Duration(_) => {
             let name = if matches!(value, Value::Duration(_)) { "duration" } else { "timestamp" };
-            let text = standard::as_text(value).ok_or_else(refused)?;
+            let text = standard::as_text(value).ok_or_else(type_error)?;
             out.push_str(&format!("{name}({})", quote_go(&text)));
         }
-        other => return show(out, other, meter, &refused),
+        other => return write_string(out, other, meter, &type_error),
     }
     Ok(())
 }

@@ -1,17 +1,17 @@
-//! Lists and sets: Kubernetes' own functions and those of cel-go's extensions.
+//! List and set functions from the Kubernetes library and cel-go's extensions.
 
 use std::cmp::Ordering;
 
-use super::{Body, no_overload, standard, strings};
-use crate::eval::{EvalError, Meter, Outcome, bool_value};
-use crate::plan::Call;
-use crate::value::{List, Value, compare, equal};
+use super::{FunctionImpl, no_overload, standard, strings};
+use crate::eval::{CostMeter, EvalError, EvalResult, bool_value};
+use crate::plan::PlannedCall;
+use crate::value::{ListValue, Value, compare, equal};
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("isSorted", is_sorted),
     ("sum", sum),
-    ("min", |meter, call, args| best(meter, call, args, Ordering::Greater)),
-    ("max", |meter, call, args| best(meter, call, args, Ordering::Less)),
+    ("min", |meter, call, args| extremum(meter, call, args, Ordering::Greater)),
+    ("max", |meter, call, args| extremum(meter, call, args, Ordering::Less)),
     ("indexOf", |meter, call, args| index_of(meter, call, args, false)),
     ("lastIndexOf", |meter, call, args| index_of(meter, call, args, true)),
     ("slice", slice),
@@ -29,15 +29,15 @@ pub(super) const BODIES: &[(&str, Body)] = &[
         _ => no_overload(call, args),
     }),
     ("lists.range", |_, call, args| match args {
-        // What it costs was charged before, so the number is bounded.
-        [Value::Int(count)] => Ok(Value::List(List::new((0..*count).map(Value::Int).collect())?)),
+        // The cost was charged before the call, so the count is bounded.
+        [Value::Int(count)] => Ok(Value::List(ListValue::new((0..*count).map(Value::Int).collect())?)),
         _ => no_overload(call, args),
     }),
     ("reverse", |_, call, args| match args {
         [Value::List(list)] => {
             let mut values: Vec<Value<'_>> = list.iter().collect::<Result<_, _>>()?;
             values.reverse();
-            Ok(Value::List(List::new(values)?))
+            Ok(Value::List(ListValue::new(values)?))
         }
         _ => no_overload(call, args),
     }),
@@ -65,7 +65,7 @@ pub(super) const BODIES: &[(&str, Body)] = &[
     }),
 ];
 
-fn contains(meter: &mut Meter, list: &List<'_>, value: &Value<'_>) -> Result<bool, EvalError> {
+fn contains(meter: &mut CostMeter, list: &ListValue<'_>, value: &Value<'_>) -> Result<bool, EvalError> {
     for item in list.iter() {
         if equal(&item?, value, meter)? {
             return Ok(true);
@@ -74,7 +74,7 @@ fn contains(meter: &mut Meter, list: &List<'_>, value: &Value<'_>) -> Result<boo
     Ok(false)
 }
 
-fn contains_all(meter: &mut Meter, all: &List<'_>, some: &List<'_>) -> Result<bool, EvalError> {
+fn contains_all(meter: &mut CostMeter, all: &ListValue<'_>, some: &ListValue<'_>) -> Result<bool, EvalError> {
     for value in some.iter() {
         if !contains(meter, all, &value?)? {
             return Ok(false);
@@ -83,11 +83,11 @@ fn contains_all(meter: &mut Meter, all: &List<'_>, some: &List<'_>) -> Result<bo
     Ok(true)
 }
 
-fn is_sorted<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn is_sorted<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return no_overload(call, args) };
     let mut before: Option<Value<'_>> = None;
     for value in list.iter() {
-        meter.work(1)?;
+        meter.count_work(1)?;
         let value = value?;
         if let Some(before) = before {
             match compare(&before, &value) {
@@ -101,19 +101,19 @@ fn is_sorted<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<
     bool_value(true)
 }
 
-fn sum<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn sum<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return no_overload(call, args) };
     let mut sum: Option<Value<'a>> = None;
     for value in list.iter() {
-        meter.work(1)?;
+        meter.count_work(1)?;
         let value = value?;
         sum = Some(match sum {
             None => value,
             Some(sum) => standard::sum(&sum, &value, meter)?,
         });
     }
-    // Of nothing, the nought of the type that the list was declared with.
-    Ok(sum.unwrap_or(match call.zero {
+    // The sum of an empty list is the zero value of its declared element type.
+    Ok(sum.unwrap_or(match call.zero_type {
         "uint" => Value::Uint(0),
         "double" => Value::Double(0.0),
         "duration" => Value::Duration(0),
@@ -121,12 +121,18 @@ fn sum<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }))
 }
 
-/// The one that no other is `worse` for.
-fn best<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>], worse: Ordering) -> Outcome<'a> {
+/// Returns the minimum or maximum element. The current result is replaced when it compares as `worse` to the
+/// next element.
+fn extremum<'a>(
+    meter: &mut CostMeter,
+    call: &PlannedCall,
+    args: &[Value<'a>],
+    worse: Ordering,
+) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return no_overload(call, args) };
     let mut best: Option<Value<'a>> = None;
     for value in list.iter() {
-        meter.work(1)?;
+        meter.count_work(1)?;
         let value = value?;
         best = match best {
             None => Some(value),
@@ -140,7 +146,7 @@ fn best<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>], worse: Ordering)
     best.ok_or_else(|| EvalError::failed(format!("{} called on empty list", call.function)))
 }
 
-fn index_of<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>], last: bool) -> Outcome<'a> {
+fn index_of<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>], last: bool) -> EvalResult<'a> {
     match args {
         [Value::String(text), Value::String(part)] => strings::position(meter, text, part, None, last),
         [Value::String(text), Value::String(part), Value::Int(from)] => {
@@ -162,45 +168,45 @@ fn index_of<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>], last: bool) 
     }
 }
 
-fn slice<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn slice<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list), Value::Int(start), Value::Int(end)] = args else {
         return no_overload(call, args);
     };
-    let wrong = |why: String| Err(EvalError::failed(format!("cannot slice({start}, {end}), {why}")));
+    let invalid = |reason: String| Err(EvalError::failed(format!("cannot slice({start}, {end}), {reason}")));
     let (Ok(from), Ok(to)) = (usize::try_from(*start), usize::try_from(*end)) else {
-        return wrong("negative indexes not supported".to_owned());
+        return invalid("negative indexes not supported".to_owned());
     };
     if from > to {
-        return wrong("start index must be less than or equal to end index".to_owned());
+        return invalid("start index must be less than or equal to end index".to_owned());
     }
     if to > list.len() {
-        return wrong(format!("list is length {}", list.len()));
+        return invalid(format!("list is length {}", list.len()));
     }
     let values = (from..to).filter_map(|at| list.get(at)).collect::<Result<Vec<_>, _>>()?;
-    Ok(Value::List(List::new(values)?))
+    Ok(Value::List(ListValue::new(values)?))
 }
 
-fn flattened<'a>(meter: &mut Meter, list: &List<'a>, depth: i64) -> Outcome<'a> {
+fn flattened<'a>(meter: &mut CostMeter, list: &ListValue<'a>, depth: i64) -> EvalResult<'a> {
     if depth < 0 {
         return Err(EvalError::failed("level must be non-negative"));
     }
     let mut values = Vec::new();
     flatten_into(meter, list, depth, &mut values)?;
-    Ok(Value::List(List::new(values)?))
+    Ok(Value::List(ListValue::new(values)?))
 }
 
-/// Recurses no deeper than values can be nested.
+/// The recursion is bounded by the maximum nesting depth of values.
 fn flatten_into<'a>(
-    meter: &mut Meter,
-    list: &List<'a>,
+    meter: &mut CostMeter,
+    list: &ListValue<'a>,
     depth: i64,
     values: &mut Vec<Value<'a>>,
 ) -> Result<(), EvalError> {
     for value in list.iter() {
-        meter.work(4)?;
+        meter.count_work(4)?;
         match value? {
             Value::List(inner) if depth > 0 => {
-                crate::stack::deep(|| flatten_into(meter, &inner, depth - 1, values))?
+                crate::stack::ensure_stack(|| flatten_into(meter, &inner, depth - 1, values))?
             }
             other => values.push(other),
         }
@@ -208,7 +214,7 @@ fn flatten_into<'a>(
     Ok(())
 }
 
-fn sorted<'a>(meter: &mut Meter, list: &List<'a>, keys: &List<'a>) -> Outcome<'a> {
+fn sorted<'a>(meter: &mut CostMeter, list: &ListValue<'a>, keys: &ListValue<'a>) -> EvalResult<'a> {
     if list.len() != keys.len() {
         return Err(EvalError::failed(format!(
             "@sortByAssociatedKeys() expected a list of the same size as the associated keys list, but got {} and {} elements respectively",
@@ -221,7 +227,7 @@ fn sorted<'a>(meter: &mut Meter, list: &List<'a>, keys: &List<'a>) -> Outcome<'a
     }
     let mut pairs = Vec::with_capacity(list.len());
     for (value, key) in list.iter().zip(keys.iter()) {
-        meter.work(1)?;
+        meter.count_work(1)?;
         pairs.push((key?, value?));
     }
     let first = pairs.first().map_or("", |(key, _)| key.type_name()).to_owned();
@@ -241,13 +247,13 @@ fn sorted<'a>(meter: &mut Meter, list: &List<'a>, keys: &List<'a>) -> Outcome<'a
     if pairs.iter().any(|(key, _)| key.type_name() != first) {
         return Err(EvalError::failed("list elements must have the same type"));
     }
-    // NaN goes first, so that there is an order at all.
+    // NaN sorts first, which makes the order total.
     let rank = |value: &Value<'_>| !matches!(value, Value::Double(double) if double.is_nan());
     pairs.sort_by(|(one, _), (two, _)| compare(one, two).unwrap_or_else(|| rank(one).cmp(&rank(two))));
-    Ok(Value::List(List::new(pairs.into_iter().map(|(_, value)| value).collect())?))
+    Ok(Value::List(ListValue::new(pairs.into_iter().map(|(_, value)| value).collect())?))
 }
 
-fn distinct<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn distinct<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return no_overload(call, args) };
     let mut values: Vec<Value<'a>> = Vec::new();
     'next: for value in list.iter() {
@@ -259,5 +265,5 @@ fn distinct<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'
         }
         values.push(value);
     }
-    Ok(Value::List(List::new(values)?))
+    Ok(Value::List(ListValue::new(values)?))
 }

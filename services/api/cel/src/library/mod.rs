@@ -1,5 +1,7 @@
-//! The bodies of all functions, by subject. What they may be called with is in `overloads.txt`; a body still
-//! looks at what it got, since types may be dynamic, and answers "no such overload" as cel-go does.
+//! Implementations of all CEL functions, grouped by library.
+//!
+//! Their signatures are declared in `overloads.txt`. Because types may be dynamic, each implementation still
+//! checks its arguments and returns "no such overload", as cel-go does.
 
 mod authz;
 mod format;
@@ -15,43 +17,45 @@ mod strings;
 pub(crate) mod time;
 mod url;
 
-pub(crate) use format::{Clause, Piece, pieces, refusal};
+pub(crate) use format::{FormatClause, FormatPart, parse_format, type_error_message};
 pub use named::NamedFormat;
-pub(crate) use regexes::{MAX_WEIGHT, Pattern};
+pub(crate) use regexes::{CompiledRegex, MAX_REGEX_STATES};
 pub use semver::Semver;
 pub(crate) use standard::{index, insert};
-pub use url::{Url, url_problem};
+pub use url::{Url, url_parse_error};
 
-use crate::eval::{EvalError, Meter, Outcome};
-use crate::plan::Call;
+use crate::eval::{CostMeter, EvalError, EvalResult};
+use crate::plan::PlannedCall;
 use crate::value::Value;
 
-pub(crate) type Body = for<'a, 'c> fn(&mut Meter, &'c Call, &[Value<'a>]) -> Outcome<'a>;
+pub(crate) type FunctionImpl =
+    for<'a, 'c> fn(&mut CostMeter, &'c PlannedCall, &[Value<'a>]) -> EvalResult<'a>;
 
-/// The longest text a function makes. Some make one much longer than what they are charged for.
+/// Maximum length of a string that a function may produce. Some functions produce far more output than they
+/// are charged for.
 pub(crate) const MAX_TEXT_BYTES: usize = 16 * 1024 * 1024;
 
-/// The body of a function, and its name for good.
-pub(crate) fn body(function: &str) -> Option<(&'static str, Body)> {
-    let tables: [&[(&'static str, Body)]; 11] = [
-        standard::BODIES,
-        strings::BODIES,
-        lists::BODIES,
-        optional::BODIES,
-        regexes::BODIES,
-        time::BODIES,
-        url::BODIES,
-        net::BODIES,
-        quantity::BODIES,
-        semver::BODIES,
-        named::BODIES,
+/// Returns the name of a function as a static string, and its implementation.
+pub(crate) fn find_function(function: &str) -> Option<(&'static str, FunctionImpl)> {
+    let tables: [&[(&'static str, FunctionImpl)]; 11] = [
+        standard::FUNCTIONS,
+        strings::FUNCTIONS,
+        lists::FUNCTIONS,
+        optional::FUNCTIONS,
+        regexes::FUNCTIONS,
+        time::FUNCTIONS,
+        url::FUNCTIONS,
+        net::FUNCTIONS,
+        quantity::FUNCTIONS,
+        semver::FUNCTIONS,
+        named::FUNCTIONS,
     ];
-    let tables = tables.into_iter().chain([authz::BODIES]);
+    let tables = tables.into_iter().chain([authz::FUNCTIONS]);
     tables.flatten().find(|(name, _)| *name == function).copied()
 }
 
-/// No overload of the function takes these.
-fn no_overload<'a>(call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+/// Returns the error for arguments that match no overload of the function.
+fn no_overload<'a>(call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let types: Vec<&str> = args.iter().map(Value::type_name).collect();
     Err(EvalError::failed(format!("no such overload: {}({})", call.function, types.join(", "))))
 }

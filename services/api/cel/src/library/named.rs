@@ -1,5 +1,6 @@
-//! Named formats: `format.dns1123Label().validate(x)`.
-//! Source: `k8s.io/apiserver/pkg/cel/library/format.go` and what it calls.
+//! Named formats, such as `format.dns1123Label().validate(x)`.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/library/format.go` and the validators that it calls.
 
 use std::sync::OnceLock;
 
@@ -7,15 +8,15 @@ use base64::Engine;
 use regex::Regex;
 
 use super::url::Url;
-use super::{Body, no_overload, time};
-use crate::eval::Outcome;
-use crate::value::{List, Opaque, Value};
+use super::{FunctionImpl, no_overload, time};
+use crate::eval::EvalResult;
+use crate::value::{ListValue, OpaqueValue, Value};
 
 #[derive(Debug)]
 pub struct NamedFormat {
-    /// As `format.named` knows it.
+    /// The name that `format.named` accepts.
     pub name: &'static str,
-    /// For costs: how long a pattern for it would be.
+    /// Length of an equivalent regular expression, used to compute costs.
     pub(crate) pattern_size: u64,
     check: fn(&str) -> Vec<String>,
 }
@@ -37,46 +38,46 @@ const FORMATS: &[NamedFormat] = &[
     NamedFormat {
         name: "uuid",
         pattern_size: 70,
-        check: |text| complain(!is_uuid(text), "does not match the UUID format"),
+        check: |text| error_if(!is_uuid(text), "does not match the UUID format"),
     },
     NamedFormat {
         name: "byte",
         pattern_size: 84,
         check: |text| {
             let bad = text.is_empty() || base64::engine::general_purpose::STANDARD.decode(text).is_err();
-            complain(bad, "invalid base64")
+            error_if(bad, "invalid base64")
         },
     },
     NamedFormat {
         name: "date",
         pattern_size: 71,
-        check: |text| complain(time::parse_date(text).is_none(), "invalid date"),
+        check: |text| error_if(time::parse_date(text).is_none(), "invalid date"),
     },
     NamedFormat {
         name: "datetime",
         pattern_size: 71,
         check: |text| {
             let bad = text.is_empty() || time::parse_open_api_date_time(text).is_none();
-            complain(bad, "invalid datetime")
+            error_if(bad, "invalid datetime")
         },
     },
 ];
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("format.named", |_, call, args| match args {
         [Value::String(name)] => Ok(match find(name) {
-            Some(format) => Value::some(Value::opaque(Opaque::Format(format))),
+            Some(format) => Value::some(Value::opaque(OpaqueValue::Format(format))),
             None => Value::Optional(None),
         }),
         _ => no_overload(call, args),
     }),
     ("validate", |_, call, args| match args {
         [Value::Opaque(value), Value::String(text)] => match &**value {
-            Opaque::Format(format) => {
-                let complaints = (format.check)(text);
-                Ok(match complaints.is_empty() {
+            OpaqueValue::Format(format) => {
+                let errors = (format.check)(text);
+                Ok(match errors.is_empty() {
                     true => Value::Optional(None),
-                    false => Value::some(Value::List(List::texts(complaints))),
+                    false => Value::some(Value::List(ListValue::from_strings(errors))),
                 })
             }
             _ => no_overload(call, args),
@@ -102,14 +103,14 @@ fn find(name: &str) -> Option<&'static NamedFormat> {
     FORMATS.iter().find(|format| format.name == name)
 }
 
-fn constant<'a>(call: &crate::plan::Call) -> Outcome<'a> {
+fn constant<'a>(call: &crate::plan::PlannedCall) -> EvalResult<'a> {
     match call.function.strip_prefix("format.").and_then(find) {
-        Some(format) => Ok(Value::opaque(Opaque::Format(format))),
+        Some(format) => Ok(Value::opaque(OpaqueValue::Format(format))),
         None => no_overload(call, &[]),
     }
 }
 
-fn complain(bad: bool, message: &str) -> Vec<String> {
+fn error_if(bad: bool, message: &str) -> Vec<String> {
     if bad { vec![message.to_owned()] } else { Vec::new() }
 }
 
@@ -117,7 +118,8 @@ fn is_lower_alnum(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// Lower-case letters, digits and dashes, with no dash at either end.
+/// Returns true if `text` consists of lowercase letters, digits and dashes, and does not start or end with a
+/// dash.
 fn is_label_text(text: &str) -> bool {
     let bytes = text.as_bytes();
     let ends = |byte: Option<&u8>| byte.is_some_and(|byte| is_lower_alnum(*byte));
@@ -133,8 +135,8 @@ pub(super) fn is_dns_subdomain(text: &str) -> bool {
     dns_subdomain(text, false).is_empty()
 }
 
-/// A prefix may end in a dash, since something follows it.
-fn masked(text: &str, prefix: bool) -> String {
+/// Replaces the trailing dash of a name prefix, which is valid because a suffix will follow.
+fn mask_trailing_dash(text: &str, prefix: bool) -> String {
     match text.strip_suffix('-') {
         Some(head) if prefix && text.len() > 1 => format!("{head}a"),
         _ => text.to_owned(),
@@ -146,46 +148,47 @@ fn too_long(max: usize) -> String {
 }
 
 fn dns_label(text: &str, prefix: bool) -> Vec<String> {
-    let text = masked(text, prefix);
-    let mut complaints = Vec::new();
+    let text = mask_trailing_dash(text, prefix);
+    let mut errors = Vec::new();
     if text.len() > 63 {
-        complaints.push(too_long(63));
+        errors.push(too_long(63));
     }
     if !is_label_text(&text) {
         if text.split('.').all(is_label_text) && text.contains('.') {
-            complaints.push("must not contain dots".to_owned());
+            errors.push("must not contain dots".to_owned());
         } else {
-            complaints.push("a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')".to_owned());
+            errors.push("a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')".to_owned());
         }
     }
-    complaints
+    errors
 }
 
 fn dns_subdomain(text: &str, prefix: bool) -> Vec<String> {
-    let text = masked(text, prefix);
-    let mut complaints = Vec::new();
+    let text = mask_trailing_dash(text, prefix);
+    let mut errors = Vec::new();
     if text.len() > 253 {
-        complaints.push(too_long(253));
+        errors.push(too_long(253));
     }
     if !text.split('.').all(is_label_text) {
-        complaints.push("a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')".to_owned());
+        errors.push("a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')".to_owned());
     }
-    complaints
+    errors
 }
 
 fn dns_1035_label(text: &str, prefix: bool) -> Vec<String> {
-    let text = masked(text, prefix);
-    let mut complaints = Vec::new();
+    let text = mask_trailing_dash(text, prefix);
+    let mut errors = Vec::new();
     if text.len() > 63 {
-        complaints.push(too_long(63));
+        errors.push(too_long(63));
     }
     if !(is_label_text(&text) && text.starts_with(|c: char| c.is_ascii_lowercase())) {
-        complaints.push("a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')".to_owned());
+        errors.push("a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')".to_owned());
     }
-    complaints
+    errors
 }
 
-/// Letters, digits, `-`, `_` and `.`, with a letter or digit at either end.
+/// Returns true if `text` consists of letters, digits, `-`, `_` and `.`, and starts and ends with a letter or
+/// digit.
 fn is_name_text(text: &str) -> bool {
     let bytes = text.as_bytes();
     let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
@@ -195,47 +198,48 @@ fn is_name_text(text: &str) -> bool {
 }
 
 fn qualified_name(text: &str) -> Vec<String> {
-    const WORDS: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
-    let mut complaints = Vec::new();
+    const NAME_RULE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
+    let mut errors = Vec::new();
     let parts: Vec<&str> = text.split('/').collect();
     let name = match parts.as_slice() {
         [name] => *name,
         [prefix, name] => {
             if prefix.is_empty() {
-                complaints.push("prefix part must be non-empty".to_owned());
+                errors.push("prefix part must be non-empty".to_owned());
             } else {
-                complaints
-                    .extend(dns_subdomain(prefix, false).into_iter().map(|why| format!("prefix part {why}")));
+                errors.extend(
+                    dns_subdomain(prefix, false).into_iter().map(|reason| format!("prefix part {reason}")),
+                );
             }
             *name
         }
         _ => {
             return vec![format!(
                 "a qualified name {} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')",
-                WORDS
+                NAME_RULE
             )];
         }
     };
     if name.is_empty() {
-        complaints.push("name part must be non-empty".to_owned());
+        errors.push("name part must be non-empty".to_owned());
     } else if name.len() > 63 {
-        complaints.push(format!("name part {}", too_long(63)));
+        errors.push(format!("name part {}", too_long(63)));
     }
     if !is_name_text(name) {
-        complaints.push(format!("name part {WORDS}"));
+        errors.push(format!("name part {NAME_RULE}"));
     }
-    complaints
+    errors
 }
 
 fn label_value(text: &str) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > 63 {
-        complaints.push(too_long(63));
+        errors.push(too_long(63));
     }
     if !text.is_empty() && !is_name_text(text) {
-        complaints.push("a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')".to_owned());
+        errors.push("a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')".to_owned());
     }
-    complaints
+    errors
 }
 
 fn is_uuid(text: &str) -> bool {

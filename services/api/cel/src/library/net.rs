@@ -1,17 +1,19 @@
-//! IP addresses and networks.
+//! The IP address and CIDR libraries.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/library/ip.go` and `cidr.go`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{Body, no_overload};
-use crate::eval::{EvalError, Outcome, bool_value};
-use crate::plan::Call;
-use crate::value::{Opaque, Value, quote_go};
+use super::{FunctionImpl, no_overload};
+use crate::eval::{EvalError, EvalResult, bool_value};
+use crate::plan::PlannedCall;
+use crate::value::{OpaqueValue, Value, quote_go};
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("ip", |_, call, args| match args {
-        [Value::String(text)] => Ok(Value::opaque(Opaque::Ip(parse_ip(text)?))),
+        [Value::String(text)] => Ok(Value::opaque(OpaqueValue::Ip(parse_ip(text)?))),
         [Value::Opaque(value)] => match &**value {
-            Opaque::Cidr(ip, _) => Ok(Value::opaque(Opaque::Ip(*ip))),
+            OpaqueValue::Cidr(ip, _) => Ok(Value::opaque(OpaqueValue::Ip(*ip))),
             _ => no_overload(call, args),
         },
         _ => no_overload(call, args),
@@ -28,12 +30,12 @@ pub(super) const BODIES: &[(&str, Body)] = &[
         Some(ip) => Ok(Value::Int(if ip.is_ipv4() { 4 } else { 6 })),
         None => no_overload(call, args),
     }),
-    ("isUnspecified", |_, call, args| test(call, args, |ip| ip.is_unspecified())),
-    ("isLoopback", |_, call, args| test(call, args, |ip| ip.is_loopback())),
-    ("isLinkLocalMulticast", |_, call, args| test(call, args, is_link_local_multicast)),
-    ("isLinkLocalUnicast", |_, call, args| test(call, args, is_link_local_unicast)),
+    ("isUnspecified", |_, call, args| test_ip(call, args, |ip| ip.is_unspecified())),
+    ("isLoopback", |_, call, args| test_ip(call, args, |ip| ip.is_loopback())),
+    ("isLinkLocalMulticast", |_, call, args| test_ip(call, args, is_link_local_multicast)),
+    ("isLinkLocalUnicast", |_, call, args| test_ip(call, args, is_link_local_unicast)),
     ("isGlobalUnicast", |_, call, args| {
-        test(call, args, |ip| {
+        test_ip(call, args, |ip| {
             let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
             let special = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast();
             !(broadcast || special || is_link_local_unicast(ip))
@@ -56,7 +58,7 @@ pub(super) const BODIES: &[(&str, Body)] = &[
     }),
     ("masked", |_, call, args| match args {
         [value] => match cidr_of(value) {
-            Some((ip, bits)) => Ok(Value::opaque(Opaque::Cidr(masked(ip, bits), bits))),
+            Some((ip, bits)) => Ok(Value::opaque(OpaqueValue::Cidr(masked(ip, bits), bits))),
             None => no_overload(call, args),
         },
         _ => no_overload(call, args),
@@ -77,7 +79,7 @@ pub(super) const BODIES: &[(&str, Body)] = &[
         let [cidr, other] = args else { return no_overload(call, args) };
         let Some((ip, bits)) = cidr_of(cidr) else { return no_overload(call, args) };
         let (other, other_bits) = match other {
-            Value::String(text) => parse_cidr(text).map_err(not_a_cidr)?,
+            Value::String(text) => parse_cidr(text).map_err(cidr_error)?,
             other => match cidr_of(other) {
                 Some(other) => other,
                 None => return no_overload(call, args),
@@ -91,7 +93,7 @@ pub(super) const BODIES: &[(&str, Body)] = &[
 fn ip_of(args: &[Value<'_>]) -> Option<IpAddr> {
     match args {
         [Value::Opaque(value)] => match &**value {
-            Opaque::Ip(ip) => Some(*ip),
+            OpaqueValue::Ip(ip) => Some(*ip),
             _ => None,
         },
         _ => None,
@@ -101,16 +103,16 @@ fn ip_of(args: &[Value<'_>]) -> Option<IpAddr> {
 fn cidr_of(value: &Value<'_>) -> Option<(IpAddr, u8)> {
     match value {
         Value::Opaque(value) => match &**value {
-            Opaque::Cidr(ip, bits) => Some((*ip, *bits)),
+            OpaqueValue::Cidr(ip, bits) => Some((*ip, *bits)),
             _ => None,
         },
         _ => None,
     }
 }
 
-fn test<'a>(call: &Call, args: &[Value<'a>], holds: fn(IpAddr) -> bool) -> Outcome<'a> {
+fn test_ip<'a>(call: &PlannedCall, args: &[Value<'a>], predicate: fn(IpAddr) -> bool) -> EvalResult<'a> {
     match ip_of(args) {
-        Some(ip) => bool_value(holds(ip)),
+        Some(ip) => bool_value(predicate(ip)),
         None => no_overload(call, args),
     }
 }
@@ -142,8 +144,8 @@ fn parse_ip(text: &str) -> Result<IpAddr, EvalError> {
         return Err(EvalError::failed(format!("IP address {quoted} with zone value is not allowed")));
     }
     let ip: IpAddr = text.parse().map_err(|_| {
-        let why = why_no_address(text);
-        EvalError::failed(format!("IP Address {quoted} parse error during conversion from string: {why}"))
+        let reason = parse_addr_error(text);
+        EvalError::failed(format!("IP Address {quoted} parse error during conversion from string: {reason}"))
     })?;
     if is_mapped(&ip) {
         return Err(EvalError::failed(format!("IPv4-mapped IPv6 address {quoted} is not allowed")));
@@ -151,19 +153,19 @@ fn parse_ip(text: &str) -> Result<IpAddr, EvalError> {
     Ok(ip)
 }
 
-/// What Go's `netip.ParseAddr` says of a text that is no address.
-fn why_no_address(text: &str) -> String {
-    let (why, at) = match text.chars().find(|c| matches!(c, '.' | ':' | '%')) {
-        Some('.') => why_no_ipv4(text),
-        Some(':') => why_no_ipv6(text),
+/// Returns the error message of Go's `netip.ParseAddr` for an invalid address.
+fn parse_addr_error(text: &str) -> String {
+    let (reason, at) = match text.chars().find(|c| matches!(c, '.' | ':' | '%')) {
+        Some('.') => ipv4_error(text),
+        Some(':') => ipv6_error(text),
         Some(_) => ("missing IPv6 address", ""),
         None => ("unable to parse IP", ""),
     };
     let at = if at.is_empty() { String::new() } else { format!(" (at {})", quote_go(at)) };
-    format!("ParseAddr({}): {why}{at}", quote_go(text))
+    format!("ParseAddr({}): {reason}{at}", quote_go(text))
 }
 
-fn why_no_ipv4(text: &str) -> (&'static str, &str) {
+fn ipv4_error(text: &str) -> (&'static str, &str) {
     let (mut value, mut digits, mut dots) = (0u32, 0, 0);
     for (at, c) in text.char_indices() {
         match c.to_digit(10) {
@@ -193,7 +195,7 @@ fn why_no_ipv4(text: &str) -> (&'static str, &str) {
     ("IPv4 address too short", "")
 }
 
-fn why_no_ipv6(text: &str) -> (&'static str, &str) {
+fn ipv6_error(text: &str) -> (&'static str, &str) {
     let (text, zone) = match text.split_once('%') {
         Some((text, zone)) => (text, Some(zone)),
         None => (text, None),
@@ -223,7 +225,7 @@ fn why_no_ipv6(text: &str) -> (&'static str, &str) {
                 (_, fields) if fields > 6 => {
                     ("too many hex fields to fit an embedded IPv4 at the end of the address", rest)
                 }
-                _ => (why_no_ipv4(rest).0, rest),
+                _ => (ipv4_error(rest).0, rest),
             };
         }
         fields += 1;
@@ -251,35 +253,35 @@ fn why_no_ipv6(text: &str) -> (&'static str, &str) {
     }
 }
 
-fn not_a_cidr(why: String) -> EvalError {
-    EvalError::failed(format!("network address parse error during conversion from string: {why}"))
+fn cidr_error(reason: String) -> EvalError {
+    EvalError::failed(format!("network address parse error during conversion from string: {reason}"))
 }
 
-fn cidr<'a>(text: &str) -> Outcome<'a> {
-    let (ip, bits) = parse_cidr(text).map_err(not_a_cidr)?;
-    Ok(Value::opaque(Opaque::Cidr(ip, bits)))
+fn cidr<'a>(text: &str) -> EvalResult<'a> {
+    let (ip, bits) = parse_cidr(text).map_err(cidr_error)?;
+    Ok(Value::opaque(OpaqueValue::Cidr(ip, bits)))
 }
 
 fn parse_cidr(text: &str) -> Result<(IpAddr, u8), String> {
     let quoted = quote_go(text);
-    let wrong = |why: &str| {
+    let invalid = |reason: &str| {
         format!(
-            "network address parse error during conversion from string: netip.ParsePrefix({quoted}): {why}"
+            "network address parse error during conversion from string: netip.ParsePrefix({quoted}): {reason}"
         )
     };
-    let (address, bits) = text.rsplit_once('/').ok_or_else(|| wrong("no '/'"))?;
+    let (address, bits) = text.rsplit_once('/').ok_or_else(|| invalid("no '/'"))?;
     let ip: IpAddr = address
         .parse()
-        .map_err(|_| wrong(&format!("ParseAddr({}): unable to parse IP", quote_go(address))))?;
-    // No sign, no leading nought.
-    let spelt =
+        .map_err(|_| invalid(&format!("ParseAddr({}): unable to parse IP", quote_go(address))))?;
+    // The prefix length must have no sign and no leading zero.
+    let is_canonical =
         bits.bytes().all(|digit| digit.is_ascii_digit()) && (bits.len() == 1 || !bits.starts_with('0'));
-    let number = bits.parse::<u8>().ok().filter(|_| spelt);
+    let number = bits.parse::<u8>().ok().filter(|_| is_canonical);
     let Some(number) = number else {
-        return Err(wrong(&format!("bad bits after slash: {}", quote_go(bits))));
+        return Err(invalid(&format!("bad bits after slash: {}", quote_go(bits))));
     };
     if number > if ip.is_ipv4() { 32 } else { 128 } {
-        return Err(wrong("prefix length out of range"));
+        return Err(invalid("prefix length out of range"));
     }
     if is_mapped(&ip) {
         return Err(format!("IPv4-mapped IPv6 address {quoted} is not allowed"));

@@ -1,10 +1,12 @@
-//! Optionals. `or` and `orValue` are not here: they look at their argument only if they need it.
+//! Functions on optional values.
+//!
+//! Not here: `or` and `orValue`, which evaluate their argument lazily.
 
-use super::{Body, no_overload};
-use crate::eval::{EvalError, Outcome, bool_value};
-use crate::value::{List, MAX_VALUE_DEPTH, Value, is_zero};
+use super::{FunctionImpl, no_overload};
+use crate::eval::{EvalError, EvalResult, bool_value};
+use crate::value::{ListValue, MAX_VALUE_DEPTH, Value, is_zero};
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("optional.of", |_, call, args| match args {
         [value] => some(value),
         _ => no_overload(call, args),
@@ -39,21 +41,21 @@ pub(super) const BODIES: &[(&str, Body)] = &[
     ("unwrapOpt", |_, _, args| unwrap(args)),
 ];
 
-fn some<'a>(value: &Value<'a>) -> Outcome<'a> {
+fn some<'a>(value: &Value<'a>) -> EvalResult<'a> {
     if value.depth() >= MAX_VALUE_DEPTH {
         return Err(EvalError::failed("value is nested too deeply"));
     }
     Ok(Value::some(value.clone()))
 }
 
-fn at<'a>(list: &List<'a>, index: usize) -> Outcome<'a> {
+fn at<'a>(list: &ListValue<'a>, index: usize) -> EvalResult<'a> {
     match list.get(index) {
         Some(value) => some(&value?),
         None => Ok(Value::Optional(None)),
     }
 }
 
-fn unwrap<'a>(args: &[Value<'a>]) -> Outcome<'a> {
+fn unwrap<'a>(args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return Err(EvalError::no_such_overload()) };
     let mut values = Vec::new();
     for value in list.iter() {
@@ -63,5 +65,5 @@ fn unwrap<'a>(args: &[Value<'a>]) -> Outcome<'a> {
             other => return Err(EvalError::failed(format!("value {other} is not optional"))),
         }
     }
-    Ok(Value::List(List::new(values)?))
+    Ok(Value::List(ListValue::new(values)?))
 }

@@ -1,18 +1,19 @@
-//! Quantities, and what semantic versions are compared by under the same names.
+//! The quantity library. It also implements the comparison functions for semantic versions, which have the
+//! same names.
 
 use std::cmp::Ordering;
 
 use api_machinery::{Quantity, QuantityError};
 
-use super::{Body, no_overload};
-use crate::eval::{EvalError, Outcome, bool_value};
-use crate::plan::Call;
-use crate::value::{Opaque, Value};
+use super::{FunctionImpl, no_overload};
+use crate::eval::{EvalError, EvalResult, bool_value};
+use crate::plan::PlannedCall;
+use crate::value::{OpaqueValue, Value};
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("quantity", |_, call, args| match args {
         [Value::String(text)] => match parse(text) {
-            Ok(quantity) => Ok(Value::opaque(Opaque::Quantity(quantity))),
+            Ok(quantity) => Ok(Value::opaque(OpaqueValue::Quantity(quantity))),
             Err(err) => Err(EvalError::failed(err)),
         },
         _ => no_overload(call, args),
@@ -59,17 +60,17 @@ pub(super) const BODIES: &[(&str, Body)] = &[
 ];
 
 fn parse(text: &str) -> Result<Quantity, String> {
-    // Upstream takes no blanks here, where other places of Kubernetes do; and a letter that no suffix has is a
-    // matter of form to it.
+    // Upstream rejects whitespace here, unlike elsewhere in Kubernetes. It reports a letter that occurs in no
+    // suffix as a format error.
     let allowed = |c: char| c.is_ascii_digit() || "+-.eEinumkKMGTP".contains(c);
     if text.is_empty() || !text.chars().all(allowed) {
-        return Err(QuantityError::Form.to_string());
+        return Err(QuantityError::InvalidFormat.to_string());
     }
     Quantity::parse(text).map_err(|err| err.to_string())
 }
 
-/// Upstream keeps numbers of more than 18 digits in another form, which it never takes for an integer. The
-/// largest number is what still larger ones are capped to.
+/// Upstream stores numbers with more than 18 digits in a different representation, which it never treats as
+/// an integer. `i64::MAX` is excluded because larger values are clamped to it.
 fn is_integer(quantity: &Quantity) -> bool {
     quantity.is_whole() && quantity.value() < i64::MAX && quantity.value() > -i64::MAX
 }
@@ -77,7 +78,7 @@ fn is_integer(quantity: &Quantity) -> bool {
 fn quantity<'v>(value: Option<&'v Value<'_>>) -> Option<&'v Quantity> {
     match value {
         Some(Value::Opaque(value)) => match &**value {
-            Opaque::Quantity(quantity) => Some(quantity),
+            OpaqueValue::Quantity(quantity) => Some(quantity),
             _ => None,
         },
         _ => None,
@@ -87,20 +88,24 @@ fn quantity<'v>(value: Option<&'v Value<'_>>) -> Option<&'v Quantity> {
 fn order(args: &[Value<'_>]) -> Option<Ordering> {
     let [Value::Opaque(one), Value::Opaque(two)] = args else { return None };
     match (&**one, &**two) {
-        (Opaque::Quantity(one), Opaque::Quantity(two)) => Some(one.cmp(two)),
-        (Opaque::Semver(one), Opaque::Semver(two)) => Some(one.cmp(two)),
+        (OpaqueValue::Quantity(one), OpaqueValue::Quantity(two)) => Some(one.cmp(two)),
+        (OpaqueValue::Semver(one), OpaqueValue::Semver(two)) => Some(one.cmp(two)),
         _ => None,
     }
 }
 
-fn combine<'a>(call: &Call, args: &[Value<'a>], with: fn(Quantity, Quantity) -> Quantity) -> Outcome<'a> {
+fn combine<'a>(
+    call: &PlannedCall,
+    args: &[Value<'a>],
+    with: fn(Quantity, Quantity) -> Quantity,
+) -> EvalResult<'a> {
     let [one, two] = args else { return no_overload(call, args) };
     let other = match two {
         Value::Int(whole) => Some(Quantity::whole(*whole)),
         two => quantity(Some(two)).copied(),
     };
     match (quantity(Some(one)), other) {
-        (Some(one), Some(other)) => Ok(Value::opaque(Opaque::Quantity(with(*one, other)))),
+        (Some(one), Some(other)) => Ok(Value::opaque(OpaqueValue::Quantity(with(*one, other)))),
         _ => no_overload(call, args),
     }
 }

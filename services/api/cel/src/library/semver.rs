@@ -1,28 +1,28 @@
-//! Semantic versions 2.0, as `github.com/blang/semver/v4` reads them. How two compare is in `quantity`, where
-//! the functions of the same names are.
+//! Semantic Versioning 2.0, parsed as in `github.com/blang/semver/v4`. The comparison functions are in
+//! `quantity`, because they share their names with the quantity functions.
 
 use std::cmp::Ordering;
 
-use super::{Body, no_overload};
-use crate::eval::{EvalError, Outcome, bool_value};
-use crate::plan::Call;
-use crate::value::{Opaque, Value, quote_go};
+use super::{FunctionImpl, no_overload};
+use crate::eval::{EvalError, EvalResult, bool_value};
+use crate::plan::PlannedCall;
+use crate::value::{OpaqueValue, Value, quote_go};
 
 #[derive(Debug)]
 pub struct Semver {
     numbers: [u64; 3],
-    pre: Vec<Part>,
+    pre: Vec<PrereleaseId>,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
-    /// Numbers come before words.
+enum PrereleaseId {
+    /// Numeric identifiers sort before alphanumeric ones.
     Number(u64),
     Word(String),
 }
 
 impl Semver {
-    /// By precedence, which build metadata is no part of.
+    /// Compares by precedence, which ignores build metadata.
     pub(crate) fn cmp(&self, other: &Semver) -> Ordering {
         let pre = match (self.pre.is_empty(), other.pre.is_empty()) {
             (true, true) => Ordering::Equal,
@@ -63,9 +63,11 @@ impl Semver {
                         quote_go(part)
                     ));
                 }
-                pre_parts.push(Part::Number(part.parse().map_err(|_| format!("Invalid prerelease {part}"))?));
+                pre_parts.push(PrereleaseId::Number(
+                    part.parse().map_err(|_| format!("Invalid prerelease {part}"))?,
+                ));
             } else if allowed(part) {
-                pre_parts.push(Part::Word(part.to_owned()));
+                pre_parts.push(PrereleaseId::Word(part.to_owned()));
             } else {
                 return Err(format!("Invalid character(s) found in prerelease {}", quote_go(part)));
             }
@@ -81,7 +83,7 @@ impl Semver {
         Ok(Semver { numbers, pre: pre_parts })
     }
 
-    /// Takes a leading `v`, missing minor and patch, and leading noughts.
+    /// Like `parse`, but accepts a leading `v`, a missing minor or patch version, and leading zeros.
     fn parse_lenient(text: &str) -> Result<Semver, String> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text.splitn(3, '.').map(str::to_owned).collect();
@@ -102,22 +104,22 @@ impl Semver {
     }
 }
 
-fn number(what: &str, text: &str) -> Result<u64, String> {
+fn number(component: &str, text: &str) -> Result<u64, String> {
     let quoted = quote_go(text);
-    let lower = what.to_lowercase();
+    let lower = component.to_lowercase();
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("Invalid character(s) found in {lower} number {quoted}"));
     }
     if text.len() > 1 && text.starts_with('0') {
-        return Err(format!("{what} number must not contain leading zeroes {quoted}"));
+        return Err(format!("{component} number must not contain leading zeroes {quoted}"));
     }
     text.parse().map_err(|_| format!("strconv.ParseUint: parsing {quoted}: value out of range"))
 }
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("semver", |_, call, args| match parsed(args) {
-        Some(Ok(version)) => Ok(Value::opaque(Opaque::Semver(version))),
-        Some(Err(why)) => Err(EvalError::failed(why)),
+        Some(Ok(version)) => Ok(Value::opaque(OpaqueValue::Semver(version))),
+        Some(Err(reason)) => Err(EvalError::failed(reason)),
         None => no_overload(call, args),
     }),
     ("isSemver", |_, call, args| match parsed(args) {
@@ -137,10 +139,12 @@ fn parsed(args: &[Value<'_>]) -> Option<Result<Semver, String>> {
     }
 }
 
-fn part<'a>(call: &Call, args: &[Value<'a>], at: usize) -> Outcome<'a> {
+fn part<'a>(call: &PlannedCall, args: &[Value<'a>], at: usize) -> EvalResult<'a> {
     match args {
         [Value::Opaque(value)] => match &**value {
-            Opaque::Semver(version) => Ok(Value::Int(i64::try_from(version.numbers[at]).unwrap_or(i64::MAX))),
+            OpaqueValue::Semver(version) => {
+                Ok(Value::Int(i64::try_from(version.numbers[at]).unwrap_or(i64::MAX)))
+            }
             _ => no_overload(call, args),
         },
         _ => no_overload(call, args),

@@ -1,16 +1,16 @@
-//! The standard: arithmetic, order, membership, conversions.
+//! The CEL standard library: arithmetic, comparison, membership and type conversion.
 
 use std::cmp::Ordering;
 
 use api_machinery::go;
 
-use super::{Body, no_overload, time};
+use super::{FunctionImpl, no_overload, time};
 use crate::ast::op;
-use crate::eval::{EvalError, Meter, Outcome, bool_value, text_value};
-use crate::plan::Call;
-use crate::value::{Entries, Map, Opaque, Text, Value, compare, equal, format_double};
+use crate::eval::{CostMeter, EvalError, EvalResult, bool_value, text_value};
+use crate::plan::PlannedCall;
+use crate::value::{CelString, MapEntries, MapValue, OpaqueValue, Value, compare, equal, format_double};
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     (op::NOT, |_, _, args| match args {
         [Value::Bool(value)] => bool_value(!value),
         _ => Err(EvalError::no_such_overload()),
@@ -38,7 +38,7 @@ pub(super) const BODIES: &[(&str, Body)] = &[
         _ => Err(EvalError::failed("no such overload: size")),
     }),
     ("type", |_, _, args| match args {
-        [value] => Ok(Value::Type(Text::Shared(value.type_name().into()))),
+        [value] => Ok(Value::Type(CelString::Shared(value.type_name().into()))),
         _ => Err(EvalError::no_such_overload()),
     }),
     ("dyn", |_, _, args| args.first().cloned().ok_or_else(EvalError::no_such_overload)),
@@ -52,9 +52,9 @@ pub(super) const BODIES: &[(&str, Body)] = &[
     ("duration", |_, call, args| match args {
         [value @ Value::Duration(_)] => Ok(value.clone()),
         [Value::Int(nanos)] => Ok(Value::Duration(*nanos)),
-        [Value::String(text)] => match go::duration(text) {
+        [Value::String(text)] => match go::parse_duration(text) {
             Ok(nanos) => Ok(Value::Duration(nanos)),
-            Err(_) => wrong_conversion("string", "google.protobuf.Duration"),
+            Err(_) => conversion_error("string", "google.protobuf.Duration"),
         },
         _ => no_overload(call, args),
     }),
@@ -63,11 +63,11 @@ pub(super) const BODIES: &[(&str, Body)] = &[
     ("timestamp", |_, call, args| match args {
         [value @ Value::Timestamp(_)] => Ok(value.clone()),
         [Value::Int(seconds)] => {
-            time::at(*seconds, 0, 0).map(Value::Timestamp).ok_or_else(timestamp_overflow)
+            time::from_unix(*seconds, 0, 0).map(Value::Timestamp).ok_or_else(timestamp_overflow)
         }
         [Value::String(text)] => match time::parse_rfc3339(text) {
             Some(time) => Ok(Value::Timestamp(time)),
-            None => wrong_conversion("string", "google.protobuf.Timestamp"),
+            None => conversion_error("string", "google.protobuf.Timestamp"),
         },
         _ => no_overload(call, args),
     }),
@@ -86,10 +86,15 @@ pub(super) const BODIES: &[(&str, Body)] = &[
     }),
 ];
 
-/// Values that have no such operator at all are told from those that have it for others.
-fn no_operator<'a>(call: &Call, args: &[Value<'a>], has_it: fn(&Value<'a>) -> bool) -> Outcome<'a> {
+/// Returns "no such overload". The message names the operator if the first operand's type does not support it
+/// at all.
+fn no_operator<'a>(
+    call: &PlannedCall,
+    args: &[Value<'a>],
+    supports_operator: fn(&Value<'a>) -> bool,
+) -> EvalResult<'a> {
     match args.first() {
-        Some(first) if !has_it(first) => {
+        Some(first) if !supports_operator(first) => {
             Err(EvalError::failed(format!("no such overload: {}", call.function)))
         }
         _ => Err(EvalError::no_such_overload()),
@@ -109,17 +114,17 @@ fn timestamp_overflow() -> EvalError {
     EvalError::failed("timestamp overflow")
 }
 
-fn int<'a>(value: Option<i64>) -> Outcome<'a> {
+fn int<'a>(value: Option<i64>) -> EvalResult<'a> {
     value.map(Value::Int).ok_or_else(int_overflow)
 }
-fn uint<'a>(value: Option<u64>) -> Outcome<'a> {
+fn uint<'a>(value: Option<u64>) -> EvalResult<'a> {
     value.map(Value::Uint).ok_or_else(uint_overflow)
 }
-fn duration<'a>(value: Option<i64>) -> Outcome<'a> {
+fn duration<'a>(value: Option<i64>) -> EvalResult<'a> {
     value.map(Value::Duration).ok_or_else(duration_overflow)
 }
 
-fn negate<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn negate<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::Int(value)] => int(value.checked_neg()),
         [Value::Double(value)] => Ok(Value::Double(-value)),
@@ -130,7 +135,7 @@ fn negate<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn add<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn add<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [
             Value::Null
@@ -146,20 +151,20 @@ fn add<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-pub(super) fn sum<'a>(one: &Value<'a>, other: &Value<'a>, meter: &mut Meter) -> Outcome<'a> {
+pub(super) fn sum<'a>(one: &Value<'a>, other: &Value<'a>, meter: &mut CostMeter) -> EvalResult<'a> {
     match (one, other) {
         (Value::Int(one), Value::Int(two)) => int(one.checked_add(*two)),
         (Value::Uint(one), Value::Uint(two)) => uint(one.checked_add(*two)),
         (Value::Double(one), Value::Double(two)) => Ok(Value::Double(one + two)),
         (Value::String(one), Value::String(two)) => {
-            meter.produce(one.len() + two.len())?;
+            meter.count_output(one.len() + two.len())?;
             let mut text = String::with_capacity(one.len() + two.len());
             text.push_str(one);
             text.push_str(two);
             text_value(text)
         }
         (Value::Bytes(one), Value::Bytes(two)) => {
-            meter.produce(one.len() + two.len())?;
+            meter.count_output(one.len() + two.len())?;
             Ok(Value::Bytes([&**one, &**two].concat().into()))
         }
         (Value::List(one), Value::List(two)) => one.add(two, meter).map(Value::List),
@@ -171,7 +176,7 @@ pub(super) fn sum<'a>(one: &Value<'a>, other: &Value<'a>, meter: &mut Meter) -> 
     }
 }
 
-fn subtract<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn subtract<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::Int(one), Value::Int(two)] => int(one.checked_sub(*two)),
         [Value::Uint(one), Value::Uint(two)] => uint(one.checked_sub(*two)),
@@ -192,7 +197,7 @@ fn subtract<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn multiply<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn multiply<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::Int(one), Value::Int(two)] => int(one.checked_mul(*two)),
         [Value::Uint(one), Value::Uint(two)] => uint(one.checked_mul(*two)),
@@ -203,7 +208,7 @@ fn multiply<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn divide<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn divide<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => {
             Err(EvalError::failed("division by zero"))
@@ -217,7 +222,7 @@ fn divide<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn modulo<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn modulo<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => {
             Err(EvalError::failed("modulus by zero"))
@@ -228,10 +233,10 @@ fn modulo<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn ordered<'a>(call: &Call, args: &[Value<'a>], holds: fn(Ordering) -> bool) -> Outcome<'a> {
+fn ordered<'a>(call: &PlannedCall, args: &[Value<'a>], predicate: fn(Ordering) -> bool) -> EvalResult<'a> {
     let [one, two] = args else { return Err(EvalError::no_such_overload()) };
     match compare(one, two) {
-        Some(order) => bool_value(holds(order)),
+        Some(order) => bool_value(predicate(order)),
         None => {
             let nan = |value: &Value<'_>| matches!(value, Value::Double(double) if double.is_nan());
             let number =
@@ -244,7 +249,7 @@ fn ordered<'a>(call: &Call, args: &[Value<'a>], holds: fn(Ordering) -> bool) -> 
     }
 }
 
-fn contained<'a>(meter: &mut Meter, _: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn contained<'a>(meter: &mut CostMeter, _: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value, Value::List(list)] => {
             let mut failed = None;
@@ -262,7 +267,7 @@ fn contained<'a>(meter: &mut Meter, _: &Call, args: &[Value<'a>]) -> Outcome<'a>
             }
         }
         [key, Value::Map(map)] => match map.get(key) {
-            Some(Ok(_)) => bool_value(!map.makes_up(key)),
+            Some(Ok(_)) => bool_value(!map.uses_fallback(key)),
             Some(Err(err)) => Err(err),
             None => bool_value(false),
         },
@@ -270,9 +275,9 @@ fn contained<'a>(meter: &mut Meter, _: &Call, args: &[Value<'a>]) -> Outcome<'a>
     }
 }
 
-/// Adds an entry that must not be there yet.
+/// Inserts an entry. Fails if the key already exists.
 pub(crate) fn insert<'a>(
-    entries: &mut Entries<'a>,
+    entries: &mut MapEntries<'a>,
     key: Value<'a>,
     value: Value<'a>,
 ) -> Result<(), EvalError> {
@@ -282,9 +287,9 @@ pub(crate) fn insert<'a>(
     entries.set(key, value)
 }
 
-fn map_insert<'a>(meter: &mut Meter, _: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn map_insert<'a>(meter: &mut CostMeter, _: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let Some(Value::Map(map)) = args.first() else { return Err(EvalError::no_such_overload()) };
-    meter.work(map.len() as u64)?;
+    meter.count_work(map.len() as u64)?;
     let mut entries = map.to_entries()?;
     match args {
         [_, Value::Map(more)] => {
@@ -297,10 +302,10 @@ fn map_insert<'a>(meter: &mut Meter, _: &Call, args: &[Value<'a>]) -> Outcome<'a
         [_, key, value] => insert(&mut entries, key.clone(), value.clone())?,
         _ => return Err(EvalError::no_such_overload()),
     }
-    Ok(Value::Map(Map::new(entries)))
+    Ok(Value::Map(MapValue::new(entries)))
 }
 
-/// The position that an index of a list means.
+/// Converts a value to a list index.
 pub(crate) fn index(value: &Value<'_>) -> Result<i64, EvalError> {
     let unsupported = || EvalError::failed(format!("unsupported index value {value} in list"));
     match value {
@@ -312,47 +317,47 @@ pub(crate) fn index(value: &Value<'_>) -> Result<i64, EvalError> {
     }
 }
 
-fn wrong_conversion<'a>(from: &str, to: &str) -> Outcome<'a> {
+fn conversion_error<'a>(from: &str, to: &str) -> EvalResult<'a> {
     Err(EvalError::failed(format!("type conversion error from '{from}' to '{to}'")))
 }
 
-fn to_bool<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_bool<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value @ Value::Bool(_)] => Ok(value.clone()),
         [Value::String(text)] => match text.as_str() {
             "1" | "t" | "T" | "TRUE" | "true" | "True" => bool_value(true),
             "0" | "f" | "F" | "FALSE" | "false" | "False" => bool_value(false),
-            _ => wrong_conversion("string", "bool"),
+            _ => conversion_error("string", "bool"),
         },
         _ => no_overload(call, args),
     }
 }
 
-fn to_double<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_double<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value @ Value::Double(_)] => Ok(value.clone()),
         [Value::Int(value)] => Ok(Value::Double(*value as f64)),
         [Value::Uint(value)] => Ok(Value::Double(*value as f64)),
         [Value::String(text)] => match text.parse::<f64>() {
-            // What is out of range is an error in Go, not infinity.
+            // Go reports an out-of-range value as an error instead of returning infinity.
             Ok(value) if value.is_finite() || !text.contains(|c: char| c.is_ascii_digit()) => {
                 Ok(Value::Double(value))
             }
-            _ => wrong_conversion("string", "double"),
+            _ => conversion_error("string", "double"),
         },
         _ => no_overload(call, args),
     }
 }
 
-fn to_int<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_int<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value @ Value::Int(_)] => Ok(value.clone()),
         [Value::Uint(value)] => int(i64::try_from(*value).ok()),
-        // The bounds themselves do not fit: doubles near them are not exact.
+        // The bounds are exclusive, because doubles near them are not exact.
         [Value::Double(value)] => int((value.abs() < 9_223_372_036_854_775_807.0).then_some(*value as i64)),
         [Value::String(text)] => match text.parse() {
             Ok(value) => Ok(Value::Int(value)),
-            Err(_) => wrong_conversion("string", "int"),
+            Err(_) => conversion_error("string", "int"),
         },
         [Value::Timestamp(time)] => Ok(Value::Int(time.seconds)),
         [Value::Duration(nanos)] => Ok(Value::Int(*nanos)),
@@ -360,7 +365,7 @@ fn to_int<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn to_uint<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_uint<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value @ Value::Uint(_)] => Ok(value.clone()),
         [Value::Int(value)] => uint(u64::try_from(*value).ok()),
@@ -369,14 +374,14 @@ fn to_uint<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
         }
         [Value::String(text)] if !text.starts_with('+') => match text.parse() {
             Ok(value) => Ok(Value::Uint(value)),
-            Err(_) => wrong_conversion("string", "uint"),
+            Err(_) => conversion_error("string", "uint"),
         },
-        [Value::String(_)] => wrong_conversion("string", "uint"),
+        [Value::String(_)] => conversion_error("string", "uint"),
         _ => no_overload(call, args),
     }
 }
 
-fn to_string<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_string<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let [value] = args else { return no_overload(call, args) };
     match as_text(value) {
         Some(text) => Ok(Value::String(text)),
@@ -387,8 +392,8 @@ fn to_string<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> 
     }
 }
 
-/// What `string()` makes of a value.
-pub(super) fn as_text<'a>(value: &Value<'a>) -> Option<Text<'a>> {
+/// Converts a value as `string()` does. Returns `None` if the value cannot be converted.
+pub(super) fn as_text<'a>(value: &Value<'a>) -> Option<CelString<'a>> {
     let text = match value {
         Value::String(text) => return Some(text.clone()),
         Value::Bool(value) => value.to_string(),
@@ -396,15 +401,15 @@ pub(super) fn as_text<'a>(value: &Value<'a>) -> Option<Text<'a>> {
         Value::Uint(value) => value.to_string(),
         Value::Double(value) => format_double(*value),
         Value::Bytes(bytes) => std::str::from_utf8(bytes).ok()?.to_owned(),
-        Value::Timestamp(moment) => time::format(moment),
+        Value::Timestamp(timestamp) => time::format(timestamp),
         Value::Duration(nanos) => time::format_duration(*nanos),
         Value::Type(name) => return Some(name.clone()),
         Value::Opaque(value) => match &**value {
-            Opaque::Ip(ip) => ip.to_string(),
-            Opaque::Cidr(ip, bits) => format!("{ip}/{bits}"),
+            OpaqueValue::Ip(ip) => ip.to_string(),
+            OpaqueValue::Cidr(ip, bits) => format!("{ip}/{bits}"),
             _ => return None,
         },
         _ => return None,
     };
-    Some(Text::Shared(text.into()))
+    Some(CelString::Shared(text.into()))
 }

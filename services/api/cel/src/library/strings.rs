@@ -1,11 +1,11 @@
-//! Texts: cel-go's strings extension, version 2. Positions are characters.
+//! cel-go's strings extension, version 2. Indexes count characters, not bytes.
 
-use super::{Body, no_overload};
-use crate::eval::{EvalError, Meter, Outcome, text_value};
-use crate::plan::Call;
-use crate::value::{List, Value};
+use super::{FunctionImpl, no_overload};
+use crate::eval::{CostMeter, EvalError, EvalResult, text_value};
+use crate::plan::PlannedCall;
+use crate::value::{ListValue, Value};
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("charAt", |_, call, args| match args {
         [Value::String(text), Value::Int(at)] => {
             let chars = chars(text);
@@ -52,18 +52,18 @@ fn chars(text: &str) -> Vec<char> {
     text.chars().collect()
 }
 
-fn out_of_range<'a>(at: i64) -> Outcome<'a> {
+fn out_of_range<'a>(at: i64) -> EvalResult<'a> {
     Err(EvalError::failed(format!("index out of range: {at}")))
 }
 
-/// `indexOf` and `lastIndexOf` of texts; the same of lists is in `lists`.
+/// Implements `indexOf` and `lastIndexOf` for strings. The list overloads are in `lists`.
 pub(super) fn position<'a>(
-    meter: &mut Meter,
+    meter: &mut CostMeter,
     text: &str,
     part: &str,
     from: Option<i64>,
     last: bool,
-) -> Outcome<'a> {
+) -> EvalResult<'a> {
     let (text, part) = (chars(text), chars(part));
     if part.is_empty() {
         let end = if last { text.len() } else { 0 };
@@ -81,8 +81,8 @@ pub(super) fn position<'a>(
     if start >= text.len() || part.len() > text.len() {
         return Ok(Value::Int(-1));
     }
-    // At most the product of the two, which upstream does not charge for.
-    meter.work((text.len() as u64).saturating_mul(part.len() as u64) / 64)?;
+    // The worst case is the product of both lengths, which upstream does not charge for.
+    meter.count_work((text.len() as u64).saturating_mul(part.len() as u64) / 64)?;
     let fits = |at: &usize| text[*at..].starts_with(&part);
     let end = text.len() - part.len();
     let found =
@@ -90,7 +90,7 @@ pub(super) fn position<'a>(
     Ok(Value::Int(found.and_then(|at| i64::try_from(at).ok()).unwrap_or(-1)))
 }
 
-fn replace<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn replace<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let (text, old, new, limit) = match args {
         [Value::String(text), Value::String(old), Value::String(new)] => (text, old, new, -1),
         [Value::String(text), Value::String(old), Value::String(new), Value::Int(limit)] => {
@@ -100,11 +100,11 @@ fn replace<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a
     };
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let count = text.matches(old.as_str()).count().min(limit);
-    meter.produce(text.len().saturating_add(count.saturating_mul(new.len())))?;
+    meter.count_output(text.len().saturating_add(count.saturating_mul(new.len())))?;
     text_value(text.replacen(old.as_str(), new, limit))
 }
 
-fn split<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn split<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let (text, separator, limit) = match args {
         [Value::String(text), Value::String(separator)] => (text, separator, -1),
         [Value::String(text), Value::String(separator), Value::Int(limit)] => (text, separator, *limit),
@@ -114,7 +114,7 @@ fn split<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> 
     let parts: Vec<String> = if limit == 0 {
         Vec::new()
     } else if separator.is_empty() {
-        // Into characters, as Go does: the last part holds what is beyond the limit.
+        // Split into characters, as Go does. The last part holds the remainder beyond the limit.
         let mut parts: Vec<String> = Vec::new();
         for (count, c) in text.chars().enumerate() {
             match parts.last_mut() {
@@ -126,11 +126,11 @@ fn split<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> 
     } else {
         text.splitn(limit, separator.as_str()).map(str::to_owned).collect()
     };
-    meter.work(4 * parts.len() as u64)?;
-    Ok(Value::List(List::texts(parts)))
+    meter.count_work(4 * parts.len() as u64)?;
+    Ok(Value::List(ListValue::from_strings(parts)))
 }
 
-fn substring<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn substring<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let (text, start, end) = match args {
         [Value::String(text), Value::Int(start)] => (text, *start, None),
         [Value::String(text), Value::Int(start), Value::Int(end)] => (text, *start, Some(*end)),
@@ -143,11 +143,11 @@ fn substring<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> 
         return Err(EvalError::failed(message));
     }
     let chars = chars(text);
-    let place = |at: i64| usize::try_from(at).ok().filter(|at| *at <= chars.len());
-    let Some(from) = place(start) else { return out_of_range(start) };
+    let to_index = |at: i64| usize::try_from(at).ok().filter(|at| *at <= chars.len());
+    let Some(from) = to_index(start) else { return out_of_range(start) };
     let to = match end {
         None => chars.len(),
-        Some(end) => match place(end) {
+        Some(end) => match to_index(end) {
             Some(to) => to,
             None => return out_of_range(end),
         },
@@ -155,7 +155,7 @@ fn substring<'a>(_: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> 
     text_value(chars[from..to].iter().collect::<String>())
 }
 
-fn join<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
+fn join<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let (list, separator) = match args {
         [Value::List(list)] => (list, ""),
         [Value::List(list), Value::String(separator)] => (list, separator.as_str()),
@@ -163,7 +163,7 @@ fn join<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
     };
     let mut joined = String::new();
     for (at, item) in list.iter().enumerate() {
-        meter.work(1)?;
+        meter.count_work(1)?;
         if at > 0 {
             joined.push_str(separator);
         }
@@ -175,11 +175,11 @@ fn join<'a>(meter: &mut Meter, call: &Call, args: &[Value<'a>]) -> Outcome<'a> {
             break;
         }
     }
-    meter.produce(joined.len())?;
+    meter.count_output(joined.len())?;
     text_value(joined)
 }
 
-/// As a literal of CEL.
+/// Quotes a string as a CEL literal.
 fn quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');

@@ -1,64 +1,64 @@
-//! Moments and durations: reading and writing them as Go does, and their parts.
+//! Timestamps and durations: Go-compatible parsing and formatting, and the accessor functions.
 
 use api_machinery::go;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::{Body, no_overload};
-use crate::eval::{EvalError, Outcome};
-use crate::value::{Time, Value};
+use super::{FunctionImpl, no_overload};
+use crate::eval::{EvalError, EvalResult};
+use crate::value::{CelTimestamp, Value};
 
-/// 0001-01-01T00:00:00Z and 9999-12-31T23:59:59Z: no moment is outside.
+/// Valid timestamps range from 0001-01-01T00:00:00Z to 9999-12-31T23:59:59Z.
 pub(crate) const MIN_SECONDS: i64 = -62_135_596_800;
 const MAX_SECONDS: i64 = 253_402_300_799;
 
 const NANOS: i128 = 1_000_000_000;
 
-pub(super) const BODIES: &[(&str, Body)] = &[
-    ("getFullYear", |_, call, args| moment(call, args, |at| at.year)),
-    ("getMonth", |_, call, args| moment(call, args, |at| at.month - 1)),
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
+    ("getFullYear", |_, call, args| timestamp_part(call, args, |at| at.year)),
+    ("getMonth", |_, call, args| timestamp_part(call, args, |at| at.month - 1)),
     ("getDayOfYear", |_, call, args| {
-        moment(call, args, |at| at.days - days(at.year, 1, 1).unwrap_or(at.days))
+        timestamp_part(call, args, |at| at.days - days_since_epoch(at.year, 1, 1).unwrap_or(at.days))
     }),
-    ("getDayOfMonth", |_, call, args| moment(call, args, |at| at.day - 1)),
-    ("getDate", |_, call, args| moment(call, args, |at| at.day)),
-    // 1970 began on a Thursday.
-    ("getDayOfWeek", |_, call, args| moment(call, args, |at| (at.days + 4).rem_euclid(7))),
+    ("getDayOfMonth", |_, call, args| timestamp_part(call, args, |at| at.day - 1)),
+    ("getDate", |_, call, args| timestamp_part(call, args, |at| at.day)),
+    // 1970-01-01 was a Thursday.
+    ("getDayOfWeek", |_, call, args| timestamp_part(call, args, |at| (at.days + 4).rem_euclid(7))),
     ("getHours", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 3_600_000_000_000)),
-        _ => moment(call, args, |at| at.second / 3600),
+        _ => timestamp_part(call, args, |at| at.second / 3600),
     }),
     ("getMinutes", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 60_000_000_000)),
-        _ => moment(call, args, |at| at.second / 60 % 60),
+        _ => timestamp_part(call, args, |at| at.second / 60 % 60),
     }),
     ("getSeconds", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 1_000_000_000)),
-        _ => moment(call, args, |at| at.second % 60),
+        _ => timestamp_part(call, args, |at| at.second % 60),
     }),
     ("getMilliseconds", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 1_000_000)),
-        _ => moment(call, args, |at| at.nanos / 1_000_000),
+        _ => timestamp_part(call, args, |at| at.nanos / 1_000_000),
     }),
 ];
 
-/// A moment as calendar and clock show it somewhere.
-struct Civil {
+/// A timestamp broken down into the calendar date and time of day in some time zone.
+struct CivilTime {
     year: i64,
     month: i64,
     day: i64,
-    /// Since 1970.
+    /// Days since 1970-01-01.
     days: i64,
-    /// Of the day.
+    /// Seconds since midnight.
     second: i64,
     nanos: i64,
 }
 
-impl Civil {
-    fn at(time: &Time, offset_seconds: i32) -> Civil {
+impl CivilTime {
+    fn at(time: &CelTimestamp, offset_seconds: i32) -> CivilTime {
         let local = time.seconds + i64::from(offset_seconds);
         let (days, second) = (local.div_euclid(86_400), local.rem_euclid(86_400));
-        // The reverse of the function `days`: counted from March, in eras of 400 years.
+        // The inverse of `days_since_epoch`. Years start in March and are grouped into eras of 400 years.
         let shifted = days + 719_468;
         let era = shifted.div_euclid(146_097);
         let of_era = shifted.rem_euclid(146_097);
@@ -68,29 +68,34 @@ impl Civil {
         let day = of_year - (153 * month + 2) / 5 + 1;
         let (month, next_year) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
         let year = year_of_era + era * 400 + next_year;
-        Civil { year, month, day, days, second, nanos: i64::from(time.nanos) }
+        CivilTime { year, month, day, days, second, nanos: i64::from(time.nanos) }
     }
 }
 
-fn moment<'a>(call: &crate::plan::Call, args: &[Value<'a>], part: fn(&Civil) -> i64) -> Outcome<'a> {
+fn timestamp_part<'a>(
+    call: &crate::plan::PlannedCall,
+    args: &[Value<'a>],
+    part: fn(&CivilTime) -> i64,
+) -> EvalResult<'a> {
     let (time, offset) = match args {
-        // Without a zone, UTC: not the offset that the moment was written in.
+        // Without a time zone argument, UTC applies, regardless of the timestamp's original offset.
         [Value::Timestamp(time)] => (time, 0),
         [Value::Timestamp(time), Value::String(zone)] => (time, offset_in(zone, time)?),
         _ => return no_overload(call, args),
     };
-    Ok(Value::Int(part(&Civil::at(time, offset))))
+    Ok(Value::Int(part(&CivilTime::at(time, offset))))
 }
 
-/// Seconds that clocks of a zone are ahead at a moment.
-fn offset_in(zone: &str, time: &Time) -> Result<i32, EvalError> {
+/// Returns the UTC offset of `zone` at `time`, in seconds.
+fn offset_in(zone: &str, time: &CelTimestamp) -> Result<i32, EvalError> {
     let unknown = || EvalError::failed(format!("unknown time zone {zone}"));
     let Some((hours, minutes)) = zone.split_once(':') else {
         if matches!(zone, "" | "UTC") {
             return Ok(0);
         }
         let zone = TimeZone::get(zone).map_err(|_| unknown())?;
-        // The last days of the year 9999 are beyond the library; rules of zones end long before.
+        // `jiff` does not support the last days of the year 9999. Clamping is safe because time zone rules
+        // end long before that.
         let seconds = time.seconds.clamp(Timestamp::MIN.as_second(), Timestamp::MAX.as_second());
         let stamp = Timestamp::from_second(seconds).map_err(|_| unknown())?;
         return Ok(zone.to_offset(stamp).seconds());
@@ -109,29 +114,29 @@ fn offset_in(zone: &str, time: &Time) -> Result<i32, EvalError> {
         .checked_mul(60)
         .and_then(|hours| hours.checked_add(minutes))
         .and_then(|sum| sum.checked_mul(60));
-    // Upstream takes any number of hours; a thousand years of them is enough.
+    // Upstream accepts any number of hours. This code accepts any offset that fits in an `i32` of seconds.
     seconds.ok_or_else(unknown)
 }
 
-/// None outside of the years 1 to 9999.
-pub(crate) fn at(seconds: i64, nanos: u32, offset_seconds: i32) -> Option<Time> {
-    (MIN_SECONDS..=MAX_SECONDS).contains(&seconds).then_some(Time { seconds, nanos, offset_seconds })
+/// Creates a timestamp. Returns `None` outside the years 1 to 9999.
+pub(crate) fn from_unix(seconds: i64, nanos: u32, offset_seconds: i32) -> Option<CelTimestamp> {
+    (MIN_SECONDS..=MAX_SECONDS).contains(&seconds).then_some(CelTimestamp { seconds, nanos, offset_seconds })
 }
 
-/// Since 1970.
-pub(crate) fn nanos(time: &Time) -> i128 {
+/// Returns the nanoseconds since the Unix epoch.
+pub(crate) fn nanos(time: &CelTimestamp) -> i128 {
     i128::from(time.seconds) * NANOS + i128::from(time.nanos)
 }
 
-pub(crate) fn shift(time: &Time, by: i128) -> Option<Time> {
+pub(crate) fn shift(time: &CelTimestamp, by: i128) -> Option<CelTimestamp> {
     let total = nanos(time) + by;
     let seconds = i64::try_from(total.div_euclid(NANOS)).ok()?;
-    at(seconds, u32::try_from(total.rem_euclid(NANOS)).ok()?, time.offset_seconds)
+    from_unix(seconds, u32::try_from(total.rem_euclid(NANOS)).ok()?, time.offset_seconds)
 }
 
-struct Digits<'t>(&'t [u8]);
+struct TimeScanner<'t>(&'t [u8]);
 
-impl Digits<'_> {
+impl TimeScanner<'_> {
     fn number(&mut self, count: usize) -> Option<i64> {
         let (head, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
@@ -143,7 +148,7 @@ impl Digits<'_> {
         self.0 = rest;
         signs.contains(first).then_some(*first)
     }
-    /// Of a second; no digits beyond a billionth.
+    /// Parses fractional seconds into nanoseconds. Digits after the ninth are ignored.
     fn fraction(&mut self) -> Option<u32> {
         let count = self.0.iter().take_while(|digit| digit.is_ascii_digit()).count();
         let mut nanos = 0;
@@ -155,14 +160,14 @@ impl Digits<'_> {
     }
 }
 
-fn days(year: i64, month: i64, day: i64) -> Option<i64> {
+fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
     let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
     let lengths = [31, if leap { 29 } else { 28 }, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
     let length = *lengths.get(usize::try_from(month.checked_sub(1)?).ok()?)?;
     if !(1..=length).contains(&day) {
         return None;
     }
-    // Counted from March, so that the odd day comes last.
+    // Start the year in March, so that the leap day comes last.
     let (year, month) = if month <= 2 { (year - 1, month + 9) } else { (year, month - 3) };
     let day_of_year = (153 * month + 2) / 5 + day - 1;
     Some(
@@ -170,37 +175,38 @@ fn days(year: i64, month: i64, day: i64) -> Option<i64> {
     )
 }
 
-/// `2006-01-02T15:04:05.999999999Z07:00`.
-pub(crate) fn parse_rfc3339(text: &str) -> Option<Time> {
+/// Parses Go's layout `2006-01-02T15:04:05.999999999Z07:00`.
+pub(crate) fn parse_rfc3339(text: &str) -> Option<CelTimestamp> {
     parse(text, b"T", false)
 }
 
-/// As the format `date-time` of OpenAPI takes it: a space or small letters will do, and no zone is UTC.
-pub(crate) fn parse_open_api_date_time(text: &str) -> Option<Time> {
+/// Parses the OpenAPI format `date-time`. It accepts a space as the separator and lowercase letters. A
+/// missing zone means UTC.
+pub(crate) fn parse_open_api_date_time(text: &str) -> Option<CelTimestamp> {
     if text.is_empty() {
-        return at(0, 0, 0);
+        return from_unix(0, 0, 0);
     }
     parse(text, b"Tt ", true)
 }
 
-/// `2006-01-02`.
-pub(crate) fn parse_date(text: &str) -> Option<Time> {
-    let mut rest = Digits(text.as_bytes());
+/// Parses Go's layout `2006-01-02`.
+pub(crate) fn parse_date(text: &str) -> Option<CelTimestamp> {
+    let mut rest = TimeScanner(text.as_bytes());
     let date = date(&mut rest)?;
-    rest.0.is_empty().then(|| at(date * 86_400, 0, 0))?
+    rest.0.is_empty().then(|| from_unix(date * 86_400, 0, 0))?
 }
 
-fn date(rest: &mut Digits<'_>) -> Option<i64> {
+fn date(rest: &mut TimeScanner<'_>) -> Option<i64> {
     let year = rest.number(4)?;
     rest.sign(b"-")?;
     let month = rest.number(2)?;
     rest.sign(b"-")?;
     let day = rest.number(2)?;
-    days(year, month, day)
+    days_since_epoch(year, month, day)
 }
 
-fn parse(text: &str, separators: &[u8], lenient: bool) -> Option<Time> {
-    let mut rest = Digits(text.as_bytes());
+fn parse(text: &str, separators: &[u8], lenient: bool) -> Option<CelTimestamp> {
+    let mut rest = TimeScanner(text.as_bytes());
     let date = date(&mut rest)?;
     rest.sign(separators)?;
     let hour = rest.number(2)?;
@@ -243,12 +249,12 @@ fn parse(text: &str, separators: &[u8], lenient: bool) -> Option<Time> {
         return None;
     }
     let seconds = date * 86_400 + hour * 3600 + minute * 60 + second - offset;
-    at(seconds, nanos, i32::try_from(offset).ok()?)
+    from_unix(seconds, nanos, i32::try_from(offset).ok()?)
 }
 
-/// In RFC 3339, with as many digits of a second as there are, in the offset it was written in.
-pub(crate) fn format(time: &Time) -> String {
-    let Civil { year, month, day, second, .. } = Civil::at(time, time.offset_seconds);
+/// Formats as RFC 3339 with the timestamp's original offset. Fractional seconds have no trailing zeros.
+pub(crate) fn format(time: &CelTimestamp) -> String {
+    let CivilTime { year, month, day, second, .. } = CivilTime::at(time, time.offset_seconds);
     let mut text = format!(
         "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}",
         second / 3600,
@@ -270,15 +276,17 @@ pub(crate) fn format(time: &Time) -> String {
     text
 }
 
-/// Seconds, as `string()` writes durations: "90s", "0.5s".
+/// Formats a duration in seconds, as `string()` does: "90s", "0.5s".
 pub(crate) fn format_duration(nanos: i64) -> String {
     format!("{}s", nanos as f64 / 1e9)
 }
 
-/// As the format `duration` of OpenAPI: Go's, or a number and a word ("3 days").
-/// Source: `k8s.io/kube-openapi/pkg/validation/strfmt/duration.go`.
+/// Parses the OpenAPI format `duration` into nanoseconds. Accepts a Go duration, or a number and a unit such
+/// as "3 days".
+///
+/// Upstream: `k8s.io/kube-openapi/pkg/validation/strfmt/duration.go`.
 pub(crate) fn parse_open_api_duration(text: &str) -> Option<i64> {
-    if let Ok(nanos) = go::duration(text) {
+    if let Ok(nanos) = go::parse_duration(text) {
         return Some(nanos);
     }
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());

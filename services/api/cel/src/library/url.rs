@@ -1,15 +1,15 @@
-//! URLs, as Go's `net/url` takes them apart. Only absolute ones, or paths.
+//! The URL library. Parses like Go's `net/url`, and accepts only absolute URLs and absolute paths.
 
 use std::collections::BTreeMap;
 
-use super::{Body, no_overload};
-use crate::eval::{EvalError, Outcome, bool_value, text_value};
-use crate::plan::Call;
-use crate::value::{List, Map, Opaque, Value, quote_go};
+use super::{FunctionImpl, no_overload};
+use crate::eval::{EvalError, EvalResult, bool_value, text_value};
+use crate::plan::PlannedCall;
+use crate::value::{ListValue, MapValue, OpaqueValue, Value, quote_go};
 
 #[derive(Debug)]
 pub struct Url {
-    /// As given, but for the fragment: what two URLs are compared by.
+    /// The original text without the fragment. URLs are compared by this field.
     pub(crate) text: String,
     scheme: String,
     host: String,
@@ -17,24 +17,24 @@ pub struct Url {
     query: String,
 }
 
-/// What Go's `url.Parse` says is wrong, if anything is. Relative URLs are fine.
-pub fn url_problem(text: &str) -> Option<String> {
+/// Returns the error message of Go's `url.Parse`, or `None` if `text` is valid. Relative URLs are valid.
+pub fn url_parse_error(text: &str) -> Option<String> {
     match split_scheme(text) {
         Ok(("", path)) => {
             let first = path.split('/').next().unwrap_or_default();
-            let why = "first path segment in URL cannot contain colon";
-            first.contains(':').then(|| format!("parse {}: {why}", quote_go(text)))
+            let reason = "first path segment in URL cannot contain colon";
+            first.contains(':').then(|| format!("parse {}: {reason}", quote_go(text)))
         }
         _ => Url::parse(text).err(),
     }
 }
 
-pub(super) const BODIES: &[(&str, Body)] = &[
+pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("url", |_, call, args| match args {
         [Value::String(text)] => match Url::parse(text) {
-            Ok(url) => Ok(Value::opaque(Opaque::Url(url))),
-            Err(why) => {
-                Err(EvalError::failed(format!("URL parse error during conversion from string: {why}")))
+            Ok(url) => Ok(Value::opaque(OpaqueValue::Url(url))),
+            Err(reason) => {
+                Err(EvalError::failed(format!("URL parse error during conversion from string: {reason}")))
             }
         },
         _ => no_overload(call, args),
@@ -43,29 +43,30 @@ pub(super) const BODIES: &[(&str, Body)] = &[
         [Value::String(text)] => bool_value(Url::parse(text).is_ok()),
         _ => no_overload(call, args),
     }),
-    ("getScheme", |_, call, args| of(call, args, |url| url.scheme.clone())),
-    ("getHost", |_, call, args| of(call, args, |url| url.host.clone())),
-    ("getHostname", |_, call, args| of(call, args, |url| url.host_and_port().0.to_owned())),
-    ("getPort", |_, call, args| of(call, args, |url| url.host_and_port().1.to_owned())),
-    ("getEscapedPath", |_, call, args| of(call, args, |url| url.path.clone())),
+    ("getScheme", |_, call, args| url_part(call, args, |url| url.scheme.clone())),
+    ("getHost", |_, call, args| url_part(call, args, |url| url.host.clone())),
+    ("getHostname", |_, call, args| url_part(call, args, |url| url.host_and_port().0.to_owned())),
+    ("getPort", |_, call, args| url_part(call, args, |url| url.host_and_port().1.to_owned())),
+    ("getEscapedPath", |_, call, args| url_part(call, args, |url| url.path.clone())),
     ("getQuery", |_, call, args| {
         let Some(url) = url_of(args) else { return no_overload(call, args) };
-        let parts = url.query().into_iter().map(|(key, values)| (key, Value::List(List::texts(values))));
-        Map::of_texts(parts).map(Value::Map)
+        let parts =
+            url.query().into_iter().map(|(key, values)| (key, Value::List(ListValue::from_strings(values))));
+        MapValue::with_string_keys(parts).map(Value::Map)
     }),
 ];
 
 fn url_of<'v>(args: &'v [Value<'_>]) -> Option<&'v Url> {
     match args {
         [Value::Opaque(value)] => match &**value {
-            Opaque::Url(url) => Some(url),
+            OpaqueValue::Url(url) => Some(url),
             _ => None,
         },
         _ => None,
     }
 }
 
-fn of<'a>(call: &Call, args: &[Value<'a>], part: fn(&Url) -> String) -> Outcome<'a> {
+fn url_part<'a>(call: &PlannedCall, args: &[Value<'a>], part: fn(&Url) -> String) -> EvalResult<'a> {
     match url_of(args) {
         Some(url) => text_value(part(url)),
         None => no_overload(call, args),
@@ -73,24 +74,24 @@ fn of<'a>(call: &Call, args: &[Value<'a>], part: fn(&Url) -> String) -> Outcome<
 }
 
 impl Url {
-    /// Or why not, as Go says it.
+    /// Parses a URL. Errors have Go's wording.
     pub(crate) fn parse(text: &str) -> Result<Url, String> {
-        let wrong = |why: &str| format!("parse {}: {why}", quote_go(text));
+        let invalid = |reason: &str| format!("parse {}: {reason}", quote_go(text));
         if text.is_empty() {
-            return Err(wrong("empty url"));
+            return Err(invalid("empty url"));
         }
         if text.bytes().any(|byte| byte < 0x20 || byte == 0x7f) {
-            return Err(wrong("net/url: invalid control character in URL"));
+            return Err(invalid("net/url: invalid control character in URL"));
         }
-        // A fragment is no part of what the check for absoluteness sees.
+        // The fragment is removed before checking that the URL is absolute.
         let (whole, _fragment) = text.split_once('#').unwrap_or((text, ""));
-        let (scheme, rest) = split_scheme(whole).map_err(wrong)?;
+        let (scheme, rest) = split_scheme(whole).map_err(invalid)?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if !rest.starts_with('/') {
             if scheme.is_empty() {
-                return Err(wrong("invalid URI for request"));
+                return Err(invalid("invalid URI for request"));
             }
-            // `mailto:x`: opaque, without host or path.
+            // An opaque URL such as `mailto:x` has no host or path.
             return Ok(Url {
                 text: whole.to_owned(),
                 scheme: scheme.to_ascii_lowercase(),
@@ -105,7 +106,7 @@ impl Url {
                 let end = after.find('/').unwrap_or(after.len());
                 let authority = &after[..end];
                 let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-                check_host(host).map_err(|why| wrong(&why))?;
+                check_host(host).map_err(|reason| invalid(&reason))?;
                 (unescape(host).unwrap_or_else(|| host.to_owned()), &after[end..])
             }
             _ => (String::new(), rest),
@@ -113,8 +114,8 @@ impl Url {
         if unescape(path).is_none() {
             let bad = path.char_indices().find(|(at, c)| *c == '%' && hex(&path.as_bytes()[*at..]).is_none());
             let at = bad.map_or(0, |(at, _)| at);
-            let shown: String = path[at..].chars().take(3).collect();
-            return Err(wrong(&format!("invalid URL escape {}", quote_go(&shown))));
+            let fragment: String = path[at..].chars().take(3).collect();
+            return Err(invalid(&format!("invalid URL escape {}", quote_go(&fragment))));
         }
         Ok(Url {
             text: whole.to_owned(),
@@ -208,7 +209,7 @@ fn unescape(text: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&out).into_owned())
 }
 
-/// As Go's `EscapedPath`: what is a valid encoding stays; otherwise it is encoded.
+/// Works like Go's `EscapedPath`: keeps a path that is validly encoded, and encodes any other path.
 fn escape_path(path: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@!'()*[]%".contains(&byte);
     if path.bytes().all(plain) {

@@ -1,46 +1,46 @@
-//! Equality and order.
+//! Equality and ordering.
 //!
-//! Numbers compare across their types. Lists and maps compare element by element, lists declared as sets or
-//! as maps without regard to order. What is compared is counted, since values can share parts and be
-//! exponentially larger than they look.
+//! Numbers compare across types. Lists and maps compare element by element, and lists of type `set` or `map`
+//! ignore order. Comparisons count as work, because values with shared parts can be exponentially larger than
+//! their size in memory.
 
 use std::cmp::Ordering;
 
 use serde_json::Value as Json;
 
-use super::{List, Map, Opaque, Value};
-use crate::decl::{ListKind, Shape};
+use super::{ListValue, MapValue, OpaqueValue, Value};
+use crate::decl::{DeclShape, ListKind};
 use crate::escape::escape;
-use crate::eval::{EvalError, Meter};
+use crate::eval::{CostMeter, EvalError};
 
-/// `one == other`.
-pub(crate) fn equal(one: &Value<'_>, other: &Value<'_>, meter: &mut Meter) -> Result<bool, EvalError> {
-    meter.work(1)?;
+/// Evaluates `one == other`.
+pub(crate) fn equal(one: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
+    meter.count_work(1)?;
     match (one, other) {
         (Value::String(one), Value::String(two)) => Ok(one.as_str() == two.as_str()),
-        _ => crate::stack::deep(|| equal_parts(one, other, meter)),
+        _ => crate::stack::ensure_stack(|| equal_inner(one, other, meter)),
     }
 }
 
-fn equal_parts(one: &Value<'_>, other: &Value<'_>, meter: &mut Meter) -> Result<bool, EvalError> {
+fn equal_inner(one: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
     Ok(match (one, other) {
         (Value::Null, Value::Null) => true,
         (Value::Bool(one), Value::Bool(two)) => one == two,
         (
             Value::Int(_) | Value::Uint(_) | Value::Double(_),
             Value::Int(_) | Value::Uint(_) | Value::Double(_),
-        ) => numbers(one, other) == Some(Ordering::Equal),
+        ) => compare_numbers(one, other) == Some(Ordering::Equal),
         (Value::String(one), Value::String(two)) => one.as_str() == two.as_str(),
         (Value::Bytes(one), Value::Bytes(two)) => one == two,
         (Value::Timestamp(one), Value::Timestamp(two)) => {
             (one.seconds, one.nanos) == (two.seconds, two.nanos)
         }
         (Value::Duration(one), Value::Duration(two)) => one == two,
-        (Value::List(one), Value::List(two)) => lists(one, two, meter)?,
+        (Value::List(one), Value::List(two)) => lists_equal(one, two, meter)?,
         (Value::List(list), other) if list.is_declared() && !matches!(other, Value::Null) => {
             return Err(EvalError::no_such_overload());
         }
-        (Value::Map(one), Value::Map(two)) => maps(one, two, meter)?,
+        (Value::Map(one), Value::Map(two)) => maps_equal(one, two, meter)?,
         (Value::Map(map), other) if map.as_json().is_some_and(|(_, decl)| decl.is_some()) => {
             return if matches!(other, Value::Null) { Ok(false) } else { Err(EvalError::no_such_overload()) };
         }
@@ -60,25 +60,25 @@ fn equal_parts(one: &Value<'_>, other: &Value<'_>, meter: &mut Meter) -> Result<
         (Value::Optional(Some(one)), Value::Optional(Some(two))) => equal(one, two, meter)?,
         (Value::Type(one), Value::Type(two)) => one.as_str() == two.as_str(),
         (Value::Opaque(one), Value::Opaque(two)) => match (&**one, &**two) {
-            (Opaque::Url(one), Opaque::Url(two)) => one.text == two.text,
-            (Opaque::Ip(one), Opaque::Ip(two)) => one == two,
-            (Opaque::Cidr(one, bits), Opaque::Cidr(two, other)) => one == two && bits == other,
-            (Opaque::Quantity(one), Opaque::Quantity(two)) => one == two,
-            (Opaque::Semver(one), Opaque::Semver(two)) => one.cmp(two) == Ordering::Equal,
-            (Opaque::Format(one), Opaque::Format(two)) => std::ptr::eq(*one, *two),
-            (Opaque::Authorizer(one), Opaque::Authorizer(two)) => one.same(two),
+            (OpaqueValue::Url(one), OpaqueValue::Url(two)) => one.text == two.text,
+            (OpaqueValue::Ip(one), OpaqueValue::Ip(two)) => one == two,
+            (OpaqueValue::Cidr(one, bits), OpaqueValue::Cidr(two, other)) => one == two && bits == other,
+            (OpaqueValue::Quantity(one), OpaqueValue::Quantity(two)) => one == two,
+            (OpaqueValue::Semver(one), OpaqueValue::Semver(two)) => one.cmp(two) == Ordering::Equal,
+            (OpaqueValue::Format(one), OpaqueValue::Format(two)) => std::ptr::eq(*one, *two),
+            (OpaqueValue::Authorizer(one), OpaqueValue::Authorizer(two)) => one.equals(two),
             _ => false,
         },
         _ => false,
     })
 }
 
-fn lists(one: &List<'_>, two: &List<'_>, meter: &mut Meter) -> Result<bool, EvalError> {
+fn lists_equal(one: &ListValue<'_>, two: &ListValue<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
     if one.len() != two.len() {
         return Ok(false);
     }
-    if let Some(rule) = one.rule().or(two.rule()) {
-        return unordered(one, two, rule, meter);
+    if let Some(list_kind) = one.list_kind().or(two.list_kind()) {
+        return unordered_lists_equal(one, two, list_kind, meter);
     }
     for (one, two) in one.iter().zip(two.iter()) {
         if !equal(&one?, &two?, meter)? {
@@ -88,15 +88,20 @@ fn lists(one: &List<'_>, two: &List<'_>, meter: &mut Meter) -> Result<bool, Eval
     Ok(true)
 }
 
-fn unordered(one: &List<'_>, two: &List<'_>, rule: &ListKind, meter: &mut Meter) -> Result<bool, EvalError> {
+fn unordered_lists_equal(
+    one: &ListValue<'_>,
+    two: &ListValue<'_>,
+    list_kind: &ListKind,
+    meter: &mut CostMeter,
+) -> Result<bool, EvalError> {
     let known: Vec<Value<'_>> = one.iter().collect::<Result<_, _>>()?;
     for (at, value) in two.iter().enumerate() {
         let value = value?;
-        // Most lists are in the same order, so the search starts where the element would be.
+        // Most lists have the same order, so the search starts at the same index.
         let mut same = false;
         for candidate in known.iter().cycle().skip(at).take(known.len()) {
-            if same_element(candidate, &value, rule, meter)? {
-                same = match rule {
+            if same_element(candidate, &value, list_kind, meter)? {
+                same = match list_kind {
                     ListKind::Map(_) => equal(candidate, &value, meter)?,
                     _ => true,
                 };
@@ -110,14 +115,14 @@ fn unordered(one: &List<'_>, two: &List<'_>, rule: &ListKind, meter: &mut Meter)
     Ok(true)
 }
 
-/// One and the same element of a set, or of a list that is a map.
+/// Returns true if both values identify the same element of a `set` or `map` list.
 pub(super) fn same_element(
     one: &Value<'_>,
     two: &Value<'_>,
-    rule: &ListKind,
-    meter: &mut Meter,
+    list_kind: &ListKind,
+    meter: &mut CostMeter,
 ) -> Result<bool, EvalError> {
-    let ListKind::Map(keys) = rule else { return equal(one, two, meter) };
+    let ListKind::Map(keys) = list_kind else { return equal(one, two, meter) };
     let (Value::Map(one), Value::Map(two)) = (one, two) else { return Ok(false) };
     for key in keys {
         let ident = escape(key).unwrap_or_else(|| key.clone());
@@ -133,7 +138,7 @@ pub(super) fn same_element(
     Ok(true)
 }
 
-fn maps(one: &Map<'_>, two: &Map<'_>, meter: &mut Meter) -> Result<bool, EvalError> {
+fn maps_equal(one: &MapValue<'_>, two: &MapValue<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
     if one.len() != two.len() {
         return Ok(false);
     }
@@ -147,13 +152,13 @@ fn maps(one: &Map<'_>, two: &Map<'_>, meter: &mut Meter) -> Result<bool, EvalErr
             return Ok(false);
         }
     }
-    // Fields that no declaration knows count as well, as the JSON they are.
+    // Undeclared fields also count, and are compared as plain JSON.
     if let (Some((one, Some(decl))), Some((two, _))) = (one.as_json(), two.as_json())
-        && let Shape::Object(ty) = &decl.shape
+        && let DeclShape::Object(ty) = &decl.shape
     {
         for (name, value) in one.iter().filter(|(name, _)| !ty.fields.contains_key(*name)) {
             if let Some(other) = two.get(name) {
-                meter.work(json_nodes(value, 64))?;
+                meter.count_work(json_nodes(value, 64))?;
                 if value != other {
                     return Ok(false);
                 }
@@ -163,7 +168,7 @@ fn maps(one: &Map<'_>, two: &Map<'_>, meter: &mut Meter) -> Result<bool, EvalErr
     Ok(true)
 }
 
-/// Roughly how much there is to compare.
+/// Estimates the work of comparing `json`, by counting its nodes down to `levels` levels.
 fn json_nodes(json: &Json, levels: u32) -> u64 {
     match json {
         _ if levels == 0 => 1,
@@ -173,31 +178,32 @@ fn json_nodes(json: &Json, levels: u32) -> u64 {
     }
 }
 
-/// Order of two numbers of whatever type; none if one is no number.
-fn numbers(one: &Value<'_>, two: &Value<'_>) -> Option<Ordering> {
+/// Compares two numbers of any numeric type. Returns `None` if either is NaN or not a number.
+fn compare_numbers(one: &Value<'_>, two: &Value<'_>) -> Option<Ordering> {
     match (one, two) {
         (Value::Int(one), Value::Int(two)) => Some(one.cmp(two)),
         (Value::Uint(one), Value::Uint(two)) => Some(one.cmp(two)),
         (Value::Double(one), Value::Double(two)) => one.partial_cmp(two),
         (Value::Int(one), Value::Uint(two)) => Some(i128::from(*one).cmp(&i128::from(*two))),
         (Value::Uint(one), Value::Int(two)) => Some(i128::from(*one).cmp(&i128::from(*two))),
-        (Value::Int(one), Value::Double(two)) => whole_and_double(i128::from(*one), *two),
-        (Value::Uint(one), Value::Double(two)) => whole_and_double(i128::from(*one), *two),
+        (Value::Int(one), Value::Double(two)) => compare_int_with_double(i128::from(*one), *two),
+        (Value::Uint(one), Value::Double(two)) => compare_int_with_double(i128::from(*one), *two),
         (Value::Double(one), Value::Int(two)) => {
-            whole_and_double(i128::from(*two), *one).map(Ordering::reverse)
+            compare_int_with_double(i128::from(*two), *one).map(Ordering::reverse)
         }
         (Value::Double(one), Value::Uint(two)) => {
-            whole_and_double(i128::from(*two), *one).map(Ordering::reverse)
+            compare_int_with_double(i128::from(*two), *one).map(Ordering::reverse)
         }
         _ => None,
     }
 }
 
-fn whole_and_double(whole: i128, double: f64) -> Option<Ordering> {
+fn compare_int_with_double(whole: i128, double: f64) -> Option<Ordering> {
     if double.is_nan() {
         return None;
     }
-    // Beyond any 64 bits the double decides; within, its whole part is exact in an i128.
+    // A double outside the 64-bit range is ordered by its sign. Otherwise its integer part fits exactly in an
+    // `i128`.
     if double.abs() >= 1e20 {
         return Some(if double > 0.0 { Ordering::Less } else { Ordering::Greater });
     }
@@ -205,7 +211,7 @@ fn whole_and_double(whole: i128, double: f64) -> Option<Ordering> {
     Some(whole.cmp(&(floor as i128)).then(if double > floor { Ordering::Less } else { Ordering::Equal }))
 }
 
-/// `one < other` and its like. None where the two have no order.
+/// Compares two values for `<` and the other relational operators. Returns `None` if they have no order.
 pub(crate) fn compare(one: &Value<'_>, other: &Value<'_>) -> Option<Ordering> {
     match (one, other) {
         (Value::Bool(one), Value::Bool(two)) => Some(one.cmp(two)),
@@ -215,11 +221,11 @@ pub(crate) fn compare(one: &Value<'_>, other: &Value<'_>) -> Option<Ordering> {
             Some((one.seconds, one.nanos).cmp(&(two.seconds, two.nanos)))
         }
         (Value::Duration(one), Value::Duration(two)) => Some(one.cmp(two)),
-        _ => numbers(one, other),
+        _ => compare_numbers(one, other),
     }
 }
 
-/// What `optional.ofNonZeroValue` takes for nothing.
+/// Returns true for the zero values, which `optional.ofNonZeroValue` treats as absent.
 pub(crate) fn is_zero(value: &Value<'_>) -> bool {
     match value {
         Value::Null => true,

@@ -1,79 +1,83 @@
-//! Lists: a piece of JSON, or values, or two lists one after the other.
+//! List values, backed by a JSON array, a vector of values or the concatenation of two lists.
 //!
-//! Adding lists costs one unit in cel-go, whatever their size, so it must not copy: larger ones are joined
-//! lazily. Such joins grow no deeper than a limit, where they are copied, and that is charged.
+//! In cel-go, list concatenation costs one unit regardless of size, so it must not copy. Large lists are
+//! therefore joined lazily. When joins nest beyond a limit, the list is copied and the copy is charged.
 
 use std::sync::Arc;
 
 use serde_json::Value as Json;
 
 use super::Value;
-use crate::decl::{Decl, ListKind, Shape};
-use crate::eval::{EvalError, Meter};
+use crate::decl::{DeclShape, DeclType, ListKind};
+use crate::eval::{CostMeter, EvalError};
 
-/// Joins on top of joins, before they are copied.
+/// Maximum nesting of lazy joins. A deeper join is copied into a flat list.
 const MAX_JOINS: u16 = 64;
-/// Smaller ones are copied at once: a join costs more than it saves.
+/// Results up to this length are copied immediately, because a lazy join would cost more than it saves.
 const COPY_BELOW: usize = 64;
-/// The longest list that a join is copied to.
+/// Maximum length of a join that may be copied into a flat list.
 const MAX_COPY: usize = 1_000_000;
 
 #[derive(Debug, Clone)]
-pub struct List<'a>(Repr<'a>);
+pub struct ListValue<'a>(ListRepr<'a>);
 
 #[derive(Debug, Clone)]
-enum Repr<'a> {
-    /// `decl` is the list's, not the items'.
+enum ListRepr<'a> {
+    /// `decl` describes the list, not its items.
     Json {
         items: &'a [Json],
-        decl: Option<&'a Decl>,
+        decl: Option<&'a DeclType>,
     },
-    Items(Arc<Items<'a>>),
-    Join(Arc<Join<'a>>),
+    Items(Arc<OwnedItems<'a>>),
+    Join(Arc<JoinedLists<'a>>),
 }
 
-/// How a list compares and adds: as declared, for lists that came of declared ones by adding.
-type Rule<'a> = Option<&'a ListKind>;
+/// The declared list type, which determines equality and concatenation. The result of a concatenation
+/// inherits it.
+type DeclaredListKind<'a> = Option<&'a ListKind>;
 
 #[derive(Debug)]
-struct Items<'a> {
+struct OwnedItems<'a> {
     values: Vec<Value<'a>>,
-    rule: Rule<'a>,
+    list_kind: DeclaredListKind<'a>,
     depth: u16,
 }
 
 #[derive(Debug)]
-struct Join<'a> {
-    left: List<'a>,
-    right: List<'a>,
+struct JoinedLists<'a> {
+    left: ListValue<'a>,
+    right: ListValue<'a>,
     len: usize,
     joins: u16,
     depth: u16,
 }
 
-impl<'a> List<'a> {
-    pub(crate) fn json(items: &'a [Json], decl: Option<&'a Decl>) -> List<'a> {
-        List(Repr::Json { items, decl })
+impl<'a> ListValue<'a> {
+    pub(crate) fn json(items: &'a [Json], decl: Option<&'a DeclType>) -> ListValue<'a> {
+        ListValue(ListRepr::Json { items, decl })
     }
-    /// Fails if the values are nested too deep.
-    pub(crate) fn new(values: Vec<Value<'a>>) -> Result<List<'a>, EvalError> {
-        List::with_rule(values, None)
+    /// Fails if the values are nested too deeply.
+    pub(crate) fn new(values: Vec<Value<'a>>) -> Result<ListValue<'a>, EvalError> {
+        ListValue::with_list_kind(values, None)
     }
-    pub(crate) fn with_rule(values: Vec<Value<'a>>, rule: Rule<'a>) -> Result<List<'a>, EvalError> {
+    pub(crate) fn with_list_kind(
+        values: Vec<Value<'a>>,
+        list_kind: DeclaredListKind<'a>,
+    ) -> Result<ListValue<'a>, EvalError> {
         let depth = super::map::depth_of(values.iter())?;
-        Ok(List(Repr::Items(Arc::new(Items { values, rule, depth }))))
+        Ok(ListValue(ListRepr::Items(Arc::new(OwnedItems { values, list_kind, depth }))))
     }
-    /// Of texts, which are never too deep.
-    pub fn texts(texts: impl IntoIterator<Item = String>) -> List<'a> {
+    /// Creates a list of strings. This cannot exceed the depth limit.
+    pub fn from_strings(texts: impl IntoIterator<Item = String>) -> ListValue<'a> {
         let values = texts.into_iter().map(Value::text).collect();
-        List(Repr::Items(Arc::new(Items { values, rule: None, depth: 1 })))
+        ListValue(ListRepr::Items(Arc::new(OwnedItems { values, list_kind: None, depth: 1 })))
     }
 
     pub fn len(&self) -> usize {
         match &self.0 {
-            Repr::Json { items, .. } => items.len(),
-            Repr::Items(items) => items.values.len(),
-            Repr::Join(join) => join.len,
+            ListRepr::Json { items, .. } => items.len(),
+            ListRepr::Items(items) => items.values.len(),
+            ListRepr::Join(join) => join.len,
         }
     }
     pub fn is_empty(&self) -> bool {
@@ -81,45 +85,50 @@ impl<'a> List<'a> {
     }
     pub(crate) fn depth(&self) -> u16 {
         match &self.0 {
-            Repr::Json { .. } => 0,
-            Repr::Items(items) => items.depth,
-            Repr::Join(join) => join.depth,
+            ListRepr::Json { .. } => 0,
+            ListRepr::Items(items) => items.depth,
+            ListRepr::Join(join) => join.depth,
         }
     }
     fn joins(&self) -> u16 {
         match &self.0 {
-            Repr::Join(join) => join.joins,
+            ListRepr::Join(join) => join.joins,
             _ => 0,
         }
     }
 
-    pub(crate) fn rule(&self) -> Rule<'a> {
+    pub(crate) fn list_kind(&self) -> DeclaredListKind<'a> {
         let kind = match &self.0 {
-            Repr::Json { decl: Some(Decl { shape: Shape::List { kind, .. }, .. }), .. } => Some(kind),
-            Repr::Items(items) => items.rule,
+            ListRepr::Json { decl: Some(DeclType { shape: DeclShape::List { kind, .. }, .. }), .. } => {
+                Some(kind)
+            }
+            ListRepr::Items(items) => items.list_kind,
             _ => None,
         };
         kind.filter(|kind| **kind != ListKind::Atomic)
     }
-    /// Read by a declaration.
+    /// Returns true if the list is JSON with a declaration.
     pub(crate) fn is_declared(&self) -> bool {
-        matches!(self.0, Repr::Json { decl: Some(_), .. })
+        matches!(self.0, ListRepr::Json { decl: Some(_), .. })
     }
 
-    /// None past the end; an error if the data is not as declared.
+    /// Returns the element at `index`, or `None` if it is out of range. The result is an error if the element
+    /// does not match its declaration.
     pub fn get(&self, index: usize) -> Option<Result<Value<'a>, EvalError>> {
         let (mut list, mut index) = (self, index);
         loop {
             match &list.0 {
-                Repr::Json { items, decl } => {
+                ListRepr::Json { items, decl } => {
                     let item = items.get(index)?;
                     return Some(match decl.map(|decl| &decl.shape) {
-                        Some(Shape::List { items, .. }) => Value::typed(item, items).map_err(EvalError::from),
+                        Some(DeclShape::List { items, .. }) => {
+                            Value::typed(item, items).map_err(EvalError::from)
+                        }
                         _ => Ok(Value::from_json(item)),
                     });
                 }
-                Repr::Items(items) => return items.values.get(index).cloned().map(Ok),
-                Repr::Join(join) => {
+                ListRepr::Items(items) => return items.values.get(index).cloned().map(Ok),
+                ListRepr::Join(join) => {
                     let left = join.left.len();
                     (list, index) =
                         if index < left { (&join.left, index) } else { (&join.right, index - left) };
@@ -132,24 +141,29 @@ impl<'a> List<'a> {
         Iter { pending: vec![self], at: 0 }
     }
 
-    /// `self + other`: one after the other, or merged if the first is declared a set or map of its elements.
-    pub(crate) fn add(&self, other: &List<'a>, meter: &mut Meter) -> Result<List<'a>, EvalError> {
-        if let Some(rule) = self.rule() {
-            return self.merge(other, rule, meter);
+    /// Evaluates `self + other`. Concatenates the lists, or merges them if `self` has the list type `set` or
+    /// `map`.
+    pub(crate) fn add(
+        &self,
+        other: &ListValue<'a>,
+        meter: &mut CostMeter,
+    ) -> Result<ListValue<'a>, EvalError> {
+        if let Some(list_kind) = self.list_kind() {
+            return self.merge(other, list_kind, meter);
         }
         if other.is_empty() {
             return Ok(self.clone());
         }
-        let len = self.len().checked_add(other.len()).ok_or(EvalError::CallCost)?;
+        let len = self.len().checked_add(other.len()).ok_or(EvalError::CostLimitExceeded)?;
         let joins = self.joins().max(other.joins()) + 1;
         if len > COPY_BELOW && joins <= MAX_JOINS {
             let depth = self.depth().max(other.depth());
-            let join = Join { left: self.clone(), right: other.clone(), len, joins, depth };
-            return Ok(List(Repr::Join(Arc::new(join))));
+            let join = JoinedLists { left: self.clone(), right: other.clone(), len, joins, depth };
+            return Ok(ListValue(ListRepr::Join(Arc::new(join))));
         }
         if len > COPY_BELOW {
             if len > MAX_COPY {
-                return Err(EvalError::CallCost);
+                return Err(EvalError::CostLimitExceeded);
             }
             meter.charge(len as u64)?;
         }
@@ -157,36 +171,42 @@ impl<'a> List<'a> {
         for value in self.iter().chain(other.iter()) {
             values.push(value?);
         }
-        List::new(values)
+        ListValue::new(values)
     }
 
-    fn merge(&self, other: &List<'a>, rule: &'a ListKind, meter: &mut Meter) -> Result<List<'a>, EvalError> {
+    fn merge(
+        &self,
+        other: &ListValue<'a>,
+        list_kind: &'a ListKind,
+        meter: &mut CostMeter,
+    ) -> Result<ListValue<'a>, EvalError> {
         let mut values: Vec<Value<'a>> = self.iter().collect::<Result<_, _>>()?;
         for value in other.iter() {
             let value = value?;
             let mut same = None;
             for (at, known) in values.iter().enumerate() {
-                meter.work(1)?;
-                if super::equal::same_element(known, &value, rule, meter)? {
+                meter.count_work(1)?;
+                if super::equal::same_element(known, &value, list_kind, meter)? {
                     same = Some(at);
                     break;
                 }
             }
-            match (same, rule) {
+            match (same, list_kind) {
                 (None, _) => values.push(value),
                 (Some(at), ListKind::Map(_)) => values[at] = value,
                 (Some(_), _) => {}
             }
         }
-        List::with_rule(values, Some(rule))
+        ListValue::with_list_kind(values, Some(list_kind))
     }
 }
 
-/// The elements in order. Goes through joins once, where `get` would for each element.
+/// Iterates over the elements in order. It visits each join once, whereas `get` descends through the joins
+/// for every element.
 pub struct Iter<'l, 'a> {
-    /// What is still to come, next last.
-    pending: Vec<&'l List<'a>>,
-    /// The place in the last of them.
+    /// Stack of the lists that remain, with the current one last.
+    pending: Vec<&'l ListValue<'a>>,
+    /// Index into the current list.
     at: usize,
 }
 
@@ -196,7 +216,7 @@ impl<'a> Iterator for Iter<'_, 'a> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let list = *self.pending.last()?;
-            if let Repr::Join(join) = &list.0 {
+            if let ListRepr::Join(join) = &list.0 {
                 self.pending.pop();
                 self.pending.extend([&join.right, &join.left]);
                 continue;

@@ -1,7 +1,7 @@
-//! Maps: an object of JSON, or entries.
+//! Map values, backed by a JSON object or by owned entries.
 //!
-//! Keys are text, integers or bools. Integers are one key whether signed, unsigned or a whole double, as in
-//! cel-go. Iteration is in order of keys, so that it is the same every time.
+//! Keys are strings, integers or bools. As in cel-go, equal numbers are the same key, whether they are
+//! signed, unsigned or an integral double. Iteration is in key order, so it is deterministic.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -10,93 +10,93 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::{MAX_VALUE_DEPTH, Text, Value};
-use crate::decl::{Decl, Shape};
+use super::{CelString, MAX_VALUE_DEPTH, Value};
+use crate::decl::{DeclShape, DeclType};
 use crate::escape::{escape, unescape};
 use crate::eval::EvalError;
 
 type JsonObject = serde_json::Map<String, Json>;
 
 #[derive(Debug, Clone)]
-pub struct Map<'a>(Repr<'a>);
+pub struct MapValue<'a>(MapRepr<'a>);
 
 #[derive(Debug, Clone)]
-enum Repr<'a> {
-    Json { object: &'a JsonObject, decl: Option<&'a Decl> },
-    Entries(Arc<Entries<'a>>),
+enum MapRepr<'a> {
+    Json { object: &'a JsonObject, decl: Option<&'a DeclType> },
+    Entries(Arc<MapEntries<'a>>),
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Entries<'a> {
-    entries: BTreeMap<Key<'a>, (Value<'a>, Value<'a>)>,
+pub(crate) struct MapEntries<'a> {
+    entries: BTreeMap<MapKey<'a>, (Value<'a>, Value<'a>)>,
     depth: u16,
-    /// What looking up any other key gives. Such a key is still not `in` the map.
-    pub otherwise: Option<Value<'a>>,
+    /// The value returned for missing keys. The `in` operator still reports such keys as absent.
+    pub fallback: Option<Value<'a>>,
 }
 
 #[derive(Debug, Clone)]
-pub enum Key<'a> {
+pub enum MapKey<'a> {
     Bool(bool),
     Int(i64),
-    /// One that no `Int` holds.
+    /// An unsigned integer that is too large for `Int`.
     Uint(u64),
-    Text(Text<'a>),
+    Text(CelString<'a>),
 }
 
-impl<'a> Key<'a> {
-    /// None for what can be no key.
-    pub fn of(value: &Value<'a>) -> Option<Key<'a>> {
+impl<'a> MapKey<'a> {
+    /// Returns `None` if the value's type is not valid for keys.
+    pub fn from_value(value: &Value<'a>) -> Option<MapKey<'a>> {
         Some(match value {
-            Value::Bool(value) => Key::Bool(*value),
-            Value::Int(value) => Key::Int(*value),
-            Value::Uint(value) => i64::try_from(*value).map_or(Key::Uint(*value), Key::Int),
-            Value::String(text) => Key::Text(text.clone()),
+            Value::Bool(value) => MapKey::Bool(*value),
+            Value::Int(value) => MapKey::Int(*value),
+            Value::Uint(value) => i64::try_from(*value).map_or(MapKey::Uint(*value), MapKey::Int),
+            Value::String(text) => MapKey::Text(text.clone()),
             _ => return None,
         })
     }
-    /// As `of`, for looking up: a whole double finds the integer.
-    fn sought(value: &Value<'a>) -> Option<Key<'a>> {
+    /// Like `from_value`, but an integral double also matches an integer key.
+    fn for_lookup(value: &Value<'a>) -> Option<MapKey<'a>> {
         match value {
             Value::Double(double) if double.fract() == 0.0 && double.abs() < 9.2e18 => {
-                Some(Key::Int(*double as i64))
+                Some(MapKey::Int(*double as i64))
             }
-            other => Key::of(other),
+            other => MapKey::from_value(other),
         }
     }
     fn rank(&self) -> u8 {
         match self {
-            Key::Bool(_) => 0,
-            Key::Int(_) => 1,
-            Key::Uint(_) => 2,
-            Key::Text(_) => 3,
+            MapKey::Bool(_) => 0,
+            MapKey::Int(_) => 1,
+            MapKey::Uint(_) => 2,
+            MapKey::Text(_) => 3,
         }
     }
 }
 
-impl Ord for Key<'_> {
+impl Ord for MapKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
-            (Key::Bool(one), Key::Bool(two)) => one.cmp(two),
-            (Key::Int(one), Key::Int(two)) => one.cmp(two),
-            (Key::Uint(one), Key::Uint(two)) => one.cmp(two),
-            (Key::Text(one), Key::Text(two)) => one.as_str().cmp(two.as_str()),
+            (MapKey::Bool(one), MapKey::Bool(two)) => one.cmp(two),
+            (MapKey::Int(one), MapKey::Int(two)) => one.cmp(two),
+            (MapKey::Uint(one), MapKey::Uint(two)) => one.cmp(two),
+            (MapKey::Text(one), MapKey::Text(two)) => one.as_str().cmp(two.as_str()),
             _ => self.rank().cmp(&other.rank()),
         }
     }
 }
-impl PartialOrd for Key<'_> {
+impl PartialOrd for MapKey<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
-impl PartialEq for Key<'_> {
+impl PartialEq for MapKey<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
-impl Eq for Key<'_> {}
+impl Eq for MapKey<'_> {}
 
-/// Levels of a container of these values.
+/// Returns the depth of a container that holds these values. Fails if it exceeds the limit.
 pub(super) fn depth_of<'v, 'a: 'v>(values: impl Iterator<Item = &'v Value<'a>>) -> Result<u16, EvalError> {
     let depth = values.map(Value::depth).max().unwrap_or(0) + 1;
     if depth > MAX_VALUE_DEPTH {
@@ -105,50 +105,52 @@ pub(super) fn depth_of<'v, 'a: 'v>(values: impl Iterator<Item = &'v Value<'a>>) 
     Ok(depth)
 }
 
-impl<'a> Entries<'a> {
-    /// Replaces what was there. Fails on what can be no key, and on values nested too deep.
+impl<'a> MapEntries<'a> {
+    /// Inserts or replaces an entry. Fails if the key type is invalid or the value is nested too deeply.
     pub fn set(&mut self, key: Value<'a>, value: Value<'a>) -> Result<(), EvalError> {
-        let Some(sought) = Key::of(&key) else {
+        let Some(map_key) = MapKey::from_value(&key) else {
             return Err(EvalError::failed(format!("unsupported key type: {}", key.type_name())));
         };
         self.depth = self.depth.max(depth_of(std::iter::once(&value))?);
-        self.entries.insert(sought, (key, value));
+        self.entries.insert(map_key, (key, value));
         Ok(())
     }
     pub fn remove(&mut self, key: &Value<'a>) {
-        if let Some(key) = Key::of(key) {
+        if let Some(key) = MapKey::from_value(key) {
             self.entries.remove(&key);
         }
     }
-    fn look_up(&self, key: &Key<'a>) -> Option<Value<'a>> {
-        self.entries.get(key).map(|(_, value)| value).or(self.otherwise.as_ref()).cloned()
+    fn look_up(&self, key: &MapKey<'a>) -> Option<Value<'a>> {
+        self.entries.get(key).map(|(_, value)| value).or(self.fallback.as_ref()).cloned()
     }
     pub fn contains(&self, key: &Value<'a>) -> bool {
-        Key::of(key).is_some_and(|key| self.entries.contains_key(&key))
+        MapKey::from_value(key).is_some_and(|key| self.entries.contains_key(&key))
     }
 }
 
-impl<'a> Map<'a> {
-    pub(crate) fn json(object: &'a JsonObject, decl: Option<&'a Decl>) -> Map<'a> {
-        Map(Repr::Json { object, decl })
+impl<'a> MapValue<'a> {
+    pub(crate) fn json(object: &'a JsonObject, decl: Option<&'a DeclType>) -> MapValue<'a> {
+        MapValue(MapRepr::Json { object, decl })
     }
-    pub(crate) fn new(mut entries: Entries<'a>) -> Map<'a> {
+    pub(crate) fn new(mut entries: MapEntries<'a>) -> MapValue<'a> {
         entries.depth = entries.depth.max(1);
-        Map(Repr::Entries(Arc::new(entries)))
+        MapValue(MapRepr::Entries(Arc::new(entries)))
     }
-    /// Of text keys; fails on values nested too deep.
-    pub fn of_texts(entries: impl IntoIterator<Item = (String, Value<'a>)>) -> Result<Map<'a>, EvalError> {
-        let mut all = Entries::default();
+    /// Creates a map with string keys. Fails if a value is nested too deeply.
+    pub fn with_string_keys(
+        entries: impl IntoIterator<Item = (String, Value<'a>)>,
+    ) -> Result<MapValue<'a>, EvalError> {
+        let mut all = MapEntries::default();
         for (key, value) in entries {
             all.set(Value::text(key), value)?;
         }
-        Ok(Map::new(all))
+        Ok(MapValue::new(all))
     }
 
     pub fn len(&self) -> usize {
         match &self.0 {
-            Repr::Json { object, .. } => object.len(),
-            Repr::Entries(entries) => entries.entries.len(),
+            MapRepr::Json { object, .. } => object.len(),
+            MapRepr::Entries(entries) => entries.entries.len(),
         }
     }
     pub fn is_empty(&self) -> bool {
@@ -156,84 +158,85 @@ impl<'a> Map<'a> {
     }
     pub(crate) fn depth(&self) -> u16 {
         match &self.0 {
-            Repr::Json { .. } => 0,
-            Repr::Entries(entries) => entries.depth,
+            MapRepr::Json { .. } => 0,
+            MapRepr::Entries(entries) => entries.depth,
         }
     }
-    /// The JSON, if it is some, and how it is declared.
-    pub(super) fn as_json(&self) -> Option<(&'a JsonObject, Option<&'a Decl>)> {
+    /// Returns the underlying JSON object and its declaration, if the map is backed by JSON.
+    pub(super) fn as_json(&self) -> Option<(&'a JsonObject, Option<&'a DeclType>)> {
         match &self.0 {
-            Repr::Json { object, decl } => Some((object, *decl)),
-            Repr::Entries(_) => None,
+            MapRepr::Json { object, decl } => Some((object, *decl)),
+            MapRepr::Entries(_) => None,
         }
     }
 
     pub fn get(&self, key: &Value<'a>) -> Option<Result<Value<'a>, EvalError>> {
         match &self.0 {
-            Repr::Json { .. } => match key {
+            MapRepr::Json { .. } => match key {
                 Value::String(text) => self.field(text, None),
                 _ => None,
             },
-            Repr::Entries(entries) => {
-                let key = Key::sought(key)?;
+            MapRepr::Entries(entries) => {
+                let key = MapKey::for_lookup(key)?;
                 entries.look_up(&key).map(Ok)
             }
         }
     }
 
-    /// The key is not there, though looking it up gives something.
-    pub(crate) fn makes_up(&self, key: &Value<'a>) -> bool {
-        matches!(&self.0, Repr::Entries(entries) if entries.otherwise.is_some() && !entries.contains(key))
+    /// Returns true if the key is absent and a lookup returns the fallback value.
+    pub(crate) fn uses_fallback(&self, key: &Value<'a>) -> bool {
+        matches!(&self.0, MapRepr::Entries(entries) if entries.fallback.is_some() && !entries.contains(key))
     }
 
-    /// The value of a text key. `json_name` is the key as JSON has it, where the caller knows it already.
+    /// Looks up a string key. `json_name` is the unescaped field name, if the caller already has it.
     pub(crate) fn field(&self, key: &str, json_name: Option<&str>) -> Option<Result<Value<'a>, EvalError>> {
         match &self.0 {
-            Repr::Json { object, decl: None } => object.get(key).map(|value| Ok(Value::from_json(value))),
-            Repr::Json { object, decl: Some(decl) } => match &decl.shape {
-                Shape::Object(ty) => {
+            MapRepr::Json { object, decl: None } => object.get(key).map(|value| Ok(Value::from_json(value))),
+            MapRepr::Json { object, decl: Some(decl) } => match &decl.shape {
+                DeclShape::Object(ty) => {
                     let name = match json_name {
                         Some(name) => Cow::Borrowed(name),
                         None => unescape(key)?,
                     };
-                    // A null in an object is as good as nothing.
+                    // A null field of an object counts as absent.
                     let value = object.get(&*name).filter(|value| !value.is_null())?;
                     let field = ty.fields.get(&*name)?;
                     Some(Value::typed(value, &field.decl).map_err(EvalError::from))
                 }
-                Shape::Map { values } => {
+                DeclShape::Map { values } => {
                     object.get(key).map(|value| Value::typed(value, values).map_err(EvalError::from))
                 }
                 _ => object.get(key).map(|value| Ok(Value::from_json(value))),
             },
-            Repr::Entries(entries) => {
-                let key = Key::Text(Text::Shared(key.into()));
+            MapRepr::Entries(entries) => {
+                let key = MapKey::Text(CelString::Shared(key.into()));
                 entries.look_up(&key).map(Ok)
             }
         }
     }
 
-    /// Keys in order. Of declared objects only fields that expressions see, as they spell them.
+    /// Returns the keys in order. For a declared object, returns only the accessible fields, with escaped
+    /// names.
     pub fn keys(&self) -> Vec<Value<'a>> {
         match &self.0 {
-            Repr::Json { object, decl: Some(Decl { shape: Shape::Object(ty), .. }) } => object
+            MapRepr::Json { object, decl: Some(DeclType { shape: DeclShape::Object(ty), .. }) } => object
                 .keys()
                 .filter(|name| ty.fields.contains_key(*name))
                 .map(|name| match escape(name) {
                     Some(escaped) if escaped != **name => Value::text(escaped),
-                    _ => Value::String(Text::Borrowed(name)),
+                    _ => Value::String(CelString::Borrowed(name)),
                 })
                 .collect(),
-            Repr::Json { object, .. } => {
-                object.keys().map(|name| Value::String(Text::Borrowed(name))).collect()
+            MapRepr::Json { object, .. } => {
+                object.keys().map(|name| Value::String(CelString::Borrowed(name))).collect()
             }
-            Repr::Entries(entries) => entries.entries.values().map(|(key, _)| key.clone()).collect(),
+            MapRepr::Entries(entries) => entries.entries.values().map(|(key, _)| key.clone()).collect(),
         }
     }
 
-    /// A copy whose entries may be changed.
-    pub(crate) fn to_entries(&self) -> Result<Entries<'a>, EvalError> {
-        let mut copy = Entries::default();
+    /// Returns a mutable copy of the entries.
+    pub(crate) fn to_entries(&self) -> Result<MapEntries<'a>, EvalError> {
+        let mut copy = MapEntries::default();
         for key in self.keys() {
             if let Some(value) = self.get(&key) {
                 copy.set(key, value?)?;

@@ -1,14 +1,15 @@
-//! Values: cheap to clone, and JSON is borrowed, never copied.
+//! Runtime values. They are cheap to clone, and they borrow JSON instead of copying it.
 //!
-//! [`Value::from_json`] reads JSON as it comes, [`Value::typed`] by a declaration. Both look at no more than
-//! the outermost level; what is inside is read when asked for.
-//! How values compare is in `equal`, how lists and maps are held in `list` and `map`.
+//! `Value::from_json` converts JSON without a schema, and `Value::typed` converts it according to a
+//! declaration. Both convert only the outermost level. Nested values are converted on access.
+//!
+//! Comparison is in `equal`. The representations of lists and maps are in `list` and `map`.
 
+mod display;
 mod equal;
 mod json;
 mod list;
 mod map;
-mod show;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,16 +20,18 @@ use crate::authorize::AuthorizerValue;
 use crate::eval::EvalError;
 use crate::library::{NamedFormat, Semver, Url};
 
+pub(crate) use display::{format_double, quote_go};
 pub(crate) use equal::{compare, equal, is_zero};
 pub use json::ConvertError;
-pub use list::{Iter as ListIter, List};
-pub(crate) use map::Entries;
-pub use map::{Key, Map};
-pub(crate) use show::{format_double, quote_go};
+pub use list::{Iter as ListIter, ListValue};
+pub(crate) use map::MapEntries;
+pub use map::{MapKey, MapValue};
 
-/// Lists in lists and the like that an expression builds itself. Values are dropped and compared by recursion.
+/// Maximum nesting depth of the values that an expression builds, because dropping and comparing them is
+/// recursive.
 pub(crate) const MAX_VALUE_DEPTH: u16 = 200;
 
+/// A CEL value at run time. It is cheap to clone and may borrow JSON input for the lifetime `'a`.
 #[derive(Debug, Clone)]
 pub enum Value<'a> {
     Null,
@@ -36,75 +39,78 @@ pub enum Value<'a> {
     Int(i64),
     Uint(u64),
     Double(f64),
-    String(Text<'a>),
+    String(CelString<'a>),
     Bytes(Arc<[u8]>),
-    Timestamp(Time),
+    Timestamp(CelTimestamp),
     /// Nanoseconds.
     Duration(i64),
-    List(List<'a>),
-    Map(Map<'a>),
-    /// What `Object{...}` or `JSONPatch{...}` makes.
-    Struct(Arc<Struct<'a>>),
+    List(ListValue<'a>),
+    Map(MapValue<'a>),
+    /// The result of `Object{...}` or `JSONPatch{...}`.
+    Struct(Arc<StructValue<'a>>),
     Optional(Option<Arc<Value<'a>>>),
-    /// A type, by its name.
-    Type(Text<'a>),
-    Opaque(Arc<Opaque>),
+    /// A type, identified by its name.
+    Type(CelString<'a>),
+    Opaque(Arc<OpaqueValue>),
 }
 
 #[derive(Debug, Clone)]
-pub enum Text<'a> {
+pub enum CelString<'a> {
     Borrowed(&'a str),
     Shared(Arc<str>),
 }
 
-impl Text<'_> {
+impl CelString<'_> {
     pub fn as_str(&self) -> &str {
         match self {
-            Text::Borrowed(text) => text,
-            Text::Shared(text) => text,
+            CelString::Borrowed(text) => text,
+            CelString::Shared(text) => text,
         }
     }
 }
 
-impl std::ops::Deref for Text<'_> {
+impl std::ops::Deref for CelString<'_> {
     type Target = str;
     fn deref(&self) -> &str {
         self.as_str()
     }
 }
 
-/// A moment, with the offset it was written in, since `string()` writes it so again.
+/// A timestamp. It keeps its original UTC offset, because `string()` prints that offset.
 #[derive(Debug, Clone, Copy)]
-pub struct Time {
-    /// Since 1970.
+pub struct CelTimestamp {
+    /// Seconds since the Unix epoch.
     pub seconds: i64,
     pub nanos: u32,
     pub offset_seconds: i32,
 }
 
 #[derive(Debug)]
-pub struct Struct<'a> {
+pub struct StructValue<'a> {
     pub name: Arc<str>,
     pub fields: Vec<(Arc<str>, Value<'a>)>,
     pub(crate) depth: u16,
 }
 
-impl<'a> Struct<'a> {
-    pub(crate) fn new(name: Arc<str>, fields: Vec<(Arc<str>, Value<'a>)>) -> Result<Struct<'a>, EvalError> {
+impl<'a> StructValue<'a> {
+    pub(crate) fn new(
+        name: Arc<str>,
+        fields: Vec<(Arc<str>, Value<'a>)>,
+    ) -> Result<StructValue<'a>, EvalError> {
         let depth = map::depth_of(fields.iter().map(|(_, value)| value))?;
-        Ok(Struct { name, fields, depth })
+        Ok(StructValue { name, fields, depth })
     }
     pub fn get(&self, field: &str) -> Option<&Value<'a>> {
         self.fields.iter().find(|(name, _)| &**name == field).map(|(_, value)| value)
     }
 }
 
-/// Values of the libraries' own types.
+/// A value of a type that one of the Kubernetes libraries defines.
 #[derive(Debug)]
-pub enum Opaque {
+pub enum OpaqueValue {
     Url(Url),
     Ip(IpAddr),
-    /// Address as written, and how many bits of it are the network's.
+    /// The address as written (not masked) and the prefix length in bits.
     Cidr(IpAddr, u8),
     Quantity(Quantity),
     Semver(Semver),
@@ -112,28 +118,28 @@ pub enum Opaque {
     Authorizer(AuthorizerValue),
 }
 
-impl Opaque {
+impl OpaqueValue {
     pub fn type_name(&self) -> &'static str {
         match self {
-            Opaque::Url(_) => "kubernetes.URL",
-            Opaque::Ip(_) => "net.IP",
-            Opaque::Cidr(..) => "net.CIDR",
-            Opaque::Quantity(_) => "kubernetes.Quantity",
-            Opaque::Semver(_) => "kubernetes.Semver",
-            Opaque::Format(_) => "kubernetes.NamedFormat",
-            Opaque::Authorizer(value) => value.type_name(),
+            OpaqueValue::Url(_) => "kubernetes.URL",
+            OpaqueValue::Ip(_) => "net.IP",
+            OpaqueValue::Cidr(..) => "net.CIDR",
+            OpaqueValue::Quantity(_) => "kubernetes.Quantity",
+            OpaqueValue::Semver(_) => "kubernetes.Semver",
+            OpaqueValue::Format(_) => "kubernetes.NamedFormat",
+            OpaqueValue::Authorizer(value) => value.type_name(),
         }
     }
 }
 
 impl<'a> Value<'a> {
     pub fn text(text: impl Into<Arc<str>>) -> Value<'a> {
-        Value::String(Text::Shared(text.into()))
+        Value::String(CelString::Shared(text.into()))
     }
     pub fn some(value: Value<'a>) -> Value<'a> {
         Value::Optional(Some(Arc::new(value)))
     }
-    pub(crate) fn opaque(value: Opaque) -> Value<'a> {
+    pub(crate) fn opaque(value: OpaqueValue) -> Value<'a> {
         Value::Opaque(Arc::new(value))
     }
 
@@ -150,19 +156,22 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Whether every `Object.a.b{...}` stands where its name says; what is wrong is said as upstream says it.
-    /// Mutating policies require it of what they apply.
+    /// Checks that the name of every nested `Object.a.b{...}` matches its field path. Mutating admission
+    /// policies require this for apply configurations.
+    ///
+    /// # Errors
+    /// Returns upstream's message for each mismatch, one per line.
     pub fn check_type_names(&self) -> Result<(), String> {
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         let path = match self {
             Value::Struct(value) => value.name.to_string(),
             _ => return Ok(()),
         };
-        names_in(self, &path, &mut wrong);
-        if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n")) }
+        collect_type_name_errors(self, &path, &mut errors);
+        if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
     }
 
-    /// What `type(x)` is called.
+    /// Returns the name that `type(x)` reports for this value.
     pub fn type_name(&self) -> &str {
         match self {
             Value::Null => "null_type",
@@ -183,7 +192,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Characters, bytes, elements or entries; one for what has no size, as cel-go counts for costs.
+    /// Returns the number of characters, bytes, elements or entries, for cost calculation. A value without a
+    /// size counts as one, as in cel-go.
     pub(crate) fn size(&self) -> u64 {
         match self {
             Value::String(text) => char_count(text),
@@ -192,15 +202,15 @@ impl<'a> Value<'a> {
             Value::Map(map) => map.len() as u64,
             Value::Optional(Some(value)) => value.size(),
             Value::Opaque(value) => match &**value {
-                Opaque::Ip(ip) => ip_bytes(ip),
-                Opaque::Cidr(_, bits) => u64::from(*bits).div_ceil(8),
+                OpaqueValue::Ip(ip) => ip_bytes(ip),
+                OpaqueValue::Cidr(_, bits) => u64::from(*bits).div_ceil(8),
                 _ => 1,
             },
             _ => 1,
         }
     }
 
-    /// Levels of what the expression itself built.
+    /// Returns the nesting depth of the containers that the expression built. Borrowed JSON counts as zero.
     pub(crate) fn depth(&self) -> u16 {
         match self {
             Value::List(list) => list.depth(),
@@ -223,32 +233,32 @@ fn ip_bytes(ip: &IpAddr) -> u64 {
     }
 }
 
-fn names_in(value: &Value<'_>, path: &str, wrong: &mut Vec<String>) {
-    // No more is worth saying, and parts that are shared would be said again and again.
-    const MAX_WRONG: usize = 100;
-    if wrong.len() >= MAX_WRONG {
+fn collect_type_name_errors(value: &Value<'_>, path: &str, errors: &mut Vec<String>) {
+    // More errors are not useful, and shared subvalues would be reported repeatedly.
+    const MAX_ERRORS: usize = 100;
+    if errors.len() >= MAX_ERRORS {
         return;
     }
-    crate::stack::deep(|| match value {
+    crate::stack::ensure_stack(|| match value {
         Value::Struct(value) => {
             if *value.name != *path {
                 let (name, path) = (quote_go(&value.name), quote_go(path));
-                wrong.push(format!(
+                errors.push(format!(
                     "unexpected type name {name}, expected {path}, which matches field name path from root Object type"
                 ));
             }
             for (field, value) in &value.fields {
-                names_in(value, &format!("{path}.{field}"), wrong);
+                collect_type_name_errors(value, &format!("{path}.{field}"), errors);
             }
         }
         Value::List(list) if list.depth() > 0 => {
             for value in list.iter().flatten() {
-                names_in(&value, path, wrong);
+                collect_type_name_errors(&value, path, errors);
             }
         }
         Value::Map(map) if map.depth() > 0 => {
             for value in map.keys().iter().filter_map(|key| map.get(key)?.ok()) {
-                names_in(&value, path, wrong);
+                collect_type_name_errors(&value, path, errors);
             }
         }
         _ => {}

@@ -1,47 +1,50 @@
-//! Selectors as text. What is malformed is refused where upstream's parser would stop, and in its words.
+//! Parsers for label and field selectors. Malformed input is rejected at the same position and with the same
+//! message as upstream.
+//!
+//! Upstream: `apimachinery/pkg/labels/selector.go`, `apimachinery/pkg/fields/selector.go`.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 
-use super::{LabelSelector, Requirement};
+use super::{LabelRequirement, LabelSelector};
 use crate::validation;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Token<'a> {
+enum SelectorToken<'a> {
     Word(&'a str),
     Symbol(&'a str),
     End,
 }
 
-impl Display for Token<'_> {
+impl Display for SelectorToken<'_> {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Token::Word(text) | Token::Symbol(text) => write!(out, "'{text}'"),
-            Token::End => write!(out, "''"),
+            SelectorToken::Word(text) | SelectorToken::Symbol(text) => write!(out, "'{text}'"),
+            SelectorToken::End => write!(out, "''"),
         }
     }
 }
 
-struct Parser<'a> {
+struct SelectorParser<'a> {
     rest: &'a str,
 }
 
 pub fn label_selector(text: &str) -> Result<LabelSelector, String> {
-    let mut parser = Parser { rest: text };
+    let mut parser = SelectorParser { rest: text };
     let mut requirements = Vec::new();
     loop {
         match parser.peek() {
-            Token::End => return Ok(LabelSelector { requirements }),
-            Token::Word(_) | Token::Symbol("!") => {}
+            SelectorToken::End => return Ok(LabelSelector { requirements }),
+            SelectorToken::Word(_) | SelectorToken::Symbol("!") => {}
             other => return Err(format!("found {other}, expected: !, identifier, or 'end of string'")),
         }
         let requirement =
-            parser.requirement().map_err(|why| format!("unable to parse requirement: {why}"))?;
+            parser.requirement().map_err(|reason| format!("unable to parse requirement: {reason}"))?;
         requirements.push(requirement);
         match parser.next() {
-            Token::End => return Ok(LabelSelector { requirements }),
-            Token::Symbol(",") => match parser.peek() {
-                Token::Word(_) | Token::Symbol("!") => {}
+            SelectorToken::End => return Ok(LabelSelector { requirements }),
+            SelectorToken::Symbol(",") => match parser.peek() {
+                SelectorToken::Word(_) | SelectorToken::Symbol("!") => {}
                 other => return Err(format!("found {other}, expected: identifier after ','")),
             },
             other => return Err(format!("found {other}, expected: ',' or 'end of string'")),
@@ -49,38 +52,38 @@ pub fn label_selector(text: &str) -> Result<LabelSelector, String> {
     }
 }
 
-impl<'a> Parser<'a> {
-    fn peek(&self) -> Token<'a> {
+impl<'a> SelectorParser<'a> {
+    fn peek(&self) -> SelectorToken<'a> {
         self.scan().0
     }
 
-    fn next(&mut self) -> Token<'a> {
+    fn next(&mut self) -> SelectorToken<'a> {
         let (token, rest) = self.scan();
         self.rest = rest;
         token
     }
 
-    /// The next token, and what follows it.
-    fn scan(&self) -> (Token<'a>, &'a str) {
+    /// Returns the next token and the remaining input.
+    fn scan(&self) -> (SelectorToken<'a>, &'a str) {
         let is_symbol = |one: char| "=!(),><".contains(one);
         let is_blank = |one: char| matches!(one, ' ' | '\t' | '\r' | '\n');
         let text = self.rest.trim_start_matches(is_blank);
-        let Some(first) = text.chars().next() else { return (Token::End, text) };
+        let Some(first) = text.chars().next() else { return (SelectorToken::End, text) };
         if is_symbol(first) {
             let len = if text.starts_with("==") || text.starts_with("!=") { 2 } else { 1 };
-            return (Token::Symbol(&text[..len]), &text[len..]);
+            return (SelectorToken::Symbol(&text[..len]), &text[len..]);
         }
         let len = text.find(|one| is_symbol(one) || is_blank(one)).unwrap_or(text.len());
-        (Token::Word(&text[..len]), &text[len..])
+        (SelectorToken::Word(&text[..len]), &text[len..])
     }
 
-    fn requirement(&mut self) -> Result<Requirement, String> {
-        let is_negated = self.peek() == Token::Symbol("!");
+    fn requirement(&mut self) -> Result<LabelRequirement, String> {
+        let is_negated = self.peek() == SelectorToken::Symbol("!");
         if is_negated {
             self.next();
         }
         let key = match self.next() {
-            Token::Word(key) => key,
+            SelectorToken::Word(key) => key,
             other => return Err(format!("found {other}, expected: identifier")),
         };
         let reasons = validation::qualified_name(key);
@@ -89,23 +92,23 @@ impl<'a> Parser<'a> {
         }
         let name = key.to_owned();
         if is_negated {
-            return Ok(Requirement::NotExists(name));
+            return Ok(LabelRequirement::NotExists(name));
         }
-        if matches!(self.peek(), Token::End | Token::Symbol(",")) {
-            return Ok(Requirement::Exists(name));
+        if matches!(self.peek(), SelectorToken::End | SelectorToken::Symbol(",")) {
+            return Ok(LabelRequirement::Exists(name));
         }
         let operator = self.next();
         let values = match operator {
-            Token::Word("in" | "notin") => self.values()?,
-            Token::Symbol("=" | "==" | "!=" | ">" | "<") => BTreeSet::from([self.value()?]),
+            SelectorToken::Word("in" | "notin") => self.values()?,
+            SelectorToken::Symbol("=" | "==" | "!=" | ">" | "<") => BTreeSet::from([self.value()?]),
             other => return Err(format!("found {other}, expected: in, notin, =, ==, !=, gt, lt")),
         };
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         let mut bound = 0;
-        if let (Token::Symbol(">" | "<"), Some(value)) = (operator, values.first()) {
+        if let (SelectorToken::Symbol(">" | "<"), Some(value)) = (operator, values.first()) {
             match value.parse() {
                 Ok(number) => bound = number,
-                Err(_) => wrong.push(format!(
+                Err(_) => errors.push(format!(
                     "values[0]: Invalid value: {value:?}: for 'Gt', 'Lt' operators, the value must be an integer"
                 )),
             }
@@ -113,65 +116,67 @@ impl<'a> Parser<'a> {
         for (at, value) in values.iter().enumerate() {
             let reasons = validation::label_value(value);
             if !reasons.is_empty() {
-                wrong.push(format!("values[{at}][{key}]: Invalid value: {value:?}: {}", reasons.join("; ")));
+                errors.push(format!("values[{at}][{key}]: Invalid value: {value:?}: {}", reasons.join("; ")));
             }
         }
-        match &*wrong {
+        match &*errors {
             [] => {}
             [one] => return Err(one.clone()),
             more => return Err(format!("[{}]", more.join(", "))),
         }
         let values = values.into_iter().map(str::to_owned).collect();
         Ok(match operator {
-            Token::Symbol(">") => Requirement::GreaterThan(name, bound),
-            Token::Symbol("<") => Requirement::LessThan(name, bound),
-            Token::Symbol("!=") | Token::Word("notin") => Requirement::NotIn(name, values),
-            _ => Requirement::In(name, values),
+            SelectorToken::Symbol(">") => LabelRequirement::GreaterThan(name, bound),
+            SelectorToken::Symbol("<") => LabelRequirement::LessThan(name, bound),
+            SelectorToken::Symbol("!=") | SelectorToken::Word("notin") => {
+                LabelRequirement::NotIn(name, values)
+            }
+            _ => LabelRequirement::In(name, values),
         })
     }
 
-    /// After `=`: nothing at all is the empty value.
+    /// Parses the value after `=`. A missing value is the empty string.
     fn value(&mut self) -> Result<&'a str, String> {
-        if matches!(self.peek(), Token::End | Token::Symbol(",")) {
+        if matches!(self.peek(), SelectorToken::End | SelectorToken::Symbol(",")) {
             return Ok("");
         }
         match self.next() {
-            Token::Word(value) => Ok(value),
+            SelectorToken::Word(value) => Ok(value),
             other => Err(format!("found {other}, expected: identifier")),
         }
     }
 
-    /// After `in`: what stands in parentheses. Between two commas is the empty value.
+    /// Parses the parenthesized list after `in` or `notin`. Two adjacent commas enclose an empty string.
     fn values(&mut self) -> Result<BTreeSet<&'a str>, String> {
         match self.next() {
-            Token::Symbol("(") => {}
+            SelectorToken::Symbol("(") => {}
             other => return Err(format!("found {other} expected: '('")),
         }
         let mut values = BTreeSet::new();
         match self.peek() {
-            Token::Word(_) | Token::Symbol("," | ")") => {}
+            SelectorToken::Word(_) | SelectorToken::Symbol("," | ")") => {}
             other => return Err(format!("found {other}, expected: ',', ')' or identifier")),
         }
         loop {
             match self.next() {
-                Token::Word(value) => {
+                SelectorToken::Word(value) => {
                     values.insert(value);
                     match self.peek() {
-                        Token::Symbol(",") => {
+                        SelectorToken::Symbol(",") => {
                             self.next();
-                            // `(a,)` has two.
-                            if self.peek() == Token::Symbol(")") {
+                            // `(a,)` has two values: `a` and the empty string.
+                            if self.peek() == SelectorToken::Symbol(")") {
                                 values.insert("");
                             }
                         }
-                        Token::Symbol(")") => {}
+                        SelectorToken::Symbol(")") => {}
                         other => return Err(format!("found {other}, expected: ',' or ')'")),
                     }
                 }
-                Token::Symbol(",") => {
+                SelectorToken::Symbol(",") => {
                     values.insert("");
                 }
-                Token::Symbol(")") => {
+                SelectorToken::Symbol(")") => {
                     if values.is_empty() {
                         values.insert("");
                     }
@@ -183,7 +188,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Path, value, whether they must be equal; of each term.
+/// Parses a field selector into `(path, value, must_equal)` terms.
 pub fn field_selector(text: &str) -> Result<Vec<(String, String, bool)>, String> {
     let mut terms = Vec::new();
     for term in split_at_commas(text).into_iter().filter(|term| !term.is_empty()) {
@@ -245,13 +250,14 @@ fn unescape(value: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    /// What a server of upstream says of each; nothing where it takes them.
+    /// The expected messages come from an upstream API server. Selectors that upstream accepts produce no
+    /// error.
     #[test]
-    fn what_is_wrong_with_label_selectors() {
+    fn label_selector_errors_match_upstream() {
         let key = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
         let value = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
         let long = "x".repeat(64);
-        for (text, wanted) in [
+        for (text, expected) in [
             ("a=b=c", "found '=', expected: ',' or 'end of string'".to_owned()),
             ("a=b,", "found '', expected: identifier after ','".to_owned()),
             ("a=b,,c", "found ',', expected: identifier after ','".to_owned()),
@@ -289,9 +295,9 @@ mod tests {
                 format!("unable to parse requirement: values[0][a]: Invalid value: \"-b\": {value}"),
             ),
         ] {
-            assert_eq!(label_selector(text).err(), Some(wanted), "{text:?}");
+            assert_eq!(label_selector(text).err(), Some(expected), "{text:?}");
         }
-        for fine in [
+        for valid in [
             "",
             "a==b",
             "a in ()",
@@ -309,13 +315,13 @@ mod tests {
             "a=notin",
             "a<1,b",
         ] {
-            assert_eq!(label_selector(fine).err(), None, "{fine:?}");
+            assert_eq!(label_selector(valid).err(), None, "{valid:?}");
         }
     }
 
     #[test]
-    fn what_is_wrong_with_field_selectors() {
-        for (text, wanted) in [
+    fn field_selector_errors_match_upstream() {
+        for (text, expected) in [
             ("a", Err("invalid selector: 'a'; can't understand 'a'")),
             ("a=b,c", Err("invalid selector: 'a=b,c'; can't understand 'c'")),
             ("a=b=c", Err("invalid field selector: unescaped character in value: 61")),
@@ -325,10 +331,10 @@ mod tests {
             ("a!=b", Ok(("b", false))),
             ("a=b\\,c", Ok(("b,c", true))),
         ] {
-            let wanted = wanted
+            let expected = expected
                 .map(|(value, equal)| vec![("a".to_owned(), value.to_owned(), equal)])
                 .map_err(str::to_owned);
-            assert_eq!(field_selector(text), wanted, "{text:?}");
+            assert_eq!(field_selector(text), expected, "{text:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `metadata.managedFields`: who owns what, as the API shows it.
+//! Reads and writes `metadata.managedFields`, the API representation of field ownership.
 
 use std::collections::BTreeMap;
 
@@ -8,45 +8,45 @@ use serde_json::{Value, json};
 
 use super::set::FieldSet;
 
-/// Who writes, and how. Two writes with the same of these share an entry.
+/// Identifies a field manager and its operation. Writes with equal values share one `managedFields` entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Manager {
+pub struct FieldManager {
     /// Given by the client, or taken from its User-Agent.
     pub name: String,
-    pub operation: Operation,
-    /// Empty for applies, which keep one entry however the version changes.
+    pub operation: ManagerOperation,
+    /// Empty for apply operations, which use one entry across all versions.
     pub api_version: String,
     pub subresource: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Operation {
+pub enum ManagerOperation {
     Apply,
     Update,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Entry {
-    /// The version the set's paths are in.
+pub(super) struct ManagedEntry {
+    /// The API version that the paths in `set` refer to.
     pub api_version: String,
     pub set: FieldSet,
     pub time: Option<Timestamp>,
 }
 
-pub(super) type Managers = BTreeMap<Manager, Entry>;
+pub(super) type ManagedFields = BTreeMap<FieldManager, ManagedEntry>;
 
-/// Entries of updates kept, at most; the oldest are folded into one.
+/// Maximum number of update entries, as in upstream. The oldest ones are merged into one.
 const MAX_UPDATERS: usize = 10;
-const FOLDED: &str = "ancient-changes";
+const MERGED_MANAGER_NAME: &str = "ancient-changes";
 
-/// The entries of `document`. An error says what one of them lacks.
-pub(super) fn read(document: &Document) -> Result<Managers, String> {
-    let mut managers = Managers::new();
+/// Decodes the entries of `document`. Fails with a description of the first invalid entry.
+pub(super) fn read(document: &Document) -> Result<ManagedFields, String> {
+    let mut managers = ManagedFields::new();
     for (at, entry) in document.get_array("metadata.managedFields").iter().enumerate() {
         let text = |name: &str| entry.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
         let operation = match text("operation").as_str() {
-            "Apply" => Operation::Apply,
-            "Update" => Operation::Update,
+            "Apply" => ManagerOperation::Apply,
+            "Update" => ManagerOperation::Update,
             _ => return Err("operation must be `Apply` or `Update`".to_owned()),
         };
         let api_version = text("apiVersion");
@@ -63,18 +63,22 @@ pub(super) fn read(document: &Document) -> Result<Managers, String> {
                 .ok_or_else(|| format!("error decoding versioned set in managed fields entry {at}"))?,
             None => FieldSet::default(),
         };
-        let manager = Manager {
+        let manager = FieldManager {
             name: text("manager"),
             operation,
-            api_version: if operation == Operation::Apply { String::new() } else { api_version.clone() },
+            api_version: if operation == ManagerOperation::Apply {
+                String::new()
+            } else {
+                api_version.clone()
+            },
             subresource: text("subresource"),
         };
-        managers.insert(manager, Entry { api_version, set, time: text("time").parse().ok() });
+        managers.insert(manager, ManagedEntry { api_version, set, time: text("time").parse().ok() });
     }
     Ok(managers)
 }
 
-/// Whether a client asks for the entries to be forgotten: an empty list, or one empty entry.
+/// Returns true if the client requests a reset of the entries, by sending an empty list or one empty entry.
 pub(super) fn is_reset(document: &Document) -> bool {
     match document.get("metadata.managedFields").and_then(Value::as_array).map(Vec::as_slice) {
         Some([]) => true,
@@ -83,8 +87,8 @@ pub(super) fn is_reset(document: &Document) -> bool {
     }
 }
 
-/// Whether both objects have the same entries, or such as differ in nothing but their times.
-pub fn same_but_for_times(one: &Document, other: &Document) -> bool {
+/// Returns true if both objects have the same `managedFields`, ignoring timestamps.
+pub fn managed_fields_equal_ignoring_time(one: &Document, other: &Document) -> bool {
     let entries = |document: &'_ Document| -> Vec<Value> {
         let mut entries = document.get_array("metadata.managedFields").to_vec();
         for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
@@ -95,12 +99,12 @@ pub fn same_but_for_times(one: &Document, other: &Document) -> bool {
     one.get("metadata.managedFields") == other.get("metadata.managedFields") || entries(one) == entries(other)
 }
 
-pub(super) fn write(document: &mut Document, managers: Managers) {
+pub(super) fn write(document: &mut Document, managers: ManagedFields) {
     if managers.is_empty() {
         document.remove("metadata.managedFields");
         return;
     }
-    let mut entries: Vec<(&Manager, &Entry)> = managers.iter().collect();
+    let mut entries: Vec<(&FieldManager, &ManagedEntry)> = managers.iter().collect();
     entries.sort_by_key(|(manager, entry)| {
         let seconds = entry.time.map_or(0, Timestamp::as_second);
         (
@@ -115,8 +119,8 @@ pub(super) fn write(document: &mut Document, managers: Managers) {
         .into_iter()
         .map(|(manager, entry)| {
             let operation = match manager.operation {
-                Operation::Apply => "Apply",
-                Operation::Update => "Update",
+                ManagerOperation::Apply => "Apply",
+                ManagerOperation::Update => "Update",
             };
             let mut shown = json!({
                 "manager": manager.name, "operation": operation, "apiVersion": entry.api_version,
@@ -134,27 +138,27 @@ pub(super) fn write(document: &mut Document, managers: Managers) {
     document.set("metadata.managedFields", entries);
 }
 
-/// Folds the oldest updates of each version into one entry while there are too many: the oldest one waits for
-/// a second of its version to be folded with.
-pub(super) fn fold(managers: &mut Managers) {
-    let seconds = |entry: &Entry| entry.time.map_or(0, Timestamp::as_second);
-    let updates = managers.iter().filter(|(manager, _)| manager.operation == Operation::Update);
-    let mut updaters: Vec<(i64, Manager)> =
+/// Merges the oldest update entries of each version into one entry while there are too many. The oldest entry
+/// of a version is merged only when a second entry of that version is found.
+pub(super) fn cap_update_managers(managers: &mut ManagedFields) {
+    let seconds = |entry: &ManagedEntry| entry.time.map_or(0, Timestamp::as_second);
+    let updates = managers.iter().filter(|(manager, _)| manager.operation == ManagerOperation::Update);
+    let mut updaters: Vec<(i64, FieldManager)> =
         updates.map(|(manager, entry)| (seconds(entry), manager.clone())).collect();
-    let mut left = updaters.len();
+    let mut count = updaters.len();
     updaters.sort();
-    let mut first: BTreeMap<String, Manager> = BTreeMap::new();
+    let mut first: BTreeMap<String, FieldManager> = BTreeMap::new();
     for (_, manager) in updaters {
-        if left <= MAX_UPDATERS {
+        if count <= MAX_UPDATERS {
             return;
         }
         let Some(waiting) = first.get(&manager.api_version) else {
             first.insert(manager.api_version.clone(), manager);
             continue;
         };
-        let folded = Manager {
-            name: FOLDED.to_owned(),
-            operation: Operation::Update,
+        let folded = FieldManager {
+            name: MERGED_MANAGER_NAME.to_owned(),
+            operation: ManagerOperation::Update,
             api_version: manager.api_version.clone(),
             subresource: String::new(),
         };
@@ -171,7 +175,7 @@ pub(super) fn fold(managers: &mut Managers) {
         {
             entry.set.add(&old.set);
             entry.time = old.time;
-            left -= 1;
+            count -= 1;
         }
     }
 }

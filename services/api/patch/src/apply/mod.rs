@@ -1,102 +1,103 @@
-//! Server-side apply, and who owns which field.
+//! Server-side apply and field ownership.
 //!
-//! [`apply()`] merges what a manager says into the live object, takes away what it said last time and no
-//! longer does, and refuses to change what others own unless forced. [`track_update`] does the bookkeeping
-//! for all other writes: whoever changed a field owns it from then on. [`scale`] carries ownership of the one
-//! field that a scale shows between it and the object behind.
+//! [`apply()`] merges a manager's configuration into the live object. It removes the fields that the manager
+//! applied before but now omits, and it rejects changes to other managers' fields unless forced.
+//! [`track_update`] handles all other writes: the manager that changes a field becomes its owner. [`scale`]
+//! transfers ownership of the replica count between a `Scale` and its parent object.
 //!
-//! Sets of fields are in `set`, the walks over values in `typed`, the entries in `managed`, what a
-//! configuration may say in `declared`. The rules are those of `structured-merge-diff` and of
-//! `k8s.io/apimachinery/pkg/util/managedfields`.
+//! `set` implements field sets, `typed` traverses values, `managed` reads and writes the `managedFields`
+//! entries, and `type_check` validates configurations.
+//!
+//! Upstream: `sigs.k8s.io/structured-merge-diff` and `k8s.io/apimachinery/pkg/util/managedfields`.
 
-mod declared;
 mod managed;
 pub mod scale;
 mod set;
 mod shape;
+mod type_check;
 mod typed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_kinds::MessageId;
-use api_machinery::{Cause, Document, go};
-use api_structural::{Schema, Structural};
+use api_machinery::{Document, StatusCause, go};
+use api_structural::{SchemaNode, StructuralSchema};
 use jiff::Timestamp;
 use serde_json::Value;
 
-pub use managed::{Manager, Operation, same_but_for_times};
+pub use managed::{FieldManager, ManagerOperation, managed_fields_equal_ignoring_time};
 pub use set::FieldSet;
 
 use crate::PatchError;
-use managed::{Entry, Managers};
-use set::{field_element, further};
-use shape::Shape;
-use typed::Comparison;
+use managed::{ManagedEntry, ManagedFields};
+use set::{append_path, field_element};
+use shape::MergeShape;
+use typed::FieldDiff;
 
-/// The write whose ownership is tracked.
+/// Describes a write for field ownership tracking: the object's type, the field manager and the endpoint.
 #[derive(Debug, Clone, Copy)]
-pub struct Tracking<'a> {
+pub struct FieldManagerContext<'a> {
     /// The object's kind.
     pub message: MessageId,
-    /// What a custom resource's definition says of it.
-    pub schema: Option<&'a Arc<Structural>>,
-    /// The version of the request: `apps/v1`.
+    /// The schema, if the object is a custom resource.
+    pub schema: Option<&'a Arc<StructuralSchema>>,
+    /// The API version of the request, such as `apps/v1`.
     pub api_version: &'a str,
-    /// `fieldManager`, or what the User-Agent says.
+    /// The `fieldManager` parameter, or a name derived from the User-Agent.
     pub manager: &'a str,
-    /// Empty for the object itself.
+    /// Empty for the main resource.
     pub subresource: &'a str,
     pub now: Timestamp,
-    /// Fields that this endpoint doesn't write, which nobody comes to own through it: `status` for the object,
-    /// `spec` and perhaps `metadata.labels` for its status.
+    /// Fields that this endpoint does not write, so that no manager can own them through it. This is `status`
+    /// for the main resource. For the status subresource it is `spec`, and sometimes `metadata.labels`.
     pub ignored: &'a [&'a str],
-    /// Where managers may have written in other versions.
-    pub versions: &'a dyn Versions,
+    /// Converts the object for managers that wrote in other versions.
+    pub versions: &'a dyn VersionConverter,
 }
 
-/// The versions of a kind.
-pub trait Versions: std::fmt::Debug + Sync {
-    /// `object`, which says which version it is in, as `api_version` has it. `None` when the kind has no such
-    /// version, or no longer: what was owned there is forgotten.
-    fn convert(&self, object: &Document, api_version: &str) -> Option<Converted>;
+/// Converts an object between the API versions of its kind.
+pub trait VersionConverter: std::fmt::Debug + Sync {
+    /// Converts `object` from its own `apiVersion` to `api_version`. Returns `None` if the kind does not have
+    /// that version. Ownership recorded in such a version is dropped.
+    fn convert(&self, object: &Document, api_version: &str) -> Option<ConvertedObject>;
 }
 
-/// An object in another version, and what its body is there.
+/// An object converted to another version, with its type in that version.
 #[derive(Debug, Clone)]
-pub struct Converted {
+pub struct ConvertedObject {
     pub object: Document,
     pub message: MessageId,
-    pub schema: Option<Arc<Structural>>,
+    pub schema: Option<Arc<StructuralSchema>>,
 }
 
-/// In which an object has owners, at most.
+/// Maximum number of API versions in which an object can have managers. It limits the conversions per write.
 const MAX_VERSIONS: usize = 8;
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// What all annotations of an object may hold together. Upstream's bound.
+/// Maximum total size of an object's annotations, as in upstream.
 const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
 
-impl Tracking<'_> {
-    fn manager(&self, operation: Operation) -> Manager {
-        Manager {
+impl FieldManagerContext<'_> {
+    fn manager(&self, operation: ManagerOperation) -> FieldManager {
+        FieldManager {
             name: if self.manager.is_empty() { "unknown" } else { self.manager }.to_owned(),
             operation,
             api_version: match operation {
-                Operation::Apply => String::new(),
-                Operation::Update => self.api_version.to_owned(),
+                ManagerOperation::Apply => String::new(),
+                ManagerOperation::Update => self.api_version.to_owned(),
             },
             subresource: self.subresource.to_owned(),
         }
     }
 
-    /// The object as ownership sees it: without the record of ownership.
-    fn own(&self, document: Option<&Document>) -> Versioned {
+    /// Returns the object without `managedFields`, for comparing and merging.
+    fn typed_object(&self, document: Option<&Document>) -> TypedObject {
         let mut object = document.cloned().unwrap_or_default();
         object.remove("metadata.managedFields");
         let schema = self.schema.cloned();
-        Versioned { object: object.into_value(), message: self.message, schema }
+        TypedObject { object: object.into_value(), message: self.message, schema }
     }
 
     fn filtered(&self, mut set: FieldSet) -> FieldSet {
@@ -107,69 +108,69 @@ impl Tracking<'_> {
     }
 }
 
-/// An object in one of its kind's versions.
+/// An object in one version of its kind, with its type.
 #[derive(Debug, Clone)]
-struct Versioned {
+struct TypedObject {
     object: Value,
     message: MessageId,
-    schema: Option<Arc<Structural>>,
+    schema: Option<Arc<StructuralSchema>>,
 }
 
-impl Versioned {
-    fn shape(&self) -> Shape<'_> {
+impl TypedObject {
+    fn shape(&self) -> MergeShape<'_> {
         match &self.schema {
-            Some(schema) => Shape::Root(schema),
-            None => Shape::of(self.message),
+            Some(schema) => MergeShape::Root(schema),
+            None => MergeShape::for_message(self.message),
         }
     }
 
-    /// The same object in another version; `None` when there is none.
-    fn converted(&self, tracking: &Tracking<'_>, api_version: &str) -> Option<Versioned> {
+    /// Converts the object to another version. Returns `None` if that version does not exist.
+    fn converted(&self, context: &FieldManagerContext<'_>, api_version: &str) -> Option<TypedObject> {
         if self.object["apiVersion"] == api_version {
             return Some(self.clone());
         }
         let document = Document::from_value(self.object.clone())?;
-        let Converted { object, message, schema } = tracking.versions.convert(&document, api_version)?;
-        Some(Versioned { object: object.into_value(), message, schema })
+        let ConvertedObject { object, message, schema } = context.versions.convert(&document, api_version)?;
+        Some(TypedObject { object: object.into_value(), message, schema })
     }
 
-    fn with(&self, object: Value) -> Versioned {
-        Versioned { object, message: self.message, schema: self.schema.clone() }
+    fn with(&self, object: Value) -> TypedObject {
+        TypedObject { object, message: self.message, schema: self.schema.clone() }
     }
 
     fn fields(&self) -> Result<FieldSet, PatchError> {
         typed::fields(self.shape(), &self.object).map_err(PatchError::Internal)
     }
 
-    fn marked(&self, set: &FieldSet) -> FieldSet {
-        set.mark_parents(self.shape(), &Shape::step)
+    fn with_parent_fields(&self, set: &FieldSet) -> FieldSet {
+        set.mark_parents(self.shape(), &MergeShape::step)
     }
 
-    fn without(&self, gone: &FieldSet) -> Versioned {
-        self.with(typed::remove(self.shape(), &self.object, gone))
+    fn without(&self, removed: &FieldSet) -> TypedObject {
+        self.with(typed::remove(self.shape(), &self.object, removed))
     }
 }
 
-/// What a write did, as seen in each of the versions that managers wrote in.
-struct Changes<'a> {
-    tracking: &'a Tracking<'a>,
-    old: Versioned,
-    new: Versioned,
-    by_version: BTreeMap<String, Option<Comparison>>,
+/// The changes made by a write, computed for each version that a manager used.
+struct VersionedChanges<'a> {
+    tracking: &'a FieldManagerContext<'a>,
+    old: TypedObject,
+    new: TypedObject,
+    by_version: BTreeMap<String, Option<FieldDiff>>,
 }
 
-impl<'a> Changes<'a> {
-    fn new(tracking: &'a Tracking<'a>, old: Versioned, new: Versioned) -> Changes<'a> {
-        Changes { tracking, old, new, by_version: BTreeMap::new() }
+impl<'a> VersionedChanges<'a> {
+    fn new(context: &'a FieldManagerContext<'a>, old: TypedObject, new: TypedObject) -> VersionedChanges<'a> {
+        VersionedChanges { tracking: context, old, new, by_version: BTreeMap::new() }
     }
 
-    /// `None` when the kind has no such version.
-    fn seen_in(&mut self, api_version: &str) -> Result<Option<&Comparison>, PatchError> {
+    /// Returns the changes in `api_version`, or `None` if the kind has no such version.
+    fn in_version(&mut self, api_version: &str) -> Result<Option<&FieldDiff>, PatchError> {
         if !self.by_version.contains_key(api_version) {
             let found = if api_version == self.tracking.api_version {
                 Some(self.compared(&self.old, &self.new)?)
             } else {
-                let converted = |object: &Versioned| object.converted(self.tracking, api_version);
+                let converted = |object: &TypedObject| object.converted(self.tracking, api_version);
                 match (converted(&self.old), converted(&self.new)) {
                     (Some(old), Some(new)) => Some(self.compared(&old, &new)?),
                     _ => None,
@@ -180,27 +181,28 @@ impl<'a> Changes<'a> {
         Ok(self.by_version.get(api_version).and_then(Option::as_ref))
     }
 
-    fn compared(&self, old: &Versioned, new: &Versioned) -> Result<Comparison, PatchError> {
+    fn compared(&self, old: &TypedObject, new: &TypedObject) -> Result<FieldDiff, PatchError> {
         let shape = new.shape();
         let (old, new) = (with_parents(shape, old.object.clone()), with_parents(shape, new.object.clone()));
         let found = typed::compare(shape, &old, &new)
-            .map_err(|why| PatchError::Internal(format!("failed to compare objects: {why}")))?;
-        Ok(Comparison {
+            .map_err(|reason| PatchError::Internal(format!("failed to compare objects: {reason}")))?;
+        Ok(FieldDiff {
             added: self.tracking.filtered(found.added),
             modified: self.tracking.filtered(found.modified),
             removed: self.tracking.filtered(found.removed),
         })
     }
 
-    /// Takes from everybody but `me` what was changed, and from everybody what is gone. Gives what was taken.
-    fn settle(
+    /// Removes changed and deleted fields from the sets of all managers except `current`. Returns the changed
+    /// fields that each manager lost, which are the conflicts.
+    fn update_other_managers(
         &mut self,
-        managers: &mut Managers,
-        me: Option<&Manager>,
-    ) -> Result<Vec<(Manager, Entry)>, PatchError> {
+        managers: &mut ManagedFields,
+        current: Option<&FieldManager>,
+    ) -> Result<Vec<(FieldManager, ManagedEntry)>, PatchError> {
         let mut conflicts = Vec::new();
-        for (manager, entry) in managers.iter_mut().filter(|(manager, _)| Some(*manager) != me) {
-            let Some(found) = self.seen_in(&entry.api_version)? else {
+        for (manager, entry) in managers.iter_mut().filter(|(manager, _)| Some(*manager) != current) {
+            let Some(found) = self.in_version(&entry.api_version)? else {
                 entry.set = FieldSet::default();
                 continue;
             };
@@ -208,7 +210,7 @@ impl<'a> Changes<'a> {
                 entry.set.intersection(&found.modified).union(&entry.set.intersection(&found.added));
             entry.set = entry.set.difference(&contested).difference(&found.removed);
             if !contested.is_empty() {
-                conflicts.push((manager.clone(), Entry { set: contested, ..entry.clone() }));
+                conflicts.push((manager.clone(), ManagedEntry { set: contested, ..entry.clone() }));
             }
         }
         managers.retain(|_, entry| !entry.set.is_empty());
@@ -216,172 +218,191 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// Why `metadata.managedFields` cannot be read, if it cannot.
-pub fn managers_problem(document: &Document) -> Option<String> {
+/// Returns the error if `metadata.managedFields` cannot be decoded.
+pub fn managed_fields_error(document: &Document) -> Option<String> {
     managed::read(document).err()
 }
 
-/// Brings `metadata.managedFields` of `new` up to date with a create (`live` is `None`), update or patch
-/// other than apply. Both are in the request's version, defaults included; what the server decides later
-/// (admission, addresses) is nobody's.
+/// Updates `metadata.managedFields` of `new` for a create (`live` is `None`), an update or a patch other than
+/// apply.
 ///
-/// Entries that a client sent are taken as they are, unless this is a subresource; what can't be read is
-/// forgotten rather than refused, as upstream does.
-pub fn track_update(tracking: &Tracking<'_>, live: Option<&Document>, new: &mut Document) {
+/// Both objects must be in the request's version, with defaults applied. Fields that the server sets later,
+/// such as in admission or address allocation, have no owner.
+///
+/// Entries sent by the client are accepted as they are, except on a subresource. Invalid entries are ignored
+/// instead of rejected, as in upstream.
+pub fn track_update(context: &FieldManagerContext<'_>, live: Option<&Document>, new: &mut Document) {
     let from_live = || live.and_then(|live| managed::read(live).ok()).unwrap_or_default();
-    let managers = if !tracking.subresource.is_empty() {
+    let managers = if !context.subresource.is_empty() {
         from_live()
     } else if managed::is_reset(new) {
-        Managers::new()
+        ManagedFields::new()
     } else {
         match managed::read(new) {
             Ok(sent) if !sent.is_empty() => sent,
             _ => from_live(),
         }
     };
-    // An object whose owners nobody recorded stays so until it is first applied.
+    // An existing object without `managedFields` stays untracked until its first apply.
     let untracked = managers.is_empty() && live.is_some();
     if untracked {
         new.remove("metadata.managedFields");
         return;
     }
-    match updated(tracking, live, new, managers) {
+    match record_update(context, live, new, managers) {
         Ok(mut managers) => {
-            managed::fold(&mut managers);
+            managed::cap_update_managers(&mut managers);
             managed::write(new, managers);
         }
-        // Upstream stores such an object without owners too: one whose list items can't be told apart.
+        // This happens if list items cannot be identified. Upstream also stores such an object without
+        // `managedFields`.
         Err(_) => drop(new.remove("metadata.managedFields")),
     }
 }
 
-fn updated(
-    tracking: &Tracking<'_>,
+fn record_update(
+    context: &FieldManagerContext<'_>,
     live: Option<&Document>,
     new: &Document,
-    managers: Managers,
-) -> Result<Managers, PatchError> {
-    let (old, new) = (tracking.own(live), tracking.own(Some(new)));
-    let mut managers = reconciled(tracking, &old, managers);
-    let mut changes = Changes::new(tracking, old, new);
-    changes.settle(&mut managers, None)?;
-    let taken = match changes.seen_in(tracking.api_version)? {
-        Some(found) => stripped(&found.modified.clone().union(&found.added)),
+    managers: ManagedFields,
+) -> Result<ManagedFields, PatchError> {
+    let (old, new) = (context.typed_object(live), context.typed_object(Some(new)));
+    let mut managers = reconcile_with_schema(context, &old, managers);
+    let mut changes = VersionedChanges::new(context, old, new);
+    changes.update_other_managers(&mut managers, None)?;
+    let taken = match changes.in_version(context.api_version)? {
+        Some(found) => without_unownable_fields(&found.modified.clone().union(&found.added)),
         None => FieldSet::default(),
     };
     if !taken.is_empty() {
-        let entry = managers.entry(tracking.manager(Operation::Update)).or_insert_with(|| Entry {
-            api_version: tracking.api_version.to_owned(),
-            set: FieldSet::default(),
-            time: None,
+        let entry = managers.entry(context.manager(ManagerOperation::Update)).or_insert_with(|| {
+            ManagedEntry { api_version: context.api_version.to_owned(), set: FieldSet::default(), time: None }
         });
         entry.set.add(&taken);
-        entry.time = Some(tracking.now);
+        entry.time = Some(context.now);
     }
     Ok(managers)
 }
 
-/// A definition may come to say that a list or an object is one thing. Who owned parts of it owns the whole then.
+/// Adjusts ownership to the current schema. If a CRD makes a list or object atomic, the owners of its parts
+/// now own all of it.
 ///
-/// Of owners in more versions than any kind has, only the first are known: clients may make them up, and the object
-/// is looked at in each.
-fn reconciled(tracking: &Tracking<'_>, live: &Versioned, mut managers: Managers) -> Managers {
-    let mut versions = BTreeSet::from([tracking.api_version.to_owned()]);
+/// Also drops entries beyond the first `MAX_VERSIONS` versions. Clients can invent versions, and each one
+/// requires a conversion.
+fn reconcile_with_schema(
+    context: &FieldManagerContext<'_>,
+    live: &TypedObject,
+    mut managers: ManagedFields,
+) -> ManagedFields {
+    let mut versions = BTreeSet::from([context.api_version.to_owned()]);
     managers.retain(|_, entry| {
-        let room = versions.len() < MAX_VERSIONS;
-        versions.contains(&entry.api_version) || (room && versions.insert(entry.api_version.clone()))
+        let has_capacity = versions.len() < MAX_VERSIONS;
+        versions.contains(&entry.api_version) || (has_capacity && versions.insert(entry.api_version.clone()))
     });
     if live.schema.is_some() {
-        for entry in managers.values_mut().filter(|entry| entry.api_version == tracking.api_version) {
-            entry.set = entry.set.merged_where(live.shape(), &Shape::atomic_step);
+        for entry in managers.values_mut().filter(|entry| entry.api_version == context.api_version) {
+            entry.set = entry.set.collapse_atomic(live.shape(), &MergeShape::atomic_step);
         }
     }
     managers
 }
 
-/// Server-side apply: `live` (`None` when it is to be created) with `config` merged in, its
-/// `managedFields` up to date. `config` is as the client wrote it, and so are its values in the outcome:
-/// bring it into form with [`crate::check`].
+/// Performs server-side apply (KEP-555): merges `config` into `live` and returns the result with updated
+/// `managedFields`. `live` is `None` if the object does not exist yet. With `force`, the manager takes over
+/// conflicting fields.
+///
+/// `config` is the configuration as the client wrote it. Its values are copied unchanged, so pass the result
+/// to [`crate::canonicalize`].
+///
+/// # Errors
+/// `Conflict` if another manager owns a field that would change. `Malformed` if `config` contains
+/// `managedFields`. `Internal` if `config` does not match the kind's schema, as in upstream.
 pub fn apply(
-    tracking: &Tracking<'_>,
+    context: &FieldManagerContext<'_>,
     live: Option<&Document>,
     config: &Document,
     force: bool,
 ) -> Result<Document, PatchError> {
     let managers = match live {
         Some(live) => managed::read(live)
-            .map_err(|why| PatchError::Internal(format!("failed to decode managed fields: {why}")))?,
-        None => Managers::new(),
+            .map_err(|reason| PatchError::Internal(format!("failed to decode managed fields: {reason}")))?,
+        None => ManagedFields::new(),
     };
     if config.get("metadata.managedFields").is_some_and(Value::is_array) {
         return Err(PatchError::Malformed("metadata.managedFields must be nil".to_owned()));
     }
     let managers = match live {
         Some(live) if managers.is_empty() => {
-            // Whoever wrote it before is one unknown manager.
-            let before = Tracking { manager: "before-first-apply", ..*tracking };
-            updated(&before, None, live, managers)?
+            // Attribute all existing fields to one placeholder manager.
+            let before = FieldManagerContext { manager: "before-first-apply", ..*context };
+            record_update(&before, None, live, managers)?
         }
         _ => managers,
     };
-    let schema = tracking.schema.map(|schema| &***schema);
+    let schema = context.schema.map(|schema| &***schema);
     let config_value = config.clone().into_value();
-    declared::check(tracking.message, schema, &config_value).map_err(|why| {
-        PatchError::Internal(format!("failed to create typed patch object ({}): {why}", named(config)))
+    type_check::check(context.message, schema, &config_value).map_err(|reason| {
+        PatchError::Internal(format!(
+            "failed to create typed patch object ({}): {reason}",
+            describe_object(config)
+        ))
     })?;
-    let outcome = match applied(tracking, live, config, managers.clone(), force)? {
-        Outcome::Conflicts(conflicts) => {
-            // kubectl may take over what its client-side apply had put there.
+    let outcome = match try_apply(context, live, config, managers.clone(), force)? {
+        ApplyOutcome::Conflicts(conflicts) => {
+            // kubectl may take over the fields that its client-side apply wrote.
             let own = match live {
-                Some(live) if tracking.manager == "kubectl" => {
-                    last_applied(tracking, live).unwrap_or_default()
-                }
+                Some(live) if context.manager == "kubectl" => last_applied(context, live).unwrap_or_default(),
                 _ => FieldSet::default(),
             };
             let theirs = conflicts.into_iter().map(|(manager, mut entry)| {
                 entry.set = entry.set.difference(&own);
                 (manager, entry)
             });
-            let theirs: Vec<(Manager, Entry)> = theirs.filter(|(_, entry)| !entry.set.is_empty()).collect();
+            let theirs: Vec<(FieldManager, ManagedEntry)> =
+                theirs.filter(|(_, entry)| !entry.set.is_empty()).collect();
             if !theirs.is_empty() {
                 return Err(conflict(&theirs));
             }
-            applied(tracking, live, config, managers, true)?
+            try_apply(context, live, config, managers, true)?
         }
         decided => decided,
     };
     match outcome {
-        Outcome::Merged(mut document, managers) => {
-            if tracking.manager == "kubectl" {
-                renew_last_applied(config, &mut document);
+        ApplyOutcome::Merged(mut document, managers) => {
+            if context.manager == "kubectl" {
+                update_last_applied(config, &mut document);
             }
             managed::write(&mut document, managers);
             Ok(document)
         }
-        Outcome::Conflicts(conflicts) => Err(conflict(&conflicts)),
+        ApplyOutcome::Conflicts(conflicts) => Err(conflict(&conflicts)),
     }
 }
 
-/// `blue/web; apps/v1, Kind=Deployment`
-fn named(config: &Document) -> String {
+/// Identifies the object in error messages, for example `blue/web; apps/v1, Kind=Deployment`.
+fn describe_object(config: &Document) -> String {
     let version = config.api_version();
     let version = if version.contains('/') { version.to_owned() } else { format!("/{version}") };
     format!("{}/{}; {version}, Kind={}", config.namespace(), config.name(), config.kind())
 }
 
-/// `config` merged into `live` by the same rules, without a record of who owns what: what a policy says.
+/// Merges `config` into `live` by the rules of server-side apply, without tracking ownership. Used by
+/// mutating admission policies. `schema` is set for custom resources.
 ///
-/// Atomic lists and objects may not be said, since all that `config` leaves out of them would be lost.
-/// Facts: `admission/plugin/policy/mutating/patch/smd.go`. `schema` is a custom resource's.
+/// # Errors
+/// Returns `Malformed` if `config` does not match the schema, or if it contains an atomic list or object,
+/// because the omitted parts would be lost.
+///
+/// Upstream: `admission/plugin/policy/mutating/patch/smd.go`.
 pub fn merge(
     message: MessageId,
-    schema: Option<&Schema>,
+    schema: Option<&SchemaNode>,
     live: &Document,
     config: &Document,
 ) -> Result<Document, PatchError> {
     let shape = match schema {
-        Some(schema) => Shape::Root(schema),
-        None => Shape::of(message),
+        Some(schema) => MergeShape::Root(schema),
+        None => MergeShape::for_message(message),
     };
     let config = Value::Object(config.0.clone());
     let mut atomic = Vec::new();
@@ -392,26 +413,26 @@ pub fn merge(
             atomic.join(", ")
         )));
     }
-    declared::check(message, schema, &config).map_err(|why| {
-        PatchError::Malformed(format!("failed to convert patch object to typed object: {why}"))
+    type_check::check(message, schema, &config).map_err(|reason| {
+        PatchError::Malformed(format!("failed to convert patch object to typed object: {reason}"))
     })?;
     let live = Value::Object(live.0.clone());
     let merged = typed::merge(shape, Some(&live), Some(&config))
-        .map_err(|why| PatchError::Malformed(format!("failed to merge patch: {why}")))?;
+        .map_err(|reason| PatchError::Malformed(format!("failed to merge patch: {reason}")))?;
     Document::from_value(merged)
         .ok_or_else(|| PatchError::Malformed("applied configuration must be an object".to_owned()))
 }
 
-/// Paths of lists and objects in `value` that are one thing.
-fn find_atomic(shape: Shape<'_>, value: &Value, path: &str, found: &mut Vec<String>) {
+/// Collects the paths of the atomic lists and objects in `value`.
+fn find_atomic(shape: MergeShape<'_>, value: &Value, path: &str, found: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
-            if matches!(shape, Shape::Leaf) {
+            if matches!(shape, MergeShape::Atomic) {
                 found.push(path.to_owned());
                 return;
             }
             for (key, member) in members {
-                find_atomic(shape.member(key).0, member, &further(path, &format!(".{key}")), found);
+                find_atomic(shape.member(key).0, member, &append_path(path, &format!(".{key}")), found);
             }
         }
         Value::Array(items) => {
@@ -420,92 +441,93 @@ fn find_atomic(shape: Shape<'_>, value: &Value, path: &str, found: &mut Vec<Stri
                 return;
             }
             for (at, item) in items.iter().enumerate() {
-                find_atomic(shape.item(), item, &further(path, &format!("[{at}]")), found);
+                find_atomic(shape.item(), item, &append_path(path, &format!("[{at}]")), found);
             }
         }
         _ => {}
     }
 }
 
-enum Outcome {
-    Merged(Document, Managers),
-    /// What is not this manager's alone, and whose it is.
-    Conflicts(Vec<(Manager, Entry)>),
+enum ApplyOutcome {
+    Merged(Document, ManagedFields),
+    /// The conflicting fields, by the manager that owns them.
+    Conflicts(Vec<(FieldManager, ManagedEntry)>),
 }
 
-fn applied(
-    tracking: &Tracking<'_>,
+fn try_apply(
+    context: &FieldManagerContext<'_>,
     live: Option<&Document>,
     config: &Document,
-    managers: Managers,
+    managers: ManagedFields,
     force: bool,
-) -> Result<Outcome, PatchError> {
-    let (old, config) = (tracking.own(live), tracking.own(Some(config)));
-    let mut managers = reconciled(tracking, &old, managers);
+) -> Result<ApplyOutcome, PatchError> {
+    let (old, config) = (context.typed_object(live), context.typed_object(Some(config)));
+    let mut managers = reconcile_with_schema(context, &old, managers);
     let merged = typed::merge(old.shape(), Some(&old.object), Some(&config.object))
-        .map_err(|why| PatchError::Internal(format!("failed to merge config: {why}")))?;
+        .map_err(|reason| PatchError::Internal(format!("failed to merge config: {reason}")))?;
     let mut merged = old.with(merged);
 
-    let me = tracking.manager(Operation::Apply);
-    let before = managers.get(&me).cloned();
-    let set = tracking.filtered(config.fields()?);
+    let current = context.manager(ManagerOperation::Apply);
+    let before = managers.get(&current).cloned();
+    let set = context.filtered(config.fields()?);
     let time = before.as_ref().and_then(|entry| entry.time);
-    managers.insert(me.clone(), Entry { api_version: tracking.api_version.to_owned(), set, time });
+    managers.insert(current.clone(), ManagedEntry { api_version: context.api_version.to_owned(), set, time });
     if let Some(before) = before.filter(|before| !before.set.is_empty()) {
-        merged = pruned(tracking, merged, &managers, &before)?;
+        merged = prune_unowned_fields(context, merged, &managers, &before)?;
     }
 
     let unchanged = live.is_some() && merged.object == old.object;
-    let mut changes = Changes::new(tracking, old, merged);
-    let conflicts = changes.settle(&mut managers, Some(&me))?;
+    let mut changes = VersionedChanges::new(context, old, merged);
+    let conflicts = changes.update_other_managers(&mut managers, Some(&current))?;
     if !force && !conflicts.is_empty() {
-        return Ok(Outcome::Conflicts(conflicts));
+        return Ok(ApplyOutcome::Conflicts(conflicts));
     }
-    if let Some(entry) = managers.get_mut(&me) {
-        entry.set = stripped(&entry.set);
-        // Who only comes to share what is there already leaves no trace of when.
+    if let Some(entry) = managers.get_mut(&current) {
+        entry.set = without_unownable_fields(&entry.set);
+        // The timestamp is not updated if the manager only gains shared ownership of existing values.
         if !unchanged {
-            entry.time = Some(tracking.now);
+            entry.time = Some(context.now);
         }
     }
     managers.retain(|_, entry| !entry.set.is_empty());
     let merged = Document::from_value(changes.new.object)
         .ok_or_else(|| PatchError::Malformed("applied configuration must be an object".to_owned()))?;
-    Ok(Outcome::Merged(merged, managers))
+    Ok(ApplyOutcome::Merged(merged, managers))
 }
 
-/// `merged` without what this manager applied last time, doesn't apply any more, and nobody else owns. Looked
-/// at in every version that somebody owns something in, first of all the one it was last applied in.
-fn pruned(
-    tracking: &Tracking<'_>,
-    merged: Versioned,
-    managers: &Managers,
-    last: &Entry,
-) -> Result<Versioned, PatchError> {
-    let Some(at_last) = merged.converted(tracking, &last.api_version) else { return Ok(merged) };
+/// Removes from `merged` the fields that this manager applied before, now omits, and no other manager owns.
+/// Ownership is checked in every version that has managers, starting with the version of the previous apply.
+fn prune_unowned_fields(
+    context: &FieldManagerContext<'_>,
+    merged: TypedObject,
+    managers: &ManagedFields,
+    last: &ManagedEntry,
+) -> Result<TypedObject, PatchError> {
+    let Some(at_last) = merged.converted(context, &last.api_version) else { return Ok(merged) };
     let mut owned: BTreeMap<&str, FieldSet> = BTreeMap::new();
     for entry in managers.values() {
         owned.entry(&entry.api_version).or_default().add(&entry.set);
     }
-    let mut left = at_last.without(&at_last.marked(&last.set));
+    let mut left = at_last.without(&at_last.with_parent_fields(&last.set));
     let first = owned.remove_entry(last.api_version.as_str());
     for (version, owned) in first.into_iter().chain(owned) {
-        let whole = at_last.converted(tracking, version);
-        let (Some(whole), Some(here)) = (whole, left.converted(tracking, version)) else { continue };
-        // Back comes what somebody owns, this manager's new set included.
-        let keep = here.marked(&here.fields()?).union(&here.marked(&owned));
-        left = whole.without(&whole.marked(&whole.fields()?).difference(&keep));
+        let whole = at_last.converted(context, version);
+        let (Some(whole), Some(here)) = (whole, left.converted(context, version)) else { continue };
+        // Restore the fields that any manager owns, including this manager's new set.
+        let keep = here.with_parent_fields(&here.fields()?).union(&here.with_parent_fields(&owned));
+        left = whole.without(&whole.with_parent_fields(&whole.fields()?).difference(&keep));
     }
-    // And what went only because something around it did, without ever having been this manager's.
-    let Some(left) = left.converted(tracking, &last.api_version) else { return Ok(merged) };
-    let gone = at_last.marked(&at_last.fields()?).difference(&left.marked(&left.fields()?));
-    let left = at_last.without(&gone.intersection(&at_last.marked(&last.set)));
-    Ok(left.converted(tracking, tracking.api_version).unwrap_or(merged))
+    // Also restore fields that this manager never owned and that were removed only with their parent.
+    let Some(left) = left.converted(context, &last.api_version) else { return Ok(merged) };
+    let removed =
+        at_last.with_parent_fields(&at_last.fields()?).difference(&left.with_parent_fields(&left.fields()?));
+    let left = at_last.without(&removed.intersection(&at_last.with_parent_fields(&last.set)));
+    Ok(left.converted(context, context.api_version).unwrap_or(merged))
 }
 
-/// Adds the empty structs that Go's types always have, so that their coming and going is nobody's.
-fn with_parents(shape: Shape<'_>, mut value: Value) -> Value {
-    fill(&shape.nothing(), &mut value);
+/// Adds the empty structs that Go types always contain, so that no manager owns their addition or removal.
+fn with_parents(shape: MergeShape<'_>, mut value: Value) -> Value {
+    fill(&shape.zero_value(), &mut value);
     value
 }
 
@@ -521,12 +543,12 @@ fn fill(parents: &Value, value: &mut Value) {
     }
 }
 
-/// Fields that are nobody's: they identify the object, or the server alone sets them.
-fn stripped(set: &FieldSet) -> FieldSet {
-    let mut nobodys = FieldSet::default();
+/// Removes the fields that no manager can own: those that identify the object or that only the server sets.
+fn without_unownable_fields(set: &FieldSet) -> FieldSet {
+    let mut unownable = FieldSet::default();
     let path = |parts: &[&str]| parts.iter().map(|part| field_element(part)).collect::<Vec<_>>();
     for name in ["apiVersion", "kind", "metadata"] {
-        nobodys.insert(&path(&[name]));
+        unownable.insert(&path(&[name]));
     }
     for name in [
         "name",
@@ -539,28 +561,28 @@ fn stripped(set: &FieldSet) -> FieldSet {
         "managedFields",
         "resourceVersion",
     ] {
-        nobodys.insert(&path(&["metadata", name]));
+        unownable.insert(&path(&["metadata", name]));
     }
-    set.difference(&nobodys)
+    set.difference(&unownable)
 }
 
-fn conflict(conflicts: &[(Manager, Entry)]) -> PatchError {
-    let describe = |manager: &Manager, entry: &Entry| {
+fn conflict(conflicts: &[(FieldManager, ManagedEntry)]) -> PatchError {
+    let describe = |manager: &FieldManager, entry: &ManagedEntry| {
         let mut text = format!("{:?}", manager.name);
         if !manager.subresource.is_empty() {
             text += &format!(" with subresource {:?}", manager.subresource);
         }
-        if manager.operation == Operation::Update {
+        if manager.operation == ManagerOperation::Update {
             text += &format!(" using {}", entry.api_version);
         }
         text
     };
     let conflicts: Vec<(String, Vec<String>)> =
         conflicts.iter().map(|(manager, entry)| (describe(manager, entry), entry.set.paths())).collect();
-    let causes: Vec<Cause> = conflicts
+    let causes: Vec<StatusCause> = conflicts
         .iter()
         .flat_map(|(manager, paths)| {
-            paths.iter().map(move |path| Cause {
+            paths.iter().map(move |path| StatusCause {
                 reason: "FieldManagerConflict".to_owned(),
                 message: format!("conflict with {manager}"),
                 field: path.clone(),
@@ -583,23 +605,24 @@ fn conflict(conflicts: &[(Manager, Entry)]) -> PatchError {
     PatchError::Conflict { message, causes }
 }
 
-/// What `kubectl apply` of old put there and is still as it left it.
-fn last_applied(tracking: &Tracking<'_>, live: &Document) -> Option<FieldSet> {
+/// Returns the fields that client-side `kubectl apply` wrote and that are unchanged since then.
+fn last_applied(context: &FieldManagerContext<'_>, live: &Document) -> Option<FieldSet> {
     let text = live.annotation(LAST_APPLIED)?;
     let config = Document::from_value(serde_json::from_str(text).ok()?)?;
-    if config.api_version() != tracking.api_version {
+    if config.api_version() != context.api_version {
         return None;
     }
-    let schema = tracking.schema.map(|schema| &***schema);
-    let (config, live) = (tracking.own(Some(&config)), tracking.own(Some(live)));
-    declared::check(tracking.message, schema, &config.object).ok()?;
+    let schema = context.schema.map(|schema| &***schema);
+    let (config, live) = (context.typed_object(Some(&config)), context.typed_object(Some(live)));
+    type_check::check(context.message, schema, &config.object).ok()?;
     let found = typed::compare(live.shape(), &config.object, &live.object).ok()?;
     let set = config.fields().ok()?;
     Some(set.difference(&found.modified).difference(&found.added).difference(&found.removed))
 }
 
-/// Keeps the annotation of client-side apply true for clients that still use it, while it fits.
-fn renew_last_applied(config: &Document, document: &mut Document) {
+/// Updates the client-side apply annotation for clients that still use it. Removes it if the annotations
+/// would exceed their size limit.
+fn update_last_applied(config: &Document, document: &mut Document) {
     if document.annotation(LAST_APPLIED).is_none_or(str::is_empty) {
         return;
     }
@@ -610,7 +633,7 @@ fn renew_last_applied(config: &Document, document: &mut Document) {
             config.remove("metadata.annotations");
         }
     }
-    let text = format!("{}\n", go::json(&config.into_value().to_string()));
+    let text = format!("{}\n", go::escape_json(&config.into_value().to_string()));
     let Some(annotations) = document.metadata_mut().get_mut("annotations").and_then(Value::as_object_mut)
     else {
         return;

@@ -1,11 +1,11 @@
-//! Ownership of the replicas that a scale shows: it is kept with the object behind the scale.
+//! Field ownership for the scale subresource. Ownership of the replica count is stored in the parent object.
 //!
-//! [`lend`] shows a scale's managers, [`give_back`] takes what became of them. In between the scale is an object
-//! like any other, to [`super::apply()`] and [`super::track_update`].
+//! [`copy_to_scale`] copies the managers to the `Scale`, and [`copy_to_parent`] copies them back after the
+//! write. In between, [`super::apply()`] and [`super::track_update`] treat the `Scale` like any other object.
 
 use api_machinery::Document;
 
-use super::managed::{self, Entry, Manager, Managers, Operation};
+use super::managed::{self, FieldManager, ManagedEntry, ManagedFields, ManagerOperation};
 use super::set::{FieldSet, field_element};
 
 const SCALE: &str = "autoscaling/v1";
@@ -21,29 +21,33 @@ fn only(path: &[String]) -> FieldSet {
     set
 }
 
-/// Those who own `replicas`, the path where `parent` has them, as the managers of `scale`.
-pub fn lend(parent: &Document, replicas: &str, scale: &mut Document) {
+/// Sets the managers of `scale` to the owners of the field at path `replicas` in `parent`.
+pub fn copy_to_scale(parent: &Document, replicas: &str, scale: &mut Document) {
     let path = field(replicas);
     let managers = managed::read(parent).unwrap_or_default().into_iter();
     let owners = managers.filter(|(_, entry)| entry.set.has_path(&path)).map(|(manager, entry)| {
         let api_version = match manager.operation {
-            Operation::Apply => String::new(),
-            Operation::Update => SCALE.to_owned(),
+            ManagerOperation::Apply => String::new(),
+            ManagerOperation::Update => SCALE.to_owned(),
         };
         let set = only(&field(REPLICAS));
-        (Manager { api_version, ..manager }, Entry { api_version: SCALE.to_owned(), set, ..entry })
+        (
+            FieldManager { api_version, ..manager },
+            ManagedEntry { api_version: SCALE.to_owned(), set, ..entry },
+        )
     });
     managed::write(scale, owners.collect());
 }
 
-/// Makes the managers of `scale` the owners of `replicas` in `parent`, a version `api_version`.
-pub fn give_back(scale: &Document, replicas: &str, api_version: &str, parent: &mut Document) {
+/// Makes the managers of `scale` the owners of the field at path `replicas` in `parent`. `api_version` is the
+/// parent's version.
+pub fn copy_to_parent(scale: &Document, replicas: &str, api_version: &str, parent: &mut Document) {
     let (path, shown) = (field(replicas), field(REPLICAS));
     let mut owners = managed::read(scale).unwrap_or_default();
     owners.retain(|_, entry| entry.set.has_path(&shown));
-    let mut managers: Managers = managed::read(parent).unwrap_or_default();
+    let mut managers: ManagedFields = managed::read(parent).unwrap_or_default();
     for (manager, entry) in managers.iter_mut().filter(|(_, entry)| entry.set.has_path(&path)) {
-        let same = |owner: &Manager| {
+        let same = |owner: &FieldManager| {
             (&owner.name, owner.operation, &owner.subresource)
                 == (&manager.name, manager.operation, &manager.subresource)
         };
@@ -54,14 +58,14 @@ pub fn give_back(scale: &Document, replicas: &str, api_version: &str, parent: &m
     }
     for owner in owners.into_keys() {
         let version = match owner.operation {
-            Operation::Apply => String::new(),
-            Operation::Update => api_version.to_owned(),
+            ManagerOperation::Apply => String::new(),
+            ManagerOperation::Update => api_version.to_owned(),
         };
-        let manager = Manager { api_version: version, ..owner };
-        let known = managers.entry(manager).or_insert_with(|| Entry {
+        let manager = FieldManager { api_version: version, ..owner };
+        let known = managers.entry(manager).or_insert_with(|| ManagedEntry {
             api_version: api_version.to_owned(),
             set: FieldSet::default(),
-            // Upstream loses it on the way.
+            // Upstream also drops the timestamp here.
             time: None,
         });
         known.set.insert(&path);

@@ -1,49 +1,50 @@
-//! Sets of fields, as `managedFields` writes them (`FieldsV1`).
+//! Field sets, as stored in `managedFields` (`FieldsV1`).
 //!
-//! A path is a list of elements in their serialised form: `f:name` for a field, `k:{"name":"x"}` for a
-//! list item by its keys, `v:"x"` for an item of a set. That text is the element's identity, so equal
-//! elements must be written alike: see [`key_element`] and [`value_element`].
+//! A path is a list of serialized elements: `f:name` for a field, `k:{"name":"x"}` for a list item identified
+//! by its keys, and `v:"x"` for an item of a set. Elements are compared as text, so equal elements must be
+//! serialized identically. See `key_element` and `value_element`.
 
 use std::collections::BTreeMap;
 
-use api_machinery::shortened;
+use api_machinery::truncate_text;
 use serde_json::{Map, Value};
 
-/// Sets nested deeper than this are not ours; the JSON parser's own bound makes them impossible anyway.
+/// Maximum nesting depth of a set. The JSON parser's own limit already prevents deeper ones.
 const MAX_DEPTH: usize = 128;
 
-/// No field that anybody wrote is further away. Keys are as long as requests, and whatever is below one repeats it.
+/// Maximum length of a path in a message. Real paths are shorter. A key can be as large as a request, and
+/// every path below it repeats it.
 const MAX_PATH_BYTES: usize = 4096;
-/// Of all paths that are named together.
+/// Maximum total size of the paths that `FieldSet::paths` returns.
 const MAX_PATHS_BYTES: usize = 1 << 20;
 
-/// Fields, by path. A path can be in the set without those below it and the other way round.
+/// A set of field paths. A path and the paths below it are members independently of each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FieldSet(BTreeMap<String, Node>);
+pub struct FieldSet(BTreeMap<String, FieldSetNode>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Node {
+struct FieldSetNode {
     member: bool,
-    below: FieldSet,
+    children: FieldSet,
 }
 
 pub(super) fn field_element(name: &str) -> String {
     format!("f:{name}")
 }
 
-/// Of a list item: its key fields, sorted by name.
+/// Returns the element for a list item, given its key fields. The keys are sorted by name.
 pub(super) fn key_element(keys: &BTreeMap<&str, Value>) -> String {
     let object: Map<String, Value> =
         keys.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
     format!("k:{}", sorted(&Value::Object(object)))
 }
 
-/// Of a set's item.
+/// Returns the element for an item of a set.
 pub(super) fn value_element(value: &Value) -> String {
     format!("v:{}", sorted(value))
 }
 
-/// JSON whose members are in order, whatever order the map keeps.
+/// Serializes JSON with sorted keys, regardless of the map's own order.
 fn sorted(value: &Value) -> String {
     match value {
         Value::Object(map) => {
@@ -63,31 +64,31 @@ impl FieldSet {
         self.0.is_empty()
     }
 
-    /// The set of one path and no others, added.
+    /// Adds one path, without its ancestors or descendants.
     pub(super) fn insert(&mut self, path: &[String]) {
         let Some((first, rest)) = path.split_first() else { return };
         let node = self.0.entry(first.clone()).or_default();
-        if rest.is_empty() { node.member = true } else { node.below.insert(rest) }
+        if rest.is_empty() { node.member = true } else { node.children.insert(rest) }
     }
 
-    /// Adds an element that is not there yet and what is below it, if that says anything.
+    /// Adds a new element with its children. Does nothing if it is not a member and has no children.
     pub(super) fn put(&mut self, element: &str, member: bool, below: FieldSet) {
         if member || !below.is_empty() {
-            self.0.insert(element.to_owned(), Node { member, below });
+            self.0.insert(element.to_owned(), FieldSetNode { member, children: below });
         }
     }
 
     pub(super) fn has(&self, element: &str) -> bool {
         self.0.get(element).is_some_and(|node| node.member)
     }
-    /// What is below an element; `None` when nothing is.
-    pub(super) fn below(&self, element: &str) -> Option<&FieldSet> {
-        self.0.get(element).map(|node| &node.below).filter(|below| !below.is_empty())
+    /// Returns the children of an element, or `None` if it has none.
+    pub(super) fn children(&self, element: &str) -> Option<&FieldSet> {
+        self.0.get(element).map(|node| &node.children).filter(|below| !below.is_empty())
     }
     pub(super) fn has_path(&self, path: &[String]) -> bool {
         match path.split_first() {
             Some((first, [])) => self.has(first),
-            Some((first, rest)) => self.below(first).is_some_and(|below| below.has_path(rest)),
+            Some((first, rest)) => self.children(first).is_some_and(|below| below.has_path(rest)),
             None => false,
         }
     }
@@ -100,7 +101,7 @@ impl FieldSet {
         for (element, theirs) in &other.0 {
             let ours = self.0.entry(element.clone()).or_default();
             ours.member |= theirs.member;
-            ours.below.add(&theirs.below);
+            ours.children.add(&theirs.children);
         }
     }
     pub fn intersection(&self, other: &FieldSet) -> FieldSet {
@@ -111,27 +112,27 @@ impl FieldSet {
         let mut kept = BTreeMap::new();
         for (element, ours) in &self.0 {
             let node = match other.0.get(element) {
-                Some(theirs) => Node {
+                Some(theirs) => FieldSetNode {
                     member: keeps(ours.member, theirs.member),
-                    below: ours.below.difference(&theirs.below),
+                    children: ours.children.difference(&theirs.children),
                 },
                 None => ours.clone(),
             };
-            if node.member || !node.below.is_empty() {
+            if node.member || !node.children.is_empty() {
                 kept.insert(element.clone(), node);
             }
         }
         FieldSet(kept)
     }
-    /// Without the path and all below it.
+    /// Removes the path and all paths below it.
     pub(super) fn without(mut self, path: &[String]) -> FieldSet {
         match path {
             [] => {}
             [last] => drop(self.0.remove(last)),
             [first, rest @ ..] => {
                 if let Some(node) = self.0.remove(first) {
-                    let node = Node { below: node.below.without(rest), ..node };
-                    if node.member || !node.below.is_empty() {
+                    let node = FieldSetNode { children: node.children.without(rest), ..node };
+                    if node.member || !node.children.is_empty() {
                         self.0.insert(first.clone(), node);
                     }
                 }
@@ -140,15 +141,19 @@ impl FieldSet {
         self
     }
 
-    /// With each element that `whole` says is one thing in the place of what the set has below it. `whole` also
-    /// gives the test for the next level.
-    pub(super) fn merged_where<T: Copy>(&self, at: T, whole: &impl Fn(T, &str) -> (bool, T)) -> FieldSet {
+    /// Replaces the children of each atomic element with the element itself. `classify` returns whether an
+    /// element is atomic, and the context for the next level.
+    pub(super) fn collapse_atomic<T: Copy>(
+        &self,
+        at: T,
+        classify: &impl Fn(T, &str) -> (bool, T),
+    ) -> FieldSet {
         let merged = self.0.iter().map(|(element, node)| {
-            let (is_whole, next) = whole(at, element);
-            let node = if is_whole && !node.below.is_empty() {
-                Node { member: true, below: FieldSet::default() }
+            let (is_atomic, next) = classify(at, element);
+            let node = if is_atomic && !node.children.is_empty() {
+                FieldSetNode { member: true, children: FieldSet::default() }
             } else {
-                Node { member: node.member, below: node.below.merged_where(next, whole) }
+                FieldSetNode { member: node.member, children: node.children.collapse_atomic(next, classify) }
             };
             (element.clone(), node)
         });
@@ -159,67 +164,70 @@ impl FieldSet {
         let mut kept = BTreeMap::new();
         for (element, ours) in &self.0 {
             let Some(theirs) = other.0.get(element) else { continue };
-            let node = Node {
+            let node = FieldSetNode {
                 member: keeps(ours.member, theirs.member),
-                below: ours.below.combined(&theirs.below, keeps),
+                children: ours.children.combined(&theirs.children, keeps),
             };
-            if node.member || !node.below.is_empty() {
+            if node.member || !node.children.is_empty() {
                 kept.insert(element.clone(), node);
             }
         }
         FieldSet(kept)
     }
 
-    /// Makes members of elements that have members below, where `named` says so for the first level and
-    /// gives the test for the next.
+    /// Makes each named field that has children a member. `named` returns whether an element is a named
+    /// field, and the context for the next level.
     pub(super) fn mark_parents<T: Copy>(&self, at: T, named: &impl Fn(T, &str) -> (bool, T)) -> FieldSet {
         let mut marked = BTreeMap::new();
         for (element, node) in &self.0 {
             let (is_named, next) = named(at, element);
-            let below = node.below.mark_parents(next, named);
+            let below = node.children.mark_parents(next, named);
             marked.insert(
                 element.clone(),
-                Node { member: node.member || (is_named && !below.is_empty()), below },
+                FieldSetNode { member: node.member || (is_named && !below.is_empty()), children: below },
             );
         }
         FieldSet(marked)
     }
 
-    /// Every path in the set, printed: `.spec.containers[name="web"].image`. In upstream's order, which is that
-    /// of errors: on each level first what is in the set itself, then what is below. Of very many the first.
+    /// Returns the paths in the set, formatted like `.spec.containers[name="web"].image`. The result is
+    /// truncated at 1 MiB.
+    ///
+    /// The order matches upstream's error messages: on each level, members come first and their descendants
+    /// follow.
     pub fn paths(&self) -> Vec<String> {
-        let (mut paths, mut left) = (Vec::new(), MAX_PATHS_BYTES);
-        self.walk("", &mut paths, &mut left);
+        let (mut paths, mut remaining) = (Vec::new(), MAX_PATHS_BYTES);
+        self.walk("", &mut paths, &mut remaining);
         paths
     }
-    fn walk(&self, above: &str, paths: &mut Vec<String>, left: &mut usize) {
-        let mut elements: Vec<(&String, &Node)> = self.0.iter().collect();
-        // Only numbers sort otherwise than their text does, and they are in keys and values.
+    fn walk(&self, above: &str, paths: &mut Vec<String>, remaining: &mut usize) {
+        let mut elements: Vec<(&String, &FieldSetNode)> = self.0.iter().collect();
+        // Only numbers sort differently from their text, and they occur only in keys and values.
         if elements.iter().any(|(element, _)| !element.starts_with("f:")) {
-            elements.sort_by_cached_key(|(element, _)| Order::of(element));
+            elements.sort_by_cached_key(|(element, _)| ElementSortKey::from_element(element));
         }
         for (element, _) in elements.iter().filter(|(_, node)| node.member) {
-            let path = further(above, &show(element));
-            *left = left.saturating_sub(path.len());
-            if *left == 0 {
+            let path = append_path(above, &format_element(element));
+            *remaining = remaining.saturating_sub(path.len());
+            if *remaining == 0 {
                 return;
             }
             paths.push(path);
         }
-        for (element, node) in elements.into_iter().filter(|(_, node)| !node.below.is_empty()) {
-            if *left == 0 {
+        for (element, node) in elements.into_iter().filter(|(_, node)| !node.children.is_empty()) {
+            if *remaining == 0 {
                 return;
             }
-            node.below.walk(&further(above, &show(element)), paths, left);
+            node.children.walk(&append_path(above, &format_element(element)), paths, remaining);
         }
     }
 
-    /// `FieldsV1`: `{"f:metadata":{"f:labels":{".":{},"f:app":{}}}}`
+    /// Encodes the set as `FieldsV1`, for example `{"f:metadata":{"f:labels":{".":{},"f:app":{}}}}`.
     pub fn to_fields_v1(&self) -> Value {
         let mut object = Map::new();
         for (element, node) in &self.0 {
-            let mut below = node.below.to_fields_v1();
-            if node.member && !node.below.is_empty() {
+            let mut below = node.children.to_fields_v1();
+            if node.member && !node.children.is_empty() {
                 below["."] = Value::Object(Map::new());
             }
             object.insert(element.clone(), below);
@@ -227,7 +235,7 @@ impl FieldSet {
         Value::Object(object)
     }
 
-    /// The inverse; `None` for what isn't a set of fields.
+    /// Decodes `FieldsV1`. Returns `None` if the value is not a valid field set.
     pub fn from_fields_v1(value: &Value) -> Option<FieldSet> {
         FieldSet::parse(value, 0)
     }
@@ -244,44 +252,47 @@ impl FieldSet {
             let itself = below.as_object()?;
             let below = FieldSet::parse(below, depth + 1)?;
             let member = below.is_empty() || itself.contains_key(".");
-            set.insert(element, Node { member, below });
+            set.insert(element, FieldSetNode { member, children: below });
         }
         Some(FieldSet(set))
     }
 }
 
-/// How elements stand in errors: fields, then items by key, by value, by index; numbers before text.
+/// The order of elements in error messages: fields, then items by key, by value and by index. Numbers sort
+/// before strings.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Order(u8, Vec<(String, Scalar)>);
+struct ElementSortKey(u8, Vec<(String, SortValue)>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Scalar {
+enum SortValue {
     Number(i64),
     Text(String),
     Other(String),
 }
 
-impl Order {
-    fn of(element: &str) -> Order {
+impl ElementSortKey {
+    fn from_element(element: &str) -> ElementSortKey {
         let (kind, rest) = element.split_once(':').unwrap_or(("f", element));
         let scalar = |value: Value| match value {
-            Value::Number(number) if number.is_i64() => Scalar::Number(number.as_i64().unwrap_or_default()),
-            Value::String(text) => Scalar::Text(text),
-            other => Scalar::Other(other.to_string()),
+            Value::Number(number) if number.is_i64() => {
+                SortValue::Number(number.as_i64().unwrap_or_default())
+            }
+            Value::String(text) => SortValue::Text(text),
+            other => SortValue::Other(other.to_string()),
         };
         match (kind, serde_json::from_str(rest)) {
             ("k", Ok(Value::Object(keys))) => {
                 let keys: BTreeMap<String, Value> = keys.into_iter().collect();
-                Order(1, keys.into_iter().map(|(key, value)| (key, scalar(value))).collect())
+                ElementSortKey(1, keys.into_iter().map(|(key, value)| (key, scalar(value))).collect())
             }
-            ("v", Ok(value)) => Order(2, vec![(String::new(), scalar(value))]),
-            ("i", Ok(value)) => Order(3, vec![(String::new(), scalar(value))]),
-            _ => Order(0, vec![(rest.to_owned(), Scalar::Number(0))]),
+            ("v", Ok(value)) => ElementSortKey(2, vec![(String::new(), scalar(value))]),
+            ("i", Ok(value)) => ElementSortKey(3, vec![(String::new(), scalar(value))]),
+            _ => ElementSortKey(0, vec![(rest.to_owned(), SortValue::Number(0))]),
         }
     }
 }
 
-/// The one spelling of an element that a client may have spelled otherwise.
+/// Returns the canonical form of an element that a client may have serialized differently.
 fn canonical(element: &str) -> Option<String> {
     let (kind, rest) = element.split_once(':')?;
     match kind {
@@ -295,13 +306,13 @@ fn canonical(element: &str) -> Option<String> {
     }
 }
 
-/// The path of what is one step below `path`, or as much of it as is worth showing.
-pub(super) fn further(path: &str, step: &str) -> String {
-    shortened(&format!("{path}{step}"), MAX_PATH_BYTES).into_owned()
+/// Appends `step` to `path`, and truncates the result to `MAX_PATH_BYTES`.
+pub(super) fn append_path(path: &str, step: &str) -> String {
+    truncate_text(&format!("{path}{step}"), MAX_PATH_BYTES).into_owned()
 }
 
-/// `.name`, `[name="x"]`, `[="x"]`
-pub(super) fn show(element: &str) -> String {
+/// Formats an element as `.name`, `[name="x"]` or `[="x"]`.
+pub(super) fn format_element(element: &str) -> String {
     let (kind, rest) = element.split_once(':').unwrap_or(("f", element));
     match kind {
         "f" => format!(".{rest}"),

@@ -4,18 +4,18 @@ use serde_json::json;
 
 use super::*;
 
-/// For kinds whose managers all speak one version.
+/// A converter for tests in which all managers use the same version.
 #[derive(Debug)]
 pub(super) struct OneVersion;
 
-impl Versions for OneVersion {
-    fn convert(&self, _object: &Document, _api_version: &str) -> Option<Converted> {
+impl VersionConverter for OneVersion {
+    fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
         None
     }
 }
 
-fn tracking<'a>(manager: &'a str) -> Tracking<'a> {
-    Tracking {
+fn context_for<'a>(manager: &'a str) -> FieldManagerContext<'a> {
+    FieldManagerContext {
         message: kinds().kind_message(&Gvk::new("apps", "v1", "Deployment")).unwrap().id,
         schema: None,
         api_version: "apps/v1",
@@ -37,7 +37,7 @@ fn containers(list: Value) -> Value {
     json!({"template": {"spec": {"containers": list}}})
 }
 
-/// `manager operation subresource: fields`, one line each.
+/// Returns one line per entry, in the form `manager operation fields`.
 fn owners(document: &Document) -> Vec<String> {
     document
         .get_array("metadata.managedFields")
@@ -51,11 +51,11 @@ fn owners(document: &Document) -> Vec<String> {
 }
 
 fn applied_by(manager: &str, live: Option<&Document>, spec: Value) -> Document {
-    apply(&tracking(manager), live, &deployment(spec), false).unwrap()
+    apply(&context_for(manager), live, &deployment(spec), false).unwrap()
 }
 
 #[test]
-fn an_apply_creates_and_owns_what_it_says() {
+fn apply_creates_object_and_owns_applied_fields() {
     let made = applied_by(
         "ann",
         None,
@@ -76,7 +76,7 @@ fn an_apply_creates_and_owns_what_it_says() {
 }
 
 #[test]
-fn what_a_manager_no_longer_says_goes() {
+fn fields_omitted_from_a_later_apply_are_removed() {
     let two = json!([{"name": "a", "image": "1"}, {"name": "b", "image": "1"}]);
     let live = applied_by(
         "ann",
@@ -93,7 +93,7 @@ fn what_a_manager_no_longer_says_goes() {
         Some(&json!({"replicas": 3, "template": {"spec": {"containers": [{"name": "b", "image": "1"}]}}}))
     );
 
-    // Unless somebody else says it too.
+    // A field stays if another manager also applies it.
     let live = applied_by("bob", Some(&live), json!({"replicas": 3}));
     let live = applied_by("ann", Some(&live), containers(json!([{"name": "b", "image": "1"}])));
     assert_eq!(live.get_i64("spec.replicas"), Some(3));
@@ -104,20 +104,20 @@ fn what_a_manager_no_longer_says_goes() {
             "ann Apply .spec.template.spec.containers[name=\"b\"] .spec.template.spec.containers[name=\"b\"].image .spec.template.spec.containers[name=\"b\"].name",
         ]
     );
-    // The last who says it takes it along.
+    // The field is removed when its last owner omits it.
     let live = applied_by("bob", Some(&live), json!({"paused": true}));
     assert_eq!(live.get("spec.replicas"), None);
 }
 
 #[test]
-fn what_others_own_is_a_conflict_unless_forced() {
+fn changing_another_managers_field_conflicts_unless_forced() {
     let live = applied_by("ann", None, json!({"replicas": 3, "paused": false}));
-    // The same value is no conflict: both own it.
+    // Applying the same value is not a conflict. Both managers then own the field.
     let shared = applied_by("bob", Some(&live), json!({"replicas": 3}));
     assert_eq!(owners(&shared), ["bob Apply .spec.replicas", "ann Apply .spec.paused .spec.replicas"]);
 
     let error =
-        |live: &Document, spec| apply(&tracking("bob"), Some(live), &deployment(spec), false).unwrap_err();
+        |live: &Document, spec| apply(&context_for("bob"), Some(live), &deployment(spec), false).unwrap_err();
     assert_eq!(
         error(&live, json!({"replicas": 4})).to_string(),
         "Apply failed with 1 conflict: conflict with \"ann\": .spec.replicas"
@@ -129,14 +129,14 @@ fn what_others_own_is_a_conflict_unless_forced() {
     let status = error(&live, json!({"replicas": 4})).to_status();
     assert_eq!((status.code, status.details.unwrap().causes[0].field.as_str()), (409, ".spec.replicas"));
 
-    let forced = apply(&tracking("bob"), Some(&live), &deployment(json!({"replicas": 4})), true).unwrap();
+    let forced = apply(&context_for("bob"), Some(&live), &deployment(json!({"replicas": 4})), true).unwrap();
     assert_eq!(forced.get_i64("spec.replicas"), Some(4));
     assert_eq!(owners(&forced), ["ann Apply .spec.paused", "bob Apply .spec.replicas"]);
 
-    // Updates name their version.
+    // A conflict with an update includes its API version.
     let mut updated = live.clone();
     updated.set("spec.replicas", 5);
-    track_update(&tracking("kubectl-scale"), Some(&live), &mut updated);
+    track_update(&context_for("kubectl-scale"), Some(&live), &mut updated);
     assert_eq!(
         error(&updated, json!({"replicas": 4})).to_string(),
         "Apply failed with 1 conflict: conflict with \"kubectl-scale\" using apps/v1: .spec.replicas"
@@ -144,9 +144,9 @@ fn what_others_own_is_a_conflict_unless_forced() {
 }
 
 #[test]
-fn an_update_owns_what_it_changed() {
+fn update_owns_changed_fields() {
     let mut made = deployment(json!({"replicas": 1, "template": {"metadata": {"labels": {"a": "1"}}}}));
-    track_update(&tracking("kubectl-create"), None, &mut made);
+    track_update(&context_for("kubectl-create"), None, &mut made);
     assert_eq!(
         made.get("metadata.managedFields.0").or(made.get_array("metadata.managedFields").first()).unwrap()["fieldsV1"],
         json!({"f:spec": {"f:replicas": {}, "f:template": {"f:metadata": {"f:labels": {".": {}, "f:a": {}}}}}})
@@ -156,7 +156,7 @@ fn an_update_owns_what_it_changed() {
     changed.set("spec.replicas", 2);
     changed.set("spec.paused", true);
     changed.set("status.replicas", 9);
-    track_update(&tracking("edit"), Some(&made), &mut changed);
+    track_update(&context_for("edit"), Some(&made), &mut changed);
     assert_eq!(
         owners(&changed),
         [
@@ -165,26 +165,26 @@ fn an_update_owns_what_it_changed() {
         ]
     );
 
-    // Nothing changed: nothing moves, not even the time.
+    // An update without changes leaves the entries and their timestamps unchanged.
     let mut again = changed.clone();
-    let later = Tracking { now: "2026-12-01T00:00:00Z".parse().unwrap(), ..tracking("other") };
+    let later = FieldManagerContext { now: "2026-12-01T00:00:00Z".parse().unwrap(), ..context_for("other") };
     track_update(&later, Some(&changed), &mut again);
     assert_eq!(again, changed);
 
-    // What is removed is nobody's.
+    // A removed field has no owner.
     let mut removed = changed.clone();
     removed.remove("spec.paused");
-    track_update(&tracking("other"), Some(&changed), &mut removed);
+    track_update(&context_for("other"), Some(&changed), &mut removed);
     assert_eq!(owners(&removed)[0], "edit Update .spec.replicas");
 
-    // A client that sends no entries doesn't delete them; one that sends an empty list does.
-    let mut forgetful = changed.clone();
-    forgetful.remove("metadata.managedFields");
-    track_update(&tracking("other"), Some(&changed), &mut forgetful);
-    assert_eq!(owners(&forgetful), owners(&changed));
+    // Omitting `managedFields` keeps the entries. Sending an empty list clears them.
+    let mut omitted = changed.clone();
+    omitted.remove("metadata.managedFields");
+    track_update(&context_for("other"), Some(&changed), &mut omitted);
+    assert_eq!(owners(&omitted), owners(&changed));
     let mut reset = changed.clone();
     reset.set("metadata.managedFields", json!([]));
-    track_update(&tracking("other"), Some(&changed), &mut reset);
+    track_update(&context_for("other"), Some(&changed), &mut reset);
     assert_eq!(owners(&reset), Vec::<String>::new());
 }
 
@@ -193,14 +193,15 @@ fn subresources_keep_entries_of_their_own() {
     let live = applied_by("ann", None, json!({"replicas": 1}));
     let mut status = live.clone();
     status.set("status.replicas", 1);
-    let of_status = Tracking { subresource: "status", ignored: &["spec"], ..tracking("controller") };
+    let of_status =
+        FieldManagerContext { subresource: "status", ignored: &["spec"], ..context_for("controller") };
     track_update(&of_status, Some(&live), &mut status);
     assert_eq!(owners(&status), ["ann Apply .spec.replicas", "controller Update .status.replicas"]);
     assert_eq!(status.get_array("metadata.managedFields")[1]["subresource"], "status");
 }
 
 #[test]
-fn lists_keep_live_order_and_take_in_new_items() {
+fn lists_keep_live_order_and_add_new_items() {
     let names = |document: &Document| -> Vec<String> {
         document
             .get_array("spec.template.spec.containers")
@@ -209,7 +210,7 @@ fn lists_keep_live_order_and_take_in_new_items() {
             .collect()
     };
     let list = |names: &[&str]| containers(names.iter().map(|name| json!({"name": name})).collect());
-    for (live, applied, wanted) in [
+    for (live, applied, expected) in [
         (&["a", "b"][..], &["b"][..], &["a", "b"][..]),
         (&["a", "b"], &["c"], &["a", "b", "c"]),
         (&["a", "b"], &["c", "b"], &["a", "c", "b"]),
@@ -219,18 +220,19 @@ fn lists_keep_live_order_and_take_in_new_items() {
         (&[], &["a"], &["a"]),
     ] {
         let mut before = deployment(list(live));
-        track_update(&tracking("server"), None, &mut before);
-        let after = apply(&tracking("ann"), Some(&before), &deployment(list(applied)), true).unwrap();
+        track_update(&context_for("server"), None, &mut before);
+        let after = apply(&context_for("ann"), Some(&before), &deployment(list(applied)), true).unwrap();
         let got = names(&after);
-        assert_eq!(got, wanted, "{live:?} + {applied:?}");
+        assert_eq!(got, expected, "{live:?} + {applied:?}");
     }
-    let twice = apply(&tracking("ann"), None, &deployment(list(&["a", "a"])), false);
+    let twice = apply(&context_for("ann"), None, &deployment(list(&["a", "a"])), false);
     assert_eq!(
         twice.unwrap_err().to_string(),
         "failed to create typed patch object (blue/web; apps/v1, Kind=Deployment): .spec.template.spec.containers: duplicate entries for key [name=\"a\"]"
     );
-    // Their name is empty by default, and so the same.
-    let nameless = apply(&tracking("ann"), None, &deployment(containers(json!([{"image": "1"}, {}]))), false);
+    // The name defaults to empty, so both containers have the same key.
+    let nameless =
+        apply(&context_for("ann"), None, &deployment(containers(json!([{"image": "1"}, {}]))), false);
     assert_eq!(
         nameless.unwrap_err().to_string(),
         "failed to create typed patch object (blue/web; apps/v1, Kind=Deployment): .spec.template.spec.containers: duplicate entries for key [name=\"\"]"
@@ -238,24 +240,25 @@ fn lists_keep_live_order_and_take_in_new_items() {
 }
 
 #[test]
-fn kubectl_takes_over_what_its_client_side_apply_wrote() {
+fn kubectl_takes_over_fields_from_client_side_apply() {
     let config = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "namespace": "blue"}, "spec": {"replicas": 1}});
     let mut live = Document::from_value(config.clone()).unwrap();
     live.set("metadata.annotations", json!({LAST_APPLIED: config.to_string()}));
-    track_update(&tracking("kubectl-client-side-apply"), None, &mut live);
+    track_update(&context_for("kubectl-client-side-apply"), None, &mut live);
     let new = deployment(json!({"replicas": 2}));
-    assert!(apply(&tracking("other"), Some(&live), &new, false).is_err());
-    let upgraded = apply(&tracking("kubectl"), Some(&live), &new, false).unwrap();
+    assert!(apply(&context_for("other"), Some(&live), &new, false).is_err());
+    let upgraded = apply(&context_for("kubectl"), Some(&live), &new, false).unwrap();
     assert_eq!(upgraded.get_i64("spec.replicas"), Some(2));
     let annotation: Value = serde_json::from_str(upgraded.annotation(LAST_APPLIED).unwrap()).unwrap();
     assert_eq!(annotation["spec"]["replicas"], 2);
 }
 
 #[test]
-fn objects_written_before_anybody_looked_belong_to_nobody_in_particular() {
+fn untracked_fields_belong_to_before_first_apply() {
     let mut live = deployment(json!({"replicas": 1}));
     live.set("metadata.uid", "u");
-    let error = apply(&tracking("ann"), Some(&live), &deployment(json!({"replicas": 2})), false).unwrap_err();
+    let error =
+        apply(&context_for("ann"), Some(&live), &deployment(json!({"replicas": 2})), false).unwrap_err();
     assert_eq!(
         error.to_string(),
         "Apply failed with 1 conflict: conflict with \"before-first-apply\" using apps/v1: .spec.replicas"
@@ -263,14 +266,17 @@ fn objects_written_before_anybody_looked_belong_to_nobody_in_particular() {
 }
 
 #[test]
-fn many_updaters_are_folded_into_one() {
+fn oldest_update_entries_are_merged() {
     let mut live = deployment(json!({"replicas": 0}));
-    track_update(&tracking("u0"), None, &mut live);
+    track_update(&context_for("u0"), None, &mut live);
     for n in 1..15 {
         let name = format!("u{n}");
         let mut next = live.clone();
         next.set(&format!("metadata.annotations.x{n}"), "1");
-        let at = Tracking { now: tracking("").now + jiff::SignedDuration::from_secs(n), ..tracking(&name) };
+        let at = FieldManagerContext {
+            now: context_for("").now + jiff::SignedDuration::from_secs(n),
+            ..context_for(&name)
+        };
         track_update(&at, Some(&live), &mut next);
         live = next;
     }
@@ -284,8 +290,8 @@ fn many_updaters_are_folded_into_one() {
 }
 
 #[test]
-fn foreign_sets_are_read_whatever_their_spelling_or_refused() {
-    for (text, wanted) in [
+fn fields_v1_is_canonicalized_or_rejected() {
+    for (text, expected) in [
         (r#"{"f:a":{}}"#, Some(".a")),
         (r#"{"f:a":{".":{},"f:b":{}}}"#, Some(".a .a.b")),
         (r#"{"f:a":{"k:{\"y\":1,\"x\":\"2\"}":{}}}"#, Some(".a[x=\"2\",y=1]")),
@@ -299,12 +305,12 @@ fn foreign_sets_are_read_whatever_their_spelling_or_refused() {
         (r#"[]"#, None),
     ] {
         let set = FieldSet::from_fields_v1(&serde_json::from_str(text).unwrap());
-        assert_eq!(set.map(|set| set.paths().join(" ")).as_deref(), wanted, "{text}");
+        assert_eq!(set.map(|set| set.paths().join(" ")).as_deref(), expected, "{text}");
     }
 }
 
 #[test]
-fn custom_resources_merge_as_their_schema_says() {
+fn custom_resources_merge_according_to_schema() {
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {
         "ports": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["port", "protocol"],
             "items": {"type": "object", "required": ["port"], "properties": {"port": {"type": "integer"},
@@ -315,12 +321,12 @@ fn custom_resources_merge_as_their_schema_says() {
         "map": {"type": "object", "additionalProperties": {"type": "string"}},
         "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
         "size": {"x-kubernetes-int-or-string": true}}}}});
-    let schema = Structural::parse(&schema).unwrap();
-    let by = |manager: &'static str| Tracking {
+    let schema = StructuralSchema::parse(&schema).unwrap();
+    let by = |manager: &'static str| FieldManagerContext {
         message: kinds().custom(),
         schema: Some(&schema),
         api_version: "example.com/v1",
-        ..tracking(manager)
+        ..context_for(manager)
     };
     let config = |spec: Value| {
         Document::from_value(json!({"apiVersion": "example.com/v1", "kind": "Widget",
@@ -359,7 +365,7 @@ fn custom_resources_merge_as_their_schema_says() {
             Err(other) => panic!("{first}: {other}"),
         }
     }
-    // Nobody owns what every object has, nor the structs that lead to a field.
+    // No manager owns the standard fields or the parent structs of a field.
     let live = apply(&by("ann"), None, &config(json!({"ports": [{"port": 80}]})), false).unwrap();
     let owned = &live.get_array("metadata.managedFields")[0]["fieldsV1"];
     let item = "k:{\"port\":80,\"protocol\":\"TCP\"}";
@@ -367,9 +373,9 @@ fn custom_resources_merge_as_their_schema_says() {
 }
 
 #[test]
-fn configurations_are_judged_as_they_are_written() {
+fn configurations_are_type_checked_as_written() {
     let container = |fields: Value| containers(json!([fields]));
-    for (spec, wanted) in [
+    for (spec, expected) in [
         (json!({"replica": 1}), ".spec.replica: field not declared in schema"),
         (json!({"replicas": "1"}), ".spec.replicas: expected numeric (int or float), got string"),
         (json!({"paused": "yes"}), ".spec.paused: expected boolean, got &{yes}"),
@@ -392,44 +398,47 @@ fn configurations_are_judged_as_they_are_written() {
             "errors:\n  .spec.paused: expected boolean, got &{1}\n  .spec.replicas: expected numeric (int or float), got bool",
         ),
     ] {
-        let error = apply(&tracking("ann"), None, &deployment(spec.clone()), false).unwrap_err();
-        let wanted =
-            format!("failed to create typed patch object (blue/web; apps/v1, Kind=Deployment): {wanted}");
-        assert_eq!(error.to_string(), wanted, "{spec}");
+        let error = apply(&context_for("ann"), None, &deployment(spec.clone()), false).unwrap_err();
+        let expected =
+            format!("failed to create typed patch object (blue/web; apps/v1, Kind=Deployment): {expected}");
+        assert_eq!(error.to_string(), expected, "{spec}");
         assert_eq!((error.to_status().code, error.to_status().reason), (500, None));
     }
 }
 
 #[test]
-fn sharing_what_is_there_changes_no_time() {
+fn sharing_existing_values_sets_no_timestamp() {
     let live = applied_by("ann", None, json!({"replicas": 3}));
-    let later = Tracking { now: "2026-12-01T00:00:00Z".parse().unwrap(), ..tracking("bob") };
+    let later = FieldManagerContext { now: "2026-12-01T00:00:00Z".parse().unwrap(), ..context_for("bob") };
     let shared = apply(&later, Some(&live), &deployment(json!({"replicas": 3})), false).unwrap();
     let times = |document: &Document| -> Vec<Option<String>> {
         let entries = document.get_array("metadata.managedFields").iter();
         entries.map(|entry| entry.get("time").map(Value::to_string)).collect()
     };
-    // Without a time it is the first.
+    // An entry without a timestamp sorts first.
     assert_eq!(times(&shared), [None, Some("\"2026-11-30T21:00:00Z\"".to_owned())]);
-    let said =
+    let changed =
         apply(&later, Some(&shared), &deployment(json!({"replicas": 3, "paused": null})), false).unwrap();
-    assert_eq!(owners(&said), ["ann Apply .spec.replicas", "bob Apply .spec.paused .spec.replicas"]);
-    assert!(same_but_for_times(&live, &live) && !same_but_for_times(&live, &shared));
+    assert_eq!(owners(&changed), ["ann Apply .spec.replicas", "bob Apply .spec.paused .spec.replicas"]);
+    assert!(
+        managed_fields_equal_ignoring_time(&live, &live)
+            && !managed_fields_equal_ignoring_time(&live, &shared)
+    );
 }
 
 #[test]
-fn fields_are_named_in_order() {
+fn paths_are_listed_in_upstream_order() {
     let set = json!({"f:b": {}, "f:a": {".": {}, "f:z": {}}, "f:c": {"k:{\"port\":443}": {}, "k:{\"port\":80}": {".": {}, "f:x": {}}}});
     let set = FieldSet::from_fields_v1(&set).unwrap();
     assert_eq!(set.paths(), [".a", ".b", ".a.z", ".c[port=80]", ".c[port=443]", ".c[port=80].x"]);
 }
 
-/// v1 says `size` what v2 calls `replicas`.
+/// Converts between v1 and v2. The field `size` in v1 is called `replicas` in v2.
 #[derive(Debug)]
-struct Renamed;
+struct RenamingConverter;
 
-impl Versions for Renamed {
-    fn convert(&self, object: &Document, api_version: &str) -> Option<Converted> {
+impl VersionConverter for RenamingConverter {
+    fn convert(&self, object: &Document, api_version: &str) -> Option<ConvertedObject> {
         let mut object = object.clone();
         let (from, to) = match api_version {
             "example.com/v1" => ("spec.replicas", "spec.size"),
@@ -442,17 +451,17 @@ impl Versions for Renamed {
             object.set(to, value);
         }
         object.set("apiVersion", api_version);
-        Some(Converted { object, message: kinds().custom(), schema: None })
+        Some(ConvertedObject { object, message: kinds().custom(), schema: None })
     }
 }
 
 #[test]
-fn what_was_said_in_another_version_is_found_in_this_one() {
-    let by = |manager: &'static str, api_version: &'static str| Tracking {
+fn ownership_is_tracked_across_versions() {
+    let by = |manager: &'static str, api_version: &'static str| FieldManagerContext {
         message: kinds().custom(),
         api_version,
-        versions: &Renamed,
-        ..tracking(manager)
+        versions: &RenamingConverter,
+        ..context_for(manager)
     };
     let config = |version: &str, spec: Value| {
         Document::from_value(
@@ -462,14 +471,14 @@ fn what_was_said_in_another_version_is_found_in_this_one() {
     };
     let (v1, v2) = ("example.com/v1", "example.com/v2");
     let live = apply(&by("ann", v1), None, &config(v1, json!({"size": 1, "colour": "red"})), false).unwrap();
-    let live = Renamed.convert(&live, v2).unwrap().object;
+    let live = RenamingConverter.convert(&live, v2).unwrap().object;
     let conflict =
         apply(&by("bob", v2), Some(&live), &config(v2, json!({"replicas": 2})), false).unwrap_err();
     assert_eq!(conflict.to_string(), "Apply failed with 1 conflict: conflict with \"ann\": .spec.size");
-    // What she said in v1 and no longer says goes, whatever it is called now.
-    let left = apply(&by("ann", v2), Some(&live), &config(v2, json!({"colour": "red"})), false).unwrap();
-    assert_eq!(left.get("spec"), Some(&json!({"colour": "red"})));
-    // A version that is no more takes its owners along.
+    // A field that was applied in v1 and is now omitted is removed, even though its name changed.
+    let remaining = apply(&by("ann", v2), Some(&live), &config(v2, json!({"colour": "red"})), false).unwrap();
+    assert_eq!(remaining.get("spec"), Some(&json!({"colour": "red"})));
+    // Entries for a version that no longer exists are dropped.
     let mut old = live.clone();
     old.set(
         "metadata.managedFields",
@@ -481,21 +490,21 @@ fn what_was_said_in_another_version_is_found_in_this_one() {
 }
 
 #[test]
-fn owners_of_parts_own_the_whole_once_it_is_one_thing() {
+fn owners_of_items_own_the_list_once_it_becomes_atomic() {
     let schema = |kind: Value| {
         let list =
             json!({"type": "array", "items": {"type": "object", "properties": {"name": {"type": "string"}}}});
         let mut list = list.as_object().unwrap().clone();
         list.extend(kind.as_object().unwrap().clone());
         let spec = json!({"type": "object", "properties": {"list": list}});
-        Structural::parse(&json!({"type": "object", "properties": {"spec": spec}})).unwrap()
+        StructuralSchema::parse(&json!({"type": "object", "properties": {"spec": spec}})).unwrap()
     };
     let parts = schema(json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]}));
     let whole = schema(json!({"x-kubernetes-list-type": "atomic"}));
-    let by = |manager: &'static str| Tracking {
+    let by = |manager: &'static str| FieldManagerContext {
         message: kinds().custom(),
         api_version: "example.com/v1",
-        ..tracking(manager)
+        ..context_for(manager)
     };
     let config = |names: Value| {
         Document::from_value(json!({"apiVersion": "example.com/v1", "kind": "W", "metadata": {"name": "w"},
@@ -503,8 +512,10 @@ fn owners_of_parts_own_the_whole_once_it_is_one_thing() {
         .unwrap()
     };
     let (a, b) = (json!([{"name": "a"}]), json!([{"name": "b"}]));
-    let live = apply(&Tracking { schema: Some(&parts), ..by("ann") }, None, &config(a), false).unwrap();
-    let refused = apply(&Tracking { schema: Some(&whole), ..by("bob") }, Some(&live), &config(b), false);
+    let live =
+        apply(&FieldManagerContext { schema: Some(&parts), ..by("ann") }, None, &config(a), false).unwrap();
+    let refused =
+        apply(&FieldManagerContext { schema: Some(&whole), ..by("bob") }, Some(&live), &config(b), false);
     assert_eq!(
         refused.unwrap_err().to_string(),
         "Apply failed with 1 conflict: conflict with \"ann\": .spec.list"
@@ -512,7 +523,7 @@ fn owners_of_parts_own_the_whole_once_it_is_one_thing() {
 }
 
 #[test]
-fn a_scale_has_the_owners_of_the_replicas_behind_it() {
+fn scale_shares_ownership_of_replicas_with_parent() {
     let live = applied_by("ann", None, json!({"replicas": 1, "paused": true}));
     let scale_of = |replicas: i64| {
         Document::from_value(
@@ -521,14 +532,14 @@ fn a_scale_has_the_owners_of_the_replicas_behind_it() {
         )
         .unwrap()
     };
-    let by = |manager: &'static str| Tracking {
+    let by = |manager: &'static str| FieldManagerContext {
         message: kinds().kind_message(&Gvk::new("autoscaling", "v1", "Scale")).unwrap().id,
         api_version: "autoscaling/v1",
         subresource: "scale",
-        ..tracking(manager)
+        ..context_for(manager)
     };
     let mut shown = scale_of(1);
-    scale::lend(&live, "spec.replicas", &mut shown);
+    scale::copy_to_scale(&live, "spec.replicas", &mut shown);
     assert_eq!(owners(&shown), ["ann Apply .spec.replicas"]);
     let refused = apply(&by("bob"), Some(&shown), &scale_of(2), false).unwrap_err();
     assert_eq!(refused.to_string(), "Apply failed with 1 conflict: conflict with \"ann\": .spec.replicas");
@@ -536,22 +547,22 @@ fn a_scale_has_the_owners_of_the_replicas_behind_it() {
     let mut scaled = scale_of(2);
     track_update(&by("bob"), Some(&shown), &mut scaled);
     let mut parent = live.clone();
-    scale::give_back(&scaled, "spec.replicas", "apps/v1", &mut parent);
+    scale::copy_to_parent(&scaled, "spec.replicas", "apps/v1", &mut parent);
     assert_eq!(owners(&parent), ["ann Apply .spec.paused", "bob Update .spec.replicas"]);
     assert_eq!(parent.get_array("metadata.managedFields")[1]["apiVersion"], "apps/v1");
 }
 
-/// Names of fields are as long as a request, and what is below one has it in its path.
+/// A field name can be as large as a request, and every path below it contains that name.
 #[test]
-fn long_names_cost_what_they_are_long() {
+fn long_field_names_do_not_multiply_error_size() {
     let whole = json!({"type": "object", "additionalProperties": {"type": "integer"}});
     let spec = json!({"type": "object", "additionalProperties": whole});
-    let schema = Structural::parse(&json!({"type": "object", "properties": {"spec": spec}})).unwrap();
-    let by = |manager: &'static str| Tracking {
+    let schema = StructuralSchema::parse(&json!({"type": "object", "properties": {"spec": spec}})).unwrap();
+    let by = |manager: &'static str| FieldManagerContext {
         message: kinds().custom(),
         schema: Some(&schema),
         api_version: "example.com/v1",
-        ..tracking(manager)
+        ..context_for(manager)
     };
     let config = |value: Value| {
         let members: serde_json::Map<String, Value> =
@@ -568,31 +579,31 @@ fn long_names_cost_what_they_are_long() {
     }
 }
 
-/// Counts how often it is asked for an object in another version.
+/// Counts the conversion requests.
 #[derive(Debug, Default)]
-struct Patient(std::sync::atomic::AtomicUsize);
+struct CountingConverter(std::sync::atomic::AtomicUsize);
 
-impl Versions for Patient {
-    fn convert(&self, _object: &Document, _api_version: &str) -> Option<Converted> {
+impl VersionConverter for CountingConverter {
+    fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
         self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         None
     }
 }
 
 #[test]
-fn versions_that_a_client_made_up_are_not_all_looked_for() {
+fn conversions_for_invented_versions_are_limited() {
     let owners: Value = (0..5_000)
         .map(|number| {
             json!({"manager": "x", "operation": "Update", "apiVersion": format!("apps/v{number}"),
                 "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:replicas": {}}}})
         })
         .collect();
-    let versions = Patient::default();
-    let tracking = Tracking { versions: &versions, ..tracking("ann") };
+    let versions = CountingConverter::default();
+    let context = FieldManagerContext { versions: &versions, ..context_for("ann") };
     let live = deployment(json!({"replicas": 1}));
     let mut new = deployment(json!({"replicas": 2}));
     new.set("metadata.managedFields", owners);
-    track_update(&tracking, Some(&live), &mut new);
+    track_update(&context, Some(&live), &mut new);
     assert_eq!(self::owners(&new), ["ann Update .spec.replicas"]);
     assert!(versions.0.into_inner() <= 2 * MAX_VERSIONS);
 }

@@ -1,4 +1,4 @@
-//! Walks over two values of one shape: which fields there are, what changed, merging, removing.
+//! Typed traversals of values: listing fields, comparing, merging and removing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -6,43 +6,44 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value};
 
 use super::set::{FieldSet, field_element};
-use super::shape::Shape;
+use super::shape::MergeShape;
 
-/// What a change did, field by field.
+/// The fields that were added, modified and removed between two values.
 #[derive(Debug, Default)]
-pub(super) struct Comparison {
+pub(super) struct FieldDiff {
     pub added: FieldSet,
     pub modified: FieldSet,
     pub removed: FieldSet,
 }
 
-/// What it did to one field as a whole.
+/// The change to one field itself, apart from its children.
 #[derive(Debug, Clone, Copy, Default)]
-struct Whole {
+struct FieldChange {
     added: bool,
     modified: bool,
     removed: bool,
 }
 
-impl Comparison {
-    fn put(&mut self, element: &str, whole: Whole, below: Comparison) {
+impl FieldDiff {
+    fn put(&mut self, element: &str, whole: FieldChange, below: FieldDiff) {
         self.added.put(element, whole.added, below.added);
         self.modified.put(element, whole.modified, below.modified);
         self.removed.put(element, whole.removed, below.removed);
     }
 }
 
-/// Every field of `value`.
-pub(super) fn fields(shape: Shape<'_>, value: &Value) -> Result<FieldSet, String> {
+/// Returns the set of all fields in `value`.
+pub(super) fn fields(shape: MergeShape<'_>, value: &Value) -> Result<FieldSet, String> {
     let mut set = FieldSet::default();
     collect(shape, value, &mut set)?;
     Ok(set)
 }
 
-/// Puts what `value` has below it into `below`. True when it has no parts and is owned as one thing.
+/// Adds the children of `value` to `below`. Returns true if `value` is atomic.
 ///
-/// Sets are made from below and never by path: a path is as long as its keys, which are as long as a request.
-fn collect(shape: Shape<'_>, value: &Value, below: &mut FieldSet) -> Result<bool, String> {
+/// Sets are built bottom-up instead of by inserting paths, because a path contains its keys, which can be as
+/// large as a request.
+fn collect(shape: MergeShape<'_>, value: &Value, below: &mut FieldSet) -> Result<bool, String> {
     match value {
         Value::Object(object) if shape.is_object(Some(value)) => {
             for (key, member) in object {
@@ -64,13 +65,16 @@ fn collect(shape: Shape<'_>, value: &Value, below: &mut FieldSet) -> Result<bool
             }
             Ok(false)
         }
-        // Of another type than its shape says, or null.
+        // The value is atomic or null, or does not match its shape.
         _ => Ok(true),
     }
 }
 
-/// Items by what identifies them. Those that several items share are owned as one thing.
-fn by_element<'v>(shape: Shape<'_>, items: &'v [Value]) -> Result<BTreeMap<String, Vec<&'v Value>>, String> {
+/// Groups items by their path element. Duplicate items are owned together as one atomic value.
+fn by_element<'v>(
+    shape: MergeShape<'_>,
+    items: &'v [Value],
+) -> Result<BTreeMap<String, Vec<&'v Value>>, String> {
     let mut all: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
     for item in items {
         all.entry(shape.element(item)?).or_default().push(item);
@@ -78,23 +82,26 @@ fn by_element<'v>(shape: Shape<'_>, items: &'v [Value]) -> Result<BTreeMap<Strin
     Ok(all)
 }
 
-pub(super) fn compare(shape: Shape<'_>, old: &Value, new: &Value) -> Result<Comparison, String> {
-    let mut comparison = Comparison::default();
-    differ(shape, Some(old), Some(new), &mut comparison)?;
+pub(super) fn compare(shape: MergeShape<'_>, old: &Value, new: &Value) -> Result<FieldDiff, String> {
+    let mut comparison = FieldDiff::default();
+    diff(shape, Some(old), Some(new), &mut comparison)?;
     Ok(comparison)
 }
 
-fn differ(
-    shape: Shape<'_>,
+fn diff(
+    shape: MergeShape<'_>,
     old: Option<&Value>,
     new: Option<&Value>,
-    below: &mut Comparison,
-) -> Result<Whole, String> {
-    let leaf = || Whole { modified: old.is_some() && new.is_some() && old != new, ..came_or_went(old, new) };
-    // Null and absent take the form of the other side.
+    below: &mut FieldDiff,
+) -> Result<FieldChange, String> {
+    let leaf = || FieldChange {
+        modified: old.is_some() && new.is_some() && old != new,
+        ..presence_change(old, new)
+    };
+    // A null or missing value is treated as an empty value of the other side's type.
     if shape.is_object(old) || shape.is_object(new) {
         let (before, after) = (members(old), members(new));
-        let is_one_thing = before.is_none() || after.is_none();
+        let is_atomic = before.is_none() || after.is_none();
         let (before, after) = (before.unwrap_or(&NONE), after.unwrap_or(&NONE));
         if before.is_empty() && after.is_empty() {
             return Ok(leaf());
@@ -104,12 +111,12 @@ fn differ(
             if old == new {
                 continue;
             }
-            let mut parts = Comparison::default();
-            let whole = differ(shape.member(key).0, old, new, &mut parts)?;
+            let mut parts = FieldDiff::default();
+            let whole = diff(shape.member(key).0, old, new, &mut parts)?;
             below.put(&field_element(key), whole, parts);
         }
-        if !is_one_thing {
-            return Ok(came_or_went(old, new));
+        if !is_atomic {
+            return Ok(presence_change(old, new));
         }
     } else if shape.is_list()
         && let (Some(before), Some(after)) = (items(old), items(new))
@@ -117,15 +124,15 @@ fn differ(
         if before.is_empty() && after.is_empty() {
             return Ok(leaf());
         }
-        differ_items(shape, before, after, below)?;
-        return Ok(came_or_went(old, new));
+        diff_items(shape, before, after, below)?;
+        return Ok(presence_change(old, new));
     }
     Ok(leaf())
 }
 
 static NONE: LazyLock<Map<String, Value>> = LazyLock::new(Map::new);
 
-/// An object's members; none for what is null or absent; `None` for anything else.
+/// Returns an object's members. Null and missing values count as empty. Returns `None` for other types.
 fn members(value: Option<&Value>) -> Option<&Map<String, Value>> {
     match value {
         None | Some(Value::Null) => Some(&NONE),
@@ -134,7 +141,7 @@ fn members(value: Option<&Value>) -> Option<&Map<String, Value>> {
     }
 }
 
-/// The same for a list.
+/// Like `members`, for a list.
 fn items(value: Option<&Value>) -> Option<&[Value]> {
     match value {
         None | Some(Value::Null) => Some(&[]),
@@ -143,39 +150,45 @@ fn items(value: Option<&Value>) -> Option<&[Value]> {
     }
 }
 
-/// A container that came or went is a field that came or went itself.
-fn came_or_went(old: Option<&Value>, new: Option<&Value>) -> Whole {
-    Whole { added: old.is_none() && new.is_some(), removed: old.is_some() && new.is_none(), modified: false }
+/// Returns whether the container itself was added or removed.
+fn presence_change(old: Option<&Value>, new: Option<&Value>) -> FieldChange {
+    FieldChange {
+        added: old.is_none() && new.is_some(),
+        removed: old.is_some() && new.is_none(),
+        modified: false,
+    }
 }
 
-fn differ_items(
-    shape: Shape<'_>,
+fn diff_items(
+    shape: MergeShape<'_>,
     before: &[Value],
     after: &[Value],
-    below: &mut Comparison,
+    below: &mut FieldDiff,
 ) -> Result<(), String> {
     let (old, new) = (by_element(shape, before)?, by_element(shape, after)?);
     let nothing = Vec::new();
     for element in old.keys().chain(new.keys().filter(|element| !old.contains_key(*element))) {
         let (old, new) = (old.get(element).unwrap_or(&nothing), new.get(element).unwrap_or(&nothing));
         let (first_old, first_new) = (old.first().copied(), new.first().copied());
-        let mut parts = Comparison::default();
+        let mut parts = FieldDiff::default();
         let whole = match (old.len() > 1, new.len() > 1) {
-            (true, true) => Whole { modified: old != new, ..Whole::default() },
-            // What there are several of is one thing, of which nothing is left or was there.
-            (true, false) => Whole { removed: true, ..differ(shape.item(), None, first_new, &mut parts)? },
-            (false, true) => Whole { added: true, ..differ(shape.item(), first_old, None, &mut parts)? },
-            (false, false) => differ(shape.item(), first_old, first_new, &mut parts)?,
+            (true, true) => FieldChange { modified: old != new, ..FieldChange::default() },
+            // Duplicate items count as one atomic value, which is removed or added as a whole.
+            (true, false) => {
+                FieldChange { removed: true, ..diff(shape.item(), None, first_new, &mut parts)? }
+            }
+            (false, true) => FieldChange { added: true, ..diff(shape.item(), first_old, None, &mut parts)? },
+            (false, false) => diff(shape.item(), first_old, first_new, &mut parts)?,
         };
         below.put(element, whole, parts);
     }
     Ok(())
 }
 
-/// `applied` laid over `live`. Lists with identities keep live's order and take new items where the applied
-/// list has them.
+/// Merges `applied` into `live`. Associative lists keep the live order, and new items are inserted at their
+/// position in the applied list.
 pub(super) fn merge(
-    shape: Shape<'_>,
+    shape: MergeShape<'_>,
     live: Option<&Value>,
     applied: Option<&Value>,
 ) -> Result<Value, String> {
@@ -193,7 +206,7 @@ pub(super) fn merge(
         (Some(Value::Array(live)), Some(Value::Array(applied))) if shape.is_list() => {
             merge_items(shape, live, applied).map(Value::Array)
         }
-        // Saying nothing of something that has parts takes none of them away.
+        // Applying null to a non-empty granular value does not remove its parts.
         (Some(live @ Value::Object(members)), Some(Value::Null))
             if shape.is_object(Some(live)) && !members.is_empty() =>
         {
@@ -208,9 +221,9 @@ pub(super) fn merge(
     }
 }
 
-/// Live's own items keep their places in front of the shared item they preceded; shared items come in the
-/// applied order, and so do new ones.
-fn merge_items(shape: Shape<'_>, live: &[Value], applied: &[Value]) -> Result<Vec<Value>, String> {
+/// Merges two associative lists. An item that is only in `live` stays in front of the shared item that it
+/// preceded. Shared and new items follow the applied order.
+fn merge_items(shape: MergeShape<'_>, live: &[Value], applied: &[Value]) -> Result<Vec<Value>, String> {
     let named = |items: &[Value]| -> Result<Vec<String>, String> {
         items.iter().map(|item| shape.element(item)).collect()
     };
@@ -230,7 +243,7 @@ fn merge_items(shape: Shape<'_>, live: &[Value], applied: &[Value]) -> Result<Ve
             && is_applied.contains(own)
             && next_shared.is_some_and(|next| next != own)
         {
-            // Shared, but not the one whose turn it is.
+            // This item is shared, but is not the next one in the applied order.
             at_live += 1;
             continue;
         }
@@ -244,7 +257,7 @@ fn merge_items(shape: Shape<'_>, live: &[Value], applied: &[Value]) -> Result<Ve
             at_live += usize::from(put.contains(own));
         }
         if let Some(new) = new {
-            // What live has twice is merged with nothing.
+            // An item that is duplicated in `live` is replaced instead of merged.
             let own = by_name.get(new).filter(|same| same.len() == 1).map(|same| same[0]);
             merged.push(merge(shape.item(), own, Some(&applied[at_applied]))?);
             put.insert(new);
@@ -258,18 +271,17 @@ fn merge_items(shape: Shape<'_>, live: &[Value], applied: &[Value]) -> Result<Ve
     Ok(merged)
 }
 
-/// `value` without the fields in `gone`; `None` when it is a leaf that goes as a whole. Containers that
-/// become empty stay, empty.
-pub(super) fn remove(shape: Shape<'_>, value: &Value, gone: &FieldSet) -> Value {
+/// Returns `value` without the fields in `removed`. Containers that become empty are kept.
+pub(super) fn remove(shape: MergeShape<'_>, value: &Value, removed: &FieldSet) -> Value {
     match value {
         Value::Object(object) if shape.is_object(Some(value)) => {
             let mut kept = Map::new();
             for (key, member) in object {
                 let element = field_element(key);
-                if gone.has(&element) {
+                if removed.has(&element) {
                     continue;
                 }
-                let member = match gone.below(&element) {
+                let member = match removed.children(&element) {
                     Some(below) => remove(shape.member(key).0, member, below),
                     None => member.clone(),
                 };
@@ -280,10 +292,10 @@ pub(super) fn remove(shape: Shape<'_>, value: &Value, gone: &FieldSet) -> Value 
         Value::Array(items) if shape.is_list() => {
             let kept = items.iter().filter_map(|item| {
                 let Ok(element) = shape.element(item) else { return Some(item.clone()) };
-                if gone.has(&element) {
+                if removed.has(&element) {
                     return None;
                 }
-                Some(match gone.below(&element) {
+                Some(match removed.children(&element) {
                     Some(below) => remove(shape.item(), item, below),
                     None => item.clone(),
                 })

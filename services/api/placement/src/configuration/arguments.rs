@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use api_machinery::{Field, go};
+use api_machinery::{FieldPath, go};
 use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{LONGEST_WAIT, Refuse, parse, range};
-use crate::model::{Constraint, Labels};
-use crate::plugins::Plugin;
-use crate::plugins::node_affinity::Drawn;
-use crate::plugins::resources_fit::{Amount, Strategy};
-use crate::profile::Profile;
+use super::{ErrorSink, MAX_WAIT, parse, validate_range};
+use crate::model::{Labels, SpreadConstraint};
+use crate::plugins::SchedulerPlugin;
+use crate::plugins::node_affinity::NodeAffinityMatcher;
+use crate::plugins::resources_fit::{FitStrategy, ScoredResource};
+use crate::profile::SchedulerProfile;
 
-/// Each is a pass over all nodes for every pod.
+/// Maximum number of default constraints. Each costs a pass over all nodes for every pod.
 const MAX_DEFAULT_CONSTRAINTS: usize = 16;
 
 #[derive(Deserialize)]
@@ -32,20 +32,20 @@ struct ScoringStrategy {
     #[serde(rename = "type")]
     kind: String,
     #[serde(default)]
-    resources: Vec<Weighed>,
-    requested_to_capacity_ratio: Option<Ratio>,
+    resources: Vec<ResourceSpec>,
+    requested_to_capacity_ratio: Option<RequestedToCapacityRatioParam>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Weighed {
+struct ResourceSpec {
     name: String,
     weight: Option<i64>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Ratio {
+struct RequestedToCapacityRatioParam {
     #[serde(default)]
     shape: Vec<ShapePoint>,
 }
@@ -60,7 +60,7 @@ struct ShapePoint {
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct BalancedArgs {
-    resources: Vec<Weighed>,
+    resources: Vec<ResourceSpec>,
 }
 
 #[derive(Default, Deserialize)]
@@ -103,13 +103,13 @@ struct DynamicResourcesArgs {
     binding_timeout: Option<String>,
 }
 
-/// Puts `args` into the profile. The error is one of decoding; what is decoded and wrong is `refuse`d.
+/// Applies `args` to the profile. Returns decoding errors, and passes validation errors to `report`.
 pub(super) fn apply(
-    profile: &mut Profile,
-    plugin: Plugin,
+    profile: &mut SchedulerProfile,
+    plugin: SchedulerPlugin,
     args: &Value,
-    path: &Field,
-    refuse: Refuse<'_>,
+    path: &FieldPath,
+    report: ErrorSink<'_>,
 ) -> Result<(), String> {
     if args.is_null() {
         return Ok(());
@@ -120,89 +120,96 @@ pub(super) fn apply(
         args.remove("kind");
     }
     match plugin {
-        Plugin::NodeResourcesFit => fit(profile, parse(&args)?, path, refuse),
-        Plugin::NodeResourcesBalancedAllocation => {
+        SchedulerPlugin::NodeResourcesFit => apply_fit_args(profile, parse(&args)?, path, report),
+        SchedulerPlugin::NodeResourcesBalancedAllocation => {
             let args: BalancedArgs = parse(&args)?;
             for (at, one) in args.resources.iter().enumerate().filter(|(_, one)| one.weight.unwrap_or(1) != 1)
             {
                 let path = path.child("resources").index(at).child("weight");
-                refuse(path.invalid(one.weight.unwrap_or(1), "must be 1"));
+                report(path.invalid(one.weight.unwrap_or(1), "must be 1"));
             }
             if !args.resources.is_empty() {
                 profile.balanced_resources =
-                    args.resources.iter().map(|one| Amount::named(&one.name)).collect();
+                    args.resources.iter().map(|one| ScoredResource::from_name(&one.name)).collect();
             }
         }
-        Plugin::NodeAffinity => {
+        SchedulerPlugin::NodeAffinity => {
             let args: NodeAffinityArgs = parse(&args)?;
             if let Some(affinity) = &args.added_affinity {
-                added_affinity(affinity, &path.child("addedAffinity"), refuse);
+                validate_added_affinity(affinity, &path.child("addedAffinity"), report);
             }
-            profile.added = args.added_affinity.as_ref().map(Drawn::by);
+            profile.added_affinity = args.added_affinity.as_ref().map(NodeAffinityMatcher::from_affinity);
         }
-        Plugin::InterPodAffinity => {
+        SchedulerPlugin::InterPodAffinity => {
             let args: InterPodAffinityArgs = parse(&args)?;
             let (path, weight) = (path.child("hardPodAffinityWeight"), args.hard_pod_affinity_weight);
-            range(&path, weight, 0..=100, "not in valid range [0, 100]", refuse);
+            validate_range(&path, weight, 0..=100, "not in valid range [0, 100]", report);
             profile.hard_affinity_weight = weight.unwrap_or(1);
             profile.ignores_preferences_of_others = args.ignore_preferred_terms_of_existing_pods;
         }
-        Plugin::PodTopologySpread => spread(profile, parse(&args)?, path, refuse),
-        Plugin::DefaultPreemption => {
+        SchedulerPlugin::PodTopologySpread => apply_spread_args(profile, parse(&args)?, path, report),
+        SchedulerPlugin::DefaultPreemption => {
             let args: PreemptionArgs = parse(&args)?;
-            let (percent, least) = (args.min_candidate_nodes_percentage, args.min_candidate_nodes_absolute);
+            let (percent, min) = (args.min_candidate_nodes_percentage, args.min_candidate_nodes_absolute);
             let at = |name: &str| path.child(name);
-            range(
+            validate_range(
                 &at("minCandidateNodesPercentage"),
                 percent,
                 0..=100,
                 "not in valid range [0, 100]",
-                refuse,
+                report,
             );
-            range(
+            validate_range(
                 &at("minCandidateNodesAbsolute"),
-                least,
+                min,
                 0..=i64::MAX,
                 "not in valid range [0, inf)",
-                refuse,
+                report,
             );
-            if (percent, least) == (Some(0), Some(0)) {
-                let why = "cannot be zero at the same time as minCandidateNodesAbsolute";
-                refuse(at("minCandidateNodesPercentage").invalid(0, why));
+            if (percent, min) == (Some(0), Some(0)) {
+                let reason = "cannot be zero at the same time as minCandidateNodesAbsolute";
+                report(at("minCandidateNodesPercentage").invalid(0, reason));
             }
             let number =
                 |value: Option<i64>, otherwise: i64| usize::try_from(value.unwrap_or(otherwise)).unwrap_or(0);
-            profile.candidates = (number(percent, 10), number(least, 100));
+            profile.min_candidates = (number(percent, 10), number(min, 100));
         }
-        Plugin::VolumeBinding => {
+        SchedulerPlugin::VolumeBinding => {
             let seconds = parse::<VolumeBindingArgs>(&args)?.bind_timeout_seconds;
-            let why = "invalid BindTimeoutSeconds, should not be a negative value";
-            range(&path.child("bindTimeoutSeconds"), seconds, 0..=i64::MAX, why, refuse);
+            let reason = "invalid BindTimeoutSeconds, should not be a negative value";
+            validate_range(&path.child("bindTimeoutSeconds"), seconds, 0..=i64::MAX, reason, report);
             if let Some(seconds) = seconds {
-                profile.volumes_timeout = Duration::from_secs(seconds.unsigned_abs()).min(LONGEST_WAIT);
+                profile.volumes_timeout = Duration::from_secs(seconds.unsigned_abs()).min(MAX_WAIT);
             }
         }
-        Plugin::DynamicResources => devices(profile, parse(&args)?, path, refuse),
-        // The others have none.
+        SchedulerPlugin::DynamicResources => {
+            apply_dynamic_resources_args(profile, parse(&args)?, path, report)
+        }
+        // The other plug-ins have no arguments.
         _ => {}
     }
     Ok(())
 }
 
-fn devices(profile: &mut Profile, args: DynamicResourcesArgs, path: &Field, refuse: Refuse<'_>) {
-    let mut duration = |name: &str, text: Option<String>, least: Duration| {
+fn apply_dynamic_resources_args(
+    profile: &mut SchedulerProfile,
+    args: DynamicResourcesArgs,
+    path: &FieldPath,
+    report: ErrorSink<'_>,
+) {
+    let mut duration = |name: &str, text: Option<String>, min: Duration| {
         let text = text?;
-        let nanoseconds = go::duration(&text).ok().and_then(|signed| u64::try_from(signed).ok());
-        let read = nanoseconds.map(Duration::from_nanos).filter(|read| *read >= least);
+        let nanoseconds = go::parse_duration(&text).ok().and_then(|signed| u64::try_from(signed).ok());
+        let read = nanoseconds.map(Duration::from_nanos).filter(|read| *read >= min);
         if read.is_none() {
-            refuse(
-                path.child(name)
-                    .invalid(text, format!("must be a duration of at least {}s", least.as_secs())),
+            report(
+                path.child(name).invalid(text, format!("must be a duration of at least {}s", min.as_secs())),
             );
         }
-        read.map(|read| read.min(LONGEST_WAIT))
+        read.map(|read| read.min(MAX_WAIT))
     };
-    // The search reads no clock: a step stands for 100 ns. Zero, upstream's "no limit", leaves ours.
+    // The search has no clock, so one step counts as 100 ns. Zero means "no limit" upstream; here it keeps
+    // the default limit.
     if let Some(limit) =
         duration("filterTimeout", args.filter_timeout, Duration::ZERO).filter(|it| !it.is_zero())
     {
@@ -213,13 +220,13 @@ fn devices(profile: &mut Profile, args: DynamicResourcesArgs, path: &Field, refu
     }
 }
 
-/// A requirement that cannot be understood would match no node, and no pod would be placed any more.
-fn added_affinity(affinity: &NodeAffinity, path: &Field, refuse: Refuse<'_>) {
+/// Validates `addedAffinity`. An invalid requirement would match no node and block all scheduling.
+fn validate_added_affinity(affinity: &NodeAffinity, path: &FieldPath, report: ErrorSink<'_>) {
     let required = affinity.required_during_scheduling_ignored_during_execution.iter();
     let preferred = affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
     let terms = required.flat_map(|one| &one.node_selector_terms).chain(preferred.map(|one| &one.preference));
     for one in terms.flat_map(|term| term.match_expressions.iter().chain(&term.match_fields).flatten()) {
-        let why = match (one.operator.as_str(), one.values.as_deref().unwrap_or_default()) {
+        let reason = match (one.operator.as_str(), one.values.as_deref().unwrap_or_default()) {
             ("In" | "NotIn", [_, ..]) | ("Exists" | "DoesNotExist", []) => continue,
             ("Gt" | "Lt", [value]) if value.parse::<i64>().is_ok() => continue,
             ("In" | "NotIn", _) => "needs values",
@@ -227,113 +234,120 @@ fn added_affinity(affinity: &NodeAffinity, path: &Field, refuse: Refuse<'_>) {
             ("Gt" | "Lt", _) => "needs exactly one value, an integer",
             _ => "is not a valid selector operator",
         };
-        refuse(path.invalid(one.key.clone(), format!("{:?} {why}", one.operator)));
+        report(path.invalid(one.key.clone(), format!("{:?} {reason}", one.operator)));
     }
 }
 
-fn fit(profile: &mut Profile, args: FitArgs, path: &Field, refuse: Refuse<'_>) {
+fn apply_fit_args(profile: &mut SchedulerProfile, args: FitArgs, path: &FieldPath, report: ErrorSink<'_>) {
     for (at, group) in
         args.ignored_resource_groups.iter().enumerate().filter(|(_, group)| group.contains('/'))
     {
         let path = path.child("ignoredResourceGroups").index(at);
-        refuse(path.invalid(group.clone(), "resource group name can't contain '/'"));
+        report(path.invalid(group.clone(), "resource group name can't contain '/'"));
     }
     profile.ignored_resources = args.ignored_resources;
     profile.ignored_groups = args.ignored_resource_groups;
     let Some(strategy) = args.scoring_strategy else { return };
     let path = path.child("scoringStrategy");
     for (at, one) in strategy.resources.iter().enumerate() {
-        let why = format!("resource weight of {} not in valid range (0, 100]", one.name);
+        let reason = format!("resource weight of {} not in valid range (0, 100]", one.name);
         let weight = one.weight.filter(|weight| *weight != 0);
-        range(&path.child("resources").index(at).child("weight"), weight, 1..=100, &why, refuse);
+        validate_range(&path.child("resources").index(at).child("weight"), weight, 1..=100, &reason, report);
     }
     if !strategy.resources.is_empty() {
-        let weigh =
-            |one: &Weighed| (Amount::named(&one.name), one.weight.filter(|weight| *weight != 0).unwrap_or(1));
+        let weigh = |one: &ResourceSpec| {
+            (ScoredResource::from_name(&one.name), one.weight.filter(|weight| *weight != 0).unwrap_or(1))
+        };
         profile.fit_resources = strategy.resources.iter().map(weigh).collect();
     }
     let ratio = strategy.requested_to_capacity_ratio;
     profile.fit = match strategy.kind.as_str() {
-        "LeastAllocated" => Strategy::LeastAllocated,
-        "MostAllocated" => Strategy::MostAllocated,
+        "LeastAllocated" => FitStrategy::LeastAllocated,
+        "MostAllocated" => FitStrategy::MostAllocated,
         "RequestedToCapacityRatio" => {
             let path = path.child("requestedToCapacityRatio");
             let Some(ratio) = ratio else {
-                refuse(path.required("must be specified when type is RequestedToCapacityRatio"));
+                report(path.required("must be specified when type is RequestedToCapacityRatio"));
                 return;
             };
-            shape(&ratio.shape, &path.child("shape"), refuse);
-            Strategy::RequestedToCapacityRatio(
+            validate_shape(&ratio.shape, &path.child("shape"), report);
+            FitStrategy::RequestedToCapacityRatio(
                 ratio.shape.iter().map(|point| (point.utilization, point.score.saturating_mul(10))).collect(),
             )
         }
         other => {
             let supported = ["LeastAllocated", "MostAllocated", "RequestedToCapacityRatio"];
-            refuse(path.child("type").not_supported(other, &supported));
+            report(path.child("type").not_supported(other, &supported));
             return;
         }
     };
 }
 
-fn shape(points: &[ShapePoint], path: &Field, refuse: Refuse<'_>) {
+fn validate_shape(points: &[ShapePoint], path: &FieldPath, report: ErrorSink<'_>) {
     if points.is_empty() {
-        refuse(path.required("at least one point must be specified"));
+        report(path.required("at least one point must be specified"));
     }
     let falling = points.windows(2).position(|pair| pair[0].utilization >= pair[1].utilization);
     if let Some(at) = falling.map(|at| at + 1) {
         let path = path.index(at).child("utilization");
-        refuse(path.invalid(points[at].utilization, "values must be sorted in increasing order"));
+        report(path.invalid(points[at].utilization, "values must be sorted in increasing order"));
     }
     for (at, point) in points.iter().enumerate() {
         let path = path.index(at);
-        range(
+        validate_range(
             &path.child("utilization"),
             Some(point.utilization),
             0..=100,
             "not in valid range [0, 100]",
-            refuse,
+            report,
         );
-        range(&path.child("score"), Some(point.score), 0..=10, "not in valid range [0, 10]", refuse);
+        validate_range(&path.child("score"), Some(point.score), 0..=10, "not in valid range [0, 10]", report);
     }
 }
 
-fn spread(profile: &mut Profile, args: SpreadArgs, path: &Field, refuse: Refuse<'_>) {
+fn apply_spread_args(
+    profile: &mut SchedulerProfile,
+    args: SpreadArgs,
+    path: &FieldPath,
+    report: ErrorSink<'_>,
+) {
     let kind = args.defaulting_type.as_deref().unwrap_or("System");
     let type_path = path.child("defaultingType");
     match kind {
         "List" => {}
         "System" if args.default_constraints.is_empty() => {}
-        "System" => refuse(type_path.invalid(kind, "when .defaultConstraints are not empty")),
-        _ => refuse(type_path.not_supported(kind, &["System", "List"])),
+        "System" => report(type_path.invalid(kind, "when .defaultConstraints are not empty")),
+        _ => report(type_path.not_supported(kind, &["System", "List"])),
     }
     if args.default_constraints.len() > MAX_DEFAULT_CONSTRAINTS {
         let count = args.default_constraints.len();
-        return refuse(path.child("defaultConstraints").too_many(count, MAX_DEFAULT_CONSTRAINTS));
+        return report(path.child("defaultConstraints").too_many(count, MAX_DEFAULT_CONSTRAINTS));
     }
     for (at, one) in args.default_constraints.iter().enumerate() {
         let path = path.child("defaultConstraints").index(at);
         let skew = Some(i64::from(one.max_skew));
-        range(&path.child("maxSkew"), skew, 1..=i64::MAX, "not in valid range (0, inf)", refuse);
+        validate_range(&path.child("maxSkew"), skew, 1..=i64::MAX, "not in valid range (0, inf)", report);
         if one.topology_key.is_empty() {
-            refuse(path.child("topologyKey").required("can not be empty"));
+            report(path.child("topologyKey").required("can not be empty"));
         }
         let actions = ["DoNotSchedule", "ScheduleAnyway"];
         if !actions.contains(&one.when_unsatisfiable.as_str()) {
-            refuse(path.child("whenUnsatisfiable").not_supported(one.when_unsatisfiable.clone(), &actions));
+            report(path.child("whenUnsatisfiable").not_supported(one.when_unsatisfiable.clone(), &actions));
         }
         let (key, action) = (&one.topology_key, &one.when_unsatisfiable);
         let mut earlier = args.default_constraints[..at].iter();
         if earlier.any(|other| other.topology_key == *key && other.when_unsatisfiable == *action) {
-            refuse(path.duplicate(format!("{{{key}, {action}}}")));
+            report(path.duplicate(format!("{{{key}, {action}}}")));
         }
         if one.label_selector.is_some() {
-            let why = "constraint must not define a selector, as they deduced for each pod";
-            refuse(path.child("labelSelector").forbidden(why));
+            let reason = "constraint must not define a selector, as they deduced for each pod";
+            report(path.child("labelSelector").forbidden(reason));
         }
     }
     if kind == "List" {
-        let nobody = Labels::new();
-        profile.spread =
-            Some(args.default_constraints.iter().map(|one| Constraint::of(one, &nobody)).collect());
+        let no_labels = Labels::new();
+        profile.default_spread_constraints = Some(
+            args.default_constraints.iter().map(|one| SpreadConstraint::from_api(one, &no_labels)).collect(),
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What a search found, as a claim's `status.allocation`.
+//! Converts a search result to a claim's `status.allocation`.
 
 use std::rc::Rc;
 
@@ -10,15 +10,19 @@ use k8s_openapi::api::resource::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 use uuid::Uuid;
 
-use super::pool::Reach;
-use super::request::Alternative;
-use super::search::Pick;
-use crate::model::NodeFacts;
+use super::pool::NodeAccess;
+use super::request::RequestAlternative;
+use super::search::DevicePick;
+use crate::model::NodeProperties;
 
-pub(super) fn of(claim: &ResourceClaim, picks: &[Rc<Pick<'_>>], node: &NodeFacts) -> AllocationResult {
-    let picks: Vec<&Pick<'_>> =
-        picks.iter().map(Rc::as_ref).filter(|pick| pick.wanted.is_of(claim)).collect();
-    let mut served: Vec<&Alternative<'_>> = picks.iter().map(|pick| pick.wanted).collect();
+pub(super) fn build_result(
+    claim: &ResourceClaim,
+    picks: &[Rc<DevicePick<'_>>],
+    node: &NodeProperties,
+) -> AllocationResult {
+    let picks: Vec<&DevicePick<'_>> =
+        picks.iter().map(Rc::as_ref).filter(|pick| pick.alternative.belongs_to(claim)).collect();
+    let mut served: Vec<&RequestAlternative<'_>> = picks.iter().map(|pick| pick.alternative).collect();
     served.dedup_by_key(|one| &one.name);
     let devices = DeviceAllocationResult {
         config: unless_empty(configuration(claim, &served)),
@@ -27,39 +31,44 @@ pub(super) fn of(claim: &ResourceClaim, picks: &[Rc<Pick<'_>>], node: &NodeFacts
     AllocationResult {
         allocation_timestamp: None,
         devices: Some(devices),
-        node_selector: nodes(&picks, node),
+        node_selector: node_selector_for(&picks, node),
     }
 }
 
-fn result(pick: &Pick<'_>) -> DeviceRequestAllocationResult {
-    let (wanted, id, device) = (pick.wanted, pick.offer.id, pick.offer.device);
-    // Unique without a source of randomness: a claim is allocated once at each of its versions.
+fn result(pick: &DevicePick<'_>) -> DeviceRequestAllocationResult {
+    let (alternative, id, device) = (pick.alternative, pick.candidate.id, pick.candidate.device);
+    // The ID is unique without randomness, because each resource version of a claim is allocated at most
+    // once.
     let share = || {
-        let claim = &wanted.claim.metadata;
-        let parts = (&claim.uid, &claim.resource_version, &wanted.name, id, &device.name);
+        let claim = &alternative.claim.metadata;
+        let parts = (&claim.uid, &claim.resource_version, &alternative.name, id, &device.name);
         Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{parts:?}").as_bytes()).to_string()
     };
-    let consumed = device.capacity.keys().cloned().zip(pick.takes.iter().map(|one| Text(one.to_string())));
+    let consumed = device.capacity.keys().cloned().zip(pick.consumed.iter().map(|one| Text(one.to_string())));
     DeviceRequestAllocationResult {
-        request: wanted.name.clone(),
+        request: alternative.name.clone(),
         driver: id.driver.clone(),
         pool: id.name.clone(),
         device: device.name.clone(),
-        admin_access: wanted.is_admin.then_some(true),
-        tolerations: wanted.spec.tolerations.clone(),
+        admin_access: alternative.is_admin.then_some(true),
+        tolerations: alternative.spec.tolerations.clone(),
         share_id: device.is_shareable.then(share),
-        consumed_capacity: (device.is_shareable && !pick.takes.is_empty()).then(|| consumed.collect()),
+        consumed_capacity: (device.is_shareable && !pick.consumed.is_empty()).then(|| consumed.collect()),
         binding_conditions: device.binding_conditions.clone(),
         binding_failure_conditions: device.binding_failure_conditions.clone(),
     }
 }
 
-/// Each class's once, and then the claim's: drivers let later ones win.
-fn configuration(claim: &ResourceClaim, served: &[&Alternative<'_>]) -> Vec<DeviceAllocationConfiguration> {
+/// Returns the configuration of each class once, followed by that of the claim. Drivers give later entries
+/// precedence.
+fn configuration(
+    claim: &ResourceClaim,
+    served: &[&RequestAlternative<'_>],
+) -> Vec<DeviceAllocationConfiguration> {
     let mut all = Vec::new();
     for (at, first) in served.iter().enumerate() {
         let is_alike =
-            |other: &&Alternative<'_>| other.spec.device_class_name == first.spec.device_class_name;
+            |other: &&RequestAlternative<'_>| other.spec.device_class_name == first.spec.device_class_name;
         if served[..at].iter().any(is_alike) {
             continue;
         }
@@ -80,18 +89,18 @@ fn configuration(claim: &ResourceClaim, served: &[&Alternative<'_>]) -> Vec<Devi
     all
 }
 
-/// The nodes that reach all of the devices; `None` for all nodes.
-fn nodes(picks: &[&Pick<'_>], node: &NodeFacts) -> Option<NodeSelector> {
+/// Returns a selector for the nodes that can access all picked devices, or `None` if every node can.
+fn node_selector_for(picks: &[&DevicePick<'_>], node: &NodeProperties) -> Option<NodeSelector> {
     let (mut labels, mut fields) = (Vec::new(), Vec::new());
-    for device in picks.iter().map(|pick| pick.offer.device) {
-        if device.binds_to_node || matches!(*device.reach, Reach::Node(_)) {
+    for device in picks.iter().map(|pick| pick.candidate.device) {
+        if device.binds_to_node || matches!(*device.node_access, NodeAccess::Node(_)) {
             let (key, operator) = ("metadata.name".to_owned(), "In".to_owned());
             labels.clear();
             fields = vec![NodeSelectorRequirement { key, operator, values: Some(vec![node.name.clone()]) }];
             break;
         }
-        // The API allows a slice exactly one term.
-        if let Reach::Selected(selector, _) = &*device.reach
+        // The API allows exactly one term in a slice's node selector.
+        if let NodeAccess::Selected(selector, _) = &*device.node_access
             && let Some(term) = selector.node_selector_terms.first()
         {
             for (all, more) in [(&mut labels, &term.match_expressions), (&mut fields, &term.match_fields)] {

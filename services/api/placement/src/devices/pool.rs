@@ -1,9 +1,9 @@
-//! What drivers offer: pools, published in slices, of devices.
+//! Device pools, which drivers publish as ResourceSlices.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
-use api_cel::device::Attribute;
+use api_cel::device::DeviceAttribute;
 use api_machinery::Quantity;
 use k8s_openapi::api::core::v1::NodeSelector;
 use k8s_openapi::api::resource::v1::{
@@ -11,8 +11,8 @@ use k8s_openapi::api::resource::v1::{
 };
 
 use super::quantity;
-use crate::model::NodeFacts;
-use crate::plugins::node_affinity::Drawn;
+use crate::model::NodeProperties;
+use crate::plugins::node_affinity::NodeAffinityMatcher;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct PoolId {
@@ -20,54 +20,55 @@ pub(super) struct PoolId {
     pub name: String,
 }
 
-/// Amounts by counter set and counter (KEP-4815): partitions of one piece of hardware draw on the same.
-pub(super) type Counters = BTreeMap<(String, String), Quantity>;
+/// Amounts by counter set and counter name (KEP-4815). Partitions of one piece of hardware consume the same
+/// counters.
+pub(super) type CounterAmounts = BTreeMap<(String, String), Quantity>;
 
 #[derive(Debug, Default)]
-pub(super) struct Pool {
-    slices: BTreeMap<String, Slice>,
-    /// Found out when somebody asks, so that publishing a pool slice by slice costs no more than its size.
-    summary: OnceLock<Summary>,
+pub(super) struct DevicePool {
+    slices: BTreeMap<String, DeviceSlice>,
+    /// Computed lazily, so that publishing a pool one slice at a time takes linear time.
+    summary: OnceLock<PoolSummary>,
 }
 
 #[derive(Debug)]
-pub(super) struct Summary {
+pub(super) struct PoolSummary {
     generation: i64,
-    pub state: State,
-    pub counters: Counters,
-    /// Slices and devices: what going through it costs.
+    pub state: PoolState,
+    pub counters: CounterAmounts,
+    /// The number of slices and devices, used as the cost of scanning the pool.
     pub size: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum PoolState {
     Usable,
-    /// Not all slices of its latest generation are there.
+    /// Some slices of the latest generation are missing.
     Incomplete,
     /// Its slices contradict one another.
     Invalid,
 }
 
 #[derive(Debug)]
-pub(super) struct Slice {
-    /// Empty unless all its devices are on one node.
+pub(super) struct DeviceSlice {
+    /// The node name if all devices are on one node, otherwise empty.
     pub node: String,
     generation: i64,
     slices_in_pool: i64,
-    counters: Counters,
-    devices: Vec<Device>,
+    counters: CounterAmounts,
+    devices: Vec<DeviceInfo>,
 }
 
 #[derive(Debug)]
-pub(super) struct Device {
+pub(super) struct DeviceInfo {
     pub name: String,
-    pub reach: Arc<Reach>,
-    pub attributes: BTreeMap<String, Attribute>,
-    pub capacity: BTreeMap<String, Capacity>,
-    pub counters: Counters,
-    /// Those that keep new claims away (KEP-5055).
+    pub node_access: Arc<NodeAccess>,
+    pub attributes: BTreeMap<String, DeviceAttribute>,
+    pub capacity: BTreeMap<String, CapacityInfo>,
+    pub counters: CounterAmounts,
+    /// The taints that block new allocations (KEP-5055).
     pub taints: Vec<DeviceTaint>,
-    /// Several claims may each have some of its capacity (KEP-5075).
+    /// True if several claims can each use part of the device's capacity (KEP-5075).
     pub is_shareable: bool,
     pub binds_to_node: bool,
     pub binding_conditions: Option<Vec<String>>,
@@ -76,84 +77,98 @@ pub(super) struct Device {
 
 /// The nodes that can use a device.
 #[derive(Debug)]
-pub(super) enum Reach {
+pub(super) enum NodeAccess {
     Node(String),
-    Selected(NodeSelector, Drawn),
+    Selected(NodeSelector, NodeAffinityMatcher),
     All,
 }
 
 #[derive(Debug)]
-pub(super) struct Capacity {
+pub(super) struct CapacityInfo {
     pub total: Quantity,
     policy: CapacityRequestPolicy,
 }
 
-impl Pool {
-    /// Its slices by name.
-    pub fn edit(&mut self) -> &mut BTreeMap<String, Slice> {
+impl DevicePool {
+    /// Returns the slices by name for modification, and invalidates the summary.
+    pub fn slices_mut(&mut self) -> &mut BTreeMap<String, DeviceSlice> {
         self.summary.take();
         &mut self.slices
     }
-    /// Of the latest generation, in the order in which they are tried.
-    pub fn devices(&self) -> impl Iterator<Item = &Device> {
+    /// Returns the devices of the latest generation, in the order in which the search tries them.
+    pub fn devices(&self) -> impl Iterator<Item = &DeviceInfo> {
         self.of_generation(self.summary().generation).flat_map(|slice| &slice.devices)
     }
 
-    pub fn summary(&self) -> &Summary {
+    pub fn summary(&self) -> &PoolSummary {
         self.summary.get_or_init(|| {
             let generation = self.slices.values().map(|slice| slice.generation).max().unwrap_or(0);
             let slices = || self.of_generation(generation);
             let devices = || slices().flat_map(|slice| &slice.devices);
-            let counters: Counters = slices().flat_map(|slice| slice.counters.clone()).collect();
+            let counters: CounterAmounts = slices().flat_map(|slice| slice.counters.clone()).collect();
             let mut names = HashSet::new();
             let is_sound = counters.len() == slices().map(|slice| slice.counters.len()).sum::<usize>()
                 && devices().all(|device| names.insert(&device.name))
                 && devices().flat_map(|device| device.counters.keys()).all(|one| counters.contains_key(one));
             let count = slices().count() as i64;
             let state = match slices().all(|slice| slice.slices_in_pool == count) {
-                false => State::Incomplete,
-                true if is_sound => State::Usable,
-                true => State::Invalid,
+                false => PoolState::Incomplete,
+                true if is_sound => PoolState::Usable,
+                true => PoolState::Invalid,
             };
-            Summary { generation, state, counters, size: self.slices.len() + devices().count() }
+            PoolSummary { generation, state, counters, size: self.slices.len() + devices().count() }
         })
     }
 
-    fn of_generation(&self, generation: i64) -> impl Iterator<Item = &Slice> {
+    fn of_generation(&self, generation: i64) -> impl Iterator<Item = &DeviceSlice> {
         self.slices.values().filter(move |slice| slice.generation == generation)
     }
 }
 
-impl Slice {
-    pub fn of(spec: ResourceSliceSpec) -> Slice {
+impl DeviceSlice {
+    pub fn from_spec(spec: ResourceSliceSpec) -> DeviceSlice {
         let node = spec.node_name.clone().unwrap_or_default();
-        let common = Reach::of(spec.node_name, spec.node_selector);
+        let common = NodeAccess::new_shared(spec.node_name, spec.node_selector);
         let common = (spec.per_device_node_selection != Some(true)).then_some(common);
         let sets = spec.shared_counters.into_iter().flatten();
-        Slice {
+        DeviceSlice {
             node,
             generation: spec.pool.generation,
             slices_in_pool: spec.pool.resource_slice_count,
             counters: counters(sets.map(|set| (set.name, set.counters))),
-            devices: spec.devices.into_iter().flatten().map(|one| Device::of(one, common.clone())).collect(),
+            devices: spec
+                .devices
+                .into_iter()
+                .flatten()
+                .map(|one| DeviceInfo::from_api(one, common.clone()))
+                .collect(),
         }
     }
 }
 
-impl Device {
-    fn of(device: api::Device, reach: Option<Arc<Reach>>) -> Device {
+impl DeviceInfo {
+    fn from_api(device: api::Device, reach: Option<Arc<NodeAccess>>) -> DeviceInfo {
         let attributes = device.attributes.into_iter().flatten().filter_map(|(name, one)| {
-            let plain = one.bool.map(Attribute::Bool).or(one.int.map(Attribute::Int));
-            Some((name, plain.or(one.string.map(Attribute::String)).or(one.version.map(Attribute::Version))?))
+            let plain = one.bool.map(DeviceAttribute::Bool).or(one.int.map(DeviceAttribute::Int));
+            Some((
+                name,
+                plain
+                    .or(one.string.map(DeviceAttribute::String))
+                    .or(one.version.map(DeviceAttribute::Version))?,
+            ))
         });
         let capacity = device.capacity.into_iter().flatten().map(|(name, one)| {
-            (name, Capacity { total: quantity(&one.value), policy: one.request_policy.unwrap_or_default() })
+            (
+                name,
+                CapacityInfo { total: quantity(&one.value), policy: one.request_policy.unwrap_or_default() },
+            )
         });
         let consumed = device.consumes_counters.into_iter().flatten();
         let taints = device.taints.into_iter().flatten();
-        Device {
+        DeviceInfo {
             name: device.name,
-            reach: reach.unwrap_or_else(|| Reach::of(device.node_name, device.node_selector)),
+            node_access: reach
+                .unwrap_or_else(|| NodeAccess::new_shared(device.node_name, device.node_selector)),
             attributes: attributes.collect(),
             capacity: capacity.collect(),
             counters: counters(consumed.map(|set| (set.counter_set, set.counters))),
@@ -164,58 +179,61 @@ impl Device {
             binding_failure_conditions: device.binding_failure_conditions,
         }
     }
-    /// By its name with the domain, which a driver may leave out where it is its own.
-    pub fn attribute(&self, driver: &str, name: &str) -> Option<&Attribute> {
+    /// Looks up an attribute by its qualified name. A driver may omit the domain if it is the driver's own.
+    pub fn attribute(&self, driver: &str, name: &str) -> Option<&DeviceAttribute> {
         let short = || self.attributes.get(name.strip_prefix(driver)?.strip_prefix('/')?);
         self.attributes.get(name).or_else(short)
     }
 }
 
-impl Reach {
-    fn of(node: Option<String>, selector: Option<NodeSelector>) -> Arc<Reach> {
+impl NodeAccess {
+    fn new_shared(node: Option<String>, selector: Option<NodeSelector>) -> Arc<NodeAccess> {
         Arc::new(match (node.filter(|node| !node.is_empty()), selector) {
-            (Some(node), _) => Reach::Node(node),
-            (None, Some(selector)) => Reach::Selected(selector.clone(), Drawn::to(&selector)),
-            (None, None) => Reach::All,
+            (Some(node), _) => NodeAccess::Node(node),
+            (None, Some(selector)) => {
+                NodeAccess::Selected(selector.clone(), NodeAffinityMatcher::from_node_selector(&selector))
+            }
+            (None, None) => NodeAccess::All,
         })
     }
-    pub fn includes(&self, node: &NodeFacts) -> bool {
+    pub fn includes(&self, node: &NodeProperties) -> bool {
         match self {
-            Reach::Node(name) => *name == node.name,
-            Reach::Selected(_, drawn) => drawn.admits(node),
-            Reach::All => true,
+            NodeAccess::Node(name) => *name == node.name,
+            NodeAccess::Selected(_, node_affinity) => node_affinity.matches(node),
+            NodeAccess::All => true,
         }
     }
 }
 
-impl Capacity {
-    /// What a request takes of it, rounded up as the driver wants; `None` when that much is never given.
-    pub fn taken_by(&self, asked: Option<Quantity>) -> Option<Quantity> {
+impl CapacityInfo {
+    /// Returns the amount that a request consumes, rounded up according to the driver's request policy.
+    /// Returns `None` if the policy or the capacity does not allow it.
+    pub fn consumed_by(&self, requested: Option<Quantity>) -> Option<Quantity> {
         let policy = &self.policy;
-        let taken = match (asked, &policy.valid_range, &policy.valid_values) {
+        let taken = match (requested, &policy.valid_range, &policy.valid_values) {
             (None, ..) => policy.default.as_ref().map_or(self.total, quantity),
-            (Some(asked), Some(range), _) => {
-                let least = quantity(&range.min);
-                let mut taken = asked.max(least);
+            (Some(requested), Some(range), _) => {
+                let min = quantity(&range.min);
+                let mut taken = requested.max(min);
                 if let Some(step) = &range.step {
-                    let above = u64::try_from(taken.minus(least).value()).ok()?;
+                    let above = u64::try_from(taken.minus(min).value()).ok()?;
                     let above =
                         above.checked_next_multiple_of(u64::try_from(quantity(step).value()).ok()?)?;
-                    taken = least.plus(Quantity::whole(i64::try_from(above).ok()?));
+                    taken = min.plus(Quantity::whole(i64::try_from(above).ok()?));
                 }
-                range.max.as_ref().is_none_or(|most| taken <= quantity(most)).then_some(taken)?
+                range.max.as_ref().is_none_or(|max| taken <= quantity(max)).then_some(taken)?
             }
-            (Some(asked), None, Some(values)) => {
-                values.iter().map(quantity).filter(|one| *one >= asked).min()?
+            (Some(requested), None, Some(values)) => {
+                values.iter().map(quantity).filter(|one| *one >= requested).min()?
             }
-            (Some(asked), None, None) => asked,
+            (Some(requested), None, None) => requested,
         };
         (!taken.is_negative() && taken <= self.total).then_some(taken)
     }
 }
 
-fn counters(sets: impl Iterator<Item = (String, BTreeMap<String, Counter>)>) -> Counters {
-    let mut all = Counters::new();
+fn counters(sets: impl Iterator<Item = (String, BTreeMap<String, Counter>)>) -> CounterAmounts {
+    let mut all = CounterAmounts::new();
     for (set, counters) in sets {
         all.extend(counters.into_iter().map(|(name, one)| ((set.clone(), name), quantity(&one.value))));
     }

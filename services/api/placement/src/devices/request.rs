@@ -1,21 +1,21 @@
-//! What claims ask for, and whether one device, looked at by itself, is that.
+//! Device requests from claims, and checks of a single device against a request.
 
 use std::collections::{BTreeMap, HashMap};
 
-use api_cel::{Budget, Program, Value};
+use api_cel::{CostBudget, Program, Value};
 use api_machinery::Quantity;
 use k8s_openapi::api::resource::v1::{
     DeviceClassSpec, DeviceConstraint, DeviceRequest, DeviceSelector, DeviceSubRequest, DeviceTaint,
     DeviceToleration, ResourceClaim,
 };
 
-use super::pool::Device;
-use super::search::{Failure, Steps};
-use super::{Devices, name_of, quantity};
+use super::pool::DeviceInfo;
+use super::search::{AllocationFailure, StepBudget};
+use super::{DeviceCache, name_of, quantity};
 
 /// One way to satisfy a request: the only one, or one of `firstAvailable` (KEP-4816).
 #[derive(Debug)]
-pub(super) struct Alternative<'a> {
+pub(super) struct RequestAlternative<'a> {
     pub claim: &'a ResourceClaim,
     request: &'a str,
     /// `request` or `request/subrequest`.
@@ -23,22 +23,22 @@ pub(super) struct Alternative<'a> {
     pub spec: DeviceSubRequest,
     pub class: &'a DeviceClassSpec,
     pub is_admin: bool,
-    /// Higher for what comes earlier in `firstAvailable`; 0 where there is no choice.
+    /// Higher for earlier entries in `firstAvailable`; 0 for a request without alternatives.
     pub score: i64,
-    /// Those of the claim that hold for it, by their place in the claim.
+    /// The claim's constraints that apply to this alternative, by their index in the claim.
     pub constraints: BTreeMap<usize, &'a DeviceConstraint>,
 }
 
-/// As many as the API allows in `firstAvailable`.
+/// The API's limit on entries in `firstAvailable`.
 const MAX_ALTERNATIVES: i64 = 8;
 
-impl<'a> Alternative<'a> {
-    /// In the order of preference, or which class is missing.
-    pub fn all_of(
+impl<'a> RequestAlternative<'a> {
+    /// Returns the request's alternatives in order of preference. Fails if a device class does not exist.
+    pub fn from_request(
         claim: &'a ResourceClaim,
         request: &'a DeviceRequest,
-        devices: &'a Devices,
-    ) -> Result<Vec<Alternative<'a>>, String> {
+        devices: &'a DeviceCache,
+    ) -> Result<Vec<RequestAlternative<'a>>, String> {
         let exact = request.exactly.iter().cloned().map(|exact| {
             let spec = DeviceSubRequest {
                 allocation_mode: exact.allocation_mode,
@@ -64,7 +64,8 @@ impl<'a> Alternative<'a> {
                 ));
             };
             let (request, constraints) = (request.name.as_str(), BTreeMap::new());
-            let mut one = Alternative { claim, request, name, spec, class, is_admin, score, constraints };
+            let mut one =
+                RequestAlternative { claim, request, name, spec, class, is_admin, score, constraints };
             let constraints = claim.spec.devices.iter().flat_map(|all| all.constraints.iter().flatten());
             one.constraints =
                 constraints.enumerate().filter(|(_, rule)| one.is_among(&rule.requests)).collect();
@@ -73,33 +74,35 @@ impl<'a> Alternative<'a> {
         Ok(all)
     }
 
-    /// `None`: all that match.
+    /// Returns the number of requested devices, or `None` for all matching devices.
     pub fn count(&self) -> Option<usize> {
         let count = usize::try_from(self.spec.count.unwrap_or(1)).unwrap_or(1).max(1);
         (self.spec.allocation_mode.as_deref() != Some("All")).then_some(count)
     }
-    /// Naming no request means all of them.
+    /// Returns true if `names` includes this request. An empty list includes all requests.
     pub fn is_among(&self, names: &Option<Vec<String>>) -> bool {
         let names = names.as_deref().unwrap_or_default();
         names.is_empty() || names.iter().any(|name| *name == self.name || name == self.request)
     }
-    pub fn is_of(&self, claim: &ResourceClaim) -> bool {
+    pub fn belongs_to(&self, claim: &ResourceClaim) -> bool {
         std::ptr::eq(self.claim, claim)
     }
 
-    pub fn tolerates(&self, device: &Device) -> bool {
+    pub fn tolerates(&self, device: &DeviceInfo) -> bool {
         let tolerations = || self.spec.tolerations.iter().flatten();
         device.taints.iter().all(|taint| tolerations().any(|toleration| tolerates(toleration, taint)))
     }
 
-    /// What it would take of each capacity of the device, in the device's order; `None` if that is too small.
-    pub fn takes(&self, device: &Device) -> Option<Vec<Quantity>> {
-        let asked = self.spec.capacity.as_ref().and_then(|capacity| capacity.requests.as_ref());
-        if asked.is_some_and(|asked| asked.keys().any(|name| !device.capacity.contains_key(name))) {
+    /// Returns the amount that the request would consume of each of the device's capacities, in the device's
+    /// order. Returns `None` if the device cannot provide it.
+    pub fn consumed_capacity(&self, device: &DeviceInfo) -> Option<Vec<Quantity>> {
+        let requested = self.spec.capacity.as_ref().and_then(|capacity| capacity.requests.as_ref());
+        if requested.is_some_and(|requested| requested.keys().any(|name| !device.capacity.contains_key(name)))
+        {
             return None;
         }
-        let of = |name: &String| asked?.get(name).map(quantity);
-        device.capacity.iter().map(|(name, capacity)| capacity.taken_by(of(name))).collect()
+        let requested_amount = |name: &String| requested?.get(name).map(quantity);
+        device.capacity.iter().map(|(name, capacity)| capacity.consumed_by(requested_amount(name))).collect()
     }
 }
 
@@ -112,48 +115,56 @@ fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
         && (operator == "Exists" || value == taint.value.as_deref().unwrap_or_default())
 }
 
-/// `claim namespace/name`, as messages have it.
-pub(super) fn title(claim: &ResourceClaim) -> String {
+/// Returns `claim namespace/name`, for use in messages.
+pub(super) fn describe_claim(claim: &ResourceClaim) -> String {
     let (namespace, name) = name_of(claim);
     format!("claim {namespace}/{name}")
 }
 
-/// Selectors by their text, compiled when first needed and kept for one decision.
+/// Compiled CEL selectors by source text. They are compiled on first use and cached for one scheduling
+/// decision.
 #[derive(Debug, Default)]
-pub(super) struct Selectors(HashMap<String, Result<Program, String>>);
+pub(super) struct SelectorCache(HashMap<String, Result<Program, String>>);
 
-/// Compiling one byte, or preparing one attribute, in steps.
+/// The cost in steps of compiling one byte or preparing one attribute.
 const STEPS_PER_PART: usize = 8;
 
-impl Selectors {
-    /// Whether all of the class, and then all of the request, select the device.
+impl SelectorCache {
+    /// Returns true if the device matches all selectors of the class and then all selectors of the request.
     pub fn select(
         &mut self,
-        wanted: &Alternative<'_>,
+        alternative: &RequestAlternative<'_>,
         driver: &str,
-        device: &Device,
-        steps: &mut Steps,
-    ) -> Result<bool, Failure> {
-        for (selectors, is_class) in [(&wanted.class.selectors, true), (&wanted.spec.selectors, false)] {
+        device: &DeviceInfo,
+        steps: &mut StepBudget,
+    ) -> Result<bool, AllocationFailure> {
+        for (selectors, is_class) in
+            [(&alternative.class.selectors, true), (&alternative.spec.selectors, false)]
+        {
             for (at, DeviceSelector { cel }) in selectors.iter().flatten().enumerate() {
                 let source = cel.as_ref().map_or("", |cel| &cel.expression);
                 if !self.0.contains_key(source) {
-                    steps.take(STEPS_PER_PART * source.len())?;
+                    steps.consume(STEPS_PER_PART * source.len())?;
                     let program = api_cel::compile(&api_cel::device::ENV, source);
-                    self.0.insert(source.to_owned(), program.map_err(|issues| api_cel::render(&issues)));
+                    self.0.insert(source.to_owned(), program.map_err(|issues| api_cel::join_issues(&issues)));
                 }
-                let mut budget = Budget::new(u64::MAX);
-                let verdict = match &self.0[source] {
-                    Ok(program) => run(program, driver, device, &mut budget).map_err(|why| ("runtime", why)),
-                    Err(why) => Err(("compile", why.clone())),
+                let mut budget = CostBudget::new(u64::MAX);
+                let result = match &self.0[source] {
+                    Ok(program) => {
+                        run(program, driver, device, &mut budget).map_err(|message| ("runtime", message))
+                    }
+                    Err(message) => Err(("compile", message.clone())),
                 };
                 let parts = 1 + device.attributes.len() + device.capacity.len();
-                steps.take(STEPS_PER_PART * parts + source.len() / 64)?;
-                steps.take(usize::try_from(u64::MAX - budget.left).unwrap_or(usize::MAX))?;
-                let selects = verdict.map_err(|(stage, why)| {
-                    let class = &wanted.spec.device_class_name;
-                    let whose = if is_class { format!("class {class}") } else { title(wanted.claim) };
-                    Failure::Error(format!("{whose}: selector #{at}: CEL {stage} error: {why:.1024}"))
+                steps.consume(STEPS_PER_PART * parts + source.len() / 64)?;
+                steps.consume(usize::try_from(u64::MAX - budget.remaining).unwrap_or(usize::MAX))?;
+                let selects = result.map_err(|(stage, message)| {
+                    let class = &alternative.spec.device_class_name;
+                    let origin =
+                        if is_class { format!("class {class}") } else { describe_claim(alternative.claim) };
+                    AllocationFailure::Error(format!(
+                        "{origin}: selector #{at}: CEL {stage} error: {message:.1024}"
+                    ))
                 })?;
                 if !selects {
                     return Ok(false);
@@ -164,7 +175,12 @@ impl Selectors {
     }
 }
 
-fn run(program: &Program, driver: &str, device: &Device, budget: &mut Budget) -> Result<bool, String> {
+fn run(
+    program: &Program,
+    driver: &str,
+    device: &DeviceInfo,
+    budget: &mut CostBudget,
+) -> Result<bool, String> {
     let attributes = device.attributes.iter().map(|(name, value)| (name.as_str(), value));
     let capacity = device.capacity.iter().map(|(name, capacity)| (name.as_str(), capacity.total));
     let value = api_cel::device::value(driver, device.is_shareable, attributes, capacity);

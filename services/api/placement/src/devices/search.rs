@@ -1,8 +1,8 @@
 //! Finds devices for all of a pod's claims on one node, by backtracking.
 //!
-//! Requests are served in their order, alternatives and devices are tried in theirs, and the first complete
-//! assignment wins. The problem is NP-hard and a tenant writes it, so all work is counted in [`Steps`]: upstream
-//! has a timeout in that place, which would make the answer depend on the neighbours' load.
+//! Requests, alternatives and devices are tried in order, and the first complete assignment wins. The problem
+//! is NP-hard and tenants control its input, so all work is charged to a [`StepBudget`]. Upstream uses a
+//! timeout instead, which here would make the result depend on the load of other tenants.
 
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -10,109 +10,127 @@ use std::rc::Rc;
 use api_machinery::Quantity;
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 
-use super::pool::{Counters, Device, Pool, PoolId, State};
-use super::request::{Alternative, Selectors, title};
-use super::{Devices, Usage, allocation};
-use crate::model::NodeFacts;
+use super::pool::{CounterAmounts, DeviceInfo, DevicePool, PoolId, PoolState};
+use super::request::{RequestAlternative, SelectorCache, describe_claim};
+use super::{DeviceCache, DeviceUsage, allocation};
+use crate::model::NodeProperties;
 
-/// A step is a comparison of two devices, or a unit of CEL's cost: twice the dearest selector there may be.
+/// The search budget per node, twice the maximum cost of one selector. A step is one comparison of two
+/// devices or one unit of CEL cost.
 pub(crate) const STEPS_PER_NODE: usize = 2_000_000;
-/// On all nodes together: enough to ask two selectors about each of 40,000 devices with a dozen attributes.
+/// The search budget across all nodes: enough to evaluate two selectors on each of 40,000 devices with a
+/// dozen attributes.
 const STEPS_PER_POD: usize = 10_000_000;
-/// What the API allows in one allocation.
-const DEVICES_PER_CLAIM: usize = 32;
-/// The search recurses once for each.
-const DEVICES_PER_POD: usize = 256;
+/// The API's limit on devices in one allocation.
+const MAX_DEVICES_PER_CLAIM: usize = 32;
+/// Limits stack depth, because the search recurses once per device.
+const MAX_DEVICES_PER_POD: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failure {
-    /// Not on this node, in upstream's words.
-    Refused(&'static str),
-    /// Somebody's mistake, which trying other nodes would only hide.
+pub(crate) enum AllocationFailure {
+    /// The claims cannot be allocated on this node. The reason uses upstream's wording.
+    Unschedulable(&'static str),
+    /// A configuration error, which trying other nodes would only hide.
     Error(String),
 }
 
-/// Work that may still be done.
+/// The number of steps that the search may still take.
 #[derive(Debug)]
-pub(super) struct Steps(usize);
+pub(super) struct StepBudget(usize);
 
-impl Steps {
-    pub fn take(&mut self, steps: usize) -> Result<(), Failure> {
+impl StepBudget {
+    pub fn consume(&mut self, steps: usize) -> Result<(), AllocationFailure> {
         self.0 = self.0.saturating_sub(steps);
-        if self.0 == 0 { Err(Failure::Refused("timed out trying to allocate devices")) } else { Ok(()) }
+        if self.0 == 0 {
+            Err(AllocationFailure::Unschedulable("timed out trying to allocate devices"))
+        } else {
+            Ok(())
+        }
     }
 }
 
-/// The unallocated claims of one pod, ready to be tried on node after node.
+/// Allocates devices for the unallocated claims of one pod. It is prepared once and then tried on many nodes.
 #[derive(Debug)]
-pub(crate) struct Allocator<'a> {
-    devices: &'a Devices,
+pub(crate) struct DeviceAllocator<'a> {
+    devices: &'a DeviceCache,
     claims: Vec<&'a ResourceClaim>,
-    /// Of all claims, each with its alternatives.
-    requests: Vec<Vec<Alternative<'a>>>,
-    selectors: Selectors,
+    /// The requests of all claims, each with its alternatives.
+    requests: Vec<Vec<RequestAlternative<'a>>>,
+    selectors: SelectorCache,
     steps_per_node: usize,
     steps_left: usize,
 }
 
-impl<'a> Allocator<'a> {
-    /// Or what is wrong with the claims on every node.
+impl<'a> DeviceAllocator<'a> {
+    /// Prepares the claims for the search. Fails if they cannot be allocated on any node.
     pub fn new(
-        devices: &'a Devices,
+        devices: &'a DeviceCache,
         claims: Vec<&'a ResourceClaim>,
         steps_per_node: usize,
-    ) -> Result<Allocator<'a>, String> {
-        let (mut requests, mut in_all) = (Vec::new(), 0);
+    ) -> Result<DeviceAllocator<'a>, String> {
+        let (mut requests, mut total) = (Vec::new(), 0);
         for claim in &claims {
-            let mut least = 0usize;
+            let mut min = 0usize;
             for request in claim.spec.devices.iter().flat_map(|all| all.requests.iter().flatten()) {
-                let alternatives = Alternative::all_of(claim, request, devices)?;
-                least = least.saturating_add(fewest(&alternatives));
+                let alternatives = RequestAlternative::from_request(claim, request, devices)?;
+                min = min.saturating_add(min_device_count(&alternatives));
                 requests.push(alternatives);
             }
-            if least > DEVICES_PER_CLAIM {
-                let claim = title(claim);
+            if min > MAX_DEVICES_PER_CLAIM {
+                let claim = describe_claim(claim);
                 return Err(format!(
-                    "{claim}: number of requested devices {least} exceeds the claim limit of {DEVICES_PER_CLAIM}"
+                    "{claim}: number of requested devices {min} exceeds the claim limit of {MAX_DEVICES_PER_CLAIM}"
                 ));
             }
-            in_all += least;
-            if in_all > DEVICES_PER_POD {
+            total += min;
+            if total > MAX_DEVICES_PER_POD {
                 return Err(format!(
-                    "number of requested devices exceeds the pod limit of {DEVICES_PER_POD}"
+                    "number of requested devices exceeds the pod limit of {MAX_DEVICES_PER_POD}"
                 ));
             }
         }
-        let selectors = Selectors::default();
-        Ok(Allocator { devices, claims, requests, selectors, steps_per_node, steps_left: STEPS_PER_POD })
-    }
-
-    /// Whether the node can serve all claims, and how good the alternatives are that it serves.
-    pub fn score(&mut self, node: &NodeFacts) -> Result<i64, Failure> {
-        self.search(node, |picks| {
-            picks.chunk_by(|a, b| std::ptr::eq(a.wanted, b.wanted)).map(|same| same[0].wanted.score).sum()
+        let selectors = SelectorCache::default();
+        Ok(DeviceAllocator {
+            devices,
+            claims,
+            requests,
+            selectors,
+            steps_per_node,
+            steps_left: STEPS_PER_POD,
         })
     }
 
-    /// One allocation for each claim, on a node that [`Allocator::score`] has accepted.
-    pub fn allocate(mut self, node: &NodeFacts) -> Result<Vec<AllocationResult>, Failure> {
+    /// Checks that the node can satisfy all claims, and returns the summed score of the chosen alternatives.
+    pub fn score(&mut self, node: &NodeProperties) -> Result<i64, AllocationFailure> {
+        self.search(node, |picks| {
+            picks
+                .chunk_by(|a, b| std::ptr::eq(a.alternative, b.alternative))
+                .map(|same| same[0].alternative.score)
+                .sum()
+        })
+    }
+
+    /// Returns one allocation per claim, for a node that [`DeviceAllocator::score`] accepted.
+    pub fn allocate(mut self, node: &NodeProperties) -> Result<Vec<AllocationResult>, AllocationFailure> {
         self.steps_left = self.steps_per_node;
         let claims = std::mem::take(&mut self.claims);
-        self.search(node, |picks| claims.iter().map(|claim| allocation::of(claim, picks, node)).collect())
+        self.search(node, |picks| {
+            claims.iter().map(|claim| allocation::build_result(claim, picks, node)).collect()
+        })
     }
 
     fn search<T>(
         &mut self,
-        node: &NodeFacts,
-        found: impl FnOnce(&[Rc<Pick<'_>>]) -> T,
-    ) -> Result<T, Failure> {
+        node: &NodeProperties,
+        found: impl FnOnce(&[Rc<DevicePick<'_>>]) -> T,
+    ) -> Result<T, AllocationFailure> {
         let allowed = self.steps_per_node.min(self.steps_left);
-        let mut search = Search {
+        let mut search = DeviceSearch {
             devices: self.devices,
             requests: &self.requests,
             selectors: &mut self.selectors,
-            steps: Steps(allowed),
-            offers: Vec::new(),
+            steps: StepBudget(allowed),
+            candidates: Vec::new(),
             unusable: None,
             options: HashMap::new(),
             counters: HashMap::new(),
@@ -124,120 +142,123 @@ impl<'a> Allocator<'a> {
     }
 }
 
-fn fewest(alternatives: &[Alternative<'_>]) -> usize {
+fn min_device_count(alternatives: &[RequestAlternative<'_>]) -> usize {
     alternatives.iter().map(|one| one.count().unwrap_or(1)).min().unwrap_or(1)
 }
 
-/// A device that the node can reach.
+/// A device that is accessible from the node.
 #[derive(Clone, Copy)]
-pub(super) struct Offer<'a> {
+pub(super) struct CandidateDevice<'a> {
     pub id: &'a PoolId,
-    pool: &'a Pool,
-    pub device: &'a Device,
-    usage: Option<&'a Usage>,
+    pool: &'a DevicePool,
+    pub device: &'a DeviceInfo,
+    usage: Option<&'a DeviceUsage>,
 }
 
-impl Offer<'_> {
+impl CandidateDevice<'_> {
     fn is_free(&self) -> bool {
         self.usage.is_none_or(|usage| self.device.is_shareable && usage.whole == 0)
     }
-    fn is(&self, other: &Offer<'_>) -> bool {
+    fn is_same_device(&self, other: &CandidateDevice<'_>) -> bool {
         std::ptr::eq(self.device, other.device)
     }
 }
 
-/// A device for a request.
-pub(super) struct Pick<'a> {
-    pub wanted: &'a Alternative<'a>,
-    pub offer: Offer<'a>,
-    /// Of each of the device's capacities.
-    pub takes: Vec<Quantity>,
+/// A device chosen for a request.
+pub(super) struct DevicePick<'a> {
+    pub alternative: &'a RequestAlternative<'a>,
+    pub candidate: CandidateDevice<'a>,
+    /// The amount consumed of each of the device's capacities.
+    pub consumed: Vec<Quantity>,
 }
 
-/// The devices that would do for one alternative, if it were alone.
+/// The devices that match one alternative, ignoring all other requests.
 #[derive(Default)]
-struct Options<'a> {
-    picks: Vec<Rc<Pick<'a>>>,
-    /// Why the list ends early. A selector that fails on a device matters only if those before it don't do.
-    error: Option<Failure>,
+struct MatchingDevices<'a> {
+    picks: Vec<Rc<DevicePick<'a>>>,
+    /// The error that ended the list early. A selector error on one device matters only if the devices before
+    /// it are not sufficient.
+    error: Option<AllocationFailure>,
 }
 
-struct Search<'a> {
-    devices: &'a Devices,
-    requests: &'a [Vec<Alternative<'a>>],
-    selectors: &'a mut Selectors,
-    steps: Steps,
-    offers: Vec<Offer<'a>>,
-    /// The state of a pool within reach that nothing can be taken from.
-    unusable: Option<State>,
-    /// By request and alternative.
-    options: HashMap<(usize, usize), Rc<Options<'a>>>,
-    /// What other claims have left in each pool.
-    counters: HashMap<&'a PoolId, Counters>,
-    picks: Vec<Rc<Pick<'a>>>,
+struct DeviceSearch<'a> {
+    devices: &'a DeviceCache,
+    requests: &'a [Vec<RequestAlternative<'a>>],
+    selectors: &'a mut SelectorCache,
+    steps: StepBudget,
+    candidates: Vec<CandidateDevice<'a>>,
+    /// The state of an accessible pool that is incomplete or invalid, if there is one.
+    unusable: Option<PoolState>,
+    /// Cached matches, by request index and alternative index.
+    options: HashMap<(usize, usize), Rc<MatchingDevices<'a>>>,
+    /// The counter amounts in each pool that other claims have not consumed.
+    counters: HashMap<&'a PoolId, CounterAmounts>,
+    picks: Vec<Rc<DevicePick<'a>>>,
 }
 
-impl<'a> Search<'a> {
-    fn run(&mut self, node: &NodeFacts) -> Result<(), Failure> {
+impl<'a> DeviceSearch<'a> {
+    fn run(&mut self, node: &NodeProperties) -> Result<(), AllocationFailure> {
         if self.requests.is_empty() {
             return Ok(());
         }
-        self.gather(node)?;
-        if self.may_be_enough() && self.serve(0)? {
+        self.collect_candidates(node)?;
+        if self.may_be_enough() && self.allocate_from(0)? {
             return Ok(());
         }
-        Err(Failure::Refused(match self.unusable {
-            Some(State::Invalid) => "invalid resource pools were encountered",
+        Err(AllocationFailure::Unschedulable(match self.unusable {
+            Some(PoolState::Invalid) => "invalid resource pools were encountered",
             _ => "cannot allocate all claims",
         }))
     }
 
-    fn gather(&mut self, node: &NodeFacts) -> Result<(), Failure> {
+    fn collect_candidates(&mut self, node: &NodeProperties) -> Result<(), AllocationFailure> {
         let devices = self.devices;
         let near = [node.name.as_str(), ""].map(|name| devices.by_node.get(name));
-        self.steps.take(near.iter().flatten().map(|pools| pools.len()).sum())?;
+        self.steps.consume(near.iter().flatten().map(|pools| pools.len()).sum())?;
         let ids: BTreeSet<&PoolId> = near.into_iter().flatten().flat_map(|pools| pools.keys()).collect();
         for (id, pool) in ids.into_iter().filter_map(|id| devices.pools.get_key_value(id)) {
-            self.steps.take(pool.summary().size)?;
+            self.steps.consume(pool.summary().size)?;
             let used = devices.used.get(id);
-            for device in pool.devices().filter(|device| device.reach.includes(node)) {
+            for device in pool.devices().filter(|device| device.node_access.includes(node)) {
                 let usage = used.and_then(|used| used.get(&device.name));
                 match pool.summary().state {
-                    State::Usable => self.offers.push(Offer { id, pool, device, usage }),
+                    PoolState::Usable => self.candidates.push(CandidateDevice { id, pool, device, usage }),
                     other => self.unusable = Some(other),
                 }
             }
         }
-        // What is ready comes before what has to be attached first (KEP-5007).
-        self.offers.sort_by_key(|offer| offer.device.binding_conditions.is_some());
+        // Prefer devices that are ready over those that must be attached first (KEP-5007).
+        self.candidates.sort_by_key(|candidate| candidate.device.binding_conditions.is_some());
         Ok(())
     }
 
-    /// Nine requests for eight devices would otherwise be tried in every order.
+    /// A quick check that there are enough free devices. Without it, nine requests for eight devices would be
+    /// tried in every order.
     fn may_be_enough(&self) -> bool {
         let ordinary = self.requests.iter().filter(|request| !request.iter().any(|one| one.is_admin));
-        let free = || self.offers.iter().filter(|offer| offer.is_free());
-        free().any(|offer| offer.device.is_shareable)
-            || ordinary.map(|request| fewest(request)).sum::<usize>() <= free().count()
+        let free = || self.candidates.iter().filter(|candidate| candidate.is_free());
+        free().any(|candidate| candidate.device.is_shareable)
+            || ordinary.map(|request| min_device_count(request)).sum::<usize>() <= free().count()
     }
 
-    /// This request and all after it. When false, `picks` is as it was.
-    fn serve(&mut self, request: usize) -> Result<bool, Failure> {
+    /// Allocates this request and all later ones. Leaves `picks` unchanged if it returns false.
+    fn allocate_from(&mut self, request: usize) -> Result<bool, AllocationFailure> {
         let requests = self.requests;
         let Some(alternatives) = requests.get(request) else { return Ok(true) };
-        for (at, wanted) in alternatives.iter().enumerate() {
-            self.steps.take(1 + self.picks.len())?;
+        for (at, alternative) in alternatives.iter().enumerate() {
+            self.steps.consume(1 + self.picks.len())?;
             let options = match self.options.get(&(request, at)) {
                 Some(known) => known.clone(),
                 None => {
-                    let options = Rc::new(self.options_for(wanted)?);
+                    let options = Rc::new(self.options_for(alternative)?);
                     self.options.insert((request, at), options.clone());
                     options
                 }
             };
-            let count = wanted.count().unwrap_or(options.picks.len());
-            let in_claim = self.picks.iter().filter(|pick| pick.wanted.is_of(wanted.claim)).count();
-            let room = (DEVICES_PER_CLAIM - in_claim).min(DEVICES_PER_POD - self.picks.len());
+            let count = alternative.count().unwrap_or(options.picks.len());
+            let in_claim =
+                self.picks.iter().filter(|pick| pick.alternative.belongs_to(alternative.claim)).count();
+            let room = (MAX_DEVICES_PER_CLAIM - in_claim).min(MAX_DEVICES_PER_POD - self.picks.len());
             if (1..=room).contains(&count) && self.choose(request, &options.picks, count)? {
                 return Ok(true);
             }
@@ -248,16 +269,24 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    /// `count` more out of `options`, each set of them once, and then the requests that follow.
-    fn choose(&mut self, request: usize, options: &[Rc<Pick<'a>>], count: usize) -> Result<bool, Failure> {
+    /// Picks `count` more devices from `options`, trying each combination once, and then allocates the later
+    /// requests.
+    fn choose(
+        &mut self,
+        request: usize,
+        options: &[Rc<DevicePick<'a>>],
+        count: usize,
+    ) -> Result<bool, AllocationFailure> {
         if count == 0 {
-            return self.serve(request + 1);
+            return self.allocate_from(request + 1);
         }
         for (at, pick) in options.iter().enumerate().take((options.len() + 1).saturating_sub(count)) {
-            let checks =
-                1 + pick.wanted.constraints.len() + pick.takes.len() + pick.offer.device.counters.len();
-            self.steps.take(checks * (1 + self.picks.len()))?;
-            if self.is_left(pick) && self.keeps_constraints(pick) && self.has_counters(pick)? {
+            let checks = 1
+                + pick.alternative.constraints.len()
+                + pick.consumed.len()
+                + pick.candidate.device.counters.len();
+            self.steps.consume(checks * (1 + self.picks.len()))?;
+            if self.is_still_available(pick) && self.satisfies_constraints(pick) && self.has_counters(pick)? {
                 self.picks.push(pick.clone());
                 if self.choose(request, &options[at + 1..], count - 1)? {
                     return Ok(true);
@@ -268,84 +297,96 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    fn options_for(&mut self, wanted: &'a Alternative<'a>) -> Result<Options<'a>, Failure> {
-        let mut options = Options::default();
-        let wants_all = wanted.count().is_none();
-        // Nobody knows what "all" is while a pool is being published.
+    fn options_for(
+        &mut self,
+        alternative: &'a RequestAlternative<'a>,
+    ) -> Result<MatchingDevices<'a>, AllocationFailure> {
+        let mut options = MatchingDevices::default();
+        let wants_all = alternative.count().is_none();
+        // "All devices" is undefined while a pool is still being published.
         if wants_all && self.unusable.is_some() {
             return Ok(options);
         }
-        for offer in &self.offers {
-            self.steps.take(8 + 4 * (offer.device.capacity.len() + offer.device.taints.len()))?;
-            let is_available = (wanted.is_admin || offer.is_free()) && wanted.tolerates(offer.device);
-            let Some(takes) = wanted.takes(offer.device).filter(|_| is_available || wants_all) else {
+        for candidate in &self.candidates {
+            self.steps.consume(8 + 4 * (candidate.device.capacity.len() + candidate.device.taints.len()))?;
+            let is_available =
+                (alternative.is_admin || candidate.is_free()) && alternative.tolerates(candidate.device);
+            let Some(consumed) =
+                alternative.consumed_capacity(candidate.device).filter(|_| is_available || wants_all)
+            else {
                 continue;
             };
-            match self.selectors.select(wanted, &offer.id.driver, offer.device, &mut self.steps) {
+            match self.selectors.select(alternative, &candidate.id.driver, candidate.device, &mut self.steps)
+            {
                 Ok(false) => {}
                 Ok(true) if is_available => {
-                    options.picks.push(Rc::new(Pick { wanted, offer: *offer, takes }))
+                    options.picks.push(Rc::new(DevicePick { alternative, candidate: *candidate, consumed }))
                 }
-                Ok(true) => return Ok(Options::default()),
+                Ok(true) => return Ok(MatchingDevices::default()),
                 Err(error) if wants_all => return Err(error),
-                Err(error) => return Ok(Options { error: Some(error), ..options }),
+                Err(error) => return Ok(MatchingDevices { error: Some(error), ..options }),
             }
         }
         Ok(options)
     }
 
-    /// Whether earlier picks have left the device, or enough of it.
-    fn is_left(&self, pick: &Pick<'_>) -> bool {
-        let Offer { device, usage, .. } = pick.offer;
-        let same = || self.picks.iter().filter(|other| other.offer.is(&pick.offer));
+    /// Returns true if the device, or enough of its capacity, is still available after the earlier picks.
+    fn is_still_available(&self, pick: &DevicePick<'_>) -> bool {
+        let CandidateDevice { device, usage, .. } = pick.candidate;
+        let same = || self.picks.iter().filter(|other| other.candidate.is_same_device(&pick.candidate));
         if !device.is_shareable {
             return same().all(|other| {
-                (pick.wanted.is_admin || other.wanted.is_admin) && !other.wanted.is_of(pick.wanted.claim)
+                (pick.alternative.is_admin || other.alternative.is_admin)
+                    && !other.alternative.belongs_to(pick.alternative.claim)
             });
         }
-        pick.wanted.is_admin
+        pick.alternative.is_admin
             || device.capacity.iter().enumerate().all(|(at, (name, capacity))| {
                 let of_others = usage.and_then(|usage| usage.capacity.get(name)).copied();
-                let ours = same().filter(|other| !other.wanted.is_admin).map(|other| other.takes[at]);
-                ours.chain(of_others).fold(pick.takes[at], Quantity::plus) <= capacity.total
+                let ours = same().filter(|other| !other.alternative.is_admin).map(|other| other.consumed[at]);
+                ours.chain(of_others).fold(pick.consumed[at], Quantity::plus) <= capacity.total
             })
     }
 
-    fn keeps_constraints(&self, pick: &Pick<'a>) -> bool {
-        pick.wanted.constraints.iter().all(|(at, rule)| {
+    fn satisfies_constraints(&self, pick: &DevicePick<'a>) -> bool {
+        pick.alternative.constraints.iter().all(|(at, rule)| {
             let Some(name) = rule.match_attribute.as_ref().or(rule.distinct_attribute.as_ref()) else {
                 return false;
             };
-            let value = |of: &Pick<'a>| of.offer.device.attribute(&of.offer.id.driver, name);
+            let value = |of: &DevicePick<'a>| of.candidate.device.attribute(&of.candidate.id.driver, name);
             let mut bound = self.picks.iter().filter(|other| {
-                other.wanted.is_of(pick.wanted.claim) && other.wanted.constraints.contains_key(at)
+                other.alternative.belongs_to(pick.alternative.claim)
+                    && other.alternative.constraints.contains_key(at)
             });
             let own = value(pick);
             own.is_some() && bound.all(|other| (value(other) == own) == rule.match_attribute.is_some())
         })
     }
 
-    /// A device draws on its counters once, however many have a share of it.
-    fn has_counters(&mut self, pick: &Pick<'a>) -> Result<bool, Failure> {
-        let Offer { id, pool, device, .. } = pick.offer;
-        let draws = |one: &Pick<'_>| !one.wanted.is_admin && one.offer.usage.is_none() && one.offer.id == id;
+    /// Returns true if the pool has enough counters left. A device consumes its counters once, however many
+    /// claims share it.
+    fn has_counters(&mut self, pick: &DevicePick<'a>) -> Result<bool, AllocationFailure> {
+        let CandidateDevice { id, pool, device, .. } = pick.candidate;
+        let draws = |one: &DevicePick<'_>| {
+            !one.alternative.is_admin && one.candidate.usage.is_none() && one.candidate.id == id
+        };
         if device.counters.is_empty() || !draws(pick) {
             return Ok(true);
         }
         if !self.counters.contains_key(id) {
-            self.steps.take(pool.summary().size + pool.summary().counters.len())?;
+            self.steps.consume(pool.summary().size + pool.summary().counters.len())?;
             let mut left = pool.summary().counters.clone();
             let used = self.devices.used.get(id);
             for taken in pool.devices().filter(|one| used.is_some_and(|used| used.contains_key(&one.name))) {
-                self.steps.take(taken.counters.len())?;
+                self.steps.consume(taken.counters.len())?;
                 for (name, amount) in &taken.counters {
                     left.entry(name.clone()).and_modify(|left| *left = left.minus(*amount));
                 }
             }
             self.counters.insert(id, left);
         }
-        let earlier = self.picks.iter().filter(|other| draws(other)).map(|other| other.offer.device);
-        let mut drawing: Vec<&Device> = earlier.chain([device]).collect();
+        let earlier = self.picks.iter().filter(|other| draws(other)).map(|other| other.candidate.device);
+        let mut drawing: Vec<&DeviceInfo> = earlier.chain([device]).collect();
         drawing.sort_by_key(|one| &one.name);
         drawing.dedup_by_key(|one| &one.name);
         let left = &self.counters[id];

@@ -1,14 +1,17 @@
-//! Claims against slices, through [`place`].
+//! Tests of device allocation, run through [`schedule_pod`].
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::testing::{asks, cluster, node, pod};
-use crate::reference::random::Random;
-use crate::{Change, Cluster, Placement, Plugin, PodInfo, Profile, is_gated, place, preempt};
+use crate::model::testing::{cluster, cpu_request, node, pod};
+use crate::reference::random::SeededRandom;
+use crate::{
+    ClusterEvent, PodInfo, ScheduleResult, SchedulerCache, SchedulerPlugin, SchedulerProfile, is_gated,
+    preempt, schedule_pod,
+};
 
-const NO: &str = "0/2 nodes are available: 2 cannot allocate all claims.";
+const CANNOT_ALLOCATE: &str = "0/2 nodes are available: 2 cannot allocate all claims.";
 
 fn typed<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
@@ -18,23 +21,24 @@ fn with(mut base: Value, more: Value) -> Value {
     base
 }
 
-/// Nodes `a` and `b`, the class `gpu` of the driver `x.io`, and these slices: on `a`, unless they say otherwise.
-fn offering(slices: &[Value]) -> Cluster {
+/// Returns a cluster with nodes `a` and `b`, the class `gpu` of the driver `x.io`, and these slices (on node
+/// `a` by default).
+fn cluster_with_slices(slices: &[Value]) -> SchedulerCache {
     let mut cluster = cluster(vec![node("a", json!({})), node("b", json!({"labels": {"rack": "1"}}))]);
-    cluster.devices.see_class(typed(json!({"metadata": {"name": "gpu"}, "spec": {
+    cluster.devices.update_class(typed(json!({"metadata": {"name": "gpu"}, "spec": {
         "selectors": [{"cel": {"expression": "device.driver == 'x.io'"}}],
         "config": [{"opaque": {"driver": "x.io", "parameters": {"of": "class"}}}]}})));
     for (at, slice) in slices.iter().enumerate() {
         let usual = json!({"driver": "x.io", "nodeName": "a", "pool": pool(1, slices.len())});
         let slice = json!({"metadata": {"name": format!("s{at}")}, "spec": with(usual, slice.clone())});
-        cluster.devices.see_slice(typed(slice));
+        cluster.devices.update_slice(typed(slice));
     }
     cluster
 }
 fn pool(generation: i64, slices: usize) -> Value {
     json!({"name": "p", "generation": generation, "resourceSliceCount": slices})
 }
-/// `d0`, `d1`, … in these NUMA domains, with 10Gi, 20Gi, ….
+/// Returns devices `d0`, `d1`, … in these NUMA domains, with 10Gi, 20Gi, … of memory.
 fn gpus(numa: &[usize]) -> Value {
     let gpu = |(at, numa): (usize, &usize)| {
         json!({"name": format!("d{at}"), "capacity": {"memory": {"value": format!("{}0Gi", at + 1)}},
@@ -42,7 +46,7 @@ fn gpus(numa: &[usize]) -> Value {
     };
     json!({"devices": Vec::from_iter(numa.iter().enumerate().map(gpu))})
 }
-/// Requests `r0`, `r1`, …; a list is one with the alternatives `s0`, `s1`, ….
+/// Returns requests `r0`, `r1`, …. An array becomes a request with the alternatives `s0`, `s1`, ….
 fn requests(each: &[Value]) -> Value {
     let of_class = |one: &Value| with(json!({"deviceClassName": "gpu"}), one.clone());
     let named = |(at, one)| with(of_class(one), json!({"name": format!("s{at}")}));
@@ -65,120 +69,133 @@ fn claim(name: &str, revision: u64, devices: &Value, status: Value) -> ResourceC
         "spec": {"devices": devices}, "status": status}),
     )
 }
-fn user(claim: &str, spec: Value) -> PodInfo {
+fn pod_with_claim(claim: &str, spec: Value) -> PodInfo {
     pod("p", with(spec, json!({"resourceClaims": [{"name": "c", "resourceClaimName": claim}]})))
 }
 
-/// For a new claim, which keeps what it gets.
-fn allocate(cluster: &mut Cluster, devices: &Value) -> Result<Placement, String> {
+/// Schedules a pod with a new claim, and assumes its allocation.
+fn allocate(cluster: &mut SchedulerCache, devices: &Value) -> Result<ScheduleResult, String> {
     let name = format!("c{}", cluster.devices.claims.len());
-    cluster.devices.see_claim(claim(&name, 1, devices, json!({})));
-    let placed =
-        place(&user(&name, json!({})), cluster, &Profile::default(), 0).map_err(|why| why.to_string())?;
+    cluster.devices.update_claim(claim(&name, 1, devices, json!({})));
+    let placed = schedule_pod(&pod_with_claim(&name, json!({})), cluster, &SchedulerProfile::default(), 0)
+        .map_err(|diagnosis| diagnosis.to_string())?;
     cluster.devices.assume("p", &placed.claims);
     Ok(placed)
 }
-/// `node: request=device …`, or why not.
-fn gets(cluster: &mut Cluster, devices: &Value) -> String {
-    let text = |placed: Placement| {
+/// Returns `node: request=device …`, or the scheduling error.
+fn describe_allocation(cluster: &mut SchedulerCache, devices: &Value) -> String {
+    let text = |placed: ScheduleResult| {
         let results =
             results_of(&placed.claims[0].allocation).map(|one| format!("{}={}", one.request, one.device));
         format!("{}: {}", placed.node, Vec::from_iter(results).join(" "))
     };
-    allocate(cluster, devices).map_or_else(|why| why, text)
+    allocate(cluster, devices).map_or_else(|diagnosis| diagnosis, text)
 }
 
 #[test]
-fn requests_get_what_they_select() {
+fn allocates_devices_that_match_the_request() {
     let failed = "running \"DynamicResources\" filter plugin: claim d/c0: selector #0: CEL runtime error: no such key: x";
     let too_many =
         "0/2 nodes are available: claim d/c0: number of requested devices 33 exceeds the claim limit of 32.";
-    for (request, wanted) in [
+    for (request, expected) in [
         (json!({}), "a: r0=d0"),
         (json!({"count": 2}), "a: r0=d0 r0=d1"),
-        (json!({"count": 4}), NO),
+        (json!({"count": 4}), CANNOT_ALLOCATE),
         (json!({"count": 33}), too_many),
         (json!({"allocationMode": "All"}), "a: r0=d0 r0=d1 r0=d2"),
-        (with(selecting("false"), json!({"allocationMode": "All"})), NO),
+        (with(selecting("false"), json!({"allocationMode": "All"})), CANNOT_ALLOCATE),
         (
             json!({"deviceClassName": "x"}),
             "0/2 nodes are available: request r0: device class x does not exist.",
         ),
         (json!({"capacity": {"requests": {"memory": "15Gi"}}}), "a: r0=d1"),
-        (json!({"capacity": {"requests": {"cores": "1"}}}), NO),
+        (json!({"capacity": {"requests": {"cores": "1"}}}), CANNOT_ALLOCATE),
         (selecting("device.attributes['x.io'].numa == 1"), "a: r0=d1"),
         (selecting("device.capacity['x.io'].memory.isGreaterThan(quantity('20Gi'))"), "a: r0=d2"),
         (selecting("cel.bind(y, device.attributes['y.io'], y.firmware == semver('1.2.0'))"), "a: r0=d2"),
-        (selecting("has(device.attributes['z.io'].numa) || 'z.io' in device.attributes"), NO),
+        (selecting("has(device.attributes['z.io'].numa) || 'z.io' in device.attributes"), CANNOT_ALLOCATE),
         (selecting("device.attributes['x.io'].x"), failed),
         (selecting("device.attributes['x.io'].numa == 0 || device.attributes['x.io'].x"), "a: r0=d0"),
         (json!([{"count": 4}, {"count": 2}, {}]), "a: r0/s1=d0 r0/s1=d1"),
     ] {
         let devices = requests(&[request]);
-        assert_eq!(gets(&mut offering(&[gpus(&[0, 1, 1])]), &devices), wanted, "{devices}");
+        assert_eq!(
+            describe_allocation(&mut cluster_with_slices(&[gpus(&[0, 1, 1])]), &devices),
+            expected,
+            "{devices}"
+        );
     }
 }
 
 #[test]
-fn earlier_choices_are_taken_back_for_later_ones() {
+fn backtracks_to_satisfy_later_requests() {
     let (any, first) = (|| json!({}), || selecting("device.attributes['x.io'].numa == 0"));
     let same = |among: Value| json!([{"matchAttribute": "x.io/numa", "requests": among}]);
-    for (each, constraints, wanted) in [
+    for (each, constraints, expected) in [
         (vec![any(), first()], json!([]), "a: r0=d1 r1=d0"),
         (vec![any(), any()], same(json!([])), "a: r0=d1 r1=d2"),
         (vec![any(), any(), any()], same(json!(["r0", "r2"])), "a: r0=d1 r1=d0 r2=d2"),
         (vec![json!([first(), {}]), any()], same(json!(["r0", "r1"])), "a: r0/s1=d1 r1=d2"),
         (vec![json!([first(), {}]), any()], same(json!(["r0/s1", "r1"])), "a: r0/s0=d0 r1=d1"),
-        (vec![any()], json!([{"matchAttribute": "y.io/numa"}]), NO),
-        (vec![json!({"count": 3})], json!([{"distinctAttribute": "x.io/numa"}]), NO),
+        (vec![any()], json!([{"matchAttribute": "y.io/numa"}]), CANNOT_ALLOCATE),
+        (vec![json!({"count": 3})], json!([{"distinctAttribute": "x.io/numa"}]), CANNOT_ALLOCATE),
     ] {
         let devices = with(requests(&each), json!({"constraints": constraints}));
-        assert_eq!(gets(&mut offering(&[gpus(&[0, 1, 1])]), &devices), wanted, "{devices}");
+        assert_eq!(
+            describe_allocation(&mut cluster_with_slices(&[gpus(&[0, 1, 1])]), &devices),
+            expected,
+            "{devices}"
+        );
     }
 }
 
-/// Three requests over five devices, against trying all 125 assignments in order.
+/// Compares the search with brute force: three requests over five devices give 125 assignments.
 #[test]
-fn the_search_finds_the_first_assignment_that_there_is() {
+fn search_finds_the_first_valid_assignment() {
     for seed in 0..200 {
-        let mut random = Random(seed);
-        let (numa, shunned) = ([(); 5].map(|()| random.below(3)), [(); 3].map(|()| random.below(4)));
+        let mut random = SeededRandom(seed);
+        let (numa, excluded) = ([(); 5].map(|()| random.below(3)), [(); 3].map(|()| random.below(4)));
         let alike = random.one_in(2);
-        let each = shunned.map(|not| selecting(&format!("device.attributes['x.io'].numa != {not}")));
+        let each = excluded.map(|not| selecting(&format!("device.attributes['x.io'].numa != {not}")));
         let rule = if alike { "matchAttribute" } else { "distinctAttribute" };
         let devices =
             with(requests(&each), json!({"constraints": [{rule: "x.io/numa", "requests": ["r0", "r2"]}]}));
         let first = (0..125).map(|all| [all / 25, all / 5 % 5, all % 5]).find(|to| {
-            (0..3).all(|at| numa[to[at]] != shunned[at] && to[at] != to[(at + 1) % 3])
+            (0..3).all(|at| numa[to[at]] != excluded[at] && to[at] != to[(at + 1) % 3])
                 && (numa[to[0]] == numa[to[2]]) == alike
         });
-        let wanted = first.map_or(NO.to_owned(), |[a, b, c]| format!("a: r0=d{a} r1=d{b} r2=d{c}"));
-        assert_eq!(gets(&mut offering(&[gpus(&numa)]), &devices), wanted, "seed {seed}");
+        let expected =
+            first.map_or(CANNOT_ALLOCATE.to_owned(), |[a, b, c]| format!("a: r0=d{a} r1=d{b} r2=d{c}"));
+        assert_eq!(
+            describe_allocation(&mut cluster_with_slices(&[gpus(&numa)]), &devices),
+            expected,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
-fn a_hopeless_search_ends() {
+fn search_stops_when_the_step_budget_is_exhausted() {
     let numa: Vec<usize> = (0..120).map(|at| at % 4).collect();
     let devices =
         with(requests(&vec![json!({}); 31]), json!({"constraints": [{"matchAttribute": "x.io/numa"}]}));
-    let wanted =
+    let expected =
         "0/2 nodes are available: 1 cannot allocate all claims, 1 timed out trying to allocate devices.";
-    assert_eq!(gets(&mut offering(&[gpus(&numa)]), &devices), wanted);
+    assert_eq!(describe_allocation(&mut cluster_with_slices(&[gpus(&numa)]), &devices), expected);
 }
 
 #[test]
-fn slices_say_what_can_be_had_where() {
+fn slices_determine_which_nodes_have_devices() {
     let one = |more: Value| with(gpus(&[0]), more);
     let rack = json!({"nodeSelectorTerms": [{"matchExpressions": [{"key": "rack", "operator": "Exists"}]}]});
     let invalid =
         "0/2 nodes are available: 1 cannot allocate all claims, 1 invalid resource pools were encountered.";
     let own_node = json!({"nodeName": null, "perDeviceNodeSelection": true, "devices": [{"name": "e", "nodeName": "b"}]});
-    for (slices, wanted) in [
-        (vec![one(json!({"driver": "z.io"}))], NO),
+    for (slices, expected) in [
+        (vec![one(json!({"driver": "z.io"}))], CANNOT_ALLOCATE),
         (vec![one(json!({"nodeName": null, "nodeSelector": rack}))], "b: r0=d0"),
         (vec![own_node], "b: r0=e"),
-        (vec![one(json!({"pool": pool(1, 2)}))], NO),
+        (vec![one(json!({"pool": pool(1, 2)}))], CANNOT_ALLOCATE),
         (
             vec![one(json!({"pool": pool(1, 1)})), one(json!({"pool": pool(2, 1), "nodeName": "b"}))],
             "b: r0=d0",
@@ -189,15 +206,15 @@ fn slices_say_what_can_be_had_where() {
             "a: r0=near",
         ),
     ] {
-        let mut cluster = offering(&slices);
-        assert_eq!(gets(&mut cluster, &requests(&[json!({})])), wanted, "{slices:?}");
-        ["s0", "s1"].iter().for_each(|name| cluster.devices.lose(DeviceKind::Slices, "", name));
+        let mut cluster = cluster_with_slices(&slices);
+        assert_eq!(describe_allocation(&mut cluster, &requests(&[json!({})])), expected, "{slices:?}");
+        ["s0", "s1"].iter().for_each(|name| cluster.devices.remove(DeviceKind::Slices, "", name));
         assert!(cluster.devices.pools.is_empty() && cluster.devices.by_node.is_empty());
     }
 }
 
 #[test]
-fn nothing_is_given_twice() {
+fn devices_are_not_overallocated() {
     let any = || json!({});
     let memory = |amount: &str| json!({"memory": {"value": amount}});
     let part = |name: &str, amount: &str| json!({"name": name, "consumesCounters": [{"counterSet": "s", "counters": memory(amount)}]});
@@ -217,126 +234,145 @@ fn nothing_is_given_twice() {
             vec![gpus(&[0, 0])],
             vec![
                 (any(), "a: r0=d0"),
-                (json!({"allocationMode": "All"}), NO),
+                (json!({"allocationMode": "All"}), CANNOT_ALLOCATE),
                 (any(), "a: r0=d1"),
-                (any(), NO),
+                (any(), CANNOT_ALLOCATE),
             ],
         ),
         (vec![gpus(&[0])], vec![(admin(), "a: r0=d0"), (any(), "a: r0=d0"), (admin(), "a: r0=d0")]),
-        (partitions.clone(), vec![(any(), "a: r0=left"), (any(), "a: r0=right"), (any(), NO)]),
+        (partitions.clone(), vec![(any(), "a: r0=left"), (any(), "a: r0=right"), (any(), CANNOT_ALLOCATE)]),
         (partitions, vec![(json!({"count": 2}), "a: r0=left r0=right")]),
         (
             vec![shared],
             vec![
-                (rate("7"), NO),
+                (rate("7"), CANNOT_ALLOCATE),
                 (rate("5"), "a: r0=nic"),
-                (rate("3"), NO),
+                (rate("3"), CANNOT_ALLOCATE),
                 (any(), "a: r0=nic"),
-                (rate("1"), NO),
+                (rate("1"), CANNOT_ALLOCATE),
             ],
         ),
-        (vec![tainted], vec![(any(), NO), (tolerating("other"), NO), (tolerating("k"), "a: r0=hot")]),
+        (
+            vec![tainted],
+            vec![
+                (any(), CANNOT_ALLOCATE),
+                (tolerating("other"), CANNOT_ALLOCATE),
+                (tolerating("k"), "a: r0=hot"),
+            ],
+        ),
     ] {
-        let mut cluster = offering(&slices);
-        for (request, wanted) in one_after_the_other {
+        let mut cluster = cluster_with_slices(&slices);
+        for (request, expected) in one_after_the_other {
             let devices = requests(&[request]);
-            assert_eq!(gets(&mut cluster, &devices), wanted, "{devices} of {slices:?}");
+            assert_eq!(describe_allocation(&mut cluster, &devices), expected, "{devices} of {slices:?}");
         }
     }
 }
 
 #[test]
-fn the_node_with_the_earlier_alternative_wins_and_the_claim_is_told_all() {
-    let mut cluster =
-        offering(&[json!({"devices": [{"name": "e"}]}), with(gpus(&[0]), json!({"nodeName": "b"}))]);
+fn prefers_node_with_earlier_alternative_and_builds_full_allocation() {
+    let mut cluster = cluster_with_slices(&[
+        json!({"devices": [{"name": "e"}]}),
+        with(gpus(&[0]), json!({"nodeName": "b"})),
+    ]);
     let opaque = |of: &str| json!({"driver": "x.io", "parameters": {"of": of}});
     let config = ["r0/s0", "r0/s1"].map(|name| json!({"requests": [name], "opaque": opaque(name)}));
     let devices = requests(&[json!([selecting("has(device.attributes['x.io'].numa)"), {}])]);
     let placed = allocate(&mut cluster, &with(devices, json!({"config": config}))).unwrap();
-    let wanted = json!({
+    let expected = json!({
         "nodeSelector": {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["b"]}]}]},
         "devices": {"results": [{"request": "r0/s0", "driver": "x.io", "pool": "p", "device": "d0"}], "config": [
             {"source": "FromClass", "opaque": opaque("class")},
             {"source": "FromClaim", "requests": ["r0/s0"], "opaque": opaque("r0/s0")}]}});
-    assert_eq!(json!(placed.claims[0].allocation), wanted);
+    assert_eq!(json!(placed.claims[0].allocation), expected);
 }
 
 #[test]
-fn a_device_stays_taken_from_the_decision_until_the_claim_gives_it_back() {
-    let (mut cluster, devices) = (offering(&[gpus(&[0])]), requests(&[json!({})]));
+fn device_stays_allocated_from_assumption_until_release() {
+    let (mut cluster, devices) = (cluster_with_slices(&[gpus(&[0])]), requests(&[json!({})]));
     let failed = allocate(&mut cluster, &devices).unwrap().claims;
-    let sharing = place(&user("c0", json!({})), &mut cluster, &Profile::default(), 0).unwrap_err();
-    assert_eq!(sharing.everywhere.unwrap(), "resource claim d/c0 is in the process of being allocated");
-    assert!(!cluster.devices.settle("another pod", &failed, Vec::new()));
-    assert!(cluster.devices.settle("p", &failed, vec![claim("c0", 2, &devices, json!({}))]));
+    let sharing =
+        schedule_pod(&pod_with_claim("c0", json!({})), &mut cluster, &SchedulerProfile::default(), 0)
+            .unwrap_err();
+    assert_eq!(
+        sharing.pre_filter_reason.unwrap(),
+        "resource claim d/c0 is in the process of being allocated"
+    );
+    assert!(!cluster.devices.finish_assumption("another pod", &failed, Vec::new()));
+    assert!(cluster.devices.finish_assumption("p", &failed, vec![claim("c0", 2, &devices, json!({}))]));
 
     let written = allocate(&mut cluster, &devices).unwrap().claims;
     let read = claim("c1", 4, &devices, json!({"allocation": written[0].allocation}));
-    assert!(!cluster.devices.settle("p", &written, vec![read]));
-    assert!(!cluster.devices.see_claim(claim("c1", 3, &devices, json!({}))), "the watch is behind");
-    assert_eq!(gets(&mut cluster, &devices), NO);
-    assert!(cluster.devices.see_claim(claim("c1", 5, &devices, json!({}))));
+    assert!(!cluster.devices.finish_assumption("p", &written, vec![read]));
+    assert!(!cluster.devices.update_claim(claim("c1", 3, &devices, json!({}))), "the watch is behind");
+    assert_eq!(describe_allocation(&mut cluster, &devices), CANNOT_ALLOCATE);
+    assert!(cluster.devices.update_claim(claim("c1", 5, &devices, json!({}))));
     assert!(cluster.devices.used.is_empty());
 }
 
 #[test]
-fn an_idle_claim_in_the_wrong_place_is_given_up() {
-    let (devices, profile) = (requests(&[json!({})]), Profile::default());
+fn deallocates_unused_claim_that_blocks_scheduling() {
+    let (devices, profile) = (requests(&[json!({})]), SchedulerProfile::default());
     let given_up = "deallocation of ResourceClaim completed";
-    for (users, wanted) in
+    for (users, expected) in
         [(vec![], given_up), (vec!["p"], given_up), (vec!["q"], "still not schedulable, preemption:")]
     {
-        let mut cluster = offering(&[gpus(&[0])]);
+        let mut cluster = cluster_with_slices(&[gpus(&[0])]);
         let allocation = allocate(&mut cluster, &devices).unwrap().claims.remove(0).allocation;
         let users =
             Vec::from_iter(users.iter().map(|uid| json!({"resource": "pods", "name": uid, "uid": uid})));
-        cluster.devices.see_claim(claim(
+        cluster.devices.update_claim(claim(
             "c0",
             2,
             &devices,
             json!({"allocation": allocation, "reservedFor": users}),
         ));
-        let follows = place(&user("c0", json!({})), &mut cluster, &profile, 1).unwrap();
+        let follows = schedule_pod(&pod_with_claim("c0", json!({})), &mut cluster, &profile, 1).unwrap();
         assert_eq!((follows.node.as_str(), follows.claims[0].is_new), ("a", false));
-        let pod = user("c0", json!({"nodeSelector": {"rack": "1"}}));
-        let mut why = place(&pod, &mut cluster, &profile, 0).unwrap_err();
-        assert!(preempt(&pod, &mut cluster, &profile, &mut why, 0).is_none());
+        let pod = pod_with_claim("c0", json!({"nodeSelector": {"rack": "1"}}));
+        let mut diagnosis = schedule_pod(&pod, &mut cluster, &profile, 0).unwrap_err();
+        assert!(preempt(&pod, &mut cluster, &profile, &mut diagnosis, 0).is_none());
         assert!(
-            why.preemption.starts_with(wanted) && why.deallocate.is_some() == (wanted == given_up),
-            "{why}"
+            diagnosis.preemption.starts_with(expected)
+                && diagnosis.deallocate.is_some() == (expected == given_up),
+            "{diagnosis}"
         );
     }
 }
 
 #[test]
-fn room_is_made_only_where_the_devices_are() {
+fn preempts_only_on_nodes_with_devices() {
     let (mut cluster, profile) =
-        (offering(&[with(gpus(&[0]), json!({"nodeName": "b"}))]), Profile::default());
+        (cluster_with_slices(&[with(gpus(&[0]), json!({"nodeName": "b"}))]), SchedulerProfile::default());
     for node in ["a", "b"] {
-        cluster.put(pod(node, with(asks("100"), json!({"nodeName": node}))).into());
+        cluster.add_pod(pod(node, with(cpu_request("100"), json!({"nodeName": node}))).into());
     }
-    cluster.devices.see_claim(claim("c", 1, &requests(&[json!({})]), json!({})));
-    let pod = user("c", with(asks("1"), json!({"priority": 9})));
-    let mut why = place(&pod, &mut cluster, &profile, 0).unwrap_err();
-    assert_eq!(preempt(&pod, &mut cluster, &profile, &mut why, 0).unwrap().node, "b");
+    cluster.devices.update_claim(claim("c", 1, &requests(&[json!({})]), json!({})));
+    let pod = pod_with_claim("c", with(cpu_request("1"), json!({"priority": 9})));
+    let mut diagnosis = schedule_pod(&pod, &mut cluster, &profile, 0).unwrap_err();
+    assert_eq!(preempt(&pod, &mut cluster, &profile, &mut diagnosis, 0).unwrap().node, "b");
 }
 
 #[test]
-fn a_pod_waits_for_claims_of_its_own() {
-    let (mut cluster, profile) = (offering(&[]), Profile::default());
-    cluster.devices.see_claim(claim("c", 1, &json!({}), json!({})));
+fn pod_is_gated_until_its_claims_exist() {
+    let (mut cluster, profile) = (cluster_with_slices(&[]), SchedulerProfile::default());
+    cluster.devices.update_claim(claim("c", 1, &json!({}), json!({})));
     let templated = |made: Value| {
         let claims = json!([{"name": "t", "resourceClaimTemplateName": "t"}]);
         pod("p", json!({"resourceClaims": claims, "status": {"resourceClaimStatuses": made}}))
     };
     for (pod, waits, cares) in [
-        (user("c", json!({})), false, true),
-        (user("missing", json!({})), true, false),
+        (pod_with_claim("c", json!({})), false, true),
+        (pod_with_claim("missing", json!({})), true, false),
         (templated(json!([])), true, false),
         (templated(json!([{"name": "t"}])), false, false),
         (templated(json!([{"name": "t", "resourceClaimName": "c"}])), true, true),
     ] {
-        let helped = Plugin::DynamicResources.helped_by(&pod, &Change::DeviceClaim("d", "c"), &profile);
+        let helped = SchedulerPlugin::DynamicResources.queueing_hint(
+            &pod,
+            &ClusterEvent::DeviceClaim("d", "c"),
+            &profile,
+        );
         assert_eq!((is_gated(&pod, &cluster, &profile), helped), (waits, cares), "{:?}", pod.device_claims);
     }
 }

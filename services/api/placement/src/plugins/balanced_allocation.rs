@@ -1,28 +1,33 @@
-//! NodeResourcesBalancedAllocation: better where the pod evens out what is used of each resource.
+//! NodeResourcesBalancedAllocation: favors nodes where the pod makes the utilization of resources more even.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/noderesources/balanced_allocation.go`.
 
 use crate::model::NodeInfo;
-use crate::plugins::Ask;
-use crate::plugins::resources_fit::Amount;
+use crate::plugins::PluginContext;
+use crate::plugins::resources_fit::ScoredResource;
 
-/// 0 to 100; 75 where the pod changes nothing. Pods that ask for nothing score 0 everywhere.
-pub(crate) fn score(ask: &Ask<'_>, node: &NodeInfo) -> i64 {
-    let (amounts, asked) = (&ask.profile.balanced_resources, &ask.pod.needs.requests);
-    if amounts.iter().all(|amount| asked.of(amount) == 0) {
+/// Returns 0 to 100, and 75 if the pod does not change the balance. Pods without requests score 0 on every
+/// node.
+pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
+    let (amounts, requested) = (&context.profile.balanced_resources, &context.pod.requirements.requests);
+    if amounts.iter().all(|amount| requested.get(amount) == 0) {
         return 0;
     }
-    let counted = |amount: &&Amount| {
-        node.allocatable.of(amount) != 0 && (asked.of(amount) != 0 || !matches!(amount, Amount::Other(_)))
+    let counted = |amount: &&ScoredResource| {
+        node.allocatable.get(amount) != 0
+            && (requested.get(amount) != 0 || !matches!(amount, ScoredResource::Other(_)))
     };
     let shares = |with: bool| {
         amounts.iter().filter(counted).map(move |amount| {
-            let used = node.requested.of(amount).saturating_add(if with { asked.of(amount) } else { 0 });
-            (used as f64 / node.allocatable.of(amount) as f64).min(1.0)
+            let used =
+                node.requested.get(amount).saturating_add(if with { requested.get(amount) } else { 0 });
+            (used as f64 / node.allocatable.get(amount) as f64).min(1.0)
         })
     };
     50 + (50 + evenness(shares(true)) - evenness(shares(false))) / 2
 }
 
-/// 100 less the standard deviation in percent.
+/// Returns 100 minus the standard deviation in percent.
 fn evenness(shares: impl Iterator<Item = f64> + Clone) -> i64 {
     let mut each = shares.clone();
     let deviation = match (each.next(), each.next(), each.next()) {
@@ -41,27 +46,28 @@ fn evenness(shares: impl Iterator<Item = f64> + Clone) -> i64 {
 mod tests {
     use super::*;
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::with_ask;
-    use crate::profile::Profile;
+    use crate::plugins::testing::with_context;
+    use crate::profile::SchedulerProfile;
     use serde_json::json;
 
     #[test]
-    fn a_pod_that_evens_things_out_scores_higher() {
-        let asks = |cpu: &str, memory: &str| {
+    fn pod_that_improves_balance_scores_higher() {
+        let pod_requesting = |cpu: &str, memory: &str| {
             let requests = json!({"cpu": cpu, "memory": memory});
             pod("p", json!({"containers": [{"name": "c", "resources": {"requests": requests}}]}))
         };
-        for (used, asked, wanted) in [
+        for (used, requested, expected) in [
             (("0", "0"), ("1", "1Gi"), 75),
             (("0", "0"), ("4", "0"), 62),
             (("4", "0"), ("0", "4Gi"), 87),
             (("4", "0"), ("0", "0"), 0),
         ] {
             let mut node = node("n", json!({"allocatable": {"cpu": "8", "memory": "8Gi", "pods": "9"}}));
-            node.add(asks(used.0, used.1).into());
-            let asked_by = asks(asked.0, asked.1);
-            let got = with_ask(&asked_by, &Profile::default(), vec![], |ask| score(ask, &node));
-            assert_eq!(got, wanted, "{asked:?} beside {used:?}");
+            node.add(pod_requesting(used.0, used.1).into());
+            let pending = pod_requesting(requested.0, requested.1);
+            let actual =
+                with_context(&pending, &SchedulerProfile::default(), vec![], |context| score(context, &node));
+            assert_eq!(actual, expected, "{requested:?} beside {used:?}");
         }
     }
 }

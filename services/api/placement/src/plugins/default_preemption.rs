@@ -1,7 +1,9 @@
-//! DefaultPreemption: which pods of lower priority make room.
+//! DefaultPreemption: selects lower-priority pods to evict so that a pending pod fits.
 //!
-//! PodDisruptionBudgets are preferences here, as upstream: a node where none is broken wins, but a pod that is
-//! important enough gets its place.
+//! As upstream, PodDisruptionBudgets are best effort. A node where no budget is violated is preferred, but
+//! budgets never block preemption.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/defaultpreemption/default_preemption.go`.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -11,41 +13,41 @@ use std::sync::Arc;
 use api_machinery::LabelSelector as Selector;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-use crate::cluster::Cluster;
-use crate::counts::Counts;
-use crate::devices::Failure;
+use crate::cluster::SchedulerCache;
+use crate::counts::PodCounts;
+use crate::devices::AllocationFailure;
 use crate::model::{NodeInfo, PodInfo};
-use crate::owners::Owners;
-use crate::place::{Company, Unschedulable, histogram, volumes, with_company};
-use crate::plugins::dynamic_resources::Claims;
-use crate::plugins::{Ask, Plugin, filter};
-use crate::profile::Profile;
-use crate::results::{Results, with_nominees};
+use crate::owners::OwnerSelectors;
+use crate::plugins::dynamic_resources::ResourceClaimState;
+use crate::plugins::{PluginContext, SchedulerPlugin, filter};
+use crate::profile::SchedulerProfile;
+use crate::results::{ResultCache, with_nominees};
+use crate::schedule::{FitError, InterPodState, filter_with_nominated_pods, histogram, prepare_volumes};
 use crate::selector::compile;
 
 #[derive(Debug, Clone)]
-pub struct Preemption {
+pub struct PreemptionCandidate {
     pub node: String,
-    /// The pods that have to go, most important first.
+    /// The pods to evict, most important first.
     pub victims: Vec<Arc<PodInfo>>,
 }
 
-/// What a PodDisruptionBudget allows now.
+/// The disruptions that a PodDisruptionBudget currently allows.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Budget {
+pub struct DisruptionBudget {
     namespace: String,
     selector: Selector,
     allowed: i32,
-    /// Pods whose loss is counted already.
+    /// Pods whose disruption the budget has already counted.
     disrupted: Vec<String>,
 }
 
-impl Budget {
-    pub fn of(budget: &PodDisruptionBudget) -> Budget {
+impl DisruptionBudget {
+    pub fn from_pdb(budget: &PodDisruptionBudget) -> DisruptionBudget {
         let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         let status = budget.status.as_ref();
         let disrupted = status.and_then(|status| status.disrupted_pods.as_ref());
-        Budget {
+        DisruptionBudget {
             namespace: budget.metadata.namespace.clone().unwrap_or_default(),
             selector: selector.map(compile).unwrap_or_default(),
             allowed: status.and_then(|status| status.disruptions_allowed).unwrap_or(0),
@@ -60,129 +62,154 @@ impl Budget {
     }
 }
 
-/// Nodes to look at where rules about other pods take part: each costs those rules several times.
-const CANDIDATES_IN_COMPANY: usize = 100;
+/// Maximum candidate nodes if inter-pod constraints or device claims apply, because each node then needs
+/// several expensive evaluations.
+const MAX_EXPENSIVE_CANDIDATES: usize = 100;
 
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 
-/// Post-filter: the node where the least is lost. What there is to say about it goes into `why`.
+/// Runs the post-filter step for a pod that [`crate::schedule_pod`] could not schedule.
+///
+/// Returns the node where preemption costs least, and the victims on it. Nothing is evicted here. If it
+/// returns `None`, the explanation is written to `diagnosis`, which may also name a ResourceClaim to
+/// deallocate.
 pub fn preempt(
     pod: &PodInfo,
-    cluster: &mut Cluster,
-    profile: &Profile,
-    why: &mut Unschedulable,
-    tie: u64,
-) -> Option<Preemption> {
-    let is_on = |plugin| why.nodes > 0 && why.error.is_none() && profile.post_filters.contains(plugin);
-    let (deallocates, preempts) = (is_on(Plugin::DynamicResources), is_on(Plugin::DefaultPreemption));
-    why.deallocate.take_if(|_| !deallocates);
-    // The plug-in for devices speaks first: an idle claim is missed less than a pod.
-    let mut said = Vec::new();
+    cluster: &mut SchedulerCache,
+    profile: &SchedulerProfile,
+    diagnosis: &mut FitError,
+    tie_breaker: u64,
+) -> Option<PreemptionCandidate> {
+    let is_on =
+        |plugin| diagnosis.nodes > 0 && diagnosis.error.is_none() && profile.post_filters.contains(plugin);
+    let (deallocates, preempts) =
+        (is_on(SchedulerPlugin::DynamicResources), is_on(SchedulerPlugin::DefaultPreemption));
+    diagnosis.deallocate.take_if(|_| !deallocates);
+    // DynamicResources runs first, because deallocating an unused claim is less disruptive than evicting a
+    // pod.
+    let mut messages = Vec::new();
     if deallocates {
-        let (text, is_all) = match (&why.deallocate, &why.everywhere) {
+        let (text, is_final) = match (&diagnosis.deallocate, &diagnosis.pre_filter_reason) {
             (Some(_), _) => ("deallocation of ResourceClaim completed", true),
-            // Upstream's words when another plug-in ended the attempt before this one was prepared.
-            (_, Some(_)) if !why.by.contains(Plugin::DynamicResources) => ("not found", true),
+            // Upstream's message when another plug-in ended the cycle before this one's pre-filter ran.
+            (_, Some(_)) if !diagnosis.rejected_by.contains(SchedulerPlugin::DynamicResources) => {
+                ("not found", true)
+            }
             (_, None) if !pod.device_claims.is_empty() => ("still not schedulable", false),
             _ => ("no new claims to deallocate", false),
         };
-        if is_all {
-            why.preemption = text.to_owned();
+        if is_final {
+            diagnosis.preemption = text.to_owned();
             return None;
         }
-        said.push(text.to_owned());
+        messages.push(text.to_owned());
     }
     if preempts {
-        match candidates(pod, cluster, profile, why, tie) {
+        match find_candidate(pod, cluster, profile, diagnosis, tie_breaker) {
             Ok(best) => return Some(best),
-            Err(text) => said.push(format!("preemption: {text}")),
+            Err(text) => messages.push(format!("preemption: {text}")),
         }
     }
-    why.preemption = said.join(", ");
+    diagnosis.preemption = messages.join(", ");
     None
 }
 
-fn candidates(
+fn find_candidate(
     pod: &PodInfo,
-    cluster: &mut Cluster,
-    profile: &Profile,
-    why: &mut Unschedulable,
-    tie: u64,
-) -> Result<Preemption, String> {
-    if !pod.needs.may_preempt {
+    cluster: &mut SchedulerCache,
+    profile: &SchedulerProfile,
+    diagnosis: &mut FitError,
+    tie_breaker: u64,
+) -> Result<PreemptionCandidate, String> {
+    if !pod.requirements.may_preempt {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
-    let Cluster { nodes, counts, owners, priorities, storage, budgets, results, devices, .. } = cluster;
-    let made = nodes.slot(&pod.nominated).filter(|slot| why.preemptible.contains(slot));
-    let made = made.and_then(|slot| nodes.at(slot));
-    if made.is_some_and(|node| node.pods.iter().any(|one| one.is_victim && one.priority() < pod.priority())) {
-        why.is_expected = true;
+    let SchedulerCache { nodes, counts, owners, priorities, storage, budgets, results, devices, .. } =
+        cluster;
+    let nominated_node = nodes.slot(&pod.nominated).filter(|slot| diagnosis.preemptible.contains(slot));
+    let nominated_node = nominated_node.and_then(|slot| nodes.at(slot));
+    if nominated_node
+        .is_some_and(|node| node.pods.iter().any(|one| one.is_victim && one.priority() < pod.priority()))
+    {
+        diagnosis.is_waiting_for_victims = true;
         return Err("not eligible due to a terminating pod on the nominated node.".to_owned());
     }
     let mut reasons: BTreeMap<Cow<'static, str>, usize> = BTreeMap::new();
-    let potential = &why.preemptible;
-    let helpless = why.nodes - potential.len().min(why.nodes);
-    if helpless > 0 {
-        reasons.insert(NOT_HELPFUL.into(), helpless);
+    let potential = &diagnosis.preemptible;
+    let unresolvable = diagnosis.nodes - potential.len().min(diagnosis.nodes);
+    if unresolvable > 0 {
+        reasons.insert(NOT_HELPFUL.into(), unresolvable);
     }
-    let nobody_is_less = priorities.first_key_value().is_none_or(|(lowest, _)| *lowest >= pod.priority());
-    if nobody_is_less && !potential.is_empty() {
+    let no_lower_priority_pods =
+        priorities.first_key_value().is_none_or(|(lowest, _)| *lowest >= pod.priority());
+    if no_lower_priority_pods && !potential.is_empty() {
         reasons.insert(NO_VICTIMS.into(), potential.len());
     }
-    let mut best: Option<(Cost, usize, Vec<Arc<PodInfo>>)> = None;
-    if !nobody_is_less && !potential.is_empty() {
-        let company = Company::new(pod, profile, owners, counts, nodes).is_hard();
-        let volumes = volumes(pod, profile, storage)?;
-        let mut claims = Claims::new(pod, profile, devices)?;
-        let (percent, least) = profile.candidates;
-        let most = if company || claims.is_some() { CANDIDATES_IN_COMPANY } else { usize::MAX };
-        let wanted = (potential.len() * percent / 100).max(least).min(most);
+    let mut best: Option<(PreemptionCost, usize, Vec<Arc<PodInfo>>)> = None;
+    if !no_lower_priority_pods && !potential.is_empty() {
+        let has_inter_pod_constraints =
+            InterPodState::new(pod, profile, owners, counts, nodes).has_hard_constraints();
+        let volumes = prepare_volumes(pod, profile, storage)?;
+        let mut claims = ResourceClaimState::new(pod, profile, devices)?;
+        let (percent, min) = profile.min_candidates;
+        let max =
+            if has_inter_pod_constraints || claims.is_some() { MAX_EXPENSIVE_CANDIDATES } else { usize::MAX };
+        let sample_size = (potential.len() * percent / 100).max(min).min(max);
         let start =
-            usize::try_from(tie.wrapping_mul(wanted as u64 | 1) % potential.len() as u64).unwrap_or(0);
+            usize::try_from(tie_breaker.wrapping_mul(sample_size as u64 | 1) % potential.len() as u64)
+                .unwrap_or(0);
         let mut found = 0;
-        let budgets: Vec<&Budget> = budgets.values().collect();
-        let ask = Ask { pod, profile, nodes, storage, volumes: volumes.as_ref() };
-        // Budgets and the company change without the node; and a pod for one node is like no other.
-        let is_plain = !company && Results::hold_for(pod) && pod.needs.drawn.names().is_none();
-        let mut known = (is_plain && budgets.is_empty()).then(|| results.trials(&ask));
-        let mut trial = Trial { ask, counts, owners, company };
+        let budgets: Vec<&DisruptionBudget> = budgets.values().collect();
+        let context = PluginContext { pod, profile, nodes, storage, volumes: volumes.as_ref() };
+        // The cache cannot be used if budgets or inter-pod constraints apply, since they change independently
+        // of the node, or if the pod names specific nodes.
+        let is_cacheable = !has_inter_pod_constraints
+            && ResultCache::is_cacheable(pod)
+            && pod.requirements.node_affinity.node_names().is_none();
+        let mut known = (is_cacheable && budgets.is_empty()).then(|| results.dry_runs(&context));
+        let mut trial = PreemptionDryRun { context, counts, owners, has_inter_pod_constraints };
         for slot in potential[start..].iter().chain(&potential[..start]) {
-            // Whom a nominee keeps away depends on labels, in which pods of one kind may differ.
+            // A nominated pod's anti-affinity depends on labels, which can differ between otherwise
+            // equivalent pods.
             let is_alike = nodes
                 .at(*slot)
-                .is_some_and(|node| node.nominees.iter().all(|one| one.relations.away.is_empty()));
+                .is_some_and(|node| node.nominees.iter().all(|one| one.inter_pod.anti_affinity.is_empty()));
             let fresh;
-            let trialled: &Trialled = match known.as_mut().filter(|_| is_alike) {
+            let dry_run: &DryRunResult = match known.as_mut().filter(|_| is_alike) {
                 Some(known) => known[*slot].get_or_insert_with(|| trial.victims(*slot, &budgets)),
                 None => {
                     fresh = trial.victims(*slot, &budgets);
                     &fresh
                 }
             };
-            match trialled {
+            match dry_run {
                 Ok((cost, victims)) => {
-                    // Nobody is preempted for a device, nor where the pod would then lack one.
-                    match claims.as_mut().zip(nodes.at(*slot)).map(|(claims, node)| claims.judge(node)) {
-                        Some(Err(Failure::Error(error))) => return Err(error),
-                        Some(Err(Failure::Refused(reason))) => {
-                            why.by.insert(Plugin::DynamicResources);
+                    // Preemption never frees devices, so skip nodes where the pod could not get its devices.
+                    match claims
+                        .as_mut()
+                        .zip(nodes.at(*slot))
+                        .map(|(claims, node)| claims.filter_and_score(node))
+                    {
+                        Some(Err(AllocationFailure::Error(error))) => return Err(error),
+                        Some(Err(AllocationFailure::Unschedulable(reason))) => {
+                            diagnosis.rejected_by.insert(SchedulerPlugin::DynamicResources);
                             *reasons.entry(reason.into()).or_default() += 1;
                             continue;
                         }
                         Some(Ok(_)) | None => found += 1,
                     }
-                    if best.as_ref().is_none_or(|(least, ..)| cost < least) {
+                    if best.as_ref().is_none_or(|(min, ..)| cost < min) {
                         best = Some((*cost, *slot, victims.clone()));
                     }
                 }
                 Err(_) if best.is_some() => {}
-                Err(refusal) => {
-                    refusal.iter().for_each(|reason| *reasons.entry(reason.clone()).or_default() += 1);
+                Err(rejection) => {
+                    rejection.iter().for_each(|reason| *reasons.entry(reason.clone()).or_default() += 1);
                 }
             }
-            let without_breach = best.as_ref().is_some_and(|(cost, ..)| cost.breaches == 0);
-            if found >= wanted && without_breach {
+            let without_violation = best.as_ref().is_some_and(|(cost, ..)| cost.budget_violations == 0);
+            if found >= sample_size && without_violation {
                 break;
             }
         }
@@ -190,114 +217,123 @@ fn candidates(
     match best {
         Some((_, slot, victims)) => {
             let node = nodes.at(slot).map(|node| node.name.clone()).unwrap_or_default();
-            Ok(Preemption { node, victims })
+            Ok(PreemptionCandidate { node, victims })
         }
-        None => Err(format!("0/{} nodes are available: {}.", why.nodes, histogram(&reasons))),
+        None => Err(format!("0/{} nodes are available: {}.", diagnosis.nodes, histogram(&reasons))),
     }
 }
 
-/// In upstream's order of what matters: the least is best.
+/// The cost of preempting on a node; lower is better. Fields are compared in upstream's order of importance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Cost {
-    breaches: usize,
-    highest: i32,
-    /// With an offset, so that more victims cost more whatever the sign of their priority.
-    sum: i64,
+pub(crate) struct PreemptionCost {
+    budget_violations: usize,
+    highest_priority: i32,
+    /// The sum of the victims' priorities, each with an offset so that more victims cost more even if
+    /// priorities are negative.
+    priority_sum: i64,
     victims: usize,
-    /// When the longest-running of the most important began.
-    began: Reverse<i64>,
+    /// The earliest start time among the victims with the highest priority.
+    earliest_start: Reverse<i64>,
 }
 
-/// Who has to leave a node and what that costs, or why it doesn't help.
-pub(crate) type Trialled = Result<(Cost, Vec<Arc<PodInfo>>), Vec<Cow<'static, str>>>;
+/// The cost and the victims on one node, or the reasons why preemption does not help there.
+pub(crate) type DryRunResult = Result<(PreemptionCost, Vec<Arc<PodInfo>>), Vec<Cow<'static, str>>>;
 
-/// Tries out one node after the other; nothing of it stays.
-struct Trial<'a> {
-    ask: Ask<'a>,
-    counts: &'a mut Counts,
-    owners: &'a Owners,
-    company: bool,
+/// Simulates preemption on one node at a time, and undoes its changes afterward.
+struct PreemptionDryRun<'a> {
+    context: PluginContext<'a>,
+    counts: &'a mut PodCounts,
+    owners: &'a OwnerSelectors,
+    has_inter_pod_constraints: bool,
 }
 
-impl Trial<'_> {
-    /// Takes away all lesser pods, and gives back, most important first, whichever still fits.
-    fn victims(&mut self, slot: usize, budgets: &[&Budget]) -> Trialled {
+impl PreemptionDryRun<'_> {
+    /// Removes all lower-priority pods, then adds back each one that still fits, most important first. The
+    /// rest are the victims.
+    fn victims(&mut self, slot: usize, budgets: &[&DisruptionBudget]) -> DryRunResult {
         let no_victims = || vec![NO_VICTIMS.into()];
-        let there = self.ask.nodes.at(slot).ok_or_else(no_victims)?;
-        let priority = self.ask.pod.priority();
-        let mut lesser: Vec<Arc<PodInfo>> =
+        let there = self.context.nodes.at(slot).ok_or_else(no_victims)?;
+        let priority = self.context.pod.priority();
+        let mut lower_priority: Vec<Arc<PodInfo>> =
             there.pods.iter().filter(|other| other.priority() < priority).cloned().collect();
-        if lesser.is_empty() {
+        if lower_priority.is_empty() {
             return Err(no_victims());
         }
         let mut node = there.clone();
-        lesser.iter().for_each(|other| self.remove(&mut node, slot, other));
+        lower_priority.iter().for_each(|other| self.remove(&mut node, slot, other));
         if let Err(reasons) = self.fits(&node, slot) {
-            lesser.iter().for_each(|other| self.add(&mut node, slot, other));
+            lower_priority.iter().for_each(|other| self.add(&mut node, slot, other));
             return Err(reasons);
         }
-        lesser.sort_by_key(|other| other.importance());
-        let (breaching, harmless) = by_budgets(lesser, budgets);
+        lower_priority.sort_by_key(|other| other.importance());
+        let (violating, non_violating) = partition_by_budget_violation(lower_priority, budgets);
         let mut victims = Vec::new();
-        let mut breaches = 0;
-        let ranked =
-            breaching.into_iter().map(|pod| (pod, true)).chain(harmless.into_iter().map(|pod| (pod, false)));
+        let mut violations = 0;
+        let ranked = violating
+            .into_iter()
+            .map(|pod| (pod, true))
+            .chain(non_violating.into_iter().map(|pod| (pod, false)));
         for (other, breach) in ranked {
             self.add(&mut node, slot, &other);
             if self.fits(&node, slot).is_err() {
                 self.remove(&mut node, slot, &other);
-                breaches += usize::from(breach);
+                violations += usize::from(breach);
                 victims.push(other);
             }
         }
-        if self.company {
-            victims.iter().for_each(|other| self.counts.shift(other, slot, 1, self.ask.nodes));
+        if self.has_inter_pod_constraints {
+            victims.iter().for_each(|other| self.counts.adjust(other, slot, 1, self.context.nodes));
         }
         victims.sort_by_key(|other| other.importance());
         let highest = victims.first().map_or(i32::MIN, |victim| victim.priority());
         let offset = i64::from(i32::MAX) + 1;
         let first = victims.iter().filter(|victim| victim.priority() == highest);
-        let cost = Cost {
-            breaches,
-            highest,
-            sum: victims.iter().map(|victim| i64::from(victim.priority()) + offset).sum(),
+        let cost = PreemptionCost {
+            budget_violations: violations,
+            highest_priority: highest,
+            priority_sum: victims.iter().map(|victim| i64::from(victim.priority()) + offset).sum(),
             victims: victims.len(),
-            began: Reverse(first.map(|victim| victim.started).min().unwrap_or(0)),
+            earliest_start: Reverse(first.map(|victim| victim.started).min().unwrap_or(0)),
         };
         if victims.is_empty() { Err(no_victims()) } else { Ok((cost, victims)) }
     }
 
     fn add(&mut self, node: &mut NodeInfo, slot: usize, pod: &Arc<PodInfo>) {
         node.add(pod.clone());
-        if self.company {
-            self.counts.shift(pod, slot, 1, self.ask.nodes);
+        if self.has_inter_pod_constraints {
+            self.counts.adjust(pod, slot, 1, self.context.nodes);
         }
     }
     fn remove(&mut self, node: &mut NodeInfo, slot: usize, pod: &Arc<PodInfo>) {
         node.remove(&pod.uid);
-        if self.company {
-            self.counts.shift(pod, slot, -1, self.ask.nodes);
+        if self.has_inter_pod_constraints {
+            self.counts.adjust(pod, slot, -1, self.context.nodes);
         }
     }
     fn fits(&mut self, node: &NodeInfo, slot: usize) -> Result<(), Vec<Cow<'static, str>>> {
-        let Trial { ask, counts, owners, company } = self;
-        let crowded = with_nominees(ask, node);
-        filter(ask, crowded.as_ref().unwrap_or(node)).map_err(|(_, refusal)| refusal.reasons)?;
-        let mut verdict = Ok(());
-        if *company {
-            verdict = Company::new(ask.pod, ask.profile, owners, counts, ask.nodes).filter(
+        let PreemptionDryRun { context, counts, owners, has_inter_pod_constraints } = self;
+        let crowded = with_nominees(context, node);
+        filter(context, crowded.as_ref().unwrap_or(node)).map_err(|(_, rejection)| rejection.reasons)?;
+        let mut result = Ok(());
+        if *has_inter_pod_constraints {
+            result = InterPodState::new(context.pod, context.profile, owners, counts, context.nodes).filter(
                 slot,
-                ask.profile,
+                context.profile,
                 counts,
             );
         }
-        let verdict = verdict.and_then(|()| with_company(ask, slot, *company, owners, counts));
-        verdict.map_err(|(_, reason)| vec![reason.text.into()])
+        let result = result.and_then(|()| {
+            filter_with_nominated_pods(context, slot, *has_inter_pod_constraints, owners, counts)
+        });
+        result.map_err(|(_, reason)| vec![reason.text.into()])
     }
 }
 
-/// Those whose loss breaks a budget, and the others, each in the order given.
-fn by_budgets(pods: Vec<Arc<PodInfo>>, budgets: &[&Budget]) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
+/// Splits the pods into those whose eviction violates a budget and the others, preserving their order.
+fn partition_by_budget_violation(
+    pods: Vec<Arc<PodInfo>>,
+    budgets: &[&DisruptionBudget],
+) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
     let mut left: Vec<i32> = budgets.iter().map(|budget| budget.allowed).collect();
     pods.into_iter().partition(|pod| {
         let mut breaks = false;
@@ -313,96 +349,97 @@ fn by_budgets(pods: Vec<Arc<PodInfo>>, budgets: &[&Budget]) -> (Vec<Arc<PodInfo>
 mod tests {
     use super::*;
     use crate::model::testing::{cluster, node, pod};
-    use crate::place::place;
+    use crate::schedule::schedule_pod;
     use serde_json::{Value, json};
 
-    fn asks(name: &str, cpu: &str, priority: i32, more: Value) -> PodInfo {
+    fn pod_with_priority(name: &str, cpu: &str, priority: i32, more: Value) -> PodInfo {
         let mut spec = json!({"priority": priority,
             "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]});
         spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         pod(name, spec)
     }
-    fn tries(asks: &PodInfo, cluster: &mut Cluster) -> String {
-        let profile = Profile::default();
-        let mut why = place(asks, cluster, &profile, 0).unwrap_err();
-        match preempt(asks, cluster, &profile, &mut why, 0) {
+    fn try_preempt(pending: &PodInfo, cluster: &mut SchedulerCache) -> String {
+        let profile = SchedulerProfile::default();
+        let mut diagnosis = schedule_pod(pending, cluster, &profile, 0).unwrap_err();
+        match preempt(pending, cluster, &profile, &mut diagnosis, 0) {
             Some(found) => {
                 let victims: Vec<&str> = found.victims.iter().map(|pod| pod.name.as_str()).collect();
                 format!("{}: {}", found.node, victims.join(" "))
             }
-            None => why.preemption,
+            None => diagnosis.preemption,
         }
     }
 
     #[test]
-    fn the_least_important_pods_make_room() {
+    fn preempts_the_least_important_pods() {
         let room = json!({"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "10"}});
         let mut a = node("a", room.clone());
-        a.add(asks("a1", "2", 5, json!({})).into());
-        a.add(asks("a2", "2", 1, json!({})).into());
+        a.add(pod_with_priority("a1", "2", 5, json!({})).into());
+        a.add(pod_with_priority("a2", "2", 1, json!({})).into());
         let mut b = node("b", room);
-        b.add(asks("b1", "4", 7, json!({})).into());
+        b.add(pod_with_priority("b1", "4", 7, json!({})).into());
         let mut cluster = cluster(vec![a, b]);
-        let said = |text: &str| format!("no new claims to deallocate, preemption: {text}");
-        let nobody = said("0/2 nodes are available: 2 No preemption victims found for incoming pod.");
-        let useless = said("0/2 nodes are available: 2 Preemption is not helpful for scheduling.");
-        let never = said("not eligible due to preemptionPolicy=Never.");
-        for (cpu, priority, more, wanted) in [
+        let message = |text: &str| format!("no new claims to deallocate, preemption: {text}");
+        let no_victims = message("0/2 nodes are available: 2 No preemption victims found for incoming pod.");
+        let useless = message("0/2 nodes are available: 2 Preemption is not helpful for scheduling.");
+        let never = message("not eligible due to preemptionPolicy=Never.");
+        for (cpu, priority, more, expected) in [
             ("2", 10, json!({}), "a: a2"),
             ("4", 10, json!({}), "a: a1 a2"),
             ("2", 3, json!({}), "a: a2"),
-            ("2", 1, json!({}), nobody.as_str()),
+            ("2", 1, json!({}), no_victims.as_str()),
             ("5", 10, json!({}), useless.as_str()),
             ("2", 10, json!({"preemptionPolicy": "Never"}), never.as_str()),
         ] {
-            let asks = asks("p", cpu, priority, more);
-            assert_eq!(tries(&asks, &mut cluster), wanted, "{cpu} at {priority}");
+            let pending = pod_with_priority("p", cpu, priority, more);
+            assert_eq!(try_preempt(&pending, &mut cluster), expected, "{cpu} at {priority}");
         }
     }
 
     #[test]
-    fn budgets_are_kept_where_they_can_be() {
+    fn prefers_nodes_without_budget_violations() {
         let room = json!({"allocatable": {"cpu": "2", "pods": "10"}});
         let guarded = json!({"labels": {"app": "db"}});
         let budget = |allowed: i32| {
             let budget = json!({"metadata": {"name": "b", "namespace": "d"},
                 "spec": {"selector": {"matchLabels": {"app": "db"}}},
                 "status": {"disruptionsAllowed": allowed, "currentHealthy": 1, "desiredHealthy": 1, "expectedPods": 1}});
-            Budget::of(&serde_json::from_value(budget).unwrap())
+            DisruptionBudget::from_pdb(&serde_json::from_value(budget).unwrap())
         };
-        for (allowed, wanted) in [(0, "b: b1"), (1, "a: a1")] {
+        for (allowed, expected) in [(0, "b: b1"), (1, "a: a1")] {
             let mut a = node("a", room.clone());
-            a.add(asks("a1", "2", 1, guarded.clone()).into());
+            a.add(pod_with_priority("a1", "2", 1, guarded.clone()).into());
             let mut b = node("b", room.clone());
-            b.add(asks("b1", "2", 5, json!({})).into());
+            b.add(pod_with_priority("b1", "2", 5, json!({})).into());
             let mut cluster = cluster(vec![a, b]);
             cluster.budgets.insert(("d".to_owned(), "b".to_owned()), budget(allowed));
-            let got = tries(&asks("p", "2", 10, json!({})), &mut cluster);
-            assert_eq!(got, wanted, "{allowed} allowed");
+            let actual = try_preempt(&pod_with_priority("p", "2", 10, json!({})), &mut cluster);
+            assert_eq!(actual, expected, "{allowed} allowed");
         }
     }
 
     #[test]
-    fn a_pod_in_the_way_by_affinity_can_go_too() {
+    fn preempts_pod_that_violates_anti_affinity() {
         let away = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
             [{"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "db"}}}]}}});
         let mut a = node("a", json!({}));
-        a.add(asks("harmless", "1", 1, json!({})).into());
-        a.add(asks("db", "1", 1, json!({"labels": {"app": "db"}})).into());
+        a.add(pod_with_priority("harmless", "1", 1, json!({})).into());
+        a.add(pod_with_priority("db", "1", 1, json!({"labels": {"app": "db"}})).into());
         let mut cluster = cluster(vec![a]);
         for _ in 0..2 {
-            // Twice, since trying things out must leave no trace.
-            assert_eq!(tries(&asks("p", "1", 10, away.clone()), &mut cluster), "a: db");
+            // Run twice, because the dry run must not change any state.
+            assert_eq!(try_preempt(&pod_with_priority("p", "1", 10, away.clone()), &mut cluster), "a: db");
         }
     }
 
     #[test]
-    fn who_waits_for_a_victim_asks_for_no_other() {
+    fn does_not_preempt_again_while_victim_terminates() {
         let mut a = node("a", json!({"allocatable": {"cpu": "2", "pods": "10"}}));
-        let leaving = PodInfo { is_victim: true, is_deleting: true, ..asks("v", "2", 1, json!({})) };
+        let leaving =
+            PodInfo { is_victim: true, is_deleting: true, ..pod_with_priority("v", "2", 1, json!({})) };
         a.add(leaving.into());
-        let waits = PodInfo { nominated: "a".to_owned(), ..asks("p", "2", 10, json!({})) };
-        let wanted = "no new claims to deallocate, preemption: not eligible due to a terminating pod on the nominated node.";
-        assert_eq!(tries(&waits, &mut cluster(vec![a])), wanted);
+        let waits = PodInfo { nominated: "a".to_owned(), ..pod_with_priority("p", "2", 10, json!({})) };
+        let expected = "no new claims to deallocate, preemption: not eligible due to a terminating pod on the nominated node.";
+        assert_eq!(try_preempt(&waits, &mut cluster(vec![a])), expected);
     }
 }

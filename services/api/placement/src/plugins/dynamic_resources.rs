@@ -1,71 +1,79 @@
-//! DynamicResources: a pod goes where its ResourceClaims have their devices, or can get them.
+//! DynamicResources: restricts a pod to nodes where its ResourceClaims have or can get their devices.
 //!
-//! The search is in `devices`, and so are the rows that test both.
+//! The device search and the tests for both are in `devices`.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/dynamicresources/dynamicresources.go`.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
 
-use crate::change::Change;
-use crate::devices::{Allocator, Devices, Failure, Reservation, allocation_of, name_of};
-use crate::model::{NodeFacts, PodInfo};
-use crate::plugins::Plugin;
-use crate::plugins::node_affinity::Drawn;
-use crate::profile::Profile;
+use crate::change::ClusterEvent;
+use crate::devices::{
+    AllocationFailure, ClaimReservation, DeviceAllocator, DeviceCache, allocation_of, name_of,
+};
+use crate::model::{NodeProperties, PodInfo};
+use crate::plugins::SchedulerPlugin;
+use crate::plugins::node_affinity::NodeAffinityMatcher;
+use crate::profile::SchedulerProfile;
 
-/// What the API allows in `status.reservedFor`.
-const USERS_PER_CLAIM: usize = 256;
+/// The API's limit on entries in `status.reservedFor`.
+const MAX_CONSUMERS_PER_CLAIM: usize = 256;
 
-/// A ResourceClaim of the pod's namespace.
+/// A ResourceClaim in the pod's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeviceClaim {
     Named(String),
-    /// Made for this pod from a template.
+    /// Generated for this pod from a template.
     Generated(String),
-    /// To be made from a template.
-    Awaited,
+    /// Not yet generated from its template.
+    Pending,
 }
 
 impl DeviceClaim {
-    pub(crate) fn all_of(pod: &Pod, spec: &PodSpec) -> Vec<DeviceClaim> {
+    pub(crate) fn from_pod(pod: &Pod, spec: &PodSpec) -> Vec<DeviceClaim> {
         let made = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
         let made: BTreeMap<_, _> = made.map(|one| (&one.name, &one.resource_claim_name)).collect();
         let claims = spec.resource_claims.iter().flatten();
         claims
             .filter_map(|one| match (&one.resource_claim_name, made.get(&one.name)) {
                 (Some(name), _) => Some(DeviceClaim::Named(name.clone())),
-                // An entry without a name says that none is needed.
+                // A status entry without a claim name means that no claim is needed.
                 (None, Some(name)) => (*name).clone().map(DeviceClaim::Generated),
-                (None, None) => Some(DeviceClaim::Awaited),
+                (None, None) => Some(DeviceClaim::Pending),
             })
             .collect()
     }
     fn name(&self) -> Option<&str> {
         match self {
             DeviceClaim::Named(name) | DeviceClaim::Generated(name) => Some(name),
-            DeviceClaim::Awaited => None,
+            DeviceClaim::Pending => None,
         }
     }
 }
 
-/// Pre-enqueue: the pod's claims, each once, or why it is too early to look for a node.
-pub(crate) fn look_up<'a>(pod: &PodInfo, devices: &'a Devices) -> Result<Vec<&'a ResourceClaim>, String> {
+/// Pre-enqueue: returns the pod's distinct claims, or the reason why the pod cannot be scheduled yet.
+pub(crate) fn resolve_claims<'a>(
+    pod: &PodInfo,
+    devices: &'a DeviceCache,
+) -> Result<Vec<&'a ResourceClaim>, String> {
     let (mut claims, mut seen) = (Vec::new(), std::collections::HashSet::new());
-    let (space, user) = (&pod.namespace, &pod.name);
-    for wanted in &pod.device_claims {
-        let name =
-            wanted.name().ok_or_else(|| format!("pod \"{space}/{user}\": ResourceClaim not created yet"))?;
-        let claim = devices.claim(&(space.clone(), name.to_owned()));
-        let claim = claim.ok_or_else(|| format!("could not find ResourceClaim \"{space}/{name}\""))?;
+    let (namespace, user) = (&pod.namespace, &pod.name);
+    for reference in &pod.device_claims {
+        let name = reference
+            .name()
+            .ok_or_else(|| format!("pod \"{namespace}/{user}\": ResourceClaim not created yet"))?;
+        let claim = devices.claim(&(namespace.clone(), name.to_owned()));
+        let claim = claim.ok_or_else(|| format!("could not find ResourceClaim \"{namespace}/{name}\""))?;
         if claim.metadata.deletion_timestamp.is_some() {
             return Err(format!("resourceclaim {name:?} is being deleted"));
         }
         let mut owners = claim.metadata.owner_references.iter().flatten();
         let is_own = owners.any(|owner| owner.uid == pod.uid && owner.controller == Some(true));
-        if matches!(wanted, DeviceClaim::Generated(_)) && !is_own {
+        if matches!(reference, DeviceClaim::Generated(_)) && !is_own {
             return Err(format!(
-                "ResourceClaim {space}/{name} was not created for Pod {space}/{user} (Pod is not owner)"
+                "ResourceClaim {namespace}/{name} was not created for Pod {namespace}/{user} (Pod is not owner)"
             ));
         }
         if seen.insert(name) {
@@ -75,72 +83,80 @@ pub(crate) fn look_up<'a>(pod: &PodInfo, devices: &'a Devices) -> Result<Vec<&'a
     Ok(claims)
 }
 
-/// The claims of one pod during one decision.
+/// The state of one pod's ResourceClaims during one scheduling cycle.
 #[derive(Debug)]
-pub(crate) struct Claims<'a> {
-    /// With the nodes that reach their devices.
-    allocated: Vec<(Reservation, Drawn, Use)>,
+pub(crate) struct ResourceClaimState<'a> {
+    /// The allocated claims, each with the nodes that can access its devices.
+    allocated: Vec<(ClaimReservation, NodeAffinityMatcher, ClaimUsage)>,
     unallocated: Vec<&'a ResourceClaim>,
-    allocator: Allocator<'a>,
-    /// Post-filter: a claim that kept the pod from a node, and that nobody else would miss.
-    pub in_the_way: Option<Reservation>,
+    allocator: DeviceAllocator<'a>,
+    /// For post-filter: a claim that caused a node to be rejected and that no other pod uses.
+    pub deallocation_candidate: Option<ClaimReservation>,
 }
 
 #[derive(Debug, PartialEq)]
-enum Use {
+enum ClaimUsage {
     Idle,
     ByOthers,
 }
 
-impl<'a> Claims<'a> {
-    /// Pre-filter: `None` when there is nothing to do; an error holds on every node.
-    pub fn new(pod: &PodInfo, profile: &Profile, devices: &'a Devices) -> Result<Option<Claims<'a>>, String> {
-        if pod.device_claims.is_empty() || !profile.filters.contains(Plugin::DynamicResources) {
+impl<'a> ResourceClaimState<'a> {
+    /// Pre-filter. Returns `None` if there is nothing to check. An error applies to all nodes.
+    pub fn new(
+        pod: &PodInfo,
+        profile: &SchedulerProfile,
+        devices: &'a DeviceCache,
+    ) -> Result<Option<ResourceClaimState<'a>>, String> {
+        if pod.device_claims.is_empty() || !profile.filters.contains(SchedulerPlugin::DynamicResources) {
             return Ok(None);
         }
         let (mut allocated, mut unallocated) = (Vec::new(), Vec::new());
-        for claim in look_up(pod, devices)? {
+        for claim in resolve_claims(pod, devices)? {
             let name = name_of(claim);
             let Some(allocation) = allocation_of(claim) else {
                 if devices.is_being_allocated(&name) {
-                    let (space, name) = name;
+                    let (namespace, name) = name;
                     return Err(format!(
-                        "resource claim {space}/{name} is in the process of being allocated"
+                        "resource claim {namespace}/{name} is in the process of being allocated"
                     ));
                 }
                 unallocated.push(claim);
                 continue;
             };
             let used = match users(claim).filter(|user| user.uid != pod.uid).count() {
-                0 => Use::Idle,
-                1..USERS_PER_CLAIM => Use::ByOthers,
+                0 => ClaimUsage::Idle,
+                1..MAX_CONSUMERS_PER_CLAIM => ClaimUsage::ByOthers,
                 _ => return Err("resourceclaim in use".to_owned()),
             };
-            let nodes = allocation.node_selector.as_ref().map(Drawn::to).unwrap_or_default();
+            let nodes = allocation
+                .node_selector
+                .as_ref()
+                .map(NodeAffinityMatcher::from_node_selector)
+                .unwrap_or_default();
             let (uid, allocation) = (claim.metadata.uid.clone().unwrap_or_default(), allocation.clone());
-            allocated.push((Reservation { claim: name, uid, allocation, is_new: false }, nodes, used));
+            allocated.push((ClaimReservation { claim: name, uid, allocation, is_new: false }, nodes, used));
         }
-        let allocator = Allocator::new(devices, unallocated.clone(), profile.device_steps)?;
-        Ok(Some(Claims { allocated, unallocated, allocator, in_the_way: None }))
+        let allocator = DeviceAllocator::new(devices, unallocated.clone(), profile.device_steps)?;
+        Ok(Some(ResourceClaimState { allocated, unallocated, allocator, deallocation_candidate: None }))
     }
 
-    /// Filter, and the score before normalisation.
-    pub fn judge(&mut self, node: &NodeFacts) -> Result<i64, Failure> {
+    /// Filters the node and returns its score before normalization.
+    pub fn filter_and_score(&mut self, node: &NodeProperties) -> Result<i64, AllocationFailure> {
         let score = self.allocator.score(node)?;
-        let elsewhere = || self.allocated.iter().filter(|(_, nodes, _)| !nodes.admits(node));
+        let elsewhere = || self.allocated.iter().filter(|(_, nodes, _)| !nodes.matches(node));
         let Some((first, ..)) = elsewhere().next() else { return Ok(score) };
-        if self.in_the_way.is_none() && elsewhere().all(|(.., used)| *used == Use::Idle) {
-            self.in_the_way = Some(first.clone());
+        if self.deallocation_candidate.is_none() && elsewhere().all(|(.., used)| *used == ClaimUsage::Idle) {
+            self.deallocation_candidate = Some(first.clone());
         }
-        Err(Failure::Refused("resourceclaim not available on the node"))
+        Err(AllocationFailure::Unschedulable("resourceclaim not available on the node"))
     }
 
-    /// Reserve: what to write if the pod goes to this node.
-    pub fn reserve(self, node: &NodeFacts) -> Result<Vec<Reservation>, Failure> {
+    /// Reserve: returns the claim updates to write if the pod is assigned to this node.
+    pub fn reserve(self, node: &NodeProperties) -> Result<Vec<ClaimReservation>, AllocationFailure> {
         let new =
             self.unallocated.into_iter().zip(self.allocator.allocate(node)?).map(|(claim, allocation)| {
                 let uid = claim.metadata.uid.clone().unwrap_or_default();
-                Reservation { claim: name_of(claim), uid, allocation, is_new: true }
+                ClaimReservation { claim: name_of(claim), uid, allocation, is_new: true }
             });
         Ok(self.allocated.into_iter().map(|(known, ..)| known).chain(new).collect())
     }
@@ -150,13 +166,13 @@ fn users(claim: &ResourceClaim) -> impl Iterator<Item = &ResourceClaimConsumerRe
     claim.status.iter().flat_map(|status| status.reserved_for.iter().flatten())
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
     match change {
-        Change::DeviceClaim(namespace, name) => {
+        ClusterEvent::DeviceClaim(namespace, name) => {
             *namespace == pod.namespace && pod.device_claims.iter().any(|claim| claim.name() == Some(name))
         }
-        Change::Devices | Change::NodeAdded(_) => true,
-        Change::NodeChanged(before, after) => before.labels != after.labels,
+        ClusterEvent::Devices | ClusterEvent::NodeAdded(_) => true,
+        ClusterEvent::NodeChanged(before, after) => before.labels != after.labels,
         _ => false,
     }
 }

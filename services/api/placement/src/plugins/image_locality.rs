@@ -1,18 +1,21 @@
-//! ImageLocality: nodes that have the images already.
+//! ImageLocality: favors nodes that already have the pod's images.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/imagelocality/image_locality.go`.
 
 use crate::model::NodeInfo;
-use crate::plugins::Ask;
+use crate::plugins::PluginContext;
 
 const MEGABYTE: i64 = 1024 * 1024;
-/// Below this an image is quickly pulled; above the other it doesn't matter any more how big it is.
-const SMALL: i64 = 23 * MEGABYTE;
-const BIG_PER_CONTAINER: i64 = 1000 * MEGABYTE;
+/// Upstream's thresholds. Images below the first are quick to pull. Above the second, a larger size does not
+/// raise the score.
+const MIN_THRESHOLD: i64 = 23 * MEGABYTE;
+const MAX_CONTAINER_THRESHOLD: i64 = 1000 * MEGABYTE;
 
-/// 0 to 100. A size counts in proportion to how many nodes have the image, so that one warm node does not
-/// attract everything.
-pub(crate) fn score(ask: &Ask<'_>, node: &NodeInfo) -> i64 {
-    let (pod, nodes) = (ask.pod, ask.nodes);
-    if node.images.is_empty() || pod.needs.containers == 0 {
+/// Returns 0 to 100. Each image's size is scaled by the fraction of nodes that have it, so that a single node
+/// with the image does not attract all pods.
+pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
+    let (pod, nodes) = (context.pod, context.nodes);
+    if node.images.is_empty() || pod.requirements.containers == 0 {
         return 0;
     }
     let total = nodes.len().max(1) as f64;
@@ -22,12 +25,13 @@ pub(crate) fn score(ask: &Ask<'_>, node: &NodeInfo) -> i64 {
         let having = nodes.images.get(&name).copied().unwrap_or(0);
         Some((size as f64 * (having as f64 / total)) as i64)
     };
-    let sum = pod.needs.images.iter().filter_map(worth).fold(0, i64::saturating_add);
-    let most = BIG_PER_CONTAINER.saturating_mul(i64::try_from(pod.needs.containers).unwrap_or(i64::MAX));
-    100 * (sum.clamp(SMALL, most) - SMALL) / (most - SMALL)
+    let sum = pod.requirements.images.iter().filter_map(worth).fold(0, i64::saturating_add);
+    let max = MAX_CONTAINER_THRESHOLD
+        .saturating_mul(i64::try_from(pod.requirements.containers).unwrap_or(i64::MAX));
+    100 * (sum.clamp(MIN_THRESHOLD, max) - MIN_THRESHOLD) / (max - MIN_THRESHOLD)
 }
 
-/// As the container runtime names it.
+/// Appends `:latest` if the image has no tag, as the container runtime does.
 fn with_tag(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     if last.contains(':') { image.to_owned() } else { format!("{image}:latest") }
@@ -37,14 +41,14 @@ fn with_tag(image: &str) -> String {
 mod tests {
     use super::*;
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::with_ask;
-    use crate::profile::Profile;
+    use crate::plugins::testing::with_context;
+    use crate::profile::SchedulerProfile;
     use serde_json::json;
 
     #[test]
-    fn a_node_with_a_big_image_scores() {
+    fn node_with_large_image_scores_higher() {
         let having = |size: i64| json!({"images": [{"names": ["r.io/a:latest"], "sizeBytes": size}]});
-        for (image, size, wanted) in [
+        for (image, size, expected) in [
             ("r.io/a", 2000 * MEGABYTE, 100),
             ("r.io/a", MEGABYTE, 0),
             ("r.io/b", 2000 * MEGABYTE, 0),
@@ -52,8 +56,10 @@ mod tests {
         ] {
             let here = node("n", having(size));
             let pod = pod("p", json!({"containers": [{"name": "c", "image": image}]}));
-            let got = with_ask(&pod, &Profile::default(), vec![here.clone()], |ask| score(ask, &here));
-            assert_eq!(got, wanted, "{image} {size}");
+            let actual = with_context(&pod, &SchedulerProfile::default(), vec![here.clone()], |context| {
+                score(context, &here)
+            });
+            assert_eq!(actual, expected, "{image} {size}");
         }
     }
 }

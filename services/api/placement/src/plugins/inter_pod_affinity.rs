@@ -1,134 +1,167 @@
-//! InterPodAffinity: towards pods, and away from them.
+//! InterPodAffinity: schedules a pod near other pods (affinity) or away from them (anti-affinity).
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/interpodaffinity`.
 
 use std::collections::HashMap;
 
-use crate::change::Change;
-use crate::cluster::Nodes;
-use crate::counts::{Counts, Ground, Question};
+use crate::change::ClusterEvent;
+use crate::cluster::NodeTable;
+use crate::counts::{CountQuery, NodeFilter, PodCounts};
 use crate::model::PodInfo;
-use crate::plugins::Reason;
-use crate::profile::Profile;
-use crate::selector::Whom;
-use crate::topology::Tally;
+use crate::plugins::StaticRejection;
+use crate::profile::SchedulerProfile;
+use crate::selector::PodSelector;
+use crate::topology::DomainCounts;
 
-pub(crate) const TOWARDS: &str = "node(s) didn't match pod affinity rules";
-pub(crate) const AWAY: &str = "node(s) didn't match pod anti-affinity rules";
-pub(crate) const OTHERS_AWAY: &str = "node(s) didn't satisfy existing pods anti-affinity rules";
+pub(crate) const AFFINITY_NOT_MATCHED: &str = "node(s) didn't match pod affinity rules";
+pub(crate) const ANTI_AFFINITY_NOT_MATCHED: &str = "node(s) didn't match pod anti-affinity rules";
+pub(crate) const EXISTING_ANTI_AFFINITY_NOT_MATCHED: &str =
+    "node(s) didn't satisfy existing pods anti-affinity rules";
 
-/// What the pods that are there mean for one pod.
+/// The pre-filter and pre-score state of InterPodAffinity for one pod.
 #[derive(Debug, Default)]
-pub(crate) struct InterPod {
-    towards: Vec<usize>,
-    /// The first of a group that wants to be together may go anywhere.
+pub(crate) struct InterPodAffinity {
+    affinity: Vec<usize>,
+    /// True if this is the first pod of a group with affinity to itself. It may use any node that has the
+    /// topology keys.
     starts_group: bool,
-    away: Vec<usize>,
-    /// By topology key: where others refuse company, and the sum of wishes on both sides.
-    others_away: Vec<(usize, Tally)>,
-    wishes: Vec<(usize, Tally)>,
+    anti_affinity: Vec<usize>,
+    /// By topology key: the domains that existing pods' anti-affinity excludes, and the summed preference
+    /// weights of this pod and existing pods.
+    existing_anti_affinity: Vec<(usize, DomainCounts)>,
+    preferences: Vec<(usize, DomainCounts)>,
 }
 
-impl InterPod {
-    pub fn new(pod: &PodInfo, profile: &Profile, counts: &mut Counts, nodes: &Nodes) -> InterPod {
-        let relations = &pod.relations;
-        // A pod counts for affinity where it matches all terms, as upstream.
-        let all: Vec<Whom> = relations.towards.iter().map(|term| term.whom.clone()).collect();
-        let mut ask = |key: &str, whom: Vec<Whom>| {
-            counts
-                .ask(Question { key: key.to_owned(), whom, living: false, ground: Ground::default() }, nodes)
+impl InterPodAffinity {
+    pub fn new(
+        pod: &PodInfo,
+        profile: &SchedulerProfile,
+        counts: &mut PodCounts,
+        nodes: &NodeTable,
+    ) -> InterPodAffinity {
+        let relations = &pod.inter_pod;
+        // As upstream, an existing pod counts for affinity only if it matches all terms.
+        let all: Vec<PodSelector> = relations.affinity.iter().map(|term| term.pod_selector.clone()).collect();
+        let mut register_query = |key: &str, pod_selector: Vec<PodSelector>| {
+            counts.query(
+                CountQuery {
+                    key: key.to_owned(),
+                    selectors: pod_selector,
+                    skip_terminating: false,
+                    node_filter: NodeFilter::default(),
+                },
+                nodes,
+            )
         };
-        let towards: Vec<usize> = relations.towards.iter().map(|term| ask(&term.key, all.clone())).collect();
-        let away = relations.away.iter().map(|term| ask(&term.key, vec![term.whom.clone()])).collect();
+        let affinity: Vec<usize> =
+            relations.affinity.iter().map(|term| register_query(&term.key, all.clone())).collect();
+        let anti_affinity = relations
+            .anti_affinity
+            .iter()
+            .map(|term| register_query(&term.key, vec![term.pod_selector.clone()]))
+            .collect();
         let preferred: Vec<(usize, i64)> = relations
             .preferred
             .iter()
-            .map(|(term, weight)| (ask(&term.key, vec![term.whom.clone()]), *weight))
+            .map(|(term, weight)| (register_query(&term.key, vec![term.pod_selector.clone()]), *weight))
             .collect();
         let counts = &*counts;
-        let nobody = towards.iter().all(|asked| counts.pods(*asked).is_zero());
-        let (mut others_away, mut wishes) = (HashMap::new(), HashMap::new());
-        for held in counts.held_about(pod) {
-            let add = |sums: &mut HashMap<usize, Tally>, tally: &Tally, times: i64| {
+        let no_matching_pods = affinity.iter().all(|query| counts.pods(*query).is_zero());
+        let (mut existing_anti_affinity, mut preferences) = (HashMap::new(), HashMap::new());
+        for term_counts in counts.terms_matching(pod) {
+            let add = |sums: &mut HashMap<usize, DomainCounts>, tally: &DomainCounts, times: i64| {
                 if times != 0 && !tally.is_zero() {
-                    sums.entry(held.key).or_default().add_all(tally, times);
+                    sums.entry(term_counts.key).or_default().add_all(tally, times);
                 }
             };
-            add(&mut others_away, &held.away, 1);
+            add(&mut existing_anti_affinity, &term_counts.anti_affinity, 1);
             if !profile.ignores_preferences_of_others || !preferred.is_empty() {
-                add(&mut wishes, &held.towards, profile.hard_affinity_weight);
-                add(&mut wishes, &held.preferred, 1);
+                add(&mut preferences, &term_counts.affinity, profile.hard_affinity_weight);
+                add(&mut preferences, &term_counts.preferred, 1);
             }
         }
-        for (asked, weight) in preferred {
-            let tally = counts.pods(asked);
+        for (query, weight) in preferred {
+            let tally = counts.pods(query);
             if !tally.is_zero() {
-                wishes.entry(counts.key_of(asked)).or_insert_with(Tally::default).add_all(tally, weight);
+                preferences
+                    .entry(counts.key_of(query))
+                    .or_insert_with(DomainCounts::default)
+                    .add_all(tally, weight);
             }
         }
-        InterPod {
-            starts_group: nobody && all.iter().all(|whom| whom.matches(pod, &counts.namespaces)),
-            towards,
-            away,
-            others_away: others_away.into_iter().collect(),
-            wishes: wishes.into_iter().collect(),
+        InterPodAffinity {
+            starts_group: no_matching_pods
+                && all.iter().all(|pod_selector| pod_selector.matches(pod, &counts.namespaces)),
+            affinity,
+            anti_affinity,
+            existing_anti_affinity: existing_anti_affinity.into_iter().collect(),
+            preferences: preferences.into_iter().collect(),
         }
     }
 
-    /// False when every node is fine.
-    pub fn is_hard(&self) -> bool {
-        !(self.towards.is_empty() && self.away.is_empty() && self.others_away.is_empty())
+    /// Returns false if no node can be rejected.
+    pub fn has_hard_constraints(&self) -> bool {
+        !(self.affinity.is_empty() && self.anti_affinity.is_empty() && self.existing_anti_affinity.is_empty())
     }
     #[inline]
-    pub fn filter(&self, slot: usize, counts: &Counts) -> Result<(), Reason> {
-        for asked in &self.towards {
-            let domain = counts.domain(*asked, slot);
-            if domain == 0 || (counts.pods(*asked).at(domain) == 0 && !self.starts_group) {
-                return Err(Reason::for_good(TOWARDS));
+    pub fn filter(&self, slot: usize, counts: &PodCounts) -> Result<(), StaticRejection> {
+        for query in &self.affinity {
+            let domain = counts.domain(*query, slot);
+            if domain == 0 || (counts.pods(*query).at(domain) == 0 && !self.starts_group) {
+                return Err(StaticRejection::unresolvable(AFFINITY_NOT_MATCHED));
             }
         }
-        if self.away.iter().any(|asked| counts.pods(*asked).at(counts.domain(*asked, slot)) > 0) {
-            return Err(Reason::for_now(AWAY));
+        if self.anti_affinity.iter().any(|query| counts.pods(*query).at(counts.domain(*query, slot)) > 0) {
+            return Err(StaticRejection::unschedulable(ANTI_AFFINITY_NOT_MATCHED));
         }
-        if self.others_away.iter().any(|(key, tally)| tally.at(counts.domain_of_key(*key, slot)) > 0) {
-            return Err(Reason::for_now(OTHERS_AWAY));
+        if self
+            .existing_anti_affinity
+            .iter()
+            .any(|(key, tally)| tally.at(counts.domain_of_key(*key, slot)) > 0)
+        {
+            return Err(StaticRejection::unschedulable(EXISTING_ANTI_AFFINITY_NOT_MATCHED));
         }
         Ok(())
     }
 
-    /// For each of the nodes 0 to 100; `None` when nobody wishes anything.
-    pub fn scores(&self, slots: &[usize], counts: &Counts) -> Option<Vec<i64>> {
-        if self.wishes.is_empty() {
+    /// Returns a score from 0 to 100 for each slot, or `None` if no preferences apply.
+    pub fn scores(&self, slots: &[usize], counts: &PodCounts) -> Option<Vec<i64>> {
+        if self.preferences.is_empty() {
             return None;
         }
-        let wish = |slot: &usize| -> i64 {
-            self.wishes.iter().map(|(key, tally)| tally.at(counts.domain_of_key(*key, *slot))).sum()
+        let preference = |slot: &usize| -> i64 {
+            self.preferences.iter().map(|(key, tally)| tally.at(counts.domain_of_key(*key, *slot))).sum()
         };
-        let wishes: Vec<i64> = slots.iter().map(wish).collect();
-        let least = wishes.iter().copied().min().unwrap_or(0);
-        let range = wishes.iter().copied().max().unwrap_or(0) - least;
-        let score = |wish: &i64| (100.0 * ((wish - least) as f64 / range.max(1) as f64)) as i64;
-        Some(wishes.iter().map(score).collect())
+        let preferences: Vec<i64> = slots.iter().map(preference).collect();
+        let min = preferences.iter().copied().min().unwrap_or(0);
+        let range = preferences.iter().copied().max().unwrap_or(0) - min;
+        let score = |preference: &i64| (100.0 * ((preference - min) as f64 / range.max(1) as f64)) as i64;
+        Some(preferences.iter().map(score).collect())
     }
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
-    let relations = &pod.relations;
-    let draws = |other: &PodInfo| {
-        !relations.towards.is_empty() && relations.towards.iter().all(|term| term.whom.may_match(other))
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
+    let relations = &pod.inter_pod;
+    let attracts = |other: &PodInfo| {
+        !relations.affinity.is_empty()
+            && relations.affinity.iter().all(|term| term.pod_selector.may_match(other))
     };
-    let repels = |other: &PodInfo| relations.away.iter().any(|term| term.whom.may_match(other));
-    // When the last of its own group leaves, it may begin the group anew.
-    let stood_in_the_way = |other: &PodInfo| repels(other) || (draws(other) && draws(pod));
+    let repels =
+        |other: &PodInfo| relations.anti_affinity.iter().any(|term| term.pod_selector.may_match(other));
+    // When the last pod of its own group is removed, the pod may start the group again.
+    let was_blocking = |other: &PodInfo| repels(other) || (attracts(other) && attracts(pod));
     match change {
-        Change::PodPlaced(other) => draws(other),
-        Change::PodGone(other) => {
-            stood_in_the_way(other) || other.relations.away.iter().any(|term| term.whom.may_match(pod))
+        ClusterEvent::PodAssigned(other) => attracts(other),
+        ClusterEvent::PodDeleted(other) => {
+            was_blocking(other)
+                || other.inter_pod.anti_affinity.iter().any(|term| term.pod_selector.may_match(pod))
         }
-        Change::PodChanged(before, after) => {
-            before.labels != after.labels && (draws(after) || stood_in_the_way(before))
+        ClusterEvent::PodChanged(before, after) => {
+            before.labels != after.labels && (attracts(after) || was_blocking(before))
         }
-        // A node takes its pods along, and which keys those care for is not at hand.
-        Change::NodeChanged(before, after) => before.labels != after.labels,
-        Change::NodeAdded(_) | Change::NodeGone(_) | Change::Namespace => true,
+        // A label change moves the node's pods to other domains, and their topology keys are not known here.
+        ClusterEvent::NodeChanged(before, after) => before.labels != after.labels,
+        ClusterEvent::NodeAdded(_) | ClusterEvent::NodeDeleted(_) | ClusterEvent::Namespace => true,
         _ => false,
     }
 }
@@ -136,7 +169,7 @@ pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Cluster;
+    use crate::cluster::SchedulerCache;
     use crate::model::Labels;
     use crate::model::testing::{cluster, node, pod};
     use serde_json::{Value, json};
@@ -155,34 +188,34 @@ mod tests {
         spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         spec
     }
-    /// Zone a with a pod, zone b without.
-    fn zones(existing: Value) -> Cluster {
+    /// Returns zone `a` with one pod, and an empty zone `b`.
+    fn zones(existing: Value) -> SchedulerCache {
         let mut first = node("n1", json!({"labels": {"zone": "a"}}));
         first.add(pod("e", existing).into());
         let mut cluster = cluster(vec![first, node("n2", json!({"labels": {"zone": "b"}}))]);
-        cluster.see_namespace("other", Some(&Labels::from([("team".to_owned(), "x".to_owned())])));
+        cluster.update_namespace("other", Some(&Labels::from([("team".to_owned(), "x".to_owned())])));
         cluster
     }
-    fn state(asks: &PodInfo, cluster: &mut Cluster) -> InterPod {
-        InterPod::new(asks, &Profile::default(), &mut cluster.counts, &cluster.nodes)
+    fn state(pending: &PodInfo, cluster: &mut SchedulerCache) -> InterPodAffinity {
+        InterPodAffinity::new(pending, &SchedulerProfile::default(), &mut cluster.counts, &cluster.nodes)
     }
 
     #[test]
     fn pods_attract_and_repel() {
-        let labelled = |spec: Value, app: &str| with(spec, json!({"labels": {"app": app}}));
-        let (towards, away) =
+        let labeled = |spec: Value, app: &str| with(spec, json!({"labels": {"app": app}}));
+        let (affinity, anti_affinity) =
             (|app: &str| hard("podAffinity", term(app)), |app: &str| hard("podAntiAffinity", term(app)));
         let elsewhere = |more: Value| hard("podAntiAffinity", with(term("db"), more));
-        let other = labelled(json!({"namespace": "other"}), "db");
-        for (asks, existing, wanted) in [
+        let other = labeled(json!({"namespace": "other"}), "db");
+        for (pending, existing, expected) in [
             (json!({}), json!({}), "ab"),
-            (towards("db"), labelled(json!({}), "db"), "a"),
-            (towards("db"), labelled(json!({}), "web"), ""),
-            (labelled(towards("db"), "db"), labelled(json!({}), "web"), "ab"),
-            (away("db"), labelled(json!({}), "db"), "b"),
-            (labelled(json!({}), "web"), away("web"), "b"),
-            (labelled(json!({}), "db"), away("web"), "ab"),
-            (away("db"), other.clone(), "ab"),
+            (affinity("db"), labeled(json!({}), "db"), "a"),
+            (affinity("db"), labeled(json!({}), "web"), ""),
+            (labeled(affinity("db"), "db"), labeled(json!({}), "web"), "ab"),
+            (anti_affinity("db"), labeled(json!({}), "db"), "b"),
+            (labeled(json!({}), "web"), anti_affinity("web"), "b"),
+            (labeled(json!({}), "db"), anti_affinity("web"), "ab"),
+            (anti_affinity("db"), other.clone(), "ab"),
             (elsewhere(json!({"namespaces": ["other"]})), other.clone(), "b"),
             (elsewhere(json!({"namespaceSelector": {}})), other.clone(), "b"),
             (elsewhere(json!({"namespaceSelector": {"matchLabels": {"team": "x"}}})), other.clone(), "b"),
@@ -199,17 +232,17 @@ mod tests {
             ),
         ] {
             let mut cluster = zones(existing.clone());
-            let state = state(&pod("p", asks.clone()), &mut cluster);
+            let state = state(&pod("p", pending.clone()), &mut cluster);
             let fits = cluster.nodes.iter().filter(|(slot, _)| state.filter(*slot, &cluster.counts).is_ok());
-            let got: String = fits.map(|(_, node)| node.labels["zone"].as_str()).collect();
-            assert_eq!(got, wanted, "{asks} beside {existing}");
+            let actual: String = fits.map(|(_, node)| node.labels["zone"].as_str()).collect();
+            assert_eq!(actual, expected, "{pending} beside {existing}");
         }
     }
 
     #[test]
-    fn wishes_of_both_sides_weigh() {
+    fn scores_preferences_of_pending_and_existing_pods() {
         let db = json!({"labels": {"app": "db"}});
-        for (asks, existing, wanted) in [
+        for (pending, existing, expected) in [
             (soft("podAffinity", 7, "db"), db.clone(), Some(vec![100, 0])),
             (soft("podAntiAffinity", 7, "db"), db.clone(), Some(vec![0, 100])),
             (db.clone(), soft("podAffinity", 7, "db"), Some(vec![100, 0])),
@@ -218,39 +251,39 @@ mod tests {
             (json!({}), db, None),
         ] {
             let mut cluster = zones(existing.clone());
-            let state = state(&pod("p", asks.clone()), &mut cluster);
-            assert_eq!(state.scores(&[0, 1], &cluster.counts), wanted, "{asks} beside {existing}");
+            let state = state(&pod("p", pending.clone()), &mut cluster);
+            assert_eq!(state.scores(&[0, 1], &cluster.counts), expected, "{pending} beside {existing}");
         }
     }
 
     #[test]
-    fn what_was_held_goes_with_the_pod() {
+    fn removing_a_pod_removes_its_terms() {
         let mut cluster = zones(hard("podAntiAffinity", term("db")));
-        let asks = pod("p", json!({"labels": {"app": "db"}}));
-        assert!(state(&asks, &mut cluster).is_hard());
+        let pending = pod("p", json!({"labels": {"app": "db"}}));
+        assert!(state(&pending, &mut cluster).has_hard_constraints());
         let there = cluster.nodes.at(0).unwrap().pods[0].clone();
-        cluster.take(&there);
-        assert!(!state(&asks, &mut cluster).is_hard());
+        cluster.remove_pod(&there);
+        assert!(!state(&pending, &mut cluster).has_hard_constraints());
     }
 
     #[test]
-    fn only_pods_that_matter_help() {
-        let asks = pod("p", hard("podAntiAffinity", term("db")));
+    fn requeues_only_for_matching_pods() {
+        let pending = pod("p", hard("podAntiAffinity", term("db")));
         let wants = pod("p", hard("podAffinity", term("db")));
         let (db, web) =
             (pod("o", json!({"labels": {"app": "db"}})), pod("o", json!({"labels": {"app": "web"}})));
-        for (pod, change, wanted) in [
-            (&asks, Change::PodGone(&db), true),
-            (&asks, Change::PodGone(&web), false),
-            (&asks, Change::PodPlaced(&db), false),
-            (&asks, Change::PodChanged(&db, &web), true),
-            (&wants, Change::PodPlaced(&db), true),
-            (&wants, Change::PodPlaced(&web), false),
-            (&wants, Change::PodGone(&db), false),
-            (&wants, Change::PodChanged(&web, &db), true),
-            (&db, Change::PodGone(&asks), true),
+        for (pod, change, expected) in [
+            (&pending, ClusterEvent::PodDeleted(&db), true),
+            (&pending, ClusterEvent::PodDeleted(&web), false),
+            (&pending, ClusterEvent::PodAssigned(&db), false),
+            (&pending, ClusterEvent::PodChanged(&db, &web), true),
+            (&wants, ClusterEvent::PodAssigned(&db), true),
+            (&wants, ClusterEvent::PodAssigned(&web), false),
+            (&wants, ClusterEvent::PodDeleted(&db), false),
+            (&wants, ClusterEvent::PodChanged(&web, &db), true),
+            (&db, ClusterEvent::PodDeleted(&pending), true),
         ] {
-            assert_eq!(helped_by(pod, &change), wanted, "{change:?}");
+            assert_eq!(queueing_hint(pod, &change), expected, "{change:?}");
         }
     }
 }

@@ -1,10 +1,12 @@
-//! The rules, one file each under upstream's names.
+//! The scheduler plug-ins, one per file, under upstream's names.
 //!
-//! A file says what its rule has to say at the extension [`points`], as plain functions: `filter` (may this pod
-//! be on this node?), `score` (how good is it there, 0 to 100 or in the file's own measure), and `helped_by`, the
-//! queueing hint (may this change let a pod in that the rule refused?). A rule about the pod and one node is
-//! a row in [`FILTERS`], and its result is kept until the node changes. The two rules about where *other* pods are,
-//! spreading and inter-pod affinity, are prepared once per pod from numbers that are kept anyway.
+//! Each file implements its extension [`points`] as plain functions: `filter` (can the pod run on this
+//! node?), `score` (0 to 100, or a raw value that is normalized later) and `queueing_hint` (can this event
+//! make a rejected pod schedulable?). A filter that depends only on the pod and one node is listed in
+//! [`FILTERS`], and its result is cached until the node changes. Topology spreading and inter-pod affinity
+//! depend on *other* pods, and are prepared once per pod from incrementally maintained counts.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins`.
 
 pub(crate) mod balanced_allocation;
 pub(crate) mod default_preemption;
@@ -27,16 +29,16 @@ pub(crate) mod volume_zone;
 
 use std::borrow::Cow;
 
-use crate::change::Change;
-use crate::cluster::Nodes;
+use crate::change::ClusterEvent;
+use crate::cluster::NodeTable;
 use crate::model::{NodeInfo, PodInfo};
-use crate::plugins::volume_binding::Volumes;
-use crate::profile::Profile;
-use crate::storage::Storage;
+use crate::plugins::volume_binding::PodVolumes;
+use crate::profile::SchedulerProfile;
+use crate::storage::StorageCache;
 
-/// By upstream's names, in upstream's order.
+/// The scheduler plug-ins, with upstream's names and in upstream's order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Plugin {
+pub enum SchedulerPlugin {
     SchedulingGates,
     PrioritySort,
     NodeUnschedulable,
@@ -59,53 +61,54 @@ pub enum Plugin {
     NodeDeclaredFeatures,
 }
 
-impl Plugin {
-    pub const ALL: [Plugin; 20] = [
-        Plugin::SchedulingGates,
-        Plugin::PrioritySort,
-        Plugin::NodeUnschedulable,
-        Plugin::NodeName,
-        Plugin::TaintToleration,
-        Plugin::NodeAffinity,
-        Plugin::NodePorts,
-        Plugin::NodeResourcesFit,
-        Plugin::VolumeRestrictions,
-        Plugin::NodeVolumeLimits,
-        Plugin::VolumeBinding,
-        Plugin::VolumeZone,
-        Plugin::PodTopologySpread,
-        Plugin::InterPodAffinity,
-        Plugin::DynamicResources,
-        Plugin::DefaultPreemption,
-        Plugin::NodeResourcesBalancedAllocation,
-        Plugin::ImageLocality,
-        Plugin::DefaultBinder,
-        Plugin::NodeDeclaredFeatures,
+impl SchedulerPlugin {
+    pub const ALL: [SchedulerPlugin; 20] = [
+        SchedulerPlugin::SchedulingGates,
+        SchedulerPlugin::PrioritySort,
+        SchedulerPlugin::NodeUnschedulable,
+        SchedulerPlugin::NodeName,
+        SchedulerPlugin::TaintToleration,
+        SchedulerPlugin::NodeAffinity,
+        SchedulerPlugin::NodePorts,
+        SchedulerPlugin::NodeResourcesFit,
+        SchedulerPlugin::VolumeRestrictions,
+        SchedulerPlugin::NodeVolumeLimits,
+        SchedulerPlugin::VolumeBinding,
+        SchedulerPlugin::VolumeZone,
+        SchedulerPlugin::PodTopologySpread,
+        SchedulerPlugin::InterPodAffinity,
+        SchedulerPlugin::DynamicResources,
+        SchedulerPlugin::DefaultPreemption,
+        SchedulerPlugin::NodeResourcesBalancedAllocation,
+        SchedulerPlugin::ImageLocality,
+        SchedulerPlugin::DefaultBinder,
+        SchedulerPlugin::NodeDeclaredFeatures,
     ];
-    pub fn named(name: &str) -> Option<Plugin> {
-        Plugin::ALL.into_iter().find(|plugin| plugin.name() == name)
+    pub fn from_name(name: &str) -> Option<SchedulerPlugin> {
+        SchedulerPlugin::ALL.into_iter().find(|plugin| plugin.name() == name)
     }
     pub fn name(self) -> String {
         format!("{self:?}")
     }
 
-    /// Upstream's queueing hint: may this change let the pod in that this plug-in refused?
-    pub fn helped_by(self, pod: &PodInfo, change: &Change<'_>, profile: &Profile) -> bool {
+    /// Returns true if `change` may make a pod schedulable that this plug-in rejected (upstream's
+    /// `QueueingHintFn`).
+    pub fn queueing_hint(self, pod: &PodInfo, change: &ClusterEvent<'_>, profile: &SchedulerProfile) -> bool {
         match self {
-            Plugin::NodeUnschedulable => node_unschedulable::helped_by(pod, change),
-            Plugin::NodeName => matches!(change, Change::NodeAdded(_)),
-            Plugin::TaintToleration => taint_toleration::helped_by(pod, change),
-            Plugin::NodeAffinity => node_affinity::helped_by(pod, change, profile),
-            Plugin::NodePorts => node_ports::helped_by(pod, change),
-            Plugin::NodeResourcesFit => resources_fit::helped_by(pod, change, profile),
-            Plugin::VolumeRestrictions => volume_restrictions::helped_by(pod, change),
-            Plugin::NodeVolumeLimits => volume_limits::helped_by(pod, change),
-            Plugin::VolumeBinding => volume_binding::helped_by(pod, change),
-            Plugin::VolumeZone => volume_zone::helped_by(pod, change),
-            Plugin::PodTopologySpread => topology_spread::helped_by(pod, change),
-            Plugin::InterPodAffinity => inter_pod_affinity::helped_by(pod, change),
-            Plugin::DynamicResources => dynamic_resources::helped_by(pod, change),
-            Plugin::NodeDeclaredFeatures => node_declared_features::helped_by(pod, change),
+            SchedulerPlugin::NodeUnschedulable => node_unschedulable::queueing_hint(pod, change),
+            SchedulerPlugin::NodeName => matches!(change, ClusterEvent::NodeAdded(_)),
+            SchedulerPlugin::TaintToleration => taint_toleration::queueing_hint(pod, change),
+            SchedulerPlugin::NodeAffinity => node_affinity::queueing_hint(pod, change, profile),
+            SchedulerPlugin::NodePorts => node_ports::queueing_hint(pod, change),
+            SchedulerPlugin::NodeResourcesFit => resources_fit::queueing_hint(pod, change, profile),
+            SchedulerPlugin::VolumeRestrictions => volume_restrictions::queueing_hint(pod, change),
+            SchedulerPlugin::NodeVolumeLimits => volume_limits::queueing_hint(pod, change),
+            SchedulerPlugin::VolumeBinding => volume_binding::queueing_hint(pod, change),
+            SchedulerPlugin::VolumeZone => volume_zone::queueing_hint(pod, change),
+            SchedulerPlugin::PodTopologySpread => topology_spread::queueing_hint(pod, change),
+            SchedulerPlugin::InterPodAffinity => inter_pod_affinity::queueing_hint(pod, change),
+            SchedulerPlugin::DynamicResources => dynamic_resources::queueing_hint(pod, change),
+            SchedulerPlugin::NodeDeclaredFeatures => node_declared_features::queueing_hint(pod, change),
             _ => false,
         }
     }
@@ -113,111 +116,120 @@ impl Plugin {
 
 /// A set of plug-ins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub struct Plugins(u32);
+pub struct PluginSet(u32);
 
-impl Plugins {
-    pub fn all() -> Plugins {
-        Plugin::ALL.into_iter().collect()
+impl PluginSet {
+    pub fn all() -> PluginSet {
+        SchedulerPlugin::ALL.into_iter().collect()
     }
-    pub fn insert(&mut self, plugin: Plugin) {
+    pub fn insert(&mut self, plugin: SchedulerPlugin) {
         self.0 |= 1 << plugin as u32;
     }
-    pub fn remove(&mut self, plugin: Plugin) {
+    pub fn remove(&mut self, plugin: SchedulerPlugin) {
         self.0 &= !(1 << plugin as u32);
     }
-    pub fn contains(self, plugin: Plugin) -> bool {
+    pub fn contains(self, plugin: SchedulerPlugin) -> bool {
         self.0 & (1 << plugin as u32) != 0
     }
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
-    pub fn intersects(self, other: Plugins) -> bool {
+    pub fn intersects(self, other: PluginSet) -> bool {
         self.0 & other.0 != 0
     }
-    /// Whether a pod that these refused may fit after a change. One that nobody refused waits for any node.
-    pub fn are_helped_by(self, pod: &PodInfo, change: &Change<'_>, profile: &Profile) -> bool {
-        let mut refused_by = Plugin::ALL.into_iter().filter(|plugin| self.contains(*plugin));
-        (self.is_empty() && matches!(change, Change::NodeAdded(_)))
-            || refused_by.any(|plugin| plugin.helped_by(pod, change, profile))
+    /// Returns true if a pod that these plug-ins rejected may fit after `change`. If the set is empty, the
+    /// pod waits for any new node.
+    pub fn should_requeue(
+        self,
+        pod: &PodInfo,
+        change: &ClusterEvent<'_>,
+        profile: &SchedulerProfile,
+    ) -> bool {
+        let mut refused_by = SchedulerPlugin::ALL.into_iter().filter(|plugin| self.contains(*plugin));
+        (self.is_empty() && matches!(change, ClusterEvent::NodeAdded(_)))
+            || refused_by.any(|plugin| plugin.queueing_hint(pod, change, profile))
     }
 }
 
-impl FromIterator<Plugin> for Plugins {
-    fn from_iter<T: IntoIterator<Item = Plugin>>(plugins: T) -> Plugins {
-        let mut set = Plugins::default();
+impl FromIterator<SchedulerPlugin> for PluginSet {
+    fn from_iter<T: IntoIterator<Item = SchedulerPlugin>>(plugins: T) -> PluginSet {
+        let mut set = PluginSet::default();
         plugins.into_iter().for_each(|plugin| set.insert(plugin));
         set
     }
 }
 
-/// Why a plug-in refuses a node, in upstream's words: people search for them.
+/// The reasons why a plug-in rejects a node. They use upstream's wording, because users search for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct FilterRejection {
     pub reasons: Vec<Cow<'static, str>>,
-    /// No other pod could change it by leaving.
-    pub for_good: bool,
+    /// True if preemption cannot help (`UnschedulableAndUnresolvable` upstream).
+    pub is_unresolvable: bool,
 }
 
-impl Refusal {
-    pub fn for_good(reason: &'static str) -> Refusal {
-        Refusal { reasons: vec![reason.into()], for_good: true }
+impl FilterRejection {
+    pub fn unresolvable(reason: &'static str) -> FilterRejection {
+        FilterRejection { reasons: vec![reason.into()], is_unresolvable: true }
     }
-    pub fn for_now(reason: &'static str) -> Refusal {
-        Refusal { reasons: vec![reason.into()], for_good: false }
+    pub fn unschedulable(reason: &'static str) -> FilterRejection {
+        FilterRejection { reasons: vec![reason.into()], is_unresolvable: false }
     }
 }
 
-/// A [`Refusal`] that takes no memory, for rules that are asked about every node for every pod.
+/// A [`FilterRejection`] that does not allocate, for filters that run on every node for every pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reason {
+pub(crate) struct StaticRejection {
     pub text: &'static str,
-    pub for_good: bool,
+    pub is_unresolvable: bool,
 }
 
-impl Reason {
-    pub fn for_good(text: &'static str) -> Reason {
-        Reason { text, for_good: true }
+impl StaticRejection {
+    pub fn unresolvable(text: &'static str) -> StaticRejection {
+        StaticRejection { text, is_unresolvable: true }
     }
-    pub fn for_now(text: &'static str) -> Reason {
-        Reason { text, for_good: false }
+    pub fn unschedulable(text: &'static str) -> StaticRejection {
+        StaticRejection { text, is_unresolvable: false }
     }
 }
 
-pub(crate) type Verdict = Result<(), Refusal>;
+pub(crate) type FilterResult = Result<(), FilterRejection>;
 
-/// What a rule about one node is given beside it.
+/// The inputs of a per-node plug-in, other than the node.
 #[derive(Clone, Copy)]
-pub(crate) struct Ask<'a> {
+pub(crate) struct PluginContext<'a> {
     pub pod: &'a PodInfo,
-    pub profile: &'a Profile,
-    pub nodes: &'a Nodes,
-    pub storage: &'a Storage,
+    pub profile: &'a SchedulerProfile,
+    pub nodes: &'a NodeTable,
+    pub storage: &'a StorageCache,
     /// The pod's claims, if it has any.
-    pub volumes: Option<&'a Volumes<'a>>,
+    pub volumes: Option<&'a PodVolumes<'a>>,
 }
 
-type Filter = fn(&Ask<'_>, &NodeInfo) -> Verdict;
+type FilterFn = fn(&PluginContext<'_>, &NodeInfo) -> FilterResult;
 
-/// In upstream's order: the first refusal is the one that is told.
-const FILTERS: [(Plugin, Filter); 11] = [
-    (Plugin::NodeUnschedulable, node_unschedulable::filter),
-    (Plugin::NodeName, node_name::filter),
-    (Plugin::TaintToleration, taint_toleration::filter),
-    (Plugin::NodeAffinity, node_affinity::filter),
-    (Plugin::NodePorts, node_ports::filter),
-    (Plugin::NodeResourcesFit, resources_fit::filter),
-    (Plugin::VolumeRestrictions, volume_restrictions::filter),
-    (Plugin::NodeVolumeLimits, volume_limits::filter),
-    (Plugin::VolumeBinding, volume_binding::filter),
-    (Plugin::VolumeZone, volume_zone::filter),
-    (Plugin::NodeDeclaredFeatures, node_declared_features::filter),
+/// The per-node filters in upstream's order. Only the first rejection is reported.
+const FILTERS: [(SchedulerPlugin, FilterFn); 11] = [
+    (SchedulerPlugin::NodeUnschedulable, node_unschedulable::filter),
+    (SchedulerPlugin::NodeName, node_name::filter),
+    (SchedulerPlugin::TaintToleration, taint_toleration::filter),
+    (SchedulerPlugin::NodeAffinity, node_affinity::filter),
+    (SchedulerPlugin::NodePorts, node_ports::filter),
+    (SchedulerPlugin::NodeResourcesFit, resources_fit::filter),
+    (SchedulerPlugin::VolumeRestrictions, volume_restrictions::filter),
+    (SchedulerPlugin::NodeVolumeLimits, volume_limits::filter),
+    (SchedulerPlugin::VolumeBinding, volume_binding::filter),
+    (SchedulerPlugin::VolumeZone, volume_zone::filter),
+    (SchedulerPlugin::NodeDeclaredFeatures, node_declared_features::filter),
 ];
 
-/// All rules about the pod and this one node.
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Result<(), (Plugin, Refusal)> {
+/// Runs all enabled per-node filters for the pod on this node.
+pub(crate) fn filter(
+    context: &PluginContext<'_>,
+    node: &NodeInfo,
+) -> Result<(), (SchedulerPlugin, FilterRejection)> {
     for (plugin, filter) in FILTERS {
-        if ask.profile.filters.contains(plugin) {
-            filter(ask, node).map_err(|refusal| (plugin, refusal))?;
+        if context.profile.filters.contains(plugin) {
+            filter(context, node).map_err(|rejection| (plugin, rejection))?;
         }
     }
     Ok(())
@@ -228,25 +240,26 @@ pub(crate) mod testing {
     use super::*;
     use crate::model::testing::cluster;
 
-    pub fn with_ask<T>(
+    pub fn with_context<T>(
         pod: &PodInfo,
-        profile: &Profile,
+        profile: &SchedulerProfile,
         nodes: Vec<NodeInfo>,
-        then: impl Fn(&Ask<'_>) -> T,
+        then: impl Fn(&PluginContext<'_>) -> T,
     ) -> T {
         let cluster = cluster(nodes);
-        then(&Ask { pod, profile, nodes: &cluster.nodes, storage: &cluster.storage, volumes: None })
+        then(&PluginContext { pod, profile, nodes: &cluster.nodes, storage: &cluster.storage, volumes: None })
     }
-    /// `Plugin: reason, reason`, with a `!` when no pod that leaves could help; nothing for a node that fits.
-    pub fn refused(pod: &PodInfo, node: &NodeInfo) -> String {
-        refused_by(pod, node, &Profile::default())
+    /// Returns `Plugin: reason, reason`, followed by `!` if preemption cannot help. Returns an empty string
+    /// if the node fits.
+    pub fn rejection_text(pod: &PodInfo, node: &NodeInfo) -> String {
+        rejection_text_with(pod, node, &SchedulerProfile::default())
     }
-    pub fn refused_by(pod: &PodInfo, node: &NodeInfo, profile: &Profile) -> String {
-        match with_ask(pod, profile, vec![node.clone()], |ask| filter(ask, node)) {
+    pub fn rejection_text_with(pod: &PodInfo, node: &NodeInfo, profile: &SchedulerProfile) -> String {
+        match with_context(pod, profile, vec![node.clone()], |context| filter(context, node)) {
             Ok(()) => String::new(),
-            Err((plugin, refusal)) => {
-                let end = if refusal.for_good { "!" } else { "" };
-                format!("{plugin:?}: {}{end}", refusal.reasons.join(", "))
+            Err((plugin, rejection)) => {
+                let end = if rejection.is_unresolvable { "!" } else { "" };
+                format!("{plugin:?}: {}{end}", rejection.reasons.join(", "))
             }
         }
     }

@@ -1,87 +1,95 @@
-//! NodeAffinity and nodeSelector.
+//! NodeAffinity: matches `nodeSelector` and node affinity against node labels and names.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/nodeaffinity/node_affinity.go`.
 
 use std::collections::BTreeSet;
 
-use api_machinery::{LabelSelector as Selector, Requirement};
+use api_machinery::{LabelRequirement, LabelSelector as Selector};
 use k8s_openapi::api::core::v1::{
     NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec,
 };
 
-use crate::change::Change;
-use crate::model::{NodeFacts, NodeInfo, PodInfo};
-use crate::plugins::{Ask, Refusal, Verdict};
-use crate::profile::Profile;
+use crate::change::ClusterEvent;
+use crate::model::{NodeInfo, NodeProperties, PodInfo};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
+use crate::profile::SchedulerProfile;
 use crate::selector::requirement;
 
-/// Where a pod is drawn to.
+/// A compiled `nodeSelector` together with required and preferred node affinity.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Drawn {
+pub(crate) struct NodeAffinityMatcher {
     selector: Selector,
-    /// One of them must match.
-    required: Option<Vec<Term>>,
-    preferred: Vec<(Term, i64)>,
+    /// At least one term must match.
+    required: Option<Vec<CompiledNodeTerm>>,
+    preferred: Vec<(CompiledNodeTerm, i64)>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-struct Term {
+struct CompiledNodeTerm {
     labels: Selector,
-    names: Vec<Requirement>,
+    names: Vec<LabelRequirement>,
 }
 
-impl Drawn {
-    pub fn of(spec: &PodSpec) -> Drawn {
+impl NodeAffinityMatcher {
+    pub fn from_pod_spec(spec: &PodSpec) -> NodeAffinityMatcher {
         let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
         let selector = Selector::from_map(spec.node_selector.iter().flatten());
-        Drawn { selector, ..affinity.map(Drawn::by).unwrap_or_default() }
+        NodeAffinityMatcher {
+            selector,
+            ..affinity.map(NodeAffinityMatcher::from_affinity).unwrap_or_default()
+        }
     }
-    pub fn by(affinity: &NodeAffinity) -> Drawn {
+    pub fn from_affinity(affinity: &NodeAffinity) -> NodeAffinityMatcher {
         let required = affinity.required_during_scheduling_ignored_during_execution.as_ref();
         let preferred = affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        Drawn {
+        NodeAffinityMatcher {
             selector: Selector::everything(),
-            required: required
-                .map(|required| required.node_selector_terms.iter().filter_map(Term::of).collect()),
+            required: required.map(|required| {
+                required.node_selector_terms.iter().filter_map(CompiledNodeTerm::compile).collect()
+            }),
             preferred: preferred
-                .filter_map(|one| Some((Term::of(&one.preference)?, i64::from(one.weight))))
+                .filter_map(|one| Some((CompiledNodeTerm::compile(&one.preference)?, i64::from(one.weight))))
                 .collect(),
         }
     }
-    /// For volumes.
-    pub fn to(selector: &NodeSelector) -> Drawn {
-        let terms = selector.node_selector_terms.iter().filter_map(Term::of);
-        Drawn { required: Some(terms.collect()), ..Drawn::default() }
+    /// Compiles a required node selector, as volumes and devices have.
+    pub fn from_node_selector(selector: &NodeSelector) -> NodeAffinityMatcher {
+        let terms = selector.node_selector_terms.iter().filter_map(CompiledNodeTerm::compile);
+        NodeAffinityMatcher { required: Some(terms.collect()), ..NodeAffinityMatcher::default() }
     }
-    pub fn is_anywhere(&self) -> bool {
+    pub fn matches_all_nodes(&self) -> bool {
         self.selector.is_everything() && self.required.is_none()
     }
-    pub fn admits(&self, node: &NodeFacts) -> bool {
+    pub fn matches(&self, node: &NodeProperties) -> bool {
         self.selector.matches(&node.labels)
             && self.required.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(node)))
     }
     /// The sum of the weights of preferred terms that match.
-    pub fn preference(&self, node: &NodeFacts) -> i64 {
+    pub fn preference(&self, node: &NodeProperties) -> i64 {
         self.preferred.iter().filter(|(term, _)| term.matches(node)).map(|(_, weight)| weight).sum()
     }
-    /// The nodes it names, when every term names some: DaemonSets' pods do.
-    pub fn names(&self) -> Option<BTreeSet<&str>> {
+    /// Returns the only node names that can match, if every term names nodes, as DaemonSet pods do.
+    pub fn node_names(&self) -> Option<BTreeSet<&str>> {
         let terms = self.required.as_ref().filter(|terms| !terms.is_empty())?;
         let mut all = BTreeSet::new();
         for term in terms {
             let mut lists = term.names.iter().filter_map(|one| match one {
-                Requirement::In(_, names) => Some(names.iter().map(String::as_str).collect::<BTreeSet<_>>()),
+                LabelRequirement::In(_, names) => {
+                    Some(names.iter().map(String::as_str).collect::<BTreeSet<_>>())
+                }
                 _ => None,
             });
             let first = lists.next()?;
-            all.extend(lists.fold(first, |kept, list| &kept & &list));
+            all.extend(lists.fold(first, |common, list| &common & &list));
         }
         Some(all)
     }
 }
 
-impl Term {
-    /// An empty term matches nothing.
-    fn of(term: &NodeSelectorTerm) -> Option<Term> {
-        let compile = |list: &Option<Vec<NodeSelectorRequirement>>| -> Vec<Requirement> {
+impl CompiledNodeTerm {
+    /// Returns `None` for an empty term, which matches nothing.
+    fn compile(term: &NodeSelectorTerm) -> Option<CompiledNodeTerm> {
+        let compile = |list: &Option<Vec<NodeSelectorRequirement>>| -> Vec<LabelRequirement> {
             list.iter()
                 .flatten()
                 .map(|one| requirement(&one.key, &one.operator, one.values.as_deref()))
@@ -91,37 +99,38 @@ impl Term {
         if labels.is_empty() && names.is_empty() {
             return None;
         }
-        Some(Term { labels: Selector { requirements: labels }, names })
+        Some(CompiledNodeTerm { labels: Selector { requirements: labels }, names })
     }
-    fn matches(&self, node: &NodeFacts) -> bool {
-        // `metadata.name` is the one field there is, and `In` and `NotIn` the operators.
-        let named = |one: &Requirement| match one {
-            Requirement::In(_, names) => names.contains(&node.name),
-            Requirement::NotIn(_, names) => !names.contains(&node.name),
+    fn matches(&self, node: &NodeProperties) -> bool {
+        // `matchFields` supports only `metadata.name`, with the operators `In` and `NotIn`.
+        let named = |one: &LabelRequirement| match one {
+            LabelRequirement::In(_, names) => names.contains(&node.name),
+            LabelRequirement::NotIn(_, names) => !names.contains(&node.name),
             _ => false,
         };
         self.labels.matches(&node.labels) && self.names.iter().all(named)
     }
 }
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    if ask.profile.added.as_ref().is_some_and(|added| !added.admits(node)) {
-        return Err(Refusal::for_good("node(s) didn't match scheduler-enforced node affinity"));
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    if context.profile.added_affinity.as_ref().is_some_and(|added| !added.matches(node)) {
+        return Err(FilterRejection::unresolvable("node(s) didn't match scheduler-enforced node affinity"));
     }
-    if !ask.pod.needs.drawn.admits(node) {
-        return Err(Refusal::for_good("node(s) didn't match Pod's node affinity/selector"));
+    if !context.pod.requirements.node_affinity.matches(node) {
+        return Err(FilterRejection::unresolvable("node(s) didn't match Pod's node affinity/selector"));
     }
     Ok(())
 }
 
-pub(crate) fn preference(ask: &Ask<'_>, node: &NodeInfo) -> i64 {
-    let added = ask.profile.added.as_ref().map_or(0, |added| added.preference(node));
-    added + ask.pod.needs.drawn.preference(node)
+pub(crate) fn preference(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
+    let added = context.profile.added_affinity.as_ref().map_or(0, |added| added.preference(node));
+    added + context.pod.requirements.node_affinity.preference(node)
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>, profile: &Profile) -> bool {
-    change.opens_node(|node| {
-        profile.added.as_ref().is_none_or(|added| added.admits(node)) && pod.needs.drawn.admits(node)
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>, profile: &SchedulerProfile) -> bool {
+    change.makes_node_eligible(|node| {
+        profile.added_affinity.as_ref().is_none_or(|added| added.matches(node))
+            && pod.requirements.node_affinity.matches(node)
     })
 }
 
@@ -129,15 +138,15 @@ pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>, profile: &Profile) -
 mod tests {
     use super::*;
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::{refused, refused_by};
+    use crate::plugins::testing::{rejection_text, rejection_text_with};
     use serde_json::json;
 
     #[test]
-    fn a_pod_goes_where_it_is_drawn_to() {
+    fn filters_by_node_selector_and_required_affinity() {
         let node = node("n1", json!({"labels": {"zone": "a", "disk": "ssd", "cpus": "8"}}));
         let required = |terms: serde_json::Value| json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}});
         let expression = |key: &str, operator: &str, values: &[&str]| json!([{"matchExpressions": [{"key": key, "operator": operator, "values": values}]}]);
-        for (spec, wanted) in [
+        for (spec, expected) in [
             (json!({}), true),
             (json!({"nodeSelector": {"zone": "a"}}), true),
             (json!({"nodeSelector": {"zone": "b"}}), false),
@@ -162,9 +171,9 @@ mod tests {
                 false,
             ),
         ] {
-            let no = "NodeAffinity: node(s) didn't match Pod's node affinity/selector!";
-            let wanted = if wanted { "" } else { no };
-            assert_eq!(refused(&pod("p", spec.clone()), &node), wanted, "{spec}");
+            let rejected = "NodeAffinity: node(s) didn't match Pod's node affinity/selector!";
+            let expected = if expected { "" } else { rejected };
+            assert_eq!(rejection_text(&pod("p", spec.clone()), &node), expected, "{spec}");
         }
     }
 
@@ -174,27 +183,27 @@ mod tests {
         let spec = json!({"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution":
             [term(5, "a"), term(7, "a"), term(11, "b")]}}});
         let node = node("n", json!({"labels": {"zone": "a"}}));
-        assert_eq!(pod("p", spec).needs.drawn.preference(&node), 12);
+        assert_eq!(pod("p", spec).requirements.node_affinity.preference(&node), 12);
     }
 
     #[test]
-    fn a_profile_may_add_its_own() {
+    fn applies_the_added_affinity_of_the_profile() {
         let added = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms":
             [{"matchExpressions": [{"key": "pool", "operator": "In", "values": ["x"]}]}]}});
-        let added = Drawn::by(&serde_json::from_value(added).unwrap());
-        let profile = Profile { added: Some(added), ..Profile::default() };
-        let no = "NodeAffinity: node(s) didn't match scheduler-enforced node affinity!";
-        for (pool, wanted) in [("x", ""), ("y", no)] {
+        let added = NodeAffinityMatcher::from_affinity(&serde_json::from_value(added).unwrap());
+        let profile = SchedulerProfile { added_affinity: Some(added), ..SchedulerProfile::default() };
+        let rejected = "NodeAffinity: node(s) didn't match scheduler-enforced node affinity!";
+        for (pool, expected) in [("x", ""), ("y", rejected)] {
             let node = node("n", json!({"labels": {"pool": pool}}));
-            assert_eq!(refused_by(&pod("p", json!({})), &node, &profile), wanted, "{pool}");
+            assert_eq!(rejection_text_with(&pod("p", json!({})), &node, &profile), expected, "{pool}");
         }
     }
 
     #[test]
-    fn named_nodes_are_known_before_any_is_looked_at() {
+    fn extracts_node_names_from_match_fields() {
         let named = |names: &[&str]| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": names}]});
         let zone = json!({"matchExpressions": [{"key": "zone", "operator": "Exists"}]});
-        for (terms, wanted) in [
+        for (terms, expected) in [
             (json!([named(&["a"])]), Some("a")),
             (json!([named(&["a"]), named(&["b"])]), Some("a b")),
             (json!([named(&["a"]), zone]), None),
@@ -202,8 +211,12 @@ mod tests {
         ] {
             let spec = json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}});
             let pod = pod("p", spec);
-            let got = pod.needs.drawn.names().map(|names| names.into_iter().collect::<Vec<_>>().join(" "));
-            assert_eq!(got.as_deref(), wanted, "{terms}");
+            let actual = pod
+                .requirements
+                .node_affinity
+                .node_names()
+                .map(|names| names.into_iter().collect::<Vec<_>>().join(" "));
+            assert_eq!(actual.as_deref(), expected, "{terms}");
         }
     }
 }

@@ -1,12 +1,13 @@
-//! NodeDeclaredFeatures (KEP-5328): a pod that needs a young feature goes to a kubelet that says it has it.
+//! NodeDeclaredFeatures (KEP-5328): a pod that needs a new feature runs only on nodes whose kubelet declares
+//! it.
 
 use k8s_openapi::api::core::v1::PodSpec;
 
-use crate::change::Change;
-use crate::model::{NodeFacts, NodeInfo, PodInfo};
-use crate::plugins::{Ask, Refusal, Verdict};
+use crate::change::ClusterEvent;
+use crate::model::{NodeInfo, NodeProperties, PodInfo};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
-/// By the names that nodes use in `status.declaredFeatures`.
+/// Returns the features that the pod needs, under the names used in `status.declaredFeatures`.
 pub(crate) fn needed_by(spec: &PodSpec) -> Vec<&'static str> {
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let mut rules = containers.flat_map(|container| container.restart_policy_rules.iter().flatten());
@@ -20,38 +21,42 @@ pub(crate) fn needed_by(spec: &PodSpec) -> Vec<&'static str> {
     features.into_iter().filter_map(|(name, is_needed)| is_needed.then_some(name)).collect()
 }
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    if has_all(ask.pod, node) {
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    if has_all(context.pod, node) {
         return Ok(());
     }
-    Err(Refusal::for_good("node(s) didn't match Pod's required features"))
+    Err(FilterRejection::unresolvable("node(s) didn't match Pod's required features"))
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
-    change.opens_node(|node| has_all(pod, node))
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
+    change.makes_node_eligible(|node| has_all(pod, node))
 }
 
-fn has_all(pod: &PodInfo, node: &NodeFacts) -> bool {
-    pod.needs.features.iter().all(|needed| node.features.iter().any(|declared| declared == needed))
+fn has_all(pod: &PodInfo, node: &NodeProperties) -> bool {
+    pod.requirements.features.iter().all(|needed| node.features.iter().any(|declared| declared == needed))
 }
 
 #[cfg(test)]
 mod tests {
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::refused;
+    use crate::plugins::testing::rejection_text;
     use serde_json::json;
 
     #[test]
     fn a_feature_must_be_declared() {
-        let no = "NodeDeclaredFeatures: node(s) didn't match Pod's required features!";
-        for (action, declared, wanted) in [
+        let rejected = "NodeDeclaredFeatures: node(s) didn't match Pod's required features!";
+        for (action, declared, expected) in [
             ("Restart", "Other", ""),
-            ("RestartAllContainers", "Other", no),
+            ("RestartAllContainers", "Other", rejected),
             ("RestartAllContainers", "RestartAllContainersOnContainerExits", ""),
         ] {
             let pod =
                 pod("p", json!({"containers": [{"name": "c", "restartPolicyRules": [{"action": action}]}]}));
-            assert_eq!(refused(&pod, &node("n", json!({"features": [declared]}))), wanted, "{action}");
+            assert_eq!(
+                rejection_text(&pod, &node("n", json!({"features": [declared]}))),
+                expected,
+                "{action}"
+            );
         }
     }
 }

@@ -1,29 +1,31 @@
-//! NodeName: a pod that names its node goes there or nowhere.
+//! NodeName: a pod with `spec.nodeName` fits only on that node.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/nodename/node_name.go`.
 
 use crate::model::NodeInfo;
-use crate::plugins::{Ask, Refusal, Verdict};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    if ask.pod.node.is_empty() || ask.pod.node == node.name {
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    if context.pod.node.is_empty() || context.pod.node == node.name {
         return Ok(());
     }
-    Err(Refusal::for_good("node(s) didn't match the requested node name"))
+    Err(FilterRejection::unresolvable("node(s) didn't match the requested node name"))
 }
 
 #[cfg(test)]
 mod tests {
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::refused;
+    use crate::plugins::testing::rejection_text;
     use serde_json::json;
 
     #[test]
-    fn a_named_node_is_the_only_one() {
-        for (name, wanted) in
+    fn only_the_named_node_fits() {
+        for (name, expected) in
             [("", ""), ("a", ""), ("b", "NodeName: node(s) didn't match the requested node name!")]
         {
             assert_eq!(
-                refused(&pod("p", json!({"nodeName": name})), &node("a", json!({}))),
-                wanted,
+                rejection_text(&pod("p", json!({"nodeName": name})), &node("a", json!({}))),
+                expected,
                 "{name}"
             );
         }

@@ -1,35 +1,41 @@
-//! NodePorts: two pods can't have the same host port.
+//! NodePorts: two pods on a node cannot use the same host port.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/nodeports/node_ports.go`.
 
-use crate::change::Change;
-use crate::model::{NodeInfo, PodInfo, Port};
-use crate::plugins::{Ask, Refusal, Verdict};
+use crate::change::ClusterEvent;
+use crate::model::{HostPort, NodeInfo, PodInfo};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    let wanted = &ask.pod.needs.ports;
-    if wanted.is_empty() || !node.pods.iter().any(|pod| clash_any(wanted, &pod.needs.ports)) {
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    let requested = &context.pod.requirements.ports;
+    if requested.is_empty() || !node.pods.iter().any(|pod| any_conflict(requested, &pod.requirements.ports)) {
         return Ok(());
     }
-    Err(Refusal::for_now("node(s) didn't have free ports for the requested pod ports"))
+    Err(FilterRejection::unschedulable("node(s) didn't have free ports for the requested pod ports"))
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
     match change {
-        Change::NodeAdded(_) => true,
-        Change::PodGone(gone) => clash_any(&pod.needs.ports, &gone.needs.ports),
+        ClusterEvent::NodeAdded(_) => true,
+        ClusterEvent::PodDeleted(removed) => {
+            any_conflict(&pod.requirements.ports, &removed.requirements.ports)
+        }
         _ => false,
     }
 }
 
-/// Both by number: a pod may have ten thousand ports.
-fn clash_any(wanted: &[Port], taken: &[Port]) -> bool {
+/// Both slices must be sorted by port number. Uses binary search, because a pod can have ten thousand ports.
+fn any_conflict(requested: &[HostPort], taken: &[HostPort]) -> bool {
     taken.iter().any(|taken| {
-        let same = &wanted[wanted.partition_point(|wanted| wanted.port < taken.port)..];
-        same.iter().take_while(|wanted| wanted.port == taken.port).any(|wanted| clash(wanted, taken))
+        let same = &requested[requested.partition_point(|requested| requested.port < taken.port)..];
+        same.iter()
+            .take_while(|requested| requested.port == taken.port)
+            .any(|requested| conflicts(requested, taken))
     })
 }
 
-fn clash(a: &Port, b: &Port) -> bool {
-    let everywhere = |port: &Port| matches!(port.ip.as_str(), "0.0.0.0" | "::");
+fn conflicts(a: &HostPort, b: &HostPort) -> bool {
+    let everywhere = |port: &HostPort| matches!(port.ip.as_str(), "0.0.0.0" | "::");
     a.port == b.port && a.protocol == b.protocol && (a.ip == b.ip || everywhere(a) || everywhere(b))
 }
 
@@ -37,14 +43,14 @@ fn clash(a: &Port, b: &Port) -> bool {
 mod tests {
     use super::*;
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::refused;
+    use crate::plugins::testing::rejection_text;
     use serde_json::{Value, json};
 
     #[test]
-    fn a_host_port_is_taken_once() {
+    fn rejects_conflicting_host_ports() {
         let with = |port: &Value| pod("p", json!({"containers": [{"name": "c", "ports": [port]}]}));
         let taken = json!({"containerPort": 80, "hostPort": 80, "hostIP": "10.0.0.1"});
-        for (port, wanted) in [
+        for (port, expected) in [
             (json!({"containerPort": 80, "hostPort": 80}), false),
             (json!({"containerPort": 80, "hostPort": 80, "hostIP": "10.0.0.1"}), false),
             (json!({"containerPort": 80, "hostPort": 80, "hostIP": "10.0.0.2"}), true),
@@ -54,9 +60,9 @@ mod tests {
         ] {
             let mut node = node("n", json!({}));
             node.add(with(&taken).into());
-            assert_eq!(refused(&with(&port), &node).is_empty(), wanted, "{port}");
-            let helped = helped_by(&with(&port), &Change::PodGone(&with(&taken)));
-            assert_eq!(helped, !wanted, "{port} when the other leaves");
+            assert_eq!(rejection_text(&with(&port), &node).is_empty(), expected, "{port}");
+            let helped = queueing_hint(&with(&port), &ClusterEvent::PodDeleted(&with(&taken)));
+            assert_eq!(helped, !expected, "{port} when the other leaves");
         }
     }
 }

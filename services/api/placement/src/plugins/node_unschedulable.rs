@@ -1,26 +1,28 @@
-//! NodeUnschedulable: a cordoned node takes pods that tolerate that.
+//! NodeUnschedulable: a cordoned node accepts only pods that tolerate the `unschedulable` taint.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/nodeunschedulable/node_unschedulable.go`.
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
-use crate::change::Change;
-use crate::model::{NodeFacts, NodeInfo, PodInfo};
+use crate::change::ClusterEvent;
+use crate::model::{NodeInfo, NodeProperties, PodInfo};
 use crate::plugins::taint_toleration::tolerates;
-use crate::plugins::{Ask, Refusal, Verdict};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
 pub(crate) const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    if is_open(&ask.pod.needs.tolerations, node) {
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    if is_schedulable(&context.pod.requirements.tolerations, node) {
         return Ok(());
     }
-    Err(Refusal::for_good("node(s) were unschedulable"))
+    Err(FilterRejection::unresolvable("node(s) were unschedulable"))
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
-    change.opens_node(|node| is_open(&pod.needs.tolerations, node))
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
+    change.makes_node_eligible(|node| is_schedulable(&pod.requirements.tolerations, node))
 }
 
-pub(crate) fn is_open(tolerations: &[Toleration], node: &NodeFacts) -> bool {
+pub(crate) fn is_schedulable(tolerations: &[Toleration], node: &NodeProperties) -> bool {
     if !node.unschedulable {
         return true;
     }
@@ -32,33 +34,33 @@ pub(crate) fn is_open(tolerations: &[Toleration], node: &NodeFacts) -> bool {
 mod tests {
     use super::*;
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::refused;
+    use crate::plugins::testing::rejection_text;
     use serde_json::json;
 
     #[test]
-    fn a_cordoned_node_is_left_alone() {
+    fn rejects_cordoned_node_unless_tolerated() {
         let cordoned = node("n", json!({"unschedulable": true}));
         let tolerant = json!({"tolerations": [{"key": UNSCHEDULABLE, "operator": "Exists"}]});
-        for (spec, node, wanted) in [
+        for (spec, node, expected) in [
             (json!({}), &node("n", json!({})), ""),
             (json!({}), &cordoned, "NodeUnschedulable: node(s) were unschedulable!"),
             (tolerant, &cordoned, ""),
         ] {
-            assert_eq!(refused(&pod("p", spec.clone()), node), wanted, "{spec}");
+            assert_eq!(rejection_text(&pod("p", spec.clone()), node), expected, "{spec}");
         }
     }
 
     #[test]
-    fn an_uncordoned_node_helps() {
+    fn requeues_when_a_node_is_uncordoned() {
         let (open, cordoned) = (node("n", json!({})), node("n", json!({"unschedulable": true})));
-        for (change, wanted) in [
-            (Change::NodeAdded(&open), true),
-            (Change::NodeAdded(&cordoned), false),
-            (Change::NodeChanged(&cordoned, &open), true),
-            (Change::NodeChanged(&open, &open), false),
-            (Change::NodeChanged(&open, &cordoned), false),
+        for (change, expected) in [
+            (ClusterEvent::NodeAdded(&open), true),
+            (ClusterEvent::NodeAdded(&cordoned), false),
+            (ClusterEvent::NodeChanged(&cordoned, &open), true),
+            (ClusterEvent::NodeChanged(&open, &open), false),
+            (ClusterEvent::NodeChanged(&open, &cordoned), false),
         ] {
-            assert_eq!(helped_by(&pod("p", json!({})), &change), wanted, "{change:?}");
+            assert_eq!(queueing_hint(&pod("p", json!({})), &change), expected, "{change:?}");
         }
     }
 }

@@ -1,60 +1,63 @@
-//! The extension points of the scheduling framework, and which plug-in extends which.
+//! The extension points of the scheduling framework, and the plug-ins that implement each.
 //!
 //! Source: <https://kubernetes.io/docs/reference/scheduling/config/#extension-points>.
 
-use crate::plugins::Plugin;
+use crate::plugins::SchedulerPlugin;
 
-/// In the order in which a pod passes them. The names are those of a configuration.
+/// The extension points in execution order. They deserialize from the names used in a scheduler
+/// configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Point {
-    /// [`crate::is_gated`]
+pub(crate) enum ExtensionPoint {
+    /// Implemented by [`crate::is_gated`].
     PreEnqueue,
     /// The scheduler's queue.
     QueueSort,
-    /// [`crate::place`] begins here.
+    /// The first step of [`crate::schedule_pod`].
     PreFilter,
     Filter,
-    /// [`crate::preempt`]
+    /// Implemented by [`crate::preempt`].
     PostFilter,
     PreScore,
     Score,
-    /// [`crate::place`] ends here, with what the scheduler assumes.
+    /// The last step of [`crate::schedule_pod`]. Its result is the state that the scheduler assumes.
     Reserve,
-    /// No plug-in that 1.36 turns on extends it, nor `PostBind`.
+    /// No plug-in that is enabled by default in 1.36 implements `Permit` or `PostBind`.
     Permit,
     /// The scheduler writes claims and volumes, and waits for them.
     PreBind,
     Bind,
     PostBind,
-    /// Stands for all that a plug-in extends.
+    /// Stands for all extension points that a plug-in implements.
     #[serde(rename = "multiPoint")]
     Multi,
 }
 
-impl Plugin {
-    pub(crate) fn extends(self, point: Point) -> bool {
-        use Point::*;
-        let points: &[Point] = match self {
-            Plugin::SchedulingGates => &[PreEnqueue],
-            Plugin::PrioritySort => &[QueueSort],
-            Plugin::NodeUnschedulable | Plugin::NodeName => &[Filter],
-            Plugin::TaintToleration => &[Filter, PreScore, Score],
-            Plugin::NodeAffinity
-            | Plugin::NodeResourcesFit
-            | Plugin::PodTopologySpread
-            | Plugin::InterPodAffinity => &[PreFilter, Filter, PreScore, Score],
-            Plugin::NodePorts
-            | Plugin::VolumeRestrictions
-            | Plugin::NodeVolumeLimits
-            | Plugin::VolumeZone
-            | Plugin::NodeDeclaredFeatures => &[PreFilter, Filter],
-            Plugin::VolumeBinding => &[PreFilter, Filter, PreScore, Score, Reserve, PreBind],
-            Plugin::DynamicResources => &[PreEnqueue, PreFilter, Filter, PostFilter, Score, Reserve, PreBind],
-            Plugin::DefaultPreemption => &[PreEnqueue, PostFilter],
-            Plugin::NodeResourcesBalancedAllocation => &[PreScore, Score],
-            Plugin::ImageLocality => &[Score],
-            Plugin::DefaultBinder => &[Bind],
+impl SchedulerPlugin {
+    pub(crate) fn extends(self, point: ExtensionPoint) -> bool {
+        use ExtensionPoint::*;
+        let points: &[ExtensionPoint] = match self {
+            SchedulerPlugin::SchedulingGates => &[PreEnqueue],
+            SchedulerPlugin::PrioritySort => &[QueueSort],
+            SchedulerPlugin::NodeUnschedulable | SchedulerPlugin::NodeName => &[Filter],
+            SchedulerPlugin::TaintToleration => &[Filter, PreScore, Score],
+            SchedulerPlugin::NodeAffinity
+            | SchedulerPlugin::NodeResourcesFit
+            | SchedulerPlugin::PodTopologySpread
+            | SchedulerPlugin::InterPodAffinity => &[PreFilter, Filter, PreScore, Score],
+            SchedulerPlugin::NodePorts
+            | SchedulerPlugin::VolumeRestrictions
+            | SchedulerPlugin::NodeVolumeLimits
+            | SchedulerPlugin::VolumeZone
+            | SchedulerPlugin::NodeDeclaredFeatures => &[PreFilter, Filter],
+            SchedulerPlugin::VolumeBinding => &[PreFilter, Filter, PreScore, Score, Reserve, PreBind],
+            SchedulerPlugin::DynamicResources => {
+                &[PreEnqueue, PreFilter, Filter, PostFilter, Score, Reserve, PreBind]
+            }
+            SchedulerPlugin::DefaultPreemption => &[PreEnqueue, PostFilter],
+            SchedulerPlugin::NodeResourcesBalancedAllocation => &[PreScore, Score],
+            SchedulerPlugin::ImageLocality => &[Score],
+            SchedulerPlugin::DefaultBinder => &[Bind],
         };
         point == Multi || points.contains(&point)
     }

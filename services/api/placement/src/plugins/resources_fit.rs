@@ -1,4 +1,7 @@
-//! NodeResourcesFit: what a pod requests must be free; which node is best is the profile's strategy.
+//! NodeResourcesFit: filters out nodes that cannot satisfy the pod's requests, and scores the rest by the
+//! profile's strategy.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/noderesources/fit.go`.
 
 use std::collections::BTreeMap;
 
@@ -6,14 +9,14 @@ use api_machinery::Quantity;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use crate::change::Change;
-use crate::model::{NodeFacts, NodeInfo, PodInfo};
-use crate::plugins::{Ask, Refusal, Verdict};
-use crate::profile::Profile;
+use crate::change::ClusterEvent;
+use crate::model::{NodeInfo, NodeProperties, PodInfo};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
+use crate::profile::SchedulerProfile;
 
-/// Amounts of everything that is accounted for.
+/// Amounts of all resources that the scheduler tracks. CPU is in millicores; memory and storage are in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Resources {
+pub struct ResourceAmounts {
     pub milli_cpu: i64,
     pub memory: i64,
     pub ephemeral_storage: i64,
@@ -22,46 +25,46 @@ pub struct Resources {
     pub others: BTreeMap<String, i64>,
 }
 
-/// A resource that scores look at.
+/// The name of a resource that is used for scoring.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Amount {
+pub(crate) enum ScoredResource {
     Cpu,
     Memory,
     EphemeralStorage,
     Other(String),
 }
 
-impl Amount {
-    pub fn named(name: &str) -> Amount {
+impl ScoredResource {
+    pub fn from_name(name: &str) -> ScoredResource {
         match name {
-            "cpu" => Amount::Cpu,
-            "memory" => Amount::Memory,
-            "ephemeral-storage" => Amount::EphemeralStorage,
-            other => Amount::Other(other.to_owned()),
+            "cpu" => ScoredResource::Cpu,
+            "memory" => ScoredResource::Memory,
+            "ephemeral-storage" => ScoredResource::EphemeralStorage,
+            other => ScoredResource::Other(other.to_owned()),
         }
     }
 }
 
-/// Which nodes are best.
+/// The scoring strategy of NodeResourcesFit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Strategy {
+pub(crate) enum FitStrategy {
     LeastAllocated,
     MostAllocated,
-    /// Points of utilisation in percent and score up to 100, in rising utilisation.
+    /// `(utilization in percent, score from 0 to 100)` points, sorted by utilization.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
-type List = BTreeMap<String, Text>;
+type ResourceList = BTreeMap<String, Text>;
 
-/// What a container without requests counts as when nodes are scored (never when they are filtered).
+/// The default requests for a container that has none. They apply to scoring only, never to filtering.
 const SCORED_MILLI_CPU: i64 = 100;
 const SCORED_MEMORY: i64 = 200 * 1024 * 1024;
 
-impl Resources {
-    pub fn from_list(list: &BTreeMap<String, Text>) -> Resources {
-        let mut resources = Resources::default();
+impl ResourceAmounts {
+    pub fn from_list(list: &BTreeMap<String, Text>) -> ResourceAmounts {
+        let mut resources = ResourceAmounts::default();
         for (name, Text(text)) in list {
-            // What cannot be read was refused by validation; counting it as nothing harms nobody.
+            // API validation has already rejected malformed values, so skipping them is safe.
             let Ok(quantity) = Quantity::parse(text) else { continue };
             match name.as_str() {
                 "cpu" => resources.milli_cpu = quantity.milli(),
@@ -74,16 +77,16 @@ impl Resources {
         resources
     }
 
-    pub fn add(&mut self, other: &Resources) {
+    pub fn add(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::saturating_add);
     }
-    pub fn subtract(&mut self, other: &Resources) {
+    pub fn subtract(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::saturating_sub);
     }
-    fn at_least(&mut self, other: &Resources) {
+    fn raise_to(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::max);
     }
-    fn merge(&mut self, other: &Resources, with: fn(i64, i64) -> i64) {
+    fn merge(&mut self, other: &ResourceAmounts, with: fn(i64, i64) -> i64) {
         self.milli_cpu = with(self.milli_cpu, other.milli_cpu);
         self.memory = with(self.memory, other.memory);
         self.ephemeral_storage = with(self.ephemeral_storage, other.ephemeral_storage);
@@ -94,23 +97,25 @@ impl Resources {
         }
     }
 
-    pub(crate) fn of(&self, amount: &Amount) -> i64 {
+    pub(crate) fn get(&self, amount: &ScoredResource) -> i64 {
         match amount {
-            Amount::Cpu => self.milli_cpu,
-            Amount::Memory => self.memory,
-            Amount::EphemeralStorage => self.ephemeral_storage,
-            Amount::Other(name) => self.others.get(name).copied().unwrap_or(0),
+            ScoredResource::Cpu => self.milli_cpu,
+            ScoredResource::Memory => self.memory,
+            ScoredResource::EphemeralStorage => self.ephemeral_storage,
+            ScoredResource::Other(name) => self.others.get(name).copied().unwrap_or(0),
         }
     }
 
-    /// What a pod asks of a node: containers and sidecars together, or the hungriest moment of its start.
-    pub fn requested_by(pod: &Pod, spec: &PodSpec) -> Resources {
-        pod_requests(pod, spec, Resources::from_list)
+    /// Returns the pod's effective requests: the larger of the sum of containers and sidecars, and the peak
+    /// during initialization, plus overhead.
+    pub fn requested_by(pod: &Pod, spec: &PodSpec) -> ResourceAmounts {
+        pod_requests(pod, spec, ResourceAmounts::from_list)
     }
-    /// The same for scoring, where a container that doesn't speak of CPU or memory still counts for something.
-    pub fn scored_for(pod: &Pod, spec: &PodSpec) -> Resources {
+    /// Like `requested_by`, but for scoring: a container without a CPU or memory request counts with a
+    /// default.
+    pub fn scored_for(pod: &Pod, spec: &PodSpec) -> ResourceAmounts {
         pod_requests(pod, spec, |list| {
-            let mut requests = Resources::from_list(list);
+            let mut requests = ResourceAmounts::from_list(list);
             if !list.contains_key("cpu") {
                 requests.milli_cpu = SCORED_MILLI_CPU;
             }
@@ -122,38 +127,42 @@ impl Resources {
     }
 }
 
-fn pod_requests(pod: &Pod, spec: &PodSpec, read: impl Fn(&List) -> Resources) -> Resources {
-    let resizing = Resizing::of(pod);
-    let mut total = Resources::default();
+fn pod_requests(
+    pod: &Pod,
+    spec: &PodSpec,
+    read: impl Fn(&ResourceList) -> ResourceAmounts,
+) -> ResourceAmounts {
+    let resizing = ResizeState::from_pod(pod);
+    let mut total = ResourceAmounts::default();
     for container in &spec.containers {
         total.add(&resizing.requests(container, &read));
     }
-    let (mut sidecars, mut starting) = (Resources::default(), Resources::default());
+    let (mut sidecars, mut starting) = (ResourceAmounts::default(), ResourceAmounts::default());
     for container in spec.init_containers.iter().flatten() {
         if container.restart_policy.as_deref() == Some("Always") {
             let requests = resizing.requests(container, &read);
             sidecars.add(&requests);
             total.add(&requests);
-            starting.at_least(&sidecars);
+            starting.raise_to(&sidecars);
         } else {
-            let mut moment = sidecars.clone();
-            moment.add(&read(requests_of(container).unwrap_or(&List::new())));
-            starting.at_least(&moment);
+            let mut init_requests = sidecars.clone();
+            init_requests.add(&read(requests_of(container).unwrap_or(&ResourceList::new())));
+            starting.raise_to(&init_requests);
         }
     }
-    total.at_least(&starting);
+    total.raise_to(&starting);
     if let Some(whole) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
         total.replace(whole, &resizing.whole_pod(whole));
     }
     if let Some(overhead) = &spec.overhead {
-        total.add(&Resources::from_list(overhead));
+        total.add(&ResourceAmounts::from_list(overhead));
     }
     total
 }
 
-impl Resources {
-    /// Requests of the pod as a whole take the place of its containers' for the resources they name.
-    fn replace(&mut self, named: &List, whole: &Resources) {
+impl ResourceAmounts {
+    /// Pod-level requests replace the containers' sum for the resources that they name.
+    fn replace(&mut self, named: &ResourceList, whole: &ResourceAmounts) {
         for name in named.keys() {
             match name.as_str() {
                 "cpu" => self.milli_cpu = whole.milli_cpu,
@@ -167,45 +176,49 @@ impl Resources {
     }
 }
 
-fn requests_of(container: &Container) -> Option<&List> {
+fn requests_of(container: &Container) -> Option<&ResourceList> {
     container.resources.as_ref()?.requests.as_ref()
 }
 
-/// A pod that is resized in place holds the most of what it asks for, was promised and has; what its node can
-/// never give doesn't count.
-struct Resizing<'a> {
+/// Computes requests during an in-place resize: the maximum of the requested, allocated and actual amounts.
+/// An infeasible request is ignored.
+struct ResizeState<'a> {
     pod: &'a Pod,
     infeasible: bool,
 }
 
-impl Resizing<'_> {
-    fn of(pod: &Pod) -> Resizing<'_> {
+impl ResizeState<'_> {
+    fn from_pod(pod: &Pod) -> ResizeState<'_> {
         let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let pending = conditions.find(|condition| condition.type_ == "PodResizePending");
         let infeasible = pending.is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"));
-        Resizing { pod, infeasible }
+        ResizeState { pod, infeasible }
     }
-    fn requests(&self, container: &Container, read: impl Fn(&List) -> Resources) -> Resources {
-        let none = List::new();
-        let asked = requests_of(container).unwrap_or(&none);
-        let Some(status) = self.status(&container.name) else { return read(asked) };
-        let Some(resources) = &status.resources else { return read(asked) };
-        // One list of the most of each, so that a resource nobody names stays unnamed.
+    fn requests(
+        &self,
+        container: &Container,
+        read: impl Fn(&ResourceList) -> ResourceAmounts,
+    ) -> ResourceAmounts {
+        let none = ResourceList::new();
+        let requested = requests_of(container).unwrap_or(&none);
+        let Some(status) = self.status(&container.name) else { return read(requested) };
+        let Some(resources) = &status.resources else { return read(requested) };
+        // Merge the lists first, so that a resource that is absent from all of them stays absent.
         let lists = [
-            Some(asked).filter(|_| !self.infeasible),
+            Some(requested).filter(|_| !self.infeasible),
             resources.requests.as_ref(),
             status.allocated_resources.as_ref(),
         ];
-        read(&most(lists))
+        read(&max_per_resource(lists))
     }
-    fn whole_pod(&self, asked: &List) -> Resources {
+    fn whole_pod(&self, requested: &ResourceList) -> ResourceAmounts {
         let status = self.pod.status.as_ref();
         let Some(actual) = status.and_then(|status| status.resources.as_ref()) else {
-            return Resources::from_list(asked);
+            return ResourceAmounts::from_list(requested);
         };
-        let promised = status.and_then(|status| status.allocated_resources.as_ref());
-        let lists = [Some(asked).filter(|_| !self.infeasible), actual.requests.as_ref(), promised];
-        Resources::from_list(&most(lists))
+        let allocated = status.and_then(|status| status.allocated_resources.as_ref());
+        let lists = [Some(requested).filter(|_| !self.infeasible), actual.requests.as_ref(), allocated];
+        ResourceAmounts::from_list(&max_per_resource(lists))
     }
     fn status(&self, container: &str) -> Option<&ContainerStatus> {
         let status = self.pod.status.as_ref()?;
@@ -215,119 +228,134 @@ impl Resizing<'_> {
     }
 }
 
-fn most<'a>(lists: impl IntoIterator<Item = Option<&'a List>>) -> List {
-    let mut most = List::new();
+fn max_per_resource<'a>(lists: impl IntoIterator<Item = Option<&'a ResourceList>>) -> ResourceList {
+    let mut max = ResourceList::new();
     for (name, amount) in lists.into_iter().flatten().flatten() {
-        let more = match most.get(name) {
+        let more = match max.get(name) {
             Some(known) => Quantity::parse(&amount.0).ok() > Quantity::parse(&known.0).ok(),
             None => true,
         };
         if more {
-            most.insert(name.clone(), amount.clone());
+            max.insert(name.clone(), amount.clone());
         }
     }
-    most
+    max
 }
 
-/// Everything the node has too little of.
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
+/// Rejects the node with one reason for each insufficient resource.
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
     let taken = i64::try_from(node.pods.len()).unwrap_or(i64::MAX);
-    lacking(ask.pod, ask.profile, &node.facts, &node.requested, taken)
+    check_fit(context.pod, context.profile, &node.properties, &node.requested, taken)
 }
 
-fn lacking(pod: &PodInfo, profile: &Profile, node: &NodeFacts, used: &Resources, pods: i64) -> Verdict {
-    let (asked, have) = (&pod.needs.requests, &node.allocatable);
-    let mut lacking = Refusal { reasons: Vec::new(), for_good: false };
-    if pods >= have.pods {
-        lacking.reasons.push("Too many pods".into());
+fn check_fit(
+    pod: &PodInfo,
+    profile: &SchedulerProfile,
+    node: &NodeProperties,
+    used: &ResourceAmounts,
+    pods: i64,
+) -> FilterResult {
+    let (requested, allocatable) = (&pod.requirements.requests, &node.allocatable);
+    let mut rejection = FilterRejection { reasons: Vec::new(), is_unresolvable: false };
+    if pods >= allocatable.pods {
+        rejection.reasons.push("Too many pods".into());
     }
-    let mut check = |name: &str, asked: i64, have: i64, used: i64| {
-        if asked > 0 && asked > have.saturating_sub(used) {
-            lacking.reasons.push(match name {
+    let mut check = |name: &str, requested: i64, allocatable: i64, used: i64| {
+        if requested > 0 && requested > allocatable.saturating_sub(used) {
+            rejection.reasons.push(match name {
                 "cpu" => "Insufficient cpu".into(),
                 "memory" => "Insufficient memory".into(),
                 _ => format!("Insufficient {name}").into(),
             });
             // Even an empty node would be too small.
-            lacking.for_good |= asked > have;
+            rejection.is_unresolvable |= requested > allocatable;
         }
     };
-    check("cpu", asked.milli_cpu, have.milli_cpu, used.milli_cpu);
-    check("memory", asked.memory, have.memory, used.memory);
-    check("ephemeral-storage", asked.ephemeral_storage, have.ephemeral_storage, used.ephemeral_storage);
-    for (name, asked) in asked.others.iter().filter(|(name, _)| !is_ignored(profile, name)) {
-        let of = |resources: &Resources| resources.others.get(name).copied().unwrap_or(0);
-        check(name, *asked, of(have), of(used));
+    check("cpu", requested.milli_cpu, allocatable.milli_cpu, used.milli_cpu);
+    check("memory", requested.memory, allocatable.memory, used.memory);
+    check(
+        "ephemeral-storage",
+        requested.ephemeral_storage,
+        allocatable.ephemeral_storage,
+        used.ephemeral_storage,
+    );
+    for (name, requested) in requested.others.iter().filter(|(name, _)| !is_ignored(profile, name)) {
+        let of = |resources: &ResourceAmounts| resources.others.get(name).copied().unwrap_or(0);
+        check(name, *requested, of(allocatable), of(used));
     }
-    if lacking.reasons.is_empty() { Ok(()) } else { Err(lacking) }
+    if rejection.reasons.is_empty() { Ok(()) } else { Err(rejection) }
 }
 
-fn is_ignored(profile: &Profile, name: &str) -> bool {
+fn is_ignored(profile: &SchedulerProfile, name: &str) -> bool {
     let group = name.split('/').next().unwrap_or(name);
     profile.ignored_resources.iter().any(|one| one == name)
         || profile.ignored_groups.iter().any(|one| one == group)
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>, profile: &Profile) -> bool {
-    let fits = |node: &NodeFacts| lacking(pod, profile, node, &Resources::default(), 0).is_ok();
-    let asked = &pod.needs.requests;
-    let more = |before: &Resources, after: &Resources| {
-        let grown = |asked: i64, before: i64, after: i64| asked > 0 && after > before;
-        grown(asked.milli_cpu, before.milli_cpu, after.milli_cpu)
-            || grown(asked.memory, before.memory, after.memory)
-            || grown(asked.ephemeral_storage, before.ephemeral_storage, after.ephemeral_storage)
-            || asked.others.iter().any(|(name, asked)| {
-                let of = |resources: &Resources| resources.others.get(name).copied().unwrap_or(0);
-                grown(*asked, of(before), of(after))
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>, profile: &SchedulerProfile) -> bool {
+    let fits = |node: &NodeProperties| check_fit(pod, profile, node, &ResourceAmounts::default(), 0).is_ok();
+    let requested = &pod.requirements.requests;
+    let more = |before: &ResourceAmounts, after: &ResourceAmounts| {
+        let grown = |requested: i64, before: i64, after: i64| requested > 0 && after > before;
+        grown(requested.milli_cpu, before.milli_cpu, after.milli_cpu)
+            || grown(requested.memory, before.memory, after.memory)
+            || grown(requested.ephemeral_storage, before.ephemeral_storage, after.ephemeral_storage)
+            || requested.others.iter().any(|(name, requested)| {
+                let of = |resources: &ResourceAmounts| resources.others.get(name).copied().unwrap_or(0);
+                grown(*requested, of(before), of(after))
             })
     };
     match change {
-        Change::NodeAdded(node) => fits(node),
-        Change::NodeChanged(before, after) => {
+        ClusterEvent::NodeAdded(node) => fits(node),
+        ClusterEvent::NodeChanged(before, after) => {
             let (before, now) = (&before.allocatable, &after.allocatable);
             fits(after) && (now.pods > before.pods || more(before, now))
         }
-        Change::PodGone(_) => true,
-        Change::PodChanged(before, after) => more(&after.needs.requests, &before.needs.requests),
+        ClusterEvent::PodDeleted(_) => true,
+        ClusterEvent::PodChanged(before, after) => {
+            more(&after.requirements.requests, &before.requirements.requests)
+        }
         _ => false,
     }
 }
 
-/// 0 to 100, by the profile's strategy.
-pub(crate) fn score(ask: &Ask<'_>, node: &NodeInfo) -> i64 {
+/// Returns a score from 0 to 100, using the profile's strategy.
+pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
     let (mut sum, mut weights) = (0, 0);
-    for (amount, weight) in &ask.profile.fit_resources {
-        let (have, asked) = (node.allocatable.of(amount), ask.pod.needs.scored.of(amount));
-        // An extended resource counts only for pods that ask for it.
-        if have == 0 || (asked == 0 && matches!(amount, Amount::Other(_))) {
+    for (amount, weight) in &context.profile.fit_resources {
+        let (allocatable, requested) =
+            (node.allocatable.get(amount), context.pod.requirements.scored.get(amount));
+        // An extended resource counts only for pods that request it.
+        if allocatable == 0 || (requested == 0 && matches!(amount, ScoredResource::Other(_))) {
             continue;
         }
-        let used = node.scored.of(amount).saturating_add(asked);
-        let score = one_score(&ask.profile.fit, used, have);
-        if score > 0 || !matches!(ask.profile.fit, Strategy::RequestedToCapacityRatio(_)) {
+        let used = node.scored.get(amount).saturating_add(requested);
+        let score = resource_score(&context.profile.fit, used, allocatable);
+        if score > 0 || !matches!(context.profile.fit, FitStrategy::RequestedToCapacityRatio(_)) {
             sum += score * weight;
             weights += weight;
         }
     }
-    match ask.profile.fit {
+    match context.profile.fit {
         _ if weights == 0 => 0,
-        Strategy::RequestedToCapacityRatio(_) => (sum as f64 / weights as f64).round() as i64,
+        FitStrategy::RequestedToCapacityRatio(_) => (sum as f64 / weights as f64).round() as i64,
         _ => sum / weights,
     }
 }
 
-fn one_score(strategy: &Strategy, used: i64, have: i64) -> i64 {
-    let percent = |part: i64| i64::try_from(i128::from(part) * 100 / i128::from(have.max(1))).unwrap_or(0);
+fn resource_score(strategy: &FitStrategy, used: i64, allocatable: i64) -> i64 {
+    let percent =
+        |part: i64| i64::try_from(i128::from(part) * 100 / i128::from(allocatable.max(1))).unwrap_or(0);
     match strategy {
-        Strategy::LeastAllocated if used > have => 0,
-        Strategy::LeastAllocated => percent(have - used),
-        Strategy::MostAllocated => percent(used.min(have)),
-        Strategy::RequestedToCapacityRatio(shape) => along(shape, percent(used).min(100)),
+        FitStrategy::LeastAllocated if used > allocatable => 0,
+        FitStrategy::LeastAllocated => percent(allocatable - used),
+        FitStrategy::MostAllocated => percent(used.min(allocatable)),
+        FitStrategy::RequestedToCapacityRatio(shape) => interpolate(shape, percent(used).min(100)),
     }
 }
 
-/// On the broken line through the points.
-fn along(shape: &[(i64, i64)], at: i64) -> i64 {
+/// Interpolates linearly between the points of `shape`.
+fn interpolate(shape: &[(i64, i64)], at: i64) -> i64 {
     let Some(next) = shape.iter().position(|(utilization, _)| at <= *utilization) else {
         return shape.last().map_or(0, |(_, score)| *score);
     };
@@ -343,14 +371,14 @@ fn along(shape: &[(i64, i64)], at: i64) -> i64 {
 mod tests {
     use super::*;
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::{refused, refused_by, with_ask};
+    use crate::plugins::testing::{rejection_text, rejection_text_with, with_context};
     use serde_json::json;
 
     #[test]
-    fn what_does_not_fit_is_named() {
+    fn reports_each_insufficient_resource() {
         let node =
             || node("n", json!({"allocatable": {"cpu": "1", "memory": "1Gi", "pods": "2", "x.io/gpu": "1"}}));
-        for (requests, used, wanted) in [
+        for (requests, used, expected) in [
             (json!({}), json!({"cpu": "1"}), ""),
             (json!({"cpu": "1"}), json!({}), ""),
             (json!({"cpu": "1"}), json!({"cpu": "1m"}), "Insufficient cpu"),
@@ -361,23 +389,24 @@ mod tests {
         ] {
             let mut node = node();
             node.add(requesting(&used).into());
-            let profile = Profile { ignored_groups: vec!["z.io".to_owned()], ..Profile::default() };
-            let got = refused_by(&requesting(&requests), &node, &profile);
-            let got = got.strip_prefix("NodeResourcesFit: ").unwrap_or(&got);
-            assert_eq!(got, wanted, "{requests} beside {used}");
+            let profile =
+                SchedulerProfile { ignored_groups: vec!["z.io".to_owned()], ..SchedulerProfile::default() };
+            let actual = rejection_text_with(&requesting(&requests), &node, &profile);
+            let actual = actual.strip_prefix("NodeResourcesFit: ").unwrap_or(&actual);
+            assert_eq!(actual, expected, "{requests} beside {used}");
         }
         let mut full = node();
         full.add(requesting(&json!({})).into());
         full.add(requesting(&json!({})).into());
-        assert_eq!(refused(&requesting(&json!({})), &full), "NodeResourcesFit: Too many pods");
+        assert_eq!(rejection_text(&requesting(&json!({})), &full), "NodeResourcesFit: Too many pods");
     }
     fn requesting(requests: &serde_json::Value) -> PodInfo {
         pod("p", json!({"containers": [{"name": "c", "resources": {"requests": requests}}]}))
     }
 
     #[test]
-    fn a_pod_asks_for_its_hungriest_moment() {
-        for (spec, wanted) in [
+    fn pod_requests_include_init_container_peak() {
+        for (spec, expected) in [
             (json!({"containers": [cpu("1", ""), cpu("2", "")]}), 3000),
             (json!({"containers": [cpu("1", "")], "initContainers": [cpu("5", "")]}), 5000),
             (
@@ -391,7 +420,7 @@ mod tests {
             (json!({"containers": [cpu("1", "")], "overhead": {"cpu": "250m"}}), 1250),
             (json!({"containers": [cpu("1", "")], "resources": {"requests": {"cpu": "3"}}}), 3000),
         ] {
-            assert_eq!(pod("p", spec.clone()).needs.requests.milli_cpu, wanted, "{spec}");
+            assert_eq!(pod("p", spec.clone()).requirements.requests.milli_cpu, expected, "{spec}");
         }
     }
     fn cpu(amount: &str, restart: &str) -> serde_json::Value {
@@ -403,21 +432,21 @@ mod tests {
     }
 
     #[test]
-    fn a_resize_counts_with_the_most_it_may_take() {
-        let status = |allocated: &str, actual: &str, why: &str| {
+    fn resize_counts_the_maximum_amount() {
+        let status = |allocated: &str, actual: &str, reason: &str| {
             json!({"containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
                 "allocatedResources": {"cpu": allocated}, "resources": {"requests": {"cpu": actual}}}],
-                "conditions": [{"type": "PodResizePending", "status": "True", "reason": why}]})
+                "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]})
         };
-        for (allocated, actual, why, wanted) in [
+        for (allocated, actual, reason, expected) in [
             ("1", "1", "Deferred", 2000),
             ("1", "3", "Deferred", 3000),
             ("1", "1", "Infeasible", 1000),
             ("4", "1", "", 4000),
         ] {
-            let spec = json!({"containers": [cpu("2", "")], "status": status(allocated, actual, why)});
-            let got = pod("p", spec).needs.requests.milli_cpu;
-            assert_eq!(got, wanted, "{allocated} allocated, {actual} actual, {why}");
+            let spec = json!({"containers": [cpu("2", "")], "status": status(allocated, actual, reason)});
+            let milli_cpu = pod("p", spec).requirements.requests.milli_cpu;
+            assert_eq!(milli_cpu, expected, "{allocated} allocated, {actual} actual, {reason}");
         }
     }
 
@@ -427,34 +456,36 @@ mod tests {
         let mut busy = empty.clone();
         let big = requesting(&json!({"cpu": "2", "memory": "1Gi"}));
         busy.add(big.clone().into());
-        let ratio = Strategy::RequestedToCapacityRatio(vec![(0, 0), (50, 100), (100, 50)]);
+        let ratio = FitStrategy::RequestedToCapacityRatio(vec![(0, 0), (50, 100), (100, 50)]);
         for (strategy, on_empty, on_busy) in [
-            (Strategy::LeastAllocated, (50 + 87) / 2, 75 / 2),
-            (Strategy::MostAllocated, (50 + 12) / 2, (100 + 25) / 2),
+            (FitStrategy::LeastAllocated, (50 + 87) / 2, 75 / 2),
+            (FitStrategy::MostAllocated, (50 + 12) / 2, (100 + 25) / 2),
             (ratio, (100 + 24) / 2, (50 + 50) / 2),
         ] {
-            let profile = Profile { fit: strategy, ..Profile::default() };
-            let got = with_ask(&big, &profile, vec![], |ask| (score(ask, &empty), score(ask, &busy)));
-            assert_eq!(got, (on_empty, on_busy), "{:?}", profile.fit);
+            let profile = SchedulerProfile { fit: strategy, ..SchedulerProfile::default() };
+            let actual = with_context(&big, &profile, vec![], |context| {
+                (score(context, &empty), score(context, &busy))
+            });
+            assert_eq!(actual, (on_empty, on_busy), "{:?}", profile.fit);
         }
     }
 
     #[test]
-    fn only_more_room_helps() {
+    fn requeues_only_when_capacity_increases() {
         let small = node("n", json!({"allocatable": {"cpu": "1", "pods": "10"}}));
         let big = node("n", json!({"allocatable": {"cpu": "4", "pods": "10"}}));
         let (two, one) = (requesting(&json!({"cpu": "2"})), requesting(&json!({"cpu": "1"})));
-        for (change, wanted) in [
-            (Change::NodeAdded(&small), false),
-            (Change::NodeAdded(&big), true),
-            (Change::NodeChanged(&small, &big), true),
-            (Change::NodeChanged(&big, &big), false),
-            (Change::PodPlaced(&one), false),
-            (Change::PodGone(&one), true),
-            (Change::PodChanged(&two, &one), true),
-            (Change::PodChanged(&one, &two), false),
+        for (change, expected) in [
+            (ClusterEvent::NodeAdded(&small), false),
+            (ClusterEvent::NodeAdded(&big), true),
+            (ClusterEvent::NodeChanged(&small, &big), true),
+            (ClusterEvent::NodeChanged(&big, &big), false),
+            (ClusterEvent::PodAssigned(&one), false),
+            (ClusterEvent::PodDeleted(&one), true),
+            (ClusterEvent::PodChanged(&two, &one), true),
+            (ClusterEvent::PodChanged(&one, &two), false),
         ] {
-            assert_eq!(helped_by(&two, &change, &Profile::default()), wanted, "{change:?}");
+            assert_eq!(queueing_hint(&two, &change, &SchedulerProfile::default()), expected, "{change:?}");
         }
     }
 }

@@ -1,10 +1,12 @@
-//! TaintToleration: a node keeps away who doesn't tolerate its taints.
+//! TaintToleration: rejects nodes with taints that the pod does not tolerate.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/tainttoleration/taint_toleration.go`.
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
-use crate::change::Change;
+use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, PodInfo};
-use crate::plugins::{Ask, Refusal, Verdict};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
 pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let [effect, key, operator, given, value] =
@@ -24,67 +26,67 @@ pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     }
 }
 
-/// The first taint that keeps new pods away and isn't tolerated.
+/// Returns the first untolerated `NoSchedule` or `NoExecute` taint.
 pub(crate) fn untolerated<'a>(tolerations: &[Toleration], taints: &'a [Taint]) -> Option<&'a Taint> {
     let mut hard = taints.iter().filter(|taint| taint.effect != "PreferNoSchedule");
     hard.find(|taint| !tolerations.iter().any(|toleration| tolerates(toleration, taint)))
 }
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    match untolerated(&ask.pod.needs.tolerations, &node.taints) {
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    match untolerated(&context.pod.requirements.tolerations, &node.taints) {
         None => Ok(()),
-        // 1.36 names no taint here any more, so that one reason counts all such nodes.
-        Some(_) => Err(Refusal::for_good("node(s) had untolerated taint(s)")),
+        // In 1.36 the message does not name the taint, so all such nodes are counted under one reason.
+        Some(_) => Err(FilterRejection::unresolvable("node(s) had untolerated taint(s)")),
     }
 }
 
-/// How many `PreferNoSchedule` taints the pod doesn't tolerate: fewer is better.
-pub(crate) fn disliked(pod: &PodInfo, node: &NodeInfo) -> i64 {
+/// Returns the number of `PreferNoSchedule` taints that the pod does not tolerate. Fewer is better.
+pub(crate) fn count_untolerated_soft_taints(pod: &PodInfo, node: &NodeInfo) -> i64 {
     let soft = node.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
     let tolerated = |taint: &&Taint| {
         let of_effect = |toleration: &&Toleration| {
             matches!(toleration.effect.as_deref(), None | Some("" | "PreferNoSchedule"))
         };
-        pod.needs.tolerations.iter().filter(of_effect).any(|toleration| tolerates(toleration, taint))
+        pod.requirements.tolerations.iter().filter(of_effect).any(|toleration| tolerates(toleration, taint))
     };
     i64::try_from(soft.filter(|taint| !tolerated(taint)).count()).unwrap_or(i64::MAX)
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
-    change.opens_node(|node| untolerated(&pod.needs.tolerations, &node.taints).is_none())
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
+    change.makes_node_eligible(|node| untolerated(&pod.requirements.tolerations, &node.taints).is_none())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::model::testing::{node, pod};
-    use crate::plugins::testing::refused;
+    use crate::plugins::testing::rejection_text;
     use serde_json::json;
 
     #[test]
     fn a_taint_must_be_tolerated() {
-        let no = "TaintToleration: node(s) had untolerated taint(s)!";
-        for (tolerations, effect, wanted) in [
-            (json!([]), "NoSchedule", no),
-            (json!([]), "NoExecute", no),
+        let rejected = "TaintToleration: node(s) had untolerated taint(s)!";
+        for (tolerations, effect, expected) in [
+            (json!([]), "NoSchedule", rejected),
+            (json!([]), "NoExecute", rejected),
             (json!([]), "PreferNoSchedule", ""),
             (json!([{"key": "gpu", "operator": "Equal", "value": "yes"}]), "NoSchedule", ""),
             (json!([{"key": "gpu", "value": "yes", "effect": "NoSchedule"}]), "NoSchedule", ""),
-            (json!([{"key": "gpu", "value": "yes", "effect": "NoSchedule"}]), "NoExecute", no),
-            (json!([{"key": "gpu", "value": "no"}]), "NoSchedule", no),
+            (json!([{"key": "gpu", "value": "yes", "effect": "NoSchedule"}]), "NoExecute", rejected),
+            (json!([{"key": "gpu", "value": "no"}]), "NoSchedule", rejected),
             (json!([{"key": "gpu", "operator": "Exists"}]), "NoSchedule", ""),
-            (json!([{"key": "other", "operator": "Exists"}]), "NoSchedule", no),
+            (json!([{"key": "other", "operator": "Exists"}]), "NoSchedule", rejected),
             (json!([{"operator": "Exists"}]), "NoExecute", ""),
         ] {
             let node = node("n", json!({"taints": [{"key": "gpu", "value": "yes", "effect": effect}]}));
             let pod = pod("p", json!({"tolerations": tolerations}));
-            assert_eq!(refused(&pod, &node), wanted, "{tolerations} {effect}");
+            assert_eq!(rejection_text(&pod, &node), expected, "{tolerations} {effect}");
         }
     }
 
     #[test]
-    fn numbers_compare() {
-        for (operator, given, wanted) in
+    fn numeric_operators_compare_values() {
+        for (operator, given, expected) in
             [("Lt", "7", true), ("Lt", "5", false), ("Gt", "4", true), ("Gt", "x", false)]
         {
             let taint = Taint { key: "k".into(), value: Some("5".into()), ..Taint::default() };
@@ -94,7 +96,7 @@ mod tests {
                 value: Some(given.into()),
                 ..Toleration::default()
             };
-            assert_eq!(tolerates(&toleration, &taint), wanted, "{operator} {given}");
+            assert_eq!(tolerates(&toleration, &taint), expected, "{operator} {given}");
         }
     }
 }

@@ -1,45 +1,48 @@
-//! VolumeBinding: a pod goes where its volumes are, or can be.
+//! VolumeBinding: restricts a pod to nodes where its volumes are accessible or can be provisioned.
 //!
-//! Claims that wait for their first consumer are decided about together with the pod: a volume that is there,
-//! or one to be made for the node. The writes that follow are the scheduler's ([`VolumeWrite`]).
+//! `WaitForFirstConsumer` claims are resolved together with the pod: each is matched to an existing volume or
+//! marked for provisioning on the node. The scheduler performs the resulting writes ([`VolumeWrite`]).
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/volumebinding`.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use crate::change::Change;
-use crate::model::{NodeFacts, NodeInfo, PodInfo};
-use crate::plugins::{Ask, Refusal, Verdict};
-use crate::storage::{Attachment, ClaimInfo, Name, Storage, VolumeInfo};
+use crate::change::ClusterEvent;
+use crate::model::{NodeInfo, NodeProperties, PodInfo};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
+use crate::storage::{AttachmentInfo, ClaimInfo, NamespacedName, StorageCache, VolumeInfo};
 
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
-const ELSEWHERE: &str = "node(s) didn't match PersistentVolume's node affinity";
+const NODE_AFFINITY_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
 const NO_SPACE: &str = "node(s) did not have enough free storage";
 const NO_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 
-/// What has to be written before the pod can start.
+/// An API write that is needed before the pod can be bound.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeWrite {
-    /// This volume is for this claim, which has a uid.
-    Bind { volume: String, claim: Name, uid: String },
-    /// A volume is to be made for the claim where the node is.
-    Provision { claim: Name, node: String },
+    /// Binds the volume to the claim with this name and UID.
+    Bind { volume: String, claim: NamespacedName, uid: String },
+    /// Requests dynamic provisioning for the claim on this node.
+    Provision { claim: NamespacedName, node: String },
 }
 
-/// The pod's claims, and what would otherwise be searched for again on every node.
+/// The pre-filter state of the volume plug-ins: the pod's claims, and lookups that would otherwise be
+/// repeated for every node.
 #[derive(Debug, Default)]
-pub(crate) struct Volumes<'a> {
-    pub claims: Vec<(Name, &'a ClaimInfo)>,
-    /// Volumes that are nobody's, or meant for one of the claims.
-    open: Vec<(&'a String, &'a VolumeInfo)>,
+pub(crate) struct PodVolumes<'a> {
+    pub claims: Vec<(NamespacedName, &'a ClaimInfo)>,
+    /// Volumes that are unclaimed or pre-bound to one of the pod's claims.
+    candidates: Vec<(&'a String, &'a VolumeInfo)>,
     /// By node.
-    pub attachments: HashMap<&'a str, Vec<&'a Attachment>>,
+    pub attachments: HashMap<&'a str, Vec<&'a AttachmentInfo>>,
 }
 
-impl<'a> Volumes<'a> {
-    /// What is wrong with the pod's claims wherever it goes, in upstream's words.
-    pub fn new(pod: &PodInfo, storage: &'a Storage) -> Result<Volumes<'a>, String> {
+impl<'a> PodVolumes<'a> {
+    /// Looks up the pod's claims. An error applies to all nodes and uses upstream's wording.
+    pub fn new(pod: &PodInfo, storage: &'a StorageCache) -> Result<PodVolumes<'a>, String> {
         let mut claims = Vec::new();
-        for claim in &pod.needs.claims {
+        for claim in &pod.requirements.claims {
             let name = (pod.namespace.clone(), claim.name.clone());
             let Some(info) = storage.claims.get(&name) else {
                 return Err(match claim.ephemeral {
@@ -61,17 +64,17 @@ impl<'a> Volumes<'a> {
                 return Err(format!("persistentvolumeclaim {:?} is being deleted", claim.name));
             }
             if claim.ephemeral && !info.owners.contains(&pod.uid) {
-                let (space, pod) = (&pod.namespace, &pod.name);
+                let (namespace, pod) = (&pod.namespace, &pod.name);
                 let claim = &claim.name;
                 return Err(format!(
-                    "PVC {space}/{claim} was not created for pod {space}/{pod} (pod is not owner)"
+                    "PVC {namespace}/{claim} was not created for pod {namespace}/{pod} (pod is not owner)"
                 ));
             }
             claims.push((name, info));
         }
         let waits = |claim: &ClaimInfo| {
             let class = storage.classes.get(&claim.class);
-            class.is_some_and(|class| class.waits == Some(true)) && claim.volume.is_empty()
+            class.is_some_and(|class| class.waits_for_consumer == Some(true)) && claim.volume.is_empty()
         };
         if claims.iter().any(|(_, claim)| !claim.is_bound && !waits(claim)) {
             return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
@@ -81,30 +84,30 @@ impl<'a> Volumes<'a> {
                 return Err(format!("persistentvolume {:?} not found", claim.volume));
             }
         }
-        let is_ours = |(name, _): &(Name, String)| claims.iter().any(|(own, _)| own == name);
-        let open =
+        let is_ours = |(name, _): &(NamespacedName, String)| claims.iter().any(|(own, _)| own == name);
+        let candidates =
             storage.volumes.iter().filter(|(_, volume)| volume.claim.as_ref().is_none_or(is_ours)).collect();
-        let mut attachments: HashMap<&str, Vec<&Attachment>> = HashMap::new();
+        let mut attachments: HashMap<&str, Vec<&AttachmentInfo>> = HashMap::new();
         for one in storage.attachments.values() {
             attachments.entry(&one.node).or_default().push(one);
         }
-        Ok(Volumes { claims, open, attachments })
+        Ok(PodVolumes { claims, candidates, attachments })
     }
 }
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    let Some(volumes) = ask.volumes else { return Ok(()) };
-    choose(volumes, ask.storage, node).map(drop)
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    let Some(volumes) = context.volumes else { return Ok(()) };
+    plan_volume_writes(volumes, context.storage, node).map(drop)
 }
 
-/// What to write if the pod goes to this node.
-pub(crate) fn choose(
-    volumes: &Volumes<'_>,
-    storage: &Storage,
-    node: &NodeFacts,
-) -> Result<Vec<VolumeWrite>, Refusal> {
+/// Returns the writes needed if the pod is assigned to this node.
+pub(crate) fn plan_volume_writes(
+    volumes: &PodVolumes<'_>,
+    storage: &StorageCache,
+    node: &NodeProperties,
+) -> Result<Vec<VolumeWrite>, FilterRejection> {
     let mut reasons: Vec<Cow<'static, str>> = Vec::new();
-    let mut refuse = |reason: &'static str| {
+    let mut reject = |reason: &'static str| {
         if !reasons.contains(&reason.into()) {
             reasons.push(reason.into());
         }
@@ -118,21 +121,21 @@ pub(crate) fn choose(
             continue;
         }
         match storage.volumes.get(&claim.volume) {
-            None => refuse(NO_VOLUME),
-            Some(volume) if !volume.is_reachable(node) => refuse(ELSEWHERE),
+            None => reject(NO_VOLUME),
+            Some(volume) if !volume.is_reachable(node) => reject(NODE_AFFINITY_CONFLICT),
             Some(_) => {}
         }
     }
-    // The smallest first, so that it doesn't take what only a larger one could use.
+    // Match the smallest claim first, so that it does not take a volume that only a larger claim could use.
     waiting.sort_by_key(|(_, claim)| claim.size);
     for (name, claim) in waiting {
         let selected = claim.selected_node.as_ref().or_else(|| storage.assumed_nodes.get(name));
         if let Some(selected) = selected {
             if *selected != node.name {
-                refuse(NONE_TO_BIND);
+                reject(NONE_TO_BIND);
                 continue;
             }
-        } else if let Some(volume) = matching(name, claim, volumes, storage, node, &taken) {
+        } else if let Some(volume) = find_matching_volume(name, claim, volumes, storage, node, &taken) {
             taken.push(volume);
             let (volume, claim_name) = (volume.to_owned(), name.clone());
             writes.push(VolumeWrite::Bind { volume, claim: claim_name, uid: claim.uid.clone() });
@@ -140,23 +143,23 @@ pub(crate) fn choose(
         }
         match can_provision(claim, storage, node) {
             Ok(()) => writes.push(VolumeWrite::Provision { claim: name.clone(), node: node.name.clone() }),
-            Err(reason) => refuse(reason),
+            Err(reason) => reject(reason),
         }
     }
-    if reasons.is_empty() { Ok(writes) } else { Err(Refusal { reasons, for_good: true }) }
+    if reasons.is_empty() { Ok(writes) } else { Err(FilterRejection { reasons, is_unresolvable: true }) }
 }
 
-/// The volume meant for the claim, or the smallest that will do.
-fn matching<'a>(
-    name: &Name,
+/// Returns the volume that is pre-bound to the claim, or else the smallest suitable volume.
+fn find_matching_volume<'a>(
+    name: &NamespacedName,
     claim: &ClaimInfo,
-    volumes: &Volumes<'a>,
-    storage: &Storage,
-    node: &NodeFacts,
+    volumes: &PodVolumes<'a>,
+    storage: &StorageCache,
+    node: &NodeProperties,
     taken: &[&str],
 ) -> Option<&'a str> {
     let mut best: Option<(i64, &str)> = None;
-    for (volume_name, volume) in volumes.open.iter().copied() {
+    for (volume_name, volume) in volumes.candidates.iter().copied() {
         let for_claim = match &volume.claim {
             Some((other, uid)) if other == name && (uid.is_empty() || *uid == claim.uid) => true,
             Some(_) => continue,
@@ -164,7 +167,7 @@ fn matching<'a>(
         };
         let is_free = !taken.contains(&volume_name.as_str())
             && storage.assumed_volumes.get(volume_name).is_none_or(|other| other == name);
-        if !is_free || !volume.suits(claim) {
+        if !is_free || !volume.is_compatible_with(claim) {
             continue;
         }
         if for_claim {
@@ -175,7 +178,7 @@ fn matching<'a>(
             && claim.selector.as_ref().is_none_or(|selector| selector.matches(&volume.labels))
             && claim.modes.iter().all(|mode| volume.modes.contains(mode))
             && volume.is_reachable(node);
-        // By name among equals, so that the same question has one answer.
+        // Break ties by name, so that the result is deterministic.
         if fits && best.is_none_or(|best| (volume.size, volume_name.as_str()) < best) {
             best = Some((volume.size, volume_name));
         }
@@ -184,41 +187,45 @@ fn matching<'a>(
 }
 
 impl VolumeInfo {
-    fn suits(&self, claim: &ClaimInfo) -> bool {
+    fn is_compatible_with(&self, claim: &ClaimInfo) -> bool {
         self.size >= claim.size
             && self.volume_mode == claim.volume_mode
             && self.attributes == claim.attributes
             && !self.is_deleting
     }
-    pub fn is_reachable(&self, node: &NodeFacts) -> bool {
-        self.drawn.as_ref().is_none_or(|drawn| drawn.admits(node))
+    pub fn is_reachable(&self, node: &NodeProperties) -> bool {
+        self.node_affinity.as_ref().is_none_or(|node_affinity| node_affinity.matches(node))
     }
 }
 
-fn can_provision(claim: &ClaimInfo, storage: &Storage, node: &NodeFacts) -> Result<(), &'static str> {
+fn can_provision(
+    claim: &ClaimInfo,
+    storage: &StorageCache,
+    node: &NodeProperties,
+) -> Result<(), &'static str> {
     let class = storage.classes.get(&claim.class).ok_or(NONE_TO_BIND)?;
     let is_static = matches!(class.provisioner.as_str(), "" | "kubernetes.io/no-provisioner");
-    if is_static || !class.reaches(node) {
+    if is_static || !class.allows_node(node) {
         return Err(NONE_TO_BIND);
     }
     let reports = storage.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
     let has_room = || {
         storage.capacities.values().any(|capacity| {
             capacity.class == claim.class
-                && capacity.most.is_some_and(|most| most >= claim.size)
+                && capacity.max_volume_size.is_some_and(|max| max >= claim.size)
                 && capacity.nodes.as_ref().is_some_and(|nodes| nodes.matches(&node.labels))
         })
     };
     if reports && !has_room() { Err(NO_SPACE) } else { Ok(()) }
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
     match change {
-        Change::Claim(namespace, name) => {
-            *namespace == pod.namespace && pod.needs.claims.iter().any(|claim| claim.name == *name)
+        ClusterEvent::Claim(namespace, name) => {
+            *namespace == pod.namespace && pod.requirements.claims.iter().any(|claim| claim.name == *name)
         }
-        Change::Storage | Change::NodeAdded(_) => true,
-        Change::NodeChanged(before, after) => before.labels != after.labels,
+        ClusterEvent::Storage | ClusterEvent::NodeAdded(_) => true,
+        ClusterEvent::NodeChanged(before, after) => before.labels != after.labels,
         _ => false,
     }
 }
@@ -226,15 +233,15 @@ pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Cluster;
+    use crate::cluster::SchedulerCache;
     use crate::model::testing::{cluster, node, pod};
-    use crate::place::place;
-    use crate::profile::Profile;
+    use crate::profile::SchedulerProfile;
+    use crate::schedule::schedule_pod;
     use serde_json::{Value, json};
 
-    /// Zones a and b, a class that waits (`wait`), one that doesn't (`now`), and one without a provisioner
-    /// (`local`) with a volume of 10Gi in zone b.
-    fn storage(claim: Value) -> Cluster {
+    /// Returns zones `a` and `b` with three classes: `wait` (`WaitForFirstConsumer`), `now` (`Immediate`),
+    /// and `local`, which has no provisioner and one 10Gi volume in zone `b`.
+    fn storage(claim: Value) -> SchedulerCache {
         let zone = |name: &str| node(name, json!({"labels": {"zone": name}}));
         let mut cluster = cluster(vec![zone("a"), zone("b")]);
         let of = |value: Value| serde_json::from_value(value).unwrap();
@@ -245,20 +252,20 @@ mod tests {
         ] {
             let class =
                 json!({"metadata": {"name": name}, "provisioner": provisioner, "volumeBindingMode": mode});
-            cluster.storage.see_class(&of(class));
+            cluster.storage.update_class(&of(class));
         }
         let affinity = json!({"required": {"nodeSelectorTerms":
             [{"matchExpressions": [{"key": "zone", "operator": "In", "values": ["b"]}]}]}});
         let volume = json!({"metadata": {"name": "v1"}, "status": {"phase": "Available"}, "spec": {
             "storageClassName": "local", "capacity": {"storage": "10Gi"}, "accessModes": ["ReadWriteOnce"],
             "nodeAffinity": affinity}});
-        cluster.storage.see_volume(&serde_json::from_value(volume).unwrap());
+        cluster.storage.update_volume(&serde_json::from_value(volume).unwrap());
         if !claim.is_null() {
             let mut claim = claim;
             claim["metadata"]["name"] = json!("c");
             claim["metadata"]["namespace"] = json!("d");
             claim["metadata"]["uid"] = json!("u");
-            cluster.storage.see_claim(&serde_json::from_value(claim).unwrap());
+            cluster.storage.update_claim(&serde_json::from_value(claim).unwrap());
         }
         cluster
     }
@@ -269,16 +276,16 @@ mod tests {
     fn bound(to: &str) -> Value {
         json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}}, "spec": {"volumeName": to}})
     }
-    fn uses() -> PodInfo {
+    fn pod_with_claim() -> PodInfo {
         pod("p", json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}))
     }
 
     #[test]
-    fn a_pod_goes_where_its_volume_can_be() {
+    fn schedules_pod_where_its_volume_is_available() {
         let name = || ("d".to_owned(), "c".to_owned());
         let bind = VolumeWrite::Bind { volume: "v1".to_owned(), claim: name(), uid: "u".to_owned() };
         let make = VolumeWrite::Provision { claim: name(), node: "a".to_owned() };
-        for (claim, wanted) in [
+        for (claim, expected) in [
             (claim("wait", "1Gi"), Ok(("a", vec![make]))),
             (claim("local", "1Gi"), Ok(("b", vec![bind]))),
             (
@@ -293,39 +300,41 @@ mod tests {
             (bound("v2"), Err("0/2 nodes are available: persistentvolume \"v2\" not found.")),
             (Value::Null, Err("0/2 nodes are available: persistentvolumeclaim \"c\" not found.")),
         ] {
-            let got = place(&uses(), &mut storage(claim.clone()), &Profile::default(), 0);
-            let got = got.map(|placed| (placed.node, placed.volumes)).map_err(|why| why.to_string());
-            let wanted = wanted.map(|(node, writes)| (node.to_owned(), writes)).map_err(str::to_owned);
-            assert_eq!(got, wanted, "{claim}");
+            let actual =
+                schedule_pod(&pod_with_claim(), &mut storage(claim.clone()), &SchedulerProfile::default(), 0);
+            let actual =
+                actual.map(|placed| (placed.node, placed.volumes)).map_err(|error| error.to_string());
+            let expected = expected.map(|(node, writes)| (node.to_owned(), writes)).map_err(str::to_owned);
+            assert_eq!(actual, expected, "{claim}");
         }
     }
 
     #[test]
-    fn a_volume_is_given_once() {
+    fn assumed_volume_is_not_bound_twice() {
         let mut cluster = storage(claim("local", "1Gi"));
-        let placed = place(&uses(), &mut cluster, &Profile::default(), 0).unwrap();
+        let placed = schedule_pod(&pod_with_claim(), &mut cluster, &SchedulerProfile::default(), 0).unwrap();
         cluster.storage.assume(&placed.volumes);
         let mut other = claim("local", "1Gi");
         other["metadata"] = json!({"name": "other", "namespace": "d", "uid": "o"});
-        cluster.storage.see_claim(&serde_json::from_value(other).unwrap());
+        cluster.storage.update_claim(&serde_json::from_value(other).unwrap());
         let second =
             pod("q", json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "other"}}]}));
-        assert!(place(&second, &mut cluster, &Profile::default(), 0).is_err());
+        assert!(schedule_pod(&second, &mut cluster, &SchedulerProfile::default(), 0).is_err());
         cluster.storage.forget(&placed.volumes);
-        assert!(place(&second, &mut cluster, &Profile::default(), 0).is_ok());
+        assert!(schedule_pod(&second, &mut cluster, &SchedulerProfile::default(), 0).is_ok());
     }
 
     #[test]
-    fn a_driver_that_counts_its_room_is_asked() {
+    fn respects_csi_storage_capacity() {
         let mut cluster = storage(claim("wait", "5Gi"));
         let driver = json!({"metadata": {"name": "x.io/csi"}, "spec": {"storageCapacity": true}});
-        cluster.storage.see_driver(&serde_json::from_value(driver).unwrap());
+        cluster.storage.update_driver(&serde_json::from_value(driver).unwrap());
         let mut room = |size: &str| {
             let capacity = json!({"metadata": {"name": "r", "namespace": "d"}, "storageClassName": "wait",
                 "capacity": size, "nodeTopology": {"matchLabels": {"zone": "b"}}});
-            cluster.storage.see_capacity(&serde_json::from_value(capacity).unwrap());
-            let placed = place(&uses(), &mut cluster, &Profile::default(), 0);
-            placed.map(|placed| placed.node).map_err(|why| why.to_string())
+            cluster.storage.update_capacity(&serde_json::from_value(capacity).unwrap());
+            let placed = schedule_pod(&pod_with_claim(), &mut cluster, &SchedulerProfile::default(), 0);
+            placed.map(|placed| placed.node).map_err(|error| error.to_string())
         };
         let full = "0/2 nodes are available: 2 node(s) did not have enough free storage.";
         assert_eq!((room("1Gi"), room("5Gi")), (Err(full.to_owned()), Ok("b".to_owned())));

@@ -1,45 +1,52 @@
-//! NodeVolumeLimits: a CSI driver attaches only so many volumes to a node.
+//! NodeVolumeLimits: enforces each CSI driver's limit on the volumes attached to a node.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/nodevolumelimits/csi.go`.
 
 use std::collections::{HashMap, HashSet};
 
-use crate::change::Change;
+use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, PodInfo};
-use crate::plugins::volume_binding::{self, Volumes};
-use crate::plugins::{Ask, Refusal, Verdict};
-use crate::storage::Storage;
+use crate::plugins::volume_binding::{self, PodVolumes};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext};
+use crate::storage::StorageCache;
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    let Some(volumes) = ask.volumes else { return Ok(()) };
-    let storage = ask.storage;
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    let Some(volumes) = context.volumes else { return Ok(()) };
+    let storage = context.storage;
     let here = storage.csi_nodes.get(&node.name);
-    let mut wanted: HashSet<(&str, String)> =
+    let mut requested: HashSet<(&str, String)> =
         volumes.claims.iter().filter_map(|(name, _)| storage.attachable(name)).collect();
-    for (driver, _) in &wanted {
+    for (driver, _) in &requested {
         let is_missing = !here.is_some_and(|here| here.drivers.contains(*driver));
         if is_missing && storage.drivers.get(*driver).is_some_and(|driver| driver.must_be_on_node) {
             let reason = format!("{driver} CSI driver is not installed on the node");
-            return Err(Refusal { reasons: vec![reason.into()], for_good: false });
+            return Err(FilterRejection { reasons: vec![reason.into()], is_unresolvable: false });
         }
     }
     let Some(here) = here.filter(|here| !here.limits.is_empty()) else { return Ok(()) };
     let attached = attached(node, volumes, storage);
-    wanted.retain(|volume| !attached.contains(volume));
+    requested.retain(|volume| !attached.contains(volume));
     let mut counts: HashMap<&str, i64> = HashMap::new();
-    wanted.iter().for_each(|(driver, _)| *counts.entry(driver).or_default() += 1);
+    requested.iter().for_each(|(driver, _)| *counts.entry(driver).or_default() += 1);
     for (driver, more) in counts {
         let Some(limit) = here.limits.get(driver) else { continue };
         let now = attached.iter().filter(|(of, _)| *of == driver).count();
         if i64::try_from(now).unwrap_or(i64::MAX).saturating_add(more) > *limit {
-            return Err(Refusal::for_now("node(s) exceed max volume count"));
+            return Err(FilterRejection::unschedulable("node(s) exceed max volume count"));
         }
     }
     Ok(())
 }
 
-/// By pods that are there, and volumes that are still attached though their pods left.
-fn attached<'a>(node: &NodeInfo, volumes: &Volumes<'a>, storage: &'a Storage) -> HashSet<(&'a str, String)> {
+/// Returns the volumes used by the node's pods, and those that are still attached after their pods were
+/// removed.
+fn attached<'a>(
+    node: &NodeInfo,
+    volumes: &PodVolumes<'a>,
+    storage: &'a StorageCache,
+) -> HashSet<(&'a str, String)> {
     let of_pod = |pod: &PodInfo| -> Vec<(&'a str, String)> {
-        let claims = pod.needs.claims.iter();
+        let claims = pod.requirements.claims.iter();
         claims.filter_map(|claim| storage.attachable(&(pod.namespace.clone(), claim.name.clone()))).collect()
     };
     let still = volumes.attachments.get(node.name.as_str()).into_iter().flatten().filter_map(|one| {
@@ -49,40 +56,40 @@ fn attached<'a>(node: &NodeInfo, volumes: &Volumes<'a>, storage: &'a Storage) ->
     node.pods.iter().flat_map(|pod| of_pod(pod)).chain(still).collect()
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
     match change {
-        Change::PodGone(gone) => !gone.needs.claims.is_empty(),
-        change => volume_binding::helped_by(pod, change),
+        ClusterEvent::PodDeleted(removed) => !removed.requirements.claims.is_empty(),
+        change => volume_binding::queueing_hint(pod, change),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::model::testing::{cluster, node, pod};
-    use crate::place::place;
-    use crate::profile::Profile;
+    use crate::profile::SchedulerProfile;
+    use crate::schedule::schedule_pod;
     use serde_json::json;
 
     #[test]
-    fn a_full_node_takes_no_further_volume() {
+    fn rejects_node_at_its_volume_limit() {
         let uses = |name: &str, claim: &str| {
             pod(name, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}))
         };
-        for (limit, claim, wanted) in [(1, "two", false), (1, "one", true), (2, "two", true)] {
+        for (limit, claim, expected) in [(1, "two", false), (1, "one", true), (2, "two", true)] {
             let mut there = node("n", json!({}));
             there.add(uses("q", "one").into());
             let mut cluster = cluster(vec![there]);
             for name in ["one", "two"] {
                 let volume = json!({"metadata": {"name": name}, "spec": {"csi": {"driver": "x", "volumeHandle": name}}});
-                cluster.storage.see_volume(&serde_json::from_value(volume).unwrap());
+                cluster.storage.update_volume(&serde_json::from_value(volume).unwrap());
                 let claim = json!({"metadata": {"name": name, "namespace": "d", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
                     "spec": {"volumeName": name}});
-                cluster.storage.see_claim(&serde_json::from_value(claim).unwrap());
+                cluster.storage.update_claim(&serde_json::from_value(claim).unwrap());
             }
             let csi = json!({"metadata": {"name": "n"}, "spec": {"drivers": [{"name": "x", "nodeID": "n", "allocatable": {"count": limit}}]}});
-            cluster.storage.see_csi_node(&serde_json::from_value(csi).unwrap());
-            let placed = place(&uses("p", claim), &mut cluster, &Profile::default(), 0);
-            assert_eq!(placed.is_ok(), wanted, "{claim} with room for {limit}");
+            cluster.storage.update_csi_node(&serde_json::from_value(csi).unwrap());
+            let placed = schedule_pod(&uses("p", claim), &mut cluster, &SchedulerProfile::default(), 0);
+            assert_eq!(placed.is_ok(), expected, "{claim} with room for {limit}");
         }
     }
 }

@@ -1,10 +1,12 @@
-//! VolumeZone: zones and regions that old volumes have as labels rather than affinity.
+//! VolumeZone: enforces the zone and region labels that legacy volumes have instead of node affinity.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/volumezone/volume_zone.go`.
 
-use crate::change::Change;
+use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, PodInfo};
-use crate::plugins::{Ask, Refusal, Verdict, volume_binding};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext, volume_binding};
 
-/// With the names they have today.
+/// The topology label keys, each with its current name.
 const KEYS: [(&str, &str); 4] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -12,38 +14,38 @@ const KEYS: [(&str, &str); 4] = [
     ("topology.kubernetes.io/region", "topology.kubernetes.io/region"),
 ];
 
-pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
-    let Some(volumes) = ask.volumes else { return Ok(()) };
+pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
+    let Some(volumes) = context.volumes else { return Ok(()) };
     if !KEYS.iter().any(|(key, _)| node.labels.contains_key(*key)) {
         return Ok(());
     }
-    for volume in volumes.claims.iter().filter_map(|(_, claim)| ask.storage.volumes.get(&claim.volume)) {
-        for (key, today) in KEYS {
+    for volume in volumes.claims.iter().filter_map(|(_, claim)| context.storage.volumes.get(&claim.volume)) {
+        for (key, current_key) in KEYS {
             let Some(zones) = volume.labels.get(key) else { continue };
-            let here = node.labels.get(key).or_else(|| node.labels.get(today));
+            let here = node.labels.get(key).or_else(|| node.labels.get(current_key));
             if !here.is_some_and(|here| zones.split("__").any(|zone| zone == here)) {
-                return Err(Refusal::for_good("node(s) had no available volume zone"));
+                return Err(FilterRejection::unresolvable("node(s) had no available volume zone"));
             }
         }
     }
     Ok(())
 }
 
-pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
-    volume_binding::helped_by(pod, change)
+pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
+    volume_binding::queueing_hint(pod, change)
 }
 
 #[cfg(test)]
 mod tests {
     use crate::model::testing::{cluster, node, pod};
-    use crate::place::place;
-    use crate::profile::Profile;
+    use crate::profile::SchedulerProfile;
+    use crate::schedule::schedule_pod;
     use serde_json::json;
 
     #[test]
-    fn a_labelled_volume_is_used_in_its_zone() {
+    fn labeled_volume_restricts_pod_to_its_zone() {
         let zone = "topology.kubernetes.io/zone";
-        for (labels, zones, wanted) in [
+        for (labels, zones, expected) in [
             (json!({zone: "a"}), "a", true),
             (json!({zone: "a"}), "b", false),
             (json!({zone: "a"}), "b__a", true),
@@ -52,14 +54,14 @@ mod tests {
         ] {
             let mut cluster = cluster(vec![node("n", json!({"labels": labels}))]);
             let volume = json!({"metadata": {"name": "v", "labels": {"failure-domain.beta.kubernetes.io/zone": zones}}, "spec": {}});
-            cluster.storage.see_volume(&serde_json::from_value(volume).unwrap());
+            cluster.storage.update_volume(&serde_json::from_value(volume).unwrap());
             let claim = json!({"metadata": {"name": "c", "namespace": "d", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
                 "spec": {"volumeName": "v"}});
-            cluster.storage.see_claim(&serde_json::from_value(claim).unwrap());
+            cluster.storage.update_claim(&serde_json::from_value(claim).unwrap());
             let uses =
                 pod("p", json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}));
-            let placed = place(&uses, &mut cluster, &Profile::default(), 0);
-            assert_eq!(placed.is_ok(), wanted, "{labels} for {zones}");
+            let placed = schedule_pod(&uses, &mut cluster, &SchedulerProfile::default(), 0);
+            assert_eq!(placed.is_ok(), expected, "{labels} for {zones}");
         }
     }
 }

@@ -1,50 +1,53 @@
-//! The fast rules against a slow model, on clusters that change at random.
+//! Randomized test that compares the optimized scheduler with a slow reference model.
 //!
-//! One [`Cluster`] lives through all events of a seed, so that every counter and remembered result is as old as
-//! it can get. Checked on the way: the set of feasible nodes, every node's score, the victims of preemption, and
-//! that no queueing hint lets a pod sleep through the change that makes it fit.
+//! One [`SchedulerCache`] receives all events of a seed, so that incremental counts and cached results have
+//! every chance to become stale. The test checks the set of feasible nodes, every node's score and the
+//! preemption victims. It also checks that no queueing hint misses a change that makes a pod schedulable.
 //!
-//! Not here: volumes and devices, which have rows of their own.
+//! Not here: volumes and devices, which have their own table tests.
 
 mod model;
 pub(crate) mod random;
 
 use std::collections::BTreeMap;
 
-use self::model::{Model, Pod, SERVED_APP, Word};
-use self::random::{APPS, NODES, Random};
-use crate::place::Cycle;
-use crate::plugins::resources_fit::Strategy;
-use crate::{Change, Cluster, Labels, Owners, Plugins, PodInfo, Profile, Seen, place, preempt};
+use self::model::{ModelPod, ReferenceModel, SERVED_APP, StaticStr};
+use self::random::{APPS, NODES, SeededRandom};
+use crate::plugins::resources_fit::FitStrategy;
+use crate::schedule::SchedulingCycle;
+use crate::{
+    ClusterEvent, Labels, NodeUpdate, OwnerSelectors, PluginSet, PodInfo, SchedulerCache, SchedulerProfile,
+    preempt, schedule_pod,
+};
 
 const SEEDS: u64 = 16;
 const ROUNDS: u64 = 300;
 
 #[test]
-fn random_clusters_are_judged_as_by_the_model() {
+fn scheduler_matches_reference_model_on_random_clusters() {
     let mut cases = BTreeMap::new();
     for seed in 0..SEEDS {
-        let (mut both, mut random) = (Both::new(seed % 2 == 1, cases), Random(seed));
+        let (mut test, mut random) = (DifferentialTest::new(seed % 2 == 1, cases), SeededRandom(seed));
         for round in 0..ROUNDS {
-            both.at = format!("seed {seed}, round {round}");
-            both.change(&mut random);
-            both.schedule(random.pod(format!("p{round}")), round);
+            test.at = format!("seed {seed}, round {round}");
+            test.change(&mut random);
+            test.schedule(random.pod(format!("p{round}")), round);
         }
-        cases = both.cases;
+        cases = test.cases;
     }
-    // Dice that never lead to a case would prove nothing about it.
+    // The test proves nothing about a case that the random input never reaches.
     for case in ["scores differ", "refused", "preempted", "woken in time", "left asleep"] {
         assert!(cases.get(case) > Some(&100), "{cases:?}");
     }
 }
 
-struct Both {
-    model: Model,
-    cluster: Cluster,
-    profile: Profile,
-    /// With who refused them.
-    parked: Vec<(Pod, PodInfo, Plugins)>,
-    cases: BTreeMap<Word, usize>,
+struct DifferentialTest {
+    model: ReferenceModel,
+    cluster: SchedulerCache,
+    profile: SchedulerProfile,
+    /// Unschedulable pods, each with the plug-ins that rejected it.
+    parked: Vec<(ModelPod, PodInfo, PluginSet)>,
+    cases: BTreeMap<StaticStr, usize>,
     at: String,
 }
 
@@ -52,110 +55,129 @@ fn label(key: &str, value: &str) -> Labels {
     Labels::from([(key.to_owned(), value.to_owned())])
 }
 
-impl Both {
-    fn new(packs: bool, cases: BTreeMap<Word, usize>) -> Both {
-        let mut cluster = Cluster::default();
-        cluster.owners.see("Service", "d", "s", Some(Owners::from_labels(&label("app", SERVED_APP))));
-        let fit = if packs { Strategy::MostAllocated } else { Strategy::LeastAllocated };
-        let (model, profile) = (Model { packs, ..Model::default() }, Profile { fit, ..Profile::default() });
-        Both { model, cluster, profile, parked: Vec::new(), cases, at: String::new() }
+impl DifferentialTest {
+    fn new(most_allocated: bool, cases: BTreeMap<StaticStr, usize>) -> DifferentialTest {
+        let mut cluster = SchedulerCache::default();
+        cluster.owners.update(
+            "Service",
+            "d",
+            "s",
+            Some(OwnerSelectors::from_labels(&label("app", SERVED_APP))),
+        );
+        let fit = if most_allocated { FitStrategy::MostAllocated } else { FitStrategy::LeastAllocated };
+        let (model, profile) = (
+            ReferenceModel { most_allocated, ..ReferenceModel::default() },
+            SchedulerProfile { fit, ..SchedulerProfile::default() },
+        );
+        DifferentialTest { model, cluster, profile, parked: Vec::new(), cases, at: String::new() }
     }
 
-    fn change(&mut self, random: &mut Random) {
+    fn change(&mut self, random: &mut SeededRandom) {
         match random.below(20) {
             0..5 => {
                 let node = random.node();
-                let seen = self.cluster.see_node(node.facts());
+                let update = self.cluster.update_node(node.properties());
                 self.model.nodes.insert(node.name, node);
-                match seen {
-                    Seen::New(node) => self.hint(&Change::NodeAdded(&node)),
-                    Seen::Changed(before, after) => self.hint(&Change::NodeChanged(&before, &after)),
-                    Seen::Same => {}
+                match update {
+                    NodeUpdate::New(node) => self.hint(&ClusterEvent::NodeAdded(&node)),
+                    NodeUpdate::Changed(before, after) => {
+                        self.hint(&ClusterEvent::NodeChanged(&before, &after))
+                    }
+                    NodeUpdate::Unchanged => {}
                 }
             }
             5 => {
                 let name = random.pick(&NODES);
                 self.model.nodes.remove(name);
                 self.model.nominees.retain(|pod| pod.node != name);
-                if let Some(node) = self.cluster.lose_node(name) {
-                    self.hint(&Change::NodeGone(&node));
+                if let Some(node) = self.cluster.remove_node(name) {
+                    self.hint(&ClusterEvent::NodeDeleted(&node));
                 }
             }
             6 => {
                 let (namespace, team) = (random.pick(&["d", "e"]), random.pick(&["red", "blue"]));
                 self.model.teams.insert(namespace, team);
-                self.cluster.see_namespace(namespace, Some(&label("team", team)));
-                self.hint(&Change::Namespace);
+                self.cluster.update_namespace(namespace, Some(&label("team", team)));
+                self.hint(&ClusterEvent::Namespace);
             }
             7 | 8 if !self.model.nominees.is_empty() => {
-                let gone = self.model.nominees.remove(0);
-                self.cluster.withdraw(&gone.name, gone.node);
-                self.hint(&Change::PodGone(&gone.info()));
+                let removed = self.model.nominees.remove(0);
+                self.cluster.remove_nomination(&removed.name, removed.node);
+                self.hint(&ClusterEvent::PodDeleted(&removed.info()));
             }
             _ if self.model.pods.is_empty() => {}
             roll => {
                 let pod = self.model.pods.swap_remove(random.below(self.model.pods.len()));
                 let before = pod.info();
-                self.cluster.take(&before);
+                self.cluster.remove_pod(&before);
                 if roll < 17 {
-                    return self.hint(&Change::PodGone(&before));
+                    return self.hint(&ClusterEvent::PodDeleted(&before));
                 }
-                let after = self.put(Pod { app: random.pick(&APPS), deleting: random.one_in(2), ..pod });
-                self.hint(&Change::PodChanged(&before, &after));
+                let after = self.put(ModelPod { app: random.pick(&APPS), deleting: random.one_in(2), ..pod });
+                self.hint(&ClusterEvent::PodChanged(&before, &after));
             }
         }
     }
 
-    fn schedule(&mut self, pod: Pod, tie: u64) {
-        let (info, wanted) = (pod.info(), self.model.scores(&pod));
-        let ranking =
-            Cycle::new(&info, &mut self.cluster, &self.profile).and_then(|mut cycle| cycle.rank(tie));
-        let got = ranking.into_iter().flat_map(|ranking| ranking.slots.into_iter().zip(ranking.scores));
-        let got = got.map(|(slot, score)| (self.cluster.nodes.at(slot).unwrap().name.as_str(), score));
-        assert_eq!(behind_best(got.collect()), behind_best(wanted.clone()), "{}: {pod:?}", self.at);
-        if wanted.values().min() != wanted.values().max() {
+    fn schedule(&mut self, pod: ModelPod, tie_breaker: u64) {
+        let (info, expected) = (pod.info(), self.model.scores(&pod));
+        let ranking = SchedulingCycle::new(&info, &mut self.cluster, &self.profile)
+            .and_then(|mut cycle| cycle.rank(tie_breaker));
+        let actual = ranking.into_iter().flat_map(|ranking| ranking.slots.into_iter().zip(ranking.scores));
+        let actual = actual.map(|(slot, score)| (self.cluster.nodes.at(slot).unwrap().name.as_str(), score));
+        assert_eq!(
+            relative_scores(actual.collect()),
+            relative_scores(expected.clone()),
+            "{}: {pod:?}",
+            self.at
+        );
+        if expected.values().min() != expected.values().max() {
             self.count("scores differ");
         }
-        match place(&info, &mut self.cluster, &self.profile, tie) {
+        match schedule_pod(&info, &mut self.cluster, &self.profile, tie_breaker) {
             Ok(placed) => {
-                let (node, score) = wanted.iter().find(|(node, _)| **node == placed.node).unwrap();
-                assert_eq!(Some(score), wanted.values().max(), "{}", self.at);
-                let placed = self.put(Pod { node, ..pod });
-                self.hint(&Change::PodPlaced(&placed));
+                let (node, score) = expected.iter().find(|(node, _)| **node == placed.node).unwrap();
+                assert_eq!(Some(score), expected.values().max(), "{}", self.at);
+                let placed = self.put(ModelPod { node, ..pod });
+                self.hint(&ClusterEvent::PodAssigned(&placed));
             }
-            Err(mut why) => {
+            Err(mut diagnosis) => {
                 self.count("refused");
-                let Some(found) = preempt(&info, &mut self.cluster, &self.profile, &mut why, tie) else {
-                    let is_lesser = |other: &Pod| other.priority < pod.priority;
+                let Some(found) =
+                    preempt(&info, &mut self.cluster, &self.profile, &mut diagnosis, tie_breaker)
+                else {
+                    let is_lesser = |other: &ModelPod| other.priority < pod.priority;
                     let could = self.model.nodes.keys().any(|node| self.fits_without(&pod, node, is_lesser));
-                    // Nobody is preempted so that a pod may begin its group anew.
-                    assert!(!could || !pod.towards.is_empty(), "{}: {why}", self.at);
-                    self.parked.insert(0, (pod, info, why.by));
+                    // Preemption does not remove a pod's whole affinity group to let the pod start a new one.
+                    assert!(!could || !pod.affinity.is_empty(), "{}: {diagnosis}", self.at);
+                    self.parked.insert(0, (pod, info, diagnosis.rejected_by));
                     return self.parked.truncate(6);
                 };
                 self.count("preempted");
                 let node = self.model.nodes[found.node.as_str()].name;
-                let goes = |other: &Pod| found.victims.iter().any(|victim| victim.name == other.name);
-                assert!(self.fits_without(&pod, node, goes), "{}: too few victims", self.at);
+                let is_victim =
+                    |other: &ModelPod| found.victims.iter().any(|victim| victim.name == other.name);
+                assert!(self.fits_without(&pod, node, is_victim), "{}: too few victims", self.at);
                 for spared in &found.victims {
                     let is_needed =
-                        !self.fits_without(&pod, node, |one| goes(one) && one.name != spared.name);
+                        !self.fits_without(&pod, node, |one| is_victim(one) && one.name != spared.name);
                     assert!(is_needed && spared.priority() < pod.priority, "{}: {}", self.at, spared.name);
                 }
                 self.cluster.nominate(info.into(), node);
-                self.model.nominees.push(Pod { node, ..pod });
+                self.model.nominees.push(ModelPod { node, ..pod });
             }
         }
     }
 
-    /// As the scheduler does: who is woken is tried again, and parked anew if that was in vain.
-    fn hint(&mut self, change: &Change<'_>) {
+    /// Mimics the scheduler: retries the pods that the hints select, and parks them again if they still do
+    /// not fit.
+    fn hint(&mut self, change: &ClusterEvent<'_>) {
         for (pod, info, by) in std::mem::take(&mut self.parked) {
-            let is_asked = by.is_empty() || by.intersects(change.concerns());
-            if is_asked && by.are_helped_by(&info, change, &self.profile) {
-                match place(&info, &mut self.cluster, &self.profile, 0) {
+            let is_relevant = by.is_empty() || by.intersects(change.affected_plugins());
+            if is_relevant && by.should_requeue(&info, change, &self.profile) {
+                match schedule_pod(&info, &mut self.cluster, &self.profile, 0) {
                     Ok(_) => self.count("woken in time"),
-                    Err(why) => self.parked.push((pod, info, why.by)),
+                    Err(diagnosis) => self.parked.push((pod, info, diagnosis.rejected_by)),
                 }
                 continue;
             }
@@ -166,24 +188,25 @@ impl Both {
         }
     }
 
-    fn fits_without(&self, pod: &Pod, node: Word, goes: impl Fn(&Pod) -> bool) -> bool {
+    fn fits_without(&self, pod: &ModelPod, node: StaticStr, is_victim: impl Fn(&ModelPod) -> bool) -> bool {
         let mut model = self.model.clone();
-        model.pods.retain(|other| other.node != node || !goes(other));
+        model.pods.retain(|other| other.node != node || !is_victim(other));
         model.fits(pod, &model.nodes[node])
     }
-    fn put(&mut self, pod: Pod) -> PodInfo {
+    fn put(&mut self, pod: ModelPod) -> PodInfo {
         let info = pod.info();
-        self.cluster.put(info.clone().into());
+        self.cluster.add_pod(info.clone().into());
         self.model.pods.push(pod);
         info
     }
-    fn count(&mut self, case: Word) {
+    fn count(&mut self, case: StaticStr) {
         *self.cases.entry(case).or_default() += 1;
     }
 }
 
-/// The fast rules leave out what adds the same to every node.
-fn behind_best(scores: BTreeMap<&str, i64>) -> BTreeMap<&str, i64> {
+/// Returns each node's distance from the best score. The optimized code omits scores that are equal on all
+/// nodes, so only differences are comparable.
+fn relative_scores(scores: BTreeMap<&str, i64>) -> BTreeMap<&str, i64> {
     let best = scores.values().copied().max().unwrap_or(0);
     scores.into_iter().map(|(node, score)| (node, best - score)).collect()
 }

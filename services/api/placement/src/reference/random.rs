@@ -1,17 +1,18 @@
-//! Nodes and pods by a seed, and the same as the API would have them.
+//! Generates model nodes and pods from a seed, and converts them to the scheduler's types through their API
+//! form.
 
 use serde_json::{Value, json};
 
-use super::model::{HOST, IMAGE_BYTES, Node, Pod, Spread, Term, Word, ZONE};
-use crate::model::{NodeFacts, PodInfo, testing};
+use super::model::{HOST, IMAGE_BYTES, ModelNode, ModelPod, ModelSpread, ModelTerm, StaticStr, ZONE};
+use crate::model::{NodeProperties, PodInfo, testing};
 
-pub const NODES: [Word; 10] = ["n0", "n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8", "n9"];
-pub const APPS: [Word; 3] = ["a", "b", "c"];
+pub const NODES: [StaticStr; 10] = ["n0", "n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8", "n9"];
+pub const APPS: [StaticStr; 3] = ["a", "b", "c"];
 
-/// A linear congruential generator: the same numbers with every version of every library.
-pub struct Random(pub u64);
+/// A linear congruential generator, so that the sequence does not depend on library versions.
+pub struct SeededRandom(pub u64);
 
-impl Random {
+impl SeededRandom {
     pub fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end
@@ -22,27 +23,27 @@ impl Random {
     pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
         of[self.below(of.len())]
     }
-    /// Mostly none, sometimes one or two.
-    fn few<T>(&mut self, make: impl Fn(&mut Random) -> T) -> Vec<T> {
+    /// Returns usually zero, and sometimes one or two, generated items.
+    fn few<T>(&mut self, make: impl Fn(&mut SeededRandom) -> T) -> Vec<T> {
         (0..self.pick(&[0, 0, 0, 0, 0, 1, 2])).map(|_| make(self)).collect()
     }
 
-    pub fn node(&mut self) -> Node {
+    pub fn node(&mut self) -> ModelNode {
         let name = self.pick(&NODES);
         let labels = [(HOST, name), (ZONE, self.pick(&["1", "2", "3"])), ("pool", self.pick(&["x", "y"]))];
-        Node {
+        ModelNode {
             name,
             labels: labels.into_iter().filter(|(key, _)| *key == HOST || !self.one_in(6)).collect(),
             taints: self.few(|it| (it.pick(&["s", "t"]), it.pick(&["NoSchedule", "PreferNoSchedule"]))),
             cordoned: self.one_in(12),
-            room: [self.pick(&[3000, 4000, 8000]), self.pick(&[4096, 9000])],
+            allocatable: [self.pick(&[3000, 4000, 8000]), self.pick(&[4096, 9000])],
             max_pods: self.pick(&[3, 110]),
             has_image: self.one_in(3),
         }
     }
 
-    pub fn pod(&mut self, name: String) -> Pod {
-        Pod {
+    pub fn pod(&mut self, name: String) -> ModelPod {
+        ModelPod {
             name,
             namespace: self.pick(&["d", "d", "e"]),
             app: self.pick(&APPS),
@@ -55,11 +56,11 @@ impl Random {
             tolerates: self.one_in(5).then_some("t"),
             pool: self.one_in(6).then_some("x"),
             preferred_pools: self.few(|it| it.pick(&[("x", 7), ("y", 30)])),
-            towards: self.few(Random::term),
-            away: self.few(Random::term),
-            wishes: self.few(|it| (it.term(), it.pick(&[-40, -3, 5, 100]))),
-            spread: self.few(|it| Spread {
-                term: Term { team: None, ..it.term() },
+            affinity: self.few(SeededRandom::term),
+            anti_affinity: self.few(SeededRandom::term),
+            preferred_terms: self.few(|it| (it.term(), it.pick(&[-40, -3, 5, 100]))),
+            spread: self.few(|it| ModelSpread {
+                term: ModelTerm { team: None, ..it.term() },
                 hard: it.one_in(2),
                 max_skew: it.pick(&[1, 1, 2]),
                 min_domains: it.pick(&[1, 1, 3]),
@@ -69,9 +70,9 @@ impl Random {
         }
     }
 
-    fn term(&mut self) -> Term {
+    fn term(&mut self) -> ModelTerm {
         let (key, app) = (self.pick(&[HOST, ZONE]), self.pick(&APPS));
-        Term { key, app, same_version: self.one_in(4), team: self.one_in(4).then_some("red") }
+        ModelTerm { key, app, same_version: self.one_in(4), team: self.one_in(4).then_some("red") }
     }
 }
 
@@ -79,20 +80,20 @@ fn amounts([cpu, memory]: [i64; 2]) -> Value {
     json!({"cpu": format!("{cpu}m"), "memory": format!("{memory}Mi")})
 }
 
-impl Node {
-    pub fn facts(&self) -> NodeFacts {
-        let mut room = amounts(self.room);
-        room["pods"] = json!(self.max_pods.to_string());
+impl ModelNode {
+    pub fn properties(&self) -> NodeProperties {
+        let mut allocatable = amounts(self.allocatable);
+        allocatable["pods"] = json!(self.max_pods.to_string());
         let taints =
             Vec::from_iter(self.taints.iter().map(|(key, effect)| json!({"key": key, "effect": effect})));
         let images = self.has_image.then(|| json!([{"names": ["web:1"], "sizeBytes": IMAGE_BYTES}]));
         let node = json!({"labels": self.labels, "taints": taints, "unschedulable": self.cordoned,
-            "allocatable": room, "images": images});
-        (*testing::node(self.name, node).facts).clone()
+            "allocatable": allocatable, "images": images});
+        (*testing::node(self.name, node).properties).clone()
     }
 }
 
-impl Term {
+impl ModelTerm {
     fn json(&self) -> Value {
         json!({"topologyKey": self.key, "labelSelector": {"matchLabels": {"app": self.app}},
             "matchLabelKeys": self.same_version.then_some(["version"]),
@@ -100,7 +101,7 @@ impl Term {
     }
 }
 
-impl Spread {
+impl ModelSpread {
     fn json(&self) -> Value {
         let policy = |honors: bool| json!(if honors { "Honor" } else { "Ignore" });
         let mut rule = self.term.json();
@@ -113,15 +114,15 @@ impl Spread {
     }
 }
 
-impl Pod {
+impl ModelPod {
     pub fn info(&self) -> PodInfo {
         const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-        let affinity = |required: &[Term], sign: i64| {
-            let wishes = self.wishes.iter().filter(|(_, weight)| weight.signum() == sign);
-            let wishes =
-                wishes.map(|(term, weight)| json!({"weight": weight.abs(), "podAffinityTerm": term.json()}));
-            let required = Vec::from_iter(required.iter().map(Term::json));
-            json!({"requiredDuringSchedulingIgnoredDuringExecution": required, PREFERRED: Vec::from_iter(wishes)})
+        let affinity = |required: &[ModelTerm], sign: i64| {
+            let preferences = self.preferred_terms.iter().filter(|(_, weight)| weight.signum() == sign);
+            let preferences = preferences
+                .map(|(term, weight)| json!({"weight": weight.abs(), "podAffinityTerm": term.json()}));
+            let required = Vec::from_iter(required.iter().map(ModelTerm::json));
+            json!({"requiredDuringSchedulingIgnoredDuringExecution": required, PREFERRED: Vec::from_iter(preferences)})
         };
         let pools = self.preferred_pools.iter().map(|(pool, weight)| {
             let is_in = json!({"key": "pool", "operator": "In", "values": [pool]});
@@ -134,9 +135,9 @@ impl Pod {
                 "ports": [{"containerPort": 80, "hostPort": self.host_port.then_some(80)}]}],
             "tolerations": self.tolerates.map(|key| json!([{"key": key, "operator": "Exists"}])),
             "nodeSelector": self.pool.map(|pool| json!({"pool": pool})),
-            "topologySpreadConstraints": Vec::from_iter(self.spread.iter().map(Spread::json)),
+            "topologySpreadConstraints": Vec::from_iter(self.spread.iter().map(ModelSpread::json)),
             "affinity": {"nodeAffinity": {PREFERRED: Vec::from_iter(pools)},
-                "podAffinity": affinity(&self.towards, 1), "podAntiAffinity": affinity(&self.away, -1)},
+                "podAffinity": affinity(&self.affinity, 1), "podAntiAffinity": affinity(&self.anti_affinity, -1)},
         });
         PodInfo { is_deleting: self.deleting, ..testing::pod(&self.name, spec) }
     }

@@ -1,14 +1,14 @@
-//! `spec.conversion`.
+//! Validates `spec.conversion`.
 
-use api_machinery::{Field, FieldError};
+use api_machinery::{FieldError, FieldPath};
 use base64::Engine;
 use serde_json::{Value, json};
 
-use super::form::{list, text};
+use super::internal_form::{list, text};
 use crate::formats;
 use api_machinery::validation;
 
-/// Versions of ConversionReview that this server speaks.
+/// The `ConversionReview` versions that this server supports.
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
 pub(super) fn has_recognized_version_or_none(conversion: Option<&Value>) -> bool {
@@ -30,7 +30,7 @@ pub(super) fn has_invalid_ca(conversion: Option<&Value>) -> bool {
     config.map(|config| text(config, "caBundle")).is_some_and(|ca| !ca.is_empty() && !is_ca(ca))
 }
 
-/// At least one certificate in PEM.
+/// Returns true if the base64 text decodes to PEM with at least one certificate.
 fn is_ca(encoded: &str) -> bool {
     let engine = base64::engine::general_purpose::STANDARD;
     let Some(pem) = engine.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()) else {
@@ -44,7 +44,7 @@ fn is_ca(encoded: &str) -> bool {
 }
 
 pub(super) fn validate(
-    at: &Field,
+    at: &FieldPath,
     conversion: Option<&Value>,
     recognized: bool,
     allow_invalid_ca: bool,
@@ -74,8 +74,8 @@ pub(super) fn validate(
             validate_client_config(&config_at, config, errors);
             let ca = text(config, "caBundle");
             if !ca.is_empty() && !allow_invalid_ca && !is_ca(ca) {
-                let why = "unable to load root certificates: unable to parse bytes as PEM block";
-                errors.push(config_at.child("caBundle").invalid(ca, why));
+                let reason = "unable to load root certificates: unable to parse bytes as PEM block";
+                errors.push(config_at.child("caBundle").invalid(ca, reason));
             }
         }
     }
@@ -83,24 +83,27 @@ pub(super) fn validate(
         errors.push(versions_at.required(""));
         return;
     }
-    let mut seen = Vec::new();
+    let mut unique_versions = Vec::new();
     for (index, version) in versions.iter().filter_map(Value::as_str).enumerate() {
         let at = versions_at.index(index);
-        if seen.contains(&version) {
+        if unique_versions.contains(&version) {
             errors.push(at.invalid(version, "duplicate version"));
             continue;
         }
-        seen.push(version);
-        errors.extend(validation::dns_1035_label(version).into_iter().map(|why| at.invalid(version, why)));
+        unique_versions.push(version);
+        errors.extend(
+            validation::dns_1035_label(version).into_iter().map(|reason| at.invalid(version, reason)),
+        );
     }
-    if recognized && !seen.iter().any(|version| REVIEW_VERSIONS.contains(version)) {
-        let why = format!("must include at least one of {}", REVIEW_VERSIONS.join(", "));
-        errors.push(versions_at.invalid(json!(seen), why));
+    if recognized && !unique_versions.iter().any(|version| REVIEW_VERSIONS.contains(version)) {
+        let reason = format!("must include at least one of {}", REVIEW_VERSIONS.join(", "));
+        errors.push(versions_at.invalid(json!(unique_versions), reason));
     }
 }
 
-/// Where a webhook is: of admission webhooks as well. Its certificates are judged by who asks for them.
-pub fn validate_client_config(at: &Field, config: &Value, errors: &mut Vec<FieldError>) {
+/// Validates the `url` or `service` of a webhook's `clientConfig`. Also used for admission webhooks. The
+/// caller validates `caBundle`.
+pub fn validate_client_config(at: &FieldPath, config: &Value, errors: &mut Vec<FieldError>) {
     let url = config.get("url").and_then(Value::as_str);
     let service = config.get("service").filter(|service| !service.is_null());
     match (url, service) {
@@ -110,10 +113,10 @@ pub fn validate_client_config(at: &Field, config: &Value, errors: &mut Vec<Field
     }
 }
 
-fn webhook_url(at: &Field, url: &str, errors: &mut Vec<FieldError>) {
+fn webhook_url(at: &FieldPath, url: &str, errors: &mut Vec<FieldError>) {
     const FORM: &str = "; desired format: https://host[/path]";
-    if let Some(why) = api_cel::url_problem(url) {
-        return errors.push(at.required(format!("url must be a valid URL: {why}{FORM}")));
+    if let Some(reason) = api_cel::url_parse_error(url) {
+        return errors.push(at.required(format!("url must be a valid URL: {reason}{FORM}")));
     }
     let (scheme, rest) = formats::scheme(url).unwrap_or_default();
     let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
@@ -127,8 +130,8 @@ fn webhook_url(at: &Field, url: &str, errors: &mut Vec<FieldError>) {
         None => (None, ""),
     };
     if scheme.to_lowercase() != "https" {
-        let why = format!("'https' is the only allowed URL scheme{FORM}");
-        errors.push(at.invalid(scheme.to_lowercase(), why));
+        let reason = format!("'https' is the only allowed URL scheme{FORM}");
+        errors.push(at.invalid(scheme.to_lowercase(), reason));
     }
     if host.is_empty() {
         errors.push(at.invalid("", format!("host must be specified{FORM}")));
@@ -144,9 +147,8 @@ fn webhook_url(at: &Field, url: &str, errors: &mut Vec<FieldError>) {
     }
 }
 
-fn webhook_service(at: &Field, service: &Value, errors: &mut Vec<FieldError>) {
-    // Upstream hands over name and namespace the wrong way round, so that each is missed under the other's
-    // name.
+fn webhook_service(at: &FieldPath, service: &Value, errors: &mut Vec<FieldError>) {
+    // Upstream swaps the name and namespace arguments, so a missing one is reported under the other's path.
     for (missing, named) in [("namespace", "name"), ("name", "namespace")] {
         if text(service, missing).is_empty() {
             errors.push(at.child(named).required(""));
@@ -154,8 +156,8 @@ fn webhook_service(at: &Field, service: &Value, errors: &mut Vec<FieldError>) {
     }
     let port = service.get("port").and_then(Value::as_i64).unwrap_or(443);
     if !(1..=65535).contains(&port) {
-        let why = "port is not valid: must be between 1 and 65535, inclusive";
-        errors.push(at.child("port").invalid(port, why));
+        let reason = "port is not valid: must be between 1 and 65535, inclusive";
+        errors.push(at.child("port").invalid(port, reason));
     }
     let Some(path) = service.get("path").and_then(Value::as_str) else { return };
     let at = at.child("path");
@@ -176,6 +178,6 @@ fn webhook_service(at: &Field, service: &Value, errors: &mut Vec<FieldError>) {
             continue;
         }
         let reasons = validation::dns_subdomain(step).into_iter();
-        errors.extend(reasons.map(|why| at.invalid(path, format!("segment[{index}]: {why}"))));
+        errors.extend(reasons.map(|reason| at.invalid(path, format!("segment[{index}]: {reason}"))));
     }
 }

@@ -1,13 +1,16 @@
-//! One schema of a definition: what it may say, and what its rules may cost.
+//! Validates one schema of a CustomResourceDefinition: the keywords that it may use, and the estimated cost
+//! of its CEL rules.
+//!
+//! Upstream: `pkg/apis/apiextensions/validation/validation.go` in `k8s.io/apiextensions-apiserver`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use api_cel::limits::{STATIC_LIMIT, STATIC_LIMIT_OF_SCHEMA as TOTAL_COST, max_cardinality};
-use api_machinery::{Field, FieldError};
+use api_cel::limits::{STATIC_LIMIT, STATIC_SCHEMA_LIMIT as TOTAL_COST, max_cardinality};
+use api_machinery::{FieldError, FieldPath};
 use serde_json::{Value, json};
 
-use super::Options;
+use super::ValidationOptions;
 use super::defaults;
 use crate::bounds::{self, MAX_ERRORS};
 use crate::nonstructural;
@@ -15,35 +18,37 @@ use crate::path;
 use crate::prune::METADATA;
 use crate::publish::TYPES;
 use crate::rules;
-use crate::schema::{Schema, Unsupported};
+use crate::schema::{SchemaNode, UnsupportedKeywords};
 
-/// `apiextensions` of one schema: how strict to be.
+/// Options that control how strictly one schema is validated.
 #[derive(Clone, Copy)]
-pub(super) struct How<'a> {
-    pub options: &'a Options,
-    /// The status subresource is on: its schema is taken out of the whole, so that the root may say little.
+pub(super) struct SchemaOptions<'a> {
+    pub options: &'a ValidationOptions,
+    /// True if the status subresource is enabled. Its schema is then extracted from the root schema, so the
+    /// root may use only a few keywords.
     pub status: bool,
     pub structural: bool,
-    /// What rules cost was accepted before.
+    /// Skips the per-rule cost limit, because this schema was accepted before.
     pub suppress_cost: bool,
 }
 
-/// With the status subresource on, these alone may stand at the root. As upstream's message lists them.
-const AT_ROOT: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
+/// The keywords allowed at the root when the status subresource is enabled, formatted as in upstream's
+/// message.
+const ALLOWED_AT_ROOT: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
 
 pub(super) fn validate(
-    at: &Field,
-    schema: &Schema,
+    at: &FieldPath,
+    schema: &SchemaNode,
     written: &Value,
-    how: How<'_>,
+    schema_options: SchemaOptions<'_>,
     errors: &mut Vec<FieldError>,
 ) {
-    if let Some(why) = bounds::too_much_to_compile(schema) {
-        errors.push(at.forbidden(why));
+    if let Some(reason) = bounds::compile_limit_error(schema) {
+        errors.push(at.forbidden(reason));
         return;
     }
     let mut found = Vec::new();
-    if how.status {
+    if schema_options.status {
         root_with_status(at, schema, written, &mut found);
     }
     if schema.nullable {
@@ -51,36 +56,36 @@ pub(super) fn validate(
     }
     let mut unsupported = None;
     let mut with_rules = false;
-    if how.structural {
+    if schema_options.structural {
         unsupported = nonstructural::unsupported(schema);
         if unsupported.is_none() {
             let violations = nonstructural::violations(at, schema);
             if violations.is_empty() {
                 let before = found.len();
-                defaults::validate(at, schema, how.options.pruned_defaults, &mut found);
-                // Rules make sense of types, which only a structural schema has.
+                defaults::validate(at, schema, schema_options.options.pruned_defaults, &mut found);
+                // Rules need type information, which only a structural schema provides.
                 with_rules = found.len() == before;
             }
             found.extend(violations);
         }
     }
-    let mut walk = Walk { how, cost: Cost::default() };
-    let flags = Flags { is_root: true, no_defaults: None, in_metadata: false, uncorrelatable: None };
-    let scope = with_rules.then_some(Scope { cardinality: Some(1) });
-    let Errors { schema: of_schema, rules } = walk.node(at, schema, flags, scope);
+    let mut validator = SchemaValidator { schema_options, cost: TotalRuleCost::default() };
+    let flags = InheritedFlags { is_root: true, no_defaults: None, in_metadata: false, uncorrelatable: None };
+    let scope = with_rules.then_some(RuleScope { cardinality: Some(1) });
+    let SchemaErrors { schema: of_schema, rules } = validator.node(at, schema, flags, scope);
     found.extend(of_schema);
     found.extend(rules);
     if found.is_empty()
-        && let Some(why) = unsupported
+        && let Some(reason) = unsupported
     {
-        found.push(at.invalid("", why));
+        found.push(at.invalid("", reason));
     }
-    walk.cost.report(at, &mut found);
+    validator.cost.report(at, &mut found);
     errors.extend(found);
 }
 
-fn root_with_status(at: &Field, schema: &Schema, written: &Value, errors: &mut Vec<FieldError>) {
-    let none = Unsupported::default();
+fn root_with_status(at: &FieldPath, schema: &SchemaNode, written: &Value, errors: &mut Vec<FieldError>) {
+    let none = UnsupportedKeywords::default();
     let other = schema.unsupported.as_deref().unwrap_or(&none);
     let early = !other.id.is_empty() || !other.schema.is_empty() || other.reference.is_some();
     let typed = schema.kind.is_empty() || schema.kind == "object";
@@ -104,49 +109,49 @@ fn root_with_status(at: &Field, schema: &Schema, written: &Value, errors: &mut V
         || schema.list_type.is_some()
         || schema.map_type.is_some();
     if !early && !typed {
-        let why = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
-        errors.push(at.child("type").invalid(schema.kind.as_str(), why));
+        let reason = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
+        errors.push(at.child("type").invalid(schema.kind.as_str(), reason));
     } else if early || late {
-        let why = format!(
-            "only {AT_ROOT} fields are allowed at the root of the schema if the status subresource is enabled"
+        let reason = format!(
+            "only {ALLOWED_AT_ROOT} fields are allowed at the root of the schema if the status subresource is enabled"
         );
-        errors.push(at.invalid(bounds::shown(written), why));
+        errors.push(at.invalid(bounds::truncate_value(written), reason));
     }
 }
 
-/// What rules may cost together.
+/// Accumulates the estimated cost of all rules in a schema.
 #[derive(Default)]
-struct Cost {
+struct TotalRuleCost {
     total: u64,
-    /// The dearest, at most four of them.
-    most: Vec<(Field, u64)>,
+    /// The most expensive rules, at most four.
+    most_expensive: Vec<(FieldPath, u64)>,
 }
 
-impl Cost {
-    fn observe(&mut self, at: Field, cost: u64) {
+impl TotalRuleCost {
+    fn observe(&mut self, at: FieldPath, cost: u64) {
         self.total = self.total.saturating_add(cost);
         if cost < TOTAL_COST / 100 {
             return;
         }
-        self.most.push((at, cost));
-        self.most.sort_by_key(|(_, cost)| std::cmp::Reverse(*cost));
-        self.most.truncate(4);
+        self.most_expensive.push((at, cost));
+        self.most_expensive.sort_by_key(|(_, cost)| std::cmp::Reverse(*cost));
+        self.most_expensive.truncate(4);
     }
-    fn report(&self, at: &Field, errors: &mut Vec<FieldError>) {
+    fn report(&self, at: &FieldPath, errors: &mut Vec<FieldError>) {
         if self.total <= TOTAL_COST {
             return;
         }
-        for (at, _) in &self.most {
+        for (at, _) in &self.most_expensive {
             errors.push(at.forbidden(
                 "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema",
             ));
         }
-        let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-        errors.push(at.forbidden(too_costly(what, self.total, TOTAL_COST)));
+        let subject = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
+        errors.push(at.forbidden(cost_error_message(subject, self.total, TOTAL_COST)));
     }
 }
 
-fn too_costly(what: &str, cost: u64, limit: u64) -> String {
+fn cost_error_message(subject: &str, cost: u64, limit: u64) -> String {
     let factor = cost as f64 / limit as f64;
     let factor = if factor > 100.0 {
         "more than 100x".to_owned()
@@ -156,58 +161,59 @@ fn too_costly(what: &str, cost: u64, limit: u64) -> String {
         format!("{factor:.1}x")
     };
     format!(
-        "{what} exceeds budget by factor of {factor} (try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
+        "{subject} exceeds budget by factor of {factor} (try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
     )
 }
 
-/// Rules are only compiled where the schema around them is in order.
+/// Schema errors and rule errors. They are kept apart, because rules are compiled only where the schema is
+/// valid.
 #[derive(Default)]
-struct Errors {
+struct SchemaErrors {
     schema: Vec<FieldError>,
     rules: Vec<FieldError>,
 }
 
-impl Errors {
-    fn append(&mut self, other: Errors) {
-        let room = |known: &[FieldError]| MAX_ERRORS.saturating_sub(known.len());
-        let (schema, rules) = (room(&self.schema), room(&self.rules));
+impl SchemaErrors {
+    fn append(&mut self, other: SchemaErrors) {
+        let remaining = |known: &[FieldError]| MAX_ERRORS.saturating_sub(known.len());
+        let (schema, rules) = (remaining(&self.schema), remaining(&self.rules));
         self.schema.extend(other.schema.into_iter().take(schema));
         self.rules.extend(other.rules.into_iter().take(rules));
     }
 }
 
-/// What holds for a node because of what is above it.
+/// Constraints that a node inherits from its ancestors.
 #[derive(Clone)]
-struct Flags {
+struct InheritedFlags {
     is_root: bool,
-    /// Why there may be no defaults.
+    /// If set, defaults are forbidden for this reason.
     no_defaults: Option<String>,
-    /// Part of ObjectMeta or TypeMeta.
+    /// True inside `ObjectMeta` or `TypeMeta`.
     in_metadata: bool,
-    /// The first schema on the way whose parts can't be told apart from what they were before.
-    uncorrelatable: Option<Field>,
+    /// The outermost ancestor whose children cannot be correlated with their old values.
+    uncorrelatable: Option<FieldPath>,
 }
 
-impl Flags {
-    fn without_old_self(&self, at: &Field) -> Flags {
+impl InheritedFlags {
+    fn without_old_self(&self, at: &FieldPath) -> InheritedFlags {
         let uncorrelatable = self.uncorrelatable.clone().or_else(|| Some(at.clone()));
-        Flags { uncorrelatable, ..self.clone() }
+        InheritedFlags { uncorrelatable, ..self.clone() }
     }
-    fn without_defaults(&self, why: &str) -> Flags {
-        Flags { no_defaults: Some(why.to_owned()), ..self.clone() }
+    fn without_defaults(&self, reason: &str) -> InheritedFlags {
+        InheritedFlags { no_defaults: Some(reason.to_owned()), ..self.clone() }
     }
 }
 
-/// Where rules are looked at.
+/// Context for compiling rules. It is absent where rules are not checked.
 #[derive(Clone, Copy)]
-struct Scope {
-    /// How often there can be a value of this schema; `None` without a limit.
+struct RuleScope {
+    /// Maximum number of values of this schema in one object, or `None` if unbounded.
     cardinality: Option<u64>,
 }
 
-impl Scope {
-    /// Of what is directly below `schema`.
-    fn below(self, schema: &Schema) -> Scope {
+impl RuleScope {
+    /// Returns the scope for the direct children of `schema`.
+    fn below(self, schema: &SchemaNode) -> RuleScope {
         let bound = |bound: Option<i64>| bound.map(|bound| u64::try_from(bound).unwrap_or_default());
         let factor = match schema.kind.as_str() {
             "object" if schema.additional.is_some() => bound(schema.max_properties),
@@ -215,19 +221,25 @@ impl Scope {
             _ => Some(1),
         };
         let cardinality = self.cardinality.zip(factor).map(|(all, factor)| all.saturating_mul(factor));
-        Scope { cardinality }
+        RuleScope { cardinality }
     }
 }
 
-struct Walk<'a> {
-    how: How<'a>,
-    cost: Cost,
+struct SchemaValidator<'a> {
+    schema_options: SchemaOptions<'a>,
+    cost: TotalRuleCost,
 }
 
-impl Walk<'_> {
-    fn node(&mut self, at: &Field, schema: &Schema, mut flags: Flags, scope: Option<Scope>) -> Errors {
-        let mut errors = Errors::default();
-        self.allowed(at, schema, &flags, &mut errors.schema);
+impl SchemaValidator<'_> {
+    fn node(
+        &mut self,
+        at: &FieldPath,
+        schema: &SchemaNode,
+        mut flags: InheritedFlags,
+        scope: Option<RuleScope>,
+    ) -> SchemaErrors {
+        let mut errors = SchemaErrors::default();
+        self.validate_keywords(at, schema, &flags, &mut errors.schema);
         if schema.unique_items {
             errors.schema.push(at.child("uniqueItems").forbidden(
                 "uniqueItems cannot be set to true since the runtime complexity becomes quadratic",
@@ -238,8 +250,8 @@ impl Walk<'_> {
         if let Some(additional) = &schema.additional {
             let at = at.child("additionalProperties");
             if !schema.properties.is_empty() && (!additional.allows || additional.schema.is_some()) {
-                let why = "additionalProperties and properties are mutual exclusive";
-                errors.schema.push(at.forbidden(why));
+                let reason = "additionalProperties and properties are mutual exclusive";
+                errors.schema.push(at.forbidden(reason));
             }
             if let Some(schema) = &additional.schema {
                 let flags = match flags.in_metadata {
@@ -274,7 +286,7 @@ impl Walk<'_> {
         for (key, definition) in other.iter().flat_map(|other| &other.definitions) {
             errors.append(self.node(&at.child("definitions").key(key), definition, flags.clone(), None));
         }
-        let list: &[Schema] = other.map_or(&[], |other| &other.item_list);
+        let list: &[SchemaNode] = other.map_or(&[], |other| &other.item_list);
         if schema.items.is_some() || !list.is_empty() {
             let flags = match schema.list_type.as_deref() {
                 Some("map") => flags.clone(),
@@ -292,7 +304,7 @@ impl Walk<'_> {
             errors.append(self.node(&at.child("dependencies").key(key), dependency, flags.clone(), None));
         }
         self.extensions(at, schema, &mut errors.schema);
-        rule_texts(at, schema, &mut errors.schema);
+        validate_rule_fields(at, schema, &mut errors.schema);
         if let Some(scope) = scope
             && errors.schema.is_empty()
             && !schema.rules.is_empty()
@@ -302,17 +314,23 @@ impl Walk<'_> {
         errors
     }
 
-    fn allowed(&self, at: &Field, schema: &Schema, flags: &Flags, errors: &mut Vec<FieldError>) {
+    fn validate_keywords(
+        &self,
+        at: &FieldPath,
+        schema: &SchemaNode,
+        flags: &InheritedFlags,
+        errors: &mut Vec<FieldError>,
+    ) {
         let kind = schema.kind.as_str();
-        if self.how.options.valid_types && !kind.is_empty() && !TYPES.contains(&kind) {
+        if self.schema_options.options.valid_types && !kind.is_empty() && !TYPES.contains(&kind) {
             errors.push(at.child("type").not_supported(kind, &TYPES));
         }
-        if let Some(why) = &flags.no_defaults
+        if let Some(reason) = &flags.no_defaults
             && schema.default.is_some()
         {
-            errors.push(at.child("default").forbidden(format!("must not be set {why}")));
+            errors.push(at.child("default").forbidden(format!("must not be set {reason}")));
         }
-        let none = Unsupported::default();
+        let none = UnsupportedKeywords::default();
         let other = schema.unsupported.as_deref().unwrap_or(&none);
         for (is_set, key) in [
             (!other.id.is_empty(), "id"),
@@ -327,8 +345,8 @@ impl Walk<'_> {
             }
         }
         if kind == "null" {
-            let why = "type cannot be set to null, use nullable as an alternative";
-            errors.push(at.child("type").forbidden(why));
+            let reason = "type cannot be set to null, use nullable as an alternative";
+            errors.push(at.child("type").forbidden(reason));
         }
         if !other.item_list.is_empty() {
             errors.push(at.child("items").forbidden("items must be a schema object and not an array"));
@@ -339,12 +357,12 @@ impl Walk<'_> {
         }
     }
 
-    fn extensions(&self, at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
+    fn extensions(&self, at: &FieldPath, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
         let kind = schema.kind.as_str();
         let kind_at = at.child("type");
-        let must_be = |why: &str| match kind {
-            "" => kind_at.required(why),
-            _ => kind_at.invalid(kind, why),
+        let must_be = |reason: &str| match kind {
+            "" => kind_at.required(reason),
+            _ => kind_at.invalid(kind, reason),
         };
         if schema.preserve_unknown == Some(false) {
             let at = at.child("x-kubernetes-preserve-unknown-fields");
@@ -363,12 +381,12 @@ impl Walk<'_> {
         let list_type = schema.list_type.as_deref();
         if list_type.is_some() && kind != "array" {
             errors.push(must_be("must be array if x-kubernetes-list-type is specified"));
-        } else if self.how.options.atomic_sets && is_set_of_parts(schema) {
+        } else if self.schema_options.options.atomic_sets && has_non_atomic_set_items(schema) {
             let items = schema.items().expect("a set with non-atomic items has an items schema");
             let key = if items.kind == "array" { "x-kubernetes-list-type" } else { "x-kubernetes-map-type" };
             let shown = items.list_type.as_deref().map(Value::from).unwrap_or_default();
-            let why = "must be atomic as item of a list with x-kubernetes-list-type=set";
-            errors.push(at.child("items").child(key).invalid(shown, why));
+            let reason = "must be atomic as item of a list with x-kubernetes-list-type=set";
+            errors.push(at.child("items").child(key).invalid(shown, reason));
         }
         if let Some(list_type) = list_type
             && !["atomic", "set", "map"].contains(&list_type)
@@ -376,60 +394,63 @@ impl Walk<'_> {
             errors.push(list_at.not_supported(list_type, &["atomic", "set", "map"]));
         }
         if !schema.list_map_keys.is_empty() {
-            let why = "must be map if x-kubernetes-list-map-keys is non-empty";
+            let reason = "must be map if x-kubernetes-list-map-keys is non-empty";
             match list_type {
-                None => errors.push(list_at.required(why)),
+                None => errors.push(list_at.required(reason)),
                 Some("map") => {}
-                Some(other) => errors.push(list_at.invalid(other, why)),
+                Some(other) => errors.push(list_at.invalid(other, reason)),
             }
         }
         if list_type == Some("map") {
             list_map(at, schema, errors);
         }
-        if self.how.options.map_keys {
+        if self.schema_options.options.map_keys {
             map_keys_and_set_items(at, schema, errors);
         }
     }
 
     fn rules(
         &mut self,
-        at: &Field,
-        schema: &Schema,
+        at: &FieldPath,
+        schema: &SchemaNode,
         is_root: bool,
-        flags: &Flags,
-        scope: Scope,
+        flags: &InheritedFlags,
+        scope: RuleScope,
         errors: &mut Vec<FieldError>,
     ) {
         let rules_at = at.child("x-kubernetes-validations");
         let root = is_root || schema.embedded_resource;
-        let Some(decl) = rules::declare(schema, root, rules::SELF).map(Arc::new) else {
+        let Some(decl) = rules::declare(schema, root, rules::SELF_TYPE_NAME).map(Arc::new) else {
             errors.push(rules_at.internal(
                 "internal error: failed to retrieve type information for x-kubernetes-validations",
             ));
             return;
         };
-        let often = scope.cardinality.unwrap_or_else(|| max_cardinality(decl.min_size));
+        let cardinality = scope.cardinality.unwrap_or_else(|| max_cardinality(decl.min_size));
         for (index, compiled) in rules::compile(schema, &decl).iter().enumerate() {
             if errors.len() >= MAX_ERRORS {
                 return;
             }
             let at = rules_at.index(index);
             let rule_at = at.child("rule");
-            let cost = compiled.max_cost().saturating_mul(often);
-            if !self.how.suppress_cost && cost > STATIC_LIMIT {
-                errors.push(rule_at.forbidden(too_costly("estimated rule cost", cost, STATIC_LIMIT)));
+            let cost = compiled.max_cost().saturating_mul(cardinality);
+            if !self.schema_options.suppress_cost && cost > STATIC_LIMIT {
+                errors.push(rule_at.forbidden(cost_error_message("estimated rule cost", cost, STATIC_LIMIT)));
             }
             self.cost.observe(rule_at.clone(), cost);
-            if let Err(why) = &compiled.program {
-                errors.push(rule_at.invalid_unshown(format!("{}: {why}", compiled.rule.shown())));
+            if let Err(reason) = &compiled.program {
+                errors
+                    .push(rule_at.invalid_without_value(format!("{}: {reason}", compiled.rule.to_go_json())));
             }
             let message_at = at.child("messageExpression");
-            if let Some(Err(why)) = &compiled.message {
-                errors.push(message_at.invalid_unshown(format!("{}: {why}", compiled.rule.shown())));
+            if let Some(Err(reason)) = &compiled.message {
+                errors.push(
+                    message_at.invalid_without_value(format!("{}: {reason}", compiled.rule.to_go_json())),
+                );
             } else if let Some(cost) = compiled.message_max_cost() {
-                if !self.how.suppress_cost && cost > STATIC_LIMIT {
-                    let why = too_costly("estimated messageExpression cost", cost, STATIC_LIMIT);
-                    errors.push(message_at.forbidden(why));
+                if !self.schema_options.suppress_cost && cost > STATIC_LIMIT {
+                    let reason = cost_error_message("estimated messageExpression cost", cost, STATIC_LIMIT);
+                    errors.push(message_at.forbidden(reason));
                 }
                 self.cost.observe(message_at, cost);
             }
@@ -441,15 +462,15 @@ impl Walk<'_> {
                     ));
                 }
             } else if let Some(optional) = compiled.rule.optional_old_self {
-                let why = "may not be set if oldSelf is not used in rule";
-                errors.push(at.child("optionalOldSelf").invalid(optional, why));
+                let reason = "may not be set if oldSelf is not used in rule";
+                errors.push(at.child("optionalOldSelf").invalid(optional, reason));
             }
         }
     }
 }
 
-/// A `set` whose items are taken apart: they would have no identity of their own.
-pub(super) fn is_set_of_parts(schema: &Schema) -> bool {
+/// Returns true for a `set` list with non-atomic items. Such items would have no stable identity.
+pub(super) fn has_non_atomic_set_items(schema: &SchemaNode) -> bool {
     let Some(items) = schema.items().filter(|_| schema.list_type.as_deref() == Some("set")) else {
         return false;
     };
@@ -460,7 +481,7 @@ pub(super) fn is_set_of_parts(schema: &Schema) -> bool {
     }
 }
 
-fn list_map(at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
+fn list_map(at: &FieldPath, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
     let keys_at = at.child("x-kubernetes-list-map-keys");
     if schema.list_map_keys.is_empty() {
         errors.push(keys_at.required("must not be empty if x-kubernetes-list-type is map"));
@@ -469,31 +490,30 @@ fn list_map(at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
     let Some(items) = schema.items() else {
         let list = schema.unsupported.as_deref().is_some_and(|other| !other.item_list.is_empty());
         errors.push(match list {
-            true => {
-                items_at.invalid_unshown("must only have a single schema if x-kubernetes-list-type is map")
-            }
+            true => items_at
+                .invalid_without_value("must only have a single schema if x-kubernetes-list-type is map"),
             false => items_at.required("must have a schema if x-kubernetes-list-type is map"),
         });
         return;
     };
     if items.kind != "object" {
-        let why = "must be object if parent array's x-kubernetes-list-type is map";
-        errors.push(items_at.child("type").invalid(items.kind.as_str(), why));
+        let reason = "must be object if parent array's x-kubernetes-list-type is map";
+        errors.push(items_at.child("type").invalid(items.kind.as_str(), reason));
         return;
     }
     let mut seen = BTreeSet::new();
-    let keys = bounds::shown(&json!(schema.list_map_keys));
+    let keys = bounds::truncate_value(&json!(schema.list_map_keys));
     for key in schema.list_map_keys.iter().take(MAX_ERRORS) {
         match items.property(key) {
             Some(property) if property.kind == "array" || property.kind == "object" => {
                 let at = items_at.child("properties").key(key).child("type");
-                let why = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-                errors.push(at.invalid(items.kind.as_str(), why));
+                let reason = "must be a scalar type if parent array's x-kubernetes-list-type is map";
+                errors.push(at.invalid(items.kind.as_str(), reason));
             }
             Some(_) => {}
             None => {
-                let why = "entries must all be names of item properties";
-                errors.push(keys_at.invalid(keys.clone(), why));
+                let reason = "entries must all be names of item properties";
+                errors.push(keys_at.invalid(keys.clone(), reason));
             }
         }
         if !seen.insert(key) {
@@ -502,15 +522,15 @@ fn list_map(at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Items of sets and maps are there, and keys have values.
-pub(super) fn map_keys_and_set_items(at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
+/// Checks that items of `set` and `map` lists are not nullable, and that map keys always have a value.
+pub(super) fn map_keys_and_set_items(at: &FieldPath, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
     let (Some(items), Some(kind @ ("set" | "map"))) = (schema.items(), schema.list_type.as_deref()) else {
         return;
     };
     let at = at.child("items");
     if items.nullable {
-        let why = format!("cannot be nullable when x-kubernetes-list-type is {kind}");
-        errors.push(at.child("nullable").forbidden(why));
+        let reason = format!("cannot be nullable when x-kubernetes-list-type is {kind}");
+        errors.push(at.child("nullable").forbidden(reason));
     }
     if kind == "set" {
         return;
@@ -524,8 +544,8 @@ pub(super) fn map_keys_and_set_items(at: &Field, schema: &Schema, errors: &mut V
             ));
         }
         if property.nullable {
-            let why = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            errors.push(at.child("nullable").forbidden(why));
+            let reason = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
+            errors.push(at.child("nullable").forbidden(reason));
         }
     }
 }
@@ -533,9 +553,10 @@ pub(super) fn map_keys_and_set_items(at: &Field, schema: &Schema, errors: &mut V
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// What rules say beside their expressions.
-fn rule_texts(at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
-    let broken = |text: &str| text.contains(['\n', '\r']);
+/// Validates the fields of each rule without compiling it: `rule`, `message`, `messageExpression`, `reason`
+/// and `fieldPath`.
+fn validate_rule_fields(at: &FieldPath, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
+    let has_line_break = |text: &str| text.contains(['\n', '\r']);
     for (index, rule) in schema.rules.iter().enumerate() {
         if errors.len() >= MAX_ERRORS {
             return;
@@ -548,14 +569,14 @@ fn rule_texts(at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
             errors.push(at.child("rule").required("rule is not specified"));
         } else if !rule.message.is_empty() && message.is_empty() {
             errors.push(message_at.invalid(rule.message.as_str(), "must be non-empty if specified"));
-        } else if broken(message) {
+        } else if has_line_break(message) {
             errors.push(message_at.invalid(rule.message.as_str(), "must not contain line breaks"));
-        } else if broken(text) && message.is_empty() {
+        } else if has_line_break(text) && message.is_empty() {
             errors.push(message_at.required("message must be specified if rule contains line breaks"));
         }
         if !rule.message_expression.is_empty() && rule.message_expression.trim().is_empty() {
-            let why = "messageExpression must be non-empty if specified";
-            errors.push(at.child("messageExpression").required(why));
+            let detail = "messageExpression must be non-empty if specified";
+            errors.push(at.child("messageExpression").required(detail));
         }
         if let Some(reason) = rule.reason.as_deref()
             && !REASONS.contains(&reason)
@@ -566,15 +587,15 @@ fn rule_texts(at: &Field, schema: &Schema, errors: &mut Vec<FieldError>) {
         if path.is_empty() {
             continue;
         }
-        let mut wrong = |why: &str| errors.push(at.child("fieldPath").invalid(path, why));
+        let mut report = |detail: &str| errors.push(at.child("fieldPath").invalid(path, detail));
         if path.trim().is_empty() {
-            wrong("must be non-empty if specified");
+            report("must be non-empty if specified");
         }
-        if broken(path) {
-            wrong("must not contain line breaks");
+        if has_line_break(path) {
+            report("must not contain line breaks");
         }
         if nonstructural::unsupported(schema).is_none() && path::find(path, schema, true).is_err() {
-            wrong("must be a valid path");
+            report("must be a valid path");
         }
     }
 }

@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A definition with nothing wrong, of one version with this schema.
+/// Returns a valid CRD with one version that has this schema.
 fn widgets(schema: Value) -> Value {
     let mut definition = json!({
         "metadata": {"name": "widgets.example.com"},
@@ -16,34 +16,34 @@ fn widgets(schema: Value) -> Value {
     definition
 }
 
-fn fine() -> Value {
+fn valid_crd() -> Value {
     widgets(json!({"type": "object"}))
 }
 
-fn shown(definition: &Value, old: Option<&Value>) -> Vec<String> {
+fn error_messages(definition: &Value, old: Option<&Value>) -> Vec<String> {
     validate_definition(definition, old).iter().map(FieldError::to_string).collect()
 }
 
-/// A change to a definition that was fine, and what is wrong then.
+/// Changes one field of a valid CRD and checks the resulting errors.
 fn check(path: &str, value: Value, expected: &[&str]) {
-    let mut definition = fine();
+    let mut definition = valid_crd();
     let (parent, key) = path.rsplit_once('/').unwrap();
     definition.pointer_mut(parent).unwrap()[key] = value;
-    assert_eq!(shown(&definition, None), expected, "{path}");
+    assert_eq!(error_messages(&definition, None), expected, "{path}");
 }
 
 fn check_schema(schema: Value, expected: &[&str]) {
-    assert_eq!(shown(&widgets(schema.clone()), None), expected, "{schema}");
+    assert_eq!(error_messages(&widgets(schema.clone()), None), expected, "{schema}");
 }
 
 #[test]
-fn defaults_of_a_definition() {
-    let definition = fine();
+fn applies_crd_defaults() {
+    let definition = valid_crd();
     assert_eq!(definition["spec"]["names"]["singular"], "widget");
     assert_eq!(definition["spec"]["names"]["listKind"], "WidgetList");
     assert_eq!(definition["spec"]["conversion"], json!({"strategy": "None"}));
     assert_eq!(definition["status"]["storedVersions"], json!(["v1"]));
-    assert_eq!(shown(&definition, None), [""; 0]);
+    assert_eq!(error_messages(&definition, None), [""; 0]);
     for odd in [json!(null), json!({}), json!({"spec": null}), json!({"spec": {"versions": 1, "names": 2}})] {
         let mut definition = odd.clone();
         default_definition(&mut definition);
@@ -51,9 +51,9 @@ fn defaults_of_a_definition() {
     }
 }
 
-/// Each version bears all names, so that thousands of both would fill the memory.
+/// Each version holds a copy of all names, so thousands of both would exhaust memory.
 #[test]
-fn versions_and_names_are_few() {
+fn number_of_versions_and_names_is_limited() {
     let versions: Vec<Value> =
         (0..10_000).map(|n| json!({"name": format!("v{n}"), "storage": true})).collect();
     check(
@@ -62,8 +62,8 @@ fn versions_and_names_are_few() {
         &["spec.versions: Too many: 10000: must have at most 100 items"],
     );
     for key in ["shortNames", "categories"] {
-        let wrong = format!("spec.names.{key}: Too many: 101: must have at most 100 items");
-        check(&format!("/spec/names/{key}"), json!(vec!["w"; 101]), &[&wrong]);
+        let expected = format!("spec.names.{key}: Too many: 101: must have at most 100 items");
+        check(&format!("/spec/names/{key}"), json!(vec!["w"; 101]), &[&expected]);
     }
 }
 
@@ -96,19 +96,19 @@ fn names_group_and_scope() {
         &[&format!("spec.names.categories[0]: Invalid value: \"A\": {label}")],
     );
     check("/spec/names/singular", json!(""), &["spec.names.singular: Required value"]);
-    let mut single = fine();
+    let mut single = valid_crd();
     single["spec"]["group"] = json!("single");
     single["metadata"]["name"] = json!("widgets.single");
     assert_eq!(
-        shown(&single, None),
+        error_messages(&single, None),
         ["spec.group: Invalid value: \"single\": should be a domain with at least one dot"]
     );
 }
 
 #[test]
-fn versions_are_told_apart_and_one_is_stored() {
+fn versions_are_unique_with_one_storage_version() {
     let with = |versions: Value, stored: Value| {
-        let mut definition = fine();
+        let mut definition = valid_crd();
         for version in versions.as_array().unwrap() {
             let mut version = version.clone();
             version["schema"] = json!({"openAPIV3Schema": {"type": "object"}});
@@ -117,7 +117,7 @@ fn versions_are_told_apart_and_one_is_stored() {
         definition["status"]["storedVersions"] = stored;
         let errors = validate_definition(&definition, None);
         let detail = |error: &FieldError| match error.detail.rsplit_once("]: ") {
-            Some((_, why)) => why.to_owned(),
+            Some((_, reason)) => reason.to_owned(),
             None => error.detail.clone(),
         };
         errors.iter().map(|error| format!("{}: {}", error.field, detail(error))).collect::<Vec<_>>()
@@ -195,7 +195,7 @@ fn columns_subresources_and_selectable_fields() {
     let fields: Vec<Value> = paths.iter().map(|path| json!({"jsonPath": path})).collect();
     definition["spec"]["versions"][0]["selectableFields"] = fields.into();
     assert_eq!(
-        shown(&definition, None),
+        error_messages(&definition, None),
         [
             "spec.selectableFields[1].jsonPath: Duplicate value: \".spec.color\"",
             "spec.selectableFields[2].jsonPath: Invalid value: \".spec.size\": must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.",
@@ -253,7 +253,7 @@ fn conversion_by_webhook() {
             &format!("{at}.url: Invalid value: \"q\": query parameters are not permitted in the URL"),
         ],
     );
-    for (url, wanted) in [
+    for (url, expected) in [
         (
             "https://h:x/",
             "Required value: url must be a valid URL: parse \"https://h:x/\": invalid port \":x\" after host; desired format: https://host[/path]",
@@ -271,8 +271,8 @@ fn conversion_by_webhook() {
             "Required value: url must be a valid URL: parse \"://h\": missing protocol scheme; desired format: https://host[/path]",
         ),
     ] {
-        let wanted = format!("{at}.url: {wanted}");
-        check("/spec/conversion", webhook(json!({"url": url}), json!(["v1"])), &[&wanted]);
+        let expected = format!("{at}.url: {expected}");
+        check("/spec/conversion", webhook(json!({"url": url}), json!(["v1"])), &[&expected]);
     }
     check(
         "/spec/conversion",
@@ -298,7 +298,7 @@ fn conversion_by_webhook() {
 }
 
 #[test]
-fn schemas_say_only_what_they_may() {
+fn rejects_unsupported_schema_keywords() {
     let at = "spec.validation.openAPIV3Schema";
     check_schema(json!({"type": "object", "properties": {"a": {"type": "string", "format": "x"}}}), &[]);
     check_schema(
@@ -334,7 +334,7 @@ fn schemas_say_only_what_they_may() {
     );
     let mut status = widgets(json!({"type": "object", "maxProperties": 3}));
     status["spec"]["versions"][0]["subresources"] = json!({"status": {}});
-    let errors = shown(&status, None);
+    let errors = error_messages(&status, None);
     assert_eq!(errors.len(), 1);
     assert!(
         errors[0]
@@ -343,7 +343,7 @@ fn schemas_say_only_what_they_may() {
 }
 
 #[test]
-fn lists_have_types_that_fit() {
+fn validates_list_types() {
     let at = "spec.validation.openAPIV3Schema.properties[l]";
     let list = |more: Value| {
         let mut list = json!({"type": "array", "items": {"type": "object", "required": ["k"],
@@ -455,7 +455,7 @@ fn defaults_are_valid_and_pruned() {
 }
 
 #[test]
-fn rules_have_texts_and_paths() {
+fn validates_rule_messages_and_field_paths() {
     let at = "spec.validation.openAPIV3Schema.x-kubernetes-validations[0]";
     let with = |rule: Value| json!({"type": "object", "properties": {"a": {"type": "string"}}, "x-kubernetes-validations": [rule]});
     check_schema(
@@ -488,32 +488,32 @@ fn rules_have_texts_and_paths() {
 }
 
 #[test]
-fn an_update_changes_no_names_and_keeps_what_was() {
-    let mut established = fine();
+fn update_keeps_names_immutable_and_tolerates_existing_errors() {
+    let mut established = valid_crd();
     established["status"]["conditions"] = json!([{"type": "Established", "status": "True"}]);
     let mut other = established.clone();
     other["spec"]["names"]["kind"] = json!("Gadget");
     other["spec"]["scope"] = json!("Cluster");
     other["spec"]["group"] = json!("other.com");
     assert_eq!(
-        shown(&other, Some(&established)),
+        error_messages(&other, Some(&established)),
         [
             "spec.scope: Invalid value: \"Cluster\": field is immutable",
             "spec.names.kind: Invalid value: \"Gadget\": field is immutable",
             "spec.group: Invalid value: \"other.com\": field is immutable",
         ]
     );
-    // What was wrong before may stay so.
+    // An existing violation is tolerated on update.
     let odd = widgets(json!({"type": "object", "properties": {"l": {"type": "array",
         "x-kubernetes-list-type": "set", "items": {"type": "object"}}}}));
-    assert_eq!(shown(&odd, None).len(), 1);
-    assert_eq!(shown(&odd, Some(&odd)), [""; 0]);
+    assert_eq!(error_messages(&odd, None).len(), 1);
+    assert_eq!(error_messages(&odd, Some(&odd)), [""; 0]);
 }
 
 #[test]
-fn groups_of_the_community_need_approval() {
+fn protected_groups_need_approval() {
     let with = |annotation: Option<&str>| {
-        let mut definition = fine();
+        let mut definition = valid_crd();
         definition["spec"]["group"] = json!("a.k8s.io");
         definition["metadata"] = json!({"name": "widgets.a.k8s.io"});
         if let Some(text) = annotation {
@@ -539,13 +539,13 @@ fn groups_of_the_community_need_approval() {
         (Some("https://github.com/kubernetes/kubernetes/pull/1"), None),
     ] {
         let definition = with(annotation);
-        assert_eq!(shown(&definition, None), Vec::from_iter(expected), "{annotation:?}");
-        assert_eq!(shown(&definition, Some(&definition)), [""; 0]);
+        assert_eq!(error_messages(&definition, None), Vec::from_iter(expected), "{annotation:?}");
+        assert_eq!(error_messages(&definition, Some(&definition)), [""; 0]);
     }
     assert!(is_protected_group("k8s.io") && !is_protected_group("myk8s.io"));
 }
 
-/// Field and kind of each error: estimates are `api-cel`'s to get right.
+/// Compares the field and the start of each message. The exact cost estimates are tested in `api-cel`.
 fn check_rules(schema: Value, expected: &[&str]) {
     let errors = validate_definition(&widgets(schema.clone()), None);
     let shown: Vec<String> = errors
@@ -554,18 +554,19 @@ fn check_rules(schema: Value, expected: &[&str]) {
             let field = error.field.replace("spec.validation.openAPIV3Schema", "S");
             let detail = error.detail.split(" (try").next().unwrap_or_default();
             let detail = detail.split('\n').next().unwrap_or_default();
-            let detail = detail.split_once("\"OptionalOldSelf\":null}: ").map_or(detail, |(_, why)| why);
+            let detail =
+                detail.split_once("\"OptionalOldSelf\":null}: ").map_or(detail, |(_, reason)| reason);
             format!("{field}: {detail}")
         })
         .collect();
     assert_eq!(shown, expected, "{schema}");
 }
 
-/// What all versions shared counts as the schema of any, also of one that is new.
+/// A schema that all old versions shared counts as the old schema of every version, including a new one.
 #[test]
-fn what_was_too_dear_before_may_stay() {
+fn unchanged_expensive_rules_are_tolerated() {
     let with = |terms: &[usize]| {
-        let mut definition = fine();
+        let mut definition = valid_crd();
         let version = |(at, terms): (usize, &usize)| {
             let message: Vec<String> = (0..*terms).map(|item| format!("self[{item}]")).collect();
             let rule = json!({"rule": "true", "messageExpression": message.join(" + ")});
@@ -577,23 +578,23 @@ fn what_was_too_dear_before_may_stay() {
         definition["spec"]["versions"] = terms.iter().enumerate().map(version).collect();
         definition
     };
-    for (old, new, wanted) in [
+    for (old, new, expected) in [
         (&[8, 8][..], &[8, 9, 8][..], &["spec.versions[1]"][..]),
         (&[8, 9], &[8, 9, 8], &["spec.versions[2]"]),
         (&[1], &[8], &["spec.validation"]),
     ] {
-        let errors = shown(&with(new), Some(&with(old)));
-        let told: Vec<String> = wanted
+        let errors = error_messages(&with(new), Some(&with(old)));
+        let expected_paths: Vec<String> = expected
             .iter()
             .map(|at| format!("{at}.schema.openAPIV3Schema").replace("validation.schema", "validation"))
             .collect();
-        assert_eq!(errors.len(), told.len(), "{errors:?}");
-        assert!(errors.iter().zip(&told).all(|(error, at)| error.starts_with(at)), "{errors:?}");
+        assert_eq!(errors.len(), expected_paths.len(), "{errors:?}");
+        assert!(errors.iter().zip(&expected_paths).all(|(error, at)| error.starts_with(at)), "{errors:?}");
     }
 }
 
 #[test]
-fn rules_compile_and_cost_little() {
+fn rules_must_compile_and_fit_cost_limits() {
     let rule = |rule: &str| json!([{"rule": rule}]);
     let with = |value: Value| json!({"type": "object", "properties": {"v": value}});
     let rules = "x-kubernetes-validations";
@@ -626,14 +627,14 @@ fn rules_compile_and_cost_little() {
             "S.properties[v].x-kubernetes-validations[0].messageExpression: messageExpression instantiation failed: error parsing regexp: unexpected ): `)`",
         ],
     );
-    // What a call comes to is taken to be as large as what the rule is about.
+    // The result of a call is assumed to be as large as `self`.
     check_rules(
         with(
             json!({"type": "string", "maxLength": 20, rules: rule("!self.split('.').exists(x, x.matches('^0[0-9]+$'))")}),
         ),
         &[],
     );
-    // A rule is not looked at where the schema below it is wrong.
+    // A rule is not compiled if the schema below it is invalid.
     check_rules(
         json!({"type": "object", "properties": {"v": {"type": "object", "properties": {"f": {"type": "integer"}},
             "additionalProperties": {"type": "string"}}}, rules: rule("self.nothing > 50")}),
@@ -674,10 +675,10 @@ fn rules_compile_and_cost_little() {
 }
 
 #[test]
-fn a_rule_is_shown_as_it_was_written() {
+fn compile_errors_include_the_rule() {
     let schema = json!({"type": "object", "x-kubernetes-validations": [{"rule": "self.a > 1", "optionalOldSelf": true}]});
     assert_eq!(
-        shown(&widgets(schema), None)[0].lines().next(),
+        error_messages(&widgets(schema), None)[0].lines().next(),
         Some(
             r#"spec.validation.openAPIV3Schema.x-kubernetes-validations[0].rule: Invalid value: {"Rule":"self.a \u003e 1","Message":"","MessageExpression":"","Reason":null,"FieldPath":"","OptionalOldSelf":true}: compilation failed: ERROR: <input>:1:5: undefined field 'a'"#
         )
@@ -685,7 +686,7 @@ fn a_rule_is_shown_as_it_was_written() {
 }
 
 #[test]
-fn transitions_need_identity() {
+fn transition_rules_need_correlatable_schema() {
     let rules = "x-kubernetes-validations";
     let item = json!({"type": "integer", rules: [{"rule": "self >= oldSelf"}]});
     check_rules(
@@ -704,7 +705,7 @@ fn transitions_need_identity() {
             "S.properties[a].x-kubernetes-validations[0].optionalOldSelf: may not be set if oldSelf is not used in rule",
         ],
     );
-    // Rules hold for defaults too.
+    // Rules also apply to defaults.
     check_rules(
         json!({"type": "object", "properties": {"a": {"type": "integer", "default": 1, rules: [{"rule": "self > 1"}]}}}),
         &["S.properties[a].default: failed rule: self > 1"],
@@ -712,7 +713,7 @@ fn transitions_need_identity() {
 }
 
 #[test]
-fn unknown_formats_are_warned_of_once() {
+fn warns_once_per_unknown_format() {
     let with = |formats: &[&str]| {
         let properties: serde_json::Map<String, Value> = formats
             .iter()

@@ -1,28 +1,28 @@
-//! `x-kubernetes-validations` of one schema, compiled.
+//! Compiles the `x-kubernetes-validations` of one schema node.
 //!
-//! After `apiserver/schema/cel/compilation.go` of `k8s.io/apiextensions-apiserver`.
+//! Upstream: `apiserver/schema/cel/compilation.go` in `k8s.io/apiextensions-apiserver`.
 
 use std::sync::Arc;
 
-use api_cel::{Decl, Env, Program, Type};
+use api_cel::{DeclType, Env, Program, Type};
 
 use crate::path;
-use crate::schema::{Rule, Schema};
+use crate::schema::{SchemaNode, ValidationRule};
 
-/// One rule and what came of compiling it.
+/// A rule and the result of compiling it.
 #[derive(Debug)]
-pub(crate) struct Compiled {
-    pub rule: Rule,
-    /// `None` for a rule that says nothing.
+pub(crate) struct CompiledRule {
+    pub rule: ValidationRule,
+    /// `Ok(None)` for an empty rule.
     pub program: Result<Option<Program>, String>,
     pub uses_old_self: bool,
     pub message: Option<Result<Program, String>>,
-    /// `fieldPath` as errors write it.
+    /// `fieldPath` in the form used in field errors.
     pub path: Option<String>,
 }
 
-impl Compiled {
-    /// What the rule is estimated at, once.
+impl CompiledRule {
+    /// Returns the maximum estimated cost of one evaluation.
     pub fn max_cost(&self) -> u64 {
         let program = self.program.as_ref().ok().and_then(Option::as_ref);
         program.map_or(0, |program| program.cost().max)
@@ -33,13 +33,13 @@ impl Compiled {
     }
 }
 
-/// All rules of this schema, none of those below. `decl` is the schema's.
-pub(crate) fn compile(schema: &Schema, decl: &Arc<Decl>) -> Vec<Compiled> {
+/// Compiles the rules of this node, but not those of its children. `decl` is the node's CEL declaration.
+pub(crate) fn compile(schema: &SchemaNode, decl: &Arc<DeclType>) -> Vec<CompiledRule> {
     if schema.rules.is_empty() {
         return Vec::new();
     }
-    let this = Env::kubernetes().declared("self", decl.clone());
-    let with_old = this.clone().declared("oldSelf", decl.clone());
+    let this = Env::kubernetes().schema_variable("self", decl.clone());
+    let with_old = this.clone().schema_variable("oldSelf", decl.clone());
     schema
         .rules
         .iter()
@@ -47,7 +47,7 @@ pub(crate) fn compile(schema: &Schema, decl: &Arc<Decl>) -> Vec<Compiled> {
             let env = match rule.optional_old_self {
                 Some(true) => {
                     let optional = Type::optional(decl.ty.clone());
-                    &this.clone().declared_as("oldSelf", optional, decl.clone())
+                    &this.clone().schema_variable_with_type("oldSelf", optional, decl.clone())
                 }
                 _ => &with_old,
             };
@@ -56,19 +56,24 @@ pub(crate) fn compile(schema: &Schema, decl: &Arc<Decl>) -> Vec<Compiled> {
         .collect()
 }
 
-fn compile_rule(schema: &Schema, rule: &Rule, env: &Env) -> Compiled {
-    let mut compiled =
-        Compiled { rule: rule.clone(), program: Ok(None), uses_old_self: false, message: None, path: None };
+fn compile_rule(schema: &SchemaNode, rule: &ValidationRule, env: &Env) -> CompiledRule {
+    let mut compiled = CompiledRule {
+        rule: rule.clone(),
+        program: Ok(None),
+        uses_old_self: false,
+        message: None,
+        path: None,
+    };
     if rule.rule.trim().is_empty() {
         return compiled;
     }
     let program = match expression(env, &rule.rule, &Type::Bool) {
         Ok(program) => program,
-        Err(Wrong::Issues(issues)) => {
+        Err(ExpressionError::Issues(issues)) => {
             compiled.program = Err(issues);
             return compiled;
         }
-        Err(Wrong::Type) => {
+        Err(ExpressionError::Type) => {
             compiled.program = Err("cel expression must evaluate to a bool".to_owned());
             return compiled;
         }
@@ -77,11 +82,11 @@ fn compile_rule(schema: &Schema, rule: &Rule, env: &Env) -> Compiled {
     compiled.program = Ok(Some(program));
     if !rule.message_expression.is_empty() {
         let message = expression(env, &rule.message_expression, &Type::String);
-        compiled.message = Some(message.map_err(|wrong| match wrong {
-            Wrong::Issues(issues) => {
+        compiled.message = Some(message.map_err(|error| match error {
+            ExpressionError::Issues(issues) => {
                 format!("messageExpression {}", issues.strip_prefix("program ").unwrap_or(&issues))
             }
-            Wrong::Type => "messageExpression must evaluate to a string".to_owned(),
+            ExpressionError::Type => "messageExpression must evaluate to a string".to_owned(),
         }));
     }
     if !rule.field_path.is_empty() {
@@ -91,12 +96,13 @@ fn compile_rule(schema: &Schema, rule: &Rule, env: &Env) -> Compiled {
     compiled
 }
 
-enum Wrong {
+enum ExpressionError {
     Issues(String),
     Type,
 }
 
-fn expression(env: &Env, source: &str, wanted: &Type) -> Result<Program, Wrong> {
-    let program = api_cel::compile(env, source).map_err(|issues| Wrong::Issues(api_cel::explain(&issues)))?;
-    if program.output() == wanted { Ok(program) } else { Err(Wrong::Type) }
+fn expression(env: &Env, source: &str, expected: &Type) -> Result<Program, ExpressionError> {
+    let program = api_cel::compile(env, source)
+        .map_err(|issues| ExpressionError::Issues(api_cel::format_issues(&issues)))?;
+    if program.output() == expected { Ok(program) } else { Err(ExpressionError::Type) }
 }

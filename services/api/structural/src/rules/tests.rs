@@ -2,15 +2,15 @@ use serde_json::json;
 
 use super::*;
 
-fn verdict(schema: &Value, new: &Value, old: Option<&Value>) -> (Vec<String>, Vec<String>) {
-    let schema = Schema::read(schema).unwrap();
-    let rules = Rules::of(&schema, true).unwrap();
-    let past = old.map(|old| Correlated::new(new, old, &schema));
-    let broken = rules.validate(&Field::default(), new, old, past, &mut budget());
-    (broken.errors.iter().map(FieldError::to_string).collect(), broken.warnings)
+fn errors_and_warnings(schema: &Value, new: &Value, old: Option<&Value>) -> (Vec<String>, Vec<String>) {
+    let schema = SchemaNode::from_props(schema).unwrap();
+    let rules = RuleValidator::from_schema(&schema, true).unwrap();
+    let correlated = old.map(|old| CorrelatedValue::new(new, old, &schema));
+    let violations = rules.validate(&FieldPath::default(), new, old, correlated, &mut budget());
+    (violations.errors.iter().map(FieldError::to_string).collect(), violations.warnings)
 }
 
-/// `rule` is that of property `x`.
+/// Returns a schema whose property `x` has the given rule.
 fn with(property: Value, rule: Value) -> Value {
     let mut property = property;
     property["x-kubernetes-validations"] = json!([rule]);
@@ -18,12 +18,12 @@ fn with(property: Value, rule: Value) -> Value {
 }
 
 fn check(schema: Value, new: Value, old: Option<Value>, expected: &[&str]) {
-    let (errors, _) = verdict(&schema, &new, old.as_ref());
+    let (errors, _) = errors_and_warnings(&schema, &new, old.as_ref());
     assert_eq!(errors, expected, "{schema} {new} {old:?}");
 }
 
 #[test]
-fn broken_rules_are_told_in_their_own_words() {
+fn failed_rules_report_their_message_and_reason() {
     let number = json!({"type": "integer"});
     let object =
         json!({"type": "object", "properties": {"a": {"type": "integer"}, "b-c": {"type": "string"}}});
@@ -103,7 +103,7 @@ fn broken_rules_are_told_in_their_own_words() {
 }
 
 #[test]
-fn rules_are_everywhere() {
+fn rules_apply_to_items_map_values_and_root() {
     let positive = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self > 0"}]});
     check(
         json!({"type": "object", "properties": {"l": {"type": "array", "items": positive}, "m": {"type": "object", "additionalProperties": positive}}}),
@@ -131,7 +131,7 @@ fn rules_are_everywhere() {
 }
 
 #[test]
-fn transitions_compare_with_what_was() {
+fn transition_rules_compare_with_old_value() {
     let number = json!({"type": "integer"});
     let grows = json!({"rule": "self >= oldSelf"});
     check(with(number.clone(), grows.clone()), json!({"x": 1}), None, &[]);
@@ -150,15 +150,16 @@ fn transitions_compare_with_what_was() {
         &["x: Invalid value: 1: failed rule: oldSelf.hasValue() || self == 0"],
     );
     check(with(number.clone(), optional), json!({"x": 1}), Some(json!({"x": 1})), &[]);
-    let told = |message: &str| json!({"rule": "oldSelf.hasValue() && self > 1", "optionalOldSelf": true, "message": "m", "messageExpression": message});
-    for (message, wanted) in [("'not ' + string(self)", "not 1"), ("oldSelf.hasValue() ? 'had' : 'new'", "m")]
+    let rule_with_message = |message: &str| json!({"rule": "oldSelf.hasValue() && self > 1", "optionalOldSelf": true, "message": "m", "messageExpression": message});
+    for (message, expected) in
+        [("'not ' + string(self)", "not 1"), ("oldSelf.hasValue() ? 'had' : 'new'", "m")]
     {
         for old in [None, Some(json!({"x": 0}))] {
             check(
-                with(number.clone(), told(message)),
+                with(number.clone(), rule_with_message(message)),
                 json!({"x": 1}),
                 old,
-                &[&format!("x: Invalid value: 1: {wanted}")],
+                &[&format!("x: Invalid value: 1: {expected}")],
             );
         }
     }
@@ -174,24 +175,24 @@ fn transitions_compare_with_what_was() {
 }
 
 #[test]
-fn what_did_not_change_is_warned_of() {
+fn unchanged_invalid_values_produce_warnings() {
     let schema = with(json!({"type": "integer"}), json!({"rule": "self > 1"}));
-    let (errors, warnings) = verdict(&schema, &json!({"x": 1}), Some(&json!({"x": 1})));
+    let (errors, warnings) = errors_and_warnings(&schema, &json!({"x": 1}), Some(&json!({"x": 1})));
     assert_eq!((errors, warnings), (vec![], vec!["x: Invalid value: 1: failed rule: self > 1".to_owned()]));
-    let (errors, warnings) = verdict(&schema, &json!({"x": 0}), Some(&json!({"x": 1})));
+    let (errors, warnings) = errors_and_warnings(&schema, &json!({"x": 0}), Some(&json!({"x": 1})));
     assert_eq!((errors.len(), warnings.len()), (1, 0));
-    // A transition that failed is new, whatever else stayed.
+    // A failed transition rule is never ratcheted, even if the value is unchanged.
     let schema = with(json!({"type": "integer"}), json!({"rule": "self != oldSelf"}));
-    let (errors, warnings) = verdict(&schema, &json!({"x": 1}), Some(&json!({"x": 1})));
+    let (errors, warnings) = errors_and_warnings(&schema, &json!({"x": 1}), Some(&json!({"x": 1})));
     assert_eq!((errors.len(), warnings.len()), (1, 0));
 }
 
 #[test]
-fn costs_end() {
+fn cost_limits_stop_validation() {
     let list = json!({"type": "array", "items": {"type": "integer"}});
     let items: Vec<i64> = (0..2000).collect();
-    let dear = with(list.clone(), json!({"rule": "self.all(x, self.all(y, x >= 0 && y >= 0))"}));
-    let (errors, _) = verdict(&dear, &json!({"x": items}), None);
+    let expensive = with(list.clone(), json!({"rule": "self.all(x, self.all(y, x >= 0 && y >= 0))"}));
+    let (errors, _) = errors_and_warnings(&expensive, &json!({"x": items}), None);
     assert_eq!(
         errors,
         [
@@ -202,7 +203,7 @@ fn costs_end() {
     let mut many = with(list, rule.clone());
     many["properties"]["x"]["x-kubernetes-validations"] = vec![rule; 40].into();
     let items: Vec<i64> = (0..300).collect();
-    let (errors, _) = verdict(&many, &json!({"x": items}), None);
+    let (errors, _) = errors_and_warnings(&many, &json!({"x": items}), None);
     assert_eq!(
         errors,
         [

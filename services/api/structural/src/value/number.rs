@@ -1,24 +1,24 @@
-//! Bounds and multiples of numbers.
+//! Validates the bounds and `multipleOf` of numbers.
 
 use serde_json::{Number, Value};
 
-use super::{At, Flaw, Found, types};
-use crate::bounds::Work;
-use crate::schema::Schema;
+use super::{CheckResult, LazyPath, SchemaViolation, types};
+use crate::bounds::StepBudget;
+use crate::schema::SchemaNode;
 
-/// Whether a float is an integer, give or take what computing with floats loses.
+/// Returns true if a float is an integer, within floating-point rounding error.
 pub(crate) fn is_whole(float: f64) -> bool {
-    const LARGEST: f64 = 9_007_199_254_740_991.0;
-    const CLOSE: f64 = 1e-9;
-    if !float.is_finite() || float.abs() > LARGEST {
+    const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_991.0;
+    const EPSILON: f64 = 1e-9;
+    if !float.is_finite() || float.abs() > MAX_SAFE_INTEGER {
         return false;
     }
     let rounded = float.round();
-    float == rounded || (rounded != 0.0 && (float - rounded).abs() < CLOSE * rounded.abs())
+    float == rounded || (rounded != 0.0 && (float - rounded).abs() < EPSILON * rounded.abs())
 }
 
-/// As Go prints a float (`%v`).
-pub(crate) fn shown(float: f64) -> String {
+/// Formats a float like Go's `%v`.
+pub(crate) fn format_float(float: f64) -> String {
     let size = float.abs();
     if size != 0.0 && !(1e-4..1e21).contains(&size) {
         let text = format!("{float:e}");
@@ -36,22 +36,22 @@ pub(crate) fn shown(float: f64) -> String {
     float.to_string()
 }
 
-/// What the type and format of the schema allow a number to be.
-struct Range {
+/// The range of numbers that the schema's type and format allow.
+struct NumberRange {
     integer: bool,
-    /// Empty unless it belongs to the one type that there is.
+    /// Empty unless the schema has exactly one type and the format is valid for it.
     format: String,
     kind: &'static str,
 }
 
-impl Range {
-    /// Whether the number can be said in this type, and what is wrong if not.
-    fn check(&self, number: Either, what: &str, at: &At<'_>) -> Option<Flaw> {
+impl NumberRange {
+    /// Returns a violation if the number cannot be represented in this type.
+    fn check(&self, number: JsonNumber, label: &str, at: &LazyPath<'_>) -> Option<SchemaViolation> {
         let fits = if self.integer {
             let integer = match number {
-                Either::Integer(integer) => Some(integer),
-                // Written out without an exponent, and read again.
-                Either::Float(float) => float.to_string().parse().ok(),
+                JsonNumber::Integer(integer) => Some(integer),
+                // Format the float without an exponent and parse it as an integer.
+                JsonNumber::Float(float) => float.to_string().parse().ok(),
             };
             match self.format.as_str() {
                 "int32" => integer.is_some_and(|integer| i32::try_from(integer).is_ok()),
@@ -66,51 +66,52 @@ impl Range {
             return None;
         }
         let (kind, path) = (self.kind, at.path());
-        Some(Flaw::general(match self.format.as_str() {
-            "" => format!("{what} value must be of type {kind} (default format) in {path}"),
-            format => format!("{what} value must be of type {kind} with format {format} in {path}"),
+        Some(SchemaViolation::general(match self.format.as_str() {
+            "" => format!("{label} value must be of type {kind} (default format) in {path}"),
+            format => format!("{label} value must be of type {kind} with format {format} in {path}"),
         }))
     }
 }
 
 #[derive(Clone, Copy)]
-enum Either {
+enum JsonNumber {
     Integer(i64),
     Float(f64),
 }
 
-impl Either {
+impl JsonNumber {
     fn float(self) -> f64 {
         match self {
-            Either::Integer(integer) => integer as f64,
-            Either::Float(float) => float,
+            JsonNumber::Integer(integer) => integer as f64,
+            JsonNumber::Float(float) => float,
         }
     }
     fn json(self) -> Value {
         match self {
-            Either::Integer(integer) => Value::from(integer),
-            Either::Float(float) => Value::from(float),
+            JsonNumber::Integer(integer) => Value::from(integer),
+            JsonNumber::Float(float) => Value::from(float),
         }
     }
 }
 
 pub(super) fn validate(
     number: &Number,
-    schema: &Schema,
+    schema: &SchemaNode,
     format: &str,
-    at: &At<'_>,
-    found: &mut Found,
-    work: &Work,
+    at: &LazyPath<'_>,
+    found: &mut CheckResult,
+    work: &StepBudget,
 ) {
-    let (Some(value), kinds) =
-        (number.as_i64().map(Either::Integer).or_else(|| number.as_f64().map(Either::Float)), types(schema))
-    else {
+    let (Some(value), kinds) = (
+        number.as_i64().map(JsonNumber::Integer).or_else(|| number.as_f64().map(JsonNumber::Float)),
+        types(schema),
+    ) else {
         return;
     };
     let range = match kinds {
-        ["integer"] => Range { integer: true, format: format.to_owned(), kind: "integer" },
-        ["number"] => Range { integer: false, format: format.to_owned(), kind: "number" },
-        _ => Range { integer: false, format: String::new(), kind: "" },
+        ["integer"] => NumberRange { integer: true, format: format.to_owned(), kind: "integer" },
+        ["number"] => NumberRange { integer: false, format: format.to_owned(), kind: "number" },
+        _ => NumberRange { integer: false, format: String::new(), kind: "" },
     };
     if !range.integer
         && range.format.is_empty()
@@ -120,93 +121,98 @@ pub(super) fn validate(
     {
         return;
     }
-    if let Some(flaw) = range.check(value, "Checked", at) {
-        found.add(flaw, work);
+    if let Some(violation) = range.check(value, "Checked", at) {
+        found.add(violation, work);
     }
-    // A bound that the type cannot hold is compared as a float.
-    let native = |bound: f64, what: &str, found: &mut Found| match range.check(Either::Float(bound), what, at)
-    {
+    // If the type cannot represent the bound, the values are compared as floats.
+    let native = |bound: f64, label: &str, found: &mut CheckResult| match range.check(
+        JsonNumber::Float(bound),
+        label,
+        at,
+    ) {
         None => value,
-        Some(flaw) => {
-            found.add(flaw, work);
-            Either::Float(value.float())
+        Some(violation) => {
+            found.add(violation, work);
+            JsonNumber::Float(value.float())
         }
     };
     if let Some(factor) = schema.multiple_of {
         let value = native(factor, "MultipleOf", found);
         let (multiple, positive, factor_shown) = match value {
-            Either::Integer(integer) => {
+            JsonNumber::Integer(integer) => {
                 let factor = factor as i64;
                 let multiple = factor > 0 && integer % factor == 0;
-                (multiple, factor > 0, Either::Integer(factor))
+                (multiple, factor > 0, JsonNumber::Integer(factor))
             }
-            Either::Float(float) => {
+            JsonNumber::Float(float) => {
                 let times = if factor < 1.0 { 1.0 / factor * float } else { float / factor };
-                (is_whole(times), factor > 0.0, Either::Float(factor))
+                (is_whole(times), factor > 0.0, JsonNumber::Float(factor))
             }
         };
         let text = print(factor_shown);
         if !positive {
             let path = at.path();
             let message = format!("factor MultipleOf declared for {path} must be positive: {text}");
-            found.add(Flaw::invalid(&path, factor_shown.json(), message), work);
+            found.add(SchemaViolation::invalid(&path, factor_shown.json(), message), work);
         } else if !multiple {
             let path = at.path();
             let message = format!("{path} in body should be a multiple of {text}");
-            found.add(Flaw::invalid(&path, value.json(), message), work);
+            found.add(SchemaViolation::invalid(&path, value.json(), message), work);
         }
     }
-    if let Some(most) = schema.maximum {
-        let value = native(most, "Maximum boundary", found);
-        bound(value, most, schema.exclusive_maximum, Side::Most, at, found, work);
+    if let Some(max) = schema.maximum {
+        let value = native(max, "Maximum boundary", found);
+        bound(value, max, schema.exclusive_maximum, BoundKind::Maximum, at, found, work);
     }
-    if let Some(least) = schema.minimum {
-        let value = native(least, "Minimum boundary", found);
-        bound(value, least, schema.exclusive_minimum, Side::Least, at, found, work);
+    if let Some(min) = schema.minimum {
+        let value = native(min, "Minimum boundary", found);
+        bound(value, min, schema.exclusive_minimum, BoundKind::Minimum, at, found, work);
     }
 }
 
-fn print(number: Either) -> String {
+fn print(number: JsonNumber) -> String {
     match number {
-        Either::Integer(integer) => integer.to_string(),
-        Either::Float(float) => shown(float),
+        JsonNumber::Integer(integer) => integer.to_string(),
+        JsonNumber::Float(float) => format_float(float),
     }
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Side {
-    Most,
-    Least,
+enum BoundKind {
+    Maximum,
+    Minimum,
 }
 
 fn bound(
-    value: Either,
+    value: JsonNumber,
     bound: f64,
     exclusive: bool,
-    side: Side,
-    at: &At<'_>,
-    found: &mut Found,
-    work: &Work,
+    side: BoundKind,
+    at: &LazyPath<'_>,
+    found: &mut CheckResult,
+    work: &StepBudget,
 ) {
     let (order, bound_shown) = match value {
         // An integer is compared with the integer part of the bound.
-        Either::Integer(integer) => (Some(integer.cmp(&(bound as i64))), Either::Integer(bound as i64)),
-        Either::Float(float) => (float.partial_cmp(&bound), Either::Float(bound)),
+        JsonNumber::Integer(integer) => {
+            (Some(integer.cmp(&(bound as i64))), JsonNumber::Integer(bound as i64))
+        }
+        JsonNumber::Float(float) => (float.partial_cmp(&bound), JsonNumber::Float(bound)),
     };
     let beyond = match side {
-        Side::Most => std::cmp::Ordering::Greater,
-        Side::Least => std::cmp::Ordering::Less,
+        BoundKind::Maximum => std::cmp::Ordering::Greater,
+        BoundKind::Minimum => std::cmp::Ordering::Less,
     };
     if order != Some(beyond) && !(exclusive && order == Some(std::cmp::Ordering::Equal)) {
         return;
     }
-    let words = match (side, exclusive) {
-        (Side::Most, false) => "less than or equal to",
-        (Side::Most, true) => "less than",
-        (Side::Least, false) => "greater than or equal to",
-        (Side::Least, true) => "greater than",
+    let relation = match (side, exclusive) {
+        (BoundKind::Maximum, false) => "less than or equal to",
+        (BoundKind::Maximum, true) => "less than",
+        (BoundKind::Minimum, false) => "greater than or equal to",
+        (BoundKind::Minimum, true) => "greater than",
     };
     let path = at.path();
-    let message = format!("{path} in body should be {words} {}", print(bound_shown));
-    found.add(Flaw::invalid(&path, value.json(), message), work);
+    let message = format!("{path} in body should be {relation} {}", print(bound_shown));
+    found.add(SchemaViolation::invalid(&path, value.json(), message), work);
 }

@@ -2,10 +2,10 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// `schema` is that of `x`; errors are those of `{"x": value}`.
+/// Returns the errors for `{"x": value}`, where `x` has the given schema.
 fn errors(schema: Value, value: Value) -> Vec<String> {
-    let schema = Schema::read(&json!({"type": "object", "properties": {"x": schema}})).unwrap();
-    let found = validate(&Field::default(), &json!({"x": value}), &schema, None, &Work::new());
+    let schema = SchemaNode::from_props(&json!({"type": "object", "properties": {"x": schema}})).unwrap();
+    let found = validate(&FieldPath::default(), &json!({"x": value}), &schema, None, &StepBudget::new());
     found.iter().map(FieldError::to_string).collect()
 }
 
@@ -14,7 +14,7 @@ fn check(schema: Value, value: Value, expected: &[&str]) {
 }
 
 #[test]
-fn types_are_told_apart() {
+fn validates_types() {
     let string = json!({"type": "string"});
     check(string.clone(), json!("a"), &[]);
     check(
@@ -62,7 +62,7 @@ fn types_are_told_apart() {
 }
 
 #[test]
-fn strings_numbers_lists_and_objects_have_their_bounds() {
+fn validates_string_number_list_and_object_bounds() {
     let text = json!({"type": "string", "minLength": 2, "maxLength": 3, "pattern": "^[a-zé]+$"});
     check(text.clone(), json!("éé"), &[]);
     check(text.clone(), json!("abcd"), &["x: Too long: may not be more than 3 bytes"]);
@@ -125,7 +125,7 @@ fn strings_numbers_lists_and_objects_have_their_bounds() {
 }
 
 #[test]
-fn enums_list_what_they_take() {
+fn enum_errors_list_supported_values() {
     check(json!({"enum": ["a", 1]}), json!("a"), &[]);
     check(json!({"enum": ["a", 1]}), json!(1), &[]);
     check(
@@ -141,7 +141,7 @@ fn enums_list_what_they_take() {
 }
 
 #[test]
-fn junctors_say_which_one() {
+fn validates_junctors() {
     let two = json!([{"minimum": 5}, {"multipleOf": 2}]);
     let schema = |junctor: &str| json!({"type": "integer", junctor: two});
     check(schema("anyOf"), json!(2), &[]);
@@ -196,10 +196,10 @@ fn junctors_say_which_one() {
 }
 
 #[test]
-fn the_root_has_its_own_ways_of_being_named() {
-    let schema = Schema::read(&json!({"type": "object", "required": ["spec"]})).unwrap();
+fn root_errors_use_base_path() {
+    let schema = SchemaNode::from_props(&json!({"type": "object", "required": ["spec"]})).unwrap();
     let shown = |base: &str, value: Value| -> Vec<String> {
-        validate(&Field::new(base), &value, &schema, None, &Work::new())
+        validate(&FieldPath::new(base), &value, &schema, None, &StepBudget::new())
             .iter()
             .map(FieldError::to_string)
             .collect()
@@ -217,14 +217,14 @@ fn the_root_has_its_own_ways_of_being_named() {
 }
 
 #[test]
-fn what_did_not_change_may_stay() {
+fn errors_in_unchanged_values_are_ratcheted() {
     let small = json!({"type": "integer", "maximum": 5});
     let list = json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"],
         "items": {"type": "object", "properties": {"k": {"type": "string"}, "v": small}}});
     let schema = json!({"type": "object", "properties": {"a": small, "b": small, "list": list,
         "atomic": {"type": "array", "items": small}, "any": {"anyOf": [small]},
         "object": {"type": "object", "required": ["r"], "properties": {"a": small}}}});
-    let schema = Schema::read(&schema).unwrap();
+    let schema = SchemaNode::from_props(&schema).unwrap();
     for (old, new, expected) in [
         (json!({"a": 9}), json!({"a": 9}), vec![]),
         (
@@ -252,8 +252,8 @@ fn what_did_not_change_may_stay() {
         (json!({"object": {"a": 9}}), json!({"object": {"a": 9}}), vec![]),
         (json!({"object": {"a": 9}}), json!({"object": {"a": 1}}), vec!["object.r: Required value"]),
     ] {
-        let past = Correlated::new(&new, &old, &schema);
-        let found = validate(&Field::default(), &new, &schema, Some(past), &Work::new());
+        let correlated = CorrelatedValue::new(&new, &old, &schema);
+        let found = validate(&FieldPath::default(), &new, &schema, Some(correlated), &StepBudget::new());
         let found: Vec<String> = found.iter().map(FieldError::to_string).collect();
         assert_eq!(found, expected, "{old} {new}");
     }

@@ -1,30 +1,30 @@
-//! `application/vnd.kubernetes.protobuf`.
+//! The `application/vnd.kubernetes.protobuf` encoding.
 //!
-//! One transcoder between JSON values and protobuf for every built-in kind, driven by the field table. An
-//! object travels in an envelope ([`encode`], [`decode`]): four magic bytes and a `runtime.Unknown` that
-//! names its kind. Lists are put together from items that are encoded already ([`encode_list`]), watch
-//! events come in frames of their own ([`watch_frame`]).
+//! A single transcoder, driven by the field table, converts between JSON values and protobuf for every
+//! built-in kind. An object is wrapped in an envelope ([`encode`], [`decode`]): four magic bytes and a
+//! `runtime.Unknown` that names its kind. Lists are assembled from items that are already encoded
+//! ([`encode_list`]). Each watch event has its own frame ([`watch_frame`]).
 //!
-//! Go writes scalars that are no pointers even when they are zero, and JSON leaves them out; so zeros that
-//! arrive are dropped unless the field can tell zero from absent.
+//! Go's protobuf encoder writes non-pointer scalars even when they are zero, but its JSON encoder omits them.
+//! The decoder therefore drops zero values, unless the field distinguishes zero from absent.
 //!
-//! Not here: custom resources, which have no protobuf.
+//! Not here: custom resources, which have no protobuf encoding.
 
 mod read;
 mod transcode;
 mod write;
 
-use api_kinds::{FieldInfo, Message, kinds};
+use api_kinds::{FieldInfo, MessageInfo, kinds};
 use api_machinery::{Gvk, is_deeper_than};
 use serde_json::{Map, Value};
 
-use write::Writer;
+use write::WireWriter;
 
-/// What every encoded object begins with.
+/// The prefix of every enveloped object.
 pub const MAGIC: &[u8; 4] = b"k8s\0";
 
-/// Messages nested deeper than this are refused: each level is a stack frame, and a stack overflow would
-/// end all clusters of the cell.
+/// Maximum nesting depth of messages. Each level uses a stack frame, and a stack overflow would stop all
+/// clusters in the cell.
 const MAX_DEPTH: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,38 +42,45 @@ pub enum ProtobufError {
     #[error("field {field} cannot be encoded")]
     Field { field: String },
     #[error("the object cannot be encoded: {0}")]
-    Unfit(String),
+    Unencodable(String),
 }
 
-/// The object of kind `gvk` in its envelope. `apiVersion` and `kind` in `object` don't matter.
+/// Encodes `object` as kind `gvk`, with its envelope. The `apiVersion` and `kind` fields of `object` are
+/// ignored.
+///
+/// # Errors
+/// Fails if the kind has no protobuf encoding, a field has the wrong JSON type, or the object is nested too
+/// deeply.
 pub fn encode(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> {
     Ok(envelope(gvk, &encode_bare(gvk, object)?))
 }
 
-/// The object without an envelope: an item of a list.
+/// Encodes an object without an envelope, for use as a list item.
 pub fn encode_bare(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> {
     let message = message_of(gvk)?;
     let object = object.as_object().ok_or_else(|| ProtobufError::Field { field: String::new() })?;
-    let mut out = Writer::default();
+    let mut out = WireWriter::default();
     write::message(&mut out, message, object, 0)?;
     Ok(out.into_bytes())
 }
 
-/// [`encode_bare`] of an object that is at hand as JSON text in which no key stands twice, without taking it apart.
+/// Like [`encode_bare`], but reads JSON text directly without building a tree. The text must not contain
+/// duplicate keys.
 pub fn transcode(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, ProtobufError> {
-    let json = std::str::from_utf8(json).map_err(|cause| ProtobufError::Unfit(cause.to_string()))?;
-    let mut out = Writer::with_capacity(json.len());
+    let json = std::str::from_utf8(json).map_err(|cause| ProtobufError::Unencodable(cause.to_string()))?;
+    let mut out = WireWriter::with_capacity(json.len());
     transcode::object(&mut out, message_of(gvk)?, json)
-        .map_err(|cause| ProtobufError::Unfit(cause.to_string()))?;
+        .map_err(|cause| ProtobufError::Unencodable(cause.to_string()))?;
     Ok(out.into_bytes())
 }
 
-fn message_of(gvk: &Gvk) -> Result<&'static Message, ProtobufError> {
-    let message = kinds().kind_message(gvk).filter(|message| !message.open);
+fn message_of(gvk: &Gvk) -> Result<&'static MessageInfo, ProtobufError> {
+    let message = kinds().kind_message(gvk).filter(|message| !message.preserves_unknown_fields);
     message.ok_or_else(|| ProtobufError::NoMessage { kind: gvk.to_string() })
 }
 
-/// A list of items encoded by [`encode_bare`]; `metadata` is its `ListMeta`.
+/// Encodes a list with its envelope. `items` come from [`encode_bare`], and `metadata` is the list's
+/// `ListMeta`.
 pub fn encode_list(gvk: &Gvk, metadata: &Value, items: &[Vec<u8>]) -> Result<Vec<u8>, ProtobufError> {
     let mut out = list_head(gvk, metadata, items.iter().map(Vec::len))?;
     for item in items {
@@ -84,10 +91,11 @@ pub fn encode_list(gvk: &Gvk, metadata: &Value, items: &[Vec<u8>]) -> Result<Vec
     Ok(out)
 }
 
-/// What comes before the first item of a list whose items are not all in memory at once.
+/// Returns the bytes that precede the first item, for streaming a list whose items are not all in memory at
+/// once.
 ///
-/// `lengths` are those of the items as [`encode_bare`] makes them, since an envelope begins with its length. Each
-/// item is then preceded by [`item_head`], and [`ENVELOPE_END`] follows the last one.
+/// `lengths` are the lengths of the items from [`encode_bare`]. They are needed because the envelope starts
+/// with the total length. Write [`item_head`] before each item, and [`ENVELOPE_END`] after the last one.
 pub fn list_head(
     gvk: &Gvk,
     metadata: &Value,
@@ -95,10 +103,10 @@ pub fn list_head(
 ) -> Result<Vec<u8>, ProtobufError> {
     let mut head = Map::new();
     head.insert("metadata".to_owned(), metadata.clone());
-    // In every list of the API the metadata is field 1 and the items are field 2.
+    // In every list type of the API, the metadata is field 1 and the items are field 2.
     let metadata = encode_bare(gvk, &Value::Object(head))?;
     let items: usize = lengths.map(|length| item_head(length).len() + length).sum();
-    let mut out = Writer::default();
+    let mut out = WireWriter::default();
     out.raw(MAGIC);
     out.bytes(1, &type_meta(gvk));
     out.bytes_head(2, metadata.len() + items);
@@ -106,26 +114,26 @@ pub fn list_head(
     Ok(out.into_bytes())
 }
 
-/// What comes before an item of a list.
+/// Returns the tag and length that precede a list item.
 pub fn item_head(length: usize) -> Vec<u8> {
-    let mut out = Writer::default();
+    let mut out = WireWriter::default();
     out.bytes_head(2, length);
     out.into_bytes()
 }
 
-/// Content encoding and type, both empty: what ends an envelope.
+/// The end of an envelope: empty `contentEncoding` and `contentType` fields.
 pub const ENVELOPE_END: &[u8] = &[3 << 3 | 2, 0, 4 << 3 | 2, 0];
 
 fn type_meta(gvk: &Gvk) -> Vec<u8> {
-    let mut names = Writer::default();
+    let mut names = WireWriter::default();
     names.bytes(1, gvk.api_version().as_bytes());
     names.bytes(2, gvk.kind.as_bytes());
     names.into_bytes()
 }
 
-/// Wraps an encoded object.
+/// Wraps an encoded object in an envelope.
 pub fn envelope(gvk: &Gvk, object: &[u8]) -> Vec<u8> {
-    let mut unknown = Writer::default();
+    let mut unknown = WireWriter::default();
     unknown.raw(MAGIC);
     unknown.bytes(1, &type_meta(gvk));
     unknown.bytes(2, object);
@@ -133,18 +141,20 @@ pub fn envelope(gvk: &Gvk, object: &[u8]) -> Vec<u8> {
     unknown.into_bytes()
 }
 
-/// The one list with a message of its own around it, though JSON shows it like any other: an APIResource's verbs.
-fn is_wrapped(message: &Message, field: &FieldInfo) -> bool {
+/// Returns true for `APIResource.verbs`. It is the only list field that has a wrapper message in protobuf but
+/// is a plain array in JSON.
+fn is_wrapped(message: &MessageInfo, field: &FieldInfo) -> bool {
     field.json == "verbs" && message.short_name() == "APIResource"
 }
 
-/// One event of a watch: a length, then a bare `WatchEvent` whose object is enveloped.
+/// Encodes one watch event: a 4-byte big-endian length, then a `WatchEvent` without an envelope. The object
+/// inside it has an envelope.
 ///
-/// `kind` is `ADDED`, `MODIFIED`, `DELETED`, `BOOKMARK` or `ERROR`; `object` comes from [`encode`].
+/// `kind` is `ADDED`, `MODIFIED`, `DELETED`, `BOOKMARK` or `ERROR`. `object` comes from [`encode`].
 pub fn watch_frame(kind: &str, object: &[u8]) -> Vec<u8> {
-    let mut extension = Writer::default();
+    let mut extension = WireWriter::default();
     extension.bytes(1, object);
-    let mut event = Writer::default();
+    let mut event = WireWriter::default();
     event.bytes(1, kind.as_bytes());
     event.bytes(2, &extension.into_bytes());
     let event = event.into_bytes();
@@ -154,9 +164,12 @@ pub fn watch_frame(kind: &str, object: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// An enveloped object: its kind, and its JSON with `apiVersion` and `kind`.
+/// Decodes an enveloped object. Returns its kind and its JSON, including `apiVersion` and `kind`.
 ///
-/// A kind that is missing from the envelope is `default`, as for options that clients send without one.
+/// If the envelope has no kind, `default` is used. Clients send options without a kind, for example.
+///
+/// # Errors
+/// Fails if the magic prefix is missing, the kind is unknown, or the data is malformed or nested too deeply.
 pub fn decode(bytes: &[u8], default: Option<&Gvk>) -> Result<(Gvk, Value), ProtobufError> {
     let read::Envelope { api_version, kind, raw } =
         read::envelope(bytes.strip_prefix(MAGIC).ok_or(ProtobufError::NoMagic)?)?;
@@ -169,7 +182,7 @@ pub fn decode(bytes: &[u8], default: Option<&Gvk>) -> Result<(Gvk, Value), Proto
     let mut object = read::message(raw, message, 0)?;
     object.insert("apiVersion".to_owned(), gvk.api_version().into());
     object.insert("kind".to_owned(), gvk.kind.to_string().into());
-    // A message of one level may be JSON of several.
+    // One protobuf level may become several JSON levels, so check the depth again.
     let object = Value::Object(object);
     if is_deeper_than(&object, api_machinery::MAX_DEPTH) {
         return Err(ProtobufError::TooDeep);

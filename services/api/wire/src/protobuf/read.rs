@@ -1,6 +1,6 @@
-//! Protobuf to JSON values.
+//! Decodes protobuf into JSON values.
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, Message, kinds};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageInfo, kinds};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -8,25 +8,25 @@ use serde_json::{Map, Number, Value};
 
 use super::{MAX_DEPTH, ProtobufError};
 
-/// One field off the wire.
+/// One field as read from the wire.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Field<'a> {
+pub(super) struct WireField<'a> {
     pub number: u32,
-    content: Content<'a>,
+    content: WireValue<'a>,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Content<'a> {
+enum WireValue<'a> {
     Varint(u64),
     Fixed64([u8; 8]),
     Fixed32,
     Bytes(&'a [u8]),
 }
 
-impl<'a> Field<'a> {
+impl<'a> WireField<'a> {
     pub(super) fn bytes(&self) -> Result<&'a [u8], ProtobufError> {
         match self.content {
-            Content::Bytes(bytes) => Ok(bytes),
+            WireValue::Bytes(bytes) => Ok(bytes),
             _ => Err(ProtobufError::Malformed("wrong wireType")),
         }
     }
@@ -36,26 +36,26 @@ impl<'a> Field<'a> {
     }
     fn integer(&self) -> Result<i64, ProtobufError> {
         match self.content {
-            // Two's complement: what was written as negative comes back so.
-            Content::Varint(value) => Ok(value as i64),
+            // Negative numbers are encoded in two's complement, so the cast restores them.
+            WireValue::Varint(value) => Ok(value as i64),
             _ => Err(ProtobufError::Malformed("wrong wireType")),
         }
     }
     fn double(&self) -> Result<f64, ProtobufError> {
         match self.content {
-            Content::Fixed64(bytes) => Ok(f64::from_le_bytes(bytes)),
+            WireValue::Fixed64(bytes) => Ok(f64::from_le_bytes(bytes)),
             _ => Err(ProtobufError::Malformed("wrong wireType")),
         }
     }
 }
 
-/// The fields of a message, in the order they were written. Ends after its first error.
+/// Iterates over the fields of a message in wire order. Stops after the first error.
 #[derive(Debug)]
-pub(super) struct Reader<'a>(&'a [u8]);
+pub(super) struct WireReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
-    pub(super) fn new(bytes: &'a [u8]) -> Reader<'a> {
-        Reader(bytes)
+impl<'a> WireReader<'a> {
+    pub(super) fn new(bytes: &'a [u8]) -> WireReader<'a> {
+        WireReader(bytes)
     }
 
     fn varint(&mut self) -> Result<u64, ProtobufError> {
@@ -73,39 +73,39 @@ impl<'a> Reader<'a> {
         }
         Err(ProtobufError::Malformed("integer overflow"))
     }
-    fn cut(&mut self, length: usize) -> Result<&'a [u8], ProtobufError> {
+    fn take_bytes(&mut self, length: usize) -> Result<&'a [u8], ProtobufError> {
         let taken = self.0.get(..length).ok_or(ProtobufError::Truncated)?;
         self.0 = &self.0[length..];
         Ok(taken)
     }
-    fn field(&mut self) -> Result<Field<'a>, ProtobufError> {
+    fn field(&mut self) -> Result<WireField<'a>, ProtobufError> {
         let tag = self.varint()?;
         let number = u32::try_from(tag >> 3).map_err(|_| ProtobufError::Malformed("illegal tag"))?;
         if number == 0 {
             return Err(ProtobufError::Malformed("illegal tag 0"));
         }
         let content = match tag & 7 {
-            0 => Content::Varint(self.varint()?),
+            0 => WireValue::Varint(self.varint()?),
             1 => {
-                let bytes = self.cut(8)?.try_into().map_err(|_| ProtobufError::Truncated)?;
-                Content::Fixed64(bytes)
+                let bytes = self.take_bytes(8)?.try_into().map_err(|_| ProtobufError::Truncated)?;
+                WireValue::Fixed64(bytes)
             }
             2 => {
                 let length = usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
-                Content::Bytes(self.cut(length)?)
+                WireValue::Bytes(self.take_bytes(length)?)
             }
             5 => {
-                self.cut(4)?;
-                Content::Fixed32
+                self.take_bytes(4)?;
+                WireValue::Fixed32
             }
             _ => return Err(ProtobufError::Malformed("illegal wireType")),
         };
-        Ok(Field { number, content })
+        Ok(WireField { number, content })
     }
 }
 
-impl<'a> Iterator for Reader<'a> {
-    type Item = Result<Field<'a>, ProtobufError>;
+impl<'a> Iterator for WireReader<'a> {
+    type Item = Result<WireField<'a>, ProtobufError>;
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
             return None;
@@ -118,19 +118,19 @@ impl<'a> Iterator for Reader<'a> {
     }
 }
 
-/// A message as JSON. Fields the table doesn't know are skipped, as in any protobuf.
+/// Decodes a message into JSON. Unknown fields are skipped, as usual in protobuf.
 pub(super) fn message(
     bytes: &[u8],
-    of: &'static Message,
+    descriptor: &'static MessageInfo,
     depth: usize,
 ) -> Result<Map<String, Value>, ProtobufError> {
     if depth > MAX_DEPTH {
         return Err(ProtobufError::TooDeep);
     }
     let mut object = Map::new();
-    for wire in Reader::new(bytes) {
+    for wire in WireReader::new(bytes) {
         let wire = wire?;
-        let Some(field) = of.by_number(wire.number) else { continue };
+        let Some(field) = descriptor.by_number(wire.number) else { continue };
         if field.inline {
             if let FieldKind::Message(id) = field.kind {
                 object.extend(message(wire.bytes()?, kinds().message(id), depth + 1)?);
@@ -140,15 +140,15 @@ pub(super) fn message(
         match field.cardinality {
             Cardinality::One => {
                 let value = element(field, &wire, depth)?;
-                if let Some(value) = value.filter(|value| !field.says_nothing(value)) {
+                if let Some(value) = value.filter(|value| !field.is_unset_value(value)) {
                     object.insert(field.json.to_owned(), value);
                 }
             }
             Cardinality::List => {
                 let items = object.entry(field.json).or_insert_with(|| Value::Array(Vec::new()));
                 let Value::Array(items) = items else { continue };
-                if super::is_wrapped(of, field) {
-                    for inner in Reader::new(wire.bytes()?) {
+                if super::is_wrapped(descriptor, field) {
+                    for inner in WireReader::new(wire.bytes()?) {
                         list_items(field, &inner?, depth, items)?;
                     }
                 } else {
@@ -169,22 +169,22 @@ pub(super) fn message(
 
 fn list_items(
     field: &FieldInfo,
-    wire: &Field<'_>,
+    wire: &WireField<'_>,
     depth: usize,
     items: &mut Vec<Value>,
 ) -> Result<(), ProtobufError> {
     let packable =
         matches!(field.kind, FieldKind::Bool | FieldKind::Int32 | FieldKind::Int64 | FieldKind::Double);
-    if let (true, Content::Bytes(packed)) = (packable, wire.content) {
-        let mut packed = Reader::new(packed);
+    if let (true, WireValue::Bytes(packed)) = (packable, wire.content) {
+        let mut packed = WireReader::new(packed);
         while !packed.0.is_empty() {
             let content = if field.kind == FieldKind::Double {
-                let bytes = packed.cut(8)?.try_into().map_err(|_| ProtobufError::Truncated)?;
-                Content::Fixed64(bytes)
+                let bytes = packed.take_bytes(8)?.try_into().map_err(|_| ProtobufError::Truncated)?;
+                WireValue::Fixed64(bytes)
             } else {
-                Content::Varint(packed.varint()?)
+                WireValue::Varint(packed.varint()?)
             };
-            items.extend(element(field, &Field { number: wire.number, content }, depth)?);
+            items.extend(element(field, &WireField { number: wire.number, content }, depth)?);
         }
         return Ok(());
     }
@@ -194,7 +194,7 @@ fn list_items(
 
 fn map_entry(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<(String, Value), ProtobufError> {
     let (mut key, mut value) = (String::new(), None);
-    for wire in Reader::new(bytes) {
+    for wire in WireReader::new(bytes) {
         let wire = wire?;
         match wire.number {
             1 => key = wire.text()?,
@@ -202,11 +202,11 @@ fn map_entry(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<(String, V
             _ => {}
         }
     }
-    // An entry without a value has its type's zero.
+    // An entry without a value gets the zero value of its type.
     let value = match value {
         Some(value) => value,
         None => {
-            let empty = Field { number: 2, content: Content::Bytes(&[]) };
+            let empty = WireField { number: 2, content: WireValue::Bytes(&[]) };
             match field.kind {
                 FieldKind::Bool => Value::Bool(false),
                 FieldKind::Int32 | FieldKind::Int64 | FieldKind::Double => 0.into(),
@@ -217,19 +217,19 @@ fn map_entry(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<(String, V
     Ok((key, value))
 }
 
-/// `None` where Go would print null: a zero time.
-fn element(field: &FieldInfo, wire: &Field<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
+/// Decodes one value. Returns `None` where Go would print null, such as for a zero time.
+fn element(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
     Ok(Some(match field.kind {
         FieldKind::String => wire.text()?.into(),
         FieldKind::Bool => (wire.integer()? != 0).into(),
-        // A narrower reader cuts a number to its width; so does Go.
+        // Truncate to 32 bits, as Go does.
         FieldKind::Int32 => (wire.integer()? as i32).into(),
         FieldKind::Int64 => wire.integer()?.into(),
         FieldKind::Double => Number::from_f64(wire.double()?).map_or(Value::Null, Value::Number),
         FieldKind::Bytes => STANDARD.encode(wire.bytes()?).into(),
         FieldKind::Quantity => {
             let mut amount = "0".to_owned();
-            for inner in Reader::new(wire.bytes()?) {
+            for inner in WireReader::new(wire.bytes()?) {
                 let inner = inner?;
                 if inner.number == 1 {
                     amount = Some(inner.text()?).filter(|text| !text.is_empty()).unwrap_or(amount);
@@ -242,7 +242,7 @@ fn element(field: &FieldInfo, wire: &Field<'_>, depth: usize) -> Result<Option<V
         FieldKind::Duration => return Err(ProtobufError::Field { field: field.json.to_owned() }),
         FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => {
             let mut raw = &[][..];
-            for inner in Reader::new(wire.bytes()?) {
+            for inner in WireReader::new(wire.bytes()?) {
                 let inner = inner?;
                 if inner.number == 1 {
                     raw = inner.bytes()?;
@@ -252,8 +252,8 @@ fn element(field: &FieldInfo, wire: &Field<'_>, depth: usize) -> Result<Option<V
                 return Ok(None);
             }
             if raw.starts_with(super::MAGIC) {
-                // An object within an object, in its own envelope. It has no depth of ours to count, so it
-                // may be there once.
+                // A nested object with its own envelope. It is charged half of the depth limit, so only one
+                // level of such nesting is possible.
                 if depth > MAX_DEPTH / 2 {
                     return Err(ProtobufError::TooDeep);
                 }
@@ -264,7 +264,7 @@ fn element(field: &FieldInfo, wire: &Field<'_>, depth: usize) -> Result<Option<V
         }
         FieldKind::Strings => {
             let mut items = Vec::new();
-            for inner in Reader::new(wire.bytes()?) {
+            for inner in WireReader::new(wire.bytes()?) {
                 let inner = inner?;
                 if inner.number == 1 {
                     items.push(Value::from(inner.text()?));
@@ -279,7 +279,7 @@ fn element(field: &FieldInfo, wire: &Field<'_>, depth: usize) -> Result<Option<V
     }))
 }
 
-/// What upstream calls `runtime.Unknown`: a message with its kind beside it.
+/// Upstream's `runtime.Unknown`: an encoded message and its kind.
 #[derive(Default)]
 pub(super) struct Envelope<'a> {
     pub(super) api_version: String,
@@ -289,11 +289,11 @@ pub(super) struct Envelope<'a> {
 
 pub(super) fn envelope(bytes: &[u8]) -> Result<Envelope<'_>, ProtobufError> {
     let mut envelope = Envelope::default();
-    for field in Reader::new(bytes) {
+    for field in WireReader::new(bytes) {
         let field = field?;
         match field.number {
             1 => {
-                for name in Reader::new(field.bytes()?) {
+                for name in WireReader::new(field.bytes()?) {
                     let name = name?;
                     match name.number {
                         1 => envelope.api_version = name.text()?,
@@ -309,13 +309,16 @@ pub(super) fn envelope(bytes: &[u8]) -> Result<Envelope<'_>, ProtobufError> {
     Ok(envelope)
 }
 
-/// An enveloped object inside a RawExtension.
+/// Decodes an enveloped object inside a `RawExtension`.
 fn nested(raw: &[u8], depth: usize) -> Result<Value, ProtobufError> {
     let Envelope { api_version, kind, raw } = envelope(raw.strip_prefix(super::MAGIC).unwrap_or(raw))?;
     let gvk = api_machinery::Gvk::parse(&api_version, &kind);
-    let of = gvk.and_then(|gvk| kinds().kind_message(&gvk)).filter(|of| !of.open);
-    let of = of.ok_or_else(|| ProtobufError::NoMessage { kind: format!("{api_version}, Kind={kind}") })?;
-    let mut object = message(raw, of, depth + MAX_DEPTH / 2)?;
+    let descriptor = gvk
+        .and_then(|gvk| kinds().kind_message(&gvk))
+        .filter(|descriptor| !descriptor.preserves_unknown_fields);
+    let descriptor =
+        descriptor.ok_or_else(|| ProtobufError::NoMessage { kind: format!("{api_version}, Kind={kind}") })?;
+    let mut object = message(raw, descriptor, depth + MAX_DEPTH / 2)?;
     object.insert("apiVersion".to_owned(), api_version.into());
     object.insert("kind".to_owned(), kind.into());
     Ok(Value::Object(object))
@@ -323,7 +326,7 @@ fn nested(raw: &[u8], depth: usize) -> Result<Value, ProtobufError> {
 
 fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
     let (mut is_text, mut number, mut text) = (false, 0, String::new());
-    for inner in Reader::new(bytes) {
+    for inner in WireReader::new(bytes) {
         let inner = inner?;
         match inner.number {
             1 => is_text = inner.integer()? == 1,
@@ -340,7 +343,7 @@ fn time(field: &FieldInfo, bytes: &[u8]) -> Result<Option<Value>, ProtobufError>
         return Ok(None);
     }
     let (mut seconds, mut nanos) = (0, 0);
-    for inner in Reader::new(bytes) {
+    for inner in WireReader::new(bytes) {
         let inner = inner?;
         match inner.number {
             1 => seconds = inner.integer()?,
@@ -355,22 +358,22 @@ fn time(field: &FieldInfo, bytes: &[u8]) -> Result<Option<Value>, ProtobufError>
     Ok(Some(at.strftime(form).to_string().into()))
 }
 
-pub(super) fn schema_message() -> Option<&'static Message> {
+pub(super) fn schema_message() -> Option<&'static MessageInfo> {
     kinds().message_named("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps")
 }
 
 fn schema_or(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
-    let of = schema_message().ok_or_else(|| ProtobufError::Field { field: field.json.to_owned() })?;
+    let descriptor = schema_message().ok_or_else(|| ProtobufError::Field { field: field.json.to_owned() })?;
     let (mut schema, mut allows, mut items) = (None, false, Vec::new());
-    for inner in Reader::new(bytes) {
+    for inner in WireReader::new(bytes) {
         let inner = inner?;
         match (field.kind, inner.number) {
             (FieldKind::SchemaOrBool, 1) => allows = inner.integer()? != 0,
             (FieldKind::SchemaOrBool, 2) | (FieldKind::SchemaOrArray | FieldKind::SchemaOrStrings, 1) => {
-                schema = Some(Value::Object(message(inner.bytes()?, of, depth + 1)?));
+                schema = Some(Value::Object(message(inner.bytes()?, descriptor, depth + 1)?));
             }
             (FieldKind::SchemaOrArray, 2) => {
-                items.push(Value::Object(message(inner.bytes()?, of, depth + 1)?))
+                items.push(Value::Object(message(inner.bytes()?, descriptor, depth + 1)?))
             }
             (FieldKind::SchemaOrStrings, 2) => items.push(inner.text()?.into()),
             _ => {}

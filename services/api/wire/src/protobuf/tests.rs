@@ -6,17 +6,18 @@ fn pod() -> Gvk {
     Gvk::new("", "v1", "Pod")
 }
 
-/// Encodes both ways, which must mean the same, wherever a test here encodes.
+/// Encodes with both the tree encoder and the transcoder, and checks that the results decode to the same
+/// value.
 fn encode(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> {
     let of_tree = super::encode(gvk, object);
     let of_text = transcode(gvk, object.to_string().as_bytes()).map(|bare| envelope(gvk, &bare));
-    let meaning = |encoded: &Result<Vec<u8>, _>| encoded.as_ref().ok().map(|bytes| decode(bytes, None));
-    assert_eq!(meaning(&of_text), meaning(&of_tree), "{gvk}");
+    let decoded = |encoded: &Result<Vec<u8>, _>| encoded.as_ref().ok().map(|bytes| decode(bytes, None));
+    assert_eq!(decoded(&of_text), decoded(&of_tree), "{gvk}");
     of_tree
 }
 
 #[test]
-fn text_and_tree_are_encoded_alike() {
+fn transcoder_and_tree_encoder_agree() {
     for (object, fits) in [
         (json!({"metadata": {"annotations": {"a\"\n": "\u{1}é", "long": "x".repeat(20_000)}}}), true),
         (json!({"metadata": null, "unknown": [{"a": 1}], "spec": {"containers": null}}), true),
@@ -92,23 +93,23 @@ fn objects_survive_the_round_trip() {
 }
 
 #[test]
-fn bytes_are_those_of_the_wire_format() {
+fn bytes_match_the_wire_format() {
     let namespace = encode(&Gvk::new("", "v1", "Namespace"), &json!({"metadata": {"name": "ab"}})).unwrap();
-    let wanted = [
+    let expected = [
         b"k8s\0".as_slice(),
         b"\x0a\x0f\x0a\x02v1\x12\x09Namespace", // typeMeta
         b"\x12\x06\x0a\x04\x0a\x02ab",          // raw: metadata: name
         b"\x1a\x00\x22\x00",                    // contentEncoding, contentType
     ]
     .concat();
-    assert_eq!(namespace, wanted);
+    assert_eq!(namespace, expected);
     assert_eq!(watch_frame("ADDED", b"xy"), b"\0\0\0\x0d\x0a\x05ADDED\x12\x04\x0a\x02xy");
 }
 
 #[test]
-fn zeros_that_go_always_writes_are_dropped_and_real_ones_kept() {
-    // nodeName "" (field 10) and hostNetwork false (11) are written by Go for want of a pointer;
-    // terminationGracePeriodSeconds 0 (4) was meant.
+fn implicit_zeros_are_dropped_and_explicit_zeros_kept() {
+    // Go writes `nodeName: ""` (field 10) and `hostNetwork: false` (field 11) because they are not pointers.
+    // `terminationGracePeriodSeconds: 0` (field 4) was set explicitly.
     let spec = b"\x52\x00\x58\x00\x20\x00";
     let raw = [&[0x12, spec.len() as u8][..], spec].concat();
     let (_, object) = decode(&envelope(&pod(), &raw), None).unwrap();
@@ -127,7 +128,7 @@ fn lists_are_put_together_from_encoded_items() {
 }
 
 #[test]
-fn every_list_has_its_items_where_they_are_expected() {
+fn every_list_has_metadata_in_field_1_and_items_in_field_2() {
     for resource in kinds().resources() {
         let mut gvk = resource.gvk.clone();
         gvk.kind = format!("{}List", gvk.kind).into();
@@ -139,25 +140,25 @@ fn every_list_has_its_items_where_they_are_expected() {
 }
 
 #[test]
-fn rubbish_is_refused_and_nothing_worse() {
+fn malformed_input_is_rejected_without_panic() {
     let whole =
         encode(&pod(), &json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c"}]}})).unwrap();
     for length in 0..whole.len() {
-        // Whatever the cut, it must be an answer and no panic.
+        // Truncated input must never cause a panic.
         let _ = decode(&whole[..length], None);
     }
     let nested = {
-        // JSONSchemaProps.not within itself, a thousand times.
+        // Nest `JSONSchemaProps.not` 1000 times.
         let not = read::schema_message().unwrap().field("not").unwrap().number;
         let mut body = Vec::new();
         for _ in 0..1000 {
-            let mut outer = Writer::default();
+            let mut outer = WireWriter::default();
             outer.bytes(not, &body);
             body = outer.into_bytes();
         }
         let mut wrapped = body;
         for number in [1, 4, 7, 2] {
-            let mut outer = Writer::default();
+            let mut outer = WireWriter::default();
             outer.bytes(number, &wrapped);
             wrapped = outer.into_bytes();
         }
@@ -182,12 +183,12 @@ fn rubbish_is_refused_and_nothing_worse() {
     assert!(matches!(encode(&custom, &json!({})), Err(ProtobufError::NoMessage { .. })));
 }
 
-/// A value with every field the table knows, none of them zero.
-fn full(message: &'static api_kinds::Message, depth: usize) -> Value {
+/// Builds a value in which every field of the table is set to a nonzero value.
+fn full(message: &'static api_kinds::MessageInfo, depth: usize) -> Value {
     let mut object = Map::new();
     for field in message.json_fields() {
-        // apiVersion and kind of top-level objects travel in the envelope; fields without a number in JSON
-        // alone.
+        // Skip fields without a protobuf number. They exist only in JSON or, like the top-level `apiVersion`
+        // and `kind`, in the envelope.
         let mut value = match full_element(field, depth) {
             Some(value) => value,
             None => continue,
@@ -244,37 +245,39 @@ fn every_field_of_every_kind_survives_the_round_trip() {
     }
 }
 
-/// Like `assert_eq`, but names the place: a whole Pod twice tells nobody anything.
-fn assert_same(got: &Value, wanted: &Value, at: &str) {
-    match (got, wanted) {
-        (Value::Object(got), Value::Object(wanted)) => {
-            let keys: std::collections::HashSet<&String> = got.keys().chain(wanted.keys()).collect();
+/// Like `assert_eq`, but reports the path of the difference instead of printing two whole objects.
+fn assert_same(got: &Value, expected: &Value, at: &str) {
+    match (got, expected) {
+        (Value::Object(got), Value::Object(expected)) => {
+            let keys: std::collections::HashSet<&String> = got.keys().chain(expected.keys()).collect();
             for key in keys {
                 let missing = Value::Null;
-                let (got, wanted) = (got.get(key).unwrap_or(&missing), wanted.get(key).unwrap_or(&missing));
-                assert_same(got, wanted, &format!("{at}.{key}"));
+                let (got, expected) =
+                    (got.get(key).unwrap_or(&missing), expected.get(key).unwrap_or(&missing));
+                assert_same(got, expected, &format!("{at}.{key}"));
             }
         }
-        (Value::Array(got), Value::Array(wanted)) if got.len() == wanted.len() => {
-            for (index, (got, wanted)) in got.iter().zip(wanted).enumerate() {
-                assert_same(got, wanted, &format!("{at}[{index}]"));
+        (Value::Array(got), Value::Array(expected)) if got.len() == expected.len() => {
+            for (index, (got, expected)) in got.iter().zip(expected).enumerate() {
+                assert_same(got, expected, &format!("{at}[{index}]"));
             }
         }
-        _ => assert_eq!(got, wanted, "{at}"),
+        _ => assert_eq!(got, expected, "{at}"),
     }
 }
 
-/// Every kind with every field in it, as upstream's own round-trip tests have them: the same object as JSON and as
-/// protobuf. `ROADSTEAD_KUBERNETES` is a checkout of Kubernetes; nothing of it is kept here.
+/// Compares with upstream's round-trip fixtures, which hold every kind with all fields set, as both JSON and
+/// protobuf. `ROADSTEAD_KUBERNETES` must point to a Kubernetes checkout, because the fixtures are not in this
+/// repository.
 #[test]
-fn every_kind_is_what_upstream_reads_and_writes() {
+fn every_kind_matches_upstream_fixtures() {
     let Some(checkout) = std::env::var_os("ROADSTEAD_KUBERNETES") else {
         eprintln!("SKIPPED: set ROADSTEAD_KUBERNETES to a Kubernetes checkout to compare with upstream");
         return;
     };
-    let folder = std::path::Path::new(&checkout).join("staging/src/k8s.io/api/testdata/HEAD");
-    let (mut seen, mut wrong) = (0, Vec::new());
-    for entry in std::fs::read_dir(folder).unwrap() {
+    let directory = std::path::Path::new(&checkout).join("staging/src/k8s.io/api/testdata/HEAD");
+    let (mut checked, mut mismatches) = (0, Vec::new());
+    for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_none_or(|extension| extension != "json") {
             continue;
@@ -283,31 +286,31 @@ fn every_kind_is_what_upstream_reads_and_writes() {
         let text = |name: &str| object[name].as_str().unwrap_or_default();
         let gvk = Gvk::parse(text("apiVersion"), text("kind"));
         let Some(gvk) = gvk.filter(|gvk| kinds().kind_message(gvk).is_some()) else { continue };
-        seen += 1;
+        checked += 1;
         let theirs = std::fs::read(path.with_extension("pb")).unwrap();
         match decode(&theirs, None) {
             Ok((_, read)) if read == object => {}
             Ok((_, read)) => {
-                wrong.push(format!("{gvk} decodes differently: {}", difference("", &object, &read)))
+                mismatches.push(format!("{gvk} decodes differently: {}", difference("", &object, &read)))
             }
-            Err(error) => wrong.push(format!("failed to decode {gvk}: {error}")),
+            Err(error) => mismatches.push(format!("failed to decode {gvk}: {error}")),
         }
-        // Fields may come in another order, so that what is written is judged by what it reads as.
+        // The field order may differ from upstream's, so the output is checked by decoding it.
         match encode(&gvk, &object).and_then(|ours| decode(&ours, None)) {
             Ok((_, again)) if again == object => {}
             Ok((_, again)) => {
-                wrong.push(format!("{gvk} encodes differently: {}", difference("", &object, &again)));
+                mismatches.push(format!("{gvk} encodes differently: {}", difference("", &object, &again)));
             }
-            Err(error) => wrong.push(format!("failed to encode {gvk}: {error}")),
+            Err(error) => mismatches.push(format!("failed to encode {gvk}: {error}")),
         }
     }
-    assert!(wrong.is_empty(), "{} of {seen}:\n{}", wrong.len(), wrong.join("\n"));
-    assert!(seen >= 100, "only {seen} kinds");
+    assert!(mismatches.is_empty(), "{} of {checked}:\n{}", mismatches.len(), mismatches.join("\n"));
+    assert!(checked >= 100, "only {checked} kinds");
 }
 
-/// Where two values differ first.
-fn difference(path: &str, wanted: &Value, found: &Value) -> String {
-    match (wanted, found) {
+/// Describes the first difference between two values.
+fn difference(path: &str, expected: &Value, found: &Value) -> String {
+    match (expected, found) {
         (Value::Object(one), Value::Object(other)) => {
             let key = one.keys().chain(other.keys()).find(|key| one.get(*key) != other.get(*key));
             key.map_or_else(String::new, |key| {
@@ -319,15 +322,15 @@ fn difference(path: &str, wanted: &Value, found: &Value) -> String {
             let at = (0..one.len()).find(|at| one[*at] != other[*at]);
             at.map_or_else(String::new, |at| difference(&format!("{path}[{at}]"), &one[at], &other[at]))
         }
-        _ => format!("{path}: {wanted} and {found}"),
+        _ => format!("{path}: {expected} and {found}"),
     }
 }
 
 #[test]
-fn verbs_of_discovery_are_a_message_of_their_own() {
+fn discovery_verbs_use_a_wrapper_message() {
     let resource = json!({"resources": [{"verbs": ["get", "list"], "categories": ["all"]}]});
     let bytes = encode_bare(&Gvk::new("", "v1", "APIResourceList"), &resource).unwrap();
-    // As upstream's generated code writes it, but for empty texts.
-    let wanted = b"\x12\x12\x22\x0b\x0a\x03get\x0a\x04list\x3a\x03all";
-    assert_eq!(bytes, wanted, "{}", bytes.escape_ascii());
+    // The same bytes as upstream's generated code writes, except for empty strings.
+    let expected = b"\x12\x12\x22\x0b\x0a\x03get\x0a\x04list\x3a\x03all";
+    assert_eq!(bytes, expected, "{}", bytes.escape_ascii());
 }

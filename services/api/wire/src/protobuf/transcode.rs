@@ -1,43 +1,48 @@
-//! JSON text to protobuf in one pass, without a tree in between.
+//! Transcodes JSON text to protobuf in one pass, without building a tree.
 //!
-//! Objects are stored as JSON and Go clients ask for protobuf, so this runs for each item of their lists. Messages,
-//! lists, maps and strings are written as they are parsed; every other leaf is parsed and left to [`write`], which
-//! alone knows what it looks like.
+//! Objects are stored as JSON and Go clients request protobuf, so this runs for every item that they list.
+//! Messages, lists, maps and strings are written as they are parsed. Other leaf values are parsed and passed
+//! to the `write` module, which defines their encoding.
 //!
-//! Fields leave in the text's order, and a struct that JSON flattens leaves once for each of its members. Both mean
-//! the same to a parser (<https://protobuf.dev/programming-guides/encoding/#last-one-wins>).
+//! Fields are written in the order of the JSON text. A struct that is inlined in JSON is written once for
+//! each of its members. Neither affects the decoded result
+//! (<https://protobuf.dev/programming-guides/encoding/#last-one-wins>).
 
 use std::borrow::Cow;
 use std::fmt;
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, Message, kinds};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageInfo, kinds};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::write::{self, Writer};
+use super::write::{self, WireWriter};
 use super::{MAX_DEPTH, ProtobufError};
 
-/// Writes the fields that the object in `json` has and `message` knows.
-pub(super) fn object(out: &mut Writer, message: &'static Message, json: &str) -> serde_json::Result<()> {
+/// Writes the fields of the JSON object that `message` declares.
+pub(super) fn object(
+    out: &mut WireWriter,
+    message: &'static MessageInfo,
+    json: &str,
+) -> serde_json::Result<()> {
     let mut parser = serde_json::Deserializer::from_str(json);
-    parser.deserialize_map(Members { out, message, depth: 0 })?;
+    parser.deserialize_map(MessageVisitor { out, message, depth: 0 })?;
     parser.end()
 }
 
-/// A string that stays in the text unless it has escapes.
+/// A string that borrows from the input unless it contains escapes.
 #[derive(Deserialize)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+struct BorrowedString<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// The members of a JSON object, as fields of `message`.
-struct Members<'a> {
-    out: &'a mut Writer,
-    message: &'static Message,
+/// Writes the members of a JSON object as fields of `message`.
+struct MessageVisitor<'a> {
+    out: &'a mut WireWriter,
+    message: &'static MessageInfo,
     depth: usize,
 }
 
-impl<'de> Visitor<'de> for Members<'_> {
+impl<'de> Visitor<'de> for MessageVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -48,44 +53,44 @@ impl<'de> Visitor<'de> for Members<'_> {
         if self.depth > MAX_DEPTH {
             return Err(Error::custom(ProtobufError::TooDeep));
         }
-        while let Some(Text(name)) = members.next_key()? {
+        while let Some(BorrowedString(name)) = members.next_key()? {
             self.member(&name, &mut members)?;
         }
         Ok(())
     }
 }
 
-impl Members<'_> {
-    /// Takes the value that follows `name`.
+impl MessageVisitor<'_> {
+    /// Transcodes the value of the member `name`.
     fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, members: &mut A) -> Result<(), A::Error> {
         let (message, depth) = (self.message, self.depth);
         let numbered = || message.fields.iter().filter(|field| field.number != 0);
         if let Some(field) = numbered().find(|field| field.json == name && !field.inline) {
-            return members.next_value_seed(Field { out: self.out, message, field, depth });
+            return members.next_value_seed(FieldVisitor { out: self.out, message, field, depth });
         }
         for field in numbered().filter(|field| field.inline) {
             let FieldKind::Message(id) = field.kind else { continue };
             let message = kinds().message(id);
             if message.field(name).is_some() {
                 let depth = depth + 1;
-                return self
-                    .out
-                    .nested(field.number, |out| Members { out, message, depth }.member(name, members));
+                return self.out.nested(field.number, |out| {
+                    MessageVisitor { out, message, depth }.member(name, members)
+                });
             }
         }
         members.next_value::<IgnoredAny>().map(drop)
     }
 }
 
-/// The value of one member: null, one element, a list or a map of them.
-struct Field<'a> {
-    out: &'a mut Writer,
-    message: &'static Message,
+/// Writes the value of one member: null, a single element, a list or a map.
+struct FieldVisitor<'a> {
+    out: &'a mut WireWriter,
+    message: &'static MessageInfo,
     field: &'static FieldInfo,
     depth: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Field<'_> {
+impl<'de> DeserializeSeed<'de> for FieldVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<(), D::Error> {
@@ -93,7 +98,7 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Field<'_> {
+impl<'de> Visitor<'de> for FieldVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -108,7 +113,7 @@ impl<'de> Visitor<'de> for Field<'_> {
         let (field, depth) = (self.field, self.depth);
         match field.cardinality {
             Cardinality::One => {
-                Element { out: self.out, field, number: field.number, depth }.deserialize(parser)
+                ElementSeed { out: self.out, field, number: field.number, depth }.deserialize(parser)
             }
             Cardinality::List => parser.deserialize_seq(self),
             Cardinality::Map => parser.deserialize_map(self),
@@ -116,9 +121,9 @@ impl<'de> Visitor<'de> for Field<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let Field { out, message, field, depth } = self;
-        let mut each = |out: &mut Writer, number| {
-            while items.next_element_seed(Element { out, field, number, depth })?.is_some() {}
+        let FieldVisitor { out, message, field, depth } = self;
+        let mut each = |out: &mut WireWriter, number| {
+            while items.next_element_seed(ElementSeed { out, field, number, depth })?.is_some() {}
             Ok(())
         };
         if super::is_wrapped(message, field) {
@@ -128,34 +133,36 @@ impl<'de> Visitor<'de> for Field<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
-        let Field { out, field, depth, .. } = self;
-        while let Some(Text(key)) = entries.next_key()? {
+        let FieldVisitor { out, field, depth, .. } = self;
+        while let Some(BorrowedString(key)) = entries.next_key()? {
             out.nested(field.number, |out| {
                 out.bytes(1, key.as_bytes());
-                entries.next_value_seed(Element { out, field, number: 2, depth })
+                entries.next_value_seed(ElementSeed { out, field, number: 2, depth })
             })?;
         }
         Ok(())
     }
 }
 
-/// One value of `field`'s kind, written under `number`.
-struct Element<'a> {
-    out: &'a mut Writer,
+/// Writes one value of `field`'s kind with field number `number`.
+struct ElementSeed<'a> {
+    out: &'a mut WireWriter,
     field: &'static FieldInfo,
     number: u32,
     depth: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Element<'_> {
+impl<'de> DeserializeSeed<'de> for ElementSeed<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<(), D::Error> {
-        let Element { out, field, number, depth } = self;
+        let ElementSeed { out, field, number, depth } = self;
         match field.kind {
-            FieldKind::String => Text::deserialize(parser).map(|text| out.bytes(number, text.0.as_bytes())),
+            FieldKind::String => {
+                BorrowedString::deserialize(parser).map(|text| out.bytes(number, text.0.as_bytes()))
+            }
             FieldKind::Message(id) => out.nested(number, |out| {
-                parser.deserialize_map(Members { out, message: kinds().message(id), depth: depth + 1 })
+                parser.deserialize_map(MessageVisitor { out, message: kinds().message(id), depth: depth + 1 })
             }),
             FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => out.nested(number, |out| {
                 <&RawValue>::deserialize(parser).map(|json| out.bytes(1, json.get().as_bytes()))

@@ -1,6 +1,6 @@
-//! JSON values to protobuf.
+//! Encodes JSON values as protobuf.
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, Message, kinds};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageInfo, kinds};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -12,13 +12,13 @@ const VARINT: u32 = 0;
 const FIXED64: u32 = 1;
 const BYTES: u32 = 2;
 
-/// The wire format.
+/// A buffer with helpers for writing the protobuf wire format.
 #[derive(Debug, Default)]
-pub(super) struct Writer(Vec<u8>);
+pub(super) struct WireWriter(Vec<u8>);
 
-impl Writer {
-    pub(super) fn with_capacity(bytes: usize) -> Writer {
-        Writer(Vec::with_capacity(bytes))
+impl WireWriter {
+    pub(super) fn with_capacity(bytes: usize) -> WireWriter {
+        WireWriter(Vec::with_capacity(bytes))
     }
     pub(super) fn into_bytes(self) -> Vec<u8> {
         self.0
@@ -44,11 +44,11 @@ impl Writer {
         self.tag(number, BYTES);
         self.varint(length as u64);
     }
-    /// What `write` writes, as a message within this one. Its length is put before it once that is known.
+    /// Writes the output of `write` as a nested message. The length prefix is inserted afterward.
     pub(super) fn nested<E>(
         &mut self,
         number: u32,
-        write: impl FnOnce(&mut Writer) -> Result<(), E>,
+        write: impl FnOnce(&mut WireWriter) -> Result<(), E>,
     ) -> Result<(), E> {
         self.tag(number, BYTES);
         let start = self.0.len();
@@ -69,14 +69,14 @@ impl Writer {
     }
 }
 
-fn unfit(field: &str) -> ProtobufError {
+fn field_error(field: &str) -> ProtobufError {
     ProtobufError::Field { field: field.to_owned() }
 }
 
-/// Writes the fields that `object` has and `message` knows.
+/// Writes the fields of `object` that `message` declares.
 pub(super) fn message(
-    out: &mut Writer,
-    message: &'static Message,
+    out: &mut WireWriter,
+    message: &'static MessageInfo,
     object: &Map<String, Value>,
     depth: usize,
 ) -> Result<(), ProtobufError> {
@@ -90,9 +90,10 @@ pub(super) fn message(
         if field.inline {
             let FieldKind::Message(id) = field.kind else { continue };
             let inner = kinds().message(id);
-            // Its members are among ours. With none of them there is nothing to write.
+            // The members of an inline struct are in the parent's JSON object. If none is present, nothing is
+            // written.
             if inner.json_fields().any(|member| object.contains_key(member.json)) {
-                let mut nested = Writer::default();
+                let mut nested = WireWriter::default();
                 self::message(&mut nested, inner, object, depth + 1)?;
                 out.bytes(field.number, &nested.into_bytes());
             }
@@ -102,20 +103,20 @@ pub(super) fn message(
         match field.cardinality {
             Cardinality::One => element(out, field, field.number, value, depth)?,
             Cardinality::List if super::is_wrapped(message, field) => {
-                let mut inner = Writer::default();
-                for item in value.as_array().ok_or_else(|| unfit(field.json))? {
+                let mut inner = WireWriter::default();
+                for item in value.as_array().ok_or_else(|| field_error(field.json))? {
                     element(&mut inner, field, 1, item, depth)?;
                 }
                 out.bytes(field.number, &inner.into_bytes());
             }
             Cardinality::List => {
-                for item in value.as_array().ok_or_else(|| unfit(field.json))? {
+                for item in value.as_array().ok_or_else(|| field_error(field.json))? {
                     element(out, field, field.number, item, depth)?;
                 }
             }
             Cardinality::Map => {
-                for (key, value) in value.as_object().ok_or_else(|| unfit(field.json))? {
-                    let mut entry = Writer::default();
+                for (key, value) in value.as_object().ok_or_else(|| field_error(field.json))? {
+                    let mut entry = WireWriter::default();
                     entry.bytes(1, key.as_bytes());
                     element(&mut entry, field, 2, value, depth)?;
                     out.bytes(field.number, &entry.into_bytes());
@@ -127,34 +128,34 @@ pub(super) fn message(
 }
 
 pub(super) fn element(
-    out: &mut Writer,
+    out: &mut WireWriter,
     field: &FieldInfo,
     number: u32,
     value: &Value,
     depth: usize,
 ) -> Result<(), ProtobufError> {
-    let wrong = || unfit(field.json);
+    let invalid = || field_error(field.json);
     match field.kind {
-        FieldKind::String => out.bytes(number, value.as_str().ok_or_else(wrong)?.as_bytes()),
-        FieldKind::Bool => out.integer(number, i64::from(value.as_bool().ok_or_else(wrong)?)),
-        FieldKind::Int32 | FieldKind::Int64 => out.integer(number, value.as_i64().ok_or_else(wrong)?),
-        FieldKind::Double => out.double(number, value.as_f64().ok_or_else(wrong)?),
+        FieldKind::String => out.bytes(number, value.as_str().ok_or_else(invalid)?.as_bytes()),
+        FieldKind::Bool => out.integer(number, i64::from(value.as_bool().ok_or_else(invalid)?)),
+        FieldKind::Int32 | FieldKind::Int64 => out.integer(number, value.as_i64().ok_or_else(invalid)?),
+        FieldKind::Double => out.double(number, value.as_f64().ok_or_else(invalid)?),
         FieldKind::Bytes => {
-            let text = value.as_str().ok_or_else(wrong)?;
-            out.bytes(number, &STANDARD.decode(text).map_err(|_| wrong())?);
+            let text = value.as_str().ok_or_else(invalid)?;
+            out.bytes(number, &STANDARD.decode(text).map_err(|_| invalid())?);
         }
         FieldKind::Quantity => {
             let text = match value {
                 Value::String(text) => text.clone(),
                 Value::Number(amount) => amount.to_string(),
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             };
-            let mut inner = Writer::default();
+            let mut inner = WireWriter::default();
             inner.bytes(1, text.as_bytes());
             out.bytes(number, &inner.into_bytes());
         }
         FieldKind::IntOrString => {
-            let mut inner = Writer::default();
+            let mut inner = WireWriter::default();
             match value {
                 Value::String(text) => {
                     inner.integer(1, 1);
@@ -163,58 +164,63 @@ pub(super) fn element(
                 }
                 other => {
                     inner.integer(1, 0);
-                    inner.integer(2, other.as_i64().ok_or_else(wrong)?);
+                    inner.integer(2, other.as_i64().ok_or_else(invalid)?);
                     inner.bytes(3, b"");
                 }
             }
             out.bytes(number, &inner.into_bytes());
         }
-        // Go's zero time, which is null in a map.
+        // Go's zero time, which appears as null in a JSON map.
         FieldKind::Time | FieldKind::MicroTime if value.is_null() => out.bytes(number, b""),
         FieldKind::Time | FieldKind::MicroTime => {
-            let at: Timestamp = value.as_str().and_then(|text| text.parse().ok()).ok_or_else(wrong)?;
+            let at: Timestamp = value.as_str().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
             let nanos =
                 if field.kind == FieldKind::MicroTime { at.subsec_nanosecond() / 1000 * 1000 } else { 0 };
-            // Before 1970 jiff counts fractions backwards; protobuf always counts them forwards.
+            // Before 1970, `jiff` returns a negative fraction. Protobuf requires a non-negative one.
             let (seconds, nanos) =
                 if nanos < 0 { (at.as_second() - 1, nanos + 1_000_000_000) } else { (at.as_second(), nanos) };
-            let mut inner = Writer::default();
+            let mut inner = WireWriter::default();
             inner.integer(1, seconds);
             inner.integer(2, i64::from(nanos));
             out.bytes(number, &inner.into_bytes());
         }
-        // No field of the API has this kind; a table that gains one should say so loudly.
-        FieldKind::Duration => return Err(wrong()),
+        // No API field has this kind. Fail explicitly if one is ever added to the table.
+        FieldKind::Duration => return Err(invalid()),
         FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => {
-            let mut inner = Writer::default();
+            let mut inner = WireWriter::default();
             inner.bytes(1, value.to_string().as_bytes());
             out.bytes(number, &inner.into_bytes());
         }
         FieldKind::Strings => {
-            let mut inner = Writer::default();
-            for item in value.as_array().ok_or_else(wrong)? {
-                inner.bytes(1, item.as_str().ok_or_else(wrong)?.as_bytes());
+            let mut inner = WireWriter::default();
+            for item in value.as_array().ok_or_else(invalid)? {
+                inner.bytes(1, item.as_str().ok_or_else(invalid)?.as_bytes());
             }
             out.bytes(number, &inner.into_bytes());
         }
         FieldKind::SchemaOrArray | FieldKind::SchemaOrBool | FieldKind::SchemaOrStrings => {
-            let mut inner = Writer::default();
+            let mut inner = WireWriter::default();
             schema_or(&mut inner, field, value, depth)?;
             out.bytes(number, &inner.into_bytes());
         }
         FieldKind::Message(id) => {
-            let mut inner = Writer::default();
-            message(&mut inner, kinds().message(id), value.as_object().ok_or_else(wrong)?, depth + 1)?;
+            let mut inner = WireWriter::default();
+            message(&mut inner, kinds().message(id), value.as_object().ok_or_else(invalid)?, depth + 1)?;
             out.bytes(number, &inner.into_bytes());
         }
     }
     Ok(())
 }
 
-fn schema_or(out: &mut Writer, field: &FieldInfo, value: &Value, depth: usize) -> Result<(), ProtobufError> {
-    let schema = super::read::schema_message().ok_or_else(|| unfit(field.json))?;
-    let write = |out: &mut Writer, number: u32, object: &Map<String, Value>| {
-        let mut inner = Writer::default();
+fn schema_or(
+    out: &mut WireWriter,
+    field: &FieldInfo,
+    value: &Value,
+    depth: usize,
+) -> Result<(), ProtobufError> {
+    let schema = super::read::schema_message().ok_or_else(|| field_error(field.json))?;
+    let write = |out: &mut WireWriter, number: u32, object: &Map<String, Value>| {
+        let mut inner = WireWriter::default();
         message(&mut inner, schema, object, depth + 1)?;
         out.bytes(number, &inner.into_bytes());
         Ok::<(), ProtobufError>(())
@@ -230,15 +236,15 @@ fn schema_or(out: &mut Writer, field: &FieldInfo, value: &Value, depth: usize) -
         }
         (FieldKind::SchemaOrArray, Value::Array(items)) => {
             for item in items {
-                write(out, 2, item.as_object().ok_or_else(|| unfit(field.json))?)?;
+                write(out, 2, item.as_object().ok_or_else(|| field_error(field.json))?)?;
             }
         }
         (FieldKind::SchemaOrStrings, Value::Array(items)) => {
             for item in items {
-                out.bytes(2, item.as_str().ok_or_else(|| unfit(field.json))?.as_bytes());
+                out.bytes(2, item.as_str().ok_or_else(|| field_error(field.json))?.as_bytes());
             }
         }
-        _ => return Err(unfit(field.json)),
+        _ => return Err(field_error(field.json)),
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
-//! Workloads of the apps group.
+//! Table printers for the `apps` group.
 
 use serde_json::Value;
 
-use super::row::{NONE, Row, labels, selector, selector_or_none};
-use super::{AGE, CONTAINERS, IMAGES, NAME, Printer, SELECTOR, number, text};
+use super::row::{NONE, RowSource, labels, selector, selector_or_none};
+use super::{AGE, CONTAINERS, IMAGES, NAME, SELECTOR, TablePrinter, number, text};
 
-pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
+pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     Some(match plural {
         "deployments" => &DEPLOYMENTS,
         "replicasets" => &REPLICA_SETS,
@@ -18,11 +18,11 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
 
 const TEMPLATE: &str = "spec.template.spec.containers";
 
-fn ready_of_wanted(row: &Row<'_>) -> Value {
+fn ready_of_desired(row: &RowSource<'_>) -> Value {
     format!("{}/{}", row.int("status.readyReplicas"), row.int("spec.replicas")).into()
 }
 
-const DEPLOYMENTS: Printer = Printer {
+const DEPLOYMENTS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Ready", "Number of ready pods out of the desired number."),
@@ -37,7 +37,7 @@ const DEPLOYMENTS: Printer = Printer {
         let (names, images) = row.containers(TEMPLATE);
         vec![
             row.name(),
-            ready_of_wanted(row),
+            ready_of_desired(row),
             row.int("status.updatedReplicas").into(),
             row.int("status.availableReplicas").into(),
             row.age(),
@@ -48,7 +48,7 @@ const DEPLOYMENTS: Printer = Printer {
     },
 };
 
-const REPLICA_SETS: Printer = Printer {
+const REPLICA_SETS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         number("Desired", "Desired number of pods."),
@@ -74,7 +74,7 @@ const REPLICA_SETS: Printer = Printer {
     },
 };
 
-const STATEFUL_SETS: Printer = Printer {
+const STATEFUL_SETS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Ready", "Number of ready pods out of the desired number."),
@@ -84,11 +84,11 @@ const STATEFUL_SETS: Printer = Printer {
     ],
     cells: |row| {
         let (names, images) = row.containers(TEMPLATE);
-        vec![row.name(), ready_of_wanted(row), row.age(), names, images]
+        vec![row.name(), ready_of_desired(row), row.age(), names, images]
     },
 };
 
-const DAEMON_SETS: Printer = Printer {
+const DAEMON_SETS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         number("Desired", "Number of nodes that should run the daemon pod."),
@@ -123,7 +123,7 @@ const DAEMON_SETS: Printer = Printer {
     },
 };
 
-const REVISIONS: Printer = Printer {
+const REVISIONS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Controller", "The controller that owns this revision."),

@@ -1,13 +1,16 @@
-//! Jobs, autoscalers, scheduling and dynamic resource allocation.
+//! Table printers for jobs, autoscalers, scheduling and dynamic resource allocation.
 
 use serde_json::Value;
 
-use super::row::{NONE, Row, UNKNOWN, UNSET, at, plain, selector_or_none, shown_flag, str_at, time_of};
+use super::row::{
+    NONE, RowSource, UNKNOWN, UNSET, at, format_optional_bool, plain, selector_or_none, str_at, time_of,
+};
 use super::{
-    AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, Printer, SELECTOR, boolean, human_duration, number, text,
+    AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, SELECTOR, TablePrinter, boolean, human_duration, number,
+    text,
 };
 
-pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
+pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     Some(match plural {
         "jobs" => &JOBS,
         "cronjobs" => &CRON_JOBS,
@@ -20,7 +23,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
     })
 }
 
-const JOBS: Printer = Printer {
+const JOBS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Status", "Status of the job."),
@@ -34,24 +37,24 @@ const JOBS: Printer = Printer {
     cells: job,
 };
 
-fn job(row: &Row<'_>) -> Vec<Value> {
+fn job(row: &RowSource<'_>) -> Vec<Value> {
     let succeeded = row.int("status.succeeded");
     let completions = match (row.at("spec.completions").as_i64(), row.int("spec.parallelism")) {
-        (Some(wanted), _) => format!("{succeeded}/{wanted}"),
+        (Some(desired), _) => format!("{succeeded}/{desired}"),
         (None, parallelism) if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
         (None, _) => format!("{succeeded}/1"),
     };
     let started = time_of(row.str("status.startTime"));
     let ended = time_of(row.str("status.completionTime")).unwrap_or(row.now);
     let duration = started.map(|started| human_duration(ended.duration_since(started))).unwrap_or_default();
-    let holds = |typ: &str| row.condition(typ).is_some_and(|condition| condition["status"] == "True");
+    let has_condition = |typ: &str| row.condition(typ).is_some_and(|condition| condition["status"] == "True");
     let status = match () {
-        _ if holds("Complete") => "Complete",
-        _ if holds("Failed") => "Failed",
+        _ if has_condition("Complete") => "Complete",
+        _ if has_condition("Failed") => "Failed",
         _ if row.is_deleting() => "Terminating",
-        _ if holds("Suspended") => "Suspended",
-        _ if holds("FailureTarget") => "FailureTarget",
-        _ if holds("SuccessCriteriaMet") => "SuccessCriteriaMet",
+        _ if has_condition("Suspended") => "Suspended",
+        _ if has_condition("FailureTarget") => "FailureTarget",
+        _ if has_condition("SuccessCriteriaMet") => "SuccessCriteriaMet",
         _ => "Running",
     };
     let (names, images) = row.containers("spec.template.spec.containers");
@@ -67,7 +70,7 @@ fn job(row: &Row<'_>) -> Vec<Value> {
     ]
 }
 
-const CRON_JOBS: Printer = Printer {
+const CRON_JOBS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Schedule", "The schedule in cron format."),
@@ -88,7 +91,7 @@ const CRON_JOBS: Printer = Printer {
             row.name(),
             row.str("spec.schedule").into(),
             row.at("spec.timeZone").as_str().unwrap_or(NONE).into(),
-            shown_flag(row.at("spec.suspend")).into(),
+            format_optional_bool(row.at("spec.suspend")).into(),
             row.list("status.active").len().into(),
             last.into(),
             row.age(),
@@ -99,7 +102,7 @@ const CRON_JOBS: Printer = Printer {
     },
 };
 
-const AUTOSCALERS: Printer = Printer {
+const AUTOSCALERS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Reference", "The object that is scaled."),
@@ -110,11 +113,11 @@ const AUTOSCALERS: Printer = Printer {
         AGE,
     ],
     cells: |row| {
-        let of = |key: &str| str_at(row.at("spec.scaleTargetRef"), key).to_owned();
+        let target_field = |key: &str| str_at(row.at("spec.scaleTargetRef"), key).to_owned();
         let min = row.at("spec.minReplicas").as_i64().map_or_else(|| UNSET.to_owned(), |min| min.to_string());
         vec![
             row.name(),
-            format!("{}/{}", of("kind"), of("name")).into(),
+            format!("{}/{}", target_field("kind"), target_field("name")).into(),
             metrics(row).into(),
             min.into(),
             row.int("spec.maxReplicas").into(),
@@ -124,8 +127,8 @@ const AUTOSCALERS: Printer = Printer {
     },
 };
 
-/// The first two metrics as `measured/wanted`.
-fn metrics(row: &Row<'_>) -> String {
+/// Formats the first two metrics as `current/target`.
+fn metrics(row: &RowSource<'_>) -> String {
     let specs = row.list("spec.metrics");
     let statuses = row.list("status.currentMetrics");
     if specs.is_empty() {
@@ -156,29 +159,29 @@ fn metric(spec: &Value, status: Option<&Value>) -> String {
         Some(value) => plain(value),
     };
     let averaged = !target["averageValue"].is_null();
-    let wanted = |key: &str| plain(&target[key]);
+    let desired = |key: &str| plain(&target[key]);
     match member {
-        "pods" => format!("{}/{}", measured("averageValue", false), wanted("averageValue")),
+        "pods" => format!("{}/{}", measured("averageValue", false), desired("averageValue")),
         "external" | "object" if averaged => {
-            format!("{}/{} (avg)", measured("averageValue", true), wanted("averageValue"))
+            format!("{}/{} (avg)", measured("averageValue", true), desired("averageValue"))
         }
-        "external" | "object" => format!("{}/{}", measured("value", false), wanted("value")),
+        "external" | "object" => format!("{}/{}", measured("value", false), desired("value")),
         _ => {
             let name = str_at(&spec[member], "name");
             if averaged {
-                return format!("{name}: {}/{}", measured("averageValue", false), wanted("averageValue"));
+                return format!("{name}: {}/{}", measured("averageValue", false), desired("averageValue"));
             }
             let percent = |value: &Value, otherwise: &str| {
                 value.as_i64().map_or_else(|| otherwise.to_owned(), |percent| format!("{percent}%"))
             };
             let used = current.map_or(&Value::Null, |one| &one["current"]["averageUtilization"]);
-            let wanted = percent(&target["averageUtilization"], "<auto>");
-            format!("{name}: {}/{wanted}", percent(used, UNKNOWN))
+            let desired = percent(&target["averageUtilization"], "<auto>");
+            format!("{name}: {}/{desired}", percent(used, UNKNOWN))
         }
     }
 }
 
-const PRIORITY_CLASSES: Printer = Printer {
+const PRIORITY_CLASSES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         number("Value", "The priority of pods in this class."),
@@ -197,7 +200,7 @@ const PRIORITY_CLASSES: Printer = Printer {
     },
 };
 
-const CLAIMS: Printer = Printer {
+const CLAIMS: TablePrinter = TablePrinter {
     columns: &[NAME, text("State", "Whether devices are allocated and reserved."), AGE],
     cells: |row| {
         let mut states = Vec::new();
@@ -216,7 +219,7 @@ const CLAIMS: Printer = Printer {
     },
 };
 
-const SLICES: Printer = Printer {
+const SLICES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Node", "The node that provides the devices."),

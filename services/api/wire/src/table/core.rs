@@ -1,14 +1,18 @@
-//! Core group.
+//! Table printers for the core group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::row::{NONE, Row, UNKNOWN, UNSET, first_few, join, labels, list_at, or, plain, str_at, time_of};
-use super::{AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, Printer, SELECTOR, naming, number, text, wide};
+use super::row::{
+    NONE, RowSource, UNKNOWN, UNSET, first_few, join, labels, list_at, or, plain, str_at, time_of,
+};
+use super::{
+    AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, SELECTOR, TablePrinter, name_column, number, text, wide,
+};
 
-pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
+pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     Some(match plural {
         "pods" => &PODS,
         "nodes" => &NODES,
@@ -29,7 +33,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
     })
 }
 
-const PODS: Printer = Printer {
+const PODS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Ready", "Number of ready containers out of all containers in the pod."),
@@ -47,24 +51,24 @@ const PODS: Printer = Printer {
     cells: pod,
 };
 
-/// What the containers of a pod come to.
+/// The aggregate status of a pod's containers.
 #[derive(Default)]
-struct Summary {
+struct ContainerSummary {
     reason: String,
     ready: usize,
     restarts: i64,
     last_restart: Option<Timestamp>,
 }
 
-impl Summary {
-    fn restarted(&mut self, container: &Value) {
+impl ContainerSummary {
+    fn add_restarts(&mut self, container: &Value) {
         self.restarts += container["restartCount"].as_i64().unwrap_or_default();
         let ended = time_of(str_at(container, "lastState.terminated.finishedAt"));
         self.last_restart = self.last_restart.max(ended);
     }
 }
 
-fn pod(row: &Row<'_>) -> Vec<Value> {
+fn pod(row: &RowSource<'_>) -> Vec<Value> {
     let phase = row.str("status.phase");
     let mut reason = row.str_or("status.reason", phase).to_owned();
     if row.condition("PodScheduled").is_some_and(|condition| condition["reason"] == "SchedulingGated") {
@@ -99,7 +103,8 @@ fn pod(row: &Row<'_>) -> Vec<Value> {
         _ => summary.restarts.to_string(),
     };
     let gates = row.list("spec.readinessGates");
-    // Both lists may be long, so that one is not gone through for each of the other. The first of a type counts.
+    // Index the conditions by type to avoid quadratic work, because both lists may be long. The first
+    // condition of each type wins.
     let conditions = row.list("status.conditions").iter().rev();
     let conditions: BTreeMap<&str, &Value> =
         conditions.map(|condition| (str_at(condition, "type"), &condition["status"])).collect();
@@ -121,15 +126,20 @@ fn pod(row: &Row<'_>) -> Vec<Value> {
     ]
 }
 
-/// What initialization comes to, the restarts of sidecars alone, and whether it is still going on.
-fn init_containers(row: &Row<'_>, sidecars: &BTreeSet<&str>, reason: String) -> (Summary, Summary, bool) {
-    let mut all = Summary { reason, ..Summary::default() };
-    let mut of_sidecars = Summary::default();
+/// Returns the summary of the init containers, the restarts of only the sidecars, and whether initialization
+/// is still in progress.
+fn init_containers(
+    row: &RowSource<'_>,
+    sidecars: &BTreeSet<&str>,
+    reason: String,
+) -> (ContainerSummary, ContainerSummary, bool) {
+    let mut all = ContainerSummary { reason, ..ContainerSummary::default() };
+    let mut of_sidecars = ContainerSummary::default();
     for (at, container) in row.list("status.initContainerStatuses").iter().enumerate() {
         let is_sidecar = sidecars.contains(str_at(container, "name"));
-        all.restarted(container);
+        all.add_restarts(container);
         if is_sidecar {
-            of_sidecars.restarted(container);
+            of_sidecars.add_restarts(container);
         }
         let ended = &container["state"]["terminated"];
         let waiting = str_at(container, "state.waiting.reason");
@@ -141,7 +151,7 @@ fn init_containers(row: &Row<'_>, sidecars: &BTreeSet<&str>, reason: String) -> 
             continue;
         }
         all.reason = if ended.is_object() {
-            format!("Init:{}", end_of(ended))
+            format!("Init:{}", termination_reason(ended))
         } else if !waiting.is_empty() && waiting != "PodInitializing" {
             format!("Init:{waiting}")
         } else {
@@ -152,18 +162,18 @@ fn init_containers(row: &Row<'_>, sidecars: &BTreeSet<&str>, reason: String) -> 
     (all, of_sidecars, false)
 }
 
-fn app_containers(row: &Row<'_>, summary: &mut Summary) {
+fn app_containers(row: &RowSource<'_>, summary: &mut ContainerSummary) {
     let mut running = false;
     let mut failure = String::new();
-    // Backwards, so that the first container with something to say has the last word.
+    // Iterate in reverse, so that the first container with a reason determines the result.
     for container in row.list("status.containerStatuses").iter().rev() {
-        summary.restarted(container);
+        summary.add_restarts(container);
         let ended = &container["state"]["terminated"];
         let waiting = str_at(container, "state.waiting.reason");
         if !waiting.is_empty() {
             summary.reason = waiting.to_owned();
         } else if ended.is_object() {
-            summary.reason = end_of(ended);
+            summary.reason = termination_reason(ended);
             if exit_code(ended) != 0 {
                 failure.clone_from(&summary.reason);
             }
@@ -188,7 +198,7 @@ fn exit_code(ended: &Value) -> i64 {
     ended["exitCode"].as_i64().unwrap_or_default()
 }
 
-fn end_of(ended: &Value) -> String {
+fn termination_reason(ended: &Value) -> String {
     let reason = str_at(ended, "reason");
     let signal = ended["signal"].as_i64().unwrap_or_default();
     match (reason, signal) {
@@ -198,7 +208,7 @@ fn end_of(ended: &Value) -> String {
     }
 }
 
-const NODES: Printer = Printer {
+const NODES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Status", "Whether the node is ready and schedulable."),
@@ -214,7 +224,7 @@ const NODES: Printer = Printer {
     cells: node,
 };
 
-fn node(row: &Row<'_>) -> Vec<Value> {
+fn node(row: &RowSource<'_>) -> Vec<Value> {
     let mut status = match row.condition("Ready") {
         Some(ready) if ready["status"] == "True" => "Ready".to_owned(),
         Some(_) => "NotReady".to_owned(),
@@ -257,7 +267,7 @@ fn node(row: &Row<'_>) -> Vec<Value> {
     ]
 }
 
-const SERVICES: Printer = Printer {
+const SERVICES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Type", "How the service is exposed."),
@@ -270,7 +280,7 @@ const SERVICES: Printer = Printer {
     cells: service,
 };
 
-fn service(row: &Row<'_>) -> Vec<Value> {
+fn service(row: &RowSource<'_>) -> Vec<Value> {
     let ports = row.list("spec.ports").iter().map(|port| {
         let number = |key: &str| port[key].as_i64().unwrap_or_default();
         match number("nodePort") {
@@ -291,12 +301,12 @@ fn service(row: &Row<'_>) -> Vec<Value> {
     ]
 }
 
-fn external_ip(row: &Row<'_>) -> String {
+fn external_ip(row: &RowSource<'_>) -> String {
     let stated = row.list("spec.externalIPs").iter().filter_map(Value::as_str).map(str::to_owned);
     match row.str("spec.type") {
         "ClusterIP" | "NodePort" => or(&stated.collect::<Vec<_>>().join(","), NONE).to_owned(),
         "LoadBalancer" => {
-            let all: Vec<String> = balancer_addresses(row).into_iter().chain(stated).collect();
+            let all: Vec<String> = load_balancer_addresses(row).into_iter().chain(stated).collect();
             or(&all.join(","), "<pending>").to_owned()
         }
         "ExternalName" => row.str("spec.externalName").to_owned(),
@@ -304,17 +314,18 @@ fn external_ip(row: &Row<'_>) -> String {
     }
 }
 
-/// Addresses or names of `status.loadBalancer`, sorted.
-pub(super) fn balancer_addresses(row: &Row<'_>) -> BTreeSet<String> {
+/// Returns the IP addresses or host names in `status.loadBalancer`, sorted.
+pub(super) fn load_balancer_addresses(row: &RowSource<'_>) -> BTreeSet<String> {
     let ingress = row.list("status.loadBalancer.ingress").iter();
     let addresses = ingress.map(|one| or(str_at(one, "ip"), str_at(one, "hostname")).to_owned());
     addresses.filter(|address| !address.is_empty()).collect()
 }
 
-const ENDPOINTS: Printer = Printer {
+const ENDPOINTS: TablePrinter = TablePrinter {
     columns: &[NAME, text("Endpoints", "Addresses and ports behind the service."), AGE],
     cells: |row| {
-        // Every address with every port: thousands of each are millions, of which only the first are written out.
+        // There is one endpoint per address and port, which can mean millions. Only the first few are
+        // formatted.
         let (mut first, mut count) = (Vec::new(), 0);
         for subset in row.list("subsets") {
             let (addresses, ports) = (list_at(subset, "addresses"), list_at(subset, "ports"));
@@ -338,7 +349,7 @@ const ENDPOINTS: Printer = Printer {
     },
 };
 
-const NAMESPACES: Printer = Printer {
+const NAMESPACES: TablePrinter = TablePrinter {
     columns: &[NAME, text("Status", "Whether the namespace is active or terminating."), AGE],
     cells: |row| vec![row.name(), row.str("status.phase").into(), row.age()],
 };
@@ -347,17 +358,17 @@ fn count(value: &Value) -> usize {
     value.as_object().map_or(0, serde_json::Map::len)
 }
 
-const CONFIG_MAPS: Printer = Printer {
+const CONFIG_MAPS: TablePrinter = TablePrinter {
     columns: &[NAME, text("Data", "Number of entries."), AGE],
     cells: |row| vec![row.name(), (count(row.at("data")) + count(row.at("binaryData"))).into(), row.age()],
 };
 
-const SECRETS: Printer = Printer {
+const SECRETS: TablePrinter = TablePrinter {
     columns: &[NAME, text("Type", "The type of the secret."), text("Data", "Number of entries."), AGE],
     cells: |row| vec![row.name(), row.str("type").into(), count(row.at("data")).into(), row.age()],
 };
 
-const EVENTS: Printer = Printer {
+const EVENTS: TablePrinter = TablePrinter {
     columns: &[
         text("Last Seen", "Time since the event last occurred."),
         text("Type", "The type of the event: Normal or Warning."),
@@ -368,12 +379,12 @@ const EVENTS: Printer = Printer {
         text("Message", "A human-readable description of the event."),
         wide("First Seen", "Time since the event first occurred."),
         wide("Count", "Number of times that the event occurred."),
-        naming("Name", "Name of the event.", 1),
+        name_column("Name", "Name of the event.", 1),
     ],
     cells: event,
 };
 
-fn event(row: &Row<'_>) -> Vec<Value> {
+fn event(row: &RowSource<'_>) -> Vec<Value> {
     let given = |path: &str| row.at(path).is_string();
     let first = if given("firstTimestamp") { "firstTimestamp" } else { "eventTime" };
     let first = row.since(row.at(first));
@@ -381,7 +392,7 @@ fn event(row: &Row<'_>) -> Vec<Value> {
         (row.since(row.at("series.lastObservedTime")), row.int("series.count"))
     } else {
         let last = if given("lastTimestamp") { row.since(row.at("lastTimestamp")) } else { first.clone() };
-        // Events of the newer API that happened once carry no count.
+        // An `events.k8s.io` event that occurred once has no count.
         (last, row.int("count").max(1))
     };
     let kind = row.str("involvedObject.kind").to_lowercase();
@@ -418,16 +429,16 @@ fn access_modes(modes: &[Value]) -> String {
     join(short.iter().filter(|(long, _)| modes.iter().any(|mode| mode == long)).map(|(_, short)| *short))
 }
 
-/// An old annotation wins over the field.
-fn storage_class<'a>(row: &'a Row<'_>) -> &'a str {
+/// The deprecated beta annotation takes precedence over the field.
+fn storage_class<'a>(row: &'a RowSource<'_>) -> &'a str {
     row.annotation("volume.beta.kubernetes.io/storage-class").unwrap_or(row.str("spec.storageClassName"))
 }
 
-fn phase<'a>(row: &'a Row<'_>) -> &'a str {
+fn phase<'a>(row: &'a RowSource<'_>) -> &'a str {
     if row.is_deleting() { "Terminating" } else { row.str("status.phase") }
 }
 
-const VOLUMES: Printer = Printer {
+const VOLUMES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Capacity", "The storage capacity of the volume."),
@@ -464,7 +475,7 @@ const VOLUMES: Printer = Printer {
     },
 };
 
-const CLAIMS: Printer = Printer {
+const CLAIMS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Status", "The phase of the claim."),
@@ -496,7 +507,7 @@ const CLAIMS: Printer = Printer {
     },
 };
 
-const POD_TEMPLATES: Printer = Printer {
+const POD_TEMPLATES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Containers", "Names of the template's containers."),
@@ -509,7 +520,7 @@ const POD_TEMPLATES: Printer = Printer {
     },
 };
 
-const CONTROLLERS: Printer = Printer {
+const CONTROLLERS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         number("Desired", "Desired number of pods."),
@@ -535,7 +546,7 @@ const CONTROLLERS: Printer = Printer {
     },
 };
 
-const QUOTAS: Printer = Printer {
+const QUOTAS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Request", "Current usage and quota for resource requests."),
@@ -543,13 +554,13 @@ const QUOTAS: Printer = Printer {
         AGE,
     ],
     cells: |row| {
-        // Not `at`: names of resources have dots in them.
+        // `at` cannot be used here, because resource names contain dots.
         let (mut requests, mut limits) = (Vec::new(), Vec::new());
         let hard = row.at("status.hard").as_object();
         let mut names: Vec<&String> = hard.into_iter().flat_map(|hard| hard.keys()).collect();
         names.sort();
         for name in names {
-            let amount = |of: &str| plain(&row.at("status")[of][name.as_str()]);
+            let amount = |section: &str| plain(&row.at("status")[section][name.as_str()]);
             let list = if name.starts_with("limits.") { &mut limits } else { &mut requests };
             list.push(format!("{name}: {}/{}", amount("used"), amount("hard")));
         }
@@ -557,7 +568,7 @@ const QUOTAS: Printer = Printer {
     },
 };
 
-const COMPONENTS: Printer = Printer {
+const COMPONENTS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Status", "Whether the component is healthy."),
@@ -571,7 +582,7 @@ const COMPONENTS: Printer = Printer {
             Some(_) => "Unhealthy",
             None => "Unknown",
         };
-        let said = |key: &str| json!(healthy.map_or("", |condition| str_at(condition, key)));
-        vec![row.name(), status.into(), said("message"), said("error")]
+        let condition_field = |key: &str| json!(healthy.map_or("", |condition| str_at(condition, key)));
+        vec![row.name(), status.into(), condition_field("message"), condition_field("error")]
     },
 };

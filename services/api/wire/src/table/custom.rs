@@ -1,7 +1,7 @@
-//! Columns a custom resource definition asks for (`additionalPrinterColumns`).
+//! Printer columns of custom resources (`additionalPrinterColumns`).
 //!
-//! A column is a JSON path of the simple sort that definitions may contain: fields, `[0]`, `[*]`, `['a.b']`
-//! and filters that compare one field (`[?(@.type=="Ready")]`). The first thing it finds fills the cell.
+//! Each column has a JSON path in the simple form that CRDs allow: fields, `[0]`, `[*]`, `['a.b']` and
+//! filters that compare one field, such as `[?(@.type=="Ready")]`. The cell shows the first match.
 
 use api_machinery::Object;
 use jiff::Timestamp;
@@ -9,45 +9,49 @@ use serde_json::{Value, json};
 
 use super::duration::since;
 use super::row::time_of;
-use super::{Column, NAME};
+use super::{NAME, TableColumn};
 
-/// The columns of one version of a custom resource, ready to make rows.
+/// The parsed printer columns of one version of a custom resource.
 #[derive(Debug, Clone)]
 pub struct CustomColumns {
-    columns: Vec<Column>,
-    paths: Vec<Vec<Step>>,
+    columns: Vec<TableColumn>,
+    paths: Vec<Vec<PathStep>>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Step {
+enum PathStep {
     Field(String),
     Index(i64),
-    Every,
-    Filter { path: Vec<Step>, equal: bool, to: Value },
+    Wildcard,
+    Filter { path: Vec<PathStep>, equal: bool, to: Value },
 }
 
 impl CustomColumns {
-    /// From `additionalPrinterColumns`; without any, there is the age. Fails with the path it cannot read.
+    /// Parses `additionalPrinterColumns`. The name column always comes first. If `definitions` is empty, an
+    /// age column is added.
+    ///
+    /// # Errors
+    /// Returns a message that names the first JSON path that cannot be parsed.
     pub fn parse(definitions: &[Value]) -> Result<CustomColumns, String> {
         let age = [json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp",
             "description": "Time since the object was created."})];
         let definitions = if definitions.is_empty() { &age } else { definitions };
         let mut parsed = CustomColumns { columns: vec![NAME], paths: Vec::new() };
         for definition in definitions {
-            let of = |key: &str| definition[key].as_str().unwrap_or_default().to_owned();
-            let path = of("jsonPath");
+            let text_field = |key: &str| definition[key].as_str().unwrap_or_default().to_owned();
+            let path = text_field("jsonPath");
             let steps = steps(&path).ok_or_else(|| format!("unrecognized column definition {path:?}"))?;
-            let description = match of("description") {
+            let description = match text_field("description") {
                 text if text.is_empty() => {
                     format!("Custom resource definition column (in JSONPath format): {path}")
                 }
                 text => text,
             };
             let priority = definition["priority"].as_i64().and_then(|it| i32::try_from(it).ok());
-            parsed.columns.push(Column {
-                name: of("name").into(),
-                typ: of("type").into(),
-                format: of("format").into(),
+            parsed.columns.push(TableColumn {
+                name: text_field("name").into(),
+                typ: text_field("type").into(),
+                format: text_field("format").into(),
                 description: description.into(),
                 priority: priority.unwrap_or_default(),
             });
@@ -56,30 +60,32 @@ impl CustomColumns {
         Ok(parsed)
     }
 
-    pub fn columns(&self) -> &[Column] {
+    pub fn columns(&self) -> &[TableColumn] {
         &self.columns
     }
 
-    /// One row; what is absent or of another type than the column says is null.
+    /// Returns the cells of one row. A cell is null if its value is missing or does not have the column's
+    /// type.
     pub fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value> {
         let body = object.to_document().map(|document| document.into_value()).unwrap_or_default();
         let mut cells = vec![json!(object.header.name)];
-        let mut left = FREE_WORK + 2 * object.body().len();
+        let mut budget = ROW_WORK_ALLOWANCE + 2 * object.body().len();
         for (column, path) in self.columns.iter().skip(1).zip(&self.paths) {
-            let found = find(&body, path, &mut left);
+            let found = find(&body, path, &mut budget);
             let cell = found.map_or(Value::Null, |value| cell(&column.typ, value, now));
             let length = cell.as_str().map_or(0, str::len);
-            let fits = left.checked_sub(length);
-            left = fits.unwrap_or(left);
+            let fits = budget.checked_sub(length);
+            budget = fits.unwrap_or(budget);
             cells.push(if fits.is_some() { cell } else { Value::Null });
         }
         cells
     }
 }
 
-/// What making a row may take beyond twice its object's length, in values looked at and bytes of text. Columns that
-/// each show another part of an object never need as much, but all of them may show the whole.
-const FREE_WORK: usize = 16 * 1024;
+/// The work allowed for one row in addition to twice the object's size, counted in values visited and bytes
+/// of text. Columns that show distinct parts of an object stay below this. The limit stops many columns from
+/// each showing the whole object.
+const ROW_WORK_ALLOWANCE: usize = 16 * 1024;
 
 fn cell(typ: &str, value: &Value, now: Timestamp) -> Value {
     match typ {
@@ -102,36 +108,37 @@ fn cell(typ: &str, value: &Value, now: Timestamp) -> Value {
     }
 }
 
-/// The first thing `path` leads to, if that is found before `left` values were looked at.
-fn find<'v>(value: &'v Value, path: &[Step], left: &mut usize) -> Option<&'v Value> {
-    *left = left.checked_sub(1)?;
+/// Returns the first match of `path`. Stops without a result after visiting `budget` values.
+fn find<'v>(value: &'v Value, path: &[PathStep], budget: &mut usize) -> Option<&'v Value> {
+    *budget = budget.checked_sub(1)?;
     let Some((step, rest)) = path.split_first() else {
         return (!value.is_null()).then_some(value);
     };
     match step {
-        Step::Field(name) => find(value.get(name)?, rest, left),
-        Step::Index(at) => {
+        PathStep::Field(name) => find(value.get(name)?, rest, budget),
+        PathStep::Index(at) => {
             let items = value.as_array()?;
             let at = if *at < 0 { items.len() as i64 + at } else { *at };
-            find(items.get(usize::try_from(at).ok()?)?, rest, left)
+            find(items.get(usize::try_from(at).ok()?)?, rest, budget)
         }
-        Step::Every => match value {
-            Value::Array(items) => items.iter().find_map(|item| find(item, rest, left)),
-            Value::Object(members) => members.values().find_map(|member| find(member, rest, left)),
+        PathStep::Wildcard => match value {
+            Value::Array(items) => items.iter().find_map(|item| find(item, rest, budget)),
+            Value::Object(members) => members.values().find_map(|member| find(member, rest, budget)),
             _ => None,
         },
-        Step::Filter { path, equal, to } => value.as_array()?.iter().find_map(|item| {
-            let found = find(item, path, left)?;
-            if (found == to) == *equal { find(item, rest, left) } else { None }
+        PathStep::Filter { path, equal, to } => value.as_array()?.iter().find_map(|item| {
+            let found = find(item, path, budget)?;
+            if (found == to) == *equal { find(item, rest, budget) } else { None }
         }),
     }
 }
 
-/// Nobody writes longer ones; it also bounds how deep filters can nest.
+/// Maximum length of a JSON path. Real paths are much shorter. This also limits the nesting of filters.
 const MAX_PATH_BYTES: usize = 1024;
 
-/// `.spec.x[0]['a.b'][?(@.type=="Ready")].status`; `None` for anything else.
-fn steps(path: &str) -> Option<Vec<Step>> {
+/// Parses a path such as `.spec.x[0]['a.b'][?(@.type=="Ready")].status`. Returns `None` for unsupported
+/// syntax.
+fn steps(path: &str) -> Option<Vec<PathStep>> {
     if path.len() > MAX_PATH_BYTES {
         return None;
     }
@@ -145,7 +152,7 @@ fn steps(path: &str) -> Option<Vec<Step>> {
     }
     while !rest.is_empty() {
         if let Some(bracket) = rest.strip_prefix('[') {
-            let end = closing(bracket)?;
+            let end = find_closing_bracket(bracket)?;
             steps.push(bracketed(&bracket[..end])?);
             rest = &bracket[end + 1..];
         } else {
@@ -155,15 +162,15 @@ fn steps(path: &str) -> Option<Vec<Step>> {
                 // `.[0]` is the same as `[0]`.
                 "" if rest.starts_with('[') => {}
                 "" => return None,
-                "*" => steps.push(Step::Every),
-                _ => steps.push(Step::Field(name)),
+                "*" => steps.push(PathStep::Wildcard),
+                _ => steps.push(PathStep::Field(name)),
             }
         }
     }
     Some(steps)
 }
 
-/// A field's name, in which a backslash takes the meaning from a dot, and what follows it.
+/// Parses a field name, in which a backslash escapes a dot. Returns the name and the remaining text.
 fn field(text: &str) -> (String, &str) {
     let mut name = String::new();
     let mut chars = text.char_indices();
@@ -177,8 +184,8 @@ fn field(text: &str) -> (String, &str) {
     (name, "")
 }
 
-/// Where the bracket that is open at the beginning is closed, quotes and inner brackets left alone.
-fn closing(text: &str) -> Option<usize> {
+/// Returns the position of the `]` that closes the current bracket, skipping quoted text and nested brackets.
+fn find_closing_bracket(text: &str) -> Option<usize> {
     let (mut depth, mut quote) = (0usize, None);
     for (at, c) in text.char_indices() {
         match (quote, c) {
@@ -194,13 +201,13 @@ fn closing(text: &str) -> Option<usize> {
     None
 }
 
-fn bracketed(text: &str) -> Option<Step> {
+fn bracketed(text: &str) -> Option<PathStep> {
     let text = text.trim();
     if text == "*" {
-        return Some(Step::Every);
+        return Some(PathStep::Wildcard);
     }
     if let Some(name) = quoted(text) {
-        return Some(Step::Field(name.to_owned()));
+        return Some(PathStep::Field(name.to_owned()));
     }
     if let Some(filter) = text.strip_prefix("?(").and_then(|text| text.strip_suffix(')')) {
         let (at, equal) = match (filter.find("=="), filter.find("!=")) {
@@ -215,9 +222,9 @@ fn bracketed(text: &str) -> Option<Step> {
             Some(text) => text.into(),
             None => serde_json::from_str(to).ok()?,
         };
-        return Some(Step::Filter { path, equal, to });
+        return Some(PathStep::Filter { path, equal, to });
     }
-    text.parse().ok().map(Step::Index)
+    text.parse().ok().map(PathStep::Index)
 }
 
 fn quoted(text: &str) -> Option<&str> {
@@ -231,7 +238,7 @@ mod tests {
     use api_machinery::Document;
 
     #[test]
-    fn paths_find_what_they_name() {
+    fn json_paths_select_cell_values() {
         let object = json!({
             "metadata": {"name": "x", "creationTimestamp": "2026-11-30T11:00:00Z", "labels": {"a.b/c": "d"}},
             "spec": {"count": 3, "ratio": 0.5, "on": true, "list": [{"v": 1}, {"v": 2}], "empty": [], "map": {"k": "v"}},
@@ -241,7 +248,7 @@ mod tests {
         let object = Document::from_value(object).and_then(|document| Object::from_document(&document).ok());
         let object = object.expect("an object");
         let now = "2026-11-30T12:00:00Z".parse().expect("a time");
-        for (typ, path, wanted) in [
+        for (typ, path, expected) in [
             ("integer", ".spec.count", json!(3)),
             ("integer", ".spec.ratio", json!(0)),
             ("integer", ".spec.on", Value::Null),
@@ -264,7 +271,7 @@ mod tests {
             ("string", ".spec.absent", Value::Null),
         ] {
             let columns = CustomColumns::parse(&[json!({"name": "C", "type": typ, "jsonPath": path})]);
-            assert_eq!(columns.expect(path).cells(&object, now)[1], wanted, "{typ} {path}");
+            assert_eq!(columns.expect(path).cells(&object, now)[1], expected, "{typ} {path}");
         }
         let whole = json!({"name": "C", "type": "string", "jsonPath": "."});
         let repeated = CustomColumns::parse(&vec![whole; 1000]).expect("columns").cells(&object, now);
@@ -277,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_paths_are_rejected() {
         let deep = format!(".a{}", "[?(@".repeat(10_000));
         for path in ["spec", ".spec[", ".spec..x", ".a[?(@.b)]", ".a[?(x==1)]", ".a[b]", "", &deep] {
             assert_eq!(steps(path), None, "{path}");

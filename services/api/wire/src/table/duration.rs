@@ -1,9 +1,10 @@
-//! Durations as people read them.
+//! Human-readable durations.
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Two figures at most, coarser as it grows: `90s`, `4m30s`, `3h5m`, `2d4h`, `1y30d`. What Go's
-/// `duration.HumanDuration` says. Up to two seconds in the future still count as now, since clocks differ.
+/// Formats a duration like upstream's `duration.HumanDuration`, with at most two units that get coarser as it
+/// grows: `90s`, `4m30s`, `3h5m`, `2d4h`, `1y30d`. A negative duration of less than two seconds prints as
+/// `0s`, to allow for clock skew.
 pub fn human_duration(duration: SignedDuration) -> String {
     let seconds = duration.as_secs();
     let (minutes, hours) = (seconds / 60, seconds / 3600);
@@ -27,7 +28,7 @@ pub fn human_duration(duration: SignedDuration) -> String {
     }
 }
 
-/// How long before `now` that was.
+/// Formats the time from `then` to `now`.
 pub(super) fn since(then: Timestamp, now: Timestamp) -> String {
     human_duration(now.duration_since(then))
 }

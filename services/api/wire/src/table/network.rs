@@ -1,12 +1,12 @@
-//! Ingresses, network policies, endpoint slices and addresses.
+//! Table printers for ingresses, network policies, endpoint slices and IP addresses.
 
 use serde_json::Value;
 
-use super::core::balancer_addresses;
+use super::core::load_balancer_addresses;
 use super::row::{NONE, UNSET, first_few, list_at, selector_or_none, str_at};
-use super::{AGE, NAME, Printer, text};
+use super::{AGE, NAME, TablePrinter, text};
 
-pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
+pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     Some(match plural {
         "ingresses" => &INGRESSES,
         "ingressclasses" => &INGRESS_CLASSES,
@@ -18,7 +18,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
     })
 }
 
-const INGRESSES: Printer = Printer {
+const INGRESSES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Class", "The IngressClass of the ingress."),
@@ -29,7 +29,7 @@ const INGRESSES: Printer = Printer {
     ],
     cells: |row| {
         let rules = row.list("spec.rules");
-        // The fourth rule decides whether there is more, be it with a host or not.
+        // Any rule after the third host counts as more, whether or not it has a host.
         let (mut hosts, mut more): (Vec<&str>, bool) = (Vec::new(), false);
         for rule in rules {
             more |= hosts.len() == 3;
@@ -43,7 +43,7 @@ const INGRESSES: Printer = Printer {
             (false, true) => format!("{} + {} more...", hosts.join(","), rules.len() - 3),
             (false, false) => hosts.join(","),
         };
-        let addresses: Vec<String> = balancer_addresses(row).into_iter().collect();
+        let addresses: Vec<String> = load_balancer_addresses(row).into_iter().collect();
         let ports = if row.list("spec.tls").is_empty() { "80" } else { "80, 443" };
         vec![
             row.name(),
@@ -56,7 +56,7 @@ const INGRESSES: Printer = Printer {
     },
 };
 
-const INGRESS_CLASSES: Printer = Printer {
+const INGRESS_CLASSES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Controller", "The controller that handles ingresses of this class."),
@@ -78,12 +78,12 @@ const INGRESS_CLASSES: Printer = Printer {
     },
 };
 
-const POLICIES: Printer = Printer {
+const POLICIES: TablePrinter = TablePrinter {
     columns: &[NAME, text("Pod-Selector", "The pods that the policy applies to."), AGE],
     cells: |row| vec![row.name(), selector_or_none(row.at("spec.podSelector")).into(), row.age()],
 };
 
-const CIDRS: Printer = Printer {
+const CIDRS: TablePrinter = TablePrinter {
     columns: &[NAME, text("CIDRs", "The ranges from which service IP addresses are allocated."), AGE],
     cells: |row| {
         let cidrs: Vec<&str> = row.list("spec.cidrs").iter().filter_map(Value::as_str).collect();
@@ -91,7 +91,7 @@ const CIDRS: Printer = Printer {
     },
 };
 
-const ADDRESSES: Printer = Printer {
+const ADDRESSES: TablePrinter = TablePrinter {
     columns: &[NAME, text("ParentRef", "The object that the address is allocated to.")],
     cells: |row| {
         let of = |key: &str| str_at(row.at("spec.parentRef"), key).to_owned();
@@ -109,7 +109,7 @@ const ADDRESSES: Printer = Printer {
     },
 };
 
-const SLICES: Printer = Printer {
+const SLICES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("AddressType", "The type of the addresses in the slice."),
@@ -134,7 +134,7 @@ const SLICES: Printer = Printer {
             .map(|address| address.as_str().unwrap_or_default().to_owned())
             .collect();
         let shown = |all: &[String]| match first_few(all, all.len(), 3, UNSET) {
-            // A single port without a name leaves nothing to show either.
+            // A single port with an empty name also produces empty text.
             text if text.is_empty() => UNSET.to_owned(),
             text => text,
         };

@@ -1,11 +1,11 @@
-//! Who may do what, under which rules: disruption budgets, RBAC, certificates, leases, admission, flow control.
+//! Table printers for disruption budgets, RBAC, certificates, leases, admission and flow control.
 
 use serde_json::{Value, json};
 
-use super::row::{NONE, Row, UNSET, or, plain, selector, str_at};
-use super::{AGE, NAME, Printer, human_duration, number, text, wide};
+use super::row::{NONE, RowSource, UNSET, or, plain, selector, str_at};
+use super::{AGE, NAME, TablePrinter, human_duration, number, text, wide};
 
-pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
+pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     Some(match plural {
         "poddisruptionbudgets" => &BUDGETS,
         "rolebindings" | "clusterrolebindings" => &BINDINGS,
@@ -23,7 +23,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
     })
 }
 
-const BUDGETS: Printer = Printer {
+const BUDGETS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Min Available", "Minimum number of pods that must be available."),
@@ -46,7 +46,7 @@ const BUDGETS: Printer = Printer {
     },
 };
 
-const BINDINGS: Printer = Printer {
+const BINDINGS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Role", "The role that the binding grants."),
@@ -56,7 +56,7 @@ const BINDINGS: Printer = Printer {
         wide("ServiceAccounts", "The service accounts in the binding."),
     ],
     cells: |row| {
-        let of = |kind: &str| -> Value {
+        let subjects_of_kind = |kind: &str| -> Value {
             let subjects = row.list("subjects").iter().filter(|subject| subject["kind"] == kind);
             let names = subjects.map(|subject| match kind {
                 "ServiceAccount" => format!("{}/{}", str_at(subject, "namespace"), str_at(subject, "name")),
@@ -68,14 +68,14 @@ const BINDINGS: Printer = Printer {
             row.name(),
             format!("{}/{}", row.str("roleRef.kind"), row.str("roleRef.name")).into(),
             row.age(),
-            of("User"),
-            of("Group"),
-            of("ServiceAccount"),
+            subjects_of_kind("User"),
+            subjects_of_kind("Group"),
+            subjects_of_kind("ServiceAccount"),
         ]
     },
 };
 
-const REQUESTS: Printer = Printer {
+const REQUESTS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         AGE,
@@ -110,22 +110,22 @@ const REQUESTS: Printer = Printer {
     },
 };
 
-const LEASES: Printer = Printer {
+const LEASES: TablePrinter = TablePrinter {
     columns: &[NAME, text("Holder", "The identity of the lease holder."), AGE],
     cells: |row| vec![row.name(), row.str("spec.holderIdentity").into(), row.age()],
 };
 
-const RUNTIME_CLASSES: Printer = Printer {
+const RUNTIME_CLASSES: TablePrinter = TablePrinter {
     columns: &[NAME, text("Handler", "The name of the handler in the container runtime."), AGE],
     cells: |row| vec![row.name(), row.str("handler").into(), row.age()],
 };
 
-const WEBHOOKS: Printer = Printer {
+const WEBHOOKS: TablePrinter = TablePrinter {
     columns: &[NAME, number("Webhooks", "Number of webhooks in the configuration."), AGE],
     cells: |row| vec![row.name(), row.list("webhooks").len().into(), row.age()],
 };
 
-fn param_kind(row: &Row<'_>) -> Value {
+fn param_kind(row: &RowSource<'_>) -> Value {
     match row.at("spec.paramKind") {
         Value::Object(_) => {
             format!("{}/{}", row.str("spec.paramKind.apiVersion"), row.str("spec.paramKind.kind")).into()
@@ -134,7 +134,7 @@ fn param_kind(row: &Row<'_>) -> Value {
     }
 }
 
-const VALIDATING: Printer = Printer {
+const VALIDATING: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         number("Validations", "Number of validations in the policy."),
@@ -144,7 +144,7 @@ const VALIDATING: Printer = Printer {
     cells: |row| vec![row.name(), row.list("spec.validations").len().into(), param_kind(row), row.age()],
 };
 
-const MUTATING: Printer = Printer {
+const MUTATING: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         number("Mutations", "Number of mutations in the policy."),
@@ -154,7 +154,7 @@ const MUTATING: Printer = Printer {
     cells: |row| vec![row.name(), row.list("spec.mutations").len().into(), param_kind(row), row.age()],
 };
 
-const POLICY_BINDINGS: Printer = Printer {
+const POLICY_BINDINGS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("PolicyName", "The policy that the binding applies."),
@@ -172,7 +172,7 @@ const POLICY_BINDINGS: Printer = Printer {
     },
 };
 
-const API_SERVICES: Printer = Printer {
+const API_SERVICES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Service", "The service that serves the group and version."),
@@ -197,7 +197,7 @@ const API_SERVICES: Printer = Printer {
     },
 };
 
-const FLOW_SCHEMAS: Printer = Printer {
+const FLOW_SCHEMAS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("PriorityLevel", "The priority level for matching requests."),
@@ -222,7 +222,7 @@ const FLOW_SCHEMAS: Printer = Printer {
     },
 };
 
-const PRIORITY_LEVELS: Printer = Printer {
+const PRIORITY_LEVELS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Type", "Whether requests are limited."),

@@ -1,4 +1,4 @@
-//! One object while its row is made, and words that several kinds share.
+//! Access to one object while its row is built, and formatting helpers that several kinds share.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +12,16 @@ pub(super) const NONE: &str = "<none>";
 pub(super) const UNSET: &str = "<unset>";
 pub(super) const UNKNOWN: &str = "<unknown>";
 
-/// The object taken apart. Paths are dotted; what is absent is empty, zero or `None`.
-pub(super) struct Row<'a> {
+/// The parsed object for one row. Paths are dot-separated. Missing values read as empty, zero or `None`.
+pub(super) struct RowSource<'a> {
     pub object: &'a Object,
     pub body: Value,
     pub now: Timestamp,
 }
 
-impl<'a> Row<'a> {
-    pub fn new(object: &'a Object, now: Timestamp) -> Row<'a> {
-        Row { object, body: serde_json::from_slice(object.body()).unwrap_or_default(), now }
+impl<'a> RowSource<'a> {
+    pub fn new(object: &'a Object, now: Timestamp) -> RowSource<'a> {
+        RowSource { object, body: serde_json::from_slice(object.body()).unwrap_or_default(), now }
     }
     pub fn name(&self) -> Value {
         json!(self.object.header.name)
@@ -50,19 +50,19 @@ impl<'a> Row<'a> {
     pub fn annotation(&self, key: &str) -> Option<&str> {
         self.at("metadata.annotations").get(key)?.as_str()
     }
-    /// The text at `path`, or `otherwise` when it is absent or empty.
+    /// Returns the string at `path`, or `otherwise` if it is missing or empty.
     pub fn str_or<'b>(&'b self, path: &str, otherwise: &'b str) -> &'b str {
         or(self.str(path), otherwise)
     }
-    /// How long ago a time in the body was.
+    /// Formats the time since a timestamp in the object.
     pub fn since(&self, time: &Value) -> String {
         time.as_str().and_then(time_of).map_or_else(|| UNKNOWN.to_owned(), |then| since(then, self.now))
     }
-    /// `status` of the condition of that type, from `status.conditions`.
+    /// Returns the entry of `status.conditions` with this type.
     pub fn condition(&self, typ: &str) -> Option<&Value> {
         self.list("status.conditions").iter().find(|condition| condition["type"] == typ)
     }
-    /// `containers, images` of the pod template at `path`.
+    /// Returns the names and the images of the containers at `path`, each joined by commas.
     pub fn containers(&self, path: &str) -> (Value, Value) {
         let containers = self.list(path);
         let joined = |key: &str| join(containers.iter().map(|one| one[key].as_str().unwrap_or_default()));
@@ -90,7 +90,7 @@ pub(super) fn join<'v>(parts: impl IntoIterator<Item = &'v str>) -> String {
     parts.into_iter().collect::<Vec<_>>().join(",")
 }
 
-/// An int-or-string, a quantity or a number, as text.
+/// Formats an int-or-string, a quantity or a number.
 pub(super) fn plain(value: &Value) -> String {
     match value {
         Value::Null => "0".to_owned(),
@@ -99,7 +99,8 @@ pub(super) fn plain(value: &Value) -> String {
     }
 }
 
-/// The first `max` of `count`, with which `some` begins, and how many there are besides.
+/// Formats the first `max` of `count` items, followed by the number of omitted items. `some` must hold at
+/// least the first `max`.
 pub(super) fn first_few(some: &[String], count: usize, max: usize, empty: &str) -> String {
     match count {
         0 => empty.to_owned(),
@@ -108,7 +109,7 @@ pub(super) fn first_few(some: &[String], count: usize, max: usize, empty: &str) 
     }
 }
 
-/// `a=b,c=d`, or `<none>`.
+/// Formats labels as `a=b,c=d`, or `<none>` if there are none.
 pub(super) fn labels(map: &Value) -> String {
     let pairs = map.as_object().into_iter().flatten();
     let mut pairs: Vec<String> =
@@ -117,12 +118,12 @@ pub(super) fn labels(map: &Value) -> String {
     or(&pairs.join(","), NONE).to_owned()
 }
 
-/// A `LabelSelector` on one line; empty when it selects everything or is absent.
+/// Formats a `LabelSelector` on one line. The result is empty if the selector is empty or missing.
 pub(super) fn selector(value: &Value) -> String {
     let none = Map::new();
     let mut parts: Vec<(String, String)> = Vec::new();
-    for (key, wanted) in value["matchLabels"].as_object().unwrap_or(&none) {
-        parts.push((key.clone(), format!("{key}={}", wanted.as_str().unwrap_or_default())));
+    for (key, label_value) in value["matchLabels"].as_object().unwrap_or(&none) {
+        parts.push((key.clone(), format!("{key}={}", label_value.as_str().unwrap_or_default())));
     }
     for rule in list_at(value, "matchExpressions") {
         let key = str_at(rule, "key");
@@ -141,13 +142,13 @@ pub(super) fn selector(value: &Value) -> String {
     join(parts.iter().map(|(_, shown)| shown.as_str()))
 }
 
-/// [`selector`], with `<none>` for an empty one.
+/// Like `selector`, but returns `<none>` for an empty selector.
 pub(super) fn selector_or_none(value: &Value) -> String {
     or(&selector(value), NONE).to_owned()
 }
 
-/// `True`, `False` or `<unset>`.
-pub(super) fn shown_flag(value: &Value) -> &'static str {
+/// Formats an optional bool as `True`, `False` or `<unset>`.
+pub(super) fn format_optional_bool(value: &Value) -> &'static str {
     match value.as_bool() {
         Some(true) => "True",
         Some(false) => "False",

@@ -1,11 +1,11 @@
-//! Storage classes, drivers and attachments.
+//! Table printers for storage classes, CSI drivers and volume attachments.
 
 use serde_json::Value;
 
 use super::row::{NONE, UNSET, join, or, str_at};
-use super::{AGE, NAME, Printer, boolean, naming, number, text};
+use super::{AGE, NAME, TablePrinter, boolean, name_column, number, text};
 
-pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
+pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     Some(match plural {
         "storageclasses" => &CLASSES,
         "volumeattributesclasses" => &ATTRIBUTES,
@@ -16,7 +16,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
     })
 }
 
-const CLASSES: Printer = Printer {
+const CLASSES: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         text("Provisioner", "The provisioner that creates the volumes."),
@@ -47,15 +47,15 @@ const CLASSES: Printer = Printer {
     },
 };
 
-const ATTRIBUTES: Printer = Printer {
+const ATTRIBUTES: TablePrinter = TablePrinter {
     columns: &[NAME, text("DriverName", "The CSI driver that the class applies to."), AGE],
     cells: |row| vec![row.name(), row.str("driverName").into(), row.age()],
 };
 
-const ATTACHMENTS: Printer = Printer {
+const ATTACHMENTS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
-        naming("Attacher", "The driver that attaches the volume.", 0),
+        name_column("Attacher", "The driver that attaches the volume.", 0),
         text("PV", "The persistent volume to attach."),
         text("Node", "The node to attach the volume to."),
         boolean("Attached", "Whether the volume is attached."),
@@ -73,12 +73,12 @@ const ATTACHMENTS: Printer = Printer {
     },
 };
 
-const NODES: Printer = Printer {
+const NODES: TablePrinter = TablePrinter {
     columns: &[NAME, number("Drivers", "Drivers registered on the node."), AGE],
     cells: |row| vec![row.name(), row.list("spec.drivers").len().into(), row.age()],
 };
 
-const DRIVERS: Printer = Printer {
+const DRIVERS: TablePrinter = TablePrinter {
     columns: &[
         NAME,
         boolean("AttachRequired", "Whether volumes are attached before they are mounted."),

@@ -12,7 +12,7 @@ fn object(mut body: Value) -> Object {
     Object::from_document(&Document::from_value(body).expect("an object")).expect("storable")
 }
 
-/// Cells but the name, joined by `|`.
+/// Returns all cells except the first, joined by `|`.
 fn row(group: &'static str, version: &'static str, resource: &'static str, body: Value) -> String {
     let info = kinds().resource(&Gvr::new(group, version, resource)).expect("a built-in resource");
     let cells = cells(info, &object(body), NOW.parse().expect("a time"));
@@ -31,7 +31,7 @@ fn pod(spec: Value, status: Value, deleted: bool) -> String {
 }
 
 #[test]
-fn a_pod_shows_what_its_containers_come_to() {
+fn pod_row_summarizes_container_statuses() {
     let one = || json!({"containers": [{"name": "a"}]});
     let two = || json!({"containers": [{"name": "a"}, {"name": "b"}]});
     let init = |policy: Value| {
@@ -46,7 +46,7 @@ fn a_pod_shows_what_its_containers_come_to() {
             "lastState": {"terminated": {"exitCode": 1, "finishedAt": "2026-11-30T11:55:00Z"}}})
     };
     let ready = json!([{"type": "Ready", "status": "True"}]);
-    for (spec, status, deleted, wanted) in [
+    for (spec, status, deleted, expected) in [
         (one(), json!({"phase": "Pending"}), false, "0/1|Pending|0"),
         (one(), json!({"phase": "Running", "containerStatuses": [running]}), false, "1/1|Running|0"),
         (one(), json!({"phase": "Running", "containerStatuses": [running]}), true, "1/1|Terminating|0"),
@@ -113,14 +113,14 @@ fn a_pod_shows_what_its_containers_come_to() {
             "0/1|SchedulingGated|0",
         ),
     ] {
-        assert_eq!(pod(spec, status.clone(), deleted), wanted, "{status}");
+        assert_eq!(pod(spec, status.clone(), deleted), expected, "{status}");
     }
 }
 
 #[test]
-fn every_kind_shows_what_upstream_shows() {
+fn rows_of_common_kinds_match_upstream() {
     let meta = || json!({});
-    for (group, version, resource, body, wanted) in [
+    for (group, version, resource, body, expected) in [
         (
             "",
             "v1",
@@ -301,17 +301,17 @@ fn every_kind_shows_what_upstream_shows() {
             "2026-11-30T11:00:00Z",
         ),
     ] {
-        assert_eq!(row(group, version, resource, body), wanted, "{resource}");
+        assert_eq!(row(group, version, resource, body), expected, "{resource}");
     }
 }
 
 #[test]
-fn the_rarer_kinds_too() {
+fn rows_of_less_common_kinds_match_upstream() {
     let meta = || json!({});
     let template =
         || json!({"spec": {"containers": [{"name": "c", "image": "i"}], "nodeSelector": {"disk": "ssd"}}});
     let selector = || json!({"matchLabels": {"app": "web"}});
-    for (group, version, resource, body, wanted) in [
+    for (group, version, resource, body, expected) in [
         (
             "apps",
             "v1",
@@ -515,18 +515,19 @@ fn the_rarer_kinds_too() {
             "K/n|7/10, <unknown>/5 + 1 more...|1|2|2|60m",
         ),
     ] {
-        assert_eq!(row(group, version, resource, body), wanted, "{resource}");
+        assert_eq!(row(group, version, resource, body), expected, "{resource}");
     }
 }
 
-/// Each address with each port, and each gate with its condition, are hundreds of millions here.
+/// Pairing each address with each port, or each gate with each condition, would take hundreds of millions of
+/// steps here.
 #[test]
-fn long_lists_are_not_multiplied() {
+fn long_lists_do_not_cause_quadratic_work() {
     let many = |of: fn(usize) -> Value| -> Value { (0..20_000).map(of).collect() };
     let (addresses, ports) = (many(|_| json!({"ip": "10.0.0.1"})), many(|at| json!({"port": at})));
     let gates = many(|at| json!({"conditionType": at.to_string()}));
     let conditions = many(|at| json!({"type": at.to_string(), "status": "True"}));
-    for (resource, body, wanted) in [
+    for (resource, body, expected) in [
         (
             "endpoints",
             json!({"subsets": [{"addresses": addresses, "ports": ports}]}),
@@ -538,7 +539,7 @@ fn long_lists_are_not_multiplied() {
             "0/0||0|60m|<none>|<none>|<none>|20000/20000",
         ),
     ] {
-        assert_eq!(row("", "v1", resource, body), wanted);
+        assert_eq!(row("", "v1", resource, body), expected);
     }
 }
 
@@ -552,10 +553,10 @@ fn every_resource_has_as_many_cells_as_columns() {
 }
 
 #[test]
-fn durations_read_as_gos_do() {
+fn durations_match_upstream_format() {
     const HOUR: i64 = 3600;
     const DAY: i64 = 24 * HOUR;
-    for (seconds, wanted) in [
+    for (seconds, expected) in [
         (-2, "<invalid>"),
         (-1, "0s"),
         (0, "0s"),
@@ -577,16 +578,16 @@ fn durations_read_as_gos_do() {
         (8 * 365 * DAY + DAY, "8y"),
     ] {
         let shown = human_duration(jiff::SignedDuration::from_secs(seconds));
-        // -1 s exactly is still within what clocks differ by.
-        assert_eq!(shown, wanted, "{seconds}");
+        // Exactly -1 s is still within the allowed clock skew.
+        assert_eq!(shown, expected, "{seconds}");
     }
 }
 
 #[test]
-fn a_table_is_one_document() {
+fn writes_complete_table_json() {
     let info = kinds().resource(&Gvr::core("pods")).expect("pods");
     let pod = object(json!({"metadata": {}, "status": {"phase": "Succeeded"}}));
-    let head = Head {
+    let head = TableHeader {
         api_version: "meta.k8s.io/v1",
         resource_version: Some(7),
         continue_token: None,
@@ -600,7 +601,7 @@ fn a_table_is_one_document() {
         }
     });
     let table: Value = serde_json::from_slice(&table).expect("JSON");
-    for (pointer, wanted) in [
+    for (pointer, expected) in [
         ("/kind", json!("Table")),
         ("/apiVersion", json!("meta.k8s.io/v1")),
         ("/metadata", json!({"resourceVersion": "7", "remainingItemCount": 3})),
@@ -610,9 +611,9 @@ fn a_table_is_one_document() {
         ("/rows/0/conditions/0/reason", json!("Succeeded")),
         ("/rows/0/object/kind", json!("Pod")),
     ] {
-        assert_eq!(table.pointer(pointer), Some(&wanted), "{pointer}");
+        assert_eq!(table.pointer(pointer), Some(&expected), "{pointer}");
     }
-    let bare = write(&Head { columns: None, ..head }, info, [&pod], now, |_, _| {});
+    let bare = write(&TableHeader { columns: None, ..head }, info, [&pod], now, |_, _| {});
     let bare: Value = serde_json::from_slice(&bare).expect("JSON");
     assert_eq!((&bare["columnDefinitions"], &bare["rows"][0]["object"]), (&Value::Null, &Value::Null));
 }

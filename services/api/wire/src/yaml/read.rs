@@ -1,7 +1,7 @@
-//! Reading YAML as `sigs.k8s.io/yaml` does: the rules of YAML 1.1 for bare words, merge keys, aliases within
-//! bounds.
+//! Parses YAML as `sigs.k8s.io/yaml` does: YAML 1.1 rules for plain scalars, merge keys and limited alias
+//! expansion.
 //!
-//! The grammar is a library's; what its scalars mean is said in [`super::scalar`].
+//! A library parses the syntax. The `scalar` module interprets the scalars.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -9,24 +9,27 @@ use std::collections::HashMap;
 use granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, Span, StrInput, Tag};
 use serde_json::{Map, Value};
 
-use super::scalar::Scalar;
-use super::{Reading, YamlError};
+use super::scalar::YamlScalar;
+use super::{ParsedYaml, YamlError};
 
-/// Nested deeper than the JSON parser would take.
+/// Maximum nesting depth. It stays within the limit of the JSON parser.
 const MAX_DEPTH: usize = 120;
-/// Text that aliases may repeat: four times the largest body. What is longer could not be stored.
+/// Maximum amount of text that aliases may expand to: four times the maximum body size. A larger object could
+/// not be stored.
 const MAX_REPEATED_BYTES: usize = 12 * 1024 * 1024;
-/// Nodes that are kept for aliases to come. Anchors within anchors keep theirs once for each.
-const MAX_KEPT_NODES: usize = 400_000;
-/// Keys that are there twice, reported at most.
-const MAX_REPEATED_KEYS: usize = 100;
-/// Of a longer body it is said in the words of our parser what is wrong with it.
+/// Maximum number of nodes stored for later aliases. A node inside nested anchors is stored once per anchor.
+const MAX_ANCHORED_NODES: usize = 400_000;
+/// Maximum number of duplicate keys reported.
+const MAX_DUPLICATE_KEYS: usize = 100;
+/// Maximum size of a body that is parsed again to get Go's error message. Larger bodies get our parser's
+/// message.
 const MAX_EXPLAINED_BYTES: usize = 16 * 1024;
-/// Bare dashes in `[-]` and `{-: a}`, each of which makes the text be read once more. Nobody writes them.
+/// Maximum number of plain dashes, as in `[-]` and `{-: a}`. Each one causes the text to be parsed again, and
+/// real documents have none.
 const MAX_DASHES: usize = 8;
 
-/// The first document of `text`; upstream doesn't look at what follows it.
-pub fn read(text: &str) -> Result<Reading, YamlError> {
+/// Parses the first document of `text`. Like upstream, it ignores any further documents.
+pub fn read(text: &str) -> Result<ParsedYaml, YamlError> {
     if text.chars().any(is_control) {
         return Err(YamlError::Yaml("control characters are not allowed".to_owned()));
     }
@@ -40,22 +43,23 @@ pub fn read(text: &str) -> Result<Reading, YamlError> {
     document(&text, &mut None)
 }
 
-/// `dash` says where reading ended at a word that YAML 1.2 no longer has.
-fn document(text: &str, dash: &mut Option<usize>) -> Result<Reading, YamlError> {
+/// Parses one document. If parsing stops at a plain `-` that only YAML 1.1 allows, sets `dash` to its byte
+/// offset.
+fn document(text: &str, dash: &mut Option<usize>) -> Result<ParsedYaml, YamlError> {
     let mut options = Options::default();
     options.set_emit_comments(false);
     options.emit_unresolved_aliases = true;
     options.block_scalar_eof_without_line_feed = true;
-    let mut reader = Reader {
+    let mut reader = YamlReader {
         text,
         events: Parser::new_from_str_with_options(text, options),
         depth: 0,
         max_depth_reached: 0,
         anchors: HashMap::new(),
-        total: Size::default(),
-        repeated: Size::default(),
-        kept: Size::default(),
-        repeated_keys: Vec::new(),
+        total: DataSize::default(),
+        repeated: DataSize::default(),
+        anchored_size: DataSize::default(),
+        duplicate_keys: Vec::new(),
         alias: "",
         dash,
     };
@@ -65,72 +69,72 @@ fn document(text: &str, dash: &mut Option<usize>) -> Result<Reading, YamlError> 
                 return Err(YamlError::Yaml("found incompatible YAML document".to_owned()));
             }
             Event::StreamStart | Event::DocumentStart(..) => {}
-            Event::StreamEnd => return Ok(Reading { value: Value::Null, repeated: Vec::new() }),
+            Event::StreamEnd => return Ok(ParsedYaml { value: Value::Null, duplicate_keys: Vec::new() }),
             event => {
                 let value = reader.node(event, 0)?;
-                return Ok(Reading { value, repeated: reader.repeated_keys });
+                return Ok(ParsedYaml { value, duplicate_keys: reader.duplicate_keys });
             }
         }
     }
 }
 
-/// What the format does not allow anywhere, not even in quotes.
+/// Returns true for characters that YAML does not allow anywhere, even in quotes.
 fn is_control(c: char) -> bool {
     let allowed = matches!(c, '\t' | '\n' | '\r' | ' '..='~' | '\u{85}' | '\u{a0}'..);
     !allowed || matches!(c, '\u{fffe}' | '\u{ffff}')
 }
 
-/// How much reading has made so far, or a part of it.
+/// The size of parsed data.
 #[derive(Debug, Clone, Copy, Default)]
-struct Size {
+struct DataSize {
     nodes: usize,
     bytes: usize,
 }
 
-impl Size {
-    fn add(&mut self, more: Size) {
+impl DataSize {
+    fn add(&mut self, more: DataSize) {
         self.nodes += more.nodes;
         self.bytes += more.bytes;
     }
 }
 
-struct Anchored {
-    /// `None` while its own value is being read.
+struct AnchoredNode {
+    /// `None` while the anchored value is still being parsed.
     value: Option<Value>,
-    size: Size,
+    size: DataSize,
     /// Number of nested collections in the value, with its own aliases expanded.
     height: usize,
-    /// Where the members of a mapping are, for those that merge it.
+    /// The line of each key of a mapping, used when it is merged.
     lines: Vec<(String, usize)>,
 }
 
-struct Reader<'a> {
+struct YamlReader<'a> {
     text: &'a str,
     events: Parser<'a, StrInput<'a>>,
     depth: usize,
     /// The greatest depth reached inside the current node, with aliases expanded.
     max_depth_reached: usize,
-    anchors: HashMap<usize, Anchored>,
-    total: Size,
+    anchors: HashMap<usize, AnchoredNode>,
+    total: DataSize,
     /// The part of `total` that came from aliases.
-    repeated: Size,
-    /// What `anchors` holds.
-    kept: Size,
-    repeated_keys: Vec<String>,
-    /// Of the alias that was met last.
+    repeated: DataSize,
+    /// The total size of `anchors`.
+    anchored_size: DataSize,
+    duplicate_keys: Vec<String>,
+    /// The name of the most recent alias.
     alias: &'a str,
     dash: &'a mut Option<usize>,
 }
 
-/// A mapping that is being read.
+/// A mapping that is being parsed.
 #[derive(Default)]
-struct Members {
+struct MappingBuilder {
     values: Map<String, Value>,
     lines: Vec<(String, usize)>,
     keeps_lines: bool,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> YamlReader<'a> {
     fn next(&mut self) -> Result<(Event<'a>, Span), YamlError> {
         match self.events.next_event() {
             Some(Ok((event, span))) => {
@@ -145,13 +149,13 @@ impl<'a> Reader<'a> {
             }
             Some(Err(cause)) => {
                 let line = cause.marker().line();
-                Err(YamlError::Yaml(broken(self.text, line, &cause.info())))
+                Err(YamlError::Yaml(syntax_error_message(self.text, line, &cause.info())))
             }
             None => Err(YamlError::Yaml("unexpected end of the document".to_owned())),
         }
     }
 
-    /// The value that begins with `event`, on this line.
+    /// Parses the value that starts with `event` on line `line`.
     fn node(&mut self, event: Event<'a>, line: usize) -> Result<Value, YamlError> {
         self.total.nodes += 1;
         let before = self.total;
@@ -176,11 +180,11 @@ impl<'a> Reader<'a> {
             }
             Event::MappingStart(_, anchor, _) => {
                 self.begin(anchor);
-                let mut members = Members { keeps_lines: anchor != 0, ..Members::default() };
+                let mut members = MappingBuilder { keeps_lines: anchor != 0, ..MappingBuilder::default() };
                 self.members(&mut members)?;
                 (Value::Object(members.values), anchor, members.lines)
             }
-            Event::Alias(id) => (self.repeat(id)?, 0, Vec::new()),
+            Event::Alias(id) => (self.expand_alias(id)?, 0, Vec::new()),
             Event::UnresolvedAlias(name) => {
                 return Err(YamlError::Yaml(format!("unknown anchor '{name}' referenced")));
             }
@@ -189,21 +193,25 @@ impl<'a> Reader<'a> {
         let height = self.max_depth_reached - self.depth;
         self.max_depth_reached = self.max_depth_reached.max(reached_before);
         if anchor != 0 {
-            let size =
-                Size { nodes: self.total.nodes - before.nodes + 1, bytes: self.total.bytes - before.bytes };
-            self.kept.add(size);
-            if self.kept.nodes > MAX_KEPT_NODES || self.kept.bytes > MAX_REPEATED_BYTES {
+            let size = DataSize {
+                nodes: self.total.nodes - before.nodes + 1,
+                bytes: self.total.bytes - before.bytes,
+            };
+            self.anchored_size.add(size);
+            if self.anchored_size.nodes > MAX_ANCHORED_NODES || self.anchored_size.bytes > MAX_REPEATED_BYTES
+            {
                 return Err(excessive());
             }
-            self.anchors.insert(anchor, Anchored { value: Some(value.clone()), size, height, lines });
+            self.anchors.insert(anchor, AnchoredNode { value: Some(value.clone()), size, height, lines });
         }
         Ok(value)
     }
 
-    /// An alias within the value that it stands for finds that there is none yet.
+    /// Registers an anchor as incomplete, so that an alias inside its own value is detected.
     fn begin(&mut self, anchor: usize) {
         if anchor != 0 {
-            let unfinished = Anchored { value: None, size: Size::default(), height: 0, lines: Vec::new() };
+            let unfinished =
+                AnchoredNode { value: None, size: DataSize::default(), height: 0, lines: Vec::new() };
             self.anchors.insert(anchor, unfinished);
         }
     }
@@ -222,8 +230,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Up to the end of the mapping.
-    fn members(&mut self, into: &mut Members) -> Result<(), YamlError> {
+    /// Parses members up to the end of the mapping.
+    fn members(&mut self, into: &mut MappingBuilder) -> Result<(), YamlError> {
         self.enter()?;
         loop {
             let (event, span) = self.next()?;
@@ -238,38 +246,38 @@ impl<'a> Reader<'a> {
             let (event, span) = self.next()?;
             let line = span.start.line();
             let value = self.node(event, line)?;
-            let name = key.name(&value)?;
+            let name = key.to_json_key(&value)?;
             self.set(into, name, &key, line, value);
         }
         self.depth -= 1;
         Ok(())
     }
 
-    fn key(&mut self, event: Event<'a>, line: usize) -> Result<Scalar, YamlError> {
+    fn key(&mut self, event: Event<'a>, line: usize) -> Result<YamlScalar, YamlError> {
         if let Event::Scalar(text, style, 0, tag) = &event {
             self.total.nodes += 1;
             return scalar(text, *style, tag.as_deref());
         }
         match self.node(event, line)? {
-            Value::Null => Ok(Scalar::Null),
-            Value::Bool(flag) => Ok(Scalar::Bool(flag)),
-            Value::String(text) => Ok(Scalar::Text(text)),
+            Value::Null => Ok(YamlScalar::Null),
+            Value::Bool(flag) => Ok(YamlScalar::Bool(flag)),
+            Value::String(text) => Ok(YamlScalar::Text(text)),
             Value::Number(number) => Ok(match (number.as_i64(), number.as_u64()) {
-                (Some(int), _) => Scalar::Int(int),
-                (None, Some(large)) => Scalar::Uint(large),
-                (None, None) => Scalar::Float(number.as_f64().unwrap_or_default()),
+                (Some(int), _) => YamlScalar::Int(int),
+                (None, Some(large)) => YamlScalar::Uint(large),
+                (None, None) => YamlScalar::Float(number.as_f64().unwrap_or_default()),
             }),
             other => Err(YamlError::Yaml(format!(
                 "invalid map key: {}",
-                api_machinery::go::as_source(&other)
+                api_machinery::go::format_go_syntax(&other)
                     .replace("map[string]interface", "map[interface {}]interface")
             ))),
         }
     }
 
-    fn set(&mut self, into: &mut Members, name: String, key: &Scalar, line: usize, value: Value) {
-        if into.values.contains_key(&name) && self.repeated_keys.len() < MAX_REPEATED_KEYS {
-            self.repeated_keys.push(format!("line {line}: key {} already set in map", key.source()));
+    fn set(&mut self, into: &mut MappingBuilder, name: String, key: &YamlScalar, line: usize, value: Value) {
+        if into.values.contains_key(&name) && self.duplicate_keys.len() < MAX_DUPLICATE_KEYS {
+            self.duplicate_keys.push(format!("line {line}: key {} already set in map", key.to_go_syntax()));
         }
         if into.keeps_lines {
             into.lines.push((name.clone(), line));
@@ -277,9 +285,9 @@ impl<'a> Reader<'a> {
         into.values.insert(name, value);
     }
 
-    /// `<<: *one`, `<<: [*one, *other]`: what stands behind it is taken in where it stands, so that later members
-    /// have the last word, and of several the first.
-    fn merge(&mut self, into: &mut Members) -> Result<(), YamlError> {
+    /// Handles a merge key: `<<: *one` or `<<: [*one, *other]`. The members are inserted at this position, so
+    /// later members override them. Among several merged mappings, the first one wins.
+    fn merge(&mut self, into: &mut MappingBuilder) -> Result<(), YamlError> {
         let mut from = Vec::new();
         match self.next()?.0 {
             Event::SequenceStart(..) => loop {
@@ -293,7 +301,7 @@ impl<'a> Reader<'a> {
         for mut one in from.into_iter().rev() {
             for (name, line) in one.lines {
                 if let Some(value) = one.values.remove(&name) {
-                    let key = Scalar::Text(name.clone());
+                    let key = YamlScalar::Text(name.clone());
                     self.set(into, name, &key, line, value);
                 }
             }
@@ -301,18 +309,18 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn merged(&mut self, event: Event<'a>) -> Result<Members, YamlError> {
+    fn merged(&mut self, event: Event<'a>) -> Result<MappingBuilder, YamlError> {
         match event {
             Event::MappingStart(..) => {
-                let mut members = Members { keeps_lines: true, ..Members::default() };
+                let mut members = MappingBuilder { keeps_lines: true, ..MappingBuilder::default() };
                 self.members(&mut members)?;
                 return Ok(members);
             }
             Event::Alias(id) => {
-                if let Value::Object(values) = self.repeat(id)? {
+                if let Value::Object(values) = self.expand_alias(id)? {
                     let lines =
                         self.anchors.get(&id).map(|anchored| anchored.lines.clone()).unwrap_or_default();
-                    return Ok(Members { values, lines, keeps_lines: true });
+                    return Ok(MappingBuilder { values, lines, keeps_lines: true });
                 }
             }
             Event::UnresolvedAlias(name) => {
@@ -323,7 +331,7 @@ impl<'a> Reader<'a> {
         Err(YamlError::Yaml("map merge requires map or sequence of maps as the value".to_owned()))
     }
 
-    fn repeat(&mut self, id: usize) -> Result<Value, YamlError> {
+    fn expand_alias(&mut self, id: usize) -> Result<Value, YamlError> {
         self.record_depth(self.depth + self.anchors.get(&id).map_or(0, |anchored| anchored.height))?;
         let anchored = self.anchors.get(&id);
         let Some((value, size)) = anchored.and_then(|one| Some((one.value.as_ref()?, one.size))) else {
@@ -346,33 +354,33 @@ fn excessive() -> YamlError {
     YamlError::Yaml("document contains excessive aliasing".to_owned())
 }
 
-/// Which share of so many nodes may come from aliases: nearly all of a small document, a tenth of a large one.
+/// Returns the fraction of nodes that may come from aliases: 99% of a small document and 10% of a large one.
 fn allowed_share(nodes: f64) -> f64 {
     const SMALL: f64 = 400_000.0;
     const LARGE: f64 = 4_000_000.0;
     0.99 - 0.89 * ((nodes - SMALL) / (LARGE - SMALL)).clamp(0.0, 1.0)
 }
 
-fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Scalar, YamlError> {
+fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<YamlScalar, YamlError> {
     let tag = tag.map(|tag| match tag.suffix_in_namespace("tag:yaml.org,2002:") {
         Some(name) => format!("!!{name}"),
         None => format!("{}{}", tag.handle(), tag.suffix()),
     });
     match tag.as_deref() {
-        None if style != ScalarStyle::Plain => Ok(Scalar::Text(text.to_owned())),
-        None | Some("!") => Ok(Scalar::plain(text)),
-        Some(tag) => Scalar::tagged(tag, text),
+        None if style != ScalarStyle::Plain => Ok(YamlScalar::Text(text.to_owned())),
+        None | Some("!") => Ok(YamlScalar::plain(text)),
+        Some(tag) => YamlScalar::tagged(tag, text),
     }
 }
 
-/// Why `text` can't be read, in the words of the parser in C that Go's is made from. `line` and `cause` are the
-/// words of ours, should that one have nothing against it.
-fn broken(text: &str, line: usize, cause: &str) -> String {
-    if opens_at_once(text) > MAX_DEPTH {
+/// Returns the syntax error as worded by libyaml, from which Go's parser is derived. Falls back to our
+/// parser's `line` and `cause` if libyaml accepts the text.
+fn syntax_error_message(text: &str, line: usize, cause: &str) -> String {
+    if longest_bracket_run(text) > MAX_DEPTH {
         return "exceeded max depth".to_owned();
     }
-    // It looks at all brackets that are open for each that comes, and at all tags for each that is declared:
-    // megabytes of them would keep it busy for hours.
+    // libyaml takes quadratic time in open brackets and in tag directives. Megabytes of them would take
+    // hours.
     if text.len() > MAX_EXPLAINED_BYTES {
         return format!("line {line}: {cause}");
     }
@@ -380,30 +388,30 @@ fn broken(text: &str, line: usize, cause: &str) -> String {
         serde_yaml::Deserializer::from_str(text),
     );
     match read {
-        Err(theirs) => in_go(&theirs.to_string()),
+        Err(theirs) => to_go_message(&theirs.to_string()),
         Ok(_) => format!("line {line}: {cause}"),
     }
 }
 
-/// The most brackets that open one after the other, with nothing but space between them.
-fn opens_at_once(yaml: &str) -> usize {
-    let (mut run, mut most) = (0, 0);
+/// Returns the longest run of opening brackets, ignoring whitespace.
+fn longest_bracket_run(yaml: &str) -> usize {
+    let (mut run, mut max) = (0, 0);
     for byte in yaml.bytes() {
         match byte {
             b'[' | b'{' => run += 1,
             b' ' | b'\t' | b'\r' | b'\n' => {}
             _ => run = 0,
         }
-        most = most.max(run);
+        max = max.max(run);
     }
-    most
+    max
 }
 
-/// `line 3: did not find expected key` of `did not find expected key at line 4 column 1, while parsing …`. Go's
-/// names no first line, and counts from 0 where the grammar is broken.
-fn in_go(cause: &str) -> String {
-    let Some((problem, place)) = cause.split_once(" at line ") else { return cause.to_owned() };
-    let line: Option<usize> = place.split(' ').next().and_then(|line| line.parse().ok());
+/// Converts libyaml's `did not find expected key at line 4 column 1, while parsing ...` to Go's `line 3: did
+/// not find expected key`. Go omits the line number for the first line, and counts from 0 for grammar errors.
+fn to_go_message(cause: &str) -> String {
+    let Some((problem, position)) = cause.split_once(" at line ") else { return cause.to_owned() };
+    let line: Option<usize> = position.split(' ').next().and_then(|line| line.parse().ok());
     let grammar = ["node content", "',' or ", "key", "'-' indicator", "<"].iter().any(|token| {
         problem.strip_prefix("did not find expected ").is_some_and(|rest| rest.starts_with(token))
     });

@@ -1,5 +1,5 @@
-//! What a bare word of YAML 1.1 is, with the exceptions that Go's reader makes: numbers to the base of 60 are
-//! text, so are dates, and octal numbers may begin with `0o`.
+//! Resolves plain scalars by the rules of YAML 1.1, with the exceptions of Go's parser: base-60 numbers and
+//! dates are strings, and octal numbers may start with `0o`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,30 +8,32 @@ use serde_json::{Number, Value};
 use super::YamlError;
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Scalar {
+pub enum YamlScalar {
     Null,
     Bool(bool),
     Int(i64),
-    /// Too large for [`Scalar::Int`].
+    /// An integer that is too large for `Int`.
     Uint(u64),
     Float(f64),
     Text(String),
 }
 
-impl Scalar {
-    /// Without quotes and tag.
-    pub fn plain(text: &str) -> Scalar {
+impl YamlScalar {
+    /// Resolves a scalar that has no quotes and no tag.
+    pub fn plain(text: &str) -> YamlScalar {
         match text {
-            "" | "~" | "null" | "Null" | "NULL" => return Scalar::Null,
+            "" | "~" | "null" | "Null" | "NULL" => return YamlScalar::Null,
             "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
-                return Scalar::Bool(true);
+                return YamlScalar::Bool(true);
             }
             "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => {
-                return Scalar::Bool(false);
+                return YamlScalar::Bool(false);
             }
-            ".nan" | ".NaN" | ".NAN" => return Scalar::Float(f64::NAN),
-            ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => return Scalar::Float(f64::INFINITY),
-            "-.inf" | "-.Inf" | "-.INF" => return Scalar::Float(f64::NEG_INFINITY),
+            ".nan" | ".NaN" | ".NAN" => return YamlScalar::Float(f64::NAN),
+            ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => {
+                return YamlScalar::Float(f64::INFINITY);
+            }
+            "-.inf" | "-.Inf" | "-.INF" => return YamlScalar::Float(f64::NEG_INFINITY),
             _ => {}
         }
         let number = match text.as_bytes()[0] {
@@ -42,25 +44,25 @@ impl Scalar {
             }
             _ => None,
         };
-        number.unwrap_or_else(|| Scalar::Text(text.to_owned()))
+        number.unwrap_or_else(|| YamlScalar::Text(text.to_owned()))
     }
 
-    /// With a tag, `!!int` say.
-    pub fn tagged(tag: &str, text: &str) -> Result<Scalar, YamlError> {
+    /// Resolves a scalar with a tag, such as `!!int`.
+    pub fn tagged(tag: &str, text: &str) -> Result<YamlScalar, YamlError> {
         let found = match tag {
-            "!!bool" | "!!int" | "!!float" | "!!null" | "!!timestamp" => Scalar::plain(text),
+            "!!bool" | "!!int" | "!!float" | "!!null" | "!!timestamp" => YamlScalar::plain(text),
             "!!binary" => {
-                let packed: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
+                let encoded: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
                 let bytes = STANDARD
-                    .decode(packed)
+                    .decode(encoded)
                     .map_err(|_| YamlError::Yaml("!!binary value contains invalid base64 data".to_owned()))?;
-                return Ok(Scalar::Text(String::from_utf8_lossy(&bytes).into_owned()));
+                return Ok(YamlScalar::Text(String::from_utf8_lossy(&bytes).into_owned()));
             }
-            _ => return Ok(Scalar::Text(text.to_owned())),
+            _ => return Ok(YamlScalar::Text(text.to_owned())),
         };
         match (tag, found) {
-            ("!!float", Scalar::Int(int)) => Ok(Scalar::Float(int as f64)),
-            ("!!timestamp", Scalar::Text(text)) if is_time(&text) => Ok(Scalar::Text(text)),
+            ("!!float", YamlScalar::Int(int)) => Ok(YamlScalar::Float(int as f64)),
+            ("!!timestamp", YamlScalar::Text(text)) if is_time(&text) => Ok(YamlScalar::Text(text)),
             (_, found) if found.tag() == tag => Ok(found),
             (_, found) => Err(YamlError::Yaml(format!("cannot decode {} `{text}` as a {tag}", found.tag()))),
         }
@@ -68,64 +70,67 @@ impl Scalar {
 
     fn tag(&self) -> &'static str {
         match self {
-            Scalar::Null => "!!null",
-            Scalar::Bool(_) => "!!bool",
-            Scalar::Int(_) | Scalar::Uint(_) => "!!int",
-            Scalar::Float(_) => "!!float",
-            Scalar::Text(_) => "!!str",
+            YamlScalar::Null => "!!null",
+            YamlScalar::Bool(_) => "!!bool",
+            YamlScalar::Int(_) | YamlScalar::Uint(_) => "!!int",
+            YamlScalar::Float(_) => "!!float",
+            YamlScalar::Text(_) => "!!str",
         }
     }
 
-    /// Whole numbers lose their fraction on the way, as Go's JSON has none for them.
+    /// Converts to JSON. Integral floats become integers, because Go's JSON encoder writes them without a
+    /// fraction.
     pub fn into_json(self) -> Result<Value, YamlError> {
         Ok(match self {
-            Scalar::Null => Value::Null,
-            Scalar::Bool(flag) => Value::Bool(flag),
-            Scalar::Int(int) => int.into(),
-            Scalar::Uint(large) => large.into(),
-            Scalar::Float(float) if float.fract() == 0.0 && float.abs() < 9e18 => (float as i64).into(),
-            Scalar::Float(float) => match Number::from_f64(float) {
+            YamlScalar::Null => Value::Null,
+            YamlScalar::Bool(flag) => Value::Bool(flag),
+            YamlScalar::Int(int) => int.into(),
+            YamlScalar::Uint(large) => large.into(),
+            YamlScalar::Float(float) if float.fract() == 0.0 && float.abs() < 9e18 => (float as i64).into(),
+            YamlScalar::Float(float) => match Number::from_f64(float) {
                 Some(number) => Value::Number(number),
-                None => return Err(YamlError::Json(format!("json: unsupported value: {}", shown(float)))),
+                None => {
+                    return Err(YamlError::Json(format!("json: unsupported value: {}", format_f64(float))));
+                }
             },
-            Scalar::Text(text) => Value::String(text),
+            YamlScalar::Text(text) => Value::String(text),
         })
     }
 
-    /// As the key of a member; JSON has no other keys than text.
-    pub fn name(&self, value: &Value) -> Result<String, YamlError> {
+    /// Converts the scalar to an object key, because JSON keys must be strings.
+    pub fn to_json_key(&self, value: &Value) -> Result<String, YamlError> {
         Ok(match self {
-            Scalar::Text(text) => text.clone(),
-            Scalar::Bool(flag) => flag.to_string(),
-            Scalar::Int(int) => int.to_string(),
-            // Upstream takes keys for single precision.
-            Scalar::Float(float) => single(*float as f32),
-            Scalar::Null | Scalar::Uint(_) => {
-                let of = if *self == Scalar::Null { "%!s(<nil>)" } else { "uint64" };
+            YamlScalar::Text(text) => text.clone(),
+            YamlScalar::Bool(flag) => flag.to_string(),
+            YamlScalar::Int(int) => int.to_string(),
+            // Upstream formats float keys with single precision.
+            YamlScalar::Float(float) => format_f32(*float as f32),
+            YamlScalar::Null | YamlScalar::Uint(_) => {
+                let type_name = if *self == YamlScalar::Null { "%!s(<nil>)" } else { "uint64" };
                 return Err(YamlError::Json(format!(
-                    "unsupported map key of type: {of}, key: {}, value: {}",
-                    self.source(),
-                    api_machinery::go::as_source(value)
+                    "unsupported map key of type: {type_name}, key: {}, value: {}",
+                    self.to_go_syntax(),
+                    api_machinery::go::format_go_syntax(value)
                 )));
             }
         })
     }
 
-    /// As Go writes it in source.
-    pub fn source(&self) -> String {
+    /// Formats the scalar in Go syntax, like `%#v`.
+    pub fn to_go_syntax(&self) -> String {
         match self {
-            Scalar::Null => "<nil>".to_owned(),
-            Scalar::Bool(flag) => flag.to_string(),
-            Scalar::Int(int) => int.to_string(),
-            Scalar::Uint(large) => format!("{large:#x}"),
-            Scalar::Float(float) => shown(*float),
-            Scalar::Text(text) => format!("{text:?}"),
+            YamlScalar::Null => "<nil>".to_owned(),
+            YamlScalar::Bool(flag) => flag.to_string(),
+            YamlScalar::Int(int) => int.to_string(),
+            YamlScalar::Uint(large) => format!("{large:#x}"),
+            YamlScalar::Float(float) => format_f64(*float),
+            YamlScalar::Text(text) => format!("{text:?}"),
         }
     }
 }
 
-/// As Go's `%g` has it, with YAML's words for what is no number.
-fn single(float: f32) -> String {
+/// Formats like Go's `%g`, but with YAML's names for NaN and infinity.
+fn format_f32(float: f32) -> String {
     if !float.is_finite() {
         return if float.is_nan() {
             ".nan"
@@ -136,10 +141,10 @@ fn single(float: f32) -> String {
         }
         .to_owned();
     }
-    api_machinery::go::general(&format!("{float:e}"), float.to_string())
+    api_machinery::go::format_float(&format!("{float:e}"), float.to_string())
 }
 
-fn shown(float: f64) -> String {
+fn format_f64(float: f64) -> String {
     match float {
         _ if float.is_nan() => "NaN".to_owned(),
         _ if float.is_infinite() => if float > 0.0 { "+Inf" } else { "-Inf" }.to_owned(),
@@ -147,8 +152,8 @@ fn shown(float: f64) -> String {
     }
 }
 
-/// `12`, `-0x1f`, `0b11`, `0o17` and, with a leading zero alone, octal as well.
-fn integer(text: &str) -> Option<Scalar> {
+/// Parses an integer such as `12`, `-0x1f`, `0b11` or `0o17`. A leading zero also means octal.
+fn integer(text: &str) -> Option<YamlScalar> {
     let (negative, digits) = match text.as_bytes()[0] {
         b'-' => (true, &text[1..]),
         b'+' => (false, &text[1..]),
@@ -163,31 +168,32 @@ fn integer(text: &str) -> Option<Scalar> {
         _ if prefix.starts_with('0') => (8, &digits[1..]),
         _ => (10, digits),
     };
-    // The library would take a second sign.
+    // `from_str_radix` would accept a second sign.
     if !digits.starts_with(|c: char| c.is_ascii_alphanumeric()) {
         return None;
     }
     let large = u64::from_str_radix(digits, base).ok()?;
     match (i64::try_from(large), negative) {
-        (Ok(int), false) => Some(Scalar::Int(int)),
-        (Ok(int), true) => Some(Scalar::Int(-int)),
-        (Err(_), true) if large == i64::MIN.unsigned_abs() => Some(Scalar::Int(i64::MIN)),
-        (Err(_), false) if !signed => Some(Scalar::Uint(large)),
+        (Ok(int), false) => Some(YamlScalar::Int(int)),
+        (Ok(int), true) => Some(YamlScalar::Int(-int)),
+        (Err(_), true) if large == i64::MIN.unsigned_abs() => Some(YamlScalar::Int(i64::MIN)),
+        (Err(_), false) if !signed => Some(YamlScalar::Uint(large)),
         _ => None,
     }
 }
 
-/// Decimal, with at least one digit before an exponent; no `inf`, which the library would take.
-fn float(text: &str) -> Option<Scalar> {
+/// Parses a decimal float with at least one digit before the exponent. Rejects `inf`, which Rust's parser
+/// accepts.
+fn float(text: &str) -> Option<YamlScalar> {
     let digits = text.trim_start_matches(['+', '-']);
     let decimal = text.len() - digits.len() <= 1
         && digits.starts_with(|c: char| c.is_ascii_digit() || c == '.')
         && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'));
     let float = text.parse::<f64>().ok().filter(|float| decimal && float.is_finite())?;
-    Some(Scalar::Float(float))
+    Some(YamlScalar::Float(float))
 }
 
-/// `2001-12-14`, alone or with a time of day.
+/// Returns true for a date such as `2001-12-14`, with or without a time of day.
 fn is_time(text: &str) -> bool {
     ["%Y-%m-%dT%H:%M:%S%.f%:z", "%Y-%m-%dT%H:%M:%S%.fZ", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d"]
         .iter()

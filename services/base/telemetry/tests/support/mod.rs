@@ -15,22 +15,22 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
-/// A span and the attributes of the process it is from.
-pub struct Received {
+/// A span with the resource attributes of the process that sent it.
+pub struct ReceivedSpan {
     pub resource: Vec<KeyValue>,
     pub span: Span,
 }
 
 #[derive(Clone)]
-pub struct Collector {
+pub struct TestCollector {
     address: SocketAddr,
-    received: Arc<Mutex<Vec<Received>>>,
+    received: Arc<Mutex<Vec<ReceivedSpan>>>,
 }
 
-impl Collector {
-    pub async fn start() -> Collector {
+impl TestCollector {
+    pub async fn start() -> TestCollector {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let collector = Collector { address: listener.local_addr().unwrap(), received: Arc::default() };
+        let collector = TestCollector { address: listener.local_addr().unwrap(), received: Arc::default() };
         let service = TraceServiceServer::new(collector.clone());
         tokio::spawn(
             tonic::transport::Server::builder()
@@ -44,14 +44,14 @@ impl Collector {
         format!("http://{}", self.address)
     }
 
-    /// What arrived since the last call.
-    pub fn take(&self) -> Vec<Received> {
+    /// Returns the spans received since the last call.
+    pub fn take(&self) -> Vec<ReceivedSpan> {
         std::mem::take(&mut *self.received.lock().unwrap())
     }
 }
 
 #[tonic::async_trait]
-impl TraceService for Collector {
+impl TraceService for TestCollector {
     async fn export(
         &self,
         request: Request<ExportTraceServiceRequest>,
@@ -60,7 +60,7 @@ impl TraceService for Collector {
         for of_process in request.into_inner().resource_spans {
             let resource = of_process.resource.map(|resource| resource.attributes).unwrap_or_default();
             for span in of_process.scope_spans.into_iter().flat_map(|scope| scope.spans) {
-                received.push(Received { resource: resource.clone(), span });
+                received.push(ReceivedSpan { resource: resource.clone(), span });
             }
         }
         Ok(Response::new(ExportTraceServiceResponse::default()))
@@ -68,7 +68,7 @@ impl TraceService for Collector {
 }
 
 /// An attribute's value as text.
-pub fn text(attributes: &[KeyValue], key: &str) -> Option<String> {
+pub fn attribute_text(attributes: &[KeyValue], key: &str) -> Option<String> {
     let found = attributes.iter().find(|attribute| attribute.key == key)?;
     match found.value.as_ref()?.value.as_ref()? {
         Value::StringValue(text) => Some(text.clone()),

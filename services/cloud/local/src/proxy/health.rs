@@ -1,4 +1,4 @@
-//! Which targets answer.
+//! Health checks of a load balancer's targets.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,33 +11,33 @@ use futures::stream::{self, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::Shared;
+use super::ProxyState;
 
-/// Targets of one balancer that are asked at the same time.
-const AT_ONCE: usize = 16;
+/// Maximum concurrent checks per load balancer.
+const MAX_CONCURRENT_CHECKS: usize = 16;
 
-/// Checks all targets for ever: at the interval, and at once when they change.
-pub(super) async fn run(shared: Arc<Shared>) {
-    // Answers in a row that differ from what is believed.
+/// Checks all targets indefinitely: at the configured interval, and immediately when they change.
+pub(super) async fn run(shared: Arc<ProxyState>) {
+    // The number of consecutive results that differ from each target's current state.
     let mut streaks: HashMap<IpAddr, u32> = HashMap::new();
     loop {
         let routing = shared.routing.load_full();
         let check = &routing.check;
-        let addresses: Vec<IpAddr> = routing.targets.iter().map(|one| one.target.address).collect();
-        let answers: Vec<(IpAddr, bool)> = stream::iter(addresses)
+        let addresses: Vec<IpAddr> = routing.targets.iter().map(|item| item.target.address).collect();
+        let results: Vec<(IpAddr, bool)> = stream::iter(addresses)
             .map(|address| {
                 let check = check.clone();
-                async move { (address, answers(address, &check).await) }
+                async move { (address, is_healthy(address, &check).await) }
             })
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(MAX_CONCURRENT_CHECKS)
             .collect()
             .await;
-        streaks.retain(|address, _| routing.targets.iter().any(|one| one.target.address == *address));
+        streaks.retain(|address, _| routing.targets.iter().any(|item| item.target.address == *address));
         for backend in &routing.targets {
             let address = backend.target.address;
-            let Some((_, fine)) = answers.iter().find(|(one, _)| *one == address) else { continue };
+            let Some((_, passed)) = results.iter().find(|(item, _)| *item == address) else { continue };
             let streak = streaks.entry(address).or_default();
-            *streak = step(&backend.healthy, *fine, *streak, check);
+            *streak = step(&backend.healthy, *passed, *streak, check);
         }
         let interval = Duration::from_millis(check.interval_ms.into());
         tokio::select! {
@@ -47,27 +47,28 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// The streak after one more answer; belief changes when it is long enough.
-fn step(healthy: &std::sync::atomic::AtomicBool, fine: bool, streak: u32, check: &HealthCheck) -> u32 {
-    if healthy.load(Ordering::Relaxed) == fine {
+/// Applies one check result and returns the new streak. The health state flips when the streak reaches its
+/// threshold.
+fn step(healthy: &std::sync::atomic::AtomicBool, passed: bool, streak: u32, check: &HealthCheck) -> u32 {
+    if healthy.load(Ordering::Relaxed) == passed {
         return 0;
     }
-    let enough = if fine { check.healthy_after } else { check.unhealthy_after };
-    if streak + 1 < enough {
+    let threshold = if passed { check.healthy_after } else { check.unhealthy_after };
+    if streak + 1 < threshold {
         return streak + 1;
     }
-    healthy.store(fine, Ordering::Relaxed);
+    healthy.store(passed, Ordering::Relaxed);
     0
 }
 
-async fn answers(address: IpAddr, check: &HealthCheck) -> bool {
+async fn is_healthy(address: IpAddr, check: &HealthCheck) -> bool {
     let timeout = Duration::from_millis(check.timeout_ms.into());
-    tokio::time::timeout(timeout, ask(SocketAddr::new(address, check.port), check.http_path.as_deref()))
+    tokio::time::timeout(timeout, probe(SocketAddr::new(address, check.port), check.http_path.as_deref()))
         .await
-        .is_ok_and(|asked| asked.unwrap_or(false))
+        .is_ok_and(|result| result.unwrap_or(false))
 }
 
-async fn ask(at: SocketAddr, http_path: Option<&str>) -> std::io::Result<bool> {
+async fn probe(at: SocketAddr, http_path: Option<&str>) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(at).await?;
     let Some(path) = http_path else { return Ok(true) };
     let request = format!("GET {path} HTTP/1.1\r\nHost: {at}\r\nConnection: close\r\n\r\n");
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn belief_changes_after_enough_answers_in_a_row() {
+    fn health_changes_after_enough_consecutive_results() {
         let check = HealthCheck {
             port: 1,
             http_path: None,
@@ -93,7 +94,7 @@ mod tests {
             unhealthy_after: 3,
             healthy_after: 2,
         };
-        for (from, answers, to) in [
+        for (from, results, to) in [
             (true, "++", true),
             (true, "--", true),
             (true, "---", false),
@@ -104,8 +105,8 @@ mod tests {
             (true, "---++", true),
         ] {
             let healthy = AtomicBool::new(from);
-            let streak = answers.chars().fold(0, |streak, one| step(&healthy, one == '+', streak, &check));
-            assert_eq!(healthy.load(Ordering::Relaxed), to, "{from} {answers} ({streak})");
+            let streak = results.chars().fold(0, |streak, item| step(&healthy, item == '+', streak, &check));
+            assert_eq!(healthy.load(Ordering::Relaxed), to, "{from} {results} ({streak})");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! An L4 proxy: one balancer's listeners, its targets and who of them can take traffic.
+//! An L4 proxy for one load balancer: its listeners, its targets and their health.
 //!
-//! [`Proxy::become_`] turns it into what a description says; listeners that stay are not touched, and
-//! connections that are under way end when their peers end them, or with the balancer. `tcp` and `udp`
-//! carry bytes, `health` finds out which targets answer.
+//! [`L4Proxy::apply`] reconfigures the proxy to match a spec. Unchanged listeners keep running, and open
+//! connections last until a peer closes them or the load balancer is deleted. `tcp` and `udp` forward the
+//! traffic, and `health` checks the targets.
 
 mod health;
 mod tcp;
@@ -15,74 +15,74 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use base_net::tasks::Tasks;
-use cloud_interface::{BalancerSpec, HealthCheck, Protocol, Target};
+use base_net::tasks::TaskGroup;
+use cloud_interface::{HealthCheck, LoadBalancerSpec, LoadBalancerTarget, Protocol};
 use node_network::Subnet;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Notify;
 
-/// For a balancer's connections to be cut.
-const STOP_PATIENCE: Duration = Duration::from_secs(2);
+/// Time to wait for a load balancer's connections to close.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What listeners need to know, exchanged whole.
-pub(crate) struct Routing {
-    targets: Vec<Arc<Backend>>,
-    /// Nobody else may connect; everybody when empty.
+/// The configuration that listeners use. It is replaced atomically as a whole.
+pub(crate) struct RoutingConfig {
+    targets: Vec<Arc<ProxyBackend>>,
+    /// The ranges that may connect. If empty, all addresses may connect.
     source_ranges: Vec<Subnet>,
     check: HealthCheck,
 }
 
-/// A target and how it is.
-pub(crate) struct Backend {
-    target: Target,
+/// A target and its health.
+pub(crate) struct ProxyBackend {
+    target: LoadBalancerTarget,
     healthy: AtomicBool,
 }
 
-pub(crate) struct Shared {
-    routing: ArcSwap<Routing>,
-    /// Round robin.
-    turn: AtomicUsize,
+pub(crate) struct ProxyState {
+    routing: ArcSwap<RoutingConfig>,
+    /// The round-robin counter.
+    next_index: AtomicUsize,
     changed: Notify,
 }
 
-impl Shared {
-    fn admits(&self, peer: IpAddr) -> bool {
+impl ProxyState {
+    fn allows_peer(&self, peer: IpAddr) -> bool {
         let ranges = &self.routing.load().source_ranges;
         ranges.is_empty() || ranges.iter().any(|range| range.contains(peer))
     }
 
-    /// Whom to try, in order: the healthy ones from whose turn it is; all of them when none is, since a
-    /// check that fails for another reason must not take everything down.
+    /// Returns the targets to try, in round-robin order. These are the healthy ones, or all if none is
+    /// healthy, so that a broken health check does not stop all traffic.
     fn choose(&self) -> Vec<IpAddr> {
         let routing = self.routing.load();
-        let address = |one: &Arc<Backend>| one.target.address;
-        let healthy = routing.targets.iter().filter(|one| one.healthy.load(Ordering::Relaxed));
+        let address = |item: &Arc<ProxyBackend>| item.target.address;
+        let healthy = routing.targets.iter().filter(|item| item.healthy.load(Ordering::Relaxed));
         let mut found: Vec<IpAddr> = healthy.map(address).collect();
         if found.is_empty() {
             found = routing.targets.iter().map(address).collect();
         }
         if !found.is_empty() {
-            let turn = self.turn.fetch_add(1, Ordering::Relaxed) % found.len();
-            found.rotate_left(turn);
+            let index = self.next_index.fetch_add(1, Ordering::Relaxed) % found.len();
+            found.rotate_left(index);
         }
         found
     }
 }
 
-struct Listening {
+struct ActiveListener {
     node_port: Arc<AtomicU16>,
-    /// Accepting; connections are the proxy's.
-    tasks: Tasks,
+    /// The listener's own tasks. TCP connections run in the proxy's tasks, so that they outlive the listener.
+    tasks: TaskGroup,
 }
 
-pub(crate) struct Proxy {
-    shared: Arc<Shared>,
-    listening: HashMap<(u16, Protocol), Listening>,
-    tasks: Tasks,
+pub(crate) struct L4Proxy {
+    shared: Arc<ProxyState>,
+    listening: HashMap<(u16, Protocol), ActiveListener>,
+    tasks: TaskGroup,
 }
 
-impl Proxy {
-    pub(crate) fn new(tasks: &Tasks) -> Proxy {
+impl L4Proxy {
+    pub(crate) fn new(tasks: &TaskGroup) -> L4Proxy {
         let none = HealthCheck {
             port: 1,
             http_path: None,
@@ -91,46 +91,47 @@ impl Proxy {
             unhealthy_after: 1,
             healthy_after: 1,
         };
-        let routing = Routing { targets: Vec::new(), source_ranges: Vec::new(), check: none };
-        let shared = Arc::new(Shared {
+        let routing = RoutingConfig { targets: Vec::new(), source_ranges: Vec::new(), check: none };
+        let shared = Arc::new(ProxyState {
             routing: ArcSwap::from_pointee(routing),
-            turn: AtomicUsize::new(0),
+            next_index: AtomicUsize::new(0),
             changed: Notify::new(),
         });
         let tasks = tasks.child();
         tasks.spawn(health::run(shared.clone()));
-        Proxy { shared, listening: HashMap::new(), tasks }
+        L4Proxy { shared, listening: HashMap::new(), tasks }
     }
 
-    /// Becomes what `spec` says, at `address`. On failure what could be done is done; it is called again.
-    pub(crate) async fn become_(&mut self, address: IpAddr, spec: &BalancerSpec) -> Result<(), String> {
+    /// Configures the proxy to match `spec` and listen on `address`. On failure, all other changes are still
+    /// applied, and the caller retries.
+    pub(crate) async fn apply(&mut self, address: IpAddr, spec: &LoadBalancerSpec) -> Result<(), String> {
         let before = self.shared.routing.load_full();
-        let backend = |target: &Target| {
+        let backend = |target: &LoadBalancerTarget| {
             let known = before
                 .targets
                 .iter()
-                .find(|one| one.target.address == target.address && one.target.name == target.name);
-            // A new one is trusted until its first check, which comes at once.
-            let healthy = known.is_none_or(|one| one.healthy.load(Ordering::Relaxed));
-            Arc::new(Backend { target: target.clone(), healthy: AtomicBool::new(healthy) })
+                .find(|item| item.target.address == target.address && item.target.name == target.name);
+            // A new target counts as healthy until its first check, which runs immediately.
+            let healthy = known.is_none_or(|item| item.healthy.load(Ordering::Relaxed));
+            Arc::new(ProxyBackend { target: target.clone(), healthy: AtomicBool::new(healthy) })
         };
         let ranges = spec.source_ranges.iter().map(|range| range.parse().map_err(|_| range));
         let source_ranges = ranges
             .collect::<Result<Vec<Subnet>, _>>()
             .map_err(|range| format!("{range:?} is not a valid CIDR"))?;
-        self.shared.routing.store(Arc::new(Routing {
+        self.shared.routing.store(Arc::new(RoutingConfig {
             targets: spec.targets.iter().map(backend).collect(),
             source_ranges,
             check: spec.health_check.clone(),
         }));
         self.shared.changed.notify_one();
 
-        let wanted =
-            |key: &(u16, Protocol)| spec.listeners.iter().any(|one| (one.port, one.protocol) == *key);
-        let gone: Vec<_> = self.listening.keys().filter(|key| !wanted(key)).copied().collect();
-        for key in gone {
+        let is_desired =
+            |key: &(u16, Protocol)| spec.listeners.iter().any(|item| (item.port, item.protocol) == *key);
+        let removed: Vec<_> = self.listening.keys().filter(|key| !is_desired(key)).copied().collect();
+        for key in removed {
             if let Some(listening) = self.listening.remove(&key) {
-                listening.tasks.stop(STOP_PATIENCE).await;
+                listening.tasks.stop(STOP_TIMEOUT).await;
             }
         }
         let mut problems = Vec::new();
@@ -149,7 +150,12 @@ impl Proxy {
         if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
     }
 
-    async fn listen(&self, at: SocketAddr, protocol: Protocol, node_port: u16) -> std::io::Result<Listening> {
+    async fn listen(
+        &self,
+        at: SocketAddr,
+        protocol: Protocol,
+        node_port: u16,
+    ) -> std::io::Result<ActiveListener> {
         let node_port = Arc::new(AtomicU16::new(node_port));
         let tasks = self.tasks.child();
         let (shared, to) = (self.shared.clone(), node_port.clone());
@@ -163,14 +169,14 @@ impl Proxy {
                 tasks.spawn(udp::run(socket, to, shared, tasks.clone()));
             }
         }
-        Ok(Listening { node_port, tasks })
+        Ok(ActiveListener { node_port, tasks })
     }
 
-    /// Nothing listens and nothing is connected when it returns.
+    /// Closes all listeners and connections.
     pub(crate) async fn stop(self) {
         for listening in self.listening.into_values() {
-            listening.tasks.stop(STOP_PATIENCE).await;
+            listening.tasks.stop(STOP_TIMEOUT).await;
         }
-        self.tasks.stop(STOP_PATIENCE).await;
+        self.tasks.stop(STOP_TIMEOUT).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Datagrams: who sent from one address and port talks to one target until it falls silent.
+//! Forwards UDP datagrams. Each client address and port is pinned to one target until the session is idle.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -6,34 +6,40 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 
-use super::Shared;
+use super::ProxyState;
 
-/// Of one port at a time; each has a socket. More are not answered until some fall silent.
-const SESSIONS: usize = 1024;
-const IDLE: Duration = Duration::from_secs(60);
-const LARGEST_DATAGRAM: usize = 65_535;
+/// Maximum sessions per port. Each uses a socket. Datagrams from further clients are dropped until a session
+/// expires.
+const MAX_SESSIONS: usize = 1024;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_DATAGRAM_BYTES: usize = 65_535;
 
-struct Session {
+struct UdpSession {
     to_target: Arc<UdpSocket>,
-    /// The client said something.
+    /// Notified when the client sends a datagram.
     alive: Arc<Notify>,
 }
 
-type Sessions = Arc<Mutex<HashMap<SocketAddr, Session>>>;
+type SessionTable = Arc<Mutex<HashMap<SocketAddr, UdpSession>>>;
 
-pub(super) async fn run(socket: UdpSocket, node_port: Arc<AtomicU16>, shared: Arc<Shared>, tasks: Tasks) {
+pub(super) async fn run(
+    socket: UdpSocket,
+    node_port: Arc<AtomicU16>,
+    shared: Arc<ProxyState>,
+    tasks: TaskGroup,
+) {
     let socket = Arc::new(socket);
-    let sessions = Sessions::default();
-    let mut buffer = vec![0; LARGEST_DATAGRAM];
+    let sessions = SessionTable::default();
+    let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
     loop {
         let (length, peer) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
-            // Told of an earlier answer that a client did not want; nothing is wrong with the socket.
+            // A client rejected an earlier response. The socket is still usable.
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => continue,
             Err(error) => {
                 tracing::warn!(%error, "failed to receive a load balancer datagram");
@@ -41,17 +47,17 @@ pub(super) async fn run(socket: UdpSocket, node_port: Arc<AtomicU16>, shared: Ar
                 continue;
             }
         };
-        if !shared.admits(peer.ip()) {
+        if !shared.allows_peer(peer.ip()) {
             continue;
         }
-        let known = sessions.lock().get(&peer).map(|one| (one.to_target.clone(), one.alive.clone()));
+        let known = sessions.lock().get(&peer).map(|item| (item.to_target.clone(), item.alive.clone()));
         let to_target = match known {
             Some((to_target, alive)) => {
                 alive.notify_one();
                 to_target
             }
             None => {
-                if sessions.lock().len() >= SESSIONS {
+                if sessions.lock().len() >= MAX_SESSIONS {
                     continue;
                 }
                 let Some(target) = shared.choose().first().copied() else { continue };
@@ -64,14 +70,14 @@ pub(super) async fn run(socket: UdpSocket, node_port: Arc<AtomicU16>, shared: Ar
                     }
                 };
                 let alive = Arc::new(Notify::new());
-                let session = Session { to_target: to_target.clone(), alive: alive.clone() };
+                let session = UdpSession { to_target: to_target.clone(), alive: alive.clone() };
                 sessions.lock().insert(peer, session);
-                let answering = answer(socket.clone(), peer, to_target.clone(), alive, sessions.clone());
-                tasks.spawn(answering);
+                let relay = relay_responses(socket.clone(), peer, to_target.clone(), alive, sessions.clone());
+                tasks.spawn(relay);
                 to_target
             }
         };
-        // Lost on the way, as datagrams may be.
+        // Ignore errors, because UDP allows datagrams to be lost.
         let _ = to_target.send(&buffer[..length]).await;
     }
 }
@@ -86,24 +92,25 @@ async fn open(target: SocketAddr) -> std::io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Carries what the target says back to the client, until neither has said anything for a while.
-async fn answer(
+/// Relays the target's datagrams to the client until both sides have been idle for `IDLE_TIMEOUT`.
+async fn relay_responses(
     socket: Arc<UdpSocket>,
     peer: SocketAddr,
     to_target: Arc<UdpSocket>,
     alive: Arc<Notify>,
-    sessions: Sessions,
+    sessions: SessionTable,
 ) {
-    let mut buffer = vec![0; LARGEST_DATAGRAM];
+    let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
     loop {
         tokio::select! {
             received = to_target.recv(&mut buffer) => match received {
                 Ok(length) => drop(socket.send_to(&buffer[..length], peer).await),
-                // Nobody listens at the target: the client's next word goes to another.
+                // The target is not listening. End the session, so that the client's next datagram is sent to
+                // another target.
                 Err(_) => break,
             },
             () = alive.notified() => {}
-            () = tokio::time::sleep(IDLE) => break,
+            () = tokio::time::sleep(IDLE_TIMEOUT) => break,
         }
     }
     sessions.lock().remove(&peer);

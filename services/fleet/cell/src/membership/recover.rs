@@ -1,33 +1,36 @@
-//! `roadstead cell recover --force-new-group`: a cluster goes on from this cell's replica alone.
+//! Implements `roadstead cell recover --force-new-group`, which continues a cluster from this cell's replica
+//! alone.
 //!
-//! On the files of a cell that is stopped, and without the manager, which learns of it when the cell runs again and
-//! gives the cluster its other replicas back.
+//! It works on the files of a stopped cell and does not need the manager. The manager detects the recovery
+//! when the cell runs again and adds new replicas.
 
 use base_ids::TenantId;
-use store_raft::{Host, HostConfig, HostError};
+use store_raft::{HostConfig, HostError, RaftHost};
 
-use crate::{CellError, Config};
+use crate::{CellConfig, CellError};
 
-/// What a cluster goes on with.
+/// The state from which a recovered cluster continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveredCluster {
     pub epoch: u64,
-    /// Entries in its key space.
+    /// Number of entries in the cluster's key space.
     pub keys: u64,
 }
 
-/// Makes this cell's replica of each of `clusters` the only member of a new group; what came of each, in order.
+/// Makes this cell's replica of each of `clusters` the only member of a new Raft group. Returns one result
+/// per cluster, in the same order.
 ///
 /// # Errors
-/// When the store cannot be opened, as while the cell runs.
+/// Fails if the store cannot be opened, for example while the cell is running.
 pub async fn force_new_groups(
-    config: &Config,
+    config: &CellConfig,
     clusters: &[TenantId],
-) -> Result<Vec<Result<Recovered, HostError>>, CellError> {
+) -> Result<Vec<Result<RecoveredCluster, HostError>>, CellError> {
     let path = config.data_dir.join("store");
     let mut host_config = HostConfig::new(config.id);
-    host_config.vault = Some(crate::keys::vault(config, &path)?);
-    let host = Host::open(&path, host_config).await.map_err(|source| CellError::Store { path, source })?;
+    host_config.key_provider = Some(crate::keys::load_or_create_key_provider(config, &path)?);
+    let host =
+        RaftHost::open(&path, host_config).await.map_err(|source| CellError::Store { path, source })?;
     let mut outcomes = Vec::new();
     for cluster in clusters {
         outcomes.push(force(&host, *cluster).await);
@@ -36,10 +39,10 @@ pub async fn force_new_groups(
     Ok(outcomes)
 }
 
-async fn force(host: &Host, cluster: TenantId) -> Result<Recovered, HostError> {
+async fn force(host: &RaftHost, cluster: TenantId) -> Result<RecoveredCluster, HostError> {
     let epoch = host.force_new_group(cluster).await?;
     let group = host.open_group(cluster).await?;
     let keys = group.space().usage().keys;
     group.close().await;
-    Ok(Recovered { epoch, keys })
+    Ok(RecoveredCluster { epoch, keys })
 }

@@ -1,4 +1,4 @@
-//! The connection to one other cell: kept up, asked over, listened to for its heartbeat.
+//! The outbound connection to one other cell: reconnection, requests and heartbeats.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -18,69 +18,74 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{BEAT, FRAME_BYTES, FRAME_CALLS, MAX_FRAME_BYTES, Peers, SILENCE, root_cause};
+use super::{
+    HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, PeerNetwork,
+    root_cause,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two tries to reach a cell that is away. Short: a group may wait for its second replica.
-const RETRY: Duration = Duration::from_millis(100);
-/// Calls waiting for the connection; who comes then waits as well.
-const QUEUE: usize = 1024;
-/// Frames on their way into the connection, beyond what HTTP/2 itself has in flight.
-const FRAMES: usize = 4;
-/// What HTTP/2 lets the other side have in flight.
+/// Delay between attempts to reach an unavailable cell. It is short because a Raft group may need that cell
+/// for its quorum.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Maximum number of calls queued for the connection. Further callers wait.
+const CALL_QUEUE_CAPACITY: usize = 1024;
+/// Maximum number of frames queued for sending, in addition to those that HTTP/2 has in flight.
+const FRAME_QUEUE_CAPACITY: usize = 4;
+/// HTTP/2 flow control windows: the bytes that the other side may have in flight.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// Relayed streams outlive a cell's silence, since it may only have been slow. One whose machine vanished is
-/// given up after two of these.
+/// HTTP/2 keep-alive interval and timeout. Relayed streams survive missed heartbeats, because the cell may
+/// only be slow. If its machine is down, they are closed after twice this time.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-pub(super) struct Link {
+pub(super) struct PeerLink {
     pub(super) cell: CellId,
     address: watch::Sender<SocketAddr>,
-    /// While connected.
-    session: RwLock<Option<Session>>,
-    waiting: Mutex<HashMap<u64, Waiting>>,
+    /// Set while connected.
+    session: RwLock<Option<LinkSession>>,
+    pending_calls: Mutex<HashMap<u64, PendingCall>>,
     next_call: AtomicU64,
 }
 
 #[derive(Clone)]
-struct Session {
-    boot: u64,
-    heard: Arc<Mutex<Instant>>,
+struct LinkSession {
+    boot_id: u64,
+    last_received: Arc<Mutex<Instant>>,
     calls: mpsc::Sender<PeerCall>,
-    /// For streams beside the exchange.
+    /// Used to open relay streams on the same connection.
     client: PeerClient<Channel>,
 }
 
-/// Somebody who waits for an answer.
-struct Waiting {
-    answer: oneshot::Sender<Result<Bytes, TransportError>>,
+/// A call that is waiting for its response.
+struct PendingCall {
+    response: oneshot::Sender<Result<Bytes, TransportError>>,
     sent: bool,
 }
 
-impl Link {
-    pub(super) fn new(cell: CellId, address: SocketAddr) -> Link {
-        Link {
+impl PeerLink {
+    pub(super) fn new(cell: CellId, address: SocketAddr) -> PeerLink {
+        PeerLink {
             cell,
             address: watch::Sender::new(address),
             session: RwLock::default(),
-            waiting: Mutex::default(),
+            pending_calls: Mutex::default(),
             next_call: AtomicU64::new(1),
         }
     }
 
-    /// The cell is (`certain`), or may be, somewhere else now. A connection that works is kept.
-    pub(super) fn moved(&self, address: SocketAddr, certain: bool) {
-        if certain || self.up().is_none() {
+    /// Updates the cell's address. Unless the address is `authoritative`, it is ignored while the current
+    /// connection works.
+    pub(super) fn set_address(&self, address: SocketAddr, authoritative: bool) {
+        if authoritative || self.live_boot_id().is_none() {
             self.address.send_if_modified(|known| std::mem::replace(known, address) != address);
         }
     }
 
-    /// The run of the cell's process, while it is heard.
-    pub(super) fn up(&self) -> Option<u64> {
+    /// Returns the boot ID of the cell's process, if its heartbeats are arriving.
+    pub(super) fn live_boot_id(&self) -> Option<u64> {
         let session = self.session.read();
         let session = session.as_ref()?;
-        (session.heard.lock().elapsed() < SILENCE).then_some(session.boot)
+        (session.last_received.lock().elapsed() < HEARTBEAT_TIMEOUT).then_some(session.boot_id)
     }
 
     pub(super) fn client(&self) -> Option<PeerClient<Channel>> {
@@ -94,25 +99,27 @@ impl Link {
             Some(session) => session.calls.clone(),
             None => return Err(unreachable()),
         };
-        let room = calls.reserve().await.map_err(|_| unreachable())?;
+        let permit = calls.reserve().await.map_err(|_| unreachable())?;
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
-        self.waiting.lock().insert(id, Waiting { answer, sent: false });
-        // Whatever ends this future, nobody waits for the answer any more.
-        let _forget = Forget { link: self, id };
+        let (response, response_rx) = oneshot::channel();
+        self.pending_calls.lock().insert(id, PendingCall { response, sent: false });
+        // Remove the pending call however this future ends, including cancellation.
+        let _forget = PendingCallGuard { link: self, id };
         let cluster_id = Bytes::copy_from_slice(tenant.as_uuid().as_bytes());
-        room.send(PeerCall { id, cluster_id, message });
+        permit.send(PeerCall { id, cluster_id, message });
         if calls.is_closed() {
-            // The connection ended between asking for room and having it; nobody else would notice.
+            // The connection ended while the queue slot was being reserved. Nothing else would fail this
+            // call.
             return Err(unreachable());
         }
-        answered.await.unwrap_or_else(|_| Err(unreachable()))
+        response_rx.await.unwrap_or_else(|_| Err(unreachable()))
     }
 
-    /// The connection is gone: everybody who waits hears it, and whether their message may have arrived.
-    fn broke(&self, reason: &str) {
+    /// Fails all pending calls after the connection is lost. The error shows whether the message may have
+    /// been delivered.
+    fn fail_pending_calls(&self, reason: &str) {
         *self.session.write() = None;
-        let waiting = std::mem::take(&mut *self.waiting.lock());
+        let waiting = std::mem::take(&mut *self.pending_calls.lock());
         for waiting in waiting.into_values() {
             let (cell, reason) = (self.cell, reason.to_owned());
             let error = if waiting.sent {
@@ -120,49 +127,49 @@ impl Link {
             } else {
                 TransportError::Unreachable { cell, reason }
             };
-            // Whoever asked may have gone.
-            let _ = waiting.answer.send(Err(error));
+            // The caller may have been canceled.
+            let _ = waiting.response.send(Err(error));
         }
     }
 }
 
-struct Forget<'a> {
-    link: &'a Link,
+struct PendingCallGuard<'a> {
+    link: &'a PeerLink,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
-        self.link.waiting.lock().remove(&self.id);
+        self.link.pending_calls.lock().remove(&self.id);
     }
 }
 
-/// Keeps the connection up, as long as the cell runs.
-pub(super) async fn run(link: Arc<Link>, peers: Arc<Peers>) {
+/// Maintains the connection for as long as this cell runs.
+pub(super) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
     let mut address = link.address.subscribe();
-    let mut said = String::new();
+    let mut last_reason = String::new();
     loop {
         let at = *address.borrow_and_update();
         let ended = match session(&link, &peers, at).await {
             Ok(never) => match never {},
             Err(reason) => reason,
         };
-        link.broke(&ended);
-        // Once for each reason: a cell that is down for an hour is one line.
-        if said != ended {
+        link.fail_pending_calls(&ended);
+        // Log each reason once, so that a cell that is down for an hour produces one line.
+        if last_reason != ended {
             tracing::info!(cell = %link.cell, %at, reason = %ended, "failed to connect to peer cell");
-            said = ended;
+            last_reason = ended;
         }
         let moved = address.changed();
-        // Whichever is first; the address cannot go away while this runs.
-        let _ = tokio::time::timeout(RETRY, moved).await;
+        // Retry after the delay or as soon as the address changes. The sender outlives this loop.
+        let _ = tokio::time::timeout(RECONNECT_DELAY, moved).await;
     }
 }
 
 enum Never {}
 
-/// One connection from its beginning to its end; says why it ended.
-async fn session(link: &Arc<Link>, peers: &Arc<Peers>, at: SocketAddr) -> Result<Never, String> {
+/// Runs one connection until it ends, and returns the reason as the error.
+async fn session(link: &Arc<PeerLink>, peers: &Arc<PeerNetwork>, at: SocketAddr) -> Result<Never, String> {
     let endpoint = Endpoint::from_shared(format!("https://{at}")).map_err(|error| root_cause(&error))?;
     let channel = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
@@ -177,44 +184,45 @@ async fn session(link: &Arc<Link>, peers: &Arc<Peers>, at: SocketAddr) -> Result
         .await
         .map_err(|error| root_cause(&error))?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
-    let (frames, outbound) = mpsc::channel(FRAMES);
+    let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     let first = PeerFrame { hello: Some(peers.hello()), ..PeerFrame::default() };
     frames.try_send(first).map_err(|_| "failed to queue the first frame".to_owned())?;
     let opening = client.exchange(ReceiverStream::new(outbound));
-    let opened =
-        tokio::time::timeout(SILENCE * 2, opening).await.map_err(|_| "timed out opening the stream")?;
+    let opened = tokio::time::timeout(HEARTBEAT_TIMEOUT * 2, opening)
+        .await
+        .map_err(|_| "timed out opening the stream")?;
     let mut inbound = opened.map_err(|status| root_cause(&status))?.into_inner();
-    let hello = tokio::time::timeout(SILENCE * 2, inbound.message()).await;
+    let hello = tokio::time::timeout(HEARTBEAT_TIMEOUT * 2, inbound.message()).await;
     let hello =
         hello.map_err(|_| "timed out waiting for the peer's Hello")?.map_err(|status| root_cause(&status))?;
     let hello = hello.and_then(|frame| frame.hello).ok_or("the peer's first frame is not a Hello")?;
     if hello.cell_id != link.cell.to_string() {
         return Err(format!("the address belongs to another cell: {}", hello.cell_id));
     }
-    let (calls, queue) = mpsc::channel(QUEUE);
-    let heard = Arc::new(Mutex::new(Instant::now()));
-    let session = Session { boot: hello.boot, heard: heard.clone(), calls, client };
+    let (calls, queue) = mpsc::channel(CALL_QUEUE_CAPACITY);
+    let last_received = Arc::new(Mutex::new(Instant::now()));
+    let session = LinkSession { boot_id: hello.boot, last_received: last_received.clone(), calls, client };
     *link.session.write() = Some(session);
     tracing::debug!(cell = %link.cell, %at, "connected to peer cell");
     tokio::select! {
         reason = send(link, peers, queue, frames) => Err(reason),
-        reason = receive(link, inbound, &heard) => Err(reason),
-        () = silence(&heard) => Err("heartbeat timed out".to_owned()),
+        reason = receive(link, inbound, &last_received) => Err(reason),
+        () = heartbeat_timeout(&last_received) => Err("heartbeat timed out".to_owned()),
     }
 }
 
-/// Batches what there is to say, and beats.
+/// Sends batched calls, tunnel updates and heartbeats. Returns the reason why it stopped.
 async fn send(
-    link: &Link,
-    peers: &Peers,
+    link: &PeerLink,
+    peers: &PeerNetwork,
     mut queue: mpsc::Receiver<PeerCall>,
     frames: mpsc::Sender<PeerFrame>,
 ) -> String {
-    let mut beats = tokio::time::interval(BEAT);
+    let mut beats = tokio::time::interval(HEARTBEAT_INTERVAL);
     beats.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut beat = 0;
-    let mut told = HashMap::new();
-    let mut tunnels = peers.held_changes.subscribe();
+    let mut announced = HashMap::new();
+    let mut tunnels = peers.local_tunnel_changes.subscribe();
     tunnels.mark_changed();
     loop {
         let mut frame = PeerFrame::default();
@@ -231,25 +239,25 @@ async fn send(
                 if changed.is_err() {
                     return "closed".to_owned();
                 }
-                let (news, more) = peers.news(link.cell, &mut told);
+                let (updates, more) = peers.tunnel_updates(link.cell, &mut announced);
                 if more {
                     tunnels.mark_changed();
                 }
-                frame.tunnels = news;
+                frame.tunnels = updates;
                 if frame.tunnels.is_empty() {
                     continue;
                 }
             }
         }
         let mut bytes: usize = frame.calls.iter().map(|call| call.message.len()).sum();
-        while frame.calls.len() < FRAME_CALLS && bytes < FRAME_BYTES {
+        while frame.calls.len() < MAX_BATCH_CALLS && bytes < MAX_BATCH_BYTES {
             let Ok(call) = queue.try_recv() else { break };
             bytes += call.message.len();
             frame.calls.push(call);
         }
         {
-            let mut waiting = link.waiting.lock();
-            // Those who have given up meanwhile need no answer, so their message needs no way.
+            let mut waiting = link.pending_calls.lock();
+            // Do not send calls that have been canceled in the meantime.
             frame.calls.retain(|call| match waiting.get_mut(&call.id) {
                 Some(waiting) => {
                     waiting.sent = true;
@@ -264,15 +272,19 @@ async fn send(
     }
 }
 
-async fn receive(link: &Link, mut inbound: Streaming<PeerFrame>, heard: &Mutex<Instant>) -> String {
+async fn receive(
+    link: &PeerLink,
+    mut inbound: Streaming<PeerFrame>,
+    last_received: &Mutex<Instant>,
+) -> String {
     loop {
         match inbound.message().await {
             Ok(Some(frame)) => {
-                *heard.lock() = Instant::now();
-                for answer in frame.answers {
-                    if let Some(waiting) = link.waiting.lock().remove(&answer.id) {
-                        // Whoever asked may have gone.
-                        let _ = waiting.answer.send(Ok(answer.message));
+                *last_received.lock() = Instant::now();
+                for response in frame.answers {
+                    if let Some(waiting) = link.pending_calls.lock().remove(&response.id) {
+                        // The caller may have been canceled.
+                        let _ = waiting.response.send(Ok(response.message));
                     }
                 }
             }
@@ -282,60 +294,69 @@ async fn receive(link: &Link, mut inbound: Streaming<PeerFrame>, heard: &Mutex<I
     }
 }
 
-async fn silence(heard: &Mutex<Instant>) {
+async fn heartbeat_timeout(last_received: &Mutex<Instant>) {
     loop {
-        let quiet = heard.lock().elapsed();
-        let Some(left) = SILENCE.checked_sub(quiet) else { return };
+        let quiet = last_received.lock().elapsed();
+        let Some(left) = HEARTBEAT_TIMEOUT.checked_sub(quiet) else { return };
         tokio::time::sleep(left.max(Duration::from_millis(10))).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use base_net::pki::Issued;
-    use base_net::tasks::Tasks;
+    use base_net::pki::CertificateAndKey;
+    use base_net::tasks::TaskGroup;
 
     use super::*;
 
-    /// A link whose connection takes no frame but those that the test reads.
-    fn connected() -> (Arc<Link>, mpsc::Receiver<PeerFrame>) {
-        let peers = Peers {
-            me: CellId::generate(),
-            boot: 1,
+    /// Returns a link whose connection accepts frames only as fast as the test reads them.
+    fn connected() -> (Arc<PeerLink>, mpsc::Receiver<PeerFrame>) {
+        let peers = PeerNetwork {
+            local_cell: CellId::generate(),
+            boot_id: 1,
             address: Default::default(),
             ca_pem: String::new(),
-            identity: Issued { cert_pem: String::new(), key_pem: String::new() },
+            identity: CertificateAndKey { cert_pem: String::new(), key_pem: String::new() },
             links: RwLock::default(),
-            held: Mutex::default(),
-            held_changes: watch::Sender::new(0),
-            elsewhere: RwLock::default(),
+            local_tunnels: Mutex::default(),
+            local_tunnel_changes: watch::Sender::new(0),
+            remote_tunnels: RwLock::default(),
             next_exchange: AtomicU64::new(0),
-            tasks: Tasks::new(),
+            tasks: TaskGroup::new(),
         };
-        let link = Arc::new(Link::new(CellId::generate(), ([127, 0, 0, 1], 1).into()));
-        let ((calls, queue), (frames, outbound)) = (mpsc::channel(QUEUE), mpsc::channel(FRAMES));
+        let link = Arc::new(PeerLink::new(CellId::generate(), ([127, 0, 0, 1], 1).into()));
+        let ((calls, queue), (frames, outbound)) =
+            (mpsc::channel(CALL_QUEUE_CAPACITY), mpsc::channel(FRAME_QUEUE_CAPACITY));
         let client = PeerClient::new(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
-        *link.session.write() =
-            Some(Session { boot: 1, heard: Arc::new(Mutex::new(Instant::now())), calls, client });
+        *link.session.write() = Some(LinkSession {
+            boot_id: 1,
+            last_received: Arc::new(Mutex::new(Instant::now())),
+            calls,
+            client,
+        });
         let sending = link.clone();
         tokio::spawn(async move { send(&sending, &peers, queue, frames).await });
         (link, outbound)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn groups_share_frames_and_wait_for_a_connection_that_is_behind() {
-        const GROUPS: usize = 3 * QUEUE;
-        for (message_bytes, in_a_frame) in [(1, FRAME_CALLS), (FRAME_BYTES / 8, 8)] {
+    async fn batches_calls_and_applies_backpressure() {
+        const GROUPS: usize = 3 * CALL_QUEUE_CAPACITY;
+        for (message_bytes, in_a_frame) in [(1, MAX_BATCH_CALLS), (MAX_BATCH_BYTES / 8, 8)] {
             let ((link, mut frames), message) = (connected(), Bytes::from(vec![0; message_bytes]));
             for _ in 0..GROUPS {
                 let (link, message) = (link.clone(), message.clone());
                 tokio::spawn(async move { link.call(TenantId::generate(), message).await });
             }
-            tokio::time::sleep(BEAT).await;
-            let taken = link.waiting.lock().len();
-            assert!((QUEUE..=QUEUE + (FRAMES + 1) * in_a_frame).contains(&taken), "{taken} were taken");
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            let taken = link.pending_calls.lock().len();
+            assert!(
+                (CALL_QUEUE_CAPACITY..=CALL_QUEUE_CAPACITY + (FRAME_QUEUE_CAPACITY + 1) * in_a_frame)
+                    .contains(&taken),
+                "{taken} were taken"
+            );
 
-            let (mut sizes, deadline) = (Vec::new(), Instant::now() + SILENCE);
+            let (mut sizes, deadline) = (Vec::new(), Instant::now() + HEARTBEAT_TIMEOUT);
             while sizes.iter().sum::<usize>() < GROUPS {
                 assert!(Instant::now() < deadline, "some waiting calls were dropped");
                 sizes.push(frames.recv().await.unwrap().calls.len());

@@ -1,6 +1,7 @@
-//! Byte streams to nodes whose tunnel ends at another cell.
+//! Relays byte streams to nodes whose tunnel ends at another cell.
 //!
-//! One hop: a cell that is asked for a node it does not hold says so, and does not ask on.
+//! Relaying is limited to one hop: a cell that does not hold the requested tunnel returns an error and does
+//! not forward the request.
 
 use std::io;
 use std::sync::Arc;
@@ -15,39 +16,41 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::{Peers, certificate_name, tenant};
-use crate::Shared;
+use super::{PeerNetwork, certificate_name, parse_cluster_id};
+use crate::CellState;
 
-/// Bytes of one chunk, and of the pipe between it and whoever reads: HTTP/2's windows do the rest.
+/// Sizes of one chunk and of the pipe to the local reader. HTTP/2 flow control provides the rest of the
+/// backpressure.
 const CHUNK_BYTES: usize = 32 << 10;
 const PIPE_BYTES: usize = 64 << 10;
-const CHUNKS: usize = 2;
+const CHUNK_QUEUE_CAPACITY: usize = 2;
 
-/// How long the other cell may take to have its node dial. Longer than it waits itself, so that its reason
-/// arrives before ours is made up.
-const OPEN_PATIENCE: std::time::Duration = std::time::Duration::from_secs(20);
+/// Time allowed for the other cell to have its node connect. It exceeds that cell's own timeout, so that its
+/// more specific error arrives first.
+const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
-/// A stream to `address` as `node` sees it, through `cell`, which holds the node's tunnel.
+/// Opens a stream from `node` to `address`, through `cell`, which holds the node's tunnel.
 pub(crate) async fn open(
-    peers: &Peers,
+    peers: &PeerNetwork,
     cell: CellId,
     cluster: TenantId,
     node: &str,
     address: std::net::SocketAddr,
 ) -> io::Result<DuplexStream> {
-    let gone = |why: String| io::Error::new(io::ErrorKind::NotConnected, format!("node {node}: {why}"));
+    let not_connected =
+        |reason: String| io::Error::new(io::ErrorKind::NotConnected, format!("node {node}: {reason}"));
     let client = peers.link_to(cell).and_then(|link| link.client());
     let mut client =
-        client.ok_or_else(|| gone("the cell that holds its tunnel is unreachable".to_owned()))?;
-    let (chunks, outbound) = mpsc::channel(CHUNKS);
-    let asked = RelayOpen {
+        client.ok_or_else(|| not_connected("the cell that holds its tunnel is unreachable".to_owned()))?;
+    let (chunks, outbound) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
+    let open_request = RelayOpen {
         cluster_id: Bytes::copy_from_slice(cluster.as_uuid().as_bytes()),
         node: node.to_owned(),
         address: address.to_string(),
     };
     // The channel is empty.
-    let _ = chunks.try_send(chunk(Message::Open(asked)));
-    let asking = async {
+    let _ = chunks.try_send(chunk(Message::Open(open_request)));
+    let opening = async {
         let mut inbound = client.relay(ReceiverStream::new(outbound)).await?.into_inner();
         let first = inbound.message().await?;
         Ok::<_, Status>((first, inbound))
@@ -55,51 +58,52 @@ pub(crate) async fn open(
     let late = |_| {
         io::Error::new(io::ErrorKind::TimedOut, format!("node {node}: timed out waiting for cell {cell}"))
     };
-    let answered = tokio::time::timeout(OPEN_PATIENCE, asking).await.map_err(late)?;
-    let (first, inbound) = answered.map_err(|status| gone(status.message().to_owned()))?;
+    let response_rx = tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(late)?;
+    let (first, inbound) = response_rx.map_err(|status| not_connected(status.message().to_owned()))?;
     match first.and_then(|chunk| chunk.message) {
         Some(Message::Opened(opened)) if opened.refused.is_empty() => {}
         Some(Message::Opened(opened)) => {
             return Err(io::Error::new(io_kind(opened.kind()), opened.refused));
         }
-        _ => return Err(gone("unexpected response from the cell that holds its tunnel".to_owned())),
+        _ => return Err(not_connected("unexpected response from the cell that holds its tunnel".to_owned())),
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    // Ends with the streams it reads from.
+    // The task ends when its streams end.
     tokio::spawn(splice(far, inbound, chunks));
     Ok(near)
 }
 
-/// Answers another cell's [`open`].
+/// Handles another cell's [`open`] request.
 pub(super) async fn serve(
-    shared: &Arc<Shared>,
-    named: &[String],
+    shared: &Arc<CellState>,
+    peer_names: &[String],
     mut inbound: Streaming<RelayChunk>,
 ) -> Result<mpsc::Receiver<RelayChunk>, Status> {
-    let Some(Message::Open(asked)) = inbound.message().await?.and_then(|chunk| chunk.message) else {
+    let Some(Message::Open(open_request)) = inbound.message().await?.and_then(|chunk| chunk.message) else {
         return Err(Status::invalid_argument("the first chunk must be an Open message"));
     };
-    let cluster = tenant(&asked.cluster_id).ok_or_else(|| Status::invalid_argument("invalid cluster ID"))?;
-    let address = asked.address.parse().map_err(|_| Status::invalid_argument("invalid address"))?;
+    let cluster = parse_cluster_id(&open_request.cluster_id)
+        .ok_or_else(|| Status::invalid_argument("invalid cluster ID"))?;
+    let address = open_request.address.parse().map_err(|_| Status::invalid_argument("invalid address"))?;
     let hosted =
         shared.cluster(cluster).ok_or_else(|| Status::not_found("this cell does not serve that cluster"))?;
-    if !hosted.group().cells().iter().any(|cell| named.contains(&certificate_name(*cell))) {
+    if !hosted.group().cells().iter().any(|cell| peer_names.contains(&certificate_name(*cell))) {
         return Err(Status::permission_denied(
             "the client certificate does not belong to a replica of that cluster",
         ));
     }
-    let (chunks, outbound) = mpsc::channel(CHUNKS);
-    let opened = hosted.tunnels().open(&asked.node, address).await;
-    let said = match &opened {
+    let (chunks, outbound) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
+    let opened = hosted.tunnels().open(&open_request.node, address).await;
+    let response = match &opened {
         Ok(_) => RelayOpened::default(),
         Err(error) => {
-            // Empty means that it is open.
+            // The text must not be empty, because an empty text means success.
             let refused = format!("{error}.");
-            RelayOpened { refused, kind: kind(error.kind()) as i32 }
+            RelayOpened { refused, kind: relay_kind(error.kind()) as i32 }
         }
     };
     // The channel is empty.
-    let _ = chunks.try_send(chunk(Message::Opened(said)));
+    let _ = chunks.try_send(chunk(Message::Opened(response)));
     if let Ok(stream) = opened {
         shared.tasks.spawn(splice(stream, inbound, chunks));
     }
@@ -110,8 +114,8 @@ fn chunk(message: Message) -> RelayChunk {
     RelayChunk { message: Some(message) }
 }
 
-/// Carries bytes both ways until both directions have ended. One that breaks cuts the other as well: the call
-/// ends with the halves that are dropped here, and the far side sees no `end`.
+/// Copies bytes in both directions until both have ended. An error in one direction aborts the other: the
+/// call ends when both halves are dropped, and the remote side receives no `End` message.
 async fn splice(
     stream: impl AsyncRead + AsyncWrite,
     mut inbound: Streaming<RelayChunk>,
@@ -143,8 +147,8 @@ async fn splice(
     }
 }
 
-fn kind(of: io::ErrorKind) -> Kind {
-    match of {
+fn relay_kind(error_kind: io::ErrorKind) -> Kind {
+    match error_kind {
         io::ErrorKind::NotConnected => Kind::NotConnected,
         io::ErrorKind::ConnectionRefused => Kind::Refused,
         io::ErrorKind::HostUnreachable => Kind::Unreachable,
@@ -155,8 +159,8 @@ fn kind(of: io::ErrorKind) -> Kind {
     }
 }
 
-fn io_kind(of: Kind) -> io::ErrorKind {
-    match of {
+fn io_kind(error_kind: Kind) -> io::ErrorKind {
+    match error_kind {
         Kind::NotConnected => io::ErrorKind::NotConnected,
         Kind::Refused => io::ErrorKind::ConnectionRefused,
         Kind::Unreachable => io::ErrorKind::HostUnreachable,

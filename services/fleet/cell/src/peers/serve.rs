@@ -1,4 +1,4 @@
-//! Answers other cells.
+//! Handles requests from other cells.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,18 +14,20 @@ use tonic::{Request, Response, Status, Streaming};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-use super::{FRAME_BYTES, FRAME_CALLS, MAX_FRAME_BYTES, certificate_name, relay, root_cause, tenant};
-use crate::Shared;
+use super::{
+    MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, certificate_name, parse_cluster_id, relay, root_cause,
+};
+use crate::CellState;
 
-/// Questions of one cell that are being answered; the next frames wait in the connection meanwhile.
-const ANSWERING: usize = 1024;
-/// Frames on their way back.
-const FRAMES: usize = 16;
+/// Maximum number of concurrent requests from one cell. Further frames wait in the connection.
+const MAX_CONCURRENT_CALLS: usize = 1024;
+/// Maximum number of response frames queued for sending.
+const FRAME_QUEUE_CAPACITY: usize = 16;
 
-pub(crate) struct PeerService(Arc<Shared>);
+pub(crate) struct PeerService(Arc<CellState>);
 
 impl PeerService {
-    pub(crate) fn server(shared: Arc<Shared>) -> PeerServer<PeerService> {
+    pub(crate) fn server(shared: Arc<CellState>) -> PeerServer<PeerService> {
         PeerServer::new(PeerService(shared)).max_decoding_message_size(MAX_FRAME_BYTES)
     }
 }
@@ -41,27 +43,27 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<PeerFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let named = names(&request);
+        let peer_names = peer_dns_names(&request);
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|frame| frame.hello);
         let hello = first.ok_or_else(|| Status::invalid_argument("the first frame must be a Hello"))?;
         let cell: CellId =
             hello.cell_id.parse().map_err(|_| Status::invalid_argument("the cell ID must be a UUID"))?;
-        if !named.contains(&certificate_name(cell)) {
+        if !peer_names.contains(&certificate_name(cell)) {
             return Err(Status::permission_denied("the client certificate does not belong to that cell"));
         }
         if let Ok(address) = hello.address.parse() {
-            self.0.peers.learn(cell, address);
+            self.0.peers.update_address(cell, address);
         }
-        let (frames, outbound) = mpsc::channel(FRAMES);
+        let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
         let hello = PeerFrame { hello: Some(self.0.peers.hello()), ..PeerFrame::default() };
         // The channel is empty.
         let _ = frames.try_send(Ok(hello));
         let shared = self.0.clone();
         self.0.tasks.spawn(async move {
-            let exchange = shared.peers.exchange_begins();
-            answer(&shared, cell, exchange, inbound, frames).await;
-            shared.peers.exchange_ended(cell, exchange);
+            let exchange = shared.peers.begin_exchange();
+            handle_frames(&shared, cell, exchange, inbound, frames).await;
+            shared.peers.end_exchange(cell, exchange);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound))))
     }
@@ -70,15 +72,15 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<RelayChunk>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
-        // Any cell may ask: what it may reach is decided by whether it has a replica of the cluster.
-        let named = names(&request);
-        let outbound = relay::serve(&self.0, &named, request.into_inner()).await?;
+        // Any cell may call this. Access depends on whether it has a replica of the cluster.
+        let peer_names = peer_dns_names(&request);
+        let outbound = relay::serve(&self.0, &peer_names, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound).map(Ok))))
     }
 }
 
-/// The DNS names in the certificate of whoever is there. Gateways and managers have none of a cell.
-fn names<T>(request: &Request<T>) -> Vec<String> {
+/// Returns the DNS names in the client's certificate. Gateways and managers have no cell name.
+fn peer_dns_names<T>(request: &Request<T>) -> Vec<String> {
     let certificates = request.peer_certs();
     let Some(der) = certificates.as_ref().and_then(|chain| chain.first()) else { return Vec::new() };
     let Ok((_, certificate)) = x509_parser::certificate::X509Certificate::from_der(der) else {
@@ -94,27 +96,28 @@ fn names<T>(request: &Request<T>) -> Vec<String> {
         .collect()
 }
 
-/// Reads frames until the connection ends, and answers what they ask, each as soon as it can be.
-async fn answer(
-    shared: &Arc<Shared>,
+/// Reads frames until the connection ends. Handles their calls concurrently and sends each response as soon
+/// as it is ready.
+async fn handle_frames(
+    shared: &Arc<CellState>,
     from: CellId,
     exchange: u64,
     mut inbound: Streaming<PeerFrame>,
     frames: mpsc::Sender<Result<PeerFrame, Status>>,
 ) {
-    let (answers, ready) = mpsc::channel(ANSWERING);
+    let (responses, ready) = mpsc::channel(MAX_CONCURRENT_CALLS);
     let writing = shared.tasks.child();
     writing.spawn(write(ready, frames.clone()));
-    let slots = Arc::new(Semaphore::new(ANSWERING));
+    let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS));
     let broke = |status: &Status| {
         tracing::info!(cell = %from, reason = %root_cause(status), "connection from peer cell failed");
     };
     while let Ok(Some(frame)) = inbound.message().await.inspect_err(broke) {
         for held in frame.tunnels {
-            // Of clusters that are not open yet as well: it is said once. Whether that cell has a replica is
-            // looked at when it matters.
-            if let Some(cluster) = tenant(&held.cluster_id) {
-                shared.peers.note_elsewhere(cluster, from, exchange, held.nodes);
+            // Record clusters that are not open yet too, because tunnels are announced only once. Whether
+            // that cell has a replica is checked at lookup time.
+            if let Some(cluster) = parse_cluster_id(&held.cluster_id) {
+                shared.peers.set_remote_tunnels(cluster, from, exchange, held.nodes);
             }
         }
         if frame.beat > 0 {
@@ -124,13 +127,13 @@ async fn answer(
             }
         }
         for call in frame.calls {
-            // Closed never: it is ours.
+            // The semaphore is local to this function and is never closed.
             let Ok(slot) = slots.clone().acquire_owned().await else { break };
-            let (shared, answers) = (shared.clone(), answers.clone());
+            let (shared, responses) = (shared.clone(), responses.clone());
             tokio::spawn(async move {
-                let answered = reply(&shared, from, call).await;
-                // The connection may be gone; the other side knows then.
-                let _ = answers.send(answered).await;
+                let response = reply(&shared, from, call).await;
+                // If the connection has closed, the other side detects that itself.
+                let _ = responses.send(response).await;
                 drop(slot);
             });
         }
@@ -138,26 +141,26 @@ async fn answer(
     writing.stop(std::time::Duration::ZERO).await;
 }
 
-async fn reply(shared: &Arc<Shared>, from: CellId, call: PeerCall) -> PeerAnswer {
-    let message = match tenant(&call.cluster_id) {
+async fn reply(shared: &Arc<CellState>, from: CellId, call: PeerCall) -> PeerAnswer {
+    let message = match parse_cluster_id(&call.cluster_id) {
         Some(cluster) => shared.receive(cluster, from, &call.message).await,
-        // Unintelligible to the other side, which is what it asked for.
+        // The cluster ID is invalid. Send an empty response, which the caller fails to decode.
         None => bytes::Bytes::new(),
     };
     PeerAnswer { id: call.id, message }
 }
 
-/// Batches answers.
+/// Batches responses into frames.
 async fn write(mut ready: mpsc::Receiver<PeerAnswer>, frames: mpsc::Sender<Result<PeerFrame, Status>>) {
-    while let Some(answer) = ready.recv().await {
-        let mut bytes = answer.message.len();
-        let mut answers = vec![answer];
-        while answers.len() < FRAME_CALLS && bytes < FRAME_BYTES {
-            let Ok(answer) = ready.try_recv() else { break };
-            bytes += answer.message.len();
-            answers.push(answer);
+    while let Some(response) = ready.recv().await {
+        let mut bytes = response.message.len();
+        let mut responses = vec![response];
+        while responses.len() < MAX_BATCH_CALLS && bytes < MAX_BATCH_BYTES {
+            let Ok(response) = ready.try_recv() else { break };
+            bytes += response.message.len();
+            responses.push(response);
         }
-        if frames.send(Ok(PeerFrame { answers, ..PeerFrame::default() })).await.is_err() {
+        if frames.send(Ok(PeerFrame { answers: responses, ..PeerFrame::default() })).await.is_err() {
             return;
         }
     }

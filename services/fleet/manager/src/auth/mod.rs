@@ -1,6 +1,6 @@
-//! Who is asking: API tokens and sessions become a [`Caller`].
+//! Authentication: resolves API tokens and sessions to a [`Caller`].
 //!
-//! Not here: what a caller needs for a route (`http/routes.rs`, `http/access.rs`).
+//! Not here: the permissions that each route requires (`http/routes.rs`, `http/access.rs`).
 
 pub(crate) mod password;
 pub(crate) mod secret;
@@ -11,122 +11,128 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use base_ids::{OrgId, Slug, TenantId, UserId};
 use fleet_model::{
-    ApiToken, CreateToken, CreatedToken, Hidden, Identity, Membership, Organization, Role, Session, User,
+    ApiToken, CreateToken, CreatedToken, Identity, Membership, Organization, Role, SecretString, Session,
+    User,
 };
 use sha2::{Digest, Sha256};
 
-use crate::State;
+use crate::ManagerState;
 use crate::db::{DbError, NewToken, TokenRow};
 
-/// A session that is not used for this long ends.
-const IDLE: Duration = Duration::from_secs(12 * 3600);
+/// A session expires after this long without use.
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
-/// However much it is used.
-pub(crate) const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Maximum lifetime of a session, regardless of use.
+pub(crate) const MAX_SESSION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A session's end is written down again when it would move by at least this much: not at every request.
-const STEP: Duration = Duration::from_secs(5 * 60);
+/// A session's expiry is updated only when it would move by at least this much, to avoid a write on every
+/// request.
+const SESSION_EXTENSION_STEP: Duration = Duration::from_secs(5 * 60);
 
-/// Who is asking, as they were found when the request came in.
+/// The authenticated caller and its roles at the time the request arrived.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
-    who: Who,
-    provider: bool,
-    /// By name. Empty for the provider, who is everything everywhere.
+    principal: CallerPrincipal,
+    operator: bool,
+    /// The caller's organizations, sorted by name. Empty for the operator, who has full access to all of
+    /// them.
     organizations: Vec<(Organization, Role)>,
-    /// The one cluster that a token is limited to.
-    pub(crate) only: Option<TenantId>,
-    /// What they showed; see [`Caller::sealing_key`] and [`role_now`].
-    shown: Hidden,
+    /// The cluster to which a token is limited, if any.
+    pub(crate) only_cluster: Option<TenantId>,
+    /// The credential that the caller presented. See [`Caller::encryption_key`] and [`current_role`].
+    credential: SecretString,
 }
 
 #[derive(Debug, Clone)]
-enum Who {
+enum CallerPrincipal {
     Person { user: User, session: String },
     Token { token: Box<ApiToken>, made_by: Option<UserId> },
 }
 
 impl Caller {
-    pub(crate) fn is_provider(&self) -> bool {
-        self.provider
+    pub(crate) fn is_operator(&self) -> bool {
+        self.operator
     }
 
-    pub(crate) fn is_some_admin(&self) -> bool {
-        self.only.is_none()
-            && (self.provider || self.organizations.iter().any(|(_, role)| *role >= Role::Admin))
+    pub(crate) fn is_admin_anywhere(&self) -> bool {
+        self.only_cluster.is_none()
+            && (self.operator || self.organizations.iter().any(|(_, role)| *role >= Role::Admin))
     }
 
-    /// What this caller is in `organization`; `None`: it does not exist as far as they are concerned.
+    /// Returns the caller's role in `organization`. `None` means that the organization is hidden from this
+    /// caller.
     pub(crate) fn role_in(&self, organization: &Slug) -> Option<Role> {
-        if self.provider {
+        if self.operator {
             return Some(Role::Provider);
         }
         self.membership(organization).map(|(_, role)| *role)
     }
 
-    /// The organisation, when they belong to it.
+    /// Returns the organization and role if the caller is a member of it.
     pub(crate) fn membership(&self, organization: &Slug) -> Option<&(Organization, Role)> {
         self.organizations.iter().find(|(one, _)| one.name == *organization)
     }
 
-    /// What they belong to, by name.
+    /// Returns the caller's organizations, sorted by name.
     pub(crate) fn organizations(&self) -> &[(Organization, Role)] {
         &self.organizations
     }
 
-    /// The person who signed in; `None` for a token.
+    /// Returns the signed-in user, or `None` for a token.
     pub(crate) fn user(&self) -> Option<&User> {
-        match &self.who {
-            Who::Person { user, .. } => Some(user),
-            Who::Token { .. } => None,
+        match &self.principal {
+            CallerPrincipal::Person { user, .. } => Some(user),
+            CallerPrincipal::Token { .. } => None,
         }
     }
 
-    /// The person's session.
+    /// Returns the session ID, or `None` for a token.
     pub(crate) fn session(&self) -> Option<&str> {
-        match &self.who {
-            Who::Person { session, .. } => Some(session),
-            Who::Token { .. } => None,
+        match &self.principal {
+            CallerPrincipal::Person { session, .. } => Some(session),
+            CallerPrincipal::Token { .. } => None,
         }
     }
 
-    /// The person whose rights these are in the end: who signed in, or who made the token.
-    pub(crate) fn person(&self) -> Option<UserId> {
-        match &self.who {
-            Who::Person { user, .. } => Some(user.id),
-            Who::Token { made_by, .. } => *made_by,
+    /// Returns the user from whose permissions the caller's derive: the signed-in user or the token's
+    /// creator.
+    pub(crate) fn responsible_user(&self) -> Option<UserId> {
+        match &self.principal {
+            CallerPrincipal::Person { user, .. } => Some(user.id),
+            CallerPrincipal::Token { made_by, .. } => *made_by,
         }
     }
 
-    /// When this caller's token ends, if it is one that does.
-    pub(crate) fn ends_at(&self) -> Option<Timestamp> {
-        match &self.who {
-            Who::Person { .. } => None,
-            Who::Token { token, .. } => token.expires_at,
+    /// Returns the expiry time of the caller's token, if it has one.
+    pub(crate) fn expires_at(&self) -> Option<Timestamp> {
+        match &self.principal {
+            CallerPrincipal::Person { .. } => None,
+            CallerPrincipal::Token { token, .. } => token.expires_at,
         }
     }
 
-    /// What clusters and their audit logs call them: an email address, or `token:<id>`.
+    /// Returns the user name used in clusters and their audit logs: an email address or `token:<id>`.
     pub(crate) fn name(&self) -> String {
-        match &self.who {
-            Who::Person { user, .. } => user.email.to_string(),
-            Who::Token { token, .. } => format!("token:{}", token.id),
+        match &self.principal {
+            CallerPrincipal::Person { user, .. } => user.email.to_string(),
+            CallerPrincipal::Token { token, .. } => format!("token:{}", token.id),
         }
     }
 
-    /// Tells callers apart where their own things are kept.
+    /// Returns a unique key for storing per-caller data.
     pub(crate) fn key(&self) -> String {
-        match &self.who {
-            Who::Person { session, .. } => format!("session:{session}"),
-            Who::Token { token, .. } => format!("token:{}", token.id),
+        match &self.principal {
+            CallerPrincipal::Person { session, .. } => format!("session:{session}"),
+            CallerPrincipal::Token { token, .. } => format!("token:{}", token.id),
         }
     }
 
-    /// Seals what only this caller may read again. The database has but a hash of what it is made of.
-    pub(crate) fn sealing_key(&self) -> [u8; 32] {
+    /// Derives the key that encrypts data only this caller may read. It is derived from the credential, of
+    /// which the database holds only a hash.
+    pub(crate) fn encryption_key(&self) -> [u8; 32] {
         let mut hash = Sha256::new();
         hash.update(b"roadstead: answers of this caller\0");
-        hash.update(self.shown.expose().as_bytes());
+        hash.update(self.credential.expose().as_bytes());
         hash.finalize().into()
     }
 
@@ -135,128 +141,141 @@ impl Caller {
             organization: organization.name.clone(),
             role: *role,
         };
-        let (user, token) = match &self.who {
-            Who::Person { user, .. } => (Some(user.clone()), None),
-            Who::Token { token, .. } => (None, Some((**token).clone())),
+        let (user, token) = match &self.principal {
+            CallerPrincipal::Person { user, .. } => (Some(user.clone()), None),
+            CallerPrincipal::Token { token, .. } => (None, Some((**token).clone())),
         };
         let memberships = self.organizations.iter().map(membership).collect();
-        Identity { user, token, provider: self.provider, memberships }
+        Identity { user, token, provider: self.operator, memberships }
     }
 }
 
-/// The caller behind what was shown; `None` when it is unknown, altered, ended or expired.
-pub(crate) async fn find(state: &State, shown: &str) -> Result<Option<Caller>, DbError> {
-    if let Some((id, secret)) = secret::split(secret::SESSION, shown) {
-        return find_session(state, shown, id, secret).await;
+/// Resolves a credential to its caller. Returns `None` if it is unknown, invalid, revoked or expired.
+pub(crate) async fn authenticate(state: &ManagerState, credential: &str) -> Result<Option<Caller>, DbError> {
+    if let Some((id, secret)) = secret::split(secret::SESSION_PREFIX, credential) {
+        return find_session(state, credential, id, secret).await;
     }
-    match secret::split(secret::TOKEN, shown) {
-        Some((id, secret)) => find_token(state, shown, id, secret).await,
+    match secret::split(secret::TOKEN_PREFIX, credential) {
+        Some((id, secret)) => find_token(state, credential, id, secret).await,
         None => Ok(None),
     }
 }
 
-/// Whoever follows an answer that goes on for long is asked for again this often.
+/// Interval at which the caller of a long-running response is authenticated again.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What `caller` is in an organisation by now; `None` when they belong to it no more, or ended.
-pub(crate) async fn role_now(
-    state: &State,
+/// Returns the caller's current role in an organization, or `None` if the membership or the credential has
+/// ended.
+pub(crate) async fn current_role(
+    state: &ManagerState,
     caller: &Caller,
     organization: &Slug,
 ) -> Result<Option<Role>, DbError> {
-    let again = find(state, caller.shown.expose()).await?;
+    let again = authenticate(state, caller.credential.expose()).await?;
     Ok(again.and_then(|caller| caller.role_in(organization)))
 }
 
-async fn find_session(state: &State, shown: &str, id: &str, secret: &str) -> Result<Option<Caller>, DbError> {
+async fn find_session(
+    state: &ManagerState,
+    credential: &str,
+    id: &str,
+    secret: &str,
+) -> Result<Option<Caller>, DbError> {
     let now = state.now();
     let Some(row) = state.db.session(id).await? else { return Ok(None) };
     if row.secret_hash != secret::hash(secret) || row.expires_at <= now {
         return Ok(None);
     }
-    let expires_at = later(now, IDLE).min(later(row.created_at, LONGEST));
-    if row.expires_at.saturating_add(STEP).is_ok_and(|due| due <= expires_at) {
+    let expires_at =
+        saturating_add(now, SESSION_IDLE_TIMEOUT).min(saturating_add(row.created_at, MAX_SESSION_LIFETIME));
+    if row.expires_at.saturating_add(SESSION_EXTENSION_STEP).is_ok_and(|due| due <= expires_at) {
         state.db.extend_session(id, expires_at).await?;
     }
     let organizations = state.db.organizations_of(row.user.id).await?;
     Ok(Some(Caller {
-        provider: row.provider,
-        organizations: if row.provider { Vec::new() } else { organizations },
-        only: None,
-        who: Who::Person { user: row.user, session: id.to_owned() },
-        shown: Hidden::new(shown.trim()),
+        operator: row.operator,
+        organizations: if row.operator { Vec::new() } else { organizations },
+        only_cluster: None,
+        principal: CallerPrincipal::Person { user: row.user, session: id.to_owned() },
+        credential: SecretString::new(credential.trim()),
     }))
 }
 
-async fn find_token(state: &State, shown: &str, id: &str, secret: &str) -> Result<Option<Caller>, DbError> {
+async fn find_token(
+    state: &ManagerState,
+    credential: &str,
+    id: &str,
+    secret: &str,
+) -> Result<Option<Caller>, DbError> {
     let Some(row) = state.db.token(id).await? else { return Ok(None) };
     let ended = row.token.expires_at.is_some_and(|expires| expires <= state.now());
     if row.secret_hash != secret::hash(secret) || ended {
         return Ok(None);
     }
-    let Some(role) = row.role_now() else { return Ok(None) };
-    let TokenRow { token, organization, made_by, .. } = row;
+    let Some(role) = row.effective_role() else { return Ok(None) };
+    let TokenRow { token, organization, created_by: made_by, .. } = row;
     let organizations = match (role, organization) {
         (Role::Provider, _) => Vec::new(),
         (_, Some(organization)) => vec![(organization, role)],
         (_, None) => return Ok(None),
     };
     Ok(Some(Caller {
-        provider: role == Role::Provider,
+        operator: role == Role::Provider,
         organizations,
-        only: token.cluster,
-        who: Who::Token { token: Box::new(token), made_by },
-        shown: Hidden::new(shown.trim()),
+        only_cluster: token.cluster,
+        principal: CallerPrincipal::Token { token: Box::new(token), made_by },
+        credential: SecretString::new(credential.trim()),
     }))
 }
 
-/// What a new token is bound to. Whoever asks for one has been found to have these rights.
-pub(crate) struct Bounds {
+/// The scope of a new token. The requester's permissions have already been checked.
+pub(crate) struct NewTokenScope {
     pub(crate) id: String,
     pub(crate) organization: Option<OrgId>,
     pub(crate) cluster: Option<TenantId>,
-    pub(crate) made_by: Option<UserId>,
-    /// It ends by then in any case.
-    pub(crate) ends_at: Option<Timestamp>,
+    pub(crate) created_by: Option<UserId>,
+    /// Upper bound for the token's expiry.
+    pub(crate) max_expires_at: Option<Timestamp>,
 }
 
-/// Makes a token; one that has the id already gets a new secret.
+/// Creates a token. If a token with this ID exists, it gets a new secret.
 pub(crate) async fn create_token(
-    state: &State,
+    state: &ManagerState,
     request: &CreateToken,
-    bounds: Bounds,
+    scope: NewTokenScope,
 ) -> Result<CreatedToken, DbError> {
-    let fresh = secret::with_id(secret::TOKEN, bounds.id);
+    let fresh = secret::with_id(secret::TOKEN_PREFIX, scope.id);
     let now = state.now();
-    let asked = request.expires_in_seconds.map(|seconds| later(now, Duration::from_secs(seconds.into())));
+    let requested =
+        request.expires_in_seconds.map(|seconds| saturating_add(now, Duration::from_secs(seconds.into())));
     let new = NewToken {
         id: &fresh.id,
         description: &request.description,
         role: request.role,
-        organization: bounds.organization,
-        cluster: bounds.cluster,
-        made_by: bounds.made_by,
+        organization: scope.organization,
+        cluster: scope.cluster,
+        created_by: scope.created_by,
         secret_hash: &fresh.hash,
         created_at: now,
-        expires_at: match (asked, bounds.ends_at) {
-            (Some(asked), Some(end)) => Some(asked.min(end)),
-            (asked, end) => asked.or(end),
+        expires_at: match (requested, scope.max_expires_at) {
+            (Some(requested), Some(end)) => Some(requested.min(end)),
+            (requested, end) => requested.or(end),
         },
     };
     state.db.put_token(&new).await?;
     let row = state.db.token(&fresh.id).await?.ok_or(DbError::Constraint)?;
-    Ok(CreatedToken { token: row.token, secret: fresh.shown })
+    Ok(CreatedToken { token: row.token, secret: fresh.plaintext })
 }
 
-/// Signs `user` in; the password was found right.
-pub(crate) async fn start_session(state: &State, user: User) -> Result<Session, DbError> {
-    let fresh = secret::fresh(secret::SESSION);
+/// Creates a session for `user`. The caller has verified the password.
+pub(crate) async fn start_session(state: &ManagerState, user: User) -> Result<Session, DbError> {
+    let fresh = secret::generate(secret::SESSION_PREFIX);
     let now = state.now();
-    let expires_at = later(now, IDLE);
+    let expires_at = saturating_add(now, SESSION_IDLE_TIMEOUT);
     state.db.insert_session(&fresh.id, user.id, &fresh.hash, now, expires_at).await?;
-    Ok(Session { id: fresh.id, secret: fresh.shown, expires_at, user })
+    Ok(Session { id: fresh.id, secret: fresh.plaintext, expires_at, user })
 }
 
-pub(crate) fn later(now: Timestamp, by: Duration) -> Timestamp {
+pub(crate) fn saturating_add(now: Timestamp, by: Duration) -> Timestamp {
     now.saturating_add(by).unwrap_or(Timestamp::MAX)
 }

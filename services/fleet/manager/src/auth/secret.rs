@@ -1,44 +1,46 @@
-//! Secrets that people and programs show us: `<prefix><id>_<secret>`, of which only a hash is kept.
+//! Secrets for tokens, sessions and invitations, in the format `<prefix><id>_<secret>`. Only a hash is
+//! stored.
 //!
-//! A secret has 256 bits of entropy, so SHA-256 is enough; passwords are the business of `password`.
+//! A secret has 256 bits of entropy, so SHA-256 is sufficient. Passwords are handled in `password`.
 
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 use sha2::{Digest, Sha256};
 
-/// API tokens, session secrets, invitations. A scanner for leaked secrets finds them by it.
-pub(crate) const TOKEN: &str = "rs_";
-pub(crate) const SESSION: &str = "rss_";
-pub(crate) const INVITATION: &str = "rsi_";
+/// Prefixes of API tokens, session secrets and invitations. Secret scanners use them to find leaks.
+pub(crate) const TOKEN_PREFIX: &str = "rs_";
+pub(crate) const SESSION_PREFIX: &str = "rss_";
+pub(crate) const INVITATION_PREFIX: &str = "rsi_";
 
 /// A new secret.
-pub(crate) struct Fresh {
+pub(crate) struct NewSecret {
     pub(crate) id: String,
-    /// What is shown, once.
-    pub(crate) shown: String,
-    /// What is kept.
+    /// The full secret, which is shown to the user once.
+    pub(crate) plaintext: String,
+    /// The hash that is stored.
     pub(crate) hash: String,
 }
 
-/// One with a random id.
-pub(crate) fn fresh(prefix: &str) -> Fresh {
+/// Generates a secret with a random ID.
+pub(crate) fn generate(prefix: &str) -> NewSecret {
     with_id(prefix, random_hex::<8>())
 }
 
-/// One whose id is known already; `id` has no `_`.
-pub(crate) fn with_id(prefix: &str, id: String) -> Fresh {
+/// Generates a secret for an existing ID. `id` must not contain `_`.
+pub(crate) fn with_id(prefix: &str, id: String) -> NewSecret {
     let secret = random_hex::<32>();
-    Fresh { shown: format!("{prefix}{id}_{secret}"), hash: hash(&secret), id }
+    NewSecret { plaintext: format!("{prefix}{id}_{secret}"), hash: hash(&secret), id }
 }
 
-/// Id and secret of what was shown.
-pub(crate) fn split<'a>(prefix: &str, shown: &'a str) -> Option<(&'a str, &'a str)> {
-    let (id, secret) = shown.trim().strip_prefix(prefix)?.split_once('_')?;
+/// Splits a credential into its ID and secret. Returns `None` if it is malformed.
+pub(crate) fn split<'a>(prefix: &str, credential: &'a str) -> Option<(&'a str, &'a str)> {
+    let (id, secret) = credential.trim().strip_prefix(prefix)?.split_once('_')?;
     let is_hex = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     (is_hex(id) && is_hex(secret) && id.len() <= 64 && secret.len() == 64).then_some((id, secret))
 }
 
-/// Comparing these leaks nothing useful: what differs early is the hash of a guess.
+/// Hashes a secret. The hashes need no constant-time comparison, because timing reveals only how the hash of
+/// a guess differs.
 pub(crate) fn hash(secret: &str) -> String {
     hex::encode(Sha256::digest(secret.as_bytes()))
 }
@@ -59,9 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shown_is_found_again_and_nothing_else_is() {
-        let one = fresh(TOKEN);
-        let (id, secret) = split(TOKEN, &one.shown).unwrap();
+    fn splits_valid_secrets_and_rejects_malformed_ones() {
+        let one = generate(TOKEN_PREFIX);
+        let (id, secret) = split(TOKEN_PREFIX, &one.plaintext).unwrap();
         assert_eq!((id, hash(secret)), (one.id.as_str(), one.hash.clone()));
         let secret = "0".repeat(64);
         for other in [
@@ -74,7 +76,7 @@ mod tests {
             format!("rs_a\0b_{secret}"),
             format!("rs_' or 1=1 --_{secret}"),
         ] {
-            assert_eq!(split(TOKEN, &other), None, "{other:?}");
+            assert_eq!(split(TOKEN_PREFIX, &other), None, "{other:?}");
         }
     }
 }

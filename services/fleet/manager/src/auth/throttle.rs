@@ -1,15 +1,16 @@
-//! How often somebody may try a password: per account from one address, per address, and per account from all.
+//! Rate limits for password attempts: per account and address, per address, and per account across all
+//! addresses.
 //!
-//! A stranger must not be able to lock an account's owner out: what they try is theirs, from their address, and the
-//! account's own purse is far larger. Should many addresses empty even that one, an address from which the right
-//! password came before is not asked for it.
+//! An attacker must not be able to lock out an account's owner. The attacker's attempts count mainly against
+//! their own address, and the account-wide bucket is much larger. If many addresses drain even that bucket,
+//! it is skipped for an address that has supplied the correct password before.
 //!
-//! A try takes a coin and a right password gives it back, so only wrong ones cost. Coins come back with
-//! time. The coin is taken before the password is looked at: a hundred guesses at once are a hundred
-//! coins, and a right guess without a coin looks like a wrong one.
+//! Each limit is a token bucket. An attempt takes a token and a correct password refunds it, so only failures
+//! count. The token is taken before the password is checked. A hundred concurrent guesses therefore take a
+//! hundred tokens, and a correct guess without a token looks like a wrong one.
 //!
-//! Kept in memory: a restart forgets, and each of several managers counts for itself. That multiplies an
-//! attacker's handful of tries by a small number, and costs no write per try.
+//! The buckets are held in memory: a restart resets them, and each manager counts separately. This multiplies
+//! an attacker's few attempts by a small factor, and avoids a database write per attempt.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,138 +19,146 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-/// An account from one address: ten tries, one more each half minute.
-const PAIR: Rate = Rate { coins: 10, each: Duration::from_secs(30) };
+/// Limit for one account from one address: a burst of 10, then one attempt every 30 seconds.
+const PAIR_LIMIT: RateLimit = RateLimit { burst: 10, refill_interval: Duration::from_secs(30) };
 
-/// An account from wherever: under 9,000 guesses a day, which find no password of twelve characters that is none of
-/// the first ones to be tried.
-const ACCOUNT: Rate = Rate { coins: 200, each: Duration::from_secs(10) };
+/// Limit for one account from all addresses: under 9,000 guesses a day, too few to find any 12-character
+/// password except the most common ones.
+const ACCOUNT_LIMIT: RateLimit = RateLimit { burst: 200, refill_interval: Duration::from_secs(10) };
 
-/// An address, behind which an office may be: fifty, one more each three seconds.
-const ADDRESS: Rate = Rate { coins: 50, each: Duration::from_secs(3) };
+/// Limit for one address, which may be a whole office: a burst of 50, then one attempt every 3 seconds.
+const ADDRESS_LIMIT: RateLimit = RateLimit { burst: 50, refill_interval: Duration::from_secs(3) };
 
-/// Purses kept. Past it, those nearest to full are forgotten first: forgetting gives them least.
-const MAX_PURSES: usize = 20_000;
+/// Maximum number of buckets per map. Beyond it, the fullest buckets are evicted first, because resetting
+/// them grants the fewest extra attempts.
+const MAX_BUCKETS: usize = 20_000;
 
 #[derive(Debug, Clone, Copy)]
-struct Rate {
-    coins: u32,
-    each: Duration,
+struct RateLimit {
+    burst: u32,
+    refill_interval: Duration,
 }
 
-/// A try: what it was paid from.
+/// The buckets that one attempt was charged to.
 #[derive(Debug)]
-pub(crate) struct Try {
-    /// Of the account with the address.
-    pair: Key,
-    /// Unless this address is known to be the owner's.
-    account: Option<Key>,
-    address: Option<Key>,
+pub(crate) struct ChargedAttempt {
+    /// The bucket for the account and address together.
+    pair: BucketKey,
+    /// The account-wide bucket. `None` if this address has signed in to the account before.
+    account: Option<BucketKey>,
+    address: Option<BucketKey>,
 }
 
-type Key = [u8; 16];
+type BucketKey = [u8; 16];
 
 #[derive(Debug, Default)]
-pub(crate) struct Throttle {
-    pairs: Mutex<HashMap<Key, Duration>>,
-    accounts: Mutex<HashMap<Key, Duration>>,
-    addresses: Mutex<HashMap<Key, Duration>>,
-    /// Pairs for which the right password came, and when last.
-    known: Mutex<HashMap<Key, Duration>>,
+pub(crate) struct SignInRateLimiter {
+    pairs: Mutex<HashMap<BucketKey, Duration>>,
+    accounts: Mutex<HashMap<BucketKey, Duration>>,
+    addresses: Mutex<HashMap<BucketKey, Duration>>,
+    /// Account and address pairs that supplied the correct password, with the time of the last success.
+    known: Mutex<HashMap<BucketKey, Duration>>,
 }
 
-impl Throttle {
-    /// Takes a coin of each; or says how long until there is one again.
+impl SignInRateLimiter {
+    /// Takes a token from each applicable bucket, or returns the time until one is available.
     pub(crate) fn take(
         &self,
         account: &str,
         address: Option<IpAddr>,
         now: Duration,
-    ) -> Result<Try, Duration> {
+    ) -> Result<ChargedAttempt, Duration> {
         let account = key(account.to_lowercase().as_bytes());
         let address = address.map(address_key);
         let pair = key(&[account, address.unwrap_or_default()].concat());
-        // Whoever is refused further on keeps these coins spent: trying many locked accounts is trying, too.
+        // These tokens stay spent if a later bucket rejects the attempt, so that probing many locked accounts
+        // counts too.
         if let Some(address) = address {
-            spend(&mut self.addresses.lock(), address, ADDRESS, now)?;
+            spend(&mut self.addresses.lock(), address, ADDRESS_LIMIT, now)?;
         }
-        spend(&mut self.pairs.lock(), pair, PAIR, now)?;
+        spend(&mut self.pairs.lock(), pair, PAIR_LIMIT, now)?;
         let account = (!self.known.lock().contains_key(&pair)).then_some(account);
         if let Some(account) = account {
-            spend(&mut self.accounts.lock(), account, ACCOUNT, now)?;
+            spend(&mut self.accounts.lock(), account, ACCOUNT_LIMIT, now)?;
         }
-        Ok(Try { pair, account, address })
+        Ok(ChargedAttempt { pair, account, address })
     }
 
-    /// It was right.
-    pub(crate) fn give_back(&self, paid: &Try, now: Duration) {
+    /// Refunds the tokens of an attempt with the correct password.
+    pub(crate) fn refund(&self, attempt: &ChargedAttempt, now: Duration) {
         {
             let mut known = self.known.lock();
-            if known.len() >= MAX_PURSES && !known.contains_key(&paid.pair) {
-                forget_half(&mut known);
+            if known.len() >= MAX_BUCKETS && !known.contains_key(&attempt.pair) {
+                evict_half(&mut known);
             }
-            known.insert(paid.pair, now);
+            known.insert(attempt.pair, now);
         }
-        give(&mut self.pairs.lock(), paid.pair, PAIR);
-        if let Some(account) = paid.account {
-            give(&mut self.accounts.lock(), account, ACCOUNT);
+        refund_token(&mut self.pairs.lock(), attempt.pair, PAIR_LIMIT);
+        if let Some(account) = attempt.account {
+            refund_token(&mut self.accounts.lock(), account, ACCOUNT_LIMIT);
         }
-        if let Some(address) = paid.address {
-            give(&mut self.addresses.lock(), address, ADDRESS);
+        if let Some(address) = attempt.address {
+            refund_token(&mut self.addresses.lock(), address, ADDRESS_LIMIT);
         }
     }
 }
 
-fn key(text: &[u8]) -> Key {
-    let mut key = Key::default();
+fn key(text: &[u8]) -> BucketKey {
+    let mut key = BucketKey::default();
     key.copy_from_slice(&Sha256::digest(text)[..16]);
     key
 }
 
-/// An IPv6 host owns a /64 and could try from each of its addresses.
-fn address_key(address: IpAddr) -> Key {
+/// Keys IPv6 addresses by their /64 prefix, because one host can use any address in it.
+fn address_key(address: IpAddr) -> BucketKey {
     match address.to_canonical() {
         IpAddr::V4(four) => key(&four.octets()),
         IpAddr::V6(six) => key(&six.octets()[..8]),
     }
 }
 
-/// A purse is the moment it will be full again: one number, which needs no refilling.
-fn spend(purses: &mut HashMap<Key, Duration>, key: Key, rate: Rate, now: Duration) -> Result<(), Duration> {
-    let full_at = purses.get(&key).copied().unwrap_or(now).max(now);
-    let after = full_at + rate.each;
-    let empty = now + rate.each * rate.coins;
+/// Takes one token. A bucket is stored as the time at which it will be full again, so it needs no refill
+/// step.
+fn spend(
+    buckets: &mut HashMap<BucketKey, Duration>,
+    key: BucketKey,
+    rate: RateLimit,
+    now: Duration,
+) -> Result<(), Duration> {
+    let full_at = buckets.get(&key).copied().unwrap_or(now).max(now);
+    let after = full_at + rate.refill_interval;
+    let empty = now + rate.refill_interval * rate.burst;
     if after > empty {
         return Err(after - empty);
     }
-    if purses.len() >= MAX_PURSES && !purses.contains_key(&key) {
-        forget(purses, now);
+    if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
+        evict(buckets, now);
     }
-    purses.insert(key, after);
+    buckets.insert(key, after);
     Ok(())
 }
 
-fn give(purses: &mut HashMap<Key, Duration>, key: Key, rate: Rate) {
-    if let Some(full_at) = purses.get_mut(&key) {
-        *full_at = full_at.saturating_sub(rate.each);
+fn refund_token(buckets: &mut HashMap<BucketKey, Duration>, key: BucketKey, rate: RateLimit) {
+    if let Some(full_at) = buckets.get_mut(&key) {
+        *full_at = full_at.saturating_sub(rate.refill_interval);
     }
 }
 
-/// Lets go of the full ones, and of the fuller half when none is.
-fn forget(purses: &mut HashMap<Key, Duration>, now: Duration) {
-    purses.retain(|_, full_at| *full_at > now);
-    if purses.len() >= MAX_PURSES {
-        forget_half(purses);
+/// Evicts the full buckets, and then the fuller half if the map is still at its limit.
+fn evict(buckets: &mut HashMap<BucketKey, Duration>, now: Duration) {
+    buckets.retain(|_, full_at| *full_at > now);
+    if buckets.len() >= MAX_BUCKETS {
+        evict_half(buckets);
     }
 }
 
-/// Lets go of those with the earlier moments.
-fn forget_half(moments: &mut HashMap<Key, Duration>) {
-    let mut sorted: Vec<Duration> = moments.values().copied().collect();
+/// Evicts the half of the entries with the earliest times.
+fn evict_half(times: &mut HashMap<BucketKey, Duration>) {
+    let mut sorted: Vec<Duration> = times.values().copied().collect();
     let middle = sorted.len() / 2;
     let (_, median, _) = sorted.select_nth_unstable(middle);
     let median = *median;
-    moments.retain(|_, at| *at > median);
+    times.retain(|_, at| *at > median);
 }
 
 #[cfg(test)]
@@ -164,8 +173,8 @@ mod tests {
     }
 
     #[test]
-    fn ten_wrong_passwords_are_enough_for_a_while() {
-        let throttle = Throttle::default();
+    fn limits_account_and_address_to_ten_failures() {
+        let throttle = SignInRateLimiter::default();
         for number in 0..10 {
             assert!(throttle.take("ann@example.com", ip(1), at(0)).is_ok(), "{number}");
         }
@@ -180,10 +189,10 @@ mod tests {
     }
 
     #[test]
-    fn many_addresses_are_bounded_too_and_the_owner_still_gets_in() {
-        let throttle = Throttle::default();
-        let paid = throttle.take("ann@example.com", ip(200), at(0)).unwrap();
-        throttle.give_back(&paid, at(0));
+    fn limits_distributed_guessing_but_admits_known_address() {
+        let throttle = SignInRateLimiter::default();
+        let attempt = throttle.take("ann@example.com", ip(200), at(0)).unwrap();
+        throttle.refund(&attempt, at(0));
         let guesses = (0..60_u8).flat_map(|address| std::iter::repeat_n(address, 10));
         let tried =
             guesses.filter(|address| throttle.take("ann@example.com", ip(*address), at(1)).is_ok()).count();
@@ -196,38 +205,38 @@ mod tests {
     }
 
     #[test]
-    fn right_passwords_cost_nothing() {
-        let throttle = Throttle::default();
+    fn correct_passwords_are_not_limited() {
+        let throttle = SignInRateLimiter::default();
         for _ in 0..1000 {
-            let paid = throttle.take("ann@example.com", ip(1), at(0)).unwrap();
-            throttle.give_back(&paid, at(0));
+            let attempt = throttle.take("ann@example.com", ip(1), at(0)).unwrap();
+            throttle.refund(&attempt, at(0));
         }
     }
 
     #[test]
     fn an_address_cannot_try_account_after_account() {
-        let throttle = Throttle::default();
-        let tries = |throttle: &Throttle, address: fn(u16) -> Option<IpAddr>| {
+        let throttle = SignInRateLimiter::default();
+        let tries = |throttle: &SignInRateLimiter, address: fn(u16) -> Option<IpAddr>| {
             (0..200).filter(|n| throttle.take(&format!("user{n}"), address(*n), at(0)).is_ok()).count()
         };
         assert_eq!(tries(&throttle, |_| ip(1)), 50);
-        // One IPv6 host with as many addresses as it likes.
-        let neighbours = |n| Some(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n]));
-        assert_eq!(tries(&Throttle::default(), neighbours), 50);
+        // One IPv6 host that uses many addresses.
+        let same_prefix = |n| Some(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n]));
+        assert_eq!(tries(&SignInRateLimiter::default(), same_prefix), 50);
     }
 
     #[test]
-    fn memory_is_bounded_whatever_is_tried() {
-        let throttle = Throttle::default();
-        for number in 0..u32::try_from(3 * MAX_PURSES).unwrap() {
+    fn bucket_count_is_bounded() {
+        let throttle = SignInRateLimiter::default();
+        for number in 0..u32::try_from(3 * MAX_BUCKETS).unwrap() {
             let _ = throttle.take(&number.to_string(), None, at(0));
         }
-        for number in 0..u32::try_from(2 * MAX_PURSES).unwrap() {
-            let paid = throttle.take(&number.to_string(), None, at(600)).unwrap();
-            throttle.give_back(&paid, at(600 + u64::from(number)));
+        for number in 0..u32::try_from(2 * MAX_BUCKETS).unwrap() {
+            let attempt = throttle.take(&number.to_string(), None, at(600)).unwrap();
+            throttle.refund(&attempt, at(600 + u64::from(number)));
         }
-        for kept in [&throttle.accounts, &throttle.pairs, &throttle.known] {
-            assert!(kept.lock().len() <= MAX_PURSES);
+        for map in [&throttle.accounts, &throttle.pairs, &throttle.known] {
+            assert!(map.lock().len() <= MAX_BUCKETS);
         }
     }
 }

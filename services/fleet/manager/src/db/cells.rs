@@ -1,11 +1,11 @@
-//! Cells, and where gateways find clusters on them.
+//! Queries for cells and for the routes that gateways use.
 
 use std::net::SocketAddr;
 
 use base_ids::{CellId, Slug, TenantId};
 use fleet_model::membership::CellState;
 
-use super::{Db, DbError, Read, Row, sql, undecodable};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
 
 /// A cell as it is stored.
 #[derive(Debug, Clone)]
@@ -18,8 +18,8 @@ pub(crate) struct CellRow {
     pub(crate) state: CellState,
 }
 
-impl Read for CellRow {
-    fn read(row: &Row) -> Result<CellRow, sqlx::Error> {
+impl FromDbRow for CellRow {
+    fn read(row: &DbRow) -> Result<CellRow, sqlx::Error> {
         let state = row.text("state")?;
         Ok(CellRow {
             id: row.parsed("id")?,
@@ -40,8 +40,8 @@ pub(crate) struct RouteRow {
     pub(crate) api_address: String,
 }
 
-impl Read for RouteRow {
-    fn read(row: &Row) -> Result<RouteRow, sqlx::Error> {
+impl FromDbRow for RouteRow {
+    fn read(row: &DbRow) -> Result<RouteRow, sqlx::Error> {
         Ok(RouteRow {
             cluster: row.parsed("cluster_id")?,
             cell: row.parsed("cell_id")?,
@@ -50,7 +50,7 @@ impl Read for RouteRow {
     }
 }
 
-impl Db {
+impl ManagerDb {
     pub(crate) async fn upsert_cell(
         &self,
         id: CellId,
@@ -89,7 +89,7 @@ impl Db {
         Ok(self.cells().await?.into_iter().find(|cell| cell.id == id))
     }
 
-    /// Every replica of every cluster that clients may reach, a cluster's replicas in order.
+    /// Returns all replicas that clients may reach, ordered by cluster and replica number.
     pub(crate) async fn routes(&self) -> Result<Vec<RouteRow>, DbError> {
         self.all(sql("SELECT r.cluster_id, r.cell_id, cells.api_address
              FROM cluster_replicas r
@@ -99,7 +99,7 @@ impl Db {
             .await
     }
 
-    /// The same of one cluster.
+    /// Like `routes`, for one cluster.
     pub(crate) async fn routes_of(&self, id: TenantId) -> Result<Vec<RouteRow>, DbError> {
         self.all(
             sql("SELECT r.cluster_id, r.cell_id, cells.api_address

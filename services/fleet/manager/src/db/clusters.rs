@@ -1,4 +1,4 @@
-//! Clusters.
+//! Queries for clusters.
 
 use base_clock::Timestamp;
 use base_ids::{CellId, OrgId, TenantId};
@@ -8,11 +8,11 @@ use fleet_model::{
 };
 
 use super::operations::{OperationRow, insert_operation};
-use super::origins::{Origin, insert_origin};
-use super::{Db, DbError, Read, Row, json, sql, undecodable};
+use super::origins::{ForkOrigin, insert_origin};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, json, sql, undecodable};
 use crate::lifecycle::plan::ClusterRow;
 
-/// Clusters with their organisation's name and what runs on them; `$rest` is a literal.
+/// Selects clusters with their organization's name and their running operation. `$rest` must be a literal.
 macro_rules! select_clusters {
     ($rest:literal) => {
         sql(concat!(
@@ -30,14 +30,14 @@ macro_rules! select_clusters {
     };
 }
 
-impl Read for Cluster {
-    fn read(row: &Row) -> Result<Cluster, sqlx::Error> {
+impl FromDbRow for Cluster {
+    fn read(row: &DbRow) -> Result<Cluster, sqlx::Error> {
         let id: TenantId = row.parsed("id")?;
         let state = row.text("state")?;
         let hibernation = row.maybe_text("hibernated")?.map(|reason| Hibernation { reason });
         Ok(Cluster {
             id,
-            temperature: if hibernation.is_some() { Temperature::Hibernated } else { Temperature::Active },
+            activity: if hibernation.is_some() { Temperature::Hibernated } else { Temperature::Active },
             hibernation,
             unavailable: None,
             organization: row.parsed("organization")?,
@@ -45,7 +45,7 @@ impl Read for Cluster {
             state: ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))?,
             kubernetes_version: row.text("kubernetes_version")?,
             dual_stack: row.flag("dual_stack")?,
-            replicas: super::membership::wanted(row)?,
+            replicas: super::membership::desired_replicas(row)?,
             cells: super::membership::cells(row, "cells")?,
             provider: row.text("provider")?,
             labels: row.json("labels")?,
@@ -56,8 +56,8 @@ impl Read for Cluster {
     }
 }
 
-impl Read for ClusterRow {
-    fn read(row: &Row) -> Result<ClusterRow, sqlx::Error> {
+impl FromDbRow for ClusterRow {
+    fn read(row: &DbRow) -> Result<ClusterRow, sqlx::Error> {
         let drained = row.maybe_text("drained")?;
         let drained: Option<Vec<ReceiptResource>> = drained
             .map(|text| serde_json::from_str(&text).map_err(|error| undecodable("drained", error)))
@@ -74,38 +74,38 @@ impl Read for ClusterRow {
 
 struct IdRow(TenantId);
 
-impl Read for IdRow {
-    fn read(row: &Row) -> Result<IdRow, sqlx::Error> {
+impl FromDbRow for IdRow {
+    fn read(row: &DbRow) -> Result<IdRow, sqlx::Error> {
         Ok(IdRow(row.parsed("id")?))
     }
 }
 
-struct OnCell(TenantId, CellId);
+struct ReplicaRow(TenantId, CellId);
 
-impl Read for OnCell {
-    fn read(row: &Row) -> Result<OnCell, sqlx::Error> {
-        Ok(OnCell(row.parsed("id")?, row.parsed("cell_id")?))
+impl FromDbRow for ReplicaRow {
+    fn read(row: &DbRow) -> Result<ReplicaRow, sqlx::Error> {
+        Ok(ReplicaRow(row.parsed("id")?, row.parsed("cell_id")?))
     }
 }
 
-/// What became of a wish to delete.
+/// The result of a request to delete a cluster.
 #[derive(Debug)]
-pub(crate) enum Deletion {
-    Begun,
-    /// It is being deleted already, by this operation.
+pub(crate) enum DeletionOutcome {
+    Started,
+    /// This operation is already deleting the cluster.
     Running(Box<Operation>),
-    /// It is gone.
-    Gone,
+    /// The cluster no longer exists.
+    NotFound,
 }
 
-impl Db {
-    /// With the operation that creates it.
+impl ManagerDb {
+    /// Inserts a cluster together with its creation operation.
     pub(crate) async fn insert_cluster(
         &self,
         organization: OrgId,
         cluster: &Cluster,
         operation: &OperationRow,
-        origin: Option<Origin>,
+        origin: Option<ForkOrigin>,
     ) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
         tx.run(
@@ -142,7 +142,7 @@ impl Db {
         tx.commit().await
     }
 
-    /// By name or by id; of this organisation in any case.
+    /// Finds a cluster of this organization by name or ID.
     pub(crate) async fn cluster(
         &self,
         organization: OrgId,
@@ -157,7 +157,7 @@ impl Db {
                 let statement = select_clusters!("WHERE c.organization_id = $1 AND c.name = $2");
                 self.one(statement.bind(organization).bind(&name)).await
             }
-            // What cannot exist does not.
+            // An invalid name cannot match any cluster.
             Err(_) => Ok(None),
         }
     }
@@ -166,7 +166,8 @@ impl Db {
         self.one(select_clusters!("WHERE c.id = $1").bind(id)).await
     }
 
-    /// One organisation's clusters by name, after `after`; only the one with the id `only`, if given.
+    /// Lists an organization's clusters by name, starting after `after`. If `only` is set, lists just that
+    /// cluster.
     pub(crate) async fn clusters(
         &self,
         organization: OrgId,
@@ -187,7 +188,7 @@ impl Db {
         .await
     }
 
-    /// Ids of one cell's clusters, whatever their state.
+    /// Returns the IDs of a cell's clusters in any state.
     pub(crate) async fn clusters_of_cell(&self, cell: CellId) -> Result<Vec<TenantId>, DbError> {
         let rows: Vec<IdRow> = self
             .all(sql("SELECT cluster_id AS id FROM cluster_replicas WHERE cell_id = $1").bind(cell))
@@ -195,40 +196,41 @@ impl Db {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// Has its cells told again what they have confirmed once: one of them has lost it. They make nothing for it.
+    /// Bumps the generation so that a confirmed assignment is sent again, because a cell has lost it. Cells
+    /// do not create an empty cluster in response.
     pub(crate) async fn assign_again(&self, id: TenantId) -> Result<(), DbError> {
         let again = sql("UPDATE clusters SET generation = generation + 1
              WHERE id = $1 AND state = 'ready' AND assigned_generation = generation");
         self.run(again.bind(id)).await.map(drop)
     }
 
-    /// Hibernates it for `reason`, or ends that; its cells have to hear of it. False unless it is ready, and where
-    /// anybody else would change the provider's hibernation.
+    /// Sets or clears manual hibernation and bumps the generation. Returns false if the cluster is not ready,
+    /// or if a caller other than the operator tries to change the operator's hibernation.
     pub(crate) async fn set_hibernation(
         &self,
         id: TenantId,
         reason: Option<&str>,
-        by_provider: bool,
+        by_operator: bool,
     ) -> Result<bool, DbError> {
         let set = sql(
             "UPDATE clusters SET hibernated = $2, hibernated_by_provider = $3, generation = generation + 1
              WHERE id = $1 AND state = 'ready' AND hibernated_by_provider <= $4",
         );
-        let set = set.bind(id).bind(reason).bind(by_provider && reason.is_some()).bind(by_provider);
+        let set = set.bind(id).bind(reason).bind(by_operator && reason.is_some()).bind(by_operator);
         Ok(self.run(set).await? > 0)
     }
 
-    pub(crate) async fn is_hibernated_by_provider(&self, id: TenantId) -> Result<bool, DbError> {
+    pub(crate) async fn is_hibernated_by_operator(&self, id: TenantId) -> Result<bool, DbError> {
         let held = sql("SELECT id FROM clusters WHERE id = $1 AND hibernated_by_provider = 1");
         let held: Option<IdRow> = self.one(held.bind(id)).await?;
         Ok(held.is_some())
     }
 
-    /// Clusters that are not where they should be, oldest first.
+    /// Returns the clusters that need reconciling, oldest first.
     pub(crate) async fn unfinished_clusters(&self, limit: i64) -> Result<Vec<TenantId>, DbError> {
         let rows: Vec<IdRow> = self
             .all(
-                // Each half has an index; with OR, every round would read every row.
+                // Each half of the UNION uses an index. With OR, every round would scan the whole table.
                 sql("SELECT id FROM (
                          SELECT id FROM clusters WHERE state <> 'ready'
                          UNION SELECT id FROM clusters WHERE assigned_generation < generation) unfinished
@@ -239,18 +241,18 @@ impl Db {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// Clusters that have node pools, with the cells to ask about them.
+    /// Returns the clusters that have node pools, with the cells that host them.
     pub(crate) async fn clusters_with_pools(&self) -> Result<Vec<(TenantId, CellId)>, DbError> {
-        let rows: Vec<OnCell> = self
+        let rows: Vec<ReplicaRow> = self
             .all(sql("SELECT r.cluster_id AS id, r.cell_id FROM cluster_replicas r
                  WHERE EXISTS (SELECT 1 FROM node_pools p WHERE p.cluster_id = r.cluster_id)
                  ORDER BY r.cluster_id, r.number"))
             .await?;
-        Ok(rows.into_iter().map(|OnCell(cluster, cell)| (cluster, cell)).collect())
+        Ok(rows.into_iter().map(|ReplicaRow(cluster, cell)| (cluster, cell)).collect())
     }
 
-    /// The name and labels of `after`, if they are those of `before` still; false when they are not, or when it
-    /// is being deleted. Its cells have to hear of it.
+    /// Sets the name and labels from `after` and bumps the generation. Returns false if they no longer match
+    /// `before`, or if the cluster is being deleted.
     pub(crate) async fn update_cluster(&self, before: &Cluster, after: &Cluster) -> Result<bool, DbError> {
         let changed = self
             .run(
@@ -266,8 +268,9 @@ impl Db {
         Ok(changed > 0)
     }
 
-    /// Its cells have confirmed `generation`; true when it became ready by that.
-    pub(crate) async fn assigned(
+    /// Records that the cluster's cells have confirmed `generation`. Returns true if that made the cluster
+    /// ready.
+    pub(crate) async fn confirm_assignment(
         &self,
         id: TenantId,
         generation: i64,
@@ -298,11 +301,12 @@ impl Db {
         Ok(became > 0)
     }
 
-    /// Fails a cluster's creation and begins its `deletion`. Does nothing to one that is not being created any more.
+    /// Marks a cluster's creation as failed and starts its `deletion`. Does nothing unless the cluster is
+    /// still being created.
     pub(crate) async fn fail_creation(
         &self,
         deletion: &OperationRow,
-        why: &str,
+        reason: &str,
         now: Timestamp,
     ) -> Result<(), DbError> {
         let (id, mut tx) = (deletion.cluster_id, self.begin().await?);
@@ -312,18 +316,18 @@ impl Db {
         }
         let fail = sql("UPDATE operations SET state = 'failed', message = $2, finished_ms = $3
              WHERE cluster_id = $1 AND state = 'running'");
-        tx.run(fail.bind(id).bind(why).bind(now)).await?;
+        tx.run(fail.bind(id).bind(reason).bind(now)).await?;
         insert_operation(&mut tx, deletion).await?;
         tx.commit().await
     }
 
-    /// Begins the deletion. Whatever else runs on the cluster ends.
+    /// Starts deleting a cluster and cancels its other running operations.
     pub(crate) async fn delete_cluster(
         &self,
         id: TenantId,
         operation: &OperationRow,
         now: Timestamp,
-    ) -> Result<Deletion, DbError> {
+    ) -> Result<DeletionOutcome, DbError> {
         let mut tx = self.begin().await?;
         let begun = tx
             .run(sql("UPDATE clusters SET state = 'deleting' WHERE id = $1 AND state <> 'deleting'").bind(id))
@@ -331,7 +335,9 @@ impl Db {
         if begun == 0 {
             drop(tx);
             let running = self.running_operation(id, None, OperationKind::ClusterDelete).await?;
-            return Ok(running.map_or(Deletion::Gone, |found| Deletion::Running(Box::new(found))));
+            return Ok(
+                running.map_or(DeletionOutcome::NotFound, |found| DeletionOutcome::Running(Box::new(found)))
+            );
         }
         tx.run(
             sql("UPDATE operations SET state = 'cancelled', message = 'the cluster is being deleted', finished_ms = $2
@@ -342,10 +348,10 @@ impl Db {
         .await?;
         insert_operation(&mut tx, operation).await?;
         tx.commit().await?;
-        Ok(Deletion::Begun)
+        Ok(DeletionOutcome::Started)
     }
 
-    /// Nothing of it is left outside its store, whose end may begin.
+    /// Records that all of the cluster's cloud resources are deleted, so its store may be deleted next.
     pub(crate) async fn set_drained(
         &self,
         id: TenantId,
@@ -360,16 +366,16 @@ impl Db {
         Ok(())
     }
 
-    /// Forgets a cluster that no cell has any more, and keeps its receipt: both or neither. What another
-    /// manager has finished stays as it is.
+    /// Atomically deletes the rows of a cluster that no cell hosts any more and stores its receipt. Does
+    /// nothing if another manager has already done so.
     pub(crate) async fn finish_cluster(&self, row: &ClusterRow, receipt: &Receipt) -> Result<(), DbError> {
         let id = row.cluster.id;
         let mut tx = self.begin().await?;
-        // Takes the row's lock first, as every other writer does.
-        let there = tx
+        // Lock the cluster's row first, as every other writer does.
+        let matched = tx
             .run(sql("UPDATE clusters SET state = 'deleting' WHERE id = $1 AND state = 'deleting'").bind(id))
             .await?;
-        if there == 0 {
+        if matched == 0 {
             return Ok(());
         }
         tx.run(sql("DELETE FROM node_pools WHERE cluster_id = $1").bind(id)).await?;
@@ -382,7 +388,7 @@ impl Db {
             .bind(receipt.deleted_at),
         )
         .await?;
-        let message = receipt.unconfirmed.iter().fold("deleted".to_owned(), |said, more| said + "; " + more);
+        let message = receipt.unconfirmed.iter().fold("deleted".to_owned(), |text, more| text + "; " + more);
         tx.run(
             sql("UPDATE operations SET state = 'succeeded', progress = 100, message = $3, finished_ms = $2
                  WHERE cluster_id = $1 AND state = 'running'")

@@ -1,25 +1,25 @@
-//! Whose database this is.
+//! Queries for the ID of the fleet that owns this database.
 
 use base_ids::FleetId;
 
-use super::{Db, DbError, Read, Row, sql};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
 
 struct IdRow(FleetId);
 
-impl Read for IdRow {
-    fn read(row: &Row) -> Result<IdRow, sqlx::Error> {
+impl FromDbRow for IdRow {
+    fn read(row: &DbRow) -> Result<IdRow, sqlx::Error> {
         Ok(IdRow(row.parsed("id")?))
     }
 }
 
-impl Db {
+impl ManagerDb {
     pub(crate) async fn fleet(&self) -> Result<Option<FleetId>, DbError> {
         let row: Option<IdRow> = self.one(sql("SELECT id FROM fleet")).await?;
         Ok(row.map(|row| row.0))
     }
 
-    /// Makes the database `fresh`'s unless it is somebody's; whose it is then.
-    pub(crate) async fn fleet_or(&self, fresh: FleetId) -> Result<FleetId, DbError> {
+    /// Records `fresh` as the owner unless there already is one. Returns the resulting owner.
+    pub(crate) async fn claim_fleet(&self, fresh: FleetId) -> Result<FleetId, DbError> {
         let insert = sql("INSERT INTO fleet (slot, id) VALUES (1, $1) ON CONFLICT (slot) DO NOTHING");
         self.run(insert.bind(fresh)).await?;
         self.fleet().await?.ok_or(DbError::Constraint)

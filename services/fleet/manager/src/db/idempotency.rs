@@ -1,51 +1,51 @@
-//! First answers, kept by caller and key.
+//! Stored responses to idempotent requests, by caller and idempotency key.
 
 use base_clock::Timestamp;
 
-use super::{Count, Db, DbError, Read, Row, sql};
+use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, sql};
 
-/// A request that carried a key.
+/// The record of a request that had an idempotency key.
 #[derive(Debug, Clone)]
-pub(crate) struct KeptRow {
+pub(crate) struct IdempotencyRow {
     pub(crate) request_hash: String,
     pub(crate) resource_id: String,
-    /// Status and sealed answer, once there is one.
-    pub(crate) answer: Option<(u16, String)>,
+    /// The status and the encrypted response, once the request has finished.
+    pub(crate) response: Option<(u16, String)>,
     pub(crate) lease: Timestamp,
     pub(crate) created_at: Timestamp,
 }
 
-impl Read for KeptRow {
-    fn read(row: &Row) -> Result<KeptRow, sqlx::Error> {
+impl FromDbRow for IdempotencyRow {
+    fn read(row: &DbRow) -> Result<IdempotencyRow, sqlx::Error> {
         let status = row.maybe_number("status")?.and_then(|status| u16::try_from(status).ok());
-        Ok(KeptRow {
+        Ok(IdempotencyRow {
             request_hash: row.text("request_hash")?,
             resource_id: row.text("resource_id")?,
-            answer: status.zip(row.maybe_text("answer")?),
+            response: status.zip(row.maybe_text("answer")?),
             lease: row.time("lease_ms")?,
             created_at: row.time("created_ms")?,
         })
     }
 }
 
-/// Names a row.
+/// The primary key of an idempotency record.
 #[derive(Debug, Clone)]
-pub(crate) struct KeptKey {
+pub(crate) struct IdempotencyRowKey {
     pub(crate) caller: String,
     pub(crate) key: String,
 }
 
-impl Db {
-    /// False when the caller used the key before.
-    pub(crate) async fn keep(
+impl ManagerDb {
+    /// Inserts the record. Returns false if the caller has used the key before.
+    pub(crate) async fn insert_idempotency_key(
         &self,
-        at: &KeptKey,
+        at: &IdempotencyRowKey,
         request_hash: &str,
         resource_id: &str,
         now: Timestamp,
         lease: Timestamp,
     ) -> Result<bool, DbError> {
-        let made = self
+        let inserted = self
             .run(
                 sql("INSERT INTO idempotency
                          (caller, key, request_hash, resource_id, status, answer, lease_ms, created_ms)
@@ -58,10 +58,13 @@ impl Db {
                 .bind(now),
             )
             .await?;
-        Ok(made > 0)
+        Ok(inserted > 0)
     }
 
-    pub(crate) async fn kept(&self, at: &KeptKey) -> Result<Option<KeptRow>, DbError> {
+    pub(crate) async fn idempotency_row(
+        &self,
+        at: &IdempotencyRowKey,
+    ) -> Result<Option<IdempotencyRow>, DbError> {
         self.one(
             sql("SELECT request_hash, resource_id, status, answer, lease_ms, created_ms FROM idempotency
                  WHERE caller = $1 AND key = $2")
@@ -71,18 +74,19 @@ impl Db {
         .await
     }
 
-    /// How many keys a caller has.
-    pub(crate) async fn kept_count(&self, caller: &str) -> Result<i64, DbError> {
-        let count: Option<Count> =
+    /// Returns the number of keys stored for a caller.
+    pub(crate) async fn count_idempotency_keys(&self, caller: &str) -> Result<i64, DbError> {
+        let count: Option<CountRow> =
             self.one(sql("SELECT COUNT(*) AS n FROM idempotency WHERE caller = $1").bind(caller)).await?;
         Ok(count.map_or(0, |count| count.0))
     }
 
-    /// Moves a lease on. False when somebody else did, or there is an answer.
+    /// Replaces the lease if it still has the `observed` value. Returns false if another request changed it
+    /// or a response is stored.
     pub(crate) async fn take_lease(
         &self,
-        at: &KeptKey,
-        seen: Timestamp,
+        at: &IdempotencyRowKey,
+        observed: Timestamp,
         lease: Timestamp,
     ) -> Result<bool, DbError> {
         let taken = self
@@ -91,27 +95,36 @@ impl Db {
                      WHERE caller = $1 AND key = $2 AND lease_ms = $3 AND status IS NULL")
                 .bind(&at.caller)
                 .bind(&at.key)
-                .bind(seen)
+                .bind(observed)
                 .bind(lease),
             )
             .await?;
         Ok(taken > 0)
     }
 
-    pub(crate) async fn keep_answer(&self, at: &KeptKey, status: u16, answer: &str) -> Result<(), DbError> {
+    pub(crate) async fn store_response(
+        &self,
+        at: &IdempotencyRowKey,
+        status: u16,
+        response: &str,
+    ) -> Result<(), DbError> {
         self.run(
             sql("UPDATE idempotency SET status = $3, answer = $4 WHERE caller = $1 AND key = $2")
                 .bind(&at.caller)
                 .bind(&at.key)
                 .bind(u32::from(status))
-                .bind(answer),
+                .bind(response),
         )
         .await?;
         Ok(())
     }
 
-    /// As if the key had never been used.
-    pub(crate) async fn forget(&self, at: &KeptKey, created_at: Timestamp) -> Result<(), DbError> {
+    /// Deletes the record, so that the key can be used again.
+    pub(crate) async fn delete_idempotency_key(
+        &self,
+        at: &IdempotencyRowKey,
+        created_at: Timestamp,
+    ) -> Result<(), DbError> {
         self.run(
             sql("DELETE FROM idempotency WHERE caller = $1 AND key = $2 AND created_ms = $3")
                 .bind(&at.caller)

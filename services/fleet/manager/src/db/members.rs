@@ -1,35 +1,35 @@
-//! Who belongs to which organisation, and invitations to.
+//! Queries for organization members and invitations.
 
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
-use fleet_model::{Email, Member, Role, User};
+use fleet_model::{EmailAddress, Member, Role, User};
 
-use super::revocations::revoke_person;
-use super::{Count, Db, DbError, Read, Row, Tx, sql, undecodable};
+use super::revocations::revoke_user;
+use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql, undecodable};
 
-/// How a change of a member ended.
+/// The result of changing or removing a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Changed {
+pub(crate) enum MemberChangeOutcome {
     Done,
     Missing,
-    /// Somebody has to be left who can let others in.
+    /// Rejected because an organization must keep at least one admin.
     LastAdmin,
 }
 
-/// How an invitation ended.
+/// The result of inviting a user.
 #[derive(Debug)]
-pub(crate) enum Invited {
+pub(crate) enum InviteOutcome {
     Done(Box<Member>),
-    /// They belong to the organisation already.
+    /// The user is already a member.
     IsMember,
     TooMany,
 }
 
-/// Members of one organisation at most, those who were only invited among them. Far more than work on its
-/// clusters; without a bound, one admin could fill the database with addresses.
+/// Maximum number of members per organization, including invited ones. It is far above real needs, and stops
+/// one admin from filling the database with addresses.
 pub(crate) const MAX_MEMBERS: i64 = 1000;
 
-/// An invitation with what accepting needs.
+/// An invitation with the data needed to accept it.
 #[derive(Debug, Clone)]
 pub(crate) struct InvitationRow {
     pub(crate) user: User,
@@ -38,7 +38,7 @@ pub(crate) struct InvitationRow {
     pub(crate) expires_at: Timestamp,
 }
 
-/// An invitation to be written.
+/// An invitation to insert.
 pub(crate) struct NewInvitation<'a> {
     pub(crate) id: &'a str,
     pub(crate) secret_hash: &'a str,
@@ -55,12 +55,13 @@ macro_rules! select_members {
     };
 }
 
-impl Read for Member {
-    fn read(row: &Row) -> Result<Member, sqlx::Error> {
+impl FromDbRow for Member {
+    fn read(row: &DbRow) -> Result<Member, sqlx::Error> {
         let invited = row.flag("invited")?;
         let mut user = User::read(row)?;
         if invited {
-            // Whether the person has an account, and what they are called there, is not ours to tell yet.
+            // Until the invitation is accepted, do not reveal whether the person has an account or their
+            // name.
             user.name = String::new();
         }
         Ok(Member {
@@ -73,8 +74,8 @@ impl Read for Member {
     }
 }
 
-impl Read for InvitationRow {
-    fn read(row: &Row) -> Result<InvitationRow, sqlx::Error> {
+impl FromDbRow for InvitationRow {
+    fn read(row: &DbRow) -> Result<InvitationRow, sqlx::Error> {
         Ok(InvitationRow {
             user: User::read(row)?,
             password_hash: row.maybe_text("password_hash")?,
@@ -84,8 +85,8 @@ impl Read for InvitationRow {
     }
 }
 
-impl Db {
-    /// By email address, after `after`.
+impl ManagerDb {
+    /// Lists members by email address, starting after `after`.
     pub(crate) async fn members(
         &self,
         organization: OrgId,
@@ -108,16 +109,16 @@ impl Db {
         .await
     }
 
-    /// Invites a person, who may be new; an invitation that they have already is replaced.
-    /// [`DbError::Constraint`] when the organisation is gone, or the person goes just now.
+    /// Invites a person, creating the user if necessary and replacing any earlier invitation. Returns
+    /// [`DbError::Constraint`] if the organization or the user was deleted concurrently.
     pub(crate) async fn invite(
         &self,
         organization: OrgId,
-        email: &Email,
+        email: &EmailAddress,
         role: Role,
         invitation: &NewInvitation<'_>,
         now: Timestamp,
-    ) -> Result<Invited, DbError> {
+    ) -> Result<InviteOutcome, DbError> {
         let mut tx = self.begin().await?;
         lock(&mut tx, organization).await?;
         tx.run(
@@ -143,14 +144,14 @@ impl Db {
             )
             .await?;
         match known {
-            Some(member) if !member.invited => return Ok(Invited::IsMember),
+            Some(member) if !member.invited => return Ok(InviteOutcome::IsMember),
             Some(_) => {}
             None => {
                 let count =
                     sql("SELECT COUNT(*) AS n FROM members WHERE organization_id = $1").bind(organization);
-                let count: Option<Count> = tx.one(count).await?;
+                let count: Option<CountRow> = tx.one(count).await?;
                 if count.is_some_and(|count| count.0 >= MAX_MEMBERS) {
-                    return Ok(Invited::TooMany);
+                    return Ok(InviteOutcome::TooMany);
                 }
             }
         }
@@ -163,7 +164,7 @@ impl Db {
             .bind(now),
         )
         .await?;
-        tx.run(forget_invitation(organization, user.id)).await?;
+        tx.run(delete_invitation(organization, user.id)).await?;
         tx.run(
             sql("INSERT INTO invitations (id, organization_id, user_id, secret_hash, expires_ms)
                  VALUES ($1, $2, $3, $4, $5)")
@@ -183,7 +184,7 @@ impl Db {
             .await?
             .ok_or(DbError::Constraint)?;
         tx.commit().await?;
-        Ok(Invited::Done(Box::new(member)))
+        Ok(InviteOutcome::Done(Box::new(member)))
     }
 
     pub(crate) async fn invitation(&self, id: &str) -> Result<Option<InvitationRow>, DbError> {
@@ -196,9 +197,10 @@ impl Db {
         .await
     }
 
-    /// Uses the invitation up. `account` is name and password hash of somebody who had none; somebody who
-    /// has an account has shown its password. False when it was used or the account was made meanwhile.
-    pub(crate) async fn accept(
+    /// Consumes an invitation. `account` holds the name and password hash for a new user; for an existing
+    /// user, the caller has verified the password. Returns false if the invitation was used or the account
+    /// was created in the meantime.
+    pub(crate) async fn accept_invitation(
         &self,
         id: &str,
         user: UserId,
@@ -233,18 +235,18 @@ impl Db {
         Ok(true)
     }
 
-    /// Whoever may less than before has to have a new kubeconfig issued.
+    /// Changes a member's role. A demotion revokes the member's kubeconfigs.
     pub(crate) async fn set_role(
         &self,
         organization: OrgId,
         user: UserId,
         role: Role,
         now: Timestamp,
-    ) -> Result<Changed, DbError> {
+    ) -> Result<MemberChangeOutcome, DbError> {
         let mut tx = self.begin().await?;
         lock(&mut tx, organization).await?;
         if role < Role::Admin && is_last_admin(&mut tx, organization, user).await? {
-            return Ok(Changed::LastAdmin);
+            return Ok(MemberChangeOutcome::LastAdmin);
         }
         let before: Option<Member> = tx
             .one(
@@ -254,7 +256,7 @@ impl Db {
             )
             .await?;
         if before.is_some_and(|before| role < before.role) {
-            revoke_person(&mut tx, organization, user, now).await?;
+            revoke_user(&mut tx, organization, user, now).await?;
         }
         let changed = tx
             .run(
@@ -265,31 +267,31 @@ impl Db {
             )
             .await?;
         tx.commit().await?;
-        Ok(if changed > 0 { Changed::Done } else { Changed::Missing })
+        Ok(if changed > 0 { MemberChangeOutcome::Done } else { MemberChangeOutcome::Missing })
     }
 
-    /// With what they could still get in by: an invitation, tokens that they made, kubeconfigs.
+    /// Removes a member together with their invitation, the tokens that they created, and their kubeconfigs.
     pub(crate) async fn remove_member(
         &self,
         organization: OrgId,
         user: UserId,
         now: Timestamp,
-    ) -> Result<Changed, DbError> {
+    ) -> Result<MemberChangeOutcome, DbError> {
         let mut tx = self.begin().await?;
         lock(&mut tx, organization).await?;
         if is_last_admin(&mut tx, organization, user).await? {
-            return Ok(Changed::LastAdmin);
+            return Ok(MemberChangeOutcome::LastAdmin);
         }
-        tx.run(forget_invitation(organization, user)).await?;
-        // While their tokens are still there to be found.
-        revoke_person(&mut tx, organization, user, now).await?;
+        tx.run(delete_invitation(organization, user)).await?;
+        // Revoke first, while the user's tokens can still be looked up.
+        revoke_user(&mut tx, organization, user, now).await?;
         tx.run(
             sql("DELETE FROM api_tokens WHERE organization_id = $1 AND created_by = $2")
                 .bind(organization)
                 .bind(user),
         )
         .await?;
-        let gone = tx
+        let deleted = tx
             .run(
                 sql("DELETE FROM members WHERE organization_id = $1 AND user_id = $2")
                     .bind(organization)
@@ -297,27 +299,28 @@ impl Db {
             )
             .await?;
         tx.commit().await?;
-        Ok(if gone > 0 { Changed::Done } else { Changed::Missing })
+        Ok(if deleted > 0 { MemberChangeOutcome::Done } else { MemberChangeOutcome::Missing })
     }
 }
 
-/// See [`Db::begin`]: changes of one organisation's members come one after the other.
-pub(super) async fn lock(tx: &mut Tx, organization: OrgId) -> Result<(), DbError> {
-    let there = tx.run(sql("UPDATE organizations SET name = name WHERE id = $1").bind(organization)).await?;
-    if there == 0 { Err(DbError::Constraint) } else { Ok(()) }
+/// Locks the organization's row, which serializes changes to its members. See [`ManagerDb::begin`].
+pub(super) async fn lock(tx: &mut DbTransaction, organization: OrgId) -> Result<(), DbError> {
+    let matched =
+        tx.run(sql("UPDATE organizations SET name = name WHERE id = $1").bind(organization)).await?;
+    if matched == 0 { Err(DbError::Constraint) } else { Ok(()) }
 }
 
-/// Whether `user` is an admin and nobody else is. Those who were only invited don't count.
-async fn is_last_admin(tx: &mut Tx, organization: OrgId, user: UserId) -> Result<bool, DbError> {
+/// Returns true if `user` is the only admin. Invited members do not count.
+async fn is_last_admin(tx: &mut DbTransaction, organization: OrgId, user: UserId) -> Result<bool, DbError> {
     let count = "SELECT COUNT(*) AS n FROM members
          WHERE organization_id = $1 AND role = 'admin' AND invited = 0 AND user_id = $2";
     let others = "SELECT COUNT(*) AS n FROM members
          WHERE organization_id = $1 AND role = 'admin' AND invited = 0 AND user_id <> $2";
-    let is_admin: Option<Count> = tx.one(sql(count).bind(organization).bind(user)).await?;
-    let others: Option<Count> = tx.one(sql(others).bind(organization).bind(user)).await?;
+    let is_admin: Option<CountRow> = tx.one(sql(count).bind(organization).bind(user)).await?;
+    let others: Option<CountRow> = tx.one(sql(others).bind(organization).bind(user)).await?;
     Ok(is_admin.is_some_and(|one| one.0 > 0) && others.is_none_or(|others| others.0 == 0))
 }
 
-fn forget_invitation(organization: OrgId, user: UserId) -> super::Statement {
+fn delete_invitation(organization: OrgId, user: UserId) -> super::SqlStatement {
     sql("DELETE FROM invitations WHERE organization_id = $1 AND user_id = $2").bind(organization).bind(user)
 }

@@ -1,27 +1,27 @@
-//! Which cells join and leave which clusters.
+//! Queries for changes to a cluster's set of replicas.
 //!
-//! Every write is conditional on the generation that was read, and raises it: cells have to hear of it, and of two
-//! who decided on the same rows only one gets through.
+//! Every write is conditional on the generation that was read, and increments it. That triggers a new
+//! assignment, and lets only one of two concurrent decisions succeed.
 
 use base_clock::Timestamp;
 use base_ids::{CellId, Slug, TenantId};
-use fleet_model::membership::{CellState, Change, Replicas};
+use fleet_model::membership::{CellState, ClusterReplicas, MembershipChange};
 
 use super::operations::{OperationRow, insert_operation};
-use super::{Db, DbError, Read, Row, Statement, sql, undecodable};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, undecodable};
 
-/// A ready cluster's replicas as they are stored.
+/// The stored replicas of a ready cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Placement {
+pub(crate) struct ReplicaPlacement {
     pub(crate) cluster: TenantId,
     pub(crate) generation: i64,
     pub(crate) epoch: u32,
     pub(crate) changing: bool,
     pub(crate) provider: String,
-    pub(crate) replicas: Replicas,
+    pub(crate) replicas: ClusterReplicas,
 }
 
-/// A copy that its cell has yet to delete.
+/// A removed replica that its cell has not deleted yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StaleReplica {
     pub(crate) cluster: TenantId,
@@ -29,7 +29,7 @@ pub(crate) struct StaleReplica {
     pub(crate) generation: i64,
 }
 
-/// `$rest` is a literal.
+/// Selects replica placements. `$rest` must be a literal.
 macro_rules! select_placements {
     ($rest:literal) => {
         sql(concat!(
@@ -44,30 +44,30 @@ macro_rules! select_placements {
     };
 }
 
-/// A column of ids with spaces between them.
-pub(super) fn cells(row: &Row, column: &str) -> Result<Vec<CellId>, sqlx::Error> {
+/// Parses a column of space-separated cell IDs.
+pub(super) fn cells(row: &DbRow, column: &str) -> Result<Vec<CellId>, sqlx::Error> {
     let ids = row.maybe_text(column)?.unwrap_or_default();
     ids.split_whitespace().map(|id| id.parse().map_err(|error| undecodable(column, error))).collect()
 }
 
-pub(super) fn wanted(row: &Row) -> Result<u8, sqlx::Error> {
+pub(super) fn desired_replicas(row: &DbRow) -> Result<u8, sqlx::Error> {
     u8::try_from(row.count("replicas")?).map_err(|error| undecodable("replicas", error))
 }
 
-impl Read for Placement {
-    fn read(row: &Row) -> Result<Placement, sqlx::Error> {
-        Ok(Placement {
+impl FromDbRow for ReplicaPlacement {
+    fn read(row: &DbRow) -> Result<ReplicaPlacement, sqlx::Error> {
+        Ok(ReplicaPlacement {
             cluster: row.parsed("id")?,
             generation: row.number("generation")?,
             epoch: row.count("epoch")?,
             changing: row.flag("changing")?,
             provider: row.text("provider")?,
-            replicas: Replicas {
-                wanted: wanted(row)?,
+            replicas: ClusterReplicas {
+                desired: desired_replicas(row)?,
                 members: cells(row, "members")?,
                 joining: cells(row, "joining")?,
                 leaving: cells(row, "leaving")?,
-                barred: cells(row, "stale")?,
+                excluded: cells(row, "stale")?,
                 unreadable: Vec::new(),
                 leader: None,
             },
@@ -75,8 +75,8 @@ impl Read for Placement {
     }
 }
 
-impl Read for StaleReplica {
-    fn read(row: &Row) -> Result<StaleReplica, sqlx::Error> {
+impl FromDbRow for StaleReplica {
+    fn read(row: &DbRow) -> Result<StaleReplica, sqlx::Error> {
         Ok(StaleReplica {
             cluster: row.parsed("cluster_id")?,
             cell: row.parsed("cell_id")?,
@@ -85,13 +85,13 @@ impl Read for StaleReplica {
     }
 }
 
-impl Db {
-    pub(crate) async fn placement(&self, cluster: TenantId) -> Result<Option<Placement>, DbError> {
+impl ManagerDb {
+    pub(crate) async fn placement(&self, cluster: TenantId) -> Result<Option<ReplicaPlacement>, DbError> {
         self.one(select_placements!("c.id = $1").bind(cluster)).await
     }
 
-    /// Clusters that are being changed, and those that a recovery has left too small.
-    pub(crate) async fn unsettled_placements(&self) -> Result<Vec<Placement>, DbError> {
+    /// Returns the clusters with a change in progress, and those with too few replicas after a recovery.
+    pub(crate) async fn unsettled_placements(&self) -> Result<Vec<ReplicaPlacement>, DbError> {
         self.all(select_placements!(
             "(c.changing = 1 OR (c.epoch > 0
                  AND c.replicas <> (SELECT COUNT(*) FROM cluster_replicas WHERE cluster_id = c.id)))"
@@ -99,7 +99,7 @@ impl Db {
         .await
     }
 
-    pub(crate) async fn placements_on(&self, cell: CellId) -> Result<Vec<Placement>, DbError> {
+    pub(crate) async fn placements_on(&self, cell: CellId) -> Result<Vec<ReplicaPlacement>, DbError> {
         self.all(
             select_placements!("c.id IN (SELECT cluster_id FROM cluster_replicas WHERE cell_id = $1)")
                 .bind(cell),
@@ -107,19 +107,20 @@ impl Db {
         .await
     }
 
-    /// Clusters that have a choice of leaders.
-    pub(crate) async fn replicated_placements(&self) -> Result<Vec<Placement>, DbError> {
+    /// Returns the clusters that have several replicas and no change in progress.
+    pub(crate) async fn replicated_placements(&self) -> Result<Vec<ReplicaPlacement>, DbError> {
         self.all(select_placements!("c.replicas > 1 AND c.changing = 0")).await
     }
 
-    /// Begins a change with its operation, or adds to the one under way. False when the rows are not as `seen`.
+    /// Starts a change with its operation, or extends the current one. Returns false if the rows have changed
+    /// since `observed` was read.
     pub(crate) async fn change_replicas(
         &self,
-        seen: &Placement,
-        change: &Change,
+        observed: &ReplicaPlacement,
+        change: &MembershipChange,
         operation: Option<&OperationRow>,
     ) -> Result<bool, DbError> {
-        let id = seen.cluster;
+        let id = observed.cluster;
         let join = change.join.iter().map(|cell| {
             sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id, role)
                  SELECT $1, MAX(number) + 1, $2, 'joining' FROM cluster_replicas WHERE cluster_id = $1")
@@ -127,56 +128,62 @@ impl Db {
             .bind(*cell)
         });
         let statements = join.chain(change.leave.iter().map(|cell| set_role(id, *cell, "leaving"))).collect();
-        self.rearrange(seen, statements, operation).await
+        self.update_replicas(observed, statements, operation).await
     }
 
-    /// Turns a change round: who was joining leaves, who was leaving stays.
-    pub(crate) async fn reverse_change(&self, seen: &Placement) -> Result<bool, DbError> {
-        let leave = seen.replicas.joining.iter().map(|cell| set_role(seen.cluster, *cell, "leaving"));
-        let stay = seen.replicas.leaving.iter().map(|cell| set_role(seen.cluster, *cell, "member"));
-        self.rearrange(seen, leave.chain(stay).collect(), None).await
+    /// Reverses a change: joining replicas leave, and leaving replicas stay.
+    pub(crate) async fn reverse_change(&self, observed: &ReplicaPlacement) -> Result<bool, DbError> {
+        let leave = observed.replicas.joining.iter().map(|cell| set_role(observed.cluster, *cell, "leaving"));
+        let stay = observed.replicas.leaving.iter().map(|cell| set_role(observed.cluster, *cell, "member"));
+        self.update_replicas(observed, leave.chain(stay).collect(), None).await
     }
 
-    /// The group's voters are those that stay: clients go to them, and the others' copies may be deleted.
-    pub(crate) async fn voters_changed(&self, seen: &Placement) -> Result<bool, DbError> {
-        let joined = seen.replicas.joining.iter().map(|cell| set_role(seen.cluster, *cell, "member"));
-        let left = seen.replicas.leaving.iter().flat_map(|cell| retire(seen.cluster, *cell));
-        self.rearrange(seen, joined.chain(left).collect(), None).await
+    /// Records that the group's voters are now the remaining replicas. Clients are routed to those, and the
+    /// others may be deleted.
+    pub(crate) async fn voters_changed(&self, observed: &ReplicaPlacement) -> Result<bool, DbError> {
+        let joined = observed.replicas.joining.iter().map(|cell| set_role(observed.cluster, *cell, "member"));
+        let left = observed.replicas.leaving.iter().flat_map(|cell| retire(observed.cluster, *cell));
+        self.update_replicas(observed, joined.chain(left).collect(), None).await
     }
 
-    /// The group was forced anew on `survivor`: all other copies are stale, and whatever was being changed has failed.
-    pub(crate) async fn recovered(
+    /// Records a forced recovery on `survivor`. All other replicas become stale, and any change in progress
+    /// fails.
+    pub(crate) async fn record_recovery(
         &self,
-        seen: &Placement,
+        observed: &ReplicaPlacement,
         survivor: CellId,
         epoch: u32,
         now: Timestamp,
     ) -> Result<bool, DbError> {
-        let id = seen.cluster;
-        let all = seen.replicas.staying().into_iter().chain(seen.replicas.leaving.iter().copied());
-        let mut statements: Vec<Statement> =
+        let id = observed.cluster;
+        let all = observed.replicas.staying().into_iter().chain(observed.replicas.leaving.iter().copied());
+        let mut statements: Vec<SqlStatement> =
             all.filter(|cell| *cell != survivor).flat_map(|cell| retire(id, cell)).collect();
         statements.extend([
             set_role(id, survivor, "member"),
             sql("UPDATE clusters SET epoch = $2 WHERE id = $1").bind(id).bind(epoch),
             end_operation(id, "failed", "the cluster was recovered from one replica", now),
         ]);
-        self.rearrange(seen, statements, None).await
+        self.update_replicas(observed, statements, None).await
     }
 
-    /// Ends the change and its operation; another may begin.
-    pub(crate) async fn change_ended(&self, seen: &Placement, now: Timestamp) -> Result<bool, DbError> {
+    /// Completes the change and its operation, so that another can start.
+    pub(crate) async fn finish_change(
+        &self,
+        observed: &ReplicaPlacement,
+        now: Timestamp,
+    ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         let end = sql("UPDATE clusters SET changing = 0 WHERE id = $1 AND generation = $2");
-        if tx.run(end.bind(seen.cluster).bind(seen.generation)).await? == 0 {
+        if tx.run(end.bind(observed.cluster).bind(observed.generation)).await? == 0 {
             return Ok(false);
         }
-        tx.run(end_operation(seen.cluster, "succeeded", "the replicas are in place", now)).await?;
+        tx.run(end_operation(observed.cluster, "succeeded", "the replicas are in place", now)).await?;
         tx.commit().await.map(|()| true)
     }
 
-    /// A deletion goes on without this cell, which deletes its copy if it ever returns.
-    pub(crate) async fn write_off(&self, cluster: TenantId, cell: CellId) -> Result<(), DbError> {
+    /// Lets a deletion continue without this cell. The cell deletes its replica if it ever returns.
+    pub(crate) async fn mark_replica_stale(&self, cluster: TenantId, cell: CellId) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
         for statement in retire(cluster, cell) {
             tx.run(statement).await?;
@@ -184,9 +191,9 @@ impl Db {
         tx.commit().await
     }
 
-    /// Of one cluster, or of all that are not being changed.
-    pub(crate) async fn stale_replicas(&self, of: Option<TenantId>) -> Result<Vec<StaleReplica>, DbError> {
-        self.all(match of {
+    /// Returns the stale replicas of one cluster, or of all clusters without a change in progress.
+    pub(crate) async fn stale_replicas(&self, only: Option<TenantId>) -> Result<Vec<StaleReplica>, DbError> {
+        self.all(match only {
             Some(cluster) => sql("SELECT * FROM stale_replicas WHERE cluster_id = $1").bind(cluster),
             None => sql("SELECT * FROM stale_replicas s
                  WHERE NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = s.cluster_id AND c.changing = 1)"),
@@ -194,7 +201,7 @@ impl Db {
         .await
     }
 
-    pub(crate) async fn forget_stale(&self, stale: StaleReplica) -> Result<(), DbError> {
+    pub(crate) async fn delete_stale_replica(&self, stale: StaleReplica) -> Result<(), DbError> {
         let forget =
             sql("DELETE FROM stale_replicas WHERE cluster_id = $1 AND cell_id = $2 AND generation = $3");
         self.run(forget.bind(stale.cluster).bind(stale.cell).bind(stale.generation)).await.map(drop)
@@ -206,17 +213,22 @@ impl Db {
             .map(drop)
     }
 
-    async fn rearrange(
+    async fn update_replicas(
         &self,
-        seen: &Placement,
-        statements: Vec<Statement>,
+        observed: &ReplicaPlacement,
+        statements: Vec<SqlStatement>,
         operation: Option<&OperationRow>,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         let claim = sql("UPDATE clusters SET changing = 1, replicas = $3, generation = generation + 1
              WHERE id = $1 AND generation = $2 AND state = 'ready'");
         if tx
-            .run(claim.bind(seen.cluster).bind(seen.generation).bind(u32::from(seen.replicas.wanted)))
+            .run(
+                claim
+                    .bind(observed.cluster)
+                    .bind(observed.generation)
+                    .bind(u32::from(observed.replicas.desired)),
+            )
             .await?
             == 0
         {
@@ -232,14 +244,14 @@ impl Db {
     }
 }
 
-fn set_role(cluster: TenantId, cell: CellId, role: &str) -> Statement {
+fn set_role(cluster: TenantId, cell: CellId, role: &str) -> SqlStatement {
     sql("UPDATE cluster_replicas SET role = $3 WHERE cluster_id = $1 AND cell_id = $2")
         .bind(cluster)
         .bind(cell)
         .bind(role)
 }
 
-fn retire(cluster: TenantId, cell: CellId) -> [Statement; 2] {
+fn retire(cluster: TenantId, cell: CellId) -> [SqlStatement; 2] {
     [
         sql("INSERT INTO stale_replicas (cluster_id, cell_id, generation)
              SELECT id, $2, generation FROM clusters WHERE id = $1 ON CONFLICT DO NOTHING"),
@@ -248,7 +260,7 @@ fn retire(cluster: TenantId, cell: CellId) -> [Statement; 2] {
     .map(|statement| statement.bind(cluster).bind(cell))
 }
 
-fn end_operation(cluster: TenantId, state: &str, message: &str, now: Timestamp) -> Statement {
+fn end_operation(cluster: TenantId, state: &str, message: &str, now: Timestamp) -> SqlStatement {
     sql("UPDATE operations SET state = $2, progress = 100, message = $3, finished_ms = $4
          WHERE cluster_id = $1 AND state = 'running' AND kind IN ('cluster.resize', 'cluster.move')")
     .bind(cluster)

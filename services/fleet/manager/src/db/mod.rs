@@ -1,10 +1,10 @@
-//! The manager's database: SQLite or PostgreSQL, with the same statements.
+//! The manager's database: SQLite or PostgreSQL, with the same SQL for both.
 //!
-//! [`statement`] runs SQL on either; the other modules hold every statement, by what they are about.
-//! Rows are parsed into the model's types on the way out; a row that does not parse is an error naming
-//! the column, never a guess.
+//! [`statement`] runs SQL on either backend. The other modules contain all statements, grouped by subject.
+//! Rows are parsed into the model's types when read. A row that fails to parse produces an error that names
+//! the column.
 //!
-//! Not here: decisions. A method is a statement or a short transaction, and says what it found.
+//! Not here: business decisions. Each method is one statement or a short transaction, and returns its result.
 
 mod cells;
 mod clusters;
@@ -30,35 +30,36 @@ use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
 
 pub(crate) use cells::{CellRow, RouteRow};
-pub(crate) use clusters::Deletion;
-pub(crate) use idempotency::KeptKey;
-pub(crate) use members::{Changed, Invited, MAX_MEMBERS, NewInvitation};
-pub(crate) use membership::{Placement, StaleReplica};
+pub(crate) use clusters::DeletionOutcome;
+pub(crate) use idempotency::IdempotencyRowKey;
+pub(crate) use members::{InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
+pub(crate) use membership::{ReplicaPlacement, StaleReplica};
 pub(crate) use operations::OperationRow;
-pub(crate) use origins::Origin;
+pub(crate) use origins::ForkOrigin;
 pub(crate) use pools::{MAX_POOLS, PoolChange};
 pub(crate) use revocations::RevocationRow;
-pub(crate) use statement::{Count, Read, Row, Statement, Tx, sql, undecodable};
+pub(crate) use statement::{CountRow, DbRow, DbTransaction, FromDbRow, SqlStatement, sql, undecodable};
 pub(crate) use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
 
+/// A failed database operation. `Busy` is the only variant for which an unchanged retry may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum DbError {
     #[error("failed to open the database {place}")]
-    Open { place: Place, source: sqlx::Error },
+    Open { place: DatabaseUrl, source: sqlx::Error },
     #[error("{place} is not a database of this version")]
-    Migrate { place: Place, source: sqlx::migrate::MigrateError },
+    Migrate { place: DatabaseUrl, source: sqlx::migrate::MigrateError },
     #[error("database query failed")]
     Sql(#[source] sqlx::Error),
-    /// Somebody else was at the same rows, or the server is away; the same again may work.
+    /// A concurrent transaction conflicted, or the server is unavailable. A retry may succeed.
     #[error("the database is busy or unavailable")]
     Busy(#[source] sqlx::Error),
-    /// No room for another row; only its operator can help.
+    /// The disk is full. Only the operator can fix this.
     #[error("the database's disk is full")]
     Full(#[source] sqlx::Error),
-    /// Something unique is there already, or what it refers to is not.
+    /// A unique or foreign key constraint was violated.
     #[error("the change conflicts with existing data")]
     Constraint,
-    /// PostgreSQL cannot store it in a text.
+    /// PostgreSQL cannot store NUL in a text column.
     #[error("a value contains a NUL character")]
     Nul,
 }
@@ -71,8 +72,8 @@ impl From<sqlx::Error> for DbError {
             {
                 DbError::Constraint
             }
-            // PostgreSQL: serialization failure, deadlock, shutting down, starting, too many connections.
-            // SQLite: its write lock was not free in time.
+            // PostgreSQL: serialization failure, deadlock, shutting down, starting up, too many connections.
+            // SQLite: timeout while waiting for the write lock.
             sqlx::Error::Database(inner)
                 if matches!(
                     inner.code().as_deref(),
@@ -81,7 +82,7 @@ impl From<sqlx::Error> for DbError {
             {
                 DbError::Busy(error)
             }
-            // PostgreSQL: disk full. SQLite: full, and the files beside it that could not grow.
+            // PostgreSQL: disk full. SQLite: database full, or its WAL or shared-memory file could not grow.
             sqlx::Error::Database(inner)
                 if matches!(inner.code().as_deref(), Some("53100" | "13" | "778" | "4874")) =>
             {
@@ -93,10 +94,11 @@ impl From<sqlx::Error> for DbError {
     }
 }
 
-/// Where a database is.
+/// The location of the manager's database, parsed from `sqlite:PATH` or a `postgres://` URL. Its `Display`
+/// output omits the password.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
-    /// A file, made when absent.
+pub enum DatabaseUrl {
+    /// A SQLite file, created if it does not exist.
     Sqlite(PathBuf),
     /// `postgres://user:password@host:port/database`.
     Postgres(String),
@@ -104,31 +106,31 @@ pub enum Place {
 
 #[derive(Debug, thiserror::Error)]
 #[error("invalid database URL {0:?}: expected sqlite:PATH or postgres://USER:PASSWORD@HOST:PORT/NAME")]
-pub struct ParsePlaceError(String);
+pub struct ParseDatabaseUrlError(String);
 
-impl FromStr for Place {
-    type Err = ParsePlaceError;
-    fn from_str(text: &str) -> Result<Place, ParsePlaceError> {
+impl FromStr for DatabaseUrl {
+    type Err = ParseDatabaseUrlError;
+    fn from_str(text: &str) -> Result<DatabaseUrl, ParseDatabaseUrlError> {
         if text.starts_with("postgres://") || text.starts_with("postgresql://") {
             return match PgConnectOptions::from_str(text) {
-                Ok(_) => Ok(Place::Postgres(text.to_owned())),
-                // Not with the text: it may hold a password.
-                Err(_) => Err(ParsePlaceError("postgres://…".to_owned())),
+                Ok(_) => Ok(DatabaseUrl::Postgres(text.to_owned())),
+                // Do not echo the URL, which may contain a password.
+                Err(_) => Err(ParseDatabaseUrlError("postgres://…".to_owned())),
             };
         }
         match text.strip_prefix("sqlite:") {
-            Some(path) if !path.is_empty() => Ok(Place::Sqlite(PathBuf::from(path))),
-            _ => Err(ParsePlaceError(text.split('@').next().unwrap_or_default().to_owned())),
+            Some(path) if !path.is_empty() => Ok(DatabaseUrl::Sqlite(PathBuf::from(path))),
+            _ => Err(ParseDatabaseUrlError(text.split('@').next().unwrap_or_default().to_owned())),
         }
     }
 }
 
 /// Never shows a password.
-impl std::fmt::Display for Place {
+impl std::fmt::Display for DatabaseUrl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Place::Sqlite(path) => path.display().fmt(f),
-            Place::Postgres(url) => match PgConnectOptions::from_str(url) {
+            DatabaseUrl::Sqlite(path) => path.display().fmt(f),
+            DatabaseUrl::Postgres(url) => match PgConnectOptions::from_str(url) {
                 Ok(options) => write!(
                     f,
                     "PostgreSQL {} on {}:{}",
@@ -142,46 +144,50 @@ impl std::fmt::Display for Place {
     }
 }
 
-/// Connections at the same time. Writers queue for SQLite's one write lock anyway, and a PostgreSQL of
-/// a hundred connections is shared by several managers.
+/// Maximum number of pooled connections. SQLite has only one writer anyway, and several managers share
+/// PostgreSQL's default limit of a hundred.
 const MAX_CONNECTIONS: u32 = 8;
 
-/// A request waits so long for a connection; the answer then is "try again".
+/// Time that a request waits for a connection before it fails with a retryable error.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Db {
-    pool: statement::Pool,
+pub(crate) struct ManagerDb {
+    pool: statement::DbPool,
 }
 
-impl Db {
-    /// Opens it and brings its tables up to date.
-    pub(crate) async fn open(place: &Place) -> Result<Db, DbError> {
-        let open = |source| DbError::Open { place: place.clone(), source };
-        let migrate = |source| DbError::Migrate { place: place.clone(), source };
+impl ManagerDb {
+    /// Opens the database and applies pending migrations.
+    pub(crate) async fn open(location: &DatabaseUrl) -> Result<ManagerDb, DbError> {
+        let open = |source| DbError::Open { place: location.clone(), source };
+        let migrate = |source| DbError::Migrate { place: location.clone(), source };
         let migrator = sqlx::migrate!("../../../migrations");
-        let pool = match place {
-            Place::Sqlite(path) => {
-                // Hashes of passwords and the key that signs receipts. SQLite gives its log the same mode.
-                for file in [path.clone(), beside(path, "-wal"), beside(path, "-shm")] {
+        let pool = match location {
+            DatabaseUrl::Sqlite(path) => {
+                // Restrict access: the files hold password hashes and the receipt signing key. SQLite creates
+                // its WAL with the same mode.
+                for file in [path.clone(), with_suffix(path, "-wal"), with_suffix(path, "-shm")] {
                     if file == *path || file.exists() {
-                        base_files::private_file(&file).map_err(|cause| open(sqlx::Error::Io(cause)))?;
+                        base_files::ensure_private_file(&file)
+                            .map_err(|cause| open(sqlx::Error::Io(cause)))?;
                     }
                 }
                 let options = SqliteConnectOptions::new()
                     .filename(path)
                     .create_if_missing(true)
                     .journal_mode(SqliteJournalMode::Wal)
-                    // A cluster that was acknowledged survives a power cut: WAL alone would not promise that.
+                    // An acknowledged cluster must survive a power failure, which WAL mode alone does not
+                    // guarantee.
                     .synchronous(SqliteSynchronous::Full)
                     .foreign_keys(true)
-                    // KiB for each connection. A reader drops its pages after every write, and the kernel has them all.
+                    // 128 KiB per connection. A reader drops its cache after every write, and the kernel's
+                    // page cache holds all pages anyway.
                     .pragma("cache_size", "-128")
                     .busy_timeout(ACQUIRE_TIMEOUT);
                 let pool = |connections| {
@@ -193,9 +199,9 @@ impl Db {
                 };
                 let writer = pool(1).await.map_err(open)?;
                 migrator.run(&writer).await.map_err(migrate)?;
-                statement::Pool::Sqlite { readers: pool(MAX_CONNECTIONS).await.map_err(open)?, writer }
+                statement::DbPool::Sqlite { readers: pool(MAX_CONNECTIONS).await.map_err(open)?, writer }
             }
-            Place::Postgres(url) => {
+            DatabaseUrl::Postgres(url) => {
                 let options = PgConnectOptions::from_str(url).map_err(open)?.application_name("roadstead");
                 let pool = PgPoolOptions::new()
                     .max_connections(MAX_CONNECTIONS)
@@ -204,26 +210,26 @@ impl Db {
                     .await
                     .map_err(open)?;
                 migrator.run(&pool).await.map_err(migrate)?;
-                statement::Pool::Postgres(pool)
+                statement::DbPool::Postgres(pool)
             }
         };
-        Ok(Db { pool })
+        Ok(ManagerDb { pool })
     }
 
-    /// Waits for running statements and closes the connections; SQLite then folds its log into its file,
-    /// so that the one file is the whole database.
+    /// Waits for running statements and closes the connections. SQLite then checkpoints its WAL, so that the
+    /// main file contains the whole database.
     pub(crate) async fn close(&self) {
         match &self.pool {
-            statement::Pool::Sqlite { readers, writer } => {
+            statement::DbPool::Sqlite { readers, writer } => {
                 readers.close().await;
                 writer.close().await;
             }
-            statement::Pool::Postgres(pool) => pool.close().await,
+            statement::DbPool::Postgres(pool) => pool.close().await,
         }
     }
 }
 
-/// A document for a text column. Maps with text keys and lists of ours always serialize.
+/// Serializes a value for a text column. This cannot fail for the string-keyed maps and lists used here.
 fn json(value: &impl serde::Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
@@ -235,7 +241,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_full_disk_is_told_from_a_mistake() {
+    async fn classifies_full_disk_constraint_and_sql_errors() {
         let pool = sqlx::sqlite::SqlitePoolOptions::new()
             .max_connections(1)
             .connect("sqlite::memory:")
@@ -253,14 +259,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_else_reads_the_rows() {
+    async fn database_files_are_private() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("manager.db");
-        // As an earlier release left it.
+        // Start with the permissions that an earlier release used.
         std::fs::write(&path, "").unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).unwrap();
-        let db = Db::open(&Place::Sqlite(path.clone())).await.unwrap();
-        for file in [path.clone(), beside(&path, "-wal"), beside(&path, "-shm")] {
+        let db = ManagerDb::open(&DatabaseUrl::Sqlite(path.clone())).await.unwrap();
+        for file in [path.clone(), with_suffix(&path, "-wal"), with_suffix(&path, "-shm")] {
             let mode = std::fs::metadata(&file).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{}", file.display());
         }

@@ -1,14 +1,14 @@
-//! Operations: what was begun, how far it is, how it ended.
+//! Queries for operations: their start, progress and outcome.
 
 use base_clock::Timestamp;
 use base_ids::{NodePoolId, OperationId, OrgId, TenantId};
 use fleet_model::{Operation, OperationKind, OperationState};
 
-use super::statement::Tx;
-use super::{Db, DbError, Read, Row, sql, undecodable};
-use crate::lifecycle::plan::{Progress, Running};
+use super::statement::DbTransaction;
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
+use crate::lifecycle::plan::{OperationProgress, RunningOperation};
 
-/// An operation with what only the database knows.
+/// An operation with the columns that the API does not expose.
 #[derive(Debug, Clone)]
 pub(crate) struct OperationRow {
     pub(crate) operation: Operation,
@@ -18,7 +18,7 @@ pub(crate) struct OperationRow {
     pub(crate) size_before: Option<u32>,
 }
 
-/// Operations with their organisation's name; `$rest` is a literal.
+/// Selects operations with their organization's name. `$rest` must be a literal.
 macro_rules! select_operations {
     ($rest:literal) => {
         sql(concat!(
@@ -30,8 +30,8 @@ macro_rules! select_operations {
     };
 }
 
-impl Read for Operation {
-    fn read(row: &Row) -> Result<Operation, sqlx::Error> {
+impl FromDbRow for Operation {
+    fn read(row: &DbRow) -> Result<Operation, sqlx::Error> {
         let (kind, state) = (row.text("kind")?, row.text("state")?);
         Ok(Operation {
             id: row.parsed("id")?,
@@ -48,8 +48,8 @@ impl Read for Operation {
     }
 }
 
-impl Read for OperationRow {
-    fn read(row: &Row) -> Result<OperationRow, sqlx::Error> {
+impl FromDbRow for OperationRow {
+    fn read(row: &DbRow) -> Result<OperationRow, sqlx::Error> {
         Ok(OperationRow {
             operation: Operation::read(row)?,
             organization_id: row.parsed("organization_id")?,
@@ -63,12 +63,12 @@ impl Read for OperationRow {
     }
 }
 
-struct RunningRow(Running, TenantId);
+struct RunningRow(RunningOperation, TenantId);
 
-impl Read for RunningRow {
-    fn read(row: &Row) -> Result<RunningRow, sqlx::Error> {
+impl FromDbRow for RunningRow {
+    fn read(row: &DbRow) -> Result<RunningRow, sqlx::Error> {
         let kind = row.text("kind")?;
-        let running = Running {
+        let running = RunningOperation {
             id: row.parsed("id")?,
             kind: OperationKind::parse(&kind).ok_or_else(|| undecodable("kind", kind))?,
             node_pool: row.maybe_parsed("node_pool_id")?,
@@ -79,21 +79,21 @@ impl Read for RunningRow {
     }
 }
 
-fn progress(row: &Row) -> Result<u8, sqlx::Error> {
+fn progress(row: &DbRow) -> Result<u8, sqlx::Error> {
     let percent = row.count("progress")?;
     u8::try_from(percent).map_err(|_| undecodable("progress", percent))
 }
 
-/// That there is a row is all there is to know.
-struct Any;
+/// A row whose columns are ignored, for existence checks.
+struct AnyRow;
 
-impl Read for Any {
-    fn read(_: &Row) -> Result<Any, sqlx::Error> {
-        Ok(Any)
+impl FromDbRow for AnyRow {
+    fn read(_: &DbRow) -> Result<AnyRow, sqlx::Error> {
+        Ok(AnyRow)
     }
 }
 
-pub(super) async fn insert_operation(tx: &mut Tx, new: &OperationRow) -> Result<(), DbError> {
+pub(super) async fn insert_operation(tx: &mut DbTransaction, new: &OperationRow) -> Result<(), DbError> {
     let operation = &new.operation;
     tx.run(
         sql("INSERT INTO operations (id, organization_id, cluster_id, node_pool_id, kind, target, state,
@@ -115,9 +115,9 @@ pub(super) async fn insert_operation(tx: &mut Tx, new: &OperationRow) -> Result<
     Ok(())
 }
 
-impl Db {
-    /// One organisation's operations, newest first, before the id `before` (empty: from the newest); of
-    /// one cluster and in one state, if given.
+impl ManagerDb {
+    /// Lists an organization's operations, newest first, starting before the ID `before` (empty for the first
+    /// page). Optionally filters by cluster and state.
     pub(crate) async fn operations(
         &self,
         organization: OrgId,
@@ -150,7 +150,7 @@ impl Db {
             .await
     }
 
-    /// The newest running operation of one kind on a cluster, or on one of its pools.
+    /// Returns the newest running operation of `kind` on a cluster or on one of its node pools.
     pub(super) async fn running_operation(
         &self,
         cluster: TenantId,
@@ -169,8 +169,8 @@ impl Db {
         .await
     }
 
-    /// Running operations on pools, with their clusters.
-    pub(crate) async fn running_pool_operations(&self) -> Result<Vec<(Running, TenantId)>, DbError> {
+    /// Returns the running node pool operations with their clusters.
+    pub(crate) async fn running_pool_operations(&self) -> Result<Vec<(RunningOperation, TenantId)>, DbError> {
         let rows: Vec<RunningRow> = self
             .all(sql("SELECT id, kind, cluster_id, node_pool_id, progress, message FROM operations
                  WHERE state = 'running' AND node_pool_id IS NOT NULL ORDER BY id"))
@@ -178,17 +178,17 @@ impl Db {
         Ok(rows.into_iter().map(|RunningRow(running, cluster)| (running, cluster)).collect())
     }
 
-    pub(crate) async fn any_operation_runs(&self) -> Result<bool, DbError> {
-        let found: Option<Any> =
+    pub(crate) async fn has_running_operation(&self) -> Result<bool, DbError> {
+        let found: Option<AnyRow> =
             self.one(sql("SELECT id FROM operations WHERE state = 'running' LIMIT 1")).await?;
         Ok(found.is_some())
     }
 
-    /// Moves one operation; false when it has ended already.
-    pub(crate) async fn progress(
+    /// Updates an operation's progress and state. Returns false if it has already finished.
+    pub(crate) async fn update_operation(
         &self,
         id: OperationId,
-        to: &Progress,
+        to: &OperationProgress,
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let ended = (to.state != OperationState::Running).then_some(now);
@@ -206,11 +206,12 @@ impl Db {
         Ok(moved > 0)
     }
 
-    /// Ends an operation that somebody took back, or says who did when that ended it already.
-    pub(crate) async fn cancelled(
+    /// Marks an operation as canceled. If the cancellation has already ended it, updates the message to name
+    /// the requester.
+    pub(crate) async fn mark_canceled(
         &self,
         id: OperationId,
-        to: &Progress,
+        to: &OperationProgress,
         now: Timestamp,
     ) -> Result<(), DbError> {
         self.run(
@@ -225,12 +226,12 @@ impl Db {
         Ok(())
     }
 
-    /// Says how far the running operation of one kind on a cluster is.
-    pub(crate) async fn progress_of(
+    /// Updates the progress of a cluster's running operation of `kind`.
+    pub(crate) async fn update_cluster_operation(
         &self,
         cluster: TenantId,
         kind: OperationKind,
-        to: &Progress,
+        to: &OperationProgress,
     ) -> Result<(), DbError> {
         self.run(
             sql("UPDATE operations SET progress = $3, message = $4
@@ -244,8 +245,8 @@ impl Db {
         Ok(())
     }
 
-    /// Forgets what ended before `before`.
-    pub(crate) async fn forget_operations(&self, before: Timestamp) -> Result<(), DbError> {
+    /// Deletes the operations that finished before `before`.
+    pub(crate) async fn delete_old_operations(&self, before: Timestamp) -> Result<(), DbError> {
         self.run(sql("DELETE FROM operations WHERE state <> 'running' AND finished_ms < $1").bind(before))
             .await?;
         Ok(())

@@ -1,12 +1,12 @@
-//! Organisations.
+//! Queries for organizations.
 
 use base_ids::{OrgId, Slug};
 use fleet_model::Organization;
 
-use super::{Db, DbError, Read, Row, sql};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
 
-impl Read for Organization {
-    fn read(row: &Row) -> Result<Organization, sqlx::Error> {
+impl FromDbRow for Organization {
+    fn read(row: &DbRow) -> Result<Organization, sqlx::Error> {
         Ok(Organization {
             id: row.parsed("id")?,
             name: row.parsed("name")?,
@@ -15,7 +15,7 @@ impl Read for Organization {
     }
 }
 
-impl Db {
+impl ManagerDb {
     pub(crate) async fn insert_organization(&self, organization: &Organization) -> Result<(), DbError> {
         self.run(
             sql("INSERT INTO organizations (id, name, created_ms) VALUES ($1, $2, $3)")
@@ -31,7 +31,7 @@ impl Db {
         self.one(sql("SELECT id, name, created_ms FROM organizations WHERE name = $1").bind(name)).await
     }
 
-    /// All of them by name, after `after`.
+    /// Lists all organizations by name, starting after `after`.
     pub(crate) async fn organizations(&self, after: &str, limit: i64) -> Result<Vec<Organization>, DbError> {
         self.all(
             sql("SELECT id, name, created_ms FROM organizations WHERE name > $1 ORDER BY name LIMIT $2")
@@ -41,18 +41,19 @@ impl Db {
         .await
     }
 
-    /// Itself, its members and tokens. False when it is not there. [`DbError::Constraint`] while it has clusters.
+    /// Deletes an organization with its members and tokens. Returns false if it does not exist, and
+    /// [`DbError::Constraint`] if it still has clusters.
     pub(crate) async fn delete_organization(&self, id: OrgId) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
-        for belongings in [
+        for statement in [
             "DELETE FROM api_tokens WHERE organization_id = $1",
             "DELETE FROM invitations WHERE organization_id = $1",
             "DELETE FROM members WHERE organization_id = $1",
         ] {
-            tx.run(sql(belongings).bind(id)).await?;
+            tx.run(sql(statement).bind(id)).await?;
         }
-        let gone = tx.run(sql("DELETE FROM organizations WHERE id = $1").bind(id)).await?;
+        let deleted = tx.run(sql("DELETE FROM organizations WHERE id = $1").bind(id)).await?;
         tx.commit().await?;
-        Ok(gone > 0)
+        Ok(deleted > 0)
     }
 }

@@ -1,41 +1,45 @@
-//! What forks are made from.
+//! Queries for the source of each fork.
 
 use base_ids::TenantId;
 use fleet_rpc::ArchivedState;
 
-use super::statement::Tx;
-use super::{Db, DbError, Read, Row, sql};
+use super::statement::DbTransaction;
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
 
-/// One state in the archive of another cluster.
+/// The state in another cluster's backup from which a fork is created.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Origin {
+pub(crate) struct ForkOrigin {
     pub(crate) source: TenantId,
     pub(crate) state: ArchivedState,
-    /// Whether the provider asked for the fork: nobody else may grant it more than the default quota.
-    pub(crate) by_provider: bool,
+    /// True if the operator requested the fork. Only then may it get more than the default quota.
+    pub(crate) by_operator: bool,
 }
 
-impl Read for Origin {
-    fn read(row: &Row) -> Result<Origin, sqlx::Error> {
+impl FromDbRow for ForkOrigin {
+    fn read(row: &DbRow) -> Result<ForkOrigin, sqlx::Error> {
         let state = ArchivedState {
             generation: row.number("generation")?.cast_unsigned(),
             revision: row.number("revision")?.cast_unsigned(),
             unix_ms: row.number("changed_ms")?,
         };
-        Ok(Origin { source: row.parsed("source_id")?, state, by_provider: row.flag("by_provider")? })
+        Ok(ForkOrigin { source: row.parsed("source_id")?, state, by_operator: row.flag("by_provider")? })
     }
 }
 
-impl Db {
-    /// `None` for a cluster that is no fork.
-    pub(crate) async fn origin(&self, id: TenantId) -> Result<Option<Origin>, DbError> {
+impl ManagerDb {
+    /// Returns the cluster's origin, or `None` if it is not a fork.
+    pub(crate) async fn origin(&self, id: TenantId) -> Result<Option<ForkOrigin>, DbError> {
         let select = "SELECT source_id, generation, revision, changed_ms, by_provider
              FROM cluster_origins WHERE cluster_id = $1";
         self.one(sql(select).bind(id)).await
     }
 }
 
-pub(super) async fn insert_origin(tx: &mut Tx, id: TenantId, origin: Origin) -> Result<(), DbError> {
+pub(super) async fn insert_origin(
+    tx: &mut DbTransaction,
+    id: TenantId,
+    origin: ForkOrigin,
+) -> Result<(), DbError> {
     let insert = sql(
         "INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms, by_provider)
          VALUES ($1, $2, $3, $4, $5, $6)",
@@ -45,6 +49,6 @@ pub(super) async fn insert_origin(tx: &mut Tx, id: TenantId, origin: Origin) -> 
     .bind(origin.state.generation.cast_signed())
     .bind(origin.state.revision.cast_signed())
     .bind(origin.state.unix_ms)
-    .bind(origin.by_provider);
+    .bind(origin.by_operator);
     tx.run(insert).await.map(drop)
 }

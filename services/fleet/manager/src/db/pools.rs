@@ -1,4 +1,4 @@
-//! Node pools.
+//! Queries for node pools.
 
 use base_clock::Timestamp;
 use base_ids::{NodePoolId, OrgId, TenantId};
@@ -6,15 +6,15 @@ use fleet_model::labels::Labels;
 use fleet_model::{NodePool, NodePoolRef, Operation, OperationKind, Taint};
 
 use super::operations::{OperationRow, insert_operation};
-use super::statement::Tx;
-use super::{Db, DbError, Read, Row, json, sql};
+use super::statement::DbTransaction;
+use super::{DbError, DbRow, FromDbRow, ManagerDb, json, sql};
 use crate::lifecycle::plan;
 use crate::lifecycle::reports::PoolRow;
 
-/// Pools of one cluster at most. A pool is a kind of machine, and there are not so many kinds.
+/// Maximum number of node pools per cluster. A pool represents one kind of machine, and few kinds are needed.
 pub(crate) const MAX_POOLS: i64 = 64;
 
-/// Pools with their cluster's name and what runs on them; `$rest` is a literal.
+/// Selects node pools with their cluster's name and their running operation. `$rest` must be a literal.
 macro_rules! select_pools {
     ($rest:literal) => {
         sql(concat!(
@@ -29,9 +29,9 @@ macro_rules! select_pools {
     };
 }
 
-impl Read for plan::Pool {
-    fn read(row: &Row) -> Result<plan::Pool, sqlx::Error> {
-        Ok(plan::Pool {
+impl FromDbRow for plan::PoolPlanState {
+    fn read(row: &DbRow) -> Result<plan::PoolPlanState, sqlx::Error> {
+        Ok(plan::PoolPlanState {
             size: row.count("size")?,
             deleting: row.flag("deleting")?,
             settled: row.flag("settled")?,
@@ -42,15 +42,15 @@ impl Read for plan::Pool {
     }
 }
 
-impl Read for PoolRow {
-    fn read(row: &Row) -> Result<PoolRow, sqlx::Error> {
-        Ok(PoolRow { id: row.parsed("id")?, pool: plan::Pool::read(row)? })
+impl FromDbRow for PoolRow {
+    fn read(row: &DbRow) -> Result<PoolRow, sqlx::Error> {
+        Ok(PoolRow { id: row.parsed("id")?, pool: plan::PoolPlanState::read(row)? })
     }
 }
 
-impl Read for NodePool {
-    fn read(row: &Row) -> Result<NodePool, sqlx::Error> {
-        let pool = plan::Pool::read(row)?;
+impl FromDbRow for NodePool {
+    fn read(row: &DbRow) -> Result<NodePool, sqlx::Error> {
+        let pool = plan::PoolPlanState::read(row)?;
         Ok(NodePool {
             id: row.parsed("id")?,
             cluster: row.parsed("cluster")?,
@@ -62,7 +62,7 @@ impl Read for NodePool {
             taints: row.json("taints")?,
             state: pool.state(),
             ready: pool.ready(),
-            message: pool.why(),
+            message: pool.status_message(),
             machines: pool.machines,
             created_at: row.time("created_ms")?,
             operation: row.maybe_parsed("operation")?,
@@ -70,11 +70,11 @@ impl Read for NodePool {
     }
 }
 
-/// A pool as a cell is told of it.
-struct Wanted(fleet_rpc::NodePool);
+/// A node pool in the form that is sent to cells.
+struct DesiredPoolRow(fleet_rpc::NodePool);
 
-impl Read for Wanted {
-    fn read(row: &Row) -> Result<Wanted, sqlx::Error> {
+impl FromDbRow for DesiredPoolRow {
+    fn read(row: &DbRow) -> Result<DesiredPoolRow, sqlx::Error> {
         let labels: Labels = row.json("labels")?;
         let taints: Vec<Taint> = row.json("taints")?;
         let taint = |taint: Taint| fleet_rpc::Taint {
@@ -82,7 +82,7 @@ impl Read for Wanted {
             value: taint.value,
             effect: taint.effect.as_str().to_owned(),
         };
-        Ok(Wanted(fleet_rpc::NodePool {
+        Ok(DesiredPoolRow(fleet_rpc::NodePool {
             id: row.text("id")?,
             name: row.text("name")?,
             size: row.count("size")?,
@@ -95,23 +95,23 @@ impl Read for Wanted {
     }
 }
 
-/// What became of a change to a cluster's pools.
+/// The result of changing a cluster's node pools.
 #[derive(Debug)]
 pub(crate) enum PoolChange {
     Done,
-    /// The cluster is being deleted or is gone.
+    /// The cluster is being deleted or no longer exists.
     NoCluster,
-    /// The pool is being deleted, by this operation.
+    /// This operation is deleting the pool.
     Deleting(Box<Operation>),
-    /// The pool is gone.
+    /// The pool no longer exists.
     NoPool,
     TooMany,
-    /// The pool is no longer what the change was made from.
-    Overtaken,
+    /// The pool was modified concurrently.
+    Conflict,
 }
 
-impl Db {
-    /// One cluster's pools by name, after `after`.
+impl ManagerDb {
+    /// Lists a cluster's node pools by name, starting after `after`.
     pub(crate) async fn pools(
         &self,
         cluster: TenantId,
@@ -127,7 +127,7 @@ impl Db {
         .await
     }
 
-    /// One organisation's pools, of one cluster if given.
+    /// Lists an organization's node pools, optionally of one cluster only.
     pub(crate) async fn pools_of(
         &self,
         organization: OrgId,
@@ -161,7 +161,7 @@ impl Db {
         }
     }
 
-    /// What decides about each pool of a cluster.
+    /// Returns the planning state of each node pool of a cluster.
     pub(crate) async fn pool_rows(&self, cluster: TenantId) -> Result<Vec<PoolRow>, DbError> {
         self.all(select_pools!("WHERE p.cluster_id = $1 ORDER BY p.id").bind(cluster)).await
     }
@@ -174,14 +174,14 @@ impl Db {
         self.one(select_pools!("WHERE p.cluster_id = $1 AND p.id = $2").bind(cluster).bind(id)).await
     }
 
-    /// What a cell is told.
-    pub(crate) async fn wanted_pools(&self, cluster: TenantId) -> Result<Vec<fleet_rpc::NodePool>, DbError> {
-        let rows: Vec<Wanted> =
+    /// Returns a cluster's node pools as they appear in its assignment.
+    pub(crate) async fn desired_pools(&self, cluster: TenantId) -> Result<Vec<fleet_rpc::NodePool>, DbError> {
+        let rows: Vec<DesiredPoolRow> =
             self.all(select_pools!("WHERE p.cluster_id = $1 ORDER BY p.id").bind(cluster)).await?;
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// With the operation that makes its machines. [`DbError::Constraint`] when the name is taken.
+    /// Inserts a node pool with its creation operation. Returns [`DbError::Constraint`] if the name is taken.
     pub(crate) async fn insert_pool(
         &self,
         cluster: TenantId,
@@ -217,8 +217,9 @@ impl Db {
         Ok(PoolChange::Done)
     }
 
-    /// The name, size and labels of `after`, if they are those of `before` still. `operation` is begun, and ends
-    /// what else runs on the pool, when the size is another one. [`DbError::Constraint`] when the name is taken.
+    /// Sets the name, size and labels from `after` if they still match `before`. For a size change,
+    /// `operation` is started and supersedes the pool's other running operations. Returns
+    /// [`DbError::Constraint`] if the name is taken.
     pub(crate) async fn update_pool(
         &self,
         cluster: TenantId,
@@ -232,7 +233,7 @@ impl Db {
         if !next_generation(&mut tx, cluster).await? {
             return Ok(PoolChange::NoCluster);
         }
-        // What a provider refused is tried again after a change.
+        // Clear `refused`, so that a request that the cloud provider rejected is retried after the change.
         let changed = tx
             .run(
                 sql("UPDATE node_pools SET name = $6, size = $7, labels = $8, refused = 0
@@ -250,18 +251,18 @@ impl Db {
             .await?;
         if changed == 0 {
             drop(tx);
-            return self.why_not(cluster, id).await;
+            return self.explain_no_match(cluster, id).await;
         }
         if let Some(operation) = operation {
-            let why = format!("superseded by a resize to {}", after.size);
-            supersede(&mut tx, cluster, id, &why, now).await?;
+            let reason = format!("superseded by a resize to {}", after.size);
+            supersede(&mut tx, cluster, id, &reason, now).await?;
             insert_operation(&mut tx, operation).await?;
         }
         tx.commit().await?;
         Ok(PoolChange::Done)
     }
 
-    /// Begins the deletion of a pool. Whatever else runs on it ends.
+    /// Starts deleting a node pool and cancels its other running operations.
     pub(crate) async fn delete_pool(
         &self,
         cluster: TenantId,
@@ -282,7 +283,7 @@ impl Db {
             .await?;
         if begun == 0 {
             drop(tx);
-            return self.why_not(cluster, id).await;
+            return self.explain_no_match(cluster, id).await;
         }
         supersede(&mut tx, cluster, id, "the node pool is being deleted", now).await?;
         insert_operation(&mut tx, operation).await?;
@@ -290,11 +291,11 @@ impl Db {
         Ok(PoolChange::Done)
     }
 
-    /// Why a change of a pool touched no row.
-    async fn why_not(&self, cluster: TenantId, id: NodePoolId) -> Result<PoolChange, DbError> {
+    /// Determines why a change to a pool matched no row.
+    async fn explain_no_match(&self, cluster: TenantId, id: NodePoolId) -> Result<PoolChange, DbError> {
         match self.pool_row(cluster, id).await? {
             None => Ok(PoolChange::NoPool),
-            Some(row) if !row.pool.deleting => Ok(PoolChange::Overtaken),
+            Some(row) if !row.pool.deleting => Ok(PoolChange::Conflict),
             Some(_) => {
                 let running =
                     self.running_operation(cluster, Some(id), OperationKind::NodePoolDelete).await?;
@@ -303,8 +304,13 @@ impl Db {
         }
     }
 
-    /// What the cluster's leader said; false when the row is not what the report was compared with.
-    pub(crate) async fn report_pool(&self, id: NodePoolId, now: &plan::Pool) -> Result<bool, DbError> {
+    /// Stores the state reported by the cluster's leader. Returns false if the pool's desired state has
+    /// changed since the report was evaluated.
+    pub(crate) async fn report_pool(
+        &self,
+        id: NodePoolId,
+        now: &plan::PoolPlanState,
+    ) -> Result<bool, DbError> {
         let changed = self
             .run(
                 sql("UPDATE node_pools SET machines = $2, message = $3, refused = $4, settled = $5
@@ -321,8 +327,8 @@ impl Db {
         Ok(changed > 0)
     }
 
-    /// Removes a deleted pool whose machines are gone, and ends its operation.
-    pub(crate) async fn forget_pool(&self, id: NodePoolId, now: Timestamp) -> Result<bool, DbError> {
+    /// Removes a deleted pool that has no machines left, and completes its operation.
+    pub(crate) async fn finish_pool_deletion(&self, id: NodePoolId, now: Timestamp) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         tx.run(
             sql("UPDATE clusters SET generation = generation + 1
@@ -330,8 +336,8 @@ impl Db {
             .bind(id),
         )
         .await?;
-        let gone = tx.run(sql("DELETE FROM node_pools WHERE id = $1 AND deleting = 1").bind(id)).await?;
-        if gone == 0 {
+        let deleted = tx.run(sql("DELETE FROM node_pools WHERE id = $1 AND deleting = 1").bind(id)).await?;
+        if deleted == 0 {
             return Ok(false);
         }
         tx.run(
@@ -346,9 +352,10 @@ impl Db {
     }
 }
 
-/// Every change of pools is a change of the cluster's assignment; taking that row first also puts changes
-/// of one cluster's pools in a line. False when the cluster is being deleted or gone.
-async fn next_generation(tx: &mut Tx, cluster: TenantId) -> Result<bool, DbError> {
+/// Bumps the cluster's generation, because pools are part of its assignment. Locking that row first also
+/// serializes changes to the cluster's pools. Returns false if the cluster is being deleted or no longer
+/// exists.
+async fn next_generation(tx: &mut DbTransaction, cluster: TenantId) -> Result<bool, DbError> {
     let taken = tx
         .run(
             sql("UPDATE clusters SET generation = generation + 1 WHERE id = $1 AND state <> 'deleting'")
@@ -358,12 +365,12 @@ async fn next_generation(tx: &mut Tx, cluster: TenantId) -> Result<bool, DbError
     Ok(taken > 0)
 }
 
-/// Ends what runs on a pool.
+/// Cancels a pool's running operations.
 async fn supersede(
-    tx: &mut Tx,
+    tx: &mut DbTransaction,
     cluster: TenantId,
     pool: NodePoolId,
-    why: &str,
+    reason: &str,
     now: Timestamp,
 ) -> Result<(), DbError> {
     tx.run(
@@ -371,7 +378,7 @@ async fn supersede(
              WHERE cluster_id = $1 AND node_pool_id = $2 AND state = 'running'")
         .bind(cluster)
         .bind(pool)
-        .bind(why)
+        .bind(reason)
         .bind(now),
     )
     .await?;

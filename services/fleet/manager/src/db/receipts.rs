@@ -1,30 +1,31 @@
-//! Receipts of deleted clusters, and the key that signs them.
+//! Queries for deletion receipts and their signing key.
 //!
-//! Not here: writing a receipt, which is one step with forgetting its cluster (`Db::finish_cluster`).
+//! Not here: inserting a receipt, which happens atomically with deleting its cluster
+//! (`ManagerDb::finish_cluster`).
 
 use base_ids::{OrgId, TenantId};
 use fleet_model::Receipt;
 
-use super::{Db, DbError, Read, Row, sql};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
 
-struct Document(Receipt);
+struct ReceiptRow(Receipt);
 
-impl Read for Document {
-    fn read(row: &Row) -> Result<Document, sqlx::Error> {
-        Ok(Document(row.json("document")?))
+impl FromDbRow for ReceiptRow {
+    fn read(row: &DbRow) -> Result<ReceiptRow, sqlx::Error> {
+        Ok(ReceiptRow(row.json("document")?))
     }
 }
 
-struct Pem(String);
+struct PemRow(String);
 
-impl Read for Pem {
-    fn read(row: &Row) -> Result<Pem, sqlx::Error> {
-        Ok(Pem(row.text("pem")?))
+impl FromDbRow for PemRow {
+    fn read(row: &DbRow) -> Result<PemRow, sqlx::Error> {
+        Ok(PemRow(row.text("pem")?))
     }
 }
 
-impl Db {
-    /// By the cluster's id, after `after`.
+impl ManagerDb {
+    /// Lists receipts by cluster ID, starting after `after`.
     pub(crate) async fn receipts(
         &self,
         organization: OrgId,
@@ -32,7 +33,7 @@ impl Db {
         after: &str,
         limit: i64,
     ) -> Result<Vec<Receipt>, DbError> {
-        let rows: Vec<Document> = self
+        let rows: Vec<ReceiptRow> = self
             .all(
                 sql("SELECT document FROM receipts
                      WHERE organization_id = $1 AND ($2 IS NULL OR cluster_id = $2) AND cluster_id > $3
@@ -46,17 +47,17 @@ impl Db {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// The manager's own key called `name`, as text; `fresh` becomes it if there was none.
-    pub(crate) async fn key_or(&self, name: &str, fresh: &str) -> Result<String, DbError> {
+    /// Returns the manager's key `name` in PEM format, storing `fresh` first if there is none.
+    pub(crate) async fn get_or_insert_key(&self, name: &str, fresh: &str) -> Result<String, DbError> {
         self.run(
             sql("INSERT INTO manager_keys (name, pem) VALUES ($1, $2) ON CONFLICT (name) DO NOTHING")
                 .bind(name)
                 .bind(fresh),
         )
         .await?;
-        let stored: Option<Pem> =
+        let stored: Option<PemRow> =
             self.one(sql("SELECT pem FROM manager_keys WHERE name = $1").bind(name)).await?;
-        // A key that is not written down must sign nothing: nobody could check it later.
+        // Never sign with a key that is not stored, because the signature could not be verified later.
         Ok(stored.ok_or(DbError::Constraint)?.0)
     }
 }

@@ -1,19 +1,21 @@
-//! Who has kubeconfigs, and whose are to be refused.
+//! Records issued kubeconfigs and their revocations.
 //!
-//! A kubeconfig is written down before it is issued, and both that and a revocation take the organisation's lock: so
-//! either the revocation knows of it, or whoever has it issued sees that they may not any more.
+//! A kubeconfig is recorded before it is issued, and both recording and revoking take the organization's
+//! lock. So either the revocation covers the kubeconfig, or the issuing request sees that its caller has lost
+//! access.
 
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
 
 use super::members::lock;
-use super::{Count, Db, DbError, Read, Row, Tx, sql};
+use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql};
 
-/// Revocations that clusters of one organisation hear of at most: their cells keep them in memory. Past it the older
-/// half becomes one about everybody, who then need a new kubeconfig: rather that than one who is not refused.
+/// Maximum number of revocations per organization, because cells hold them in memory. Beyond it, the older
+/// half is merged into one revocation for all users. They then need new kubeconfigs, which is safer than
+/// missing a revocation.
 const MAX_REVOCATIONS: i64 = 500;
 
-/// What was issued to `user` until `before_ms` is refused; to everybody when it is empty.
+/// Revokes the credentials issued to `user` up to `before_ms`. An empty `user` applies to all users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RevocationRow {
     pub(crate) user: String,
@@ -21,8 +23,8 @@ pub(crate) struct RevocationRow {
     expires_ms: i64,
 }
 
-impl Read for RevocationRow {
-    fn read(row: &Row) -> Result<RevocationRow, sqlx::Error> {
+impl FromDbRow for RevocationRow {
+    fn read(row: &DbRow) -> Result<RevocationRow, sqlx::Error> {
         Ok(RevocationRow {
             user: row.text("user_name")?,
             before_ms: row.number("before_ms")?,
@@ -31,10 +33,10 @@ impl Read for RevocationRow {
     }
 }
 
-impl Db {
-    /// Notes that `user` is about to get a kubeconfig. When it is to say that it was issued: after everything of
-    /// theirs that is refused. What is noted is that moment, so that the next revocation covers it.
-    pub(crate) async fn note_kubeconfig(
+impl ManagerDb {
+    /// Records that `user` is about to receive a kubeconfig, and returns the issue time to put in it. That
+    /// time is later than all of the user's revocations, and is stored so that the next revocation covers it.
+    pub(crate) async fn record_kubeconfig(
         &self,
         organization: OrgId,
         user: &str,
@@ -43,7 +45,7 @@ impl Db {
     ) -> Result<Timestamp, DbError> {
         let mut tx = self.begin().await?;
         lock(&mut tx, organization).await?;
-        let refused: Vec<RevocationRow> = tx
+        let revoked: Vec<RevocationRow> = tx
             .all(
                 sql("SELECT user_name, before_ms, expires_ms FROM revocations
                      WHERE organization_id = $1 AND (user_name = $2 OR user_name = '')")
@@ -51,7 +53,7 @@ impl Db {
                 .bind(user),
             )
             .await?;
-        let issued_at = after(now, refused.iter().map(|row| row.before_ms).max());
+        let issued_at = issue_time(now, revoked.iter().map(|row| row.before_ms).max());
         tx.run(
             sql("INSERT INTO kubeconfigs (organization_id, user_name, issued_ms, expires_ms)
                  VALUES ($1, $2, $3, $4) ON CONFLICT (organization_id, user_name) DO UPDATE SET
@@ -69,7 +71,7 @@ impl Db {
         Ok(issued_at)
     }
 
-    /// Whose are refused in the clusters of `organization`.
+    /// Returns the revocations that apply to the clusters of `organization`.
     pub(crate) async fn revocations(&self, organization: OrgId) -> Result<Vec<RevocationRow>, DbError> {
         self.all(
             sql("SELECT user_name, before_ms, expires_ms FROM revocations
@@ -79,16 +81,16 @@ impl Db {
         .await
     }
 
-    /// Forgets what has expired by `now`.
-    pub(super) async fn forget_kubeconfigs(&self, now: Timestamp) -> Result<u64, DbError> {
-        let gone = self.run(sql("DELETE FROM kubeconfigs WHERE expires_ms <= $1").bind(now)).await?;
-        Ok(gone + self.run(sql("DELETE FROM revocations WHERE expires_ms <= $1").bind(now)).await?)
+    /// Deletes the kubeconfig records and revocations that have expired by `now`.
+    pub(super) async fn delete_expired_kubeconfigs(&self, now: Timestamp) -> Result<u64, DbError> {
+        let deleted = self.run(sql("DELETE FROM kubeconfigs WHERE expires_ms <= $1").bind(now)).await?;
+        Ok(deleted + self.run(sql("DELETE FROM revocations WHERE expires_ms <= $1").bind(now)).await?)
     }
 }
 
-/// When something that is issued now says it was: certificates know seconds only, so one that follows a revocation
-/// within the same second says the next one.
-fn after(now: Timestamp, refused_until_ms: Option<i64>) -> Timestamp {
+/// Returns the issue time for a new credential. Certificates have a resolution of one second, so one issued
+/// in the same second as a revocation uses the next second.
+fn issue_time(now: Timestamp, refused_until_ms: Option<i64>) -> Timestamp {
     match refused_until_ms {
         Some(until_ms) if now.as_second() * 1000 <= until_ms => {
             Timestamp::from_second(until_ms.div_euclid(1000) + 1).unwrap_or(now)
@@ -97,10 +99,10 @@ fn after(now: Timestamp, refused_until_ms: Option<i64>) -> Timestamp {
     }
 }
 
-/// Refuses what a person of this organisation and the tokens that they made in it were issued. The organisation is
-/// locked.
-pub(super) async fn revoke_person(
-    tx: &mut Tx,
+/// Revokes the kubeconfigs of a user and of the tokens that the user created in this organization. The caller
+/// holds the organization's lock.
+pub(super) async fn revoke_user(
+    tx: &mut DbTransaction,
     organization: OrgId,
     user: UserId,
     now: Timestamp,
@@ -121,12 +123,12 @@ pub(super) async fn revoke_person(
             .bind(now),
         )
         .await?;
-    if new > 0 { tell_clusters(tx, organization).await } else { Ok(()) }
+    if new > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
 }
 
-/// Refuses what an API token was issued in this organisation, which is locked.
+/// Revokes an API token's kubeconfigs in this organization. The caller holds the organization's lock.
 pub(super) async fn revoke_token(
-    tx: &mut Tx,
+    tx: &mut DbTransaction,
     organization: OrgId,
     token: &str,
     now: Timestamp,
@@ -145,12 +147,12 @@ pub(super) async fn revoke_token(
             .bind(now),
         )
         .await?;
-    if new > 0 { tell_clusters(tx, organization).await } else { Ok(()) }
+    if new > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
 }
 
-async fn tell_clusters(tx: &mut Tx, organization: OrgId) -> Result<(), DbError> {
+async fn propagate_revocations(tx: &mut DbTransaction, organization: OrgId) -> Result<(), DbError> {
     let count = sql("SELECT COUNT(*) AS n FROM revocations WHERE organization_id = $1").bind(organization);
-    let count: Option<Count> = tx.one(count).await?;
+    let count: Option<CountRow> = tx.one(count).await?;
     if count.is_some_and(|count| count.0 > MAX_REVOCATIONS) {
         merge_older_half(tx, organization).await?;
     }
@@ -163,7 +165,7 @@ async fn tell_clusters(tx: &mut Tx, organization: OrgId) -> Result<(), DbError> 
     Ok(())
 }
 
-async fn merge_older_half(tx: &mut Tx, organization: OrgId) -> Result<(), DbError> {
+async fn merge_older_half(tx: &mut DbTransaction, organization: OrgId) -> Result<(), DbError> {
     let older: Vec<RevocationRow> = tx
         .all(
             sql("SELECT user_name, before_ms, expires_ms FROM revocations

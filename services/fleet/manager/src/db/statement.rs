@@ -1,10 +1,11 @@
-//! One SQL statement on either database.
+//! Runs one SQL statement on SQLite or PostgreSQL.
 //!
-//! `sql("… $1 …").bind(value)` is a statement as data; [`Db::all`], [`Db::one`] and [`Db::run`] (and the
-//! same of a [`Tx`]) run it. [`Read`] says how a [`Row`] becomes a value.
+//! `sql("… $1 …").bind(value)` builds a statement as data. [`ManagerDb::all`], [`ManagerDb::one`] and
+//! [`ManagerDb::run`], or the same methods of [`DbTransaction`], execute it. [`FromDbRow`] converts a
+//! [`DbRow`] to a value.
 //!
-//! The values are texts and 64-bit numbers, which both databases have and treat alike. Ids and names are
-//! texts, moments are milliseconds, a yes or no is 1 or 0.
+//! Values are text or 64-bit integers, which both databases treat alike. IDs and names are text, timestamps
+//! are milliseconds, and booleans are 1 or 0.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -16,12 +17,12 @@ use sqlx::postgres::{PgPool, PgRow};
 use sqlx::sqlite::{SqlitePool, SqliteRow};
 use sqlx::{Postgres, Sqlite};
 
-use super::{Db, DbError};
+use super::{DbError, ManagerDb};
 
 #[derive(Debug, Clone)]
-pub(super) enum Pool {
-    /// SQLite has one writer at a time and lets the others sleep and try again, for ever longer and in no order. So
-    /// they queue for the one connection of `writer` instead.
+pub(super) enum DbPool {
+    /// SQLite allows one writer at a time and makes the others retry with growing delays and no fairness.
+    /// Writers therefore queue for the single connection in `writer` instead.
     Sqlite {
         readers: SqlitePool,
         writer: SqlitePool,
@@ -29,9 +30,9 @@ pub(super) enum Pool {
     Postgres(PgPool),
 }
 
-/// A statement with its values.
+/// An SQL statement with its bound values.
 #[derive(Debug)]
-pub(crate) struct Statement {
+pub(crate) struct SqlStatement {
     text: &'static str,
     values: Vec<Value>,
 }
@@ -42,13 +43,13 @@ pub(crate) enum Value {
     Number(Option<i64>),
 }
 
-/// `text` has `$1`, `$2` … where values go, in the order they are bound.
-pub(crate) fn sql(text: &'static str) -> Statement {
-    Statement { text, values: Vec::new() }
+/// Builds a statement. `text` uses `$1`, `$2` … for the values, in the order in which they are bound.
+pub(crate) fn sql(text: &'static str) -> SqlStatement {
+    SqlStatement { text, values: Vec::new() }
 }
 
-impl Statement {
-    pub(crate) fn bind(mut self, value: impl Into<Value>) -> Statement {
+impl SqlStatement {
+    pub(crate) fn bind(mut self, value: impl Into<Value>) -> SqlStatement {
         self.values.push(value.into());
         self
     }
@@ -130,18 +131,18 @@ macro_rules! optional {
 }
 optional!(&str => Text, String => Text, &String => Text, &Slug => Text, i64 => Number, u32 => Number, Timestamp => Number);
 
-/// One row of an answer.
-pub(crate) enum Row {
+/// One row of a query result.
+pub(crate) enum DbRow {
     Sqlite(SqliteRow),
     Postgres(PgRow),
 }
 
-impl Row {
+impl DbRow {
     pub(crate) fn maybe_text(&self, column: &str) -> Result<Option<String>, sqlx::Error> {
         use sqlx::Row as _;
         match self {
-            Row::Sqlite(row) => row.try_get(column),
-            Row::Postgres(row) => row.try_get(column),
+            DbRow::Sqlite(row) => row.try_get(column),
+            DbRow::Postgres(row) => row.try_get(column),
         }
     }
     pub(crate) fn text(&self, column: &str) -> Result<String, sqlx::Error> {
@@ -150,8 +151,8 @@ impl Row {
     pub(crate) fn maybe_number(&self, column: &str) -> Result<Option<i64>, sqlx::Error> {
         use sqlx::Row as _;
         match self {
-            Row::Sqlite(row) => row.try_get(column),
-            Row::Postgres(row) => row.try_get(column),
+            DbRow::Sqlite(row) => row.try_get(column),
+            DbRow::Postgres(row) => row.try_get(column),
         }
     }
     pub(crate) fn number(&self, column: &str) -> Result<i64, sqlx::Error> {
@@ -164,7 +165,7 @@ impl Row {
     pub(crate) fn flag(&self, column: &str) -> Result<bool, sqlx::Error> {
         Ok(self.number(column)? != 0)
     }
-    /// A text as one of our types.
+    /// Parses a text column with `FromStr`.
     pub(crate) fn parsed<T: FromStr<Err: Display>>(&self, column: &str) -> Result<T, sqlx::Error> {
         self.text(column)?.parse().map_err(|error: T::Err| undecodable(column, error))
     }
@@ -179,7 +180,7 @@ impl Row {
         let text = self.maybe_text(column)?;
         text.map(|text| Role::parse(&text).ok_or_else(|| undecodable(column, text))).transpose()
     }
-    /// A document in a text column.
+    /// Parses a text column as JSON.
     pub(crate) fn json<T: serde::de::DeserializeOwned>(&self, column: &str) -> Result<T, sqlx::Error> {
         serde_json::from_str(&self.text(column)?).map_err(|error| undecodable(column, error))
     }
@@ -194,26 +195,26 @@ impl Row {
     }
 }
 
-/// The error of a row that does not hold what it should.
-pub(crate) fn undecodable(column: &str, why: impl Display) -> sqlx::Error {
-    sqlx::Error::ColumnDecode { index: column.to_owned(), source: why.to_string().into() }
+/// Builds the error for a column with an invalid value.
+pub(crate) fn undecodable(column: &str, reason: impl Display) -> sqlx::Error {
+    sqlx::Error::ColumnDecode { index: column.to_owned(), source: reason.to_string().into() }
 }
 
-/// A value that a row can be read as.
-pub(crate) trait Read: Sized {
-    fn read(row: &Row) -> Result<Self, sqlx::Error>;
+/// A type that can be decoded from a row.
+pub(crate) trait FromDbRow: Sized {
+    fn read(row: &DbRow) -> Result<Self, sqlx::Error>;
 }
 
 /// The column `n` of a `SELECT COUNT(*) AS n`.
-pub(crate) struct Count(pub(crate) i64);
+pub(crate) struct CountRow(pub(crate) i64);
 
-impl Read for Count {
-    fn read(row: &Row) -> Result<Count, sqlx::Error> {
-        Ok(Count(row.number("n")?))
+impl FromDbRow for CountRow {
+    fn read(row: &DbRow) -> Result<CountRow, sqlx::Error> {
+        Ok(CountRow(row.number("n")?))
     }
 }
 
-/// sqlx's own statement; the two databases' types differ, the text does not.
+/// Converts a statement to an sqlx query. It is a macro because the query types of the two databases differ.
 macro_rules! ready {
     ($statement:expr) => {{
         let statement = $statement;
@@ -247,73 +248,75 @@ macro_rules! run {
     };
 }
 
-impl Db {
-    /// Every row.
-    pub(crate) async fn all<T: Read>(&self, statement: Statement) -> Result<Vec<T>, DbError> {
+impl ManagerDb {
+    /// Returns all rows.
+    pub(crate) async fn all<T: FromDbRow>(&self, statement: SqlStatement) -> Result<Vec<T>, DbError> {
         match &self.pool {
-            Pool::Sqlite { readers, .. } => all!(statement, readers, Row::Sqlite),
-            Pool::Postgres(pool) => all!(statement, pool, Row::Postgres),
+            DbPool::Sqlite { readers, .. } => all!(statement, readers, DbRow::Sqlite),
+            DbPool::Postgres(pool) => all!(statement, pool, DbRow::Postgres),
         }
     }
-    /// The first row, if there is one.
-    pub(crate) async fn one<T: Read>(&self, statement: Statement) -> Result<Option<T>, DbError> {
+    /// Returns the first row, if any.
+    pub(crate) async fn one<T: FromDbRow>(&self, statement: SqlStatement) -> Result<Option<T>, DbError> {
         match &self.pool {
-            Pool::Sqlite { readers, .. } => one!(statement, readers, Row::Sqlite),
-            Pool::Postgres(pool) => one!(statement, pool, Row::Postgres),
+            DbPool::Sqlite { readers, .. } => one!(statement, readers, DbRow::Sqlite),
+            DbPool::Postgres(pool) => one!(statement, pool, DbRow::Postgres),
         }
     }
-    /// How many rows it touched.
-    pub(crate) async fn run(&self, statement: Statement) -> Result<u64, DbError> {
+    /// Executes the statement and returns the number of affected rows.
+    pub(crate) async fn run(&self, statement: SqlStatement) -> Result<u64, DbError> {
         match &self.pool {
-            Pool::Sqlite { writer, .. } => run!(statement, writer),
-            Pool::Postgres(pool) => run!(statement, pool),
+            DbPool::Sqlite { writer, .. } => run!(statement, writer),
+            DbPool::Postgres(pool) => run!(statement, pool),
         }
     }
-    /// A transaction that writes. Dropped, it is undone.
+    /// Begins a write transaction, which rolls back when dropped.
     ///
-    /// On SQLite it is alone from its beginning. On PostgreSQL each statement sees what others committed
-    /// before it, so whoever decides on what it reads first locks the row that the decision is about, with
-    /// an `UPDATE` that changes nothing: both databases know that, and only one knows `FOR UPDATE`.
-    pub(crate) async fn begin(&self) -> Result<Tx, DbError> {
+    /// On SQLite it is exclusive from the start. On PostgreSQL each statement sees earlier commits of other
+    /// transactions. A transaction that decides based on its reads must therefore first lock the relevant row
+    /// with a no-op `UPDATE`. Both databases support that, whereas SQLite lacks `FOR UPDATE`.
+    pub(crate) async fn begin(&self) -> Result<DbTransaction, DbError> {
         Ok(match &self.pool {
-            Pool::Sqlite { writer, .. } => Tx::Sqlite(writer.begin_with("BEGIN IMMEDIATE").await?),
-            Pool::Postgres(pool) => Tx::Postgres(pool.begin().await?),
+            DbPool::Sqlite { writer, .. } => {
+                DbTransaction::Sqlite(writer.begin_with("BEGIN IMMEDIATE").await?)
+            }
+            DbPool::Postgres(pool) => DbTransaction::Postgres(pool.begin().await?),
         })
     }
 }
 
-/// See [`Db::begin`].
-pub(crate) enum Tx {
+/// A write transaction. See [`ManagerDb::begin`].
+pub(crate) enum DbTransaction {
     Sqlite(sqlx::Transaction<'static, Sqlite>),
     Postgres(sqlx::Transaction<'static, Postgres>),
 }
 
-impl Tx {
-    /// Every row.
-    pub(crate) async fn all<T: Read>(&mut self, statement: Statement) -> Result<Vec<T>, DbError> {
+impl DbTransaction {
+    /// Returns all rows.
+    pub(crate) async fn all<T: FromDbRow>(&mut self, statement: SqlStatement) -> Result<Vec<T>, DbError> {
         match self {
-            Tx::Sqlite(tx) => all!(statement, &mut **tx, Row::Sqlite),
-            Tx::Postgres(tx) => all!(statement, &mut **tx, Row::Postgres),
+            DbTransaction::Sqlite(tx) => all!(statement, &mut **tx, DbRow::Sqlite),
+            DbTransaction::Postgres(tx) => all!(statement, &mut **tx, DbRow::Postgres),
         }
     }
-    /// The first row, if there is one.
-    pub(crate) async fn one<T: Read>(&mut self, statement: Statement) -> Result<Option<T>, DbError> {
+    /// Returns the first row, if any.
+    pub(crate) async fn one<T: FromDbRow>(&mut self, statement: SqlStatement) -> Result<Option<T>, DbError> {
         match self {
-            Tx::Sqlite(tx) => one!(statement, &mut **tx, Row::Sqlite),
-            Tx::Postgres(tx) => one!(statement, &mut **tx, Row::Postgres),
+            DbTransaction::Sqlite(tx) => one!(statement, &mut **tx, DbRow::Sqlite),
+            DbTransaction::Postgres(tx) => one!(statement, &mut **tx, DbRow::Postgres),
         }
     }
-    /// How many rows it touched.
-    pub(crate) async fn run(&mut self, statement: Statement) -> Result<u64, DbError> {
+    /// Executes the statement and returns the number of affected rows.
+    pub(crate) async fn run(&mut self, statement: SqlStatement) -> Result<u64, DbError> {
         match self {
-            Tx::Sqlite(tx) => run!(statement, &mut **tx),
-            Tx::Postgres(tx) => run!(statement, &mut **tx),
+            DbTransaction::Sqlite(tx) => run!(statement, &mut **tx),
+            DbTransaction::Postgres(tx) => run!(statement, &mut **tx),
         }
     }
     pub(crate) async fn commit(self) -> Result<(), DbError> {
         match self {
-            Tx::Sqlite(tx) => tx.commit().await?,
-            Tx::Postgres(tx) => tx.commit().await?,
+            DbTransaction::Sqlite(tx) => tx.commit().await?,
+            DbTransaction::Postgres(tx) => tx.commit().await?,
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! API tokens.
+//! Queries for API tokens.
 
 use base_clock::Timestamp;
 use base_ids::{OrgId, Slug, TenantId, UserId};
@@ -6,31 +6,32 @@ use fleet_model::{ApiToken, Organization, Role};
 
 use super::members::lock;
 use super::revocations::revoke_token;
-use super::{Count, Db, DbError, Read, Row, sql, undecodable};
+use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
 
-/// A token with what authentication needs.
+/// A token with the data needed for authentication.
 #[derive(Debug, Clone)]
 pub(crate) struct TokenRow {
     pub(crate) token: ApiToken,
     pub(crate) organization: Option<Organization>,
     pub(crate) secret_hash: String,
-    pub(crate) made_by: Option<UserId>,
-    /// What its maker is now, where the token is.
-    maker: Option<Role>,
+    pub(crate) created_by: Option<UserId>,
+    /// The creator's current role in the token's organization.
+    creator_role: Option<Role>,
 }
 
 impl TokenRow {
-    /// A token never may more than who made it: not after they were demoted, nothing after they left.
-    pub(crate) fn role_now(&self) -> Option<Role> {
-        match self.made_by {
+    /// Returns the token's effective role. A token never has more permissions than its creator: it is limited
+    /// after a demotion, and invalid after the creator leaves.
+    pub(crate) fn effective_role(&self) -> Option<Role> {
+        match self.created_by {
             None => Some(self.token.role),
-            Some(_) => self.maker.map(|maker| maker.min(self.token.role)),
+            Some(_) => self.creator_role.map(|creator_role| creator_role.min(self.token.role)),
         }
     }
 }
 
-/// Tokens of one organisation at most, expired ones among them. Programs are fewer; without a bound, one admin
-/// could fill the database. Counted before one is made rather than with it: a few too many do no harm.
+/// Maximum number of tokens per organization, including expired ones. It stops one admin from filling the
+/// database. The check is not atomic with the insert, because a few extra tokens do no harm.
 pub(crate) const MAX_TOKENS: i64 = 1000;
 
 pub(crate) struct NewToken<'a> {
@@ -39,22 +40,22 @@ pub(crate) struct NewToken<'a> {
     pub(crate) role: Role,
     pub(crate) organization: Option<OrgId>,
     pub(crate) cluster: Option<TenantId>,
-    pub(crate) made_by: Option<UserId>,
+    pub(crate) created_by: Option<UserId>,
     pub(crate) secret_hash: &'a str,
     pub(crate) created_at: Timestamp,
     pub(crate) expires_at: Option<Timestamp>,
 }
 
-/// Whose tokens somebody manages.
+/// Selects the tokens that a caller may manage.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TokenScope<'a> {
-    /// Of this organisation only.
+    /// Only tokens of this organization.
     pub(crate) organization: Option<&'a Slug>,
-    /// Of organisations that this person is admin of only.
+    /// Only tokens of organizations in which this user is an admin.
     pub(crate) admin: Option<UserId>,
 }
 
-/// Tokens with their organisation and their maker; `$rest` is a literal.
+/// Selects tokens with their organization and creator. `$rest` must be a literal.
 macro_rules! select_tokens {
     ($rest:literal) => {
         sql(concat!(
@@ -71,8 +72,8 @@ macro_rules! select_tokens {
     };
 }
 
-impl Read for TokenRow {
-    fn read(row: &Row) -> Result<TokenRow, sqlx::Error> {
+impl FromDbRow for TokenRow {
+    fn read(row: &DbRow) -> Result<TokenRow, sqlx::Error> {
         let organization = match row.maybe_parsed("organization_id")? {
             Some(id) => Some(Organization {
                 id,
@@ -81,7 +82,7 @@ impl Read for TokenRow {
             }),
             None => None,
         };
-        let maker = match row.maybe_number("maker_provider")? {
+        let creator_role = match row.maybe_number("maker_provider")? {
             Some(1) => Some(Role::Provider),
             _ => row.maybe_role("maker_role")?,
         };
@@ -98,23 +99,23 @@ impl Read for TokenRow {
             },
             organization,
             secret_hash: row.text("secret_hash")?,
-            made_by: row.maybe_parsed("created_by")?,
-            maker,
+            created_by: row.maybe_parsed("created_by")?,
+            creator_role,
         })
     }
 }
 
 struct IdRow(OrgId);
 
-impl Read for IdRow {
-    fn read(row: &Row) -> Result<IdRow, sqlx::Error> {
+impl FromDbRow for IdRow {
+    fn read(row: &DbRow) -> Result<IdRow, sqlx::Error> {
         Ok(IdRow(row.parsed("id")?))
     }
 }
 
-impl Db {
-    /// One that has the id already gets the new secret: an id is given out again only to whoever asked
-    /// for the token and never saw its secret.
+impl ManagerDb {
+    /// Inserts a token, or replaces the secret if the ID exists. An ID is reused only when a creation request
+    /// is retried and its caller never received the secret.
     pub(crate) async fn put_token(&self, new: &NewToken<'_>) -> Result<(), DbError> {
         self.run(
             sql("INSERT INTO api_tokens (id, description, role, organization_id, cluster_id, created_by,
@@ -126,7 +127,7 @@ impl Db {
             .bind(new.role.as_str())
             .bind(new.organization)
             .bind(new.cluster)
-            .bind(new.made_by)
+            .bind(new.created_by)
             .bind(new.secret_hash)
             .bind(new.created_at)
             .bind(new.expires_at),
@@ -141,11 +142,11 @@ impl Db {
 
     pub(crate) async fn token_count(&self, organization: OrgId) -> Result<i64, DbError> {
         let count = sql("SELECT COUNT(*) AS n FROM api_tokens WHERE organization_id = $1").bind(organization);
-        let count: Option<Count> = self.one(count).await?;
+        let count: Option<CountRow> = self.one(count).await?;
         Ok(count.map_or(0, |count| count.0))
     }
 
-    /// One of those in this scope.
+    /// Returns a token if it is within `scope`.
     pub(crate) async fn token_in(
         &self,
         scope: TokenScope<'_>,
@@ -166,7 +167,7 @@ impl Db {
         Ok(row.map(|row| row.token))
     }
 
-    /// By id, after `after`.
+    /// Lists tokens by ID, starting after `after`.
     pub(crate) async fn tokens(
         &self,
         scope: TokenScope<'_>,
@@ -190,7 +191,7 @@ impl Db {
         Ok(rows.into_iter().map(|row| row.token).collect())
     }
 
-    /// With the kubeconfigs that it asked for. False when there is no such token in this scope.
+    /// Deletes a token and revokes its kubeconfigs. Returns false if `scope` contains no such token.
     pub(crate) async fn delete_token(
         &self,
         scope: TokenScope<'_>,
@@ -198,7 +199,8 @@ impl Db {
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
-        // Of one organisation mostly; the provider's may have been in any, in the same order for whoever locks several.
+        // Usually one organization, but an operator token may have kubeconfigs in several. Lock them in ID
+        // order to avoid deadlocks.
         let organizations: Vec<IdRow> = tx
             .all(
                 sql("SELECT organization_id AS id FROM kubeconfigs WHERE user_name = 'token:' || $1
@@ -212,7 +214,7 @@ impl Db {
             lock(&mut tx, *organization).await?;
             revoke_token(&mut tx, *organization, id, now).await?;
         }
-        let gone = tx
+        let deleted = tx
             .run(
                 sql("DELETE FROM api_tokens WHERE id = $1
                      AND ($2 IS NULL OR organization_id = (SELECT id FROM organizations WHERE name = $2))
@@ -224,8 +226,8 @@ impl Db {
                 .bind(scope.admin),
             )
             .await?;
-        // Nothing was this caller's to delete: nor to revoke.
-        if gone == 0 {
+        // The caller may not delete this token, so roll back the revocations too.
+        if deleted == 0 {
             return Ok(false);
         }
         tx.commit().await?;

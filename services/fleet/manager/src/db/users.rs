@@ -1,50 +1,50 @@
-//! People and their sessions.
+//! Queries for users and their sessions.
 
 use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::UserId;
-use fleet_model::{Email, Organization, Role, User};
+use fleet_model::{EmailAddress, Organization, Role, User};
 
-use super::{Db, DbError, Read, Row, sql, undecodable};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
 
-/// A person with what signing in needs.
+/// A user with the data needed for signing in.
 #[derive(Debug, Clone)]
 pub(crate) struct UserRow {
     pub(crate) user: User,
     pub(crate) password_hash: Option<String>,
 }
 
-/// A session with its person.
+/// A session with its user.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionRow {
     pub(crate) user: User,
-    pub(crate) provider: bool,
+    pub(crate) operator: bool,
     pub(crate) secret_hash: String,
     pub(crate) created_at: Timestamp,
     pub(crate) expires_at: Timestamp,
 }
 
-/// Sessions a person has at the same time; the one that would end first goes when another begins.
+/// Maximum number of sessions per user. A new session replaces the one that expires first.
 const MAX_SESSIONS: i64 = 20;
 
-impl Read for User {
-    fn read(row: &Row) -> Result<User, sqlx::Error> {
+impl FromDbRow for User {
+    fn read(row: &DbRow) -> Result<User, sqlx::Error> {
         Ok(User { id: row.parsed("user_id")?, email: row.parsed("email")?, name: row.text("user_name")? })
     }
 }
 
-impl Read for UserRow {
-    fn read(row: &Row) -> Result<UserRow, sqlx::Error> {
+impl FromDbRow for UserRow {
+    fn read(row: &DbRow) -> Result<UserRow, sqlx::Error> {
         Ok(UserRow { user: User::read(row)?, password_hash: row.maybe_text("password_hash")? })
     }
 }
 
-impl Read for SessionRow {
-    fn read(row: &Row) -> Result<SessionRow, sqlx::Error> {
+impl FromDbRow for SessionRow {
+    fn read(row: &DbRow) -> Result<SessionRow, sqlx::Error> {
         Ok(SessionRow {
             user: User::read(row)?,
-            provider: row.flag("provider")?,
+            operator: row.flag("provider")?,
             secret_hash: row.text("secret_hash")?,
             created_at: row.time("created_ms")?,
             expires_at: row.time("expires_ms")?,
@@ -52,26 +52,26 @@ impl Read for SessionRow {
     }
 }
 
-/// An organisation and what somebody is in it.
-struct BelongingRow(Organization, Role);
+/// An organization and a user's role in it.
+struct MembershipRow(Organization, Role);
 
-impl Read for BelongingRow {
-    fn read(row: &Row) -> Result<BelongingRow, sqlx::Error> {
+impl FromDbRow for MembershipRow {
+    fn read(row: &DbRow) -> Result<MembershipRow, sqlx::Error> {
         let role = row.maybe_role("role")?.ok_or_else(|| undecodable("role", "is NULL"))?;
-        Ok(BelongingRow(Organization::read(row)?, role))
+        Ok(MembershipRow(Organization::read(row)?, role))
     }
 }
 
-/// How long a token is listed after it has expired, so that whoever wonders why a program stopped finds out.
-const SHOWN_EXPIRED: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Time for which an expired token is still listed, so that users can find out why a program stopped working.
+const EXPIRED_TOKEN_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 
-impl Db {
-    /// [`DbError::Constraint`] when somebody has the address.
+impl ManagerDb {
+    /// Inserts a user. Returns [`DbError::Constraint`] if the email address is in use.
     pub(crate) async fn insert_user(
         &self,
         user: &User,
         password_hash: &str,
-        provider: bool,
+        operator: bool,
         now: Timestamp,
     ) -> Result<(), DbError> {
         self.run(
@@ -81,14 +81,14 @@ impl Db {
             .bind(user.email.as_str())
             .bind(&user.name)
             .bind(password_hash)
-            .bind(provider)
+            .bind(operator)
             .bind(now),
         )
         .await?;
         Ok(())
     }
 
-    pub(crate) async fn user_by_email(&self, email: &Email) -> Result<Option<UserRow>, DbError> {
+    pub(crate) async fn user_by_email(&self, email: &EmailAddress) -> Result<Option<UserRow>, DbError> {
         self.one(
             sql("SELECT id AS user_id, email, name AS user_name, password_hash FROM users WHERE email = $1")
                 .bind(email.as_str()),
@@ -104,13 +104,14 @@ impl Db {
         .await
     }
 
-    /// Ends all sessions but `kept`. False when the password is no longer the one of `old_hash`.
+    /// Changes the password and ends all sessions except `current_session`. Returns false if the stored hash
+    /// is no longer `old_hash`.
     pub(crate) async fn change_password(
         &self,
         id: UserId,
         old_hash: &str,
         new_hash: &str,
-        kept: &str,
+        current_session: &str,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         let changed = tx
@@ -121,14 +122,15 @@ impl Db {
                     .bind(new_hash),
             )
             .await?;
-        tx.run(sql("DELETE FROM sessions WHERE user_id = $1 AND id <> $2").bind(id).bind(kept)).await?;
+        tx.run(sql("DELETE FROM sessions WHERE user_id = $1 AND id <> $2").bind(id).bind(current_session))
+            .await?;
         tx.commit().await?;
         Ok(changed > 0)
     }
 
-    /// What a person belongs to, by name.
+    /// Returns a user's organizations and roles, sorted by name.
     pub(crate) async fn organizations_of(&self, id: UserId) -> Result<Vec<(Organization, Role)>, DbError> {
-        let rows: Vec<BelongingRow> = self
+        let rows: Vec<MembershipRow> = self
             .all(
                 sql("SELECT o.id, o.name, o.created_ms, m.role
                      FROM members m JOIN organizations o ON o.id = m.organization_id
@@ -136,7 +138,7 @@ impl Db {
                 .bind(id),
             )
             .await?;
-        Ok(rows.into_iter().map(|BelongingRow(organization, role)| (organization, role)).collect())
+        Ok(rows.into_iter().map(|MembershipRow(organization, role)| (organization, role)).collect())
     }
 
     pub(crate) async fn insert_session(
@@ -188,19 +190,26 @@ impl Db {
         Ok(())
     }
 
-    /// Forgets what ended before `now`, first answers from before `answers`, and people who are nobody.
-    pub(crate) async fn forget_ended(&self, now: Timestamp, answers: Timestamp) -> Result<u64, DbError> {
-        let mut gone = self.run(sql("DELETE FROM sessions WHERE expires_ms <= $1").bind(now)).await?;
-        gone += self.run(sql("DELETE FROM invitations WHERE expires_ms <= $1").bind(now)).await?;
-        gone += self.run(sql("DELETE FROM idempotency WHERE created_ms <= $1").bind(answers)).await?;
-        gone += self.forget_kubeconfigs(now).await?;
-        let tokens = now - SHOWN_EXPIRED;
-        gone += self.run(sql("DELETE FROM api_tokens WHERE expires_ms <= $1").bind(tokens)).await?;
-        // Somebody who was invited, never came and was removed again is an address and nothing else.
-        gone += self
+    /// Deletes rows that expired before `now`, stored responses older than `responses_before`, and users
+    /// without a password or membership.
+    pub(crate) async fn delete_expired(
+        &self,
+        now: Timestamp,
+        responses_before: Timestamp,
+    ) -> Result<u64, DbError> {
+        let mut deleted = self.run(sql("DELETE FROM sessions WHERE expires_ms <= $1").bind(now)).await?;
+        deleted += self.run(sql("DELETE FROM invitations WHERE expires_ms <= $1").bind(now)).await?;
+        deleted +=
+            self.run(sql("DELETE FROM idempotency WHERE created_ms <= $1").bind(responses_before)).await?;
+        deleted += self.delete_expired_kubeconfigs(now).await?;
+        let tokens = now - EXPIRED_TOKEN_RETENTION;
+        deleted += self.run(sql("DELETE FROM api_tokens WHERE expires_ms <= $1").bind(tokens)).await?;
+        // These users were invited, never accepted and were then removed, so only their email address is
+        // left.
+        deleted += self
             .run(sql("DELETE FROM users WHERE password_hash IS NULL
                      AND NOT EXISTS (SELECT 1 FROM members m WHERE m.user_id = users.id)"))
             .await?;
-        Ok(gone)
+        Ok(deleted)
     }
 }

@@ -1,7 +1,8 @@
-//! Lets a request in, or not: [`admit`] stands before every handler.
+//! Authentication and authorization. The [`authorize`] middleware runs before every handler.
 //!
-//! It finds out who asks, finds what the path names, compares the caller's role with the route's
-//! [`Need`], and leaves what it found for the handler. Nothing else in this crate decides about access.
+//! It identifies the caller, loads the resources named in the path, compares the caller's role with the
+//! route's [`RequiredAccess`], and stores the results for the handler. No other code in this crate makes
+//! access decisions.
 
 use std::sync::Arc;
 
@@ -13,66 +14,66 @@ use axum::response::{IntoResponse, Response};
 use base_ids::{Slug, TenantId};
 use fleet_model::{Cluster, Organization, Role};
 
-use super::Answer;
-use super::routes::Need;
-use crate::State;
+use super::ApiResult;
+use super::routes::RequiredAccess;
+use crate::ManagerState;
 use crate::auth::{self, Caller};
-use crate::problem::Failure;
+use crate::problem::ApiError;
 
-/// Where browsers keep the session's secret.
+/// Name of the cookie that holds the session secret.
 pub(super) const COOKIE: &str = "__Host-roadstead";
 
-/// A caller in an organisation that exists and that they see.
+/// A caller together with an existing organization that is visible to them.
 #[derive(Debug, Clone)]
-pub(crate) struct InOrganization {
+pub(crate) struct OrganizationContext {
     pub(crate) caller: Caller,
     pub(crate) organization: Organization,
-    /// What they are in it.
+    /// The caller's role in the organization.
     pub(crate) role: Role,
 }
 
-impl InOrganization {
-    /// The one cluster that the caller is limited to, if they are: show nothing of others.
-    pub(crate) fn only(&self) -> Option<TenantId> {
-        self.caller.only
+impl OrganizationContext {
+    /// Returns the cluster to which the caller is limited, if any. Handlers must not reveal other clusters.
+    pub(crate) fn only_cluster(&self) -> Option<TenantId> {
+        self.caller.only_cluster
     }
 }
 
-/// A caller at a cluster that exists and that they see.
+/// A caller together with an existing cluster that is visible to them.
 #[derive(Debug, Clone)]
-pub(crate) struct InCluster {
+pub(crate) struct ClusterContext {
     pub(crate) caller: Caller,
     pub(crate) organization: Organization,
     pub(crate) role: Role,
     pub(crate) cluster: Cluster,
 }
 
-/// Puts what was found into the request, or answers instead of the handler.
-pub(super) async fn admit(
-    Extract((state, need)): Extract<(Arc<State>, Need)>,
+/// Adds the caller's context to the request, or rejects the request.
+pub(super) async fn authorize(
+    Extract((state, need)): Extract<(Arc<ManagerState>, RequiredAccess)>,
     params: Result<RawPathParams, axum::extract::rejection::RawPathParamsRejection>,
     request: Request,
     next: Next,
 ) -> Response {
     let params: Vec<(String, String)> = match &params {
         Ok(params) => params.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
-        // Bytes that are no text name nothing.
-        Err(_) if need == Need::Nothing => return Failure::NotFound("path").into_response(),
+        // A path that is not valid UTF-8 cannot name anything.
+        Err(_) if need == RequiredAccess::Public => return ApiError::NotFound("path").into_response(),
         Err(_) => Vec::new(),
     };
     let param = |name: &str| params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value);
     let (mut parts, body) = request.into_parts();
-    let found = decide(&state, need, &parts, param("organization"), param("cluster")).await;
+    let found = check_access(&state, need, &parts, param("organization"), param("cluster")).await;
     match found {
-        Ok(Found::Anybody) => {}
-        Ok(Found::Caller(caller)) => {
+        Ok(AccessGrant::Anonymous) => {}
+        Ok(AccessGrant::Caller(caller)) => {
             parts.extensions.insert(caller);
         }
-        Ok(Found::Organization(found)) => {
+        Ok(AccessGrant::Organization(found)) => {
             parts.extensions.insert(found.caller.clone());
             parts.extensions.insert(*found);
         }
-        Ok(Found::Cluster(found)) => {
+        Ok(AccessGrant::Cluster(found)) => {
             parts.extensions.insert(found.caller.clone());
             parts.extensions.insert(*found);
         }
@@ -81,76 +82,81 @@ pub(super) async fn admit(
     next.run(Request::from_parts(parts, body)).await
 }
 
-enum Found {
-    Anybody,
+enum AccessGrant {
+    Anonymous,
     Caller(Caller),
-    Organization(Box<InOrganization>),
-    Cluster(Box<InCluster>),
+    Organization(Box<OrganizationContext>),
+    Cluster(Box<ClusterContext>),
 }
 
-async fn decide(
-    state: &State,
-    need: Need,
+async fn check_access(
+    state: &ManagerState,
+    need: RequiredAccess,
     request: &Parts,
     organization: &str,
     cluster: &str,
-) -> Answer<Found> {
-    if need == Need::Nothing {
-        return Ok(Found::Anybody);
+) -> ApiResult<AccessGrant> {
+    if need == RequiredAccess::Public {
+        return Ok(AccessGrant::Anonymous);
     }
     let caller = authenticate(state, &request.method, &request.uri, &request.headers).await?;
     match need {
-        Need::Nothing => Ok(Found::Anybody),
-        Need::SignedIn => Ok(Found::Caller(caller)),
-        Need::Provider if caller.is_provider() => Ok(Found::Caller(caller)),
-        Need::Provider => Err(Failure::NotFound("path")),
-        Need::SomeAdmin if caller.is_some_admin() => Ok(Found::Caller(caller)),
-        Need::SomeAdmin => Err(Failure::Forbidden("only organization admins can manage tokens")),
-        Need::Organization(least) | Need::Filtered(least) => {
-            let (organization, role) = visible(state, &caller, organization).await?;
-            if caller.only.is_some() && !matches!(need, Need::Filtered(_)) {
-                return Err(Failure::Forbidden("this token is limited to one cluster"));
+        RequiredAccess::Public => Ok(AccessGrant::Anonymous),
+        RequiredAccess::SignedIn => Ok(AccessGrant::Caller(caller)),
+        RequiredAccess::Operator if caller.is_operator() => Ok(AccessGrant::Caller(caller)),
+        RequiredAccess::Operator => Err(ApiError::NotFound("path")),
+        RequiredAccess::AnyAdmin if caller.is_admin_anywhere() => Ok(AccessGrant::Caller(caller)),
+        RequiredAccess::AnyAdmin => Err(ApiError::Forbidden("only organization admins can manage tokens")),
+        RequiredAccess::Organization(min_role) | RequiredAccess::Filtered(min_role) => {
+            let (organization, role) = visible_organization(state, &caller, organization).await?;
+            if caller.only_cluster.is_some() && !matches!(need, RequiredAccess::Filtered(_)) {
+                return Err(ApiError::Forbidden("this token is limited to one cluster"));
             }
-            at_least(role, least)?;
-            Ok(Found::Organization(Box::new(InOrganization { caller, organization, role })))
+            require_role(role, min_role)?;
+            Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
         }
-        Need::Cluster(least) => {
-            let (organization, role) = visible(state, &caller, organization).await?;
+        RequiredAccess::Cluster(min_role) => {
+            let (organization, role) = visible_organization(state, &caller, organization).await?;
             let found = state.db.cluster(organization.id, cluster).await?;
             let cluster = found
-                .filter(|cluster| caller.only.is_none_or(|only| only == cluster.id))
-                .ok_or(Failure::NotFound("cluster"))?;
-            at_least(role, least)?;
-            Ok(Found::Cluster(Box::new(InCluster { caller, organization, role, cluster })))
+                .filter(|cluster| caller.only_cluster.is_none_or(|only| only == cluster.id))
+                .ok_or(ApiError::NotFound("cluster"))?;
+            require_role(role, min_role)?;
+            Ok(AccessGrant::Cluster(Box::new(ClusterContext { caller, organization, role, cluster })))
         }
     }
 }
 
-/// Who sent this: a bearer token or session, else the session of the cookie.
-async fn authenticate(state: &State, method: &Method, uri: &Uri, headers: &HeaderMap) -> Answer<Caller> {
+/// Authenticates a request by its bearer token or session, or else by the session cookie.
+async fn authenticate(
+    state: &ManagerState,
+    method: &Method,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> ApiResult<Caller> {
     if let Some(header) = headers.get(header::AUTHORIZATION) {
-        // RFC 9110: the scheme's case does not matter.
+        // The scheme is case-insensitive (RFC 9110).
         let (_, bearer) = header
             .to_str()
             .ok()
             .and_then(|value| value.split_once(' '))
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-            .ok_or(Failure::Unauthorized)?;
-        return auth::find(state, bearer).await?.ok_or(Failure::Unauthorized);
+            .ok_or(ApiError::Unauthorized)?;
+        return auth::authenticate(state, bearer).await?.ok_or(ApiError::Unauthorized);
     }
-    let cookie = cookie(headers).ok_or(Failure::Unauthorized)?;
-    let caller = auth::find(state, cookie).await?;
-    // A token is for programs; in a cookie somebody put it there.
-    let caller = caller.filter(|caller| caller.session().is_some()).ok_or(Failure::Unauthorized)?;
+    let cookie = cookie(headers).ok_or(ApiError::Unauthorized)?;
+    let caller = auth::authenticate(state, cookie).await?;
+    // Accept only sessions in the cookie. The server never puts an API token there.
+    let caller = caller.filter(|caller| caller.session().is_some()).ok_or(ApiError::Unauthorized)?;
     if !method.is_safe() && !is_same_origin(uri, headers) {
-        return Err(Failure::Forbidden(
+        return Err(ApiError::Forbidden(
             "cross-origin changes are not allowed with cookie authentication; use an API token",
         ));
     }
     Ok(caller)
 }
 
-/// The cookie's value, if it was sent once: two of them would be two people.
+/// Returns the session cookie if it was sent exactly once. Two cookies could identify different users.
 fn cookie(headers: &HeaderMap) -> Option<&str> {
     let mut values = headers
         .get_all(header::COOKIE)
@@ -163,14 +169,14 @@ fn cookie(headers: &HeaderMap) -> Option<&str> {
     values.next().is_none().then_some(value)
 }
 
-/// Whether a page of this very server made the browser send this. Browsers say so in one of two headers
-/// that no page can set; one that says otherwise decides.
+/// Returns true if the request comes from one of this server's own pages. It relies on two headers that pages
+/// cannot set; `Sec-Fetch-Site` takes precedence over `Origin`.
 fn is_same_origin(uri: &Uri, headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match (text("sec-fetch-site"), text("origin")) {
         (Some(site), _) => site == "same-origin",
         (None, Some(origin)) => {
-            // HTTP/2 names the host in the request line.
+            // HTTP/2 carries the host in `:authority`.
             let host = uri.authority().map(|authority| authority.as_str()).or_else(|| text("host"));
             host.is_some_and(|host| origin == format!("https://{host}"))
         }
@@ -178,10 +184,15 @@ fn is_same_origin(uri: &Uri, headers: &HeaderMap) -> bool {
     }
 }
 
-/// The organisation and the caller's role in it, if it exists and they have one.
-async fn visible(state: &State, caller: &Caller, name: &str) -> Answer<(Organization, Role)> {
-    let missing = || Failure::NotFound("organization");
-    // A name that cannot exist does not: the same answer, whatever is wrong with it.
+/// Returns the organization and the caller's role in it, or 404 if it does not exist or the caller has no
+/// role.
+async fn visible_organization(
+    state: &ManagerState,
+    caller: &Caller,
+    name: &str,
+) -> ApiResult<(Organization, Role)> {
+    let missing = || ApiError::NotFound("organization");
+    // An invalid name gets the same response as an unknown one.
     let name: Slug = name.parse().map_err(|_| missing())?;
     if let Some((organization, role)) = caller.membership(&name) {
         return Ok((organization.clone(), *role));
@@ -191,41 +202,41 @@ async fn visible(state: &State, caller: &Caller, name: &str) -> Answer<(Organiza
     Ok((organization, role))
 }
 
-fn at_least(role: Role, least: Role) -> Answer<()> {
-    if role >= least {
+fn require_role(role: Role, min_role: Role) -> ApiResult<()> {
+    if role >= min_role {
         return Ok(());
     }
-    Err(Failure::Forbidden(match least {
+    Err(ApiError::Forbidden(match min_role {
         Role::Provider => "this action requires the operator role",
         Role::Admin => "this action requires the admin role in the organization",
         Role::Developer | Role::Viewer => "this role has read-only access",
     }))
 }
 
-/// What `admit` left; its absence is a mistake in the table of routes, not of the caller.
-fn left<T: Clone + Send + Sync + 'static>(parts: &Parts) -> Answer<T> {
+/// Returns a value stored by `authorize`. If it is missing, the route table has a bug.
+fn stored_context<T: Clone + Send + Sync + 'static>(parts: &Parts) -> ApiResult<T> {
     parts.extensions.get::<T>().cloned().ok_or_else(|| {
-        Failure::Internal(
+        ApiError::Internal(
             "the route's required access does not provide the context that its handler extracts".into(),
         )
     })
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Caller {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Answer<Caller> {
-        left(parts)
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> ApiResult<Caller> {
+        stored_context(parts)
     }
 }
-impl<S: Send + Sync> FromRequestParts<S> for InOrganization {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Answer<InOrganization> {
-        left(parts)
+impl<S: Send + Sync> FromRequestParts<S> for OrganizationContext {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> ApiResult<OrganizationContext> {
+        stored_context(parts)
     }
 }
-impl<S: Send + Sync> FromRequestParts<S> for InCluster {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Answer<InCluster> {
-        left(parts)
+impl<S: Send + Sync> FromRequestParts<S> for ClusterContext {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> ApiResult<ClusterContext> {
+        stored_context(parts)
     }
 }

@@ -1,14 +1,15 @@
-//! A cluster's history: restore points, restores, forks and undone deletions.
+//! Handlers for backups: restore points, restores, forks and undeletes.
 //!
-//! The manager names points and passes answers on. What is in an archive, and its key, only cells see.
+//! The manager only forwards requests and responses. Only cells see a backup's contents and its key.
 
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use base_clock::Timestamp;
 use base_ids::TenantId;
-use fleet_model::archive::{
-    CreateFork, Fork, Point, RestoreCluster, RestorePoint, RestorePoints, RestoreWindow, Restored, Undelete,
+use fleet_model::backup::{
+    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreTarget, RestoreWindow, Restored,
+    Undelete,
 };
 use fleet_model::{Cluster, CreateCluster, Problem};
 use fleet_rpc::archive_point::Which;
@@ -19,29 +20,30 @@ use fleet_rpc::{
 };
 use tonic::Code;
 
-use super::access::{InCluster, InOrganization};
-use super::body::Body;
+use super::access::{ClusterContext, OrganizationContext};
+use super::body::JsonBody;
 use super::extract::NewId;
-use super::joining::serves;
-use super::{Answer, Shared, clusters};
-use crate::State;
-use crate::db::Origin;
-use crate::lifecycle::archive;
+use super::joining::require_ready;
+use super::{ApiResult, AppState, clusters};
+use crate::ManagerState;
+use crate::db::ForkOrigin;
+use crate::lifecycle::backup;
 use crate::lifecycle::driver::DriveError;
-use crate::problem::{DATA_LOST, Failure};
+use crate::problem::{ApiError, DATA_LOST};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = RestorePoints), (status = 409, body = Problem)))]
-pub(super) async fn points(state: Shared, at: InCluster) -> Answer<Json<RestorePoints>> {
-    serves(&at.cluster)?;
+pub(super) async fn points(state: AppState, at: ClusterContext) -> ApiResult<Json<RestorePoints>> {
+    require_ready(&at.cluster)?;
     let id = at.cluster.id;
-    let found = archive::ask_any(&state, &at.cluster, |mut cell| async move {
+    let found = backup::call_any_cell(&state, &at.cluster, |mut cell| async move {
         cell.list_restore_points(ListRestorePointsRequest { cluster_id: id.to_string() }).await
     })
     .await?;
-    let window =
-        |one: ArchiveWindow| Some(RestoreWindow { first: shown(one.first?), last: shown(one.last?) });
+    let window = |one: ArchiveWindow| {
+        Some(RestoreWindow { first: to_restore_point(one.first?), last: to_restore_point(one.last?) })
+    };
     let windows = found.windows.into_iter().filter_map(window).collect();
     Ok(Json(RestorePoints {
         windows,
@@ -59,12 +61,12 @@ pub(super) async fn points(state: Shared, at: InCluster) -> Answer<Json<RestoreP
     responses((status = 200, body = RestorePoint),
         (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
 pub(super) async fn point(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     Path(path): Path<(String, String, String)>,
-) -> Answer<Json<RestorePoint>> {
-    let point = path.2.parse().map_err(|_| Failure::NotFound("point"))?;
-    Ok(Json(shown(verify(&state, &at.cluster, point, false).await?)))
+) -> ApiResult<Json<RestorePoint>> {
+    let point = path.2.parse().map_err(|_| ApiError::NotFound("point"))?;
+    Ok(Json(to_restore_point(verify(&state, &at.cluster, point, false).await?)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore", operation_id = "restore_cluster",
@@ -72,13 +74,13 @@ pub(super) async fn point(
     responses((status = 200, body = Restored),
         (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
 pub(super) async fn restore(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     new: NewId,
-    Body(request): Body<RestoreCluster>,
-) -> Answer<Json<Restored>> {
+    JsonBody(request): JsonBody<RestoreCluster>,
+) -> ApiResult<Json<Restored>> {
     let action = Action::InPlace(RestoreInPlace { with_rbac: request.with_rbac });
-    carry_out(&state, &at, new, request.point, action).await
+    run_restore(&state, &at, new, request.point, action).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete", operation_id = "undelete",
@@ -86,14 +88,14 @@ pub(super) async fn restore(
     responses((status = 200, body = Restored),
         (status = 409, description = "The backup contains no such deleted object, or it cannot be restored.", body = Problem)))]
 pub(super) async fn undelete(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     new: NewId,
-    Body(request): Body<Undelete>,
-) -> Answer<Json<Restored>> {
+    JsonBody(request): JsonBody<Undelete>,
+) -> ApiResult<Json<Restored>> {
     let Undelete { resource, namespace, name } = request;
     let action = Action::Undelete(DeletedObject { resource, namespace, name });
-    carry_out(&state, &at, new, Point::Latest, action).await
+    run_restore(&state, &at, new, RestoreTarget::Latest, action).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
@@ -103,21 +105,21 @@ pub(super) async fn undelete(
             headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
         (status = 409, description = "The name is already in use, or the backup does not contain this point or cannot be read.", body = Problem)))]
 pub(super) async fn fork(
-    state: Shared,
-    at: InOrganization,
+    state: AppState,
+    at: OrganizationContext,
     new: NewId,
-    Body(request): Body<CreateFork>,
-) -> Answer<(StatusCode, HeaderMap, Json<Fork>)> {
+    JsonBody(request): JsonBody<CreateFork>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Fork>)> {
     let source =
-        state.db.cluster(at.organization.id, &request.source).await?.ok_or(Failure::NotFound("cluster"))?;
-    super::hibernation::check_not_held(&state, &at.caller, source.id).await?;
-    // Before anything is made, so that a point that cannot be read leaves no cluster behind.
+        state.db.cluster(at.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
+    super::hibernation::check_not_hibernated_by_operator(&state, &at.caller, source.id).await?;
+    // Verify first, so that an unreadable point does not leave a cluster behind.
     let origin = match state.db.origin(TenantId::from_uuid(new.id)).await? {
         Some(earlier) => earlier,
         None => {
-            let by_provider = at.caller.is_provider();
-            let found = verify(&state, &source, request.point, !by_provider).await?;
-            Origin { source: source.id, state: found, by_provider }
+            let by_operator = at.caller.is_operator();
+            let found = verify(&state, &source, request.point, !by_operator).await?;
+            ForkOrigin { source: source.id, state: found, by_operator }
         }
     };
     let provider = Some(source.provider).filter(|name| !name.is_empty());
@@ -129,16 +131,21 @@ pub(super) async fn fork(
     };
     let (status, headers, Json(cluster)) =
         clusters::create_from(state, at, new, cluster, Some(origin)).await?;
-    Ok((status, headers, Json(Fork { cluster, point: shown(origin.state) })))
+    Ok((status, headers, Json(Fork { cluster, point: to_restore_point(origin.state) })))
 }
 
-/// With `must_fit`, a state over the quota of a new cluster is refused.
-async fn verify(state: &State, cluster: &Cluster, point: Point, must_fit: bool) -> Answer<ArchivedState> {
-    serves(cluster)?;
-    let found = archive::ask_any(state, cluster, |mut cell| async move {
+/// Verifies the state at `point`. With `must_fit`, rejects a state that exceeds a new cluster's quota.
+async fn verify(
+    state: &ManagerState,
+    cluster: &Cluster,
+    point: RestoreTarget,
+    must_fit: bool,
+) -> ApiResult<ArchivedState> {
+    require_ready(cluster)?;
+    let found = backup::call_any_cell(state, cluster, |mut cell| async move {
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),
-            point: Some(asked(point)),
+            point: Some(to_rpc_point(point)),
             for_fork: must_fit,
         };
         cell.verify_restore_point(request).await
@@ -146,37 +153,37 @@ async fn verify(state: &State, cluster: &Cluster, point: Point, must_fit: bool) 
     Ok(found.await?)
 }
 
-async fn carry_out(
-    state: &State,
-    at: &InCluster,
+async fn run_restore(
+    state: &ManagerState,
+    at: &ClusterContext,
     new: NewId,
-    point: Point,
+    point: RestoreTarget,
     action: Action,
-) -> Answer<Json<Restored>> {
-    serves(&at.cluster)?;
+) -> ApiResult<Json<Restored>> {
+    require_ready(&at.cluster)?;
     tracing::info!(tenant = %at.cluster.id, by = at.caller.name(), %point, ?action, "restore requested");
     let request = RestoreClusterRequest {
         cluster_id: at.cluster.id.to_string(),
         request_id: new.id.to_string(),
-        point: Some(asked(point)),
+        point: Some(to_rpc_point(point)),
         action: Some(action),
         may_raise_quota: false,
     };
-    let done = archive::restore(state, &at.cluster, &request).await.map_err(|error| match error {
+    let done = backup::restore(state, &at.cluster, &request).await.map_err(|error| match error {
         DriveError::Cell(status) if status.code() == Code::DataLoss => {
-            Failure::Conflict(DATA_LOST.to_owned())
+            ApiError::Conflict(DATA_LOST.to_owned())
         }
         DriveError::Cell(status) => {
             tracing::warn!(tenant = %at.cluster.id, why = status.message(), "failed to get confirmation of a restore from any cell");
-            let why = "the cluster's cell did not confirm the restore. If it has started, it will run to \
+            let reason = "the cluster's cell did not confirm the restore. If it has started, it will run to \
              completion, and the cluster's restore points show `restoring` until then. It is safe to \
              retry";
-            Failure::Unavailable(why.to_owned())
+            ApiError::Unavailable(reason.to_owned())
         }
         other => other.into(),
     })?;
     Ok(Json(Restored {
-        point: shown(done.state.unwrap_or_default()),
+        point: to_restore_point(done.state.unwrap_or_default()),
         previous_revision: done.previous_revision,
         written: done.written,
         deleted: done.deleted,
@@ -184,16 +191,16 @@ async fn carry_out(
     }))
 }
 
-fn asked(point: Point) -> ArchivePoint {
+fn to_rpc_point(point: RestoreTarget) -> ArchivePoint {
     let which = match point {
-        Point::Latest => None,
-        Point::Revision(revision) => Some(Which::Revision(revision)),
-        Point::Time(time) => Some(Which::UnixMs(time.as_millisecond())),
+        RestoreTarget::Latest => None,
+        RestoreTarget::Revision(revision) => Some(Which::Revision(revision)),
+        RestoreTarget::Time(time) => Some(Which::UnixMs(time.as_millisecond())),
     };
     ArchivePoint { which }
 }
 
-fn shown(state: ArchivedState) -> RestorePoint {
+fn to_restore_point(state: ArchivedState) -> RestorePoint {
     RestorePoint {
         revision: state.revision,
         time: Timestamp::from_millisecond(state.unix_ms).unwrap_or_default(),

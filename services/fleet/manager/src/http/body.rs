@@ -1,10 +1,12 @@
-//! Request bodies, and what is wrong with them field by field.
+//! Parses request bodies and reports errors per field.
 //!
-//! [`Body`] parses; what a field's own type cannot say (a size that is too large, a label that Kubernetes
-//! would not take) handlers note in [`Faults`](crate::problem::Faults). Both end in the same answer.
+//! [`JsonBody`] handles errors that a field's type can express. Handlers add further validation errors, such
+//! as a size that is too large or an invalid label, to [`FieldErrors`](crate::problem::FieldErrors). Both
+//! produce the same response format.
 //!
-//! Serde stops at the first fault and says where it was only in words. `serde_path_to_error` follows the way
-//! there; the name of a field that is missing or unknown is still taken from the words, which a test pins.
+//! Serde stops at the first error and reports its location only as text. `serde_path_to_error` provides the
+//! path, but the name of a missing or unknown field is still parsed from serde's message. A test pins that
+//! format.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -15,21 +17,21 @@ use serde_json::Value;
 use serde_json::error::Category;
 use serde_path_to_error::{Path, Segment};
 
-use super::Answer;
-use crate::problem::Failure;
+use super::ApiResult;
+use crate::problem::ApiError;
 
-/// Unknown fields that one answer names.
-const MOST_UNKNOWN: usize = 16;
+/// Maximum number of unknown fields reported in one response.
+const MAX_UNKNOWN_FIELDS: usize = 16;
 
-/// The longest free text (what a token is for) in characters.
+/// Maximum length, in characters, of free text such as a token's description.
 const MAX_DESCRIPTION_CHARS: usize = 200;
 
-/// A JSON body.
-pub(crate) struct Body<T>(pub(crate) T);
+/// Extracts a JSON request body.
+pub(crate) struct JsonBody<T>(pub(crate) T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
-    type Rejection = Failure;
-    async fn from_request(request: Request, state: &S) -> Result<Body<T>, Failure> {
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = ApiError;
+    async fn from_request(request: Request, state: &S) -> Result<JsonBody<T>, ApiError> {
         let kind = request
             .headers()
             .get(header::CONTENT_TYPE)
@@ -39,31 +41,31 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         if !kind.eq_ignore_ascii_case("application/json")
             && !kind.eq_ignore_ascii_case("application/merge-patch+json")
         {
-            return Err(Failure::UnsupportedMediaType);
+            return Err(ApiError::UnsupportedMediaType);
         }
-        let bytes = Bytes::from_request(request, state).await.map_err(|_| Failure::TooLarge)?;
-        parse(&bytes).map(Body)
+        let bytes = Bytes::from_request(request, state).await.map_err(|_| ApiError::TooLarge)?;
+        parse(&bytes).map(JsonBody)
     }
 }
 
-/// A JSON body that may be left out.
-pub(crate) struct BodyOrDefault<T>(pub(crate) T);
+/// Extracts an optional JSON request body. An empty or `null` body yields the default value.
+pub(crate) struct JsonBodyOrDefault<T>(pub(crate) T);
 
-impl<T: DeserializeOwned + Default, S: Send + Sync> FromRequest<S> for BodyOrDefault<T> {
-    type Rejection = Failure;
-    async fn from_request(request: Request, state: &S) -> Result<BodyOrDefault<T>, Failure> {
+impl<T: DeserializeOwned + Default, S: Send + Sync> FromRequest<S> for JsonBodyOrDefault<T> {
+    type Rejection = ApiError;
+    async fn from_request(request: Request, state: &S) -> Result<JsonBodyOrDefault<T>, ApiError> {
         let (parts, body) = request.into_parts();
-        let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|_| Failure::TooLarge)?;
+        let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|_| ApiError::TooLarge)?;
         if bytes.is_empty() || bytes.trim_ascii() == b"null" {
-            return Ok(BodyOrDefault(T::default()));
+            return Ok(JsonBodyOrDefault(T::default()));
         }
-        Body::from_request(Request::from_parts(parts, bytes.into()), state)
+        JsonBody::from_request(Request::from_parts(parts, bytes.into()), state)
             .await
-            .map(|Body(given)| BodyOrDefault(given))
+            .map(|JsonBody(given)| JsonBodyOrDefault(given))
     }
 }
 
-/// What a description in a body must look like.
+/// Validates a free-text description.
 pub(super) fn check_description(text: &str) -> Result<(), String> {
     if text.chars().count() > MAX_DESCRIPTION_CHARS || text.chars().any(char::is_control) {
         return Err(format!(
@@ -73,41 +75,41 @@ pub(super) fn check_description(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Answer<T> {
-    // Serde would take a list of a struct's values for the struct.
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> ApiResult<T> {
+    // Require an object, because serde would also accept an array of field values for a struct.
     if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) != Some(&b'{') {
-        serde_json::from_slice::<IgnoredAny>(bytes).map_err(|error| no_json(&error))?;
-        return Err(Failure::field("", "the body must be a JSON object"));
+        serde_json::from_slice::<IgnoredAny>(bytes).map_err(|error| invalid_json(&error))?;
+        return Err(ApiError::field("", "the body must be a JSON object"));
     }
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let error = match serde_path_to_error::deserialize(&mut reader) {
         Ok(value) => match reader.end() {
             Ok(()) => return Ok(value),
-            Err(error) => return Err(no_json(&error)),
+            Err(error) => return Err(invalid_json(&error)),
         },
         Err(error) => error,
     };
     if error.inner().classify() != Category::Data {
-        return Err(no_json(error.inner()));
+        return Err(invalid_json(error.inner()));
     }
-    let first = fault(error.path(), error.inner());
-    let found = faults::<T>(bytes);
-    // A field that is there twice is a fault of the text; as a value there is just one of them.
-    Err(Failure::Fields(if found.is_empty() { vec![first.problem] } else { found }))
+    let first = describe_error(error.path(), error.inner());
+    let found = collect_field_errors::<T>(bytes);
+    // A duplicate field appears only in the first error, because parsing into a `Value` keeps one of the two.
+    Err(ApiError::Fields(if found.is_empty() { vec![first.problem] } else { found }))
 }
 
-fn no_json(error: &serde_json::Error) -> Failure {
-    Failure::field("", format!("the body is not JSON: {error}"))
+fn invalid_json(error: &serde_json::Error) -> ApiError {
+    ApiError::field("", format!("the body is not JSON: {error}"))
 }
 
-/// All faults that can be told from one another: unknown fields are taken out and the rest is looked at again,
-/// so that whoever misspelt two fields hears of both.
-fn faults<T: DeserializeOwned>(bytes: &[u8]) -> Vec<FieldProblem> {
+/// Collects as many errors as possible. It removes each unknown field and parses again, so that a client that
+/// misspelled two fields learns about both.
+fn collect_field_errors<T: DeserializeOwned>(bytes: &[u8]) -> Vec<FieldProblem> {
     let mut found = Vec::new();
     let Ok(mut value) = serde_json::from_slice::<Value>(bytes) else { return found };
-    while found.len() < MOST_UNKNOWN {
+    while found.len() < MAX_UNKNOWN_FIELDS {
         let Err(error) = serde_path_to_error::deserialize::<_, T>(value.clone()) else { break };
-        let Fault { problem, unknown } = fault(error.path(), error.inner());
+        let BodyError { problem, unknown } = describe_error(error.path(), error.inner());
         let taken_out = unknown.and_then(|(parent, name)| {
             value.pointer_mut(&parent).and_then(Value::as_object_mut).and_then(|object| object.remove(&name))
         });
@@ -119,45 +121,45 @@ fn faults<T: DeserializeOwned>(bytes: &[u8]) -> Vec<FieldProblem> {
     found
 }
 
-struct Fault {
+struct BodyError {
     problem: FieldProblem,
-    /// Of an unknown field: the pointer of the object that it is in, and its name.
+    /// For an unknown field: the JSON pointer of its parent object, and its name.
     unknown: Option<(String, String)>,
 }
 
-fn fault(path: &Path, error: &serde_json::Error) -> Fault {
+fn describe_error(path: &Path, error: &serde_json::Error) -> BodyError {
     let parent = pointer(path);
-    let mut words = error.to_string();
-    // Where in the text it is says less than which field it is.
-    if let Some(end) = words.find(&format!(" at line {} column {}", error.line(), error.column())) {
-        words.truncate(end);
+    let mut message = error.to_string();
+    // Drop the line and column: the field's path is more useful.
+    if let Some(end) = message.find(&format!(" at line {} column {}", error.line(), error.column())) {
+        message.truncate(end);
     }
     let named = |kind: &str| -> Option<String> {
-        let (name, _) = words.strip_prefix(kind)?.strip_prefix(" field `")?.split_once('`')?;
+        let (name, _) = message.strip_prefix(kind)?.strip_prefix(" field `")?.split_once('`')?;
         Some(name.to_owned())
     };
     if let Some(name) = named("missing") {
         let problem = FieldProblem::new(parent + &pointer_step(&name), "this field is required");
-        return Fault { problem, unknown: None };
+        return BodyError { problem, unknown: None };
     }
     if let Some(name) = named("duplicate") {
         let problem = FieldProblem::new(parent + &pointer_step(&name), "duplicate field");
-        return Fault { problem, unknown: None };
+        return BodyError { problem, unknown: None };
     }
     if let Some(name) = named("unknown") {
-        let known = words.split_once("expected ").map_or("", |(_, known)| known).replace('`', "");
+        let known = message.split_once("expected ").map_or("", |(_, known)| known).replace('`', "");
         let detail = format!("unknown field; expected {known}");
-        // Here the way leads to the field itself.
+        // For this error, the path already ends at the field itself.
         let parent = parent.strip_suffix(&pointer_step(&name)).unwrap_or(&parent).to_owned();
         let problem = FieldProblem::new(format!("{parent}{}", pointer_step(&name)), detail);
-        return Fault { problem, unknown: Some((parent, name)) };
+        return BodyError { problem, unknown: Some((parent, name)) };
     }
-    Fault { problem: FieldProblem::new(parent, plain(&words)), unknown: None }
+    BodyError { problem: FieldProblem::new(parent, to_json_terms(&message)), unknown: None }
 }
 
-/// Serde says what it expected in the words of this program; people know JSON's.
-fn plain(words: &str) -> String {
-    let found = words.replacen("invalid type: sequence", "invalid type: an array", 1).replacen(
+/// Rewrites the Rust type names in serde's message as JSON terms.
+fn to_json_terms(message: &str) -> String {
+    let found = message.replacen("invalid type: sequence", "invalid type: an array", 1).replacen(
         "invalid type: map",
         "invalid type: an object",
         1,
@@ -181,7 +183,7 @@ fn plain(words: &str) -> String {
     format!("{found}, expected {expected}")
 }
 
-/// The way to the fault as a JSON pointer.
+/// Converts an error's path to a JSON pointer (RFC 6901).
 fn pointer(path: &Path) -> String {
     path.iter()
         .filter_map(|segment| match segment {
@@ -197,10 +199,10 @@ mod tests {
     use super::*;
     use fleet_model::{CreateCluster, CreateJoinToken, CreateNodePool, UpdateNodePool};
 
-    fn said<T: DeserializeOwned>(body: &str) -> String {
+    fn parse_result<T: DeserializeOwned>(body: &str) -> String {
         match parse::<T>(body.as_bytes()) {
             Ok(_) => "fine".to_owned(),
-            Err(Failure::Fields(errors)) => {
+            Err(ApiError::Fields(errors)) => {
                 errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" | ")
             }
             Err(other) => format!("{other:?}"),
@@ -208,10 +210,10 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_names_its_field() {
-        let pool = said::<CreateNodePool>;
-        let cluster = said::<CreateCluster>;
-        for (got, wanted) in [
+    fn every_error_names_its_field() {
+        let pool = parse_result::<CreateNodePool>;
+        let cluster = parse_result::<CreateCluster>;
+        for (got, expected) in [
             (pool(r#"{"name":"w","size":1}"#), "fine"),
             (pool(r#"{"name":"w"}"#), "/size: this field is required"),
             (
@@ -254,14 +256,17 @@ mod tests {
                 "/labels: invalid type: an array, expected an object",
             ),
             (
-                said::<CreateJoinToken>(r#"{"expires_in_seconds":"1"}"#),
+                parse_result::<CreateJoinToken>(r#"{"expires_in_seconds":"1"}"#),
                 "/expires_in_seconds: invalid type: string \"1\", expected a number",
             ),
             (cluster(r#"["acme"]"#), "the body must be a JSON object"),
             (cluster("null"), "the body must be a JSON object"),
-            (said::<UpdateNodePool>(r#"{"name":null}"#), "/name: invalid type: null, expected a string"),
+            (
+                parse_result::<UpdateNodePool>(r#"{"name":null}"#),
+                "/name: invalid type: null, expected a string",
+            ),
         ] {
-            assert_eq!(got, wanted);
+            assert_eq!(got, expected);
         }
         for text in ["", "{", "{\"name\":\"a\"}}", "{\"name\":}", "\u{0}"] {
             assert!(cluster(text).contains("the body is not JSON: "), "{text:?}: {}", cluster(text));

@@ -1,4 +1,4 @@
-//! What handlers take from a request beside its body: queries, and the id of what they make.
+//! Extractors for query parameters and for the ID of a new resource.
 
 use std::convert::Infallible;
 
@@ -9,24 +9,24 @@ use fleet_model::Page;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use super::Answer;
-use crate::problem::Failure;
+use super::ApiResult;
+use crate::problem::ApiError;
 
-/// Rows per page when the caller names no limit, and at most.
-const PAGE: i64 = 100;
-const MAX_PAGE: i64 = 500;
+/// Default and maximum number of items per page.
+const DEFAULT_PAGE_SIZE: i64 = 100;
+const MAX_PAGE_SIZE: i64 = 500;
 
-/// No `continue` of ours is longer.
+/// Maximum length of a `continue` token. The server never issues a longer one.
 const MAX_CONTINUE_BYTES: usize = 256;
 
-/// The id of what a POST makes.
+/// The ID for the resource that a POST creates.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NewId {
     pub(crate) id: Uuid,
-    /// A keyed request that was begun before and has no answer (see `idempotency`): what it makes may be there
-    /// already. A handler looks for that first, since a limit that its own earlier work has reached must not
-    /// turn it into a refusal.
-    pub(crate) again: bool,
+    /// True if this retries an idempotent request that has no stored response (see `idempotency`). The
+    /// resource may then exist already. A handler must check for it first, so that a limit reached by the
+    /// earlier attempt does not reject the retry.
+    pub(crate) is_retry: bool,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for NewId {
@@ -36,32 +36,32 @@ impl<S: Send + Sync> FromRequestParts<S> for NewId {
             .extensions
             .get::<NewId>()
             .copied()
-            .unwrap_or_else(|| NewId { id: Uuid::now_v7(), again: false }))
+            .unwrap_or_else(|| NewId { id: Uuid::now_v7(), is_retry: false }))
     }
 }
 
-/// Which part of a list.
+/// Pagination parameters.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct PageQuery {
-    /// Items per page.
+    /// Maximum number of items per page.
     #[param(minimum = 1, maximum = 500)]
     limit: Option<i64>,
-    /// `continue` of the page before.
+    /// The `continue` value from the previous page.
     #[serde(rename = "continue")]
     #[param(max_length = 256, pattern = "^[ -~]*$")]
     after: Option<String>,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for PageQuery {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<PageQuery, Failure> {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<PageQuery, ApiError> {
         let Query(query): Query<PageQuery> =
-            Query::try_from_uri(&parts.uri).map_err(|error| Failure::Invalid(error.body_text()))?;
+            Query::try_from_uri(&parts.uri).map_err(|error| ApiError::Invalid(error.body_text()))?;
         if query.after().len() > MAX_CONTINUE_BYTES
             || !query.after().bytes().all(|byte| (32..127).contains(&byte))
         {
-            return Err(Failure::Invalid(
+            return Err(ApiError::Invalid(
                 "continue must be the value returned with the previous page".to_owned(),
             ));
         }
@@ -70,12 +70,12 @@ impl<S: Send + Sync> FromRequestParts<S> for PageQuery {
 }
 
 impl PageQuery {
-    pub(crate) fn limit(&self) -> Answer<i64> {
+    pub(crate) fn limit(&self) -> ApiResult<i64> {
         match self.limit {
-            None => Ok(PAGE),
-            Some(limit) if (1..=MAX_PAGE).contains(&limit) => Ok(limit),
+            None => Ok(DEFAULT_PAGE_SIZE),
+            Some(limit) if (1..=MAX_PAGE_SIZE).contains(&limit) => Ok(limit),
             Some(limit) => {
-                Err(Failure::Invalid(format!("limit must be between 1 and {MAX_PAGE}, not {limit}")))
+                Err(ApiError::Invalid(format!("limit must be between 1 and {MAX_PAGE_SIZE}, not {limit}")))
             }
         }
     }
@@ -84,7 +84,7 @@ impl PageQuery {
     }
 }
 
-/// `items` was asked for with one more than `limit`, to know whether there is a next page.
+/// Builds a page. The caller fetches `limit + 1` items, which shows whether there is a next page.
 pub(crate) fn page<T>(mut items: Vec<T>, limit: i64, key: impl Fn(&T) -> String) -> Json<Page<T>> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let next = (items.len() > limit).then(|| {

@@ -1,4 +1,4 @@
-//! The fleet itself: cells, health, metrics, the API's own description.
+//! Handlers for the fleet itself: cells, health, metrics and the OpenAPI document.
 
 use axum::Json;
 use axum::http::header;
@@ -8,17 +8,17 @@ use fleet_model::{CellInfo, Page, Problem};
 use utoipa::OpenApi;
 
 use super::extract::{PageQuery, page};
-use super::openapi::Document;
-use super::{Answer, Shared};
-use crate::State;
+use super::openapi::ApiDocument;
+use super::{ApiResult, AppState};
+use crate::ManagerState;
 use crate::db::CellRow;
-use crate::problem::Failure;
+use crate::problem::ApiError;
 
 #[utoipa::path(get, path = "/api/v1/cells", params(PageQuery), operation_id = "list_cells",
     responses((status = 200, body = Page<CellInfo>), (status = 401, body = Problem), (status = 404, body = Problem)))]
-pub(super) async fn cells(state: Shared, query: PageQuery) -> Answer<Json<Page<CellInfo>>> {
+pub(super) async fn cells(state: AppState, query: PageQuery) -> ApiResult<Json<Page<CellInfo>>> {
     let limit = query.limit()?;
-    // A fleet has few cells, so the page is cut here.
+    // A fleet has few cells, so paginate in memory.
     let cells = state.db.cells().await?;
     let after = cells.into_iter().filter(|cell| cell.name.as_str() > query.after());
     let cells: Vec<CellRow> = after.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).collect();
@@ -29,8 +29,9 @@ pub(super) async fn cells(state: Shared, query: PageQuery) -> Answer<Json<Page<C
     Ok(page(items, limit, |item| item.name.to_string()))
 }
 
-/// What is known of a cell is a second old; asking here would take as long as the slowest.
-pub(super) async fn info(state: &State, cell: CellRow) -> Answer<CellInfo> {
+/// Describes a cell from its cached status, which may be a second old. Querying cells here would be as slow
+/// as the slowest one.
+pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellInfo> {
     let is_emptied = cell.state != CellState::Active && cell.clusters > 0;
     Ok(CellInfo {
         stuck: if is_emptied { crate::membership::stuck(state, cell.id).await? } else { Vec::new() },
@@ -45,19 +46,19 @@ pub(super) async fn info(state: &State, cell: CellRow) -> Answer<CellInfo> {
 }
 
 pub(super) async fn openapi() -> Json<utoipa::openapi::OpenApi> {
-    Json(Document::openapi())
+    Json(ApiDocument::openapi())
 }
 
 pub(super) async fn healthy() -> &'static str {
     "ok"
 }
 
-pub(super) async fn ready(state: Shared) -> Answer<&'static str> {
-    state.db.cells().await.map_err(|error| Failure::Unavailable(error.to_string()))?;
+pub(super) async fn ready(state: AppState) -> ApiResult<&'static str> {
+    state.db.cells().await.map_err(|error| ApiError::Unavailable(error.to_string()))?;
     Ok("ok")
 }
 
-pub(super) async fn metrics(state: Shared) -> Response {
+pub(super) async fn metrics(state: AppState) -> Response {
     let text = base_telemetry::encode(&state.metrics.registry);
     ([(header::CONTENT_TYPE, base_telemetry::METRICS_CONTENT_TYPE)], text).into_response()
 }

@@ -1,4 +1,5 @@
-//! Hibernating and waking a cluster on purpose: a column of its row, which goes to its cells with the assignment.
+//! Handlers for manually hibernating and waking a cluster. The state is a column of the cluster's row and
+//! reaches the cells with the assignment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +9,16 @@ use axum::http::StatusCode;
 use base_ids::TenantId;
 use fleet_model::{Cluster, Hibernation, Problem};
 
-use super::access::InCluster;
-use super::body::{BodyOrDefault, check_description};
+use super::access::ClusterContext;
+use super::body::{JsonBodyOrDefault, check_description};
 use super::clusters::drive_soon;
-use super::{Answer, Shared};
-use crate::State;
+use super::{ApiResult, AppState};
+use crate::ManagerState;
 use crate::auth::Caller;
-use crate::problem::{Failure, Faults};
+use crate::problem::{ApiError, FieldErrors};
 
-/// How long a request waits for the cluster's cells. They are told until they have heard it.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time that a request waits for the cluster's cells. The driver keeps retrying afterwards.
+const CELL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate", operation_id = "hibernate_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = Option<Hibernation>,
@@ -28,13 +29,13 @@ const PATIENCE: Duration = Duration::from_secs(10);
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn hibernate(
-    state: Shared,
-    at: InCluster,
-    BodyOrDefault(request): BodyOrDefault<Hibernation>,
-) -> Answer<(StatusCode, Json<Cluster>)> {
-    let mut faults = Faults::default();
-    faults.note("/reason", check_description(&request.reason));
-    faults.none()?;
+    state: AppState,
+    at: ClusterContext,
+    JsonBodyOrDefault(request): JsonBodyOrDefault<Hibernation>,
+) -> ApiResult<(StatusCode, Json<Cluster>)> {
+    let mut errors = FieldErrors::default();
+    errors.check("/reason", check_description(&request.reason));
+    errors.into_result()?;
     set(&state, &at, Some(&request.reason)).await
 }
 
@@ -45,41 +46,45 @@ pub(super) async fn hibernate(
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
-pub(super) async fn wake(state: Shared, at: InCluster) -> Answer<(StatusCode, Json<Cluster>)> {
-    let answer = set(&state, &at, None).await?;
-    if answer.0 == StatusCode::OK {
-        // One that hibernated by itself has the same assignment as before.
+pub(super) async fn wake(state: AppState, at: ClusterContext) -> ApiResult<(StatusCode, Json<Cluster>)> {
+    let response = set(&state, &at, None).await?;
+    if response.0 == StatusCode::OK {
+        // A cluster that hibernated automatically has an unchanged assignment, so wake it explicitly.
         let request = fleet_rpc::WakeClusterRequest { cluster_id: at.cluster.id.to_string() };
-        crate::replicas::ask(&state, &at.cluster, |mut cell| {
+        crate::replicas::call_one(&state, &at.cluster, |mut cell| {
             let request = request.clone();
             async move { cell.wake_cluster(request).await }
         })
         .await?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// Refuses all but the provider while the cluster is hibernated by the provider.
-pub(super) async fn check_not_held(state: &State, caller: &Caller, id: TenantId) -> Answer<()> {
-    if !caller.is_provider() && state.db.is_hibernated_by_provider(id).await? {
-        return Err(Failure::Forbidden("the operator has hibernated this cluster and must wake it first"));
+/// Rejects every caller except the operator while the operator has hibernated the cluster.
+pub(super) async fn check_not_hibernated_by_operator(
+    state: &ManagerState,
+    caller: &Caller,
+    id: TenantId,
+) -> ApiResult<()> {
+    if !caller.is_operator() && state.db.is_hibernated_by_operator(id).await? {
+        return Err(ApiError::Forbidden("the operator has hibernated this cluster and must wake it first"));
     }
     Ok(())
 }
 
 async fn set(
-    state: &Arc<State>,
-    at: &InCluster,
+    state: &Arc<ManagerState>,
+    at: &ClusterContext,
     reason: Option<&str>,
-) -> Answer<(StatusCode, Json<Cluster>)> {
+) -> ApiResult<(StatusCode, Json<Cluster>)> {
     let id = at.cluster.id;
-    if !state.db.set_hibernation(id, reason, at.caller.is_provider()).await? {
-        check_not_held(state, &at.caller, id).await?;
-        return Err(Failure::Conflict("the cluster is being created or deleted".to_owned()));
+    if !state.db.set_hibernation(id, reason, at.caller.is_operator()).await? {
+        check_not_hibernated_by_operator(state, &at.caller, id).await?;
+        return Err(ApiError::Conflict("the cluster is being created or deleted".to_owned()));
     }
-    state.changes.touch();
-    let _ = tokio::time::timeout(PATIENCE, drive_soon(state, id)).await;
-    let row = state.db.cluster_row(id).await?.ok_or(Failure::NotFound("cluster"))?;
+    state.changes.notify();
+    let _ = tokio::time::timeout(CELL_WAIT_TIMEOUT, drive_soon(state, id)).await;
+    let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
     let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
     Ok((code, Json(row.cluster)))
 }

@@ -1,4 +1,4 @@
-//! What lets people and machines into a cluster: kubeconfigs and join tokens.
+//! Handlers for cluster credentials: kubeconfigs for users and join tokens for machines.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,28 +16,29 @@ use fleet_rpc::{
     CreateJoinTokenRequest, DeleteJoinTokenRequest, IssueCredentialRequest, ListJoinTokensRequest,
 };
 
-use super::access::InCluster;
-use super::body::{Body, BodyOrDefault, check_description};
+use super::access::ClusterContext;
+use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::extract::{NewId, PageQuery, page};
-use super::{Answer, Shared};
-use crate::auth::{self, later};
-use crate::problem::{Failure, Faults};
-use crate::proxy::{Target, dial};
-use crate::{State, replicas};
+use super::{ApiResult, AppState};
+use crate::auth::{self, saturating_add};
+use crate::problem::{ApiError, FieldErrors};
+use crate::proxy::{ProxyTarget, dial};
+use crate::{ManagerState, replicas};
 
-/// How long a kubeconfig's client certificate is valid, at least, unless something else is asked for, and at most.
-/// Four weeks, so that one that got lost ends by itself; it is made anew with one call.
-const SHORTEST_KUBECONFIG_SECONDS: u32 = 600;
-const KUBECONFIG_SECONDS: u32 = 28 * 24 * 3600;
-const LONGEST_KUBECONFIG_SECONDS: u32 = 365 * 24 * 3600;
+/// Minimum, default and maximum lifetime of a kubeconfig's client certificate. The default of four weeks lets
+/// a lost kubeconfig expire on its own, and renewing takes one request.
+const MIN_KUBECONFIG_SECONDS: u32 = 600;
+const DEFAULT_KUBECONFIG_SECONDS: u32 = 28 * 24 * 3600;
+const MAX_KUBECONFIG_SECONDS: u32 = 365 * 24 * 3600;
 
-/// How long a join token is valid: kubeadm's default, and what we give at most.
-const JOIN_TOKEN_SECONDS: u32 = 24 * 3600;
-const LONGEST_JOIN_TOKEN_SECONDS: u32 = 30 * 24 * 3600;
+/// Default lifetime of a join token (the same as kubeadm's) and its maximum.
+const DEFAULT_JOIN_TOKEN_SECONDS: u32 = 24 * 3600;
+const MAX_JOIN_TOKEN_SECONDS: u32 = 30 * 24 * 3600;
 
-/// How long a fresh token is tried: a gateway that was just started must hear of the cluster first.
-const TRIAL_PATIENCE: Duration = Duration::from_secs(15);
-const TRIAL_PAUSE: Duration = Duration::from_millis(100);
+/// Time limit for verifying a new token. A gateway that has just started must receive the cluster's route
+/// first.
+const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig", operation_id = "create_kubeconfig",
     description = "Issues a kubeconfig with a client certificate for the caller. Admins and developers become cluster \
@@ -51,36 +52,36 @@ const TRIAL_PAUSE: Duration = Duration::from_millis(100);
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem),
         (status = 503, body = Problem)))]
 pub(super) async fn kubeconfig(
-    state: Shared,
-    at: InCluster,
-    BodyOrDefault(request): BodyOrDefault<CreateKubeconfig>,
-) -> Answer<Json<Kubeconfig>> {
-    let seconds = request.expires_in_seconds.unwrap_or(KUBECONFIG_SECONDS);
-    if !(SHORTEST_KUBECONFIG_SECONDS..=LONGEST_KUBECONFIG_SECONDS).contains(&seconds) {
-        let why = format!(
-            "must be between {SHORTEST_KUBECONFIG_SECONDS} and {LONGEST_KUBECONFIG_SECONDS}, not {seconds}"
-        );
-        return Err(Failure::field("/expires_in_seconds", why));
+    state: AppState,
+    at: ClusterContext,
+    JsonBodyOrDefault(request): JsonBodyOrDefault<CreateKubeconfig>,
+) -> ApiResult<Json<Kubeconfig>> {
+    let seconds = request.expires_in_seconds.unwrap_or(DEFAULT_KUBECONFIG_SECONDS);
+    if !(MIN_KUBECONFIG_SECONDS..=MAX_KUBECONFIG_SECONDS).contains(&seconds) {
+        let reason =
+            format!("must be between {MIN_KUBECONFIG_SECONDS} and {MAX_KUBECONFIG_SECONDS}, not {seconds}");
+        return Err(ApiError::field("/expires_in_seconds", reason));
     }
-    serves(&at.cluster)?;
+    require_ready(&at.cluster)?;
     let now = state.now();
-    let asked = later(now, Duration::from_secs(u64::from(seconds)));
-    let expires_at = at.caller.ends_at().map_or(asked, |end| asked.min(end));
+    let requested = saturating_add(now, Duration::from_secs(u64::from(seconds)));
+    let expires_at = at.caller.expires_at().map_or(requested, |end| requested.min(end));
     let user = at.caller.name();
-    let issued_at = state.db.note_kubeconfig(at.organization.id, &user, now, expires_at).await?;
-    // Whoever was removed between being let in and that note is in no revocation that knows of it.
-    let role = auth::role_now(&state, &at.caller, &at.organization.name).await?;
-    let role = role.ok_or(Failure::NotFound("organization"))?.min(at.role);
+    let issued_at = state.db.record_kubeconfig(at.organization.id, &user, now, expires_at).await?;
+    // Check the role again. A caller removed between authorization and that record would not be covered by
+    // any revocation.
+    let role = auth::current_role(&state, &at.caller, &at.organization.name).await?;
+    let role = role.ok_or(ApiError::NotFound("organization"))?.min(at.role);
     let cluster = at.cluster;
     let request = IssueCredentialRequest {
         cluster_id: cluster.id.to_string(),
         user,
         groups: vec![certificate_group(role).to_owned()],
-        // What is left of it is counted from when it says that it was issued.
+        // The lifetime counts from the issue time in the certificate.
         lifetime_seconds: u64::try_from(expires_at.as_second() - issued_at.as_second()).unwrap_or(0).max(1),
         issued_unix_ms: issued_at.as_millisecond(),
     };
-    let issued = replicas::ask(&state, &cluster, |mut cell| {
+    let issued = replicas::call_one(&state, &cluster, |mut cell| {
         let request = request.clone();
         async move { cell.issue_credential(request).await }
     })
@@ -89,8 +90,8 @@ pub(super) async fn kubeconfig(
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
 }
 
-/// What somebody is in a cluster that they come into with a certificate. Administrators are so by a binding that the
-/// cluster's owner can take away, which the group of masters that the proxy uses would not be.
+/// Returns the Kubernetes group for a role's client certificates. Administrators get their access through a
+/// binding that the cluster's owner can remove, unlike `system:masters`, which the proxy uses.
 fn certificate_group(role: Role) -> &'static str {
     match role {
         Role::Viewer => "roadstead:viewers",
@@ -103,14 +104,14 @@ fn certificate_group(role: Role) -> &'static str {
     responses((status = 200, body = Page<JoinTokenInfo>), (status = 400, body = Problem), (status = 401, body = Problem),
         (status = 403, body = Problem), (status = 404, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn list(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     query: PageQuery,
-) -> Answer<Json<Page<JoinTokenInfo>>> {
+) -> ApiResult<Json<Page<JoinTokenInfo>>> {
     let limit = query.limit()?;
-    serves(&at.cluster)?;
+    require_ready(&at.cluster)?;
     let request = ListJoinTokensRequest { cluster_id: at.cluster.id.to_string() };
-    let found = replicas::ask(&state, &at.cluster, |mut cell| {
+    let found = replicas::call_one(&state, &at.cluster, |mut cell| {
         let request = request.clone();
         async move { cell.list_join_tokens(request).await }
     })
@@ -138,61 +139,61 @@ pub(super) async fn list(
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem),
         (status = 503, body = Problem)))]
 pub(super) async fn create(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     new: NewId,
-    Body(request): Body<CreateJoinToken>,
-) -> Answer<(StatusCode, Json<JoinToken>)> {
+    JsonBody(request): JsonBody<CreateJoinToken>,
+) -> ApiResult<(StatusCode, Json<JoinToken>)> {
     let cluster = at.cluster;
-    let seconds = request.expires_in_seconds.unwrap_or(JOIN_TOKEN_SECONDS);
+    let seconds = request.expires_in_seconds.unwrap_or(DEFAULT_JOIN_TOKEN_SECONDS);
     let description = request.description.unwrap_or_default();
-    let mut faults = Faults::default();
-    if !(1..=LONGEST_JOIN_TOKEN_SECONDS).contains(&seconds) {
-        let why = format!("must be between 1 and {LONGEST_JOIN_TOKEN_SECONDS}, not {seconds}");
-        faults.note::<(), _>("/expires_in_seconds", Err(why));
+    let mut errors = FieldErrors::default();
+    if !(1..=MAX_JOIN_TOKEN_SECONDS).contains(&seconds) {
+        let reason = format!("must be between 1 and {MAX_JOIN_TOKEN_SECONDS}, not {seconds}");
+        errors.check::<(), _>("/expires_in_seconds", Err(reason));
     }
-    faults.note("/description", check_description(&description));
-    faults.none()?;
-    serves(&cluster)?;
+    errors.check("/description", check_description(&description));
+    errors.into_result()?;
+    require_ready(&cluster)?;
     let request = CreateJoinTokenRequest {
         cluster_id: cluster.id.to_string(),
         lifetime_seconds: u64::from(seconds),
         description,
-        // Asked again, of another cell or after a crash, it is the same token with another secret.
+        // A retry, on another cell or after a crash, produces the same token with a new secret.
         request_id: new.id.to_string(),
     };
-    let made = replicas::ask(&state, &cluster, |mut cell| {
+    let created = replicas::call_one(&state, &cluster, |mut cell| {
         let request = request.clone();
         async move { cell.create_join_token(request).await }
     })
     .await?;
-    let id = made.token.split('.').next().unwrap_or_default().to_owned();
+    let id = created.token.split('.').next().unwrap_or_default().to_owned();
     let gateway = gateway_for_machines(&state);
-    let to = Target {
+    let to = ProxyTarget {
         cluster: cluster.id,
         server_name: cluster.server_name.clone(),
         addresses: gateway.copied().into_iter().collect(),
-        ca_pem: made.ca_pem,
+        ca_pem: created.ca_pem,
     };
-    // One that could expire while it is tried would be refused for that alone.
-    let lasts = u64::from(seconds) > 2 * TRIAL_PATIENCE.as_secs();
-    if lasts && let Err(why) = try_token(&to, &made.token).await {
-        // Should this fail too, nobody knows its secret and it expires.
+    // Skip the check for a token that could expire during it.
+    let lasts = u64::from(seconds) > 2 * TOKEN_CHECK_TIMEOUT.as_secs();
+    if lasts && let Err(reason) = try_token(&to, &created.token).await {
+        // If this fails too, the token just expires. Its secret was never revealed.
         let _ = revoke(&state, &cluster, id).await;
-        return Err(Failure::Unavailable(format!(
-            "failed to verify that a machine can join with the token: {why}"
+        return Err(ApiError::Unavailable(format!(
+            "failed to verify that a machine can join with the token: {reason}"
         )));
     }
     let server = url(gateway);
     let command = format!(
         "roadstead node join --server {server} --tls-server-name {} --token {} --discovery-token-ca-cert-hash {}",
-        cluster.server_name, made.token, made.ca_cert_hash
+        cluster.server_name, created.token, created.ca_cert_hash
     );
     let now = state.now();
     let token = JoinToken {
         id,
-        token: made.token,
-        ca_cert_hash: made.ca_cert_hash,
+        token: created.token,
+        ca_cert_hash: created.ca_cert_hash,
         server,
         tls_server_name: cluster.server_name,
         command,
@@ -206,49 +207,50 @@ pub(super) async fn create(
     responses((status = 204), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn delete(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     Path(path): Path<(String, String, String)>,
-) -> Answer<StatusCode> {
-    serves(&at.cluster)?;
+) -> ApiResult<StatusCode> {
+    require_ready(&at.cluster)?;
     revoke(&state, &at.cluster, path.2).await.map(|()| StatusCode::NO_CONTENT)
 }
 
-async fn revoke(state: &State, cluster: &Cluster, id: String) -> Answer<()> {
+async fn revoke(state: &ManagerState, cluster: &Cluster, id: String) -> ApiResult<()> {
     let request = DeleteJoinTokenRequest { cluster_id: cluster.id.to_string(), id };
-    let answer = replicas::ask(state, cluster, |mut cell| {
+    let response = replicas::call_one(state, cluster, |mut cell| {
         let request = request.clone();
         async move { cell.delete_join_token(request).await }
     })
     .await?;
-    if answer.found { Ok(()) } else { Err(Failure::NotFound("join token")) }
+    if response.found { Ok(()) } else { Err(ApiError::NotFound("join token")) }
 }
 
-/// Fails unless the cluster's cells have it and keep it.
-pub(super) fn serves(cluster: &Cluster) -> Answer<()> {
+/// Fails unless the cluster is ready.
+pub(super) fn require_ready(cluster: &Cluster) -> ApiResult<()> {
     if cluster.state == ClusterState::Deleting {
-        return Err(Failure::Conflict("the cluster is being deleted".to_owned()));
+        return Err(ApiError::Conflict("the cluster is being deleted".to_owned()));
     }
     if cluster.state != ClusterState::Ready {
-        return Err(Failure::Unavailable(format!("the cluster is {}", cluster.state.as_str())));
+        return Err(ApiError::Unavailable(format!("the cluster is {}", cluster.state.as_str())));
     }
     Ok(())
 }
 
-fn gateway_url(state: &State) -> String {
+fn gateway_url(state: &ManagerState) -> String {
     url(state.config.gateway_addresses.first())
 }
 
-/// Another machine's loopback leads to itself, so any other address of the gateway is the better one.
-fn gateway_for_machines(state: &State) -> Option<&SocketAddr> {
+/// Returns the gateway address for machines. It prefers a non-loopback address, because other machines cannot
+/// reach this one's loopback.
+fn gateway_for_machines(state: &ManagerState) -> Option<&SocketAddr> {
     let addresses = &state.config.gateway_addresses;
     addresses.iter().find(|address| !address.ip().is_loopback()).or(addresses.first())
 }
 
-/// Tries a token as a machine will: by the gateway, the cluster's name and its CA. The error is what stood in
-/// the way last.
-async fn try_token(to: &Target, token: &str) -> Result<(), &'static str> {
-    let mut why = "the cluster is not reachable through the gateway";
+/// Verifies a token the way a machine uses it: through the gateway, with the cluster's server name and CA. On
+/// timeout, returns the last obstacle.
+async fn try_token(to: &ProxyTarget, token: &str) -> Result<(), &'static str> {
+    let mut reason = "the cluster is not reachable through the gateway";
     let request = || {
         let request = Request::get(format!("https://{}/version", to.server_name));
         request.header(AUTHORIZATION, format!("Bearer {token}")).body(axum::body::Body::empty())
@@ -262,20 +264,20 @@ async fn try_token(to: &Target, token: &str) -> Result<(), &'static str> {
                 if response.status() != StatusCode::UNAUTHORIZED {
                     return;
                 }
-                why = "the cluster rejects the token";
+                reason = "the cluster rejects the token";
             }
-            tokio::time::sleep(TRIAL_PAUSE).await;
+            tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
         }
     };
-    let outcome = tokio::time::timeout(TRIAL_PATIENCE, tried).await;
-    outcome.map_err(|_| why)
+    let outcome = tokio::time::timeout(TOKEN_CHECK_TIMEOUT, tried).await;
+    outcome.map_err(|_| reason)
 }
 
 fn url(address: Option<&SocketAddr>) -> String {
     address.map(|address| format!("https://{address}")).unwrap_or_default()
 }
 
-/// The server is an address and the name goes into `tls-server-name`, since names under localhost do not
+/// Renders a kubeconfig. It uses an IP address with `tls-server-name`, because names under `localhost` do not
 /// resolve everywhere.
 fn render(cluster: &Cluster, server: &str, issued: &fleet_rpc::IssueCredentialResponse) -> String {
     use base64::Engine;

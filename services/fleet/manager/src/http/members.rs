@@ -1,4 +1,4 @@
-//! Members of an organisation.
+//! Handlers for organization members.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use axum::http::StatusCode;
 use base_ids::UserId;
 use fleet_model::{CreateMember, Member, Page, Problem, Role, UpdateMember};
 
-use super::access::InOrganization;
-use super::body::Body;
-use super::clusters::changed_meanwhile;
+use super::access::OrganizationContext;
+use super::body::JsonBody;
+use super::clusters::concurrent_modification;
 use super::extract::{PageQuery, page};
-use super::{Answer, Shared};
-use crate::auth::{later, secret};
-use crate::db::{Changed, DbError, Invited, MAX_MEMBERS, NewInvitation};
-use crate::problem::Failure;
+use super::{ApiResult, AppState};
+use crate::auth::{saturating_add, secret};
+use crate::db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
+use crate::problem::ApiError;
 
-/// An invitation that was not taken up by then is void.
+/// Time after which an unaccepted invitation expires.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 const LAST_ADMIN: &str = "this is the organization's last admin; make another member an admin first";
@@ -25,7 +25,11 @@ const LAST_ADMIN: &str = "this is the organization's last admin; make another me
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/members", operation_id = "list_members",
     tag = "members", params(("organization" = String, Path), PageQuery),
     responses((status = 200, body = Page<Member>)))]
-pub(super) async fn list(state: Shared, at: InOrganization, query: PageQuery) -> Answer<Json<Page<Member>>> {
+pub(super) async fn list(
+    state: AppState,
+    at: OrganizationContext,
+    query: PageQuery,
+) -> ApiResult<Json<Page<Member>>> {
     let limit = query.limit()?;
     let items = state.db.members(at.organization.id, query.after(), limit + 1).await?;
     Ok(page(items, limit, |item| item.user.email.to_string()))
@@ -38,29 +42,31 @@ pub(super) async fn list(state: Shared, at: InOrganization, query: PageQuery) ->
              earlier invitation."),
         (status = 409, body = Problem, description = "The user is already a member, or the organization has reached its member limit.")))]
 pub(super) async fn create(
-    state: Shared,
-    at: InOrganization,
-    Body(request): Body<CreateMember>,
-) -> Answer<(StatusCode, Json<Member>)> {
-    within_organization(request.role)?;
-    let fresh = secret::fresh(secret::INVITATION);
+    state: AppState,
+    at: OrganizationContext,
+    JsonBody(request): JsonBody<CreateMember>,
+) -> ApiResult<(StatusCode, Json<Member>)> {
+    check_member_role(request.role)?;
+    let fresh = secret::generate(secret::INVITATION_PREFIX);
     let now = state.now();
     let invitation = NewInvitation {
         id: &fresh.id,
         secret_hash: &fresh.hash,
-        expires_at: later(now, INVITATION_LIFETIME),
+        expires_at: saturating_add(now, INVITATION_LIFETIME),
     };
     let organization = &at.organization;
-    let taken = |why: String| Err(Failure::Conflict(why));
+    let conflict = |reason: String| Err(ApiError::Conflict(reason));
     match state.db.invite(organization.id, &request.email, request.role, &invitation, now).await {
-        Ok(Invited::Done(member)) => {
-            Ok((StatusCode::CREATED, Json(Member { invitation: Some(fresh.shown), ..*member })))
+        Ok(InviteOutcome::Done(member)) => {
+            Ok((StatusCode::CREATED, Json(Member { invitation: Some(fresh.plaintext), ..*member })))
         }
-        Ok(Invited::IsMember) => {
-            taken(format!("{} is already a member of {}", request.email, organization.name))
+        Ok(InviteOutcome::IsMember) => {
+            conflict(format!("{} is already a member of {}", request.email, organization.name))
         }
-        Ok(Invited::TooMany) => taken(format!("an organization can have at most {MAX_MEMBERS} members")),
-        Err(DbError::Constraint) => Err(changed_meanwhile()),
+        Ok(InviteOutcome::TooMany) => {
+            conflict(format!("an organization can have at most {MAX_MEMBERS} members"))
+        }
+        Err(DbError::Constraint) => Err(concurrent_modification()),
         Err(error) => Err(error.into()),
     }
 }
@@ -71,18 +77,18 @@ pub(super) async fn create(
     responses((status = 200, body = Member),
         (status = 409, body = Problem, description = "The last admin cannot be demoted.")))]
 pub(super) async fn update(
-    state: Shared,
-    at: InOrganization,
+    state: AppState,
+    at: OrganizationContext,
     Path((_organization, user)): Path<(String, String)>,
-    Body(request): Body<UpdateMember>,
-) -> Answer<Json<Member>> {
-    within_organization(request.role)?;
+    JsonBody(request): JsonBody<UpdateMember>,
+) -> ApiResult<Json<Member>> {
+    check_member_role(request.role)?;
     let user = user_id(&user)?;
-    changed(state.db.set_role(at.organization.id, user, request.role, state.now()).await?)?;
-    // Their kubeconfigs may be revoked by that, which clusters have to hear.
-    state.nudge.notify_one();
+    to_result(state.db.set_role(at.organization.id, user, request.role, state.now()).await?)?;
+    // A demotion revokes kubeconfigs, which must reach the clusters.
+    state.wake_driver.notify_one();
     let member = state.db.member(at.organization.id, user).await?;
-    member.map(Json).ok_or(Failure::NotFound("member"))
+    member.map(Json).ok_or(ApiError::NotFound("member"))
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/members/{user}",
@@ -92,32 +98,32 @@ pub(super) async fn update(
      Kubeconfigs issued to the member or to those tokens are revoked."),
         (status = 409, body = Problem, description = "The last admin cannot be removed.")))]
 pub(super) async fn delete(
-    state: Shared,
-    at: InOrganization,
+    state: AppState,
+    at: OrganizationContext,
     Path((_organization, user)): Path<(String, String)>,
-) -> Answer<StatusCode> {
-    changed(state.db.remove_member(at.organization.id, user_id(&user)?, state.now()).await?)?;
-    state.nudge.notify_one();
+) -> ApiResult<StatusCode> {
+    to_result(state.db.remove_member(at.organization.id, user_id(&user)?, state.now()).await?)?;
+    state.wake_driver.notify_one();
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn within_organization(role: Role) -> Answer<()> {
+fn check_member_role(role: Role) -> ApiResult<()> {
     match role {
         Role::Viewer | Role::Developer | Role::Admin => Ok(()),
         Role::Provider => {
-            Err(Failure::field("/role", "a member's role must be admin, developer or viewer, not provider"))
+            Err(ApiError::field("/role", "a member's role must be admin, developer or viewer, not provider"))
         }
     }
 }
 
-fn user_id(text: &str) -> Answer<UserId> {
-    text.parse().map_err(|_| Failure::NotFound("member"))
+fn user_id(text: &str) -> ApiResult<UserId> {
+    text.parse().map_err(|_| ApiError::NotFound("member"))
 }
 
-fn changed(outcome: Changed) -> Answer<()> {
+fn to_result(outcome: MemberChangeOutcome) -> ApiResult<()> {
     match outcome {
-        Changed::Done => Ok(()),
-        Changed::Missing => Err(Failure::NotFound("member")),
-        Changed::LastAdmin => Err(Failure::Conflict(LAST_ADMIN.to_owned())),
+        MemberChangeOutcome::Done => Ok(()),
+        MemberChangeOutcome::Missing => Err(ApiError::NotFound("member")),
+        MemberChangeOutcome::LastAdmin => Err(ApiError::Conflict(LAST_ADMIN.to_owned())),
     }
 }

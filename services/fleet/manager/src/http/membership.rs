@@ -1,4 +1,4 @@
-//! Replicas of a running cluster: how many, and on which cells.
+//! Handlers that change the number and placement of a running cluster's replicas.
 
 use std::sync::Arc;
 
@@ -7,19 +7,19 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use base_ids::{OperationId, Slug};
 use fleet_model::membership::{
-    Change, Fleet, MoveReplica, PlanError, Replicas, ResizeCluster, UpdateCell, check_replicas, plan,
-    plan_move,
+    ClusterReplicas, MembershipChange, MoveReplica, ObservedCells, PlanError, ResizeCluster, UpdateCell,
+    check_replicas, plan, plan_move,
 };
 use fleet_model::{CellInfo, Operation, OperationKind, Problem, Role};
 
-use super::access::InCluster;
-use super::body::Body;
-use super::clusters::{PATCH_TRIES, accepted, begin, changed_meanwhile};
+use super::access::ClusterContext;
+use super::body::JsonBody;
+use super::clusters::{MAX_PATCH_ATTEMPTS, accepted, concurrent_modification, new_operation};
 use super::extract::NewId;
-use super::{Answer, Shared};
+use super::{ApiResult, AppState};
 use crate::db::{CellRow, OperationRow};
-use crate::problem::{Failure, Faults};
-use crate::{State, membership, observe};
+use crate::problem::{ApiError, FieldErrors};
+use crate::{ManagerState, membership, observe};
 
 type Accepted = (StatusCode, HeaderMap, Json<Operation>);
 
@@ -31,14 +31,14 @@ type Accepted = (StatusCode, HeaderMap, Json<Operation>);
         (status = 404, body = Problem), (status = 409, description = "Another change is in progress, or there are not enough cells.", body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn resize(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     new: NewId,
-    Body(request): Body<ResizeCluster>,
-) -> Answer<Accepted> {
-    let mut faults = Faults::default();
-    faults.note("/replicas", check_replicas(request.replicas));
-    faults.none()?;
+    JsonBody(request): JsonBody<ResizeCluster>,
+) -> ApiResult<Accepted> {
+    let mut errors = FieldErrors::default();
+    errors.check("/replicas", check_replicas(request.replicas));
+    errors.into_result()?;
     change(&state, &at, new, Some(request.replicas), plan).await.map(accepted)
 }
 
@@ -50,15 +50,15 @@ pub(super) async fn resize(
         (status = 404, body = Problem), (status = 409, description = "Another change is in progress, or the source or target cell is not suitable.", body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn move_replica(
-    state: Shared,
-    at: InCluster,
+    state: AppState,
+    at: ClusterContext,
     new: NewId,
-    Body(request): Body<MoveReplica>,
-) -> Answer<Accepted> {
+    JsonBody(request): JsonBody<MoveReplica>,
+) -> ApiResult<Accepted> {
     let cells = state.db.cells().await?;
     let id = |name: &Slug| {
         let found = cells.iter().find(|cell| cell.name == *name).map(|cell| cell.id);
-        found.ok_or_else(|| Failure::Conflict(format!("the fleet has no cell named {name}")))
+        found.ok_or_else(|| ApiError::Conflict(format!("the fleet has no cell named {name}")))
     };
     let (from, to) = (id(&request.from)?, request.to.as_ref().map(id).transpose()?);
     change(&state, &at, new, None, |replicas, fleet| plan_move(replicas, fleet, from, to)).await.map(accepted)
@@ -71,73 +71,78 @@ pub(super) async fn move_replica(
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 404, body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn update_cell(
-    state: Shared,
+    state: AppState,
     Path(name): Path<String>,
-    Body(request): Body<UpdateCell>,
-) -> Answer<Json<CellInfo>> {
+    JsonBody(request): JsonBody<UpdateCell>,
+) -> ApiResult<Json<CellInfo>> {
     let cells = state.db.cells().await?;
-    let cell = cells.into_iter().find(|cell| cell.name.as_str() == name).ok_or(Failure::NotFound("cell"))?;
+    let cell = cells.into_iter().find(|cell| cell.name.as_str() == name).ok_or(ApiError::NotFound("cell"))?;
     state.db.set_cell_state(&cell.name, request.state).await?;
-    state.memberships.nudge.notify_one();
+    state.memberships.wake.notify_one();
     Ok(Json(super::fleet::info(&state, CellRow { state: request.state, ..cell }).await?))
 }
 
-/// Takes a change back, as long as no replica has been given up for it.
-pub(super) async fn reverse(state: &State, at: &InCluster, found: &OperationRow) -> Answer<()> {
+/// Reverses a change, which is possible until the set of voters has changed.
+pub(super) async fn reverse(
+    state: &ManagerState,
+    at: &ClusterContext,
+    found: &OperationRow,
+) -> ApiResult<()> {
     if found.operation.kind == OperationKind::ClusterMove && at.role != Role::Provider {
-        return Err(Failure::Conflict("only the operator can cancel a move".to_owned()));
+        return Err(ApiError::Conflict("only the operator can cancel a move".to_owned()));
     }
-    let seen = state.db.placement(at.cluster.id).await?.filter(|seen| !seen.replicas.is_settled());
-    let mut seen = seen.ok_or_else(|| {
-        Failure::Conflict("the change can no longer be canceled: the voters have changed already".to_owned())
+    let placement =
+        state.db.placement(at.cluster.id).await?.filter(|placement| !placement.replicas.is_settled());
+    let mut placement = placement.ok_or_else(|| {
+        ApiError::Conflict("the change can no longer be canceled: the voters have changed already".to_owned())
     })?;
     if let Some(before) = found.size_before.and_then(|size| u8::try_from(size).ok()) {
-        seen.replicas.wanted = before;
+        placement.replicas.desired = before;
     }
-    if state.db.reverse_change(&seen).await? { Ok(()) } else { Err(changed_meanwhile()) }
+    if state.db.reverse_change(&placement).await? { Ok(()) } else { Err(concurrent_modification()) }
 }
 
-/// Begins what `decide` says: a resize if another number is `wanted`, else a move.
+/// Starts the change that `decide` plans: a resize if `desired` is set, otherwise a move.
 async fn change(
-    state: &Arc<State>,
-    at: &InCluster,
+    state: &Arc<ManagerState>,
+    at: &ClusterContext,
     new: NewId,
-    wanted: Option<u8>,
-    decide: impl Fn(&Replicas, &Fleet) -> Result<Change, PlanError>,
-) -> Answer<Operation> {
-    let kind = if wanted.is_some() { OperationKind::ClusterResize } else { OperationKind::ClusterMove };
-    let mut row = begin(state, at.organization.id, kind, &at.cluster);
+    desired: Option<u8>,
+    decide: impl Fn(&ClusterReplicas, &ObservedCells) -> Result<MembershipChange, PlanError>,
+) -> ApiResult<Operation> {
+    let kind = if desired.is_some() { OperationKind::ClusterResize } else { OperationKind::ClusterMove };
+    let mut row = new_operation(state, at.organization.id, kind, &at.cluster);
     row.operation.id = OperationId::from_uuid(new.id);
-    if new.again
+    if new.is_retry
         && let Some(begun) = state.db.operation(at.organization.id, row.operation.id).await?
     {
         return Ok(begun.operation);
     }
-    for attempt in 0..PATCH_TRIES {
-        let seen = state.db.placement(at.cluster.id).await?;
-        let mut seen =
-            seen.ok_or_else(|| Failure::Conflict("the cluster is being created or deleted".to_owned()))?;
-        if seen.changing {
-            return Err(Failure::Conflict(
+    for attempt in 0..MAX_PATCH_ATTEMPTS {
+        let placement = state.db.placement(at.cluster.id).await?;
+        let mut placement = placement
+            .ok_or_else(|| ApiError::Conflict("the cluster is being created or deleted".to_owned()))?;
+        if placement.changing {
+            return Err(ApiError::Conflict(
                 "another change of the cluster's replicas is in progress".to_owned(),
             ));
         }
-        row.size_before = Some(u32::from(seen.replicas.wanted));
-        seen.replicas.wanted = wanted.unwrap_or(seen.replicas.wanted);
+        row.size_before = Some(u32::from(placement.replicas.desired));
+        placement.replicas.desired = desired.unwrap_or(placement.replicas.desired);
         let fleet = membership::fleet(state, &state.db.cells().await?);
-        match decide(&membership::observed(state, &seen, &fleet), &fleet) {
-            Ok(change) if state.db.change_replicas(&seen, &change, Some(&row)).await? => {
-                membership::carry_out(state, seen.cluster);
+        match decide(&membership::observed(state, &placement, &fleet), &fleet) {
+            Ok(change) if state.db.change_replicas(&placement, &change, Some(&row)).await? => {
+                membership::spawn_change(state, placement.cluster);
                 return Ok(row.operation);
             }
             Ok(_) => {}
-            // A cell that was away a second ago may be back.
-            Err(PlanError::NoQuorum) if attempt == 0 => observe::look(state).await,
+            // A cell that was unreachable a second ago may be back.
+            Err(PlanError::NoQuorum) if attempt == 0 => observe::refresh(state).await,
             Err(_) if attempt == 0 && fleet.values().any(|cell| !cell.reachable) => {
-                observe::look(state).await
+                observe::refresh(state).await
             }
-            Err(error) => return Err(Failure::Conflict(error.to_string())),
+            Err(error) => return Err(ApiError::Conflict(error.to_string())),
         }
     }
-    Err(changed_meanwhile())
+    Err(concurrent_modification())
 }

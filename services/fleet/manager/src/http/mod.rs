@@ -1,10 +1,10 @@
-//! The REST API: its listener, and what stands before every handler.
+//! The REST API's listener and middleware.
 //!
-//! A request passes `observe`, `whole_body`, `access::admit`, `idempotency::once` and then its handler. `routes`
-//! is the table of all routes and what each needs; start reading there. `extract` and `body` are what handlers
-//! take from a request, [`crate::problem`] is how they refuse one.
+//! A request passes through `observe`, `buffer_body`, `access::authorize`, `idempotency::once` and then its
+//! handler. Start reading at `routes`, the table of all routes and their required permissions. `extract` and
+//! `body` contain the extractors, and [`crate::problem`] the error responses.
 //!
-//! Not here: the console's files (`fleet-console`), which are what every path is that is no route.
+//! Not here: the console's files (`fleet-console`), which are served for every path that is not a route.
 
 mod access;
 mod archive;
@@ -37,8 +37,8 @@ use axum::Router;
 use axum::extract::{Extension, Request, State as Extract};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use base_net::drained::Drained;
-use base_net::tasks::Tasks;
+use base_net::drain::DrainOnDrop;
+use base_net::tasks::TaskGroup;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -50,27 +50,26 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
-use crate::problem::Failure;
-use crate::{ManagerError, State};
+use crate::problem::ApiError;
+use crate::{ManagerError, ManagerState};
 
-/// Every request body of this API is a few fields.
+/// Maximum request body size. Every body in this API has only a few fields.
 const MAX_BODY_BYTES: usize = 64 * 1024;
 
-/// A client that has not finished its TLS handshake by then is let go. Long, since a thousand that come at once
-/// wait for one another, and for a client the handshake is over before it is for us: it would see its connection
-/// closed without an answer.
+/// Time limit for a client's TLS handshake. It is long because a burst of a thousand handshakes queues up,
+/// and a client finishes its side first: on a timeout it would see its connection closed without a response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a client may take over a request's head, and stay without one between two.
+/// Time limit for sending a request's headers, and for idling between two requests.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// And over its body, which is 64 KiB at most.
+/// Time limit for sending a request's body, which is at most 64 KiB.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What an HTTP/2 client begins with (RFC 9113, 3.4).
+/// Length of the HTTP/2 connection preface (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
 
-/// Connections open at the same time: people and their tools, not machines by the thousand.
+/// Maximum number of open connections. The clients are users and their tools, not thousands of machines.
 const MAX_CONNECTIONS: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -80,31 +79,31 @@ struct RequestLabels {
     code: u16,
 }
 
-/// What `/metrics` shows.
+/// The metrics served at `/metrics`.
 #[derive(Debug)]
-pub(crate) struct Metrics {
+pub(crate) struct HttpMetrics {
     registry: base_telemetry::Registry,
     requests: Family<RequestLabels, Counter>,
 }
 
-impl Default for Metrics {
-    fn default() -> Metrics {
+impl Default for HttpMetrics {
+    fn default() -> HttpMetrics {
         let mut registry = base_telemetry::Registry::default();
         let requests = Family::<RequestLabels, Counter>::default();
         registry.register("roadstead_manager_requests", "Requests to the REST API", requests.clone());
-        Metrics { registry, requests }
+        HttpMetrics { registry, requests }
     }
 }
 
-/// Where a connection comes from.
+/// The remote address of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Peer(pub(crate) SocketAddr);
+pub(crate) struct PeerAddress(pub(crate) SocketAddr);
 
-type Answer<T> = Result<T, Failure>;
-type Shared = Extract<Arc<State>>;
+type ApiResult<T> = Result<T, ApiError>;
+type AppState = Extract<Arc<ManagerState>>;
 
 /// Binds the REST listener and serves it until `tasks` is stopped.
-pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr, ManagerError> {
+pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result<SocketAddr, ManagerError> {
     let address = state.config.listen;
     let tls = base_net::tls::server(&state.config.https, None, &["h2", "http/1.1"])?;
     let acceptor = TlsAcceptor::from(tls);
@@ -116,7 +115,7 @@ pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     tasks.spawn(async move {
         loop {
-            // The slot comes first: a full manager leaves newcomers in the kernel's backlog.
+            // Acquire the slot first, so that a full manager leaves new connections in the kernel's backlog.
             let Ok(slot) = slots.clone().acquire_owned().await else { return };
             let (stream, peer) = match listener.accept().await {
                 Ok(accepted) => accepted,
@@ -126,17 +125,17 @@ pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr
                     continue;
                 }
             };
-            let (acceptor, app) = (acceptor.clone(), app.clone().layer(Extension(Peer(peer))));
+            let (acceptor, app) = (acceptor.clone(), app.clone().layer(Extension(PeerAddress(peer))));
             group.spawn(async move {
                 let _slot = slot;
-                // Without it, small answers would wait for the peer's delayed acknowledgement.
+                // Without this, small responses would wait for the peer's delayed ACK.
                 let _ = stream.set_nodelay(true);
                 let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await
                 else {
                     return;
                 };
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-                if let Err(error) = converse(is_http2, stream, TowerToHyperService::new(app)).await {
+                if let Err(error) = serve_connection(is_http2, stream, TowerToHyperService::new(app)).await {
                     tracing::debug!(error, "connection ended");
                 }
             });
@@ -145,11 +144,11 @@ pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr
     Ok(bound)
 }
 
-/// Serves one connection until either side ends it.
+/// Serves one connection until either side closes it.
 ///
-/// The version is what TLS agreed on, not what the first bytes look like: whoever waits for those in order to
-/// tell has no clock running yet, and a client that sends none would hold its slot for ever.
-async fn converse(
+/// The HTTP version comes from ALPN, not from sniffing the first bytes. Hyper's sniffing has no timeout, so a
+/// client that sends nothing would hold its slot forever.
+async fn serve_connection(
     is_http2: bool,
     mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: TowerToHyperService<Router>,
@@ -159,7 +158,7 @@ async fn converse(
         server.timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT);
         return Ok(server.serve_connection(TokioIo::new(stream), service).await?);
     }
-    // Hyper's own clock, the pings, starts once the preface is there.
+    // Read the preface with a timeout, because hyper's keep-alive pings start only after it.
     let mut preface = [0u8; PREFACE_BYTES];
     tokio::time::timeout(HEADERS_TIMEOUT, stream.read_exact(&mut preface)).await??;
     let (reader, writer) = tokio::io::split(stream);
@@ -174,56 +173,56 @@ async fn converse(
     Ok(server.serve_connection(TokioIo::new(stream), service).await?)
 }
 
-pub(crate) fn router(state: Arc<State>) -> Router {
+pub(crate) fn router(state: Arc<ManagerState>) -> Router {
     let mut router = Router::new();
     for route in routes::all() {
-        let admit = middleware::from_fn_with_state((state.clone(), route.need), access::admit);
+        let admit = middleware::from_fn_with_state((state.clone(), route.access), access::authorize);
         let once = middleware::from_fn_with_state(state.clone(), idempotency::once);
-        // The proxy's bodies are streams, which nobody can keep.
+        // The proxy streams its bodies, so they cannot be stored for idempotency.
         let handler =
             if routes::is_streamed(route.path) { route.handler } else { route.handler.route_layer(once) };
         router = router.route(route.path, handler.route_layer(admit));
     }
     router
-        .fallback(elsewhere)
-        .method_not_allowed_fallback(|| async { Failure::MethodNotAllowed })
-        .layer(middleware::from_fn(whole_body))
+        .fallback(fallback)
+        .method_not_allowed_fallback(|| async { ApiError::MethodNotAllowed })
+        .layer(middleware::from_fn(buffer_body))
         .layer(middleware::from_fn_with_state(state.clone(), observe))
         .layer(middleware::map_request(async |request: Request| {
-            request.map(|body| axum::body::Body::new(Drained::new(body)))
+            request.map(|body| axum::body::Body::new(DrainOnDrop::new(body)))
         }))
         .with_state(state)
 }
 
-/// What is no route: the console's pages, whose addresses the console itself makes sense of. Below `/api` an
-/// unknown path is a mistake that a program has to hear of.
-async fn elsewhere(request: Request) -> Response {
+/// Serves the console for paths that match no route. Unknown paths under `/api` return 404, so that API
+/// clients see their mistake.
+async fn fallback(request: Request) -> Response {
     let path = request.uri().path();
     if path == "/api" || path.starts_with("/api/") {
-        return Failure::NotFound("path").into_response();
+        return ApiError::NotFound("path").into_response();
     }
     fleet_console::respond(request.method(), path, request.headers())
 }
 
-/// Takes in the whole body before anything is decided: an answer that leaves a body unread resets the
-/// stream, and clients then show the reset instead of the answer.
-async fn whole_body(request: Request, next: Next) -> Response {
+/// Reads the whole body before any other processing. Responding with the body unread would reset the stream,
+/// and clients would show the reset instead of the response.
+async fn buffer_body(request: Request, next: Next) -> Response {
     let matched = request.extensions().get::<axum::extract::MatchedPath>();
     if matched.is_some_and(|path| routes::is_streamed(path.as_str())) {
         return next.run(request).await;
     }
     let (parts, body) = request.into_parts();
     let whole = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES));
-    let Ok(whole) = whole.await else { return Failure::TooSlow.into_response() };
+    let Ok(whole) = whole.await else { return ApiError::BodyTimeout.into_response() };
     match whole {
         Ok(bytes) => next.run(Request::from_parts(parts, bytes.into())).await,
-        Err(_) => Failure::TooLarge.into_response(),
+        Err(_) => ApiError::TooLarge.into_response(),
     }
 }
 
-/// Counts and logs every request under its route, never under its path: paths carry names.
-async fn observe(state: Shared, request: Request, next: Next) -> Response {
-    // A method is any word a client likes; each would stay in memory as a series of its own.
+/// Counts and logs each request by route pattern. Paths are not used because they contain names.
+async fn observe(state: AppState, request: Request, next: Next) -> Response {
+    // A client can send any method name, and each would create a new metric series.
     let method = match request.method().as_str() {
         known @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS") => known.to_owned(),
         _ => "other".to_owned(),
@@ -244,9 +243,9 @@ mod tests {
     use super::*;
     use tokio::io::AsyncWriteExt;
 
-    /// Time is paused: half a minute passes at once.
+    /// The clock is paused, so the timeouts elapse immediately.
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_stops_in_the_middle_is_let_go() {
+    async fn stalled_client_is_disconnected() {
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
         assert_eq!(preface.len(), PREFACE_BYTES);
         for (is_http2, sent) in [
@@ -260,18 +259,19 @@ mod tests {
             let (mut client, server) = tokio::io::duplex(4096);
             client.write_all(sent).await.unwrap();
             let service = TowerToHyperService::new(Router::new());
-            let ended = tokio::time::timeout(3 * HEADERS_TIMEOUT, converse(is_http2, server, service)).await;
+            let ended =
+                tokio::time::timeout(3 * HEADERS_TIMEOUT, serve_connection(is_http2, server, service)).await;
             assert!(ended.is_ok(), "{is_http2} {:?}", String::from_utf8_lossy(sent));
         }
     }
 
     #[tokio::test]
-    async fn both_versions_are_spoken() {
+    async fn serves_http1_and_http2() {
         use hyper::client::conn;
         for is_http2 in [false, true] {
             let (client, server) = tokio::io::duplex(4096);
             let app = Router::new().route("/x", axum::routing::get(|| async { "here" }));
-            let serving = tokio::spawn(converse(is_http2, server, TowerToHyperService::new(app)));
+            let serving = tokio::spawn(serve_connection(is_http2, server, TowerToHyperService::new(app)));
             let request =
                 Request::builder().uri("https://manager/x").body(axum::body::Body::empty()).unwrap();
             let status = if is_http2 {

@@ -1,8 +1,9 @@
-//! The API's description at `/openapi.json`.
+//! The OpenAPI document served at `/openapi.json`.
 //!
-//! Handlers annotate what is theirs: bodies, successes, conflicts. What follows from the table of routes is
-//! added here for all alike ([`Common`]): who may call, what a refusal looks like, the `Idempotency-Key`. So a
-//! new route is described completely by being in the table, and a test compares the two.
+//! Handlers annotate their own bodies, success responses and conflicts. [`Common`] adds everything that
+//! follows from the route table: security requirements, error responses and the `Idempotency-Key` header. A
+//! new route is therefore fully described once it is in the table, and a test compares the table with the
+//! document.
 
 use axum::http::Method;
 use utoipa::openapi::header::HeaderBuilder;
@@ -15,7 +16,7 @@ use utoipa::openapi::{ContentBuilder, OpenApi, Ref, RefOr, Required, Response, R
 use utoipa::{Modify, OpenApi as Derive};
 
 use super::access::COOKIE;
-use super::routes::{self, Need, Route};
+use super::routes::{self, RequiredAccess, RouteSpec};
 use super::{
     archive, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
     pools, proxy, session, store, tokens,
@@ -93,11 +94,11 @@ use super::{
     ),
     modifiers(&Common)
 )]
-pub(crate) struct Document;
+pub(crate) struct ApiDocument;
 
-const PROBLEM: &str = "application/problem+json";
+const PROBLEM_CONTENT_TYPE: &str = "application/problem+json";
 
-/// What all routes have in common.
+/// Adds the parts of the document that all routes share.
 struct Common;
 
 impl Modify for Common {
@@ -117,7 +118,7 @@ impl Modify for Common {
         document.security =
             Some(vec![SecurityRequirement::new("bearer", none), SecurityRequirement::new("cookie", none)]);
         for route in routes::all() {
-            let Some(item) = document.paths.paths.get_mut(&documented(&route)) else { continue };
+            let Some(item) = document.paths.paths.get_mut(&openapi_path(&route)) else { continue };
             for (method, operation) in operations(item) {
                 if route.method.as_ref().is_none_or(|one| *one == method) {
                     complete(operation, &route, &method);
@@ -127,8 +128,8 @@ impl Modify for Common {
     }
 }
 
-/// The path as OpenAPI writes it.
-pub(crate) fn documented(route: &Route) -> String {
+/// Returns the route's path in OpenAPI syntax.
+pub(crate) fn openapi_path(route: &RouteSpec) -> String {
     route.path.replace("{*", "{")
 }
 
@@ -143,10 +144,10 @@ fn operations(item: &mut PathItem) -> Vec<(Method, &mut Operation)> {
     all.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?))).collect()
 }
 
-fn complete(operation: &mut Operation, route: &Route, method: &Method) {
-    let anybody = route.need == Need::Nothing;
-    let keyed = *method == Method::POST && !anybody && !routes::is_streamed(route.path);
-    if anybody {
+fn complete(operation: &mut Operation, route: &RouteSpec, method: &Method) {
+    let is_public = route.access == RequiredAccess::Public;
+    let keyed = *method == Method::POST && !is_public && !routes::is_streamed(route.path);
+    if is_public {
         operation.security = Some(vec![SecurityRequirement::default()]);
     }
     if keyed {
@@ -158,20 +159,21 @@ fn complete(operation: &mut Operation, route: &Route, method: &Method) {
         operation.parameters.iter().flatten().any(|parameter| parameter.parameter_in == ParameterIn::Path);
     let of_cluster = operation.parameters.iter().flatten().any(|parameter| parameter.name == "cluster");
     let takes_body = operation.request_body.is_some();
-    let sees = !matches!(route.need, Need::Nothing | Need::SignedIn | Need::SomeAdmin);
+    let is_scoped =
+        !matches!(route.access, RequiredAccess::Public | RequiredAccess::SignedIn | RequiredAccess::AnyAdmin);
     for (status, applies, description) in [
         (
             "400",
             takes_body || takes_query || keyed,
             "A value is invalid. `errors` lists each invalid field of the body.",
         ),
-        ("401", !anybody, "The credentials are missing, invalid or expired."),
+        ("401", !is_public, "The credentials are missing, invalid or expired."),
         (
             "403",
-            !anybody && (route.need != Need::SignedIn || !method.is_safe()),
+            !is_public && (route.access != RequiredAccess::SignedIn || !method.is_safe()),
             "The caller's role does not allow this, or a cookie was sent with a cross-origin request.",
         ),
-        ("404", sees || takes_path, "The resource does not exist or is not visible to the caller."),
+        ("404", is_scoped || takes_path, "The resource does not exist or is not visible to the caller."),
         ("408", takes_body || keyed, "The body did not arrive in time."),
         ("409", keyed, "An earlier request with this Idempotency-Key is still in progress."),
         (
@@ -202,7 +204,7 @@ fn complete(operation: &mut Operation, route: &Route, method: &Method) {
     }
 }
 
-/// All refusals look alike.
+/// Describes an error response as a problem document.
 fn as_problem(status: &str, response: &mut Response) {
     response.content.clear();
     let schema = RefOr::Ref(Ref::from_schema_name("Problem"));
@@ -217,7 +219,7 @@ fn as_problem(status: &str, response: &mut Response) {
         example["errors"] = serde_json::json!([{"field": "/name", "detail": "this field is required"}]);
     }
     let content = ContentBuilder::new().schema(Some(schema)).example(Some(example)).build();
-    response.content.insert(PROBLEM.to_owned(), content);
+    response.content.insert(PROBLEM_CONTENT_TYPE.to_owned(), content);
     if response.description.is_empty() {
         response.description = title(status).to_owned();
     }

@@ -1,27 +1,27 @@
-//! Organisations.
+//! Handlers for organizations.
 
 use axum::Json;
 use axum::http::StatusCode;
 use base_ids::OrgId;
 use fleet_model::{CreateOrganization, Organization, Page, Problem};
 
-use super::access::InOrganization;
-use super::body::Body;
+use super::access::OrganizationContext;
+use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
-use super::{Answer, Shared};
+use super::{ApiResult, AppState};
 use crate::auth::Caller;
 use crate::db::DbError;
-use crate::problem::Failure;
+use crate::problem::ApiError;
 
 #[utoipa::path(get, path = "/api/v1/organizations", params(PageQuery), operation_id = "list_organizations",
     responses((status = 200, body = Page<Organization>), (status = 401, body = Problem)))]
 pub(super) async fn list(
-    state: Shared,
+    state: AppState,
     caller: Caller,
     query: PageQuery,
-) -> Answer<Json<Page<Organization>>> {
+) -> ApiResult<Json<Page<Organization>>> {
     let limit = query.limit()?;
-    let items = if caller.is_provider() {
+    let items = if caller.is_operator() {
         state.db.organizations(query.after(), limit + 1).await?
     } else {
         let theirs = caller.organizations().iter().map(|(organization, _)| organization.clone());
@@ -36,20 +36,20 @@ pub(super) async fn list(
     responses((status = 201, body = Organization), (status = 400, body = Problem), (status = 401, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 415, body = Problem)))]
 pub(super) async fn create(
-    state: Shared,
+    state: AppState,
     new: NewId,
-    Body(request): Body<CreateOrganization>,
-) -> Answer<(StatusCode, Json<Organization>)> {
+    JsonBody(request): JsonBody<CreateOrganization>,
+) -> ApiResult<(StatusCode, Json<Organization>)> {
     let organization =
         Organization { id: OrgId::from_uuid(new.id), name: request.name, created_at: state.now() };
     match state.db.insert_organization(&organization).await {
         Ok(()) => Ok((StatusCode::CREATED, Json(organization))),
         Err(DbError::Constraint) => {
-            let there = state.db.organization(&organization.name).await?;
-            if let Some(ours) = there.filter(|there| there.id == organization.id) {
+            let existing = state.db.organization(&organization.name).await?;
+            if let Some(ours) = existing.filter(|existing| existing.id == organization.id) {
                 return Ok((StatusCode::CREATED, Json(ours)));
             }
-            Err(Failure::Conflict(format!("an organization named {} already exists", organization.name)))
+            Err(ApiError::Conflict(format!("an organization named {} already exists", organization.name)))
         }
         Err(error) => Err(error.into()),
     }
@@ -58,7 +58,7 @@ pub(super) async fn create(
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}", params(("organization" = String, Path)),
     operation_id = "get_organization",
     responses((status = 200, body = Organization), (status = 401, body = Problem), (status = 404, body = Problem)))]
-pub(super) async fn get(at: InOrganization) -> Json<Organization> {
+pub(super) async fn get(at: OrganizationContext) -> Json<Organization> {
     Json(at.organization)
 }
 
@@ -66,12 +66,12 @@ pub(super) async fn get(at: InOrganization) -> Json<Organization> {
     operation_id = "delete_organization",
     responses((status = 204), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem)))]
-pub(super) async fn delete(state: Shared, at: InOrganization) -> Answer<StatusCode> {
+pub(super) async fn delete(state: AppState, at: OrganizationContext) -> ApiResult<StatusCode> {
     match state.db.delete_organization(at.organization.id).await {
         Ok(true) => Ok(StatusCode::NO_CONTENT),
-        Ok(false) => Err(Failure::NotFound("organization")),
+        Ok(false) => Err(ApiError::NotFound("organization")),
         Err(DbError::Constraint) => {
-            Err(Failure::Conflict("the organization still has clusters; delete them first".to_owned()))
+            Err(ApiError::Conflict("the organization still has clusters; delete them first".to_owned()))
         }
         Err(error) => Err(error.into()),
     }

@@ -1,14 +1,15 @@
-//! Every route of the REST API, and what a caller needs to take it: the one place where access is decided.
+//! All routes of the REST API with their required access. This is the only place that defines access rules.
 //!
-//! [`all`] is the table. The router is built from it, so a route that is not here does not exist, and
-//! `admit` (in `access`) stands before every handler. The golden file `tests/authorization.txt` is made
-//! from it as well: a new route changes the file.
+//! [`all`] is the route table. The router is built from it, with `authorize` (in `access`) in front of every
+//! handler. The golden file `tests/authorization.txt` is generated from it too, so a new route changes that
+//! file.
 //!
-//! A handler takes what was found while admitting: [`Caller`](crate::auth::Caller), [`InOrganization`] or
-//! [`InCluster`]; it never looks up an organisation or a cluster from the path itself.
+//! A handler extracts the context that `authorize` loaded: [`Caller`](crate::auth::Caller),
+//! [`OrganizationContext`] or [`ClusterContext`]. It never looks up an organization or cluster from the path
+//! itself.
 //!
-//! [`InOrganization`]: super::access::InOrganization
-//! [`InCluster`]: super::access::InCluster
+//! [`OrganizationContext`]: super::access::OrganizationContext
+//! [`ClusterContext`]: super::access::ClusterContext
 
 use std::sync::Arc;
 
@@ -21,46 +22,46 @@ use super::{
     archive, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
     pools, proxy, session, store, tokens,
 };
-use crate::State;
+use crate::ManagerState;
 
-/// What a caller needs. Who lacks it hears 401 when not signed in, 404 for what they may not know of,
-/// and 403 for what they may know of but not do.
+/// The access that a route requires. A caller without it receives 401 if unauthenticated, 404 for a resource
+/// that is hidden from them, and 403 for an action that is forbidden on a visible resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
-    /// Nothing: anybody may.
-    Nothing,
-    /// To be signed in.
+pub(crate) enum RequiredAccess {
+    /// No authentication is required.
+    Public,
+    /// Any authenticated caller.
     SignedIn,
-    /// To be the provider. To everybody else the fleet itself does not exist.
-    Provider,
-    /// To be admin of at least one organisation.
-    SomeAdmin,
-    /// At least this role in `{organization}`. A token limited to one cluster has none there.
+    /// The operator role. Other callers receive 404, so the fleet's internals stay hidden.
+    Operator,
+    /// The admin role in at least one organization.
+    AnyAdmin,
+    /// At least this role in `{organization}`. Tokens that are limited to one cluster are rejected.
     Organization(Role),
-    /// The same, but the handler shows a token that is limited to one cluster what belongs to that one
-    /// ([`super::access::InOrganization::only`]).
+    /// Like `Organization`, but tokens that are limited to one cluster are accepted. The handler must filter
+    /// by [`super::access::OrganizationContext::only_cluster`].
     Filtered(Role),
-    /// At least this role in the organisation of `{cluster}`, which is a name or an id.
+    /// At least this role in the organization of `{cluster}`, which is a name or an ID.
     Cluster(Role),
 }
 
-/// A row of the table.
-pub(crate) struct Route {
-    /// `None`: every method.
+/// One entry of the route table.
+pub(crate) struct RouteSpec {
+    /// `None` matches every method.
     pub(crate) method: Option<Method>,
     pub(crate) path: &'static str,
-    pub(crate) need: Need,
-    pub(super) handler: MethodRouter<Arc<State>>,
+    pub(crate) access: RequiredAccess,
+    pub(super) handler: MethodRouter<Arc<ManagerState>>,
 }
 
-/// A path whose request bodies are passed on as they come, rather than taken in whole first.
+/// Returns true if the path's request bodies are streamed instead of buffered.
 pub(super) fn is_streamed(path: &str) -> bool {
     path.ends_with("/proxy/{*path}")
 }
 
-/// The table.
-pub(crate) fn all() -> Vec<Route> {
-    use Need::{Cluster, Filtered, Nothing, Organization, Provider, SignedIn, SomeAdmin};
+/// Returns the route table.
+pub(crate) fn all() -> Vec<RouteSpec> {
+    use RequiredAccess::{AnyAdmin, Cluster, Filtered, Operator, Organization, Public, SignedIn};
     use Role::{Admin, Developer, Viewer};
     const ORG: &str = "/api/v1/organizations/{organization}";
     const MEMBERS: &str = "/api/v1/organizations/{organization}/members";
@@ -96,13 +97,13 @@ pub(crate) fn all() -> Vec<Route> {
     const PATCH: Method = Method::PATCH;
     const DELETE: Method = Method::DELETE;
     vec![
-        route(POST, "/api/v1/sessions", Nothing, session::create),
+        route(POST, "/api/v1/sessions", Public, session::create),
         route(GET, "/api/v1/session", SignedIn, session::get),
         route(DELETE, "/api/v1/session", SignedIn, session::delete),
         route(PUT, "/api/v1/session/password", SignedIn, session::change_password),
-        route(POST, "/api/v1/invitations/accept", Nothing, session::accept),
+        route(POST, "/api/v1/invitations/accept", Public, session::accept),
         route(GET, "/api/v1/organizations", SignedIn, organizations::list),
-        route(POST, "/api/v1/organizations", Provider, organizations::create),
+        route(POST, "/api/v1/organizations", Operator, organizations::create),
         route(GET, ORG, Filtered(Viewer), organizations::get),
         route(DELETE, ORG, Organization(Role::Provider), organizations::delete),
         route(GET, MEMBERS, Organization(Admin), members::list),
@@ -144,27 +145,27 @@ pub(crate) fn all() -> Vec<Route> {
         route(GET, EVENTS, Filtered(Viewer), events::watch),
         route(GET, "/api/v1/versions", SignedIn, operations::versions),
         route(GET, "/api/v1/machine-types", SignedIn, operations::machine_types),
-        route(GET, "/api/v1/receipt-key", Nothing, operations::receipt_key),
-        route(GET, "/api/v1/tokens", SomeAdmin, tokens::list),
-        route(POST, "/api/v1/tokens", SomeAdmin, tokens::create),
-        route(GET, "/api/v1/tokens/{token}", SomeAdmin, tokens::get),
-        route(DELETE, "/api/v1/tokens/{token}", SomeAdmin, tokens::delete),
-        route(GET, "/api/v1/cells", Provider, fleet::cells),
-        route(PATCH, "/api/v1/cells/{cell}", Provider, membership::update_cell),
-        route(POST, "/api/v1/cells/{cell}/rewrap", Provider, store::rewrap),
-        route(GET, "/openapi.json", Nothing, fleet::openapi),
-        route(GET, "/healthz", Nothing, fleet::healthy),
-        route(GET, "/readyz", Nothing, fleet::ready),
-        route(GET, "/metrics", Provider, fleet::metrics),
+        route(GET, "/api/v1/receipt-key", Public, operations::receipt_key),
+        route(GET, "/api/v1/tokens", AnyAdmin, tokens::list),
+        route(POST, "/api/v1/tokens", AnyAdmin, tokens::create),
+        route(GET, "/api/v1/tokens/{token}", AnyAdmin, tokens::get),
+        route(DELETE, "/api/v1/tokens/{token}", AnyAdmin, tokens::delete),
+        route(GET, "/api/v1/cells", Operator, fleet::cells),
+        route(PATCH, "/api/v1/cells/{cell}", Operator, membership::update_cell),
+        route(POST, "/api/v1/cells/{cell}/rewrap", Operator, store::rewrap),
+        route(GET, "/openapi.json", Public, fleet::openapi),
+        route(GET, "/healthz", Public, fleet::healthy),
+        route(GET, "/readyz", Public, fleet::ready),
+        route(GET, "/metrics", Operator, fleet::metrics),
     ]
 }
 
-fn route<H, T>(method: Method, path: &'static str, need: Need, handler: H) -> Route
+fn route<H, T>(method: Method, path: &'static str, need: RequiredAccess, handler: H) -> RouteSpec
 where
-    H: Handler<T, Arc<State>>,
+    H: Handler<T, Arc<ManagerState>>,
     T: 'static,
 {
-    // A GET answers HEAD too, as axum's own `get` does.
+    // A GET route also handles HEAD, as with axum's `get`.
     let filter = match method {
         Method::GET => MethodFilter::GET.or(MethodFilter::HEAD),
         Method::POST => MethodFilter::POST,
@@ -172,14 +173,14 @@ where
         Method::PATCH => MethodFilter::PATCH,
         _ => MethodFilter::DELETE,
     };
-    Route { method: Some(method), path, need, handler: on(filter, handler) }
+    RouteSpec { method: Some(method), path, access: need, handler: on(filter, handler) }
 }
 
-/// Every method that clients of a cluster use. Named one by one: layers go on routes, and what answers any
-/// word at all is none.
-fn route_any<H, T>(path: &'static str, need: Need, handler: H) -> Route
+/// Builds a route for all methods that Kubernetes clients use. They are listed explicitly because axum's
+/// `any` is a fallback, to which route layers do not apply.
+fn route_any<H, T>(path: &'static str, need: RequiredAccess, handler: H) -> RouteSpec
 where
-    H: Handler<T, Arc<State>>,
+    H: Handler<T, Arc<ManagerState>>,
     T: 'static,
 {
     let all = MethodFilter::GET
@@ -189,5 +190,5 @@ where
         .or(MethodFilter::PATCH)
         .or(MethodFilter::DELETE)
         .or(MethodFilter::OPTIONS);
-    Route { method: None, path, need, handler: on(all, handler) }
+    RouteSpec { method: None, path, access: need, handler: on(all, handler) }
 }

@@ -1,4 +1,4 @@
-//! API tokens. Nobody makes one that may more, or lives longer, than themselves.
+//! Handlers for API tokens. A token never has more permissions or a longer lifetime than its creator.
 
 use axum::Json;
 use axum::extract::{Path, Query};
@@ -7,32 +7,32 @@ use base_ids::Slug;
 use fleet_model::{ApiToken, CreateToken, CreatedToken, Organization, Page, Problem, Role};
 use serde::Deserialize;
 
-use super::body::{Body, check_description};
+use super::body::{JsonBody, check_description};
 use super::extract::{NewId, PageQuery, page};
-use super::{Answer, Shared};
-use crate::State;
-use crate::auth::{self, Bounds, Caller};
+use super::{ApiResult, AppState};
+use crate::ManagerState;
+use crate::auth::{self, Caller, NewTokenScope};
 use crate::db::{MAX_TOKENS, TokenScope};
-use crate::problem::{Failure, Faults};
+use crate::problem::{ApiError, FieldErrors};
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct OfOrganization {
-    /// Only this organisation's.
+pub(super) struct OrganizationQuery {
+    /// Return only the tokens of this organization.
     organization: Option<String>,
 }
 
-#[utoipa::path(get, path = "/api/v1/tokens", params(PageQuery, OfOrganization), operation_id = "list_tokens",
+#[utoipa::path(get, path = "/api/v1/tokens", params(PageQuery, OrganizationQuery), operation_id = "list_tokens",
     tag = "tokens", responses((status = 200, body = Page<ApiToken>), (status = 404, body = Problem)))]
 pub(super) async fn list(
-    state: Shared,
+    state: AppState,
     caller: Caller,
     query: PageQuery,
-    of: Result<Query<OfOrganization>, axum::extract::rejection::QueryRejection>,
-) -> Answer<Json<Page<ApiToken>>> {
+    filter: Result<Query<OrganizationQuery>, axum::extract::rejection::QueryRejection>,
+) -> ApiResult<Json<Page<ApiToken>>> {
     let limit = query.limit()?;
-    let Query(of) = of.map_err(|error| Failure::Invalid(error.body_text()))?;
-    let named = match &of.organization {
+    let Query(filter) = filter.map_err(|error| ApiError::Invalid(error.body_text()))?;
+    let named = match &filter.organization {
         Some(name) => Some(administered(&state, &caller, name).await?.name),
         None => None,
     };
@@ -45,105 +45,110 @@ pub(super) async fn list(
 #[utoipa::path(post, path = "/api/v1/tokens", request_body = CreateToken, operation_id = "create_token",
     tag = "tokens", responses((status = 201, body = CreatedToken), (status = 404, body = Problem)))]
 pub(super) async fn create(
-    state: Shared,
+    state: AppState,
     caller: Caller,
     new: NewId,
-    Body(request): Body<CreateToken>,
-) -> Answer<(StatusCode, Json<CreatedToken>)> {
-    let mut faults = Faults::default();
-    faults.note("/description", check_description(&request.description));
+    JsonBody(request): JsonBody<CreateToken>,
+) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
+    let mut errors = FieldErrors::default();
+    errors.check("/description", check_description(&request.description));
     if request.expires_in_seconds == Some(0) {
-        faults.note::<(), _>("/expires_in_seconds", Err("must be at least 1"));
+        errors.check::<(), _>("/expires_in_seconds", Err("must be at least 1"));
     }
-    faults.none()?;
+    errors.into_result()?;
     let organization = match (&request.role, &request.organization) {
         (Role::Provider, None) => {
-            if !caller.is_provider() {
-                return Err(Failure::Forbidden(
+            if !caller.is_operator() {
+                return Err(ApiError::Forbidden(
                     "only the operator can create a token with the provider role",
                 ));
             }
             None
         }
         (Role::Provider, Some(_)) => {
-            let why = "a token with the provider role cannot belong to an organization";
-            return Err(Failure::Contradiction { field: "/organization", why });
+            let reason = "a token with the provider role cannot belong to an organization";
+            return Err(ApiError::Contradiction { field: "/organization", reason });
         }
         (_, None) => {
-            let why = "organization is required for this role";
-            return Err(Failure::Contradiction { field: "/organization", why });
+            let reason = "organization is required for this role";
+            return Err(ApiError::Contradiction { field: "/organization", reason });
         }
         (_, Some(name)) => Some(administered(&state, &caller, name.as_str()).await?.id),
     };
     let cluster = match (&request.cluster, organization) {
         (None, _) => None,
         (Some(_), None) => {
-            let why = "a token with the provider role cannot be limited to a cluster";
-            return Err(Failure::Contradiction { field: "/cluster", why });
+            let reason = "a token with the provider role cannot be limited to a cluster";
+            return Err(ApiError::Contradiction { field: "/cluster", reason });
         }
         (Some(_), Some(_)) if request.role == Role::Admin => {
-            let why = "a token limited to a cluster must have the developer or viewer role, because the admin role \
+            let reason = "a token limited to a cluster must have the developer or viewer role, because the admin role \
              applies to the whole organization";
-            return Err(Failure::Contradiction { field: "/role", why });
+            return Err(ApiError::Contradiction { field: "/role", reason });
         }
         (Some(cluster), Some(organization)) => {
             let found = state.db.cluster(organization, cluster).await?;
-            Some(found.ok_or(Failure::NotFound("cluster"))?.id)
+            Some(found.ok_or(ApiError::NotFound("cluster"))?.id)
         }
     };
-    // One that is made again takes no further place.
+    // A retry replaces its own token, so it does not count against the limit.
     if let Some(organization) = organization
-        && !new.again
+        && !new.is_retry
         && state.db.token_count(organization).await? >= MAX_TOKENS
     {
-        let why = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");
-        return Err(Failure::Conflict(why));
+        let reason = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");
+        return Err(ApiError::Conflict(reason));
     }
-    let bounds = Bounds {
+    let scope = NewTokenScope {
         id: new.id.simple().to_string(),
         organization,
         cluster,
-        made_by: caller.person(),
-        ends_at: caller.ends_at(),
+        created_by: caller.responsible_user(),
+        max_expires_at: caller.expires_at(),
     };
-    let created = auth::create_token(&state, &request, bounds).await?;
+    let created = auth::create_token(&state, &request, scope).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 
 #[utoipa::path(get, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
     operation_id = "get_token", tag = "tokens",
     responses((status = 200, body = ApiToken), (status = 404, body = Problem)))]
-pub(super) async fn get(state: Shared, caller: Caller, Path(id): Path<String>) -> Answer<Json<ApiToken>> {
+pub(super) async fn get(
+    state: AppState,
+    caller: Caller,
+    Path(id): Path<String>,
+) -> ApiResult<Json<ApiToken>> {
     let found = state.db.token_in(scope(&caller), &id).await?;
-    found.map(Json).ok_or(Failure::NotFound("token"))
+    found.map(Json).ok_or(ApiError::NotFound("token"))
 }
 
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
     operation_id = "delete_token", tag = "tokens", responses((status = 204), (status = 404, body = Problem)))]
-pub(super) async fn delete(state: Shared, caller: Caller, Path(id): Path<String>) -> Answer<StatusCode> {
+pub(super) async fn delete(state: AppState, caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
     if state.db.delete_token(scope(&caller), &id, state.now()).await? {
-        // The kubeconfigs that it asked for are revoked by that, which clusters have to hear.
-        state.nudge.notify_one();
+        // Deleting a token revokes its kubeconfigs, which must reach the clusters.
+        state.wake_driver.notify_one();
         Ok(StatusCode::NO_CONTENT)
     } else {
-        Err(Failure::NotFound("token"))
+        Err(ApiError::NotFound("token"))
     }
 }
 
-/// An organisation whose tokens this caller manages.
-async fn administered(state: &State, caller: &Caller, name: &str) -> Answer<Organization> {
-    let missing = || Failure::NotFound("organization");
+/// Returns the organization if the caller may manage its tokens.
+async fn administered(state: &ManagerState, caller: &Caller, name: &str) -> ApiResult<Organization> {
+    let missing = || ApiError::NotFound("organization");
     let name: Slug = name.parse().map_err(|_| missing())?;
     let role = caller.role_in(&name).ok_or_else(missing)?;
     if role < Role::Admin {
-        return Err(Failure::Forbidden("only organization admins can manage its tokens"));
+        return Err(ApiError::Forbidden("only organization admins can manage its tokens"));
     }
     state.db.organization(&name).await?.ok_or_else(missing)
 }
 
-/// A token belongs to one organisation, a person to several; the provider sees all.
+/// Returns the tokens that the caller manages: one organization's for a token, all administered
+/// organizations' for a user, and all for the operator.
 fn scope(caller: &Caller) -> TokenScope<'_> {
-    if caller.is_provider() {
+    if caller.is_operator() {
         return TokenScope::default();
     }
     match caller.user() {

@@ -1,18 +1,19 @@
-//! Tells event streams to look again.
+//! Notifies event streams that they should reread the database.
 //!
-//! One counter for all organisations: streams are people looking at a page, and one that wakes for
-//! nothing costs three short reads. What changed is never said; a stream compares with what it sent.
+//! All organizations share one counter. Streams belong to open console pages, and a needless wake-up costs
+//! only three short reads. A notification does not describe the change; each stream compares the rows with
+//! its sent objects.
 //!
-//! Not here: changes made by another manager on the same database; streams look by themselves as well.
+//! Not here: changes made by another manager on the same database. Streams also poll for those.
 
 use tokio::sync::watch;
 
 #[derive(Debug, Default)]
-pub(crate) struct Changes(watch::Sender<u64>);
+pub(crate) struct ChangeNotifier(watch::Sender<u64>);
 
-impl Changes {
-    /// Rows were changed.
-    pub(crate) fn touch(&self) {
+impl ChangeNotifier {
+    /// Signals that rows have changed.
+    pub(crate) fn notify(&self) {
         self.0.send_modify(|count| *count = count.wrapping_add(1));
     }
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {

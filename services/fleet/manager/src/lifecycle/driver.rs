@@ -1,11 +1,12 @@
-//! Makes cells agree with the rows.
+//! Reconciles the cells with the clusters' rows in the database.
 //!
-//! A level-triggered loop: it looks at every cluster that is not where it should be and takes the one step
-//! that [`plan::next`] names. A request handler has its own cluster driven through the same [`drive`] at
-//! once, so that creation is quick; after a crash of either side the loop finishes what is left.
+//! The loop is level-triggered: for every cluster that is not in its desired state, it takes the step that
+//! [`plan::next`] returns. Request handlers call the same [`drive`] for their cluster immediately, which
+//! makes creation fast. After a crash of a manager or a cell, the loop finishes the remaining steps.
 //!
-//! Every step may be taken twice. The order of a deletion is what makes it so: what was drained is written
-//! down before the store that knew it goes, and the receipt in the transaction that forgets the cluster.
+//! Every step is idempotent. For deletion this depends on the order: the drained resources are recorded
+//! before the store that lists them is deleted, and the receipt is written in the transaction that deletes
+//! the cluster's row.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,29 +18,29 @@ use fleet_rpc::{Assignment, DrainClusterRequest, DrainClusterResponse, Revocatio
 use futures::stream::{self, StreamExt};
 use tonic::Code;
 
-use super::archive;
-use super::plan::{self, ClusterRow, Progress, Step};
+use super::backup;
+use super::plan::{self, ClusterRow, ClusterStep, OperationProgress};
 use super::receipts;
 use crate::db::{DbError, RevocationRow};
-use crate::http::clusters::begin;
-use crate::membership::upkeep;
-use crate::observe::{self, Outage};
-use crate::{State, replicas, routing};
+use crate::http::clusters::new_operation;
+use crate::membership::maintenance;
+use crate::observe::{self, ReplicaOutage};
+use crate::{ManagerState, replicas, routing};
 
-/// The loop looks this often when nothing is under way and nobody nudged it.
+/// Interval between rounds when no operation is running and nothing wakes the loop.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 
-/// And this often while somebody waits for an operation.
+/// Interval between rounds while an operation is running.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Clusters looked at per round, and at the same time: enough to catch up after an outage, without
-/// flooding a cell that has just come back.
-const ROUND_SIZE: i64 = 1000;
+/// Maximum number of clusters per round, and of clusters reconciled concurrently. This is enough to catch up
+/// after an outage without flooding a cell that has just restarted.
+const MAX_CLUSTERS_PER_ROUND: i64 = 1000;
 const CONCURRENCY: usize = 8;
 
-/// Deletions of one organisation that are begun at once. Each wakes its cluster, and nobody waits for the answer before
-/// asking for the next: a thousand together took a cell's processors until writes timed out.
-pub(crate) const DELETIONS_AT_ONCE: usize = 16;
+/// Maximum number of deletions started concurrently per organization. Each wakes its cluster, and clients do
+/// not wait between requests. A thousand at once used so much CPU that a cell's writes timed out.
+pub(crate) const MAX_CONCURRENT_DELETIONS: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DriveError {
@@ -51,14 +52,14 @@ pub enum DriveError {
     Channel(#[from] tonic::transport::Error),
     #[error("the cell returned an error: {}", .0.message())]
     Cell(tonic::Status),
-    /// Said by a cell, in words that are fit for the tenant.
-    #[error("{why}")]
-    Archive { why: String, transient: bool },
+    /// A backup error from a cell. The message is safe to show to the tenant.
+    #[error("{message}")]
+    Backup { message: String, transient: bool },
     #[error("failed to create the receipt")]
     Receipt(#[from] receipts::ReceiptError),
 }
 
-pub(crate) async fn run(state: Arc<State>) {
+pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
         let busy = match round(&state).await {
             Ok(busy) => busy,
@@ -71,13 +72,13 @@ pub(crate) async fn run(state: Arc<State>) {
             }
         };
         let interval = if busy { BUSY_INTERVAL } else { ROUND_INTERVAL };
-        let _ = tokio::time::timeout(interval, state.nudge.notified()).await;
+        let _ = tokio::time::timeout(interval, state.wake_driver.notified()).await;
     }
 }
 
-/// Whether somebody waits for what it worked on.
-async fn round(state: &Arc<State>) -> Result<bool, DbError> {
-    let clusters = state.db.unfinished_clusters(ROUND_SIZE).await?;
+/// Reconciles all unfinished clusters once. Returns true if an operation is still running.
+async fn round(state: &Arc<ManagerState>) -> Result<bool, DbError> {
+    let clusters = state.db.unfinished_clusters(MAX_CLUSTERS_PER_ROUND).await?;
     stream::iter(clusters)
         .for_each_concurrent(CONCURRENCY, |id| {
             let state = state.clone();
@@ -88,46 +89,47 @@ async fn round(state: &Arc<State>) -> Result<bool, DbError> {
             }
         })
         .await;
-    state.db.any_operation_runs().await
+    state.db.has_running_operation().await
 }
 
-/// Takes steps until there is none to take or one has to be waited for. May be repeated at will.
-pub(crate) async fn drive(state: &State, id: TenantId) -> Result<(), DriveError> {
-    state.turns.take(id, steps(state, id)).await
+/// Takes steps until the cluster is reconciled or a step must wait. Idempotent.
+pub(crate) async fn drive(state: &ManagerState, id: TenantId) -> Result<(), DriveError> {
+    state.cluster_locks.run(id, steps(state, id)).await
 }
 
-async fn steps(state: &State, id: TenantId) -> Result<(), DriveError> {
+async fn steps(state: &ManagerState, id: TenantId) -> Result<(), DriveError> {
     loop {
         let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
         let done = match plan::next(&row) {
-            Step::Nothing => return Ok(()),
-            Step::Assign => assign(state, &row).await,
-            Step::Drain => drain(state, &row).await,
-            Step::Remove => remove(state, &row).await,
+            ClusterStep::Nothing => return Ok(()),
+            ClusterStep::Assign => assign(state, &row).await,
+            ClusterStep::Drain => drain(state, &row).await,
+            ClusterStep::Remove => remove(state, &row).await,
         };
-        state.changes.touch();
+        state.changes.notify();
         match done {
             Ok(true) => {}
             Ok(false) => return Ok(()),
-            // A fork that can never be filled. It has served nobody, so nothing is lost with it.
-            Err(DriveError::Archive { why, transient: false })
+            // The fork can never be filled. It has not served any client, so deleting it loses nothing.
+            Err(DriveError::Backup { message: reason, transient: false })
                 if row.cluster.state == ClusterState::Creating =>
             {
-                let deletion = begin(state, row.organization_id, OperationKind::ClusterDelete, &row.cluster);
-                state.db.fail_creation(&deletion, &why, state.now()).await?;
+                let deletion =
+                    new_operation(state, row.organization_id, OperationKind::ClusterDelete, &row.cluster);
+                state.db.fail_creation(&deletion, &reason, state.now()).await?;
             }
             Err(error) => {
-                note(state, &row, &error).await?;
+                report_failure(state, &row, &error).await?;
                 return Err(error);
             }
         }
     }
 }
 
-async fn assign(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
+async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
     let cluster = &row.cluster;
-    let pools = state.db.wanted_pools(cluster.id).await?;
-    // After the row: whatever this generation is about is in them.
+    let pools = state.db.desired_pools(cluster.id).await?;
+    // Read after the cluster's row, so that they include every revocation of this generation.
     let revocations = state.db.revocations(row.organization_id).await?;
     let revocation = |one: RevocationRow| Revocation { user: one.user, before_unix_ms: one.before_ms };
     let assignment = Assignment {
@@ -145,76 +147,84 @@ async fn assign(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
         generation: row.generation,
         ..Assignment::default()
     };
-    // Until all cells have confirmed it once, each of them may make what it does not have.
+    // Cells may create the cluster only until all of them have confirmed it once.
     replicas::assign(state, cluster, assignment, row.assigned_generation == 0).await?;
     if row.assigned_generation == 0 {
-        archive::fill(state, cluster).await?;
+        backup::fill(state, cluster).await?;
     }
-    // Not ready any more if somebody deleted it meanwhile; the next step then drains it.
-    if state.db.assigned(cluster.id, row.generation, state.now()).await? {
+    // If the cluster was deleted in the meantime, it does not become ready, and the next step drains it.
+    if state.db.confirm_assignment(cluster.id, row.generation, state.now()).await? {
         routing::publish_one(state, row.cluster.id).await?;
     }
     Ok(true)
 }
 
-async fn drain(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
+async fn drain(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
     let id = row.cluster.id;
-    // Clients are turned away first, so that nobody writes to what is being removed.
+    // Remove the route first, so that clients cannot write during the deletion.
     routing::publish_one(state, row.cluster.id).await?;
-    let lost = upkeep::lost(state, &state.db.cells().await?);
+    let lost = maintenance::lost_cells(state, &state.db.cells().await?);
     if row.cluster.cells.iter().all(|cell| lost.contains(cell)) {
-        // Its ledger is lost with them. It stays undrained, and the receipt says so.
+        // The ledger was lost with the cells. The cluster cannot be drained, and the receipt records that.
         return remove(state, row).await;
     }
-    let answer = replicas::ask(state, &row.cluster, |mut cell| async move {
+    let response = replicas::call_one(state, &row.cluster, |mut cell| async move {
         cell.drain_cluster(DrainClusterRequest { cluster_id: id.to_string() }).await
     })
     .await;
-    let drained = match answer {
-        Ok(answer) => answer,
-        // Its cells never all confirmed it, and those asked do not have it: nothing was made. One that is
-        // away is asked last, so its silence would be what is seen here.
+    let drained = match response {
+        Ok(response) => response,
+        // The assignment was never fully confirmed, and no cell has the cluster, so no cloud resources exist.
+        // An unreachable cell is called last, so its error would appear here instead.
         Err(DriveError::Cell(status)) if status.code() == Code::NotFound && row.assigned_generation == 0 => {
             DrainClusterResponse::default()
         }
         Err(_) if is_beyond_repair(state, row, &lost).await => {
-            // In the rows first: a cell that has deleted its copy no longer says that it was damaged.
+            // Record this first: a cell that has deleted its replica no longer reports it as damaged.
             for cell in &row.cluster.cells {
-                state.db.write_off(id, *cell).await?;
+                state.db.mark_replica_stale(id, *cell).await?;
             }
             return Ok(true);
         }
         Err(error) => return Err(error),
     };
     if drained.left > 0 {
-        let what = if drained.left == 1 { "resource" } else { "resources" };
-        let mut message = format!("{} {what} left at the cloud provider", drained.left);
+        let noun = if drained.left == 1 { "resource" } else { "resources" };
+        let mut message = format!("{} {noun} left at the cloud provider", drained.left);
         if !drained.message.is_empty() {
             message += &format!(": {}", drained.message);
         }
-        state.db.progress_of(id, OperationKind::ClusterDelete, &Progress::running(20, message)).await?;
+        state
+            .db
+            .update_cluster_operation(
+                id,
+                OperationKind::ClusterDelete,
+                &OperationProgress::running(20, message),
+            )
+            .await?;
         return Ok(false);
     }
     let resources: Vec<ReceiptResource> = drained.resources.into_iter().map(resource).collect();
     state.db.set_drained(id, &resources).await?;
-    let progress = Progress::running(60, "removing the cluster's data");
-    state.db.progress_of(id, OperationKind::ClusterDelete, &progress).await?;
+    let progress = OperationProgress::running(60, "removing the cluster's data");
+    state.db.update_cluster_operation(id, OperationKind::ClusterDelete, &progress).await?;
     Ok(true)
 }
 
-/// Whether every replica is damaged or on a `lost` cell. A missing key, or a cell that is only away, may come back.
-async fn is_beyond_repair(state: &State, row: &ClusterRow, lost: &[CellId]) -> bool {
-    let is_gone = |cell: &CellId| match state.observed.outage(row.cluster.id, *cell) {
-        Some(Outage::Damaged) => true,
-        Some(Outage::Away) => lost.contains(cell),
-        Some(Outage::NoKey) | None => false,
+/// Returns true if every replica is damaged or on a `lost` cell. A missing key or an unreachable cell does
+/// not count, because it may return.
+async fn is_beyond_repair(state: &ManagerState, row: &ClusterRow, lost: &[CellId]) -> bool {
+    let is_unrecoverable = |cell: &CellId| match state.observed.outage(row.cluster.id, *cell) {
+        Some(ReplicaOutage::Damaged) => true,
+        Some(ReplicaOutage::Unreachable) => lost.contains(cell),
+        Some(ReplicaOutage::NoKey) | None => false,
     };
-    if !row.cluster.cells.iter().all(is_gone) {
+    if !row.cluster.cells.iter().all(is_unrecoverable) {
         return false;
     }
-    // What was known is a second old.
-    observe::look(state).await;
-    row.cluster.cells.iter().all(is_gone)
+    // Refresh first, because the cached status may be a second old.
+    observe::refresh(state).await;
+    row.cluster.cells.iter().all(is_unrecoverable)
 }
 
 fn resource(made: fleet_rpc::CloudResource) -> ReceiptResource {
@@ -229,18 +239,18 @@ fn resource(made: fleet_rpc::CloudResource) -> ReceiptResource {
     }
 }
 
-async fn remove(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
+async fn remove(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
     let cluster = &row.cluster;
-    if upkeep::before_removal(state, cluster).await? {
+    if maintenance::before_removal(state, cluster).await? {
         return Ok(true);
     }
     if !cluster.cells.is_empty() {
         replicas::remove(state, cluster).await?;
     }
-    let was_archived = archive::destroy(state, cluster).await?;
+    let had_backup = backup::destroy(state, cluster).await?;
     let now = state.now();
     let mut resources = row.drained.clone().unwrap_or_default();
-    // Each cell's copy of its data is a resource as well, and it is gone since just now.
+    // Each replica counts as a resource too, and has just been deleted.
     for cell in &cluster.cells {
         resources.push(ReceiptResource {
             kind: "replica".to_owned(),
@@ -251,7 +261,7 @@ async fn remove(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
             deleted_at: now,
         });
     }
-    resources.extend(was_archived.then(|| ReceiptResource {
+    resources.extend(had_backup.then(|| ReceiptResource {
         kind: "archive".to_owned(),
         id: cluster.id.to_string(),
         name: String::new(),
@@ -265,8 +275,8 @@ async fn remove(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
     Ok(true)
 }
 
-/// What a deletion has had to leave out, for its receipt.
-async fn unconfirmed(state: &State, row: &ClusterRow) -> Result<Vec<String>, DbError> {
+/// Lists the resources whose deletion could not be confirmed, for the receipt.
+async fn unconfirmed(state: &ManagerState, row: &ClusterRow) -> Result<Vec<String>, DbError> {
     let copies = state.db.stale_replicas(Some(row.cluster.id)).await?.into_iter();
     let copies = copies.map(|copy| {
         format!("the replica on the lost cell {} is deleted only if that cell returns", copy.cell)
@@ -275,14 +285,14 @@ async fn unconfirmed(state: &State, row: &ClusterRow) -> Result<Vec<String>, DbE
     Ok(copies.chain(row.drained.is_none().then(|| cloud.to_owned())).collect())
 }
 
-/// Says on the running operation why it does not get on.
-async fn note(state: &State, row: &ClusterRow, error: &DriveError) -> Result<(), DbError> {
+/// Records on the running operation why it is not progressing.
+async fn report_failure(state: &ManagerState, row: &ClusterRow, error: &DriveError) -> Result<(), DbError> {
     let (kind, percent) = match row.cluster.state {
         ClusterState::Creating => (OperationKind::ClusterCreate, 10),
         ClusterState::Deleting => (OperationKind::ClusterDelete, 20),
         ClusterState::Ready => return Ok(()),
     };
-    // What the tenant may know: that it is tried again, not the fleet's addresses and errors.
+    // Tenants see only a summary, without the fleet's addresses or internal errors.
     let message = match error {
         DriveError::Cell(status) if status.code() == Code::DataLoss => {
             "a replica's data is damaged; trying again"
@@ -293,11 +303,14 @@ async fn note(state: &State, row: &ClusterRow, error: &DriveError) -> Result<(),
         DriveError::Cell(status) if status.code() == Code::ResourceExhausted => {
             "the disk of the cluster's cell is full; trying again"
         }
-        DriveError::Archive { why, .. } => why,
+        DriveError::Backup { message: reason, .. } => reason,
         DriveError::Db(_) | DriveError::Receipt(_) => {
             "the manager's database is not responding; trying again"
         }
         _ => "the cluster's cell is not responding; trying again",
     };
-    state.db.progress_of(row.cluster.id, kind, &Progress::running(percent, message)).await
+    state
+        .db
+        .update_cluster_operation(row.cluster.id, kind, &OperationProgress::running(percent, message))
+        .await
 }

@@ -1,17 +1,17 @@
-//! The life of clusters and node pools: what is wanted, what was reported, and what is to be done about
-//! the difference.
+//! The lifecycle of clusters and node pools: desired state, observed state, and the actions that reconcile
+//! them.
 //!
-//! A request changes rows in one transaction and returns; [`driver`] makes cells agree with the rows,
-//! [`reports`] brings back how pools stand, and both decide with the pure functions of [`plan`]; start
-//! reading there. [`changes`] tells event streams that they should look again, never what changed.
-//! [`receipts`] signs the end of a cluster.
+//! A request changes rows in one transaction and returns. [`driver`] reconciles the cells with the rows, and
+//! [`reports`] collects the status of node pools. Both decide with the pure functions in [`plan`]; start
+//! reading there. [`changes`] notifies event streams that they should reread the rows. [`receipts`] signs the
+//! receipt of a deleted cluster.
 //!
-//! Not here: HTTP (`http`), statements (`db`), making machines (the cell's controllers do).
+//! Not here: HTTP (`http`), SQL (`db`), and creating machines (the cell's cloud controllers).
 
-pub(crate) mod archive;
+pub(crate) mod backup;
 pub(crate) mod changes;
 pub(crate) mod driver;
+pub(crate) mod keyed_semaphore;
 pub(crate) mod plan;
 pub(crate) mod receipts;
 pub(crate) mod reports;
-pub(crate) mod turns;

@@ -1,6 +1,6 @@
-//! What is to be done, and how things stand: pure functions of rows.
+//! Pure functions that derive next steps and status from database rows.
 //!
-//! Not here: doing it.
+//! Not here: executing the steps.
 
 use base_ids::{NodePoolId, OperationId, OrgId};
 use fleet_model::{
@@ -15,50 +15,50 @@ pub(crate) struct ClusterRow {
     pub(crate) organization_id: OrgId,
     pub(crate) generation: i64,
     pub(crate) assigned_generation: i64,
-    /// While deleting, once nothing is left outside its store: all there ever was.
+    /// Set during deletion once all cloud resources are deleted. Lists every resource that the cluster had.
     pub(crate) drained: Option<Vec<ReceiptResource>>,
 }
 
-/// What comes next for a cluster.
+/// The next step for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum ClusterStep {
     Nothing,
-    /// Tell its cells what the row says.
+    /// Send the current assignment to its cells.
     Assign,
-    /// Remove what it has at cloud providers.
+    /// Delete its resources at the cloud providers.
     Drain,
-    /// Remove its store, then write the receipt.
+    /// Delete its store, then write the receipt.
     Remove,
 }
 
-pub(crate) fn next(row: &ClusterRow) -> Step {
+pub(crate) fn next(row: &ClusterRow) -> ClusterStep {
     match (row.cluster.state, &row.drained) {
-        (ClusterState::Creating, _) => Step::Assign,
-        (ClusterState::Ready, _) if row.assigned_generation < row.generation => Step::Assign,
-        (ClusterState::Ready, _) => Step::Nothing,
-        (ClusterState::Deleting, None) => Step::Drain,
-        (ClusterState::Deleting, Some(_)) => Step::Remove,
+        (ClusterState::Creating, _) => ClusterStep::Assign,
+        (ClusterState::Ready, _) if row.assigned_generation < row.generation => ClusterStep::Assign,
+        (ClusterState::Ready, _) => ClusterStep::Nothing,
+        (ClusterState::Deleting, None) => ClusterStep::Drain,
+        (ClusterState::Deleting, Some(_)) => ClusterStep::Remove,
     }
 }
 
-/// What decides about a pool.
+/// The desired and reported state of a node pool.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Pool {
+pub(crate) struct PoolPlanState {
     pub(crate) size: u32,
     pub(crate) deleting: bool,
-    /// It once had as many machines as wanted.
+    /// True if the pool has reached its desired size at least once.
     pub(crate) settled: bool,
     pub(crate) machines: Vec<Machine>,
     pub(crate) message: String,
     pub(crate) refused: bool,
 }
 
-impl Pool {
+impl PoolPlanState {
     pub(crate) fn ready(&self) -> u32 {
         count(&self.machines, MachineState::Joined)
     }
 
-    /// As many machines as wanted, all of them Ready nodes, and no other.
+    /// Returns true if the pool has exactly the desired number of machines and all are Ready nodes.
     pub(crate) fn is_settled(&self) -> bool {
         !self.deleting && self.ready() == self.size && self.machines.len() == self.size as usize
     }
@@ -76,11 +76,11 @@ impl Pool {
         if self.settled { NodePoolState::Resizing } else { NodePoolState::Provisioning }
     }
 
-    /// Why it is not as wanted, in the words of whoever knows best.
-    pub(crate) fn why(&self) -> Option<String> {
-        // One that failed says more than one that only takes its time.
-        let telling = [MachineState::Failed, MachineState::Running, MachineState::Deleting];
-        let of_machine = telling.into_iter().find_map(|state| {
+    /// Returns the most specific reason why the pool is not in its desired state.
+    pub(crate) fn status_message(&self) -> Option<String> {
+        // Prefer the message of a failed machine to that of a slow one.
+        let priority = [MachineState::Failed, MachineState::Running, MachineState::Deleting];
+        let of_machine = priority.into_iter().find_map(|state| {
             let machine = self.machines.iter().find(|one| one.state == state && one.message.is_some())?;
             Some(format!("machine {}: {}", machine.name, machine.message.as_deref()?))
         });
@@ -96,7 +96,7 @@ fn count(machines: &[Machine], state: MachineState) -> u32 {
 
 /// A running operation as it is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Running {
+pub(crate) struct RunningOperation {
     pub(crate) id: OperationId,
     pub(crate) kind: OperationKind,
     pub(crate) node_pool: Option<NodePoolId>,
@@ -104,45 +104,49 @@ pub(crate) struct Running {
     pub(crate) message: String,
 }
 
-/// How far an operation is.
+/// The state and progress of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct OperationProgress {
     pub(crate) state: OperationState,
     pub(crate) percent: u8,
     pub(crate) message: String,
 }
 
-impl Progress {
-    pub(crate) fn running(percent: u8, message: impl Into<String>) -> Progress {
-        Progress { state: OperationState::Running, percent: percent.min(99), message: message.into() }
+impl OperationProgress {
+    pub(crate) fn running(percent: u8, message: impl Into<String>) -> OperationProgress {
+        OperationProgress {
+            state: OperationState::Running,
+            percent: percent.min(99),
+            message: message.into(),
+        }
     }
-    pub(crate) fn done(message: impl Into<String>) -> Progress {
-        Progress { state: OperationState::Succeeded, percent: 100, message: message.into() }
+    pub(crate) fn done(message: impl Into<String>) -> OperationProgress {
+        OperationProgress { state: OperationState::Succeeded, percent: 100, message: message.into() }
     }
 }
 
-/// How far an operation on a pool is; `pool` is `None` when it is gone.
-pub(crate) fn pool_progress(kind: OperationKind, pool: Option<&Pool>) -> Progress {
+/// Computes the progress of an operation on a pool. `pool` is `None` if the pool no longer exists.
+pub(crate) fn pool_progress(kind: OperationKind, pool: Option<&PoolPlanState>) -> OperationProgress {
     let Some(pool) = pool else {
         return match kind {
-            OperationKind::NodePoolDelete => Progress::done("deleted"),
-            _ => Progress {
+            OperationKind::NodePoolDelete => OperationProgress::done("deleted"),
+            _ => OperationProgress {
                 state: OperationState::Cancelled,
                 percent: 0,
                 message: "the node pool no longer exists".to_owned(),
             },
         };
     };
-    let because = pool.why().map(|why| format!("; {why}")).unwrap_or_default();
+    let because = pool.status_message().map(|reason| format!("; {reason}")).unwrap_or_default();
     if kind == OperationKind::NodePoolDelete {
         let left = pool.machines.len();
-        return Progress::running(
+        return OperationProgress::running(
             if left == 0 { 90 } else { 10 },
             format!("{} left{because}", machines(left)),
         );
     }
     if pool.is_settled() {
-        return Progress::done(format!("{} joined", machines(pool.size as usize)));
+        return OperationProgress::done(format!("{} joined", machines(pool.size as usize)));
     }
     let (have, ready) = (pool.machines.len(), pool.ready());
     let percent =
@@ -150,9 +154,9 @@ pub(crate) fn pool_progress(kind: OperationKind, pool: Option<&Pool>) -> Progres
     let surplus = have.saturating_sub(pool.size as usize);
     let mut progress = if surplus > 0 && ready >= pool.size {
         let message = format!("{} to remove{because}", machines(surplus));
-        Progress::running(percent(pool.size, u32::try_from(have).unwrap_or(u32::MAX)), message)
+        OperationProgress::running(percent(pool.size, u32::try_from(have).unwrap_or(u32::MAX)), message)
     } else {
-        Progress::running(
+        OperationProgress::running(
             percent(ready, pool.size),
             format!("{ready} of {} joined{because}", machines(pool.size as usize)),
         )
@@ -167,31 +171,31 @@ fn machines(count: usize) -> String {
     if count == 1 { "1 machine".to_owned() } else { format!("{count} machines") }
 }
 
-/// What cancelling an operation means.
+/// The action that cancels an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cancel {
-    /// Delete what it was making.
+pub(crate) enum CancelAction {
+    /// Delete the resource that it was creating.
     DeleteCluster,
     DeletePool,
-    /// Go back to the size before.
+    /// Return to the previous size.
     ResizeBack,
-    /// Keep the replicas that it had.
+    /// Keep the previous replicas.
     KeepReplicas,
-    /// It can't be; why.
+    /// The operation cannot be canceled, for the given reason.
     Refuse(&'static str),
 }
 
-pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> Cancel {
+pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> CancelAction {
     if state != OperationState::Running {
-        return Cancel::Refuse("the operation has ended");
+        return CancelAction::Refuse("the operation has ended");
     }
     match kind {
-        OperationKind::ClusterCreate => Cancel::DeleteCluster,
-        OperationKind::NodePoolCreate => Cancel::DeletePool,
-        OperationKind::NodePoolResize => Cancel::ResizeBack,
-        OperationKind::ClusterResize | OperationKind::ClusterMove => Cancel::KeepReplicas,
+        OperationKind::ClusterCreate => CancelAction::DeleteCluster,
+        OperationKind::NodePoolCreate => CancelAction::DeletePool,
+        OperationKind::NodePoolResize => CancelAction::ResizeBack,
+        OperationKind::ClusterResize | OperationKind::ClusterMove => CancelAction::KeepReplicas,
         OperationKind::ClusterDelete | OperationKind::NodePoolDelete => {
-            Cancel::Refuse("a deletion cannot be canceled")
+            CancelAction::Refuse("a deletion cannot be canceled")
         }
     }
 }
@@ -214,7 +218,7 @@ mod tests {
                 cells: Vec::new(),
                 provider: String::new(),
                 labels: Default::default(),
-                temperature: fleet_model::Temperature::Active,
+                activity: fleet_model::Temperature::Active,
                 hibernation: None,
                 unavailable: None,
                 server_name: fleet_model::server_name(&id),
@@ -229,23 +233,23 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_goes_one_way_through_its_life() {
+    fn next_step_follows_cluster_state() {
         use ClusterState::{Creating, Deleting, Ready};
-        for (row, wanted) in [
-            (row(Creating, 1, 0, false), Step::Assign),
-            (row(Ready, 1, 1, false), Step::Nothing),
-            (row(Ready, 2, 1, false), Step::Assign),
-            // Its cell may have it even if nobody wrote down that it does.
-            (row(Deleting, 2, 0, false), Step::Drain),
-            (row(Deleting, 2, 1, false), Step::Drain),
-            (row(Deleting, 2, 1, true), Step::Remove),
+        for (row, expected) in [
+            (row(Creating, 1, 0, false), ClusterStep::Assign),
+            (row(Ready, 1, 1, false), ClusterStep::Nothing),
+            (row(Ready, 2, 1, false), ClusterStep::Assign),
+            // A cell may have the cluster even if its confirmation was never recorded.
+            (row(Deleting, 2, 0, false), ClusterStep::Drain),
+            (row(Deleting, 2, 1, false), ClusterStep::Drain),
+            (row(Deleting, 2, 1, true), ClusterStep::Remove),
         ] {
-            assert_eq!(next(&row), wanted, "{row:?}");
+            assert_eq!(next(&row), expected, "{row:?}");
         }
     }
 
     /// `j` joined, `c` creating, `d` deleting, `f` failed.
-    fn pool(size: u32, machines: &str) -> Pool {
+    fn pool(size: u32, machines: &str) -> PoolPlanState {
         let machine = |letter| Machine {
             id: String::new(),
             name: "m".to_owned(),
@@ -258,7 +262,7 @@ mod tests {
             address: None,
             message: (letter == 'f').then(|| "no quota".to_owned()),
         };
-        Pool {
+        PoolPlanState {
             size,
             deleting: false,
             settled: false,
@@ -269,10 +273,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_ready_when_it_is_exactly_what_was_asked_for() {
+    fn pool_is_ready_only_at_exact_desired_size() {
         use NodePoolState::{Deleting, Failed, Provisioning, Ready, Resizing};
-        let settled = |pool: Pool| Pool { settled: true, ..pool };
-        for (pool, wanted) in [
+        let settled = |pool: PoolPlanState| PoolPlanState { settled: true, ..pool };
+        for (pool, expected) in [
             (pool(2, ""), Provisioning),
             (pool(2, "jc"), Provisioning),
             (pool(2, "jj"), Ready),
@@ -281,22 +285,22 @@ mod tests {
             (settled(pool(1, "jd")), Resizing),
             (settled(pool(3, "jj")), Resizing),
             (pool(2, "jf"), Failed),
-            (Pool { refused: true, ..pool(2, "") }, Failed),
-            (Pool { deleting: true, ..pool(2, "jj") }, Deleting),
+            (PoolPlanState { refused: true, ..pool(2, "") }, Failed),
+            (PoolPlanState { deleting: true, ..pool(2, "jj") }, Deleting),
         ] {
-            assert_eq!(pool.state(), wanted, "{pool:?}");
+            assert_eq!(pool.state(), expected, "{pool:?}");
         }
     }
 
     #[test]
-    fn progress_says_what_is_missing() {
+    fn progress_message_describes_remaining_work() {
         use OperationKind::{NodePoolCreate, NodePoolDelete, NodePoolResize};
-        let stuck = |mut pool: Pool| {
+        let stuck = |mut pool: PoolPlanState| {
             pool.machines[1].message = Some("pod a/b stays: the budget c".to_owned());
             pool
         };
-        let deleting = |pool: Pool| Pool { deleting: true, ..pool };
-        for (kind, pool, wanted) in [
+        let deleting = |pool: PoolPlanState| PoolPlanState { deleting: true, ..pool };
+        for (kind, pool, expected) in [
             (NodePoolCreate, Some(pool(2, "")), "running 0% 0 of 2 machines joined"),
             (NodePoolCreate, Some(pool(2, "jc")), "running 50% 1 of 2 machines joined"),
             (NodePoolCreate, Some(pool(2, "jf")), "running 50% 1 of 2 machines joined; machine m: no quota"),
@@ -304,7 +308,7 @@ mod tests {
             (NodePoolCreate, Some(pool(0, "")), "succeeded 100% 0 machines joined"),
             (
                 NodePoolCreate,
-                Some(Pool { refused: true, message: "no such type".to_owned(), ..pool(1, "") }),
+                Some(PoolPlanState { refused: true, message: "no such type".to_owned(), ..pool(1, "") }),
                 "failed 0% 0 of 1 machine joined; no such type",
             ),
             (NodePoolResize, Some(pool(1, "jd")), "running 50% 1 machine to remove"),
@@ -319,25 +323,25 @@ mod tests {
             (NodePoolDelete, None, "succeeded 100% deleted"),
         ] {
             let progress = pool_progress(kind, pool.as_ref());
-            let said = format!("{} {}% {}", progress.state.as_str(), progress.percent, progress.message);
-            assert_eq!(said, wanted, "{kind:?} {pool:?}");
+            let actual = format!("{} {}% {}", progress.state.as_str(), progress.percent, progress.message);
+            assert_eq!(actual, expected, "{kind:?} {pool:?}");
         }
     }
 
     #[test]
-    fn what_can_be_taken_back_is() {
+    fn cancel_action_depends_on_kind_and_state() {
         use OperationKind::*;
         use OperationState::{Running, Succeeded};
-        for (kind, state, wanted) in [
-            (ClusterCreate, Running, Some(Cancel::DeleteCluster)),
-            (NodePoolCreate, Running, Some(Cancel::DeletePool)),
-            (NodePoolResize, Running, Some(Cancel::ResizeBack)),
+        for (kind, state, expected) in [
+            (ClusterCreate, Running, Some(CancelAction::DeleteCluster)),
+            (NodePoolCreate, Running, Some(CancelAction::DeletePool)),
+            (NodePoolResize, Running, Some(CancelAction::ResizeBack)),
             (ClusterDelete, Running, None),
             (NodePoolDelete, Running, None),
             (ClusterCreate, Succeeded, None),
         ] {
-            let found = Some(cancel(kind, state)).filter(|cancel| !matches!(cancel, Cancel::Refuse(_)));
-            assert_eq!(found, wanted, "{kind:?} {state:?}");
+            let found = Some(cancel(kind, state)).filter(|cancel| !matches!(cancel, CancelAction::Refuse(_)));
+            assert_eq!(found, expected, "{kind:?} {state:?}");
         }
     }
 }

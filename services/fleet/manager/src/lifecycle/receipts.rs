@@ -1,9 +1,10 @@
-//! Signs the end of a cluster.
+//! Signs the receipts of deleted clusters.
 //!
-//! ES256 over the receipt without its signature, as canonical JSON (RFC 8785). The key is the manager's
-//! own, made at its first start and kept in the database, since every manager on it must sign alike.
+//! The signature is ES256 over the receipt without its `signature` field, as canonical JSON (RFC 8785). The
+//! key is created at the manager's first start and stored in the database, so that all managers sign with the
+//! same key.
 //!
-//! Not here: deciding that a cluster is gone.
+//! Not here: deciding that a deletion is complete.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
@@ -14,10 +15,10 @@ use fleet_model::{Cluster, Receipt, ReceiptResource};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::db::{Db, DbError};
+use crate::db::{DbError, ManagerDb};
 
 /// The key's name in the database.
-const KEY: &str = "receipts";
+const KEY_NAME: &str = "receipts";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiptError {
@@ -29,27 +30,27 @@ pub enum ReceiptError {
     Sign,
 }
 
-pub(crate) struct Receipts {
+pub(crate) struct ReceiptSigner {
     key: EcdsaKeyPair,
     key_id: String,
 }
 
-impl Receipts {
-    /// With the key in the database, which is made if there is none.
-    pub(crate) async fn open(db: &Db) -> Result<Receipts, ReceiptError> {
+impl ReceiptSigner {
+    /// Loads the signing key from the database, creating it if there is none.
+    pub(crate) async fn open(db: &ManagerDb) -> Result<ReceiptSigner, ReceiptError> {
         let fresh = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
             .map_err(|_| ReceiptError::Key)?;
-        // Whoever comes first decides; everybody uses what is there then.
-        let stored = db.key_or(KEY, &STANDARD.encode(fresh.as_ref())).await?;
+        // The first manager's key is stored, and all managers use the stored key.
+        let stored = db.get_or_insert_key(KEY_NAME, &STANDARD.encode(fresh.as_ref())).await?;
         let der = STANDARD.decode(stored).map_err(|_| ReceiptError::Key)?;
-        Receipts::from_pkcs8(&der)
+        ReceiptSigner::from_pkcs8(&der)
     }
 
-    fn from_pkcs8(der: &[u8]) -> Result<Receipts, ReceiptError> {
+    fn from_pkcs8(der: &[u8]) -> Result<ReceiptSigner, ReceiptError> {
         let key =
             EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der).map_err(|_| ReceiptError::Key)?;
         let key_id = URL_SAFE_NO_PAD.encode(Sha256::digest(key.public_key().as_ref()));
-        Ok(Receipts { key, key_id })
+        Ok(ReceiptSigner { key, key_id })
     }
 
     pub(crate) fn sign(
@@ -88,7 +89,7 @@ impl Receipts {
     }
 }
 
-/// What is signed: everything but the signature.
+/// Returns the signed bytes: the canonical JSON of everything except the signature.
 fn signed_part(receipt: &Receipt) -> String {
     let mut value = serde_json::to_value(receipt).unwrap_or_default();
     if let Some(object) = value.as_object_mut() {
@@ -97,7 +98,7 @@ fn signed_part(receipt: &Receipt) -> String {
     canonical(&value)
 }
 
-/// RFC 8785 for what receipts hold: objects, lists and texts, no numbers.
+/// Implements RFC 8785 for the types in receipts: objects, arrays and strings, but no numbers.
 fn canonical(value: &Value) -> String {
     match value {
         Value::Object(members) => {
@@ -127,10 +128,10 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_holds_what_was_signed() {
+    fn signature_covers_canonical_receipt() {
         let der =
             EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).unwrap();
-        let receipts = Receipts::from_pkcs8(der.as_ref()).unwrap();
+        let receipts = ReceiptSigner::from_pkcs8(der.as_ref()).unwrap();
         let id = base_ids::TenantId::generate();
         let cluster: Cluster = serde_json::from_value(json!({
             "id": id, "organization": "acme", "name": "demo", "state": "deleting",
@@ -147,10 +148,10 @@ mod tests {
         };
         let receipt =
             receipts.sign(&cluster, vec![resource], Vec::new(), at("2026-12-01T01:00:01Z")).unwrap();
-        let wanted = format!(
+        let expected = format!(
             r#"{{"cluster":"{id}","deleted_at":"2026-12-01T01:00:01Z","name":"demo","organization":"acme","resources":[{{"created_at":"2026-12-01T00:00:00Z","deleted_at":"2026-12-01T01:00:00Z","id":"i-\"1\"","kind":"machine","name":"workers-1","provider":"aws"}}]}}"#
         );
-        assert_eq!(signed_part(&receipt), wanted);
+        assert_eq!(signed_part(&receipt), expected);
         let jwk = receipts.public_key();
         let half = |name: &str| URL_SAFE_NO_PAD.decode(jwk[name].as_str().unwrap()).unwrap();
         let point = [vec![4], half("x"), half("y")].concat();
@@ -158,7 +159,7 @@ mod tests {
             let signature = URL_SAFE_NO_PAD.decode(&receipt.signature).unwrap();
             UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &point).verify(text.as_bytes(), &signature)
         };
-        assert!(verify(&wanted).is_ok());
-        assert!(verify(&wanted.replace("demo", "other")).is_err());
+        assert!(verify(&expected).is_ok());
+        assert!(verify(&expected.replace("demo", "other")).is_err());
     }
 }

@@ -1,7 +1,7 @@
-//! Brings what cells say about node pools into the rows, and moves operations on pools along.
+//! Stores the cells' reports about node pools and advances the operations on those pools.
 //!
-//! Cells are asked, never told to tell: a manager that was away has missed nothing. What they say is
-//! believed only when it is about the assignment that the rows are at.
+//! The manager polls the cells, so it misses nothing while it is down. A report is accepted only if it is for
+//! the current generation of the assignment.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,25 +14,25 @@ use futures::future::join_all;
 use parking_lot::RwLock;
 
 use super::plan;
-use crate::State;
+use crate::ManagerState;
 use crate::db::{CellRow, DbError};
 
-/// Clusters asked about in one call.
+/// Maximum number of clusters in one report request.
 const CLUSTERS_PER_CALL: usize = 500;
 
-/// Asks about no cluster: the answer then only says which providers there are.
+/// A cluster ID that matches nothing, so that the response lists only the cloud providers.
 const NO_CLUSTER: &str = "-";
 
-/// Cloud providers as cells last described them.
+/// The cloud providers that each cell last reported.
 #[derive(Debug, Default)]
-pub(crate) struct Providers(RwLock<BTreeMap<CellId, Vec<ProviderReport>>>);
+pub(crate) struct ProviderCatalog(RwLock<BTreeMap<CellId, Vec<ProviderReport>>>);
 
-impl Providers {
-    fn learn(&self, cell: CellId, found: Vec<ProviderReport>) {
+impl ProviderCatalog {
+    fn update(&self, cell: CellId, found: Vec<ProviderReport>) {
         self.0.write().insert(cell, found);
     }
 
-    /// Every machine type once, by provider.
+    /// Returns all distinct machine types, sorted by provider.
     pub(crate) fn machine_types(&self) -> Vec<MachineType> {
         let mut types = BTreeMap::new();
         for provider in self.0.read().values().flatten() {
@@ -49,7 +49,7 @@ impl Providers {
         types.into_values().collect()
     }
 
-    /// The provider of clusters on that cell; `None` when it has none, or none is known yet.
+    /// Returns the cell's default cloud provider, or `None` if it has none or has not reported yet.
     pub(crate) fn default_of(&self, cell: CellId) -> Option<String> {
         Some(self.0.read().get(&cell)?.first()?.name.clone())
     }
@@ -80,8 +80,8 @@ impl Providers {
         }
     }
 
-    /// What is wrong with asking that cell for machines of this kind. Knows nothing of cells that have not
-    /// reported: their controllers refuse later, with a message.
+    /// Checks that `cell` offers the provider and machine type. A cell that has not reported yet passes; its
+    /// controllers reject an invalid pool later, with a message.
     pub(crate) fn check(
         &self,
         cell: CellId,
@@ -99,32 +99,33 @@ impl Providers {
             None => match known.first() {
                 Some(first) => first,
                 None => {
-                    let why = "this fleet has no cloud provider that can create machines";
-                    return Err(FieldProblem::new("/provider", why));
+                    let reason = "this fleet has no cloud provider that can create machines";
+                    return Err(FieldProblem::new("/provider", reason));
                 }
             },
         };
         let types: Vec<&str> = found.machine_types.iter().map(|one| one.name.as_str()).collect();
         match machine_type {
-            Some(wanted) if !types.is_empty() && !types.contains(&wanted) => {
+            Some(requested) if !types.is_empty() && !types.contains(&requested) => {
                 let offered = names(types);
-                let why = format!("{wanted:?} is not offered by {}; it offers: {offered}", found.name);
-                Err(FieldProblem::new("/machine_type", why))
+                let reason = format!("{requested:?} is not offered by {}; it offers: {offered}", found.name);
+                Err(FieldProblem::new("/machine_type", reason))
             }
             _ => Ok(()),
         }
     }
 }
 
-/// Asked this often when nothing is under way, and while somebody waits for an operation.
+/// Poll intervals when no operation is running, and while one is.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A cell that takes longer is asked again in the next round; the others' pools do not wait for it.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// A slower cell is polled again in the next round, so that it does not delay other cells' pools.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A loop beside the driver's: a cell that is slow to take an order delays no report, and the other way.
-pub(crate) async fn run(state: Arc<State>) {
+/// Polls the cells for reports. It is separate from the driver loop, so that slow assignments and slow
+/// reports do not delay each other.
+pub(crate) async fn run(state: Arc<ManagerState>) {
     let mut changes = state.changes.subscribe();
     loop {
         changes.mark_unchanged();
@@ -136,33 +137,33 @@ pub(crate) async fn run(state: Arc<State>) {
             }
         };
         if !busy {
-            // Somebody may begin something meanwhile.
+            // Wake early if a new operation starts.
             let _ = tokio::time::timeout(ROUND_INTERVAL, changes.changed()).await;
         }
         tokio::time::sleep(BUSY_INTERVAL).await;
     }
 }
 
-/// One round over all cells; whether somebody waits for an operation.
-async fn collect(state: &State) -> Result<bool, DbError> {
-    let mut asked: HashMap<CellId, Vec<TenantId>> = HashMap::new();
+/// Polls all cells once. Returns true if an operation is still running.
+async fn collect(state: &ManagerState) -> Result<bool, DbError> {
+    let mut clusters_by_cell: HashMap<CellId, Vec<TenantId>> = HashMap::new();
     for (cluster, cell) in state.db.clusters_with_pools().await? {
-        asked.entry(cell).or_default().push(cluster);
+        clusters_by_cell.entry(cell).or_default().push(cluster);
     }
     let cells = state.db.cells().await?;
     let rounds = cells.iter().map(|cell| {
-        let clusters = asked.remove(&cell.id).unwrap_or_default();
-        ask(state, cell, clusters)
+        let clusters = clusters_by_cell.remove(&cell.id).unwrap_or_default();
+        poll_cell(state, cell, clusters)
     });
     for outcome in join_all(rounds).await {
         outcome?;
     }
-    settle(state).await?;
-    state.db.any_operation_runs().await
+    update_operations(state).await?;
+    state.db.has_running_operation().await
 }
 
-/// Asks one cell about all of its clusters that have pools.
-async fn ask(state: &State, cell: &CellRow, clusters: Vec<TenantId>) -> Result<(), DbError> {
+/// Polls one cell for all of its clusters that have pools.
+async fn poll_cell(state: &ManagerState, cell: &CellRow, clusters: Vec<TenantId>) -> Result<(), DbError> {
     let mut calls: Vec<Vec<String>> =
         clusters.chunks(CLUSTERS_PER_CALL).map(|ids| ids.iter().map(ToString::to_string).collect()).collect();
     if calls.is_empty() {
@@ -171,10 +172,11 @@ async fn ask(state: &State, cell: &CellRow, clusters: Vec<TenantId>) -> Result<(
     while let Some(mut cluster_ids) = calls.pop() {
         let Ok(mut client) = state.cells.client(cell) else { return Ok(()) };
         let request = ReportRequest { cluster_ids: cluster_ids.clone() };
-        let answer = tokio::time::timeout(PATIENCE, client.report(request)).await;
-        let answer = match answer {
-            Ok(Ok(answer)) => answer.into_inner(),
-            // Too long for one message. One cluster's report must not keep the others' away.
+        let response = tokio::time::timeout(REPORT_TIMEOUT, client.report(request)).await;
+        let response = match response {
+            Ok(Ok(response)) => response.into_inner(),
+            // The response is too large. Split the request, so that one cluster's report does not block the
+            // others.
             Ok(Err(error)) if error.code() == tonic::Code::OutOfRange => {
                 match cluster_ids.len() {
                     1 => {
@@ -189,24 +191,24 @@ async fn ask(state: &State, cell: &CellRow, clusters: Vec<TenantId>) -> Result<(
                 return Ok(());
             }
             Err(_) => {
-                tracing::debug!(cell = %cell.name, "failed to get report within {PATIENCE:?}");
+                tracing::debug!(cell = %cell.name, "failed to get report within {REPORT_TIMEOUT:?}");
                 return Ok(());
             }
         };
-        state.providers.learn(cell.id, answer.providers);
-        for report in answer.clusters {
-            take_in(state, report).await?;
+        state.providers.update(cell.id, response.providers);
+        for report in response.clusters {
+            apply_report(state, report).await?;
         }
     }
     Ok(())
 }
 
-/// Writes down what the leader says about a cluster's pools.
-async fn take_in(state: &State, report: ClusterReport) -> Result<(), DbError> {
+/// Stores the leader's report about a cluster's pools.
+async fn apply_report(state: &ManagerState, report: ClusterReport) -> Result<(), DbError> {
     let (Ok(id), Some(cloud)) = (report.cluster_id.parse::<TenantId>(), report.cloud) else { return Ok(()) };
-    // The pools before the generation: a report that is as new as the second knows of every change in the
-    // first. The other way round, a pool that was made and deleted in between would be taken for one of
-    // which the leader says that nothing is left.
+    // Read the pools before the generation, so that a report of that generation reflects every change to
+    // them. In the other order, a pool created and deleted in between would look as if the leader had
+    // reported it empty.
     let pools = state.db.pool_rows(id).await?;
     let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
     if report.generation < row.generation {
@@ -214,57 +216,57 @@ async fn take_in(state: &State, report: ClusterReport) -> Result<(), DbError> {
     }
     let reports: HashMap<String, NodePoolReport> =
         cloud.node_pools.into_iter().map(|pool| (pool.id.clone(), pool)).collect();
-    let mut forgotten = false;
+    let mut removed = false;
     for pool in pools {
-        let said = reports.get(&pool.id.to_string());
+        let reported = reports.get(&pool.id.to_string());
         let mut now = pool.pool.clone();
-        if let Some(said) = said {
-            now.machines = said.machines.iter().filter_map(machine).collect();
-            now.message = said.message.clone();
-            now.refused = said.refused;
+        if let Some(reported) = reported {
+            now.machines = reported.machines.iter().filter_map(machine).collect();
+            now.message = reported.message.clone();
+            now.refused = reported.refused;
         } else if now.deleting {
             now.machines.clear();
         }
         now.settled |= now.is_settled();
-        // Nothing of it is left, says a leader that knows it is to go.
+        // A leader that knows about the deletion reports no machines left.
         if now.deleting && now.machines.is_empty() {
-            forgotten |= state.db.forget_pool(pool.id, state.now()).await?;
+            removed |= state.db.finish_pool_deletion(pool.id, state.now()).await?;
         } else if now != pool.pool && state.db.report_pool(pool.id, &now).await? {
-            state.changes.touch();
+            state.changes.notify();
         }
     }
-    if forgotten {
-        state.changes.touch();
-        // Its cell is told that the pool is no more.
-        state.nudge.notify_one();
+    if removed {
+        state.changes.notify();
+        // Send the cell an assignment without the pool.
+        state.wake_driver.notify_one();
     }
     Ok(())
 }
 
-/// Moves every running operation on a pool to where its pool is.
-async fn settle(state: &State) -> Result<(), DbError> {
+/// Updates every running pool operation from the state of its pool.
+async fn update_operations(state: &ManagerState) -> Result<(), DbError> {
     for (operation, cluster) in state.db.running_pool_operations().await? {
         let Some(id) = operation.node_pool else { continue };
-        let pool: Option<plan::Pool> = state.db.pool_row(cluster, id).await?.map(|row| row.pool);
+        let pool: Option<plan::PoolPlanState> = state.db.pool_row(cluster, id).await?.map(|row| row.pool);
         let progress = plan::pool_progress(operation.kind, pool.as_ref());
         let same = progress.state == fleet_model::OperationState::Running
             && progress.percent == operation.progress
             && progress.message == operation.message;
-        if !same && state.db.progress(operation.id, &progress, state.now()).await? {
-            state.changes.touch();
+        if !same && state.db.update_operation(operation.id, &progress, state.now()).await? {
+            state.changes.notify();
         }
     }
     Ok(())
 }
 
-fn machine(said: &fleet_rpc::MachineReport) -> Option<Machine> {
+fn machine(reported: &fleet_rpc::MachineReport) -> Option<Machine> {
     let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     Some(Machine {
-        id: said.id.clone(),
-        name: said.name.clone(),
-        state: MachineState::parse(&said.state)?,
-        address: some(&said.address),
-        message: some(&said.message),
+        id: reported.id.clone(),
+        name: reported.name.clone(),
+        state: MachineState::parse(&reported.state)?,
+        address: some(&reported.address),
+        message: some(&reported.message),
     })
 }
 
@@ -272,7 +274,7 @@ fn machine(said: &fleet_rpc::MachineReport) -> Option<Machine> {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct PoolRow {
     pub(crate) id: NodePoolId,
-    pub(crate) pool: plan::Pool,
+    pub(crate) pool: plan::PoolPlanState,
 }
 
 #[cfg(test)]
@@ -288,12 +290,12 @@ mod tests {
     }
 
     #[test]
-    fn what_no_provider_has_is_refused_at_once() {
+    fn rejects_unknown_provider_and_machine_type() {
         let (with, without, silent) = (CellId::generate(), CellId::generate(), CellId::generate());
-        let providers = Providers::default();
-        providers.learn(with, vec![provider("local", &["small", "large"]), provider("aws", &[])]);
-        providers.learn(without, Vec::new());
-        for (cell, asked, machine_type, wanted) in [
+        let providers = ProviderCatalog::default();
+        providers.update(with, vec![provider("local", &["small", "large"]), provider("aws", &[])]);
+        providers.update(without, Vec::new());
+        for (cell, requested, machine_type, expected) in [
             (with, None, None, "fine"),
             (with, Some("local"), Some("large"), "fine"),
             (with, Some("aws"), Some("m7g.large"), "fine"),
@@ -307,9 +309,9 @@ mod tests {
             (without, None, None, "/provider: this fleet has no cloud provider that can create machines"),
             (silent, Some("gcp"), None, "fine"),
         ] {
-            let said = providers.check(cell, asked, machine_type);
-            let said = said.map_or_else(|fault| fault.to_string(), |()| "fine".to_owned());
-            assert_eq!(said, wanted);
+            let actual = providers.check(cell, requested, machine_type);
+            let actual = actual.map_or_else(|fault| fault.to_string(), |()| "fine".to_owned());
+            assert_eq!(actual, expected);
         }
         let types = providers.machine_types();
         let names: Vec<_> = types.iter().map(|one| (one.name.as_str(), one.default)).collect();

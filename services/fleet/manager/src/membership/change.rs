@@ -1,132 +1,148 @@
-//! Takes one cluster's group from the members that it has to those that the rows name.
+//! Changes one cluster's Raft membership to match the rows.
 //!
-//! The order is what keeps data and clients safe: new cells are assigned and catch up as learners; the voters change;
-//! routes follow; the cells that left, which served as learners until then, delete their copies; the group forgets
-//! them. Every step may be taken twice, and which one is next is read from the rows.
+//! The order keeps data and clients safe. New cells are assigned and catch up as learners. Then the voters
+//! change, and the routes follow. The leaving cells, which served as learners until then, delete their
+//! replicas, and finally the group removes them. Every step is idempotent, and the next step is derived from
+//! the rows.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use fleet_model::OperationKind;
-use fleet_model::membership::{Change, plan};
+use fleet_model::membership::{MembershipChange, plan};
 use fleet_rpc::membership_client::MembershipClient;
 use fleet_rpc::{ChangeMembershipRequest, GetMembershipRequest};
 use tonic::transport::Channel;
 
-use super::upkeep;
-use crate::db::{CellRow, DbError, Placement};
+use super::maintenance;
+use crate::db::{CellRow, DbError, ReplicaPlacement};
 use crate::lifecycle::driver::DriveError;
-use crate::lifecycle::plan::Progress;
-use crate::{State, routing};
+use crate::lifecycle::plan::OperationProgress;
+use crate::{ManagerState, routing};
 
-/// Between two tries of a step: doubled from the first up to the second.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// A cell says from memory whether it leads; one that takes longer hangs, and the next is asked.
-const LOOK_PATIENCE: Duration = Duration::from_secs(1);
-/// For gateways to take new routes in, before the cell of an old one turns clients away.
-const ROUTES_SPREAD: Duration = Duration::from_millis(500);
+/// Initial and maximum backoff between attempts of a step.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// A cell reports its leadership from memory. One that takes longer is hanging, so the next is tried.
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for gateways to apply new routes before a removed replica stops accepting clients.
+const ROUTE_PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 
-/// Until the change has ended, or the cluster.
-pub(super) async fn run(state: &Arc<State>, cluster: TenantId) {
-    let (mut pause, mut generation) = (FIRST_PAUSE, 0);
+/// Runs until the change completes or the cluster is deleted.
+pub(super) async fn run(state: &Arc<ManagerState>, cluster: TenantId) {
+    let (mut pause, mut generation) = (INITIAL_BACKOFF, 0);
     loop {
         let outcome = match state.db.placement(cluster).await {
-            Ok(Some(seen)) if seen.changing => {
-                if seen.generation != generation {
-                    (pause, generation) = (FIRST_PAUSE, seen.generation);
-                    // Not waited for: one of its cells may be dead.
+            Ok(Some(placement)) if placement.changing => {
+                if placement.generation != generation {
+                    (pause, generation) = (INITIAL_BACKOFF, placement.generation);
+                    // Do not wait: one of the cluster's cells may be dead.
                     drop(crate::http::clusters::drive_soon(state, cluster));
                 }
-                step(state, &seen).await
+                step(state, &placement).await
             }
             Ok(_) => return,
             Err(error) => Err(error.into()),
         };
-        state.changes.touch();
+        state.changes.notify();
         if let Err(error) = outcome {
             tracing::info!(tenant = %cluster, error = &error as &dyn std::error::Error, "failed to change replicas; will retry");
             tokio::time::sleep(pause).await;
-            pause = LONGEST_PAUSE.min(pause * 2);
+            pause = MAX_BACKOFF.min(pause * 2);
         }
     }
 }
 
-async fn step(state: &State, seen: &Placement) -> Result<(), DriveError> {
-    let (cluster, cells) = (seen.cluster, state.db.cells().await?);
-    if seen.replicas.is_settled() {
-        say(state, cluster, 80, "removing the replicas that have left").await?;
+async fn step(state: &ManagerState, placement: &ReplicaPlacement) -> Result<(), DriveError> {
+    let (cluster, cells) = (placement.cluster, state.db.cells().await?);
+    if placement.replicas.is_settled() {
+        report_progress(state, cluster, 80, "removing the replicas that have left").await?;
         routing::publish_one(state, cluster).await?;
-        if !seen.replicas.barred.is_empty() {
-            tokio::time::sleep(ROUTES_SPREAD).await;
-            upkeep::remove_stale(state, Some(cluster)).await?;
+        if !placement.replicas.excluded.is_empty() {
+            tokio::time::sleep(ROUTE_PROPAGATION_DELAY).await;
+            maintenance::remove_stale(state, Some(cluster)).await?;
         }
-        // A shrink that was taken back has settled rows, though the group may have carried it out or be about to.
-        if let Err(error) = set_voters(state, &cells, seen).await {
-            return if replan(state, &cells, seen).await? { Ok(()) } else { Err(error) };
+        // A canceled shrink has settled rows, but the group may already have applied it or be about to.
+        if let Err(error) = set_voters(state, &cells, placement).await {
+            return if replan(state, &cells, placement).await? { Ok(()) } else { Err(error) };
         }
-        let (mut leader, request) = prepare(state, &cells, seen).await?;
+        let (mut leader, request) = prepare(state, &cells, placement).await?;
         leader.remove_learners(request).await.map_err(DriveError::Cell)?;
-        state.db.change_ended(seen, state.now()).await?;
+        state.db.finish_change(placement, state.now()).await?;
         return Ok(());
     }
-    if replan(state, &cells, seen).await? {
+    if replan(state, &cells, placement).await? {
         return Ok(());
     }
-    for cell in &seen.replicas.joining {
+    for cell in &placement.replicas.joining {
         let request = GetMembershipRequest { cluster_id: cluster.to_string() };
         if let Err(status) = client(state, &cells, *cell)?.get_membership(request).await {
-            say(state, cluster, 20, "new replicas are catching up").await?;
+            report_progress(state, cluster, 20, "new replicas are catching up").await?;
             return Err(DriveError::Cell(status));
         }
     }
-    say(state, cluster, 60, "changing the voters, which requires a majority of the replicas").await?;
-    set_voters(state, &cells, seen).await?;
-    state.db.voters_changed(seen).await?;
+    report_progress(state, cluster, 60, "changing the voters, which requires a majority of the replicas")
+        .await?;
+    set_voters(state, &cells, placement).await?;
+    state.db.voters_changed(placement).await?;
     Ok(())
 }
 
-/// Adds to the change where a cell that was to vote has been lost since; says whether it did.
-async fn replan(state: &State, cells: &[CellRow], seen: &Placement) -> Result<bool, DbError> {
+/// Extends the change if a planned voter has been lost since it started. Returns true if it did.
+async fn replan(
+    state: &ManagerState,
+    cells: &[CellRow],
+    placement: &ReplicaPlacement,
+) -> Result<bool, DbError> {
     let fleet = super::fleet(state, cells);
-    let more = plan(&super::observed(state, seen, &fleet), &fleet).unwrap_or_default();
-    if more == Change::default() {
+    let more = plan(&super::observed(state, placement, &fleet), &fleet).unwrap_or_default();
+    if more == MembershipChange::default() {
         return Ok(false);
     }
-    state.db.change_replicas(seen, &more, None).await.map(|_| true)
+    state.db.change_replicas(placement, &more, None).await.map(|_| true)
 }
 
-/// Makes those that stay the voters, and outdates every earlier request.
-async fn set_voters(state: &State, cells: &[CellRow], seen: &Placement) -> Result<(), DriveError> {
-    let (mut leader, request) = prepare(state, cells, seen).await?;
+/// Makes the remaining replicas the voters. This also invalidates every earlier request.
+async fn set_voters(
+    state: &ManagerState,
+    cells: &[CellRow],
+    placement: &ReplicaPlacement,
+) -> Result<(), DriveError> {
+    let (mut leader, request) = prepare(state, cells, placement).await?;
     leader.set_voters(request).await.map(drop).map_err(DriveError::Cell)
 }
 
-/// Finds the leader, and words a request that holds only for the membership that it has now.
+/// Finds the leader and builds a request that is valid only for its current membership version.
 async fn prepare(
-    state: &State,
+    state: &ManagerState,
     cells: &[CellRow],
-    seen: &Placement,
+    placement: &ReplicaPlacement,
 ) -> Result<(MembershipClient<Channel>, ChangeMembershipRequest), DriveError> {
-    let (cluster_id, staying) = (seen.cluster.to_string(), seen.replicas.staying());
-    let all = [&staying[..], &seen.replicas.leaving[..]].concat();
-    for cell in state.observed.by_preference(seen.cluster, &all) {
+    let (cluster_id, staying) = (placement.cluster.to_string(), placement.replicas.staying());
+    let all = [&staying[..], &placement.replicas.leaving[..]].concat();
+    for cell in state.observed.by_preference(placement.cluster, &all) {
         if !state.observed.is_reachable(cell) {
             continue;
         }
         let mut client = client(state, cells, cell)?;
         let request = GetMembershipRequest { cluster_id: cluster_id.clone() };
-        let Ok(Ok(found)) = tokio::time::timeout(LOOK_PATIENCE, client.get_membership(request)).await else {
+        let Ok(Ok(found)) = tokio::time::timeout(LEADER_QUERY_TIMEOUT, client.get_membership(request)).await
+        else {
             continue;
         };
         let found = found.into_inner();
-        if !found.leads || found.epoch != u64::from(seen.epoch) {
+        if !found.leads || found.epoch != u64::from(placement.epoch) {
             continue;
         }
-        // The rows after the version: whoever acts on newer rows raises the version first, so this request is
-        // refused however late it arrives.
-        if state.db.placement(seen.cluster).await?.is_none_or(|now| now.generation != seen.generation) {
+        // Read the rows after the version. A manager that acts on newer rows raises the version first, so
+        // this request is rejected however late it arrives.
+        if state
+            .db
+            .placement(placement.cluster)
+            .await?
+            .is_none_or(|now| now.generation != placement.generation)
+        {
             return Err(DriveError::Cell(tonic::Status::aborted("the cluster was changed meanwhile")));
         }
         let cell_ids = staying.iter().map(ToString::to_string).collect();
@@ -136,7 +152,7 @@ async fn prepare(
 }
 
 pub(super) fn client(
-    state: &State,
+    state: &ManagerState,
     cells: &[CellRow],
     id: CellId,
 ) -> Result<MembershipClient<Channel>, DriveError> {
@@ -144,9 +160,17 @@ pub(super) fn client(
     Ok(MembershipClient::new(state.cells.channel(cell)?))
 }
 
-async fn say(state: &State, cluster: TenantId, percent: u8, message: &str) -> Result<(), DbError> {
+async fn report_progress(
+    state: &ManagerState,
+    cluster: TenantId,
+    percent: u8,
+    message: &str,
+) -> Result<(), DbError> {
     for kind in [OperationKind::ClusterResize, OperationKind::ClusterMove] {
-        state.db.progress_of(cluster, kind, &Progress::running(percent, message)).await?;
+        state
+            .db
+            .update_cluster_operation(cluster, kind, &OperationProgress::running(percent, message))
+            .await?;
     }
     Ok(())
 }

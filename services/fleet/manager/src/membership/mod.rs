@@ -1,13 +1,13 @@
-//! Keeps the replicas of running clusters where they should be.
+//! Reconciles the replica placement of running clusters.
 //!
-//! `fleet_model::membership` decides; a decision becomes rows (cells that join, cells that leave), by a request or by
-//! [`run`] for cells that drain or are dead; [`change`] makes the group agree with the rows. [`upkeep`] balances
-//! leaders, has stale copies deleted and takes note of recoveries.
+//! `fleet_model::membership` plans changes. A request, or [`run`] for draining and dead cells, records a plan
+//! as rows of joining and leaving cells. [`change`] then reconciles the Raft group with those rows.
+//! [`maintenance`] balances leaders, deletes stale replicas and records forced recoveries.
 //!
-//! Not here: rebuilding a replica on the cell that lost it, which that cell and the group do by themselves.
+//! Not here: rebuilding a replica on the cell that lost it, which the cell and the group do on their own.
 
 mod change;
-pub(crate) mod upkeep;
+pub(crate) mod maintenance;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,48 +15,53 @@ use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use fleet_model::OperationKind;
-use fleet_model::membership::{Cell, CellState, Change, Fleet, PlanError, Replicas, plan};
+use fleet_model::membership::{
+    CellState, ClusterReplicas, MembershipChange, ObservedCell, ObservedCells, PlanError, plan,
+};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::State;
-use crate::db::{CellRow, DbError, Placement};
-use crate::observe::Outage;
+use crate::ManagerState;
+use crate::db::{CellRow, DbError, ReplicaPlacement};
+use crate::observe::ReplicaOutage;
 
-/// The loop looks this often when nobody nudged it, and never more often than the second.
+/// Interval between rounds when nothing wakes the loop, and the minimum interval.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(200);
-/// A cell that this manager has not reached for so long has its replicas replaced. Longer than a reboot takes.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// A cell that is unreachable from this manager for this long has its replicas replaced. It is longer than a
+/// reboot.
 const DEAD_AFTER: Duration = Duration::from_secs(600);
-/// No further change is begun unasked while so many are under way: each sends a whole cluster to another cell.
-const CHANGES_AT_ONCE: usize = 16;
-/// One that takes longer is stuck or huge, and keeps nobody waiting any more (DESIGN §9).
-const COUNTED_FOR: Duration = Duration::from_secs(30);
-/// Clusters that [`stuck`] names: a screenful, and a query each.
-const STUCK_NAMED: usize = 20;
+/// No automatic change starts while this many are running, because each copies a whole cluster to another
+/// cell.
+const MAX_CONCURRENT_CHANGES: usize = 16;
+/// A change that runs longer is stuck or very large, and stops counting against the limit
+/// (`docs/architecture.md`).
+const SLOW_CHANGE_THRESHOLD: Duration = Duration::from_secs(30);
+/// Maximum number of clusters that [`stuck`] lists: about one screen, at one query each.
+const MAX_STUCK_LISTED: usize = 20;
 
-/// What this manager remembers between rounds. Another manager's work on the same cluster is harmless.
+/// This manager's state between rounds. Concurrent work by another manager on the same cluster is harmless.
 #[derive(Debug, Default)]
-pub(crate) struct Memberships {
-    pub(crate) nudge: Notify,
-    /// Changes that have a task, and since when.
+pub(crate) struct MembershipState {
+    pub(crate) wake: Notify,
+    /// The changes that have a running task, with their start times.
     running: Mutex<HashMap<TenantId, Instant>>,
-    /// By the monotonic clock.
-    away_since: Mutex<HashMap<CellId, Duration>>,
+    /// The monotonic time at which each cell became unreachable.
+    unreachable_since: Mutex<HashMap<CellId, Duration>>,
 }
 
-pub(crate) async fn run(state: Arc<State>) {
+pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
         if let Err(error) = round(&state).await {
             tracing::warn!(error = &error as &dyn std::error::Error, "failed to check for replicas to move");
         }
-        tokio::time::sleep(SHORTEST_INTERVAL).await;
-        let _ = tokio::time::timeout(ROUND_INTERVAL, state.memberships.nudge.notified()).await;
+        tokio::time::sleep(MIN_ROUND_INTERVAL).await;
+        let _ = tokio::time::timeout(ROUND_INTERVAL, state.memberships.wake.notified()).await;
     }
 }
 
-async fn round(state: &Arc<State>) -> Result<(), DbError> {
+async fn round(state: &Arc<ManagerState>) -> Result<(), DbError> {
     let mut fleet = fleet(state, &state.db.cells().await?);
     let mut placements = state.db.unsettled_placements().await?;
     for (id, cell) in &fleet {
@@ -64,35 +69,48 @@ async fn round(state: &Arc<State>) -> Result<(), DbError> {
             placements.extend(state.db.placements_on(*id).await?);
         }
     }
-    let mut looked_at = HashSet::new();
-    placements.retain(|placement| looked_at.insert(placement.cluster));
+    let mut visited = HashSet::new();
+    placements.retain(|placement| visited.insert(placement.cluster));
     for placement in placements {
         if placement.changing || begin(state, &placement, &mut fleet).await? {
-            carry_out(state, placement.cluster);
+            spawn_change(state, placement.cluster);
         }
     }
     Ok(())
 }
 
-/// Begins the change that a cluster needs, if there is one and it can be made now.
-async fn begin(state: &State, seen: &Placement, fleet: &mut Fleet) -> Result<bool, DbError> {
-    let busy =
-        state.memberships.running.lock().values().filter(|since| since.elapsed() < COUNTED_FOR).count();
-    let change = plan(&observed(state, seen, fleet), fleet).unwrap_or_default();
-    if busy >= CHANGES_AT_ONCE || change == Change::default() {
+/// Starts the change that a cluster needs, if there is one and it is possible now.
+async fn begin(
+    state: &ManagerState,
+    placement: &ReplicaPlacement,
+    fleet: &mut ObservedCells,
+) -> Result<bool, DbError> {
+    let busy = state
+        .memberships
+        .running
+        .lock()
+        .values()
+        .filter(|since| since.elapsed() < SLOW_CHANGE_THRESHOLD)
+        .count();
+    let change = plan(&observed(state, placement, fleet), fleet).unwrap_or_default();
+    if busy >= MAX_CONCURRENT_CHANGES || change == MembershipChange::default() {
         return Ok(false);
     }
-    let Some(row) = state.db.cluster_row(seen.cluster).await? else { return Ok(false) };
-    let operation =
-        crate::http::clusters::begin(state, row.organization_id, OperationKind::ClusterMove, &row.cluster);
+    let Some(row) = state.db.cluster_row(placement.cluster).await? else { return Ok(false) };
+    let operation = crate::http::clusters::new_operation(
+        state,
+        row.organization_id,
+        OperationKind::ClusterMove,
+        &row.cluster,
+    );
     for cell in &change.join {
         fleet.entry(*cell).and_modify(|cell| cell.replicas += 1);
     }
-    state.db.change_replicas(seen, &change, Some(&operation)).await
+    state.db.change_replicas(placement, &change, Some(&operation)).await
 }
 
-/// Gives a change a task of its own, unless it has one.
-pub(crate) fn carry_out(state: &Arc<State>, cluster: TenantId) {
+/// Spawns the task for a cluster's change, unless it is already running.
+pub(crate) fn spawn_change(state: &Arc<ManagerState>, cluster: TenantId) {
     let mut running = state.memberships.running.lock();
     if running.contains_key(&cluster) {
         return;
@@ -102,58 +120,72 @@ pub(crate) fn carry_out(state: &Arc<State>, cluster: TenantId) {
     state.tasks.spawn(async move {
         change::run(&shared, cluster).await;
         shared.memberships.running.lock().remove(&cluster);
-        shared.memberships.nudge.notify_one();
+        shared.memberships.wake.notify_one();
     });
 }
 
-/// The first clusters that cannot leave `cell` for want of a quorum, each with the reason.
-pub(crate) async fn stuck(state: &State, cell: CellId) -> Result<Vec<String>, DbError> {
+/// Lists the first clusters that cannot leave `cell` because they have no quorum, each with the reason.
+pub(crate) async fn stuck(state: &ManagerState, cell: CellId) -> Result<Vec<String>, DbError> {
     let fleet = fleet(state, &state.db.cells().await?);
     let mut placements = state.db.placements_on(cell).await?;
     placements.retain(|one| plan(&observed(state, one, &fleet), &fleet) == Err(PlanError::NoQuorum));
     placements.sort_by_key(|one| one.cluster);
-    placements.truncate(STUCK_NAMED);
+    placements.truncate(MAX_STUCK_LISTED);
     let mut stuck = Vec::new();
     for placement in placements {
         let Some(cluster) = state.db.cluster_row(placement.cluster).await?.map(|row| row.cluster) else {
             continue;
         };
-        if let Some(why) = state.observed.unavailable(&cluster) {
-            stuck.push(format!("{} of {} ({}): {why}", cluster.name, cluster.organization, cluster.id));
+        if let Some(reason) = state.observed.unavailable(&cluster) {
+            stuck.push(format!("{} of {} ({}): {reason}", cluster.name, cluster.organization, cluster.id));
         }
     }
     Ok(stuck)
 }
 
-/// The cells as the planner sees them.
-pub(crate) fn fleet(state: &State, cells: &[CellRow]) -> Fleet {
-    let (mut away_since, now) = (state.memberships.away_since.lock(), state.clock.monotonic());
-    let seen = |row: &CellRow| {
+/// Builds the planner's view of the cells.
+pub(crate) fn fleet(state: &ManagerState, cells: &[CellRow]) -> ObservedCells {
+    let (mut unreachable_since, now) = (state.memberships.unreachable_since.lock(), state.clock.monotonic());
+    let to_planner_cell = |row: &CellRow| {
         let reachable = state.observed.is_reachable(row.id);
         if reachable {
-            away_since.remove(&row.id);
+            unreachable_since.remove(&row.id);
         }
-        let dead = !reachable && now.saturating_sub(*away_since.entry(row.id).or_insert(now)) > DEAD_AFTER;
+        let dead =
+            !reachable && now.saturating_sub(*unreachable_since.entry(row.id).or_insert(now)) > DEAD_AFTER;
         let evacuating = dead || row.state != CellState::Active;
         (
             row.id,
-            Cell { reachable, evacuating, replicas: row.clusters, capacity: state.observed.capacity(row) },
+            ObservedCell {
+                reachable,
+                evacuating,
+                replicas: row.clusters,
+                capacity: state.observed.capacity(row),
+            },
         )
     };
-    cells.iter().map(seen).collect()
+    cells.iter().map(to_planner_cell).collect()
 }
 
-/// A cluster as the planner sees it: its rows, and what cells have said.
-pub(crate) fn observed(state: &State, placement: &Placement, fleet: &Fleet) -> Replicas {
+/// Builds the planner's view of a cluster from its rows and the cells' reports.
+pub(crate) fn observed(
+    state: &ManagerState,
+    placement: &ReplicaPlacement,
+    fleet: &ObservedCells,
+) -> ClusterReplicas {
     let mut replicas = placement.replicas.clone();
     replicas.leader = state.observed.leader(placement.cluster);
     let is_unreadable = |cell: &CellId| {
-        matches!(state.observed.outage(placement.cluster, *cell), Some(Outage::Damaged | Outage::NoKey))
+        matches!(
+            state.observed.outage(placement.cluster, *cell),
+            Some(ReplicaOutage::Damaged | ReplicaOutage::NoKey)
+        )
     };
     replicas.unreadable = replicas.members.iter().copied().filter(is_unreadable).collect();
     if !placement.provider.is_empty() {
-        let lacks = |cell: &&CellId| state.providers.check(**cell, Some(&placement.provider), None).is_err();
-        replicas.barred.extend(fleet.keys().filter(lacks));
+        let lacks_provider =
+            |cell: &&CellId| state.providers.check(**cell, Some(&placement.provider), None).is_err();
+        replicas.excluded.extend(fleet.keys().filter(lacks_provider));
     }
     replicas
 }

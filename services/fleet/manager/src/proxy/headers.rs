@@ -1,9 +1,9 @@
-//! Which headers pass between a person and a cluster.
+//! Filters the headers that the proxy forwards between a user and a cluster.
 
 use axum::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Of one connection, not of the request (RFC 9110, 7.6.1).
-const HOP: [&str; 9] = [
+/// Hop-by-hop headers (RFC 9110, 7.6.1).
+const HOP_BY_HOP: [&str; 9] = [
     "connection",
     "keep-alive",
     "proxy-authenticate",
@@ -15,13 +15,13 @@ const HOP: [&str; 9] = [
     "upgrade",
 ];
 
-/// By which somebody is let in here, or says who they are: the cluster has to hear that from us alone.
-const REQUEST_OWN: [&str; 8] =
+/// Request headers that carry credentials or identity. The cluster must receive those only from the manager.
+const BLOCKED_REQUEST_HEADERS: [&str; 8] =
     ["authorization", "cookie", "expect", "forwarded", "host", "idempotency-key", "origin", "referer"];
-const REQUEST_PREFIXES: [&str; 5] = ["impersonate-", "x-remote-", "x-forwarded-", "sec-", "x-real-"];
+const BLOCKED_REQUEST_PREFIXES: [&str; 5] = ["impersonate-", "x-remote-", "x-forwarded-", "sec-", "x-real-"];
 
-/// What a cluster may not say under our address.
-const RESPONSE_OWN: [&str; 6] = [
+/// Response headers that a cluster must not set on the manager's origin.
+const BLOCKED_RESPONSE_HEADERS: [&str; 6] = [
     "set-cookie",
     "www-authenticate",
     "strict-transport-security",
@@ -29,12 +29,12 @@ const RESPONSE_OWN: [&str; 6] = [
     "content-security-policy",
     "service-worker-allowed",
 ];
-const RESPONSE_PREFIXES: [&str; 1] = ["access-control-"];
+const BLOCKED_RESPONSE_PREFIXES: [&str; 1] = ["access-control-"];
 
-/// What goes on to the cluster, with `token`.
+/// Returns the headers to send to the cluster, with `token` as the credential.
 pub(crate) fn request_headers(given: &HeaderMap, token: &str) -> HeaderMap {
-    let mut headers = pass(given, &REQUEST_OWN, &REQUEST_PREFIXES);
-    // A token of the cell's is base64 and dots.
+    let mut headers = filter_headers(given, &BLOCKED_REQUEST_HEADERS, &BLOCKED_REQUEST_PREFIXES);
+    // A cell's token contains only base64 and dots, so it is always a valid header value.
     if let Ok(mut value) = HeaderValue::from_str(&format!("Bearer {token}")) {
         value.set_sensitive(true);
         headers.insert(header::AUTHORIZATION, value);
@@ -42,10 +42,10 @@ pub(crate) fn request_headers(given: &HeaderMap, token: &str) -> HeaderMap {
     headers
 }
 
-/// What comes back to the person.
+/// Returns the headers to send back to the user.
 pub(crate) fn response_headers(given: &HeaderMap) -> HeaderMap {
-    let mut headers = pass(given, &RESPONSE_OWN, &RESPONSE_PREFIXES);
-    // A pod's page, reached through the API's own proxy, must not act for whoever looks at it.
+    let mut headers = filter_headers(given, &BLOCKED_RESPONSE_HEADERS, &BLOCKED_RESPONSE_PREFIXES);
+    // Sandbox the response, so that a pod's page reached through the API's proxy cannot act as the viewer.
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
         HeaderValue::from_static("default-src 'none'; frame-ancestors 'none'; sandbox"),
@@ -61,8 +61,8 @@ pub(crate) fn response_headers(given: &HeaderMap) -> HeaderMap {
     headers
 }
 
-fn pass(given: &HeaderMap, own: &[&str], prefixes: &[&str]) -> HeaderMap {
-    // `Connection` may name further ones.
+fn filter_headers(given: &HeaderMap, blocked: &[&str], prefixes: &[&str]) -> HeaderMap {
+    // `Connection` can list further hop-by-hop headers.
     let named: Vec<String> = given
         .get_all(header::CONNECTION)
         .iter()
@@ -73,11 +73,11 @@ fn pass(given: &HeaderMap, own: &[&str], prefixes: &[&str]) -> HeaderMap {
     let mut passed = HeaderMap::with_capacity(given.len());
     for (name, value) in given {
         let text = name.as_str();
-        let stays = HOP.contains(&text)
-            || own.contains(&text)
+        let is_blocked = HOP_BY_HOP.contains(&text)
+            || blocked.contains(&text)
             || prefixes.iter().any(|prefix| text.starts_with(prefix))
             || named.iter().any(|one| one == text);
-        if !stays {
+        if !is_blocked {
             passed.append(name.clone(), value.clone());
         }
     }
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_by_which_somebody_was_let_in_goes_on() {
+    fn strips_credentials_and_identity_from_requests() {
         let given = headers(&[
             ("Accept", "application/json"),
             ("Authorization", "Bearer rs_1_2"),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_says_nothing_under_our_address_that_is_ours_to_say() {
+    fn strips_origin_affecting_headers_from_responses() {
         let given = headers(&[
             ("Content-Type", "text/html"),
             ("Set-Cookie", "__Host-roadstead=mine"),
@@ -139,7 +139,7 @@ mod tests {
         ]);
         let back = response_headers(&given);
         assert_eq!(back.get_all("warning").iter().count(), 2);
-        for (name, wanted) in [
+        for (name, expected) in [
             ("content-type", Some("text/html")),
             ("set-cookie", None),
             ("access-control-allow-origin", None),
@@ -148,7 +148,7 @@ mod tests {
             ("cache-control", Some("no-cache, private")),
             ("content-security-policy", Some("default-src 'none'; frame-ancestors 'none'; sandbox")),
         ] {
-            assert_eq!(back.get(name).map(|value| value.to_str().unwrap()), wanted, "{name}");
+            assert_eq!(back.get(name).map(|value| value.to_str().unwrap()), expected, "{name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One multiplexed connection per cluster, made when it is needed and let go when it is not.
+//! One multiplexed HTTP/2 connection per cluster, opened on demand and closed when idle.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -15,16 +15,17 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// A cell that does not take a connection by then is passed over.
+/// A cell that does not accept a connection within this time is skipped.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection on which nobody asked for this long is let go; running watches keep theirs.
-const IDLE: Duration = Duration::from_secs(120);
+/// A connection without new requests for this long is dropped. Running watches keep it open.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Connections at the same time; the longest unused one goes first. Far more than people look at.
-const MOST: usize = 256;
+/// Maximum number of cached connections, far more than the clusters that users view at once. The least
+/// recently used is evicted first.
+const MAX_CONNECTIONS: usize = 256;
 
-/// So often a quiet connection is asked whether its cell is still there.
+/// HTTP/2 keep-alive settings for quiet connections.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,9 +43,9 @@ pub(crate) enum LinkError {
     Http(#[from] hyper::Error),
 }
 
-/// Where a cluster is reached.
+/// The addresses and TLS identity of a cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Target {
+pub(crate) struct ProxyTarget {
     pub(crate) cluster: TenantId,
     pub(crate) server_name: String,
     /// In order of preference.
@@ -52,27 +53,27 @@ pub(crate) struct Target {
     pub(crate) ca_pem: String,
 }
 
-struct Link {
+struct CachedConnection {
     sender: SendRequest<Body>,
     address: SocketAddr,
-    used: Instant,
+    last_used: Instant,
 }
 
-/// Connections to clusters.
+/// The cache of connections to clusters.
 #[derive(Default)]
-pub(crate) struct Links(Mutex<HashMap<TenantId, Link>>);
+pub(crate) struct ClusterConnections(Mutex<HashMap<TenantId, CachedConnection>>);
 
-impl std::fmt::Debug for Links {
+impl std::fmt::Debug for ClusterConnections {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("ClusterConnections").field(&self.0.lock().len()).finish()
     }
 }
 
-impl Links {
-    /// Sends a request on; the answer's body comes as the cluster sends it.
+impl ClusterConnections {
+    /// Forwards a request. The response body is streamed.
     pub(crate) async fn send(
         &self,
-        to: &Target,
+        to: &ProxyTarget,
         request: Request<Body>,
     ) -> Result<Response<Incoming>, LinkError> {
         let mut sender = self.connected(to).await?;
@@ -80,31 +81,35 @@ impl Links {
         Ok(sender.send_request(request).await?)
     }
 
-    async fn connected(&self, to: &Target) -> Result<SendRequest<Body>, LinkError> {
+    async fn connected(&self, to: &ProxyTarget) -> Result<SendRequest<Body>, LinkError> {
         {
             let mut links = self.0.lock();
-            links.retain(|_, link| !link.sender.is_closed() && link.used.elapsed() < IDLE);
-            // A cell that no longer serves the cluster is left at once.
+            links.retain(|_, link| !link.sender.is_closed() && link.last_used.elapsed() < IDLE_TIMEOUT);
+            // Do not reuse a connection to a cell that no longer serves the cluster.
             if let Some(link) = links.get_mut(&to.cluster).filter(|link| to.addresses.contains(&link.address))
             {
-                link.used = Instant::now();
+                link.last_used = Instant::now();
                 return Ok(link.sender.clone());
             }
         }
-        // Two that come at once both dial, and the later one's connection is kept: rare, and harmless.
+        // Two concurrent requests may both dial, and the later connection is cached. That is rare and
+        // harmless.
         let (sender, address) = dial(to).await?;
         let mut links = self.0.lock();
-        if links.len() >= MOST {
-            let oldest = links.iter().min_by_key(|(_, link)| link.used).map(|(id, _)| *id);
+        if links.len() >= MAX_CONNECTIONS {
+            let oldest = links.iter().min_by_key(|(_, link)| link.last_used).map(|(id, _)| *id);
             oldest.map(|id| links.remove(&id));
         }
-        links.insert(to.cluster, Link { sender: sender.clone(), address, used: Instant::now() });
+        links.insert(
+            to.cluster,
+            CachedConnection { sender: sender.clone(), address, last_used: Instant::now() },
+        );
         Ok(sender)
     }
 }
 
-/// A connection of the caller's own, which ends with its sender.
-pub(crate) async fn dial(to: &Target) -> Result<(SendRequest<Body>, SocketAddr), LinkError> {
+/// Opens an uncached connection, which closes when its sender is dropped.
+pub(crate) async fn dial(to: &ProxyTarget) -> Result<(SendRequest<Body>, SocketAddr), LinkError> {
     let tls = TlsConnector::from(base_net::tls::client(&to.ca_pem, None, &["h2"])?);
     let name =
         ServerName::try_from(to.server_name.clone()).map_err(|_| LinkError::Name(to.server_name.clone()))?;
@@ -139,7 +144,7 @@ pub(crate) async fn dial(to: &Target) -> Result<(SendRequest<Body>, SocketAddr),
     Err(failed.map_or(LinkError::NoRoute, LinkError::Connect))
 }
 
-/// The addresses of a routing table, in its order; what is no address is left out.
+/// Parses the addresses of a route in order, skipping invalid ones.
 pub(crate) fn addresses(given: &[String]) -> Vec<SocketAddr> {
     given.iter().filter_map(|text| text.parse().ok()).collect()
 }

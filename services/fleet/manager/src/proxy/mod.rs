@@ -1,18 +1,19 @@
-//! Speaks to a cluster's API for whoever is signed in.
+//! Proxies requests to a cluster's Kubernetes API for authenticated callers.
 //!
-//! The manager holds no key of a cluster. For each person it asks the cluster's cell for a token of ten
-//! minutes ([`Tokens`]), and sends the request on over one multiplexed connection per cluster ([`Links`]),
-//! with that token in the place of everything by which the person was let in here.
+//! The manager holds no cluster keys. It requests a ten-minute token for each user from the cluster's cell
+//! ([`TokenCache`]). It then forwards the request over one multiplexed connection per cluster
+//! ([`ClusterConnections`]), with that token in place of the user's manager credentials.
 //!
-//! What comes back was made by somebody else's cluster and is shown under this manager's own address: it
-//! may set no cookie, and a page in it runs no script.
+//! A response comes from an untrusted cluster but is served from the manager's origin, so it must not set
+//! cookies or run scripts.
 //!
-//! Not here: who may ([`crate::http`]), upgrades (exec, attach, port-forward go through kubectl).
+//! Not here: authorization ([`crate::http`]) and connection upgrades (exec, attach and port-forward use
+//! kubectl).
 
 mod headers;
 mod link;
 mod tokens;
 
 pub(crate) use headers::{request_headers, response_headers};
-pub(crate) use link::{LinkError, Links, Target, addresses, dial};
-pub(crate) use tokens::{Granted, LIFETIME_SECONDS, Person, Tokens};
+pub(crate) use link::{ClusterConnections, LinkError, ProxyTarget, addresses, dial};
+pub(crate) use tokens::{ClusterToken, ClusterUser, LIFETIME_SECONDS, TokenCache};

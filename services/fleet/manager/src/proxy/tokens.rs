@@ -1,4 +1,4 @@
-//! Tokens of people for clusters, kept while they are good.
+//! A cache of users' short-lived cluster tokens.
 
 use std::collections::HashMap;
 
@@ -7,38 +7,40 @@ use base_ids::TenantId;
 use fleet_model::Role;
 use parking_lot::Mutex;
 
-/// What the contract with cells says: long enough for a page, short enough to be no credential to steal.
+/// Token lifetime requested from cells: long enough for a console page, and short enough to be of little use
+/// if stolen.
 pub(crate) const LIFETIME_SECONDS: u64 = 600;
 
-/// One with less than this left is not used for a new request any more.
-const SPARE_SECONDS: i64 = 120;
+/// A token with less than this time left is not used for new requests.
+const MIN_REMAINING_SECONDS: i64 = 120;
 
-/// Tokens kept at most; when it is full all are asked for again, which costs a call each.
-const MOST: usize = 4096;
+/// Maximum number of cached tokens. A full cache is cleared, which costs one call per token that is needed
+/// again.
+const MAX_TOKENS: usize = 4096;
 
-/// A token and the CA of the cluster that it is for.
+/// A token together with the CA of its cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Granted {
+pub(crate) struct ClusterToken {
     pub(crate) token: String,
     pub(crate) ca_pem: String,
     pub(crate) expires_at_seconds: i64,
 }
 
-/// What somebody is in a cluster.
+/// A user's identity in one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Person {
+pub(crate) struct ClusterUser {
     pub(crate) cluster: TenantId,
     pub(crate) user: String,
     pub(crate) group: &'static str,
 }
 
-impl Person {
-    pub(crate) fn new(cluster: TenantId, user: String, role: Role) -> Person {
-        Person { cluster, user, group: group(role) }
+impl ClusterUser {
+    pub(crate) fn new(cluster: TenantId, user: String, role: Role) -> ClusterUser {
+        ClusterUser { cluster, user, group: group(role) }
     }
 }
 
-/// The group that a role in an organisation is in its clusters.
+/// Maps an organization role to its Kubernetes group.
 fn group(role: Role) -> &'static str {
     match role {
         Role::Viewer => "roadstead:viewers",
@@ -47,23 +49,23 @@ fn group(role: Role) -> &'static str {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Tokens(Mutex<HashMap<Person, Granted>>);
+pub(crate) struct TokenCache(Mutex<HashMap<ClusterUser, ClusterToken>>);
 
-impl Tokens {
-    pub(crate) fn find(&self, person: &Person, now: Timestamp) -> Option<Granted> {
+impl TokenCache {
+    pub(crate) fn find(&self, person: &ClusterUser, now: Timestamp) -> Option<ClusterToken> {
         let known = self.0.lock();
         let granted = known.get(person)?;
-        (granted.expires_at_seconds - SPARE_SECONDS > now.as_second()).then(|| granted.clone())
+        (granted.expires_at_seconds - MIN_REMAINING_SECONDS > now.as_second()).then(|| granted.clone())
     }
 
-    /// The cluster took it no more: its person may have been removed and have come back since.
-    pub(crate) fn forget(&self, person: &Person) {
+    /// Removes a token that the cluster rejected. Its user may have been removed and added again since.
+    pub(crate) fn remove(&self, person: &ClusterUser) {
         self.0.lock().remove(person);
     }
 
-    pub(crate) fn keep(&self, person: Person, granted: Granted) {
+    pub(crate) fn insert(&self, person: ClusterUser, granted: ClusterToken) {
         let mut known = self.0.lock();
-        if known.len() >= MOST {
+        if known.len() >= MAX_TOKENS {
             known.clear();
         }
         known.insert(person, granted);
@@ -75,24 +77,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_used_while_it_is_good_and_for_one_person_only() {
-        let tokens = Tokens::default();
+    fn caches_token_per_user_until_near_expiry() {
+        let tokens = TokenCache::default();
         let cluster = TenantId::generate();
-        let ann = Person::new(cluster, "ann@example.com".to_owned(), Role::Admin);
-        let granted = Granted { token: "t".to_owned(), ca_pem: String::new(), expires_at_seconds: 1000 };
-        tokens.keep(ann.clone(), granted);
+        let ann = ClusterUser::new(cluster, "ann@example.com".to_owned(), Role::Admin);
+        let granted = ClusterToken { token: "t".to_owned(), ca_pem: String::new(), expires_at_seconds: 1000 };
+        tokens.insert(ann.clone(), granted);
         let at = |seconds| Timestamp::from_second(seconds).unwrap();
         for (row, person, now, found) in [
             ("fresh", ann.clone(), 400, true),
             ("about to end", ann.clone(), 880, false),
             (
                 "the same user with a lower role",
-                Person::new(cluster, ann.user.clone(), Role::Viewer),
+                ClusterUser::new(cluster, ann.user.clone(), Role::Viewer),
                 400,
                 false,
             ),
-            ("another person", Person::new(cluster, "bob@example.com".to_owned(), Role::Admin), 400, false),
-            ("another cluster", Person::new(TenantId::generate(), ann.user.clone(), Role::Admin), 400, false),
+            (
+                "another person",
+                ClusterUser::new(cluster, "bob@example.com".to_owned(), Role::Admin),
+                400,
+                false,
+            ),
+            (
+                "another cluster",
+                ClusterUser::new(TenantId::generate(), ann.user.clone(), Role::Admin),
+                400,
+                false,
+            ),
         ] {
             assert_eq!(tokens.find(&person, at(now)).is_some(), found, "{row}");
         }

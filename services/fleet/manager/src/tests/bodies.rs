@@ -1,8 +1,8 @@
-//! A body that is refused says which fields it was refused for.
+//! Tests that a rejected body's error lists the invalid fields.
 
 use serde_json::{Value, json};
 
-use super::{Harness, Who};
+use super::{Harness, TestCredentials};
 
 const POOLS: &str = "/api/v1/organizations/red/clusters/mine/nodepools";
 const CLUSTERS: &str = "/api/v1/organizations/red/clusters";
@@ -12,8 +12,8 @@ const TOKENS: &str = "/api/v1/tokens";
 pub(super) async fn every_refused_field_is_named(harness: &Harness) {
     let red = harness.organization("red").await;
     harness.cluster(red.id, "mine").await;
-    harness.operator().await;
-    let provider = harness.provider().await;
+    harness.create_operator().await;
+    let provider = harness.operator_token().await;
     let pool = |more: Value| {
         let mut body = json!({"name": "w", "size": 1});
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -86,32 +86,37 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
             422,
             vec!["/role"],
         ),
-        // What is not about the body names no field.
+        // Errors that are not about the body list no field.
         ("POST", "/api/v1/organizations", json!({"name": "red"}), 409, vec![]),
         ("GET", "/api/v1/organizations?limit=0", Value::Null, 400, vec![]),
     ] {
         let body = (!body.is_null()).then_some(body);
-        let answer = harness.send(&provider, method, path, body.clone()).await.is(status);
-        let errors = answer.body["errors"].as_array().cloned().unwrap_or_default();
+        let response = harness.send(&provider, method, path, body.clone()).await.expect_status(status);
+        let errors = response.body["errors"].as_array().cloned().unwrap_or_default();
         let named: Vec<&str> = errors.iter().map(|one| one["field"].as_str().unwrap()).collect();
-        assert_eq!(named, fields, "{path} {body:?}: {:?}", answer.body);
-        // Whoever shows the one line shows all of it.
-        let detail = answer.text("detail");
+        assert_eq!(named, fields, "{path} {body:?}: {:?}", response.body);
+        // The `detail` line contains every field error.
+        let detail = response.text("detail");
         for error in &errors {
             assert!(detail.contains(error["detail"].as_str().unwrap()), "{detail}");
         }
     }
-    let list = harness.send(&provider, "POST", "/api/v1/organizations", Some(json!(["acme"]))).await.is(400);
+    let list = harness
+        .send(&provider, "POST", "/api/v1/organizations", Some(json!(["acme"])))
+        .await
+        .expect_status(400);
     assert_eq!(list.body["errors"], json!([{"field": "", "detail": "the body must be a JSON object"}]));
-    // An invitation's fields are those of the form that a person fills in.
+    // The errors of an invitation name the fields of the sign-up form.
     let invited = json!({"email": "ann@red.example", "role": "viewer"});
-    let invited = harness.send(&provider, "POST", MEMBERS, Some(invited)).await.is(201);
+    let invited = harness.send(&provider, "POST", MEMBERS, Some(invited)).await.expect_status(201);
     for (name, password, field) in
         [("Ann", "short", "/password"), ("A\u{7}n", "correct horse battery", "/name")]
     {
         let body = json!({"invitation": invited.text("invitation"), "name": name, "password": password});
-        let answer =
-            harness.send(&Who::Nobody, "POST", "/api/v1/invitations/accept", Some(body)).await.is(400);
-        assert_eq!(answer.body["errors"][0]["field"], field, "{answer:?}");
+        let response = harness
+            .send(&TestCredentials::Anonymous, "POST", "/api/v1/invitations/accept", Some(body))
+            .await
+            .expect_status(400);
+        assert_eq!(response.body["errors"][0]["field"], field, "{response:?}");
     }
 }

@@ -1,10 +1,10 @@
-//! Signing in, members, tokens.
+//! Tests for signing in, members and tokens.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Harness, OPERATOR, PASSWORD, Who};
+use super::{Harness, OPERATOR, PASSWORD, TestCredentials};
 use crate::db::sql;
 
 const SESSIONS: &str = "/api/v1/sessions";
@@ -17,43 +17,46 @@ fn credentials(email: &str, password: &str) -> Option<Value> {
 }
 
 pub(super) async fn people_sign_in_and_out(harness: &Harness) {
-    harness.operator().await;
-    let session = harness.send(&Who::Nobody, "POST", SESSIONS, credentials(OPERATOR, PASSWORD)).await.is(201);
+    harness.create_operator().await;
+    let session = harness
+        .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials(OPERATOR, PASSWORD))
+        .await
+        .expect_status(201);
     let cookie = session.header("set-cookie").unwrap();
     for part in ["__Host-roadstead=rss_", "; Path=/", "; Secure", "; HttpOnly", "; SameSite=Strict"] {
         assert!(cookie.contains(part), "{cookie}");
     }
     assert_eq!(session.body["user"]["email"], OPERATOR);
     assert_eq!(session.text("expires_at"), "2026-12-01T12:00:00Z");
-    let who = Who::Bearer(session.text("secret"));
-    let identity = harness.send(&who, "GET", SESSION, None).await.is(200).body;
+    let credential = TestCredentials::Bearer(session.text("secret"));
+    let identity = harness.send(&credential, "GET", SESSION, None).await.expect_status(200).body;
     assert_eq!((&identity["provider"], &identity["memberships"]), (&json!(true), &json!([])), "{identity}");
-    let out = harness.send(&who, "DELETE", SESSION, None).await.is(204);
+    let out = harness.send(&credential, "DELETE", SESSION, None).await.expect_status(204);
     assert!(out.header("set-cookie").unwrap().contains("Max-Age=0"));
-    harness.send(&who, "GET", SESSION, None).await.is(401);
-    // The address is found however it is written.
+    harness.send(&credential, "GET", SESSION, None).await.expect_status(401);
+    // Email addresses are case-insensitive.
     harness
-        .send(&Who::Nobody, "POST", SESSIONS, credentials(&OPERATOR.to_uppercase(), PASSWORD))
+        .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials(&OPERATOR.to_uppercase(), PASSWORD))
         .await
-        .is(201);
+        .expect_status(201);
 
     harness.organization("red").await;
     let viewer = harness.member("red", "vera@red.example", "viewer").await;
-    let identity = harness.send(&viewer, "GET", SESSION, None).await.is(200).body;
+    let identity = harness.send(&viewer, "GET", SESSION, None).await.expect_status(200).body;
     assert_eq!(identity["memberships"], json!([{"organization": "red", "role": "viewer"}]));
     assert_eq!(identity["provider"], json!(false));
-    let token = harness.provider().await;
-    harness.send(&token, "DELETE", SESSION, None).await.is(409);
+    let token = harness.operator_token().await;
+    harness.send(&token, "DELETE", SESSION, None).await.expect_status(409);
 }
 
-pub(super) async fn a_wrong_password_and_an_unknown_person_are_alike(harness: &Harness) {
-    harness.operator().await;
+pub(super) async fn wrong_password_and_unknown_user_get_same_response(harness: &Harness) {
+    harness.create_operator().await;
     harness.organization("red").await;
     // Invited, without a password yet.
-    let provider = harness.provider().await;
+    let operator = harness.operator_token().await;
     let invite = json!({"email": "new@red.example", "role": "viewer"});
-    harness.send(&provider, "POST", MEMBERS, Some(invite)).await.is(201);
-    let mut answers = Vec::new();
+    harness.send(&operator, "POST", MEMBERS, Some(invite)).await.expect_status(201);
+    let mut responses = Vec::new();
     for (email, password) in [
         (OPERATOR, "wrong horse battery"),
         (OPERATOR, ""),
@@ -64,43 +67,57 @@ pub(super) async fn a_wrong_password_and_an_unknown_person_are_alike(harness: &H
         ("a\0b@red.example", PASSWORD),
         ("' OR 1=1 --", "' OR 1=1 --"),
     ] {
-        let answer = harness.send(&Who::Nobody, "POST", SESSIONS, credentials(email, password)).await.is(401);
-        assert!(answer.header("set-cookie").is_none());
-        answers.push(answer.body);
+        let response = harness
+            .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials(email, password))
+            .await
+            .expect_status(401);
+        assert!(response.header("set-cookie").is_none());
+        responses.push(response.body);
     }
-    assert!(answers.windows(2).all(|pair| pair[0] == pair[1]), "{answers:?}");
+    assert!(responses.windows(2).all(|pair| pair[0] == pair[1]), "{responses:?}");
 }
 
-pub(super) async fn wrong_passwords_run_out(harness: &Harness) {
-    harness.operator().await;
+pub(super) async fn wrong_passwords_are_rate_limited(harness: &Harness) {
+    harness.create_operator().await;
     for _ in 0..10 {
-        harness.send(&Who::Nobody, "POST", SESSIONS, credentials(OPERATOR, "wrong")).await.is(401);
+        harness
+            .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials(OPERATOR, "wrong"))
+            .await
+            .expect_status(401);
     }
-    let refused = harness.send(&Who::Nobody, "POST", SESSIONS, credentials(OPERATOR, PASSWORD)).await.is(429);
+    let refused = harness
+        .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials(OPERATOR, PASSWORD))
+        .await
+        .expect_status(429);
     let wait: u64 = refused.header("retry-after").unwrap().parse().unwrap();
     assert!((1..=31).contains(&wait), "{wait}");
-    harness.wait(wait);
-    harness.send(&Who::Nobody, "POST", SESSIONS, credentials(OPERATOR, PASSWORD)).await.is(201);
+    harness.advance(wait);
+    harness
+        .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials(OPERATOR, PASSWORD))
+        .await
+        .expect_status(201);
 }
 
-pub(super) async fn sessions_slide_and_end(harness: &Harness) {
+pub(super) async fn sessions_have_idle_and_absolute_expiry(harness: &Harness) {
     const HOUR: u64 = 3600;
     harness.organization("red").await;
     let ann = harness.member("red", "ann@red.example", "viewer").await;
-    // Used every eleven hours it goes on, for a week.
+    // A session that is used every eleven hours lasts for a week.
     for hours in (11..=7 * 24 - 1).step_by(11) {
-        harness.wait(11 * HOUR);
+        harness.advance(11 * HOUR);
         assert_eq!(harness.send(&ann, "GET", SESSION, None).await.status, 200, "after {hours} h");
     }
-    harness.wait(4 * HOUR);
-    harness.send(&ann, "GET", SESSION, None).await.is(401);
-    // Not used for twelve, it ends.
-    let again = harness.send(&Who::Nobody, "POST", SESSIONS, credentials("ann@red.example", PASSWORD)).await;
-    let again = Who::Bearer(again.is(201).text("secret"));
-    harness.wait(12 * HOUR - 1);
-    harness.send(&again, "GET", SESSION, None).await.is(200);
-    harness.wait(12 * HOUR);
-    harness.send(&again, "GET", SESSION, None).await.is(401);
+    harness.advance(4 * HOUR);
+    harness.send(&ann, "GET", SESSION, None).await.expect_status(401);
+    // A session that is unused for twelve hours expires.
+    let again = harness
+        .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials("ann@red.example", PASSWORD))
+        .await;
+    let again = TestCredentials::Bearer(again.expect_status(201).text("secret"));
+    harness.advance(12 * HOUR - 1);
+    harness.send(&again, "GET", SESSION, None).await.expect_status(200);
+    harness.advance(12 * HOUR);
+    harness.send(&again, "GET", SESSION, None).await.expect_status(401);
 }
 
 pub(super) async fn a_new_password_ends_other_sessions(harness: &Harness) {
@@ -108,31 +125,33 @@ pub(super) async fn a_new_password_ends_other_sessions(harness: &Harness) {
     harness.organization("red").await;
     let here = harness.member("red", "ann@red.example", "viewer").await;
     let sign_in = async |password: &str| {
-        harness.send(&Who::Nobody, "POST", SESSIONS, credentials("ann@red.example", password)).await
+        harness
+            .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials("ann@red.example", password))
+            .await
     };
-    let there = Who::Bearer(sign_in(PASSWORD).await.is(201).text("secret"));
-    let change = async |who: &Who, current: &str, new: &str| {
+    let there = TestCredentials::Bearer(sign_in(PASSWORD).await.expect_status(201).text("secret"));
+    let change = async |credential: &TestCredentials, current: &str, new: &str| {
         let body = json!({"current": current, "new": new});
-        harness.send(who, "PUT", "/api/v1/session/password", Some(body)).await.status.as_u16()
+        harness.send(credential, "PUT", "/api/v1/session/password", Some(body)).await.status.as_u16()
     };
     assert_eq!(change(&here, "not the one it is", NEW).await, 403);
     assert_eq!(change(&here, PASSWORD, "too short").await, 400);
     assert_eq!(change(&here, PASSWORD, &"x".repeat(129)).await, 400);
-    assert_eq!(change(&harness.provider().await, PASSWORD, NEW).await, 403, "a token has no password");
+    assert_eq!(change(&harness.operator_token().await, PASSWORD, NEW).await, 403, "a token has no password");
     assert_eq!(change(&here, PASSWORD, NEW).await, 204);
-    harness.send(&here, "GET", SESSION, None).await.is(200);
-    harness.send(&there, "GET", SESSION, None).await.is(401);
-    sign_in(PASSWORD).await.is(401);
-    sign_in(NEW).await.is(201);
+    harness.send(&here, "GET", SESSION, None).await.expect_status(200);
+    harness.send(&there, "GET", SESSION, None).await.expect_status(401);
+    sign_in(PASSWORD).await.expect_status(401);
+    sign_in(NEW).await.expect_status(201);
 }
 
-pub(super) async fn a_cookie_works_from_our_own_pages_only(harness: &Harness) {
+pub(super) async fn cookie_allows_changes_only_from_same_origin(harness: &Harness) {
     harness.organization("red").await;
-    let Who::Bearer(secret) = harness.member("red", "ann@red.example", "admin").await else {
+    let TestCredentials::Bearer(secret) = harness.member("red", "ann@red.example", "admin").await else {
         unreachable!("members authenticate with a bearer secret")
     };
     let body = json!({"email": "bob@red.example", "role": "viewer"});
-    for (headers, wanted) in [
+    for (headers, expected) in [
         (vec![], 403),
         (vec![("sec-fetch-site", "same-origin")], 201),
         (vec![("sec-fetch-site", "same-site")], 403),
@@ -145,10 +164,10 @@ pub(super) async fn a_cookie_works_from_our_own_pages_only(harness: &Harness) {
         (vec![("origin", "https://evil.example")], 403),
         (vec![("sec-fetch-site", "cross-site"), ("origin", "https://roadstead.test:8443")], 403),
     ] {
-        let who = Who::Cookie(secret.clone(), headers.clone());
-        let answer = harness.send(&who, "POST", MEMBERS, Some(body.clone())).await;
-        assert_eq!(answer.status.as_u16(), wanted, "{headers:?}");
-        harness.send(&who, "GET", MEMBERS, None).await.is(200);
+        let credential = TestCredentials::Cookie(secret.clone(), headers.clone());
+        let response = harness.send(&credential, "POST", MEMBERS, Some(body.clone())).await;
+        assert_eq!(response.status.as_u16(), expected, "{headers:?}");
+        harness.send(&credential, "GET", MEMBERS, None).await.expect_status(200);
     }
 }
 
@@ -157,94 +176,109 @@ pub(super) async fn an_invitation_works_once(harness: &Harness) {
     let admin = harness.member("red", "ann@red.example", "admin").await;
     let invite = async || {
         let body = json!({"email": "Bob@Red.example", "role": "developer"});
-        harness.send(&admin, "POST", MEMBERS, Some(body)).await.is(201).text("invitation")
+        harness.send(&admin, "POST", MEMBERS, Some(body)).await.expect_status(201).text("invitation")
     };
     let accept = async |invitation: &str, password: &str| {
         let body = json!({"invitation": invitation, "name": " Bob ", "password": password});
-        harness.send(&Who::Nobody, "POST", ACCEPT, Some(body)).await
+        harness.send(&TestCredentials::Anonymous, "POST", ACCEPT, Some(body)).await
     };
     let replaced = invite().await;
     let invitation = invite().await;
-    let listed = harness.send(&admin, "GET", MEMBERS, None).await.is(200).body;
+    let listed = harness.send(&admin, "GET", MEMBERS, None).await.expect_status(200).body;
     assert_eq!(listed["items"][1]["invited"], json!(true), "{listed}");
     assert_eq!(listed["items"][1].get("invitation"), None, "shown once");
-    accept(&replaced, PASSWORD).await.is(404);
-    accept("rsi_00_00", PASSWORD).await.is(404);
-    accept(&invitation, "too short").await.is(400);
-    let session = accept(&invitation, PASSWORD).await.is(201);
+    accept(&replaced, PASSWORD).await.expect_status(404);
+    accept("rsi_00_00", PASSWORD).await.expect_status(404);
+    accept(&invitation, "too short").await.expect_status(400);
+    let session = accept(&invitation, PASSWORD).await.expect_status(201);
     assert_eq!(session.body["user"]["name"], "Bob");
     assert_eq!(session.body["user"]["email"], "bob@red.example");
-    accept(&invitation, PASSWORD).await.is(404);
-    let bob = Who::Bearer(session.text("secret"));
-    harness.send(&bob, "GET", "/api/v1/organizations/red", None).await.is(200);
+    accept(&invitation, PASSWORD).await.expect_status(404);
+    let bob = TestCredentials::Bearer(session.text("secret"));
+    harness.send(&bob, "GET", "/api/v1/organizations/red", None).await.expect_status(200);
     let again = json!({"email": "bob@red.example", "role": "viewer"});
-    harness.send(&admin, "POST", MEMBERS, Some(again)).await.is(409);
+    harness.send(&admin, "POST", MEMBERS, Some(again)).await.expect_status(409);
     // Expired.
     let late = json!({"email": "late@red.example", "role": "viewer"});
-    let late =
-        harness.send(&harness.provider().await, "POST", MEMBERS, Some(late)).await.is(201).text("invitation");
-    harness.wait(7 * 24 * 3600);
-    accept(&late, PASSWORD).await.is(404);
+    let late = harness
+        .send(&harness.operator_token().await, "POST", MEMBERS, Some(late))
+        .await
+        .expect_status(201)
+        .text("invitation");
+    harness.advance(7 * 24 * 3600);
+    accept(&late, PASSWORD).await.expect_status(404);
 }
 
-pub(super) async fn an_account_is_whoever_knows_its_password(harness: &Harness) {
+pub(super) async fn accepting_invitation_requires_existing_password(harness: &Harness) {
     harness.organization("red").await;
     harness.organization("blue").await;
     let mallory = harness.member("blue", "mallory@blue.example", "admin").await;
     harness.member("red", "ann@red.example", "admin").await;
     let invite = json!({"email": "ann@red.example", "role": "admin"});
-    let invited =
-        harness.send(&mallory, "POST", "/api/v1/organizations/blue/members", Some(invite)).await.is(201);
+    let invited = harness
+        .send(&mallory, "POST", "/api/v1/organizations/blue/members", Some(invite))
+        .await
+        .expect_status(201);
     assert_eq!(invited.body["user"]["name"], "", "the name of an existing account is not revealed");
     let accept = async |password: &str| {
         let body = json!({"invitation": invited.text("invitation"), "name": "Mallory", "password": password});
-        harness.send(&Who::Nobody, "POST", ACCEPT, Some(body)).await
+        harness.send(&TestCredentials::Anonymous, "POST", ACCEPT, Some(body)).await
     };
-    // The one who holds the invitation is not therefore the person.
-    accept("mallory's own choice").await.is(401);
-    let session = accept(PASSWORD).await.is(201);
+    // Holding the invitation does not prove that one owns the account.
+    accept("mallory's own choice").await.expect_status(401);
+    let session = accept(PASSWORD).await.expect_status(201);
     assert_eq!(session.body["user"]["name"], "ann@red.example");
-    let both = harness.send(&Who::Bearer(session.text("secret")), "GET", SESSION, None).await.is(200).body;
+    let both = harness
+        .send(&TestCredentials::Bearer(session.text("secret")), "GET", SESSION, None)
+        .await
+        .expect_status(200)
+        .body;
     assert_eq!(
         both["memberships"],
         json!([{"organization": "blue", "role": "admin"}, {"organization": "red", "role": "admin"}])
     );
 }
 
-pub(super) async fn the_last_admin_stays(harness: &Harness) {
+pub(super) async fn last_admin_cannot_be_removed_or_demoted(harness: &Harness) {
     harness.organization("red").await;
     let ann = harness.member("red", "ann@red.example", "admin").await;
-    let (ann_id, provider) = (harness.user_id("ann@red.example").await, harness.provider().await);
+    let (ann_id, operator) = (harness.user_id("ann@red.example").await, harness.operator_token().await);
     let at = |id: &str| format!("{MEMBERS}/{id}");
-    // One who was only invited is no admin yet.
+    // An invited user does not count as an admin yet.
     let invite = json!({"email": "bob@red.example", "role": "admin"});
-    harness.send(&ann, "POST", MEMBERS, Some(invite)).await.is(201);
-    for who in [&ann, &provider] {
-        harness.send(who, "DELETE", &at(&ann_id), None).await.is(409);
-        harness.send(who, "PATCH", &at(&ann_id), Some(json!({"role": "viewer"}))).await.is(409);
-        harness.send(who, "PATCH", &at(&ann_id), Some(json!({"role": "admin"}))).await.is(200);
+    harness.send(&ann, "POST", MEMBERS, Some(invite)).await.expect_status(201);
+    for credential in [&ann, &operator] {
+        harness.send(credential, "DELETE", &at(&ann_id), None).await.expect_status(409);
+        harness
+            .send(credential, "PATCH", &at(&ann_id), Some(json!({"role": "viewer"})))
+            .await
+            .expect_status(409);
+        harness
+            .send(credential, "PATCH", &at(&ann_id), Some(json!({"role": "admin"})))
+            .await
+            .expect_status(200);
     }
     let bob_id = harness.user_id("bob@red.example").await;
-    harness.send(&ann, "DELETE", &at(&bob_id), None).await.is(204);
-    harness.send(&ann, "DELETE", &at(&bob_id), None).await.is(404);
+    harness.send(&ann, "DELETE", &at(&bob_id), None).await.expect_status(204);
+    harness.send(&ann, "DELETE", &at(&bob_id), None).await.expect_status(404);
     let carl = harness.member("red", "carl@red.example", "admin").await;
-    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "viewer"}))).await.is(200);
-    harness.send(&ann, "GET", MEMBERS, None).await.is(403);
-    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "provider"}))).await.is(400);
-    harness.send(&carl, "DELETE", &at(&ann_id), None).await.is(204);
-    harness.send(&ann, "GET", "/api/v1/organizations/red", None).await.is(404);
+    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "viewer"}))).await.expect_status(200);
+    harness.send(&ann, "GET", MEMBERS, None).await.expect_status(403);
+    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "provider"}))).await.expect_status(400);
+    harness.send(&carl, "DELETE", &at(&ann_id), None).await.expect_status(204);
+    harness.send(&ann, "GET", "/api/v1/organizations/red", None).await.expect_status(404);
 }
 
-pub(super) async fn nobody_makes_a_token_mightier_than_themselves(harness: &Harness) {
+pub(super) async fn token_cannot_exceed_its_creator(harness: &Harness) {
     let red = harness.organization("red").await;
     harness.organization("blue").await;
     let admin = harness.member("red", "ann@red.example", "admin").await;
     let developer = harness.member("red", "dev@red.example", "developer").await;
     let in_an_hour = harness.now() + base_clock::SignedDuration::from_hours(1);
     let short = harness.token(Some(red.id), fleet_model::Role::Admin, None, Some(in_an_hour)).await;
-    let provider = harness.provider().await;
+    let operator = harness.operator_token().await;
     let request = |role: &str, organization: Option<&str>| json!({"description": "ci", "role": role, "organization": organization});
-    for (who, body, wanted) in [
+    for (credential, body, expected) in [
         (&admin, request("admin", Some("red")), 201),
         (&admin, request("viewer", Some("red")), 201),
         (&admin, request("provider", None), 403),
@@ -254,73 +288,73 @@ pub(super) async fn nobody_makes_a_token_mightier_than_themselves(harness: &Harn
         (&developer, request("viewer", Some("red")), 403),
         (&short, request("provider", None), 403),
         (&short, request("viewer", Some("blue")), 404),
-        (&provider, request("provider", None), 201),
-        (&provider, request("admin", Some("blue")), 201),
+        (&operator, request("provider", None), 201),
+        (&operator, request("admin", Some("blue")), 201),
     ] {
-        let answer = harness.send(who, "POST", "/api/v1/tokens", Some(body.clone())).await;
-        assert_eq!(answer.status.as_u16(), wanted, "{who:?} {body}");
+        let response = harness.send(credential, "POST", "/api/v1/tokens", Some(body.clone())).await;
+        assert_eq!(response.status.as_u16(), expected, "{credential:?} {body}");
     }
-    // Nor one that outlives them.
+    // A token cannot outlive its creator either.
     for seconds in [None, Some(24 * 3600)] {
         let body = json!({"description": "", "role": "viewer", "organization": "red", "expires_in_seconds": seconds});
-        let made = harness.send(&short, "POST", "/api/v1/tokens", Some(body)).await.is(201);
-        assert_eq!(made.text("expires_at"), in_an_hour.to_string());
-        let made = Who::Bearer(made.text("secret"));
-        harness.send(&made, "GET", SESSION, None).await.is(200);
+        let created = harness.send(&short, "POST", "/api/v1/tokens", Some(body)).await.expect_status(201);
+        assert_eq!(created.text("expires_at"), in_an_hour.to_string());
+        let created = TestCredentials::Bearer(created.text("secret"));
+        harness.send(&created, "GET", SESSION, None).await.expect_status(200);
     }
-    // An admin of red neither sees nor deletes the others'.
-    let listed = harness.send(&admin, "GET", "/api/v1/tokens", None).await.is(200).body;
+    // An admin of red can neither list nor delete other organizations' tokens.
+    let listed = harness.send(&admin, "GET", "/api/v1/tokens", None).await.expect_status(200).body;
     let organizations: Vec<&Value> =
         listed["items"].as_array().unwrap().iter().map(|token| &token["organization"]).collect();
     assert!(organizations.len() >= 4 && organizations.iter().all(|name| **name == "red"), "{listed}");
-    let all = harness.send(&provider, "GET", "/api/v1/tokens", None).await.is(200).body;
+    let all = harness.send(&operator, "GET", "/api/v1/tokens", None).await.expect_status(200).body;
     for token in all["items"].as_array().unwrap().iter().filter(|token| token["organization"] != "red") {
         let path = format!("/api/v1/tokens/{}", token["id"].as_str().unwrap());
-        harness.send(&admin, "DELETE", &path, None).await.is(404);
+        harness.send(&admin, "DELETE", &path, None).await.expect_status(404);
     }
-    harness.send(&admin, "GET", "/api/v1/tokens?organization=blue", None).await.is(404);
+    harness.send(&admin, "GET", "/api/v1/tokens?organization=blue", None).await.expect_status(404);
 }
 
-pub(super) async fn a_token_falls_with_its_maker(harness: &Harness) {
+pub(super) async fn token_loses_access_with_its_creator(harness: &Harness) {
     harness.organization("red").await;
     let ann = harness.member("red", "ann@red.example", "admin").await;
     let bob = harness.member("red", "bob@red.example", "admin").await;
     let body = json!({"description": "ci", "role": "admin", "organization": "red"});
-    let made = harness.send(&bob, "POST", "/api/v1/tokens", Some(body.clone())).await.is(201);
-    assert_eq!(made.text("created_by"), "bob@red.example");
-    let token = Who::Bearer(made.text("secret"));
-    // One made by the token is bound by the same person.
-    let child = harness.send(&token, "POST", "/api/v1/tokens", Some(body)).await.is(201);
+    let created = harness.send(&bob, "POST", "/api/v1/tokens", Some(body.clone())).await.expect_status(201);
+    assert_eq!(created.text("created_by"), "bob@red.example");
+    let token = TestCredentials::Bearer(created.text("secret"));
+    // A token created by this token is limited by the same user.
+    let child = harness.send(&token, "POST", "/api/v1/tokens", Some(body)).await.expect_status(201);
     assert_eq!(child.text("created_by"), "bob@red.example");
-    let child = Who::Bearer(child.text("secret"));
+    let child = TestCredentials::Bearer(child.text("secret"));
     let bob_path = format!("{MEMBERS}/{}", harness.user_id("bob@red.example").await);
-    harness.send(&ann, "PATCH", &bob_path, Some(json!({"role": "viewer"}))).await.is(200);
-    for who in [&token, &child] {
-        harness.send(who, "GET", MEMBERS, None).await.is(403);
-        harness.send(who, "GET", "/api/v1/organizations/red", None).await.is(200);
+    harness.send(&ann, "PATCH", &bob_path, Some(json!({"role": "viewer"}))).await.expect_status(200);
+    for credential in [&token, &child] {
+        harness.send(credential, "GET", MEMBERS, None).await.expect_status(403);
+        harness.send(credential, "GET", "/api/v1/organizations/red", None).await.expect_status(200);
     }
-    harness.send(&ann, "DELETE", &bob_path, None).await.is(204);
-    for who in [&token, &child] {
-        harness.send(who, "GET", "/api/v1/organizations/red", None).await.is(401);
+    harness.send(&ann, "DELETE", &bob_path, None).await.expect_status(204);
+    for credential in [&token, &child] {
+        harness.send(credential, "GET", "/api/v1/organizations/red", None).await.expect_status(401);
     }
-    harness.send(&bob, "GET", SESSION, None).await.is(200);
-    harness.send(&bob, "GET", "/api/v1/organizations/red", None).await.is(404);
+    harness.send(&bob, "GET", SESSION, None).await.expect_status(200);
+    harness.send(&bob, "GET", "/api/v1/organizations/red", None).await.expect_status(404);
 }
 
-pub(super) async fn a_token_of_one_cluster_sees_no_other(harness: &Harness) {
+pub(super) async fn cluster_scoped_token_sees_no_other_cluster(harness: &Harness) {
     let red = harness.organization("red").await;
     let (mine, other) = (harness.cluster(red.id, "mine").await, harness.cluster(red.id, "other").await);
     let admin = harness.member("red", "ann@red.example", "admin").await;
     let request = |cluster: &str, role: &str| json!({"description": "", "role": role, "organization": "red", "cluster": cluster});
     let create = async |body| harness.send(&admin, "POST", "/api/v1/tokens", Some(body)).await;
-    create(request("none", "developer")).await.is(404);
-    create(request("mine", "admin")).await.is(422);
-    let by_id = create(request(&mine.to_string(), "viewer")).await.is(201);
-    let made = create(request("mine", "developer")).await.is(201);
-    assert_eq!(by_id.text("cluster"), made.text("cluster"));
-    let token = Who::Bearer(made.text("secret"));
+    create(request("none", "developer")).await.expect_status(404);
+    create(request("mine", "admin")).await.expect_status(422);
+    let by_id = create(request(&mine.to_string(), "viewer")).await.expect_status(201);
+    let created = create(request("mine", "developer")).await.expect_status(201);
+    assert_eq!(by_id.text("cluster"), created.text("cluster"));
+    let token = TestCredentials::Bearer(created.text("secret"));
     let clusters = "/api/v1/organizations/red/clusters";
-    for (path, wanted) in [
+    for (path, expected) in [
         (format!("{clusters}/mine"), 200),
         (format!("{clusters}/{mine}"), 200),
         (format!("{clusters}/other"), 404),
@@ -329,21 +363,21 @@ pub(super) async fn a_token_of_one_cluster_sees_no_other(harness: &Harness) {
         (MEMBERS.to_owned(), 403),
         ("/api/v1/tokens".to_owned(), 403),
     ] {
-        assert_eq!(harness.send(&token, "GET", &path, None).await.status.as_u16(), wanted, "{path}");
+        assert_eq!(harness.send(&token, "GET", &path, None).await.status.as_u16(), expected, "{path}");
     }
-    let listed = harness.send(&token, "GET", clusters, None).await.is(200).body;
+    let listed = harness.send(&token, "GET", clusters, None).await.expect_status(200).body;
     assert_eq!(listed["items"].as_array().unwrap().len(), 1, "{listed}");
-    harness.send(&token, "POST", clusters, Some(json!({"name": "more"}))).await.is(403);
-    // With the cluster goes the token.
+    harness.send(&token, "POST", clusters, Some(json!({"name": "more"}))).await.expect_status(403);
+    // Deleting the cluster deletes the token.
     let db = &harness.manager.state.db;
     db.run(sql("DELETE FROM clusters WHERE id = $1").bind(mine)).await.unwrap();
-    harness.send(&token, "GET", SESSION, None).await.is(401);
+    harness.send(&token, "GET", SESSION, None).await.expect_status(401);
 }
 
-pub(super) async fn hostile_values_are_refused_with_words(harness: &Harness) {
+pub(super) async fn hostile_values_get_descriptive_errors(harness: &Harness) {
     let red = harness.organization("red").await;
     harness.cluster(red.id, "mine").await;
-    let provider = harness.provider().await;
+    let operator = harness.operator_token().await;
     let long = "x".repeat(300);
     let deep = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
     let post = |path: &str, body: &str| (path.to_owned(), body.to_owned());
@@ -375,10 +409,10 @@ pub(super) async fn hostile_values_are_refused_with_words(harness: &Harness) {
         post("/api/v1/organizations/red/clusters/mine/nodepools", r#"{"name":"w","size":-1}"#),
         post("/api/v1/organizations/red/clusters/mine/nodepools", r#"{"name":"w","size":1001}"#),
     ] {
-        let answer = harness.send_with(&provider, "POST", &path, Some(body.clone()), &[]).await;
-        assert_eq!(answer.status.as_u16(), 400, "{path} {body:.80}: {answer:?}");
-        assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{body:.80}");
-        assert!(answer.text("detail").len() > 5, "{answer:?}");
+        let response = harness.send_with(&operator, "POST", &path, Some(body.clone()), &[]).await;
+        assert_eq!(response.status.as_u16(), 400, "{path} {body:.80}: {response:?}");
+        assert_eq!(response.header("content-type"), Some("application/problem+json"), "{body:.80}");
+        assert!(response.text("detail").len() > 5, "{response:?}");
     }
     for path in [
         "/api/v1/organizations?limit=0",
@@ -387,7 +421,7 @@ pub(super) async fn hostile_values_are_refused_with_words(harness: &Harness) {
         "/api/v1/organizations?limit=1&limit=2",
         "/api/v1/organizations?continue=%00",
     ] {
-        harness.send(&provider, "GET", path, None).await.is(400);
+        harness.send(&operator, "GET", path, None).await.expect_status(400);
     }
     for path in [
         "/api/v1/organizations/%00",
@@ -397,12 +431,12 @@ pub(super) async fn hostile_values_are_refused_with_words(harness: &Harness) {
         "/api/v1/organizations/red/clusters/%00",
         "/api/v1/organizations/red%00",
     ] {
-        let answer = harness.send(&provider, "GET", path, None).await;
-        assert!(matches!(answer.status.as_u16(), 404 | 405), "{path}: {answer:?}");
+        let response = harness.send(&operator, "GET", path, None).await;
+        assert!(matches!(response.status.as_u16(), 404 | 405), "{path}: {response:?}");
     }
     let huge = harness
         .send_with(
-            &provider,
+            &operator,
             "POST",
             organizations,
             Some(format!(r#"{{"name":"{}"}}"#, "x".repeat(70_000))),
@@ -411,57 +445,57 @@ pub(super) async fn hostile_values_are_refused_with_words(harness: &Harness) {
         .await;
     assert_eq!(huge.status, 413);
     let form =
-        harness.send_with(&provider, "POST", organizations, None, &[("content-type", "text/plain")]).await;
+        harness.send_with(&operator, "POST", organizations, None, &[("content-type", "text/plain")]).await;
     assert_eq!(form.status, 415);
 }
 
-/// Who was invited, never came and was removed leaves nothing behind; who has an account keeps it.
-pub(super) async fn an_address_that_is_nobody_s_is_forgotten(harness: &Harness) {
+/// A removed user who never accepted an invitation is deleted. A user with an account is not.
+pub(super) async fn unused_invited_user_is_deleted(harness: &Harness) {
     harness.organization("red").await;
-    let provider = harness.provider().await;
+    let operator = harness.operator_token().await;
     harness.member("red", "ann@red.example", "viewer").await;
     let invite = json!({"email": "gone@red.example", "role": "viewer"});
-    harness.send(&provider, "POST", MEMBERS, Some(invite)).await.is(201);
+    harness.send(&operator, "POST", MEMBERS, Some(invite)).await.expect_status(201);
     let db = &harness.manager.state.db;
     for email in ["ann@red.example", "gone@red.example"] {
         let id = harness.user_id(email).await;
-        // While they are invited they are somebody.
-        db.forget_ended(harness.now(), harness.now()).await.unwrap();
-        harness.send(&provider, "DELETE", &format!("{MEMBERS}/{id}"), None).await.is(204);
+        // The user is not deleted while the invitation exists.
+        db.delete_expired(harness.now(), harness.now()).await.unwrap();
+        harness.send(&operator, "DELETE", &format!("{MEMBERS}/{id}"), None).await.expect_status(204);
     }
-    db.forget_ended(harness.now(), harness.now()).await.unwrap();
+    db.delete_expired(harness.now(), harness.now()).await.unwrap();
     let found = async |email: &str| db.user_by_email(&email.parse().unwrap()).await.unwrap().is_some();
     assert_eq!((found("ann@red.example").await, found("gone@red.example").await), (true, false));
 }
 
-/// Whoever wonders why a program stopped can look, for a month.
+/// An expired token stays listed for a month, so that users can find out why a program stopped working.
 pub(super) async fn an_expired_token_is_listed_for_a_while(harness: &Harness) {
     harness.organization("red").await;
-    let provider = harness.provider().await;
+    let operator = harness.operator_token().await;
     for name in ["short", "endless"] {
         let mut token = json!({"description": name, "role": "viewer", "organization": "red"});
         if name == "short" {
             token["expires_in_seconds"] = json!(60);
         }
-        harness.send(&provider, "POST", "/api/v1/tokens", Some(token)).await.is(201);
+        harness.send(&operator, "POST", "/api/v1/tokens", Some(token)).await.expect_status(201);
     }
-    for (days, wanted) in [(1, 2), (30, 2), (31, 1)] {
+    for (days, expected) in [(1, 2), (30, 2), (31, 1)] {
         let now = harness.now() + Duration::from_secs(days * 24 * 3600);
-        harness.manager.state.db.forget_ended(now, harness.now()).await.unwrap();
-        let listed = harness.send(&provider, "GET", "/api/v1/tokens?organization=red", None).await;
-        assert_eq!(listed.body["items"].as_array().map(Vec::len), Some(wanted), "after {days} days");
+        harness.manager.state.db.delete_expired(now, harness.now()).await.unwrap();
+        let listed = harness.send(&operator, "GET", "/api/v1/tokens?organization=red", None).await;
+        assert_eq!(listed.body["items"].as_array().map(Vec::len), Some(expected), "after {days} days");
     }
 }
 
 pub(super) async fn lists_come_in_pages(harness: &Harness) {
     let red = harness.organization("red").await;
-    let provider = harness.provider().await;
+    let operator = harness.operator_token().await;
     for number in 0..5 {
         harness.organization(&format!("org-{number}")).await;
         harness.cluster(red.id, &format!("cluster-{number}")).await;
         let invite = json!({"email": format!("u{number}@red.example"), "role": "viewer"});
-        harness.send(&provider, "POST", MEMBERS, Some(invite)).await.is(201);
-        harness.provider().await;
+        harness.send(&operator, "POST", MEMBERS, Some(invite)).await.expect_status(201);
+        harness.operator_token().await;
     }
     for (path, count) in [
         ("/api/v1/organizations", 6),
@@ -469,21 +503,21 @@ pub(super) async fn lists_come_in_pages(harness: &Harness) {
         (MEMBERS, 5),
         ("/api/v1/tokens", 6),
     ] {
-        let mut seen = Vec::new();
+        let mut collected = Vec::new();
         let mut next = String::new();
         loop {
-            let asked = format!("{path}?limit=2{next}");
-            let page = harness.send(&provider, "GET", &asked, None).await.is(200).body;
+            let url = format!("{path}?limit=2{next}");
+            let page = harness.send(&operator, "GET", &url, None).await.expect_status(200).body;
             let items = page["items"].as_array().unwrap();
             assert!(items.len() <= 2);
-            seen.extend(items.iter().map(Value::to_string));
+            collected.extend(items.iter().map(Value::to_string));
             match page["continue"].as_str() {
                 Some(token) => next = format!("&continue={token}"),
                 None => break,
             }
         }
-        let whole = harness.send(&provider, "GET", path, None).await.is(200).body;
+        let whole = harness.send(&operator, "GET", path, None).await.expect_status(200).body;
         let whole: Vec<String> = whole["items"].as_array().unwrap().iter().map(Value::to_string).collect();
-        assert_eq!((seen.len(), &seen), (count, &whole), "{path}");
+        assert_eq!((collected.len(), &collected), (count, &whole), "{path}");
     }
 }

@@ -1,4 +1,4 @@
-//! The description says what the router does.
+//! Tests that the OpenAPI document matches the router.
 
 use std::collections::BTreeSet;
 
@@ -6,14 +6,14 @@ use axum::http::Method;
 use serde_json::Value;
 use utoipa::OpenApi;
 
-use crate::http::openapi::{Document, documented};
-use crate::http::routes::{self, Need};
+use crate::http::openapi::{ApiDocument, openapi_path};
+use crate::http::routes::{self, RequiredAccess};
 
-/// Described elsewhere or for machines only.
+/// Routes that are not part of the documented API.
 const NOT_DESCRIBED: [&str; 4] = ["/openapi.json", "/healthz", "/readyz", "/metrics"];
 
 fn document() -> Value {
-    serde_json::to_value(Document::openapi()).unwrap()
+    serde_json::to_value(ApiDocument::openapi()).unwrap()
 }
 
 #[test]
@@ -32,9 +32,9 @@ fn every_route_is_described_and_nothing_else() {
         .iter()
         .filter(|route| route.path.starts_with("/api/") && !NOT_DESCRIBED.contains(&route.path))
         .map(|route| {
-            // Of a path that takes every method, one stands for all.
+            // A route for all methods is documented as GET.
             let method = route.method.clone().unwrap_or(Method::GET);
-            (documented(route), method.to_string())
+            (openapi_path(route), method.to_string())
         })
         .collect();
     assert_eq!(described, routed);
@@ -46,7 +46,7 @@ fn every_operation_is_described_completely() {
     let mut ids = BTreeSet::new();
     for route in routes::all() {
         let method = route.method.clone().unwrap_or(Method::GET).as_str().to_lowercase();
-        let operation = &document["paths"][documented(&route)][&method];
+        let operation = &document["paths"][openapi_path(&route)][&method];
         if operation.is_null() {
             continue;
         }
@@ -54,7 +54,7 @@ fn every_operation_is_described_completely() {
         assert!(ids.insert(operation["operationId"].as_str().unwrap().to_owned()), "{here}: id used twice");
         let responses = operation["responses"].as_object().unwrap();
         assert!(responses.keys().any(|status| status.starts_with('2')), "{here}: no success");
-        if route.need != Need::Nothing {
+        if route.access != RequiredAccess::Public {
             assert!(responses.contains_key("401"), "{here}: 401");
         }
         for (status, response) in responses {
@@ -73,7 +73,7 @@ fn every_operation_is_described_completely() {
 }
 
 #[test]
-fn every_reference_leads_somewhere() {
+fn every_reference_resolves() {
     fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
         match value {
             Value::Object(map) => {
@@ -97,7 +97,7 @@ fn every_reference_leads_somewhere() {
 }
 
 #[test]
-fn a_refusal_is_described_with_its_fields() {
+fn error_schema_lists_invalid_fields() {
     let document = document();
     let field = document.pointer("/components/schemas/FieldProblem/properties").unwrap();
     assert_eq!(field.as_object().unwrap().keys().collect::<Vec<_>>(), ["detail", "field"]);

@@ -1,20 +1,21 @@
-//! Whose kubeconfigs are refused, as rows. No cell answers, so none is issued; it is written down before.
+//! Tests the rows of kubeconfig revocations. No cell responds, so no kubeconfig is issued, but each is
+//! recorded before that step.
 
 use fleet_model::Role;
 use serde_json::{Value, json};
 
-use super::{Harness, Who};
+use super::{Harness, TestCredentials};
 use crate::db::sql;
 
 const KUBECONFIG: &str = "/api/v1/organizations/red/clusters/demo/kubeconfig";
 const MEMBERS: &str = "/api/v1/organizations/red/members";
 const DAY_SECONDS: u64 = 24 * 3600;
 
-async fn ask(harness: &Harness, who: &Who, body: Option<Value>) -> u16 {
-    harness.send(who, "POST", KUBECONFIG, body).await.status.as_u16()
+async fn request_kubeconfig(harness: &Harness, credential: &TestCredentials, body: Option<Value>) -> u16 {
+    harness.send(credential, "POST", KUBECONFIG, body).await.status.as_u16()
 }
 
-pub(super) async fn who_may_less_is_refused_by_clusters(harness: &Harness) {
+pub(super) async fn demotion_and_removal_revoke_kubeconfigs(harness: &Harness) {
     let red = harness.organization("red").await;
     let blue = harness.organization("blue").await;
     let id = harness.cluster(red.id, "demo").await;
@@ -28,13 +29,13 @@ pub(super) async fn who_may_less_is_refused_by_clusters(harness: &Harness) {
         users.sort();
         (users, db.cluster_row(id).await.unwrap().unwrap().generation)
     };
-    let token = async |who: &Who, name: &str| {
+    let token = async |credential: &TestCredentials, name: &str| {
         let body = json!({"description": name, "role": "developer", "organization": "red"});
-        let made = harness.send(who, "POST", "/api/v1/tokens", Some(body)).await.is(201);
-        (made.text("id"), Who::Bearer(made.text("secret")))
+        let created = harness.send(credential, "POST", "/api/v1/tokens", Some(body)).await.expect_status(201);
+        (created.text("id"), TestCredentials::Bearer(created.text("secret")))
     };
 
-    for (body, wanted) in [
+    for (body, expected) in [
         (Some(json!({"expires_in_seconds": 599})), 400),
         (Some(json!({"expires_in_seconds": 366 * DAY_SECONDS})), 400),
         (Some(json!({"expires_in": 1})), 400),
@@ -42,35 +43,35 @@ pub(super) async fn who_may_less_is_refused_by_clusters(harness: &Harness) {
         (Some(json!({})), 503),
         (None, 503),
     ] {
-        assert_eq!(ask(harness, &bob, body.clone()).await, wanted, "{body:?}");
+        assert_eq!(request_kubeconfig(harness, &bob, body.clone()).await, expected, "{body:?}");
     }
-    assert_eq!(ask(harness, &ann, None).await, 503);
+    assert_eq!(request_kubeconfig(harness, &ann, None).await, 503);
     let (kept, by_kept) = token(&bob, "kept").await;
     let (unused, _) = token(&bob, "unused").await;
     let (gone, by_gone) = token(&ann, "gone").await;
     for program in [&by_kept, &by_gone] {
-        assert_eq!(ask(harness, program, None).await, 503);
+        assert_eq!(request_kubeconfig(harness, program, None).await, 503);
     }
     let (users, first) = state().await;
     assert_eq!(users, []);
 
-    // A token that is deleted, and one that has no kubeconfig.
+    // Delete a token that has a kubeconfig, and one that has none.
     let stranger = harness.member("blue", "eve@blue.example", "admin").await;
-    harness.send(&stranger, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.is(404);
+    harness.send(&stranger, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.expect_status(404);
     assert_eq!(state().await, (vec![], first), "a request from another organization revokes nothing");
-    harness.wait(10);
+    harness.advance(10);
     let deleted_ms = harness.now().as_millisecond();
-    harness.send(&ann, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.is(204);
-    harness.send(&bob, "DELETE", &format!("/api/v1/tokens/{unused}"), None).await.is(204);
+    harness.send(&ann, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.expect_status(204);
+    harness.send(&bob, "DELETE", &format!("/api/v1/tokens/{unused}"), None).await.expect_status(204);
     assert_eq!(state().await, (vec![(format!("token:{gone}"), deleted_ms)], first + 1));
 
-    // Demoted, with the tokens that he made; not when he stays what he is, or becomes more.
-    harness.wait(10);
+    // A demotion revokes his kubeconfigs and those of his tokens. An unchanged role or a promotion does not.
+    harness.advance(10);
     let demoted_ms = harness.now().as_millisecond();
     for role in ["developer", "developer", "admin"] {
-        harness.send(&ann, "PATCH", &bob_path, Some(json!({"role": role}))).await.is(200);
+        harness.send(&ann, "PATCH", &bob_path, Some(json!({"role": role}))).await.expect_status(200);
     }
-    let wanted = |bob_ms| {
+    let expected = |bob_ms| {
         let mut all = vec![
             ("bob@red.example".to_owned(), bob_ms),
             (format!("token:{gone}"), deleted_ms),
@@ -79,37 +80,37 @@ pub(super) async fn who_may_less_is_refused_by_clusters(harness: &Harness) {
         all.sort();
         all
     };
-    assert_eq!(state().await, (wanted(demoted_ms), first + 2));
+    assert_eq!(state().await, (expected(demoted_ms), first + 2));
 
-    // Removed; what was asked for in that very moment is covered, whoever's clock is behind.
-    assert_eq!(ask(harness, &bob, None).await, 503);
-    harness.wait(10);
+    // A removal covers a kubeconfig requested at the same moment, even with clock skew.
+    assert_eq!(request_kubeconfig(harness, &bob, None).await, 503);
+    harness.advance(10);
     let removed_ms = harness.now().as_millisecond();
-    harness.send(&ann, "DELETE", &bob_path, None).await.is(204);
-    assert_eq!(state().await, (wanted(removed_ms), first + 3));
-    assert_eq!(ask(harness, &bob, None).await, 404);
+    harness.send(&ann, "DELETE", &bob_path, None).await.expect_status(204);
+    assert_eq!(state().await, (expected(removed_ms), first + 3));
+    assert_eq!(request_kubeconfig(harness, &bob, None).await, 404);
 
-    // Once nothing of it can be good any more it is forgotten.
+    // A revocation is deleted once all of the credentials that it covers have expired.
     assert_eq!(db.revocations(blue.id).await.unwrap(), []);
-    harness.wait(29 * DAY_SECONDS);
-    db.forget_ended(harness.now(), harness.now()).await.unwrap();
+    harness.advance(29 * DAY_SECONDS);
+    db.delete_expired(harness.now(), harness.now()).await.unwrap();
     assert_eq!(state().await.0, []);
 }
 
-/// A provider's token may have been in every organisation.
-pub(super) async fn a_provider_s_token_is_refused_everywhere(harness: &Harness) {
+/// An operator token may have kubeconfigs in every organization.
+pub(super) async fn deleting_operator_token_revokes_in_all_organizations(harness: &Harness) {
     let red = harness.organization("red").await;
     let blue = harness.organization("blue").await;
     harness.cluster(red.id, "demo").await;
     harness.cluster(blue.id, "demo").await;
-    let made = harness.token(None, Role::Provider, None, None).await;
+    let created = harness.token(None, Role::Provider, None, None).await;
     for org in ["red", "blue"] {
         let path = format!("/api/v1/organizations/{org}/clusters/demo/kubeconfig");
-        harness.send(&made, "POST", &path, None).await.is(503);
+        harness.send(&created, "POST", &path, None).await.expect_status(503);
     }
-    let id = harness.send(&made, "GET", "/api/v1/session", None).await.body["token"]["id"].clone();
+    let id = harness.send(&created, "GET", "/api/v1/session", None).await.body["token"]["id"].clone();
     let id = id.as_str().unwrap();
-    harness.send(&made, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.is(204);
+    harness.send(&created, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.expect_status(204);
     for organization in [red.id, blue.id] {
         let rows = harness.manager.state.db.revocations(organization).await.unwrap();
         assert_eq!(rows.len(), 1);
@@ -117,7 +118,8 @@ pub(super) async fn a_provider_s_token_is_refused_everywhere(harness: &Harness) 
     }
 }
 
-/// Cells keep revocations in memory; past the bound the oldest are about everybody rather than about nobody.
+/// Cells hold revocations in memory. Beyond the limit, the oldest are merged into one for all users instead
+/// of being dropped.
 pub(super) async fn revocations_are_bounded(harness: &Harness) {
     let red = harness.organization("red").await;
     harness.cluster(red.id, "demo").await;
@@ -134,11 +136,11 @@ pub(super) async fn revocations_are_bounded(harness: &Harness) {
         .await
         .unwrap();
     }
-    let made = harness.token(Some(red.id), Role::Admin, None, None).await;
-    assert_eq!(ask(harness, &made, None).await, 503);
-    let id = harness.send(&made, "GET", "/api/v1/session", None).await.body["token"]["id"].clone();
+    let created = harness.token(Some(red.id), Role::Admin, None, None).await;
+    assert_eq!(request_kubeconfig(harness, &created, None).await, 503);
+    let id = harness.send(&created, "GET", "/api/v1/session", None).await.body["token"]["id"].clone();
     let id = id.as_str().unwrap();
-    harness.send(&made, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.is(204);
+    harness.send(&created, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.expect_status(204);
     let rows = db.revocations(red.id).await.unwrap();
     assert_eq!(rows.len(), 252);
     assert_eq!((rows[0].user.as_str(), rows[0].before_ms), ("", now - 1000 + 249));

@@ -1,14 +1,14 @@
-//! From a token to an identity: token discovery as kubeadm does it, then TLS bootstrap by CSR.
+//! Obtains a node identity from a token: kubeadm's token discovery, then TLS bootstrap with a CSR.
 //!
-//! Discovery trusts nobody at first: `cluster-info` is read from whoever answers, must carry a signature
-//! made with the token's secret, and the CA in it must have one of the hashes that were given. Then it is
-//! read again over TLS that trusts this CA alone. With the CA at hand none of this is needed.
+//! Discovery first reads `cluster-info` without verifying the server. It must be signed with the token's
+//! secret, and its CA must match one of the given hashes. It is then read again over TLS that trusts only
+//! this CA. Discovery is skipped if the CA file is given.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use base_net::pki::{self, Issued, Profile};
+use base_net::pki::{self, CertificateAndKey, CertificateProfile};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
@@ -23,24 +23,24 @@ use tracing::{info, warn};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::config::{AgentError, Bootstrap, CONFIG_FILE, NodeConfig};
-use crate::connect::{Connector, Target};
+use crate::config::{AgentError, BootstrapConfig, CONFIG_FILE, NodeConfig};
+use crate::connect::{ApiConnector, ServerTarget};
 use crate::http_proxy::HttpProxy;
 
-/// A clock that differs more makes fresh certificates look unborn or dead. They are backdated by five
-/// minutes; half of it leaves room for the drift until somebody looks.
-const SKEW_MAX_SECONDS: i64 = 150;
+/// Maximum clock skew. With more, new certificates could appear not yet valid or expired. They are backdated
+/// by five minutes; allowing half of that leaves room for further drift.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 150;
 
-/// How long to wait for somebody to approve.
-const APPROVAL_PATIENCE: Duration = Duration::from_secs(5 * 60);
-/// A signed request usually comes back within a second; after this long a person is asked for.
-const APPROVAL_HINT: Duration = Duration::from_secs(10);
+/// Maximum time to wait for a CSR to be approved.
+const APPROVAL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// A CSR is usually signed within a second. After this long, the agent logs that it is waiting for approval.
+const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 
-/// How long the cluster may take to sign its `cluster-info` with a token that was made just now.
-const SIGNING_PATIENCE: Duration = Duration::from_secs(4);
-const SIGNING_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum time for the cluster to sign `cluster-info` with a newly created token.
+const SIGNING_TIMEOUT: Duration = Duration::from_secs(4);
+const SIGNING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A node's name in its certificates stands behind this.
+/// The prefix of the node's name in its certificates.
 const NODE_PREFIX: &str = "system:node:";
 
 pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
@@ -54,16 +54,24 @@ pub struct JoinOptions {
     pub token: String,
     pub ca_cert_hashes: Vec<String>,
     pub ca_file: Option<PathBuf>,
-    /// The machine's host name if absent.
+    /// The node's name. Default: the machine's host name.
     pub name: Option<String>,
     pub data_dir: PathBuf,
     pub proxy: Option<HttpProxy>,
 }
 
-/// Gets this machine an identity and writes `DIR/node.yaml`; the configuration is then ready to run.
-/// A machine that joined already keeps the identity it has, and what its owner has set in that file.
+/// Obtains an identity for this machine, writes `node.yaml` in the data directory, and returns the
+/// configuration for [`crate::run()`].
+///
+/// A machine that has already joined keeps its identity and the other settings in that file. The token is not
+/// stored.
+///
+/// # Errors
+/// Fails if the name is invalid or taken, the machine does not meet the requirements, the server cannot be
+/// reached or verified, the token is rejected, the clock is skewed, or the CSR is denied or not approved in
+/// time.
 pub async fn join(options: JoinOptions) -> Result<NodeConfig, AgentError> {
-    // Before the cluster hears of a node that could not run.
+    // Validate locally first, so that the cluster never sees a node that could not run.
     let name = options.name.unwrap_or_else(host_name);
     if !api_machinery::validation::is_dns_subdomain(&name) {
         return Err(AgentError::NameInvalid { name });
@@ -78,27 +86,27 @@ pub async fn join(options: JoinOptions) -> Result<NodeConfig, AgentError> {
     };
     config.proxy = options.proxy;
     config.tls_server_name = options.tls_server_name;
-    config.bootstrap = Some(Bootstrap {
+    config.bootstrap = Some(BootstrapConfig {
         token: options.token,
         ca_file: options.ca_file,
         ca_cert_hashes: options.ca_cert_hashes,
     });
-    let target = Target::of(&config)?;
+    let target = ServerTarget::from_config(&config)?;
     node_network::cni::check_plugins(&config.cni_bin_dir)?;
-    node_network::cni::check_folder(&crate::network::conf_dir(&config))?;
-    obtain(&config, &target).await?;
-    // The token has done its work; what is left on the disk should not be able to make nodes.
+    node_network::cni::check_conf_dir(&crate::network::conf_dir(&config))?;
+    load_or_bootstrap(&config, &target).await?;
+    // Do not store the token, because it could be used to join more nodes.
     config.bootstrap = None;
     config.write(&path)?;
     info!(node = %config.name, config = %path.display(), "joined");
     Ok(config)
 }
 
-/// Runtime and plug-ins do not share our working directory.
-pub fn absolute(folder: &Path) -> Result<PathBuf, AgentError> {
-    std::path::absolute(folder).map_err(|cause| AgentError::File {
-        what: "directory",
-        path: folder.into(),
+/// Makes a path absolute, because the runtime and plug-ins have other working directories.
+pub fn absolute(dir: &Path) -> Result<PathBuf, AgentError> {
+    std::path::absolute(dir).map_err(|cause| AgentError::File {
+        subject: "directory",
+        path: dir.into(),
         cause,
     })
 }
@@ -107,56 +115,57 @@ fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase()
 }
 
-/// Whom to trust and who to be; kept in `DIR/pki`.
+/// The cluster's CA and the node's client certificate, stored in `pki` in the data directory.
 #[derive(Debug, Clone)]
-pub struct Membership {
+pub struct NodeCredentials {
     pub ca_pem: String,
-    pub client: Issued,
+    pub client: CertificateAndKey,
 }
 
-impl Membership {
-    fn folder(config: &NodeConfig) -> PathBuf {
+impl NodeCredentials {
+    fn pki_dir(config: &NodeConfig) -> PathBuf {
         config.data_dir.join("pki")
     }
 
-    /// What is on the disk, unless something is missing or the certificate has expired.
-    pub fn load(config: &NodeConfig) -> Result<Option<Membership>, AgentError> {
-        let folder = Membership::folder(config);
-        let read = |file: &str| match std::fs::read_to_string(folder.join(file)) {
+    /// Loads the stored credentials. Returns `None` if they are missing, corrupt or expired, and an error if
+    /// they belong to another node or cluster.
+    pub fn load(config: &NodeConfig) -> Result<Option<NodeCredentials>, AgentError> {
+        let dir = NodeCredentials::pki_dir(config);
+        let read = |file: &str| match std::fs::read_to_string(dir.join(file)) {
             Ok(text) => Ok(Some(text)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(cause) => {
-                Err(AgentError::File { what: "this node's identity", path: folder.join(file), cause })
+                Err(AgentError::File { subject: "this node's identity", path: dir.join(file), cause })
             }
         };
         let (Some(ca_pem), Some(both)) = (read("ca.crt")?, read("client.pem")?) else { return Ok(None) };
         let Some(client) = split_pem(&both) else {
-            warn!(folder = %folder.display(), "this node's identity is damaged; getting a new one");
+            warn!(folder = %dir.display(), "this node's identity is damaged; getting a new one");
             return Ok(None);
         };
-        let found = node_of(&client.cert_pem)?;
+        let found = node_name_from_cert(&client.cert_pem)?;
         if found != config.name {
-            return Err(AgentError::OtherNode { folder, found, name: config.name.clone() });
+            return Err(AgentError::OtherNode { dir, found, name: config.name.clone() });
         }
         let pins = config.bootstrap.iter().flat_map(|bootstrap| &bootstrap.ca_cert_hashes);
         let pins: Vec<String> = pins.cloned().collect();
         if !pins.is_empty() && !is_pinned(&ca_pem, &pins)? {
-            return Err(AgentError::OtherCluster { folder });
+            return Err(AgentError::OtherCluster { dir });
         }
         let until = validity(&client.cert_pem)?.1;
         if until <= Timestamp::now() {
             warn!(%until, "this node's certificate has expired; getting a new one");
             return Ok(None);
         }
-        Ok(Some(Membership { ca_pem, client }))
+        Ok(Some(NodeCredentials { ca_pem, client }))
     }
 
     pub fn store(&self, config: &NodeConfig) -> Result<(), AgentError> {
-        let folder = Membership::folder(config);
+        let dir = NodeCredentials::pki_dir(config);
         let write = |file: &str, text: &str| {
-            let path = folder.join(file);
+            let path = dir.join(file);
             crate::config::write_private(&path, text).map_err(|cause| AgentError::File {
-                what: "this node's identity",
+                subject: "this node's identity",
                 path,
                 cause,
             })
@@ -167,43 +176,46 @@ impl Membership {
     }
 }
 
-pub fn join_pem(issued: &Issued) -> String {
+pub fn join_pem(issued: &CertificateAndKey) -> String {
     format!("{}\n{}", issued.cert_pem.trim_end(), issued.key_pem)
 }
 
-pub fn split_pem(both: &str) -> Option<Issued> {
+pub fn split_pem(both: &str) -> Option<CertificateAndKey> {
     let at = both.find("-----BEGIN PRIVATE KEY-----")?;
     let (cert_pem, key_pem) = both.split_at(at);
-    let issued = Issued { cert_pem: cert_pem.to_owned(), key_pem: key_pem.to_owned() };
+    let issued = CertificateAndKey { cert_pem: cert_pem.to_owned(), key_pem: key_pem.to_owned() };
     let usable = pki::certs_from_pem(&issued.cert_pem).is_ok_and(|certs| !certs.is_empty())
         && pki::key_from_pem(&issued.key_pem).is_ok();
     usable.then_some(issued)
 }
 
-/// What `look` finds in the first certificate of a PEM text.
+/// Parses the first certificate of a PEM text and passes it to `inspect`.
 pub fn with_certificate<T>(
     cert_pem: &str,
-    look: impl FnOnce(&X509Certificate<'_>) -> Result<T, String>,
+    inspect: impl FnOnce(&X509Certificate<'_>) -> Result<T, String>,
 ) -> Result<T, AgentError> {
-    let unusable = |why: String| AgentError::Certificate { what: "a certificate", why };
+    let unusable = |reason: String| AgentError::Certificate { subject: "a certificate", reason };
     let certs = pki::certs_from_pem(cert_pem)?;
     let first = certs.first().ok_or_else(|| unusable("none in the file".to_owned()))?;
     let (_, parsed) = X509Certificate::from_der(first).map_err(|error| unusable(error.to_string()))?;
-    look(&parsed).map_err(unusable)
+    inspect(&parsed).map_err(unusable)
 }
 
-/// From when until when a certificate is valid.
+/// Returns a certificate's `notBefore` and `notAfter`.
 pub fn validity(cert_pem: &str) -> Result<(Timestamp, Timestamp), AgentError> {
     with_certificate(cert_pem, |certificate| {
-        let moment = |at: x509_parser::time::ASN1Time| {
+        let to_timestamp = |at: x509_parser::time::ASN1Time| {
             Timestamp::from_second(at.timestamp()).map_err(|error| error.to_string())
         };
-        Ok((moment(certificate.validity().not_before)?, moment(certificate.validity().not_after)?))
+        Ok((
+            to_timestamp(certificate.validity().not_before)?,
+            to_timestamp(certificate.validity().not_after)?,
+        ))
     })
 }
 
-/// The node that a client certificate is for: `system:node:` and this.
-pub fn node_of(cert_pem: &str) -> Result<String, AgentError> {
+/// Returns the node name from a client certificate's `system:node:<name>` subject.
+pub fn node_name_from_cert(cert_pem: &str) -> Result<String, AgentError> {
     with_certificate(cert_pem, |certificate| {
         let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let node = name.and_then(|name| name.strip_prefix(NODE_PREFIX));
@@ -212,63 +224,66 @@ pub fn node_of(cert_pem: &str) -> Result<String, AgentError> {
     })
 }
 
-/// The identity on disk, or a new one by the token of the configuration.
-pub async fn obtain(config: &NodeConfig, target: &Target) -> Result<Membership, AgentError> {
-    if let Some(membership) = Membership::load(config)? {
-        return Ok(membership);
+/// Returns the stored credentials, or obtains new ones with the configured token.
+pub async fn load_or_bootstrap(
+    config: &NodeConfig,
+    target: &ServerTarget,
+) -> Result<NodeCredentials, AgentError> {
+    if let Some(credentials) = NodeCredentials::load(config)? {
+        return Ok(credentials);
     }
     let bootstrap = config
         .bootstrap
         .as_ref()
-        .ok_or_else(|| AgentError::NoIdentity { folder: Membership::folder(config) })?;
-    let token = Token::parse(&bootstrap.token)?;
+        .ok_or_else(|| AgentError::NoIdentity { dir: NodeCredentials::pki_dir(config) })?;
+    let token = BootstrapToken::parse(&bootstrap.token)?;
     let ca_pem = match &bootstrap.ca_file {
         Some(path) => std::fs::read_to_string(path).map_err(|cause| AgentError::File {
-            what: "the cluster's CA",
+            subject: "the cluster's CA",
             path: path.clone(),
             cause,
         })?,
         None if bootstrap.ca_cert_hashes.is_empty() => return Err(AgentError::NoTrust),
         None => discover(target, &token, &bootstrap.ca_cert_hashes).await?,
     };
-    let client = Connector::trusting(target.clone(), &ca_pem, None)?.client(Some(&bootstrap.token))?;
+    let client = ApiConnector::with_ca(target.clone(), &ca_pem, None)?.client(Some(&bootstrap.token))?;
     if let Err(error) = check_clock(&client, target).await {
-        // A clock that is far off makes TLS fail before the server has told its time.
-        check_clock(&Connector::trusting_anybody(target.clone())?.client(None)?, target).await?;
+        // With a large clock skew, TLS fails before the server can report its time.
+        check_clock(&ApiConnector::insecure(target.clone())?.client(None)?, target).await?;
         return Err(error);
     }
     refuse_taken_name(&client, &token, &config.name).await?;
-    let profile = Profile { client: true, ..profile(&config.name) };
+    let profile = CertificateProfile { client: true, ..profile(&config.name) };
     let issued =
         request(&client, &profile, CLIENT_SIGNER, "client auth").await.map_err(|error| match error {
-            AgentError::Api { cause, .. } if code_of(&cause) == Some(401) => {
+            AgentError::Api { cause, .. } if status_code(&cause) == Some(401) => {
                 AgentError::TokenUnknown { id: token.id.clone() }
             }
             other => other,
         })?;
-    let membership = Membership { ca_pem, client: issued };
-    membership.store(config)?;
+    let credentials = NodeCredentials { ca_pem, client: issued };
+    credentials.store(config)?;
     info!(node = %config.name, "obtained node identity");
-    Ok(membership)
+    Ok(credentials)
 }
 
-/// Whom a certificate of the node `name` names.
-pub fn profile(name: &str) -> Profile {
-    Profile {
+/// Returns the certificate subject of the node `name`.
+pub fn profile(name: &str) -> CertificateProfile {
+    CertificateProfile {
         common_name: format!("{NODE_PREFIX}{name}"),
         organizations: vec!["system:nodes".to_owned()],
-        ..Profile::default()
+        ..CertificateProfile::default()
     }
 }
 
 /// Sends a CSR and waits for its certificate.
 pub async fn request(
     client: &kube::Client,
-    profile: &Profile,
+    profile: &CertificateProfile,
     signer: &str,
     usage: &str,
-) -> Result<Issued, AgentError> {
-    let (csr_pem, key_pem) = pki::request(profile)?;
+) -> Result<CertificateAndKey, AgentError> {
+    let (csr_pem, key_pem) = pki::generate_csr(profile)?;
     let prefix = if signer == CLIENT_SIGNER { "node-csr" } else { "csr" };
     let name = format!("{prefix}-{}", hex::encode(&Sha256::digest(&csr_pem)[..16]));
     let object = CertificateSigningRequest {
@@ -282,7 +297,7 @@ pub async fn request(
         status: None,
     };
     let requests: Api<CertificateSigningRequest> = Api::all(client.clone());
-    let failed = |what| move |cause| AgentError::Api { what, cause };
+    let failed = |subject| move |cause| AgentError::Api { subject, cause };
     requests
         .create(&PostParams::default(), &object)
         .await
@@ -290,33 +305,33 @@ pub async fn request(
     let started = tokio::time::Instant::now();
     let mut pause = Duration::from_millis(50);
     let mut hinted = false;
-    while started.elapsed() < APPROVAL_PATIENCE {
+    while started.elapsed() < APPROVAL_TIMEOUT {
         let now = requests.get(&name).await.map_err(failed("reading a certificate request"))?;
         if let Some(status) = now.status {
             if let Some(certificate) = status.certificate {
                 let cert_pem = String::from_utf8(certificate.0).map_err(|error| AgentError::Certificate {
-                    what: "the certificate that was issued",
-                    why: error.to_string(),
+                    subject: "the certificate that was issued",
+                    reason: error.to_string(),
                 })?;
-                return Ok(Issued { cert_pem, key_pem });
+                return Ok(CertificateAndKey { cert_pem, key_pem });
             }
             let refused = |kind: &str| kind == "Denied" || kind == "Failed";
             if let Some(condition) = status.conditions.iter().flatten().find(|one| refused(&one.type_)) {
-                let why = condition.message.clone().or(condition.reason.clone()).unwrap_or_default();
-                return Err(AgentError::Denied { name, why });
+                let reason = condition.message.clone().or(condition.reason.clone()).unwrap_or_default();
+                return Err(AgentError::Denied { name, reason });
             }
         }
-        if !hinted && started.elapsed() > APPROVAL_HINT {
+        if !hinted && started.elapsed() > APPROVAL_HINT_DELAY {
             hinted = true;
             info!(%name, signer, "waiting for the certificate request to be approved");
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(Duration::from_secs(3));
     }
-    Err(AgentError::NotApproved { name, minutes: APPROVAL_PATIENCE.as_secs() / 60 })
+    Err(AgentError::NotApproved { name, minutes: APPROVAL_TIMEOUT.as_secs() / 60 })
 }
 
-fn code_of(error: &kube::Error) -> Option<u16> {
+fn status_code(error: &kube::Error) -> Option<u16> {
     match error {
         kube::Error::Api(status) => Some(status.code),
         _ => None,
@@ -325,63 +340,67 @@ fn code_of(error: &kube::Error) -> Option<u16> {
 
 /// A bootstrap token's two halves.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Token {
+struct BootstrapToken {
     id: String,
     secret: String,
 }
 
-impl Token {
-    fn parse(given: &str) -> Result<Token, AgentError> {
+impl BootstrapToken {
+    fn parse(given: &str) -> Result<BootstrapToken, AgentError> {
         let fine = |part: &str, len: usize| {
             part.len() == len && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
         };
         match given.split_once('.') {
             Some((id, secret)) if fine(id, 6) && fine(secret, 16) => {
-                Ok(Token { id: id.to_owned(), secret: secret.to_owned() })
+                Ok(BootstrapToken { id: id.to_owned(), secret: secret.to_owned() })
             }
-            // Not the whole of it: the secret may be in there.
-            _ => Err(AgentError::TokenForm { given: given.chars().take(6).collect::<String>() + "…" }),
+            // Show only the start, because the rest may contain the secret.
+            _ => Err(AgentError::InvalidToken { given: given.chars().take(6).collect::<String>() + "…" }),
         }
     }
 }
 
-/// The cluster's CA as its `cluster-info` says, once that is proven.
-async fn discover(target: &Target, token: &Token, hashes: &[String]) -> Result<String, AgentError> {
-    let anybody = Connector::trusting_anybody(target.clone())?.client(None)?;
-    check_clock(&anybody, target).await?;
-    let asked = tokio::time::Instant::now();
+/// Returns the cluster's CA from `cluster-info`, after verifying it.
+async fn discover(
+    target: &ServerTarget,
+    token: &BootstrapToken,
+    hashes: &[String],
+) -> Result<String, AgentError> {
+    let insecure = ApiConnector::insecure(target.clone())?.client(None)?;
+    check_clock(&insecure, target).await?;
+    let started = tokio::time::Instant::now();
     let ca_pem = loop {
-        match proven_ca(&read_cluster_info(&anybody, target).await?, token) {
+        match verified_ca(&read_cluster_info(&insecure, target).await?, token) {
             // The cluster may not have seen the token yet.
-            Err(AgentError::TokenUnknown { .. }) if asked.elapsed() < SIGNING_PATIENCE => {
-                tokio::time::sleep(SIGNING_PAUSE).await;
+            Err(AgentError::TokenUnknown { .. }) if started.elapsed() < SIGNING_TIMEOUT => {
+                tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
             }
             proven => break proven?,
         }
     };
     check_pins(&ca_pem, hashes)?;
-    // Whoever could relay the signed document cannot also hold a certificate of this CA.
-    let trusted = Connector::trusting(target.clone(), &ca_pem, None)?.client(None)?;
-    let again = proven_ca(&read_cluster_info(&trusted, target).await?, token)?;
+    // An attacker could relay the signed document, but cannot present a certificate from this CA.
+    let trusted = ApiConnector::with_ca(target.clone(), &ca_pem, None)?.client(None)?;
+    let again = verified_ca(&read_cluster_info(&trusted, target).await?, token)?;
     if again != ca_pem {
-        return Err(AgentError::ClusterInfo { why: "its CA changed between two reads".to_owned() });
+        return Err(AgentError::ClusterInfo { reason: "its CA changed between two reads".to_owned() });
     }
     Ok(ca_pem)
 }
 
 async fn read_cluster_info(
     client: &kube::Client,
-    target: &Target,
+    target: &ServerTarget,
 ) -> Result<BTreeMap<String, String>, AgentError> {
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-public");
     match maps.get("cluster-info").await {
         Ok(map) => Ok(map.data.unwrap_or_default()),
-        Err(kube::Error::Api(status)) => Err(AgentError::ClusterInfo { why: status.message.clone() }),
+        Err(kube::Error::Api(status)) => Err(AgentError::ClusterInfo { reason: status.message.clone() }),
         Err(error) => Err(unreachable_or_untrusted(target, error)),
     }
 }
 
-fn unreachable_or_untrusted(target: &Target, error: kube::Error) -> AgentError {
+fn unreachable_or_untrusted(target: &ServerTarget, error: kube::Error) -> AgentError {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     let mut text = String::new();
     while let Some(one) = cause {
@@ -395,9 +414,9 @@ fn unreachable_or_untrusted(target: &Target, error: kube::Error) -> AgentError {
     AgentError::Unreachable { server: target.server(), cause: Box::new(error) }
 }
 
-/// The CA in a `cluster-info` whose signature by the token holds.
-fn proven_ca(data: &BTreeMap<String, String>, token: &Token) -> Result<String, AgentError> {
-    let missing = |what: &str| AgentError::ClusterInfo { why: format!("there is no {what} in it") };
+/// Verifies the token's signature on `cluster-info` and returns its CA.
+fn verified_ca(data: &BTreeMap<String, String>, token: &BootstrapToken) -> Result<String, AgentError> {
+    let missing = |subject: &str| AgentError::ClusterInfo { reason: format!("there is no {subject} in it") };
     let kubeconfig = data.get("kubeconfig").ok_or_else(|| missing("kubeconfig"))?;
     let signature = data
         .get(&format!("jws-kubeconfig-{}", token.id))
@@ -407,14 +426,14 @@ fn proven_ca(data: &BTreeMap<String, String>, token: &Token) -> Result<String, A
     }
     #[derive(Deserialize)]
     struct Kubeconfig {
-        clusters: Vec<Named>,
+        clusters: Vec<NamedCluster>,
     }
     #[derive(Deserialize)]
-    struct Named {
-        cluster: Cluster,
+    struct NamedCluster {
+        cluster: KubeconfigCluster,
     }
     #[derive(Deserialize)]
-    struct Cluster {
+    struct KubeconfigCluster {
         #[serde(rename = "certificate-authority-data")]
         ca: String,
     }
@@ -424,16 +443,16 @@ fn proven_ca(data: &BTreeMap<String, String>, token: &Token) -> Result<String, A
     decoded.and_then(|pem| String::from_utf8(pem).ok()).ok_or_else(|| missing("CA"))
 }
 
-/// A detached JWS (`header..signature`) by HMAC-SHA256 with the token's secret as key.
-fn is_signed(content: &str, signature: &str, token: &Token) -> bool {
+/// Verifies a detached JWS (`header..signature`) that uses HMAC-SHA256 with the token's secret as the key.
+fn is_signed(content: &str, signature: &str, token: &BootstrapToken) -> bool {
     #[derive(Deserialize)]
-    struct Header {
+    struct JwsHeader {
         alg: String,
         kid: String,
     }
     let Some((header, mac)) = signature.trim().split_once("..") else { return false };
     let parsed =
-        URL_SAFE_NO_PAD.decode(header).ok().and_then(|json| serde_json::from_slice::<Header>(&json).ok());
+        URL_SAFE_NO_PAD.decode(header).ok().and_then(|json| serde_json::from_slice::<JwsHeader>(&json).ok());
     if !parsed.is_some_and(|parsed| parsed.alg == "HS256" && parsed.kid == token.id) {
         return false;
     }
@@ -443,7 +462,7 @@ fn is_signed(content: &str, signature: &str, token: &Token) -> bool {
     aws_lc_rs::hmac::verify(&key, signed.as_bytes(), &mac).is_ok()
 }
 
-/// One of the CAs has one of the hashes (of its public key, as kubeadm prints it).
+/// Checks that one of the CAs matches one of the public key hashes, in kubeadm's format.
 fn check_pins(ca_pem: &str, hashes: &[String]) -> Result<(), AgentError> {
     if is_pinned(ca_pem, hashes)? {
         return Ok(());
@@ -453,27 +472,27 @@ fn check_pins(ca_pem: &str, hashes: &[String]) -> Result<(), AgentError> {
 }
 
 fn is_pinned(ca_pem: &str, hashes: &[String]) -> Result<bool, AgentError> {
-    let mut wanted = Vec::new();
+    let mut expected = Vec::new();
     for hash in hashes {
         let bytes = hash.trim().strip_prefix("sha256:").and_then(|hex| hex::decode(hex).ok());
         let bytes = bytes.filter(|bytes| bytes.len() == 32);
-        wanted.push(bytes.ok_or_else(|| AgentError::CaHashForm { given: hash.clone() })?);
+        expected.push(bytes.ok_or_else(|| AgentError::InvalidCaHash { given: hash.clone() })?);
     }
     let found = key_hashes(ca_pem)?;
-    Ok(found.iter().any(|found| wanted.iter().any(|wanted| wanted == found)))
+    Ok(found.iter().any(|found| expected.iter().any(|expected| expected == found)))
 }
 
 /// SHA-256 of each certificate's public key.
 fn key_hashes(ca_pem: &str) -> Result<Vec<Vec<u8>>, AgentError> {
     let hash = |der: &[u8]| match X509Certificate::from_der(der) {
         Ok((_, parsed)) => Ok(Sha256::digest(parsed.public_key().raw).to_vec()),
-        Err(error) => Err(AgentError::Certificate { what: "the cluster's CA", why: error.to_string() }),
+        Err(error) => Err(AgentError::Certificate { subject: "the cluster's CA", reason: error.to_string() }),
     };
     pki::certs_from_pem(ca_pem)?.iter().map(|der| hash(der)).collect()
 }
 
-/// Compares this machine's clock with the server's, which every HTTP answer tells.
-pub async fn check_clock(client: &kube::Client, target: &Target) -> Result<(), AgentError> {
+/// Compares this machine's clock with the `Date` header of the server's response.
+pub async fn check_clock(client: &kube::Client, target: &ServerTarget) -> Result<(), AgentError> {
     let request = http::Request::get("/livez").body(Body::empty());
     let Ok(request) = request else { return Ok(()) };
     let response = client.send(request).await.map_err(|error| unreachable_or_untrusted(target, error))?;
@@ -481,26 +500,31 @@ pub async fn check_clock(client: &kube::Client, target: &Target) -> Result<(), A
     let Some(theirs) = date.and_then(|date| jiff::fmt::rfc2822::parse(date).ok()) else { return Ok(()) };
     match skew(Timestamp::now(), theirs.timestamp()) {
         None => Ok(()),
-        Some((seconds, direction)) => Err(AgentError::Skew { seconds, direction }),
+        Some((seconds, direction)) => Err(AgentError::ClockSkew { seconds, direction }),
     }
 }
 
 fn skew(ours: Timestamp, theirs: Timestamp) -> Option<(i64, &'static str)> {
     let ahead = ours.as_second() - theirs.as_second();
-    (ahead.abs() > SKEW_MAX_SECONDS).then_some((ahead.abs(), if ahead > 0 { "ahead of" } else { "behind" }))
+    (ahead.abs() > MAX_CLOCK_SKEW_SECONDS)
+        .then_some((ahead.abs(), if ahead > 0 { "ahead of" } else { "behind" }))
 }
 
-/// A Ready node of this name is another machine, since this one has no identity yet.
-async fn refuse_taken_name(client: &kube::Client, token: &Token, name: &str) -> Result<(), AgentError> {
+/// Fails if a Ready Node has this name. It must be another machine, since this one has no identity yet.
+async fn refuse_taken_name(
+    client: &kube::Client,
+    token: &BootstrapToken,
+    name: &str,
+) -> Result<(), AgentError> {
     let nodes: Api<Node> = Api::all(client.clone());
     let node = match nodes.get_opt(name).await {
         Ok(Some(node)) => node,
         Ok(None) => return Ok(()),
-        Err(error) if code_of(&error) == Some(401) => {
+        Err(error) if status_code(&error) == Some(401) => {
             return Err(AgentError::TokenUnknown { id: token.id.clone() });
         }
         Err(error) => {
-            // Tokens of some clusters may not look; the tunnel finds out later then.
+            // In some clusters tokens cannot read Nodes. The tunnel then detects the conflict later.
             info!(%error, "failed to check whether the node's name is free");
             return Ok(());
         }

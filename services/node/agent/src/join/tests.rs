@@ -10,8 +10,8 @@ fn sign(content: &str, header: &str, secret: &str) -> String {
 }
 
 #[test]
-fn cluster_info_is_believed_only_when_signed() {
-    let token = Token::parse(TOKEN).unwrap();
+fn cluster_info_is_trusted_only_when_signed() {
+    let token = BootstrapToken::parse(TOKEN).unwrap();
     let good = r#"{"alg":"HS256","kid":"abcdef"}"#;
     let ca = STANDARD.encode("-----the CA-----");
     let content = format!("clusters:\n- cluster:\n    certificate-authority-data: {ca}\n    server: x\n");
@@ -28,14 +28,14 @@ fn cluster_info_is_believed_only_when_signed() {
         let mut data = BTreeMap::new();
         data.insert("kubeconfig".to_owned(), content.to_owned());
         data.insert(format!("jws-kubeconfig-{key}"), signature);
-        let said = match proven_ca(&data, &token) {
+        let actual = match verified_ca(&data, &token) {
             Ok(ca) => ca,
             Err(AgentError::TokenSignature { .. }) => "signature".to_owned(),
             Err(AgentError::TokenUnknown { .. }) => "unknown".to_owned(),
-            Err(AgentError::ClusterInfo { why }) => why,
+            Err(AgentError::ClusterInfo { reason }) => reason,
             Err(other) => panic!("{other}"),
         };
-        assert_eq!(said, outcome);
+        assert_eq!(actual, outcome);
     }
 }
 
@@ -58,7 +58,7 @@ fn pins_are_hashes_of_public_keys() {
 }
 
 #[test]
-fn tokens_and_clocks() {
+fn validates_token_format_and_clock_skew() {
     for (given, fine) in [
         (TOKEN, true),
         ("abcdef", false),
@@ -66,24 +66,27 @@ fn tokens_and_clocks() {
         ("abcdef.0123456789abcde", false),
         ("abcdef.0123456789abcdef.x", false),
     ] {
-        assert_eq!(Token::parse(given).is_ok(), fine, "{given}");
+        assert_eq!(BootstrapToken::parse(given).is_ok(), fine, "{given}");
     }
     let at = |second| Timestamp::from_second(second).unwrap();
-    for (ours, theirs, said) in [
+    for (ours, theirs, expected) in [
         (1000, 1000, None),
         (1000, 1100, None),
         (1000, 2000, Some((1000, "behind"))),
         (2000, 1000, Some((1000, "ahead of"))),
     ] {
-        assert_eq!(skew(at(ours), at(theirs)), said);
+        assert_eq!(skew(at(ours), at(theirs)), expected);
     }
 }
 
 #[test]
-fn an_identity_is_one_file() {
+fn certificate_and_key_round_trip_through_one_pem() {
     let ca = pki::Ca::generate("kubernetes").unwrap();
-    let profile =
-        Profile { common_name: "system:node:n".to_owned(), lifetime: pki::YEAR, ..Profile::default() };
+    let profile = CertificateProfile {
+        common_name: "system:node:n".to_owned(),
+        lifetime: pki::YEAR,
+        ..CertificateProfile::default()
+    };
     let issued = ca.issue(&profile).unwrap();
     let back = split_pem(&join_pem(&issued)).unwrap();
     assert_eq!((back.cert_pem.trim(), back.key_pem), (issued.cert_pem.trim(), issued.key_pem));
@@ -93,41 +96,44 @@ fn an_identity_is_one_file() {
 }
 
 #[tokio::test]
-async fn a_skewed_clock_is_named_also_where_tls_fails() {
+async fn clock_skew_is_reported_even_if_tls_fails() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     let ca = pki::Ca::generate("kubernetes").unwrap();
-    let issued = ca.issue(&Profile { server: true, lifetime: pki::YEAR, ..profile("server") }).unwrap();
+    let issued =
+        ca.issue(&CertificateProfile { server: true, lifetime: pki::YEAR, ..profile("server") }).unwrap();
     base_net::tls::install_crypto_provider();
     let (chain, key) = (pki::certs_from_pem(&issued.cert_pem), pki::key_from_pem(&issued.key_pem));
     let tls =
         rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain.unwrap(), key.unwrap());
     let tls = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(tls.unwrap()));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let mut config =
-        NodeConfig::new("n", folder.path(), format!("https://{}", listener.local_addr().unwrap()));
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = NodeConfig::new("n", dir.path(), format!("https://{}", listener.local_addr().unwrap()));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(mut stream) = tls.accept(stream).await else { continue };
             assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
-            let answer = b"HTTP/1.1 204 No Content\r\ndate: Fri, 01 Jan 2100 00:00:00 GMT\r\n\r\n";
-            stream.write_all(answer).await.unwrap();
+            let response = b"HTTP/1.1 204 No Content\r\ndate: Fri, 01 Jan 2100 00:00:00 GMT\r\n\r\n";
+            stream.write_all(response).await.unwrap();
             let _ = stream.shutdown().await;
         }
     });
-    std::fs::write(folder.path().join("ca"), ca.cert_pem()).unwrap();
-    for ca_file in [None, Some(folder.path().join("ca"))] {
+    std::fs::write(dir.path().join("ca"), ca.cert_pem()).unwrap();
+    for ca_file in [None, Some(dir.path().join("ca"))] {
         let ca_cert_hashes = vec![pki::public_key_hash(ca.cert_pem()).unwrap()];
-        config.bootstrap = Some(Bootstrap { token: TOKEN.to_owned(), ca_file, ca_cert_hashes });
-        let said = obtain(&config, &Target::of(&config).unwrap()).await.unwrap_err().to_string();
-        assert!(said.contains("s behind the server's"), "{said}");
+        config.bootstrap = Some(BootstrapConfig { token: TOKEN.to_owned(), ca_file, ca_cert_hashes });
+        let message = load_or_bootstrap(&config, &ServerTarget::from_config(&config).unwrap())
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(message.contains("s behind the server's"), "{message}");
     }
 }
 
 #[tokio::test]
-async fn a_name_that_no_node_can_have_is_refused_at_once() {
-    let folder = tempfile::tempdir().unwrap();
+async fn invalid_node_name_is_rejected_before_connecting() {
+    let dir = tempfile::tempdir().unwrap();
     for name in ["", "Worker", "my_box", "a/..", ".."] {
         let options = JoinOptions {
             server: "https://127.0.0.1:1".to_owned(),
@@ -136,7 +142,7 @@ async fn a_name_that_no_node_can_have_is_refused_at_once() {
             ca_cert_hashes: Vec::new(),
             ca_file: None,
             name: Some(name.to_owned()),
-            data_dir: folder.path().to_owned(),
+            data_dir: dir.path().to_owned(),
             proxy: None,
         };
         assert!(matches!(join(options).await, Err(AgentError::NameInvalid { .. })), "{name:?}");

@@ -1,107 +1,117 @@
-//! Follows AdminNetworkPolicies and the baseline, in clusters that have their definitions.
+//! Watches AdminNetworkPolicies and the BaselineAdminNetworkPolicy in clusters that have their CRDs.
 //!
-//! The control plane says so by an empty EndpointSlice per kind (`tenant/controllers`, `endpoints/peers`). Nodes
-//! watch slices anyway, so other clusters pay for no further watch.
+//! The control plane signals each CRD with an empty EndpointSlice (`tenant/controllers`, `endpoints/peers`).
+//! Nodes already watch slices, so other clusters need no additional watch.
 
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, ResourceExt};
-use node_policy::admin::{AdminPolicy, Machine, Tier};
-use node_policy::model::{Cluster, Listing};
+use node_policy::admin::{AdminPolicy, NodeInfo, PolicyTier};
+use node_policy::model::{PolicyInputs, WatchedObjects};
 
-use super::policies::hear;
-use super::watch::{Heard, Key, POLICY_GROUP, follow};
-use super::{Network, nodes};
+use super::policies::apply_event;
+use super::watch::{ObjectEvent, ObjectKey, POLICY_GROUP, run_watch};
+use super::{NetworkComponents, nodes};
 
-struct Kind {
+struct AdminPolicyKind {
     name: &'static str,
     plural: &'static str,
-    tier: fn(&mut Cluster) -> &mut Tier,
+    tier: fn(&mut PolicyInputs) -> &mut PolicyTier,
 }
 
-const KINDS: [Kind; 2] = [
-    Kind { name: "AdminNetworkPolicy", plural: "adminnetworkpolicies", tier: |cluster| &mut cluster.admin },
-    Kind {
+const KINDS: [AdminPolicyKind; 2] = [
+    AdminPolicyKind {
+        name: "AdminNetworkPolicy",
+        plural: "adminnetworkpolicies",
+        tier: |cluster| &mut cluster.admin,
+    },
+    AdminPolicyKind {
         name: "BaselineAdminNetworkPolicy",
         plural: "baselineadminnetworkpolicies",
         tier: |cluster| &mut cluster.baseline,
     },
 ];
 
-pub fn start(network: &Network, tasks: &Tasks) {
+pub fn start(network: &NetworkComponents, tasks: &TaskGroup) {
     for kind in KINDS {
         tasks.spawn(policies(network.clone(), kind));
     }
     tasks.spawn(machines(network.clone()));
 }
 
-/// True if a definition has come or gone. Its slice has its name.
-pub fn hear_slice(cluster: &mut Cluster, heard: &Heard<'_, EndpointSlice>) -> bool {
+/// Handles a slice event. Returns true if a CRD was added or removed. Its marker slice has the CRD's name.
+pub fn apply_slice_event(cluster: &mut PolicyInputs, event: &ObjectEvent<'_, EndpointSlice>) -> bool {
     let mut changed = false;
     for kind in KINDS {
-        let is_sign = |(namespace, name): &Key| {
+        let is_marker = |(namespace, name): &ObjectKey| {
             namespace == "kube-system" && name.split_once('.') == Some((kind.plural, POLICY_GROUP))
         };
-        let defined = match heard {
-            Heard::Is(key, _) if is_sign(key) => true,
-            Heard::Gone(key, _) if is_sign(key) => false,
-            Heard::Complete(present) => present.iter().any(is_sign),
-            Heard::Is(..) | Heard::Gone(..) => continue,
+        let defined = match event {
+            ObjectEvent::Applied(key, _) if is_marker(key) => true,
+            ObjectEvent::Deleted(key, _) if is_marker(key) => false,
+            ObjectEvent::Synced(present) => present.iter().any(is_marker),
+            ObjectEvent::Applied(..) | ObjectEvent::Deleted(..) => continue,
         };
         changed |= std::mem::replace(&mut (kind.tier)(cluster).defined, defined) != defined;
     }
     changed
 }
 
-async fn policies(Network { reader, enforcer, .. }: Network, Kind { name, plural, tier }: Kind) {
+async fn policies(
+    NetworkComponents { reader, enforcer, .. }: NetworkComponents,
+    AdminPolicyKind { name, plural, tier }: AdminPolicyKind,
+) {
     let resource =
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(POLICY_GROUP, "v1alpha1", name), plural);
     loop {
-        enforcer.until(|cluster| tier(cluster).defined).await;
-        let watch = follow::<DynamicObject>(
-            reader.either(|client| Api::all_with(client, &resource)),
+        enforcer.wait_until(|cluster| tier(cluster).defined).await;
+        let watch = run_watch::<DynamicObject>(
+            reader.apis(|client| Api::all_with(client, &resource)),
             None,
-            |heard| {
+            |event| {
                 enforcer.update(|cluster| {
-                    hear(&mut tier(cluster).policies, &heard, |one| AdminPolicy::of(&one.data["spec"]))
+                    apply_event(&mut tier(cluster).policies, &event, |one| {
+                        AdminPolicy::from_spec(&one.data["spec"])
+                    })
                 });
             },
         );
-        // Policies go before their definition does. Deleting the slice alone must not lift them.
-        let is_over = |cluster: &mut Cluster| !tier(cluster).defined && tier(cluster).policies.is_empty();
+        // Policies are deleted before their CRD. Deleting only the slice must not disable them.
+        let is_over =
+            |cluster: &mut PolicyInputs| !tier(cluster).defined && tier(cluster).policies.is_empty();
         tokio::select! {
             () = watch => {}
-            () = enforcer.until(is_over) => {}
+            () = enforcer.wait_until(is_over) => {}
         }
         enforcer.update(|cluster| {
-            tier(cluster).policies = Listing::default();
+            tier(cluster).policies = WatchedObjects::default();
             true
         });
     }
 }
 
-async fn machines(Network { reader, enforcer, .. }: Network) {
+async fn machines(NetworkComponents { reader, enforcer, .. }: NetworkComponents) {
     let machine = |node: &Node| {
         let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        Some(Machine {
+        Some(NodeInfo {
             labels: node.labels().clone(),
             addresses: addresses.filter_map(|one| one.address.parse().ok()).collect(),
             pod_cidrs: nodes::peer(node).pod_cidrs,
         })
     };
     loop {
-        enforcer.until(|cluster| cluster.has_admin_policies()).await;
-        let watch = follow::<Node>(reader.either(Api::all), None, |heard| {
-            enforcer.update(|cluster| hear(&mut cluster.nodes, &heard, machine));
+        enforcer.wait_until(|cluster| cluster.has_admin_policies()).await;
+        let watch = run_watch::<Node>(reader.apis(Api::all), None, |event| {
+            enforcer.update(|cluster| apply_event(&mut cluster.nodes, &event, machine));
         });
         tokio::select! {
             () = watch => {}
-            () = enforcer.until(|cluster| !cluster.has_admin_policies()) => {}
+            () = enforcer.wait_until(|cluster| !cluster.has_admin_policies()) => {}
         }
         enforcer.update(|cluster| {
-            cluster.nodes = Listing::default();
+            cluster.nodes = WatchedObjects::default();
             true
         });
     }

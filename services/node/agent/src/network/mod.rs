@@ -1,8 +1,8 @@
-//! The network of one node: starts its parts, and feeds them from the API.
+//! Starts a node's network components and keeps them updated from the API.
 //!
-//! `services` feeds the proxy and the DNS, `policies` the enforcer, and `nodes` keeps the way to other nodes'
-//! pods; `watch` is how all three read. Rules and routes stay when the agent stops, for the pods that run on,
-//! until [`clean`] removes them.
+//! `services` updates the proxy and DNS, `policies` updates the policy enforcer, and `nodes` maintains the
+//! routes to other nodes' pods. All three use `watch`. Rules and routes stay in place for running pods when
+//! the agent stops, until [`clean`] removes them.
 
 mod admin_policies;
 pub mod dual_stack;
@@ -14,70 +14,77 @@ mod watch;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use base_net::tasks::Tasks;
-use node_dns::{Dns, DnsConfig};
+use base_net::tasks::TaskGroup;
+use node_dns::{DnsConfig, DnsServer};
 use node_network::CommandError;
 use node_network::underlay::Underlay;
-use node_policy::Enforcer;
+use node_policy::PolicyEnforcer;
 use node_proxy::model::Protocol;
-use node_proxy::{LocalService, NodeFacts, Proxy};
+use node_proxy::{LocalService, ProxyNodeConfig, ServiceProxy};
 
-use self::watch::{KUBE_PROXY, Reader};
+use self::watch::{KUBE_PROXY, WatchClients};
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::Connector;
-use crate::resolvers::Resolvers;
+use crate::connect::ApiConnector;
+use crate::resolvers::ResolvConf;
 use crate::run::listen;
 
-/// Any other where it is taken. Fixed, so that what connection tracking remembers stays right over a restart.
+/// Preferred DNS port; a random one is used if it is taken. A fixed port keeps conntrack entries valid across
+/// restarts.
 const DNS_PORT: u16 = 10053;
-/// Where balancers expect kube-proxy.
+/// The port on which load balancers expect kube-proxy's health check.
 const HEALTHZ_PORT: u16 = 10256;
 /// The nftables table of Services.
 const SERVICES_TABLE: &str = "roadstead-services";
 
-/// Handles on the parts. One that is switched off is told nothing, or not run.
+/// Handles to the network components. A disabled component receives no updates or is not run.
 #[derive(Clone)]
-pub struct Network {
+pub struct NetworkComponents {
     config: NodeConfig,
-    reader: Reader,
-    proxy: Proxy,
-    dns: Dns,
-    enforcer: Enforcer,
+    reader: WatchClients,
+    proxy: ServiceProxy,
+    dns: DnsServer,
+    enforcer: PolicyEnforcer,
 }
 
-/// Starts all parts for the node at `address`, which serves the Service `kubernetes` at `api_at`.
+/// Starts all network components for the node at `address`. `api_at` is the local listener of the
+/// `kubernetes` Service.
 pub async fn start(
     config: &NodeConfig,
-    connector: &Connector,
+    connector: &ApiConnector,
     address: IpAddr,
     api_at: SocketAddr,
-    resolvers: &Resolvers,
-    tasks: &Tasks,
-) -> Result<Network, AgentError> {
+    resolvers: &ResolvConf,
+    tasks: &TaskGroup,
+) -> Result<NetworkComponents, AgentError> {
     let underlay = Underlay::new(address, config.network.underlay, config.cluster.pod_cidr).await?;
     let underlay = underlay.with_ipv6(config.cluster.ipv6);
-    let dns = Dns::new(DnsConfig {
+    let dns = DnsServer::new(DnsConfig {
         domain: config.cluster.domain.clone(),
         ranges: config.cluster.ranges().into(),
         resolvers: resolvers.servers.iter().map(|server| SocketAddr::new(*server, 53)).collect(),
     });
-    let what = "cluster DNS";
-    let bound = listen(what, address, DNS_PORT, |at| dns.bind(at)).await?;
+    let subject = "cluster DNS";
+    let bound = listen(subject, address, DNS_PORT, |at| dns.bind(at)).await?;
     let dns_at = bound.local_addr().map_err(|cause| AgentError::Listen {
-        what,
+        subject,
         address: (address, 0).into(),
         cause,
     })?;
-    tasks.spawn_to_end(bound.run(tasks.stopping()));
+    tasks.spawn_graceful(bound.run(tasks.stopping()));
 
     let proxy = proxy(config, api_at, dns_at);
-    let reader = Reader { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? };
-    let network =
-        Network { config: config.clone(), reader, proxy: proxy.clone(), dns, enforcer: Enforcer::default() };
+    let reader = WatchClients { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? };
+    let network = NetworkComponents {
+        config: config.clone(),
+        reader,
+        proxy: proxy.clone(),
+        dns,
+        enforcer: PolicyEnforcer::default(),
+    };
     if config.network.policies {
         policies::start(&network, api_at, dns_at, tasks);
     } else {
-        Enforcer::remove().await?;
+        PolicyEnforcer::remove().await?;
     }
     tasks.spawn(async move { proxy.run().await });
     tasks.spawn(services::services(network.clone()));
@@ -87,17 +94,20 @@ pub async fn start(
     Ok(network)
 }
 
-/// Removes all rules, routes and links of a node that does not run.
+/// Removes all rules, routes and links of a stopped node.
 pub async fn clean() -> Result<(), CommandError> {
-    Proxy::remove(SERVICES_TABLE).await.and(Underlay::remove().await).and(Enforcer::remove().await)
+    ServiceProxy::remove(SERVICES_TABLE)
+        .await
+        .and(Underlay::remove().await)
+        .and(PolicyEnforcer::remove().await)
 }
 
-/// Where the container runtime finds the pods' CNI configuration.
+/// Returns the directory in which the container runtime finds the CNI configuration.
 pub fn conf_dir(config: &NodeConfig) -> PathBuf {
     config.network.cni_conf_dir.clone().unwrap_or_else(|| config.data_dir.join("cni/net.d"))
 }
 
-fn proxy(config: &NodeConfig, api_at: SocketAddr, dns_at: SocketAddr) -> Proxy {
+fn proxy(config: &NodeConfig, api_at: SocketAddr, dns_at: SocketAddr) -> ServiceProxy {
     let own = |address, port, protocol, to| LocalService { address, port, protocol, to };
     let (api, dns) = (config.cluster.api_service, config.cluster.dns_service);
     let services = vec![
@@ -105,13 +115,13 @@ fn proxy(config: &NodeConfig, api_at: SocketAddr, dns_at: SocketAddr) -> Proxy {
         own(dns, 53, Protocol::Udp, dns_at),
         own(dns, 53, Protocol::Tcp, dns_at),
     ];
-    let mut facts = NodeFacts {
+    let mut facts = ProxyNodeConfig {
         pod_cidrs: vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr],
-        ..NodeFacts::default()
+        ..ProxyNodeConfig::default()
     };
     if config.network.services {
         facts.service_cidrs = vec![config.cluster.service_cidr, config.cluster.ipv6.service_cidr];
         facts.healthz_port = Some(HEALTHZ_PORT);
     }
-    Proxy::new(SERVICES_TABLE, &config.name, facts, services)
+    ServiceProxy::new(SERVICES_TABLE, &config.name, facts, services)
 }

@@ -1,66 +1,68 @@
-//! Follows the cluster's Nodes: the pods' CNI configuration once this one has a range, the way to the others,
-//! and a condition on this one while there is none.
+//! Watches the cluster's Nodes. Writes the CNI configuration once this node has a pod CIDR, maintains routes
+//! to other nodes, and sets a condition on this Node while some are unreachable.
 
 use std::time::Duration;
 
 use base_clock::SystemClock;
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use node_network::Subnet;
 use node_network::cni::{self, CniConfig};
-use node_network::underlay::{Peer, Peers, Underlay, UnderlayError};
+use node_network::underlay::{PeerNode, Peers, Underlay, UnderlayError};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
-use super::watch::{Heard, follow};
-use super::{Network, conf_dir};
+use super::watch::{ObjectEvent, run_watch};
+use super::{NetworkComponents, conf_dir};
 
-/// Not `NetworkUnavailable`, which keeps pods off a node: one broken node would do that to all the others.
+/// `NetworkUnavailable` is not used because it blocks scheduling, and one broken node would then block all
+/// the others.
 const CONDITION: &str = "PodNetworkUnreachable";
-/// Nodes named in the condition's message.
-const NAMED_MAX: usize = 5;
+/// Maximum number of nodes named in the condition's message.
+const MAX_NAMED_NODES: usize = 5;
 
-/// Between two rounds while all is well. Each also mends what others did to our routes and rules.
-const ROUND_EVERY: Duration = Duration::from_secs(30);
-/// For the answer to a ping, and between two rounds while one is missing.
-const PING_PATIENCE: Duration = Duration::from_secs(1);
-/// For writing the condition: routes must not wait for an API server that hangs.
-const WRITE_PATIENCE: Duration = Duration::from_secs(5);
+/// Interval between syncs when healthy. Each sync also repairs routes and rules that others have changed.
+const SYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Timeout of a ping, and the interval between probes while a reply is missing.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for writing the condition, so that a hung API server does not delay route updates.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What of all Nodes matters here; heartbeats change none of it.
+/// The Node data that the network needs. Heartbeats do not change it.
 #[derive(Clone, Default)]
-struct Nodes {
+struct NodesState {
     complete: bool,
     pod_cidrs: Vec<Subnet>,
     condition: Option<NodeCondition>,
     peers: Peers,
 }
 
-pub fn start(network: &Network, underlay: Underlay, tasks: &Tasks) {
-    let (sender, nodes) = watch::channel(Nodes::default());
-    tasks.spawn(keep(network.clone(), underlay, nodes));
+pub fn start(network: &NetworkComponents, underlay: Underlay, tasks: &TaskGroup) {
+    let (sender, nodes) = watch::channel(NodesState::default());
+    tasks.spawn(reconcile_underlay(network.clone(), underlay, nodes));
     let network = network.clone();
-    tasks.spawn(follow::<Node>(network.reader.either(Api::all), None, move |heard| {
-        sender.send_if_modified(|nodes| nodes.hear(heard, &network) && nodes.complete);
+    tasks.spawn(run_watch::<Node>(network.reader.apis(Api::all), None, move |event| {
+        sender.send_if_modified(|nodes| nodes.apply_event(event, &network) && nodes.complete);
     }));
 }
 
-impl Nodes {
-    /// True if that is news.
-    fn hear(&mut self, heard: Heard<'_, Node>, network: &Network) -> bool {
-        match heard {
-            Heard::Is((_, name), node) if name == network.config.name => {
+impl NodesState {
+    /// Applies a watch event. Returns true if the network must be updated.
+    fn apply_event(&mut self, event: ObjectEvent<'_, Node>, network: &NetworkComponents) -> bool {
+        match event {
+            ObjectEvent::Applied((_, name), node) if name == network.config.name => {
                 let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
                 let draining = node.metadata.deletion_timestamp.is_some()
                     || taints.any(|taint| taint.key == "ToBeDeletedByClusterAutoscaler");
-                network
-                    .proxy
-                    .node(node.labels().get("topology.kubernetes.io/zone").map(String::as_str), draining);
+                network.proxy.update_node(
+                    node.labels().get("topology.kubernetes.io/zone").map(String::as_str),
+                    draining,
+                );
                 self.condition = condition(node, CONDITION).cloned();
                 let pod_cidrs = peer(node).pod_cidrs;
                 if pod_cidrs.is_empty() {
@@ -71,12 +73,12 @@ impl Nodes {
                 });
                 std::mem::replace(&mut self.pod_cidrs, pod_cidrs) != self.pod_cidrs
             }
-            Heard::Is((_, name), node) => {
+            ObjectEvent::Applied((_, name), node) => {
                 let peer = peer(node);
                 self.peers.insert(name, peer.clone()) != Some(peer)
             }
-            Heard::Gone((_, name), _) => self.peers.remove(&name).is_some(),
-            Heard::Complete(present) => {
+            ObjectEvent::Deleted((_, name), _) => self.peers.remove(&name).is_some(),
+            ObjectEvent::Synced(present) => {
                 self.peers.retain(|name, _| present.contains(&(String::new(), name.clone())));
                 self.complete = true;
                 true
@@ -85,38 +87,44 @@ impl Nodes {
     }
 }
 
-async fn keep(network: Network, mut underlay: Underlay, mut nodes: watch::Receiver<Nodes>) {
+async fn reconcile_underlay(
+    network: NetworkComponents,
+    mut underlay: Underlay,
+    mut nodes: watch::Receiver<NodesState>,
+) {
     if nodes.wait_for(|nodes| nodes.complete && !nodes.pod_cidrs.is_empty()).await.is_err() {
         return;
     }
     let (mut apply_at, mut probe_at) = (Instant::now(), Instant::now());
     loop {
-        // Only `changed` marks news as seen, so that none goes by without being applied.
+        // Only `changed` marks an update as seen, so that no update is skipped.
         let now = nodes.borrow().clone();
         if apply_at <= Instant::now() {
-            apply_at = Instant::now() + ROUND_EVERY;
+            apply_at = Instant::now() + SYNC_INTERVAL;
             let applied = underlay.apply(&now.pod_cidrs, &now.peers).await;
             if let Err(error) = &applied {
                 warn!(%error, "failed to apply all routes to other nodes' pods");
             }
-            // No pod could get its addresses: without this file the node is not Ready, and is sent none.
+            // Without IPv6 no pod could get its addresses. Omitting the CNI file keeps the node NotReady, so
+            // that no pods are scheduled to it.
             if !matches!(applied, Err(UnderlayError::NoIpv6)) {
                 write_cni(&network, &now.pod_cidrs, underlay.pod_mtu());
             }
         }
         if probe_at <= Instant::now() {
-            match underlay.probe(&now.pod_cidrs, &now.peers, PING_PATIENCE).await {
+            match underlay.probe(&now.pod_cidrs, &now.peers, PING_TIMEOUT).await {
                 Ok(true) => apply_at = Instant::now(),
                 Ok(false) => {}
                 Err(error) => warn!(%error, "failed to ping other nodes"),
             }
             report(&network, &underlay, now.condition.as_ref()).await;
-            probe_at = Instant::now() + if underlay.is_in_doubt() { PING_PATIENCE } else { ROUND_EVERY };
+            probe_at =
+                Instant::now() + if underlay.has_suspect_peer() { PING_TIMEOUT } else { SYNC_INTERVAL };
         }
         match timeout_at(apply_at.min(probe_at), nodes.changed()).await {
-            // The other node hears the same news, and needs its moment.
+            // The other node receives the same update and needs time to apply it.
             Ok(Ok(())) => {
-                (apply_at, probe_at) = (Instant::now(), probe_at.min(Instant::now() + PING_PATIENCE))
+                (apply_at, probe_at) = (Instant::now(), probe_at.min(Instant::now() + PING_TIMEOUT))
             }
             Ok(Err(_)) => return,
             Err(_) => {}
@@ -124,52 +132,54 @@ async fn keep(network: Network, mut underlay: Underlay, mut nodes: watch::Receiv
     }
 }
 
-fn write_cni(Network { config, .. }: &Network, pod_cidrs: &[Subnet], mtu: u32) {
+fn write_cni(NetworkComponents { config, .. }: &NetworkComponents, pod_cidrs: &[Subnet], mtu: u32) {
     let conf = CniConfig {
         conf_dir: conf_dir(config),
         bin_dir: config.cni_bin_dir.clone(),
         state_dir: config.data_dir.join("cni/state"),
         pod_cidrs: pod_cidrs.to_vec(),
-        mtu: config.mtu.map_or(mtu, |most| most.min(mtu)),
+        mtu: config.mtu.map_or(mtu, |max| max.min(mtu)),
     };
-    if let Err(error) = cni::write(&conf).and_then(|()| cni::check_folder(&conf.conf_dir)) {
+    if let Err(error) = cni::write(&conf).and_then(|()| cni::check_conf_dir(&conf.conf_dir)) {
         warn!(error = &error as &dyn std::error::Error, "failed to write a usable CNI configuration");
     }
 }
 
-/// Writes the condition if it is not as `told`. A node that never had trouble has none.
-async fn report(network: &Network, underlay: &Underlay, told: Option<&NodeCondition>) {
+/// Writes the condition if it differs from `current`. A node that has always reached its peers has no such
+/// condition.
+async fn report(network: &NetworkComponents, underlay: &Underlay, current: Option<&NodeCondition>) {
     let (status, reason, message) = match &underlay.unreachable()[..] {
-        [] if told.is_none() || underlay.is_in_doubt() => return,
+        [] if current.is_none() || underlay.has_suspect_peer() => return,
         [] => ("False", "NodesAnswer", "the pod networks of all Ready nodes are reachable".to_owned()),
         names => {
-            let more = if names.len() > NAMED_MAX { " and others" } else { "" };
-            let names = names[..names.len().min(NAMED_MAX)].join(", ");
+            let more = if names.len() > MAX_NAMED_NODES { " and others" } else { "" };
+            let names = names[..names.len().min(MAX_NAMED_NODES)].join(", ");
             let hint = "nodes must reach one another's InternalIP, on UDP port 4789 for VXLAN";
             ("True", "NoAnswer", format!("no answer from the pod network of {names}{more}: {hint}"))
         }
     };
-    if told.is_some_and(|told| told.message.as_ref() == Some(&message)) {
+    if current.is_some_and(|current| current.message.as_ref() == Some(&message)) {
         return;
     }
     let now = Time(SystemClock::shared().now());
-    let since = told.filter(|told| told.status == status).and_then(|told| told.last_transition_time.as_ref());
+    let since = current
+        .filter(|current| current.status == status)
+        .and_then(|current| current.last_transition_time.as_ref());
     let patch = Patch::Strategic(json!({"status": {"conditions": [{
         "type": CONDITION, "status": status, "reason": reason, "message": message,
         "lastHeartbeatTime": now, "lastTransitionTime": since.unwrap_or(&now),
     }]}}));
     let api = Api::<Node>::all(network.reader.as_node.clone());
     let written =
-        timeout(WRITE_PATIENCE, api.patch_status(&network.config.name, &PatchParams::default(), &patch))
-            .await;
+        timeout(WRITE_TIMEOUT, api.patch_status(&network.config.name, &PatchParams::default(), &patch)).await;
     warn!(on_node = matches!(written, Ok(Ok(_))), "{message}");
 }
 
-pub fn peer(node: &Node) -> Peer {
+pub fn peer(node: &Node) -> PeerNode {
     let cidrs =
         node.spec.iter().flat_map(|spec| spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice()));
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    Peer {
+    PeerNode {
         pod_cidrs: cidrs.filter_map(|cidr| cidr.parse().ok()).collect(),
         addresses: addresses
             .filter(|one| one.type_ == "InternalIP")

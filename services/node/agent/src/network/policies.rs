@@ -1,100 +1,110 @@
-//! What the enforcer of NetworkPolicies is told. Pods and namespaces are watched only while there is a policy.
+//! Updates the NetworkPolicy enforcer. Pods and namespaces are watched only while a policy exists.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::tasks::Tasks;
+use base_net::tasks::TaskGroup;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{ContainerPort, Namespace, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, ResourceExt};
-use node_kubelet::OnAddresses;
-use node_policy::model::{Cluster, Group, Identity, Listing, LocalPod, StandIn};
+use node_kubelet::PodAddressHook;
+use node_policy::model::{LocalPod, NodeLocalService, PodGroup, PodIdentity, PolicyInputs, WatchedObjects};
 
-use super::watch::{Heard, follow};
-use super::{Network, admin_policies};
+use super::watch::{ObjectEvent, run_watch};
+use super::{NetworkComponents, admin_policies};
 
-/// How long a new pod waits for its policies before the kubelet says so and tries again.
-const PROTECTED_WITHIN: Duration = Duration::from_secs(20);
+/// Maximum time a new pod waits for its policies before the kubelet reports an error and retries.
+const POLICY_APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub fn start(network: &Network, api_at: SocketAddr, dns_at: SocketAddr, tasks: &Tasks) {
-    let Network { config, reader, enforcer, .. } = network.clone();
+pub fn start(network: &NetworkComponents, api_at: SocketAddr, dns_at: SocketAddr, tasks: &TaskGroup) {
+    let NetworkComponents { config, reader, enforcer, .. } = network.clone();
     enforcer.update(|cluster| {
-        let api = StandIn {
+        let api = NodeLocalService {
             listener: api_at,
             protocol: "TCP",
-            known_at: vec![(config.cluster.api_service, 443).into()],
+            virtual_addresses: vec![(config.cluster.api_service, 443).into()],
             identity: None,
         };
         let dns = |protocol, port_name| kube_dns(dns_at, config.cluster.dns_service, protocol, port_name);
         cluster.cluster_cidrs = vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr];
-        cluster.stand_ins = vec![api, dns("UDP", "dns"), dns("TCP", "dns-tcp")];
+        cluster.local_services = vec![api, dns("UDP", "dns"), dns("TCP", "dns-tcp")];
         true
     });
     admin_policies::start(network, tasks);
     tasks.spawn(pods_and_namespaces(network.clone()));
     tasks.spawn(async move {
-        let policies = follow::<NetworkPolicy>(reader.either(Api::all), None, |heard| {
+        let policies = run_watch::<NetworkPolicy>(reader.apis(Api::all), None, |event| {
             enforcer.update(|cluster| {
-                hear(&mut cluster.policies, &heard, |policy| Some(policy.spec.clone().unwrap_or_default()))
+                apply_event(&mut cluster.policies, &event, |policy| {
+                    Some(policy.spec.clone().unwrap_or_default())
+                })
             });
         });
         tokio::join!(policies, enforcer.run());
     });
 }
 
-impl Network {
-    /// What the kubelet waits for between a pod's sandbox and its first container.
-    pub fn on_addresses(&self) -> Option<OnAddresses> {
+impl NetworkComponents {
+    /// Returns the hook that the kubelet awaits between creating a pod's sandbox and starting its first
+    /// container.
+    pub fn on_addresses(&self) -> Option<PodAddressHook> {
         let enforcer = self.config.network.policies.then(|| self.enforcer.clone())?;
         Some(Arc::new(move |pod: &Pod, addresses| {
-            let why = "NetworkPolicies are not in force yet: the node cannot read them, or nft refuses them";
-            let protected = tokio::time::timeout(PROTECTED_WITHIN, enforcer.protect(pod, addresses));
-            protected.map(|result| result.map_err(|_| why.to_owned())).boxed()
+            let reason =
+                "NetworkPolicies are not in force yet: the node cannot read them, or nft refuses them";
+            let protected = tokio::time::timeout(POLICY_APPLY_TIMEOUT, enforcer.protect(pod, addresses));
+            protected.map(|result| result.map_err(|_| reason.to_owned())).boxed()
         }))
     }
 }
 
-/// Slices hold the pods of other nodes, and the endpoints by which policies name the API server.
-pub fn hear_slice(cluster: &mut Cluster, heard: &Heard<'_, EndpointSlice>) -> bool {
-    match (heard, cluster.stand_ins.iter_mut().find(|one| one.identity.is_none())) {
-        (Heard::Is((namespace, name), slice), Some(api))
+/// Handles a slice event. Slices carry the pods of other nodes, and the endpoints by which policies refer to
+/// the API server.
+pub fn apply_slice_event(cluster: &mut PolicyInputs, event: &ObjectEvent<'_, EndpointSlice>) -> bool {
+    match (event, cluster.local_services.iter_mut().find(|one| one.identity.is_none())) {
+        (ObjectEvent::Applied((namespace, name), slice), Some(api))
             if namespace == "default" && name == "kubernetes" =>
         {
-            api.known_at.truncate(1);
+            api.virtual_addresses.truncate(1);
             for port in slice.ports.iter().flatten().filter_map(|port| port.port?.try_into().ok()) {
                 let addresses =
                     slice.endpoints.iter().flatten().filter_map(|one| one.addresses.first()?.parse().ok());
-                api.known_at.extend(addresses.map(|address| SocketAddr::new(address, port)));
+                api.virtual_addresses.extend(addresses.map(|address| SocketAddr::new(address, port)));
             }
             true
         }
-        _ => hear(&mut cluster.groups, heard, Group::of) | admin_policies::hear_slice(cluster, heard),
+        _ => {
+            apply_event(&mut cluster.groups, event, PodGroup::from_slice)
+                | admin_policies::apply_slice_event(cluster, event)
+        }
     }
 }
 
-async fn pods_and_namespaces(Network { config, reader, enforcer, .. }: Network) {
+async fn pods_and_namespaces(NetworkComponents { config, reader, enforcer, .. }: NetworkComponents) {
     loop {
-        enforcer.until(|cluster| cluster.has_policies()).await;
+        enforcer.wait_until(|cluster| cluster.has_policies()).await;
         let here = Some(format!("spec.nodeName={}", config.name));
-        let pods = follow::<Pod>(vec![Api::all(reader.as_node.clone())], here, |heard| {
+        let pods = run_watch::<Pod>(vec![Api::all(reader.as_node.clone())], here, |event| {
             enforcer.update(|cluster| {
                 let before = cluster.sandboxes.len();
-                if let Heard::Gone(_, pod) = heard {
+                if let ObjectEvent::Deleted(_, pod) = event {
                     cluster.sandboxes.retain(|sandbox| Some(&sandbox.uid) != pod.metadata.uid.as_ref());
                 }
-                hear(&mut cluster.pods, &heard, LocalPod::of) || cluster.sandboxes.len() != before
+                apply_event(&mut cluster.pods, &event, LocalPod::from_pod)
+                    || cluster.sandboxes.len() != before
             });
         });
-        let namespaces = follow::<Namespace>(reader.either(Api::all), None, |heard| {
-            enforcer
-                .update(|cluster| hear(&mut cluster.namespaces, &heard, |one| Some(one.labels().clone())));
+        let namespaces = run_watch::<Namespace>(reader.apis(Api::all), None, |event| {
+            enforcer.update(|cluster| {
+                apply_event(&mut cluster.namespaces, &event, |one| Some(one.labels().clone()))
+            });
         });
         tokio::select! {
             _ = futures::future::join(pods, namespaces) => {}
-            () = enforcer.until(|cluster| !cluster.has_policies()) => {}
+            () = enforcer.wait_until(|cluster| !cluster.has_policies()) => {}
         }
         enforcer.update(|cluster| {
             (cluster.pods, cluster.namespaces) = Default::default();
@@ -103,24 +113,30 @@ async fn pods_and_namespaces(Network { config, reader, enforcer, .. }: Network) 
     }
 }
 
-/// True if `listing` may have changed.
-pub fn hear<K, T: PartialEq>(
-    listing: &mut Listing<T>,
-    heard: &Heard<'_, K>,
+/// Applies a watch event to `listing`. Returns true if it may have changed.
+pub fn apply_event<K, T: PartialEq>(
+    listing: &mut WatchedObjects<T>,
+    event: &ObjectEvent<'_, K>,
     reduce: impl Fn(&K) -> Option<T>,
 ) -> bool {
-    match heard {
-        Heard::Is(key, object) => listing.set(key.clone(), reduce(object)),
-        Heard::Gone(key, _) => listing.set(key.clone(), None),
-        Heard::Complete(present) => {
-            listing.complete(present);
+    match event {
+        ObjectEvent::Applied(key, object) => listing.set(key.clone(), reduce(object)),
+        ObjectEvent::Deleted(key, _) => listing.set(key.clone(), None),
+        ObjectEvent::Synced(present) => {
+            listing.mark_synced(present);
             true
         }
     }
 }
 
-/// The node's DNS as the pod that policies written for other clusters allow.
-fn kube_dns(listener: SocketAddr, service: IpAddr, protocol: &'static str, port_name: &str) -> StandIn {
+/// Represents the node's DNS server as a `kube-dns` pod, so that policies written for other clusters allow
+/// it.
+fn kube_dns(
+    listener: SocketAddr,
+    service: IpAddr,
+    protocol: &'static str,
+    port_name: &str,
+) -> NodeLocalService {
     let port = ContainerPort {
         name: Some(port_name.to_owned()),
         protocol: Some(protocol.to_owned()),
@@ -128,6 +144,6 @@ fn kube_dns(listener: SocketAddr, service: IpAddr, protocol: &'static str, port_
         ..ContainerPort::default()
     };
     let labels = [("k8s-app".to_owned(), "kube-dns".to_owned())].into();
-    let identity = Some(Identity { namespace: "kube-system".to_owned(), labels, ports: vec![port] });
-    StandIn { listener, protocol, known_at: vec![(service, 53).into()], identity }
+    let identity = Some(PodIdentity { namespace: "kube-system".to_owned(), labels, ports: vec![port] });
+    NodeLocalService { listener, protocol, virtual_addresses: vec![(service, 53).into()], identity }
 }

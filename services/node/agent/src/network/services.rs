@@ -1,94 +1,93 @@
-//! Services and EndpointSlices, watched once for all who need them, and the settings of the DNS.
+//! Watches Services, EndpointSlices and the DNS settings. Each is watched once for all components that need
+//! it.
 
 use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::{Api, ResourceExt};
-use node_dns::Settings;
-use node_kubelet::Lenient;
+use node_dns::DnsSettings;
+use node_kubelet::WithoutConditions;
 use tracing::warn;
 
-use super::watch::{Heard, Key, follow};
-use super::{Network, policies};
+use super::watch::{ObjectEvent, ObjectKey, run_watch};
+use super::{NetworkComponents, policies};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-pub async fn services(Network { config, reader, proxy, dns, .. }: Network) {
-    follow::<Lenient<Service>>(reader.either(Api::all), None, |heard| match heard {
-        Heard::Is(_, Lenient(service)) => {
+pub async fn services(NetworkComponents { config, reader, proxy, dns, .. }: NetworkComponents) {
+    run_watch::<WithoutConditions<Service>>(reader.apis(Api::all), None, |event| match event {
+        ObjectEvent::Applied(_, WithoutConditions(service)) => {
             if config.network.services {
-                proxy.service(service);
+                proxy.update_service(service);
             }
-            dns.service(service);
+            dns.update_service(service);
         }
-        Heard::Gone((namespace, name), _) => {
-            proxy.service_gone(&namespace, &name);
-            dns.service_gone(&namespace, &name);
+        ObjectEvent::Deleted((namespace, name), _) => {
+            proxy.delete_service(&namespace, &name);
+            dns.remove_service(&namespace, &name);
         }
-        Heard::Complete(present) => {
-            proxy.services_complete(present);
-            dns.services_complete(present);
+        ObjectEvent::Synced(present) => {
+            proxy.mark_services_synced(present);
+            dns.services_synced(present);
         }
     })
     .await;
 }
 
-pub async fn slices(Network { config, reader, proxy, dns, enforcer }: Network) {
-    // Proxy and DNS keep a slice under its Service, which a change of its label can make another.
-    let mut owners: HashMap<Key, String> = HashMap::new();
+pub async fn slices(NetworkComponents { config, reader, proxy, dns, enforcer }: NetworkComponents) {
+    // The proxy and DNS index a slice by its Service, which changes if its label changes.
+    let mut owners: HashMap<ObjectKey, String> = HashMap::new();
     let take_from = |service: String, slice: &EndpointSlice| {
         let mut former = EndpointSlice { metadata: slice.metadata.clone(), ..EndpointSlice::default() };
         former.labels_mut().insert(SERVICE_NAME.to_owned(), service);
-        proxy.slice_gone(&former);
-        dns.slice_gone(&former);
+        proxy.delete_slice(&former);
+        dns.remove_slice(&former);
     };
-    follow::<EndpointSlice>(reader.either(Api::all), None, |heard| {
+    run_watch::<EndpointSlice>(reader.apis(Api::all), None, |event| {
         if config.network.policies {
-            enforcer.update(|cluster| policies::hear_slice(cluster, &heard));
+            enforcer.update(|cluster| policies::apply_slice_event(cluster, &event));
         }
-        match heard {
-            Heard::Is(key, slice) => {
+        match event {
+            ObjectEvent::Applied(key, slice) => {
                 let owner = slice.labels().get(SERVICE_NAME);
                 if let Some(former) = owners.remove(&key).filter(|former| Some(former) != owner) {
                     take_from(former, slice);
                 }
                 owners.extend(owner.map(|owner| (key, owner.clone())));
                 if config.network.services {
-                    proxy.slice(slice);
+                    proxy.update_slice(slice);
                 }
-                dns.slice(slice);
+                dns.update_slice(slice);
             }
-            Heard::Gone(key, slice) => {
+            ObjectEvent::Deleted(key, slice) => {
                 if let Some(former) = owners.remove(&key) {
                     take_from(former, slice);
                 }
             }
-            Heard::Complete(present) => {
+            ObjectEvent::Synced(present) => {
                 owners.retain(|key, _| present.contains(key));
-                proxy.slices_complete(present);
-                dns.slices_complete(present);
+                proxy.mark_slices_synced(present);
+                dns.slices_synced(present);
             }
         }
     })
     .await;
 }
 
-pub async fn dns_settings(Network { config, reader, dns, .. }: Network) {
-    let apis = reader.either(|client| Api::namespaced(client, "kube-system"));
-    follow::<ConfigMap>(apis, Some("metadata.name=kube-dns".to_owned()), |heard| match heard {
-        Heard::Is(_, map) => {
-            match Settings::parse(&map.data.clone().unwrap_or_default(), config.cluster.dns_service) {
+pub async fn dns_settings(NetworkComponents { config, reader, dns, .. }: NetworkComponents) {
+    let apis = reader.apis(|client| Api::namespaced(client, "kube-system"));
+    run_watch::<ConfigMap>(apis, Some("metadata.name=kube-dns".to_owned()), |event| match event {
+        ObjectEvent::Applied(_, map) => {
+            match DnsSettings::parse(&map.data.clone().unwrap_or_default(), config.cluster.dns_service) {
                 Ok(settings) => dns.configure(settings),
-                Err(why) => {
-                    warn!(
-                        "ignoring invalid ConfigMap kube-system/kube-dns; DNS settings are unchanged: {why}"
-                    )
+                Err(reason) => {
+                    warn!("ignoring invalid ConfigMap kube-system/kube-dns; DNS settings are unchanged: {reason}")
                 }
             }
         }
-        Heard::Complete(present) if !present.is_empty() => {}
-        Heard::Complete(_) | Heard::Gone(..) => dns.configure(Settings::default()),
+        ObjectEvent::Synced(present) if !present.is_empty() => {}
+        ObjectEvent::Synced(_) | ObjectEvent::Deleted(..) => dns.configure(DnsSettings::default()),
     })
     .await;
 }

@@ -1,9 +1,11 @@
-//! How the network's parts read the API.
+//! API watches for the network components.
 //!
-//! Every watch is a list first and again whenever it was cut too long, so a lost event costs time and nothing else.
+//! Every watch starts with a list, and lists again after a long interruption, so a lost event only causes a
+//! delay.
 //!
-//! A node may not read other Nodes ([Node authorization]), so most is read as `system:kube-proxy`, whom RBAC lets
-//! nodes impersonate; a stock cluster gives each node a kube-proxy with a token of its own.
+//! A node may not read other Nodes ([Node authorization]), so most objects are read as `system:kube-proxy`,
+//! which RBAC allows nodes to impersonate. A stock cluster instead gives each node a kube-proxy with its own
+//! token.
 //!
 //! [Node authorization]: https://kubernetes.io/docs/reference/access-authn-authz/node/
 
@@ -17,47 +19,51 @@ use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use tracing::warn;
 
-/// Whose rights the network's watches need: upstream's `system:node-proxier`, and `roadstead:network-policy`.
+/// The user that has the roles these watches need: upstream's `system:node-proxier`, and
+/// `roadstead:network-policy`.
 pub const KUBE_PROXY: &str = "system:kube-proxy";
 
-/// Of the administrator's policies: the only kinds read here that a cluster may not serve.
+/// The API group of admin network policies, the only kinds read here that a cluster may not serve.
 pub const POLICY_GROUP: &str = "policy.networking.k8s.io";
 
-/// Pause after all identities were refused.
-const REFUSED_PAUSE: Duration = Duration::from_secs(5);
+/// Delay before retrying after every identity was denied.
+const FORBIDDEN_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The two identities of a node.
+/// Clients for the two identities of a node.
 #[derive(Clone)]
-pub struct Reader {
+pub struct WatchClients {
     pub as_proxy: Client,
     pub as_node: Client,
 }
 
-impl Reader {
-    /// As kube-proxy; as the node itself where the cluster gives the rights to that.
-    pub fn either<K>(&self, api: impl Fn(Client) -> Api<K>) -> Vec<Api<K>> {
+impl WatchClients {
+    /// Returns the APIs to try in order: as kube-proxy, then as the node itself.
+    pub fn apis<K>(&self, api: impl Fn(Client) -> Api<K>) -> Vec<Api<K>> {
         vec![api(self.as_proxy.clone()), api(self.as_node.clone())]
     }
 }
 
 /// Namespace (empty for none) and name.
-pub type Key = (String, String);
+pub type ObjectKey = (String, String);
 
-/// What [`follow`] tells.
-pub enum Heard<'a, K> {
-    Is(Key, &'a K),
-    Gone(Key, &'a K),
-    /// A list is through: nothing but these is there.
-    Complete(&'a HashSet<Key>),
+/// An event from [`run_watch`].
+pub enum ObjectEvent<'a, K> {
+    Applied(ObjectKey, &'a K),
+    Deleted(ObjectKey, &'a K),
+    /// A list has completed, and only these objects exist.
+    Synced(&'a HashSet<ObjectKey>),
 }
 
-/// Follows the objects with `fields` for ever, through the first of `apis` that is allowed to. A watch that fails
-/// is said and tried again with back-off.
-pub async fn follow<K>(apis: Vec<Api<K>>, fields: Option<String>, mut hear: impl FnMut(Heard<'_, K>) + Send)
-where
+/// Watches the objects that match `fields`, through the first of `apis` that is authorized. Failures are
+/// logged and retried with backoff. Never returns.
+pub async fn run_watch<K>(
+    apis: Vec<Api<K>>,
+    fields: Option<String>,
+    mut on_event: impl FnMut(ObjectEvent<'_, K>) + Send,
+) where
     K: Resource + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
 {
-    let what = apis.first().map_or("", Api::resource_url);
+    let resource = apis.first().map_or("", Api::resource_url);
     let config = watcher::Config { field_selector: fields, ..watcher::Config::default() };
     let key = |object: &K| {
         (object.meta().namespace.clone().unwrap_or_default(), object.meta().name.clone().unwrap_or_default())
@@ -71,24 +77,24 @@ where
                     Ok(Event::Init) => present.clear(),
                     Ok(Event::InitApply(object)) => {
                         present.insert(key(&object));
-                        hear(Heard::Is(key(&object), &object));
+                        on_event(ObjectEvent::Applied(key(&object), &object));
                     }
-                    Ok(Event::InitDone) => hear(Heard::Complete(&std::mem::take(&mut present))),
-                    Ok(Event::Apply(object)) => hear(Heard::Is(key(&object), &object)),
-                    Ok(Event::Delete(object)) => hear(Heard::Gone(key(&object), &object)),
+                    Ok(Event::InitDone) => on_event(ObjectEvent::Synced(&std::mem::take(&mut present))),
+                    Ok(Event::Apply(object)) => on_event(ObjectEvent::Applied(key(&object), &object)),
+                    Ok(Event::Delete(object)) => on_event(ObjectEvent::Deleted(key(&object), &object)),
                     Err(error) if has_code(&error, 403) => break,
-                    Err(error) if has_code(&error, 404) && what.contains(POLICY_GROUP) => {
-                        warn!(%what, "resource is not served; treating it as empty");
-                        hear(Heard::Complete(&HashSet::new()));
+                    Err(error) if has_code(&error, 404) && resource.contains(POLICY_GROUP) => {
+                        warn!(%resource, "resource is not served; treating it as empty");
+                        on_event(ObjectEvent::Synced(&HashSet::new()));
                     }
                     Err(error) => {
-                        warn!(%what, error = &error as &dyn std::error::Error, "failed to watch; retrying")
+                        warn!(%resource, error = &error as &dyn std::error::Error, "failed to watch; retrying")
                     }
                 }
             }
         }
-        warn!(%what, "failed to watch: forbidden for all identities");
-        tokio::time::sleep(REFUSED_PAUSE).await;
+        warn!(%resource, "failed to watch: forbidden for all identities");
+        tokio::time::sleep(FORBIDDEN_RETRY_DELAY).await;
     }
 }
 

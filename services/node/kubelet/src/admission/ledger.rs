@@ -1,7 +1,7 @@
-//! What the node has promised to its pods: resources and host ports.
+//! Tracks the resources and host ports allocated to the node's pods.
 //!
-//! A question and the entry that follows from it are one step, so that of two pods that come together only one gets
-//! the last of anything. The ledger is in memory; after a restart the pods' statuses fill it again.
+//! The check and the allocation are one atomic step, so two concurrent pods cannot both get the last unit of
+//! a resource. The ledger is kept in memory and is rebuilt from pod statuses after a restart.
 
 use std::collections::BTreeMap;
 
@@ -11,141 +11,155 @@ use node_runtime::cri::PortMapping;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::lifecycle::memory::End;
+use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
-use crate::resources::amounts::{Amounts, pod_requests};
+use crate::resources::amounts::{ResourceAmounts, pod_requests};
 use crate::resources::qos::qos_class;
-use crate::resources::resize::Pending;
+use crate::resources::resize::PendingResize;
 use crate::translate::sandbox;
 
 #[derive(Default)]
-pub struct Ledger {
-    /// By the pod's uid.
-    claims: Mutex<BTreeMap<String, Claim>>,
+pub struct AllocationLedger {
+    /// By pod UID.
+    allocations: Mutex<BTreeMap<String, PodAllocation>>,
     changed: watch::Sender<()>,
 }
 
-struct Claim {
-    requests: Amounts,
+struct PodAllocation {
+    requests: ResourceAmounts,
     ports: Vec<PortMapping>,
-    class: &'static str,
+    qos_class: &'static str,
     critical: bool,
 }
 
-/// Of one resource; cpu is counted in thousandths.
-struct Shortage {
+/// A shortage of one resource. CPU is counted in millicores.
+struct InsufficientResource {
     resource: String,
     requested: i64,
     used: i64,
     capacity: i64,
 }
 
-impl Ledger {
-    /// Enters a pod if it fits into `room`. Gives the uids of the pods that must go for it, if it is critical.
-    pub fn admit(&self, pod: &Pod, room: &Amounts) -> Result<Vec<String>, End> {
-        let claim = Claim::of(pod);
-        let mut claims = self.claims.lock();
-        if claims
+impl AllocationLedger {
+    /// Adds a pod if it fits into `allocatable`. For a critical pod, returns the UIDs of the pods to preempt.
+    pub fn admit(&self, pod: &Pod, allocatable: &ResourceAmounts) -> Result<Vec<String>, PodTermination> {
+        let allocation = PodAllocation::for_pod(pod);
+        let mut allocations = self.allocations.lock();
+        if allocations
             .values()
             .flat_map(|other| &other.ports)
-            .any(|taken| claim.ports.iter().any(|port| collide(port, taken)))
+            .any(|taken| allocation.ports.iter().any(|port| ports_conflict(port, taken)))
         {
             let message =
                 "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-            return Err(End::new("NodePorts", message));
+            return Err(PodTermination::new("NodePorts", message));
         }
-        // All that could go are taken out, and put back from the best class down for as long as the pod still fits.
-        let (mut spare, staying): (Vec<_>, Vec<_>) =
-            claims.iter().partition(|(_, other)| claim.critical && !other.critical);
-        let mut staying: Vec<&Claim> = staying.into_iter().map(|(_, other)| other).collect();
-        if let Some(short) = shortage(&claim.requests, &staying, room) {
-            return Err(End::new(format!("OutOf{}", short.resource), short.message()));
+        // Remove all preemptible pods, then add them back from the highest QoS class down while the new pod
+        // still fits.
+        let (mut preemptible, staying): (Vec<_>, Vec<_>) =
+            allocations.iter().partition(|(_, other)| allocation.critical && !other.critical);
+        let mut staying: Vec<&PodAllocation> = staying.into_iter().map(|(_, other)| other).collect();
+        if let Some(short) = shortage(&allocation.requests, &staying, allocatable) {
+            return Err(PodTermination::new(format!("OutOf{}", short.resource), short.message()));
         }
-        spare.sort_by_key(|(_, other)| (other.class != "Guaranteed", other.class != "Burstable"));
+        preemptible
+            .sort_by_key(|(_, other)| (other.qos_class != "Guaranteed", other.qos_class != "Burstable"));
         let mut victims = Vec::new();
-        for (uid, other) in spare {
+        for (uid, other) in preemptible {
             staying.push(other);
-            if shortage(&claim.requests, &staying, room).is_some() {
+            if shortage(&allocation.requests, &staying, allocatable).is_some() {
                 staying.pop();
                 victims.push(uid.clone());
             }
         }
-        claims.retain(|uid, _| !victims.contains(uid));
-        claims.insert(pod.uid().to_owned(), claim);
+        allocations.retain(|uid, _| !victims.contains(uid));
+        allocations.insert(pod.uid().to_owned(), allocation);
         Ok(victims)
     }
 
-    /// Enters a pod that an earlier kubelet admitted.
+    /// Adds a pod that an earlier kubelet process admitted.
     pub fn restore(&self, pod: &Pod) {
-        self.claims.lock().insert(pod.uid().to_owned(), Claim::of(pod));
+        self.allocations.lock().insert(pod.uid().to_owned(), PodAllocation::for_pod(pod));
     }
 
-    /// Changes a pod's entry to what its spec says now, if there is room for what grows.
-    pub fn resize(&self, pod: &Pod, room: &Amounts) -> Result<(), Pending> {
-        let claim = Claim::of(pod);
-        let mut claims = self.claims.lock();
-        let Some(old) = claims.get(pod.uid()) else { return Ok(()) };
-        let mut growing = claim.requests.clone();
+    /// Updates a pod's allocation to its current spec, if the increased requests fit.
+    pub fn resize(&self, pod: &Pod, allocatable: &ResourceAmounts) -> Result<(), PendingResize> {
+        let allocation = PodAllocation::for_pod(pod);
+        let mut allocations = self.allocations.lock();
+        let Some(old) = allocations.get(pod.uid()) else { return Ok(()) };
+        let mut growing = allocation.requests.clone();
         growing.retain(|name, amount| old.requests.get(name) < Some(&*amount));
-        if let Some(Shortage { resource, requested, capacity, .. }) = shortage(&growing, &[], room) {
+        if let Some(InsufficientResource { resource, requested, capacity, .. }) =
+            shortage(&growing, &[], allocatable)
+        {
             let message = format!(
                 "Node didn't have enough capacity: {resource}, requested: {requested}, capacity: {capacity}"
             );
-            return Err(Pending { reason: "Infeasible", message });
+            return Err(PendingResize { reason: "Infeasible", message });
         }
-        let others: Vec<&Claim> =
-            claims.iter().filter(|(uid, _)| *uid != pod.uid()).map(|(_, other)| other).collect();
-        if let Some(short) = shortage(&growing, &others, room) {
-            return Err(Pending { reason: "Deferred", message: short.message() });
+        let others: Vec<&PodAllocation> =
+            allocations.iter().filter(|(uid, _)| *uid != pod.uid()).map(|(_, other)| other).collect();
+        if let Some(short) = shortage(&growing, &others, allocatable) {
+            return Err(PendingResize { reason: "Deferred", message: short.message() });
         }
-        claims.insert(pod.uid().to_owned(), claim);
+        allocations.insert(pod.uid().to_owned(), allocation);
         self.changed.send_replace(());
         Ok(())
     }
 
-    /// The pod needs nothing any more.
+    /// Releases the pod's allocation.
     pub fn release(&self, uid: &str) {
-        if self.claims.lock().remove(uid).is_some() {
+        if self.allocations.lock().remove(uid).is_some() {
             self.changed.send_replace(());
         }
     }
 
-    /// Changes whenever there may be more room.
+    /// Returns a receiver that is notified whenever resources may have been freed.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// What all Burstable pods request together.
+    /// Returns the total CPU request of all Burstable pods.
     pub fn burstable_cpu_millis(&self) -> i64 {
-        let claims = self.claims.lock();
-        let burstable = claims.values().filter(|claim| claim.class == "Burstable");
-        burstable.map(|claim| count(&claim.requests, "cpu")).fold(0, i64::saturating_add)
+        let allocations = self.allocations.lock();
+        let burstable = allocations.values().filter(|allocation| allocation.qos_class == "Burstable");
+        burstable.map(|allocation| count(&allocation.requests, "cpu")).fold(0, i64::saturating_add)
     }
 }
 
-impl Claim {
-    fn of(pod: &Pod) -> Claim {
+impl PodAllocation {
+    fn for_pod(pod: &Pod) -> PodAllocation {
         let mut requests = pod_requests(pod);
         requests.insert("pods".to_owned(), Amount::whole(1));
-        Claim { requests, ports: sandbox::ports(pod), class: qos_class(pod), critical: pod.is_critical() }
+        PodAllocation {
+            requests,
+            ports: sandbox::ports(pod),
+            qos_class: qos_class(pod),
+            critical: pod.is_critical(),
+        }
     }
 }
 
-impl Shortage {
+impl InsufficientResource {
     fn message(&self) -> String {
-        let Shortage { resource, requested, used, capacity } = self;
+        let InsufficientResource { resource, requested, used, capacity } = self;
         format!(
             "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
         )
     }
 }
 
-fn shortage(requests: &Amounts, others: &[&Claim], room: &Amounts) -> Option<Shortage> {
-    // An extended resource that the node does not list is the cluster's, and counted by a scheduler's extender.
-    requests.keys().filter(|name| !name.contains('/') || room.contains_key(*name)).find_map(|name| {
-        let (requested, capacity) = (count(requests, name), count(room, name));
+fn shortage(
+    requests: &ResourceAmounts,
+    others: &[&PodAllocation],
+    allocatable: &ResourceAmounts,
+) -> Option<InsufficientResource> {
+    // An extended resource that the node does not list is cluster-level, and is tracked by a scheduler
+    // extender.
+    requests.keys().filter(|name| !name.contains('/') || allocatable.contains_key(*name)).find_map(|name| {
+        let (requested, capacity) = (count(requests, name), count(allocatable, name));
         let used = others.iter().map(|other| count(&other.requests, name)).fold(0, i64::saturating_add);
-        (requested.saturating_add(used) > capacity).then(|| Shortage {
+        (requested.saturating_add(used) > capacity).then(|| InsufficientResource {
             resource: name.clone(),
             requested,
             used,
@@ -154,11 +168,11 @@ fn shortage(requests: &Amounts, others: &[&Claim], room: &Amounts) -> Option<Sho
     })
 }
 
-fn count(amounts: &Amounts, resource: &str) -> i64 {
+fn count(amounts: &ResourceAmounts, resource: &str) -> i64 {
     amounts.get(resource).map_or(0, if resource == "cpu" { Amount::milli } else { Amount::value })
 }
 
-fn collide(one: &PortMapping, other: &PortMapping) -> bool {
+fn ports_conflict(one: &PortMapping, other: &PortMapping) -> bool {
     let everywhere = |port: &PortMapping| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
     (one.host_port, one.protocol) == (other.host_port, other.protocol)
         && (one.host_ip == other.host_ip || everywhere(one) || everywhere(other))
@@ -179,16 +193,16 @@ mod tests {
         json!({ "resources": { "requests": { "cpu": amount } } })
     }
 
-    fn room() -> Amounts {
+    fn test_allocatable() -> ResourceAmounts {
         [("cpu", 4), ("memory", 100), ("pods", 5)]
             .map(|(name, all)| (name.to_owned(), Amount::whole(all)))
             .into()
     }
 
     #[test]
-    fn pods_are_admitted_while_there_is_room_and_critical_ones_make_it() {
+    fn admits_pods_that_fit_and_preempts_for_critical_pods() {
         let port = |ip: &str, protocol: &str| json!({ "ports": [{ "hostPort": 80, "hostIP": ip, "protocol": protocol }] });
-        let ledger = Ledger::default();
+        let ledger = AllocationLedger::default();
         for (uid, container, expected) in [
             ("burstable", cpu("2"), "in"),
             ("guaranteed", json!({ "resources": { "limits": { "cpu": "2", "memory": "1" } } }), "in"),
@@ -202,18 +216,20 @@ mod tests {
             ("critical-2", json!({}), "in p4"),
             ("critical-3", cpu("4"), "OutOfcpu"),
         ] {
-            let found = ledger.admit(&pod(uid, container), &room());
+            let found = ledger.admit(&pod(uid, container), &test_allocatable());
             let found = found.map_or_else(|end| end.reason, |victims| format!("in {}", victims.join(" ")));
             assert_eq!(found.trim(), expected, "{uid}");
         }
     }
 
     #[test]
-    fn a_resize_waits_for_room_and_shrinking_never_does() {
-        let ledger = Ledger::default();
+    fn growing_is_deferred_until_it_fits_and_shrinking_always_succeeds() {
+        let ledger = AllocationLedger::default();
         ledger.restore(&pod("a", cpu("3")));
         ledger.restore(&pod("b", cpu("3")));
-        let resize = |to: &str| ledger.resize(&pod("a", cpu(to)), &room()).map_err(|pending| pending.reason);
+        let resize = |to: &str| {
+            ledger.resize(&pod("a", cpu(to)), &test_allocatable()).map_err(|pending| pending.reason)
+        };
         assert_eq!([resize("2"), resize("3"), resize("5")], [Ok(()), Err("Deferred"), Err("Infeasible")]);
         assert_eq!(ledger.burstable_cpu_millis(), 5000);
         ledger.release("b");

@@ -1,65 +1,80 @@
-//! Whether this node takes a pod that was bound to it.
+//! Decides whether this node admits a pod that is bound to it.
 //!
-//! The scheduler has usually seen to that, but pods are also bound by hand, and two schedulers may race. A pod is
-//! judged once, before its first start; one that is refused has Failed for good. [`rules`] judges the pod by itself,
-//! the [`ledger`] beside the node's other pods.
+//! The scheduler has usually checked this, but pods can also be bound manually, and two schedulers may race.
+//! A pod is checked once, before its first start. A rejected pod is permanently Failed. [`rules`] checks the
+//! pod alone, and [`ledger`] checks it against the node's other pods.
 
 pub mod ledger;
 pub mod rules;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use node_volumes::Sources;
+use node_volumes::VolumeSources;
 
-use crate::events::Kind;
+use crate::context::KubeletContext;
+use crate::events::EventType;
 use crate::hardware;
-use crate::lifecycle::memory::End;
+use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
-use crate::pods::Pods;
-use crate::resources::amounts::{self, Amounts};
-use crate::shared::Shared;
+use crate::pods::PodManager;
+use crate::resources::amounts::{self, ResourceAmounts};
 
-/// Enters a new pod into the ledger, or says why it is refused. `Err`: the Node is needed and cannot be read now.
-pub async fn admit(shared: &Shared, pods: &Pods, pod: &Pod) -> Result<Option<End>, kube::Error> {
-    if let Some(refusal) = shared.pressure.borrow().refusal(pod) {
-        return Ok(Some(refusal));
+/// Adds a new pod to the ledger and returns `None`, or returns the reason it is rejected.
+///
+/// # Errors
+/// Fails if the Node is needed and cannot be read.
+pub async fn admit(
+    kubelet: &KubeletContext,
+    pods: &PodManager,
+    pod: &Pod,
+) -> Result<Option<PodTermination>, kube::Error> {
+    if let Some(rejection) = kubelet.pressure.borrow().check_pod(pod) {
+        return Ok(Some(rejection));
     }
-    // The watched Node spares most pods a request, but may be behind, and a refusal is for good.
-    let seems_tainted =
-        shared.cluster.node().borrow().as_ref().is_some_and(|node| rules::is_driven_off(pod, node));
+    // The cached Node saves a request for most pods. It may be stale, so confirm before a rejection, which is
+    // permanent.
+    let seems_tainted = kubelet
+        .cluster
+        .node()
+        .borrow()
+        .as_ref()
+        .is_some_and(|node| rules::has_untolerated_no_execute_taint(pod, node));
     let node = match seems_tainted || rules::needs_node(pod) {
-        true => Some(Api::<Node>::all(shared.config.client.clone()).get(&shared.config.node_name).await?),
+        true => Some(Api::<Node>::all(kubelet.config.client.clone()).get(&kubelet.config.node_name).await?),
         false => None,
     };
-    if let Some(refusal) = rules::refusal(pod, node.as_ref(), &shared.config.pods, &shared.runtime) {
-        return Ok(Some(refusal));
+    if let Some(rejection) = rules::check_pod(pod, node.as_ref(), &kubelet.config.pods, &kubelet.runtime) {
+        return Ok(Some(rejection));
     }
-    // Extended resources are written into the Node by others.
-    let mut room = amounts::parse(node.and_then(|node| node.status?.allocatable).as_ref());
-    room.extend(allocatable(shared));
-    match shared.ledger.admit(pod, &room) {
-        Ok(victims) => preempt(shared, pods, &victims).await,
-        Err(refusal) => return Ok(Some(refusal)),
+    // Other components write extended resources into the Node.
+    let mut available = amounts::parse(node.and_then(|node| node.status?.allocatable).as_ref());
+    available.extend(allocatable(kubelet));
+    match kubelet.ledger.admit(pod, &available) {
+        Ok(victims) => preempt(kubelet, pods, &victims).await,
+        Err(rejection) => return Ok(Some(rejection)),
     }
-    let granted = Box::pin(hardware::grant::admit(shared, pods, pod)).await;
-    Ok(granted.err().map(|refusal| End::new(refusal.reason(), refusal.to_string())))
+    let granted = Box::pin(hardware::grant::admit(kubelet, pods, pod)).await;
+    Ok(granted.err().map(|rejection| PodTermination::new(rejection.reason(), rejection.to_string())))
 }
 
-/// What this kubelet offers to pods.
-pub fn allocatable(shared: &Shared) -> Amounts {
-    amounts::parse(Some(&shared.cluster.allocatable()))
+/// Returns the node's allocatable resources.
+pub fn allocatable(kubelet: &KubeletContext) -> ResourceAmounts {
+    amounts::parse(Some(&kubelet.cluster.allocatable()))
 }
 
-/// Ends the pods of these uids and waits until they have.
-async fn preempt(shared: &Shared, pods: &Pods, victims: &[String]) {
+/// Terminates the pods with these UIDs and waits until they have stopped.
+async fn preempt(kubelet: &KubeletContext, pods: &PodManager, victims: &[String]) {
     if victims.is_empty() {
         return;
     }
-    let end = End { disruption: true, ..End::new("Preempting", "Preempted in order to admit critical pod") };
+    let end = PodTermination {
+        disruption: true,
+        ..PodTermination::new("Preempting", "Preempted in order to admit critical pod")
+    };
     let mut ending = Vec::new();
     for (victim, _) in pods.all().iter().filter(|(one, _)| victims.iter().any(|uid| uid == one.uid())) {
-        shared.events.pod(victim, None, Kind::Warning, &end.reason, &end.message);
-        ending.push(pods.end(victim.uid(), end.clone()));
+        kubelet.events.pod(victim, None, EventType::Warning, &end.reason, &end.message);
+        ending.push(pods.terminate(victim.uid(), end.clone()));
     }
     futures::future::join_all(ending).await;
 }

@@ -1,16 +1,16 @@
-//! What a node refuses whatever else runs on it, with upstream's reasons.
+//! Admission rules that do not depend on the node's other pods. The reasons match upstream.
 
-use api_placement::{NodeInfo, PodInfo, admits};
+use api_placement::{NodeInfo, PodInfo, check_daemon_eligibility};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
-use node_runtime::Features;
+use node_runtime::RuntimeFeatures;
 
 use crate::config::PodSettings;
-use crate::lifecycle::memory::End;
+use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
 use crate::resources::amounts::pod_requests;
 use crate::translate::security::sysctl_name;
 
-/// What no pod can harm another with, by "Using sysctls in a Kubernetes Cluster".
+/// Sysctls that cannot affect other pods. See "Using sysctls in a Kubernetes Cluster".
 const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -26,10 +26,11 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// How the sysctls of an IPC namespace begin.
+/// Prefixes of the sysctls that belong to an IPC namespace.
 const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
 
-/// Whether the verdict depends on the Node object. Never for static pods, which start without a cluster.
+/// Returns true if admission needs the Node object. Always false for static pods, which start without an API
+/// server.
 pub fn needs_node(pod: &Pod) -> bool {
     let selects = |spec: &PodSpec| {
         spec.node_selector.is_some() || spec.affinity.as_ref().is_some_and(|all| all.node_affinity.is_some())
@@ -38,42 +39,51 @@ pub fn needs_node(pod: &Pod) -> bool {
         && (pod.spec().is_some_and(selects) || pod_requests(pod).keys().any(|name| name.contains('/')))
 }
 
-/// Whether the Node has a NoExecute taint that the pod does not tolerate. Static pods need no toleration.
-pub fn is_driven_off(pod: &Pod, node: &Node) -> bool {
-    !pod.is_static() && !admits(&PodInfo::of(pod), &NodeInfo::of(node)).may_stay
+/// Returns true if the Node has a NoExecute taint that the pod does not tolerate. Static pods need no
+/// toleration.
+pub fn has_untolerated_no_execute_taint(pod: &Pod, node: &Node) -> bool {
+    !pod.is_static()
+        && !check_daemon_eligibility(&PodInfo::from_pod(pod), &NodeInfo::from_node(node)).may_stay
 }
 
-/// Why the pod cannot run here, if so.
-pub fn refusal(pod: &Pod, node: Option<&Node>, settings: &PodSettings, runtime: &Features) -> Option<End> {
+/// Returns the reason the pod cannot run on this node, if any.
+pub fn check_pod(
+    pod: &Pod,
+    node: Option<&Node>,
+    settings: &PodSettings,
+    runtime: &RuntimeFeatures,
+) -> Option<PodTermination> {
     let spec = pod.spec()?;
     if spec.os.as_ref().is_some_and(|os| os.name != "linux") {
-        return Some(End::new(
+        return Some(PodTermination::new(
             "PodOSNotSupported",
             "Failed to admit pod as the OS field doesn't match node OS",
         ));
     }
-    if node.is_some_and(|node| !admits(&PodInfo::of(pod), &NodeInfo::of(node)).selected) {
+    if node.is_some_and(|node| {
+        !check_daemon_eligibility(&PodInfo::from_pod(pod), &NodeInfo::from_node(node)).selected
+    }) {
         let message = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
-        return Some(End::new("NodeAffinity", message));
+        return Some(PodTermination::new("NodeAffinity", message));
     }
-    if node.is_some_and(|node| is_driven_off(pod, node)) {
+    if node.is_some_and(|node| has_untolerated_no_execute_taint(pod, node)) {
         let message = "Predicate TaintToleration failed: node(s) had taints that the pod didn't tolerate";
-        return Some(End::new("TaintToleration", message));
+        return Some(PodTermination::new("TaintToleration", message));
     }
     let security = spec.security_context.as_ref()?;
     if security.supplemental_groups_policy.as_deref() == Some("Strict") && !runtime.supplemental_groups_policy
     {
         let message = "SupplementalGroupsPolicy=Strict is not supported in this node";
-        return Some(End::new("SupplementalGroupsPolicyNotSupported", message));
+        return Some(PodTermination::new("SupplementalGroupsPolicyNotSupported", message));
     }
     security.sysctls.iter().flatten().find_map(|sysctl| {
         let name = sysctl_name(&sysctl.name);
-        let why = forbidden(&name, spec, &settings.allowed_unsafe_sysctls)?;
-        Some(End::new("SysctlForbidden", format!("forbidden sysctl: \"{name}\" {why}")))
+        let reason = sysctl_forbidden_reason(&name, spec, &settings.allowed_unsafe_sysctls)?;
+        Some(PodTermination::new("SysctlForbidden", format!("forbidden sysctl: \"{name}\" {reason}")))
     })
 }
 
-fn forbidden(sysctl: &str, spec: &PodSpec, allowed: &[String]) -> Option<&'static str> {
+fn sysctl_forbidden_reason(sysctl: &str, spec: &PodSpec, allowed: &[String]) -> Option<&'static str> {
     let matches = |pattern: String| {
         pattern.strip_suffix('*').map_or(pattern == sysctl, |start| sysctl.starts_with(start))
     };
@@ -83,7 +93,7 @@ fn forbidden(sysctl: &str, spec: &PodSpec, allowed: &[String]) -> Option<&'stati
     } else if listed && IPC_SYSCTLS.iter().any(|start| sysctl.starts_with(start)) {
         (spec.host_ipc == Some(true)).then_some("not allowed with host IPC enabled")
     } else {
-        // What belongs to no namespace would change the machine, whatever the list says.
+        // A sysctl that is not namespaced would change the host, so it is forbidden even if it is listed.
         Some("not allowlisted")
     }
 }
@@ -101,13 +111,13 @@ mod tests {
             let node = json!({ "spec": { "taints": [{ "key": "gpu", "effect": effect }] } });
             let pod = json!({ "spec": { "tolerations": [{ "key": tolerated, "operator": "Exists" }] } });
             let (node, pod) = (serde_json::from_value(node).unwrap(), serde_json::from_value(pod).unwrap());
-            let found = refusal(&pod, Some(&node), &PodSettings::default(), &Features::default());
+            let found = check_pod(&pod, Some(&node), &PodSettings::default(), &RuntimeFeatures::default());
             assert_eq!(found.map(|end| end.reason).unwrap_or_default(), reason, "{effect} {tolerated}");
         }
     }
 
     #[test]
-    fn a_node_refuses_what_it_cannot_keep_its_word_on() {
+    fn rejects_pods_with_unsupported_requirements() {
         let node = serde_json::from_value(json!({ "metadata": { "labels": { "disk": "ssd" } } })).unwrap();
         let allowed_unsafe_sysctls = vec!["net.core.*".to_owned(), "vm.*".to_owned()];
         let settings = PodSettings { allowed_unsafe_sysctls, ..PodSettings::default() };
@@ -134,7 +144,7 @@ mod tests {
             (json!({ "securityContext": sets("vm.swappiness") }), "SysctlForbidden"),
         ] {
             let pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let found = refusal(&pod, Some(&node), &settings, &Features::default());
+            let found = check_pod(&pod, Some(&node), &settings, &RuntimeFeatures::default());
             assert_eq!(found.map(|end| end.reason).unwrap_or_default(), reason, "{spec}");
         }
     }

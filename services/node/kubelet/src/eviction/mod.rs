@@ -1,12 +1,16 @@
-//! Node-pressure eviction and limits of local ephemeral storage (kubernetes.io/docs, pages of these names).
+//! Node-pressure eviction and local ephemeral storage limits (see the pages with these names on
+//! kubernetes.io/docs).
 //!
-//! [`run`] looks at what is left of memory, disk and process ids. `thresholds` says what that means, `choice` which
-//! pod goes, one at a time; for disk, garbage goes first. [`Pressure`] is what the Node's status and admission read.
+//! [`run`] periodically measures available memory, disk and process IDs. `thresholds` evaluates the
+//! measurements, and `ranking` chooses one pod at a time to evict. Under disk pressure, garbage collection
+//! runs first. The Node's status and admission read [`NodePressure`].
 //!
-//! Not here: notifications of the kernel between two looks; memory that runs out
-//! faster meets the limit of the pods' cgroup.
+//! Upstream: `pkg/kubelet/eviction`.
+//!
+//! Not here: kernel memory notifications between two checks. Faster memory growth is stopped by the limit of
+//! the pods cgroup.
 
-mod choice;
+mod ranking;
 pub mod thresholds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,43 +20,47 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
-use self::choice::{Share, binary};
-use self::thresholds::{DISK_PRESSURE, History, MEMORY_PRESSURE, Shortage, Signal};
-use crate::events::Kind;
+use self::ranking::{PodUsage, format_binary};
+use self::thresholds::{DISK_PRESSURE, EvictionSignal, MEMORY_PRESSURE, ThresholdBreach, ThresholdHistory};
+use crate::context::KubeletContext;
+use crate::events::EventType;
 use crate::gc;
-use crate::lifecycle::memory::End;
+use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
-use crate::pods::Pods;
+use crate::pods::PodManager;
 use crate::resources::{amounts, qos};
-use crate::shared::Shared;
-use crate::stats::node::Level;
+use crate::stats::node::ResourceLevel;
 use crate::stats::{self, cgroup, disk};
 
 /// The reason in an evicted pod's status.
 pub const EVICTED: &str = "Evicted";
 
-/// What a pod gets to end in when it cannot be waited for; upstream's.
-const IMMEDIATE_S: i64 = 1;
+/// Grace period of an immediate eviction, in seconds. Matches upstream.
+const IMMEDIATE_GRACE_PERIOD_S: i64 = 1;
 
-/// How long beyond its grace an evicted pod may take to give back what it had, before the next one is chosen.
-const CLEAN_UP_PATIENCE: Duration = Duration::from_secs(30);
+/// Maximum wait, after the grace period, for an evicted pod's resources to be released before the next pod is
+/// chosen.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why the node takes no pods, or only some.
+/// Node conditions that restrict the admission of new pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pressure {
+pub struct NodePressure {
     /// Types of the pressure conditions that are true.
     pub conditions: BTreeSet<&'static str>,
     pub shutting_down: bool,
 }
 
-/// The node's [`Pressure`], and its changes.
-pub type PressureWatch = watch::Sender<Pressure>;
+/// Publishes the current [`NodePressure`].
+pub type PressureWatch = watch::Sender<NodePressure>;
 
-impl Pressure {
-    /// Why a new pod is refused, if it is.
-    pub fn refusal(&self, pod: &Pod) -> Option<End> {
+impl NodePressure {
+    /// Returns the reason a new pod is rejected, if any.
+    pub fn check_pod(&self, pod: &Pod) -> Option<PodTermination> {
         if self.shutting_down {
-            return Some(End::new("NodeShutdown", "Pod was rejected as the node is shutting down."));
+            return Some(PodTermination::new(
+                "NodeShutdown",
+                "Pod was rejected as the node is shutting down.",
+            ));
         }
         let conditions = Vec::from_iter(self.conditions.iter().copied());
         let admitted = match conditions[..] {
@@ -60,8 +68,9 @@ impl Pressure {
             [MEMORY_PRESSURE] => qos::qos_class(pod) != "BestEffort" || tolerates_memory_pressure(pod),
             _ => false,
         };
-        (!admitted && !pod.is_critical())
-            .then(|| End::new(EVICTED, format!("The node had condition: [{}]. ", conditions.join(" "))))
+        (!admitted && !pod.is_critical()).then(|| {
+            PodTermination::new(EVICTED, format!("The node had condition: [{}]. ", conditions.join(" ")))
+        })
     }
 }
 
@@ -73,97 +82,120 @@ fn tolerates_memory_pressure(pod: &Pod) -> bool {
     })
 }
 
-/// Keeps the node from running out, for ever.
-pub async fn run(shared: Arc<Shared>, pods: Pods) {
-    let mut history = History::default();
+/// Runs the eviction loop. Never returns.
+pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
+    let mut history = ThresholdHistory::default();
     loop {
-        let shortage = look(&shared, &mut history).await;
+        let shortage = observe_signals(&kubelet, &mut history).await;
         // Before the first list of pods, every image would look unused.
         if pods.is_synced()
-            && !enforce_storage_limits(&shared, &pods).await
+            && !enforce_storage_limits(&kubelet, &pods).await
             && let Some(shortage) = shortage
         {
-            relieve(&shared, &pods, &mut history, shortage).await;
+            relieve_pressure(&kubelet, &pods, &mut history, shortage).await;
         }
-        tokio::time::sleep(shared.config.machine.interval()).await;
+        tokio::time::sleep(kubelet.config.machine.interval()).await;
     }
 }
 
-async fn look(shared: &Shared, history: &mut History) -> Option<Shortage> {
-    let (node_fs, image_fs) = (stats::node::node_fs(shared), stats::node::image_fs(shared).await);
+async fn observe_signals(
+    kubelet: &KubeletContext,
+    history: &mut ThresholdHistory,
+) -> Option<ThresholdBreach> {
+    let (node_fs, image_fs) = (stats::node::node_fs(kubelet), stats::node::image_fs(kubelet).await);
     let levels = [
-        (Signal::Memory, stats::node::memory(shared)),
-        (Signal::NodeFs, node_fs.map(|fs| fs.bytes)),
-        (Signal::NodeFsInodes, node_fs.map(|fs| fs.inodes)),
-        (Signal::ImageFs, image_fs.map(|fs| fs.bytes)),
-        (Signal::ImageFsInodes, image_fs.map(|fs| fs.inodes)),
-        (Signal::Pids, stats::node::pids()),
+        (EvictionSignal::Memory, stats::node::memory(kubelet)),
+        (EvictionSignal::NodeFs, node_fs.map(|fs| fs.bytes)),
+        (EvictionSignal::NodeFsInodes, node_fs.map(|fs| fs.inodes)),
+        (EvictionSignal::ImageFs, image_fs.map(|fs| fs.bytes)),
+        (EvictionSignal::ImageFsInodes, image_fs.map(|fs| fs.inodes)),
+        (EvictionSignal::Pids, stats::node::pids()),
     ];
-    // What cannot be measured evicts nobody: some file systems do not count inodes.
-    let known =
-        |(signal, level): (Signal, Option<Level>)| Some((signal, level.filter(|level| level.capacity > 0)?));
+    // A signal that cannot be measured causes no eviction. Some file systems do not count inodes.
+    let known = |(signal, level): (EvictionSignal, Option<ResourceLevel>)| {
+        Some((signal, level.filter(|level| level.capacity > 0)?))
+    };
     let levels: BTreeMap<_, _> = levels.into_iter().filter_map(known).collect();
-    let shortage = history.observe(&shared.config.machine, &levels, shared.config.clock.monotonic());
-    shared.pressure.send_if_modified(|now| {
+    let shortage = history.observe(&kubelet.config.machine, &levels, kubelet.config.clock.monotonic());
+    kubelet.pressure.send_if_modified(|now| {
         std::mem::replace(&mut now.conditions, history.conditions()) != now.conditions
     });
     shortage
 }
 
-/// True when a pod was evicted.
-async fn enforce_storage_limits(shared: &Arc<Shared>, pods: &Pods) -> bool {
+/// Evicts pods that exceed their storage limits. Returns true if a pod was evicted.
+async fn enforce_storage_limits(kubelet: &Arc<KubeletContext>, pods: &PodManager) -> bool {
     let mut limited = evictable(pods);
-    limited.retain(|pod| choice::has_storage_limit(pod));
-    let disks = disk::measure(shared, &limited).await;
+    limited.retain(|pod| ranking::has_storage_limit(pod));
+    let disks = disk::measure(kubelet, &limited).await;
     let mut evictions = Vec::new();
     for (pod, disk) in limited.iter().zip(&disks) {
-        if let Some(message) = choice::exceeded_limit(pod, disk) {
-            // No disruption: the pod's own fault, which a Job's failure policy must count.
+        if let Some(message) = ranking::exceeded_limit(pod, disk) {
+            // Not a disruption: the pod caused this itself, so a Job's failure policy must count it.
             evictions.push(evict(
-                shared,
+                kubelet,
                 pods,
                 pod,
-                End { grace_s: Some(IMMEDIATE_S), ..End::new(EVICTED, message) },
+                PodTermination {
+                    grace_s: Some(IMMEDIATE_GRACE_PERIOD_S),
+                    ..PodTermination::new(EVICTED, message)
+                },
             ));
         }
     }
     !futures::future::join_all(evictions).await.is_empty()
 }
 
-async fn relieve(shared: &Arc<Shared>, pods: &Pods, history: &mut History, mut shortage: Shortage) {
+async fn relieve_pressure(
+    kubelet: &Arc<KubeletContext>,
+    pods: &PodManager,
+    history: &mut ThresholdHistory,
+    mut shortage: ThresholdBreach,
+) {
     let message = format!("Attempting to reclaim {}", shortage.signal.resource());
-    shared.events.node(&shared.config.node_name, Kind::Warning, "EvictionThresholdMet", message);
+    kubelet.events.node(&kubelet.config.node_name, EventType::Warning, "EvictionThresholdMet", message);
     if shortage.signal.condition() == DISK_PRESSURE {
-        gc::reclaim(shared, pods).await;
-        let Some(still) = look(shared, history).await else { return };
+        gc::reclaim(kubelet, pods).await;
+        let Some(still) = observe_signals(kubelet, history).await else { return };
         shortage = still;
     }
-    let Shortage { signal, threshold, available } = shortage;
+    let ThresholdBreach { signal, threshold, available } = shortage;
     let candidates = evictable(pods);
-    let shares = shares(shared, &candidates, signal).await;
-    let Some((pod, share)) = candidates.iter().zip(shares).min_by_key(|(_, share)| share.rank()) else {
+    let usages = measure_pod_usage(kubelet, &candidates, signal).await;
+    let Some((pod, usage)) = candidates.iter().zip(usages).min_by_key(|(_, usage)| usage.rank()) else {
         return;
     };
 
-    let (resource, least, available) = (signal.resource(), binary(threshold.least), binary(available));
+    let (resource, min_available, available) =
+        (signal.resource(), format_binary(threshold.min_available), format_binary(available));
     let mut message = format!(
-        "The node was low on resource: {resource}. Threshold quantity: {least}, available: {available}. "
+        "The node was low on resource: {resource}. Threshold quantity: {min_available}, available: {available}. "
     );
-    if let Some(requested) = share.requested.filter(|requested| share.used > *requested) {
-        let (name, used, requested) = (pod.name(), binary(share.used), binary(requested));
+    if let Some(requested) = usage.requested.filter(|requested| usage.used > *requested) {
+        let (name, used, requested) = (pod.name(), format_binary(usage.used), format_binary(requested));
         message += &format!(
             "Pod {name} was using {used}, request is {requested}, has larger consumption of {resource}. "
         );
     }
-    let allowed_s = threshold.grace.map_or(0, |_| shared.config.machine.eviction_max_pod_grace_period);
-    let grace_s = Some(pod.grace_s().min(allowed_s.into()).max(IMMEDIATE_S));
-    evict(shared, pods, pod, End { grace_s, disruption: true, ..End::new(EVICTED, message) }).await;
+    let allowed_s = threshold.grace.map_or(0, |_| kubelet.config.machine.eviction_max_pod_grace_period);
+    let grace_s = Some(pod.grace_s().min(allowed_s.into()).max(IMMEDIATE_GRACE_PERIOD_S));
+    evict(
+        kubelet,
+        pods,
+        pod,
+        PodTermination { grace_s, disruption: true, ..PodTermination::new(EVICTED, message) },
+    )
+    .await;
 }
 
-async fn shares(shared: &Arc<Shared>, pods: &[Arc<Pod>], signal: Signal) -> Vec<Share> {
-    let disks = disk::measure(shared, if signal.condition() == DISK_PRESSURE { pods } else { &[] }).await;
-    let share = |(index, pod): (usize, &Arc<Pod>)| {
-        let usage = cgroup::read(&shared.cgroups, &shared.cgroups.pod_path(pod)).unwrap_or_default();
+async fn measure_pod_usage(
+    kubelet: &Arc<KubeletContext>,
+    pods: &[Arc<Pod>],
+    signal: EvictionSignal,
+) -> Vec<PodUsage> {
+    let disks = disk::measure(kubelet, if signal.condition() == DISK_PRESSURE { pods } else { &[] }).await;
+    let measure = |(index, pod): (usize, &Arc<Pod>)| {
+        let usage = cgroup::read(&kubelet.cgroups, &kubelet.cgroups.pod_path(pod)).unwrap_or_default();
         let disk = disks.get(index).map(disk::PodDisk::total).unwrap_or_default();
         let requested = Some(
             amounts::pod_requests(pod)
@@ -171,27 +203,35 @@ async fn shares(shared: &Arc<Shared>, pods: &[Arc<Pod>], signal: Signal) -> Vec<
                 .map_or(0, |amount| amount.value().unsigned_abs()),
         );
         let (used, requested) = match signal {
-            Signal::Memory => (usage.working_set_bytes, requested),
-            Signal::NodeFs | Signal::ImageFs => (disk.bytes, requested),
-            Signal::NodeFsInodes | Signal::ImageFsInodes => (disk.inodes, None),
-            Signal::Pids => (usage.tasks, None),
+            EvictionSignal::Memory => (usage.working_set_bytes, requested),
+            EvictionSignal::NodeFs | EvictionSignal::ImageFs => (disk.bytes, requested),
+            EvictionSignal::NodeFsInodes | EvictionSignal::ImageFsInodes => (disk.inodes, None),
+            EvictionSignal::Pids => (usage.tasks, None),
         };
-        Share { priority: pod.spec().and_then(|spec| spec.priority).unwrap_or(0), used, requested }
+        PodUsage { priority: pod.spec().and_then(|spec| spec.priority).unwrap_or(0), used, requested }
     };
-    pods.iter().enumerate().map(share).collect()
+    pods.iter().enumerate().map(measure).collect()
 }
 
-fn evictable(pods: &Pods) -> Vec<Arc<Pod>> {
+fn evictable(pods: &PodManager) -> Vec<Arc<Pod>> {
     let all = pods.all().into_iter().filter(|(_, view)| view.status.reason.as_deref() != Some(EVICTED));
     all.map(|(pod, _)| pod).filter(|pod| !pod.is_terminal() && !pod.is_critical()).collect()
 }
 
-/// Returns when the pod's processes and volumes are gone, so that the next look does not blame another for them.
-async fn evict(shared: &Shared, pods: &Pods, pod: &Pod, end: End) {
-    tracing::warn!(pod = pod.name(), namespace = pod.namespace(), reason = end.message, "evicting pod");
-    shared.events.pod(pod, None, Kind::Warning, EVICTED, end.message.clone());
-    let grace = Duration::from_secs(end.grace_s.map_or(0, i64::unsigned_abs));
-    if tokio::time::timeout(grace + CLEAN_UP_PATIENCE, end_and_release(shared, pods, pod, end)).await.is_err()
+/// Evicts a pod and waits until its processes and volumes are released, so that the next check does not evict
+/// another pod for them.
+async fn evict(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod, termination: PodTermination) {
+    tracing::warn!(
+        pod = pod.name(),
+        namespace = pod.namespace(),
+        reason = termination.message,
+        "evicting pod"
+    );
+    kubelet.events.pod(pod, None, EventType::Warning, EVICTED, termination.message.clone());
+    let grace = Duration::from_secs(termination.grace_s.map_or(0, i64::unsigned_abs));
+    if tokio::time::timeout(grace + CLEANUP_TIMEOUT, terminate_and_wait(kubelet, pods, pod, termination))
+        .await
+        .is_err()
     {
         tracing::warn!(
             pod = pod.name(),
@@ -201,10 +241,15 @@ async fn evict(shared: &Shared, pods: &Pods, pod: &Pod, end: End) {
     }
 }
 
-/// Ends a pod and waits until it is released, of which the removal of its cgroup is the last step.
-pub async fn end_and_release(shared: &Shared, pods: &Pods, pod: &Pod, end: End) {
-    pods.end(pod.uid(), end).await;
-    while cgroup::read(&shared.cgroups, &shared.cgroups.pod_path(pod)).is_some() {
+/// Terminates a pod and waits until its resources are released. The removal of its cgroup is the last step.
+pub async fn terminate_and_wait(
+    kubelet: &KubeletContext,
+    pods: &PodManager,
+    pod: &Pod,
+    termination: PodTermination,
+) {
+    pods.terminate(pod.uid(), termination).await;
+    while cgroup::read(&kubelet.cgroups, &kubelet.cgroups.pod_path(pod)).is_some() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -216,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_under_pressure_takes_only_pods_that_it_would_not_evict_first() {
+    fn node_under_pressure_rejects_pods_it_would_evict_first() {
         let plain = json!({ "containers": [{ "name": "a" }] });
         let burstable =
             json!({ "containers": [{ "name": "a", "resources": { "requests": { "memory": "1Mi" } } }] });
@@ -232,9 +277,13 @@ mod tests {
             (&[DISK_PRESSURE], false, &critical, None),
             (&[], true, &critical, Some("NodeShutdown")),
         ] {
-            let pressure = Pressure { conditions: conditions.iter().copied().collect(), shutting_down };
-            let refusal = pressure.refusal(&serde_json::from_value(json!({ "spec": spec })).unwrap());
-            assert_eq!(refusal.as_ref().map(|end| &end.reason[..]), refused, "{pressure:?} {spec}");
+            let pressure = NodePressure { conditions: conditions.iter().copied().collect(), shutting_down };
+            let rejection = pressure.check_pod(&serde_json::from_value(json!({ "spec": spec })).unwrap());
+            assert_eq!(
+                rejection.as_ref().map(|termination| &termination.reason[..]),
+                refused,
+                "{pressure:?} {spec}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! From what is left on the node to its pressure conditions, and to whether a pod has to go. Pure.
+//! Pure evaluation of eviction thresholds: computes the pressure conditions and decides whether a pod must be
+//! evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,11 +9,11 @@ use node_volumes::quantity;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::MachineConfig;
-use crate::stats::node::Level;
+use crate::stats::node::ResourceLevel;
 
-/// What can run out, the most urgent first.
+/// An eviction signal. Ordered from most to least urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Signal {
+pub enum EvictionSignal {
     #[serde(rename = "memory.available")]
     Memory,
     #[serde(rename = "nodefs.available")]
@@ -31,23 +32,26 @@ pub const MEMORY_PRESSURE: &str = "MemoryPressure";
 pub const DISK_PRESSURE: &str = "DiskPressure";
 pub const PID_PRESSURE: &str = "PIDPressure";
 
-impl Signal {
-    /// The Node's condition that tells of it.
+impl EvictionSignal {
+    /// Returns the Node condition that reports this signal.
     pub fn condition(self) -> &'static str {
         match self {
-            Signal::Memory => MEMORY_PRESSURE,
-            Signal::NodeFs | Signal::ImageFs | Signal::NodeFsInodes | Signal::ImageFsInodes => DISK_PRESSURE,
-            Signal::Pids => PID_PRESSURE,
+            EvictionSignal::Memory => MEMORY_PRESSURE,
+            EvictionSignal::NodeFs
+            | EvictionSignal::ImageFs
+            | EvictionSignal::NodeFsInodes
+            | EvictionSignal::ImageFsInodes => DISK_PRESSURE,
+            EvictionSignal::Pids => PID_PRESSURE,
         }
     }
 
-    /// Its name in requests and messages.
+    /// Returns the resource name used in requests and messages.
     pub fn resource(self) -> &'static str {
         match self {
-            Signal::Memory => "memory",
-            Signal::NodeFs | Signal::ImageFs => "ephemeral-storage",
-            Signal::NodeFsInodes | Signal::ImageFsInodes => "inodes",
-            Signal::Pids => "pids",
+            EvictionSignal::Memory => "memory",
+            EvictionSignal::NodeFs | EvictionSignal::ImageFs => "ephemeral-storage",
+            EvictionSignal::NodeFsInodes | EvictionSignal::ImageFsInodes => "inodes",
+            EvictionSignal::Pids => "pids",
         }
     }
 }
@@ -55,88 +59,92 @@ impl Signal {
 /// `500Mi` or `10%`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Quantity", into = "Quantity")]
-pub enum Amount {
+pub enum ThresholdValue {
     Absolute(u64),
     Percent(f64),
 }
 
-impl Amount {
-    pub fn of(self, capacity: u64) -> u64 {
+impl ThresholdValue {
+    pub fn resolve(self, capacity: u64) -> u64 {
         match self {
-            Amount::Absolute(amount) => amount,
-            Amount::Percent(percent) => (capacity as f64 * percent / 100.0) as u64,
+            ThresholdValue::Absolute(amount) => amount,
+            ThresholdValue::Percent(percent) => (capacity as f64 * percent / 100.0) as u64,
         }
     }
 }
 
-impl TryFrom<Quantity> for Amount {
+impl TryFrom<Quantity> for ThresholdValue {
     type Error = String;
 
-    fn try_from(text: Quantity) -> Result<Amount, String> {
+    fn try_from(text: Quantity) -> Result<ThresholdValue, String> {
         let amount = match text.0.strip_suffix('%') {
             // Upstream's other way to turn a threshold off.
-            Some("100") => Some(Amount::Absolute(0)),
+            Some("100") => Some(ThresholdValue::Absolute(0)),
             Some(percent) => {
-                percent.parse().ok().filter(|one| (0.0..100.0).contains(one)).map(Amount::Percent)
+                percent.parse().ok().filter(|one| (0.0..100.0).contains(one)).map(ThresholdValue::Percent)
             }
-            None => quantity::whole(&text).and_then(|one| u64::try_from(one).ok()).map(Amount::Absolute),
+            None => {
+                quantity::value(&text).and_then(|one| u64::try_from(one).ok()).map(ThresholdValue::Absolute)
+            }
         };
         amount.ok_or_else(|| format!("{:?} is neither a quantity nor a percentage", text.0))
     }
 }
 
-impl From<Amount> for Quantity {
-    fn from(amount: Amount) -> Quantity {
+impl From<ThresholdValue> for Quantity {
+    fn from(amount: ThresholdValue) -> Quantity {
         Quantity(match amount {
-            Amount::Absolute(amount) => amount.to_string(),
-            Amount::Percent(percent) => format!("{percent}%"),
+            ThresholdValue::Absolute(amount) => amount.to_string(),
+            ThresholdValue::Percent(percent) => format!("{percent}%"),
         })
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Threshold {
-    /// It is met while less than this is available.
-    pub least: u64,
-    /// How long a soft threshold may be met; `None` for a hard one.
+pub struct EvictionThreshold {
+    /// The threshold is met while less than this is available.
+    pub min_available: u64,
+    /// The grace period of a soft threshold. `None` for a hard threshold.
     pub grace: Option<Duration>,
 }
 
 /// A threshold that calls for an eviction now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shortage {
-    pub signal: Signal,
-    pub threshold: Threshold,
+pub struct ThresholdBreach {
+    pub signal: EvictionSignal,
+    pub threshold: EvictionThreshold,
     pub available: u64,
 }
 
-/// What earlier looks have found, in monotonic time.
+/// State from earlier observations. Times are monotonic.
 #[derive(Debug, Default)]
-pub struct History {
-    soft_since: BTreeMap<Signal, Duration>,
-    /// The thresholds that called for an eviction in the last look, by their grace periods.
-    reclaiming: BTreeSet<(Signal, Option<Duration>)>,
+pub struct ThresholdHistory {
+    soft_since: BTreeMap<EvictionSignal, Duration>,
+    /// The thresholds that required an eviction in the last observation, identified by signal and grace
+    /// period.
+    reclaiming: BTreeSet<(EvictionSignal, Option<Duration>)>,
     last_pressure: BTreeMap<&'static str, Duration>,
 }
 
-impl History {
-    /// Takes in one look, and gives the most urgent shortage.
+impl ThresholdHistory {
+    /// Records one observation, and returns the most urgent threshold that requires an eviction.
     pub fn observe(
         &mut self,
         config: &MachineConfig,
-        levels: &BTreeMap<Signal, Level>,
+        levels: &BTreeMap<EvictionSignal, ResourceLevel>,
         now: Duration,
-    ) -> Option<Shortage> {
+    ) -> Option<ThresholdBreach> {
         let transition = config.eviction_pressure_transition_period.unsigned_abs();
         self.last_pressure.retain(|_, last| now.saturating_sub(*last) < transition);
         let before = std::mem::take(&mut self.soft_since);
         let reclaiming = std::mem::take(&mut self.reclaiming);
         let mut shortage = None;
-        for (&signal, &Level { available, capacity }) in levels {
-            let beyond = config.minimum_reclaim(signal, capacity);
-            let is_met = |one: &Threshold| {
-                available < one.least
-                    || (reclaiming.contains(&(signal, one.grace)) && available - one.least < beyond)
+        for (&signal, &ResourceLevel { available, capacity }) in levels {
+            let minimum_reclaim = config.minimum_reclaim(signal, capacity);
+            let is_met = |one: &EvictionThreshold| {
+                available < one.min_available
+                    || (reclaiming.contains(&(signal, one.grace))
+                        && available - one.min_available < minimum_reclaim)
             };
             for threshold in config.thresholds(signal, capacity).filter(is_met) {
                 self.last_pressure.insert(signal.condition(), now);
@@ -148,7 +156,7 @@ impl History {
                     }
                 }
                 self.reclaiming.insert((signal, threshold.grace));
-                shortage.get_or_insert(Shortage { signal, threshold, available });
+                shortage.get_or_insert(ThresholdBreach { signal, threshold, available });
             }
         }
         shortage
@@ -165,12 +173,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn evictions_that_have_begun_go_on_to_the_minimum_reclaim() {
+    fn evictions_continue_until_minimum_reclaim() {
         let config = serde_json::json!({ "evictionMinimumReclaim": { "memory.available": "50Mi" } });
-        let (config, mut history) = (serde_json::from_value(config).unwrap(), History::default());
+        let (config, mut history) = (serde_json::from_value(config).unwrap(), ThresholdHistory::default());
         for (mib, evicts) in [(120, false), (99, true), (120, true), (149, true), (150, false), (120, false)]
         {
-            let levels = [(Signal::Memory, Level { available: mib << 20, capacity: 4 << 30 })].into();
+            let levels =
+                [(EvictionSignal::Memory, ResourceLevel { available: mib << 20, capacity: 4 << 30 })].into();
             assert_eq!(history.observe(&config, &levels, Duration::ZERO).is_some(), evicts, "{mib}");
         }
     }
@@ -181,25 +190,29 @@ mod tests {
             "evictionSoft": { "memory.available": "500Mi" },
             "evictionSoftGracePeriod": { "memory.available": "30s" },
         });
-        let (config, mut history) = (serde_json::from_value(config).unwrap(), History::default());
+        let (config, mut history) = (serde_json::from_value(config).unwrap(), ThresholdHistory::default());
         for (second, memory_mib, disk_gib, conditions, evicts) in [
             // 8 % of the disk, but 20 GiB.
             (0, 1000, 20, "", None),
             (10, 400, 20, "MemoryPressure", None),
             (20, 500, 20, "MemoryPressure", None),
             (40, 400, 20, "MemoryPressure", None),
-            (70, 400, 20, "MemoryPressure", Some((Signal::Memory, 500))),
-            (80, 50, 4, "DiskPressure MemoryPressure", Some((Signal::Memory, 100))),
-            (90, 1000, 4, "DiskPressure MemoryPressure", Some((Signal::NodeFs, 5120))),
+            (70, 400, 20, "MemoryPressure", Some((EvictionSignal::Memory, 500))),
+            (80, 50, 4, "DiskPressure MemoryPressure", Some((EvictionSignal::Memory, 100))),
+            (90, 1000, 4, "DiskPressure MemoryPressure", Some((EvictionSignal::NodeFs, 5120))),
             (380, 1000, 20, "DiskPressure", None),
             (390, 1000, 20, "", None),
         ] {
             let levels = BTreeMap::from([
-                (Signal::Memory, Level { available: memory_mib << 20, capacity: 4 << 30 }),
-                (Signal::NodeFs, Level { available: disk_gib << 30, capacity: 250 << 30 }),
+                (EvictionSignal::Memory, ResourceLevel { available: memory_mib << 20, capacity: 4 << 30 }),
+                (EvictionSignal::NodeFs, ResourceLevel { available: disk_gib << 30, capacity: 250 << 30 }),
             ]);
             let shortage = history.observe(&config, &levels, Duration::from_secs(second));
-            assert_eq!(shortage.map(|one| (one.signal, one.threshold.least >> 20)), evicts, "at {second}");
+            assert_eq!(
+                shortage.map(|one| (one.signal, one.threshold.min_available >> 20)),
+                evicts,
+                "at {second}"
+            );
             assert_eq!(Vec::from_iter(history.conditions()).join(" "), conditions, "at {second}");
         }
     }

@@ -1,30 +1,31 @@
-//! Which images go, and when: the longest unused first, when room is short or they are too old. Pure.
+//! Pure selection of images to remove, when disk space is low or they are too old. The longest unused are
+//! removed first.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use node_runtime::cri::Image;
 
-/// Since when each image that may be removed has been seen unused, in monotonic time.
+/// The monotonic time since which each removable image has been unused.
 #[derive(Debug, Default)]
 pub struct UnusedImages(HashMap<String, Duration>);
 
-/// What one collection is to achieve.
+/// The target and age limits of one collection.
 #[derive(Debug, Clone, Copy)]
-pub struct Goal {
+pub struct ImageGcGoal {
     pub free_bytes: u64,
-    /// An image that was just pulled has no container yet.
+    /// Protects a freshly pulled image that has no container yet.
     pub minimum_age: Duration,
     pub maximum_age: Option<Duration>,
 }
 
 impl UnusedImages {
-    /// The images to remove. `used` holds ids and names.
+    /// Returns the images to remove. `used` contains image IDs and names.
     pub fn choose<'a>(
         &mut self,
         images: &'a [Image],
         used: &HashSet<String>,
-        goal: Goal,
+        goal: ImageGcGoal,
         now: Duration,
     ) -> Vec<&'a Image> {
         let is_used = |image: &Image| {
@@ -53,7 +54,8 @@ impl UnusedImages {
     }
 }
 
-/// It has a name and came from no registry, so no pull would bring it back: the sandbox image, and air-gapped ones.
+/// Returns true for an image that has a tag but no registry digest, and so cannot be pulled again: the
+/// sandbox image and air-gapped images.
 fn is_imported(image: &Image) -> bool {
     !image.repo_tags.is_empty() && image.repo_digests.is_empty()
 }
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_unused_images_go_first_and_imported_ones_never() {
+    fn removes_longest_unused_first_and_keeps_imported_images() {
         let pulled = |id: &str| Image {
             id: id.into(),
             repo_digests: vec![format!("{id}@1")],
@@ -85,7 +87,7 @@ mod tests {
             (62, "", 0, "b"),
             (70, "", 99, "b a c"),
         ] {
-            let goal = Goal {
+            let goal = ImageGcGoal {
                 free_bytes,
                 minimum_age: Duration::from_mins(2),
                 maximum_age: Some(Duration::from_mins(60)),

@@ -1,97 +1,104 @@
-//! Which containers get CPUs, memory and devices to themselves, and the part of admission that finds them.
+//! Computes the exclusive CPUs, memory and devices that containers need, and allocates them during admission.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
-use node_pinning::{Need, Refusal, Room, Settings};
+use node_pinning::{AllocationError, ExclusiveRequest, PinningSettings, PodAllocator};
 
-use super::Held;
-use crate::pod::{PodExt, Role};
-use crate::pods::Pods;
-use crate::resources::amounts::{self, Amounts, pod_level, requests};
+use super::ContainerAssignment;
+use crate::context::KubeletContext;
+use crate::pod::{ContainerRole, PodExt};
+use crate::pods::PodManager;
+use crate::resources::amounts::{self, ResourceAmounts, pod_level, requests};
 use crate::resources::qos::qos_class;
-use crate::resources::resize::Pending;
-use crate::shared::Shared;
+use crate::resources::resize::PendingResize;
 
-/// Grants all containers of a new pod what they need, or none of them anything.
-pub async fn admit(shared: &Shared, pods: &Pods, pod: &Pod) -> Result<(), Refusal> {
-    let (hardware, settings) = (&shared.hardware, &shared.config.machine.pinning);
+/// Allocates exclusive resources to all containers of a new pod, or to none of them.
+pub async fn admit(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod) -> Result<(), AllocationError> {
+    let (hardware, settings) = (&kubelet.hardware, &kubelet.config.machine.pinning);
     let plugins = &hardware.plugins;
-    let peak = peak(pod, settings, |name| plugins.offers(name));
-    if peak == Need::default() || hardware.held.read().contains_key(pod.uid()) {
+    let peak = peak_request(pod, settings, |name| plugins.has_resource(name));
+    if peak == ExclusiveRequest::default() || hardware.assignments.read().contains_key(pod.uid()) {
         return Ok(());
     }
-    // The pod is of the cluster's first list, whose rest tells who has ended.
+    // The pod is part of the initial list. Wait for the rest of it, which shows which pods have terminated.
     while !pod.is_static() && !pods.is_synced() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let failed = |error: anyhow::Error| Refusal::Failed(format!("{error:#}"));
+    let failed = |error: anyhow::Error| AllocationError::Failed(format!("{error:#}"));
     let devices = plugins.healthy(&Vec::from_iter(peak.devices.keys())).await;
-    let _turn = hardware.choosing.lock().await;
-    hardware.forget_ended(pods).map_err(failed)?;
-    let mut room = Room::new(
+    let _guard = hardware.allocation_lock.lock().await;
+    hardware.release_terminated(pods).map_err(failed)?;
+    let mut allocator = PodAllocator::new(
         &hardware.machine,
         &devices,
-        hardware.held.read().values().flatten().map(|(_, one)| &one.grant),
+        hardware.assignments.read().values().flatten().map(|(_, one)| &one.grant),
     );
-    let (for_all, mut held) = (room.align_pod(&peak)?, BTreeMap::new());
-    let need_of = needs(pod, settings, |name| plugins.offers(name));
+    let (pod_nodes, mut held) = (allocator.align_pod(&peak)?, BTreeMap::new());
+    let need_of = request_calculator(pod, settings, |name| plugins.has_resource(name));
     for (role, container) in Vec::from_iter(pod.containers()) {
         let need = need_of(&requests(container.resources.as_ref()));
-        let nodes = for_all.clone().map_or_else(|| room.align(&need), Ok)?;
-        let mut wishes = BTreeMap::new();
+        let nodes = pod_nodes.clone().map_or_else(|| allocator.align(&need), Ok)?;
+        let mut preferred = BTreeMap::new();
         for (resource, &count) in &need.devices {
-            let (certain, others) = room.candidates(resource, count, &nodes);
-            wishes.insert(
+            let (must_include, others) = allocator.candidates(resource, count, &nodes);
+            preferred.insert(
                 resource.clone(),
-                plugins.preferred(resource, count, certain, others).await.map_err(failed)?,
+                plugins.preferred(resource, count, must_include, others).await.map_err(failed)?,
             );
         }
-        let (grant, mut allocations) = (room.take(&need, &nodes, &wishes, role == Role::Init)?, Vec::new());
+        let (grant, mut allocations) =
+            (allocator.allocate(&need, &nodes, &preferred, role == ContainerRole::Init)?, Vec::new());
         for (resource, ids) in &grant.devices {
             allocations.push(plugins.allocate(resource, ids).await.map_err(failed)?);
         }
-        held.insert(container.name.clone(), Held { grant, allocations });
+        held.insert(container.name.clone(), ContainerAssignment { grant, allocations });
     }
-    hardware.held.change(|all| all.extend([(pod.uid().to_owned(), held)])).map_err(failed)
+    hardware.assignments.update(|all| all.extend([(pod.uid().to_owned(), held)])).map_err(failed)
 }
 
-/// As upstream, a static policy lets no Guaranteed pod change the resource that it pins.
-pub fn may_resize(old: &Pod, new: &Pod, settings: &Settings) -> Result<(), Pending> {
+/// Rejects a resize of a Guaranteed pod if a static policy pins the changed resource, as upstream does.
+pub fn may_resize(old: &Pod, new: &Pod, settings: &PinningSettings) -> Result<(), PendingResize> {
     for (resource, pins, policy) in [
         ("cpu", settings.pins_cpus(), "CPU Manager policy \"static\""),
         ("memory", settings.pins_memory(), "Memory Manager policy \"Static\""),
     ] {
-        let amount = |(_, one): (Role, &Container)| requests(one.resources.as_ref()).remove(resource);
+        let amount =
+            |(_, one): (ContainerRole, &Container)| requests(one.resources.as_ref()).remove(resource);
         if pins
             && qos_class(new) == "Guaranteed"
             && old.containers().map(amount).ne(new.containers().map(amount))
         {
             let message = format!("Resize is infeasible for Guaranteed Pods alongside {policy}");
-            return Err(Pending { reason: "Infeasible", message });
+            return Err(PendingResize { reason: "Infeasible", message });
         }
     }
     Ok(())
 }
 
-/// The most that the pod's containers need at one time.
-fn peak(pod: &Pod, settings: &Settings, is_device: impl Fn(&str) -> bool) -> Need {
-    // Two halves of a CPU are no whole one.
-    let most = amounts::peak(pod, |set| {
+/// Returns the maximum that the pod's containers request at one time.
+fn peak_request(pod: &Pod, settings: &PinningSettings, is_device: impl Fn(&str) -> bool) -> ExclusiveRequest {
+    // Fractional CPU requests must not add up to an exclusive CPU.
+    let peak = amounts::peak(pod, |set| {
         requests(set).into_iter().filter(|(name, amount)| name != "cpu" || amount.is_whole()).collect()
     });
-    needs(pod, settings, is_device)(&most)
+    request_calculator(pod, settings, is_device)(&peak)
 }
 
-/// Tells what a container of `pod` needs for its requests. The pod is read once: it may have thousands of them.
-fn needs(pod: &Pod, settings: &Settings, is_device: impl Fn(&str) -> bool) -> impl Fn(&Amounts) -> Need {
+/// Returns a function that computes a container's exclusive request from its resource requests. The pod is
+/// inspected only once, because it may have thousands of containers.
+fn request_calculator(
+    pod: &Pod,
+    settings: &PinningSettings,
+    is_device: impl Fn(&str) -> bool,
+) -> impl Fn(&ResourceAmounts) -> ExclusiveRequest {
     let is_pinned = qos_class(pod) == "Guaranteed" && requests(pod_level(pod)).is_empty();
     let by_claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
     let mappings = by_claim.into_iter().flat_map(|claim| &claim.request_mappings);
     let claimed = BTreeSet::from_iter(mappings.map(|one| &one.resource_name));
     move |requested| {
-        let mut need = Need::default();
+        let mut need = ExclusiveRequest::default();
         for (name, amount) in requested {
             let whole = amount.value().unsigned_abs();
             if name == "cpu" && settings.pins_cpus() && amount.is_whole() && is_pinned {
@@ -115,18 +122,18 @@ mod tests {
 
     use super::*;
 
-    /// Takes minutes if the pod is read again for each.
+    /// This would take minutes if the pod were inspected again for each container.
     #[test]
-    fn thousands_of_containers_are_told_their_needs() {
+    fn computes_requests_for_thousands_of_containers() {
         let settings = from_value(json!({ "cpuManagerPolicy": "static" })).unwrap();
         let one = json!({ "resources": { "limits": { "cpu": "1", "memory": "5" } } });
         let pod: Pod = from_value(json!({ "spec": { "containers": vec![one; 8000] } })).unwrap();
-        let need_of = needs(&pod, &settings, |_| false);
+        let need_of = request_calculator(&pod, &settings, |_| false);
         assert!(pod.containers().all(|(_, one)| need_of(&requests(one.resources.as_ref())).cpus == 1));
     }
 
     #[test]
-    fn guaranteed_pods_are_pinned_and_any_gets_devices() {
+    fn only_guaranteed_pods_are_pinned_but_all_get_devices() {
         let settings =
             from_value(json!({ "cpuManagerPolicy": "static", "memoryManagerPolicy": "Static" })).unwrap();
         let one = |cpu: &str| json!({ "resources": { "limits": { "cpu": cpu, "memory": "5", "a.com/gpu": "1", "a.com/seat": "1" } } });
@@ -138,13 +145,16 @@ mod tests {
             (json!({ "resources": one("1")["resources"], "containers": [one("1")] }), (0, 0, 1)),
         ] {
             let pod = from_value(json!({ "spec": spec })).unwrap();
-            let need = peak(&pod, &settings, |name| name == "a.com/gpu");
+            let need = peak_request(&pod, &settings, |name| name == "a.com/gpu");
             assert_eq!(
                 (need.cpus, need.memory.values().sum::<u64>(), need.devices.values().sum::<usize>()),
                 expected,
                 "{spec}"
             );
-            assert_eq!(peak(&pod, &Settings::default(), |_| false), Need::default());
+            assert_eq!(
+                peak_request(&pod, &PinningSettings::default(), |_| false),
+                ExclusiveRequest::default()
+            );
         }
     }
 }

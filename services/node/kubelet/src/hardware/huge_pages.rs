@@ -1,4 +1,4 @@
-//! Huge pages (KEP-1539): what the node offers, and what pods and containers are held to.
+//! Huge pages (KEP-1539): the node's capacity, and the limits of pods and containers.
 
 use std::path::Path;
 
@@ -6,32 +6,32 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use node_pinning::HugePages;
 use node_runtime::cri::HugepageLimit;
 
-use crate::config::Capacity;
-use crate::resources::amounts::{Amounts, limits, pod_level, pod_requests};
+use crate::config::NodeCapacity;
+use crate::resources::amounts::{ResourceAmounts, limits, pod_level, pod_requests};
 
-/// The sizes of which the machine has pages. A node that offers a part of its machine's memory offers none, since
-/// its neighbours would offer the same.
-pub fn offered(capacity: &Capacity) -> Vec<HugePages> {
+/// Returns the page sizes for which the machine has pages. A node that has only part of the machine's memory
+/// offers none, because the other nodes on the machine would offer the same pages.
+pub fn offered(capacity: &NodeCapacity) -> Vec<HugePages> {
     let mut sizes = HugePages::read(Path::new("/sys/kernel/mm/hugepages"));
-    let machine = Capacity::of_this_machine(Path::new("/"));
+    let machine = NodeCapacity::detect(Path::new("/"));
     sizes.retain(|size| size.bytes > 0 && capacity.memory_bytes >= machine.memory_bytes);
     sizes
 }
 
-/// Its own limit, or else the pod-level one.
-pub fn of_container(sizes: &[HugePages], pod: &Pod, container: &Container) -> Vec<HugepageLimit> {
-    held_to(sizes, || {
+/// Returns the container's huge page limits, falling back to the pod-level limits.
+pub fn container_limits(sizes: &[HugePages], pod: &Pod, container: &Container) -> Vec<HugepageLimit> {
+    limits_by_size(sizes, || {
         limits(pod_level(pod)).into_iter().chain(limits(container.resources.as_ref())).collect()
     })
 }
 
-/// Huge pages are never overcommitted: what is requested is the limit.
-pub fn of_pod(sizes: &[HugePages], pod: &Pod) -> Vec<HugepageLimit> {
-    held_to(sizes, || pod_requests(pod))
+/// Returns the pod's huge page limits. They equal its requests, because huge pages are never overcommitted.
+pub fn pod_limits(sizes: &[HugePages], pod: &Pod) -> Vec<HugepageLimit> {
+    limits_by_size(sizes, || pod_requests(pod))
 }
 
-/// Of a size that is not asked for, nothing may be used.
-fn held_to(sizes: &[HugePages], amounts: impl Fn() -> Amounts) -> Vec<HugepageLimit> {
+/// Returns a limit for each size. A size that is not requested gets the limit zero.
+fn limits_by_size(sizes: &[HugePages], amounts: impl Fn() -> ResourceAmounts) -> Vec<HugepageLimit> {
     let limit = |size: &HugePages| HugepageLimit {
         page_size: size.cgroup_size(),
         limit: amounts().get(&size.resource()).map_or(0, |amount| amount.value().unsigned_abs()),
@@ -47,7 +47,7 @@ mod tests {
     use crate::pod::PodExt;
 
     #[test]
-    fn nobody_gets_pages_without_asking() {
+    fn unrequested_huge_pages_have_limit_zero() {
         let sysfs = tempfile::tempdir().unwrap();
         std::fs::create_dir(sysfs.path().join("hugepages-2048kB")).unwrap();
         std::fs::write(sysfs.path().join("hugepages-2048kB/nr_hugepages"), "8\n").unwrap();
@@ -59,8 +59,8 @@ mod tests {
             let pod: Pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
             let found = pod
                 .containers()
-                .flat_map(|(_, one)| of_container(&sizes, &pod, one))
-                .chain(of_pod(&sizes, &pod));
+                .flat_map(|(_, one)| container_limits(&sizes, &pod, one))
+                .chain(pod_limits(&sizes, &pod));
             assert_eq!(Vec::from_iter(found.map(|one| one.limit >> 20)), expected_mib);
         }
     }

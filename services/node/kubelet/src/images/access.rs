@@ -1,8 +1,8 @@
-//! Who may use an image that is on the node already (KEP-2535).
+//! Access control for images that are already on the node (KEP-2535).
 //!
-//! An image that one pod pulled with its secret is not every pod's for the naming: others need the same
-//! credentials, or must ask the registry themselves. What the kubelet did not pull is open to all, as under
-//! upstream's default policy `NeverVerifyPreloadedImages`.
+//! If a pod pulled an image with its secret, other pods need the same credentials or must pull it themselves.
+//! Images that the kubelet did not pull are available to all pods, as under upstream's default policy
+//! `NeverVerifyPreloadedImages`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,36 +12,38 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Stands for credentials where the registry wanted none.
-const ANYBODY: &str = "anybody";
+/// Stored in place of a credential digest for a pull that needed no pod credentials.
+const NO_CREDENTIALS: &str = "anybody";
 
-/// Credentials kept per image, since some are replaced hourly. A forgotten one costs a question to the registry.
-const KEPT: usize = 100;
+/// Maximum number of credentials stored per image, since some are rotated hourly. Dropping one only costs a
+/// request to the registry.
+const MAX_CREDENTIALS_PER_IMAGE: usize = 100;
 
-pub struct Access {
+pub struct ImageAccess {
     file: PathBuf,
-    records: Mutex<Records>,
+    records: Mutex<PullRecords>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Records {
-    /// By image id: digests of the credentials that pulled it, the latest first.
+struct PullRecords {
+    /// Digests of the credentials that pulled each image, newest first, by image ID.
     pulled: BTreeMap<String, Vec<String>>,
-    /// By repository: pulls with credentials whose end is not known. Their images would pass for preloaded.
+    /// Number of pulls with credentials whose outcome is unknown, by repository. Their images must not be
+    /// treated as preloaded.
     unfinished: BTreeMap<String, u32>,
 }
 
-impl Access {
-    /// With the records of `file`, if it exists.
-    pub fn open(file: PathBuf) -> std::io::Result<Access> {
+impl ImageAccess {
+    /// Loads the records from `file`, if it exists.
+    pub fn open(file: PathBuf) -> std::io::Result<ImageAccess> {
         let records = match std::fs::read(&file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Records::default(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => PullRecords::default(),
             bytes => serde_json::from_slice(&bytes?)?,
         };
-        Ok(Access { file, records: Mutex::new(records) })
+        Ok(ImageAccess { file, records: Mutex::new(records) })
     }
 
-    /// Whether a pod with these credentials may use the image without a pull.
+    /// Returns true if a pod with these credentials may use the image without a pull.
     pub fn allows(&self, image: &Image, credentials: &[AuthConfig]) -> bool {
         let records = self.records.lock();
         match records.pulled.get(&image.id) {
@@ -53,7 +55,7 @@ impl Access {
         }
     }
 
-    /// Before a pull.
+    /// Records that a pull is about to start.
     pub fn begin(&self, repository: &str, credentials: Option<&AuthConfig>) -> Result<(), String> {
         if credentials.is_none() {
             return Ok(());
@@ -61,7 +63,7 @@ impl Access {
         self.change(|records| *records.unfinished.entry(repository.to_owned()).or_default() += 1)
     }
 
-    /// After a pull, with the id of the image if it came.
+    /// Records the end of a pull. `id` is the image ID if it succeeded.
     pub fn finish(
         &self,
         repository: &str,
@@ -73,7 +75,7 @@ impl Access {
                 let (known, new) = (records.pulled.entry(id.to_owned()).or_default(), digest(credentials));
                 if !known.contains(&new) {
                     known.insert(0, new);
-                    known.truncate(KEPT);
+                    known.truncate(MAX_CREDENTIALS_PER_IMAGE);
                 }
             }
             if let Some(count) = records.unfinished.get_mut(repository).filter(|_| credentials.is_some()) {
@@ -83,12 +85,12 @@ impl Access {
         })
     }
 
-    /// Forgets images that are not among `present`. Only while nothing is being pulled.
+    /// Drops the records of images that are not in `present`. Must not be called during a pull.
     pub fn keep_only(&self, present: &[Image]) {
         self.records.lock().pulled.retain(|id, _| present.iter().any(|image| image.id == *id));
     }
 
-    fn change(&self, change: impl FnOnce(&mut Records)) -> Result<(), String> {
+    fn change(&self, change: impl FnOnce(&mut PullRecords)) -> Result<(), String> {
         let mut records = self.records.lock();
         change(&mut records);
         let bytes = serde_json::to_vec(&*records).map_err(|error| error.to_string())?;
@@ -101,7 +103,7 @@ fn digest(credentials: Option<&AuthConfig>) -> String {
         Some(AuthConfig { username, password, .. }) => {
             hex::encode(Sha256::digest(format!("{username}\0{password}")))
         }
-        None => ANYBODY.to_owned(),
+        None => NO_CREDENTIALS.to_owned(),
     }
 }
 
@@ -110,9 +112,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_for_those_who_could_pull_it_whenever_the_kubelet_restarts() {
-        let folder = tempfile::tempdir().unwrap();
-        let access = || Access::open(folder.path().join("pulls.json")).unwrap();
+    fn image_access_requires_pull_credentials_across_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let access = || ImageAccess::open(dir.path().join("pulls.json")).unwrap();
         let image = Image { id: "id".into(), repo_tags: vec!["r.test/app:1".into()], ..Image::default() };
         let user = |password: &str| AuthConfig { password: password.into(), ..AuthConfig::default() };
         let allowed =

@@ -1,4 +1,5 @@
-//! Which entries of a pull secret are for an image, by "Interpretation of config.json" in the documentation.
+//! Selects the entries of a pull secret that match an image. See "Interpretation of config.json" on
+//! kubernetes.io/docs.
 
 use std::collections::BTreeMap;
 
@@ -23,18 +24,18 @@ pub struct DockerAuth {
 }
 
 /// The credentials for `repository` (`host/path`), the most specific first.
-pub fn of(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
+pub fn from_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
     let file = |name: &str| secret.data.as_ref()?.get(name);
     let entries = match file(".dockerconfigjson") {
         Some(new) => serde_json::from_slice::<DockerConfig>(&new.0).ok().map(|config| config.auths),
         None => file(".dockercfg").and_then(|old| serde_json::from_slice(&old.0).ok()),
     };
-    fitting(entries.unwrap_or_default(), repository)
+    matching_entries(entries.unwrap_or_default(), repository)
 }
 
-/// Those of `entries` that are for `repository`, the most specific first.
-pub fn fitting(entries: BTreeMap<String, DockerAuth>, repository: &str) -> Vec<AuthConfig> {
-    let fitting = entries.into_iter().rev().filter(|(key, _)| covers(key, repository));
+/// Returns the `entries` that match `repository`, the most specific first.
+pub fn matching_entries(entries: BTreeMap<String, DockerAuth>, repository: &str) -> Vec<AuthConfig> {
+    let fitting = entries.into_iter().rev().filter(|(key, _)| key_matches(key, repository));
     fitting.map(|(_, entry)| entry.decoded()).collect()
 }
 
@@ -44,26 +45,27 @@ impl DockerAuth {
             base64::engine::general_purpose::STANDARD_NO_PAD.decode(self.auth.trim().trim_end_matches('='));
         let pair = String::from_utf8(pair.unwrap_or_default()).unwrap_or_default();
         let (username, password) = pair.split_once(':').unwrap_or((&self.username, &self.password));
-        // No `server_address`: containerd withholds credentials unless that is a URL of the very host it dials.
+        // Leave `server_address` empty. containerd withholds credentials unless it is a URL of the exact host
+        // being contacted.
         AuthConfig { username: username.to_owned(), password: password.to_owned(), ..AuthConfig::default() }
     }
 }
 
-/// Whether an entry of this name is for `repository`.
-pub fn covers(key: &str, repository: &str) -> bool {
+/// Returns true if the entry named `key` applies to `repository`.
+pub fn key_matches(key: &str, repository: &str) -> bool {
     let key = key.trim_start_matches("https://").trim_start_matches("http://");
     let (pattern, prefix) = key.split_once('/').unwrap_or((key, ""));
     let pattern =
         if matches!(pattern, "index.docker.io" | "registry-1.docker.io") { "docker.io" } else { pattern };
     let prefix = prefix.strip_prefix("v1/").or(prefix.strip_prefix("v2/")).unwrap_or(prefix);
     let (host, path) = repository.split_once('/').unwrap_or((repository, ""));
-    let (pattern, wanted_port) = pattern.rsplit_once(':').unwrap_or((pattern, ""));
+    let (pattern, pattern_port) = pattern.rsplit_once(':').unwrap_or((pattern, ""));
     let (host, port) = host.rsplit_once(':').unwrap_or((host, ""));
     let fits = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
         Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
         None => pattern == label,
     };
-    port == wanted_port
+    port == pattern_port
         && path.starts_with(prefix)
         && pattern.split('.').count() == host.split('.').count()
         && pattern.split('.').zip(host.split('.')).all(fits)
@@ -76,7 +78,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn credentials_are_those_of_the_registry() {
+    fn selects_credentials_that_match_the_registry() {
         let config = json!({ "auths": {
             "https://index.docker.io/v1/": { "auth": base64::engine::general_purpose::STANDARD.encode("hub:p") },
             "*.example.org": { "username": "any", "password": "p" },
@@ -92,7 +94,7 @@ mod tests {
             ("eu.example.org.evil.test/app", ""),
             ("example.org/app", ""),
         ] {
-            let found: Vec<_> = of(&secret, repository)
+            let found: Vec<_> = from_secret(&secret, repository)
                 .iter()
                 .map(|one| format!("{}:{}", one.username, one.password))
                 .collect();

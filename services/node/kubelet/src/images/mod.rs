@@ -1,4 +1,5 @@
-//! Whether an image is there and the pod may use it, and getting it otherwise ("Images" in the documentation).
+//! Checks that an image is present and that the pod may use it, and pulls it otherwise (kubernetes.io/docs,
+//! "Images").
 //!
 //! Not here: removing images.
 
@@ -11,89 +12,92 @@ use k8s_openapi::api::core::v1::Pod;
 use node_runtime::CriError;
 use node_runtime::cri::{AuthConfig, Image};
 
-use crate::events::Kind;
+use crate::context::KubeletContext;
+use crate::events::EventType;
 use crate::pod::PodExt;
-use crate::shared::Shared;
 
-/// An image as a container or a volume asks for it.
+/// An image reference and pull policy, from a container or an image volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct ImageRequest {
     pub reference: String,
     policy: String,
 }
 
-impl Wanted {
-    /// Without a policy, as in a static pod, the API's default: `latest` is always pulled.
-    pub fn new(reference: Option<&str>, policy: Option<&str>) -> Wanted {
+impl ImageRequest {
+    /// Without a policy, as in a static pod, the API's default applies: `latest` is always pulled.
+    pub fn new(reference: Option<&str>, policy: Option<&str>) -> ImageRequest {
         let reference = reference.unwrap_or_default();
         let is_latest = reference.ends_with(":latest") || untagged(reference) == reference;
         let policy = policy.unwrap_or(if is_latest { "Always" } else { "IfNotPresent" });
-        Wanted { reference: reference.to_owned(), policy: policy.to_owned() }
+        ImageRequest { reference: reference.to_owned(), policy: policy.to_owned() }
     }
 }
 
-/// What is to be done about an image.
+/// The result of checking for an image.
 #[derive(Debug)]
-pub enum Presence {
-    Here(Box<Image>),
+pub enum ImagePresence {
+    Present(Box<Image>),
     MustPull,
-    /// The reason of the container's waiting, and a message.
-    Refused(&'static str, String),
+    /// The container's waiting reason and message.
+    Rejected(&'static str, String),
 }
 
-/// Looks whether the node has the image for this pod, and whether the policy lets it be pulled.
-pub async fn presence(
-    shared: &Shared,
+/// Checks whether the image is present and usable by this pod, and otherwise whether the policy allows a
+/// pull.
+pub async fn check_presence(
+    kubelet: &KubeletContext,
     pod: &Pod,
-    wanted: &Wanted,
+    request: &ImageRequest,
     just_pulled: bool,
-) -> Result<Presence, CriError> {
-    let Wanted { reference: name, policy } = wanted;
+) -> Result<ImagePresence, CriError> {
+    let ImageRequest { reference: name, policy } = request;
     if !is_reference(name) {
         let message = format!("Failed to apply default image tag \"{name}\": couldn't parse image name");
-        return Ok(Presence::Refused("InvalidImageName", message));
+        return Ok(ImagePresence::Rejected("InvalidImageName", message));
     }
     if policy == "Always" && !just_pulled {
-        return Ok(Presence::MustPull);
+        return Ok(ImagePresence::MustPull);
     }
-    let access = &shared.image_access;
-    if let Some(image) = shared.cri.image_status(name).await?
-        && (access.allows(&image, &[]) || access.allows(&image, &credentials_of(shared, pod, name).await))
+    let access = &kubelet.image_access;
+    if let Some(image) = kubelet.cri.image_status(name).await?
+        && (access.allows(&image, &[]) || access.allows(&image, &pod_credentials(kubelet, pod, name).await))
     {
-        return Ok(Presence::Here(Box::new(image)));
+        return Ok(ImagePresence::Present(Box::new(image)));
     }
     if policy == "Never" {
         let message = format!("Container image \"{name}\" is not present with pull policy of Never");
-        return Ok(Presence::Refused("ErrImageNeverPull", message));
+        return Ok(ImagePresence::Rejected("ErrImageNeverPull", message));
     }
-    Ok(Presence::MustPull)
+    Ok(ImagePresence::MustPull)
 }
 
-/// Fetches an image: with the pod's credentials for its registry, then with the node's; with none if there are none.
-pub async fn pull(shared: &Shared, pod: &Pod, image: &str) -> Result<(), String> {
+/// Pulls an image. Tries the pod's credentials for the registry, then the node's. Pulls anonymously if there
+/// are none.
+pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<(), String> {
     let repository = repository(image);
-    let own = credentials_of(shared, pod, image).await;
-    let (mut of_node, mut remarks) = (Vec::new(), Vec::new());
-    for provider in &shared.credential_providers {
-        match provider.credentials(&repository, shared.config.clock.monotonic()).await {
-            Ok(found) => of_node.extend(found),
+    let own = pod_credentials(kubelet, pod, image).await;
+    let (mut node_credentials, mut remarks) = (Vec::new(), Vec::new());
+    for provider in &kubelet.credential_providers {
+        match provider.credentials(&repository, kubelet.config.clock.monotonic()).await {
+            Ok(found) => node_credentials.extend(found),
             Err(error) => {
                 tracing::warn!(provider = provider.name, image, "credential provider failed: {error:#}");
                 remarks.push(format!("; credential provider {} failed, see the node's log", provider.name));
             }
         }
     }
-    // What the registry is shown, and what later pods must have: nothing, where the node's credentials did it.
+    // Each try has the credentials to send, and those that later pods need to use the image (none after a
+    // pull with the node's).
     let mut tries: Vec<_> = own.iter().map(|auth| (Some(auth), Some(auth))).collect();
-    tries.extend(of_node.iter().map(|auth| (Some(auth), None)));
+    tries.extend(node_credentials.iter().map(|auth| (Some(auth), None)));
     if tries.is_empty() {
         tries.push((None, None));
     }
     let mut failure = String::new();
-    for (shown, needed) in tries {
-        shared.image_access.begin(&repository, needed)?;
-        let pulled = shared.cri.pull_image(image, shown.cloned()).await;
-        shared.image_access.finish(&repository, needed, pulled.as_deref().ok())?;
+    for (sent, needed) in tries {
+        kubelet.image_access.begin(&repository, needed)?;
+        let pulled = kubelet.cri.pull_image(image, sent.cloned()).await;
+        kubelet.image_access.finish(&repository, needed, pulled.as_deref().ok())?;
         match pulled {
             Ok(_) => return Ok(()),
             Err(error) => failure = error.message,
@@ -102,25 +106,25 @@ pub async fn pull(shared: &Shared, pod: &Pod, image: &str) -> Result<(), String>
     Err(failure + &remarks.concat())
 }
 
-async fn credentials_of(shared: &Shared, pod: &Pod, image: &str) -> Vec<AuthConfig> {
+async fn pod_credentials(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Vec<AuthConfig> {
     let mut found = Vec::new();
     for name in pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten()).map(|one| &one.name)
     {
-        match shared.cluster.secret_now(pod.namespace(), name).await {
-            Ok(Some(secret)) => found.extend(credentials::of(&secret, &repository(image))),
+        match kubelet.cluster.get_secret(pod.namespace(), name).await {
+            Ok(Some(secret)) => found.extend(credentials::from_secret(&secret, &repository(image))),
             // The image may be public.
             Ok(None) | Err(_) => {
                 let message = format!(
                     "Unable to retrieve some image pull secrets ({name}); attempting to pull the image may not succeed."
                 );
-                shared.events.pod(pod, None, Kind::Warning, "FailedToRetrieveImagePullSecret", message);
+                kubelet.events.pod(pod, None, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
             }
         }
     }
     found
 }
 
-/// Something that could be an image's name: containerd has the last word.
+/// A rough syntax check of an image reference. containerd does the full validation.
 fn is_reference(name: &str) -> bool {
     let path = name.split('@').next().unwrap_or_default();
     let allowed = |byte: u8| {
@@ -137,17 +141,18 @@ fn is_reference(name: &str) -> bool {
         && !path.ends_with(['/', ':'])
 }
 
-/// Without tag and digest.
+/// Strips the tag and digest.
 fn untagged(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or_default();
     name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
 }
 
-/// `host/path`; the host is Docker Hub unless the first part names one.
+/// Returns the repository as `host/path`. The host is Docker Hub unless the first component is a host name.
 fn repository(image: &str) -> String {
     let name = untagged(image);
     let path = match name.split_once('/') {
-        // What follows is a path even if it looks like a host, whose credentials Docker Hub must not be shown.
+        // The rest is a path even if it looks like a host. That host's credentials must not be sent to Docker
+        // Hub.
         Some(("docker.io" | "index.docker.io", path)) => path,
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => return name.to_owned(),
         _ => name,
@@ -160,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_tells_the_repository_and_the_default_policy() {
+    fn derives_repository_and_default_policy_from_reference() {
         for (image, expected, policy) in [
             ("busybox", "docker.io/library/busybox", "Always"),
             ("library/busybox:1", "docker.io/library/busybox", "IfNotPresent"),
@@ -173,7 +178,7 @@ mod tests {
         ] {
             assert!(is_reference(image), "{image}");
             assert_eq!(repository(image), expected);
-            assert_eq!(Wanted::new(Some(image), None).policy, policy, "{image}");
+            assert_eq!(ImageRequest::new(Some(image), None).policy, policy, "{image}");
         }
         assert_eq!(["Busybox", "", "a b", "demo:"].map(is_reference), [false; 4]);
     }

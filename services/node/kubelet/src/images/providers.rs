@@ -1,6 +1,8 @@
-//! Programs that give the node credentials for a registry, such as `ecr-credential-provider` (KEP-2133).
+//! Kubelet credential providers: executables that return registry credentials, such as
+//! `ecr-credential-provider` (KEP-2133).
 //!
-//! Not here: handing them a pod's service account token (KEP-4412). A file with `tokenAttributes` is refused.
+//! Not here: passing a pod's service account token to them (KEP-4412). A configuration with `tokenAttributes`
+//! is rejected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::PermissionsExt;
@@ -17,77 +19,77 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Mutex;
 
-use super::credentials::{DockerAuth, covers, fitting};
+use super::credentials::{DockerAuth, key_matches, matching_entries};
 use crate::config::PodSettings;
 
-/// Upstream's; here it includes the wait for another pull's question.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+/// Upstream's timeout. Here it includes the wait for a concurrent call to the same provider.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Of a program's answer, and of its complaints. ECR's passwords have 2 KiB.
-const OUTPUT_BYTES: u64 = 256 << 10;
+/// Maximum size of a provider's stdout, and of its stderr. ECR passwords are about 2 KiB.
+const MAX_OUTPUT_BYTES: u64 = 256 << 10;
 
-/// Answers kept of each program, since pods can name any number of images.
-const KEPT: usize = 128;
+/// Maximum number of cached responses per provider, because pods can name any number of images.
+const MAX_CACHE_ENTRIES: usize = 128;
 
-/// One program, as a CredentialProviderConfig describes it, and what it has answered.
+/// One provider from a CredentialProviderConfig, with its cached responses.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Provider {
+pub struct CredentialProvider {
     pub name: String,
     match_images: Vec<String>,
     default_cache_duration: SignedDuration,
     api_version: String,
     args: Option<Vec<String>>,
-    env: Option<Vec<Variable>>,
+    env: Option<Vec<ExecEnvVar>>,
     #[serde(skip)]
     program: PathBuf,
-    /// The latest first. Held while the program runs, so that pulls which begin together ask once.
+    /// Newest first. The lock is held while the provider runs, so that concurrent pulls cause only one call.
     #[serde(skip)]
-    kept: Mutex<VecDeque<Kept>>,
+    cache: Mutex<VecDeque<CacheEntry>>,
 }
 
 #[derive(Deserialize)]
-struct Variable {
+struct ExecEnvVar {
     name: String,
     value: String,
 }
 
 #[derive(Deserialize)]
-struct ConfigFile {
+struct ProviderConfigFile {
     kind: String,
-    providers: Vec<Provider>,
+    providers: Vec<CredentialProvider>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Answer {
+struct ProviderResponse {
     api_version: String,
     kind: String,
-    cache_key_type: Scope,
+    cache_key_type: CacheKeyType,
     cache_duration: Option<SignedDuration>,
     auth: Option<BTreeMap<String, DockerAuth>>,
 }
 
 #[derive(Deserialize)]
-enum Scope {
+enum CacheKeyType {
     Image,
     Registry,
     Global,
 }
 
-struct Kept {
+struct CacheEntry {
     repository: String,
-    /// On the monotonic clock.
-    until: Duration,
-    answer: Answer,
+    /// Expiry time on the monotonic clock.
+    expires_at: Duration,
+    response: ProviderResponse,
 }
 
-/// The providers that the settings name. Relative paths are below `root`.
-pub fn load(root: &Path, settings: &PodSettings) -> Result<Vec<Provider>> {
+/// Loads the providers that the settings configure. Relative paths are resolved against `root`.
+pub fn load(root: &Path, settings: &PodSettings) -> Result<Vec<CredentialProvider>> {
     let Some(config) = &settings.image_credential_provider_config else { return Ok(Vec::new()) };
     let programs = settings.image_credential_provider_bin_dir.as_ref();
     let programs = root.join(programs.context("imageCredentialProviderBinDir is not set")?);
-    let mut all: Vec<Provider> = Vec::new();
+    let mut all: Vec<CredentialProvider> = Vec::new();
     for file in files(root.join(config)) {
         for provider in read(&file, &programs).with_context(|| file.display().to_string())? {
             ensure!(
@@ -102,7 +104,7 @@ pub fn load(root: &Path, settings: &PodSettings) -> Result<Vec<Provider>> {
     Ok(all)
 }
 
-/// The file itself, or those in a folder by their names.
+/// Returns `path` itself or, if it is a directory, its configuration files in name order.
 fn files(path: PathBuf) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(&path) else { return vec![path] };
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
@@ -111,10 +113,10 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
     files
 }
 
-fn read(file: &Path, programs: &Path) -> Result<Vec<Provider>> {
-    let ConfigFile { kind, mut providers } = serde_yaml::from_slice(&fs::read(file)?)?;
+fn read(file: &Path, programs: &Path) -> Result<Vec<CredentialProvider>> {
+    let ProviderConfigFile { kind, mut providers } = serde_yaml::from_slice(&fs::read(file)?)?;
     ensure!(kind == "CredentialProviderConfig", "kind must be CredentialProviderConfig");
-    for Provider { name, api_version, match_images, program, .. } in &mut providers {
+    for CredentialProvider { name, api_version, match_images, program, .. } in &mut providers {
         let version = api_version.strip_prefix("credentialprovider.kubelet.k8s.io/");
         ensure!(matches!(version, Some("v1" | "v1beta1" | "v1alpha1")), "{api_version} is not supported");
         ensure!(!name.contains('/'), "{name} is a path, not a name");
@@ -127,34 +129,40 @@ fn read(file: &Path, programs: &Path) -> Result<Vec<Provider>> {
     Ok(providers)
 }
 
-impl Provider {
-    /// Its credentials for `repository` (`host/path`), the most specific first. `now` is of the monotonic clock.
+impl CredentialProvider {
+    /// Returns the provider's credentials for `repository` (`host/path`), the most specific first. `now` is
+    /// monotonic time.
     pub async fn credentials(&self, repository: &str, now: Duration) -> Result<Vec<AuthConfig>> {
-        if !self.match_images.iter().any(|pattern| covers(pattern, repository)) {
+        if !self.match_images.iter().any(|pattern| key_matches(pattern, repository)) {
             return Ok(Vec::new());
         }
         let entries = async {
-            let mut kept = self.kept.lock().await;
-            kept.retain(|one| now < one.until);
-            if let Some(one) = kept.iter().find(|one| one.is_for(repository)) {
-                return anyhow::Ok(one.answer.auth.clone());
+            let mut cache = self.cache.lock().await;
+            cache.retain(|one| now < one.expires_at);
+            if let Some(one) = cache.iter().find(|one| one.is_for(repository)) {
+                return anyhow::Ok(one.response.auth.clone());
             }
-            let answer = self.ask(repository).await?;
-            let (entries, lasts) =
-                (answer.auth.clone(), answer.cache_duration.unwrap_or(self.default_cache_duration));
-            if lasts.is_positive() {
-                let until = now.saturating_add(lasts.unsigned_abs());
-                kept.push_front(Kept { repository: repository.to_owned(), until, answer });
-                kept.truncate(KEPT);
+            let response = self.exec(repository).await?;
+            let (entries, cache_duration) =
+                (response.auth.clone(), response.cache_duration.unwrap_or(self.default_cache_duration));
+            if cache_duration.is_positive() {
+                let until = now.saturating_add(cache_duration.unsigned_abs());
+                cache.push_front(CacheEntry {
+                    repository: repository.to_owned(),
+                    expires_at: until,
+                    response,
+                });
+                cache.truncate(MAX_CACHE_ENTRIES);
             }
             Ok(entries)
         };
-        let entries =
-            tokio::time::timeout(ANSWER_WITHIN, entries).await.context("credential provider timed out")??;
-        Ok(fitting(entries.unwrap_or_default(), repository))
+        let entries = tokio::time::timeout(PROVIDER_TIMEOUT, entries)
+            .await
+            .context("credential provider timed out")??;
+        Ok(matching_entries(entries.unwrap_or_default(), repository))
     }
 
-    async fn ask(&self, repository: &str) -> Result<Answer> {
+    async fn exec(&self, repository: &str) -> Result<ProviderResponse> {
         let mut child = tokio::process::Command::new(&self.program)
             .args(self.args.iter().flatten())
             .envs(self.env.iter().flatten().map(|one| (&one.name, &one.value)))
@@ -165,34 +173,34 @@ impl Provider {
             .spawn()?;
         let request = json!({ "apiVersion": self.api_version, "kind": "CredentialProviderRequest", "image": repository });
         if let Some(mut input) = child.stdin.take() {
-            // A program may answer without reading.
+            // A provider may respond without reading its input.
             let _ = input.write_all(format!("{request}\n").as_bytes()).await;
         }
-        let (said, complaint, status) =
+        let (stdout, stderr, status) =
             tokio::try_join!(output(child.stdout.take()), output(child.stderr.take()), child.wait())?;
-        ensure!(status.success(), "{status}: {}", String::from_utf8_lossy(&complaint).trim());
+        ensure!(status.success(), "{status}: {}", String::from_utf8_lossy(&stderr).trim());
         // The parser's own message could quote a password.
-        serde_json::from_slice::<Answer>(&said)
+        serde_json::from_slice::<ProviderResponse>(&stdout)
             .ok()
-            .filter(|answer| {
-                answer.kind == "CredentialProviderResponse" && answer.api_version == self.api_version
+            .filter(|response| {
+                response.kind == "CredentialProviderResponse" && response.api_version == self.api_version
             })
             .ok_or_else(|| anyhow!("the output is not a CredentialProviderResponse of {}", self.api_version))
     }
 }
 
-impl Kept {
+impl CacheEntry {
     fn is_for(&self, repository: &str) -> bool {
-        match self.answer.cache_key_type {
-            Scope::Image => self.repository == repository,
-            Scope::Registry => self.repository.split('/').next() == repository.split('/').next(),
-            Scope::Global => true,
+        match self.response.cache_key_type {
+            CacheKeyType::Image => self.repository == repository,
+            CacheKeyType::Registry => self.repository.split('/').next() == repository.split('/').next(),
+            CacheKeyType::Global => true,
         }
     }
 }
 
 async fn output(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
-    let (mut pipe, mut bytes) = (pipe.ok_or(io::ErrorKind::BrokenPipe)?.take(OUTPUT_BYTES), Vec::new());
+    let (mut pipe, mut bytes) = (pipe.ok_or(io::ErrorKind::BrokenPipe)?.take(MAX_OUTPUT_BYTES), Vec::new());
     pipe.read_to_end(&mut bytes).await?;
     if pipe.limit() == 0 { Err(io::Error::other("the provider's output is too large")) } else { Ok(bytes) }
 }
@@ -205,21 +213,21 @@ mod tests {
 
     const V1: &str = "credentialprovider.kubelet.k8s.io/v1";
 
-    /// The shell as a provider, with `more` of its fields.
-    fn shell(more: Value) -> Result<Provider> {
+    /// Returns a provider that runs the shell, with the fields in `more` added.
+    fn shell(more: Value) -> Result<CredentialProvider> {
         let mut provider = json!({ "name": "sh", "apiVersion": V1, "matchImages": ["*.ecr.*.test"], "defaultCacheDuration": "1m" });
         provider.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        let (folder, file) =
+        let (dir, file) =
             (tempfile::tempdir()?, json!({ "kind": "CredentialProviderConfig", "providers": [provider] }));
-        fs::write(folder.path().join("ecr.json"), file.to_string())?;
+        fs::write(dir.path().join("ecr.json"), file.to_string())?;
         let settings =
             json!({ "imageCredentialProviderConfig": ".", "imageCredentialProviderBinDir": "/bin" });
-        Ok(load(folder.path(), &serde_json::from_value(settings)?)?.remove(0))
+        Ok(load(dir.path(), &serde_json::from_value(settings)?)?.remove(0))
     }
 
     #[tokio::test]
-    async fn an_answer_is_kept_as_widely_and_as_long_as_it_says() {
-        for (scope, lasts, next, after_s, is_kept) in [
+    async fn response_is_cached_by_its_key_type_and_duration() {
+        for (scope, cache_duration, next, after_s, is_cached) in [
             ("Image", None, "1.ecr.eu.test/a", 59, true),
             ("Image", None, "1.ecr.eu.test/a", 60, false),
             ("Image", None, "1.ecr.eu.test/b", 0, false),
@@ -228,22 +236,26 @@ mod tests {
             ("Global", None, "2.ecr.eu.test/b", 0, true),
             ("Global", Some("0s"), "1.ecr.eu.test/a", 0, false),
         ] {
-            let answer = json!({
-                "apiVersion": V1, "kind": "CredentialProviderResponse", "cacheKeyType": scope, "cacheDuration": lasts,
+            let response = json!({
+                "apiVersion": V1, "kind": "CredentialProviderResponse", "cacheKeyType": scope, "cacheDuration": cache_duration,
                 "auth": { "*.ecr.eu.test": { "password": "%s" }, "other.test": { "password": "other" } },
             });
-            // Each run has another password: its process id.
-            let provider = shell(json!({ "args": ["-c", format!("printf '{answer}' $$")] })).unwrap();
+            // Each run returns a different password: its process ID.
+            let provider = shell(json!({ "args": ["-c", format!("printf '{response}' $$")] })).unwrap();
             let ask =
                 async |image, at_s| provider.credentials(image, Duration::from_secs(at_s)).await.unwrap();
             let (first, second) = tokio::join!(ask("1.ecr.eu.test/a", 0), ask(next, after_s));
-            assert_eq!((second.len(), first == second), (1, is_kept), "{scope} {lasts:?} {next} {after_s}");
+            assert_eq!(
+                (second.len(), first == second),
+                (1, is_cached),
+                "{scope} {cache_duration:?} {next} {after_s}"
+            );
             assert_eq!(ask("other.test/a", 0).await, []);
         }
     }
 
     #[tokio::test]
-    async fn what_is_wrong_with_a_provider_is_said() {
+    async fn provider_errors_are_reported_without_secrets() {
         for (more, expected) in [
             (json!({ "name": "absent" }), "/bin/absent is not an executable file"),
             (json!({ "name": "../bin/sh" }), "is a path"),
@@ -255,13 +267,13 @@ mod tests {
             (json!({ "args": ["-c", "exec yes"] }), "output is too large"),
         ] {
             let asked = async { shell(more)?.credentials("1.ecr.eu.test/a", Duration::ZERO).await };
-            let said = format!("{:#}", asked.await.unwrap_err());
-            assert!(said.contains(expected) && !said.contains("sesame"), "{said}");
+            let message = format!("{:#}", asked.await.unwrap_err());
+            assert!(message.contains(expected) && !message.contains("sesame"), "{message}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_provider_that_hangs_is_given_up() {
+    async fn hanging_provider_times_out() {
         let provider = shell(json!({ "args": ["-c", "exec sleep 100"] })).unwrap();
         let error = provider.credentials("1.ecr.eu.test/a", Duration::ZERO).await.unwrap_err();
         assert_eq!(error.to_string(), "credential provider timed out");

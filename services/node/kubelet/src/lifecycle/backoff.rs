@@ -1,72 +1,73 @@
-//! Waiting longer after each failure.
+//! Exponential backoff for container restarts, image pulls and volume mounts.
 
 use jiff::{SignedDuration, Timestamp};
 
-/// How pauses grow.
+/// Parameters of an exponential backoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pace {
-    /// Doubling up to the longest.
-    first: SignedDuration,
-    longest: SignedDuration,
-    /// What ran this long after its last failure is taken for healthy, and starts from the first pause again.
-    forgiven_after: SignedDuration,
+pub struct BackoffPolicy {
+    /// The first delay. It doubles after each failure, up to `max`.
+    initial: SignedDuration,
+    max: SignedDuration,
+    /// The backoff is reset if this much time passes between two failures.
+    reset_after: SignedDuration,
 }
 
-/// Of containers and images.
-pub const RESTARTS: Pace = Pace {
-    first: SignedDuration::from_secs(10),
-    longest: SignedDuration::from_secs(300),
-    forgiven_after: SignedDuration::from_secs(600),
+/// Backoff for container restarts and image pulls.
+pub const RESTARTS: BackoffPolicy = BackoffPolicy {
+    initial: SignedDuration::from_secs(10),
+    max: SignedDuration::from_secs(300),
+    reset_after: SignedDuration::from_secs(600),
 };
 
-/// Of volumes, as upstream retries a volume's operations.
-pub const MOUNTS: Pace = Pace {
-    first: SignedDuration::from_millis(500),
-    longest: SignedDuration::from_secs(122),
-    forgiven_after: SignedDuration::from_secs(600),
+/// Backoff for volume mounts. Matches upstream's retries of volume operations.
+pub const MOUNTS: BackoffPolicy = BackoffPolicy {
+    initial: SignedDuration::from_millis(500),
+    max: SignedDuration::from_secs(122),
+    reset_after: SignedDuration::from_secs(600),
 };
 
-/// How often something failed lately. Nothing failed yet: `Backoff::of(pace)`.
+/// The current delay and the time of the last failure. `RetryBackoff::new` gives the state before any
+/// failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backoff {
-    pace: Pace,
+pub struct RetryBackoff {
+    policy: BackoffPolicy,
     last: Option<(SignedDuration, Timestamp)>,
 }
 
-impl Default for Backoff {
-    fn default() -> Backoff {
-        Backoff::of(RESTARTS)
+impl Default for RetryBackoff {
+    fn default() -> RetryBackoff {
+        RetryBackoff::new(RESTARTS)
     }
 }
 
-impl Backoff {
-    pub fn of(pace: Pace) -> Backoff {
-        Backoff { pace, last: None }
+impl RetryBackoff {
+    pub fn new(policy: BackoffPolicy) -> RetryBackoff {
+        RetryBackoff { policy, last: None }
     }
 
-    /// Until when to wait after a failure at `failed`; `None`: try at once.
+    /// Returns the time to wait until after a failure at `failed`, or `None` to retry immediately.
     pub fn wait_until(&self, failed: Timestamp, now: Timestamp) -> Option<Timestamp> {
-        let (pause, at) = self.last?;
-        let until = failed + pause;
-        (!self.forgives(failed, at) && now < until).then_some(until)
+        let (delay, at) = self.last?;
+        let until = failed + delay;
+        (!self.should_reset(failed, at) && now < until).then_some(until)
     }
 
-    /// Trying again after a failure at `failed`: the next pause is longer.
-    pub fn next(&self, failed: Timestamp) -> Backoff {
-        let pause = match self.last {
-            Some((pause, at)) if !self.forgives(failed, at) => (pause * 2).min(self.pace.longest),
-            _ => self.pace.first,
+    /// Returns the state after a failure at `failed`, with the next delay.
+    pub fn next(&self, failed: Timestamp) -> RetryBackoff {
+        let delay = match self.last {
+            Some((delay, at)) if !self.should_reset(failed, at) => (delay * 2).min(self.policy.max),
+            _ => self.policy.initial,
         };
-        Backoff { pace: self.pace, last: Some((pause, failed)) }
+        RetryBackoff { policy: self.policy, last: Some((delay, failed)) }
     }
 
-    /// The pause in force, for messages.
-    pub fn pause(&self) -> SignedDuration {
-        self.last.map_or(SignedDuration::ZERO, |(pause, _)| pause)
+    /// Returns the current delay.
+    pub fn delay(&self) -> SignedDuration {
+        self.last.map_or(SignedDuration::ZERO, |(delay, _)| delay)
     }
 
-    fn forgives(&self, failed: Timestamp, last: Timestamp) -> bool {
-        failed.duration_since(last) > self.pace.forgiven_after
+    fn should_reset(&self, failed: Timestamp, last: Timestamp) -> bool {
+        failed.duration_since(last) > self.policy.reset_after
     }
 }
 
@@ -75,11 +76,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_five_minutes_and_health_forgives() {
+    fn delay_doubles_up_to_five_minutes_and_resets() {
         let at = |s: i64| Timestamp::from_second(s).unwrap();
-        let mut backoff = Backoff::default();
+        let mut backoff = RetryBackoff::default();
         assert_eq!(backoff.wait_until(at(0), at(0)), None, "the first restart is immediate");
-        // Each row: when it failed, and until when it must then wait.
+        // Each row has the time of a failure and the end of the resulting delay.
         for (failed, until) in [(1, 11), (12, 32), (33, 73), (74, 154), (155, 315), (316, 616), (617, 917)] {
             backoff = if failed == 1 { backoff.next(at(0)) } else { backoff };
             assert_eq!(backoff.wait_until(at(failed), at(failed)), Some(at(until)), "{failed}");
@@ -87,16 +88,16 @@ mod tests {
             backoff = backoff.next(at(failed));
         }
         assert_eq!(backoff.wait_until(at(617 + 601), at(617 + 601)), None);
-        assert_eq!(backoff.next(at(617 + 601)).pause(), RESTARTS.first);
+        assert_eq!(backoff.next(at(617 + 601)).delay(), RESTARTS.initial);
     }
 
     #[test]
-    fn volumes_are_tried_again_soon_and_then_every_two_minutes() {
-        let (mut backoff, mut now) = (Backoff::of(MOUNTS), Timestamp::UNIX_EPOCH);
+    fn mount_delay_grows_from_half_a_second_to_two_minutes() {
+        let (mut backoff, mut now) = (RetryBackoff::new(MOUNTS), Timestamp::UNIX_EPOCH);
         for pause_ms in [500, 1000, 2000, 4000, 8000, 16_000, 32_000, 64_000, 122_000, 122_000] {
             backoff = backoff.next(now);
-            assert_eq!(backoff.pause(), SignedDuration::from_millis(pause_ms));
-            now += backoff.pause();
+            assert_eq!(backoff.delay(), SignedDuration::from_millis(pause_ms));
+            now += backoff.delay();
         }
     }
 }

@@ -1,16 +1,16 @@
-//! One pod's life on this node, from its admission to its last status.
+//! The lifecycle of one pod on this node, from admission to its final status.
 //!
-//! Start at [`worker`]: it looks at the runtime ([`observed`]), decides with a pure function ([`plan`]), acts
-//! ([`execute`]) and tells the cluster ([`status`]). The rules are those of "Pod Lifecycle" in Kubernetes'
-//! documentation.
+//! Start at [`worker`]. It observes the runtime ([`observed`]), plans with a pure function ([`plan`]),
+//! executes the plan ([`execute`]) and reports status ([`status`]). The rules follow "Pod Lifecycle" in the
+//! Kubernetes documentation.
 
 pub mod backoff;
 pub mod execute;
-pub mod memory;
 pub mod observed;
 pub mod plan;
 pub mod probing;
-pub mod recall;
+pub mod recovery;
 pub mod restart;
 pub mod status;
 pub mod worker;
+pub mod worker_state;

@@ -1,7 +1,7 @@
-//! What the runtime says of one pod, in the words that plans are made of.
+//! The runtime's state of one pod, in the form that planning uses.
 //!
-//! [`look`] asks the runtime; the rest is plain data. Containers carry the pod, the restart count and more in
-//! labels and annotations (upstream's names), so that a kubelet that was away recognises its containers.
+//! [`observe`] queries the runtime, and the rest is plain data. Containers store their pod, restart count and
+//! more in labels and annotations with upstream's names, so that a restarted kubelet recognizes them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
@@ -10,9 +10,9 @@ use std::path::Path;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::LinuxContainerUser;
 use node_runtime::cri::{ContainerState, ContainerStatus, PodSandboxState};
-use node_runtime::{Cri, CriError};
+use node_runtime::{CriClient, CriError};
 
-/// Labels and annotations by which containers are recognised.
+/// Labels and annotations that identify containers.
 pub mod label {
     pub const POD_NAME: &str = "io.kubernetes.pod.name";
     pub const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
@@ -26,21 +26,22 @@ pub mod label {
     pub const RUN: &str = "dev.roadstead.container.run";
 }
 
-/// How much of a termination message is kept, and how much log stands in for one.
-const MESSAGE_BYTES: usize = 4096;
-const MESSAGE_LOG_BYTES: usize = 2048;
-const MESSAGE_LOG_LINES: usize = 80;
+/// Maximum size of a termination message, and of the log tail that is used as a fallback. These match
+/// upstream.
+const MAX_MESSAGE_BYTES: usize = 4096;
+const MAX_MESSAGE_LOG_BYTES: usize = 2048;
+const MAX_MESSAGE_LOG_LINES: usize = 80;
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Observed {
+pub struct ObservedPod {
     /// Newest first.
-    pub sandboxes: Vec<Sandbox>,
-    /// Of each name, the newest first.
-    pub containers: Vec<Seen>,
+    pub sandboxes: Vec<ObservedSandbox>,
+    /// Newest first among containers of the same name.
+    pub containers: Vec<ObservedContainer>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Sandbox {
+pub struct ObservedSandbox {
     pub id: String,
     pub attempt: u32,
     pub ready: bool,
@@ -50,37 +51,37 @@ pub struct Sandbox {
 
 /// One container of the pod, running or not.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Seen {
+pub struct ObservedContainer {
     pub id: String,
     pub name: String,
     pub sandbox: String,
-    /// How often the container was started before.
+    /// Number of earlier starts of this container.
     pub attempt: u32,
-    /// How often all containers of the pod were restarted before ([`super::restart`]).
+    /// Number of earlier restarts of all containers of the pod ([`super::restart`]).
     pub run: u32,
-    pub mark: String,
+    pub spec_hash: String,
     pub image: String,
     pub image_ref: String,
-    /// Who it was started as (KEP-3619); containerd says so from 2.0.
+    /// The user that the container was started as (KEP-3619). Reported by containerd 2.0 and later.
     pub user: Option<LinuxContainerUser>,
     pub created_ns: i64,
-    pub state: State,
+    pub state: ObservedState,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum State {
-    /// Made, and not started: a start that failed half-way, or was interrupted.
+pub enum ObservedState {
+    /// Created but not started, because the start failed or was interrupted.
     Created,
     Running {
         started: Timestamp,
     },
-    Exited(Exit),
+    Exited(ContainerExit),
     /// The runtime lost track of it.
     Unknown,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Exit {
+pub struct ContainerExit {
     pub started: Option<Timestamp>,
     pub finished: Timestamp,
     pub code: i32,
@@ -88,42 +89,48 @@ pub struct Exit {
     pub message: String,
 }
 
-impl Observed {
-    /// The newest container of that name, in whatever sandbox.
-    pub fn latest(&self, name: &str) -> Option<&Seen> {
-        self.containers.iter().find(|seen| seen.name == name)
+impl ObservedPod {
+    /// Returns the newest container with this name, in any sandbox.
+    pub fn latest(&self, name: &str) -> Option<&ObservedContainer> {
+        self.containers.iter().find(|container| container.name == name)
     }
-    /// All of that name, newest first.
-    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Seen> {
-        self.containers.iter().filter(move |seen| seen.name == name)
+    /// Returns all containers with this name, newest first.
+    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ObservedContainer> {
+        self.containers.iter().filter(move |container| container.name == name)
     }
-    pub fn running(&self) -> impl Iterator<Item = &Seen> {
-        self.containers.iter().filter(|seen| seen.is_running())
+    pub fn running(&self) -> impl Iterator<Item = &ObservedContainer> {
+        self.containers.iter().filter(|container| container.is_running())
     }
 }
 
-impl Seen {
+impl ObservedContainer {
     pub fn is_running(&self) -> bool {
-        matches!(self.state, State::Running { .. })
+        matches!(self.state, ObservedState::Running { .. })
     }
-    pub fn exit(&self) -> Option<&Exit> {
+    pub fn exit(&self) -> Option<&ContainerExit> {
         match &self.state {
-            State::Exited(exit) => Some(exit),
-            State::Created | State::Running { .. } | State::Unknown => None,
+            ObservedState::Exited(exit) => Some(exit),
+            ObservedState::Created | ObservedState::Running { .. } | ObservedState::Unknown => None,
         }
     }
 }
 
-/// Answers that cannot change any more: exited containers, by id. Bounded by what the pod still has.
-pub type Exited = HashMap<String, Seen>;
+/// A cache of exited containers by ID, whose status cannot change. Entries are dropped when their container
+/// is removed.
+pub type ExitedCache = HashMap<String, ObservedContainer>;
 
-/// Asks the runtime for everything of one pod.
-pub async fn look(cri: &Cri, uid: &str, logs: &Path, exited: &mut Exited) -> Result<Observed, CriError> {
+/// Reads all sandboxes and containers of one pod from the runtime.
+pub async fn observe(
+    cri: &CriClient,
+    uid: &str,
+    logs: &Path,
+    exited: &mut ExitedCache,
+) -> Result<ObservedPod, CriError> {
     let labels = HashMap::from([(label::POD_UID.to_owned(), uid.to_owned())]);
     let (sandboxes, containers) =
         tokio::try_join!(cri.list_pod_sandboxes(labels.clone()), cri.list_containers(labels))?;
 
-    let mut observed = Observed::default();
+    let mut observed = ObservedPod::default();
     for sandbox in sandboxes {
         let ready = sandbox.state() == PodSandboxState::SandboxReady;
         let mut ips = Vec::new();
@@ -139,7 +146,7 @@ pub async fn look(cri: &Cri, uid: &str, logs: &Path, exited: &mut Exited) -> Res
             }
         }
         let attempt = sandbox.metadata.as_ref().map_or(0, |meta| meta.attempt);
-        observed.sandboxes.push(Sandbox {
+        observed.sandboxes.push(ObservedSandbox {
             id: sandbox.id,
             attempt,
             ready,
@@ -157,28 +164,33 @@ pub async fn look(cri: &Cri, uid: &str, logs: &Path, exited: &mut Exited) -> Res
             Err(error) if error.is_not_found() => continue,
             Err(error) => return Err(error),
         };
-        let seen = seen(&container.pod_sandbox_id, status, logs).await;
-        if seen.exit().is_some() {
-            exited.insert(seen.id.clone(), seen.clone());
+        let observed_one = observe_container(&container.pod_sandbox_id, status, logs).await;
+        if observed_one.exit().is_some() {
+            exited.insert(observed_one.id.clone(), observed_one.clone());
         }
-        observed.containers.push(seen);
+        observed.containers.push(observed_one);
     }
-    // By their numbers: the clock may have been set back between two of them.
+    // Sort by attempt first, because the clock may have been set back between two attempts.
     observed.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_ns)));
-    observed.containers.sort_by_key(|seen| std::cmp::Reverse((seen.attempt, seen.created_ns)));
-    let kept: BTreeMap<&str, ()> = observed.containers.iter().map(|seen| (seen.id.as_str(), ())).collect();
-    exited.retain(|id, _| kept.contains_key(id.as_str()));
+    observed
+        .containers
+        .sort_by_key(|observed_one| std::cmp::Reverse((observed_one.attempt, observed_one.created_ns)));
+    let existing: BTreeMap<&str, ()> =
+        observed.containers.iter().map(|observed_one| (observed_one.id.as_str(), ())).collect();
+    exited.retain(|id, _| existing.contains_key(id.as_str()));
     Ok(observed)
 }
 
-async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
+async fn observe_container(sandbox: &str, status: ContainerStatus, logs: &Path) -> ObservedContainer {
     let meta = status.metadata.clone().unwrap_or_default();
-    let note = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
+    let annotation = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let state = match status.state() {
-        ContainerState::ContainerCreated => State::Created,
-        ContainerState::ContainerRunning => State::Running { started: moment(status.started_at) },
-        ContainerState::ContainerUnknown => State::Unknown,
-        ContainerState::ContainerExited if was_interrupted(&status) => State::Created,
+        ContainerState::ContainerCreated => ObservedState::Created,
+        ContainerState::ContainerRunning => {
+            ObservedState::Running { started: timestamp_from_nanos(status.started_at) }
+        }
+        ContainerState::ContainerUnknown => ObservedState::Unknown,
+        ContainerState::ContainerExited if was_interrupted(&status) => ObservedState::Created,
         ContainerState::ContainerExited => {
             let (reason, code) = (status.reason.clone(), status.exit_code);
             let reason = if !reason.is_empty() {
@@ -188,21 +200,21 @@ async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
             } else {
                 "Error".into()
             };
-            State::Exited(Exit {
-                started: (status.started_at > 0).then(|| moment(status.started_at)),
-                finished: moment(status.finished_at),
+            ObservedState::Exited(ContainerExit {
+                started: (status.started_at > 0).then(|| timestamp_from_nanos(status.started_at)),
+                finished: timestamp_from_nanos(status.finished_at),
                 code,
                 reason,
-                message: last_words(&status, logs).await,
+                message: termination_message(&status, logs).await,
             })
         }
     };
-    Seen {
+    ObservedContainer {
         name: status.labels.get(label::CONTAINER).cloned().unwrap_or(meta.name),
         sandbox: sandbox.to_owned(),
-        attempt: note(label::RESTART_COUNT).parse().unwrap_or(meta.attempt),
-        run: note(label::RUN).parse().unwrap_or(0),
-        mark: note(label::HASH),
+        attempt: annotation(label::RESTART_COUNT).parse().unwrap_or(meta.attempt),
+        run: annotation(label::RUN).parse().unwrap_or(0),
+        spec_hash: annotation(label::HASH),
         image: status.image.clone().map(|image| image.image).unwrap_or_default(),
         image_ref: status.image_ref.clone(),
         user: status.user.and_then(|user| user.linux).map(|user| LinuxContainerUser {
@@ -216,22 +228,25 @@ async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
     }
 }
 
-/// The kubelet that asked for its start went away before there was a process: no failure of the container's.
+/// Returns true if the kubelet exited during the start, before a process existed. This is not a failure of
+/// the container.
 fn was_interrupted(status: &ContainerStatus) -> bool {
-    let says = |words| status.message.contains(words);
-    // A call that is cancelled while the shim starts kills that, and reports nothing but the signal.
-    let cancelled = says("context canceled") || (says("failed to start shim") && says("signal: killed"));
+    let mentions = |text| status.message.contains(text);
+    // If the call is canceled while the shim starts, the shim is killed and only the signal is reported.
+    let cancelled =
+        mentions("context canceled") || (mentions("failed to start shim") && mentions("signal: killed"));
     status.reason == "StartError" && cancelled && !status.message.starts_with("failed to start")
 }
 
-/// The termination message: the file that the container wrote, or the end of its log if it may stand in.
-async fn last_words(status: &ContainerStatus, logs: &Path) -> String {
+/// Returns the termination message: the file that the container wrote, or the tail of its log if the policy
+/// allows that.
+async fn termination_message(status: &ContainerStatus, logs: &Path) -> String {
     let path = status.annotations.get(label::MESSAGE_PATH).map(String::as_str).unwrap_or_default();
     let mount = status.mounts.iter().find(|mount| !path.is_empty() && mount.container_path == path);
     if let Some(mount) = mount {
-        let said = read_message(mount.host_path.clone()).await;
-        if !said.is_empty() {
-            return said;
+        let message = read_message(mount.host_path.clone()).await;
+        if !message.is_empty() {
+            return message;
         }
     }
     let fallback = status.annotations.get(label::MESSAGE_POLICY).map(String::as_str);
@@ -239,25 +254,27 @@ async fn last_words(status: &ContainerStatus, logs: &Path) -> String {
         && fallback == Some("FallbackToLogsOnError")
         && Path::new(&status.log_path).starts_with(logs)
     {
-        return crate::logs::tail(Path::new(&status.log_path), MESSAGE_LOG_LINES, MESSAGE_LOG_BYTES).await;
+        return crate::logs::tail(Path::new(&status.log_path), MAX_MESSAGE_LOG_LINES, MAX_MESSAGE_LOG_BYTES)
+            .await;
     }
     status.message.clone()
 }
 
-/// A pod may have mounted any part of a volume in the file's place.
+/// Reads a termination message file. The path is untrusted, because a pod can mount any part of a volume in
+/// its place.
 async fn read_message(path: String) -> String {
     let read = move || {
         let mut bytes = Vec::new();
-        // A message that cannot be read is one that wasn't written.
+        // An unreadable message is treated as empty.
         let _ = crate::pod_file::open(Path::new("/"), &path)
-            .and_then(|file| file.take(MESSAGE_BYTES as u64).read_to_end(&mut bytes));
+            .and_then(|file| file.take(MAX_MESSAGE_BYTES as u64).read_to_end(&mut bytes));
         String::from_utf8_lossy(&bytes).into_owned()
     };
     tokio::task::spawn_blocking(read).await.unwrap_or_default()
 }
 
-/// CRI's nanoseconds since 1970, cut to whole seconds, which is all that the API can say.
-pub fn moment(ns: i64) -> Timestamp {
+/// Converts CRI nanoseconds since the epoch to a timestamp, truncated to the API's precision of seconds.
+pub fn timestamp_from_nanos(ns: i64) -> Timestamp {
     Timestamp::from_second(ns.div_euclid(1_000_000_000)).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 

@@ -1,8 +1,10 @@
-//! One pod's worker: look, plan, act, tell; and again.
+//! The worker of one pod, which loops: observe, plan, execute, report.
 //!
-//! Every wake-up (a changed document, a container that ended, a probe's verdict, a timer) leads to the same loop.
-//! What takes long (pulls, hooks, graceful stops) runs beside it and leaves its result in [`Memory`].
-//! Acting is in [`super::execute`], deciding in [`super::plan`].
+//! Every wake-up (a Pod update, a container exit, a probe result, a timer) runs the same sync. Slow
+//! operations (pulls, hooks, graceful stops) run in background tasks and store their results in
+//! [`WorkerState`]. Planning is in [`super::plan`] and execution in [`super::execute`].
+//!
+//! Upstream: `pkg/kubelet/pod_workers.go`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,334 +17,365 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::execute::{execute, field};
-use super::memory::{End, Memory};
-use super::observed::{Exited, Observed, look};
-use super::plan::{self, Action, Plan};
-use super::probing::schedule::{ProbeKind, keep_probing};
-use super::recall::{self, recall};
+use super::execute::{container_field_path, execute};
+use super::observed::{ExitedCache, ObservedPod, observe};
+use super::plan::{self, PodSyncAction, PodSyncPlan};
+use super::probing::schedule::{ProbeKind, sync_probers};
+use super::recovery::{self, recover_lost_containers};
 use super::status::writer::StatusWriter;
-use super::status::{self, Facts};
+use super::status::{self, StatusContext};
+use super::worker_state::{PodTermination, WorkerState};
 use crate::admission;
-use crate::events::Kind;
+use crate::context::KubeletContext;
+use crate::events::EventType;
 use crate::hardware::grant::may_resize;
 use crate::pod::PodExt;
-use crate::pods::Pods;
-use crate::resources::resize::{Allocation, InProgress};
-use crate::shared::Shared;
-use crate::translate::container::chain;
+use crate::pods::PodManager;
+use crate::resources::resize::{ResizeInProgress, ResourceAllocation};
+use crate::translate::container::error_chain;
 
-/// The longest a worker sleeps: whatever was missed is found then.
-const RESYNC: Duration = Duration::from_secs(60);
+/// Maximum time between syncs, so that a missed event is eventually handled.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Pause after a round that got nowhere, so that a runtime that is away is not hammered.
-const AFTER_FAILURE: Duration = Duration::from_millis(500);
+/// Delay after a failed sync, so that an unavailable runtime is not flooded with calls.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What is wanted of this pod.
+/// The desired state of a pod.
 #[derive(Debug, Clone)]
-pub struct Desired {
+pub struct DesiredPod {
     pub pod: Arc<Pod>,
-    /// The document no longer exists.
-    pub gone: bool,
-    /// Where the status of a static pod goes, while the cluster has a mirror of it.
+    /// True if the Pod object or manifest no longer exists.
+    pub removed: bool,
+    /// The mirror pod that receives a static pod's status, if it exists.
     pub mirror: Option<Arc<Pod>>,
 }
 
-/// What a worker last saw, for the kubelet's server.
+/// The result of a worker's last sync, for use by other parts of the kubelet.
 #[derive(Debug, Clone, Default)]
-pub struct View {
-    pub seen: Observed,
+pub struct PodSnapshot {
+    pub observed: ObservedPod,
     pub status: PodStatus,
 }
 
-/// How others reach a worker.
-pub struct Handle {
-    pub desired: watch::Sender<Desired>,
-    pub nudge: Arc<Notify>,
-    pub view: watch::Receiver<View>,
-    pub memory: Arc<Mutex<Memory>>,
+/// The channels and shared state through which other tasks interact with a worker.
+pub struct WorkerHandle {
+    pub desired: watch::Sender<DesiredPod>,
+    pub wake: Arc<Notify>,
+    pub view: watch::Receiver<PodSnapshot>,
+    pub state: Arc<Mutex<WorkerState>>,
 }
 
-pub struct Worker {
-    pub shared: Arc<Shared>,
-    pub memory: Arc<Mutex<Memory>>,
-    pub nudge: Arc<Notify>,
+pub struct PodWorker {
+    pub kubelet: Arc<KubeletContext>,
+    pub state: Arc<Mutex<WorkerState>>,
+    pub wake: Arc<Notify>,
     pub status: StatusWriter,
-    /// By the monotonic clock.
-    pub deletion_asked: Option<Duration>,
+    /// Monotonic time of the last request to delete the Pod.
+    pub deletion_requested_at: Option<Duration>,
     /// By container id.
     pub probers: HashMap<(String, ProbeKind), AbortHandle>,
     /// By container name.
     pub pulls: HashMap<String, AbortHandle>,
-    beside: JoinSet<()>,
-    desired: watch::Receiver<Desired>,
-    /// As it was in the last round.
+    background_tasks: JoinSet<()>,
+    desired: watch::Receiver<DesiredPod>,
+    /// The Pod as of the last sync.
     document: Arc<Pod>,
-    allocation: Allocation,
-    view: watch::Sender<View>,
-    exited: Exited,
-    /// The pod was taken over, admitted or refused.
-    received: bool,
+    allocation: ResourceAllocation,
+    view: watch::Sender<PodSnapshot>,
+    exited: ExitedCache,
+    /// True once the pod has been adopted, admitted or rejected.
+    admission_done: bool,
 }
 
-enum Round {
-    /// Something was done: look again at once.
+enum SyncOutcome {
+    /// An action was executed, so sync again immediately.
     Progress,
     Wait(Duration),
     Finished,
 }
 
-impl Worker {
-    /// A worker for a new pod, and the handle to reach it.
-    pub fn new(shared: Arc<Shared>, pod: Arc<Pod>) -> (Worker, Handle) {
-        let (desired_to, desired) = watch::channel(Desired { pod: pod.clone(), gone: false, mirror: None });
-        let (view, view_from) = watch::channel(View::default());
-        let handle =
-            Handle { desired: desired_to, nudge: Arc::default(), view: view_from, memory: Arc::default() };
-        let allocation = Allocation::reported(&pod);
-        // At once, so that no newcomer is given its room.
+impl PodWorker {
+    /// Creates the worker and its handle for a new pod.
+    pub fn new(kubelet: Arc<KubeletContext>, pod: Arc<Pod>) -> (PodWorker, WorkerHandle) {
+        let (desired_to, desired) =
+            watch::channel(DesiredPod { pod: pod.clone(), removed: false, mirror: None });
+        let (view, view_from) = watch::channel(PodSnapshot::default());
+        let handle = WorkerHandle {
+            desired: desired_to,
+            wake: Arc::default(),
+            view: view_from,
+            state: Arc::default(),
+        };
+        let allocation = ResourceAllocation::reported(&pod);
+        // Restore its allocation immediately, so that a new pod cannot take its resources.
         if pod.is_acknowledged() && !pod.is_terminal() {
-            shared.ledger.restore(&allocation.applied_to(&pod));
+            kubelet.ledger.restore(&allocation.applied_to(&pod));
         }
-        let worker = Worker {
-            status: StatusWriter::start(shared.config.client.clone()),
-            memory: handle.memory.clone(),
-            nudge: handle.nudge.clone(),
-            deletion_asked: None,
+        let worker = PodWorker {
+            status: StatusWriter::start(kubelet.config.client.clone()),
+            state: handle.state.clone(),
+            wake: handle.wake.clone(),
+            deletion_requested_at: None,
             probers: HashMap::new(),
             pulls: HashMap::new(),
-            beside: JoinSet::new(),
+            background_tasks: JoinSet::new(),
             desired,
             document: pod,
             allocation,
             view,
-            exited: Exited::new(),
-            received: false,
-            shared,
+            exited: ExitedCache::new(),
+            admission_done: false,
+            kubelet,
         };
         (worker, handle)
     }
 
-    /// Ends when nothing is left of the pod.
-    pub async fn run(mut self, pods: &Pods) {
+    /// Runs until the pod has been completely removed.
+    pub async fn run(mut self, pods: &PodManager) {
         loop {
-            let mut room = self.shared.ledger.changes();
-            // Boxed, since a round takes many kilobytes that an idle pod should not keep.
-            let again = match Box::pin(self.round(pods)).await {
-                Round::Progress => continue,
-                Round::Finished => break,
-                Round::Wait(again) => again,
+            let mut ledger_changes = self.kubelet.ledger.changes();
+            // Boxed, because the sync future takes many kilobytes that an idle pod should not hold.
+            let again = match Box::pin(self.sync(pods)).await {
+                SyncOutcome::Progress => continue,
+                SyncOutcome::Finished => break,
+                SyncOutcome::Wait(again) => again,
             };
-            let wants_room = self.memory.lock().resize_pending.is_some();
+            let resize_pending = self.state.lock().resize_pending.is_some();
             tokio::select! {
                 Ok(()) = self.desired.changed() => {}
-                Ok(()) = room.changed(), if wants_room => {}
-                Some(_) = self.beside.join_next() => {}
-                () = self.nudge.notified() => {}
+                Ok(()) = ledger_changes.changed(), if resize_pending => {}
+                Some(_) = self.background_tasks.join_next() => {}
+                () = self.wake.notified() => {}
                 () = tokio::time::sleep(again) => {}
             }
         }
     }
 
-    /// Runs a task beside the worker, which looks again when it is done. It ends with the worker at the latest.
-    pub fn beside(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        self.beside.spawn(task)
+    /// Spawns a background task. The worker syncs when it finishes, and aborts it when the worker exits.
+    pub fn spawn_background(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        self.background_tasks.spawn(task)
     }
 
-    async fn round(&mut self, pods: &Pods) -> Round {
+    async fn sync(&mut self, pods: &PodManager) -> SyncOutcome {
         let desired = self.desired.borrow_and_update().clone();
-        let (shared, document) = (self.shared.clone(), &desired.pod);
-        let stalled = |what: &str, error: &dyn std::error::Error| {
+        let (kubelet, document) = (self.kubelet.clone(), &desired.pod);
+        let stalled = |message: &str, error: &dyn std::error::Error| {
             tracing::warn!(
                 pod = document.name(),
                 namespace = document.namespace(),
-                error = chain(error),
-                "{what}"
+                error = error_chain(error),
+                "{message}"
             );
-            Round::Wait(AFTER_FAILURE)
+            SyncOutcome::Wait(RETRY_DELAY)
         };
-        let mut seen = match look(&shared.cri, document.uid(), &shared.around.logs, &mut self.exited).await {
-            Ok(seen) => seen,
-            Err(error) => return stalled("failed to read the pod's state from the runtime", &error),
-        };
-        if !self.received
-            && let Err(error) = self.receive(pods, &self.working_copy(&desired), &seen).await
+        let mut observed =
+            match observe(&kubelet.cri, document.uid(), &kubelet.sandbox_settings.logs, &mut self.exited)
+                .await
+            {
+                Ok(observed) => observed,
+                Err(error) => return stalled("failed to read the pod's state from the runtime", &error),
+            };
+        if !self.admission_done
+            && let Err(error) = self.admit_or_adopt(pods, &self.working_copy(&desired), &observed).await
         {
             return stalled("failed to get the Node for pod admission", &error);
         }
-        self.follow(document);
+        self.handle_pod_update(document);
         self.allocate(document);
         let pod = &Arc::new(self.working_copy(&desired));
-        let now = shared.config.clock.now();
-        if let Some(told) = &pod.status {
-            recall(&mut seen, told, now);
+        let now = kubelet.config.clock.now();
+        if let Some(reported) = &pod.status {
+            recover_lost_containers(&mut observed, reported, now);
         }
-        let (plan, status) = self.decide(pod, &seen, now);
-        keep_probing(self, pod, &seen);
-        self.tell(&desired, &seen, status);
+        let (plan, status) = self.compute_plan_and_status(pod, &observed, now);
+        sync_probers(self, pod, &observed);
+        self.report(&desired, &observed, status);
 
-        if desired.gone && plan.actions == [Action::ConfirmDeletion] {
-            return if self.remove_traces(pod, &seen).await {
-                Round::Finished
+        if desired.removed && plan.actions == [PodSyncAction::ConfirmDeletion] {
+            return if self.clean_up(pod, &observed).await {
+                SyncOutcome::Finished
             } else {
-                Round::Wait(AFTER_FAILURE)
+                SyncOutcome::Wait(RETRY_DELAY)
             };
         }
         for action in &plan.actions {
             tracing::debug!(pod = pod.name(), namespace = pod.namespace(), ?action, "executing action");
-            // What comes after a step that failed was planned for a world where it didn't.
-            if !execute(self, pod, &seen, action).await {
-                return Round::Wait(AFTER_FAILURE);
+            // The remaining actions assume that this one succeeded.
+            if !execute(self, pod, &observed, action).await {
+                return SyncOutcome::Wait(RETRY_DELAY);
             }
         }
         if !plan.actions.is_empty() {
-            return Round::Progress;
+            return SyncOutcome::Progress;
         }
-        let timer =
-            plan.again_at.map_or(RESYNC, |at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
-        Round::Wait(timer.clamp(Duration::from_millis(10), RESYNC))
+        let timer = plan
+            .resync_at
+            .map_or(RESYNC_INTERVAL, |at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
+        SyncOutcome::Wait(timer.clamp(Duration::from_millis(10), RESYNC_INTERVAL))
     }
 
-    /// The pod as this node has it: with the resources it was allocated, and the status it was last given, behind
-    /// which the API server may lag.
-    fn working_copy(&self, desired: &Desired) -> Pod {
+    /// Returns the pod with its allocated resources and the status last computed here, which may be newer
+    /// than the API server's.
+    fn working_copy(&self, desired: &DesiredPod) -> Pod {
         let mut pod = self.allocation.applied_to(&desired.pod);
-        if desired.gone {
+        if desired.removed {
             pod.metadata.deletion_timestamp.get_or_insert(Time(Timestamp::UNIX_EPOCH));
         }
-        let told = &self.view.borrow().status;
-        if told.phase.is_some() {
-            pod.status = Some(status::merged(&pod, told));
+        let reported = &self.view.borrow().status;
+        if reported.phase.is_some() {
+            pod.status = Some(status::merged(&pod, reported));
         }
         pod
     }
 
-    /// Takes over a pod from an earlier kubelet, or decides on a new one.
-    async fn receive(&mut self, pods: &Pods, pod: &Pod, seen: &Observed) -> Result<(), kube::Error> {
-        let shared = &self.shared;
+    /// Adopts a pod from an earlier kubelet, or runs admission for a new one.
+    async fn admit_or_adopt(
+        &mut self,
+        pods: &PodManager,
+        pod: &Pod,
+        observed: &ObservedPod,
+    ) -> Result<(), kube::Error> {
+        let kubelet = &self.kubelet;
         if pod.is_acknowledged() || pod.is_terminal() || pod.is_deleted() {
-            // In the ledger already, or in need of nothing.
-        } else if !seen.sandboxes.is_empty() {
-            shared.ledger.restore(pod);
-        } else if let Some(refusal) = admission::admit(shared, pods, pod).await? {
-            shared.events.pod(pod, None, Kind::Warning, &refusal.reason, &refusal.message);
-            self.memory.lock().end =
-                Some(End { message: format!("Pod was rejected: {}", refusal.message), ..refusal });
+            // It is already in the ledger, or needs no resources.
+        } else if !observed.sandboxes.is_empty() {
+            kubelet.ledger.restore(pod);
+        } else if let Some(rejection) = admission::admit(kubelet, pods, pod).await? {
+            kubelet.events.pod(pod, None, EventType::Warning, &rejection.reason, &rejection.message);
+            self.state.lock().termination = Some(PodTermination {
+                message: format!("Pod was rejected: {}", rejection.message),
+                ..rejection
+            });
         }
-        recall::adopt(pod, seen, &mut self.memory.lock());
-        self.received = true;
+        recovery::adopt(pod, observed, &mut self.state.lock());
+        self.admission_done = true;
         Ok(())
     }
 
-    /// Drops the waiting that a change of the document has made pointless.
-    fn follow(&mut self, new: &Arc<Pod>) {
+    /// Resets the pulls and backoffs that a change of the Pod has made obsolete, and refreshes volumes if its
+    /// labels or annotations changed.
+    fn handle_pod_update(&mut self, new: &Arc<Pod>) {
         let old = std::mem::replace(&mut self.document, new.clone());
-        let mut memory = self.memory.lock();
+        let mut state = self.state.lock();
         for ((_, old), (_, new)) in old.containers().zip(new.containers()) {
             if old.image != new.image {
                 self.pulls.remove(&new.name).inspect(|pull| pull.abort());
-                memory.images.remove(&new.name);
+                state.images.remove(&new.name);
             }
             if old != new {
-                memory.restarts.remove(&new.name);
+                state.restarts.remove(&new.name);
             }
         }
         if old.metadata.labels != new.metadata.labels || old.metadata.annotations != new.metadata.annotations
         {
-            memory.refresh_volumes();
+            state.refresh_volumes();
         }
     }
 
-    /// Asks for room if the document wants other resources than the pod has.
+    /// Tries to allocate a resize if the desired resources differ from the allocated ones.
     fn allocate(&mut self, document: &Pod) {
-        let (shared, mut memory) = (&self.shared, self.memory.lock());
-        let (wanted, waited) = (Allocation::desired(document), memory.resize_pending.take());
-        if memory.ending_since.is_some() {
+        let (kubelet, mut state) = (&self.kubelet, self.state.lock());
+        let (desired, waited) = (ResourceAllocation::desired(document), state.resize_pending.take());
+        if state.terminating_since.is_some() {
             return;
         }
-        if !wanted.is_same(&self.allocation) {
+        if !desired.is_same(&self.allocation) {
             let allowed =
-                may_resize(&self.allocation.applied_to(document), document, &shared.config.machine.pinning);
+                may_resize(&self.allocation.applied_to(document), document, &kubelet.config.machine.pinning);
             if let Err(pending) =
-                allowed.and_then(|()| shared.ledger.resize(document, &admission::allocatable(shared)))
+                allowed.and_then(|()| kubelet.ledger.resize(document, &admission::allocatable(kubelet)))
             {
                 if waited.as_ref() != Some(&pending) {
                     let message = format!("Pod resize {}: {}", pending.reason, pending.message);
-                    shared.events.pod(
+                    kubelet.events.pod(
                         document,
                         None,
-                        Kind::Warning,
+                        EventType::Warning,
                         &format!("Resize{}", pending.reason),
                         message,
                     );
                 }
-                memory.resize_pending = Some(pending);
+                state.resize_pending = Some(pending);
                 return;
             }
-            shared.events.pod(document, None, Kind::Normal, "ResizeStarted", "Pod resize started");
-            memory.resize_in_progress =
-                Some(InProgress { generation: document.metadata.generation, trouble: None });
-            memory.refresh_volumes();
+            kubelet.events.pod(document, None, EventType::Normal, "ResizeStarted", "Pod resize started");
+            state.resize_in_progress =
+                Some(ResizeInProgress { generation: document.metadata.generation, failure: None });
+            state.refresh_volumes();
         }
-        self.allocation = wanted;
+        self.allocation = desired;
     }
 
-    /// Brings the memory up to this look, and makes plan and status of one and the same state of it.
-    fn decide(&self, pod: &Pod, seen: &Observed, now: Timestamp) -> (Plan, PodStatus) {
-        let (shared, mut memory) = (&self.shared, self.memory.lock());
-        memory.follow_clock(now, shared.config.clock.monotonic());
-        memory.forget_gone(seen);
-        if !plan::is_ending(pod, seen, &memory) && plan::deadline(pod).is_some_and(|deadline| deadline <= now)
+    /// Updates the worker's state, then computes the plan and the status from the same snapshot of it.
+    fn compute_plan_and_status(
+        &self,
+        pod: &Pod,
+        observed: &ObservedPod,
+        now: Timestamp,
+    ) -> (PodSyncPlan, PodStatus) {
+        let (kubelet, mut state) = (&self.kubelet, self.state.lock());
+        state.handle_clock_jump(now, kubelet.config.clock.monotonic());
+        state.prune(observed);
+        if !plan::is_terminating(pod, observed, &state)
+            && plan::deadline(pod).is_some_and(|deadline| deadline <= now)
         {
-            let end =
-                End::new("DeadlineExceeded", "Pod was active on the node longer than the specified deadline");
-            shared.events.pod(pod, None, Kind::Normal, &end.reason, &end.message);
-            memory.end = Some(end);
+            let end = PodTermination::new(
+                "DeadlineExceeded",
+                "Pod was active on the node longer than the specified deadline",
+            );
+            kubelet.events.pod(pod, None, EventType::Normal, &end.reason, &end.message);
+            state.termination = Some(end);
         }
-        if plan::is_ending(pod, seen, &memory) {
-            memory.ending_since.get_or_insert(now);
+        if plan::is_terminating(pod, observed, &state) {
+            state.terminating_since.get_or_insert(now);
             self.pulls.values().for_each(AbortHandle::abort);
         }
-        let plan = plan::plan(pod, seen, &memory, now);
+        let plan = plan::plan(pod, observed, &state, now);
         for (name, _) in plan.waiting.iter().filter(|(_, (reason, _))| reason == "CrashLoopBackOff") {
-            let whose = format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid());
-            let message = format!("Back-off restarting failed container {name} in pod {whose}");
-            shared.events.pod(pod, field(pod, name), Kind::Warning, "BackOff", message);
+            let pod_id = format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid());
+            let message = format!("Back-off restarting failed container {name} in pod {pod_id}");
+            kubelet.events.pod(pod, container_field_path(pod, name), EventType::Warning, "BackOff", message);
         }
-        let status = status::status(pod, seen, &memory, &plan, &Facts { host_ips: shared.host_ips(), now });
+        let status = status::status(
+            pod,
+            observed,
+            &state,
+            &plan,
+            &StatusContext { host_ips: kubelet.host_ips(), now },
+        );
         (plan, status)
     }
 
-    /// Tells the cluster and the server what this look found.
-    fn tell(&self, desired: &Desired, seen: &Observed, status: PodStatus) {
-        // Before the scheduler hears of it and sends the next pod.
-        if desired.gone || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
-            self.shared.ledger.release(desired.pod.uid());
+    /// Reports the status to the API server and publishes the snapshot.
+    fn report(&self, desired: &DesiredPod, observed: &ObservedPod, status: PodStatus) {
+        // Release the resources before the scheduler sees the status and binds another pod.
+        if desired.removed || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            self.kubelet.ledger.release(desired.pod.uid());
         }
         let document = if desired.pod.is_static() { desired.mirror.as_ref() } else { Some(&desired.pod) };
-        if let Some(document) = document.filter(|_| !desired.gone) {
+        if let Some(document) = document.filter(|_| !desired.removed) {
             self.status.set(document.clone(), status.clone());
         }
-        self.view.send_replace(View { seen: seen.clone(), status });
+        self.view.send_replace(PodSnapshot { observed: observed.clone(), status });
     }
 
-    /// The last traces of a pod whose document is gone. False: try again.
-    async fn remove_traces(&mut self, pod: &Pod, seen: &Observed) -> bool {
-        for sandbox in &seen.sandboxes {
-            if let Err(error) = self.shared.cri.remove_pod_sandbox(&sandbox.id).await {
+    /// Removes the sandboxes, containers and files of a deleted pod. Returns false if it must be retried.
+    async fn clean_up(&mut self, pod: &Pod, observed: &ObservedPod) -> bool {
+        for sandbox in &observed.sandboxes {
+            if let Err(error) = self.kubelet.cri.remove_pod_sandbox(&sandbox.id).await {
                 tracing::warn!(pod = pod.name(), %error, "failed to remove sandbox; will retry");
                 return false;
             }
         }
-        // Containers whose sandbox went before them.
-        for one in &seen.containers {
-            if let Err(error) = self.shared.cri.remove_container(&one.id).await {
+        // Remove containers whose sandbox was removed earlier.
+        for one in &observed.containers {
+            if let Err(error) = self.kubelet.cri.remove_container(&one.id).await {
                 tracing::debug!(pod = pod.name(), %error, "failed to remove container; it may already be removed");
             }
         }
-        self.shared.cluster.forget_pod(pod.uid());
-        let logs = crate::translate::sandbox::log_folder(&self.shared.around.logs, pod);
-        let (volumes, uid) = (self.shared.volumes.clone(), pod.uid().to_owned());
+        self.kubelet.cluster.forget_pod(pod.uid());
+        let logs = crate::translate::sandbox::log_dir(&self.kubelet.sandbox_settings.logs, pod);
+        let (volumes, uid) = (self.kubelet.volumes.clone(), pod.uid().to_owned());
         let removed = tokio::task::spawn_blocking(move || {
             volumes.remove(&uid)?;
             match std::fs::remove_dir_all(&logs) {

@@ -1,7 +1,8 @@
-//! Static pods: those that files of this node ask for, with or without a cluster ("Create static Pods").
+//! Static pods, which are defined by files on this node and run with or without a cluster ("Create static
+//! Pods" on kubernetes.io/docs).
 //!
-//! A pod's uid is a digest of what its file says, so a changed file is another pod, and a restarted kubelet finds
-//! the same ones again.
+//! A pod's UID is a digest of its manifest, so a changed file defines a different pod, and a restarted
+//! kubelet computes the same UIDs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,26 +13,27 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::pod::{PodExt, SOURCE};
+use crate::pod::{CONFIG_SOURCE_ANNOTATION, PodExt};
 use crate::translate::env;
 
-/// The folder as it was last read.
-pub struct Manifests {
-    folder: PathBuf,
+/// The content of the static pod directory as of the last scan.
+pub struct ManifestDirectory {
+    dir: PathBuf,
     node: String,
-    /// The text of each file, and the last pod that it held: a slip in editing ends nothing.
+    /// The content of each file and its last valid pod, so that an editing mistake does not terminate the
+    /// pod.
     files: BTreeMap<PathBuf, (Vec<u8>, Option<Arc<Pod>>)>,
 }
 
-impl Manifests {
-    pub fn new(folder: &Path, node: &str) -> Manifests {
-        Manifests { folder: folder.to_owned(), node: node.to_owned(), files: BTreeMap::new() }
+impl ManifestDirectory {
+    pub fn new(dir: &Path, node: &str) -> ManifestDirectory {
+        ManifestDirectory { dir: dir.to_owned(), node: node.to_owned(), files: BTreeMap::new() }
     }
 
-    /// The pods that the folder asks for now. A file that is not valid is reported once.
+    /// Scans the directory and returns its pods. An invalid file is logged once.
     pub fn read(&mut self) -> Vec<Arc<Pod>> {
         self.files.retain(|path, _| path.try_exists().unwrap_or(true));
-        for entry in std::fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+        for entry in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let path = entry.path();
             if entry.file_name().as_encoded_bytes().starts_with(b".") || !path.is_file() {
                 continue;
@@ -41,8 +43,8 @@ impl Manifests {
             if *known != text {
                 match parse(&text, &self.node) {
                     Ok(parsed) => *pod = Some(Arc::new(parsed)),
-                    Err(why) => {
-                        tracing::warn!(file = %path.display(), why, "failed to parse static pod manifest")
+                    Err(reason) => {
+                        tracing::warn!(file = %path.display(), reason, "failed to parse static pod manifest")
                     }
                 }
                 *known = text;
@@ -58,11 +60,11 @@ fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
     document.sort_all_objects();
     let uid = hex::encode(&Sha256::digest(format!("{node} {document}"))[..16]);
     let written: Pod = serde_json::from_value(document).map_err(|error| error.to_string())?;
-    check(&written)?;
+    validate(&written)?;
 
     let ObjectMeta { name, namespace, labels, annotations, .. } = written.metadata;
     let mut annotations = annotations.unwrap_or_default();
-    annotations.insert(SOURCE.to_owned(), "file".to_owned());
+    annotations.insert(CONFIG_SOURCE_ANNOTATION.to_owned(), "file".to_owned());
     annotations.insert("kubernetes.io/config.hash".to_owned(), uid.clone());
     let metadata = ObjectMeta {
         name: name.map(|name| format!("{name}-{node}")),
@@ -74,14 +76,15 @@ fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
     };
     let mut spec = written.spec.unwrap_or_default();
     spec.node_name = Some(node.to_owned());
-    // No taint drives it away, so none should have its mirror deleted over and over.
+    // Taints never evict a static pod, so they should not repeatedly delete its mirror pod either.
     let (operator, effect) = (Some("Exists".to_owned()), Some("NoExecute".to_owned()));
     spec.tolerations.get_or_insert_default().push(Toleration { operator, effect, ..Toleration::default() });
     Ok(Pod { metadata, spec: Some(spec), status: None })
 }
 
-/// What no API server has checked, and the node relies on: names become paths.
-fn check(pod: &Pod) -> Result<(), String> {
+/// Validates the fields that the node relies on, since no API server has. In particular, names are used in
+/// paths.
+fn validate(pod: &Pod) -> Result<(), String> {
     let spec = pod.spec().filter(|spec| !spec.containers.is_empty()).ok_or("the pod has no containers")?;
     let volumes = spec.volumes.as_deref().unwrap_or_default();
     let parts = pod.containers().map(|(_, one)| &one.name).chain(volumes.iter().map(|one| &one.name));
@@ -104,7 +107,8 @@ fn check(pod: &Pod) -> Result<(), String> {
     if refers { Err("static pods may not reference API objects".to_owned()) } else { Ok(()) }
 }
 
-/// `cpu: 0.5` is a number to YAML and a text to the API's types.
+/// Converts numbers under `resources` to strings. `cpu: 0.5` is a number in YAML but a string in the API
+/// types.
 fn quote_amounts(value: &mut Value, is_amount: bool) {
     match value {
         Value::Number(number) if is_amount => *value = number.to_string().into(),
@@ -125,11 +129,11 @@ mod tests {
     const WEB: &str = "{kind: Pod, metadata: {name: web}, spec: {containers: [{name: a, resources: {limits: {cpu: 0.5}}}]}}";
 
     #[test]
-    fn only_a_valid_change_makes_another_pod() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut manifests = Manifests::new(folder.path(), "n1");
+    fn only_a_valid_change_replaces_the_static_pod() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut manifests = ManifestDirectory::new(dir.path(), "n1");
         let mut after = |text: &str| {
-            std::fs::write(folder.path().join("web.yaml"), text).unwrap();
+            std::fs::write(dir.path().join("web.yaml"), text).unwrap();
             manifests.read().remove(0)
         };
         let first = after(WEB);

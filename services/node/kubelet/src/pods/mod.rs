@@ -1,4 +1,4 @@
-//! Which pods this node has: those of the cluster by a watch, static ones from [`manifests`], and a worker for each.
+//! Tracks this node's pods, from an API watch and from static [`manifests`], and runs a worker for each.
 
 mod manifests;
 mod mirror;
@@ -15,70 +15,71 @@ use kube::runtime::watcher;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::manifests::Manifests;
-use crate::lifecycle::memory::End;
-use crate::lifecycle::worker::{Desired, Handle, View, Worker};
+use self::manifests::ManifestDirectory;
+use crate::context::KubeletContext;
+use crate::lifecycle::worker::{DesiredPod, PodSnapshot, PodWorker, WorkerHandle};
+use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
-use crate::shared::Shared;
-use crate::translate::container::chain;
+use crate::translate::container::error_chain;
 
-/// How often the folder of static pods is read.
-const READ_EVERY: Duration = Duration::from_secs(2);
+/// Interval between scans of the static pod directory.
+const MANIFEST_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// After a failure of the watch, times the failures in a row up to [`SLOWEST`]; half of it by chance, so that a
-/// cluster's nodes do not come back all at once.
-const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(500);
-const SLOWEST: u32 = 20;
+/// Base delay after a watch failure. It is multiplied by the number of consecutive failures, up to
+/// [`MAX_BACKOFF_FACTOR`]. Jitter removes up to half, so that nodes do not all reconnect at once.
+const WATCH_RETRY_BASE_DELAY: Duration = Duration::from_millis(500);
+const MAX_BACKOFF_FACTOR: u32 = 20;
 
-/// All pods of this node. Cheap to clone.
+/// The pods of this node and their workers. Clones share their state.
 #[derive(Clone)]
-pub struct Pods {
-    shared: Arc<Shared>,
-    table: Arc<Mutex<Table>>,
-    /// Asks for a look at the runtime before it is due.
+pub struct PodManager {
+    kubelet: Arc<KubeletContext>,
+    table: Arc<Mutex<PodTable>>,
+    /// Triggers an early relist of the runtime.
     relist: Arc<Notify>,
 }
 
-/// All by uid.
+/// All maps are keyed by pod UID.
 #[derive(Default)]
-struct Table {
-    workers: HashMap<String, Handle>,
+struct PodTable {
+    workers: HashMap<String, WorkerHandle>,
     mirrors: HashMap<String, Arc<Pod>>,
-    /// Pods of the runtime that nobody wants and that are being removed.
+    /// Pods that exist only in the runtime and are being removed.
     orphans: BTreeSet<String>,
-    /// The cluster's first answer is in: what isn't in the table is not wanted.
+    /// True once the initial list has been received. From then on, a pod that is not in the table should not
+    /// run.
     synced: bool,
 }
 
-impl Pods {
-    /// Static pods start at once, the others when the cluster answers.
-    pub fn start(shared: Arc<Shared>) -> Pods {
-        let pods = Pods { shared: shared.clone(), table: Arc::default(), relist: Arc::default() };
-        let config = &shared.config;
+impl PodManager {
+    /// Starts static pods immediately, and other pods when they are received from the API server.
+    pub fn start(kubelet: Arc<KubeletContext>) -> PodManager {
+        let pods = PodManager { kubelet: kubelet.clone(), table: Arc::default(), relist: Arc::default() };
+        let config = &kubelet.config;
         let mut manifests =
-            Manifests::new(&config.root_dir.join(&config.pods.static_pod_path), &config.node_name);
-        // Before anybody can take them for orphans.
+            ManifestDirectory::new(&config.root_dir.join(&config.pods.static_pod_path), &config.node_name);
+        // Load them before they can be mistaken for orphans.
         pods.replace_static(manifests.read());
-        shared.tasks.spawn(pods.clone().follow_files(manifests));
-        shared.tasks.spawn(pods.clone().keep_mirrors());
-        shared.tasks.spawn(pods.clone().follow_cluster());
-        shared.tasks.spawn(pods.clone().follow_exits());
-        shared.tasks.spawn(pods.clone().follow_runtime());
+        kubelet.tasks.spawn(pods.clone().watch_manifests(manifests));
+        kubelet.tasks.spawn(pods.clone().reconcile_mirrors());
+        kubelet.tasks.spawn(pods.clone().watch_api_server());
+        kubelet.tasks.spawn(pods.clone().watch_exits());
+        kubelet.tasks.spawn(pods.clone().run_relist());
         pods
     }
 
-    /// The pod of that name with what its worker last saw.
-    pub fn find(&self, namespace: &str, name: &str) -> Option<(Arc<Pod>, View)> {
+    /// Returns the pod with this name and its worker's last snapshot.
+    pub fn find(&self, namespace: &str, name: &str) -> Option<(Arc<Pod>, PodSnapshot)> {
         let table = self.table.lock();
         let found = table.workers.values().filter_map(|worker| {
             let pod = worker.desired.borrow().pod.clone();
             (pod.namespace() == namespace && pod.name() == name).then(|| (pod, worker.view.borrow().clone()))
         });
-        // Of two with one name, one is going; the newer is meant.
+        // If two pods have the same name, the older one is being deleted.
         found.max_by_key(|(pod, _)| pod.metadata.creation_timestamp.as_ref().map(|at| at.0))
     }
 
-    pub fn all(&self) -> Vec<(Arc<Pod>, View)> {
+    pub fn all(&self) -> Vec<(Arc<Pod>, PodSnapshot)> {
         let table = self.table.lock();
         let mut all: Vec<_> = table
             .workers
@@ -89,30 +90,36 @@ impl Pods {
         all
     }
 
-    /// Ends a pod for a reason of the node's. It has begun when this returns; the future waits until the pod is over.
-    pub fn end(&self, uid: &str, end: End) -> impl Future<Output = ()> + Send + use<> {
+    /// Terminates a pod on the node's behalf. Termination starts immediately; the returned future waits for a
+    /// terminal phase.
+    pub fn terminate(
+        &self,
+        uid: &str,
+        termination: PodTermination,
+    ) -> impl Future<Output = ()> + Send + use<> {
         let view = self.table.lock().workers.get(uid).map(|worker| {
-            worker.memory.lock().end.get_or_insert(end);
-            worker.nudge.notify_one();
+            worker.state.lock().termination.get_or_insert(termination);
+            worker.wake.notify_one();
             worker.view.clone()
         });
         async move {
             let Some(mut view) = view else { return };
-            // A worker that has finished has left nothing running either.
+            // If the worker has exited, nothing is running either.
             let _ = view
                 .wait_for(|view| matches!(view.status.phase.as_deref(), Some("Succeeded" | "Failed")))
                 .await;
         }
     }
 
-    /// Whether the scheduler may count the pod's room as free. No, while that is not known.
-    pub fn has_ended(&self, uid: &str) -> bool {
+    /// Returns true if the scheduler may consider the pod's resources free. Returns false while that is
+    /// unknown.
+    pub fn has_terminated(&self, uid: &str) -> bool {
         let table = self.table.lock();
         table.workers.get(uid).map_or(table.synced, |worker| {
             let is_over =
                 matches!(worker.view.borrow().status.phase.as_deref(), Some("Succeeded" | "Failed"));
             let desired = worker.desired.borrow();
-            is_over || desired.gone || desired.pod.is_terminal()
+            is_over || desired.removed || desired.pod.is_terminal()
         })
     }
 
@@ -120,13 +127,13 @@ impl Pods {
         self.table.lock().synced
     }
 
-    async fn follow_cluster(self) {
-        let mine = format!("spec.nodeName={}", self.shared.config.node_name);
-        let api = Api::<Pod>::all(self.shared.config.client.clone());
+    async fn watch_api_server(self) {
+        let mine = format!("spec.nodeName={}", self.kubelet.config.node_name);
+        let api = Api::<Pod>::all(self.kubelet.config.client.clone());
         let mut watch = watcher(api, watcher::Config::default().fields(&mine)).boxed();
         let (mut listed, mut failures) = (Vec::new(), 0);
         while let Some(event) = watch.next().await {
-            // A list is announced before it is tried.
+            // `Init` is emitted before the list is attempted, so it does not indicate success.
             if !matches!(event, Ok(watcher::Event::Init) | Err(_)) {
                 failures = 0;
             }
@@ -135,12 +142,12 @@ impl Pods {
                 Ok(watcher::Event::InitApply(pod)) => listed.push(pod),
                 Ok(watcher::Event::InitDone) => self.replace_all(std::mem::take(&mut listed)),
                 Ok(watcher::Event::Apply(pod)) => self.apply(pod),
-                Ok(watcher::Event::Delete(pod)) => self.lose(pod),
+                Ok(watcher::Event::Delete(pod)) => self.handle_deletion(pod),
                 Err(error) => {
-                    tracing::warn!(error = chain(&error), "failed to watch pods; restarting the watch");
-                    failures = SLOWEST.min(failures + 1);
+                    tracing::warn!(error = error_chain(&error), "failed to watch pods; restarting the watch");
+                    failures = MAX_BACKOFF_FACTOR.min(failures + 1);
                     tokio::time::sleep(
-                        (WATCH_AGAIN_AFTER * failures).mul_f32(0.5 + rand::random::<f32>() / 2.0),
+                        (WATCH_RETRY_BASE_DELAY * failures).mul_f32(0.5 + rand::random::<f32>() / 2.0),
                     )
                     .await;
                 }
@@ -148,9 +155,9 @@ impl Pods {
         }
     }
 
-    async fn follow_files(self, mut manifests: Manifests) {
+    async fn watch_manifests(self, mut manifests: ManifestDirectory) {
         loop {
-            tokio::time::sleep(READ_EVERY).await;
+            tokio::time::sleep(MANIFEST_SCAN_INTERVAL).await;
             self.replace_static(manifests.read());
         }
     }
@@ -159,7 +166,7 @@ impl Pods {
         let is_listed = |uid: &str| pods.iter().any(|pod| pod.uid() == uid);
         self.keep_only(|pod| pod.is_static() || is_listed(pod.uid()));
         self.table.lock().mirrors.retain(|uid, _| is_listed(uid));
-        // Those that run already have the first claim to the node.
+        // Pods that are already running get their resources first.
         pods.sort_by_key(|pod| {
             (!pod.is_acknowledged(), pod.metadata.creation_timestamp.as_ref().map(|at| at.0))
         });
@@ -171,61 +178,62 @@ impl Pods {
     fn replace_static(&self, pods: Vec<Arc<Pod>>) {
         self.keep_only(|known| !known.is_static() || pods.iter().any(|pod| pod.uid() == known.uid()));
         for pod in pods {
-            // A new version waits for the end of the old, whose ports and files it will want.
-            let has_name = |known: &Pod| known.is_static() && known.is_namesake(&pod);
+            // A new version waits for the old one to terminate, because it needs the same ports and files.
+            let has_name = |known: &Pod| known.is_static() && known.has_same_name(&pod);
             let is_taken =
                 self.table.lock().workers.values().any(|worker| has_name(&worker.desired.borrow().pod));
             if !is_taken {
-                self.want(pod);
+                self.upsert(pod);
             }
         }
     }
 
     fn apply(&self, mut pod: Pod) {
-        // Often the larger half of a document, and of no use here.
+        // Managed fields are often more than half of the object, and are not used here.
         pod.metadata.managed_fields = None;
-        if mirror::mirrored(&pod).is_none() {
-            return self.want(Arc::new(pod));
+        if mirror::mirrored_uid(&pod).is_none() {
+            return self.upsert(Arc::new(pod));
         }
         self.table.lock().mirrors.insert(pod.uid().to_owned(), Arc::new(pod));
         self.pair_mirrors();
     }
 
-    fn want(&self, pod: Arc<Pod>) {
+    fn upsert(&self, pod: Arc<Pod>) {
         let uid = pod.uid().to_owned();
         if pod.is_terminal() {
-            self.shared.ledger.release(&uid);
+            self.kubelet.ledger.release(&uid);
         }
         let mut table = self.table.lock();
         if let Some(worker) = table.workers.get(&uid) {
-            worker.desired.send_replace(Desired { pod, gone: false, mirror: None });
+            worker.desired.send_replace(DesiredPod { pod, removed: false, mirror: None });
             return;
         }
-        let (worker, handle) = Worker::new(self.shared.clone(), pod);
+        let (worker, handle) = PodWorker::new(self.kubelet.clone(), pod);
         table.workers.insert(uid.clone(), handle);
         let pods = self.clone();
-        self.shared.tasks.spawn(async move {
+        self.kubelet.tasks.spawn(async move {
             worker.run(&pods).await;
             pods.table.lock().workers.remove(&uid);
         });
     }
 
-    /// The pod's room is free at once, as it is to the scheduler, whose next pod may be right behind.
-    fn lose(&self, pod: Pod) {
-        self.shared.ledger.release(pod.uid());
+    /// Handles a deleted pod. Its resources are released immediately, because the scheduler may already be
+    /// binding another pod.
+    fn handle_deletion(&self, pod: Pod) {
+        self.kubelet.ledger.release(pod.uid());
         let mut table = self.table.lock();
         table.mirrors.remove(pod.uid());
         if let Some(worker) = table.workers.get(pod.uid()) {
-            worker.desired.send_replace(Desired { pod: Arc::new(pod), gone: true, mirror: None });
+            worker.desired.send_replace(DesiredPod { pod: Arc::new(pod), removed: true, mirror: None });
         }
     }
 
-    fn keep_only(&self, is_wanted: impl Fn(&Pod) -> bool) {
+    fn keep_only(&self, should_keep: impl Fn(&Pod) -> bool) {
         for (uid, worker) in &self.table.lock().workers {
             if worker.desired.send_if_modified(|desired| {
-                !is_wanted(&desired.pod) && !std::mem::replace(&mut desired.gone, true)
+                !should_keep(&desired.pod) && !std::mem::replace(&mut desired.removed, true)
             }) {
-                self.shared.ledger.release(uid);
+                self.kubelet.ledger.release(uid);
             }
         }
     }

@@ -1,7 +1,8 @@
-//! The eye on the runtime (upstream's PLEG): wakes the workers of containers that ended by themselves, and removes
-//! pods that nobody wants any more.
+//! Monitors the runtime (upstream's PLEG). Wakes the workers of containers that have exited, and removes
+//! orphaned pods.
 //!
-//! containerd tells of each end as it happens. Lists find what was missed, and stand in while it tells nothing.
+//! containerd sends an event for each exit. Periodic lists catch missed events, and replace events while the
+//! subscription is down.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -9,38 +10,38 @@ use std::time::Duration;
 use node_runtime::CriError;
 use node_runtime::cri::{ContainerState, PodSandboxState};
 
-use super::Pods;
+use super::PodManager;
 use crate::lifecycle::observed::label;
 use crate::pod::DEFAULT_GRACE_S;
 
-/// Between lists while events come.
-const RELIST: Duration = Duration::from_secs(10);
+/// Interval between lists while events are being received.
+const RELIST_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Between attempts to subscribe, each of which brings a list about.
-const RESUBSCRIBE: Duration = Duration::from_secs(1);
+/// Interval between attempts to subscribe. Each attempt also triggers a list.
+const RESUBSCRIBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// CRI is asked this often whether it knows of an end yet, after 2, 4, 8 … milliseconds.
-const CONFIRMATIONS: u32 = 10;
+/// Maximum number of checks that the CRI has registered an exit. The delays are 2, 4, 8, … milliseconds.
+const MAX_EXIT_CHECKS: u32 = 10;
 
 /// Ids and states of sandboxes and containers, by the uid of their pod.
-type States = BTreeMap<String, BTreeMap<String, i32>>;
+type RuntimeStates = BTreeMap<String, BTreeMap<String, i32>>;
 
-impl Pods {
-    pub(super) async fn follow_exits(self) {
+impl PodManager {
+    pub(super) async fn watch_exits(self) {
         loop {
-            if let Ok(mut exits) = self.shared.cri.exits().await {
+            if let Ok(mut exits) = self.kubelet.cri.subscribe_exits().await {
                 while let Some(id) = exits.next().await {
-                    self.shared.tasks.spawn(self.clone().confirm_exit(id));
+                    self.kubelet.tasks.spawn(self.clone().confirm_exit(id));
                 }
             }
-            tokio::time::sleep(RESUBSCRIBE).await;
+            tokio::time::sleep(RESUBSCRIBE_INTERVAL).await;
             self.relist.notify_one();
         }
     }
 
     async fn confirm_exit(self, id: String) {
-        let cri = &self.shared.cri;
-        for attempt in 1..=CONFIRMATIONS {
+        let cri = &self.kubelet.cri;
+        for attempt in 1..=MAX_EXIT_CHECKS {
             tokio::time::sleep(Duration::from_millis(1 << attempt)).await;
             let (ended, labels) = if let Ok(container) = cri.container_status(&id).await {
                 (container.state() == ContainerState::ContainerExited, container.labels)
@@ -50,32 +51,32 @@ impl Pods {
                 return;
             };
             if let Some(uid) = labels.get(label::POD_UID).filter(|_| ended) {
-                self.table.lock().workers.get(uid).inspect(|worker| worker.nudge.notify_one());
+                self.table.lock().workers.get(uid).inspect(|worker| worker.wake.notify_one());
                 return;
             }
         }
     }
 
-    pub(super) async fn follow_runtime(self) {
-        let mut known = States::new();
+    pub(super) async fn run_relist(self) {
+        let mut known = RuntimeStates::new();
         loop {
-            let Ok(seen) = self.list().await else {
-                tokio::time::sleep(RESUBSCRIBE).await;
+            let Ok(observed) = self.list().await else {
+                tokio::time::sleep(RESUBSCRIBE_INTERVAL).await;
                 continue;
             };
-            self.compare(&known, &seen);
-            known = seen;
-            // Asked for or due: all the same.
-            let _ = tokio::time::timeout(RELIST, self.relist.notified()).await;
+            self.compare(&known, &observed);
+            known = observed;
+            // Wait for the interval or an early trigger.
+            let _ = tokio::time::timeout(RELIST_INTERVAL, self.relist.notified()).await;
         }
     }
 
-    async fn list(&self) -> Result<States, CriError> {
-        let cri = &self.shared.cri;
+    async fn list(&self) -> Result<RuntimeStates, CriError> {
+        let cri = &self.kubelet.cri;
         let (sandboxes, containers) =
             tokio::try_join!(cri.list_pod_sandboxes(HashMap::new()), cri.list_containers(HashMap::new()))?;
         let sandboxes = sandboxes.into_iter().map(|one| (one.labels, one.id, one.state));
-        let mut states = States::new();
+        let mut states = RuntimeStates::new();
         for (mut labels, id, state) in
             sandboxes.chain(containers.into_iter().map(|one| (one.labels, one.id, one.state)))
         {
@@ -86,15 +87,15 @@ impl Pods {
         Ok(states)
     }
 
-    fn compare(&self, known: &States, seen: &States) {
+    fn compare(&self, known: &RuntimeStates, observed: &RuntimeStates) {
         let mut table = self.table.lock();
-        for (_, worker) in table.workers.iter().filter(|(uid, _)| known.get(*uid) != seen.get(*uid)) {
-            worker.nudge.notify_one();
+        for (_, worker) in table.workers.iter().filter(|(uid, _)| known.get(*uid) != observed.get(*uid)) {
+            worker.wake.notify_one();
         }
-        for uid in seen.keys() {
+        for uid in observed.keys() {
             if table.synced && !table.workers.contains_key(uid) && table.orphans.insert(uid.clone()) {
                 let (pods, uid) = (self.clone(), uid.clone());
-                self.shared.tasks.spawn(async move {
+                self.kubelet.tasks.spawn(async move {
                     if let Err(error) = pods.remove_orphan(&uid).await {
                         tracing::warn!(uid, %error, "failed to remove orphaned pod; will retry");
                     }
@@ -104,10 +105,10 @@ impl Pods {
         }
     }
 
-    /// A pod in the runtime whose document went while we were away.
+    /// Removes a pod from the runtime whose Pod object was deleted while the kubelet was down.
     async fn remove_orphan(&self, uid: &str) -> Result<(), CriError> {
         tracing::info!(uid, "removing orphaned pod");
-        let cri = &self.shared.cri;
+        let cri = &self.kubelet.cri;
         let labels = HashMap::from([(label::POD_UID.to_owned(), uid.to_owned())]);
         let (sandboxes, containers) =
             tokio::try_join!(cri.list_pod_sandboxes(labels.clone()), cri.list_containers(labels))?;
@@ -120,7 +121,7 @@ impl Pods {
             cri.stop_pod_sandbox(&sandbox.id).await?;
             cri.remove_pod_sandbox(&sandbox.id).await?;
         }
-        if let Err(error) = self.shared.cgroups.remove_orphan(uid) {
+        if let Err(error) = self.kubelet.cgroups.remove_orphan(uid) {
             tracing::warn!(uid, %error, "failed to remove the cgroup of an orphaned pod");
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! What a pod as a whole requests and is limited to: the sums of KEP-753 (sidecars), replaced by pod-level
-//! resources (KEP-2837) where it has them, plus its overhead (KEP-688).
+//! Computes a pod's total requests and limits: container sums as in KEP-753 (sidecars), overridden by
+//! pod-level resources (KEP-2837), plus the pod's overhead (KEP-688).
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,16 @@ use api_machinery::Quantity as Amount;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::pod::{PodExt, Role};
+use crate::pod::{ContainerRole, PodExt};
 
-/// By name of resource; none is zero.
-pub type Amounts = BTreeMap<String, Amount>;
+/// Amounts by resource name. Zero amounts are omitted.
+pub type ResourceAmounts = BTreeMap<String, Amount>;
 
-/// Amounts as the API writes them.
+/// Amounts in the API's representation.
 pub type ResourceList = BTreeMap<String, Quantity>;
 
-/// The amounts above zero of a list.
-pub fn parse(list: Option<&ResourceList>) -> Amounts {
+/// Parses a resource list, keeping only positive amounts.
+pub fn parse(list: Option<&ResourceList>) -> ResourceAmounts {
     let parsed = list
         .into_iter()
         .flatten()
@@ -24,14 +24,14 @@ pub fn parse(list: Option<&ResourceList>) -> Amounts {
     parsed.filter(|(_, amount)| *amount > Amount::ZERO).collect()
 }
 
-/// `None` for no amounts.
-pub fn print(amounts: &Amounts) -> Option<ResourceList> {
+/// Converts amounts to a resource list. Returns `None` if there are none.
+pub fn to_resource_list(amounts: &ResourceAmounts) -> Option<ResourceList> {
     let list = amounts.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string())));
     (!amounts.is_empty()).then(|| list.collect())
 }
 
-/// A limit without a request is a request as well.
-pub fn requests(set: Option<&ResourceRequirements>) -> Amounts {
+/// Returns the requests. A missing request defaults to the limit.
+pub fn requests(set: Option<&ResourceRequirements>) -> ResourceAmounts {
     let stated = set.and_then(|set| set.requests.as_ref());
     let mut amounts = limits(set);
     amounts.retain(|name, _| stated.is_none_or(|stated| !stated.contains_key(name)));
@@ -40,7 +40,7 @@ pub fn requests(set: Option<&ResourceRequirements>) -> Amounts {
 }
 
 /// The limits that are set.
-pub fn limits(set: Option<&ResourceRequirements>) -> Amounts {
+pub fn limits(set: Option<&ResourceRequirements>) -> ResourceAmounts {
     parse(set.and_then(|set| set.limits.as_ref()))
 }
 
@@ -50,20 +50,20 @@ pub fn pod_level(pod: &Pod) -> Option<&ResourceRequirements> {
 }
 
 /// `spec.overhead`
-pub fn overhead(pod: &Pod) -> Amounts {
+pub fn overhead(pod: &Pod) -> ResourceAmounts {
     parse(pod.spec().and_then(|spec| spec.overhead.as_ref()))
 }
 
-/// What the pod takes of its node.
-pub fn pod_requests(pod: &Pod) -> Amounts {
+/// Returns the pod's total requests, including overhead.
+pub fn pod_requests(pod: &Pod) -> ResourceAmounts {
     let mut total = peak(pod, requests);
     total.extend(requests(pod_level(pod)));
     add(&mut total, &overhead(pod));
     total
 }
 
-/// The containers' limits hold for the pod only where each of them has one.
-pub fn pod_limits(pod: &Pod) -> Amounts {
+/// Returns the pod's total limits. Container limits count only for resources that every container limits.
+pub fn pod_limits(pod: &Pod) -> ResourceAmounts {
     let mut total = peak(pod, limits);
     for (_, container) in pod.containers() {
         let own = limits(container.resources.as_ref());
@@ -77,24 +77,25 @@ pub fn pod_limits(pod: &Pod) -> Amounts {
 }
 
 /// Adds `more` to `total`.
-pub fn add(total: &mut Amounts, more: &Amounts) {
+pub fn add(total: &mut ResourceAmounts, more: &ResourceAmounts) {
     for (name, amount) in more {
         let sum = total.entry(name.clone()).or_default();
         *sum = sum.plus(*amount);
     }
 }
 
-/// The most that the containers come to at any one time: an init container runs beside the sidecars before it.
-pub fn peak(pod: &Pod, of: fn(Option<&ResourceRequirements>) -> Amounts) -> Amounts {
-    let (mut staying, mut peak) = (Amounts::new(), Amounts::new());
+/// Returns the maximum that the containers need at one time. An init container runs together with the
+/// sidecars declared before it.
+pub fn peak(pod: &Pod, amounts_of: fn(Option<&ResourceRequirements>) -> ResourceAmounts) -> ResourceAmounts {
+    let (mut staying, mut peak) = (ResourceAmounts::new(), ResourceAmounts::new());
     for (role, container) in pod.containers() {
         let mut together = staying.clone();
-        add(&mut together, &of(container.resources.as_ref()));
+        add(&mut together, &amounts_of(container.resources.as_ref()));
         for (name, amount) in &together {
-            let most = peak.entry(name.clone()).or_default();
-            *most = (*most).max(*amount);
+            let max = peak.entry(name.clone()).or_default();
+            *max = (*max).max(*amount);
         }
-        if role != Role::Init {
+        if role != ContainerRole::Init {
             staying = together;
         }
     }
@@ -107,7 +108,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pod_needs_what_runs_at_one_time() {
+    fn pod_totals_are_the_peak_of_concurrent_containers() {
         let one = |cpu: &str| json!({ "name": "c", "resources": { "limits": { "cpu": cpu } } });
         let mut side = one("1");
         side["restartPolicy"] = json!("Always");
@@ -122,7 +123,7 @@ mod tests {
             (json!({ "resources": whole, "containers": [one("1"), { "name": "free" }] }), 2000, Some(4000)),
         ] {
             let pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let cpu = |amounts: Amounts| amounts.get("cpu").map(Amount::milli);
+            let cpu = |amounts: ResourceAmounts| amounts.get("cpu").map(Amount::milli);
             assert_eq!((cpu(pod_requests(&pod)), cpu(pod_limits(&pod))), (Some(request), limit), "{spec}");
         }
     }

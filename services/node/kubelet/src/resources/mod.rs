@@ -1,5 +1,5 @@
-//! What requests and limits come to on this node: a pod's sums ([`amounts`]), their figures for the kernel
-//! ([`qos`]), the [`cgroups`] that hold them, and how they change while a pod runs ([`resize`]).
+//! Enforces requests and limits on this node: a pod's totals ([`amounts`]), their values for the kernel
+//! ([`qos`]), the [`cgroups`] that apply them, and in-place changes ([`resize`]).
 //!
 //! Not here: the static policies of the CPU and memory managers, huge pages, devices (`hardware`).
 

@@ -1,29 +1,30 @@
-//! What a pod's resources mean to the kernel: QoS class, cgroup figures, OOM score, swap (KEP-2400).
+//! Converts a pod's resources to kernel settings: QoS class, cgroup values, OOM score and swap (KEP-2400).
 
 use api_machinery::Quantity as Amount;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use node_runtime::cri::LinuxContainerResources;
 
-use super::amounts::{self, Amounts, limits, pod_level, requests};
-use crate::pod::{PodExt, Role};
+use super::amounts::{self, ResourceAmounts, limits, pod_level, requests};
+use crate::pod::{ContainerRole, PodExt};
 
-/// The kernel's scheduling period that quotas are counted in.
+/// The CFS period that CPU quotas refer to.
 const CPU_PERIOD_US: i64 = 100_000;
-/// The kernel refuses less.
+/// The minimum that the kernel accepts.
 const CPU_QUOTA_MIN_US: i64 = 1000;
 const CPU_SHARES_MIN: i64 = 2;
 const CPU_SHARES_MAX: i64 = 262_144;
 
-/// What a container's figures depend on beside its pod.
+/// Properties of the node that a container's settings depend on.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Host {
+pub struct HostResources {
     pub memory_bytes: u64,
     pub cgroup_v2: bool,
-    /// The swap that pods share; `None` where cgroups cannot limit it.
+    /// The swap that pods share. `None` if cgroups cannot limit it.
     pub swap_bytes: Option<u64>,
 }
 
-/// `Guaranteed`, `Burstable` or `BestEffort`, by cpu and memory: the pod's own if it states them, else its containers'.
+/// Returns `Guaranteed`, `Burstable` or `BestEffort`, based on CPU and memory. Uses pod-level resources if
+/// set, and otherwise the containers'.
 pub fn qos_class(pod: &Pod) -> &'static str {
     let sets = match pod_level(pod) {
         whole if !requests(whole).is_empty() || !limits(whole).is_empty() => vec![whole],
@@ -43,27 +44,27 @@ pub fn qos_class(pod: &Pod) -> &'static str {
     }
 }
 
-/// What the runtime is told of one container. Where it has no limit, the pod's is its own.
-pub fn container_resources(pod: &Pod, container: &Container, host: Host) -> LinuxContainerResources {
-    let mut held_to = limits(pod_level(pod));
-    held_to.extend(limits(container.resources.as_ref()));
-    let mut told = figures(&requests(container.resources.as_ref()), &held_to);
-    told.oom_score_adj = oom_score_adj(pod, container, host);
+/// Returns a container's resources for the runtime. An unset limit defaults to the pod-level limit.
+pub fn container_resources(pod: &Pod, container: &Container, host: HostResources) -> LinuxContainerResources {
+    let mut effective_limits = limits(pod_level(pod));
+    effective_limits.extend(limits(container.resources.as_ref()));
+    let mut linux = linux_resources(&requests(container.resources.as_ref()), &effective_limits);
+    linux.oom_score_adj = oom_score_adj(pod, container, host);
     if host.cgroup_v2 {
-        // A container that lost one process to the OOM killer would limp on unnoticed.
-        told.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
+        // Kill all processes on OOM. A container that lost only one could keep running in a broken state.
+        linux.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
         if host.swap_bytes.is_some() {
-            told.unified.insert("memory.swap.max".to_owned(), swap_bytes(pod, container, host).to_string());
+            linux.unified.insert("memory.swap.max".to_owned(), swap_bytes(pod, container, host).to_string());
         }
     } else if host.swap_bytes.is_some() {
         // Version 1 counts memory and swap together.
-        told.memory_swap_limit_in_bytes = told.memory_limit_in_bytes;
+        linux.memory_swap_limit_in_bytes = linux.memory_limit_in_bytes;
     }
-    told
+    linux
 }
 
-/// Cpu and memory in the kernel's units.
-pub fn figures(requests: &Amounts, limits: &Amounts) -> LinuxContainerResources {
+/// Converts CPU and memory amounts to the kernel's units.
+pub fn linux_resources(requests: &ResourceAmounts, limits: &ResourceAmounts) -> LinuxContainerResources {
     let cpu_limit = limits.get("cpu").map(Amount::milli);
     LinuxContainerResources {
         cpu_period: cpu_limit.map_or(0, |_| CPU_PERIOD_US),
@@ -74,7 +75,7 @@ pub fn figures(requests: &Amounts, limits: &Amounts) -> LinuxContainerResources 
     }
 }
 
-/// What a pod's own cgroup is held to; `None`: not at all.
+/// The limits of a pod's cgroup. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PodLimits {
     pub cpu_shares: i64,
@@ -83,9 +84,9 @@ pub struct PodLimits {
     pub memory_bytes: Option<i64>,
 }
 
-/// The figures of the pod's sums.
+/// Returns the cgroup limits for the pod's total requests and limits.
 pub fn pod_limits(pod: &Pod) -> PodLimits {
-    let all = figures(&amounts::pod_requests(pod), &amounts::pod_limits(pod));
+    let all = linux_resources(&amounts::pod_requests(pod), &amounts::pod_limits(pod));
     PodLimits {
         cpu_shares: all.cpu_shares,
         cpu_quota_us: Some(all.cpu_quota).filter(|quota| *quota > 0),
@@ -94,12 +95,12 @@ pub fn pod_limits(pod: &Pod) -> PodLimits {
     }
 }
 
-/// cpu.shares to cpu.weight: both ends of one scale map to both ends of the other.
+/// Converts `cpu.shares` to `cpu.weight` by mapping one range linearly onto the other.
 pub fn weight(shares: i64) -> i64 {
     1 + ((shares - CPU_SHARES_MIN) * 9999) / (CPU_SHARES_MAX - CPU_SHARES_MIN)
 }
 
-/// Thousandths of a cpu to cpu.shares.
+/// Converts millicores to `cpu.shares`.
 pub fn shares(cpu_milli: i64) -> i64 {
     (cpu_milli.saturating_mul(1024) / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
 }
@@ -108,8 +109,8 @@ fn quota(cpu_milli: i64) -> i64 {
     (cpu_milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US)
 }
 
-/// The table of "Node out of memory behavior" in the documentation.
-fn oom_score_adj(pod: &Pod, container: &Container, host: Host) -> i64 {
+/// Follows the table in "Node out of memory behavior" on kubernetes.io/docs.
+fn oom_score_adj(pod: &Pod, container: &Container, host: HostResources) -> i64 {
     let class_name = pod.spec().and_then(|spec| spec.priority_class_name.as_deref());
     match qos_class(pod) {
         _ if pod.is_critical() && class_name == Some("system-node-critical") => -997,
@@ -118,12 +119,15 @@ fn oom_score_adj(pod: &Pod, container: &Container, host: Host) -> i64 {
         _ => {
             let request_of = |one: &Container| memory(&requests(one.resources.as_ref()));
             let mut request = request_of(container);
-            if pod.containers().any(|(role, one)| role == Role::Sidecar && one.name == container.name) {
-                // A sidecar is not killed before those that it serves.
-                let mains = pod.containers().filter(|(role, _)| *role == Role::Main);
+            if pod
+                .containers()
+                .any(|(role, one)| role == ContainerRole::Sidecar && one.name == container.name)
+            {
+                // A sidecar must not be killed before the main containers.
+                let mains = pod.containers().filter(|(role, _)| *role == ContainerRole::Main);
                 request = request.max(mains.map(|(_, main)| request_of(main)).min().unwrap_or(0));
             }
-            // What the pod requests beyond its containers is theirs in equal parts.
+            // A pod-level request in excess of the containers' requests is divided equally among them.
             let beyond = (memory(&requests(pod_level(pod))) - memory(&amounts::peak(pod, requests))).max(0);
             let request = request.saturating_add(beyond / pod.containers().count().max(1) as i64);
             (1000 - share_of(1000, request, host)).clamp(3, 999)
@@ -131,21 +135,22 @@ fn oom_score_adj(pod: &Pod, container: &Container, host: Host) -> i64 {
     }
 }
 
-/// Only what may burst may swap, by its share of the node's memory.
-fn swap_bytes(pod: &Pod, container: &Container, host: Host) -> i64 {
+/// Returns a container's swap limit. Only containers that can burst get swap, in proportion to their memory
+/// request.
+fn swap_bytes(pod: &Pod, container: &Container, host: HostResources) -> i64 {
     let own = container.resources.as_ref();
     let request = memory(&requests(own));
     let may_swap = qos_class(pod) == "Burstable" && !pod.is_critical() && request != memory(&limits(own));
     if may_swap { share_of(host.swap_bytes.unwrap_or(0), request, host) } else { 0 }
 }
 
-/// As much of `all` as `memory_bytes` is of the node's memory.
-fn share_of(all: u64, memory_bytes: i64, host: Host) -> i64 {
+/// Scales `all` by the fraction of the node's memory that `memory_bytes` represents.
+fn share_of(all: u64, memory_bytes: i64, host: HostResources) -> i64 {
     let share = i128::from(all) * i128::from(memory_bytes) / i128::from(host.memory_bytes.max(1));
     i64::try_from(share).unwrap_or(i64::MAX)
 }
 
-fn memory(amounts: &Amounts) -> i64 {
+fn memory(amounts: &ResourceAmounts) -> i64 {
     amounts.get("memory").map_or(0, Amount::value)
 }
 
@@ -154,7 +159,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const HOST: Host = Host { memory_bytes: 1 << 30, cgroup_v2: true, swap_bytes: Some(4000) };
+    const HOST: HostResources =
+        HostResources { memory_bytes: 1 << 30, cgroup_v2: true, swap_bytes: Some(4000) };
 
     fn pod(containers: serde_json::Value) -> Pod {
         serde_json::from_value(json!({ "spec": { "containers": containers } })).unwrap()
@@ -209,13 +215,17 @@ mod tests {
             ),
         ] {
             let pod: Pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let told = container_resources(&pod, pod.containers().next().unwrap().1, HOST);
-            assert_eq!((told.oom_score_adj, told.unified["memory.swap.max"].as_str()), (oom, swap), "{spec}");
+            let linux = container_resources(&pod, pod.containers().next().unwrap().1, HOST);
+            assert_eq!(
+                (linux.oom_score_adj, linux.unified["memory.swap.max"].as_str()),
+                (oom, swap),
+                "{spec}"
+            );
         }
     }
 
     #[test]
-    fn figures_are_what_the_kernel_counts_in() {
+    fn resources_are_converted_to_kernel_units() {
         for (resources, shares, quota_us, memory) in [
             (json!({}), 2, 0, 0),
             (json!({ "requests": { "cpu": "250m" } }), 256, 0, 0),
@@ -223,9 +233,9 @@ mod tests {
             (json!({ "limits": { "cpu": "1m" } }), 2, 1000, 0),
         ] {
             let pod = pod(json!([{ "name": "main", "resources": resources }]));
-            let told = container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], HOST);
+            let linux = container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], HOST);
             assert_eq!(
-                (told.cpu_shares, told.cpu_quota, told.memory_limit_in_bytes),
+                (linux.cpu_shares, linux.cpu_quota, linux.memory_limit_in_bytes),
                 (shares, quota_us, memory)
             );
             let limits = pod_limits(&pod);

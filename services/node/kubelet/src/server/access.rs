@@ -1,8 +1,9 @@
-//! Who may call the kubelet (kubernetes.io/docs, "Kubelet authentication/authorization", in its webhook modes).
+//! Authentication and authorization for the kubelet's server (the webhook modes of "Kubelet
+//! authentication/authorization" on kubernetes.io/docs).
 //!
-//! A caller is known by a client certificate or by a bearer token that the API server reviews, and needs the right to
-//! a subresource of this Node (KEP-2862). The API server itself is not asked about, which would cost every
-//! `kubectl exec` a round trip to hear what cannot be otherwise.
+//! A caller authenticates with a client certificate or with a bearer token that the API server reviews, and
+//! needs permission on a subresource of this Node (KEP-2862). The API server's own certificate is allowed
+//! without a review, which would add a round trip to every `kubectl exec` and always succeed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,120 +22,132 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
-use super::connections::Caller;
-use crate::shared::Shared;
+use super::connections::ClientIdentity;
+use crate::context::KubeletContext;
 
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
 const MASTERS: &str = "system:masters";
 
-/// Groups of people's kubeconfigs. Those can be revoked, which only the API server knows: they come through it.
-const REVOCABLE: [&str; 2] = ["kubeadm:cluster-admins", "roadstead:viewers"];
+/// Groups of users' kubeconfigs. Only the API server knows whether one was revoked, so these users must
+/// connect through it.
+const REVOCABLE_GROUPS: [&str; 2] = ["kubeadm:cluster-admins", "roadstead:viewers"];
 
-/// How long a verdict holds: upstream's time for a token, and a short one for refusals.
-const ALLOWED_FOR: Duration = Duration::from_secs(120);
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+/// Cache lifetime of decisions: upstream's token cache TTL for allowed requests, and a short one for denied
+/// requests.
+const ALLOW_CACHE_TTL: Duration = Duration::from_secs(120);
+const DENY_CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// Verdicts kept. Refusals make room first, so invented tokens push nobody out.
-const KEPT: usize = 1024;
+/// Maximum number of cached decisions. Only denied and expired ones are evicted, so invalid tokens cannot
+/// displace valid ones.
+const MAX_CACHED_DECISIONS: usize = 1024;
 
-/// Reviews under way. Any pod can cause one, and they share the node's seats at the API server with its heartbeat.
-const REVIEWS: usize = 2;
+/// Maximum number of concurrent reviews. Any pod can trigger one, and they share the node's API Priority and
+/// Fairness seats with its heartbeat.
+const MAX_CONCURRENT_REVIEWS: usize = 2;
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(15);
 
-type Verdict = Result<(), (StatusCode, String)>;
+type AccessDecision = Result<(), (StatusCode, String)>;
 
-pub struct Access {
-    shared: Arc<Shared>,
-    /// By a digest of credential and question, with the monotonic time until which each holds.
-    verdicts: Mutex<HashMap<[u8; 32], (Duration, Verdict)>>,
+pub struct RequestAuthorizer {
+    kubelet: Arc<KubeletContext>,
+    /// Cached decisions and their monotonic expiry times, by a digest of the credential and the required
+    /// permission.
+    decisions: Mutex<HashMap<[u8; 32], (Duration, AccessDecision)>>,
     reviews: Semaphore,
 }
 
 #[derive(Debug)]
-enum Credential<'a> {
-    Certificate(&'a Caller),
+enum ClientCredential<'a> {
+    Certificate(&'a ClientIdentity),
     Token(&'a str),
 }
 
-/// A verb, and subresources of the Node of which any one will do.
-type Needed = (&'static str, &'static [&'static str]);
+/// A verb, and Node subresources of which any one is sufficient.
+type RequiredPermission = (&'static str, &'static [&'static str]);
 
-/// The middleware.
-pub async fn guard(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
+/// Middleware that rejects unauthenticated and unauthorized requests.
+pub async fn guard(State(access): State<Arc<RequestAuthorizer>>, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
     match access.decide(&parts).await {
         Ok(()) => next.run(Request::from_parts(parts, body)).await,
-        Err(refusal) => refusal.into_response(),
+        Err(rejection) => rejection.into_response(),
     }
 }
 
-impl Access {
-    pub fn new(shared: Arc<Shared>) -> Arc<Access> {
-        Arc::new(Access { shared, verdicts: Mutex::default(), reviews: Semaphore::new(REVIEWS) })
+impl RequestAuthorizer {
+    pub fn new(kubelet: Arc<KubeletContext>) -> Arc<RequestAuthorizer> {
+        Arc::new(RequestAuthorizer {
+            kubelet,
+            decisions: Mutex::default(),
+            reviews: Semaphore::new(MAX_CONCURRENT_REVIEWS),
+        })
     }
 
-    async fn decide(&self, request: &Parts) -> Verdict {
+    async fn decide(&self, request: &Parts) -> AccessDecision {
         let header = request.headers.get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = header
             .and_then(|value| value.split_once(' '))
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let credential = match (request.extensions.get::<Option<Caller>>().and_then(Option::as_ref), token) {
-            (Some(caller), _) if caller.groups.iter().any(|group| REVOCABLE.contains(&group.as_str())) => {
-                return Err((
-                    StatusCode::FORBIDDEN,
-                    "Forbidden: a kubeconfig reaches nodes through the API server".into(),
-                ));
-            }
-            (Some(caller), _)
-                if caller.name == API_SERVER || caller.groups.iter().any(|group| group == MASTERS) =>
-            {
-                return Ok(());
-            }
-            (Some(caller), _) => Credential::Certificate(caller),
-            (None, Some((_, token))) => Credential::Token(token),
-            (None, None) => return unauthorized(),
-        };
-        let needed = needed(&request.method, request.uri.path());
+        let credential =
+            match (request.extensions.get::<Option<ClientIdentity>>().and_then(Option::as_ref), token) {
+                (Some(caller), _)
+                    if caller.groups.iter().any(|group| REVOCABLE_GROUPS.contains(&group.as_str())) =>
+                {
+                    return Err((
+                        StatusCode::FORBIDDEN,
+                        "Forbidden: a kubeconfig reaches nodes through the API server".into(),
+                    ));
+                }
+                (Some(caller), _)
+                    if caller.name == API_SERVER || caller.groups.iter().any(|group| group == MASTERS) =>
+                {
+                    return Ok(());
+                }
+                (Some(caller), _) => ClientCredential::Certificate(caller),
+                (None, Some((_, token))) => ClientCredential::Token(token),
+                (None, None) => return unauthorized(),
+            };
+        let needed = required_permission(&request.method, request.uri.path());
         let key: [u8; 32] = Sha256::digest(format!("{credential:?} {needed:?}")).into();
-        let now = self.shared.config.clock.monotonic();
-        if let Some((_, verdict)) = self.verdicts.lock().get(&key).filter(|(until, _)| now < *until) {
-            return verdict.clone();
+        let now = self.kubelet.config.clock.monotonic();
+        if let Some((_, decision)) = self.decisions.lock().get(&key).filter(|(until, _)| now < *until) {
+            return decision.clone();
         }
-        let Ok(Ok(verdict)) = tokio::time::timeout(REVIEW_TIMEOUT, self.review(credential, needed)).await
+        let Ok(Ok(decision)) = tokio::time::timeout(REVIEW_TIMEOUT, self.review(credential, needed)).await
         else {
             return Err((
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "Authorization error: failed to get a review from the API server".into(),
             ));
         };
-        let mut verdicts = self.verdicts.lock();
-        if verdicts.len() >= KEPT {
-            verdicts.retain(|_, (until, verdict)| now < *until && verdict.is_ok());
+        let mut decisions = self.decisions.lock();
+        if decisions.len() >= MAX_CACHED_DECISIONS {
+            decisions.retain(|_, (until, decision)| now < *until && decision.is_ok());
         }
-        if verdicts.len() < KEPT {
-            verdicts.insert(
+        if decisions.len() < MAX_CACHED_DECISIONS {
+            decisions.insert(
                 key,
-                (now + if verdict.is_ok() { ALLOWED_FOR } else { REFUSED_FOR }, verdict.clone()),
+                (now + if decision.is_ok() { ALLOW_CACHE_TTL } else { DENY_CACHE_TTL }, decision.clone()),
             );
         }
-        verdict
+        decision
     }
 
     async fn review(
         &self,
-        credential: Credential<'_>,
-        (verb, subresources): Needed,
-    ) -> Result<Verdict, kube::Error> {
-        let _turn = self.reviews.acquire().await;
+        credential: ClientCredential<'_>,
+        (verb, subresources): RequiredPermission,
+    ) -> Result<AccessDecision, kube::Error> {
+        let _permit = self.reviews.acquire().await;
         let Some(user) = self.authenticate(credential).await? else { return Ok(unauthorized()) };
-        let reviews = Api::<SubjectAccessReview>::all(self.shared.config.client.clone());
+        let reviews = Api::<SubjectAccessReview>::all(self.kubelet.config.client.clone());
         for subresource in subresources {
             let attributes = ResourceAttributes {
                 verb: Some(verb.to_owned()),
                 version: Some("v1".to_owned()),
                 resource: Some("nodes".to_owned()),
                 subresource: Some((*subresource).to_owned()),
-                name: Some(self.shared.config.node_name.clone()),
+                name: Some(self.kubelet.config.node_name.clone()),
                 ..ResourceAttributes::default()
             };
             let UserInfo { username, uid, groups, extra } = user.clone();
@@ -147,10 +160,10 @@ impl Access {
                 resource_attributes,
                 ..Default::default()
             };
-            let answer = reviews
+            let response = reviews
                 .create(&PostParams::default(), &SubjectAccessReview { spec, ..Default::default() })
                 .await?;
-            if answer.status.is_some_and(|status| status.allowed) {
+            if response.status.is_some_and(|status| status.allowed) {
                 return Ok(Ok(()));
             }
         }
@@ -160,9 +173,9 @@ impl Access {
         Ok(Err((StatusCode::FORBIDDEN, message)))
     }
 
-    async fn authenticate(&self, credential: Credential<'_>) -> Result<Option<UserInfo>, kube::Error> {
+    async fn authenticate(&self, credential: ClientCredential<'_>) -> Result<Option<UserInfo>, kube::Error> {
         match credential {
-            Credential::Certificate(Caller { name, groups }) => {
+            ClientCredential::Certificate(ClientIdentity { name, groups }) => {
                 let groups = groups.iter().cloned().chain(["system:authenticated".to_owned()]).collect();
                 Ok(Some(UserInfo {
                     username: Some(name.clone()),
@@ -170,13 +183,13 @@ impl Access {
                     ..UserInfo::default()
                 }))
             }
-            Credential::Token(token) => {
+            ClientCredential::Token(token) => {
                 let spec = TokenReviewSpec { token: token.to_owned(), audiences: None };
-                let reviews = Api::<TokenReview>::all(self.shared.config.client.clone());
-                let answer = reviews
+                let reviews = Api::<TokenReview>::all(self.kubelet.config.client.clone());
+                let response = reviews
                     .create(&PostParams::default(), &TokenReview { spec, ..Default::default() })
                     .await?;
-                Ok(answer
+                Ok(response
                     .status
                     .filter(|status| status.authenticated == Some(true))
                     .and_then(|status| status.user))
@@ -185,18 +198,19 @@ impl Access {
     }
 }
 
-fn unauthorized() -> Verdict {
+fn unauthorized() -> AccessDecision {
     Err((StatusCode::UNAUTHORIZED, "Unauthorized".to_owned()))
 }
 
-fn needed(method: &Method, path: &str) -> Needed {
+fn required_permission(method: &Method, path: &str) -> RequiredPermission {
     let verb = if method == Method::GET || method == Method::HEAD { "get" } else { "create" };
     match path.split('/').nth(1).unwrap_or_default() {
         "stats" => (verb, &["stats"]),
         "metrics" => (verb, &["metrics"]),
         "configz" => (verb, &["configz", "proxy"]),
         "pods" | "runningpods" => (verb, &["pods", "proxy"]),
-        // A WebSocket begins with a GET. Upstream goes by the method, and so lets whoever may read run commands.
+        // A WebSocket starts with a GET. Upstream derives the verb from the method, which lets users with
+        // read access run commands.
         "exec" | "attach" | "portForward" => ("create", &["proxy"]),
         _ => (verb, &["proxy"]),
     }
@@ -220,7 +234,7 @@ mod tests {
             (Method::GET, "/portForward/a/b", "create proxy"),
             (Method::POST, "/attach/a/b/c", "create proxy"),
         ] {
-            let (verb, subresources) = needed(&method, path);
+            let (verb, subresources) = required_permission(&method, path);
             assert_eq!(format!("{verb} {}", subresources.join(" ")), expected, "{method} {path}");
         }
     }

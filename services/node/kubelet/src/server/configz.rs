@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::config::Config;
+use crate::config::KubeletConfig;
 
-/// The sections `pods` and `machine` as they were read, and what else the kubelet was told or always does.
-pub fn page(config: &Config) -> Value {
+/// Returns the `pods` and `machine` sections, plus the kubelet's other configured and fixed settings.
+pub fn page(config: &KubeletConfig) -> Value {
     let mut all = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -29,24 +29,24 @@ pub fn page(config: &Config) -> Value {
         "staticPodPath": config.root_dir.join(&config.pods.static_pod_path).to_string_lossy(),
     });
     for section in [serde_json::to_value(&config.pods), serde_json::to_value(&config.machine)] {
-        let Ok(Value::Object(section)) = section.map(as_go_reads_it) else { continue };
+        let Ok(Value::Object(section)) = section.map(to_go_json) else { continue };
         for (name, value) in section {
             if all.get(&name).is_none() && name != "swapBehavior" {
                 all[name] = value;
             }
         }
     }
-    // Upstream spells this policy in lower case, and the memory manager's not.
+    // Upstream writes this policy in lower case, unlike the memory manager's.
     all["cpuManagerPolicy"] = all["cpuManagerPolicy"].as_str().map(str::to_lowercase).into();
     json!({ "kubeletconfig": all })
 }
 
-/// Without what is not set, and with durations such as `1m30s` in place of ISO 8601's `PT1M30S`.
-fn as_go_reads_it(value: Value) -> Value {
+/// Removes null fields and converts ISO 8601 durations (`PT1M30S`) to Go's format (`1m30s`).
+fn to_go_json(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
             let set = fields.into_iter().filter(|(_, value)| !value.is_null());
-            set.map(|(name, value)| (name, as_go_reads_it(value))).collect()
+            set.map(|(name, value)| (name, to_go_json(value))).collect()
         }
         Value::String(text) if text.starts_with("PT") && text.parse::<jiff::SignedDuration>().is_ok() => {
             text.trim_start_matches("PT").to_lowercase().into()

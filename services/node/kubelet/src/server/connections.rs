@@ -1,4 +1,4 @@
-//! Connections to the kubelet's port: how many, their TLS, and whose certificate is at the other end.
+//! Accepts connections on the kubelet's port: connection limits, TLS and client certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use base_net::pki::{Issued, certs_from_pem, key_from_pem};
-use base_net::shares::Shares;
+use base_net::limiter::KeyedLimiter;
+use base_net::pki::{CertificateAndKey, certs_from_pem, key_from_pem};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
@@ -18,45 +18,46 @@ use tokio_rustls::TlsAcceptor;
 
 use super::ServerError;
 
-/// Connections at the same time: the API server keeps few, each `kubectl logs -f` and `exec` is one.
-const CONNECTIONS: usize = 1000;
+/// Maximum number of concurrent connections. The API server keeps few open, plus one for each `kubectl logs
+/// -f` or `exec`.
+const MAX_CONNECTIONS: usize = 1000;
 
-/// Of these, what one address may hold without the API server's certificate: pods reach this port, and must not
-/// keep it from being reached.
-const CONNECTIONS_OF_STRANGERS: usize = 32;
+/// Maximum number of connections per address without a client certificate. Pods can reach this port and must
+/// not exhaust it.
+const MAX_UNAUTHENTICATED_CONNECTIONS_PER_IP: usize = 32;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a client may take over a request's head, and stay without one between two.
+/// Timeout for reading request headers, which also limits the idle time between requests.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who is at the other end of the connection, by certificate.
+/// The identity from a verified client certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Caller {
+pub struct ClientIdentity {
     pub name: String,
     pub groups: Vec<String>,
 }
 
-/// Serves `router` for ever; each request carries an `Option<Caller>`.
+/// Serves `router` forever. Each request has an `Option<ClientIdentity>` extension.
 pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
-    let strangers = Shares::new(CONNECTIONS_OF_STRANGERS);
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let per_ip = KeyedLimiter::new(MAX_UNAUTHENTICATED_CONNECTIONS_PER_IP);
     loop {
-        let Ok(permit) = room.clone().acquire_owned().await else { return };
+        let Ok(permit) = slots.clone().acquire_owned().await else { return };
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of descriptors, most likely: others must end first.
+                // Most likely out of file descriptors. Wait for other connections to close.
                 tracing::warn!(%error, "failed to accept a connection on the kubelet's port");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        let Some(stranger) = strangers.take(peer.ip().to_canonical()) else { continue };
+        let Some(ip_permit) = per_ip.try_acquire(peer.ip().to_canonical()) else { continue };
         let (acceptor, router) = (acceptor.clone(), router.clone());
         tokio::spawn(async move {
             let _permit = permit;
-            // Keystrokes and the last words of a command must not wait for an acknowledgement.
+            // Disable Nagle's algorithm, so that keystrokes and a command's last output are not delayed.
             let _ = stream.set_nodelay(true);
             let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
             let Ok(Ok(stream)) = handshake else {
@@ -64,8 +65,8 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
                 return;
             };
             let caller = stream.get_ref().1.peer_certificates().and_then(|chain| caller(chain.first()?));
-            // Held for as long as nobody knows who it is.
-            let _stranger = caller.is_none().then_some(stranger);
+            // Only a connection without a client certificate keeps counting against the per-address limit.
+            let _ip_permit = caller.is_none().then_some(ip_permit);
             let service = tower::ServiceExt::<Request>::map_request(
                 router,
                 move |mut request: http::Request<hyper::body::Incoming>| {
@@ -90,9 +91,9 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
     }
 }
 
-/// Asks for a client certificate, and does without.
+/// Returns a TLS configuration that requests a client certificate but does not require one.
 pub fn tls(
-    identity: watch::Receiver<Option<Issued>>,
+    identity: watch::Receiver<Option<CertificateAndKey>>,
     client_ca_pem: &str,
 ) -> Result<rustls::ServerConfig, ServerError> {
     base_net::tls::install_crypto_provider();
@@ -104,18 +105,19 @@ pub fn tls(
     let verifier = verifier.map_err(|error| ServerError::ClientCa(Box::new(error)))?;
     let mut config = rustls::ServerConfig::builder()
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(Newest { identity }));
+        .with_cert_resolver(Arc::new(RotatingCertResolver { identity }));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
 
-/// Serves with the certificate of the moment. A handshake before the first one fails, and is tried again.
+/// Resolves to the current serving certificate. Handshakes fail until the first one is issued, and clients
+/// retry.
 #[derive(Debug)]
-struct Newest {
-    identity: watch::Receiver<Option<Issued>>,
+struct RotatingCertResolver {
+    identity: watch::Receiver<Option<CertificateAndKey>>,
 }
 
-impl ResolvesServerCert for Newest {
+impl ResolvesServerCert for RotatingCertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let identity = self.identity.borrow().clone()?;
         let certified = || -> Result<CertifiedKey, Box<dyn std::error::Error>> {
@@ -133,12 +135,12 @@ impl ResolvesServerCert for Newest {
     }
 }
 
-fn caller(certificate: &rustls::pki_types::CertificateDer<'_>) -> Option<Caller> {
+fn caller(certificate: &rustls::pki_types::CertificateDer<'_>) -> Option<ClientIdentity> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
     let subject = parsed.subject();
     let name = subject.iter_common_name().filter_map(text).next()?;
-    Some(Caller { name, groups: subject.iter_organization().filter_map(text).collect() })
+    Some(ClientIdentity { name, groups: subject.iter_organization().filter_map(text).collect() })
 }
 
 #[cfg(test)]
@@ -146,9 +148,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caller_is_known_by_its_certificate() {
+    fn identity_is_read_from_certificate_subject() {
         let ca = base_net::pki::Ca::generate("test").unwrap();
-        let profile = base_net::pki::Profile {
+        let profile = base_net::pki::CertificateProfile {
             common_name: "kube-admin".into(),
             organizations: vec!["admins".into(), "others".into()],
             client: true,
@@ -157,7 +159,8 @@ mod tests {
         };
         let issued = ca.issue(&profile).unwrap();
         let certificate = &certs_from_pem(&issued.cert_pem).unwrap()[0];
-        let expected = Caller { name: "kube-admin".into(), groups: vec!["admins".into(), "others".into()] };
+        let expected =
+            ClientIdentity { name: "kube-admin".into(), groups: vec!["admins".into(), "others".into()] };
         assert_eq!(caller(certificate), Some(expected));
     }
 }

@@ -1,6 +1,8 @@
-//! The kubelet's HTTPS server: logs, exec, attach, port-forward, and what monitoring reads.
+//! The kubelet's HTTPS server: logs, exec, attach, port-forward and monitoring endpoints.
 //!
-//! `access` says who may call; `/healthz` alone is open. Start at [`router`].
+//! Start at [`router`]. `access` authenticates and authorizes every request except `/healthz`.
+//!
+//! Upstream: `pkg/kubelet/server/server.go`.
 
 mod access;
 mod configz;
@@ -30,20 +32,21 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 
-use crate::config::Serving;
-use crate::lifecycle::observed::Seen;
-use crate::lifecycle::worker::View;
-use crate::logs::{self, Rest};
+use crate::config::ServingConfig;
+use crate::context::KubeletContext;
+use crate::lifecycle::observed::ObservedContainer;
+use crate::lifecycle::worker::PodSnapshot;
+use crate::logs::{self, LogCursor};
 use crate::pod::PodExt;
-use crate::pods::Pods;
-use crate::shared::Shared;
-use crate::stats::{self, Snapshot, prometheus};
-use crate::translate::container::{chain, log_path};
-use crate::translate::sandbox::log_folder;
+use crate::pods::PodManager;
+use crate::stats::{self, StatsSnapshot, prometheus};
+use crate::translate::container::{error_chain, log_path};
+use crate::translate::sandbox::log_dir;
 
-/// Lines of a log on their way to a slow reader.
-const LOG_QUEUE: usize = 64;
+/// Maximum number of log lines buffered for a slow client.
+const LOG_QUEUE_CAPACITY: usize = 64;
 
+/// An error from starting the kubelet's HTTPS server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     #[error("failed to listen on {address} for the kubelet")]
@@ -57,31 +60,39 @@ pub enum ServerError {
 }
 
 #[derive(Clone)]
-struct App {
-    shared: Arc<Shared>,
-    pods: Pods,
-    /// How far clients have read the logs of containers that wait for one to attach.
-    read: Arc<Mutex<VecDeque<Rest>>>,
+struct ServerState {
+    kubelet: Arc<KubeletContext>,
+    pods: PodManager,
+    /// The positions up to which clients have read the logs of `stdinOnce` containers. A later attach
+    /// continues from there.
+    log_cursors: Arc<Mutex<VecDeque<LogCursor>>>,
 }
 
-/// Logs in [`App::read`]. Whoever attaches does so right after reading.
-const LOGS_READ: usize = 64;
+/// Maximum number of entries in [`ServerState::log_cursors`]. Few are needed, because a client attaches right
+/// after reading.
+const MAX_LOG_CURSORS: usize = 64;
 
-/// Listens and serves until the node stops. Gives the address, for a configured port of 0.
-pub async fn start(shared: Arc<Shared>, pods: Pods) -> Result<std::net::SocketAddr, ServerError> {
-    let Serving { listen, identity, client_ca_pem } = shared.config.serving.clone();
+/// Starts serving until the node stops. Returns the bound address, which matters if the configured port is 0.
+pub async fn start(
+    kubelet: Arc<KubeletContext>,
+    pods: PodManager,
+) -> Result<std::net::SocketAddr, ServerError> {
+    let ServingConfig { listen, identity, client_ca_pem } = kubelet.config.serving.clone();
     let tls = connections::tls(identity, &client_ca_pem)?;
     let failed = |cause| ServerError::Listen { address: listen, cause };
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
-    let app = App { shared: shared.clone(), pods, read: Arc::default() };
-    shared.tasks.spawn(connections::accept(listener, TlsAcceptor::from(Arc::new(tls)), router(app)));
+    let app = ServerState { kubelet: kubelet.clone(), pods, log_cursors: Arc::default() };
+    kubelet.tasks.spawn(connections::accept(listener, TlsAcceptor::from(Arc::new(tls)), router(app)));
     Ok(address)
 }
 
-fn router(app: App) -> Router {
+fn router(app: ServerState) -> Router {
     Router::new()
-        .route("/configz", get(async |State(app): State<App>| axum::Json(configz::page(&app.shared.config))))
+        .route(
+            "/configz",
+            get(async |State(app): State<ServerState>| axum::Json(configz::page(&app.kubelet.config))),
+        )
         .route("/pods", get(list_pods))
         .route("/runningpods/", get(list_pods))
         .route("/stats/summary", get(summary))
@@ -95,20 +106,23 @@ fn router(app: App) -> Router {
         .route("/attach/{namespace}/{pod}/{uid}/{container}", any(attach))
         .route("/portForward/{namespace}/{pod}", any(port_forward))
         .route("/portForward/{namespace}/{pod}/{uid}", any(port_forward))
-        .layer(middleware::from_fn_with_state(access::Access::new(app.shared.clone()), access::guard))
+        .layer(middleware::from_fn_with_state(
+            access::RequestAuthorizer::new(app.kubelet.clone()),
+            access::guard,
+        ))
         .route("/healthz", get(healthz))
         .with_state(app)
 }
 
-async fn healthz(State(app): State<App>) -> Response {
-    match app.shared.cri.version().await {
+async fn healthz(State(app): State<ServerState>) -> Response {
+    match app.kubelet.cri.version().await {
         Ok(_) => "ok".into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, chain(&error)).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error_chain(&error)).into_response(),
     }
 }
 
-async fn list_pods(State(app): State<App>) -> Response {
-    let with_status = |(pod, view): (Arc<Pod>, View)| {
+async fn list_pods(State(app): State<ServerState>) -> Response {
+    let with_status = |(pod, view): (Arc<Pod>, PodSnapshot)| {
         let mut pod = (*pod).clone();
         pod.status = Some(view.status);
         pod
@@ -118,37 +132,37 @@ async fn list_pods(State(app): State<App>) -> Response {
     axum::Json(list).into_response()
 }
 
-async fn summary(State(app): State<App>, RawQuery(query): RawQuery) -> Response {
-    let only_cpu_and_memory = Query::of(query).flag(&["only_cpu_and_memory"]);
-    axum::Json(stats::summary::summary(&app.shared, &app.pods, only_cpu_and_memory).await).into_response()
+async fn summary(State(app): State<ServerState>, RawQuery(query): RawQuery) -> Response {
+    let only_cpu_and_memory = QueryParams::parse(query).flag(&["only_cpu_and_memory"]);
+    axum::Json(stats::summary::summary(&app.kubelet, &app.pods, only_cpu_and_memory).await).into_response()
 }
 
-async fn metrics(State(app): State<App>) -> Response {
-    exposition(prometheus::kubelet(&app.shared, &app.pods).await)
+async fn metrics(State(app): State<ServerState>) -> Response {
+    exposition(prometheus::kubelet(&app.kubelet, &app.pods).await)
 }
 
-async fn resource_metrics(State(app): State<App>) -> Response {
-    exposition(prometheus::resource(&Snapshot::take(&app.shared, &app.pods)))
+async fn resource_metrics(State(app): State<ServerState>) -> Response {
+    exposition(prometheus::resource(&StatsSnapshot::take(&app.kubelet, &app.pods)))
 }
 
-async fn cadvisor_metrics(State(app): State<App>) -> Response {
-    exposition(prometheus::cadvisor(&app.shared, &Snapshot::take(&app.shared, &app.pods)))
+async fn cadvisor_metrics(State(app): State<ServerState>) -> Response {
+    exposition(prometheus::cadvisor(&app.kubelet, &StatsSnapshot::take(&app.kubelet, &app.pods)))
 }
 
 fn exposition(page: String) -> Response {
     ([("content-type", prometheus::CONTENT_TYPE)], page).into_response()
 }
 
-/// A query string with repeated names.
-struct Query(Vec<(String, String)>);
+/// A query string in which names may repeat.
+struct QueryParams(Vec<(String, String)>);
 
-impl Query {
-    fn of(raw: Option<String>) -> Query {
+impl QueryParams {
+    fn parse(raw: Option<String>) -> QueryParams {
         let uri = format!("/?{}", raw.unwrap_or_default());
         let parsed = uri.parse::<http::Uri>().ok();
         let pairs =
             parsed.and_then(|uri| axum::extract::Query::<Vec<(String, String)>>::try_from_uri(&uri).ok());
-        Query(pairs.map(|axum::extract::Query(pairs)| pairs).unwrap_or_default())
+        QueryParams(pairs.map(|axum::extract::Query(pairs)| pairs).unwrap_or_default())
     }
     fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
@@ -161,10 +175,13 @@ impl Query {
     }
 }
 
-type Names = Path<HashMap<String, String>>;
+type PathParams = Path<HashMap<String, String>>;
 
-/// The pod that a path names, if its uid, when given, is right.
-fn find(app: &App, names: &HashMap<String, String>) -> Result<(Arc<Pod>, View), Box<Response>> {
+/// Returns the pod named in the path. If the path includes a UID, it must match.
+fn find(
+    app: &ServerState,
+    names: &HashMap<String, String>,
+) -> Result<(Arc<Pod>, PodSnapshot), Box<Response>> {
     let name = |key: &str| names.get(key).map(String::as_str).unwrap_or_default();
     let found = app.pods.find(name("namespace"), name("pod"));
     let found = found.filter(|(pod, _)| names.get("uid").is_none_or(|uid| pod.uid() == uid));
@@ -172,28 +189,28 @@ fn find(app: &App, names: &HashMap<String, String>) -> Result<(Arc<Pod>, View), 
 }
 
 async fn container_logs(
-    State(app): State<App>,
-    Path(names): Names,
+    State(app): State<ServerState>,
+    Path(names): PathParams,
     RawQuery(query): RawQuery,
     upgrade: Result<WebSocketUpgrade, axum::extract::ws::rejection::WebSocketUpgradeRejection>,
 ) -> Response {
-    let query = Query::of(query);
+    let query = QueryParams::parse(query);
     let container = names.get("container").cloned().unwrap_or_default();
     let (pod, view) = match find(&app, &names) {
         Ok(found) => found,
         Err(response) => return *response,
     };
-    let wanted = match wanted_log(&query, app.shared.config.clock.now()) {
-        Ok(wanted) => wanted,
+    let options = match log_options(&query, app.kubelet.config.clock.now()) {
+        Ok(options) => options,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
-    if !pod.roles().iter().any(|(_, one)| one.name == container) {
+    if !pod.all_containers().iter().any(|(_, one)| one.name == container) {
         let message = format!("container {container} is not valid for pod {}", pod.name());
         return (StatusCode::BAD_REQUEST, message).into_response();
     }
     let previous = query.flag(&["previous"]);
-    let folder = log_folder(&app.shared.around.logs, &pod);
-    let Some((id, attempt)) = log_of(&view, &container, previous, &folder) else {
+    let dir = log_dir(&app.kubelet.sandbox_settings.logs, &pod);
+    let Some((id, attempt)) = select_log(&view, &container, previous, &dir) else {
         let message = if previous {
             format!("previous terminated container \"{container}\" in pod \"{}\" not found", pod.name())
         } else {
@@ -202,21 +219,22 @@ async fn container_logs(
         };
         return (StatusCode::BAD_REQUEST, message).into_response();
     };
-    let path = folder.join(log_path(&container, attempt));
-    let (to, from) = mpsc::channel::<Bytes>(LOG_QUEUE);
+    let path = dir.join(log_path(&container, attempt));
+    let (to, from) = mpsc::channel::<Bytes>(LOG_QUEUE_CAPACITY);
     let pods = app.pods.clone();
-    let read = (waits_for_one(&pod, &container) && wanted == logs::Wanted::default()).then_some(app.read);
-    app.shared.tasks.spawn(async move {
+    let read = (is_stdin_once(&pod, &container) && options == logs::LogOptions::default())
+        .then_some(app.log_cursors);
+    app.kubelet.tasks.spawn(async move {
         let runs = || {
             let found = pods.find(pod.namespace(), pod.name());
-            found.is_some_and(|(_, view)| view.seen.running().any(|one| one.id == id))
+            found.is_some_and(|(_, view)| view.observed.running().any(|one| one.id == id))
         };
-        match (logs::read(&path, &wanted, runs, &to).await, read) {
+        match (logs::read(&path, &options, runs, &to).await, read) {
             (Ok(from), Some(read)) => {
                 let mut read = read.lock();
                 read.retain(|one| one.path != path);
-                read.truncate(LOGS_READ - 1);
-                read.push_front(Rest { path, from });
+                read.truncate(MAX_LOG_CURSORS - 1);
+                read.push_front(LogCursor { path, offset: from });
             }
             (Ok(_), None) => {}
             (Err(error), _) => tracing::debug!(path = %path.display(), %error, "failed to read log"),
@@ -231,7 +249,7 @@ async fn container_logs(
     ([("content-type", "text/plain")], Body::from_stream(lines)).into_response()
 }
 
-fn wanted_log(query: &Query, now: Timestamp) -> Result<logs::Wanted, String> {
+fn log_options(query: &QueryParams, now: Timestamp) -> Result<logs::LogOptions, String> {
     let number = |name: &str| match query.get(name).filter(|text| !text.is_empty()) {
         None => Ok(None),
         Some(text) => {
@@ -246,7 +264,7 @@ fn wanted_log(query: &Query, now: Timestamp) -> Result<logs::Wanted, String> {
     };
     let since_seconds = number("sinceSeconds")?.and_then(|s| i64::try_from(s).ok());
     let since_seconds = since_seconds.and_then(|s| now.checked_sub(SignedDuration::from_secs(s)).ok());
-    Ok(logs::Wanted {
+    Ok(logs::LogOptions {
         follow: query.flag(&["follow"]),
         timestamps: query.flag(&["timestamps"]),
         tail_lines: number("tailLines")?,
@@ -260,26 +278,31 @@ fn wanted_log(query: &Query, now: Timestamp) -> Result<logs::Wanted, String> {
     })
 }
 
-/// The container whose log is meant: its id and how often it was started before.
-fn log_of(view: &View, container: &str, previous: bool, folder: &std::path::Path) -> Option<(String, u32)> {
-    let latest = view.seen.latest(container);
+/// Returns the ID and attempt number of the container whose log is requested.
+fn select_log(
+    view: &PodSnapshot,
+    container: &str,
+    previous: bool,
+    dir: &std::path::Path,
+) -> Option<(String, u32)> {
+    let latest = view.observed.latest(container);
     let found = match previous {
         // While a container waits for its restart, the one that crashed is its last state.
         true if waiting_reason(view, container).is_some() => {
-            view.seen.all(container).find(|one| one.exit().is_some())
+            view.observed.all(container).find(|one| one.exit().is_some())
         }
-        true => view.seen.all(container).skip(1).find(|one| one.exit().is_some()),
+        true => view.observed.all(container).skip(1).find(|one| one.exit().is_some()),
         false => latest,
     };
     if let Some(one) = found {
         return Some((one.id.clone(), one.attempt));
     }
-    // The runtime has forgotten it, but what it said is still there.
+    // The runtime no longer has the container, but its log file may still exist.
     let before = latest.filter(|_| previous)?.attempt.checked_sub(1)?;
-    folder.join(log_path(container, before)).exists().then(|| (String::new(), before))
+    dir.join(log_path(container, before)).exists().then(|| (String::new(), before))
 }
 
-fn waiting_reason(view: &View, container: &str) -> Option<String> {
+fn waiting_reason(view: &PodSnapshot, container: &str) -> Option<String> {
     let status = &view.status;
     let all =
         [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];
@@ -287,8 +310,8 @@ fn waiting_reason(view: &View, container: &str) -> Option<String> {
     found.and_then(|one| one.state.as_ref()?.waiting.as_ref()?.reason.clone())
 }
 
-fn wanted_streams(query: &Query) -> streams::Wanted {
-    streams::Wanted {
+fn stream_options(query: &QueryParams) -> streams::StreamOptions {
+    streams::StreamOptions {
         stdin: query.flag(&["input", "stdin"]),
         stdout: query.flag(&["output", "stdout"]),
         stderr: query.flag(&["error", "stderr"]),
@@ -297,93 +320,97 @@ fn wanted_streams(query: &Query) -> streams::Wanted {
 }
 
 async fn exec(
-    state: State<App>,
-    Path(names): Names,
+    state: State<ServerState>,
+    Path(names): PathParams,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Response {
     let State(app) = state;
-    let query = Query::of(query);
-    let wanted = wanted_streams(&query);
-    let one = match running(&app, &names) {
+    let query = QueryParams::parse(query);
+    let options = stream_options(&query);
+    let one = match find_running_container(&app, &names) {
         Ok(one) => one,
         Err(response) => return *response,
     };
     let command = ExecRequest {
         container_id: one.id,
         cmd: query.all("command"),
-        tty: wanted.tty,
-        stdin: wanted.stdin,
-        stdout: wanted.stdout,
-        stderr: wanted.stderr && !wanted.tty,
+        tty: options.tty,
+        stdin: options.stdin,
+        stdout: options.stdout,
+        stderr: options.stderr && !options.tty,
     };
-    if !wanted.stdin && !wanted.stdout && !wanted.stderr {
+    if !options.stdin && !options.stdout && !options.stderr {
         let message = "you must specify at least 1 of stdin, stdout, stderr";
         return (StatusCode::BAD_REQUEST, message).into_response();
     }
-    match app.shared.cri.exec(command).await {
-        Ok(url) => stream_command(request, url, wanted, None).await,
-        Err(error) => internal(&error),
+    match app.kubelet.cri.exec(command).await {
+        Ok(url) => stream_command(request, url, options, None).await,
+        Err(error) => internal_error(&error),
     }
 }
 
 async fn attach(
-    state: State<App>,
-    Path(names): Names,
+    state: State<ServerState>,
+    Path(names): PathParams,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Response {
     let State(app) = state;
-    let wanted = wanted_streams(&Query::of(query));
-    let one = match running(&app, &names) {
+    let options = stream_options(&QueryParams::parse(query));
+    let one = match find_running_container(&app, &names) {
         Ok(one) => one,
         Err(response) => return *response,
     };
     let command = AttachRequest {
         container_id: one.id,
-        stdin: wanted.stdin,
-        tty: wanted.tty,
-        stdout: wanted.stdout,
-        stderr: wanted.stderr && !wanted.tty,
+        stdin: options.stdin,
+        tty: options.tty,
+        stdout: options.stdout,
+        stderr: options.stderr && !options.tty,
     };
-    // `kubectl run -i` attaches to a container that runs already and may have said everything by then. One that
-    // takes standard input once is there for whoever attaches first, so that one gets all of its words. Newer
-    // clients read the log first, and get the rest.
-    let words = find(&app, &names).ok().and_then(|(pod, view)| {
+    // `kubectl run -i` attaches to a container that is already running and may have written all its output. A
+    // `stdinOnce` container exists for the first client that attaches, so its earlier output is replayed to
+    // that client. Newer clients read the log first, and get only the rest.
+    let replay = find(&app, &names).ok().and_then(|(pod, view)| {
         let name = names.get("container")?;
-        let attempt = view.seen.latest(name)?.attempt;
-        let path = log_folder(&app.shared.around.logs, &pod).join(log_path(name, attempt));
-        let read = app.read.lock().iter().find(|one| one.path == path).cloned();
-        let words = read.unwrap_or(Rest { path, from: 0 });
-        (waits_for_one(&pod, name) && wanted.stdin && !wanted.tty).then_some(words)
+        let attempt = view.observed.latest(name)?.attempt;
+        let path = log_dir(&app.kubelet.sandbox_settings.logs, &pod).join(log_path(name, attempt));
+        let read = app.log_cursors.lock().iter().find(|one| one.path == path).cloned();
+        let replay = read.unwrap_or(LogCursor { path, offset: 0 });
+        (is_stdin_once(&pod, name) && options.stdin && !options.tty).then_some(replay)
     });
-    match app.shared.cri.attach(command).await {
-        Ok(url) => stream_command(request, url, wanted, words).await,
-        Err(error) => internal(&error),
+    match app.kubelet.cri.attach(command).await {
+        Ok(url) => stream_command(request, url, options, replay).await,
+        Err(error) => internal_error(&error),
     }
 }
 
-/// Whether the container takes standard input of one client, and no more.
-fn waits_for_one(pod: &Pod, container: &str) -> bool {
-    pod.roles().iter().any(|(_, one)| one.name == container && one.stdin_once == Some(true))
+/// Returns true if the container sets `stdinOnce`.
+fn is_stdin_once(pod: &Pod, container: &str) -> bool {
+    pod.all_containers().iter().any(|(_, one)| one.name == container && one.stdin_once == Some(true))
 }
 
-/// The running container that a path names.
-fn running(app: &App, names: &HashMap<String, String>) -> Result<Seen, Box<Response>> {
+/// Returns the running container named in the path.
+fn find_running_container(
+    app: &ServerState,
+    names: &HashMap<String, String>,
+) -> Result<ObservedContainer, Box<Response>> {
     let (_, view) = find(app, names)?;
     let container = names.get("container").map(String::as_str).unwrap_or_default();
-    let one = view.seen.latest(container).filter(|one| one.is_running()).cloned();
+    let one = view.observed.latest(container).filter(|one| one.is_running()).cloned();
     one.ok_or_else(|| {
         Box::new((StatusCode::NOT_FOUND, format!("container not found (\"{container}\")")).into_response())
     })
 }
 
-/// `words` is what the log of a container has that belongs to this session, too.
+/// Serves an exec or attach stream. `replay` marks earlier output in the container's log to send to this
+/// session.
 async fn stream_command(
     request: Request,
     url: String,
-    wanted: streams::Wanted,
-    words: Option<Rest>,
+    options: streams::StreamOptions,
+    replay: Option<LogCursor>,
 ) -> Response {
     if is_spdy(request.headers()) {
         return relay_spdy(request, &url).await;
@@ -391,25 +418,25 @@ async fn stream_command(
     let (mut parts, _) = request.into_parts();
     match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
         Ok(upgrade) => upgrade
-            .protocols(streams::COMMANDS)
-            .on_upgrade(move |socket| async move { streams::command(socket, &url, wanted, words).await }),
+            .protocols(streams::COMMAND_PROTOCOLS)
+            .on_upgrade(move |socket| async move { streams::command(socket, &url, options, replay).await }),
         Err(rejection) => rejection.into_response(),
     }
 }
 
 async fn port_forward(
-    state: State<App>,
-    Path(names): Names,
+    state: State<ServerState>,
+    Path(names): PathParams,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Response {
     let State(app) = state;
-    let query = Query::of(query);
+    let query = QueryParams::parse(query);
     let view = match find(&app, &names) {
         Ok((_, view)) => view,
         Err(response) => return *response,
     };
-    let Some(sandbox) = view.seen.sandboxes.first().filter(|sandbox| sandbox.ready) else {
+    let Some(sandbox) = view.observed.sandboxes.first().filter(|sandbox| sandbox.ready) else {
         return (StatusCode::BAD_REQUEST, "the pod has no running sandbox").into_response();
     };
     let ports: Vec<String> =
@@ -420,22 +447,22 @@ async fn port_forward(
         pod_sandbox_id: sandbox.id.clone(),
         port: ports.iter().map(|port| i32::from(*port)).collect(),
     };
-    let url = match app.shared.cri.port_forward(forward).await {
+    let url = match app.kubelet.cri.port_forward(forward).await {
         Ok(url) => url,
-        Err(error) => return internal(&error),
+        Err(error) => return internal_error(&error),
     };
     if is_spdy(request.headers()) {
         return relay_spdy(request, &url).await;
     }
     let (mut parts, _) = request.into_parts();
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
-        Ok(upgrade) => upgrade.protocols(streams::PORTS),
+        Ok(upgrade) => upgrade.protocols(streams::PORT_FORWARD_PROTOCOLS),
         Err(rejection) => return rejection.into_response(),
     };
     upgrade.on_upgrade(move |socket| async move {
-        let tunnelled =
+        let tunneled =
             socket.protocol().is_some_and(|protocol| protocol.as_bytes() == streams::TUNNEL.as_bytes());
-        if tunnelled {
+        if tunneled {
             streams::tunnel(socket, &url).await
         } else {
             streams::ports(socket, &url, &ports).await
@@ -448,7 +475,7 @@ fn is_spdy(headers: &HeaderMap) -> bool {
     upgrade.is_some_and(|upgrade| upgrade.eq_ignore_ascii_case("SPDY/3.1"))
 }
 
-/// A SPDY client is what the runtime's server waits for: bytes go through as they are.
+/// Relays a SPDY client's bytes unchanged, because the runtime's streaming server also uses SPDY.
 async fn relay_spdy(mut request: Request, url: &str) -> Response {
     let offered = request.headers().get_all("x-stream-protocol-version").iter();
     let offered = offered.filter_map(|value| value.to_str().ok()).flat_map(|list| list.split(','));
@@ -456,12 +483,12 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
         offered.map(|one| one.trim().to_owned()).filter(|one| !one.is_empty()).collect();
     let upgraded = match spdy::upgrade(url, &offered).await {
         Ok(upgraded) => upgraded,
-        Err(error) => return internal(&error),
+        Err(error) => return internal_error(&error),
     };
     let client = hyper::upgrade::on(&mut request);
     let protocol = upgraded.protocol.clone();
     tokio::spawn(async move {
-        let spdy::Upgraded { stream, early, .. } = upgraded;
+        let spdy::UpgradedConnection { stream, early, .. } = upgraded;
         let relayed = async {
             let mut client = TokioIo::new(client.await.map_err(io::Error::other)?);
             client.write_all(&early).await?;
@@ -478,11 +505,11 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
     if let Some(protocol) = protocol {
         response = response.header("x-stream-protocol-version", protocol);
     }
-    response.body(Body::empty()).unwrap_or_else(|error| internal(&error))
+    response.body(Body::empty()).unwrap_or_else(|error| internal_error(&error))
 }
 
-fn internal(error: &dyn std::error::Error) -> Response {
-    (StatusCode::INTERNAL_SERVER_ERROR, chain(error)).into_response()
+fn internal_error(error: &dyn std::error::Error) -> Response {
+    (StatusCode::INTERNAL_SERVER_ERROR, error_chain(error)).into_response()
 }
 
 #[cfg(test)]
@@ -490,34 +517,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_asked_for_in_the_query() {
+    fn parses_log_and_stream_options_from_query() {
         let now: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
-        let plain = logs::Wanted::default();
+        let plain = logs::LogOptions::default();
         for (query, expected) in [
             ("", Ok(plain.clone())),
             (
                 "follow=true&timestamps=true",
-                Ok(logs::Wanted { follow: true, timestamps: true, ..plain.clone() }),
+                Ok(logs::LogOptions { follow: true, timestamps: true, ..plain.clone() }),
             ),
             (
                 "tailLines=3&limitBytes=5",
-                Ok(logs::Wanted { tail_lines: Some(3), limit_bytes: Some(5), ..plain.clone() }),
+                Ok(logs::LogOptions { tail_lines: Some(3), limit_bytes: Some(5), ..plain.clone() }),
             ),
             (
                 "sinceSeconds=60",
-                Ok(logs::Wanted { since: Some("2026-11-30T20:59:00Z".parse().unwrap()), ..plain.clone() }),
+                Ok(logs::LogOptions {
+                    since: Some("2026-11-30T20:59:00Z".parse().unwrap()),
+                    ..plain.clone()
+                }),
             ),
             (
                 "sinceTime=2026-11-30T20%3A00%3A00Z",
-                Ok(logs::Wanted { since: Some("2026-11-30T20:00:00Z".parse().unwrap()), ..plain.clone() }),
+                Ok(logs::LogOptions {
+                    since: Some("2026-11-30T20:00:00Z".parse().unwrap()),
+                    ..plain.clone()
+                }),
             ),
             ("tailLines=-1", Err("tailLines: \"-1\" is not a number".to_owned())),
             ("sinceTime=yesterday", Err("sinceTime: \"yesterday\" is not a time".to_owned())),
         ] {
-            assert_eq!(wanted_log(&Query::of(Some(query.to_owned())), now), expected, "{query}");
+            assert_eq!(log_options(&QueryParams::parse(Some(query.to_owned())), now), expected, "{query}");
         }
-        let command = Query::of(Some("command=sh&command=-c&command=a%20b%26c&input=1".to_owned()));
+        let command = QueryParams::parse(Some("command=sh&command=-c&command=a%20b%26c&input=1".to_owned()));
         assert_eq!(command.all("command"), ["sh", "-c", "a b&c"]);
-        assert!(wanted_streams(&command).stdin && !wanted_streams(&command).stdout);
+        assert!(stream_options(&command).stdin && !stream_options(&command).stdout);
     }
 }

@@ -1,11 +1,12 @@
-//! A SPDY/3.1 client, as much of it as Kubernetes' streaming servers need.
+//! A minimal SPDY/3.1 client for Kubernetes streaming servers.
 //!
-//! containerd's streaming server speaks WebSocket too, but only `v4.channel.k8s.io`, which cannot say that stdin
-//! has ended. SPDY can, so the kubelet talks SPDY to containerd whatever its own client speaks.
+//! containerd's streaming server also supports WebSocket, but only `v4.channel.k8s.io`, which cannot signal
+//! the end of stdin. SPDY can, so the kubelet always uses SPDY with containerd, regardless of its own
+//! client's protocol.
 //!
-//! Headers must be zlib-compressed against SPDY's dictionary. We send them in stored blocks, which refer to no
-//! dictionary and need none; we read no headers, since the replies' carry nothing. Flow control is left out on
-//! both sides, as Kubernetes' SPDY library ignores it: TCP's holds.
+//! Headers must be zlib-compressed with SPDY's dictionary. We send them as stored (uncompressed) blocks,
+//! which need no dictionary, and do not read reply headers, which carry no information. Flow control is
+//! omitted because Kubernetes' SPDY library ignores it; TCP provides backpressure.
 
 use std::io;
 use std::time::Duration;
@@ -25,26 +26,26 @@ const PING: u16 = 6;
 const GO_AWAY: u16 = 7;
 const FLAG_FIN: u8 = 1;
 
-/// The head of an HTTP answer is shorter than this.
-const HEAD_BYTES: usize = 8 << 10;
+/// Maximum size of the HTTP response head.
+const MAX_HEAD_BYTES: usize = 8 << 10;
 
-/// Data goes out in frames of this size at most; the length field would allow 16 MiB.
-const FRAME_BYTES: usize = 32 << 10;
+/// Maximum size of an outgoing data frame. The length field would allow 16 MiB.
+const MAX_SEND_FRAME_BYTES: usize = 32 << 10;
 
-/// A frame that is longer than this is not from a streaming server.
+/// Maximum size of an incoming frame. Streaming servers never send larger ones.
 const MAX_FRAME_BYTES: usize = 4 << 20;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What arrives.
+/// A received frame.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Frame {
+pub enum SpdyFrame {
     Data {
         stream: u32,
         data: Bytes,
         last: bool,
     },
-    /// The stream is refused or torn down.
+    /// The stream was refused or aborted.
     Reset {
         stream: u32,
     },
@@ -55,19 +56,21 @@ pub enum Frame {
 }
 
 /// An upgraded connection, before anything was sent on it.
-pub struct Upgraded {
+pub struct UpgradedConnection {
     pub stream: TcpStream,
-    /// What the server sent behind the head of its answer.
+    /// Bytes that were received after the response head.
     pub early: Bytes,
-    /// The protocol it chose of those offered.
+    /// The protocol that the server selected.
     pub protocol: Option<String>,
 }
 
-/// Asks the streaming server at `url` (`http://127.0.0.1:PORT/PATH`) for SPDY, offering `protocols`.
-pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<Upgraded> {
-    let refused = |what: String| io::Error::other(format!("streaming server: {what}"));
-    let uri: http::Uri = url.parse().map_err(|error| refused(format!("invalid URL {url:?}: {error}")))?;
-    let authority = uri.authority().ok_or_else(|| refused(format!("{url:?} has no host")))?.to_string();
+/// Connects to the streaming server at `url` (`http://127.0.0.1:PORT/PATH`) and upgrades to SPDY, offering
+/// `protocols`.
+pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<UpgradedConnection> {
+    let upgrade_error = |message: String| io::Error::other(format!("streaming server: {message}"));
+    let uri: http::Uri =
+        url.parse().map_err(|error| upgrade_error(format!("invalid URL {url:?}: {error}")))?;
+    let authority = uri.authority().ok_or_else(|| upgrade_error(format!("{url:?} has no host")))?.to_string();
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let mut request = format!(
         "POST {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: Upgrade\r\nUpgrade: SPDY/3.1\r\nContent-Length: 0\r\n"
@@ -85,51 +88,51 @@ pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<Upgraded> {
             if let Some(at) = buffer.windows(4).position(|window| window == b"\r\n\r\n") {
                 break at + 4;
             }
-            if buffer.len() > HEAD_BYTES {
-                return Err(refused("response head is too large".to_owned()));
+            if buffer.len() > MAX_HEAD_BYTES {
+                return Err(upgrade_error("response head is too large".to_owned()));
             }
             if stream.read_buf(&mut buffer).await? == 0 {
-                return Err(refused("connection closed before the response".to_owned()));
+                return Err(upgrade_error("connection closed before the response".to_owned()));
             }
         };
         let head = String::from_utf8_lossy(&buffer.split_to(end)).into_owned();
         let mut lines = head.lines();
         let status = lines.next().unwrap_or_default().to_owned();
         if status.split(' ').nth(1) != Some("101") {
-            return Err(refused(format!("upgrade rejected: {status}")));
+            return Err(upgrade_error(format!("upgrade rejected: {status}")));
         }
         let protocol = lines.filter_map(|line| line.split_once(':'));
         let protocol = protocol.filter(|(name, _)| name.eq_ignore_ascii_case("x-stream-protocol-version"));
         let protocol = protocol.map(|(_, value)| value.trim().to_owned()).next();
-        Ok(Upgraded { stream, early: buffer.freeze(), protocol })
+        Ok(UpgradedConnection { stream, early: buffer.freeze(), protocol })
     };
     match tokio::time::timeout(DIAL_TIMEOUT, exchange).await {
         Ok(result) => result,
-        Err(_) => Err(refused("timed out waiting for the response".to_owned())),
+        Err(_) => Err(upgrade_error("timed out waiting for the response".to_owned())),
     }
 }
 
 /// The sending half.
-pub struct Sender {
+pub struct SpdySender {
     to: OwnedWriteHalf,
     opened: u32,
 }
 
 /// The receiving half.
-pub struct Receiver {
+pub struct SpdyReceiver {
     from: Box<dyn AsyncRead + Send + Unpin>,
 }
 
-impl Upgraded {
-    pub fn into_spdy(self) -> (Sender, Receiver) {
+impl UpgradedConnection {
+    pub fn into_spdy(self) -> (SpdySender, SpdyReceiver) {
         let (from, to): (OwnedReadHalf, OwnedWriteHalf) = self.stream.into_split();
         let from = AsyncReadExt::chain(io::Cursor::new(self.early), from);
-        (Sender { to, opened: 0 }, Receiver::of(from))
+        (SpdySender { to, opened: 0 }, SpdyReceiver::new(from))
     }
 }
 
-impl Sender {
-    /// Opens a stream with these headers; gives its id.
+impl SpdySender {
+    /// Opens a stream with these headers and returns its ID.
     pub async fn open(&mut self, headers: &[(&str, &str)]) -> io::Result<u32> {
         let id = self.opened * 2 + 1;
         let block = header_block(headers, self.opened == 0);
@@ -147,7 +150,7 @@ impl Sender {
     }
 
     pub async fn data(&mut self, stream: u32, data: &[u8]) -> io::Result<()> {
-        for piece in data.chunks(FRAME_BYTES) {
+        for piece in data.chunks(MAX_SEND_FRAME_BYTES) {
             let mut frame = BytesMut::with_capacity(piece.len() + 8);
             frame.put_u32(stream);
             put_flags_and_length(&mut frame, 0, piece.len());
@@ -157,7 +160,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Says that no more data comes on a stream.
+    /// Closes the sending side of a stream.
     pub async fn end(&mut self, stream: u32) -> io::Result<()> {
         let mut frame = BytesMut::with_capacity(8);
         frame.put_u32(stream);
@@ -175,13 +178,13 @@ impl Sender {
     }
 }
 
-impl Receiver {
-    pub fn of(from: impl AsyncRead + Send + Unpin + 'static) -> Receiver {
-        Receiver { from: Box::new(from) }
+impl SpdyReceiver {
+    pub fn new(from: impl AsyncRead + Send + Unpin + 'static) -> SpdyReceiver {
+        SpdyReceiver { from: Box::new(from) }
     }
 
-    /// The next frame that means something; `None` when the connection has ended.
-    pub async fn next(&mut self) -> io::Result<Option<Frame>> {
+    /// Returns the next relevant frame, or `None` when the connection is closed.
+    pub async fn next(&mut self) -> io::Result<Option<SpdyFrame>> {
         loop {
             let mut head = [0; 8];
             match self.from.read_exact(&mut head).await {
@@ -205,18 +208,18 @@ impl Receiver {
     }
 }
 
-fn frame(first: u32, flags: u8, body: Vec<u8>) -> Option<Frame> {
+fn frame(first: u32, flags: u8, body: Vec<u8>) -> Option<SpdyFrame> {
     let is_control = first & 0x8000_0000 != 0;
     if !is_control {
-        return Some(Frame::Data { stream: first, data: body.into(), last: flags & FLAG_FIN != 0 });
+        return Some(SpdyFrame::Data { stream: first, data: body.into(), last: flags & FLAG_FIN != 0 });
     }
     let kind = u16::try_from(first & 0xffff).unwrap_or(0);
     let mut fields = body.as_slice();
     match kind {
-        GO_AWAY => Some(Frame::GoAway),
-        RST_STREAM if fields.len() >= 4 => Some(Frame::Reset { stream: fields.get_u32() }),
-        PING if fields.len() >= 4 => Some(Frame::Ping { id: fields.get_u32() }),
-        // SYN_REPLY, SETTINGS, HEADERS, WINDOW_UPDATE: nothing we act on.
+        GO_AWAY => Some(SpdyFrame::GoAway),
+        RST_STREAM if fields.len() >= 4 => Some(SpdyFrame::Reset { stream: fields.get_u32() }),
+        PING if fields.len() >= 4 => Some(SpdyFrame::Ping { id: fields.get_u32() }),
+        // SYN_REPLY, SETTINGS, HEADERS and WINDOW_UPDATE are ignored.
         _ => None,
     }
 }
@@ -226,7 +229,7 @@ fn put_flags_and_length(frame: &mut BytesMut, flags: u8, length: usize) {
     frame.put_uint(length as u64, 3);
 }
 
-/// Names and values, as a piece of the connection's one zlib stream.
+/// Encodes headers as the next part of the connection's single zlib stream.
 fn header_block(headers: &[(&str, &str)], first: bool) -> Vec<u8> {
     let mut plain = Vec::new();
     plain.put_u32(u32::try_from(headers.len()).unwrap_or(u32::MAX));
@@ -241,7 +244,8 @@ fn header_block(headers: &[(&str, &str)], first: bool) -> Vec<u8> {
     block.put_u16_le(length);
     block.put_u16_le(!length);
     block.extend_from_slice(&plain[..usize::from(length)]);
-    // An empty block is zlib's flush: without it Go's reader asks for more before it gives out what it has.
+    // An empty block is a zlib flush. Without it, Go's reader waits for more input before it returns any
+    // data.
     block.extend_from_slice(&[0, 0, 0, 0xff, 0xff]);
     block
 }
@@ -251,14 +255,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_told_apart() {
+    fn parses_frame_types() {
         for (first, flags, body, expected) in [
-            (3, 1, vec![], Some(Frame::Data { stream: 3, data: Bytes::new(), last: true })),
-            (5, 0, vec![7], Some(Frame::Data { stream: 5, data: Bytes::from_static(&[7]), last: false })),
-            (0x8003_0003, 0, vec![0, 0, 0, 9, 0, 0, 0, 1], Some(Frame::Reset { stream: 9 })),
+            (3, 1, vec![], Some(SpdyFrame::Data { stream: 3, data: Bytes::new(), last: true })),
+            (5, 0, vec![7], Some(SpdyFrame::Data { stream: 5, data: Bytes::from_static(&[7]), last: false })),
+            (0x8003_0003, 0, vec![0, 0, 0, 9, 0, 0, 0, 1], Some(SpdyFrame::Reset { stream: 9 })),
             (0x8003_0003, 0, vec![0], None),
-            (0x8003_0006, 0, vec![0, 0, 0, 2], Some(Frame::Ping { id: 2 })),
-            (0x8003_0007, 0, vec![0; 8], Some(Frame::GoAway)),
+            (0x8003_0006, 0, vec![0, 0, 0, 2], Some(SpdyFrame::Ping { id: 2 })),
+            (0x8003_0007, 0, vec![0; 8], Some(SpdyFrame::GoAway)),
             (0x8003_0002, 0, vec![0; 20], None),
         ] {
             assert_eq!(frame(first, flags, body), expected, "{first:x}");

@@ -1,13 +1,13 @@
-//! exec, attach and port-forward: a client's WebSocket on one side, containerd's SPDY on the other.
+//! Relays exec, attach and port-forward between a client's WebSocket and containerd's SPDY.
 //!
-//! `v5.channel.k8s.io` and `v4.channel.k8s.io` put a channel number before each message; 255 ends a channel in v5.
-//! Before v4, only failures were told, as text. Pages that can't send bytes say the same in base64.
-//! A tunnelled port-forward carries SPDY inside the WebSocket, and a SPDY client speaks it outright: both are
-//! relayed byte for byte, since containerd understands them.
+//! `v5.channel.k8s.io` and `v4.channel.k8s.io` prefix each message with a channel number; in v5, 255 closes a
+//! channel. Before v4, only failures were reported, as plain text. The base64 variants are for browsers that
+//! cannot send binary messages. A tunneled port-forward carries SPDY inside the WebSocket, and a SPDY client
+//! uses it directly. Both are relayed unchanged, since containerd supports them.
 //!
-//! Each session has two halves that never wait for one another: one carries what the runtime says to the client,
-//! the other what the client says to the runtime. `cat` shows why: it reads no further while nobody takes what it
-//! has written. Neither half has a queue of any size worth the name, so whoever does not read stops its writer.
+//! Each session has two independent halves, one for each direction. Otherwise a command like `cat` would
+//! deadlock, because it stops reading while its output is not consumed. Both halves have only small buffers,
+//! so a slow reader applies backpressure to its writer.
 
 use std::io;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use super::spdy::{self, Frame, Upgraded};
-use crate::logs::{self, Rest};
+use super::spdy::{self, SpdyFrame, UpgradedConnection};
+use crate::logs::{self, LogCursor};
 
 const V5: &str = "v5.channel.k8s.io";
 const V4: &str = "v4.channel.k8s.io";
@@ -32,11 +32,11 @@ const V1: &str = "channel.k8s.io";
 const V1_TEXT: &str = "base64.channel.k8s.io";
 pub const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 
-/// Spoken with whoever runs a command, and whoever forwards ports.
-pub const COMMANDS: [&str; 5] = [V5, V4, V4_TEXT, V1, V1_TEXT];
-pub const PORTS: [&str; 3] = [TUNNEL, V4, V4_TEXT];
+/// Subprotocols offered to clients for exec and attach, and for port-forward.
+pub const COMMAND_PROTOCOLS: [&str; 5] = [V5, V4, V4_TEXT, V1, V1_TEXT];
+pub const PORT_FORWARD_PROTOCOLS: [&str; 3] = [TUNNEL, V4, V4_TEXT];
 
-/// What remote command streams are called towards the runtime.
+/// Stream protocols used with the runtime.
 const REMOTE_COMMAND: &str = "v4.channel.k8s.io";
 const PORT_FORWARD: &str = "portforward.k8s.io";
 
@@ -47,36 +47,36 @@ const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-/// Frames on their way from the runtime to a slow client.
-const QUEUE: usize = 16;
+/// Maximum number of frames buffered for a slow client.
+const FRAME_QUEUE_CAPACITY: usize = 16;
 
-/// Pings of the runtime that wait for an answer.
-const PONGS: usize = 4;
+/// Maximum number of unanswered pings from the runtime.
+const MAX_PENDING_PONGS: usize = 4;
 
-/// Read of a tunnelled connection at a time.
+/// Read buffer size of a tunneled connection.
 const TUNNEL_BYTES: usize = 32 << 10;
 
-/// How long a client may take to read the end of a session.
-const GOODBYE: Duration = Duration::from_secs(30);
+/// Maximum time for a client to read the end of a session.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Keeps proxies in between from giving up on a quiet session.
-const PING_EVERY: Duration = Duration::from_secs(30);
+/// Interval between pings, which keep proxies from closing an idle session.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What a client speaks, in both directions of its connection.
-fn split(socket: WebSocket) -> (ToClient, FromClient) {
+/// Splits a WebSocket into halves that handle base64 if its subprotocol requires it.
+fn split(socket: WebSocket) -> (ClientSink, ClientStream) {
     let base64 = socket
         .protocol()
         .is_some_and(|protocol| [V4_TEXT, V1_TEXT].iter().any(|one| one.as_bytes() == protocol.as_bytes()));
     let (to, from) = socket.split();
-    (ToClient { socket: to, base64 }, FromClient { socket: from, base64 })
+    (ClientSink { socket: to, base64 }, ClientStream { socket: from, base64 })
 }
 
-struct ToClient {
+struct ClientSink {
     socket: SplitSink<WebSocket, Message>,
     base64: bool,
 }
 
-impl ToClient {
+impl ClientSink {
     async fn send(&mut self, message: Message) -> Result<(), axum::Error> {
         let message = match message {
             Message::Binary(data) if self.base64 => Message::Text(to_text(&data).into()),
@@ -86,12 +86,12 @@ impl ToClient {
     }
 }
 
-struct FromClient {
+struct ClientStream {
     socket: SplitStream<WebSocket>,
     base64: bool,
 }
 
-impl FromClient {
+impl ClientStream {
     async fn next(&mut self) -> Option<Result<Message, axum::Error>> {
         Some(match self.socket.next().await? {
             Ok(Message::Text(text)) if self.base64 => match from_text(&text) {
@@ -105,7 +105,7 @@ impl FromClient {
     }
 }
 
-/// `[1, …]` is `1` and the rest in base64.
+/// Encodes a message as the channel's digit followed by the payload in base64.
 fn to_text(message: &[u8]) -> String {
     let Some((channel, data)) = message.split_first() else { return String::new() };
     format!("{}{}", char::from(b'0'.wrapping_add(*channel)), STANDARD.encode(data))
@@ -118,8 +118,9 @@ fn from_text(text: &str) -> Option<Bytes> {
     Some(message.into())
 }
 
-/// How a command ended, as it was told before v4: nothing of a success, and a failure's text alone.
-fn in_old_words(status: &[u8]) -> Vec<u8> {
+/// Converts a command's `Status` to the format before v4: empty for success, and only the message for a
+/// failure.
+fn to_legacy_status(status: &[u8]) -> Vec<u8> {
     let status: Value = serde_json::from_slice(status).unwrap_or_default();
     match status["status"].as_str() {
         Some("Success") => Vec::new(),
@@ -127,10 +128,10 @@ fn in_old_words(status: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The client's channels and the runtime's streams, in pairs.
-struct Streams(Vec<(u8, u32)>);
+/// Maps the client's channels to the runtime's streams.
+struct ChannelMap(Vec<(u8, u32)>);
 
-impl Streams {
+impl ChannelMap {
     fn stream(&self, channel: u8) -> Option<u32> {
         self.0.iter().find(|(own, _)| *own == channel).map(|(_, stream)| *stream)
     }
@@ -139,42 +140,43 @@ impl Streams {
     }
 }
 
-/// Which streams a command has.
+/// The streams requested for an exec or attach.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct StreamOptions {
     pub stdin: bool,
     pub stdout: bool,
     pub stderr: bool,
     pub tty: bool,
 }
 
-/// A log larger than this is no short session's, and is not repeated to whoever attaches.
-const WORDS_LIMIT_BYTES: u64 = 1 << 20;
+/// A larger log is not replayed on attach, because it does not belong to a short session.
+const MAX_REPLAY_BYTES: u64 = 1 << 20;
 
-/// An attachment that has not failed by then stands.
-const ATTACH_PATIENCE: Duration = Duration::from_millis(150);
+/// An attach that has not failed within this time is considered established.
+const ATTACH_SETTLE_TIME: Duration = Duration::from_millis(150);
 
-/// How often, and how far apart, an ended session's log is looked at for what the runtime has yet to write.
-const LAST_WORDS_LOOKS: usize = 5;
-const LAST_WORDS_PAUSE: Duration = Duration::from_millis(40);
+/// Number and interval of checks of the log, after a session, for output that the runtime has not written
+/// yet.
+const MISSED_OUTPUT_CHECKS: usize = 5;
+const MISSED_OUTPUT_CHECK_INTERVAL: Duration = Duration::from_millis(40);
 
-/// Relays a command's streams until it has ended. With `words`, of the log of its container, the session also
-/// gets what was written before it began.
-pub async fn command(socket: WebSocket, url: &str, wanted: Wanted, words: Option<Rest>) {
-    let spoken = socket.protocol().map(|known| known.as_bytes().to_vec());
-    let speaks = |one: &str| spoken.as_deref() == Some(one.as_bytes());
-    let v5 = speaks(V5);
-    let told_in_json = v5 || speaks(V4) || speaks(V4_TEXT);
+/// Relays a command's streams until it exits. With `replay`, the session also receives the output that the
+/// container logged before the session started.
+pub async fn command(socket: WebSocket, url: &str, options: StreamOptions, replay: Option<LogCursor>) {
+    let protocol = socket.protocol().map(|known| known.as_bytes().to_vec());
+    let is_protocol = |one: &str| protocol.as_deref() == Some(one.as_bytes());
+    let v5 = is_protocol(V5);
+    let status_as_json = v5 || is_protocol(V4) || is_protocol(V4_TEXT);
     let (mut client, mut messages) = split(socket);
     let result = async {
         let (mut to, from) = spdy::upgrade(url, &[REMOTE_COMMAND.to_owned()]).await?.into_spdy();
-        let streams = open_command(&mut to, wanted).await?;
-        // An empty message tells the client that the session stands.
+        let streams = open_command(&mut to, options).await?;
+        // An empty message signals to the client that the session is established.
         let lowest = [STDOUT, STDERR, ERROR].into_iter().find(|channel| streams.stream(*channel).is_some());
         send(&mut client, lowest.unwrap_or(ERROR), &[]).await?;
-        let (pong, pongs) = mpsc::channel(PONGS);
+        let (pong, pongs) = mpsc::channel(MAX_PENDING_PONGS);
         tokio::select! {
-            ended = command_output(&mut client, frames(from), pong, &streams, words.as_ref(), told_in_json) => ended,
+            ended = command_output(&mut client, frames(from), pong, &streams, replay.as_ref(), status_as_json) => ended,
             () = command_input(&mut messages, to, pongs, &streams, v5) => Ok(()),
         }
     };
@@ -186,61 +188,62 @@ pub async fn command(socket: WebSocket, url: &str, wanted: Wanted, words: Option
         });
         let status = status.to_string().into_bytes();
         let mut message = vec![ERROR];
-        message.extend(if told_in_json { status } else { in_old_words(&status) });
-        // The client may be what broke off.
+        message.extend(if status_as_json { status } else { to_legacy_status(&status) });
+        // This fails if the client's connection caused the error.
         let _ = client.send(Message::Binary(message.into())).await;
     }
     close(client, messages).await;
 }
 
-/// Kubernetes' server waits for all streams that the request named before it starts the command.
-async fn open_command(to: &mut spdy::Sender, wanted: Wanted) -> io::Result<Streams> {
+/// Opens the command's streams. Kubernetes' server starts the command only after all requested streams are
+/// open.
+async fn open_command(to: &mut spdy::SpdySender, options: StreamOptions) -> io::Result<ChannelMap> {
     let mut streams = Vec::new();
-    for (channel, kind, is_wanted) in [
+    for (channel, kind, is_requested) in [
         (ERROR, "error", true),
-        (STDIN, "stdin", wanted.stdin),
-        (STDOUT, "stdout", wanted.stdout),
-        (STDERR, "stderr", wanted.stderr && !wanted.tty),
-        (RESIZE, "resize", wanted.tty),
+        (STDIN, "stdin", options.stdin),
+        (STDOUT, "stdout", options.stdout),
+        (STDERR, "stderr", options.stderr && !options.tty),
+        (RESIZE, "resize", options.tty),
     ] {
-        if is_wanted {
+        if is_requested {
             streams.push((channel, to.open(&[("streamtype", kind)]).await?));
         }
     }
-    Ok(Streams(streams))
+    Ok(ChannelMap(streams))
 }
 
-/// Carries what the runtime says to the client, until all of it was said.
+/// Relays the runtime's output to the client until all output streams are closed.
 async fn command_output(
-    client: &mut ToClient,
-    mut frames: mpsc::Receiver<io::Result<Frame>>,
+    client: &mut ClientSink,
+    mut frames: mpsc::Receiver<io::Result<SpdyFrame>>,
     pong: mpsc::Sender<u32>,
-    streams: &Streams,
-    words: Option<&Rest>,
-    told_in_json: bool,
+    streams: &ChannelMap,
+    replay: Option<&LogCursor>,
+    status_as_json: bool,
 ) -> io::Result<()> {
     let mut open: Vec<u8> = streams.0.iter().map(|(channel, _)| *channel).collect();
     open.retain(|channel| matches!(*channel, STDOUT | STDERR | ERROR));
-    let mut heard = Heard::default();
-    // Told once the runtime has attached: a client whose attachment fails reads the whole log by itself.
-    let mut untold = words;
-    let attached = tokio::time::sleep(ATTACH_PATIENCE);
+    let mut sent = SentOutput::default();
+    // Replay only after the runtime has attached. If the attach fails, the client reads the whole log itself.
+    let mut pending_replay = replay;
+    let attached = tokio::time::sleep(ATTACH_SETTLE_TIME);
     tokio::pin!(attached);
-    let mut pings = tokio::time::interval(PING_EVERY);
+    let mut pings = tokio::time::interval(PING_INTERVAL);
     pings.tick().await;
     while !open.is_empty() {
         tokio::select! {
             frame = frames.recv() => match frame {
-                Some(Ok(Frame::Data { stream, data, last })) => {
+                Some(Ok(SpdyFrame::Data { stream, data, last })) => {
                     let Some(channel) = streams.channel(stream) else { continue };
                     if !data.is_empty() {
-                        if channel != ERROR && let Some(log) = untold.take() {
-                            heard.before = send_words(client, log, channel, &data).await?;
+                        if channel != ERROR && let Some(log) = pending_replay.take() {
+                            sent.replayed = replay_output(client, log, channel, &data).await?;
                         }
-                        heard.count(channel, &data);
-                        if channel != ERROR || told_in_json {
+                        sent.count(channel, &data);
+                        if channel != ERROR || status_as_json {
                             send(client, channel, &data).await?;
-                        } else if let failure @ [_, ..] = in_old_words(&data).as_slice() {
+                        } else if let failure @ [_, ..] = to_legacy_status(&data).as_slice() {
                             send(client, channel, failure).await?;
                         }
                     }
@@ -248,52 +251,52 @@ async fn command_output(
                         open.retain(|one| *one != channel);
                     }
                 }
-                Some(Ok(Frame::Reset { stream })) => open.retain(|one| Some(*one) != streams.channel(stream)),
-                // No room means that standard input is stuck, which a ping cannot help.
-                Some(Ok(Frame::Ping { id })) => drop(pong.try_send(id)),
-                Some(Ok(Frame::GoAway)) | None => break,
+                Some(Ok(SpdyFrame::Reset { stream })) => open.retain(|one| Some(*one) != streams.channel(stream)),
+                // A full queue means that stdin is blocked, so the pong could not be sent anyway.
+                Some(Ok(SpdyFrame::Ping { id })) => drop(pong.try_send(id)),
+                Some(Ok(SpdyFrame::GoAway)) | None => break,
                 Some(Err(error)) => return Err(error),
             },
-            () = attached.as_mut(), if untold.is_some() => {
-                if let Some(log) = untold.take() {
-                    heard.before = send_words(client, log, ERROR, &[]).await?;
+            () = attached.as_mut(), if pending_replay.is_some() => {
+                if let Some(log) = pending_replay.take() {
+                    sent.replayed = replay_output(client, log, ERROR, &[]).await?;
                 }
             }
             _ = pings.tick() => client.send(Message::Ping(Bytes::new())).await.map_err(io::Error::other)?,
         }
     }
-    match words {
-        Some(log) if !heard.failure => send_last_words(client, log, &heard).await,
+    match replay {
+        Some(log) if !sent.failure => send_missed_output(client, log, &sent).await,
         _ => Ok(()),
     }
 }
 
-/// Carries what the client says to the runtime, until the client leaves.
+/// Relays the client's input to the runtime until the client disconnects.
 async fn command_input(
-    messages: &mut FromClient,
-    to: spdy::Sender,
+    messages: &mut ClientStream,
+    to: spdy::SpdySender,
     pongs: mpsc::Receiver<u32>,
-    streams: &Streams,
+    streams: &ChannelMap,
     v5: bool,
 ) {
-    let to_what = |message: &[u8]| match message {
-        [CLOSE, channel, ..] if v5 => streams.stream(*channel).map(Step::End),
-        [channel @ (STDIN | RESIZE), ..] => streams.stream(*channel).map(Step::Data),
+    let route = |message: &[u8]| match message {
+        [CLOSE, channel, ..] if v5 => streams.stream(*channel).map(InputAction::End),
+        [channel @ (STDIN | RESIZE), ..] => streams.stream(*channel).map(InputAction::Data),
         _ => None,
     };
-    input(messages, to, pongs, to_what).await;
+    input(messages, to, pongs, route).await;
 }
 
-/// Bytes of standard output and standard error that a session got: from the log at its start, and live.
+/// Bytes of stdout and stderr sent to a session, replayed from the log and live.
 #[derive(Debug, Default)]
-struct Heard {
-    before: [usize; 2],
+struct SentOutput {
+    replayed: [usize; 2],
     live: [usize; 2],
     /// The runtime could not attach.
     failure: bool,
 }
 
-impl Heard {
+impl SentOutput {
     fn count(&mut self, channel: u8, data: &[u8]) {
         match channel {
             STDOUT => self.live[0] += data.len(),
@@ -304,54 +307,61 @@ impl Heard {
         }
     }
 
-    /// Which part of `total` bytes, written in all, fell between the look at the log and the attachment.
+    /// Returns the range, within `total` bytes of output, that was written between reading the log and
+    /// attaching.
     fn missed(&self, stream: usize, total: usize) -> std::ops::Range<usize> {
-        let start = self.before[stream].min(total);
+        let start = self.replayed[stream].min(total);
         start..total.saturating_sub(self.live[stream]).max(start)
     }
 }
 
-/// Sends what the log holds but for the beginning of `next`, which follows live on `channel` and may be in the
-/// log by now. Says how much was sent.
-async fn send_words(client: &mut ToClient, log: &Rest, channel: u8, next: &[u8]) -> io::Result<[usize; 2]> {
-    let mut words = logs::written(log, WORDS_LIMIT_BYTES).await;
-    if let Some(words) = [STDOUT, STDERR].iter().position(|one| *one == channel).map(|at| &mut words[at]) {
-        words.truncate(words.len() - overlap(words, next));
+/// Replays the log, except for any suffix that overlaps with `next`, which is about to be sent live on
+/// `channel`. Returns the bytes sent per stream.
+async fn replay_output(
+    client: &mut ClientSink,
+    log: &LogCursor,
+    channel: u8,
+    next: &[u8],
+) -> io::Result<[usize; 2]> {
+    let mut output = logs::read_after(log, MAX_REPLAY_BYTES).await;
+    if let Some(output) = [STDOUT, STDERR].iter().position(|one| *one == channel).map(|at| &mut output[at]) {
+        output.truncate(output.len() - overlap(output, next));
     }
-    for (channel, words) in [STDOUT, STDERR].into_iter().zip(&words) {
-        if !words.is_empty() {
-            send(client, channel, words).await?;
+    for (channel, output) in [STDOUT, STDERR].into_iter().zip(&output) {
+        if !output.is_empty() {
+            send(client, channel, output).await?;
         }
     }
-    Ok(words.map(|words| words.len()))
+    Ok(output.map(|output| output.len()))
 }
 
-/// How many bytes at the end of `before` are those at the beginning of `next`.
+/// Returns the length of the longest suffix of `before` that is a prefix of `next`.
 fn overlap(before: &[u8], next: &[u8]) -> usize {
-    (0..=before.len().min(next.len())).rev().find(|shared| before.ends_with(&next[..*shared])).unwrap_or(0)
+    (0..=before.len().min(next.len())).rev().find(|length| before.ends_with(&next[..*length])).unwrap_or(0)
 }
 
-/// What was written after the first look at the log and before the runtime had attached. The runtime may be
-/// a moment behind with its log.
-async fn send_last_words(client: &mut ToClient, log: &Rest, heard: &Heard) -> io::Result<()> {
-    for _ in 0..LAST_WORDS_LOOKS {
-        let words = logs::written(log, WORDS_LIMIT_BYTES).await;
-        let missed = [0, 1].map(|stream| heard.missed(stream, words[stream].len()));
+/// Sends the output written between the first read of the log and the attach. Retries, because the runtime
+/// may write its log late.
+async fn send_missed_output(client: &mut ClientSink, log: &LogCursor, sent: &SentOutput) -> io::Result<()> {
+    for _ in 0..MISSED_OUTPUT_CHECKS {
+        let output = logs::read_after(log, MAX_REPLAY_BYTES).await;
+        let missed = [0, 1].map(|stream| sent.missed(stream, output[stream].len()));
         if missed.iter().any(|range| !range.is_empty()) {
             for (stream, channel) in [STDOUT, STDERR].into_iter().enumerate() {
-                let words = &words[stream][missed[stream].clone()];
-                if !words.is_empty() {
-                    send(client, channel, words).await?;
+                let output = &output[stream][missed[stream].clone()];
+                if !output.is_empty() {
+                    send(client, channel, output).await?;
                 }
             }
             return Ok(());
         }
-        tokio::time::sleep(LAST_WORDS_PAUSE).await;
+        tokio::time::sleep(MISSED_OUTPUT_CHECK_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Relays `ports`, a pair of channels each: data and error, both opened by the port in two bytes.
+/// Forwards `ports`. Each has a data channel and an error channel, and both start with the port number in two
+/// bytes.
 pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
     let (mut client, mut messages) = split(socket);
     let result = async {
@@ -364,11 +374,11 @@ pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
             let port = ports.get(usize::from(channel / 2)).copied().unwrap_or(0);
             send(&mut client, channel, &port.to_le_bytes()).await?;
         }
-        let (pong, pongs) = mpsc::channel(PONGS);
-        let to_what = |message: &[u8]| streams.stream(*message.first()?).map(Step::Data);
+        let (pong, pongs) = mpsc::channel(MAX_PENDING_PONGS);
+        let route = |message: &[u8]| streams.stream(*message.first()?).map(InputAction::Data);
         tokio::select! {
             ended = ports_output(&mut client, frames(from), pong, &streams) => ended,
-            () = input(&mut messages, to, pongs, to_what) => Ok(()),
+            () = input(&mut messages, to, pongs, route) => Ok(()),
         }
     };
     let result: io::Result<()> = result.await;
@@ -378,7 +388,7 @@ pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
     close(client, messages).await;
 }
 
-async fn open_ports(to: &mut spdy::Sender, ports: &[u16]) -> io::Result<Streams> {
+async fn open_ports(to: &mut spdy::SpdySender, ports: &[u16]) -> io::Result<ChannelMap> {
     let mut streams = Vec::new();
     for (index, port) in ports.iter().enumerate() {
         let (port_text, request) = (port.to_string(), index.to_string());
@@ -389,38 +399,38 @@ async fn open_ports(to: &mut spdy::Sender, ports: &[u16]) -> io::Result<Streams>
             streams.push((channel, to.open(&headers).await?));
         }
     }
-    Ok(Streams(streams))
+    Ok(ChannelMap(streams))
 }
 
 async fn ports_output(
-    client: &mut ToClient,
-    mut frames: mpsc::Receiver<io::Result<Frame>>,
+    client: &mut ClientSink,
+    mut frames: mpsc::Receiver<io::Result<SpdyFrame>>,
     pong: mpsc::Sender<u32>,
-    streams: &Streams,
+    streams: &ChannelMap,
 ) -> io::Result<()> {
     let mut open: Vec<u32> = streams.0.iter().map(|(_, stream)| *stream).collect();
     while !open.is_empty() {
         match frames.recv().await {
-            Some(Ok(Frame::Data { stream, data, last })) => {
+            Some(Ok(SpdyFrame::Data { stream, data, last })) => {
                 if let Some(channel) = streams.channel(stream).filter(|_| !data.is_empty()) {
                     send(client, channel, &data).await?;
                 }
                 open.retain(|one| !(last && *one == stream));
             }
-            Some(Ok(Frame::Reset { stream })) => open.retain(|one| *one != stream),
-            Some(Ok(Frame::Ping { id })) => drop(pong.try_send(id)),
-            Some(Ok(Frame::GoAway)) | None => break,
+            Some(Ok(SpdyFrame::Reset { stream })) => open.retain(|one| *one != stream),
+            Some(Ok(SpdyFrame::Ping { id })) => drop(pong.try_send(id)),
+            Some(Ok(SpdyFrame::GoAway)) | None => break,
             Some(Err(error)) => return Err(error),
         }
     }
     Ok(())
 }
 
-/// A WebSocket that carries SPDY: bytes go through as they are.
+/// Relays a WebSocket that carries SPDY, without changing its bytes.
 pub async fn tunnel(socket: WebSocket, url: &str) {
     let (mut client, mut messages) = split(socket);
     let result = async {
-        let Upgraded { stream, early, .. } = spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?;
+        let UpgradedConnection { stream, early, .. } = spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?;
         let (mut from, mut to) = stream.into_split();
         let output = async {
             if !early.is_empty() {
@@ -452,7 +462,7 @@ pub async fn tunnel(socket: WebSocket, url: &str) {
     close(client, messages).await;
 }
 
-/// Log lines as WebSocket messages, for `binary.k8s.io` clients.
+/// Sends log lines as WebSocket messages, for `binary.k8s.io` clients.
 pub async fn lines(socket: WebSocket, mut from: mpsc::Receiver<Bytes>) {
     let (mut client, messages) = split(socket);
     while let Some(line) = from.recv().await {
@@ -463,9 +473,9 @@ pub async fn lines(socket: WebSocket, mut from: mpsc::Receiver<Bytes>) {
     close(client, messages).await;
 }
 
-/// Reads frames in a task of its own, since reading one must not be broken off half-way.
-fn frames(mut from: spdy::Receiver) -> mpsc::Receiver<io::Result<Frame>> {
-    let (to, frames) = mpsc::channel(QUEUE);
+/// Reads frames in a separate task, because reading a frame is not cancel-safe.
+fn frames(mut from: spdy::SpdyReceiver) -> mpsc::Receiver<io::Result<SpdyFrame>> {
+    let (to, frames) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     tokio::spawn(async move {
         loop {
             let (item, over) = match from.next().await {
@@ -482,34 +492,35 @@ fn frames(mut from: spdy::Receiver) -> mpsc::Receiver<io::Result<Frame>> {
     frames
 }
 
-async fn send(client: &mut ToClient, channel: u8, data: &[u8]) -> io::Result<()> {
+async fn send(client: &mut ClientSink, channel: u8, data: &[u8]) -> io::Result<()> {
     let mut message = BytesMut::with_capacity(data.len() + 1);
     message.put_u8(channel);
     message.put_slice(data);
     client.send(Message::Binary(message.freeze())).await.map_err(io::Error::other)
 }
 
-/// What a message of the client means to the runtime.
-enum Step {
-    /// Behind the number of its channel it has data for this stream.
+/// The action on the runtime's streams for one client message.
+enum InputAction {
+    /// Sends the payload after the channel number to this stream.
     Data(u32),
     End(u32),
 }
 
-/// Carries the client's messages to the runtime and answers the runtime's pings, until the client leaves.
+/// Relays the client's messages to the runtime and responds to the runtime's pings, until the client
+/// disconnects.
 async fn input(
-    messages: &mut FromClient,
-    mut to: spdy::Sender,
+    messages: &mut ClientStream,
+    mut to: spdy::SpdySender,
     mut pongs: mpsc::Receiver<u32>,
-    to_what: impl Fn(&[u8]) -> Option<Step>,
+    route: impl Fn(&[u8]) -> Option<InputAction>,
 ) {
     loop {
         let sent = tokio::select! {
             message = next_binary(messages) => {
                 let Some(message) = message else { return };
-                match to_what(&message) {
-                    Some(Step::Data(stream)) => to.data(stream, &message[1..]).await,
-                    Some(Step::End(stream)) => to.end(stream).await,
+                match route(&message) {
+                    Some(InputAction::Data(stream)) => to.data(stream, &message[1..]).await,
+                    Some(InputAction::End(stream)) => to.end(stream).await,
                     None => Ok(()),
                 }
             }
@@ -521,15 +532,15 @@ async fn input(
     }
 }
 
-/// The runtime takes no more. That is no end of the session: what a command said last, and how it ended, may still
-/// be on its way out.
-async fn drain(messages: &mut FromClient, error: io::Error) {
+/// Discards input after the runtime has stopped accepting it. The session continues, because the command's
+/// last output and exit status may still be in flight.
+async fn drain(messages: &mut ClientStream, error: io::Error) {
     tracing::debug!(%error, "failed to send input to the runtime");
     while next_binary(messages).await.is_some() {}
 }
 
-/// The client's next binary message; `None` when it has left.
-async fn next_binary(messages: &mut FromClient) -> Option<Bytes> {
+/// Returns the client's next binary message, or `None` if it has disconnected.
+async fn next_binary(messages: &mut ClientStream) -> Option<Bytes> {
     loop {
         match messages.next().await? {
             Ok(Message::Binary(data)) => return Some(data),
@@ -543,16 +554,16 @@ async fn next_binary(messages: &mut FromClient) -> Option<Bytes> {
     }
 }
 
-/// Says goodbye and waits until the client has heard it: what is still on its way to a slow client would be
-/// lost in a reset if the connection were given up with words of the client's unread.
-async fn close(mut client: ToClient, mut messages: FromClient) {
-    let goodbye = Message::Close(Some(CloseFrame { code: 1000, reason: "".into() }));
-    let farewell = async {
-        if client.send(goodbye).await.is_ok() {
+/// Sends a close frame and waits for the client to close. Dropping the connection with unread input would
+/// cause a TCP reset, and a slow client would lose output that is still in flight.
+async fn close(mut client: ClientSink, mut messages: ClientStream) {
+    let close_frame = Message::Close(Some(CloseFrame { code: 1000, reason: "".into() }));
+    let handshake = async {
+        if client.send(close_frame).await.is_ok() {
             while let Some(Ok(_)) = messages.next().await {}
         }
     };
-    let _ = tokio::time::timeout(GOODBYE, farewell).await;
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, handshake).await;
 }
 
 #[cfg(test)]
@@ -560,7 +571,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_text_for_whoever_wants_it() {
+    fn base64_messages_round_trip() {
         for (message, text) in [(&b"\x01hello"[..], "1aGVsbG8="), (b"\x00", "0"), (b"\x04{}", "4e30=")] {
             assert_eq!(to_text(message), text);
             assert_eq!(from_text(text).as_deref(), Some(message));
@@ -569,42 +580,42 @@ mod tests {
     }
 
     #[test]
-    fn older_clients_hear_of_failures_alone() {
-        for (status, told) in [
+    fn legacy_status_reports_only_failures() {
+        for (status, expected) in [
             (r#"{"metadata":{},"status":"Success"}"#, ""),
             (r#"{"status":"Failure","message":"exit 3","reason":"NonZeroExitCode"}"#, "exit 3"),
             ("nonsense", ""),
         ] {
-            assert_eq!(in_old_words(status.as_bytes()), told.as_bytes(), "{status}");
+            assert_eq!(to_legacy_status(status.as_bytes()), expected.as_bytes(), "{status}");
         }
     }
 
     #[test]
-    fn what_follows_live_is_not_said_twice() {
-        for (before, next, shared) in [
+    fn live_output_is_not_replayed_twice() {
+        for (before, next, expected) in [
             ("", "", 0),
             ("got it\n", "got it\n", 7),
             ("one\ngot it\n", "got it\n", 7),
             ("one\ngot", "got it\n", 3),
             ("one\n", "two\n", 0),
         ] {
-            assert_eq!(overlap(before.as_bytes(), next.as_bytes()), shared, "{before:?} {next:?}");
+            assert_eq!(overlap(before.as_bytes(), next.as_bytes()), expected, "{before:?} {next:?}");
         }
     }
 
     #[test]
-    fn what_fell_between_log_and_attachment_is_told_last() {
+    fn output_between_log_read_and_attach_is_sent_last() {
         for (before, live, total, missed) in [
             (0, 0, 5, 0..5),
             (5, 0, 5, 5..5),
             (0, 5, 5, 0..0),
             (3, 4, 10, 3..6),
-            // The runtime is behind with its log.
+            // The runtime has not written all of its log yet.
             (3, 4, 5, 3..3),
             (8, 0, 5, 5..5),
         ] {
-            let heard = Heard { before: [before, 0], live: [live, 0], failure: false };
-            assert_eq!(heard.missed(0, total), missed, "{before} before, {live} live, {total} in all");
+            let sent = SentOutput { replayed: [before, 0], live: [live, 0], failure: false };
+            assert_eq!(sent.missed(0, total), missed, "{before} before, {live} live, {total} in all");
         }
     }
 }

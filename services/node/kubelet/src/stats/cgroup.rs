@@ -1,21 +1,21 @@
-//! What a cgroup has used, from its files in version 1 and 2 (the kernel's admin guide, "Control Groups").
+//! Reads a cgroup's usage from its v1 or v2 control files (the kernel's admin guide, "Control Groups").
 
 use std::fs;
 
-use crate::resources::cgroups::Cgroups;
+use crate::resources::cgroups::CgroupManager;
 
-/// Version 1 writes "no limit" as a number near the end of 63 bits.
+/// cgroup v1 reports "no limit" as a number close to 2^63.
 const UNLIMITED: u64 = 1 << 62;
 
-/// Counters and gauges of one cgroup, those below it included.
+/// Counters and gauges of one cgroup, including its descendants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct CgroupUsage {
     pub cpu_ns: u64,
     pub cfs_periods: u64,
     pub cfs_throttled_periods: u64,
     pub cfs_throttled_ns: u64,
     pub memory_bytes: u64,
-    /// What is used, less the cache that the kernel would drop first.
+    /// Memory usage minus the inactive file cache.
     pub working_set_bytes: u64,
     pub rss_bytes: u64,
     pub cache_bytes: u64,
@@ -26,31 +26,31 @@ pub struct Usage {
     pub tasks: u64,
 }
 
-/// `None`: there is no such cgroup.
-pub fn read(cgroups: &Cgroups, path: &str) -> Option<Usage> {
+/// Reads a cgroup's usage. Returns `None` if the cgroup does not exist.
+pub fn read(cgroups: &CgroupManager, path: &str) -> Option<CgroupUsage> {
     parse(cgroups.is_v2(), |name| fs::read_to_string(cgroups.control_file(path, name)?).ok())
 }
 
-/// Some process in that very cgroup.
-pub fn process(cgroups: &Cgroups, path: &str) -> Option<u32> {
+/// Returns the PID of any process directly in this cgroup.
+pub fn any_process(cgroups: &CgroupManager, path: &str) -> Option<u32> {
     let file = cgroups.control_file(path, "memory.stat")?.with_file_name("cgroup.procs");
     fs::read_to_string(file).ok()?.lines().next()?.parse().ok()
 }
 
-/// The number after `name` in a file that has one name on each line.
+/// Returns the number after `name` in a file with one key per line.
 pub fn field(text: &str, name: &str) -> Option<u64> {
     text.lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.split_whitespace().next()?.parse().ok())
 }
 
-fn parse(v2: bool, file: impl Fn(&str) -> Option<String>) -> Option<Usage> {
+fn parse(v2: bool, file: impl Fn(&str) -> Option<String>) -> Option<CgroupUsage> {
     let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
     let memory_bytes = number(if v2 { "memory.current" } else { "memory.usage_in_bytes" })?;
     let (memory, cpu) = (file("memory.stat")?, file("cpu.stat").unwrap_or_default());
     let memory = |old: &str, new: &str| field(&memory, if v2 { new } else { old }).unwrap_or(0);
     let cpu = |name: &str| field(&cpu, name).unwrap_or(0);
     let limit = number(if v2 { "memory.max" } else { "memory.limit_in_bytes" });
-    Some(Usage {
+    Some(CgroupUsage {
         cpu_ns: if v2 { cpu("usage_usec") * 1000 } else { number("cpuacct.usage").unwrap_or(0) },
         cfs_periods: cpu("nr_periods"),
         cfs_throttled_periods: cpu("nr_throttled"),
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_versions_say_the_same() {
+    fn v1_and_v2_files_give_the_same_usage() {
         let v1 = [
             ("memory.usage_in_bytes", "900\n"),
             ("memory.limit_in_bytes", "9223372036854771712\n"),
@@ -88,7 +88,7 @@ mod tests {
             ("memory.stat", "anon 500\nfile_mapped 1\nfile 400\ninactive_file 300\n"),
             ("cpu.stat", "usage_usec 5\nnr_periods 7\nthrottled_usec 2\n"),
         ];
-        let usage = Usage {
+        let usage = CgroupUsage {
             cpu_ns: 5000,
             cfs_periods: 7,
             cfs_throttled_ns: 2000,
@@ -96,7 +96,7 @@ mod tests {
             working_set_bytes: 600,
             rss_bytes: 500,
             cache_bytes: 400,
-            ..Usage::default()
+            ..CgroupUsage::default()
         };
         for (is_v2, files, expected) in
             [(false, &v1[..], Some(usage)), (true, &v2, Some(usage)), (true, &[], None)]

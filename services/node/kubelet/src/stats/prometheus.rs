@@ -1,28 +1,29 @@
-//! `/metrics`, `/metrics/resource` and `/metrics/cadvisor`, in Prometheus' text format.
+//! `/metrics`, `/metrics/resource` and `/metrics/cadvisor`, in the Prometheus text format.
 //!
-//! Written by hand: metrics-server drops samples without a timestamp, which the client library cannot write.
+//! The format is written by hand, because metrics-server drops samples without a timestamp, and the client
+//! library cannot write timestamps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use super::node::Interface;
-use super::{Sample, Snapshot};
+use super::node::InterfaceStats;
+use super::{CgroupSample, StatsSnapshot};
+use crate::context::KubeletContext;
 use crate::pod::PodExt;
-use crate::pods::Pods;
-use crate::shared::Shared;
+use crate::pods::PodManager;
 
-/// Prometheus 3 refuses an answer that does not say what it is.
+/// Prometheus 3 rejects a response without a content type.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 type Labels<'a> = [(&'a str, &'a str)];
 
-/// What metrics-server reads (KEP-727).
-pub fn resource(snapshot: &Snapshot) -> String {
-    let mut page = Page { time_ms: Some(snapshot.time.as_millisecond()), ..Page::default() };
-    let mut add = |of: &str, labels: &Labels<'_>, sample: &Sample| {
-        page.add(&format!("{of}_cpu_usage_seconds_total"), labels, seconds(sample.usage.cpu_ns));
-        page.add(&format!("{of}_memory_working_set_bytes"), labels, sample.usage.working_set_bytes);
-        if of == "container" {
+/// Renders `/metrics/resource`, which metrics-server reads (KEP-727).
+pub fn resource(snapshot: &StatsSnapshot) -> String {
+    let mut page = MetricsPage { time_ms: Some(snapshot.time.as_millisecond()), ..MetricsPage::default() };
+    let mut add = |level: &str, labels: &Labels<'_>, sample: &CgroupSample| {
+        page.add(&format!("{level}_cpu_usage_seconds_total"), labels, seconds(sample.usage.cpu_ns));
+        page.add(&format!("{level}_memory_working_set_bytes"), labels, sample.usage.working_set_bytes);
+        if level == "container" {
             page.add("container_start_time_seconds", labels, sample.started.as_duration().as_secs_f64());
         }
     };
@@ -38,11 +39,11 @@ pub fn resource(snapshot: &Snapshot) -> String {
     page.text()
 }
 
-/// Of cAdvisor's series, those that the usual dashboards and alerts are made of.
-pub fn cadvisor(shared: &Shared, snapshot: &Snapshot) -> String {
-    let mut page = Page { time_ms: Some(snapshot.time.as_millisecond()), ..Page::default() };
-    page.add("machine_cpu_cores", &[], shared.config.capacity.cpu_millis as f64 / 1e3);
-    page.add("machine_memory_bytes", &[], shared.config.capacity.memory_bytes);
+/// Renders the cAdvisor series that common dashboards and alerts use.
+pub fn cadvisor(kubelet: &KubeletContext, snapshot: &StatsSnapshot) -> String {
+    let mut page = MetricsPage { time_ms: Some(snapshot.time.as_millisecond()), ..MetricsPage::default() };
+    page.add("machine_cpu_cores", &[], kubelet.config.capacity.cpu_millis as f64 / 1e3);
+    page.add("machine_memory_bytes", &[], kubelet.config.capacity.memory_bytes);
     page.cgroup(&[], &snapshot.node);
     for one in &snapshot.pods {
         let (namespace, pod) = (("namespace", one.pod.namespace()), ("pod", one.pod.name()));
@@ -53,7 +54,7 @@ pub fn cadvisor(shared: &Shared, snapshot: &Snapshot) -> String {
                 &it.sample,
             );
         }
-        for Interface { name, received, transmitted } in one.interfaces(shared) {
+        for InterfaceStats { name, received, transmitted } in one.interfaces(kubelet) {
             let labels = [
                 ("id", one.sample.path.as_str()),
                 ("interface", &name),
@@ -61,11 +62,11 @@ pub fn cadvisor(shared: &Shared, snapshot: &Snapshot) -> String {
                 namespace,
                 pod,
             ];
-            for (way, counters) in [("receive", received), ("transmit", transmitted)] {
-                for (what, count) in
+            for (direction, counters) in [("receive", received), ("transmit", transmitted)] {
+                for (counter, count) in
                     ["bytes", "packets", "errors", "packets_dropped"].into_iter().zip(counters)
                 {
-                    page.add(&format!("container_network_{way}_{what}_total"), &labels, count);
+                    page.add(&format!("container_network_{direction}_{counter}_total"), &labels, count);
                 }
             }
         }
@@ -73,18 +74,18 @@ pub fn cadvisor(shared: &Shared, snapshot: &Snapshot) -> String {
     page.text()
 }
 
-/// The kubelet's own figures, and how full claims are.
-pub async fn kubelet(shared: &Shared, pods: &Pods) -> String {
-    let (mut page, snapshot) = (Page::default(), Snapshot::take(shared, pods));
+/// Renders the kubelet's own metrics and the usage of claims.
+pub async fn kubelet(kubelet: &KubeletContext, pods: &PodManager) -> String {
+    let (mut page, snapshot) = (MetricsPage::default(), StatsSnapshot::take(kubelet, pods));
     let running: usize = snapshot.pods.iter().map(|pod| pod.containers.len()).sum();
-    page.add("kubelet_node_name", &[("node", &shared.config.node_name)], 1);
+    page.add("kubelet_node_name", &[("node", &kubelet.config.node_name)], 1);
     page.add("kubelet_desired_pods", &[], pods.all().len());
     page.add("kubelet_running_pods", &[], snapshot.pods.len());
     page.add("kubelet_running_containers", &[("container_state", "running")], running);
-    let (claims, mut told) = (snapshot.claims(shared).await, BTreeSet::new());
+    let (claims, mut reported) = (snapshot.claims(kubelet).await, BTreeSet::new());
     for (pod, claims) in snapshot.pods.iter().zip(&claims) {
         let namespace = pod.pod.namespace();
-        for one in claims.iter().filter(|one| told.insert((namespace, &one.claim))) {
+        for one in claims.iter().filter(|one| reported.insert((namespace, &one.claim))) {
             let (bytes, inodes) = (one.filesystem.bytes, one.filesystem.inodes);
             let labels = [("namespace", namespace), ("persistentvolumeclaim", &one.claim)];
             for (name, value) in [
@@ -103,14 +104,14 @@ pub async fn kubelet(shared: &Shared, pods: &Pods) -> String {
 }
 
 #[derive(Default)]
-struct Page {
+struct MetricsPage {
     time_ms: Option<i64>,
-    /// The lines of each name, which must stand together.
+    /// The lines of each metric family, which must be contiguous.
     families: BTreeMap<String, String>,
 }
 
-impl Page {
-    fn cgroup(&mut self, labels: &Labels<'_>, sample: &Sample) {
+impl MetricsPage {
+    fn cgroup(&mut self, labels: &Labels<'_>, sample: &CgroupSample) {
         let (labels, usage) = ([labels, &[("id", &sample.path)]].concat(), sample.usage);
         self.add(
             "container_cpu_usage_seconds_total",
@@ -157,8 +158,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_one_name_stand_together_under_their_type() {
-        let mut page = Page { time_ms: Some(7), ..Page::default() };
+    fn samples_are_grouped_by_family() {
+        let mut page = MetricsPage { time_ms: Some(7), ..MetricsPage::default() };
         page.add("a_total", &[("x", "1"), ("y", "\"")], 0.5);
         page.add("b", &[], 2);
         page.add("a_total", &[], 3);

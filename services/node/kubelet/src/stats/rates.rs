@@ -1,29 +1,29 @@
-//! Cores in use, from two readings of a CPU counter. The readings are those of earlier requests.
+//! Computes CPU usage rates from two readings of a CPU counter. The readings come from earlier requests.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// The shortest time that a rate is taken over: five periods of a CPU quota.
-pub const SHORTEST: Duration = Duration::from_millis(500);
+/// Minimum window of a rate: five CFS periods.
+pub const MIN_WINDOW: Duration = Duration::from_millis(500);
 
-/// However often it is asked for, a rate comes to span this much; cAdvisor's interval.
-const USUAL: Duration = Duration::from_secs(10);
+/// The window that a rate grows to, however often it is requested. Matches cAdvisor's interval.
+const TARGET_WINDOW: Duration = Duration::from_secs(10);
 
-/// An older reading says nothing of the present.
-const LONGEST: Duration = Duration::from_secs(90);
+/// An older reading is discarded, because it does not reflect current usage.
+const MAX_READING_AGE: Duration = Duration::from_secs(90);
 
 /// The older and the newer reading of each cgroup.
 #[derive(Debug, Default)]
-pub struct Rates(HashMap<String, [Reading; 2]>);
+pub struct CpuRates(HashMap<String, [CpuReading; 2]>);
 
 #[derive(Debug, Clone, Copy)]
-struct Reading {
+struct CpuReading {
     at: Duration,
     cpu_ns: u64,
 }
 
-impl Rates {
-    /// Takes in the counters of all cgroups, and gives nanocores for those that have been known for long enough.
+impl CpuRates {
+    /// Records the counters of all cgroups, and returns nanocores for those that have an old enough reading.
     pub fn update<'a>(
         &mut self,
         counters: impl Iterator<Item = (&'a str, u64)>,
@@ -32,14 +32,14 @@ impl Rates {
         let before = std::mem::take(&mut self.0);
         let mut rates = HashMap::new();
         for (path, cpu_ns) in counters {
-            let (now, age) = (Reading { at, cpu_ns }, |reading: Reading| at.saturating_sub(reading.at));
+            let (now, age) = (CpuReading { at, cpu_ns }, |reading: CpuReading| at.saturating_sub(reading.at));
             let [older, newer] = match before.get(path).copied() {
-                Some([_, newer]) if age(newer) > LONGEST || cpu_ns < newer.cpu_ns => [now, now],
-                Some([_, newer]) if age(newer) >= USUAL => [newer, now],
+                Some([_, newer]) if age(newer) > MAX_READING_AGE || cpu_ns < newer.cpu_ns => [now, now],
+                Some([_, newer]) if age(newer) >= TARGET_WINDOW => [newer, now],
                 known => known.unwrap_or([now, now]),
             };
             self.0.insert(path.to_owned(), [older, newer]);
-            if age(older) >= SHORTEST {
+            if age(older) >= MIN_WINDOW {
                 rates.insert(
                     path.to_owned(),
                     ((cpu_ns - older.cpu_ns) as f64 / age(older).as_secs_f64()) as u64,
@@ -55,9 +55,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_spans_neither_too_little_nor_too_much() {
-        let mut rates = Rates::default();
-        for (second, cpu_ns, expected, why) in [
+    fn rate_window_stays_within_bounds() {
+        let mut rates = CpuRates::default();
+        for (second, cpu_ns, expected, reason) in [
             (0, 1000, None, "the first reading"),
             (1, 1100, Some(100), "since then"),
             (10, 1500, Some(50), "still since then"),
@@ -67,7 +67,7 @@ mod tests {
             (500, 900, None, "the last reading is too old"),
         ] {
             let found = rates.update([("a", cpu_ns)].into_iter(), Duration::from_secs(second));
-            assert_eq!(found.get("a").copied(), expected, "{why}");
+            assert_eq!(found.get("a").copied(), expected, "{reason}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! The annotations that limit a pod's traffic, which no API server validates.
+//! Validates the pod bandwidth annotations, which the API server does not.
 //!
-//! containerd reads them when it makes a sandbox and again when it stops one. A value that it refuses leaves a sandbox
-//! that can never be stopped, and a pod that can never be deleted. So it gets plain numbers in its range, or no sandbox.
+//! containerd parses them when it creates a sandbox and again when it stops one. An invalid value leaves a
+//! sandbox that can never be stopped and a pod that can never be deleted. The kubelet therefore passes only
+//! plain numbers in containerd's range, and otherwise creates no sandbox.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -10,11 +11,11 @@ use api_machinery::Quantity;
 
 const ANNOTATIONS: [&str; 2] = ["kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth"];
 
-/// What containerd takes.
+/// The range that containerd accepts.
 const BITS_PER_SECOND: RangeInclusive<i64> = 1_000..=1_000_000_000_000_000;
 
-/// Writes the limits among a sandbox's annotations as plain numbers, or says which is wrong.
-pub fn normalise(annotations: &mut HashMap<String, String>) -> Result<(), String> {
+/// Rewrites the bandwidth annotations as plain numbers, or returns an error that names the invalid one.
+pub fn normalize(annotations: &mut HashMap<String, String>) -> Result<(), String> {
     for key in ANNOTATIONS {
         let Some(text) = annotations.get_mut(key) else { continue };
         let rate = Quantity::parse(text).ok().map(|rate| rate.value());
@@ -29,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_runtime_gets_only_rates_that_it_takes() {
+    fn accepts_only_rates_in_containerd_range() {
         for (text, expected) in [
             ("1k", Some("1000")),
             (" 1Mi", Some("1048576")),
@@ -42,7 +43,7 @@ mod tests {
         ] {
             for key in ANNOTATIONS {
                 let mut all = HashMap::from([(key.to_owned(), text.to_owned())]);
-                assert_eq!(normalise(&mut all).ok().map(|()| all[key].as_str()), expected, "{text}");
+                assert_eq!(normalize(&mut all).ok().map(|()| all[key].as_str()), expected, "{text}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! From a container of a pod to the runtime's words for it: command, mounts, identity, limits.
+//! Builds a container's CRI configuration: command, mounts, identity and limits.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -7,16 +7,16 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use node_runtime::cri::{
     ContainerConfig, ContainerMetadata, Image, ImageSpec, KeyValue, LinuxContainerConfig, UserNamespace,
 };
-use node_volumes::Mounted;
+use node_volumes::PodVolumes;
 
 use crate::lifecycle::observed::label;
-use crate::pod::{PodExt, mark};
+use crate::pod::{PodExt, spec_hash};
 use crate::resources::qos;
 use crate::translate::env::expand;
 use crate::translate::{mounts, security};
 
-/// What one start of a container needs beside the pod's document.
-pub struct Start<'a> {
+/// The inputs for one start of a container.
+pub struct ContainerStart<'a> {
     pub pod: &'a Pod,
     pub container: &'a Container,
     pub attempt: u32,
@@ -24,29 +24,29 @@ pub struct Start<'a> {
     pub run: u32,
     pub image: &'a Image,
     pub environment: &'a BTreeMap<String, String>,
-    pub mounted: &'a Mounted,
-    /// The hosts file to show in the container.
+    pub mounted: &'a PodVolumes,
+    /// The file to mount as `/etc/hosts`.
     pub hosts_file: &'a Path,
-    /// Where the container may leave its last words.
+    /// The host path of the termination message file.
     pub message_file: PathBuf,
-    pub seccomp_folder: PathBuf,
-    /// The container whose processes an ephemeral one is to see.
+    pub seccomp_dir: PathBuf,
+    /// The container whose PID namespace an ephemeral container joins.
     pub target_id: Option<String>,
     /// The pod's own user namespace.
     pub users: Option<UserNamespace>,
-    pub host: qos::Host,
+    pub host: qos::HostResources,
 }
 
 pub const DEFAULT_MESSAGE_PATH: &str = "/dev/termination-log";
 
-/// In a pod's folder: what its containers see as `/etc/hosts`.
+/// The file in a pod's directory that is mounted as `/etc/hosts`.
 pub const HOSTS_FILE: &str = "etc-hosts";
-/// In a pod's folder: where its containers' termination messages are.
-pub const MESSAGES_FOLDER: &str = "containers";
+/// The subdirectory of a pod's directory that holds termination messages.
+pub const MESSAGES_DIR: &str = "containers";
 
-/// The container's configuration, or a sentence on why it can have none.
-pub fn config(start: &Start<'_>) -> Result<ContainerConfig, String> {
-    let Start { pod, container, attempt, .. } = *start;
+/// Returns the container's CRI configuration, or an error message for its status.
+pub fn config(start: &ContainerStart<'_>) -> Result<ContainerConfig, String> {
+    let ContainerStart { pod, container, attempt, .. } = *start;
     let value_of = |name: &str| start.environment.get(name).cloned();
     let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
         list.iter().flatten().map(|word| expand(word, &value_of)).collect()
@@ -61,7 +61,7 @@ pub fn config(start: &Start<'_>) -> Result<ContainerConfig, String> {
         (label::CONTAINER, container.name.as_str()),
     ];
     let annotations = [
-        (label::HASH, mark(container)),
+        (label::HASH, spec_hash(container)),
         (label::RESTART_COUNT, attempt.to_string()),
         (label::RUN, start.run.to_string()),
         (label::MESSAGE_PATH, message_path.to_owned()),
@@ -96,18 +96,18 @@ pub fn config(start: &Start<'_>) -> Result<ContainerConfig, String> {
         tty: container.tty.unwrap_or(false),
         linux: Some(LinuxContainerConfig {
             resources: Some(qos::container_resources(pod, container, start.host)),
-            security_context: Some(security::of_container(start)?),
+            security_context: Some(security::container_context(start)?),
         }),
     })
 }
 
-/// Below the pod's log folder.
+/// Returns a container's log path, relative to the pod's log directory.
 pub fn log_path(container: &str, attempt: u32) -> String {
     format!("{container}/{attempt}.log")
 }
 
-/// An error with its causes, in one line.
-pub fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its sources on one line.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut line = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -1,24 +1,26 @@
-//! A container's environment and the `$(NAME)`s in its command.
+//! Computes a container's environment, and expands `$(NAME)` references in its command.
 //!
-//! Pure: what has to be fetched from the cluster comes in as [`Lookup`]. Later entries win; an entry may refer
-//! to those before it and to the services' variables, which anything the container says itself overrides.
+//! This is pure: objects from the API are passed in as [`EnvSources`]. Later entries take precedence. An
+//! entry may refer to earlier entries and to service variables, and overrides a service variable of the same
+//! name.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, Pod, Secret, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use node_volumes::downward::{self, Addresses};
+use node_volumes::downward::{self, PodAddresses};
 
-/// What a container's environment refers to. A name that maps to `None` was looked for and does not exist.
+/// The data that a container's environment refers to. A name that maps to `None` was fetched and does not
+/// exist.
 #[derive(Debug, Default)]
-pub struct Lookup {
+pub struct EnvSources {
     pub config_maps: BTreeMap<String, Option<ConfigMap>>,
     pub secrets: BTreeMap<String, Option<Secret>>,
-    /// Texts of `fileKeyRef`s, by volume and path.
+    /// Contents of `fileKeyRef` files, by volume and path.
     pub files: BTreeMap<(String, String), String>,
     pub services: BTreeMap<String, String>,
-    pub addresses: Addresses,
+    pub addresses: PodAddresses,
     pub allocatable: BTreeMap<String, Quantity>,
 }
 
@@ -36,11 +38,11 @@ pub fn references(container: &Container) -> (Vec<String>, Vec<String>) {
     (maps, secrets)
 }
 
-/// The variables of a container, or a sentence on what is missing.
+/// Returns a container's variables, or an error message if a required source is missing.
 pub fn environment(
     pod: &Pod,
     container: &Container,
-    lookup: &Lookup,
+    lookup: &EnvSources,
 ) -> Result<BTreeMap<String, String>, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut own: BTreeMap<String, String> = BTreeMap::new();
@@ -64,7 +66,7 @@ pub fn environment(
         } else {
             BTreeMap::new()
         };
-        // `=` and NUL cannot be in a name; upstream passes over such keys as well.
+        // A name cannot contain `=` or NUL. Upstream also skips such keys.
         let usable = values.into_iter().filter(|(key, _)| !key.is_empty() && !key.contains(['=', '\0']));
         own.extend(usable.map(|(key, value)| (format!("{prefix}{key}"), value)));
     }
@@ -73,7 +75,7 @@ pub fn environment(
             (Some(value), _) if !value.is_empty() => {
                 expand(value, &|name| own.get(name).or_else(|| lookup.services.get(name)).cloned())
             }
-            (_, Some(source)) => match referred(pod, container, namespace, source, lookup)? {
+            (_, Some(source)) => match resolve_value_from(pod, container, namespace, source, lookup)? {
                 Some(value) => value,
                 None => continue,
             },
@@ -87,13 +89,13 @@ pub fn environment(
     Ok(own)
 }
 
-/// The value of one reference; `None` when it is optional and there is none.
-fn referred(
+/// Resolves one `valueFrom`. Returns `None` if it is optional and missing.
+fn resolve_value_from(
     pod: &Pod,
     container: &Container,
     namespace: &str,
     source: &EnvVarSource,
-    lookup: &Lookup,
+    lookup: &EnvSources,
 ) -> Result<Option<String>, String> {
     if let Some(field) = &source.field_ref {
         return downward::field(pod, &field.field_path, Some(&lookup.addresses)).map(Some);
@@ -135,7 +137,8 @@ fn referred(
     Err("this kind of environment source is not supported on this node".to_owned())
 }
 
-/// Replaces `$(NAME)` by what `value_of` says; unknown names stay as they are, and `$$` is a plain `$`.
+/// Replaces each `$(NAME)` with the result of `value_of`. Unknown names are left unchanged, and `$$` becomes
+/// `$`.
 pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
@@ -160,7 +163,8 @@ pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String {
     expanded
 }
 
-/// The variables that name services: those of the pod's namespace if it wants links, and always the API server.
+/// Returns the service variables: always for the `kubernetes` Service, and for the Services in the pod's
+/// namespace if `enableServiceLinks` is on.
 pub fn services(pod: &Pod, services: &[std::sync::Arc<Service>]) -> BTreeMap<String, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
@@ -169,18 +173,18 @@ pub fn services(pod: &Pod, services: &[std::sync::Arc<Service>]) -> BTreeMap<Str
         service.metadata.namespace.as_deref() == Some("default")
             && service.metadata.name.as_deref() == Some("kubernetes")
     };
-    // One of the pod's own namespace wins over the API server's name.
+    // A Service named `kubernetes` in the pod's namespace overrides the API server's.
     for service in services.iter().filter(|one| is_kubernetes(one)) {
-        variables.extend(variables_of(service));
+        variables.extend(service_variables(service));
     }
     for service in services.iter().filter(|one| links && one.metadata.namespace.as_deref() == Some(namespace))
     {
-        variables.extend(variables_of(service));
+        variables.extend(service_variables(service));
     }
     variables
 }
 
-fn variables_of(service: &Service) -> Vec<(String, String)> {
+fn service_variables(service: &Service) -> Vec<(String, String)> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let address = spec.cluster_ip.as_deref().unwrap_or_default();
     let ports = spec.ports.as_deref().unwrap_or_default();
@@ -248,12 +252,12 @@ mod tests {
         .unwrap();
         let map: ConfigMap = serde_json::from_value(json!({ "data": { "k": "v", "l": "w" } })).unwrap();
         let secret: Secret = serde_json::from_value(json!({ "data": { "p": "c2VjcmV0" } })).unwrap();
-        let lookup = Lookup {
+        let lookup = EnvSources {
             files: BTreeMap::new(),
             config_maps: BTreeMap::from([("m".to_owned(), Some(map)), ("none".to_owned(), None)]),
             secrets: BTreeMap::from([("s".to_owned(), Some(secret))]),
             services: BTreeMap::from([("SVC".to_owned(), "10.96.0.1".to_owned())]),
-            addresses: Addresses { host_ips: vec![], pod_ips: vec!["10.244.0.9".into()] },
+            addresses: PodAddresses { host_ips: vec![], pod_ips: vec!["10.244.0.9".into()] },
             allocatable: BTreeMap::new(),
         };
         let mut document = container.clone();
@@ -270,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_come_from_everywhere_and_later_ones_win() {
+    fn resolves_all_sources_and_later_entries_win() {
         check(json!({}), Ok(&[]));
         check(
             json!({ "env": [{ "name": "A", "value": "1" }, { "name": "B", "value": "$(A)$(SVC)" }] }),
@@ -306,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn services_are_named_by_variables() {
+    fn generates_service_variables() {
         let service: Service = serde_json::from_value(json!({
             "metadata": { "name": "my-web", "namespace": "blue" },
             "spec": { "clusterIP": "10.96.0.7", "ports": [{ "name": "http", "port": 80, "protocol": "TCP" }] },

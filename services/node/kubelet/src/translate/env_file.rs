@@ -1,32 +1,36 @@
-//! `fileKeyRef` (KEP-3721): variables from a file that an earlier container left in a volume.
+//! `fileKeyRef` (KEP-3721): variables from a file that an earlier container wrote to a volume.
 //!
-//! The format is the part of the shell's that needs no interpreting: `NAME='value'`, comments and empty lines.
+//! The format is a subset of shell syntax that needs no evaluation: `NAME='value'`, comments and empty lines.
 
 use std::io::{self, Read};
 use std::path::Path;
 
 use crate::pod_file;
 
-/// The file is the pod's, the memory to read it the node's. No kernel would take an environment of much more.
-const MOST_BYTES: u64 = 1 << 20;
+/// Maximum file size. The pod controls the file, but the kubelet's memory holds it. The kernel would not
+/// accept a much larger environment.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// The text of `path` in a volume. Links are resolved as if the volume were the root, so none leads out of it.
+/// Reads `path` in a volume. Symlinks are resolved with the volume as the root, so they cannot escape it.
 pub fn read(volume: &Path, path: &str) -> io::Result<String> {
     let file = pod_file::open(volume, path)?;
-    if file.metadata()?.len() > MOST_BYTES {
+    if file.metadata()?.len() > MAX_FILE_BYTES {
         return Err(io::Error::other("larger than 1 MiB"));
     }
-    io::read_to_string(file.take(MOST_BYTES))
+    io::read_to_string(file.take(MAX_FILE_BYTES))
 }
 
-/// The first value of `key`. An error never quotes the text, which may hold secrets.
+/// Returns the first value of `key`. Errors never quote the text, which may contain secrets.
 pub fn value<'a>(text: &'a str, key: &str) -> Result<Option<&'a str>, String> {
     let first_line = |rest: &'a str| rest.split_once('\n').unwrap_or((rest, ""));
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let before = &text[..text.len() - rest.len()];
-        let invalid = |why: &str| {
-            format!("invalid environment variable format at line {}: {why}", before.matches('\n').count() + 1)
+        let invalid = |reason: &str| {
+            format!(
+                "invalid environment variable format at line {}: {reason}",
+                before.matches('\n').count() + 1
+            )
         };
         let (line, mut next) = first_line(rest);
         if !line.starts_with('#') {
@@ -60,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_what_a_shell_would_read() {
+    fn parses_values_like_a_shell() {
         for (text, expected) in [
             ("# note\n\n  A='$x \\n' # why", Ok(Some("$x \\n"))),
             ("B='one\nA='\nA='two\nlines'\n", Ok(Some("two\nlines"))),

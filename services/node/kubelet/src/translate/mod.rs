@@ -1,4 +1,4 @@
-//! From a pod's spec to the messages of the CRI: the sandbox, each container, and its environment.
+//! Translates a pod's spec into CRI messages for the sandbox, its containers and their environment.
 
 pub mod bandwidth;
 pub mod container;

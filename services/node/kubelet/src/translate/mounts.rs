@@ -1,20 +1,21 @@
-//! A container's `volumeMounts` and `volumeDevices`, in the runtime's words.
+//! Translates a container's `volumeMounts` and `volumeDevices` to the CRI.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::VolumeMount;
 use node_runtime::cri::{Device, Mount, MountPropagation};
-use node_volumes::{MountRequest, whole};
+use node_volumes::{MountRequest, format_with_source};
 
-use crate::translate::container::Start;
+use crate::translate::container::ContainerStart;
 use crate::translate::env::expand;
 
-/// The container's volumes, and its hosts file and termination message unless a volume is in their place.
-pub fn mounts(start: &Start<'_>, message_path: &str) -> Result<Vec<Mount>, String> {
-    let wanted = start.container.volume_mounts.iter().flatten().enumerate();
+/// Returns the container's volume mounts, plus its hosts file and termination message file unless a volume is
+/// mounted at those paths.
+pub fn mounts(start: &ContainerStart<'_>, message_path: &str) -> Result<Vec<Mount>, String> {
+    let requested = start.container.volume_mounts.iter().flatten().enumerate();
     let mut mounts =
-        wanted.map(|(index, wanted)| mount(start, index, wanted)).collect::<Result<Vec<_>, _>>()?;
+        requested.map(|(index, requested)| mount(start, index, requested)).collect::<Result<Vec<_>, _>>()?;
     for (path, source) in [("/etc/hosts", start.hosts_file), (message_path, start.message_file.as_path())] {
         if !mounts.iter().any(|mount| mount.container_path.trim_end_matches('/') == path) {
             let host_path = source.display().to_string();
@@ -25,18 +26,18 @@ pub fn mounts(start: &Start<'_>, message_path: &str) -> Result<Vec<Mount>, Strin
 }
 
 /// The container's raw block volumes.
-pub fn devices(start: &Start<'_>) -> Result<Vec<Device>, String> {
+pub fn devices(start: &ContainerStart<'_>) -> Result<Vec<Device>, String> {
     let mut devices = Vec::new();
-    for wanted in start.container.volume_devices.iter().flatten() {
-        let volume = start.mounted.volume(&wanted.name).map_err(|error| whole(&error))?;
+    for requested in start.container.volume_devices.iter().flatten() {
+        let volume = start.mounted.volume(&requested.name).map_err(|error| format_with_source(&error))?;
         if !volume.block {
             return Err(format!(
                 "volume {} has volumeMode Filesystem, but is specified in volumeDevices",
-                wanted.name
+                requested.name
             ));
         }
         devices.push(Device {
-            container_path: wanted.device_path.clone(),
+            container_path: requested.device_path.clone(),
             host_path: volume.path.display().to_string(),
             permissions: if volume.read_only { "r" } else { "mrw" }.to_owned(),
         });
@@ -44,38 +45,50 @@ pub fn devices(start: &Start<'_>) -> Result<Vec<Device>, String> {
     Ok(devices)
 }
 
-fn mount(start: &Start<'_>, index: usize, wanted: &VolumeMount) -> Result<Mount, String> {
-    let volume = start.mounted.volume(&wanted.name).map_err(|error| whole(&error))?;
+fn mount(start: &ContainerStart<'_>, index: usize, requested: &VolumeMount) -> Result<Mount, String> {
+    let volume = start.mounted.volume(&requested.name).map_err(|error| format_with_source(&error))?;
     if volume.block {
-        return Err(format!("volume {} has volumeMode Block, but is specified in volumeMounts", wanted.name));
+        return Err(format!(
+            "volume {} has volumeMode Block, but is specified in volumeMounts",
+            requested.name
+        ));
     }
-    let propagation = match wanted.mount_propagation.as_deref() {
+    let propagation = match requested.mount_propagation.as_deref() {
         Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
         Some("Bidirectional") => MountPropagation::PropagationBidirectional,
         _ => MountPropagation::PropagationPrivate,
     };
     let request = MountRequest {
-        volume: &wanted.name,
-        sub_path: &sub_path(wanted, start.environment)?,
+        volume: &requested.name,
+        sub_path: &sub_path(requested, start.environment)?,
         container: &start.container.name,
         index,
         bidirectional: propagation == MountPropagation::PropagationBidirectional,
-        recursive_read_only: matches!(wanted.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible")),
+        recursive_read_only: matches!(
+            requested.recursive_read_only.as_deref(),
+            Some("Enabled" | "IfPossible")
+        ),
     };
     Ok(Mount {
-        // A path without a root is meant from the container's.
-        container_path: format!("/{}", wanted.mount_path.trim_start_matches('/')),
-        host_path: start.mounted.path(request).map_err(|error| whole(&error))?.display().to_string(),
-        readonly: volume.read_only || wanted.read_only == Some(true),
+        // A relative path is relative to the container's root.
+        container_path: format!("/{}", requested.mount_path.trim_start_matches('/')),
+        host_path: start
+            .mounted
+            .path(request)
+            .map_err(|error| format_with_source(&error))?
+            .display()
+            .to_string(),
+        readonly: volume.read_only || requested.read_only == Some(true),
         propagation: propagation.into(),
         ..Mount::default()
     })
 }
 
-/// A variable without a value is refused: it would show the container the parts of all other pods.
-fn sub_path(wanted: &VolumeMount, environment: &BTreeMap<String, String>) -> Result<String, String> {
-    let Some(expression) = wanted.sub_path_expr.as_deref().filter(|text| !text.is_empty()) else {
-        return Ok(wanted.sub_path.clone().unwrap_or_default());
+/// Returns the `subPath`, with `subPathExpr` expanded. A variable without a value is an error, because the
+/// container could then see the subdirectories of other pods.
+fn sub_path(requested: &VolumeMount, environment: &BTreeMap<String, String>) -> Result<String, String> {
+    let Some(expression) = requested.sub_path_expr.as_deref().filter(|text| !text.is_empty()) else {
+        return Ok(requested.sub_path.clone().unwrap_or_default());
     };
     let missing = RefCell::new(Vec::new());
     let path = expand(expression, &|name: &str| {
@@ -99,8 +112,8 @@ mod tests {
             ("$(EMPTY)", Err("missing value for EMPTY")),
             ("$(POD)/$(A)/$(B)", Err("missing value for A, B")),
         ] {
-            let wanted = VolumeMount { sub_path_expr: Some(expression.into()), ..VolumeMount::default() };
-            assert_eq!(sub_path(&wanted, &environment).as_deref().map_err(String::as_str), expected);
+            let requested = VolumeMount { sub_path_expr: Some(expression.into()), ..VolumeMount::default() };
+            assert_eq!(sub_path(&requested, &environment).as_deref().map_err(String::as_str), expected);
         }
     }
 }

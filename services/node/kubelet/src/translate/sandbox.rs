@@ -1,4 +1,4 @@
-//! From a pod to the runtime's words for its sandbox: names, DNS, ports, namespaces; and the hosts file.
+//! Builds a pod's CRI sandbox configuration (names, DNS, ports and namespaces) and its hosts file.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -12,12 +12,12 @@ use node_runtime::cri::{
 
 use super::security;
 use crate::lifecycle::observed::label;
-use crate::pod::{PodExt, Role, SOURCE};
+use crate::pod::{CONFIG_SOURCE_ANNOTATION, ContainerRole, PodExt};
 use crate::resources::{amounts, qos};
 
-/// What sandboxes of a node have in common.
+/// Settings shared by all sandboxes of a node.
 #[derive(Debug, Clone)]
-pub struct Surroundings {
+pub struct SandboxSettings {
     pub logs: std::path::PathBuf,
     pub cluster_dns: Vec<IpAddr>,
     pub cluster_domain: String,
@@ -25,11 +25,12 @@ pub struct Surroundings {
     pub resolv_conf: String,
 }
 
-/// glibc reads three servers and six search domains of old; upstream allows 32 domains in 2048 characters.
+/// glibc uses at most three name servers. Older versions use six search domains; upstream allows 32 in 2048
+/// characters.
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCHES: usize = 32;
 
-/// Longest host name that Linux takes (64 with the final NUL of old).
+/// Maximum host name length: 64 bytes including the terminating NUL.
 const MAX_HOSTNAME: usize = 63;
 
 /// The sandbox's configuration; `users` is the pod's own user namespace, if it has one.
@@ -38,7 +39,7 @@ pub fn config(
     attempt: u32,
     cgroup: &str,
     users: Option<UserNamespace>,
-    around: &Surroundings,
+    settings: &SandboxSettings,
 ) -> PodSandboxConfig {
     let mut labels: HashMap<String, String> = pod.metadata.labels.clone().into_iter().flatten().collect();
     labels.insert(label::POD_NAME.to_owned(), pod.name().to_owned());
@@ -46,7 +47,8 @@ pub fn config(
     labels.insert(label::POD_UID.to_owned(), pod.uid().to_owned());
     let mut annotations: HashMap<String, String> =
         pod.metadata.annotations.clone().into_iter().flatten().collect();
-    annotations.insert(SOURCE.to_owned(), if pod.is_static() { "file" } else { "api" }.to_owned());
+    annotations
+        .insert(CONFIG_SOURCE_ANNOTATION.to_owned(), if pod.is_static() { "file" } else { "api" }.to_owned());
 
     let sysctls = pod.spec().and_then(|spec| spec.security_context.as_ref()?.sysctls.as_ref());
     let sysctls =
@@ -59,17 +61,17 @@ pub fn config(
             namespace: pod.namespace().to_owned(),
             attempt,
         }),
-        hostname: if pod.is_host_network() { String::new() } else { hostname(pod, &around.cluster_domain) },
-        log_directory: log_folder(&around.logs, pod).display().to_string(),
-        dns_config: Some(dns(pod, around)),
+        hostname: if pod.is_host_network() { String::new() } else { hostname(pod, &settings.cluster_domain) },
+        log_directory: log_dir(&settings.logs, pod).display().to_string(),
+        dns_config: Some(dns(pod, settings)),
         port_mappings: if pod.is_host_network() { Vec::new() } else { ports(pod) },
         labels,
         annotations,
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: cgroup.to_owned(),
-            security_context: Some(security::of_sandbox(pod, users)),
-            overhead: Some(qos::figures(&overhead, &overhead)),
-            resources: Some(qos::figures(
+            security_context: Some(security::sandbox_context(pod, users)),
+            overhead: Some(qos::linux_resources(&overhead, &overhead)),
+            resources: Some(qos::linux_resources(
                 &amounts::peak(pod, amounts::requests),
                 &amounts::peak(pod, amounts::limits),
             )),
@@ -79,11 +81,11 @@ pub fn config(
 }
 
 /// `<logs>/<namespace>_<name>_<uid>`: upstream's path, which log collectors parse.
-pub fn log_folder(logs: &Path, pod: &Pod) -> std::path::PathBuf {
+pub fn log_dir(logs: &Path, pod: &Pod) -> std::path::PathBuf {
     logs.join(format!("{}_{}_{}", pod.namespace(), pod.name(), pod.uid()))
 }
 
-/// The pod's host name, with the cluster's domain when it asks for that.
+/// Returns the pod's host name, fully qualified if it sets `setHostnameAsFQDN`.
 pub fn hostname(pod: &Pod, cluster_domain: &str) -> String {
     let spec = pod.spec.clone().unwrap_or_default();
     if let Some(name) = spec.hostname_override.filter(|name| !name.is_empty()) {
@@ -140,9 +142,9 @@ pub fn hosts(pod: &Pod, ips: &[String], node_hosts: &str, cluster_domain: &str) 
     text
 }
 
-fn dns(pod: &Pod, around: &Surroundings) -> DnsConfig {
+fn dns(pod: &Pod, settings: &SandboxSettings) -> DnsConfig {
     let spec = pod.spec.clone().unwrap_or_default();
-    let node = parse_resolv_conf(&around.resolv_conf);
+    let node = parse_resolv_conf(&settings.resolv_conf);
     let policy = match spec.dns_policy.as_deref() {
         Some("ClusterFirst") | None if pod.is_host_network() => "Default",
         Some(policy) => policy,
@@ -150,28 +152,28 @@ fn dns(pod: &Pod, around: &Surroundings) -> DnsConfig {
     };
     let mut config = match policy {
         "None" => DnsConfig::default(),
-        // Without a cluster DNS the node's resolver is better than none.
-        "ClusterFirst" | "ClusterFirstWithHostNet" if !around.cluster_dns.is_empty() => {
-            let domain = &around.cluster_domain;
+        // Without cluster DNS, fall back to the node's resolver.
+        "ClusterFirst" | "ClusterFirstWithHostNet" if !settings.cluster_dns.is_empty() => {
+            let domain = &settings.cluster_domain;
             let own = [format!("{}.svc.{domain}", pod.namespace()), format!("svc.{domain}"), domain.clone()];
             DnsConfig {
-                servers: around.cluster_dns.iter().map(IpAddr::to_string).collect(),
+                servers: settings.cluster_dns.iter().map(IpAddr::to_string).collect(),
                 searches: own.into_iter().chain(node.searches).collect(),
                 options: vec!["ndots:5".to_owned()],
             }
         }
         _ => node,
     };
-    if let Some(wanted) = spec.dns_config {
-        config.servers.extend(wanted.nameservers.into_iter().flatten());
-        config.searches.extend(wanted.searches.into_iter().flatten());
+    if let Some(pod_dns) = spec.dns_config {
+        config.servers.extend(pod_dns.nameservers.into_iter().flatten());
+        config.searches.extend(pod_dns.searches.into_iter().flatten());
         let mut options: BTreeMap<String, Option<String>> = BTreeMap::new();
         for option in std::mem::take(&mut config.options) {
             let (name, value) =
                 option.split_once(':').map_or((option.as_str(), None), |(name, value)| (name, Some(value)));
             options.insert(name.to_owned(), value.map(str::to_owned));
         }
-        let named = wanted.options.into_iter().flatten().filter_map(|one| Some((one.name?, one.value)));
+        let named = pod_dns.options.into_iter().flatten().filter_map(|one| Some((one.name?, one.value)));
         options.extend(named.map(|(name, value)| (name, value.filter(|value| !value.is_empty()))));
         let print = |(name, value): (String, Option<String>)| {
             value.map_or(name.clone(), |value| format!("{name}:{value}"))
@@ -203,10 +205,10 @@ fn parse_resolv_conf(text: &str) -> DnsConfig {
     config
 }
 
-/// The host ports that the pod takes.
+/// Returns the pod's host port mappings.
 pub fn ports(pod: &Pod) -> Vec<PortMapping> {
     let mut mappings = Vec::new();
-    for (_, container) in pod.containers().filter(|(role, _)| *role != Role::Init) {
+    for (_, container) in pod.containers().filter(|(role, _)| *role != ContainerRole::Init) {
         for port in container.ports.iter().flatten() {
             let Some(host_port) = port.host_port.filter(|port| *port > 0) else { continue };
             let protocol = match port.protocol.as_deref() {
@@ -239,8 +241,8 @@ mod tests {
         .unwrap()
     }
 
-    fn around() -> Surroundings {
-        Surroundings {
+    fn test_settings() -> SandboxSettings {
+        SandboxSettings {
             logs: "/logs".into(),
             cluster_dns: vec!["10.96.0.10".parse().unwrap()],
             cluster_domain: "cluster.local".into(),
@@ -269,14 +271,14 @@ mod tests {
                 "10.96.0.10 1.1.1.1|blue.svc.cluster.local svc.cluster.local cluster.local example.org|ndots:3",
             ),
         ] {
-            let found = dns(&pod(spec.clone()), &around());
+            let found = dns(&pod(spec.clone()), &test_settings());
             let line = [found.servers, found.searches, found.options].map(|list| list.join(" ")).join("|");
             assert_eq!(line, expected, "{spec}");
         }
     }
 
     #[test]
-    fn a_pod_knows_its_own_name() {
+    fn hostname_and_hosts_file_follow_the_spec() {
         for (spec, name, line) in [
             (json!({}), "web", "10.244.0.9\tweb"),
             (json!({ "hostnameOverride": "a.b" }), "a.b", "10.244.0.9\ta.b"),

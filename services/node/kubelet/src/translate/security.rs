@@ -1,5 +1,5 @@
-//! Who a pod's processes are and what they may do: namespaces and security contexts. Where a container and its pod
-//! both say something, the container has the word.
+//! Translates security contexts and namespace options to the CRI. A container's settings take precedence over
+//! its pod's.
 
 use std::path::Path;
 
@@ -10,11 +10,11 @@ use node_runtime::cri::{
     NamespaceOption, SeLinuxOption, SecurityProfile, SupplementalGroupsPolicy, UserNamespace,
 };
 
-use super::container::Start;
+use super::container::ContainerStart;
 use crate::pod::PodExt;
 
-/// Paths of /proc and /sys that tell a container about the machine, or let it change it; upstream's lists.
-const MASKED: &[&str] = &[
+/// Paths in `/proc` and `/sys` that expose or control the host. The lists match upstream.
+const MASKED_PATHS: &[&str] = &[
     "/proc/asound",
     "/proc/acpi",
     "/proc/interrupts",
@@ -28,38 +28,39 @@ const MASKED: &[&str] = &[
     "/sys/firmware",
     "/sys/devices/virtual/powercap",
 ];
-const READ_ONLY: &[&str] = &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+const READ_ONLY_PATHS: &[&str] = &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// The context of the pause process, and the bounds of all containers.
-pub fn of_sandbox(pod: &Pod, users: Option<UserNamespace>) -> LinuxSandboxSecurityContext {
-    let whole = of_pod(pod);
+/// Returns the sandbox's security context, which applies to the pause process and limits all containers.
+pub fn sandbox_context(pod: &Pod, users: Option<UserNamespace>) -> LinuxSandboxSecurityContext {
+    let pod_context = pod_security_context(pod);
     LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces(pod, users)),
-        run_as_user: number(whole.run_as_user),
-        run_as_group: number(whole.run_as_user.and(whole.run_as_group)),
+        run_as_user: number(pod_context.run_as_user),
+        run_as_group: number(pod_context.run_as_user.and(pod_context.run_as_group)),
         readonly_rootfs: false,
-        supplemental_groups: groups(&whole),
-        supplemental_groups_policy: groups_policy(&whole).into(),
+        supplemental_groups: groups(&pod_context),
+        supplemental_groups_policy: groups_policy(&pod_context).into(),
         privileged: pod
-            .roles()
+            .all_containers()
             .into_iter()
             .any(|(_, one)| one.security_context.and_then(|own| own.privileged) == Some(true)),
         seccomp: Some(profile("RuntimeDefault", None)),
         apparmor: None,
-        selinux_options: whole.se_linux_options.map(selinux),
+        selinux_options: pod_context.se_linux_options.map(selinux),
     }
 }
 
-/// A container's context, or why it must not start.
-pub fn of_container(start: &Start<'_>) -> Result<LinuxContainerSecurityContext, String> {
-    let whole = of_pod(start.pod);
+/// Returns a container's security context, or an error if it violates `runAsNonRoot`.
+pub fn container_context(start: &ContainerStart<'_>) -> Result<LinuxContainerSecurityContext, String> {
+    let pod_context = pod_security_context(start.pod);
     let own = start.container.security_context.clone().unwrap_or_default();
     let privileged = own.privileged.unwrap_or(false);
-    let (user, group) = (own.run_as_user.or(whole.run_as_user), own.run_as_group.or(whole.run_as_group));
-    if own.run_as_non_root.or(whole.run_as_non_root).unwrap_or(false) {
+    let (user, group) =
+        (own.run_as_user.or(pod_context.run_as_user), own.run_as_group.or(pod_context.run_as_group));
+    if own.run_as_non_root.or(pod_context.run_as_non_root).unwrap_or(false) {
         must_not_be_root(start, user)?;
     }
-    // The runtime refuses a group without a user: the image's is meant then, by name or by number.
+    // The runtime rejects a group without a user, so use the image's user name or UID.
     let (user, username) = match (user, group, start.image.username.as_str()) {
         (None, Some(_), "") => (Some(start.image.uid.map_or(0, |uid| uid.value)), ""),
         (None, Some(_), name) => (None, name),
@@ -73,7 +74,7 @@ pub fn of_container(start: &Start<'_>) -> Result<LinuxContainerSecurityContext, 
     let capabilities = own.capabilities.unwrap_or_default();
     let unmasked = privileged || own.proc_mount.as_deref() == Some("Unmasked");
     let paths = |list: &[&str]| list.iter().filter(|_| !unmasked).map(|path| (*path).to_owned()).collect();
-    let in_folder = |file: String| Path::join(&start.seccomp_folder, file).display().to_string();
+    let in_dir = |file: String| Path::join(&start.seccomp_dir, file).display().to_string();
     Ok(LinuxContainerSecurityContext {
         capabilities: Some(Capability {
             add_capabilities: capabilities.add.unwrap_or_default(),
@@ -85,25 +86,26 @@ pub fn of_container(start: &Start<'_>) -> Result<LinuxContainerSecurityContext, 
         run_as_group: number(group),
         run_as_username: username.to_owned(),
         readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
-        supplemental_groups: groups(&whole),
-        supplemental_groups_policy: groups_policy(&whole).into(),
+        supplemental_groups: groups(&pod_context),
+        supplemental_groups_policy: groups_policy(&pod_context).into(),
         no_new_privs: own.allow_privilege_escalation == Some(false) && !privileged,
-        masked_paths: paths(MASKED),
-        readonly_paths: paths(READ_ONLY),
-        seccomp: Some(match own.seccomp_profile.or(whole.seccomp_profile).filter(|_| !privileged) {
-            Some(wanted) => profile(&wanted.type_, wanted.localhost_profile.map(in_folder)),
+        masked_paths: paths(MASKED_PATHS),
+        readonly_paths: paths(READ_ONLY_PATHS),
+        seccomp: Some(match own.seccomp_profile.or(pod_context.seccomp_profile).filter(|_| !privileged) {
+            Some(requested) => profile(&requested.type_, requested.localhost_profile.map(in_dir)),
             None => profile("Unconfined", None),
         }),
-        // A runtime without AppArmor refuses the container, rather than run it unconfined.
+        // A runtime without AppArmor rejects the container instead of running it unconfined.
         apparmor: own
             .app_armor_profile
-            .or(whole.app_armor_profile)
-            .map(|wanted| profile(&wanted.type_, wanted.localhost_profile)),
-        selinux_options: own.se_linux_options.or(whole.se_linux_options).map(selinux),
+            .or(pod_context.app_armor_profile)
+            .map(|requested| profile(&requested.type_, requested.localhost_profile)),
+        selinux_options: own.se_linux_options.or(pod_context.se_linux_options).map(selinux),
     })
 }
 
-/// A sysctl's name with dots. Where the first separator is a slash, the two have swapped roles (sysctl.d(5)).
+/// Returns a sysctl's name in dotted form. If the first separator is a slash, dots and slashes are swapped
+/// (sysctl.d(5)).
 pub fn sysctl_name(name: &str) -> String {
     if name.matches(['.', '/']).next() != Some("/") {
         return name.to_owned();
@@ -125,8 +127,8 @@ fn namespaces(pod: &Pod, users: Option<UserNamespace>) -> NamespaceOption {
     }
 }
 
-fn must_not_be_root(start: &Start<'_>, user: Option<i64>) -> Result<(), String> {
-    let whom = format!(
+fn must_not_be_root(start: &ContainerStart<'_>, user: Option<i64>) -> Result<(), String> {
+    let subject = format!(
         "(pod: \"{}_{}({})\", container: {})",
         start.pod.name(),
         start.pod.namespace(),
@@ -134,41 +136,42 @@ fn must_not_be_root(start: &Start<'_>, user: Option<i64>) -> Result<(), String> 
         start.container.name
     );
     match (user, start.image.uid, start.image.username.as_str()) {
-        (Some(0), _, _) => Err(format!("container's runAsUser breaks non-root policy {whom}")),
+        (Some(0), _, _) => Err(format!("container's runAsUser breaks non-root policy {subject}")),
         (Some(_), _, _) => Ok(()),
         (None, Some(uid), _) if !is_ordinary_user(uid.value) => {
-            Err(format!("container has runAsNonRoot and image will run as root {whom}"))
+            Err(format!("container has runAsNonRoot and image will run as root {subject}"))
         }
         (None, Some(_), _) => Ok(()),
-        (None, None, "") => Err(format!("container has runAsNonRoot and image will run as root {whom}")),
+        (None, None, "") => Err(format!("container has runAsNonRoot and image will run as root {subject}")),
         (None, None, name) => Err(format!(
-            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {whom}"
+            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {subject}"
         )),
     }
 }
 
-/// Older runtimes cut an image's user down to 32 bits, or take root for one that is too large (CVE-2024-40635).
+/// Returns true for a UID that is safely non-root. Older runtimes truncate an image's UID to 32 bits, or use
+/// root if it is too large (CVE-2024-40635).
 fn is_ordinary_user(uid: i64) -> bool {
     i32::try_from(uid).is_ok_and(|uid| uid > 0)
 }
 
-fn of_pod(pod: &Pod) -> PodSecurityContext {
+fn pod_security_context(pod: &Pod) -> PodSecurityContext {
     pod.spec().and_then(|spec| spec.security_context.clone()).unwrap_or_default()
 }
 
-fn groups(whole: &PodSecurityContext) -> Vec<i64> {
-    whole.supplemental_groups.iter().flatten().copied().chain(whole.fs_group).collect()
+fn groups(pod_context: &PodSecurityContext) -> Vec<i64> {
+    pod_context.supplemental_groups.iter().flatten().copied().chain(pod_context.fs_group).collect()
 }
 
-fn groups_policy(whole: &PodSecurityContext) -> SupplementalGroupsPolicy {
-    whole
+fn groups_policy(pod_context: &PodSecurityContext) -> SupplementalGroupsPolicy {
+    pod_context
         .supplemental_groups_policy
         .as_deref()
         .and_then(SupplementalGroupsPolicy::from_str_name)
         .unwrap_or_default()
 }
 
-/// Of seccomp or AppArmor, whose types the API and the CRI call by the same names.
+/// Converts a seccomp or AppArmor profile. The API and the CRI use the same type names.
 fn profile(kind: &str, localhost: Option<String>) -> SecurityProfile {
     let kind = ProfileType::from_str_name(kind).unwrap_or(ProfileType::RuntimeDefault);
     SecurityProfile { profile_type: kind.into(), localhost_ref: localhost.unwrap_or_default() }

@@ -1,7 +1,7 @@
-//! An API server of one node's needs, in memory: enough of the protocol to let a kubelet live.
+//! An in-memory API server with just enough of the protocol to run one kubelet.
 //!
-//! It stores documents by path, answers lists and watches, merges patches and finishes deletions. It checks
-//! nothing: what the kubelet sends is the test's business to look at.
+//! It stores objects by path, serves lists and watches, merges patches and completes deletions. It validates
+//! nothing; tests inspect the kubelet's requests themselves.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,17 +19,17 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 #[derive(Clone)]
 pub struct FakeApi {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FakeApiState>>,
     changes: broadcast::Sender<(String, Bytes)>,
-    away: watch::Sender<bool>,
+    unavailable: watch::Sender<bool>,
 }
 
 #[derive(Default)]
-struct State {
+struct FakeApiState {
     /// By path: `/api/v1/namespaces/blue/pods/web`.
     objects: BTreeMap<String, Value>,
     revision: u64,
-    /// Path and line of a watch, for each revision.
+    /// The object path and watch event line of each revision.
     history: Vec<(String, Bytes)>,
     events: Vec<String>,
 }
@@ -39,7 +39,7 @@ impl FakeApi {
         FakeApi {
             state: Arc::default(),
             changes: broadcast::channel(1000).0,
-            away: watch::Sender::new(false),
+            unavailable: watch::Sender::new(false),
         }
     }
 
@@ -47,7 +47,7 @@ impl FakeApi {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
             let api = api.clone();
-            async move { Ok::<_, Infallible>(api.answer(request).await) }
+            async move { Ok::<_, Infallible>(api.handle(request).await) }
         });
         kube::Client::new(service, "default")
     }
@@ -58,7 +58,7 @@ impl FakeApi {
         self.commit(&mut state, kind, path, object);
     }
 
-    /// Pods are patched as the real API server does it, all else by a plain merge.
+    /// Patches pods with a strategic merge, like the real API server, and other objects with a plain merge.
     pub async fn patch(&self, path: &str, patch: &Value) -> Option<Value> {
         let mut state = self.state.lock().await;
         let mut object = state.objects.get(path)?.clone();
@@ -73,19 +73,19 @@ impl FakeApi {
         Some(self.commit(&mut state, "MODIFIED", path, object))
     }
 
-    /// While it is away, watches end and every request is answered with 503.
-    pub fn set_away(&self, away: bool) {
-        self.away.send_replace(away);
+    /// Simulates an outage: watches end and every request gets a 503.
+    pub fn set_unavailable(&self, unavailable: bool) {
+        self.unavailable.send_replace(unavailable);
     }
 
-    /// Whether there is an event with these words in its message.
-    pub async fn has_event(&self, words: &str) -> bool {
+    /// Returns true if an Event's message contains this text.
+    pub async fn has_event(&self, text: &str) -> bool {
         let state = self.state.lock().await;
         state
             .objects
             .values()
             .filter_map(|object| object["message"].as_str())
-            .any(|message| message.contains(words))
+            .any(|message| message.contains(text))
     }
 
     pub async fn get(&self, path: &str) -> Option<Value> {
@@ -104,22 +104,22 @@ impl FakeApi {
         state.objects.remove(path)
     }
 
-    fn commit(&self, state: &mut State, kind: &str, path: &str, mut object: Value) -> Value {
+    fn commit(&self, state: &mut FakeApiState, kind: &str, path: &str, mut object: Value) -> Value {
         state.revision += 1;
         object["metadata"]["resourceVersion"] = state.revision.to_string().into();
         state.objects.insert(path.to_owned(), object.clone());
         let change =
             (path.to_owned(), Bytes::from(format!("{}\n", json!({ "type": kind, "object": object }))));
         state.history.push(change.clone());
-        // Nobody may be watching.
+        // There may be no watchers.
         let _ = self.changes.send(change);
         object
     }
 
-    async fn answer(&self, request: Request<kube::client::Body>) -> Response<Body> {
-        if *self.away.borrow() {
+    async fn handle(&self, request: Request<kube::client::Body>) -> Response<Body> {
+        if *self.unavailable.borrow() {
             let status = json!({ "kind": "Status", "status": "Failure", "message": "away", "reason": "ServiceUnavailable", "code": 503 });
-            return answer(StatusCode::SERVICE_UNAVAILABLE, &status);
+            return json_response(StatusCode::SERVICE_UNAVAILABLE, &status);
         }
         let (parts, body) = request.into_parts();
         let path = parts.uri.path().to_owned();
@@ -131,13 +131,13 @@ impl FakeApi {
             Method::GET if query.contains("watch=true") => self.watch(&path, &query).await,
             Method::GET if path.ends_with("/pods") || path.ends_with("/services") => self.list(&path).await,
             Method::GET => match self.get(&path).await {
-                Some(object) => answer(StatusCode::OK, &object),
+                Some(object) => json_response(StatusCode::OK, &object),
                 None => not_found(),
             },
             Method::POST if path.ends_with("/token") => {
                 let token = json!({ "metadata": {}, "spec": body["spec"], "status": {
                     "token": "a-token", "expirationTimestamp": "2036-01-01T00:00:00Z" } });
-                answer(StatusCode::CREATED, &token)
+                json_response(StatusCode::CREATED, &token)
             }
             Method::POST => {
                 if path.ends_with("/events") {
@@ -153,17 +153,17 @@ impl FakeApi {
                 body["metadata"]["uid"] = format!("{:032x}", rand::random::<u128>()).into();
                 let name = body["metadata"]["name"].as_str().unwrap_or_default().to_owned();
                 self.put(&format!("{path}/{name}"), body.clone()).await;
-                answer(StatusCode::CREATED, &body)
+                json_response(StatusCode::CREATED, &body)
             }
             Method::PATCH => match self.patch(&object_path, &body).await {
-                Some(object) => answer(StatusCode::OK, &object),
+                Some(object) => json_response(StatusCode::OK, &object),
                 None => not_found(),
             },
             Method::DELETE => match self.remove(&path).await {
-                Some(object) => answer(StatusCode::OK, &object),
+                Some(object) => json_response(StatusCode::OK, &object),
                 None => not_found(),
             },
-            _ => answer(StatusCode::METHOD_NOT_ALLOWED, &json!({})),
+            _ => json_response(StatusCode::METHOD_NOT_ALLOWED, &json!({})),
         }
     }
 
@@ -174,7 +174,7 @@ impl FakeApi {
         let items: Vec<&Value> =
             state.objects.iter().filter(|(key, _)| is_one(key)).map(|(_, object)| object).collect();
         let meta = json!({ "resourceVersion": state.revision.to_string() });
-        answer(
+        json_response(
             StatusCode::OK,
             &json!({ "apiVersion": "v1", "kind": "List", "metadata": meta, "items": items }),
         )
@@ -182,11 +182,11 @@ impl FakeApi {
 
     async fn watch(&self, path: &str, query: &str) -> Response<Body> {
         let plural = path.rsplit('/').next().unwrap_or_default().to_owned();
-        let (state, mut away) = (self.state.lock().await, self.away.subscribe());
+        let (state, mut unavailable) = (self.state.lock().await, self.unavailable.subscribe());
         let since = query.split('&').find_map(|pair| pair.strip_prefix("resourceVersion=")?.parse().ok());
         let changes = futures::stream::iter(state.history[since.unwrap_or(0)..].to_vec())
             .chain(tokio_stream_of(self.changes.subscribe()))
-            .take_until(async move { away.wait_for(|away| *away).await.is_ok() });
+            .take_until(async move { unavailable.wait_for(|unavailable| *unavailable).await.is_ok() });
         let lines = changes.filter_map(move |(path, event)| {
             let mine = path.rsplit('/').nth(1) == Some(plural.as_str());
             let line = mine.then(|| Ok(Frame::data(event)));
@@ -202,7 +202,7 @@ fn tokio_stream_of<T: Clone + Send + 'static>(
     futures::stream::unfold(from, |mut from| async move { from.recv().await.ok().map(|item| (item, from)) })
 }
 
-fn answer(status: StatusCode, object: &Value) -> Response<Body> {
+fn json_response(status: StatusCode, object: &Value) -> Response<Body> {
     let body = Full::new(Bytes::from(object.to_string()));
     let mut response = Response::new(BodyExt::boxed_unsync(body));
     *response.status_mut() = status;
@@ -210,7 +210,7 @@ fn answer(status: StatusCode, object: &Value) -> Response<Body> {
 }
 
 fn not_found() -> Response<Body> {
-    answer(
+    json_response(
         StatusCode::NOT_FOUND,
         &json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": "not found", "reason": "NotFound", "code": 404 }),

@@ -1,4 +1,4 @@
-//! A CSI volume's whole life. The test plays the driver's attacher and resizer.
+//! Tests the lifecycle of a CSI volume. The test acts as the driver's attacher and resizer.
 
 use std::fs;
 use std::sync::atomic::Ordering;
@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::driver::{Driver, NAME, SOCKET};
-use crate::rig::{DEFAULT, NODE, Rig, VOLUMES, pod};
+use crate::driver::{FakeCsiDriver, NAME, SOCKET};
+use crate::rig::{DEFAULT, NODE, NodeRig, VOLUMES, pod};
 use crate::server::{API_SERVER, get};
 
 const CSI_NODE: &str = "/apis/storage.k8s.io/v1/csinodes/n1";
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 
-pub async fn a_driver_serves_pods_and_gets_its_volumes_back(rig: &mut Rig) {
-    // Sockets that never answer. Asked in turn, they would outlast the test's patience.
+pub async fn csi_driver_publishes_and_unpublishes_volumes(rig: &mut NodeRig) {
+    // Sockets that never respond. If registration were sequential, they would exceed the test's timeout.
     let hung = [1, 2, 3, 4, 5].map(|n| rig.config.root_dir.join(format!("plugins_registry/{n}.sock")));
     let _listeners = hung.each_ref().map(|path| std::os::unix::net::UnixListener::bind(path).unwrap());
-    let driver = Driver::serve(&rig.config.root_dir, &rig.folder("disks"));
+    let driver = FakeCsiDriver::serve(&rig.config.root_dir, &rig.host_dir("disks"));
     registers(rig, &driver).await;
     hung.iter().try_for_each(fs::remove_file).unwrap();
     let uid = mounts_once_attached(rig, &driver).await;
@@ -27,21 +27,21 @@ pub async fn a_driver_serves_pods_and_gets_its_volumes_back(rig: &mut Rig) {
     rig.until(CSI_NODE, "/spec/drivers/0", Value::Null).await;
 }
 
-async fn registers(rig: &Rig, driver: &Driver) {
+async fn registers(rig: &NodeRig, driver: &FakeCsiDriver) {
     let spec = json!({
         "podInfoOnMount": true, "requiresRepublish": true, "fsGroupPolicy": "File",
         "volumeLifecycleModes": ["Persistent", "Ephemeral"], "tokenRequests": [{ "audience": "vault" }],
     });
     rig.create("/apis/storage.k8s.io/v1/csidrivers", NAME, json!({ "spec": spec })).await;
-    rig.eventually("the driver is registered", async || driver.heard("registered true") > 0).await;
+    rig.eventually("the driver is registered", async || driver.call_count("registered true") > 0).await;
     let entry =
         json!({ "name": NAME, "nodeID": "i-1", "topologyKeys": ["rack"], "allocatable": { "count": 8 } });
     assert_eq!(rig.field(CSI_NODE, "/spec/drivers").await, json!([entry]));
     assert_eq!(rig.field(NODE, "/metadata/labels/rack").await, "r7");
 }
 
-/// Leaves the pod `first` running, and gives its uid.
-async fn mounts_once_attached(rig: &Rig, driver: &Driver) -> String {
+/// Leaves the pod `first` running, and returns its UID.
+async fn mounts_once_attached(rig: &NodeRig, driver: &FakeCsiDriver) -> String {
     rig.create(&format!("{DEFAULT}/secrets"), "luks", json!({ "stringData": { "key": "sesame" } })).await;
     let source = json!({ "driver": NAME, "volumeHandle": "d1", "nodeStageSecretRef": { "namespace": "default", "name": "luks" } });
     let volume = rig.claim("csi", json!({ "spec": { "csi": source } })).await;
@@ -49,22 +49,26 @@ async fn mounts_once_attached(rig: &Rig, driver: &Driver) -> String {
     rig.create_pod_with("second", volume).await;
     rig.until(NODE, "/status/volumesInUse/0", format!("kubernetes.io/csi/{NAME}^d1")).await;
     rig.until(ATTACHMENTS, "/items/0/spec/nodeName", "n1").await;
-    assert_eq!(driver.heard("stage"), 0);
+    assert_eq!(driver.call_count("stage"), 0);
     let name = rig.field(ATTACHMENTS, "/items/0/metadata/name").await;
     let attached = json!({ "status": { "attached": true, "attachmentMetadata": { "device": "sdb" } } });
     rig.patch(&format!("{ATTACHMENTS}/{}/status", name.as_str().unwrap()), attached).await;
 
     assert_eq!(rig.sh("first", "echo rows > /v/table; stat -c %g /v/table").await, "2000");
     assert_eq!(rig.sh("second", "cat /v/table").await, "rows");
-    assert!(driver.heard("stage d1 at sdb with sesame") > 0);
+    assert!(driver.call_count("stage d1 at sdb with sesame") > 0);
     let line = "kubelet_volume_stats_used_bytes{namespace=\"default\",persistentvolumeclaim=\"csi\"} 30\n";
     rig.eventually(line, async || get(rig, API_SERVER, "/metrics").await.1.matches(line).count() == 1).await;
     rig.delete_pod("second").await;
-    assert_eq!((driver.heard("unpublish d1"), driver.heard("unstage")), (1, 0), "the other pod still has it");
+    assert_eq!(
+        (driver.call_count("unpublish d1"), driver.call_count("unstage")),
+        (1, 0),
+        "the other pod still has it"
+    );
     uid
 }
 
-async fn grows(rig: &Rig, driver: &Driver) {
+async fn grows(rig: &NodeRig, driver: &FakeCsiDriver) {
     let claim = format!("{DEFAULT}/persistentvolumeclaims/csi/status");
     rig.patch(&format!("{VOLUMES}/csi"), json!({ "spec": { "capacity": { "storage": "2Gi" } } })).await;
     rig.patch(
@@ -73,13 +77,13 @@ async fn grows(rig: &Rig, driver: &Driver) {
     )
     .await;
     rig.until(&claim, "/status/capacity/storage", "2Gi").await;
-    assert!(driver.heard("expand to 2 GiB") > 0);
+    assert!(driver.call_count("expand to 2 GiB") > 0);
     assert_eq!(rig.field(&claim, "/status/conditions/0").await, Value::Null);
-    assert!(driver.heard("publish for first") > 1, "the volume is republished, as the driver requires");
+    assert!(driver.call_count("publish for first") > 1, "the volume is republished, as the driver requires");
 }
 
-async fn serves_inline_volumes(rig: &Rig, driver: &Driver) {
-    fs::write(rig.folder("disks/keys").join("key"), "k").unwrap();
+async fn serves_inline_volumes(rig: &NodeRig, driver: &FakeCsiDriver) {
+    fs::write(rig.host_dir("disks/keys").join("key"), "k").unwrap();
     rig.create_pod_with(
         "inline",
         json!({ "csi": { "driver": NAME, "volumeAttributes": { "disk": "keys" } } }),
@@ -87,31 +91,31 @@ async fn serves_inline_volumes(rig: &Rig, driver: &Driver) {
     .await;
     assert_eq!(rig.sh("inline", "cat /v/key").await, "k");
     rig.delete_pod("inline").await;
-    assert_eq!(driver.heard("unpublish csi-"), 1);
+    assert_eq!(driver.call_count("unpublish csi-"), 1);
 }
 
-async fn is_cleaned_up_after_a_restart(rig: &mut Rig, driver: &Driver, uid: &str) {
+async fn is_cleaned_up_after_a_restart(rig: &mut NodeRig, driver: &FakeCsiDriver, uid: &str) {
     rig.kubelet.stop(Duration::from_secs(60)).await;
     rig.api
         .call(http::Method::DELETE, &format!("{}?gracePeriodSeconds=0", pod("first")), None)
         .await
         .unwrap();
-    driver.lies.store(true, Ordering::SeqCst);
+    driver.skip_unpublish.store(true, Ordering::SeqCst);
     rig.restart(json!({})).await;
     rig.eventually("a full cleanup has run while the volume is still mounted", async || {
-        driver.heard("lie") > 1
+        driver.call_count("lie") > 1
     })
     .await;
-    assert_eq!(driver.heard("unstage"), 0);
+    assert_eq!(driver.call_count("unstage"), 0);
     assert!(rig.field(NODE, "/status/volumesInUse/0").await.is_string(), "it must not be detached");
 
-    driver.lies.store(false, Ordering::SeqCst);
+    driver.skip_unpublish.store(false, Ordering::SeqCst);
     let left = [format!("pods/{uid}"), format!("logs/pods/default_first_{uid}")];
     rig.eventually("the pod's directories are removed", async || {
         !left.iter().any(|one| rig.config.root_dir.join(one).exists())
     })
     .await;
-    assert_eq!(driver.heard("unstage d1"), 1);
+    assert_eq!(driver.call_count("unstage d1"), 1);
     rig.until(NODE, "/status/volumesInUse", Value::Null).await;
-    assert_eq!(fs::read_to_string(rig.folder("disks").join("d1/table")).unwrap(), "rows\n");
+    assert_eq!(fs::read_to_string(rig.host_dir("disks").join("d1/table")).unwrap(), "rows\n");
 }

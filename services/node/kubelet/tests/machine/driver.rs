@@ -1,5 +1,5 @@
-//! A CSI driver whose disks are folders. As one in a container would, it knows the kubelet's folder as
-//! `/var/lib/kubelet` only.
+//! A CSI driver whose disks are directories. Like a driver in a container, it sees the kubelet's directory
+//! only as `/var/lib/kubelet`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,21 +20,22 @@ use crate::rig::unmount;
 pub const NAME: &str = "disk.example.com";
 pub const SOCKET: &str = "plugins_registry/example/disk.sock";
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[derive(Default)]
-pub struct Driver {
+pub struct FakeCsiDriver {
     root: PathBuf,
     disks: PathBuf,
-    /// It says that it has unpublished, and has not.
-    pub lies: AtomicBool,
+    /// If set, unpublish reports success without unmounting.
+    pub skip_unpublish: AtomicBool,
     calls: Mutex<Vec<String>>,
     mounted: Mutex<Vec<PathBuf>>,
 }
 
-impl Driver {
-    pub fn serve(root: &Path, disks: &Path) -> Arc<Driver> {
-        let driver = Arc::new(Driver { root: root.into(), disks: disks.into(), ..Driver::default() });
+impl FakeCsiDriver {
+    pub fn serve(root: &Path, disks: &Path) -> Arc<FakeCsiDriver> {
+        let driver =
+            Arc::new(FakeCsiDriver { root: root.into(), disks: disks.into(), ..FakeCsiDriver::default() });
         fs::create_dir_all(root.join(SOCKET).parent().unwrap()).unwrap();
         let listener = UnixListener::bind(root.join(SOCKET)).unwrap();
         let incoming = futures::stream::poll_fn(move |cx| {
@@ -47,19 +48,19 @@ impl Driver {
         driver
     }
 
-    /// How many calls began with these words.
-    pub fn heard(&self, words: &str) -> usize {
-        self.calls.lock().iter().filter(|call| call.starts_with(words)).count()
+    /// Returns the number of recorded calls that start with `prefix`.
+    pub fn call_count(&self, prefix: &str) -> usize {
+        self.calls.lock().iter().filter(|call| call.starts_with(prefix)).count()
     }
 
-    fn note(&self, call: String) -> Answer<Empty> {
+    fn record_call(&self, call: String) -> RpcResult<Empty> {
         println!("driver: {call}");
         self.calls.lock().push(call);
         Ok(Response::new(Empty {}))
     }
 
-    fn path(&self, told: &str) -> PathBuf {
-        self.root.join(told.strip_prefix("/var/lib/kubelet/").unwrap())
+    fn path(&self, driver_path: &str) -> PathBuf {
+        self.root.join(driver_path.strip_prefix("/var/lib/kubelet/").unwrap())
     }
 
     fn bind(&self, source: &Path, target: &str) {
@@ -77,8 +78,8 @@ impl Driver {
 }
 
 #[tonic::async_trait]
-impl Registration for Driver {
-    async fn get_info(&self, _: Request<InfoRequest>) -> Answer<PluginInfo> {
+impl Registration for FakeCsiDriver {
+    async fn get_info(&self, _: Request<InfoRequest>) -> RpcResult<PluginInfo> {
         let (endpoint, supported_versions) = (format!("/var/lib/kubelet/{SOCKET}"), vec!["1.0.0".into()]);
         Ok(Response::new(PluginInfo {
             r#type: "CSIPlugin".into(),
@@ -91,16 +92,16 @@ impl Registration for Driver {
     async fn notify_registration_status(
         &self,
         status: Request<RegistrationStatus>,
-    ) -> Answer<RegistrationStatusResponse> {
+    ) -> RpcResult<RegistrationStatusResponse> {
         let RegistrationStatus { plugin_registered, error } = status.into_inner();
-        self.note(format!("registered {plugin_registered} {error}"))?;
+        self.record_call(format!("registered {plugin_registered} {error}"))?;
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }
 
 #[tonic::async_trait]
-impl Node for Driver {
-    async fn node_get_info(&self, _: Request<Empty>) -> Answer<NodeGetInfoResponse> {
+impl Node for FakeCsiDriver {
+    async fn node_get_info(&self, _: Request<Empty>) -> RpcResult<NodeGetInfoResponse> {
         let accessible_topology = Some(Topology { segments: BTreeMap::from([("rack".into(), "r7".into())]) });
         Ok(Response::new(NodeGetInfoResponse {
             node_id: "i-1".into(),
@@ -109,58 +110,61 @@ impl Node for Driver {
         }))
     }
 
-    async fn node_get_capabilities(&self, _: Request<Empty>) -> Answer<NodeGetCapabilitiesResponse> {
+    async fn node_get_capabilities(&self, _: Request<Empty>) -> RpcResult<NodeGetCapabilitiesResponse> {
         let all = [rpc::Type::StageUnstageVolume, rpc::Type::ExpandVolume, rpc::Type::GetVolumeStats];
         let capabilities =
             all.map(|one| NodeServiceCapability { rpc: Some(Rpc { r#type: one.into() }) }).to_vec();
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities }))
     }
 
-    async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> Answer<Empty> {
-        let asked = request.into_inner();
-        self.bind(&self.disks.join(&asked.volume_id), &asked.staging_target_path);
-        self.note(format!(
+    async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> RpcResult<Empty> {
+        let received = request.into_inner();
+        self.bind(&self.disks.join(&received.volume_id), &received.staging_target_path);
+        self.record_call(format!(
             "stage {} at {} with {}",
-            asked.volume_id, asked.publish_context["device"], asked.secrets["key"]
+            received.volume_id, received.publish_context["device"], received.secrets["key"]
         ))
     }
 
-    async fn node_unstage_volume(&self, request: Request<NodeUnstageVolumeRequest>) -> Answer<Empty> {
+    async fn node_unstage_volume(&self, request: Request<NodeUnstageVolumeRequest>) -> RpcResult<Empty> {
         self.unbind(&request.get_ref().staging_target_path);
-        self.note(format!("unstage {}", request.get_ref().volume_id))
+        self.record_call(format!("unstage {}", request.get_ref().volume_id))
     }
 
-    async fn node_publish_volume(&self, request: Request<NodePublishVolumeRequest>) -> Answer<Empty> {
-        let asked = request.into_inner();
-        let fact = |name: &str| &asked.volume_context[&format!("csi.storage.k8s.io/{name}")];
+    async fn node_publish_volume(&self, request: Request<NodePublishVolumeRequest>) -> RpcResult<Empty> {
+        let received = request.into_inner();
+        let fact = |name: &str| &received.volume_context[&format!("csi.storage.k8s.io/{name}")];
         let tokens: serde_json::Value = serde_json::from_str(fact("serviceAccount.tokens")).unwrap();
         assert!(tokens["vault"]["token"].is_string());
         let inline = fact("ephemeral") == "true";
         let source = if inline {
-            self.disks.join(&asked.volume_context["disk"])
+            self.disks.join(&received.volume_context["disk"])
         } else {
-            self.path(&asked.staging_target_path)
+            self.path(&received.staging_target_path)
         };
-        self.bind(&source, &asked.target_path);
-        self.note(format!("publish for {}", fact("pod.name")))
+        self.bind(&source, &received.target_path);
+        self.record_call(format!("publish for {}", fact("pod.name")))
     }
 
-    async fn node_unpublish_volume(&self, request: Request<NodeUnpublishVolumeRequest>) -> Answer<Empty> {
-        if self.lies.load(Ordering::SeqCst) {
-            return self.note("lie".into());
+    async fn node_unpublish_volume(&self, request: Request<NodeUnpublishVolumeRequest>) -> RpcResult<Empty> {
+        if self.skip_unpublish.load(Ordering::SeqCst) {
+            return self.record_call("lie".into());
         }
         self.unbind(&request.get_ref().target_path);
-        self.note(format!("unpublish {}", request.get_ref().volume_id))
+        self.record_call(format!("unpublish {}", request.get_ref().volume_id))
     }
 
-    async fn node_expand_volume(&self, request: Request<NodeExpandVolumeRequest>) -> Answer<Empty> {
-        self.note(format!("expand to {} GiB", request.get_ref().capacity_range.unwrap().required_bytes >> 30))
+    async fn node_expand_volume(&self, request: Request<NodeExpandVolumeRequest>) -> RpcResult<Empty> {
+        self.record_call(format!(
+            "expand to {} GiB",
+            request.get_ref().capacity_range.unwrap().required_bytes >> 30
+        ))
     }
 
     async fn node_get_volume_stats(
         &self,
         _: Request<NodeGetVolumeStatsRequest>,
-    ) -> Answer<NodeGetVolumeStatsResponse> {
+    ) -> RpcResult<NodeGetVolumeStatsResponse> {
         let usage =
             vec![VolumeUsage { available: 70, total: 100, used: 30, unit: volume_usage::Unit::Bytes.into() }];
         Ok(Response::new(NodeGetVolumeStatsResponse { usage }))

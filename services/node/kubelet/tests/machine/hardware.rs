@@ -1,19 +1,19 @@
-//! CPUs, memory and devices that containers have to themselves. Needs two CPUs.
+//! Tests exclusive CPUs, memory and devices. Needs two CPUs.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
-use node_pinning::Ids;
+use node_pinning::IdSet;
 use serde_json::{Value, json};
 
-use crate::rig::{DEFAULT, NODE, Rig, condition, pod};
-use crate::vendor::{DRIVER, RESOURCE, Vendor};
+use crate::rig::{DEFAULT, NODE, NodeRig, condition, pod};
+use crate::vendor::{DRIVER, FakeDeviceVendor, RESOURCE};
 
-pub async fn a_guaranteed_container_has_its_cpu_to_itself(rig: &mut Rig) {
+pub async fn guaranteed_container_gets_exclusive_cpu(rig: &mut NodeRig) {
     rig.create_pod("sharing", json!({}), limits(json!({ "memory": "32Mi" }))).await;
     let all = cpus(rig, "sharing").await;
-    let reserved = Ids::from_iter(all.first().copied());
+    let reserved = IdSet::from_iter(all.first().copied());
     let settings = json!({
         "cpuManagerPolicy": "static",
         "reservedSystemCPUs": reserved,
@@ -28,9 +28,9 @@ pub async fn a_guaranteed_container_has_its_cpu_to_itself(rig: &mut Rig) {
     let own = cpus(rig, "pinned").await;
     assert!(own.len() == 1 && own != reserved, "{own}");
     assert_eq!(cpus(rig, "sharing").await, &all - &own);
-    let pinned = told_to_runc(rig, "pinned").await;
+    let pinned = oci_resources(rig, "pinned").await;
     assert!(pinned["cpu"]["quota"] == -1 && pinned["cpu"]["mems"].is_string(), "{pinned}");
-    assert_eq!(told_to_runc(rig, "sharing").await["memory"]["limit"], 32 << 20, "other limits stay");
+    assert_eq!(oci_resources(rig, "sharing").await["memory"]["limit"], 32 << 20, "other limits stay");
 
     rig.restart(settings).await;
     rig.create_pod("later", json!({}), json!({})).await;
@@ -51,8 +51,8 @@ pub async fn a_guaranteed_container_has_its_cpu_to_itself(rig: &mut Rig) {
     rig.restart(json!({})).await;
 }
 
-pub async fn a_plugins_device_is_one_containers(rig: &mut Rig) {
-    let (vendor, one) = (Arc::new(Vendor::default()), limits(json!({ RESOURCE: "1" })));
+pub async fn plugin_device_is_allocated_to_one_container(rig: &mut NodeRig) {
+    let (vendor, one) = (Arc::new(FakeDeviceVendor::default()), limits(json!({ RESOURCE: "1" })));
     let allocatable = "/status/allocatable/example.com~1gpu";
     vendor.healthy.send_replace("abc");
     vendor.register(&rig.config.root_dir).await;
@@ -62,9 +62,9 @@ pub async fn a_plugins_device_is_one_containers(rig: &mut Rig) {
     assert_eq!(rig.field(NODE, "/status/capacity").await[RESOURCE], "3");
     rig.create_pod("first", json!({}), one.clone()).await;
     assert_eq!(rig.sh("first", "test -c /dev/gpu-$GPU && echo $GPU /vendor/g*").await, "b /vendor/gpu.sock");
-    assert_eq!(vendor.heard(), "allocate b, start b");
+    assert_eq!(vendor.take_calls(), "allocate b, start b");
 
-    // The pod comes before the plug-in is back.
+    // The pod arrives before the plug-in has registered again.
     rig.restart(json!({})).await;
     rig.until(NODE, allocatable, "0").await;
     rig.create_pod("second", json!({}), one.clone()).await;
@@ -78,7 +78,7 @@ pub async fn a_plugins_device_is_one_containers(rig: &mut Rig) {
     tokio::join!(rig.until(NODE, allocatable, "0"), rig.delete_pod("second"), rig.delete_pod("third"));
 }
 
-pub async fn a_claim_is_prepared_until_its_last_pod_is_gone(rig: &mut Rig) {
+pub async fn claim_stays_prepared_until_its_last_pod_is_deleted(rig: &mut NodeRig) {
     let create = async |collection: &str, spec: Value| {
         rig.create(&format!("/apis/resource.k8s.io/v1/{collection}"), "gpus", json!({ "spec": spec })).await;
     };
@@ -96,22 +96,22 @@ pub async fn a_claim_is_prepared_until_its_last_pod_is_gone(rig: &mut Rig) {
     };
     schedule("both", json!({ "name": "c" })).await;
     rig.until_warned("DRA driver gpu.example.com is not registered").await;
-    let vendor = Arc::new(Vendor::default());
+    let vendor = Arc::new(FakeDeviceVendor::default());
     vendor.serve(&rig.config.root_dir.join("plugins_registry/gpu.sock"));
     assert_eq!(rig.sh("both", "echo /dev/gpu*").await, "/dev/gpu-left /dev/gpu-right");
     schedule("half", json!({ "name": "c", "request": "right" })).await;
     assert_eq!(rig.sh("half", "echo /dev/gpu*").await, "/dev/gpu-right");
     rig.delete_pod("both").await;
-    assert_eq!(vendor.heard(), "");
+    assert_eq!(vendor.take_calls(), "");
 
     rig.kubelet.stop(Duration::from_secs(30)).await;
     rig.api.call(Method::DELETE, &pod("half?gracePeriodSeconds=0"), None).await.unwrap();
     rig.restart(json!({})).await;
-    rig.eventually("the claim is unprepared", async || vendor.heard() == "unprepare gpus").await;
+    rig.eventually("the claim is unprepared", async || vendor.take_calls() == "unprepare gpus").await;
 }
 
-/// With a limit of no pages, since the machine has none to spare.
-pub async fn huge_pages_are_a_medium(rig: &Rig) {
+/// Uses a limit of zero pages, because the machine may have none.
+pub async fn empty_dir_supports_huge_pages(rig: &NodeRig) {
     let mut container = limits(json!({ "memory": "32Mi", "hugepages-2Mi": "0" }));
     container["volumeMounts"] = json!([{ "name": "v", "mountPath": "/v" }]);
     rig.create_pod(
@@ -129,14 +129,15 @@ fn limits(limits: Value) -> Value {
     json!({ "resources": { "limits": limits } })
 }
 
-/// Where the kernel lets the container's first process run.
-async fn cpus(rig: &Rig, name: &str) -> Ids {
+/// Returns the CPUs that the container's first process may run on.
+async fn cpus(rig: &NodeRig, name: &str) -> IdSet {
     let line = rig.sh(name, "grep Cpus_allowed_list /proc/1/status").await;
     line.trim_start_matches("Cpus_allowed_list:").parse().unwrap()
 }
 
-/// On a machine of one NUMA node, the kernel's view does not show whether memory was pinned.
-async fn told_to_runc(rig: &Rig, name: &str) -> Value {
+/// Returns the resources in the container's OCI spec. With a single NUMA node, the kernel does not show
+/// whether memory was pinned.
+async fn oci_resources(rig: &NodeRig, name: &str) -> Value {
     let id = rig.field(&pod(name), "/status/containerStatuses/0/containerID").await;
     let mut ctr = tokio::process::Command::new("ctr");
     ctr.arg("-a").arg(&rig.config.cri_socket).args(["-n", "k8s.io", "containers", "info"]);

@@ -1,22 +1,23 @@
-//! Pods that the node ends: for their own limits, for its shortages, for its shutdown.
+//! Tests pods that the node terminates: for exceeding their limits, under node pressure, and at shutdown.
 //!
-//! The node has 512 MiB of memory and a disk of 64 MiB, so the machine itself is never short.
+//! The node has 512 MiB of memory and a disk of 64 MiB, so the machine itself never runs low.
 
 use serde_json::{Value, json};
 
-use crate::rig::{Rig, condition, pod};
+use crate::rig::{NodeRig, condition, pod};
 
-pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &Rig) {
+pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &NodeRig) {
     let limited = json!({ "limits": { "ephemeral-storage": "1Mi" } });
     for (name, file) in [("hosts", "/etc/hosts"), ("last-words", "/dev/termination-log")] {
         start(rig, name, &format!("head -c 1100000 /dev/zero >> {file}"), json!({}), limited.clone()).await;
-        failed(rig, name, "Evicted", "exceeds the total limit of containers 1Mi").await;
+        expect_failed(rig, name, "Evicted", "exceeds the total limit of containers 1Mi").await;
     }
     let uid = start(rig, "verbose", "head -c 2000000 /dev/zero", json!({}), limited).await;
     start(rig, "hoarder", "head -c 2000000 /dev/zero > /v/x", json!({ "sizeLimit": "1Mi" }), json!({})).await;
-    failed(rig, "verbose", "Evicted", "exceeds the total limit of containers 1Mi").await;
+    expect_failed(rig, "verbose", "Evicted", "exceeds the total limit of containers 1Mi").await;
     let status =
-        failed(rig, "hoarder", "Evicted", "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\"").await;
+        expect_failed(rig, "hoarder", "Evicted", "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\"")
+            .await;
     assert_eq!(condition(&status, "DisruptionTarget"), Value::Null);
     let log = rig.config.root_dir.join(format!("logs/pods/default_verbose_{uid}/main/0.log"));
     let own = [("io.kubernetes.pod.uid".to_owned(), uid)];
@@ -26,19 +27,19 @@ pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &Rig) {
 }
 
 /// Leaves the pod `critical` running.
-pub async fn whoever_causes_a_shortage_is_evicted(rig: &mut Rig) {
+pub async fn pod_that_causes_pressure_is_evicted(rig: &mut NodeRig) {
     rig.create_pod("modest", json!({}), json!({})).await;
-    says_when_it_ends(rig, "critical", "system-node-critical", "0").await;
+    start_pod_that_records_termination(rig, "critical", "system-node-critical", "0").await;
     rig.until(&pod("modest"), "/status/phase", "Running").await;
     start(rig, "glutton", "dd if=/dev/zero bs=300M count=1 | sleep 999", json!({}), json!({})).await;
     let status =
-        failed(rig, "glutton", "Evicted", "low on resource: memory. Threshold quantity: 192Mi").await;
+        expect_failed(rig, "glutton", "Evicted", "low on resource: memory. Threshold quantity: 192Mi").await;
     assert_eq!(condition(&status, "DisruptionTarget")["reason"], "TerminationByKubelet");
     rig.until_condition("MemoryPressure", "True").await;
     rig.create_pod("late", json!({}), json!({})).await;
-    failed(rig, "late", "Evicted", "The node had condition: [MemoryPressure]").await;
+    expect_failed(rig, "late", "Evicted", "The node had condition: [MemoryPressure]").await;
 
-    // A digest among its names is what a pull leaves.
+    // A name with a digest makes the image look pulled.
     let pulled = format!("example.com/demo@sha256:{}", "1".repeat(64));
     let mut ctr = std::process::Command::new("ctr");
     ctr.arg("-a").arg(&rig.config.cri_socket).args([
@@ -54,7 +55,7 @@ pub async fn whoever_causes_a_shortage_is_evicted(rig: &mut Rig) {
     rig.eventually("the image is known by its digest", async || has(&pulled).await).await;
     let burstable = json!({ "requests": { "memory": "1Mi" } });
     start(rig, "filler", "dd if=/dev/zero of=/v/x bs=1M count=48", json!({}), burstable).await;
-    failed(rig, "filler", "Evicted", "low on resource: ephemeral-storage").await;
+    expect_failed(rig, "filler", "Evicted", "low on resource: ephemeral-storage").await;
     rig.until_condition("DiskPressure", "True").await;
     assert_eq!(
         (has(&pulled).await, has("roadstead.local/demo:3").await),
@@ -65,54 +66,54 @@ pub async fn whoever_causes_a_shortage_is_evicted(rig: &mut Rig) {
         async || node_volumes::disk_usage(&rig.config.root_dir).is_ok_and(|used| used.bytes < 8 << 20);
     rig.eventually("the disk is free again", freed).await;
 
-    // Why it goes shows that it has outlived both shortages.
+    // The eviction reason shows that the pod survived both earlier shortages.
     rig.restart(json!({ "evictionSoft": { "pid.available": "1G" }, "evictionSoftGracePeriod": { "pid.available": "200ms" } })).await;
-    failed(rig, "modest", "Evicted", "low on resource: pids").await;
+    expect_failed(rig, "modest", "Evicted", "low on resource: pids").await;
     rig.until_condition("PIDPressure", "True").await;
 }
 
-pub async fn critical_pods_are_the_last_to_end_at_shutdown(rig: &mut Rig) {
+pub async fn critical_pods_terminate_last_at_shutdown(rig: &mut NodeRig) {
     rig.restart(json!({ "shutdownGracePeriod": "2m", "shutdownGracePeriodCriticalPods": "1m" })).await;
     rig.until_condition("PIDPressure", "False").await;
-    says_when_it_ends(rig, "ordinary", "", "0.5").await;
+    start_pod_that_records_termination(rig, "ordinary", "", "0.5").await;
     rig.kubelet.shut_down().await;
-    assert_eq!(std::fs::read_to_string(rig.folder("ends").join("order")).unwrap(), "ordinary\ncritical\n");
+    assert_eq!(std::fs::read_to_string(rig.host_dir("ends").join("order")).unwrap(), "ordinary\ncritical\n");
     for name in ["ordinary", "critical"] {
-        failed(rig, name, "Terminated", "imminent node shutdown").await;
+        expect_failed(rig, name, "Terminated", "imminent node shutdown").await;
     }
     rig.until_condition("Ready", "False").await;
     rig.create_pod("too-late", json!({}), json!({})).await;
-    failed(rig, "too-late", "NodeShutdown", "the node is shutting down").await;
+    expect_failed(rig, "too-late", "NodeShutdown", "the node is shutting down").await;
 }
 
-/// A pod with an emptyDir at `/v` that runs `script` and stays.
-async fn start(rig: &Rig, name: &str, script: &str, empty_dir: Value, resources: Value) -> String {
+/// Creates a pod with an emptyDir at `/v` that runs `script` and keeps running.
+async fn start(rig: &NodeRig, name: &str, script: &str, empty_dir: Value, resources: Value) -> String {
     let command = json!(["sh", "-c", format!("trap 'exit 1' TERM; {script} & sleep 999 & wait")]);
     let container = json!({ "command": command, "resources": resources, "volumeMounts": [{ "name": "v", "mountPath": "/v" }] });
     rig.create_pod(name, json!({ "volumes": [{ "name": "v", "emptyDir": empty_dir }] }), container).await
 }
 
-async fn says_when_it_ends(rig: &Rig, name: &str, class: &str, takes_s: &str) {
-    let folder = rig.folder("ends");
+async fn start_pod_that_records_termination(rig: &NodeRig, name: &str, class: &str, takes_s: &str) {
+    let dir = rig.host_dir("ends");
     let script = format!(
         "trap 'sleep {takes_s}; echo {name} >> /v/order; exit 1' TERM; touch /v/{name}; sleep 999 & wait"
     );
     let spec =
-        json!({ "priorityClassName": class, "volumes": [{ "name": "v", "hostPath": { "path": folder } }] });
+        json!({ "priorityClassName": class, "volumes": [{ "name": "v", "hostPath": { "path": dir } }] });
     rig.create_pod(
         name,
         spec,
         json!({ "command": ["sh", "-c", script], "volumeMounts": [{ "name": "v", "mountPath": "/v" }] }),
     )
     .await;
-    rig.eventually("the signal handler is installed", async || folder.join(name).exists()).await;
+    rig.eventually("the signal handler is installed", async || dir.join(name).exists()).await;
 }
 
-async fn failed(rig: &Rig, name: &str, reason: &str, words: &str) -> Value {
+async fn expect_failed(rig: &NodeRig, name: &str, reason: &str, message: &str) -> Value {
     rig.until(&pod(name), "/status/phase", "Failed").await;
     let status = rig.field(&pod(name), "/status").await;
     assert!(
-        status["reason"] == reason && status["message"].as_str().unwrap().contains(words),
+        status["reason"] == reason && status["message"].as_str().unwrap().contains(message),
         "{name}: {status}"
     );
     status

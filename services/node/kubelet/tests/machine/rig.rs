@@ -1,76 +1,76 @@
-//! One node `n1` of a real cluster, and short words for what the cases do with it.
+//! A test node `n1` in a real cluster, with helpers for the test cases.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use base_net::pki::{Ca, Profile, YEAR};
-use base_net::tasks::Tasks;
-use dev_testkit::{ApiClient, Fleet};
+use base_net::pki::{Ca, CertificateProfile, YEAR};
+use base_net::tasks::TaskGroup;
+use dev_testkit::{ApiClient, TestFleet};
 use http::Method;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use node_kubelet::{Capacity, Cgroups, Config, Kubelet, Serving};
-use node_runtime::{Containerd, ContainerdConfig, Cri, images, sweep};
+use node_kubelet::{CgroupManager, Kubelet, KubeletConfig, NodeCapacity, ServingConfig};
+use node_runtime::{Containerd, ContainerdConfig, CriClient, clean_up_runtime, images};
 use serde_json::{Value, json};
 
 pub const NODE: &str = "/api/v1/nodes/n1";
 pub const DEFAULT: &str = "/api/v1/namespaces/default";
 pub const VOLUMES: &str = "/api/v1/persistentvolumes";
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-pub struct Rig {
+pub struct NodeRig {
     pub api: ApiClient,
     pub ca: Ca,
-    pub cri: Cri,
+    pub cri: CriClient,
     pub kubelet: Kubelet,
-    pub config: Config,
+    pub config: KubeletConfig,
     containerd: Containerd,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-impl Rig {
-    pub async fn start(fleet: &Fleet) -> Rig {
+impl NodeRig {
+    pub async fn start(fleet: &TestFleet) -> NodeRig {
         let api = ApiClient::new(&fleet.kubeconfig().unwrap()).unwrap();
-        let folder = tempfile::Builder::new().prefix("machine").tempdir().unwrap();
-        let containerd = containerd(folder.path()).await;
+        let dir = tempfile::Builder::new().prefix("machine").tempdir().unwrap();
+        let containerd = containerd(dir.path()).await;
         let ca = Ca::generate("test-ca").unwrap();
-        let config = config(fleet, folder.path(), &ca).await;
-        // A disk that a pod can fill.
+        let config = config(fleet, dir.path(), &ca).await;
+        // A small disk that a pod can fill.
         mount_tmpfs(&config.root_dir);
-        let kubelet = Kubelet::run(config.clone(), &Tasks::new()).await.unwrap();
-        let rig = Rig {
+        let kubelet = Kubelet::run(config.clone(), &TaskGroup::new()).await.unwrap();
+        let rig = NodeRig {
             api,
             ca,
-            cri: Cri::connect(&config.cri_socket).unwrap(),
+            cri: CriClient::connect(&config.cri_socket).unwrap(),
             kubelet,
             config,
             containerd,
-            folder,
+            dir,
         };
         rig.until(&format!("{DEFAULT}/serviceaccounts/default"), "/metadata/name", "default").await;
         rig.until_condition("Ready", "True").await;
         rig
     }
 
-    /// Another kubelet, with these settings in place of the usual ones of their names.
+    /// Restarts the kubelet with `settings` overriding the default machine settings.
     pub async fn restart(&mut self, settings: Value) {
-        self.kubelet.stop(PATIENCE).await;
+        self.kubelet.stop(TIMEOUT).await;
         self.config.machine = machine(settings);
-        self.kubelet = Kubelet::run(self.config.clone(), &Tasks::new()).await.unwrap();
+        self.kubelet = Kubelet::run(self.config.clone(), &TaskGroup::new()).await.unwrap();
     }
 
     pub async fn stop(self) {
         self.kubelet.stop_pods(Duration::ZERO).await.unwrap();
         self.containerd.stop().await;
-        sweep(self.containerd.socket(), &[self.folder.path()]).await.unwrap();
-        Cgroups::detect(&self.config.cgroup_root).unwrap().remove_all().unwrap();
+        clean_up_runtime(self.containerd.socket(), &[self.dir.path()]).await.unwrap();
+        CgroupManager::detect(&self.config.cgroup_root).unwrap().remove_all().unwrap();
     }
 
-    /// A folder of the machine, outside the kubelet's.
-    pub fn folder(&self, name: &str) -> PathBuf {
-        let path = self.folder.path().join(name);
+    /// Creates and returns a host directory outside the kubelet's.
+    pub fn host_dir(&self, name: &str) -> PathBuf {
+        let path = self.dir.path().join(name);
         fs::create_dir_all(&path).unwrap();
         path
     }
@@ -83,34 +83,34 @@ impl Rig {
     pub async fn patch(&self, path: &str, patch: Value) {
         let request =
             self.api.request(Method::PATCH, path).header("content-type", "application/merge-patch+json");
-        let answer = request.body(patch.to_string()).send().await.unwrap();
-        assert!(answer.status().is_success(), "{path}: {}", answer.text().await.unwrap());
+        let response = request.body(patch.to_string()).send().await.unwrap();
+        assert!(response.status().is_success(), "{path}: {}", response.text().await.unwrap());
     }
 
-    /// Null for what does not exist.
+    /// Returns null if the object or field does not exist.
     pub async fn field(&self, path: &str, pointer: &str) -> Value {
         let (code, object) = self.api.call(Method::GET, path, None).await.unwrap();
         assert!(matches!(code, 200 | 404), "{object}");
         object.pointer(pointer).filter(|_| code == 200).cloned().unwrap_or_default()
     }
 
-    pub async fn eventually(&self, what: &str, holds: impl AsyncFn() -> bool) {
+    pub async fn eventually(&self, description: &str, holds: impl AsyncFn() -> bool) {
         let started = Instant::now();
         while !holds().await {
             assert!(
-                started.elapsed() < PATIENCE,
-                "timed out waiting until: {what}\n{}",
+                started.elapsed() < TIMEOUT,
+                "timed out waiting until: {description}\n{}",
                 self.warnings().await
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        println!("after {} ms: {what}", started.elapsed().as_millis());
+        println!("after {} ms: {description}", started.elapsed().as_millis());
     }
 
-    pub async fn until(&self, path: &str, pointer: &str, wanted: impl Into<Value>) {
-        let wanted = wanted.into();
-        self.eventually(&format!("{path} {pointer} is {wanted}"), async || {
-            self.field(path, pointer).await == wanted
+    pub async fn until(&self, path: &str, pointer: &str, expected: impl Into<Value>) {
+        let expected = expected.into();
+        self.eventually(&format!("{path} {pointer} is {expected}"), async || {
+            self.field(path, pointer).await == expected
         })
         .await;
     }
@@ -131,7 +131,7 @@ impl Rig {
         events.as_array().unwrap().iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    /// A pod of one container on this node; gives its uid.
+    /// Creates a single-container pod on this node and returns its UID.
     pub async fn create_pod(&self, name: &str, mut spec: Value, mut container: Value) -> String {
         container["name"] = json!("main");
         container["image"] = json!("roadstead.local/demo:1");
@@ -141,7 +141,7 @@ impl Rig {
         pod["metadata"]["uid"].as_str().unwrap().to_owned()
     }
 
-    /// With one volume, at `/v`.
+    /// Creates a pod with one volume, mounted at `/v`.
     pub async fn create_pod_with(&self, name: &str, mut volume: Value) -> String {
         volume["name"] = json!("v");
         let spec = json!({ "volumes": [volume], "securityContext": { "fsGroup": 2000 } });
@@ -153,17 +153,17 @@ impl Rig {
         self.until(&pod(name), "", Value::Null).await;
     }
 
-    /// What a script prints in the pod, once that runs.
+    /// Waits for the pod to run, then runs a script in it and returns the output.
     pub async fn sh(&self, name: &str, script: &str) -> String {
         self.until(&pod(name), "/status/phase", "Running").await;
         let id = self.field(&pod(name), "/status/containerStatuses/0/containerID").await;
         let id = id.as_str().unwrap().trim_start_matches("containerd://");
         let command = ["sh", "-c", &format!("exec 2>&1; {script}")].map(str::to_owned).to_vec();
-        let ran = self.cri.exec_sync(id, command, PATIENCE).await.unwrap();
+        let ran = self.cri.exec_sync(id, command, TIMEOUT).await.unwrap();
         String::from_utf8_lossy(&ran.stdout).trim().to_owned()
     }
 
-    /// A PersistentVolume and a claim of one name, bound; gives the volume for a pod.
+    /// Creates a bound PersistentVolume and claim with the same name, and returns the pod volume for it.
     pub async fn claim(&self, name: &str, mut volume: Value) -> Value {
         volume["spec"]["capacity"] = json!({ "storage": "1Gi" });
         volume["spec"]["accessModes"] = json!(["ReadWriteOnce"]);
@@ -195,13 +195,13 @@ pub fn condition(status: &Value, kind: &str) -> Value {
         .unwrap_or_default()
 }
 
-/// Of 64 MiB.
+/// Mounts a tmpfs of 64 MiB.
 pub fn mount_tmpfs(path: &Path) {
     fs::create_dir_all(path).unwrap();
     mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some("size=64m")).unwrap();
 }
 
-/// False when nothing was mounted there.
+/// Returns false if nothing was mounted there.
 pub fn unmount(path: &Path) -> bool {
     umount2(path, MntFlags::MNT_DETACH).is_ok()
 }
@@ -217,56 +217,55 @@ fn machine(settings: Value) -> node_kubelet::MachineConfig {
     serde_json::from_value(all).unwrap()
 }
 
-async fn containerd(folder: &Path) -> Containerd {
-    images::pause().unwrap().write_to(&folder.join("images")).unwrap();
+async fn containerd(dir: &Path) -> Containerd {
+    images::pause().unwrap().write_to(&dir.join("images")).unwrap();
     for version in 1..=3 {
-        images::demo_of_this_machine(version).await.unwrap().write_to(&folder.join("images")).unwrap();
+        images::demo_from_host_busybox(version).await.unwrap().write_to(&dir.join("images")).unwrap();
     }
-    let ipam =
-        json!({ "type": "host-local", "subnet": "10.244.7.0/24", "dataDir": folder.join("addresses") });
+    let ipam = json!({ "type": "host-local", "subnet": "10.244.7.0/24", "dataDir": dir.join("addresses") });
     let network =
         json!({ "cniVersion": "0.4.0", "name": "pods", "plugins": [{ "type": "ptp", "ipam": ipam }] });
-    fs::create_dir(folder.join("cni")).unwrap();
-    fs::write(folder.join("cni/10-pods.conflist"), network.to_string()).unwrap();
+    fs::create_dir(dir.join("cni")).unwrap();
+    fs::write(dir.join("cni/10-pods.conflist"), network.to_string()).unwrap();
     let config = ContainerdConfig {
-        root: folder.join("root"),
-        state: folder.join("state"),
-        socket: folder.join("containerd.sock"),
-        config_file: folder.join("config.toml"),
-        log_file: folder.join("containerd.log"),
-        cni_conf_dir: folder.join("cni"),
+        root: dir.join("root"),
+        state: dir.join("state"),
+        socket: dir.join("containerd.sock"),
+        config_file: dir.join("config.toml"),
+        log_file: dir.join("containerd.log"),
+        cni_conf_dir: dir.join("cni"),
         cni_bin_dir: "/usr/lib/cni".into(),
-        images_dir: folder.join("images"),
+        images_dir: dir.join("images"),
         search_path: "/usr/sbin:/usr/bin:/sbin:/bin".into(),
     };
-    Containerd::start(config, &Tasks::new()).await.unwrap()
+    Containerd::start(config, &TaskGroup::new()).await.unwrap()
 }
 
-async fn config(fleet: &Fleet, folder: &Path, ca: &Ca) -> Config {
+async fn config(fleet: &TestFleet, dir: &Path, ca: &Ca) -> KubeletConfig {
     let kubeconfig = kube::config::Kubeconfig::read_from(fleet.demo_kubeconfig()).unwrap();
     let mut client = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await.unwrap();
     client.proxy_url = None;
     client.auth_info.impersonate = Some("system:node:n1".into());
     client.auth_info.impersonate_groups = Some(vec!["system:nodes".into()]);
-    let profile = Profile {
+    let profile = CertificateProfile {
         common_name: "n1".into(),
         dns_names: vec!["n1".into()],
         server: true,
         lifetime: YEAR,
-        ..Profile::default()
+        ..CertificateProfile::default()
     };
     let (_, identity) = tokio::sync::watch::channel(Some(ca.issue(&profile).unwrap()));
-    Config {
+    KubeletConfig {
         node_name: "n1".into(),
-        root_dir: folder.join("kubelet"),
+        root_dir: dir.join("kubelet"),
         client: client.try_into().unwrap(),
-        cri_socket: folder.join("containerd.sock"),
-        cgroup_root: format!("/roadstead-test-{}", folder.file_name().unwrap().display()),
+        cri_socket: dir.join("containerd.sock"),
+        cgroup_root: format!("/roadstead-test-{}", dir.file_name().unwrap().display()),
         node_ips: vec!["127.0.0.1".parse().unwrap()],
         cluster_dns: vec!["10.96.0.10".parse().unwrap()],
         cluster_domain: "cluster.local".into(),
         resolv_conf: "/dev/null".into(),
-        capacity: Capacity {
+        capacity: NodeCapacity {
             cpu_millis: 2000,
             memory_bytes: 512 << 20,
             ephemeral_storage_bytes: 1 << 30,
@@ -274,7 +273,7 @@ async fn config(fleet: &Fleet, folder: &Path, ca: &Ca) -> Config {
         },
         labels: BTreeMap::new(),
         taints: Vec::new(),
-        serving: Serving {
+        serving: ServingConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             identity,
             client_ca_pem: ca.cert_pem().to_owned(),

@@ -1,36 +1,36 @@
 //! The kubelet's API as monitoring and `kubectl logs` use it.
 
-use base_net::pki::{Profile, YEAR};
+use base_net::pki::{CertificateProfile, YEAR};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::rig::{DEFAULT, NODE, Rig, pod};
+use crate::rig::{DEFAULT, NODE, NodeRig, pod};
 
-pub const API_SERVER: Who<'static> = Who::Certificate("kube-apiserver-kubelet-client", "none");
+pub const API_SERVER: TestCaller<'static> = TestCaller::Certificate("kube-apiserver-kubelet-client", "none");
 
 #[derive(Debug, Clone, Copy)]
-pub enum Who<'a> {
-    Nobody,
+pub enum TestCaller<'a> {
+    Anonymous,
     /// A name and a group.
     Certificate(&'a str, &'a str),
     Token(&'a str),
 }
 
-pub async fn figures_are_served_to_whoever_may_read_them(rig: &Rig) {
+pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig) {
     let token = scrapers_token(rig).await;
-    for (who, path, expected) in [
-        (Who::Nobody, "/healthz", 200),
-        (Who::Nobody, "/metrics", 401),
-        (Who::Token("invented"), "/metrics", 401),
-        (Who::Token(&token), "/metrics/resource", 200),
-        (Who::Token(&token), "/stats/summary", 403),
-        (Who::Token(&token), "/pods", 200),
-        (Who::Token(&token), "/exec/default/busy/main?command=id&output=1", 403),
-        (Who::Certificate("ann", "scrapers"), "/metrics", 200),
-        (Who::Certificate("ann", "others"), "/metrics", 403),
-        (Who::Certificate("ann", "kubeadm:cluster-admins"), "/metrics", 403),
+    for (caller, path, expected) in [
+        (TestCaller::Anonymous, "/healthz", 200),
+        (TestCaller::Anonymous, "/metrics", 401),
+        (TestCaller::Token("invented"), "/metrics", 401),
+        (TestCaller::Token(&token), "/metrics/resource", 200),
+        (TestCaller::Token(&token), "/stats/summary", 403),
+        (TestCaller::Token(&token), "/pods", 200),
+        (TestCaller::Token(&token), "/exec/default/busy/main?command=id&output=1", 403),
+        (TestCaller::Certificate("ann", "scrapers"), "/metrics", 200),
+        (TestCaller::Certificate("ann", "others"), "/metrics", 403),
+        (TestCaller::Certificate("ann", "kubeadm:cluster-admins"), "/metrics", 403),
     ] {
-        assert_eq!(get(rig, who, path).await.0, expected, "{who:?} {path}");
+        assert_eq!(get(rig, caller, path).await.0, expected, "{caller:?} {path}");
     }
     assert_eq!(rig.field(NODE, "/status/allocatable/memory").await, "256Mi");
 
@@ -67,14 +67,14 @@ pub async fn figures_are_served_to_whoever_may_read_them(rig: &Rig) {
         ("/metrics/cadvisor", "container_spec_memory_limit_bytes{container=\"main\"", "} 67108864 "),
         ("/metrics/cadvisor", "container_network_receive_bytes_total", "pod=\"busy\""),
     ] {
-        let (_, page) = get(rig, Who::Token(&token), path).await;
+        let (_, page) = get(rig, TestCaller::Token(&token), path).await;
         assert!(page.lines().any(|line| line.starts_with(start) && line.contains(part)), "{start} in {page}");
     }
     rig.delete_pod("busy").await;
 }
 
-pub async fn settings_are_shown_in_upstreams_words(rig: &Rig) {
-    assert_eq!(get(rig, Who::Nobody, "/configz").await.0, 401);
+pub async fn configz_uses_upstream_field_names(rig: &NodeRig) {
+    assert_eq!(get(rig, TestCaller::Anonymous, "/configz").await.0, 401);
     let page: Value = get(rig, API_SERVER, "/configz").await.1.parse().unwrap();
     for (name, expected) in [
         ("clusterDNS", json!(["10.96.0.10"])),
@@ -87,7 +87,7 @@ pub async fn settings_are_shown_in_upstreams_words(rig: &Rig) {
     }
 }
 
-pub async fn a_collector_finds_logs_in_var_log(rig: &Rig) {
+pub async fn a_collector_finds_logs_in_var_log(rig: &NodeRig) {
     std::fs::write("/var/log/syslog", "booted").unwrap();
     let places = [
         ("all", "/var/log", "/var/log"),
@@ -126,11 +126,11 @@ pub async fn a_collector_finds_logs_in_var_log(rig: &Rig) {
     rig.eventually("the link is removed with the log", async || !link.is_symlink()).await;
 }
 
-pub async fn a_large_log_is_rotated(rig: &Rig) {
+pub async fn a_large_log_is_rotated(rig: &NodeRig) {
     let uid = rig.create_pod("talker", json!({}), json!({})).await;
     rig.sh("talker", "head -c 10600000 /dev/zero > /proc/1/fd/1").await;
-    let folder = rig.config.root_dir.join(format!("logs/pods/default_talker_{uid}/main"));
-    rig.eventually("there is a second file", async || folder.read_dir().unwrap().count() == 2).await;
+    let dir = rig.config.root_dir.join(format!("logs/pods/default_talker_{uid}/main"));
+    rig.eventually("there is a second file", async || dir.read_dir().unwrap().count() == 2).await;
     let goes_on = async || {
         rig.sh("talker", "echo after > /proc/1/fd/1").await;
         let (_, log) = get(rig, API_SERVER, "/containerLogs/default/talker/main").await;
@@ -138,18 +138,23 @@ pub async fn a_large_log_is_rotated(rig: &Rig) {
     };
     rig.eventually("logging continues in the new file", goes_on).await;
     rig.delete_pod("talker").await;
-    rig.eventually("the logs are removed with the pod", async || !folder.exists()).await;
+    rig.eventually("the logs are removed with the pod", async || !dir.exists()).await;
 }
 
-/// The status code and the body.
-pub async fn get(rig: &Rig, who: Who<'_>, path: &str) -> (u16, String) {
-    let (identity, header) = match who {
-        Who::Nobody => (None, String::new()),
-        Who::Token(token) => (None, format!("Authorization: Bearer {token}\r\n")),
-        Who::Certificate(name, group) => {
+/// Sends a GET request to the kubelet and returns the status code and body.
+pub async fn get(rig: &NodeRig, caller: TestCaller<'_>, path: &str) -> (u16, String) {
+    let (identity, header) = match caller {
+        TestCaller::Anonymous => (None, String::new()),
+        TestCaller::Token(token) => (None, format!("Authorization: Bearer {token}\r\n")),
+        TestCaller::Certificate(name, group) => {
             let (common_name, organizations) = (name.into(), vec![group.into()]);
-            let profile =
-                Profile { common_name, organizations, client: true, lifetime: YEAR, ..Profile::default() };
+            let profile = CertificateProfile {
+                common_name,
+                organizations,
+                client: true,
+                lifetime: YEAR,
+                ..CertificateProfile::default()
+            };
             (Some(rig.ca.issue(&profile).unwrap()), String::new())
         }
     };
@@ -159,14 +164,15 @@ pub async fn get(rig: &Rig, who: Who<'_>, path: &str) -> (u16, String) {
         tokio_rustls::TlsConnector::from(tls).connect("n1".try_into().unwrap(), stream).await.unwrap();
     stream.write_all(format!("GET {path} HTTP/1.0\r\n{header}\r\n").as_bytes()).await.unwrap();
     let mut bytes = Vec::new();
-    // The server may end without TLS's goodbye.
+    // The server may close without a TLS close_notify.
     let _ = stream.read_to_end(&mut bytes).await;
     let text = String::from_utf8_lossy(&bytes);
     (text.split(' ').nth(1).unwrap().parse().unwrap(), text.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
 
-/// Of an account that, like the group `scrapers`, has the rights that monitoring usually gets.
-async fn scrapers_token(rig: &Rig) -> String {
+/// Grants typical monitoring permissions to a service account and to the group `scrapers`, and returns the
+/// account's token.
+async fn scrapers_token(rig: &NodeRig) -> String {
     const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
     let rule = json!({ "apiGroups": [""], "resources": ["nodes/metrics", "nodes/proxy"], "verbs": ["get"] });
     rig.create(&format!("{RBAC}/clusterroles"), "scraper", json!({ "rules": [rule] })).await;
@@ -175,8 +181,8 @@ async fn scrapers_token(rig: &Rig) -> String {
         "subjects": [{ "kind": "Group", "name": "scrapers" }, { "kind": "ServiceAccount", "namespace": "default", "name": "default" }],
     });
     rig.create(&format!("{RBAC}/clusterrolebindings"), "scraper", binding).await;
-    let answer = rig
+    let response = rig
         .create(&format!("{DEFAULT}/serviceaccounts/default/token"), "default", json!({ "spec": {} }))
         .await;
-    answer["status"]["token"].as_str().unwrap().to_owned()
+    response["status"]["token"].as_str().unwrap().to_owned()
 }

@@ -22,17 +22,17 @@ use tonic::{Request, Response};
 pub const RESOURCE: &str = "example.com/gpu";
 pub const DRIVER: &str = "gpu.example.com";
 
-type Answer<T> = tonic::Result<Response<T>>;
+type RpcResult<T> = tonic::Result<Response<T>>;
 
 #[derive(Default)]
-pub struct Vendor {
-    /// Of the devices `a`, `b` and `c`. With none healthy the plug-in hangs up.
+pub struct FakeDeviceVendor {
+    /// The healthy devices among `a`, `b` and `c`. If there are none, the plug-in disconnects.
     pub healthy: watch::Sender<&'static str>,
     calls: Mutex<Vec<String>>,
 }
 
-impl Vendor {
-    pub fn serve(self: &Arc<Vendor>, socket: &Path) {
+impl FakeDeviceVendor {
+    pub fn serve(self: &Arc<FakeDeviceVendor>, socket: &Path) {
         let listener = UnixListener::bind(socket).unwrap();
         let incoming =
             stream::poll_fn(move |cx| listener.poll_accept(cx).map_ok(|(stream, _)| stream).map(Some));
@@ -43,8 +43,9 @@ impl Vendor {
         tokio::spawn(server.serve_with_incoming(incoming));
     }
 
-    /// Frame by frame, since no Rust client sends a path for an authority as Go's does.
-    pub async fn register(self: &Arc<Vendor>, root: &Path) {
+    /// Registers with handwritten HTTP/2 frames, because no Rust client sends a path as the authority, as
+    /// Go's does.
+    pub async fn register(self: &Arc<FakeDeviceVendor>, root: &Path) {
         self.serve(&root.join("device-plugins/gpu.sock"));
         let request = RegisterRequest {
             version: "v1beta1".into(),
@@ -55,7 +56,7 @@ impl Vendor {
         let headers = b"\x83\x86\x04\x1e/v1beta1.Registration/Register\x01\x0d/kubelet.sock";
         let mut socket = UnixStream::connect(root.join("device-plugins/kubelet.sock")).await.unwrap();
         socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
-        // SETTINGS, HEADERS and DATA; the answer to a success alone has DATA too.
+        // SETTINGS, HEADERS and DATA. Only a successful response has a DATA frame.
         for (kind, flags, stream, payload) in [(4, 0, 0, &[][..]), (1, 4, 1, headers), (0, 1, 1, &message)] {
             socket
                 .write_all(&[&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat())
@@ -69,21 +70,21 @@ impl Vendor {
         }
     }
 
-    /// The calls since this was last asked.
-    pub fn heard(&self) -> String {
+    /// Returns and clears the recorded calls.
+    pub fn take_calls(&self) -> String {
         std::mem::take(&mut *self.calls.lock()).join(", ")
     }
 }
 
 #[tonic::async_trait]
-impl DevicePlugin for Vendor {
+impl DevicePlugin for FakeDeviceVendor {
     type ListAndWatchStream = BoxStream<'static, tonic::Result<DeviceList>>;
 
-    async fn get_device_plugin_options(&self, _: Request<Empty>) -> Answer<Options> {
+    async fn get_device_plugin_options(&self, _: Request<Empty>) -> RpcResult<Options> {
         Ok(Options { pre_start_required: true, has_preferences: true }.into())
     }
 
-    async fn list_and_watch(&self, _: Request<Empty>) -> Answer<Self::ListAndWatchStream> {
+    async fn list_and_watch(&self, _: Request<Empty>) -> RpcResult<Self::ListAndWatchStream> {
         let mut changes = self.healthy.subscribe();
         changes.mark_changed();
         let lists = stream::unfold(changes, |mut changes| async {
@@ -97,12 +98,12 @@ impl DevicePlugin for Vendor {
         Ok(Response::new(lists.boxed()))
     }
 
-    async fn get_preferred_allocation(&self, request: Request<Choices>) -> Answer<IdsByContainer> {
+    async fn get_preferred_allocation(&self, request: Request<Choices>) -> RpcResult<IdsByContainer> {
         let last = request.into_inner().containers[0].available.pop();
         Ok(IdsByContainer { containers: vec![DeviceIds { ids: Vec::from_iter(last) }] }.into())
     }
 
-    async fn allocate(&self, request: Request<IdsByContainer>) -> Answer<Allocations> {
+    async fn allocate(&self, request: Request<IdsByContainer>) -> RpcResult<Allocations> {
         let ids = request.into_inner().containers[0].ids.concat();
         self.calls.lock().push(format!("allocate {ids}"));
         let file = DeviceFile {
@@ -124,19 +125,19 @@ impl DevicePlugin for Vendor {
         Ok(Allocations { containers: vec![one] }.into())
     }
 
-    async fn pre_start_container(&self, request: Request<DeviceIds>) -> Answer<Empty> {
+    async fn pre_start_container(&self, request: Request<DeviceIds>) -> RpcResult<Empty> {
         self.calls.lock().push(format!("start {}", request.into_inner().ids.concat()));
         Ok(Empty {}.into())
     }
 }
 
 #[tonic::async_trait]
-impl DraPlugin for Vendor {
-    async fn node_prepare_resources(&self, request: Request<dra::Claims>) -> Answer<dra::PreparedClaims> {
+impl DraPlugin for FakeDeviceVendor {
+    async fn node_prepare_resources(&self, request: Request<dra::Claims>) -> RpcResult<dra::PreparedClaims> {
         let claim = request.into_inner().claims.remove(0);
         let requests = ["left", "right"];
         let devices = requests.map(|name| json!({ "name": name, "containerEdits": { "deviceNodes": [{ "path": format!("/dev/gpu-{name}"), "hostPath": "/dev/zero" }] } }));
-        // The test has a /run of its own.
+        // The test has its own `/run`.
         fs::create_dir_all("/run/cdi").unwrap();
         fs::write(
             "/run/cdi/gpu.json",
@@ -151,7 +152,10 @@ impl DraPlugin for Vendor {
         Ok(dra::PreparedClaims { by_uid: [(claim.uid, prepared)].into() }.into())
     }
 
-    async fn node_unprepare_resources(&self, request: Request<dra::Claims>) -> Answer<dra::UnpreparedClaims> {
+    async fn node_unprepare_resources(
+        &self,
+        request: Request<dra::Claims>,
+    ) -> RpcResult<dra::UnpreparedClaims> {
         let claim = request.into_inner().claims.remove(0);
         self.calls.lock().push(format!("unprepare {}", claim.name));
         Ok(dra::UnpreparedClaims { by_uid: [(claim.uid, Default::default())].into() }.into())
@@ -159,8 +163,8 @@ impl DraPlugin for Vendor {
 }
 
 #[tonic::async_trait]
-impl Registration for Vendor {
-    async fn get_info(&self, _: Request<InfoRequest>) -> Answer<PluginInfo> {
+impl Registration for FakeDeviceVendor {
+    async fn get_info(&self, _: Request<InfoRequest>) -> RpcResult<PluginInfo> {
         Ok(PluginInfo {
             r#type: "DRAPlugin".into(),
             name: DRIVER.into(),
@@ -173,7 +177,7 @@ impl Registration for Vendor {
     async fn notify_registration_status(
         &self,
         _: Request<RegistrationStatus>,
-    ) -> Answer<RegistrationStatusResponse> {
+    ) -> RpcResult<RegistrationStatusResponse> {
         Ok(RegistrationStatusResponse {}.into())
     }
 }

@@ -1,12 +1,12 @@
-//! Volumes that need no driver.
+//! Tests volumes that need no CSI driver.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::rig::{DEFAULT, Rig, VOLUMES, claim_spec, mount_tmpfs};
+use crate::rig::{DEFAULT, NodeRig, VOLUMES, claim_spec, mount_tmpfs};
 
-pub async fn claims_keep_their_data_until_it_is_to_be_deleted(rig: &Rig) {
+pub async fn claim_data_is_kept_until_the_claim_is_deleted(rig: &NodeRig) {
     let claims = format!("{DEFAULT}/persistentvolumeclaims");
     let placed = json!({ "annotations": { "volume.kubernetes.io/selected-node": "n1" } });
     let mut spec = claim_spec("");
@@ -14,7 +14,7 @@ pub async fn claims_keep_their_data_until_it_is_to_be_deleted(rig: &Rig) {
     let claim = rig.create(&claims, "data", json!({ "metadata": placed, "spec": spec })).await;
     let provisioned = format!("pvc-{}", claim["metadata"]["uid"].as_str().unwrap());
     let data = json!({ "name": "data", "persistentVolumeClaim": { "claimName": "data" } });
-    let (disk, scratch) = (rig.folder("disk"), rig.folder("scratch"));
+    let (disk, scratch) = (rig.host_dir("disk"), rig.host_dir("scratch"));
     let mut read_only = rig.claim("local", local(json!(disk), "Filesystem", "n1")).await;
     read_only["persistentVolumeClaim"]["readOnly"] = json!(true);
     let device = rig.claim("device", local(json!("/dev/zero"), "Block", "n1")).await;
@@ -36,15 +36,15 @@ pub async fn claims_keep_their_data_until_it_is_to_be_deleted(rig: &Rig) {
     rig.create_pod_with("astray", rig.claim("far", local(json!(disk), "Filesystem", "n2")).await).await;
     rig.until_warned("node affinity of PV far").await;
     assert_eq!(rig.sh("reader", "cat /v/table").await, "rows", "data is not deleted while a pod uses it");
-    let folder = rig.config.root_dir.join("local-path").join(&provisioned);
-    assert!(folder.exists());
+    let dir = rig.config.root_dir.join("local-path").join(&provisioned);
+    assert!(dir.exists());
     tokio::join!(rig.delete_pod("reader"), rig.delete_pod("astray"));
     rig.until(&format!("{VOLUMES}/{provisioned}"), "", Value::Null).await;
-    assert!(!folder.exists());
+    assert!(!dir.exists());
 }
 
-pub async fn mounts_show_what_they_should_and_no_more(rig: &Rig) {
-    let host = rig.folder("host");
+pub async fn mounts_respect_read_only_sub_path_and_propagation(rig: &NodeRig) {
+    let host = rig.host_dir("host");
     mount_tmpfs(&host.join("part/inner"));
     std::os::unix::fs::symlink("/etc", host.join("out")).unwrap();
     let volumes = json!({ "volumes": [

@@ -1,4 +1,4 @@
-//! Pulls from a registry that wants a password, images from tars, images as volumes.
+//! Tests pulls from a registry with authentication, imports from tar files, and image volumes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use axum::extract::Request;
 use axum::response::IntoResponse;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::StatusCode;
-use node_runtime::images::demo_of_this_machine;
+use node_runtime::images::demo_from_host_busybox;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::node::{Node, eventually, idle};
+use super::node::{TestNode, eventually, idle};
 
-/// The shell as the credential provider of `*.cloud.test`. It notes what it is asked.
+/// Configures the shell as the credential provider for `*.cloud.test`. It records its requests.
 pub const PROVIDERS: &str = r#"
 apiVersion: kubelet.config.k8s.io/v1
 kind: CredentialProviderConfig
@@ -30,14 +30,14 @@ providers:
       "cacheKeyType": "Registry", "auth": {"eu.cloud.test": {"username": "user", "password": "word"}}}
 "#;
 
-/// The repositories that a registry was asked for, and those that it does not answer for yet.
+/// The repositories requested from the registry, and those whose responses are being held back.
 #[derive(Default)]
-struct Gate {
-    asked: BTreeSet<String>,
+struct RegistryGate {
+    requested: BTreeSet<String>,
     held: BTreeSet<String>,
 }
 
-pub async fn a_private_image_is_for_those_with_its_secret(node: &Node) {
+pub async fn private_image_requires_pull_secret(node: &TestNode) {
     start_registry(node, "registry.test", 2).await;
     let config = json!({ "auths": { "registry.test": { "username": "user", "password": "word" } } });
     let data = json!({ ".dockerconfigjson": BASE64_STANDARD.encode(config.to_string()) });
@@ -52,11 +52,11 @@ pub async fn a_private_image_is_for_those_with_its_secret(node: &Node) {
     node.create("stranger", idle(image("IfNotPresent"), json!({}))).await;
     node.create("sly", idle(image("Never"), json!({}))).await;
     node.run("colleague", idle(image("Never"), with_key)).await;
-    node.waits("stranger", "ImagePullBackOff").await;
-    node.waits("sly", "ErrImageNeverPull").await;
+    node.wait_for_waiting_reason("stranger", "ImagePullBackOff").await;
+    node.wait_for_waiting_reason("sly", "ErrImageNeverPull").await;
 }
 
-pub async fn pulls_run_side_by_side_with_the_nodes_credentials(node: &Node) {
+pub async fn pulls_run_in_parallel_with_node_credentials(node: &TestNode) {
     let gate = start_registry(node, "eu.cloud.test", 4).await;
     let names = ["pull-a", "pull-b", "pull-c", "pull-d", "pull-e"];
     gate.send_modify(|gate| gate.held = names.map(str::to_owned).into());
@@ -67,35 +67,35 @@ pub async fn pulls_run_side_by_side_with_the_nodes_credentials(node: &Node) {
         node.create(name, spec(name, "Always")).await;
     }
     let have_begun = async |count: usize| {
-        eventually("pulls begin", async || gate.borrow().asked.len() >= count).await;
-        // Time for one too many to show.
+        eventually("pulls begin", async || gate.borrow().requested.len() >= count).await;
+        // Wait long enough to detect a pull beyond the limit.
         tokio::time::sleep(Duration::from_millis(500)).await;
-        assert_eq!(gate.borrow().asked.len(), count);
+        assert_eq!(gate.borrow().requested.len(), count);
     };
     have_begun(3).await;
-    let first = gate.borrow().asked.first().unwrap().clone();
+    let first = gate.borrow().requested.first().unwrap().clone();
     gate.send_modify(|gate| gate.held.retain(|name| *name != first));
     node.ready(&first).await;
     have_begun(4).await;
     gate.send_modify(|gate| gate.held.clear());
-    // What the node's credentials have brought is every pod's.
+    // An image pulled with the node's credentials is available to every pod.
     node.create("pull-not", spec(&first, "Never")).await;
     futures::future::join_all(names.into_iter().chain(["pull-not"]).map(async |name| {
         node.ready(name).await;
         node.begin_deletion(name, 0).await;
-        node.gone(name).await;
+        node.wait_deleted(name).await;
     }))
     .await;
-    let asked: Value = node.shell("cat asked").parse().expect("the provider is called once for all pulls");
-    assert_eq!(asked["kind"], "CredentialProviderRequest");
-    assert!(names.iter().any(|name| asked["image"] == format!("eu.cloud.test/{name}")), "{asked}");
+    let request: Value = node.shell("cat asked").parse().expect("the provider is called once for all pulls");
+    assert_eq!(request["kind"], "CredentialProviderRequest");
+    assert!(names.iter().any(|name| request["image"] == format!("eu.cloud.test/{name}")), "{request}");
 }
 
-pub async fn an_image_is_a_volume(node: &Node) {
-    // Brought to the running node as a file, behind one that is corrupt.
+pub async fn image_can_be_mounted_as_volume(node: &TestNode) {
+    // Import the image into the running node, after a corrupt file.
     node.write("images/corrupt.tar", "no tar");
-    let archive = demo_of_this_machine(3).await.unwrap();
-    archive.write_to(&node.folder.join("images")).unwrap();
+    let archive = demo_from_host_busybox(3).await.unwrap();
+    archive.write_to(&node.dir.join("images")).unwrap();
     let snapshotter = node.cri.features().await.unwrap().snapshotter;
     eventually("the tar is imported", async || {
         node.cri.image_status(&archive.reference).await.unwrap().is_some()
@@ -106,7 +106,7 @@ pub async fn an_image_is_a_volume(node: &Node) {
         json!([{ "name": "data", "image": { "reference": archive.reference, "pullPolicy": "Never" } }]);
     let mounts = json!([{ "name": "data", "mountPath": "/data" }, { "name": "data", "mountPath": "/part", "subPath": "etc" }]);
     node.run("reader", idle(json!({ "volumeMounts": mounts }), json!({ "volumes": volumes }))).await;
-    // Which has containerd collect its garbage.
+    // Removing the image triggers containerd's garbage collection.
     node.cri.remove_image(&archive.reference).await.unwrap();
     let script =
         "cat /data/etc/demo-version /part/demo-version; touch /data/a || touch /part/a || echo read-only";
@@ -117,20 +117,20 @@ pub async fn an_image_is_a_volume(node: &Node) {
     );
     assert!(node.shell(&list).contains("View"));
     node.begin_deletion("reader", 0).await;
-    node.gone("reader").await;
+    node.wait_deleted("reader").await;
     eventually("the view is removed with its pod", async || node.shell(&list).is_empty()).await;
 }
 
 /// Serves a version of `demo` as any image of `host`.
-async fn start_registry(node: &Node, host: &str, version: u32) -> watch::Sender<Gate> {
-    let folder = node.folder.join(host);
-    demo_of_this_machine(version).await.unwrap().write_to(&folder).unwrap();
+async fn start_registry(node: &TestNode, host: &str, version: u32) -> watch::Sender<RegistryGate> {
+    let dir = node.dir.join(host);
+    demo_from_host_busybox(version).await.unwrap().write_to(&dir).unwrap();
     let index: Value = node.shell(&format!("cd {host} && tar -xf *.tar && cat index.json")).parse().unwrap();
-    let gate = watch::Sender::new(Gate::default());
+    let gate = watch::Sender::new(RegistryGate::default());
     let handle = gate.clone();
-    let answer = move |request: Request| async move {
+    let handler = move |request: Request| async move {
         let repository = request.uri().path().split('/').nth(2).unwrap().to_owned();
-        gate.send_modify(|gate| gate.asked.extend([repository.clone()]));
+        gate.send_modify(|gate| gate.requested.extend([repository.clone()]));
         gate.subscribe().wait_for(|gate| !gate.held.contains(&repository)).await.unwrap();
         let password = format!("Basic {}", BASE64_STANDARD.encode("user:word"));
         if request.headers().get("authorization").is_none_or(|given| *given != password) {
@@ -140,12 +140,12 @@ async fn start_registry(node: &Node, host: &str, version: u32) -> watch::Sender<
         let [manifest, kind] =
             ["digest", "mediaType"].map(|field| index["manifests"][0][field].as_str().unwrap());
         let digest = request.uri().path().split_once("/blobs/").map_or(manifest, |(_, digest)| digest);
-        let blob = std::fs::read(folder.join("blobs").join(digest.replace(':', "/"))).unwrap();
+        let blob = std::fs::read(dir.join("blobs").join(digest.replace(':', "/"))).unwrap();
         ([("content-type", kind), ("docker-content-digest", digest)], blob).into_response()
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     node.write(&format!("certs.d/{host}/hosts.toml"), &format!("server = \"{url}\"\n[host.\"{url}\"]\n"));
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handler)).into_future());
     handle
 }

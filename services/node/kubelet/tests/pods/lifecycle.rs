@@ -1,10 +1,10 @@
-//! Order, hooks, restarts, changes to a running pod, static pods.
+//! Tests container order, hooks, restarts, updates of a running pod, and static pods.
 
 use serde_json::json;
 
-use super::node::{DEMO, Node, command, condition, container, id, idle};
+use super::node::{DEMO, TestNode, command, condition, container, id, idle};
 
-pub async fn containers_start_and_stop_in_order(node: &Node) {
+pub async fn containers_start_and_stop_in_order(node: &TestNode) {
     let exec = |script: &str| json!({ "exec": { "command": command(script) } });
     let stays = |name: &str| format!("trap 'note {name}-term; exit 0' TERM; note {name}; sleep 1000 & wait");
     let sidecar = |name: &str, hooks| {
@@ -34,26 +34,29 @@ pub async fn containers_start_and_stop_in_order(node: &Node) {
     let pod = node.run("order", spec).await;
     assert!(condition(&pod, "Ready")["reason"].is_null(), "the reason for being unready is cleared");
     let up = "first init second main post-start last";
-    node.notes("order", up).await;
+    node.wait_for_journal("order", up).await;
     node.begin_deletion("order", 1000).await;
-    node.gone("order").await;
+    node.wait_deleted("order").await;
     assert_eq!(node.journal("order"), format!("{up} early-hook pre-stop main-term second-term first-term"));
 }
 
-pub async fn a_crash_loop_backs_off(node: &Node) {
+pub async fn a_crash_loop_backs_off(node: &TestNode) {
     let main = container("main", "printf why > /dev/termination-log; exit 3", json!({}));
     node.create("crash", json!({ "containers": [main] })).await;
-    let pod = node.waits("crash", "CrashLoopBackOff").await;
+    let pod = node.wait_for_waiting_reason("crash", "CrashLoopBackOff").await;
     let last = &pod["status"]["containerStatuses"][0]["lastState"]["terminated"];
     assert_eq!(
         json!([pod["status"]["phase"], last["exitCode"], last["message"]]),
         json!(["Running", 3, "why"])
     );
     node.change("crash", json!({ "activeDeadlineSeconds": 1 })).await;
-    assert_eq!(node.shows("crash", "/phase", "Failed").await["status"]["reason"], "DeadlineExceeded");
+    assert_eq!(
+        node.wait_for_status("crash", "/phase", "Failed").await["status"]["reason"],
+        "DeadlineExceeded"
+    );
 }
 
-pub async fn rules_restart_one_container_or_all(node: &Node) {
+pub async fn rules_restart_one_container_or_all(node: &TestNode) {
     for (name, action, journal) in
         [("one", "Restart", "init main main"), ("all", "RestartAllContainers", "init main init main")]
     {
@@ -63,12 +66,12 @@ pub async fn rules_restart_one_container_or_all(node: &Node) {
         let inits = [container("init", "note init", json!({}))];
         node.create(name, json!({ "restartPolicy": "Never", "initContainers": inits, "containers": [main] }))
             .await;
-        node.shows(name, "/phase", "Succeeded").await;
+        node.wait_for_status(name, "/phase", "Succeeded").await;
         assert_eq!(node.journal(name), journal);
     }
 }
 
-pub async fn a_running_pod_follows_its_spec(node: &Node) {
+pub async fn a_running_pod_follows_its_spec(node: &TestNode) {
     let env = json!([{ "name": "WORD", "valueFrom": { "fileKeyRef": { "volumeName": "out", "path": "env", "key": "A" } } }]);
     let inits = [container("init", r#"echo "A='from-file'" > /out/env"#, json!({}))];
     let first = node
@@ -84,22 +87,23 @@ pub async fn a_running_pod_follows_its_spec(node: &Node) {
         json!({ "targetContainerName": "main" }),
     );
     node.change("changing", json!({ "ephemeralContainers": [debugger] })).await;
-    node.shows("changing", "/ephemeralContainerStatuses/0/state/terminated/exitCode", 0).await;
+    node.wait_for_status("changing", "/ephemeralContainerStatuses/0/state/terminated/exitCode", 0).await;
     assert_eq!(node.journal("changing"), "WORD=from-file", "it sees its target's processes");
 
-    // Another image is started whatever the restart policy says, and a wrong one can be put right.
+    // A changed image restarts the container regardless of the restart policy, and an invalid image can be
+    // corrected.
     node.change("changing", json!({ "containers": [{ "name": "main", "image": "Not An Image" }] })).await;
-    node.waits("changing", "InvalidImageName").await;
+    node.wait_for_waiting_reason("changing", "InvalidImageName").await;
     node.change("changing", json!({ "containers": [{ "name": "main", "image": DEMO }] })).await;
     let second = node.ready("changing").await;
     assert_ne!(id(&second, 0), id(&first, 0));
     assert_eq!(condition(&second, "Ready")["observedGeneration"], 4);
 }
 
-pub async fn static_pods_follow_their_files(node: &Node) {
+pub async fn static_pods_follow_their_files(node: &TestNode) {
     let write = |version: &str| {
         let script = format!("trap 'note {version}-term; exit 0' TERM; note {version}; sleep 1000 & wait");
-        let volumes = json!([{ "name": "out", "hostPath": { "path": node.folder.join("out/static") } }]);
+        let volumes = json!([{ "name": "out", "hostPath": { "path": node.dir.join("out/static") } }]);
         let spec = json!({ "volumes": volumes, "containers": [container("main", &script, json!({}))] });
         let pod =
             json!({ "kind": "Pod", "metadata": { "name": "static", "namespace": "blue" }, "spec": spec });
@@ -109,10 +113,10 @@ pub async fn static_pods_follow_their_files(node: &Node) {
     let mirror = node.ready("static-n1").await;
     assert_eq!(mirror["metadata"]["ownerReferences"][0]["kind"], "Node");
     node.begin_deletion("static-n1", 30).await;
-    node.until("static-n1", "replaced", |pod| pod["metadata"]["uid"] != mirror["metadata"]["uid"]).await;
+    node.wait_for("static-n1", "replaced", |pod| pod["metadata"]["uid"] != mirror["metadata"]["uid"]).await;
     assert_eq!(id(&node.ready("static-n1").await, 0), id(&mirror, 0), "deleting a mirror stops nothing");
     write("v2");
-    node.notes("static", "v1 v1-term v2").await;
+    node.wait_for_journal("static", "v1 v1-term v2").await;
     node.shell("rm kubelet/manifests/static.json");
-    node.gone("static-n1").await;
+    node.wait_deleted("static-n1").await;
 }

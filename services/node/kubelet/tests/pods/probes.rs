@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use base_net::pki::{Ca, Profile, YEAR};
+use base_net::pki::{Ca, CertificateProfile, YEAR};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -12,9 +12,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::node::{IDLE, Node, command, container};
+use super::node::{IDLE, TestNode, command, container};
 
-pub async fn every_kind_of_probe_says_yes_and_no(node: &Node) {
+pub async fn every_probe_kind_can_succeed_and_fail(node: &TestNode) {
     let healthy = Arc::new(AtomicBool::new(true));
     let (plain, secure) = (serve(healthy.clone(), false).await, serve(healthy.clone(), true).await);
     let tcp = TcpListener::bind("127.0.0.1:7001").await.unwrap();
@@ -24,7 +24,7 @@ pub async fn every_kind_of_probe_says_yes_and_no(node: &Node) {
         ("https", json!({ "httpGet": { "port": secure, "scheme": "HTTPS", "httpHeaders": headers } })),
         ("grpc", json!({ "grpc": { "port": plain } })),
         ("tcp", json!({ "tcpSocket": { "port": 7001 } })),
-        // Says no by being late.
+        // Fails by timing out.
         ("exec", json!({ "exec": { "command": command("test ! -e $(FLAG) || exec sleep 1000") } })),
     ];
     let containers = probes.map(|(name, mut probe)| {
@@ -36,7 +36,7 @@ pub async fn every_kind_of_probe_says_yes_and_no(node: &Node) {
             "readinessProbe": probe,
             "ports": [{ "name": "web", "containerPort": plain }],
             "env": [{ "name": "FLAG", "value": "/out/ill" }],
-            // Answered with 500 for want of the word, which is no failure of a hook.
+            // Gets a 500 because the header is missing, which is not a failure for a hook.
             "lifecycle": { "postStart": { "httpGet": { "port": plain } } },
         });
         container(name, IDLE, more)
@@ -47,35 +47,35 @@ pub async fn every_kind_of_probe_says_yes_and_no(node: &Node) {
     node.write("out/probed/ill", "");
     let only_unready =
         |one: &Value| one["ready"] == false && one["started"] == true && one["restartCount"] == 0;
-    node.until("probed", "unready", |pod| {
+    node.wait_for("probed", "unready", |pod| {
         pod["status"]["containerStatuses"].as_array().unwrap().iter().all(only_unready)
     })
     .await;
     node.begin_deletion("probed", 0).await;
 }
 
-pub async fn a_probe_waits_its_delay_and_counts_its_successes(node: &Node) {
+pub async fn a_probe_waits_its_delay_and_counts_its_successes(node: &TestNode) {
     let uptime = "$(cut -d. -f1 /proc/uptime)";
     let exec = json!({ "command": command(&format!("note {uptime}")) });
     let probe = json!({ "exec": exec, "initialDelaySeconds": 8, "periodSeconds": 1, "successThreshold": 3, "timeoutSeconds": 10 });
     let main = container("main", &format!("note {uptime}; {IDLE}"), json!({ "readinessProbe": probe }));
     node.run("delayed", json!({ "containers": [main] })).await;
     let at_s: Vec<u64> = node.journal("delayed").split(' ').map(|word| word.parse().unwrap()).collect();
-    // Half of the delay: on a busy machine the shell is late with its first word.
+    // Check only half of the delay, because on a busy machine the shell writes its first entry late.
     assert!(at_s.len() > 3 && at_s[1] >= at_s[0] + 4, "{at_s:?}");
     node.begin_deletion("delayed", 0).await;
 }
 
-pub async fn the_unhealthy_are_restarted(node: &Node) {
-    let nobody = json!({ "tcpSocket": { "port": 1 }, "periodSeconds": 1, "failureThreshold": 2, "terminationGracePeriodSeconds": 1 });
+pub async fn unhealthy_containers_are_restarted(node: &TestNode) {
+    let closed_port = json!({ "tcpSocket": { "port": 1 }, "periodSeconds": 1, "failureThreshold": 2, "terminationGracePeriodSeconds": 1 });
     let containers = [
-        container("dead", IDLE, json!({ "livenessProbe": nobody })),
-        container("deaf", "exec sleep 1000", json!({ "startupProbe": nobody })),
+        container("dead", IDLE, json!({ "livenessProbe": closed_port })),
+        container("deaf", "exec sleep 1000", json!({ "startupProbe": closed_port })),
     ];
     let spec = json!({ "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1000, "containers": containers });
     node.create("unhealthy", spec).await;
-    node.shows("unhealthy", "/containerStatuses/0/lastState/terminated/exitCode", 0).await;
-    node.shows("unhealthy", "/containerStatuses/1/lastState/terminated/exitCode", 137).await;
+    node.wait_for_status("unhealthy", "/containerStatuses/0/lastState/terminated/exitCode", 0).await;
+    node.wait_for_status("unhealthy", "/containerStatuses/1/lastState/terminated/exitCode", 137).await;
     node.begin_deletion("unhealthy", 0).await;
 
     let hooks = json!({ "lifecycle": { "postStart": { "httpGet": { "port": 1 } } } });
@@ -85,14 +85,19 @@ pub async fn the_unhealthy_are_restarted(node: &Node) {
         json!({ "restartPolicy": "Never", "terminationGracePeriodSeconds": 0, "containers": containers }),
     )
     .await;
-    node.shows("bad-hook", "/phase", "Failed").await;
+    node.wait_for_status("bad-hook", "/phase", "Failed").await;
 }
 
-/// A server of HTTP and of gRPC's health service; gives its port.
+/// Starts a server for HTTP and the gRPC health service, and returns its port.
 async fn serve(healthy: Arc<AtomicBool>, secure: bool) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let profile = Profile { common_name: "pod".into(), server: true, lifetime: YEAR, ..Profile::default() };
+    let profile = CertificateProfile {
+        common_name: "pod".into(),
+        server: true,
+        lifetime: YEAR,
+        ..CertificateProfile::default()
+    };
     let identity = Ca::generate("unknown").unwrap().issue(&profile).unwrap();
     let tls = tokio_rustls::TlsAcceptor::from(base_net::tls::server(&identity, None, &[]).unwrap());
     tokio::spawn(async move {
@@ -100,7 +105,7 @@ async fn serve(healthy: Arc<AtomicBool>, secure: bool) -> u16 {
             let (healthy, tls) = (healthy.load(Ordering::Relaxed), tls.clone());
             tokio::spawn(async move {
                 let service = hyper::service::service_fn(move |request| async move {
-                    Ok::<_, Infallible>(answer(&request, healthy))
+                    Ok::<_, Infallible>(handle(&request, healthy))
                 });
                 let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
                 if secure {
@@ -114,7 +119,7 @@ async fn serve(healthy: Arc<AtomicBool>, secure: bool) -> u16 {
     port
 }
 
-fn answer(request: &Request<hyper::body::Incoming>, healthy: bool) -> Response<axum::body::Body> {
+fn handle(request: &Request<hyper::body::Incoming>, healthy: bool) -> Response<axum::body::Body> {
     let (response, nothing) = (Response::builder(), axum::body::Body::empty());
     let response = match request.uri().path() {
         "/grpc.health.v1.Health/Check" => {

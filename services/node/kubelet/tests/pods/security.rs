@@ -1,10 +1,10 @@
-//! Security contexts, namespaces and runtime classes, as a container's processes find them.
+//! Tests security contexts, namespaces and runtime classes from inside containers.
 
 use serde_json::json;
 
-use super::node::{Node, container, eventually, id, idle};
+use super::node::{TestNode, container, eventually, id, idle};
 
-pub async fn a_restricted_pod_is_held_to_its_context(node: &Node) {
+pub async fn restricted_pod_is_confined_by_its_security_context(node: &TestNode) {
     let profile = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO" }] });
     node.write("kubelet/seccomp/no-mkdir.json", &profile.to_string());
     let own = json!({
@@ -34,7 +34,7 @@ pub async fn a_restricted_pod_is_held_to_its_context(node: &Node) {
     }
 }
 
-pub async fn a_privileged_pod_has_the_machine(node: &Node) {
+pub async fn privileged_pod_shares_host_namespaces(node: &TestNode) {
     let class = json!({ "metadata": { "name": "other" }, "handler": "crun" });
     node.api.put("/apis/node.k8s.io/v1/runtimeclasses/other", class).await;
     let spec = json!({ "hostNetwork": true, "hostPID": true, "hostIPC": true, "runtimeClassName": "other" });
@@ -46,7 +46,7 @@ pub async fn a_privileged_pod_has_the_machine(node: &Node) {
     assert!(node.shell("cat crun.log").contains(&id(&pod, 0)), "its class's handler runs it");
 }
 
-pub async fn the_node_opens_no_device_or_pipe_for_a_pod(node: &Node) {
+pub async fn the_node_opens_no_device_or_pipe_for_a_pod(node: &TestNode) {
     assert_eq!(node.shell("stat -c %a kubelet"), "750", "volumes are hidden from the machine's users");
     // /dev/zero stands for the machine's disk.
     let inits = [container("init", "mknod /out/device c 1 5 && mknod /out/pipe p", json!({}))];
@@ -59,16 +59,16 @@ pub async fn the_node_opens_no_device_or_pipe_for_a_pod(node: &Node) {
         json!({ "restartPolicy": "Never", "initContainers": inits, "containers": containers }),
     )
     .await;
-    let pod = node.shows("prying", "/phase", "Succeeded").await;
+    let pod = node.wait_for_status("prying", "/phase", "Succeeded").await;
     let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
     assert_eq!(json!([ended["exitCode"], ended["message"]]), json!([0, null]));
 }
 
-pub async fn what_cannot_be_kept_is_refused(node: &Node) {
+pub async fn unsatisfiable_pods_are_rejected(node: &TestNode) {
     let port = json!([{ "containerPort": 7002, "hostPort": 7002 }]);
     let no_root = json!({ "securityContext": { "runAsNonRoot": true }, "ports": port });
     node.create("root", idle(no_root, json!({ "hostNetwork": true }))).await;
-    node.waits("root", "CreateContainerConfigError").await;
+    node.wait_for_waiting_reason("root", "CreateContainerConfigError").await;
     for (name, own, spec, reason) in [
         ("same-port", json!({ "ports": port }), json!({}), "NodePorts"),
         (
@@ -85,20 +85,20 @@ pub async fn what_cannot_be_kept_is_refused(node: &Node) {
         ),
     ] {
         node.create(name, idle(own, spec)).await;
-        assert_eq!(node.shows(name, "/phase", "Failed").await["status"]["reason"], reason);
+        assert_eq!(node.wait_for_status(name, "/phase", "Failed").await["status"]["reason"], reason);
         node.begin_deletion(name, 30).await;
-        node.gone(name).await;
+        node.wait_deleted(name).await;
     }
 }
 
-pub async fn a_pod_has_users_of_its_own_or_does_not_start(node: &Node) {
+pub async fn user_namespace_is_used_or_pod_does_not_start(node: &TestNode) {
     if node.cri.features().await.unwrap().user_namespaces.is_empty() {
         node.create("own-users", idle(json!({}), json!({ "hostUsers": false }))).await;
         eventually("hostUsers is refused", async || {
             node.api.has_event("does not support user namespaces").await
         })
         .await;
-        node.shows("own-users", "/phase", "Pending").await;
+        node.wait_for_status("own-users", "/phase", "Pending").await;
         return;
     }
     let name = json!([{ "path": "name", "mode": 0o400, "fieldRef": { "fieldPath": "metadata.name" } }]);
@@ -115,11 +115,11 @@ pub async fn a_pod_has_users_of_its_own_or_does_not_start(node: &Node) {
     ] {
         assert_eq!(node.exec("own-users", script).await, expected, "{script}");
     }
-    let told = node.api.get("/api/v1/nodes/n1").await.unwrap();
-    assert_eq!(told["status"]["runtimeHandlers"][0]["features"]["userNamespaces"], true);
+    let reported = node.api.get("/api/v1/nodes/n1").await.unwrap();
+    assert_eq!(reported["status"]["runtimeHandlers"][0]["features"]["userNamespaces"], true);
 }
 
-pub async fn strict_groups_are_reported_or_refused(node: &Node) {
+pub async fn strict_groups_are_reported_or_refused(node: &TestNode) {
     let context = json!({ "runAsUser": 7, "runAsGroup": 8, "supplementalGroups": [9], "supplementalGroupsPolicy": "Strict" });
     node.create("strict", idle(json!({}), json!({ "securityContext": context }))).await;
     let is_able = node.cri.features().await.unwrap().supplemental_groups_policy;
@@ -127,11 +127,11 @@ pub async fn strict_groups_are_reported_or_refused(node: &Node) {
         let user = &node.ready("strict").await["status"]["containerStatuses"][0]["user"];
         assert_eq!(user["linux"], json!({ "uid": 7, "gid": 8, "supplementalGroups": [8, 9] }));
     } else {
-        node.shows("strict", "/reason", "SupplementalGroupsPolicyNotSupported").await;
+        node.wait_for_status("strict", "/reason", "SupplementalGroupsPolicyNotSupported").await;
     }
     eventually("the Node reports whether the policy is supported", async || {
-        let told = node.api.get("/api/v1/nodes/n1").await.unwrap_or_default();
-        told["status"]["features"]["supplementalGroupsPolicy"] == is_able
+        let reported = node.api.get("/api/v1/nodes/n1").await.unwrap_or_default();
+        reported["status"]["features"]["supplementalGroupsPolicy"] == is_able
     })
     .await;
 }

@@ -1,22 +1,23 @@
-//! What a node lives through. A pod that has nothing to do with any of it runs all the while, and must not notice.
+//! Tests the node's tolerance of faults. An unrelated pod runs throughout and must not be affected.
 
 use std::time::{Duration, Instant};
 
 use jiff::SignedDuration;
 use serde_json::json;
 
-use super::node::{Node, command, container, eventually, id, idle, path};
+use super::node::{TestNode, command, container, eventually, id, idle, path};
 
-/// For a longer search: how many sets of pods live and die under kubelets that are killed by the clock.
-/// No two such runs are alike, so what they find becomes a case of its own.
+/// Environment variable for longer runs: the number of rounds in which the kubelet is killed at timed
+/// intervals while pods start and stop. These runs are not reproducible, so each bug they find becomes its
+/// own test case.
 const KILL_ROUNDS: &str = "ROADSTEAD_KILL_ROUNDS";
 
-/// Notes its start, and ends when the test writes `stop`.
-const OBEDIENT: &str =
+/// A script that records its start, and exits when the test writes `stop`.
+const RUN_UNTIL_STOPPED: &str =
     "trap 'exit 0' TERM; note up $WORD; until rm /out/stop; do sleep 0.2; done 2> /dev/null";
 
-pub async fn one_blow_after_another(node: &Node) {
-    // One probe that is taken for failed would be the end of it.
+pub async fn survives_a_sequence_of_faults(node: &TestNode) {
+    // A single probe that is counted as failed would restart the pod.
     let probe = |script: &str, period_s: u32| json!({ "exec": { "command": command(script) }, "periodSeconds": period_s, "failureThreshold": 1, "timeoutSeconds": 100 });
     let liveness = probe("if rm /out/hold; then note held; exec sleep 60; fi", 1);
     let probes = json!({ "livenessProbe": liveness, "readinessProbe": probe("true", 1000) });
@@ -35,7 +36,7 @@ pub async fn one_blow_after_another(node: &Node) {
         the_kubelet_is_killed_at_any_moment(node, round).await;
     }
     untouched("kubelet kills").await;
-    the_api_server_is_away_for_an_hour(node).await;
+    the_api_server_is_down_for_an_hour(node).await;
     untouched("an hour-long API server outage").await;
     the_clock_is_set_back_while_the_disk_is_full(node).await;
     untouched("clock and disk").await;
@@ -43,21 +44,21 @@ pub async fn one_blow_after_another(node: &Node) {
     untouched("failures of other pods").await;
 }
 
-async fn containerd_is_killed(node: &Node) {
-    node.run("meanwhile", json!({ "containers": [container("main", OBEDIENT, json!({}))] })).await;
+async fn containerd_is_killed(node: &TestNode) {
+    node.run("meanwhile", json!({ "containers": [container("main", RUN_UNTIL_STOPPED, json!({}))] })).await;
     // In the middle of a probe.
     node.write("out/bystander/hold", "");
-    node.notes("bystander", "held").await;
+    node.wait_for_journal("bystander", "held").await;
     // These are the processes of the test's own namespace.
     node.shell("kill -KILL $(grep -lsx containerd /proc/[0-9]*/comm | cut -d/ -f3)");
     node.write("out/meanwhile/stop", "");
-    node.notes("meanwhile", "up up").await;
+    node.wait_for_journal("meanwhile", "up up").await;
     remove(node, "meanwhile").await;
 }
 
-async fn the_kubelet_is_killed_in_every_phase(node: &Node) {
+async fn the_kubelet_is_killed_in_every_phase(node: &TestNode) {
     let gate = |name: &str| format!("note {name}; until test -e /out/{name}; do sleep 0.1; done");
-    // The pause lets the runtime finish starting the hook, so that the kill always meets one that runs.
+    // The pause lets the runtime finish starting the hook, so that the kill always happens while it runs.
     let hook = |name: &str| json!({ "exec": { "command": command(&format!("heard main; test -e /out/{name} || {{ sleep 0.5; {}; }}", gate(name))) } });
     let script =
         format!("trap 'trap \"\" TERM; {}; exit 0' TERM; note main; sleep 1000 & wait", gate("term"));
@@ -70,9 +71,9 @@ async fn the_kubelet_is_killed_in_every_phase(node: &Node) {
     node.create("phases", json!({ "restartPolicy": "Never", "initContainers": inits, "containers": [main] }))
         .await;
     node.run("orphan", idle(json!({}), json!({}))).await;
-    // Each phase ends while there is no kubelet.
+    // Each phase finishes while the kubelet is down.
     let kill_in = async |phase: &str, journal: &str| {
-        node.notes("phases", journal).await;
+        node.wait_for_journal("phases", journal).await;
         node.kill_kubelet().await;
         node.write(&format!("out/phases/{phase}"), "");
         if phase == "term" {
@@ -80,19 +81,20 @@ async fn the_kubelet_is_killed_in_every_phase(node: &Node) {
         }
         node.start_kubelet().await;
     };
-    node.shows("phases", "/initContainerStatuses/0/started", true).await;
+    node.wait_for_status("phases", "/initContainerStatuses/0/started", true).await;
     kill_in("init", "init").await;
     kill_in("post", "init main post").await;
     node.ready("phases").await;
     node.begin_deletion("phases", 1000).await;
     kill_in("pre", "init main post pre").await;
     kill_in("term", "init main post pre term").await;
-    tokio::join!(node.gone("phases"), node.gone("orphan"));
+    tokio::join!(node.wait_deleted("phases"), node.wait_deleted("orphan"));
     assert_eq!(node.journal("phases"), "init main post pre term", "nothing ran twice");
 }
 
-/// What a kubelet leaves that is killed within a start: a task of a container that CRI takes for ended.
-async fn the_runtime_loses_a_task(node: &Node) {
+/// Simulates a kubelet killed during a start, which leaves a running task for a container that the CRI
+/// considers exited.
+async fn the_runtime_loses_a_task(node: &TestNode) {
     let inits = [container("init", "mkdir /out/once || exec sleep 1000", json!({}))];
     let pod = node.run("lossy", idle(json!({}), json!({ "initContainers": inits }))).await;
     let id = pod["status"]["initContainerStatuses"][0]["containerID"]
@@ -104,10 +106,10 @@ async fn the_runtime_loses_a_task(node: &Node) {
     remove(node, "lossy").await;
 }
 
-async fn the_kubelet_is_killed_at_any_moment(node: &Node, round: u64) {
+async fn the_kubelet_is_killed_at_any_moment(node: &TestNode, round: u64) {
     let inits = [container("init", "true", json!({}))];
     let spec = idle(json!({}), json!({ "initContainers": inits, "terminationGracePeriodSeconds": 1 }));
-    // Each kubelet lives longer than the last, and meets pods of every age.
+    // Each kubelet runs longer than the previous one, and sees pods at every stage.
     let lives_ms = [20, 50, 90, 140, 200, 300].map(|life_ms| life_ms * (1 + round % 5));
     let names = lives_ms.map(|life_ms| format!("cut-{round}-{life_ms}"));
     let live_for = async |life_ms| {
@@ -134,65 +136,66 @@ async fn the_kubelet_is_killed_at_any_moment(node: &Node, round: u64) {
         node.begin_deletion(name, 1).await;
         live_for(life_ms).await;
     }
-    // One vanishes from the cluster while no kubelet looks.
+    // One pod is deleted from the API while the kubelet is down.
     node.kill_kubelet().await;
     node.api.remove(&path(&names[0])).await;
     node.start_kubelet().await;
     for name in &names {
-        node.gone(name).await;
+        node.wait_deleted(name).await;
     }
 }
 
-async fn the_api_server_is_away_for_an_hour(node: &Node) {
+async fn the_api_server_is_down_for_an_hour(node: &TestNode) {
     let volumes = json!([{ "name": "token", "projected": { "sources": [{ "serviceAccountToken": { "path": "token" } }] } }]);
     node.api.put("/api/v1/namespaces/blue/configmaps/words", json!({ "data": { "WORD": "kept" } })).await;
-    let main = container("main", OBEDIENT, json!({ "envFrom": [{ "configMapRef": { "name": "words" } }] }));
+    let main =
+        container("main", RUN_UNTIL_STOPPED, json!({ "envFrom": [{ "configMapRef": { "name": "words" } }] }));
     node.run("alone", json!({ "volumes": volumes, "containers": [main] })).await;
-    node.api.set_away(true);
+    node.api.set_unavailable(true);
     *node.clock.ahead.lock() = (SignedDuration::from_hours(1), Duration::from_secs(3600));
     node.write("out/alone/stop", "");
-    node.notes("alone", "up kept up kept").await;
-    // What the node lifecycle controller does to the pods of a silent node.
+    node.wait_for_journal("alone", "up kept up kept").await;
+    // The node lifecycle controller does this to the pods of an unreachable node.
     node.api
         .patch(
             &path("bystander"),
             &json!({ "status": { "conditions": [{ "type": "Ready", "status": "False" }] } }),
         )
         .await;
-    node.api.set_away(false);
-    node.shows("alone", "/containerStatuses/0/restartCount", 1).await;
+    node.api.set_unavailable(false);
+    node.wait_for_status("alone", "/containerStatuses/0/restartCount", 1).await;
     node.ready("bystander").await;
     remove(node, "alone").await;
 }
 
-async fn the_clock_is_set_back_while_the_disk_is_full(node: &Node) {
+async fn the_clock_is_set_back_while_the_disk_is_full(node: &TestNode) {
     node.shell("! head -c 16M /dev/zero > kubelet/pods/bystander/filler");
     node.create("no-room", idle(json!({}), json!({}))).await;
-    node.until("no-room", "reporting the full disk", |pod| {
+    node.wait_for("no-room", "reporting the full disk", |pod| {
         pod["status"].to_string().contains("No space left")
     })
     .await;
-    // Its next try is due in an hour, by this clock.
+    // After this, the next retry would be due in an hour.
     node.clock.ahead.lock().0 = SignedDuration::ZERO;
     node.shell("rm kubelet/pods/bystander/filler");
     node.ready("no-room").await;
     remove(node, "no-room").await;
 }
 
-async fn a_container_hangs(node: &Node) {
+async fn a_container_hangs(node: &TestNode) {
     let hook = json!({ "exec": { "command": command("note hangs; exec sleep 1000") } });
     let main =
         container("main", "exec sleep 1000", json!({ "lifecycle": { "postStart": hook, "preStop": hook } }));
     node.create("hung", json!({ "containers": [main] })).await;
-    node.notes("hung", "hangs").await;
+    node.wait_for_journal("hung", "hangs").await;
     node.begin_deletion("hung", 1000).await;
-    node.notes("hung", "hangs hangs").await;
+    node.wait_for_journal("hung", "hangs hangs").await;
     node.begin_deletion("hung", 1).await;
-    node.gone("hung").await;
+    node.wait_deleted("hung").await;
     assert_eq!(node.journal("hung"), "hangs hangs", "a shorter grace period runs no hook again");
 }
 
-async fn a_sandbox_dies(node: &Node) {
+async fn a_sandbox_dies(node: &TestNode) {
     let main = container("main", "trap 'note term; exit 0' TERM; note up; sleep 1000 & wait", json!({}));
     let old = node
         .run(
@@ -200,26 +203,26 @@ async fn a_sandbox_dies(node: &Node) {
             json!({ "initContainers": [container("init", "note init", json!({}))], "containers": [main] }),
         )
         .await;
-    node.notes("homeless", "init up").await;
+    node.wait_for_journal("homeless", "init up").await;
     let sandboxes = node
         .cri
         .list_pod_sandboxes([("io.kubernetes.pod.uid".to_owned(), "homeless".to_owned())].into())
         .await;
-    let address = node.folder.join("cni/addresses/pods").join(old["status"]["podIP"].as_str().unwrap());
+    let address = node.dir.join("cni/addresses/pods").join(old["status"]["podIP"].as_str().unwrap());
     assert!(address.exists());
     node.shell(&format!(
         "ctr -a $PWD/containerd.sock -n k8s.io tasks kill -s KILL {}",
         sandboxes.unwrap()[0].id
     ));
-    node.notes("homeless", "init up term init up").await;
-    let new = node.shows("homeless", "/containerStatuses/0/restartCount", 1).await;
+    node.wait_for_journal("homeless", "init up term init up").await;
+    let new = node.wait_for_status("homeless", "/containerStatuses/0/restartCount", 1).await;
     assert_eq!(new["status"]["podIPs"], json!([{ "ip": new["status"]["podIP"] }]));
     eventually("its old address is released", async || !address.exists()).await;
     remove(node, "homeless").await;
 }
 
 /// 110 pods, and one too many.
-pub async fn the_node_is_filled_at_once(node: &Node) {
+pub async fn the_node_is_filled_at_once(node: &TestNode) {
     let names: Vec<String> =
         (0..=node.config.capacity.pods).map(|number| format!("burst-{number}")).collect();
     for name in &names {
@@ -228,14 +231,14 @@ pub async fn the_node_is_filled_at_once(node: &Node) {
     let mut refused = Vec::new();
     for name in &names {
         let pod = node
-            .until(name, "settled", |pod| crate::is_ready(pod) || pod["status"]["phase"] == "Failed")
+            .wait_for(name, "settled", |pod| crate::is_ready(pod) || pod["status"]["phase"] == "Failed")
             .await;
         refused.extend(pod["status"].get("reason").cloned());
     }
     assert_eq!(refused, ["OutOfpods"]);
 }
 
-async fn remove(node: &Node, name: &str) {
+async fn remove(node: &TestNode, name: &str) {
     node.begin_deletion(name, 0).await;
-    node.gone(name).await;
+    node.wait_deleted(name).await;
 }

@@ -1,12 +1,13 @@
-//! How the pods of this node reach those of the others: plain routes, or VXLAN (RFC 7348).
+//! Connects the pods of this node to the pods of other nodes, with direct routes or VXLAN (RFC 7348).
 //!
-//! [`Underlay::apply`] reads what the kernel has (`kernel`), decides what it should have (`plan`) and makes the
-//! difference. [`Underlay::probe`] finds out whether that works: every node holds the first address of its pod
-//! range, which no pod is given, and pings the others' from there (`probe`). A network that drops packets with
-//! pods' addresses, as clouds do, is thereby noticed and crossed by VXLAN. One that drops large packets
-//! is noticed too (`mtu`), and the route says what it carries.
+//! [`Underlay::apply`] reads the kernel's state (`kernel`), computes the desired state (`plan`) and applies
+//! the difference. [`Underlay::probe`] tests the result: every node holds the first address of its pod CIDR,
+//! which is never assigned to a pod, and pings the first addresses of the other nodes from it (`probe`). If
+//! the network drops packets with pod addresses, as clouds do, the node switches to VXLAN. If it drops large
+//! packets (`mtu`), the measured MTU is set on the route.
 //!
-//! Not here: encryption, and nodes that cannot reach one another's InternalIP. Those are reported, not relayed.
+//! Not here: encryption, and nodes that cannot reach one another's InternalIP. Those are reported, not
+//! relayed.
 
 mod kernel;
 mod mtu;
@@ -22,9 +23,9 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use self::kernel::{Forwarding, Link, Route};
-use self::plan::Plan;
-use self::probe::Reach;
+use self::kernel::{ForwardingState, NetworkLink, PodRoute};
+use self::plan::UnderlayPlan;
+use self::probe::PeerReachability;
 use crate::{CommandError, Subnet, nft};
 
 /// The VXLAN device, its network identifier and its UDP port (IANA's).
@@ -34,41 +35,44 @@ const PORT: u16 = 4789;
 /// The nftables table that masquerades, and guards the VXLAN port.
 const TABLE: &str = "roadstead-pods";
 
-/// Nodes pinged in one round, so that a cluster's probes grow with its size and not with the square of it.
+/// Maximum number of nodes pinged per round, so that a cluster's probe traffic grows linearly with its size,
+/// not quadratically.
 const PROBES_PER_ROUND: usize = 128;
-/// Paths whose MTU is measured in one round, and the rounds for which a measurement holds.
-const MEASURES_PER_ROUND: usize = 32;
-const MEASURE_EVERY_ROUNDS: u64 = 20;
+/// Maximum number of paths whose MTU is measured per round.
+const MTU_PROBES_PER_ROUND: usize = 32;
+/// Number of rounds for which a measured MTU stays valid.
+const MTU_PROBE_INTERVAL_ROUNDS: u64 = 20;
 
-/// What carries packets between nodes.
+/// The transport for pod traffic between nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Mode {
-    /// Routes to nodes of the same subnet, if they prove to work; VXLAN otherwise.
+pub enum UnderlayMode {
+    /// Direct routes to nodes in the same subnet if probes show that they work, and VXLAN otherwise.
     #[default]
     Auto,
-    /// Routes to nodes of the same subnet; others are left to the network's routers. Pods get the whole MTU.
+    /// Direct routes to nodes in the same subnet. The network's routers must handle other nodes. Pods get the
+    /// full MTU.
     Routes,
     /// VXLAN to every node.
     Vxlan,
 }
 
-/// Another node.
+/// Another node of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerNode {
     pub pod_cidrs: Vec<Subnet>,
-    /// Its InternalIPs.
+    /// The node's InternalIP addresses.
     pub addresses: Vec<IpAddr>,
-    /// Only a node that is Ready is expected to answer.
+    /// True if the node is Ready. Only Ready nodes are expected to respond to probes.
     pub ready: bool,
-    /// When it registered, in seconds of Unix time. Of two that claim one range, the older has it.
+    /// Registration time in Unix seconds. If two nodes claim the same CIDR, the older node wins.
     pub created_s: i64,
 }
 
 /// Nodes by name.
-pub type Peers = BTreeMap<String, Peer>;
+pub type Peers = BTreeMap<String, PeerNode>;
 
-/// Why the way to other nodes' pods is not as it should be.
+/// A failure to set up connectivity to the pods of other nodes.
 #[derive(Debug, thiserror::Error)]
 pub enum UnderlayError {
     #[error("no interface has this node's address {0}")]
@@ -84,7 +88,7 @@ pub enum UnderlayError {
     Command(#[from] CommandError),
 }
 
-/// The second family of a dual-stack cluster. They matter only to a node that is given an IPv6 pod range.
+/// The IPv6 CIDRs of a dual-stack cluster. They are used only if the node is assigned an IPv6 pod CIDR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Ipv6Ranges {
@@ -92,41 +96,48 @@ pub struct Ipv6Ranges {
     pub pod_cidr: Subnet,
 }
 
-/// This node's side of the network between nodes.
+/// Manages this node's routes, VXLAN device and nftables rules for pod traffic between nodes.
+///
+/// Call [`Underlay::apply`] when the set of nodes changes, and [`Underlay::probe`] periodically.
 #[derive(Debug)]
 pub struct Underlay {
     address: IpAddr,
-    mode: Mode,
+    mode: UnderlayMode,
     pod_mtu: u32,
     cluster_cidr: Subnet,
     ipv6: Option<Ipv6Ranges>,
-    reach: BTreeMap<String, Reach>,
+    reachability: BTreeMap<String, PeerReachability>,
     round: u64,
-    /// What the table was last made from.
+    /// The rules that were last applied to the table.
     rules: String,
 }
 
 impl Underlay {
-    /// For the node at `address`. Finds the MTU, and whether there is VXLAN.
+    /// Creates the underlay for the node at `address` and computes the pod MTU. In `Auto` mode, falls back to
+    /// direct routes if the VXLAN device cannot be created.
+    ///
+    /// # Errors
+    /// Returns `NoUplink` if no interface has `address`, and `NoVxlan` if `Vxlan` mode is not available.
     pub async fn new(
         address: IpAddr,
-        mut mode: Mode,
+        mut mode: UnderlayMode,
         cluster_cidr: Subnet,
     ) -> Result<Underlay, UnderlayError> {
         let links = kernel::links().await?;
         let mtu = uplink(&links, address)?.mtu;
-        match kernel::keep_device(&links, (mode != Mode::Routes).then_some(address)).await {
-            Err(error) if mode == Mode::Auto => {
+        match kernel::ensure_device(&links, (mode != UnderlayMode::Routes).then_some(address)).await {
+            Err(error) if mode == UnderlayMode::Auto => {
                 warn!("{error}; pods reach other nodes by plain routes only");
-                mode = Mode::Routes;
+                mode = UnderlayMode::Routes;
             }
             other => other?,
         }
-        // Also where routes would do today: a pod keeps its MTU for life, and the next node may be far away.
+        // Reserve the VXLAN overhead even if direct routes work now. A pod's MTU never changes, and the next
+        // node may be in another subnet.
         let overhead = match (mode, address) {
-            (Mode::Routes, _) => 0,
-            (Mode::Auto | Mode::Vxlan, IpAddr::V4(_)) => 50,
-            (Mode::Auto | Mode::Vxlan, IpAddr::V6(_)) => 70,
+            (UnderlayMode::Routes, _) => 0,
+            (UnderlayMode::Auto | UnderlayMode::Vxlan, IpAddr::V4(_)) => 50,
+            (UnderlayMode::Auto | UnderlayMode::Vxlan, IpAddr::V6(_)) => 70,
         };
         let pod_mtu = mtu.min(u16::MAX.into()).saturating_sub(overhead);
         Ok(Underlay {
@@ -135,91 +146,98 @@ impl Underlay {
             pod_mtu,
             cluster_cidr,
             ipv6: None,
-            reach: BTreeMap::new(),
+            reachability: BTreeMap::new(),
             round: 0,
             rules: String::new(),
         })
     }
 
-    /// The same in a cluster that may have these ranges too.
+    /// Sets the IPv6 CIDRs that the cluster uses if it is dual-stack.
     pub fn with_ipv6(self, ranges: Ipv6Ranges) -> Underlay {
         Underlay { ipv6: Some(ranges), ..self }
     }
 
-    /// The largest packet of a pod that reaches every node in one piece.
+    /// Returns the size in bytes of the largest pod packet that reaches every node without fragmentation.
     pub fn pod_mtu(&self) -> u32 {
         self.pod_mtu
     }
 
-    /// Makes the kernel's state that of a node with the pod ranges `own` among `peers`, whatever it was.
+    /// Reconciles the kernel's state, from any previous state, for a node with the pod CIDRs `own` and the
+    /// given `peers`.
+    ///
+    /// # Errors
+    /// Returns `NoIpv6` if `own` has an IPv6 CIDR that the kernel cannot forward, and `Command` if `ip`,
+    /// `bridge` or `nft` fails.
     pub async fn apply(&mut self, own: &[Subnet], peers: &Peers) -> Result<(), UnderlayError> {
         let links = kernel::links().await?;
         if own.iter().any(|cidr| !cidr.is_ipv4()) {
-            kernel::forward_ipv6(&links).map_err(|_| UnderlayError::NoIpv6)?;
+            kernel::enable_ipv6_forwarding(&links).map_err(|_| UnderlayError::NoIpv6)?;
         }
-        let has_vxlan = self.mode != Mode::Routes;
-        kernel::keep_device(&links, has_vxlan.then_some(self.address)).await?;
-        let present = Forwarding::read(has_vxlan).await?;
-        self.reach.retain(|name, _| peers.contains_key(name));
+        let has_vxlan = self.mode != UnderlayMode::Routes;
+        kernel::ensure_device(&links, has_vxlan.then_some(self.address)).await?;
+        let observed = ForwardingState::read(has_vxlan).await?;
+        self.reachability.retain(|name, _| peers.contains_key(name));
         for (name, peer) in peers {
-            // What an earlier run found out holds: trying again would cut the pods off meanwhile.
-            let route = peer.pod_cidrs.first().and_then(|cidr| present.routes.get(cidr));
-            self.reach.entry(name.clone()).or_insert_with(|| {
-                let mut reach = Reach::new(route == Some(&Route::Vxlan));
-                reach.mtu = peer.pod_cidrs.first().and_then(|cidr| present.mtus.get(cidr)).copied();
+            // Keep the transport that an earlier run chose. Probing from scratch would interrupt pod traffic.
+            let route = peer.pod_cidrs.first().and_then(|cidr| observed.routes.get(cidr));
+            self.reachability.entry(name.clone()).or_insert_with(|| {
+                let mut reach = PeerReachability::new(route == Some(&PodRoute::Vxlan));
+                reach.mtu = peer.pod_cidrs.first().and_then(|cidr| observed.mtus.get(cidr)).copied();
                 reach
             });
         }
-        let plan = Plan::of(self, own, &uplink(&links, self.address)?.subnets(), peers);
+        let plan = UnderlayPlan::compute(self, own, &uplink(&links, self.address)?.subnets(), peers);
         if plan.rules != self.rules || !nft::has_chain(TABLE, "postrouting").await {
             nft::apply(&plan.rules).await?;
             self.rules = plan.rules;
         }
-        let mut commands = kernel::own_end(&links, own, has_vxlan, self.pod_mtu);
-        present.lead_to(&plan.forwarding, &mut commands);
+        let mut commands = kernel::local_endpoint_commands(&links, own, has_vxlan, self.pod_mtu);
+        observed.append_diff(&plan.forwarding, &mut commands);
         Ok(commands.run().await?)
     }
 
-    /// One round of pings, which waits for three times `patience` at most. True if the way to some node is to
-    /// change, which takes an [`Underlay::apply`].
-    pub async fn probe(&mut self, own: &[Subnet], peers: &Peers, patience: Duration) -> io::Result<bool> {
+    /// Runs one round of pings, which takes at most three times `timeout`. Returns true if the path to a node
+    /// must change, in which case the caller must call [`Underlay::apply`].
+    pub async fn probe(&mut self, own: &[Subnet], peers: &Peers, timeout: Duration) -> io::Result<bool> {
         let Some(own) = own.first() else { return Ok(false) };
         let mut due = Vec::new();
-        for (name, reach) in &mut self.reach {
+        for (name, reach) in &mut self.reachability {
             let ranges =
                 peers.get(name).filter(|peer| peer.ready).into_iter().flat_map(|peer| &peer.pod_cidrs);
             match ranges.copied().find(|cidr| cidr.family() == own.family()) {
                 Some(cidr) => due.push((name, cidr.base(), reach)),
-                None => reach.excuse(),
+                None => reach.reset_misses(),
             }
         }
         due.sort_by_key(|(_, _, reach)| reach.round);
         due.truncate(PROBES_PER_ROUND);
-        let silent = probe::silent(own.base(), due.iter().map(|(_, to, _)| *to).collect(), patience).await?;
+        let unresponsive =
+            probe::find_unresponsive(own.base(), due.iter().map(|(_, to, _)| *to).collect(), timeout).await?;
         self.round += 1;
         let (mut changed, mut unmeasured) = (false, Vec::new());
         for (name, to, reach) in due {
-            let before = (reach.by_vxlan, reach.tries_vxlan);
-            reach.record(!silent.contains(&to), own.base() < to);
+            let before = (reach.uses_vxlan, reach.probes_vxlan);
+            reach.record(!unresponsive.contains(&to), own.base() < to);
             reach.round = self.round;
-            changed |= self.mode == Mode::Auto && (reach.by_vxlan, reach.tries_vxlan) != before;
-            if self.mode == Mode::Auto && reach.by_vxlan != before.0 {
-                info!(node = name, vxlan = reach.by_vxlan, "changed the transport to a node's pods");
+            changed |= self.mode == UnderlayMode::Auto && (reach.uses_vxlan, reach.probes_vxlan) != before;
+            if self.mode == UnderlayMode::Auto && reach.uses_vxlan != before.0 {
+                info!(node = name, vxlan = reach.uses_vxlan, "changed the transport to a node's pods");
                 reach.measure_at = 0;
             }
-            if !silent.contains(&to) && reach.measure_at <= self.round {
+            if !unresponsive.contains(&to) && reach.measure_at <= self.round {
                 unmeasured.push((name, to, reach));
             }
         }
         unmeasured.sort_by_key(|(_, _, reach)| reach.measure_at);
-        unmeasured.truncate(MEASURES_PER_ROUND);
-        let most = u16::try_from(self.pod_mtu).unwrap_or(u16::MAX);
+        unmeasured.truncate(MTU_PROBES_PER_ROUND);
+        let max_size = u16::try_from(self.pod_mtu).unwrap_or(u16::MAX);
         let sizes =
-            join_all(unmeasured.iter().map(|(_, to, _)| mtu::measure(own.base(), *to, most, patience))).await;
+            join_all(unmeasured.iter().map(|(_, to, _)| mtu::measure(own.base(), *to, max_size, timeout)))
+                .await;
         for ((name, _, reach), size) in unmeasured.into_iter().zip(sizes) {
-            reach.measure_at = self.round + MEASURE_EVERY_ROUNDS;
+            reach.measure_at = self.round + MTU_PROBE_INTERVAL_ROUNDS;
             let Ok(Some(size)) = size else { continue };
-            let mtu = (size < most).then_some(size.into());
+            let mtu = (size < max_size).then_some(size.into());
             if std::mem::replace(&mut reach.mtu, mtu) != mtu {
                 info!(node = name, mtu = size, "measured the path MTU to a node's pods");
                 changed = true;
@@ -228,32 +246,36 @@ impl Underlay {
         Ok(changed)
     }
 
-    /// Whether some node missed its last ping, so that the next round should come soon.
-    pub fn is_in_doubt(&self) -> bool {
-        self.reach.values().any(Reach::is_in_doubt)
+    /// Returns true if a node missed its last ping, in which case the next round should start soon.
+    pub fn has_suspect_peer(&self) -> bool {
+        self.reachability.values().any(PeerReachability::is_suspect)
     }
 
-    /// Ready nodes whose pod network answers in neither way.
+    /// Returns the Ready nodes whose pod network responds neither over a direct route nor over VXLAN.
     pub fn unreachable(&self) -> Vec<&str> {
-        self.reach.iter().filter(|(_, reach)| reach.is_lost()).map(|(name, _)| name.as_str()).collect()
+        self.reachability
+            .iter()
+            .filter(|(_, reach)| reach.is_unreachable())
+            .map(|(name, _)| name.as_str())
+            .collect()
     }
 
-    /// Removes the device, routes, addresses and rules, of whichever run they are.
+    /// Removes the device, routes, addresses and rules, including those that another run created.
     pub async fn remove() -> Result<(), CommandError> {
         let links = kernel::links().await?;
-        let mut commands = kernel::own_end(&links, &[], false, 0);
-        Forwarding::read(false).await?.lead_to(&Forwarding::default(), &mut commands);
+        let mut commands = kernel::local_endpoint_commands(&links, &[], false, 0);
+        ForwardingState::read(false).await?.append_diff(&ForwardingState::default(), &mut commands);
         commands.run().await?;
         kernel::remove_device(&links).await?;
         nft::remove(TABLE).await
     }
 }
 
-/// A lasting IPv6 address of the interface that has `address`, if there is one.
-pub async fn ipv6_beside(address: IpAddr) -> Result<Option<IpAddr>, UnderlayError> {
-    Ok(uplink(&kernel::links().await?, address)?.lasting_ipv6())
+/// Returns a stable global IPv6 address of the interface that has `address`, if there is one.
+pub async fn ipv6_on_same_interface(address: IpAddr) -> Result<Option<IpAddr>, UnderlayError> {
+    Ok(uplink(&kernel::links().await?, address)?.stable_ipv6())
 }
 
-fn uplink(links: &[Link], address: IpAddr) -> Result<&Link, UnderlayError> {
-    links.iter().find(|link| link.has(address)).ok_or(UnderlayError::NoUplink(address))
+fn uplink(links: &[NetworkLink], address: IpAddr) -> Result<&NetworkLink, UnderlayError> {
+    links.iter().find(|link| link.has_address(address)).ok_or(UnderlayError::NoUplink(address))
 }

@@ -1,34 +1,35 @@
-//! The largest packet that reaches another node's pod network, found by trying (as in RFC 8899).
+//! Discovers the path MTU to another node's pod network by probing, as in RFC 8899.
 //!
-//! This is for paths that swallow large packets without a word. Where routers fragment or complain, the kernel
-//! copes by itself, and nothing is found here.
+//! This handles paths that drop large packets silently. If routers fragment packets or return ICMP errors,
+//! the kernel adapts by itself and this module finds no limit.
 
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::probe::Pinger;
+use super::probe::PingSocket;
 
-/// No network that is fit for a cluster carries less.
-const SMALLEST: u16 = 1000;
-const ETHERNET: u16 = 1500;
+/// The smallest size that is probed. Every network that is suitable for a cluster carries at least this many
+/// bytes.
+const MIN_PROBE_SIZE: u16 = 1000;
+const ETHERNET_MTU: u16 = 1500;
 
-/// The largest size up to `most` that was answered, if any was. Takes twice `patience` at most.
+/// Returns the largest packet size up to `max_size` that got a reply, if any. Takes at most twice `timeout`.
 pub(super) async fn measure(
     from: IpAddr,
     to: IpAddr,
-    most: u16,
-    patience: Duration,
+    max_size: u16,
+    timeout: Duration,
 ) -> io::Result<Option<u16>> {
-    let pinger = Pinger::new(from)?;
-    pinger.hear_only(to).await?;
+    let pinger = PingSocket::new(from)?;
+    pinger.connect(to).await?;
     let mut largest = None;
-    for sizes in [vec![most], ladder(most)] {
-        let deadline = tokio::time::Instant::now() + patience;
+    for sizes in [vec![max_size], probe_sizes(max_size)] {
+        let deadline = tokio::time::Instant::now() + timeout;
         sizes.iter().for_each(|size| pinger.send(to, *size));
-        while let Some((_, size)) = pinger.answer(deadline).await? {
+        while let Some((_, size)) = pinger.recv_reply(deadline).await? {
             largest = largest.max(sizes.contains(&size).then_some(size));
-            if largest == Some(most) {
+            if largest == Some(max_size) {
                 return Ok(largest);
             }
         }
@@ -36,9 +37,10 @@ pub(super) async fn measure(
     Ok(largest)
 }
 
-/// Fine steps where tunnels' headers make the difference, and few enough for one socket's buffer. `most` is tried
-/// again, since a packet can be lost for other reasons than its size.
-fn ladder(most: u16) -> Vec<u16> {
-    let sizes = (SMALLEST..1200).step_by(100).chain((1200..=ETHERNET).step_by(10)).chain([4000, 8000]);
-    sizes.filter(|size| *size < most).chain([most]).collect()
+/// Returns the sizes to probe. Steps are small in the range where tunnel headers matter, and all probes fit
+/// in one socket buffer. `max_size` is retried because a packet can be lost for reasons other than its size.
+fn probe_sizes(max_size: u16) -> Vec<u16> {
+    let sizes =
+        (MIN_PROBE_SIZE..1200).step_by(100).chain((1200..=ETHERNET_MTU).step_by(10)).chain([4000, 8000]);
+    sizes.filter(|size| *size < max_size).chain([max_size]).collect()
 }

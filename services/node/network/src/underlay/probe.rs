@@ -1,7 +1,7 @@
-//! Whether another node's pod network answers, and what follows if not.
+//! Probes the pod networks of other nodes and chooses between a direct route and VXLAN.
 //!
-//! ICMP echo (RFC 792, RFC 4443), because the other kernel answers that by itself: an agent that restarts or
-//! is busy does not look like a broken network.
+//! Probes are ICMP echo requests (RFC 792, RFC 4443), because the remote kernel replies to them. A node agent
+//! that is restarting or busy therefore does not look like a network failure.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,97 +12,98 @@ use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, ipproto};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-/// Tells our pings from others'.
+/// The ICMP identifier that distinguishes our pings from those of other programs.
 const IDENTIFIER: u16 = 82;
-/// Of a ping that only asks whether anybody is there.
-const SMALL_BYTES: u16 = 64;
+/// Size of a ping that only tests reachability.
+const SMALL_PING_BYTES: u16 = 64;
 
-/// Misses on a plain route before VXLAN is tried.
-const MISSES_ON_ROUTES: u32 = 3;
-/// Misses after which both ways have had their chance, and the search begins again.
+/// Number of missed pings on a direct route before VXLAN is tried.
+const MISSES_BEFORE_VXLAN: u32 = 3;
+/// Number of missed pings after which both transports have been tried and the search starts again.
 const MISSES_PER_SEARCH: u32 = 12;
 
-/// What is known of the way to one node.
+/// The probe state of the path to one node.
 #[derive(Debug)]
-pub(super) struct Reach {
-    /// The way of pods' packets. It changes only to one that has answered: silence may be a firewall's dislike
-    /// of pings, on a network where all else works.
-    pub by_vxlan: bool,
-    /// The way of the pings.
-    pub tries_vxlan: bool,
-    /// When it was last pinged.
+pub(super) struct PeerReachability {
+    /// True if pod traffic uses VXLAN. It switches only to a transport that got a reply, because a firewall
+    /// may drop pings on a network that otherwise works.
+    pub uses_vxlan: bool,
+    /// True if pings use VXLAN.
+    pub probes_vxlan: bool,
+    /// The round in which the node was last pinged.
     pub round: u64,
-    /// What the path carries, if that is less than pods send.
+    /// The path MTU, if it is below the pod MTU.
     pub mtu: Option<u32>,
-    /// The round from which that is to be measured again.
+    /// The round from which the path MTU is due to be measured again.
     pub measure_at: u64,
-    /// This way has worked, and is not given up for a short silence.
+    /// True if the current transport has worked. It is then kept during a short outage.
     proven: bool,
     misses: u32,
 }
 
-impl Reach {
-    pub fn new(by_vxlan: bool) -> Reach {
-        Reach {
-            by_vxlan,
-            tries_vxlan: by_vxlan,
+impl PeerReachability {
+    pub fn new(uses_vxlan: bool) -> PeerReachability {
+        PeerReachability {
+            uses_vxlan,
+            probes_vxlan: uses_vxlan,
             round: 0,
             mtu: None,
             measure_at: 0,
-            proven: by_vxlan,
+            proven: uses_vxlan,
             misses: 0,
         }
     }
 
-    /// An answer takes both nodes' ways. The search of the `lower` one is a round longer, so that two searches
-    /// cannot stay out of step for ever.
-    pub fn record(&mut self, answered: bool, lower: bool) {
-        self.misses = if answered { 0 } else { self.misses.wrapping_add(1) };
-        self.proven = answered || (self.proven && !self.is_lost());
-        if answered {
-            self.by_vxlan = self.tries_vxlan;
+    /// Records the result of a ping. A reply needs a working transport on both nodes. The search cycle of the
+    /// node with the `lower` address is one round longer, so that the two searches cannot stay out of phase
+    /// forever.
+    pub fn record(&mut self, replied: bool, lower: bool) {
+        self.misses = if replied { 0 } else { self.misses.wrapping_add(1) };
+        self.proven = replied || (self.proven && !self.is_unreachable());
+        if replied {
+            self.uses_vxlan = self.probes_vxlan;
         } else if !self.proven {
-            self.tries_vxlan = self.misses % (MISSES_PER_SEARCH + u32::from(lower)) >= MISSES_ON_ROUTES;
+            self.probes_vxlan = self.misses % (MISSES_PER_SEARCH + u32::from(lower)) >= MISSES_BEFORE_VXLAN;
         }
     }
 
-    /// The node is not expected to answer.
-    pub fn excuse(&mut self) {
+    /// Clears the miss count of a node that is not expected to reply.
+    pub fn reset_misses(&mut self) {
         self.misses = 0;
     }
-    pub fn is_in_doubt(&self) -> bool {
+    pub fn is_suspect(&self) -> bool {
         self.misses > 0
     }
-    pub fn is_lost(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         self.misses >= MISSES_PER_SEARCH
     }
 }
 
-/// Those of `targets` that do not answer one ping from `source`.
-pub(super) async fn silent(
+/// Pings each target once from `source` and returns the targets that did not reply within `timeout`.
+pub(super) async fn find_unresponsive(
     source: IpAddr,
     mut targets: BTreeSet<IpAddr>,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<BTreeSet<IpAddr>> {
     if targets.is_empty() {
         return Ok(targets);
     }
-    let pinger = Pinger::new(source)?;
-    targets.iter().for_each(|target| pinger.send(*target, SMALL_BYTES));
-    let deadline = Instant::now() + patience;
+    let pinger = PingSocket::new(source)?;
+    targets.iter().for_each(|target| pinger.send(*target, SMALL_PING_BYTES));
+    let deadline = Instant::now() + timeout;
     while !targets.is_empty()
-        && let Some((from, _)) = pinger.answer(deadline).await?
+        && let Some((from, _)) = pinger.recv_reply(deadline).await?
     {
         targets.remove(&from);
     }
     Ok(targets)
 }
 
-/// A raw socket, which sends and receives by the same calls as one of UDP.
-pub(super) struct Pinger(UdpSocket);
+/// A raw ICMP socket. It is wrapped in `UdpSocket` because both use the same send and receive calls.
+pub(super) struct PingSocket(UdpSocket);
 
-impl Pinger {
-    pub fn new(source: IpAddr) -> io::Result<Pinger> {
+impl PingSocket {
+    pub fn new(source: IpAddr) -> io::Result<PingSocket> {
         let (family, protocol) = match source {
             IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP),
             IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6),
@@ -110,26 +111,27 @@ impl Pinger {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
         rustix::net::bind(&socket, &SocketAddr::new(source, 0))?;
-        UdpSocket::from_std(socket.into()).map(Pinger)
+        UdpSocket::from_std(socket.into()).map(PingSocket)
     }
 
-    pub async fn hear_only(&self, from: IpAddr) -> io::Result<()> {
+    pub async fn connect(&self, from: IpAddr) -> io::Result<()> {
         self.0.connect((from, 0)).await
     }
 
-    /// Sends a packet of `size` bytes in all, with that as its sequence number.
+    /// Sends an echo request of `size` bytes, including headers, with the size as its sequence number.
     pub fn send(&self, to: IpAddr, size: u16) {
         let (kind, header_bytes) = if to.is_ipv4() { (8 << 8, 20) } else { (128 << 8, 40) };
-        // IPv6's checksum is the kernel's to make.
+        // For IPv6, the kernel computes the checksum.
         let (sum, carry) = size.overflowing_add(kind + IDENTIFIER);
         let mut request = [kind, !(sum + u16::from(carry)), IDENTIFIER, size].map(u16::to_be_bytes).concat();
-        request.resize(usize::from(size.max(SMALL_BYTES)) - header_bytes, 0);
-        // No route is one more kind of silence.
+        request.resize(usize::from(size.max(SMALL_PING_BYTES)) - header_bytes, 0);
+        // A send error, such as a missing route, counts as a missed ping.
         let _ = rustix::net::sendto(&self.0, &request, SendFlags::empty(), &SocketAddr::new(to, 0));
     }
 
-    /// Who answers next, and to a ping of which size; `None` at the deadline, however much else keeps coming.
-    pub async fn answer(&self, deadline: Instant) -> io::Result<Option<(IpAddr, u16)>> {
+    /// Returns the sender and ping size of the next reply. Returns `None` at the deadline, even if unrelated
+    /// packets keep arriving.
+    pub async fn recv_reply(&self, deadline: Instant) -> io::Result<Option<(IpAddr, u16)>> {
         let mut packet = [0u8; 68];
         while let Ok(received) = timeout_at(deadline, self.0.recv_from(&mut packet)).await {
             let from = received?.1.ip();
@@ -149,16 +151,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_nodes_find_the_one_way_that_works_however_far_apart_they_began() {
+    fn two_nodes_converge_on_the_working_transport_from_any_offset() {
         for (works, head_start) in (0..30).flat_map(|head_start| [(true, head_start), (false, head_start)]) {
-            let (mut low, mut high) = (Reach::new(false), Reach::new(false));
+            let (mut low, mut high) = (PeerReachability::new(false), PeerReachability::new(false));
             (0..head_start).for_each(|_| low.record(false, true));
             for _ in 0..200 {
-                low.record(low.tries_vxlan == works && high.tries_vxlan == works, true);
-                high.record(low.tries_vxlan == works && high.tries_vxlan == works, false);
+                low.record(low.probes_vxlan == works && high.probes_vxlan == works, true);
+                high.record(low.probes_vxlan == works && high.probes_vxlan == works, false);
             }
             assert!(
-                [low, high].iter().all(|one| !one.is_in_doubt() && one.by_vxlan == works),
+                [low, high].iter().all(|one| !one.is_suspect() && one.uses_vxlan == works),
                 "{works} {head_start}"
             );
         }

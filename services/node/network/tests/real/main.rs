@@ -1,4 +1,4 @@
-//! On the machine itself; skipped, and said so, without root.
+//! Tests against the real kernel. Without root they print a notice and are skipped.
 
 mod pods;
 
@@ -8,21 +8,21 @@ use node_network::host::{DEFAULT_RANGE, HostNetwork};
 use node_network::{RunId, launch, run};
 
 #[tokio::test]
-async fn nodes_get_namespaces_that_reach_each_other_and_nothing_stays_behind() {
+async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: needs root");
         return;
     }
     let data = tempfile::tempdir().unwrap();
-    let run_id = RunId::of(data.path());
+    let run_id = RunId::from_data_dir(data.path());
     let host = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();
 
-    // A "node" that shows where it is and then lives until its standard input ends.
+    // A fake node that records its address and arguments, then runs until its standard input is closed.
     let script = data.path().join("node.sh");
-    let seen = data.path().join("seen");
+    let output_path = data.path().join("seen");
     let text = format!(
         "#!/bin/sh\nip -4 -o addr show dev eth0 > {0}\nmount -t tmpfs tmpfs /mnt\ntouch /mnt/hidden\necho \"$@\" >> {0}\nexec cat\n",
-        seen.display()
+        output_path.display()
     );
     std::fs::write(&script, text).unwrap();
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -35,24 +35,24 @@ async fn nodes_get_namespaces_that_reach_each_other_and_nothing_stays_behind() {
     run("nsenter", &[&format!("--net=/run/netns/{from}"), "ping", "-c1", "-W2", &to], None)
         .await
         .map(drop)
-        .or_else(|error| if matches!(&error, node_network::CommandError::Failed { said, .. } if said.contains("No such file")) { Ok(()) } else { Err(error) })
+        .or_else(|error| if matches!(&error, node_network::CommandError::Failed { message: output, .. } if output.contains("No such file")) { Ok(()) } else { Err(error) })
         .unwrap();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    let said = loop {
-        let said = std::fs::read_to_string(&seen).unwrap_or_default();
-        if said.contains("node run") {
-            break said;
+    let output = loop {
+        let output = std::fs::read_to_string(&output_path).unwrap_or_default();
+        if output.contains("node run") {
+            break output;
         }
-        assert!(tokio::time::Instant::now() < deadline, "the node did not start: {said}");
+        assert!(tokio::time::Instant::now() < deadline, "the node did not start: {output}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    assert!(said.contains(&to), "{said}");
-    assert!(said.contains("node run --config"), "{said}");
+    assert!(output.contains(&to), "{output}");
+    assert!(output.contains("node run --config"), "{output}");
     assert!(!std::path::Path::new("/mnt/hidden").exists(), "the node's mounts reached the machine");
     let waited = tokio::time::timeout(Duration::from_millis(300), first.wait()).await;
     assert!(waited.is_err(), "the node exited unexpectedly");
 
-    // A killed run: nobody stops the node, the next start sweeps it.
+    // Simulate a killed run: the node is not stopped, so the next start must clean it up.
     drop(first);
     let again = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();
     assert_eq!(again.gateway(), host.gateway());

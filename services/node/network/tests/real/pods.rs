@@ -1,29 +1,29 @@
-//! Two nodes with a pod each, connected by the real plug-ins, and a network between them that has faults.
+//! Tests two nodes with one pod each, connected by the real CNI plug-ins over a network with injected faults.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use dev_netlab::{Host, PATIENCE, is_available, until};
+use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available, wait_until};
 use node_network::cni::{self, CniConfig};
-use node_network::underlay::{Mode, Peer, Peers, Underlay};
+use node_network::underlay::{PeerNode, Peers, Underlay, UnderlayMode};
 use serde_json::{Value, json};
 
-struct Node {
-    host: Host,
-    pod: Host,
-    own: Peer,
+struct TestNode {
+    host: NetnsHost,
+    pod: NetnsHost,
+    own: PeerNode,
     peers: Peers,
     underlay: Underlay,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-/// Nodes in the subnets `192.0.<n>.0/24`, and the switch and router between them.
-fn pair(subnets: [u8; 2], mode: Mode) -> Option<(Host, [Node; 2])> {
-    let network = is_available().then(Host::create)?;
+/// Creates two nodes in the subnets `192.0.<n>.0/24`, and a host that is their switch and router.
+fn node_pair(subnets: [u8; 2], mode: UnderlayMode) -> Option<(NetnsHost, [TestNode; 2])> {
+    let network = is_available().then(NetnsHost::create)?;
     network.sh("ip link add lan address 02:00:00:00:00:01 up type bridge; ip addr add 192.0.2.254/24 dev lan; ip addr add 192.0.3.254/24 dev lan");
     network.serve("outside", 80);
-    let peer = |number: usize| Peer {
+    let peer = |number: usize| PeerNode {
         pod_cidrs: [format!("10.244.{number}.0/24"), format!("fd00:{number}::/64")]
             .map(|cidr| cidr.parse().unwrap())
             .into(),
@@ -32,51 +32,51 @@ fn pair(subnets: [u8; 2], mode: Mode) -> Option<(Host, [Node; 2])> {
         created_s: 0,
     };
     let nodes = [(1, "one"), (2, "two")].map(|(number, name)| {
-        let (host, pod, own) = (Host::create(), Host::create(), peer(number));
+        let (host, pod, own) = (NetnsHost::create(), NetnsHost::create(), peer(number));
         network.sh(&format!("ip link add n{number} master lan up type veth peer name eth0 netns {}", host.path()));
         let (address, subnet) = (own.addresses[0], subnets[number - 1]);
         host.sh(&format!("ip link set eth0 mtu 1400 up; ip addr add {address}/24 dev eth0; ip route add default via 192.0.{subnet}.254"));
         host.serve("node", 80);
         pod.serve(name, 80);
         let (underlay, peers) = (underlay(&host, &own, mode), [("other".to_owned(), peer(3 - number))].into());
-        let mut node = Node { host, pod, own, peers, underlay, folder: tempfile::tempdir().unwrap() };
+        let mut node = TestNode { host, pod, own, peers, underlay, dir: tempfile::tempdir().unwrap() };
         node.apply();
         node
     });
     Some((network, nodes))
 }
 
-fn underlay(host: &Host, own: &Peer, mode: Mode) -> Underlay {
+fn underlay(host: &NetnsHost, own: &PeerNode, mode: UnderlayMode) -> Underlay {
     host.block_on(Underlay::new(own.addresses[0], mode, "10.244.0.0/16".parse().unwrap())).unwrap()
 }
 
-impl Node {
+impl TestNode {
     fn apply(&mut self) {
         self.host.block_on(self.underlay.apply(&self.own.pod_cidrs, &self.peers)).unwrap();
     }
 
-    /// Whether the other node answered.
-    fn probe(&mut self, patience: Duration) -> bool {
-        if self.host.block_on(self.underlay.probe(&self.own.pod_cidrs, &self.peers, patience)).unwrap() {
+    /// Runs one probe round and returns true if the other node replied.
+    fn probe(&mut self, timeout: Duration) -> bool {
+        if self.host.block_on(self.underlay.probe(&self.own.pod_cidrs, &self.peers, timeout)).unwrap() {
             self.apply();
         }
-        !self.underlay.is_in_doubt()
+        !self.underlay.has_suspect_peer()
     }
 
-    /// Runs the plug-ins of our configuration for the pod, as a runtime does.
+    /// Runs the configured CNI plug-ins for the pod, as a container runtime does.
     fn cni(&self, command: &str, runtime: &Value) {
-        let folder = self.folder.path();
+        let dir = self.dir.path();
         let (pod_cidrs, mtu) = (self.own.pod_cidrs.clone(), self.underlay.pod_mtu());
         cni::write(&CniConfig {
-            conf_dir: folder.into(),
+            conf_dir: dir.into(),
             bin_dir: "/usr/lib/cni".into(),
-            state_dir: folder.into(),
+            state_dir: dir.into(),
             pod_cidrs,
             mtu,
         })
         .unwrap();
         let list: Value =
-            serde_json::from_slice(&std::fs::read(folder.join("10-roadstead.conflist")).unwrap()).unwrap();
+            serde_json::from_slice(&std::fs::read(dir.join("10-roadstead.conflist")).unwrap()).unwrap();
         let mut result = Value::Null;
         for mut plugin in list["plugins"].as_array().unwrap().clone() {
             (plugin["name"], plugin["cniVersion"], plugin["prevResult"]) =
@@ -85,16 +85,16 @@ impl Node {
                 plugin["runtimeConfig"][&capability] = runtime[&capability].clone();
             }
             let (netns, program) = (self.pod.path(), &plugin["type"]);
-            let printed = self.host.sh(&format!(
+            let output = self.host.sh(&format!(
                 "export CNI_COMMAND={command} CNI_CONTAINERID=pod CNI_NETNS={netns} CNI_IFNAME=eth0 CNI_PATH=/usr/lib/cni
                 echo '{plugin}' | $CNI_PATH/{program}"
             ));
-            result = serde_json::from_str(&printed).unwrap_or_default();
+            result = serde_json::from_str(&output).unwrap_or_default();
         }
     }
 
     #[track_caller]
-    fn has_no_trace_of(&self, traces: &[&str]) {
+    fn assert_no_trace_of(&self, traces: &[&str]) {
         let all = self.host.sh(
             "ip addr; ip route show table all; ip neigh show nud permanent; bridge fdb; nft list ruleset",
         );
@@ -104,25 +104,26 @@ impl Node {
     }
 }
 
-/// How long `bytes` take over one connection.
-fn transfer(from: &Host, to: &Host, address: &str, bytes: usize) -> Duration {
+/// Returns the time needed to transfer `bytes` over one TCP connection.
+fn transfer(from: &NetnsHost, to: &NetnsHost, address: &str, bytes: usize) -> Duration {
     let listener = to.enter(|| TcpListener::bind((address, 0))).unwrap();
-    let mut sender = from.enter(|| TcpStream::connect_timeout(&listener.local_addr()?, PATIENCE)).unwrap();
+    let mut sender =
+        from.enter(|| TcpStream::connect_timeout(&listener.local_addr()?, TEST_TIMEOUT)).unwrap();
     let started = Instant::now();
     std::thread::spawn(move || sender.write_all(&vec![0; bytes]));
     let (mut receiver, _) = listener.accept().unwrap();
-    receiver.set_read_timeout(Some(PATIENCE)).unwrap();
+    receiver.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     receiver.read_exact(&mut vec![0; bytes]).unwrap();
     started.elapsed()
 }
 
 #[test]
-fn pods_of_both_families_cross_a_router_and_nothing_stays_behind() {
-    let Some((_network, [mut one, two])) = pair([2, 3], Mode::Auto) else { return };
+fn dual_stack_pods_connect_across_a_router_and_are_cleaned_up() {
+    let Some((_network, [mut one, two])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
     one.cni("ADD", &Value::Null);
     two.cni("ADD", &Value::Null);
     assert!(one.pod.sh("ip link show eth0").contains("mtu 1350"));
-    for (from, to, answer) in [
+    for (from, to, expected) in [
         (&one.pod, "10.244.2.2:80", "two 10.244.1.2"),
         (&one.pod, "[fd00:2::2]:80", "two fd00:1::2"),
         (&two.pod, "udp 10.244.1.2:80", "one 10.244.2.2"),
@@ -130,31 +131,31 @@ fn pods_of_both_families_cross_a_router_and_nothing_stays_behind() {
         (&one.pod, "192.0.3.2:80", "node 192.0.2.1"),
         (&one.pod, "192.0.2.254:80", "outside 192.0.2.1"),
     ] {
-        from.expect_soon(to, answer);
+        from.expect_eventually(to, expected);
     }
     transfer(&one.pod, &two.pod, "10.244.2.2", 1 << 20);
 
     one.host.sh("ip link delete roadstead-vx; nft flush ruleset");
     one.apply();
-    assert!(one.probe(PATIENCE));
+    assert!(one.probe(TEST_TIMEOUT));
     one.pod.expect("192.0.2.254:80", "outside");
 
     one.peers.clear();
     one.apply();
-    one.has_no_trace_of(&["10.244.2.", "fd00:2:", "192.0.3.2"]);
+    one.assert_no_trace_of(&["10.244.2.", "fd00:2:", "192.0.3.2"]);
     two.cni("DEL", &Value::Null);
     two.host.block_on(Underlay::remove()).unwrap();
-    two.has_no_trace_of(&["10.244.", "fd00:", "roadstead", "veth"]);
+    two.assert_no_trace_of(&["10.244.", "fd00:", "roadstead", "veth"]);
 }
 
 #[test]
 fn only_nodes_reach_the_vxlan_port() {
-    let Some((network, [one, two])) = pair([2, 2], Mode::Vxlan) else { return };
+    let Some((network, [one, two])) = node_pair([2, 2], UnderlayMode::Vxlan) else { return };
     let pod = one.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
-    // In the device's place, to see what gets there.
+    // Replace the VXLAN device with a socket, to observe which packets reach the port.
     two.host.sh("ip link delete roadstead-vx");
     let port = two.host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
-    port.set_read_timeout(Some(PATIENCE)).unwrap();
+    port.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     two.host.sh(
         "nft 'add table ip service; add chain ip service to { type nat hook prerouting priority dstnat; }
         add rule ip service to udp dport 30000 dnat to 192.0.2.2:4789'",
@@ -172,40 +173,40 @@ fn only_nodes_reach_the_vxlan_port() {
 }
 
 #[test]
-fn a_network_that_drops_pods_packets_is_crossed_by_vxlan_or_reported() {
-    let Some((_network, [mut one, mut two])) = pair([2, 2], Mode::Auto) else { return };
-    let way = |node: &Node| node.host.sh("ip route show 10.244.2.0/24");
+fn falls_back_to_vxlan_or_reports_the_peer_when_pod_packets_are_dropped() {
+    let Some((_network, [mut one, mut two])) = node_pair([2, 2], UnderlayMode::Auto) else { return };
+    let route = |node: &TestNode| node.host.sh("ip route show 10.244.2.0/24");
     let brief = Duration::from_millis(20);
-    assert!(one.probe(PATIENCE) && way(&one).contains("via 192.0.2.2"));
+    assert!(one.probe(TEST_TIMEOUT) && route(&one).contains("via 192.0.2.2"));
     for node in [&one, &two] {
         node.host.sh(
             "nft 'add table ip cloud; add chain ip cloud check { type filter hook prerouting priority raw; }
             add rule ip cloud check iif eth0 ip saddr 10.244.0.0/16 drop'",
         );
     }
-    until("a working transport is found", || one.probe(brief) & two.probe(brief));
-    assert!(way(&one).contains("roadstead-vx"));
-    one.underlay = underlay(&one.host, &one.own, Mode::Auto);
+    wait_until("a working transport is found", || one.probe(brief) & two.probe(brief));
+    assert!(route(&one).contains("roadstead-vx"));
+    one.underlay = underlay(&one.host, &one.own, UnderlayMode::Auto);
     one.apply();
-    assert!(one.probe(PATIENCE), "a restart must keep the transport");
+    assert!(one.probe(TEST_TIMEOUT), "a restart must keep the transport");
 
     two.host.sh("nft add rule ip cloud check udp dport 4789 drop");
-    until("the peer is reported as unreachable", || {
+    wait_until("the peer is reported as unreachable", || {
         !one.probe(brief) && one.underlay.unreachable() == ["other"]
     });
     for _ in 0..13 {
         assert!(
-            !one.probe(brief) && way(&one).contains("roadstead-vx"),
+            !one.probe(brief) && route(&one).contains("roadstead-vx"),
             "probing changed the route of pod traffic"
         );
     }
     two.host.sh("nft delete table ip cloud");
-    until("the peer is reachable again", || one.probe(brief) && one.underlay.unreachable().is_empty());
+    wait_until("the peer is reachable again", || one.probe(brief) && one.underlay.unreachable().is_empty());
 }
 
 #[test]
-fn host_ports_and_bandwidth_come_and_go_with_their_pod() {
-    let Some((network, [mut one, two])) = pair([2, 2], Mode::Routes) else { return };
+fn host_ports_and_bandwidth_limits_are_added_and_removed_with_the_pod() {
+    let Some((network, [mut one, two])) = node_pair([2, 2], UnderlayMode::Routes) else { return };
     one.own.pod_cidrs.truncate(1);
     one.host.sh("ip addr add 192.0.2.11/24 dev eth0");
     let runtime = json!({
@@ -217,45 +218,48 @@ fn host_ports_and_bandwidth_come_and_go_with_their_pod() {
     });
     one.cni("ADD", &runtime);
     assert!(one.pod.sh("ip link show eth0").contains("mtu 1400"));
-    for (to, answer) in [
+    for (to, expected) in [
         ("192.0.2.11:8000", "one 192.0.2.254"),
         ("192.0.2.1:8000", "refused"),
         ("udp 192.0.2.1:8001", "one 192.0.2.254"),
         ("192.0.2.1:8001", "refused"),
     ] {
-        network.expect(to, answer);
+        network.expect(to, expected);
     }
     one.pod.expect("192.0.2.2:80", "node 10.244.1.2");
-    // A megabyte a second. A slow machine cannot fail this.
+    // The limit is 1 MB/s. The assertion is a lower bound, so a slow machine cannot fail it.
     for (from, to, address) in [(&one.pod, &two.host, "192.0.2.2"), (&two.host, &one.pod, "10.244.1.2")] {
         assert!(transfer(from, to, address, 400_000) > Duration::from_millis(250));
     }
     one.cni("DEL", &runtime);
     one.host.block_on(Underlay::remove()).unwrap();
-    one.has_no_trace_of(&["10.244.", "fd00:", "CNI-DN", "bwp", "veth"]);
+    one.assert_no_trace_of(&["10.244.", "fd00:", "CNI-DN", "bwp", "veth"]);
 }
 
 #[test]
-fn a_node_without_vxlan_says_so_or_does_without() {
-    let Some(host) = is_available().then(Host::create) else { return };
+fn unavailable_vxlan_is_an_error_except_in_auto_mode() {
+    let Some(host) = is_available().then(NetnsHost::create) else { return };
     let _taken = host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
     let new =
         |mode| host.block_on(Underlay::new([127, 0, 0, 1].into(), mode, "10.244.0.0/16".parse().unwrap()));
-    let said = new(Mode::Vxlan).unwrap_err().to_string();
-    assert!(said.contains("CONFIG_VXLAN, or UDP port 4789 is in use") && !said.contains('\n'), "{said}");
-    assert_eq!(new(Mode::Auto).unwrap().pod_mtu(), 65535);
+    let output = new(UnderlayMode::Vxlan).unwrap_err().to_string();
+    assert!(
+        output.contains("CONFIG_VXLAN, or UDP port 4789 is in use") && !output.contains('\n'),
+        "{output}"
+    );
+    assert_eq!(new(UnderlayMode::Auto).unwrap().pod_mtu(), 65535);
 }
 
 #[test]
-fn neither_a_pod_nor_a_neighbour_sends_under_a_pods_address() {
-    let Some((network, [one, two])) = pair([2, 3], Mode::Auto) else { return };
+fn pods_and_neighbors_cannot_spoof_a_pod_address() {
+    let Some((network, [one, two])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
     let pod = one.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
     let victim = two.host.attach("veth0", &[("10.244.2.2", "10.244.2.1")]);
     let _beside = two.host.attach("veth1", &[("10.244.2.3", "10.244.2.1")]);
     network.sh("ip route add 10.244.2.0/24 via 192.0.3.2");
     victim.serve("victim", 80);
     let socket = victim.enter(|| UdpSocket::bind("0.0.0.0:9")).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     for (from, forged) in
         [(&pod, "10.244.1.9"), (&pod, "198.51.100.1"), (&network, "10.244.1.2"), (&network, "10.244.2.3")]
     {
@@ -271,22 +275,22 @@ fn neither_a_pod_nor_a_neighbour_sends_under_a_pods_address() {
 }
 
 #[test]
-fn a_path_that_swallows_large_packets_is_measured() {
-    for (mode, mtu) in [(Mode::Vxlan, "mtu 1290"), (Mode::Routes, "mtu 1340")] {
-        let Some((network, [mut one, two])) = pair([2, 2], mode) else { return };
+fn measures_the_mtu_of_a_path_that_drops_large_packets() {
+    for (mode, mtu) in [(UnderlayMode::Vxlan, "mtu 1290"), (UnderlayMode::Routes, "mtu 1340")] {
+        let Some((network, [mut one, two])) = node_pair([2, 2], mode) else { return };
         one.cni("ADD", &Value::Null);
         two.cni("ADD", &Value::Null);
-        // Segments that are yet to be cut would pass any virtual link.
+        // Disable GSO, because unsegmented packets pass any virtual link regardless of its MTU.
         one.pod.sh("ip link set eth0 gso_max_segs 1");
         network.sh("ip link set n1 mtu 1340");
-        let way = |node: &Node| node.host.sh("ip route show 10.244.2.0/24");
+        let route = |node: &TestNode| node.host.sh("ip route show 10.244.2.0/24");
         let brief = Duration::from_millis(100);
-        until("the path is measured", || one.probe(brief) && way(&one).contains(mtu));
+        wait_until("the path is measured", || one.probe(brief) && route(&one).contains(mtu));
         transfer(&one.pod, &two.pod, "10.244.2.2", 1 << 18);
         one.underlay = underlay(&one.host, &one.own, mode);
         one.apply();
-        assert!(way(&one).contains(mtu), "a restart must keep the measured MTU");
+        assert!(route(&one).contains(mtu), "a restart must keep the measured MTU");
         network.sh("ip link set n1 mtu 1500");
-        until("the MTU limit is removed", || one.probe(brief) && !way(&one).contains("mtu"));
+        wait_until("the MTU limit is removed", || one.probe(brief) && !route(&one).contains("mtu"));
     }
 }

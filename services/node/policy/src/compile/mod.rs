@@ -1,10 +1,12 @@
-//! All policies that select a pod of this node, as one table.
+//! Compiles all policies that select a pod on this node into one nftables table.
 //!
-//! Pods are routed, so each of their packets passes `forward`, after Services were translated and before
-//! anything is masqueraded. The first packet of a connection goes through `from-pods` if its source is isolated
-//! and through `to-pods` if its destination is; there a rule that allows it returns, and the end drops.
+//! Pod traffic is routed, so every packet passes the `forward` hook, after Service DNAT and before
+//! masquerading. The first packet of a connection goes through `from-pods` if its source is isolated, and
+//! through `to-pods` if its destination is isolated. In those chains a matching allow rule returns, and the
+//! last rule drops.
 //!
-//! Rules follow from policies alone. Which pods they mean is in sets, so pods come and go as elements.
+//! The rules depend only on the policies. The pods that they match are kept in sets, so adding or removing a
+//! pod changes only set elements.
 
 mod tiers;
 
@@ -15,130 +17,142 @@ use std::ops::RangeInclusive;
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use node_network::{Family, Subnet, nft};
+use node_network::{IpFamily, Subnet, nft};
 
-use crate::model::{Cluster, Identity, Labels, StandIn};
-use crate::ruleset::{Chain, Ruleset, Set, Way};
+use crate::model::{Labels, NodeLocalService, PodIdentity, PolicyInputs};
+use crate::ruleset::{NftSet, PolicyChain, Ruleset, TrafficPath};
 
-/// The table for `cluster`; `None` while too little of it is known.
-pub(crate) fn compile(cluster: &Cluster) -> Option<Ruleset> {
+/// Returns the ruleset for `cluster`, or `None` if the required watches are not synced yet.
+pub(crate) fn compile(cluster: &PolicyInputs) -> Option<Ruleset> {
     let mut ruleset = Ruleset::default();
-    // Which kinds are defined is told with the groups.
+    // The set of installed admin policy kinds arrives with `groups`.
     let is_awaited =
-        [&cluster.admin, &cluster.baseline].iter().any(|tier| tier.defined && !tier.policies.complete);
-    if is_awaited || !cluster.policies.complete || !cluster.groups.complete {
+        [&cluster.admin, &cluster.baseline].iter().any(|tier| tier.defined && !tier.policies.synced);
+    if is_awaited || !cluster.policies.synced || !cluster.groups.synced {
         return None;
     }
     if !cluster.has_policies() {
         return Some(ruleset);
     }
     let listed = [
-        cluster.namespaces.complete,
-        cluster.pods.complete,
-        cluster.nodes.complete || !cluster.has_admin_policies(),
+        cluster.namespaces.synced,
+        cluster.pods.synced,
+        cluster.nodes.synced || !cluster.has_admin_policies(),
     ];
     if listed.contains(&false) || cluster.pod_cidrs.is_empty() {
         return None;
     }
-    // Policies know pods by their addresses, so none may send under another's. `ptp` names its links so.
-    ruleset.rule(Chain::Prerouting, "iifname \"veth*\" fib saddr . iif oif missing drop");
-    for chain in [Chain::Forward, Chain::Input] {
+    // Policies identify pods by address, so drop packets with a spoofed source. The `ptp` CNI plug-in names
+    // its links `veth*`.
+    ruleset.rule(PolicyChain::Prerouting, "iifname \"veth*\" fib saddr . iif oif missing drop");
+    for chain in [PolicyChain::Forward, PolicyChain::Input] {
         ruleset.rule(chain, "ct state established,related accept");
     }
-    // A pod that may not reach its node must still find its gateway.
-    ruleset.rule(Chain::Input, "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept");
+    // A pod that may not reach its node still needs neighbor discovery to find its gateway.
+    ruleset.rule(PolicyChain::Input, "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept");
     if cluster.has_admin_policies() {
-        // These can close the node to a pod, and know of no link-local address.
+        // Admin policies can block traffic from a pod to its node, but they cannot match link-local
+        // addresses.
         for end in ["saddr", "daddr"] {
-            ruleset.rule(Chain::Input, format!("iifname \"veth*\" ip6 {end} fe80::/10 drop"));
+            ruleset.rule(PolicyChain::Input, format!("iifname \"veth*\" ip6 {end} fe80::/10 drop"));
         }
     }
     for cidr in &cluster.pod_cidrs {
-        Compiler::new(cluster, *cidr, &mut ruleset).compile();
+        RuleCompiler::new(cluster, *cidr, &mut ruleset).compile();
     }
-    for chain in [Chain::FromPods, Chain::ToPods] {
+    for chain in [PolicyChain::FromPods, PolicyChain::ToPods] {
         ruleset.rule(chain, "counter drop");
     }
     Some(ruleset)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Direction {
+enum PolicyDirection {
     Ingress,
     Egress,
 }
 
-/// Peers and ports of one rule of a policy; an empty list means all.
-type Rule<'a> = (&'a [NetworkPolicyPeer], &'a [NetworkPolicyPort]);
+/// The peers and ports of one policy rule. An empty list matches everything.
+type PeersAndPorts<'a> = (&'a [NetworkPolicyPeer], &'a [NetworkPolicyPort]);
 
-impl Direction {
-    /// `None` if the policy does not isolate in this direction.
-    fn rules(self, spec: &NetworkPolicySpec) -> Option<Vec<Rule<'_>>> {
+impl PolicyDirection {
+    /// Returns the policy's rules for this direction, or `None` if it does not isolate pods in this
+    /// direction.
+    fn rules(self, spec: &NetworkPolicySpec) -> Option<Vec<PeersAndPorts<'_>>> {
         let (name, rules): (_, Vec<_>) = match self {
-            Direction::Ingress => (
+            PolicyDirection::Ingress => (
                 "Ingress",
-                all(&spec.ingress).iter().map(|rule| (all(&rule.from), all(&rule.ports))).collect(),
+                or_empty(&spec.ingress)
+                    .iter()
+                    .map(|rule| (or_empty(&rule.from), or_empty(&rule.ports)))
+                    .collect(),
             ),
-            Direction::Egress => {
-                ("Egress", all(&spec.egress).iter().map(|rule| (all(&rule.to), all(&rule.ports))).collect())
-            }
+            PolicyDirection::Egress => (
+                "Egress",
+                or_empty(&spec.egress)
+                    .iter()
+                    .map(|rule| (or_empty(&rule.to), or_empty(&rule.ports)))
+                    .collect(),
+            ),
         };
-        let isolates = match all(&spec.policy_types) {
-            [] => self == Direction::Ingress || !rules.is_empty(),
+        let isolates = match or_empty(&spec.policy_types) {
+            [] => self == PolicyDirection::Ingress || !rules.is_empty(),
             types => types.iter().any(|one| one == name),
         };
         isolates.then_some(rules)
     }
 
-    /// The chain, and where in a packet the selected pod and its peer are.
-    fn places(self) -> (Chain, &'static str, &'static str) {
+    /// Returns the chain, the address field of the selected pod and the address field of its peer.
+    fn chain_and_fields(self) -> (PolicyChain, &'static str, &'static str) {
         match self {
-            Direction::Ingress => (Chain::ToPods, "daddr", "saddr"),
-            Direction::Egress => (Chain::FromPods, "saddr", "daddr"),
+            PolicyDirection::Ingress => (PolicyChain::ToPods, "daddr", "saddr"),
+            PolicyDirection::Egress => (PolicyChain::FromPods, "saddr", "daddr"),
         }
     }
 }
 
-/// For one family.
-struct Compiler<'a> {
-    cluster: &'a Cluster,
+/// Compiles the rules for one IP family.
+struct RuleCompiler<'a> {
+    cluster: &'a PolicyInputs,
     cidr: Subnet,
-    /// `ip` or `ip6`
+    /// The nftables keyword of the family: `ip` or `ip6`.
     ip: &'static str,
-    local: BTreeMap<IpAddr, &'a Identity>,
+    local: BTreeMap<IpAddr, &'a PodIdentity>,
     /// The pods of all nodes, by namespace.
-    everybody: BTreeMap<&'a str, Vec<(&'a Identity, Vec<IpAddr>)>>,
-    /// Sets by what they stand for: many policies have the same peers.
-    shared: HashMap<String, String>,
+    pods_by_namespace: BTreeMap<&'a str, Vec<(&'a PodIdentity, Vec<IpAddr>)>>,
+    /// Maps a description of a set's content to its name, because many policies have the same peers.
+    shared_sets: HashMap<String, String>,
     ruleset: &'a mut Ruleset,
 }
 
-impl<'a> Compiler<'a> {
-    fn new(cluster: &'a Cluster, cidr: Subnet, ruleset: &'a mut Ruleset) -> Compiler<'a> {
+impl<'a> RuleCompiler<'a> {
+    fn new(cluster: &'a PolicyInputs, cidr: Subnet, ruleset: &'a mut Ruleset) -> RuleCompiler<'a> {
         let mut local = cluster.local_addresses();
         local.retain(|address, _| cidr.contains(*address));
-        // Without its namespace's labels nobody knows whose subject a pod is, so it stays closed.
+        // Without its namespace's labels, a pod cannot be matched against admin policy subjects, so its
+        // traffic stays blocked.
         local.retain(|_, pod| !cluster.has_admin_policies() || cluster.has_namespace(&pod.namespace));
-        // Of its own addresses this node knows better.
-        let is_remote = |address: &IpAddr| Family::of(*address) == cidr.family() && !cidr.contains(*address);
+        // For this node's own range, local data is more current than the groups.
+        let is_remote =
+            |address: &IpAddr| IpFamily::from_address(*address) == cidr.family() && !cidr.contains(*address);
         let remote = cluster
             .groups
             .items
             .values()
             .map(|group| (&group.identity, group.addresses.iter().copied().filter(is_remote).collect()));
-        let mut everybody: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut pods_by_namespace: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (identity, addresses) in
             local.iter().map(|(address, identity)| (*identity, vec![*address])).chain(remote)
         {
-            everybody.entry(identity.namespace.as_str()).or_default().push((identity, addresses));
+            pods_by_namespace.entry(identity.namespace.as_str()).or_default().push((identity, addresses));
         }
-        Compiler {
+        RuleCompiler {
             cluster,
             cidr,
             ip: cidr.family().keyword(),
             local,
-            everybody,
-            shared: HashMap::new(),
+            pods_by_namespace,
+            shared_sets: HashMap::new(),
             ruleset,
         }
     }
@@ -148,33 +162,36 @@ impl<'a> Compiler<'a> {
         let known = self.set("known", None, texts(self.local.keys()));
         for end in ["saddr", "daddr"] {
             self.ruleset
-                .rule(Chain::Forward, format!("{ip} {end} {cidr} {ip} {end} != {known} counter drop"));
+                .rule(PolicyChain::Forward, format!("{ip} {end} {cidr} {ip} {end} != {known} counter drop"));
         }
-        // A pod cannot be kept from itself, and a Service may lead there.
+        // Traffic from a pod to itself is always allowed. It can pass through here by way of a Service.
         let pairs = self.local.keys().map(|address| format!("{address} . {address}")).collect();
         let itself = self.set("itself", Some(cidr.family().address_type()), pairs);
-        self.ruleset.rule(Chain::Forward, format!("{ip} saddr . {ip} daddr {itself} accept"));
-        for stand_in in
-            self.cluster.stand_ins.iter().filter(|one| Family::of(one.listener.ip()) == cidr.family())
+        self.ruleset.rule(PolicyChain::Forward, format!("{ip} saddr . {ip} daddr {itself} accept"));
+        for local_service in self
+            .cluster
+            .local_services
+            .iter()
+            .filter(|one| IpFamily::from_address(one.listener.ip()) == cidr.family())
         {
-            let allowed = self.local.iter().filter(|(_, pod)| self.may_reach(pod, stand_in));
+            let allowed = self.local.iter().filter(|(_, pod)| self.may_reach(pod, local_service));
             let allowed = texts(allowed.map(|(address, _)| address));
             let allowed = self.set("clients", None, allowed);
-            let (protocol, at) = (stand_in.protocol.to_lowercase(), stand_in.listener);
+            let (protocol, at) = (local_service.protocol.to_lowercase(), local_service.listener);
             let to = format!("{ip} daddr {} {protocol} dport {}", at.ip(), at.port());
-            // The node itself has addresses in the pods' range too.
+            // The node also has addresses in the pod CIDR, so its own traffic is excluded.
             self.ruleset.rule(
-                Chain::Input,
+                PolicyChain::Input,
                 format!("{to} iif != lo {ip} saddr {cidr} {ip} saddr != {allowed} counter drop"),
             );
-            self.ruleset.rule(Chain::Input, format!("{to} accept"));
+            self.ruleset.rule(PolicyChain::Input, format!("{to} accept"));
         }
-        self.direction(Direction::Egress);
-        self.direction(Direction::Ingress);
+        self.direction(PolicyDirection::Egress);
+        self.direction(PolicyDirection::Ingress);
     }
 
-    fn direction(&mut self, direction: Direction) {
-        let (ip, (chain, own_end, peer_end)) = (self.ip, direction.places());
+    fn direction(&mut self, direction: PolicyDirection) {
+        let (ip, (chain, own_end, peer_end)) = (self.ip, direction.chain_and_fields());
         let mut isolated = BTreeSet::new();
         for ((namespace, name), spec) in &self.cluster.policies.items {
             let Some(rules) = direction.rules(spec) else { continue };
@@ -197,16 +214,17 @@ impl<'a> Compiler<'a> {
         }
         let isolated = self.set("isolated", None, isolated);
         if !self.cluster.has_admin_policies() {
-            self.ruleset.rule(Chain::Forward, format!("{ip} {own_end} {isolated} jump {}", chain.name()));
-        } else if direction == Direction::Ingress {
-            self.tiers(Way::In, &isolated);
+            self.ruleset
+                .rule(PolicyChain::Forward, format!("{ip} {own_end} {isolated} jump {}", chain.name()));
+        } else if direction == PolicyDirection::Ingress {
+            self.tiers(TrafficPath::Ingress, &isolated);
         } else {
-            self.tiers(Way::Out, &isolated);
-            self.tiers(Way::ToNode, &isolated);
+            self.tiers(TrafficPath::Egress, &isolated);
+            self.tiers(TrafficPath::ToNode, &isolated);
         }
     }
 
-    /// The match for a peer; `None` if it is nobody in this family.
+    /// Returns the match expression for a peer, or `None` if the peer matches nothing in this family.
     fn peer(&mut self, namespace: &str, peer: &NetworkPolicyPeer, end: &str) -> Option<String> {
         let ip = self.ip;
         if let Some(block) = &peer.ip_block {
@@ -214,9 +232,12 @@ impl<'a> Compiler<'a> {
             let except = nft::list(except).map(|except| format!(" {ip} {end} != {except}"));
             return Some(format!("{ip} {end} {cidr}{}", except.unwrap_or_default()));
         }
-        let meaning = format!("{peer:?} {:?}", peer.namespace_selector.is_none().then_some(namespace));
-        let set = self.shared_set(meaning, "peers", None, |this| {
-            let namespaces = this.everybody.iter().filter(|(other, _)| this.spans(namespace, peer, other));
+        let description = format!("{peer:?} {:?}", peer.namespace_selector.is_none().then_some(namespace));
+        let set = self.shared_set(description, "peers", None, |this| {
+            let namespaces = this
+                .pods_by_namespace
+                .iter()
+                .filter(|(other, _)| this.selects_namespace(namespace, peer, other));
             let pods = namespaces
                 .flat_map(|(_, pods)| pods)
                 .filter(|(pod, _)| matches(peer.pod_selector.as_ref(), &pod.labels));
@@ -225,8 +246,8 @@ impl<'a> Compiler<'a> {
         Some(format!("{ip} {end} {set}"))
     }
 
-    /// Matches of which a packet has to meet one: for each protocol, one of all names and one of all numbers. Each
-    /// is a rule for every peer, so their count must not be the policy's to choose.
+    /// Returns alternative match expressions for `ports`: per protocol, one for all named ports and one for
+    /// all numbered ports. Each becomes one rule per peer, so the policy must not control their number.
     fn ports(&mut self, ports: &[NetworkPolicyPort]) -> Vec<String> {
         if ports.is_empty() {
             return vec![String::new()];
@@ -242,11 +263,11 @@ impl<'a> Compiler<'a> {
         }
         let mut found = Vec::new();
         for (protocol, names) in named {
-            // A name means what the destination says it does.
+            // A named port resolves according to the destination pod.
             let set =
                 self.shared_set(format!("{protocol} {names:?}"), "ports", Some("inet_service"), |this| {
                     let mut elements = BTreeSet::new();
-                    for (pod, addresses) in this.everybody.values().flatten() {
+                    for (pod, addresses) in this.pods_by_namespace.values().flatten() {
                         for number in names.iter().flat_map(|name| pod.ports_named(name, protocol)) {
                             elements.extend(addresses.iter().map(|address| format!("{address} . {number}")));
                         }
@@ -263,8 +284,8 @@ impl<'a> Compiler<'a> {
         found
     }
 
-    /// Whether `peer`, of a policy in `namespace`, looks for pods in `other`.
-    fn spans(&self, namespace: &str, peer: &NetworkPolicyPeer, other: &str) -> bool {
+    /// Returns true if `peer`, from a policy in `namespace`, selects pods in the namespace `other`.
+    fn selects_namespace(&self, namespace: &str, peer: &NetworkPolicyPeer, other: &str) -> bool {
         let Some(selector) = &peer.namespace_selector else {
             return namespace == other && peer.pod_selector.is_some();
         };
@@ -272,92 +293,94 @@ impl<'a> Compiler<'a> {
         labels.is_some_and(|labels| matches(Some(selector), labels))
     }
 
-    fn may_reach(&self, pod: &Identity, stand_in: &StandIn) -> bool {
-        let other = stand_in.identity.as_ref();
+    fn may_reach(&self, pod: &PodIdentity, local_service: &NodeLocalService) -> bool {
+        let other = local_service.identity.as_ref();
         let is_peer = |peer: &NetworkPolicyPeer, at: &SocketAddr| match &peer.ip_block {
             Some(block) => ranges(block).is_some_and(|(cidr, except)| {
                 cidr.contains(at.ip()) && !except.iter().any(|one| one.contains(at.ip()))
             }),
             None => other.is_some_and(|other| {
-                self.spans(&pod.namespace, peer, &other.namespace)
+                self.selects_namespace(&pod.namespace, peer, &other.namespace)
                     && matches(peer.pod_selector.as_ref(), &other.labels)
             }),
         };
-        let allows = |(peers, ports): &Rule<'_>| {
-            stand_in.known_at.iter().any(|at| {
+        let allows = |(peers, ports): &PeersAndPorts<'_>| {
+            local_service.virtual_addresses.iter().any(|at| {
                 (peers.is_empty() || peers.iter().any(|peer| is_peer(peer, at)))
-                    && opens(ports, stand_in, at.port())
+                    && ports_match(ports, local_service, at.port())
             })
         };
         let policies =
             self.cluster.policies.items.iter().filter(|((namespace, _), spec)| selects(namespace, spec, pod));
-        let policies: Vec<_> = policies.filter_map(|(_, spec)| Direction::Egress.rules(spec)).collect();
-        self.verdict(&self.cluster.admin, pod, stand_in)
+        let policies: Vec<_> = policies.filter_map(|(_, spec)| PolicyDirection::Egress.rules(spec)).collect();
+        self.tier_allows(&self.cluster.admin, pod, local_service)
             .or_else(|| (!policies.is_empty()).then(|| policies.iter().flatten().any(allows)))
-            .or_else(|| self.verdict(&self.cluster.baseline, pod, stand_in))
+            .or_else(|| self.tier_allows(&self.cluster.baseline, pod, local_service))
             .unwrap_or(true)
     }
 
     fn shared_set(
         &mut self,
-        meaning: String,
+        description: String,
         role: &str,
         second: Option<&str>,
         elements: impl FnOnce(&Self) -> BTreeSet<String>,
     ) -> String {
-        if let Some(set) = self.shared.get(&meaning) {
+        if let Some(set) = self.shared_sets.get(&description) {
             return set.clone();
         }
         let set = self.set(role, second, elements(self));
-        self.shared.insert(meaning, set.clone());
+        self.shared_sets.insert(description, set.clone());
         set
     }
 
-    /// Adds a set of addresses, or of addresses with a `second` type, and returns how rules refer to it. Sets of
-    /// one role have one type, so a name never changes its type.
+    /// Adds a set of addresses, or of pairs of an address and a `second` type. Returns the reference to use
+    /// in rules. All sets with the same role have the same type, so a set name never changes its type.
     fn set(&mut self, role: &str, second: Option<&str>, elements: BTreeSet<String>) -> String {
         let family = self.cidr.family();
         let name = format!("{role}{}-{}", family.version(), self.ruleset.sets.len());
         let types: Vec<&str> = [family.address_type()].into_iter().chain(second).collect();
-        self.ruleset.sets.insert(name.clone(), Set { types: types.join(" . "), elements });
+        self.ruleset.sets.insert(name.clone(), NftSet { types: types.join(" . "), elements });
         format!("@{name}")
     }
 }
 
-/// Whether a rule's `ports` mean the port `number` of `stand_in`.
-fn opens(ports: &[NetworkPolicyPort], stand_in: &StandIn, number: u16) -> bool {
-    let means = |port: &NetworkPolicyPort| match &port.port {
-        _ if protocol(port) != Some(stand_in.protocol) => false,
-        Some(IntOrString::String(name)) => {
-            stand_in.identity.iter().any(|it| it.ports_named(name, stand_in.protocol).contains(&number))
-        }
+/// Returns true if a rule's `ports` match port `number` of `local_service`.
+fn ports_match(ports: &[NetworkPolicyPort], local_service: &NodeLocalService, number: u16) -> bool {
+    let matches_port = |port: &NetworkPolicyPort| match &port.port {
+        _ if protocol(port) != Some(local_service.protocol) => false,
+        Some(IntOrString::String(name)) => local_service
+            .identity
+            .iter()
+            .any(|it| it.ports_named(name, local_service.protocol).contains(&number)),
         _ => numbers(port).is_some_and(|range| range.contains(&number)),
     };
-    ports.is_empty() || ports.iter().any(means)
+    ports.is_empty() || ports.iter().any(matches_port)
 }
 
-/// For whoever reads the table. A comment holds 128 bytes.
+/// Returns an nftables comment with the policy name, to help debugging. A comment is limited to 128 bytes.
 fn comment(policy: &str) -> String {
     let text: String = policy.chars().filter(|c| c.is_ascii_graphic() && *c != '"').take(120).collect();
     format!("comment \"{text}\"")
 }
 
-/// The matches for `items`; for none at all, the one that everything meets.
+/// Returns the match expressions for `items`. An empty list yields one empty expression, which matches
+/// everything.
 fn alternatives<T>(items: &[T], each: impl FnMut(&T) -> Option<String>) -> Vec<String> {
     if items.is_empty() { vec![String::new()] } else { items.iter().filter_map(each).collect() }
 }
 
-fn selects(namespace: &str, spec: &NetworkPolicySpec, pod: &Identity) -> bool {
+fn selects(namespace: &str, spec: &NetworkPolicySpec, pod: &PodIdentity) -> bool {
     pod.namespace == namespace && matches(spec.pod_selector.as_ref(), &pod.labels)
 }
 
-/// No selector is an empty one here: it matches everything.
+/// Returns true if `labels` match the selector. A missing selector matches everything.
 fn matches(selector: Option<&LabelSelector>, labels: &Labels) -> bool {
     let Some(selector) = selector else { return true };
     selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
-        && all(&selector.match_expressions).iter().all(|expression| {
+        && or_empty(&selector.match_expressions).iter().all(|expression| {
             let value = labels.get(&expression.key);
-            let listed = value.is_some_and(|value| all(&expression.values).contains(value));
+            let listed = value.is_some_and(|value| or_empty(&expression.values).contains(value));
             match expression.operator.as_str() {
                 "In" => listed,
                 "NotIn" => !listed,
@@ -368,10 +391,12 @@ fn matches(selector: Option<&LabelSelector>, labels: &Labels) -> bool {
         })
 }
 
-/// A block and its exceptions. One that cannot be read in full allows nothing.
+/// Parses an `ipBlock` into its CIDR and exceptions. Returns `None` if any part is invalid, so that the block
+/// allows nothing.
 fn ranges(block: &IPBlock) -> Option<(Subnet, Vec<Subnet>)> {
     let cidr: Subnet = block.cidr.parse().ok()?;
-    let except: Vec<Subnet> = all(&block.except).iter().map(|one| one.parse().ok()).collect::<Option<_>>()?;
+    let except: Vec<Subnet> =
+        or_empty(&block.except).iter().map(|one| one.parse().ok()).collect::<Option<_>>()?;
     except.iter().all(|one| cidr.covers(one)).then(|| (cidr, Subnet::outermost(except)))
 }
 
@@ -390,7 +415,7 @@ fn numbers(port: &NetworkPolicyPort) -> Option<RangeInclusive<u16>> {
     (!range.is_empty()).then_some(range)
 }
 
-/// Ranges of ports as nft takes them: none overlapping, and none of one number.
+/// Formats port ranges for nft, which accepts neither overlapping ranges nor a range of one port.
 fn merged(mut ranges: Vec<RangeInclusive<u16>>) -> Vec<String> {
     ranges.sort_by_key(|range| *range.start());
     ranges.dedup_by(|next, kept| {
@@ -405,7 +430,7 @@ fn merged(mut ranges: Vec<RangeInclusive<u16>>) -> Vec<String> {
     ranges.into_iter().map(|range| text(range.into_inner())).collect()
 }
 
-fn all<T>(list: &Option<Vec<T>>) -> &[T] {
+fn or_empty<T>(list: &Option<Vec<T>>) -> &[T] {
     list.as_deref().unwrap_or_default()
 }
 
@@ -418,11 +443,12 @@ mod tests {
     use super::*;
     use crate::admin::AdminPolicy;
 
-    /// The table of a node that knows all of its cluster, which has one policy of this kind.
+    /// Returns the nftables script for a fully synced cluster that has one policy of this kind.
     fn table(kind: &str, pod_cidr: &str) -> String {
-        let mut cluster = Cluster { pod_cidrs: vec![pod_cidr.parse().unwrap()], ..Cluster::default() };
-        let Cluster { policies, admin, baseline, groups, namespaces, pods, nodes, .. } = &mut cluster;
-        [policies.complete, groups.complete, namespaces.complete, pods.complete, nodes.complete] = [true; 5];
+        let mut cluster =
+            PolicyInputs { pod_cidrs: vec![pod_cidr.parse().unwrap()], ..PolicyInputs::default() };
+        let PolicyInputs { policies, admin, baseline, groups, namespaces, pods, nodes, .. } = &mut cluster;
+        [policies.synced, groups.synced, namespaces.synced, pods.synced, nodes.synced] = [true; 5];
         let key = (String::new(), "default".to_owned());
         let policy =
             AdminPolicy { priority: 0, subject: Default::default(), ingress: vec![], egress: vec![] };
@@ -435,10 +461,10 @@ mod tests {
     }
 
     #[test]
-    fn admin_policies_leave_link_local_addresses_to_neighbour_discovery() {
+    fn admin_policies_drop_link_local_traffic_except_neighbor_discovery() {
         for (kind, pod_cidr, closed) in [
             ("admin", "fd52::/64", true),
-            // A link has such addresses even where pods have no IPv6.
+            // A link has link-local addresses even if pods do not use IPv6.
             ("admin", "10.244.0.0/24", true),
             ("baseline", "10.244.0.0/24", true),
             ("plain", "fd52::/64", false),

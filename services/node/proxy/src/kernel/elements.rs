@@ -1,14 +1,15 @@
-//! A transaction of map elements. The numbers are those of `linux/netfilter/nf_tables.h`.
+//! Updates map elements in one netlink transaction. The constants are from `linux/netfilter/nf_tables.h`.
 
 use std::io;
 use std::net::IpAddr;
 
-use super::{NLM_F_ACK, Netlink, attribute, message, nested};
-use crate::compile::{Field, Value};
-use crate::rules::Edit;
+use super::{NLM_F_ACK, NetlinkSocket, attribute, message, nested};
+use crate::compile::{ElementField, MapValue};
+use crate::rules::ElementEdit;
 
-/// Edits in one transaction: it is one datagram, which has to fit the socket's usual 208 KiB.
-pub(crate) const EDITS_MAX: usize = 500;
+/// Maximum number of edits per transaction. A transaction is one datagram, which must fit in the default
+/// socket buffer of 208 KiB.
+pub(crate) const MAX_EDITS: usize = 500;
 
 const NFNL_MSG_BATCH_BEGIN: u16 = 16;
 const NFNL_MSG_BATCH_END: u16 = 17;
@@ -29,18 +30,18 @@ const NFTA_VERDICT_CHAIN: u16 = 2;
 const NF_DROP: i32 = 0;
 const NFT_GOTO: i32 = -4;
 
-/// Makes all of `edits`, which are not empty, or none. After an error the socket may hold more of them, and
-/// is of no further use.
-pub(crate) fn commit(netlink: &Netlink, table: &str, edits: &[Edit]) -> io::Result<()> {
+/// Applies `edits`, which must not be empty, atomically. After an error the socket may have more errors
+/// queued and must not be reused.
+pub(crate) fn commit(netlink: &NetlinkSocket, table: &str, edits: &[ElementEdit]) -> io::Result<()> {
     let mut batch = message(NFNL_MSG_BATCH_BEGIN, 0, 0, NFNL_SUBSYS_NFTABLES, &[]);
     for (at, edit) in edits.iter().enumerate() {
         let (map, family, key) = &edit.element;
         let (key_fields, value) = map.layout();
         let mut element = nested(NFTA_SET_ELEM_KEY, &concatenation(key, key_fields)?);
         match (&edit.value, value) {
-            (None, _) | (_, Value::Nothing) => {}
-            (Some(text), Value::Verdict) => element.extend(nested(NFTA_SET_ELEM_DATA, &verdict(text))),
-            (Some(text), Value::Fields(fields)) => {
+            (None, _) | (_, MapValue::Nothing) => {}
+            (Some(text), MapValue::Verdict) => element.extend(nested(NFTA_SET_ELEM_DATA, &verdict(text))),
+            (Some(text), MapValue::Fields(fields)) => {
                 element.extend(nested(NFTA_SET_ELEM_DATA, &concatenation(text, fields)?))
             }
         }
@@ -50,7 +51,7 @@ pub(crate) fn commit(netlink: &Netlink, table: &str, edits: &[Edit]) -> io::Resu
             nested(NFTA_SET_ELEM_LIST_ELEMENTS, &nested(NFTA_LIST_ELEM, &element)),
         ];
         let verb = if edit.value.is_some() { NFT_MSG_NEWSETELEM } else { NFT_MSG_DELSETELEM };
-        // Errors come unasked, and before the acknowledgement of the last edit.
+        // The kernel reports errors without `NLM_F_ACK`, and before it acknowledges the last edit.
         let flags = if at + 1 == edits.len() { NLM_F_ACK } else { 0 };
         batch.extend(message(
             (NFNL_SUBSYS_NFTABLES << 8) | verb,
@@ -64,23 +65,24 @@ pub(crate) fn commit(netlink: &Netlink, table: &str, edits: &[Edit]) -> io::Resu
     netlink.exchange(&batch, |_| {})
 }
 
-/// `10.96.0.5 . tcp . 80` as the kernel holds it: each field fills whole registers of four bytes.
-fn concatenation(text: &str, fields: &[Field]) -> io::Result<Vec<u8>> {
+/// Encodes a concatenation such as `10.96.0.5 . tcp . 80` for the kernel. Each field is padded to whole
+/// 4-byte registers.
+fn concatenation(text: &str, fields: &[ElementField]) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for (word, field) in text.split(" . ").zip(fields) {
         match field {
-            Field::Address => match word.parse().map_err(io::Error::other)? {
+            ElementField::Address => match word.parse().map_err(io::Error::other)? {
                 IpAddr::V4(address) => bytes.extend(address.octets()),
                 IpAddr::V6(address) => bytes.extend(address.octets()),
             },
-            Field::Protocol => bytes.push(match word {
+            ElementField::Protocol => bytes.push(match word {
                 "tcp" => 6,
                 "udp" => 17,
                 "sctp" => 132,
                 _ => return Err(io::ErrorKind::InvalidInput.into()),
             }),
-            Field::Port => bytes.extend(word.parse::<u16>().map_err(io::Error::other)?.to_be_bytes()),
-            Field::Mark => bytes.extend(word.parse::<u32>().map_err(io::Error::other)?.to_ne_bytes()),
+            ElementField::Port => bytes.extend(word.parse::<u16>().map_err(io::Error::other)?.to_be_bytes()),
+            ElementField::Mark => bytes.extend(word.parse::<u32>().map_err(io::Error::other)?.to_ne_bytes()),
         }
         bytes.resize(bytes.len().next_multiple_of(4), 0);
     }

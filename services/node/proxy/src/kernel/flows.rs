@@ -1,15 +1,15 @@
-//! Forgets tracked UDP flows that lead to no endpoint of their Service.
+//! Deletes conntrack entries of UDP flows that no longer lead to an endpoint of their Service.
 //!
-//! A flow outlives the rule that translated it, for as long as its client keeps sending; TCP needs no such
-//! help, since its connections end. The numbers are those of `linux/netfilter/nfnetlink_conntrack.h`.
+//! A flow outlives the rule that translated it for as long as its client keeps sending. TCP needs no cleanup,
+//! because its connections end. The constants are from `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use node_network::Family;
+use node_network::IpFamily;
 
-use super::{NLM_F_ACK, Netlink, attribute, find, message, nested};
-use crate::compile::{DatagramTarget, Datagrams};
+use super::{NLM_F_ACK, NetlinkSocket, attribute, find_attribute, message, nested};
+use crate::compile::{UdpTarget, UdpTargets};
 
 const IPCTNL_MSG_CT_GET: u16 = 0x101;
 const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
@@ -23,42 +23,48 @@ const CTA_PROTO_NUM: u16 = 1;
 const IPPROTO_UDP: u8 = 17;
 
 /// The attributes of one end of a tuple: `CTA_IP_V4_*`, `CTA_IP_V6_*`, `CTA_PROTO_*_PORT`.
-type End = [u16; 3];
-const SOURCE: End = [1, 3, 2];
-const DESTINATION: End = [2, 4, 3];
+type TupleAttributes = [u16; 3];
+const SOURCE: TupleAttributes = [1, 3, 2];
+const DESTINATION: TupleAttributes = [2, 4, 3];
 
-/// Deletes the flows to `targets` that none of the target's endpoints answers. Reads the whole table, and blocks.
-pub(crate) fn forget_stale(targets: &Datagrams) -> io::Result<()> {
-    let netlink = Netlink::open()?;
+/// Deletes the flows to `targets` whose reply source is not an endpoint of the target. This call blocks and
+/// reads the whole conntrack table.
+pub(crate) fn delete_stale(targets: &UdpTargets) -> io::Result<()> {
+    let netlink = NetlinkSocket::open()?;
     let mut deletions = Vec::new();
     let dump = message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, 0, &[]);
     netlink.exchange(&dump, |flow| deletions.extend(deletion(flow, targets)))?;
     for deletion in deletions {
         match netlink.exchange(&deletion, |_| {}) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {} // it timed out meanwhile
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {} // the entry has expired in the meantime
             other => other?,
         }
     }
     Ok(())
 }
 
-/// The request that deletes `flow`, if it is stale.
-fn deletion(flow: &[u8], targets: &Datagrams) -> Option<Vec<u8>> {
+/// Returns the request that deletes `flow`, if the flow is stale.
+fn deletion(flow: &[u8], targets: &UdpTargets) -> Option<Vec<u8>> {
     let ([family, ..], attributes) = flow.split_first_chunk::<4>()?;
-    let original = find(attributes, CTA_TUPLE_ORIG)?;
-    let asked = udp_end(original, DESTINATION)?;
-    let answering = udp_end(find(attributes, CTA_TUPLE_REPLY)?, SOURCE)?;
-    let of = |address| {
-        targets.get(&DatagramTarget { family: Family::of(asked.ip()), address, port: asked.port() })
+    let original = find_attribute(attributes, CTA_TUPLE_ORIG)?;
+    let destination = udp_end(original, DESTINATION)?;
+    let endpoint = udp_end(find_attribute(attributes, CTA_TUPLE_REPLY)?, SOURCE)?;
+    let endpoints_for = |address| {
+        targets.get(&UdpTarget {
+            family: IpFamily::from_address(destination.ip()),
+            address,
+            port: destination.port(),
+        })
     };
-    // A node port's number may as well be the port of somebody far away.
-    let is_ours = || UdpSocket::bind((asked.ip(), 0)).is_ok();
-    let stale = match of(Some(asked.ip())) {
-        Some(endpoints) => !endpoints.contains(&answering),
-        None => !of(None)?.contains(&answering) && is_ours(),
+    // A remote host may use the same port number as a node port, so check that the address is local.
+    let is_ours = || UdpSocket::bind((destination.ip(), 0)).is_ok();
+    let stale = match endpoints_for(Some(destination.ip())) {
+        Some(endpoints) => !endpoints.contains(&endpoint),
+        None => !endpoints_for(None)?.contains(&endpoint) && is_ours(),
     };
     stale.then(|| {
-        let zone = find(attributes, CTA_ZONE).map(|zone| attribute(CTA_ZONE, zone)).unwrap_or_default();
+        let zone =
+            find_attribute(attributes, CTA_ZONE).map(|zone| attribute(CTA_ZONE, zone)).unwrap_or_default();
         message(
             IPCTNL_MSG_CT_DELETE,
             NLM_F_ACK,
@@ -69,14 +75,15 @@ fn deletion(flow: &[u8], targets: &Datagrams) -> Option<Vec<u8>> {
     })
 }
 
-fn udp_end(tuple: &[u8], [v4, v6, port]: End) -> Option<SocketAddr> {
-    let (addresses, transport) = (find(tuple, CTA_TUPLE_IP)?, find(tuple, CTA_TUPLE_PROTO)?);
-    if find(transport, CTA_PROTO_NUM)? != [IPPROTO_UDP] {
+fn udp_end(tuple: &[u8], [v4, v6, port]: TupleAttributes) -> Option<SocketAddr> {
+    let (addresses, transport) =
+        (find_attribute(tuple, CTA_TUPLE_IP)?, find_attribute(tuple, CTA_TUPLE_PROTO)?);
+    if find_attribute(transport, CTA_PROTO_NUM)? != [IPPROTO_UDP] {
         return None;
     }
-    let address = match find(addresses, v4) {
+    let address = match find_attribute(addresses, v4) {
         Some(bytes) => IpAddr::from(*bytes.first_chunk::<4>()?),
-        None => IpAddr::from(*find(addresses, v6)?.first_chunk::<16>()?),
+        None => IpAddr::from(*find_attribute(addresses, v6)?.first_chunk::<16>()?),
     };
-    Some(SocketAddr::new(address, u16::from_be_bytes(*find(transport, port)?.first_chunk()?)))
+    Some(SocketAddr::new(address, u16::from_be_bytes(*find_attribute(transport, port)?.first_chunk()?)))
 }

@@ -1,8 +1,8 @@
-//! The two things that are said to the kernel directly, because they happen with every change of an endpoint:
-//! map elements (`elements`) and tracked flows (`flows`). Starting `nft` or `conntrack` for them would cost
-//! some twenty milliseconds each time.
+//! Direct netlink access for the two operations that run on every endpoint change: updating map elements
+//! (`elements`) and deleting conntrack entries (`flows`). Starting `nft` or `conntrack` would cost about 20
+//! ms each time.
 //!
-//! This file is the framing that both share: netlink(7) and `linux/netfilter/nfnetlink.h`.
+//! This file has the message framing that both use: see netlink(7) and `linux/netfilter/nfnetlink.h`.
 //!
 //! Not here: tables, chains and rules, which `nft` compiles.
 
@@ -24,14 +24,14 @@ const NLA_F_NESTED: u16 = 0x8000;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 /// `struct nlmsghdr`
 const HEADER_BYTES: usize = 16;
-/// The kernel fills no more than this per datagram of a dump.
+/// The maximum size of one datagram in a dump from the kernel.
 const DATAGRAM_BYTES: usize = 32 << 10;
 
 /// A socket to netfilter, in the network namespace of the thread that opened it.
-pub(crate) struct Netlink(OwnedFd);
+pub(crate) struct NetlinkSocket(OwnedFd);
 
-impl Netlink {
-    pub(crate) fn open() -> io::Result<Netlink> {
+impl NetlinkSocket {
+    pub(crate) fn open() -> io::Result<NetlinkSocket> {
         let protocol = Some(netlink::NETFILTER);
         let socket = rustix::net::socket_with(
             AddressFamily::NETLINK,
@@ -39,12 +39,14 @@ impl Netlink {
             SocketFlags::CLOEXEC,
             protocol,
         )?;
-        // Answers are queued before `send` returns; this only keeps a missing one from hanging the proxy.
+        // The kernel queues its responses before `send` returns. The timeout only prevents a missing response
+        // from blocking the proxy.
         set_socket_timeout(&socket, Timeout::Recv, Some(Duration::from_secs(5)))?;
-        Ok(Netlink(socket))
+        Ok(NetlinkSocket(socket))
     }
 
-    /// Sends `request` and shows `each` the answers up to the first acknowledgement, error or end of a dump.
+    /// Sends `request` and calls `each` for every response until the first acknowledgment, error or end of
+    /// dump.
     fn exchange(&self, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
         rustix::net::send(&self.0, request, SendFlags::empty())?;
         let mut buffer = vec![0; DATAGRAM_BYTES];
@@ -53,7 +55,7 @@ impl Netlink {
             let mut rest = &buffer[..length];
             while let [a, b, c, d, e, f, ..] = *rest {
                 let length = u32::from_ne_bytes([a, b, c, d]) as usize;
-                // An error quotes the request, and may have been cut for it.
+                // An error message includes the request, so it may be truncated.
                 let body =
                     rest.get(HEADER_BYTES..length.min(rest.len())).ok_or(io::ErrorKind::InvalidData)?;
                 if matches!(u16::from_ne_bytes([e, f]), NLMSG_ERROR | NLMSG_DONE) {
@@ -67,7 +69,7 @@ impl Netlink {
     }
 }
 
-/// `struct nlmsghdr`, `struct nfgenmsg`, attributes.
+/// Builds a message: `struct nlmsghdr`, `struct nfgenmsg`, then the attributes.
 fn message(kind: u16, flags: u16, family: u8, resource: u16, attributes: &[u8]) -> Vec<u8> {
     let length = (HEADER_BYTES + 4 + attributes.len()) as u32;
     let (flags, sequence_and_port) = (flags | NLM_F_REQUEST, [0; 8]);
@@ -86,8 +88,8 @@ fn nested(kind: u16, attributes: &[u8]) -> Vec<u8> {
     attribute(kind | NLA_F_NESTED, attributes)
 }
 
-/// The value of the attribute `kind`.
-fn find(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
+/// Returns the value of the attribute of type `kind`.
+fn find_attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
     while let [a, b, c, d, ..] = *attributes {
         let length = usize::from(u16::from_ne_bytes([a, b]));
         let value = attributes.get(4..length)?;

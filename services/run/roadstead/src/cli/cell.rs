@@ -1,4 +1,4 @@
-//! `roadstead cell …`: what the provider's operators do to cells.
+//! `roadstead cell …`: the operator's commands for cells.
 
 use std::path::PathBuf;
 
@@ -6,60 +6,61 @@ use base_ids::{Slug, TenantId};
 use clap::{Args, Subcommand};
 use fleet_cell::ProviderConfig;
 
-use super::{Connection, Shown, Wait};
+use super::{ConnectionArgs, OutputArgs, WaitArgs};
 
-/// Without a verb it runs one, as `up` has it do.
+/// Without a subcommand, runs a cell. `roadstead up` starts cells this way.
 #[derive(Debug, Args)]
 #[command(arg_required_else_help = true)]
-pub struct Cell {
+pub struct CellArgs {
     #[arg(long, hide = true)]
     pub config: Option<PathBuf>,
-    /// A cloud provider beside those of the configuration; may be repeated
+    /// Cloud provider in addition to those in the configuration. May be repeated
     #[arg(long = "cloud", value_name = "NAME=IP:PORT", hide = true)]
     pub clouds: Vec<ProviderConfig>,
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
     #[command(subcommand)]
-    pub verb: Option<CellVerb>,
+    pub verb: Option<CellCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum CellVerb {
+pub enum CellCommand {
     /// List the fleet's cells
     List {
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Move leaders and replicas off a cell, and give it no new ones
+    /// Move leaders and replicas off a cell, and stop placing new ones on it
     ///
-    /// A replica that no other cell can take stays, as a follower, and moves once one can.
+    /// A replica that no other cell can take stays as a follower, and moves when a cell becomes available.
     Drain {
         cell: Slug,
-        /// Wait only until it leads no cluster that has other replicas
+        /// Wait only until the cell leads no multi-replica cluster
         #[arg(long)]
         leaders: bool,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
-    /// Take a cell back that was drained or replaced
+    /// Return a drained or replaced cell to service
     Resume { cell: Slug },
-    /// Give a dead cell up: its replicas are made anew on other cells, from their peers
+    /// Mark a dead cell as lost, and rebuild its replicas on other cells from their peers
     Replace {
         cell: Slug,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
-    /// Read a stopped cell's store and change nothing: its replicas, a cluster's keys, one value
-    Inspect(super::Inspect),
-    /// Let clusters that have lost most replicas for good go on from the one on a stopped cell
+    /// Show the replicas, keys or a value in a stopped cell's store, without changing it
+    Inspect(super::InspectArgs),
+    /// Recover clusters that have permanently lost their quorum, from the replica on a stopped cell
     Recover {
         /// The cell's config.json
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// May be repeated
+        /// ID of a cluster to recover. May be repeated
         #[arg(long = "cluster", value_name = "ID", required = true)]
         clusters: Vec<TenantId>,
-        /// Writes that this replica lacks are lost, and all other replicas are deleted if they return
+        /// Confirm that writes missing from this replica are lost, and that all other replicas are deleted if
+        /// they return
         #[arg(long, required = true)]
         force_new_group: bool,
     },

@@ -1,17 +1,18 @@
-//! What can be said on the command line.
+//! Command-line definitions.
 //!
-//! Here: running things. What people say to a fleet is in [`verbs`].
+//! This file has the commands that run components. The client commands are in [`verbs`].
 
-mod archive;
+mod backup;
 mod cell;
 mod store;
 mod verbs;
 
-pub use archive::{ArchiveOptions, History};
-pub use cell::{Cell, CellVerb};
-pub use store::{Inspect, Store};
+pub use backup::{BackupArgs, BackupCommand};
+pub use cell::{CellArgs, CellCommand};
+pub use store::{InspectArgs, StoreCommand};
 pub use verbs::{
-    Cluster, LabelChange, Login, Member, NodePool, OfOrg, Operation, Org, Output, Shown, Token, Wait,
+    ClusterCommand, LabelChange, LoginArgs, MemberCommand, NodePoolCommand, OperationCommand, OrgArgs,
+    OrgCommand, OutputArgs, OutputFormat, TokenCommand, WaitArgs,
 };
 
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use std::path::PathBuf;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use fleet_cell::ProviderConfig;
-use fleet_manager::Place;
+use fleet_manager::DatabaseUrl;
 
 #[derive(Debug, Parser)]
 #[command(
@@ -31,14 +32,14 @@ use fleet_manager::Place;
 )]
 pub struct Cli {
     #[command(subcommand)]
-    pub command: Command,
+    pub command: CliCommand,
 }
 
-/// How client verbs reach the manager. Without any of these: where you signed in with `roadstead login`, else
-/// the fleet that `roadstead up` runs in `.roadstead` here.
+/// Options for connecting to the manager. By default, client commands use the session from `roadstead login`,
+/// or else the fleet that `roadstead up` runs in `./.roadstead`.
 #[derive(Debug, Args)]
-pub struct Connection {
-    /// The manager's address, https://HOST:PORT
+pub struct ConnectionArgs {
+    /// Address of the manager, as https://HOST:PORT
     #[arg(
         long,
         global = true,
@@ -48,7 +49,7 @@ pub struct Connection {
         help_heading = "Connection"
     )]
     pub server: Option<String>,
-    /// File with an API token
+    /// File that contains an API token
     #[arg(
         long,
         global = true,
@@ -57,7 +58,7 @@ pub struct Connection {
         help_heading = "Connection"
     )]
     pub token_file: Option<PathBuf>,
-    /// File with the manager's CA certificate
+    /// File that contains the manager's CA certificate
     #[arg(long, global = true, env = "ROADSTEAD_CA_FILE", value_name = "FILE", help_heading = "Connection")]
     pub ca_file: Option<PathBuf>,
     /// Data directory of `roadstead up`
@@ -65,117 +66,119 @@ pub struct Connection {
     pub data: Option<PathBuf>,
 }
 
-/// A family of client verbs; the connection's options go before or after the verb.
+/// A group of client commands. Connection options may come before or after the subcommand.
 #[derive(Debug, Args)]
-pub struct Client<V: Subcommand> {
+pub struct ClientArgs<V: Subcommand> {
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
     #[command(subcommand)]
     pub verb: V,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
-    /// Run a whole fleet on this machine, in the foreground
-    Up(Up),
+pub enum CliCommand {
+    /// Run a complete fleet on this machine, in the foreground
+    Up(UpArgs),
     /// List, drain, replace and recover cells
-    Cell(Cell),
+    Cell(CellArgs),
     /// Run a gateway
     #[command(hide = true)]
     Gateway {
         #[arg(long)]
         config: PathBuf,
     },
-    /// Run the cloud provider of this machine
+    /// Run the local cloud provider
     #[command(hide = true)]
     CloudLocal {
         #[arg(long)]
         config: PathBuf,
     },
-    /// Join a machine to a cluster, or run it
+    /// Join this machine to a cluster, or remove it
     #[command(subcommand)]
-    Node(Node),
+    Node(NodeCommand),
     /// Sign in to a fleet
-    Login(Login),
-    /// End the sign-in
+    Login(LoginArgs),
+    /// Sign out
     Logout,
-    /// Say who you are and what you may
+    /// Show the current user and roles
     Whoami {
         #[command(flatten)]
-        connection: Connection,
+        connection: ConnectionArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Create, list, change and delete clusters
-    Cluster(Client<Cluster>),
-    /// Create, list, resize and delete pools of machines
+    /// Create, list, update and delete clusters
+    Cluster(ClientArgs<ClusterCommand>),
+    /// Create, list, resize and delete node pools
     #[command(name = "nodepool")]
-    NodePool(Client<NodePool>),
-    /// Show and set clusters' storage quotas, rotate encryption keys
-    Store(Client<Store>),
+    NodePool(ClientArgs<NodePoolCommand>),
+    /// Manage clusters' storage quotas and encryption keys
+    Store(ClientArgs<StoreCommand>),
     /// List, wait for and cancel operations
-    Operation(Client<Operation>),
-    /// Create, list and delete organisations
-    Org(Client<Org>),
-    /// Add, list and remove members of an organisation
-    Member(Client<Member>),
+    Operation(ClientArgs<OperationCommand>),
+    /// Create, list and delete organizations
+    Org(ClientArgs<OrgCommand>),
+    /// Invite, list and remove members of an organization
+    Member(ClientArgs<MemberCommand>),
     /// Create, list and delete API tokens
-    Token(Client<Token>),
+    Token(ClientArgs<TokenCommand>),
     /// Print a completion script for your shell
     Completion { shell: clap_complete::Shell },
 }
 
 #[derive(Debug, Args, Clone)]
-pub struct Up {
-    /// Cells to run, each a process of its own
+pub struct UpArgs {
+    /// Number of cells to run, each as a separate process
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub cells: u8,
-    /// Worker nodes of the demo cluster; they need root
+    /// Number of worker nodes for the demo cluster. Nodes require root
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=16))]
     pub nodes: u8,
-    /// Neither the organisation `demo` nor its cluster
+    /// Do not create the `demo` organization and its cluster
     #[arg(long)]
     pub no_demo: bool,
-    /// Make the demo cluster with IPv6 as well as IPv4
+    /// Create the demo cluster with both IPv4 and IPv6
     #[arg(long, conflicts_with = "no_demo")]
     pub dual_stack: bool,
-    /// Where clients of clusters connect
+    /// Listen address of the gateway, to which cluster clients connect
     #[arg(long, default_value = "127.0.0.1:6443", value_name = "IP:PORT")]
     pub gateway: SocketAddr,
-    /// Where the manager's API is served
+    /// Listen address of the manager's REST API and the console
     #[arg(long, default_value = "127.0.0.1:8443", value_name = "IP:PORT")]
     pub manager: SocketAddr,
-    /// Where everything is kept
+    /// Data directory
     #[arg(long, env = "ROADSTEAD_DATA", default_value = ".roadstead", value_name = "DIR")]
     pub data: PathBuf,
-    /// The manager's database, sqlite:PATH or postgres://USER:PASSWORD@HOST:PORT/NAME; without it, a SQLite
-    /// file in --data. Other users of this machine see arguments: a password is better in the environment
+    /// Database of the manager: sqlite:PATH or postgres://USER:PASSWORD@HOST:PORT/NAME. Default: a SQLite
+    /// file inside --data. If the URL has a password, use the environment variable, because other users can
+    /// see arguments
     #[arg(long, env = "ROADSTEAD_DATABASE", value_name = "URL", hide_env_values = true)]
-    pub database: Option<Place>,
-    /// Start on this database although it is not the one that --data was used with
+    pub database: Option<DatabaseUrl>,
+    /// Use this database even though --data was previously used with a different one
     #[arg(long)]
     pub adopt_database: bool,
-    /// The provider's key, without which nothing that clusters keep on disk can be read; made if it is not there.
-    /// In --data unless said, where it protects no copy of the whole folder
+    /// File with the key-encryption key, which is required to read cluster data on disk. Created if missing.
+    /// Default: inside --data, where it does not protect copies of that directory
     #[arg(long, env = "ROADSTEAD_PROVIDER_KEY", value_name = "FILE")]
     pub provider_key: Option<PathBuf>,
-    /// The Unix socket of a Kubernetes KMS v2 plug-in, which has the provider's key from now on
+    /// Unix socket of a Kubernetes KMS v2 plug-in that holds the key-encryption key from now on
     #[arg(long, env = "ROADSTEAD_KMS_PLUGIN", value_name = "SOCKET")]
     pub kms_plugin: Option<PathBuf>,
-    /// Stop a cluster's controllers once nothing but heartbeats was written for so long; 0: never
+    /// Time without writes (other than heartbeats) after which a cluster becomes idle and its controllers
+    /// stop. 0 disables this
     #[arg(long, default_value = "5m", value_parser = verbs::parse_duration, value_name = "TIME")]
     pub doze_after: std::time::Duration,
-    /// Take a dozing cluster out of memory once nobody has used it for so long; 0: never
+    /// Time without use after which an idle cluster hibernates and is unloaded from memory. 0 disables this
     #[arg(long, default_value = "15m", value_parser = verbs::parse_duration, value_name = "TIME")]
     pub hibernate_after: std::time::Duration,
     #[command(flatten)]
-    pub archive: ArchiveOptions,
-    /// What clusters' webhooks and the like may be reached at although it is no public address: a network
-    /// such as 192.0.2.0/24, or IP:PORT. May be repeated
+    pub archive: BackupArgs,
+    /// Private CIDR (such as 192.0.2.0/24) or IP:PORT that webhooks and aggregated APIs may connect to. May
+    /// be repeated
     #[arg(long, env = "ROADSTEAD_EGRESS_ALLOW", value_delimiter = ',', value_name = "NETWORK")]
     pub egress_allow: Vec<String>,
-    /// A further cloud provider, which somebody else runs; may be repeated. What it needs to be let in is
-    /// written to --data, clouds/NAME/identity.json
+    /// Additional cloud provider that runs separately. Its credentials are written to
+    /// clouds/NAME/identity.json inside --data. May be repeated
     #[arg(long = "cloud", value_name = "NAME=IP:PORT")]
     pub clouds: Vec<ProviderConfig>,
     /// Let this organization create node pools on the `local` provider. Its developers can then become root on
@@ -185,7 +188,7 @@ pub struct Up {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Node {
+pub enum NodeCommand {
     /// Run a node from a configuration file
     #[command(hide = true)]
     Run {
@@ -193,77 +196,77 @@ pub enum Node {
         config: PathBuf,
     },
     /// Join this machine to a cluster and run it as a node, in the foreground
-    Join(Join),
-    /// Drain this machine's node, stop it, and remove its containers, rules and identity
-    Leave(Leave),
-    /// Run tunnel, pod network, Services and DNS beside a stock kubelet, in the foreground
-    Companion(Companion),
+    Join(JoinArgs),
+    /// Drain and stop this machine's node, and remove its containers, network rules and credentials
+    Leave(LeaveArgs),
+    /// Run the tunnel, pod network, Service proxy and DNS next to a stock kubelet, in the foreground
+    Companion(CompanionArgs),
 }
 
 #[derive(Debug, Args)]
-pub struct Leave {
-    /// How long to wait for pods to go
+pub struct LeaveArgs {
+    /// Maximum time to wait for pods to be evicted
     #[arg(long, default_value = "5m", value_parser = verbs::parse_duration, value_name = "TIME")]
     pub timeout: std::time::Duration,
-    /// Stop pods without asking the cluster, whatever their disruption budgets say
+    /// Stop pods without evicting them, ignoring their disruption budgets
     #[arg(long, conflicts_with = "timeout")]
     pub no_drain: bool,
-    /// The folder that the node joined with; persistent volumes in it are kept
+    /// Data directory that was used to join. Persistent volumes in it are kept
     #[arg(long, default_value = "/var/lib/roadstead")]
     pub data: PathBuf,
 }
 
 #[derive(Debug, Args)]
-pub struct Companion {
+pub struct CompanionArgs {
     /// The kubelet's kubeconfig
     #[arg(long, default_value = "/etc/kubernetes/kubelet.conf", value_name = "FILE")]
     pub kubeconfig: PathBuf,
-    /// Where the container runtime looks for CNI configuration
+    /// CNI configuration directory of the container runtime
     #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR")]
     pub cni_conf_dir: PathBuf,
-    /// Where it looks for CNI plug-ins; /usr/lib/cni with Debian's packages
+    /// CNI plug-in directory of the container runtime. Debian's packages use /usr/lib/cni
     #[arg(long, default_value = "/opt/cni/bin", value_name = "DIR")]
     pub cni_bin_dir: PathBuf,
-    /// Leave Services to a kube-proxy on this machine
+    /// Do not run the Service proxy, because kube-proxy runs on this machine
     #[arg(long)]
     pub no_services: bool,
-    /// Reach the cluster through this HTTP proxy, http://USER:PASSWORD@HOST:PORT
+    /// HTTP proxy for connecting to the cluster, as http://USER:PASSWORD@HOST:PORT
     #[arg(long, env = "ROADSTEAD_PROXY", hide_env_values = true, value_name = "URL")]
     pub proxy: Option<node_agent::HttpProxy>,
-    /// Where pods' addresses are remembered
+    /// Directory for the pods' IP address allocations
     #[arg(long, default_value = "/var/lib/roadstead")]
     pub data: PathBuf,
 }
 
 #[derive(Debug, Args)]
-pub struct Join {
-    /// The gateway, https://HOST:PORT
+pub struct JoinArgs {
+    /// Address of the gateway, as https://HOST:PORT
     #[arg(long, value_name = "URL")]
     pub server: String,
     /// The cluster's TLS server name
     #[arg(long)]
     pub tls_server_name: Option<String>,
-    /// Bootstrap token
+    /// Join token (a Kubernetes bootstrap token)
     #[arg(long)]
     pub token: String,
-    /// sha256:… of the cluster CA's public key
+    /// Hash of the cluster CA's public key, as sha256:HEX
     #[arg(long, required_unless_present = "ca_file")]
     pub discovery_token_ca_cert_hash: Option<String>,
-    /// The cluster's CA certificate, instead of its hash
+    /// File with the cluster's CA certificate, as an alternative to its hash
     #[arg(long)]
     pub ca_file: Option<PathBuf>,
-    /// The node's name; the machine's host name by default
+    /// Name of the node. Default: the machine's host name
     #[arg(long)]
     pub name: Option<String>,
-    /// Reach the cluster through this HTTP proxy, http://USER:PASSWORD@HOST:PORT
+    /// HTTP proxy for connecting to the cluster, as http://USER:PASSWORD@HOST:PORT
     #[arg(long, env = "ROADSTEAD_PROXY", hide_env_values = true, value_name = "URL")]
     pub proxy: Option<node_agent::HttpProxy>,
-    /// Where the node keeps its identity and state
+    /// Directory for the node's credentials and state
     #[arg(long, default_value = "/var/lib/roadstead")]
     pub data: PathBuf,
 }
 
-/// A script that completes these verbs. In memory first: clap panics where a write fails.
+/// Returns the shell completion script. It is generated in memory, because clap panics if a write fails.
 pub fn completion(shell: clap_complete::Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "roadstead", &mut script);
@@ -280,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_readme_says_parses() {
+    fn parses_documented_commands_and_rejects_invalid_ones() {
         for line in [
             "roadstead up",
             "roadstead up --data x --cells 3 --nodes 2 --no-demo",

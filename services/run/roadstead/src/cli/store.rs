@@ -1,4 +1,4 @@
-//! `roadstead store …` and `roadstead cell inspect`: what clusters keep on disk.
+//! `roadstead store …` and `roadstead cell inspect`: commands for clusters' stored data.
 
 use std::path::PathBuf;
 
@@ -6,70 +6,70 @@ use base_ids::TenantId;
 use clap::{Args, Subcommand};
 use fleet_model::ClusterRef;
 
-use super::{OfOrg, Shown};
+use super::{OrgArgs, OutputArgs};
 
 #[derive(Debug, Subcommand)]
-pub enum Store {
-    /// Show how much a cluster stores, its quota, and alarms
+pub enum StoreCommand {
+    /// Show a cluster's storage usage, quota and alarms
     Status {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Set how much a cluster may store; beyond it reads and deletes go on
+    /// Set a cluster's storage quota. Reads and deletes still work when it is exceeded
     Quota {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// Mebibytes, 1024 at most
+        /// Maximum size in MiB, up to 1024
         #[arg(long, required_unless_present = "keys", value_parser = clap::value_parser!(u32).range(1..=1024))]
         mib: Option<u32>,
-        /// Keys: one for each object
+        /// Maximum number of keys. Each object uses one key
         #[arg(long)]
         keys: Option<u32>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Seal a cluster's replicas with new data keys and destroy the old ones, while it serves
+    /// Encrypt a cluster's replicas with new data keys and destroy the old ones, without downtime
     RotateKey {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
     },
-    /// Wrap all data keys with the provider's newest key, so that older ones can be retired
+    /// Rewrap all data keys with the newest key-encryption key, so that older keys can be retired
     ///
-    /// First rotate the key in the KMS, or write a new one above the others in the key file.
+    /// First rotate the key in the KMS, or add a new key at the top of the key file.
     Rewrap,
 }
 
 #[derive(Debug, Args)]
-pub struct Inspect {
-    /// The cell's folder, or a copy of it
+pub struct InspectArgs {
+    /// The cell's data directory, or a copy of it
     #[arg(value_name = "DIR")]
     pub folder: PathBuf,
     /// List this cluster's keys instead of the cell's replicas
     #[arg(long, value_name = "ID")]
     pub cluster: Option<TenantId>,
-    /// Only keys that begin so, such as /registry/pods/default/
+    /// List only keys with this prefix, such as /registry/pods/default/
     #[arg(long, requires = "cluster")]
     pub prefix: Option<String>,
-    /// Print what is stored under this key
+    /// Print the value of this key
     #[arg(long, requires = "cluster", conflicts_with = "prefix")]
     pub key: Option<String>,
-    /// As it was at this revision, if history reaches so far
+    /// Read at this revision, if it is still in the history
     #[arg(long, requires = "cluster")]
     pub revision: Option<u64>,
-    /// The provider's key, if not where the folder's config.json says
+    /// File with the key-encryption key. Default: as set in the directory's config.json
     #[arg(long, value_name = "FILE")]
     pub provider_key: Option<PathBuf>,
-    /// The KMS v2 plug-in, if not where the folder's config.json says
+    /// Socket of the KMS v2 plug-in. Default: as set in the directory's config.json
     #[arg(long, value_name = "SOCKET")]
     pub kms_plugin: Option<PathBuf>,
     #[command(flatten)]
-    pub shown: Shown,
+    pub shown: OutputArgs,
 }

@@ -1,4 +1,4 @@
-//! The client verbs: what people say to a fleet that runs somewhere.
+//! Command-line definitions of the client commands, which call a running fleet's manager.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,61 +6,62 @@ use std::time::Duration;
 use base_ids::{OperationId, Slug, TenantId};
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use fleet_model::labels::{check_key, check_value};
-use fleet_model::{ClusterRef, Email, MAX_POOL_SIZE, NodePoolRef, OperationState, Role, Taint};
+use fleet_model::{ClusterRef, EmailAddress, MAX_POOL_SIZE, NodePoolRef, OperationState, Role, Taint};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     Table,
     Json,
     Yaml,
 }
 
 #[derive(Debug, Args)]
-pub struct Shown {
-    /// How to print
+pub struct OutputArgs {
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
-    pub output: Output,
+    pub output: OutputFormat,
 }
 
 #[derive(Debug, Args)]
-pub struct OfOrg {
-    /// The organisation; the one you signed in to by default, else `demo`
+pub struct OrgArgs {
+    /// Organization. Default: your organization if you signed in to exactly one, otherwise `demo`
     #[arg(long, env = "ROADSTEAD_ORG")]
     pub org: Option<Slug>,
 }
 
-/// Waiting for what was begun.
+/// Options for waiting for an operation.
 #[derive(Debug, Args)]
-pub struct Wait {
-    /// Wait until it is done, which is the default; `--wait=false` returns when it was accepted
+pub struct WaitArgs {
+    /// Wait until the operation finishes (the default). With `--wait=false`, return as soon as it is accepted
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_name = "BOOL")]
     pub wait: bool,
-    /// How long to wait: 90s, 10m, 1h
+    /// Maximum time to wait, such as 90s, 10m or 1h
     #[arg(long, default_value = "10m", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
 }
 
 #[derive(Debug, Args)]
-pub struct Login {
-    /// The manager's address, https://HOST:PORT
+pub struct LoginArgs {
+    /// Address of the manager, as https://HOST:PORT
     #[arg(value_name = "URL", value_parser = parse_server)]
     pub server: String,
-    /// Who you are; asked for when absent
+    /// Your email address. You are prompted for it if omitted
     #[arg(long)]
-    pub email: Option<Email>,
-    /// Read the password from standard input instead of asking for it
+    pub email: Option<EmailAddress>,
+    /// Read the password from standard input instead of prompting for it
     #[arg(long)]
     pub password_stdin: bool,
     /// Use the API token in this file instead of a password
     #[arg(long, value_name = "FILE", conflicts_with_all = ["email", "password_stdin", "invitation_file"])]
     pub token_file: Option<PathBuf>,
-    /// Take up the invitation in this file; the password is then your new one
+    /// Accept the invitation in this file. For a new account, the password that you enter becomes its
+    /// password
     #[arg(long, value_name = "FILE", conflicts_with = "email")]
     pub invitation_file: Option<PathBuf>,
-    /// With an invitation: what to call you
+    /// Your display name, when accepting an invitation
     #[arg(long, requires = "invitation_file", default_value = "")]
     pub name: String,
-    /// The manager's CA certificate; the one that `roadstead up` left in --data by default
+    /// File that contains the manager's CA certificate. Default: the one that `roadstead up` wrote to --data
     #[arg(long, env = "ROADSTEAD_CA_FILE", value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
     /// Data directory of `roadstead up`
@@ -69,417 +70,420 @@ pub struct Login {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Cluster {
+pub enum ClusterCommand {
     /// Create a cluster
     Create {
         name: Slug,
-        /// Cells that hold it: 1, 3 or 5
+        /// Number of control plane replicas: 1, 3 or 5
         #[arg(long, value_parser = parse_replicas)]
         replicas: Option<u8>,
-        /// One of `roadstead cluster versions`
+        /// Kubernetes version, from `roadstead cluster versions`
         #[arg(long, value_name = "VERSION")]
         kubernetes_version: Option<String>,
-        /// Give pods and Services IPv6 addresses as well as IPv4 ones; cannot be changed later
+        /// Give pods and Services both IPv4 and IPv6 addresses. Cannot be changed later
         #[arg(long)]
         dual_stack: bool,
-        /// The cloud provider of its load balancers and node pools; the fleet's first by default
+        /// Cloud provider for load balancers and node pools. Default: the fleet's first provider
         #[arg(long, value_name = "NAME")]
         provider: Option<String>,
-        /// KEY=VALUE; may be repeated
+        /// Label for the cluster. May be repeated
         #[arg(long = "label", value_parser = parse_label, value_name = "KEY=VALUE")]
         labels: Vec<(String, String)>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// List an organisation's clusters
+    /// List an organization's clusters
     List {
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
     /// Show one cluster
     Get {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Rename a cluster or change its labels; kubeconfigs keep working
+    /// Rename a cluster or change its labels. Existing kubeconfigs keep working
     Update {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// The new name
+        /// New name of the cluster
         #[arg(long)]
         name: Option<Slug>,
         #[command(flatten)]
         labels: LabelChange,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Stop a cluster's control plane until `wake`; its clients get 503, its pods run on
+    /// Stop a cluster's control plane until `wake`. Its API returns 503, and its pods keep running
     Hibernate {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// What its clients are told
+        /// Reason to show to the cluster's clients
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Wake a hibernated cluster; what the provider hibernated, only the provider wakes
+    /// Wake a hibernated cluster. If the operator hibernated it, only the operator can wake it
     Wake {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Change how many cells hold a cluster, while it serves
+    /// Change a cluster's number of control plane replicas, without downtime
     Resize {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// 1, 3 or 5
+        /// New number of replicas: 1, 3 or 5
         #[arg(long, value_parser = parse_replicas)]
         replicas: u8,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
-    /// Move one replica to another cell, while it serves; for the provider
+    /// Move one replica to another cell, without downtime (operator only)
     Move {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// A cell that has a replica
+        /// Cell that currently has the replica
         #[arg(long, value_name = "CELL")]
         from: Slug,
-        /// One that has none; the emptiest by default
+        /// Target cell, which must not have a replica of the cluster. Default: the least loaded cell
         #[arg(long, value_name = "CELL")]
         to: Option<Slug>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Delete a cluster and all its data
     Delete {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
-    /// Print a kubeconfig of your own; it is refused once you are removed or demoted
+    /// Print a personal kubeconfig. It is revoked if you are removed or demoted
     Kubeconfig {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// How long its certificate works: 12h, 90m; 28 days if not said
+        /// Lifetime of the client certificate, such as 90m or 12h. Default: 28 days
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         expires_in: Option<Duration>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
     },
     #[command(flatten)]
-    History(super::History),
-    /// Print the command that joins a machine
+    History(super::BackupCommand),
+    /// Print the command that joins a machine to a cluster
     JoinCommand {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// For a machine with a stock kubelet: the commands around `kubeadm join`
+        /// Print the `kubeadm join` commands for a machine with a stock kubelet
         #[arg(long)]
         kubeadm: bool,
-        /// How long the token in it works: 90s, 10m, 24h
+        /// Lifetime of the join token, such as 90s, 10m or 24h. Default: 24h
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         expires_in: Option<Duration>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
     },
-    /// List the tokens with which machines join
+    /// List a cluster's join tokens
     JoinTokens {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Delete a token with which machines join
+    /// Delete a join token
     DeleteJoinToken {
-        /// Name or id
+        /// Cluster name or ID
         cluster: ClusterRef,
-        /// The six characters before the dot
+        /// Token ID: the six characters before the dot
         id: String,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
     },
-    /// List the Kubernetes versions that clusters can have
+    /// List the available Kubernetes versions
     Versions {
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// List the receipts of deleted clusters, or show one
+    /// List the signed receipts of deleted clusters, or show one
     Receipts {
-        /// Id of the deleted cluster
+        /// ID of the deleted cluster
         id: Option<TenantId>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct LabelChange {
-    /// KEY=VALUE to set; may be repeated
+    /// Label to set. May be repeated
     #[arg(long = "label", value_parser = parse_label, value_name = "KEY=VALUE")]
     pub set: Vec<(String, String)>,
-    /// KEY to remove; may be repeated
+    /// Key of a label to remove. May be repeated
     #[arg(long = "remove-label", value_name = "KEY")]
     pub remove: Vec<String>,
 }
 
 #[derive(Debug, Args)]
-pub struct OfCluster {
-    /// Name or id of the cluster
+pub struct ClusterRefArgs {
+    /// Cluster name or ID
     #[arg(long)]
     pub cluster: ClusterRef,
     #[command(flatten)]
-    pub of: OfOrg,
+    pub of: OrgArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum NodePool {
-    /// Create a pool of machines
+pub enum NodePoolCommand {
+    /// Create a node pool
     Create {
         name: Slug,
-        /// How many machines
+        /// Number of machines
         #[arg(long, value_parser = parse_size, allow_negative_numbers = true)]
         size: u32,
-        /// One of `roadstead nodepool machine-types`
+        /// Machine type, from `roadstead nodepool machine-types`
         #[arg(long)]
         machine_type: Option<String>,
-        /// The cloud provider; the cluster's by default
+        /// Cloud provider. Default: the cluster's provider
         #[arg(long, value_name = "NAME")]
         provider: Option<String>,
-        /// KEY=VALUE for its nodes; may be repeated
+        /// Label for the pool's nodes. May be repeated
         #[arg(long = "label", value_parser = parse_label, value_name = "KEY=VALUE")]
         labels: Vec<(String, String)>,
-        /// KEY=VALUE:EFFECT for its nodes; may be repeated
+        /// Taint for the pool's nodes. May be repeated
         #[arg(long = "taint", value_name = "KEY=VALUE:EFFECT")]
         taints: Vec<Taint>,
         #[command(flatten)]
-        at: OfCluster,
+        at: ClusterRefArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// List a cluster's pools
+    /// List a cluster's node pools
     List {
         #[command(flatten)]
-        at: OfCluster,
+        at: ClusterRefArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Show one pool with its machines
+    /// Show a node pool and its machines
     Get {
-        /// Name or id
+        /// Node pool name or ID
         pool: NodePoolRef,
         #[command(flatten)]
-        at: OfCluster,
+        at: ClusterRefArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Rename a pool or change its labels
+    /// Rename a node pool or change its labels
     Update {
-        /// Name or id
+        /// Node pool name or ID
         pool: NodePoolRef,
-        /// The new name
+        /// New name of the node pool
         #[arg(long)]
         name: Option<Slug>,
         #[command(flatten)]
         labels: LabelChange,
         #[command(flatten)]
-        at: OfCluster,
+        at: ClusterRefArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Give a pool more or fewer machines
+    /// Change the number of machines in a node pool
     Resize {
-        /// Name or id
+        /// Node pool name or ID
         pool: NodePoolRef,
-        /// How many machines
+        /// New number of machines
         #[arg(long, value_parser = parse_size, allow_negative_numbers = true)]
         size: u32,
         #[command(flatten)]
-        at: OfCluster,
+        at: ClusterRefArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Delete a pool and its machines
+    /// Delete a node pool and its machines
     Delete {
-        /// Name or id
+        /// Node pool name or ID
         pool: NodePoolRef,
         #[command(flatten)]
-        at: OfCluster,
+        at: ClusterRefArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
-    /// List the machine types that providers offer
+    /// List the machine types that the cloud providers offer
     MachineTypes {
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Operation {
-    /// List an organisation's operations, newest first
+pub enum OperationCommand {
+    /// List an organization's operations, newest first
     List {
-        /// running, succeeded, failed or cancelled
+        /// Show only operations in this state: running, succeeded, failed or cancelled
         #[arg(long, value_parser = parse_state)]
         state: Option<OperationState>,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
     /// Show one operation
     Get {
         id: OperationId,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Wait until an operation has ended
+    /// Wait until an operation finishes
     Wait {
         id: OperationId,
-        /// How long to wait: 90s, 10m, 1h
+        /// Maximum time to wait, such as 90s, 10m or 1h
         #[arg(long, default_value = "10m", value_parser = parse_duration, value_name = "TIME")]
         timeout: Duration,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
     },
-    /// Take an operation back: what it makes is deleted, a resize goes back
+    /// Cancel an operation. A resource that it was creating is deleted, and a resize is reverted
     Cancel {
         id: OperationId,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Org {
-    /// Create an organisation
+pub enum OrgCommand {
+    /// Create an organization
     Create {
         name: Slug,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// List organisations
+    /// List organizations
     List {
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Show one organisation
+    /// Show one organization
     Get {
         name: Slug,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Delete an organisation that has no clusters
+    /// Delete an organization that has no clusters
     Delete { name: Slug },
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Member {
-    /// Add a person; an invitation is printed when they have no password yet
+pub enum MemberCommand {
+    /// Invite a user to an organization, and print the invitation code
     Create {
-        email: Email,
+        email: EmailAddress,
+        /// Role: admin, developer or viewer
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// List an organisation's members
+    /// List an organization's members
     List {
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
-    /// Give a member another role
+    /// Change a member's role
     Update {
-        email: Email,
+        email: EmailAddress,
+        /// New role: admin, developer or viewer
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
     /// Remove a member
     Delete {
-        email: Email,
+        email: EmailAddress,
         #[command(flatten)]
-        of: OfOrg,
+        of: OrgArgs,
     },
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Token {
-    /// Create an API token; its secret is printed once
+pub enum TokenCommand {
+    /// Create an API token. Its secret is printed only once
     Create {
-        /// What it is for
+        /// Purpose of the token
         description: String,
+        /// Role: admin, developer, viewer, or provider for an operator token
         #[arg(long, value_parser = parse_role)]
         role: Role,
-        /// The organisation; none for the provider's own tokens
+        /// Organization of the token. Omit it for an operator token
         #[arg(long)]
         org: Option<Slug>,
-        /// Name or id of the one cluster that it is limited to
+        /// Name or ID of a cluster to which the token is limited
         #[arg(long, requires = "org")]
         cluster: Option<ClusterRef>,
-        /// Seconds until it expires; never by default
+        /// Lifetime in seconds. Default: no expiry
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
         expires_in_seconds: Option<u32>,
-        /// How to print: the secret alone by default
+        /// Output format. The default prints only the secret
         #[arg(short, long, value_enum, default_value = "table")]
-        output: Output,
+        output: OutputFormat,
     },
-    /// List API tokens; expired ones are shown for 30 days
+    /// List API tokens. Expired tokens are listed for 30 days
     List {
-        /// Only this organisation's
+        /// Show only this organization's tokens
         #[arg(long)]
         org: Option<Slug>,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
     /// Show one API token
     Get {
         id: String,
         #[command(flatten)]
-        shown: Shown,
+        shown: OutputArgs,
     },
     /// Delete an API token
     Delete { id: String },
@@ -526,9 +530,9 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// `90s`, `10m`, `1h`, `7d`; what has no unit is seconds.
+/// Parses a duration such as `90s`, `10m`, `1h` or `7d`. A number without a unit is seconds.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("invalid duration {text:?}: expected a value such as 90s, 10m or 1h");
+    let invalid = || format!("invalid duration {text:?}: expected a value such as 90s, 10m or 1h");
     let (number, unit) = match text.strip_suffix(['s', 'm', 'h', 'd']) {
         Some(number) => (number, &text[number.len()..]),
         None => (text, "s"),
@@ -539,8 +543,8 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
         "d" => 86_400,
         _ => 1,
     };
-    let number: u64 = number.parse().map_err(|_| wrong())?;
-    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(wrong)
+    let number: u64 = number.parse().map_err(|_| invalid())?;
+    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(invalid)
 }
 
 #[cfg(test)]
@@ -548,8 +552,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_units() {
-        for (text, wanted) in [
+    fn parses_durations() {
+        for (text, expected) in [
             ("90s", Some(90)),
             ("10m", Some(600)),
             ("1h", Some(3600)),
@@ -561,13 +565,13 @@ mod tests {
             ("1.5h", None),
             ("99999999999999999999s", None),
         ] {
-            assert_eq!(parse_duration(text).ok().map(|time| time.as_secs()), wanted, "{text:?}");
+            assert_eq!(parse_duration(text).ok().map(|time| time.as_secs()), expected, "{text:?}");
         }
     }
 
     #[test]
-    fn a_server_is_an_address_and_no_more() {
-        for (text, wanted) in [
+    fn accepts_only_https_server_without_path() {
+        for (text, expected) in [
             ("https://127.0.0.1:8443", Some("https://127.0.0.1:8443")),
             ("https://fleet.example.com/", Some("https://fleet.example.com")),
             ("http://127.0.0.1:8443", None),
@@ -576,7 +580,7 @@ mod tests {
             ("https://a b", None),
             ("127.0.0.1:8443", None),
         ] {
-            assert_eq!(parse_server(text).ok().as_deref(), wanted, "{text:?}");
+            assert_eq!(parse_server(text).ok().as_deref(), expected, "{text:?}");
         }
     }
 }

@@ -9,18 +9,18 @@ use fleet_model::CellInfo;
 use fleet_model::membership::CellState;
 
 use super::connect;
-use super::exit::Mistake;
-use super::output::{Columns, many, note, plain, say};
-use crate::cli::{Cell, CellVerb, Connection, Wait};
+use super::exit::CliError;
+use super::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
+use crate::cli::{CellArgs, CellCommand, ConnectionArgs, WaitArgs};
 use crate::service;
 
-/// Between two looks at what is left on a cell.
-const POLL: Duration = Duration::from_millis(250);
+/// Interval between checks of the replicas that remain on a cell.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const WAYS_OUT: &str = "if such a cluster's cells or key do not come back, either run `cluster fork` to copy it from its backup \
+const STUCK_ADVICE: &str = "if such a cluster's cells or key do not come back, either run `cluster fork` to copy it from its backup \
  and then `cluster delete`, or run `cell recover` on a remaining replica";
 
-const CELLS: Columns<CellInfo> = Columns {
+const CELLS: TableColumns<CellInfo> = TableColumns {
     names: &["NAME", "STATE", "REACHABLE", "DISK", "REPLICAS", "LEADERS", "ID"],
     row: |cell| {
         vec![
@@ -40,46 +40,50 @@ const CELLS: Columns<CellInfo> = Columns {
     },
 };
 
-pub async fn cell(asked: Cell) -> Result<()> {
-    let connection = &asked.connection;
-    let Some(verb) = asked.verb else {
+pub async fn cell(args: CellArgs) -> Result<()> {
+    let connection = &args.connection;
+    let Some(verb) = args.verb else {
         let config =
-            asked.config.ok_or_else(|| Mistake::Usage("a subcommand is required; see --help".to_owned()))?;
-        return service::cell(&config, asked.clouds).await;
+            args.config.ok_or_else(|| CliError::Usage("a subcommand is required; see --help".to_owned()))?;
+        return service::cell(&config, args.clouds).await;
     };
     match verb {
-        CellVerb::List { shown } => many(shown.output, &connect(connection)?.client.cells().await?, &CELLS),
-        CellVerb::Drain { cell, leaders, wait } => {
+        CellCommand::List { shown } => {
+            print_list(shown.output, &connect(connection)?.client.cells().await?, &CELLS)
+        }
+        CellCommand::Drain { cell, leaders, wait } => {
             evacuate(connection, &cell, CellState::Draining, leaders, &wait).await
         }
-        CellVerb::Replace { cell, wait } => evacuate(connection, &cell, CellState::Lost, false, &wait).await,
-        CellVerb::Resume { cell } => {
-            connect(connection)?.client.set_cell_state(&cell, CellState::Active).await?;
-            Ok(say(&format!("cell {cell} accepts replicas and leaders again"))?)
+        CellCommand::Replace { cell, wait } => {
+            evacuate(connection, &cell, CellState::Lost, false, &wait).await
         }
-        CellVerb::Inspect(asked) => super::store::inspect(asked),
-        CellVerb::Recover { config, clusters, force_new_group: _ } => recover(&config, &clusters).await,
+        CellCommand::Resume { cell } => {
+            connect(connection)?.client.set_cell_state(&cell, CellState::Active).await?;
+            Ok(print_line(&format!("cell {cell} accepts replicas and leaders again"))?)
+        }
+        CellCommand::Inspect(args) => super::store::inspect(args),
+        CellCommand::Recover { config, clusters, force_new_group: _ } => recover(&config, &clusters).await,
     }
 }
 
 async fn evacuate(
-    connection: &Connection,
+    connection: &ConnectionArgs,
     name: &Slug,
     state: CellState,
     leaders_only: bool,
-    wait: &Wait,
+    wait: &WaitArgs,
 ) -> Result<()> {
     let client = connect(connection)?.client;
     let mut cell = client.set_cell_state(name, state).await?;
-    let (began, mut said) = (Instant::now(), String::new());
+    let (began, mut last_line) = (Instant::now(), String::new());
     let mut stuck = Vec::new();
     loop {
         if !leaders_only && !cell.stuck.is_empty() && cell.stuck != stuck {
             stuck.clone_from(&cell.stuck);
             for cluster in &stuck {
-                note(&format!("cannot move {}", plain(cluster)));
+                print_stderr(&format!("cannot move {}", sanitize(cluster)));
             }
-            note(WAYS_OUT);
+            print_stderr(STUCK_ADVICE);
         }
         let line = format!(
             "cell {name} is {}: {} replicas and {} leaders left",
@@ -88,18 +92,18 @@ async fn evacuate(
             cell.leaders
         );
         if !wait.wait || (cell.leaders == 0 && (leaders_only || cell.clusters == 0)) {
-            return Ok(say(&line)?);
+            return Ok(print_line(&line)?);
         }
         ensure!(
             began.elapsed() < wait.timeout,
             "{line}; a replica can move only when another cell has room and most of its cluster's \
              replicas are reachable"
         );
-        if line != said {
-            note(&line);
-            said = line;
+        if line != last_line {
+            print_stderr(&line);
+            last_line = line;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         cell = client
             .cells()
             .await?
@@ -116,13 +120,13 @@ async fn recover(config: &Path, clusters: &[TenantId]) -> Result<()> {
         clusters.iter().zip(outcomes.context("the cell must be stopped and its files must be intact")?)
     {
         match outcome {
-            Ok(found) => say(&format!(
+            Ok(found) => print_line(&format!(
                 "cluster {cluster} will continue with {} objects in epoch {} when this cell starts",
                 found.keys, found.epoch
             ))?,
             Err(error) => {
                 failed += 1;
-                note(&format!("{:#}", anyhow::Error::new(error)));
+                print_stderr(&format!("{:#}", anyhow::Error::new(error)));
             }
         }
     }

@@ -4,27 +4,29 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use base_ids::Slug;
-use fleet_client::Client;
+use fleet_client::ManagerClient;
 use fleet_model::labels::LabelsPatch;
 use fleet_model::membership::MoveReplica;
 use fleet_model::{CreateCluster, CreateJoinToken, CreateKubeconfig, Hibernation, UpdateCluster};
 
-use super::exit::Mistake;
-use super::output::{Columns, age, many, note, one, plain, raw, say};
+use super::exit::CliError;
+use super::output::{
+    TableColumns, age, print_line, print_list, print_one, print_raw, print_stderr, sanitize,
+};
 use super::{connect, wait};
-use crate::cli::{Cluster, Connection, LabelChange, Operation, Wait};
+use crate::cli::{ClusterCommand, ConnectionArgs, LabelChange, OperationCommand, WaitArgs};
 
-const CLUSTERS: Columns<fleet_model::Cluster> = Columns {
+const CLUSTERS: TableColumns<fleet_model::Cluster> = TableColumns {
     names: &["NAME", "STATE", "TEMPERATURE", "VERSION", "REPLICAS", "ID", "AGE"],
     row: |cluster| {
-        let (state, temperature) = match cluster.unavailable {
+        let (state, activity) = match cluster.unavailable {
             Some(_) => ("unavailable", "-"),
-            None => (cluster.state.as_str(), cluster.temperature.as_str()),
+            None => (cluster.state.as_str(), cluster.activity.as_str()),
         };
         vec![
             cluster.name.to_string(),
             state.to_owned(),
-            temperature.to_owned(),
+            activity.to_owned(),
             cluster.kubernetes_version.clone(),
             cluster.replicas.to_string(),
             cluster.id.to_string(),
@@ -33,8 +35,8 @@ const CLUSTERS: Columns<fleet_model::Cluster> = Columns {
     },
 };
 
-/// The same with their providers, for fleets that have more than one.
-const PROVIDED: Columns<fleet_model::Cluster> = Columns {
+/// The cluster columns plus the cloud provider, for fleets that have several.
+const CLUSTERS_WITH_PROVIDER: TableColumns<fleet_model::Cluster> = TableColumns {
     names: &["NAME", "STATE", "TEMPERATURE", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE"],
     row: |cluster| {
         let mut row = (CLUSTERS.row)(cluster);
@@ -43,7 +45,7 @@ const PROVIDED: Columns<fleet_model::Cluster> = Columns {
     },
 };
 
-const OPERATIONS: Columns<fleet_model::Operation> = Columns {
+const OPERATIONS: TableColumns<fleet_model::Operation> = TableColumns {
     names: &["ID", "KIND", "TARGET", "STATE", "PROGRESS", "MESSAGE", "AGE"],
     row: |operation| {
         vec![
@@ -58,7 +60,7 @@ const OPERATIONS: Columns<fleet_model::Operation> = Columns {
     },
 };
 
-const JOIN_TOKENS: Columns<fleet_model::JoinTokenInfo> = Columns {
+const JOIN_TOKENS: TableColumns<fleet_model::JoinTokenInfo> = TableColumns {
     names: &["ID", "EXPIRES", "DESCRIPTION"],
     row: |token| {
         let expires = token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string());
@@ -66,12 +68,12 @@ const JOIN_TOKENS: Columns<fleet_model::JoinTokenInfo> = Columns {
     },
 };
 
-const VERSIONS: Columns<fleet_model::Version> = Columns {
+const VERSIONS: TableColumns<fleet_model::Version> = TableColumns {
     names: &["VERSION", "DEFAULT"],
     row: |version| vec![version.version.clone(), if version.default { "yes" } else { "" }.to_owned()],
 };
 
-const RECEIPTS: Columns<fleet_model::Receipt> = Columns {
+const RECEIPTS: TableColumns<fleet_model::Receipt> = TableColumns {
     names: &["CLUSTER", "NAME", "DELETED", "RESOURCES"],
     row: |receipt| {
         vec![
@@ -86,18 +88,18 @@ const RECEIPTS: Columns<fleet_model::Receipt> = Columns {
     },
 };
 
-/// On standard error, since a table has no room for it.
-fn note_outage(cluster: &fleet_model::Cluster) {
-    if let Some(why) = &cluster.unavailable {
-        note(&format!("{} is unavailable: {}", cluster.name, plain(why)));
+/// Prints the reason why a cluster is unavailable to standard error, because it does not fit into the table.
+fn warn_if_unavailable(cluster: &fleet_model::Cluster) {
+    if let Some(reason) = &cluster.unavailable {
+        print_stderr(&format!("{} is unavailable: {}", cluster.name, sanitize(reason)));
     }
 }
 
-pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
+pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Result<()> {
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match command {
-        Cluster::Create {
+        ClusterCommand::Create {
             name,
             replicas,
             kubernetes_version,
@@ -111,92 +113,101 @@ pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
             let org = fleet.org(&of)?;
             let labels = labels.into_iter().collect();
             let request = CreateCluster { name, kubernetes_version, replicas, provider, labels, dual_stack };
-            let mut made = client.create_cluster(&org, &request).await?;
-            if let Some(id) = made.operation.filter(|_| wait.wait) {
-                wait::finished(client, &org, id, wait.timeout).await?;
-                made = client.cluster(&org, made.id).await?;
+            let mut created = client.create_cluster(&org, &request).await?;
+            if let Some(id) = created.operation.filter(|_| wait.wait) {
+                wait::with_progress(client, &org, id, wait.timeout).await?;
+                created = client.cluster(&org, created.id).await?;
             }
-            one(shown.output, &made, &CLUSTERS)
+            print_one(shown.output, &created, &CLUSTERS)
         }
-        Cluster::List { of, shown } => {
+        ClusterCommand::List { of, shown } => {
             let clusters = client.clusters(&fleet.org(&of)?).await?;
-            let columns = if has_choice(client, &clusters).await { &PROVIDED } else { &CLUSTERS };
-            clusters.iter().for_each(note_outage);
-            many(shown.output, &clusters, columns)
+            let columns = if has_multiple_providers(client, &clusters).await {
+                &CLUSTERS_WITH_PROVIDER
+            } else {
+                &CLUSTERS
+            };
+            clusters.iter().for_each(warn_if_unavailable);
+            print_list(shown.output, &clusters, columns)
         }
-        Cluster::Get { cluster, of, shown } => {
+        ClusterCommand::Get { cluster, of, shown } => {
             let cluster = client.cluster(&fleet.org(&of)?, &cluster).await?;
-            note_outage(&cluster);
-            one(shown.output, &cluster, &CLUSTERS)
+            warn_if_unavailable(&cluster);
+            print_one(shown.output, &cluster, &CLUSTERS)
         }
-        Cluster::Update { cluster, name, labels, of, shown } => {
-            let change = UpdateCluster { name, labels: patch(labels) };
+        ClusterCommand::Update { cluster, name, labels, of, shown } => {
+            let change = UpdateCluster { name, labels: labels_patch(labels) };
             if change == UpdateCluster::default() {
-                return Err(nothing());
+                return Err(nothing_to_change());
             }
-            one(shown.output, &client.update_cluster(&fleet.org(&of)?, &cluster, &change).await?, &CLUSTERS)
+            print_one(
+                shown.output,
+                &client.update_cluster(&fleet.org(&of)?, &cluster, &change).await?,
+                &CLUSTERS,
+            )
         }
-        Cluster::Hibernate { cluster, reason, of, shown } => {
+        ClusterCommand::Hibernate { cluster, reason, of, shown } => {
             let request = Hibernation { reason: reason.unwrap_or_default() };
-            one(
+            print_one(
                 shown.output,
                 &client.hibernate_cluster(&fleet.org(&of)?, &cluster, &request).await?,
                 &CLUSTERS,
             )
         }
-        Cluster::Wake { cluster, of, shown } => {
-            one(shown.output, &client.wake_cluster(&fleet.org(&of)?, &cluster).await?, &CLUSTERS)
+        ClusterCommand::Wake { cluster, of, shown } => {
+            print_one(shown.output, &client.wake_cluster(&fleet.org(&of)?, &cluster).await?, &CLUSTERS)
         }
-        Cluster::Resize { cluster, replicas, of, wait } => {
+        ClusterCommand::Resize { cluster, replicas, of, wait } => {
             let operation = client.resize_cluster(&fleet.org(&of)?, &cluster, replicas).await?;
-            changed(client, &operation, &wait, "resized").await
+            report_replica_change(client, &operation, &wait, "resized").await
         }
-        Cluster::Move { cluster, from, to, of, wait } => {
+        ClusterCommand::Move { cluster, from, to, of, wait } => {
             let operation =
                 client.move_replica(&fleet.org(&of)?, &cluster, &MoveReplica { from, to }).await?;
-            changed(client, &operation, &wait, "moved").await
+            report_replica_change(client, &operation, &wait, "moved").await
         }
-        Cluster::Delete { cluster, of, wait } => {
+        ClusterCommand::Delete { cluster, of, wait } => {
             let org = fleet.org(&of)?;
             let operation = client.delete_cluster(&org, &cluster).await?;
-            ended(&fleet, &org, operation, &wait, "cluster").await
+            report_deletion(&fleet, &org, operation, &wait, "cluster").await
         }
-        Cluster::Kubeconfig { cluster, expires_in, of } => {
+        ClusterCommand::Kubeconfig { cluster, expires_in, of } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateKubeconfig { expires_in_seconds: seconds };
-            let made = client.create_kubeconfig(&fleet.org(&of)?, &cluster, &request).await?;
-            raw(&made.kubeconfig)?;
-            // Beside what is redirected into a file.
-            note(&format!("valid until {}", made.expires_at));
+            let created = client.create_kubeconfig(&fleet.org(&of)?, &cluster, &request).await?;
+            print_raw(&created.kubeconfig)?;
+            // Print to standard error, because standard output is usually redirected to a file.
+            print_stderr(&format!("valid until {}", created.expires_at));
             Ok(())
         }
-        Cluster::JoinCommand { cluster, kubeadm, expires_in, of } => {
+        ClusterCommand::JoinCommand { cluster, kubeadm, expires_in, of } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateJoinToken { expires_in_seconds: seconds, description: None };
             let token = client.create_join_token(&fleet.org(&of)?, &cluster, &request).await?;
-            Ok(say(&if kubeadm { kubeadm_commands(&token) } else { token.command })?)
+            Ok(print_line(&if kubeadm { kubeadm_commands(&token) } else { token.command })?)
         }
-        Cluster::JoinTokens { cluster, of, shown } => {
-            many(shown.output, &client.join_tokens(&fleet.org(&of)?, &cluster).await?, &JOIN_TOKENS)
+        ClusterCommand::JoinTokens { cluster, of, shown } => {
+            print_list(shown.output, &client.join_tokens(&fleet.org(&of)?, &cluster).await?, &JOIN_TOKENS)
         }
-        Cluster::DeleteJoinToken { cluster, id, of } => {
+        ClusterCommand::DeleteJoinToken { cluster, id, of } => {
             client.delete_join_token(&fleet.org(&of)?, &cluster, &id).await?;
-            Ok(say(&format!("join token {id} deleted"))?)
+            Ok(print_line(&format!("join token {id} deleted"))?)
         }
-        Cluster::History(command) => super::archive::history(&fleet, command).await,
-        Cluster::Versions { shown } => many(shown.output, &client.versions().await?, &VERSIONS),
-        Cluster::Receipts { id: None, of, shown } => {
-            many(shown.output, &client.receipts(&fleet.org(&of)?).await?, &RECEIPTS)
+        ClusterCommand::History(command) => super::backup::run_backup_command(&fleet, command).await,
+        ClusterCommand::Versions { shown } => print_list(shown.output, &client.versions().await?, &VERSIONS),
+        ClusterCommand::Receipts { id: None, of, shown } => {
+            print_list(shown.output, &client.receipts(&fleet.org(&of)?).await?, &RECEIPTS)
         }
-        Cluster::Receipts { id: Some(id), of, shown } => {
-            one(shown.output, &client.receipt(&fleet.org(&of)?, id).await?, &RECEIPTS)
+        ClusterCommand::Receipts { id: Some(id), of, shown } => {
+            print_one(shown.output, &client.receipt(&fleet.org(&of)?, id).await?, &RECEIPTS)
         }
     }
 }
 
-/// kubeadm has no `tls-server-name`, so the machine must know the gateway by the cluster's name.
-fn kubeadm_commands(made: &fleet_model::JoinToken) -> String {
-    let fleet_model::JoinToken { server, tls_server_name: name, token, ca_cert_hash, .. } = made;
+/// Returns the commands for joining with kubeadm. It has no `tls-server-name`, so the cluster's server name
+/// must resolve to the gateway.
+fn kubeadm_commands(created: &fleet_model::JoinToken) -> String {
+    let fleet_model::JoinToken { server, tls_server_name: name, token, ca_cert_hash, .. } = created;
     let gateway = server.trim_start_matches("https://");
     let (address, port) = gateway.rsplit_once(':').unwrap_or((gateway, "443"));
     format!(
@@ -207,74 +218,79 @@ fn kubeadm_commands(made: &fleet_model::JoinToken) -> String {
     )
 }
 
-/// Whether more than one provider is there: among the clusters, or else among the machines on offer.
-async fn has_choice(client: &Client, clusters: &[fleet_model::Cluster]) -> bool {
+/// Returns true if the clusters, or else the available machine types, involve more than one cloud provider.
+async fn has_multiple_providers(client: &ManagerClient, clusters: &[fleet_model::Cluster]) -> bool {
     let differ = |names: Vec<&str>| names.iter().any(|name| *name != names[0]);
     let used = clusters.iter().map(|one| one.provider.as_str()).filter(|name| !name.is_empty()).collect();
     if differ(used) {
         return true;
     }
-    // Only for one more column: the list is complete without it.
+    // Ignore errors: this only decides about an optional column.
     let types = client.machine_types().await.unwrap_or_default();
     differ(types.iter().map(|one| one.provider.as_str()).collect())
 }
 
-pub async fn operation(connection: &Connection, command: Operation) -> Result<()> {
+pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -> Result<()> {
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match command {
-        Operation::List { state, of, shown } => {
-            many(shown.output, &client.operations(&fleet.org(&of)?, state).await?, &OPERATIONS)
+        OperationCommand::List { state, of, shown } => {
+            print_list(shown.output, &client.operations(&fleet.org(&of)?, state).await?, &OPERATIONS)
         }
-        Operation::Get { id, of, shown } => {
-            one(shown.output, &client.operation(&fleet.org(&of)?, id).await?, &OPERATIONS)
+        OperationCommand::Get { id, of, shown } => {
+            print_one(shown.output, &client.operation(&fleet.org(&of)?, id).await?, &OPERATIONS)
         }
-        Operation::Wait { id, timeout, of } => {
-            wait::finished(client, &fleet.org(&of)?, id, timeout).await.map(drop)
+        OperationCommand::Wait { id, timeout, of } => {
+            wait::with_progress(client, &fleet.org(&of)?, id, timeout).await.map(drop)
         }
-        Operation::Cancel { id, of, shown } => {
-            one(shown.output, &client.cancel_operation(&fleet.org(&of)?, id).await?, &OPERATIONS)
+        OperationCommand::Cancel { id, of, shown } => {
+            print_one(shown.output, &client.cancel_operation(&fleet.org(&of)?, id).await?, &OPERATIONS)
         }
     }
 }
 
-/// Waits for a change of replicas if that is wanted, and says how it stands.
-async fn changed(client: &Client, operation: &fleet_model::Operation, wait: &Wait, how: &str) -> Result<()> {
+/// Waits for a replica change unless `--wait=false` is given, and prints the result.
+async fn report_replica_change(
+    client: &ManagerClient,
+    operation: &fleet_model::Operation,
+    wait: &WaitArgs,
+    action: &str,
+) -> Result<()> {
     if !wait.wait {
-        return Ok(say(&format!(
-            "cluster {} is being {how} by operation {}",
+        return Ok(print_line(&format!(
+            "cluster {} is being {action} by operation {}",
             operation.target, operation.id
         ))?);
     }
-    wait::finished(client, &operation.organization, operation.id, wait.timeout).await?;
-    Ok(say(&format!("cluster {} {how}", operation.target))?)
+    wait::with_progress(client, &operation.organization, operation.id, wait.timeout).await?;
+    Ok(print_line(&format!("cluster {} {action}", operation.target))?)
 }
 
-/// Waits for a deletion if that is wanted, and says how it stands.
-pub(super) async fn ended(
-    fleet: &super::Fleet,
+/// Waits for a deletion unless `--wait=false` is given, and prints the result.
+pub(super) async fn report_deletion(
+    fleet: &super::FleetSession,
     org: &Slug,
     operation: fleet_model::Operation,
-    wait: &Wait,
-    what: &str,
+    wait: &WaitArgs,
+    kind: &str,
 ) -> Result<()> {
     let target = operation.target.clone();
     if wait.wait {
-        wait::finished(&fleet.client, org, operation.id, wait.timeout).await?;
-        say(&format!("{what} {target} deleted"))?;
+        wait::with_progress(&fleet.client, org, operation.id, wait.timeout).await?;
+        print_line(&format!("{kind} {target} deleted"))?;
     } else {
-        say(&format!("{what} {target} is being deleted by operation {}", operation.id))?;
+        print_line(&format!("{kind} {target} is being deleted by operation {}", operation.id))?;
     }
     Ok(())
 }
 
-pub(super) fn patch(change: LabelChange) -> LabelsPatch {
+pub(super) fn labels_patch(change: LabelChange) -> LabelsPatch {
     let removed = change.remove.into_iter().map(|key| (key, None));
     let set = change.set.into_iter().map(|(key, value)| (key, Some(value)));
     let merge: BTreeMap<String, Option<String>> = removed.chain(set).collect();
     if merge.is_empty() { LabelsPatch::Keep } else { LabelsPatch::Merge(merge) }
 }
 
-pub(super) fn nothing() -> anyhow::Error {
-    Mistake::Usage("nothing to change; pass --name, --label or --remove-label".to_owned()).into()
+pub(super) fn nothing_to_change() -> anyhow::Error {
+    CliError::Usage("nothing to change; pass --name, --label or --remove-label".to_owned()).into()
 }

@@ -1,7 +1,7 @@
-//! What a program is told by the exit code.
+//! Exit codes of the client commands. They are also listed in `roadstead --help`.
 //!
-//! 0 done · 1 failed · 2 wrongly asked · 3 not found · 4 not allowed or not signed in · 5 in conflict with
-//! what is there · 6 not reached, or not done in time · 141 whoever read the output left. Also in `roadstead --help`.
+//! 0 success · 1 failure · 2 invalid usage · 3 not found · 4 forbidden or not signed in · 5 conflict · 6
+//! unavailable or timed out · 141 standard output was closed.
 
 use fleet_client::ClientError;
 
@@ -13,16 +13,16 @@ pub const NOT_FOUND: u8 = 3;
 pub const NOT_ALLOWED: u8 = 4;
 pub const CONFLICT: u8 = 5;
 pub const UNAVAILABLE: u8 = 6;
-/// What a shell shows of a program that SIGPIPE ended.
-pub const READER_LEFT: u8 = 128 + 13;
+/// The code that a shell reports for a program ended by SIGPIPE.
+pub const BROKEN_PIPE: u8 = 128 + 13;
 
 /// Shown below `--help`.
 pub const HELP: &str = "Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 forbidden or not signed in, 5 \
  conflict, 6 unavailable or timed out";
 
-/// Found out here rather than by the manager.
+/// An error that the CLI detects itself, without a response from the manager.
 #[derive(Debug, thiserror::Error)]
-pub enum Mistake {
+pub enum CliError {
     #[error("{0}")]
     Usage(String),
     #[error("{0}")]
@@ -32,26 +32,26 @@ pub enum Mistake {
 }
 
 pub fn code(error: &anyhow::Error) -> u8 {
-    match error.chain().find_map(|cause| cause.downcast_ref::<Mistake>()) {
-        Some(Mistake::Usage(_)) => return USAGE,
-        Some(Mistake::NotFound(_)) => return NOT_FOUND,
-        Some(Mistake::NotSignedIn(_)) => return NOT_ALLOWED,
+    match error.chain().find_map(|cause| cause.downcast_ref::<CliError>()) {
+        Some(CliError::Usage(_)) => return USAGE,
+        Some(CliError::NotFound(_)) => return NOT_FOUND,
+        Some(CliError::NotSignedIn(_)) => return NOT_ALLOWED,
         None => {}
     }
-    if is_quiet(error) {
-        return READER_LEFT;
+    if is_broken_pipe(error) {
+        return BROKEN_PIPE;
     }
-    error.chain().find_map(|cause| cause.downcast_ref::<ClientError>()).map_or(FAILED, of)
+    error.chain().find_map(|cause| cause.downcast_ref::<ClientError>()).map_or(FAILED, client_error_code)
 }
 
-/// Nobody is there to be told.
-pub fn is_quiet(error: &anyhow::Error) -> bool {
+/// Returns true if standard output was closed. No error message is printed in that case.
+pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref::<OutputError>(), Some(OutputError::Closed))
 }
 
-/// What to do about it, where the manager's own words do not say.
+/// Returns a hint to append to errors for which the manager's message has none.
 pub fn advice(error: &anyhow::Error) -> Option<&'static str> {
-    // With a context somebody has said it already.
+    // An error with added context already includes its own hint.
     let error = error.chain().next()?.downcast_ref::<ClientError>()?;
     match error.status() {
         Some(401) => Some("the credentials are invalid or expired; sign in with `roadstead login URL`"),
@@ -59,7 +59,7 @@ pub fn advice(error: &anyhow::Error) -> Option<&'static str> {
     }
 }
 
-fn of(error: &ClientError) -> u8 {
+fn client_error_code(error: &ClientError) -> u8 {
     match error {
         ClientError::Problem(problem) => match problem.status {
             400 | 413 | 415 | 422 => USAGE,
@@ -70,14 +70,14 @@ fn of(error: &ClientError) -> u8 {
             _ => FAILED,
         },
         ClientError::Unreachable { .. }
-        | ClientError::Undecided { .. }
+        | ClientError::InProgress { .. }
         | ClientError::StillRunning { .. } => UNAVAILABLE,
-        ClientError::Key { .. } => USAGE,
-        ClientError::Answer { .. }
+        ClientError::InvalidIdempotencyKey { .. } => USAGE,
+        ClientError::InvalidResponse { .. }
         | ClientError::Ca(_)
         | ClientError::NoCertificate
         | ClientError::Untrusted { .. }
-        | ClientError::Ended(_) => FAILED,
+        | ClientError::OperationFailed(_) => FAILED,
     }
 }
 
@@ -87,8 +87,8 @@ mod tests {
     use fleet_model::Problem;
 
     #[test]
-    fn programs_can_tell_apart_what_they_can_do_something_about() {
-        for (status, wanted) in [
+    fn maps_errors_to_exit_codes() {
+        for (status, expected) in [
             (400, USAGE),
             (401, NOT_ALLOWED),
             (403, NOT_ALLOWED),
@@ -107,12 +107,12 @@ mod tests {
                 errors: Vec::new(),
             };
             let error = anyhow::Error::from(ClientError::Problem(problem)).context("while asking");
-            assert_eq!(code(&error), wanted, "{status}");
+            assert_eq!(code(&error), expected, "{status}");
         }
         assert_eq!(code(&anyhow::anyhow!("no file")), FAILED);
         assert_eq!(code(&OutputError::Closed.into()), 141);
         assert_eq!(code(&OutputError::Io(std::io::Error::other("full")).into()), FAILED);
-        assert_eq!(code(&Mistake::NotSignedIn("no address".to_owned()).into()), NOT_ALLOWED);
-        assert_eq!(code(&Mistake::Usage("nothing to change".to_owned()).into()), USAGE);
+        assert_eq!(code(&CliError::NotSignedIn("no address".to_owned()).into()), NOT_ALLOWED);
+        assert_eq!(code(&CliError::Usage("nothing to change".to_owned()).into()), USAGE);
     }
 }

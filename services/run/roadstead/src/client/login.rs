@@ -1,44 +1,44 @@
-//! Signing in, and where that is kept: `~/.config/roadstead/login.json`, readable by its owner alone.
+//! Signs in and stores the session in `~/.config/roadstead/login.json`, which only its owner can read.
 //!
-//! Kept are the manager's address, its CA certificate and a session's secret (or an API token), never a
-//! password. `ROADSTEAD_CONFIG` names another folder.
+//! The file holds the manager's address, its CA certificate and a session secret or API token, but never a
+//! password. `ROADSTEAD_CONFIG` selects another directory.
 //!
-//! Not here: which fleet a verb means ([`super::connect`]).
+//! Not here: selecting the fleet for a command ([`super::connect`]).
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use base_files::{private_dir, write_private};
+use base_files::{ensure_private_dir, write_private};
 use base_ids::Slug;
-use fleet_client::{Client, ClientError};
-use fleet_model::{AcceptInvitation, Hidden, Identity, Role};
+use fleet_client::{ClientError, ManagerClient};
+use fleet_model::{AcceptInvitation, Identity, Role, SecretString};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::output::{Columns, many, note, raw, say};
-use crate::cli::{Connection, Login, Output, Shown};
-use crate::up::layout::Layout;
+use super::output::{TableColumns, print_line, print_list, print_raw, print_stderr};
+use crate::cli::{ConnectionArgs, LoginArgs, OutputArgs, OutputFormat};
+use crate::up::layout::DataDirLayout;
 
-/// No password or token is longer; what is comes from a file that was not meant.
+/// Maximum size of a password or token. Longer input comes from the wrong file.
 const MAX_SECRET_BYTES: u64 = 4096;
 
-/// A sign-in as it is kept.
+/// The contents of `login.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stored {
+pub struct StoredLogin {
     pub server: String,
     pub ca_pem: String,
     /// A session's secret, or an API token.
     pub token: String,
-    /// For verbs that name no organisation, when there is just one.
+    /// The default organization, if the user belongs to exactly one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub organization: Option<Slug>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
 }
 
-/// The sign-in that is kept, if there is one.
-pub fn stored() -> Result<Option<Stored>> {
+/// Loads the stored session, if there is one.
+pub fn stored() -> Result<Option<StoredLogin>> {
     let Some(path) = path() else { return Ok(None) };
     match std::fs::read(&path) {
         Ok(bytes) => serde_json::from_slice(&bytes).map(Some).with_context(|| {
@@ -50,16 +50,16 @@ pub fn stored() -> Result<Option<Stored>> {
 }
 
 fn path() -> Option<PathBuf> {
-    let folder = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let config = folder("ROADSTEAD_CONFIG")
-        .or_else(|| folder("XDG_CONFIG_HOME").map(|config| config.join("roadstead")))
-        .or_else(|| folder("HOME").map(|home| home.join(".config").join("roadstead")))?;
+    let directory = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let config = directory("ROADSTEAD_CONFIG")
+        .or_else(|| directory("XDG_CONFIG_HOME").map(|config| config.join("roadstead")))
+        .or_else(|| directory("HOME").map(|home| home.join(".config").join("roadstead")))?;
     Some(config.join("login.json"))
 }
 
-pub async fn login(asked: Login) -> Result<()> {
-    let server = asked.server.clone();
-    let ca_file = asked.ca_file.clone().unwrap_or_else(|| Layout::new(&asked.data).fleet_ca());
+pub async fn login(args: LoginArgs) -> Result<()> {
+    let server = args.server.clone();
+    let ca_file = args.ca_file.clone().unwrap_or_else(|| DataDirLayout::new(&args.data).fleet_ca());
     let ca_pem = std::fs::read_to_string(&ca_file).with_context(|| {
         format!(
             "no CA certificate in {}; pass the manager's CA certificate with --ca-file (`roadstead up` \
@@ -68,79 +68,81 @@ pub async fn login(asked: Login) -> Result<()> {
         )
     })?;
     fleet_client::check_ca(&ca_pem).with_context(|| ca_file.display().to_string())?;
-    let (token, expires_at) = match (&asked.token_file, &asked.invitation_file) {
-        (Some(file), _) => (short_text(file)?, None),
+    let (token, expires_at) = match (&args.token_file, &args.invitation_file) {
+        (Some(file), _) => (read_secret_file(file)?, None),
         (None, Some(file)) => {
             let request = AcceptInvitation {
-                invitation: Hidden::new(short_text(file)?),
-                name: asked.name.clone(),
-                password: password(&asked, "New password (at least 12 characters): ")?,
+                invitation: SecretString::new(read_secret_file(file)?),
+                name: args.name.clone(),
+                password: password(&args, "New password (at least 12 characters): ")?,
             };
-            let session = Client::accept_invitation(&server, &ca_pem, &request).await?;
+            let session = ManagerClient::accept_invitation(&server, &ca_pem, &request).await?;
             (session.secret, Some(session.expires_at))
         }
         (None, None) => {
-            let email = match &asked.email {
+            let email = match &args.email {
                 Some(email) => email.to_string(),
-                None => ask("Email: ")?,
+                None => prompt_line("Email: ")?,
             };
-            let password = password(&asked, "Password: ")?;
+            let password = password(&args, "Password: ")?;
             let session =
-                Client::sign_in(&server, &ca_pem, &email, password).await.map_err(wrong_password)?;
+                ManagerClient::sign_in(&server, &ca_pem, &email, password).await.map_err(wrong_password)?;
             (session.secret, Some(session.expires_at))
         }
     };
-    // A token that does not work is found out now.
-    let identity = Client::new(&server, &ca_pem, &token)?.identity().await?;
+    // Verify the token before storing it.
+    let identity = ManagerClient::new(&server, &ca_pem, &token)?.identity().await?;
     let organization = match identity.memberships.as_slice() {
         [only] => Some(only.organization.clone()),
         _ => None,
     };
     let path = path()
         .ok_or_else(|| anyhow!("cannot store the session because HOME is not set; set ROADSTEAD_CONFIG"))?;
-    let folder = path.parent().unwrap_or(Path::new("."));
-    private_dir(folder)?;
-    let kept = Stored { server: server.clone(), ca_pem, token, organization, expires_at };
-    write_private(&path, &serde_json::to_vec_pretty(&kept)?)?;
-    Ok(say(&format!("signed in to {server} as {}", name(&identity)))?)
+    let directory = path.parent().unwrap_or(Path::new("."));
+    ensure_private_dir(directory)?;
+    let saved = StoredLogin { server: server.clone(), ca_pem, token, organization, expires_at };
+    write_private(&path, &serde_json::to_vec_pretty(&saved)?)?;
+    Ok(print_line(&format!("signed in to {server} as {}", name(&identity)))?)
 }
 
-/// Ends the session and forgets it. What cannot be reached is forgotten as well.
+/// Ends the session and deletes the stored copy, even if the manager is unreachable.
 pub async fn logout() -> Result<()> {
-    let Some(kept) = stored()? else {
-        return Ok(say("not signed in")?);
+    let Some(saved) = stored()? else {
+        return Ok(print_line("not signed in")?);
     };
-    if kept.token.starts_with("rss_") {
-        match Client::new(&kept.server, &kept.ca_pem, &kept.token)?.sign_out().await {
+    if saved.token.starts_with("rss_") {
+        match ManagerClient::new(&saved.server, &saved.ca_pem, &saved.token)?.sign_out().await {
             Ok(()) => {}
             Err(error) if error.status() == Some(401) => {}
-            Err(error) => note(&format!("failed to end the session, which will expire on its own: {error}")),
+            Err(error) => {
+                print_stderr(&format!("failed to end the session, which will expire on its own: {error}"))
+            }
         }
     }
     if let Some(path) = path() {
         std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
     }
-    Ok(say(&format!("signed out of {}", kept.server))?)
+    Ok(print_line(&format!("signed out of {}", saved.server))?)
 }
 
-pub async fn whoami(connection: &Connection, shown: &Shown) -> Result<()> {
+pub async fn whoami(connection: &ConnectionArgs, shown: &OutputArgs) -> Result<()> {
     let fleet = super::connect(connection)?;
     let identity = fleet.client.identity().await?;
     match shown.output {
-        Output::Json => say(&serde_json::to_string_pretty(&identity)?)?,
-        Output::Yaml => raw(&serde_yaml::to_string(&identity)?)?,
-        Output::Table => {
-            say(&format!("{} at {}", name(&identity), fleet.client.server()))?;
+        OutputFormat::Json => print_line(&serde_json::to_string_pretty(&identity)?)?,
+        OutputFormat::Yaml => print_raw(&serde_yaml::to_string(&identity)?)?,
+        OutputFormat::Table => {
+            print_line(&format!("{} at {}", name(&identity), fleet.client.server()))?;
             if identity.provider {
-                say("operator: full access to every organization")?;
+                print_line("operator: full access to every organization")?;
             } else {
-                let columns = Columns {
+                let columns = TableColumns {
                     names: &["ORGANISATION", "ROLE"],
                     row: |one: &fleet_model::Membership| {
                         vec![one.organization.to_string(), one.role.as_str().to_owned()]
                     },
                 };
-                many(Output::Table, &identity.memberships, &columns)?;
+                print_list(OutputFormat::Table, &identity.memberships, &columns)?;
             }
         }
     }
@@ -158,7 +160,7 @@ fn name(identity: &Identity) -> String {
     }
 }
 
-/// The manager says the same for an unknown person and a wrong password; so do we.
+/// Like the manager, use one message for an unknown user and a wrong password.
 fn wrong_password(error: ClientError) -> anyhow::Error {
     if error.status() == Some(401) {
         return anyhow::Error::from(error).context("incorrect email or password; try again");
@@ -166,25 +168,25 @@ fn wrong_password(error: ClientError) -> anyhow::Error {
     error.into()
 }
 
-fn password(asked: &Login, prompt: &str) -> Result<Hidden> {
-    let text = if asked.password_stdin {
+fn password(args: &LoginArgs, prompt: &str) -> Result<SecretString> {
+    let text = if args.password_stdin {
         let mut text = String::new();
         std::io::stdin()
             .take(MAX_SECRET_BYTES)
             .read_to_string(&mut text)
             .context("failed to read standard input")?;
-        // What `echo` adds is no part of it.
+        // Strip the newline that `echo` adds.
         text.strip_suffix('\n').map(|text| text.strip_suffix('\r').unwrap_or(text).to_owned()).unwrap_or(text)
     } else {
-        crate::prompt::hidden(prompt)?
+        crate::prompt::read_hidden(prompt)?
     };
     if text.is_empty() {
         bail!("no password given");
     }
-    Ok(Hidden::new(text))
+    Ok(SecretString::new(text))
 }
 
-fn ask(prompt: &str) -> Result<String> {
+fn prompt_line(prompt: &str) -> Result<String> {
     if !std::io::stdin().is_terminal() {
         bail!("cannot prompt without a terminal: pass --email and --password-stdin, or --token-file");
     }
@@ -194,7 +196,7 @@ fn ask(prompt: &str) -> Result<String> {
     Ok(line.trim().to_owned())
 }
 
-fn short_text(path: &Path) -> Result<String> {
+fn read_secret_file(path: &Path) -> Result<String> {
     let file = std::fs::File::open(path).with_context(|| format!("failed to read {}", path.display()))?;
     let mut text = String::new();
     file.take(MAX_SECRET_BYTES)

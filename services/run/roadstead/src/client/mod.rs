@@ -1,11 +1,11 @@
-//! Client verbs: ask the manager, print the answer.
+//! The client commands, which call the manager and print its responses.
 //!
-//! One module per family of verbs; [`login`] knows where a sign-in is kept, [`connect`] which fleet is
-//! meant, [`exit`] what a program is told by the exit code, [`wait`] shows progress.
+//! Each group of commands has its own module. [`login`] stores the session, [`connect`] selects the fleet,
+//! [`exit`] defines the exit codes, and [`wait`] shows progress.
 //!
-//! Not here: requests themselves (`fleet-client`).
+//! Not here: the HTTP requests (`fleet-client`).
 
-mod archive;
+mod backup;
 mod cells;
 mod clusters;
 pub mod exit;
@@ -20,7 +20,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use base_ids::Slug;
-use fleet_client::Client;
+use fleet_client::ManagerClient;
 
 pub use cells::cell;
 pub use clusters::{cluster, operation};
@@ -28,34 +28,34 @@ pub use people::{member, org, token};
 pub use pools::node_pool;
 pub use store::store;
 
-use crate::cli::{Connection, OfOrg};
-use crate::up::layout::Layout;
-use exit::Mistake;
+use crate::cli::{ConnectionArgs, OrgArgs};
+use crate::up::layout::DataDirLayout;
+use exit::CliError;
 
-/// The organisation that `up` makes, for whoever names none and has signed in to none.
-const DEMO: &str = "demo";
+/// The organization that `up` creates. It is the default if neither the options nor the session name one.
+const DEFAULT_ORG: &str = "demo";
 
-/// A fleet and how it is spoken to.
-struct Fleet {
-    client: Client,
-    /// Of the sign-in, when it is to just one.
+/// A client for one fleet, with the default organization.
+struct FleetSession {
+    client: ManagerClient,
+    /// The session's organization, if the user belongs to exactly one.
     organization: Option<Slug>,
 }
 
-impl Fleet {
-    fn org(&self, of: &OfOrg) -> Result<Slug> {
+impl FleetSession {
+    fn org(&self, of: &OrgArgs) -> Result<Slug> {
         match of.org.clone().or_else(|| self.organization.clone()) {
             Some(org) => Ok(org),
-            None => DEMO.parse().context("invalid default organization"),
+            None => DEFAULT_ORG.parse().context("invalid default organization"),
         }
     }
 }
 
-/// What was said on the command line or in the environment decides; then the folder of `roadstead up` that
-/// was named; then the stored sign-in; then `.roadstead` here.
-fn connect(connection: &Connection) -> Result<Fleet> {
+/// Connects to a fleet. In order of precedence, settings come from options and environment variables, the
+/// directory given with `--data`, the stored session, and `./.roadstead`.
+fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
     let stored = if connection.data.is_none() { login::stored()? } else { None };
-    // A sign-in is for the server it was made at: no other one is shown its secret.
+    // Use the stored session only for its own server, so that its secret is never sent to another.
     let stored =
         stored.filter(|login| connection.server.as_ref().is_none_or(|server| *server == login.server));
     if let Some(login) = stored {
@@ -63,15 +63,15 @@ fn connect(connection: &Connection) -> Result<Fleet> {
             Some(file) => read(file, "API token", true)?,
             None => login.token,
         };
-        let (ca, place) = match &connection.ca_file {
+        let (ca, ca_source) = match &connection.ca_file {
             Some(file) => (read_ca(file, true)?, file.display().to_string()),
             None => (login.ca_pem, "the stored session".to_owned()),
         };
-        let client = Client::new(&login.server, &ca, &token)?.with_ca_named(&place);
-        return Ok(Fleet { client, organization: login.organization });
+        let client = ManagerClient::new(&login.server, &ca, &token)?.with_ca_source(&ca_source);
+        return Ok(FleetSession { client, organization: login.organization });
     }
     let data = connection.data.as_deref().unwrap_or(Path::new(".roadstead"));
-    let layout = Layout::new(data);
+    let layout = DataDirLayout::new(data);
     let token_file = connection.token_file.clone().unwrap_or_else(|| layout.admin_token());
     let ca_file = connection.ca_file.clone().unwrap_or_else(|| layout.fleet_ca());
     let server = match &connection.server {
@@ -83,8 +83,8 @@ fn connect(connection: &Connection) -> Result<Fleet> {
     }
     let ca = read_ca(&ca_file, connection.ca_file.is_some())?;
     let token = read(&token_file, "API token", connection.token_file.is_some())?;
-    let client = Client::new(&server, &ca, &token)?.with_ca_named(&ca_file.display().to_string());
-    Ok(Fleet { client, organization: None })
+    let client = ManagerClient::new(&server, &ca, &token)?.with_ca_source(&ca_file.display().to_string());
+    Ok(FleetSession { client, organization: None })
 }
 
 fn read_ca(path: &Path, named: bool) -> Result<String> {
@@ -93,18 +93,21 @@ fn read_ca(path: &Path, named: bool) -> Result<String> {
     Ok(pem)
 }
 
-/// A file that somebody `named` has to be there; without the others one is not signed in.
-fn read(path: &Path, what: &str, named: bool) -> Result<String> {
+/// Reads a file. A missing file is an I/O error if the user `named` it, and otherwise means that the user is
+/// not signed in.
+fn read(path: &Path, description: &str, named: bool) -> Result<String> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(text),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !named => {
-            Err(Mistake::NotSignedIn(format!(
-                "not signed in, and no {what} in {}; sign in with `roadstead login URL`, or pass the \
-                 data directory of a running `roadstead up` with --data",
+            Err(CliError::NotSignedIn(format!(
+                "not signed in, and no {description} in {}; sign in with `roadstead login URL`, or pass \
+                 the data directory of a running `roadstead up` with --data",
                 path.display()
             ))
             .into())
         }
-        Err(error) => Err(error).with_context(|| format!("failed to read the {what} in {}", path.display())),
+        Err(error) => {
+            Err(error).with_context(|| format!("failed to read the {description} in {}", path.display()))
+        }
     }
 }

@@ -1,7 +1,7 @@
-//! Tables for people, the API's own JSON or YAML for programs.
+//! Prints tables for users, and the API's JSON or YAML for programs.
 //!
-//! Everything that verbs print goes through [`say`], [`raw`] and [`note`]: a reader that has left (`| head`) or a
-//! disk that is full is an error like any other, and no panic.
+//! All output uses [`print_line`], [`print_raw`] and [`print_stderr`], so that a closed pipe (`| head`) or a
+//! full disk is an ordinary error instead of a panic.
 
 use std::io::{self, Write};
 
@@ -9,30 +9,30 @@ use anyhow::Result;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 
-/// What became of standard output.
+/// A failure to write to standard output.
 #[derive(Debug, thiserror::Error)]
 pub enum OutputError {
-    /// Whoever read it wants no more, which is no failure.
+    /// The reader closed the pipe, which is not a failure of the command.
     #[error("standard output was closed")]
     Closed,
     #[error("failed to write the output")]
     Io(#[source] io::Error),
 }
 
-/// Prints a line, which is out when it returns.
-pub fn say(line: &str) -> Result<(), OutputError> {
-    raw(&format!("{line}\n"))
+/// Prints a line and flushes it.
+pub fn print_line(line: &str) -> Result<(), OutputError> {
+    print_raw(&format!("{line}\n"))
 }
 
-/// Prints what brings its own line ends.
-pub fn raw(text: &str) -> Result<(), OutputError> {
+/// Prints text without adding a newline.
+pub fn print_raw(text: &str) -> Result<(), OutputError> {
     write_to(&mut io::stdout().lock(), text)
 }
 
-/// Says something beside the output, on standard error. Whether anybody hears it makes no difference.
-pub fn note(line: &str) {
+/// Prints a line to standard error, ignoring write errors.
+pub fn print_stderr(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
@@ -44,40 +44,48 @@ fn write_to(out: &mut impl Write, text: &str) -> Result<(), OutputError> {
     }
 }
 
-/// A kind of thing, as a table shows it.
-pub(super) struct Columns<T> {
+/// The column headers and row formatter of a table.
+pub(super) struct TableColumns<T> {
     pub(super) names: &'static [&'static str],
     pub(super) row: fn(&T) -> Vec<String>,
 }
 
-/// Prints one.
-pub(super) fn one<T: Serialize>(output: Output, item: &T, columns: &Columns<T>) -> Result<()> {
+/// Prints a single item.
+pub(super) fn print_one<T: Serialize>(
+    output: OutputFormat,
+    item: &T,
+    columns: &TableColumns<T>,
+) -> Result<()> {
     print(output, item, std::slice::from_ref(item), columns)
 }
 
 /// Prints a list.
-pub(super) fn many<T: Serialize>(output: Output, items: &[T], columns: &Columns<T>) -> Result<()> {
+pub(super) fn print_list<T: Serialize>(
+    output: OutputFormat,
+    items: &[T],
+    columns: &TableColumns<T>,
+) -> Result<()> {
     print(output, &serde_json::json!({ "items": items }), items, columns)
 }
 
 fn print<T: Serialize>(
-    output: Output,
+    output: OutputFormat,
     document: &impl Serialize,
     items: &[T],
-    columns: &Columns<T>,
+    columns: &TableColumns<T>,
 ) -> Result<()> {
     match output {
-        Output::Json => say(&serde_json::to_string_pretty(document)?)?,
-        Output::Yaml => raw(&serde_yaml::to_string(document)?)?,
-        Output::Table => {
+        OutputFormat::Json => print_line(&serde_json::to_string_pretty(document)?)?,
+        OutputFormat::Yaml => print_raw(&serde_yaml::to_string(document)?)?,
+        OutputFormat::Table => {
             let rows: Vec<Vec<String>> = items.iter().map(columns.row).collect();
-            raw(&table(columns.names, &rows))?;
+            print_raw(&table(columns.names, &rows))?;
         }
     }
     Ok(())
 }
 
-/// `5s`, `3m`, `2h`, `9d`: what kubectl's AGE shows, to one unit.
+/// Formats an age like kubectl's AGE column, with one unit: `5s`, `3m`, `2h`, `9d`.
 pub(super) fn age(since: Timestamp) -> String {
     let seconds = Timestamp::now().duration_since(since).as_secs().max(0);
     match seconds {
@@ -88,8 +96,8 @@ pub(super) fn age(since: Timestamp) -> String {
     }
 }
 
-/// What somebody else wrote must not move a terminal's cursor.
-pub(super) fn plain(text: &str) -> String {
+/// Replaces control characters, so that untrusted text cannot control the terminal.
+pub(super) fn sanitize(text: &str) -> String {
     text.chars().map(|one| if one.is_control() { '?' } else { one }).collect()
 }
 
@@ -103,7 +111,7 @@ fn table(columns: &[&str], rows: &[Vec<String>]) -> String {
     let mut text = String::new();
     for row in std::iter::once(&header).chain(rows) {
         let cells: Vec<String> =
-            row.iter().zip(&widths).map(|(cell, width)| format!("{:<width$}", plain(cell))).collect();
+            row.iter().zip(&widths).map(|(cell, width)| format!("{:<width$}", sanitize(cell))).collect();
         text += cells.join("   ").trim_end();
         text.push('\n');
     }
@@ -115,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_and_nothing_moves_the_cursor() {
+    fn aligns_columns_and_escapes_control_characters() {
         let rows = [vec!["a".to_owned(), "x\u{1b}[2J".to_owned()], vec!["longer".to_owned(), String::new()]];
         assert_eq!(table(&["NAME", "B"], &rows), "NAME     B\na        x?[2J\nlonger\n");
     }

@@ -2,19 +2,19 @@
 
 use anyhow::Result;
 use base_ids::{Slug, UserId};
-use fleet_client::Client;
-use fleet_model::{CreateMember, CreateToken, Email};
+use fleet_client::ManagerClient;
+use fleet_model::{CreateMember, CreateToken, EmailAddress};
 use jiff::Timestamp;
 
 use super::connect;
-use super::exit::Mistake;
-use super::output::{Columns, age, many, one, say};
-use crate::cli::{Connection, Member, Org, Output, Token};
+use super::exit::CliError;
+use super::output::{TableColumns, age, print_line, print_list, print_one};
+use crate::cli::{ConnectionArgs, MemberCommand, OrgCommand, OutputFormat, TokenCommand};
 
-const ORGANIZATIONS: Columns<fleet_model::Organization> =
-    Columns { names: &["NAME", "AGE"], row: |org| vec![org.name.to_string(), age(org.created_at)] };
+const ORGANIZATIONS: TableColumns<fleet_model::Organization> =
+    TableColumns { names: &["NAME", "AGE"], row: |org| vec![org.name.to_string(), age(org.created_at)] };
 
-const MEMBERS: Columns<fleet_model::Member> = Columns {
+const MEMBERS: TableColumns<fleet_model::Member> = TableColumns {
     names: &["EMAIL", "NAME", "ROLE", "STATE", "AGE"],
     row: |member| {
         vec![
@@ -27,7 +27,7 @@ const MEMBERS: Columns<fleet_model::Member> = Columns {
     },
 };
 
-const TOKENS: Columns<fleet_model::ApiToken> = Columns {
+const TOKENS: TableColumns<fleet_model::ApiToken> = TableColumns {
     names: &["ID", "ROLE", "ORGANISATION", "CLUSTER", "EXPIRES", "DESCRIPTION"],
     row: |token| {
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
@@ -50,79 +50,87 @@ fn expiry(at: Option<Timestamp>) -> String {
     }
 }
 
-const CREATED: Columns<fleet_model::CreatedToken> =
-    Columns { names: &["SECRET"], row: |made| vec![made.secret.clone()] };
+const CREATED: TableColumns<fleet_model::CreatedToken> =
+    TableColumns { names: &["SECRET"], row: |created| vec![created.secret.clone()] };
 
-pub async fn org(connection: &Connection, command: Org) -> Result<()> {
+pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
-        Org::Create { name, shown } => {
-            one(shown.output, &client.create_organization(&name).await?, &ORGANIZATIONS)
+        OrgCommand::Create { name, shown } => {
+            print_one(shown.output, &client.create_organization(&name).await?, &ORGANIZATIONS)
         }
-        Org::List { shown } => many(shown.output, &client.organizations().await?, &ORGANIZATIONS),
-        Org::Get { name, shown } => one(shown.output, &client.organization(&name).await?, &ORGANIZATIONS),
-        Org::Delete { name } => {
+        OrgCommand::List { shown } => {
+            print_list(shown.output, &client.organizations().await?, &ORGANIZATIONS)
+        }
+        OrgCommand::Get { name, shown } => {
+            print_one(shown.output, &client.organization(&name).await?, &ORGANIZATIONS)
+        }
+        OrgCommand::Delete { name } => {
             client.delete_organization(&name).await?;
-            Ok(say(&format!("organization {name} deleted"))?)
+            Ok(print_line(&format!("organization {name} deleted"))?)
         }
     }
 }
 
-pub async fn member(connection: &Connection, command: Member) -> Result<()> {
+pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Result<()> {
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match command {
-        Member::Create { email, role, of, shown } => {
-            let made = client.create_member(&fleet.org(&of)?, &CreateMember { email, role }).await?;
-            one(shown.output, &made, &MEMBERS)?;
-            if let Some(invitation) = made.invitation.filter(|_| shown.output == Output::Table) {
-                say(&format!(
+        MemberCommand::Create { email, role, of, shown } => {
+            let created = client.create_member(&fleet.org(&of)?, &CreateMember { email, role }).await?;
+            print_one(shown.output, &created, &MEMBERS)?;
+            if let Some(invitation) = created.invitation.filter(|_| shown.output == OutputFormat::Table) {
+                print_line(&format!(
                     "\nSend this invitation to the user. It can be used once and expires in a week:\n{invitation}"
                 ))?;
             }
             Ok(())
         }
-        Member::List { of, shown } => many(shown.output, &client.members(&fleet.org(&of)?).await?, &MEMBERS),
-        Member::Update { email, role, of, shown } => {
+        MemberCommand::List { of, shown } => {
+            print_list(shown.output, &client.members(&fleet.org(&of)?).await?, &MEMBERS)
+        }
+        MemberCommand::Update { email, role, of, shown } => {
             let org = fleet.org(&of)?;
             let user = find(client, &org, &email).await?;
-            one(shown.output, &client.update_member(&org, user, role).await?, &MEMBERS)
+            print_one(shown.output, &client.update_member(&org, user, role).await?, &MEMBERS)
         }
-        Member::Delete { email, of } => {
+        MemberCommand::Delete { email, of } => {
             let org = fleet.org(&of)?;
             let user = find(client, &org, &email).await?;
             client.delete_member(&org, user).await?;
-            Ok(say(&format!("{email} was removed from {org}"))?)
+            Ok(print_line(&format!("{email} was removed from {org}"))?)
         }
     }
 }
 
-async fn find(client: &Client, org: &Slug, email: &Email) -> Result<UserId> {
+async fn find(client: &ManagerClient, org: &Slug, email: &EmailAddress) -> Result<UserId> {
     let members = client.members(org).await?;
     match members.into_iter().find(|member| member.user.email == *email) {
         Some(member) => Ok(member.user.id),
-        None => Err(Mistake::NotFound(format!("{email} is not a member of {org}")).into()),
+        None => Err(CliError::NotFound(format!("{email} is not a member of {org}")).into()),
     }
 }
 
-pub async fn token(connection: &Connection, command: Token) -> Result<()> {
+pub async fn token(connection: &ConnectionArgs, command: TokenCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
-        Token::Create { description, role, org, cluster, expires_in_seconds, output } => {
+        TokenCommand::Create { description, role, org, cluster, expires_in_seconds, output } => {
             let cluster = cluster.map(|cluster| cluster.to_string());
             let request = CreateToken { description, role, organization: org, cluster, expires_in_seconds };
-            let made = client.create_token(&request).await?;
-            if output == Output::Table {
-                // Nothing else, so that it can be written into a file.
-                return Ok(say(&made.secret)?);
+            let created = client.create_token(&request).await?;
+            if output == OutputFormat::Table {
+                // Print only the secret, so that the output can be redirected to a token file.
+                return Ok(print_line(&created.secret)?);
             }
-            one(output, &made, &CREATED)
+            print_one(output, &created, &CREATED)
         }
-        Token::Get { id, shown } => one(shown.output, &client.token(&id).await?, &TOKENS),
-        Token::List { org, shown } => many(shown.output, &client.tokens(org.as_ref()).await?, &TOKENS),
-        Token::Delete { id } => {
+        TokenCommand::Get { id, shown } => print_one(shown.output, &client.token(&id).await?, &TOKENS),
+        TokenCommand::List { org, shown } => {
+            print_list(shown.output, &client.tokens(org.as_ref()).await?, &TOKENS)
+        }
+        TokenCommand::Delete { id } => {
             client.delete_token(&id).await?;
-            Ok(say(&format!("token {id} deleted"))?)
+            Ok(print_line(&format!("token {id} deleted"))?)
         }
     }
 }

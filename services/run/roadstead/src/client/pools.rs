@@ -3,12 +3,12 @@
 use anyhow::Result;
 use fleet_model::{CreateNodePool, UpdateNodePool};
 
-use super::clusters::{ended, nothing, patch};
-use super::output::{Columns, age, many, note, one, say};
+use super::clusters::{labels_patch, nothing_to_change, report_deletion};
+use super::output::{TableColumns, age, print_line, print_list, print_one, print_stderr};
 use super::{connect, wait};
-use crate::cli::{Connection, NodePool, Output};
+use crate::cli::{ConnectionArgs, NodePoolCommand, OutputFormat};
 
-const POOLS: Columns<fleet_model::NodePool> = Columns {
+const POOLS: TableColumns<fleet_model::NodePool> = TableColumns {
     names: &["NAME", "STATE", "READY", "TYPE", "PROVIDER", "MESSAGE", "AGE"],
     row: |pool| {
         let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
@@ -24,7 +24,7 @@ const POOLS: Columns<fleet_model::NodePool> = Columns {
     },
 };
 
-const MACHINES: Columns<fleet_model::Machine> = Columns {
+const MACHINES: TableColumns<fleet_model::Machine> = TableColumns {
     names: &["MACHINE", "STATE", "ADDRESS", "ID", "MESSAGE"],
     row: |machine| {
         vec![
@@ -37,7 +37,7 @@ const MACHINES: Columns<fleet_model::Machine> = Columns {
     },
 };
 
-const MACHINE_TYPES: Columns<fleet_model::MachineType> = Columns {
+const MACHINE_TYPES: TableColumns<fleet_model::MachineType> = TableColumns {
     names: &["PROVIDER", "TYPE", "CPU", "MEMORY", "DEFAULT"],
     row: |kind| {
         vec![
@@ -50,62 +50,66 @@ const MACHINE_TYPES: Columns<fleet_model::MachineType> = Columns {
     },
 };
 
-pub async fn node_pool(connection: &Connection, command: NodePool) -> Result<()> {
+pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) -> Result<()> {
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match command {
-        NodePool::Create { name, size, machine_type, provider, labels, taints, at, wait, shown } => {
+        NodePoolCommand::Create { name, size, machine_type, provider, labels, taints, at, wait, shown } => {
             let org = fleet.org(&at.of)?;
             let labels = labels.into_iter().collect();
             let request = CreateNodePool { name, size, machine_type, labels, taints, provider };
-            let mut made = client.create_node_pool(&org, &at.cluster, &request).await?;
-            if let Some(id) = made.operation.filter(|_| wait.wait) {
-                wait::finished(client, &org, id, wait.timeout).await?;
-                made = client.node_pool(&org, &at.cluster, made.id).await?;
+            let mut created = client.create_node_pool(&org, &at.cluster, &request).await?;
+            if let Some(id) = created.operation.filter(|_| wait.wait) {
+                wait::with_progress(client, &org, id, wait.timeout).await?;
+                created = client.node_pool(&org, &at.cluster, created.id).await?;
             }
-            one(shown.output, &made, &POOLS)
+            print_one(shown.output, &created, &POOLS)
         }
-        NodePool::List { at, shown } => {
-            many(shown.output, &client.node_pools(&fleet.org(&at.of)?, &at.cluster).await?, &POOLS)
+        NodePoolCommand::List { at, shown } => {
+            print_list(shown.output, &client.node_pools(&fleet.org(&at.of)?, &at.cluster).await?, &POOLS)
         }
-        NodePool::Get { pool, at, shown } => {
+        NodePoolCommand::Get { pool, at, shown } => {
             let found = client.node_pool(&fleet.org(&at.of)?, &at.cluster, &pool).await?;
-            one(shown.output, &found, &POOLS)?;
-            if shown.output == Output::Table && !found.machines.is_empty() {
-                say("")?;
-                many(Output::Table, &found.machines, &MACHINES)?;
+            print_one(shown.output, &found, &POOLS)?;
+            if shown.output == OutputFormat::Table && !found.machines.is_empty() {
+                print_line("")?;
+                print_list(OutputFormat::Table, &found.machines, &MACHINES)?;
             }
             Ok(())
         }
-        NodePool::Update { pool, name, labels, at, shown } => {
-            let change = UpdateNodePool { name, size: None, labels: patch(labels) };
+        NodePoolCommand::Update { pool, name, labels, at, shown } => {
+            let change = UpdateNodePool { name, size: None, labels: labels_patch(labels) };
             if change == UpdateNodePool::default() {
-                return Err(nothing());
+                return Err(nothing_to_change());
             }
             let org = fleet.org(&at.of)?;
-            one(shown.output, &client.update_node_pool(&org, &at.cluster, &pool, &change).await?, &POOLS)
+            print_one(
+                shown.output,
+                &client.update_node_pool(&org, &at.cluster, &pool, &change).await?,
+                &POOLS,
+            )
         }
-        NodePool::Resize { pool, size, at, wait, shown } => {
+        NodePoolCommand::Resize { pool, size, at, wait, shown } => {
             let org = fleet.org(&at.of)?;
             let change = UpdateNodePool { size: Some(size), ..UpdateNodePool::default() };
             let mut changed = client.update_node_pool(&org, &at.cluster, &pool, &change).await?;
             if let Some(id) = changed.operation.filter(|_| wait.wait) {
-                wait::finished(client, &org, id, wait.timeout).await?;
+                wait::with_progress(client, &org, id, wait.timeout).await?;
                 changed = client.node_pool(&org, &at.cluster, changed.id).await?;
             }
-            one(shown.output, &changed, &POOLS)
+            print_one(shown.output, &changed, &POOLS)
         }
-        NodePool::Delete { pool, at, wait } => {
+        NodePoolCommand::Delete { pool, at, wait } => {
             let org = fleet.org(&at.of)?;
             let operation = client.delete_node_pool(&org, &at.cluster, &pool).await?;
-            ended(&fleet, &org, operation, &wait, "node pool").await
+            report_deletion(&fleet, &org, operation, &wait, "node pool").await
         }
-        NodePool::MachineTypes { shown } => {
+        NodePoolCommand::MachineTypes { shown } => {
             let types = client.machine_types().await?;
-            if types.is_empty() && shown.output == Output::Table {
-                note("no cloud provider of this fleet has reported any machine types");
+            if types.is_empty() && shown.output == OutputFormat::Table {
+                print_stderr("no cloud provider of this fleet has reported any machine types");
             }
-            many(shown.output, &types, &MACHINE_TYPES)
+            print_list(shown.output, &types, &MACHINE_TYPES)
         }
     }
 }

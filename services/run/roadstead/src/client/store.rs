@@ -1,17 +1,18 @@
-//! `roadstead store …`, and `roadstead cell inspect`, which asks nobody and reads a folder.
+//! `roadstead store …`, and `roadstead cell inspect`, which reads a data directory without contacting the
+//! manager.
 
 use anyhow::{Result, ensure};
-use fleet_cell::inspect::{Inspector, KeyInfo, KeySource, ReplicaInfo};
-use fleet_client::Client;
+use fleet_cell::inspect::{CellInspector, KeyInfo, KeySource, ReplicaInfo};
+use fleet_client::ManagerClient;
 use fleet_model::membership::CellState;
 use fleet_model::store::{StoreStatus, UpdateStore};
 
 use super::connect;
-use super::output::{Columns, many, note, one, say};
-use crate::cli::{Connection, Inspect, Store};
+use super::output::{TableColumns, print_line, print_list, print_one, print_stderr};
+use crate::cli::{ConnectionArgs, InspectArgs, StoreCommand};
 use crate::service;
 
-const STATUS: Columns<StoreStatus> = Columns {
+const STATUS: TableColumns<StoreStatus> = TableColumns {
     names: &["REVISION", "BYTES", "KEYS", "ALARM"],
     row: |status| {
         let [bytes, keys] = [status.bytes, status.keys].map(|one| format!("{}/{}", one.used, one.quota));
@@ -25,7 +26,7 @@ const STATUS: Columns<StoreStatus> = Columns {
     },
 };
 
-const REPLICAS: Columns<ReplicaInfo> = Columns {
+const REPLICAS: TableColumns<ReplicaInfo> = TableColumns {
     names: &["CLUSTER", "REVISION", "KEYS", "BYTES", "LOG-BYTES", "CHECKPOINT-BYTES", "STATE"],
     row: |replica| {
         let applied =
@@ -38,9 +39,9 @@ const REPLICAS: Columns<ReplicaInfo> = Columns {
     },
 };
 
-const KEYS: Columns<KeyInfo> = Columns {
+const KEYS: TableColumns<KeyInfo> = TableColumns {
     names: &["KEY", "CREATED", "MODIFIED", "BYTES"],
-    // Tenants choose names, and an operator's terminal shows them.
+    // Escape the keys, because tenants choose them and they are printed on the operator's terminal.
     row: |key| {
         vec![
             key.key.escape_debug().to_string(),
@@ -51,61 +52,64 @@ const KEYS: Columns<KeyInfo> = Columns {
     },
 };
 
-pub async fn store(connection: &Connection, verb: Store) -> Result<()> {
+pub async fn store(connection: &ConnectionArgs, verb: StoreCommand) -> Result<()> {
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match verb {
-        Store::Status { cluster, of, shown } => {
-            one(shown.output, &client.store(&fleet.org(&of)?, &cluster).await?, &STATUS)
+        StoreCommand::Status { cluster, of, shown } => {
+            print_one(shown.output, &client.store(&fleet.org(&of)?, &cluster).await?, &STATUS)
         }
-        Store::Quota { cluster, mib, keys, of, shown } => {
+        StoreCommand::Quota { cluster, mib, keys, of, shown } => {
             let change = UpdateStore { quota_bytes: mib.map(|mib| mib << 20), quota_keys: keys };
-            one(shown.output, &client.update_store(&fleet.org(&of)?, &cluster, &change).await?, &STATUS)
+            print_one(shown.output, &client.update_store(&fleet.org(&of)?, &cluster, &change).await?, &STATUS)
         }
-        Store::RotateKey { cluster, of } => {
+        StoreCommand::RotateKey { cluster, of } => {
             client.rotate_data_keys(&fleet.org(&of)?, &cluster).await?;
-            Ok(say(&format!("every replica of cluster {cluster} has a new data key"))?)
+            Ok(print_line(&format!("every replica of cluster {cluster} has a new data key"))?)
         }
-        Store::Rewrap => rewrap(client).await,
+        StoreCommand::Rewrap => rewrap(client).await,
     }
 }
 
-async fn rewrap(client: &Client) -> Result<()> {
+async fn rewrap(client: &ManagerClient) -> Result<()> {
     let mut problems = Vec::new();
     for cell in client.cells().await?.iter().filter(|cell| cell.state != CellState::Lost || cell.clusters > 0)
     {
         match client.rewrap_keys(&cell.name).await {
             Ok(done) => {
-                say(&format!("{}: {} rewrapped, {} up to date", cell.name, done.rewrapped, done.current))?;
+                print_line(&format!(
+                    "{}: {} rewrapped, {} up to date",
+                    cell.name, done.rewrapped, done.current
+                ))?;
                 problems.extend(done.problems.iter().map(|problem| format!("{}: {problem}", cell.name)));
             }
             Err(error) => problems.push(format!("{:#}", anyhow::Error::new(error))),
         }
     }
-    problems.iter().for_each(|problem| note(problem));
+    problems.iter().for_each(|problem| print_stderr(problem));
     ensure!(problems.is_empty(), "failed to rewrap some data keys; keep the old key-encryption key");
-    Ok(say("no cell needs an older key-encryption key any more")?)
+    Ok(print_line("no cell needs an older key-encryption key any more")?)
 }
 
-pub(super) fn inspect(asked: Inspect) -> Result<()> {
-    let config = asked.folder.join("config.json");
+pub(super) fn inspect(args: InspectArgs) -> Result<()> {
+    let config = args.folder.join("config.json");
     let known = if config.exists() { service::read_config(&config)? } else { KeySource::default() };
     let source = KeySource {
-        provider_key: asked.provider_key.or(known.provider_key),
-        kms_plugin: asked.kms_plugin.or(known.kms_plugin),
+        provider_key: args.provider_key.or(known.provider_key),
+        kms_plugin: args.kms_plugin.or(known.kms_plugin),
     };
-    let inspector = Inspector::open(&asked.folder, &source)?;
-    match (asked.cluster, asked.key) {
+    let inspector = CellInspector::open(&args.folder, &source)?;
+    match (args.cluster, args.key) {
         (Some(cluster), Some(key)) => {
-            Ok(say(&String::from_utf8_lossy(&inspector.value(cluster, &key, asked.revision)?))?)
+            Ok(print_line(&String::from_utf8_lossy(&inspector.value(cluster, &key, args.revision)?))?)
         }
         (Some(cluster), None) => {
-            let keys = inspector.keys(cluster, &asked.prefix.unwrap_or_default(), asked.revision)?;
-            many(asked.shown.output, &keys, &KEYS)
+            let keys = inspector.keys(cluster, &args.prefix.unwrap_or_default(), args.revision)?;
+            print_list(args.shown.output, &keys, &KEYS)
         }
         (None, _) => {
             let replicas = inspector.replicas();
-            many(asked.shown.output, &replicas, &REPLICAS)?;
+            print_list(args.shown.output, &replicas, &REPLICAS)?;
             let unreadable = replicas.iter().filter(|replica| replica.problem.is_some()).count();
             ensure!(unreadable == 0, "{unreadable} of {} replicas cannot be read", replicas.len());
             Ok(())

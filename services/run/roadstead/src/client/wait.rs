@@ -1,39 +1,39 @@
-//! Waits for an operation and shows how far it is, on standard error.
+//! Waits for an operation and shows its progress on standard error.
 //!
-//! On a terminal one line that is written over; elsewhere a line whenever something is different, so that
-//! a log reads well.
+//! On a terminal it overwrites one line. Otherwise it prints a line for each change, which reads well in a
+//! log.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use anyhow::Result;
 use base_ids::{OperationId, Slug};
-use fleet_client::Client;
+use fleet_client::ManagerClient;
 use fleet_model::Operation;
 
-use super::output::{note, plain};
+use super::output::{print_stderr, sanitize};
 
-/// Until it ended well; an error otherwise.
-pub(super) async fn finished(
-    client: &Client,
+/// Waits until the operation succeeds. Fails if it fails, is canceled or times out.
+pub(super) async fn with_progress(
+    client: &ManagerClient,
     org: &Slug,
     id: OperationId,
     timeout: Duration,
 ) -> Result<Operation> {
-    let mut shown = Shown::new(std::io::stderr().is_terminal());
-    let outcome = client.finished(org, id, timeout, |operation| shown.show(operation)).await;
-    shown.end();
+    let mut progress = ProgressLine::new(std::io::stderr().is_terminal());
+    let outcome = client.wait_for_operation(org, id, timeout, |operation| progress.show(operation)).await;
+    progress.end();
     Ok(outcome?)
 }
 
-struct Shown {
+struct ProgressLine {
     terminal: bool,
     last: String,
 }
 
-impl Shown {
-    fn new(terminal: bool) -> Shown {
-        Shown { terminal, last: String::new() }
+impl ProgressLine {
+    fn new(terminal: bool) -> ProgressLine {
+        ProgressLine { terminal, last: String::new() }
     }
 
     fn show(&mut self, operation: &Operation) {
@@ -42,23 +42,23 @@ impl Shown {
             operation.kind.as_str(),
             operation.target,
             operation.progress,
-            plain(&operation.message)
+            sanitize(&operation.message)
         );
         if line == self.last {
             return;
         }
         if self.terminal {
-            // To the line's start, the text, and away with what is left of the one before.
+            // Return to the start of the line, write the text and erase the rest of the previous one.
             let _ = write!(std::io::stderr(), "\r{line}\u{1b}[K");
         } else {
-            note(&line);
+            print_stderr(&line);
         }
         self.last = line;
     }
 
     fn end(&self) {
         if self.terminal && !self.last.is_empty() {
-            note("");
+            print_stderr("");
         }
     }
 }

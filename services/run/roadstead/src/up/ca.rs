@@ -1,24 +1,23 @@
-//! The fleet's own CA, and what it issues: mTLS between our processes, and the manager's HTTPS.
+//! The fleet's own CA and its certificates, for mutual TLS between components and for the manager's HTTPS.
 //!
-//! Everybody who was ever let in keeps its certificate, so it is made once, and what is left of it is never
-//! replaced silently.
+//! Every client stores the CA certificate, so the CA is created once and never replaced silently.
 
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result, bail};
 use base_files::{read_text, write_private};
-use base_net::pki::{Ca, Issued, PkiError, Profile, YEAR};
+use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, PkiError, YEAR};
 
-use super::layout::Layout;
+use super::layout::DataDirLayout;
 
-/// The CA in the folder, which is made at the first start.
-pub fn fleet_ca(layout: &Layout) -> Result<Ca> {
+/// Loads the CA from the data directory, creating it at the first start.
+pub fn fleet_ca(layout: &DataDirLayout) -> Result<Ca> {
     let (cert_file, key_file) = (layout.fleet_ca(), layout.fleet_ca_key());
     let missing = match (read_text(&cert_file)?, read_text(&key_file)?) {
         (Some(cert), Some(key)) => {
             return Ca::from_pem(&cert, &key).map_err(|error| {
                 let file = if matches!(error, PkiError::CaKey { .. }) { &key_file } else { &cert_file };
-                let pair = if matches!(error, PkiError::NotAPair) { " with its key" } else { "" };
+                let pair = if matches!(error, PkiError::KeyMismatch) { " with its key" } else { "" };
                 let advice = format!(
                     "{}{pair} is damaged; restore it from a backup, or use another data directory",
                     file.display()
@@ -27,34 +26,34 @@ pub fn fleet_ca(layout: &Layout) -> Result<Ca> {
             });
         }
         (None, None) => None,
-        // A start that was ended while it made them has come no further than this.
+        // The first start was interrupted while creating the CA, so nothing uses it yet.
         _ if !layout.manager_url().exists() => None,
         (None, Some(_)) => Some((&cert_file, &key_file)),
         (Some(_), None) => Some((&key_file, &cert_file)),
     };
-    if let Some((missing, there)) = missing {
+    if let Some((missing, present)) = missing {
         bail!(
             "{} is missing; restore it from a backup. If there is none, also remove {}: a new CA is then \
              created, and every client that has the old certificate (CLI sessions, Terraform, cloud \
              providers) needs the new one",
             missing.display(),
-            there.display()
+            present.display()
         );
     }
     let ca = Ca::generate("roadstead-fleet")?;
-    // The key first: a certificate without its key would look complete to the next start.
+    // Write the key first, so that a certificate never exists without its key.
     write_private(&key_file, ca.key_pem().as_bytes())?;
     write_private(&cert_file, ca.cert_pem().as_bytes())?;
     Ok(ca)
 }
 
-pub fn identity(ca: &Ca, name: &str, address: Option<SocketAddr>) -> Result<Issued> {
+pub fn identity(ca: &Ca, name: &str, address: Option<SocketAddr>) -> Result<CertificateAndKey> {
     Ok(ca.issue(&profile(name, Vec::new(), address))?)
 }
 
-/// For serving and asking under `name` and `more`.
-pub fn profile(name: &str, more: Vec<String>, address: Option<SocketAddr>) -> Profile {
-    Profile {
+/// Returns the profile of a server and client certificate for `name` and the additional DNS names in `more`.
+pub fn profile(name: &str, more: Vec<String>, address: Option<SocketAddr>) -> CertificateProfile {
+    CertificateProfile {
         common_name: name.to_owned(),
         organizations: vec!["roadstead".to_owned()],
         dns_names: [name.to_owned(), "localhost".to_owned()].into_iter().chain(more).collect(),
@@ -65,11 +64,15 @@ pub fn profile(name: &str, more: Vec<String>, address: Option<SocketAddr>) -> Pr
     }
 }
 
-/// A certificate for `profile`: `kept` while it says the same and is good for most of a year more. What is the
-/// same needs no room on a disk that is full.
-pub fn kept_or_issued(ca: &Ca, profile: &Profile, kept: Option<Issued>) -> Result<Issued> {
-    match kept {
-        Some(kept) if ca.has_issued(&kept, profile, profile.lifetime / 2) => Ok(kept),
+/// Returns `existing` if it matches `profile` and has at least half of its lifetime left, and otherwise
+/// issues a new certificate. Reuse avoids a write, which would fail on a full disk.
+pub fn reuse_or_issue(
+    ca: &Ca,
+    profile: &CertificateProfile,
+    existing: Option<CertificateAndKey>,
+) -> Result<CertificateAndKey> {
+    match existing {
+        Some(existing) if ca.has_issued(&existing, profile, profile.lifetime / 2) => Ok(existing),
         _ => ca.issue(profile).context("failed to issue a certificate"),
     }
 }
@@ -81,16 +84,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_a_ca_is_refused_by_name() {
+    fn missing_or_damaged_ca_file_is_named_in_error() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(dir.path());
+        let layout = DataDirLayout::new(dir.path());
         let first = fleet_ca(&layout).unwrap();
         assert_eq!(fleet_ca(&layout).unwrap().cert_pem(), first.cert_pem());
         fs::write(layout.manager_url(), "https://127.0.0.1:8443\n").unwrap();
         let files = [layout.fleet_ca(), layout.fleet_ca_key()];
         let whole = files.clone().map(|file| fs::read(file).unwrap());
         let stranger = Ca::generate("stranger").unwrap();
-        for (file, content, wanted) in [
+        for (file, content, expected) in [
             (0, None, "fleet-ca.pem is missing"),
             (1, None, "fleet-ca.key is missing"),
             (0, Some("x"), "fleet-ca.pem is damaged"),
@@ -101,8 +104,8 @@ mod tests {
                 Some(content) => fs::write(&files[file], content).unwrap(),
                 None => fs::remove_file(&files[file]).unwrap(),
             }
-            let why = fleet_ca(&layout).unwrap_err().to_string();
-            assert!(why.contains(wanted), "{wanted}: {why}");
+            let reason = fleet_ca(&layout).unwrap_err().to_string();
+            assert!(reason.contains(expected), "{expected}: {reason}");
             assert_eq!(fs::read(&files[1 - file]).unwrap(), whole[1 - file], "the other one is untouched");
             fs::write(&files[file], &whole[file]).unwrap();
         }
@@ -110,22 +113,22 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_kept_while_it_says_the_same() {
+    fn certificate_is_reused_while_it_matches_profile() {
         let (ca, other) = (Ca::generate("one").unwrap(), Ca::generate("two").unwrap());
-        let wanted = profile("cell", vec!["cell-7".to_owned()], None);
-        let first = ca.issue(&wanted).unwrap();
-        let kept = |ca: &Ca, profile: &Profile, kept: Issued| {
-            kept_or_issued(ca, profile, Some(kept)).unwrap().cert_pem == first.cert_pem
+        let cert_profile = profile("cell", vec!["cell-7".to_owned()], None);
+        let first = ca.issue(&cert_profile).unwrap();
+        let reused = |ca: &Ca, profile: &CertificateProfile, reused: CertificateAndKey| {
+            reuse_or_issue(ca, profile, Some(reused)).unwrap().cert_pem == first.cert_pem
         };
-        assert!(kept(&ca, &wanted, first.clone()));
-        assert!(!kept(&other, &wanted, first.clone()), "of another CA");
-        assert!(!kept(&ca, &profile("cell", vec!["cell-8".to_owned()], None), first.clone()));
-        assert!(!kept(
+        assert!(reused(&ca, &cert_profile, first.clone()));
+        assert!(!reused(&other, &cert_profile, first.clone()), "of another CA");
+        assert!(!reused(&ca, &profile("cell", vec!["cell-8".to_owned()], None), first.clone()));
+        assert!(!reused(
             &ca,
             &profile("cell", vec!["cell-7".to_owned()], "127.0.0.1:1".parse().ok()),
             first.clone()
         ));
-        let longer = Profile { lifetime: YEAR * 3, ..wanted.clone() };
-        assert!(!kept(&ca, &longer, first.clone()), "expires too soon");
+        let longer = CertificateProfile { lifetime: YEAR * 3, ..cert_profile.clone() };
+        assert!(!reused(&ca, &longer, first.clone()), "expires too soon");
     }
 }

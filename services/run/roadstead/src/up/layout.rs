@@ -1,28 +1,28 @@
-//! Where `up` keeps what, below its data directory.
+//! The paths of `up`'s files inside its data directory.
 
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone)]
-pub struct Layout {
+pub struct DataDirLayout {
     root: PathBuf,
 }
 
-impl Layout {
-    pub fn new(root: &Path) -> Layout {
-        Layout { root: root.to_owned() }
+impl DataDirLayout {
+    pub fn new(root: &Path) -> DataDirLayout {
+        DataDirLayout { root: root.to_owned() }
     }
     pub fn root(&self) -> &Path {
         &self.root
     }
-    /// For whoever talks to the manager.
+    /// The operator's API token, which client commands use.
     pub fn admin_token(&self) -> PathBuf {
         self.root.join("admin.token")
     }
-    /// Which fleet this is a folder of.
+    /// The record of the fleet to which this directory belongs.
     pub fn fleet(&self) -> PathBuf {
         self.root.join("fleet.json")
     }
-    /// The password of the operator who is made at the first start.
+    /// The password of the operator account that is created at the first start.
     pub fn admin_password(&self) -> PathBuf {
         self.root.join("admin.password")
     }
@@ -50,7 +50,7 @@ impl Layout {
     pub fn cloud_local(&self) -> PathBuf {
         self.root.join("cloud-local")
     }
-    /// Folders of the providers that somebody else runs, each with its identity.
+    /// The directory with one subdirectory of credentials per external cloud provider.
     pub fn clouds(&self) -> PathBuf {
         self.root.join("clouds")
     }
@@ -60,7 +60,7 @@ impl Layout {
     pub fn logs(&self) -> PathBuf {
         self.root.join("logs")
     }
-    pub fn log(&self, of: &str) -> PathBuf {
-        self.logs().join(format!("{of}.log"))
+    pub fn log(&self, component: &str) -> PathBuf {
+        self.logs().join(format!("{component}.log"))
     }
 }

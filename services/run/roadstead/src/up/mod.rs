@@ -1,9 +1,10 @@
-//! A whole fleet on this machine: manager in this process, gateway, cells and nodes as children.
+//! `roadstead up`: runs a complete fleet on this machine. The manager runs in this process, and the gateway,
+//! cells and nodes are child processes.
 
-mod archive;
-mod belonging;
+mod backup;
 mod ca;
 mod cloud;
+mod fleet_id;
 pub mod layout;
 mod nodes;
 
@@ -17,51 +18,53 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, anyhow};
 use base_clock::SystemClock;
 use base_ids::{CellId, Slug};
-use base_net::pki::{Ca, Issued};
-use base_net::tasks::Tasks;
+use base_net::pki::{Ca, CertificateAndKey};
+use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fleet_cell::{EgressConfig, ProviderConfig};
-use fleet_client::{Client, ClientError};
-use fleet_manager::{Manager, Place, Unserved};
-use fleet_model::{Cluster, ClusterState, CreateCluster, CreateToken, Email, Hidden, Role};
+use fleet_client::{ClientError, ManagerClient};
+use fleet_manager::{DatabaseUrl, Manager, UnservedCluster};
+use fleet_model::{Cluster, ClusterState, CreateCluster, CreateToken, EmailAddress, Role, SecretString};
 
-use crate::cli::Up;
-use crate::client::output::note;
+use crate::cli::UpArgs;
+use crate::client::output::print_stderr;
 use crate::service::{CellReady, GatewayReady, StopSignals};
-use base_child::{Recipe, Running};
-use base_files::{lock_dir, private_dir, read_text, write_private};
+use base_child::{ChildSpec, RunningChild};
+use base_files::{ensure_private_dir, lock_dir, read_text, write_private};
 
-use ca::{identity, kept_or_issued, profile};
-use layout::Layout;
+use ca::{identity, profile, reuse_or_issue};
+use layout::DataDirLayout;
 
-/// Clusters a cell takes at most. DESIGN's aim is ten thousand on a small machine.
+/// Maximum number of clusters per cell. The design goal is ten thousand on a small machine
+/// (`docs/architecture.md`).
 const CELL_CAPACITY: u32 = 10_000;
 
-/// How long the demo cluster may take to serve after it was asked for.
-const CLUSTER_PATIENCE: Duration = Duration::from_secs(30);
+/// Time limit for the demo cluster to become ready.
+const DEMO_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn run(options: Up) -> Result<()> {
+pub async fn run(options: UpArgs) -> Result<()> {
     let started = Instant::now();
     cloud::check(&options)?;
-    let layout = Layout::new(&absolute(&options.data)?);
+    let layout = DataDirLayout::new(&absolute(&options.data)?);
     let _lock = lock_dir(layout.root())?;
-    private_dir(&layout.logs())?;
-    let mut telemetry = base_telemetry::Options::from_env("roadstead-manager");
+    ensure_private_dir(&layout.logs())?;
+    let mut telemetry = base_telemetry::TelemetryOptions::from_env("roadstead-manager");
     if std::env::var_os("ROADSTEAD_LOG").is_none() {
-        // The foreground shows progress; what went well belongs in no log.
+        // Log only warnings, because progress is printed to the terminal anyway.
         telemetry.filter = "warn".to_owned();
     }
     let _telemetry = base_telemetry::init(&telemetry)?;
 
-    // Innermost first: nodes end while their API server is still there, cells before the manager.
-    let fleet = Fleet::default();
+    // Components stop in dependency order: nodes while their API server still runs, and cells before the
+    // manager.
+    let fleet = LocalFleet::default();
     let mut signals = StopSignals::listen()?;
     let outcome = tokio::select! {
         outcome = bring_up(&options, &layout, &fleet, started) => outcome.map(|()| true),
-        // Once is enough: whoever stops it while it starts is not asked again.
+        // A single signal during startup stops the fleet.
         () = signals.first() => {
-            note("stopped before startup finished");
+            print_stderr("stopped before startup finished");
             Ok(false)
         }
     };
@@ -78,18 +81,18 @@ pub async fn run(options: Up) -> Result<()> {
     outcome
 }
 
-/// Everything that runs, in the groups that end one after the other.
+/// All running components, in the groups that are stopped one after another.
 #[derive(Default)]
-struct Fleet {
-    managers: Tasks,
-    cells: Tasks,
-    gateway: Tasks,
-    nodes: Tasks,
-    clouds: Tasks,
-    network: OnceLock<nodes::Network>,
+struct LocalFleet {
+    managers: TaskGroup,
+    cells: TaskGroup,
+    gateway: TaskGroup,
+    nodes: TaskGroup,
+    clouds: TaskGroup,
+    network: OnceLock<nodes::NodeNetwork>,
 }
 
-impl Fleet {
+impl LocalFleet {
     async fn stop(&self) {
         for group in [&self.nodes, &self.clouds, &self.gateway, &self.cells, &self.managers] {
             if !group.stop(Duration::from_secs(30)).await {
@@ -102,19 +105,24 @@ impl Fleet {
     }
 }
 
-async fn bring_up(options: &Up, layout: &Layout, fleet: &Fleet, started: Instant) -> Result<()> {
-    let place = options.database.clone().unwrap_or_else(|| Place::Sqlite(layout.database()));
-    belonging::settle(layout, &place, options.adopt_database).await?;
+async fn bring_up(
+    options: &UpArgs,
+    layout: &DataDirLayout,
+    fleet: &LocalFleet,
+    started: Instant,
+) -> Result<()> {
+    let database_url = options.database.clone().unwrap_or_else(|| DatabaseUrl::Sqlite(layout.database()));
+    fleet_id::verify_and_claim(layout, &database_url, options.adopt_database).await?;
     let ca = ca::fleet_ca(layout)?;
     let binary = std::env::current_exe().context("failed to find the path of this executable")?;
     let network = nodes::prepare(options, layout).await?.map(|network| fleet.network.get_or_init(|| network));
 
     let mut gateways = vec![options.gateway];
     gateways.extend(network.map(|network| SocketAddr::new(network.host_address, options.gateway.port())));
-    let manager = start_manager(options, place, layout, &ca, &gateways, &fleet.managers).await?;
+    let manager = start_manager(options, database_url, layout, &ca, &gateways, &fleet.managers).await?;
     let provider = cloud::start(options, layout, &ca, network, &binary, &fleet.clouds).await?;
-    // The first one is for clusters that name none.
-    let providers = [vec![provider], cloud::further(options, layout, &ca)?].concat();
+    // The first provider is the default for clusters that do not name one.
+    let providers = [vec![provider], cloud::register_external(options, layout, &ca)?].concat();
     let mut unserved = Vec::new();
     for number in 1..=options.cells {
         let cells = &fleet.cells;
@@ -124,13 +132,13 @@ async fn bring_up(options: &Up, layout: &Layout, fleet: &Fleet, started: Instant
     progress(&format!("{} cell{} serving", options.cells, if options.cells == 1 { "" } else { "s" }));
     start_gateway(layout, &ca, &binary, &manager, &gateways, &fleet.gateway).await?;
     progress(&format!("gateway on {}", options.gateway));
-    let client = admin(layout, &ca, &manager).await?;
-    operator(layout, &manager).await?;
+    let client = admin_client(layout, &ca, &manager).await?;
+    ensure_operator(layout, &manager).await?;
     progress(&format!("manager on https://{}", manager.rest_address));
     progress(&if fleet_console::is_built() {
         let password = layout.admin_password();
         format!(
-            "console on https://{}: sign in as {OPERATOR}, password in {}",
+            "console on https://{}: sign in as {OPERATOR_EMAIL}, password in {}",
             manager.rest_address,
             password.display()
         )
@@ -140,20 +148,28 @@ async fn bring_up(options: &Up, layout: &Layout, fleet: &Fleet, started: Instant
 
     let demo = if options.no_demo { None } else { demo_to_serve(options, &client, &unserved).await? };
     let Some(cluster) = demo else {
-        say(&format!(
+        print_status(&format!(
             "ready in {:.1} s: manager https://{}, gateway {}, token {}",
             started.elapsed().as_secs_f64(),
             manager.rest_address,
             options.gateway,
             layout.admin_token().display(),
         ));
-        say(&format!("try next:\n  {} org create acme --data {}", binary.display(), layout.root().display()));
-        say(&format!(
+        print_status(&format!(
+            "try next:\n  {} org create acme --data {}",
+            binary.display(),
+            layout.root().display()
+        ));
+        print_status(&format!(
             "  {} cluster create blue --org acme --data {}",
             binary.display(),
             layout.root().display()
         ));
-        say(&format!("  {} cluster list --org acme --data {}", binary.display(), layout.root().display()));
+        print_status(&format!(
+            "  {} cluster list --org acme --data {}",
+            binary.display(),
+            layout.root().display()
+        ));
         return Ok(());
     };
     let kubeconfig = demo_kubeconfig(options, layout, &client, &cluster).await?;
@@ -161,7 +177,7 @@ async fn bring_up(options: &Up, layout: &Layout, fleet: &Fleet, started: Instant
     if let Some(network) = network {
         nodes::start(options, layout, network, &client, &cluster, &binary, &fleet.nodes).await?;
     }
-    say(&format!(
+    print_status(&format!(
         "ready in {:.1} s: manager https://{}, gateway {}, token {}, kubeconfig {}",
         started.elapsed().as_secs_f64(),
         manager.rest_address,
@@ -169,22 +185,22 @@ async fn bring_up(options: &Up, layout: &Layout, fleet: &Fleet, started: Instant
         layout.admin_token().display(),
         kubeconfig.display(),
     ));
-    say("try next:");
-    say(&format!("  export KUBECONFIG={}", kubeconfig.display()));
-    say("  kubectl create deployment web --image=roadstead.local/demo:1 --replicas=3");
-    say(&format!("  {} cluster create acme --data {}", binary.display(), layout.root().display()));
+    print_status("try next:");
+    print_status(&format!("  export KUBECONFIG={}", kubeconfig.display()));
+    print_status("  kubectl create deployment web --image=roadstead.local/demo:1 --replicas=3");
+    print_status(&format!("  {} cluster create acme --data {}", binary.display(), layout.root().display()));
     Ok(())
 }
 
 async fn start_manager(
-    options: &Up,
-    database: Place,
-    layout: &Layout,
+    options: &UpArgs,
+    database: DatabaseUrl,
+    layout: &DataDirLayout,
     ca: &Ca,
     gateways: &[SocketAddr],
-    tasks: &Tasks,
+    tasks: &TaskGroup,
 ) -> Result<Manager> {
-    let config = fleet_manager::Config {
+    let config = fleet_manager::ManagerConfig {
         listen: options.manager,
         rpc_listen: last_rpc_address(layout),
         database,
@@ -198,61 +214,62 @@ async fn start_manager(
     Ok(manager)
 }
 
-/// Where the manager's gRPC was the last time, if that is free: then nothing that names it has to be written again,
-/// which a full disk would not take.
-fn last_rpc_address(layout: &Layout) -> SocketAddr {
+/// Returns the manager's previous gRPC address if it is free. Reusing it avoids rewriting the files that
+/// contain it, which would fail on a full disk.
+fn last_rpc_address(layout: &DataDirLayout) -> SocketAddr {
     let known = read_text(&layout.gateway().join("config.json")).ok().flatten();
-    let known = known.and_then(|text| serde_json::from_str::<fleet_gateway::Config>(&text).ok());
+    let known = known.and_then(|text| serde_json::from_str::<fleet_gateway::GatewayConfig>(&text).ok());
     known
         .map(|config| config.manager)
         .filter(|address| address.ip().is_loopback() && std::net::TcpListener::bind(address).is_ok())
         .unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)))
 }
 
-#[allow(clippy::too_many_arguments)] // Everything a cell is made of, once.
+#[allow(clippy::too_many_arguments)] // A cell needs all of these, and there is only one caller.
 async fn start_cell(
-    options: &Up,
+    options: &UpArgs,
     number: u8,
-    layout: &Layout,
+    layout: &DataDirLayout,
     ca: &Ca,
     binary: &Path,
     manager: &Manager,
     providers: &[ProviderConfig],
-    tasks: &Tasks,
-) -> Result<Vec<Unserved>> {
+    tasks: &TaskGroup,
+) -> Result<Vec<UnservedCluster>> {
     let dir = layout.cell(number);
-    private_dir(&dir)?;
+    ensure_private_dir(&dir)?;
     let config_file = dir.join("config.json");
-    let known: Option<fleet_cell::Config> = match read_text(&config_file)? {
+    let known: Option<fleet_cell::CellConfig> = match read_text(&config_file)? {
         Some(text) => Some(serde_json::from_str(&text).with_context(|| {
             format!("{} is damaged; restore it, or use another data directory", config_file.display())
         })?),
         None => None,
     };
-    // The id outlives restarts: clusters are assigned to it. Other cells know this one by its certificate.
+    // The ID must survive restarts, because clusters are assigned to it. Other cells identify this cell by
+    // its certificate.
     let id = known.as_ref().map_or_else(CellId::generate, |config| config.id);
-    let wanted = profile("cell", vec![fleet_cell::certificate_name(id)], None);
-    let kept = known
+    let cert_profile = profile("cell", vec![fleet_cell::certificate_name(id)], None);
+    let existing = known
         .as_ref()
-        .map(|known| Issued { cert_pem: known.cert_pem.clone(), key_pem: known.key_pem.clone() });
-    let certificate = kept_or_issued(ca, &wanted, kept)?;
+        .map(|known| CertificateAndKey { cert_pem: known.cert_pem.clone(), key_pem: known.key_pem.clone() });
+    let certificate = reuse_or_issue(ca, &cert_profile, existing)?;
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let provider_key = match &options.provider_key {
         Some(path) => Some(std::path::absolute(path)?),
         None => known.as_ref().and_then(|config| config.provider_key.clone()),
     };
     let kms_plugin = match &options.kms_plugin {
-        // As an EncryptionConfiguration writes it, too.
+        // Also accept the `unix:` form that an EncryptionConfiguration uses.
         Some(path) => Some(match path.strip_prefix("unix:") {
             Ok(path) => Path::new("/").join(path),
             Err(_) => std::path::absolute(path)?,
         }),
         None => known.as_ref().and_then(|config| config.kms_plugin.clone()),
     };
-    let mut config = fleet_cell::Config {
+    let mut config = fleet_cell::CellConfig {
         id,
         data_dir: dir,
-        // Where it was the last time, if it can: a gateway that has lost its manager still finds it then.
+        // Reuse the previous ports if possible, so that a gateway finds the cell even without the manager.
         rpc_listen: known.as_ref().map_or(any_port, |config| config.rpc_listen),
         api_listen: known.as_ref().map_or(any_port, |config| config.api_listen),
         any_port_if_taken: true,
@@ -262,11 +279,16 @@ async fn start_cell(
             never: vec![manager.rest_address, manager.rpc_address],
         },
         providers: providers.to_vec(),
-        temperatures: fleet_cell::Temperatures {
-            doze_after_seconds: options.doze_after.as_secs(),
+        activity: fleet_cell::ActivityConfig {
+            idle_after_seconds: options.doze_after.as_secs(),
             hibernate_after_seconds: options.hibernate_after.as_secs(),
         },
-        archive: archive::settle(&options.archive, layout, provider_key.as_deref(), kms_plugin.is_some())?,
+        backup: backup::resolve_config(
+            &options.archive,
+            layout,
+            provider_key.as_deref(),
+            kms_plugin.is_some(),
+        )?,
         provider_key,
         kms_plugin,
         ca_pem: ca.cert_pem().to_owned(),
@@ -275,23 +297,23 @@ async fn start_cell(
     };
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
     let name: Slug = format!("cell-{number}").parse()?;
-    let recipe = Recipe {
+    let recipe = ChildSpec {
         name: name.to_string(),
         program: binary.to_owned(),
         arguments: vec!["cell".to_owned(), "--config".to_owned(), config_file.display().to_string()],
         log: layout.log(name.as_str()),
     };
-    let (ready, Running { ready: mut again }): (CellReady, _) = recipe.keep_running(tasks).await?;
+    let (ready, RunningChild { ready: mut restarts }): (CellReady, _) = recipe.keep_running(tasks).await?;
     let unserved = manager.register_cell(config.id, &name, ready.rpc, ready.api, CELL_CAPACITY).await?;
-    tell_unserved(&name, &unserved);
+    report_unserved(&name, &unserved);
     (config.rpc_listen, config.api_listen) = (ready.rpc, ready.api);
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
-    // A cell that was started again may listen elsewhere.
+    // Register the cell again after each restart, because its addresses may have changed.
     let (manager, name, id) = (manager.clone(), name.clone(), config.id);
     tasks.spawn(async move {
-        while let Some(ready) = again.recv().await {
+        while let Some(ready) = restarts.recv().await {
             match manager.register_cell(id, &name, ready.rpc, ready.api, CELL_CAPACITY).await {
-                Ok(unserved) => tell_unserved(&name, &unserved),
+                Ok(unserved) => report_unserved(&name, &unserved),
                 Err(error) => {
                     tracing::error!(error = &error as &dyn std::error::Error, cell = %name, "failed to register cell");
                 }
@@ -301,33 +323,34 @@ async fn start_cell(
     Ok(unserved)
 }
 
-/// One cluster's damage is not the others' (DESIGN §9), and whoever watches hears of it.
-fn tell_unserved(cell: &Slug, unserved: &[Unserved]) {
+/// Prints the clusters that a cell cannot serve. They do not stop startup, because a damaged cluster must not
+/// affect the others (`docs/architecture.md`).
+fn report_unserved(cell: &Slug, unserved: &[UnservedCluster]) {
     for one in unserved {
         progress(&format!(
             "{cell} does not serve cluster {} of {} ({}): {}",
-            one.name, one.organization, one.cluster, one.why
+            one.name, one.organization, one.cluster, one.reason
         ));
     }
 }
 
 async fn start_gateway(
-    layout: &Layout,
+    layout: &DataDirLayout,
     ca: &Ca,
     binary: &Path,
     manager: &Manager,
     listen: &[SocketAddr],
-    tasks: &Tasks,
+    tasks: &TaskGroup,
 ) -> Result<()> {
     let dir = layout.gateway();
-    private_dir(&dir)?;
+    ensure_private_dir(&dir)?;
     let config_file = dir.join("config.json");
-    // One that cannot be read is simply written anew: nothing in it has to last.
-    let known: Option<fleet_gateway::Config> =
+    // Overwrite an unreadable file, because it holds no persistent state.
+    let known: Option<fleet_gateway::GatewayConfig> =
         read_text(&config_file)?.and_then(|text| serde_json::from_str(&text).ok());
-    let kept = known.map(|known| Issued { cert_pem: known.cert_pem, key_pem: known.key_pem });
-    let certificate = kept_or_issued(ca, &profile("gateway", Vec::new(), None), kept)?;
-    let config = fleet_gateway::Config {
+    let existing = known.map(|known| CertificateAndKey { cert_pem: known.cert_pem, key_pem: known.key_pem });
+    let certificate = reuse_or_issue(ca, &profile("gateway", Vec::new(), None), existing)?;
+    let config = fleet_gateway::GatewayConfig {
         listen: listen.to_vec(),
         manager: manager.rpc_address,
         ca_pem: ca.cert_pem().to_owned(),
@@ -336,7 +359,7 @@ async fn start_gateway(
         state_file: dir.join("routes.json"),
     };
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
-    let recipe = Recipe {
+    let recipe = ChildSpec {
         name: "gateway".to_owned(),
         program: binary.to_owned(),
         arguments: vec!["gateway".to_owned(), "--config".to_owned(), config_file.display().to_string()],
@@ -346,8 +369,8 @@ async fn start_gateway(
     Ok(())
 }
 
-/// The manager's API with the provider's token, which is made at the first start.
-async fn admin(layout: &Layout, ca: &Ca, manager: &Manager) -> Result<Client> {
+/// Returns a client with the operator's token, which is created at the first start.
+async fn admin_client(layout: &DataDirLayout, ca: &Ca, manager: &Manager) -> Result<ManagerClient> {
     let known = read_text(&layout.admin_token())?;
     let token = match known {
         Some(token) if manager.accepts(token.trim()).await? => token,
@@ -364,38 +387,35 @@ async fn admin(layout: &Layout, ca: &Ca, manager: &Manager) -> Result<Client> {
             secret
         }
     };
-    Ok(Client::new(&format!("https://{}", manager.rest_address), ca.cert_pem(), &token)?)
+    Ok(ManagerClient::new(&format!("https://{}", manager.rest_address), ca.cert_pem(), &token)?)
 }
 
-/// Who signs in to the console of a fleet that has just been made.
-const OPERATOR: &str = "admin@roadstead.local";
+/// The account for signing in to the console of a new fleet.
+const OPERATOR_EMAIL: &str = "admin@roadstead.local";
 
-/// Makes the operator, with a password that is found in `admin.password`.
-async fn operator(layout: &Layout, manager: &Manager) -> Result<()> {
-    let email: Email = OPERATOR.parse()?;
+/// Creates the operator's account if it is missing. Its password is stored in `admin.password`.
+async fn ensure_operator(layout: &DataDirLayout, manager: &Manager) -> Result<()> {
+    let email: EmailAddress = OPERATOR_EMAIL.parse()?;
     if manager.has_user(&email).await? {
         return Ok(());
     }
     let file = layout.admin_password();
-    // An account of another database may have it: what was written down once stays true.
+    // Reuse an existing password file, because an account in another database may depend on it.
     let password = match read_text(&file)? {
-        Some(kept) => kept.trim().to_owned(),
+        Some(existing) => existing.trim().to_owned(),
         None => {
             let mut bytes = [0u8; 18];
             File::open("/dev/urandom")
                 .and_then(|mut file| file.read_exact(&mut bytes))
                 .context("failed to read random bytes")?;
             let fresh = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-            // The file first: a password that is nowhere to be read would lock everybody out.
+            // Write the file first. An account whose password is stored nowhere would be unusable.
             write_private(&file, format!("{fresh}\n").as_bytes())?;
             fresh
         }
     };
-    manager.create_operator(&email, "Operator", &Hidden::new(password)).await.with_context(|| {
-        format!(
-            "failed to use {} as the password of {OPERATOR}; remove the file to generate a new password",
-            file.display()
-        )
+    manager.create_operator(&email, "Operator", &SecretString::new(password)).await.with_context(|| {
+        format!("failed to use {} as the password of {OPERATOR_EMAIL}; remove the file to generate a new password", file.display())
     })
 }
 
@@ -403,9 +423,14 @@ fn demo() -> Result<Slug> {
     Ok("demo".parse()?)
 }
 
-/// The demo cluster, unless none of its cells can serve it: the others' clusters are up all the same.
-async fn demo_to_serve(options: &Up, client: &Client, unserved: &[Unserved]) -> Result<Option<Cluster>> {
-    // Where there are three cells, the demo shows what they are for.
+/// Returns the demo cluster, or `None` if none of its cells can serve it. Other clusters still start in that
+/// case.
+async fn demo_to_serve(
+    options: &UpArgs,
+    client: &ManagerClient,
+    unserved: &[UnservedCluster],
+) -> Result<Option<Cluster>> {
+    // With three or more cells, replicate the demo cluster.
     let replicas = (options.cells >= 3).then_some(3);
     let cluster = demo_cluster(client, replicas, options.dual_stack).await?;
     let damaged = unserved.iter().filter(|one| one.cluster == cluster.id).count();
@@ -416,12 +441,13 @@ async fn demo_to_serve(options: &Up, client: &Client, unserved: &[Unserved]) -> 
     Ok(Some(cluster))
 }
 
-/// The cluster `demo` of the organisation `demo`, both made when missing.
-async fn demo_cluster(client: &Client, replicas: Option<u8>, dual_stack: bool) -> Result<Cluster> {
+/// Returns the cluster `demo` of the organization `demo`, creating both if they are missing.
+async fn demo_cluster(client: &ManagerClient, replicas: Option<u8>, dual_stack: bool) -> Result<Cluster> {
     let name = demo()?;
     let conflict =
         |error: &ClientError| matches!(error, ClientError::Problem(problem) if problem.status == 409);
-    // A fleet that is full, or not all back yet, takes no new cluster; it need not, when this one is there.
+    // Look the cluster up first: a fleet that is full or still starting rejects a create request even if the
+    // cluster exists.
     match client.cluster(&name, &name).await {
         Ok(cluster) if dual_stack && !cluster.dual_stack => {
             return Err(anyhow!(
@@ -440,7 +466,7 @@ async fn demo_cluster(client: &Client, replicas: Option<u8>, dual_stack: bool) -
         }
         Err(error) => return Err(error.into()),
     }
-    let deadline = Instant::now() + CLUSTER_PATIENCE;
+    let deadline = Instant::now() + DEMO_READY_TIMEOUT;
     loop {
         let cluster = client.cluster(&name, &name).await?;
         if cluster.state == ClusterState::Ready {
@@ -448,7 +474,7 @@ async fn demo_cluster(client: &Client, replicas: Option<u8>, dual_stack: bool) -
         }
         if Instant::now() > deadline {
             return Err(anyhow!(
-                "the cluster demo is still {} after {CLUSTER_PATIENCE:?}",
+                "the cluster demo is still {} after {DEMO_READY_TIMEOUT:?}",
                 cluster.state.as_str()
             ));
         }
@@ -456,26 +482,28 @@ async fn demo_cluster(client: &Client, replicas: Option<u8>, dual_stack: bool) -
     }
 }
 
-/// Kept while it names the same cluster at the same gateway and is good for a while; people may have copied it.
+/// Writes the demo kubeconfig. An existing one is kept while it is current, because users may have copied it.
 async fn demo_kubeconfig(
-    options: &Up,
-    layout: &Layout,
-    client: &Client,
+    options: &UpArgs,
+    layout: &DataDirLayout,
+    client: &ManagerClient,
     cluster: &Cluster,
 ) -> Result<PathBuf> {
     let path = layout.demo_kubeconfig();
-    let kept = read_text(&path)?.is_some_and(|text| is_current(&text, options.gateway, &cluster.server_name));
-    if !kept {
+    let is_usable =
+        read_text(&path)?.is_some_and(|text| is_current(&text, options.gateway, &cluster.server_name));
+    if !is_usable {
         let fresh = client.kubeconfig(&cluster.organization, &cluster.name).await?.kubeconfig;
         write_private(&path, fresh.as_bytes())?;
     }
     Ok(path)
 }
 
-/// A kubeconfig with less left is made anew at a start.
-const KUBECONFIG_LEFT: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A kubeconfig that expires within this time is replaced at startup.
+const KUBECONFIG_MIN_VALIDITY: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Whether `kubeconfig` leads to this cluster at this gateway, with a certificate that lasts for some time.
+/// Returns true if `kubeconfig` points to this cluster and gateway, and its certificate is not about to
+/// expire.
 fn is_current(kubeconfig: &str, gateway: SocketAddr, server_name: &str) -> bool {
     let Ok(parsed) = serde_yaml::from_str::<serde_yaml::Value>(kubeconfig) else { return false };
     let cluster = &parsed["clusters"][0]["cluster"];
@@ -483,26 +511,27 @@ fn is_current(kubeconfig: &str, gateway: SocketAddr, server_name: &str) -> bool 
     let left = STANDARD
         .decode(certificate)
         .ok()
-        .and_then(|pem| base_net::pki::ends_at(&String::from_utf8_lossy(&pem)))
+        .and_then(|pem| base_net::pki::expires_at(&String::from_utf8_lossy(&pem)))
         .and_then(|end| end.duration_since(SystemTime::now()).ok());
     cluster["server"].as_str() == Some(&format!("https://{gateway}"))
         && cluster["tls-server-name"].as_str() == Some(server_name)
-        && left.is_some_and(|left| left > KUBECONFIG_LEFT)
+        && left.is_some_and(|left| left > KUBECONFIG_MIN_VALIDITY)
 }
 
-pub(crate) fn progress(what: &str) {
-    say(&format!("· {what}"));
+pub(crate) fn progress(message: &str) {
+    print_status(&format!("· {message}"));
 }
 
-/// One line for whoever watches. That may be nobody any more, which is no reason to end a fleet.
-fn say(line: &str) {
+/// Prints a line and ignores errors, because a closed terminal must not stop the fleet.
+fn print_status(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
 fn absolute(path: &Path) -> Result<PathBuf> {
-    // One that is there may be anybody's (`--data /tmp`): what has to be private below it is so by itself.
+    // Leave the permissions of an existing directory alone, since it may be shared (`--data /tmp`). Private
+    // files below it have their own permissions.
     if !path.is_dir() {
-        private_dir(path)?;
+        ensure_private_dir(path)?;
     }
     fs::canonicalize(path).with_context(|| format!("failed to resolve {}", path.display()))
 }
@@ -512,9 +541,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manager_comes_back_where_it_was_if_it_can() {
+    fn reuses_previous_manager_address_if_free() {
         let dir = std::env::temp_dir().join(format!("roadstead-up-{}", std::process::id()));
-        let layout = Layout::new(&dir);
+        let layout = DataDirLayout::new(&dir);
         std::fs::create_dir_all(layout.gateway()).unwrap();
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         assert_eq!(last_rpc_address(&layout), any_port, "no previous address");
@@ -523,7 +552,7 @@ mod tests {
         assert_eq!(last_rpc_address(&layout), any_port, "the previous address is unreadable");
 
         let taken = std::net::TcpListener::bind(any_port).unwrap();
-        let config = fleet_gateway::Config {
+        let config = fleet_gateway::GatewayConfig {
             listen: Vec::new(),
             manager: taken.local_addr().unwrap(),
             ca_pem: String::new(),

@@ -1,36 +1,36 @@
-//! Local worker nodes of the demo cluster: each in network, mount and UTS namespaces of its own.
+//! The demo cluster's local worker nodes, each in its own network, mount and UTS namespaces.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use base_child::Recipe;
-use base_net::tasks::Tasks;
-use fleet_client::Client;
+use base_child::ChildSpec;
+use base_net::tasks::TaskGroup;
+use fleet_client::ManagerClient;
 use fleet_model::Cluster;
-use node_agent::Bootstrap;
-use node_local::{Laid, LocalNode};
+use node_agent::BootstrapConfig;
+use node_local::{LocalNode, PreparedNode};
 use node_network::host::{DEFAULT_RANGE, HostNetwork};
 use node_network::{RunId, Subnet};
 
-use super::layout::Layout;
+use super::layout::DataDirLayout;
 use super::progress;
-use crate::cli::Up;
+use crate::cli::UpArgs;
 use crate::service::NodeReady;
 
-/// The bridge that nodes hang on.
+/// The bridge to which the nodes are attached.
 #[derive(Debug, Clone)]
-pub struct Network {
+pub struct NodeNetwork {
     host: HostNetwork,
-    /// The folder after which the bridge is named.
+    /// The directory from which the bridge's name is derived.
     pub named_after: PathBuf,
-    /// The machine's own address there: where nodes reach the gateway.
+    /// The host's address on the bridge, at which nodes reach the gateway.
     pub host_address: IpAddr,
 }
 
-/// The network of nodes and of the machines that pools get; `None` where there cannot be any.
-pub async fn prepare(options: &Up, layout: &Layout) -> Result<Option<Network>> {
+/// Creates the network for nodes and node pool machines. Returns `None` if this machine cannot run any.
+pub async fn prepare(options: &UpArgs, layout: &DataDirLayout) -> Result<Option<NodeNetwork>> {
     let wants_nodes = !options.no_demo && options.nodes > 0;
     if !rustix::process::geteuid().is_root() {
         progress(
@@ -39,23 +39,23 @@ pub async fn prepare(options: &Up, layout: &Layout) -> Result<Option<Network>> {
         );
         return Ok(None);
     }
-    if let Err(why) = node_local::check() {
+    if let Err(reason) = node_local::check() {
         if wants_nodes {
-            bail!("{why:#}; or start with --nodes 0");
+            bail!("{reason:#}; or start with --nodes 0");
         }
-        progress(&format!("no machines for node pools: {why:#}"));
+        progress(&format!("no machines for node pools: {reason:#}"));
         return Ok(None);
     }
     let range: Subnet = DEFAULT_RANGE.parse().context("invalid node address range")?;
-    let host = HostNetwork::create(&RunId::of(layout.root()), range)
+    let host = HostNetwork::create(&RunId::from_data_dir(layout.root()), range)
         .await
         .context("failed to create the node network")?;
     let host_address = IpAddr::V4(host.gateway());
-    Ok(Some(Network { host, named_after: layout.root().to_owned(), host_address }))
+    Ok(Some(NodeNetwork { host, named_after: layout.root().to_owned(), host_address }))
 }
 
-impl Network {
-    /// Takes away what [`prepare`] made, after the last node has stopped.
+impl NodeNetwork {
+    /// Removes the network that [`prepare`] created. Call it after the last node has stopped.
     pub async fn remove(&self) {
         if let Err(error) = self.host.remove().await {
             tracing::warn!(
@@ -66,15 +66,15 @@ impl Network {
     }
 }
 
-/// Starts all nodes; they are Ready when it returns.
+/// Starts all nodes and waits until they are Ready.
 pub async fn start(
-    options: &Up,
-    layout: &Layout,
-    network: &Network,
-    client: &Client,
+    options: &UpArgs,
+    layout: &DataDirLayout,
+    network: &NodeNetwork,
+    client: &ManagerClient,
     cluster: &Cluster,
     binary: &Path,
-    tasks: &Tasks,
+    tasks: &TaskGroup,
 ) -> Result<()> {
     let server = SocketAddr::new(network.host_address, options.gateway.port());
     let starting = (1..=options.nodes).map(|number| async move {
@@ -92,16 +92,17 @@ pub async fn start(
 async fn start_one(
     number: u8,
     name: &str,
-    layout: &Layout,
-    network: &Network,
-    client: &Client,
+    layout: &DataDirLayout,
+    network: &NodeNetwork,
+    client: &ManagerClient,
     cluster: &Cluster,
     server: SocketAddr,
     binary: &Path,
-    tasks: &Tasks,
+    tasks: &TaskGroup,
 ) -> Result<()> {
     let dir = layout.node(name);
-    // A token at every start: a node that has its identity does not use it, and it expires by itself.
+    // Create a token at every start. A node that already has credentials ignores it, and it expires on its
+    // own.
     let token = client.join_token(&cluster.organization, &cluster.name).await?;
     let node = LocalNode {
         name: name.to_owned(),
@@ -110,14 +111,18 @@ async fn start_one(
         dir,
         server,
         tls_server_name: cluster.server_name.clone(),
-        bootstrap: Bootstrap { token: token.token, ca_file: None, ca_cert_hashes: vec![token.ca_cert_hash] },
+        bootstrap: BootstrapConfig {
+            token: token.token,
+            ca_file: None,
+            ca_cert_hashes: vec![token.ca_cert_hash],
+        },
         cpu_millis: 1000 * std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64),
         memory_bytes: node_local::MEMORY_BYTES,
         labels: BTreeMap::new(),
         taints: Vec::new(),
     };
-    let Laid { program, arguments, .. } = node.lay_out(&network.host, binary).await?;
-    let recipe = Recipe { name: name.to_owned(), program, arguments, log: layout.log(name) };
+    let PreparedNode { program, arguments, .. } = node.prepare(&network.host, binary).await?;
+    let recipe = ChildSpec { name: name.to_owned(), program, arguments, log: layout.log(name) };
     let (NodeReady { .. }, _running) = recipe.keep_running(tasks).await?;
     Ok(())
 }

@@ -1,61 +1,62 @@
-//! What a large checkpoint consists of, and which of it the next one keeps. No I/O; the files are in `parts`.
+//! The manifest of a large checkpoint, and the choice of parts that the next checkpoint reuses. This module
+//! does no I/O; the files are handled in `parts`.
 //!
-//! A manifest is the image with its entries left out ([`store_mvcc::Outline`]) and, for each entry, the part and
-//! offset where it lies. Entries never change, so the next checkpoint writes only those that no part has yet.
+//! A manifest is the image without its entries ([`store_mvcc::ImageOutline`]) plus the part and offset of
+//! each entry. Entries are immutable, so the next checkpoint writes only those that are not in any part yet.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use store_mvcc::{DecodeError, Outline, Reader, Revision, Writer};
+use store_mvcc::{DecodeError, ImageOutline, Revision, WireReader, WireWriter};
 
-use super::Mode;
+use super::CheckpointMode;
 
 const FORMAT: u8 = 1;
-/// A part with less of use in it is merged into the next, so that files stay few.
+/// A part with less live data than this is merged into a new one, to keep the number of files small.
 const SMALL_PART_BYTES: u64 = 128 << 10;
 
 #[derive(Default)]
-pub(super) struct Manifest {
-    pub(super) parts: BTreeMap<u64, Part>,
+pub(super) struct CheckpointManifest {
+    pub(super) parts: BTreeMap<u64, PartInfo>,
     pub(super) outline: Vec<u8>,
-    /// In the order of the image.
-    pub(super) entries: Vec<Placed>,
+    /// The entries in image order.
+    pub(super) entries: Vec<ManifestEntry>,
 }
 
-/// A file of entries, as it is on the disk.
+/// Size and checksum of a part file as stored on disk.
 #[derive(Clone, Copy)]
-pub(super) struct Part {
+pub(super) struct PartInfo {
     pub(super) bytes: u64,
-    pub(super) sum: u32,
+    pub(super) checksum: u32,
 }
 
-pub(super) struct Placed {
-    /// Where in the outline it belongs.
+pub(super) struct ManifestEntry {
+    /// The entry's offset in the outline.
     pub(super) at: usize,
     pub(super) revision: Revision,
-    pub(super) span: Span,
+    pub(super) span: PartSpan,
 }
 
-/// Where an entry's bytes are, in a part that is unsealed.
+/// The location of an entry's bytes in a decrypted part.
 #[derive(Clone, Copy)]
-pub(super) struct Span {
+pub(super) struct PartSpan {
     pub(super) part: u64,
     pub(super) offset: usize,
     pub(super) length: usize,
 }
 
-impl Manifest {
-    /// For each entry of `next`, where it may stay; `None` for those that have to be written.
-    pub(super) fn reusable(&self, next: &Outline, mode: Mode) -> Vec<Option<Span>> {
-        let known: HashMap<Revision, Span> =
-            self.entries.iter().map(|one| (one.revision, one.span)).collect();
+impl CheckpointManifest {
+    /// Returns, for each entry of `next`, its reusable location, or `None` if it must be written.
+    pub(super) fn reusable(&self, next: &ImageOutline, mode: CheckpointMode) -> Vec<Option<PartSpan>> {
+        let known: HashMap<Revision, PartSpan> =
+            self.entries.iter().map(|placed| (placed.revision, placed.span)).collect();
         let spans: Vec<_> =
             next.entries.iter().map(|(_, entry)| known.get(&entry.modified).copied()).collect();
         let mut live: BTreeMap<u64, u64> = BTreeMap::new();
         for span in spans.iter().flatten() {
             *live.entry(span.part).or_default() += span.length as u64;
         }
-        let fill = |(part, live)| Some(Fill { part, live, bytes: self.parts.get(&part)?.bytes });
-        let kept = keep(live.into_iter().filter_map(fill).collect(), mode);
+        let usage = |(part, live)| Some(PartUsage { part, live, bytes: self.parts.get(&part)?.bytes });
+        let kept = parts_to_keep(live.into_iter().filter_map(usage).collect(), mode);
         spans.into_iter().map(|span| span.filter(|span| kept.contains(&span.part))).collect()
     }
 
@@ -64,79 +65,86 @@ impl Manifest {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut to = Writer::with_capacity(self.outline.len() + self.entries.len() * 12);
-        to.byte(FORMAT);
-        to.number(self.parts.len() as u64);
+        let mut writer = WireWriter::with_capacity(self.outline.len() + self.entries.len() * 12);
+        writer.byte(FORMAT);
+        writer.varint(self.parts.len() as u64);
         for (number, part) in &self.parts {
-            to.number(*number);
-            to.number(part.bytes);
-            to.number(part.sum.into());
+            writer.varint(*number);
+            writer.varint(part.bytes);
+            writer.varint(part.checksum.into());
         }
-        to.bytes(&self.outline);
-        to.number(self.entries.len() as u64);
+        writer.bytes(&self.outline);
+        writer.varint(self.entries.len() as u64);
         let mut before = 0;
-        for Placed { at, revision, span } in &self.entries {
-            to.number((at - std::mem::replace(&mut before, *at)) as u64);
-            to.number(revision.0);
-            to.number(span.part);
-            to.number(span.offset as u64);
-            to.number(span.length as u64);
+        for ManifestEntry { at, revision, span } in &self.entries {
+            writer.varint((at - std::mem::replace(&mut before, *at)) as u64);
+            writer.varint(revision.0);
+            writer.varint(span.part);
+            writer.varint(span.offset as u64);
+            writer.varint(span.length as u64);
         }
-        to.finish()
+        writer.finish()
     }
 
-    /// The inverse of [`Manifest::encode`]. Every entry of the result lies within the outline and within its part.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Manifest, DecodeError> {
-        let small =
-            |from: &mut Reader<'_>| u32::try_from(from.number()?).map_err(|_| from.invalid("over 32 bits"));
-        let mut from = Reader::new(bytes);
-        from.version(FORMAT)?;
+    /// The inverse of [`CheckpointManifest::encode`]. Verifies that every entry is within the outline and
+    /// within its part.
+    pub(super) fn decode(bytes: &[u8]) -> Result<CheckpointManifest, DecodeError> {
+        let read_u32 = |reader: &mut WireReader<'_>| {
+            u32::try_from(reader.varint()?).map_err(|_| reader.invalid("over 32 bits"))
+        };
+        let mut reader = WireReader::new(bytes);
+        reader.version(FORMAT)?;
         let mut parts = BTreeMap::new();
-        for _ in 0..from.count(3)? {
-            parts.insert(from.number()?, Part { bytes: small(&mut from)?.into(), sum: small(&mut from)? });
+        for _ in 0..reader.count(3)? {
+            parts.insert(
+                reader.varint()?,
+                PartInfo { bytes: read_u32(&mut reader)?.into(), checksum: read_u32(&mut reader)? },
+            );
         }
-        let outline = from.slice()?.to_vec();
+        let outline = reader.slice()?.to_vec();
         let (mut entries, mut at) = (Vec::new(), 0);
-        for _ in 0..from.count(5)? {
-            at += small(&mut from)? as usize;
-            let (revision, part) = (Revision(from.number()?), from.number()?);
-            let (offset, length) = (small(&mut from)? as usize, small(&mut from)? as usize);
+        for _ in 0..reader.count(5)? {
+            at += read_u32(&mut reader)? as usize;
+            let (revision, part) = (Revision(reader.varint()?), reader.varint()?);
+            let (offset, length) = (read_u32(&mut reader)? as usize, read_u32(&mut reader)? as usize);
             if at > outline.len() || parts.get(&part).is_none_or(|part| (offset + length) as u64 > part.bytes)
             {
-                return Err(from.invalid("an entry is out of bounds"));
+                return Err(reader.invalid("an entry is out of bounds"));
             }
-            entries.push(Placed { at, revision, span: Span { part, offset, length } });
+            entries.push(ManifestEntry { at, revision, span: PartSpan { part, offset, length } });
         }
-        from.end()?;
-        Ok(Manifest { parts, outline, entries })
+        reader.end()?;
+        Ok(CheckpointManifest { parts, outline, entries })
     }
 }
 
-/// How many of a part's bytes are still of use.
-struct Fill {
+/// The live and total bytes of a part.
+struct PartUsage {
     part: u64,
     live: u64,
     bytes: u64,
 }
 
-/// The parts that stay; what is of use in the others is written again.
-fn keep(mut parts: Vec<Fill>, mode: Mode) -> BTreeSet<u64> {
+/// Returns the parts to keep. The live entries of the others are rewritten.
+fn parts_to_keep(mut parts: Vec<PartUsage>, mode: CheckpointMode) -> BTreeSet<u64> {
     match mode {
-        // So a restart reads twice the live data at most, and a byte is copied only for one that went.
-        Mode::Incremental => parts.retain(|one| one.live >= SMALL_PART_BYTES.max(one.bytes / 2)),
-        Mode::Compact { copy_bytes } => {
-            parts.sort_by_key(|one| one.live * 1000 / one.bytes.max(1));
+        // A restart then reads at most twice the live data, and at most one byte is copied per deleted byte.
+        CheckpointMode::Incremental => {
+            parts.retain(|usage| usage.live >= SMALL_PART_BYTES.max(usage.bytes / 2))
+        }
+        CheckpointMode::Compact { copy_bytes } => {
+            parts.sort_by_key(|usage| usage.live * 1000 / usage.bytes.max(1));
             let mut copied = 0;
-            parts.retain(|one| {
-                copied += one.live;
-                // The emptiest goes whatever its size, or nothing might ever.
-                let fits = copied <= copy_bytes || copied == one.live;
-                !fits || one.live > one.bytes - one.bytes / 8
+            parts.retain(|usage| {
+                copied += usage.live;
+                // Always rewrite the emptiest part, regardless of its size, to guarantee progress.
+                let fits = copied <= copy_bytes || copied == usage.live;
+                !fits || usage.live > usage.bytes - usage.bytes / 8
             });
         }
-        Mode::Rewrite => parts.clear(),
+        CheckpointMode::Rewrite => parts.clear(),
     }
-    parts.iter().map(|one| one.part).collect()
+    parts.iter().map(|usage| usage.part).collect()
 }
 
 #[cfg(test)]
@@ -144,23 +152,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_stay_while_enough_of_them_is_of_use() {
-        let compact = |kib: u64| Mode::Compact { copy_bytes: kib << 10 };
+    fn parts_are_kept_while_enough_of_them_is_live() {
+        let compact = |kib: u64| CheckpointMode::Compact { copy_bytes: kib << 10 };
         let live_of_kib = [(2000, 2000), (1500, 2000), (900, 2000), (300, 2000), (50, 50)];
-        let rows: [(Mode, &[u64]); 5] = [
-            (Mode::Incremental, &[0, 1]),
+        let rows: [(CheckpointMode, &[u64]); 5] = [
+            (CheckpointMode::Incremental, &[0, 1]),
             (compact(9000), &[0, 4]),
             (compact(1200), &[0, 1, 4]),
             (compact(1), &[0, 1, 2, 4]),
-            (Mode::Rewrite, &[]),
+            (CheckpointMode::Rewrite, &[]),
         ];
         for (mode, expected) in rows {
-            let parts = (0..).zip(live_of_kib).map(|(part, (live, bytes))| Fill {
+            let parts = (0..).zip(live_of_kib).map(|(part, (live, bytes))| PartUsage {
                 part,
                 live: live << 10,
                 bytes: bytes << 10,
             });
-            assert_eq!(Vec::from_iter(keep(parts.collect(), mode)), expected, "{mode:?}");
+            assert_eq!(Vec::from_iter(parts_to_keep(parts.collect(), mode)), expected, "{mode:?}");
         }
     }
 }

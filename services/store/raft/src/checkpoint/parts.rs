@@ -1,8 +1,8 @@
 //! The files that hold a large checkpoint's entries: `<tenant>.<number>.part`.
 //!
-//! A part is written once and never changed. New ones are durable before the manifest that names them, and old ones
-//! go once a manifest without them is, so a crash at any point leaves one whole checkpoint and perhaps some parts
-//! too many, which the next one removes.
+//! A part is written once and never modified. New parts are durable before the manifest that references them,
+//! and old parts are deleted only after a manifest without them is durable. A crash at any point therefore
+//! leaves one complete checkpoint, and possibly extra parts that the next checkpoint removes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -10,31 +10,32 @@ use std::sync::Arc;
 
 use base_ids::TenantId;
 use parking_lot::Mutex;
-use store_log::Files;
-use store_mvcc::{DecodeError, Outline, Writer};
+use store_log::FileSystem;
+use store_mvcc::{DecodeError, ImageOutline, WireWriter};
 
-use super::manifest::{Manifest, Part, Placed, Span};
-use super::{Mode, read_file, remove_file};
+use super::manifest::{CheckpointManifest, ManifestEntry, PartInfo, PartSpan};
+use super::{CheckpointMode, read_file, remove_file};
 use crate::HostError;
-use crate::seal::{Piece, Seal};
+use crate::encryption::{EncryptionContext, ReplicaCipher};
 
-/// Bytes of a part, about: what is in memory while one is written or read, and the least room in which a full disk
-/// can be compacted.
+/// Approximate size of a part. It is the memory needed to read or write one, and the minimum free space
+/// needed to compact a full disk.
 const PART_BYTES: usize = 2 << 20;
 
-pub(super) struct Parts {
-    files: Arc<dyn Files>,
-    /// The parts there are. Listed once: the directory has files of every tenant.
+pub(super) struct PartStore {
+    files: Arc<dyn FileSystem>,
+    /// The existing parts of each tenant. The directory is listed only once, because it holds the files of
+    /// all tenants.
     numbers: Mutex<HashMap<TenantId, BTreeSet<u64>>>,
 }
 
-impl Parts {
-    pub(super) fn find(files: Arc<dyn Files>) -> io::Result<Parts> {
+impl PartStore {
+    pub(super) fn scan(files: Arc<dyn FileSystem>) -> io::Result<PartStore> {
         let mut numbers: HashMap<TenantId, BTreeSet<u64>> = HashMap::new();
         for (tenant, number) in files.list()?.iter().filter_map(|name| parse(name)) {
             numbers.entry(tenant).or_default().insert(number);
         }
-        Ok(Parts { files, numbers: Mutex::new(numbers) })
+        Ok(PartStore { files, numbers: Mutex::new(numbers) })
     }
 
     pub(super) fn tenants(&self) -> Vec<TenantId> {
@@ -45,75 +46,75 @@ impl Parts {
         self.numbers.lock().get(&tenant).cloned().unwrap_or_default()
     }
 
-    /// Writes the entries of `outline` that cannot stay where `last` has them; durable when it returns.
+    /// Writes the entries of `outline` that cannot be reused from `last`. They are durable on return.
     pub(super) fn write(
         &self,
-        seal: Option<&Seal>,
+        cipher: Option<&ReplicaCipher>,
         tenant: TenantId,
-        outline: Outline,
-        mut last: Manifest,
-        mode: Mode,
-    ) -> io::Result<Manifest> {
+        outline: ImageOutline,
+        mut last: CheckpointManifest,
+        mode: CheckpointMode,
+    ) -> io::Result<CheckpointManifest> {
         let length = |number: u64| self.files.open(&name(tenant, number))?.length();
-        // What was lost under a running replica is written again from memory.
+        // Parts that were lost while the replica was running are rewritten from memory.
         last.parts.retain(|number, part| length(*number).is_ok_and(|bytes| bytes == part.bytes));
         let mut spans = last.reusable(&outline, mode);
         let kept: BTreeSet<u64> = spans.iter().flatten().map(|span| span.part).collect();
         let mut parts = last.parts;
         parts.retain(|number, _| kept.contains(number));
-        // By age: what was written together tends to go together.
-        let mut missing: Vec<usize> = (0..spans.len()).filter(|place| spans[*place].is_none()).collect();
-        missing.sort_by_cached_key(|place| outline.entries[*place].1.modified);
+        // Sort by age: entries that were written together tend to be deleted together.
+        let mut missing: Vec<usize> = (0..spans.len()).filter(|index| spans[*index].is_none()).collect();
+        missing.sort_by_cached_key(|index| outline.entries[*index].1.modified);
         let mut missing = missing.into_iter().peekable();
         let mut part = self.numbers(tenant).last().copied().unwrap_or(0);
         while missing.peek().is_some() {
             part += 1;
-            let mut to = Writer::with_capacity(PART_BYTES + PART_BYTES / 8);
-            while let Some(place) = missing.next_if(|_| to.offset() < PART_BYTES) {
-                let offset = to.offset();
-                outline.entries[place].1.encode(&mut to);
-                spans[place] = Some(Span { part, offset, length: to.offset() - offset });
+            let mut writer = WireWriter::with_capacity(PART_BYTES + PART_BYTES / 8);
+            while let Some(index) = missing.next_if(|_| writer.offset() < PART_BYTES) {
+                let offset = writer.offset();
+                outline.entries[index].1.encode(&mut writer);
+                spans[index] = Some(PartSpan { part, offset, length: writer.offset() - offset });
             }
-            parts.insert(part, self.write_one(seal, tenant, part, to.finish())?);
+            parts.insert(part, self.write_one(cipher, tenant, part, writer.finish())?);
         }
         self.files.sync_directory()?;
-        let entries = outline.entries.iter().zip(spans).map(|((at, entry), span)| Placed {
+        let entries = outline.entries.iter().zip(spans).map(|((at, entry), span)| ManifestEntry {
             at: *at,
             revision: entry.modified,
             span: span.expect("kept, or written above"),
         });
-        Ok(Manifest { parts, entries: entries.collect(), outline: outline.bytes })
+        Ok(CheckpointManifest { parts, entries: entries.collect(), outline: outline.bytes })
     }
 
     fn write_one(
         &self,
-        seal: Option<&Seal>,
+        cipher: Option<&ReplicaCipher>,
         tenant: TenantId,
         number: u64,
         mut bytes: Vec<u8>,
-    ) -> io::Result<Part> {
-        if let Some(seal) = seal {
-            seal.seal(Piece::Part(number), 0, &mut bytes);
+    ) -> io::Result<PartInfo> {
+        if let Some(cipher) = cipher {
+            cipher.encrypt(EncryptionContext::Part(number), 0, &mut bytes);
         }
         self.numbers.lock().entry(tenant).or_default().insert(number);
         let file = self.files.create(&name(tenant, number), 0)?;
         file.write_at(0, &bytes)?;
         file.sync()?;
-        Ok(Part { bytes: bytes.len() as u64, sum: crc32fast::hash(&bytes) })
+        Ok(PartInfo { bytes: bytes.len() as u64, checksum: crc32fast::hash(&bytes) })
     }
 
-    /// The encoded image that `manifest` describes.
+    /// Assembles the encoded image that `manifest` describes.
     pub(super) fn read(
         &self,
-        seal: Option<&Seal>,
+        cipher: Option<&ReplicaCipher>,
         tenant: TenantId,
-        manifest: &Manifest,
+        manifest: &CheckpointManifest,
     ) -> Result<Vec<u8>, HostError> {
-        let entries_bytes: usize = manifest.entries.iter().map(|one| one.span.length).sum();
+        let entries_bytes: usize = manifest.entries.iter().map(|entry| entry.span.length).sum();
         let mut image = vec![0; manifest.outline.len() + entries_bytes];
-        let mut holes: BTreeMap<u64, Vec<(usize, Span)>> = BTreeMap::new();
+        let mut holes: BTreeMap<u64, Vec<(usize, PartSpan)>> = BTreeMap::new();
         let (mut copied, mut shift) = (0, 0);
-        for Placed { at, span, .. } in &manifest.entries {
+        for ManifestEntry { at, span, .. } in &manifest.entries {
             image[copied + shift..at + shift].copy_from_slice(&manifest.outline[copied..*at]);
             holes.entry(span.part).or_default().push((at + shift, *span));
             (copied, shift) = (*at, shift + span.length);
@@ -122,32 +123,38 @@ impl Parts {
         for (number, part) in &manifest.parts {
             let name = name(tenant, *number);
             let path = || self.files.path(&name);
-            let damaged =
-                |what| HostError::Checkpoint { path: path(), source: DecodeError::Invalid { at: 0, what } };
+            let damaged = |detail| HostError::Checkpoint {
+                path: path(),
+                source: DecodeError::Invalid { at: 0, detail },
+            };
             let read = read_file(&*self.files, &name);
-            let mut bytes = read.map_err(|source| HostError::Io { doing: "read", path: path(), source })?;
-            if bytes.len() as u64 != part.bytes || crc32fast::hash(&bytes) != part.sum {
+            let mut bytes =
+                read.map_err(|source| HostError::Io { operation: "read", path: path(), source })?;
+            if bytes.len() as u64 != part.bytes || crc32fast::hash(&bytes) != part.checksum {
                 return Err(damaged("checksum mismatch"));
             }
-            if seal.is_some_and(|seal| seal.unseal(Piece::Part(*number), &mut bytes).is_none()) {
+            if cipher
+                .is_some_and(|cipher| cipher.decrypt(EncryptionContext::Part(*number), &mut bytes).is_none())
+            {
                 return Err(damaged("a part is encrypted with another key"));
             }
-            for (at, Span { offset, length, .. }) in holes.remove(number).unwrap_or_default() {
+            for (at, PartSpan { offset, length, .. }) in holes.remove(number).unwrap_or_default() {
                 image[at..at + length].copy_from_slice(&bytes[offset..offset + length]);
             }
         }
         Ok(image)
     }
 
-    /// Removes the tenant's parts, but for those that `stays` names.
-    pub(super) fn retain(&self, tenant: TenantId, stays: impl Fn(&u64) -> bool) -> io::Result<()> {
-        let (kept, gone): (BTreeSet<u64>, BTreeSet<u64>) = self.numbers(tenant).into_iter().partition(stays);
-        if gone.is_empty() {
+    /// Removes the tenant's parts except those for which `keep` returns true.
+    pub(super) fn retain(&self, tenant: TenantId, keep: impl Fn(&u64) -> bool) -> io::Result<()> {
+        let (kept, obsolete): (BTreeSet<u64>, BTreeSet<u64>) =
+            self.numbers(tenant).into_iter().partition(keep);
+        if obsolete.is_empty() {
             return Ok(());
         }
-        // The manifest that does without them must not be undone by a crash.
+        // First make the manifest that no longer references them durable.
         self.files.sync_directory()?;
-        for number in gone {
+        for number in obsolete {
             remove_file(&*self.files, &name(tenant, number))?;
         }
         match kept.is_empty() {

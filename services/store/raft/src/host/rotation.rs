@@ -1,8 +1,9 @@
-//! Replacing keys while clusters are being written to.
+//! Key rotation while clusters are being written to.
 //!
-//! A new provider key changes only the wrapping of data keys. A new data key seals from the moment it is durable;
-//! the old one opens until a whole checkpoint is written and the log is purged past its last entry, and is destroyed
-//! then. A crash in between leaves both keys in the file, and everything readable.
+//! A new key-encryption key changes only the wrapping of data keys. A new data key is used for encryption as
+//! soon as it is durable. The old one is used for decryption until a full checkpoint is written and the log
+//! is purged past its last entry; then it is destroyed. A crash in between leaves both keys in the file and
+//! all data readable.
 
 use std::io;
 use std::sync::Arc;
@@ -10,21 +11,24 @@ use std::time::Duration;
 
 use base_ids::TenantId;
 
-use super::Host;
+use super::RaftHost;
 use crate::HostError;
-use crate::checkpoint::Mode;
+use crate::checkpoint::CheckpointMode;
+use crate::encryption::{self, KEY_BYTES};
 use crate::member::unavailable;
-use crate::replica::Replica;
-use crate::seal::{self, KEY_BYTES};
+use crate::replica::LocalReplica;
 
-/// For the old key's last entry to be applied, and then for it to be purged; it takes a majority, and milliseconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for the old key's last entry to be applied, and again for it to be purged. With a quorum, each
+/// takes milliseconds.
+const ROTATION_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Host {
-    /// Wraps a tenant's data key with the provider's newest key as of the last [`crate::Vault::refresh`], without
-    /// opening its group. Says whether there was anything to do.
+impl RaftHost {
+    /// Wraps a tenant's data key with the newest key-encryption key as of the last
+    /// [`crate::KeyProvider::refresh`], without opening its group. Returns true if the key file was
+    /// rewritten.
     ///
-    /// The key of an open group is in memory, so its file is mended even if it was lost, or the old provider key.
+    /// An open group has its key in memory, so its key file is repaired even if the file or the old
+    /// key-encryption key was lost.
     pub async fn rewrap_key(&self, tenant: TenantId) -> Result<bool, HostError> {
         let keys = self.checkpoints.keys.clone();
         let rewrapped = crate::blocking::spawn(move || keys.rewrap(tenant)).await;
@@ -35,34 +39,38 @@ impl Host {
         }
     }
 
-    /// Seals all that this replica of an open group has on disk with a new data key, and destroys the old one.
-    /// Writes go on meanwhile. After an error or a crash, the next call finishes what was begun.
+    /// Re-encrypts all on-disk data of this replica with a new data key and destroys the old key. The group
+    /// must be open, and writes continue meanwhile. After an error or a crash, the next call completes the
+    /// rotation.
     pub async fn rotate_key(&self, tenant: TenantId) -> Result<(), HostError> {
         let unfinished = |source| HostError::Rotation { tenant, source };
         let member = self.opened(tenant).ok_or(HostError::Unknown(tenant))?;
         let replica = &member.replica;
         let _rotating = replica.rotating.lock().await;
-        let _using = member.open().await.map_err(unfinished)?;
+        let _guard = member.open().await.map_err(unfinished)?;
         let add = |keys: &mut Vec<u8>| {
             if keys.len() == KEY_BYTES {
-                keys.splice(..0, seal::new_key());
+                keys.splice(..0, encryption::new_key());
             }
         };
         change_keys(replica, add).await?;
-        let sealed = replica.seal.as_ref().map_or(0, |seal| seal.take_highest_index());
+        let last_encrypted = replica.cipher.as_ref().map_or(0, |cipher| cipher.take_highest_index());
         let logged = self.log.state(replica.group)?.unwrap_or_default().next_index().saturating_sub(1);
-        let last_old = sealed.max(logged);
-        let applied = tokio::time::timeout(PATIENCE, replica.reaches(last_old)).await;
+        let last_old = last_encrypted.max(logged);
+        let applied = tokio::time::timeout(ROTATION_STEP_TIMEOUT, replica.wait_applied(last_old)).await;
         applied.map_err(|_| unfinished(unavailable(format!("entry {last_old} is not committed"))))?;
-        member.trim_log(last_old, Mode::Rewrite, PATIENCE).await.map_err(unfinished)?;
+        member
+            .trim_log(last_old, CheckpointMode::Rewrite, ROTATION_STEP_TIMEOUT)
+            .await
+            .map_err(unfinished)?;
         change_keys(replica, |keys| keys.truncate(KEY_BYTES)).await
     }
 }
 
-async fn change_keys(replica: &Arc<Replica>, change: fn(&mut Vec<u8>)) -> Result<(), HostError> {
+async fn change_keys(replica: &Arc<LocalReplica>, change: fn(&mut Vec<u8>)) -> Result<(), HostError> {
     let (replica, tenant) = (replica.clone(), replica.tenant);
-    let changed = crate::blocking::spawn(move || match &replica.seal {
-        Some(seal) => replica.on_disk(|| replica.checkpoints.keys.change(tenant, seal, change)),
+    let changed = crate::blocking::spawn(move || match &replica.cipher {
+        Some(cipher) => replica.with_files_locked(|| replica.checkpoints.keys.change(tenant, cipher, change)),
         None => Err(HostError::Key { tenant, source: io::Error::other("none is configured") }),
     });
     changed.await.map_err(|_| HostError::Closed)?

@@ -1,6 +1,6 @@
-//! Three cells in one process, whose messages can be lost, late, doubled and out of order.
+//! Three cells in one process, on a network that can lose, delay, duplicate and reorder messages.
 
-#![allow(dead_code)] // each test binary uses its part
+#![allow(dead_code)] // each test binary uses only some of these helpers
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,39 +12,41 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use store_log::memory::{Crash, MemoryFiles};
-use store_mvcc::{Command, Expect, Key, Op, Value};
-use store_raft::{Group, Host, HostConfig, KeyFile, Standing, Transport, TransportError, Vault};
+use store_log::memory::{CrashMode, MemoryFiles};
+use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
+use store_raft::{
+    HostConfig, KeyFile, KeyProvider, PeerStatus, PeerTransport, RaftGroup, RaftHost, TransportError,
+};
 use tokio::time::Instant;
 
-/// What lies between the cells.
+/// The simulated network between the cells.
 #[derive(Default)]
-pub struct Net {
-    hosts: Mutex<HashMap<CellId, (Arc<Host>, u64)>>,
-    /// From, to.
+pub struct TestNetwork {
+    hosts: Mutex<HashMap<CellId, (Arc<RaftHost>, u64)>>,
+    /// Broken links, as `(from, to)`.
     cut: Mutex<HashSet<(CellId, CellId)>>,
     killed: Mutex<HashSet<u64>>,
     paused: Mutex<HashSet<CellId>>,
-    /// Messages to it arrive so late.
+    /// The delay of messages to each cell.
     slow: Mutex<HashMap<CellId, Duration>>,
-    /// One message of so many is answered, and then arrives again, late.
-    double_every: AtomicU64,
-    /// One message of so many never arrives.
+    /// Every nth message is handled and then delivered again after a delay.
+    duplicate_every: AtomicU64,
+    /// Every nth message is lost.
     lose_every: AtomicU64,
     sent: AtomicU64,
-    /// Bytes of the longest message.
+    /// Size of the longest message in bytes.
     pub longest: AtomicU64,
-    /// When a cell first asked for pre-votes in a group.
-    pub stood: Mutex<HashMap<(CellId, TenantId), Instant>>,
+    /// The time at which each cell first requested pre-votes in each group.
+    pub first_pre_vote: Mutex<HashMap<(CellId, TenantId), Instant>>,
 }
 
-impl std::fmt::Debug for Net {
+impl std::fmt::Debug for TestNetwork {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Net")
     }
 }
 
-impl Net {
+impl TestNetwork {
     pub fn cut_off(&self, cell: CellId, others: &[CellId]) {
         let pairs = others.iter().filter(|other| **other != cell);
         self.cut.lock().extend(pairs.flat_map(|other| [(cell, *other), (*other, cell)]));
@@ -52,7 +54,8 @@ impl Net {
     pub fn cut_one_way(&self, from: CellId, to: CellId) {
         self.cut.lock().insert((from, to));
     }
-    /// As SIGSTOP before anybody has noticed: the cell counts as there, and its messages neither arrive nor fail.
+    /// Simulates a SIGSTOP that is not detected yet: the cell counts as up, and its messages neither arrive
+    /// nor fail.
     pub fn pause(&self, cell: CellId) {
         self.paused.lock().insert(cell);
     }
@@ -60,14 +63,14 @@ impl Net {
         self.paused.lock().clear();
         self.cut.lock().clear();
         self.slow.lock().clear();
-        self.double_every.store(0, Ordering::Relaxed);
+        self.duplicate_every.store(0, Ordering::Relaxed);
         self.lose_every.store(0, Ordering::Relaxed);
     }
     pub fn slow_down(&self, cell: CellId, by: Duration) {
         self.slow.lock().insert(cell, by);
     }
-    pub fn double_and_lose(&self, double_every: u64, lose_every: u64) {
-        self.double_every.store(double_every, Ordering::Relaxed);
+    pub fn duplicate_and_lose(&self, duplicate_every: u64, lose_every: u64) {
+        self.duplicate_every.store(duplicate_every, Ordering::Relaxed);
         self.lose_every.store(lose_every, Ordering::Relaxed);
     }
     fn is_cut(&self, from: CellId, to: CellId) -> bool {
@@ -75,23 +78,23 @@ impl Net {
     }
 }
 
-/// One cell's end of it.
+/// One cell's endpoint on the network.
 #[derive(Debug)]
-struct End {
+struct TestTransport {
     me: CellId,
     boot: u64,
-    net: Arc<Net>,
+    net: Arc<TestNetwork>,
 }
 
-impl End {
-    /// A process that was killed says nothing more, even if what is left of it here would like to.
+impl TestTransport {
+    /// A killed process must send nothing more, even though its tasks still run in this test.
     fn is_dead(&self) -> bool {
         self.net.hosts.lock().get(&self.me).is_some_and(|(_, boot)| *boot != self.boot)
             || self.net.killed.lock().contains(&self.boot)
     }
 }
 
-impl Transport for End {
+impl PeerTransport for TestTransport {
     fn call(
         &self,
         to: CellId,
@@ -104,9 +107,9 @@ impl Transport for End {
             let broken = |reason: &str| TransportError::Broken { cell: to, reason: reason.into() };
             let number = net.sent.fetch_add(1, Ordering::Relaxed);
             net.longest.fetch_max(message.len() as u64, Ordering::Relaxed);
-            // Format, from a founder, to a founder, pre-vote.
+            // The bytes are: format, sending founder, receiving founder, pre-vote.
             if matches!(message[..], [3, 0..0x80, 0..0x80, 3, ..]) {
-                net.stood.lock().entry((me, tenant)).or_insert_with(Instant::now);
+                net.first_pre_vote.lock().entry((me, tenant)).or_insert_with(Instant::now);
             }
             let happens = |every: &AtomicU64| {
                 let every = every.load(Ordering::Relaxed);
@@ -127,8 +130,8 @@ impl Transport for End {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 return Err(broken("lost"));
             }
-            let answer = host.receive(tenant, me, &message).await;
-            if happens(&net.double_every) {
+            let response = host.receive(tenant, me, &message).await;
+            if happens(&net.duplicate_every) {
                 tokio::spawn(async move {
                     tokio::time::sleep(Duration::from_millis(30)).await;
                     host.receive(tenant, me, &message).await;
@@ -137,33 +140,33 @@ impl Transport for End {
             if net.is_cut(to, me) || net.killed.lock().contains(&boot) {
                 return Err(broken("the response was lost"));
             }
-            Ok(answer)
+            Ok(response)
         }
         .boxed()
     }
 
-    fn standing(&self, cell: CellId) -> Standing {
+    fn peer_status(&self, cell: CellId) -> PeerStatus {
         if self.is_dead() || self.net.is_cut(self.me, cell) || self.net.is_cut(cell, self.me) {
-            return Standing::Down;
+            return PeerStatus::Down;
         }
         match self.net.hosts.lock().get(&cell) {
-            Some((_, boot)) => Standing::Up { boot: *boot },
-            None => Standing::Down,
+            Some((_, boot)) => PeerStatus::Up { boot: *boot },
+            None => PeerStatus::Down,
         }
     }
 }
 
-/// One provider's key for all hosts of a test.
-pub fn vault() -> Arc<dyn Vault> {
+/// Returns the key provider that all hosts of a test share.
+pub fn key_provider() -> Arc<dyn KeyProvider> {
     static KEY: LazyLock<Arc<KeyFile>> = LazyLock::new(|| {
         let directory = tempfile::tempdir().expect("a directory");
-        Arc::new(KeyFile::make(&directory.path().join("provider.key")).expect("a key"))
+        Arc::new(KeyFile::create(&directory.path().join("provider.key")).expect("a key"))
     });
     KEY.clone()
 }
 
-pub struct Cells {
-    pub net: Arc<Net>,
+pub struct TestCells {
+    pub net: Arc<TestNetwork>,
     pub ids: Vec<CellId>,
     disks: Vec<(MemoryFiles, MemoryFiles)>,
     configure: fn(&mut HostConfig),
@@ -171,98 +174,98 @@ pub struct Cells {
     pub tenant: TenantId,
 }
 
-impl Cells {
-    /// Three cells with one group on all of them.
-    pub async fn start(configure: fn(&mut HostConfig)) -> Cells {
+impl TestCells {
+    /// Starts three cells with one group on all of them.
+    pub async fn start(configure: fn(&mut HostConfig)) -> TestCells {
         let mut ids: Vec<CellId> = (0..3).map(|_| CellId::generate()).collect();
         ids.sort();
         let disks = (0..3).map(|_| (MemoryFiles::new(), MemoryFiles::new())).collect();
         let mut cells =
-            Cells { net: Arc::default(), ids, disks, configure, boots: 0, tenant: TenantId::generate() };
-        for place in 0..3 {
-            cells.boot(place).await;
+            TestCells { net: Arc::default(), ids, disks, configure, boots: 0, tenant: TenantId::generate() };
+        for index in 0..3 {
+            cells.boot(index).await;
         }
         let (tenant, ids) = (cells.tenant, cells.ids.clone());
-        for place in [1, 2] {
-            cells.host(place).join(tenant, &ids).await.expect("join");
+        for index in [1, 2] {
+            cells.host(index).join(tenant, &ids).await.expect("join");
         }
-        cells.host(0).found(tenant, &ids, Command::default()).await.expect("found");
+        cells.host(0).create_replicated(tenant, &ids, WriteCommand::default()).await.expect("found");
         cells
     }
 
-    /// One more cell, with nothing on it.
+    /// Adds an empty cell.
     pub async fn add(&mut self) {
         self.ids.push(CellId::generate());
         self.disks.push((MemoryFiles::new(), MemoryFiles::new()));
         self.boot(self.ids.len() - 1).await;
     }
 
-    /// What is on a cell's disks now.
-    pub fn copy_disks(&self, place: usize) -> (MemoryFiles, MemoryFiles) {
-        (self.disks[place].0.crash(Crash::Kept), self.disks[place].1.crash(Crash::Kept))
+    /// Returns a copy of a cell's disks.
+    pub fn copy_disks(&self, index: usize) -> (MemoryFiles, MemoryFiles) {
+        (self.disks[index].0.crash(CrashMode::Kept), self.disks[index].1.crash(CrashMode::Kept))
     }
 
     /// Kills a cell and starts it on other disks.
-    pub async fn swap_disks(&mut self, place: usize, disks: (MemoryFiles, MemoryFiles)) {
-        self.kill(place, Crash::Lost).await;
-        self.disks[place] = disks;
-        self.boot(place).await;
+    pub async fn swap_disks(&mut self, index: usize, disks: (MemoryFiles, MemoryFiles)) {
+        self.kill(index, CrashMode::Lost).await;
+        self.disks[index] = disks;
+        self.boot(index).await;
     }
 
-    pub async fn boot(&mut self, place: usize) {
+    pub async fn boot(&mut self, index: usize) {
         self.boots += 1;
-        let mut config = HostConfig::new(self.ids[place]);
+        let mut config = HostConfig::new(self.ids[index]);
         config.log.segment_bytes = 1 << 20;
-        config.vault = Some(vault());
+        config.key_provider = Some(key_provider());
         (self.configure)(&mut config);
         config.transport =
-            Some(Arc::new(End { me: self.ids[place], boot: self.boots, net: self.net.clone() }));
-        let (log, checkpoints) = &self.disks[place];
-        let host = Host::open_on(Arc::new(log.clone()), Arc::new(checkpoints.clone()), config);
+            Some(Arc::new(TestTransport { me: self.ids[index], boot: self.boots, net: self.net.clone() }));
+        let (log, checkpoints) = &self.disks[index];
+        let host = RaftHost::open_on(Arc::new(log.clone()), Arc::new(checkpoints.clone()), config);
         let host = host.await.expect("open");
-        self.net.hosts.lock().insert(self.ids[place], (host.clone(), self.boots));
-        // A group with peers answers, and stands for election, once it is open.
+        self.net.hosts.lock().insert(self.ids[index], (host.clone(), self.boots));
+        // A group with peers responds and campaigns only once it is open.
         if host.tenants().contains(&self.tenant) {
             host.open_group(self.tenant).await.expect("the group opens");
         }
     }
 
-    /// As kill -9 does, on a disk that may have torn what was not synced.
-    pub async fn kill(&mut self, place: usize, crash: Crash) {
-        let removed = self.net.hosts.lock().remove(&self.ids[place]);
-        // Nothing it says from now on is heard, so what it promised is on the disk as it is copied.
+    /// Simulates kill -9. Unsynced writes are handled according to `crash`.
+    pub async fn kill(&mut self, index: usize, crash: CrashMode) {
+        let removed = self.net.hosts.lock().remove(&self.ids[index]);
+        // Its messages are dropped from now on, so the disk copy includes everything that it acknowledged.
         if let Some((_, boot)) = &removed {
             self.net.killed.lock().insert(*boot);
         }
-        let (log, checkpoints) = &self.disks[place];
+        let (log, checkpoints) = &self.disks[index];
         let after = (log.crash(crash), checkpoints.crash(crash));
-        self.disks[place] = after;
+        self.disks[index] = after;
         if let Some((host, _)) = removed {
-            // On the old disks, which nobody sees any more.
+            // The host closes on the old disks, which are no longer used.
             host.close().await;
         }
     }
 
-    pub async fn stop(&mut self, place: usize) {
-        let host = self.host(place);
+    pub async fn stop(&mut self, index: usize) {
+        let host = self.host(index);
         host.close().await;
-        self.net.hosts.lock().remove(&self.ids[place]);
+        self.net.hosts.lock().remove(&self.ids[index]);
     }
 
-    pub fn host(&self, place: usize) -> Arc<Host> {
-        self.net.hosts.lock()[&self.ids[place]].0.clone()
+    pub fn host(&self, index: usize) -> Arc<RaftHost> {
+        self.net.hosts.lock()[&self.ids[index]].0.clone()
     }
 
-    pub async fn group(&self, place: usize) -> Group {
-        self.host(place).open_group(self.tenant).await.expect("the group")
+    pub async fn group(&self, index: usize) -> RaftGroup {
+        self.host(index).open_group(self.tenant).await.expect("the group")
     }
 
-    /// Where the group is led, once it is.
+    /// Waits for a leader and returns the index of its cell.
     pub async fn leader(&self, among: &[usize]) -> usize {
         for _ in 0..400 {
-            for place in among {
-                if self.group(*place).await.leads_in().is_some() {
-                    return *place;
+            for index in among {
+                if self.group(*index).await.leader_term().is_some() {
+                    return *index;
                 }
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -271,8 +274,8 @@ impl Cells {
     }
 
     pub async fn close(self) {
-        for place in 0..self.ids.len() {
-            let host = self.net.hosts.lock().remove(&self.ids[place]);
+        for index in 0..self.ids.len() {
+            let host = self.net.hosts.lock().remove(&self.ids[index]);
             if let Some((host, _)) = host {
                 host.close().await;
             }
@@ -280,13 +283,13 @@ impl Cells {
     }
 }
 
-pub fn create(name: &str) -> Command {
-    put(name, "x", Expect::Absent)
+pub fn create(name: &str) -> WriteCommand {
+    put(name, "x", KeyPrecondition::Absent)
 }
 
-pub fn put(name: &str, body: &str, expect: Expect) -> Command {
-    let value = Value { body: body.to_owned().into(), stamp: "s".into() };
-    let key = Key::new("things", name);
-    let op = Op::Put { key, value, expect, expires_at_ms: None, shared: false };
-    Command { ops: vec![op], ..Command::default() }
+pub fn put(name: &str, body: &str, expect: KeyPrecondition) -> WriteCommand {
+    let value = StoredValue { body: body.to_owned().into(), stamp: "s".into() };
+    let key = StoreKey::new("things", name);
+    let op = WriteOp::Put { key, value, expect, expires_at_ms: None, shared: false };
+    WriteCommand { ops: vec![op], ..WriteCommand::default() }
 }

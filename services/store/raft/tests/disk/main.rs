@@ -1,93 +1,95 @@
-//! Checkpoints and data keys, on a disk that fills up, loses files and loses power.
+//! Tests checkpoints and data keys on a disk that fills up, loses files and loses power.
 
 #[path = "../cells/mod.rs"]
 mod cells;
-mod small;
+mod limited_disk;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use base_ids::{CellId, TenantId};
-use store_log::Files;
-use store_log::memory::Crash;
-use store_mvcc::{Command, Expect, Key, Op, Value};
-use store_raft::{Group, Host, HostConfig, HostError, WriteError};
+use store_log::FileSystem;
+use store_log::memory::CrashMode;
+use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
+use store_raft::{HostConfig, HostError, RaftGroup, RaftHost, WriteError};
 
-use crate::small::{Disk, bytes_in};
+use crate::limited_disk::{LimitedDisk, bytes_in};
 
 const TENANT: u128 = 7;
-/// Just short of what is compressed.
+/// Just below the size at which commands are compressed.
 const VALUE_BYTES: u64 = 8000;
 
 fn tenant() -> TenantId {
     TenantId::from_uuid(uuid::Uuid::from_u128(TENANT))
 }
 
-async fn boot(disk: &Disk) -> Arc<Host> {
+async fn boot(disk: &LimitedDisk) -> Arc<RaftHost> {
     let mut config = HostConfig::new(CellId::from_uuid(uuid::Uuid::nil()));
     config.log.segment_bytes = 2 << 20;
     config.limits.ring_bytes = 100 << 10;
-    config.vault = Some(cells::vault());
-    let [log, checkpoints] = disk.folders();
-    Host::open_on(log, checkpoints, config).await.expect("the host opens")
+    config.key_provider = Some(cells::key_provider());
+    let [log, checkpoints] = disk.directories();
+    RaftHost::open_on(log, checkpoints, config).await.expect("the host opens")
 }
 
-async fn with_values(count: u64) -> (Disk, Arc<Host>, Group) {
-    let disk = Disk::default();
+async fn with_values(count: u64) -> (LimitedDisk, Arc<RaftHost>, RaftGroup) {
+    let disk = LimitedDisk::default();
     let host = boot(&disk).await;
-    let group = host.create(tenant(), Command::default()).await.expect("create");
+    let group = host.create(tenant(), WriteCommand::default()).await.expect("create");
     write(&group, (0..count).map(put)).await.expect("written");
     host.checkpoint(tenant()).await.expect("a checkpoint");
     (disk, host, group)
 }
 
-fn put(number: u64) -> Op {
+fn put(number: u64) -> WriteOp {
     let mut body = vec![0; VALUE_BYTES as usize];
     aws_lc_rs::rand::fill(&mut body).expect("random numbers");
     let (key, value) =
-        (Key::new("things", number.to_string()), Value { body: body.into(), stamp: "s".into() });
-    Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }
+        (StoreKey::new("things", number.to_string()), StoredValue { body: body.into(), stamp: "s".into() });
+    WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
 }
 
-fn delete(number: u64) -> Op {
-    Op::Delete { key: Key::new("things", number.to_string()), expect: Expect::Any }
+fn delete(number: u64) -> WriteOp {
+    WriteOp::Delete { key: StoreKey::new("things", number.to_string()), expect: KeyPrecondition::Any }
 }
 
-async fn write(group: &Group, ops: impl IntoIterator<Item = Op>) -> Result<(), WriteError> {
+async fn write(group: &RaftGroup, ops: impl IntoIterator<Item = WriteOp>) -> Result<(), WriteError> {
     for some in Vec::from_iter(ops).chunks(16) {
-        let writes =
-            some.iter().map(|op| group.write(Command { ops: vec![op.clone()], ..Command::default() }));
+        let writes = some
+            .iter()
+            .map(|op| group.write(WriteCommand { ops: vec![op.clone()], ..WriteCommand::default() }));
         futures::future::join_all(writes).await.into_iter().try_for_each(|written| written.map(drop))?;
     }
     Ok(())
 }
 
-/// Entries, revisions and history.
-fn content(group: &Group) -> u32 {
+/// Returns a checksum of the entries, revisions and history.
+fn content(group: &RaftGroup) -> u32 {
     crc32fast::hash(&group.space().image().encode())
 }
 
-async fn after_power_loss(disk: &Disk) -> Result<Group, HostError> {
+async fn after_power_loss(disk: &LimitedDisk) -> Result<RaftGroup, HostError> {
     boot(&disk.crash()).await.open_group(tenant()).await
 }
 
-fn files_ending(disk: &Disk, ending: &str) -> Vec<String> {
+fn files_ending(disk: &LimitedDisk, ending: &str) -> Vec<String> {
     disk.checkpoints.list().expect("a list").into_iter().filter(|name| name.ends_with(ending)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_checkpoint_writes_what_changed_and_holds_what_lives() {
+async fn checkpoint_writes_only_changes_and_stays_near_live_size() {
     let (disk, host, group) = with_values(500).await;
     disk.meter.lock().checkpoint_bytes_written = 0;
     write(&group, [put(3), put(400), put(500), delete(7)]).await.expect("written");
     host.checkpoint(tenant()).await.expect("a checkpoint");
     let written = disk.meter.lock().checkpoint_bytes_written;
     assert!(written < 5 * VALUE_BYTES, "{written} bytes for three values of 500");
-    // History of several times the live data, with survivors in every part; then back to a single file.
+    // Write several times the live data, leaving live entries in every part. Then shrink back to a single
+    // file.
     for round in 0..7 {
         let touched = (0..500).filter(|number| number % 10 > round);
-        let ops: Vec<Op> =
+        let ops: Vec<WriteOp> =
             if round < 6 { touched.map(put).collect() } else { (50..500).map(delete).collect() };
         write(&group, ops).await.expect("written");
         host.checkpoint(tenant()).await.expect("a checkpoint");
@@ -100,7 +102,7 @@ async fn a_checkpoint_writes_what_changed_and_holds_what_lives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn checkpoints_fall_due_by_themselves_and_the_log_is_trimmed() {
+async fn checkpoints_are_triggered_automatically_and_trim_the_log() {
     let (disk, host, group) = with_values(1).await;
     for round in 0..2 {
         // More than the 4 MiB after which one is due.
@@ -162,9 +164,9 @@ async fn power_may_be_lost_at_any_step_of_a_checkpoint_or_a_rotation() {
     }
 }
 
-/// The log has room of its own for a while, and must not fill it with what no checkpoint could take.
+/// The log has preallocated space for a while, but must not accept more data than a checkpoint could write.
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_wait_for_a_checkpoint_that_found_no_room() {
+async fn writes_are_rejected_until_a_checkpoint_has_space() {
     let (disk, host, group) = with_values(1).await;
     write(&group, (0..200).map(put)).await.expect("too much for the reserve");
     disk.fill();
@@ -179,9 +181,10 @@ async fn writes_wait_for_a_checkpoint_that_found_no_room() {
     }
 }
 
-/// Twice, since the first time must leave a way out of the second; with more live data than the reserve holds.
+/// Runs twice, because the first recovery must restore the reserve for the second. The live data is larger
+/// than the reserve.
 #[tokio::test(flavor = "multi_thread")]
-async fn deletes_make_room_on_a_disk_without_a_free_byte() {
+async fn deletes_reclaim_space_on_a_completely_full_disk() {
     let (mut disk, mut host, mut group) = with_values(1000).await;
     let mut next = 1000;
     for round in 0..2 {
@@ -216,7 +219,7 @@ async fn deletes_make_room_on_a_disk_without_a_free_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_or_altered_part_is_named_and_a_running_replica_writes_it_again() {
+async fn lost_or_altered_part_is_reported_and_rewritten_by_a_running_replica() {
     let (disk, host, group) = with_values(140).await;
     let part = files_ending(&disk, ".part").remove(0);
     let altered = disk.crash();
@@ -231,13 +234,14 @@ async fn a_lost_or_altered_part_is_named_and_a_running_replica_writes_it_again()
     assert_eq!(content(&after_power_loss(&disk).await.expect("mended")), content(&group));
 }
 
-/// Whichever of its frames it hits; without the one that holds its identity it might pass for half made.
+/// Tries every frame of the cluster. Without its identity frame, the group could be mistaken for an
+/// incomplete one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_in_the_log_costs_one_cluster_and_not_its_key() {
+async fn flipped_bit_in_the_log_damages_one_cluster_and_keeps_its_key() {
     const SEGMENT: &str = "0000000001.segment";
-    let (whole, neighbour) = (Disk::default(), TenantId::generate());
+    let (whole, neighbor) = (LimitedDisk::default(), TenantId::generate());
     let host = boot(&whole).await;
-    for tenant in [tenant(), neighbour] {
+    for tenant in [tenant(), neighbor] {
         host.create(tenant, cells::create("a")).await.expect("create");
     }
     let log = whole.log.content(SEGMENT).expect("a segment");
@@ -248,7 +252,7 @@ async fn a_flipped_bit_in_the_log_costs_one_cluster_and_not_its_key() {
         let disk = whole.crash();
         disk.log.corrupt(SEGMENT, |bytes| bytes[at + 32] ^= 1);
         let host = boot(&disk).await;
-        write(&host.open_group(neighbour).await.expect("whole"), [put(0)]).await.expect("written");
+        write(&host.open_group(neighbor).await.expect("whole"), [put(0)]).await.expect("written");
         let error = host.open_group(tenant()).await.expect_err("damage");
         assert!(format!("{error:?}").contains(SEGMENT), "{error:?}");
         assert_eq!(files_ending(&disk, ".key").len(), 2);
@@ -259,9 +263,9 @@ async fn a_flipped_bit_in_the_log_costs_one_cluster_and_not_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_data_key_is_named_and_no_other_takes_its_place() {
+async fn lost_data_key_is_reported_and_not_replaced() {
     for with_checkpoint in [false, true] {
-        let disk = Disk::default();
+        let disk = LimitedDisk::default();
         let host = boot(&disk).await;
         host.create(tenant(), cells::create("a")).await.expect("create");
         if with_checkpoint {
@@ -278,7 +282,7 @@ async fn a_lost_data_key_is_named_and_no_other_takes_its_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retired_data_key_opens_nothing() {
+async fn retired_data_key_decrypts_nothing() {
     let (disk, host, _group) = with_values(140).await;
     let name = files_ending(&disk, ".key").remove(0);
     let old = disk.checkpoints.content(&name).expect("a key");
@@ -289,15 +293,15 @@ async fn a_retired_data_key_opens_nothing() {
     assert!(format!("{error:?}").contains("encrypted with another key"), "{error:?}");
 }
 
-/// The replica that was away meanwhile finds the log purged, and is sent a checkpoint that lies in parts.
+/// The replica that was down finds the log purged, and receives a checkpoint that is stored in parts.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_keys_are_rotated_under_load() {
-    let mut cells = cells::Cells::start(|_| {}).await;
+    let mut cells = cells::TestCells::start(|_| {}).await;
     let leader = cells.leader(&[0, 1, 2]).await;
     let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
     let group = cells.group(leader).await;
     write(&group, (0..140).map(put)).await.expect("written");
-    cells.kill(away, Crash::Lost).await;
+    cells.kill(away, CrashMode::Lost).await;
     let done = AtomicBool::new(false);
     let load = async {
         let mut next = 140;
@@ -308,22 +312,22 @@ async fn data_keys_are_rotated_under_load() {
         next
     };
     let rotate = async {
-        for place in [leader, follower, leader, follower] {
-            cells.host(place).rotate_key(cells.tenant).await.expect("rotated");
+        for index in [leader, follower, leader, follower] {
+            cells.host(index).rotate_key(cells.tenant).await.expect("rotated");
         }
         done.store(true, Ordering::Relaxed);
     };
     let (written, ()) = tokio::join!(load, rotate);
-    for place in [leader, follower] {
-        cells.kill(place, Crash::Lost).await;
+    for index in [leader, follower] {
+        cells.kill(index, CrashMode::Lost).await;
     }
-    for place in 0..3 {
-        cells.boot(place).await;
+    for index in 0..3 {
+        cells.boot(index).await;
     }
     let started = Instant::now();
-    for place in 0..3 {
-        while cells.group(place).await.space().usage().keys != written {
-            assert!(started.elapsed() < Duration::from_secs(60), "replica {place} lacks writes");
+    for index in 0..3 {
+        while cells.group(index).await.space().usage().keys != written {
+            assert!(started.elapsed() < Duration::from_secs(60), "replica {index} lacks writes");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

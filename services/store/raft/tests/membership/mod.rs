@@ -1,71 +1,73 @@
-//! Members come and go while the group runs, and who has gone stays out.
+//! Tests adding and removing members of a running group, and that removed members stay excluded.
 
 use std::time::{Duration, Instant};
 
 use base_ids::{CellId, TenantId};
 use futures::future::join_all;
-use store_log::memory::{Crash, MemoryFiles};
-use store_raft::{Group, HostError, MembershipError, Roster};
+use store_log::memory::{CrashMode, MemoryFiles};
+use store_raft::{AssignedCells, HostError, MembershipError, RaftGroup};
 
-use crate::cells::{Cells, create};
-use crate::{contents, key, plain, reaches};
+use crate::cells::{TestCells, create};
+use crate::{contents, default_config, key, wait_for_revision};
 
-/// Asks until the answer is good.
-async fn eventually<T, E: std::fmt::Debug>(what: &str, ask: impl AsyncFn() -> Result<T, E>) -> T {
+/// Retries `attempt` until it succeeds.
+async fn eventually<T, E: std::fmt::Debug>(description: &str, attempt: impl AsyncFn() -> Result<T, E>) -> T {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        match ask().await {
-            Ok(answer) => return answer,
-            Err(error) => assert!(Instant::now() < deadline, "{what}: {error:?}"),
+        match attempt().await {
+            Ok(response) => return response,
+            Err(error) => assert!(Instant::now() < deadline, "{description}: {error:?}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-fn ids(cells: &Cells, places: &[usize]) -> Vec<CellId> {
-    places.iter().map(|place| cells.ids[*place]).collect()
+fn ids(cells: &TestCells, indexes: &[usize]) -> Vec<CellId> {
+    indexes.iter().map(|index| cells.ids[*index]).collect()
 }
 
-async fn join(cells: &Cells, place: usize) {
-    eventually("join", async || cells.host(place).join_as_learner(cells.tenant, &cells.ids).await).await;
+async fn join(cells: &TestCells, index: usize) {
+    eventually("join", async || cells.host(index).join_as_learner(cells.tenant, &cells.ids).await).await;
 }
 
-/// What the manager does, but for deleting those that left.
-async fn change(cells: &Cells, from: &[usize], to: &[usize]) {
-    let (all, wanted) = ([from, to].concat(), ids(cells, to));
-    for place in &all {
-        cells
-            .host(*place)
-            .set_roster(cells.tenant, Roster { staying: wanted.clone(), leaving: ids(cells, from) });
+/// Changes the membership as the manager does, but without deleting the removed replicas.
+async fn change(cells: &TestCells, from: &[usize], to: &[usize]) {
+    let (all, desired) = ([from, to].concat(), ids(cells, to));
+    for index in &all {
+        cells.host(*index).set_assigned_cells(
+            cells.tenant,
+            AssignedCells { staying: desired.clone(), leaving: ids(cells, from) },
+        );
     }
-    for place in to.iter().filter(|place| !from.contains(place)) {
-        join(cells, *place).await;
+    for index in to.iter().filter(|index| !from.contains(index)) {
+        join(cells, *index).await;
     }
     let members = eventually("change", async || {
         let leader = cells.group(cells.leader(&all).await).await;
-        leader.set_voters(leader.membership().version, &wanted).await?;
-        leader.remove_learners(leader.membership().version, &wanted).await.map(|()| leader.membership())
+        leader.set_voters(leader.membership().version, &desired).await?;
+        leader.remove_learners(leader.membership().version, &desired).await.map(|()| leader.membership())
     });
     let members = members.await;
-    assert!(members.voters.len() == to.len() && wanted.iter().all(|cell| members.voters.contains(cell)));
+    assert!(members.voters.len() == to.len() && desired.iter().all(|cell| members.voters.contains(cell)));
     assert!(members.learners.is_empty() && !members.joint, "{members:?}");
 }
 
-async fn write(cells: &Cells, place: usize, name: &str) {
-    let group = cells.group(place).await;
+async fn write(cells: &TestCells, index: usize, name: &str) {
+    let group = cells.group(index).await;
     eventually("a leader", async || group.read_index().await).await;
     group.write(create(name)).await.expect("a write");
 }
 
-async fn is_ousted(cells: &Cells, place: usize, words: &str) {
-    let (_, why) = eventually("removed", async || cells.host(place).ousted().pop().ok_or(place)).await;
-    assert!(why.contains(words), "{why}");
+async fn assert_removed(cells: &TestCells, index: usize, expected: &str) {
+    let (_, reason) =
+        eventually("removed", async || cells.host(index).removed_replicas().pop().ok_or(index)).await;
+    assert!(reason.contains(expected), "{reason}");
 }
 
-/// Until the learner on that cell has taken the place of the voter that it had.
-async fn rebuild(cells: &Cells, place: usize) {
-    join(cells, place).await;
-    let group = cells.group(place).await;
+/// Joins a learner on the cell and waits until it has replaced that cell's voter.
+async fn rebuild(cells: &TestCells, index: usize) {
+    join(cells, index).await;
+    let group = cells.group(index).await;
     eventually("caught up", async || group.read_index().await).await;
     eventually("promoted", async || {
         let members = group.membership();
@@ -75,34 +77,34 @@ async fn rebuild(cells: &Cells, place: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_grows_shrinks_and_moves_and_outlives_a_crash_after_each() {
-    let mut cells = Cells::start(plain).await;
+async fn group_grows_shrinks_and_moves_and_survives_a_crash_after_each() {
+    let mut cells = TestCells::start(default_config).await;
     cells.add().await;
     cells.add().await;
     let steps: [&[usize]; 7] = [&[0, 1, 2], &[0, 1, 2, 3, 4], &[2, 3, 4], &[3], &[0], &[0, 1, 2], &[1, 2, 4]];
     for (step, pair) in steps.windows(2).enumerate() {
         let (from, to) = (pair[0], pair[1]);
         write(&cells, from[0], &format!("before-{step}")).await;
-        if let [alone] = from {
-            // Its log is gone, so the next ones are sent a snapshot.
-            cells.host(*alone).checkpoint(cells.tenant).await.expect("a checkpoint");
+        if let [only] = from {
+            // Purge its log, so that the next replicas receive a snapshot.
+            cells.host(*only).checkpoint(cells.tenant).await.expect("a checkpoint");
         }
         change(&cells, from, to).await;
-        for place in from.iter().filter(|place| !to.contains(place)) {
-            cells.host(*place).delete(cells.tenant).await.expect("delete");
+        for index in from.iter().filter(|index| !to.contains(index)) {
+            cells.host(*index).delete(cells.tenant).await.expect("delete");
         }
-        for place in to {
-            cells.kill(*place, Crash::Lost).await;
+        for index in to {
+            cells.kill(*index, CrashMode::Lost).await;
         }
-        for place in to {
-            cells.boot(*place).await;
+        for index in to {
+            cells.boot(*index).await;
         }
         write(&cells, to[0], &format!("after-{step}")).await;
         let first = cells.group(to[0]).await;
         assert_eq!(contents(&first).len(), 2 * (step + 1));
-        for place in to {
-            let group = cells.group(*place).await;
-            reaches(&group, first.space().revision()).await;
+        for index in to {
+            let group = cells.group(*index).await;
+            wait_for_revision(&group, first.space().revision()).await;
             assert_eq!(contents(&group), contents(&first));
         }
     }
@@ -110,21 +112,21 @@ async fn a_group_grows_shrinks_and_moves_and_outlives_a_crash_after_each() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_is_refused_beside_another_and_a_join_when_it_is_replayed() {
-    let mut cells = Cells::start(plain).await;
+async fn concurrent_change_and_replayed_join_are_rejected() {
+    let mut cells = TestCells::start(default_config).await;
     cells.add().await;
     write(&cells, 0, "a").await;
     let (host, leader) = (cells.host(0), cells.group(0).await);
-    // Format, from nobody, to anybody, join, at membership 0.
+    // The bytes are: format, no sender, any recipient, join, membership version 0.
     let ask = async || host.receive(cells.tenant, cells.ids[3], &[3, 0, 0, 9, 0]).await;
     assert!(String::from_utf8_lossy(&ask().await).contains("is not assigned to cell"));
-    host.set_roster(cells.tenant, Roster { staying: cells.ids.clone(), leaving: Vec::new() });
-    eventually("admitted", async || Some(ask().await).filter(|answer| answer[1] == 15).ok_or(())).await;
+    host.set_assigned_cells(cells.tenant, AssignedCells { staying: cells.ids.clone(), leaving: Vec::new() });
+    eventually("admitted", async || Some(ask().await).filter(|response| response[1] == 15).ok_or(())).await;
     assert!(
         String::from_utf8_lossy(&ask().await).contains("join refused: the request is about membership 0")
     );
 
-    // That learner was never made, so it never catches up.
+    // That learner was never created, so it never catches up.
     let (version, moved) = (leader.membership().version, ids(&cells, &[0, 1, 3]));
     let (first, second) =
         tokio::join!(leader.set_voters(version, &moved), leader.set_voters(version, &cells.ids[..1]));
@@ -138,52 +140,53 @@ async fn a_change_is_refused_beside_another_and_a_join_when_it_is_replayed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_cell_is_replaced_and_stays_out_when_it_returns() {
-    let mut cells = Cells::start(plain).await;
+    let mut cells = TestCells::start(default_config).await;
     cells.add().await;
     write(&cells, 1, "a").await;
-    cells.kill(0, Crash::Lost).await;
+    cells.kill(0, CrashMode::Lost).await;
     change(&cells, &[1, 2], &[1, 2, 3]).await;
     let leader = cells.group(cells.leader(&[1, 2, 3]).await).await;
-    let term = leader.leads_in();
+    let term = leader.leader_term();
     cells.boot(0).await;
-    is_ousted(&cells, 0, "was removed").await;
+    assert_removed(&cells, 0, "was removed").await;
     assert!(cells.host(0).join_as_learner(cells.tenant, &cells.ids).await.is_err());
     write(&cells, 3, "b").await;
-    assert_eq!(leader.leads_in(), term);
+    assert_eq!(leader.leader_term(), term);
     cells.close().await;
 }
 
-/// Only cells 0 and 1 have the write. Were cell 1 to vote once it is wiped, cell 2 would lead without it.
+/// Only cells 0 and 1 have the write. If cell 1 could vote after being wiped, cell 2 could become leader
+/// without the write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_replica_has_no_vote_until_it_is_rebuilt() {
-    let mut cells = Cells::start(plain).await;
+    let mut cells = TestCells::start(default_config).await;
     write(&cells, 2, "everywhere").await;
-    cells.kill(2, Crash::Kept).await;
+    cells.kill(2, CrashMode::Kept).await;
     write(&cells, 0, "on two").await;
     cells.swap_disks(1, (MemoryFiles::new(), MemoryFiles::new())).await;
     let replayed = cells.host(1).join(cells.tenant, &cells.ids).await;
-    assert!(matches!(replayed, Err(HostError::Taken(_))), "{replayed:?}");
-    cells.kill(0, Crash::Lost).await;
+    assert!(matches!(replayed, Err(HostError::AlreadyFounded(_))), "{replayed:?}");
+    cells.kill(0, CrashMode::Lost).await;
     cells.boot(2).await;
     assert!(cells.host(1).join_as_learner(cells.tenant, &cells.ids).await.is_err());
     assert!(cells.group(2).await.read_index().await.is_err());
     cells.boot(0).await;
     rebuild(&cells, 1).await;
-    cells.kill(0, Crash::Lost).await;
+    cells.kill(0, CrashMode::Lost).await;
     write(&cells, 1, "with the new vote").await;
     assert!(cells.group(1).await.space().get(&key("on two")).is_some());
     cells.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_went_back_in_time_is_found_out_and_kept_until_a_quorum_can_rebuild_it() {
-    let mut cells = Cells::start(plain).await;
+async fn rolled_back_disk_is_detected_and_kept_until_a_quorum_can_rebuild_it() {
+    let mut cells = TestCells::start(default_config).await;
     write(&cells, 1, "a").await;
     let backup = cells.copy_disks(1);
-    cells.kill(2, Crash::Kept).await;
+    cells.kill(2, CrashMode::Kept).await;
     write(&cells, 1, "b").await;
     cells.swap_disks(1, backup).await;
-    is_ousted(&cells, 1, "which it had acknowledged").await;
+    assert_removed(&cells, 1, "which it had acknowledged").await;
     assert!(cells.host(1).join_as_learner(cells.tenant, &cells.ids).await.is_err());
     assert_eq!(cells.host(1).tenants(), [cells.tenant]);
     cells.boot(2).await;
@@ -194,7 +197,7 @@ async fn a_disk_that_went_back_in_time_is_found_out_and_kept_until_a_quorum_can_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_transferred_and_a_transfer_that_fails_ends_in_an_election() {
-    let cells = Cells::start(plain).await;
+    let cells = TestCells::start(default_config).await;
     write(&cells, 1, "a").await;
     eventually("transfer", async || {
         cells.group(cells.leader(&[0, 1, 2]).await).await.transfer_leadership(cells.ids[1]).await
@@ -210,23 +213,23 @@ async fn leadership_is_transferred_and_a_transfer_that_fails_ends_in_an_election
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forced_new_group_shuts_the_old_members_out() {
-    let mut cells = Cells::start(plain).await;
+async fn forced_new_group_excludes_the_old_members() {
+    let mut cells = TestCells::start(default_config).await;
     write(&cells, 2, "a").await;
-    cells.kill(0, Crash::Kept).await;
-    cells.kill(1, Crash::Kept).await;
+    cells.kill(0, CrashMode::Kept).await;
+    cells.kill(1, CrashMode::Kept).await;
     assert!(cells.host(2).force_new_group(cells.tenant).await.is_err(), "it is open");
     cells.group(2).await.close().await;
     assert_eq!(cells.host(2).force_new_group(cells.tenant).await.expect("forced"), 1);
-    cells.kill(2, Crash::Lost).await;
+    cells.kill(2, CrashMode::Lost).await;
     cells.boot(2).await;
-    assert_eq!(cells.host(2).recovered(cells.tenant), Some(1));
+    assert_eq!(cells.host(2).recovered_epoch(cells.tenant), Some(1));
     write(&cells, 2, "b").await;
     // Together they are a majority of the old group.
     cells.boot(0).await;
     cells.boot(1).await;
-    for place in [0, 1] {
-        is_ousted(&cells, place, "epoch 1").await;
+    for index in [0, 1] {
+        assert_removed(&cells, index, "epoch 1").await;
     }
     assert!(cells.group(0).await.write(create("split")).await.is_err());
     change(&cells, &[2], &[0, 1, 2]).await;
@@ -237,13 +240,13 @@ async fn a_forced_new_group_shuts_the_old_members_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_groups_than_a_batch_lose_their_leader_at_once_and_spread_over_the_rest() {
+async fn leaders_of_many_groups_spread_over_the_remaining_cells_after_a_failure() {
     const GROUPS: usize = 80;
-    let mut cells = Cells::start(plain).await;
+    let mut cells = TestCells::start(default_config).await;
     let groups = led_by_the_first(&cells, GROUPS).await;
     let killed = Instant::now();
-    cells.kill(0, Crash::Lost).await;
-    all_answer(&groups).await;
+    cells.kill(0, CrashMode::Lost).await;
+    wait_until_readable(&groups).await;
     let led =
         groups.iter().filter(|group| group.leader().is_some_and(|(cell, _)| cell == cells.ids[1])).count();
     let elections: u64 = groups.iter().filter_map(|group| group.leader()).map(|(_, term)| term.0 - 1).sum();
@@ -252,21 +255,22 @@ async fn more_groups_than_a_batch_lose_their_leader_at_once_and_spread_over_the_
     cells.close().await;
 }
 
-/// No vote is answered here, so that each election keeps its place in the batch until it times out.
+/// No vote gets a response here, so each election holds its permit until it times out.
 #[tokio::test]
-async fn elections_run_a_batch_at_a_time() {
+async fn concurrent_elections_are_limited() {
     const BATCH: usize = 32;
-    let cells = Cells::start(plain).await;
+    let cells = TestCells::start(default_config).await;
     let groups = led_by_the_first(&cells, BATCH + 8).await;
     tokio::time::pause();
     let lost = tokio::time::Instant::now();
-    cells.net.stood.lock().clear();
+    cells.net.first_pre_vote.lock().clear();
     cells.net.pause(cells.ids[1]);
     cells.net.cut_off(cells.ids[0], &cells.ids);
-    // One after the other they would take twice as long.
+    // Sequential elections would take twice this long.
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let stood = cells.net.stood.lock().clone().into_iter().filter(|((cell, _), _)| *cell == cells.ids[1]);
-    let mut after: Vec<Duration> = stood.map(|(_, at)| at - lost).collect();
+    let campaigns =
+        cells.net.first_pre_vote.lock().clone().into_iter().filter(|((cell, _), _)| *cell == cells.ids[1]);
+    let mut after: Vec<Duration> = campaigns.map(|(_, at)| at - lost).collect();
     after.sort();
     assert!(after.len() >= groups.len(), "not all groups have campaigned: {after:?}");
     assert!(after[BATCH] > Duration::from_millis(400), "more than a batch at once: {after:?}");
@@ -275,19 +279,19 @@ async fn elections_run_a_batch_at_a_time() {
     cells.close().await;
 }
 
-/// New groups that the first cell leads, as the second has them.
-async fn led_by_the_first(cells: &Cells, count: usize) -> Vec<Group> {
+/// Creates groups led by the first cell, and returns their handles on the second cell.
+async fn led_by_the_first(cells: &TestCells, count: usize) -> Vec<RaftGroup> {
     let mut groups = Vec::new();
     for _ in 0..count {
-        let (tenant, hosts) = (TenantId::generate(), [0, 1, 2].map(|place| cells.host(place)));
+        let (tenant, hosts) = (TenantId::generate(), [0, 1, 2].map(|index| cells.host(index)));
         let joined = tokio::try_join!(hosts[1].join(tenant, &cells.ids), hosts[2].join(tenant, &cells.ids));
         groups.push(joined.expect("join").0);
-        hosts[0].found(tenant, &cells.ids, create("first")).await.expect("found");
+        hosts[0].create_replicated(tenant, &cells.ids, create("first")).await.expect("found");
     }
-    all_answer(&groups).await;
+    wait_until_readable(&groups).await;
     groups
 }
 
-async fn all_answer(groups: &[Group]) {
+async fn wait_until_readable(groups: &[RaftGroup]) {
     join_all(groups.iter().map(|group| eventually("a leader", async || group.read_index().await))).await;
 }

@@ -1,12 +1,12 @@
-//! Whether expressions are fit to be stored, for whoever validates policies and webhook configurations.
+//! Checks that CEL expressions compile, for the validation of policies and webhook configurations.
 //!
-//! Errors are the detail that upstream puts behind the field and the expression.
+//! Each error is the detail that upstream prints after the field and the expression.
 
-use crate::expression::{Names, Variables, Wants};
+use crate::expression::{OptionalDeclarations, PolicyVariables, ResultType};
 
-/// What an expression is for.
+/// The field in which an expression is used. It determines the available variables and the result type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum ExpressionPurpose {
     /// A policy's `validations[].expression`.
     Validation,
     /// `validations[].messageExpression`
@@ -17,48 +17,55 @@ pub enum Purpose {
     Configuration,
     /// `mutations[].jsonPatch.expression`
     JsonPatch,
-    /// `matchConditions[].expression`, of policies and of webhooks. Names no variables.
+    /// `matchConditions[].expression` of policies and webhooks. It cannot use `variables`.
     MatchCondition,
 }
 
-/// The expressions of one policy or webhook. Variables come first, in their order.
+/// Checks the expressions of one policy or webhook. Add the variables first, in order.
 #[derive(Debug, Default)]
-pub struct Checker {
+pub struct ExpressionChecker {
     params: bool,
-    variables: Variables,
+    variables: PolicyVariables,
 }
 
-impl Checker {
-    /// `params` when `params` may be named: the policy has a `paramKind`.
-    pub fn new(params: bool) -> Checker {
-        Checker { params, variables: Variables::default() }
+impl ExpressionChecker {
+    /// Creates a checker. Set `params` if the policy has a `paramKind`, which makes `params` available.
+    pub fn new(params: bool) -> ExpressionChecker {
+        ExpressionChecker { params, variables: PolicyVariables::default() }
     }
-    /// For a policy that changes objects, whose expressions always know of variables.
-    pub fn mutating(params: bool) -> Checker {
-        Checker { params, variables: Variables::declared() }
+    /// Creates a checker for a mutating policy, in which `variables` is always declared.
+    pub fn mutating(params: bool) -> ExpressionChecker {
+        ExpressionChecker { params, variables: PolicyVariables::declared() }
     }
 
-    /// Adds a variable, to be named by what is checked after it.
+    /// Adds a variable that later expressions can use.
+    ///
+    /// # Errors
+    /// Returns the compile error. The variable is added in any case.
     pub fn variable(&mut self, name: &str, source: &str) -> Result<(), String> {
-        let names = Names { params: self.params, authorizer: true, patches: false };
+        let names = OptionalDeclarations { params: self.params, authorizer: true, patches: false };
         self.variables.add(name, source, names)
     }
 
-    pub fn check(&self, purpose: Purpose, source: &str) -> Result<(), String> {
-        let names = Names {
+    /// Compiles `source` for `purpose`.
+    ///
+    /// # Errors
+    /// Returns upstream's error detail if it does not compile or has the wrong result type.
+    pub fn check(&self, purpose: ExpressionPurpose, source: &str) -> Result<(), String> {
+        let names = OptionalDeclarations {
             params: self.params,
-            authorizer: purpose != Purpose::Message,
-            patches: matches!(purpose, Purpose::Configuration | Purpose::JsonPatch),
+            authorizer: purpose != ExpressionPurpose::Message,
+            patches: matches!(purpose, ExpressionPurpose::Configuration | ExpressionPurpose::JsonPatch),
         };
-        let wants = match purpose {
-            Purpose::Validation | Purpose::MatchCondition => Wants::Bool,
-            Purpose::Message => Wants::Text,
-            Purpose::Annotation => Wants::TextOrNull,
-            Purpose::Configuration => Wants::Configuration,
-            Purpose::JsonPatch => Wants::Patch,
+        let result_type = match purpose {
+            ExpressionPurpose::Validation | ExpressionPurpose::MatchCondition => ResultType::Bool,
+            ExpressionPurpose::Message => ResultType::String,
+            ExpressionPurpose::Annotation => ResultType::StringOrNull,
+            ExpressionPurpose::Configuration => ResultType::ApplyConfiguration,
+            ExpressionPurpose::JsonPatch => ResultType::JsonPatch,
         };
-        let none = Variables::default();
-        let variables = if purpose == Purpose::MatchCondition { &none } else { &self.variables };
-        variables.compile(source, names, wants).map(drop)
+        let none = PolicyVariables::default();
+        let variables = if purpose == ExpressionPurpose::MatchCondition { &none } else { &self.variables };
+        variables.compile(source, names, result_type).map(drop)
     }
 }

@@ -4,57 +4,57 @@ use api_cel::Program;
 use api_machinery::{Gvk, Object};
 use serde_json::Value;
 
-use crate::conditions::Conditions;
-use crate::expression::{Names, Variables, Wants};
-use crate::matching::{Matcher, Selector};
+use crate::conditions::MatchConditions;
+use crate::expression::{OptionalDeclarations, PolicyVariables, ResultType};
+use crate::matching::{MatchSelector, RequestMatcher};
 
-/// An expression as written, and what it was compiled to; or why it could not be.
+/// An expression's source text, and its compiled program or compile error.
 #[derive(Debug)]
-pub(crate) struct Expression {
+pub(crate) struct CompiledExpression {
     pub(crate) source: String,
     pub(crate) program: Result<Program, String>,
 }
 
-/// What both kinds of policies have.
-pub(crate) struct Policy {
+/// A compiled validating or mutating policy.
+pub(crate) struct CompiledPolicy {
     pub(crate) name: String,
-    pub(crate) matcher: Matcher,
+    pub(crate) matcher: RequestMatcher,
     /// `failurePolicy: Fail`.
     pub(crate) fails_closed: bool,
-    /// The kind of what bindings name as parameters.
+    /// The kind of the parameter objects that bindings refer to.
     pub(crate) param_kind: Option<Gvk>,
-    /// What was written there, for messages.
+    /// The `paramKind` as upstream prints it in messages.
     pub(crate) param_kind_text: String,
-    pub(crate) variables: Variables,
-    pub(crate) conditions: Conditions,
-    pub(crate) validations: Vec<Validation>,
-    pub(crate) annotations: Vec<(String, Expression)>,
-    pub(crate) mutations: Vec<Mutation>,
+    pub(crate) variables: PolicyVariables,
+    pub(crate) conditions: MatchConditions,
+    pub(crate) validations: Vec<PolicyValidation>,
+    pub(crate) annotations: Vec<(String, CompiledExpression)>,
+    pub(crate) mutations: Vec<PolicyMutation>,
     /// `reinvocationPolicy: IfNeeded`.
-    pub(crate) repeats: bool,
+    pub(crate) reinvoke_if_needed: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct Validation {
-    pub(crate) expression: Expression,
+pub(crate) struct PolicyValidation {
+    pub(crate) expression: CompiledExpression,
     pub(crate) message: String,
-    pub(crate) message_expression: Option<Expression>,
-    /// Empty when it was left open.
+    pub(crate) message_expression: Option<CompiledExpression>,
+    /// The status reason for a failure, or empty if it is not set.
     pub(crate) reason: String,
 }
 
 #[derive(Debug)]
-pub(crate) enum Mutation {
-    JsonPatch(Expression),
-    Apply(Expression),
+pub(crate) enum PolicyMutation {
+    JsonPatch(CompiledExpression),
+    Apply(CompiledExpression),
 }
 
-/// One use of a policy.
-pub(crate) struct Binding {
+/// A parsed policy binding.
+pub(crate) struct PolicyBinding {
     pub(crate) name: String,
     pub(crate) policy: String,
-    /// `None` when it narrows nothing.
-    pub(crate) matcher: Option<Matcher>,
+    /// The binding's `matchResources`, or `None` if it does not restrict the policy.
+    pub(crate) matcher: Option<RequestMatcher>,
     pub(crate) params: Option<ParamRef>,
     /// `Deny`, `Warn`, `Audit`.
     pub(crate) actions: Vec<String>,
@@ -63,65 +63,78 @@ pub(crate) struct Binding {
 #[derive(Debug)]
 pub(crate) struct ParamRef {
     pub(crate) name: String,
-    /// Empty for the request's own.
+    /// Empty means the request's namespace.
     pub(crate) namespace: String,
-    pub(crate) selector: Option<Selector>,
+    pub(crate) selector: Option<MatchSelector>,
     /// `parameterNotFoundAction: Deny`.
     pub(crate) required: bool,
 }
 
-impl Policy {
-    pub(crate) fn parse(object: &Object) -> Policy {
+impl CompiledPolicy {
+    pub(crate) fn parse(object: &Object) -> CompiledPolicy {
         let spec = object.field("spec").unwrap_or_default();
         let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let all = |name: &str| spec[name].as_array().cloned().unwrap_or_default();
         let fails_closed = spec["failurePolicy"] != "Ignore";
         let has_params = spec["paramKind"].is_object();
-        let names = Names { params: has_params, authorizer: true, patches: false };
-        let mut variables = Variables::default();
+        let names = OptionalDeclarations { params: has_params, authorizer: true, patches: false };
+        let mut variables = PolicyVariables::default();
         for variable in all("variables") {
-            // What is wrong with one shows when it is used.
-            let _shows_later = variables.add(&text(&variable, "name"), &text(&variable, "expression"), names);
+            // A compile error is reported when the variable is used.
+            let _reported_on_use =
+                variables.add(&text(&variable, "name"), &text(&variable, "expression"), names);
         }
-        let expression = |source: String, names: Names, wants: Wants| Expression {
-            program: variables.compile(&source, names, wants),
-            source,
+        let expression = |source: String, names: OptionalDeclarations, result_type: ResultType| {
+            CompiledExpression { program: variables.compile(&source, names, result_type), source }
         };
         let validations = all("validations")
             .iter()
-            .map(|one| Validation {
-                expression: expression(text(one, "expression"), names, Wants::Bool),
+            .map(|one| PolicyValidation {
+                expression: expression(text(one, "expression"), names, ResultType::Bool),
                 message: text(one, "message"),
                 message_expression: Some(text(one, "messageExpression"))
                     .filter(|source| !source.is_empty())
-                    .map(|source| expression(source, Names { authorizer: false, ..names }, Wants::Text)),
+                    .map(|source| {
+                        expression(
+                            source,
+                            OptionalDeclarations { authorizer: false, ..names },
+                            ResultType::String,
+                        )
+                    }),
                 reason: text(one, "reason"),
             })
             .collect();
         let annotations = all("auditAnnotations")
             .iter()
-            .map(|one| (text(one, "key"), expression(text(one, "valueExpression"), names, Wants::TextOrNull)))
+            .map(|one| {
+                (text(one, "key"), expression(text(one, "valueExpression"), names, ResultType::StringOrNull))
+            })
             .collect();
-        let patching = Names { patches: true, ..names };
+        let patching = OptionalDeclarations { patches: true, ..names };
         let mutations = all("mutations")
             .iter()
             .map(|one| match one["patchType"].as_str() {
-                Some("JSONPatch") => Mutation::JsonPatch(expression(
+                Some("JSONPatch") => PolicyMutation::JsonPatch(expression(
                     text(&one["jsonPatch"], "expression"),
                     patching,
-                    Wants::Patch,
+                    ResultType::JsonPatch,
                 )),
                 _ => {
                     let source = text(&one["applyConfiguration"], "expression");
-                    Mutation::Apply(expression(source, patching, Wants::Configuration))
+                    PolicyMutation::Apply(expression(source, patching, ResultType::ApplyConfiguration))
                 }
             })
             .collect();
         let kind = &spec["paramKind"];
-        let conditions = Conditions::parse(spec.get("matchConditions"), fails_closed, has_params, &variables);
-        Policy {
+        let conditions =
+            MatchConditions::parse(spec.get("matchConditions"), fails_closed, has_params, &variables);
+        CompiledPolicy {
             name: object.header.name.to_string(),
-            matcher: Matcher::parse(&spec["matchConstraints"], "resourceRules", Some("excludeResourceRules")),
+            matcher: RequestMatcher::parse(
+                &spec["matchConstraints"],
+                "resourceRules",
+                Some("excludeResourceRules"),
+            ),
             fails_closed,
             param_kind: has_params
                 .then(|| Gvk::parse(&text(kind, "apiVersion"), &text(kind, "kind")))
@@ -135,7 +148,7 @@ impl Policy {
             validations,
             annotations,
             mutations,
-            repeats: spec["reinvocationPolicy"] == "IfNeeded",
+            reinvoke_if_needed: spec["reinvocationPolicy"] == "IfNeeded",
             variables,
         }
     }
@@ -145,26 +158,26 @@ impl Policy {
     }
 }
 
-impl Binding {
-    pub(crate) fn parse(object: &Object) -> Binding {
+impl PolicyBinding {
+    pub(crate) fn parse(object: &Object) -> PolicyBinding {
         let spec = object.field("spec").unwrap_or_default();
         let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let resources = &spec["matchResources"];
         let reference = &spec["paramRef"];
         let actions = spec["validationActions"].as_array().into_iter().flatten();
-        Binding {
+        PolicyBinding {
             name: object.header.name.to_string(),
             policy: text(&spec, "policyName"),
             matcher: resources
                 .is_object()
-                .then(|| Matcher::parse(resources, "resourceRules", Some("excludeResourceRules"))),
+                .then(|| RequestMatcher::parse(resources, "resourceRules", Some("excludeResourceRules"))),
             params: reference.is_object().then(|| ParamRef {
                 name: text(reference, "name"),
                 namespace: text(reference, "namespace"),
                 selector: reference
                     .get("selector")
                     .filter(|one| one.is_object())
-                    .map(|one| Selector::parse(Some(one))),
+                    .map(|one| MatchSelector::parse(Some(one))),
                 required: reference["parameterNotFoundAction"] == "Deny",
             }),
             actions: actions.filter_map(Value::as_str).map(str::to_owned).collect(),

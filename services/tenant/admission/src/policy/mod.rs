@@ -1,23 +1,24 @@
-//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: rules in CEL that a cluster's owner writes.
+//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: admission rules in CEL that the cluster owner
+//! writes.
 //!
-//! A policy says what is to hold or to be changed, a binding where, with which parameters and with which
-//! consequences. `select` finds what a request meets, `definition` is what was written, compiled once;
-//! `validating` and `mutating` are the two plugins, `rights` keeps them from being used to read. Whether
-//! expressions may be stored is said by [`Checker`], and what the types of their objects show to be wrong with
-//! them by [`expression_warnings`].
+//! A policy defines validations or mutations. A binding defines where it applies, with which parameters and
+//! with which actions. `select` finds the policies for a request, and `definition` holds their compiled form.
+//! `validating` and `mutating` are the two plug-ins. `param_authorization` prevents users from reading
+//! objects through a policy. [`ExpressionChecker`] validates expressions before they are stored, and
+//! [`expression_warnings`] type-checks them against the matched resources.
 
 mod check;
 mod definition;
 mod mutating;
-mod rights;
+mod param_authorization;
 mod select;
 #[cfg(test)]
 mod tests;
 mod types;
 mod validating;
 
-pub use check::{Checker, Purpose};
-pub use mutating::MutatingPolicies;
-pub use rights::ParameterRights;
-pub use types::{Custom, expression_warnings};
-pub use validating::ValidatingPolicies;
+pub use check::{ExpressionChecker, ExpressionPurpose};
+pub use mutating::MutatingAdmissionPolicy;
+pub use param_authorization::ParamAuthorization;
+pub use types::{CrdQuery, expression_warnings};
+pub use validating::ValidatingAdmissionPolicy;

@@ -1,46 +1,47 @@
-//! MutatingAdmissionPolicy.
+//! The MutatingAdmissionPolicy plug-in.
 //!
-//! Facts: upstream's `plugin/policy/mutating` (`dispatcher.go`, `patch/json_patch.go`, `patch/smd.go`).
+//! Upstream: `apiserver/pkg/admission/plugin/policy/mutating` (`dispatcher.go`, `patch/json_patch.go`,
+//! `patch/smd.go`).
 
-use api_cel::{Budget, Value as Cel, limits};
-use api_machinery::{Cause, Document, Gvr, Reason, Status};
+use api_cel::{CostBudget, Value as Cel, limits};
+use api_machinery::{Document, Gvr, Status, StatusCause, StatusReason};
 use async_trait::async_trait;
 use serde_json::{Map, Value};
 
-use super::definition::{Mutation, Policy};
-use super::select::{Policies, matches, namespace_of, params};
+use super::definition::{CompiledPolicy, PolicyMutation};
+use super::select::{PolicySource, matches, namespace_of, params};
 use super::validating::is_review;
-use crate::attributes::{Attributes, Operation};
-use crate::chain::Admission;
-use crate::expression::{Scope, Seen};
-use crate::matching::{Matched, is_exempt};
-use crate::pace::Pace;
-use crate::reinvocation::Who;
+use crate::attributes::{AdmissionAttributes, AdmissionOperation};
+use crate::chain::AdmissionPlugin;
+use crate::expression::{CelInput, EvaluationScope};
+use crate::matching::{MatchedResource, is_exempt};
+use crate::reinvocation::MutatingPlugin;
 use crate::versions::{in_version, keep_kind};
-use crate::webhook::take_over;
+use crate::webhook::adopt_patched;
+use crate::yield_timer::YieldTimer;
 
-/// One cluster's mutating policies.
-pub struct MutatingPolicies(Policies);
+/// Applies the mutating admission policies of one cluster.
+pub struct MutatingAdmissionPolicy(PolicySource);
 
-impl Default for MutatingPolicies {
-    fn default() -> MutatingPolicies {
-        let of = |resource| Gvr::new("admissionregistration.k8s.io", "v1", resource);
-        MutatingPolicies(Policies::new(
-            of("mutatingadmissionpolicies"),
-            of("mutatingadmissionpolicybindings"),
+impl Default for MutatingAdmissionPolicy {
+    fn default() -> MutatingAdmissionPolicy {
+        let gvr = |resource| Gvr::new("admissionregistration.k8s.io", "v1", resource);
+        MutatingAdmissionPolicy(PolicySource::new(
+            gvr("mutatingadmissionpolicies"),
+            gvr("mutatingadmissionpolicybindings"),
         ))
     }
 }
 
-/// One use of a policy for this request.
-struct Invocation<'a> {
-    policy: &'a Policy,
+/// One run of a policy for this request, with one binding and one parameter object.
+struct PolicyInvocation<'a> {
+    policy: &'a CompiledPolicy,
     binding: &'a str,
-    matched: Matched,
+    matched: MatchedResource,
     params: Option<Value>,
 }
 
-impl Invocation<'_> {
+impl PolicyInvocation<'_> {
     fn id(&self) -> String {
         let name = |path: &str| self.params.as_ref().and_then(|params| params.pointer(path)?.as_str());
         let (namespace, param) = (name("/metadata/namespace"), name("/metadata/name"));
@@ -54,45 +55,45 @@ impl Invocation<'_> {
     }
 }
 
-/// Something that went wrong under a policy that fails closed.
-struct Problem {
+/// An error under a policy with `failurePolicy: Fail`.
+struct PolicyFailure {
     message: String,
-    /// Upstream refuses what a policy could not do as invalid, and what it is not set up for as forbidden.
-    reason: Reason,
+    /// As upstream, `Invalid` for a failed mutation and `Forbidden` for a misconfigured policy or binding.
+    reason: StatusReason,
 }
 
 #[async_trait]
-impl Admission for MutatingPolicies {
+impl AdmissionPlugin for MutatingAdmissionPolicy {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<(), Status> {
-        let all = self.0.bound(attributes).await;
+        let all = self.0.bound_policies(attributes).await;
         if all.is_empty() || is_exempt(attributes) || is_review(attributes) {
             return Ok(());
         }
-        // What is deleted has no object that could be changed.
-        let Some(object) = object.filter(|_| attributes.operation != Operation::Delete) else {
+        // A delete has no object to mutate.
+        let Some(object) = object.filter(|_| attributes.operation != AdmissionOperation::Delete) else {
             return Ok(());
         };
-        let mut problems: Vec<Problem> = Vec::new();
+        let mut problems: Vec<PolicyFailure> = Vec::new();
         let mut invocations = Vec::new();
-        let mut pace = Pace::new();
+        let mut yield_timer = YieldTimer::new();
         for (policy, bindings) in &all {
-            pace.keep().await;
-            let mut fail = |binding: Option<&str>, why: String| {
+            yield_timer.yield_if_due().await;
+            let mut fail = |binding: Option<&str>, error: String| {
                 if policy.fails_closed {
-                    let message = worded(&policy.name, binding, &why);
-                    problems.push(Problem { message, reason: Reason::Forbidden });
+                    let message = denial_message(&policy.name, binding, &error);
+                    problems.push(PolicyFailure { message, reason: StatusReason::Forbidden });
                 }
             };
             let matched = match matches(&policy.matcher, attributes, Some(object), old) {
                 Ok(Some(matched)) => matched,
                 Ok(None) => continue,
-                Err(why) => {
-                    fail(None, format!("failed to configure policy: {why}"));
+                Err(error) => {
+                    fail(None, format!("failed to configure policy: {error}"));
                     continue;
                 }
             };
@@ -106,169 +107,175 @@ impl Admission for MutatingPolicies {
                 let found = match narrowed {
                     Ok(false) => continue,
                     Ok(true) => params(policy, binding, attributes).await,
-                    Err(why) => Err(why),
+                    Err(error) => Err(error),
                 };
                 match found {
-                    Ok(found) => invocations.extend(found.into_iter().map(|params| Invocation {
+                    Ok(found) => invocations.extend(found.into_iter().map(|params| PolicyInvocation {
                         policy,
                         binding: &binding.name,
                         matched: matched.clone(),
                         params,
                     })),
-                    Err(why) => fail(Some(&binding.name), format!("failed to configure binding: {why}")),
+                    Err(error) => fail(Some(&binding.name), format!("failed to configure binding: {error}")),
                 }
             }
         }
         if !invocations.is_empty() {
-            attributes.reinvocation.enter(Who::Policies, Some(object));
+            attributes.reinvocation.enter(MutatingPlugin::Policies, Some(object));
             let namespace = namespace_of(attributes)?;
             let mut patched = false;
             for invocation in &invocations {
-                pace.keep().await;
+                yield_timer.yield_if_due().await;
                 let outcome = invoke(attributes, invocation, object, old, namespace.as_ref()).await?;
                 patched |= outcome.patched;
                 if invocation.policy.fails_closed {
                     let policy = &invocation.policy.name;
-                    problems.extend(outcome.problems.into_iter().map(|why| Problem {
-                        message: worded(policy, Some(invocation.binding), &why),
-                        reason: Reason::Invalid,
+                    problems.extend(outcome.problems.into_iter().map(|error| PolicyFailure {
+                        message: denial_message(policy, Some(invocation.binding), &error),
+                        reason: StatusReason::Invalid,
                     }));
                 }
             }
-            // Whether or not it changed anything: a policy that asks to be repeated is run twice by upstream.
+            // Request a second pass even if the patch changed nothing, because upstream then also runs a
+            // reinvocable policy twice.
             if patched {
-                attributes.reinvocation.changed(Who::Policies);
+                attributes.reinvocation.record_change(MutatingPlugin::Policies);
             }
-            attributes.reinvocation.leave(Who::Policies, Some(object));
+            attributes.reinvocation.leave(MutatingPlugin::Policies, Some(object));
         }
         let Some(first) = problems.first() else { return Ok(()) };
         let mut status = attributes.forbidden("admission request denied by policy");
         status.message = first.message.clone();
         status.reason = Some(first.reason);
-        for Problem { message, .. } in problems {
-            status = status.with_cause(Cause { message, ..Cause::default() });
+        for PolicyFailure { message, .. } in problems {
+            status = status.with_cause(StatusCause { message, ..StatusCause::default() });
         }
         Err(status)
     }
 }
 
-fn worded(policy: &str, binding: Option<&str>, why: &str) -> String {
+fn denial_message(policy: &str, binding: Option<&str>, error: &str) -> String {
     match binding {
-        Some(binding) => format!("policy '{policy}' with binding '{binding}' denied request: {why}"),
-        None => format!("policy {policy:?} denied request: {why}"),
+        Some(binding) => format!("policy '{policy}' with binding '{binding}' denied request: {error}"),
+        None => format!("policy {policy:?} denied request: {error}"),
     }
 }
 
-/// What became of one policy's mutations.
+/// The result of applying one policy's mutations.
 #[derive(Default)]
-struct Outcome {
-    /// One of them was carried out, with or without an effect.
+struct MutationOutcome {
+    /// True if at least one mutation was applied, even if it changed nothing.
     patched: bool,
-    /// What went wrong, for the failure policy to judge.
+    /// The errors, which the failure policy either ignores or turns into a denial.
     problems: Vec<String>,
 }
 
-/// Applies one policy's mutations. An error ends the request whatever the failure policy says.
+/// Applies one policy's mutations. A returned error fails the request regardless of the failure policy.
 async fn invoke(
-    attributes: &Attributes<'_>,
-    invocation: &Invocation<'_>,
+    attributes: &AdmissionAttributes<'_>,
+    invocation: &PolicyInvocation<'_>,
     object: &mut Document,
     old: Option<&Document>,
     namespace: Option<&Document>,
-) -> Result<Outcome, Status> {
-    let Invocation { policy, matched, params, .. } = invocation;
-    let mut outcome = Outcome::default();
-    let mut shown = in_version(attributes, object, &matched.gvk).await?;
-    let shown_old = match old {
+) -> Result<MutationOutcome, Status> {
+    let PolicyInvocation { policy, matched, params, .. } = invocation;
+    let mut outcome = MutationOutcome::default();
+    let mut versioned = in_version(attributes, object, &matched.gvk).await?;
+    let versioned_old = match old {
         Some(old) => Some(in_version(attributes, old, &matched.gvk).await?),
         None => None,
     };
-    let before = shown.clone();
-    let mut seen = Seen::new(attributes, matched, Some(&shown), shown_old.as_ref(), namespace);
+    let before = versioned.clone();
+    let mut input = CelInput::new(attributes, matched, Some(&versioned), versioned_old.as_ref(), namespace);
     if !policy.conditions.is_empty() {
-        let holds = || policy.conditions.hold(&seen, params.as_ref(), &policy.variables);
-        match seen.run(holds).await {
+        let holds = || policy.conditions.evaluate(&input, params.as_ref(), &policy.variables);
+        match input.run(holds).await {
             Ok(true) => {}
             Ok(false) => return Ok(outcome),
-            Err(why) => return Ok(Outcome { problems: vec![why], ..outcome }),
+            Err(error) => return Ok(MutationOutcome { problems: vec![error], ..outcome }),
         }
     }
     let id = invocation.id();
-    if attributes.reinvocation.skips(Who::Policies, &id) {
+    if attributes.reinvocation.skips(MutatingPlugin::Policies, &id) {
         return Ok(outcome);
     }
     let by = format!("policy {:?}", policy.name);
     for mutation in &policy.mutations {
-        // Computed in one go, so that nothing of CEL is held while a conversion is waited for.
+        // Evaluate synchronously, so that no CEL value is held across an await.
         let mutated = || {
-            let scope = Scope::new(&seen, params.as_ref(), &policy.variables);
-            mutated(attributes, matched, mutation, &scope, &shown)
+            let scope = EvaluationScope::new(&input, params.as_ref(), &policy.variables);
+            apply_mutation(attributes, matched, mutation, &scope, &versioned)
         };
-        match seen.run(mutated).await {
+        match input.run(mutated).await {
             Ok(None) => outcome.patched = true,
             Ok(Some(mut patched)) => {
                 outcome.patched = true;
-                keep_kind(&mut patched, &shown, &by)?;
-                // Each mutation sees what the one before it made, defaults included.
-                if patched != shown {
-                    settle(attributes, matched, &mut patched)?;
-                    shown = patched;
-                    seen.set_object(&shown);
+                keep_kind(&mut patched, &versioned, &by)?;
+                // Each mutation sees the result of the previous one, with defaults applied.
+                if patched != versioned {
+                    normalize(attributes, matched, &mut patched)?;
+                    versioned = patched;
+                    input.set_object(&versioned);
                 }
             }
-            Err(why) => outcome.problems.push(why),
+            Err(error) => outcome.problems.push(error),
         }
     }
-    if shown != before {
-        take_over(attributes, matched, &mut shown, object).await?;
-        attributes.reinvocation.changed(Who::Policies);
+    if versioned != before {
+        adopt_patched(attributes, matched, &mut versioned, object).await?;
+        attributes.reinvocation.record_change(MutatingPlugin::Policies);
     }
-    if policy.repeats {
-        attributes.reinvocation.may_repeat(Who::Policies, &id);
+    if policy.reinvoke_if_needed {
+        attributes.reinvocation.mark_reinvocable(MutatingPlugin::Policies, &id);
     }
     Ok(outcome)
 }
 
-fn settle(attributes: &Attributes<'_>, matched: &Matched, patched: &mut Document) -> Result<(), Status> {
+fn normalize(
+    attributes: &AdmissionAttributes<'_>,
+    matched: &MatchedResource,
+    patched: &mut Document,
+) -> Result<(), Status> {
     let served = attributes.lookup.equivalents(&matched.gvr);
     if served.iter().any(|(gvr, gvk)| (gvr, gvk) == (&matched.gvr, &matched.gvk)) {
-        attributes.lookup.settle(&matched.gvr, patched)?;
+        attributes.lookup.normalize(&matched.gvr, patched)?;
     }
     Ok(())
 }
 
-/// The object as one mutation makes it; `None` where a `test` of its patch says no.
-fn mutated<'a>(
-    attributes: &Attributes<'_>,
-    matched: &Matched,
-    mutation: &'a Mutation,
-    scope: &Scope<'a>,
-    shown: &Document,
+/// Returns the object after one mutation, or `None` if a `test` operation in its JSON patch fails.
+fn apply_mutation<'a>(
+    attributes: &AdmissionAttributes<'_>,
+    matched: &MatchedResource,
+    mutation: &'a PolicyMutation,
+    scope: &EvaluationScope<'a>,
+    versioned: &Document,
 ) -> Result<Option<Document>, String> {
-    let mut budget = Budget::new(limits::RUNTIME_BUDGET);
-    let (Mutation::JsonPatch(expression) | Mutation::Apply(expression)) = mutation;
-    if let Err(why) = &expression.program {
-        return Err(why.clone());
+    let mut budget = CostBudget::new(limits::RUNTIME_BUDGET);
+    let (PolicyMutation::JsonPatch(expression) | PolicyMutation::Apply(expression)) = mutation;
+    if let Err(error) = &expression.program {
+        return Err(error.clone());
     }
-    let value =
-        scope.eval(&expression.source, &expression.program, &mut budget).map_err(|why| why.to_string())?;
+    let value = scope
+        .eval(&expression.source, &expression.program, &mut budget)
+        .map_err(|error| error.to_string())?;
     match mutation {
-        Mutation::JsonPatch(_) => json_patch(&value, shown),
-        Mutation::Apply(_) => {
-            check_names(&value, "Object").map_err(|why| format!("type mismatch: {why}"))?;
+        PolicyMutation::JsonPatch(_) => json_patch(&value, versioned),
+        PolicyMutation::Apply(_) => {
+            check_names(&value, "Object").map_err(|error| format!("type mismatch: {error}"))?;
             let config = value.to_json().map_err(|cause| cause.0)?;
             let mut config = Document::from_value(config)
                 .ok_or_else(|| "unsupported return type from ApplyConfiguration expression".to_owned())?;
-            config.set("apiVersion", shown.api_version());
-            config.set("kind", shown.kind());
-            let merged = attributes.lookup.merge(&matched.gvr, shown, &config);
-            merged.map(Some).map_err(|why| format!("error applying patch: {why}"))
+            config.set("apiVersion", versioned.api_version());
+            config.set("kind", versioned.kind());
+            let merged = attributes.lookup.merge(&matched.gvr, versioned, &config);
+            merged.map(Some).map_err(|error| format!("error applying patch: {error}"))
         }
     }
 }
 
-/// The operations of `[JSONPatch{...}]`, applied.
-fn json_patch(value: &Cel<'_>, shown: &Document) -> Result<Option<Document>, String> {
+/// Applies the operations of a `[JSONPatch{...}]` value.
+fn json_patch(value: &Cel<'_>, versioned: &Document) -> Result<Option<Document>, String> {
     let Cel::List(list) = value else {
         return Err("type mismatch: JSONPatchType.expression should evaluate to array".to_owned());
     };
@@ -290,7 +297,7 @@ fn json_patch(value: &Cel<'_>, shown: &Document) -> Result<Option<Document>, Str
         }
         if let Some(value) = patch.get("value") {
             if let Cel::Struct(object) = value {
-                check_names(value, &object.name).map_err(|why| format!("type mismatch: {why}"))?;
+                check_names(value, &object.name).map_err(|error| format!("type mismatch: {error}"))?;
             }
             let value = value.to_json().map_err(|cause| {
                 format!(
@@ -302,19 +309,20 @@ fn json_patch(value: &Cel<'_>, shown: &Document) -> Result<Option<Document>, Str
         }
         operations.push(Value::Object(operation));
     }
-    let current = Value::Object(shown.0.clone());
+    let current = Value::Object(versioned.0.clone());
     match api_patch::json_patch(&current, &Value::Array(operations)) {
         Ok(patched) => match Document::from_value(patched) {
             Some(document) => Ok(Some(document)),
             None => Err("JSON Patch: the result is not an object".to_owned()),
         },
-        // A test that fails says that there is nothing to do.
+        // A failed `test` operation means that the patch is skipped.
         Err(cause) if cause.to_string().ends_with("failed: test failed") => Ok(None),
         Err(cause) => Err(format!("JSON Patch: {cause}")),
     }
 }
 
-/// `Object.spec{...}` may only stand where `spec` is: nothing else tells a mistaken initializer.
+/// Checks that each initializer's type name matches its field path, so that `Object.spec{...}` occurs only at
+/// `spec`. No other check detects a wrong initializer.
 fn check_names(value: &Cel<'_>, expected: &str) -> Result<(), String> {
     match value {
         Cel::Struct(object) => {
@@ -330,7 +338,7 @@ fn check_names(value: &Cel<'_>, expected: &str) -> Result<(), String> {
             Ok(())
         }
         Cel::List(list) => {
-            // Items of a list have the list's own name; JSON that came in has none.
+            // List items use the list's own type name. Values from the input JSON have no type name.
             for item in list.iter() {
                 let item = item.map_err(|cause| cause.to_string())?;
                 if !matches!(item, Cel::Struct(_) | Cel::List(_) | Cel::Map(_)) {

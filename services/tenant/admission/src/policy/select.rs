@@ -1,6 +1,7 @@
-//! Which policies a request meets, through which bindings and with which parameters.
+//! Finds the policies, bindings and parameters that apply to a request.
 //!
-//! Facts: upstream's `plugin/policy/generic/policy_dispatcher.go` and `plugin/policy/matching`.
+//! Upstream: `plugin/policy/generic/policy_dispatcher.go` and `plugin/policy/matching` in
+//! `apiserver/pkg/admission`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,48 +9,57 @@ use std::sync::Arc;
 use api_machinery::{Document, Gvr, LabelSelector};
 use serde_json::Value;
 
-use super::definition::{Binding, Policy};
-use crate::attributes::Attributes;
-use crate::matching::{Matched, Matcher};
-use crate::parsed::Parsed;
+use super::definition::{CompiledPolicy, PolicyBinding};
+use crate::attributes::AdmissionAttributes;
+use crate::matching::{MatchedResource, RequestMatcher};
+use crate::parse_cache::ParseCache;
 
 /// One cluster's policies of one kind, and their bindings.
-pub(super) struct Policies {
-    of: Gvr,
-    bindings_of: Gvr,
-    policies: Parsed<Policy>,
-    bindings: Parsed<Binding>,
+pub(super) struct PolicySource {
+    policy_gvr: Gvr,
+    binding_gvr: Gvr,
+    policies: ParseCache<CompiledPolicy>,
+    bindings: ParseCache<PolicyBinding>,
 }
 
-impl Policies {
-    pub(super) fn new(of: Gvr, bindings_of: Gvr) -> Policies {
-        Policies { of, bindings_of, policies: Parsed::default(), bindings: Parsed::default() }
+impl PolicySource {
+    pub(super) fn new(policy_gvr: Gvr, binding_gvr: Gvr) -> PolicySource {
+        PolicySource {
+            policy_gvr,
+            binding_gvr,
+            policies: ParseCache::default(),
+            bindings: ParseCache::default(),
+        }
     }
 
-    /// Policies with their bindings, in the order of names. What nobody binds does nothing.
-    pub(super) async fn bound(&self, attributes: &Attributes<'_>) -> Vec<(Arc<Policy>, Vec<Arc<Binding>>)> {
-        let stored = attributes.lookup.list(&self.of, None);
-        let policies = self.policies.of(&stored, Policy::parse).await;
+    /// Returns the policies with their bindings, sorted by name. Policies without a binding have no effect
+    /// and are omitted.
+    pub(super) async fn bound_policies(
+        &self,
+        attributes: &AdmissionAttributes<'_>,
+    ) -> Vec<(Arc<CompiledPolicy>, Vec<Arc<PolicyBinding>>)> {
+        let stored = attributes.lookup.list(&self.policy_gvr, None);
+        let policies = self.policies.get_or_parse(&stored, CompiledPolicy::parse).await;
         if policies.is_empty() {
             return Vec::new();
         }
-        let stored = attributes.lookup.list(&self.bindings_of, None);
-        let mut bindings: HashMap<String, Vec<Arc<Binding>>> = HashMap::new();
-        for binding in self.bindings.of(&stored, Binding::parse).await {
+        let stored = attributes.lookup.list(&self.binding_gvr, None);
+        let mut bindings: HashMap<String, Vec<Arc<PolicyBinding>>> = HashMap::new();
+        for binding in self.bindings.get_or_parse(&stored, PolicyBinding::parse).await {
             bindings.entry(binding.policy.clone()).or_default().push(binding);
         }
-        let with_own = |policy: Arc<Policy>| bindings.remove(&policy.name).map(|own| (policy, own));
+        let with_own = |policy: Arc<CompiledPolicy>| bindings.remove(&policy.name).map(|own| (policy, own));
         policies.into_iter().filter_map(with_own).collect()
     }
 }
 
-/// Where a request matches, where no rules are all rules.
+/// Returns the resource under which the request matches. A matcher without rules matches all resources.
 pub(super) fn matches(
-    matcher: &Matcher,
-    attributes: &Attributes<'_>,
+    matcher: &RequestMatcher,
+    attributes: &AdmissionAttributes<'_>,
     object: Option<&Document>,
     old: Option<&Document>,
-) -> Result<Option<Matched>, String> {
+) -> Result<Option<MatchedResource>, String> {
     let outcome = if matcher.rules.is_empty() {
         matcher.matches_without_rules(attributes, object, old)
     } else {
@@ -58,17 +68,17 @@ pub(super) fn matches(
     outcome.map_err(|status| status.message)
 }
 
-/// The parameters a binding runs with, in JSON with apiVersion and kind. One `None` for a run without; nothing
-/// at all when there are none and that is to be let through.
+/// Returns the parameter objects of a binding, as JSON with `apiVersion` and `kind`. A single `None` means
+/// one run without parameters. An empty list means that none was found and the request is allowed.
 pub(super) async fn params(
-    policy: &Policy,
-    binding: &Binding,
-    attributes: &Attributes<'_>,
+    policy: &CompiledPolicy,
+    binding: &PolicyBinding,
+    attributes: &AdmissionAttributes<'_>,
 ) -> Result<Vec<Option<Value>>, String> {
     let (true, Some(reference)) = (policy.has_params(), &binding.params) else { return Ok(vec![None]) };
     let unknown = || format!("paramKind kind `{}` not known", policy.param_kind_text);
     let kind = policy.param_kind.as_ref().ok_or_else(unknown)?;
-    let (of, namespaced) = attributes.lookup.resource_of(kind).ok_or_else(unknown)?;
+    let (gvr, namespaced) = attributes.lookup.resource_of(kind).ok_or_else(unknown)?;
     let own = attributes.effective_namespace();
     let namespace = match (namespaced, reference.namespace.as_str()) {
         (true, "") if own.is_empty() => {
@@ -88,11 +98,11 @@ pub(super) async fn params(
     if named.is_none() && reference.selector.is_none() {
         return Err("one of name or selector must be provided".to_owned());
     }
-    let wanted = match (named, &reference.selector) {
+    let label_selector = match (named, &reference.selector) {
         (None, Some(selector)) => selector.labels().clone(),
         _ => LabelSelector::default(),
     };
-    let found = attributes.lookup.read(&of, namespace, named, &wanted).await;
+    let found = attributes.lookup.read(&gvr, namespace, named, &label_selector).await;
     let found = found.map_err(|status| status.message)?;
     if found.is_empty() && reference.required {
         return Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned());
@@ -105,11 +115,14 @@ pub(super) async fn params(
     Ok(found.into_iter().map(whole).collect())
 }
 
-/// The Namespace that a request is in, for `namespaceObject`. A request for a Namespace itself is in none.
-pub(super) fn namespace_of(attributes: &Attributes<'_>) -> Result<Option<Document>, api_machinery::Status> {
+/// Returns the request's Namespace, for `namespaceObject`. Returns `None` for cluster-scoped objects,
+/// including Namespaces.
+pub(super) fn namespace_of(
+    attributes: &AdmissionAttributes<'_>,
+) -> Result<Option<Document>, api_machinery::Status> {
     const NAMESPACES: Gvr = Gvr::core("namespaces");
     let namespace = attributes.namespace;
-    if namespace.is_empty() || attributes.is_under("", "namespaces") {
+    if namespace.is_empty() || attributes.is_resource_or_subresource("", "namespaces") {
         return Ok(None);
     }
     let found = attributes.lookup.get(&NAMESPACES, None, namespace);

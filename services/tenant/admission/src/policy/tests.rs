@@ -1,12 +1,12 @@
-//! Policies over a request, as tables.
+//! Table tests of validating and mutating admission policies.
 
 use api_machinery::Document;
 use serde_json::{Value, json};
 
-use super::{MutatingPolicies, ValidatingPolicies};
-use crate::attributes::Operation;
-use crate::chain::{Admission, Chain};
-use crate::testing::{Cluster, request};
+use super::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
+use crate::attributes::AdmissionOperation;
+use crate::chain::{AdmissionChain, AdmissionPlugin};
+use crate::testing::{FakeCluster, request};
 
 const GROUP: &str = "admissionregistration.k8s.io/v1";
 
@@ -20,8 +20,8 @@ fn with(mut base: Value, more: &Value) -> Value {
 }
 
 /// A cluster with a namespace, parameters, one validating policy and its binding.
-fn validating(spec: &Value, binding: &Value) -> Cluster {
-    let mut cluster = Cluster::default();
+fn validating(spec: &Value, binding: &Value) -> FakeCluster {
+    let mut cluster = FakeCluster::default();
     cluster.put("v1/namespaces", json!({"metadata": {"name": "ns", "labels": {"env": "prod"}}}));
     for (name, max) in [("small", 2), ("large", 20)] {
         let labels = json!({"size": name, "all": "yes"});
@@ -52,17 +52,17 @@ fn deployment(replicas: i64) -> Document {
 }
 
 #[tokio::test]
-async fn validations_decide_and_say_why() {
+async fn validations_allow_or_deny_with_the_expected_message() {
     let small = json!({"expression": "object.spec.replicas <= 5"});
-    let denied = |why: &str| {
+    let denied = |message: &str| {
         format!(
-            "deployments.apps \"web\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'b' denied request: {why}"
+            "deployments.apps \"web\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'b' denied request: {message}"
         )
     };
     let kind = json!({"apiVersion": "v1", "kind": "ConfigMap"});
     let by_params = json!({"paramKind": kind, "validations": [{"expression": "object.spec.replicas <= int(params.data.max)", "messageExpression": "'at most ' + params.data.max"}]});
     let param = |reference: Value| json!({"paramRef": reference});
-    for (spec, binding, replicas, code, wanted) in [
+    for (spec, binding, replicas, code, expected) in [
         (json!({"validations": [small]}), json!({}), 5, 0, String::new()),
         (
             json!({"validations": [small]}),
@@ -92,7 +92,7 @@ async fn validations_decide_and_say_why() {
             422,
             denied("got 6"),
         ),
-        // A message that is no message is replaced.
+        // A blank, multi-line or failing message expression falls back to the default message.
         (
             json!({"validations": [with(small.clone(), &json!({"messageExpression": "' '", "message": "too many"}))]}),
             json!({}),
@@ -114,7 +114,7 @@ async fn validations_decide_and_say_why() {
             422,
             denied("too many"),
         ),
-        // What fails is judged by the failure policy.
+        // The failure policy decides on evaluation errors.
         (
             json!({"validations": [{"expression": "object.nothing == 1"}]}),
             json!({}),
@@ -129,7 +129,7 @@ async fn validations_decide_and_say_why() {
             0,
             String::new(),
         ),
-        // Conditions come before.
+        // Match conditions are evaluated first.
         (
             json!({"matchConditions": [{"name": "big", "expression": "object.spec.replicas > 10"}], "validations": [small]}),
             json!({}),
@@ -152,7 +152,7 @@ async fn validations_decide_and_say_why() {
             422,
             denied("failed expression: !variables.prod || object.spec.replicas > 1"),
         ),
-        // Bindings narrow.
+        // Bindings restrict the matched requests.
         (
             json!({"validations": [small]}),
             json!({"matchResources": {"namespaceSelector": {"matchLabels": {"env": "test"}}}}),
@@ -229,7 +229,7 @@ async fn validations_decide_and_say_why() {
                 "failed to configure binding: paramKind kind `&ParamKind{APIVersion:no/v1,Kind:Such,}` not known",
             ),
         ),
-        // The budget is for all of a policy's expressions together.
+        // The cost budget covers all of a policy's expressions together.
         (
             json!({"validations": [{"expression": "[1,2,3,4,5,6,7,8,9,10].all(a, [1,2,3,4,5,6,7,8,9,10].all(b, [1,2,3,4,5,6,7,8,9,10].all(c, [1,2,3,4,5,6,7,8,9,10].all(d, [1,2,3,4,5,6,7,8,9,10].all(e, [1,2,3,4,5,6,7,8,9,10].all(f, a + b + c + d + e + f > 0))))))"}]}),
             json!({}),
@@ -241,21 +241,21 @@ async fn validations_decide_and_say_why() {
         ),
     ] {
         let cluster = validating(&spec, &binding);
-        let request = request(&cluster, Operation::Create, "apps/v1/deployments", "", "ns", "web");
-        let plugin = ValidatingPolicies::default();
-        let got = plugin.validate(&request.attributes(), Some(&deployment(replicas)), None).await;
-        let got = got.map_or_else(|status| (status.code, status.message), |_| (0, String::new()));
-        assert_eq!(got, (code, wanted), "{spec} {binding}");
+        let request = request(&cluster, AdmissionOperation::Create, "apps/v1/deployments", "", "ns", "web");
+        let plugin = ValidatingAdmissionPolicy::default();
+        let actual = plugin.validate(&request.attributes(), Some(&deployment(replicas)), None).await;
+        let actual = actual.map_or_else(|status| (status.code, status.message), |_| (0, String::new()));
+        assert_eq!(actual, (code, expected), "{spec} {binding}");
     }
 }
 
 #[tokio::test]
-async fn bindings_may_warn_and_note_instead() {
+async fn warn_and_audit_actions_do_not_deny() {
     let spec = json!({"validations": [{"expression": "false", "message": "never"}],
         "auditAnnotations": [{"key": "count", "valueExpression": "string(object.spec.replicas)"}, {"key": "none", "valueExpression": "object.spec.replicas > 1 ? '' : 'one'"}]});
     let cluster = validating(&spec, &json!({"validationActions": ["Warn", "Audit"]}));
-    let request = request(&cluster, Operation::Create, "apps/v1/deployments", "", "ns", "web");
-    let plugin = ValidatingPolicies::default();
+    let request = request(&cluster, AdmissionOperation::Create, "apps/v1/deployments", "", "ns", "web");
+    let plugin = ValidatingAdmissionPolicy::default();
     plugin.validate(&request.attributes(), Some(&deployment(3)), None).await.unwrap();
     assert_eq!(
         request.warnings.take(),
@@ -266,13 +266,13 @@ async fn bindings_may_warn_and_note_instead() {
     assert!(!notes.contains_key("p/none"));
     let failure: Value =
         serde_json::from_str(&notes["validation.policy.admission.k8s.io/validation_failure"]).unwrap();
-    let wanted = json!([{"message": "never", "policy": "p", "binding": "b", "expressionIndex": 0, "validationActions": ["Warn", "Audit"]}]);
-    assert_eq!(failure, wanted);
+    let expected = json!([{"message": "never", "policy": "p", "binding": "b", "expressionIndex": 0, "validationActions": ["Warn", "Audit"]}]);
+    assert_eq!(failure, expected);
 }
 
-/// A cluster with policies `(name, mutations and more)`, each bound.
-fn mutating(policies: &[(&str, Value)]) -> Cluster {
-    let mut cluster = Cluster::default();
+/// Returns a cluster with these `(name, spec)` policies, each with a binding.
+fn mutating(policies: &[(&str, Value)]) -> FakeCluster {
+    let mut cluster = FakeCluster::default();
     cluster.put("v1/namespaces", json!({"metadata": {"name": "ns"}}));
     for (name, spec) in policies {
         let spec = with(
@@ -299,10 +299,10 @@ fn patch(expression: &str) -> Value {
 }
 
 #[tokio::test]
-async fn mutations_change_what_they_say() {
+async fn mutations_change_the_object_as_specified() {
     let one = |mutation: Value| vec![("p", json!({"mutations": [mutation]}))];
-    let denied = |why: &str| format!("policy 'p' with binding 'p' denied request: {why}");
-    for (policies, pointer, wanted) in [
+    let denied = |message: &str| format!("policy 'p' with binding 'p' denied request: {message}");
+    for (policies, pointer, expected) in [
         (
             one(apply("Object{spec: Object.spec{replicas: object.spec.replicas + 1}}")),
             "/spec/replicas",
@@ -313,7 +313,7 @@ async fn mutations_change_what_they_say() {
             "/metadata/labels",
             Ok(json!({"app": "web", "team": "blue"})),
         ),
-        // A list by its keys: another container comes to those that are there.
+        // A keyed list is merged: the new container is added to the existing ones.
         (
             one(apply(
                 "Object{spec: Object.spec{template: Object.spec.template{spec: Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: 'side', image: 's'}]}}}}",
@@ -321,7 +321,7 @@ async fn mutations_change_what_they_say() {
             "/spec/template/spec/containers/1/name",
             Ok(json!("side")),
         ),
-        // An atomic one would lose what is not repeated.
+        // An atomic list is rejected, because items that are not repeated would be lost.
         (
             one(apply(
                 "Object{spec: Object.spec{template: Object.spec.template{spec: Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: 'c', args: ['a']}]}}}}",
@@ -357,7 +357,7 @@ async fn mutations_change_what_they_say() {
             "/spec/strategy/type",
             Ok(json!("Recreate")),
         ),
-        // A test that fails changes nothing, and is no failure.
+        // A failed `test` operation changes nothing and is not an error.
         (
             one(patch(
                 "[JSONPatch{op: 'test', path: '/spec/replicas', value: 9}, JSONPatch{op: 'replace', path: '/spec/replicas', value: 7}]",
@@ -387,7 +387,7 @@ async fn mutations_change_what_they_say() {
             "/spec/replicas",
             Ok(json!(3)),
         ),
-        // Several mutations, several policies: each sees what was made before it, in the order of names.
+        // Each mutation sees the result of the previous one. Policies run in name order.
         (
             vec![(
                 "p",
@@ -419,7 +419,7 @@ async fn mutations_change_what_they_say() {
             "/spec/replicas",
             Ok(json!(8)),
         ),
-        // One that asks to be repeated sees what a later one made.
+        // A policy with `reinvocationPolicy: IfNeeded` sees the changes of a later policy.
         (
             vec![
                 (
@@ -436,13 +436,13 @@ async fn mutations_change_what_they_say() {
         ),
     ] {
         let cluster = mutating(&policies);
-        let request = request(&cluster, Operation::Create, "apps/v1/deployments", "", "ns", "web");
-        let chain = Chain::new(vec![std::sync::Arc::new(MutatingPolicies::default())]);
+        let request = request(&cluster, AdmissionOperation::Create, "apps/v1/deployments", "", "ns", "web");
+        let chain = AdmissionChain::new(vec![std::sync::Arc::new(MutatingAdmissionPolicy::default())]);
         let mut object = deployment(3);
-        let got = chain.admit(&request.attributes(), Some(&mut object), None).await;
-        let got = got
+        let actual = chain.admit(&request.attributes(), Some(&mut object), None).await;
+        let actual = actual
             .map(|()| object.pointer(pointer).cloned().unwrap_or_default())
             .map_err(|status| status.message);
-        assert_eq!(got, wanted, "{policies:?}");
+        assert_eq!(actual, expected, "{policies:?}");
     }
 }

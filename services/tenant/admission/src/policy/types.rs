@@ -1,53 +1,58 @@
-//! Mistakes in a policy's expressions that the types of what it is about would show.
+//! Type-checks a policy's expressions against the resources that it matches.
 //!
-//! A policy is compiled without types, since it may be about anything. Where its rules name resources plainly,
-//! its expressions are checked once more against those resources' types; what is found is a warning in the
-//! policy's status and changes nothing about the policy.
-//! Facts: upstream's `plugin/policy/validating/typechecking.go`.
+//! A policy is compiled without object types, because it can match any resource. If its rules name resources
+//! without wildcards, its expressions are checked again with those resources' types. Errors become warnings
+//! in the policy's status and do not affect its behavior.
+//!
+//! Upstream: `apiserver/pkg/admission/plugin/policy/validating/typechecking.go`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
 
-use api_cel::{Decl, Field, ListKind, Shape, Type};
+use api_cel::{DeclField, DeclShape, DeclType, ListKind, Type};
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, kinds};
 use api_machinery::{Document, Gvk};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::expression::{Names, Variables, Wants};
+use crate::expression::{OptionalDeclarations, PolicyVariables, ResultType};
 
-/// Types that one policy is checked against.
+/// Maximum types that one policy is checked against, the same as upstream.
 const MAX_TYPES: usize = 10;
-/// Resources that are looked for to find them: rules may name every group with every resource.
-const MAX_NAMED: usize = 100;
-/// Expressions and variables that are checked. Nobody reads more warnings.
+/// Maximum resource lookups per policy. Rules can list many groups, versions and resources, and every
+/// combination is a lookup.
+const MAX_LOOKUPS: usize = 100;
+/// Maximum validations and variables that are checked. More warnings would not be useful.
 const MAX_EXPRESSIONS: usize = 100;
-/// Structs in structs: enough for a pod in a template, and an end for those that contain themselves.
+/// Maximum struct nesting. It is enough for a pod template, and it ends the recursion for recursive types.
 const MAX_DEPTH: usize = 12;
 
-/// How a custom resource is asked for.
+/// Identifies a custom resource within its group, by plural name or by kind.
 #[derive(Debug, Clone, Copy)]
-pub enum Custom<'a> {
+pub enum CrdQuery<'a> {
     Resource(&'a str),
     Kind(&'a str),
 }
 
-/// The CustomResourceDefinition of what a group has.
-type Definitions<'a> = &'a dyn Fn(&str, Custom<'_>) -> Option<Document>;
+/// Looks up a CustomResourceDefinition by group and query.
+type CrdLookup<'a> = &'a dyn Fn(&str, CrdQuery<'_>) -> Option<Document>;
 
-/// `status.typeChecking.expressionWarnings` of a ValidatingAdmissionPolicy.
-pub fn expression_warnings(policy: &Document, definitions: Definitions<'_>) -> Vec<Value> {
+/// Computes `status.typeChecking.expressionWarnings` of a ValidatingAdmissionPolicy.
+///
+/// `definitions` looks up CustomResourceDefinitions. Returns one `{fieldRef, warning}` object for each
+/// expression with type errors.
+pub fn expression_warnings(policy: &Document, definitions: CrdLookup<'_>) -> Vec<Value> {
     let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
     let param_kind = policy.get("spec.paramKind").filter(|kind| kind.is_object());
     let params = param_kind
         .and_then(|kind| Gvk::parse(&text(kind, "apiVersion"), &text(kind, "kind")))
-        .and_then(|gvk| typed(&gvk, definitions));
-    let names = Names { params: param_kind.is_some(), authorizer: true, patches: false };
-    let known: Vec<(Gvk, Arc<Decl>, Variables)> = types_of(policy, definitions)
+        .and_then(|gvk| type_of_kind(&gvk, definitions));
+    let names = OptionalDeclarations { params: param_kind.is_some(), authorizer: true, patches: false };
+    let known: Vec<(Gvk, Arc<DeclType>, PolicyVariables)> = types_of(policy, definitions)
         .into_iter()
         .filter_map(|gvk| {
-            let object = typed(&gvk, definitions)?;
-            let mut variables = Variables::default();
+            let object = type_of_kind(&gvk, definitions)?;
+            let mut variables = PolicyVariables::default();
             for variable in policy.get_array("spec.variables").iter().take(MAX_EXPRESSIONS) {
                 let (name, source) = (text(variable, "name"), text(variable, "expression"));
                 variables.add_typed(&name, &source, names, Some((&object, params.as_ref())));
@@ -59,8 +64,8 @@ pub fn expression_warnings(policy: &Document, definitions: Definitions<'_>) -> V
         let mut messages = Vec::new();
         for (Gvk { group, version, kind }, object, variables) in &known {
             let typed = Some((object, params.as_ref()));
-            if let Err(why) = variables.compile_with(source, names, Wants::Anything, typed) {
-                messages.push(format!("{group}/{version}, Kind={kind}: {why}\n"));
+            if let Err(error) = variables.compile_with(source, names, ResultType::Any, typed) {
+                messages.push(format!("{group}/{version}, Kind={kind}: {error}\n"));
             }
         }
         (!messages.is_empty()).then(|| messages.join("\n"))
@@ -80,14 +85,14 @@ pub fn expression_warnings(policy: &Document, definitions: Definitions<'_>) -> V
     warnings
 }
 
-fn typed(gvk: &Gvk, definitions: Definitions<'_>) -> Option<Arc<Decl>> {
-    declared(gvk).or_else(|| declared_custom(gvk, definitions))
+fn type_of_kind(gvk: &Gvk, definitions: CrdLookup<'_>) -> Option<Arc<DeclType>> {
+    builtin_type(gvk).or_else(|| custom_type(gvk, definitions))
 }
 
-/// The kinds that the rules name without wildcards, in order.
-fn types_of(policy: &Document, definitions: Definitions<'_>) -> BTreeSet<Gvk> {
+/// Returns the kinds that the policy's rules name without wildcards, sorted.
+fn types_of(policy: &Document, definitions: CrdLookup<'_>) -> BTreeSet<Gvk> {
     let mut found = BTreeSet::new();
-    let mut left = MAX_NAMED;
+    let mut left = MAX_LOOKUPS;
     for rule in policy.get_array("spec.matchConstraints.resourceRules") {
         let all = |name: &str| -> Vec<&str> {
             rule[name].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
@@ -114,19 +119,19 @@ fn types_of(policy: &Document, definitions: Definitions<'_>) -> BTreeSet<Gvk> {
     found
 }
 
-/// A built-in kind's type. Made once per kind and process.
-fn declared(gvk: &Gvk) -> Option<Arc<Decl>> {
-    static MADE: LazyLock<Mutex<HashMap<MessageId, Arc<Decl>>>> = LazyLock::new(Mutex::default);
+/// Returns the CEL type of a built-in kind. It is built once per kind and process.
+fn builtin_type(gvk: &Gvk) -> Option<Arc<DeclType>> {
+    static CACHE: LazyLock<Mutex<HashMap<MessageId, Arc<DeclType>>>> = LazyLock::new(Mutex::default);
     let message = kinds().kind_message(gvk)?.id;
-    if let Some(found) = MADE.lock().get(&message) {
+    if let Some(found) = CACHE.lock().get(&message) {
         return Some(found.clone());
     }
     let made = object(message, 0);
-    Some(MADE.lock().entry(message).or_insert(made).clone())
+    Some(CACHE.lock().entry(message).or_insert(made).clone())
 }
 
-fn kind_of_custom(group: &str, version: &str, resource: &str, definitions: Definitions<'_>) -> Option<Gvk> {
-    let found = definitions(group, Custom::Resource(resource))?;
+fn kind_of_custom(group: &str, version: &str, resource: &str, definitions: CrdLookup<'_>) -> Option<Gvk> {
+    let found = definitions(group, CrdQuery::Resource(resource))?;
     served(&found, version)?;
     let kind = found.get_str("spec.names.kind")?.to_owned();
     Some(Gvk { group: group.to_owned().into(), version: version.to_owned().into(), kind: kind.into() })
@@ -137,62 +142,62 @@ fn served<'a>(definition: &'a Document, version: &str) -> Option<&'a Value> {
     versions.find(|one| one["name"] == version && one["served"] == true)
 }
 
-/// A custom kind's type: its schema, with the metadata that every kind has.
-fn declared_custom(gvk: &Gvk, definitions: Definitions<'_>) -> Option<Arc<Decl>> {
-    let found = definitions(&gvk.group, Custom::Kind(&gvk.kind))?;
+/// Returns the CEL type of a custom kind: its schema plus the standard object metadata.
+fn custom_type(gvk: &Gvk, definitions: CrdLookup<'_>) -> Option<Arc<DeclType>> {
+    let found = definitions(&gvk.group, CrdQuery::Kind(&gvk.kind))?;
     let schema = served(&found, &gvk.version)?.pointer("/schema/openAPIV3Schema")?;
-    let decl = Decl::from_schema(schema, true, &gvk.kind)?;
-    let Shape::Object(own) = &decl.shape else { return Some(Arc::new(decl)) };
+    let decl = DeclType::from_schema(schema, true, &gvk.kind)?;
+    let DeclShape::Object(own) = &decl.shape else { return Some(Arc::new(decl)) };
     let mut fields = own.fields.clone();
-    let every = declared(&Gvk::new("", "v1", "ConfigMap"))?;
-    if let Shape::Object(every) = &every.shape {
+    let every = builtin_type(&Gvk::new("", "v1", "ConfigMap"))?;
+    if let DeclShape::Object(every) = &every.shape {
         for name in ["apiVersion", "kind", "metadata"] {
             fields.extend(every.fields.get(name).map(|field| (name.to_owned(), field.clone())));
         }
     }
-    Some(Arc::new(Decl::object(gvk.kind.to_string(), fields, 2)))
+    Some(Arc::new(DeclType::object(gvk.kind.to_string(), fields, 2)))
 }
 
-fn object(id: MessageId, depth: usize) -> Arc<Decl> {
+fn object(id: MessageId, depth: usize) -> Arc<DeclType> {
     if depth >= MAX_DEPTH {
-        return Arc::new(Decl::dynamic());
+        return Arc::new(DeclType::dynamic());
     }
     let message = kinds().message(id);
-    if message.open {
-        return Arc::new(Decl::dynamic());
+    if message.preserves_unknown_fields {
+        return Arc::new(DeclType::dynamic());
     }
     let fields = message.json_fields().map(|field| {
-        let declared = Field { decl: Arc::new(field_type(field, depth)), required: field.required };
+        let declared = DeclField { decl: Arc::new(field_type(field, depth)), required: field.required };
         (field.json.to_owned(), declared)
     });
-    let mut fields: Vec<(String, Field)> = fields.collect();
+    let mut fields: Vec<(String, DeclField)> = fields.collect();
     if depth == 0 {
         for name in ["apiVersion", "kind"] {
-            let text = Field { decl: Arc::new(Decl::string(None)), required: true };
+            let text = DeclField { decl: Arc::new(DeclType::string(None)), required: true };
             fields.push((name.to_owned(), text));
         }
     }
-    Arc::new(Decl::object(message.short_name(), fields, 2))
+    Arc::new(DeclType::object(message.short_name(), fields, 2))
 }
 
-fn field_type(field: &FieldInfo, depth: usize) -> Decl {
+fn field_type(field: &FieldInfo, depth: usize) -> DeclType {
     let one = match field.kind {
-        FieldKind::String => Decl::string(None),
-        FieldKind::Bool => Decl::boolean(),
-        FieldKind::Int32 | FieldKind::Int64 => Decl::integer(),
-        FieldKind::Double => Decl::number(),
-        FieldKind::Bytes => Decl { ty: Type::Bytes, shape: Shape::Bytes, ..Decl::string(None) },
+        FieldKind::String => DeclType::string(None),
+        FieldKind::Bool => DeclType::boolean(),
+        FieldKind::Int32 | FieldKind::Int64 => DeclType::integer(),
+        FieldKind::Double => DeclType::number(),
+        FieldKind::Bytes => DeclType { ty: Type::Bytes, shape: DeclShape::Bytes, ..DeclType::string(None) },
         FieldKind::Time | FieldKind::MicroTime => {
-            Decl { ty: Type::Timestamp, shape: Shape::DateTime, ..Decl::string(None) }
+            DeclType { ty: Type::Timestamp, shape: DeclShape::DateTime, ..DeclType::string(None) }
         }
         FieldKind::Message(id) => Arc::unwrap_or_clone(object(id, depth + 1)),
-        // A number or a text, or JSON of any kind.
-        _ => Decl::dynamic(),
+        // Int-or-string values, quantities and arbitrary JSON.
+        _ => DeclType::dynamic(),
     };
     match field.cardinality {
         Cardinality::One => one,
-        Cardinality::List => Decl::list(one, ListKind::Atomic, None),
-        Cardinality::Map => Decl::map(one, None),
+        Cardinality::List => DeclType::list(one, ListKind::Atomic, None),
+        Cardinality::Map => DeclType::map(one, None),
     }
 }
 
@@ -200,20 +205,20 @@ fn field_type(field: &FieldInfo, depth: usize) -> Decl {
 mod tests {
     use super::*;
 
-    fn widgets(group: &str, wanted: Custom<'_>) -> Option<Document> {
+    fn widgets(group: &str, query: CrdQuery<'_>) -> Option<Document> {
         let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {"size": {"type": "integer"}}}}});
         let definition = json!({"spec": {"group": "example.com", "names": {"plural": "widgets", "kind": "Widget"},
             "versions": [{"name": "v1", "served": true, "schema": {"openAPIV3Schema": schema}}]}});
-        let is_known =
-            group == "example.com" && matches!(wanted, Custom::Resource("widgets") | Custom::Kind("Widget"));
+        let is_known = group == "example.com"
+            && matches!(query, CrdQuery::Resource("widgets") | CrdQuery::Kind("Widget"));
         Document::from_value(definition).filter(|_| is_known)
     }
 
     #[test]
-    fn types_show_mistakes() {
+    fn reports_type_errors_as_warnings() {
         let custom = json!([{"apiGroups": ["example.com"], "apiVersions": ["v1"], "resources": ["widgets"], "operations": ["*"]}]);
         let rules = json!([{"apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"], "operations": ["*"]}]);
-        for (rules, validation, wanted) in [
+        for (rules, validation, expected) in [
             (&rules, json!({"expression": "object.spec.replicas > 1"}), vec![]),
             (
                 &rules,
@@ -274,28 +279,31 @@ mod tests {
             let policy = json!({"spec": {"matchConstraints": {"resourceRules": rules}, "validations": [validation],
                 "variables": [{"name": "count", "expression": "object.spec.replicas"}]}});
             let warnings = expression_warnings(&Document::from_value(policy).unwrap(), &widgets);
-            let got: Vec<(&str, &str)> = warnings
+            let actual: Vec<(&str, &str)> = warnings
                 .iter()
                 .map(|one| (one["fieldRef"].as_str().unwrap(), one["warning"].as_str().unwrap()))
                 .collect();
-            assert_eq!(got.len(), wanted.len(), "{validation}: {got:?}");
-            for ((field, text), (wanted_field, wanted_text)) in got.iter().zip(&wanted) {
-                assert!(field == wanted_field && text.contains(wanted_text), "{validation}: {field} {text}");
+            assert_eq!(actual.len(), expected.len(), "{validation}: {actual:?}");
+            for ((field, text), (expected_field, expected_text)) in actual.iter().zip(&expected) {
+                assert!(
+                    field == expected_field && text.contains(expected_text),
+                    "{validation}: {field} {text}"
+                );
             }
         }
     }
 
     #[test]
-    fn rules_that_name_everything_are_looked_at_in_part() {
+    fn resource_lookups_are_limited() {
         let all: Vec<String> = (0..5_000).map(|number| format!("x{number}")).collect();
         let rule = json!({"apiGroups": all, "apiVersions": all, "resources": all});
         let policy = json!({"spec": {"matchConstraints": {"resourceRules": [rule]}}});
-        let asked = std::cell::Cell::new(0);
-        let nothing = |_: &str, _: Custom<'_>| {
-            asked.set(asked.get() + 1);
+        let lookups = std::cell::Cell::new(0);
+        let nothing = |_: &str, _: CrdQuery<'_>| {
+            lookups.set(lookups.get() + 1);
             None
         };
         assert!(expression_warnings(&Document::from_value(policy).unwrap(), &nothing).is_empty());
-        assert_eq!(asked.get(), MAX_NAMED);
+        assert_eq!(lookups.get(), MAX_LOOKUPS);
     }
 }

@@ -1,83 +1,83 @@
-//! ValidatingAdmissionPolicy.
+//! The ValidatingAdmissionPolicy plug-in.
 //!
-//! Facts: upstream's `plugin/policy/validating/{dispatcher,validator}.go`.
+//! Upstream: `apiserver/pkg/admission/plugin/policy/validating/{dispatcher,validator}.go`.
 
 use std::collections::BTreeMap;
 
-use api_cel::{Budget, limits};
-use api_machinery::{Cause, Document, Gvr, Reason, Status};
+use api_cel::{CostBudget, limits};
+use api_machinery::{Document, Gvr, Status, StatusCause, StatusReason};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use super::definition::{Binding, Policy, Validation};
-use super::select::{Policies, matches, namespace_of, params};
-use crate::attributes::{Attributes, SideWrite};
-use crate::chain::Admission;
-use crate::expression::{Failed, Scope, Seen};
+use super::definition::{CompiledPolicy, PolicyBinding, PolicyValidation};
+use super::select::{PolicySource, matches, namespace_of, params};
+use crate::attributes::{AdmissionAttributes, SideWrite};
+use crate::chain::AdmissionPlugin;
+use crate::expression::{CelInput, EvaluationScope, ExpressionError};
 use crate::matching::is_exempt;
-use crate::pace::Pace;
 use crate::versions::both_in_version;
+use crate::yield_timer::YieldTimer;
 
-/// One cluster's validating policies.
-pub struct ValidatingPolicies(Policies);
+/// Applies the validating admission policies of one cluster.
+pub struct ValidatingAdmissionPolicy(PolicySource);
 
-impl Default for ValidatingPolicies {
-    fn default() -> ValidatingPolicies {
-        let of = |resource| Gvr::new("admissionregistration.k8s.io", "v1", resource);
-        ValidatingPolicies(Policies::new(
-            of("validatingadmissionpolicies"),
-            of("validatingadmissionpolicybindings"),
+impl Default for ValidatingAdmissionPolicy {
+    fn default() -> ValidatingAdmissionPolicy {
+        let gvr = |resource| Gvr::new("admissionregistration.k8s.io", "v1", resource);
+        ValidatingAdmissionPolicy(PolicySource::new(
+            gvr("validatingadmissionpolicies"),
+            gvr("validatingadmissionpolicybindings"),
         ))
     }
 }
 
-/// Longer annotations are cut.
-const ANNOTATION_BYTES: usize = 10 * 1024;
+/// Audit annotation values are truncated to this length, as upstream.
+const MAX_ANNOTATION_BYTES: usize = 10 * 1024;
 
-/// Why a request is refused; the first one is what the client hears.
-struct Denial<'a> {
+/// A reason to deny the request. The client receives only the first one.
+struct PolicyDenial<'a> {
     policy: &'a str,
     binding: Option<&'a str>,
     message: String,
     reason: String,
 }
 
-/// What one validation came to.
-enum Verdict {
-    Fine,
-    /// The expression was false, or failed under a policy that fails closed.
-    Bad {
+/// The result of one validation.
+enum ValidationResult {
+    Passed,
+    /// The expression was false, or it failed under `failurePolicy: Fail`.
+    Failed {
         message: String,
         reason: String,
     },
 }
 
 #[async_trait]
-impl Admission for ValidatingPolicies {
+impl AdmissionPlugin for ValidatingAdmissionPolicy {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let all = self.0.bound(attributes).await;
+        let all = self.0.bound_policies(attributes).await;
         if all.is_empty() || is_exempt(attributes) || is_review(attributes) {
             return Ok(Vec::new());
         }
         let mut denials = Vec::new();
-        let mut pace = Pace::new();
+        let mut yield_timer = YieldTimer::new();
         for (policy, bindings) in &all {
-            pace.keep().await;
-            let misconfigured = |why: String, binding: Option<&'_ str>| {
-                let what = if binding.is_some() { "binding" } else { "policy" };
-                (format!("failed to configure {what}: {why}"), policy.fails_closed)
+            yield_timer.yield_if_due().await;
+            let misconfigured = |error: String, binding: Option<&'_ str>| {
+                let subject = if binding.is_some() { "binding" } else { "policy" };
+                (format!("failed to configure {subject}: {error}"), policy.fails_closed)
             };
             let matched = match matches(&policy.matcher, attributes, object, old) {
                 Ok(Some(matched)) => matched,
                 Ok(None) => continue,
-                Err(why) => {
-                    if let (message, true) = misconfigured(why, None) {
-                        denials.push(Denial {
+                Err(error) => {
+                    if let (message, true) = misconfigured(error, None) {
+                        denials.push(PolicyDenial {
                             policy: &policy.name,
                             binding: None,
                             message,
@@ -87,12 +87,12 @@ impl Admission for ValidatingPolicies {
                     continue;
                 }
             };
-            let mut seen = None;
-            let mut notes: BTreeMap<String, Vec<String>> = BTreeMap::new();
+            let mut input = None;
+            let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
             for binding in bindings {
-                let bad = |why: String| {
-                    let (message, denies) = misconfigured(why, Some(&binding.name));
-                    denies.then(|| Denial {
+                let misconfigured_binding = |error: String| {
+                    let (message, denies) = misconfigured(error, Some(&binding.name));
+                    denies.then(|| PolicyDenial {
                         policy: &policy.name,
                         binding: Some(&binding.name),
                         message,
@@ -103,33 +103,35 @@ impl Admission for ValidatingPolicies {
                     match matches(matcher, attributes, object, old) {
                         Ok(Some(_)) => {}
                         Ok(None) => continue,
-                        Err(why) => {
-                            denials.extend(bad(why));
+                        Err(error) => {
+                            denials.extend(misconfigured_binding(error));
                             continue;
                         }
                     }
                 }
                 let params = match params(policy, binding, attributes).await {
                     Ok(params) => params,
-                    Err(why) => {
-                        denials.extend(bad(why));
+                    Err(error) => {
+                        denials.extend(misconfigured_binding(error));
                         continue;
                     }
                 };
                 if params.is_empty() {
                     continue;
                 }
-                if seen.is_none() {
+                if input.is_none() {
                     let [object, old] = match both_in_version(attributes, [object, old], &matched.gvk).await {
-                        Ok(shown) => shown,
+                        Ok(versioned) => versioned,
                         Err(status) => {
-                            denials
-                                .extend(bad(format!("failed to convert object version: {}", status.message)));
+                            denials.extend(misconfigured_binding(format!(
+                                "failed to convert object version: {}",
+                                status.message
+                            )));
                             continue;
                         }
                     };
                     let namespace = namespace_of(attributes)?;
-                    seen = Some(Seen::new(
+                    input = Some(CelInput::new(
                         attributes,
                         &matched,
                         object.as_ref(),
@@ -138,21 +140,21 @@ impl Admission for ValidatingPolicies {
                     ));
                 }
                 for params in &params {
-                    pace.keep().await;
-                    let Some(seen) = &seen else { break };
-                    let outcome = seen.run(|| evaluate(policy, seen, params.as_ref())).await;
-                    for (index, verdict) in outcome.verdicts.into_iter().enumerate() {
-                        let Verdict::Bad { message, reason } = verdict else { continue };
-                        denials.extend(act(attributes, policy, binding, index, message, reason));
+                    yield_timer.yield_if_due().await;
+                    let Some(input) = &input else { break };
+                    let outcome = input.run(|| evaluate(policy, input, params.as_ref())).await;
+                    for (index, result) in outcome.results.into_iter().enumerate() {
+                        let ValidationResult::Failed { message, reason } = result else { continue };
+                        denials.extend(apply_actions(attributes, policy, binding, index, message, reason));
                     }
                     for (key, value) in outcome.annotations {
-                        let values = notes.entry(key).or_default();
+                        let values = annotations.entry(key).or_default();
                         if !values.contains(&value) {
                             values.push(value);
                         }
                     }
                     for message in outcome.failed_annotations {
-                        denials.push(Denial {
+                        denials.push(PolicyDenial {
                             policy: &policy.name,
                             binding: Some(&binding.name),
                             message,
@@ -161,36 +163,37 @@ impl Admission for ValidatingPolicies {
                     }
                 }
             }
-            for (key, values) in notes {
+            for (key, values) in annotations {
                 attributes.annotations.add(format!("{}/{key}", policy.name), values.join(", "));
             }
         }
         match denials.into_iter().next() {
-            Some(first) => Err(refusal(attributes, first)),
+            Some(first) => Err(denial_status(attributes, first)),
             None => Ok(Vec::new()),
         }
     }
 }
 
-/// Reviews are asked by everything that authenticates: no policy may break a cluster through them.
-pub(super) fn is_review(attributes: &Attributes<'_>) -> bool {
+/// Returns true for the review APIs. Every component that authenticates depends on them, so policies must not
+/// block them.
+pub(super) fn is_review(attributes: &AdmissionAttributes<'_>) -> bool {
     matches!(&*attributes.gvr.group, "authentication.k8s.io" | "authorization.k8s.io")
 }
 
-/// Does what the binding says is to be done about a failed validation.
-fn act<'a>(
-    attributes: &Attributes<'_>,
-    policy: &'a Policy,
-    binding: &'a Binding,
+/// Applies the binding's `validationActions` to a failed validation. Returns a denial if they include `Deny`.
+fn apply_actions<'a>(
+    attributes: &AdmissionAttributes<'_>,
+    policy: &'a CompiledPolicy,
+    binding: &'a PolicyBinding,
     index: usize,
     message: String,
     reason: String,
-) -> Option<Denial<'a>> {
+) -> Option<PolicyDenial<'a>> {
     let mut denial = None;
     for action in &binding.actions {
         match action.as_str() {
             "Deny" => {
-                denial = Some(Denial {
+                denial = Some(PolicyDenial {
                     policy: &policy.name,
                     binding: Some(&binding.name),
                     message: message.clone(),
@@ -214,85 +217,92 @@ fn act<'a>(
     denial
 }
 
-struct Outcome {
-    verdicts: Vec<Verdict>,
+struct ValidationOutcome {
+    results: Vec<ValidationResult>,
     annotations: Vec<(String, String)>,
     failed_annotations: Vec<String>,
 }
 
-/// One policy over one request with one set of parameters.
-fn evaluate(policy: &Policy, seen: &Seen, params: Option<&Value>) -> Outcome {
+/// Evaluates one policy for one request and one parameter object.
+fn evaluate(policy: &CompiledPolicy, input: &CelInput, params: Option<&Value>) -> ValidationOutcome {
     let nothing =
-        || Outcome { verdicts: Vec::new(), annotations: Vec::new(), failed_annotations: Vec::new() };
-    // An expression that fails counts as false if the policy fails closed, and else as true.
+        || ValidationOutcome { results: Vec::new(), annotations: Vec::new(), failed_annotations: Vec::new() };
+    // A failed expression counts as false under `failurePolicy: Fail`, and as true otherwise.
     let error = |message: String| match policy.fails_closed {
-        true => Verdict::Bad { message, reason: String::new() },
-        false => Verdict::Fine,
+        true => ValidationResult::Failed { message, reason: String::new() },
+        false => ValidationResult::Passed,
     };
     if !policy.conditions.is_empty() {
-        match policy.conditions.hold(seen, params, &policy.variables) {
+        match policy.conditions.evaluate(input, params, &policy.variables) {
             Ok(true) => {}
             Ok(false) => return nothing(),
-            Err(why) => return Outcome { verdicts: vec![error(why)], ..nothing() },
+            Err(cause) => return ValidationOutcome { results: vec![error(cause)], ..nothing() },
         }
     }
     let mut outcome = nothing();
-    let scope = Scope::new(seen, params, &policy.variables);
-    let mut budget = Budget::new(limits::RUNTIME_BUDGET);
+    let scope = EvaluationScope::new(input, params, &policy.variables);
+    let mut budget = CostBudget::new(limits::RUNTIME_BUDGET);
     let mut results = Vec::with_capacity(policy.validations.len());
     for validation in &policy.validations {
         let result = scope.eval(&validation.expression.source, &validation.expression.program, &mut budget);
-        if matches!(result, Err(Failed::Budget)) {
-            outcome.verdicts = vec![error(Failed::Budget.to_string())];
+        if matches!(result, Err(ExpressionError::BudgetExceeded)) {
+            outcome.results = vec![error(ExpressionError::BudgetExceeded.to_string())];
             return outcome;
         }
         results.push(result.map(|value| value.as_bool() == Some(true)));
     }
-    // Messages are computed only for what failed, from what is left of the budget.
-    let scope = Scope::new(seen, params, &policy.variables);
+    // Compute messages only for failed validations, using the remaining budget.
+    let scope = EvaluationScope::new(input, params, &policy.variables);
     let mut spent = false;
     for (validation, result) in policy.validations.iter().zip(results) {
-        outcome.verdicts.push(match result {
-            Err(why) => error(why.to_string()),
-            Ok(true) => Verdict::Fine,
-            Ok(false) if spent => error(format!("failed messageExpression: {}", Failed::Budget)),
+        outcome.results.push(match result {
+            Err(cause) => error(cause.to_string()),
+            Ok(true) => ValidationResult::Passed,
+            Ok(false) if spent => {
+                error(format!("failed messageExpression: {}", ExpressionError::BudgetExceeded))
+            }
             Ok(false) => match message(validation, &scope, &mut budget) {
-                Ok(message) => Verdict::Bad { message, reason: validation.reason.clone() },
-                Err(why) => {
+                Ok(message) => ValidationResult::Failed { message, reason: validation.reason.clone() },
+                Err(cause) => {
                     spent = true;
-                    error(format!("failed messageExpression: {why}"))
+                    error(format!("failed messageExpression: {cause}"))
                 }
             },
         });
     }
-    let scope = Scope::new(seen, params, &policy.variables);
-    let mut budget = Budget::new(limits::RUNTIME_BUDGET);
+    let scope = EvaluationScope::new(input, params, &policy.variables);
+    let mut budget = CostBudget::new(limits::RUNTIME_BUDGET);
     for (key, expression) in &policy.annotations {
         match scope.eval(&expression.source, &expression.program, &mut budget) {
             Ok(value) => {
-                // Null and blanks are no annotation.
+                // Null and blank values produce no annotation.
                 let text = value.as_str().map(str::trim).unwrap_or_default();
                 if !text.is_empty() {
-                    outcome.annotations.push((key.clone(), cut(text).to_owned()));
+                    outcome.annotations.push((key.clone(), truncate_annotation(text).to_owned()));
                 }
             }
-            Err(why) if policy.fails_closed => outcome.failed_annotations.push(why.to_string()),
+            Err(cause) if policy.fails_closed => outcome.failed_annotations.push(cause.to_string()),
             Err(_) => {}
         }
     }
     outcome
 }
 
-fn cut(text: &str) -> &str {
-    let mut end = text.len().min(ANNOTATION_BYTES);
+fn truncate_annotation(text: &str) -> &str {
+    let mut end = text.len().min(MAX_ANNOTATION_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
     &text[..end]
 }
 
-/// What is told of a failed validation. An error is for the whole policy: the budget is used up.
-fn message<'a>(validation: &'a Validation, scope: &Scope<'a>, budget: &mut Budget) -> Result<String, Failed> {
+/// Returns the message for a failed validation. The only error is an exhausted budget, which affects the
+/// whole policy.
+fn message<'a>(
+    validation: &'a PolicyValidation,
+    scope: &EvaluationScope<'a>,
+    budget: &mut CostBudget,
+) -> Result<String, ExpressionError> {
     if let Some(expression) = &validation.message_expression {
         match scope.eval(&expression.source, &expression.program, budget) {
             Ok(value) => {
@@ -301,9 +311,9 @@ fn message<'a>(validation: &'a Validation, scope: &Scope<'a>, budget: &mut Budge
                     return Ok(text.to_owned());
                 }
             }
-            Err(Failed::Budget) => return Err(Failed::Budget),
-            // A message that cannot be made is replaced by the plain one.
-            Err(Failed::Expression(_)) => {}
+            Err(ExpressionError::BudgetExceeded) => return Err(ExpressionError::BudgetExceeded),
+            // If the message expression fails, fall back to the static message.
+            Err(ExpressionError::Failed(_)) => {}
         }
     }
     Ok(match validation.message.trim() {
@@ -312,8 +322,8 @@ fn message<'a>(validation: &'a Validation, scope: &Scope<'a>, budget: &mut Budge
     })
 }
 
-fn refusal(attributes: &Attributes<'_>, denial: Denial<'_>) -> Status {
-    let Denial { policy, binding, message, reason } = denial;
+fn denial_status(attributes: &AdmissionAttributes<'_>, denial: PolicyDenial<'_>) -> Status {
+    let PolicyDenial { policy, binding, message, reason } = denial;
     let message = match binding {
         Some(binding) => {
             format!("ValidatingAdmissionPolicy '{policy}' with binding '{binding}' denied request: {message}")
@@ -322,10 +332,10 @@ fn refusal(attributes: &Attributes<'_>, denial: Denial<'_>) -> Status {
     };
     let mut status = attributes.forbidden(&message);
     (status.reason, status.code) = match reason.as_str() {
-        "Forbidden" => (Some(Reason::Forbidden), 403),
-        "Unauthorized" => (Some(Reason::Unauthorized), 401),
-        "RequestEntityTooLarge" => (Some(Reason::RequestEntityTooLarge), 413),
-        _ => (Some(Reason::Invalid), 422),
+        "Forbidden" => (Some(StatusReason::Forbidden), 403),
+        "Unauthorized" => (Some(StatusReason::Unauthorized), 401),
+        "RequestEntityTooLarge" => (Some(StatusReason::RequestEntityTooLarge), 413),
+        _ => (Some(StatusReason::Invalid), 422),
     };
-    status.with_cause(Cause { message, ..Cause::default() })
+    status.with_cause(StatusCause { message, ..StatusCause::default() })
 }

@@ -1,69 +1,71 @@
-//! Keeps a webhook that does not answer from holding the cluster's request seats.
+//! A circuit breaker that keeps an unresponsive webhook from using up the cluster's request seats.
 //!
-//! A webhook that let several calls in a row run into their timeout is asked by one request at a time; the
-//! others are told at once. The first answer, good or bad, ends that. So whoever writes alone sees exactly
-//! what upstream would show, and there is no clock to wait for after a repair.
+//! After several consecutive timeouts, only one request at a time calls the webhook, and the others fail
+//! immediately. Any response, successful or not, closes the breaker. A single client therefore sees exactly
+//! upstream's behavior, and there is no cool-down after the webhook is repaired.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Timeouts in a row after which a webhook counts as dead.
-const DEAD_AFTER: u32 = 5;
-/// Requests that may wait for one webhook at a time. A cluster has a few hundred seats.
-const WAITING: usize = 64;
+/// The number of consecutive timeouts that opens the breaker.
+const TIMEOUT_THRESHOLD: u32 = 5;
+/// Maximum concurrent calls to one webhook. It is well below a cluster's few hundred request seats.
+const MAX_CONCURRENT_CALLS: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct Breaker {
+pub(crate) struct CircuitBreaker {
     timeouts: AtomicU32,
     probing: AtomicBool,
-    room: Semaphore,
+    permits: Semaphore,
 }
 
-impl Default for Breaker {
-    fn default() -> Breaker {
-        Breaker {
+impl Default for CircuitBreaker {
+    fn default() -> CircuitBreaker {
+        CircuitBreaker {
             timeouts: AtomicU32::new(0),
             probing: AtomicBool::new(false),
-            room: Semaphore::new(WAITING),
+            permits: Semaphore::new(MAX_CONCURRENT_CALLS),
         }
     }
 }
 
-/// The right to call. Dropped without a verdict (the client went away), it says nothing about the webhook.
-pub(crate) struct Pass<'a> {
-    breaker: &'a Breaker,
+/// Permission to make one call. Dropping it without a result, as when the client disconnects, does not change
+/// the timeout count.
+pub(crate) struct CallPermit<'a> {
+    breaker: &'a CircuitBreaker,
     probe: bool,
-    _room: Option<SemaphorePermit<'a>>,
+    _permit: Option<SemaphorePermit<'a>>,
 }
 
-impl Breaker {
-    /// `None` when the webhook is dead and somebody else is finding out whether it still is.
-    pub(crate) async fn enter(&self) -> Option<Pass<'_>> {
-        let room = if self.is_dead() { None } else { self.room.acquire().await.ok() };
-        // It may have died while this request waited.
-        if !self.is_dead() {
-            return Some(Pass { breaker: self, probe: false, _room: room });
+impl CircuitBreaker {
+    /// Waits for permission to call. Returns `None` if the breaker is open and another request is already
+    /// probing the webhook.
+    pub(crate) async fn acquire(&self) -> Option<CallPermit<'_>> {
+        let permit = if self.is_open() { None } else { self.permits.acquire().await.ok() };
+        // The breaker may have opened while this request waited.
+        if !self.is_open() {
+            return Some(CallPermit { breaker: self, probe: false, _permit: permit });
         }
         let free = !self.probing.swap(true, Ordering::AcqRel);
-        free.then(|| Pass { breaker: self, probe: true, _room: room })
+        free.then(|| CallPermit { breaker: self, probe: true, _permit: permit })
     }
 
-    fn is_dead(&self) -> bool {
-        self.timeouts.load(Ordering::Acquire) >= DEAD_AFTER
+    fn is_open(&self) -> bool {
+        self.timeouts.load(Ordering::Acquire) >= TIMEOUT_THRESHOLD
     }
 }
 
-impl Pass<'_> {
-    pub(crate) fn answered(self) {
+impl CallPermit<'_> {
+    pub(crate) fn record_response(self) {
         self.breaker.timeouts.store(0, Ordering::Release);
     }
-    pub(crate) fn timed_out(self) {
+    pub(crate) fn record_timeout(self) {
         self.breaker.timeouts.fetch_add(1, Ordering::AcqRel);
     }
 }
 
-impl Drop for Pass<'_> {
+impl Drop for CallPermit<'_> {
     fn drop(&mut self) {
         if self.probe {
             self.breaker.probing.store(false, Ordering::Release);
@@ -76,30 +78,30 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_dead_webhook_is_asked_by_one_at_a_time() {
-        let breaker = Breaker::default();
-        for _ in 0..DEAD_AFTER {
-            breaker.enter().await.expect("the breaker should still be closed").timed_out();
+    async fn open_breaker_allows_one_probe_at_a_time() {
+        let breaker = CircuitBreaker::default();
+        for _ in 0..TIMEOUT_THRESHOLD {
+            breaker.acquire().await.expect("the breaker should still be closed").record_timeout();
         }
-        let probe = breaker.enter().await.expect("one may try");
-        assert!(breaker.enter().await.is_none(), "only one");
-        probe.timed_out();
-        let gone = breaker.enter().await.expect("the next one may try");
-        drop(gone);
-        breaker.enter().await.expect("an abandoned probe should allow the next one").answered();
-        let (first, second) = (breaker.enter().await, breaker.enter().await);
+        let probe = breaker.acquire().await.expect("one may try");
+        assert!(breaker.acquire().await.is_none(), "only one");
+        probe.record_timeout();
+        let abandoned = breaker.acquire().await.expect("the next one may try");
+        drop(abandoned);
+        breaker.acquire().await.expect("an abandoned probe should allow the next one").record_response();
+        let (first, second) = (breaker.acquire().await, breaker.acquire().await);
         assert!(first.is_some() && second.is_some(), "a response closes the breaker");
     }
 
     #[tokio::test]
-    async fn an_answer_in_between_counts() {
-        let breaker = Breaker::default();
+    async fn response_resets_the_timeout_count() {
+        let breaker = CircuitBreaker::default();
         for _ in 0..3 {
-            for _ in 0..DEAD_AFTER - 1 {
-                breaker.enter().await.unwrap().timed_out();
+            for _ in 0..TIMEOUT_THRESHOLD - 1 {
+                breaker.acquire().await.unwrap().record_timeout();
             }
-            breaker.enter().await.unwrap().answered();
+            breaker.acquire().await.unwrap().record_response();
         }
-        assert!(!breaker.is_dead());
+        assert!(!breaker.is_open());
     }
 }

@@ -1,82 +1,83 @@
-//! One call of one webhook, and what its failure is called.
+//! Makes one call to one webhook and classifies its failures.
 
 use api_machinery::{Document, Status};
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, LOCATION, USER_AGENT};
 use serde_json::Value;
-use tenant_outbound::{Limits, Outbound};
+use tenant_outbound::{CallLimits, Outbound};
 use tokio::time::Instant;
 
-use super::hook::Hook;
+use super::hook::ParsedWebhook;
 use super::review;
-use crate::attributes::Attributes;
-use crate::matching::Matched;
+use crate::attributes::AdmissionAttributes;
+use crate::matching::MatchedResource;
 
-/// Of an answer: a patch may replace the largest object there is, in base64.
-const RESPONSE_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum response size. A patch can replace an object of the maximum size, encoded in base64.
+const MAX_RESPONSE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Of a question: an object that one webhook after the other makes larger is shown to no more of them.
-const REQUEST_BYTES: usize = 16 * 1024 * 1024;
-/// Of an error's text that is passed on.
-const TEXT_BYTES: usize = 2048;
+/// Maximum request size. It stops a sequence of mutating webhooks from growing an object without limit.
+const MAX_REQUEST_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum length of an error response body that is passed on to the client.
+const MAX_ERROR_TEXT_BYTES: usize = 2048;
 
 #[derive(Debug)]
-pub(crate) enum Failure {
-    /// There was no usable answer: the failure policy decides. The code is what it is counted under.
-    Calling { code: u16, why: String },
-    /// The webhook said no.
-    Refused(Box<Status>),
-    /// The request is none for it, or what it wants cannot be done.
-    Unfit(Box<Status>),
+pub(crate) enum WebhookError {
+    /// There was no usable response, so the failure policy decides. `code` is the status code for metrics.
+    CallFailed { code: u16, message: String },
+    /// The webhook denied the request.
+    Denied(Box<Status>),
+    /// The request cannot be sent to this webhook, or its patch cannot be applied.
+    Internal(Box<Status>),
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
-        Failure::Unfit(Box::new(status))
+impl From<Status> for WebhookError {
+    fn from(status: Status) -> WebhookError {
+        WebhookError::Internal(Box::new(status))
     }
 }
 
-impl Failure {
+impl WebhookError {
     pub(crate) fn into_status(self, hook: &str) -> Status {
         match self {
-            Failure::Calling { why, .. } => {
-                Status::internal(format!("failed calling webhook {hook:?}: {why}"))
+            WebhookError::CallFailed { message: error, .. } => {
+                Status::internal(format!("failed calling webhook {hook:?}: {error}"))
             }
-            Failure::Refused(status) | Failure::Unfit(status) => *status,
+            WebhookError::Denied(status) | WebhookError::Internal(status) => *status,
         }
     }
 }
 
-/// Asks; gives the operations to patch the object with. Warnings and annotations are noted on the request.
+/// Calls the webhook and returns its JSON patch, if any. Adds the webhook's warnings and audit annotations to
+/// the request.
 pub(crate) async fn call(
     outbound: &dyn Outbound,
-    hook: &Hook,
-    attributes: &Attributes<'_>,
-    matched: &Matched,
+    hook: &ParsedWebhook,
+    attributes: &AdmissionAttributes<'_>,
+    matched: &MatchedResource,
     object: Option<&Document>,
     old: Option<&Document>,
     mutating: bool,
-) -> Result<Option<Value>, Failure> {
-    if attributes.dry_run && !hook.dry_runs {
-        let why = format!("admission webhook {:?} does not support dry run", hook.name);
-        return Err(Status::bad_request(why).into());
+) -> Result<Option<Value>, WebhookError> {
+    if attributes.dry_run && !hook.supports_dry_run {
+        let error = format!("admission webhook {:?} does not support dry run", hook.name);
+        return Err(Status::bad_request(error).into());
     }
     let Some(version) = hook.version else {
-        let why = "could not create admission objects: webhook does not accept known AdmissionReview versions (v1, v1beta1)";
-        return Err(Failure::Calling { code: 400, why: why.to_owned() });
+        let error = "could not create admission objects: webhook does not accept known AdmissionReview versions (v1, v1beta1)";
+        return Err(WebhookError::CallFailed { code: 400, message: error.to_owned() });
     };
-    let to = hook.destination.as_ref().map_err(|cause| Failure::Calling {
+    let to = hook.destination.as_ref().map_err(|cause| WebhookError::CallFailed {
         code: 500,
-        why: format!("could not get REST client: {cause}"),
+        message: format!("could not get REST client: {cause}"),
     })?;
-    let left = attributes.options.until.map(|until| until.saturating_duration_since(Instant::now()));
+    let left = attributes.options.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
     let timeout = left.map_or(hook.timeout, |left| left.min(hook.timeout));
     let target = to.target(&format!("timeout={}s", timeout.as_secs_f64().ceil()));
-    let unusable = |why: String| Failure::Calling { code: 503, why };
+    let unusable = |error: String| WebhookError::CallFailed { code: 503, message: error };
     let failed = |cause: &dyn std::fmt::Display| {
         unusable(format!("failed to call webhook: Post \"{}{target}\": {cause}", to.base()))
     };
-    let Some(pass) = hook.breaker.enter().await else {
+    let Some(permit) = hook.breaker.acquire().await else {
         return Err(failed(
             &"context deadline exceeded (the webhook has timed out repeatedly, so only one request at a \
              time may call it)",
@@ -84,7 +85,7 @@ pub(crate) async fn call(
     };
     let uid = uuid::Uuid::new_v4().to_string();
     let body = review::request(version, &uid, attributes, matched, object, old);
-    if body.len() > REQUEST_BYTES {
+    if body.len() > MAX_REQUEST_BYTES {
         return Err(failed(&format!("the request is too large ({} bytes)", body.len())));
     }
     let request = http::Request::post(&target)
@@ -93,25 +94,25 @@ pub(crate) async fn call(
         .header(USER_AGENT, "kube-apiserver-admission")
         .body(Bytes::from(body))
         .map_err(|cause| failed(&cause))?;
-    let limits = Limits { timeout, response_bytes: RESPONSE_BYTES };
+    let limits = CallLimits { timeout, response_bytes: MAX_RESPONSE_BYTES };
     let response = match outbound.call(to, request, limits).await {
         Ok(response) => {
-            pass.answered();
+            permit.record_response();
             response
         }
         Err(cause) => {
             if cause.is_timeout() {
-                pass.timed_out()
+                permit.record_timeout()
             } else {
-                pass.answered()
+                permit.record_response()
             }
             return Err(failed(&cause));
         }
     };
     let code = response.status().as_u16();
     if !(200..=206).contains(&code) {
-        let said = in_clients_words(&response);
-        return Err(Failure::Calling { code, why: format!("failed to call webhook: {said}") });
+        let message = client_error_message(&response);
+        return Err(WebhookError::CallFailed { code, message: format!("failed to call webhook: {message}") });
     }
     if response.body().is_empty() {
         let media = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
@@ -120,24 +121,26 @@ pub(crate) async fn call(
             "failed to call webhook: 0-length response with status code: {code} and content type: {media}"
         )));
     }
-    let verdict = review::verdict(version, &uid, &hook.name, mutating, response.body()).map_err(unusable)?;
-    for (key, value) in verdict.annotations {
+    let result =
+        review::parse_decision(version, &uid, &hook.name, mutating, response.body()).map_err(unusable)?;
+    for (key, value) in result.annotations {
         attributes.annotations.add(format!("{}/{key}", hook.name), value);
     }
-    for warning in verdict.warnings {
+    for warning in result.warnings {
         attributes.warnings.add(warning);
     }
-    match verdict.refusal {
-        Some(status) => Err(Failure::Refused(Box::new(status))),
-        None => Ok(verdict.patch),
+    match result.denial {
+        Some(status) => Err(WebhookError::Denied(Box::new(status))),
+        None => Ok(result.patch),
     }
 }
 
-/// What upstream's client makes of an answer that is no success.
-/// Facts: `apimachinery/pkg/api/errors`, `NewGenericServerResponse`; `client-go/rest/request.go`.
-pub fn in_clients_words(answer: &http::Response<Bytes>) -> String {
-    let (code, body) = (answer.status().as_u16(), answer.body());
-    let header = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
+/// Returns the error message that upstream's client produces for an unsuccessful HTTP response.
+///
+/// Upstream: `NewGenericServerResponse` in `apimachinery/pkg/api/errors`; `client-go/rest/request.go`.
+pub fn client_error_message(response: &http::Response<Bytes>) -> String {
+    let (code, body) = (response.status().as_u16(), response.body());
+    let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
     if (300..400).contains(&code) && header(LOCATION).is_some() {
         return format!("the webhook responded with a redirect ({code}), which is not followed");
     }
@@ -147,27 +150,27 @@ pub fn in_clients_words(answer: &http::Response<Bytes>) -> String {
     {
         return message.to_owned();
     }
-    // Enough to recognise an error page by, of what says that it is text.
+    // For a text response, keep enough of the body to recognize an error page.
     let is_text = header(CONTENT_TYPE).is_none_or(|media| media.is_empty() || media.starts_with("text/"));
-    let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES)]);
-    let said = if is_text { text.trim() } else { "unknown" };
+    let text = String::from_utf8_lossy(&body[..body.len().min(MAX_ERROR_TEXT_BYTES)]);
+    let body_text = if is_text { text.trim() } else { "unknown" };
     match code {
         400 => "the server rejected our request for an unknown reason".to_owned(),
         401 => "the server has asked for the client to provide credentials".to_owned(),
-        403 | 415 => said.to_owned(),
+        403 | 415 => body_text.to_owned(),
         404 => "the server could not find the requested resource".to_owned(),
         405 => "the server does not allow this method on the requested resource".to_owned(),
-        406 if matches!(said, "" | "unknown") => {
+        406 if matches!(body_text, "" | "unknown") => {
             "the server was unable to respond with a content type that the client supports".to_owned()
         }
-        406 => said.to_owned(),
+        406 => body_text.to_owned(),
         409 => "the server reported a conflict".to_owned(),
         422 => "the server rejected our request due to an error in our request".to_owned(),
         429 => "the server has received too many requests and has asked us to try again later".to_owned(),
         503 => "the server is currently unable to handle the request".to_owned(),
         504 => "the server was unable to return a response in the time allotted, but may still be processing the request"
             .to_owned(),
-        500.. => format!("an error on the server ({said:?}) has prevented the request from succeeding"),
+        500.. => format!("an error on the server ({body_text:?}) has prevented the request from succeeding"),
         _ => format!("the server responded with the status code {code} but did not return more information"),
     }
 }

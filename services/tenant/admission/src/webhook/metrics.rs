@@ -1,6 +1,6 @@
-//! What webhooks cost a cluster's requests and what they refuse, under upstream's names.
+//! Metrics for webhook latency and rejections, with upstream's names.
 //!
-//! Facts: upstream's `apiserver/pkg/admission/metrics`.
+//! Upstream: `apiserver/pkg/admission/metrics`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,14 +14,15 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use super::call::Failure;
+use super::call::WebhookError;
 
-/// Webhooks come and go, series stay: this many names are told apart.
-const NAMES: usize = 256;
-const SECONDS: [f64; 8] = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
+/// Maximum distinct webhook names in the metrics. Series are never removed, so further names are not
+/// recorded.
+const MAX_WEBHOOK_NAMES: usize = 256;
+const DURATION_BUCKETS_SECONDS: [f64; 8] = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Asked {
+struct CallLabels {
     name: String,
     r#type: &'static str,
     operation: &'static str,
@@ -29,12 +30,12 @@ struct Asked {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Code {
+struct CodeLabel {
     code: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Rejection {
+struct RejectionLabels {
     name: String,
     r#type: &'static str,
     operation: &'static str,
@@ -43,36 +44,37 @@ struct Rejection {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Opened {
+struct FailOpenLabels {
     name: String,
     r#type: &'static str,
 }
 
-/// One cluster's. Clones count together.
+/// The webhook metrics of one cluster. Clones share the same values.
 #[derive(Debug, Clone)]
 pub struct WebhookMetrics {
-    durations: Family<Asked, Histogram, fn() -> Histogram>,
-    requests: Family<(Asked, Code), Counter>,
-    /// These two are counters whose names upstream ends with `_count`, which only a gauge may have here.
-    rejections: Family<Rejection, Gauge>,
-    opened: Family<Opened, Gauge>,
+    durations: Family<CallLabels, Histogram, fn() -> Histogram>,
+    requests: Family<(CallLabels, CodeLabel), Counter>,
+    /// These two are counters. Their upstream names end in `_count`, which this metrics library allows only
+    /// for gauges.
+    rejections: Family<RejectionLabels, Gauge>,
+    fail_open: Family<FailOpenLabels, Gauge>,
     names: Arc<Mutex<HashSet<String>>>,
 }
 
 impl Default for WebhookMetrics {
     fn default() -> WebhookMetrics {
         WebhookMetrics {
-            durations: Family::new_with_constructor(|| Histogram::new(SECONDS)),
+            durations: Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS_SECONDS)),
             requests: Family::default(),
             rejections: Family::default(),
-            opened: Family::default(),
+            fail_open: Family::default(),
             names: Arc::default(),
         }
     }
 }
 
-/// One question to one webhook.
-pub(super) struct Question<'a> {
+/// The description of one webhook call, for metric labels.
+pub(super) struct CallInfo<'a> {
     pub(super) hook: &'a str,
     /// `admit` or `validating`
     pub(super) r#type: &'static str,
@@ -81,40 +83,40 @@ pub(super) struct Question<'a> {
 }
 
 impl WebhookMetrics {
-    pub(super) fn answered(&self, question: &Question<'_>, took: Duration, failure: Option<&Failure>) {
-        let Question { hook, r#type, operation, fails_open } = *question;
-        if !self.takes(hook) {
+    pub(super) fn record_call(&self, info: &CallInfo<'_>, took: Duration, failure: Option<&WebhookError>) {
+        let CallInfo { hook, r#type, operation, fails_open } = *info;
+        if !self.try_track_name(hook) {
             return;
         }
         let name = hook.to_owned();
         let (code, error_type) = match failure {
             None => (200, None),
-            Some(Failure::Calling { code, .. }) if fails_open => {
-                self.opened.get_or_create(&Opened { name: name.clone(), r#type }).inc();
+            Some(WebhookError::CallFailed { code, .. }) if fails_open => {
+                self.fail_open.get_or_create(&FailOpenLabels { name: name.clone(), r#type }).inc();
                 (*code, None)
             }
-            Some(Failure::Calling { code, .. }) => (*code, Some("calling_webhook_error")),
-            Some(Failure::Refused(status)) => (status.code, Some("no_error")),
-            Some(Failure::Unfit(_)) => (0, Some("apiserver_internal_error")),
+            Some(WebhookError::CallFailed { code, .. }) => (*code, Some("calling_webhook_error")),
+            Some(WebhookError::Denied(status)) => (status.code, Some("no_error")),
+            Some(WebhookError::Internal(_)) => (0, Some("apiserver_internal_error")),
         };
         let code = code.min(600);
         if let Some(error_type) = error_type {
             let rejection =
-                Rejection { name: name.clone(), r#type, operation, error_type, rejection_code: code };
+                RejectionLabels { name: name.clone(), r#type, operation, error_type, rejection_code: code };
             self.rejections.get_or_create(&rejection).inc();
         }
         let rejected = if error_type.is_some() { "true" } else { "false" };
-        let asked = Asked { name, r#type, operation, rejected };
-        self.durations.get_or_create(&asked).observe(took.as_secs_f64());
-        self.requests.get_or_create(&(asked, Code { code })).inc();
+        let labels = CallLabels { name, r#type, operation, rejected };
+        self.durations.get_or_create(&labels).observe(took.as_secs_f64());
+        self.requests.get_or_create(&(labels, CodeLabel { code })).inc();
     }
 
-    fn takes(&self, hook: &str) -> bool {
+    fn try_track_name(&self, hook: &str) -> bool {
         let mut names = self.names.lock();
-        names.contains(hook) || (names.len() < NAMES && names.insert(hook.to_owned()))
+        names.contains(hook) || (names.len() < MAX_WEBHOOK_NAMES && names.insert(hook.to_owned()))
     }
 
-    /// Adds them to a registry whose names begin with `apiserver_`.
+    /// Adds the metrics to a registry that has the prefix `apiserver_`.
     pub fn register(&self, registry: &mut Registry) {
         let own = registry.sub_registry_with_prefix("admission_webhook");
         own.register(
@@ -131,7 +133,7 @@ impl WebhookMetrics {
         own.register(
             "fail_open_count",
             "Admission webhook failures that were ignored because of the failure policy",
-            self.opened.clone(),
+            self.fail_open.clone(),
         );
     }
 }

@@ -1,11 +1,11 @@
-//! MutatingAdmissionWebhook and ValidatingAdmissionWebhook.
+//! The MutatingAdmissionWebhook and ValidatingAdmissionWebhook plug-ins.
 //!
-//! A mutating webhook is asked one after the other, in the order of names, each about the object as the one
-//! before left it; validating ones are asked at the same time. What a webhook says is in `review`, how it is
-//! called in `call`; whom a request concerns is in [`crate::matching`]. A webhook that does not answer is
-//! kept from holding requests by its `breaker`.
+//! Mutating webhooks are called sequentially in name order, each with the previous one's result. Validating
+//! webhooks are called concurrently. `review` builds requests and interprets responses, `call` makes the HTTP
+//! call, and [`crate::matching`] selects the webhooks for a request. The circuit `breaker` keeps an
+//! unresponsive webhook from blocking many requests.
 //!
-//! Facts: upstream's `plugin/webhook/{generic,mutating,validating}`.
+//! Upstream: `apiserver/pkg/admission/plugin/webhook/{generic,mutating,validating}`.
 
 mod breaker;
 mod call;
@@ -24,19 +24,19 @@ use serde_json::{Value, json};
 use tenant_outbound::Outbound;
 use tokio::time::Instant;
 
-use crate::attributes::{Attributes, SideWrite};
-use crate::chain::Admission;
-use crate::expression::{Seen, Variables};
-use crate::matching::{Matched, is_exempt};
-use crate::pace::Pace;
-use crate::parsed::Parsed;
-use crate::reinvocation::Who;
+use crate::attributes::{AdmissionAttributes, SideWrite};
+use crate::chain::AdmissionPlugin;
+use crate::expression::{CelInput, PolicyVariables};
+use crate::matching::{MatchedResource, is_exempt};
+use crate::parse_cache::ParseCache;
+use crate::reinvocation::MutatingPlugin;
 use crate::versions::{both_in_version, in_version, keep_kind};
-use call::{Failure, call};
-use hook::{Hook, parse_all};
-use metrics::Question;
+use crate::yield_timer::YieldTimer;
+use call::{WebhookError, call};
+use hook::{ParsedWebhook, parse_all};
+use metrics::CallInfo;
 
-pub use call::in_clients_words;
+pub use call::client_error_message;
 pub use metrics::WebhookMetrics;
 pub(crate) use review::user_info;
 
@@ -47,49 +47,53 @@ const MUTATION: &str = "mutation.webhook.admission.k8s.io/";
 const PATCH: &str = "patch.webhook.admission.k8s.io/";
 const VALIDATION_FAILED_OPEN: &str = "failed-open.validating.webhook.admission.k8s.io/";
 
-/// One cluster's mutating webhooks.
-pub struct MutatingWebhooks {
+/// Calls the mutating webhooks of one cluster.
+pub struct MutatingAdmissionWebhook {
     outbound: Arc<dyn Outbound>,
     metrics: WebhookMetrics,
-    parsed: Parsed<Vec<Hook>>,
+    parsed: ParseCache<Vec<ParsedWebhook>>,
 }
 
-/// One cluster's validating webhooks.
-pub struct ValidatingWebhooks {
+/// Calls the validating webhooks of one cluster.
+pub struct ValidatingAdmissionWebhook {
     outbound: Arc<dyn Outbound>,
     metrics: WebhookMetrics,
-    parsed: Parsed<Vec<Hook>>,
+    parsed: ParseCache<Vec<ParsedWebhook>>,
 }
 
-impl MutatingWebhooks {
-    pub fn new(outbound: Arc<dyn Outbound>, metrics: WebhookMetrics) -> MutatingWebhooks {
-        MutatingWebhooks { outbound, metrics, parsed: Parsed::default() }
+impl MutatingAdmissionWebhook {
+    pub fn new(outbound: Arc<dyn Outbound>, metrics: WebhookMetrics) -> MutatingAdmissionWebhook {
+        MutatingAdmissionWebhook { outbound, metrics, parsed: ParseCache::default() }
     }
 }
 
-impl ValidatingWebhooks {
-    pub fn new(outbound: Arc<dyn Outbound>, metrics: WebhookMetrics) -> ValidatingWebhooks {
-        ValidatingWebhooks { outbound, metrics, parsed: Parsed::default() }
+impl ValidatingAdmissionWebhook {
+    pub fn new(outbound: Arc<dyn Outbound>, metrics: WebhookMetrics) -> ValidatingAdmissionWebhook {
+        ValidatingAdmissionWebhook { outbound, metrics, parsed: ParseCache::default() }
     }
 }
 
-/// A webhook that a request is to be shown to, with the object in its version.
-struct Invocation<'a> {
-    hook: &'a Hook,
-    matched: Matched,
+/// A webhook that matches the request, with the objects in the version that it matched.
+struct WebhookInvocation<'a> {
+    hook: &'a ParsedWebhook,
+    matched: MatchedResource,
     object: Option<Arc<Document>>,
     old: Option<Arc<Document>>,
 }
 
-/// The object of a request and what it was, in each version that a webhook is shown. A request may meet as many
-/// webhooks as its cluster has room for.
-type Shown = Vec<(Gvk, [Option<Arc<Document>>; 2])>;
+/// The request's new and old object in each version that a webhook needs. They are cached because only
+/// storage limits the number of webhooks that a request can match.
+type VersionedObjects = Vec<(Gvk, [Option<Arc<Document>>; 2])>;
 
-/// Webhooks that one request is shown to at a time.
-const AT_ONCE: usize = 32;
+/// Maximum concurrent validating webhook calls for one request.
+const MAX_CONCURRENT_CALLS: usize = 32;
 
-fn question<'a>(hook: &'a Hook, attributes: &Attributes<'_>, r#type: &'static str) -> Question<'a> {
-    Question {
+fn call_info<'a>(
+    hook: &'a ParsedWebhook,
+    attributes: &AdmissionAttributes<'_>,
+    r#type: &'static str,
+) -> CallInfo<'a> {
+    CallInfo {
         hook: &hook.name,
         r#type,
         operation: attributes.operation.as_str(),
@@ -97,203 +101,217 @@ fn question<'a>(hook: &'a Hook, attributes: &Attributes<'_>, r#type: &'static st
     }
 }
 
-/// `None` when the webhook is not concerned.
+/// Returns `None` if the webhook does not match the request.
 async fn invocation<'a>(
-    hook: &'a Hook,
-    attributes: &Attributes<'_>,
+    hook: &'a ParsedWebhook,
+    attributes: &AdmissionAttributes<'_>,
     object: Option<&Document>,
     old: Option<&Document>,
-    shown: &mut Shown,
-) -> Result<Option<Invocation<'a>>, Status> {
+    versioned: &mut VersionedObjects,
+) -> Result<Option<WebhookInvocation<'a>>, Status> {
     let Some(matched) = hook.matcher.matches(attributes, object, old)? else { return Ok(None) };
-    let known = shown.iter().find(|(gvk, _)| *gvk == matched.gvk).map(|(_, both)| both.clone());
+    let known = versioned.iter().find(|(gvk, _)| *gvk == matched.gvk).map(|(_, both)| both.clone());
     let [object, old] = match known {
         Some(both) => both,
         None => {
             let both = both_in_version(attributes, [object, old], &matched.gvk).await?;
             let both = both.map(|document| document.map(Arc::new));
-            shown.push((matched.gvk.clone(), both.clone()));
+            versioned.push((matched.gvk.clone(), both.clone()));
             both
         }
     };
     if !hook.conditions.is_empty() {
-        let seen = Seen::new(attributes, &matched, object.as_deref(), old.as_deref(), None);
-        let holds = || hook.conditions.hold(&seen, None, &Variables::default());
-        match seen.run(holds).await {
+        let input = CelInput::new(attributes, &matched, object.as_deref(), old.as_deref(), None);
+        let holds = || hook.conditions.evaluate(&input, None, &PolicyVariables::default());
+        match input.run(holds).await {
             Ok(true) => {}
             Ok(false) => return Ok(None),
-            Err(why) => return Err(attributes.forbidden(why)),
+            Err(error) => return Err(attributes.forbidden(error)),
         }
     }
-    Ok(Some(Invocation { hook, matched, object, old }))
+    Ok(Some(WebhookInvocation { hook, matched, object, old }))
 }
 
 #[async_trait]
-impl Admission for MutatingWebhooks {
+impl AdmissionPlugin for MutatingAdmissionWebhook {
     async fn admit(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         mut object: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<(), Status> {
         let configurations = attributes.lookup.list(&MUTATING, None);
-        let configurations = self.parsed.of(&configurations, parse_all).await;
+        let configurations = self.parsed.get_or_parse(&configurations, parse_all).await;
         if configurations.is_empty() || is_exempt(attributes) {
             return Ok(());
         }
-        attributes.reinvocation.enter(Who::Webhooks, object.as_deref());
+        attributes.reinvocation.enter(MutatingPlugin::Webhooks, object.as_deref());
         let hooks = configurations.iter().flat_map(|configuration| configuration.iter());
-        let (mut pace, mut shown) = (Pace::new(), Shown::new());
+        let (mut yield_timer, mut versioned) = (YieldTimer::new(), VersionedObjects::new());
         for (index, hook) in hooks.enumerate() {
-            pace.keep().await;
-            let asked = invocation(hook, attributes, object.as_deref(), old, &mut shown).await?;
-            let Some(asked) = asked else { continue };
-            if attributes.reinvocation.skips(Who::Webhooks, &hook.id) {
+            yield_timer.yield_if_due().await;
+            let webhook_call = invocation(hook, attributes, object.as_deref(), old, &mut versioned).await?;
+            let Some(webhook_call) = webhook_call else { continue };
+            if attributes.reinvocation.skips(MutatingPlugin::Webhooks, &hook.id) {
                 continue;
             }
             let round = u8::from(attributes.reinvocation.is_second());
-            let place = format!("round_{round}_index_{index}");
+            let position = format!("round_{round}_index_{index}");
             let started = Instant::now();
             let mut changed = false;
             let outcome = async {
-                let (shown, old) = (asked.object.as_deref(), asked.old.as_deref());
-                let answer =
-                    call(&*self.outbound, hook, attributes, &asked.matched, shown, old, true).await?;
-                let Some(patch) = answer else { return Ok(()) };
+                let (versioned, old) = (webhook_call.object.as_deref(), webhook_call.old.as_deref());
+                let result =
+                    call(&*self.outbound, hook, attributes, &webhook_call.matched, versioned, old, true)
+                        .await?;
+                let Some(patch) = result else { return Ok(()) };
                 let Some(object) = object.as_deref_mut() else {
-                    return Err(Failure::from(Status::internal(format!(
+                    return Err(WebhookError::from(Status::internal(format!(
                         "admission webhook {:?} attempted to modify the object, which is not supported for this operation",
                         hook.name
                     ))));
                 };
-                changed = apply(attributes, &asked, &patch, object).await?;
+                changed = apply(attributes, &webhook_call, &patch, object).await?;
                 let note = json!({"configuration": hook.configuration, "webhook": hook.name, "patch": patch,
                     "patchType": "JSONPatch"});
-                attributes.annotations.add(format!("{PATCH}{place}"), note.to_string());
+                attributes.annotations.add(format!("{PATCH}{position}"), note.to_string());
                 Ok(())
             };
             let failure = outcome.await.err();
-            self.metrics.answered(&question(hook, attributes, "admit"), started.elapsed(), failure.as_ref());
+            self.metrics.record_call(
+                &call_info(hook, attributes, "admit"),
+                started.elapsed(),
+                failure.as_ref(),
+            );
             let note = json!({"configuration": hook.configuration, "webhook": hook.name, "mutated": changed});
-            attributes.annotations.add(format!("{MUTATION}{place}"), note.to_string());
+            attributes.annotations.add(format!("{MUTATION}{position}"), note.to_string());
             if changed {
-                shown.clear();
-                attributes.reinvocation.changed(Who::Webhooks);
+                versioned.clear();
+                attributes.reinvocation.record_change(MutatingPlugin::Webhooks);
             }
-            if hook.repeats {
-                attributes.reinvocation.may_repeat(Who::Webhooks, &hook.id);
+            if hook.reinvoke_if_needed {
+                attributes.reinvocation.mark_reinvocable(MutatingPlugin::Webhooks, &hook.id);
             }
             match failure {
                 None => {}
-                Some(Failure::Calling { why, .. }) if hook.fails_open => {
-                    tracing::info!(webhook = %hook.name, why, "failed to call mutating webhook; ignoring it because failurePolicy is Ignore");
-                    attributes.annotations.add(format!("failed-open.{MUTATION}{place}"), hook.name.as_str());
+                Some(WebhookError::CallFailed { message: error, .. }) if hook.fails_open => {
+                    tracing::info!(webhook = %hook.name, error, "failed to call mutating webhook; ignoring it because failurePolicy is Ignore");
+                    attributes
+                        .annotations
+                        .add(format!("failed-open.{MUTATION}{position}"), hook.name.as_str());
                 }
-                Some(why) => return Err(why.into_status(&hook.name)),
+                Some(error) => return Err(error.into_status(&hook.name)),
             }
         }
-        attributes.reinvocation.leave(Who::Webhooks, object.as_deref());
+        attributes.reinvocation.leave(MutatingPlugin::Webhooks, object.as_deref());
         Ok(())
     }
 }
 
-/// Patches what the webhook was shown and takes the result over into the version that is worked on. True when
-/// that changed anything.
+/// Applies the patch to the version that the webhook received, and converts the result back into `object`.
+/// Returns true if the object changed.
 async fn apply(
-    attributes: &Attributes<'_>,
-    asked: &Invocation<'_>,
+    attributes: &AdmissionAttributes<'_>,
+    webhook_call: &WebhookInvocation<'_>,
     patch: &Value,
     object: &mut Document,
 ) -> Result<bool, Status> {
-    let Some(shown) = &asked.object else { return Ok(false) };
-    let before = Value::Object(shown.0.clone());
+    let Some(versioned) = &webhook_call.object else { return Ok(false) };
+    let before = Value::Object(versioned.0.clone());
     let patched =
         api_patch::json_patch(&before, patch).map_err(|cause| Status::internal(cause.to_string()))?;
-    let by = format!("admission webhook {:?}", asked.hook.name);
+    let by = format!("admission webhook {:?}", webhook_call.hook.name);
     let mut patched = Document::from_value(patched).ok_or_else(|| {
         Status::internal(format!("the patch from {by} produced a value that is not a JSON object"))
     })?;
-    keep_kind(&mut patched, shown, &by)?;
-    if patched == **shown {
+    keep_kind(&mut patched, versioned, &by)?;
+    if patched == **versioned {
         return Ok(false);
     }
-    take_over(attributes, &asked.matched, &mut patched, object).await?;
+    adopt_patched(attributes, &webhook_call.matched, &mut patched, object).await?;
     Ok(true)
 }
 
-/// `patched`, in the version of `matched`, becomes `object`, in the version it has.
-pub(crate) async fn take_over(
-    attributes: &Attributes<'_>,
-    matched: &Matched,
+/// Normalizes `patched`, which is in the version of `matched`, converts it to the version of `object`, and
+/// stores it there.
+pub(crate) async fn adopt_patched(
+    attributes: &AdmissionAttributes<'_>,
+    matched: &MatchedResource,
     patched: &mut Document,
     object: &mut Document,
 ) -> Result<(), Status> {
-    // A subresource's body of another kind (a Binding) is checked by the subresource's own code.
+    // A subresource body of another kind, such as a Binding, is checked by the subresource's own code.
     let served = attributes.lookup.equivalents(&matched.gvr);
     if served.iter().any(|(gvr, gvk)| (gvr, gvk) == (&matched.gvr, &matched.gvk)) {
-        attributes.lookup.settle(&matched.gvr, patched)?;
+        attributes.lookup.normalize(&matched.gvr, patched)?;
     }
-    keep_owners(attributes, patched, object);
+    restore_invalid_managed_fields(attributes, patched, object);
     let back = Gvk::parse(object.api_version(), object.kind()).unwrap_or_else(|| matched.gvk.clone());
     *object = in_version(attributes, patched, &back).await?;
     Ok(())
 }
 
-/// Somebody outside may change who owns which field, but not into something that cannot be read.
-fn keep_owners(attributes: &Attributes<'_>, patched: &mut Document, before: &Document) {
-    const OWNERS: &str = "metadata.managedFields";
-    if patched.get(OWNERS) == before.get(OWNERS) {
+/// A mutation may change `managedFields`. If the result is invalid, restore the previous value and add a
+/// warning.
+fn restore_invalid_managed_fields(
+    attributes: &AdmissionAttributes<'_>,
+    patched: &mut Document,
+    before: &Document,
+) {
+    const MANAGED_FIELDS: &str = "metadata.managedFields";
+    if patched.get(MANAGED_FIELDS) == before.get(MANAGED_FIELDS) {
         return;
     }
-    let Some(why) = api_patch::managers_problem(patched) else { return };
+    let Some(error) = api_patch::managed_fields_error(patched) else { return };
     attributes.warnings.add(format!(
-        ".{OWNERS} was in an invalid state after admission; this could be caused by an outdated mutating admission controller; please fix your requests: {why}"
+        ".{MANAGED_FIELDS} was in an invalid state after admission; this could be caused by an outdated mutating admission controller; please fix your requests: {error}"
     ));
-    match before.get(OWNERS) {
-        Some(owners) => patched.set(OWNERS, owners.clone()),
-        None => drop(patched.remove(OWNERS)),
+    match before.get(MANAGED_FIELDS) {
+        Some(owners) => patched.set(MANAGED_FIELDS, owners.clone()),
+        None => drop(patched.remove(MANAGED_FIELDS)),
     }
 }
 
 #[async_trait]
-impl Admission for ValidatingWebhooks {
+impl AdmissionPlugin for ValidatingAdmissionWebhook {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
         let configurations = attributes.lookup.list(&VALIDATING, None);
-        let configurations = self.parsed.of(&configurations, parse_all).await;
+        let configurations = self.parsed.get_or_parse(&configurations, parse_all).await;
         if configurations.is_empty() || is_exempt(attributes) {
             return Ok(Vec::new());
         }
-        let (mut pace, mut shown, mut asked) = (Pace::new(), Shown::new(), Vec::new());
+        let (mut yield_timer, mut versioned, mut pending) =
+            (YieldTimer::new(), VersionedObjects::new(), Vec::new());
         for hook in configurations.iter().flat_map(|configuration| configuration.iter()) {
-            pace.keep().await;
-            asked.extend(invocation(hook, attributes, object, old, &mut shown).await?);
+            yield_timer.yield_if_due().await;
+            pending.extend(invocation(hook, attributes, object, old, &mut versioned).await?);
         }
-        for (part, some) in asked.chunks(AT_ONCE).enumerate() {
-            let calls = some.iter().zip(part * AT_ONCE..).map(|(asked, index)| async move {
-                let Invocation { hook, matched, object, old } = asked;
+        for (part, some) in pending.chunks(MAX_CONCURRENT_CALLS).enumerate() {
+            let calls = some.iter().zip(part * MAX_CONCURRENT_CALLS..).map(|(pending, index)| async move {
+                let WebhookInvocation { hook, matched, object, old } = pending;
                 let (object, old) = (object.as_deref(), old.as_deref());
                 let started = Instant::now();
-                let answer = call(&*self.outbound, hook, attributes, matched, object, old, false).await;
-                let question = question(hook, attributes, "validating");
-                self.metrics.answered(&question, started.elapsed(), answer.as_ref().err());
-                match answer {
+                let result = call(&*self.outbound, hook, attributes, matched, object, old, false).await;
+                let info = call_info(hook, attributes, "validating");
+                self.metrics.record_call(&info, started.elapsed(), result.as_ref().err());
+                match result {
                     Ok(_) => None,
-                    Err(Failure::Calling { why, .. }) if hook.fails_open => {
-                        tracing::info!(webhook = %hook.name, why, "failed to call validating webhook; ignoring it because failurePolicy is Ignore");
+                    Err(WebhookError::CallFailed { message: error, .. }) if hook.fails_open => {
+                        tracing::info!(webhook = %hook.name, error, "failed to call validating webhook; ignoring it because failurePolicy is Ignore");
                         let key = format!("{VALIDATION_FAILED_OPEN}round_0_index_{index}");
                         attributes.annotations.add(key, hook.name.as_str());
                         None
                     }
-                    Err(why) => Some(why.into_status(&hook.name)),
+                    Err(error) => Some(error.into_status(&hook.name)),
                 }
             });
-            if let Some(refusal) = join_all(calls).await.into_iter().flatten().next() {
-                return Err(refusal);
+            if let Some(rejection) = join_all(calls).await.into_iter().flatten().next() {
+                return Err(rejection);
             }
         }
         Ok(Vec::new())

@@ -1,38 +1,39 @@
-//! `AdmissionReview`: what a webhook is told, and what its answer means.
+//! Builds `AdmissionReview` requests and interprets webhook responses.
 //!
-//! Facts: upstream's `plugin/webhook/request/admissionreview.go` and `plugin/webhook/errors`.
+//! Upstream: `plugin/webhook/request/admissionreview.go` and `plugin/webhook/errors` in
+//! `apiserver/pkg/admission`.
 
 use std::collections::BTreeMap;
 
-use api_machinery::{Document, Gvk, Gvr, Reason, Status, go};
+use api_machinery::{Document, Gvk, Gvr, Status, StatusReason, go};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::attributes::Attributes;
-use crate::matching::Matched;
+use crate::attributes::AdmissionAttributes;
+use crate::matching::MatchedResource;
 
 const GROUP: &str = "admission.k8s.io";
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Review<'a> {
+struct AdmissionReview<'a> {
     kind: &'a str,
     api_version: String,
-    request: Request<'a>,
+    request: AdmissionRequest<'a>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Request<'a> {
+struct AdmissionRequest<'a> {
     uid: &'a str,
-    kind: Kind<'a>,
-    resource: Resource<'a>,
+    kind: GroupVersionKind<'a>,
+    resource: GroupVersionResource<'a>,
     #[serde(skip_serializing_if = "str::is_empty")]
     sub_resource: &'a str,
-    request_kind: Kind<'a>,
-    request_resource: Resource<'a>,
+    request_kind: GroupVersionKind<'a>,
+    request_resource: GroupVersionResource<'a>,
     #[serde(skip_serializing_if = "str::is_empty")]
     request_sub_resource: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -48,28 +49,28 @@ struct Request<'a> {
 }
 
 #[derive(Serialize)]
-struct Kind<'a> {
+struct GroupVersionKind<'a> {
     group: &'a str,
     version: &'a str,
     kind: &'a str,
 }
 
 #[derive(Serialize)]
-struct Resource<'a> {
+struct GroupVersionResource<'a> {
     group: &'a str,
     version: &'a str,
     resource: &'a str,
 }
 
-fn kind(of: &Gvk) -> Kind<'_> {
-    Kind { group: &of.group, version: &of.version, kind: &of.kind }
+fn kind(gvk: &Gvk) -> GroupVersionKind<'_> {
+    GroupVersionKind { group: &gvk.group, version: &gvk.version, kind: &gvk.kind }
 }
-fn resource(of: &Gvr) -> Resource<'_> {
-    Resource { group: &of.group, version: &of.version, resource: &of.resource }
+fn resource(gvr: &Gvr) -> GroupVersionResource<'_> {
+    GroupVersionResource { group: &gvr.group, version: &gvr.version, resource: &gvr.resource }
 }
 
-/// The user as reviews and CEL see it.
-pub(crate) fn user_info(attributes: &Attributes<'_>) -> Value {
+/// Returns the `userInfo` that webhooks and CEL expressions receive.
+pub(crate) fn user_info(attributes: &AdmissionAttributes<'_>) -> Value {
     let user = attributes.user;
     let mut info = serde_json::Map::new();
     info.insert("username".to_owned(), user.name.as_str().into());
@@ -85,19 +86,20 @@ pub(crate) fn user_info(attributes: &Attributes<'_>) -> Value {
     Value::Object(info)
 }
 
-/// `AdmissionReview` in `version`, as JSON. `object` and `old` are in the version of `matched`.
+/// Serializes an `AdmissionReview` request in `version`. `object` and `old` must be in the version of
+/// `matched`.
 pub(crate) fn request(
     version: &str,
     uid: &str,
-    attributes: &Attributes<'_>,
-    matched: &Matched,
+    attributes: &AdmissionAttributes<'_>,
+    matched: &MatchedResource,
     object: Option<&Document>,
     old: Option<&Document>,
 ) -> Vec<u8> {
-    let review = Review {
+    let review = AdmissionReview {
         kind: "AdmissionReview",
         api_version: format!("{GROUP}/{version}"),
-        request: Request {
+        request: AdmissionRequest {
             uid,
             kind: kind(&matched.gvk),
             resource: resource(&matched.gvr),
@@ -105,7 +107,7 @@ pub(crate) fn request(
             request_kind: kind(attributes.gvk),
             request_resource: resource(attributes.gvr),
             request_sub_resource: attributes.subresource,
-            name: attributes.asked_name,
+            name: attributes.request_name,
             namespace: attributes.effective_namespace(),
             operation: attributes.operation.as_str(),
             user_info: user_info(attributes),
@@ -118,12 +120,12 @@ pub(crate) fn request(
     serde_json::to_vec(&review).unwrap_or_default()
 }
 
-/// What a webhook said.
+/// The validated result of a webhook call.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Verdict {
-    /// What it refuses with.
-    pub(crate) refusal: Option<Status>,
-    /// The operations of a JSON patch; at least one.
+pub(crate) struct WebhookDecision {
+    /// The status for the client, if the webhook denied the request.
+    pub(crate) denial: Option<Status>,
+    /// The operations of a JSON patch. Never an empty list.
     pub(crate) patch: Option<Value>,
     pub(crate) warnings: Vec<String>,
     pub(crate) annotations: BTreeMap<String, String>,
@@ -132,15 +134,15 @@ pub(crate) struct Verdict {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[derive(Default)]
-struct Answer {
+struct AdmissionReviewResponse {
     kind: String,
     api_version: String,
-    response: Option<Response>,
+    response: Option<AdmissionResponse>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
-struct Response {
+struct AdmissionResponse {
     uid: Option<String>,
     allowed: bool,
     status: Option<Value>,
@@ -150,29 +152,30 @@ struct Response {
     warnings: Option<Vec<String>>,
 }
 
-/// Reads an answer of `hook` to the review `uid`. An error is why it is none.
-pub(crate) fn verdict(
+/// Parses and validates the response of `hook` to the review `uid`. Returns an error message if it is not a
+/// valid response.
+pub(crate) fn parse_decision(
     version: &str,
     uid: &str,
     hook: &str,
     mutating: bool,
     body: &[u8],
-) -> Result<Verdict, String> {
-    let invalid = |why: String| format!("received invalid webhook response: {why}");
-    let answer = parsed(body).map_err(|why| format!("failed to call webhook: {why}"))?;
-    let response = answer.response.ok_or_else(|| invalid("webhook response was absent".to_owned()))?;
-    // An older review was never checked this closely, and its webhooks rely on it.
+) -> Result<WebhookDecision, String> {
+    let invalid = |error: String| format!("received invalid webhook response: {error}");
+    let review = parse_response(body).map_err(|error| format!("failed to call webhook: {error}"))?;
+    let response = review.response.ok_or_else(|| invalid("webhook response was absent".to_owned()))?;
+    // Upstream never validated `v1beta1` responses this strictly, and existing webhooks depend on that.
     let strict = version == "v1";
     let given = response.uid.as_deref().unwrap_or_default();
     if strict && given != uid {
         return Err(invalid(format!("expected response.uid={uid:?}, got {given:?}")));
     }
-    let wanted = format!("{GROUP}/{version}");
-    if strict && (answer.api_version != wanted || answer.kind != "AdmissionReview") {
-        let got = Gvk::parse(&answer.api_version, &answer.kind).unwrap_or_else(|| Gvk::new("", "", ""));
+    let expected = format!("{GROUP}/{version}");
+    if strict && (review.api_version != expected || review.kind != "AdmissionReview") {
+        let actual = Gvk::parse(&review.api_version, &review.kind).unwrap_or_else(|| Gvk::new("", "", ""));
         return Err(invalid(format!(
-            "expected webhook response of {wanted}, Kind=AdmissionReview, got {}/{}, Kind={}",
-            got.group, got.version, got.kind
+            "expected webhook response of {expected}, Kind=AdmissionReview, got {}/{}, Kind={}",
+            actual.group, actual.version, actual.kind
         )));
     }
     let patch = response.patch.as_deref().unwrap_or_default();
@@ -210,28 +213,28 @@ pub(crate) fn verdict(
             some.then_some(operations)
         }
     };
-    Ok(Verdict {
-        refusal: (!response.allowed).then(|| refusal(hook, response.status)),
+    Ok(WebhookDecision {
+        denial: (!response.allowed).then(|| denial_status(hook, response.status)),
         patch: patch.filter(|_| response.allowed),
         warnings: response.warnings.unwrap_or_default(),
         annotations: response.audit_annotations.unwrap_or_default(),
     })
 }
 
-/// Errors are those of upstream's decoder, as far as a webhook's author meets them.
-fn parsed(body: &[u8]) -> Result<Answer, String> {
-    // What is no JSON is read as YAML there, and is a text then.
-    let answer = serde_json::from_slice(body).unwrap_or_else(|_| Value::from(""));
-    let what = go::json_type(&answer);
-    let Value::Object(answer) = answer else {
-        if answer.is_null() {
-            return Ok(Answer::default());
+/// Parses the response body. The errors that webhook authors commonly see match those of upstream's decoder.
+fn parse_response(body: &[u8]) -> Result<AdmissionReviewResponse, String> {
+    // Upstream parses a body that is not JSON as YAML, which yields a string.
+    let value = serde_json::from_slice(body).unwrap_or_else(|_| Value::from(""));
+    let json_type = go::json_type(&value);
+    let Value::Object(value) = value else {
+        if value.is_null() {
+            return Ok(AdmissionReviewResponse::default());
         }
         return Err(format!(
-            r#"couldn't get version/kind; json parse error: json: cannot unmarshal {what} into Go value of type struct {{ APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }}"#
+            r#"couldn't get version/kind; json parse error: json: cannot unmarshal {json_type} into Go value of type struct {{ APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }}"#
         ));
     };
-    let response = answer.get("response").and_then(Value::as_object);
+    let response = value.get("response").and_then(Value::as_object);
     for (name, fits, ty) in [
         ("uid", Value::is_string as fn(&Value) -> bool, "types.UID"),
         ("allowed", Value::is_boolean, "bool"),
@@ -249,17 +252,17 @@ fn parsed(body: &[u8]) -> Result<Answer, String> {
         }
     }
     if let Some(patch) = response.and_then(|response| response.get("patch")).and_then(Value::as_str) {
-        unpacked(patch)?;
+        decode_base64(patch)?;
     }
-    serde_json::from_value(Value::Object(answer)).map_err(|cause| cause.to_string())
+    serde_json::from_value(Value::Object(value)).map_err(|cause| cause.to_string())
 }
 
-fn unpacked(patch: &str) -> Result<Vec<u8>, String> {
+fn decode_base64(patch: &str) -> Result<Vec<u8>, String> {
     STANDARD.decode(patch).map_err(|cause| api_patch::illegal_base64(patch, &cause))
 }
 
 fn decode(encoded: &str) -> Result<Value, String> {
-    let bytes = unpacked(encoded).map_err(|why| format!("failed to call webhook: {why}"))?;
+    let bytes = decode_base64(encoded).map_err(|error| format!("failed to call webhook: {error}"))?;
     let undecodable = |cause: String| format!("received undecodable patch in webhook response: {cause}");
     let operations: Value = serde_json::from_slice(&bytes).map_err(|cause| undecodable(cause.to_string()))?;
     // Go encodes a nil slice as `null`. Webhooks built on knative.dev/pkg send that when they change nothing.
@@ -267,14 +270,14 @@ fn decode(encoded: &str) -> Result<Value, String> {
         return Ok(Value::Array(Vec::new()));
     }
     if !operations.is_array() {
-        let why = "json: cannot unmarshal object into Go value of type jsonpatch.Patch";
-        return Err(undecodable(why.to_owned()));
+        let error = "json: cannot unmarshal object into Go value of type jsonpatch.Patch";
+        return Err(undecodable(error.to_owned()));
     }
     Ok(operations)
 }
 
-/// A rejection never looks like a success, whatever the webhook made of its status.
-fn refusal(hook: &str, status: Option<Value>) -> Status {
+/// Builds the status for a denial. It is always a failure, regardless of the status that the webhook sent.
+fn denial_status(hook: &str, status: Option<Value>) -> Status {
     let by = format!("admission webhook {hook:?} denied the request");
     let mut given = status.filter(Value::is_object).unwrap_or_else(|| json!({}));
     let text = |name: &str| given.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -294,13 +297,13 @@ fn refusal(hook: &str, status: Option<Value>) -> Status {
     {
         fields.remove("reason");
     }
-    let refused: Status = serde_json::from_value(given).unwrap_or_else(|_| {
+    let denied: Status = serde_json::from_value(given).unwrap_or_else(|_| {
         let mut plain = Status::bad_request(message);
         plain.reason = None;
         plain
     });
-    // Many webhooks give a sentence there, and clients show it.
-    if refused.reason == Some(Reason::Unknown) { refused.because(&reason) } else { refused }
+    // Many webhooks put a sentence in `reason`, and clients display it.
+    if denied.reason == Some(StatusReason::Unknown) { denied.with_custom_reason(&reason) } else { denied }
 }
 
 #[cfg(test)]
@@ -308,35 +311,35 @@ mod tests {
     use base64::Engine;
 
     use super::*;
-    use crate::attributes::Operation;
-    use crate::testing::{Cluster, request as asked};
+    use crate::attributes::AdmissionOperation;
+    use crate::testing::{FakeCluster, request as asked};
 
     fn base64(text: &str) -> String {
         base64::engine::general_purpose::STANDARD.encode(text)
     }
 
     #[test]
-    fn a_webhook_is_told_everything() {
-        let cluster = Cluster::default();
+    fn review_request_has_all_fields() {
+        let cluster = FakeCluster::default();
         let mut request_for = asked(
             &cluster,
-            Operation::Update,
+            AdmissionOperation::Update,
             "autoscaling/v1/horizontalpodautoscalers",
             "status",
             "ns",
             "web",
         );
         request_for.dry_run = true;
-        let matched = Matched {
+        let matched = MatchedResource {
             gvr: Gvr::new("autoscaling", "v2", "horizontalpodautoscalers"),
             gvk: Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler"),
         };
         let object = Document::from_value(json!({"kind": "new"})).unwrap();
         let old = Document::from_value(json!({"kind": "old"})).unwrap();
         let bytes = request("v1", "u", &request_for.attributes(), &matched, Some(&object), Some(&old));
-        let got: Value = serde_json::from_slice(&bytes).unwrap();
+        let actual: Value = serde_json::from_slice(&bytes).unwrap();
         assert_eq!(
-            got,
+            actual,
             json!({
                 "kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1",
                 "request": {
@@ -355,24 +358,24 @@ mod tests {
                 }
             })
         );
-        let mut connect = asked(&cluster, Operation::Connect, "v1/namespaces", "", "", "ns");
+        let mut connect = asked(&cluster, AdmissionOperation::Connect, "v1/namespaces", "", "", "ns");
         connect.gvk = Gvk::new("", "v1", "Namespace");
-        let matched = Matched { gvr: connect.gvr.clone(), gvk: connect.gvk.clone() };
+        let matched = MatchedResource { gvr: connect.gvr.clone(), gvk: connect.gvk.clone() };
         let bytes = request("v1", "u", &connect.attributes(), &matched, None, None);
-        let got: Value = serde_json::from_slice(&bytes).unwrap();
-        for (pointer, wanted) in [
+        let actual: Value = serde_json::from_slice(&bytes).unwrap();
+        for (pointer, expected) in [
             ("/request/object", json!(null)),
             ("/request/oldObject", json!(null)),
             ("/request/options", json!(null)),
             ("/request/namespace", json!("ns")),
             ("/request/operation", json!("CONNECT")),
         ] {
-            assert_eq!(got.pointer(pointer), Some(&wanted), "{pointer}");
+            assert_eq!(actual.pointer(pointer), Some(&expected), "{pointer}");
         }
     }
 
     #[test]
-    fn answers_are_checked() {
+    fn validates_webhook_responses() {
         let review = |response: Value| json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
         let ok = |more: Value| {
             let mut response = json!({"uid": "u", "allowed": true});
@@ -380,7 +383,7 @@ mod tests {
             review(response)
         };
         let patch = base64(r#"[{"op": "add", "path": "/a", "value": 1}]"#);
-        for (mutating, answer, wanted) in [
+        for (mutating, body, expected) in [
             (true, ok(json!({})), "yes"),
             (false, ok(json!({})), "yes"),
             (true, ok(json!({"patch": patch, "patchType": "JSONPatch"})), "yes, with a patch"),
@@ -460,19 +463,20 @@ mod tests {
                 "400: admission webhook \"h.example.com\" denied the request without explanation",
             ),
         ] {
-            let got = match verdict("v1", "u", "h.example.com", mutating, answer.to_string().as_bytes()) {
-                Err(why) => why,
-                Ok(Verdict { refusal: Some(status), .. }) => {
-                    let reason = status.reason.map(|reason| format!(" {reason:?}")).unwrap_or_default();
-                    format!("{}{reason}: {}", status.code, status.message)
-                }
-                Ok(Verdict { patch: Some(_), .. }) => "yes, with a patch".to_owned(),
-                Ok(_) => "yes".to_owned(),
-            };
-            assert_eq!(got, wanted, "{answer}");
+            let actual =
+                match parse_decision("v1", "u", "h.example.com", mutating, body.to_string().as_bytes()) {
+                    Err(error) => error,
+                    Ok(WebhookDecision { denial: Some(status), .. }) => {
+                        let reason = status.reason.map(|reason| format!(" {reason:?}")).unwrap_or_default();
+                        format!("{}{reason}: {}", status.code, status.message)
+                    }
+                    Ok(WebhookDecision { patch: Some(_), .. }) => "yes, with a patch".to_owned(),
+                    Ok(_) => "yes".to_owned(),
+                };
+            assert_eq!(actual, expected, "{body}");
         }
         let response = |response: Value| review(response).to_string();
-        for (answer, wanted) in [
+        for (body, expected) in [
             (
                 "<html>".to_owned(),
                 "couldn't get version/kind; json parse error: json: cannot unmarshal string into Go value of type struct {",
@@ -492,16 +496,16 @@ mod tests {
             (response(json!({"patch": "***"})), "illegal base64 data at input byte 0"),
         ] {
             for mutating in [true, false] {
-                let why = verdict("v1", "u", "h", mutating, answer.as_bytes()).unwrap_err();
-                assert!(why.starts_with(&format!("failed to call webhook: {wanted}")), "{answer}: {why}");
+                let error = parse_decision("v1", "u", "h", mutating, body.as_bytes()).unwrap_err();
+                assert!(error.starts_with(&format!("failed to call webhook: {expected}")), "{body}: {error}");
             }
         }
-        // A sentence where a reason belongs is shown as it is.
+        // A sentence in `reason` is passed on unchanged.
         let friday = response(json!({"uid": "u", "allowed": false, "status": {"reason": "Not on a Friday"}}));
-        let friday = verdict("v1", "u", "h", false, friday.as_bytes()).unwrap().refusal.unwrap();
+        let friday = parse_decision("v1", "u", "h", false, friday.as_bytes()).unwrap().denial.unwrap();
         assert_eq!(serde_json::to_value(friday).unwrap()["reason"], "Not on a Friday");
-        // The older review says neither uid nor type of its patch.
+        // A `v1beta1` response needs neither a UID nor a patch type.
         let old = json!({"response": {"allowed": true, "patch": patch}}).to_string();
-        assert!(verdict("v1beta1", "u", "h", true, old.as_bytes()).unwrap().patch.is_some());
+        assert!(parse_decision("v1beta1", "u", "h", true, old.as_bytes()).unwrap().patch.is_some());
     }
 }

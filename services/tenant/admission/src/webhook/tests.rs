@@ -1,4 +1,4 @@
-//! Webhooks behind real TLS on loopback.
+//! Tests of webhooks against a real TLS server on loopback.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,45 +9,45 @@ use bytes::Bytes;
 use http::{Request, Response};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tenant_outbound::testing::{OneService, TlsServer};
-use tenant_outbound::{ClusterOutbound, Egress, EgressConfig};
+use tenant_outbound::testing::{FakeServiceDirectory, TlsServer};
+use tenant_outbound::{ClusterOutbound, EgressConfig, EgressDialer};
 
-use super::{MutatingWebhooks, ValidatingWebhooks, WebhookMetrics};
-use crate::attributes::Operation;
-use crate::chain::{Admission, Chain};
-use crate::testing::{Cluster, request};
+use super::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
+use crate::attributes::AdmissionOperation;
+use crate::chain::{AdmissionChain, AdmissionPlugin};
+use crate::testing::{FakeCluster, request};
 
 fn base64(bytes: impl AsRef<[u8]>) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-/// A webhook server that answers by path, and what it was asked.
-struct Hooks {
+/// A webhook server that responds according to the request path and records the reviews that it receives.
+struct TestWebhookServer {
     server: TlsServer,
-    asked: Arc<Mutex<Vec<Value>>>,
+    received: Arc<Mutex<Vec<Value>>>,
     outbound: Arc<ClusterOutbound>,
 }
 
-impl Hooks {
-    async fn start() -> Hooks {
-        let asked: Arc<Mutex<Vec<Value>>> = Arc::default();
-        let seen = asked.clone();
+impl TestWebhookServer {
+    async fn start() -> TestWebhookServer {
+        let received: Arc<Mutex<Vec<Value>>> = Arc::default();
+        let recorded = received.clone();
         let server = TlsServer::start(&["127.0.0.1"], move |request| {
             let mut review: Value = serde_json::from_slice(request.body()).unwrap();
             review["path"] = request.uri().path().into();
             review["query"] = request.uri().query().unwrap_or_default().into();
-            seen.lock().push(review.clone());
-            answer(&request, &review)
+            recorded.lock().push(review.clone());
+            respond(&request, &review)
         })
         .await;
         let allow = vec![server.address.to_string()];
-        let egress = Egress::new(&EgressConfig { allow, ..EgressConfig::default() }).unwrap();
-        let directory = Arc::new(OneService(Vec::new()));
-        let outbound = ClusterOutbound::new(directory, None, egress, base_net::tasks::Tasks::new());
-        Hooks { server, asked, outbound }
+        let egress = EgressDialer::new(&EgressConfig { allow, ..EgressConfig::default() }).unwrap();
+        let directory = Arc::new(FakeServiceDirectory(Vec::new()));
+        let outbound = ClusterOutbound::new(directory, None, egress, base_net::tasks::TaskGroup::new());
+        TestWebhookServer { server, received, outbound }
     }
 
-    /// A webhook that is asked at `path`, with whatever else it has.
+    /// Returns a webhook definition that calls `path`, with the extra fields in `more`.
     fn hook(&self, name: &str, path: &str, more: Value) -> Value {
         let mut hook = json!({
             "name": name, "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": 1,
@@ -59,13 +59,13 @@ impl Hooks {
         hook
     }
 
-    /// Paths that were asked since the last time.
+    /// Returns the paths that were called since the last call to this method.
     fn paths(&self) -> Vec<String> {
-        self.asked.lock().drain(..).map(|review| review["path"].as_str().unwrap().to_owned()).collect()
+        self.received.lock().drain(..).map(|review| review["path"].as_str().unwrap().to_owned()).collect()
     }
 }
 
-fn answer(_request: &Request<Bytes>, review: &Value) -> Response<Bytes> {
+fn respond(_request: &Request<Bytes>, review: &Value) -> Response<Bytes> {
     let path = review["path"].as_str().unwrap();
     let mut response = json!({"uid": review["request"]["uid"], "allowed": true});
     let patch = |operations: Value| base64(operations.to_string());
@@ -123,14 +123,15 @@ const MUTATING: &str = "admissionregistration.k8s.io/v1/mutatingwebhookconfigura
 const VALIDATING: &str = "admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 
 #[tokio::test]
-async fn what_a_webhook_says_is_what_a_client_hears() {
-    let hooks = Hooks::start().await;
+async fn webhook_result_determines_client_response() {
+    let hooks = TestWebhookServer::start().await;
     let base = format!("https://{}", hooks.server.address);
     let unreachable = json!({"clientConfig": {"url": "https://127.0.0.1:1/x"}});
     let (ignore, no_dry_run) = (json!({"failurePolicy": "Ignore"}), json!({"sideEffects": "Some"}));
-    let failed =
-        |why: &str| format!("500 Internal error occurred: failed calling webhook \"h.example.com\": {why}");
-    for (path, more, dry_run, wanted) in [
+    let failed = |error: &str| {
+        format!("500 Internal error occurred: failed calling webhook \"h.example.com\": {error}")
+    };
+    for (path, more, dry_run, expected) in [
         ("/allow", json!({}), false, "yes".to_owned()),
         (
             "/deny",
@@ -202,48 +203,45 @@ async fn what_a_webhook_says_is_what_a_client_hears() {
             ),
         ),
     ] {
-        let mut cluster = Cluster::default();
+        let mut cluster = FakeCluster::default();
         let hook = hooks.hook("h.example.com", path, more.clone());
         for kind in [MUTATING, VALIDATING] {
             cluster.put(kind, json!({"metadata": {"name": "c"}, "webhooks": [hook]}));
         }
-        let mut request = request(&cluster, Operation::Create, "v1/configmaps", "", "ns", "x");
+        let mut request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
         request.dry_run = dry_run;
         let object = config_map(json!({}));
-        let mutating = MutatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
-        let validating = ValidatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
+        let mutating = MutatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
+        let validating = ValidatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
         let admitted = mutating.admit(&request.attributes(), Some(&mut object.clone()), None).await;
         let validated = validating.validate(&request.attributes(), Some(&object), None).await.map(drop);
-        for got in [admitted, validated] {
-            let got = got
+        for actual in [admitted, validated] {
+            let actual = actual
                 .map_or_else(|status| format!("{} {}", status.code, status.message), |()| "yes".to_owned());
-            assert_eq!(got, wanted, "{path} {more}");
+            assert_eq!(actual, expected, "{path} {more}");
         }
     }
 }
 
 #[tokio::test]
-async fn an_answer_to_another_question_is_none() {
-    let hooks = Hooks::start().await;
-    let mut cluster = Cluster::default();
+async fn rejects_response_with_wrong_uid() {
+    let hooks = TestWebhookServer::start().await;
+    let mut cluster = FakeCluster::default();
     let hook = hooks.hook("h.example.com", "/other-uid", json!({}));
     cluster.put(VALIDATING, json!({"metadata": {"name": "c"}, "webhooks": [hook]}));
-    let request = request(&cluster, Operation::Create, "v1/configmaps", "", "ns", "x");
-    let plugin = ValidatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
-    let refused =
+    let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
+    let plugin = ValidatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
+    let denied =
         plugin.validate(&request.attributes(), Some(&config_map(json!({}))), None).await.unwrap_err();
-    assert!(
-        refused.message.contains("received invalid webhook response: expected response.uid="),
-        "{refused}"
-    );
+    assert!(denied.message.contains("received invalid webhook response: expected response.uid="), "{denied}");
 }
 
 #[tokio::test]
-async fn mutations_build_on_each_other_and_are_repeated_when_asked_for() {
-    let hooks = Hooks::start().await;
+async fn mutating_webhooks_run_in_order_and_are_reinvoked() {
+    let hooks = TestWebhookServer::start().await;
     let again = json!({"reinvocationPolicy": "IfNeeded"});
-    for (webhooks, data, wanted, order) in [
-        // One after the other, in the order of configurations' names.
+    for (webhooks, data, expected, order) in [
+        // Webhooks run sequentially, in the order of their configurations' names.
         (
             vec![("1", "/patch-a", json!({})), ("2", "/patch-b", json!({}))],
             json!({}),
@@ -256,16 +254,16 @@ async fn mutations_build_on_each_other_and_are_repeated_when_asked_for() {
             json!({"a": "yes", "b": "yes"}),
             vec!["/patch-b", "/patch-a"],
         ),
-        // Nothing to change, nothing to repeat.
+        // Without a change there is no reinvocation.
         (
             vec![("1", "/patch-a", again.clone())],
             json!({"a": "mine"}),
             json!({"a": "mine"}),
             vec!["/patch-a"],
         ),
-        // Its own change is no reason to ask it again.
+        // A webhook's own change does not cause its reinvocation.
         (vec![("1", "/patch-a", again.clone())], json!({}), json!({"a": "yes"}), vec!["/patch-a"]),
-        // Somebody changed the object after it.
+        // A later webhook changed the object.
         (
             vec![("1", "/patch-a", again.clone()), ("2", "/patch-b", again.clone())],
             json!({}),
@@ -279,77 +277,83 @@ async fn mutations_build_on_each_other_and_are_repeated_when_asked_for() {
             vec!["/allow", "/patch-b", "/allow"],
         ),
     ] {
-        let mut cluster = Cluster::default();
+        let mut cluster = FakeCluster::default();
         for (configuration, path, more) in &webhooks {
             let hook = hooks.hook("h.example.com", path, more.clone());
             cluster.put(MUTATING, json!({"metadata": {"name": configuration}, "webhooks": [hook]}));
         }
-        let request = request(&cluster, Operation::Create, "v1/configmaps", "", "ns", "x");
-        let chain = Chain::new(vec![Arc::new(MutatingWebhooks::new(
+        let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
+        let chain = AdmissionChain::new(vec![Arc::new(MutatingAdmissionWebhook::new(
             hooks.outbound.clone(),
             WebhookMetrics::default(),
         ))]);
         let mut object = config_map(data);
         chain.admit(&request.attributes(), Some(&mut object), None).await.unwrap();
-        assert_eq!(object.get("data"), Some(&wanted), "{webhooks:?}");
+        assert_eq!(object.get("data"), Some(&expected), "{webhooks:?}");
         assert_eq!(hooks.paths(), order, "{webhooks:?}");
     }
 }
 
 #[tokio::test]
-async fn a_patch_cannot_make_another_object_of_it() {
-    let hooks = Hooks::start().await;
-    for (path, operation, has_object, wanted) in [
+async fn rejects_invalid_patches() {
+    let hooks = TestWebhookServer::start().await;
+    for (path, operation, has_object, expected) in [
         (
             "/retype",
-            Operation::Create,
+            AdmissionOperation::Create,
             true,
             "Internal error occurred: admission webhook \"h.example.com\" changed kind from \"ConfigMap\" to \"Secret\", which is not allowed",
         ),
         (
             "/does-not-apply",
-            Operation::Create,
+            AdmissionOperation::Create,
             true,
             "Internal error occurred: error in remove for path: '/nothing': Unable to remove nonexistent key: nothing: missing value",
         ),
         (
             "/retype",
-            Operation::Delete,
+            AdmissionOperation::Delete,
             false,
             "Internal error occurred: admission webhook \"h.example.com\" attempted to modify the object, which is not supported for this operation",
         ),
     ] {
-        let mut cluster = Cluster::default();
+        let mut cluster = FakeCluster::default();
         let hook = hooks.hook("h.example.com", path, json!({}));
         cluster.put(MUTATING, json!({"metadata": {"name": "c"}, "webhooks": [hook]}));
         let request = request(&cluster, operation, "v1/configmaps", "", "ns", "x");
         let mut object = config_map(json!({}));
         let old = object.clone();
-        let plugin = MutatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
-        let shown = has_object.then_some(&mut object);
-        let refused = plugin.admit(&request.attributes(), shown, Some(&old)).await.unwrap_err();
-        assert_eq!(refused.message, wanted, "{path}");
+        let plugin = MutatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
+        let submitted = has_object.then_some(&mut object);
+        let denied = plugin.admit(&request.attributes(), submitted, Some(&old)).await.unwrap_err();
+        assert_eq!(denied.message, expected, "{path}");
         assert_eq!(object, old, "the object is unchanged");
     }
 }
 
 #[tokio::test]
-async fn a_webhook_is_shown_the_version_it_asked_for_and_patches_that() {
-    let hooks = Hooks::start().await;
-    let mut cluster = Cluster::default();
+async fn webhook_receives_and_patches_its_matched_version() {
+    let hooks = TestWebhookServer::start().await;
+    let mut cluster = FakeCluster::default();
     let rules = json!([{"operations": ["UPDATE"], "apiGroups": ["autoscaling"], "apiVersions": ["v1"], "resources": ["horizontalpodautoscalers"]}]);
     let hook = hooks.hook("h.example.com", "/patch-a", json!({"rules": rules}));
     cluster.put(MUTATING, json!({"metadata": {"name": "c"}, "webhooks": [hook]}));
-    let request =
-        request(&cluster, Operation::Update, "autoscaling/v2/horizontalpodautoscalers", "", "ns", "x");
+    let request = request(
+        &cluster,
+        AdmissionOperation::Update,
+        "autoscaling/v2/horizontalpodautoscalers",
+        "",
+        "ns",
+        "x",
+    );
     let mut object = config_map(json!({}));
     object.set("apiVersion", "autoscaling/v2");
     object.set("kind", "HorizontalPodAutoscaler");
     let old = object.clone();
-    let plugin = MutatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
+    let plugin = MutatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
     plugin.admit(&request.attributes(), Some(&mut object), Some(&old)).await.unwrap();
-    let asked = hooks.asked.lock().pop().unwrap();
-    for (pointer, wanted) in [
+    let received = hooks.received.lock().pop().unwrap();
+    for (pointer, expected) in [
         ("/request/object/apiVersion", "autoscaling/v1"),
         ("/request/oldObject/apiVersion", "autoscaling/v1"),
         ("/request/kind/version", "v1"),
@@ -358,29 +362,29 @@ async fn a_webhook_is_shown_the_version_it_asked_for_and_patches_that() {
         ("/request/requestResource/version", "v2"),
         ("/query", "timeout=1s"),
     ] {
-        assert_eq!(asked.pointer(pointer), Some(&json!(wanted)), "{pointer}");
+        assert_eq!(received.pointer(pointer), Some(&json!(expected)), "{pointer}");
     }
     assert_eq!((object.api_version(), object.get_str("data.a")), ("autoscaling/v2", Some("yes")));
 }
 
 #[tokio::test]
-async fn warnings_and_annotations_are_noted() {
-    let hooks = Hooks::start().await;
-    let mut cluster = Cluster::default();
+async fn records_warnings_and_audit_annotations() {
+    let hooks = TestWebhookServer::start().await;
+    let mut cluster = FakeCluster::default();
     let two =
         [hooks.hook("w.example.com", "/warn", json!({})), hooks.hook("p.example.com", "/patch-a", json!({}))];
     cluster.put(MUTATING, json!({"metadata": {"name": "c"}, "webhooks": two}));
     let open = hooks.hook("o.example.com", "/500", json!({"failurePolicy": "Ignore"}));
     cluster.put(VALIDATING, json!({"metadata": {"name": "v"}, "webhooks": [open]}));
-    let request = request(&cluster, Operation::Create, "v1/configmaps", "", "ns", "x");
+    let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
     let mut object = config_map(json!({}));
-    let mutating = MutatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
+    let mutating = MutatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
     mutating.admit(&request.attributes(), Some(&mut object), None).await.unwrap();
-    let validating = ValidatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
+    let validating = ValidatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
     validating.validate(&request.attributes(), Some(&object), None).await.unwrap();
     assert_eq!(request.warnings.take(), ["think twice"]);
     let notes = request.annotations.take();
-    for (key, wanted) in [
+    for (key, expected) in [
         ("w.example.com/who", "me".to_owned()),
         (
             "mutation.webhook.admission.k8s.io/round_0_index_0",
@@ -392,21 +396,21 @@ async fn warnings_and_annotations_are_noted() {
         ),
         ("failed-open.validating.webhook.admission.k8s.io/round_0_index_0", "o.example.com".to_owned()),
     ] {
-        assert_eq!(notes.get(key), Some(&wanted), "{notes:?}");
+        assert_eq!(notes.get(key), Some(&expected), "{notes:?}");
     }
     assert!(notes.contains_key("patch.webhook.admission.k8s.io/round_0_index_1"), "{notes:?}");
 }
 
 #[tokio::test]
-async fn validating_webhooks_are_asked_at_the_same_time() {
-    let hooks = Hooks::start().await;
-    let mut cluster = Cluster::default();
+async fn validating_webhooks_are_called_concurrently() {
+    let hooks = TestWebhookServer::start().await;
+    let mut cluster = FakeCluster::default();
     let slow: Vec<Value> = (0..4)
         .map(|at| hooks.hook(&format!("h{at}.example.com"), "/slow", json!({"failurePolicy": "Ignore"})))
         .collect();
     cluster.put(VALIDATING, json!({"metadata": {"name": "c"}, "webhooks": slow}));
-    let request = request(&cluster, Operation::Create, "v1/configmaps", "", "ns", "x");
-    let plugin = ValidatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
+    let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
+    let plugin = ValidatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
     let started = std::time::Instant::now();
     plugin.validate(&request.attributes(), Some(&config_map(json!({}))), None).await.unwrap();
     assert_eq!(hooks.paths().len(), 4);
@@ -418,25 +422,25 @@ async fn validating_webhooks_are_asked_at_the_same_time() {
 }
 
 #[tokio::test]
-async fn a_dead_webhook_fails_fast_for_all_but_one() {
-    let hooks = Hooks::start().await;
-    let mut cluster = Cluster::default();
+async fn unresponsive_webhook_fails_fast_except_for_one_probe() {
+    let hooks = TestWebhookServer::start().await;
+    let mut cluster = FakeCluster::default();
     cluster.put(
         VALIDATING,
         json!({"metadata": {"name": "c"}, "webhooks": [hooks.hook("h.example.com", "/slow", json!({}))]}),
     );
-    let request = request(&cluster, Operation::Create, "v1/configmaps", "", "ns", "x");
-    let plugin = ValidatingWebhooks::new(hooks.outbound.clone(), WebhookMetrics::default());
+    let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
+    let plugin = ValidatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
     let object = config_map(json!({}));
     let round = |requests: usize| {
         let (plugin, request, object) = (&plugin, &request, &object);
         async move {
-            let asked = (0..requests).map(|_| async {
+            let calls = (0..requests).map(|_| async {
                 let started = std::time::Instant::now();
                 plugin.validate(&request.attributes(), Some(object), None).await.unwrap_err();
                 started.elapsed() > Duration::from_millis(900)
             });
-            futures::future::join_all(asked).await.into_iter().filter(|slow| *slow).count()
+            futures::future::join_all(calls).await.into_iter().filter(|slow| *slow).count()
         }
     };
     assert_eq!(round(10).await, 10, "all calls wait for the timeout");
@@ -444,10 +448,10 @@ async fn a_dead_webhook_fails_fast_for_all_but_one() {
 }
 
 #[tokio::test]
-async fn what_becomes_of_a_question_is_counted() {
-    let hooks = Hooks::start().await;
+async fn records_metrics_for_each_outcome() {
+    let hooks = TestWebhookServer::start().await;
     let ignore = json!({"failurePolicy": "Ignore"});
-    for (path, more, wanted) in [
+    for (path, more, expected) in [
         (
             "/allow",
             json!({}),
@@ -475,19 +479,19 @@ async fn what_becomes_of_a_question_is_counted() {
             ],
         ),
     ] {
-        let mut cluster = Cluster::default();
+        let mut cluster = FakeCluster::default();
         let hook = hooks.hook("h.example.com", path, more);
         cluster.put(MUTATING, json!({"metadata": {"name": "c"}, "webhooks": [hook]}));
-        let request = request(&cluster, Operation::Create, "v1/configmaps", "", "ns", "x");
+        let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
         let metrics = WebhookMetrics::default();
-        let plugin = MutatingWebhooks::new(hooks.outbound.clone(), metrics.clone());
+        let plugin = MutatingAdmissionWebhook::new(hooks.outbound.clone(), metrics.clone());
         let _counted = plugin.admit(&request.attributes(), Some(&mut config_map(json!({}))), None).await;
         let mut registry = prometheus_client::registry::Registry::default();
         metrics.register(&mut registry);
         let mut exposed = String::new();
         prometheus_client::encoding::prometheus_text::encode(&mut exposed, &registry).unwrap();
-        for wanted in wanted {
-            assert!(exposed.contains(wanted), "{path}: {wanted} is not in\n{exposed}");
+        for expected in expected {
+            assert!(exposed.contains(expected), "{path}: {expected} is not in\n{exposed}");
         }
     }
 }

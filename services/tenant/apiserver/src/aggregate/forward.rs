@@ -1,7 +1,7 @@
-//! A request passed on to the server behind, and its answer back.
+//! Proxies requests to aggregated API servers.
 //!
-//! The server behind believes who asks, because of the certificate that this one shows: the cluster's front proxy.
-//! What goes wrong on the way is said in plain text, as upstream says it: clients tell it by the code.
+//! The backend trusts the identity headers because the proxy presents the cluster's front proxy certificate.
+//! Proxy errors are plain text, as upstream: clients rely on the status code.
 
 use std::time::Duration;
 
@@ -11,62 +11,71 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tenant_client::UserInfo;
 use tenant_outbound::OutboundError;
 
-use super::Elsewhere;
+use super::AggregatedApi;
 use crate::body::{Response, empty, erase};
 use crate::paths;
-use crate::pipeline::{Call, Inbound};
+use crate::pipeline::{ApiRequest, RequestPayload};
 use crate::{kubelet, openapi, proxy, streams};
 
-/// Reaching a server, TLS included.
-const CONNECT: Duration = Duration::from_secs(20);
-/// Clients ask all servers what they have, and wait for the slowest.
-const DISCOVERY: Duration = Duration::from_secs(5);
+/// Timeout for connecting to a backend, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for discovery requests. It is short because clients query all servers and wait for the slowest.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a server's answer is not passed back.
-struct Refusal(u16, String);
+/// A proxy failure: HTTP status code and message.
+struct ProxyError(u16, String);
 
-impl Refusal {
-    fn unreachable(cause: impl std::fmt::Display) -> Refusal {
-        Refusal(503, format!("error trying to reach service: {cause}"))
+impl ProxyError {
+    fn unreachable(cause: impl std::fmt::Display) -> ProxyError {
+        ProxyError(503, format!("error trying to reach service: {cause}"))
     }
     fn response(&self) -> Response {
-        let mut response = paths::plain(self.0, "text/plain; charset=utf-8", format!("{}\n", self.1));
+        let mut response =
+            paths::plain_response(self.0, "text/plain; charset=utf-8", format!("{}\n", self.1));
         response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         response
     }
 }
 
-/// Passes a request on and the answer back.
-pub async fn answer(call: &Call, to: &Elsewhere, inbound: Inbound) -> Result<Response, Status> {
+/// Forwards a request to the aggregated API server and returns its response.
+pub async fn handle(
+    call: &ApiRequest,
+    to: &AggregatedApi,
+    inbound: RequestPayload,
+) -> Result<Response, Status> {
     if !to.available {
-        return Ok(Refusal(503, "service unavailable".to_owned()).response());
+        return Ok(ProxyError(503, "service unavailable".to_owned()).response());
     }
-    if let Some(converted) = openapi::converted(call, to).await {
+    if let Some(converted) = openapi::serve_converted_v3(call, to).await {
         return converted;
     }
-    let passed = pass(call, to, inbound);
+    let passed = proxy_request(call, to, inbound);
     let answered = if call.info.resource.is_none() {
-        tokio::time::timeout(DISCOVERY, passed)
+        tokio::time::timeout(DISCOVERY_TIMEOUT, passed)
             .await
-            .unwrap_or_else(|_| Err(Refusal::unreachable("context deadline exceeded")))
+            .unwrap_or_else(|_| Err(ProxyError::unreachable("context deadline exceeded")))
     } else {
         passed.await
     };
     Ok(answered.unwrap_or_else(|refusal| refusal.response()))
 }
 
-async fn pass(call: &Call, to: &Elsewhere, inbound: Inbound) -> Result<Response, Refusal> {
+async fn proxy_request(
+    call: &ApiRequest,
+    to: &AggregatedApi,
+    inbound: RequestPayload,
+) -> Result<Response, ProxyError> {
     let upgrading = call.headers.contains_key(UPGRADE);
     let unreachable = |cause: String| match upgrading {
-        true => Refusal(503, format!("error dialing backend: {cause}")),
-        false => Refusal::unreachable(cause),
+        true => ProxyError(503, format!("error dialing backend: {cause}")),
+        false => ProxyError::unreachable(cause),
     };
     let destination = to.destination(&call.plane).map_err(unreachable)?;
-    let connected = call.plane.outbound().connect(&destination, CONNECT).await;
+    let connected = call.plane.outbound().connect(&destination, CONNECT_TIMEOUT).await;
     let connection = connected.map_err(|cause| match cause {
         OutboundError::NoEndpoint(why) => {
             tracing::debug!(service = %to.name, why, "aggregated API has no ready endpoint");
-            Refusal(503, "service unavailable".to_owned())
+            ProxyError(503, "service unavailable".to_owned())
         }
         cause => unreachable(cause.to_string()),
     })?;
@@ -76,23 +85,23 @@ async fn pass(call: &Call, to: &Elsewhere, inbound: Inbound) -> Result<Response,
         Some(query) => format!("{}?{query}", call.uri.path()),
         None => call.uri.path().to_owned(),
     };
-    let headers = forwarded(call, &authority, upgrading);
+    let headers = forwarded_headers(call, &authority, upgrading);
     let body = if upgrading { empty() } else { inbound.body };
-    let wrong = |status: Status| Refusal(status.code, status.message);
-    let request = streams::build(call.method.clone(), &target, headers, body).map_err(wrong)?;
+    let wrong = |status: Status| ProxyError(status.code, status.message);
+    let request = streams::build_request(call.method.clone(), &target, headers, body).map_err(wrong)?;
     let response = sender.send_request(request).await.map_err(|cause| unreachable(cause.to_string()))?;
     let response = response.map(erase);
     let code = response.status();
     if upgrading && code == StatusCode::SWITCHING_PROTOCOLS {
-        return streams::join(call, inbound.upgrade, response).map_err(wrong);
+        return streams::relay_upgraded(call, inbound.upgrade, response).map_err(wrong);
     }
     if upgrading && code.as_u16() < 400 {
-        return Err(Refusal(503, format!("invalid upgrade response: status code {}", code.as_u16())));
+        return Err(ProxyError(503, format!("invalid upgrade response: status code {}", code.as_u16())));
     }
     if code.is_redirection() && response.headers().contains_key(LOCATION) {
-        // It would lead a client, with its credentials, to wherever the server behind likes.
+        // A redirect would let the backend send a client, with its credentials, to any address.
         let why = "the backend attempted to redirect this request, which is not permitted";
-        return Err(Refusal(502, why.to_owned()));
+        return Err(ProxyError(502, why.to_owned()));
     }
     let (mut parts, body) = response.into_parts();
     proxy::strip_hop_by_hop(&mut parts.headers);
@@ -100,15 +109,15 @@ async fn pass(call: &Call, to: &Elsewhere, inbound: Inbound) -> Result<Response,
     Ok(http::Response::from_parts(parts, body))
 }
 
-fn forwarded(call: &Call, authority: &str, upgrading: bool) -> HeaderMap {
+fn forwarded_headers(call: &ApiRequest, authority: &str, upgrading: bool) -> HeaderMap {
     let mut headers = call.headers.clone();
     streams::strip_credentials(&mut headers);
     if !upgrading {
         proxy::strip_hop_by_hop(&mut headers);
     }
-    // The body may come in pieces of another size than the client's.
+    // The body may be forwarded in chunks that differ from the client's.
     headers.remove(CONTENT_LENGTH);
-    identify(&mut headers, &call.user);
+    set_identity_headers(&mut headers, &call.user);
     let mut set = |name: HeaderName, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
             headers.insert(name, value);
@@ -124,11 +133,11 @@ fn forwarded(call: &Call, authority: &str, upgrading: bool) -> HeaderMap {
     headers
 }
 
-/// Who asks, in the headers that servers behind a front proxy read.
-pub(super) fn identify(headers: &mut HeaderMap, user: &UserInfo) {
+/// Adds the `X-Remote-*` headers that identify the user to a server behind a front proxy.
+pub(super) fn set_identity_headers(headers: &mut HeaderMap, user: &UserInfo) {
     let mut add = |name: &str, value: &str| {
         let name = HeaderName::from_bytes(name.as_bytes());
-        // As bytes: names of users may be in any language.
+        // Use bytes because user names may contain non-ASCII characters.
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.as_bytes())) {
             headers.append(name, value);
         }
@@ -156,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_user_travels_in_headers_and_nobody_elses_does() {
+    fn identity_headers_replace_client_supplied_ones() {
         let mut headers = HeaderMap::new();
         headers.insert("x-remote-user", HeaderValue::from_static("root"));
         headers.insert("authorization", HeaderValue::from_static("Bearer x"));
@@ -164,7 +173,7 @@ mod tests {
         let mut user = UserInfo::component("ann");
         user.uid = "7".to_owned();
         user.extra.insert("Example.com/Scopes".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
-        identify(&mut headers, &user);
+        set_identity_headers(&mut headers, &user);
         let mut shown: Vec<String> =
             headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
         shown.sort();

@@ -1,13 +1,13 @@
-//! The API of an aggregated server, for loops of this process.
+//! A client of aggregated API servers for in-process controllers.
 //!
-//! Namespaces are emptied and garbage is collected wherever objects live. These loops want metadata and nothing
-//! else, so nothing else is asked for.
+//! The namespace controller and the garbage collector also handle objects stored in aggregated servers. They
+//! only need metadata, so only metadata is requested.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Document, Gvr, Object, Reason, Status};
+use api_machinery::{Document, Gvr, Object, Status, StatusReason};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -16,48 +16,49 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tenant_client::{
-    DeleteOptions, ListOptions, ObjectList, Patch, Propagation, ServedElsewhere, UserInfo, WatchEvent,
-    WatchOptions, WatchStream,
+    AggregatedResource, DeleteOptions, ListOptions, ObjectList, PatchRequest, PropagationPolicy, UserInfo,
+    WatchEvent, WatchOptions, WatchStream,
 };
-use tenant_outbound::Limits;
+use tenant_outbound::CallLimits;
 
-use super::{Elsewhere, forward, heard};
+use super::{AggregatedApi, discovery_cache, forward};
 use crate::body::{BodyError, empty, erase, read_within};
 use crate::plane::ControlPlane;
 use crate::query::encode;
 use crate::{kubelet, streams};
 
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), response_bytes: 4 << 20 };
-const CONNECT: Duration = Duration::from_secs(20);
-/// Objects that a page of a list is asked for.
-const PAGE: usize = 250;
-/// Of one list: what this process holds of a tenant's server. Upstream's collector has no bound, and a machine of
-/// its own.
-const OBJECTS: usize = 20_000;
-/// Of one object, without what these loops do not look at.
-const OBJECT_BYTES: usize = 8 * 1024;
-/// Resources that loops follow.
-const FOLLOWED: usize = 256;
-/// One event of a watch: an object as large as this server would take, and its envelope.
-const LINE_BYTES: usize = 4 << 20;
+const LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(30), response_bytes: 4 << 20 };
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Objects requested per list page.
+const PAGE_SIZE: usize = 250;
+/// Maximum objects per list, which limits the memory that a tenant's server can use in this process.
+/// Upstream's garbage collector has no limit, but does not share its machine.
+const MAX_LIST_OBJECTS: usize = 20_000;
+/// Maximum size of an object after removing the fields that controllers do not read.
+const MAX_OBJECT_BYTES: usize = 8 * 1024;
+/// Maximum number of aggregated resources that controllers watch.
+const MAX_WATCHED_RESOURCES: usize = 256;
+/// Maximum size of a watch event: the largest object that this server accepts, plus its envelope.
+const MAX_EVENT_BYTES: usize = 4 << 20;
 
-const ONE: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
-const MANY: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
+const ACCEPT_METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
+const ACCEPT_METADATA_LIST: &str =
+    "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
 
-/// What servers behind this one serve, each resource once.
-pub async fn served(plane: &ControlPlane) -> tenant_client::Elsewhere {
-    let (registered, heard) = heard::discovered(plane).await;
-    let mut all = tenant_client::Elsewhere::default();
+/// Returns the resources of all aggregated servers, each in one version only.
+pub async fn served_resources(plane: &ControlPlane) -> tenant_client::AggregatedApis {
+    let (registered, discovered) = discovery_cache::discover(plane).await;
+    let mut all = tenant_client::AggregatedApis::default();
     let mut known = HashSet::new();
-    for (one, heard) in registered.elsewhere.iter().zip(heard) {
-        let Some(resources) = heard else {
-            all.silent.push(one.api_version());
+    for (one, discovered) in registered.aggregated.iter().zip(discovered) {
+        let Some(resources) = discovered else {
+            all.unavailable.push(one.api_version());
             continue;
         };
         for info in resources.iter() {
             let is_new = known.insert((info.gvr.group.clone(), info.gvr.resource.clone()));
-            if is_new && all.served.len() < FOLLOWED {
-                all.served.push(ServedElsewhere {
+            if is_new && all.served.len() < MAX_WATCHED_RESOURCES {
+                all.served.push(AggregatedResource {
                     gvr: info.gvr.clone(),
                     gvk: info.gvk.clone(),
                     namespaced: info.namespaced,
@@ -69,14 +70,14 @@ pub async fn served(plane: &ControlPlane) -> tenant_client::Elsewhere {
     all
 }
 
-/// One user's access to one version that is served elsewhere.
-pub struct Remote<'a> {
+/// A client of one aggregated group version, acting as one user.
+pub struct RemoteClient<'a> {
     pub plane: &'a Arc<ControlPlane>,
     pub user: &'a UserInfo,
-    pub to: Arc<Elsewhere>,
+    pub to: Arc<AggregatedApi>,
 }
 
-impl Remote<'_> {
+impl RemoteClient<'_> {
     fn path(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> String {
         let mut path = self.to.path();
         if let Some(namespace) = namespace {
@@ -93,7 +94,7 @@ impl Remote<'_> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static(accept));
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-        forward::identify(&mut headers, self.user);
+        forward::set_identity_headers(&mut headers, self.user);
         headers
     }
 
@@ -115,42 +116,43 @@ impl Remote<'_> {
             .body(body)
             .map_err(|cause| Status::internal(cause.to_string()))?;
         *request.headers_mut() = headers;
-        let answer = self.plane.outbound().call(&destination, request, LIMITS).await;
-        let answer =
-            answer.map_err(|cause| Status::unavailable(format!("error trying to reach service: {cause}")))?;
-        if !answer.status().is_success() {
-            return Err(refusal(answer.status(), answer.body()));
+        let response = self.plane.outbound().call(&destination, request, LIMITS).await;
+        let response = response
+            .map_err(|cause| Status::unavailable(format!("error trying to reach service: {cause}")))?;
+        if !response.status().is_success() {
+            return Err(status_from_response(response.status(), response.body()));
         }
-        serde_json::from_slice(answer.body()).map_err(|cause| Status::internal(cause.to_string()))
+        serde_json::from_slice(response.body()).map_err(|cause| Status::internal(cause.to_string()))
     }
 
     pub async fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
-        let headers = self.headers(ONE, "application/json");
+        let headers = self.headers(ACCEPT_METADATA, "application/json");
         let value = self.send(Method::GET, &self.path(of, namespace, name), headers, None).await?;
-        object(of, value)
+        metadata_only_object(of, value)
     }
 
     pub async fn list(&self, of: &Gvr, options: &ListOptions) -> Result<ObjectList, Status> {
         let path = self.path(of, options.namespace.as_deref(), "");
         let mut list = ObjectList { revision: 0, items: Vec::new() };
         let mut next = String::new();
-        let mut seen = 0;
+        let mut counted = 0;
         loop {
-            let target = format!("{path}?limit={PAGE}&continue={}", encode(&next));
-            let mut page =
-                self.send(Method::GET, &target, self.headers(MANY, "application/json"), None).await?;
+            let target = format!("{path}?limit={PAGE_SIZE}&continue={}", encode(&next));
+            let mut page = self
+                .send(Method::GET, &target, self.headers(ACCEPT_METADATA_LIST, "application/json"), None)
+                .await?;
             let items = match page.get_mut("items").map(Value::take) {
                 Some(Value::Array(items)) => items,
                 _ => Vec::new(),
             };
-            // However few there are on a page, lists end.
-            seen += items.len().max(PAGE);
-            if seen > OBJECTS {
-                let why = format!("{} has more than {OBJECTS} objects", of.group_resource());
+            // Count short pages as full, so that pagination always ends.
+            counted += items.len().max(PAGE_SIZE);
+            if counted > MAX_LIST_OBJECTS {
+                let why = format!("{} has more than {MAX_LIST_OBJECTS} objects", of.group_resource());
                 return Err(Status::internal(why));
             }
             for item in items {
-                let object = object(of, item)?;
+                let object = metadata_only_object(of, item)?;
                 if options.labels.matches(&object.header.labels) {
                     list.items.push(object);
                 }
@@ -169,17 +171,17 @@ impl Remote<'_> {
         of: &Gvr,
         namespace: Option<&str>,
         name: &str,
-        patch: &Patch,
+        patch: &PatchRequest,
     ) -> Result<Arc<Object>, Status> {
         let (content_type, body) = match patch {
-            Patch::Json(patch) => ("application/json-patch+json", patch),
-            Patch::Merge(patch) => ("application/merge-patch+json", patch),
-            Patch::Strategic(patch) => ("application/strategic-merge-patch+json", patch),
-            Patch::Apply { .. } => return Err(Status::method_not_allowed()),
+            PatchRequest::Json(patch) => ("application/json-patch+json", patch),
+            PatchRequest::Merge(patch) => ("application/merge-patch+json", patch),
+            PatchRequest::Strategic(patch) => ("application/strategic-merge-patch+json", patch),
+            PatchRequest::Apply { .. } => return Err(Status::method_not_allowed()),
         };
-        let headers = self.headers(ONE, content_type);
+        let headers = self.headers(ACCEPT_METADATA, content_type);
         let target = self.path(of, namespace, name);
-        object(of, self.send(Method::PATCH, &target, headers, Some(body.clone())).await?)
+        metadata_only_object(of, self.send(Method::PATCH, &target, headers, Some(body.clone())).await?)
     }
 
     pub async fn delete(
@@ -192,9 +194,9 @@ impl Remote<'_> {
         let mut body = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
         if let Some(propagation) = options.propagation {
             body["propagationPolicy"] = match propagation {
-                Propagation::Background => "Background",
-                Propagation::Foreground => "Foreground",
-                Propagation::Orphan => "Orphan",
+                PropagationPolicy::Background => "Background",
+                PropagationPolicy::Foreground => "Foreground",
+                PropagationPolicy::Orphan => "Orphan",
             }
             .into();
         }
@@ -217,28 +219,28 @@ impl Remote<'_> {
         let unreachable =
             |cause: String| Status::unavailable(format!("error trying to reach service: {cause}"));
         let destination = self.to.destination(self.plane).map_err(unreachable)?;
-        let connection = self.plane.outbound().connect(&destination, CONNECT).await;
+        let connection = self.plane.outbound().connect(&destination, CONNECT_TIMEOUT).await;
         let connection = connection.map_err(|cause| unreachable(cause.to_string()))?;
-        let mut headers = self.headers(ONE, "application/json");
+        let mut headers = self.headers(ACCEPT_METADATA, "application/json");
         let host = HeaderValue::from_str(&connection.authority);
         headers.extend(host.map(|host| (http::header::HOST, host)));
         let mut sender = kubelet::handshake(self.plane, connection.stream).await.map_err(unreachable)?;
         let path = self.path(of, options.namespace.as_deref(), "");
         let target = format!("{path}?watch=true&allowWatchBookmarks=true&resourceVersion={}", options.after);
-        let request = streams::build(Method::GET, &target, headers, empty())?;
+        let request = streams::build_request(Method::GET, &target, headers, empty())?;
         let response = sender.send_request(request).await.map_err(|cause| unreachable(cause.to_string()))?;
         let code = response.status();
         let body = erase(response.into_body());
         if !code.is_success() {
-            return Err(refusal(code, &read_within(body, 64 * 1024).await.unwrap_or_default()));
+            return Err(status_from_response(code, &read_within(body, 64 * 1024).await.unwrap_or_default()));
         }
         let of = of.clone();
-        let events = lines(body.into_data_stream().boxed()).map(move |line| event(&of, &line?));
+        let events = lines(body.into_data_stream().boxed()).map(move |line| parse_event(&of, &line?));
         Ok(events.boxed())
     }
 }
 
-/// The lines of a body, each without its end.
+/// Splits a body into lines, without the newlines.
 fn lines(body: BoxStream<'static, Result<Bytes, BodyError>>) -> BoxStream<'static, Result<Vec<u8>, Status>> {
     let broken = |cause: BodyError| Status::unavailable(cause.to_string());
     let state = (body.map_err(broken), Vec::new());
@@ -249,7 +251,7 @@ fn lines(body: BoxStream<'static, Result<Bytes, BodyError>>) -> BoxStream<'stati
                 read.truncate(end);
                 return Ok(Some((read, (body, rest))));
             }
-            if read.len() > LINE_BYTES {
+            if read.len() > MAX_EVENT_BYTES {
                 return Err(Status::internal("watch event is too large"));
             }
             match body.try_next().await? {
@@ -261,7 +263,7 @@ fn lines(body: BoxStream<'static, Result<Bytes, BodyError>>) -> BoxStream<'stati
     .boxed()
 }
 
-fn event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
+fn parse_event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
     let mut event: Value =
         serde_json::from_slice(line).map_err(|cause| Status::internal(cause.to_string()))?;
     let mut member = |name: &str| event.get_mut(name).map(Value::take).unwrap_or_default();
@@ -270,7 +272,7 @@ fn event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
         let unknown = || Status::internal("the watch ended with an error");
         return Err(serde_json::from_value(body).unwrap_or_else(|_| unknown()));
     }
-    let object = object(of, body)?;
+    let object = metadata_only_object(of, body)?;
     match kind.as_str() {
         Some("ADDED") => Ok(WatchEvent::Added(object)),
         Some("MODIFIED") => Ok(WatchEvent::Modified(object)),
@@ -280,8 +282,8 @@ fn event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
     }
 }
 
-/// What loops look at of an object of its own resource: who it is, whose, and what keeps it.
-fn object(of: &Gvr, value: Value) -> Result<Arc<Object>, Status> {
+/// Reduces an object to the metadata that controllers read: identity, owners and finalizers.
+fn metadata_only_object(of: &Gvr, value: Value) -> Result<Arc<Object>, Status> {
     let wrong = |cause: String| {
         Status::internal(format!("invalid {} from aggregated API server: {cause}", of.group_resource()))
     };
@@ -294,14 +296,14 @@ fn object(of: &Gvr, value: Value) -> Result<Arc<Object>, Status> {
     }
     document.set("metadata", metadata);
     let object = Object::from_document(&document).map_err(|cause| wrong(cause.to_string()))?;
-    if object.body().len() > OBJECT_BYTES {
-        return Err(wrong(format!("an object with more than {OBJECT_BYTES} bytes of metadata")));
+    if object.body().len() > MAX_OBJECT_BYTES {
+        return Err(wrong(format!("an object with more than {MAX_OBJECT_BYTES} bytes of metadata")));
     }
     Ok(Arc::new(object))
 }
 
-/// What an answer that is no success says.
-pub fn refusal(code: StatusCode, body: &[u8]) -> Status {
+/// Converts an error response to a `Status`.
+pub fn status_from_response(code: StatusCode, body: &[u8]) -> Status {
     if let Ok(status) = serde_json::from_slice::<Status>(body)
         && status.code >= 400
     {
@@ -310,7 +312,7 @@ pub fn refusal(code: StatusCode, body: &[u8]) -> Status {
     let text = String::from_utf8_lossy(body).trim().to_owned();
     match code.as_u16() {
         404 => Status::no_route(),
-        code => Status::failure(code, Reason::Unknown, text),
+        code => Status::failure(code, StatusReason::Unknown, text),
     }
 }
 
@@ -319,7 +321,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn events_are_lines_however_they_arrive() {
+    async fn parses_events_across_chunk_boundaries() {
         let of = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
         let sent = concat!(
             r#"{"type":"ADDED","object":{"metadata":{"name":"a","resourceVersion":"7"}}}"#,
@@ -331,7 +333,8 @@ mod tests {
         );
         for size in [1, 7, 80, 1000] {
             let pieces: Vec<_> = sent.as_bytes().chunks(size).map(|one| Ok(Bytes::from(one))).collect();
-            let events = lines(futures::stream::iter(pieces).boxed()).map(|line| event(&of, &line.unwrap()));
+            let events =
+                lines(futures::stream::iter(pieces).boxed()).map(|line| parse_event(&of, &line.unwrap()));
             let shown: Vec<String> = events
                 .map(|event| match event {
                     Ok(WatchEvent::Added(object)) => {
@@ -348,12 +351,15 @@ mod tests {
     }
 
     #[test]
-    fn little_of_an_object_is_kept() {
+    fn keeps_only_bounded_metadata() {
         let of = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
         let long = "x".repeat(100_000);
-        let kept = object(&of, json!({"metadata": {"name": "a", "annotations": {"a": long}}, "spec": long}));
+        let kept = metadata_only_object(
+            &of,
+            json!({"metadata": {"name": "a", "annotations": {"a": long}}, "spec": long}),
+        );
         assert!(kept.unwrap().body().len() < 100);
-        let refused = object(&of, json!({"metadata": {"name": "a", "finalizers": [long]}}));
+        let refused = metadata_only_object(&of, json!({"metadata": {"name": "a", "finalizers": [long]}}));
         assert!(refused.unwrap_err().message.contains("8192 bytes"));
     }
 }

@@ -1,9 +1,9 @@
-//! FlowSchemas and PriorityLevelConfigurations, compiled: which level a request belongs to, and what it may take.
+//! Compiled FlowSchemas and PriorityLevelConfigurations: request classification and seat limits.
 //!
-//! Pure. Nearly all clusters have the same objects, so [`Rules`] are shared between those whose objects are the
-//! same bytes; a fresh cluster costs none.
+//! This module does no I/O. Nearly all clusters have the same objects, so clusters with byte-identical
+//! objects share one `FlowRules`, and a new cluster allocates none.
 //!
-//! Facts: upstream's `apiserver/pkg/util/flowcontrol` (`rule.go`, `apf_controller.go`).
+//! Upstream: `apiserver/pkg/util/flowcontrol` (`rule.go`, `apf_controller.go`).
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,95 +14,95 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
-use store_mvcc::Snapshot;
+use store_mvcc::CollectionSnapshot;
 use tenant_client::UserInfo;
 use tenant_registry::bootstrap;
 
-use super::upkeep;
+use super::ensurer;
 use crate::request::{RequestInfo, ResourcePath};
 
-/// What all levels of a cluster share out: upstream's `--max-requests-inflight` and
-/// `--max-mutating-requests-inflight` together.
-pub const SEATS: f64 = 600.0;
+/// Total seats divided among a cluster's priority levels: the sum of upstream's `--max-requests-inflight` and
+/// `--max-mutating-requests-inflight`.
+pub const TOTAL_SEATS: f64 = 600.0;
 
-/// Of a level's seats, what one request may take at most.
-const WIDEST_PART: f64 = 0.15;
+/// Maximum fraction of a level's seats that one request may take.
+const MAX_WIDTH_FRACTION: f64 = 0.15;
 
-/// Schemas and levels that are looked at, the first by name. Every request is held against all schemas, and a cluster
-/// has a dozen.
-const LOOKED_AT: usize = 1000;
+/// Maximum number of schemas, and of levels, that are used, in name order. Every request is matched against
+/// all schemas, and a typical cluster has a dozen.
+const MAX_OBJECTS: usize = 1000;
 
 pub const SCHEMAS: &str = "flowschemas";
 pub const LEVELS: &str = "prioritylevelconfigurations";
 
-/// What one cluster's flow control is made of.
+/// The compiled flow control configuration of a cluster.
 #[derive(Debug)]
-pub struct Rules {
-    /// The first that matches decides.
-    schemas: Vec<Schema>,
-    levels: Vec<Level>,
-    /// Seats that levels lend one another.
+pub struct FlowRules {
+    /// Sorted by precedence. The first match wins.
+    schemas: Vec<FlowSchema>,
+    levels: Vec<PriorityLevel>,
+    /// Total seats that levels can lend to each other.
     pub lendable: u32,
-    /// Nothing that every cluster has is missing or changed.
-    pub are_complete: bool,
-    /// Names and bodies of schemas and of levels, which these rules are.
+    /// True if the default objects need no reconciliation.
+    pub is_reconciled: bool,
+    /// Names and bodies of the schemas and levels that these rules were compiled from.
     source: [Vec<(Arc<str>, Bytes)>; 2],
 }
 
 #[derive(Debug)]
-pub struct Schema {
+pub struct FlowSchema {
     pub name: Arc<str>,
     precedence: i64,
-    /// Requests of one flow wait in one queue. `None`: all of the schema's are one.
-    flows: Option<Distinguisher>,
-    rules: Vec<Rule>,
+    /// Splits requests into flows, each with its own queue. With `None`, the schema has one flow.
+    distinguisher: Option<Distinguisher>,
+    rules: Vec<PolicyRule>,
     level: usize,
 }
 
 #[derive(Debug)]
-pub struct Level {
+pub struct PriorityLevel {
     pub name: Arc<str>,
-    pub limits: Limits,
+    pub limits: LevelLimits,
 }
 
-/// In seats.
+/// Limits of a priority level, in seats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Needs no seat; counted all the same.
+pub struct LevelLimits {
+    /// Requests are never limited, but are still counted.
     pub exempt: bool,
     /// The level's share.
     pub nominal: u32,
-    /// What it lends to nobody.
-    pub least: u32,
-    /// With what it may borrow.
-    pub most: u32,
-    /// Where requests wait; without it they are refused.
-    pub queue: Option<Queue>,
+    /// Seats that the level never lends.
+    pub min_seats: u32,
+    /// Nominal seats plus the seats that the level may borrow.
+    pub max_seats: u32,
+    /// Queue limits. Without a queue, excess requests are rejected.
+    pub queue: Option<QueueLimits>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Queue {
-    pub waiting: usize,
-    pub waiting_per_flow: usize,
-    /// The most that one request may take.
-    pub widest: u32,
+pub struct QueueLimits {
+    pub max_waiting: usize,
+    pub max_waiting_per_flow: usize,
+    /// Maximum seats for one request.
+    pub max_width: u32,
 }
 
-/// Where a request belongs.
+/// The schema, priority level and flow of a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Class<'a> {
-    pub schema: &'a Schema,
-    pub level: &'a Level,
-    /// Who shares a queue with it: a user, a namespace, or everybody.
+pub struct RequestClass<'a> {
+    pub schema: &'a FlowSchema,
+    pub level: &'a PriorityLevel,
+    /// The flow distinguisher: a user name, a namespace, or empty.
     pub flow: &'a str,
 }
 
-impl Rules {
-    /// The rules of these two collections: another cluster's if its objects are the same.
-    pub fn shared(schemas: &Snapshot, levels: &Snapshot) -> Arc<Rules> {
-        static SHARED: LazyLock<Mutex<HashMap<u64, Weak<Rules>>>> = LazyLock::new(Mutex::default);
+impl FlowRules {
+    /// Compiles the two collections, or reuses the rules of another cluster with identical objects.
+    pub fn shared(schemas: &CollectionSnapshot, levels: &CollectionSnapshot) -> Arc<FlowRules> {
+        static SHARED: LazyLock<Mutex<HashMap<u64, Weak<FlowRules>>>> = LazyLock::new(Mutex::default);
         let source = [schemas, levels].map(|snapshot| {
-            let entries = snapshot.entries.values().take(LOOKED_AT);
+            let entries = snapshot.entries.values().take(MAX_OBJECTS);
             entries.map(|entry| (entry.key.name.clone(), entry.value.body.clone())).collect::<Vec<_>>()
         });
         let mut hasher = DefaultHasher::new();
@@ -112,7 +112,7 @@ impl Rules {
         if let Some(rules) = known.filter(|rules| rules.source == source) {
             return rules;
         }
-        let rules = Arc::new(Rules::compile(source));
+        let rules = Arc::new(FlowRules::compile(source));
         let mut shared = SHARED.lock();
         if shared.len() >= 1024 && shared.len().is_power_of_two() {
             shared.retain(|_, rules| rules.strong_count() > 0);
@@ -121,72 +121,72 @@ impl Rules {
         rules
     }
 
-    fn compile(source: [Vec<(Arc<str>, Bytes)>; 2]) -> Rules {
+    fn compile(source: [Vec<(Arc<str>, Bytes)>; 2]) -> FlowRules {
         let [schemas, levels] = source.each_ref().map(|objects| {
             objects
                 .iter()
                 .filter_map(|(_, body)| serde_json::from_slice(body).ok())
                 .collect::<Vec<Document>>()
         });
-        let are_complete = upkeep::plan(&schemas, &levels).is_empty();
+        let are_complete = ensurer::plan(&schemas, &levels).is_empty();
         let [mut schemas, mut levels] = source.clone();
-        // Without these two, somebody's requests would belong nowhere: they are there even while they are not.
+        // Without the mandatory objects some requests would match nothing, so add them if they are missing.
         for (objects, resource) in [(&mut schemas, SCHEMAS), (&mut levels, LEVELS)] {
             for (gvr, object) in bootstrap::flow_control() {
                 let mandatory = bootstrap::MANDATORY_FLOWS.contains(&object.name());
-                let lacks = || objects.iter().all(|(name, _)| **name != *object.name());
-                if *gvr.resource == *resource && mandatory && lacks() {
+                let is_missing = || objects.iter().all(|(name, _)| **name != *object.name());
+                if *gvr.resource == *resource && mandatory && is_missing() {
                     objects.push((object.name().into(), object.to_stored().0));
                 }
             }
         }
         let found: Vec<(Arc<str>, LevelSpec)> = specs(&levels).collect();
         let shares: f64 = found.iter().map(|(_, spec)| f64::from(spec.common().shares())).sum();
-        let levels: Vec<Level> = found
+        let levels: Vec<PriorityLevel> = found
             .iter()
-            .map(|(name, spec)| Level { name: name.clone(), limits: spec.limits(shares) })
+            .map(|(name, spec)| PriorityLevel { name: name.clone(), limits: spec.limits(shares) })
             .collect();
-        let places: HashMap<&str, usize> =
+        let level_indexes: HashMap<&str, usize> =
             levels.iter().enumerate().map(|(at, level)| (&*level.name, at)).collect();
-        let mut schemas: Vec<Schema> = specs::<SchemaSpec>(&schemas)
+        let mut schemas: Vec<FlowSchema> = specs::<SchemaSpec>(&schemas)
             .filter_map(|(name, spec)| {
-                // One that refers to a level that isn't there does nothing; its status says so.
-                let level = *places.get(&*spec.priority_level_configuration.name)?;
+                // Ignore a schema whose level does not exist. Its status reports this.
+                let level = *level_indexes.get(&*spec.priority_level_configuration.name)?;
                 let SchemaSpec { matching_precedence: precedence, distinguisher_method, rules, .. } = spec;
                 let flows = distinguisher_method.map(|method| method.r#type);
-                Some(Schema { name, precedence, flows, rules, level })
+                Some(FlowSchema { name, precedence, distinguisher: flows, rules, level })
             })
             .collect();
         schemas.sort_by(|a, b| (a.precedence, &a.name).cmp(&(b.precedence, &b.name)));
-        let lendable = levels.iter().map(|level| level.limits.nominal - level.limits.least).sum();
-        Rules { schemas, levels, lendable, are_complete, source }
+        let lendable = levels.iter().map(|level| level.limits.nominal - level.limits.min_seats).sum();
+        FlowRules { schemas, levels, lendable, is_reconciled: are_complete, source }
     }
 
-    pub fn classify<'a>(&'a self, user: &'a UserInfo, info: &'a RequestInfo) -> Option<Class<'a>> {
+    pub fn classify<'a>(&'a self, user: &'a UserInfo, info: &'a RequestInfo) -> Option<RequestClass<'a>> {
         let matching = self.schemas.iter().find(|schema| schema.matches(user, info));
-        // The last is for everybody, unless somebody without a group asks.
+        // The last schema is the catch-all. It also applies to users without a group, who match nothing.
         let schema = matching.or(self.schemas.last())?;
-        let flow = match schema.flows {
+        let flow = match schema.distinguisher {
             None => "",
             Some(Distinguisher::ByUser) => &user.name,
             Some(Distinguisher::ByNamespace) => info.resource.as_ref().map_or("", |at| &at.namespace),
         };
-        Some(Class { schema, level: self.levels.get(schema.level)?, flow })
+        Some(RequestClass { schema, level: self.levels.get(schema.level)?, flow })
     }
 
-    pub fn levels(&self) -> &[Level] {
+    pub fn levels(&self) -> &[PriorityLevel] {
         &self.levels
     }
 }
 
-/// The specs of objects that have one; a broken one does nothing.
+/// Parses the spec of each object, skipping invalid ones.
 fn specs<T: DeserializeOwned>(objects: &[(Arc<str>, Bytes)]) -> impl Iterator<Item = (Arc<str>, T)> {
     #[derive(Deserialize)]
-    struct Outer<T> {
+    struct SpecOnly<T> {
         spec: T,
     }
-    objects.iter().filter_map(|(name, body)| match serde_json::from_slice::<Outer<T>>(body) {
-        Ok(Outer { spec }) => Some((name.clone(), spec)),
+    objects.iter().filter_map(|(name, body)| match serde_json::from_slice::<SpecOnly<T>>(body) {
+        Ok(SpecOnly { spec }) => Some((name.clone(), spec)),
         Err(cause) => {
             tracing::warn!(%name, %cause, "failed to parse flow control object; ignoring it");
             None
@@ -199,23 +199,23 @@ fn specs<T: DeserializeOwned>(objects: &[(Arc<str>, Bytes)]) -> impl Iterator<It
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SchemaSpec {
-    priority_level_configuration: Named,
+    priority_level_configuration: NameRef,
     #[serde(default)]
     matching_precedence: i64,
     #[serde(default)]
-    distinguisher_method: Option<Method>,
+    distinguisher_method: Option<DistinguisherMethod>,
     #[serde(default, deserialize_with = "nullable")]
-    rules: Vec<Rule>,
+    rules: Vec<PolicyRule>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Named {
+struct NameRef {
     #[serde(default)]
     name: String,
 }
 
 #[derive(Debug, Deserialize)]
-struct Method {
+struct DistinguisherMethod {
     r#type: Distinguisher,
 }
 
@@ -227,7 +227,7 @@ enum Distinguisher {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Rule {
+struct PolicyRule {
     #[serde(default, deserialize_with = "nullable")]
     subjects: Vec<Subject>,
     #[serde(default, deserialize_with = "nullable")]
@@ -240,19 +240,19 @@ struct Rule {
 #[serde(tag = "kind")]
 enum Subject {
     User {
-        user: Named,
+        user: NameRef,
     },
     Group {
-        group: Named,
+        group: NameRef,
     },
     #[serde(rename_all = "camelCase")]
     ServiceAccount {
-        service_account: Account,
+        service_account: ServiceAccountSubject,
     },
 }
 
 #[derive(Debug, Deserialize)]
-struct Account {
+struct ServiceAccountSubject {
     namespace: String,
     name: String,
 }
@@ -280,10 +280,10 @@ fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<V
     Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
-impl Schema {
+impl FlowSchema {
     fn matches(&self, user: &UserInfo, info: &RequestInfo) -> bool {
         self.rules.iter().any(|rule| {
-            rule.subjects.iter().any(|subject| subject.is(user))
+            rule.subjects.iter().any(|subject| subject.matches(user))
                 && match &info.resource {
                     Some(at) => rule.resource_rules.iter().any(|rule| rule.matches(&info.verb, at)),
                     None => rule.non_resource_rules.iter().any(|rule| rule.matches(&info.verb, &info.path)),
@@ -293,10 +293,10 @@ impl Schema {
 }
 
 impl Subject {
-    fn is(&self, user: &UserInfo) -> bool {
+    fn matches(&self, user: &UserInfo) -> bool {
         match self {
             Subject::User { user: wanted } => wanted.name == "*" || wanted.name == user.name,
-            Subject::Group { group } => group.name == "*" || user.is_in(&group.name),
+            Subject::Group { group } => group.name == "*" || user.is_in_group(&group.name),
             Subject::ServiceAccount { service_account: wanted } => {
                 let account = user.name.strip_prefix("system:serviceaccount:");
                 account.and_then(|account| account.split_once(':')).is_some_and(|(namespace, name)| {
@@ -324,7 +324,7 @@ impl PathRule {
     fn matches(&self, verb: &str, path: &str) -> bool {
         has(&self.verbs, verb)
             && self.paths.iter().any(|wanted| {
-                // `/healthz` stands for what is below it as well.
+                // `/healthz` also matches the paths below it.
                 let above = wanted.trim_end_matches('*').trim_end_matches('/');
                 wanted == "*"
                     || wanted == path
@@ -346,21 +346,21 @@ fn has(list: &[String], wanted: &str) -> bool {
 #[derive(Debug, Deserialize)]
 struct LevelSpec {
     #[serde(default)]
-    limited: Option<Limited>,
+    limited: Option<LimitedConfig>,
     #[serde(default)]
-    exempt: Option<Common>,
+    exempt: Option<ShareConfig>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Common {
+struct ShareConfig {
     #[serde(default)]
     nominal_concurrency_shares: Option<u32>,
     #[serde(default)]
     lendable_percent: Option<u32>,
 }
 
-impl Common {
+impl ShareConfig {
     fn shares(&self) -> u32 {
         self.nominal_concurrency_shares.unwrap_or_default()
     }
@@ -368,9 +368,9 @@ impl Common {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Limited {
+struct LimitedConfig {
     #[serde(flatten)]
-    common: Common,
+    common: ShareConfig,
     #[serde(default)]
     borrowing_limit_percent: Option<u32>,
     #[serde(default)]
@@ -380,51 +380,56 @@ struct Limited {
 #[derive(Debug, Deserialize)]
 struct LimitResponse {
     #[serde(default)]
-    queuing: Option<Queuing>,
+    queuing: Option<QueuingConfig>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Queuing {
+struct QueuingConfig {
     queues: u32,
     hand_size: u32,
     queue_length_limit: u32,
 }
 
-/// No level has more room to wait than this, whatever its object says: every request that waits is memory of a
-/// process that others share.
-const MOST_WAITING: usize = 10_000;
+/// Maximum queued requests per level, regardless of its spec. Each waiting request uses memory in a process
+/// that tenants share.
+const MAX_WAITING: usize = 10_000;
 
 impl LevelSpec {
-    fn common(&self) -> Common {
+    fn common(&self) -> ShareConfig {
         self.limited.as_ref().map(|limited| limited.common).or(self.exempt).unwrap_or_default()
     }
 
-    fn limits(&self, all_shares: f64) -> Limits {
+    fn limits(&self, all_shares: f64) -> LevelLimits {
         let common = self.common();
-        // Casts: from 0 to SEATS, and percents are validated.
-        let nominal = (SEATS * f64::from(common.shares()) / all_shares.max(1.0)).ceil();
+        // The casts are safe: values are between 0 and `TOTAL_SEATS`, and percentages are validated.
+        let nominal = (TOTAL_SEATS * f64::from(common.shares()) / all_shares.max(1.0)).ceil();
         let part = |percent: u32| (nominal * f64::from(percent) / 100.0).round();
         let lendable = part(common.lendable_percent.unwrap_or_default().min(100));
         let Some(limited) = &self.limited else {
-            let least = (nominal - lendable) as u32;
-            return Limits { exempt: true, nominal: nominal as u32, least, most: u32::MAX, queue: None };
-        };
-        let borrowed = limited.borrowing_limit_percent.map_or(SEATS, part);
-        let queuing = limited.limit_response.as_ref().and_then(|response| response.queuing.as_ref());
-        let queue = queuing.map(|Queuing { queues, hand_size, queue_length_limit }| {
-            let room = |queues: u32| {
-                (queues as usize).saturating_mul(*queue_length_limit as usize).min(MOST_WAITING)
+            let min_seats = (nominal - lendable) as u32;
+            return LevelLimits {
+                exempt: true,
+                nominal: nominal as u32,
+                min_seats,
+                max_seats: u32::MAX,
+                queue: None,
             };
-            let part = (nominal * WIDEST_PART).ceil() as u32;
-            let widest = part.min(nominal as u32 / (*hand_size).max(1)).max(1);
-            Queue { waiting: room(*queues), waiting_per_flow: room(*hand_size), widest }
+        };
+        let borrowed = limited.borrowing_limit_percent.map_or(TOTAL_SEATS, part);
+        let queuing = limited.limit_response.as_ref().and_then(|response| response.queuing.as_ref());
+        let queue = queuing.map(|QueuingConfig { queues, hand_size, queue_length_limit }| {
+            let room =
+                |queues: u32| (queues as usize).saturating_mul(*queue_length_limit as usize).min(MAX_WAITING);
+            let part = (nominal * MAX_WIDTH_FRACTION).ceil() as u32;
+            let max_width = part.min(nominal as u32 / (*hand_size).max(1)).max(1);
+            QueueLimits { max_waiting: room(*queues), max_waiting_per_flow: room(*hand_size), max_width }
         });
-        Limits {
+        LevelLimits {
             exempt: false,
             nominal: nominal as u32,
-            least: (nominal - lendable) as u32,
-            most: (nominal + borrowed) as u32,
+            min_seats: (nominal - lendable) as u32,
+            max_seats: (nominal + borrowed) as u32,
             queue,
         }
     }
@@ -436,9 +441,9 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::query::Query;
+    use crate::query::QueryParams;
 
-    fn rules(schemas: &[(&str, Value)], levels: &[(&str, Value)]) -> Rules {
+    fn rules(schemas: &[(&str, Value)], levels: &[(&str, Value)]) -> FlowRules {
         let source = [(SCHEMAS, schemas), (LEVELS, levels)].map(|(resource, own)| {
             let own = own.iter().map(|(name, spec)| {
                 (Arc::<str>::from(*name), Bytes::from(json!({"metadata": {}, "spec": spec}).to_string()))
@@ -446,7 +451,7 @@ mod tests {
             let defaults = bootstrap::flow_control().iter().filter(|(gvr, _)| *gvr.resource == *resource);
             defaults.map(|(_, object)| (object.name().into(), object.to_stored().0)).chain(own).collect()
         });
-        Rules::compile(source)
+        FlowRules::compile(source)
     }
 
     fn user(name: &str, groups: &[&str]) -> UserInfo {
@@ -454,22 +459,25 @@ mod tests {
         UserInfo { name: name.to_owned(), groups: groups.collect(), ..UserInfo::default() }
     }
 
-    fn class(rules: &Rules, user: &UserInfo, method: &str, url: &str) -> String {
+    fn class(rules: &FlowRules, user: &UserInfo, method: &str, url: &str) -> String {
         let (path, query) = url.split_once('?').map_or((url, None), |(path, query)| (path, Some(query)));
-        let info =
-            RequestInfo::parse(&Method::from_bytes(method.as_bytes()).unwrap(), path, &Query::parse(query));
+        let info = RequestInfo::parse(
+            &Method::from_bytes(method.as_bytes()).unwrap(),
+            path,
+            &QueryParams::parse(query),
+        );
         let class = rules.classify(user, &info).unwrap();
         format!("{} {} {}", class.schema.name, class.level.name, class.flow).trim_end().to_owned()
     }
 
     #[test]
-    fn default_objects_sort_requests_as_upstream_does() {
+    fn default_objects_classify_requests_like_upstream() {
         let rules = rules(&[], &[]);
         let jane = user("jane", &["dev"]);
         let node = user("system:node:n1", &["system:nodes"]);
         let account = |namespace: &str, name: &str| UserInfo::service_account(namespace, name);
         let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-        for (user, method, url, wanted) in [
+        for (user, method, url, expected) in [
             (&user("root", &["system:masters"]), "GET", "/api/v1/pods", "exempt exempt"),
             (&jane, "GET", "/api/v1/pods", "global-default global-default jane"),
             (&jane, "GET", "/healthz", "probes exempt"),
@@ -517,12 +525,12 @@ mod tests {
                 "catch-all catch-all nobody",
             ),
         ] {
-            assert_eq!(class(&rules, user, method, url), wanted, "{} {method} {url}", user.name);
+            assert_eq!(class(&rules, user, method, url), expected, "{} {method} {url}", user.name);
         }
     }
 
     #[test]
-    fn own_schemas_go_by_precedence_and_need_a_level() {
+    fn custom_schemas_follow_precedence_and_require_a_level() {
         let schema = |level: &str, precedence: i64| {
             json!({"priorityLevelConfiguration": {"name": level}, "matchingPrecedence": precedence,
                 "rules": [{"subjects": [{"kind": "User", "user": {"name": "jane"}}],
@@ -536,29 +544,29 @@ mod tests {
             &[("mine", level)],
         );
         let jane = user("jane", &[]);
-        for (url, wanted) in [
+        for (url, expected) in [
             ("/api/v1/namespaces/blue/pods", "early mine"),
             ("/api/v1/namespaces/red/pods", "global-default global-default jane"),
             ("/api/v1/namespaces/blue/pods/a/status", "global-default global-default jane"),
             ("/api/v1/pods", "global-default global-default jane"),
         ] {
-            assert_eq!(class(&rules, &jane, "GET", url), wanted, "{url}");
+            assert_eq!(class(&rules, &jane, "GET", url), expected, "{url}");
         }
     }
 
     #[test]
-    fn seats_are_shared_out_as_upstream_does() {
+    fn seat_limits_match_upstream() {
         let rules = rules(&[], &[]);
         let shown: Vec<String> = rules
             .levels()
             .iter()
-            .map(|Level { name, limits }| {
-                let widest = limits.queue.map_or(0, |queue| queue.widest);
-                format!("{name} {} {} {widest}", limits.nominal, limits.least)
+            .map(|PriorityLevel { name, limits }| {
+                let widest = limits.queue.map_or(0, |queue| queue.max_width);
+                format!("{name} {} {} {widest}", limits.nominal, limits.min_seats)
             })
             .collect();
-        // As `apiserver_flowcontrol_nominal_limit_seats` and `_lower_limit_seats` of a stock server say.
-        for wanted in [
+        // Values of `apiserver_flowcontrol_nominal_limit_seats` and `_lower_limit_seats` on a stock server.
+        for expected in [
             "exempt 0 0 0",
             "catch-all 13 13 0",
             "system 74 50 12",
@@ -568,18 +576,18 @@ mod tests {
             "workload-low 245 24 37",
             "global-default 49 24 8",
         ] {
-            assert!(shown.iter().any(|one| one == wanted), "{wanted} in {shown:?}");
+            assert!(shown.iter().any(|one| one == expected), "{expected} in {shown:?}");
         }
     }
 
     #[test]
-    fn somebody_always_decides() {
-        let rules = Rules::compile([Vec::new(), Vec::new()]);
-        for (user, wanted) in [
+    fn mandatory_rules_apply_without_stored_objects() {
+        let rules = FlowRules::compile([Vec::new(), Vec::new()]);
+        for (user, expected) in [
             (user("root", &["system:masters"]), "exempt exempt"),
             (user("jane", &[]), "catch-all catch-all jane"),
         ] {
-            assert_eq!(class(&rules, &user, "GET", "/api/v1/pods"), wanted);
+            assert_eq!(class(&rules, &user, "GET", "/api/v1/pods"), expected);
         }
     }
 }

@@ -1,10 +1,11 @@
-//! `metrics.k8s.io/v1beta1`, so that `kubectl top` and autoscalers work with nothing installed.
+//! Built-in `metrics.k8s.io/v1beta1`, so that `kubectl top` and autoscalers work without metrics-server.
 //!
-//! Kubelets are asked when somebody wants to know (`scrape`). The objects that exist decide what is shown: a pod's
-//! figures are believed only from the node it is bound to. No APIService stands for this API, so a tenant's
-//! metrics-server installs as anywhere, and takes over with its own.
+//! Kubelets are scraped on demand (`scrape`). Only existing objects are reported, and a pod's metrics are
+//! accepted only from the node that it is bound to. This API has no APIService object, so a tenant can
+//! install metrics-server as usual, and its APIService then takes precedence.
 //!
-//! Source: "Resource metrics pipeline" in the Kubernetes documentation. Not here: watches, YAML, protobuf, OpenAPI.
+//! Source: "Resource metrics pipeline" in the Kubernetes documentation. Not here: watches, YAML, protobuf,
+//! OpenAPI.
 
 mod scrape;
 
@@ -19,27 +20,27 @@ use futures::StreamExt;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 use serde_json::{Value, json};
-use tenant_registry::{Context, GetOptions, ListOptions};
+use tenant_registry::{GetOptions, ListOptions, RequestContext};
 
-pub use scrape::Samples;
-use scrape::{Sample, Usage};
+pub use scrape::ScrapeCache;
+use scrape::{NodeSample, ResourceUsage};
 
 use crate::body::{self, Response};
 use crate::kubelet::{NODES, PODS};
-use crate::negotiate::{Media, Offer, Shape};
-use crate::pipeline::Call;
+use crate::negotiate::{MediaType, Representation, SupportedFormats};
+use crate::pipeline::ApiRequest;
 use crate::request::ResourcePath;
 use crate::{encode, options};
 
 pub const GROUP: &str = "metrics.k8s.io";
 const VERSION: &str = "v1beta1";
 const API_VERSION: &str = "metrics.k8s.io/v1beta1";
-/// Kubelets do not say what they average processor time over; this is their housekeeping interval.
+/// Kubelets do not report the window over which they average CPU usage. This is their housekeeping interval.
 const WINDOW: &str = "10s";
-/// Objects gone through before other clusters get the processor.
-const OBJECTS_PER_TURN: usize = 128;
+/// Number of objects processed before yielding the CPU to other clusters.
+const OBJECTS_PER_YIELD: usize = 128;
 
-/// The two resources, as discovery shows them.
+/// Discovery information for `nodes` and `pods`.
 pub static RESOURCES: LazyLock<[ResourceInfo; 2]> = LazyLock::new(|| {
     [("nodes", "NodeMetrics", false), ("pods", "PodMetrics", true)].map(|(plural, kind, namespaced)| {
         ResourceInfo {
@@ -54,13 +55,13 @@ pub static RESOURCES: LazyLock<[ResourceInfo; 2]> = LazyLock::new(|| {
             subresources: Vec::new(),
             collection: "".into(),
             storage: Gvr::new(GROUP, VERSION, plural),
-            hashed: None,
+            storage_hash_gvk: None,
             message: kinds().custom(),
         }
     })
 });
 
-/// The resource that `at` names, if it is one of these.
+/// Returns the metrics resource that `at` names, if any.
 pub fn find(at: &ResourcePath) -> Option<&'static ResourceInfo> {
     if at.group != GROUP || at.version != VERSION {
         return None;
@@ -68,8 +69,8 @@ pub fn find(at: &ResourcePath) -> Option<&'static ResourceInfo> {
     RESOURCES.iter().find(|resource| resource.gvr.resource == at.resource)
 }
 
-pub async fn answer(
-    call: &Call,
+pub async fn handle(
+    call: &ApiRequest,
     at: &ResourcePath,
     resource: &'static ResourceInfo,
 ) -> Result<Response, Status> {
@@ -79,23 +80,27 @@ pub async fn answer(
     if call.method != Method::GET || !resource.allows(&call.info.verb) {
         return Err(Status::method_not_allowed());
     }
-    let form = call.form(Offer { media: &[Media::Json], ..Offer::of(resource) })?;
+    let form = call.negotiate(SupportedFormats {
+        media: &[MediaType::Json],
+        ..SupportedFormats::for_resource(resource)
+    })?;
     let shape = form.chosen.shape;
-    let subjects = subjects(call, at, resource).await?;
+    let subjects = select_objects(call, at, resource).await?;
     let nodes: BTreeSet<String> = subjects.iter().map(|(_, node)| node.clone()).collect();
-    let samples = scrape::samples(&call.plane, nodes).await;
+    let samples = scrape::collect_samples(&call.plane, nodes).await;
 
     let mut items = subjects
         .into_iter()
-        .filter_map(move |(object, node)| item(resource, &object, samples.get(&node)?, shape))
+        .filter_map(move |(object, node)| metrics_item(resource, &object, samples.get(&node)?, shape))
         .peekable();
     if at.named_in_path {
         let item = items.peek().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
-        if shape != Shape::Table {
+        if shape != Representation::Table {
             return encode::finish(&form, 200, item.to_string().into_bytes(), &resource.gvk);
         }
     }
-    // Made as it is sent: items carry their objects' labels, which may be most of the cluster's store.
+    // Encode items while streaming. They include their objects' labels, which could make up most of the
+    // cluster's data.
     let items = items.enumerate().map(|(at, item)| format!("{}{item}", if at == 0 { "" } else { "," }));
     let parts = once(list_head(resource, shape)).chain(items).chain(once("]}\n".to_owned()));
     let parts = futures::stream::iter(parts).then(|part| async move {
@@ -107,27 +112,27 @@ pub async fn answer(
     Ok(response)
 }
 
-/// The Nodes or Pods that are asked about, each with the node that knows its usage.
-async fn subjects(
-    call: &Call,
+/// Returns the requested Nodes or Pods, each with the name of the node to scrape.
+async fn select_objects(
+    call: &ApiRequest,
     at: &ResourcePath,
     resource: &ResourceInfo,
 ) -> Result<Vec<(Arc<Object>, String)>, Status> {
-    let (registry, ctx) = (call.plane.registry(), Context::default());
-    let of = if resource.namespaced { &PODS } else { &NODES };
+    let (registry, ctx) = (call.plane.registry(), RequestContext::default());
+    let gvr = if resource.namespaced { &PODS } else { &NODES };
     let namespace = Some(at.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let objects = if at.named_in_path {
-        vec![registry.get(&ctx, of, namespace, &at.name, &GetOptions::default()).await?]
+        vec![registry.get(&ctx, gvr, namespace, &at.name, &GetOptions::default()).await?]
     } else {
         let (labels, fields) = (options::labels(&call.query)?, options::fields(&call.query)?);
-        // Other fields would tell of pods to those who may only see their metrics.
+        // Selecting on other fields would leak pod details to users who may only read metrics.
         if let Some((field, ..)) = fields.terms.iter().find(|(field, ..)| !field.starts_with("metadata.")) {
             return Err(Status::bad_request(format!(
                 "{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
             )));
         }
         registry
-            .list(&ctx, of, namespace, &ListOptions { labels, fields, ..ListOptions::default() })
+            .list(&ctx, gvr, namespace, &ListOptions { labels, fields, ..ListOptions::default() })
             .await?
             .items
     };
@@ -136,15 +141,20 @@ async fn subjects(
         false => Some(object.header.name.to_string()),
     };
     let mut subjects = Vec::new();
-    for chunk in objects.chunks(OBJECTS_PER_TURN) {
+    for chunk in objects.chunks(OBJECTS_PER_YIELD) {
         subjects.extend(chunk.iter().filter_map(|object| Some((object.clone(), node_of(object)?))));
         tokio::task::yield_now().await;
     }
     Ok(subjects)
 }
 
-/// The metrics of a Node or a Pod, or their row of a table; `None` when `sample` has none.
-fn item(resource: &ResourceInfo, object: &Object, sample: &Sample, shape: Shape) -> Option<Value> {
+/// Builds the metrics object or table row of a Node or Pod. Returns `None` if `sample` has no data for it.
+fn metrics_item(
+    resource: &ResourceInfo,
+    object: &Object,
+    sample: &NodeSample,
+    shape: Representation,
+) -> Option<Value> {
     let header = &object.header;
     let mut item = json!({"kind": resource.gvk.kind, "apiVersion": API_VERSION, "window": WINDOW});
     let mut metadata = json!({"name": header.name, "labels": header.labels.to_map()});
@@ -160,36 +170,38 @@ fn item(resource: &ResourceInfo, object: &Object, sample: &Sample, shape: Shape)
                 containers.iter().map(|(name, usage)| json!({"name": name, "usage": quantities(*usage)}));
             item["containers"] = shown.collect();
             metadata["namespace"] = json!(namespace);
-            containers.iter().map(|(_, usage)| *usage).reduce(Usage::plus)?
+            containers.iter().map(|(_, usage)| *usage).reduce(ResourceUsage::plus)?
         }
     };
     item["timestamp"] = rfc3339(total.time).into();
     metadata["creationTimestamp"] = item["timestamp"].clone();
-    if shape != Shape::Itself {
+    if shape != Representation::Object {
         item = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1"});
     }
     item["metadata"] = metadata;
-    if shape == Shape::Table {
+    if shape == Representation::Table {
         let total = quantities(total);
         item = json!({"cells": [header.name, total["cpu"], total["memory"], WINDOW], "object": item});
     }
     Some(item)
 }
 
-fn quantities(usage: Usage) -> Value {
+fn quantities(usage: ResourceUsage) -> Value {
     json!({"cpu": format!("{}n", usage.nanocores), "memory": format!("{}Ki", usage.memory_bytes.div_ceil(1024))})
 }
 
-/// A list up to its first item.
-fn list_head(resource: &ResourceInfo, shape: Shape) -> String {
+/// Returns the JSON that precedes the first item of a list.
+fn list_head(resource: &ResourceInfo, shape: Representation) -> String {
     const META: &str = r#""apiVersion":"meta.k8s.io/v1","metadata":{}"#;
     let kind = &resource.gvk.kind;
     match shape {
-        Shape::Itself => {
+        Representation::Object => {
             format!(r#"{{"kind":"{kind}List","apiVersion":"{API_VERSION}","metadata":{{}},"items":["#)
         }
-        Shape::PartialMetadata => format!(r#"{{"kind":"PartialObjectMetadataList",{META},"items":["#),
-        Shape::Table => {
+        Representation::PartialMetadata => {
+            format!(r#"{{"kind":"PartialObjectMetadataList",{META},"items":["#)
+        }
+        Representation::Table => {
             let columns =
                 [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")];
             let column = |(name, format)| json!({"name": name, "type": "string", "format": format});

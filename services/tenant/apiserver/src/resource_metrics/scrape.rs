@@ -1,7 +1,8 @@
-//! Asks kubelets for `/stats/summary`, and keeps each answer for a few seconds.
+//! Scrapes `/stats/summary` from kubelets and caches each result for a few seconds.
 //!
-//! The summary rather than `/metrics/resource`, because it holds rates: one answer is enough, and nothing has to be
-//! collected while nobody asks. Requests that want the same node share one scrape, which outlives them.
+//! The summary is used instead of `/metrics/resource` because it contains rates. One scrape is therefore
+//! enough, and no background collection is needed. Concurrent requests for the same node share one scrape,
+//! which continues even if they are canceled.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,69 +18,71 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use uuid::Uuid;
 
 use crate::body::read_within;
-use crate::kubelet::{self, Kubelet};
+use crate::kubelet::{self, KubeletConnection};
 use crate::plane::ControlPlane;
 
-/// How long a sample is served: kubelets have no new figures sooner.
-const FRESH: Duration = Duration::from_secs(10);
-/// How long a kubelet that failed is left alone.
-const AFTER_FAILURE: Duration = Duration::from_secs(2);
-/// For one kubelet, from dialing to the last byte.
+/// Cache lifetime of a sample. Kubelets do not refresh their statistics more often.
+const SAMPLE_TTL: Duration = Duration::from_secs(10);
+/// Delay before a kubelet is scraped again after a failure.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(2);
+/// Timeout of one scrape, from dialing to the last byte.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
-/// A request is answered with the nodes that have been heard by then.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// With [`SUMMARY_BYTES`], what a cluster's nodes can make the cell buffer.
-const SCRAPES_AT_ONCE: usize = 16;
-/// A pod of two containers takes 1.5 KiB, and a node has some hundred pods.
-const SUMMARY_BYTES: usize = 2 << 20;
-/// Containers kept per cluster, at about 150 bytes each: as many as upstream supports in one.
-const CONTAINERS: usize = 300_000;
-/// Scrapes waiting or kept per cluster: as many nodes as upstream supports in one.
-const NODES: usize = 5_000;
-/// A container's name is a DNS label.
-const NAME_BYTES: usize = 63;
+/// Maximum time that a request waits for scrapes. Nodes that have not responded by then are omitted.
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Together with `MAX_SUMMARY_BYTES`, bounds the memory that one cluster's nodes can make the cell buffer.
+const MAX_CONCURRENT_SCRAPES: usize = 16;
+/// Maximum size of a summary. A pod with two containers takes 1.5 KiB, and a node has up to a few hundred
+/// pods.
+const MAX_SUMMARY_BYTES: usize = 2 << 20;
+/// Maximum number of cached containers per cluster, at about 150 bytes each. Matches upstream's supported
+/// cluster size.
+const MAX_CONTAINERS: usize = 300_000;
+/// Maximum number of pending or cached scrapes per cluster. Matches upstream's supported number of nodes.
+const MAX_NODES: usize = 5_000;
+/// Maximum length of a container name, which is a DNS label.
+const MAX_CONTAINER_NAME_BYTES: usize = 63;
 
-/// A cluster's recent scrapes, by node; empty while nobody asks.
-pub struct Samples {
-    scrapes: Mutex<HashMap<String, Scrape>>,
-    turns: Semaphore,
-    containers: Arc<Semaphore>,
+/// A cluster's pending and recent scrapes, by node name. Empty when there are no metrics requests.
+pub struct ScrapeCache {
+    scrapes: Mutex<HashMap<String, ScrapeReceiver>>,
+    scrape_permits: Semaphore,
+    container_budget: Arc<Semaphore>,
 }
 
-/// Holds `None` until the kubelet has answered or failed.
-type Scrape = watch::Receiver<Option<Arc<Sample>>>;
+/// Holds `None` until the scrape has succeeded or failed.
+type ScrapeReceiver = watch::Receiver<Option<Arc<NodeSample>>>;
 
-impl Default for Samples {
-    fn default() -> Samples {
-        Samples {
+impl Default for ScrapeCache {
+    fn default() -> ScrapeCache {
+        ScrapeCache {
             scrapes: Mutex::default(),
-            turns: Semaphore::new(SCRAPES_AT_ONCE),
-            containers: Arc::new(Semaphore::new(CONTAINERS)),
+            scrape_permits: Semaphore::new(MAX_CONCURRENT_SCRAPES),
+            container_budget: Arc::new(Semaphore::new(MAX_CONTAINERS)),
         }
     }
 }
 
-/// What one kubelet said; empty when it said nothing.
+/// The usage that one kubelet reported. Empty if the scrape failed.
 #[derive(Debug, Default)]
-pub struct Sample {
-    pub node: Option<Usage>,
-    /// Containers by [`kubelet_uid`].
-    pub pods: HashMap<Uuid, Vec<(String, Usage)>>,
-    /// Its share of [`CONTAINERS`].
-    _room: Option<OwnedSemaphorePermit>,
+pub struct NodeSample {
+    pub node: Option<ResourceUsage>,
+    /// Container usage, keyed by the pod's [`kubelet_uid`].
+    pub pods: HashMap<Uuid, Vec<(String, ResourceUsage)>>,
+    /// This sample's share of `MAX_CONTAINERS`.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Usage {
+pub struct ResourceUsage {
     pub nanocores: u64,
     pub memory_bytes: u64,
     pub time: Timestamp,
 }
 
-impl Usage {
-    /// The sum, as old as its older part.
-    pub fn plus(self, other: Usage) -> Usage {
-        Usage {
+impl ResourceUsage {
+    /// Returns the sum, with the older of the two timestamps.
+    pub fn plus(self, other: ResourceUsage) -> ResourceUsage {
+        ResourceUsage {
             nanocores: self.nanocores.saturating_add(other.nanocores),
             memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
             time: self.time.min(other.time),
@@ -87,7 +90,8 @@ impl Usage {
     }
 }
 
-/// The uid by which its kubelet knows a pod: a static pod's is not that of its mirror.
+/// Returns the UID under which the kubelet reports a pod. A static pod's UID differs from that of its mirror
+/// pod.
 pub fn kubelet_uid(pod: &Object) -> Uuid {
     let of_static_pod = || {
         pod.controller().filter(|owner| owner.kind == "Node")?;
@@ -96,9 +100,12 @@ pub fn kubelet_uid(pod: &Object) -> Uuid {
     of_static_pod().unwrap_or(pod.header.uid)
 }
 
-/// Recent samples of those of `nodes` that answer in time.
-pub async fn samples(plane: &Arc<ControlPlane>, nodes: BTreeSet<String>) -> HashMap<String, Arc<Sample>> {
-    let deadline = Instant::now() + PATIENCE;
+/// Returns recent samples of `nodes`, omitting nodes that do not respond in time.
+pub async fn collect_samples(
+    plane: &Arc<ControlPlane>,
+    nodes: BTreeSet<String>,
+) -> HashMap<String, Arc<NodeSample>> {
+    let deadline = Instant::now() + COLLECT_TIMEOUT;
     let scrapes: Vec<_> =
         nodes.into_iter().filter_map(|node| Some((join_or_start(plane, &node)?, node))).collect();
     let mut samples = HashMap::new();
@@ -110,31 +117,35 @@ pub async fn samples(plane: &Arc<ControlPlane>, nodes: BTreeSet<String>) -> Hash
     samples
 }
 
-fn join_or_start(plane: &Arc<ControlPlane>, node: &str) -> Option<Scrape> {
+fn join_or_start(plane: &Arc<ControlPlane>, node: &str) -> Option<ScrapeReceiver> {
     let mut scrapes = plane.samples.scrapes.lock();
-    if scrapes.contains_key(node) || scrapes.len() >= NODES {
+    if scrapes.contains_key(node) || scrapes.len() >= MAX_NODES {
         return scrapes.get(node).cloned();
     }
     let (sender, scrape) = watch::channel(None);
     scrapes.insert(node.to_owned(), scrape.clone());
-    plane.tasks.spawn(plane.in_turn(scrape_and_keep(plane.clone(), node.to_owned(), sender)));
+    plane.tasks.spawn(plane.with_cpu_share(scrape_and_cache(plane.clone(), node.to_owned(), sender)));
     Some(scrape)
 }
 
-async fn scrape_and_keep(plane: Arc<ControlPlane>, node: String, sender: watch::Sender<Option<Arc<Sample>>>) {
-    let turn = plane.samples.turns.acquire().await;
-    let answer = timeout(SCRAPE_TIMEOUT, Box::pin(ask(&plane, &node))).await;
-    drop(turn);
-    let (sample, keep) =
-        match answer.unwrap_or_else(|_| Err(Status::timeout("the kubelet did not respond in time"))) {
-            Ok(sample) => (sample, FRESH),
+async fn scrape_and_cache(
+    plane: Arc<ControlPlane>,
+    node: String,
+    sender: watch::Sender<Option<Arc<NodeSample>>>,
+) {
+    let permit = plane.samples.scrape_permits.acquire().await;
+    let result = timeout(SCRAPE_TIMEOUT, Box::pin(scrape_node(&plane, &node))).await;
+    drop(permit);
+    let (sample, ttl) =
+        match result.unwrap_or_else(|_| Err(Status::timeout("the kubelet did not respond in time"))) {
+            Ok(sample) => (sample, SAMPLE_TTL),
             Err(status) => {
                 tracing::debug!(node, %status, "failed to scrape resource metrics");
-                (Sample::default(), AFTER_FAILURE)
+                (NodeSample::default(), FAILURE_BACKOFF)
             }
         };
     sender.send_replace(Some(Arc::new(sample)));
-    sleep(keep).await;
+    sleep(ttl).await;
     let mut scrapes = plane.samples.scrapes.lock();
     scrapes.remove(&node);
     if scrapes.is_empty() {
@@ -142,23 +153,24 @@ async fn scrape_and_keep(plane: Arc<ControlPlane>, node: String, sender: watch::
     }
 }
 
-async fn ask(plane: &Arc<ControlPlane>, node: &str) -> Result<Sample, Status> {
+async fn scrape_node(plane: &Arc<ControlPlane>, node: &str) -> Result<NodeSample, Status> {
     let address = kubelet::address(plane, node).await?;
-    let mut kubelet = Kubelet::connect(plane, node, address).await.map_err(|failed| failed.proxying())?;
+    let mut kubelet =
+        KubeletConnection::connect(plane, node, address).await.map_err(|failed| failed.to_proxy_status())?;
     let response = kubelet.send(Method::GET, "/stats/summary?only_cpu_and_memory=true").await?;
     if !response.status().is_success() {
         return Err(Status::unavailable(format!("the kubelet responded with {}", response.status())));
     }
-    parse(&read_within(response.into_body(), SUMMARY_BYTES).await?, &plane.samples.containers)
+    parse(&read_within(response.into_body(), MAX_SUMMARY_BYTES).await?, &plane.samples.container_budget)
 }
 
-fn parse(body: &[u8], room: &Arc<Semaphore>) -> Result<Sample, Status> {
-    let summary: Summary =
+fn parse(body: &[u8], budget: &Arc<Semaphore>) -> Result<NodeSample, Status> {
+    let summary: StatsSummary =
         serde_json::from_slice(body).map_err(|cause| Status::internal(cause.to_string()))?;
-    // A pod with figures for only some of its containers would look less busy than it is.
+    // Skip pods that have data for only some of their containers, because their usage would be underreported.
     let complete = |pod: PodStats| {
         let usages = pod.containers?.into_iter().map(|one| {
-            let usage = one.usage().filter(|_| one.name.len() <= NAME_BYTES)?;
+            let usage = one.usage().filter(|_| one.name.len() <= MAX_CONTAINER_NAME_BYTES)?;
             Some((one.name, usage))
         });
         let usages = usages.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty())?;
@@ -166,14 +178,14 @@ fn parse(body: &[u8], room: &Arc<Semaphore>) -> Result<Sample, Status> {
     };
     let pods: HashMap<_, _> = summary.pods.into_iter().flatten().filter_map(complete).collect();
     let count = u32::try_from(pods.values().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
-    let room =
-        room.clone().try_acquire_many_owned(count).map_err(|_| Status::too_large("too many containers"))?;
-    Ok(Sample { node: summary.node.usage(), pods, _room: Some(room) })
+    let budget =
+        budget.clone().try_acquire_many_owned(count).map_err(|_| Status::too_large("too many containers"))?;
+    Ok(NodeSample { node: summary.node.usage(), pods, _permit: Some(budget) })
 }
 
 #[derive(Deserialize)]
-struct Summary {
-    node: Stats,
+struct StatsSummary {
+    node: UsageStats,
     pods: Option<Vec<PodStats>>,
 }
 
@@ -181,7 +193,7 @@ struct Summary {
 #[serde(rename_all = "camelCase")]
 struct PodStats {
     pod_ref: PodReference,
-    containers: Option<Vec<Stats>>,
+    containers: Option<Vec<UsageStats>>,
 }
 
 #[derive(Deserialize)]
@@ -190,7 +202,7 @@ struct PodReference {
 }
 
 #[derive(Deserialize)]
-struct Stats {
+struct UsageStats {
     #[serde(alias = "nodeName")]
     name: String,
     cpu: Option<CpuStats>,
@@ -210,10 +222,10 @@ struct MemoryStats {
     working_set_bytes: Option<u64>,
 }
 
-impl Stats {
-    fn usage(&self) -> Option<Usage> {
+impl UsageStats {
+    fn usage(&self) -> Option<ResourceUsage> {
         let (cpu, memory) = (self.cpu.as_ref()?, self.memory.as_ref()?);
-        Some(Usage {
+        Some(ResourceUsage {
             nanocores: cpu.usage_nano_cores?,
             memory_bytes: memory.working_set_bytes?,
             time: cpu.time?,
@@ -228,13 +240,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_complete_pods_are_kept_and_only_so_many() {
+    fn parse_skips_incomplete_pods_and_limits_containers() {
         let stats = |name: &str| {
             json!({"name": name, "cpu": {"time": "2026-01-01T00:00:00Z", "usageNanoCores": 5},
                 "memory": {"workingSetBytes": 7}})
         };
-        let room = Arc::new(Semaphore::new(2));
-        for (what, containers, pods) in [
+        let budget = Arc::new(Semaphore::new(2));
+        for (case, containers, pods) in [
             ("complete", json!([stats("a"), stats("b")]), Some(1)),
             ("the budget was released", json!([stats("a"), stats("b")]), Some(1)),
             ("one has no rate yet", json!([stats("a"), {"name": "b", "cpu": {}}]), Some(0)),
@@ -245,7 +257,11 @@ mod tests {
         ] {
             let pod = json!({"podRef": {"uid": Uuid::nil()}, "containers": containers});
             let summary = json!({"node": {"nodeName": "n1"}, "pods": [pod]}).to_string();
-            assert_eq!(parse(summary.as_bytes(), &room).ok().map(|sample| sample.pods.len()), pods, "{what}");
+            assert_eq!(
+                parse(summary.as_bytes(), &budget).ok().map(|sample| sample.pods.len()),
+                pods,
+                "{case}"
+            );
         }
     }
 }

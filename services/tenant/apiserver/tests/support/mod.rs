@@ -1,4 +1,4 @@
-//! One cluster on a loopback port and a client that speaks to it over real TLS and HTTP.
+//! Test support: a cluster on a loopback port, and a client that uses real TLS and HTTP.
 
 #![allow(dead_code)] // Each test file uses its own part.
 
@@ -8,39 +8,39 @@ use std::time::Duration;
 
 use base_clock::SystemClock;
 use base_ids::TenantId;
-use base_net::pki::Issued;
-use base_net::tasks::Tasks;
+use base_net::pki::CertificateAndKey;
+use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http::{HeaderMap, Method};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
-use store_mvcc::Limits;
-use store_raft::Group;
-use tenant_apiserver::{Config, ControlPlane};
+use store_mvcc::KeySpaceLimits;
+use store_raft::RaftGroup;
+use tenant_apiserver::{ControlPlane, ControlPlaneConfig};
 use tenant_auth::{ClusterPki, policy};
 use tenant_client::NodeDialer;
-use tenant_outbound::{Egress, EgressConfig};
+use tenant_outbound::{EgressConfig, EgressDialer};
 use tenant_registry::bootstrap;
 use tokio::net::{TcpListener, TcpStream};
 
-/// A served cluster; it stops with the test's runtime.
-pub struct Cluster {
+/// A running cluster. It stops when the test's runtime shuts down.
+pub struct TestCluster {
     pub address: SocketAddr,
     pub pki: ClusterPki,
     pub plane: Arc<ControlPlane>,
-    pub tasks: Tasks,
+    pub tasks: TaskGroup,
 }
 
-/// What came back.
-pub struct Answer {
+/// An HTTP response with its complete body.
+pub struct TestResponse {
     pub code: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Answer {
+impl TestResponse {
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body)
             .unwrap_or_else(|cause| panic!("{cause} in {:?}", String::from_utf8_lossy(&self.body)))
@@ -53,34 +53,34 @@ impl Answer {
     }
 }
 
-pub async fn cluster() -> Cluster {
-    cluster_with(None).await
+pub async fn cluster() -> TestCluster {
+    cluster_with_dialer(None).await
 }
 
-pub async fn cluster_with(dialer: Option<Arc<dyn NodeDialer>>) -> Cluster {
+pub async fn cluster_with_dialer(dialer: Option<Arc<dyn NodeDialer>>) -> TestCluster {
     let clock = SystemClock::shared();
     let pki = ClusterPki::generate().unwrap();
-    cluster_of(pki, dialer, clock).await
+    cluster_with_pki(pki, dialer, clock).await
 }
 
-/// With keys made before, for tests whose nodes need certificates.
-pub async fn cluster_of(
+/// Starts a cluster with an existing PKI, for tests whose nodes need certificates.
+pub async fn cluster_with_pki(
     pki: ClusterPki,
     dialer: Option<Arc<dyn NodeDialer>>,
     clock: base_clock::SharedClock,
-) -> Cluster {
-    cluster_within(pki, dialer, clock, &EgressConfig::default()).await
+) -> TestCluster {
+    cluster_with_egress(pki, dialer, clock, &EgressConfig::default()).await
 }
 
-/// In a provider's network.
-pub async fn cluster_within(
+/// Starts a cluster with the given egress policy, which describes the operator's network.
+pub async fn cluster_with_egress(
     pki: ClusterPki,
     dialer: Option<Arc<dyn NodeDialer>>,
     clock: base_clock::SharedClock,
     network: &EgressConfig,
-) -> Cluster {
-    let group = Group::in_memory(Limits::default());
-    let first = bootstrap::command(&bootstrap::Options {
+) -> TestCluster {
+    let group = RaftGroup::in_memory(KeySpaceLimits::default());
+    let first = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -90,14 +90,14 @@ pub async fn cluster_within(
     })
     .unwrap();
     group.write(first).await.unwrap();
-    let tasks = Tasks::new();
-    let plane = ControlPlane::start(Config {
+    let tasks = TaskGroup::new();
+    let plane = ControlPlane::start(ControlPlaneConfig {
         tenant: TenantId::generate(),
         group,
         pki: pki.clone(),
         clock,
         dialer,
-        egress: Egress::new(network).unwrap(),
+        egress: EgressDialer::new(network).unwrap(),
         mount: None,
         dns_names: Vec::new(),
         ip_addresses: Vec::new(),
@@ -115,17 +115,17 @@ pub async fn cluster_within(
             });
         }
     });
-    Cluster { address, pki, plane, tasks }
+    TestCluster { address, pki, plane, tasks }
 }
 
-impl Cluster {
-    pub fn admin(&self) -> Issued {
+impl TestCluster {
+    pub fn admin(&self) -> CertificateAndKey {
         self.pki.issue_client("admin", &["system:masters"], Duration::from_secs(3600)).unwrap()
     }
 
     pub async fn connect(
         &self,
-        identity: Option<&Issued>,
+        identity: Option<&CertificateAndKey>,
     ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
         let config = base_net::tls::client(self.pki.ca_pem(), identity, &["http/1.1"]).unwrap();
         let stream = TcpStream::connect(self.address).await?;
@@ -133,25 +133,25 @@ impl Cluster {
         tokio_rustls::TlsConnector::from(config).connect(name, stream).await
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection and reads the whole response.
     pub async fn send(
         &self,
-        identity: Option<&Issued>,
+        identity: Option<&CertificateAndKey>,
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
-    ) -> Answer {
-        let response = self.open(identity, method, path, headers, body).await;
+    ) -> TestResponse {
+        let response = self.send_streaming(identity, method, path, headers, body).await;
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        Answer { code: parts.status.as_u16(), headers: parts.headers, body }
+        TestResponse { code: parts.status.as_u16(), headers: parts.headers, body }
     }
 
-    /// Like [`Cluster::send`], with the body still to come.
-    pub async fn open(
+    /// Like `send`, but returns before the response body is read.
+    pub async fn send_streaming(
         &self,
-        identity: Option<&Issued>,
+        identity: Option<&CertificateAndKey>,
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
@@ -171,8 +171,8 @@ impl Cluster {
         sender.send_request(request.body(Full::new(body.into())).unwrap()).await.unwrap()
     }
 
-    /// As an admin, in JSON.
-    pub async fn admin_send(&self, method: &str, path: &str, body: Value) -> Answer {
+    /// Sends a JSON request as an administrator.
+    pub async fn admin_send(&self, method: &str, path: &str, body: Value) -> TestResponse {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let kind = match method {
             "PATCH" => "application/merge-patch+json",

@@ -1,4 +1,5 @@
-//! A small aggregated API server: flunders in memory, behind TLS that asks for the front proxy's certificate.
+//! A small aggregated API server that stores flunders in memory and requires the front proxy's client
+//! certificate.
 
 #![allow(dead_code)] // Each test file uses its own part.
 
@@ -15,38 +16,40 @@ use tenant_outbound::testing::{TlsServer, certificate};
 
 pub const VERSION: &str = "wardle.example.com/v1alpha1";
 
-pub struct Wardle {
+pub struct WardleServer {
     pub server: TlsServer,
-    pub flunders: Arc<Flunders>,
+    pub flunders: Arc<FlunderApi>,
 }
 
 #[derive(Default)]
-pub struct Flunders {
-    store: Mutex<Store>,
-    /// From before OpenAPI 3.
-    pub is_old: AtomicBool,
+pub struct FlunderApi {
+    store: Mutex<FlunderStore>,
+    /// If true, simulates a server that does not support OpenAPI v3.
+    pub openapi_v2_only: AtomicBool,
 }
 
 #[derive(Default)]
-struct Store {
-    /// By namespace and name.
+struct FlunderStore {
+    /// Objects keyed by namespace and name.
     objects: BTreeMap<(String, String), Value>,
     revision: u64,
-    /// What a watch would have shown.
+    /// All watch events so far, with their revisions.
     events: Vec<(u64, Value)>,
 }
 
-impl Wardle {
-    /// `front_proxy` signed whoever may speak for others.
-    pub async fn start(front_proxy: &str) -> Wardle {
+impl WardleServer {
+    /// Starts the server. `front_proxy` is the PEM certificate of the CA whose clients may assert user
+    /// identities.
+    pub async fn start(front_proxy: &str) -> WardleServer {
         let (identity, ca) = certificate(&["api.wardle.svc"]);
-        let flunders = Arc::new(Flunders::default());
+        let flunders = Arc::new(FlunderApi::default());
         let serving = flunders.clone();
-        let server = TlsServer::with(&identity, ca.cert_pem(), Some(front_proxy), move |request| {
-            serving.answer(request)
-        })
-        .await;
-        Wardle { server, flunders }
+        let server =
+            TlsServer::start_with_identity(&identity, ca.cert_pem(), Some(front_proxy), move |request| {
+                serving.handle(request)
+            })
+            .await;
+        WardleServer { server, flunders }
     }
 
     pub fn api_service(&self) -> Value {
@@ -71,7 +74,7 @@ impl Wardle {
     }
 }
 
-impl Flunders {
+impl FlunderApi {
     pub fn names(&self) -> Vec<String> {
         let store = self.store.lock().unwrap();
         store.objects.keys().map(|(namespace, name)| format!("{namespace}/{name}")).collect()
@@ -83,41 +86,45 @@ impl Flunders {
         self.store.lock().unwrap().write(namespace, object);
     }
 
-    fn answer(&self, mut request: Request<Bytes>) -> Response<Bytes> {
-        let said = |name: &str| {
+    fn handle(&self, mut request: Request<Bytes>) -> Response<Bytes> {
+        let header_values = |name: &str| {
             let all = request.headers().get_all(name).iter().filter_map(|value| value.to_str().ok());
             all.map(str::to_owned).collect::<Vec<_>>()
         };
-        let (users, groups) = (said("x-remote-user"), said("x-remote-group"));
+        let (users, groups) = (header_values("x-remote-user"), header_values("x-remote-group"));
         let [user] = users.as_slice() else { return status(401, "missing X-Remote-User header") };
-        let told = said("authorization");
+        let authorization = header_values("authorization");
         let (path, query) =
             (request.uri().path().to_owned(), request.uri().query().unwrap_or_default().to_owned());
-        if path.starts_with("/openapi/v3") && self.is_old.load(Ordering::Relaxed) {
+        if path.starts_with("/openapi/v3") && self.openapi_v2_only.load(Ordering::Relaxed) {
             return status(404, "nothing here");
         }
-        let Some(rest) = path.strip_prefix(&format!("/apis/{VERSION}")) else { return documents(&path) };
+        let Some(rest) = path.strip_prefix(&format!("/apis/{VERSION}")) else {
+            return openapi_response(&path);
+        };
         let parts: Vec<&str> = rest.split('/').skip(1).collect();
         let mut store = self.store.lock().unwrap();
         match (request.method(), parts.as_slice()) {
-            (&Method::GET, []) => json_of(
+            (&Method::GET, []) => json_response(
                 &json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": VERSION, "resources": [
                     {"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "shortNames": ["fl"],
                         "verbs": ["create", "delete", "get", "list", "patch", "watch"]},
                     {"name": "flunders/status", "singularName": "", "namespaced": true, "kind": "Flunder", "verbs": ["get"]},
                 ]}),
             ),
-            (_, ["whoami"]) => json_of(&json!({"user": user, "groups": groups, "told": told,
-                "host": said("host"), "audit": said("audit-id").len(), "forwarded": said("x-forwarded-uri")})),
-            // Judges objects that are made elsewhere.
+            (_, ["whoami"]) => json_response(&json!({"user": user, "groups": groups, "told": authorization,
+                "host": header_values("host"), "audit": header_values("audit-id").len(), "forwarded": header_values("x-forwarded-uri")})),
+            // Acts as an admission webhook that denies every request.
             (&Method::POST, ["reviews"]) => {
                 let review: Value = serde_json::from_slice(request.body()).unwrap();
                 let metadata = review["request"]["object"]["metadata"].as_object().unwrap();
-                let mut told: Vec<&String> = metadata.keys().collect();
-                told.sort();
-                let denied = format!("{user} of {groups:?} tells {told:?} and waits {query}");
-                json_of(&json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": {
-                    "uid": review["request"]["uid"], "allowed": false, "status": {"message": denied}}}))
+                let mut authorization: Vec<&String> = metadata.keys().collect();
+                authorization.sort();
+                let denied = format!("{user} of {groups:?} tells {authorization:?} and waits {query}");
+                json_response(
+                    &json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": {
+                    "uid": review["request"]["uid"], "allowed": false, "status": {"message": denied}}}),
+                )
             }
             (_, ["moved"]) => Response::builder()
                 .status(302)
@@ -136,7 +143,7 @@ impl Flunders {
             (&Method::GET, ["flunders"]) => store.list(None, &query),
             (&Method::GET, ["namespaces", namespace, "flunders"]) => store.list(Some(namespace), &query),
             (&Method::POST, ["namespaces", namespace, "flunders"]) => {
-                json_of(&store.write(namespace, serde_json::from_slice(request.body()).unwrap()))
+                json_response(&store.write(namespace, serde_json::from_slice(request.body()).unwrap()))
             }
             (method, ["namespaces", namespace, "flunders", name]) => {
                 let key = ((*namespace).to_owned(), (*name).to_owned());
@@ -146,17 +153,17 @@ impl Flunders {
                 match *method {
                     Method::PATCH => merge(&mut object, &serde_json::from_slice(request.body()).unwrap()),
                     Method::DELETE => object["metadata"]["deletionTimestamp"] = "2026-12-01T00:00:00Z".into(),
-                    _ => return json_of(&object),
+                    _ => return json_response(&object),
                 }
-                json_of(&store.write(namespace, object))
+                json_response(&store.write(namespace, object))
             }
             _ => status(404, "nothing here"),
         }
     }
 }
 
-impl Store {
-    /// An object that is being deleted goes with its last finalizer.
+impl FlunderStore {
+    /// Stores an object. A terminating object is deleted once it has no finalizers.
     fn write(&mut self, namespace: &str, mut object: Value) -> Value {
         self.revision += 1;
         let name = object["metadata"]["name"].as_str().unwrap().to_owned();
@@ -168,21 +175,21 @@ impl Store {
             object["metadata"]["creationTimestamp"] = "2026-11-30T00:00:00Z".into();
         }
         let held = object["metadata"]["finalizers"].as_array().is_some_and(|all| !all.is_empty());
-        let gone = !object["metadata"]["deletionTimestamp"].is_null() && !held;
-        let kind = match (gone, self.objects.contains_key(&key)) {
+        let deleted = !object["metadata"]["deletionTimestamp"].is_null() && !held;
+        let kind = match (deleted, self.objects.contains_key(&key)) {
             (true, _) => "DELETED",
             (_, true) => "MODIFIED",
             _ => "ADDED",
         };
         self.events.push((self.revision, json!({"type": kind, "object": object})));
-        match gone {
+        match deleted {
             true => drop(self.objects.remove(&key)),
             false => drop(self.objects.insert(key, object.clone())),
         }
         object
     }
 
-    /// A watch ends when it has said all there is: clients ask again.
+    /// Handles list and watch. A watch ends after the recorded events, and clients then reconnect.
     fn list(&self, namespace: Option<&str>, query: &str) -> Response<Bytes> {
         if query.contains("watch=true") {
             let after =
@@ -193,37 +200,37 @@ impl Store {
         let items =
             self.objects.iter().filter(|((of, _), _)| namespace.is_none_or(|namespace| namespace == of));
         let items: Vec<&Value> = items.map(|(_, object)| object).collect();
-        json_of(&json!({"kind": "FlunderList", "apiVersion": VERSION,
+        json_response(&json!({"kind": "FlunderList", "apiVersion": VERSION,
             "metadata": {"resourceVersion": self.revision.to_string()}, "items": items}))
     }
 }
 
-fn documents(path: &str) -> Response<Bytes> {
+fn openapi_response(path: &str) -> Response<Bytes> {
     let (base, flunder) = (format!("/apis/{VERSION}"), "com.example.wardle.v1alpha1.Flunder");
     match path {
-        "/openapi/v2" => json_of(&json!({"swagger": "2.0",
+        "/openapi/v2" => json_response(&json!({"swagger": "2.0",
             "paths": {format!("{base}/flunders"): {"get": {"produces": ["application/json"], "responses": {"200": {"description": "OK",
                 "schema": {"$ref": format!("#/definitions/{flunder}")}}}}}, "/version/": {"get": {}}},
             "definitions": {(flunder): {"type": "object", "description": "Of no use", "properties": {
                 "metadata": {"$ref": "#/definitions/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"}}},
                 "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta": {"type": "object", "description": "Older"}}})),
-        "/openapi/v3" => json_of(&json!({"paths": {
+        "/openapi/v3" => json_response(&json!({"paths": {
             "version": {"serverRelativeURL": "/openapi/v3/version?hash=1"},
             format!("apis/{VERSION}"): {"serverRelativeURL": format!("/openapi/v3/apis/{VERSION}?hash=ABC")}}})),
-        _ if path == format!("/openapi/v3/apis/{VERSION}") => {
-            json_of(&json!({"openapi": "3.0.0", "components": {"schemas": {(flunder): {"type": "object"}}}}))
-        }
+        _ if path == format!("/openapi/v3/apis/{VERSION}") => json_response(
+            &json!({"openapi": "3.0.0", "components": {"schemas": {(flunder): {"type": "object"}}}}),
+        ),
         _ => status(404, "nothing here"),
     }
 }
 
-fn json_of(value: &Value) -> Response<Bytes> {
+fn json_response(value: &Value) -> Response<Bytes> {
     Response::builder().header("content-type", "application/json").body(value.to_string().into()).unwrap()
 }
 
 fn status(code: u16, message: &str) -> Response<Bytes> {
     let reason = if code == 404 { "NotFound" } else { "Unauthorized" };
-    let mut response = json_of(&json!({"kind": "Status", "apiVersion": "v1", "status": "Failure",
+    let mut response = json_response(&json!({"kind": "Status", "apiVersion": "v1", "status": "Failure",
         "message": message, "reason": reason, "code": code}));
     *response.status_mut() = code.try_into().unwrap();
     response

@@ -1,20 +1,20 @@
 use base_clock::{Clock, ManualClock};
-use base_net::pki::{Profile, YEAR, certs_from_pem};
+use base_net::pki::{CertificateProfile, YEAR, certs_from_pem};
 use http::{HeaderName, HeaderValue};
 use serde_json::json;
-use store_mvcc::{Command, Expect, Limits, Op, Term};
-use tenant_client::Decision;
+use store_mvcc::{KeyPrecondition, KeySpaceLimits, Term, WriteCommand, WriteOp};
+use tenant_client::AuthorizationDecision;
 
 use super::*;
 use crate::rbac::tests::put;
-use crate::token::{BoundTo, Claims};
+use crate::token::{TokenBinding, TokenClaims};
 use crate::token_request::issue_token;
-use crate::{Authority, review};
+use crate::{ClusterAuthorizer, review};
 use api_machinery::Document;
 
-struct Cluster {
+struct TestCluster {
     pki: ClusterPki,
-    space: Arc<Space>,
+    key_space: Arc<KeySpace>,
     clock: Arc<ManualClock>,
     authenticator: Authenticator,
 }
@@ -23,15 +23,19 @@ const SA_UID: &str = "0190163d-8694-739b-aea5-966c26f8ad91";
 const POD_UID: &str = "0190163d-8694-739b-aea5-966c26f8ad92";
 const NODE_UID: &str = "0190163d-8694-739b-aea5-966c26f8ad93";
 
-fn cluster() -> Cluster {
+fn cluster() -> TestCluster {
     let pki = ClusterPki::generate().unwrap();
-    let space = Arc::new(Space::new(Limits::default()));
+    let key_space = Arc::new(KeySpace::new(KeySpaceLimits::default()));
     let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().unwrap());
-    put(&space, "serviceaccounts", json!({"metadata": {"name": "web", "namespace": "blue", "uid": SA_UID}}));
-    put(&space, "pods", pod(json!({})));
-    put(&space, "nodes", json!({"metadata": {"name": "n1", "uid": NODE_UID}}));
-    let authenticator = Authenticator::new(&pki, space.clone(), clock.clone()).unwrap();
-    Cluster { pki, space, clock, authenticator }
+    put(
+        &key_space,
+        "serviceaccounts",
+        json!({"metadata": {"name": "web", "namespace": "blue", "uid": SA_UID}}),
+    );
+    put(&key_space, "pods", pod(json!({})));
+    put(&key_space, "nodes", json!({"metadata": {"name": "n1", "uid": NODE_UID}}));
+    let authenticator = Authenticator::new(&pki, key_space.clone(), clock.clone()).unwrap();
+    TestCluster { pki, key_space, clock, authenticator }
 }
 
 fn pod(more: serde_json::Value) -> serde_json::Value {
@@ -43,19 +47,20 @@ fn pod(more: serde_json::Value) -> serde_json::Value {
     pod
 }
 
-/// May impersonate what its name says, and nothing else.
-struct Allows(&'static [&'static str]);
+/// An authorizer that allows exactly the listed impersonation requests.
+struct AllowList(&'static [&'static str]);
 
-impl Authorizer for Allows {
-    fn decide(&self, _: &UserInfo, access: &Access) -> Decision {
-        let Target::Resource { resource, subresource, namespace, name, .. } = &access.target else {
-            return Decision::NoOpinion { reason: String::new() };
+impl Authorizer for AllowList {
+    fn authorize(&self, _: &UserInfo, access: &RequestAttributes) -> AuthorizationDecision {
+        let AuthorizationTarget::Resource { resource, subresource, namespace, name, .. } = &access.target
+        else {
+            return AuthorizationDecision::NoOpinion { reason: String::new() };
         };
-        let asked = format!("{} {resource}/{subresource} {namespace}/{name}", access.verb);
-        if self.0.contains(&asked.as_str()) {
-            Decision::Allow { reason: String::new() }
+        let request = format!("{} {resource}/{subresource} {namespace}/{name}", access.verb);
+        if self.0.contains(&request.as_str()) {
+            AuthorizationDecision::Allow { reason: String::new() }
         } else {
-            Decision::NoOpinion { reason: String::new() }
+            AuthorizationDecision::NoOpinion { reason: String::new() }
         }
     }
 }
@@ -69,69 +74,76 @@ fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
     headers
 }
 
-impl Cluster {
-    fn ask(&self, cert_pem: Option<&str>, pairs: &[(&str, &str)]) -> Result<UserInfo, Refusal> {
+impl TestCluster {
+    fn authenticate(
+        &self,
+        cert_pem: Option<&str>,
+        pairs: &[(&str, &str)],
+    ) -> Result<UserInfo, AuthenticationError> {
         let chain = cert_pem.map(|pem| certs_from_pem(pem).unwrap()).unwrap_or_default();
         let headers = headers(pairs);
-        let credentials = Credentials { peer_certificates: &chain, headers: &headers };
-        self.authenticator.authenticate(&credentials, &Allows(&[])).map(|identity| identity.user)
+        let credentials = RequestCredentials { peer_certificates: &chain, headers: &headers };
+        self.authenticator.authenticate(&credentials, &AllowList(&[])).map(|identity| identity.user)
     }
-    fn bearer(&self, token: &str) -> Result<UserInfo, Refusal> {
-        self.ask(None, &[("Authorization", &format!("Bearer {token}"))])
+    fn bearer(&self, token: &str) -> Result<UserInfo, AuthenticationError> {
+        self.authenticate(None, &[("Authorization", &format!("Bearer {token}"))])
     }
     fn request(&self, spec: serde_json::Value) -> Result<Document, Status> {
         let request = Document::from_value(json!({"spec": spec})).unwrap();
-        issue_token(&self.space, self.pki.issuer(), "blue", "web", request, self.clock.now())
+        issue_token(&self.key_space, self.pki.issuer(), "blue", "web", request, self.clock.now())
     }
     fn token(&self, spec: serde_json::Value) -> String {
         self.request(spec).unwrap().get_str("status.token").unwrap().to_owned()
     }
     fn delete(&self, collection: &str, name: &str) {
-        let op = Op::Delete { key: Key::new(collection, name), expect: Expect::Any };
-        self.space.apply(Term(1), &Command { ops: vec![op], ..Command::default() }).unwrap();
+        let op = WriteOp::Delete { key: StoreKey::new(collection, name), expect: KeyPrecondition::Any };
+        self.key_space.apply(Term(1), &WriteCommand { ops: vec![op], ..WriteCommand::default() }).unwrap();
     }
 }
 
 #[test]
-fn certificates_name_users_by_the_authority_that_signed_them() {
+fn certificate_identity_depends_on_the_signing_ca() {
     let cluster = cluster();
     let ann = cluster.pki.issue_client("ann", &["ops", "dev"], YEAR).unwrap();
-    let user = cluster.ask(Some(&ann.cert_pem), &[]).unwrap();
+    let user = cluster.authenticate(Some(&ann.cert_pem), &[]).unwrap();
     assert_eq!(
         (user.name.as_str(), user.groups.join(" ")),
         ("ann", "ops dev system:authenticated".to_owned())
     );
     assert!(user.extra["authentication.kubernetes.io/credential-id"][0].starts_with("X509SHA256="));
 
-    // A client's word about somebody else counts for nothing; a front proxy's does.
+    // `X-Remote-*` headers are ignored from an ordinary client, but trusted from the front proxy.
     let remote = [
         ("X-Remote-User", "bob"),
         ("X-Remote-Group", "g1"),
         ("X-Remote-Group", "g2"),
         ("X-Remote-Extra-Scopes%2fA", "x"),
     ];
-    assert_eq!(cluster.ask(Some(&ann.cert_pem), &remote).unwrap().name, "ann");
+    assert_eq!(cluster.authenticate(Some(&ann.cert_pem), &remote).unwrap().name, "ann");
     let proxy = cluster.pki.front_proxy_client().unwrap();
-    let user = cluster.ask(Some(&proxy.cert_pem), &remote).unwrap();
+    let user = cluster.authenticate(Some(&proxy.cert_pem), &remote).unwrap();
     assert_eq!((user.name.as_str(), user.groups.join(" ")), ("bob", "g1 g2 system:authenticated".to_owned()));
     assert_eq!(user.extra["scopes/a"], ["x"]);
-    // And its own certificate makes it nobody.
-    assert_eq!(cluster.ask(Some(&proxy.cert_pem), &[]).unwrap().name, "system:anonymous");
-    assert_eq!(cluster.ask(None, &remote).unwrap().name, "system:anonymous");
+    // Without those headers, the front proxy's certificate is anonymous.
+    assert_eq!(cluster.authenticate(Some(&proxy.cert_pem), &[]).unwrap().name, "system:anonymous");
+    assert_eq!(cluster.authenticate(None, &remote).unwrap().name, "system:anonymous");
 
     let server = cluster.pki.server_identity(&[], &[]).unwrap();
     assert_eq!(
-        cluster.ask(Some(&server.cert_pem), &[]).unwrap().name,
+        cluster.authenticate(Some(&server.cert_pem), &[]).unwrap().name,
         "system:anonymous",
         "a server certificate does not authenticate a client"
     );
-    let nameless =
-        cluster.pki.ca().issue(&Profile { client: true, lifetime: YEAR, ..Profile::default() }).unwrap();
-    assert_eq!(cluster.ask(Some(&nameless.cert_pem), &[]).unwrap().name, "system:anonymous");
+    let nameless = cluster
+        .pki
+        .ca()
+        .issue(&CertificateProfile { client: true, lifetime: YEAR, ..CertificateProfile::default() })
+        .unwrap();
+    assert_eq!(cluster.authenticate(Some(&nameless.cert_pem), &[]).unwrap().name, "system:anonymous");
 }
 
 #[test]
-fn a_bearer_token_is_good_or_a_401() {
+fn invalid_bearer_token_is_unauthorized() {
     let cluster = cluster();
     let token = cluster.token(json!({}));
     for _ in 0..2 {
@@ -145,27 +157,36 @@ fn a_bearer_token_is_good_or_a_401() {
     }
     let encoded = URL_SAFE_NO_PAD.encode(&token);
     let protocol = format!("v5.channel.k8s.io, base64url.bearer.authorization.k8s.io.{encoded}");
-    let user = cluster.ask(None, &[("Sec-WebSocket-Protocol", &protocol)]).unwrap();
+    let user = cluster.authenticate(None, &[("Sec-WebSocket-Protocol", &protocol)]).unwrap();
     assert_eq!(user.name, "system:serviceaccount:blue:web");
 
     let stranger = ClusterPki::generate().unwrap();
-    let account = Reference { name: "web".to_owned(), uid: SA_UID.to_owned() };
-    let claims =
-        Claims::new("blue", account, BoundTo::Nothing, vec![ISSUER.to_owned()], cluster.clock.now(), 600);
+    let account = ObjectRef { name: "web".to_owned(), uid: SA_UID.to_owned() };
+    let claims = TokenClaims::new(
+        "blue",
+        account,
+        TokenBinding::Nothing,
+        vec![ISSUER.to_owned()],
+        cluster.clock.now(),
+        600,
+    );
     let stolen = stranger.issuer().sign(&claims).unwrap();
     let vault = cluster.token(json!({"audiences": ["vault"]}));
     for (row, token) in [("rubbish", "x"), ("another cluster's", &stolen), ("another audience's", &vault)] {
-        let refused = cluster.bearer(token).unwrap_err();
-        assert_eq!(refused.to_status().code, 401, "{row}");
-        assert_eq!(refused.to_status().message, "Unauthorized", "{row}");
+        let error = cluster.bearer(token).unwrap_err();
+        assert_eq!(error.to_status().code, 401, "{row}");
+        assert_eq!(error.to_status().message, "Unauthorized", "{row}");
     }
-    // A certificate goes before a token, as upstream has it.
+    // A certificate takes precedence over a token, as upstream.
     let ann = cluster.pki.issue_client("ann", &[], YEAR).unwrap();
-    assert_eq!(cluster.ask(Some(&ann.cert_pem), &[("Authorization", "Bearer x")]).unwrap().name, "ann");
-    // Other schemes, and no token at all, are nobody.
+    assert_eq!(
+        cluster.authenticate(Some(&ann.cert_pem), &[("Authorization", "Bearer x")]).unwrap().name,
+        "ann"
+    );
+    // Other schemes and empty tokens are anonymous.
     for header in ["Basic YTpi", "Bearer ", "Bearer"] {
         assert_eq!(
-            cluster.ask(None, &[("Authorization", header)]).unwrap().name,
+            cluster.authenticate(None, &[("Authorization", header)]).unwrap().name,
             "system:anonymous",
             "{header:?}"
         );
@@ -176,23 +197,23 @@ fn a_bearer_token_is_good_or_a_401() {
 }
 
 #[test]
-fn a_signed_in_person_comes_with_a_short_token() {
+fn user_token_authenticates_until_it_expires() {
     let c = cluster();
     let viewers = ["roadstead:viewers".to_owned()];
     let (token, _) =
-        crate::issue_person_token(c.pki.issuer(), "ada@example.com", &viewers, c.clock.now(), 600).unwrap();
+        crate::issue_user_token(c.pki.issuer(), "ada@example.com", &viewers, c.clock.now(), 600).unwrap();
     let user = c.bearer(&token).unwrap();
     assert_eq!(user.name, "ada@example.com");
     assert_eq!(user.groups, ["roadstead:viewers", UserInfo::AUTHENTICATED]);
-    // No TokenReview of somebody else's audience finds a person.
+    // A TokenReview for another audience does not accept a user token.
     let vault = ["vault".to_owned()];
     assert_eq!(c.authenticator.authenticate_token(&token, &vault), Err(TokenError::Foreign));
     c.clock.advance(std::time::Duration::from_secs(600));
-    assert!(matches!(c.bearer(&token), Err(Refusal::Unauthorized(_))));
+    assert!(matches!(c.bearer(&token), Err(AuthenticationError::Unauthorized(_))));
 }
 
 #[test]
-fn what_was_issued_before_a_revocation_is_a_401() {
+fn credentials_issued_before_revocation_are_unauthorized() {
     let c = cluster();
     let at = |second| std::time::SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(second);
     let cut: Timestamp = "2026-11-30T21:00:00.5Z".parse().unwrap();
@@ -202,7 +223,7 @@ fn what_was_issued_before_a_revocation_is_a_401() {
     };
     let token = |user: &str, ago| {
         let issued = cut - jiff::SignedDuration::from_secs(ago);
-        crate::issue_person_token(c.pki.issuer(), user, &[], issued, 600).unwrap().0
+        crate::issue_user_token(c.pki.issuer(), user, &[], issued, 600).unwrap().0
     };
     let rows = [
         ("a certificate from before", Some(certificate("ann@red.example", second - 60)), None, false),
@@ -213,7 +234,7 @@ fn what_was_issued_before_a_revocation_is_a_401() {
         ("a token from before", None, Some(token("ann@red.example", 60)), false),
         ("another user's token", None, Some(token("bob@red.example", 60)), true),
         ("a token from after", None, Some(token("ann@red.example", -2)), true),
-        // A certificate that is refused is not made good by a token.
+        // A valid token does not compensate for a revoked certificate.
         (
             "both",
             Some(certificate("ann@red.example", second - 60)),
@@ -222,54 +243,55 @@ fn what_was_issued_before_a_revocation_is_a_401() {
         ),
     ];
     c.clock.advance(std::time::Duration::from_secs(3));
-    let ask = |certificate: &Option<String>, token: &Option<String>| {
+    let send = |certificate: &Option<String>, token: &Option<String>| {
         let bearer = token.as_ref().map(|token| format!("Bearer {token}"));
         let pairs: Vec<(&str, &str)> = bearer.iter().map(|text| ("Authorization", text.as_str())).collect();
-        c.ask(certificate.as_deref(), &pairs)
+        c.authenticate(certificate.as_deref(), &pairs)
     };
     for (row, certificate, token, _) in &rows {
-        assert!(ask(certificate, token).is_ok(), "{row}, with nothing revoked");
+        assert!(send(certificate, token).is_ok(), "{row}, with nothing revoked");
     }
-    let revocation = Revocation { user: "ann@red.example".to_owned(), before_ms: cut.as_millisecond() };
+    let revocation = UserRevocation { user: "ann@red.example".to_owned(), before_ms: cut.as_millisecond() };
     c.authenticator.revoke([revocation]);
-    for (row, certificate, token, fine) in &rows {
-        match ask(certificate, token) {
-            Ok(_) => assert!(fine, "{row} is let in"),
-            Err(refusal) => {
-                assert!(!fine, "{row}: {refusal}");
-                assert_eq!(refusal.to_status(), Status::unauthorized(), "{row}");
+    for (row, certificate, token, is_accepted) in &rows {
+        match send(certificate, token) {
+            Ok(_) => assert!(is_accepted, "{row} is let in"),
+            Err(error) => {
+                assert!(!is_accepted, "{row}: {error}");
+                assert_eq!(error.to_status(), Status::unauthorized(), "{row}");
             }
         }
     }
 }
 
 #[test]
-fn tokens_end_with_what_they_are_bound_to() {
+fn bound_tokens_are_invalid_after_their_object_is_deleted() {
     let bound =
         |kind: &str, name: &str| json!({"boundObjectRef": {"apiVersion": "v1", "kind": kind, "name": name}});
-    let gone = |cluster: &Cluster| cluster.delete("pods", "blue/p");
-    let account_gone = |cluster: &Cluster| cluster.delete("serviceaccounts", "blue/web");
-    let replaced = |cluster: &Cluster| {
+    let pod_deleted = |cluster: &TestCluster| cluster.delete("pods", "blue/p");
+    let account_gone = |cluster: &TestCluster| cluster.delete("serviceaccounts", "blue/web");
+    let replaced = |cluster: &TestCluster| {
         let other = "0190163d-8694-739b-aea5-966c26f8ad99";
-        put(&cluster.space, "pods", pod(json!({"uid": other})));
+        put(&cluster.key_space, "pods", pod(json!({"uid": other})));
     };
-    let deleting = |cluster: &Cluster| {
-        put(&cluster.space, "pods", pod(json!({"deletionTimestamp": "2026-11-30T20:58:00Z"})));
+    let deleting = |cluster: &TestCluster| {
+        put(&cluster.key_space, "pods", pod(json!({"deletionTimestamp": "2026-11-30T20:58:00Z"})));
     };
-    let deleting_later = |cluster: &Cluster| {
-        put(&cluster.space, "pods", pod(json!({"deletionTimestamp": "2026-11-30T21:00:30Z"})));
+    let deleting_later = |cluster: &TestCluster| {
+        put(&cluster.key_space, "pods", pod(json!({"deletionTimestamp": "2026-11-30T21:00:30Z"})));
     };
-    let labelled = |cluster: &Cluster| put(&cluster.space, "pods", pod(json!({"labels": {"a": "b"}})));
-    let node_gone = |cluster: &Cluster| cluster.delete("nodes", "n1");
-    type Change<'a> = &'a dyn Fn(&Cluster);
-    for (row, spec, change, fine) in [
-        ("pod deleted", bound("Pod", "p"), &gone as Change<'_>, false),
+    let labelled =
+        |cluster: &TestCluster| put(&cluster.key_space, "pods", pod(json!({"labels": {"a": "b"}})));
+    let node_gone = |cluster: &TestCluster| cluster.delete("nodes", "n1");
+    type Change<'a> = &'a dyn Fn(&TestCluster);
+    for (row, spec, change, is_accepted) in [
+        ("pod deleted", bound("Pod", "p"), &pod_deleted as Change<'_>, false),
         ("pod replaced", bound("Pod", "p"), &replaced, false),
         ("pod being deleted for long", bound("Pod", "p"), &deleting, false),
         ("pod being deleted", bound("Pod", "p"), &deleting_later, true),
         ("pod labelled", bound("Pod", "p"), &labelled, true),
         ("account deleted", bound("Pod", "p"), &account_gone, false),
-        ("not bound to the pod", json!({}), &gone, true),
+        ("not bound to the pod", json!({}), &pod_deleted, true),
         ("the node in a pod-bound token is informational", bound("Pod", "p"), &node_gone, true),
         ("bound to the node", bound("Node", "n1"), &node_gone, false),
     ] {
@@ -277,7 +299,7 @@ fn tokens_end_with_what_they_are_bound_to() {
         let token = cluster.token(spec);
         assert!(cluster.bearer(&token).is_ok(), "{row}");
         change(&cluster);
-        assert_eq!(cluster.bearer(&token).is_ok(), fine, "{row}");
+        assert_eq!(cluster.bearer(&token).is_ok(), is_accepted, "{row}");
     }
     // While a pod is being deleted its token works for a minute after its deletionTimestamp, no longer.
     let cluster = cluster();
@@ -289,7 +311,7 @@ fn tokens_end_with_what_they_are_bound_to() {
 }
 
 #[test]
-fn token_requests_are_answered_or_refused_in_upstreams_words() {
+fn token_request_responses_and_errors_match_upstream() {
     let cluster = cluster();
     let pod = |more: serde_json::Value| {
         let mut spec = json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p"}});
@@ -298,21 +320,21 @@ fn token_requests_are_answered_or_refused_in_upstreams_words() {
         }
         spec
     };
-    let answer = cluster.request(json!({"expirationSeconds": 7200})).unwrap();
-    assert_eq!(answer.get_str("status.expirationTimestamp"), Some("2026-11-30T23:00:00Z"));
-    assert_eq!(answer.get("spec.audiences"), Some(&json!([ISSUER])));
-    assert_eq!(answer.kind(), "TokenRequest");
+    let response = cluster.request(json!({"expirationSeconds": 7200})).unwrap();
+    assert_eq!(response.get_str("status.expirationTimestamp"), Some("2026-11-30T23:00:00Z"));
+    assert_eq!(response.get("spec.audiences"), Some(&json!([ISSUER])));
+    assert_eq!(response.kind(), "TokenRequest");
 
     let claims = cluster.pki.issuer().keys().verify(&cluster.token(pod(json!({})))).unwrap();
-    assert_eq!(claims.kubernetes.pod, Some(Reference { name: "p".to_owned(), uid: POD_UID.to_owned() }));
-    assert_eq!(claims.kubernetes.node, Some(Reference { name: "n1".to_owned(), uid: NODE_UID.to_owned() }));
+    assert_eq!(claims.kubernetes.pod, Some(ObjectRef { name: "p".to_owned(), uid: POD_UID.to_owned() }));
+    assert_eq!(claims.kubernetes.node, Some(ObjectRef { name: "n1".to_owned(), uid: NODE_UID.to_owned() }));
     let mut injected = pod(json!({}));
     injected["expirationSeconds"] = 3607.into();
     let claims = cluster.pki.issuer().keys().verify(&cluster.token(injected)).unwrap();
     assert_eq!(claims.exp - claims.iat, 365 * 24 * 3600);
     assert_eq!(claims.kubernetes.warnafter, Some(claims.iat + 3607));
 
-    for (spec, code, words) in [
+    for (spec, code, message) in [
         (json!({"expirationSeconds": 599}), 422, "may not specify a duration less than 10 minutes"),
         (
             json!({"expirationSeconds": 1i64 << 33}),
@@ -323,14 +345,14 @@ fn token_requests_are_answered_or_refused_in_upstreams_words() {
         (pod(json!({"uid": "other"})), 409, "does not match the UID in record"),
         (pod(json!({"kind": "ConfigMap"})), 400, "cannot bind token to object of type"),
     ] {
-        let refused = cluster.request(spec.clone()).unwrap_err();
-        assert_eq!(refused.code, code, "{spec}");
-        assert!(refused.message.contains(words), "{spec}: {}", refused.message);
+        let error = cluster.request(spec.clone()).unwrap_err();
+        assert_eq!(error.code, code, "{spec}");
+        assert!(error.message.contains(message), "{spec}: {}", error.message);
     }
 }
 
 #[test]
-fn bootstrap_tokens_are_secrets() {
+fn bootstrap_tokens_are_checked_against_their_secrets() {
     let cluster = cluster();
     let base = json!({"token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true",
         "expiration": "2026-12-01T00:00:00Z", "auth-extra-groups": "system:bootstrappers:kubeadm:default-node-token"});
@@ -354,7 +376,7 @@ fn bootstrap_tokens_are_secrets() {
         json!({"metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system"},
             "type": "bootstrap.kubernetes.io/token", "data": encoded})
     };
-    for (row, changes, fine) in [
+    for (row, changes, is_accepted) in [
         ("as kubeadm makes it", json!({}), true),
         ("without expiration", json!({"expiration": null}), true),
         ("expired", json!({"expiration": "2026-11-30T20:59:59Z"}), false),
@@ -365,9 +387,9 @@ fn bootstrap_tokens_are_secrets() {
         ("usage not set", json!({"usage-bootstrap-authentication": null}), false),
         ("a group it may not give", json!({"auth-extra-groups": "system:masters"}), false),
     ] {
-        put(&cluster.space, "secrets", secret(changes));
+        put(&cluster.key_space, "secrets", secret(changes));
         let user = cluster.bearer("abcdef.0123456789abcdef");
-        assert_eq!(user.is_ok(), fine, "{row}: {user:?}");
+        assert_eq!(user.is_ok(), is_accepted, "{row}: {user:?}");
         if let Ok(user) = user {
             assert_eq!(user.name, "system:bootstrap:abcdef");
             assert_eq!(
@@ -379,20 +401,20 @@ fn bootstrap_tokens_are_secrets() {
     assert!(cluster.bearer("abcdeg.0123456789abcdef").is_err(), "no such token");
 
     let mut bound = secret(json!({}));
-    bound["metadata"]["annotations"] = json!({crate::NODE_OF_TOKEN: "n1"});
-    put(&cluster.space, "secrets", bound);
+    bound["metadata"]["annotations"] = json!({crate::TOKEN_NODE_ANNOTATION: "n1"});
+    put(&cluster.key_space, "secrets", bound);
     let user = cluster.bearer("abcdef.0123456789abcdef").unwrap();
-    assert_eq!(user.extra.get(crate::NODE_OF_TOKEN), Some(&vec!["n1".to_owned()]));
+    assert_eq!(user.extra.get(crate::TOKEN_NODE_ANNOTATION), Some(&vec!["n1".to_owned()]));
 }
 
-/// What a node may with everything that a fresh cluster grants, over the node authorizer alone and RBAC.
+/// Checks a node's permissions under the node authorizer and the default RBAC objects together.
 #[test]
-fn a_fresh_cluster_shows_a_node_its_own() {
+fn default_policy_limits_a_node_to_its_own_objects() {
     let cluster = cluster();
     for (gvr, object) in crate::policy::default_objects() {
-        put(&cluster.space, &gvr.resource, object.clone().into_value());
+        put(&cluster.key_space, &gvr.resource, object.clone().into_value());
     }
-    let authority = Authority::new(cluster.space.clone());
+    let authorizer = ClusterAuthorizer::new(cluster.key_space.clone());
     let user = |name: &str, groups: &[&str]| UserInfo {
         name: name.to_owned(),
         groups: groups.iter().map(|group| (*group).to_owned()).collect(),
@@ -400,7 +422,7 @@ fn a_fresh_cluster_shows_a_node_its_own() {
     };
     let node = user("system:node:n1", &["system:nodes", "system:authenticated"]);
     let proxy = user("system:kube-proxy", &["system:authenticated"]);
-    for (who, verb, resource, name, fields, wanted) in [
+    for (caller, verb, resource, name, fields, expected) in [
         (&node, "list", "pods", "", "", false),
         (&node, "watch", "pods", "", "", false),
         (&node, "list", "pods", "", "spec.nodeName=n2", false),
@@ -430,7 +452,7 @@ fn a_fresh_cluster_shows_a_node_its_own() {
     ] {
         let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
         let (namespace, name) = name.split_once('/').unwrap_or(("", name));
-        let target = Target::Resource {
+        let target = AuthorizationTarget::Resource {
             group: group.to_owned(),
             version: "v1".to_owned(),
             resource: resource.to_owned(),
@@ -439,23 +461,24 @@ fn a_fresh_cluster_shows_a_node_its_own() {
             name: name.to_owned(),
         };
         let fields = api_machinery::FieldSelector::parse(fields).unwrap();
-        let decision = authority.decide(who, &Access { verb: verb.to_owned(), target, fields });
-        assert_eq!(decision.is_allowed(), wanted, "{} {verb} {resource} {name}: {decision:?}", who.name);
+        let decision =
+            authorizer.authorize(caller, &RequestAttributes { verb: verb.to_owned(), target, fields });
+        assert_eq!(decision.is_allowed(), expected, "{} {verb} {resource} {name}: {decision:?}", caller.name);
     }
 }
 
 #[test]
-fn impersonation_is_authorized_part_by_part() {
+fn each_impersonated_attribute_is_authorized() {
     let cluster = cluster();
     let ann = cluster.pki.issue_client("ann", &[], YEAR).unwrap();
     let chain = certs_from_pem(&ann.cert_pem).unwrap();
-    let ask = |allowed: &'static [&'static str], pairs: &[(&str, &str)]| {
+    let send = |allowed: &'static [&'static str], pairs: &[(&str, &str)]| {
         let headers = headers(pairs);
-        let credentials = Credentials { peer_certificates: &chain, headers: &headers };
-        cluster.authenticator.authenticate(&credentials, &Allows(allowed))
+        let credentials = RequestCredentials { peer_certificates: &chain, headers: &headers };
+        cluster.authenticator.authenticate(&credentials, &AllowList(allowed))
     };
     let bob = ("Impersonate-User", "bob");
-    let identity = ask(&["impersonate users/ /bob"], &[bob]).unwrap();
+    let identity = send(&["impersonate users/ /bob"], &[bob]).unwrap();
     assert_eq!(
         (identity.user.name.as_str(), identity.user.groups.join(" ")),
         ("bob", "system:authenticated".to_owned())
@@ -463,8 +486,8 @@ fn impersonation_is_authorized_part_by_part() {
     assert_eq!(identity.impersonator.unwrap().name, "ann");
 
     let account = ("Impersonate-User", "system:serviceaccount:blue:web");
-    let identity = ask(&["impersonate serviceaccounts/ blue/web"], &[account]).unwrap();
-    assert!(identity.user.is_in("system:serviceaccounts:blue"));
+    let identity = send(&["impersonate serviceaccounts/ blue/web"], &[account]).unwrap();
+    assert!(identity.user.is_in_group("system:serviceaccounts:blue"));
 
     let all = &[
         "impersonate users/ /bob",
@@ -474,7 +497,7 @@ fn impersonation_is_authorized_part_by_part() {
     ][..];
     let whole =
         [bob, ("Impersonate-Group", "ops"), ("Impersonate-Uid", "7"), ("Impersonate-Extra-Scopes", "view")];
-    let identity = ask(all, &whole).unwrap();
+    let identity = send(all, &whole).unwrap();
     assert_eq!(
         (identity.user.uid.as_str(), identity.user.groups.join(" ")),
         ("7", "ops system:authenticated".to_owned())
@@ -487,53 +510,53 @@ fn impersonation_is_authorized_part_by_part() {
         ("the uid is not", &["impersonate users/ /bob", "impersonate groups/ /ops"], &whole[..3], 403),
         ("a group without a user", &["impersonate groups/ /ops"], &whole[1..2], 400),
     ] {
-        let refused = ask(allowed, pairs).unwrap_err().to_status();
-        assert_eq!(refused.code, code, "{row}");
+        let error = send(allowed, pairs).unwrap_err().to_status();
+        assert_eq!(error.code, code, "{row}");
     }
-    let refused = ask(&[], &[bob]).unwrap_err().to_status();
+    let error = send(&[], &[bob]).unwrap_err().to_status();
     assert_eq!(
-        refused.message,
+        error.message,
         "users \"bob\" is forbidden: User \"ann\" cannot impersonate resource \"users\" in API group \"\" at the cluster scope"
     );
 }
 
 #[test]
-fn reviews_answer_what_they_are_asked() {
+fn review_apis_return_expected_status() {
     let cluster = cluster();
     for (gvr, object) in crate::policy::default_objects() {
-        put(&cluster.space, &gvr.resource, object.clone().into_value());
+        put(&cluster.key_space, &gvr.resource, object.clone().into_value());
     }
-    let authority = Authority::new(cluster.space.clone());
+    let authorizer = ClusterAuthorizer::new(cluster.key_space.clone());
     let ann = UserInfo {
         name: "ann".to_owned(),
         groups: vec!["kubeadm:cluster-admins".to_owned()],
         ..UserInfo::default()
     };
-    let ask = |resource: &str, namespace: &str, spec: serde_json::Value| {
+    let send = |resource: &str, namespace: &str, spec: serde_json::Value| {
         let review = Document::from_value(json!({"spec": spec})).unwrap();
-        review::evaluate(resource, &cluster.authenticator, &authority, &ann, namespace, review)
+        review::evaluate(resource, &cluster.authenticator, &authorizer, &ann, namespace, review)
             .expect("a review")
-            .map(|answer| answer.get("status").cloned().unwrap_or_default())
+            .map(|response| response.get("status").cloned().unwrap_or_default())
     };
 
     let token = cluster.token(json!({}));
-    let status = ask("tokenreviews", "", json!({"token": token})).unwrap();
+    let status = send("tokenreviews", "", json!({"token": token})).unwrap();
     assert_eq!(
         (&status["authenticated"], &status["user"]["username"]),
         (&json!(true), &json!("system:serviceaccount:blue:web"))
     );
     assert_eq!(status["audiences"], json!([ISSUER]));
-    let status = ask("tokenreviews", "", json!({"token": token, "audiences": ["vault"]})).unwrap();
+    let status = send("tokenreviews", "", json!({"token": token, "audiences": ["vault"]})).unwrap();
     assert_eq!(status.get("authenticated"), None);
     assert_eq!(
-        ask("tokenreviews", "", json!({"token": "x"})).unwrap(),
+        send("tokenreviews", "", json!({"token": "x"})).unwrap(),
         json!({"user": {}, "error": "invalid bearer token"})
     );
-    assert_eq!(ask("tokenreviews", "", json!({})).unwrap_err().code, 400);
+    assert_eq!(send("tokenreviews", "", json!({})).unwrap_err().code, 400);
 
     let pods = |verb: &str| json!({"verb": verb, "resource": "pods", "namespace": "blue"});
     let controller = "system:serviceaccount:kube-system:replicaset-controller";
-    for (row, resource, spec, wanted) in [
+    for (row, resource, spec, expected) in [
         (
             "myself",
             "selfsubjectaccessreviews",
@@ -571,7 +594,7 @@ fn reviews_answer_what_they_are_asked() {
             json!({"allowed": false}),
         ),
     ] {
-        assert_eq!(ask(resource, "blue", spec), Ok(wanted), "{row}");
+        assert_eq!(send(resource, "blue", spec), Ok(expected), "{row}");
     }
     for (row, resource, spec) in [
         ("nothing asked", "selfsubjectaccessreviews", json!({})),
@@ -587,10 +610,10 @@ fn reviews_answer_what_they_are_asked() {
             json!({"user": "bob", "resourceAttributes": {"verb": "get", "resource": "pods", "namespace": "red"}}),
         ),
     ] {
-        assert_eq!(ask(resource, "blue", spec).unwrap_err().code, 422, "{row}");
+        assert_eq!(send(resource, "blue", spec).unwrap_err().code, 422, "{row}");
     }
 
-    let rules = ask("selfsubjectrulesreviews", "", json!({"namespace": "blue"})).unwrap();
+    let rules = send("selfsubjectrulesreviews", "", json!({"namespace": "blue"})).unwrap();
     assert!(
         rules["resourceRules"]
             .as_array()
@@ -598,8 +621,9 @@ fn reviews_answer_what_they_are_asked() {
             .contains(&json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}))
     );
     assert_eq!(rules["incomplete"], false);
-    assert_eq!(ask("selfsubjectreviews", "", json!({})).unwrap()["userInfo"]["username"], "ann");
+    assert_eq!(send("selfsubjectreviews", "", json!({})).unwrap()["userInfo"]["username"], "ann");
     assert!(
-        review::evaluate("pods", &cluster.authenticator, &authority, &ann, "", Document::default()).is_none()
+        review::evaluate("pods", &cluster.authenticator, &authorizer, &ann, "", Document::default())
+            .is_none()
     );
 }

@@ -1,281 +1,290 @@
-//! Cluster roles of people, nodes and components, and who holds them.
+//! The default ClusterRoles and ClusterRoleBindings for users, nodes and components.
+//!
+//! Upstream: `plugin/pkg/auth/authorizer/rbac/bootstrappolicy/policy.go`.
 
 use super::{
-    BindingRow, EVENTS, Keeper, READ, READ_UPDATE, READ_WRITE, RoleRow, Table, WRITE, bind, get, named, on,
-    role,
+    BindingRow, EVENTS, PolicyTable, READ, READ_UPDATE, READ_WRITE, RoleRow, UpdatePolicy, WRITE, allow,
+    allow_named, allow_urls, bind, role,
 };
 
-pub(super) const TABLE: Table =
-    Table { namespace: "", roles: ROLES, bindings: BINDINGS, keeper: Keeper::Upstream };
+pub(super) const TABLE: PolicyTable =
+    PolicyTable { namespace: "", roles: ROLES, bindings: BINDINGS, update_policy: UpdatePolicy::AddMissing };
 
 pub(super) const ROLES: &[RoleRow] = &[
-    // ---- people ----
-    role("cluster-admin", &[on("*", "*", "*"), super::Row { verbs: "*", ..get("*") }]),
+    // ---- Users ----
+    role("cluster-admin", &[allow("*", "*", "*"), super::RuleRow { verbs: "*", ..allow_urls("*") }]),
     RoleRow {
         name: "system:aggregate-to-admin",
-        into: "admin",
+        aggregate_to: "admin",
         rules: &[
-            on("create", "authorization.k8s.io", "localsubjectaccessreviews"),
-            on(READ_WRITE, "rbac.authorization.k8s.io", "rolebindings roles"),
+            allow("create", "authorization.k8s.io", "localsubjectaccessreviews"),
+            allow(READ_WRITE, "rbac.authorization.k8s.io", "rolebindings roles"),
         ],
     },
     RoleRow {
         name: "system:aggregate-to-edit",
-        into: "edit",
+        aggregate_to: "edit",
         rules: &[
-            // Reading these amounts to more than reading.
-            on(READ, "core", "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy"),
-            on("impersonate", "core", "serviceaccounts"),
-            on(WRITE, "core", "pods pods/attach pods/exec pods/portforward pods/proxy"),
-            on("create", "core", "pods/eviction"),
-            on(
+            // Read access to these resources allows privilege escalation, so `view` does not have it.
+            allow(READ, "core", "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy"),
+            allow("impersonate", "core", "serviceaccounts"),
+            allow(WRITE, "core", "pods pods/attach pods/exec pods/portforward pods/proxy"),
+            allow("create", "core", "pods/eviction"),
+            allow(
                 WRITE,
                 "core",
                 "configmaps persistentvolumeclaims replicationcontrollers replicationcontrollers/scale secrets serviceaccounts services services/proxy",
             ),
-            on("create", "core", "serviceaccounts/token"),
-            on(WRITE, "core events.k8s.io", "events"),
-            on(
+            allow("create", "core", "serviceaccounts/token"),
+            allow(WRITE, "core events.k8s.io", "events"),
+            allow(
                 WRITE,
                 "apps",
                 "daemonsets deployments deployments/rollback deployments/scale replicasets replicasets/scale statefulsets statefulsets/scale",
             ),
-            on(WRITE, "autoscaling", "horizontalpodautoscalers"),
-            on(WRITE, "batch", "cronjobs jobs"),
-            on(
+            allow(WRITE, "autoscaling", "horizontalpodautoscalers"),
+            allow(WRITE, "batch", "cronjobs jobs"),
+            allow(
                 WRITE,
                 "extensions",
                 "daemonsets deployments deployments/rollback deployments/scale ingresses networkpolicies replicasets replicasets/scale replicationcontrollers/scale",
             ),
-            on(WRITE, "policy", "poddisruptionbudgets"),
-            on(WRITE, "networking.k8s.io", "ingresses networkpolicies"),
-            on(READ_WRITE, "coordination.k8s.io", "leases"),
-            on(WRITE, "resource.k8s.io", "resourceclaims resourceclaimtemplates"),
+            allow(WRITE, "policy", "poddisruptionbudgets"),
+            allow(WRITE, "networking.k8s.io", "ingresses networkpolicies"),
+            allow(READ_WRITE, "coordination.k8s.io", "leases"),
+            allow(WRITE, "resource.k8s.io", "resourceclaims resourceclaimtemplates"),
         ],
     },
     RoleRow {
         name: "system:aggregate-to-view",
-        into: "view",
+        aggregate_to: "view",
         rules: &[
-            on(
+            allow(
                 READ,
                 "core",
                 "configmaps endpoints persistentvolumeclaims persistentvolumeclaims/status pods replicationcontrollers replicationcontrollers/scale serviceaccounts services services/status",
             ),
-            on(
+            allow(
                 READ,
                 "core",
                 "bindings limitranges namespaces/status pods/log pods/status replicationcontrollers/status resourcequotas resourcequotas/status",
             ),
-            // Bound in a namespace, this means that one namespace.
-            on(READ, "core", "namespaces"),
-            on(READ, "core events.k8s.io", "events"),
-            on(READ, "discovery.k8s.io", "endpointslices"),
-            on(
+            // In a RoleBinding, this gives access only to the binding's own namespace.
+            allow(READ, "core", "namespaces"),
+            allow(READ, "core events.k8s.io", "events"),
+            allow(READ, "discovery.k8s.io", "endpointslices"),
+            allow(
                 READ,
                 "apps",
                 "controllerrevisions daemonsets daemonsets/status deployments deployments/scale deployments/status replicasets replicasets/scale replicasets/status statefulsets statefulsets/scale statefulsets/status",
             ),
-            on(READ, "autoscaling", "horizontalpodautoscalers horizontalpodautoscalers/status"),
-            on(READ, "batch", "cronjobs cronjobs/status jobs jobs/status"),
-            on(
+            allow(READ, "autoscaling", "horizontalpodautoscalers horizontalpodautoscalers/status"),
+            allow(READ, "batch", "cronjobs cronjobs/status jobs jobs/status"),
+            allow(
                 READ,
                 "extensions",
                 "daemonsets daemonsets/status deployments deployments/scale deployments/status ingresses ingresses/status networkpolicies replicasets replicasets/scale replicasets/status replicationcontrollers/scale",
             ),
-            on(READ, "policy", "poddisruptionbudgets poddisruptionbudgets/status"),
-            on(READ, "networking.k8s.io", "ingresses ingresses/status networkpolicies"),
-            on(READ, "resource.k8s.io", "resourceclaims resourceclaims/status resourceclaimtemplates"),
+            allow(READ, "policy", "poddisruptionbudgets poddisruptionbudgets/status"),
+            allow(READ, "networking.k8s.io", "ingresses ingresses/status networkpolicies"),
+            allow(READ, "resource.k8s.io", "resourceclaims resourceclaims/status resourceclaimtemplates"),
         ],
     },
-    // ---- everybody ----
+    // ---- All users ----
     role(
         "system:basic-user",
         &[
-            on("create", "authorization.k8s.io", "selfsubjectaccessreviews selfsubjectrulesreviews"),
-            on("create", "authentication.k8s.io", "selfsubjectreviews"),
+            allow("create", "authorization.k8s.io", "selfsubjectaccessreviews selfsubjectrulesreviews"),
+            allow("create", "authentication.k8s.io", "selfsubjectreviews"),
         ],
     ),
     role(
         "system:discovery",
-        &[get("/api /api/* /apis /apis/* /healthz /livez /openapi /openapi/* /readyz /version /version/")],
+        &[allow_urls(
+            "/api /api/* /apis /apis/* /healthz /livez /openapi /openapi/* /readyz /version /version/",
+        )],
     ),
-    role("system:public-info-viewer", &[get("/healthz /livez /readyz /version /version/")]),
+    role("system:public-info-viewer", &[allow_urls("/healthz /livez /readyz /version /version/")]),
     role(
         "system:service-account-issuer-discovery",
-        &[get(
+        &[allow_urls(
             "/.well-known/openid-configuration /.well-known/openid-configuration/ /openid/v1/jwks /openid/v1/jwks/",
         )],
     ),
     role(
         "system:monitoring",
         &[
-            get(
+            allow_urls(
                 "/flagz /healthz /healthz/* /livez /livez/* /metrics /metrics/slis /readyz /readyz/* /statusz",
             ),
-            on("get", "core", "nodes/metrics"),
+            allow("get", "core", "nodes/metrics"),
         ],
     ),
-    // ---- nodes ----
+    // ---- Nodes ----
     role(
         "system:node",
         &[
-            on("create", "authentication.k8s.io", "tokenreviews"),
-            on("create", "authorization.k8s.io", "localsubjectaccessreviews subjectaccessreviews"),
-            on(READ, "core", "services"),
-            on("create get list watch", "core", "nodes"),
-            on("patch update", "core", "nodes/status"),
-            on("patch update", "core", "nodes"),
+            allow("create", "authentication.k8s.io", "tokenreviews"),
+            allow("create", "authorization.k8s.io", "localsubjectaccessreviews subjectaccessreviews"),
+            allow(READ, "core", "services"),
+            allow("create get list watch", "core", "nodes"),
+            allow("patch update", "core", "nodes/status"),
+            allow("patch update", "core", "nodes"),
             EVENTS,
-            on(READ, "core", "pods"),
-            on("create delete", "core", "pods"),
-            on("patch update", "core", "pods/status"),
-            on("create", "core", "pods/eviction"),
-            on(READ, "core", "configmaps secrets"),
-            on("get", "core", "persistentvolumeclaims persistentvolumes"),
-            on("get", "core", "endpoints"),
-            on("create get list watch", "certificates.k8s.io", "certificatesigningrequests"),
-            on("create delete get patch update", "coordination.k8s.io", "leases"),
-            on("get", "storage.k8s.io", "volumeattachments"),
-            on("create", "core", "serviceaccounts/token"),
-            on("get patch update", "core", "persistentvolumeclaims/status"),
-            on(READ, "storage.k8s.io", "csidrivers"),
-            on("create delete get patch update", "storage.k8s.io", "csinodes"),
-            on(READ, "node.k8s.io", "runtimeclasses"),
-            on("get", "resource.k8s.io", "resourceclaims"),
-            on("deletecollection", "resource.k8s.io", "resourceslices"),
-            on("get", "core", "serviceaccounts"),
+            allow(READ, "core", "pods"),
+            allow("create delete", "core", "pods"),
+            allow("patch update", "core", "pods/status"),
+            allow("create", "core", "pods/eviction"),
+            allow(READ, "core", "configmaps secrets"),
+            allow("get", "core", "persistentvolumeclaims persistentvolumes"),
+            allow("get", "core", "endpoints"),
+            allow("create get list watch", "certificates.k8s.io", "certificatesigningrequests"),
+            allow("create delete get patch update", "coordination.k8s.io", "leases"),
+            allow("get", "storage.k8s.io", "volumeattachments"),
+            allow("create", "core", "serviceaccounts/token"),
+            allow("get patch update", "core", "persistentvolumeclaims/status"),
+            allow(READ, "storage.k8s.io", "csidrivers"),
+            allow("create delete get patch update", "storage.k8s.io", "csinodes"),
+            allow(READ, "node.k8s.io", "runtimeclasses"),
+            allow("get", "resource.k8s.io", "resourceclaims"),
+            allow("deletecollection", "resource.k8s.io", "resourceslices"),
+            allow("get", "core", "serviceaccounts"),
         ],
     ),
     role(
         "system:node-bootstrapper",
-        &[on("create get list watch", "certificates.k8s.io", "certificatesigningrequests")],
+        &[allow("create get list watch", "certificates.k8s.io", "certificatesigningrequests")],
     ),
     role(
         "system:node-problem-detector",
-        &[on("get", "core", "nodes"), on("patch", "core", "nodes/status"), EVENTS],
+        &[allow("get", "core", "nodes"), allow("patch", "core", "nodes/status"), EVENTS],
     ),
     role(
         "system:node-proxier",
         &[
-            on("list watch", "core", "endpoints services"),
-            on(READ, "core", "nodes"),
+            allow("list watch", "core", "endpoints services"),
+            allow(READ, "core", "nodes"),
             EVENTS,
-            on("list watch", "networking.k8s.io", "servicecidrs"),
-            on("list watch", "discovery.k8s.io", "endpointslices"),
+            allow("list watch", "networking.k8s.io", "servicecidrs"),
+            allow("list watch", "discovery.k8s.io", "endpointslices"),
         ],
     ),
     role(
         "system:kubelet-api-admin",
         &[
-            on(READ, "core", "nodes"),
-            on("proxy", "core", "nodes"),
-            on("*", "core", "nodes/log nodes/metrics nodes/proxy nodes/stats"),
-            on("*", "core", "nodes/configz nodes/healthz nodes/pods"),
+            allow(READ, "core", "nodes"),
+            allow("proxy", "core", "nodes"),
+            allow("*", "core", "nodes/log nodes/metrics nodes/proxy nodes/stats"),
+            allow("*", "core", "nodes/configz nodes/healthz nodes/pods"),
         ],
     ),
-    // ---- certificates ----
+    // ---- Certificates ----
     role(
         "system:certificates.k8s.io:certificatesigningrequests:nodeclient",
-        &[on("create", "certificates.k8s.io", "certificatesigningrequests/nodeclient")],
+        &[allow("create", "certificates.k8s.io", "certificatesigningrequests/nodeclient")],
     ),
     role(
         "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient",
-        &[on("create", "certificates.k8s.io", "certificatesigningrequests/selfnodeclient")],
+        &[allow("create", "certificates.k8s.io", "certificatesigningrequests/selfnodeclient")],
     ),
     role(
         "system:certificates.k8s.io:kube-apiserver-client-approver",
-        &[named("approve", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client")],
+        &[allow_named("approve", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client")],
     ),
     role(
         "system:certificates.k8s.io:kube-apiserver-client-kubelet-approver",
-        &[named("approve", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client-kubelet")],
+        &[allow_named(
+            "approve",
+            "certificates.k8s.io",
+            "signers",
+            "kubernetes.io/kube-apiserver-client-kubelet",
+        )],
     ),
     role(
         "system:certificates.k8s.io:kubelet-serving-approver",
-        &[named("approve", "certificates.k8s.io", "signers", "kubernetes.io/kubelet-serving")],
+        &[allow_named("approve", "certificates.k8s.io", "signers", "kubernetes.io/kubelet-serving")],
     ),
     role(
         "system:certificates.k8s.io:legacy-unknown-approver",
-        &[named("approve", "certificates.k8s.io", "signers", "kubernetes.io/legacy-unknown")],
+        &[allow_named("approve", "certificates.k8s.io", "signers", "kubernetes.io/legacy-unknown")],
     ),
-    // ---- components ----
+    // ---- Components ----
     role(
         "system:auth-delegator",
         &[
-            on("create", "authentication.k8s.io", "tokenreviews"),
-            on("create", "authorization.k8s.io", "subjectaccessreviews"),
+            allow("create", "authentication.k8s.io", "tokenreviews"),
+            allow("create", "authorization.k8s.io", "subjectaccessreviews"),
         ],
     ),
     role(
         "system:heapster",
-        &[on(READ, "core", "events namespaces nodes pods"), on(READ, "extensions", "deployments")],
+        &[allow(READ, "core", "events namespaces nodes pods"), allow(READ, "extensions", "deployments")],
     ),
-    role("system:kube-aggregator", &[on(READ, "core", "endpoints services")]),
+    role("system:kube-aggregator", &[allow(READ, "core", "endpoints services")]),
     role(
         "system:kube-controller-manager",
         &[
             EVENTS,
-            on("create", "coordination.k8s.io", "leases"),
-            named("get update", "coordination.k8s.io", "leases", "kube-controller-manager"),
-            on("create", "core", "secrets serviceaccounts"),
-            on("delete", "core", "secrets"),
-            on("get", "core", "configmaps namespaces secrets serviceaccounts"),
-            on("update", "core", "secrets serviceaccounts"),
-            on("create", "authentication.k8s.io", "tokenreviews"),
-            on("create", "authorization.k8s.io", "subjectaccessreviews"),
-            on("list watch", "*", "*"),
-            on("create", "core", "serviceaccounts/token"),
+            allow("create", "coordination.k8s.io", "leases"),
+            allow_named("get update", "coordination.k8s.io", "leases", "kube-controller-manager"),
+            allow("create", "core", "secrets serviceaccounts"),
+            allow("delete", "core", "secrets"),
+            allow("get", "core", "configmaps namespaces secrets serviceaccounts"),
+            allow("update", "core", "secrets serviceaccounts"),
+            allow("create", "authentication.k8s.io", "tokenreviews"),
+            allow("create", "authorization.k8s.io", "subjectaccessreviews"),
+            allow("list watch", "*", "*"),
+            allow("create", "core", "serviceaccounts/token"),
         ],
     ),
-    role("system:kube-dns", &[on("list watch", "core", "endpoints services")]),
+    role("system:kube-dns", &[allow("list watch", "core", "endpoints services")]),
     role(
         "system:kube-scheduler",
         &[
             EVENTS,
-            on("create", "coordination.k8s.io", "leases"),
-            named("get list update watch", "coordination.k8s.io", "leases", "kube-scheduler"),
-            on(READ_WRITE, "coordination.k8s.io", "leasecandidates"),
-            on(READ, "core", "nodes"),
-            on("delete get list watch", "core", "pods"),
-            on("create", "core", "bindings pods/binding"),
-            on("patch update", "core", "pods/status"),
-            on(READ, "core", "replicationcontrollers services"),
-            on(READ, "apps extensions", "replicasets"),
-            on(READ, "apps", "statefulsets"),
-            on(READ, "policy", "poddisruptionbudgets"),
-            on(READ, "core", "persistentvolumeclaims persistentvolumes"),
-            on("create", "authentication.k8s.io", "tokenreviews"),
-            on("create", "authorization.k8s.io", "subjectaccessreviews"),
-            on(READ, "storage.k8s.io", "csinodes"),
-            on(READ, "storage.k8s.io", "volumeattachments"),
-            on(READ, "core", "namespaces"),
-            on(READ, "storage.k8s.io", "csidrivers"),
-            on(READ, "storage.k8s.io", "csistoragecapacities"),
-            on(READ, "resource.k8s.io", "deviceclasses"),
-            on(READ_UPDATE, "resource.k8s.io", "resourceclaims"),
-            on(READ_UPDATE, "resource.k8s.io", "resourceclaims/status"),
-            on("update", "core", "pods/finalizers"),
-            on(READ, "resource.k8s.io", "resourceslices"),
-            on("create delete", "resource.k8s.io", "resourceclaims"),
-            on("patch update", "resource.k8s.io", "resourceclaims/binding"),
+            allow("create", "coordination.k8s.io", "leases"),
+            allow_named("get list update watch", "coordination.k8s.io", "leases", "kube-scheduler"),
+            allow(READ_WRITE, "coordination.k8s.io", "leasecandidates"),
+            allow(READ, "core", "nodes"),
+            allow("delete get list watch", "core", "pods"),
+            allow("create", "core", "bindings pods/binding"),
+            allow("patch update", "core", "pods/status"),
+            allow(READ, "core", "replicationcontrollers services"),
+            allow(READ, "apps extensions", "replicasets"),
+            allow(READ, "apps", "statefulsets"),
+            allow(READ, "policy", "poddisruptionbudgets"),
+            allow(READ, "core", "persistentvolumeclaims persistentvolumes"),
+            allow("create", "authentication.k8s.io", "tokenreviews"),
+            allow("create", "authorization.k8s.io", "subjectaccessreviews"),
+            allow(READ, "storage.k8s.io", "csinodes"),
+            allow(READ, "storage.k8s.io", "volumeattachments"),
+            allow(READ, "core", "namespaces"),
+            allow(READ, "storage.k8s.io", "csidrivers"),
+            allow(READ, "storage.k8s.io", "csistoragecapacities"),
+            allow(READ, "resource.k8s.io", "deviceclasses"),
+            allow(READ_UPDATE, "resource.k8s.io", "resourceclaims"),
+            allow(READ_UPDATE, "resource.k8s.io", "resourceclaims/status"),
+            allow("update", "core", "pods/finalizers"),
+            allow(READ, "resource.k8s.io", "resourceslices"),
+            allow("create delete", "resource.k8s.io", "resourceclaims"),
+            allow("patch update", "resource.k8s.io", "resourceclaims/binding"),
         ],
     ),
     role(
         "system:volume-scheduler",
         &[
-            on(READ_UPDATE, "core", "persistentvolumes"),
-            on(READ, "storage.k8s.io", "storageclasses"),
-            on(READ_UPDATE, "core", "persistentvolumeclaims"),
+            allow(READ_UPDATE, "core", "persistentvolumes"),
+            allow(READ, "storage.k8s.io", "storageclasses"),
+            allow(READ_UPDATE, "core", "persistentvolumeclaims"),
         ],
     ),
     role(
         "system:persistent-volume-provisioner",
         &[
-            on("create delete get list watch", "core", "persistentvolumes"),
-            on("get list update watch", "core", "persistentvolumeclaims"),
-            on(READ, "storage.k8s.io", "storageclasses"),
-            on("watch", "core", "events"),
+            allow("create delete get list watch", "core", "persistentvolumes"),
+            allow("get list update watch", "core", "persistentvolumeclaims"),
+            allow(READ, "storage.k8s.io", "storageclasses"),
+            allow("watch", "core", "events"),
             EVENTS,
         ],
     ),
@@ -305,6 +314,6 @@ const BINDINGS: &[BindingRow] = &[
     bind("system:volume-scheduler", "ClusterRole/system:volume-scheduler", "User:system:kube-scheduler"),
     bind("system:kube-dns", "ClusterRole/system:kube-dns", "ServiceAccount:kube-system:kube-dns"),
     bind("system:node-proxier", "ClusterRole/system:node-proxier", "User:system:kube-proxy"),
-    // Without subjects since the node authorizer took over; tools still expect it.
+    // This binding has had no subjects since the node authorizer replaced it, but tools still expect it.
     bind("system:node", "ClusterRole/system:node", ""),
 ];

@@ -1,36 +1,49 @@
-//! What kubeadm adds to a fresh cluster so that nodes can join and the admin's kubeconfig works, and what
-//! our node agent needs beyond a kubelet's rights.
+//! The RBAC objects that kubeadm adds to a new cluster so that nodes can join and the admin kubeconfig works,
+//! and the objects that Roadstead's own components need.
 //!
-//! Named as kubeadm names them, since `kubeadm join` and documentation refer to them. Those are made once, as
-//! kubeadm would, and the owner's from then on; what is ours, for our own parts, is kept as it is here.
+//! kubeadm's objects keep their names, because `kubeadm join` and its documentation refer to them. They are
+//! created once and then belong to the cluster owner. The objects for Roadstead's components are always
+//! reconciled to the definitions here.
 
-use super::{BindingRow, EVENTS, Keeper, READ, RoleRow, Table, bind, named, on, role};
+use super::{BindingRow, EVENTS, PolicyTable, READ, RoleRow, UpdatePolicy, allow, allow_named, bind, role};
 
-pub(super) const CLUSTER: Table =
-    Table { namespace: "", roles: ROLES, bindings: BINDINGS, keeper: Keeper::Owner };
-pub(super) const SYSTEM: Table =
-    Table { namespace: "kube-system", roles: SYSTEM_ROLES, bindings: SYSTEM_BINDINGS, keeper: Keeper::Owner };
-pub(super) const PUBLIC: Table =
-    Table { namespace: "kube-public", roles: PUBLIC_ROLES, bindings: PUBLIC_BINDINGS, keeper: Keeper::Owner };
-pub(super) const OURS: Table =
-    Table { namespace: "", roles: OUR_ROLES, bindings: OUR_BINDINGS, keeper: Keeper::Ours };
-pub(super) const OURS_IN_SYSTEM: Table = Table {
+pub(super) const CLUSTER: PolicyTable =
+    PolicyTable { namespace: "", roles: ROLES, bindings: BINDINGS, update_policy: UpdatePolicy::CreateOnly };
+pub(super) const SYSTEM: PolicyTable = PolicyTable {
     namespace: "kube-system",
-    roles: OUR_SYSTEM_ROLES,
-    bindings: OUR_SYSTEM_BINDINGS,
-    keeper: Keeper::Ours,
+    roles: SYSTEM_ROLES,
+    bindings: SYSTEM_BINDINGS,
+    update_policy: UpdatePolicy::CreateOnly,
 };
-pub(super) const OURS_IN_PUBLIC: Table = Table {
+pub(super) const PUBLIC: PolicyTable = PolicyTable {
     namespace: "kube-public",
-    roles: OUR_PUBLIC_ROLES,
-    bindings: OUR_PUBLIC_BINDINGS,
-    keeper: Keeper::Ours,
+    roles: PUBLIC_ROLES,
+    bindings: PUBLIC_BINDINGS,
+    update_policy: UpdatePolicy::CreateOnly,
+};
+pub(super) const ROADSTEAD_CLUSTER: PolicyTable = PolicyTable {
+    namespace: "",
+    roles: ROADSTEAD_ROLES,
+    bindings: ROADSTEAD_BINDINGS,
+    update_policy: UpdatePolicy::Overwrite,
+};
+pub(super) const ROADSTEAD_SYSTEM: PolicyTable = PolicyTable {
+    namespace: "kube-system",
+    roles: ROADSTEAD_SYSTEM_ROLES,
+    bindings: ROADSTEAD_SYSTEM_BINDINGS,
+    update_policy: UpdatePolicy::Overwrite,
+};
+pub(super) const ROADSTEAD_PUBLIC: PolicyTable = PolicyTable {
+    namespace: "kube-public",
+    roles: ROADSTEAD_PUBLIC_ROLES,
+    bindings: ROADSTEAD_PUBLIC_BINDINGS,
+    update_policy: UpdatePolicy::Overwrite,
 };
 
-const ROLES: &[RoleRow] = &[role("kubeadm:get-nodes", &[on("get", "core", "nodes")])];
+const ROLES: &[RoleRow] = &[role("kubeadm:get-nodes", &[allow("get", "core", "nodes")])];
 
 const BINDINGS: &[BindingRow] = &[
-    // People with the role viewer, who come through the manager's proxy (`person_token`).
+    // Users with the viewer role, who connect through the manager's proxy (`user_token`).
     bind("roadstead:viewers", "ClusterRole/view", "Group:roadstead:viewers"),
     bind("roadstead:viewers-of-nodes", "ClusterRole/roadstead:viewers", "Group:roadstead:viewers"),
     bind("kubeadm:cluster-admins", "ClusterRole/cluster-admin", "Group:kubeadm:cluster-admins"),
@@ -56,36 +69,45 @@ const BINDINGS: &[BindingRow] = &[
     ),
 ];
 
-const OUR_ROLES: &[RoleRow] = &[
-    // `view` is about namespaces; who looks at a cluster also wants to know what it runs on.
-    role("roadstead:viewers", &[on(READ, "core", "nodes"), on("get list", "metrics.k8s.io", "nodes pods")]),
+const ROADSTEAD_ROLES: &[RoleRow] = &[
+    // `view` covers only namespaced resources, but viewers also need to see nodes and their metrics.
+    role(
+        "roadstead:viewers",
+        &[allow(READ, "core", "nodes"), allow("get list", "metrics.k8s.io", "nodes pods")],
+    ),
     role(
         "roadstead:local-path-provisioner",
         &[
-            on("create", "storage.k8s.io", "storageclasses"),
-            on("create delete update", "core", "persistentvolumes"),
-            on("update", "core", "persistentvolumeclaims persistentvolumeclaims/status"),
-            on("patch", "core", "nodes"),
+            allow("create", "storage.k8s.io", "storageclasses"),
+            allow("create delete update", "core", "persistentvolumes"),
+            allow("update", "core", "persistentvolumeclaims persistentvolumeclaims/status"),
+            allow("patch", "core", "nodes"),
             EVENTS,
         ],
     ),
     // Upstream has a role for this account only behind a feature gate.
-    role("roadstead:storage-version-migrator", &[on("list patch", "*", "*"), EVENTS]),
-    // The agent proxies Services, answers DNS and routes between nodes itself, where a stock cluster runs a
-    // kube-proxy with a token of its own on every node. As itself, a node reads no Node but its own.
-    role("roadstead:node-agent", &[named("impersonate", "core", "users", "system:kube-proxy")]),
-    // It enforces NetworkPolicies too. Still no pods: their labels and addresses come as EndpointSlices.
+    role("roadstead:storage-version-migrator", &[allow("list patch", "*", "*"), EVENTS]),
+    // The node agent runs the Service proxy, DNS and routing between nodes. It does so as
+    // `system:kube-proxy`, which in a standard cluster runs on every node with its own token. Under its own
+    // identity, a node can read only its own Node.
+    role("roadstead:node-agent", &[allow_named("impersonate", "core", "users", "system:kube-proxy")]),
+    // The agent also enforces NetworkPolicies. It still needs no access to pods, because it gets their labels
+    // and addresses from EndpointSlices.
     role(
         "roadstead:network-policy",
         &[
-            on("list watch", "networking.k8s.io", "networkpolicies"),
-            on("list watch", "policy.networking.k8s.io", "adminnetworkpolicies baselineadminnetworkpolicies"),
-            on("list watch", "core", "namespaces"),
+            allow("list watch", "networking.k8s.io", "networkpolicies"),
+            allow(
+                "list watch",
+                "policy.networking.k8s.io",
+                "adminnetworkpolicies baselineadminnetworkpolicies",
+            ),
+            allow("list watch", "core", "namespaces"),
         ],
     ),
 ];
 
-const OUR_BINDINGS: &[BindingRow] = &[
+const ROADSTEAD_BINDINGS: &[BindingRow] = &[
     bind(
         "roadstead:local-path-provisioner",
         "ClusterRole/roadstead:local-path-provisioner",
@@ -96,8 +118,8 @@ const OUR_BINDINGS: &[BindingRow] = &[
         "ClusterRole/roadstead:storage-version-migrator",
         "ServiceAccount:kube-system:storage-version-migrator-controller",
     ),
-    // The API server's own certificate for kubelets, for those that ask what it may do; kubeadm makes it a
-    // cluster admin.
+    // The API server's client certificate for kubelets, for kubelets that authorize its requests. kubeadm
+    // makes this user a cluster admin instead.
     bind(
         "roadstead:kubelet-api-admin",
         "ClusterRole/system:kubelet-api-admin",
@@ -105,7 +127,8 @@ const OUR_BINDINGS: &[BindingRow] = &[
     ),
     bind("roadstead:node-agent", "ClusterRole/roadstead:node-agent", "Group:system:nodes"),
     bind("roadstead:network-policy", "ClusterRole/roadstead:network-policy", "User:system:kube-proxy"),
-    // A stock cluster leaves kubelet serving certificates to people; ours approves a node's own names.
+    // A standard cluster needs manual approval of kubelet serving certificates. Ours approves a request for
+    // the node's own names automatically.
     bind(
         "roadstead:kubelet-serving-approver",
         "ClusterRole/system:certificates.k8s.io:kubelet-serving-approver",
@@ -114,8 +137,8 @@ const OUR_BINDINGS: &[BindingRow] = &[
 ];
 
 const SYSTEM_ROLES: &[RoleRow] = &[
-    role("kubeadm:nodes-kubeadm-config", &[named("get", "core", "configmaps", "kubeadm-config")]),
-    role("kubeadm:kubelet-config", &[named("get", "core", "configmaps", "kubelet-config")]),
+    role("kubeadm:nodes-kubeadm-config", &[allow_named("get", "core", "configmaps", "kubeadm-config")]),
+    role("kubeadm:kubelet-config", &[allow_named("get", "core", "configmaps", "kubelet-config")]),
 ];
 
 const SYSTEM_BINDINGS: &[BindingRow] = &[
@@ -131,14 +154,15 @@ const SYSTEM_BINDINGS: &[BindingRow] = &[
     ),
 ];
 
-const OUR_SYSTEM_ROLES: &[RoleRow] = &[
-    role("roadstead:dns-configuration", &[named(READ, "core", "configmaps", "kube-dns")]),
-    // A hosted scheduler has no file that people could edit. Not by name: loops in the process list with a selector,
-    // which the authorizer doesn't take for one.
-    role("roadstead:scheduler-configuration", &[on(READ, "core", "configmaps")]),
+const ROADSTEAD_SYSTEM_ROLES: &[RoleRow] = &[
+    role("roadstead:dns-configuration", &[allow_named(READ, "core", "configmaps", "kube-dns")]),
+    // A hosted scheduler reads its configuration from a ConfigMap instead of a file. The rule cannot be
+    // restricted by name: in-process clients list with a field selector, which the authorizer does not treat
+    // as a name.
+    role("roadstead:scheduler-configuration", &[allow(READ, "core", "configmaps")]),
 ];
 
-const OUR_SYSTEM_BINDINGS: &[BindingRow] = &[
+const ROADSTEAD_SYSTEM_BINDINGS: &[BindingRow] = &[
     bind("roadstead:dns-configuration", "Role/roadstead:dns-configuration", "User:system:kube-proxy"),
     bind(
         "roadstead:scheduler-configuration",
@@ -147,8 +171,10 @@ const OUR_SYSTEM_BINDINGS: &[BindingRow] = &[
     ),
 ];
 
-const PUBLIC_ROLES: &[RoleRow] =
-    &[role("kubeadm:bootstrap-signer-clusterinfo", &[named("get", "core", "configmaps", "cluster-info")])];
+const PUBLIC_ROLES: &[RoleRow] = &[role(
+    "kubeadm:bootstrap-signer-clusterinfo",
+    &[allow_named("get", "core", "configmaps", "cluster-info")],
+)];
 
 const PUBLIC_BINDINGS: &[BindingRow] = &[bind(
     "kubeadm:bootstrap-signer-clusterinfo",
@@ -156,10 +182,11 @@ const PUBLIC_BINDINGS: &[BindingRow] = &[bind(
     "User:system:anonymous",
 )];
 
-// kubeadm makes the ConfigMap by hand; here its signer does.
-const OUR_PUBLIC_ROLES: &[RoleRow] = &[role("roadstead:cluster-info", &[on("create", "core", "configmaps")])];
+// kubeadm creates the `cluster-info` ConfigMap itself; here the bootstrap signer creates it.
+const ROADSTEAD_PUBLIC_ROLES: &[RoleRow] =
+    &[role("roadstead:cluster-info", &[allow("create", "core", "configmaps")])];
 
-const OUR_PUBLIC_BINDINGS: &[BindingRow] = &[bind(
+const ROADSTEAD_PUBLIC_BINDINGS: &[BindingRow] = &[bind(
     "roadstead:cluster-info",
     "Role/roadstead:cluster-info",
     "ServiceAccount:kube-system:bootstrap-signer",

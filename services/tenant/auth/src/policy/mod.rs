@@ -1,33 +1,35 @@
-//! What RBAC starts with: the roles and bindings every Kubernetes cluster has.
+//! The default RBAC policy: the roles and bindings that every Kubernetes cluster has.
 //!
-//! The tables are facts of upstream's bootstrap policy for 1.36 with default feature gates, in a notation
-//! of their own: [`cluster`] for the roles of people, nodes and components, [`controllers`] for one role
-//! and binding per controller, [`namespaced`] for what lives in a namespace, [`joining`] for what kubeadm
-//! would add so that nodes can join. [`default_objects`] turns them into documents, the same bytes in
-//! every cluster, so that the store keeps them once per process. [`renew`] brings up to date what a cluster got
-//! from an earlier version.
+//! The tables reproduce upstream's bootstrap policy for 1.36 with default feature gates, in a compact
+//! notation. [`cluster`] has the roles for users, nodes and components, [`controllers`] has one role and
+//! binding per controller, and [`namespaced`] has the namespaced objects. [`joining`] has the objects that
+//! kubeadm would add so that nodes can join. [`default_objects`] converts the tables to documents with the
+//! same bytes in every cluster, so that the store holds them once per process. [`reconcile_object`] updates
+//! the objects that a cluster got from an earlier version.
 //!
-//! Roles that aggregate others (`admin`, `edit`, `view`) come with their rules filled in: a cluster is
-//! usable before its aggregation controller first runs, and the controller finds nothing to do.
+//! The aggregated roles (`admin`, `edit`, `view`) are created with their rules filled in. A cluster is
+//! therefore usable before its aggregation controller first runs, and that controller has nothing to change.
+//!
+//! Upstream: `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`.
 
 mod cluster;
 mod controllers;
 mod joining;
 mod namespaced;
-mod renewal;
+mod reconciliation;
 
 use std::sync::LazyLock;
 
 use api_machinery::{Document, Gvr};
 use serde_json::{Map, Value, json};
 
-pub use renewal::{Renewal, is_renewed, renew};
+pub use reconciliation::{RbacReconciliation, is_reconciled, reconcile_object};
 
-use crate::rbac::Rule;
+use crate::rbac::PolicyRule;
 
-/// A rule as written in the tables: lists of words, `core` for the core group.
+/// A rule in table notation: space-separated lists, with `core` for the core group.
 #[derive(Debug, Clone, Copy)]
-struct Row {
+struct RuleRow {
     verbs: &'static str,
     groups: &'static str,
     resources: &'static str,
@@ -40,36 +42,36 @@ const WRITE: &str = "create delete deletecollection patch update";
 const READ_WRITE: &str = "create delete deletecollection get list patch update watch";
 const READ_UPDATE: &str = "get list patch update watch";
 
-/// `verbs` on `resources` in `groups`.
-const fn on(verbs: &'static str, groups: &'static str, resources: &'static str) -> Row {
-    Row { verbs, groups, resources, names: "", urls: "" }
+/// Allows `verbs` on `resources` in `groups`.
+const fn allow(verbs: &'static str, groups: &'static str, resources: &'static str) -> RuleRow {
+    RuleRow { verbs, groups, resources, names: "", urls: "" }
 }
-/// Like [`on`], but only objects with these names.
-const fn named(
+/// Like [`allow`], but only for objects with these names.
+const fn allow_named(
     verbs: &'static str,
     groups: &'static str,
     resources: &'static str,
     names: &'static str,
-) -> Row {
-    Row { verbs, groups, resources, names, urls: "" }
+) -> RuleRow {
+    RuleRow { verbs, groups, resources, names, urls: "" }
 }
-/// Paths outside the resources.
-const fn get(urls: &'static str) -> Row {
-    Row { verbs: "get", groups: "", resources: "", names: "", urls }
+/// Allows `get` on non-resource URLs.
+const fn allow_urls(urls: &'static str) -> RuleRow {
+    RuleRow { verbs: "get", groups: "", resources: "", names: "", urls }
 }
-/// Recording events, in both of their groups.
-const EVENTS: Row = on("create patch update", "core events.k8s.io", "events");
+/// Allows recording Events in both API groups.
+const EVENTS: RuleRow = allow("create patch update", "core events.k8s.io", "events");
 
 #[derive(Debug, Clone, Copy)]
 struct RoleRow {
     name: &'static str,
-    /// `admin`, `edit` or `view`: the role that takes these rules over.
-    into: &'static str,
-    rules: &'static [Row],
+    /// The role that aggregates these rules: `admin`, `edit`, `view` or empty.
+    aggregate_to: &'static str,
+    rules: &'static [RuleRow],
 }
 
-const fn role(name: &'static str, rules: &'static [Row]) -> RoleRow {
-    RoleRow { name, into: "", rules }
+const fn role(name: &'static str, rules: &'static [RuleRow]) -> RoleRow {
+    RoleRow { name, aggregate_to: "", rules }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -85,42 +87,44 @@ const fn bind(name: &'static str, role: &'static str, subjects: &'static str) ->
     BindingRow { name, role, subjects }
 }
 
-struct Table {
+struct PolicyTable {
     namespace: &'static str,
     roles: &'static [RoleRow],
     bindings: &'static [BindingRow],
-    keeper: Keeper,
+    update_policy: UpdatePolicy,
 }
 
-/// Who looks after an object once a cluster has it.
+/// How a default object is updated in existing clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Keeper {
-    /// Upstream's own: what is missing is added, what the owner added stays.
-    Upstream,
-    /// What our own parts need: exactly that, since it was our doing if it was more.
-    Ours,
-    /// The cluster's owner, who may have taken a right away on purpose.
-    Owner,
+enum UpdatePolicy {
+    /// An upstream default. Missing entries are added, and the cluster owner's additions are kept.
+    AddMissing,
+    /// An object for Roadstead's own components. It is set to exactly the default, because any excess came
+    /// from an earlier version.
+    Overwrite,
+    /// Never updated, because the cluster owner may have removed a permission on purpose.
+    CreateOnly,
 }
 
 const GROUP: &str = "rbac.authorization.k8s.io";
-/// Labels what is upstream's own.
+/// The label that marks upstream's default objects.
 const BOOTSTRAPPING: &str = "kubernetes.io/bootstrapping";
-/// `true` on what is kept up to date; an owner who wants it to stay as it is says `false`.
+/// `true` on objects that are reconciled. The cluster owner can set it to `false` to keep an object
+/// unchanged.
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// All default objects with the resource each belongs to, in an order in which they may be created.
+/// Returns all default RBAC objects with their resources, in a valid creation order.
 ///
-/// They carry no uid, creationTimestamp or resourceVersion: the caller stamps them.
+/// They have no `uid`, `creationTimestamp` or `resourceVersion`; the caller sets those.
 pub fn default_objects() -> &'static [(Gvr, Document)] {
     &DEFAULTS
 }
 
-/// What every node may do regardless of which: the rules of `system:node`.
-pub(crate) fn node_rules() -> Vec<Rule> {
+/// Returns the rules of `system:node`, which apply to every node.
+pub(crate) fn node_rules() -> Vec<PolicyRule> {
     let rows =
         cluster::ROLES.iter().find(|role| role.name == "system:node").map_or(&[][..], |role| role.rules);
-    rows.iter().map(Row::rule).collect()
+    rows.iter().map(RuleRow::rule).collect()
 }
 
 static DEFAULTS: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
@@ -136,9 +140,9 @@ static DEFAULTS: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
         &joining::CLUSTER,
         &joining::SYSTEM,
         &joining::PUBLIC,
-        &joining::OURS,
-        &joining::OURS_IN_SYSTEM,
-        &joining::OURS_IN_PUBLIC,
+        &joining::ROADSTEAD_CLUSTER,
+        &joining::ROADSTEAD_SYSTEM,
+        &joining::ROADSTEAD_PUBLIC,
     ];
     for table in tables {
         let scoped = !table.namespace.is_empty();
@@ -162,12 +166,15 @@ static DEFAULTS: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
     objects
 });
 
-/// The aggregated roles: name, the role they go into in turn, and the roles whose rules they take, in the
-/// order in which the aggregation controller takes them (by name).
-fn aggregates() -> [(&'static str, &'static str, Vec<Rule>); 3] {
-    let rules = |into: &str| -> Vec<Rule> {
-        let rows = cluster::ROLES.iter().filter(|role| role.into == into).flat_map(|role| role.rules);
-        rows.map(Row::rule).collect()
+/// Returns each aggregated role's name, the role that aggregates it in turn, and its rules. The rules are in
+/// the order that the aggregation controller uses (by role name).
+fn aggregates() -> [(&'static str, &'static str, Vec<PolicyRule>); 3] {
+    let rules = |aggregate_to: &str| -> Vec<PolicyRule> {
+        let rows = cluster::ROLES
+            .iter()
+            .filter(|role| role.aggregate_to == aggregate_to)
+            .flat_map(|role| role.rules);
+        rows.map(RuleRow::rule).collect()
     };
     let view = rules("view");
     let mut edit = rules("edit");
@@ -177,7 +184,7 @@ fn aggregates() -> [(&'static str, &'static str, Vec<Rule>); 3] {
     [("view", "edit", view), ("edit", "admin", edit), ("admin", "", admin)]
 }
 
-fn extend_new(rules: &mut Vec<Rule>, more: &[Rule]) {
+fn extend_new(rules: &mut Vec<PolicyRule>, more: &[PolicyRule]) {
     for rule in more {
         if !rules.contains(rule) {
             rules.push(rule.clone());
@@ -185,26 +192,27 @@ fn extend_new(rules: &mut Vec<Rule>, more: &[Rule]) {
     }
 }
 
-fn aggregate(name: &str, into: &str, rules: &[Rule]) -> Document {
+fn aggregate(name: &str, aggregate_to: &str, rules: &[PolicyRule]) -> Document {
     let selector = json!([{"matchLabels": {format!("{GROUP}/aggregate-to-{name}"): "true"}}]);
-    let mut document = document("ClusterRole", metadata(name, "", into, Keeper::Upstream));
+    let mut document = document("ClusterRole", metadata(name, "", aggregate_to, UpdatePolicy::AddMissing));
     document.set("aggregationRule", json!({"clusterRoleSelectors": selector}));
     document.set("rules", rules_value(rules));
     document
 }
 
-fn role_document(row: &RoleRow, table: &Table) -> Document {
+fn role_document(row: &RoleRow, table: &PolicyTable) -> Document {
     let kind = if table.namespace.is_empty() { "ClusterRole" } else { "Role" };
-    let mut document = document(kind, metadata(row.name, table.namespace, row.into, table.keeper));
-    let rules: Vec<Rule> = row.rules.iter().map(Row::rule).collect();
+    let mut document =
+        document(kind, metadata(row.name, table.namespace, row.aggregate_to, table.update_policy));
+    let rules: Vec<PolicyRule> = row.rules.iter().map(RuleRow::rule).collect();
     document.set("rules", rules_value(&rules));
     document
 }
 
-fn binding_document(name: &str, role: &str, subjects: &str, table: &Table) -> Document {
+fn binding_document(name: &str, role: &str, subjects: &str, table: &PolicyTable) -> Document {
     let kind = if table.namespace.is_empty() { "ClusterRoleBinding" } else { "RoleBinding" };
     let (role_kind, role_name) = role.split_once('/').unwrap_or(("ClusterRole", role));
-    let mut document = document(kind, metadata(name, table.namespace, "", table.keeper));
+    let mut document = document(kind, metadata(name, table.namespace, "", table.update_policy));
     document.set("roleRef", json!({"apiGroup": GROUP, "kind": role_kind, "name": role_name}));
     let subjects: Vec<Value> = subjects
         .split_whitespace()
@@ -232,43 +240,48 @@ fn document(kind: &str, metadata: Map<String, Value>) -> Document {
     document
 }
 
-fn metadata(name: &str, namespace: &str, into: &str, keeper: Keeper) -> Map<String, Value> {
+fn metadata(
+    name: &str,
+    namespace: &str,
+    aggregate_to: &str,
+    update_policy: UpdatePolicy,
+) -> Map<String, Value> {
     let mut metadata = Map::new();
     metadata.insert("name".to_owned(), name.into());
     if !namespace.is_empty() {
         metadata.insert("namespace".to_owned(), namespace.into());
     }
-    if keeper == Keeper::Upstream {
+    if update_policy == UpdatePolicy::AddMissing {
         let mut labels = json!({BOOTSTRAPPING: "rbac-defaults"});
-        if !into.is_empty() {
-            labels[format!("{GROUP}/aggregate-to-{into}")] = "true".into();
+        if !aggregate_to.is_empty() {
+            labels[format!("{GROUP}/aggregate-to-{aggregate_to}")] = "true".into();
         }
         metadata.insert("labels".to_owned(), labels);
     }
-    if keeper != Keeper::Owner {
+    if update_policy != UpdatePolicy::CreateOnly {
         metadata.insert("annotations".to_owned(), json!({AUTO_UPDATE: "true"}));
     }
     metadata
 }
 
-fn rules_value(rules: &[Rule]) -> Value {
-    // A rule is strings in lists; nothing of it can fail to be JSON.
+fn rules_value(rules: &[PolicyRule]) -> Value {
+    // Serializing lists of strings cannot fail.
     serde_json::to_value(rules).unwrap_or_default()
 }
 
-impl Row {
-    fn rule(&self) -> Rule {
-        let words = |text: &str| -> Vec<String> {
+impl RuleRow {
+    fn rule(&self) -> PolicyRule {
+        let split = |text: &str| -> Vec<String> {
             text.split_whitespace()
                 .map(|word| if word == "core" { String::new() } else { word.to_owned() })
                 .collect()
         };
-        Rule {
-            verbs: words(self.verbs),
-            api_groups: words(self.groups),
-            resources: words(self.resources),
-            resource_names: words(self.names),
-            non_resource_urls: words(self.urls),
+        PolicyRule {
+            verbs: split(self.verbs),
+            api_groups: split(self.groups),
+            resources: split(self.resources),
+            resource_names: split(self.names),
+            non_resource_urls: split(self.urls),
         }
     }
 }
@@ -280,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_default_object_is_whole_and_named_once() {
+    fn default_objects_are_complete_and_unique() {
         let objects = default_objects();
         let mut seen = BTreeSet::new();
         for (gvr, document) in objects {
@@ -288,29 +301,29 @@ mod tests {
             assert!(seen.insert(key.clone()), "{key:?} twice");
             if let Some(rules) = document.get("rules") {
                 for rule in rules.as_array().unwrap() {
-                    let rule: Rule = serde_json::from_value(rule.clone()).unwrap();
+                    let rule: PolicyRule = serde_json::from_value(rule.clone()).unwrap();
                     assert!(!rule.verbs.is_empty(), "{key:?}");
                     assert_eq!(rule.resources.is_empty(), !rule.non_resource_urls.is_empty(), "{key:?}");
                     assert_eq!(rule.resources.is_empty(), rule.api_groups.is_empty(), "{key:?}");
                 }
             }
         }
-        // Every binding's role is among them.
+        // Every binding refers to a default role.
         for (gvr, document) in objects.iter().filter(|(gvr, _)| gvr.resource.ends_with("bindings")) {
             let (resource, namespace) = match document.get_str("roleRef.kind").unwrap() {
                 "ClusterRole" => ("clusterroles", ""),
                 _ => ("roles", document.namespace()),
             };
             let name = document.get_str("roleRef.name").unwrap();
-            let wanted = (resource.to_owned(), namespace.to_owned(), name.to_owned());
-            assert!(seen.contains(&wanted), "{} {} refers to {wanted:?}", gvr.resource, document.name());
+            let expected = (resource.to_owned(), namespace.to_owned(), name.to_owned());
+            assert!(seen.contains(&expected), "{} {} refers to {expected:?}", gvr.resource, document.name());
         }
     }
 
     #[test]
     fn aggregated_roles_hold_the_rules_of_their_parts() {
         let objects = default_objects();
-        let rules = |name: &str| -> Vec<Rule> {
+        let rules = |name: &str| -> Vec<PolicyRule> {
             let (_, document) = objects
                 .iter()
                 .find(|(_, document)| document.name() == name && document.kind() == "ClusterRole")

@@ -1,18 +1,20 @@
-//! Roles and bindings in kube-system and kube-public.
+//! The default Roles and RoleBindings in `kube-system` and `kube-public`.
+//!
+//! Upstream: `plugin/pkg/auth/authorizer/rbac/bootstrappolicy/namespace_policy.go`.
 
-use super::{BindingRow, EVENTS, Keeper, READ, RoleRow, Table, bind, named, on, role};
+use super::{BindingRow, EVENTS, PolicyTable, READ, RoleRow, UpdatePolicy, allow, allow_named, bind, role};
 
-pub(super) const SYSTEM: Table = Table {
+pub(super) const SYSTEM: PolicyTable = PolicyTable {
     namespace: "kube-system",
     roles: SYSTEM_ROLES,
     bindings: SYSTEM_BINDINGS,
-    keeper: Keeper::Upstream,
+    update_policy: UpdatePolicy::AddMissing,
 };
-pub(super) const PUBLIC: Table = Table {
+pub(super) const PUBLIC: PolicyTable = PolicyTable {
     namespace: "kube-public",
     roles: PUBLIC_ROLES,
     bindings: PUBLIC_BINDINGS,
-    keeper: Keeper::Upstream,
+    update_policy: UpdatePolicy::AddMissing,
 };
 
 const LOCK: &str = "create get list update watch";
@@ -20,19 +22,25 @@ const LOCK: &str = "create get list update watch";
 const SYSTEM_ROLES: &[RoleRow] = &[
     role(
         "extension-apiserver-authentication-reader",
-        &[named(READ, "core", "configmaps", "extension-apiserver-authentication")],
+        &[allow_named(READ, "core", "configmaps", "extension-apiserver-authentication")],
     ),
     role(
         "system::leader-locking-kube-controller-manager",
-        &[on(LOCK, "coordination.k8s.io", "leases"), on(LOCK, "coordination.k8s.io", "leasecandidates")],
+        &[
+            allow(LOCK, "coordination.k8s.io", "leases"),
+            allow(LOCK, "coordination.k8s.io", "leasecandidates"),
+        ],
     ),
     role(
         "system::leader-locking-kube-scheduler",
-        &[on(LOCK, "coordination.k8s.io", "leases"), on(LOCK, "coordination.k8s.io", "leasecandidates")],
+        &[
+            allow(LOCK, "coordination.k8s.io", "leases"),
+            allow(LOCK, "coordination.k8s.io", "leasecandidates"),
+        ],
     ),
-    role("system:controller:bootstrap-signer", &[on(READ, "core", "secrets")]),
-    role("system:controller:cloud-provider", &[on("create get list watch", "core", "configmaps")]),
-    role("system:controller:token-cleaner", &[on("delete get list watch", "core", "secrets"), EVENTS]),
+    role("system:controller:bootstrap-signer", &[allow(READ, "core", "secrets")]),
+    role("system:controller:cloud-provider", &[allow("create get list watch", "core", "configmaps")]),
+    role("system:controller:token-cleaner", &[allow("delete get list watch", "core", "secrets"), EVENTS]),
 ];
 
 const SYSTEM_BINDINGS: &[BindingRow] = &[
@@ -70,7 +78,7 @@ const SYSTEM_BINDINGS: &[BindingRow] = &[
 
 const PUBLIC_ROLES: &[RoleRow] = &[role(
     "system:controller:bootstrap-signer",
-    &[on(READ, "core", "configmaps"), named("update", "core", "configmaps", "cluster-info"), EVENTS],
+    &[allow(READ, "core", "configmaps"), allow_named("update", "core", "configmaps", "cluster-info"), EVENTS],
 )];
 
 const PUBLIC_BINDINGS: &[BindingRow] = &[bind(

@@ -1,57 +1,60 @@
-//! Nobody grants what they don't hold.
+//! Privilege escalation prevention: users cannot grant permissions that they do not hold.
 //!
-//! A role may be written by who holds all its rules, or the verb `escalate` on it; a binding by who holds
-//! all rules of the role it refers to, or the verb `bind` on that role. Masters may do either.
+//! To write a role, a user must hold all its rules or the verb `escalate` on it. To write a binding, a user
+//! must hold all rules of the referenced role or the verb `bind` on that role. Members of `system:masters`
+//! are exempt.
+//!
+//! Upstream: `pkg/registry/rbac/escalation_check.go`, `pkg/registry/rbac/validation/rule.go`.
 
 use std::sync::Arc;
 
 use api_machinery::{Document, Gvr, Status};
 use async_trait::async_trait;
-use tenant_admission::{Admission, Attributes, Operation, SideWrite};
-use tenant_client::{Access, Authorizer, Target, UserInfo};
+use tenant_admission::{AdmissionAttributes, AdmissionOperation, AdmissionPlugin, SideWrite};
+use tenant_client::{AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
-use super::Rbac;
-use super::rule::{Rule, covers};
-use crate::Authority;
+use super::RbacAuthorizer;
+use super::rule::{PolicyRule, uncovered_rules};
+use crate::ClusterAuthorizer;
 
-/// Combinations compared for one role: `admin` of a stock cluster, the largest that is granted piecemeal, has
-/// about 1,000.
-const MAX_PIECES: usize = 8192;
+/// Maximum combinations of verb, group, resource and name that are compared for one role. The default `admin`
+/// role, the largest that is granted without wildcards, has about 1,000.
+const MAX_RULE_COMBINATIONS: usize = 8192;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// The check as a step of a cluster's admission chain, where every write of roles and bindings passes
+/// Runs the escalation check as a step of the admission chain, which sees every write to a role or binding
 /// with its old and new object.
 #[derive(Debug, Clone)]
-pub struct NoEscalation {
-    authority: Arc<Authority>,
+pub struct RbacEscalationCheck {
+    authorizer: Arc<ClusterAuthorizer>,
 }
 
-impl NoEscalation {
-    pub fn new(authority: Arc<Authority>) -> NoEscalation {
-        NoEscalation { authority }
+impl RbacEscalationCheck {
+    pub fn new(authorizer: Arc<ClusterAuthorizer>) -> RbacEscalationCheck {
+        RbacEscalationCheck { authorizer }
     }
 }
 
 #[async_trait]
-impl Admission for NoEscalation {
+impl AdmissionPlugin for RbacEscalationCheck {
     async fn validate(
         &self,
-        attributes: &Attributes<'_>,
+        attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let writes = matches!(attributes.operation, Operation::Create | Operation::Update);
+        let writes = matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
         let Some(new) = object.filter(|_| writes && attributes.subresource.is_empty()) else {
             return Ok(Vec::new());
         };
-        let (rbac, user, of) = (self.authority.rbac(), attributes.user, attributes.gvr);
-        match (&*of.group, &*of.resource) {
+        let (rbac, user, gvr) = (self.authorizer.rbac(), attributes.user, attributes.gvr);
+        match (&*gvr.group, &*gvr.resource) {
             (GROUP, "roles" | "clusterroles") => {
-                rbac.check_role_write(&*self.authority, user, of, old, new)?
+                rbac.check_role_write(&*self.authorizer, user, gvr, old, new)?
             }
             (GROUP, "rolebindings" | "clusterrolebindings") => {
-                rbac.check_binding_write(&*self.authority, user, of, old, new)?;
+                rbac.check_binding_write(&*self.authorizer, user, gvr, old, new)?;
             }
             _ => {}
         }
@@ -59,82 +62,94 @@ impl Admission for NoEscalation {
     }
 }
 
-impl Rbac {
-    /// Whether `user` may write `new` (a Role or ClusterRole) in place of `old`. `authorizer` is the whole
-    /// chain. Call it for create and update, after RBAC has allowed the write as such.
+impl RbacAuthorizer {
+    /// Checks that `user` may write the Role or ClusterRole `new` in place of `old`. `authorizer` is the
+    /// whole authorizer chain. Call this for create and update, after the write itself was authorized.
+    ///
+    /// # Errors
+    /// `Forbidden` (403) if the role grants permissions that the user does not hold.
     pub fn check_role_write(
         &self,
         authorizer: &dyn Authorizer,
         user: &UserInfo,
-        of: &Gvr,
+        gvr: &Gvr,
         old: Option<&Document>,
         new: &Document,
     ) -> Result<(), Status> {
         let name = new.name();
-        if user.is_in(UserInfo::MASTERS)
-            || may(authorizer, user, "escalate", &of.resource, new.namespace(), name)
+        if user.is_in_group(UserInfo::MASTERS)
+            || is_authorized(authorizer, user, "escalate", &gvr.resource, new.namespace(), name)
         {
             return Ok(());
         }
         if old.is_some_and(|old| only_garbage_collection_differs(old, new)) {
             return Ok(());
         }
-        let forbidden = |why: String| Status::forbidden(of, name, &why);
-        let wanted = rules(new);
-        self.confirm_held(user, new.namespace(), &wanted).map_err(forbidden)?;
+        let forbidden = |reason: String| Status::forbidden(gvr, name, &reason);
+        let required = rules(new);
+        self.confirm_held(user, new.namespace(), &required).map_err(forbidden)?;
         let aggregates = |role: &Document| role.get("aggregationRule").is_some_and(|rule| !rule.is_null());
         if aggregates(new) || old.is_some_and(aggregates) {
-            // It gathers whatever roles come to carry its labels, so only who holds everything may set it.
-            self.confirm_held(user, "", &Rule::full_authority()).map_err(|_| {
+            // An aggregated role collects the rules of any role with matching labels, so only a user with all
+            // permissions may set it.
+            self.confirm_held(user, "", &PolicyRule::full_authority()).map_err(|_| {
                 forbidden("must have cluster-admin privileges to use the aggregationRule".to_owned())
             })?;
         }
         Ok(())
     }
 
-    /// Whether `user` may write `new` (a RoleBinding or ClusterRoleBinding) in place of `old`.
+    /// Checks that `user` may write the RoleBinding or ClusterRoleBinding `new` in place of `old`.
+    ///
+    /// # Errors
+    /// `Forbidden` (403) if the role grants permissions that the user does not hold. `NotFound` (404) if the
+    /// role does not exist.
     pub fn check_binding_write(
         &self,
         authorizer: &dyn Authorizer,
         user: &UserInfo,
-        of: &Gvr,
+        role_gvr: &Gvr,
         old: Option<&Document>,
         new: &Document,
     ) -> Result<(), Status> {
-        if user.is_in(UserInfo::MASTERS) || old.is_some_and(|old| only_garbage_collection_differs(old, new)) {
+        if user.is_in_group(UserInfo::MASTERS)
+            || old.is_some_and(|old| only_garbage_collection_differs(old, new))
+        {
             return Ok(());
         }
         let namespace = new.namespace();
         let kind = new.get_str("roleRef.kind").unwrap_or_default();
         let role = new.get_str("roleRef.name").unwrap_or_default();
         let resource = if kind == "ClusterRole" { "clusterroles" } else { "roles" };
-        if may(authorizer, user, "bind", resource, namespace, role) {
+        if is_authorized(authorizer, user, "bind", resource, namespace, role) {
             return Ok(());
         }
-        let Some(wanted) = self.rules_of(kind, namespace, role) else {
-            let of = Gvr { group: GROUP.into(), version: "v1".into(), resource: resource.into() };
-            return Err(Status::not_found(&of, role));
+        let Some(required) = self.rules_of(kind, namespace, role) else {
+            let role_gvr = Gvr { group: GROUP.into(), version: "v1".into(), resource: resource.into() };
+            return Err(Status::not_found(&role_gvr, role));
         };
-        self.confirm_held(user, namespace, &wanted).map_err(|why| Status::forbidden(of, new.name(), &why))
+        self.confirm_held(user, namespace, &required)
+            .map_err(|reason| Status::forbidden(role_gvr, new.name(), &reason))
     }
 
-    fn confirm_held(&self, user: &UserInfo, namespace: &str, wanted: &[Rule]) -> Result<(), String> {
+    fn confirm_held(&self, user: &UserInfo, namespace: &str, required: &[PolicyRule]) -> Result<(), String> {
         let (grants, unresolved) = self.grants(user, namespace);
-        // Rules are compared piece by piece, and a process that hosts many clusters must not take a body apart
-        // into more pieces than it can hold.
-        let whole = |rule: &&Rule| !grants.iter().any(|grant| grant.rule.covers_piece(rule));
-        let pieces = wanted.iter().filter(whole).map(Rule::size).fold(0usize, usize::saturating_add);
-        if pieces > MAX_PIECES {
+        // Rules are expanded into single combinations for comparison. Limit their number, so that one request
+        // cannot exhaust the memory of a process that hosts many clusters.
+        let whole = |rule: &&PolicyRule| !grants.iter().any(|grant| grant.rule.covers_piece(rule));
+        let pieces =
+            required.iter().filter(whole).map(PolicyRule::piece_count).fold(0usize, usize::saturating_add);
+        if pieces > MAX_RULE_COMBINATIONS {
             return Err(format!(
                 "the rules expand to {pieces} combinations of verbs, groups, resources and names, which \
-                 can not be compared with the permissions held; the limit is {MAX_PIECES}"
+                 can not be compared with the permissions held; the limit is {MAX_RULE_COMBINATIONS}"
             ));
         }
-        let missing = covers(grants.iter().map(|grant| &grant.rule), wanted);
+        let missing = uncovered_rules(grants.iter().map(|grant| &grant.rule), required);
         if missing.is_empty() {
             return Ok(());
         }
-        let mut lines: Vec<String> = missing.iter().map(Rule::compact).collect();
+        let mut lines: Vec<String> = missing.iter().map(PolicyRule::compact).collect();
         lines.sort();
         let groups: Vec<String> = user.groups.iter().map(|group| format!("{group:?}")).collect();
         let mut message = format!(
@@ -150,13 +165,13 @@ impl Rbac {
     }
 }
 
-fn rules(role: &Document) -> Vec<Rule> {
-    // The document was decoded by its field table already, so what isn't a rule can't be here; were it, it
-    // would grant nothing when stored either.
+fn rules(role: &Document) -> Vec<PolicyRule> {
+    // The document was already decoded against its schema, so it has no malformed rules. A malformed rule
+    // would also grant nothing once stored.
     role.get_array("rules").iter().filter_map(|rule| serde_json::from_value(rule.clone()).ok()).collect()
 }
 
-fn may(
+fn is_authorized(
     authorizer: &dyn Authorizer,
     user: &UserInfo,
     verb: &str,
@@ -164,7 +179,7 @@ fn may(
     namespace: &str,
     name: &str,
 ) -> bool {
-    let target = Target::Resource {
+    let target = AuthorizationTarget::Resource {
         group: GROUP.to_owned(),
         version: "*".to_owned(),
         resource: resource.to_owned(),
@@ -172,10 +187,13 @@ fn may(
         namespace: namespace.to_owned(),
         name: name.to_owned(),
     };
-    authorizer.decide(user, &Access { verb: verb.to_owned(), target, ..Access::default() }).is_allowed()
+    authorizer
+        .authorize(user, &RequestAttributes { verb: verb.to_owned(), target, ..RequestAttributes::default() })
+        .is_allowed()
 }
 
-/// The garbage collector must be able to finish a deletion whoever wrote the rules.
+/// Returns true if only garbage collection metadata differs. The garbage collector must be able to finish a
+/// deletion regardless of the role's rules.
 fn only_garbage_collection_differs(old: &Document, new: &Document) -> bool {
     let bare = |document: &Document| {
         let mut document = document.clone();

@@ -1,8 +1,8 @@
-//! Roles and bindings, parsed once per process and arranged to be asked.
+//! The index of roles and bindings. Each object is parsed once per process.
 //!
-//! Default objects have the same bytes in every cluster (the store keeps those bytes once), so a parsed
-//! object is remembered by where its bytes are; and clusters whose policy is the same objects throughout
-//! share one index. A fresh cluster thus costs no rules at all.
+//! Default objects have the same bytes in every cluster, and the store holds those bytes once. A parsed
+//! object is therefore cached by the address of its bytes. Clusters whose policies consist of the same
+//! objects share one index, so a new cluster needs no memory for rules.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,29 +11,29 @@ use std::sync::{Arc, LazyLock, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use store_mvcc::{Entry, Snapshot};
+use store_mvcc::{CollectionSnapshot, StoredEntry};
 use tenant_client::UserInfo;
 
-use super::rule::Rule;
+use super::rule::PolicyRule;
 use crate::stored;
 
 /// A role's rules.
 #[derive(Debug)]
-pub(super) struct Role {
-    rules: Arc<[Rule]>,
+pub(super) struct ParsedRole {
+    rules: Arc<[PolicyRule]>,
 }
 
-impl Role {
-    pub(super) fn rules(&self) -> Arc<[Rule]> {
+impl ParsedRole {
+    pub(super) fn rules(&self) -> Arc<[PolicyRule]> {
         self.rules.clone()
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Binding {
+pub(super) struct ParsedBinding {
     pub(super) name: Box<str>,
     pub(super) role: RoleRef,
-    pub(super) subjects: Vec<Subject>,
+    pub(super) subjects: Vec<BindingSubject>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -55,20 +55,21 @@ impl RoleRef {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Subject {
+pub(super) struct BindingSubject {
     kind: String,
     name: String,
     namespace: String,
 }
 
-impl Subject {
-    /// `within` is the binding's namespace, which a service account's defaults to.
-    fn is(&self, user: &UserInfo, within: &str) -> bool {
+impl BindingSubject {
+    /// Returns true if this subject matches `user`. A ServiceAccount subject without a namespace defaults to
+    /// `binding_namespace`.
+    fn matches(&self, user: &UserInfo, binding_namespace: &str) -> bool {
         match self.kind.as_str() {
             "User" => self.name == user.name,
-            "Group" => user.is_in(&self.name),
+            "Group" => user.is_in_group(&self.name),
             "ServiceAccount" => {
-                let namespace = if self.namespace.is_empty() { within } else { &self.namespace };
+                let namespace = if self.namespace.is_empty() { binding_namespace } else { &self.namespace };
                 !namespace.is_empty()
                     && user
                         .name
@@ -80,16 +81,16 @@ impl Subject {
         }
     }
 
-    pub(super) fn describe(&self, within: &str) -> String {
+    pub(super) fn describe(&self, binding_namespace: &str) -> String {
         if self.kind == "ServiceAccount" {
-            let namespace = if self.namespace.is_empty() { within } else { &self.namespace };
+            let namespace = if self.namespace.is_empty() { binding_namespace } else { &self.namespace };
             format!("{} {:?}", self.kind, format!("{}/{namespace}", self.name))
         } else {
             format!("{} {:?}", self.kind, self.name)
         }
     }
 
-    /// Under which user or group a cluster-wide binding is found.
+    /// Returns the `(is_group, name)` key under which a ClusterRoleBinding with this subject is indexed.
     fn index_key(&self) -> Option<(bool, String)> {
         match self.kind.as_str() {
             "User" => Some((false, self.name.clone())),
@@ -102,52 +103,54 @@ impl Subject {
     }
 }
 
-impl Binding {
-    /// The first subject that means `user`.
-    pub(super) fn subject_for(&self, user: &UserInfo, within: &str) -> Option<usize> {
-        self.subjects.iter().position(|subject| subject.is(user, within))
+impl ParsedBinding {
+    /// Returns the index of the first subject that matches `user`.
+    pub(super) fn subject_for(&self, user: &UserInfo, binding_namespace: &str) -> Option<usize> {
+        self.subjects.iter().position(|subject| subject.matches(user, binding_namespace))
     }
 }
 
-/// One of the four kinds, parsed, with the bytes it came from: their address is its identity, so they
-/// must live as long as it does.
+/// A parsed role or binding with its source bytes. The address of the bytes is the cache key, so they must
+/// live as long as the parsed value.
 #[derive(Debug)]
-struct Parsed<T> {
+struct ParsedObject<T> {
     body: Bytes,
     value: T,
 }
 
-/// Everything one cluster's RBAC says.
+/// All roles and bindings of one cluster.
 #[derive(Debug, Default)]
-pub(super) struct Index {
-    /// By `(namespace/)name`, in the names' own allocation.
-    cluster_roles: HashMap<Arc<str>, Arc<Parsed<Role>>>,
-    roles: HashMap<Arc<str>, Arc<Parsed<Role>>>,
-    cluster_bindings: Vec<Arc<Parsed<Binding>>>,
+pub(super) struct PolicyIndex {
+    /// Keyed by `name` or `namespace/name`. The keys share the store's allocation.
+    cluster_roles: HashMap<Arc<str>, Arc<ParsedObject<ParsedRole>>>,
+    roles: HashMap<Arc<str>, Arc<ParsedObject<ParsedRole>>>,
+    cluster_bindings: Vec<Arc<ParsedObject<ParsedBinding>>>,
     /// Positions in `cluster_bindings` by (is a group, name).
     by_subject: HashMap<(bool, String), Vec<u32>>,
-    bindings: HashMap<Box<str>, Vec<Arc<Parsed<Binding>>>>,
+    bindings: HashMap<Box<str>, Vec<Arc<ParsedObject<ParsedBinding>>>>,
 }
 
-/// Indexes by the hash of the identities of all their objects. Weak: the last cluster takes it along.
-static INDEXES: LazyLock<Mutex<HashMap<u64, Weak<Index>>>> = LazyLock::new(Mutex::default);
-static ROLES: LazyLock<Mutex<ByBody<Role>>> = LazyLock::new(Mutex::default);
-static BINDINGS: LazyLock<Mutex<ByBody<Binding>>> = LazyLock::new(Mutex::default);
+/// Indexes by the hash of their objects' identities. The references are weak, so an index is freed with the
+/// last cluster that uses it.
+static INDEXES: LazyLock<Mutex<HashMap<u64, Weak<PolicyIndex>>>> = LazyLock::new(Mutex::default);
+static ROLES: LazyLock<Mutex<ByBody<ParsedRole>>> = LazyLock::new(Mutex::default);
+static BINDINGS: LazyLock<Mutex<ByBody<ParsedBinding>>> = LazyLock::new(Mutex::default);
 
-type ByBody<T> = HashMap<(usize, usize), Weak<Parsed<T>>>;
+type ByBody<T> = HashMap<(usize, usize), Weak<ParsedObject<T>>>;
 
-impl Index {
-    /// The index of these four snapshots (in the order of `COLLECTIONS`): another cluster's if it is the
-    /// same objects, else a new one, in which only what nobody has parsed yet is parsed. The caller keeps
-    /// the index it had until this returns, so that what both share stays parsed.
-    pub(super) fn shared(snapshots: &[Snapshot; 4]) -> Arc<Index> {
-        let identity = identity(snapshots);
+impl PolicyIndex {
+    /// Returns the index of these four snapshots, given in the order of `COLLECTIONS`. Reuses another
+    /// cluster's index if it has the same objects. Otherwise builds a new one, and parses only the objects
+    /// that are not cached. The caller must keep its previous index until this returns, so that the objects
+    /// common to both stay cached.
+    pub(super) fn shared(snapshots: &[CollectionSnapshot; 4]) -> Arc<PolicyIndex> {
+        let identity = identity_hash(snapshots);
         if let Some(index) = INDEXES.lock().get(&identity).and_then(Weak::upgrade)
-            && index.is_of(snapshots)
+            && index.is_built_from(snapshots)
         {
             return index;
         }
-        let index = Arc::new(Index::build(snapshots));
+        let index = Arc::new(PolicyIndex::build(snapshots));
         let mut indexes = INDEXES.lock();
         if indexes.len() >= 1024 && indexes.len().is_power_of_two() {
             indexes.retain(|_, index| index.strong_count() > 0);
@@ -156,33 +159,33 @@ impl Index {
         index
     }
 
-    fn build(snapshots: &[Snapshot; 4]) -> Index {
+    fn build(snapshots: &[CollectionSnapshot; 4]) -> PolicyIndex {
         let [cluster_roles, cluster_bindings, roles, bindings] = snapshots;
-        let mut index = Index::default();
+        let mut index = PolicyIndex::default();
         for entry in cluster_roles.entries.values() {
-            if let Some(role) = parsed(&ROLES, entry, parse_role) {
+            if let Some(role) = parse_cached(&ROLES, entry, parse_role) {
                 index.cluster_roles.insert(entry.key.name.clone(), role);
             }
         }
         for entry in roles.entries.values() {
-            if let Some(role) = parsed(&ROLES, entry, parse_role) {
+            if let Some(role) = parse_cached(&ROLES, entry, parse_role) {
                 index.roles.insert(entry.key.name.clone(), role);
             }
         }
         for entry in cluster_bindings.entries.values() {
-            let Some(binding) = parsed(&BINDINGS, entry, parse_binding) else { continue };
+            let Some(binding) = parse_cached(&BINDINGS, entry, parse_binding) else { continue };
             let at = u32::try_from(index.cluster_bindings.len()).unwrap_or(u32::MAX);
             for subject in &binding.value.subjects {
                 let Some(key) = subject.index_key() else { continue };
-                let places = index.by_subject.entry(key).or_default();
-                if places.last() != Some(&at) {
-                    places.push(at);
+                let positions = index.by_subject.entry(key).or_default();
+                if positions.last() != Some(&at) {
+                    positions.push(at);
                 }
             }
             index.cluster_bindings.push(binding);
         }
         for entry in bindings.entries.values() {
-            let Some(binding) = parsed(&BINDINGS, entry, parse_binding) else { continue };
+            let Some(binding) = parse_cached(&BINDINGS, entry, parse_binding) else { continue };
             let Some((namespace, _)) = entry.key.name.split_once('/') else { continue };
             match index.bindings.get_mut(namespace) {
                 Some(list) => list.push(binding),
@@ -194,29 +197,35 @@ impl Index {
         index
     }
 
-    /// Guards against two policies with one hash: every role and cluster binding must be the same bytes.
-    fn is_of(&self, snapshots: &[Snapshot; 4]) -> bool {
+    /// Guards against hash collisions: returns true if every role and binding has the same bytes as in
+    /// `snapshots`.
+    fn is_built_from(&self, snapshots: &[CollectionSnapshot; 4]) -> bool {
         let [cluster_roles, cluster_bindings, roles, bindings] = snapshots;
-        let same_roles = |index: &HashMap<Arc<str>, Arc<Parsed<Role>>>, of: &Snapshot| {
+        let same_roles = |index: &HashMap<Arc<str>, Arc<ParsedObject<ParsedRole>>>,
+                          of: &CollectionSnapshot| {
             index.len() == of.entries.len()
                 && of.entries.values().all(|entry| {
-                    index.get(&entry.key.name).is_some_and(|role| same(&role.body, &entry.value.body))
+                    index
+                        .get(&entry.key.name)
+                        .is_some_and(|role| is_same_allocation(&role.body, &entry.value.body))
                 })
         };
-        let held: usize = self.bindings.values().map(Vec::len).sum();
+        let binding_count: usize = self.bindings.values().map(Vec::len).sum();
         same_roles(&self.cluster_roles, cluster_roles)
             && same_roles(&self.roles, roles)
             && self.cluster_bindings.len() == cluster_bindings.entries.len()
             && (self.cluster_bindings.iter().zip(cluster_bindings.entries.values()))
-                .all(|(binding, entry)| same(&binding.body, &entry.value.body))
-            && held == bindings.entries.len()
+                .all(|(binding, entry)| is_same_allocation(&binding.body, &entry.value.body))
+            && binding_count == bindings.entries.len()
             && bindings.entries.values().all(|entry| {
                 let namespace = entry.key.name.split_once('/').map_or("", |(namespace, _)| namespace);
-                self.bindings_of(namespace).iter().any(|binding| same(&binding.body, &entry.value.body))
+                self.bindings_of(namespace)
+                    .iter()
+                    .any(|binding| is_same_allocation(&binding.body, &entry.value.body))
             })
     }
 
-    pub(super) fn rules(&self, role: &RoleRef, namespace: &str) -> Option<&Role> {
+    pub(super) fn rules(&self, role: &RoleRef, namespace: &str) -> Option<&ParsedRole> {
         let found = match role.kind.as_str() {
             "ClusterRole" => self.cluster_roles.get(role.name.as_str()),
             "Role" if !namespace.is_empty() => self.roles.get(format!("{namespace}/{}", role.name).as_str()),
@@ -225,11 +234,12 @@ impl Index {
         found.map(|parsed| &parsed.value)
     }
 
-    /// Cluster-wide bindings that name `user` or one of its groups; one may come twice.
+    /// Returns the ClusterRoleBindings that name `user` or one of its groups. A binding can occur more than
+    /// once.
     pub(super) fn cluster_bindings<'a>(
         &'a self,
         user: &'a UserInfo,
-    ) -> impl Iterator<Item = &'a Binding> + 'a {
+    ) -> impl Iterator<Item = &'a ParsedBinding> + 'a {
         let names = std::iter::once((false, &user.name)).chain(user.groups.iter().map(|group| (true, group)));
         names
             .filter_map(|(is_group, name)| self.by_subject.get(&(is_group, name.clone())))
@@ -238,74 +248,75 @@ impl Index {
             .map(|parsed| &parsed.value)
     }
 
-    pub(super) fn bindings_in(&self, namespace: &str) -> impl Iterator<Item = &Binding> {
+    pub(super) fn bindings_in(&self, namespace: &str) -> impl Iterator<Item = &ParsedBinding> {
         self.bindings_of(namespace).iter().map(|parsed| &parsed.value)
     }
 
-    fn bindings_of(&self, namespace: &str) -> &[Arc<Parsed<Binding>>] {
+    fn bindings_of(&self, namespace: &str) -> &[Arc<ParsedObject<ParsedBinding>>] {
         self.bindings.get(namespace).map_or(&[], Vec::as_slice)
     }
 }
 
-fn place(body: &Bytes) -> (usize, usize) {
+fn body_address(body: &Bytes) -> (usize, usize) {
     (body.as_ptr() as usize, body.len())
 }
 
-fn same(one: &Bytes, other: &Bytes) -> bool {
-    place(one) == place(other)
+fn is_same_allocation(one: &Bytes, other: &Bytes) -> bool {
+    body_address(one) == body_address(other)
 }
 
-fn identity(snapshots: &[Snapshot; 4]) -> u64 {
+fn identity_hash(snapshots: &[CollectionSnapshot; 4]) -> u64 {
     let mut hasher = DefaultHasher::new();
     for snapshot in snapshots {
         snapshot.entries.len().hash(&mut hasher);
         for entry in snapshot.entries.values() {
             entry.key.name.hash(&mut hasher);
-            place(&entry.value.body).hash(&mut hasher);
+            body_address(&entry.value.body).hash(&mut hasher);
         }
     }
     hasher.finish()
 }
 
-/// The entry parsed, by anybody in this process. What can't be parsed grants nothing.
-fn parsed<T>(
+/// Parses the entry, or returns the result from the process-wide cache. An entry that cannot be parsed grants
+/// nothing.
+fn parse_cached<T>(
     known: &Mutex<ByBody<T>>,
-    entry: &Entry,
-    parse: impl FnOnce(&Entry) -> Option<T>,
-) -> Option<Arc<Parsed<T>>> {
-    let place = place(&entry.value.body);
-    if let Some(found) = known.lock().get(&place).and_then(Weak::upgrade) {
+    entry: &StoredEntry,
+    parse: impl FnOnce(&StoredEntry) -> Option<T>,
+) -> Option<Arc<ParsedObject<T>>> {
+    let address = body_address(&entry.value.body);
+    if let Some(found) = known.lock().get(&address).and_then(Weak::upgrade) {
         return Some(found);
     }
-    let made = Arc::new(Parsed { body: entry.value.body.clone(), value: parse(entry)? });
+    let made = Arc::new(ParsedObject { body: entry.value.body.clone(), value: parse(entry)? });
     let mut known = known.lock();
     if known.len() >= 1024 && known.len().is_power_of_two() {
         known.retain(|_, one| one.strong_count() > 0);
     }
-    known.insert(place, Arc::downgrade(&made));
+    known.insert(address, Arc::downgrade(&made));
     Some(made)
 }
 
-fn parse_role(entry: &Entry) -> Option<Role> {
+fn parse_role(entry: &StoredEntry) -> Option<ParsedRole> {
     #[derive(Deserialize)]
-    struct Stored {
+    struct StoredRole {
         #[serde(default)]
-        rules: Option<Vec<Rule>>,
+        rules: Option<Vec<PolicyRule>>,
     }
-    let Stored { rules } = stored::body(entry)?;
-    Some(Role { rules: rules.unwrap_or_default().into() })
+    let StoredRole { rules } = stored::body(entry)?;
+    Some(ParsedRole { rules: rules.unwrap_or_default().into() })
 }
 
-fn parse_binding(entry: &Entry) -> Option<Binding> {
+fn parse_binding(entry: &StoredEntry) -> Option<ParsedBinding> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Stored {
+    struct StoredRole {
         #[serde(default)]
         role_ref: RoleRef,
         #[serde(default)]
-        subjects: Option<Vec<Subject>>,
+        subjects: Option<Vec<BindingSubject>>,
     }
-    let Stored { role_ref, subjects } = stored::body(entry)?;
+    let StoredRole { role_ref, subjects } = stored::body(entry)?;
     let name = entry.key.name.rsplit('/').next().unwrap_or_default();
-    Some(Binding { name: name.into(), role: role_ref, subjects: subjects.unwrap_or_default() })
+    Some(ParsedBinding { name: name.into(), role: role_ref, subjects: subjects.unwrap_or_default() })
 }

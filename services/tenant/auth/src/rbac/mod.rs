@@ -1,9 +1,11 @@
-//! RBAC: rules that bindings grant to users, groups and service accounts.
+//! RBAC: the rules that bindings grant to users, groups and service accounts.
 //!
-//! [`Rbac`] follows the four RBAC collections of a cluster's key space. It compares persistent maps by
-//! pointer, so an unchanged policy costs a few loads however busy the cluster is; a changed one is
-//! indexed anew from rules that were parsed once per process (`index`). What a rule says is in `rule`,
-//! who may write rules in `escalation`.
+//! [`RbacAuthorizer`] follows the four RBAC collections in a cluster's key space. It compares their
+//! persistent maps by pointer, so checking an unchanged policy costs a few loads even in a busy cluster. A
+//! changed policy is indexed again, from rules that are parsed once per process (`index`). `rule` matches
+//! rules against requests, and `escalation` restricts writes to roles and bindings.
+//!
+//! Upstream: `plugin/pkg/auth/authorizer/rbac/rbac.go`.
 
 mod escalation;
 mod index;
@@ -13,94 +15,100 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use store_mvcc::{Revision, Snapshot, Space};
-use tenant_client::{Access, Authorizer, Decision, Target, UserInfo};
+use store_mvcc::{CollectionSnapshot, KeySpace, Revision};
+use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
-pub use escalation::NoEscalation;
-use index::{Binding, Index, RoleRef};
-pub use rule::{Rule, covers};
+pub use escalation::RbacEscalationCheck;
+use index::{ParsedBinding, PolicyIndex, RoleRef};
+pub use rule::{PolicyRule, uncovered_rules};
 
-/// The collections in the order in which [`Policy::snapshots`] holds them.
+/// The RBAC collections, in the order of [`IndexedPolicy::snapshots`].
 const COLLECTIONS: [&str; 4] = ["clusterroles", "clusterrolebindings", "roles", "rolebindings"];
 
-/// Decides by the roles and bindings in one cluster's key space.
-pub struct Rbac {
-    space: Arc<Space>,
-    policy: ArcSwapOption<Policy>,
-    /// Held while a changed policy is indexed, so that it happens once and not in every request.
+/// Authorizes requests by the roles and bindings in one cluster's key space.
+///
+/// Every decision uses the current policy; the index is rebuilt on the first request after a change. RBAC
+/// never denies: it returns either `Allow` or `NoOpinion`.
+pub struct RbacAuthorizer {
+    key_space: Arc<KeySpace>,
+    policy: ArcSwapOption<IndexedPolicy>,
+    /// Held while a changed policy is indexed, so that concurrent requests do not all rebuild it.
     indexing: Mutex<()>,
 }
 
-/// An index and what it was made from.
-struct Policy {
-    /// The newest revision at which `snapshots` were found to be still true.
+/// An index and the snapshots that it was built from.
+struct IndexedPolicy {
+    /// The latest revision at which `snapshots` were verified to be current.
     checked: Revision,
-    snapshots: [Snapshot; 4],
-    index: Arc<Index>,
+    snapshots: [CollectionSnapshot; 4],
+    index: Arc<PolicyIndex>,
 }
 
-/// A rule somebody holds, and the binding that gives it.
+/// A rule that a user holds, and the binding that grants it.
 #[derive(Debug, Clone)]
-pub struct Grant {
-    pub rule: Rule,
+pub struct RuleGrant {
+    pub rule: PolicyRule,
     /// `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`
     pub source: String,
 }
 
-impl std::fmt::Debug for Rbac {
+impl std::fmt::Debug for RbacAuthorizer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Rbac").finish_non_exhaustive()
     }
 }
 
-impl Rbac {
-    pub fn new(space: Arc<Space>) -> Rbac {
-        Rbac { space, policy: ArcSwapOption::empty(), indexing: Mutex::new(()) }
+impl RbacAuthorizer {
+    pub fn new(key_space: Arc<KeySpace>) -> RbacAuthorizer {
+        RbacAuthorizer { key_space, policy: ArcSwapOption::empty(), indexing: Mutex::new(()) }
     }
 
-    /// Everything `user` holds in `namespace` (empty: cluster-wide bindings alone). The second part tells
-    /// of bindings whose role is missing, as `kubectl auth can-i --list` shows them.
-    pub fn grants(&self, user: &UserInfo, namespace: &str) -> (Vec<Grant>, Vec<String>) {
+    /// Returns all rules that `user` holds in `namespace`, or only cluster-wide rules if it is empty. Also
+    /// returns an error message for each binding whose role is missing, as `kubectl auth can-i --list` shows
+    /// them.
+    pub fn grants(&self, user: &UserInfo, namespace: &str) -> (Vec<RuleGrant>, Vec<String>) {
         let mut grants = Vec::new();
         let missing = self.visit(user, namespace, |source, rule| {
-            grants.push(Grant { rule: rule.clone(), source: source.to_string() });
+            grants.push(RuleGrant { rule: rule.clone(), source: source.to_string() });
             true
         });
         (grants, missing)
     }
 
-    /// Rules of a role that a binding in `namespace` may refer to; `None` when there is no such role.
-    pub fn rules_of(&self, kind: &str, namespace: &str, name: &str) -> Option<Arc<[Rule]>> {
+    /// Returns the rules of a role that a binding in `namespace` can refer to, or `None` if the role does not
+    /// exist.
+    pub fn rules_of(&self, kind: &str, namespace: &str, name: &str) -> Option<Arc<[PolicyRule]>> {
         let reference = RoleRef { kind: kind.to_owned(), name: name.to_owned() };
         self.index().rules(&reference, namespace).map(|role| role.rules())
     }
 
-    /// Calls `visitor` with each rule and its source until it says stop; gives what couldn't be resolved.
+    /// Calls `visitor` with each rule and its source until it returns false. Returns a message for each
+    /// missing role.
     fn visit(
         &self,
         user: &UserInfo,
         namespace: &str,
-        mut visitor: impl FnMut(&Source<'_>, &Rule) -> bool,
+        mut visitor: impl FnMut(&RuleSource<'_>, &PolicyRule) -> bool,
     ) -> Vec<String> {
         let index = self.index();
         let mut missing = Vec::new();
-        let mut one = |binding: &Binding, within: &str| {
-            let Some(subject) = binding.subject_for(user, within) else { return true };
-            let Some(role) = index.rules(&binding.role, within) else {
+        let mut one = |binding: &ParsedBinding, binding_namespace: &str| {
+            let Some(subject) = binding.subject_for(user, binding_namespace) else { return true };
+            let Some(role) = index.rules(&binding.role, binding_namespace) else {
                 missing.push(binding.role.not_found());
                 return true;
             };
-            let source = Source { binding, subject, within };
+            let source = RuleSource { binding, subject, binding_namespace };
             role.rules().iter().all(|rule| visitor(&source, rule))
         };
-        let mut going = true;
+        let mut should_continue = true;
         for binding in index.cluster_bindings(user) {
-            going = one(binding, "");
-            if !going {
+            should_continue = one(binding, "");
+            if !should_continue {
                 break;
             }
         }
-        if going && !namespace.is_empty() {
+        if should_continue && !namespace.is_empty() {
             for binding in index.bindings_in(namespace) {
                 if !one(binding, namespace) {
                     break;
@@ -110,56 +118,56 @@ impl Rbac {
         missing
     }
 
-    /// The index of the policy as it is now.
-    fn index(&self) -> Arc<Index> {
+    /// Returns the index of the current policy, and rebuilds it if needed.
+    fn index(&self) -> Arc<PolicyIndex> {
         if let Some(index) = self.current() {
             return index;
         }
         let _indexing = self.indexing.lock();
-        // Somebody else may have finished while this one waited.
+        // Another thread may have rebuilt the index while this one waited for the lock.
         if let Some(index) = self.current() {
             return index;
         }
-        let snapshots = COLLECTIONS.map(|name| self.space.snapshot(name));
+        let snapshots = COLLECTIONS.map(|name| self.key_space.snapshot(name));
         let _before = self.policy.load_full();
-        let index = Index::shared(&snapshots);
-        self.keep(snapshots, index.clone());
+        let index = PolicyIndex::shared(&snapshots);
+        self.store_policy(snapshots, index.clone());
         index
     }
 
-    /// The index at hand, if what it was made from is unchanged.
-    fn current(&self) -> Option<Arc<Index>> {
+    /// Returns the cached index if its snapshots are still current.
+    fn current(&self) -> Option<Arc<PolicyIndex>> {
         let policy = self.policy.load();
         let policy = policy.as_ref()?;
-        let revision = self.space.revision();
+        let revision = self.key_space.revision();
         if revision == policy.checked {
             return Some(policy.index.clone());
         }
-        let now = COLLECTIONS.map(|name| self.space.snapshot(name));
+        let now = COLLECTIONS.map(|name| self.key_space.snapshot(name));
         let same = now.iter().zip(&policy.snapshots).all(|(now, then)| {
-            // Two empty maps needn't share a root.
+            // Two empty maps do not necessarily share a root.
             now.entries.ptr_eq(&then.entries) || (now.entries.is_empty() && then.entries.is_empty())
         });
         if !same {
             return None;
         }
         let index = policy.index.clone();
-        self.keep(now, index.clone());
+        self.store_policy(now, index.clone());
         Some(index)
     }
 
-    fn keep(&self, snapshots: [Snapshot; 4], index: Arc<Index>) {
-        // The oldest of the four moments is the one up to which all are known.
+    fn store_policy(&self, snapshots: [CollectionSnapshot; 4], index: Arc<PolicyIndex>) {
+        // All four snapshots are known to be current only up to the oldest of their revisions.
         let checked = snapshots.iter().map(|snapshot| snapshot.revision).min().unwrap_or_default();
-        self.policy.store(Some(Arc::new(Policy { checked, snapshots, index })));
+        self.policy.store(Some(Arc::new(IndexedPolicy { checked, snapshots, index })));
     }
 }
 
-impl Authorizer for Rbac {
-    fn decide(&self, user: &UserInfo, access: &Access) -> Decision {
+impl Authorizer for RbacAuthorizer {
+    fn authorize(&self, user: &UserInfo, access: &RequestAttributes) -> AuthorizationDecision {
         let namespace = match &access.target {
-            Target::Resource { namespace, .. } => namespace.as_str(),
-            Target::Path(_) => "",
+            AuthorizationTarget::Resource { namespace, .. } => namespace.as_str(),
+            AuthorizationTarget::Path(_) => "",
         };
         let mut allowed = None;
         let missing = self.visit(user, namespace, |source, rule| {
@@ -169,31 +177,39 @@ impl Authorizer for Rbac {
             allowed.is_none()
         });
         match allowed {
-            Some(reason) => Decision::Allow { reason },
-            None if missing.is_empty() => Decision::NoOpinion { reason: String::new() },
-            None if missing.len() == 1 => Decision::NoOpinion { reason: format!("RBAC: {}", missing[0]) },
-            None => Decision::NoOpinion { reason: format!("RBAC: [{}]", missing.join(", ")) },
+            Some(reason) => AuthorizationDecision::Allow { reason },
+            None if missing.is_empty() => AuthorizationDecision::NoOpinion { reason: String::new() },
+            None if missing.len() == 1 => {
+                AuthorizationDecision::NoOpinion { reason: format!("RBAC: {}", missing[0]) }
+            }
+            None => AuthorizationDecision::NoOpinion { reason: format!("RBAC: [{}]", missing.join(", ")) },
         }
     }
 }
 
-/// Where a rule came from, worded as upstream words it.
-struct Source<'a> {
-    binding: &'a Binding,
+/// The binding and subject that granted a rule. `Display` uses upstream's wording.
+struct RuleSource<'a> {
+    binding: &'a ParsedBinding,
     subject: usize,
-    within: &'a str,
+    binding_namespace: &'a str,
 }
 
-impl std::fmt::Display for Source<'_> {
+impl std::fmt::Display for RuleSource<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Source { binding, within, .. } = self;
-        if within.is_empty() {
+        let RuleSource { binding, binding_namespace, .. } = self;
+        if binding_namespace.is_empty() {
             write!(f, "ClusterRoleBinding {:?}", &*binding.name)?;
         } else {
-            write!(f, "RoleBinding {:?}", format!("{}/{within}", binding.name))?;
+            write!(f, "RoleBinding {:?}", format!("{}/{binding_namespace}", binding.name))?;
         }
         let subject = &binding.subjects[self.subject];
-        write!(f, " of {} {:?} to {}", binding.role.kind, binding.role.name, subject.describe(within))
+        write!(
+            f,
+            " of {} {:?} to {}",
+            binding.role.kind,
+            binding.role.name,
+            subject.describe(binding_namespace)
+        )
     }
 }
 

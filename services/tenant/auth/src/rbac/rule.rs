@@ -1,12 +1,15 @@
-//! What one rule allows, and when rules cover other rules.
+//! Matches RBAC rules against requests, and checks whether rules cover other rules.
+//!
+//! Upstream: `pkg/apis/rbac/v1/evaluation_helpers.go`,
+//! `component-helpers/auth/rbac/validation/policy_comparator.go`.
 
 use serde::{Deserialize, Serialize};
-use tenant_client::{Access, Target};
+use tenant_client::{AuthorizationTarget, RequestAttributes};
 
 /// `rbac.authorization.k8s.io/v1` PolicyRule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Rule {
+pub struct PolicyRule {
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "null_is_empty")]
     pub api_groups: Vec<String>,
     #[serde(
@@ -27,27 +30,29 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|one| one == wanted)
+fn has(list: &[String], required: &str) -> bool {
+    list.iter().any(|one| one == required)
 }
 
-impl Rule {
-    /// Everything: what `cluster-admin` holds.
-    pub fn full_authority() -> [Rule; 2] {
+impl PolicyRule {
+    /// Returns the rules of `cluster-admin`, which allow everything.
+    pub fn full_authority() -> [PolicyRule; 2] {
         let all = || vec!["*".to_owned()];
         [
-            Rule { verbs: all(), api_groups: all(), resources: all(), ..Rule::default() },
-            Rule { verbs: all(), non_resource_urls: all(), ..Rule::default() },
+            PolicyRule { verbs: all(), api_groups: all(), resources: all(), ..PolicyRule::default() },
+            PolicyRule { verbs: all(), non_resource_urls: all(), ..PolicyRule::default() },
         ]
     }
 
-    pub fn allows(&self, access: &Access) -> bool {
+    pub fn allows(&self, access: &RequestAttributes) -> bool {
         if !has(&self.verbs, "*") && !has(&self.verbs, &access.verb) {
             return false;
         }
         match &access.target {
-            Target::Path(path) => self.non_resource_urls.iter().any(|owned| url_covers(owned, path)),
-            Target::Resource { group, resource, subresource, name, .. } => {
+            AuthorizationTarget::Path(path) => {
+                self.non_resource_urls.iter().any(|owned| url_covers(owned, path))
+            }
+            AuthorizationTarget::Resource { group, resource, subresource, name, .. } => {
                 (has(&self.api_groups, "*") || has(&self.api_groups, group))
                     && self.resources.iter().any(|owned| resource_matches(owned, resource, subresource))
                     && (self.resource_names.is_empty() || has(&self.resource_names, name))
@@ -55,52 +60,60 @@ impl Rule {
         }
     }
 
-    /// How many [`Rule::pieces`] there are: a product of lengths, so that a body of kilobytes may mean
-    /// billions.
-    pub(super) fn size(&self) -> usize {
+    /// Returns the number of [`PolicyRule::pieces`]. It is a product of list lengths, so a body of a few
+    /// kilobytes can expand to billions.
+    pub(super) fn piece_count(&self) -> usize {
         let resources = self.api_groups.len().saturating_mul(self.resources.len());
         let named = resources.saturating_mul(self.resource_names.len().max(1));
         self.verbs.len().saturating_mul(named.saturating_add(self.non_resource_urls.len()))
     }
 
-    /// Rules with one verb, one group, one resource and at most one name that together say the same.
-    fn pieces(&self) -> Vec<Rule> {
+    /// Splits the rule into equivalent rules with one verb, one group, one resource and at most one name
+    /// each.
+    fn pieces(&self) -> Vec<PolicyRule> {
         let mut pieces = Vec::new();
         let one = |text: &String| vec![text.clone()];
         for verb in &self.verbs {
             for group in &self.api_groups {
                 for resource in &self.resources {
-                    let piece = Rule {
+                    let piece = PolicyRule {
                         verbs: one(verb),
                         api_groups: one(group),
                         resources: one(resource),
-                        ..Rule::default()
+                        ..PolicyRule::default()
                     };
                     if self.resource_names.is_empty() {
                         pieces.push(piece);
                     } else {
                         let named = self.resource_names.iter();
-                        pieces.extend(named.map(|name| Rule { resource_names: one(name), ..piece.clone() }));
+                        pieces.extend(
+                            named.map(|name| PolicyRule { resource_names: one(name), ..piece.clone() }),
+                        );
                     }
                 }
             }
             for url in &self.non_resource_urls {
-                pieces.push(Rule { verbs: one(verb), non_resource_urls: one(url), ..Rule::default() });
+                pieces.push(PolicyRule {
+                    verbs: one(verb),
+                    non_resource_urls: one(url),
+                    ..PolicyRule::default()
+                });
             }
         }
         pieces
     }
 
-    /// Whether this rule alone gives all that `piece` (see [`Rule::pieces`]) gives.
-    pub(super) fn covers_piece(&self, piece: &Rule) -> bool {
-        let all =
-            |owned: &[String], wanted: &[String]| has(owned, "*") || wanted.iter().all(|one| has(owned, one));
+    /// Returns true if this rule alone allows everything that `piece` allows (see [`PolicyRule::pieces`]).
+    pub(super) fn covers_piece(&self, piece: &PolicyRule) -> bool {
+        let all = |owned: &[String], required: &[String]| {
+            has(owned, "*") || required.iter().all(|one| has(owned, one))
+        };
         let names = self.resource_names.is_empty()
             || (!piece.resource_names.is_empty()
                 && piece.resource_names.iter().all(|one| has(&self.resource_names, one)));
-        let resource = |wanted: &String| {
-            has(&self.resources, wanted)
-                || wanted.split_once('/').is_some_and(|(_, sub)| has(&self.resources, &format!("*/{sub}")))
+        let resource = |required: &String| {
+            has(&self.resources, required)
+                || required.split_once('/').is_some_and(|(_, sub)| has(&self.resources, &format!("*/{sub}")))
         };
         all(&self.verbs, &piece.verbs)
             && all(&self.api_groups, &piece.api_groups)
@@ -109,10 +122,11 @@ impl Rule {
             && piece
                 .non_resource_urls
                 .iter()
-                .all(|wanted| self.non_resource_urls.iter().any(|owned| url_covers(owned, wanted)))
+                .all(|required| self.non_resource_urls.iter().any(|owned| url_covers(owned, required)))
     }
 
-    /// `{APIGroups:["apps"], Resources:["deployments"], Verbs:["get"]}`, as escalation errors print it.
+    /// Formats the rule as in escalation errors: `{APIGroups:["apps"], Resources:["deployments"],
+    /// Verbs:["get"]}`.
     pub fn compact(&self) -> String {
         let parts: Vec<String> = [
             ("APIGroups", &self.api_groups),
@@ -146,20 +160,23 @@ fn resource_matches(owned: &str, resource: &str, subresource: &str) -> bool {
     }
 }
 
-fn url_covers(owned: &str, wanted: &str) -> bool {
-    if owned == wanted {
+fn url_covers(owned: &str, required: &str) -> bool {
+    if owned == required {
         return true;
     }
-    owned.ends_with('*') && wanted.starts_with(owned.trim_end_matches('*'))
+    owned.ends_with('*') && required.starts_with(owned.trim_end_matches('*'))
 }
 
-/// What of `wanted` is not given by `owned`; empty when all is. Verbs of otherwise equal pieces are put
-/// together again, so that an error stays readable.
-pub fn covers<'a>(owned: impl Iterator<Item = &'a Rule> + Clone, wanted: &[Rule]) -> Vec<Rule> {
-    let mut missing: Vec<Rule> = Vec::new();
-    // A rule that another one gives as a whole needn't be taken apart; to admins that is every rule.
-    let partly = wanted.iter().filter(|rule| !owned.clone().any(|owned| owned.covers_piece(rule)));
-    for piece in partly.flat_map(Rule::pieces) {
+/// Returns the parts of `required` that `owned` does not allow, or an empty list if it allows all. Parts that
+/// differ only in their verb are merged, to keep error messages short.
+pub fn uncovered_rules<'a>(
+    owned: impl Iterator<Item = &'a PolicyRule> + Clone,
+    required: &[PolicyRule],
+) -> Vec<PolicyRule> {
+    let mut missing: Vec<PolicyRule> = Vec::new();
+    // A rule that one owned rule covers completely need not be split. For admins this is true of every rule.
+    let partly = required.iter().filter(|rule| !owned.clone().any(|owned| owned.covers_piece(rule)));
+    for piece in partly.flat_map(PolicyRule::pieces) {
         if owned.clone().any(|rule| rule.covers_piece(&piece)) {
             continue;
         }

@@ -1,26 +1,26 @@
 use api_machinery::{Document, Gvr};
 use serde_json::{Value, json};
-use store_mvcc::{Command, Expect, Key, Limits, Op, Term};
+use store_mvcc::{KeyPrecondition, KeySpaceLimits, StoreKey, Term, WriteCommand, WriteOp};
 
 use super::*;
 
-/// Puts an object where the registry would.
-pub(crate) fn put(space: &Space, collection: &str, object: Value) {
+/// Stores an object under the key that the registry would use.
+pub(crate) fn put(key_space: &KeySpace, collection: &str, object: Value) {
     let document = Document::from_value(object).unwrap();
     let (body, stamp) = document.to_stored();
     let name = match document.namespace() {
         "" => document.name().to_owned(),
         namespace => format!("{namespace}/{}", document.name()),
     };
-    let value = store_mvcc::Value { body, stamp: stamp.encode() };
-    let op = Op::Put {
-        key: Key::new(collection, name),
+    let value = store_mvcc::StoredValue { body, stamp: stamp.encode() };
+    let op = WriteOp::Put {
+        key: StoreKey::new(collection, name),
         value,
-        expect: Expect::Any,
+        expect: KeyPrecondition::Any,
         expires_at_ms: None,
         shared: true,
     };
-    space.apply(Term(1), &Command { ops: vec![op], ..Command::default() }).unwrap();
+    key_space.apply(Term(1), &WriteCommand { ops: vec![op], ..WriteCommand::default() }).unwrap();
 }
 
 fn role(namespace: &str, name: &str, rules: Value) -> Value {
@@ -32,22 +32,22 @@ fn binding(namespace: &str, name: &str, role: (&str, &str), subjects: Value) -> 
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": role.0, "name": role.1}, "subjects": subjects})
 }
 
-fn cluster() -> Arc<Space> {
-    let space = Arc::new(Space::new(Limits::default()));
+fn cluster() -> Arc<KeySpace> {
+    let key_space = Arc::new(KeySpace::new(KeySpaceLimits::default()));
     let readers = json!([{"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods", "pods/log"]}]);
-    put(&space, "clusterroles", role("", "reader", readers));
+    put(&key_space, "clusterroles", role("", "reader", readers));
     put(
-        &space,
+        &key_space,
         "clusterroles",
         role("", "scaler", json!([{"verbs": ["update"], "apiGroups": ["*"], "resources": ["*/scale"]}])),
     );
     put(
-        &space,
+        &key_space,
         "clusterroles",
         role("", "probes", json!([{"verbs": ["get"], "nonResourceURLs": ["/healthz", "/logs/*"]}])),
     );
     put(
-        &space,
+        &key_space,
         "clusterroles",
         role(
             "",
@@ -57,7 +57,7 @@ fn cluster() -> Arc<Space> {
         ),
     );
     put(
-        &space,
+        &key_space,
         "roles",
         role(
             "blue",
@@ -68,21 +68,21 @@ fn cluster() -> Arc<Space> {
     );
     let user = |name: &str| json!([{"kind": "User", "name": name}]);
     put(
-        &space,
+        &key_space,
         "clusterrolebindings",
         binding("", "ops", ("ClusterRole", "reader"), json!([{"kind": "Group", "name": "ops"}])),
     );
-    put(&space, "clusterrolebindings", binding("", "scale", ("ClusterRole", "scaler"), user("ann")));
-    put(&space, "clusterrolebindings", binding("", "probe", ("ClusterRole", "probes"), user("ann")));
-    put(&space, "clusterrolebindings", binding("", "root", ("ClusterRole", "everything"), user("root")));
-    put(&space, "clusterrolebindings", binding("", "gone", ("ClusterRole", "missing"), user("bob")));
+    put(&key_space, "clusterrolebindings", binding("", "scale", ("ClusterRole", "scaler"), user("ann")));
+    put(&key_space, "clusterrolebindings", binding("", "probe", ("ClusterRole", "probes"), user("ann")));
+    put(&key_space, "clusterrolebindings", binding("", "root", ("ClusterRole", "everything"), user("root")));
+    put(&key_space, "clusterrolebindings", binding("", "gone", ("ClusterRole", "missing"), user("bob")));
     put(
-        &space,
+        &key_space,
         "rolebindings",
         binding("blue", "tls", ("Role", "one-secret"), json!([{"kind": "ServiceAccount", "name": "web"}])),
     );
-    put(&space, "rolebindings", binding("blue", "read", ("ClusterRole", "reader"), user("ann")));
-    space
+    put(&key_space, "rolebindings", binding("blue", "read", ("ClusterRole", "reader"), user("ann")));
+    key_space
 }
 
 fn user(name: &str, groups: &[&str]) -> UserInfo {
@@ -93,14 +93,15 @@ fn user(name: &str, groups: &[&str]) -> UserInfo {
     }
 }
 
-/// `get pods/log` in `blue`, `get pods web` …: verb, resource(/subresource)(.group), name.
-fn access(verb: &str, resource: &str, namespace: &str, name: &str) -> Access {
+/// Builds request attributes. `resource` has the form `resource[/subresource][.group]`, or is a non-resource
+/// URL if it starts with `/`.
+fn access(verb: &str, resource: &str, namespace: &str, name: &str) -> RequestAttributes {
     let target = if resource.starts_with('/') {
-        Target::Path(resource.to_owned())
+        AuthorizationTarget::Path(resource.to_owned())
     } else {
         let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        Target::Resource {
+        AuthorizationTarget::Resource {
             group: group.to_owned(),
             version: "v1".to_owned(),
             resource: resource.to_owned(),
@@ -109,12 +110,12 @@ fn access(verb: &str, resource: &str, namespace: &str, name: &str) -> Access {
             name: name.to_owned(),
         }
     };
-    Access { verb: verb.to_owned(), target, ..Access::default() }
+    RequestAttributes { verb: verb.to_owned(), target, ..RequestAttributes::default() }
 }
 
 #[test]
-fn bindings_grant_what_their_roles_say() {
-    let rbac = Rbac::new(cluster());
+fn bindings_grant_the_rules_of_their_roles() {
+    let rbac = RbacAuthorizer::new(cluster());
     let ops = user("olga", &["ops"]);
     let ann = user("ann", &[]);
     let web = UserInfo::service_account("blue", "web");
@@ -125,7 +126,7 @@ fn bindings_grant_what_their_roles_say() {
     let by_read = "RBAC: allowed by RoleBinding \"read/blue\" of ClusterRole \"reader\" to User \"ann\"";
     let by_scale = "RBAC: allowed by ClusterRoleBinding \"scale\" of ClusterRole \"scaler\" to User \"ann\"";
     let by_probe = "RBAC: allowed by ClusterRoleBinding \"probe\" of ClusterRole \"probes\" to User \"ann\"";
-    for (who, what, wanted) in [
+    for (caller, request, expected) in [
         (&ops, access("get", "pods", "blue", "a"), by_ops),
         (&ops, access("list", "pods", "", ""), by_ops),
         (&ops, access("get", "pods/log", "blue", "a"), by_ops),
@@ -145,56 +146,59 @@ fn bindings_grant_what_their_roles_say() {
         (&web, access("list", "secrets", "blue", ""), ""),
         (&red, access("get", "secrets", "blue", "tls"), ""),
     ] {
-        let reason = match rbac.decide(who, &what) {
-            Decision::Allow { reason } | Decision::NoOpinion { reason } | Decision::Deny { reason } => reason,
+        let reason = match rbac.authorize(caller, &request) {
+            AuthorizationDecision::Allow { reason }
+            | AuthorizationDecision::NoOpinion { reason }
+            | AuthorizationDecision::Deny { reason } => reason,
         };
-        assert_eq!(reason, wanted, "{} {what:?}", who.name);
+        assert_eq!(reason, expected, "{} {request:?}", caller.name);
     }
-    let lost = rbac.decide(&user("bob", &[]), &access("get", "pods", "blue", "a"));
+    let lost = rbac.authorize(&user("bob", &[]), &access("get", "pods", "blue", "a"));
     let reason = "RBAC: clusterrole.rbac.authorization.k8s.io \"missing\" not found".to_owned();
-    assert_eq!(lost, Decision::NoOpinion { reason });
+    assert_eq!(lost, AuthorizationDecision::NoOpinion { reason });
 }
 
 #[test]
-fn a_change_counts_at_once_and_only_rbac_is_read_again() {
-    let space = cluster();
-    let rbac = Rbac::new(space.clone());
+fn policy_changes_apply_immediately_and_other_writes_do_not_reindex() {
+    let key_space = cluster();
+    let rbac = RbacAuthorizer::new(key_space.clone());
     let carl = user("carl", &[]);
     let read = access("get", "pods", "red", "a");
-    assert!(!rbac.decide(&carl, &read).is_allowed());
+    assert!(!rbac.authorize(&carl, &read).is_allowed());
     let before = rbac.index();
-    put(&space, "configmaps", json!({"metadata": {"name": "x", "namespace": "blue"}}));
+    put(&key_space, "configmaps", json!({"metadata": {"name": "x", "namespace": "blue"}}));
     assert!(Arc::ptr_eq(&before, &rbac.index()), "a ConfigMap changes no policy");
     put(
-        &space,
+        &key_space,
         "clusterrolebindings",
         binding("", "carl", ("ClusterRole", "reader"), json!([{"kind": "User", "name": "carl"}])),
     );
-    assert!(rbac.decide(&carl, &read).is_allowed());
-    let gone = Op::Delete { key: Key::new("clusterrolebindings", "carl"), expect: Expect::Any };
-    space.apply(Term(1), &Command { ops: vec![gone], ..Command::default() }).unwrap();
-    assert!(!rbac.decide(&carl, &read).is_allowed());
+    assert!(rbac.authorize(&carl, &read).is_allowed());
+    let delete =
+        WriteOp::Delete { key: StoreKey::new("clusterrolebindings", "carl"), expect: KeyPrecondition::Any };
+    key_space.apply(Term(1), &WriteCommand { ops: vec![delete], ..WriteCommand::default() }).unwrap();
+    assert!(!rbac.authorize(&carl, &read).is_allowed());
 }
 
 #[test]
 fn clusters_with_the_same_policy_share_its_index() {
     let (one, two, other) = (cluster(), cluster(), cluster());
     put(&other, "clusterroles", role("", "reader", json!([])));
-    let [one, two, other] = [one, two, other].map(|space| Rbac::new(space).index());
+    let [one, two, other] = [one, two, other].map(|key_space| RbacAuthorizer::new(key_space).index());
     assert!(Arc::ptr_eq(&one, &two));
     assert!(!Arc::ptr_eq(&one, &other));
 }
 
 #[test]
-fn nobody_grants_what_they_do_not_hold() {
-    let rbac = Rbac::new(cluster());
+fn users_cannot_grant_permissions_they_do_not_hold() {
+    let rbac = RbacAuthorizer::new(cluster());
     let role_of = |rules: Value| Document::from_value(role("blue", "new", rules)).unwrap();
     let roles = Gvr::new(GROUP, "v1", "roles");
     let pods = |verb: &str| json!([{"verbs": [verb], "apiGroups": [""], "resources": ["pods"]}]);
     let root = user("root", &[]);
     let ann = user("ann", &[]);
     let masters = user("x", &[UserInfo::MASTERS]);
-    for (row, who, rules, fine) in [
+    for (row, caller, rules, is_ok) in [
         ("held", &ann, pods("get"), true),
         ("nothing", &ann, json!([]), true),
         ("not held", &ann, pods("delete"), false),
@@ -207,36 +211,36 @@ fn nobody_grants_what_they_do_not_hold() {
         ("everything", &root, pods("delete"), true),
         ("masters", &masters, pods("delete"), true),
     ] {
-        let result = rbac.check_role_write(&rbac, who, &roles, None, &role_of(rules));
-        assert_eq!(result.is_ok(), fine, "{row}: {result:?}");
+        let result = rbac.check_role_write(&rbac, caller, &roles, None, &role_of(rules));
+        assert_eq!(result.is_ok(), is_ok, "{row}: {result:?}");
     }
-    let refused = rbac.check_role_write(&rbac, &ann, &roles, None, &role_of(pods("delete"))).unwrap_err();
+    let is_rejected = rbac.check_role_write(&rbac, &ann, &roles, None, &role_of(pods("delete"))).unwrap_err();
     assert_eq!(
-        refused.message,
+        is_rejected.message,
         "roles.rbac.authorization.k8s.io \"new\" is forbidden: user \"ann\" (groups=[]) is attempting to grant RBAC permissions not currently held:\n{APIGroups:[\"\"], Resources:[\"pods\"], Verbs:[\"delete\"]}"
     );
 
     let bindings = Gvr::new(GROUP, "v1", "rolebindings");
     let subjects = json!([{"kind": "User", "name": "bob"}]);
-    for (row, who, to, code) in [
+    for (row, caller, to, code) in [
         ("held", &ann, ("ClusterRole", "reader"), None),
         ("not held", &ann, ("ClusterRole", "everything"), Some(403)),
         ("no such role", &ann, ("Role", "nowhere"), Some(404)),
         ("may bind", &root, ("ClusterRole", "everything"), None),
     ] {
         let new = Document::from_value(binding("blue", "new", to, subjects.clone())).unwrap();
-        let result = rbac.check_binding_write(&rbac, who, &bindings, None, &new);
+        let result = rbac.check_binding_write(&rbac, caller, &bindings, None, &new);
         assert_eq!(result.err().map(|status| status.code), code, "{row}");
     }
 }
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// A cluster in which admission finds nothing it would need.
-struct Nowhere(Rbac);
+/// An admission lookup for a cluster with no objects.
+struct EmptyLookup(RbacAuthorizer);
 
 #[async_trait::async_trait]
-impl tenant_admission::Lookup for Nowhere {
+impl tenant_admission::ClusterLookup for EmptyLookup {
     fn get(&self, _: &Gvr, _: Option<&str>, _: &str) -> Option<Arc<api_machinery::Object>> {
         None
     }
@@ -268,53 +272,56 @@ impl tenant_admission::Lookup for Nowhere {
     ) -> Result<Document, api_machinery::Status> {
         Ok(document)
     }
-    fn settle(&self, _: &Gvr, _: &mut Document) -> Result<(), api_machinery::Status> {
+    fn normalize(&self, _: &Gvr, _: &mut Document) -> Result<(), api_machinery::Status> {
         Ok(())
     }
 }
 
 #[tokio::test]
-async fn admission_stops_whoever_grants_too_much() {
-    use tenant_admission::{Admission, Annotations, Attributes, Operation, Options, Reinvocation, Warnings};
-    let space = cluster();
-    let plugin = NoEscalation::new(Arc::new(crate::Authority::new(space.clone())));
-    let lookup = Nowhere(Rbac::new(space));
+async fn admission_rejects_privilege_escalation() {
+    use tenant_admission::{
+        AdmissionAttributes, AdmissionOperation, AdmissionOptions, AdmissionPlugin, AuditAnnotations,
+        ReinvocationContext, WarningRecorder,
+    };
+    let key_space = cluster();
+    let plugin = RbacEscalationCheck::new(Arc::new(crate::ClusterAuthorizer::new(key_space.clone())));
+    let lookup = EmptyLookup(RbacAuthorizer::new(key_space));
     let everything = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
     let role = Document::from_value(role("blue", "new", everything)).unwrap();
     let to = binding("blue", "new", ("ClusterRole", "everything"), json!([{"kind": "User", "name": "ann"}]));
     let to = Document::from_value(to).unwrap();
     let ann = user("ann", &[]);
     let masters = user("x", &[UserInfo::MASTERS]);
-    for (row, operation, resource, who, object, old, refused) in [
-        ("a role", Operation::Create, "roles", &ann, &role, None, true),
-        ("a cluster role", Operation::Update, "clusterroles", &ann, &role, None, true),
-        ("a binding", Operation::Create, "rolebindings", &ann, &to, None, true),
-        ("a cluster binding", Operation::Create, "clusterrolebindings", &ann, &to, None, true),
-        ("only finalizers", Operation::Update, "roles", &ann, &role, Some(&role), false),
-        ("by a master", Operation::Create, "rolebindings", &masters, &to, None, false),
-        ("deleting", Operation::Delete, "roles", &ann, &role, Some(&role), false),
-        ("something else", Operation::Create, "things", &ann, &role, None, false),
+    for (row, operation, resource, caller, object, old, is_rejected) in [
+        ("a role", AdmissionOperation::Create, "roles", &ann, &role, None, true),
+        ("a cluster role", AdmissionOperation::Update, "clusterroles", &ann, &role, None, true),
+        ("a binding", AdmissionOperation::Create, "rolebindings", &ann, &to, None, true),
+        ("a cluster binding", AdmissionOperation::Create, "clusterrolebindings", &ann, &to, None, true),
+        ("only finalizers", AdmissionOperation::Update, "roles", &ann, &role, Some(&role), false),
+        ("by a master", AdmissionOperation::Create, "rolebindings", &masters, &to, None, false),
+        ("deleting", AdmissionOperation::Delete, "roles", &ann, &role, Some(&role), false),
+        ("something else", AdmissionOperation::Create, "things", &ann, &role, None, false),
     ] {
         let gvr = Gvr { group: GROUP.into(), version: "v1".into(), resource: resource.into() };
         let gvk = api_machinery::Gvk::new(GROUP, "v1", "Any");
-        let attributes = Attributes {
-            asked_name: "",
+        let attributes = AdmissionAttributes {
+            request_name: "",
             operation,
             gvr: &gvr,
             gvk: &gvk,
             namespace: "blue",
             name: "new",
             subresource: "",
-            user: who,
+            user: caller,
             dry_run: false,
-            options: Options::default(),
+            options: AdmissionOptions::default(),
             internal: false,
-            warnings: &Warnings::default(),
-            annotations: &Annotations::default(),
+            warnings: &WarningRecorder::default(),
+            annotations: &AuditAnnotations::default(),
             lookup: &lookup,
-            reinvocation: Reinvocation::default(),
+            reinvocation: ReinvocationContext::default(),
         };
         let result = plugin.validate(&attributes, Some(object), old).await;
-        assert_eq!(result.is_err(), refused, "{row}");
+        assert_eq!(result.is_err(), is_rejected, "{row}");
     }
 }

@@ -1,6 +1,7 @@
-//! The addresses of Services (KEP-1880): `cidrs` looks after ServiceCIDRs, `repair` after IPAddresses.
+//! Controllers for Service IP addresses (KEP-1880): `cidrs` reconciles ServiceCIDRs, and `repair` reconciles
+//! IPAddresses.
 //!
-//! Not here: giving them out, which the registry does in one write with the Service.
+//! Not here: address allocation, which the registry does in the same write as the Service.
 
 pub(crate) mod cidrs;
 pub(crate) mod repair;
@@ -10,7 +11,7 @@ use api_machinery::Object;
 const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 
-/// Whether an IPAddress was made for a Service, and not by somebody for a purpose of their own.
+/// Returns true if the Service IP allocator created this IPAddress, as opposed to a user.
 fn is_allocated(address: &Object) -> bool {
     address.header.labels.get(MANAGED_BY) == Some(ALLOCATOR)
 }

@@ -11,30 +11,32 @@ use serde_json::Value;
 const SCALE_DOWN_WINDOW_SECONDS: u64 = 300;
 /// Upstream's `--horizontal-pod-autoscaler-tolerance`.
 const TOLERANCE: f64 = 0.1;
-/// Entries of each list of a [`History`]: the longest window that is valid, an hour, has 240 periods.
-const REMEMBERED: usize = 256;
+/// Maximum entries in each list of a `ScalingHistory`. The longest valid window, one hour, has 240 sync
+/// periods.
+const MAX_HISTORY_ENTRIES: usize = 256;
 
-/// What one autoscaler has recommended and done, each entry with its moment.
+/// Past recommendations and scaling events of one autoscaler, each with its monotonic time.
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct ScalingHistory {
     recommendations: VecDeque<(Duration, i64)>,
     /// Replicas added; negative when removed.
     changes: VecDeque<(Duration, i64)>,
 }
 
-impl History {
-    /// What is found at first sight counts as recommended then, so that a new leader does not scale down at once.
-    pub fn begin(&mut self, current: i64, now: Duration) {
+impl ScalingHistory {
+    /// Records the current replica count as the first recommendation, so that a new leader does not scale
+    /// down immediately.
+    pub fn seed(&mut self, current: i64, now: Duration) {
         if self.recommendations.is_empty() {
             self.recommendations.push_back((now, current));
         }
     }
-    pub fn scaled(&mut self, by: i64, now: Duration) {
-        remember(&mut self.changes, now, by);
+    pub fn record_scaling(&mut self, by: i64, now: Duration) {
+        push_bounded(&mut self.changes, now, by);
     }
 }
 
-pub(super) struct Behavior {
+pub(super) struct ScalingBehavior {
     pub min: i64,
     pub max: i64,
     /// HPAScalingRules; null without `spec.behavior`.
@@ -42,16 +44,16 @@ pub(super) struct Behavior {
     down: Value,
 }
 
-/// A number of replicas, and what a condition says of it.
-pub(super) struct Verdict {
+/// A replica count, with the reason and message for the corresponding condition.
+pub(super) struct ScalingDecision {
     pub replicas: i64,
     pub reason: &'static str,
     pub message: &'static str,
 }
 
-impl Behavior {
-    pub fn of(autoscaler: &Document) -> Behavior {
-        Behavior {
+impl ScalingBehavior {
+    pub fn from_autoscaler(autoscaler: &Document) -> ScalingBehavior {
+        ScalingBehavior {
             min: autoscaler.get_i64("spec.minReplicas").unwrap_or(1).max(1),
             max: autoscaler.get_i64("spec.maxReplicas").unwrap_or(1),
             up: autoscaler.get("spec.behavior.scaleUp").cloned().unwrap_or_default(),
@@ -59,17 +61,24 @@ impl Behavior {
         }
     }
 
-    /// The ratios of a metric to its target that change nothing.
+    /// Returns the range of metric-to-target ratios that cause no scaling.
     pub fn tolerance(&self) -> RangeInclusive<f64> {
-        let of = |rules: &Value| {
+        let tolerance_of = |rules: &Value| {
             let given = rules.get("tolerance").and_then(|tolerance| Quantity::from_json(tolerance).ok());
             given.map_or(TOLERANCE, |tolerance| tolerance.ratio(Quantity::whole(1)))
         };
-        1.0 - of(&self.down)..=1.0 + of(&self.up)
+        1.0 - tolerance_of(&self.down)..=1.0 + tolerance_of(&self.up)
     }
 
-    /// Records `proposed`, and goes only as far towards it as all recommendations of the window agree.
-    pub fn stabilize(&self, history: &mut History, current: i64, proposed: i64, now: Duration) -> Verdict {
+    /// Records `proposed`, and moves toward it only as far as all recommendations in the stabilization window
+    /// allow.
+    pub fn stabilize(
+        &self,
+        history: &mut ScalingHistory,
+        current: i64,
+        proposed: i64,
+        now: Duration,
+    ) -> ScalingDecision {
         let window = |rules: &Value, default| {
             recent(
                 &history.recommendations,
@@ -79,14 +88,15 @@ impl Behavior {
         };
         let lowest = window(&self.up, 0).fold(proposed, i64::min);
         let highest = window(&self.down, SCALE_DOWN_WINDOW_SECONDS).fold(proposed, i64::max);
-        // Without `behavior` the older rule holds: the highest, even if it has not been reached yet.
+        // Without `behavior`, the legacy rule applies: use the highest recommendation, even if it has not
+        // been reached yet.
         let replicas =
             if self.up.is_null() && self.down.is_null() { highest } else { current.clamp(lowest, highest) };
-        // Of equal recommendations in a row only the latest matters.
+        // Of consecutive equal recommendations, only the latest matters.
         if history.recommendations.back().is_some_and(|(_, last)| *last == proposed) {
             history.recommendations.pop_back();
         }
-        remember(&mut history.recommendations, now, proposed);
+        push_bounded(&mut history.recommendations, now, proposed);
         let (reason, message) = match replicas - proposed {
             0 => ("ReadyForNewScale", "recommended size matches current size"),
             ..0 => (
@@ -98,11 +108,18 @@ impl Behavior {
                 "recent recommendations were higher than current one, applying the highest recent recommendation",
             ),
         };
-        Verdict { replicas, reason, message }
+        ScalingDecision { replicas, reason, message }
     }
 
-    /// Keeps `desired` within the bounds and the policies; `current` is within the bounds.
-    pub fn limit(&self, history: &History, current: i64, desired: i64, now: Duration) -> Verdict {
+    /// Limits `desired` to the min and max replicas and the scaling policies. `current` must be between min
+    /// and max.
+    pub fn limit(
+        &self,
+        history: &ScalingHistory,
+        current: i64,
+        desired: i64,
+        now: Duration,
+    ) -> ScalingDecision {
         let ceiling =
             allowance(&self.up, 1, history, current, now).map_or((2 * current).max(4), |more| current + more);
         let floor = allowance(&self.down, -1, history, current, now).map_or(0, |fewer| current - fewer);
@@ -123,12 +140,13 @@ impl Behavior {
                 "the desired replica count is decreasing faster than the maximum scale rate",
             ),
         };
-        Verdict { replicas, reason, message }
+        ScalingDecision { replicas, reason, message }
     }
 }
 
-/// By how many replicas `rules` still allow to go in the direction `sign`; `None` without policies.
-fn allowance(rules: &Value, sign: i64, history: &History, current: i64, now: Duration) -> Option<i64> {
+/// Returns how many replicas `rules` still allow to be added (`sign` = 1) or removed (`sign` = -1). `None` if
+/// there are no policies.
+fn allowance(rules: &Value, sign: i64, history: &ScalingHistory, current: i64, now: Duration) -> Option<i64> {
     let left = rules["policies"].as_array().into_iter().flatten().map(|policy| {
         let moved: i64 = recent(&history.changes, policy["periodSeconds"].as_u64().unwrap_or(0), now).sum();
         let value = policy["value"].as_i64().unwrap_or(0);
@@ -149,8 +167,8 @@ fn recent(entries: &VecDeque<(Duration, i64)>, seconds: u64, now: Duration) -> i
     entries.iter().filter(move |(at, _)| now.saturating_sub(*at).as_secs() < seconds).map(|(_, value)| *value)
 }
 
-fn remember(entries: &mut VecDeque<(Duration, i64)>, now: Duration, value: i64) {
-    if entries.len() == REMEMBERED {
+fn push_bounded(entries: &mut VecDeque<(Duration, i64)>, now: Duration, value: i64) {
+    if entries.len() == MAX_HISTORY_ENTRIES {
         entries.pop_front();
     }
     entries.push_back((now, value));

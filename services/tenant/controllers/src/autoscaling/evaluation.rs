@@ -1,51 +1,54 @@
-//! One evaluation of one autoscaler, request by request, and the status and Events that tell of it.
+//! Evaluates one autoscaler, one request at a time, and reports the result in its status and Events.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr, LabelSelector, Object, Status};
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use base_clock::rfc3339;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::behavior::Behavior;
-use super::metrics::{self, Metric, Proposal};
-use super::replicas::Workload;
-use super::{Answer, Autoscaler};
+use super::behavior::ScalingBehavior;
+use super::metrics::{self, MetricSpec, ReplicaProposal};
+use super::replicas::ScaleTarget;
+use super::{ApiResponse, AutoscalerState};
+use crate::cache::InformerCache;
 use crate::catalog::res;
-use crate::controller::{Key, Now};
+use crate::controller::{ClockReading, ObjectKey};
 use crate::convert;
-use crate::draft::Draft;
-use crate::world::World;
+use crate::draft::ObjectDraft;
 
 /// Upstream's `--horizontal-pod-autoscaler-sync-period`.
-const PERIOD: Duration = Duration::from_secs(15);
-/// A scale is written at the revision that was read, which every change of the target's status ends.
-const CONFLICTS_PER_PERIOD: u8 = 4;
-/// Metrics of one autoscaler, each a request per period. Upstream has no bound, and a process of its own.
-const METRICS: usize = 64;
-/// A Scale is a few hundred bytes, and is remembered.
-const SCALE_BYTES: usize = 16 * 1024;
-/// Every autoscaler of a target keeps its selector, which parsed is up to forty times as large.
-const SELECTOR_BYTES: usize = 2048;
+const SYNC_PERIOD: Duration = Duration::from_secs(15);
+/// Maximum retries after conflicts in one period. The scale is written at the revision that was read, so any
+/// change of the target's status causes a conflict.
+const MAX_CONFLICTS_PER_PERIOD: u8 = 4;
+/// Maximum metrics per autoscaler. Each costs one request per period. Upstream has no limit, but it runs a
+/// separate process per cluster.
+const MAX_METRICS: usize = 64;
+/// Maximum size of a Scale response, which is kept in memory. A normal one has a few hundred bytes.
+const MAX_SCALE_BYTES: usize = 16 * 1024;
+/// Maximum length of a target's selector. Every autoscaler of the target keeps a parsed copy, which is up to
+/// forty times as large.
+const MAX_SELECTOR_BYTES: usize = 2048;
 
-const ABLE: &str = "AbleToScale";
-const ACTIVE: &str = "ScalingActive";
+const ABLE_TO_SCALE: &str = "AbleToScale";
+const SCALING_ACTIVE: &str = "ScalingActive";
 
-/// The request that is under way.
+/// The request that is in flight.
 #[derive(Default)]
-pub(super) enum Step {
+pub(super) enum EvaluationStep {
     #[default]
     Idle,
     ReadingScale(Gvr),
-    /// With what the metrics before it came to.
-    ReadingMetric(Gvr, Scale, Vec<Result<Proposal, String>>),
+    /// Includes the results of the preceding metrics.
+    ReadingMetric(Gvr, Scale, Vec<Result<ReplicaProposal, String>>),
     Scaling {
         from: i64,
         to: i64,
         reason: String,
-        /// As far as it is known before.
+        /// The autoscaler's status as computed before the write.
         status: Value,
     },
 }
@@ -55,8 +58,8 @@ pub(super) enum Step {
 #[serde(default)]
 pub(super) struct Scale {
     metadata: ScaleMetadata,
-    spec: Replicas,
-    status: Replicas,
+    spec: ScaleReplicas,
+    status: ScaleReplicas,
 }
 
 #[derive(Default, Deserialize)]
@@ -67,199 +70,211 @@ struct ScaleMetadata {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Replicas {
+struct ScaleReplicas {
     replicas: i32,
     selector: String,
 }
 
-pub(super) struct Evaluation<'a> {
-    world: &'a World,
-    object: Draft<'a>,
-    state: &'a mut Autoscaler,
-    others: &'a BTreeMap<Key, Autoscaler>,
-    now: Now,
-    plan: Plan,
+pub(super) struct HpaEvaluation<'a> {
+    world: &'a InformerCache,
+    object: ObjectDraft<'a>,
+    state: &'a mut AutoscalerState,
+    others: &'a BTreeMap<ObjectKey, AutoscalerState>,
+    now: ClockReading,
+    plan: ReconcilePlan,
 }
 
-impl<'a> Evaluation<'a> {
+impl<'a> HpaEvaluation<'a> {
     pub fn new(
-        world: &'a World,
-        object: Draft<'a>,
-        state: &'a mut Autoscaler,
-        others: &'a BTreeMap<Key, Autoscaler>,
-        now: Now,
-    ) -> Evaluation<'a> {
-        Evaluation { world, object, state, others, now, plan: Plan::nothing() }
+        cache: &'a InformerCache,
+        object: ObjectDraft<'a>,
+        state: &'a mut AutoscalerState,
+        others: &'a BTreeMap<ObjectKey, AutoscalerState>,
+        now: ClockReading,
+    ) -> HpaEvaluation<'a> {
+        HpaEvaluation { world: cache, object, state, others, now, plan: ReconcilePlan::empty() }
     }
 
-    /// Takes in the answer to the last request, and plans the next.
-    pub fn advance(mut self) -> Plan {
-        match (std::mem::take(&mut self.state.step), self.state.answer.take()) {
-            (Step::Scaling { from, to, reason, status }, answer) => {
+    /// Processes the response to the last request and plans the next request.
+    pub fn advance(mut self) -> ReconcilePlan {
+        match (std::mem::take(&mut self.state.step), self.state.response.take()) {
+            (EvaluationStep::Scaling { from, to, reason, status }, response) => {
                 self.object.set("status", status);
-                self.scaled(from, to, &reason, answer.and_then(Result::err).as_deref());
+                self.finish_scaling(from, to, &reason, response.and_then(Result::err).as_deref());
             }
-            _ if self.state.is_edited => self.begin(),
-            (Step::Idle, _) if self.now.mono < self.state.due => {
-                self.plan.again(self.state.due - self.now.mono)
+            _ if self.state.spec_changed => self.begin(),
+            (EvaluationStep::Idle, _) if self.now.mono < self.state.due => {
+                self.plan.requeue_within(self.state.due - self.now.mono)
             }
-            (Step::Idle, _) | (_, None) => self.begin(),
-            (Step::ReadingScale(of), Some(answer)) => match parse_scale(answer) {
-                Ok(scale) => self.check_scale(of, scale),
-                Err(why) => self.no_scale(&why),
+            (EvaluationStep::Idle, _) | (_, None) => self.begin(),
+            (EvaluationStep::ReadingScale(resource), Some(response)) => match parse_scale(response) {
+                Ok(scale) => self.check_scale(resource, scale),
+                Err(error) => self.report_get_scale_failure(&error),
             },
-            (Step::ReadingMetric(of, scale, mut proposals), Some(answer)) => {
-                let workload = Workload {
-                    world: self.world,
+            (EvaluationStep::ReadingMetric(resource, scale, mut proposals), Some(response)) => {
+                let workload = ScaleTarget {
+                    cache: self.world,
                     pods: self.pods(),
-                    wanted: scale.spec.replicas.into(),
-                    existing: scale.status.replicas.into(),
-                    tolerance: Behavior::of(&self.object).tolerance(),
+                    spec_replicas: scale.spec.replicas.into(),
+                    status_replicas: scale.status.replicas.into(),
+                    tolerance: ScalingBehavior::from_autoscaler(&self.object).tolerance(),
                     now: self.now.wall,
                 };
                 proposals
-                    .extend(self.metric(proposals.len()).map(|metric| metric.propose(&workload, answer)));
-                self.next_metric(of, scale, proposals);
+                    .extend(self.metric(proposals.len()).map(|metric| metric.propose(&workload, response)));
+                self.next_metric(resource, scale, proposals);
             }
         }
         self.plan
     }
 
     fn begin(&mut self) {
-        self.state.is_edited = false;
+        self.state.spec_changed = false;
         let target = self.object.get("spec.scaleTargetRef").unwrap_or(&Value::Null);
         match metrics::resource_of(self.world, target) {
-            Ok(of) => {
-                let root = if of.group.is_empty() { "api" } else { "apis" };
+            Ok(resource) => {
+                let root = if resource.group.is_empty() { "api" } else { "apis" };
                 let name = convert::escape(self.object.text("spec.scaleTargetRef.name"));
-                let (version, namespace) = (of.api_version(), self.object.namespace());
-                let path = format!("/{root}/{version}/namespaces/{namespace}/{}/{name}/scale", of.resource);
-                self.plan.push(Action::Read { path });
-                self.state.step = Step::ReadingScale(of);
+                let (version, namespace) = (resource.api_version(), self.object.namespace());
+                let path =
+                    format!("/{root}/{version}/namespaces/{namespace}/{}/{name}/scale", resource.resource);
+                self.plan.push(ReconcileAction::Read { path });
+                self.state.step = EvaluationStep::ReadingScale(resource);
             }
-            Err(why) => self.no_scale(&why),
+            Err(error) => self.report_get_scale_failure(&error),
         }
     }
 
-    fn no_scale(&mut self, why: &str) {
+    fn report_get_scale_failure(&mut self, error: &str) {
         self.state.selector = None;
-        self.warn("FailedGetScale", why);
-        let message = format!("the HPA controller was unable to get the target's current scale: {why}");
-        self.condition(ABLE, false, "FailedGetScale", &message);
+        self.warn("FailedGetScale", error);
+        let message = format!("the HPA controller was unable to get the target's current scale: {error}");
+        self.set_condition(ABLE_TO_SCALE, false, "FailedGetScale", &message);
         self.finish();
     }
 
-    /// Decides what needs no metrics, else goes on to them.
-    fn check_scale(&mut self, of: Gvr, scale: Scale) {
+    /// Handles the cases that need no metrics. Otherwise starts reading the metrics.
+    fn check_scale(&mut self, resource: Gvr, scale: Scale) {
         let current = i64::from(scale.spec.replicas);
-        let behavior = Behavior::of(&self.object);
-        self.state.history.begin(current, self.now.mono);
-        self.got_scale(&scale);
+        let behavior = ScalingBehavior::from_autoscaler(&self.object);
+        self.state.history.seed(current, self.now.mono);
+        self.record_scale(&scale);
         if current == 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
-            self.condition(ACTIVE, false, "ScalingDisabled", message);
+            self.set_condition(SCALING_ACTIVE, false, "ScalingDisabled", message);
             self.object.remove("status.currentMetrics");
-            self.scale(of, &scale, 0, "");
+            self.scale(resource, &scale, 0, "");
         } else if current > behavior.max {
-            self.scale(of, &scale, behavior.max, "Current number of replicas above Spec.MaxReplicas");
+            self.scale(resource, &scale, behavior.max, "Current number of replicas above Spec.MaxReplicas");
         } else if current < behavior.min {
-            self.scale(of, &scale, behavior.min, "Current number of replicas below Spec.MinReplicas");
-        } else if let Err((reason, why)) = self.check_inputs(&scale.status.selector) {
-            self.warn(reason, &why);
-            self.warn("FailedComputeMetricsReplicas", &why);
+            self.scale(resource, &scale, behavior.min, "Current number of replicas below Spec.MinReplicas");
+        } else if let Err((reason, error)) = self.check_inputs(&scale.status.selector) {
+            self.warn(reason, &error);
+            self.warn("FailedComputeMetricsReplicas", &error);
             match reason {
                 "SelectorRequired" => {
-                    self.condition(
-                        ACTIVE,
+                    self.set_condition(
+                        SCALING_ACTIVE,
                         false,
                         "InvalidSelector",
                         "the HPA target's scale is missing a selector",
                     );
                 }
-                _ => self.condition(ACTIVE, false, reason, &why),
+                _ => self.set_condition(SCALING_ACTIVE, false, reason, &error),
             }
             self.finish();
         } else {
-            self.next_metric(of, scale, Vec::new());
+            self.next_metric(resource, scale, Vec::new());
         }
     }
 
-    /// Remembers the selector. The error is a reason and a message.
+    /// Validates the metric count and the selector, and stores the selector. The error is a reason and a
+    /// message.
     fn check_inputs(&mut self, selector: &str) -> Result<(), (&'static str, String)> {
         self.state.selector = None;
-        if self.metric(METRICS).is_some() {
-            return Err(("TooManyMetrics", format!("an autoscaler may have at most {METRICS} metrics")));
+        if self.metric(MAX_METRICS).is_some() {
+            return Err(("TooManyMetrics", format!("an autoscaler may have at most {MAX_METRICS} metrics")));
         }
-        if selector.len() > SELECTOR_BYTES {
-            return Err(("InvalidSelector", format!("the selector is longer than {SELECTOR_BYTES} bytes")));
+        if selector.len() > MAX_SELECTOR_BYTES {
+            return Err((
+                "InvalidSelector",
+                format!("the selector is longer than {MAX_SELECTOR_BYTES} bytes"),
+            ));
         }
         if selector.is_empty() {
             return Err(("SelectorRequired", "selector is required".to_owned()));
         }
-        self.state.selector = Some(LabelSelector::parse(selector).map_err(|why| {
+        self.state.selector = Some(LabelSelector::parse(selector).map_err(|error| {
             (
                 "InvalidSelector",
-                format!("couldn't convert selector into a corresponding internal selector object: {why}"),
+                format!("couldn't convert selector into a corresponding internal selector object: {error}"),
             )
         })?);
         let (namespace, pods) = (self.object.namespace(), self.pods());
-        let neighbours = self.others.range(Key::new(res::AUTOSCALERS, namespace, "")..);
-        let rival = neighbours.take_while(|(key, _)| *key.namespace == *namespace).find(|(_, other)| {
+        let neighbors = self.others.range(ObjectKey::new(res::AUTOSCALERS, namespace, "")..);
+        let conflicting = neighbors.take_while(|(key, _)| *key.namespace == *namespace).find(|(_, other)| {
             other
                 .selector
                 .as_ref()
                 .is_some_and(|theirs| pods.iter().any(|pod| theirs.matches(&pod.header.labels)))
         });
-        let Some((rival, _)) = rival else { return Ok(()) };
-        let both = format!("[{namespace}/{} {namespace}/{}]", self.object.name(), rival.name);
+        let Some((conflicting, _)) = conflicting else { return Ok(()) };
+        let both = format!("[{namespace}/{} {namespace}/{}]", self.object.name(), conflicting.name);
         Err((
             "AmbiguousSelector",
             format!("pods by selector {selector} are controlled by multiple HPAs: {both}"),
         ))
     }
 
-    fn next_metric(&mut self, of: Gvr, scale: Scale, mut proposals: Vec<Result<Proposal, String>>) {
+    fn next_metric(
+        &mut self,
+        resource: Gvr,
+        scale: Scale,
+        mut proposals: Vec<Result<ReplicaProposal, String>>,
+    ) {
         while let Some(metric) = self.metric(proposals.len()) {
             match metric.path(self.world, &scale.status.selector) {
                 Ok(path) => {
-                    self.plan.push(Action::Read { path });
-                    self.state.step = Step::ReadingMetric(of, scale, proposals);
+                    self.plan.push(ReconcileAction::Read { path });
+                    self.state.step = EvaluationStep::ReadingMetric(resource, scale, proposals);
                     return;
                 }
-                Err(why) => proposals.push(Err(why)),
+                Err(error) => proposals.push(Err(error)),
             }
         }
-        self.decide(of, &scale, &proposals);
+        self.decide(resource, &scale, &proposals);
     }
 
-    /// The highest proposal wins. A metric that failed might have asked for more, so then nothing is scaled down.
-    fn decide(&mut self, of: Gvr, scale: &Scale, proposals: &[Result<Proposal, String>]) {
+    /// Scales to the highest proposal. Does not scale down if a metric failed, because that metric might have
+    /// required more replicas.
+    fn decide(&mut self, resource: Gvr, scale: &Scale, proposals: &[Result<ReplicaProposal, String>]) {
         let current = i64::from(scale.spec.replicas);
-        self.got_scale(scale);
-        let statuses =
-            proposals.iter().map(|one| one.as_ref().map_or(json!({"type": ""}), |one| one.status.clone()));
+        self.record_scale(scale);
+        let statuses = proposals
+            .iter()
+            .map(|item| item.as_ref().map_or(json!({"type": ""}), |item| item.status.clone()));
         self.object.set("status.currentMetrics", statuses.collect::<Value>());
         let mut failures = Vec::new();
         for (at, proposal) in proposals.iter().enumerate() {
-            if let (Err(why), Some(metric)) = (proposal, self.metric(at)) {
+            if let (Err(error), Some(metric)) = (proposal, self.metric(at)) {
                 let (reason, subject) = metric.failure();
-                self.warn(reason, why);
-                failures.push((reason, subject, why));
+                self.warn(reason, error);
+                failures.push((reason, subject, error));
             }
         }
         let highest = proposals.iter().flatten().rev().max_by_key(|proposal| proposal.replicas);
         let Some(highest) = highest.filter(|highest| failures.is_empty() || highest.replicas >= current)
         else {
-            if let Some((reason, subject, why)) = failures.first() {
-                self.condition(
-                    ACTIVE,
+            if let Some((reason, subject, error)) = failures.first() {
+                self.set_condition(
+                    SCALING_ACTIVE,
                     false,
                     reason,
-                    &format!("the HPA was unable to compute the replica count: {why}"),
+                    &format!("the HPA was unable to compute the replica count: {error}"),
                 );
                 let count = format!("{} invalid out of {}", failures.len(), proposals.len());
                 let all = format!(
-                    "invalid metrics ({count}), first error is: failed to get {subject} metric value: {why}"
+                    "invalid metrics ({count}), first error is: failed to get {subject} metric value: {error}"
                 );
                 self.warn("FailedComputeMetricsReplicas", &all);
             }
@@ -267,13 +282,13 @@ impl<'a> Evaluation<'a> {
         };
         let message =
             format!("the HPA was able to successfully calculate a replica count from {}", highest.source);
-        self.condition(ACTIVE, true, "ValidMetricFound", &message);
+        self.set_condition(SCALING_ACTIVE, true, "ValidMetricFound", &message);
 
-        let behavior = Behavior::of(&self.object);
+        let behavior = ScalingBehavior::from_autoscaler(&self.object);
         let stable = behavior.stabilize(&mut self.state.history, current, highest.replicas, self.now.mono);
-        self.condition(ABLE, true, stable.reason, stable.message);
+        self.set_condition(ABLE_TO_SCALE, true, stable.reason, stable.message);
         let limited = behavior.limit(&self.state.history, current, stable.replicas, self.now.mono);
-        self.condition(
+        self.set_condition(
             "ScalingLimited",
             limited.replicas != stable.replicas,
             limited.reason,
@@ -281,14 +296,14 @@ impl<'a> Evaluation<'a> {
         );
         let above = format!("{} above target", highest.source);
         self.scale(
-            of,
+            resource,
             scale,
             limited.replicas,
             if limited.replicas > current { &above } else { "All metrics below target" },
         );
     }
 
-    fn scale(&mut self, of: Gvr, scale: &Scale, to: i64, reason: &str) {
+    fn scale(&mut self, resource: Gvr, scale: &Scale, to: i64, reason: &str) {
         let from = i64::from(scale.spec.replicas);
         if from == to {
             self.object.set("status.desiredReplicas", to);
@@ -302,38 +317,42 @@ impl<'a> Evaluation<'a> {
             },
             "spec": {"replicas": to},
         }));
-        self.plan.push(Action::Update { of, subresource: Some("scale"), object: object.unwrap_or_default() });
-        self.plan.again(Duration::ZERO);
+        self.plan.push(ReconcileAction::Update {
+            gvr: resource,
+            subresource: Some("scale"),
+            object: object.unwrap_or_default(),
+        });
+        self.plan.requeue_within(Duration::ZERO);
         let status = self.object.remove("status").unwrap_or_default();
-        self.state.step = Step::Scaling { from, to, reason: reason.to_owned(), status };
+        self.state.step = EvaluationStep::Scaling { from, to, reason: reason.to_owned(), status };
     }
 
-    fn scaled(&mut self, from: i64, to: i64, reason: &str, failure: Option<&Status>) {
-        let what = format!("New size: {to}; reason: {reason}");
+    fn finish_scaling(&mut self, from: i64, to: i64, reason: &str, failure: Option<&Status>) {
+        let summary = format!("New size: {to}; reason: {reason}");
         match failure {
-            Some(status) if status.is_conflict() && self.state.conflicts < CONFLICTS_PER_PERIOD => {
+            Some(status) if status.is_conflict() && self.state.conflicts < MAX_CONFLICTS_PER_PERIOD => {
                 self.state.conflicts += 1;
                 return self.begin();
             }
             Some(status) => {
-                let why = metrics::brief(&status.message);
-                self.warn("FailedRescale", &format!("{what}; error: {why}"));
-                let message = format!("the HPA controller was unable to update the target scale: {why}");
-                self.condition(ABLE, false, "FailedUpdateScale", &message);
+                let error = metrics::truncate_message(&status.message);
+                self.warn("FailedRescale", &format!("{summary}; error: {error}"));
+                let message = format!("the HPA controller was unable to update the target scale: {error}");
+                self.set_condition(ABLE_TO_SCALE, false, "FailedUpdateScale", &message);
             }
             None => {
-                self.state.history.scaled(to - from, self.now.mono);
+                self.state.history.record_scaling(to - from, self.now.mono);
                 self.state.scaled_at = Some(self.now.wall);
                 self.object.set("status.desiredReplicas", to);
-                self.plan.push(self.object.normal("SuccessfulRescale", what));
+                self.plan.push(self.object.normal_event("SuccessfulRescale", summary));
                 let message = format!("the HPA controller was able to update the target scale to {to}");
-                self.condition(ABLE, true, "SucceededRescale", &message);
+                self.set_condition(ABLE_TO_SCALE, true, "SucceededRescale", &message);
             }
         }
         self.finish();
     }
 
-    /// Writes the status if it has changed. Should that fail, the next period writes it.
+    /// Writes the status if it has changed. If the write fails, the next period retries it.
     fn finish(&mut self) {
         if let Some(at) = self.state.scaled_at {
             self.object.set("status.lastScaleTime", rfc3339(at));
@@ -342,32 +361,32 @@ impl<'a> Evaluation<'a> {
             self.plan.push(self.object.update_status());
         }
         self.state.conflicts = 0;
-        self.state.due = self.now.mono + PERIOD;
-        self.plan.again(PERIOD);
+        self.state.due = self.now.mono + SYNC_PERIOD;
+        self.plan.requeue_within(SYNC_PERIOD);
     }
 
-    fn got_scale(&mut self, scale: &Scale) {
+    fn record_scale(&mut self, scale: &Scale) {
         let message = "the HPA controller was able to get the target's current scale";
-        self.condition(ABLE, true, "SucceededGetScale", message);
+        self.set_condition(ABLE_TO_SCALE, true, "SucceededGetScale", message);
         match scale.spec.replicas {
             0 => drop(self.object.remove("status.currentReplicas")),
             replicas => self.object.set("status.currentReplicas", replicas),
         }
     }
 
-    fn metric(&self, at: usize) -> Option<Metric<'_>> {
-        Some(Metric::new(self.object.get_array("spec.metrics").get(at)?, self.object.namespace()))
+    fn metric(&self, at: usize) -> Option<MetricSpec<'_>> {
+        Some(MetricSpec::new(self.object.get_array("spec.metrics").get(at)?, self.object.namespace()))
     }
 
     fn pods(&self) -> Vec<&Object> {
         let selectors = self.state.selector.iter();
         selectors
-            .flat_map(|one| self.world.select(res::PODS, self.object.namespace(), one))
+            .flat_map(|item| self.world.select(res::PODS, self.object.namespace(), item))
             .map(|pod| &**pod)
             .collect()
     }
 
-    fn condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
+    fn set_condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
         let mut conditions = self.object.get_array("status.conditions").to_vec();
         let status = if holds { "True" } else { "False" };
         convert::set_condition(&mut conditions, kind, status, reason, message, self.now.wall, false);
@@ -375,13 +394,13 @@ impl<'a> Evaluation<'a> {
     }
 
     fn warn(&mut self, reason: &'static str, message: &str) {
-        self.plan.push(self.object.warning(reason, message));
+        self.plan.push(self.object.warning_event(reason, message));
     }
 }
 
-fn parse_scale(answer: Answer) -> Result<Scale, String> {
-    if answer.as_ref().is_ok_and(|json| json.len() > SCALE_BYTES) {
-        return Err(format!("the scale is larger than {SCALE_BYTES} bytes"));
+fn parse_scale(response: ApiResponse) -> Result<Scale, String> {
+    if response.as_ref().is_ok_and(|json| json.len() > MAX_SCALE_BYTES) {
+        return Err(format!("the scale is larger than {MAX_SCALE_BYTES} bytes"));
     }
-    metrics::parse(answer)
+    metrics::parse(response)
 }

@@ -1,6 +1,6 @@
-//! One entry of `spec.metrics`: where it is asked for, and what the answer comes to.
+//! Builds the request for one entry of `spec.metrics` and converts the response to a replica count.
 //!
-//! Answers may be those of a tenant's own server, so only the fields that are needed are parsed.
+//! Responses may come from a tenant's own server, so only the required fields are parsed.
 
 use std::collections::HashMap;
 
@@ -11,25 +11,25 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::Answer;
-use super::replicas::{PodTarget, Sample, Workload};
+use super::ApiResponse;
+use super::replicas::{PodSample, PodTarget, ScaleTarget};
+use crate::cache::InformerCache;
 use crate::catalog::res;
 use crate::convert::{self, escape};
-use crate::world::World;
 
-/// Of another server's words, as they go into conditions and Events.
-const MESSAGE_CHARS: usize = 512;
+/// Maximum length of another server's error message when it is copied into conditions and Events.
+const MAX_MESSAGE_CHARS: usize = 512;
 
-pub(super) struct Metric<'a> {
-    kind: Kind,
+pub(super) struct MetricSpec<'a> {
+    kind: MetricKind,
     spec: &'a Value,
-    /// The member of `spec` that its type names.
+    /// The name of the field in `spec` that corresponds to the metric's type.
     field: &'static str,
     namespace: &'a str,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum MetricKind {
     Resource,
     ContainerResource,
     Pods,
@@ -37,52 +37,53 @@ enum Kind {
     External,
 }
 
-/// What one metric asks for.
-pub(super) struct Proposal {
+/// The replica count that one metric recommends.
+pub(super) struct ReplicaProposal {
     pub replicas: i64,
-    /// The metric, as messages name it.
+    /// The metric's description, for use in messages.
     pub source: String,
-    /// Its entry of `status.currentMetrics`.
+    /// The metric's entry in `status.currentMetrics`.
     pub status: Value,
 }
 
-impl<'a> Metric<'a> {
+impl<'a> MetricSpec<'a> {
     /// `spec` has been validated.
-    pub fn new(spec: &'a Value, namespace: &'a str) -> Metric<'a> {
+    pub fn new(spec: &'a Value, namespace: &'a str) -> MetricSpec<'a> {
         let (kind, field) = match spec["type"].as_str() {
-            Some("ContainerResource") => (Kind::ContainerResource, "containerResource"),
-            Some("Pods") => (Kind::Pods, "pods"),
-            Some("Object") => (Kind::Object, "object"),
-            Some("External") => (Kind::External, "external"),
-            _ => (Kind::Resource, "resource"),
+            Some("ContainerResource") => (MetricKind::ContainerResource, "containerResource"),
+            Some("Pods") => (MetricKind::Pods, "pods"),
+            Some("Object") => (MetricKind::Object, "object"),
+            Some("External") => (MetricKind::External, "external"),
+            _ => (MetricKind::Resource, "resource"),
         };
-        Metric { kind, spec, field, namespace }
+        MetricSpec { kind, spec, field, namespace }
     }
 
-    /// What to GET; `pods` is the target's selector.
-    pub fn path(&self, world: &World, pods: &str) -> Result<String, String> {
+    /// Returns the API path to GET. `pods` is the target's selector.
+    pub fn path(&self, cache: &InformerCache, pods: &str) -> Result<String, String> {
         let (namespace, pods) = (self.namespace, escape(pods));
         let (name, series) = (escape(self.text("/metric/name")), escape(&self.selector()));
-        let has_v1beta2 = world.get(res::API_SERVICES, "", "v1beta2.custom.metrics.k8s.io").is_some();
+        let has_v1beta2 = cache.get(res::API_SERVICES, "", "v1beta2.custom.metrics.k8s.io").is_some();
         let version = if has_v1beta2 { "v1beta2" } else { "v1beta1" };
-        let custom = |of: &str| {
+        let custom = |subject: &str| {
             format!(
-                "/apis/custom.metrics.k8s.io/{version}/namespaces/{namespace}/{of}/{name}?metricLabelSelector={series}"
+                "/apis/custom.metrics.k8s.io/{version}/namespaces/{namespace}/{subject}/{name}?metricLabelSelector={series}"
             )
         };
         Ok(match self.kind {
-            Kind::Resource | Kind::ContainerResource => {
+            MetricKind::Resource | MetricKind::ContainerResource => {
                 format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={pods}")
             }
-            Kind::Pods => format!("{}&labelSelector={pods}", custom("pods/*")),
-            Kind::Object => {
-                match resource_of(world, &self.spec[self.field]["describedObject"])?.group_resource() {
-                    // Its own, whichever it names: an autoscaler must not read the metrics of another namespace.
+            MetricKind::Pods => format!("{}&labelSelector={pods}", custom("pods/*")),
+            MetricKind::Object => {
+                match resource_of(cache, &self.spec[self.field]["describedObject"])?.group_resource() {
+                    // Always use the autoscaler's own namespace: it must not read the metrics of another
+                    // namespace.
                     resource if resource == "namespaces" => custom("metrics"),
                     resource => custom(&format!("{resource}/{}", escape(self.text("/describedObject/name")))),
                 }
             }
-            Kind::External => {
+            MetricKind::External => {
                 format!(
                     "/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}?labelSelector={series}"
                 )
@@ -90,20 +91,24 @@ impl<'a> Metric<'a> {
         })
     }
 
-    /// From the answer to [`Metric::path`].
-    pub fn propose(&self, workload: &Workload<'_>, answer: Answer) -> Result<Proposal, String> {
+    /// Computes the proposal from the response to the request for `path`.
+    pub fn propose(
+        &self,
+        workload: &ScaleTarget<'_>,
+        response: ApiResponse,
+    ) -> Result<ReplicaProposal, String> {
         let name = self.text("/metric/name");
         match self.kind {
-            Kind::Resource | Kind::ContainerResource => {
-                let what = if self.target("averageValue").is_some() { "usage" } else { "utilization" };
-                self.of_resource(workload, answer)
-                    .map_err(|why| format!("failed to get {} {what}: {why}", self.text("/name")))
+            MetricKind::Resource | MetricKind::ContainerResource => {
+                let measure = if self.target("averageValue").is_some() { "usage" } else { "utilization" };
+                self.propose_for_resource(workload, response)
+                    .map_err(|error| format!("failed to get {} {measure}: {error}", self.text("/name")))
             }
-            Kind::Pods => {
-                let values =
-                    items(answer, "custom").map_err(|why| format!("unable to get metric {name}: {why}"))?;
-                let sample = |one: MetricValue| {
-                    (one.described_object.name, Sample { milli: one.value.0, since: None })
+            MetricKind::Pods => {
+                let values = items(response, "custom")
+                    .map_err(|error| format!("unable to get metric {name}: {error}"))?;
+                let sample = |item: MetricValue| {
+                    (item.described_object.name, PodSample { milli: item.value.0, since: None })
                 };
                 let target =
                     PodTarget::Average(self.target("averageValue").ok_or("no average value target was set")?);
@@ -111,42 +116,48 @@ impl<'a> Metric<'a> {
                 let current = json!({"averageValue": quantity(outcome.average_milli)});
                 Ok(self.proposal(outcome.replicas, format!("pods metric {name}"), current))
             }
-            Kind::Object => {
+            MetricKind::Object => {
                 let (kind, object) = (self.text("/describedObject/kind"), self.text("/describedObject/name"));
-                let values = items(answer, "custom").map_err(|why| {
-                    format!("unable to get metric {name}: {kind} on {} {object}/{why}", self.namespace)
+                let values = items(response, "custom").map_err(|error| {
+                    format!("unable to get metric {name}: {kind} on {} {object}/{error}", self.namespace)
                 })?;
-                self.of_total(workload, &values[..1], format!("{kind} metric {name}"))
+                self.propose_for_total(workload, &values[..1], format!("{kind} metric {name}"))
             }
-            Kind::External => {
+            MetricKind::External => {
                 let series =
                     Some(self.selector()).filter(|text| !text.is_empty()).unwrap_or_else(|| "nil".to_owned());
-                let values = items(answer, "external").map_err(|why| {
-                    format!("unable to get external metric {}/{name}/{series}: {why}", self.namespace)
+                let values = items(response, "external").map_err(|error| {
+                    format!("unable to get external metric {}/{name}/{series}: {error}", self.namespace)
                 })?;
-                self.of_total(workload, &values, format!("external metric {name}({series})"))
+                self.propose_for_total(workload, &values, format!("external metric {name}({series})"))
             }
         }
     }
 
-    /// The reason for its failure, and what the message calls it.
+    /// Returns the condition reason for a failure of this metric, and the metric's name for the message.
     pub fn failure(&self) -> (&'static str, String) {
         match self.kind {
-            Kind::Resource => ("FailedGetResourceMetric", format!("{} resource", self.text("/name"))),
-            Kind::ContainerResource => {
+            MetricKind::Resource => ("FailedGetResourceMetric", format!("{} resource", self.text("/name"))),
+            MetricKind::ContainerResource => {
                 ("FailedGetContainerResourceMetric", format!("{} container", self.text("/container")))
             }
-            Kind::Pods => ("FailedGetPodsMetric", "pods".to_owned()),
-            Kind::Object => ("FailedGetObjectMetric", "object".to_owned()),
-            Kind::External => ("FailedGetExternalMetric", format!("{} external", self.text("/metric/name"))),
+            MetricKind::Pods => ("FailedGetPodsMetric", "pods".to_owned()),
+            MetricKind::Object => ("FailedGetObjectMetric", "object".to_owned()),
+            MetricKind::External => {
+                ("FailedGetExternalMetric", format!("{} external", self.text("/metric/name")))
+            }
         }
     }
 
-    fn of_resource(&self, workload: &Workload<'_>, answer: Answer) -> Result<Proposal, String> {
+    fn propose_for_resource(
+        &self,
+        workload: &ScaleTarget<'_>,
+        response: ApiResponse,
+    ) -> Result<ReplicaProposal, String> {
         let resource = self.text("/name");
-        let container = (self.kind == Kind::ContainerResource).then(|| self.text("/container"));
-        let pods: Vec<PodMetrics> = items(answer, "resource")
-            .map_err(|why| format!("unable to get metrics for resource {resource}: {why}"))?;
+        let container = (self.kind == MetricKind::ContainerResource).then(|| self.text("/container"));
+        let pods: Vec<PodMetrics> = items(response, "resource")
+            .map_err(|error| format!("unable to get metrics for resource {resource}: {error}"))?;
         let samples =
             pods.iter().filter_map(|pod| Some((pod.metadata.name.clone(), pod.sample(resource, container)?)));
         let percent = self.spec[self.field]["target"]["averageUtilization"].as_i64();
@@ -169,20 +180,20 @@ impl<'a> Metric<'a> {
         Ok(self.proposal(outcome.replicas, source, current))
     }
 
-    fn of_total(
+    fn propose_for_total(
         &self,
-        workload: &Workload<'_>,
+        workload: &ScaleTarget<'_>,
         values: &[MetricValue],
         source: String,
-    ) -> Result<Proposal, String> {
-        let total = values.iter().map(|one| one.value.0).fold(0, i64::saturating_add);
+    ) -> Result<ReplicaProposal, String> {
+        let total = values.iter().map(|item| item.value.0).fold(0, i64::saturating_add);
         // An object metric that was written as `autoscaling/v1` has both targets.
-        let is_value = self.kind == Kind::Object && self.text("/target/type") == "Value";
+        let is_value = self.kind == MetricKind::Object && self.text("/target/type") == "Value";
         let (replicas, current) =
             match (self.target("averageValue").filter(|_| !is_value), self.target("value")) {
                 (Some(each), _) => {
-                    let average = (total as f64 / workload.existing.max(1) as f64).ceil() as i64;
-                    (workload.by_share(total, each), json!({"averageValue": quantity(average)}))
+                    let average = (total as f64 / workload.status_replicas.max(1) as f64).ceil() as i64;
+                    (workload.by_average_value(total, each), json!({"averageValue": quantity(average)}))
                 }
                 (None, Some(target)) => {
                     (workload.by_value(total, target)?, json!({"value": quantity(total)}))
@@ -194,35 +205,35 @@ impl<'a> Metric<'a> {
         Ok(self.proposal(replicas, source, current))
     }
 
-    /// A metric's status is its spec with `current` in the place of `target`.
-    fn proposal(&self, replicas: i64, source: String, current: Value) -> Proposal {
+    /// A metric's status is its spec with `target` replaced by `current`.
+    fn proposal(&self, replicas: i64, source: String, current: Value) -> ReplicaProposal {
         let mut status = self.spec[self.field].as_object().cloned().unwrap_or_default();
         status.remove("target");
         status.insert("current".to_owned(), current);
-        Proposal { replicas, source, status: json!({"type": self.spec["type"], self.field: status}) }
+        ReplicaProposal { replicas, source, status: json!({"type": self.spec["type"], self.field: status}) }
     }
 
     fn text(&self, pointer: &str) -> &'a str {
         self.spec[self.field].pointer(pointer).and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// In thousandths.
+    /// Returns the named target in milli-units, if it is positive.
     fn target(&self, name: &str) -> Option<i64> {
         let target = Quantity::from_json(self.spec[self.field]["target"].get(name)?).ok()?;
         Some(target.milli()).filter(|milli| *milli > 0)
     }
 
-    /// The metric's own selector, as a query writes it.
+    /// Returns the metric's own selector in query string syntax.
     fn selector(&self) -> String {
         let selector = &self.spec[self.field]["metric"]["selector"];
         let labels = convert::strings(&selector["matchLabels"])
             .into_iter()
             .map(|(key, value)| format!("{key}={value}"));
-        let expressions = selector["matchExpressions"].as_array().into_iter().flatten().map(|one| {
-            let key = one["key"].as_str().unwrap_or_default();
+        let expressions = selector["matchExpressions"].as_array().into_iter().flatten().map(|item| {
+            let key = item["key"].as_str().unwrap_or_default();
             let values: Vec<&str> =
-                one["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-            match one["operator"].as_str().unwrap_or_default() {
+                item["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+            match item["operator"].as_str().unwrap_or_default() {
                 "Exists" => key.to_owned(),
                 "DoesNotExist" => format!("!{key}"),
                 operator => format!("{key} {} ({})", operator.to_lowercase(), values.join(",")),
@@ -232,32 +243,32 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// The resource of a CrossVersionObjectReference: built in, custom or aggregated.
-pub(super) fn resource_of(world: &World, reference: &Value) -> Result<Gvr, String> {
+/// Resolves a CrossVersionObjectReference to a built-in, custom or aggregated resource.
+pub(super) fn resource_of(cache: &InformerCache, reference: &Value) -> Result<Gvr, String> {
     let version = reference["apiVersion"].as_str().unwrap_or("v1");
     let kind = reference["kind"].as_str().unwrap_or_default();
-    let found = world.catalog().by_kind(version, kind).map(|id| world.catalog().get(id).gvr.clone());
+    let found = cache.catalog().by_kind(version, kind).map(|id| cache.catalog().get(id).gvr.clone());
     let group = version.split_once('/').map_or("", |(group, _)| group);
     found.ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
 }
 
-pub(super) fn parse<T: DeserializeOwned>(answer: Answer) -> Result<T, String> {
-    let json = answer.map_err(|status| brief(&status.message))?;
-    serde_json::from_slice(&json).map_err(|cause| brief(&cause.to_string()))
+pub(super) fn parse<T: DeserializeOwned>(response: ApiResponse) -> Result<T, String> {
+    let json = response.map_err(|status| truncate_message(&status.message))?;
+    serde_json::from_slice(&json).map_err(|cause| truncate_message(&cause.to_string()))
 }
 
-pub(super) fn brief(message: &str) -> String {
-    message.chars().take(MESSAGE_CHARS).collect()
+pub(super) fn truncate_message(message: &str) -> String {
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
-/// Never empty.
-fn items<T: DeserializeOwned>(answer: Answer, api: &str) -> Result<Vec<T>, String> {
+/// Parses the items of a list response. An empty list is an error.
+fn items<T: DeserializeOwned>(response: ApiResponse, api: &str) -> Result<Vec<T>, String> {
     #[derive(Deserialize)]
-    struct List<T> {
+    struct ItemList<T> {
         items: Option<Vec<T>>,
     }
-    let list: List<T> =
-        parse(answer).map_err(|why| format!("unable to fetch metrics from {api} metrics API: {why}"))?;
+    let list: ItemList<T> = parse(response)
+        .map_err(|error| format!("unable to fetch metrics from {api} metrics API: {error}"))?;
     list.items
         .filter(|items| !items.is_empty())
         .ok_or_else(|| format!("no metrics returned from {api} metrics API"))
@@ -267,36 +278,36 @@ fn quantity(milli: i64) -> String {
     Quantity::parse(&format!("{milli}m")).unwrap_or_default().to_string()
 }
 
-/// A quantity, in thousandths.
+/// A quantity in milli-units.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
-struct Milli(i64);
+struct MilliQuantity(i64);
 
-impl TryFrom<String> for Milli {
+impl TryFrom<String> for MilliQuantity {
     type Error = api_machinery::QuantityError;
-    fn try_from(text: String) -> Result<Milli, Self::Error> {
-        Ok(Milli(Quantity::parse(&text)?.milli()))
+    fn try_from(text: String) -> Result<MilliQuantity, Self::Error> {
+        Ok(MilliQuantity(Quantity::parse(&text)?.milli()))
     }
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Named {
+struct ObjectName {
     name: String,
 }
 
-/// Of the custom and the external metrics API.
+/// An item of the custom or external metrics API.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct MetricValue {
     #[serde(default)]
-    described_object: Named,
-    value: Milli,
+    described_object: ObjectName,
+    value: MilliQuantity,
 }
 
 #[derive(Deserialize)]
 struct PodMetrics {
-    metadata: Named,
+    metadata: ObjectName,
     timestamp: Timestamp,
     window: SignedDuration,
     containers: Option<Vec<ContainerMetrics>>,
@@ -305,17 +316,17 @@ struct PodMetrics {
 #[derive(Deserialize)]
 struct ContainerMetrics {
     name: String,
-    usage: HashMap<String, Milli>,
+    usage: HashMap<String, MilliQuantity>,
 }
 
 impl PodMetrics {
-    /// `None` unless every container that counts has a figure.
-    fn sample(&self, resource: &str, container: Option<&str>) -> Option<Sample> {
+    /// Returns the summed usage, or `None` if a relevant container has no value.
+    fn sample(&self, resource: &str, container: Option<&str>) -> Option<PodSample> {
         let counted =
-            self.containers.iter().flatten().filter(|one| container.is_none_or(|name| name == one.name));
-        let figures = counted.map(|one| one.usage.get(resource).map(|milli| milli.0));
-        let milli = figures.reduce(|sum, one| Some(sum?.saturating_add(one?)))??;
-        Some(Sample {
+            self.containers.iter().flatten().filter(|item| container.is_none_or(|name| name == item.name));
+        let usages = counted.map(|item| item.usage.get(resource).map(|milli| milli.0));
+        let milli = usages.reduce(|sum, item| Some(sum?.saturating_add(item?)))??;
+        Some(PodSample {
             milli,
             since: self.timestamp.checked_sub(self.window).ok().filter(|_| resource == "cpu"),
         })

@@ -1,12 +1,15 @@
-//! The HorizontalPodAutoscaler (`autoscaling/v2`).
+//! The HorizontalPodAutoscaler controller (`autoscaling/v2`).
 //!
-//! Every 15 seconds an autoscaler is evaluated: its target's scale is read, then each metric, then the scale is
-//! written if it has to change. Each request is one plan, and what lies between two is a `Step` (`evaluation`).
-//! `metrics` knows the three metrics APIs, `replicas` turns a metric into a number of replicas, and `behavior` damps
-//! that by what was recommended and done before.
+//! Each autoscaler is evaluated every 15 seconds: the controller reads the target's scale, then each metric,
+//! and writes the scale if it must change. Each request is one plan, and an `EvaluationStep` (`evaluation`)
+//! holds the state between two requests. `metrics` queries the three metrics APIs, `replicas` converts a
+//! metric to a replica count, and `behavior` limits that count based on earlier recommendations and scaling
+//! events.
 //!
-//! Source: "Horizontal Pod Autoscaling" in the Kubernetes documentation; KEP-853 (behavior), KEP-1610 (container
-//! metrics), KEP-4951 (tolerance). Not here: scaling to zero, which is alpha.
+//! Upstream: `pkg/controller/podautoscaler`; "Horizontal Pod Autoscaling" in the Kubernetes documentation;
+//! KEP-853 (behavior), KEP-1610 (container metrics), KEP-4951 (tolerance).
+//!
+//! Not here: scaling to zero, which is alpha.
 
 mod behavior;
 mod evaluation;
@@ -20,86 +23,93 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{LabelSelector, Status};
-use api_reconcile::Plan;
+use api_reconcile::ReconcilePlan;
 use base_clock::Timestamp;
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, News, Now};
-use crate::draft::Draft;
-use crate::world::World;
-use behavior::History;
-use evaluation::{Evaluation, Step};
+use crate::controller::{ActionResult, ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::draft::ObjectDraft;
+use crate::pending_work::TimerKind;
+use behavior::ScalingHistory;
+use evaluation::{EvaluationStep, HpaEvaluation};
 
-/// What the API answered to a request.
-type Answer = Result<Arc<[u8]>, Box<Status>>;
+/// The API's response to a request: a JSON body or an error.
+type ApiResponse = Result<Arc<[u8]>, Box<Status>>;
 
 #[derive(Default)]
-pub struct Autoscalers {
-    all: BTreeMap<Key, Autoscaler>,
+pub struct HpaController {
+    states: BTreeMap<ObjectKey, AutoscalerState>,
 }
 
-/// What is remembered of one. As upstream, a new leader begins anew, and so does not scale down for one window.
+/// In-memory state of one autoscaler. As upstream, a new leader starts with empty state, and so does not
+/// scale down for one stabilization window.
 #[derive(Default)]
-struct Autoscaler {
-    step: Step,
-    /// To the step's request; `None` for a write that went well.
-    answer: Option<Answer>,
-    /// When the next evaluation begins.
+struct AutoscalerState {
+    step: EvaluationStep,
+    /// The response to the current step's request. `None` after a successful write.
+    response: Option<ApiResponse>,
+    /// Monotonic time of the next evaluation.
     due: Duration,
-    /// The spec has changed since the last evaluation began.
-    is_edited: bool,
-    /// Of writes to the scale, in this period.
+    /// True if the spec has changed since the last evaluation began.
+    spec_changed: bool,
+    /// Number of conflicting writes to the scale in this sync period.
     conflicts: u8,
-    /// Of the target's pods, as last read.
+    /// The most recently read selector of the target's pods.
     selector: Option<LabelSelector>,
-    history: History,
+    history: ScalingHistory,
     scaled_at: Option<Timestamp>,
 }
 
-impl Controller for Autoscalers {
+impl Controller for HpaController {
     fn name(&self) -> &'static str {
         "horizontal-pod-autoscaler"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::AUTOSCALERS, res::PODS, res::DEFINITIONS, res::API_SERVICES]
     }
-    /// Without nodes there are no metrics, and nothing to stay awake for.
-    fn timers(&self, world: &World, _now: Now) -> Timers {
-        if world.count(res::NODES) == 0 { Timers::Heartbeats } else { Timers::InMemory }
+    /// Without nodes there are no metrics, so autoscalers do not keep the cluster active.
+    fn timer_kind(&self, cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        if cache.count(res::NODES) == 0 { TimerKind::Heartbeats } else { TimerKind::InMemory }
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of != res::AUTOSCALERS {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource != res::AUTOSCALERS {
             return;
         }
-        let key = Key::of(change.of, change.object);
-        match (change.old, self.all.get_mut(&key)) {
-            (Some(old), Some(known)) if old.header.uid == change.object.header.uid => {
-                known.is_edited |= old.field("spec") != change.object.field("spec");
+        let key = ObjectKey::for_object(change.resource, change.object);
+        match (change.old, self.states.get_mut(&key)) {
+            (Some(old), Some(existing)) if old.header.uid == change.object.header.uid => {
+                existing.spec_changed |= old.field("spec") != change.object.field("spec");
             }
-            _ => drop(self.all.remove(&key)),
+            _ => drop(self.states.remove(&key)),
         }
-        wake(key);
+        enqueue(key);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let mut state = self.all.remove(key).unwrap_or_default();
-        let Some(object) = Draft::at(world, key) else { return Plan::nothing() };
-        let plan = Evaluation::new(world, object, &mut state, &self.all, now).advance();
-        self.all.insert(key.clone(), state);
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let mut state = self.states.remove(key).unwrap_or_default();
+        let Some(object) = ObjectDraft::load(cache, key) else { return ReconcilePlan::empty() };
+        let plan = HpaEvaluation::new(cache, object, &mut state, &self.states, now).advance();
+        self.states.insert(key.clone(), state);
         plan
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        if let (Some(state), News::Read { answer, .. }) = (self.all.get_mut(key), news) {
-            state.answer = Some(answer.clone());
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        if let (Some(state), ActionResult::Read { response, .. }) = (self.states.get_mut(key), result) {
+            state.response = Some(response.clone());
         }
     }
 
-    fn failed(&mut self, key: &Key, status: &Status) {
-        if let Some(state) = self.all.get_mut(key) {
-            state.answer = Some(Err(Box::new(status.clone())));
+    fn on_error(&mut self, key: &ObjectKey, status: &Status) {
+        if let Some(state) = self.states.get_mut(key) {
+            state.response = Some(Err(Box::new(status.clone())));
         }
     }
 }

@@ -1,5 +1,8 @@
-//! How many replicas bring a metric to its target: `ceil(replicas × current / target)`, with the caution about
-//! starting pods and missing figures that "Algorithm details" of the documentation describes.
+//! Computes the replica count that brings a metric to its target: `ceil(replicas × current / target)`.
+//! Starting pods and missing metrics are treated conservatively, as "Algorithm details" in the Kubernetes
+//! documentation describes.
+//!
+//! Upstream: `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -8,9 +11,9 @@ use api_machinery::{Object, Quantity};
 use base_clock::Timestamp;
 use serde_json::Value;
 
+use crate::cache::InformerCache;
 use crate::convert::{self, seconds_between};
 use crate::workloads::pods::PodView;
-use crate::world::World;
 
 /// Upstream's `--horizontal-pod-autoscaler-cpu-initialization-period`.
 const CPU_INITIALIZATION_SECONDS: i64 = 300;
@@ -18,29 +21,29 @@ const CPU_INITIALIZATION_SECONDS: i64 = 300;
 const INITIAL_READINESS_SECONDS: i64 = 30;
 const NO_PODS: &str = "no pods returned by selector while calculating replica count";
 
-/// What is scaled.
-pub(super) struct Workload<'a> {
-    pub world: &'a World,
+/// The workload that an autoscaler scales.
+pub(super) struct ScaleTarget<'a> {
+    pub cache: &'a InformerCache,
     pub pods: Vec<&'a Object>,
     /// `spec.replicas` of its scale.
-    pub wanted: i64,
+    pub spec_replicas: i64,
     /// `status.replicas` of its scale.
-    pub existing: i64,
-    /// Ratios of current to target that change nothing.
+    pub status_replicas: i64,
+    /// The range of current-to-target ratios that cause no scaling.
     pub tolerance: RangeInclusive<f64>,
     pub now: Timestamp,
 }
 
-/// One pod's figure.
-pub(super) struct Sample {
+/// The metric value of one pod.
+pub(super) struct PodSample {
     pub milli: i64,
-    /// Of processor time only: from when it is averaged.
+    /// Start of the averaging window. Set for CPU only.
     pub since: Option<Timestamp>,
 }
 
-/// What the pods' figures should come to.
+/// The target for a per-pod metric.
 pub(super) enum PodTarget<'a> {
-    /// In thousandths.
+    /// The target average in milli-units.
     Average(i64),
     Utilization {
         percent: i64,
@@ -49,52 +52,53 @@ pub(super) enum PodTarget<'a> {
     },
 }
 
-pub(super) struct Outcome {
+pub(super) struct PodMetricResult {
     pub replicas: i64,
     pub average_milli: i64,
-    /// In the target's unit.
+    /// The current value, in the target's unit.
     pub level: i64,
 }
 
-/// A group of pods. Its level is `amount / weight`: for a utilization a pod weighs its request, else 1.
+/// Sums over a group of pods. The group's level is `amount / weight`. A pod's weight is its resource request
+/// for a utilization target, and 1 otherwise.
 #[derive(Default)]
-struct Tally {
+struct PodTotals {
     pods: i64,
     amount: i128,
     weight: i128,
 }
 
-impl Tally {
+impl PodTotals {
     fn level(&self) -> i64 {
         i64::try_from(self.amount / self.weight).unwrap_or(i64::MAX)
     }
-    /// Counts `others` in, as if they were at `level`.
-    fn assume(&mut self, others: &Tally, level: i64) {
+    /// Adds the pods of `others` as if their metric were at `level`.
+    fn assume(&mut self, others: &PodTotals, level: i64) {
         self.pods += others.pods;
         self.amount += others.weight * i128::from(level);
         self.weight += others.weight;
     }
 }
 
-impl Workload<'_> {
-    /// For a metric that each pod has; `samples` are by pod name.
+impl ScaleTarget<'_> {
+    /// Computes the replica count for a per-pod metric. `samples` is keyed by pod name.
     pub fn by_pods(
         &self,
-        samples: &HashMap<String, Sample>,
+        samples: &HashMap<String, PodSample>,
         target: &PodTarget<'_>,
-    ) -> Result<Outcome, String> {
+    ) -> Result<PodMetricResult, String> {
         let (goal, busy, unit) = match *target {
             PodTarget::Average(milli) => (milli, milli, 1),
             PodTarget::Utilization { percent, .. } => (percent, percent.max(100), 100),
         };
-        let [mut measured, mut starting, mut missing]: [Tally; 3] = Default::default();
-        for pod in self.pods.iter().filter(|pod| !self.world.is_deleting(pod)) {
-            let view = PodView::of(pod);
+        let [mut measured, mut starting, mut missing]: [PodTotals; 3] = Default::default();
+        for pod in self.pods.iter().filter(|pod| !self.cache.is_deleting(pod)) {
+            let view = PodView::from_object(pod);
             let (tally, milli) = match (view.phase(), samples.get(&*pod.header.name)) {
                 ("Failed", _) => continue,
                 ("Pending", _) => (&mut starting, 0),
                 (_, None) => (&mut missing, 0),
-                (_, Some(Sample { since: Some(since), .. })) if self.is_warming_up(pod, &view, *since) => {
+                (_, Some(PodSample { since: Some(since), .. })) if self.is_warming_up(pod, &view, *since) => {
                     (&mut starting, 0)
                 }
                 (_, Some(sample)) => (&mut measured, sample.milli),
@@ -110,16 +114,16 @@ impl Workload<'_> {
         }
         match measured {
             _ if self.pods.is_empty() => return Err(NO_PODS.into()),
-            Tally { pods: 0, .. } => {
+            PodTotals { pods: 0, .. } => {
                 return Err("did not receive metrics for targeted pods (pods might be unready)".into());
             }
-            Tally { weight: 0, .. } => return Err("no metrics returned matched known pods".into()),
+            PodTotals { weight: 0, .. } => return Err("no metrics returned matched known pods".into()),
             _ => {}
         }
         let (level, counted) = (measured.level(), measured.pods);
         let average_milli = i64::try_from(measured.amount / unit / i128::from(counted)).unwrap_or(i64::MAX);
 
-        // Pods without a usable figure are taken to speak against the change.
+        // Assume that pods without a usable sample have a value that counteracts the change.
         let (direction, mut all) = (level.cmp(&goal), measured);
         if direction.is_gt() {
             all.assume(&missing, 0);
@@ -127,34 +131,39 @@ impl Workload<'_> {
         } else if direction.is_lt() {
             all.assume(&missing, busy);
         }
-        let replicas = scaled(all.pods, all.level(), goal);
-        let is_reversed = all.level().cmp(&goal) != direction || replicas.cmp(&self.wanted) != direction;
+        let replicas = scaled_replicas(all.pods, all.level(), goal);
+        let is_reversed =
+            all.level().cmp(&goal) != direction || replicas.cmp(&self.spec_replicas) != direction;
         let stays = self.tolerates(all.level(), goal) || (all.pods > counted && is_reversed);
-        Ok(Outcome { replicas: if stays { self.wanted } else { replicas }, average_milli, level })
+        Ok(PodMetricResult {
+            replicas: if stays { self.spec_replicas } else { replicas },
+            average_milli,
+            level,
+        })
     }
 
-    /// For one figure that should be at `target`.
+    /// Computes the replica count for a single value that should equal `target`.
     pub fn by_value(&self, value: i64, target: i64) -> Result<i64, String> {
         if self.tolerates(value, target) {
-            return Ok(self.wanted);
+            return Ok(self.spec_replicas);
         }
         if self.pods.is_empty() {
             return Err(format!("unable to calculate ready pods: {NO_PODS}"));
         }
-        let views = self.pods.iter().map(|pod| PodView::of(pod));
-        Ok(scaled(
+        let views = self.pods.iter().map(|pod| PodView::from_object(pod));
+        Ok(scaled_replicas(
             views.map(|pod| i64::from(pod.phase() == "Running" && pod.is_ready())).sum(),
             value,
             target,
         ))
     }
 
-    /// For one figure of which every replica should have `each`.
-    pub fn by_share(&self, total: i64, each: i64) -> i64 {
-        if self.tolerates(total, each.saturating_mul(self.existing)) {
-            self.existing
+    /// Computes the replica count for a total of which every replica should handle `each`.
+    pub fn by_average_value(&self, total: i64, each: i64) -> i64 {
+        if self.tolerates(total, each.saturating_mul(self.status_replicas)) {
+            self.status_replicas
         } else {
-            scaled(1, total, each)
+            scaled_replicas(1, total, each)
         }
     }
 
@@ -162,7 +171,8 @@ impl Workload<'_> {
         self.tolerance.contains(&(value as f64 / target as f64))
     }
 
-    /// Whether processor time from `since` on may be that of starting up, which says nothing about load.
+    /// Returns true if the CPU usage measured from `since` may include the pod's startup, and so does not
+    /// indicate load.
     fn is_warming_up(&self, pod: &Object, view: &PodView, since: Timestamp) -> bool {
         let started = convert::time(pod.field("status.startTime").as_ref());
         let (Some(started), Some(ready)) = (started, view.condition("Ready")) else { return true };
@@ -176,11 +186,12 @@ impl Workload<'_> {
 }
 
 /// `ceil(count × value / target)`, as a number of replicas.
-fn scaled(count: i64, value: i64, target: i64) -> i64 {
+fn scaled_replicas(count: i64, value: i64, target: i64) -> i64 {
     ((count as f64 * value as f64 / target as f64).ceil() as i64).clamp(0, i32::MAX.into())
 }
 
-/// What a pod, or one container of it, requests, in thousandths. Sidecars count; a request of the pod itself goes first.
+/// Returns the resource request of a pod, or of one of its containers, in milli-units. Sidecars are included.
+/// A pod-level request takes precedence.
 fn request(pod: &Object, resource: &str, container: Option<&str>) -> Result<i64, String> {
     let (spec, pod) = (pod.field("spec").unwrap_or_default(), &pod.header.name);
     let requested =
@@ -190,11 +201,11 @@ fn request(pod: &Object, resource: &str, container: Option<&str>) -> Result<i64,
     }
     let list = |name: &str| spec[name].as_array().into_iter().flatten();
     let running =
-        list("containers").chain(list("initContainers").filter(|one| one["restartPolicy"] == "Always"));
+        list("containers").chain(list("initContainers").filter(|item| item["restartPolicy"] == "Always"));
     let mut sum = None;
-    for one in running.filter(|one| container.is_none_or(|name| one["name"] == name)) {
-        let name = one["name"].as_str().unwrap_or_default();
-        let milli = requested(one)
+    for item in running.filter(|item| container.is_none_or(|name| item["name"] == name)) {
+        let name = item["name"].as_str().unwrap_or_default();
+        let milli = requested(item)
             .ok_or_else(|| format!("missing request for {resource} in container {name} of Pod {pod}"))?;
         sum = Some(milli.saturating_add(sum.unwrap_or(0)));
     }

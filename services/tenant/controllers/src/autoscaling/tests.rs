@@ -1,39 +1,39 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::scene::{Scene, at, merged};
+use crate::test_fixture::{ControllerFixture, merged, timestamp_at};
 
 /// A Deployment of ready pods `p0`, `p1`, … that request 100m each, and its autoscaler.
-fn scene(replicas: usize, spec: Value) -> Scene<Autoscalers> {
-    let mut scene = Scene::new(Autoscalers::default());
-    scene.put(res::DEPLOYMENTS, "web", json!({"spec": {"replicas": replicas}}));
+fn setup(replicas: usize, spec: Value) -> ControllerFixture<HpaController> {
+    let mut fixture = ControllerFixture::new(HpaController::default());
+    fixture.put(res::DEPLOYMENTS, "web", json!({"spec": {"replicas": replicas}}));
     for number in 0..replicas {
         let pod = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [container("c")]}});
-        scene.put(res::PODS, &format!("p{number}"), merged(pod, started(-1000, "True", -900)));
+        fixture.put(res::PODS, &format!("p{number}"), merged(pod, started(-1000, "True", -900)));
     }
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
     let usual = json!({"scaleTargetRef": target, "maxReplicas": 20, "metrics": [cpu()],
         "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}});
-    scene.put(res::AUTOSCALERS, "a", json!({"spec": merged(usual, spec)}));
-    scene
+    fixture.put(res::AUTOSCALERS, "a", json!({"spec": merged(usual, spec)}));
+    fixture
 }
 fn container(name: &str) -> Value {
     json!({"name": name, "resources": {"requests": {"cpu": "100m"}}})
 }
 fn started(start: i64, ready: &str, since: i64) -> Value {
-    let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": at(since)});
-    json!({"status": {"phase": "Running", "startTime": at(start), "conditions": [condition]}})
+    let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": timestamp_at(since)});
+    json!({"status": {"phase": "Running", "startTime": timestamp_at(start), "conditions": [condition]}})
 }
 fn cpu() -> Value {
     json!({"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 50}}})
 }
-/// Asks for as many replicas as its value says.
+/// An external metric whose value equals the desired replica count.
 fn queue() -> Value {
     json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": {"averageValue": "1"}}})
 }
 fn usage(millicores: &[i64]) -> Value {
     let pods = millicores.iter().enumerate().map(|(number, cpu)| {
-        json!({"metadata": {"name": format!("p{number}")}, "timestamp": at(0), "window": "10.5s",
+        json!({"metadata": {"name": format!("p{number}")}, "timestamp": timestamp_at(0), "window": "10.5s",
             "containers": [{"name": "c", "usage": {"cpu": format!("{cpu}000000n")}}]})
     });
     json!({"items": pods.collect::<Value>()})
@@ -43,35 +43,36 @@ fn values(all: &[i64]) -> Value {
     json!({"items": all.iter().enumerate().map(item).collect::<Value>()})
 }
 
-/// Answers the reads of one evaluation: the scale, and `metrics`.
-fn answer(scene: &mut Scene<Autoscalers>, name: &str, metrics: &[Value]) {
-    let target = scene.read(res::DEPLOYMENTS, "web");
+/// Responds to the reads of one evaluation: first the scale, then `metrics`.
+fn respond(fixture: &mut ControllerFixture<HpaController>, name: &str, metrics: &[Value]) {
+    let target = fixture.read(res::DEPLOYMENTS, "web");
     let status = json!({"status": {"replicas": target["spec"]["replicas"], "selector": "app=web"}});
     for json in [&merged(target, status)].into_iter().chain(metrics) {
-        assert_eq!(scene.round(res::AUTOSCALERS, name), "read");
-        let news = News::Read { path: String::new(), answer: Ok(json.to_string().into_bytes().into()) };
-        scene.controller.learn(&scene.key(res::AUTOSCALERS, name), &news);
+        assert_eq!(fixture.reconcile(res::AUTOSCALERS, name), "read");
+        let result =
+            ActionResult::Read { path: String::new(), response: Ok(json.to_string().into_bytes().into()) };
+        fixture.controller.on_result(&fixture.key(res::AUTOSCALERS, name), &result);
     }
 }
-/// One evaluation; then the target's replicas, and the reasons of the conditions.
-fn evaluate(scene: &mut Scene<Autoscalers>, metrics: &[Value]) -> (i64, String) {
-    answer(scene, "a", metrics);
-    if scene.round(res::AUTOSCALERS, "a").starts_with("update deployments/scale") {
-        scene.round(res::AUTOSCALERS, "a");
+/// Runs one evaluation. Returns the target's replica count and the reasons of the conditions.
+fn evaluate(fixture: &mut ControllerFixture<HpaController>, metrics: &[Value]) -> (i64, String) {
+    respond(fixture, "a", metrics);
+    if fixture.reconcile(res::AUTOSCALERS, "a").starts_with("update deployments/scale") {
+        fixture.reconcile(res::AUTOSCALERS, "a");
     }
-    let conditions = &scene.read(res::AUTOSCALERS, "a")["status"]["conditions"];
+    let conditions = &fixture.read(res::AUTOSCALERS, "a")["status"]["conditions"];
     let reasons: Vec<_> =
-        conditions.as_array().unwrap().iter().filter_map(|one| one["reason"].as_str()).collect();
-    (scene.read(res::DEPLOYMENTS, "web")["spec"]["replicas"].as_i64().unwrap(), reasons.join(" "))
+        conditions.as_array().unwrap().iter().filter_map(|item| item["reason"].as_str()).collect();
+    (fixture.read(res::DEPLOYMENTS, "web")["spec"]["replicas"].as_i64().unwrap(), reasons.join(" "))
 }
 
 #[test]
-fn processor_time_counts_only_where_it_means_load() {
+fn cpu_utilization_handles_starting_missing_and_terminating_pods() {
     let (ready, pending) = (json!({}), json!({"status": {"phase": "Pending"}}));
     let sidecar =
         json!({"spec": {"initContainers": [merged(container("s"), json!({"restartPolicy": "Always"}))]}});
-    // What the four pods use, and what is special about the last.
-    for (used, last, wanted) in [
+    // Columns: usage of the four pods, patch for the last pod, expected replicas.
+    for (used, last, expected) in [
         (&[75, 75, 75, 75][..], &ready, 6),
         (&[55, 55, 55, 55], &ready, 4),
         (&[56, 56, 56, 56], &ready, 5),
@@ -82,7 +83,7 @@ fn processor_time_counts_only_where_it_means_load() {
         (&[100, 100, 100], &pending, 6),
         (&[10, 10, 10], &pending, 1),
         (&[50, 50, 50, 250], &json!({"status": {"phase": "Failed"}}), 4),
-        (&[50, 50, 50, 250], &json!({"metadata": {"deletionTimestamp": at(0)}}), 4),
+        (&[50, 50, 50, 250], &json!({"metadata": {"deletionTimestamp": timestamp_at(0)}}), 4),
         (&[50, 50, 50, 250], &started(-299, "True", -10), 4),
         (&[50, 50, 50, 250], &started(-299, "True", -11), 8),
         (&[50, 50, 50, 250], &started(-300, "True", -10), 8),
@@ -92,23 +93,28 @@ fn processor_time_counts_only_where_it_means_load() {
         (&[50, 50, 50, 250], &json!({"spec": {"resources": {"requests": {"cpu": "500m"}}}}), 4),
         (&[99, 99, 99, 99], &json!({"spec": {"containers": [{"name": "c"}]}}), 4),
     ] {
-        let mut scene = scene(4, json!({}));
-        scene.edit(res::PODS, "p3", last.clone());
-        assert_eq!(evaluate(&mut scene, &[usage(used)]).0, wanted, "{used:?} {last}: {:?}", scene.events);
+        let mut fixture = setup(4, json!({}));
+        fixture.edit(res::PODS, "p3", last.clone());
+        assert_eq!(
+            evaluate(&mut fixture, &[usage(used)]).0,
+            expected,
+            "{used:?} {last}: {:?}",
+            fixture.events
+        );
     }
 }
 
 #[test]
-fn each_kind_of_metric_is_asked_for_in_its_place() {
+fn requests_each_metric_type_at_its_path() {
     let selector = json!({"matchLabels": {"a": "b"}, "matchExpressions": [{"key": "c", "operator": "NotIn", "values": ["d"]}]});
     let metric = json!({"name": "x?y", "selector": selector});
     let series = "a%3Db%2Cc%20notin%20%28d%29";
-    let custom = |of: &str| {
-        format!("custom.metrics.k8s.io/v1beta1/namespaces/d/{of}/x%3Fy?metricLabelSelector={series}")
+    let custom = |subject: &str| {
+        format!("custom.metrics.k8s.io/v1beta1/namespaces/d/{subject}/x%3Fy?metricLabelSelector={series}")
     };
     let resource = "metrics.k8s.io/v1beta1/namespaces/d/pods?labelSelector=app";
     let object = |version: &str, kind: &str, target: Value| json!({"metric": metric, "describedObject": {"apiVersion": version, "kind": kind, "name": "o"}, "target": target});
-    for (kind, source, path, answer, current) in [
+    for (kind, source, path, response, current) in [
         (
             "Resource",
             json!({"name": "cpu", "target": {"averageValue": "20m"}}),
@@ -154,11 +160,14 @@ fn each_kind_of_metric_is_asked_for_in_its_place() {
     ] {
         let field = kind[..1].to_lowercase() + &kind[1..];
         let spec = json!({"type": kind, &field: source});
-        let mut scene = scene(2, json!({"metrics": [spec]}));
-        assert_eq!(metrics::Metric::new(&spec, "d").path(&scene.world, "app"), Ok(format!("/apis/{path}")));
-        assert_eq!(evaluate(&mut scene, &[answer]).0, 3, "{spec}: {:?}", scene.events);
+        let mut fixture = setup(2, json!({"metrics": [spec]}));
         assert_eq!(
-            scene.read(res::AUTOSCALERS, "a")["status"]["currentMetrics"][0][&field]["current"],
+            metrics::MetricSpec::new(&spec, "d").path(&fixture.cache, "app"),
+            Ok(format!("/apis/{path}"))
+        );
+        assert_eq!(evaluate(&mut fixture, &[response]).0, 3, "{spec}: {:?}", fixture.events);
+        assert_eq!(
+            fixture.read(res::AUTOSCALERS, "a")["status"]["currentMetrics"][0][&field]["current"],
             current
         );
     }
@@ -166,23 +175,23 @@ fn each_kind_of_metric_is_asked_for_in_its_place() {
 
 #[test]
 fn bounds_and_failing_metrics_show_in_the_conditions() {
-    let (both, one) = (
+    let (both, item) = (
         json!({"metrics": [cpu(), queue()]}),
         json!({"metrics": [queue()], "minReplicas": 3, "maxReplicas": 5}),
     );
-    for (replicas, spec, answers, wanted, reasons) in [
-        (0, &one, vec![], 0, "SucceededGetScale ScalingDisabled"),
-        (1, &one, vec![], 3, "SucceededRescale"),
-        (9, &one, vec![], 5, "SucceededRescale"),
+    for (replicas, spec, responses, expected, reasons) in [
+        (0, &item, vec![], 0, "SucceededGetScale ScalingDisabled"),
+        (1, &item, vec![], 3, "SucceededRescale"),
+        (9, &item, vec![], 5, "SucceededRescale"),
         (
             4,
-            &one,
+            &item,
             vec![values(&[i64::MAX, i64::MAX])],
             5,
             "SucceededRescale ValidMetricFound TooManyReplicas",
         ),
-        (4, &one, vec![values(&[-7])], 3, "SucceededRescale ValidMetricFound TooFewReplicas"),
-        (4, &one, vec![json!({"items": 7})], 4, "SucceededGetScale FailedGetExternalMetric"),
+        (4, &item, vec![values(&[-7])], 3, "SucceededRescale ValidMetricFound TooFewReplicas"),
+        (4, &item, vec![json!({"items": 7})], 4, "SucceededGetScale FailedGetExternalMetric"),
         (
             2,
             &both,
@@ -194,16 +203,16 @@ fn bounds_and_failing_metrics_show_in_the_conditions() {
         (2, &both, vec![usage(&[]), values(&[9])], 4, "SucceededRescale ValidMetricFound ScaleUpLimit"),
         (2, &json!({"metrics": vec![cpu(); 65]}), vec![], 2, "SucceededGetScale TooManyMetrics"),
     ] {
-        assert_eq!(evaluate(&mut scene(replicas, spec.clone()), &answers), (wanted, reasons.to_owned()));
+        assert_eq!(evaluate(&mut setup(replicas, spec.clone()), &responses), (expected, reasons.to_owned()));
     }
 }
 
 #[test]
-fn behavior_decides_how_fast_ten_replicas_follow() {
+fn behavior_limits_scaling_rate() {
     let policies = json!([{"type": "Pods", "value": 1, "periodSeconds": 60}, {"type": "Percent", "value": 25, "periodSeconds": 60}]);
     let limited =
         |direction: &str, select: &str| json!({direction: {"policies": policies, "selectPolicy": select}});
-    // Seconds that pass, what the metric asks for, and the replicas after it.
+    // Each step: elapsed seconds, replicas recommended by the metric, expected replicas.
     for (behavior, steps) in [
         (Value::Null, &[(0, 2, 10), (299, 2, 10)][..]),
         (Value::Null, &[(0, 2, 10), (100, 5, 10), (200, 2, 5), (100, 2, 2)]),
@@ -215,70 +224,75 @@ fn behavior_decides_how_fast_ten_replicas_follow() {
         (limited("scaleDown", "Disabled"), &[(0, 1, 10)]),
         (json!({"scaleUp": {"tolerance": "50m"}}), &[(0, 9, 10), (15, 11, 11)]),
     ] {
-        let mut scene = scene(10, json!({"metrics": [queue()], "behavior": behavior}));
-        for (seconds, asked, wanted) in steps {
-            scene.advance(*seconds);
-            assert_eq!(evaluate(&mut scene, &[values(&[*asked])]).0, *wanted, "{behavior} {steps:?}");
+        let mut fixture = setup(10, json!({"metrics": [queue()], "behavior": behavior}));
+        for (seconds, recommended, expected) in steps {
+            fixture.advance(*seconds);
+            assert_eq!(
+                evaluate(&mut fixture, &[values(&[*recommended])]).0,
+                *expected,
+                "{behavior} {steps:?}"
+            );
         }
     }
 }
 
 #[test]
-fn a_scale_that_was_changed_meanwhile_is_read_again() {
-    let mut scene = scene(2, json!({}));
-    answer(&mut scene, "a", &[usage(&[90, 90])]);
-    scene.edit_unseen(res::DEPLOYMENTS, "web", json!({"spec": {"replicas": 0}}));
-    assert!(scene.round(res::AUTOSCALERS, "a").ends_with("failed 409"));
-    assert_eq!(evaluate(&mut scene, &[]).0, 0);
+fn rereads_scale_after_conflict() {
+    let mut fixture = setup(2, json!({}));
+    respond(&mut fixture, "a", &[usage(&[90, 90])]);
+    fixture.edit_without_sync(res::DEPLOYMENTS, "web", json!({"spec": {"replicas": 0}}));
+    assert!(fixture.reconcile(res::AUTOSCALERS, "a").ends_with("failed 409"));
+    assert_eq!(evaluate(&mut fixture, &[]).0, 0);
 }
 
 #[test]
-fn a_refused_scale_is_told_and_tried_in_the_next_period() {
-    let mut scene = scene(2, json!({}));
-    scene.refuse("update", res::DEPLOYMENTS);
+fn reports_rejected_scale_and_retries_next_period() {
+    let mut fixture = setup(2, json!({}));
+    fixture.reject_next("update", res::DEPLOYMENTS);
     assert_eq!(
-        evaluate(&mut scene, &[usage(&[90, 90])]),
+        evaluate(&mut fixture, &[usage(&[90, 90])]),
         (2, "FailedUpdateScale ValidMetricFound DesiredWithinRange".into())
     );
-    scene.advance(14);
-    assert_eq!(scene.round(res::AUTOSCALERS, "a"), "again in 1s");
-    scene.advance(1);
-    assert_eq!(evaluate(&mut scene, &[usage(&[90, 90])]).0, 4);
-    let what = "New size: 4; reason: cpu resource utilization (percentage of request) above target";
+    fixture.advance(14);
+    assert_eq!(fixture.reconcile(res::AUTOSCALERS, "a"), "again in 1s");
+    fixture.advance(1);
+    assert_eq!(evaluate(&mut fixture, &[usage(&[90, 90])]).0, 4);
+    let summary = "New size: 4; reason: cpu resource utilization (percentage of request) above target";
     assert_eq!(
-        scene.events,
-        [format!("FailedRescale: {what}; error: refused"), format!("SuccessfulRescale: {what}")]
+        fixture.events,
+        [format!("FailedRescale: {summary}; error: refused"), format!("SuccessfulRescale: {summary}")]
     );
-    assert_eq!(scene.read(res::AUTOSCALERS, "a")["status"]["lastScaleTime"], at(15));
+    assert_eq!(fixture.read(res::AUTOSCALERS, "a")["status"]["lastScaleTime"], timestamp_at(15));
 }
 
 #[test]
-fn an_edit_is_evaluated_at_once_and_a_steady_state_writes_nothing() {
-    let mut scene = scene(2, json!({}));
-    evaluate(&mut scene, &[usage(&[50, 50])]);
-    scene.edit(res::AUTOSCALERS, "a", json!({"spec": {"maxReplicas": 9}}));
-    answer(&mut scene, "a", &[usage(&[50, 50])]);
-    assert_eq!(scene.round(res::AUTOSCALERS, "a"), "again in 15s");
-    scene.edit(res::AUTOSCALERS, "a", json!({"spec": {"scaleTargetRef": {"kind": "Widget"}}}));
-    scene.settle();
-    assert_eq!(scene.events, ["FailedGetScale: no matches for kind \"Widget\" in group \"apps\""]);
+fn evaluates_spec_change_immediately_and_skips_unchanged_status() {
+    let mut fixture = setup(2, json!({}));
+    evaluate(&mut fixture, &[usage(&[50, 50])]);
+    fixture.edit(res::AUTOSCALERS, "a", json!({"spec": {"maxReplicas": 9}}));
+    respond(&mut fixture, "a", &[usage(&[50, 50])]);
+    assert_eq!(fixture.reconcile(res::AUTOSCALERS, "a"), "again in 15s");
+    fixture.edit(res::AUTOSCALERS, "a", json!({"spec": {"scaleTargetRef": {"kind": "Widget"}}}));
+    fixture.reconcile_until_idle();
+    assert_eq!(fixture.events, ["FailedGetScale: no matches for kind \"Widget\" in group \"apps\""]);
 }
 
 #[test]
-fn two_autoscalers_of_the_same_pods_stand_still() {
-    let mut scene = scene(2, json!({}));
-    scene.put(res::AUTOSCALERS, "b", json!({"spec": scene.read(res::AUTOSCALERS, "a")["spec"]}));
-    answer(&mut scene, "b", &[usage(&[50, 50])]);
-    assert_eq!(evaluate(&mut scene, &[]), (2, "SucceededGetScale AmbiguousSelector".into()));
+fn overlapping_autoscalers_do_not_scale() {
+    let mut fixture = setup(2, json!({}));
+    fixture.put(res::AUTOSCALERS, "b", json!({"spec": fixture.read(res::AUTOSCALERS, "a")["spec"]}));
+    respond(&mut fixture, "b", &[usage(&[50, 50])]);
+    assert_eq!(evaluate(&mut fixture, &[]), (2, "SucceededGetScale AmbiguousSelector".into()));
 }
 
 #[test]
-fn an_absurd_selector_is_not_kept() {
-    let mut scene = scene(1, json!({}));
-    scene.round(res::AUTOSCALERS, "a");
+fn rejects_oversized_selector() {
+    let mut fixture = setup(1, json!({}));
+    fixture.reconcile(res::AUTOSCALERS, "a");
     let scale = json!({"spec": {"replicas": 1}, "status": {"selector": "a,".repeat(1024) + "a"}});
-    let news = News::Read { path: String::new(), answer: Ok(scale.to_string().into_bytes().into()) };
-    scene.controller.learn(&scene.key(res::AUTOSCALERS, "a"), &news);
-    scene.round(res::AUTOSCALERS, "a");
-    scene.assert_said("InvalidSelector: the selector is longer");
+    let result =
+        ActionResult::Read { path: String::new(), response: Ok(scale.to_string().into_bytes().into()) };
+    fixture.controller.on_result(&fixture.key(res::AUTOSCALERS, "a"), &result);
+    fixture.reconcile(res::AUTOSCALERS, "a");
+    fixture.assert_event("InvalidSelector: the selector is longer");
 }

@@ -1,38 +1,40 @@
-//! Bootstrap tokens: `kube-public/cluster-info` signed by each, and the end of those that have expired.
+//! Signs `kube-public/cluster-info` with each bootstrap token, and deletes expired tokens.
 //!
-//! A joining node knows a token and nothing else. The ConfigMap tells it the cluster's address and CA, and
-//! the signature under its token that this is the cluster the token is for.
+//! A joining node knows only its token. The ConfigMap gives it the cluster's address and CA, and the
+//! signature made with its token proves that this is the right cluster.
+//!
+//! Upstream: `pkg/controller/bootstrap`.
 
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use aws_lc_rs::hmac;
 use base_clock::Timestamp;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD};
 use serde_json::{Map, Value, json};
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
+use crate::pending_work::TimerKind;
 
 const CLUSTER_INFO: &str = "cluster-info";
-const PUBLIC: &str = "kube-public";
-const SIGNATURE: &str = "jws-kubeconfig-";
+const PUBLIC_NAMESPACE: &str = "kube-public";
+const SIGNATURE_KEY_PREFIX: &str = "jws-kubeconfig-";
 const TOKEN_TYPE: &str = "bootstrap.kubernetes.io/token";
 
-struct Token {
+struct BootstrapToken {
     id: String,
     secret: String,
     signs: bool,
     expires: Option<Timestamp>,
 }
 
-/// `None` for a Secret that is no bootstrap token, or one whose name doesn't fit its id.
-fn read(secret: &Object) -> Option<Token> {
+/// Returns `None` if the Secret is not a bootstrap token, or if its name does not match its token ID.
+fn parse_token(secret: &Object) -> Option<BootstrapToken> {
     if secret.field("type")? != TOKEN_TYPE {
         return None;
     }
@@ -45,9 +47,9 @@ fn read(secret: &Object) -> Option<Token> {
     if *secret.header.name != *format!("bootstrap-token-{id}") {
         return None;
     }
-    // A time nobody can read has passed: better a token too few than one too many.
+    // Treat an unparsable expiration time as expired, which is the safe choice.
     let expires = text("expiration").map(|at| at.parse().unwrap_or(Timestamp::UNIX_EPOCH));
-    Some(Token {
+    Some(BootstrapToken {
         id,
         secret: text("token-secret")?,
         signs: text("usage-bootstrap-signing").is_some_and(|usage| usage == "true"),
@@ -55,11 +57,11 @@ fn read(secret: &Object) -> Option<Token> {
     })
 }
 
-fn left(token: &Token, now: Timestamp) -> Option<Duration> {
+fn time_to_expiry(token: &BootstrapToken, now: Timestamp) -> Option<Duration> {
     let seconds = convert::seconds_between(now, token.expires?) + 1;
     u64::try_from(seconds).ok().map(Duration::from_secs)
 }
-fn is_expired(token: &Token, now: Timestamp) -> bool {
+fn is_expired(token: &BootstrapToken, now: Timestamp) -> bool {
     token.expires.is_some_and(|at| at <= now)
 }
 
@@ -68,7 +70,7 @@ pub struct ClusterInfoSigner {
 }
 
 impl ClusterInfoSigner {
-    /// `kubeconfig` is put into the ConfigMap if nobody has made it.
+    /// `kubeconfig` is used to create the ConfigMap if it does not exist.
     pub fn new(kubeconfig: Option<String>) -> ClusterInfoSigner {
         ClusterInfoSigner { kubeconfig }
     }
@@ -78,79 +80,91 @@ impl Controller for ClusterInfoSigner {
     fn name(&self) -> &'static str {
         "bootstrap-signer"
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::CONFIG_MAPS, res::SECRETS, res::NAMESPACES]
     }
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let header = &change.object.header;
-        let concerned = match change.of {
-            res::NAMESPACES => &*header.name == PUBLIC && change.old.is_none(),
-            res::CONFIG_MAPS => &*header.name == CLUSTER_INFO && header.namespace.as_deref() == Some(PUBLIC),
+        let concerned = match change.resource {
+            res::NAMESPACES => &*header.name == PUBLIC_NAMESPACE && change.old.is_none(),
+            res::CONFIG_MAPS => {
+                &*header.name == CLUSTER_INFO && header.namespace.as_deref() == Some(PUBLIC_NAMESPACE)
+            }
             _ => header.name.starts_with("bootstrap-token-"),
         };
         if concerned {
-            wake(Key::new(res::CONFIG_MAPS, PUBLIC, CLUSTER_INFO));
+            enqueue(ObjectKey::new(res::CONFIG_MAPS, PUBLIC_NAMESPACE, CLUSTER_INFO));
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let resource = world.catalog().get(res::CONFIG_MAPS);
-        let known = world.at(key);
-        let mut document = match known.map(|known| convert::document(resource, known)) {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let resource = cache.catalog().get(res::CONFIG_MAPS);
+        let existing = cache.get_by_key(key);
+        let mut document = match existing.map(|existing| convert::document(resource, existing)) {
             Some(Some(document)) => document,
-            Some(None) => return Plan::nothing(),
+            Some(None) => return ReconcilePlan::empty(),
             None => {
-                let Some(kubeconfig) = &self.kubeconfig else { return Plan::nothing() };
-                if world.get(res::NAMESPACES, "", PUBLIC).is_none() {
-                    return Plan::nothing();
+                let Some(kubeconfig) = &self.kubeconfig else { return ReconcilePlan::empty() };
+                if cache.get(res::NAMESPACES, "", PUBLIC_NAMESPACE).is_none() {
+                    return ReconcilePlan::empty();
                 }
                 let value = json!({
                     "apiVersion": "v1", "kind": "ConfigMap",
-                    "metadata": {"name": CLUSTER_INFO, "namespace": PUBLIC},
+                    "metadata": {"name": CLUSTER_INFO, "namespace": PUBLIC_NAMESPACE},
                     "data": {"kubeconfig": kubeconfig},
                 });
                 Document::from_value(value).unwrap_or_default()
             }
         };
         let Some(kubeconfig) = document.get_str("data.kubeconfig").map(str::to_owned) else {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         };
-        let mut plan = Plan::nothing();
+        let mut plan = ReconcilePlan::empty();
         let before = document.get("data").and_then(Value::as_object).cloned().unwrap_or_default();
         let mut data: Map<String, Value> = before
             .iter()
-            .filter(|(name, _)| !name.starts_with(SIGNATURE))
+            .filter(|(name, _)| !name.starts_with(SIGNATURE_KEY_PREFIX))
             .map(|(n, v)| (n.clone(), v.clone()))
             .collect();
-        for secret in world.within(res::SECRETS, "kube-system") {
-            let Some(token) = read(secret).filter(|token| token.signs) else { continue };
+        for secret in cache.in_namespace(res::SECRETS, "kube-system") {
+            let Some(token) = parse_token(secret).filter(|token| token.signs) else { continue };
             if is_expired(&token, now.wall) {
                 continue;
             }
-            if let Some(left) = left(&token, now.wall) {
-                plan.again(left);
+            if let Some(left) = time_to_expiry(&token, now.wall) {
+                plan.requeue_within(left);
             }
             data.insert(
-                format!("{SIGNATURE}{}", token.id),
+                format!("{SIGNATURE_KEY_PREFIX}{}", token.id),
                 json!(sign(&kubeconfig, &token.id, &token.secret)),
             );
         }
-        let of = resource.gvr.clone();
-        if known.is_none() {
+        let gvr = resource.gvr.clone();
+        if existing.is_none() {
             document.set("data", data);
-            plan.push(Action::Create { of, namespace: Some(PUBLIC.to_owned()), object: document });
+            plan.push(ReconcileAction::Create {
+                gvr,
+                namespace: Some(PUBLIC_NAMESPACE.to_owned()),
+                object: document,
+            });
         } else if data != before {
             document.set("data", data);
-            plan.push(Action::Update { of, subresource: None, object: document });
+            plan.push(ReconcileAction::Update { gvr, subresource: None, object: document });
         }
         plan
     }
 }
 
-/// A JWS without its payload, which is the kubeconfig beside it.
+/// Returns a detached JWS. The payload, which is the kubeconfig, is stored next to it in the ConfigMap.
 fn sign(payload: &str, id: &str, secret: &str) -> String {
     let header = URL_SAFE_NO_PAD.encode(json!({"alg": "HS256", "kid": id}).to_string());
     let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload));
@@ -165,31 +179,37 @@ impl Controller for TokenCleaner {
     fn name(&self) -> &'static str {
         "token-cleaner"
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SECRETS]
     }
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         if change.object.header.name.starts_with("bootstrap-token-") {
-            wake(Key::of(res::SECRETS, change.object));
+            enqueue(ObjectKey::for_object(res::SECRETS, change.object));
         }
     }
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(secret) = world.at(key) else { return Plan::nothing() };
-        if &*key.namespace != "kube-system" || world.is_deleting(secret) {
-            return Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let Some(secret) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
+        if &*key.namespace != "kube-system" || cache.is_deleting(secret) {
+            return ReconcilePlan::empty();
         }
-        let Some(token) = read(secret) else { return Plan::nothing() };
+        let Some(token) = parse_token(secret) else { return ReconcilePlan::empty() };
         if is_expired(&token, now.wall) {
-            let mut deletion = convert::deletion(world, res::SECRETS, secret);
+            let mut deletion = convert::deletion(cache, res::SECRETS, secret);
             deletion.resource_version = Some(secret.header.revision.to_string());
-            return Plan::of(vec![Action::Delete(deletion)]);
+            return ReconcilePlan::from_actions(vec![ReconcileAction::Delete(deletion)]);
         }
-        let mut plan = Plan::nothing();
-        if let Some(left) = left(&token, now.wall) {
-            plan.again(left);
+        let mut plan = ReconcilePlan::empty();
+        if let Some(left) = time_to_expiry(&token, now.wall) {
+            plan.requeue_within(left);
         }
         plan
     }

@@ -1,9 +1,11 @@
-//! CertificateSigningRequests: approves those of nodes, has approved ones signed, removes old ones.
+//! Approves node CertificateSigningRequests, signs approved requests, and deletes old ones.
 //!
-//! What may be had without asking a person is said in `policy` and nowhere else: a node its own client
-//! certificate, first with a bootstrap token and later with the last certificate, and a serving certificate
-//! for the names and addresses its Node object has. Who may have a client certificate is for RBAC to say, as
-//! upstream: it is asked by a SubjectAccessReview on `nodeclient` and `selfnodeclient`.
+//! `policy` alone defines the automatic approvals. A node gets its own client certificate, first with a
+//! bootstrap token and later with its current certificate. It also gets a serving certificate for the names
+//! and addresses in its Node object. As upstream, RBAC decides on client certificates, through a
+//! SubjectAccessReview for `nodeclient` and `selfnodeclient`.
+//!
+//! Upstream: `pkg/controller/certificates`.
 
 mod policy;
 
@@ -11,93 +13,104 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr};
-use api_reconcile::{Action, Plan, Subject};
+use api_reconcile::{ReconcileAction, ReconcilePlan, ReviewSubject};
 use base_clock::{Timestamp, rfc3339};
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
+use crate::pending_work::TimerKind;
 
-use policy::{CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY, Opinion, Right};
+use policy::{ApprovalDecision, ApprovalPermission, CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY};
 
 #[derive(Default)]
-pub struct Certificates {
-    unsignable: HashMap<Key, String>,
-    /// What reviews answered since the request was last looked at: allowed or not, by subresource. Used once,
-    /// since a binding made tomorrow changes the answer.
-    reviewed: HashMap<Key, Vec<(&'static str, bool)>>,
+pub struct CsrController {
+    unsignable: HashMap<ObjectKey, String>,
+    /// SubjectAccessReview results since the request was last reconciled, as (subresource, allowed). They are
+    /// used only once, because a later role binding can change the result.
+    reviewed: HashMap<ObjectKey, Vec<(&'static str, bool)>>,
 }
 
-/// How long finished requests stay to be looked at, and unanswered ones to be answered; as upstream.
-const KEEP_DONE: Duration = Duration::from_secs(3600);
-/// A request that nobody grants is asked about again this often: its binding may come later.
-const REVIEW_AGAIN: Duration = Duration::from_secs(30);
-const KEEP_PENDING: Duration = Duration::from_secs(24 * 3600);
+/// Retention of finished requests. This value and `PENDING_RETENTION` are the same as upstream.
+const FINISHED_RETENTION: Duration = Duration::from_secs(3600);
+/// Interval between access reviews of a request that is not authorized. Its role binding may be created
+/// later.
+const REVIEW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const PENDING_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-impl Controller for Certificates {
+impl Controller for CsrController {
     fn name(&self) -> &'static str {
         "certificate-controller"
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SIGNING_REQUESTS, res::NODES]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == res::SIGNING_REQUESTS {
-            wake(Key::of(res::SIGNING_REQUESTS, change.object));
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == res::SIGNING_REQUESTS {
+            enqueue(ObjectKey::for_object(res::SIGNING_REQUESTS, change.object));
             return;
         }
-        // A serving certificate waits for its node to have said what it is called.
+        // A serving certificate can be approved only after its node has reported its addresses.
         let addresses = |node: &api_machinery::Object| node.field("status.addresses");
-        let news = change.old.is_none_or(|old| addresses(old) != addresses(change.object));
-        if news && change.kind != ChangeKind::Gone {
-            for request in world.all(res::SIGNING_REQUESTS) {
-                wake(Key::of(res::SIGNING_REQUESTS, request));
+        let addresses_changed = change.old.is_none_or(|old| addresses(old) != addresses(change.object));
+        if addresses_changed && change.kind != ChangeKind::Deleted {
+            for request in cache.all(res::SIGNING_REQUESTS) {
+                enqueue(ObjectKey::for_object(res::SIGNING_REQUESTS, request));
             }
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(object) = world.at(key) else {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let Some(object) = cache.get_by_key(key) else {
             self.unsignable.remove(key);
             self.reviewed.remove(key);
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         };
-        let resource = world.catalog().get(res::SIGNING_REQUESTS);
-        let Some(document) = convert::document(resource, object) else { return Plan::nothing() };
+        let resource = cache.catalog().get(res::SIGNING_REQUESTS);
+        let Some(document) = convert::document(resource, object) else { return ReconcilePlan::empty() };
         let conditions = document.get_array("status.conditions").to_vec();
         let has = |kind: &str| convert::condition(&conditions, kind).is_some();
         let done = has("Denied")
             || has("Failed")
             || document.get_str("status.certificate").is_some_and(|c| !c.is_empty());
-        let since = conditions.iter().filter_map(|one| convert::time(one.get("lastUpdateTime"))).max();
+        let since = conditions.iter().filter_map(|item| convert::time(item.get("lastUpdateTime"))).max();
         let since = since.unwrap_or(object.header.created);
-        let keep = if done { KEEP_DONE } else { KEEP_PENDING };
+        let keep = if done { FINISHED_RETENTION } else { PENDING_RETENTION };
         let age = u64::try_from(convert::seconds_between(since, now.wall)).unwrap_or(0);
         if age >= keep.as_secs() {
-            return Plan::of(vec![Action::Delete(convert::deletion(world, res::SIGNING_REQUESTS, object))]);
+            return ReconcilePlan::from_actions(vec![ReconcileAction::Delete(convert::deletion(
+                cache,
+                res::SIGNING_REQUESTS,
+                object,
+            ))]);
         }
-        let mut plan = Plan::nothing();
-        plan.again(keep.saturating_sub(Duration::from_secs(age)));
+        let mut plan = ReconcilePlan::empty();
+        plan.requeue_within(keep.saturating_sub(Duration::from_secs(age)));
         if done {
             return plan;
         }
-        let update = |subresource: &'static str, document: Document| Action::Update {
-            of: resource.gvr.clone(),
+        let update = |subresource: &'static str, document: Document| ReconcileAction::Update {
+            gvr: resource.gvr.clone(),
             subresource: Some(subresource),
             object: document,
         };
         if !has("Approved") {
             let node =
-                |name: &str| world.get(res::NODES, "", name).and_then(|node| node.field("status.addresses"));
-            let service_cidrs: Vec<IpNet> = world
+                |name: &str| cache.get(res::NODES, "", name).and_then(|node| node.field("status.addresses"));
+            let service_cidrs: Vec<IpNet> = cache
                 .all(res::SERVICE_CIDRS)
                 .filter_map(|service_cidr| {
                     serde_json::from_value::<Vec<String>>(service_cidr.field("spec.cidrs")?).ok()
@@ -105,18 +118,22 @@ impl Controller for Certificates {
                 .flatten()
                 .filter_map(|cidr| cidr.parse().ok())
                 .collect();
-            let granted = match policy::judge(&document, &service_cidrs, node) {
-                Opinion::None => None,
-                Opinion::Approve(message) => Some(message),
-                Opinion::Ask(rights) => match self.reviewed.remove(key) {
+            let granted = match policy::evaluate(&document, &service_cidrs, node) {
+                ApprovalDecision::Undecided => None,
+                ApprovalDecision::Approve(message) => Some(message),
+                ApprovalDecision::CheckAccess(permissions) => match self.reviewed.remove(key) {
                     None => {
-                        plan.actions.extend(rights.iter().map(|right| review(&document, right.subresource)));
+                        plan.actions.extend(
+                            permissions.iter().map(|permission| review(&document, permission.subresource)),
+                        );
                         return plan;
                     }
-                    Some(answers) => {
-                        plan.again(REVIEW_AGAIN);
-                        let allowed = |right: &&Right| answers.contains(&(right.subresource, true));
-                        rights.iter().find(allowed).map(|right| right.message)
+                    Some(results) => {
+                        plan.requeue_within(REVIEW_RETRY_INTERVAL);
+                        let allowed = |permission: &&ApprovalPermission| {
+                            results.contains(&(permission.subresource, true))
+                        };
+                        permissions.iter().find(allowed).map(|permission| permission.message)
                     }
                 },
             };
@@ -130,48 +147,50 @@ impl Controller for Certificates {
         }
         let signer = document.get_str("spec.signerName").unwrap_or_default();
         let Some(profile) =
-            [KUBELET_CLIENT, KUBELET_SERVING, CLIENT, LEGACY].into_iter().find(|one| *one == signer)
+            [KUBELET_CLIENT, KUBELET_SERVING, CLIENT, LEGACY].into_iter().find(|item| *item == signer)
         else {
             return plan;
         };
-        let refused = self.unsignable.get(key).cloned().or_else(|| policy::unfit(&document));
+        let refused = self.unsignable.get(key).cloned().or_else(|| policy::validation_error(&document));
         plan.push(match refused {
             Some(message) => update(
                 "status",
                 with_condition(document, "Failed", "SignerValidationFailure", &message, now.wall),
             ),
-            None => Action::Sign { object: document, profile },
+            None => ReconcileAction::Sign { object: document, profile },
         });
         plan
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        match news {
-            News::SignFailed { message } => drop(self.unsignable.insert(key.clone(), message.clone())),
-            News::Reviewed { subresource, allowed } => {
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        match result {
+            ActionResult::SignFailed { message } => {
+                drop(self.unsignable.insert(key.clone(), message.clone()))
+            }
+            ActionResult::Reviewed { subresource, allowed } => {
                 self.reviewed.entry(key.clone()).or_default().push((subresource, *allowed));
             }
-            News::Verified { .. }
-            | News::Discovered(_)
-            | News::Purged { .. }
-            | News::Counted { .. }
-            | News::Read { .. } => {}
+            ActionResult::Verified { .. }
+            | ActionResult::Discovered(_)
+            | ActionResult::Purged { .. }
+            | ActionResult::Counted { .. }
+            | ActionResult::Read { .. } => {}
         }
     }
 }
 
-/// Asks whether the one who asks for the certificate may `create` the subresource.
-fn review(request: &Document, subresource: &'static str) -> Action {
+/// Builds a SubjectAccessReview that checks whether the requester may `create` the subresource.
+fn review(request: &Document, subresource: &'static str) -> ReconcileAction {
     let text = |path: &str| request.get_str(path).unwrap_or_default().to_owned();
     let groups = request.get_array("spec.groups").iter().filter_map(Value::as_str).map(str::to_owned);
-    Action::Review {
-        user: Subject {
+    ReconcileAction::ReviewAccess {
+        user: ReviewSubject {
             name: text("spec.username"),
             uid: text("spec.uid"),
             groups: groups.collect(),
             extra: request.get("spec.extra").cloned().unwrap_or_default(),
         },
-        of: Gvr::new("certificates.k8s.io", "v1", "certificatesigningrequests"),
+        gvr: Gvr::new("certificates.k8s.io", "v1", "certificatesigningrequests"),
         verb: "create",
         subresource,
     }

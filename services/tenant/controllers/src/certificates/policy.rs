@@ -1,6 +1,6 @@
-//! Which certificate requests are granted without a person.
+//! Decides which certificate requests are approved automatically.
 //!
-//! Reads a request and answers; knows no key and signs nothing.
+//! Not here: keys and signing.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -20,101 +20,106 @@ pub(super) const LEGACY: &str = "kubernetes.io/legacy-unknown";
 const NODE_PREFIX: &str = "system:node:";
 const NODES: &str = "system:nodes";
 
-/// In the `extra` of who came with a bootstrap token that was made for one machine: its node's name.
-const NODE_OF_TOKEN: &str = "roadstead.dev/node";
+/// Key in the user's `extra` that holds the node name if the bootstrap token was issued for one specific
+/// machine.
+const TOKEN_NODE_EXTRA_KEY: &str = "roadstead.dev/node";
 
-/// A subresource of the request that whoever may `create` it gets the certificate by, and what is then said.
+/// A CSR subresource for which `create` permission grants the certificate, and the message for the approval.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Right {
+pub(super) struct ApprovalPermission {
     pub(super) subresource: &'static str,
     pub(super) message: &'static str,
 }
 
-const SELF_NODE_CLIENT: Right = Right {
+const SELF_NODE_CLIENT: ApprovalPermission = ApprovalPermission {
     subresource: "selfnodeclient",
     message: "Auto approving self kubelet client certificate after SubjectAccessReview.",
 };
-const NODE_CLIENT: Right = Right {
+const NODE_CLIENT: ApprovalPermission = ApprovalPermission {
     subresource: "nodeclient",
     message: "Auto approving kubelet client certificate after SubjectAccessReview.",
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Opinion {
+pub(super) enum ApprovalDecision {
     Approve(&'static str),
-    /// Good if the one who asks has one of these rights.
-    Ask(&'static [Right]),
-    /// Left to people, or to a later look.
-    None,
+    /// Approve if the requester has one of these permissions.
+    CheckAccess(&'static [ApprovalPermission]),
+    /// Leave the request for manual approval or a later reconcile.
+    Undecided,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Asked {
+struct RequestedIdentity {
     name: String,
-    organisations: Vec<String>,
+    organizations: Vec<String>,
     dns: Vec<String>,
     ips: Vec<IpAddr>,
-    /// E-mail addresses, URIs and whatever else no node needs.
+    /// Number of other subject alternative names, such as email addresses and URIs. Nodes need none of them.
     others: usize,
 }
 
-/// `addresses_of` gives a node's `status.addresses`, if the node exists.
-pub(super) fn judge(
+/// Decides whether to approve `request`. `addresses_of` returns a node's `status.addresses` if the node
+/// exists.
+pub(super) fn evaluate(
     request: &Document,
     service_cidrs: &[IpNet],
     addresses_of: impl Fn(&str) -> Option<Value>,
-) -> Opinion {
-    let Some(asked) = read(request) else { return Opinion::None };
+) -> ApprovalDecision {
+    let Some(requested) = parse_request(request) else { return ApprovalDecision::Undecided };
     let user = request.get_str("spec.username").unwrap_or_default();
     let groups: Vec<&str> = request.get_array("spec.groups").iter().filter_map(Value::as_str).collect();
-    if unfit(request).is_some() {
-        return Opinion::None;
+    if validation_error(request).is_some() {
+        return ApprovalDecision::Undecided;
     }
-    let token_of = request.get("spec.extra").and_then(|extra| extra.get(NODE_OF_TOKEN)).map(strings);
-    if token_of.is_some_and(|nodes| nodes.iter().any(|node| asked.name != format!("{NODE_PREFIX}{node}"))) {
-        return Opinion::None;
+    let token_of = request.get("spec.extra").and_then(|extra| extra.get(TOKEN_NODE_EXTRA_KEY)).map(strings);
+    if token_of.is_some_and(|nodes| nodes.iter().any(|node| requested.name != format!("{NODE_PREFIX}{node}")))
+    {
+        return ApprovalDecision::Undecided;
     }
     match request.get_str("spec.signerName").unwrap_or_default() {
-        KUBELET_CLIENT if user == asked.name => Opinion::Ask(&[SELF_NODE_CLIENT, NODE_CLIENT]),
-        KUBELET_CLIENT => Opinion::Ask(&[NODE_CLIENT]),
-        KUBELET_SERVING if user == asked.name && groups.contains(&NODES) => {
-            let name = asked.name.strip_prefix(NODE_PREFIX).unwrap_or_default();
-            let Some(addresses) = addresses_of(name) else { return Opinion::None };
-            if is_own_identity(name, &addresses, &asked, service_cidrs) {
-                Opinion::Approve(
+        KUBELET_CLIENT if user == requested.name => {
+            ApprovalDecision::CheckAccess(&[SELF_NODE_CLIENT, NODE_CLIENT])
+        }
+        KUBELET_CLIENT => ApprovalDecision::CheckAccess(&[NODE_CLIENT]),
+        KUBELET_SERVING if user == requested.name && groups.contains(&NODES) => {
+            let name = requested.name.strip_prefix(NODE_PREFIX).unwrap_or_default();
+            let Some(addresses) = addresses_of(name) else { return ApprovalDecision::Undecided };
+            if is_own_identity(name, &addresses, &requested, service_cidrs) {
+                ApprovalDecision::Approve(
                     "Auto approving kubelet serving certificate for the node's own names and addresses.",
                 )
             } else {
-                Opinion::None
+                ApprovalDecision::Undecided
             }
         }
-        _ => Opinion::None,
+        _ => ApprovalDecision::Undecided,
     }
 }
 
-/// Why an approved request can still not be signed for its signer; `None` when it can.
-pub(super) fn unfit(request: &Document) -> Option<String> {
+/// Returns the reason why the request is invalid for its signer, or `None` if it can be signed.
+pub(super) fn validation_error(request: &Document) -> Option<String> {
     let signer = request.get_str("spec.signerName").unwrap_or_default();
     if signer == CLIENT || signer == LEGACY {
         return None;
     }
-    let Some(asked) = read(request) else {
+    let Some(requested) = parse_request(request) else {
         return Some("spec.request is not a certificate request".to_owned());
     };
     let usages: BTreeSet<&str> = request.get_array("spec.usages").iter().filter_map(Value::as_str).collect();
     let (needed, sans) =
         if signer == KUBELET_SERVING { ("server auth", true) } else { ("client auth", false) };
-    let mut wanted = BTreeSet::from([needed, "digital signature"]);
-    let plain = usages == wanted;
-    wanted.insert("key encipherment");
-    let named = !asked.dns.is_empty() || !asked.ips.is_empty();
-    let why = if asked.organisations != [NODES] {
+    let mut allowed_usages = BTreeSet::from([needed, "digital signature"]);
+    let plain = usages == allowed_usages;
+    allowed_usages.insert("key encipherment");
+    let named = !requested.dns.is_empty() || !requested.ips.is_empty();
+    let message = if requested.organizations != [NODES] {
         "the organization must be system:nodes"
-    } else if asked.name.strip_prefix(NODE_PREFIX).is_none_or(str::is_empty) {
+    } else if requested.name.strip_prefix(NODE_PREFIX).is_none_or(str::is_empty) {
         "the common name must begin with system:node: and name a node"
-    } else if !plain && usages != wanted {
+    } else if !plain && usages != allowed_usages {
         "the usages are not valid for this signer"
-    } else if asked.others > 0 {
+    } else if requested.others > 0 {
         "only DNS and IP subjectAltNames are allowed"
     } else if sans && !named {
         "at least one DNS or IP subjectAltName is required"
@@ -123,7 +128,7 @@ pub(super) fn unfit(request: &Document) -> Option<String> {
     } else {
         return None;
     };
-    Some(why.to_owned())
+    Some(message.to_owned())
 }
 
 /// Returns true if a serving certificate with the requested names could only identify this node.
@@ -131,13 +136,18 @@ pub(super) fn unfit(request: &Document) -> Option<String> {
 /// A node writes its own `status.addresses`, so that list proves nothing. The only DNS name approved is the node's
 /// name, which its client certificate proves. An IP address must be listed and must not be a Service's or a
 /// loopback address. Other requests wait for an administrator, as all serving requests do upstream.
-fn is_own_identity(name: &str, addresses: &Value, asked: &Asked, service_cidrs: &[IpNet]) -> bool {
+fn is_own_identity(
+    name: &str,
+    addresses: &Value,
+    requested: &RequestedIdentity,
+    service_cidrs: &[IpNet],
+) -> bool {
     let listed = addresses.as_array().into_iter().flatten();
     let listed: HashSet<IpAddr> =
         listed.filter_map(|entry| entry["address"].as_str()?.parse().ok()).collect();
     let is_reserved = |ip: IpAddr| ip.is_loopback() || service_cidrs.iter().any(|cidr| cidr.contains(&ip));
-    asked.dns.iter().all(|dns| dns == name && !is_cluster_dns_name(dns))
-        && asked.ips.iter().all(|ip| listed.contains(ip) && !is_reserved(ip.to_canonical()))
+    requested.dns.iter().all(|dns| dns == name && !is_cluster_dns_name(dns))
+        && requested.ips.iter().all(|ip| listed.contains(ip) && !is_reserved(ip.to_canonical()))
 }
 
 /// Returns true for the names under which clients verify Services and pods, such as `hook.policy.svc`.
@@ -147,35 +157,35 @@ fn is_cluster_dns_name(name: &str) -> bool {
     name.ends_with(".cluster.local") || name.split('.').skip(1).any(|label| label == "svc")
 }
 
-/// A list's strings; what is no string is nobody's name.
+/// Returns the strings of a JSON list. Other values become the empty string, which matches no node name.
 fn strings(list: &Value) -> Vec<&str> {
-    list.as_array().into_iter().flatten().map(|one| one.as_str().unwrap_or_default()).collect()
+    list.as_array().into_iter().flatten().map(|item| item.as_str().unwrap_or_default()).collect()
 }
 
-fn read(request: &Document) -> Option<Asked> {
+fn parse_request(request: &Document) -> Option<RequestedIdentity> {
     let pem = BASE64.decode(request.get_str("spec.request")?).ok()?;
     let (_, block) = x509_parser::pem::parse_x509_pem(&pem).ok()?;
     let (_, parsed) = X509CertificationRequest::from_der(&block.contents).ok()?;
     let subject = &parsed.certification_request_info.subject;
-    let mut asked = Asked {
+    let mut requested = RequestedIdentity {
         name: subject.iter_common_name().next()?.as_str().ok()?.to_owned(),
-        organisations: subject
+        organizations: subject
             .iter_organization()
-            .filter_map(|one| one.as_str().ok().map(str::to_owned))
+            .filter_map(|item| item.as_str().ok().map(str::to_owned))
             .collect(),
-        ..Asked::default()
+        ..RequestedIdentity::default()
     };
     for extension in parsed.requested_extensions().into_iter().flatten() {
         let ParsedExtension::SubjectAlternativeName(names) = extension else { continue };
         for name in &names.general_names {
             match name {
-                GeneralName::DNSName(dns) => asked.dns.push((*dns).to_owned()),
-                GeneralName::IPAddress(bytes) => asked.ips.push(address(bytes)?),
-                _ => asked.others += 1,
+                GeneralName::DNSName(dns) => requested.dns.push((*dns).to_owned()),
+                GeneralName::IPAddress(bytes) => requested.ips.push(address(bytes)?),
+                _ => requested.others += 1,
             }
         }
     }
-    Some(asked)
+    Some(requested)
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
@@ -196,15 +206,15 @@ mod tests {
         signer: &str,
         user: &str,
         groups: &[&str],
-        (name, organisation): (&str, &str),
+        (name, organization): (&str, &str),
         sans: &[&str],
         usage: &str,
     ) -> Document {
         let mut params =
-            CertificateParams::new(sans.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>()).unwrap();
+            CertificateParams::new(sans.iter().map(|item| (*item).to_owned()).collect::<Vec<_>>()).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.distinguished_name.push(DnType::OrganizationName, organisation);
+        params.distinguished_name.push(DnType::OrganizationName, organization);
         let pem = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
         Document::from_value(json!({"spec": {
             "request": BASE64.encode(pem), "signerName": signer, "username": user, "groups": groups,
@@ -214,12 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_what_is_theirs_and_nobody_gets_more() {
+    fn approves_only_a_nodes_own_certificates() {
         let node = ("system:node:n1", "system:nodes");
         let nodes = &["system:nodes", "system:authenticated"][..];
         let token = &["system:bootstrappers", "system:authenticated"][..];
         let (client, server) = ("client auth", "server auth");
-        for (signer, user, groups, subject, sans, usage, wanted) in [
+        for (signer, user, groups, subject, sans, usage, expected) in [
             (KUBELET_CLIENT, "system:bootstrap:abcdef", token, node, &[][..], client, "nodeclient"),
             (KUBELET_CLIENT, "system:node:n1", nodes, node, &[], client, "selfnodeclient nodeclient"),
             (KUBELET_CLIENT, "system:node:n2", nodes, node, &[], client, "nodeclient"),
@@ -239,7 +249,7 @@ mod tests {
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["n1", "10.0.0.1"], server, "yes"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["other"], server, "no"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["10.0.0.2"], server, "no"),
-            // What n1 says it is called is what another node is called.
+            // n1 reports an address that is the name of another node.
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["n1", "n2"], server, "no"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &[], server, "no"),
             (KUBELET_SERVING, "system:node:n2", nodes, node, &["n1"], server, "no"),
@@ -249,46 +259,49 @@ mod tests {
             let addresses = json!([{"type": "InternalIP", "address": "10.0.0.1"},
                 {"type": "Hostname", "address": "n1"}, {"type": "InternalDNS", "address": "n2"}]);
             let request = request(signer, user, groups, subject, sans, usage);
-            let got =
-                match judge(&request, &[], |name| ["n1", "n2"].contains(&name).then(|| addresses.clone())) {
-                    Opinion::None => "no".to_owned(),
-                    Opinion::Approve(_) => "yes".to_owned(),
-                    Opinion::Ask(rights) => {
-                        rights.iter().map(|right| right.subresource).collect::<Vec<_>>().join(" ")
-                    }
+            let actual =
+                match evaluate(&request, &[], |name| ["n1", "n2"].contains(&name).then(|| addresses.clone()))
+                {
+                    ApprovalDecision::Undecided => "no".to_owned(),
+                    ApprovalDecision::Approve(_) => "yes".to_owned(),
+                    ApprovalDecision::CheckAccess(permissions) => permissions
+                        .iter()
+                        .map(|permission| permission.subresource)
+                        .collect::<Vec<_>>()
+                        .join(" "),
                 };
-            assert_eq!(got, wanted, "{signer} {user} {subject:?} {sans:?} {usage}");
+            assert_eq!(actual, expected, "{signer} {user} {subject:?} {sans:?} {usage}");
         }
     }
 
     #[test]
-    fn a_machines_token_makes_that_machine() {
+    fn machine_token_is_valid_only_for_its_node() {
         let token = &["system:bootstrappers", "system:authenticated"][..];
         let subject = ("system:node:n1", "system:nodes");
-        let ours = Opinion::Ask(&[NODE_CLIENT]);
-        for (extra, wanted) in [
+        let ours = ApprovalDecision::CheckAccess(&[NODE_CLIENT]);
+        for (extra, expected) in [
             (json!({}), ours),
             (json!({"roadstead.dev/node": ["n1"]}), ours),
-            (json!({"roadstead.dev/node": ["n2"]}), Opinion::None),
-            (json!({"roadstead.dev/node": ["n1", "n2"]}), Opinion::None),
-            (json!({"roadstead.dev/node": [7]}), Opinion::None),
+            (json!({"roadstead.dev/node": ["n2"]}), ApprovalDecision::Undecided),
+            (json!({"roadstead.dev/node": ["n1", "n2"]}), ApprovalDecision::Undecided),
+            (json!({"roadstead.dev/node": [7]}), ApprovalDecision::Undecided),
             (json!({"other": ["n2"]}), ours),
         ] {
             let mut request =
                 request(KUBELET_CLIENT, "system:bootstrap:abcdef", token, subject, &[], "client auth");
             request.set("spec.extra", extra.clone());
-            assert_eq!(judge(&request, &[], |_| None), wanted, "{extra}");
+            assert_eq!(evaluate(&request, &[], |_| None), expected, "{extra}");
         }
     }
 
     #[test]
-    fn garbage_is_nobodys_request() {
+    fn malformed_request_is_not_approved() {
         for text in ["", "!!", "LS0tLS1CRUdJTi"] {
             let request =
                 Document::from_value(json!({"spec": {"request": text, "signerName": KUBELET_CLIENT}}))
                     .unwrap();
-            assert_eq!(judge(&request, &[], |_| None), Opinion::None);
-            assert!(unfit(&request).is_some());
+            assert_eq!(evaluate(&request, &[], |_| None), ApprovalDecision::Undecided);
+            assert!(validation_error(&request).is_some());
         }
     }
 
@@ -313,8 +326,9 @@ mod tests {
             let request =
                 request(KUBELET_SERVING, &user, &[NODES], (&user, NODES), &[claimed], "server auth");
             let addresses = json!([{"type": "Hostname", "address": claimed}]);
-            let decision = judge(&request, &service_cidrs, |name| (name == node).then(|| addresses.clone()));
-            assert_eq!(matches!(decision, Opinion::Approve(_)), expected, "{node} claims {claimed}");
+            let decision =
+                evaluate(&request, &service_cidrs, |name| (name == node).then(|| addresses.clone()));
+            assert_eq!(matches!(decision, ApprovalDecision::Approve(_)), expected, "{node} claims {claimed}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Controllers that keep a cluster in order: what every namespace has, what goes away with what.
+//! Cluster-wide controllers: per-namespace default objects, CRDs, the `kubernetes` Service, garbage
+//! collection, storage migration and namespace deletion.
 
 pub(crate) mod accounts;
 pub(crate) mod definitions;

@@ -1,5 +1,6 @@
-//! Dynamic resource allocation (KEP-4381). Devices are given out by the scheduler; here is what comes before
-//! and after.
+//! Controllers for dynamic resource allocation (KEP-4381).
+//!
+//! Not here: device allocation itself, which the scheduler does.
 
 pub(crate) mod claims;
 pub(crate) mod eviction;

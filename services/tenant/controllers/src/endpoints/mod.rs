@@ -1,9 +1,9 @@
-//! EndpointSlices and Endpoints: which addresses stand behind a Service.
+//! Controllers for EndpointSlices and Endpoints, which list the addresses behind a Service.
 //!
-//! [`Backends`] reads a Service and its pods once for both; `slices` and `legacy` write their kind, and
-//! `mirror` copies Endpoints that somebody made by hand.
+//! [`backends`] reads a Service's pods for both kinds. `slices` writes EndpointSlices, `legacy` writes
+//! Endpoints, and `mirror` copies user-managed Endpoints to EndpointSlices.
 //!
-//! Not here: the endpoints of Services without selector, which are their owner's.
+//! Not here: the endpoints of Services without a selector, which the user manages.
 
 #[cfg(test)]
 mod fixtures;
@@ -17,55 +17,56 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use api_machinery::{LabelSelector, Object};
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::res;
-use crate::controller::{Change, ChangeKind, Key};
+use crate::controller::{ChangeKind, ObjectChange, ObjectKey};
 use crate::convert;
 use crate::workloads::pods::PodView;
-use crate::world::World;
 
-/// Bytes of ports and labels in all slices of one Service, each of which repeats them. Pods that resolve a named port
-/// differently get slices of their own, so a few megabytes of objects could ask for gigabytes.
-const MOST_REPEATED: usize = 4 << 20;
+/// Maximum total bytes of ports and labels in the slices of one Service. Every slice repeats them, and pods
+/// that resolve a named port differently need separate slices, so a few megabytes of objects could otherwise
+/// produce gigabytes.
+const MAX_REPEATED_BYTES: usize = 4 << 20;
 
-/// The selectors of all Services, so that a pod's change finds those it concerns without parsing any.
+/// The parsed selectors of all Services, to find the Services that a pod change affects without parsing them.
 #[derive(Default)]
-pub(crate) struct Selectors {
-    of: HashMap<Key, LabelSelector>,
+pub(crate) struct ServiceSelectors {
+    by_service: HashMap<ObjectKey, LabelSelector>,
 }
 
-impl Selectors {
-    /// Wakes the Services that a change concerns.
-    pub fn concerns(&mut self, change: &Change<'_>, wake: &mut dyn FnMut(Key)) {
-        match change.of {
+impl ServiceSelectors {
+    /// Enqueues the Services that a change affects.
+    pub fn keys_for_event(&mut self, change: &ObjectChange<'_>, enqueue: &mut dyn FnMut(ObjectKey)) {
+        match change.resource {
             res::SERVICES => {
-                let key = Key::of(res::SERVICES, change.object);
+                let key = ObjectKey::for_object(res::SERVICES, change.object);
                 match convert::map_selector(change.object.field("spec.selector").as_ref()) {
-                    Some(selector) if change.kind != ChangeKind::Gone => {
-                        self.of.insert(key.clone(), selector);
+                    Some(selector) if change.kind != ChangeKind::Deleted => {
+                        self.by_service.insert(key.clone(), selector);
                     }
-                    _ => drop(self.of.remove(&key)),
+                    _ => drop(self.by_service.remove(&key)),
                 }
-                wake(key);
+                enqueue(key);
             }
             res::PODS => {
                 let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
                 let labels =
                     [Some(change.object), change.old].into_iter().flatten().map(|pod| &pod.header.labels);
                 let labels: Vec<_> = labels.collect();
-                let mut concerned = self
-                    .of
+                let mut affected = self
+                    .by_service
                     .iter()
                     .filter(|(key, selector)| {
                         &*key.namespace == namespace && labels.iter().any(|labels| selector.matches(labels))
                     })
                     .peekable();
-                let old = change.old.filter(|_| change.kind == ChangeKind::Changed);
-                if concerned.peek().is_some() && !old.is_some_and(|old| is_same(old, change.object)) {
-                    concerned.for_each(|(key, _)| wake(key.clone()));
+                let old = change.old.filter(|_| change.kind == ChangeKind::Modified);
+                if affected.peek().is_some() && !old.is_some_and(|old| is_same_endpoint(old, change.object)) {
+                    affected.for_each(|(key, _)| enqueue(key.clone()));
                 }
             }
             _ => {}
@@ -73,16 +74,16 @@ impl Selectors {
     }
 }
 
-/// Whether two versions of a pod look the same from a Service.
-fn is_same(old: &Object, new: &Object) -> bool {
+/// Returns true if two versions of a pod produce the same endpoint.
+fn is_same_endpoint(old: &Object, new: &Object) -> bool {
     if old.header.labels != new.header.labels
         || old.header.deleting_since.is_some() != new.header.deleting_since.is_some()
     {
         return false;
     }
-    let (old, new) = (PodView::of(old), PodView::of(new));
+    let (old, new) = (PodView::from_object(old), PodView::from_object(new));
     old.is_ready() == new.is_ready()
-        && old.is_over() == new.is_over()
+        && old.is_terminated() == new.is_terminated()
         && old.status.pod_ip == new.status.pod_ip
         && old.ips() == new.ips()
         && old.node() == new.node()
@@ -112,13 +113,13 @@ pub(crate) struct ServicePort {
 }
 
 impl ServiceSpec {
-    pub fn of(service: &Object) -> ServiceSpec {
+    pub fn from_service(service: &Object) -> ServiceSpec {
         #[derive(Deserialize, Default)]
         #[serde(default)]
-        struct Outer {
+        struct ServiceBody {
             spec: ServiceSpec,
         }
-        serde_json::from_slice::<Outer>(service.body()).unwrap_or_default().spec
+        serde_json::from_slice::<ServiceBody>(service.body()).unwrap_or_default().spec
     }
     pub fn is_headless(&self) -> bool {
         self.cluster_ip.as_deref() == Some("None")
@@ -133,41 +134,42 @@ impl ServiceSpec {
 }
 
 /// One pod behind a Service.
-pub(crate) struct Backend {
+pub(crate) struct ServiceBackend {
     pub ips: Vec<String>,
     pub ready: bool,
     pub terminating: bool,
-    pub ports: Arc<Ports>,
+    pub ports: Arc<EndpointPorts>,
     pub node: String,
     pub zone: Option<String>,
     pub hostname: Option<String>,
     pub target: Value,
 }
 
-/// Where a pod listens, by the names that the Service gives. Most pods behind a Service share them.
-pub(crate) struct Ports {
+/// A pod's ports under the Service's port names. Most pods of a Service share one instance.
+pub(crate) struct EndpointPorts {
     pub list: Vec<Value>,
-    /// The same as text, which tells them apart.
+    /// The serialized list, used as a grouping key.
     pub text: String,
 }
 
-/// All pods a Service selects that can be reached at all; or, if it gets no endpoints from here, the plan for that.
+/// Returns the reachable pods that a Service selects. If this controller generates no endpoints for the
+/// Service, returns the plan to use instead as the error.
 pub(crate) fn backends(
-    world: &World,
+    cache: &InformerCache,
     service: &Arc<Object>,
     spec: &ServiceSpec,
-) -> Result<Vec<Backend>, Plan> {
+) -> Result<Vec<ServiceBackend>, ReconcilePlan> {
     let selector = convert::map_selector(spec.selector.as_ref()).filter(|_| spec.kind != "ExternalName");
-    let selector = selector.ok_or_else(Plan::nothing)?;
+    let selector = selector.ok_or_else(ReconcilePlan::empty)?;
     let labels: usize =
         (&service.header.labels).into_iter().map(|(key, value)| key.len() + value.len()).sum();
     let mut repeated = 0;
     let namespace = service.header.namespace.as_deref().unwrap_or_default();
-    let (mut backends, mut known) = (Vec::new(), HashMap::new());
-    for pod in world.select(res::PODS, namespace, &selector) {
-        let view = PodView::of(pod);
+    let (mut backends, mut port_sets) = (Vec::new(), HashMap::new());
+    for pod in cache.select(res::PODS, namespace, &selector) {
+        let view = PodView::from_object(pod);
         let ips = view.ips();
-        if view.is_over() || ips.is_empty() {
+        if view.is_terminated() || ips.is_empty() {
             continue;
         }
         let list = ports(spec, pod);
@@ -175,20 +177,22 @@ pub(crate) fn backends(
             continue;
         }
         let text = serde_json::to_string(&list).unwrap_or_default();
-        if backends.len() % slices::MOST == 0 || !known.contains_key(&text) {
+        if backends.len() % slices::MAX_ENDPOINTS_PER_SLICE == 0 || !port_sets.contains_key(&text) {
             repeated += labels + text.len();
         }
-        if repeated > MOST_REPEATED {
-            let about = convert::regarding(&world.catalog().get(res::SERVICES).gvk, service);
+        if repeated > MAX_REPEATED_BYTES {
+            let regarding = convert::regarding(&cache.catalog().get(res::SERVICES).gvk, service);
             let text = "its endpoints would be too large: give the Service fewer ports or labels, or its pods the same port numbers";
-            let warning = Action::Event(about, EventText::warning("FailedToUpdateEndpoint", text));
-            return Err(Plan { actions: vec![warning], again_after: None });
+            let warning =
+                ReconcileAction::Event(regarding, EventText::warning("FailedToUpdateEndpoint", text));
+            return Err(ReconcilePlan { actions: vec![warning], requeue_after: None });
         }
-        let ports: &Arc<Ports> =
-            known.entry(text).or_insert_with_key(|text| Arc::new(Ports { list, text: text.clone() }));
-        let node = world.get(res::NODES, "", view.node());
+        let ports: &Arc<EndpointPorts> = port_sets
+            .entry(text)
+            .or_insert_with_key(|text| Arc::new(EndpointPorts { list, text: text.clone() }));
+        let node = cache.get(res::NODES, "", view.node());
         let in_subdomain = view.spec.subdomain.as_deref() == Some(&*service.header.name);
-        backends.push(Backend {
+        backends.push(ServiceBackend {
             ips,
             ready: view.is_ready(),
             terminating: pod.header.deleting_since.is_some(),
@@ -230,11 +234,11 @@ fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
     found
 }
 
-/// By name and protocol; of several, the first counts.
+/// Returns container port numbers by name and protocol. The first of several duplicates wins.
 fn named_ports(spec: &Value) -> HashMap<(&str, &str), Option<i64>> {
     let list = |field: &str| spec[field].as_array().into_iter().flatten();
     let containers =
-        list("containers").chain(list("initContainers").filter(|one| one["restartPolicy"] == "Always"));
+        list("containers").chain(list("initContainers").filter(|item| item["restartPolicy"] == "Always"));
     let mut named = HashMap::new();
     for port in containers.flat_map(|container| container["ports"].as_array().into_iter().flatten()) {
         if let Some(name) = port["name"].as_str() {

@@ -1,4 +1,4 @@
-//! Controllers of nodes, and of what is on them when they fail.
+//! Node controllers: health monitoring, taints, pod CIDRs, and the removal of pods from failed nodes.
 
 pub(crate) mod eviction;
 pub(crate) mod lifecycle;

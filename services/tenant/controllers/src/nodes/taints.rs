@@ -1,4 +1,4 @@
-//! Taints that follow from a node's conditions, and how long a pod bears them.
+//! Derives taints from a node's conditions, and computes how long a pod tolerates them.
 
 use base_clock::{Timestamp, rfc3339};
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 pub(super) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(super) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// Condition, its bad status, the taint.
+/// Condition type, its unhealthy status, and the resulting taint key.
 const BY_CONDITION: &[(&str, &str, &str)] = &[
     ("Ready", "False", NOT_READY),
     ("Ready", "Unknown", UNREACHABLE),
@@ -16,9 +16,9 @@ const BY_CONDITION: &[(&str, &str, &str)] = &[
     ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
 ];
 
-/// The taints the node should have. Others' taints stay; with `may_evict` false, no taint that drives pods
-/// away is added or kept.
-pub(super) fn wanted(node: &Value, may_evict: bool, now: Timestamp) -> Vec<Value> {
+/// Returns the taints that the node should have. Taints that this controller does not manage are preserved.
+/// If `may_evict` is false, its `NoExecute` taints are neither added nor kept.
+pub(super) fn desired_taints(node: &Value, may_evict: bool, now: Timestamp) -> Vec<Value> {
     let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let is = |kind: &str, status: &str| {
         conditions.iter().any(|condition| condition["type"] == kind && condition["status"] == status)
@@ -35,11 +35,11 @@ pub(super) fn wanted(node: &Value, may_evict: bool, now: Timestamp) -> Vec<Value
     if node["spec"]["unschedulable"] == true {
         ours.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    // A kubelet registers with the taint not-ready; it goes when a Ready condition says something else.
+    // A kubelet registers with the not-ready taint. Keep it until a Ready condition exists.
     let undecided = !conditions.iter().any(|condition| condition["type"] == "Ready");
-    let known = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
+    let existing = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
     let mut taints = Vec::new();
-    for taint in &known {
+    for taint in &existing {
         let (key, effect) =
             (taint["key"].as_str().unwrap_or_default(), taint["effect"].as_str().unwrap_or_default());
         let managed = key == UNSCHEDULABLE && effect == "NoSchedule"
@@ -58,34 +58,34 @@ pub(super) fn wanted(node: &Value, may_evict: bool, now: Timestamp) -> Vec<Value
     taints
 }
 
-/// Whether this is the taint that a node gets when it is given up.
+/// Returns true for the `NoExecute` taints that evict pods from a not-ready or unreachable node.
 pub(super) fn is_for_eviction(taint: &Value) -> bool {
     taint["effect"] == "NoExecute" && (taint["key"] == NOT_READY || taint["key"] == UNREACHABLE)
 }
 
-/// How long a pod with these tolerations bears the `NoExecute` taints, in seconds since they were put on:
-/// `None` for ever.
-pub(crate) fn bears(tolerations: &[Value], taints: &[Value]) -> Option<u64> {
-    let mut least: Option<u64> = None;
+/// Returns for how many seconds the tolerations allow the `NoExecute` taints, counted from when the taints
+/// were added. `None` means forever.
+pub(crate) fn toleration_seconds(tolerations: &[Value], taints: &[Value]) -> Option<u64> {
+    let mut min_seconds: Option<u64> = None;
     for taint in taints.iter().filter(|taint| taint["effect"] == "NoExecute") {
-        let fitting = tolerations.iter().filter(|toleration| tolerates(toleration, taint));
-        // Of several tolerations of one taint upstream takes the shortest that names a time.
+        let matching = tolerations.iter().filter(|toleration| tolerates(toleration, taint));
+        // If several tolerations match a taint, upstream uses the shortest `tolerationSeconds`.
         let (mut tolerated, mut seconds) = (false, None);
-        for toleration in fitting {
+        for toleration in matching {
             tolerated = true;
             if let Some(given) = toleration["tolerationSeconds"].as_i64() {
                 let given = u64::try_from(given).unwrap_or(0);
-                seconds = Some(seconds.map_or(given, |known: u64| known.min(given)));
+                seconds = Some(seconds.map_or(given, |existing: u64| existing.min(given)));
             }
         }
         if !tolerated {
             return Some(0);
         }
         if let Some(seconds) = seconds {
-            least = Some(least.map_or(seconds, |known| known.min(seconds)));
+            min_seconds = Some(min_seconds.map_or(seconds, |existing| existing.min(seconds)));
         }
     }
-    least
+    min_seconds
 }
 
 fn tolerates(toleration: &Value, taint: &Value) -> bool {
@@ -109,15 +109,15 @@ mod tests {
     fn taints_follow_conditions() {
         let now = Timestamp::UNIX_EPOCH;
         let short = |taints: Vec<Value>| {
-            let one = |taint: &Value| {
+            let format_taint = |taint: &Value| {
                 let key = taint["key"].as_str().unwrap().trim_start_matches("node.kubernetes.io/").to_owned();
                 format!("{key}:{}", taint["effect"].as_str().unwrap().trim_start_matches("No"))
             };
-            taints.iter().map(one).collect::<Vec<_>>().join(" ")
+            taints.iter().map(format_taint).collect::<Vec<_>>().join(" ")
         };
         let own = json!({"key": "gpu", "effect": "NoSchedule"});
         let registered = json!({"key": NOT_READY, "effect": "NoSchedule"});
-        for (ready, spec, may_evict, wanted_taints) in [
+        for (ready, spec, may_evict, expected_taints) in [
             ("True", json!({"taints": [own]}), true, "gpu:Schedule"),
             ("False", json!({"taints": [own]}), true, "gpu:Schedule not-ready:Schedule not-ready:Execute"),
             ("Unknown", json!({}), true, "unreachable:Schedule unreachable:Execute"),
@@ -134,25 +134,25 @@ mod tests {
             let conditions =
                 if ready.is_empty() { json!([]) } else { json!([{"type": "Ready", "status": ready}]) };
             let node = json!({"spec": spec, "status": {"conditions": conditions}});
-            assert_eq!(short(wanted(&node, may_evict, now)), wanted_taints, "{node}");
+            assert_eq!(short(desired_taints(&node, may_evict, now)), expected_taints, "{node}");
         }
     }
 
     #[test]
-    fn a_pod_bears_a_taint_as_long_as_it_says() {
+    fn toleration_time_follows_toleration_seconds() {
         let taints =
             [json!({"key": NOT_READY, "effect": "NoExecute"}), json!({"key": "x", "effect": "NoSchedule"})];
-        let bearing = |seconds: Value| json!({"key": NOT_READY, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds});
-        for (tolerations, wanted) in [
+        let tolerating = |seconds: Value| json!({"key": NOT_READY, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds});
+        for (tolerations, expected) in [
             (vec![], Some(0)),
-            (vec![bearing(json!(300))], Some(300)),
-            (vec![bearing(json!(300)), bearing(json!(5))], Some(5)),
-            (vec![bearing(json!(null))], None),
+            (vec![tolerating(json!(300))], Some(300)),
+            (vec![tolerating(json!(300)), tolerating(json!(5))], Some(5)),
+            (vec![tolerating(json!(null))], None),
             (vec![json!({"operator": "Exists"})], None),
             (vec![json!({"key": "other", "operator": "Exists"})], Some(0)),
-            (vec![bearing(json!(-4))], Some(0)),
+            (vec![tolerating(json!(-4))], Some(0)),
         ] {
-            assert_eq!(bears(&tolerations, &taints), wanted, "{tolerations:?}");
+            assert_eq!(toleration_seconds(&tolerations, &taints), expected, "{tolerations:?}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Controllers that keep the numbers policies are enforced by, and roles that are sums of others.
+//! Policy controllers: disruption budgets, resource quotas, aggregated ClusterRoles and admission policy type
+//! checks.
 
 pub(crate) mod budgets;
 pub(crate) mod quotas;

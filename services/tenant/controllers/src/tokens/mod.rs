@@ -1,6 +1,7 @@
-//! Service-account tokens that live in Secrets (KEP-2799): `secrets` fills them in, `cleaner` retires unused ones.
+//! Controllers for service account tokens in Secrets (KEP-2799): `secrets` populates them, and `cleaner`
+//! removes unused ones.
 //!
-//! Not here: the tokens of pods, which kubelets request from the API; checking a token (`tenant-auth`).
+//! Not here: pod tokens, which kubelets request from the API; token validation (`tenant-auth`).
 
 pub(crate) mod cleaner;
 pub(crate) mod secrets;
@@ -8,31 +9,35 @@ pub(crate) mod secrets;
 use api_machinery::Object;
 
 use crate::catalog::res;
-use crate::controller::{Change, Key};
-use crate::references::{References, mentions};
+use crate::controller::{ObjectChange, ObjectKey};
+use crate::references::{ReferenceIndex, body_contains};
 
-const TYPE: &str = "kubernetes.io/service-account-token";
+const TOKEN_SECRET_TYPE: &str = "kubernetes.io/service-account-token";
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
-/// The ServiceAccount that a Secret is a token of.
-pub(crate) fn account_of(secret: &Object) -> Option<Key> {
-    if !mentions(secret, TYPE) || secret.field("type")? != TYPE {
+/// Returns the ServiceAccount that a token Secret belongs to, or `None` for other Secrets.
+pub(crate) fn account_of(secret: &Object) -> Option<ObjectKey> {
+    if !body_contains(secret, TOKEN_SECRET_TYPE) || secret.field("type")? != TOKEN_SECRET_TYPE {
         return None;
     }
     let annotations = secret.field("metadata.annotations")?;
-    Some(Key::new(
+    Some(ObjectKey::new(
         res::SERVICE_ACCOUNTS,
         secret.header.namespace.as_deref()?,
         annotations[ACCOUNT_NAME].as_str()?,
     ))
 }
 
-/// Wakes the token Secrets that a change concerns; `secrets` has them by account.
-fn wake_secrets(secrets: &mut References, change: &Change<'_>, wake: &mut dyn FnMut(Key)) {
-    if change.of == res::SERVICE_ACCOUNTS {
-        secrets.to(&Key::of(change.of, change.object)).for_each(wake);
-    } else if change.of == res::SECRETS && !secrets.follow(change, account_of).is_empty() {
-        wake(Key::of(change.of, change.object));
+/// Enqueues the token Secrets that a change affects. `secrets` indexes them by ServiceAccount.
+fn enqueue_secrets(
+    secrets: &mut ReferenceIndex,
+    change: &ObjectChange<'_>,
+    enqueue: &mut dyn FnMut(ObjectKey),
+) {
+    if change.resource == res::SERVICE_ACCOUNTS {
+        secrets.referrers(&ObjectKey::for_object(change.resource, change.object)).for_each(enqueue);
+    } else if change.resource == res::SECRETS && !secrets.update(change, account_of).is_empty() {
+        enqueue(ObjectKey::for_object(change.resource, change.object));
     }
 }

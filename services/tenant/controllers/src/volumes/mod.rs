@@ -1,10 +1,11 @@
-//! Controllers of volumes and claims, and the readings they share.
+//! Controllers for PersistentVolumes and claims, and their shared helpers.
 //!
-//! In the order of a volume's life: `ephemeral` makes a pod's claims, `binder` finds a claim its volume or asks a
-//! provisioner (such as `local_path`) for one, `attach` brings it to a node, `expansion` sees it grow, `protection`
-//! keeps it while in use, and `binder` releases it.
+//! In the order of a volume's lifecycle: `ephemeral` creates a pod's claims, `binder` binds a claim to a
+//! volume or requests one from a provisioner such as `local_path`, `attach` attaches it to a node,
+//! `expansion` handles resizing, `protection` blocks its deletion while in use, and `binder` releases it.
 //!
-//! Not here: in-tree volume plugins and their migration to CSI; choosing a node (the scheduler); mounting (kubelets).
+//! Not here: in-tree volume plugins and their migration to CSI; node selection (the scheduler); mounting
+//! (kubelets).
 
 pub(crate) mod attach;
 pub(crate) mod binder;
@@ -16,29 +17,30 @@ pub(crate) mod protection;
 use api_machinery::{Document, Object};
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::res;
-use crate::controller::Key;
-use crate::draft::Draft;
-use crate::references::mentions;
-use crate::world::World;
+use crate::controller::ObjectKey;
+use crate::draft::ObjectDraft;
+use crate::references::body_contains;
 
-/// On a claim, by the scheduler: where its volume is to be made.
+/// Claim annotation, set by the scheduler: the node for which to provision the volume.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// On a claim, by the binder: who is to make its volume.
+/// Claim annotation, set by the binder: the provisioner that should create the volume.
 const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// On a volume: who made it, and will delete it.
+/// Volume annotation: the provisioner that created the volume and will delete it.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const IS_DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
-const REQUESTED: &str = "spec.resources.requests.storage";
+const REQUESTED_STORAGE_PATH: &str = "spec.resources.requests.storage";
 
-/// The StorageClass of a claim or a volume. A claim without one takes the default; an empty one is a choice.
+/// Returns the StorageClass of a claim or volume. For a claim, `None` means the default class and an empty
+/// name explicitly means no class.
 fn class_of(object: &Document) -> Option<&str> {
     object
         .annotation("volume.beta.kubernetes.io/storage-class")
         .or_else(|| object.get_str("spec.storageClassName"))
 }
 
-/// A volume's `claimRef`.
+/// Returns the `claimRef` that binds a volume to `claim`.
 fn claim_reference(claim: &Document) -> Value {
     json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": claim.namespace(), "name": claim.name(),
@@ -46,30 +48,30 @@ fn claim_reference(claim: &Document) -> Value {
     })
 }
 
-/// The claim that a volume's `claimRef` names.
-fn claim_of(volume: &Object) -> Option<Key> {
+/// Returns the claim in a volume's `claimRef`.
+fn claim_of(volume: &Object) -> Option<ObjectKey> {
     let reference = volume.field("spec.claimRef").filter(Value::is_object)?;
     let text = |name: &str| reference[name].as_str().unwrap_or_default();
-    Some(Key::new(res::CLAIMS, text("namespace"), text("name")))
+    Some(ObjectKey::new(res::CLAIMS, text("namespace"), text("name")))
 }
 
-/// The volume of a claim, if both agree that they are bound.
-fn bound_volume<'a>(world: &'a World, claim: &Draft<'_>) -> Option<Draft<'a>> {
-    let volume = Draft::named(world, res::VOLUMES, claim.text("spec.volumeName"))?;
+/// Returns a claim's volume if both objects record the binding.
+fn bound_volume<'a>(cache: &'a InformerCache, claim: &ObjectDraft<'_>) -> Option<ObjectDraft<'a>> {
+    let volume = ObjectDraft::load_by_name(cache, res::VOLUMES, claim.text("spec.volumeName"))?;
     (claim.text("status.phase") == "Bound" && volume.text("spec.claimRef.uid") == claim.uid())
         .then_some(volume)
 }
 
-/// A volume of a pod that has a claim behind it.
+/// A pod volume that is backed by a claim.
 struct ClaimUse {
-    claim: Key,
+    claim: ObjectKey,
     /// The `volumeClaimTemplate` of a generic ephemeral volume.
     template: Option<Value>,
 }
 
 impl ClaimUse {
     fn all(pod: &Object) -> Vec<ClaimUse> {
-        if !mentions(pod, "\"claimName\"") && !mentions(pod, "\"volumeClaimTemplate\"") {
+        if !body_contains(pod, "\"claimName\"") && !body_contains(pod, "\"volumeClaimTemplate\"") {
             return Vec::new();
         }
         let Some(Value::Array(volumes)) = pod.field("spec.volumes") else { return Vec::new() };
@@ -79,19 +81,23 @@ impl ClaimUse {
                 Some(_) => format!("{}-{}", pod.header.name, volume["name"].as_str()?),
                 None => volume["persistentVolumeClaim"]["claimName"].as_str()?.to_owned(),
             };
-            Some(ClaimUse { claim: Key::new(res::CLAIMS, pod.header.namespace.as_deref()?, &name), template })
+            Some(ClaimUse {
+                claim: ObjectKey::new(res::CLAIMS, pod.header.namespace.as_deref()?, &name),
+                template,
+            })
         };
         volumes.iter().filter_map(read).collect()
     }
 
-    /// Whether `claim` is the one meant. An ephemeral volume's must be the pod's own: its name could be anybody's.
-    fn means(&self, pod: &Object, claim: &Object) -> bool {
+    /// Returns true if this volume uses `claim`. For an ephemeral volume the pod must own the claim, because
+    /// an unrelated claim could have the same name.
+    fn refers_to(&self, pod: &Object, claim: &Object) -> bool {
         let is_own = || claim.controller().is_some_and(|owner| owner.uid == pod.header.uid.to_string());
         *self.claim.name == *claim.header.name && (self.template.is_none() || is_own())
     }
 }
 
-/// The claims that a pod names.
-fn claims_of(pod: &Object) -> Vec<Key> {
+/// Returns the claims that a pod refers to.
+fn claims_of(pod: &Object) -> Vec<ObjectKey> {
     ClaimUse::all(pod).into_iter().map(|used| used.claim).collect()
 }

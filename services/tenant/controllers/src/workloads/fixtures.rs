@@ -1,41 +1,42 @@
-//! Test support: a workload called `web`, and the part of scheduler and kubelet in a [`Scene`].
+//! Test support: creates a workload called `web`, and simulates the scheduler and kubelet in a
+//! [`ControllerFixture`].
 
 use base_clock::rfc3339;
 use futures::FutureExt;
 use serde_json::{Value, json};
-use tenant_client::{Api, DeleteOptions, Propagation};
+use tenant_client::{ApiClient, DeleteOptions, PropagationPolicy};
 
 use crate::catalog::{ResourceId, res};
 use crate::controller::Controller;
-use crate::scene::{Scene, merged};
+use crate::test_fixture::{ControllerFixture, merged};
 
-/// With `spec` merged into a selector and a template of the image `one`.
+/// Returns a workload with a selector and a template for the image `one`, with `spec` merged in.
 pub(crate) fn workload(spec: Value) -> Value {
     let usual = json!({"spec": {"selector": {"matchLabels": {"app": "web"}},
         "template": {"metadata": {"labels": {"app": "web"}}}}});
     merged(merged(usual, image("one")), json!({"spec": spec}))
 }
 
-/// The patch that gives a workload another template.
+/// Returns a patch that changes a workload's image.
 pub(crate) fn image(name: &str) -> Value {
     json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": name}]}}}})
 }
 
-impl<C: Controller> Scene<C> {
-    pub fn with_workload(controller: C, of: ResourceId, spec: Value) -> Scene<C> {
-        let mut scene = Scene::new(controller);
-        scene.put(of, "web", workload(spec));
-        scene
+impl<C: Controller> ControllerFixture<C> {
+    pub fn with_workload(controller: C, resource: ResourceId, spec: Value) -> ControllerFixture<C> {
+        let mut fixture = ControllerFixture::new(controller);
+        fixture.put(resource, "web", workload(spec));
+        fixture
     }
-    /// Pods that have neither ended nor been deleted.
+    /// Returns the pods that are neither terminated nor being deleted.
     pub fn active_pods(&self) -> Vec<String> {
         let active = self
-            .world
+            .cache
             .all(res::PODS)
-            .filter(|pod| !self.world.is_deleting(pod) && !self.world.state(pod).is_over());
+            .filter(|pod| !self.cache.is_deleting(pod) && !self.cache.pod_state(pod).is_terminated());
         active.map(|pod| pod.header.name.to_string()).collect()
     }
-    /// Binds a pod, to `n0` unless it is pinned, and makes it ready.
+    /// Binds a pod to its pinned node or to `n0`, and makes it ready.
     pub fn start_pod(&mut self, name: &str) {
         let pod = self.read(res::PODS, name);
         let required =
@@ -49,7 +50,7 @@ impl<C: Controller> Scene<C> {
             self.edit(res::PODS, name, patch);
         }
     }
-    pub fn end_pod(&mut self, name: &str, exit_code: i64) {
+    pub fn terminate_pod(&mut self, name: &str, exit_code: i64) {
         let container = json!({"name": "c", "state": {"terminated": {"exitCode": exit_code}}});
         let phase = if exit_code == 0 { "Succeeded" } else { "Failed" };
         self.edit(
@@ -59,7 +60,7 @@ impl<C: Controller> Scene<C> {
         );
     }
     /// Starts a pod, or finishes its deletion.
-    pub fn tend_pod(&mut self, name: &str) {
+    pub fn simulate_kubelet(&mut self, name: &str) {
         let metadata = &self.read(res::PODS, name)["metadata"];
         if metadata["deletionTimestamp"].is_null() {
             self.start_pod(name);
@@ -67,23 +68,25 @@ impl<C: Controller> Scene<C> {
             self.remove(res::PODS, name);
         }
     }
-    /// Lets controller and kubelets work until nothing changes any more.
+    /// Runs the controller and the simulated kubelets until nothing changes.
     pub fn run_pods(&mut self) {
         for _ in 0..200 {
             let before = self.api.revision();
-            self.settle();
-            self.names(res::PODS).iter().for_each(|name| self.tend_pod(name));
+            self.reconcile_until_idle();
+            self.names(res::PODS).iter().for_each(|name| self.simulate_kubelet(name));
             if self.api.revision() == before {
                 return;
             }
         }
         panic!("pods are created and deleted without converging");
     }
-    /// As a user would: finalizers and grace periods hold.
-    pub fn delete(&mut self, of: ResourceId, name: &str, propagation: Propagation) {
-        let (key, options) =
-            (self.key(of, name), DeleteOptions { propagation: Some(propagation), ..Default::default() });
-        let gvr = &self.world.catalog().get(of).gvr;
+    /// Deletes an object through the API, so that finalizers and grace periods apply.
+    pub fn delete(&mut self, resource: ResourceId, name: &str, propagation: PropagationPolicy) {
+        let (key, options) = (
+            self.key(resource, name),
+            DeleteOptions { propagation: Some(propagation), ..Default::default() },
+        );
+        let gvr = &self.cache.catalog().get(resource).gvr;
         let delete =
             || self.api.delete(gvr, Some(&key.namespace), &key.name, options.clone()).now_or_never().unwrap();
         while let Err(status) = delete() {
@@ -91,17 +94,22 @@ impl<C: Controller> Scene<C> {
         }
         self.sync();
     }
-    /// `status reason: message`; empty if there is no such condition.
-    pub fn condition_of(&self, of: ResourceId, name: &str, kind: &str) -> String {
-        let object = self.read(of, name);
+    /// Returns a condition as `status reason: message`, or an empty string if it is absent.
+    pub fn condition_of(&self, resource: ResourceId, name: &str, kind: &str) -> String {
+        let object = self.read(resource, name);
         let found =
-            object["status"]["conditions"].as_array().into_iter().flatten().find(|one| one["type"] == kind);
-        let words = found
-            .map(|one| ["status", "reason", "message"].map(|field| one[field].as_str().unwrap_or_default()));
-        words.map(|[status, reason, message]| format!("{status} {reason}: {message}")).unwrap_or_default()
+            object["status"]["conditions"].as_array().into_iter().flatten().find(|item| item["type"] == kind);
+        let parts = found.map(|item| {
+            ["status", "reason", "message"].map(|field| item[field].as_str().unwrap_or_default())
+        });
+        parts.map(|[status, reason, message]| format!("{status} {reason}: {message}")).unwrap_or_default()
     }
     #[track_caller]
-    pub fn assert_said(&self, start: &str) {
-        assert!(self.events.iter().any(|event| event.starts_with(start)), "{start:?} in {:#?}", self.events);
+    pub fn assert_event(&self, prefix: &str) {
+        assert!(
+            self.events.iter().any(|event| event.starts_with(prefix)),
+            "{prefix:?} in {:#?}",
+            self.events
+        );
     }
 }

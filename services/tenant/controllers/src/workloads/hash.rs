@@ -1,13 +1,13 @@
-//! Hashes of templates, for names and labels.
+//! Computes pod template hashes for object names and labels.
 
 use serde_json::Value;
 
 /// 32-bit FNV-1a.
-struct Fnv(u32);
+struct FnvHasher(u32);
 
-impl Fnv {
-    fn new() -> Fnv {
-        Fnv(0x811c_9dc5)
+impl FnvHasher {
+    fn new() -> FnvHasher {
+        FnvHasher(0x811c_9dc5)
     }
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
@@ -16,18 +16,18 @@ impl Fnv {
     }
 }
 
-/// Of a pod template: the same for templates that mean the same, whatever the order of their fields. A
-/// `collision` count makes another of it.
+/// Hashes a pod template. Field order and null fields do not affect the result. A `collision` count produces
+/// a different hash.
 pub(crate) fn template(template: &Value, collision: Option<i64>) -> String {
-    let mut hash = Fnv::new();
+    let mut hash = FnvHasher::new();
     feed(&mut hash, template);
     if let Some(count) = collision {
         hash.write(count.to_string().as_bytes());
     }
-    safe(&hash.0.to_string())
+    safe_encode(&hash.0.to_string())
 }
 
-fn feed(hash: &mut Fnv, value: &Value) {
+fn feed(hash: &mut FnvHasher, value: &Value) {
     match value {
         Value::Object(map) => {
             let mut members: Vec<_> = map.iter().filter(|(_, value)| !value.is_null()).collect();
@@ -53,20 +53,22 @@ fn feed(hash: &mut Fnv, value: &Value) {
     }
 }
 
-/// In letters that spell no words.
-pub(crate) fn safe(text: &str) -> String {
+/// Encodes `text` in an alphabet without vowels, so that it cannot spell words.
+pub(crate) fn safe_encode(text: &str) -> String {
     const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     text.bytes().map(|byte| char::from(LETTERS[usize::from(byte) % LETTERS.len()])).collect()
 }
 
-/// Equal but for absent and null, which mean the same.
-pub(crate) fn same(a: &Value, b: &Value) -> bool {
+/// Compares two values, treating null and absent fields as equal.
+pub(crate) fn semantically_equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) => {
-            a.iter().all(|(key, value)| same(value, b.get(key).unwrap_or(&Value::Null)))
+            a.iter().all(|(key, value)| semantically_equal(value, b.get(key).unwrap_or(&Value::Null)))
                 && b.iter().all(|(key, value)| value.is_null() || a.contains_key(key))
         }
-        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(a, b)),
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| semantically_equal(a, b))
+        }
         _ => a == b,
     }
 }
@@ -77,16 +79,16 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn fnv_is_fnv() {
-        for (text, wanted) in [("", 0x811c_9dc5), ("a", 0xe40c_292c), ("foobar", 0xbf9c_f968)] {
-            let mut hash = Fnv::new();
+    fn fnv_matches_reference_values() {
+        for (text, expected) in [("", 0x811c_9dc5), ("a", 0xe40c_292c), ("foobar", 0xbf9c_f968)] {
+            let mut hash = FnvHasher::new();
             hash.write(text.as_bytes());
-            assert_eq!(hash.0, wanted, "{text:?}");
+            assert_eq!(hash.0, expected, "{text:?}");
         }
     }
 
     #[test]
-    fn a_hash_is_of_the_meaning() {
+    fn hash_ignores_field_order_and_nulls() {
         let hash = |value: Value| template(&value, None);
         assert_eq!(hash(json!({"a": 1, "b": {"c": null}})), hash(json!({"b": {}, "a": 1})));
         assert_ne!(hash(json!({"a": [1, 2]})), hash(json!({"a": [2, 1]})));
@@ -96,13 +98,13 @@ mod tests {
 
     #[test]
     fn null_is_absent() {
-        for (a, b, wanted) in [
+        for (a, b, expected) in [
             (json!({"a": null}), json!({}), true),
             (json!({"a": {"b": null}}), json!({"a": {}}), true),
             (json!({"a": [1]}), json!({"a": [1, 2]}), false),
             (json!({"a": 1}), json!({}), false),
         ] {
-            assert_eq!(same(&a, &b), wanted, "{a} {b}");
+            assert_eq!(semantically_equal(&a, &b), expected, "{a} {b}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Controllers that make pods.
+//! Workload controllers, which create and delete pods.
 
 pub(crate) mod cron;
 pub(crate) mod daemon;

@@ -1,107 +1,121 @@
-//! Which objects are whose: adoption and release by selector and controller reference.
+//! Adopts and releases objects based on selectors and controller references.
 //!
-//! An object with another controller is never touched, so workloads whose selectors overlap do not fight.
-//! Source: the design proposal "ControllerRef".
+//! An object that has another controller is never changed, so workloads with overlapping selectors do not
+//! conflict.
+//!
+//! Upstream: `pkg/controller/controller_ref_manager.go`; the design proposal "ControllerRef".
 
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
 use super::job::FINALIZER;
-use super::pods::{MOMENT, is_brand_new};
+use super::pods::{RECREATE_DELAY, is_just_created};
 
-/// Wakes the controller, of the resource `of`, of an object that changed; for an orphan, whoever would adopt it.
-pub(super) fn wake(world: &World, change: &Change<'_>, of: ResourceId, wake: &mut dyn FnMut(Key)) {
-    if change.of == of {
-        return wake(Key::of(of, change.object));
+/// Enqueues the controlling owner of a changed object if it belongs to `resource`. For an orphan, enqueues
+/// every owner that could adopt it.
+pub(super) fn enqueue_owners(
+    cache: &InformerCache,
+    change: &ObjectChange<'_>,
+    resource: ResourceId,
+    enqueue: &mut dyn FnMut(ObjectKey),
+) {
+    if change.resource == resource {
+        return enqueue(ObjectKey::for_object(resource, change.object));
     }
-    if world.count(of) == 0 {
+    if cache.count(resource) == 0 {
         return;
     }
     let header = &change.object.header;
     let namespace = header.namespace.as_deref().unwrap_or_default();
     let (new, old) = (change.object.controller(), change.old.and_then(|old| old.controller()));
     for owner in new.into_iter().chain(old.filter(|_| old != new)) {
-        if owner.kind == world.catalog().get(of).gvk.kind {
-            wake(Key::new(of, namespace, &owner.name));
+        if owner.kind == cache.catalog().get(resource).gvk.kind {
+            enqueue(ObjectKey::new(resource, namespace, &owner.name));
         }
     }
     let is_same = old.is_none() && change.old.is_some_and(|old| old.header.labels == header.labels);
-    if new.is_none() && !is_same && change.kind != ChangeKind::Gone {
-        world.selecting(of, change.object).for_each(|owner| wake(Key::of(of, owner)));
+    if new.is_none() && !is_same && change.kind != ChangeKind::Deleted {
+        cache
+            .selecting(resource, change.object)
+            .for_each(|owner| enqueue(ObjectKey::for_object(resource, owner)));
     }
 }
 
-/// A warning in the place of a `child` that its owner would release at once and then make again, for ever.
-pub(super) fn refuse_stray(
-    world: &World,
-    (of, owner): (ResourceId, &Object),
+/// Returns a warning Event if the owner's selector does not match `child`. Such a child must not be created,
+/// because the owner would release and recreate it forever.
+pub(super) fn selector_mismatch_event(
+    cache: &InformerCache,
+    (resource, owner): (ResourceId, &Object),
     child: &Document,
-) -> Option<Action> {
-    world.selector(owner).filter(|selector| !selector.matches(&child.labels()))?;
+) -> Option<ReconcileAction> {
+    cache.selector(owner).filter(|selector| !selector.matches(&child.labels()))?;
     let text = "the selector does not match the objects that would be created: recreate this object with a selector \
      that has no controller-managed label, such as pod-template-hash or controller-revision-hash";
-    let about = convert::regarding(&world.catalog().get(of).gvk, owner);
-    Some(Action::Event(about, EventText::warning("FailedCreate", text)))
+    let regarding = convert::regarding(&cache.catalog().get(resource).gvk, owner);
+    Some(ReconcileAction::Event(regarding, EventText::warning("FailedCreate", text)))
 }
 
-/// The objects of the resource `children` that `owner` controls; or, if it has to adopt or release some first, the
-/// plan for that. `accepts` is a further condition beside the selector.
+/// Returns the objects of the resource `children` that `owner` controls. If some must first be adopted or
+/// released, returns the plan for that as the error. `accepts` is an additional filter besides the selector.
 pub(super) fn claim<'a>(
-    world: &'a World,
-    (of, owner): (ResourceId, &Object),
+    cache: &'a InformerCache,
+    (owner_resource, owner): (ResourceId, &Object),
     children: ResourceId,
     accepts: impl Fn(&Object) -> bool,
-    now: Now,
-) -> Result<Vec<&'a Arc<Object>>, Plan> {
-    // Validation refuses a selector of everything; nothing may be done in its name.
-    let selector = world.selector(owner).filter(|one| !one.is_everything()).ok_or_else(Plan::nothing)?;
+    now: ClockReading,
+) -> Result<Vec<&'a Arc<Object>>, ReconcilePlan> {
+    // Validation rejects a selector that matches everything, so never act on one.
+    let selector =
+        cache.selector(owner).filter(|item| !item.is_everything()).ok_or_else(ReconcilePlan::empty)?;
     let matches = |child: &Object| selector.matches(&child.header.labels) && accepts(child);
     let namespace = owner.header.namespace.as_deref().unwrap_or_default();
-    let (own, strays): (Vec<_>, Vec<_>) = world
+    let (own, mismatched): (Vec<_>, Vec<_>) = cache
         .controlled_by(children, namespace, &owner.header.uid)
         .into_iter()
         .partition(|child| matches(child));
-    if world.is_deleting(owner) {
+    if cache.is_deleting(owner) {
         return Ok(own);
     }
-    // A webhook that rewrites labels makes every new child a stray.
-    if strays.iter().any(|child| is_brand_new(child, now)) {
-        return Err(Plan::after(MOMENT));
+    // A webhook that rewrites labels can make every new child mismatch. Wait, to avoid a busy loop.
+    if mismatched.iter().any(|child| is_just_created(child, now)) {
+        return Err(ReconcilePlan::after(RECREATE_DELAY));
     }
-    let (resource, uid) = (world.catalog().get(of), owner.header.uid.to_string());
+    let (resource, uid) = (cache.catalog().get(owner_resource), owner.header.uid.to_string());
     let others = |child: &Object| -> Vec<Value> {
-        child.header.owners.iter().filter(|one| one.uid != uid).map(|one| json!(one)).collect()
+        child.header.owners.iter().filter(|item| item.uid != uid).map(|item| json!(item)).collect()
     };
     let release =
-        |child| convert::patch_metadata(world, children, child, json!({"ownerReferences": others(child)}));
-    let mut plan = Plan::nothing();
-    plan.each(strays.into_iter().map(|child| release(child)));
+        |child| convert::patch_metadata(cache, children, child, json!({"ownerReferences": others(child)}));
+    let mut plan = ReconcilePlan::empty();
+    plan.push_concurrent(mismatched.into_iter().map(|child| release(child)));
 
     let is_orphan =
-        |child: &&Arc<Object>| child.controller().is_none() && matches(child) && !world.is_deleting(child);
+        |child: &&Arc<Object>| child.controller().is_none() && matches(child) && !cache.is_deleting(child);
     let adopt = |child: &Arc<Object>| {
         let mut owners = others(child);
         owners.push(convert::controller_reference(&resource.gvk, owner));
         let mut metadata = json!({"ownerReferences": owners});
-        if of == res::JOBS {
-            let kept = child.header.finalizers.iter().map(|one| &**one).filter(|one| *one != FINALIZER);
+        if owner_resource == res::JOBS {
+            let kept = child.header.finalizers.iter().map(|item| &**item).filter(|item| *item != FINALIZER);
             metadata["finalizers"] = kept.chain([FINALIZER]).collect();
         }
-        convert::patch_metadata(world, children, child, metadata)
+        convert::patch_metadata(cache, children, child, metadata)
     };
-    let adoptions: Vec<Action> = world.within(children, namespace).filter(is_orphan).map(adopt).collect();
+    let adoptions: Vec<ReconcileAction> =
+        cache.in_namespace(children, namespace).filter(is_orphan).map(adopt).collect();
     if !adoptions.is_empty() {
-        // What an owner adopts after its deletion, the garbage collector deletes.
-        plan.push(convert::require(world, of, owner));
-        plan.each(adoptions);
+        // Check that the owner still exists, because the garbage collector would delete objects adopted by a
+        // deleted owner.
+        plan.push(convert::require(cache, owner_resource, owner));
+        plan.push_concurrent(adoptions);
     }
-    if plan.is_nothing() { Ok(own) } else { Err(plan) }
+    if plan.has_no_actions() { Ok(own) } else { Err(plan) }
 }

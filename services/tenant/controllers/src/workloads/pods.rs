@@ -1,54 +1,57 @@
-//! What controllers read of a pod, and how they make one.
+//! Reads pod state for controllers, and builds pods from templates.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvk, Object};
-use api_reconcile::{Action, Plan, Spread};
+use api_reconcile::{ReconcileAction, ReconcilePlan, SlowStartBatch};
 use base_clock::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::Now;
+use crate::controller::ClockReading;
 use crate::convert::{self, controller_reference, seconds_between};
-use crate::world::World;
 
-/// Pods made or deleted in one round, as upstream: a wrong number in `replicas` should take a while.
-pub(crate) const BURST: usize = 500;
-/// And what their templates may come to together, since a plan holds them all.
-const BURST_BYTES: usize = 2 << 20;
-/// The pause before something that went wrong as soon as it was made is made again. Upstream's client is held to 20
-/// requests a second; nothing else would keep a loop here from doing that thousands of times.
-pub(crate) const MOMENT: Duration = Duration::from_secs(1);
+/// Maximum pods created or deleted in one reconcile, as upstream. It limits how fast a mistaken `replicas`
+/// value takes effect.
+pub(crate) const BURST_REPLICAS: usize = 500;
+/// Maximum total size of the pods created in one reconcile, because the plan holds them all in memory.
+const MAX_BURST_BYTES: usize = 2 << 20;
+/// Delay before recreating an object that failed immediately after its creation. Upstream's client is limited
+/// to 20 requests per second. Here, nothing else would stop a controller from repeating this thousands of
+/// times.
+pub(crate) const RECREATE_DELAY: Duration = Duration::from_secs(1);
 
-/// One pod, as a workload's plan sees it.
+/// A cached pod together with its state, as used by workload controllers.
 #[derive(Clone, Copy)]
-pub(crate) struct Pod<'a> {
+pub(crate) struct WorkloadPod<'a> {
     pub object: &'a Arc<Object>,
     pub state: PodState,
     pub deleting: bool,
 }
 
-impl<'a> Pod<'a> {
-    pub fn all(world: &World, objects: Vec<&'a Arc<Object>>) -> Vec<Pod<'a>> {
-        let read = |object: &'a Arc<Object>| Pod {
+impl<'a> WorkloadPod<'a> {
+    pub fn all(cache: &InformerCache, objects: Vec<&'a Arc<Object>>) -> Vec<WorkloadPod<'a>> {
+        let read = |object: &'a Arc<Object>| WorkloadPod {
             object,
-            state: world.state(object),
-            deleting: world.is_deleting(object),
+            state: cache.pod_state(object),
+            deleting: cache.is_deleting(object),
         };
         objects.into_iter().map(read).collect()
     }
     pub fn is_active(&self) -> bool {
-        !self.deleting && !self.state.is_over()
+        !self.deleting && !self.state.is_terminated()
     }
     pub fn is_terminating(&self) -> bool {
-        self.deleting && !self.state.is_over()
+        self.deleting && !self.state.is_terminated()
     }
-    /// Upstream's order of who goes first when there are too many. `crowd` is how many siblings share its node.
-    pub fn usefulness(&self, crowd: usize, now: Now) -> impl Ord + use<> {
-        // Ages within a power of two of each other count as equal, so that a scale-down spreads over cohorts.
+    /// Returns upstream's sort key for scale-down; the lowest is deleted first. `pods_on_node` is the number
+    /// of related pods on the same node.
+    pub fn deletion_rank(&self, pods_on_node: usize, now: ClockReading) -> impl Ord + use<> {
+        // Compare ages on a logarithmic scale, so that a scale-down is spread over pods of similar age.
         let age = |at: Timestamp| (now.wall.as_nanosecond() - at.as_nanosecond()).checked_ilog2();
         let PodState { bound, phase, ready, ready_since, deletion_cost, restarts, .. } = self.state;
         let (created, uid) = (age(self.object.header.created), self.object.header.uid);
@@ -57,7 +60,7 @@ impl<'a> Pod<'a> {
             phase,
             ready,
             deletion_cost,
-            Reverse(crowd),
+            Reverse(pods_on_node),
             ready_since.map(age),
             Reverse(restarts),
             created,
@@ -66,25 +69,26 @@ impl<'a> Pod<'a> {
     }
 }
 
-/// What the [`World`] keeps of each pod beside its header, so that a plan over thousands parses none.
+/// The fields that the [`InformerCache`] extracts from each pod, so that a plan over thousands of pods parses
+/// none of them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PodState {
-    pub phase: Phase,
+    pub phase: PodPhase,
     pub bound: bool,
     pub ready: bool,
     pub evicted: bool,
     pub ready_since: Option<Timestamp>,
-    /// Since when somebody other than its kubelet has meant to delete it.
+    /// The time at which a component other than the kubelet marked the pod as a disruption target.
     pub disrupted_since: Option<Timestamp>,
-    /// Of all its containers together.
+    /// The sum of the restart counts of all containers.
     pub restarts: i64,
     pub deletion_cost: i32,
-    /// In an indexed Job.
+    /// The completion index, for pods of an Indexed Job.
     pub index: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub(crate) enum PodPhase {
     #[default]
     Pending,
     Unknown,
@@ -94,48 +98,49 @@ pub(crate) enum Phase {
 }
 
 impl PodState {
-    pub fn of(view: &PodView) -> PodState {
+    pub fn from_view(view: &PodView) -> PodState {
         let number = |name: &str| view.metadata.annotations.as_ref()?.get(name)?.parse::<i32>().ok();
         let holds = |kind: &str| view.condition(kind).filter(|condition| condition.status == "True");
         let disruption =
-            holds("DisruptionTarget").filter(|one| one.reason.as_deref() != Some("TerminationByKubelet"));
+            holds("DisruptionTarget").filter(|item| item.reason.as_deref() != Some("TerminationByKubelet"));
         let containers = view.status.container_statuses.iter().chain(&view.status.init_container_statuses);
         PodState {
             phase: match view.phase() {
-                "Unknown" => Phase::Unknown,
-                "Running" => Phase::Running,
-                "Succeeded" => Phase::Succeeded,
-                "Failed" => Phase::Failed,
-                _ => Phase::Pending,
+                "Unknown" => PodPhase::Unknown,
+                "Running" => PodPhase::Running,
+                "Succeeded" => PodPhase::Succeeded,
+                "Failed" => PodPhase::Failed,
+                _ => PodPhase::Pending,
             },
             bound: !view.node().is_empty(),
             ready: view.is_ready(),
             evicted: view.status.reason.as_deref() == Some("Evicted"),
             ready_since: holds("Ready").and_then(|ready| ready.last_transition_time),
-            disrupted_since: disruption.and_then(|one| one.last_transition_time),
+            disrupted_since: disruption.and_then(|item| item.last_transition_time),
             restarts: containers.flatten().map(|status| status.restart_count).sum(),
             deletion_cost: number("controller.kubernetes.io/pod-deletion-cost").unwrap_or(0),
             index: number("batch.kubernetes.io/job-completion-index").filter(|at| *at >= 0).map(i64::from),
         }
     }
-    pub fn is_over(&self) -> bool {
-        matches!(self.phase, Phase::Succeeded | Phase::Failed)
+    pub fn is_terminated(&self) -> bool {
+        matches!(self.phase, PodPhase::Succeeded | PodPhase::Failed)
     }
-    /// Ready for `min_ready_seconds`. If time alone is missing, `plan` looks again then.
-    pub fn is_available(&self, min_ready_seconds: i64, now: Now, plan: &mut Plan) -> bool {
+    /// Returns true if the pod has been ready for `min_ready_seconds`. If it is ready but not for long
+    /// enough, schedules a requeue in `plan`.
+    pub fn is_available(&self, min_ready_seconds: i64, now: ClockReading, plan: &mut ReconcilePlan) -> bool {
         if min_ready_seconds <= 0 {
             return self.ready;
         }
         let Some(since) = self.ready_since else { return false };
         let left = min_ready_seconds - seconds_between(since, now.wall);
         if left > 0 {
-            plan.again(Duration::from_secs(left.unsigned_abs()));
+            plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
         }
         left <= 0
     }
 }
 
-/// The few fields that decide anything; everything else of a pod is skipped unparsed.
+/// The pod fields that controllers need. All other fields are skipped when parsing.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct PodView {
@@ -196,22 +201,22 @@ pub(crate) struct ContainerStatus {
 }
 
 impl PodView {
-    /// A pod that cannot be read counts as one that has no status yet.
-    pub fn of(pod: &Object) -> PodView {
+    /// Parses a pod. A pod that cannot be parsed is treated as having no status yet.
+    pub fn from_object(pod: &Object) -> PodView {
         serde_json::from_slice(pod.body()).unwrap_or_default()
     }
     pub fn phase(&self) -> &str {
         self.status.phase.as_deref().unwrap_or("Pending")
     }
-    pub fn is_over(&self) -> bool {
+    pub fn is_terminated(&self) -> bool {
         matches!(self.phase(), "Succeeded" | "Failed")
     }
     pub fn node(&self) -> &str {
         self.spec.node_name.as_deref().unwrap_or_default()
     }
-    /// All addresses, the main one first.
+    /// Returns all pod IPs, with the primary one first.
     pub fn ips(&self) -> Vec<String> {
-        let listed = self.status.pod_ips.iter().flatten().map(|one| one.ip.clone());
+        let listed = self.status.pod_ips.iter().flatten().map(|item| item.ip.clone());
         let ips: Vec<String> = listed.filter(|ip| !ip.is_empty()).collect();
         if ips.is_empty() {
             self.status.pod_ip.clone().filter(|ip| !ip.is_empty()).into_iter().collect()
@@ -227,7 +232,7 @@ impl PodView {
     }
 }
 
-/// A pod as `template` (a PodTemplateSpec) says, controlled by `owner`. The API names it.
+/// Builds a pod from `template` (a PodTemplateSpec), controlled by `owner`. The API generates its name.
 pub(crate) fn from_template(template: Option<&Value>, gvk: &Gvk, owner: &Object) -> Document {
     let empty = Value::Null;
     let template = template.unwrap_or(&empty);
@@ -248,39 +253,39 @@ pub(crate) fn from_template(template: Option<&Value>, gvk: &Gvk, owner: &Object)
     pod
 }
 
-/// How many pods of `owner` one round may make.
-pub(crate) fn burst(owner: &Object) -> usize {
-    (BURST_BYTES / owner.body().len()).clamp(1, BURST)
+/// Returns the maximum number of pods that one reconcile may create for `owner`.
+pub(crate) fn burst_limit(owner: &Object) -> usize {
+    (MAX_BURST_BYTES / owner.body().len()).clamp(1, BURST_REPLICAS)
 }
 
-/// Made in this very second; see [`MOMENT`].
-pub(crate) fn is_brand_new(object: &Object, now: Now) -> bool {
+/// Returns true if the object was created in the current second. See [`RECREATE_DELAY`].
+pub(crate) fn is_just_created(object: &Object, now: ClockReading) -> bool {
     seconds_between(object.header.created, now.wall) == 0
 }
 
-/// Creates and deletes of pods, with the Events that their owner gets for them.
+/// Returns an action that creates and deletes pods and records Events on their owner.
 pub(crate) fn resize(
-    world: &World,
-    (of, owner): (ResourceId, &Object),
+    cache: &InformerCache,
+    (resource, owner): (ResourceId, &Object),
     creates: Vec<Document>,
-    deletes: &[Pod<'_>],
-) -> Option<Action> {
+    deletes: &[WorkloadPod<'_>],
+) -> Option<ReconcileAction> {
     if creates.is_empty() && deletes.is_empty() {
         return None;
     }
     if let Some(warning) =
-        creates.first().and_then(|pod| super::owners::refuse_stray(world, (of, owner), pod))
+        creates.first().and_then(|pod| super::owners::selector_mismatch_event(cache, (resource, owner), pod))
     {
-        return resize(world, (of, owner), Vec::new(), deletes).or(Some(warning));
+        return resize(cache, (resource, owner), Vec::new(), deletes).or(Some(warning));
     }
-    let pods = &world.catalog().get(res::PODS).gvr;
-    Some(Action::Spread(Spread {
-        regarding: Some(convert::regarding(&world.catalog().get(of).gvk, owner)),
+    let pods = &cache.catalog().get(res::PODS).gvr;
+    Some(ReconcileAction::SlowStart(SlowStartBatch {
+        regarding: Some(convert::regarding(&cache.catalog().get(resource).gvk, owner)),
         creates: creates
             .into_iter()
             .map(|pod| (pods.clone(), Some(pod.namespace().to_owned()), pod))
             .collect(),
-        deletes: deletes.iter().map(|pod| convert::deletion(world, res::PODS, pod.object)).collect(),
+        deletes: deletes.iter().map(|pod| convert::deletion(cache, res::PODS, pod.object)).collect(),
         created: ("SuccessfulCreate", "Created pod: "),
         create_failed: ("FailedCreate", "Error creating: "),
         deleted: ("SuccessfulDelete", "Deleted pod: "),

@@ -1,25 +1,32 @@
-//! The metrics APIs, built in and aggregated, and autoscalers on them.
+//! Tests the built-in and aggregated metrics APIs, and autoscalers that use them.
 
 use std::sync::Mutex;
 
-use base_net::pki::{Profile, YEAR};
-use tenant_outbound::testing::{OneNode, TlsServer};
+use base_net::pki::{CertificateProfile, YEAR};
+use tenant_outbound::testing::{FakeNodeDialer, TlsServer};
 
 use super::*;
 
 const AUTOSCALERS: Gvr = Gvr::new("autoscaling", "v2", "horizontalpodautoscalers");
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
-/// A cluster whose node `n1`, kubelet and pods alike, answers requests by their path.
-async fn start_serving(answer: impl Fn(&str) -> Value + Send + Sync + 'static) -> (Cluster, TlsServer) {
+/// Starts a cluster in which the kubelet and the pods of node `n1` respond to requests with `respond(path)`.
+async fn start_serving(respond: impl Fn(&str) -> Value + Send + Sync + 'static) -> (TestCluster, TlsServer) {
     let pki = ClusterPki::generate().unwrap();
-    let profile =
-        Profile { dns_names: vec!["n1".to_owned()], server: true, lifetime: YEAR, ..Profile::default() };
-    let server = TlsServer::with(&pki.ca().issue(&profile).unwrap(), pki.ca_pem(), None, move |request| {
-        http::Response::new(answer(request.uri().path()).to_string().into())
-    })
+    let profile = CertificateProfile {
+        dns_names: vec!["n1".to_owned()],
+        server: true,
+        lifetime: YEAR,
+        ..CertificateProfile::default()
+    };
+    let server = TlsServer::start_with_identity(
+        &pki.ca().issue(&profile).unwrap(),
+        pki.ca_pem(),
+        None,
+        move |request| http::Response::new(respond(request.uri().path()).to_string().into()),
+    )
     .await;
-    let cluster = start_with(pki, Some(OneNode::new("n1", server.address))).await;
+    let cluster = start_with(pki, Some(FakeNodeDialer::new("n1", server.address))).await;
     cluster.node("n1").await;
     cluster.create(&DEPLOYMENTS, "default", workload("Deployment", "web", json!({"replicas": 1}))).await;
     until!(
@@ -29,7 +36,7 @@ async fn start_serving(answer: impl Fn(&str) -> Value + Send + Sync + 'static) -
     (cluster, server)
 }
 
-async fn scales_to_three(cluster: &Cluster, metric: Value) {
+async fn scales_to_three(cluster: &TestCluster, metric: Value) {
     let autoscaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
         "spec": {"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
             "maxReplicas": 9, "metrics": [metric]}});
@@ -45,7 +52,7 @@ async fn scales_to_three(cluster: &Cluster, metric: Value) {
 }
 
 #[tokio::test]
-async fn a_kubelets_figures_are_served_and_scaled_by() {
+async fn kubelet_metrics_are_served_and_drive_autoscaling() {
     let summary = Arc::new(Mutex::new(Value::Null));
     let served = summary.clone();
     let (cluster, kubelet) = start_serving(move |_| served.lock().unwrap().clone()).await;
@@ -73,9 +80,9 @@ async fn a_kubelets_figures_are_served_and_scaled_by() {
     for path in ["namespaces/kube-system/pods", "pods?labelSelector=app%3Dother"] {
         assert_eq!(cluster.get(&format!("{METRICS}/{path}")).await["items"], json!([]), "{path}");
     }
-    let stranger = cluster.plane.client(UserInfo::service_account("default", "default"), None);
+    let unauthorized = cluster.plane.client(UserInfo::service_account("default", "default"), None);
     for (api, path, code) in [
-        (&stranger, "nodes", 403),
+        (&unauthorized, "nodes", 403),
         (&cluster.api, "namespaces/default/pods/foreign", 404),
         (&cluster.api, "pods?watch=true", 405),
         (&cluster.api, "pods?fieldSelector=spec.nodeName%3Dn1", 400),
@@ -88,7 +95,7 @@ async fn a_kubelets_figures_are_served_and_scaled_by() {
 }
 
 #[tokio::test]
-async fn a_tenants_own_servers_take_over() {
+async fn aggregated_metrics_servers_override_built_in_ones() {
     let (cluster, _server) = start_serving(|path| json!({"path": path, "items": [{"value": "30"}]})).await;
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "adapter"},

@@ -1,4 +1,4 @@
-//! A device, from the template to the next pod.
+//! Tests dynamic resource allocation, from a claim template to the reuse of a device by another pod.
 
 use super::*;
 
@@ -8,7 +8,7 @@ const TEMPLATES: Gvr = Gvr::new("resource.k8s.io", "v1", "resourceclaimtemplates
 const CLAIMS: Gvr = Gvr::new("resource.k8s.io", "v1", "resourceclaims");
 
 #[tokio::test(start_paused = true)]
-async fn a_device_goes_from_pod_to_pod_until_it_is_tainted() {
+async fn device_is_reused_by_next_pod_until_tainted() {
     let cluster = start_paused().await;
     cluster.node("n1").await;
     until!(
@@ -24,13 +24,13 @@ async fn a_device_goes_from_pod_to_pod_until_it_is_tainted() {
     let template = json!({"spec": {"devices": {"requests": [{"name": "r", "firstAvailable": [
         {"name": "two", "deviceClassName": "gpu", "count": 2},
         {"name": "part", "deviceClassName": "gpu", "capacity": {"requests": {"memory": "5Gi"}}}]}]}}});
-    for (of, kind, namespace, spec) in [
+    for (resource, kind, namespace, spec) in [
         (CLASSES, "DeviceClass", "", class),
         (DEVICE_SLICES, "ResourceSlice", "", slice),
         (TEMPLATES, "ResourceClaimTemplate", "default", template),
     ] {
         let object = json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": {"name": "gpu"}, "spec": spec});
-        cluster.create(&of, namespace, object).await;
+        cluster.create(&resource, namespace, object).await;
     }
     let pod = |name: &str| {
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
@@ -48,10 +48,13 @@ async fn a_device_goes_from_pod_to_pod_until_it_is_tainted() {
     assert_eq!(claim["metadata"]["finalizers"][0], "resource.kubernetes.io/delete-protection");
 
     cluster.create(&PODS, "default", pod("b")).await;
-    let why = "0/1 nodes are available: 1 cannot allocate all claims. still not schedulable, preemption: \
+    let reason = "0/1 nodes are available: 1 cannot allocate all claims. still not schedulable, preemption: \
         0/1 nodes are available: 1 Preemption is not helpful for scheduling.";
-    until!("the second pod is reported unschedulable", status("b").await["conditions"][0]["message"] == why);
-    cluster.delete(&PODS, "default", "a", Propagation::Background).await;
+    until!(
+        "the second pod is reported unschedulable",
+        status("b").await["conditions"][0]["message"] == reason
+    );
+    cluster.delete(&PODS, "default", "a", PropagationPolicy::Background).await;
     until!("the second runs", status("b").await["phase"] == "Running");
 
     device["taints"] = json!([{"key": "x.io/hot", "effect": "NoExecute"}]);

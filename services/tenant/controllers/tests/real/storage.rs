@@ -1,4 +1,4 @@
-//! Volumes, from the claim to the attachment.
+//! Tests the volume lifecycle, from claim to attachment.
 
 use super::*;
 
@@ -6,8 +6,8 @@ const CLAIMS: Gvr = Gvr::core("persistentvolumeclaims");
 const VOLUMES: Gvr = Gvr::core("persistentvolumes");
 const ATTACHMENTS: Gvr = Gvr::new("storage.k8s.io", "v1", "volumeattachments");
 
-/// A pod on the node `n1`, with the ephemeral volume whose claim is `p-v`.
-async fn pod_with_volume(cluster: &Cluster) {
+/// Creates a pod on the node `n1` with an ephemeral volume whose claim is `p-v`.
+async fn pod_with_volume(cluster: &TestCluster) {
     cluster.node("n1").await;
     let metadata = json!({"labels": {"kubernetes.io/hostname": "n1"},
         "annotations": {"volumes.kubernetes.io/controller-managed-attach-detach": "true"}});
@@ -26,7 +26,7 @@ async fn pod_with_volume(cluster: &Cluster) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_gets_a_local_path_that_grows_and_goes() {
+async fn local_path_volume_is_provisioned_expanded_and_deleted() {
     let cluster = start_paused().await;
     pod_with_volume(&cluster).await;
     cluster
@@ -38,7 +38,7 @@ async fn a_claim_gets_a_local_path_that_grows_and_goes() {
     );
     let claim = cluster.read(&CLAIMS, "default", "p-v").await;
     let volume = claim["spec"]["volumeName"].as_str().unwrap();
-    cluster.delete(&PODS, "default", "p", Propagation::Foreground).await;
+    cluster.delete(&PODS, "default", "p", PropagationPolicy::Foreground).await;
     let request = format!("local-path.roadstead.dev/{volume}");
     until!(
         "the node has the removal request",
@@ -62,13 +62,13 @@ async fn a_csi_volume_is_bound_attached_detached_and_released() {
     let attachments = async || cluster.api.list(&ATTACHMENTS, ListOptions::default()).await.unwrap().items;
     until!("the VolumeAttachment exists", attachments().await.len() == 1);
     let (name, attached) =
-        (&attachments().await[0].header.name, Patch::Merge(json!({"status": {"attached": true}})));
+        (&attachments().await[0].header.name, PatchRequest::Merge(json!({"status": {"attached": true}})));
     cluster.api.patch(&ATTACHMENTS, Some("status"), None, name, attached).await.unwrap();
     until!(
         "the node lists the volume as attached",
         cluster.read(&NODES, "", "n1").await["status"]["volumesAttached"][0].is_object()
     );
-    cluster.delete(&PODS, "default", "p", Propagation::Background).await;
+    cluster.delete(&PODS, "default", "p", PropagationPolicy::Background).await;
     until!("it is detached", attachments().await.is_empty());
     until!("it is released", cluster.read(&VOLUMES, "", "disk").await["status"]["phase"] == "Released");
 }

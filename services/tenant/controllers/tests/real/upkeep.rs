@@ -1,9 +1,9 @@
-//! Legacy tokens, the addresses of Services, storage versions, and what says that the loops run.
+//! Tests legacy tokens, Service IP addresses, storage version migration and component statuses.
 
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_legacy_token_is_good_while_its_secret_holds_it() {
+async fn legacy_token_is_valid_only_while_in_its_secret() {
     let cluster = start_paused().await;
     let (secrets, accounts) = (Gvr::core("secrets"), Gvr::core("serviceaccounts"));
     cluster
@@ -38,10 +38,10 @@ async fn a_legacy_token_is_good_while_its_secret_holds_it() {
         secret().await["metadata"]["labels"]["kubernetes.io/legacy-token-last-used"].is_string()
     );
 
-    for (since, wanted) in [(Some("2026-01-01"), &None), (None, &ci)] {
+    for (since, expected) in [(Some("2026-01-01"), &None), (None, &ci)] {
         let labels = json!({"kubernetes.io/legacy-token-invalid-since": since});
         cluster.merge(&secrets, "default", "s", json!({"metadata": {"labels": labels}})).await;
-        assert_eq!(&user(&first, &[]).await, wanted);
+        assert_eq!(&user(&first, &[]).await, expected);
     }
     let account = cluster.api.get(&accounts, Some("default"), "ci").await.unwrap();
     let forged = ClusterPki::generate().unwrap().issuer().sign_legacy(&account.header, "s").unwrap();
@@ -51,7 +51,7 @@ async fn a_legacy_token_is_good_while_its_secret_holds_it() {
     cluster.merge(&secrets, "default", "s", json!({"data": null})).await;
     let second = token().await;
     assert_eq!(user(&second, &[]).await, ci);
-    cluster.delete(&accounts, "default", "ci", Propagation::Background).await;
+    cluster.delete(&accounts, "default", "ci", PropagationPolicy::Background).await;
     assert_eq!(user(&second, &[]).await, None);
     until!("the Secret is deleted with its ServiceAccount", secret().await.is_null());
 }
@@ -60,7 +60,7 @@ async fn a_legacy_token_is_good_while_its_secret_holds_it() {
 async fn a_service_keeps_its_address_and_its_range() {
     let cluster = start_paused().await;
     let [cidrs, addresses] =
-        ["servicecidrs", "ipaddresses"].map(|of| Gvr::new("networking.k8s.io", "v1", of));
+        ["servicecidrs", "ipaddresses"].map(|resource| Gvr::new("networking.k8s.io", "v1", resource));
     let range = json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "more"},
         "spec": {"cidrs": ["10.200.0.0/24"]}});
     cluster.create(&cidrs, "", range).await;
@@ -69,11 +69,11 @@ async fn a_service_keeps_its_address_and_its_range() {
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
         "spec": {"clusterIP": "10.200.0.9", "ports": [{"port": 80}]}});
     cluster.create(&Gvr::core("services"), "default", service).await;
-    cluster.delete(&addresses, "", "10.200.0.9", Propagation::Background).await;
+    cluster.delete(&addresses, "", "10.200.0.9", PropagationPolicy::Background).await;
     until!("the IPAddress is recreated", cluster.read(&addresses, "", "10.200.0.9").await.is_object());
-    cluster.delete(&cidrs, "", "more", Propagation::Background).await;
+    cluster.delete(&cidrs, "", "more", PropagationPolicy::Background).await;
     until!("the ServiceCIDR is terminating", ready().await == "False");
-    cluster.delete(&Gvr::core("services"), "default", "web", Propagation::Background).await;
+    cluster.delete(&Gvr::core("services"), "default", "web", PropagationPolicy::Background).await;
     until!("the ServiceCIDR is deleted", cluster.read(&cidrs, "", "more").await.is_null());
 }
 
@@ -103,8 +103,8 @@ async fn custom_objects_are_migrated_to_a_new_storage_version() {
         cluster.read(&definitions, "", NAME).await["status"]["storedVersions"] == json!(["v2"])
     );
     let entry =
-        cluster.plane.registry().group().space().get(&store_mvcc::Key::new("example.com/widgets", "w"));
-    let stored = tenant_registry::object(&entry.unwrap()).unwrap();
+        cluster.plane.registry().group().space().get(&store_mvcc::StoreKey::new("example.com/widgets", "w"));
+    let stored = tenant_registry::object_from_entry(&entry.unwrap()).unwrap();
     assert_eq!((&*stored.header.api_version, stored.header.generation), ("example.com/v2", 1));
     assert_eq!(stored.field("spec"), Some(json!({"a": 1})));
 }

@@ -1,4 +1,4 @@
-//! A cluster in memory with all controllers running, and hands to poke it with.
+//! An in-memory cluster with all controllers running, and test helpers for it.
 #![allow(dead_code)]
 
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use api_machinery::Gvr;
 use base_clock::SharedClock;
 use serde_json::{Value, json};
 use tenant_client::fake::{FakeApi, TokioClock};
-use tenant_client::{Api, ListOptions, Patch, SharedApi};
-use tenant_controllers::{Config, Controllers};
+use tenant_client::{ApiClient, ListOptions, PatchRequest, SharedApi};
+use tenant_controllers::{ControllerManager, ControllerManagerConfig};
 use tokio_util::sync::CancellationToken;
 
 pub const PODS: Gvr = Gvr::core("pods");
@@ -32,39 +32,38 @@ pub const REQUESTS: Gvr = Gvr::new("certificates.k8s.io", "v1", "certificatesign
 pub const BUDGETS: Gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
 pub const QUOTAS: Gvr = Gvr::core("resourcequotas");
 
-pub struct Cluster {
+pub struct FakeCluster {
     pub api: FakeApi,
     pub clock: SharedClock,
     pub stop: CancellationToken,
 }
 
-impl Drop for Cluster {
+impl Drop for FakeCluster {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-pub fn config() -> Config {
-    Config::new("cell-1", "-----BEGIN CERTIFICATE-----\n")
+pub fn config() -> ControllerManagerConfig {
+    ControllerManagerConfig::new("cell-1", "-----BEGIN CERTIFICATE-----\n")
 }
 
-pub fn cluster() -> Cluster {
+pub fn cluster() -> FakeCluster {
     cluster_with(config())
 }
 
-pub fn cluster_with(config: Config) -> Cluster {
+pub fn cluster_with(config: ControllerManagerConfig) -> FakeCluster {
     let clock = TokioClock::shared();
     let api = FakeApi::new(clock.clone());
     let stop = CancellationToken::new();
     let shared: SharedApi = Arc::new(api.clone());
-    tokio::spawn(Controllers::run(move |_| shared.clone(), clock.clone(), config, stop.clone()));
-    Cluster { api, clock, stop }
+    tokio::spawn(ControllerManager::run(move |_| shared.clone(), clock.clone(), config, stop.clone()));
+    FakeCluster { api, clock, stop }
 }
 
-impl Cluster {
-    /// Runs every pod that appears, as a kubelet would: Running, Ready, with an address. Pods that are being
-    /// deleted go away.
-    /// Ends with the cluster, or when the token is cancelled.
+impl FakeCluster {
+    /// Simulates a kubelet: makes every new pod Running and Ready with an IP address, and removes terminating
+    /// pods. Stops with the cluster, or when the returned token is canceled.
     pub fn run_pods(&self) -> CancellationToken {
         let (api, stop) = (self.api.clone(), self.stop.child_token());
         let handle = stop.clone();
@@ -96,7 +95,7 @@ impl Cluster {
                     if image == "task" {
                         value["status"] = json!({"phase": "Succeeded"});
                     }
-                    let patch = Patch::Merge(json!({"status": value["status"]}));
+                    let patch = PatchRequest::Merge(json!({"status": value["status"]}));
                     let _ = api.patch(&PODS, Some("status"), Some(namespace), &header.name, patch).await;
                 }
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -111,18 +110,18 @@ impl Cluster {
             "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}}),
         );
     }
-    pub fn read(&self, of: &Gvr, name: &str) -> Value {
-        self.api.read(of, "d", name).unwrap_or(Value::Null)
+    pub fn read(&self, resource: &Gvr, name: &str) -> Value {
+        self.api.read(resource, "d", name).unwrap_or(Value::Null)
     }
-    pub fn names(&self, of: &Gvr) -> Vec<String> {
-        let names = self.api.all(of).into_iter();
+    pub fn names(&self, resource: &Gvr) -> Vec<String> {
+        let names = self.api.all(resource).into_iter();
         names.filter_map(|object| Some(object["metadata"]["name"].as_str()?.to_owned())).collect()
     }
-    pub fn count(&self, of: &Gvr) -> usize {
-        self.api.all(of).len()
+    pub fn count(&self, resource: &Gvr) -> usize {
+        self.api.all(resource).len()
     }
-    pub async fn patch(&self, of: &Gvr, name: &str, patch: Value) {
-        self.api.patch(of, None, Some("d"), name, Patch::Merge(patch)).await.unwrap();
+    pub async fn patch(&self, resource: &Gvr, name: &str, patch: Value) {
+        self.api.patch(resource, None, Some("d"), name, PatchRequest::Merge(patch)).await.unwrap();
     }
     pub fn events(&self, reason: &str) -> Vec<String> {
         let events = self.api.all(&EVENTS).into_iter().filter(|event| event["reason"] == reason);

@@ -1,8 +1,10 @@
-//! HorizontalPodAutoscalers as `autoscaling/v1` sees them: with one metric, and all else in annotations.
+//! Converts HorizontalPodAutoscalers between `autoscaling/v2` and `autoscaling/v1`, which has one metric and
+//! keeps everything else in annotations.
 //!
-//! What the annotations hold is in v1's own form, which is flat, and for the behaviour in that of upstream's
-//! internals: clients and backups have them, so they are what upstream writes (`pkg/apis/autoscaling/v1`,
-//! `conversion.go`).
+//! The annotations use the flat v1 format, and upstream's internal format for `behavior`. Clients and backups
+//! contain them, so they must match upstream.
+//!
+//! Upstream: `pkg/apis/autoscaling/v1/conversion.go`.
 
 use api_machinery::Document;
 use serde_json::{Map, Value, json};
@@ -12,11 +14,11 @@ const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// Where v2 has what v1 calls otherwise.
-type Names = &'static [(&'static str, &'static str)];
+/// Pairs of a v2 field path and the corresponding v1 field name.
+type FieldMapping = &'static [(&'static str, &'static str)];
 
-/// By the member of a metric that holds them: what is wanted, and what was measured.
-const FORMS: [(&str, Names, Names); 5] = [
+/// For each metric source: its field name, the mapping of its target and the mapping of its current value.
+const METRIC_MAPPINGS: [(&str, FieldMapping, FieldMapping); 5] = [
     (
         "resource",
         &[
@@ -93,14 +95,14 @@ const FORMS: [(&str, Names, Names); 5] = [
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
-    Wanted,
-    Measured,
+enum MetricPart {
+    Target,
+    Current,
 }
 
 pub(super) fn to_v1(document: &mut Document) {
     for annotation in [METRICS, CURRENT_METRICS, CONDITIONS, BEHAVIOR] {
-        forget(document, annotation);
+        take_annotation(document, annotation);
     }
     let mut hidden = Map::new();
     let mut hide = |key: &str, value: Value| hidden.insert(key.to_owned(), Value::from(value.to_string()));
@@ -110,17 +112,20 @@ pub(super) fn to_v1(document: &mut Document) {
     }
     metrics.retain(|metric| cpu_utilization(metric).is_none());
     if !metrics.is_empty() {
-        hide(METRICS, metrics.iter().map(|metric| flat(metric, Side::Wanted)).collect());
+        hide(METRICS, metrics.iter().map(|metric| metric_to_v1(metric, MetricPart::Target)).collect());
     }
     if let Some(behavior) = document.remove("spec.behavior") {
-        hide(BEHAVIOR, recased(behavior, char::to_ascii_uppercase));
+        hide(BEHAVIOR, recase_fields(behavior, char::to_ascii_uppercase));
     }
     let current = take_list(document.0.get_mut("status"), "currentMetrics");
     if let Some(percent) = current.iter().filter_map(cpu_utilization).next_back() {
         document.set("status.currentCPUUtilizationPercentage", percent);
     }
     if !current.is_empty() {
-        hide(CURRENT_METRICS, current.iter().map(|metric| flat(metric, Side::Measured)).collect());
+        hide(
+            CURRENT_METRICS,
+            current.iter().map(|metric| metric_to_v1(metric, MetricPart::Current)).collect(),
+        );
     }
     let conditions = take_list(document.0.get_mut("status"), "conditions");
     if !conditions.is_empty() {
@@ -132,15 +137,17 @@ pub(super) fn to_v1(document: &mut Document) {
 }
 
 pub(super) fn to_v2(document: &mut Document) {
-    // What cannot be read says nothing.
-    let mut shown = |key: &str| -> Option<Value> { serde_json::from_str(&forget(document, key)?).ok() };
-    let (metrics, current) = (shown(METRICS), shown(CURRENT_METRICS));
-    let (conditions, behavior) = (shown(CONDITIONS), shown(BEHAVIOR));
+    // Annotations that cannot be parsed are ignored.
+    let mut parse_annotation =
+        |key: &str| -> Option<Value> { serde_json::from_str(&take_annotation(document, key)?).ok() };
+    let (metrics, current) = (parse_annotation(METRICS), parse_annotation(CURRENT_METRICS));
+    let (conditions, behavior) = (parse_annotation(CONDITIONS), parse_annotation(BEHAVIOR));
     let list = |value: Option<Value>| match value {
         Some(Value::Array(items)) => items,
         _ => Vec::new(),
     };
-    let mut all: Vec<Value> = list(metrics).iter().map(|metric| deep(metric, Side::Wanted)).collect();
+    let mut all: Vec<Value> =
+        list(metrics).iter().map(|metric| metric_to_v2(metric, MetricPart::Target)).collect();
     if let Some(percent) = document.remove("spec.targetCPUUtilizationPercentage") {
         let target = json!({"type": "Utilization", "averageUtilization": percent});
         all.push(json!({"type": "Resource", "resource": {"name": "cpu", "target": target}}));
@@ -148,14 +155,15 @@ pub(super) fn to_v2(document: &mut Document) {
     if !all.is_empty() {
         document.set("spec.metrics", all);
     }
-    if let Some(behavior) = behavior.map(|behavior| recased(behavior, char::to_ascii_lowercase))
+    if let Some(behavior) = behavior.map(|behavior| recase_fields(behavior, char::to_ascii_lowercase))
         && behavior.as_object().is_some_and(|members| !members.is_empty())
     {
         document.set("spec.behavior", behavior);
     }
-    let mut all: Vec<Value> = list(current).iter().map(|metric| deep(metric, Side::Measured)).collect();
+    let mut all: Vec<Value> =
+        list(current).iter().map(|metric| metric_to_v2(metric, MetricPart::Current)).collect();
     let percent = document.remove("status.currentCPUUtilizationPercentage");
-    // The annotation knows more, where it is there.
+    // Prefer the annotation if it exists, because it has more detail.
     if let Some(percent) = percent.filter(|_| all.is_empty()) {
         let current = json!({"averageUtilization": percent});
         all.push(json!({"type": "Resource", "resource": {"name": "cpu", "current": current}}));
@@ -168,8 +176,8 @@ pub(super) fn to_v2(document: &mut Document) {
     }
 }
 
-/// Takes an annotation out, and the map with the last one.
-fn forget(document: &mut Document, key: &str) -> Option<String> {
+/// Removes and returns an annotation. Also removes the map if it becomes empty.
+fn take_annotation(document: &mut Document, key: &str) -> Option<String> {
     let annotations = document.get_mut("metadata.annotations")?.as_object_mut()?;
     let found = annotations.remove(key)?;
     if annotations.is_empty() {
@@ -185,7 +193,7 @@ fn take_list(object: Option<&mut Value>, name: &str) -> Vec<Value> {
     }
 }
 
-/// The one thing that v1 has a field for.
+/// Returns the CPU utilization of a metric, the only metric that v1 has a field for.
 fn cpu_utilization(metric: &Value) -> Option<i64> {
     let resource = metric.get("resource")?;
     let is_cpu = metric["type"] == "Resource" && resource["name"] == "cpu";
@@ -193,12 +201,12 @@ fn cpu_utilization(metric: &Value) -> Option<i64> {
     is_cpu.then(|| target.get("averageUtilization")?.as_i64()).flatten()
 }
 
-/// A metric of v2 as v1 has it.
-fn flat(metric: &Value, side: Side) -> Value {
+/// Converts a v2 metric to v1.
+fn metric_to_v1(metric: &Value, side: MetricPart) -> Value {
     let mut flat = json!({"type": metric["type"]});
-    for (member, wanted, measured) in FORMS {
+    for (member, target_fields, current_fields) in METRIC_MAPPINGS {
         let Some(source) = metric.get(member) else { continue };
-        let names = if side == Side::Wanted { wanted } else { measured };
+        let names = if side == MetricPart::Target { target_fields } else { current_fields };
         let found = names.iter().filter_map(|(deep, name)| {
             let value = source.pointer(&format!("/{}", deep.replace('.', "/")))?;
             Some(((*name).to_owned(), value.clone()))
@@ -208,19 +216,19 @@ fn flat(metric: &Value, side: Side) -> Value {
     flat
 }
 
-/// A metric of v1 as v2 has it.
-fn deep(metric: &Value, side: Side) -> Value {
+/// Converts a v1 metric to v2.
+fn metric_to_v2(metric: &Value, side: MetricPart) -> Value {
     let mut whole = Document::default();
     whole.set("type", metric["type"].clone());
-    for (member, wanted, measured) in FORMS {
+    for (member, target_fields, current_fields) in METRIC_MAPPINGS {
         let Some(source) = metric.get(member) else { continue };
-        let names = if side == Side::Wanted { wanted } else { measured };
+        let names = if side == MetricPart::Target { target_fields } else { current_fields };
         for (deep, name) in names {
             if let Some(value) = source.get(name) {
                 whole.set(&format!("{member}.{deep}"), value.clone());
             }
         }
-        if side == Side::Measured {
+        if side == MetricPart::Current {
             continue;
         }
         let has = |name: &str| source.get(name).is_some_and(|value| !value.is_null());
@@ -230,7 +238,7 @@ fn deep(metric: &Value, side: Side) -> Value {
             "external" if has("targetValue") => "Value",
             _ => "AverageValue",
         };
-        // Upstream's v1 has a value there whether anybody gave one or not.
+        // Upstream's v1 always writes `targetValue`, even if it was not set.
         let target = format!("{member}.target");
         if member == "object" && kind == "AverageValue" && source["targetValue"] == "0" {
             whole.remove(&format!("{target}.value"));
@@ -240,19 +248,19 @@ fn deep(metric: &Value, side: Side) -> Value {
     whole.into_value()
 }
 
-/// With the first letter of every name changed, and without what is null.
-fn recased(value: Value, case: fn(&char) -> char) -> Value {
+/// Changes the case of the first letter of every field name and drops null values.
+fn recase_fields(value: Value, case: fn(&char) -> char) -> Value {
     match value {
         Value::Object(members) => {
             let members = members.into_iter().filter(|(_, value)| !value.is_null());
             let renamed = members.map(|(name, value)| {
                 let mut letters = name.chars();
                 let first = letters.next().map(|first| case(&first));
-                (first.into_iter().chain(letters).collect(), recased(value, case))
+                (first.into_iter().chain(letters).collect(), recase_fields(value, case))
             });
             Value::Object(renamed.collect())
         }
-        Value::Array(items) => items.into_iter().map(|item| recased(item, case)).collect(),
+        Value::Array(items) => items.into_iter().map(|item| recase_fields(item, case)).collect(),
         other => other,
     }
 }
@@ -262,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_lost_on_the_way_there_and_back() {
+    fn v2_round_trips_through_v1() {
         let metrics = json!([
             {"type": "Object", "object": {"describedObject": {"kind": "Service", "name": "s"}, "metric": {"name": "m"},
                 "target": {"type": "AverageValue", "averageValue": "5"}}},

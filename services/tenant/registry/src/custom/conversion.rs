@@ -1,8 +1,9 @@
-//! Asking a definition's webhook what objects look like in another version.
+//! Calls a CRD's conversion webhook.
 //!
-//! One call carries all objects of a list. The answer is not believed where it would matter: an object keeps
-//! its name, uid and all other metadata but labels and annotations. Facts:
-//! `apiextensions-apiserver/pkg/apiserver/conversion/webhook_converter.go`.
+//! One call converts all objects of a list. The response is not trusted with metadata: an object keeps its
+//! name, UID and all other metadata except labels and annotations.
+//!
+//! Upstream: `apiextensions-apiserver/pkg/apiserver/conversion/webhook_converter.go`.
 
 use std::time::Duration;
 
@@ -11,50 +12,56 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request};
 use serde_json::{Map, Value, json};
-use tenant_admission::in_clients_words;
-use tenant_outbound::{Destination, Limits};
+use tenant_admission::client_error_message;
+use tenant_outbound::{CallLimits, Destination};
 use uuid::Uuid;
 
 use super::definition::CustomResource;
 use crate::registry::Registry;
 
-/// As upstream's client has it. A request that waits for it holds its seat that long at most.
+/// The same timeout as upstream's client. It also limits how long a waiting request holds its flow control
+/// seat.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// A list comes back in one piece: as much as this process would hold of it anyway.
-const RESPONSE_BYTES: usize = 64 << 20;
+/// Maximum size of a response. A list is converted in one call, and this process would hold that much of it
+/// in memory anyway.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 impl Registry {
-    /// `documents` in version `wanted` (`example.com/v2`), which none of them is in.
-    pub(super) async fn convert(
+    /// Converts `documents` to `desired_version` (such as `example.com/v2`). None of them may already be in
+    /// that version.
+    pub(super) async fn convert_by_webhook(
         &self,
         custom: &CustomResource,
-        wanted: &str,
+        desired_version: &str,
         documents: Vec<Document>,
     ) -> Result<Vec<Document>, Status> {
         let Some(first) = documents.first() else { return Ok(documents) };
-        let what = format!("conversion webhook for {}, Kind={}", first.api_version(), first.kind());
-        let failed = |why: String| Status::internal(format!("{what} failed: {why}"));
+        let prefix = format!("conversion webhook for {}, Kind={}", first.api_version(), first.kind());
+        let failed = |detail: String| Status::internal(format!("{prefix} failed: {detail}"));
         let uid = Uuid::new_v4().to_string();
-        let answer = self.ask(custom, wanted, &uid, &documents).await.map_err(failed)?;
-        let converted = objects_of(answer, &uid).map_err(failed)?;
+        let response =
+            self.call_conversion_webhook(custom, desired_version, &uid, &documents).await.map_err(failed)?;
+        let converted = converted_objects(response, &uid).map_err(failed)?;
         if converted.len() != documents.len() {
-            let (got, asked) = (converted.len(), documents.len());
-            return Err(Status::internal(format!("{what} returned {got} objects, expected {asked}")));
+            let (got, expected) = (converted.len(), documents.len());
+            return Err(Status::internal(format!("{prefix} returned {got} objects, expected {expected}")));
         }
         let mut done = Vec::with_capacity(documents.len());
         for (at, (before, after)) in documents.iter().zip(converted).enumerate() {
-            let checked = check(before, after, wanted);
-            done.push(checked.map_err(|why| {
-                Status::internal(format!("{what} returned invalid converted object at index {at}: {why}"))
+            let checked = check_converted(before, after, desired_version);
+            done.push(checked.map_err(|detail| {
+                Status::internal(format!(
+                    "{prefix} returned invalid converted object at index {at}: {detail}"
+                ))
             })?);
         }
         Ok(done)
     }
 
-    async fn ask(
+    async fn call_conversion_webhook(
         &self,
         custom: &CustomResource,
-        wanted: &str,
+        desired_version: &str,
         uid: &str,
         documents: &[Document],
     ) -> Result<Value, String> {
@@ -69,7 +76,7 @@ impl Registry {
         let outbound = self.outbound.get().ok_or("outbound connections are not configured on this server")?;
         let review = json!({
             "kind": "ConversionReview", "apiVersion": format!("apiextensions.k8s.io/{version}"),
-            "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": documents},
+            "request": {"uid": uid, "desiredAPIVersion": desired_version, "objects": documents},
         });
         let target = destination.target(&format!("timeout={}s", TIMEOUT.as_secs()));
         let shown = format!("Post \"{}{target}\"", destination.base());
@@ -80,13 +87,13 @@ impl Registry {
             .header(ACCEPT, "application/json, */*")
             .body(Bytes::from(review.to_string()))
             .map_err(|cause| format!("{shown}: {cause}"))?;
-        let limits = Limits { timeout: TIMEOUT, response_bytes: RESPONSE_BYTES };
-        let answer = outbound.call(&destination, request, limits).await;
-        let answer = answer.map_err(|cause| format!("{shown}: {cause}"))?;
-        if !answer.status().is_success() {
-            return Err(in_clients_words(&answer));
+        let limits = CallLimits { timeout: TIMEOUT, response_bytes: MAX_RESPONSE_BYTES };
+        let response = outbound.call(&destination, request, limits).await;
+        let response = response.map_err(|cause| format!("{shown}: {cause}"))?;
+        if !response.status().is_success() {
+            return Err(client_error_message(&response));
         }
-        let review: Value = serde_json::from_slice(answer.body()).map_err(|cause| cause.to_string())?;
+        let review: Value = serde_json::from_slice(response.body()).map_err(|cause| cause.to_string())?;
         let kind =
             (review["apiVersion"].as_str().unwrap_or_default(), review["kind"].as_str().unwrap_or_default());
         let expected = format!("apiextensions.k8s.io/{version}");
@@ -101,7 +108,7 @@ impl Registry {
 }
 
 /// The objects of a `ConversionReview`'s response.
-fn objects_of(mut review: Value, uid: &str) -> Result<Vec<Value>, String> {
+fn converted_objects(mut review: Value, uid: &str) -> Result<Vec<Value>, String> {
     let v1 = review["apiVersion"] == "apiextensions.k8s.io/v1";
     let response = &mut review["response"];
     if !response.is_object() {
@@ -123,30 +130,33 @@ fn objects_of(mut review: Value, uid: &str) -> Result<Vec<Value>, String> {
     }
 }
 
-/// The converted object, with the metadata it had before but for labels and annotations.
-fn check(before: &Document, after: Value, wanted: &str) -> Result<Document, String> {
+/// Validates a converted object and restores its original metadata, except for labels and annotations.
+fn check_converted(before: &Document, after: Value, desired_version: &str) -> Result<Document, String> {
     let mut after = Document::from_value(after).ok_or("the converted value is not an object")?;
-    if after.api_version() != wanted {
-        return Err(format!("invalid groupVersion (expected {wanted}, received {})", after.api_version()));
+    if after.api_version() != desired_version {
+        return Err(format!(
+            "invalid groupVersion (expected {desired_version}, received {})",
+            after.api_version()
+        ));
     }
     if after.kind() != before.kind() {
         return Err(format!("invalid kind (expected {}, received {})", before.kind(), after.kind()));
     }
-    for (what, had, has) in [
+    for (field, had, has) in [
         ("name", before.name(), after.name()),
         ("namespace", before.namespace(), after.namespace()),
         ("UID", before.uid(), after.uid()),
     ] {
         if had != has {
-            return Err(format!("must have the same {what}: {had} != {has}"));
+            return Err(format!("must have the same {field}: {had} != {has}"));
         }
     }
-    let Some(Value::Object(said)) = after.0.remove("metadata") else {
+    let Some(Value::Object(returned_metadata)) = after.0.remove("metadata") else {
         return Err("missing metadata in converted object".to_owned());
     };
     let mut metadata = before.metadata().cloned().unwrap_or_default();
     for part in ["labels", "annotations"] {
-        match said.get(part) {
+        match returned_metadata.get(part) {
             None | Some(Value::Null) => {
                 metadata.remove(part);
             }
@@ -168,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_checked() {
+    fn converted_objects_are_validated() {
         let before = json!({"apiVersion": "e.com/v1", "kind": "W", "metadata": {"name": "a", "uid": "u",
             "labels": {"x": "1"}, "annotations": {"y": "1"}, "resourceVersion": "7"}});
         let before = Document::from_value(before).unwrap();
@@ -179,7 +189,7 @@ mod tests {
             *changed.pointer_mut(pointer).unwrap() = value;
             changed
         };
-        for (after, wanted) in [
+        for (after, expected) in [
             (
                 good.clone(),
                 Ok(json!({"name": "a", "uid": "u", "labels": {"x": "2"}, "resourceVersion": "7"})),
@@ -197,10 +207,10 @@ mod tests {
             ),
             (json!([]), Err("the converted value is not an object")),
         ] {
-            let got = check(&before, after, "e.com/v2");
+            let got = check_converted(&before, after, "e.com/v2");
             assert_eq!(
                 got.map(|after| Value::Object(after.metadata().cloned().unwrap())),
-                wanted.map_err(str::to_owned)
+                expected.map_err(str::to_owned)
             );
         }
     }
@@ -208,15 +218,15 @@ mod tests {
     #[test]
     fn responses_are_read_as_upstream_reads_them() {
         let review = |response: Value| json!({"apiVersion": "apiextensions.k8s.io/v1", "response": response});
-        for (response, wanted) in [
+        for (response, expected) in [
             (json!({"uid": "u", "result": {"status": "Success"}, "convertedObjects": [1]}), Ok(1)),
             (json!(null), Err("no response provided")),
             (json!({"uid": "v"}), Err("expected response.uid=\"u\", got \"v\"")),
             (json!({"uid": "u", "result": {"status": "Failure", "message": "no way"}}), Err("no way")),
             (json!({"uid": "u", "result": {}}), Err("response.result.status was '', not 'Success'")),
         ] {
-            let got = objects_of(review(response), "u").map(|objects| objects.len());
-            assert_eq!(got, wanted.map_err(str::to_owned));
+            let got = converted_objects(review(response), "u").map(|objects| objects.len());
+            assert_eq!(got, expected.map_err(str::to_owned));
         }
     }
 }

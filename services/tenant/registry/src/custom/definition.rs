@@ -1,169 +1,173 @@
-//! One CustomResourceDefinition, as far as requests need it.
+//! The parts of a CustomResourceDefinition that are needed to serve requests.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use api_kinds::discovery::version_priority;
-use api_kinds::{ResourceInfo, Subresource, Text, kinds};
+use api_kinds::{ResourceInfo, StaticStr, Subresource, kinds};
 use api_machinery::{Document, Gvk, Gvr, Object, Status};
-use api_structural::{Dialect, Published};
+use api_structural::{OpenApiVersion, PublishOptions};
 use serde_json::Value;
 use serde_json::value::RawValue;
-use store_mvcc::{Entry, Memo};
+use store_mvcc::{MemoSlot, StoredEntry};
 use uuid::Uuid;
 
-use super::schema::Schema;
-use crate::registry::object;
+use super::schema::CrdSchema;
+use crate::registry::object_from_entry;
 
-/// A definition with the custom resources it makes.
-pub(crate) struct Definition {
-    spec: Arc<Spec>,
+/// A parsed CRD and the custom resources that it defines.
+pub(crate) struct ParsedCrd {
+    spec: Arc<CrdSpec>,
     resources: Vec<Arc<CustomResource>>,
 }
 
-/// One custom resource in one version, which is served or at least stored.
+/// One version of a custom resource. The version is served, or it is the storage version.
 pub struct CustomResource {
     info: ResourceInfo,
-    pub(super) spec: Arc<Spec>,
-    /// Which of the versions.
-    at: usize,
+    pub(super) spec: Arc<CrdSpec>,
+    /// Index into `spec.versions`.
+    version_index: usize,
     terminating: bool,
-    memo: Memo,
+    memo: MemoSlot,
 }
 
-/// What does not change without the definition's spec: taken over from one look to the next, and
-/// with it the schemas that were compiled.
-pub(super) struct Spec {
+/// Data that depends only on the CRD's spec. It is reused across catalog rebuilds, together with its compiled
+/// schemas.
+pub(super) struct CrdSpec {
     uid: Uuid,
     generation: i64,
-    /// The definition, for schemas nobody asked for yet.
+    /// The CRD object, from which schemas are compiled on demand.
     source: Arc<Object>,
     pub(super) group: String,
-    pub(super) versions: Vec<Version>,
-    /// Which of the versions is stored.
+    pub(super) versions: Vec<CrdVersion>,
+    /// Index of the storage version in `versions`.
     pub(super) storage: usize,
-    /// `spec.conversion.webhook`, where the strategy is `Webhook`.
+    /// `spec.conversion.webhook`, if the conversion strategy is `Webhook`.
     pub(super) webhook: Option<Value>,
 }
 
-pub(super) struct Version {
+pub(super) struct CrdVersion {
     pub(super) name: String,
     served: bool,
     deprecation: Option<String>,
     status: bool,
-    scale: Option<Scale>,
+    scale: Option<ScaleFieldPaths>,
     columns: Vec<Value>,
-    /// Path as selectors name it: `spec.host`.
+    /// Selectable field paths as written in selectors, such as `spec.host`.
     selectable: Vec<String>,
-    /// Compiled when the first request needs it: an idle cluster with hundreds of definitions has none.
-    schema: OnceLock<Option<Schema>>,
+    /// Compiled on first use, so an idle cluster with hundreds of CRDs holds no compiled schemas.
+    schema: OnceLock<Option<CrdSchema>>,
 }
 
-/// Where the fields of the scale subresource are, as paths without the leading dot.
+/// The field paths of the scale subresource, without the leading dot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Scale {
+pub struct ScaleFieldPaths {
     pub spec_replicas: String,
     pub status_replicas: String,
     pub selector: Option<String>,
 }
 
 const VERBS: [&str; 8] = ["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
-/// What discovery shows while the definition is being deleted; the verbs work all the same, since whoever holds
-/// an object back with a finalizer must be able to let go of it.
-const LAST_VERBS: [&str; 5] = ["delete", "deletecollection", "get", "list", "watch"];
+/// The verbs that discovery lists while the CRD is being deleted. Updates still work, because controllers
+/// must be able to remove their finalizers.
+const TERMINATING_VERBS: [&str; 5] = ["delete", "deletecollection", "get", "list", "watch"];
 const SUBRESOURCE_VERBS: [&str; 3] = ["get", "patch", "update"];
 
-impl Definition {
-    /// `before` is the same definition at an earlier look. Somebody waits meanwhile, perhaps for hundreds of them: what
-    /// is large in a definition is left for later.
-    pub(super) fn read(entry: &Entry, before: Option<&Definition>) -> Result<Definition, Status> {
-        let source = object(entry)?;
-        let document = api_structural::outline(source.body()).map(Document);
+impl ParsedCrd {
+    /// Parses a stored CRD. `before` is the same CRD from the previous catalog. A request may be waiting for
+    /// hundreds of CRDs to be parsed, so their large parts are parsed lazily.
+    pub(super) fn read(entry: &StoredEntry, before: Option<&ParsedCrd>) -> Result<ParsedCrd, Status> {
+        let source = object_from_entry(entry)?;
+        let document = api_structural::parse_without_schemas(source.body()).map(Document);
         let document =
             document.ok_or_else(|| Status::internal("failed to parse a stored CustomResourceDefinition"))?;
         let (uid, generation) = (source.header.uid, source.header.generation);
         let known = before.map(|before| &before.spec).filter(|known| known.uid == uid);
-        let spec = match known.filter(|known| known.generation == generation || known.is_of(&source)) {
+        let spec = match known.filter(|known| known.generation == generation || known.has_same_spec(&source))
+        {
             Some(known) => known.clone(),
-            None => Arc::new(Spec::read(source, &document)),
+            None => Arc::new(CrdSpec::read(source, &document)),
         };
         let resources = resources(&spec, &document);
-        Ok(Definition { spec, resources })
+        Ok(ParsedCrd { spec, resources })
     }
 
-    /// Its custom resource in every version that is served, and in the one that is stored: somebody must be able
-    /// to clean up. Nothing before its names were accepted.
+    /// Returns the resource in every served version, and in the storage version, which cleanup needs. Empty
+    /// until the CRD's names are accepted.
     pub(super) fn resources(&self) -> &[Arc<CustomResource>] {
         &self.resources
     }
 }
 
-impl Spec {
-    fn read(source: Arc<Object>, document: &Document) -> Spec {
+impl CrdSpec {
+    fn read(source: Arc<Object>, document: &Document) -> CrdSpec {
         let group = document.get_str("spec.group").unwrap_or_default().to_owned();
         let kind = document.get_str("spec.names.kind").unwrap_or_default();
         let listed = document.get_array("spec.versions");
-        let versions: Vec<Version> =
-            listed.iter().map(|one| Version::read(one, &group, kind, listed)).collect();
+        let versions: Vec<CrdVersion> =
+            listed.iter().map(|one| CrdVersion::read(one, &group, kind, listed)).collect();
         let storage = listed.iter().position(|one| one["storage"] == true).unwrap_or_default();
         let by_webhook = document.get_str("spec.conversion.strategy") == Some("Webhook");
         let webhook = document.get("spec.conversion.webhook").filter(|_| by_webhook).cloned();
         let (uid, generation) = (source.header.uid, source.header.generation);
-        Spec { uid, generation, source, group, versions, storage, webhook }
+        CrdSpec { uid, generation, source, group, versions, storage, webhook }
     }
 
-    /// Whether the definition still has this spec: its deletion is a new generation, and changes nothing.
-    fn is_of(&self, definition: &Object) -> bool {
+    /// Returns true if `definition` still has this spec. Deleting a CRD increments its generation without
+    /// changing the spec.
+    fn has_same_spec(&self, definition: &Object) -> bool {
         #[derive(serde::Deserialize)]
-        struct Body<'a> {
+        struct SpecOnly<'a> {
             #[serde(borrow)]
             spec: &'a RawValue,
         }
         let text = |object: &'_ Object| {
-            serde_json::from_slice::<Body<'_>>(object.body()).map(|body| body.spec.get().to_owned()).ok()
+            serde_json::from_slice::<SpecOnly<'_>>(object.body()).map(|body| body.spec.get().to_owned()).ok()
         };
         text(&self.source).is_some_and(|spec| Some(spec) == text(definition))
     }
 
-    pub(super) fn version(&self, name: &str) -> Option<&Version> {
+    pub(super) fn version(&self, name: &str) -> Option<&CrdVersion> {
         self.versions.iter().find(|one| one.name == name)
     }
 
-    /// The compiled schema of a version. `None` where there is none, or where it is none of ours any more.
-    pub(super) fn schema<'s>(&'s self, version: &'s Version) -> Option<&'s Schema> {
+    /// Returns the compiled schema of a version, or `None` if it has none or it no longer compiles.
+    pub(super) fn schema<'s>(&'s self, version: &'s CrdVersion) -> Option<&'s CrdSchema> {
         let compile = || {
             let document = self.source.to_document().ok()?;
             let listed = document.get_array("spec.versions");
             let found = listed.iter().find(|one| one["name"] == *version.name)?;
             let schema = found.pointer("/schema/openAPIV3Schema")?;
-            Schema::compile(schema)
-                .inspect_err(|why| tracing::error!(definition = %self.source.header.name, why, "failed to compile a stored CRD schema"))
+            CrdSchema::compile(schema)
+                .inspect_err(|detail| tracing::error!(definition = %self.source.header.name, detail, "failed to compile a stored CRD schema"))
                 .ok()
         };
         version.schema.get_or_init(compile).as_ref()
     }
 }
 
-impl Version {
-    /// `all` are the versions that the definition lists.
-    fn read(version: &Value, group: &str, kind: &str, all: &[Value]) -> Version {
+impl CrdVersion {
+    /// Parses one version. `all` holds all versions that the CRD lists.
+    fn read(version: &Value, group: &str, kind: &str, all: &[Value]) -> CrdVersion {
         let text = |pointer: &str| version.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let name = text("/name").unwrap_or_default();
         let path = |pointer: &str| text(pointer).map(|path| path.trim_start_matches('.').to_owned());
-        let scale = version.pointer("/subresources/scale").map(|_| Scale {
+        let scale = version.pointer("/subresources/scale").map(|_| ScaleFieldPaths {
             spec_replicas: path("/subresources/scale/specReplicasPath").unwrap_or_default(),
             status_replicas: path("/subresources/scale/statusReplicasPath").unwrap_or_default(),
             selector: path("/subresources/scale/labelSelectorPath").filter(|path| !path.is_empty()),
         });
-        let deprecation = (version["deprecated"] == true)
-            .then(|| text("/deprecationWarning").unwrap_or_else(|| deprecation(&name, group, kind, all)));
+        let deprecation = (version["deprecated"] == true).then(|| {
+            text("/deprecationWarning")
+                .unwrap_or_else(|| default_deprecation_warning(&name, group, kind, all))
+        });
         let list = |name: &str| version[name].as_array().cloned().unwrap_or_default();
         let selectable = list("selectableFields")
             .iter()
             .filter_map(|field| field["jsonPath"].as_str())
             .map(|path| path.trim_start_matches('.').to_owned())
             .collect();
-        Version {
+        CrdVersion {
             served: version["served"] == true,
             deprecation,
             status: version.pointer("/subresources/status").is_some(),
@@ -176,8 +180,9 @@ impl Version {
     }
 }
 
-/// What is said of a deprecated version whose author said nothing: to use the best one that comes before it.
-fn deprecation(version: &str, group: &str, kind: &str, all: &[Value]) -> String {
+/// Returns the default warning for a deprecated version. It recommends the served, non-deprecated version
+/// with the highest priority above it.
+fn default_deprecation_warning(version: &str, group: &str, kind: &str, all: &[Value]) -> String {
     let others = all.iter().filter(|other| other["served"] == true && other["deprecated"] != true);
     let names = others.filter_map(|other| other["name"].as_str());
     let better = names.filter(|name| version_priority(name) > version_priority(version));
@@ -188,7 +193,7 @@ fn deprecation(version: &str, group: &str, kind: &str, all: &[Value]) -> String 
 }
 
 /// The resources of a definition whose names were accepted.
-fn resources(spec: &Arc<Spec>, document: &Document) -> Vec<Arc<CustomResource>> {
+fn resources(spec: &Arc<CrdSpec>, document: &Document) -> Vec<Arc<CustomResource>> {
     let holds = |kind: &str| {
         let conditions = document.get_array("status.conditions");
         conditions.iter().any(|one| one["type"] == kind && one["status"] == "True")
@@ -201,7 +206,7 @@ fn resources(spec: &Arc<Spec>, document: &Document) -> Vec<Arc<CustomResource>> 
     if !accepted || plural.is_empty() || kind.is_empty() || spec.versions.is_empty() {
         return Vec::new();
     }
-    let texts = |field: &str| -> Vec<Text> {
+    let texts = |field: &str| -> Vec<StaticStr> {
         let listed = document.get_array(&format!("status.acceptedNames.{field}")).iter();
         listed.filter_map(Value::as_str).map(|one| Cow::Owned(one.to_owned())).collect()
     };
@@ -246,11 +251,11 @@ fn resources(spec: &Arc<Spec>, document: &Document) -> Vec<Arc<CustomResource>> 
                 subresources,
                 collection: format!("{group}/{plural}").into(),
                 storage: gvr(storage),
-                hashed: Some(gvk(storage)),
+                storage_hash_gvk: Some(gvk(storage)),
                 message: kinds().custom(),
             };
-            let memo = Memo::default();
-            Arc::new(CustomResource { info, spec: spec.clone(), at, terminating, memo })
+            let memo = MemoSlot::default();
+            Arc::new(CustomResource { info, spec: spec.clone(), version_index: at, terminating, memo })
         })
         .collect()
 }
@@ -259,59 +264,59 @@ impl CustomResource {
     pub fn info(&self) -> &ResourceInfo {
         &self.info
     }
-    /// The same with the verbs that discovery is to show.
-    pub fn shown(&self) -> ResourceInfo {
+    /// Returns the resource info with the verbs that discovery should list.
+    pub fn discovery_info(&self) -> ResourceInfo {
         let mut info = self.info.clone();
         if self.terminating {
-            info.verbs = LAST_VERBS.map(Cow::Borrowed).to_vec();
+            info.verbs = TERMINATING_VERBS.map(Cow::Borrowed).to_vec();
         }
         info
     }
-    /// Its definition is being deleted: nothing new comes into it.
+    /// Returns true if the CRD is being deleted, so that no new objects may be created.
     pub fn is_terminating(&self) -> bool {
         self.terminating
     }
-    /// Clients may ask for it.
+    /// Returns true if this version is served to clients.
     pub fn is_served(&self) -> bool {
         self.version().served
     }
-    /// What every request for this version is told.
+    /// Returns the warning that is sent for every request to this version, if it is deprecated.
     pub fn deprecation(&self) -> Option<&str> {
         self.version().deprecation.as_deref()
     }
-    /// `additionalPrinterColumns`
+    /// Returns the version's `additionalPrinterColumns`.
     pub fn printer_columns(&self) -> &[Value] {
         &self.version().columns
     }
-    pub fn scale(&self) -> Option<&Scale> {
+    pub fn scale(&self) -> Option<&ScaleFieldPaths> {
         self.version().scale.as_ref()
     }
-    /// For what the API server derives from this version.
-    pub fn memo(&self) -> &Memo {
+    /// A cache for data that the API server derives from this version.
+    pub fn memo(&self) -> &MemoSlot {
         &self.memo
     }
     /// The schema that this version's objects have.
-    pub fn schema(&self) -> Option<&Schema> {
+    pub fn schema(&self) -> Option<&CrdSchema> {
         self.spec.schema(self.version())
     }
-    /// One object, as OpenAPI shows it.
-    pub fn published(&self, dialect: Dialect) -> Value {
+    /// Returns the OpenAPI schema of one object of this version.
+    pub fn openapi_schema(&self, dialect: OpenApiVersion) -> Value {
         let fields: Vec<&str> = self.selectable().iter().map(String::as_str).collect();
-        let what = Published {
+        let subject = PublishOptions {
             group: &self.info.gvk.group,
             version: &self.info.gvk.version,
             kind: &self.info.gvk.kind,
             selectable_fields: &fields,
-            keep_unknown: false,
+            preserve_unknown_fields: false,
         };
-        api_structural::publish(self.schema().map(|schema| &***schema.shape()), dialect, what)
+        api_structural::publish(self.schema().map(|schema| &***schema.structural()), dialect, subject)
     }
-    /// Differs when anything about this resource does.
-    pub fn edition(&self) -> (Uuid, i64) {
+    /// Returns the CRD's UID and generation, which change whenever its spec changes.
+    pub fn spec_version(&self) -> (Uuid, i64) {
         (self.spec.uid, self.spec.generation)
     }
-    pub(super) fn version(&self) -> &Version {
-        &self.spec.versions[self.at]
+    pub(super) fn version(&self) -> &CrdVersion {
+        &self.spec.versions[self.version_index]
     }
     pub(super) fn has_status(&self) -> bool {
         self.version().status
@@ -328,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deprecated_version_names_a_better_one() {
+    fn deprecation_warning_recommends_a_newer_version() {
         let all = json!([
             {"name": "v1alpha1", "served": true, "deprecated": true},
             {"name": "v1alpha2", "served": true, "deprecated": true},
@@ -337,11 +342,14 @@ mod tests {
             {"name": "v1beta3", "served": true, "deprecated": true},
             {"name": "v1", "served": false},
         ]);
-        for (version, wanted) in [
+        for (version, expected) in [
             ("v1alpha1", "e.com/v1alpha1 Dep is deprecated; use e.com/v1beta2 Dep"),
             ("v1beta3", "e.com/v1beta3 Dep is deprecated"),
         ] {
-            assert_eq!(deprecation(version, "e.com", "Dep", all.as_array().unwrap()), wanted);
+            assert_eq!(
+                default_deprecation_warning(version, "e.com", "Dep", all.as_array().unwrap()),
+                expected
+            );
         }
     }
 }

@@ -1,25 +1,25 @@
-//! Custom resources: what a CustomResourceDefinition makes of the generic path.
+//! Custom resources: adapts the generic verbs to CustomResourceDefinitions (CRDs).
 //!
-//! [`Catalogue`] is what a cluster's definitions come to. It is derived from the store, kept beside the state
-//! of the collection it was made from and made anew, as far as definitions changed, by the first request that
-//! finds that state moved: no task, no watch, and every replica serves what it has applied. `definition` reads
-//! one definition, `strategy` is how its objects differ from built-in ones, `versions` is the way between the
-//! version an object is stored in and the one it is asked for, `conversion` asks a webhook for that.
+//! [`CrdCatalog`] lists a cluster's custom resources. It is derived from the store and cached with the
+//! snapshot that it was built from. The first request that sees a newer snapshot rebuilds the changed
+//! entries, so there is no task or watch, and every replica serves the CRDs it has applied. `definition`
+//! parses one CRD, `strategy` holds the strategy of custom objects, `versions` converts between stored and
+//! requested versions, and `conversion` calls conversion webhooks.
 //!
-//! Not here: schemas (`api-structural`), conditions and cleaning up behind a definition
-//! (`tenant-controllers`), the definitions' own validation (`kinds/definitions.rs`).
+//! Not here: schemas (`api-structural`), CRD conditions and finalization (`tenant-controllers`), validation
+//! of CRDs (`kinds/definitions.rs`).
 
-mod catalogue;
+mod catalog;
 mod conversion;
 mod definition;
 mod schema;
 mod strategy;
 mod versions;
 
-pub use catalogue::Catalogue;
-pub use definition::{CustomResource, Scale};
-pub use schema::Schema;
-pub(crate) use versions::Served;
+pub use catalog::CrdCatalog;
+pub use definition::{CustomResource, ScaleFieldPaths};
+pub use schema::CrdSchema;
+pub(crate) use versions::ServedCache;
 
 /// The collection that definitions are stored in.
-pub(crate) const DEFINITIONS: &str = "customresourcedefinitions";
+pub(crate) const CRD_COLLECTION: &str = "customresourcedefinitions";

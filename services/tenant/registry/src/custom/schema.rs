@@ -1,70 +1,72 @@
-//! A version's structural schema, as the generic path asks it.
+//! The structural schema of one CRD version: pruning, defaulting and validation.
 
 use std::sync::Arc;
 
 use api_machinery::{Document, FieldError};
-use api_structural::{Part, Prune, Structural};
+use api_structural::{PruneOptions, StructuralSchema, UpdateScope};
 use serde_json::{Map, Value};
 
-/// What one version of a definition says about its objects. Shared, like the schema behind it.
+/// The compiled schema of one CRD version. The underlying structural schema is shared.
 #[derive(Debug)]
-pub struct Schema(Arc<Structural>);
+pub struct CrdSchema(Arc<StructuralSchema>);
 
-impl Schema {
-    pub(super) fn compile(schema: &Value) -> Result<Schema, String> {
+impl CrdSchema {
+    pub(super) fn compile(schema: &Value) -> Result<CrdSchema, String> {
         let joined = |errors: Vec<FieldError>| {
             errors.iter().map(ToString::to_string).collect::<Vec<String>>().join(", ")
         };
-        Structural::parse(schema).map(Schema).map_err(joined)
+        StructuralSchema::parse(schema).map(CrdSchema).map_err(joined)
     }
 
-    /// What decoding a body does: drops what the schema does not name and says what that was, as
-    /// `fieldValidation` reports it. An error is for a body that cannot be used at all.
+    /// Removes fields that the schema does not define and returns a `fieldValidation` message for each.
+    ///
+    /// # Errors
+    /// Fails if the body is unusable, for example because its metadata is malformed.
     pub fn prune(&self, document: &mut Document) -> Result<Vec<String>, String> {
-        let how = Prune { unknown: true, ..Prune::default() };
+        let options = PruneOptions { report_unknown: true, ..PruneOptions::default() };
         let found =
-            with_value(document, |value| self.0.prune(value, how)).map_err(|error| error.to_string())?;
+            with_value(document, |value| self.0.prune(value, options)).map_err(|error| error.to_string())?;
         Ok(found.into_iter().map(|path| format!("unknown field {path:?}")).collect())
     }
 
-    /// The same for what was stored under whatever schema there was.
+    /// Prunes a stored object, which may have been written under an older schema.
     pub(super) fn prune_stored(&self, document: &mut Document) {
-        let how = Prune { from_store: true, ..Prune::default() };
-        // Malformed metadata is dropped then, so that there is no error; and an object that could not be read
-        // could not be repaired either.
-        let _pruned = with_value(document, |value| self.0.prune(value, how));
+        let options = PruneOptions { from_store: true, ..PruneOptions::default() };
+        // In this mode malformed metadata is dropped instead of causing an error, because an object that
+        // cannot be read could not be repaired either.
+        let _pruned = with_value(document, |value| self.0.prune(value, options));
     }
 
-    /// Defaults that would make it larger than any object may be are left out; the limit on what is stored
-    /// refuses it then.
-    pub(super) fn default(&self, document: &mut Document) {
-        with_value(document, |value| self.0.default(value));
+    /// Applies the schema's defaults. Defaults that would exceed the maximum object size are skipped, and the
+    /// storage size limit then rejects the object.
+    pub(super) fn apply_defaults(&self, document: &mut Document) {
+        with_value(document, |value| self.0.apply_defaults(value));
     }
 
-    /// Errors, and what is to be warned of. `None` when it is to be done `briefly` and cannot be.
+    /// Returns the errors and warnings. Returns `None` if `inline_only` is set and validation would be slow.
     pub(super) fn validate(
         &self,
         new: &Document,
         old: Option<&Document>,
-        part: Part,
-        briefly: bool,
+        part: UpdateScope,
+        inline_only: bool,
     ) -> Option<(Vec<FieldError>, Vec<String>)> {
         let value = |document: &Document| Value::Object(document.0.clone());
         let (new, old) = (value(new), old.map(value));
-        let verdict = match briefly {
-            true => self.0.validate_briefly(&new, old.as_ref(), part)?,
+        let verdict = match inline_only {
+            true => self.0.try_validate_inline(&new, old.as_ref(), part)?,
             false => self.0.validate(&new, old.as_ref(), part),
         };
         Some((verdict.errors, verdict.warnings))
     }
 
-    /// For server-side apply: which parts are told apart, and by what.
-    pub(crate) fn shape(&self) -> &Arc<Structural> {
+    /// Returns the structural schema, which server-side apply needs for list and map merge rules.
+    pub(crate) fn structural(&self) -> &Arc<StructuralSchema> {
         &self.0
     }
 }
 
-/// The document as a value, without a copy.
+/// Runs `work` on the document as a `Value`, without copying it.
 fn with_value<T>(document: &mut Document, work: impl FnOnce(&mut Value) -> T) -> T {
     let mut value = Value::Object(std::mem::take(&mut document.0));
     let done = work(&mut value);

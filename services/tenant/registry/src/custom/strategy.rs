@@ -1,66 +1,66 @@
-//! How custom resources differ from built-in ones.
+//! The strategy of custom resources.
 //!
-//! Facts: `apiextensions-apiserver/pkg/registry/customresource/{strategy,status_strategy,validator}.go`.
+//! Upstream: `apiextensions-apiserver/pkg/registry/customresource/{strategy,status_strategy,validator}.go`.
 
 use std::collections::HashSet;
 
 use api_machinery::{Document, FieldError, Object};
-use api_structural::{Part, ScalePaths};
+use api_structural::{ScalePaths, UpdateScope};
 use serde_json::Value;
 
 use super::definition::CustomResource;
 use crate::metadata;
-use crate::strategy::{Generation, Moment, Strategy, Write, field_text};
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope, field_text};
 use crate::validation::meta;
 
 impl Strategy for CustomResource {
-    fn generation(&self) -> Generation {
-        // Without a status of its own, that is content like any other.
-        if self.has_status() { Generation::OnContent } else { Generation::OnEverything }
+    fn generation_policy(&self) -> GenerationPolicy {
+        // Without a status subresource, a status change also increments the generation.
+        if self.has_status() { GenerationPolicy::OnContent } else { GenerationPolicy::OnEverything }
     }
     fn defaults(&self, new: &mut Document) {
         if let Some(schema) = self.schema() {
-            schema.default(new);
+            schema.apply_defaults(new);
         }
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         if self.has_status() {
             new.clear_status();
         }
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        metadata::keep_but_managers(new, old);
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        metadata::reset_metadata_for_status(new, old);
     }
-    fn judge(
+    fn validate_write(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
     ) -> Vec<FieldError> {
-        self.judge_as(new, old, write, warnings, false).unwrap_or_default()
+        self.validate_against_schema(new, old, write, warnings, false).unwrap_or_default()
     }
-    fn judge_briefly(
+    fn try_validate_inline(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
     ) -> Option<Vec<FieldError>> {
-        self.judge_as(new, old, write, warnings, true)
+        self.validate_against_schema(new, old, write, warnings, true)
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
         let known: HashSet<&str> = old.map(Document::finalizers).unwrap_or_default().into_iter().collect();
         let added = new.finalizers().into_iter().filter(|one| !known.contains(one));
         added.filter_map(meta::finalizer_warning).collect()
     }
-    fn selects(&self, path: &str) -> bool {
+    fn is_selectable(&self, path: &str) -> bool {
         self.selectable().iter().any(|one| one == path)
     }
-    fn select(&self, object: &Object, path: &str) -> String {
+    fn field_value(&self, object: &Object, path: &str) -> String {
         field_text(object, path)
     }
-    fn updates_unconditionally(&self) -> bool {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
     fn separates_status(&self) -> bool {
@@ -69,28 +69,28 @@ impl Strategy for CustomResource {
     fn has_empty_status(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
-    fn refuses_new(&self) -> Option<&'static str> {
+    fn create_forbidden_reason(&self) -> Option<&'static str> {
         self.is_terminating().then_some("create not allowed while custom resource definition is terminating")
     }
 }
 
 impl CustomResource {
-    /// `None` when it is to be done `briefly` and cannot be.
-    fn judge_as(
+    /// Validates a write. Returns `None` if `inline_only` is set and validation would be slow.
+    fn validate_against_schema(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
-        briefly: bool,
+        inline_only: bool,
     ) -> Option<Vec<FieldError>> {
         let mut errors = Vec::new();
-        let part = if write == Write::Status { Part::Status } else { Part::Whole };
+        let part = if write == WriteScope::Status { UpdateScope::Status } else { UpdateScope::Whole };
         if let Some(schema) = self.schema() {
-            let (found, warned) = schema.validate(new, old, part, briefly)?;
+            let (found, warned) = schema.validate(new, old, part, inline_only)?;
             errors.extend(found);
             warnings.extend(warned);
         }

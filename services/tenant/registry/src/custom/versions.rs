@@ -1,82 +1,86 @@
-//! Between the version an object is stored in and the one it is asked for.
+//! Converts custom objects between their stored version and the requested version.
 //!
-//! A body says in its stamp which version it was written in, since the storage version may have moved since. It
-//! is read through that version's schema (what the schema dropped goes, what it defaults comes), then renamed
-//! or converted, then cut to the schema of the version asked for. Writes work on the version asked for, so that
-//! its schema decides, and go to the storage version at the very end.
+//! An object's stamp records the version that it was written in, because the storage version may have changed
+//! since. A read prunes and defaults the object with that version's schema, converts it (by changing
+//! `apiVersion` or by webhook), and prunes it with the requested version's schema. A write works in the
+//! requested version, so that its schema applies, and converts to the storage version last.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use api_machinery::{Document, Object, Status};
 use parking_lot::Mutex;
-use store_mvcc::Entry;
+use store_mvcc::StoredEntry;
 use uuid::Uuid;
 
-use super::definition::{CustomResource, Version};
+use super::definition::{CrdVersion, CustomResource};
 use crate::convert;
-use crate::registry::{self, Registry, object};
-use crate::resource::Resource;
+use crate::registry::{self, Registry, object_from_entry};
+use crate::resource::ResourceHandle;
 
-/// How an entry was last served, beside what was parsed of it: lists and watches ask again and again.
+/// Caches the form in which an entry was last served, because lists and watches request it repeatedly.
 #[derive(Default)]
-pub(crate) struct Served(Mutex<Option<Box<As>>>);
+pub(crate) struct ServedCache(Mutex<Option<Box<ServedObject>>>);
 
-struct As {
-    edition: (Uuid, i64),
+struct ServedObject {
+    spec_version: (Uuid, i64),
     version: String,
     object: Arc<Object>,
 }
 
 impl CustomResource {
-    /// The stored object of `entry` as this version shows it. Not for what a webhook must convert: see
+    /// Returns the object of `entry` in this version. It does not call conversion webhooks: see
     /// [`CustomResource::needs_webhook`].
-    pub(crate) fn serve(&self, entry: &Entry) -> Result<Arc<Object>, Status> {
-        let stored = object(entry)?;
+    pub(crate) fn serve(&self, entry: &StoredEntry) -> Result<Arc<Object>, Status> {
+        let stored = object_from_entry(entry)?;
         let memo = registry::served_memo(entry);
         let mut last = memo.0.lock();
         if let Some(last) = &*last
-            && last.edition == self.edition()
+            && last.spec_version == self.spec_version()
             && last.version == self.version().name
         {
             return Ok(last.object.clone());
         }
-        let made = self.read(&stored)?;
-        *last = Some(Box::new(As {
-            edition: self.edition(),
+        let made = self.to_served_object(&stored)?;
+        *last = Some(Box::new(ServedObject {
+            spec_version: self.spec_version(),
             version: self.version().name.clone(),
             object: made.clone(),
         }));
         Ok(made)
     }
 
-    /// Whether only a webhook can say what `stored` looks like in this version.
+    /// Returns true if `stored` must be converted to this version by a webhook.
     pub(crate) fn needs_webhook(&self, stored: &Object) -> bool {
-        self.spec.webhook.is_some() && self.version_of(stored).is_none_or(|of| of.name != self.version().name)
+        self.spec.webhook.is_some()
+            && self.version_of(stored).is_none_or(|stored_version| stored_version.name != self.version().name)
     }
     pub(crate) fn may_need_webhook(&self) -> bool {
         self.spec.webhook.is_some()
     }
 
-    /// Whether `entry` is stored in another version than objects are now.
-    pub(crate) fn is_in_former_version(&self, entry: &Entry) -> bool {
-        object(entry)
-            .is_ok_and(|stored| self.version_of(&stored).is_none_or(|of| of.name != self.storage().name))
+    /// Returns true if `entry` is stored in a version other than the current storage version.
+    pub(crate) fn needs_storage_migration(&self, entry: &StoredEntry) -> bool {
+        object_from_entry(entry).is_ok_and(|stored| {
+            self.version_of(&stored).is_none_or(|stored_version| stored_version.name != self.storage().name)
+        })
     }
 
-    fn version_of(&self, stored: &Object) -> Option<&Version> {
+    fn version_of(&self, stored: &Object) -> Option<&CrdVersion> {
         let (group, version) = stored.header.api_version.rsplit_once('/')?;
         if group == self.spec.group { self.spec.version(version) } else { None }
     }
 
-    /// Through the schema of the version it was stored in.
-    fn opened(&self, stored: &Object) -> Result<Document, Status> {
+    /// Decodes an object, then prunes and defaults it with the schema of the version it was stored in.
+    fn decode_stored(&self, stored: &Object) -> Result<Document, Status> {
         let mut document = stored.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         document.set("apiVersion", stored.header.api_version.to_string());
         document.set("kind", self.info().gvk.kind.to_string());
-        if let Some(schema) = self.version_of(stored).and_then(|of| self.spec.schema(of)) {
+        if let Some(schema) =
+            self.version_of(stored).and_then(|stored_version| self.spec.schema(stored_version))
+        {
             schema.prune_stored(&mut document);
-            schema.default(&mut document);
+            schema.apply_defaults(&mut document);
         }
         if document.generation() == 0 {
             document.set_generation(1);
@@ -84,97 +88,105 @@ impl CustomResource {
         Ok(document)
     }
 
-    fn read(&self, stored: &Arc<Object>) -> Result<Arc<Object>, Status> {
-        let mut document = self.opened(stored)?;
-        self.rename(&mut document, self.version());
+    fn to_served_object(&self, stored: &Arc<Object>) -> Result<Arc<Object>, Status> {
+        let mut document = self.decode_stored(stored)?;
+        self.convert_without_webhook(&mut document, self.version());
         let made = Object::from_document(&document).map_err(|cause| Status::internal(cause.to_string()))?;
-        // Nothing the schema had a say in, as nearly always: one object serves all.
+        // Usually the schema changes nothing, so the stored object can be shared.
         Ok(if made.body() == stored.body() { stored.clone() } else { Arc::new(made) })
     }
 
-    /// To another version of the same fields.
-    fn rename(&self, document: &mut Document, to: &Version) {
-        let wanted = format!("{}/{}", self.spec.group, to.name);
-        if document.api_version() == wanted {
+    /// Converts without a webhook: sets `apiVersion` and prunes with the target version's schema.
+    fn convert_without_webhook(&self, document: &mut Document, to: &CrdVersion) {
+        let target_version = format!("{}/{}", self.spec.group, to.name);
+        if document.api_version() == target_version {
             return;
         }
-        document.set("apiVersion", wanted);
+        document.set("apiVersion", target_version);
         if let Some(schema) = self.spec.schema(to) {
             schema.prune_stored(document);
         }
     }
 
-    fn storage(&self) -> &Version {
+    fn storage(&self) -> &CrdVersion {
         &self.spec.versions[self.spec.storage]
     }
 }
 
 impl Registry {
-    /// As the requested version shows it.
-    pub(crate) async fn served(&self, resource: &Resource, entry: &Entry) -> Result<Arc<Object>, Status> {
+    /// Returns the object of `entry` in the requested version.
+    pub(crate) async fn served_object(
+        &self,
+        resource: &ResourceHandle,
+        entry: &StoredEntry,
+    ) -> Result<Arc<Object>, Status> {
         let Some(custom) = resource.custom() else {
-            return convert::served_object(resource, &object(entry)?);
+            return convert::served_object(resource, &object_from_entry(entry)?);
         };
         if custom.may_need_webhook() {
-            let mut one = vec![object(entry)?];
+            let mut one = vec![object_from_entry(entry)?];
             self.serve_all(custom, &mut one).await?;
             return one.pop().ok_or_else(|| Status::internal("conversion returned no object"));
         }
         custom.serve(entry)
     }
 
-    /// Taken apart, as writes decide on it, with `apiVersion` and `kind`: what is built in in the storage
-    /// version, custom resources in the version asked for.
-    pub(crate) async fn opened(&self, resource: &Resource, entry: &Entry) -> Result<Document, Status> {
+    /// Decodes `entry` into the document that a write works on, with `apiVersion` and `kind` set. Built-in
+    /// objects are in the storage version, and custom objects in the requested version.
+    pub(crate) async fn load_for_write(
+        &self,
+        resource: &ResourceHandle,
+        entry: &StoredEntry,
+    ) -> Result<Document, Status> {
         if resource.custom().is_none() {
-            return registry::document(resource, entry);
+            return registry::document_from_entry(resource, entry);
         }
-        let object = self.served(resource, entry).await?;
+        let object = self.served_object(resource, entry).await?;
         let mut document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         document.set("apiVersion", resource.gvk.api_version());
         document.set("kind", resource.gvk.kind.to_string());
         Ok(document)
     }
 
-    /// `document`, decided on, in the version it is to be stored in.
-    pub(crate) async fn closed<'d>(
+    /// Converts the result of a write to the version in which it is stored.
+    pub(crate) async fn to_storage_version<'d>(
         &self,
-        resource: &Resource,
+        resource: &ResourceHandle,
         document: &'d Document,
     ) -> Result<Cow<'d, Document>, Status> {
         let Some(custom) = resource.custom() else { return Ok(Cow::Borrowed(document)) };
-        let wanted = format!("{}/{}", custom.spec.group, custom.storage().name);
-        if document.api_version() == wanted {
+        let target_version = format!("{}/{}", custom.spec.group, custom.storage().name);
+        if document.api_version() == target_version {
             return Ok(Cow::Borrowed(document));
         }
         let mut stored = document.clone();
         if custom.may_need_webhook() {
-            let mut converted = self.convert(custom, &wanted, vec![stored]).await?;
+            let mut converted = self.convert_by_webhook(custom, &target_version, vec![stored]).await?;
             stored = converted.pop().ok_or_else(|| Status::internal("conversion returned no object"))?;
             if let Some(schema) = custom.spec.schema(custom.storage()) {
                 schema.prune_stored(&mut stored);
             }
             return Ok(Cow::Owned(stored));
         }
-        custom.rename(&mut stored, custom.storage());
+        custom.convert_without_webhook(&mut stored, custom.storage());
         Ok(Cow::Owned(stored))
     }
 
-    /// A document of another version of `custom`, in its own.
-    pub(crate) async fn in_version(
+    /// Converts a document from another version of the resource to the version of `custom`.
+    pub(crate) async fn convert_custom(
         &self,
         custom: &CustomResource,
         mut document: Document,
     ) -> Result<Document, Status> {
-        let wanted = custom.info().gvk.api_version();
-        if document.api_version() == wanted {
+        let target_version = custom.info().gvk.api_version();
+        if document.api_version() == target_version {
             return Ok(document);
         }
         if !custom.may_need_webhook() {
-            custom.rename(&mut document, custom.version());
+            custom.convert_without_webhook(&mut document, custom.version());
             return Ok(document);
         }
-        let mut converted = self.convert(custom, &wanted, vec![document]).await?;
+        let mut converted = self.convert_by_webhook(custom, &target_version, vec![document]).await?;
         let mut document =
             converted.pop().ok_or_else(|| Status::internal("conversion returned no object"))?;
         if let Some(schema) = custom.schema() {
@@ -183,27 +195,27 @@ impl Registry {
         Ok(document)
     }
 
-    /// Stored objects as `custom` shows them, those that only a webhook can convert in one call.
+    /// Converts stored objects to the version of `custom` in place, with at most one webhook call.
     pub(crate) async fn serve_all(
         &self,
         custom: &CustomResource,
         objects: &mut [Arc<Object>],
     ) -> Result<(), Status> {
-        let wanted = custom.info().gvk.api_version();
-        let mut foreign = Vec::new();
+        let target_version = custom.info().gvk.api_version();
+        let mut for_webhook = Vec::new();
         for (at, stored) in objects.iter_mut().enumerate() {
             if custom.needs_webhook(stored) {
-                foreign.push((at, custom.opened(stored)?));
+                for_webhook.push((at, custom.decode_stored(stored)?));
             } else {
-                *stored = custom.read(stored)?;
+                *stored = custom.to_served_object(stored)?;
             }
         }
-        if foreign.is_empty() {
+        if for_webhook.is_empty() {
             return Ok(());
         }
-        let (places, documents): (Vec<usize>, Vec<Document>) = foreign.into_iter().unzip();
-        let converted = self.convert(custom, &wanted, documents).await?;
-        for (at, mut document) in places.into_iter().zip(converted) {
+        let (indexes, documents): (Vec<usize>, Vec<Document>) = for_webhook.into_iter().unzip();
+        let converted = self.convert_by_webhook(custom, &target_version, documents).await?;
+        for (at, mut document) in indexes.into_iter().zip(converted) {
             if let Some(schema) = custom.schema() {
                 schema.prune_stored(&mut document);
             }

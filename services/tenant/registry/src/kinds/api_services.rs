@@ -1,26 +1,28 @@
-//! APIServices: who serves a version of a group. Rules as in upstream's `kube-aggregator`,
-//! `pkg/apis/apiregistration/validation`.
+//! The strategy of APIServices, which register the server of an API group version.
 //!
-//! Whether one is available is written by the API server (`tenant-apiserver`, `availability`).
+//! Not here: the `Available` condition, which the API server writes (`tenant-apiserver`, `availability`).
+//!
+//! Upstream: `kube-aggregator/pkg/registry/apiservice/strategy.go` and
+//! `kube-aggregator/pkg/apis/apiregistration/validation/validation.go`.
 
-use api_machinery::{Document, Field};
+use api_machinery::{Document, FieldPath};
 use serde_json::json;
 
 use crate::metadata;
-use crate::strategy::{Moment, NameRule, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{NameRule, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::names;
 
-pub(crate) struct ApiServices;
+pub(crate) struct ApiServiceStrategy;
 
-impl Strategy for ApiServices {
-    fn names(&self) -> NameRule {
+impl Strategy for ApiServiceStrategy {
+    fn name_rule(&self) -> NameRule {
         NameRule::PathSegment
     }
-    fn updates_unconditionally(&self) -> bool {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
     fn defaults(&self, new: &mut Document) {
@@ -28,53 +30,53 @@ impl Strategy for ApiServices {
             new.set_default("spec.service.port", 443);
         }
     }
-    fn prepare_for_create(&self, moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
         if new.get("spec.service").is_none() {
             let available = json!({"type": "Available", "status": "True", "reason": "Local",
                 "message": "Local APIServices are always available",
-                "lastTransitionTime": base_clock::rfc3339(moment.now)});
+                "lastTransitionTime": base_clock::rfc3339(write_ctx.now)});
             new.set("status", json!({"conditions": [available]}));
         }
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        metadata::keep_but_managers(new, old);
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        metadata::reset_metadata_for_status(new, old);
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let (group, version) = (spec.get("group"), spec.get("version"));
         let mut errors = Vec::new();
-        let wanted = format!("{}.{}", version.text(), group.text());
-        if new.name() != wanted {
-            let why = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
-            errors.push(Field::new("metadata.name").invalid(new.name(), why));
+        let expected = format!("{}.{}", version.text(), group.text());
+        if new.name() != expected {
+            let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
+            errors.push(FieldPath::new("metadata.name").invalid(new.name(), detail));
         }
         if group.is_empty() {
             if version.text() != "v1" {
                 errors.push(group.required("only v1 may have an empty group and it better be legacy kube"));
             }
         } else {
-            group.reasons(&mut errors, names::dns_subdomain(group.text()));
+            group.report_invalid(&mut errors, names::dns_subdomain(group.text()));
         }
-        version.reasons(&mut errors, names::dns_1035_label(version.text()));
-        for (name, most) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
+        version.report_invalid(&mut errors, names::dns_1035_label(version.text()));
+        for (name, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
             let at = spec.get(name);
             let number = at.int().unwrap_or(0);
-            if !(1..=most).contains(&number) {
-                let why = format!("must be positive and less than {most}");
-                errors.push(at.field.invalid(number, why));
+            if !(1..=max).contains(&number) {
+                let detail = format!("must be positive and less than {max}");
+                errors.push(at.field.invalid(number, detail));
             }
         }
         let (service, bundle) = (spec.get("service"), spec.get("caBundle"));
-        let blind = spec.get("insecureSkipTLSVerify");
+        let skip_verify = spec.get("insecureSkipTLSVerify");
         if !service.is_set() {
             if !bundle.is_empty() {
-                // What is shown is its length, decoded.
+                // The error shows the decoded length instead of the value.
                 let bytes = bundle.text().trim_end_matches('=').len() * 3 / 4;
-                let why = "local APIServices may not have a caBundle";
-                errors.push(bundle.field.invalid(format!("{bytes} bytes"), why));
+                let detail = "local APIServices may not have a caBundle";
+                errors.push(bundle.field.invalid(format!("{bytes} bytes"), detail));
             }
-            if blind.flag() {
-                errors.push(blind.invalid("local APIServices may not have insecureSkipTLSVerify"));
+            if skip_verify.flag() {
+                errors.push(skip_verify.invalid("local APIServices may not have insecureSkipTLSVerify"));
             }
             return errors;
         }
@@ -85,14 +87,14 @@ impl Strategy for ApiServices {
         if !reasons.is_empty() {
             errors.push(port.invalid(format!("port is not valid: {}", reasons.join(", "))));
         }
-        if blind.flag() && !bundle.is_empty() {
-            errors.push(blind.invalid("may not be true if caBundle is present"));
+        if skip_verify.flag() && !bundle.is_empty() {
+            errors.push(skip_verify.invalid("may not be true if caBundle is present"));
         }
         errors
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        for condition in At::top(new, "status").get("conditions").items() {
+        for condition in FieldCursor::top(new, "status").get("conditions").items() {
             let status = condition.get("status");
             if !matches!(status.text(), "True" | "False" | "Unknown") {
                 errors.push(status.unsupported(&["True", "False", "Unknown"]));

@@ -1,28 +1,34 @@
-//! Kinds that keep pods running: Deployment, ReplicaSet, StatefulSet, DaemonSet, ReplicationController; what
-//! records their history (ControllerRevision). What scales them is in `autoscaling`.
+//! The strategies of Deployment, ReplicaSet, StatefulSet, DaemonSet, ReplicationController and
+//! ControllerRevision.
+//!
+//! Not here: HorizontalPodAutoscalers (`autoscaling`).
+//!
+//! Upstream: `pkg/registry/apps/*/strategy.go`, `pkg/apis/apps/v1/defaults.go` and
+//! `pkg/apis/apps/validation/validation.go`. For ReplicationController:
+//! `pkg/registry/core/replicationcontroller/strategy.go`.
 
-use api_machinery::{Document, Field};
+use api_machinery::{Document, FieldPath};
 use serde_json::{Value, json};
 
-use super::pod_defaults::{self, items, text};
-use crate::strategy::{GarbagePolicy, Generation, Moment, NameRule, Strategy};
-use crate::validation::at::{At, Errors};
+use super::pod_defaults::{self, default_string, objects_mut};
+use crate::strategy::{GarbageCollectionPolicy, GenerationPolicy, NameRule, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names, pod, pod_warnings, selector, volume_warnings};
 
 const TEMPLATE: &str = "spec.template";
 
 // ---- Deployment ----
 
-pub(crate) struct Deployments;
+pub(crate) struct DeploymentStrategy;
 
-impl Strategy for Deployments {
-    fn generation(&self) -> Generation {
-        Generation::OnSpecOrAnnotations
+impl Strategy for DeploymentStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpecOrAnnotations
     }
     fn defaults(&self, new: &mut Document) {
         new.set_default("spec.replicas", 1);
         let strategy = new.object_mut("spec.strategy");
-        text(strategy, "type", "RollingUpdate");
+        default_string(strategy, "type", "RollingUpdate");
         if strategy["type"] == "RollingUpdate" {
             new.set_default("spec.strategy.rollingUpdate.maxUnavailable", "25%");
             new.set_default("spec.strategy.rollingUpdate.maxSurge", "25%");
@@ -31,13 +37,13 @@ impl Strategy for Deployments {
         new.set_default("spec.progressDeadlineSeconds", 600);
         pod_defaults::template(new, TEMPLATE);
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         match old.get("metadata.labels") {
             Some(labels) => new.set("metadata.labels", labels.clone()),
             None => {
@@ -45,12 +51,12 @@ impl Strategy for Deployments {
             }
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
         spec.get("replicas").not_negative(&mut errors);
-        if selected(&spec, "deployment", &mut errors) {
-            template(&spec, "ReplicaSet", &mut errors);
+        if validate_selector(&spec, "deployment", &mut errors) {
+            validate_template(&spec, "ReplicaSet", &mut errors);
         }
         let strategy = spec.get("strategy");
         let rolling = strategy.get("rollingUpdate");
@@ -73,12 +79,12 @@ impl Strategy for Deployments {
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        same(new, old, "spec.selector", &mut errors);
+        validate_immutable(new, old, "spec.selector", &mut errors);
         errors
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         let counts = [
             "observedGeneration",
             "replicas",
@@ -91,7 +97,7 @@ impl Strategy for Deployments {
         ];
         let mut errors =
             replica_counts(new, &counts, &["updatedReplicas", "readyReplicas", "availableReplicas"]);
-        collisions(new, old, &mut errors);
+        validate_collision_count(new, old, &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
@@ -104,18 +110,18 @@ fn warnings(new: &Document, old: Option<&Document>) -> Vec<String> {
     name.into_iter().chain(pod_warnings::template(new, old, TEMPLATE)).collect()
 }
 
-fn rolling_update(rolling: &At<'_>, errors: &mut Errors) {
+fn rolling_update(rolling: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
     count_or_percent(&unavailable, errors);
     count_or_percent(&surge, errors);
     if amount(&unavailable) == 0 && amount(&surge) == 0 {
         errors.push(unavailable.invalid("may not be 0 when `maxSurge` is 0"));
     }
-    at_most_whole(&unavailable, errors);
+    at_most_100_percent(&unavailable, errors);
 }
 
-/// A count, or `10%`.
-pub(crate) fn count_or_percent(at: &At<'_>, errors: &mut Errors) {
+/// Validates a non-negative count or a percentage such as `10%`.
+pub(crate) fn count_or_percent(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     match at.value {
         Value::Null => {}
         Value::Number(_) => at.not_negative(errors),
@@ -129,37 +135,37 @@ pub(crate) fn count_or_percent(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn at_most_whole(at: &At<'_>, errors: &mut Errors) {
+pub(crate) fn at_most_100_percent(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let digits = at.text().strip_suffix('%').unwrap_or_default();
     let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    // What is too long to be read is certainly more.
+    // A number that is too large to parse is also above 100.
     if is_number && digits.parse::<u64>().map_or(true, |percent| percent > 100) {
         errors.push(at.invalid("must not be greater than 100%"));
     }
 }
 
-/// Count or percentage, whichever it is; 0 for what is neither.
-fn amount(at: &At<'_>) -> i64 {
+/// Returns the count or the percentage, or 0 if the value is neither.
+fn amount(at: &FieldCursor<'_>) -> i64 {
     let digits = at.text().strip_suffix('%').unwrap_or(at.text());
     at.int().or_else(|| digits.parse().ok()).unwrap_or(0)
 }
 
-/// Whether the selector is one; then it also has to select the template.
-fn selected(spec: &At<'_>, what: &str, errors: &mut Errors) -> bool {
-    let chosen = spec.get("selector");
-    if !chosen.is_set() {
-        errors.push(chosen.required(""));
+/// Validates the selector and checks that it matches the template. Returns false if it is malformed.
+fn validate_selector(spec: &FieldCursor<'_>, kind_name: &str, errors: &mut ErrorList) -> bool {
+    let selector_field = spec.get("selector");
+    if !selector_field.is_set() {
+        errors.push(selector_field.required(""));
     } else {
-        let wrong = selector::validate(Some(chosen.value), &chosen.field);
-        let sound = wrong.is_empty();
-        errors.extend(wrong);
-        if selector::is_empty(Some(chosen.value)) {
-            errors.push(chosen.invalid(format!("empty selector is invalid for {what}")));
+        let selector_errors = selector::validate(Some(selector_field.value), &selector_field.field);
+        let valid = selector_errors.is_empty();
+        errors.extend(selector_errors);
+        if selector::is_empty(Some(selector_field.value)) {
+            errors.push(selector_field.invalid(format!("empty selector is invalid for {kind_name}")));
             return true;
         }
-        if !sound {
-            let why = if what == "statefulset" { "" } else { "invalid label selector" };
-            errors.push(chosen.invalid(why));
+        if !valid {
+            let detail = if kind_name == "statefulset" { "" } else { "invalid label selector" };
+            errors.push(selector_field.invalid(detail));
             return false;
         }
     }
@@ -167,33 +173,33 @@ fn selected(spec: &At<'_>, what: &str, errors: &mut Errors) -> bool {
     true
 }
 
-fn selects_template(spec: &At<'_>, errors: &mut Errors) {
-    let (chosen, labels) = (spec.get("selector"), spec.get("template").get("metadata").get("labels"));
-    if !chosen.is_set() || !selector::matches(chosen.value, &string_map(labels.value)) {
-        let why = "`selector` does not match template `labels`";
-        errors.push(labels.field.invalid(labels.value.clone(), why));
+fn selects_template(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let (selector_field, labels) = (spec.get("selector"), spec.get("template").get("metadata").get("labels"));
+    if !selector_field.is_set() || !selector::matches(selector_field.value, &string_map(labels.value)) {
+        let detail = "`selector` does not match template `labels`";
+        errors.push(labels.field.invalid(labels.value.clone(), detail));
     }
 }
 
-/// The pod template of something that keeps pods running.
-fn template(spec: &At<'_>, what: &str, errors: &mut Errors) {
+/// Validates the pod template of a workload whose pods must always be restarted.
+fn validate_template(spec: &FieldCursor<'_>, kind_name: &str, errors: &mut ErrorList) {
     let template = spec.get("template");
     pod::template(&template, errors);
     let pod = template.get("spec");
     if pod.get("restartPolicy").text() != "Always" {
         errors.push(pod.get("restartPolicy").unsupported(&["Always"]));
     }
-    let why = format!("activeDeadlineSeconds in {what} is not Supported");
-    pod.get("activeDeadlineSeconds").forbid(errors, &why);
+    let detail = format!("activeDeadlineSeconds in {kind_name} is not Supported");
+    pod.get("activeDeadlineSeconds").forbid(errors, &detail);
 }
 
-fn same(new: &Document, old: &Document, path: &str, errors: &mut Errors) {
-    errors.extend(meta::immutable(new.get(path), old.get(path), &Field::new(path)));
+fn validate_immutable(new: &Document, old: &Document, path: &str, errors: &mut ErrorList) {
+    errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)));
 }
 
-/// None of `counts` is negative, and of `parts` none is more than all.
-fn replica_counts(new: &Document, counts: &[&str], parts: &[&str]) -> Errors {
-    let status = At::top(new, "status");
+/// Checks that none of `counts` is negative and none of `parts` exceeds `status.replicas`.
+fn replica_counts(new: &Document, counts: &[&str], parts: &[&str]) -> ErrorList {
+    let status = FieldCursor::top(new, "status");
     let mut errors = Vec::new();
     for name in counts {
         status.get(name).not_negative(&mut errors);
@@ -205,17 +211,19 @@ fn replica_counts(new: &Document, counts: &[&str], parts: &[&str]) -> Errors {
     }
     let available = status.get("availableReplicas");
     if available.number() > status.get("readyReplicas").number() {
-        // StatefulSets say it in one word more.
+        // Upstream's message for StatefulSets has a `status.` prefix.
         let status = if parts.contains(&"currentReplicas") { "status." } else { "" };
         errors.push(available.invalid_number(format!("cannot be greater than {status}readyReplicas")));
     }
     errors
 }
 
-/// How often a name was taken decides on the next one, so it only grows.
-fn collisions(new: &Document, old: &Document, errors: &mut Errors) {
-    let (now, before) =
-        (At::top(new, "status").get("collisionCount"), At::top(old, "status").get("collisionCount"));
+/// Checks that `collisionCount` never decreases, because generated names depend on it.
+fn validate_collision_count(new: &Document, old: &Document, errors: &mut ErrorList) {
+    let (now, before) = (
+        FieldCursor::top(new, "status").get("collisionCount"),
+        FieldCursor::top(old, "status").get("collisionCount"),
+    );
     if before.is_set() && (!now.is_set() || now.number() < before.number()) {
         errors.push(now.invalid_number("cannot be decremented"));
     }
@@ -228,27 +236,27 @@ fn string_map(value: &Value) -> std::collections::BTreeMap<String, String> {
 
 // ---- ReplicaSet, ReplicationController ----
 
-/// ReplicaSets, and ReplicationControllers, which they replaced: both keep a number of pods. The older has a
-/// map for a selector, may change it, and leaves its pods behind by default.
-pub(crate) enum Replicas {
+/// The strategy of ReplicaSets and of their predecessor, ReplicationControllers. A ReplicationController has
+/// a mutable map selector and orphans its pods by default.
+pub(crate) enum ReplicaStrategy {
     Set,
     Controller,
 }
 
-impl Strategy for Replicas {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for ReplicaStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
-    fn garbage_policy(&self) -> GarbagePolicy {
+    fn garbage_policy(&self) -> GarbageCollectionPolicy {
         match self {
-            Replicas::Set => GarbagePolicy::Background,
-            Replicas::Controller => GarbagePolicy::Orphan,
+            ReplicaStrategy::Set => GarbageCollectionPolicy::Background,
+            ReplicaStrategy::Controller => GarbageCollectionPolicy::Orphan,
         }
     }
     fn defaults(&self, new: &mut Document) {
         new.set_default("spec.replicas", 1);
         let labels = new.get("spec.template.metadata.labels").filter(|labels| labels.is_object());
-        if matches!(self, Replicas::Controller)
+        if matches!(self, ReplicaStrategy::Controller)
             && let Some(labels) = labels.cloned()
         {
             new.set_default("spec.selector", labels.clone());
@@ -256,46 +264,46 @@ impl Strategy for Replicas {
         }
         pod_defaults::template(new, TEMPLATE);
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
         spec.get("replicas").not_negative(&mut errors);
         spec.get("minReadySeconds").not_negative(&mut errors);
         match self {
-            // Upstream's word for it, too.
-            Replicas::Set => {
-                if selected(&spec, "deployment", &mut errors) {
-                    template(&spec, "ReplicaSet", &mut errors);
+            // Upstream's message also says "deployment" for a ReplicaSet.
+            ReplicaStrategy::Set => {
+                if validate_selector(&spec, "deployment", &mut errors) {
+                    validate_template(&spec, "ReplicaSet", &mut errors);
                 }
             }
-            Replicas::Controller => selected_by_map(&spec, &mut errors),
+            ReplicaStrategy::Controller => validate_map_selector(&spec, &mut errors),
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        if matches!(self, Replicas::Set) {
-            same(new, old, "spec.selector", &mut errors);
+        if matches!(self, ReplicaStrategy::Set) {
+            validate_immutable(new, old, "spec.selector", &mut errors);
         }
         errors
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let parts = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
         let mut counts = vec!["replicas", "observedGeneration", "terminatingReplicas"];
         counts.extend(parts);
         replica_counts(new, &counts, &parts)
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["status.replicas"]
     }
-    /// Counts are written as 0 where upstream's integers are.
-    fn select(&self, object: &api_machinery::Object, path: &str) -> String {
+    /// A missing count is "0", as with upstream's integer fields.
+    fn field_value(&self, object: &api_machinery::Object, path: &str) -> String {
         let text = crate::strategy::field_text(object, path);
         if text.is_empty() { "0".to_owned() } else { text }
     }
@@ -304,11 +312,11 @@ impl Strategy for Replicas {
     }
 }
 
-/// A ReplicationController's selector, and the template if there is one.
-fn selected_by_map(spec: &At<'_>, errors: &mut Errors) {
-    let (chosen, template) = (spec.get("selector"), spec.get("template"));
-    if chosen.is_empty() {
-        errors.push(chosen.required(""));
+/// Validates a ReplicationController's selector and template.
+fn validate_map_selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let (selector_field, template) = (spec.get("selector"), spec.get("template"));
+    if selector_field.is_empty() {
+        errors.push(selector_field.required(""));
     }
     if !template.is_set() {
         errors.push(template.required(""));
@@ -316,28 +324,28 @@ fn selected_by_map(spec: &At<'_>, errors: &mut Errors) {
     }
     let labels = template.get("metadata").get("labels");
     let have = string_map(labels.value);
-    if string_map(chosen.value).iter().any(|(key, value)| have.get(key) != Some(value)) {
-        let why = "`selector` does not match template `labels`";
-        errors.push(labels.field.invalid(labels.value.clone(), why));
+    if string_map(selector_field.value).iter().any(|(key, value)| have.get(key) != Some(value)) {
+        let detail = "`selector` does not match template `labels`";
+        errors.push(labels.field.invalid(labels.value.clone(), detail));
     }
-    self::template(spec, "ReplicationController", errors);
+    self::validate_template(spec, "ReplicationController", errors);
 }
 
 // ---- StatefulSet ----
 
-pub(crate) struct StatefulSets;
+pub(crate) struct StatefulSetStrategy;
 
-impl Strategy for StatefulSets {
-    fn names(&self) -> NameRule {
-        // Becomes part of pods' host names.
+impl Strategy for StatefulSetStrategy {
+    fn name_rule(&self) -> NameRule {
+        // The name becomes part of the pods' host names.
         NameRule::DnsLabel
     }
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         let spec = new.object_mut("spec");
-        text(spec, "podManagementPolicy", "OrderedReady");
+        default_string(spec, "podManagementPolicy", "OrderedReady");
         let update = new.object_mut("spec.updateStrategy");
         if update.get("type").is_none_or(|kind| kind.as_str().is_none_or(str::is_empty)) {
             update.insert("type".to_owned(), "RollingUpdate".into());
@@ -347,44 +355,44 @@ impl Strategy for StatefulSets {
             new.set_default("spec.updateStrategy.rollingUpdate.partition", 0);
         }
         let policy = new.object_mut("spec.persistentVolumeClaimRetentionPolicy");
-        text(policy, "whenDeleted", "Retain");
-        text(policy, "whenScaled", "Retain");
+        default_string(policy, "whenDeleted", "Retain");
+        default_string(policy, "whenScaled", "Retain");
         new.set_default("spec.replicas", 1);
         new.set_default("spec.revisionHistoryLimit", 10);
-        for claim in items(new.get_mut("spec.volumeClaimTemplates")) {
-            text(claim, "apiVersion", "v1");
-            text(claim, "kind", "PersistentVolumeClaim");
+        for claim in objects_mut(new.get_mut("spec.volumeClaimTemplates")) {
+            default_string(claim, "apiVersion", "v1");
+            default_string(claim, "kind", "PersistentVolumeClaim");
             let spec = claim.entry("spec").or_insert_with(|| json!({}));
             if let Value::Object(spec) = spec {
-                text(spec, "volumeMode", "Filesystem");
+                default_string(spec, "volumeMode", "Filesystem");
             }
             let status = claim.entry("status").or_insert_with(|| json!({}));
             if let Value::Object(status) = status {
-                text(status, "phase", "Pending");
+                default_string(status, "phase", "Pending");
             }
         }
         pod_defaults::template(new, TEMPLATE);
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let mut errors = stateful_spec(new);
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let mut errors = validate_stateful_set_spec(new);
+        let spec = FieldCursor::top(new, "spec");
         for claim in spec.get("volumeClaimTemplates").items() {
             super::storage::claim_spec(&claim.get("spec"), &mut errors);
         }
         let service = spec.get("serviceName");
         if !service.is_empty() {
-            service.reasons(&mut errors, names::dns_label(service.text()));
+            service.report_invalid(&mut errors, names::dns_label(service.text()));
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
-        let mut errors = stateful_spec(new);
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        let mut errors = validate_stateful_set_spec(new);
         let allowed = [
             "replicas",
             "ordinals",
@@ -402,25 +410,25 @@ impl Strategy for StatefulSets {
             spec
         };
         if fixed(new) != fixed(old) {
-            errors.push(Field::new("spec").forbidden("updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden"));
+            errors.push(FieldPath::new("spec").forbidden("updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden"));
         }
         errors
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         let parts = ["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
         let mut counts = vec!["replicas", "observedGeneration", "collisionCount"];
         counts.extend(parts);
         let mut errors = replica_counts(new, &counts, &parts);
-        collisions(new, old, &mut errors);
+        validate_collision_count(new, old, &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
         let mut all = pod_warnings::template(new, old, TEMPLATE);
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         for claim in spec.get("volumeClaimTemplates").items() {
-            // Upstream leaves the claim's spec out of the path, and on updates it is misspelt.
+            // Upstream omits `spec` from the path on create, and spells it `Spec` on update.
             let field = if old.is_some() { claim.field.child("Spec") } else { claim.field.clone() };
-            all.extend(volume_warnings::claim_spec(&At::new(claim.value.get("spec"), field)));
+            all.extend(volume_warnings::claim_spec(&FieldCursor::new(claim.value.get("spec"), field)));
         }
         if spec.get("revisionHistoryLimit").number() < 0 {
             all.push("spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended".to_owned());
@@ -429,9 +437,9 @@ impl Strategy for StatefulSets {
     }
 }
 
-/// What is checked whenever a StatefulSet is written.
-fn stateful_spec(new: &Document) -> Errors {
-    let spec = At::top(new, "spec");
+/// Runs the checks that apply to both create and update of a StatefulSet.
+fn validate_stateful_set_spec(new: &Document) -> ErrorList {
+    let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let (management, strategy) = (spec.get("podManagementPolicy"), spec.get("updateStrategy"));
     if !matches!(management.text(), "OrderedReady" | "Parallel") {
@@ -445,12 +453,12 @@ fn stateful_spec(new: &Document) -> Errors {
         "OnDelete" => {}
         "RollingUpdate" => {
             rolling.get("partition").not_negative(&mut errors);
-            let most = rolling.get("maxUnavailable");
-            count_or_percent(&most, &mut errors);
-            if most.is_set() && amount(&most) == 0 {
-                errors.push(most.invalid("cannot be 0"));
+            let max_unavailable = rolling.get("maxUnavailable");
+            count_or_percent(&max_unavailable, &mut errors);
+            if max_unavailable.is_set() && amount(&max_unavailable) == 0 {
+                errors.push(max_unavailable.invalid("cannot be 0"));
             }
-            at_most_whole(&most, &mut errors);
+            at_most_100_percent(&max_unavailable, &mut errors);
         }
         _ => errors.push(strategy.invalid("must be 'RollingUpdate' or 'OnDelete'")),
     }
@@ -460,14 +468,14 @@ fn stateful_spec(new: &Document) -> Errors {
     spec.get("replicas").not_negative(&mut errors);
     spec.get("minReadySeconds").not_negative(&mut errors);
     spec.get("ordinals").get("start").not_negative(&mut errors);
-    if selected(&spec, "statefulset", &mut errors) {
-        template(&At::top(&with_claims(new), "spec"), "StatefulSet", &mut errors);
+    if validate_selector(&spec, "statefulset", &mut errors) {
+        validate_template(&FieldCursor::top(&with_claims(new), "spec"), "StatefulSet", &mut errors);
     }
     errors
 }
 
-/// The set as its pods will be: with a volume for each claim in place of what the template has by that name.
-/// Host names are the controller's to give.
+/// Returns the StatefulSet with its effective pod template. Each claim adds a volume that replaces any volume
+/// of the same name. `hostname` and `subdomain` are removed because the controller sets them.
 fn with_claims(set: &Document) -> Document {
     let mut set = set.clone();
     let claims = set.get_array("spec.volumeClaimTemplates").iter();
@@ -489,9 +497,9 @@ fn with_claims(set: &Document) -> Document {
 
 // ---- DaemonSet ----
 
-pub(crate) struct DaemonSets;
+pub(crate) struct DaemonSetStrategy;
 
-/// Counts the templates that a DaemonSet has had. Once a field, and still written.
+/// The annotation that counts a DaemonSet's template changes. It was once a field and is still written.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 fn template_generation(set: &Document) -> i64 {
@@ -503,13 +511,13 @@ fn set_template_generation(set: &mut Document, generation: i64) {
         .insert(TEMPLATE_GENERATION.to_owned(), generation.to_string().into());
 }
 
-impl Strategy for DaemonSets {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for DaemonSetStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         let strategy = new.object_mut("spec.updateStrategy");
-        text(strategy, "type", "RollingUpdate");
+        default_string(strategy, "type", "RollingUpdate");
         if strategy["type"] == "RollingUpdate" {
             new.set_default("spec.updateStrategy.rollingUpdate.maxUnavailable", 1);
             new.set_default("spec.updateStrategy.rollingUpdate.maxSurge", 0);
@@ -520,33 +528,36 @@ impl Strategy for DaemonSets {
             set_template_generation(new, 0);
         }
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
         let generation = template_generation(new).max(1);
         set_template_generation(new, generation);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");
         let changed = new.get(TEMPLATE) != old.get(TEMPLATE);
         set_template_generation(new, template_generation(old) + i64::from(changed));
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        // Upstream has the count in the spec.
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        // Upstream stores this count in the spec, so a status update cannot change it.
         set_template_generation(new, template_generation(old));
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
-        let chosen = spec.get("selector");
-        let wrong = selector::validate(Some(chosen.value).filter(|_| chosen.is_set()), &chosen.field);
-        if wrong.is_empty() {
+        let selector_field = spec.get("selector");
+        let selector_errors = selector::validate(
+            Some(selector_field.value).filter(|_| selector_field.is_set()),
+            &selector_field.field,
+        );
+        if selector_errors.is_empty() {
             selects_template(&spec, &mut errors);
         }
-        errors.extend(wrong);
-        if chosen.is_set() && selector::is_empty(Some(chosen.value)) {
-            errors.push(chosen.invalid("empty selector is invalid for daemonset"));
+        errors.extend(selector_errors);
+        if selector_field.is_set() && selector::is_empty(Some(selector_field.value)) {
+            errors.push(selector_field.invalid("empty selector is invalid for daemonset"));
         }
-        template(&spec, "DaemonSet", &mut errors);
+        validate_template(&spec, "DaemonSet", &mut errors);
         spec.get("minReadySeconds").not_negative(&mut errors);
         let strategy = spec.get("updateStrategy");
         match strategy.get("type").text() {
@@ -556,7 +567,7 @@ impl Strategy for DaemonSets {
                 let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
                 for at in [&unavailable, &surge] {
                     count_or_percent(at, &mut errors);
-                    at_most_whole(at, &mut errors);
+                    at_most_100_percent(at, &mut errors);
                 }
                 match (amount(&unavailable), amount(&surge)) {
                     (0, 0) => errors.push(unavailable.required("cannot be 0 when maxSurge is 0")),
@@ -569,13 +580,13 @@ impl Strategy for DaemonSets {
         spec.get("revisionHistoryLimit").not_negative(&mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        same(new, old, "spec.selector", &mut errors);
+        validate_immutable(new, old, "spec.selector", &mut errors);
         errors
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
-        let status = At::top(new, "status");
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
+        let status = FieldCursor::top(new, "status");
         let mut errors = Vec::new();
         for name in [
             "currentNumberScheduled",
@@ -590,7 +601,7 @@ impl Strategy for DaemonSets {
         ] {
             status.get(name).not_negative(&mut errors);
         }
-        collisions(new, old, &mut errors);
+        validate_collision_count(new, old, &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
@@ -603,23 +614,23 @@ impl Strategy for DaemonSets {
 
 // ---- ControllerRevision ----
 
-pub(crate) struct ControllerRevisions;
+pub(crate) struct ControllerRevisionStrategy;
 
-impl Strategy for ControllerRevisions {
-    fn validate(&self, new: &Document) -> Errors {
+impl Strategy for ControllerRevisionStrategy {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        At::top(new, "revision").not_negative(&mut errors);
-        match At::top(new, "data").value {
+        FieldCursor::top(new, "revision").not_negative(&mut errors);
+        match FieldCursor::top(new, "data").value {
             Value::Object(_) => {}
-            Value::Null => errors.push(Field::new("data").required("data is mandatory")),
-            _ => errors.push(Field::new("data").required("data must be a valid JSON object")),
+            Value::Null => errors.push(FieldPath::new("data").required("data is mandatory")),
+            _ => errors.push(FieldPath::new("data").required("data must be a valid JSON object")),
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        At::top(new, "revision").not_negative(&mut errors);
-        same(new, old, "data", &mut errors);
+        FieldCursor::top(new, "revision").not_negative(&mut errors);
+        validate_immutable(new, old, "data", &mut errors);
         errors
     }
 }
@@ -638,15 +649,15 @@ mod tests {
         }))
         .unwrap_or_default();
         change(&mut document);
-        Deployments.defaults(&mut document);
-        Deployments.validate(&document).iter().map(FieldError::to_string).collect()
+        DeploymentStrategy.defaults(&mut document);
+        DeploymentStrategy.validate(&document).iter().map(FieldError::to_string).collect()
     }
 
     #[test]
     fn deployments_are_checked_as_upstream_checks_them() {
         let none: [&str; 0] = [];
         assert_eq!(deployment(|_| {}), none);
-        for (path, value, wanted) in [
+        for (path, value, expected) in [
             (
                 "spec.replicas",
                 json!(-1),
@@ -674,14 +685,14 @@ mod tests {
             ),
             ("spec.template.spec.containers", json!([]), "spec.template.spec.containers: Required value"),
         ] {
-            assert_eq!(deployment(|document| document.set(path, value)), [wanted], "{path}");
+            assert_eq!(deployment(|document| document.set(path, value)), [expected], "{path}");
         }
     }
 
     #[test]
-    fn a_deployments_defaults() {
+    fn deployment_defaults_match_upstream() {
         let mut document = Document::default();
-        Deployments.defaults(&mut document);
+        DeploymentStrategy.defaults(&mut document);
         assert_eq!(
             document.spec().cloned().unwrap_or_default(),
             json!({"replicas": 1, "revisionHistoryLimit": 10, "progressDeadlineSeconds": 600,

@@ -1,16 +1,19 @@
-//! HorizontalPodAutoscalers, as autoscaling/v2. Rules as in upstream's `pkg/apis/autoscaling/validation`.
+//! The strategy of HorizontalPodAutoscalers, in version `autoscaling/v2`.
+//!
+//! Upstream: `pkg/registry/autoscaling/horizontalpodautoscaler/strategy.go` and
+//! `pkg/apis/autoscaling/validation/validation.go`.
 
 use api_machinery::{Document, Quantity};
 use serde_json::{Value, json};
 
-use crate::strategy::{Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{names, resources};
 
-/// Longest period of a scaling policy, and longest window of stabilization.
+/// Upstream's limits on a scaling policy's period and on the stabilization window.
 const MAX_PERIOD_SECONDS: i64 = 1800;
 const MAX_WINDOW_SECONDS: i64 = 3600;
-/// A metric's type, and the field that must hold what it says.
+/// Each metric type with the field that holds its source.
 const METRICS: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
     ("External", "external"),
@@ -19,9 +22,9 @@ const METRICS: [(&str, &str); 5] = [
     ("Resource", "resource"),
 ];
 
-pub(crate) struct Autoscalers;
+pub(crate) struct HpaStrategy;
 
-impl Strategy for Autoscalers {
+impl Strategy for HpaStrategy {
     fn defaults(&self, new: &mut Document) {
         new.set_default("spec.minReplicas", 1);
         if new.get_array("spec.metrics").is_empty() {
@@ -42,77 +45,80 @@ impl Strategy for Autoscalers {
             }
         }
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", json!({"desiredReplicas": 0}));
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         validate(new, None)
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         validate(new, Some(old))
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         for name in ["currentReplicas", "desiredReplicas"] {
-            At::top(new, "status").get(name).not_negative(&mut errors);
+            FieldCursor::top(new, "status").get(name).not_negative(&mut errors);
         }
         errors
     }
 }
 
-/// What an `apiVersion` must say: where something has to be scaled, its group is needed to find it, and only
-/// ReplicationControllers have none.
+/// The rule for the `apiVersion` of a reference. A scale target needs a group, except for
+/// ReplicationControllers, which are in the core group.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Version {
+enum ApiVersionRule {
     WithGroup,
     Any,
-    /// It was there before the rule.
+    /// The value predates the rule.
     Unchecked,
 }
 
-/// What was there before a rule may stay: an invalid `apiVersion`, and zero replicas.
-fn validate(new: &Document, old: Option<&Document>) -> Errors {
-    let spec = At::top(new, "spec");
+/// Validates an autoscaler. An invalid `apiVersion` or zero `minReplicas` is allowed if `old` already had it.
+fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
+    let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
-    let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
-    // Scaling to zero is behind a gate upstream.
+    let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    // Upstream allows scaling to zero only behind a feature gate.
     let lowest = i64::from(old.and_then(|old| old.get_i64("spec.minReplicas")) != Some(0));
-    if least.int().is_some_and(|count| count < lowest) {
-        errors.push(least.invalid(format!("must be greater than or equal to {lowest}")));
+    if min.int().is_some_and(|count| count < lowest) {
+        errors.push(min.invalid(format!("must be greater than or equal to {lowest}")));
     }
-    match most.int().unwrap_or(0) {
-        0 => errors.push(most.required("must be set and greater than 0")),
-        count if count < 0 => errors.push(most.invalid("must be greater than or equal to 1")),
+    match max.int().unwrap_or(0) {
+        0 => errors.push(max.required("must be set and greater than 0")),
+        count if count < 0 => errors.push(max.invalid("must be greater than or equal to 1")),
         _ => {}
     }
-    if least.int().is_some_and(|least| most.int().unwrap_or(0) < least) {
-        let shown = most.int().unwrap_or(0);
-        errors.push(most.field.invalid(shown, "must be greater than or equal to `minReplicas`"));
+    if min.int().is_some_and(|min| max.int().unwrap_or(0) < min) {
+        let shown = max.int().unwrap_or(0);
+        errors.push(max.field.invalid(shown, "must be greater than or equal to `minReplicas`"));
     }
     let target = spec.get("scaleTargetRef");
-    let kept = |path: &str| old.is_some_and(|old| old.get(path) == new.get(path));
-    let version = if kept("spec.scaleTargetRef.apiVersion") && kept("spec.scaleTargetRef.kind") {
-        Version::Unchecked
+    let unchanged = |path: &str| old.is_some_and(|old| old.get(path) == new.get(path));
+    let version = if unchanged("spec.scaleTargetRef.apiVersion") && unchanged("spec.scaleTargetRef.kind") {
+        ApiVersionRule::Unchecked
     } else if target.get("kind").text() == "ReplicationController" {
-        Version::Any
+        ApiVersionRule::Any
     } else {
-        Version::WithGroup
+        ApiVersionRule::WithGroup
     };
-    reference(&target, version, &mut errors);
-    let was_invalid = |metric: At<'_>| {
-        version_reason(metric.get("object").get("describedObject").get("apiVersion").text(), Version::Any)
-            .is_some()
+    validate_reference(&target, version, &mut errors);
+    let was_invalid = |metric: FieldCursor<'_>| {
+        api_version_error(
+            metric.get("object").get("describedObject").get("apiVersion").text(),
+            ApiVersionRule::Any,
+        )
+        .is_some()
     };
-    let described = match old.map(|old| At::top(old, "spec").get("metrics")) {
-        Some(before) if before.items().any(was_invalid) => Version::Unchecked,
-        _ => Version::Any,
+    let described = match old.map(|old| FieldCursor::top(old, "spec").get("metrics")) {
+        Some(before) if before.items().any(was_invalid) => ApiVersionRule::Unchecked,
+        _ => ApiVersionRule::Any,
     };
     let metrics = spec.get("metrics");
     for metric in metrics.items() {
-        self::metric(&metric, described, &mut errors);
+        self::validate_metric(&metric, described, &mut errors);
     }
-    let from_outside = |metric: At<'_>| matches!(metric.get("type").text(), "Object" | "External");
-    if least.int() == Some(0) && !metrics.items().any(from_outside) {
+    let from_outside = |metric: FieldCursor<'_>| matches!(metric.get("type").text(), "Object" | "External");
+    if min.int() == Some(0) && !metrics.items().any(from_outside) {
         errors.push(metrics.forbidden(
             "must specify at least one Object or External metric to support scaling to zero replicas",
         ));
@@ -120,31 +126,31 @@ fn validate(new: &Document, old: Option<&Document>) -> Errors {
     for direction in ["scaleUp", "scaleDown"] {
         let rules = spec.get("behavior").get(direction);
         if rules.is_set() {
-            scaling(&rules, &mut errors);
+            validate_scaling_rules(&rules, &mut errors);
         }
     }
     errors
 }
 
-fn reference(at: &At<'_>, version: Version, errors: &mut Errors) {
+fn validate_reference(at: &FieldCursor<'_>, version: ApiVersionRule, errors: &mut ErrorList) {
     for name in ["kind", "name"] {
         let part = at.get(name);
         if part.require(errors) {
-            part.reasons(errors, names::path_segment(part.text(), false));
+            part.report_invalid(errors, names::path_segment(part.text(), false));
         }
     }
     let given = at.get("apiVersion");
-    errors.extend(version_reason(given.text(), version).map(|why| given.invalid(why)));
+    errors.extend(api_version_error(given.text(), version).map(|detail| given.invalid(detail)));
 }
 
-fn version_reason(text: &str, wanted: Version) -> Option<String> {
-    if wanted == Version::Unchecked {
+fn api_version_error(text: &str, rule: ApiVersionRule) -> Option<String> {
+    if rule == ApiVersionRule::Unchecked {
         return None;
     }
     match text.matches('/').count() {
         0 | 1 if text == "/" => None,
-        0 if wanted == Version::WithGroup => Some("apiVersion must specify API group".to_owned()),
-        1 if wanted == Version::WithGroup && text.starts_with('/') => {
+        0 if rule == ApiVersionRule::WithGroup => Some("apiVersion must specify API group".to_owned()),
+        1 if rule == ApiVersionRule::WithGroup && text.starts_with('/') => {
             Some("apiVersion must specify API group".to_owned())
         }
         0 | 1 => None,
@@ -152,7 +158,7 @@ fn version_reason(text: &str, wanted: Version) -> Option<String> {
     }
 }
 
-fn scaling(rules: &At<'_>, errors: &mut Errors) {
+fn validate_scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
     let window = rules.get("stabilizationWindowSeconds");
     match window.int() {
         Some(seconds) if seconds < 0 => errors.push(window.invalid("must be greater than or equal to zero")),
@@ -188,41 +194,46 @@ fn scaling(rules: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn metric(metric: &At<'_>, described: Version, errors: &mut Errors) {
+fn validate_metric(metric: &FieldCursor<'_>, described: ApiVersionRule, errors: &mut ErrorList) {
     let kind = metric.get("type");
-    let wanted = METRICS.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
+    let expected = METRICS.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
     if kind.is_empty() {
         errors.push(kind.required("must specify a metric source type"));
     }
-    if wanted.is_none() {
+    if expected.is_none() {
         errors.push(kind.unsupported(&METRICS.map(|(name, _)| name)));
     }
     let present: Vec<&str> = ["object", "external", "pods", "resource", "containerResource"]
         .into_iter()
         .filter(|name| metric.get(name).is_set())
         .collect();
-    // More than one is refused below; only the first is looked into.
+    // Only the first source is validated. Additional ones are rejected below.
     if let Some(first) = present.first() {
-        source(first, &metric.get(first), described, errors);
+        validate_metric_source(first, &metric.get(first), described, errors);
     }
-    if let Some(wanted) = wanted
-        && !metric.get(wanted).is_set()
+    if let Some(expected) = expected
+        && !metric.get(expected).is_set()
     {
-        errors.push(metric.get(wanted).required("must populate information for the given metric source"));
+        errors.push(metric.get(expected).required("must populate information for the given metric source"));
     }
     if present.len() > 1 {
-        for other in present.iter().filter(|name| Some(**name) != wanted) {
+        for other in present.iter().filter(|name| Some(**name) != expected) {
             errors.push(metric.get(other).forbidden("must populate the given metric source only"));
         }
     }
 }
 
-fn source(kind: &str, at: &At<'_>, described: Version, errors: &mut Errors) {
+fn validate_metric_source(
+    kind: &str,
+    at: &FieldCursor<'_>,
+    described: ApiVersionRule,
+    errors: &mut ErrorList,
+) {
     let target = at.get("target");
     let (value, average) = (target.get("value").is_set(), target.get("averageValue").is_set());
     let utilization = target.get("averageUtilization").is_set();
     if kind == "object" {
-        reference(&at.get("describedObject"), described, errors);
+        validate_reference(&at.get("describedObject"), described, errors);
     }
     match kind {
         "object" | "external" | "pods" => {
@@ -230,7 +241,7 @@ fn source(kind: &str, at: &At<'_>, described: Version, errors: &mut Errors) {
             if name.is_empty() {
                 errors.push(name.required("must specify a metric name"));
             } else {
-                name.reasons(errors, names::path_segment(name.text(), false));
+                name.report_invalid(errors, names::path_segment(name.text(), false));
             }
         }
         _ => {
@@ -245,12 +256,12 @@ fn source(kind: &str, at: &At<'_>, described: Version, errors: &mut Errors) {
                 if container.is_empty() {
                     errors.push(container.required("must specify a container"));
                 } else {
-                    container.reasons(errors, names::dns_label(container.text()));
+                    container.report_invalid(errors, names::dns_label(container.text()));
                 }
             }
         }
     }
-    self::target(&target, errors);
+    self::validate_metric_target(&target, errors);
     match kind {
         "object" if !value && !average => {
             errors.push(target.get("averageValue").required("must set either a target value or averageValue"))
@@ -280,7 +291,7 @@ fn source(kind: &str, at: &At<'_>, described: Version, errors: &mut Errors) {
     }
 }
 
-fn target(target: &At<'_>, errors: &mut Errors) {
+fn validate_metric_target(target: &FieldCursor<'_>, errors: &mut ErrorList) {
     let kind = target.get("type");
     if kind.is_empty() {
         errors.push(kind.required("must specify a metric target type"));

@@ -1,73 +1,79 @@
-//! Jobs and CronJobs.
+//! The strategies of Jobs and CronJobs.
+//!
+//! Upstream: `pkg/registry/batch/{job,cronjob}/strategy.go`, `pkg/apis/batch/v1/defaults.go` and
+//! `pkg/apis/batch/validation/validation.go`.
 
-use api_machinery::{Document, Field, Schedule};
+use api_machinery::{CronSchedule, Document, FieldPath};
 use serde_json::Value;
 
-use super::pod_defaults::{self, items, text};
-use crate::strategy::{GarbagePolicy, Generation, Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use super::pod_defaults::{self, default_string, objects_mut};
+use crate::strategy::{GarbageCollectionPolicy, GenerationPolicy, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{job, job_status, meta, names, pod, pod_warnings, selector, time_zone};
 
-pub(crate) struct Jobs;
+pub(crate) struct JobStrategy;
 
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
-/// The same without a domain, from before labels had one; still promised.
-const OLD_CONTROLLER_UID: &str = "controller-uid";
-const OLD_JOB_NAME: &str = "job-name";
+/// The legacy labels without a domain prefix, which are still part of the API.
+const LEGACY_CONTROLLER_UID: &str = "controller-uid";
+const LEGACY_JOB_NAME: &str = "job-name";
 
-impl Strategy for Jobs {
+impl Strategy for JobStrategy {
     /// A pod keeps its finalizer until the Job's status has counted it.
-    fn holds_up_deletions(&self) -> bool {
+    fn blocks_deletions(&self) -> bool {
         true
     }
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
-    fn garbage_policy(&self) -> GarbagePolicy {
-        GarbagePolicy::Orphan
+    fn garbage_policy(&self) -> GarbageCollectionPolicy {
+        GarbageCollectionPolicy::Orphan
     }
     fn defaults(&self, new: &mut Document) {
         spec_defaults(new, "spec");
         pod_defaults::template(new, "spec.template");
-        labels_of_pods(new);
+        default_labels_from_template(new);
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
-        if !chooses_itself(new) {
+        if !has_manual_selector(new) {
             let (uid, name) = (new.uid().to_owned(), new.name().to_owned());
             let selector = new.object_mut("spec.selector.matchLabels");
             selector.entry(CONTROLLER_UID).or_insert_with(|| uid.as_str().into());
             let labels = new.object_mut("spec.template.metadata.labels");
-            for (key, value) in
-                [(CONTROLLER_UID, &uid), (OLD_CONTROLLER_UID, &uid), (JOB_NAME, &name), (OLD_JOB_NAME, &name)]
-            {
+            for (key, value) in [
+                (CONTROLLER_UID, &uid),
+                (LEGACY_CONTROLLER_UID, &uid),
+                (JOB_NAME, &name),
+                (LEGACY_JOB_NAME, &name),
+            ] {
                 labels.entry(key).or_insert_with(|| value.as_str().into());
             }
         }
-        labels_of_pods(new);
+        default_labels_from_template(new);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");
-        labels_of_pods(new);
+        default_labels_from_template(new);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        generated_selector(new, true, &mut errors);
-        whole(new, &mut errors);
+        validate_generated_selector(new, true, &mut errors);
+        validate_job(new, &mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let labels = At::top(old, "spec").get("template").get("metadata").get("labels");
+        let labels = FieldCursor::top(old, "spec").get("template").get("metadata").get("labels");
         let had_both = [JOB_NAME, CONTROLLER_UID].iter().all(|key| labels.get(key).is_set());
-        generated_selector(new, had_both, &mut errors);
-        whole(new, &mut errors);
-        // The count of an elastic indexed job moves together with its parallelism.
-        let completions = At::top(new, "spec").get("completions");
-        let before = At::top(old, "spec").get("completions");
+        validate_generated_selector(new, had_both, &mut errors);
+        validate_job(new, &mut errors);
+        // The `completions` of an elastic indexed Job may only change together with `parallelism`.
+        let completions = FieldCursor::top(new, "spec").get("completions");
+        let before = FieldCursor::top(old, "spec").get("completions");
         if new.get_str("spec.completionMode") != Some("Indexed") {
-            completions.same_as(&mut errors, &before);
+            completions.require_unchanged(&mut errors, &before);
         } else if completions.is_set()
             && completions.value != before.value
             && new.get("spec.completions") != new.get("spec.parallelism")
@@ -82,27 +88,27 @@ impl Strategy for Jobs {
             "spec.managedBy",
             "spec.successPolicy",
         ] {
-            errors.extend(meta::immutable(new.get(path), old.get(path), &Field::new(path)));
+            errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)));
         }
         let (now, before) = (new.get("spec.template"), old.get("spec.template"));
         let allowed = now.zip(before).is_some_and(|(now, before)| {
-            now == before || (rests(old) && same_but_for_scheduling(now, before))
+            now == before || (is_fully_suspended(old) && equal_except_scheduling(now, before))
         });
         if !allowed {
-            // Of a job that rests only the pods' spec counts.
-            let part = if rests(old) { "spec.template.spec" } else { "spec.template" };
+            // For a suspended Job, the error is reported on the pod spec.
+            let part = if is_fully_suspended(old) { "spec.template.spec" } else { "spec.template" };
             let shown = new.get(part).cloned().unwrap_or_default();
-            errors.push(Field::new(part).invalid(shown, meta::IMMUTABLE));
+            errors.push(FieldPath::new(part).invalid(shown, meta::IMMUTABLE));
         }
         errors
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         job_status::validate(new, old)
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["status.successful"]
     }
-    fn select(&self, object: &api_machinery::Object, _path: &str) -> String {
+    fn field_value(&self, object: &api_machinery::Object, _path: &str) -> String {
         let count = crate::strategy::field_text(object, "status.succeeded");
         if count.is_empty() { "0".to_owned() } else { count }
     }
@@ -116,13 +122,13 @@ impl Strategy for Jobs {
     }
 }
 
-/// `spec.manualSelector`: otherwise each job selects the pods that bear its uid.
-fn chooses_itself(job: &Document) -> bool {
+/// Returns `spec.manualSelector`. If it is false, the server generates a selector on the Job's UID.
+fn has_manual_selector(job: &Document) -> bool {
     job.get("spec.manualSelector") == Some(&Value::Bool(true))
 }
 
-/// A job without labels has those of its pods.
-fn labels_of_pods(job: &mut Document) {
+/// Copies the pod template's labels to a Job that has none.
+fn default_labels_from_template(job: &mut Document) {
     if job.labels().is_empty()
         && let Some(labels) = job.get("spec.template.metadata.labels").cloned()
     {
@@ -130,68 +136,69 @@ fn labels_of_pods(job: &mut Document) {
     }
 }
 
-/// What the server adds to selector and pods must be there as it was added.
-fn generated_selector(job: &Document, with_domain: bool, errors: &mut Errors) {
-    let chosen = At::top(job, "spec").get("selector");
-    if chooses_itself(job) || !chosen.is_set() {
+/// Checks that the generated selector and pod labels are present and unchanged.
+fn validate_generated_selector(job: &Document, with_domain: bool, errors: &mut ErrorList) {
+    let selector_field = FieldCursor::top(job, "spec").get("selector");
+    if has_manual_selector(job) || !selector_field.is_set() {
         return;
     }
-    let labels = At::top(job, "spec").get("template").get("metadata").get("labels");
+    let labels = FieldCursor::top(job, "spec").get("template").get("metadata").get("labels");
     let mut expected = std::collections::BTreeMap::new();
     for (key, value, old) in [
-        (OLD_CONTROLLER_UID, job.uid(), true),
-        (OLD_JOB_NAME, job.name(), true),
+        (LEGACY_CONTROLLER_UID, job.uid(), true),
+        (LEGACY_JOB_NAME, job.name(), true),
         (CONTROLLER_UID, job.uid(), false),
         (JOB_NAME, job.name(), false),
     ] {
         if !old && !with_domain {
             continue;
         }
-        let (field, why) = (labels.field.key(key), format!("must be '{value}'"));
+        let (field, detail) = (labels.field.key(key), format!("must be '{value}'"));
         match labels.get(key).value.as_str() {
-            None => errors.push(field.required(why)),
-            Some(given) if given != value => errors.push(field.invalid(labels.value.clone(), why)),
+            None => errors.push(field.required(detail)),
+            Some(given) if given != value => errors.push(field.invalid(labels.value.clone(), detail)),
             Some(_) => {}
         }
         expected.insert(key.to_owned(), value.to_owned());
     }
-    if selector::validate(Some(chosen.value), &chosen.field).is_empty()
-        && !selector::matches(chosen.value, &expected)
+    if selector::validate(Some(selector_field.value), &selector_field.field).is_empty()
+        && !selector::matches(selector_field.value, &expected)
     {
-        errors.push(chosen.invalid("`selector` not auto-generated"));
+        errors.push(selector_field.invalid("`selector` not auto-generated"));
     }
 }
 
-/// All that holds for a job at any time.
-fn whole(job: &Document, errors: &mut Errors) {
-    let spec = At::top(job, "spec");
+/// Runs the checks that apply to both create and update of a Job.
+fn validate_job(job: &Document, errors: &mut ErrorList) {
+    let spec = FieldCursor::top(job, "spec");
     job_spec(&spec, errors);
-    let chosen = spec.get("selector");
-    if chosen.is_set() {
-        errors.extend(selector::validate(Some(chosen.value), &chosen.field));
+    let selector_field = spec.get("selector");
+    if selector_field.is_set() {
+        errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
     } else {
-        errors.push(chosen.required(""));
+        errors.push(selector_field.required(""));
     }
     let labels = spec.get("template").get("metadata").get("labels");
     let have = labels.value.as_object().into_iter().flatten();
     let have = have.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect();
-    if !chosen.is_set() || !selector::matches(chosen.value, &have) {
-        let why = "`selector` does not match template `labels`";
-        errors.push(labels.field.invalid(labels.value.clone(), why));
+    if !selector_field.is_set() || !selector::matches(selector_field.value, &have) {
+        let detail = "`selector` does not match template `labels`";
+        errors.push(labels.field.invalid(labels.value.clone(), detail));
     }
     let completions = spec.get("completions").number();
     if spec.get("completionMode").text() == "Indexed" && completions > 0 {
-        // Pods are hosts, called after the job and their index.
+        // The host name of an indexed pod is `<job>-<index>`, which must be a DNS label.
         let longest = format!("{}-{}", job.name(), completions - 1);
         if !names::dns_label(&longest).is_empty() {
-            let why = format!("will not able to create pod with invalid DNS label: {longest}");
-            errors.push(Field::new("metadata.name").invalid(job.name(), why));
+            let detail = format!("will not able to create pod with invalid DNS label: {longest}");
+            errors.push(FieldPath::new("metadata.name").invalid(job.name(), detail));
         }
     }
 }
 
-/// Suspended, and without pods: never begun, or all of them gone.
-fn rests(job: &Document) -> bool {
+/// Returns true if the Job is suspended and has no active pods, because it never started or its pods have
+/// stopped.
+fn is_fully_suspended(job: &Document) -> bool {
     let marked = |one: &Value| one["type"] == "Suspended" && one["status"] == "True";
     let settled =
         job.get_str("status.startTime").is_none() || job.get_array("status.conditions").iter().any(marked);
@@ -200,16 +207,16 @@ fn rests(job: &Document) -> bool {
         && job.get_i64("status.active").unwrap_or(0) == 0
 }
 
-/// Whether two pod templates differ only in what steers scheduling (of affinities, that to nodes) and in what
-/// their containers ask for: a queue decides both while the job waits in it.
-fn same_but_for_scheduling(now: &Value, before: &Value) -> bool {
+/// Returns true if two pod templates differ only in scheduling fields (including node affinity, labels and
+/// annotations) and container resources. A queueing system may change these while the Job is suspended.
+fn equal_except_scheduling(now: &Value, before: &Value) -> bool {
     fn fixed(template: &Value) -> Value {
         let mut template = template.clone();
         if let Some(Value::Object(metadata)) = template.get_mut("metadata") {
             metadata.remove("labels");
             metadata.remove("annotations");
         }
-        // No metadata and none that counts are alike.
+        // Treat empty metadata like missing metadata.
         let bare = template.get("metadata").and_then(Value::as_object).is_some_and(|all| all.is_empty());
         if let Value::Object(members) = &mut template
             && bare
@@ -227,7 +234,7 @@ fn same_but_for_scheduling(now: &Value, before: &Value) -> bool {
             }
         }
         for list in ["containers", "initContainers"] {
-            for container in items(spec.get_mut(list)) {
+            for container in objects_mut(spec.get_mut(list)) {
                 container.remove("resources");
             }
         }
@@ -236,8 +243,8 @@ fn same_but_for_scheduling(now: &Value, before: &Value) -> bool {
     fixed(now) == fixed(before)
 }
 
-/// Pods are named after their job, and their hosts after them; and a job can be too large to be counted.
-/// `path` leads to the job's spec.
+/// Warns about a name that makes invalid pod or host names, about a Job too large for index tracking, and
+/// about the pod template. `path` is the path of the Job's spec.
 fn warnings(new: &Document, old: Option<&Document>, path: &str) -> Vec<String> {
     if old.is_some_and(|old| old.generation() == new.generation()) {
         return Vec::new();
@@ -271,14 +278,14 @@ fn spec_defaults(new: &mut Document, path: &str) {
 }
 
 fn failure_policy_defaults(new: &mut Document, path: &str) {
-    for rule in items(new.get_mut(&format!("{path}.podFailurePolicy.rules"))) {
-        for condition in items(rule.get_mut("onPodConditions")) {
-            text(condition, "status", "True");
+    for rule in objects_mut(new.get_mut(&format!("{path}.podFailurePolicy.rules"))) {
+        for condition in objects_mut(rule.get_mut("onPodConditions")) {
+            default_string(condition, "status", "True");
         }
     }
 }
 
-fn job_spec(spec: &At<'_>, errors: &mut Errors) {
+fn job_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     for name in [
         "parallelism",
         "completions",
@@ -307,9 +314,9 @@ fn job_spec(spec: &At<'_>, errors: &mut Errors) {
         if per_index.is_set() {
             errors.push(per_index.invalid("requires indexed completion mode"));
         }
-        let most = spec.get("maxFailedIndexes");
-        if most.is_set() {
-            errors.push(most.invalid("requires indexed completion mode"));
+        let max = spec.get("maxFailedIndexes");
+        if max.is_set() {
+            errors.push(max.invalid("requires indexed completion mode"));
         }
     }
     let failure = spec.get("podFailurePolicy");
@@ -328,39 +335,39 @@ fn job_spec(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) struct CronJobs;
+pub(crate) struct CronJobStrategy;
 
-/// Jobs are called after their CronJob, with eleven characters behind.
+/// Maximum length of a CronJob's name. Job names append 11 characters and must fit in 63.
 const MAX_CRON_NAME: usize = 52;
 
-impl Strategy for CronJobs {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for CronJobStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         let spec = new.object_mut("spec");
-        text(spec, "concurrencyPolicy", "Allow");
+        default_string(spec, "concurrencyPolicy", "Allow");
         new.set_default("spec.suspend", false);
         new.set_default("spec.successfulJobsHistoryLimit", 3);
         new.set_default("spec.failedJobsHistoryLimit", 1);
         failure_policy_defaults(new, "spec.jobTemplate.spec");
         pod_defaults::template(new, "spec.jobTemplate.spec.template");
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.jobTemplate.spec.template.spec");
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.jobTemplate.spec.template.spec");
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = cron_spec(new, None);
         if new.name().len() > MAX_CRON_NAME {
-            let why = format!("must be no more than {MAX_CRON_NAME} characters");
-            errors.push(Field::new("metadata.name").invalid(new.name(), why));
+            let detail = format!("must be no more than {MAX_CRON_NAME} characters");
+            errors.push(FieldPath::new("metadata.name").invalid(new.name(), detail));
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         cron_spec(new, Some(old))
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
@@ -372,32 +379,32 @@ impl Strategy for CronJobs {
     }
 }
 
-fn cron_spec(new: &Document, old: Option<&Document>) -> Errors {
-    let spec = At::top(new, "spec");
+fn cron_spec(new: &Document, old: Option<&Document>) -> ErrorList {
+    let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let (schedule, zone) = (spec.get("schedule"), spec.get("timeZone"));
     if schedule.require(&mut errors) {
-        errors.extend(Schedule::parse(schedule.text()).err().map(|why| schedule.invalid(why)));
-        // Was taken once, and stays where it is.
+        errors.extend(CronSchedule::parse(schedule.text()).err().map(|detail| schedule.invalid(detail)));
+        // A time zone in the schedule used to be accepted, so existing objects may keep it.
         let zoned = |text: &str| text.contains("TZ");
         let was_zoned = old.and_then(|old| old.get_str("spec.schedule")).is_some_and(zoned);
         if zoned(schedule.text()) && !was_zoned {
-            let why = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
-            errors.push(schedule.invalid(why));
+            let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
+            errors.push(schedule.invalid(detail));
         } else if zoned(schedule.text()) && zone.is_set() {
             errors.push(schedule.invalid("cannot use both timeZone field and TZ or CRON_TZ in schedule"));
         }
     }
     spec.get("startingDeadlineSeconds").not_negative(&mut errors);
     if zone.is_set() && old.is_none_or(|old| old.get("spec.timeZone") != Some(zone.value)) {
-        errors.extend(time_zone::check(zone.text()).into_iter().map(|why| zone.invalid(why)));
+        errors.extend(time_zone::check(zone.text()).into_iter().map(|detail| zone.invalid(detail)));
     }
     spec.get("concurrencyPolicy").must_be_one_of(&mut errors, &["Allow", "Forbid", "Replace"]);
     let job = spec.get("jobTemplate").get("spec");
     job_spec(&job, &mut errors);
-    let (chosen, manual) = (job.get("selector"), job.get("manualSelector"));
-    if chosen.is_set() {
-        errors.push(chosen.invalid("`selector` will be auto-generated"));
+    let (selector_field, manual) = (job.get("selector"), job.get("manualSelector"));
+    if selector_field.is_set() {
+        errors.push(selector_field.invalid("`selector` will be auto-generated"));
     }
     if manual.flag() {
         errors.push(manual.unsupported(&["nil", "false"]));
@@ -413,7 +420,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_job_selects_its_own_pods() {
+    fn job_spec_defaults_are_applied() {
         let mut job =
             Document::from_value(json!({"metadata": {"name": "once", "uid": "u"}})).unwrap_or_default();
         let resource = api_kinds::kinds().resource(&api_machinery::Gvr::new("batch", "v1", "jobs"));

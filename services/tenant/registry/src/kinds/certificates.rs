@@ -1,22 +1,24 @@
-//! CertificateSigningRequests: the spec is for good, and says who asked.
+//! The strategy of CertificateSigningRequests. The spec is immutable and records the requesting user.
 //!
-//! What was decided (`approval`) and what came of it (`status`) are written by different people, so each of the
-//! two may change its own part only.
+//! Approvers write `approval` and signers write `status`, so each subresource may change only its own fields.
+//!
+//! Upstream: `pkg/registry/certificates/certificates/strategy.go` and
+//! `pkg/apis/certificates/validation/validation.go`.
 
 use std::collections::{HashMap, HashSet};
 
-use api_machinery::{Document, Field};
+use api_machinery::{Document, FieldPath};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, X509Certificate, X509CertificationRequest};
 
-use crate::strategy::{Moment, NameRule, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{NameRule, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::names;
 
-pub(crate) struct SigningRequests;
+pub(crate) struct CsrStrategy;
 
 const USAGES: [&str; 23] = [
     "any",
@@ -44,17 +46,17 @@ const USAGES: [&str; 23] = [
     "timestamping",
 ];
 
-/// Conditions that are only ever there to be true; the first two are `approval`'s.
-const FINAL: [&str; 3] = ["Approved", "Denied", "Failed"];
-const DECISIONS: [&str; 2] = ["Approved", "Denied"];
+/// Conditions whose status must be `True`. The first two are set through `approval`.
+const TRUE_ONLY_CONDITIONS: [&str; 3] = ["Approved", "Denied", "Failed"];
+const APPROVAL_CONDITIONS: [&str; 2] = ["Approved", "Denied"];
 
-impl Strategy for SigningRequests {
-    fn names(&self) -> NameRule {
+impl Strategy for CsrStrategy {
+    fn name_rule(&self) -> NameRule {
         NameRule::PathSegment
     }
-    fn prepare_for_create(&self, moment: &Moment<'_>, new: &mut Document) {
-        // Who asks is what was authenticated, whatever the body says.
-        let user = moment.user;
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
+        // The requester is the authenticated user, regardless of the body.
+        let user = write_ctx.user;
         let spec = new.object_mut("spec");
         spec.insert("username".to_owned(), user.name.as_str().into());
         for name in ["uid", "groups", "extra"] {
@@ -73,14 +75,15 @@ impl Strategy for SigningRequests {
         }
         new.set("status", Map::new());
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         if let Some(spec) = old.spec() {
             new.set("spec", spec.clone());
         }
     }
-    fn prepare_for_status_update(&self, moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        // As long as nobody tries to decide here, what was decided stays word for word.
-        for kind in DECISIONS {
+    fn prepare_for_status_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        // Restore the stored approval conditions. If their number changed, leave them for validation to
+        // reject.
+        for kind in APPROVAL_CONDITIONS {
             let mut before = conditions(old, kind);
             if before.len() != conditions(new, kind).len() {
                 continue;
@@ -91,20 +94,20 @@ impl Strategy for SigningRequests {
                 }
             }
         }
-        stamp_conditions(new, old, moment.now);
+        stamp_conditions(new, old, write_ctx.now);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         check(new, None)
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         check(new, Some(old))
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = check(new, Some(old));
-        errors.extend(decisions_stand(new, old));
-        for kind in DECISIONS {
+        errors.extend(forbid_condition_removal(new, old));
+        for kind in APPROVAL_CONDITIONS {
             let (now, before) = (conditions(new, kind), conditions(old, kind));
-            let all = Field::new("status.conditions");
+            let all = FieldPath::new("status.conditions");
             if now.len() > before.len() {
                 errors.push(all.forbidden(format!("updates may not add a condition of type {kind:?}")));
             }
@@ -115,18 +118,18 @@ impl Strategy for SigningRequests {
         }
         errors
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["spec.signerName"]
     }
 }
 
-/// What holds for every write. A certificate that was there already is not looked into again.
-fn check(new: &Document, old: Option<&Document>) -> Errors {
-    let spec = At::top(new, "spec");
+/// Runs the checks that apply to every write. An unchanged certificate is not validated again.
+fn check(new: &Document, old: Option<&Document>) -> ErrorList {
+    let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let request = spec.get("request");
-    if let Err(why) = check_request(request.text()) {
-        errors.push(request.invalid(why));
+    if let Err(detail) = check_request(request.text()) {
+        errors.push(request.invalid(detail));
     }
     let usages = spec.get("usages");
     if usages.is_empty() {
@@ -150,23 +153,23 @@ fn check(new: &Document, old: Option<&Document>) -> Errors {
     check_conditions(new, &mut errors);
     let certificate = certificate(new);
     let is_new = old.is_none_or(|old| self::certificate(old).value != certificate.value);
-    if let Err(why) = check_certificate(certificate.text())
+    if let Err(detail) = check_certificate(certificate.text())
         && is_new
     {
-        errors.push(certificate.field.invalid("<certificate data>", why));
+        errors.push(certificate.field.invalid("<certificate data>", detail));
     }
     errors
 }
 
-fn certificate(of: &Document) -> At<'_> {
-    At::top(of, "status").get("certificate")
+fn certificate(document: &Document) -> FieldCursor<'_> {
+    FieldCursor::top(document, "status").get("certificate")
 }
 
-fn conditions<'a>(of: &'a Document, kind: &str) -> Vec<&'a Value> {
-    of.get_array("status.conditions").iter().filter(|one| one["type"] == kind).collect()
+fn conditions<'a>(document: &'a Document, kind: &str) -> Vec<&'a Value> {
+    document.get_array("status.conditions").iter().filter(|one| one["type"] == kind).collect()
 }
 
-/// A request is signed with the key it is for.
+/// Checks that the PEM request is valid and signed with its own key.
 fn check_request(encoded: &str) -> Result<(), String> {
     const BLOCK: &str = "PEM block type must be CERTIFICATE REQUEST";
     let text = STANDARD.decode(encoded).map_err(|_| BLOCK.to_owned())?;
@@ -199,8 +202,8 @@ fn check_certificate(encoded: &str) -> Result<(), String> {
     if blocks == 0 { Err("must contain at least one CERTIFICATE PEM block".to_owned()) } else { Ok(()) }
 }
 
-/// `domain/path`; both have dots and labels.
-fn check_signer(signer: &At<'_>, errors: &mut Errors) {
+/// Validates a signer name of the form `domain/path`. Both parts consist of dot-separated labels.
+fn check_signer(signer: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MAX_BYTES: usize = 253 + 1 + 253 + 1 + 63;
     if !signer.require(errors) {
         return;
@@ -215,39 +218,42 @@ fn check_signer(signer: &At<'_>, errors: &mut Errors) {
     if domain.len() > 253 {
         errors.push(signer.field.too_long(253));
     }
-    let mut labels = |half: &str, check: fn(&str) -> names::Reasons| {
-        // The first label that is wrong tells enough.
-        let wrong = half.split('.').map(|label| (label, check(label))).find(|(_, why)| !why.is_empty());
-        for (label, why) in
-            wrong.into_iter().flat_map(|(label, all)| all.into_iter().map(move |why| (label, why)))
+    let mut labels = |half: &str, check: fn(&str) -> names::Violations| {
+        // Report only the first invalid label.
+        let wrong = half.split('.').map(|label| (label, check(label))).find(|(_, detail)| !detail.is_empty());
+        for (label, detail) in
+            wrong.into_iter().flat_map(|(label, all)| all.into_iter().map(move |detail| (label, detail)))
         {
-            errors.push(signer.field.invalid(half, format!("validating label {label:?}: {why}")));
+            errors.push(signer.field.invalid(half, format!("validating label {label:?}: {detail}")));
         }
     };
     labels(domain, names::dns_label);
     labels(path, names::dns_subdomain);
     if !domain.contains('.') {
-        let why = "should be a domain with at least two segments separated by dots";
-        errors.push(signer.field.invalid(domain, why));
+        let detail = "should be a domain with at least two segments separated by dots";
+        errors.push(signer.field.invalid(domain, detail));
     }
     if signer.text().len() > MAX_BYTES {
         errors.push(signer.field.too_long(MAX_BYTES));
     }
 }
 
-fn check_conditions(new: &Document, errors: &mut Errors) {
-    let all = At::top(new, "status").get("conditions");
+fn check_conditions(new: &Document, errors: &mut ErrorList) {
+    let all = FieldCursor::top(new, "status").get("conditions");
     let (mut seen, mut decided) = (HashSet::new(), None);
     for condition in all.items() {
         let (kind, status) = (condition.get("type"), condition.get("status"));
         kind.require(errors);
-        let supported: &[&str] =
-            if FINAL.contains(&kind.text()) { &["True"] } else { &["False", "True", "Unknown"] };
+        let supported: &[&str] = if TRUE_ONLY_CONDITIONS.contains(&kind.text()) {
+            &["True"]
+        } else {
+            &["False", "True", "Unknown"]
+        };
         status.must_be_one_of(errors, supported);
-        if DECISIONS.contains(&kind.text()) {
+        if APPROVAL_CONDITIONS.contains(&kind.text()) {
             if decided.is_some_and(|other| other != kind.text()) {
-                let why = "Approved and Denied conditions are mutually exclusive";
-                errors.push(all.field.invalid(kind.text(), why));
+                let detail = "Approved and Denied conditions are mutually exclusive";
+                errors.push(all.field.invalid(kind.text(), detail));
             }
             decided = Some(kind.text());
         }
@@ -278,15 +284,17 @@ pub(crate) fn stamp_conditions(new: &mut Document, old: &Document, now: jiff::Ti
     }
 }
 
-/// `approval` says yes or no, once.
-pub(crate) fn validate_approval(new: &Document, old: &Document) -> Errors {
+/// Validates an update through `approval`. An approval or denial cannot be removed.
+pub(crate) fn validate_approval(new: &Document, old: &Document) -> ErrorList {
     let mut errors = check(new, Some(old));
-    errors.extend(decisions_stand(new, old));
+    errors.extend(forbid_condition_removal(new, old));
     errors
 }
 
-fn decisions_stand(new: &Document, old: &Document) -> Errors {
-    let lost = FINAL.into_iter().filter(|kind| conditions(old, kind).len() > conditions(new, kind).len());
-    let all = Field::new("status.conditions");
+fn forbid_condition_removal(new: &Document, old: &Document) -> ErrorList {
+    let lost = TRUE_ONLY_CONDITIONS
+        .into_iter()
+        .filter(|kind| conditions(old, kind).len() > conditions(new, kind).len());
+    let all = FieldPath::new("status.conditions");
     lost.map(|kind| all.forbidden(format!("updates may not remove a condition of type {kind:?}"))).collect()
 }

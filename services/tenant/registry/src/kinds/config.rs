@@ -1,72 +1,75 @@
-//! ConfigMaps, Secrets and ServiceAccounts.
+//! The strategies of ConfigMaps, Secrets and ServiceAccounts.
+//!
+//! Upstream: `pkg/registry/core/{configmap,secret,serviceaccount}/strategy.go` and
+//! `pkg/apis/core/validation/validation.go`.
 
-use api_machinery::{Document, Field, FieldError, go};
+use api_machinery::{Document, FieldError, FieldPath, go};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::pod_defaults::items;
-use crate::strategy::{Moment, Strategy};
-use crate::validation::at::At;
+use super::pod_defaults::objects_mut;
+use crate::strategy::{Strategy, WriteContext};
+use crate::validation::cursor::FieldCursor;
 use crate::validation::meta::immutable;
 use crate::validation::names;
 
-/// Content of one object: leaves room for metadata within the store's limit for an object.
+/// Maximum size of an object's data. It leaves room for metadata within the store's object size limit.
 const MAX_BYTES: usize = 1 << 20;
 
-pub(crate) struct ConfigMaps;
+pub(crate) struct ConfigMapStrategy;
 
-impl Strategy for ConfigMaps {
+impl Strategy for ConfigMapStrategy {
     fn validate(&self, new: &Document) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        let (data, binary) = (At::top(new, "data"), At::top(new, "binaryData"));
+        let (data, binary) = (FieldCursor::top(new, "data"), FieldCursor::top(new, "binaryData"));
         let mut bytes = 0;
         for (key, at) in data.members() {
-            errors.extend(names::config_key(key).into_iter().map(|why| at.field.invalid(key, why)));
+            errors.extend(names::config_key(key).into_iter().map(|detail| at.field.invalid(key, detail)));
             if binary.get(key).is_set() {
                 errors.push(at.field.invalid(key, "duplicate of key present in binaryData"));
             }
             bytes += at.text().len();
         }
         for (key, at) in binary.members() {
-            errors.extend(names::config_key(key).into_iter().map(|why| at.field.invalid(key, why)));
+            errors.extend(names::config_key(key).into_iter().map(|detail| at.field.invalid(key, detail)));
             bytes += at.text().trim_end_matches('=').len() * 3 / 4;
         }
         if bytes > MAX_BYTES {
-            // Upstream's name for the whole.
-            errors.push(Field::new("[]").too_long(MAX_BYTES));
+            // Upstream prints the path of the whole object as `[]`.
+            errors.push(FieldPath::new("[]").too_long(MAX_BYTES));
         }
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> Vec<FieldError> {
-        let mut errors = frozen(new, old, &["data", "binaryData"]);
+        let mut errors = validate_immutable_data(new, old, &["data", "binaryData"]);
         errors.extend(self.validate(new));
         errors
     }
 }
 
-/// Once `immutable: true`, neither that nor the content changes.
-fn frozen(new: &Document, old: &Document, fields: &[&str]) -> Vec<FieldError> {
+/// Forbids changes to `fields` and to `immutable` once `immutable` is true.
+fn validate_immutable_data(new: &Document, old: &Document, fields: &[&str]) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if old.get("immutable") != Some(&Value::Bool(true)) {
         return errors;
     }
     if new.get("immutable") != Some(&Value::Bool(true)) {
-        errors.push(Field::new("immutable").forbidden("field is immutable when `immutable` is set"));
+        errors.push(FieldPath::new("immutable").forbidden("field is immutable when `immutable` is set"));
     }
     for name in fields {
         if new.get(name) != old.get(name) {
-            errors.push(Field::new(name).forbidden("field is immutable when `immutable` is set"));
+            errors.push(FieldPath::new(name).forbidden("field is immutable when `immutable` is set"));
         }
     }
     errors
 }
 
-pub(crate) struct Secrets;
+pub(crate) struct SecretStrategy;
 
-impl Strategy for Secrets {
+impl Strategy for SecretStrategy {
     fn defaults(&self, new: &mut Document) {
-        // Write-only convenience: it never comes back.
+        // `stringData` is write-only. It is merged into `data` and never returned.
         if let Some(Value::Object(plain)) = new.remove("stringData") {
             let data = new.object_mut("data");
             for (key, value) in plain {
@@ -79,10 +82,10 @@ impl Strategy for Secrets {
     }
     fn validate(&self, new: &Document) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        let data = At::top(new, "data");
+        let data = FieldCursor::top(new, "data");
         let mut bytes = 0;
         for (key, at) in data.members() {
-            errors.extend(names::config_key(key).into_iter().map(|why| at.field.invalid(key, why)));
+            errors.extend(names::config_key(key).into_iter().map(|detail| at.field.invalid(key, detail)));
             bytes += at.text().trim_end_matches('=').len() * 3 / 4;
         }
         if bytes > MAX_BYTES {
@@ -94,7 +97,7 @@ impl Strategy for Secrets {
             "kubernetes.io/service-account-token" => {
                 let key = "kubernetes.io/service-account.name";
                 if new.annotation(key).unwrap_or_default().is_empty() {
-                    errors.push(Field::new("metadata.annotations").key(key).required(""));
+                    errors.push(FieldPath::new("metadata.annotations").key(key).required(""));
                 }
             }
             "kubernetes.io/dockercfg" => errors.extend(docker_config(&data, ".dockercfg")),
@@ -114,8 +117,8 @@ impl Strategy for Secrets {
     }
     fn validate_update(&self, new: &Document, old: &Document) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        errors.extend(immutable(new.get("type"), old.get("type"), &Field::new("type")));
-        errors.extend(frozen(new, old, &["data"]));
+        errors.extend(immutable(new.get("type"), old.get("type"), &FieldPath::new("type")));
+        errors.extend(validate_immutable_data(new, old, &["data"]));
         errors.extend(self.validate(new));
         errors
     }
@@ -123,40 +126,41 @@ impl Strategy for Secrets {
         if new.get_str("type") != Some("kubernetes.io/tls") {
             return Vec::new();
         }
-        let data = At::top(new, "data");
+        let data = FieldCursor::top(new, "data");
         let pem = |key: &str| STANDARD.decode(data.get(key).text()).unwrap_or_default();
         key_pair_warning(&pem("tls.crt"), &pem("tls.key")).into_iter().collect()
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["type"]
     }
 }
 
-/// Registries and who they know, as JSON. What is in it is not repeated.
-fn docker_config(data: &At<'_>, key: &str) -> Option<FieldError> {
+/// Checks that the registry credentials are a JSON object. The error does not include the secret's content.
+fn docker_config(data: &FieldCursor<'_>, key: &str) -> Option<FieldError> {
     let field = data.field.key(key);
     let Some(text) = data.get(key).value.as_str() else { return Some(field.required("")) };
     let bytes = STANDARD.decode(text).ok()?;
-    let why = match serde_json::from_slice::<Value>(&bytes) {
+    let detail = match serde_json::from_slice::<Value>(&bytes) {
         Ok(Value::Object(_) | Value::Null) => return None,
         Ok(other) => {
-            let what = go::json_type(&other);
-            format!("json: cannot unmarshal {what} into Go value of type map[string]interface {{}}")
+            let json_type = go::json_type(&other);
+            format!("json: cannot unmarshal {json_type} into Go value of type map[string]interface {{}}")
         }
         Err(cause) if cause.is_eof() => "unexpected end of JSON input".to_owned(),
         Err(cause) => {
             let lines = bytes.split(|byte| *byte == b'\n').take(cause.line().saturating_sub(1));
             let at = lines.map(|line| line.len() + 1).sum::<usize>() + cause.column().saturating_sub(1);
             let (before, odd) = bytes.split_at(at.min(bytes.len()));
-            let wanted = if before.trim_ascii_end().ends_with(b"{") { "object key string" } else { "value" };
+            let expected =
+                if before.trim_ascii_end().ends_with(b"{") { "object key string" } else { "value" };
             let odd = odd.first().copied().map_or(' ', char::from);
-            format!("invalid character '{odd}' looking for beginning of {wanted}")
+            format!("invalid character '{odd}' looking for beginning of {expected}")
         }
     };
-    Some(field.invalid("<secret contents redacted>", why))
+    Some(field.invalid("<secret contents redacted>", detail))
 }
 
-/// Whether there is a certificate and a key where they should be. What they say is their user's business.
+/// Warns if the PEM data lacks a certificate block or a key block. Their contents are not checked.
 fn key_pair_warning(certificate: &[u8], key: &[u8]) -> Option<String> {
     let blocks = |pem: &[u8]| -> Vec<String> {
         let text = String::from_utf8_lossy(pem);
@@ -190,33 +194,33 @@ fn key_pair_warning(certificate: &[u8], key: &[u8]) -> Option<String> {
     })
 }
 
-pub(crate) struct ServiceAccounts;
+pub(crate) struct ServiceAccountStrategy;
 
 const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
-impl Strategy for ServiceAccounts {
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
-        bare_references(new);
+impl Strategy for ServiceAccountStrategy {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
+        clean_secret_references(new);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, _old: &Document) {
-        bare_references(new);
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
+        clean_secret_references(new);
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
         let had = old.is_some_and(|old| old.annotation(MOUNTABLE_SECRETS).is_some());
         if had || new.annotation(MOUNTABLE_SECRETS).is_none() {
             return Vec::new();
         }
-        let why = "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets";
-        vec![format!("metadata.annotations[{MOUNTABLE_SECRETS}]: {why}")]
+        let detail = "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets";
+        vec![format!("metadata.annotations[{MOUNTABLE_SECRETS}]: {detail}")]
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-/// Secrets of an account are in its namespace, so a name is all there is to say.
-fn bare_references(account: &mut Document) {
-    for secret in items(account.0.get_mut("secrets")) {
+/// Keeps only `name` in each secret reference, because the secrets are in the account's namespace.
+fn clean_secret_references(account: &mut Document) {
+    for secret in objects_mut(account.0.get_mut("secrets")) {
         secret.retain(|name, _| name == "name");
     }
 }

@@ -1,17 +1,18 @@
-//! What CSI drivers and the attach/detach machinery keep in the API: CSIDriver, CSINode, CSIStorageCapacity,
-//! VolumeAttachment, and VolumeAttributesClass. Rules as in upstream's `pkg/apis/storage/validation`.
+//! The strategies of CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment and VolumeAttributesClass.
 //!
-//! Volumes, claims and storage classes are in `storage`.
+//! Not here: volumes, claims and storage classes (`storage`).
+//!
+//! Upstream: `pkg/registry/storage/*/strategy.go` and `pkg/apis/storage/validation/validation.go`.
 
 use std::collections::HashSet;
 
-use api_machinery::{Document, Field, Quantity};
+use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 
 use super::storage;
 use crate::metadata;
-use crate::strategy::{Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names, pod_warnings, selector};
 
 const MAX_PARAMETERS: usize = 512;
@@ -21,19 +22,19 @@ const MAX_MESSAGE_BYTES: usize = 1024;
 const MAX_NODE_ID_BYTES: usize = 256;
 const MAX_DRIVER_NAME_BYTES: usize = 63;
 
-/// The name of a CSI driver where something refers to one.
-pub(crate) fn driver_name(at: &At<'_>, errors: &mut Errors) {
+/// Validates a reference to a CSI driver by name.
+pub(crate) fn driver_name(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !at.require(errors) {
         return;
     }
     if at.text().len() > MAX_DRIVER_NAME_BYTES {
         errors.push(at.field.too_long(MAX_DRIVER_NAME_BYTES));
     }
-    at.reasons(errors, names::dns_subdomain(&at.text().to_lowercase()));
+    at.report_invalid(errors, names::dns_subdomain(&at.text().to_lowercase()));
 }
 
-/// Parameters for a provisioner: few and small.
-pub(crate) fn parameters(at: &At<'_>, errors: &mut Errors) {
+/// Checks the number and total size of a provisioner's parameters.
+pub(crate) fn parameters(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if at.members().count() > MAX_PARAMETERS {
         errors.push(at.field.too_long(MAX_PARAMETERS));
         return;
@@ -50,17 +51,17 @@ pub(crate) fn parameters(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A provisioner's or driver's name in a class.
-pub(crate) fn provisioner(at: &At<'_>, errors: &mut Errors) {
+/// Validates the provisioner or driver name in a class.
+pub(crate) fn provisioner(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if at.require(errors) {
-        at.reasons(errors, names::qualified_name(&at.text().to_lowercase()));
+        at.report_invalid(errors, names::qualified_name(&at.text().to_lowercase()));
     }
 }
 
-pub(crate) struct Drivers;
+pub(crate) struct CsiDriverStrategy;
 
-impl Strategy for Drivers {
-    fn updates_unconditionally(&self) -> bool {
+impl Strategy for CsiDriverStrategy {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
     fn defaults(&self, new: &mut Document) {
@@ -74,9 +75,9 @@ impl Strategy for Drivers {
             new.set("spec.volumeLifecycleModes", json!(["Persistent"]));
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         spec.get("fsGroupPolicy").one_of(&mut errors, &["File", "None", "ReadWriteOnceWithFSType"]);
         let tokens = spec.get("tokenRequests");
         let mut audiences = HashSet::new();
@@ -99,7 +100,7 @@ impl Strategy for Drivers {
         }
         let modes = spec.get("volumeLifecycleModes");
         for mode in modes.items().filter(|mode| !matches!(mode.text(), "Persistent" | "Ephemeral")) {
-            // Upstream names the list, not the place in it.
+            // Upstream reports the error on the list instead of the item.
             errors.push(modes.field.not_supported(mode.text(), &["Persistent", "Ephemeral"]));
         }
         let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
@@ -114,48 +115,49 @@ impl Strategy for Drivers {
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        // Upstream's path of the first misspells the field, and clients see it so.
+        // Upstream misspells the first path in its error, and we match it.
         for (path, shown) in [
             ("spec.attachRequired", "spec.attachedRequired"),
             ("spec.volumeLifecycleModes", "spec.volumeLifecycleModes"),
         ] {
-            errors.extend(meta::immutable(new.get(path), old.get(path), &Field::new(shown)));
+            errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(shown)));
         }
         errors
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        // Its generation counts from nothing: upstream forgets to set the first.
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        // The generation starts at 0, because upstream does not set it on create.
         if new.spec() != old.spec() {
             new.set_generation(old.generation() + 1);
         }
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
         let path = "spec.tokenRequests";
-        let tells = new.get("spec.serviceAccountTokenInSecrets").is_some() || new.get_array(path).is_empty();
-        if tells || old.is_some_and(|old| old.get(path) == new.get(path)) {
+        let needs_no_warning =
+            new.get("spec.serviceAccountTokenInSecrets").is_some() || new.get_array(path).is_empty();
+        if needs_no_warning || old.is_some_and(|old| old.get(path) == new.get(path)) {
             return Vec::new();
         }
         vec![TOKENS_IN_ATTRIBUTES.to_owned()]
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
 const TOKENS_IN_ATTRIBUTES: &str = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set to true to prevent possible logging of tokens in volume attributes";
 
-pub(crate) struct Nodes;
+pub(crate) struct CsiNodeStrategy;
 
-impl Strategy for Nodes {
-    fn updates_unconditionally(&self) -> bool {
+impl Strategy for CsiNodeStrategy {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let mut seen = HashSet::new();
-        for driver in At::top(new, "spec").get("drivers").items() {
+        for driver in FieldCursor::top(new, "spec").get("drivers").items() {
             let name = driver.get("name");
             driver_name(&name, &mut errors);
             let id = driver.get("nodeID");
@@ -169,7 +171,7 @@ impl Strategy for Nodes {
             }
             let mut keys = HashSet::new();
             for key in driver.get("topologyKeys").items() {
-                // Upstream names the driver here, not the key's place.
+                // Upstream reports these errors on the driver instead of the key.
                 let field = &driver.field;
                 if key.text().is_empty() {
                     errors.push(field.required(""));
@@ -178,14 +180,14 @@ impl Strategy for Nodes {
                     errors.push(field.duplicate(key.text()));
                 }
                 let reasons = names::qualified_name(key.text());
-                errors.extend(reasons.into_iter().map(|why| field.invalid(key.text(), why)));
+                errors.extend(reasons.into_iter().map(|detail| field.invalid(key.text(), detail)));
             }
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        // A driver registers once; only how many volumes it can still take changes.
+        // A registered driver is immutable, except for its allocatable volume count.
         let fixed = |driver: &Value| {
             let mut driver = driver.clone();
             if let Value::Object(members) = &mut driver {
@@ -193,7 +195,7 @@ impl Strategy for Nodes {
             }
             driver
         };
-        let all = At::top(new, "spec").get("drivers").by_name();
+        let all = FieldCursor::top(new, "spec").get("drivers").by_name();
         for before in old.get_array("spec.drivers") {
             let name = before["name"].as_str().unwrap_or_default();
             if let Some(now) = all.get(name).map(|now| now.value)
@@ -205,71 +207,71 @@ impl Strategy for Nodes {
                     ("topologyKeys", "TopologyKeys", "null"),
                     ("allocatable", "Allocatable", "null"),
                 ];
-                let (field, driver) = (Field::new("spec.drivers"), fixed(now));
-                errors.push(At::new(Some(&driver), field).invalid_struct(&MEMBERS, meta::IMMUTABLE));
+                let (field, driver) = (FieldPath::new("spec.drivers"), fixed(now));
+                errors.push(FieldCursor::new(Some(&driver), field).invalid_struct(&MEMBERS, meta::IMMUTABLE));
             }
         }
         errors
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-pub(crate) struct Capacities;
+pub(crate) struct CsiStorageCapacityStrategy;
 
-impl Strategy for Capacities {
-    fn updates_unconditionally(&self) -> bool {
+impl Strategy for CsiStorageCapacityStrategy {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let topology = At::top(new, "nodeTopology");
+        let topology = FieldCursor::top(new, "nodeTopology");
         if topology.is_set() {
             errors.extend(selector::validate(Some(topology.value), &topology.field));
         }
-        let class = At::top(new, "storageClassName");
-        class.reasons(&mut errors, names::dns_subdomain(class.text()));
-        let capacity = At::top(new, "capacity");
+        let class = FieldCursor::top(new, "storageClassName");
+        class.report_invalid(&mut errors, names::dns_subdomain(class.text()));
+        let capacity = FieldCursor::top(new, "capacity");
         if Quantity::from_json(capacity.value).is_ok_and(|amount| amount.is_negative()) {
             errors.push(capacity.invalid("must be greater than or equal to 0"));
         }
         errors
     }
-    /// Only what the driver measured changes, not what it was asked.
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    /// The capacity may change, but the topology and storage class may not.
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         for name in ["nodeTopology", "storageClassName"] {
-            errors.extend(meta::immutable(new.0.get(name), old.0.get(name), &Field::new(name)));
+            errors.extend(meta::immutable(new.0.get(name), old.0.get(name), &FieldPath::new(name)));
         }
         errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        let topology = At::top(new, "nodeTopology");
+        let topology = FieldCursor::top(new, "nodeTopology");
         let mut all = Vec::new();
         for expression in topology.get("matchExpressions").items() {
             let key = expression.get("key");
             all.extend(
                 pod_warnings::deprecated_label(key.text())
-                    .map(|why| format!("{}: {} is {why}", key.field, key.text())),
+                    .map(|detail| format!("{}: {} is {detail}", key.field, key.text())),
             );
         }
         let labels = topology.get("matchLabels");
         for (label, _) in labels.members() {
             all.extend(
                 pod_warnings::deprecated_label(label)
-                    .map(|why| format!("{}: {why}", labels.field.child(label))),
+                    .map(|detail| format!("{}: {detail}", labels.field.child(label))),
             );
         }
         all
     }
 }
 
-pub(crate) struct Attachments;
+pub(crate) struct VolumeAttachmentStrategy;
 
-impl Attachments {
-    fn status(new: &Document, errors: &mut Errors) {
-        let status = At::top(new, "status");
+impl VolumeAttachmentStrategy {
+    fn validate_status(new: &Document, errors: &mut ErrorList) {
+        let status = FieldCursor::top(new, "status");
         let metadata = status.get("attachmentMetadata");
         let bytes: usize = metadata.members().map(|(key, value)| key.len() + value.text().len()).sum();
         if bytes > MAX_ATTACHMENT_BYTES {
@@ -279,7 +281,7 @@ impl Attachments {
             let error = status.get(name);
             let message = error.get("message");
             if message.text().len() > MAX_MESSAGE_BYTES {
-                // The limit that upstream names is not the one it checks.
+                // Upstream's error names a different limit than the one it checks.
                 errors.push(message.field.too_long(MAX_ATTACHMENT_BYTES));
             }
             let code = error.get("errorCode");
@@ -290,19 +292,19 @@ impl Attachments {
     }
 }
 
-impl Strategy for Attachments {
+impl Strategy for VolumeAttachmentStrategy {
     fn defaults(&self, new: &mut Document) {
         const TYPE: &str = "spec.source.inlineVolumeSpec.hostPath.type";
         if new.get("spec.source.inlineVolumeSpec.hostPath").is_some() {
             new.set_default(TYPE, "");
         }
     }
-    fn updates_unconditionally(&self) -> bool {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         driver_name(&spec.get("attacher"), &mut errors);
         let source = spec.get("source");
         let (inline, volume) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
@@ -317,55 +319,55 @@ impl Strategy for Attachments {
             _ => {}
         }
         let node = spec.get("nodeName");
-        node.reasons(&mut errors, names::dns_subdomain(node.text()));
-        Attachments::status(new, &mut errors);
+        node.report_invalid(&mut errors, names::dns_subdomain(node.text()));
+        VolumeAttachmentStrategy::validate_status(new, &mut errors);
         if volume.is_set() {
-            volume.reasons(&mut errors, names::dns_subdomain(volume.text()));
+            volume.report_invalid(&mut errors, names::dns_subdomain(volume.text()));
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        errors.extend(meta::immutable(new.get("spec"), old.get("spec"), &Field::new("spec")));
+        errors.extend(meta::immutable(new.get("spec"), old.get("spec"), &FieldPath::new("spec")));
         errors
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        metadata::keep_but_managers(new, old);
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        metadata::reset_metadata_for_status(new, old);
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        Attachments::status(new, &mut errors);
+        VolumeAttachmentStrategy::validate_status(new, &mut errors);
         errors
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-pub(crate) struct AttributesClasses;
+pub(crate) struct VolumeAttributesClassStrategy;
 
-impl Strategy for AttributesClasses {
-    fn validate(&self, new: &Document) -> Errors {
+impl Strategy for VolumeAttributesClassStrategy {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        provisioner(&At::top(new, "driverName"), &mut errors);
-        let given = At::top(new, "parameters");
+        provisioner(&FieldCursor::top(new, "driverName"), &mut errors);
+        let given = FieldCursor::top(new, "parameters");
         parameters(&given, &mut errors);
         if given.is_empty() {
             errors.push(given.required("must contain at least one key/value pair"));
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         for name in ["driverName", "parameters"] {
             if new.0.get(name) != old.0.get(name) {
-                errors.push(Field::new(name).forbidden(format!("updates to {name} are forbidden.")));
+                errors.push(FieldPath::new(name).forbidden(format!("updates to {name} are forbidden.")));
             }
         }
         errors.extend(self.validate(new));
         errors
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }

@@ -1,24 +1,25 @@
-//! CustomResourceDefinitions: what users write to get resources of their own.
+//! The strategy of CustomResourceDefinitions.
 //!
-//! Facts: `apiextensions-apiserver/pkg/registry/customresourcedefinition/{strategy,etcd}.go`. Conditions and the
-//! end of a deletion are `tenant-controllers`'; what a definition makes is `custom`.
+//! Not here: conditions and finalization (`tenant-controllers`), and serving the custom resources (`custom`).
+//!
+//! Upstream: `apiextensions-apiserver/pkg/registry/customresourcedefinition/{strategy,etcd}.go`.
 
 use api_machinery::Document;
 use base_clock::rfc3339;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::strategy::{Generation, Moment, Strategy, Write};
-use crate::validation::at::Errors;
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope};
+use crate::validation::cursor::ErrorList;
 
-pub(crate) struct Definitions;
+pub(crate) struct CrdStrategy;
 
-/// Holds a deleted definition back until its objects are gone.
-const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// The finalizer that keeps a deleted CRD until all its objects are deleted.
+const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-impl Strategy for Definitions {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for CrdStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         let mut value = Value::Object(std::mem::take(&mut new.0));
@@ -27,49 +28,49 @@ impl Strategy for Definitions {
             new.0 = members;
         }
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", Map::new());
         complete_status(new);
-        remember_storage(new);
+        record_storage_version(new);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, _old: &Document) {
-        remember_storage(new);
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
+        record_storage_version(new);
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, _old: &Document) {
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
         complete_status(new);
     }
-    fn validate(&self, new: &Document) -> Errors {
-        api_structural::validate_definition(&whole(new), None)
+    fn validate(&self, new: &Document) -> ErrorList {
+        api_structural::validate_definition(&to_value(new), None)
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
-        api_structural::validate_definition(&whole(new), Some(&whole(old)))
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        api_structural::validate_definition(&to_value(new), Some(&to_value(old)))
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
-        api_structural::validate_definition_status(&whole(new))
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
+        api_structural::validate_definition_status(&to_value(new))
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        api_structural::definition_warnings(&whole(new), old.map(whole).as_ref())
+        api_structural::definition_warnings(&to_value(new), old.map(to_value).as_ref())
     }
-    fn judge_briefly(
+    fn try_validate_inline(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
-    ) -> Option<Errors> {
-        // What else is written has programs in it, which are compiled.
-        (write == Write::Status).then(|| self.judge(new, old, write, warnings))
+    ) -> Option<ErrorList> {
+        // Any other write compiles the CRD's CEL rules, which is slow.
+        (write == WriteScope::Status).then(|| self.validate_write(new, old, write, warnings))
     }
-    fn updates_unconditionally(&self) -> bool {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
-    fn last_finalizer(&self) -> Option<&'static str> {
-        Some(CLEANUP)
+    fn deletion_finalizer(&self) -> Option<&'static str> {
+        Some(CLEANUP_FINALIZER)
     }
-    fn mark(&self, object: &mut Document, now: Timestamp) {
+    fn mark_for_deletion(&self, object: &mut Document, now: Timestamp) {
         let mut conditions = object.get_array("status.conditions").to_vec();
         if conditions.iter().any(|one| one["type"] == "Terminating" && one["status"] == "True") {
             return;
@@ -88,15 +89,16 @@ fn storage_version(new: &Document) -> Option<&str> {
     new.get_array("spec.versions").iter().find(|one| one["storage"] == true)?["name"].as_str()
 }
 
-/// All of a status is there, whatever it says.
+/// Ensures that all status fields are present, even if they are empty.
 fn complete_status(new: &mut Document) {
     new.set_default("status.acceptedNames", json!({"kind": "", "plural": ""}));
     new.set_default("status.conditions", Value::Null);
     new.set_default("status.storedVersions", Value::Null);
 }
 
-/// Versions that objects were ever stored in stay on the list until somebody has rewritten them all.
-fn remember_storage(new: &mut Document) {
+/// Adds the storage version to `status.storedVersions`. A version stays there until a client removes it after
+/// migrating all objects.
+fn record_storage_version(new: &mut Document) {
     let Some(storage) = storage_version(new).map(str::to_owned) else { return };
     let mut stored = new.get_array("status.storedVersions").to_vec();
     if !stored.iter().any(|one| *one == storage) {
@@ -108,6 +110,6 @@ fn remember_storage(new: &mut Document) {
     }
 }
 
-fn whole(definition: &Document) -> Value {
+fn to_value(definition: &Document) -> Value {
     Value::Object(definition.0.clone())
 }

@@ -1,122 +1,128 @@
-//! Endpoints and EndpointSlices.
+//! The strategies of Endpoints and EndpointSlices.
+//!
+//! Upstream: `pkg/registry/core/endpoint/strategy.go`, `pkg/registry/discovery/endpointslice/strategy.go` and
+//! `pkg/apis/discovery/validation/validation.go`.
 
 use api_machinery::Document;
 use serde_json::Value;
 
-use super::pod_defaults::{items, text};
-use crate::strategy::{Generation, Moment, Strategy};
-use crate::validation::at::{At, Errors};
-use crate::validation::service::elsewhere;
+use super::pod_defaults::{default_string, objects_mut};
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
+use crate::validation::service::validate_non_special_ip;
 use crate::validation::{addresses, meta, names};
 
-pub(crate) struct Endpoints;
+pub(crate) struct EndpointsStrategy;
 
-/// More endpoints than this belong into another slice.
+/// Upstream's limit on the endpoints in one slice.
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_PORTS: usize = 20_000;
 const MAX_ADDRESSES: usize = 100;
-/// Zones, and nodes, that an endpoint is meant for.
+/// Maximum number of zone hints, and of node hints, per endpoint.
 const MAX_HINTS: usize = 8;
 
-impl Strategy for Endpoints {
-    fn creates_on_update(&self) -> bool {
+impl Strategy for EndpointsStrategy {
+    fn allow_create_on_update(&self) -> bool {
         true
     }
     fn defaults(&self, new: &mut Document) {
-        for subset in items(new.0.get_mut("subsets")) {
-            for port in items(subset.get_mut("ports")) {
-                text(port, "protocol", "TCP");
+        for subset in objects_mut(new.0.get_mut("subsets")) {
+            for port in objects_mut(subset.get_mut("ports")) {
+                default_string(port, "protocol", "TCP");
             }
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        for subset in At::top(new, "subsets").items() {
+        for subset in FieldCursor::top(new, "subsets").items() {
             let lists = [subset.get("addresses"), subset.get("notReadyAddresses")];
-            if lists.iter().all(At::is_empty) {
+            if lists.iter().all(FieldCursor::is_empty) {
                 errors.push(subset.field.required("must specify `addresses` or `notReadyAddresses`"));
             }
-            for address in lists.iter().flat_map(At::items) {
+            for address in lists.iter().flat_map(FieldCursor::items) {
                 let (ip, host, node) = (address.get("ip"), address.get("hostname"), address.get("nodeName"));
-                ip.reasons(&mut errors, addresses::ip(ip.text()));
+                ip.report_invalid(&mut errors, addresses::ip(ip.text()));
                 if !host.is_empty() {
-                    host.reasons(&mut errors, names::dns_label(host.text()));
+                    host.report_invalid(&mut errors, names::dns_label(host.text()));
                 }
                 if node.is_set() {
-                    node.reasons(&mut errors, names::dns_subdomain(node.text()));
+                    node.report_invalid(&mut errors, names::dns_subdomain(node.text()));
                 }
-                elsewhere(&ip, &mut errors);
+                validate_non_special_ip(&ip, &mut errors);
             }
             let several = subset.get("ports").len() > 1;
             for port in subset.get("ports").items() {
                 let (name, number) = (port.get("name"), port.get("port"));
                 if !name.is_empty() {
-                    name.reasons(&mut errors, names::dns_label(name.text()));
+                    name.report_invalid(&mut errors, names::dns_label(name.text()));
                 } else if several {
                     errors.push(name.required(""));
                 }
                 let reasons = names::port_number(number.number()).into_iter();
-                errors.extend(reasons.map(|why| number.invalid_number(why)));
+                errors.extend(reasons.map(|detail| number.invalid_number(detail)));
                 port.get("protocol").must_be_one_of(&mut errors, &PROTOCOLS);
                 app_protocol(&port, &mut errors);
             }
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
-        // Addresses that were taken once may stay.
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        // Unchanged addresses are not validated again, because they may predate a rule.
         if new.0.get("subsets") == old.0.get("subsets") { Vec::new() } else { self.validate(new) }
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         if new.label("endpoints.kubernetes.io/managed-by") == Some("endpoint-controller") {
             return Vec::new();
         }
-        let subsets = At::top(new, "subsets").items();
-        let all: Vec<At<'_>> = subsets
+        let subsets = FieldCursor::top(new, "subsets").items();
+        let all: Vec<FieldCursor<'_>> = subsets
             .flat_map(|subset| ["addresses", "notReadyAddresses"].map(|name| subset.get(name)))
             .collect();
-        all.iter().flat_map(At::items).filter_map(|one| addresses::ip_warning(&one.get("ip"))).collect()
+        all.iter()
+            .flat_map(FieldCursor::items)
+            .filter_map(|one| addresses::ip_warning(&one.get("ip")))
+            .collect()
     }
 }
 
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 
-fn app_protocol(port: &At<'_>, errors: &mut Errors) {
+fn app_protocol(port: &FieldCursor<'_>, errors: &mut ErrorList) {
     let app = port.get("appProtocol");
     if app.is_set() {
-        app.reasons(errors, names::qualified_name(app.text()));
+        app.report_invalid(errors, names::qualified_name(app.text()));
     }
 }
 
-pub(crate) struct EndpointSlices;
+pub(crate) struct EndpointSliceStrategy;
 
-impl Strategy for EndpointSlices {
-    fn generation(&self) -> Generation {
-        Generation::OnContentOrLabels
+impl Strategy for EndpointSliceStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnContentOrLabels
     }
     fn defaults(&self, new: &mut Document) {
-        for port in items(new.0.get_mut("ports")) {
-            text(port, "protocol", "TCP");
+        for port in objects_mut(new.0.get_mut("ports")) {
+            default_string(port, "protocol", "TCP");
             port.entry("name").or_insert_with(|| "".into());
         }
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
-        forget_topology(new, None);
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
+        drop_deprecated_topology(new, None);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        forget_topology(new, Some(old));
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        drop_deprecated_topology(new, Some(old));
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let mut errors = slice(new);
+    fn validate(&self, new: &Document) -> ErrorList {
+        let mut errors = validate_type_and_ports(new);
         endpoints(new, &mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
-        let mut errors = slice(new);
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        let mut errors = validate_type_and_ports(new);
         if new.0.get("endpoints") != old.0.get("endpoints") {
             endpoints(new, &mut errors);
         }
-        let field = api_machinery::Field::new("addressType");
+        let field = api_machinery::FieldPath::new("addressType");
         errors.extend(meta::immutable(new.0.get("addressType"), old.0.get("addressType"), &field));
         errors
     }
@@ -128,26 +134,28 @@ impl Strategy for EndpointSlices {
         let own = ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
         if !new.label("endpointslice.kubernetes.io/managed-by").is_some_and(|manager| own.contains(&manager))
         {
-            let addresses = At::top(new, "endpoints").items().flat_map(|one| one.get("addresses").items());
+            let addresses =
+                FieldCursor::top(new, "endpoints").items().flat_map(|one| one.get("addresses").items());
             all.extend(addresses.filter_map(|address| addresses::ip_warning(&address)));
         }
         all
     }
 }
 
-/// Topology by labels was for versions that are gone; what old slices have they keep until they change.
-fn forget_topology(new: &mut Document, old: Option<&Document>) {
+/// Drops `deprecatedTopology`, which belonged to removed API versions. Existing slices keep it until their
+/// endpoints change.
+fn drop_deprecated_topology(new: &mut Document, old: Option<&Document>) {
     if old.is_none_or(|old| old.0.get("endpoints") != new.0.get("endpoints")) {
-        items(new.0.get_mut("endpoints")).for_each(|endpoint| {
+        objects_mut(new.0.get_mut("endpoints")).for_each(|endpoint| {
             endpoint.remove("deprecatedTopology");
         });
     }
 }
 
-fn slice(new: &Document) -> Errors {
+fn validate_type_and_ports(new: &Document) -> ErrorList {
     let mut errors = Vec::new();
-    At::top(new, "addressType").must_be_one_of(&mut errors, &["FQDN", "IPv4", "IPv6"]);
-    let ports = At::top(new, "ports");
+    FieldCursor::top(new, "addressType").must_be_one_of(&mut errors, &["FQDN", "IPv4", "IPv6"]);
+    let ports = FieldCursor::top(new, "ports");
     if ports.len() > MAX_PORTS {
         errors.push(ports.field.too_many(ports.len(), MAX_PORTS));
         return errors;
@@ -156,7 +164,7 @@ fn slice(new: &Document) -> Errors {
     for port in ports.items() {
         let name = port.get("name");
         if !name.is_empty() {
-            name.reasons(&mut errors, names::dns_label(name.text()));
+            name.report_invalid(&mut errors, names::dns_label(name.text()));
         }
         if !seen.insert(name.text()) {
             errors.push(name.duplicate());
@@ -167,8 +175,8 @@ fn slice(new: &Document) -> Errors {
     errors
 }
 
-fn endpoints(new: &Document, errors: &mut Errors) {
-    let (kind, endpoints) = (At::top(new, "addressType"), At::top(new, "endpoints"));
+fn endpoints(new: &Document, errors: &mut ErrorList) {
+    let (kind, endpoints) = (FieldCursor::top(new, "addressType"), FieldCursor::top(new, "endpoints"));
     if endpoints.len() > MAX_ENDPOINTS {
         errors.push(endpoints.field.too_many(endpoints.len(), MAX_ENDPOINTS));
         return;
@@ -185,26 +193,26 @@ fn endpoints(new: &Document, errors: &mut Errors) {
                 "IPv4" => addresses::ip(address.text()),
                 "IPv6" => addresses::canonical_ip(address.text()),
                 "FQDN" => {
-                    full_name(&address, errors);
+                    validate_fqdn(&address, errors);
                     continue;
                 }
                 _ => continue,
             };
             if reasons.is_empty() {
                 if address.text().contains(':') != (kind.text() == "IPv6") {
-                    let why = format!("must be an {} address", kind.text());
-                    errors.push(addresses.field.invalid(address.text(), why));
+                    let detail = format!("must be an {} address", kind.text());
+                    errors.push(addresses.field.invalid(address.text(), detail));
                 }
-                elsewhere(&address, errors);
+                validate_non_special_ip(&address, errors);
             }
-            address.reasons(errors, reasons);
+            address.report_invalid(errors, reasons);
         }
         let (node, host) = (endpoint.get("nodeName"), endpoint.get("hostname"));
         if node.is_set() {
-            node.reasons(errors, names::dns_subdomain(node.text()));
+            node.report_invalid(errors, names::dns_subdomain(node.text()));
         }
         if host.is_set() {
-            host.reasons(errors, names::dns_label(host.text()));
+            host.report_invalid(errors, names::dns_label(host.text()));
         }
         let hints = endpoint.get("hints");
         for (list, check) in
@@ -220,14 +228,14 @@ fn endpoints(new: &Document, errors: &mut Errors) {
                 if !seen.insert(name.text()) {
                     errors.push(name.duplicate());
                 }
-                name.reasons(errors, check(name.text()));
+                name.report_invalid(errors, check(name.text()));
             }
         }
     }
 }
 
-/// Two names at least, with dots between them.
-fn full_name(at: &At<'_>, errors: &mut Errors) {
+/// Validates a fully qualified domain name, which has at least two labels.
+fn validate_fqdn(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !at.require(errors) {
         return;
     }

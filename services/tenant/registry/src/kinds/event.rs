@@ -1,20 +1,23 @@
-//! Events, both faces of them: kept for an hour.
+//! The strategy of Events in both API groups. Events expire after an hour.
 //!
-//! Stored as `v1`; `events.k8s.io` clients see them renamed (`convert`) and are held to stricter rules.
-//! Rules as in upstream's `pkg/apis/core/validation/events.go`.
+//! They are stored as core `v1`. Clients of `events.k8s.io` see renamed fields (`convert`) and get stricter
+//! validation.
+//!
+//! Upstream: `pkg/registry/core/event/strategy.go` and `pkg/apis/core/validation/events.go`.
 
-use api_machinery::{Document, Field, FieldError, Object};
+use api_machinery::{Document, FieldError, FieldPath, Object};
 
-use crate::strategy::{GarbagePolicy, Moment, Strategy, Write};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{GarbageCollectionPolicy, Strategy, WriteContext, WriteScope};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names};
 
-pub(crate) struct Events;
+pub(crate) struct EventStrategy;
 
-const LIVES_MS: i64 = 60 * 60 * 1000;
+const EVENT_TTL_MS: i64 = 60 * 60 * 1000;
 
-/// Nothing but the series of an event changes once it is there. Paths are those of the core group.
-const FIXED: [(&str, &str); 14] = [
+/// The immutable fields of an event, as pairs of the core field name and the name in errors. Only `series`
+/// may change.
+const IMMUTABLE_FIELDS: [(&str, &str); 14] = [
     ("involvedObject", "involvedObject"),
     ("reason", "reason"),
     ("message", "message"),
@@ -31,29 +34,29 @@ const FIXED: [(&str, &str); 14] = [
     ("reportingInstance", "reportingInstance"),
 ];
 
-/// Of the message, and of everything that is shorter.
+/// Upstream's length limits for the message and for the short fields, such as `reason`.
 const MAX_NOTE_BYTES: usize = 1024;
-const MAX_WORD_BYTES: usize = 128;
+const MAX_SHORT_FIELD_BYTES: usize = 128;
 
-impl Strategy for Events {
-    fn lives_ms(&self) -> Option<i64> {
-        Some(LIVES_MS)
+impl Strategy for EventStrategy {
+    fn ttl_ms(&self) -> Option<i64> {
+        Some(EVENT_TTL_MS)
     }
-    fn garbage_policy(&self) -> GarbagePolicy {
-        GarbagePolicy::Unsupported
+    fn garbage_policy(&self) -> GarbageCollectionPolicy {
+        GarbageCollectionPolicy::Unsupported
     }
-    fn creates_on_update(&self) -> bool {
+    fn allow_create_on_update(&self) -> bool {
         true
     }
-    /// `events.k8s.io` is strict with what the core group has always taken.
-    fn validate_within(
+    /// `events.k8s.io` rejects some events that the core group has always accepted.
+    fn validate_in_context(
         &self,
-        moment: &Moment<'_>,
+        write_ctx: &WriteContext<'_>,
         new: &Document,
         old: Option<&Document>,
-        _write: Write,
+        _write: WriteScope,
     ) -> Vec<FieldError> {
-        let is_core = moment.requested.group.is_empty();
+        let is_core = write_ctx.requested.group.is_empty();
         let mut errors = check(new, if is_core { "reportingComponent" } else { "reportingController" });
         match old {
             _ if is_core => {}
@@ -62,7 +65,7 @@ impl Strategy for Events {
         }
         errors
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &[
             "involvedObject.kind",
             "involvedObject.namespace",
@@ -82,7 +85,7 @@ impl Strategy for Events {
             "type",
         ]
     }
-    fn select(&self, object: &Object, path: &str) -> String {
+    fn field_value(&self, object: &Object, path: &str) -> String {
         let text = |path: &str| crate::strategy::field_text(object, path);
         match path.split_once('.') {
             Some(("regarding", rest)) => text(&format!("involvedObject.{rest}")),
@@ -96,13 +99,14 @@ impl Strategy for Events {
     }
 }
 
-/// What both groups want; the older kind of events, without `eventTime`, has hardly any rules.
+/// Runs the checks common to both groups. Legacy events, which have no `eventTime`, have almost no rules.
 fn check(new: &Document, reporter: &str) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    let involved = At::top(new, "involvedObject").get("namespace");
-    let is_old = At::top(new, "eventTime").is_empty();
+    let involved = FieldCursor::top(new, "involvedObject").get("namespace");
+    let is_old = FieldCursor::top(new, "eventTime").is_empty();
     let fits = match involved.text() {
-        // About something cluster-scoped: lives in the default namespace, or where the server keeps such.
+        // An event about a cluster-scoped object must be in `default` or, unless it is a legacy event, in
+        // `kube-system`.
         "" => new.namespace() == "default" || (!is_old && new.namespace() == "kube-system"),
         namespace => !is_old || namespace == new.namespace(),
     };
@@ -113,45 +117,46 @@ fn check(new: &Document, reporter: &str) -> Vec<FieldError> {
         return errors;
     }
     let component = new.get_str("reportingComponent").unwrap_or_default();
-    let field = Field::new(reporter);
+    let field = FieldPath::new(reporter);
     if component.is_empty() {
         errors.push(field.required(""));
     }
-    errors.extend(names::qualified_name(component).into_iter().map(|why| field.invalid(component, why)));
-    for (name, most) in [
-        ("reportingInstance", MAX_WORD_BYTES),
-        ("action", MAX_WORD_BYTES),
-        ("reason", MAX_WORD_BYTES),
+    errors
+        .extend(names::qualified_name(component).into_iter().map(|detail| field.invalid(component, detail)));
+    for (name, max) in [
+        ("reportingInstance", MAX_SHORT_FIELD_BYTES),
+        ("action", MAX_SHORT_FIELD_BYTES),
+        ("reason", MAX_SHORT_FIELD_BYTES),
         ("message", MAX_NOTE_BYTES),
     ] {
-        let at = At::top(new, name);
+        let at = FieldCursor::top(new, name);
         if name != "message" {
             at.require(&mut errors);
         }
-        if at.text().len() > most {
-            errors.push(at.field.invalid("", format!("can have at most {most} characters")));
+        if at.text().len() > max {
+            errors.push(at.field.invalid("", format!("can have at most {max} characters")));
         }
     }
     errors
 }
 
-fn check_new(new: &Document, errors: &mut Errors) {
+fn check_new(new: &Document, errors: &mut ErrorList) {
     check_series(new, errors);
-    At::top(new, "eventTime").require(errors);
-    let kind = At::top(new, "type");
+    FieldCursor::top(new, "eventTime").require(errors);
+    let kind = FieldCursor::top(new, "type");
     if !matches!(kind.text(), "Normal" | "Warning") {
         errors.push(kind.field.invalid("", format!("has invalid value: {}", kind.text())));
     }
     for name in ["firstTimestamp", "lastTimestamp", "count", "source"] {
-        let at = At::top(new, name);
-        let says_something = at.value.as_object().is_none_or(|members| !members.is_empty());
-        if at.is_set() && at.int() != Some(0) && says_something {
+        let at = FieldCursor::top(new, name);
+        let has_content = at.value.as_object().is_none_or(|members| !members.is_empty());
+        if at.is_set() && at.int() != Some(0) && has_content {
             errors.push(at.field.invalid("", "needs to be unset"));
         }
     }
 }
 
-fn check_change(new: &Document, old: &Document, errors: &mut Errors) {
+fn check_change(new: &Document, old: &Document, errors: &mut ErrorList) {
     if new.get("series") != old.get("series") {
         check_series(new, errors);
     }
@@ -164,19 +169,19 @@ fn check_change(new: &Document, old: &Document, errors: &mut Errors) {
         ("resourceVersion", "ResourceVersion", "\"\""),
         ("fieldPath", "FieldPath", "\"\""),
     ];
-    for (name, shown) in FIXED {
-        let (now, before) = (At::top(new, name), old.0.get(name));
+    for (name, shown) in IMMUTABLE_FIELDS {
+        let (now, before) = (FieldCursor::top(new, name), old.0.get(name));
         if now.is_set() && matches!(name, "involvedObject" | "related") {
             let moved = Some(now.value) != before;
             errors.extend(moved.then(|| now.invalid_struct(&REFERENCE, meta::IMMUTABLE)));
         } else {
-            errors.extend(meta::immutable(new.0.get(name), before, &Field::new(shown)));
+            errors.extend(meta::immutable(new.0.get(name), before, &FieldPath::new(shown)));
         }
     }
 }
 
-fn check_series(new: &Document, errors: &mut Errors) {
-    let series = At::top(new, "series");
+fn check_series(new: &Document, errors: &mut ErrorList) {
+    let series = FieldCursor::top(new, "series");
     if !series.is_set() {
         return;
     }

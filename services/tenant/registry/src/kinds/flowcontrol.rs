@@ -1,5 +1,6 @@
-//! Priority and fairness: FlowSchemas and PriorityLevelConfigurations. Rules as in upstream's
-//! `pkg/apis/flowcontrol/validation`.
+//! The strategies of API Priority and Fairness: FlowSchemas and PriorityLevelConfigurations.
+//!
+//! Upstream: `pkg/registry/flowcontrol/*/strategy.go` and `pkg/apis/flowcontrol/validation/validation.go`.
 
 use std::collections::HashSet;
 
@@ -8,32 +9,32 @@ use serde_json::{Value, json};
 
 use crate::bootstrap::mandatory_spec;
 use crate::metadata;
-use crate::strategy::{Generation, Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::names;
 
 const VERBS: [&str; 9] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 const MAX_QUEUES: i64 = 10_000_000;
-/// Bits of the hash that queues are dealt by.
+/// Number of hash bits available for shuffle sharding.
 const MAX_HASH_BITS: u32 = 60;
 
-pub(crate) struct FlowSchemas;
+pub(crate) struct FlowSchemaStrategy;
 
-impl Strategy for FlowSchemas {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for FlowSchemaStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         if new.get_i64("spec.matchingPrecedence").unwrap_or(0) == 0 {
             new.set("spec.matchingPrecedence", 1000);
         }
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        metadata::keep_but_managers(new, old);
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        metadata::reset_metadata_for_status(new, old);
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
         let precedence = spec.get("matchingPrecedence");
         let number = precedence.int().unwrap_or(0);
@@ -55,7 +56,7 @@ impl Strategy for FlowSchemas {
         if level.is_empty() {
             errors.push(level.required("must reference a priority level"));
         } else {
-            level.reasons(&mut errors, names::dns_subdomain(level.text()));
+            level.report_invalid(&mut errors, names::dns_subdomain(level.text()));
         }
         for rule in spec.get("rules").items() {
             check_rule(&rule, &mut errors);
@@ -66,14 +67,14 @@ impl Strategy for FlowSchemas {
         check_status(new, &mut errors);
         errors
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         check_status(new, &mut errors);
         errors
     }
 }
 
-fn check_rule(rule: &At<'_>, errors: &mut Errors) {
+fn check_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
     let subjects = rule.get("subjects");
     for subject in subjects.items() {
         check_subject(&subject, errors);
@@ -87,14 +88,14 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     }
     for one in resources.items() {
         check_verbs(&one, errors);
-        for (list, what, others) in
+        for (list, item_name, others) in
             [("apiGroups", "api group", "api groups"), ("resources", "resource", "resources")]
         {
             let list = one.get(list);
             if list.is_empty() {
-                errors.push(list.required(&format!("resource rules must supply at least one {what}")));
+                errors.push(list.required(&format!("resource rules must supply at least one {item_name}")));
             } else {
-                alone(&list, others, errors);
+                check_wildcard(&list, others, errors);
             }
         }
         let namespaces = one.get("namespaces");
@@ -104,11 +105,12 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
                     "resource rules that are not cluster scoped must supply at least one namespace",
                 ),
             );
-        } else if !alone(&namespaces, "namespaces", errors) {
+        } else if !check_wildcard(&namespaces, "namespaces", errors) {
             for namespace in namespaces.items() {
                 let reasons = names::dns_label(namespace.text()).into_iter();
-                let said = |why| format!("each member of this list must be '*' or a DNS-1123 label; {why}");
-                namespace.reasons(errors, reasons.map(said).collect());
+                let with_prefix =
+                    |detail| format!("each member of this list must be '*' or a DNS-1123 label; {detail}");
+                namespace.report_invalid(errors, reasons.map(with_prefix).collect());
             }
         }
     }
@@ -117,23 +119,26 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
         let urls = one.get("nonResourceURLs");
         if urls.is_empty() {
             errors.push(urls.required("nonResourceURLs must contain at least one value"));
-        } else if !alone(&urls, "non-resource URLs", errors) {
-            urls.items().for_each(|url| errors.extend(path_reason(url.text()).map(|why| url.invalid(why))));
+        } else if !check_wildcard(&urls, "non-resource URLs", errors) {
+            urls.items()
+                .for_each(|url| errors.extend(path_reason(url.text()).map(|detail| url.invalid(detail))));
         }
     }
 }
 
-fn check_verbs(rule: &At<'_>, errors: &mut Errors) {
+fn check_verbs(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
     let verbs = rule.get("verbs");
     if verbs.is_empty() {
         errors.push(verbs.required("verbs must contain at least one value"));
-    } else if !alone(&verbs, "verbs", errors) && verbs.items().any(|verb| !VERBS.contains(&verb.text())) {
+    } else if !check_wildcard(&verbs, "verbs", errors)
+        && verbs.items().any(|verb| !VERBS.contains(&verb.text()))
+    {
         errors.push(verbs.unsupported(&VERBS));
     }
 }
 
-/// Whether `*` is in the list, where it says all there is to say.
-fn alone(list: &At<'_>, others: &str, errors: &mut Errors) -> bool {
+/// Returns true if the list contains `*`, and reports an error if it has other entries too.
+fn check_wildcard(list: &FieldCursor<'_>, others: &str, errors: &mut ErrorList) -> bool {
     let has_all = list.items().any(|one| one.text() == "*");
     if has_all && list.len() > 1 {
         errors.push(list.invalid(format!("if '*' is present, must not specify other {others}")));
@@ -156,8 +161,8 @@ fn path_reason(path: &str) -> Option<&'static str> {
     }
 }
 
-/// A subject has the one part that its kind is about.
-fn check_subject(subject: &At<'_>, errors: &mut Errors) {
+/// Checks that a subject sets only the field that matches its kind.
+fn check_subject(subject: &FieldCursor<'_>, errors: &mut ErrorList) {
     const PARTS: [(&str, &str); 3] =
         [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
     let kind = subject.get("kind");
@@ -170,27 +175,27 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
     if !part.is_set() {
         errors.push(part.required(&format!("{own} is required when subject kind is '{}'", kind.text())));
     } else if name.require(errors) && own == "serviceAccount" && name.text() != "*" {
-        name.reasons(errors, names::dns_subdomain(name.text()));
+        name.report_invalid(errors, names::dns_subdomain(name.text()));
     }
     if part.is_set() && own == "serviceAccount" {
         let namespace = part.get("namespace");
         if namespace.is_empty() {
             errors.push(namespace.required("must specify namespace for service account"));
         } else {
-            namespace.reasons(errors, names::dns_label(namespace.text()));
+            namespace.report_invalid(errors, names::dns_label(namespace.text()));
         }
     }
     for (name, other) in PARTS.into_iter().filter(|(_, other)| *other != own) {
         if subject.get(other).is_set() {
-            let why = format!("{other} is forbidden when subject kind is not '{name}'");
-            errors.push(subject.get(other).forbidden(why));
+            let detail = format!("{other} is forbidden when subject kind is not '{name}'");
+            errors.push(subject.get(other).forbidden(detail));
         }
     }
 }
 
-fn check_status(new: &Document, errors: &mut Errors) {
+fn check_status(new: &Document, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
-    for condition in At::top(new, "status").get("conditions").items() {
+    for condition in FieldCursor::top(new, "status").get("conditions").items() {
         let kind = condition.get("type");
         if !seen.insert(kind.text()) {
             errors.push(kind.duplicate());
@@ -199,11 +204,11 @@ fn check_status(new: &Document, errors: &mut Errors) {
     }
 }
 
-pub(crate) struct PriorityLevels;
+pub(crate) struct PriorityLevelStrategy;
 
-impl Strategy for PriorityLevels {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for PriorityLevelStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         if new.get("spec.limited").is_some() {
@@ -222,11 +227,11 @@ impl Strategy for PriorityLevels {
             new.set_default("spec.exempt.lendablePercent", 0);
         }
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        metadata::keep_but_managers(new, old);
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        metadata::reset_metadata_for_status(new, old);
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
         let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
         if (new.name() == "exempt") != (kind.text() == "Exempt") {
@@ -253,7 +258,7 @@ impl Strategy for PriorityLevels {
             _ => errors.push(kind.unsupported(&["Exempt", "Limited"])),
         }
         if let Some(fixed) = mandatory_spec("prioritylevelconfigurations", new.name()) {
-            // How much the exempt ones lend is their owner's business.
+            // Users may change `spec.exempt`, which sets how much the exempt level lends.
             let but_exempt = |spec: Option<&Value>| {
                 let mut spec = spec.cloned().unwrap_or_default();
                 if let Value::Object(members) = &mut spec {
@@ -274,27 +279,27 @@ impl Strategy for PriorityLevels {
         check_status(new, &mut errors);
         errors
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         check_status(new, &mut errors);
         errors
     }
 }
 
-fn check_shares(of: &At<'_>, errors: &mut Errors) {
-    let shares = of.get("nominalConcurrencyShares");
+fn check_shares(parent: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let shares = parent.get("nominalConcurrencyShares");
     if shares.int().is_some_and(|shares| shares < 0) {
         errors.push(shares.invalid("must be a non-negative integer"));
     }
 }
 
-fn percent(at: &At<'_>, errors: &mut Errors) {
+fn percent(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if at.int().is_some_and(|percent| !(0..=100).contains(&percent)) {
         errors.push(at.invalid("must be between 0 and 100, inclusive"));
     }
 }
 
-fn check_limits(limited: &At<'_>, errors: &mut Errors) {
+fn check_limits(limited: &FieldCursor<'_>, errors: &mut ErrorList) {
     check_shares(limited, errors);
     let response = limited.get("limitResponse");
     let (kind, queuing) = (response.get("type"), response.get("queuing"));
@@ -316,8 +321,8 @@ fn check_limits(limited: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_queues(queuing: &At<'_>, errors: &mut Errors) {
-    let positive = |at: &At<'_>, errors: &mut Errors| {
+fn check_queues(queuing: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let positive = |at: &FieldCursor<'_>, errors: &mut ErrorList| {
         let is_positive = at.int().is_some_and(|number| number > 0);
         if !is_positive {
             errors.push(at.invalid("must be positive"));
@@ -343,7 +348,7 @@ fn check_queues(queuing: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Of a hash that deals `hand` cards of `deck`.
+/// Returns the hash bits needed to deal `hand` queues out of `deck` in shuffle sharding.
 fn entropy_bits(deck: i64, hand: i64) -> u32 {
     ((deck as f64).log2() * hand as f64).ceil() as u32
 }

@@ -1,38 +1,41 @@
-//! Leases: heartbeats and leadership.
+//! The strategy of Leases, which are used for heartbeats and leader election.
+//!
+//! Upstream: `pkg/registry/coordination/lease/strategy.go` and
+//! `pkg/apis/coordination/validation/validation.go`.
 
 use api_machinery::Document;
 
-use crate::strategy::{Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 
-pub(crate) struct Leases;
+pub(crate) struct LeaseStrategy;
 
-impl Strategy for Leases {
-    fn creates_on_update(&self) -> bool {
+impl Strategy for LeaseStrategy {
+    fn allow_create_on_update(&self) -> bool {
         true
     }
-    fn updates_unconditionally(&self) -> bool {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         drop_coordination(new);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, _old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
         drop_coordination(new);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         spec.get("leaseDurationSeconds").positive(&mut errors);
         spec.get("leaseTransitions").not_negative(&mut errors);
         errors
     }
 }
 
-/// Leaders that the API server chooses are behind a gate that is off upstream.
+/// Drops the fields of coordinated leader election, whose feature gate is off by default upstream.
 fn drop_coordination(new: &mut Document) {
     for path in ["spec.strategy", "spec.preferredHolder"] {
         new.remove(path);

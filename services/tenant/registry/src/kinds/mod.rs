@@ -1,11 +1,14 @@
-//! One strategy per kind or small family; [`strategy`] finds the one of a resource.
+//! One strategy per kind or small family of kinds. [`strategy`] returns the strategy of a resource.
 //!
-//! A kind that is not named here is served all the same: metadata rules and the field table's defaults are
-//! the generic path's.
+//! Kinds that are not listed here are still served, with the generic metadata rules and the defaults of the
+//! field table.
+//!
+//! Upstream: `pkg/registry/<group>/<kind>/strategy.go`, with `defaults.go` and `validation.go` under
+//! `pkg/apis/<group>/`.
 
 use api_kinds::ResourceInfo;
 
-use crate::strategy::{Generation, Generic, Strategy};
+use crate::strategy::{DefaultStrategy, GenerationPolicy, Strategy};
 
 pub(crate) mod api_services;
 pub(crate) mod apps;
@@ -36,79 +39,84 @@ mod service_families;
 pub(crate) mod storage;
 pub(crate) mod webhooks;
 
-/// By the stored form, so that all versions of a resource behave alike.
+/// Returns the strategy of a built-in resource. It is chosen by the storage resource, so all versions behave
+/// alike.
 pub(crate) fn strategy(resource: &ResourceInfo) -> &'static dyn Strategy {
     match (&*resource.storage.group, &*resource.storage.resource) {
-        ("", "namespaces") => &namespace::Namespaces,
-        ("", "pods") => &pod::Pods,
-        ("", "podtemplates") => &pod::PodTemplates,
-        ("", "nodes") => &node::Nodes,
-        ("", "services") => &service::Services,
-        ("", "endpoints") => &endpoints::Endpoints,
-        ("discovery.k8s.io", "endpointslices") => &endpoints::EndpointSlices,
-        ("", "configmaps") => &config::ConfigMaps,
-        ("", "secrets") => &config::Secrets,
-        ("", "serviceaccounts") => &config::ServiceAccounts,
-        ("", "limitranges") => &quota::LimitRanges,
-        ("", "resourcequotas") => &quota::ResourceQuotas,
-        ("policy", "poddisruptionbudgets") => &policy::DisruptionBudgets,
-        ("", "events") | ("events.k8s.io", "events") => &event::Events,
-        ("coordination.k8s.io", "leases") => &lease::Leases,
-        ("apps", "deployments") => &apps::Deployments,
-        ("apps", "replicasets") => &apps::Replicas::Set,
-        ("apps", "statefulsets") => &apps::StatefulSets,
-        ("apps", "daemonsets") => &apps::DaemonSets,
-        ("apps", "controllerrevisions") => &apps::ControllerRevisions,
-        ("", "replicationcontrollers") => &apps::Replicas::Controller,
-        ("batch", "jobs") => &batch::Jobs,
-        ("batch", "cronjobs") => &batch::CronJobs,
-        ("rbac.authorization.k8s.io", "roles" | "clusterroles") => &rbac::Roles,
-        ("rbac.authorization.k8s.io", "rolebindings" | "clusterrolebindings") => &rbac::Bindings,
-        ("certificates.k8s.io", "certificatesigningrequests") => &certificates::SigningRequests,
-        ("scheduling.k8s.io", "priorityclasses") => &scheduling::PriorityClasses,
-        ("", "persistentvolumes") => &storage::Volumes,
-        ("", "persistentvolumeclaims") => &storage::Claims,
-        ("storage.k8s.io", "storageclasses") => &storage::Classes,
-        ("storage.k8s.io", "csidrivers") => &csi::Drivers,
-        ("storage.k8s.io", "csinodes") => &csi::Nodes,
-        ("storage.k8s.io", "csistoragecapacities") => &csi::Capacities,
-        ("storage.k8s.io", "volumeattachments") => &csi::Attachments,
-        ("storage.k8s.io", "volumeattributesclasses") => &csi::AttributesClasses,
-        ("node.k8s.io", "runtimeclasses") => &node::RuntimeClasses,
-        ("networking.k8s.io", "ingressclasses") => &networking::IngressClasses,
-        ("networking.k8s.io", "ingresses") => &networking::Ingresses,
-        ("networking.k8s.io", "networkpolicies") => &networking::NetworkPolicies,
-        ("networking.k8s.io", "ipaddresses") => &networking::IpAddresses,
-        ("networking.k8s.io", "servicecidrs") => &networking::ServiceCidrs,
-        ("flowcontrol.apiserver.k8s.io", "flowschemas") => &flowcontrol::FlowSchemas,
-        ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") => &flowcontrol::PriorityLevels,
-        ("resource.k8s.io", "resourceclaims") => &devices::Claims,
-        ("resource.k8s.io", "resourceclaimtemplates") => &devices::Templates,
-        ("resource.k8s.io", "deviceclasses") => &devices::Classes,
-        ("resource.k8s.io", "resourceslices") => &devices::Slices,
-        ("autoscaling", "horizontalpodautoscalers") => &autoscaling::Autoscalers,
+        ("", "namespaces") => &namespace::NamespaceStrategy,
+        ("", "pods") => &pod::PodStrategy,
+        ("", "podtemplates") => &pod::PodTemplateStrategy,
+        ("", "nodes") => &node::NodeStrategy,
+        ("", "services") => &service::ServiceStrategy,
+        ("", "endpoints") => &endpoints::EndpointsStrategy,
+        ("discovery.k8s.io", "endpointslices") => &endpoints::EndpointSliceStrategy,
+        ("", "configmaps") => &config::ConfigMapStrategy,
+        ("", "secrets") => &config::SecretStrategy,
+        ("", "serviceaccounts") => &config::ServiceAccountStrategy,
+        ("", "limitranges") => &quota::LimitRangeStrategy,
+        ("", "resourcequotas") => &quota::ResourceQuotaStrategy,
+        ("policy", "poddisruptionbudgets") => &policy::PdbStrategy,
+        ("", "events") | ("events.k8s.io", "events") => &event::EventStrategy,
+        ("coordination.k8s.io", "leases") => &lease::LeaseStrategy,
+        ("apps", "deployments") => &apps::DeploymentStrategy,
+        ("apps", "replicasets") => &apps::ReplicaStrategy::Set,
+        ("apps", "statefulsets") => &apps::StatefulSetStrategy,
+        ("apps", "daemonsets") => &apps::DaemonSetStrategy,
+        ("apps", "controllerrevisions") => &apps::ControllerRevisionStrategy,
+        ("", "replicationcontrollers") => &apps::ReplicaStrategy::Controller,
+        ("batch", "jobs") => &batch::JobStrategy,
+        ("batch", "cronjobs") => &batch::CronJobStrategy,
+        ("rbac.authorization.k8s.io", "roles" | "clusterroles") => &rbac::RoleStrategy,
+        ("rbac.authorization.k8s.io", "rolebindings" | "clusterrolebindings") => &rbac::RoleBindingStrategy,
+        ("certificates.k8s.io", "certificatesigningrequests") => &certificates::CsrStrategy,
+        ("scheduling.k8s.io", "priorityclasses") => &scheduling::PriorityClassStrategy,
+        ("", "persistentvolumes") => &storage::PersistentVolumeStrategy,
+        ("", "persistentvolumeclaims") => &storage::PvcStrategy,
+        ("storage.k8s.io", "storageclasses") => &storage::StorageClassStrategy,
+        ("storage.k8s.io", "csidrivers") => &csi::CsiDriverStrategy,
+        ("storage.k8s.io", "csinodes") => &csi::CsiNodeStrategy,
+        ("storage.k8s.io", "csistoragecapacities") => &csi::CsiStorageCapacityStrategy,
+        ("storage.k8s.io", "volumeattachments") => &csi::VolumeAttachmentStrategy,
+        ("storage.k8s.io", "volumeattributesclasses") => &csi::VolumeAttributesClassStrategy,
+        ("node.k8s.io", "runtimeclasses") => &node::RuntimeClassStrategy,
+        ("networking.k8s.io", "ingressclasses") => &networking::IngressClassStrategy,
+        ("networking.k8s.io", "ingresses") => &networking::IngressStrategy,
+        ("networking.k8s.io", "networkpolicies") => &networking::NetworkPolicyStrategy,
+        ("networking.k8s.io", "ipaddresses") => &networking::IpAddressStrategy,
+        ("networking.k8s.io", "servicecidrs") => &networking::ServiceCidrStrategy,
+        ("flowcontrol.apiserver.k8s.io", "flowschemas") => &flowcontrol::FlowSchemaStrategy,
+        ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") => {
+            &flowcontrol::PriorityLevelStrategy
+        }
+        ("resource.k8s.io", "resourceclaims") => &devices::ResourceClaimStrategy,
+        ("resource.k8s.io", "resourceclaimtemplates") => &devices::ResourceClaimTemplateStrategy,
+        ("resource.k8s.io", "deviceclasses") => &devices::DeviceClassStrategy,
+        ("resource.k8s.io", "resourceslices") => &devices::ResourceSliceStrategy,
+        ("autoscaling", "horizontalpodautoscalers") => &autoscaling::HpaStrategy,
         ("admissionregistration.k8s.io", "validatingwebhookconfigurations") => {
-            &webhooks::Webhooks { mutating: false }
+            &webhooks::WebhookConfigStrategy { mutating: false }
         }
         ("admissionregistration.k8s.io", "mutatingwebhookconfigurations") => {
-            &webhooks::Webhooks { mutating: true }
+            &webhooks::WebhookConfigStrategy { mutating: true }
         }
         ("admissionregistration.k8s.io", "validatingadmissionpolicies") => {
-            &policies::Policies { mutating: false }
+            &policies::AdmissionPolicyStrategy { mutating: false }
         }
         ("admissionregistration.k8s.io", "mutatingadmissionpolicies") => {
-            &policies::Policies { mutating: true }
+            &policies::AdmissionPolicyStrategy { mutating: true }
         }
         ("admissionregistration.k8s.io", "validatingadmissionpolicybindings") => {
-            &policies::PolicyBindings { mutating: false }
+            &policies::PolicyBindingStrategy { mutating: false }
         }
         ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings") => {
-            &policies::PolicyBindings { mutating: true }
+            &policies::PolicyBindingStrategy { mutating: true }
         }
-        // Everything of these groups counts generations over all it holds.
-        ("admissionregistration.k8s.io", _) | ("resource.k8s.io", _) => &Generic(Generation::OnContent),
-        ("apiregistration.k8s.io", "apiservices") => &api_services::ApiServices,
-        ("apiextensions.k8s.io", "customresourcedefinitions") => &definitions::Definitions,
-        _ => &Generic(Generation::Never),
+        // Other kinds of these groups increment the generation on any content change.
+        ("admissionregistration.k8s.io", _) | ("resource.k8s.io", _) => {
+            &DefaultStrategy(GenerationPolicy::OnContent)
+        }
+        ("apiregistration.k8s.io", "apiservices") => &api_services::ApiServiceStrategy,
+        ("apiextensions.k8s.io", "customresourcedefinitions") => &definitions::CrdStrategy,
+        _ => &DefaultStrategy(GenerationPolicy::Never),
     }
 }

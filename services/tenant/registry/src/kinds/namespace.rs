@@ -1,19 +1,23 @@
-//! Namespaces: deleted in two steps, by `spec.finalizers`, which the namespace controller empties through the
-//! `finalize` subresource once everything in it is gone.
+//! The strategy of Namespaces.
+//!
+//! A deleted namespace stays until `spec.finalizers` is empty. The namespace controller clears it through the
+//! `finalize` subresource after deleting the namespace's content.
+//!
+//! Upstream: `pkg/registry/core/namespace/strategy.go` and `pkg/registry/core/namespace/storage/storage.go`.
 
 use api_machinery::{Document, FieldError};
 use serde_json::{Value, json};
 
-use crate::strategy::{Moment, NameRule, Strategy};
+use crate::strategy::{NameRule, Strategy, WriteContext};
 use crate::validation::meta;
 
-pub(crate) struct Namespaces;
+pub(crate) struct NamespaceStrategy;
 
-/// Every namespace says its own name in a label, so that selectors can name it.
+/// The label that holds a namespace's own name, so that selectors can match it.
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-impl Strategy for Namespaces {
-    fn names(&self) -> NameRule {
+impl Strategy for NamespaceStrategy {
+    fn name_rule(&self) -> NameRule {
         NameRule::DnsLabel
     }
     fn defaults(&self, new: &mut Document) {
@@ -26,7 +30,7 @@ impl Strategy for Namespaces {
         }
         new.set_default("status.phase", "Active");
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", json!({"phase": "Active"}));
         let finalizers = new.object_mut("spec").entry("finalizers").or_insert_with(|| json!([]));
         if let Value::Array(all) = finalizers
@@ -35,7 +39,7 @@ impl Strategy for Namespaces {
             all.push("kubernetes".into());
         }
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         // Only `finalize` changes finalizers.
         match old.get("spec.finalizers") {
             Some(finalizers) => new.set("spec.finalizers", finalizers.clone()),
@@ -46,7 +50,7 @@ impl Strategy for Namespaces {
         new.keep_status_of(old);
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> Vec<FieldError> {
-        let field = api_machinery::Field::new("status.Phase");
+        let field = api_machinery::FieldPath::new("status.Phase");
         let phase = new.get_str("status.phase").unwrap_or_default();
         match (phase, new.is_deleting()) {
             ("Terminating", true) | ("Active" | "", false) => Vec::new(),
@@ -57,22 +61,22 @@ impl Strategy for Namespaces {
         }
     }
     fn validate(&self, new: &Document) -> Vec<FieldError> {
-        let field = api_machinery::Field::new("spec.finalizers");
+        let field = api_machinery::FieldPath::new("spec.finalizers");
         let names = new.get_array("spec.finalizers").iter().filter_map(Value::as_str);
         names.flat_map(|name| meta::finalizer_name(name, &field)).collect()
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["status.phase"]
     }
-    fn may_vanish(&self, object: &Document) -> bool {
+    fn can_remove(&self, object: &Document) -> bool {
         object.get_array("spec.finalizers").is_empty()
     }
-    fn mark(&self, object: &mut Document, _now: jiff::Timestamp) {
+    fn mark_for_deletion(&self, object: &mut Document, _now: jiff::Timestamp) {
         object.set("status.phase", "Terminating");
-        // A namespace knows no grace; its content has its own.
+        // A namespace has no grace period. The objects in it have their own.
         object.metadata_mut().remove("deletionGracePeriodSeconds");
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }

@@ -1,66 +1,69 @@
-//! Ingresses and their classes, NetworkPolicies, IPAddresses and ServiceCIDRs.
+//! The strategies of Ingresses, IngressClasses, NetworkPolicies, IPAddresses and ServiceCIDRs.
+//!
+//! Upstream: `pkg/registry/networking/*/strategy.go` and `pkg/apis/networking/validation/validation.go`.
 
 use std::collections::HashSet;
 
-use api_machinery::{Document, Field, Object};
+use api_machinery::{Document, FieldPath, Object};
 use serde_json::{Value, json};
 
-use super::pod_defaults::{items, text};
+use super::pod_defaults::{default_string, objects_mut};
 use crate::metadata;
-use crate::strategy::{Generation, Moment, NameRule, Strategy, Write};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{GenerationPolicy, NameRule, Strategy, WriteContext, WriteScope};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{addresses, meta, names, selector};
 
-pub(crate) struct Ingresses;
+pub(crate) struct IngressStrategy;
 
-impl Strategy for Ingresses {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for IngressStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = check_ingress(new, None);
         let (annotation, class) = (new.annotation(CLASS_ANNOTATION), new.get_str("spec.ingressClassName"));
         if let (Some(annotation), Some(class)) = (annotation, class)
             && annotation != class
         {
-            let field = Field::new("annotations").child(CLASS_ANNOTATION);
+            let field = FieldPath::new("annotations").child(CLASS_ANNOTATION);
             errors.push(field.invalid(annotation, "must match `ingressClassName` when both are specified"));
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         check_ingress(new, Some(old))
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
-        let known: HashSet<&str> = ends(old).map(|end| end.get("ip").text()).collect();
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
+        let known: HashSet<&str> = load_balancer_ingresses(old).map(|end| end.get("ip").text()).collect();
         let mut errors = Vec::new();
-        for one in ends(new) {
+        for one in load_balancer_ingresses(new) {
             let (ip, host) = (one.get("ip"), one.get("hostname"));
             if !ip.is_empty() && !known.contains(ip.text()) {
-                ip.reasons(&mut errors, addresses::ip(ip.text()));
+                ip.report_invalid(&mut errors, addresses::ip(ip.text()));
             }
             if !host.is_empty() {
-                host.reasons(&mut errors, names::dns_subdomain(host.text()));
-                no_address(&host, &mut errors);
+                host.report_invalid(&mut errors, names::dns_subdomain(host.text()));
+                forbid_ip_address(&host, &mut errors);
             }
         }
         errors
     }
-    fn judge(
+    fn validate_write(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
-    ) -> Errors {
+    ) -> ErrorList {
         match (write, old) {
-            (Write::Status, Some(old)) => {
+            (WriteScope::Status, Some(old)) => {
                 warnings.extend(
-                    ends(new).filter_map(|end| addresses::ip_warning_at(end.get("ip").text(), &end.field)),
+                    load_balancer_ingresses(new)
+                        .filter_map(|end| addresses::ip_warning_at(end.get("ip").text(), &end.field)),
                 );
                 self.validate_status_update(new, old)
             }
-            (Write::Object, Some(old)) => self.validate_update(new, old),
+            (WriteScope::Object, Some(old)) => self.validate_update(new, old),
             (_, None) => self.validate(new),
         }
     }
@@ -74,26 +77,26 @@ impl Strategy for Ingresses {
     }
 }
 
-/// From before classes were a field.
+/// The legacy annotation that `spec.ingressClassName` replaced.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-/// Where the load balancer is to be reached.
-fn ends(ingress: &Document) -> impl Iterator<Item = At<'_>> {
-    At::top(ingress, "status").get("loadBalancer").get("ingress").items()
+/// Returns the entries of `status.loadBalancer.ingress`.
+fn load_balancer_ingresses(ingress: &Document) -> impl Iterator<Item = FieldCursor<'_>> {
+    FieldCursor::top(ingress, "status").get("loadBalancer").get("ingress").items()
 }
 
-fn no_address(host: &At<'_>, errors: &mut Errors) {
+fn forbid_ip_address(host: &FieldCursor<'_>, errors: &mut ErrorList) {
     if addresses::is_ip(host.text()) {
         errors.push(host.invalid("must be a DNS name, not an IP address"));
     }
 }
 
-/// `*.` and a name, or a name.
-fn host_name(host: &At<'_>, errors: &mut Errors) {
+/// Validates a DNS name with an optional `*.` prefix.
+fn host_name(host: &FieldCursor<'_>, errors: &mut ErrorList) {
     const WILDCARD: &str = "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', regex used for validation is '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
     let text = host.text();
     if !text.contains('*') {
-        host.reasons(errors, names::dns_subdomain(text));
+        host.report_invalid(errors, names::dns_subdomain(text));
         return;
     }
     if text.len() > 253 {
@@ -106,9 +109,9 @@ fn host_name(host: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A secret name that was wrong before the rule may stay wrong.
-fn check_ingress(new: &Document, old: Option<&Document>) -> Errors {
-    let spec = At::top(new, "spec");
+/// Validates an Ingress spec. Invalid TLS secret names are allowed if `old` already had one.
+fn check_ingress(new: &Document, old: Option<&Document>) -> ErrorList {
+    let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let backend = spec.get("defaultBackend");
     if spec.get("rules").is_empty() && !backend.is_set() {
@@ -120,7 +123,7 @@ fn check_ingress(new: &Document, old: Option<&Document>) -> Errors {
     for rule in spec.get("rules").items() {
         let host = rule.get("host");
         if !host.is_empty() {
-            no_address(&host, &mut errors);
+            forbid_ip_address(&host, &mut errors);
             host_name(&host, &mut errors);
         }
         let http = rule.get("http");
@@ -134,17 +137,17 @@ fn check_ingress(new: &Document, old: Option<&Document>) -> Errors {
         entry.get("hosts").items().for_each(|host| host_name(&host, &mut errors));
         let secret = entry.get("secretName");
         if !secret.is_empty() && !had_bad_secret_name {
-            secret.reasons(&mut errors, names::dns_subdomain(secret.text()));
+            secret.report_invalid(&mut errors, names::dns_subdomain(secret.text()));
         }
     }
     let class = spec.get("ingressClassName");
     if class.is_set() {
-        class.reasons(&mut errors, names::dns_subdomain(class.text()));
+        class.report_invalid(&mut errors, names::dns_subdomain(class.text()));
     }
     errors
 }
 
-fn check_path(path: &At<'_>, errors: &mut Errors) {
+fn check_path(path: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (kind, value) = (path.get("pathType"), path.get("path"));
     let is_absolute = value.text().starts_with('/');
     match kind.text() {
@@ -182,7 +185,7 @@ fn has_bad_secret_name(ingress: &Document) -> bool {
     names.filter(|name| !name.is_empty()).any(|name| !names::dns_subdomain(name).is_empty())
 }
 
-fn check_backend(backend: &At<'_>, errors: &mut Errors) {
+fn check_backend(backend: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (service, resource) = (backend.get("service"), backend.get("resource"));
     match (service.is_set(), resource.is_set()) {
         (true, true) => {
@@ -195,7 +198,7 @@ fn check_backend(backend: &At<'_>, errors: &mut Errors) {
         (true, false) => {
             let name = service.get("name");
             if name.require(errors) {
-                name.reasons(errors, names::dns_label(name.text()));
+                name.report_invalid(errors, names::dns_label(name.text()));
             }
             let port = service.get("port");
             let (number, named) = (port.get("number"), port.get("name"));
@@ -204,25 +207,25 @@ fn check_backend(backend: &At<'_>, errors: &mut Errors) {
                     errors.push(backend.field.invalid("", "cannot set both port name & port number"))
                 }
                 (false, false) => errors.push(backend.required("port name or number is required")),
-                (true, false) => number.reasons(errors, names::port_number(number.int().unwrap_or(0))),
-                (false, true) => named.reasons(errors, names::port_name(named.text())),
+                (true, false) => number.report_invalid(errors, names::port_number(number.int().unwrap_or(0))),
+                (false, true) => named.report_invalid(errors, names::port_name(named.text())),
             }
         }
     }
 }
 
-pub(crate) struct NetworkPolicies;
+pub(crate) struct NetworkPolicyStrategy;
 
-impl Strategy for NetworkPolicies {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for NetworkPolicyStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         new.set_default("spec.podSelector", json!({}));
         for list in ["spec.ingress", "spec.egress"] {
-            for rule in items(new.get_mut(list)) {
-                for port in items(rule.get_mut("ports")) {
-                    text(port, "protocol", "TCP");
+            for rule in objects_mut(new.get_mut(list)) {
+                for port in objects_mut(rule.get_mut("ports")) {
+                    default_string(port, "protocol", "TCP");
                 }
             }
         }
@@ -231,27 +234,28 @@ impl Strategy for NetworkPolicies {
             new.set("spec.policyTypes", if out { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) });
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         check_policy(new, &HashSet::new())
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
-        // Rules may have moved, so a range that was there somewhere may be anywhere.
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        // Rules can be reordered, so a CIDR from anywhere in the old policy is accepted anywhere in the new
+        // one.
         check_policy(new, &ranges(old).into_iter().map(|range| range.text()).collect())
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        let warnings = |range: At<'_>| addresses::cidr_warnings(range.text(), &range.field);
+        let warnings = |range: FieldCursor<'_>| addresses::cidr_warnings(range.text(), &range.field);
         ranges(new).into_iter().flat_map(warnings).collect()
     }
 }
 
-const SIDES: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
+const RULE_DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
-/// Every range of addresses that a policy names.
-fn ranges(policy: &Document) -> Vec<At<'_>> {
+/// Returns every CIDR in a policy, including exceptions.
+fn ranges(policy: &Document) -> Vec<FieldCursor<'_>> {
     let mut all = Vec::new();
-    for (list, side) in SIDES {
-        for rule in At::top(policy, "spec").get(list).items() {
-            for block in rule.get(side).items().map(|peer| peer.get("ipBlock")).filter(At::is_set) {
+    for (list, side) in RULE_DIRECTIONS {
+        for rule in FieldCursor::top(policy, "spec").get(list).items() {
+            for block in rule.get(side).items().map(|peer| peer.get("ipBlock")).filter(FieldCursor::is_set) {
                 all.push(block.get("cidr"));
                 all.extend(block.get("except").items());
             }
@@ -260,12 +264,12 @@ fn ranges(policy: &Document) -> Vec<At<'_>> {
     all
 }
 
-fn check_policy(new: &Document, known: &HashSet<&str>) -> Errors {
-    let spec = At::top(new, "spec");
+fn check_policy(new: &Document, known: &HashSet<&str>) -> ErrorList {
+    let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let pods = spec.get("podSelector");
     errors.extend(selector::validate(Some(pods.value), &pods.field));
-    for (list, side) in SIDES {
+    for (list, side) in RULE_DIRECTIONS {
         for rule in spec.get(list).items() {
             rule.get("ports").items().for_each(|port| check_port(&port, &mut errors));
             rule.get(side).items().for_each(|peer| check_peer(&peer, known, &mut errors));
@@ -280,7 +284,7 @@ fn check_policy(new: &Document, known: &HashSet<&str>) -> Errors {
     errors
 }
 
-fn check_port(port: &At<'_>, errors: &mut Errors) {
+fn check_port(port: &FieldCursor<'_>, errors: &mut ErrorList) {
     port.get("protocol").one_of(errors, &["TCP", "UDP", "SCTP"]);
     let (first, last) = (port.get("port"), port.get("endPort"));
     match first.value {
@@ -293,22 +297,22 @@ fn check_port(port: &At<'_>, errors: &mut Errors) {
             if last.is_set() {
                 errors.push(last.invalid("may not be specified when `port` is non-numeric"));
             }
-            first.reasons(errors, names::port_name(name));
+            first.report_invalid(errors, names::port_name(name));
         }
         _ => {
             let number = first.int().unwrap_or(0);
-            first.reasons(errors, names::port_number(number));
+            first.report_invalid(errors, names::port_number(number));
             if let Some(end) = last.int() {
                 if end < number {
                     errors.push(last.field.invalid(number, "must be greater than or equal to `port`"));
                 }
-                last.reasons(errors, names::port_number(end));
+                last.report_invalid(errors, names::port_number(end));
             }
         }
     }
 }
 
-fn check_peer(peer: &At<'_>, known: &HashSet<&str>, errors: &mut Errors) {
+fn check_peer(peer: &FieldCursor<'_>, known: &HashSet<&str>, errors: &mut ErrorList) {
     let mut selectors = 0;
     for name in ["podSelector", "namespaceSelector"] {
         let at = peer.get(name);
@@ -328,10 +332,10 @@ fn check_peer(peer: &At<'_>, known: &HashSet<&str>, errors: &mut Errors) {
     }
 }
 
-fn check_block(block: &At<'_>, known: &HashSet<&str>, errors: &mut Errors) {
-    let check = |range: &At<'_>, errors: &mut Errors| {
+fn check_block(block: &FieldCursor<'_>, known: &HashSet<&str>, errors: &mut ErrorList) {
+    let check = |range: &FieldCursor<'_>, errors: &mut ErrorList| {
         if !known.contains(range.text()) {
-            range.reasons(errors, addresses::cidr(range.text()));
+            range.report_invalid(errors, addresses::cidr(range.text()));
         }
         addresses::is_cidr(range.text())
     };
@@ -340,27 +344,27 @@ fn check_block(block: &At<'_>, known: &HashSet<&str>, errors: &mut Errors) {
         return;
     }
     for except in block.get("except").items() {
-        if check(&except, errors) && !addresses::within(except.text(), cidr.text()) {
+        if check(&except, errors) && !addresses::is_strict_subset(except.text(), cidr.text()) {
             errors.push(except.invalid("must be a strict subset of `cidr`"));
         }
     }
 }
 
-pub(crate) struct IpAddresses;
+pub(crate) struct IpAddressStrategy;
 
-impl Strategy for IpAddresses {
-    fn names(&self) -> NameRule {
+impl Strategy for IpAddressStrategy {
+    fn name_rule(&self) -> NameRule {
         NameRule::IpAddress
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let parent = At::top(new, "spec").get("parentRef");
+        let parent = FieldCursor::top(new, "spec").get("parentRef");
         if !parent.is_set() {
             errors.push(parent.required(""));
         } else {
             let group = parent.get("group");
             if !group.is_empty() {
-                group.reasons(&mut errors, names::dns_subdomain(group.text()));
+                group.report_invalid(&mut errors, names::dns_subdomain(group.text()));
             }
             for (name, needed) in [("resource", true), ("name", true), ("namespace", false)] {
                 let at = parent.get(name);
@@ -369,16 +373,16 @@ impl Strategy for IpAddresses {
                         errors.push(at.required(""));
                     }
                 } else {
-                    at.reasons(&mut errors, names::path_segment(at.text(), false));
+                    at.report_invalid(&mut errors, names::path_segment(at.text(), false));
                 }
             }
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         if new.get("spec.parentRef") != old.get("spec.parentRef") {
-            let parent = At::top(new, "spec").get("parentRef");
+            let parent = FieldCursor::top(new, "spec").get("parentRef");
             const MEMBERS: [(&str, &str, &str); 4] = [
                 ("group", "Group", "\"\""),
                 ("resource", "Resource", "\"\""),
@@ -389,7 +393,7 @@ impl Strategy for IpAddresses {
         }
         errors
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &[
             "spec.parentRef.name",
             "spec.parentRef.namespace",
@@ -397,37 +401,38 @@ impl Strategy for IpAddresses {
             "spec.parentRef.group",
         ]
     }
-    fn select(&self, object: &Object, path: &str) -> String {
+    fn field_value(&self, object: &Object, path: &str) -> String {
         crate::strategy::field_text(object, path)
     }
 }
 
-pub(crate) struct ServiceCidrs;
+pub(crate) struct ServiceCidrStrategy;
 
-impl Strategy for ServiceCidrs {
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        metadata::keep_but_managers(new, old);
+impl Strategy for ServiceCidrStrategy {
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        metadata::reset_metadata_for_status(new, old);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let cidrs = At::top(new, "spec").get("cidrs");
+        let cidrs = FieldCursor::top(new, "spec").get("cidrs");
         if cidrs.is_empty() {
             errors.push(cidrs.required("at least one CIDR required"));
             return errors;
         }
         if cidrs.len() > 2 {
             let members = [("cidrs", "CIDRs", "null")];
-            let wrong = At::top(new, "spec").invalid_struct(&members, "may only hold up to 2 values");
+            let wrong =
+                FieldCursor::top(new, "spec").invalid_struct(&members, "may only hold up to 2 values");
             errors.push(api_machinery::FieldError { field: cidrs.field.to_string(), ..wrong });
             return errors;
         }
         for cidr in cidrs.items() {
-            cidr.reasons(&mut errors, addresses::canonical_cidr(cidr.text()));
+            cidr.report_invalid(&mut errors, addresses::canonical_cidr(cidr.text()));
         }
-        let of_six = |cidr: &Value| cidr.as_str().is_some_and(|text| text.contains(':'));
+        let is_ipv6 = |cidr: &Value| cidr.as_str().is_some_and(|text| text.contains(':'));
         if let [first, second] = new.get_array("spec.cidrs")
             && [first, second].iter().all(|one| addresses::is_cidr(one.as_str().unwrap_or_default()))
-            && of_six(first) == of_six(second)
+            && is_ipv6(first) == is_ipv6(second)
         {
             errors.push(cidrs.invalid(
                 "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64",
@@ -435,16 +440,16 @@ impl Strategy for ServiceCidrs {
         }
         errors
     }
-    /// A range is for good; a second, of the other family, may join it.
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    /// Existing CIDRs are immutable. A second CIDR of the other family may be added.
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let (now, before) = (new.get_array("spec.cidrs"), old.get_array("spec.cidrs"));
-        let cidrs = At::top(new, "spec").get("cidrs");
+        let cidrs = FieldCursor::top(new, "spec").get("cidrs");
         let joins = before.len() == 1 && now.len() == 2;
         if now.len() != before.len() && !joins {
             return vec![cidrs.invalid(meta::IMMUTABLE)];
         }
         let changed = cidrs.items().zip(before).filter(|(at, before)| at.value != *before);
-        let mut errors: Errors = changed.map(|(at, _)| at.invalid(meta::IMMUTABLE)).collect();
+        let mut errors: ErrorList = changed.map(|(at, _)| at.invalid(meta::IMMUTABLE)).collect();
         if joins {
             errors.extend(self.validate(new));
         }
@@ -452,36 +457,36 @@ impl Strategy for ServiceCidrs {
     }
 }
 
-/// An object of any kind in the same namespace: group, kind and name.
-fn typed_reference(at: &At<'_>, errors: &mut Errors) {
+/// Validates a reference by group, kind and name to an object of any kind.
+fn typed_reference(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let group = at.get("apiGroup");
     if group.is_set() {
-        group.reasons(errors, names::dns_subdomain(group.text()));
+        group.report_invalid(errors, names::dns_subdomain(group.text()));
     }
     for name in ["kind", "name"] {
         let part = at.get(name);
         if part.require(errors) {
-            part.reasons(errors, names::path_segment(part.text(), false));
+            part.report_invalid(errors, names::path_segment(part.text(), false));
         }
     }
 }
 
-pub(crate) struct IngressClasses;
+pub(crate) struct IngressClassStrategy;
 
 const MAX_CONTROLLER_BYTES: usize = 250;
 
-impl Strategy for IngressClasses {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for IngressClassStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         if new.get("spec.parameters").is_some_and(Value::is_object) {
             new.set_default("spec.parameters.scope", "Cluster");
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         let controller = spec.get("controller");
         if controller.text().len() > MAX_CONTROLLER_BYTES {
             errors.push(controller.field.too_long(MAX_CONTROLLER_BYTES));
@@ -497,7 +502,7 @@ impl Strategy for IngressClasses {
             "Namespace" if !namespace.is_set() => {
                 errors.push(namespace.required("`parameters.scope` is set to 'Namespace'"));
             }
-            "Namespace" => namespace.reasons(&mut errors, names::dns_label(namespace.text())),
+            "Namespace" => namespace.report_invalid(&mut errors, names::dns_label(namespace.text())),
             "Cluster" if namespace.is_set() => {
                 errors.push(namespace.forbidden("`parameters.scope` is set to 'Cluster'"));
             }
@@ -506,10 +511,10 @@ impl Strategy for IngressClasses {
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let path = "spec.controller";
-        let mut errors: Errors =
-            meta::immutable(new.get(path), old.get(path), &Field::new(path)).into_iter().collect();
+        let mut errors: ErrorList =
+            meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)).into_iter().collect();
         errors.extend(self.validate(new));
         errors
     }

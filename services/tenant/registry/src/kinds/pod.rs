@@ -1,42 +1,46 @@
-//! Pods and PodTemplates. Defaults are in `pod_defaults`, the rules in `validation`: `pod` for a spec,
-//! `pod_update` for what may change, `pod_status` for what kubelets say.
+//! The strategies of Pods and PodTemplates.
+//!
+//! Defaults are in `pod_defaults`. The rules are in `validation`: `pod` for the spec, `pod_update` for
+//! updates and `pod_status` for the status.
+//!
+//! Upstream: `pkg/registry/core/{pod,podtemplate}/strategy.go`.
 
 use api_machinery::{Document, Object, Quantity};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::pod_defaults;
-use crate::strategy::{Generation, Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{annotations, pod, pod_status, pod_update, pod_warnings};
 
-pub(crate) struct Pods;
+pub(crate) struct PodStrategy;
 
-impl Strategy for Pods {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for PodStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         pod_defaults::pod(new);
     }
-    fn prepare_for_create(&self, moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec");
         let class = qos_class(new);
         new.set("status", json!({"phase": "Pending", "qosClass": class}));
         if !new.get_array("spec.schedulingGates").is_empty() {
             let condition = json!({"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
                 "message": "Scheduling is blocked due to non-empty scheduling gates"});
-            set_condition(new, condition, moment.now);
+            set_condition(new, condition, write_ctx.now);
         }
         merge_label_keys(new);
         app_armor_from_annotations(new);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         new.keep_status_of(old);
         pod_defaults::drop_disabled(new, Some(old), "spec");
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        // Kubelets of old corrupted owners, and with them garbage collection.
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        // Keep the owner references, because old kubelets corrupted them and broke garbage collection.
         match old.get("metadata.ownerReferences") {
             Some(owners) => new.set("metadata.ownerReferences", owners.clone()),
             None => {
@@ -48,33 +52,33 @@ impl Strategy for Pods {
         }
         keep_observed_generations(new, old);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         pod::pod(new, &mut errors);
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         let ephemeral = spec.get("ephemeralContainers");
         if !ephemeral.is_empty() {
             errors.push(ephemeral.forbidden("cannot be set on create"));
         }
         if !spec.get("schedulingGates").is_empty() && !spec.get("nodeName").is_empty() {
-            let why = "cannot be set until all schedulingGates have been cleared";
-            errors.push(spec.get("nodeName").forbidden(why));
+            let detail = "cannot be set until all schedulingGates have been cleared";
+            errors.push(spec.get("nodeName").forbidden(detail));
         }
-        annotations::match_fields(&At::top(new, "metadata"), &spec, &mut errors);
+        annotations::match_fields(&FieldCursor::top(new, "metadata"), &spec, &mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         pod_update::validate(new, old)
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         pod_status::validate(new, old)
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        // Only on creation: updates of pods are frequent and nobody reads them.
+        // Warn only on create. Pod updates are frequent and their warnings are rarely read.
         if old.is_some() {
             return Vec::new();
         }
-        let mut all: Vec<String> = replaced_annotations(new).collect();
+        let mut all: Vec<String> = app_armor_annotation_warnings(new).collect();
         all.extend(pod_warnings::name(new, "the Pod's hostname"));
         all.extend(pod_warnings::pod(new));
         all
@@ -82,7 +86,7 @@ impl Strategy for Pods {
     fn status_warnings(&self, new: &Document) -> Vec<String> {
         pod_status::warnings(new)
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &[
             "spec.nodeName",
             "spec.restartPolicy",
@@ -95,39 +99,39 @@ impl Strategy for Pods {
             "status.nominatedNodeName",
         ]
     }
-    fn select(&self, object: &Object, path: &str) -> String {
+    fn field_value(&self, object: &Object, path: &str) -> String {
         match path {
             "spec.hostNetwork" => (object.field(path) == Some(Value::Bool(true))).to_string(),
             _ => crate::strategy::field_text(object, path),
         }
     }
-    fn grace_seconds(&self, object: &Document, asked: Option<i64>) -> Option<i64> {
-        let wanted = asked.or_else(|| object.get_i64("spec.terminationGracePeriodSeconds")).unwrap_or(0);
+    fn grace_period_seconds(&self, object: &Document, requested: Option<i64>) -> Option<i64> {
+        let seconds = requested.or_else(|| object.get_i64("spec.terminationGracePeriodSeconds")).unwrap_or(0);
         let unscheduled = object.get_str("spec.nodeName").is_none_or(str::is_empty);
-        let over = matches!(object.get_str("status.phase"), Some("Failed" | "Succeeded"));
-        if unscheduled || over {
+        let finished = matches!(object.get_str("status.phase"), Some("Failed" | "Succeeded"));
+        if unscheduled || finished {
             return Some(0);
         }
-        Some(if wanted < 0 { 1 } else { wanted })
+        Some(if seconds < 0 { 1 } else { seconds })
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-/// `matchLabelKeys` say "pods alike in these labels": what this pod has there becomes part of the selectors,
-/// once, so that the scheduler needs to know selectors only.
+/// Merges the pod's values for `matchLabelKeys` and `mismatchLabelKeys` into its label selectors. This
+/// happens once, on create, so the scheduler only needs to evaluate selectors.
 fn merge_label_keys(pod: &mut Document) {
     let labels = pod.labels();
-    let spread = pod_defaults::items(pod.get_mut("spec.topologySpreadConstraints"));
+    let spread = pod_defaults::objects_mut(pod.get_mut("spec.topologySpreadConstraints"));
     spread.for_each(|constraint| merge_into_selector(constraint, &labels));
     for kind in ["podAffinity", "podAntiAffinity"] {
         let path = format!("spec.affinity.{kind}");
         let Some(Value::Object(affinity)) = pod.get_mut(&path) else { continue };
         let required = affinity.get_mut("requiredDuringSchedulingIgnoredDuringExecution");
-        pod_defaults::items(required).for_each(|term| merge_into_selector(term, &labels));
+        pod_defaults::objects_mut(required).for_each(|term| merge_into_selector(term, &labels));
         let preferred = affinity.get_mut("preferredDuringSchedulingIgnoredDuringExecution");
-        for weighted in pod_defaults::items(preferred) {
+        for weighted in pod_defaults::objects_mut(preferred) {
             if let Some(Value::Object(term)) = weighted.get_mut("podAffinityTerm") {
                 merge_into_selector(term, &labels);
             }
@@ -145,7 +149,7 @@ fn merge_into_selector(term: &mut Map<String, Value>, labels: &std::collections:
             }
         }
     }
-    // No selector matches nothing, and shall go on doing so.
+    // A missing selector matches nothing and must stay that way.
     if let Some(Value::Object(selector)) = term.get_mut("labelSelector")
         && !added.is_empty()
         && let Value::Array(all) = selector.entry("matchExpressions").or_insert_with(|| json!([]))
@@ -154,7 +158,7 @@ fn merge_into_selector(term: &mut Map<String, Value>, labels: &std::collections:
     }
 }
 
-/// A status writer that knows nothing of generations must not wipe out what another recorded.
+/// Keeps the stored `observedGeneration` values if the client, which may not know the field, sends none.
 fn keep_observed_generations(new: &mut Document, old: &Document) {
     let is_zero = |value: Option<&Value>| value.and_then(Value::as_i64).unwrap_or(0) == 0;
     if is_zero(new.get("status.observedGeneration"))
@@ -178,7 +182,7 @@ fn keep_observed_generations(new: &mut Document, old: &Document) {
     }
 }
 
-/// Sets a condition by type; its transition time moves only if its status does.
+/// Sets a condition by type. Its transition time changes only if its status changes.
 pub(crate) fn set_condition(pod: &mut Document, mut condition: Value, now: Timestamp) {
     let now = Value::from(base_clock::rfc3339(now));
     let list = pod.object_mut("status").entry("conditions").or_insert_with(|| json!([]));
@@ -205,7 +209,8 @@ pub(crate) fn is_ready(pod: &Document) -> bool {
     pod.get_array("status.conditions").iter().any(|one| one["type"] == "Ready" && one["status"] == "True")
 }
 
-/// By requests and limits of CPU and memory over all containers.
+/// Computes the QoS class from the CPU and memory requests and limits of the pod, or else of all its
+/// containers.
 pub(crate) fn qos_class(pod: &Document) -> &'static str {
     let mut any = false;
     let mut guaranteed = true;
@@ -236,17 +241,19 @@ pub(crate) fn qos_class(pod: &Document) -> &'static str {
     }
 }
 
-/// Profiles that are only in annotations get into the fields, which is where kubelets look.
+/// Copies AppArmor profiles from annotations to the container fields that kubelets read.
 fn app_armor_from_annotations(pod: &mut Document) {
-    let notes = pod.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
+    let pod_annotations =
+        pod.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
     let of_pod = pod.get("spec.securityContext.appArmorProfile").cloned();
     if pod.get_str("spec.os.name") == Some("windows") {
         return;
     }
     for list in ["spec.initContainers", "spec.containers"] {
-        for container in pod_defaults::items(pod.get_mut(list)) {
+        for container in pod_defaults::objects_mut(pod.get_mut(list)) {
             let name = container.get("name").and_then(Value::as_str).unwrap_or_default();
-            let given = notes.get(&format!("{}{name}", annotations::APP_ARMOR)).and_then(Value::as_str);
+            let given =
+                pod_annotations.get(&format!("{}{name}", annotations::APP_ARMOR)).and_then(Value::as_str);
             let profile = given.and_then(annotations::app_armor_profile);
             let Some(profile) = profile.filter(|profile| of_pod.as_ref() != Some(profile)) else { continue };
             let context = container.entry("securityContext").or_insert_with(|| json!({}));
@@ -257,43 +264,44 @@ fn app_armor_from_annotations(pod: &mut Document) {
     }
 }
 
-/// What is said of those annotations, unless they repeat what holds for the whole pod.
-fn replaced_annotations(pod: &Document) -> impl Iterator<Item = String> {
+/// Returns deprecation warnings for AppArmor annotations, except those that repeat the pod-level profile.
+fn app_armor_annotation_warnings(pod: &Document) -> impl Iterator<Item = String> {
     let of_pod = pod.get("spec.securityContext.appArmorProfile").cloned();
-    let notes = pod.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
-    let given = notes.into_iter().filter(|(key, _)| key.starts_with(annotations::APP_ARMOR));
-    let told = given.filter(move |(_, value)| {
+    let pod_annotations =
+        pod.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
+    let given = pod_annotations.into_iter().filter(|(key, _)| key.starts_with(annotations::APP_ARMOR));
+    let deprecated = given.filter(move |(_, value)| {
         let profile = annotations::app_armor_profile(value.as_str().unwrap_or_default());
         profile.is_none() || profile != of_pod
     });
-    let field = api_machinery::Field::new("metadata.annotations");
-    told.map(move |(key, _)| pod_warnings::replaced_app_armor(&field.key(&key)))
+    let field = api_machinery::FieldPath::new("metadata.annotations");
+    deprecated.map(move |(key, _)| pod_warnings::replaced_app_armor(&field.key(&key)))
 }
 
-pub(crate) struct PodTemplates;
+pub(crate) struct PodTemplateStrategy;
 
-impl Strategy for PodTemplates {
-    fn generation(&self) -> Generation {
-        Generation::OnContent
+impl Strategy for PodTemplateStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnContent
     }
     fn defaults(&self, new: &mut Document) {
         pod_defaults::template(new, "template");
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "template.spec");
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "template.spec");
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        pod::template(&At::top(new, "template"), &mut errors);
+        pod::template(&FieldCursor::top(new, "template"), &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
         pod_warnings::template(new, old, "template")
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
@@ -304,7 +312,7 @@ mod tests {
 
     #[test]
     fn quality_of_service_follows_requests_and_limits() {
-        for (resources, wanted) in [
+        for (resources, expected) in [
             (json!({}), "BestEffort"),
             (json!({"requests": {"cpu": "1"}}), "Burstable"),
             (
@@ -318,7 +326,7 @@ mod tests {
             (json!({"requests": {"cpu": "0"}}), "BestEffort"),
         ] {
             let value = json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
-            assert_eq!(qos_class(&Document::from_value(value).unwrap_or_default()), wanted);
+            assert_eq!(qos_class(&Document::from_value(value).unwrap_or_default()), expected);
         }
     }
 }

@@ -1,20 +1,22 @@
-//! Defaults of pods, and of the pod templates inside other kinds.
+//! Defaults of pods and of the pod templates in other kinds.
 //!
-//! Upstream: `pkg/apis/core/v1/defaults.go`. Some apply to pods only, so that a template stays as its author
-//! wrote it: requests from limits, service links, host ports.
+//! Some defaults apply only to pods, so that a template stays as it was written: requests from limits,
+//! service links and host ports.
+//!
+//! Upstream: `pkg/apis/core/v1/defaults.go`.
 
 use api_machinery::Document;
 use serde_json::{Map, Value, json};
 
 use crate::validation::resources;
 
-type Object = Map<String, Value>;
+type JsonObject = Map<String, Value>;
 
-/// A pod.
+/// Applies the defaults of a pod.
 pub(crate) fn pod(new: &mut Document) {
     let spec = new.object_mut("spec");
     for list in ["containers", "initContainers"] {
-        for container in items(spec.get_mut(list)) {
+        for container in objects_mut(spec.get_mut(list)) {
             requests_from_limits(container);
         }
     }
@@ -26,8 +28,8 @@ pub(crate) fn pod(new: &mut Document) {
     pod_level_resources(spec);
     if spec.get("hostNetwork") == Some(&Value::Bool(true)) {
         for list in ["containers", "initContainers"] {
-            for container in items(spec.get_mut(list)) {
-                for port in items(container.get_mut("ports")) {
+            for container in objects_mut(spec.get_mut(list)) {
+                for port in objects_mut(container.get_mut("ports")) {
                     if let Some(number) = port.get("containerPort").cloned() {
                         default_unless(port, "hostPort", number, is_zero);
                     }
@@ -35,11 +37,12 @@ pub(crate) fn pod(new: &mut Document) {
             }
         }
     }
-    addresses(new);
+    sync_pod_ips(new);
 }
 
-/// `podIP` is the first of `podIPs`; where they differ, a kubelet too old for the second one wrote the first.
-fn addresses(pod: &mut Document) {
+/// Keeps `podIP` equal to the first of `podIPs`. If they differ, `podIP` wins, because an old kubelet sets
+/// only that field.
+fn sync_pod_ips(pod: &mut Document) {
     let first =
         |pod: &Document| pod.get_array("status.podIPs").first().and_then(|one| one.get("ip")).cloned();
     match (pod.get("status.podIP").filter(|ip| !ip.is_null()).cloned(), first(pod)) {
@@ -49,7 +52,7 @@ fn addresses(pod: &mut Document) {
     }
 }
 
-/// The template at `path`, if there is one: `spec.template`.
+/// Applies defaults to the pod template at `path` (such as `spec.template`), if there is one.
 pub(crate) fn template(new: &mut Document, path: &str) {
     if let Some(Value::Object(template)) = new.get_mut(path) {
         let metadata = template.entry("metadata").or_insert_with(|| json!({}));
@@ -63,28 +66,28 @@ pub(crate) fn template(new: &mut Document, path: &str) {
     }
 }
 
-/// What pods and templates share.
-fn spec_defaults(spec: &mut Object) {
-    text(spec, "dnsPolicy", "ClusterFirst");
-    text(spec, "restartPolicy", "Always");
+/// Applies the defaults that pods and templates share.
+fn spec_defaults(spec: &mut JsonObject) {
+    default_string(spec, "dnsPolicy", "ClusterFirst");
+    default_string(spec, "restartPolicy", "Always");
     spec.entry("securityContext").or_insert_with(|| json!({}));
     spec.entry("terminationGracePeriodSeconds").or_insert_with(|| 30.into());
-    text(spec, "schedulerName", "default-scheduler");
+    default_string(spec, "schedulerName", "default-scheduler");
     if let Some(account) = spec.get("serviceAccountName").cloned() {
-        // The old name of the field, kept alike by conversion upstream.
+        // `serviceAccount` is the legacy name of the field. Upstream's conversion keeps both equal.
         spec.insert("serviceAccount".to_owned(), account);
     } else if let Some(account) = spec.get("serviceAccount").cloned() {
         spec.insert("serviceAccountName".to_owned(), account);
     }
     for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for one in items(spec.get_mut(list)) {
+        for one in objects_mut(spec.get_mut(list)) {
             container(one);
         }
     }
-    for one in items(spec.get_mut("volumes")) {
+    for one in objects_mut(spec.get_mut("volumes")) {
         volume(one);
     }
-    // Host fields that say the default are dropped upstream, since false is left out.
+    // Upstream omits these fields when they are false.
     for flag in ["hostNetwork", "hostPID", "hostIPC"] {
         if spec.get(flag) == Some(&Value::Bool(false)) {
             spec.remove(flag);
@@ -92,17 +95,17 @@ fn spec_defaults(spec: &mut Object) {
     }
 }
 
-fn container(container: &mut Object) {
+fn container(container: &mut JsonObject) {
     let image = container.get("image").and_then(Value::as_str).unwrap_or_default();
     let policy = if tag_is_latest(image) { "Always" } else { "IfNotPresent" };
-    text(container, "imagePullPolicy", policy);
-    text(container, "terminationMessagePath", "/dev/termination-log");
-    text(container, "terminationMessagePolicy", "File");
+    default_string(container, "imagePullPolicy", policy);
+    default_string(container, "terminationMessagePath", "/dev/termination-log");
+    default_string(container, "terminationMessagePolicy", "File");
     container.entry("resources").or_insert_with(|| json!({}));
-    for port in items(container.get_mut("ports")) {
-        text(port, "protocol", "TCP");
+    for port in objects_mut(container.get_mut("ports")) {
+        default_string(port, "protocol", "TCP");
     }
-    for variable in items(container.get_mut("env")) {
+    for variable in objects_mut(container.get_mut("env")) {
         if let Some(Value::Object(source)) = variable.get_mut("valueFrom") {
             field_ref(source.get_mut("fieldRef"));
             if let Some(Value::Object(file)) = source.get_mut("fileKeyRef") {
@@ -126,14 +129,14 @@ fn container(container: &mut Object) {
         }
     }
     if let Some(Value::Object(context)) = container.get_mut("securityContext") {
-        // A mount of its own is not wanted unless somebody says so; upstream leaves the pointer alone.
+        // `procMount` has no default. Upstream leaves the pointer nil.
         if context.get("procMount").is_some_and(Value::is_null) {
             context.remove("procMount");
         }
     }
 }
 
-fn probe(probe: &mut Object) {
+fn probe(probe: &mut JsonObject) {
     http_get(probe);
     if let Some(Value::Object(grpc)) = probe.get_mut("grpc") {
         grpc.entry("service").or_insert_with(|| "".into());
@@ -145,25 +148,25 @@ fn probe(probe: &mut Object) {
     }
 }
 
-fn http_get(handler: &mut Object) {
+fn http_get(handler: &mut JsonObject) {
     if let Some(Value::Object(get)) = handler.get_mut("httpGet") {
-        text(get, "path", "/");
-        text(get, "scheme", "HTTP");
+        default_string(get, "path", "/");
+        default_string(get, "scheme", "HTTP");
     }
 }
 
 fn field_ref(value: Option<&mut Value>) {
     if let Some(Value::Object(field)) = value {
-        text(field, "apiVersion", "v1");
+        default_string(field, "apiVersion", "v1");
     }
 }
 
-/// Upstream always writes the divisor, zero when nobody gave one.
-fn divisor(resource: &mut Object) {
+/// Upstream always serializes the divisor, as zero if it was not set.
+fn divisor(resource: &mut JsonObject) {
     resource.entry("divisor").or_insert_with(|| "0".into());
 }
 
-fn volume(volume: &mut Object) {
+fn volume(volume: &mut JsonObject) {
     let has_source = volume.iter().any(|(name, value)| name != "name" && !value.is_null());
     if !has_source {
         volume.insert("emptyDir".to_owned(), json!({}));
@@ -183,7 +186,7 @@ fn volume(volume: &mut Object) {
         }
         "projected" => {
             source.entry("defaultMode").or_insert_with(|| 0o644.into());
-            for one in items(source.get_mut("sources")) {
+            for one in objects_mut(source.get_mut("sources")) {
                 if let Some(Value::Object(token)) = one.get_mut("serviceAccountToken") {
                     token.entry("expirationSeconds").or_insert_with(|| 3600.into());
                 }
@@ -198,37 +201,37 @@ fn volume(volume: &mut Object) {
         "image" => {
             let reference = source.get("reference").and_then(Value::as_str).unwrap_or_default();
             let policy = if tag_is_latest(reference) { "Always" } else { "IfNotPresent" };
-            text(source, "pullPolicy", policy);
+            default_string(source, "pullPolicy", policy);
         }
-        "iscsi" => text(source, "iscsiInterface", "default"),
+        "iscsi" => default_string(source, "iscsiInterface", "default"),
         "rbd" => {
-            text(source, "pool", "rbd");
-            text(source, "user", "admin");
-            text(source, "keyring", "/etc/ceph/keyring");
+            default_string(source, "pool", "rbd");
+            default_string(source, "user", "admin");
+            default_string(source, "keyring", "/etc/ceph/keyring");
         }
         "azureDisk" => {
-            text(source, "cachingMode", "ReadWrite");
-            text(source, "kind", "Shared");
-            text(source, "fsType", "ext4");
+            default_string(source, "cachingMode", "ReadWrite");
+            default_string(source, "kind", "Shared");
+            default_string(source, "fsType", "ext4");
             source.entry("readOnly").or_insert(Value::Bool(false));
         }
         "scaleIO" => {
-            text(source, "storageMode", "ThinProvisioned");
-            text(source, "fsType", "xfs");
+            default_string(source, "storageMode", "ThinProvisioned");
+            default_string(source, "fsType", "xfs");
         }
         "ephemeral" => {
             if let Some(Value::Object(template)) = source.get_mut("volumeClaimTemplate")
                 && let Some(Value::Object(spec)) = template.get_mut("spec")
             {
-                text(spec, "volumeMode", "Filesystem");
+                default_string(spec, "volumeMode", "Filesystem");
             }
         }
         _ => {}
     }
 }
 
-fn downward_items(source: &mut Object) {
-    for item in items(source.get_mut("items")) {
+fn downward_items(source: &mut JsonObject) {
+    for item in objects_mut(source.get_mut("items")) {
         field_ref(item.get_mut("fieldRef"));
         if let Some(Value::Object(resource)) = item.get_mut("resourceFieldRef") {
             divisor(resource);
@@ -236,7 +239,7 @@ fn downward_items(source: &mut Object) {
     }
 }
 
-fn requests_from_limits(container: &mut Object) {
+fn requests_from_limits(container: &mut JsonObject) {
     let Some(Value::Object(resources)) = container.get_mut("resources") else { return };
     let Some(Value::Object(limits)) = resources.get("limits").cloned() else { return };
     if limits.is_empty() {
@@ -253,9 +256,9 @@ fn requests_from_limits(container: &mut Object) {
     }
 }
 
-/// With limits for the whole pod: requests from what the containers ask, else from those limits. Huge pages,
-/// whose requests are their limits, are limited to what the containers have.
-fn pod_level_resources(spec: &mut Object) {
+/// Defaults pod-level resources. If the pod has limits, its requests default to the sum of the containers'
+/// requests, or else to those limits. Huge page limits default to the sum of the containers' limits.
+fn pod_level_resources(spec: &mut JsonObject) {
     let Some(Value::Object(resources)) = spec.get("resources").cloned() else { return };
     let whole = Value::Object(std::mem::take(spec));
     let sums = |kind: &str| resources::aggregated(&whole, kind).into_iter();
@@ -272,7 +275,7 @@ fn pod_level_resources(spec: &mut Object) {
         for (name, sum) in sums("requests").filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory")) {
             requests.entry(name).or_insert_with(|| sum.to_string().into());
         }
-        for (name, limit) in limits.iter().filter(|(name, _)| resources::for_whole_pods(name)) {
+        for (name, limit) in limits.iter().filter(|(name, _)| resources::is_pod_level_resource(name)) {
             requests.entry(name.clone()).or_insert_with(|| limit.clone());
         }
     }
@@ -286,8 +289,8 @@ fn pod_level_resources(spec: &mut Object) {
     }
 }
 
-/// The tag an image is pulled by: `latest` without one, unless there is a digest. Nothing for what is no
-/// image's name.
+/// Returns an image's tag. Without one, it is `latest`, or empty if there is a digest. Returns `None` for an
+/// invalid reference.
 fn tag(image: &str) -> Option<&str> {
     let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
     let start = name.rfind('/').map_or(0, |slash| slash + 1);
@@ -306,7 +309,7 @@ fn tag(image: &str) -> Option<&str> {
             .split_once(':')
             .is_some_and(|(_, hex)| hex.len() >= 32 && hex.bytes().all(|b| b.is_ascii_hexdigit()))
     };
-    // What has a dot, a port or capitals in front of the first slash is a registry.
+    // The first segment is a registry if it is `localhost` or has a dot, a port or capital letters.
     let path = match path.split_once('/') {
         Some((host, rest))
             if host == "localhost" || host.contains(['.', ':']) || host != host.to_lowercase() =>
@@ -329,10 +332,10 @@ fn tag_is_latest(image: &str) -> bool {
     tag(image) == Some("latest")
 }
 
-// ---- fields of features that are off ----
+// ---- fields of disabled features ----
 
-/// Forgets, in the pod's spec at `path`, what belongs to features that Kubernetes 1.36 has switched off. What an
-/// object has already it keeps: it may come from a cluster where the feature was on.
+/// Drops the fields of features that are disabled in Kubernetes 1.36 from the pod spec at `path`. Fields that
+/// `old` already uses are kept, because it may come from a cluster with the feature enabled.
 pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &str) {
     const SIGNAL: &str = "stopSignal";
     const PROJECTIONS: [&str; 2] = ["clusterTrustBundle", "podCertificate"];
@@ -345,7 +348,7 @@ pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &s
     let list = |name: &str| before[name].as_array().map_or(&[][..], Vec::as_slice);
     let signals = lists.iter().flat_map(|name| list(name)).any(|one| !one["lifecycle"][SIGNAL].is_null());
     for container in lists.iter().filter(|_| !signals) {
-        for container in items(spec.get_mut(*container)) {
+        for container in objects_mut(spec.get_mut(*container)) {
             if let Some(Value::Object(lifecycle)) = container.get_mut("lifecycle")
                 && lifecycle.remove(SIGNAL).is_some()
                 && lifecycle.is_empty()
@@ -359,9 +362,9 @@ pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &s
         if list("volumes").iter().flat_map(sources).any(|source| !source[kind].is_null()) {
             continue;
         }
-        for volume in items(spec.get_mut("volumes")) {
+        for volume in objects_mut(spec.get_mut("volumes")) {
             if let Some(Value::Object(projected)) = volume.get_mut("projected") {
-                items(projected.get_mut("sources")).for_each(|source| {
+                objects_mut(projected.get_mut("sources")).for_each(|source| {
                     source.remove(kind);
                 });
             }
@@ -369,18 +372,23 @@ pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &s
     }
 }
 
-// ---- small words, shared with the other kinds' defaults ----
+// ---- helpers shared with the defaults of other kinds ----
 
-pub(crate) fn items(value: Option<&mut Value>) -> impl Iterator<Item = &mut Object> {
+pub(crate) fn objects_mut(value: Option<&mut Value>) -> impl Iterator<Item = &mut JsonObject> {
     value.and_then(Value::as_array_mut).into_iter().flatten().filter_map(Value::as_object_mut)
 }
 
-/// Sets a text that is absent, null or empty.
-pub(crate) fn text(object: &mut Object, name: &str, value: &str) {
+/// Sets a string field if it is missing, null or empty.
+pub(crate) fn default_string(object: &mut JsonObject, name: &str, value: &str) {
     default_unless(object, name, value.into(), |present| present.as_str().is_some_and(str::is_empty));
 }
 
-fn default_unless(object: &mut Object, name: &str, value: Value, counts_as_absent: impl Fn(&Value) -> bool) {
+fn default_unless(
+    object: &mut JsonObject,
+    name: &str,
+    value: Value,
+    counts_as_absent: impl Fn(&Value) -> bool,
+) {
     match object.get(name) {
         Some(present) if !present.is_null() && !counts_as_absent(present) => {}
         _ => {

@@ -1,73 +1,74 @@
-//! ValidatingAdmissionPolicy, MutatingAdmissionPolicy and their bindings: defaults and checks.
+//! The strategies of ValidatingAdmissionPolicies, MutatingAdmissionPolicies and their bindings.
 //!
-//! Expressions are compiled here, so that a mistake is told to whoever makes it; what they mean is
-//! `tenant-admission`'s. Facts: upstream's `pkg/apis/admissionregistration/{v1/defaults.go,validation}`.
+//! Expressions are compiled here, so that their author sees any errors. `tenant-admission` evaluates them.
+//!
+//! Upstream: `pkg/apis/admissionregistration/{v1/defaults.go,validation/validation.go}`.
 
 use std::collections::HashSet;
 
 use api_machinery::Document;
 use serde_json::{Map, Value};
-use tenant_admission::policy::{Checker, Purpose};
+use tenant_admission::policy::{ExpressionChecker, ExpressionPurpose};
 
-use super::pod_defaults::{items, text};
-use super::webhooks::{expression, match_conditions, match_rule, reserved_name};
-use crate::strategy::{Generation, Strategy, Write};
-use crate::validation::at::{At, Errors, few};
+use super::pod_defaults::{default_string, objects_mut};
+use super::webhooks::{expression, match_conditions, match_rule, reserved_name_warnings};
+use crate::strategy::{GenerationPolicy, Strategy, WriteScope};
+use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
 use crate::validation::{names, selector};
 
 /// Annotations that one policy may add to an audit event.
 const MAX_ANNOTATIONS: usize = 20;
-/// Variables, validations or mutations of one policy. The bound is ours: they are compiled in one go, when the policy
-/// is written and by the first request that meets it.
+/// Maximum number of variables, validations or mutations in one policy. This limit is not upstream's. They
+/// are all compiled at once, on write and for the first matching request.
 const MAX_EXPRESSIONS: usize = 500;
 const MAX_ANNOTATION_EXPRESSION: usize = 5 * 1024;
 
-/// Policies.
-pub(crate) struct Policies {
+/// The strategy of validating and mutating admission policies.
+pub(crate) struct AdmissionPolicyStrategy {
     pub(crate) mutating: bool,
 }
 
-impl Strategy for Policies {
-    fn updates_unconditionally(&self) -> bool {
+impl Strategy for AdmissionPolicyStrategy {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
-        text(new.object_mut("spec"), "failurePolicy", "Fail");
+        default_string(new.object_mut("spec"), "failurePolicy", "Fail");
         match_defaults(new.get_mut("spec.matchConstraints"));
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         self.check(new, None)
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         self.check(new, Some(old))
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         type_checking(new)
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        reserved_name(new)
+        reserved_name_warnings(new)
     }
-    fn judge_briefly(
+    fn try_validate_inline(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
-    ) -> Option<Errors> {
-        // What else is written has programs in it, which are compiled.
-        (write == Write::Status).then(|| self.judge(new, old, write, warnings))
+    ) -> Option<ErrorList> {
+        // Any other write compiles CEL expressions, which is slow.
+        (write == WriteScope::Status).then(|| self.validate_write(new, old, write, warnings))
     }
 }
 
-impl Policies {
-    fn check(&self, new: &Document, old: Option<&Document>) -> Errors {
-        let spec = At::top(new, "spec");
+impl AdmissionPolicyStrategy {
+    fn check(&self, new: &Document, old: Option<&Document>) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
         spec.get("failurePolicy").must_be_one_of(&mut errors, &["Fail", "Ignore"]);
         let kind = spec.get("paramKind");
@@ -84,16 +85,19 @@ impl Policies {
         } else {
             errors.push(constraints.required(""));
         }
-        let mut checker =
-            if self.mutating { Checker::mutating(kind.is_set()) } else { Checker::new(kind.is_set()) };
-        // What could be stored once stays good, whatever the compiler has learnt since.
-        let judged = |document: &Document| {
+        let mut checker = if self.mutating {
+            ExpressionChecker::mutating(kind.is_set())
+        } else {
+            ExpressionChecker::new(kind.is_set())
+        };
+        // Stored match conditions stay valid, even if the compiler has become stricter.
+        let condition_inputs = |document: &Document| {
             ["spec.matchConditions", "spec.paramKind"].map(|path| document.get(path).cloned())
         };
-        if old.is_none_or(|old| judged(old) != judged(new)) {
+        if old.is_none_or(|old| condition_inputs(old) != condition_inputs(new)) {
             match_conditions(&spec.get("matchConditions"), &checker, &mut errors);
         }
-        for variable in few(&spec.get("variables"), MAX_EXPRESSIONS, &mut errors) {
+        for variable in items_up_to(&spec.get("variables"), MAX_EXPRESSIONS, &mut errors) {
             let name = variable.get("name");
             if name.text().trim().is_empty() {
                 errors.push(name.required("name is not specified"));
@@ -103,8 +107,8 @@ impl Policies {
             let source = variable.get("expression");
             if source.text().trim().is_empty() {
                 errors.push(source.required("expression is not specified"));
-            } else if let Err(why) = checker.variable(name.text(), source.text()) {
-                errors.push(source.invalid(why));
+            } else if let Err(detail) = checker.variable(name.text(), source.text()) {
+                errors.push(source.invalid(detail));
             }
         }
         if self.mutating {
@@ -116,10 +120,10 @@ impl Policies {
     }
 }
 
-/// `status` of a ValidatingAdmissionPolicy, which its controller writes.
-fn type_checking(new: &Document) -> Errors {
+/// Validates a ValidatingAdmissionPolicy's `status`, which its controller writes.
+fn type_checking(new: &Document) -> ErrorList {
     let mut errors = Vec::new();
-    for warning in At::top(new, "status").get("typeChecking").get("expressionWarnings").items() {
+    for warning in FieldCursor::top(new, "status").get("typeChecking").get("expressionWarnings").items() {
         warning.get("warning").require(&mut errors);
         let reference = warning.get("fieldRef");
         if reference.text().trim().is_empty() {
@@ -134,7 +138,7 @@ fn is_identifier(name: &str) -> bool {
     !name.is_empty() && name.char_indices().all(|(at, c)| fits(at, c)) && !api_cel::is_reserved(name)
 }
 
-fn param_kind(kind: &At<'_>, errors: &mut Errors) {
+fn param_kind(kind: &FieldCursor<'_>, errors: &mut ErrorList) {
     let version = kind.get("apiVersion");
     if version.require(errors) {
         let (group, name) = match version.text().split_once('/') {
@@ -142,19 +146,19 @@ fn param_kind(kind: &At<'_>, errors: &mut Errors) {
             Some(parts) => parts,
             None => ("", version.text()),
         };
-        let told = |shown: &str, reasons: Vec<String>| {
+        let to_error = |shown: &str, reasons: Vec<String>| {
             (!reasons.is_empty()).then(|| version.field.invalid(shown, reasons.join(",")))
         };
         if name.contains('/') {
             errors.push(version.invalid(format!("unexpected GroupVersion string: {}", version.text())));
         } else {
             if !group.is_empty() {
-                errors.extend(told(group, names::dns_subdomain(group)));
+                errors.extend(to_error(group, names::dns_subdomain(group)));
             }
             if name.is_empty() {
                 errors.push(version.invalid("version must be specified"));
             } else {
-                errors.extend(told(name, names::dns_1035_label(name)));
+                errors.extend(to_error(name, names::dns_1035_label(name)));
             }
         }
     }
@@ -162,28 +166,28 @@ fn param_kind(kind: &At<'_>, errors: &mut Errors) {
     if name.require(errors) {
         let reasons = names::dns_1035_label(&name.text().to_lowercase());
         if !reasons.is_empty() {
-            let why = reasons.join(",");
-            errors.push(name.invalid(format!("may have mixed case, but should otherwise match: {why}")));
+            let detail = reasons.join(",");
+            errors.push(name.invalid(format!("may have mixed case, but should otherwise match: {detail}")));
         }
     }
 }
 
-fn validations(policy: &str, spec: &At<'_>, checker: &Checker, errors: &mut Errors) {
+fn validations(policy: &str, spec: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut ErrorList) {
     let (all, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
     if all.is_empty() && annotations.is_empty() {
-        let why = "validations or auditAnnotations must contain at least one item";
-        errors.extend([all.required(why), annotations.required(why)]);
+        let detail = "validations or auditAnnotations must contain at least one item";
+        errors.extend([all.required(detail), annotations.required(detail)]);
         return;
     }
-    for validation in few(&all, MAX_EXPRESSIONS, errors) {
+    for validation in items_up_to(&all, MAX_EXPRESSIONS, errors) {
         let source = validation.get("expression");
-        expression(&source, checker, Purpose::Validation, "expression is not specified", errors);
+        expression(&source, checker, ExpressionPurpose::Validation, "expression is not specified", errors);
         let message_source = validation.get("messageExpression");
         if !message_source.text().is_empty() {
             if message_source.text().trim().is_empty() {
                 errors.push(message_source.invalid("must be non-empty if specified"));
-            } else if let Err(why) = checker.check(Purpose::Message, message_source.text()) {
-                errors.push(message_source.invalid(why));
+            } else if let Err(detail) = checker.check(ExpressionPurpose::Message, message_source.text()) {
+                errors.push(message_source.invalid(detail));
             }
         }
         let message = validation.get("message");
@@ -204,14 +208,20 @@ fn validations(policy: &str, spec: &At<'_>, checker: &Checker, errors: &mut Erro
         let key = annotation.get("key");
         let whole = format!("{policy}/{}", key.text());
         let reasons = names::qualified_name(&whole);
-        errors.extend(reasons.into_iter().map(|why| key.field.invalid(whole.as_str(), why)));
+        errors.extend(reasons.into_iter().map(|detail| key.field.invalid(whole.as_str(), detail)));
         let source = annotation.get("valueExpression");
         if source.text().trim().len() > MAX_ANNOTATION_EXPRESSION {
             errors.push(
                 source.required(&format!("must not exceed {MAX_ANNOTATION_EXPRESSION} bytes in length")),
             );
         } else {
-            expression(&source, checker, Purpose::Annotation, "valueExpression is not specified", errors);
+            expression(
+                &source,
+                checker,
+                ExpressionPurpose::Annotation,
+                "valueExpression is not specified",
+                errors,
+            );
         }
         if !keys.insert(key.text()) {
             errors.push(key.duplicate());
@@ -219,62 +229,62 @@ fn validations(policy: &str, spec: &At<'_>, checker: &Checker, errors: &mut Erro
     }
 }
 
-fn mutations(spec: &At<'_>, checker: &Checker, errors: &mut Errors) {
+fn mutations(spec: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut ErrorList) {
     let all = spec.get("mutations");
     if all.is_empty() {
         errors.push(all.required("mutations must contain at least one item"));
     }
-    for mutation in few(&all, MAX_EXPRESSIONS, errors) {
+    for mutation in items_up_to(&all, MAX_EXPRESSIONS, errors) {
         let kind = mutation.get("patchType");
         let (patch, config) = (mutation.get("jsonPatch"), mutation.get("applyConfiguration"));
-        let (wanted, other, other_name, purpose) = match kind.text() {
-            "JSONPatch" => (patch, config, "applyConfiguration", Purpose::JsonPatch),
-            "ApplyConfiguration" => (config, patch, "jsonPatch", Purpose::Configuration),
+        let (selected, other, other_name, purpose) = match kind.text() {
+            "JSONPatch" => (patch, config, "applyConfiguration", ExpressionPurpose::JsonPatch),
+            "ApplyConfiguration" => (config, patch, "jsonPatch", ExpressionPurpose::Configuration),
             _ => {
                 kind.must_be_one_of(errors, &["ApplyConfiguration", "JSONPatch"]);
                 continue;
             }
         };
-        if wanted.is_set() {
-            expression(&wanted.get("expression"), checker, purpose, "", errors);
+        if selected.is_set() {
+            expression(&selected.get("expression"), checker, purpose, "", errors);
         } else {
-            errors.push(wanted.required(&format!("must be specified when patchType is {}", kind.text())));
+            errors.push(selected.required(&format!("must be specified when patchType is {}", kind.text())));
         }
         if other.is_set() {
-            let why = format!("must not be specified when patchType is {}", kind.text());
-            errors.push(other.field.invalid(format!("{{{other_name}}}"), why));
+            let detail = format!("must not be specified when patchType is {}", kind.text());
+            errors.push(other.field.invalid(format!("{{{other_name}}}"), detail));
         }
     }
     spec.get("reinvocationPolicy").must_be_one_of(errors, &["IfNeeded", "Never"]);
 }
 
-/// Bindings of those policies.
-pub(crate) struct PolicyBindings {
+/// The strategy of admission policy bindings.
+pub(crate) struct PolicyBindingStrategy {
     pub(crate) mutating: bool,
 }
 
-impl Strategy for PolicyBindings {
-    fn updates_unconditionally(&self) -> bool {
+impl Strategy for PolicyBindingStrategy {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        reserved_name(new)
+        reserved_name_warnings(new)
     }
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
         match_defaults(new.get_mut("spec.matchResources"));
     }
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
         let policy = spec.get("policyName");
         if policy.require(&mut errors) {
-            policy.reasons(&mut errors, names::dns_subdomain(policy.text()));
+            policy.report_invalid(&mut errors, names::dns_subdomain(policy.text()));
         }
         param_ref(&spec.get("paramRef"), &mut errors);
         let resources = spec.get("matchResources");
@@ -291,19 +301,19 @@ impl Strategy for PolicyBindings {
     }
 }
 
-fn param_ref(reference: &At<'_>, errors: &mut Errors) {
+fn param_ref(reference: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !reference.is_set() {
         return;
     }
     let (name, selected) = (reference.get("name"), reference.get("selector"));
     let both = (!name.is_empty() && selected.is_set()).then_some("name and selector are mutually exclusive");
     if !name.is_empty() {
-        name.reasons(errors, names::path_segment(name.text(), false));
-        errors.extend(both.map(|why| name.forbidden(why)));
+        name.report_invalid(errors, names::path_segment(name.text(), false));
+        errors.extend(both.map(|detail| name.forbidden(detail)));
     }
     if selected.is_set() {
         errors.extend(selector::validate(Some(selected.value), &selected.field));
-        errors.extend(both.map(|why| selected.forbidden(why)));
+        errors.extend(both.map(|detail| selected.forbidden(detail)));
     }
     if name.is_empty() && !selected.is_set() {
         errors.push(reference.required("one of name or selector must be specified"));
@@ -311,7 +321,7 @@ fn param_ref(reference: &At<'_>, errors: &mut Errors) {
     reference.get("parameterNotFoundAction").must_be_one_of(errors, &["Deny", "Allow"]);
 }
 
-fn actions(at: &At<'_>, errors: &mut Errors) {
+fn actions(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for action in at.items() {
         action.one_of(errors, &["Audit", "Deny", "Warn"]);
@@ -327,7 +337,7 @@ fn actions(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn match_resources(at: &At<'_>, errors: &mut Errors) {
+fn match_resources(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     at.get("matchPolicy").must_be_one_of(errors, &["Equivalent", "Exact"]);
     for name in ["namespaceSelector", "objectSelector"] {
         let selected = at.get(name);
@@ -337,7 +347,7 @@ fn match_resources(at: &At<'_>, errors: &mut Errors) {
         for rule in at.get(list).items() {
             let mut seen = HashSet::new();
             for name in rule.get("resourceNames").items() {
-                name.reasons(errors, names::path_segment(name.text(), false));
+                name.report_invalid(errors, names::path_segment(name.text(), false));
                 if !seen.insert(name.text()) {
                     errors.push(name.duplicate());
                 }
@@ -347,24 +357,25 @@ fn match_resources(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What is deleted cannot be changed.
-fn mutable_operations(at: &At<'_>, errors: &mut Errors) {
+/// Rejects `DELETE` in a mutating policy, because a deletion has no object to mutate.
+fn mutable_operations(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let rules = at.get("resourceRules");
     let field = rules.field.child("operations");
     for operation in rules.items().flat_map(|rule| rule.get("operations").items()) {
-        At::new(Some(operation.value), field.clone()).one_of(errors, &["*", "CONNECT", "CREATE", "UPDATE"]);
+        FieldCursor::new(Some(operation.value), field.clone())
+            .one_of(errors, &["*", "CONNECT", "CREATE", "UPDATE"]);
     }
 }
 
 fn match_defaults(constraints: Option<&mut Value>) {
     let Some(Value::Object(constraints)) = constraints else { return };
-    text(constraints, "matchPolicy", "Equivalent");
+    default_string(constraints, "matchPolicy", "Equivalent");
     for name in ["namespaceSelector", "objectSelector"] {
         constraints.entry(name).or_insert_with(|| Value::Object(Map::new()));
     }
     for list in ["resourceRules", "excludeResourceRules"] {
-        for rule in items(constraints.get_mut(list)) {
-            text(rule, "scope", "*");
+        for rule in objects_mut(constraints.get_mut(list)) {
+            default_string(rule, "scope", "*");
         }
     }
 }

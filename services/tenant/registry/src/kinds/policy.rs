@@ -1,35 +1,38 @@
-//! What limits disruptions: PodDisruptionBudgets.
+//! The strategy of PodDisruptionBudgets.
+//!
+//! Upstream: `pkg/registry/policy/poddisruptionbudget/strategy.go` and
+//! `pkg/apis/policy/validation/validation.go`.
 
 use api_machinery::Document;
 use serde_json::{Map, Value};
 
-use super::apps::{at_most_whole, count_or_percent};
-use crate::strategy::{Generation, Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use super::apps::{at_most_100_percent, count_or_percent};
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{conditions, selector};
 
-pub(crate) struct DisruptionBudgets;
+pub(crate) struct PdbStrategy;
 
-impl Strategy for DisruptionBudgets {
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+impl Strategy for PdbStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
-    fn updates_unconditionally(&self) -> bool {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         let zero = ["currentHealthy", "desiredHealthy", "disruptionsAllowed", "expectedPods"];
         let status: Map<String, Value> = zero.iter().map(|name| ((*name).to_owned(), 0.into())).collect();
         new.set("status", status);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let spec = At::top(new, "spec");
-        let (least, most) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
-        if least.is_set() && most.is_set() {
+        let spec = FieldCursor::top(new, "spec");
+        let (min_available, max_unavailable) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
+        if min_available.is_set() && max_unavailable.is_set() {
             const MEMBERS: [(&str, &str, &str); 4] = [
                 ("minAvailable", "MinAvailable", "null"),
                 ("selector", "Selector", "null"),
@@ -38,18 +41,21 @@ impl Strategy for DisruptionBudgets {
             ];
             errors.push(spec.invalid_struct(&MEMBERS, "minAvailable and maxUnavailable cannot be both set"));
         }
-        for at in [&least, &most] {
+        for at in [&min_available, &max_unavailable] {
             count_or_percent(at, &mut errors);
-            at_most_whole(at, &mut errors);
+            at_most_100_percent(at, &mut errors);
         }
-        let chosen = spec.get("selector");
-        errors.extend(selector::validate(Some(chosen.value).filter(|value| !value.is_null()), &chosen.field));
+        let selector_field = spec.get("selector");
+        errors.extend(selector::validate(
+            Some(selector_field.value).filter(|value| !value.is_null()),
+            &selector_field.field,
+        ));
         spec.get("unhealthyPodEvictionPolicy").one_of(&mut errors, &["AlwaysAllow", "IfHealthyBudget"]);
         errors
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let status = At::top(new, "status");
+        let status = FieldCursor::top(new, "status");
         conditions::validate(&status.get("conditions"), &mut errors);
         for name in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {
             status.get(name).not_negative(&mut errors);

@@ -1,27 +1,31 @@
-//! What a namespace may use: LimitRange for each object, ResourceQuota for all together.
+//! The strategies of LimitRanges, which limit each object, and ResourceQuotas, which limit a namespace's
+//! total.
+//!
+//! Upstream: `pkg/registry/core/{limitrange,resourcequota}/strategy.go` and
+//! `pkg/apis/core/validation/validation.go`.
 
 use std::collections::{BTreeSet, HashSet};
 
 use api_machinery::{Document, Quantity};
 use serde_json::{Map, Value};
 
-use super::pod_defaults::items;
+use super::pod_defaults::objects_mut;
 use crate::strategy::Strategy;
-use crate::validation::at::{At, Errors};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names, resources};
 
-pub(crate) struct LimitRanges;
+pub(crate) struct LimitRangeStrategy;
 
-impl Strategy for LimitRanges {
-    fn creates_on_update(&self) -> bool {
+impl Strategy for LimitRangeStrategy {
+    fn allow_create_on_update(&self) -> bool {
         true
     }
     fn defaults(&self, new: &mut Document) {
-        for item in items(new.get_mut("spec.limits")) {
+        for item in objects_mut(new.get_mut("spec.limits")) {
             if item.get("type").and_then(Value::as_str) != Some("Container") {
                 continue;
             }
-            // The least said fills what was left open: max → default → defaultRequest, then min.
+            // `default` falls back to `max`. `defaultRequest` falls back to `default`, then to `min`.
             let read = |item: &Map<String, Value>, name: &str| -> Map<String, Value> {
                 item.get(name).and_then(Value::as_object).cloned().unwrap_or_default()
             };
@@ -43,10 +47,10 @@ impl Strategy for LimitRanges {
             }
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let mut seen = HashSet::new();
-        for item in At::top(new, "spec").get("limits").items() {
+        for item in FieldCursor::top(new, "spec").get("limits").items() {
             let kind = item.get("type");
             let reasons = names::qualified_name(kind.text());
             let known = kind.text().contains('/')
@@ -54,18 +58,18 @@ impl Strategy for LimitRanges {
             if reasons.is_empty() && !known {
                 errors.push(kind.invalid("must be a standard limit type or fully qualified"));
             }
-            kind.reasons(&mut errors, reasons);
+            kind.report_invalid(&mut errors, reasons);
             if !seen.insert(kind.text()) {
                 errors.push(kind.duplicate());
             }
-            limit(&item, &mut errors);
+            validate_limit_item(&item, &mut errors);
         }
         errors
     }
 }
 
-/// One item of a LimitRange.
-fn limit(item: &At<'_>, errors: &mut Errors) {
+/// Validates one item of a LimitRange.
+fn validate_limit_item(item: &FieldCursor<'_>, errors: &mut ErrorList) {
     let kind = item.get("type").text();
     let mut lists = vec!["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
     if kind == "Pod" {
@@ -78,8 +82,8 @@ fn limit(item: &At<'_>, errors: &mut Errors) {
     }
     let stored = ["min", "max"].iter().any(|name| item.get(name).get("storage").is_set());
     if kind == "PersistentVolumeClaim" && !stored {
-        let why = "either minimum or maximum storage value is required, but neither was provided";
-        errors.push(item.field.child("limits").required(why));
+        let detail = "either minimum or maximum storage value is required, but neither was provided";
+        errors.push(item.field.child("limits").required(detail));
     }
     let mut all = BTreeSet::new();
     for name in &lists {
@@ -93,12 +97,12 @@ fn limit(item: &At<'_>, errors: &mut Errors) {
         }
     }
     for resource in all {
-        limits_of(item, resource, &lists, errors);
+        validate_resource_bounds(item, resource, &lists, errors);
     }
 }
 
-/// min ≤ defaultRequest ≤ default ≤ max, and a ratio that they allow.
-fn limits_of(item: &At<'_>, resource: &str, lists: &[&str], errors: &mut Errors) {
+/// Checks that min <= defaultRequest <= default <= max, and that the ratio fits those bounds.
+fn validate_resource_bounds(item: &FieldCursor<'_>, resource: &str, lists: &[&str], errors: &mut ErrorList) {
     let amount = |name: &str| {
         let value = item.get(name).value.get(resource).filter(|_| lists.contains(&name))?;
         Quantity::from_json(value).ok()
@@ -107,11 +111,11 @@ fn limits_of(item: &At<'_>, resource: &str, lists: &[&str], errors: &mut Errors)
     let (default, request) = (amount("default"), amount("defaultRequest"));
     let mut ordered = |[low, high]: [(&str, Option<Quantity>); 2],
                        (name, shown): (&str, Option<Quantity>)| {
-        if let (Some(least), Some(most), Some(shown)) = (low.1, high.1, shown)
-            && least > most
+        if let (Some(lower), Some(upper), Some(shown)) = (low.1, high.1, shown)
+            && lower > upper
         {
-            let why = format!("{} {least} is greater than {} {most}", low.0, high.0);
-            errors.push(item.get(name).field.key(resource).invalid(shown.to_string(), why));
+            let detail = format!("{} {lower} is greater than {} {upper}", low.0, high.0);
+            errors.push(item.get(name).field.key(resource).invalid(shown.to_string(), detail));
         }
     };
     let (min_value, max_value) = (("min value", min), ("max value", max));
@@ -128,10 +132,10 @@ fn limits_of(item: &At<'_>, resource: &str, lists: &[&str], errors: &mut Errors)
             errors.push(field.invalid(ratio.to_string(), format!("ratio {ratio} is less than 1")));
         }
         if let (Some(min), Some(max)) = (min, max) {
-            let most = max.ratio(min);
-            if ratio.ratio(Quantity::whole(1)) > most {
-                let why = format!("ratio {ratio} is greater than max/min = {most:.6}");
-                errors.push(field.invalid(ratio.to_string(), why));
+            let upper = max.ratio(min);
+            if ratio.ratio(Quantity::whole(1)) > upper {
+                let detail = format!("ratio {ratio} is greater than max/min = {upper:.6}");
+                errors.push(field.invalid(ratio.to_string(), detail));
             }
         }
     }
@@ -139,13 +143,13 @@ fn limits_of(item: &At<'_>, resource: &str, lists: &[&str], errors: &mut Errors)
         && !resources::may_overcommit(resource)
         && default != request
     {
-        let why =
+        let detail =
             format!("default value {default} must equal to defaultRequest value {request} in {resource}");
-        errors.push(item.get("defaultRequest").field.key(resource).invalid(request.to_string(), why));
+        errors.push(item.get("defaultRequest").field.key(resource).invalid(request.to_string(), detail));
     }
 }
 
-pub(crate) struct ResourceQuotas;
+pub(crate) struct ResourceQuotaStrategy;
 
 const SCOPES: [&str; 7] = [
     "BestEffort",
@@ -157,28 +161,29 @@ const SCOPES: [&str; 7] = [
     "VolumeAttributesClass",
 ];
 
-impl Strategy for ResourceQuotas {
-    fn validate(&self, new: &Document) -> Errors {
-        let spec = At::top(new, "spec");
+impl Strategy for ResourceQuotaStrategy {
+    fn validate(&self, new: &Document) -> ErrorList {
+        let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
         amounts(&spec.get("hard"), &mut errors);
         scopes(&spec, &mut errors);
         selector(&spec, &mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        let scopes = At::top(new, "spec").get("scopes");
-        let all = |at: &At<'_>| at.items().map(|scope| scope.text().to_owned()).collect::<BTreeSet<_>>();
-        if all(&scopes) != all(&At::top(old, "spec").get("scopes")) {
+        let scopes = FieldCursor::top(new, "spec").get("scopes");
+        let all =
+            |at: &FieldCursor<'_>| at.items().map(|scope| scope.text().to_owned()).collect::<BTreeSet<_>>();
+        if all(&scopes) != all(&FieldCursor::top(old, "spec").get("scopes")) {
             errors.push(scopes.field.invalid(scopes.value.clone(), meta::IMMUTABLE));
         }
         errors
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         for list in ["hard", "used"] {
-            amounts(&At::top(new, "status").get(list), &mut errors);
+            amounts(&FieldCursor::top(new, "status").get(list), &mut errors);
         }
         errors
     }
@@ -191,28 +196,31 @@ impl Strategy for ResourceQuotas {
             |name: &str| Quantity::from_json(hard.get(name)?).ok().map(|amount| (name.to_owned(), amount));
         let warn = |name: &&str| {
             let plain = || amount(name).filter(|_| matches!(*name, "cpu" | "memory"));
-            let (request, asked) = amount(&format!("requests.{name}")).or_else(plain)?;
-            let (limit, most) = amount(&format!("limits.{name}"))?;
-            (asked > most)
-                .then(|| format!("ResourceQuota {request} ({asked}) should be less than {limit} ({most})"))
+            let (request, request_amount) = amount(&format!("requests.{name}")).or_else(plain)?;
+            let (limit, limit_amount) = amount(&format!("limits.{name}"))?;
+            (request_amount > limit_amount).then(|| {
+                format!(
+                    "ResourceQuota {request} ({request_amount}) should be less than {limit} ({limit_amount})"
+                )
+            })
         };
         ["cpu", "memory", "storage", "ephemeral-storage"].iter().filter_map(warn).collect()
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-fn amounts(list: &At<'_>, errors: &mut Errors) {
+fn amounts(list: &FieldCursor<'_>, errors: &mut ErrorList) {
     for (name, at) in list.members() {
         resources::quota_name(name, &at.field, errors);
         resources::amount(name, &at, errors);
     }
 }
 
-/// Whether objects of a scope use the resource at all. What is no standard resource is left alone.
+/// Returns true if a quota with this scope can track `resource`. Non-standard resources are always allowed.
 fn applies(scope: &str, resource: &str) -> bool {
-    let known = resources::is_of_quotas(resource);
+    let known = resources::is_standard_quota_resource(resource);
     let computed = ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
     !known
         || match scope {
@@ -223,7 +231,7 @@ fn applies(scope: &str, resource: &str) -> bool {
         }
 }
 
-fn applies_to_all(scope: &str, spec: &At<'_>) -> bool {
+fn applies_to_all(scope: &str, spec: &FieldCursor<'_>) -> bool {
     let hard = spec.get("hard").value.as_object();
     !SCOPES.contains(&scope) || hard.into_iter().flatten().all(|(resource, _)| applies(scope, resource))
 }
@@ -233,29 +241,29 @@ fn conflicting(scopes: &BTreeSet<&str>) -> usize {
     pairs.iter().filter(|pair| pair.iter().all(|scope| scopes.contains(scope))).count()
 }
 
-fn scopes(spec: &At<'_>, errors: &mut Errors) {
+fn scopes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let at = spec.get("scopes");
-    let mut say = |why: &str| errors.push(at.invalid(why));
+    let mut reject = |detail: &str| errors.push(at.invalid(detail));
     let all: BTreeSet<&str> = at.items().map(|scope| scope.text()).collect();
     if all.iter().any(|scope| !SCOPES.contains(scope)) {
-        say("unsupported scope");
+        reject("unsupported scope");
     }
     if all.iter().any(|scope| !applies_to_all(scope, spec)) {
-        say("unsupported scope applied to resource");
+        reject("unsupported scope applied to resource");
     }
     for _ in 0..conflicting(&all) {
-        say("conflicting scopes");
+        reject("conflicting scopes");
     }
 }
 
-/// `scopeSelector`: what is wrong with one requirement is said of the list.
-fn selector(spec: &At<'_>, errors: &mut Errors) {
+/// Validates `scopeSelector`. As upstream, errors in a requirement are reported on the list.
+fn selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     const EXISTS: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
     let selector = spec.get("scopeSelector");
     let list = selector.get("matchExpressions");
     let (mut seen, mut misplaced) = (BTreeSet::new(), false);
     for one in list.items() {
-        let one = At::new(Some(one.value), list.field.clone());
+        let one = FieldCursor::new(Some(one.value), list.field.clone());
         let (scope, operator, values) = (one.get("scopeName"), one.get("operator"), one.get("values"));
         if !SCOPES.contains(&scope.text()) {
             errors.push(scope.invalid("unsupported scope"));

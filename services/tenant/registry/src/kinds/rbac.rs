@@ -1,30 +1,34 @@
-//! Roles and bindings. That nobody gives away more than they have is an admission plugin's business, since it
-//! takes the authorizer; see `tenant-apiserver`.
+//! The strategies of RBAC roles and bindings.
+//!
+//! Not here: privilege escalation checks, which need the authorizer and are an admission plug-in (see
+//! `tenant-apiserver`).
+//!
+//! Upstream: `pkg/registry/rbac/*/strategy.go` and `pkg/apis/rbac/validation/validation.go`.
 
 use api_machinery::Document;
 use serde_json::Value;
 
-use super::pod_defaults::{items, text};
+use super::pod_defaults::{default_string, objects_mut};
 use crate::strategy::{NameRule, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{names, selector};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Role and ClusterRole.
-pub(crate) struct Roles;
+pub(crate) struct RoleStrategy;
 
-impl Strategy for Roles {
-    fn names(&self) -> NameRule {
+impl Strategy for RoleStrategy {
+    fn name_rule(&self) -> NameRule {
         NameRule::PathSegment
     }
-    fn creates_on_update(&self) -> bool {
+    fn allow_create_on_update(&self) -> bool {
         true
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let namespaced = !new.namespace().is_empty();
-        for rule in At::top(new, "rules").items() {
+        for rule in FieldCursor::top(new, "rules").items() {
             let (verbs, paths) = (rule.get("verbs"), rule.get("nonResourceURLs"));
             if verbs.is_empty() {
                 errors.push(verbs.required("verbs must contain at least one value"));
@@ -50,7 +54,7 @@ impl Strategy for Roles {
                     .push(rule.get("resources").required("resource rules must supply at least one resource"));
             }
         }
-        let aggregation = At::top(new, "aggregationRule");
+        let aggregation = FieldCursor::top(new, "aggregationRule");
         if aggregation.is_set() {
             let selectors = aggregation.get("clusterRoleSelectors");
             if selectors.is_empty() {
@@ -73,27 +77,27 @@ impl Strategy for Roles {
 }
 
 /// RoleBinding and ClusterRoleBinding.
-pub(crate) struct Bindings;
+pub(crate) struct RoleBindingStrategy;
 
-impl Strategy for Bindings {
-    fn names(&self) -> NameRule {
+impl Strategy for RoleBindingStrategy {
+    fn name_rule(&self) -> NameRule {
         NameRule::PathSegment
     }
-    fn creates_on_update(&self) -> bool {
+    fn allow_create_on_update(&self) -> bool {
         true
     }
     fn defaults(&self, new: &mut Document) {
-        text(new.object_mut("roleRef"), "apiGroup", GROUP);
-        for subject in items(new.0.get_mut("subjects")) {
+        default_string(new.object_mut("roleRef"), "apiGroup", GROUP);
+        for subject in objects_mut(new.0.get_mut("subjects")) {
             if matches!(subject.get("kind").and_then(Value::as_str), Some("User" | "Group")) {
-                text(subject, "apiGroup", GROUP);
+                default_string(subject, "apiGroup", GROUP);
             }
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let cluster = new.namespace().is_empty();
-        let role = At::top(new, "roleRef");
+        let role = FieldCursor::top(new, "roleRef");
         if role.get("apiGroup").text() != GROUP {
             errors.push(role.get("apiGroup").unsupported(&[GROUP]));
         }
@@ -104,16 +108,16 @@ impl Strategy for Bindings {
         }
         let name = role.get("name");
         if name.require(&mut errors) {
-            name.reasons(&mut errors, names::path_segment(name.text(), false));
+            name.report_invalid(&mut errors, names::path_segment(name.text(), false));
         }
-        for subject in At::top(new, "subjects").items() {
+        for subject in FieldCursor::top(new, "subjects").items() {
             let name = subject.get("name");
             name.require(&mut errors);
             let group = subject.get("apiGroup");
             match subject.get("kind").text() {
                 "ServiceAccount" => {
                     if !name.is_empty() {
-                        name.reasons(&mut errors, names::dns_subdomain(name.text()));
+                        name.report_invalid(&mut errors, names::dns_subdomain(name.text()));
                     }
                     if !group.is_empty() {
                         errors.push(group.unsupported(&[""]));
@@ -132,12 +136,12 @@ impl Strategy for Bindings {
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         if new.0.get("roleRef") != old.0.get("roleRef") {
             const MEMBERS: [(&str, &str, &str); 3] =
                 [("apiGroup", "APIGroup", "\"\""), ("kind", "Kind", "\"\""), ("name", "Name", "\"\"")];
-            errors.push(At::top(new, "roleRef").invalid_struct(&MEMBERS, "cannot change roleRef"));
+            errors.push(FieldCursor::top(new, "roleRef").invalid_struct(&MEMBERS, "cannot change roleRef"));
         }
         errors
     }

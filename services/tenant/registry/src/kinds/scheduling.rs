@@ -1,38 +1,41 @@
-//! PriorityClasses.
+//! The strategy of PriorityClasses.
+//!
+//! Upstream: `pkg/registry/scheduling/priorityclass/strategy.go` and
+//! `pkg/apis/scheduling/validation/validation.go`.
 
-use api_machinery::{Document, Field};
+use api_machinery::{Document, FieldPath};
 use serde_json::Value;
 
-use super::pod_defaults::text;
-use crate::strategy::{Generation, Strategy};
-use crate::validation::at::{At, Errors};
+use super::pod_defaults::default_string;
+use crate::strategy::{GenerationPolicy, Strategy};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::meta;
 
-pub(crate) struct PriorityClasses;
+pub(crate) struct PriorityClassStrategy;
 
-/// Above this only the system's own classes.
+/// Higher priorities are reserved for the system classes.
 const HIGHEST_USER_PRIORITY: i64 = 1_000_000_000;
-const SYSTEM: [(&str, i64); 2] =
+const SYSTEM_CLASSES: [(&str, i64); 2] =
     [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
-impl Strategy for PriorityClasses {
-    fn generation(&self) -> Generation {
-        Generation::First
+impl Strategy for PriorityClassStrategy {
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::AlwaysOne
     }
     fn defaults(&self, new: &mut Document) {
-        text(&mut new.0, "preemptionPolicy", "PreemptLowerPriority");
+        default_string(&mut new.0, "preemptionPolicy", "PreemptLowerPriority");
         if new.get("globalDefault") == Some(&Value::Bool(false)) {
             new.remove("globalDefault");
         }
         new.set_default("value", 0);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let value = At::top(new, "value");
+        let value = FieldCursor::top(new, "value");
         if new.name().starts_with("system-") {
-            if let Some(why) = why_no_system_class(new) {
-                errors.push(Field::new("metadata.name").forbidden(format!(
-                    "priority class names with 'system-' prefix are reserved for system use only. error: {why}"
+            if let Some(detail) = system_class_error(new) {
+                errors.push(FieldPath::new("metadata.name").forbidden(format!(
+                    "priority class names with 'system-' prefix are reserved for system use only. error: {detail}"
                 )));
             }
         } else if value.int().unwrap_or(0) > HIGHEST_USER_PRIORITY {
@@ -40,23 +43,23 @@ impl Strategy for PriorityClasses {
                 "maximum allowed value of a user defined priority is {HIGHEST_USER_PRIORITY}"
             )));
         }
-        At::top(new, "preemptionPolicy").one_of(&mut errors, &["PreemptLowerPriority", "Never"]);
+        FieldCursor::top(new, "preemptionPolicy").one_of(&mut errors, &["PreemptLowerPriority", "Never"]);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         if new.0.get("value") != old.0.get("value") {
-            errors.push(Field::new("value").forbidden("may not be changed in an update."));
+            errors.push(FieldPath::new("value").forbidden("may not be changed in an update."));
         }
         let (now, before) = (new.0.get("preemptionPolicy"), old.0.get("preemptionPolicy"));
-        errors.extend(meta::immutable(now, before, &Field::new("preemptionPolicy")));
+        errors.extend(meta::immutable(now, before, &FieldPath::new("preemptionPolicy")));
         errors
     }
 }
 
-fn why_no_system_class(new: &Document) -> Option<String> {
+fn system_class_error(new: &Document) -> Option<String> {
     let name = new.name();
-    let Some((_, value)) = SYSTEM.into_iter().find(|(known, _)| *known == name) else {
+    let Some((_, value)) = SYSTEM_CLASSES.into_iter().find(|(known, _)| *known == name) else {
         return Some(format!("{name} is not a known system priority class"));
     };
     if new.get_i64("value") != Some(value) {

@@ -1,54 +1,56 @@
-//! Services. What they take exclusively (cluster IPs, node ports) is in `service_allocation`.
+//! The strategy of Services. Cluster IPs and node ports are allocated in `service_allocation`.
+//!
+//! Upstream: `pkg/registry/core/service/strategy.go` and `pkg/registry/core/service/storage/storage.go`.
 
 use std::collections::{HashMap, HashSet};
 
 use api_machinery::{Document, Status};
 use serde_json::{Map, Value, json};
-use store_mvcc::Op;
+use store_mvcc::WriteOp;
 
-use super::pod_defaults::{items, text};
+use super::pod_defaults::{default_string, objects_mut};
 use super::service_allocation as allocation;
-use crate::strategy::{Moment, NameRule, Strategy};
-use crate::validation::at::Errors;
+use crate::strategy::{NameRule, Strategy, WriteContext};
+use crate::validation::cursor::ErrorList;
 use crate::validation::service;
 
-pub(crate) struct Services;
+pub(crate) struct ServiceStrategy;
 
-pub(crate) fn kind_of(service: &Document) -> &str {
+pub(crate) fn service_type(service: &Document) -> &str {
     service.get_str("spec.type").unwrap_or("ClusterIP")
 }
 pub(crate) fn is_headless(service: &Document) -> bool {
     service.get_str("spec.clusterIP") == Some("None")
 }
 pub(crate) fn needs_cluster_ip(service: &Document) -> bool {
-    kind_of(service) != "ExternalName"
+    service_type(service) != "ExternalName"
 }
-/// Node ports of a load balancer can be declined.
+/// Returns true if the Service needs node ports. A load balancer can opt out of them.
 pub(crate) fn needs_node_ports(service: &Document) -> bool {
-    match kind_of(service) {
+    match service_type(service) {
         "NodePort" => true,
         "LoadBalancer" => service.get("spec.allocateLoadBalancerNodePorts") != Some(&Value::Bool(false)),
         _ => false,
     }
 }
 pub(crate) fn needs_health_port(service: &Document) -> bool {
-    kind_of(service) == "LoadBalancer" && service.get_str("spec.externalTrafficPolicy") == Some("Local")
+    service_type(service) == "LoadBalancer" && service.get_str("spec.externalTrafficPolicy") == Some("Local")
 }
 pub(crate) fn externally_accessible(service: &Document) -> bool {
-    matches!(kind_of(service), "NodePort" | "LoadBalancer")
-        || (kind_of(service) == "ClusterIP" && !service.get_array("spec.externalIPs").is_empty())
+    matches!(service_type(service), "NodePort" | "LoadBalancer")
+        || (service_type(service) == "ClusterIP" && !service.get_array("spec.externalIPs").is_empty())
 }
 
-impl Strategy for Services {
-    fn names(&self) -> NameRule {
+impl Strategy for ServiceStrategy {
+    fn name_rule(&self) -> NameRule {
         NameRule::DnsLabel
     }
-    fn creates_on_update(&self) -> bool {
+    fn allow_create_on_update(&self) -> bool {
         true
     }
     fn defaults(&self, new: &mut Document) {
-        text(new.object_mut("spec"), "type", "ClusterIP");
-        text(new.object_mut("spec"), "sessionAffinity", "None");
+        default_string(new.object_mut("spec"), "type", "ClusterIP");
+        default_string(new.object_mut("spec"), "sessionAffinity", "None");
         match new.get_str("spec.sessionAffinity") {
             Some("None") => {
                 new.remove("spec.sessionAffinityConfig");
@@ -56,8 +58,8 @@ impl Strategy for Services {
             Some("ClientIP") => new.set_default("spec.sessionAffinityConfig.clientIP.timeoutSeconds", 10800),
             _ => {}
         }
-        for port in items(new.get_mut("spec.ports")) {
-            text(port, "protocol", "TCP");
+        for port in objects_mut(new.get_mut("spec.ports")) {
+            default_string(port, "protocol", "TCP");
             let unset = match port.get("targetPort") {
                 None | Some(Value::Null) => true,
                 Some(target) => target.as_i64() == Some(0) || target.as_str() == Some(""),
@@ -70,14 +72,14 @@ impl Strategy for Services {
             }
         }
         if externally_accessible(new) {
-            text(new.object_mut("spec"), "externalTrafficPolicy", "Cluster");
+            default_string(new.object_mut("spec"), "externalTrafficPolicy", "Cluster");
         }
         if needs_cluster_ip(new) {
             new.set_default("spec.internalTrafficPolicy", "Cluster");
         }
-        if kind_of(new) == "LoadBalancer" {
+        if service_type(new) == "LoadBalancer" {
             new.set_default("spec.allocateLoadBalancerNodePorts", true);
-            for ingress in items(new.get_mut("status.loadBalancer.ingress")) {
+            for ingress in objects_mut(new.get_mut("status.loadBalancer.ingress")) {
                 if ingress.contains_key("ip") {
                     ingress.entry("ipMode").or_insert_with(|| "VIP".into());
                 }
@@ -87,36 +89,36 @@ impl Strategy for Services {
             new.remove("spec.publishNotReadyAddresses");
         }
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
-        cluster_ip_names(new);
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
+        normalize_cluster_ips(new);
         new.set("status", json!({"loadBalancer": {}}));
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        drop_what_the_type_left_behind(new, old);
-        keep_what_was_allocated(new, old);
-        cluster_ip_names(new);
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        drop_type_dependent_fields(new, old);
+        keep_allocated_values(new, old);
+        normalize_cluster_ips(new);
         if new.get("status.loadBalancer").is_none() {
             new.set("status.loadBalancer", json!({}));
         }
-        if kind_of(new) != "LoadBalancer" {
+        if service_type(new) != "LoadBalancer" {
             new.set("status.loadBalancer", json!({}));
         }
     }
     fn allocate(
         &self,
-        moment: &Moment<'_>,
+        write_ctx: &WriteContext<'_>,
         new: Option<&mut Document>,
         old: Option<&Document>,
-    ) -> Result<Vec<Op>, Status> {
-        allocation::allocate(moment, new, old)
+    ) -> Result<Vec<WriteOp>, Status> {
+        allocation::allocate(write_ctx, new, old)
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         service::validate(new, None)
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         service::validate_update(new, old)
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         service::status(new, old)
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
@@ -125,16 +127,16 @@ impl Strategy for Services {
     fn status_warnings(&self, new: &Document) -> Vec<String> {
         service::status_warnings(new)
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["spec.clusterIP", "spec.type"]
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-/// Who knows only of `clusterIP` need not say the same in `clusterIPs`; the other way round does not go.
-fn cluster_ip_names(new: &mut Document) {
+/// Defaults `clusterIPs` from `clusterIP`. The reverse is not allowed.
+fn normalize_cluster_ips(new: &mut Document) {
     let single = new.get_str("spec.clusterIP").filter(|ip| !ip.is_empty()).map(str::to_owned);
     if let Some(single) = single
         && new.get_array("spec.clusterIPs").is_empty()
@@ -143,22 +145,22 @@ fn cluster_ip_names(new: &mut Document) {
     }
 }
 
-/// A port is the same port if it is called the same; the only one needs no name.
+/// Returns the name that identifies a port across updates. It is empty for a single unnamed port.
 fn port_name(port: &Map<String, Value>) -> &str {
     port.get("name").and_then(Value::as_str).unwrap_or_default()
 }
 
-/// PUT without addresses and ports means: those it has.
-fn keep_what_was_allocated(new: &mut Document, old: &Document) {
+/// Keeps the allocated addresses and ports if an update omits them.
+fn keep_allocated_values(new: &mut Document, old: &Document) {
     if needs_cluster_ip(old) && needs_cluster_ip(new) {
         let before = old.get_str("spec.clusterIP").unwrap_or_default();
-        text(new.object_mut("spec"), "clusterIP", before);
+        default_string(new.object_mut("spec"), "clusterIP", before);
         let single = new.get_str("spec.clusterIP").unwrap_or_default().to_owned();
         let (all, all_before) = (new.get_array("spec.clusterIPs"), old.get_array("spec.clusterIPs"));
         if single != before && all == all_before {
             new.set("spec.clusterIPs", json!([single]));
         } else if single == before && all.is_empty() {
-            // A client from before dual stack does not release the second address by not knowing of it.
+            // A client that predates dual stack omits `clusterIPs`. That must not release the second address.
             new.set("spec.clusterIPs", all_before);
         }
     }
@@ -171,7 +173,7 @@ fn keep_what_was_allocated(new: &mut Document, old: &Document) {
         for port in old.get_array("spec.ports").iter().filter_map(Value::as_object) {
             before.entry(port_name(port)).or_insert(port);
         }
-        for port in items(new.get_mut("spec.ports")) {
+        for port in objects_mut(new.get_mut("spec.ports")) {
             if port.contains_key("nodePort") {
                 continue;
             }
@@ -191,19 +193,20 @@ fn keep_what_was_allocated(new: &mut Document, old: &Document) {
     }
 }
 
-/// A client that changes only the type sends the old type's fields back unchanged: they go with it.
-fn drop_what_the_type_left_behind(new: &mut Document, old: &Document) {
+/// Drops the fields that only applied to the old Service type, if the client changed the type and sent them
+/// back unchanged.
+fn drop_type_dependent_fields(new: &mut Document, old: &Document) {
     let unchanged = |new: &Document, path: &str| new.get(path).is_some() && new.get(path) == old.get(path);
     if needs_cluster_ip(old) && !needs_cluster_ip(new) && unchanged(new, "spec.clusterIP") {
         for name in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"] {
             new.remove(&format!("spec.{name}"));
         }
     }
-    let has_node_ports = |service: &Document| matches!(kind_of(service), "NodePort" | "LoadBalancer");
+    let has_node_ports = |service: &Document| matches!(service_type(service), "NodePort" | "LoadBalancer");
     if has_node_ports(old) && !has_node_ports(new) {
         let before: HashSet<i64> =
             old.get_array("spec.ports").iter().filter_map(|port| port.get("nodePort")?.as_i64()).collect();
-        for port in items(new.get_mut("spec.ports")) {
+        for port in objects_mut(new.get_mut("spec.ports")) {
             if port.get("nodePort").and_then(Value::as_i64).is_some_and(|number| before.contains(&number)) {
                 port.remove("nodePort");
             }
@@ -215,7 +218,7 @@ fn drop_what_the_type_left_behind(new: &mut Document, old: &Document) {
     if !externally_accessible(new) && unchanged(new, "spec.externalTrafficPolicy") {
         new.remove("spec.externalTrafficPolicy");
     }
-    if kind_of(new) != "LoadBalancer" {
+    if service_type(new) != "LoadBalancer" {
         for name in ["spec.allocateLoadBalancerNodePorts", "spec.loadBalancerClass"] {
             if unchanged(new, name) {
                 new.remove(name);

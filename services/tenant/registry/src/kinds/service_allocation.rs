@@ -1,97 +1,107 @@
-//! Cluster IPs and node ports: taken and given back in the same command as the Service that has them.
+//! Allocates and releases cluster IPs and node ports in the same command that writes the Service.
 //!
-//! An address in use is an `IPAddress` object named after it, a node port an entry of the internal collection
-//! `_nodeports`; both are put with "must be absent", so two Services can never hold the same one, and the
-//! loser of a race decides again.
+//! An allocated address is an `IPAddress` object named after it. An allocated node port is an entry in the
+//! internal collection `_nodeports`. Both are written with a must-be-absent precondition, so two Services
+//! never share one, and the loser of a race retries.
+//!
+//! Upstream: `pkg/registry/core/service/storage/alloc.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use api_kinds::kinds;
-use api_machinery::{Document, Field, Gvr, Status};
+use api_machinery::{Document, FieldPath, Gvr, Status};
 use ipnet::{IpAdd, IpNet};
 use rand::Rng;
 use serde_json::{Value, json};
-use store_mvcc::{Expect, Key, Op};
+use store_mvcc::{KeyPrecondition, StoreKey, WriteOp};
 use uuid::Uuid;
 
-use super::pod_defaults::items;
-use super::service::{is_headless, kind_of, needs_cluster_ip, needs_health_port, needs_node_ports};
+use super::pod_defaults::objects_mut;
+use super::service::{is_headless, needs_cluster_ip, needs_health_port, needs_node_ports, service_type};
 use super::service_families::{self, CLUSTER_IPS, FAMILIES};
 use crate::bootstrap::is_dual_stack;
 use crate::registry::{key, stored_value};
-use crate::strategy::Moment;
+use crate::strategy::WriteContext;
 
 pub(crate) const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 const ALLOCATED: &str = "provided port is already allocated";
 const NODE_PORT_COLLECTION: &str = "_nodeports";
 const IP_ADDRESSES: Gvr = Gvr::new("networking.k8s.io", "v1", "ipaddresses");
 const SERVICE_CIDRS: Gvr = Gvr::new("networking.k8s.io", "v1", "servicecidrs");
-/// Random picks before the range is walked in order.
-const PICKS: usize = 64;
-/// Of a range, at most this many addresses at its start are left to people who choose one themselves.
+/// Number of random attempts before the range is scanned in order.
+const RANDOM_ATTEMPTS: usize = 64;
+/// Maximum number of addresses at the start of a range that are kept for manual assignment.
 const STATIC_BAND: u128 = 256;
 
 pub(crate) fn allocate(
-    moment: &Moment<'_>,
+    write_ctx: &WriteContext<'_>,
     new: Option<&mut Document>,
     old: Option<&Document>,
-) -> Result<Vec<Op>, Status> {
+) -> Result<Vec<WriteOp>, Status> {
     let mut ops = Vec::new();
-    let held_ips = old.map(ips_of).unwrap_or_default();
-    let held_ports = old.map(node_ports_of).unwrap_or_default();
-    let (mut wanted_ips, mut wanted_ports) = (BTreeSet::new(), BTreeSet::new());
+    let held_ips = old.map(cluster_ips).unwrap_or_default();
+    let held_ports = old.map(node_ports).unwrap_or_default();
+    let (mut desired_ips, mut desired_ports) = (BTreeSet::new(), BTreeSet::new());
     if let Some(new) = new {
-        addresses(moment, new, old)?;
-        ports(moment, new, old, &held_ports)?;
-        wanted_ips = ips_of(new);
-        wanted_ports = node_ports_of(new);
-        for ip in wanted_ips.difference(&held_ips) {
-            ops.push(take_ip(moment, new, *ip)?);
+        allocate_addresses(write_ctx, new, old)?;
+        allocate_node_ports(write_ctx, new, old, &held_ports)?;
+        desired_ips = cluster_ips(new);
+        desired_ports = node_ports(new);
+        for ip in desired_ips.difference(&held_ips) {
+            ops.push(take_ip(write_ctx, new, *ip)?);
         }
         let owner = format!("{}/{}", new.namespace(), new.name());
-        for port in wanted_ports.difference(&held_ports) {
-            ops.push(Op::Put {
+        for port in desired_ports.difference(&held_ports) {
+            ops.push(WriteOp::Put {
                 key: port_key(*port),
-                value: store_mvcc::Value { body: owner.clone().into(), stamp: Default::default() },
-                expect: Expect::Absent,
+                value: store_mvcc::StoredValue { body: owner.clone().into(), stamp: Default::default() },
+                expect: KeyPrecondition::Absent,
                 expires_at_ms: None,
                 shared: false,
             });
         }
     }
-    for ip in held_ips.difference(&wanted_ips) {
+    for ip in held_ips.difference(&desired_ips) {
         if let Some(resource) = kinds().resource(&IP_ADDRESSES) {
-            ops.push(Op::Delete { key: key(resource, "", &ip.to_string()), expect: Expect::Any });
+            ops.push(WriteOp::Delete {
+                key: key(resource, "", &ip.to_string()),
+                expect: KeyPrecondition::Any,
+            });
         }
     }
-    for port in held_ports.difference(&wanted_ports) {
-        ops.push(Op::Delete { key: port_key(*port), expect: Expect::Any });
+    for port in held_ports.difference(&desired_ports) {
+        ops.push(WriteOp::Delete { key: port_key(*port), expect: KeyPrecondition::Any });
     }
     Ok(ops)
 }
 
-/// The entries that hold a stored Service's addresses and node ports, for whoever restores one.
-pub fn service_allocations(service: &Document, now: jiff::Timestamp) -> Vec<(Key, store_mvcc::Value)> {
+/// Returns the store entries that reserve a Service's addresses and node ports. A restore uses this to
+/// recreate them.
+pub fn service_allocations(
+    service: &Document,
+    now: jiff::Timestamp,
+) -> Vec<(StoreKey, store_mvcc::StoredValue)> {
     let (namespace, name) = (service.namespace(), service.name());
-    let addresses = ips_of(service).into_iter().filter_map(|ip| {
+    let addresses = cluster_ips(service).into_iter().filter_map(|ip| {
         let key = key(kinds().resource(&IP_ADDRESSES)?, "", &ip.to_string());
         Some((key, stored_value(&ip_address(ip, namespace, name, now))))
     });
-    let owner = store_mvcc::Value { body: format!("{namespace}/{name}").into(), stamp: Default::default() };
-    addresses.chain(node_ports_of(service).into_iter().map(|port| (port_key(port), owner.clone()))).collect()
+    let owner =
+        store_mvcc::StoredValue { body: format!("{namespace}/{name}").into(), stamp: Default::default() };
+    addresses.chain(node_ports(service).into_iter().map(|port| (port_key(port), owner.clone()))).collect()
 }
 
-fn ips_of(service: &Document) -> BTreeSet<IpAddr> {
+fn cluster_ips(service: &Document) -> BTreeSet<IpAddr> {
     if !needs_cluster_ip(service) {
         return BTreeSet::new();
     }
     service.get_array("spec.clusterIPs").iter().filter_map(|ip| ip.as_str()?.parse().ok()).collect()
 }
 
-fn node_ports_of(service: &Document) -> BTreeSet<u16> {
+fn node_ports(service: &Document) -> BTreeSet<u16> {
     let mut all = BTreeSet::new();
-    // Ports stay taken also where the type no longer needs them but the client keeps them.
+    // A port stays allocated while it is in the spec, even if the type no longer needs it.
     for port in service.get_array("spec.ports") {
         all.extend(port.get("nodePort").and_then(Value::as_i64).and_then(|port| u16::try_from(port).ok()));
     }
@@ -102,35 +112,39 @@ fn node_ports_of(service: &Document) -> BTreeSet<u16> {
     all
 }
 
-fn port_key(port: u16) -> Key {
-    Key::new(NODE_PORT_COLLECTION, port.to_string())
+fn port_key(port: u16) -> StoreKey {
+    StoreKey::new(NODE_PORT_COLLECTION, port.to_string())
 }
 
 // ---- addresses ----
 
-/// Sees to it that the Service has an address for each of its families.
-fn addresses(moment: &Moment<'_>, new: &mut Document, old: Option<&Document>) -> Result<(), Status> {
+/// Ensures that the Service has an address for each of its families.
+fn allocate_addresses(
+    write_ctx: &WriteContext<'_>,
+    new: &mut Document,
+    old: Option<&Document>,
+) -> Result<(), Status> {
     if !needs_cluster_ip(new) {
         return Ok(());
     }
-    service_families::settle(new, old, is_dual_stack(moment.space))
+    service_families::init_ip_families(new, old, is_dual_stack(write_ctx.space))
         .map_err(|errors| Status::invalid("", "Service", new.name(), &errors))?;
     if is_headless(new) || old.is_some_and(is_headless) {
         return Ok(());
     }
-    // An address once given stays, or validation says why not.
-    let kept = old.map_or(0, |old| old.get_array(CLUSTER_IPS).len());
+    // Existing addresses are kept. Validation rejects attempts to change them.
+    let existing = old.map_or(0, |old| old.get_array(CLUSTER_IPS).len());
     let mut all = new.get_array(CLUSTER_IPS).to_vec();
-    for (at, family) in new.get_array(FAMILIES).iter().enumerate().skip(kept) {
-        let mut ranges = ranges(moment);
+    for (at, family) in new.get_array(FAMILIES).iter().enumerate().skip(existing) {
+        let mut ranges = ranges(write_ctx);
         ranges.retain(|range| range.addr().is_ipv6() == (family == "IPv6"));
         if let Some(text) = all.get(at).and_then(Value::as_str) {
-            check_address(moment, &ranges, text).map_err(|why| {
-                let why = format!("failed to allocate IP {text}: {why}");
-                invalid(new, Field::new(CLUSTER_IPS).invalid(json!(all), why))
+            check_address(write_ctx, &ranges, text).map_err(|detail| {
+                let detail = format!("failed to allocate IP {text}: {detail}");
+                invalid(new, FieldPath::new(CLUSTER_IPS).invalid(json!(all), detail))
             })?;
         } else {
-            let free = ranges.iter().find_map(|range| pick(range, |ip| !in_use(moment, ip)));
+            let free = ranges.iter().find_map(|range| find_free_address(range, |ip| !in_use(write_ctx, ip)));
             let free =
                 free.ok_or_else(|| Status::internal("failed to allocate a serviceIP: range is full"))?;
             all.push(free.to_string().into());
@@ -141,10 +155,10 @@ fn addresses(moment: &Moment<'_>, new: &mut Document, old: Option<&Document>) ->
     Ok(())
 }
 
-/// Whether an address that somebody chose can be had.
-fn check_address(moment: &Moment<'_>, ranges: &[IpNet], text: &str) -> Result<(), String> {
-    match text.parse().ok().filter(|ip| ranges.iter().any(|range| offers(range, *ip))) {
-        Some(ip) if in_use(moment, ip) => Err("provided IP is already allocated".to_owned()),
+/// Checks that a user-chosen address is in range and free.
+fn check_address(write_ctx: &WriteContext<'_>, ranges: &[IpNet], text: &str) -> Result<(), String> {
+    match text.parse().ok().filter(|ip| ranges.iter().any(|range| is_allocatable(range, *ip))) {
+        Some(ip) if in_use(write_ctx, ip) => Err("provided IP is already allocated".to_owned()),
         Some(_) => Ok(()),
         None => {
             let all = ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");
@@ -157,23 +171,23 @@ fn invalid(service: &Document, error: api_machinery::FieldError) -> Status {
     Status::invalid("", "Service", service.name(), &[error])
 }
 
-fn in_use(moment: &Moment<'_>, ip: IpAddr) -> bool {
-    moment.lookup.get(&IP_ADDRESSES, None, &ip.to_string()).is_some()
+fn in_use(write_ctx: &WriteContext<'_>, ip: IpAddr) -> bool {
+    write_ctx.lookup.get(&IP_ADDRESSES, None, &ip.to_string()).is_some()
 }
 
-fn take_ip(moment: &Moment<'_>, service: &Document, ip: IpAddr) -> Result<Op, Status> {
+fn take_ip(write_ctx: &WriteContext<'_>, service: &Document, ip: IpAddr) -> Result<WriteOp, Status> {
     let resource = kinds().resource(&IP_ADDRESSES).ok_or_else(Status::no_route)?;
-    let object = ip_address(ip, service.namespace(), service.name(), moment.now);
-    Ok(Op::Put {
+    let object = ip_address(ip, service.namespace(), service.name(), write_ctx.now);
+    Ok(WriteOp::Put {
         key: key(resource, "", &ip.to_string()),
         value: stored_value(&object),
-        expect: Expect::Absent,
+        expect: KeyPrecondition::Absent,
         expires_at_ms: None,
         shared: false,
     })
 }
 
-/// The object that says who holds an address.
+/// Builds the IPAddress object that records which Service holds an address.
 pub(crate) fn ip_address(ip: IpAddr, namespace: &str, name: &str, now: jiff::Timestamp) -> Document {
     let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
     let value = json!({
@@ -187,10 +201,10 @@ pub(crate) fn ip_address(ip: IpAddr, namespace: &str, name: &str, now: jiff::Tim
     Document::from_value(value).unwrap_or_default()
 }
 
-/// Of every ServiceCIDR that isn't being deleted.
-fn ranges(moment: &Moment<'_>) -> Vec<IpNet> {
+/// Returns the ranges of all ServiceCIDRs that are not being deleted.
+fn ranges(write_ctx: &WriteContext<'_>) -> Vec<IpNet> {
     let mut ranges = Vec::new();
-    for object in moment.lookup.list(&SERVICE_CIDRS, None) {
+    for object in write_ctx.lookup.list(&SERVICE_CIDRS, None) {
         let cidrs = object.field("spec.cidrs").filter(|_| object.header.deleting_since.is_none());
         let cidrs = cidrs.iter().filter_map(Value::as_array).flatten();
         ranges.extend(cidrs.filter_map(|cidr| cidr.as_str()?.parse::<IpNet>().ok()));
@@ -198,35 +212,35 @@ fn ranges(moment: &Moment<'_>) -> Vec<IpNet> {
     ranges
 }
 
-/// Neither the network's address nor, in IPv4, that for broadcasts is given out.
-fn offers(range: &IpNet, ip: IpAddr) -> bool {
+/// Returns true if `ip` is in the range and is neither its network address nor its IPv4 broadcast address.
+fn is_allocatable(range: &IpNet, ip: IpAddr) -> bool {
     range.contains(&ip) && ip != range.network() && (ip.is_ipv6() || ip != range.broadcast())
 }
 
-/// A free address: somewhere in the upper part, else in order from there, else from the static band (KEP-3070).
-/// However large the range, the walk is no longer than the number of addresses in use.
-fn pick(range: &IpNet, is_free: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+/// Finds a free address: first at random in the upper band, then by scanning it, and last in the static band
+/// (KEP-3070). The scan is bounded by the number of addresses in use, regardless of the range's size.
+fn find_free_address(range: &IpNet, is_free: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
     let size = 1_u128 << (range.max_prefix_len() - range.prefix_len()).min(64);
     let band = (size / 16).clamp(16, STATIC_BAND).min(size / 2);
     let at = |offset: u128| match range.network() {
         IpAddr::V4(first) => IpAddr::V4(first.saturating_add(offset as u32)),
         IpAddr::V6(first) => IpAddr::V6(first.saturating_add(offset)),
     };
-    let drawn = (0..PICKS).map(|_| rand::random_range(band..size));
-    drawn.chain(band..size).chain(0..band).map(at).find(|ip| offers(range, *ip) && is_free(*ip))
+    let drawn = (0..RANDOM_ATTEMPTS).map(|_| rand::random_range(band..size));
+    drawn.chain(band..size).chain(0..band).map(at).find(|ip| is_allocatable(range, *ip) && is_free(*ip))
 }
 
 // ---- node ports ----
 
-fn ports(
-    moment: &Moment<'_>,
+fn allocate_node_ports(
+    write_ctx: &WriteContext<'_>,
     new: &mut Document,
     old: Option<&Document>,
     held: &BTreeSet<u16>,
 ) -> Result<(), Status> {
-    let taken = |port: u16| moment.space.get(&port_key(port)).is_some();
-    let own: BTreeSet<u16> = node_ports_of(new);
-    // Node port by port: one port in several protocols has one node port.
+    let taken = |port: u16| write_ctx.space.get(&port_key(port)).is_some();
+    let own: BTreeSet<u16> = node_ports(new);
+    // Maps each port to its node port. A port that is listed for several protocols shares one node port.
     let mut given: BTreeMap<i64, i64> = BTreeMap::new();
     let number = |port: &Value, name: &str| port.get(name).and_then(Value::as_i64).unwrap_or(0);
     for (at, port) in new.get_array("spec.ports").iter().enumerate() {
@@ -234,7 +248,7 @@ fn ports(
         if node == 0 {
             continue;
         }
-        let field = Field::new("spec.ports").index(at).child("nodePort");
+        let field = FieldPath::new("spec.ports").index(at).child("nodePort");
         check_port(new, &field, node, held, &taken)?;
         if old.is_none() && given.iter().any(|(other, taken)| *other != outer && *taken == node) {
             return Err(invalid(new, field.invalid(node, ALLOCATED)));
@@ -243,7 +257,7 @@ fn ports(
     }
     let mut chosen = own;
     if needs_node_ports(new) {
-        for port in items(new.get_mut("spec.ports")) {
+        for port in objects_mut(new.get_mut("spec.ports")) {
             if port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) != 0 {
                 continue;
             }
@@ -260,9 +274,11 @@ fn ports(
             port.insert("nodePort".to_owned(), node.into());
         }
     }
-    if needs_health_port(new) && kind_of(new) == "LoadBalancer" {
+    if needs_health_port(new) && service_type(new) == "LoadBalancer" {
         match new.get_i64("spec.healthCheckNodePort").filter(|port| *port != 0) {
-            Some(number) => check_port(new, &Field::new("spec.healthCheckNodePort"), number, held, &taken)?,
+            Some(number) => {
+                check_port(new, &FieldPath::new("spec.healthCheckNodePort"), number, held, &taken)?
+            }
             None => new.set("spec.healthCheckNodePort", free_port(&chosen, &taken)?),
         }
     }
@@ -271,7 +287,7 @@ fn ports(
 
 fn check_port(
     new: &Document,
-    field: &Field,
+    field: &FieldPath,
     number: i64,
     held: &BTreeSet<u16>,
     taken: &dyn Fn(u16) -> bool,
@@ -279,8 +295,8 @@ fn check_port(
     let port = u16::try_from(number).ok().filter(|port| NODE_PORTS.contains(port));
     match port {
         None => {
-            let why = "provided port is not in the valid range. The range of valid ports is 30000-32767";
-            Err(invalid(new, field.invalid(number, why)))
+            let detail = "provided port is not in the valid range. The range of valid ports is 30000-32767";
+            Err(invalid(new, field.invalid(number, detail)))
         }
         Some(port) if !held.contains(&port) && taken(port) => {
             Err(invalid(new, field.invalid(number, ALLOCATED)))
@@ -292,7 +308,7 @@ fn check_port(
 fn free_port(chosen: &BTreeSet<u16>, taken: &dyn Fn(u16) -> bool) -> Result<u16, Status> {
     let fine = |port: &u16| !chosen.contains(port) && !taken(*port);
     let mut rng = rand::rng();
-    (0..PICKS)
+    (0..RANDOM_ATTEMPTS)
         .map(|_| rng.random_range(NODE_PORTS))
         .find(|port| fine(port))
         .or_else(|| NODE_PORTS.into_iter().find(|port| fine(port)))
@@ -304,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_gives_all_its_usable_addresses_and_no_others() {
+    fn range_yields_exactly_its_usable_addresses() {
         for (range, usable) in [
             ("10.0.0.0/26", 62),
             ("10.0.0.0/31", 0),
@@ -317,7 +333,7 @@ mod tests {
         ] {
             let mut taken = BTreeSet::new();
             for _ in 0..100 {
-                taken.extend(pick(&range.parse().unwrap(), |ip| !taken.contains(&ip)));
+                taken.extend(find_free_address(&range.parse().unwrap(), |ip| !taken.contains(&ip)));
             }
             assert_eq!(taken.len(), usable, "{range}");
         }

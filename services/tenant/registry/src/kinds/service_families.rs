@@ -1,30 +1,36 @@
-//! Which IP families a Service has (KEP-563): what `ipFamilyPolicy`, `ipFamilies` and `clusterIPs` say of one
-//! another, and what the cluster allows. Pure. IPv4 is the primary family of every cluster.
+//! Determines a Service's IP families (KEP-563) from `ipFamilyPolicy`, `ipFamilies`, `clusterIPs` and the
+//! cluster's configuration. The functions are pure. IPv4 is the primary family of every cluster.
 //!
-//! Not here: choosing addresses (`service_allocation`); what an update may not change (`validation::service`).
+//! Not here: choosing addresses (`service_allocation`), and immutability rules (`validation::service`).
+//!
+//! Upstream: `initIPFamilies` in `pkg/registry/core/service/storage/alloc.go`.
 
-use api_machinery::{Document, Field};
+use api_machinery::{Document, FieldPath};
 use serde_json::{Map, Value};
 
 use super::service::is_headless;
-use crate::validation::at::{At, Errors};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::service;
 
 pub(super) const FAMILIES: &str = "spec.ipFamilies";
 pub(super) const CLUSTER_IPS: &str = "spec.clusterIPs";
 const POLICY: &str = "spec.ipFamilyPolicy";
 
-/// Fills in policy and families. Afterwards, each address that is named has its family at the same index.
-pub(super) fn settle(new: &mut Document, old: Option<&Document>, dual_stack: bool) -> Result<(), Errors> {
-    // Whoever writes the endpoints by hand may give addresses of both families, whatever the cluster has.
-    let by_hand =
+/// Fills in the policy and the families. Afterwards, each specified address has its family at the same index.
+pub(super) fn init_ip_families(
+    new: &mut Document,
+    old: Option<&Document>,
+    dual_stack: bool,
+) -> Result<(), ErrorList> {
+    // A headless Service without a selector has manual endpoints, which may use both families in any cluster.
+    let manual_endpoints =
         is_headless(new) && new.get("spec.selector").and_then(Value::as_object).is_none_or(Map::is_empty);
-    let has_ipv6 = dual_stack || by_hand;
-    let usual = if by_hand { "RequireDualStack" } else { "SingleStack" };
+    let has_ipv6 = dual_stack || manual_endpoints;
+    let usual = if manual_endpoints { "RequireDualStack" } else { "SingleStack" };
     let policy = new.get_str(POLICY).or_else(|| old?.get_str(POLICY)).unwrap_or(usual).to_owned();
     new.set(POLICY, policy.as_str());
 
-    step(|errors| service::cluster_ips(&At::top(new, "spec"), old, errors))?;
+    step(|errors| service::cluster_ips(&FieldCursor::top(new, "spec"), old, errors))?;
     step(|errors| {
         fit_policy(new, old, &policy, errors);
         infer_from_addresses(new, has_ipv6, errors);
@@ -41,20 +47,21 @@ pub(super) fn settle(new: &mut Document, old: Option<&Document>, dual_stack: boo
     Ok(())
 }
 
-/// The errors of one step are reported together, and no later step is taken.
-fn step(check: impl FnOnce(&mut Errors)) -> Result<(), Errors> {
+/// Runs one validation step. Its errors are returned together, and the caller skips the later steps.
+fn step(check: impl FnOnce(&mut ErrorList)) -> Result<(), ErrorList> {
     let mut errors = Vec::new();
     check(&mut errors);
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// The second family and address go when the policy becomes `SingleStack`, and only then.
-fn fit_policy(new: &mut Document, old: Option<&Document>, policy: &str, errors: &mut Errors) {
+/// Drops the second family and address when the policy changes to `SingleStack`, and rejects dropping them
+/// otherwise.
+fn fit_policy(new: &mut Document, old: Option<&Document>, policy: &str, errors: &mut ErrorList) {
     for (path, one, several) in
         [(CLUSTER_IPS, "cluster IP", "cluster IPs"), (FAMILIES, "IP family", "IP families")]
     {
         let (now, before) = (new.get_array(path), old.map(|old| old.get_array(path)).unwrap_or_default());
-        let why = match (policy == "SingleStack", now) {
+        let detail = match (policy == "SingleStack", now) {
             (true, [first, _]) if now == before => {
                 new.set(path, vec![first.clone()]);
                 continue;
@@ -69,11 +76,11 @@ fn fit_policy(new: &mut Document, old: Option<&Document>, policy: &str, errors: 
             }
             _ => continue,
         };
-        errors.push(Field::new(POLICY).invalid(policy, why));
+        errors.push(FieldPath::new(POLICY).invalid(policy, detail));
     }
 }
 
-fn infer_from_addresses(new: &mut Document, has_ipv6: bool, errors: &mut Errors) {
+fn infer_from_addresses(new: &mut Document, has_ipv6: bool, errors: &mut ErrorList) {
     if is_headless(new) {
         return;
     }
@@ -81,21 +88,21 @@ fn infer_from_addresses(new: &mut Document, has_ipv6: bool, errors: &mut Errors)
     for (at, address) in addresses.iter().enumerate().skip(families.len()) {
         let is_ipv6 = address.as_str().is_some_and(|text| text.contains(':'));
         if is_ipv6 && !has_ipv6 {
-            let why = "IPv6 is not configured on this cluster";
-            errors.push(Field::new(CLUSTER_IPS).index(at).invalid(Value::from(addresses), why));
+            let detail = "IPv6 is not configured on this cluster";
+            errors.push(FieldPath::new(CLUSTER_IPS).index(at).invalid(Value::from(addresses), detail));
         }
         families.push(if is_ipv6 { "IPv6" } else { "IPv4" }.into());
     }
     new.set(FAMILIES, families);
 }
 
-fn refuse_ipv6(new: &Document, policy: &str, errors: &mut Errors) {
+fn refuse_ipv6(new: &Document, policy: &str, errors: &mut ErrorList) {
     if policy == "RequireDualStack" {
         errors.push(
-            Field::new(POLICY).invalid(policy, "this cluster is not configured for dual-stack services"),
+            FieldPath::new(POLICY).invalid(policy, "this cluster is not configured for dual-stack services"),
         );
     }
     if let Some(at) = new.get_array(FAMILIES).iter().position(|family| family == "IPv6") {
-        errors.push(Field::new(FAMILIES).index(at).invalid("IPv6", "not configured on this cluster"));
+        errors.push(FieldPath::new(FAMILIES).index(at).invalid("IPv6", "not configured on this cluster"));
     }
 }

@@ -1,61 +1,66 @@
-//! PersistentVolumes, their claims and classes.
+//! The strategies of PersistentVolumes, PersistentVolumeClaims and StorageClasses.
+//!
+//! Upstream: `pkg/registry/core/{persistentvolume,persistentvolumeclaim}/strategy.go`,
+//! `pkg/registry/storage/storageclass/strategy.go` and `pkg/apis/{core,storage}/validation/validation.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_machinery::{Document, Field, Quantity};
+use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 
 use super::csi;
-use super::pod_defaults::text;
-use crate::strategy::{Moment, Strategy};
-use crate::validation::at::{At, Errors};
-use crate::validation::difference::difference;
-use crate::validation::volume_sources::{self, Of};
+use super::pod_defaults::default_string;
+use crate::strategy::{Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
+use crate::validation::diff::unified_diff;
+use crate::validation::volume_sources::{self, SourceOwner};
 use crate::validation::{meta, names, pod_warnings, resources, scheduling, selector, volume_warnings};
 
 const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 const RECLAIM_POLICIES: [&str; 3] = ["Delete", "Recycle", "Retain"];
 
-pub(crate) struct Volumes;
+pub(crate) struct PersistentVolumeStrategy;
 
-impl Strategy for Volumes {
+impl Strategy for PersistentVolumeStrategy {
     fn defaults(&self, new: &mut Document) {
         new.set_default("status.phase", "Pending");
         let spec = new.object_mut("spec");
-        text(spec, "persistentVolumeReclaimPolicy", "Retain");
-        text(spec, "volumeMode", "Filesystem");
+        default_string(spec, "persistentVolumeReclaimPolicy", "Retain");
+        default_string(spec, "volumeMode", "Filesystem");
         if let Some(Value::Object(path)) = spec.get_mut("hostPath") {
             path.entry("type").or_insert_with(|| "".into());
         }
     }
-    fn prepare_for_create(&self, moment: &Moment<'_>, new: &mut Document) {
-        let now = base_clock::rfc3339(moment.now);
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
+        let now = base_clock::rfc3339(write_ctx.now);
         new.set("status", json!({"phase": "Pending", "lastPhaseTransitionTime": now}));
     }
-    fn prepare_for_status_update(&self, moment: &Moment<'_>, new: &mut Document, old: &Document) {
+    fn prepare_for_status_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         const SINCE: &str = "status.lastPhaseTransitionTime";
         let before = old.get(SINCE).cloned();
-        let told = new.get(SINCE).is_some_and(|since| Some(since) != before.as_ref());
+        let set_by_client = new.get(SINCE).is_some_and(|since| Some(since) != before.as_ref());
         if new.get("status.phase") != old.get("status.phase") {
-            if !told {
-                new.set(SINCE, base_clock::rfc3339(moment.now));
+            if !set_by_client {
+                new.set(SINCE, base_clock::rfc3339(write_ctx.now));
             }
         } else if let Some(before) = before {
             new.set_default(SINCE, before);
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         volume_spec(&spec, Some(new.name()), &mut errors);
-        // What the field of that name says is not looked at.
-        if new.annotation(MOUNT_OPTIONS).is_some() && !MOUNTED.iter().any(|kind| spec.get(kind).is_set()) {
-            let at = Field::new("metadata.annotations").child(MOUNT_OPTIONS);
+        // Only the annotation is checked, not the `mountOptions` field.
+        if new.annotation(MOUNT_OPTIONS).is_some()
+            && !SOURCES_WITH_MOUNT_OPTIONS.iter().any(|kind| spec.get(kind).is_set())
+        {
+            let at = FieldPath::new("metadata.annotations").child(MOUNT_OPTIONS);
             errors.push(at.forbidden("may not specify mount options for this volume type"));
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         let source = |document: &Document| -> Value {
             let sources = SOURCES.iter().filter_map(|name| {
@@ -64,39 +69,40 @@ impl Strategy for Volumes {
             sources.collect::<serde_json::Map<_, _>>().into()
         };
         let (mut now, before) = (source(new), source(old));
-        // Volumes from before there were secrets for expansion may get one.
+        // A volume that predates `controllerExpandSecretRef` may add one.
         if let Some(Value::Object(csi)) = now.get_mut("csi")
             && before.get("csi").is_some_and(|csi| csi.get("controllerExpandSecretRef").is_none())
         {
             csi.remove("controllerExpandSecretRef");
         }
         if now != before {
-            let shown = difference(&before, &now);
-            let why = format!("spec.persistentvolumesource is immutable after creation\n{shown}");
-            errors.push(Field::new("spec.persistentvolumesource").forbidden(why));
+            let shown = unified_diff(&before, &now);
+            let detail = format!("spec.persistentvolumesource is immutable after creation\n{shown}");
+            errors.push(FieldPath::new("spec.persistentvolumesource").forbidden(detail));
         }
         let mode = "spec.volumeMode";
-        errors.extend(meta::immutable(new.get(mode), old.get(mode), &Field::new("volumeMode")));
-        let (near, had) = (At::top(new, "spec").get("nodeAffinity"), old.get("spec.nodeAffinity"));
-        if had.is_some_and(|had| !same_but_for_old_labels(near.value, had)) {
-            let why = "field is immutable, except for updating from beta label to GA";
-            errors.push(Field::new("nodeAffinity").invalid(near.value.clone(), why));
+        errors.extend(meta::immutable(new.get(mode), old.get(mode), &FieldPath::new("volumeMode")));
+        let (node_affinity, had) =
+            (FieldCursor::top(new, "spec").get("nodeAffinity"), old.get("spec.nodeAffinity"));
+        if had.is_some_and(|had| !equal_except_beta_labels(node_affinity.value, had)) {
+            let detail = "field is immutable, except for updating from beta label to GA";
+            errors.push(FieldPath::new("nodeAffinity").invalid(node_affinity.value.clone(), detail));
         }
         let class = "spec.volumeAttributesClassName";
         if old.get(class).is_some() && new.get(class).is_none() {
-            errors.push(Field::new(class).forbidden("update from non-nil value to nil is forbidden"));
+            errors.push(FieldPath::new(class).forbidden("update from non-nil value to nil is forbidden"));
         }
         errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         let mut all = Vec::new();
-        for (key, why) in [
+        for (key, detail) in [
             (CLASS_ANNOTATION, CLASS_REPLACED),
             (MOUNT_OPTIONS, "deprecated since v1.31; use \"mountOptions\" attribute instead"),
         ] {
             if new.annotation(key).is_some() {
-                all.push(format!("metadata.annotations[{key}]: {why}"));
+                all.push(format!("metadata.annotations[{key}]: {detail}"));
             }
         }
         let policy = spec.get("persistentVolumeReclaimPolicy");
@@ -105,7 +111,7 @@ impl Strategy for Volumes {
         }
         let terms = spec.get("nodeAffinity").get("required").get("nodeSelectorTerms");
         all.extend(terms.items().flat_map(|term| pod_warnings::node_term(&term, false)));
-        for (source, shown, why) in [
+        for (source, shown, detail) in [
             ("cephfs", "cephfs", "deprecated in v1.28, non-functional in v1.31+"),
             ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
             ("scaleIO", "scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -114,23 +120,23 @@ impl Strategy for Volumes {
             ("rbd", "rbd", "deprecated in v1.28, non-functional in v1.31+"),
         ] {
             if spec.get(source).is_set() {
-                all.push(format!("spec.{shown}: {why}"));
+                all.push(format!("spec.{shown}: {detail}"));
             }
         }
         all
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["name"]
     }
-    fn select(&self, object: &api_machinery::Object, _path: &str) -> String {
+    fn field_value(&self, object: &api_machinery::Object, _path: &str) -> String {
         object.header.name.to_string()
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-/// Whichever comes first counts.
+/// The volume sources in upstream's order. Only the first one that is set is validated.
 const SOURCES: [&str; 22] = [
     "hostPath",
     "gcePersistentDisk",
@@ -157,8 +163,8 @@ const SOURCES: [&str; 22] = [
 ];
 
 const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
-/// The sources that may have them as an annotation.
-const MOUNTED: [&str; 13] = [
+/// The sources that support the mount options annotation.
+const SOURCES_WITH_MOUNT_OPTIONS: [&str; 13] = [
     "gcePersistentDisk",
     "awsElasticBlockStore",
     "glusterfs",
@@ -174,14 +180,15 @@ const MOUNTED: [&str; 13] = [
     "photonPersistentDisk",
 ];
 
-/// The class of volumes and claims from before it was a field.
+/// The legacy annotation that `storageClassName` replaced on volumes and claims.
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const CLASS_REPLACED: &str = "deprecated since v1.8; use \"storageClassName\" attribute instead";
 
-/// `volume` is the name of the volume that `spec` is of; one that a VolumeAttachment describes has none.
-pub(crate) fn volume_spec(spec: &At<'_>, volume: Option<&str>, errors: &mut Errors) {
+/// Validates a PersistentVolume spec. `volume` is the volume's name, or `None` for an inline spec in a
+/// VolumeAttachment.
+pub(crate) fn volume_spec(spec: &FieldCursor<'_>, volume: Option<&str>, errors: &mut ErrorList) {
     let is_inline = volume.is_none();
-    let (capacity, near, csi) = (spec.get("capacity"), spec.get("nodeAffinity"), spec.get("csi"));
+    let (capacity, node_affinity, csi) = (spec.get("capacity"), spec.get("nodeAffinity"), spec.get("csi"));
     const NOT_INLINE: &str = "may not be specified in the context of inline volumes";
     if is_inline {
         let claim = spec.get("claimRef");
@@ -205,22 +212,27 @@ pub(crate) fn volume_spec(spec: &At<'_>, volume: Option<&str>, errors: &mut Erro
     } else if !matches!(policy.text(), "" | "Retain") {
         errors.push(policy.forbidden("may only be Retain in the context of inline volumes"));
     }
-    if near.is_set() {
-        match near.get("required") {
-            _ if is_inline => errors.push(near.forbidden(NOT_INLINE)),
+    if node_affinity.is_set() {
+        match node_affinity.get("required") {
+            _ if is_inline => errors.push(node_affinity.forbidden(NOT_INLINE)),
             required if required.is_set() => scheduling::node_selector(&required, errors),
             required => errors.push(required.required("must specify required node constraints")),
         }
     }
-    if let Some((kind, at)) = volume_sources::only(spec, &SOURCES, errors) {
-        volume_sources::source(kind, &at, Of::Persistent { volume: volume.unwrap_or_default() }, errors);
+    if let Some((kind, at)) = volume_sources::single_source(spec, &SOURCES, errors) {
+        volume_sources::source(
+            kind,
+            &at,
+            SourceOwner::Persistent { volume: volume.unwrap_or_default() },
+            errors,
+        );
         if kind == "csi" {
             for name in ["controllerPublish", "controllerExpand", "nodePublish", "nodeExpand"] {
                 secret_reference(&at.get(&format!("{name}SecretRef")), errors);
             }
         }
-        if kind == "local" && (is_inline || !near.is_set()) {
-            errors.push(near.required("Local volume requires node affinity"));
+        if kind == "local" && (is_inline || !node_affinity.is_set()) {
+            errors.push(node_affinity.required("Local volume requires node affinity"));
         }
     }
     let root = spec.get("hostPath").get("path");
@@ -233,7 +245,7 @@ pub(crate) fn volume_spec(spec: &At<'_>, volume: Option<&str>, errors: &mut Erro
         if is_inline {
             errors.push(class.forbidden(NOT_INLINE));
         } else {
-            class.reasons(errors, names::dns_subdomain(class.text()));
+            class.report_invalid(errors, names::dns_subdomain(class.text()));
         }
     }
     let mode = spec.get("volumeMode");
@@ -243,12 +255,12 @@ pub(crate) fn volume_spec(spec: &At<'_>, volume: Option<&str>, errors: &mut Erro
             attributes_class(&attributes, &csi, errors);
         }
     } else if mode.is_set() && mode.text() != "Filesystem" {
-        let why = "may not specify volumeMode other than Filesystem in the context of inline volumes";
-        errors.push(mode.forbidden(why));
+        let detail = "may not specify volumeMode other than Filesystem in the context of inline volumes";
+        errors.push(mode.forbidden(detail));
     }
 }
 
-fn volume_size(capacity: &At<'_>, errors: &mut Errors) {
+fn volume_size(capacity: &FieldCursor<'_>, errors: &mut ErrorList) {
     if capacity.is_empty() {
         errors.push(capacity.required(""));
     }
@@ -258,45 +270,46 @@ fn volume_size(capacity: &At<'_>, errors: &mut Errors) {
     }
     for (_, size) in capacity.members() {
         not_negative(&size, errors);
-        not_nothing(&size, errors);
+        require_positive(&size, errors);
     }
 }
 
-fn attributes_class(class: &At<'_>, csi: &At<'_>, errors: &mut Errors) {
+fn attributes_class(class: &FieldCursor<'_>, csi: &FieldCursor<'_>, errors: &mut ErrorList) {
     if class.is_empty() {
         errors.push(class.required("an empty string is disallowed"));
     } else {
-        class.reasons(errors, names::dns_subdomain(class.text()));
+        class.report_invalid(errors, names::dns_subdomain(class.text()));
     }
     if !csi.is_set() {
         errors.push(csi.required("has to be specified when using volumeAttributesClassName"));
     }
 }
 
-fn secret_reference(at: &At<'_>, errors: &mut Errors) {
+fn secret_reference(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let checks = [("name", names::dns_subdomain as fn(&str) -> Vec<String>), ("namespace", names::dns_label)];
     for (name, check) in checks.into_iter().filter(|_| at.is_set()) {
         let part = at.get(name);
         if part.require(errors) {
-            part.reasons(errors, check(part.text()));
+            part.report_invalid(errors, check(part.text()));
         }
     }
 }
 
-fn not_negative(size: &At<'_>, errors: &mut Errors) {
+fn not_negative(size: &FieldCursor<'_>, errors: &mut ErrorList) {
     if let Some(amount) = Quantity::from_json(size.value).ok().filter(Quantity::is_negative) {
         errors.push(size.field.invalid(amount.value(), "must be a valid resource quantity"));
     }
 }
 
-fn not_nothing(size: &At<'_>, errors: &mut Errors) {
+fn require_positive(size: &FieldCursor<'_>, errors: &mut ErrorList) {
     if Quantity::from_json(size.value).is_ok_and(|size| size.is_zero() || size.is_negative()) {
         errors.push(size.invalid("must be greater than zero"));
     }
 }
 
-/// Whether two affinities differ at most in labels that have got their final name since.
-fn same_but_for_old_labels(now: &Value, before: &Value) -> bool {
+/// Returns true if two node affinities are equal, or differ only by replacing beta labels with their GA
+/// names.
+fn equal_except_beta_labels(now: &Value, before: &Value) -> bool {
     fn renamed(value: &Value) -> Value {
         match value {
             Value::Object(members) => {
@@ -320,66 +333,68 @@ fn same_but_for_old_labels(now: &Value, before: &Value) -> bool {
     now == before || *now == renamed(before)
 }
 
-fn access_modes(modes: &At<'_>, why: &str, errors: &mut Errors) {
+fn access_modes(modes: &FieldCursor<'_>, detail: &str, errors: &mut ErrorList) {
     if modes.is_empty() {
-        errors.push(modes.required(why));
+        errors.push(modes.required(detail));
     }
-    let known = |mode: &At<'_>| ACCESS_MODES.contains(&mode.text());
+    let known = |mode: &FieldCursor<'_>| ACCESS_MODES.contains(&mode.text());
     for mode in modes.items().filter(|mode| !known(mode)) {
         errors.push(modes.field.not_supported(mode.text(), &ACCESS_MODES));
     }
-    let alone = |mode: &At<'_>| mode.text() == "ReadWriteOncePod";
-    if modes.items().any(|mode| alone(&mode)) && modes.items().any(|mode| known(&mode) && !alone(&mode)) {
+    let is_exclusive = |mode: &FieldCursor<'_>| mode.text() == "ReadWriteOncePod";
+    if modes.items().any(|mode| is_exclusive(&mode))
+        && modes.items().any(|mode| known(&mode) && !is_exclusive(&mode))
+    {
         errors.push(modes.forbidden("may not use ReadWriteOncePod with other access modes"));
     }
 }
 
-pub(crate) struct Claims;
+pub(crate) struct PvcStrategy;
 
-impl Strategy for Claims {
+impl Strategy for PvcStrategy {
     fn defaults(&self, new: &mut Document) {
         new.set_default("status.phase", "Pending");
-        text(new.object_mut("spec"), "volumeMode", "Filesystem");
+        default_string(new.object_mut("spec"), "volumeMode", "Filesystem");
     }
-    fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", json!({"phase": "Pending"}));
-        content(new, None);
+        normalize_data_sources(new, None);
     }
-    fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        content(new, Some(old));
+    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        normalize_data_sources(new, Some(old));
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        claim_spec(&At::top(new, "spec"), &mut errors);
+        claim_spec(&FieldCursor::top(new, "spec"), &mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        claim_changes(new, old, &mut errors);
+        validate_claim_update(new, old, &mut errors);
         errors
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         claim_status(new)
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let note = new.annotation(CLASS_ANNOTATION);
         let note = note.map(|_| format!("metadata.annotations[{CLASS_ANNOTATION}]: {CLASS_REPLACED}"));
-        note.into_iter().chain(volume_warnings::claim_spec(&At::top(new, "spec"))).collect()
+        note.into_iter().chain(volume_warnings::claim_spec(&FieldCursor::top(new, "spec"))).collect()
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["name"]
     }
-    fn select(&self, object: &api_machinery::Object, _path: &str) -> String {
+    fn field_value(&self, object: &api_machinery::Object, _path: &str) -> String {
         object.header.name.to_string()
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-/// Where content comes from, under its old name (claims and snapshots only) and its new one. Other namespaces'
-/// content is not to be had: the feature is off.
-fn content(new: &mut Document, old: Option<&Document>) {
+/// Synchronizes the legacy `dataSource` (claims and snapshots only) with `dataSourceRef`. Cross-namespace
+/// references are dropped, because that feature is disabled.
+fn normalize_data_sources(new: &mut Document, old: Option<&Document>) {
     const SOURCE: &str = "spec.dataSource";
     const REFERENCE: &str = "spec.dataSourceRef";
     let had = |path: &str| old.is_some_and(|old| old.get(path).is_some());
@@ -406,27 +421,31 @@ fn content(new: &mut Document, old: Option<&Document>) {
     }
 }
 
-/// What a claim asks for stands, but for its size and attributes once it is bound.
-fn claim_changes(new: &Document, old: &Document, errors: &mut Errors) {
+/// Checks that a claim's spec is unchanged, except for the size and attributes class of a bound claim.
+fn validate_claim_update(new: &Document, old: &Document, errors: &mut ErrorList) {
     const CLASS: &str = "storageClassName";
     let bound = old.get_str("status.phase") == Some("Bound");
     let spec = |document: &Document| document.spec().and_then(Value::as_object).cloned().unwrap_or_default();
     let (mut now, mut before) = (spec(new), spec(old));
-    // Binding names the volume, once.
+    // Binding may set the volume name once.
     if before.get("volumeName").is_none_or(|name| name == "") {
         now.remove("volumeName");
         before.remove("volumeName");
     }
-    // A class may come later: from the annotation it was in, or because there was no default one.
-    let (note, noted) = (new.annotation(CLASS_ANNOTATION), old.annotation(CLASS_ANNOTATION));
+    // The class may be set later, either from the legacy annotation or because there was no default class.
+    let (new_annotation, old_annotation) =
+        (new.annotation(CLASS_ANNOTATION), old.annotation(CLASS_ANNOTATION));
     let class = new.get_str("spec.storageClassName");
-    let upgraded =
-        noted.is_some() && !before.contains_key(CLASS) && class == noted && (note.is_none() || note == noted);
-    if !upgraded && note.unwrap_or_default() != noted.unwrap_or_default() {
-        let field = Field::new("metadata.annotations").child(CLASS_ANNOTATION);
-        errors.push(field.invalid(note.unwrap_or_default(), meta::IMMUTABLE));
+    let upgraded = old_annotation.is_some()
+        && !before.contains_key(CLASS)
+        && class == old_annotation
+        && (new_annotation.is_none() || new_annotation == old_annotation);
+    if !upgraded && new_annotation.unwrap_or_default() != old_annotation.unwrap_or_default() {
+        let field = FieldPath::new("metadata.annotations").child(CLASS_ANNOTATION);
+        errors.push(field.invalid(new_annotation.unwrap_or_default(), meta::IMMUTABLE));
     }
-    if !before.contains_key(CLASS) && class.is_some() && (noted.is_none() || class == noted) {
+    if !before.contains_key(CLASS) && class.is_some() && (old_annotation.is_none() || class == old_annotation)
+    {
         now.remove(CLASS);
     }
     if bound {
@@ -439,35 +458,36 @@ fn claim_changes(new: &Document, old: &Document, errors: &mut Errors) {
         }
     }
     if now != before {
-        let shown = difference(&before.into(), &now.into());
-        errors.push(Field::new("spec").forbidden(format!("spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{shown}")));
+        let shown = unified_diff(&before.into(), &now.into());
+        errors.push(FieldPath::new("spec").forbidden(format!("spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{shown}")));
     }
     let size = |document: &Document, path: &str| {
         document.get(path).and_then(|size| Quantity::from_json(size).ok()).unwrap_or(Quantity::ZERO)
     };
-    let asked = "spec.resources.requests.storage";
-    let wanted = size(new, asked);
-    if wanted < size(old, asked) && wanted <= size(old, "status.capacity.storage") {
-        errors.push(Field::new(asked).forbidden("field can not be less than status.capacity"));
+    let request_path = "spec.resources.requests.storage";
+    let requested_size = size(new, request_path);
+    if requested_size < size(old, request_path) && requested_size <= size(old, "status.capacity.storage") {
+        errors.push(FieldPath::new(request_path).forbidden("field can not be less than status.capacity"));
     }
     let mode = "spec.volumeMode";
-    errors.extend(meta::immutable(new.get(mode), old.get(mode), &Field::new("volumeMode")));
+    errors.extend(meta::immutable(new.get(mode), old.get(mode), &FieldPath::new("volumeMode")));
     let attributes = "spec.volumeAttributesClassName";
     if new.get(attributes) != old.get(attributes)
         && old.get("status.currentVolumeAttributesClassName").is_some()
     {
-        let what = match new.get_str(attributes) {
+        let new_value = match new.get_str(attributes) {
             None => "nil",
             Some("") => "empty string",
             Some(_) => return,
         };
-        let why =
-            format!("update to {what} is forbidden when status.currentVolumeAttributesClassName is not nil");
-        errors.push(Field::new(attributes).forbidden(why));
+        let detail = format!(
+            "update to {new_value} is forbidden when status.currentVolumeAttributesClassName is not nil"
+        );
+        errors.push(FieldPath::new(attributes).forbidden(detail));
     }
 }
 
-fn claim_status(new: &Document) -> Errors {
+fn claim_status(new: &Document) -> ErrorList {
     const STATES: [&str; 5] = [
         "ControllerResizeInProgress",
         "ControllerResizeInfeasible",
@@ -475,14 +495,14 @@ fn claim_status(new: &Document) -> Errors {
         "NodeResizeInfeasible",
         "NodeResizePending",
     ];
-    let status = At::top(new, "status");
+    let status = FieldCursor::top(new, "status");
     let mut errors = Vec::new();
-    let key = |name: &str, field: &Field, errors: &mut Errors| {
+    let key = |name: &str, field: &FieldPath, errors: &mut ErrorList| {
         let reasons = names::qualified_name(name);
         if reasons.is_empty() && resources::is_native(name) && name != "storage" {
             errors.push(field.not_supported(name, &["storage"]));
         }
-        errors.extend(reasons.into_iter().map(|why| field.invalid(name, why)));
+        errors.extend(reasons.into_iter().map(|detail| field.invalid(name, detail)));
     };
     status.get("capacity").members().for_each(|(_, at)| not_negative(&at, &mut errors));
     let states = status.get("allocatedResourceStatuses");
@@ -500,24 +520,24 @@ fn claim_status(new: &Document) -> Errors {
     errors
 }
 
-/// Also of claim templates in ephemeral volumes and StatefulSets.
-pub(crate) fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
+/// Validates a claim's spec. Claim templates in ephemeral volumes and StatefulSets also use this.
+pub(crate) fn claim_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     access_modes(&spec.get("accessModes"), "at least 1 access mode is required", errors);
     let chosen = spec.get("selector");
     if chosen.is_set() {
         errors.extend(selector::validate(Some(chosen.value), &chosen.field));
     }
     let size = spec.get("resources").get("requests").get("storage");
-    // Said of the resources as a whole.
-    let size = At::new(Some(size.value), spec.get("resources").field.key("storage"));
+    // Upstream reports this error on `resources`, without `requests` in the path.
+    let size = FieldCursor::new(Some(size.value), spec.get("resources").field.key("storage"));
     if size.is_set() {
-        not_nothing(&size, errors);
+        require_positive(&size, errors);
     } else {
         errors.push(size.required(""));
     }
     for class in ["storageClassName", "volumeAttributesClassName"].map(|name| spec.get(name)) {
         if !class.is_empty() {
-            class.reasons(errors, names::dns_subdomain(class.text()));
+            class.report_invalid(errors, names::dns_subdomain(class.text()));
         }
     }
     spec.get("volumeMode").one_of(errors, &["Block", "Filesystem"]);
@@ -527,10 +547,10 @@ pub(crate) fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
         at.get("kind").require(errors);
         let (kind, group) = (at.get("kind").text(), at.get("apiGroup"));
         if !group.is_empty() {
-            group.reasons(errors, names::dns_subdomain(group.text()));
+            group.report_invalid(errors, names::dns_subdomain(group.text()));
         } else if kind != "PersistentVolumeClaim" {
-            let why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-            errors.push(at.field.invalid(kind, why));
+            let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+            errors.push(at.field.invalid(kind, detail));
         }
     }
     let same = |name: &str| source.get(name).value == reference.get(name).value;
@@ -539,21 +559,22 @@ pub(crate) fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) struct Classes;
+pub(crate) struct StorageClassStrategy;
 
-impl Strategy for Classes {
+impl Strategy for StorageClassStrategy {
     fn defaults(&self, new: &mut Document) {
-        text(&mut new.0, "reclaimPolicy", "Delete");
-        text(&mut new.0, "volumeBindingMode", "Immediate");
+        default_string(&mut new.0, "reclaimPolicy", "Delete");
+        default_string(&mut new.0, "volumeBindingMode", "Immediate");
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        csi::provisioner(&At::top(new, "provisioner"), &mut errors);
-        csi::parameters(&At::top(new, "parameters"), &mut errors);
-        At::top(new, "reclaimPolicy").one_of(&mut errors, &["Delete", "Retain"]);
-        At::top(new, "volumeBindingMode").one_of(&mut errors, &["Immediate", "WaitForFirstConsumer"]);
-        let topologies = At::top(new, "allowedTopologies");
-        // Upstream compares with empty terms as well, so that one that says nothing is always one too many.
+        csi::provisioner(&FieldCursor::top(new, "provisioner"), &mut errors);
+        csi::parameters(&FieldCursor::top(new, "parameters"), &mut errors);
+        FieldCursor::top(new, "reclaimPolicy").one_of(&mut errors, &["Delete", "Retain"]);
+        FieldCursor::top(new, "volumeBindingMode")
+            .one_of(&mut errors, &["Immediate", "WaitForFirstConsumer"]);
+        let topologies = FieldCursor::top(new, "allowedTopologies");
+        // Upstream also compares with empty terms, so an empty term is always reported as a duplicate.
         let mut terms = BTreeSet::from([BTreeMap::new()]);
         for term in topologies.items() {
             topology_term(&term, &mut errors);
@@ -563,27 +584,27 @@ impl Strategy for Classes {
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         for name in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
-            errors.extend(meta::immutable(new.0.get(name), old.0.get(name), &Field::new(name)));
+            errors.extend(meta::immutable(new.0.get(name), old.0.get(name), &FieldPath::new(name)));
         }
         errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        let terms = At::top(new, "allowedTopologies");
+        let terms = FieldCursor::top(new, "allowedTopologies");
         let keys =
             terms.items().flat_map(|term| term.get("matchLabelExpressions").items().collect::<Vec<_>>());
         keys.map(|expression| expression.get("key"))
             .filter_map(|key| Some(format!("{}: {}", key.field, pod_warnings::deprecated_label(key.text())?)))
             .collect()
     }
-    fn returns_deleted(&self) -> bool {
+    fn return_deleted_object(&self) -> bool {
         true
     }
 }
 
-fn topology_term(term: &At<'_>, errors: &mut Errors) {
+fn topology_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut keys = std::collections::HashSet::new();
     for expression in term.get("matchLabelExpressions").items() {
         let (key, values) = (expression.get("key"), expression.get("values"));
@@ -596,14 +617,14 @@ fn topology_term(term: &At<'_>, errors: &mut Errors) {
                 errors.push(value.duplicate());
             }
         }
-        key.reasons(errors, names::qualified_name(key.text()));
+        key.report_invalid(errors, names::qualified_name(key.text()));
         if !keys.insert(key.text()) {
             errors.push(key.duplicate());
         }
     }
 }
 
-/// A term without the order in which it was written: terms that say the same are the same.
+/// Returns a term in sorted form, so that terms that differ only in order are equal.
 fn sorted_topology(term: &Value) -> BTreeMap<&str, BTreeSet<&str>> {
     let expressions = term.get("matchLabelExpressions").and_then(Value::as_array).into_iter().flatten();
     expressions

@@ -1,52 +1,54 @@
-//! Webhook configurations: defaults that decide what they match, and what is checked when they are written.
+//! The strategy of validating and mutating webhook configurations.
 //!
-//! Facts: upstream's `pkg/apis/admissionregistration/{v1/defaults.go,validation}`. Policies, which share rules
-//! and match conditions with them, are in `policies`.
+//! Admission policies, which share the rule and match condition checks, are in `policies`.
+//!
+//! Upstream: `pkg/apis/admissionregistration/{v1/defaults.go,validation/validation.go}`.
 
 use std::collections::HashSet;
 
 use api_machinery::Document;
 use serde_json::{Value, json};
-use tenant_admission::policy::{Checker, Purpose};
+use tenant_admission::policy::{ExpressionChecker, ExpressionPurpose};
 
-use super::pod_defaults::{items, text};
-use crate::strategy::{Generation, Strategy, Write};
-use crate::validation::at::{At, Errors, few};
+use super::pod_defaults::{default_string, objects_mut};
+use crate::strategy::{GenerationPolicy, Strategy, WriteScope};
+use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
 use crate::validation::{names, selector};
 
-/// Match conditions of one webhook or policy. Upstream's bound.
+/// Upstream's limit on the match conditions of one webhook or policy.
 const MAX_CONDITIONS: usize = 64;
-/// Of one configuration. The bound is ours: each has conditions to be compiled.
+/// Maximum number of webhooks in one configuration. This limit is not upstream's. It bounds the work of
+/// compiling their conditions.
 const MAX_WEBHOOKS: usize = 1000;
 
 /// ValidatingWebhookConfiguration and MutatingWebhookConfiguration.
-pub(crate) struct Webhooks {
+pub(crate) struct WebhookConfigStrategy {
     pub(crate) mutating: bool,
 }
 
-impl Strategy for Webhooks {
-    fn updates_unconditionally(&self) -> bool {
+impl Strategy for WebhookConfigStrategy {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
-    fn takes_any_finalizer(&self) -> bool {
+    fn allow_unqualified_finalizers(&self) -> bool {
         true
     }
-    fn generation(&self) -> Generation {
-        Generation::OnContent
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnContent
     }
     fn defaults(&self, new: &mut Document) {
-        for webhook in items(new.0.get_mut("webhooks")) {
-            text(webhook, "failurePolicy", "Fail");
-            text(webhook, "matchPolicy", "Equivalent");
+        for webhook in objects_mut(new.0.get_mut("webhooks")) {
+            default_string(webhook, "failurePolicy", "Fail");
+            default_string(webhook, "matchPolicy", "Equivalent");
             for name in ["namespaceSelector", "objectSelector"] {
                 webhook.entry(name).or_insert_with(|| json!({}));
             }
             webhook.entry("timeoutSeconds").or_insert_with(|| 10.into());
             if self.mutating {
-                text(webhook, "reinvocationPolicy", "Never");
+                default_string(webhook, "reinvocationPolicy", "Never");
             }
-            for rule in items(webhook.get_mut("rules")) {
-                text(rule, "scope", "*");
+            for rule in objects_mut(webhook.get_mut("rules")) {
+                default_string(rule, "scope", "*");
             }
             if let Some(Value::Object(client)) = webhook.get_mut("clientConfig")
                 && let Some(Value::Object(service)) = client.get_mut("service")
@@ -55,38 +57,38 @@ impl Strategy for Webhooks {
             }
         }
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         self.check(new, None)
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         self.check(new, Some(old))
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        reserved_name(new)
+        reserved_name_warnings(new)
     }
-    fn judge_briefly(
+    fn try_validate_inline(
         &self,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
+        write: WriteScope,
         warnings: &mut Vec<String>,
-    ) -> Option<Errors> {
-        // What else is written has programs in it, which are compiled.
-        (write == Write::Status).then(|| self.judge(new, old, write, warnings))
+    ) -> Option<ErrorList> {
+        // Any other write compiles CEL expressions, which is slow.
+        (write == WriteScope::Status).then(|| self.validate_write(new, old, write, warnings))
     }
 }
 
-impl Webhooks {
-    fn check(&self, new: &Document, old: Option<&Document>) -> Errors {
+impl WebhookConfigStrategy {
+    fn check(&self, new: &Document, old: Option<&Document>) -> ErrorList {
         let mut errors = Vec::new();
         let mut seen = HashSet::new();
-        // Conditions that were stored once stay good, whatever the compiler has learnt since.
+        // Stored match conditions stay valid, even if the compiler has become stricter.
         let conditions = |document: &Document| -> Vec<Value> {
             let hooks = document.get_array("webhooks").iter();
             hooks.map(|hook| hook.get("matchConditions").cloned().unwrap_or_default()).collect()
         };
         let unchanged = old.is_some_and(|old| conditions(old) == conditions(new));
-        for webhook in few(&At::top(new, "webhooks"), MAX_WEBHOOKS, &mut errors) {
+        for webhook in items_up_to(&FieldCursor::top(new, "webhooks"), MAX_WEBHOOKS, &mut errors) {
             let name = webhook.get("name");
             fully_qualified(&name, &mut errors);
             for rule in webhook.get("rules").items() {
@@ -114,7 +116,11 @@ impl Webhooks {
             let client = webhook.get("clientConfig");
             api_structural::validate_client_config(&client.field, client.value, &mut errors);
             if !unchanged {
-                match_conditions(&webhook.get("matchConditions"), &Checker::new(false), &mut errors);
+                match_conditions(
+                    &webhook.get("matchConditions"),
+                    &ExpressionChecker::new(false),
+                    &mut errors,
+                );
             }
             review_versions(&webhook.get("admissionReviewVersions"), &mut errors);
             if !name.is_empty() && !seen.insert(name.text()) {
@@ -125,7 +131,7 @@ impl Webhooks {
     }
 }
 
-fn fully_qualified(name: &At<'_>, errors: &mut Errors) {
+fn fully_qualified(name: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !name.require(errors) {
         return;
     }
@@ -137,7 +143,7 @@ fn fully_qualified(name: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn review_versions(versions: &At<'_>, errors: &mut Errors) {
+fn review_versions(versions: &FieldCursor<'_>, errors: &mut ErrorList) {
     if versions.is_empty() {
         errors.push(versions.required("must specify one of v1, v1beta1"));
         return;
@@ -145,7 +151,7 @@ fn review_versions(versions: &At<'_>, errors: &mut Errors) {
     let mut seen = HashSet::new();
     for version in versions.items() {
         if seen.insert(version.text()) {
-            version.reasons(errors, names::dns_1035_label(version.text()));
+            version.report_invalid(errors, names::dns_1035_label(version.text()));
         } else {
             errors.push(version.invalid("duplicate version"));
         }
@@ -155,33 +161,33 @@ fn review_versions(versions: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Names that upstream keeps for configurations read from files.
-pub(super) fn reserved_name(new: &Document) -> Vec<String> {
+/// Warns about names that upstream reserves for configurations loaded from files.
+pub(super) fn reserved_name_warnings(new: &Document) -> Vec<String> {
     const FILES: &str = ".static.k8s.io";
-    let told = format!(
+    let warning = format!(
         "metadata.name: names ending with {FILES:?} are reserved for static manifest-based configurations and cannot be managed via the API"
     );
-    if new.name().ends_with(FILES) { vec![told] } else { Vec::new() }
+    if new.name().ends_with(FILES) { vec![warning] } else { Vec::new() }
 }
 
-/// `RuleWithOperations`.
-pub(super) fn match_rule(rule: &At<'_>, errors: &mut Errors) {
-    let alone = |at: &At<'_>, what: &str, errors: &mut Errors| {
+/// Validates a `RuleWithOperations`.
+pub(super) fn match_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let check_wildcard = |at: &FieldCursor<'_>, item_name: &str, errors: &mut ErrorList| {
         if at.len() > 1 && at.items().any(|one| one.text() == "*") {
-            errors.push(at.invalid(format!("if '*' is present, must not specify other {what}")));
+            errors.push(at.invalid(format!("if '*' is present, must not specify other {item_name}")));
         }
     };
     let operations = rule.get("operations");
     operations.require(errors);
-    alone(&operations, "operations", errors);
+    check_wildcard(&operations, "operations", errors);
     for operation in operations.items() {
         operation.one_of(errors, &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"]);
     }
     let (groups, versions) = (rule.get("apiGroups"), rule.get("apiVersions"));
     groups.require(errors);
-    alone(&groups, "API groups", errors);
+    check_wildcard(&groups, "API groups", errors);
     versions.require(errors);
-    alone(&versions, "API versions", errors);
+    check_wildcard(&versions, "API versions", errors);
     for version in versions.items() {
         version.require(errors);
     }
@@ -189,9 +195,9 @@ pub(super) fn match_rule(rule: &At<'_>, errors: &mut Errors) {
     rule.get("scope").one_of(errors, &["*", "Cluster", "Namespaced"]);
 }
 
-/// Each of `pods`, `pods/status`, `pods/*`, `*/scale`, `*` and `*/*` covers some of the others, and what is covered
-/// is not to be named as well.
-fn resources(at: &At<'_>, errors: &mut Errors) {
+/// Validates a rule's resources. An entry may not be listed if a wildcard (`pods/*`, `*/scale`, `*` or `*/*`)
+/// already covers it.
+fn resources(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     at.require(errors);
     let (mut whole, mut parts) = (HashSet::new(), HashSet::new());
     let (mut everything, mut all_plain, mut some_plain) = (false, false, false);
@@ -227,20 +233,20 @@ fn resources(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `matchConditions`, of webhooks and of policies.
-pub(super) fn match_conditions(at: &At<'_>, checker: &Checker, errors: &mut Errors) {
+/// Validates the `matchConditions` of a webhook or policy.
+pub(super) fn match_conditions(at: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut ErrorList) {
     let mut names = HashSet::new();
-    for condition in few(at, MAX_CONDITIONS, errors) {
+    for condition in items_up_to(at, MAX_CONDITIONS, errors) {
         let source = condition.get("expression");
         let trimmed = source.text().trim();
         if trimmed.is_empty() {
             errors.push(source.required(""));
-        } else if let Err(why) = checker.check(Purpose::MatchCondition, trimmed) {
-            errors.push(source.field.invalid(trimmed, why));
+        } else if let Err(detail) = checker.check(ExpressionPurpose::MatchCondition, trimmed) {
+            errors.push(source.field.invalid(trimmed, detail));
         }
         let name = condition.get("name");
         if name.require(errors) {
-            name.reasons(errors, names::qualified_name(name.text()));
+            name.report_invalid(errors, names::qualified_name(name.text()));
             if !names.insert(name.text()) {
                 errors.push(name.duplicate());
             }
@@ -248,24 +254,24 @@ pub(super) fn match_conditions(at: &At<'_>, checker: &Checker, errors: &mut Erro
     }
 }
 
-/// One expression of a policy, that must be there. What is around it is shown in errors only where upstream
-/// does so.
+/// Validates and compiles one required expression of a policy. Errors include surrounding whitespace only
+/// where upstream's do.
 pub(super) fn expression(
-    at: &At<'_>,
-    checker: &Checker,
-    purpose: Purpose,
+    at: &FieldCursor<'_>,
+    checker: &ExpressionChecker,
+    purpose: ExpressionPurpose,
     absent: &str,
-    errors: &mut Errors,
+    errors: &mut ErrorList,
 ) {
     let (whole, trimmed) = (at.text(), at.text().trim());
     let (source, shown) = match purpose {
-        Purpose::Configuration | Purpose::JsonPatch => (trimmed, trimmed),
-        Purpose::Annotation => (trimmed, whole),
+        ExpressionPurpose::Configuration | ExpressionPurpose::JsonPatch => (trimmed, trimmed),
+        ExpressionPurpose::Annotation => (trimmed, whole),
         _ => (whole, whole),
     };
     if trimmed.is_empty() {
         errors.push(at.required(absent));
-    } else if let Err(why) = checker.check(purpose, source) {
-        errors.push(at.field.invalid(shown, why));
+    } else if let Err(detail) = checker.check(purpose, source) {
+        errors.push(at.field.invalid(shown, detail));
     }
 }

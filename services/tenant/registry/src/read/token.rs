@@ -1,11 +1,14 @@
-//! `continue`: where the next page of a list starts. Opaque to clients, upstream's shape all the same.
+//! The `continue` token, which marks the start of the next page of a list. It is opaque to clients but has
+//! upstream's format.
+//!
+//! Upstream: `apiserver/pkg/storage/continue.go`.
 
 use base64::Engine;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::{Deserialize, Serialize};
 
-/// As Go reads base64: what the last bits say is no matter.
-const LENIENT: GeneralPurpose = GeneralPurpose::new(
+/// Base64 that ignores trailing bits, as Go's decoder does.
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::URL_SAFE,
     GeneralPurposeConfig::new()
         .with_encode_padding(false)
@@ -15,43 +18,44 @@ const LENIENT: GeneralPurpose = GeneralPurpose::new(
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Token {
+pub struct ContinueToken {
     v: String,
-    /// Of the list that is being paged; negative to go on from whatever there is now.
+    /// The revision of the list. A negative value continues from the latest revision.
     pub rv: i64,
-    /// The last key handed out, without the namespace when the list is of one.
+    /// The last key returned, without the namespace if the list is for one namespace.
     pub start: String,
-    /// When the first page was handed out.
+    /// The time at which the first page was returned, in Unix milliseconds.
     pub begun_ms: i64,
 }
 
-impl Token {
+impl ContinueToken {
     const VERSION: &'static str = "meta.k8s.io/v1";
 
-    pub fn new(revision: u64, start: &str, begun_ms: i64) -> Token {
-        Token {
-            v: Token::VERSION.to_owned(),
+    pub fn new(revision: u64, start: &str, begun_ms: i64) -> ContinueToken {
+        ContinueToken {
+            v: ContinueToken::VERSION.to_owned(),
             rv: i64::try_from(revision).unwrap_or(i64::MAX),
             start: start.to_owned(),
             begun_ms,
         }
     }
-    /// Handed out with a 410: the rest of the list, as it is whenever somebody asks.
-    pub fn renewed(&self) -> Token {
-        Token { rv: -1, ..self.clone() }
+    /// Returns the token that is sent with a 410. It continues the list from the latest revision.
+    pub fn at_latest_revision(&self) -> ContinueToken {
+        ContinueToken { rv: -1, ..self.clone() }
     }
     pub fn encode(&self) -> String {
-        LENIENT.encode(serde_json::to_vec(self).unwrap_or_default())
+        LENIENT_BASE64.encode(serde_json::to_vec(self).unwrap_or_default())
     }
-    /// An error is in upstream's words.
-    pub fn decode(text: &str) -> Result<Token, String> {
-        let wrong = |why: &str| format!("continue key is not valid: {why}");
-        let bytes = LENIENT.decode(text).map_err(|cause| wrong(&api_patch::illegal_base64(text, &cause)))?;
-        let token: Token = serde_json::from_slice(&bytes).map_err(|cause| {
-            let why = api_patch::syntax_error(&bytes).unwrap_or_else(|| cause.to_string());
-            wrong(&why)
+    /// Parses a token. The error messages are upstream's.
+    pub fn decode(text: &str) -> Result<ContinueToken, String> {
+        let wrong = |detail: &str| format!("continue key is not valid: {detail}");
+        let bytes =
+            LENIENT_BASE64.decode(text).map_err(|cause| wrong(&api_patch::illegal_base64(text, &cause)))?;
+        let token: ContinueToken = serde_json::from_slice(&bytes).map_err(|cause| {
+            let detail = api_patch::syntax_error(&bytes).unwrap_or_else(|| cause.to_string());
+            wrong(&detail)
         })?;
-        if token.v != Token::VERSION {
+        if token.v != ContinueToken::VERSION {
             return Err(wrong(&format!("server does not recognize this encoded version {}", token.v)));
         }
         if token.rv == 0 {

@@ -1,27 +1,30 @@
-//! Addresses and ranges of addresses, as fields hold them. Each check gives the reasons against, in upstream's
-//! words (`k8s.io/apimachinery/pkg/util/validation/ip.go`); none means fine.
+//! Validates IP addresses and CIDRs. Each check returns upstream's error messages, and an empty list means
+//! valid.
 //!
-//! Old fields take any spelling of IPv6; what is newer wants the one canonical spelling. Neither takes what software
-//! reads in two ways: numbers that begin with a zero, IPv4 in IPv6, ranges with more bits than they cover.
+//! Legacy fields accept any spelling of an IPv6 address, while newer fields require the canonical one. Both
+//! reject ambiguous values: leading zeros, IPv4-mapped IPv6 addresses, and CIDRs with bits set beyond the
+//! prefix.
+//!
+//! Upstream: `apimachinery/pkg/util/validation/ip.go`.
 
 use std::net::IpAddr;
 
-use api_machinery::Field;
+use api_machinery::FieldPath;
 
-use super::at::At;
-use super::names::Reasons;
+use super::cursor::FieldCursor;
+use super::names::Violations;
 
-pub(crate) fn ip(text: &str) -> Reasons {
-    let why = match text.parse::<IpAddr>() {
+pub(crate) fn ip(text: &str) -> Violations {
+    let detail = match text.parse::<IpAddr>() {
         Ok(address) if is_mapped(&address) => "must not be an IPv4-mapped IPv6 address",
         Ok(_) => return Vec::new(),
-        Err(_) if lax_ip(text).is_some() => "must not have leading 0s",
+        Err(_) if parse_ip_lenient(text).is_some() => "must not have leading 0s",
         Err(_) => "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
     };
-    vec![why.to_owned()]
+    vec![detail.to_owned()]
 }
 
-pub(crate) fn canonical_ip(text: &str) -> Reasons {
+pub(crate) fn canonical_ip(text: &str) -> Violations {
     let reasons = ip(text);
     match text.parse::<IpAddr>() {
         Ok(address) if reasons.is_empty() => canonical(text, &address.to_string()),
@@ -29,83 +32,83 @@ pub(crate) fn canonical_ip(text: &str) -> Reasons {
     }
 }
 
-pub(crate) fn cidr(text: &str) -> Reasons {
-    let Some(range) = Range::read(text) else {
+pub(crate) fn cidr(text: &str) -> Violations {
+    let Some(range) = IpPrefix::parse(text) else {
         return vec!["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()];
     };
     let (address, bits) = text.split_once('/').unwrap_or_default();
-    let why = match address.parse::<IpAddr>() {
+    let detail = match address.parse::<IpAddr>() {
         Err(_) => "must not have leading 0s in IP or prefix length",
         Ok(_) if bits.len() > 1 && bits.starts_with('0') => "must not have leading 0s in IP or prefix length",
         Ok(address) if is_mapped(&address) => "must not have an IPv4-mapped IPv6 address",
         Ok(_) if range.first() != range.address => "must not have bits set beyond the prefix length",
         Ok(_) => return Vec::new(),
     };
-    vec![why.to_owned()]
+    vec![detail.to_owned()]
 }
 
-pub(crate) fn canonical_cidr(text: &str) -> Reasons {
+pub(crate) fn canonical_cidr(text: &str) -> Violations {
     let reasons = cidr(text);
-    match Range::read(text) {
+    match IpPrefix::parse(text) {
         Some(range) if reasons.is_empty() => canonical(text, &range.to_string()),
         _ => reasons,
     }
 }
 
-/// An address with the bits of its network: `10.9.8.7/24`.
-pub(crate) fn interface(text: &str) -> Reasons {
-    match Range::read(text) {
+/// Validates an interface address with its prefix length, such as `10.9.8.7/24`.
+pub(crate) fn interface(text: &str) -> Violations {
+    match IpPrefix::parse(text) {
         None => {
             vec!["must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)".to_owned()]
         }
-        Some(Range { address, bits }) => canonical(text, &format!("{address}/{bits}")),
+        Some(IpPrefix { address, bits }) => canonical(text, &format!("{address}/{bits}")),
     }
 }
 
-fn canonical(text: &str, wanted: &str) -> Reasons {
-    if text == wanted { Vec::new() } else { vec![format!("must be in canonical form ({wanted:?})")] }
+fn canonical(text: &str, expected: &str) -> Violations {
+    if text == expected { Vec::new() } else { vec![format!("must be in canonical form ({expected:?})")] }
 }
 
-/// An address however it is spelled.
+/// Returns true if `text` is an IP address in any spelling.
 pub(crate) fn is_ip(text: &str) -> bool {
-    lax_ip(text).is_some()
+    parse_ip_lenient(text).is_some()
 }
 
-/// A range however it is spelled.
+/// Returns true if `text` is a CIDR in any spelling.
 pub(crate) fn is_cidr(text: &str) -> bool {
-    Range::read(text).is_some()
+    IpPrefix::parse(text).is_some()
 }
 
-/// Whether the range `inner` is a part of the range `outer`, and smaller.
-pub(crate) fn within(inner: &str, outer: &str) -> bool {
-    let (Some(inner), Some(outer)) = (Range::read(inner), Range::read(outer)) else { return false };
-    let cut = Range { bits: outer.bits, ..inner };
+/// Returns true if `inner` is a strict subset of `outer`.
+pub(crate) fn is_strict_subset(inner: &str, outer: &str) -> bool {
+    let (Some(inner), Some(outer)) = (IpPrefix::parse(inner), IpPrefix::parse(outer)) else { return false };
+    let cut = IpPrefix { bits: outer.bits, ..inner };
     inner.address.is_ipv4() == outer.address.is_ipv4()
         && outer.bits < inner.bits
         && cut.first() == outer.first()
 }
 
-/// What to say of an address that [`ip`] let pass, or that was there before it was asked.
-pub(crate) fn ip_warning(at: &At<'_>) -> Option<String> {
+/// Returns the warning for a non-canonical address that [`ip`] accepts or that predates strict validation.
+pub(crate) fn ip_warning(at: &FieldCursor<'_>) -> Option<String> {
     ip_warning_at(at.text(), &at.field)
 }
 
-pub(crate) fn ip_warning_at(text: &str, at: &Field) -> Option<String> {
-    let address = lax_ip(text)?;
+pub(crate) fn ip_warning_at(text: &str, at: &FieldPath) -> Option<String> {
+    let address = parse_ip_lenient(text)?;
     if !ip(text).is_empty() {
-        let wanted = address.to_canonical();
-        return Some(format!("{at}: non-standard IP address {text:?} is invalid: use \"{wanted}\""));
+        let expected = address.to_canonical();
+        return Some(format!("{at}: non-standard IP address {text:?} is invalid: use \"{expected}\""));
     }
     let odd = address.is_ipv6() && address.to_string() != text;
     odd.then(|| format!("{at}: IPv6 address {text:?} should be in RFC 5952 canonical format (\"{address}\")"))
 }
 
-/// As [`ip_warning`], of a range.
-pub(crate) fn cidr_warnings(text: &str, at: &Field) -> Vec<String> {
-    let Some(range) = Range::read(text) else { return Vec::new() };
+/// Like [`ip_warning`], for a CIDR.
+pub(crate) fn cidr_warnings(text: &str, at: &FieldPath) -> Vec<String> {
+    let Some(range) = IpPrefix::parse(text) else { return Vec::new() };
     let mut all = Vec::new();
     if range.first() != range.address {
-        let single = Range { bits: range.width(), ..range };
+        let single = IpPrefix { bits: range.width(), ..range };
         all.push(format!(
             "{at}: CIDR value {text:?} is ambiguous in this context (should be \"{range}\" or \"{single}\"?)"
         ));
@@ -126,8 +129,8 @@ fn is_mapped(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(six) if six.to_ipv4_mapped().is_some())
 }
 
-/// As old software reads it: the numbers of IPv4 may begin with zeros.
-pub(crate) fn lax_ip(text: &str) -> Option<IpAddr> {
+/// Parses an address leniently, allowing leading zeros in IPv4 octets as older software does.
+pub(crate) fn parse_ip_lenient(text: &str) -> Option<IpAddr> {
     let four = text.rfind(':').map_or(0, |colon| colon + 1);
     let (before, four) = text.split_at(four);
     if !four.contains('.') {
@@ -141,18 +144,18 @@ pub(crate) fn lax_ip(text: &str) -> Option<IpAddr> {
     format!("{before}{}", four.join(".")).parse().ok()
 }
 
-/// An address and how many of its bits count.
+/// An address and a prefix length.
 #[derive(Clone, Copy)]
-struct Range {
+struct IpPrefix {
     address: IpAddr,
     bits: u32,
 }
 
-impl Range {
-    fn read(text: &str) -> Option<Range> {
+impl IpPrefix {
+    fn parse(text: &str) -> Option<IpPrefix> {
         let (address, bits) = text.split_once('/')?;
-        let (address, digits) = (lax_ip(address)?, bits.bytes().all(|b| b.is_ascii_digit()));
-        let range = Range { address, bits: bits.parse().ok().filter(|_| digits)? };
+        let (address, digits) = (parse_ip_lenient(address)?, bits.bytes().all(|b| b.is_ascii_digit()));
+        let range = IpPrefix { address, bits: bits.parse().ok().filter(|_| digits)? };
         (range.bits <= range.width()).then_some(range)
     }
     fn width(&self) -> u32 {
@@ -171,7 +174,7 @@ impl Range {
     }
 }
 
-impl std::fmt::Display for Range {
+impl std::fmt::Display for IpPrefix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.first(), self.bits)
     }
@@ -182,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_reading_only() {
+    fn ambiguous_addresses_are_rejected() {
         let (zeros, mapped) = ("must not have leading 0s", "must not be an IPv4-mapped IPv6 address");
         for (text, old, new) in [
             ("10.0.0.1", "", ""),
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_cover_what_they_say() {
+    fn cidrs_are_validated_and_compared() {
         for (text, old, new) in [
             ("10.0.0.0/8", "", ""),
             ("0.0.0.0/0", "", ""),
@@ -220,21 +223,21 @@ mod tests {
             assert_eq!(cidr(text).join(";"), old, "{text}");
             assert_eq!(canonical_cidr(text).join(";"), if old.is_empty() { new } else { old }, "{text}");
         }
-        for (inner, outer, wanted) in [
+        for (inner, outer, expected) in [
             ("10.1.0.0/16", "10.0.0.0/8", true),
             ("10.0.0.0/8", "10.0.0.0/8", false),
             ("11.0.0.0/16", "10.0.0.0/8", false),
             ("::/16", "0.0.0.0/0", false),
             ("10.1.2.3/32", "0.0.0.0/0", true),
         ] {
-            assert_eq!(within(inner, outer), wanted, "{inner} in {outer}");
+            assert_eq!(is_strict_subset(inner, outer), expected, "{inner} in {outer}");
         }
     }
 
     #[test]
-    fn what_is_odd_is_said() {
-        let at = Field::new("ip");
-        for (text, wanted) in [
+    fn non_canonical_values_produce_warnings() {
+        let at = FieldPath::new("ip");
+        for (text, expected) in [
             ("10.0.0.1", None),
             ("010.0.0.1", Some("ip: non-standard IP address \"010.0.0.1\" is invalid: use \"10.0.0.1\"")),
             (
@@ -248,9 +251,9 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(ip_warning_at(text, &at).as_deref(), wanted, "{text}");
+            assert_eq!(ip_warning_at(text, &at).as_deref(), expected, "{text}");
         }
-        for (text, wanted) in [
+        for (text, expected) in [
             ("10.0.0.0/8", None),
             (
                 "10.1.0.0/8",
@@ -269,7 +272,7 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(cidr_warnings(text, &at).pop().as_deref(), wanted, "{text}");
+            assert_eq!(cidr_warnings(text, &at).pop().as_deref(), expected, "{text}");
         }
     }
 }

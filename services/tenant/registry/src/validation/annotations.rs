@@ -1,12 +1,14 @@
-//! What annotations say about how a pod runs: profiles from before there were fields for them, and what its
-//! deletion costs.
+//! Validates pod annotations: the mirror pod marker, the deletion cost, and the legacy seccomp and AppArmor
+//! profiles.
+//!
+//! Upstream: `ValidatePodSpecificAnnotations` in `pkg/apis/core/validation/validation.go`.
 
 use std::collections::HashSet;
 
-use api_machinery::Field;
+use api_machinery::FieldPath;
 use serde_json::Value;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::{security, volume_sources};
 
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -15,8 +17,8 @@ pub(crate) const SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 pub(crate) const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
 pub(crate) const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-/// `metadata` and `spec` of a pod or a template.
-pub(crate) fn validate(metadata: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+/// Validates the annotations in `metadata` against the `spec` of the same pod or template.
+pub(crate) fn validate(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let all = metadata.get("annotations");
     let mut containers: Option<HashSet<&str>> = None;
     for (key, at) in all.members() {
@@ -39,68 +41,70 @@ pub(crate) fn validate(metadata: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Digits without a sign or zeros in front, but for a minus.
+/// Returns true for a 32-bit integer without a plus sign or leading zeros.
 fn is_cost(text: &str) -> bool {
     let begins = text == "0" || text.starts_with(|c: char| matches!(c, '-' | '1'..='9'));
     begins && text.parse::<i32>().is_ok()
 }
 
-fn seccomp(value: &str, field: Field, errors: &mut Errors) {
+fn seccomp(value: &str, field: FieldPath, errors: &mut ErrorList) {
     if let Some(file) = value.strip_prefix("localhost/") {
         let file = Value::from(file);
-        volume_sources::relative_path(&At::new(Some(&file), field), errors);
+        volume_sources::relative_path(&FieldCursor::new(Some(&file), field), errors);
     } else if !matches!(value, "runtime/default" | "docker/default" | "unconfined") {
         errors.push(field.invalid(value, "must be a valid seccomp profile"));
     }
 }
 
-/// On creation, an annotation and the field that replaced it say the same.
-pub(crate) fn match_fields(metadata: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+/// Checks on create that each annotation agrees with the field that replaced it.
+pub(crate) fn match_fields(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let all = metadata.get("annotations");
     if all.is_empty() {
         return;
     }
-    let note = |key: &str| all.get(key).value.as_str();
+    let annotation = |key: &str| all.get(key).value.as_str();
     let pod = spec.get("securityContext");
-    let mut compare = |given: Option<&str>, profile: &At<'_>, field: &At<'_>, [kind, name]: [&str; 2]| {
-        let (Some(given), true) = (given, profile.is_set()) else { return };
-        let same = match profile.get("type").text() {
-            "Unconfined" => given == "unconfined",
-            "RuntimeDefault" => {
-                given == "runtime/default" || (name == "seccomp" && given == "docker/default")
-            }
-            "Localhost" => match given.strip_prefix("localhost/") {
-                Some(file) if file == profile.get("localhostProfile").text() => true,
-                Some(_) => {
-                    let why = format!("{name} profile in annotation and field must match");
-                    errors.push(field.get("localhostProfile").forbidden(why));
-                    return;
+    let mut compare =
+        |given: Option<&str>, profile: &FieldCursor<'_>, field: &FieldCursor<'_>, [kind, name]: [&str; 2]| {
+            let (Some(given), true) = (given, profile.is_set()) else { return };
+            let same = match profile.get("type").text() {
+                "Unconfined" => given == "unconfined",
+                "RuntimeDefault" => {
+                    given == "runtime/default" || (name == "seccomp" && given == "docker/default")
                 }
-                None => false,
-            },
-            _ => true,
+                "Localhost" => match given.strip_prefix("localhost/") {
+                    Some(file) if file == profile.get("localhostProfile").text() => true,
+                    Some(_) => {
+                        let detail = format!("{name} profile in annotation and field must match");
+                        errors.push(field.get("localhostProfile").forbidden(detail));
+                        return;
+                    }
+                    None => false,
+                },
+                _ => true,
+            };
+            if !same {
+                errors
+                    .push(field.get("type").forbidden(format!("{kind} in annotation and field must match")));
+            }
         };
-        if !same {
-            errors.push(field.get("type").forbidden(format!("{kind} in annotation and field must match")));
-        }
-    };
     let seccomp = ["seccomp type", "seccomp"];
     let profile = pod.get("seccompProfile");
-    compare(note(SECCOMP), &profile, &profile, seccomp);
+    compare(annotation(SECCOMP), &profile, &profile, seccomp);
     for container in security::all_containers(spec) {
         let (context, name) = (container.get("securityContext"), container.get("name").text());
         let profile = context.get("seccompProfile");
-        compare(note(&format!("{SECCOMP_CONTAINER}{name}")), &profile, &profile, seccomp);
+        compare(annotation(&format!("{SECCOMP_CONTAINER}{name}")), &profile, &profile, seccomp);
         let own = context.get("appArmorProfile");
         let used = if own.is_set() { own.clone() } else { pod.get("appArmorProfile") };
-        let given = note(&format!("{APP_ARMOR}{name}"));
+        let given = annotation(&format!("{APP_ARMOR}{name}"));
         if spec.get("os").get("name").text() != "windows" {
             compare(given, &used, &own, ["apparmor type", "apparmor"]);
         }
     }
 }
 
-/// The profile that an annotation names, as the field has it.
+/// Converts an AppArmor annotation value to an `appArmorProfile` field.
 pub(crate) fn app_armor_profile(value: &str) -> Option<Value> {
     Some(match value {
         "unconfined" => serde_json::json!({"type": "Unconfined"}),

@@ -1,22 +1,24 @@
-//! `metav1.Condition`, which newer kinds have in their status.
+//! Validates lists of `metav1.Condition`, which newer kinds have in their status.
+//!
+//! Upstream: `ValidateConditions` in `apimachinery/pkg/apis/meta/v1/validation/validation.go`.
 
 use std::collections::HashSet;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::names;
 
 const MAX_REASON_BYTES: usize = 1024;
 const MAX_MESSAGE_BYTES: usize = 32 * 1024;
 const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
 
-pub(crate) fn validate(conditions: &At<'_>, errors: &mut Errors) {
+pub(crate) fn validate(conditions: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for condition in conditions.items() {
         let kind = condition.get("type");
         if !seen.insert(kind.text()) {
             errors.push(kind.duplicate());
         }
-        kind.reasons(errors, names::qualified_name(kind.text()));
+        kind.report_invalid(errors, names::qualified_name(kind.text()));
         let status = condition.get("status");
         if !matches!(status.text(), "True" | "False" | "Unknown") {
             errors.push(status.unsupported(&["False", "True", "Unknown"]));

@@ -1,11 +1,13 @@
-//! Containers of every sort: what they run, see and ask for. How they are probed is in `handlers`.
+//! Validates regular, init and ephemeral containers. Probes and lifecycle hooks are in `handlers`.
+//!
+//! Upstream: `validateContainers` and related functions in `pkg/apis/core/validation/validation.go`.
 
 use std::collections::{BTreeSet, HashSet};
 
 use api_machinery::Quantity;
 
-use super::at::{At, Errors};
-use super::volumes::{self, Known};
+use super::cursor::{ErrorList, FieldCursor};
+use super::volumes::{self, ValidVolumes};
 use super::{handlers, names, resources, security};
 
 pub(crate) const PULL_POLICIES: [&str; 3] = ["Always", "IfNotPresent", "Never"];
@@ -13,37 +15,37 @@ const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const MAX_RESTART_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
 
-/// What a container's pod has for it.
-pub(crate) struct Pod<'a> {
-    pub(crate) spec: &'a At<'a>,
-    pub(crate) volumes: &'a Known<'a>,
+/// The parts of a pod that its containers are validated against.
+pub(crate) struct PodScope<'a> {
+    pub(crate) spec: &'a FieldCursor<'a>,
+    pub(crate) volumes: &'a ValidVolumes<'a>,
     /// Names of resource claims.
     pub(crate) claims: &'a BTreeSet<&'a str>,
 }
 
-/// All containers of a pod's spec.
-pub(crate) fn validate(pod: &Pod<'_>, errors: &mut Errors) {
+/// Validates all containers of a pod spec.
+pub(crate) fn validate(pod: &PodScope<'_>, errors: &mut ErrorList) {
     let containers = pod.spec.get("containers");
     if containers.is_empty() {
         errors.push(containers.required(""));
     }
     let mut seen = HashSet::new();
     for container in containers.items() {
-        common(&container, pod, errors);
-        unique(&container, &mut seen, errors);
+        validate_common_fields(&container, pod, errors);
+        validate_unique_name(&container, &mut seen, errors);
         handlers::lifecycle(&container, pod.spec, errors);
         handlers::probes(&container, pod.spec, errors);
         restart_policy(&container, errors);
     }
     host_ports(containers.items(), errors);
     for container in pod.spec.get("initContainers").items() {
-        common(&container, pod, errors);
+        validate_common_fields(&container, pod, errors);
         restart_policy(&container, errors);
-        unique(&container, &mut seen, errors);
-        // Upstream counts each of them as the first.
-        let first = At::new(Some(container.value), pod.spec.field.child("initContainers").index(0));
+        validate_unique_name(&container, &mut seen, errors);
+        // Upstream reports index 0 for every init container.
+        let first = FieldCursor::new(Some(container.value), pod.spec.field.child("initContainers").index(0));
         host_ports(std::iter::once(first), errors);
-        if stays(&container) {
+        if is_sidecar(&container) {
             handlers::lifecycle(&container, pod.spec, errors);
             handlers::probes(&container, pod.spec, errors);
             continue;
@@ -55,43 +57,48 @@ pub(crate) fn validate(pod: &Pod<'_>, errors: &mut Errors) {
         }
         for policy in container.get("resizePolicy").items().map(|one| one.get("restartPolicy")) {
             if policy.text() == "RestartContainer" {
-                let why = "must not be set to 'RestartContainer' for non-sidecar initContainers";
-                errors.push(policy.invalid(why));
+                let detail = "must not be set to 'RestartContainer' for non-sidecar initContainers";
+                errors.push(policy.invalid(detail));
             }
         }
     }
     let others = seen.clone();
     for container in pod.spec.get("ephemeralContainers").items() {
-        common(&container, pod, errors);
-        image_is_trimmed(&container, errors);
-        unique(&container, &mut seen, errors);
+        validate_common_fields(&container, pod, errors);
+        validate_image_whitespace(&container, errors);
+        validate_unique_name(&container, &mut seen, errors);
         ephemeral(&container, &others, errors);
     }
 }
 
-/// An init container that runs beside the others from then on.
-pub(crate) fn stays(container: &At<'_>) -> bool {
+/// Returns true if an init container is a sidecar, which keeps running next to the regular containers.
+pub(crate) fn is_sidecar(container: &FieldCursor<'_>) -> bool {
     container.get("restartPolicy").text() == "Always"
 }
 
-fn unique<'a>(container: &At<'a>, seen: &mut HashSet<&'a str>, errors: &mut Errors) {
+fn validate_unique_name<'a>(
+    container: &FieldCursor<'a>,
+    seen: &mut HashSet<&'a str>,
+    errors: &mut ErrorList,
+) {
     let name = container.get("name");
     if !seen.insert(name.text()) {
         errors.push(name.duplicate());
     }
 }
 
-/// In pods only: templates were never asked.
-pub(crate) fn image_is_trimmed(container: &At<'_>, errors: &mut Errors) {
+/// Rejects whitespace around an image name. Upstream checks this for pods but not for templates.
+pub(crate) fn validate_image_whitespace(container: &FieldCursor<'_>, errors: &mut ErrorList) {
     let image = container.get("image");
     if image.text().trim() != image.text() {
         errors.push(image.invalid("must not have leading or trailing whitespace"));
     }
 }
 
-/// What is there to look at a running pod, and so has nothing that decides how the pod runs.
-fn ephemeral(container: &At<'_>, others: &HashSet<&str>, errors: &mut Errors) {
-    const WHY: &str = "cannot be set for an Ephemeral Container";
+/// Validates an ephemeral container. It exists for debugging, so it may not set fields that affect how the
+/// pod runs.
+fn ephemeral(container: &FieldCursor<'_>, others: &HashSet<&str>, errors: &mut ErrorList) {
+    const DETAIL: &str = "cannot be set for an Ephemeral Container";
     let target = container.get("targetContainerName");
     if !target.is_empty() && !others.contains(target.text()) {
         errors.push(target.field.not_found(target.text()));
@@ -108,24 +115,24 @@ fn ephemeral(container: &At<'_>, others: &HashSet<&str>, errors: &mut Errors) {
         "lifecycle",
     ] {
         let at = container.get(name);
-        // Resources are always there.
+        // `resources` is always present, so only a non-empty value counts.
         if at.is_set() && (name != "resources" || !at.is_empty()) {
-            errors.push(at.forbidden(WHY));
+            errors.push(at.forbidden(DETAIL));
         }
     }
     for mount in container.get("volumeMounts").items() {
         for path in [mount.get("subPath"), mount.get("subPathExpr")] {
             if !path.is_empty() {
-                errors.push(path.forbidden(WHY));
+                errors.push(path.forbidden(DETAIL));
             }
         }
     }
 }
 
-fn common(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
+fn validate_common_fields(container: &FieldCursor<'_>, pod: &PodScope<'_>, errors: &mut ErrorList) {
     let name = container.get("name");
     if name.require(errors) {
-        name.reasons(errors, names::dns_label(name.text()));
+        name.report_invalid(errors, names::dns_label(name.text()));
     }
     container.get("image").require(errors);
     container.get("terminationMessagePolicy").must_be_one_of(errors, &["File", "FallbackToLogsOnError"]);
@@ -136,12 +143,12 @@ fn common(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     environment_from(&container.get("envFrom"), errors);
     volumes::mounts(container, pod.volumes, errors);
     container.get("imagePullPolicy").must_be_one_of(errors, &PULL_POLICIES);
-    resources::of_container(&container.get("resources"), pod.claims, errors);
+    resources::validate_container(&container.get("resources"), pod.claims, errors);
     resize_policy(&container.get("resizePolicy"), pod.spec, errors);
     security::container(&container.get("securityContext"), pod.spec, errors);
 }
 
-fn ports(ports: &At<'_>, errors: &mut Errors) {
+fn ports(ports: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -150,23 +157,23 @@ fn ports(ports: &At<'_>, errors: &mut Errors) {
             if reasons.is_empty() && !seen.insert(name.text()) {
                 errors.push(name.duplicate());
             }
-            name.reasons(errors, reasons);
+            name.report_invalid(errors, reasons);
         }
         let (number, host) = (port.get("containerPort"), port.get("hostPort"));
         if number.number() == 0 {
             errors.push(number.required(""));
         } else {
-            number.reasons(errors, names::port_number(number.number()));
+            number.report_invalid(errors, names::port_number(number.number()));
         }
         if host.number() != 0 {
-            host.reasons(errors, names::port_number(host.number()));
+            host.report_invalid(errors, names::port_number(host.number()));
         }
         port.get("protocol").must_be_one_of(errors, &PROTOCOLS);
     }
 }
 
-/// Two containers of a pod cannot have one port of the node.
-fn host_ports<'a>(containers: impl Iterator<Item = At<'a>>, errors: &mut Errors) {
+/// Checks that no two containers use the same host port.
+fn host_ports<'a>(containers: impl Iterator<Item = FieldCursor<'a>>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for port in containers.flat_map(|container| container.get("ports").items().collect::<Vec<_>>()) {
         let host = port.get("hostPort");
@@ -185,15 +192,15 @@ fn host_ports<'a>(containers: impl Iterator<Item = At<'a>>, errors: &mut Errors)
 
 // ---- environment ----
 
-fn environment(variable: &At<'_>, errors: &mut Errors) {
+fn environment(variable: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (name, from) = (variable.get("name"), variable.get("valueFrom"));
     if name.require(errors) {
-        name.reasons(errors, names::env_name(name.text()));
+        name.report_invalid(errors, names::env_name(name.text()));
     }
     if !from.is_set() {
         return;
     }
-    let one = |name: &str| Some(from.get(name)).filter(At::is_set);
+    let one = |name: &str| Some(from.get(name)).filter(FieldCursor::is_set);
     let mut sources = 0;
     if let Some(field) = one("fieldRef") {
         sources += 1;
@@ -207,16 +214,16 @@ fn environment(variable: &At<'_>, errors: &mut Errors) {
         let Some(at) = one(kind) else { continue };
         sources += 1;
         let (name, key) = (at.get("name"), at.get("key"));
-        name.reasons(errors, names::dns_subdomain(name.text()));
+        name.report_invalid(errors, names::dns_subdomain(name.text()));
         if key.require(errors) {
-            key.reasons(errors, names::config_key(key.text()));
+            key.report_invalid(errors, names::config_key(key.text()));
         }
     }
     if let Some(file) = one("fileKeyRef") {
         sources += 1;
         file_key(&file, errors);
     }
-    let why = match sources {
+    let detail = match sources {
         0 => {
             "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`"
         }
@@ -224,41 +231,41 @@ fn environment(variable: &At<'_>, errors: &mut Errors) {
         1 => return,
         _ => "may not have more than one field specified at a time",
     };
-    errors.push(from.field.invalid("", why));
+    errors.push(from.field.invalid("", detail));
 }
 
-fn file_key(file: &At<'_>, errors: &mut Errors) {
+fn file_key(file: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (key, volume, path) = (file.get("key"), file.get("volumeName"), file.get("path"));
     if key.require(errors) {
-        key.reasons(errors, names::env_name(key.text()));
+        key.report_invalid(errors, names::env_name(key.text()));
     }
     if volume.require(errors) {
-        volume.reasons(errors, names::dns_label(volume.text()));
+        volume.report_invalid(errors, names::dns_label(volume.text()));
     }
     if path.require(errors) {
         super::volume_sources::no_back_steps(&path, errors);
     }
 }
 
-fn environment_from(list: &At<'_>, errors: &mut Errors) {
+fn environment_from(list: &FieldCursor<'_>, errors: &mut ErrorList) {
     for source in list.items() {
         let prefix = source.get("prefix");
         if !prefix.is_empty() {
-            prefix.reasons(errors, names::env_name(prefix.text()));
+            prefix.report_invalid(errors, names::env_name(prefix.text()));
         }
         let set = ["configMapRef", "secretRef"].map(|kind| source.get(kind));
         for name in set.iter().filter(|one| one.is_set()).map(|one| one.get("name")) {
             if name.require(errors) {
                 let rule = crate::strategy::NameRule::DnsSubdomain;
-                name.reasons(errors, names::check(rule, name.text(), true));
+                name.report_invalid(errors, names::check(rule, name.text(), true));
             }
         }
-        let why = match set.iter().filter(|one| one.is_set()).count() {
+        let detail = match set.iter().filter(|one| one.is_set()).count() {
             0 => "must specify one of: `configMapRef` or `secretRef`",
             1 => continue,
             _ => "may not have more than one field specified at a time",
         };
-        errors.push(list.field.invalid("", why));
+        errors.push(list.field.invalid("", detail));
     }
 }
 
@@ -274,8 +281,8 @@ const ENV_FIELDS: [&str; 9] = [
     "status.podIPs",
 ];
 
-/// Fields that a selector can name, though not every use of one takes them.
-const LABELS_OF_PODS: [&str; 6] = [
+/// Other pod fields that a field selector can name. Not every use of a selector supports them.
+const OTHER_POD_FIELDS: [&str; 6] = [
     "metadata.annotations",
     "metadata.labels",
     "spec.host",
@@ -284,7 +291,7 @@ const LABELS_OF_PODS: [&str; 6] = [
     "status.phase",
 ];
 
-pub(crate) fn field_ref(field: &At<'_>, supported: &[&str], errors: &mut Errors) {
+pub(crate) fn field_ref(field: &FieldCursor<'_>, supported: &[&str], errors: &mut ErrorList) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
     if !version.require(errors) || !path.require(errors) {
         return;
@@ -292,30 +299,32 @@ pub(crate) fn field_ref(field: &At<'_>, supported: &[&str], errors: &mut Errors)
     let text = path.text();
     let subscript =
         text.strip_suffix("']").and_then(|text| text.split_once("['")).filter(|(root, _)| !root.is_empty());
-    let why = match subscript {
+    let detail = match subscript {
         _ if version.text() != "v1" => format!("unsupported pod version: {}", version.text()),
         Some(("metadata.annotations", key)) => {
             let key = key.to_lowercase();
             let reasons = names::qualified_name(&key).into_iter();
-            errors.extend(reasons.map(|why| field.field.invalid(key.as_str(), why)));
+            errors.extend(reasons.map(|detail| field.field.invalid(key.as_str(), detail)));
             return;
         }
         Some(("metadata.labels", key)) => {
-            errors.extend(names::qualified_name(key).into_iter().map(|why| field.field.invalid(key, why)));
+            errors.extend(
+                names::qualified_name(key).into_iter().map(|detail| field.field.invalid(key, detail)),
+            );
             return;
         }
         Some(_) => format!("field label does not support subscript: {text}"),
         None if supported.contains(&text) => return,
-        None if ENV_FIELDS.contains(&text) || LABELS_OF_PODS.contains(&text) => {
+        None if ENV_FIELDS.contains(&text) || OTHER_POD_FIELDS.contains(&text) => {
             errors.push(path.unsupported(supported));
             return;
         }
         None => format!("field label not supported: {text}"),
     };
-    errors.push(path.invalid(format!("error converting fieldPath: {why}")));
+    errors.push(path.invalid(format!("error converting fieldPath: {detail}")));
 }
 
-pub(crate) fn resource_field(at: &At<'_>, needs_container: bool, errors: &mut Errors) {
+pub(crate) fn resource_field(at: &FieldCursor<'_>, needs_container: bool, errors: &mut ErrorList) {
     const KNOWN: [&str; 6] = [
         "limits.cpu",
         "limits.ephemeral-storage",
@@ -337,7 +346,7 @@ pub(crate) fn resource_field(at: &At<'_>, needs_container: bool, errors: &mut Er
         return;
     }
     let bytes = "1 1k 1M 1G 1T 1P 1E 1Ki 1Mi 1Gi 1Ti 1Pi 1Ei";
-    let (allowed, what) = match name.split_once('.').map(|(_, what)| what) {
+    let (allowed, resource_name) = match name.split_once('.').map(|(_, resource_name)| resource_name) {
         Some("cpu") => ("1m 1", "cpu"),
         Some("memory") => (bytes, "memory"),
         Some("ephemeral-storage") => (bytes, "local ephemeral storage"),
@@ -345,15 +354,15 @@ pub(crate) fn resource_field(at: &At<'_>, needs_container: bool, errors: &mut Er
         _ => return,
     };
     if !allowed.split(' ').any(|one| one == divisor.text()) {
-        let list = if what == "cpu" { "1m and 1".to_owned() } else { allowed.replace(' ', ", ") };
-        let why = format!("only divisor's values {list} are supported with the {what} resource");
-        errors.push(divisor.field.invalid(name, why));
+        let list = if resource_name == "cpu" { "1m and 1".to_owned() } else { allowed.replace(' ', ", ") };
+        let detail = format!("only divisor's values {list} are supported with the {resource_name} resource");
+        errors.push(divisor.field.invalid(name, detail));
     }
 }
 
 // ---- restarts and resizes ----
 
-fn restart_policy(container: &At<'_>, errors: &mut Errors) {
+fn restart_policy(container: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
     if policy.is_set() {
         policy.one_of(errors, &["Always", "Never", "OnFailure"]);
@@ -382,11 +391,12 @@ fn restart_policy(container: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Said of the list, but for what is there twice.
-fn resize_policy(list: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+/// Validates `resizePolicy`. As upstream, errors other than duplicates are reported on the list instead of
+/// the item.
+fn resize_policy(list: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
-    let of_list = |at: At<'_>, supported: &[&str], errors: &mut Errors| {
-        At::new(Some(at.value), list.field.clone()).must_be_one_of(errors, supported);
+    let of_list = |at: FieldCursor<'_>, supported: &[&str], errors: &mut ErrorList| {
+        FieldCursor::new(Some(at.value), list.field.clone()).must_be_one_of(errors, supported);
     };
     for policy in list.items() {
         let (resource, restarts) = (policy.get("resourceName"), policy.get("restartPolicy"));
@@ -397,8 +407,8 @@ fn resize_policy(list: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
         let text = restarts.text();
         of_list(restarts, &["NotRequired", "RestartContainer"], errors);
         if spec.get("restartPolicy").text() == "Never" && text != "NotRequired" {
-            let why = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
-            errors.push(list.field.invalid(text, why));
+            let detail = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
+            errors.push(list.field.invalid(text, detail));
         }
     }
 }

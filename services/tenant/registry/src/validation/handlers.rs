@@ -1,12 +1,15 @@
-//! Probes of containers and hooks of their lives: all of them say how to ask a container something.
+//! Validates container probes and lifecycle hooks, which share the same handler types.
+//!
+//! Upstream: `validateProbe`, `validateLifecycle` and `validateHandler` in
+//! `pkg/apis/core/validation/validation.go`.
 
 use serde_json::Value;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::names;
 
-/// `spec` is the pod's, which says how long a hook may take.
-pub(crate) fn lifecycle(container: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+/// Validates lifecycle hooks. `spec` is the pod's spec, whose grace period limits a sleep hook.
+pub(crate) fn lifecycle(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let lifecycle = container.get("lifecycle");
     for hook in ["postStart", "preStop"].map(|name| lifecycle.get(name)) {
         if hook.is_set() {
@@ -15,7 +18,7 @@ pub(crate) fn lifecycle(container: &At<'_>, spec: &At<'_>, errors: &mut Errors) 
     }
 }
 
-pub(crate) fn probes(container: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+pub(crate) fn probes(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let probe = container.get(name);
         if !probe.is_set() {
@@ -39,8 +42,8 @@ pub(crate) fn probes(container: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The first of `kinds` counts, the others are too many.
-fn handler(handler: &At<'_>, kinds: &[&str], spec: &At<'_>, errors: &mut Errors) {
+/// Validates the first of `kinds` that is set and forbids any others.
+fn handler(handler: &FieldCursor<'_>, kinds: &[&str], spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut set = kinds.iter().map(|kind| (*kind, handler.get(kind))).filter(|(_, at)| at.is_set());
     let Some((kind, at)) = set.next() else {
         errors.push(handler.required("must specify a handler type"));
@@ -55,9 +58,9 @@ fn handler(handler: &At<'_>, kinds: &[&str], spec: &At<'_>, errors: &mut Errors)
             let (seconds, grace) =
                 (at.get("seconds").number(), spec.get("terminationGracePeriodSeconds").int());
             if let Some(grace) = grace.filter(|grace| seconds < 0 || seconds > *grace) {
-                let why =
+                let detail =
                     format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
-                errors.push(at.field.invalid(seconds, why));
+                errors.push(at.field.invalid(seconds, detail));
             }
         }
         _ => port_or_name(&at.get("port"), errors),
@@ -65,7 +68,7 @@ fn handler(handler: &At<'_>, kinds: &[&str], spec: &At<'_>, errors: &mut Errors)
     errors.extend(set.map(|(_, at)| at.forbidden("may not specify more than 1 handler type")));
 }
 
-fn http_get(at: &At<'_>, errors: &mut Errors) {
+fn http_get(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     at.get("path").require(errors);
     port_or_name(&at.get("port"), errors);
     at.get("scheme").one_of(errors, &["HTTP", "HTTPS"]);
@@ -78,12 +81,12 @@ fn http_get(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn port_or_name(port: &At<'_>, errors: &mut Errors) {
+pub(crate) fn port_or_name(port: &FieldCursor<'_>, errors: &mut ErrorList) {
     match port.value {
-        Value::String(name) => port.reasons(errors, names::port_name(name)),
+        Value::String(name) => port.report_invalid(errors, names::port_name(name)),
         _ => {
             let reasons = names::port_number(port.number()).into_iter();
-            errors.extend(reasons.map(|why| port.invalid_number(why)));
+            errors.extend(reasons.map(|detail| port.invalid_number(detail)));
         }
     }
 }

@@ -1,9 +1,11 @@
-//! When a Job fails or succeeds by its own policies, and the limits of indexed jobs. Rules as in upstream's
-//! `pkg/apis/batch/validation`; the rest of a Job's spec is in `kinds::batch`.
+//! Validates a Job's failure and success policies and the limits of indexed Jobs. The rest of the spec is in
+//! `kinds::batch`.
+//!
+//! Upstream: `pkg/apis/batch/validation/validation.go`.
 
 use std::collections::HashSet;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::names;
 
 const MAX_FAILURE_RULES: usize = 20;
@@ -12,16 +14,17 @@ const MAX_CONDITIONS: usize = 20;
 const MAX_SUCCESS_RULES: usize = 20;
 const MAX_INDEXES_BYTES: usize = 64 << 10;
 const MAX_MANAGER_BYTES: usize = 63;
-/// Above this an indexed job with limits per index keeps within the smaller limits below.
-const MANY_COMPLETIONS: i64 = 100_000;
+/// Above this many completions, an indexed Job with a per-index backoff limit must stay within
+/// `MAX_WITH_HIGH_COMPLETIONS`.
+const HIGH_COMPLETIONS: i64 = 100_000;
 const MAX_FAILED_INDEXES: i64 = 100_000;
-const MAX_OF_MANY: i64 = 10_000;
+const MAX_WITH_HIGH_COMPLETIONS: i64 = 10_000;
 
-/// `spec` is a Job's.
-pub(crate) fn policies(spec: &At<'_>, errors: &mut Errors) {
+/// Validates the policies in a Job's `spec`.
+pub(crate) fn policies(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let indexed = spec.get("completionMode").text() == "Indexed";
-    let most = spec.get("maxFailedIndexes");
-    if most.is_set() && !spec.get("backoffLimitPerIndex").is_set() {
+    let max = spec.get("maxFailedIndexes");
+    if max.is_set() && !spec.get("backoffLimitPerIndex").is_set() {
         errors.push(spec.get("backoffLimitPerIndex").required("when maxFailedIndexes is specified"));
     }
     let manager = spec.get("managedBy");
@@ -51,30 +54,29 @@ pub(crate) fn policies(spec: &At<'_>, errors: &mut Errors) {
     replacement.one_of(errors, allowed);
 }
 
-fn indexes(spec: &At<'_>, errors: &mut Errors) {
-    let (most, parallelism) = (spec.get("maxFailedIndexes"), spec.get("parallelism"));
+fn indexes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let (max, parallelism) = (spec.get("maxFailedIndexes"), spec.get("parallelism"));
     let Some(completions) = spec.get("completions").int() else { return };
-    if most.int().is_some_and(|most| most > completions) {
-        errors.push(most.invalid("must be less than or equal to completions"));
+    if max.int().is_some_and(|max| max > completions) {
+        errors.push(max.invalid("must be less than or equal to completions"));
     }
-    if most.int().is_some_and(|most| most > MAX_FAILED_INDEXES) {
-        errors.push(most.invalid(format!("must be less than or equal to {MAX_FAILED_INDEXES}")));
+    if max.int().is_some_and(|max| max > MAX_FAILED_INDEXES) {
+        errors.push(max.invalid(format!("must be less than or equal to {MAX_FAILED_INDEXES}")));
     }
-    if completions <= MANY_COMPLETIONS || !spec.get("backoffLimitPerIndex").is_set() {
+    if completions <= HIGH_COMPLETIONS || !spec.get("backoffLimitPerIndex").is_set() {
         return;
     }
-    if !most.is_set() {
-        errors
-            .push(most.required(&format!("must be specified when completions is above {MANY_COMPLETIONS}")));
+    if !max.is_set() {
+        errors.push(max.required(&format!("must be specified when completions is above {HIGH_COMPLETIONS}")));
     }
-    for at in [parallelism, most] {
-        if at.int().is_some_and(|count| count > MAX_OF_MANY) {
-            errors.push(at.invalid(format!("must be less than or equal to {MAX_OF_MANY} when completions are above {MANY_COMPLETIONS} and used with backoff limit per index")));
+    for at in [parallelism, max] {
+        if at.int().is_some_and(|count| count > MAX_WITH_HIGH_COMPLETIONS) {
+            errors.push(at.invalid(format!("must be less than or equal to {MAX_WITH_HIGH_COMPLETIONS} when completions are above {HIGH_COMPLETIONS} and used with backoff limit per index")));
         }
     }
 }
 
-fn failure_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
+fn failure_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut ErrorList) {
     let rules = policy.get("rules");
     if rules.len() > MAX_FAILURE_RULES {
         errors.push(rules.field.too_many(rules.len(), MAX_FAILURE_RULES));
@@ -105,7 +107,7 @@ fn failure_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
         }
         for condition in conditions.items() {
             let kind = condition.get("type");
-            kind.reasons(errors, names::qualified_name(kind.text()));
+            kind.report_invalid(errors, names::qualified_name(kind.text()));
             let status = condition.get("status");
             if status.is_empty() {
                 errors.push(status.required("valid values: [\"False\" \"True\" \"Unknown\"]"));
@@ -114,19 +116,21 @@ fn failure_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
             }
         }
         match (codes.is_set(), !conditions.is_empty()) {
-            (true, true) => errors.push(
-                rule.field
-                    .invalid_unshown("specifying both OnExitCodes and OnPodConditions is not supported"),
-            ),
+            (true, true) => {
+                errors.push(rule.field.invalid_without_value(
+                    "specifying both OnExitCodes and OnPodConditions is not supported",
+                ))
+            }
             (false, false) => errors.push(
-                rule.field.invalid_unshown("specifying one of OnExitCodes and OnPodConditions is required"),
+                rule.field
+                    .invalid_without_value("specifying one of OnExitCodes and OnPodConditions is required"),
             ),
             _ => {}
         }
     }
 }
 
-fn exit_codes(codes: &At<'_>, containers: &HashSet<&str>, errors: &mut Errors) {
+fn exit_codes(codes: &FieldCursor<'_>, containers: &HashSet<&str>, errors: &mut ErrorList) {
     let operator = codes.get("operator");
     if operator.is_empty() {
         errors.push(operator.required("valid values: [\"In\" \"NotIn\"]"));
@@ -162,7 +166,7 @@ fn exit_codes(codes: &At<'_>, containers: &HashSet<&str>, errors: &mut Errors) {
     }
 }
 
-fn success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
+fn success_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut ErrorList) {
     let completions = spec.get("completions").int().unwrap_or(0);
     let rules = policy.get("rules");
     if rules.is_empty() {
@@ -185,8 +189,8 @@ fn success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
             }
             match count_indexes(indexes.text(), completions) {
                 Ok(counted) => total = counted,
-                Err(why) => {
-                    errors.push(indexes.invalid(format!("error parsing succeededIndexes: {why}")));
+                Err(detail) => {
+                    errors.push(indexes.invalid(format!("error parsing succeededIndexes: {detail}")));
                 }
             }
         }
@@ -203,7 +207,7 @@ fn success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// How many indexes a list like `1,3-5` names: rising, and each below `completions`.
+/// Counts the indexes in a list such as `1,3-5`. They must be increasing and below `completions`.
 pub(crate) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let mut last: Option<i64> = None;
     let mut total = 0;
@@ -218,7 +222,7 @@ pub(crate) fn count_indexes(text: &str, completions: i64) -> Result<i64, String>
     Ok(total)
 }
 
-/// The parts of such a list, first and last index each.
+/// Parses an index list into intervals of first and last index.
 pub(crate) fn intervals(text: &str, completions: i64) -> impl Iterator<Item = Result<(i64, i64), String>> {
     let number = move |text: &str| {
         let number = text.parse::<i64>();

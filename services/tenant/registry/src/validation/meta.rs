@@ -1,41 +1,46 @@
-//! `metadata`, for all kinds alike.
+//! Validates `metadata`, which all kinds share.
+//!
+//! Upstream: `apimachinery/pkg/api/validation/objectmeta.go`.
 
 use std::collections::HashSet;
 
-use api_machinery::{Document, Field, FieldError, go, shown};
+use api_machinery::{Document, FieldError, FieldPath, go, truncate_value};
 use serde_json::{Map, Value};
 
 use super::names;
 use crate::strategy::Strategy;
 
-/// All annotations of an object together.
+/// Upstream's limit on the total size of an object's annotations.
 const MAX_ANNOTATION_BYTES: usize = 256 << 10;
 
-/// Finalizers that need no domain in front.
+/// Finalizers that need no domain prefix.
 const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
 pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy) -> Vec<FieldError> {
-    let rule = strategy.names();
-    let meta = Field::new("metadata");
+    let rule = strategy.name_rule();
+    let meta = FieldPath::new("metadata");
     let mut errors = Vec::new();
     let generate_name = new.generate_name();
     if !generate_name.is_empty() {
         let reasons = names::check(rule, generate_name, true);
-        errors.extend(reasons.into_iter().map(|why| meta.child("generateName").invalid(generate_name, why)));
+        errors.extend(
+            reasons.into_iter().map(|detail| meta.child("generateName").invalid(generate_name, detail)),
+        );
     }
     if new.name().is_empty() {
         errors.push(meta.child("name").required("name or generateName is required"));
     } else {
         let reasons = names::check(rule, new.name(), false);
-        errors.extend(reasons.into_iter().map(|why| meta.child("name").invalid(new.name(), why)));
+        errors.extend(reasons.into_iter().map(|detail| meta.child("name").invalid(new.name(), detail)));
     }
     if namespaced {
         if new.namespace().is_empty() {
             errors.push(meta.child("namespace").required(""));
         } else {
             let reasons = names::dns_label(new.namespace());
-            errors
-                .extend(reasons.into_iter().map(|why| meta.child("namespace").invalid(new.namespace(), why)));
+            errors.extend(
+                reasons.into_iter().map(|detail| meta.child("namespace").invalid(new.namespace(), detail)),
+            );
         }
     } else if !new.namespace().is_empty() {
         errors.push(meta.child("namespace").forbidden("not allowed on this type"));
@@ -46,13 +51,13 @@ pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy
     errors.extend(labels(new.get("metadata.labels"), &meta.child("labels")));
     errors.extend(annotations(new.get("metadata.annotations"), &meta.child("annotations")));
     errors.extend(owners(new, &meta.child("ownerReferences")));
-    errors.extend(finalizers(new, &meta.child("finalizers"), strategy.takes_any_finalizer()));
+    errors.extend(finalizers(new, &meta.child("finalizers"), strategy.allow_unqualified_finalizers()));
     errors
 }
 
-/// Whether it is still the same object.
+/// Checks that an update does not change the name, namespace or UID.
 pub(crate) fn validate_identity(new: &Document, old: &Document) -> Vec<FieldError> {
-    let meta = Field::new("metadata");
+    let meta = FieldPath::new("metadata");
     let mut errors = Vec::new();
     for (path, name) in
         [("metadata.name", "name"), ("metadata.namespace", "namespace"), ("metadata.uid", "uid")]
@@ -65,25 +70,29 @@ pub(crate) fn validate_identity(new: &Document, old: &Document) -> Vec<FieldErro
     errors
 }
 
-/// An object is deleted by a DELETE, not by an update that says so. What an update leaves out stays.
+/// Rejects an update that sets the deletion timestamp or changes the grace period, which only DELETE may do.
+/// Omitted fields keep their values.
 pub(crate) fn validate_deletion(new: &Document, old: &Document) -> Vec<FieldError> {
-    let said = |name: &str| new.metadata()?.get(name).filter(|value| !value.is_null());
+    let submitted = |name: &str| new.metadata()?.get(name).filter(|value| !value.is_null());
     let before = |name: &str| old.metadata().and_then(|metadata| metadata.get(name));
-    let meta = Field::new("metadata");
+    let meta = FieldPath::new("metadata");
     let mut errors = Vec::new();
-    if let Some(time) = said("deletionTimestamp").filter(|_| !old.is_deleting()) {
+    if let Some(time) = submitted("deletionTimestamp").filter(|_| !old.is_deleting()) {
         errors.push(meta.child("deletionTimestamp").invalid(time.clone(), IMMUTABLE));
     }
-    let seconds = said("deletionGracePeriodSeconds");
-    if let Some(seconds) = seconds.filter(|said| Some(*said) != before("deletionGracePeriodSeconds")) {
+    let seconds = submitted("deletionGracePeriodSeconds");
+    if let Some(seconds) =
+        seconds.filter(|submitted| Some(*submitted) != before("deletionGracePeriodSeconds"))
+    {
         errors.push(meta.child("deletionGracePeriodSeconds").invalid(seconds.clone(), IMMUTABLE));
     }
     errors
 }
 
-/// Beyond [`validate`], what an update may not do. System fields were carried over before.
+/// Runs the checks that apply to updates in addition to [`validate`]. The server-managed fields were already
+/// copied from `old`.
 pub(crate) fn validate_update(new: &Document, old: &Document) -> Vec<FieldError> {
-    let meta = Field::new("metadata");
+    let meta = FieldPath::new("metadata");
     let mut errors = Vec::new();
     if new.generation() < old.generation() {
         errors.push(meta.child("generation").invalid(new.generation(), "must not be decremented"));
@@ -109,23 +118,24 @@ pub(crate) fn validate_update(new: &Document, old: &Document) -> Vec<FieldError>
 
 pub(crate) const IMMUTABLE: &str = "field is immutable";
 
-pub(crate) fn labels(value: Option<&Value>, field: &Field) -> Vec<FieldError> {
+pub(crate) fn labels(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (key, value) in members(value) {
-        errors.extend(names::qualified_name(key).into_iter().map(|why| field.invalid(key.as_str(), why)));
+        errors
+            .extend(names::qualified_name(key).into_iter().map(|detail| field.invalid(key.as_str(), detail)));
         let value = value.as_str().unwrap_or_default();
-        errors.extend(names::label_value(value).into_iter().map(|why| field.invalid(value, why)));
+        errors.extend(names::label_value(value).into_iter().map(|detail| field.invalid(value, detail)));
     }
     errors
 }
 
-pub(crate) fn annotations(value: Option<&Value>, field: &Field) -> Vec<FieldError> {
+pub(crate) fn annotations(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut bytes = 0;
     for (key, value) in members(value) {
-        // Case does not matter here: old annotations have capitals in their domain.
+        // Ignore case, because old annotations have capital letters in their domain.
         let reasons = names::qualified_name(&key.to_lowercase());
-        errors.extend(reasons.into_iter().map(|why| field.invalid(key.as_str(), why)));
+        errors.extend(reasons.into_iter().map(|detail| field.invalid(key.as_str(), detail)));
         bytes += key.len() + value.as_str().map_or(0, str::len);
     }
     if bytes > MAX_ANNOTATION_BYTES {
@@ -134,11 +144,11 @@ pub(crate) fn annotations(value: Option<&Value>, field: &Field) -> Vec<FieldErro
     errors
 }
 
-fn owners(new: &Document, field: &Field) -> Vec<FieldError> {
+fn owners(new: &Document, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut controller: Option<String> = None;
     let all = new.get_array("metadata.ownerReferences");
-    // Upstream doesn't say which of them it is.
+    // Upstream's errors do not include the index of the owner reference.
     for owner in all {
         let text = |name: &str| owner.get(name).and_then(Value::as_str).unwrap_or_default();
         let group_version = text("apiVersion");
@@ -156,18 +166,18 @@ fn owners(new: &Document, field: &Field) -> Vec<FieldError> {
             }
         }
         if (group, version, text("kind")) == ("", "v1", "Event") {
-            let why = "/v1, Kind=Event is disallowed from being an owner";
-            errors.push(field.invalid_as(shown_owner(owner), why));
+            let detail = "/v1, Kind=Event is disallowed from being an owner";
+            errors.push(field.invalid_formatted(format_owner(owner), detail));
         }
         if owner.get("controller").and_then(Value::as_bool) == Some(true) {
             let this = format!("{}/{}", text("kind"), text("name"));
             match &controller {
                 Some(first) => {
-                    let shown: Vec<String> = all.iter().take(SHOWN_OWNERS).map(shown_owner).collect();
-                    let why = format!(
+                    let shown: Vec<String> = all.iter().take(MAX_OWNERS_IN_ERROR).map(format_owner).collect();
+                    let detail = format!(
                         "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
                     );
-                    errors.push(field.invalid_as(format!("[{}]", shown.join(",")), why));
+                    errors.push(field.invalid_formatted(format!("[{}]", shown.join(",")), detail));
                 }
                 None => controller = Some(this),
             }
@@ -176,11 +186,12 @@ fn owners(new: &Document, field: &Field) -> Vec<FieldError> {
     errors
 }
 
-/// Owners that one error shows. An object of nothing else has thousands, and as many errors.
-const SHOWN_OWNERS: usize = 16;
+/// Maximum number of owner references in one error. An object can have thousands of them, each causing an
+/// error.
+const MAX_OWNERS_IN_ERROR: usize = 16;
 
-/// As Go writes it: members in the order of its struct.
-fn shown_owner(owner: &Value) -> String {
+/// Formats an owner reference as Go does, with the fields in struct order.
+fn format_owner(owner: &Value) -> String {
     let text = |name: &str| Some(owner.get(name).cloned().unwrap_or_else(|| "".into()));
     let members = [
         ("apiVersion", text("apiVersion")),
@@ -190,17 +201,18 @@ fn shown_owner(owner: &Value) -> String {
         ("controller", owner.get("controller").cloned()),
         ("blockOwnerDeletion", owner.get("blockOwnerDeletion").cloned()),
     ];
-    let members =
-        members.iter().filter_map(|(name, value)| Some(format!("\"{name}\":{}", shown(value.as_ref()?))));
-    go::json(&format!("{{{}}}", members.collect::<Vec<_>>().join(",")))
+    let members = members
+        .iter()
+        .filter_map(|(name, value)| Some(format!("\"{name}\":{}", truncate_value(value.as_ref()?))));
+    go::escape_json(&format!("{{{}}}", members.collect::<Vec<_>>().join(",")))
 }
 
-fn finalizers(new: &Document, field: &Field, any: bool) -> Vec<FieldError> {
+fn finalizers(new: &Document, field: &FieldPath, any: bool) -> Vec<FieldError> {
     let all = new.finalizers();
     let mut errors: Vec<FieldError> = all.iter().flat_map(|name| qualified(name, field)).collect();
     if all.contains(&"orphan") && all.contains(&"foregroundDeletion") {
-        let why = "finalizer orphan and foregroundDeletion cannot be both set";
-        errors.push(field.invalid(shown(&all.clone().into()), why));
+        let detail = "finalizer orphan and foregroundDeletion cannot be both set";
+        errors.push(field.invalid(truncate_value(&all.clone().into()), detail));
     }
     if !any {
         errors.extend(all.iter().enumerate().filter_map(|(at, name)| standard(name, &field.index(at))));
@@ -208,30 +220,30 @@ fn finalizers(new: &Document, field: &Field, any: bool) -> Vec<FieldError> {
     errors
 }
 
-pub(crate) fn finalizer_name(name: &str, field: &Field) -> Vec<FieldError> {
+pub(crate) fn finalizer_name(name: &str, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = qualified(name, field);
     errors.extend(standard(name, field));
     errors
 }
 
-fn qualified(name: &str, field: &Field) -> Vec<FieldError> {
-    names::qualified_name(name).into_iter().map(|why| field.invalid(name, why)).collect()
+fn qualified(name: &str, field: &FieldPath) -> Vec<FieldError> {
+    names::qualified_name(name).into_iter().map(|detail| field.invalid(name, detail)).collect()
 }
 
-fn standard(name: &str, field: &Field) -> Option<FieldError> {
-    let fine = name.contains('/') || STANDARD_FINALIZERS.contains(&name);
-    (!fine)
+fn standard(name: &str, field: &FieldPath) -> Option<FieldError> {
+    let valid = name.contains('/') || STANDARD_FINALIZERS.contains(&name);
+    (!valid)
         .then(|| field.invalid(name, "name is neither a standard finalizer name nor is it fully qualified"))
 }
 
-/// What is said of a finalizer's name where names without a domain are allowed.
+/// Returns the warning for a finalizer without a domain, for kinds that allow one.
 pub(crate) fn finalizer_warning(name: &str) -> Option<String> {
     if name.contains('/') || STANDARD_FINALIZERS.contains(&name) {
         return None;
     }
-    let what = if name.contains('.') { "name including a path (/)" } else { "name" };
+    let expected_form = if name.contains('.') { "name including a path (/)" } else { "name" };
     Some(format!(
-        "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer {what} to avoid accidental conflicts with other finalizer writers"
+        "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer {expected_form} to avoid accidental conflicts with other finalizer writers"
     ))
 }
 
@@ -239,9 +251,9 @@ fn members(value: Option<&Value>) -> impl Iterator<Item = (&String, &Value)> {
     value.and_then(Value::as_object).into_iter().flat_map(Map::iter)
 }
 
-/// `new` and `old` must be equal; the error carries the new value, as upstream's `ValidateImmutableField`.
-pub(crate) fn immutable(new: Option<&Value>, old: Option<&Value>, field: &Field) -> Option<FieldError> {
+/// Returns an error with the new value if `new` differs from `old`, like upstream's `ValidateImmutableField`.
+pub(crate) fn immutable(new: Option<&Value>, old: Option<&Value>, field: &FieldPath) -> Option<FieldError> {
     let null = Value::Null;
     let (new, old) = (new.unwrap_or(&null), old.unwrap_or(&null));
-    (new != old).then(|| field.invalid(shown(new), IMMUTABLE))
+    (new != old).then(|| field.invalid(truncate_value(new), IMMUTABLE))
 }

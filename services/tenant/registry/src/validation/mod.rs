@@ -1,11 +1,13 @@
-//! Checks that several kinds share, worded as upstream words them.
+//! Validation shared by several kinds. The messages are copied from upstream and must not be reworded.
+//!
+//! Upstream: mostly `pkg/apis/core/validation/validation.go`. Each module names its own source.
 
 pub(crate) mod addresses;
 pub(crate) mod annotations;
-pub(crate) mod at;
 pub(crate) mod conditions;
 pub(crate) mod containers;
-pub(crate) mod difference;
+pub(crate) mod cursor;
+pub(crate) mod diff;
 mod handlers;
 pub(crate) mod job;
 pub(crate) mod job_status;

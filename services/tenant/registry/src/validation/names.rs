@@ -1,8 +1,10 @@
-//! What names of objects and of what is in them may look like; what every kind's metadata needs is
-//! `api_machinery::validation`'s. Each check gives the reasons against, in upstream's words; none means fine.
+//! Validates the names of objects, keys and ports. Each check returns upstream's error messages, and an empty
+//! list means valid. The checks that all metadata needs are in `api_machinery::validation`.
+//!
+//! Upstream: `apimachinery/pkg/util/validation/validation.go`.
 
 use super::addresses;
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use crate::strategy::NameRule;
 
 const CONFIG_KEY: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
@@ -10,13 +12,14 @@ const ENV_NAME: &str =
     "a valid environment variable name must consist only of printable ASCII characters other than '='";
 
 pub(crate) use api_machinery::validation::{
-    Reasons, dns_1035_label, dns_label, dns_subdomain, is_dns_subdomain, label_value, path_segment,
+    Violations, dns_1035_label, dns_label, dns_subdomain, is_dns_subdomain, label_value, path_segment,
     qualified_name, too_long,
 };
 
-/// `prefix` is a `generateName`: checked as the beginning of a name, since a suffix follows.
-pub(crate) fn check(rule: NameRule, name: &str, prefix: bool) -> Reasons {
-    // What a suffix may follow, it may also end in; upstream swaps a trailing dash the same way.
+/// Validates a name against `rule`. If `prefix` is set, the name is a `generateName` and a suffix will
+/// follow.
+pub(crate) fn check(rule: NameRule, name: &str, prefix: bool) -> Violations {
+    // A prefix may end in a dash. Replace it with a letter before checking, as upstream does.
     let swapped;
     let name = if prefix && name.ends_with('-') {
         swapped = format!("{}a", &name[..name.len() - 1]);
@@ -32,8 +35,8 @@ pub(crate) fn check(rule: NameRule, name: &str, prefix: bool) -> Reasons {
     }
 }
 
-/// Keys of ConfigMaps and Secrets: also names of files.
-pub(crate) fn config_key(key: &str) -> Reasons {
+/// Validates a ConfigMap or Secret key, which is also used as a file name.
+pub(crate) fn config_key(key: &str) -> Violations {
     let mut reasons = Vec::new();
     if key.len() > 253 {
         reasons.push(too_long(253));
@@ -51,13 +54,13 @@ pub(crate) fn config_key(key: &str) -> Reasons {
     reasons
 }
 
-pub(crate) fn env_name(name: &str) -> Reasons {
+pub(crate) fn env_name(name: &str) -> Violations {
     let printable = |b: u8| (0x20..0x7f).contains(&b) && b != b'=';
     if !name.is_empty() && name.bytes().all(printable) { Vec::new() } else { vec![ENV_NAME.to_owned()] }
 }
 
-/// Names of ports: at most 15 lower-case letters, digits and dashes, with a letter among them.
-pub(crate) fn port_name(name: &str) -> Reasons {
+/// Validates a port name: at most 15 lowercase letters, digits and dashes, with at least one letter.
+pub(crate) fn port_name(name: &str) -> Violations {
     let mut reasons = Vec::new();
     if name.len() > 15 {
         reasons.push(too_long(15));
@@ -78,7 +81,7 @@ pub(crate) fn port_name(name: &str) -> Reasons {
     reasons
 }
 
-pub(crate) fn port_number(port: i64) -> Reasons {
+pub(crate) fn port_number(port: i64) -> Violations {
     if (1..=65535).contains(&port) {
         Vec::new()
     } else {
@@ -86,8 +89,8 @@ pub(crate) fn port_number(port: i64) -> Reasons {
     }
 }
 
-/// `example.com/path`: names of controllers.
-pub(crate) fn domain_prefixed_path(at: &At<'_>, errors: &mut Errors) {
+/// Validates a name of the form `example.com/path`, as used for controllers.
+pub(crate) fn domain_prefixed_path(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     const PATH: &str = "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
     if !at.require(errors) {
         return;
@@ -97,9 +100,9 @@ pub(crate) fn domain_prefixed_path(at: &At<'_>, errors: &mut Errors) {
         errors.push(at.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")"));
         return;
     };
-    errors.extend(dns_subdomain(host).into_iter().map(|why| at.field.invalid(host, why)));
-    let fine = |b: u8| b.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&b);
-    if !path.bytes().all(fine) {
+    errors.extend(dns_subdomain(host).into_iter().map(|detail| at.field.invalid(host, detail)));
+    let valid = |b: u8| b.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&b);
+    if !path.bytes().all(valid) {
         errors.push(at.field.invalid(path, PATH));
     }
 }
@@ -109,9 +112,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_what_the_rule_says() {
+    fn names_are_checked_against_their_rule() {
         let long_label = "a".repeat(64);
-        for (rule, name, prefix, fine) in [
+        for (rule, name, prefix, valid) in [
             (NameRule::DnsSubdomain, "a.b-c.d", false, true),
             (NameRule::DnsSubdomain, "A", false, false),
             (NameRule::DnsSubdomain, "a..b", false, false),
@@ -125,7 +128,7 @@ mod tests {
             (NameRule::PathSegment, "a/b", false, false),
             (NameRule::PathSegment, "..", false, false),
         ] {
-            assert_eq!(check(rule, name, prefix).is_empty(), fine, "{rule:?} {name:?}");
+            assert_eq!(check(rule, name, prefix).is_empty(), valid, "{rule:?} {name:?}");
         }
     }
 }

@@ -1,66 +1,70 @@
-//! A pod's spec, in a pod or in a template; its parts are in files of their own. What is only worth a remark is
-//! in `pod_warnings`, what may change later in `pod_update`.
+//! Validates the spec of a pod or pod template. Its parts have their own modules. Warnings are in
+//! `pod_warnings`, and update rules in `pod_update`.
+//!
+//! Upstream: `ValidatePodSpec` in `pkg/apis/core/validation/validation.go`.
 
 use std::collections::{BTreeSet, HashSet};
 
 use api_machinery::Document;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::{addresses, annotations, containers, meta, names, resources, scheduling, security, volumes};
 
 const MAX_NAMESERVERS: usize = 3;
 const MAX_SEARCHES: usize = 32;
-/// All search domains with a space between them.
+/// Maximum length of all search domains, joined with spaces.
 const MAX_SEARCH_BYTES: usize = 2048;
 const MAX_HOSTNAME: usize = 64;
-/// Service records' domains have underscores in them.
+/// The error for search domains, which may contain underscores because SRV records do.
 const UNDERSCORES: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*')";
 
-/// Whose spec it is. Some rules are for pods only, so that old templates stay valid.
+/// The object that a pod spec belongs to. Some rules apply only to pods, so that old templates stay valid.
 #[derive(Clone, Copy)]
-pub(crate) enum Of<'a> {
+pub(crate) enum SpecOwner<'a> {
     Pod(&'a Document),
     Template,
 }
 
-impl<'a> Of<'a> {
-    /// Empty where pods are yet to be named.
+impl<'a> SpecOwner<'a> {
+    /// Returns the pod's name, or an empty string for a template.
     pub(crate) fn pod_name(self) -> &'a str {
         match self {
-            Of::Pod(pod) => pod.name(),
-            Of::Template => "",
+            SpecOwner::Pod(pod) => pod.name(),
+            SpecOwner::Template => "",
         }
     }
 }
 
-/// A pod, whenever it is written.
-pub(crate) fn pod(pod: &Document, errors: &mut Errors) {
-    let spec = At::top(pod, "spec");
-    annotations::validate(&At::top(pod, "metadata"), &spec, errors);
-    self::spec(&spec, Of::Pod(pod), errors);
+/// Runs the checks that apply to every write of a pod.
+pub(crate) fn pod(pod: &Document, errors: &mut ErrorList) {
+    let spec = FieldCursor::top(pod, "spec");
+    annotations::validate(&FieldCursor::top(pod, "metadata"), &spec, errors);
+    self::spec(&spec, SpecOwner::Pod(pod), errors);
     if spec.get("serviceAccountName").is_empty() {
         for volume in spec.get("volumes").items() {
             for source in volume.get("projected").get("sources").items() {
-                let why = "must not be specified when serviceAccountName is not set";
-                source.get("serviceAccountToken").forbid(errors, why);
+                let detail = "must not be specified when serviceAccountName is not set";
+                source.get("serviceAccountToken").forbid(errors, detail);
             }
         }
     }
     for list in ["containers", "initContainers"] {
-        spec.get(list).items().for_each(|container| containers::image_is_trimmed(&container, errors));
+        spec.get(list)
+            .items()
+            .for_each(|container| containers::validate_image_whitespace(&container, errors));
     }
 }
 
-/// `spec.template`: metadata and spec.
-pub(crate) fn template(template: &At<'_>, errors: &mut Errors) {
+/// Validates the metadata and spec of a pod template.
+pub(crate) fn template(template: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (metadata, spec) = (template.get("metadata"), template.get("spec"));
-    // Upstream leaves the metadata out of these paths.
-    let (labels, notes) = (template.field.child("labels"), template.field.child("annotations"));
+    // Upstream omits `metadata` from these paths.
+    let (labels, annotations_field) = (template.field.child("labels"), template.field.child("annotations"));
     errors.extend(meta::labels(Some(metadata.get("labels").value), &labels));
-    errors.extend(meta::annotations(Some(metadata.get("annotations").value), &notes));
-    let metadata = At::new(Some(metadata.value), template.field.clone());
+    errors.extend(meta::annotations(Some(metadata.get("annotations").value), &annotations_field));
+    let metadata = FieldCursor::new(Some(metadata.value), template.field.clone());
     annotations::validate(&metadata, &spec, errors);
-    self::spec(&spec, Of::Template, errors);
+    self::spec(&spec, SpecOwner::Template, errors);
     annotations::match_fields(&metadata, &spec, errors);
     let ephemeral = spec.get("ephemeralContainers");
     if !ephemeral.is_empty() {
@@ -68,12 +72,12 @@ pub(crate) fn template(template: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn spec(spec: &At<'_>, of: Of<'_>, errors: &mut Errors) {
-    let volumes = volumes::validate(&spec.get("volumes"), of, errors);
+pub(crate) fn spec(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
+    let volumes = volumes::validate(&spec.get("volumes"), owner, errors);
     let claims = resource_claims(&spec.get("resourceClaims"), errors);
-    containers::validate(&containers::Pod { spec, volumes: &volumes, claims: &claims }, errors);
-    resources::of_pod(spec, errors);
-    host_network_ports(spec, of, errors);
+    containers::validate(&containers::PodScope { spec, volumes: &volumes, claims: &claims }, errors);
+    resources::validate_pod(spec, errors);
+    host_network_ports(spec, owner, errors);
     spec.get("restartPolicy").must_be_one_of(errors, &["Always", "OnFailure", "Never"]);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     spec.get("dnsPolicy").must_be_one_of(errors, &policies);
@@ -81,7 +85,7 @@ pub(crate) fn spec(spec: &At<'_>, of: Of<'_>, errors: &mut Errors) {
     security::pod(spec, errors);
     dns_config(spec, errors);
     for kind in spec.get("readinessGates").items().map(|gate| gate.get("conditionType")) {
-        kind.reasons(errors, names::qualified_name(kind.text()));
+        kind.report_invalid(errors, names::qualified_name(kind.text()));
     }
     scheduling_gates(&spec.get("schedulingGates"), errors);
     scheduling::validate(spec, errors);
@@ -97,12 +101,12 @@ pub(crate) fn spec(spec: &At<'_>, of: Of<'_>, errors: &mut Errors) {
     ] {
         let at = spec.get(name);
         if !at.is_empty() {
-            at.reasons(errors, check(at.text()));
+            at.report_invalid(errors, check(at.text()));
         }
     }
     let runtime = spec.get("runtimeClassName");
     if runtime.is_set() {
-        runtime.reasons(errors, names::dns_subdomain(runtime.text()));
+        runtime.report_invalid(errors, names::dns_subdomain(runtime.text()));
     }
     let deadline = spec.get("activeDeadlineSeconds");
     if deadline.is_set() {
@@ -110,9 +114,9 @@ pub(crate) fn spec(spec: &At<'_>, of: Of<'_>, errors: &mut Errors) {
     }
     for alias in spec.get("hostAliases").items() {
         let ip = alias.get("ip");
-        ip.reasons(errors, addresses::ip(ip.text()));
+        ip.report_invalid(errors, addresses::ip(ip.text()));
         for host in alias.get("hostnames").items() {
-            host.reasons(errors, names::dns_subdomain(host.text()));
+            host.report_invalid(errors, names::dns_subdomain(host.text()));
         }
     }
     let preemption = spec.get("preemptionPolicy");
@@ -121,10 +125,10 @@ pub(crate) fn spec(spec: &At<'_>, of: Of<'_>, errors: &mut Errors) {
     }
     overhead(&spec.get("overhead"), errors);
     security::operating_system(spec, errors);
-    files_of_variables(spec, errors);
+    validate_file_key_ref_volumes(spec, errors);
 }
 
-fn resource_claims<'a>(claims: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
+fn resource_claims<'a>(claims: &FieldCursor<'a>, errors: &mut ErrorList) -> BTreeSet<&'a str> {
     let mut known = BTreeSet::new();
     for claim in claims.items() {
         let (name, direct) = (claim.get("name"), claim.get("resourceClaimName"));
@@ -132,7 +136,7 @@ fn resource_claims<'a>(claims: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str
         if name.require(errors) && !known.insert(name.text()) {
             errors.push(name.duplicate());
         } else if !name.is_empty() {
-            name.reasons(errors, names::dns_label(name.text()));
+            name.report_invalid(errors, names::dns_label(name.text()));
         }
         match (direct.is_set(), template.is_set()) {
             (true, true) => errors.push(claim.invalid(
@@ -143,31 +147,31 @@ fn resource_claims<'a>(claims: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str
             _ => {}
         }
         for at in [direct, template].iter().filter(|at| at.is_set()) {
-            at.reasons(errors, names::dns_subdomain(at.text()));
+            at.report_invalid(errors, names::dns_subdomain(at.text()));
         }
     }
     known
 }
 
-/// In the node's network a container has the ports that the node has.
-fn host_network_ports(spec: &At<'_>, of: Of<'_>, errors: &mut Errors) {
+/// Checks that `hostPort` equals `containerPort` if the pod uses the host network.
+fn host_network_ports(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
     if !spec.get("hostNetwork").flag() {
         return;
     }
-    let defaulted = matches!(of, Of::Pod(_));
+    let defaulted = matches!(owner, SpecOwner::Pod(_));
     for container in spec.get("containers").items() {
         for port in container.get("ports").items() {
             let host = port.get("hostPort");
             let given = defaulted || host.number() != 0;
             if given && host.number() != port.get("containerPort").number() {
-                let why = "must match `containerPort` when `hostNetwork` is true";
-                errors.push(host.invalid_number(why));
+                let detail = "must match `containerPort` when `hostNetwork` is true";
+                errors.push(host.invalid_number(detail));
             }
         }
     }
 }
 
-fn dns_config(spec: &At<'_>, errors: &mut Errors) {
+fn dns_config(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let config = spec.get("dnsConfig");
     let (servers, searches) = (config.get("nameservers"), config.get("searches"));
     if spec.get("dnsPolicy").text() == "None" && servers.is_empty() {
@@ -181,7 +185,7 @@ fn dns_config(spec: &At<'_>, errors: &mut Errors) {
         errors.push(servers.invalid(format!("must not have more than {MAX_NAMESERVERS} nameservers")));
     }
     for server in servers.items() {
-        server.reasons(errors, addresses::ip(server.text()));
+        server.report_invalid(errors, addresses::ip(server.text()));
     }
     if searches.len() > MAX_SEARCHES {
         errors.push(searches.invalid(format!("must not have more than {MAX_SEARCHES} search paths")));
@@ -208,43 +212,47 @@ fn dns_config(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn scheduling_gates(gates: &At<'_>, errors: &mut Errors) {
+fn scheduling_gates(gates: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for gate in gates.items() {
         let name = gate.get("name").text();
-        errors.extend(names::qualified_name(name).into_iter().map(|why| gate.field.invalid(name, why)));
+        errors.extend(names::qualified_name(name).into_iter().map(|detail| gate.field.invalid(name, detail)));
         if !seen.insert(name) {
             errors.push(gate.field.duplicate(name));
         }
     }
 }
 
-fn host_name(spec: &At<'_>, errors: &mut Errors) {
+fn host_name(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let name = spec.get("hostnameOverride");
     if !name.is_set() {
         return;
     }
-    for (flag, what) in [("setHostnameAsFQDN", "setHostnameAsFQDN"), ("hostNetwork", "hostNetwork")] {
+    for (flag, field_name) in [("setHostnameAsFQDN", "setHostnameAsFQDN"), ("hostNetwork", "hostNetwork")] {
         if spec.get(flag).flag() {
-            errors.push(name.forbidden(format!("may not be specified when {what} is true")));
+            errors.push(name.forbidden(format!("may not be specified when {field_name} is true")));
         }
     }
     if name.text().len() > MAX_HOSTNAME {
         errors.push(name.field.too_long(MAX_HOSTNAME));
     }
-    name.reasons(errors, names::dns_subdomain(name.text()));
+    name.report_invalid(errors, names::dns_subdomain(name.text()));
 }
 
-/// What a pod takes beyond its containers; checked as if it were limits.
-pub(crate) fn overhead(overhead: &At<'_>, errors: &mut Errors) {
+/// Validates a pod's overhead with the rules for container limits.
+pub(crate) fn overhead(overhead: &FieldCursor<'_>, errors: &mut ErrorList) {
     if overhead.is_set() {
         let value = serde_json::json!({"limits": overhead.value});
-        resources::of_container(&At::new(Some(&value), overhead.field.clone()), &BTreeSet::new(), errors);
+        resources::validate_container(
+            &FieldCursor::new(Some(&value), overhead.field.clone()),
+            &BTreeSet::new(),
+            errors,
+        );
     }
 }
 
-/// Files that variables are read from are written by another container, into a folder they share.
-fn files_of_variables(spec: &At<'_>, errors: &mut Errors) {
+/// Checks that each `fileKeyRef` refers to an `emptyDir` volume, which another container writes the file to.
+fn validate_file_key_ref_volumes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let volumes = spec.get("volumes").by_name();
     for container in security::all_containers(spec) {
         for variable in container.get("env").items() {

@@ -1,41 +1,49 @@
-//! What kubelets and schedulers may write about a pod.
+//! Validates updates of a pod's status by kubelets and schedulers.
+//!
+//! Upstream: `ValidatePodStatusUpdate` in `pkg/apis/core/validation/validation.go`.
 
 use std::collections::HashSet;
 
 use api_machinery::Document;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::{addresses, meta, names, pod_update};
 
 const NOT_NEGATIVE: &str = "must be a non-negative integer";
 
-pub(crate) fn validate(new: &Document, old: &Document) -> Errors {
+pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
     let mut errors = Vec::new();
     pod_update::annotations(new, old, &mut errors);
-    super::annotations::validate(&At::top(new, "metadata"), &At::top(new, "spec"), &mut errors);
-    let (status, before) = (At::top(new, "status"), At::top(old, "status"));
+    super::annotations::validate(
+        &FieldCursor::top(new, "metadata"),
+        &FieldCursor::top(new, "spec"),
+        &mut errors,
+    );
+    let (status, before) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
     for condition in status.get("conditions").items() {
-        let (kind, seen) = (condition.get("type"), condition.get("observedGeneration"));
-        if seen.number() < 0 {
-            errors.push(seen.invalid(NOT_NEGATIVE));
+        let (kind, observed) = (condition.get("type"), condition.get("observedGeneration"));
+        if observed.number() < 0 {
+            errors.push(observed.invalid(NOT_NEGATIVE));
         }
         if !matches!(kind.text(), "PodScheduled" | "Ready" | "Initialized") {
             let field = condition.field.child("Type");
             errors.extend(
-                names::qualified_name(kind.text()).into_iter().map(|why| field.invalid(kind.text(), why)),
+                names::qualified_name(kind.text())
+                    .into_iter()
+                    .map(|detail| field.invalid(kind.text(), detail)),
             );
         }
     }
     let nominated = status.get("nominatedNodeName");
     if !nominated.is_empty() && nominated.text() != before.get("nominatedNodeName").text() {
-        nominated.reasons(&mut errors, names::dns_subdomain(nominated.text()));
+        nominated.report_invalid(&mut errors, names::dns_subdomain(nominated.text()));
         if old.get_str("spec.nodeName").is_some_and(|node| !node.is_empty()) {
             errors.push(nominated.forbidden("may not be set on pods that are already bound to a node"));
         }
     }
-    let seen = status.get("observedGeneration");
-    if seen.number() < 0 {
-        errors.push(seen.invalid(NOT_NEGATIVE));
+    let observed = status.get("observedGeneration");
+    if observed.number() < 0 {
+        errors.push(observed.invalid(NOT_NEGATIVE));
     }
     let class = status.get("qosClass");
     if class.text() != before.get("qosClass").text() {
@@ -46,10 +54,14 @@ pub(crate) fn validate(new: &Document, old: &Document) -> Errors {
         ("initContainerStatuses", Some("initContainers")),
         ("ephemeralContainerStatuses", None),
     ] {
-        revived(&status.get(list), &before.get(list), old, containers, &mut errors);
+        validate_state_transitions(&status.get(list), &before.get(list), old, containers, &mut errors);
         users(&status.get(list), &mut errors);
     }
-    claims(&status.get("resourceClaimStatuses"), &At::top(new, "spec").get("resourceClaims"), &mut errors);
+    claims(
+        &status.get("resourceClaimStatuses"),
+        &FieldCursor::top(new, "spec").get("resourceClaims"),
+        &mut errors,
+    );
     addresses(&status.get("podIPs"), &before.get("podIPs"), &mut errors);
     let hosts = status.get("hostIPs");
     if let Some(first) = hosts.items().next().map(|first| first.get("ip"))
@@ -61,46 +73,54 @@ pub(crate) fn validate(new: &Document, old: &Document) -> Errors {
     errors
 }
 
-/// What is said of addresses that are not written as others write them.
+/// Returns warnings for pod and host IPs that are not in canonical form.
 pub(crate) fn warnings(new: &Document) -> Vec<String> {
-    let lists = ["podIPs", "hostIPs"].map(|name| At::top(new, "status").get(name));
-    let all = lists.iter().flat_map(At::items);
+    let lists = ["podIPs", "hostIPs"].map(|name| FieldCursor::top(new, "status").get(name));
+    let all = lists.iter().flat_map(FieldCursor::items);
     all.filter_map(|one| addresses::ip_warning(&one.get("ip"))).collect()
 }
 
-/// A container that ended for good cannot come back.
-fn revived(now: &At<'_>, before: &At<'_>, pod: &Document, containers: Option<&str>, errors: &mut Errors) {
-    let spec = At::top(pod, "spec");
-    let everything = |container: At<'_>| {
+/// Checks that a terminated container that will not be restarted stays terminated.
+fn validate_state_transitions(
+    now: &FieldCursor<'_>,
+    before: &FieldCursor<'_>,
+    pod: &Document,
+    containers: Option<&str>,
+    errors: &mut ErrorList,
+) {
+    let spec = FieldCursor::top(pod, "spec");
+    let everything = |container: FieldCursor<'_>| {
         container
             .get("restartPolicyRules")
             .items()
             .any(|rule| rule.get("action").text() == "RestartAllContainers")
     };
     let all = ["initContainers", "containers"].map(|list| spec.get(list));
-    if containers.is_some() && all.iter().flat_map(At::items).any(everything) {
+    if containers.is_some() && all.iter().flat_map(FieldCursor::items).any(everything) {
         return;
     }
-    let (news, specs) = (now.by_name(), containers.map(|list| spec.get(list).by_name()).unwrap_or_default());
+    let (new_statuses, specs) =
+        (now.by_name(), containers.map(|list| spec.get(list).by_name()).unwrap_or_default());
     for (index, old) in before.items().enumerate() {
         let ended = old.get("state").get("terminated");
         let name = old.get("name").text();
-        let new = news.get(name);
+        let new = new_statuses.get(name);
         if !ended.is_set() || new.is_none_or(|new| new.get("state").get("terminated").is_set()) {
             continue;
         }
         let container = specs.get(name);
         if !container.is_some_and(|container| restarts(container, &spec, ended.get("exitCode").number())) {
-            let why = "may not be transitioned to non-terminated state";
-            errors.push(now.field.index(index).child("state").forbidden(why));
+            let detail = "may not be transitioned to non-terminated state";
+            errors.push(now.field.index(index).child("state").forbidden(detail));
         }
     }
 }
 
-/// By its own rules, its own policy, or that of its pod.
-fn restarts(container: &At<'_>, spec: &At<'_>, code: i64) -> bool {
+/// Returns true if a container restarts after exit `code`, according to its rules, its policy or its pod's
+/// policy.
+fn restarts(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, code: i64) -> bool {
     let own = container.get("restartPolicy");
-    let matches = |rule: At<'_>| {
+    let matches = |rule: FieldCursor<'_>| {
         let codes = rule.get("exitCodes");
         let listed = codes.get("values").items().any(|one| one.number() == code);
         match codes.get("operator").text() {
@@ -120,16 +140,16 @@ fn restarts(container: &At<'_>, spec: &At<'_>, code: i64) -> bool {
     }
 }
 
-fn users(statuses: &At<'_>, errors: &mut Errors) {
-    for user in statuses.items().map(|status| status.get("user").get("linux")).filter(At::is_set) {
-        let groups: Vec<At<'_>> = user.get("supplementalGroups").items().collect();
+fn users(statuses: &FieldCursor<'_>, errors: &mut ErrorList) {
+    for user in statuses.items().map(|status| status.get("user").get("linux")).filter(FieldCursor::is_set) {
+        let groups: Vec<FieldCursor<'_>> = user.get("supplementalGroups").items().collect();
         for id in [user.get("uid"), user.get("gid")].iter().chain(&groups) {
             id.within(errors, 0, i64::from(i32::MAX));
         }
     }
 }
 
-fn claims(statuses: &At<'_>, claims: &At<'_>, errors: &mut Errors) {
+fn claims(statuses: &FieldCursor<'_>, claims: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (mut seen, claims) = (HashSet::new(), claims.by_name());
     for status in statuses.items() {
         let (name, made) = (status.get("name"), status.get("resourceClaimName"));
@@ -140,29 +160,29 @@ fn claims(statuses: &At<'_>, claims: &At<'_>, errors: &mut Errors) {
             errors.push(name.duplicate());
         }
         if made.is_set() {
-            made.reasons(errors, names::dns_subdomain(made.text()));
+            made.report_invalid(errors, names::dns_subdomain(made.text()));
         }
     }
 }
 
-/// One of each family at most.
-fn addresses(list: &At<'_>, before: &At<'_>, errors: &mut Errors) {
+/// Validates a list of IPs with at most one per family.
+fn addresses(list: &FieldCursor<'_>, before: &FieldCursor<'_>, errors: &mut ErrorList) {
     let known = before.texts("ip");
     let mut families = HashSet::new();
     let mut twice = false;
     for at in list.items() {
         let ip = at.get("ip").text();
         if !known.contains(ip) {
-            errors.extend(addresses::ip(ip).into_iter().map(|why| at.field.invalid(ip, why)));
+            errors.extend(addresses::ip(ip).into_iter().map(|detail| at.field.invalid(ip, detail)));
         }
         twice |= !families.insert(ip.contains(':'));
     }
     let odd =
         list.items().enumerate().find(|(_, at)| at.get("ip").text().parse::<std::net::IpAddr>().is_err());
     if let Some((index, at)) = odd.filter(|_| list.len() > 1) {
-        let why =
+        let detail =
             format!("failed to check for dual stack with error:invalid IP[{index}]: {}", at.get("ip").text());
-        errors.push(list.field.internal(why));
+        errors.push(list.field.internal(detail));
     }
     if twice {
         errors.push(list.invalid("may specify no more than one IP for each IP family"));

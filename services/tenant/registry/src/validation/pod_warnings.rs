@@ -1,37 +1,38 @@
-//! What is worth a remark about a pod or a template: things that are on their way out, do nothing, or do what
-//! nobody expects. Upstream: `pkg/api/pod/warnings.go`.
+//! Warnings about pods and pod templates: fields that are deprecated, have no effect or behave surprisingly.
+//!
+//! Upstream: `pkg/api/pod/warnings.go`.
 
 use std::collections::{HashMap, HashSet};
 
-use api_machinery::{Document, Field, Quantity};
+use api_machinery::{Document, FieldPath, Quantity};
 
 use super::annotations::{APP_ARMOR, SECCOMP, SECCOMP_CONTAINER, app_armor_profile};
-use super::at::At;
+use super::cursor::FieldCursor;
 use super::security::all_containers;
 use super::{addresses, names, volume_warnings};
 
-/// Said of names that are made into names of pods and so of hosts; `what` says which.
-pub(crate) fn name(new: &Document, what: &str) -> Option<String> {
+/// Warns if a name that is used in pod or host names is not a DNS label. `usage` describes where it is used.
+pub(crate) fn name(new: &Document, usage: &str) -> Option<String> {
     let reasons = names::dns_label(new.name());
-    let why = "which can result in surprising behavior; a DNS label is recommended";
+    let detail = "which can result in surprising behavior; a DNS label is recommended";
     (!reasons.is_empty())
-        .then(|| format!("metadata.name: this is used in {what}, {why}: [{}]", reasons.join(" ")))
+        .then(|| format!("metadata.name: this is used in {usage}, {detail}: [{}]", reasons.join(" ")))
 }
 
-/// Of the template at `path`, where an update has changed something that counts.
+/// Returns the warnings for the template at `path`. An update that keeps the generation gets none.
 pub(crate) fn template(new: &Document, old: Option<&Document>, path: &str) -> Vec<String> {
     if old.is_some_and(|old| old.generation() == new.generation()) {
         return Vec::new();
     }
-    let template = At::new(new.get(path), Field::new(path));
+    let template = FieldCursor::new(new.get(path), FieldPath::new(path));
     warnings(&template.get("metadata"), &template.get("spec"), true)
 }
 
 pub(crate) fn pod(pod: &Document) -> Vec<String> {
-    warnings(&At::top(pod, "metadata"), &At::top(pod, "spec"), false)
+    warnings(&FieldCursor::top(pod, "metadata"), &FieldCursor::top(pod, "spec"), false)
 }
 
-/// What is to be said of a node's label that has been replaced.
+/// Returns the deprecation message for a node label, if it is deprecated.
 pub(crate) fn deprecated_label(key: &str) -> Option<&'static str> {
     Some(match key {
         "beta.kubernetes.io/arch" => "deprecated since v1.14; use \"kubernetes.io/arch\" instead",
@@ -54,49 +55,57 @@ pub(crate) fn deprecated_label(key: &str) -> Option<&'static str> {
     })
 }
 
-/// `preferred` terms may ask for values that no label can have.
-pub(crate) fn node_term(term: &At<'_>, preferred: bool) -> Vec<String> {
+/// Returns the warnings for a node selector term. Invalid label values are only a warning in `preferred`
+/// terms.
+pub(crate) fn node_term(term: &FieldCursor<'_>, preferred: bool) -> Vec<String> {
     let mut all = Vec::new();
     for expression in term.get("matchExpressions").items() {
         let key = expression.get("key");
-        all.extend(deprecated_label(key.text()).map(|why| format!("{}: {} is {why}", key.field, key.text())));
+        all.extend(
+            deprecated_label(key.text()).map(|detail| format!("{}: {} is {detail}", key.field, key.text())),
+        );
         for value in expression.get("values").items().filter(|_| preferred) {
             let reasons = names::label_value(value.text()).into_iter();
-            all.extend(reasons.map(|why| format!("{}: {} is invalid, {why}", value.field, value.text())));
+            all.extend(
+                reasons.map(|detail| format!("{}: {} is invalid, {detail}", value.field, value.text())),
+            );
         }
     }
     all
 }
 
-/// Of an amount of bytes at `at`, whose last part is a key.
-pub(crate) fn whole_bytes(at: &At<'_>) -> Option<String> {
+/// Warns about a fractional byte quantity.
+pub(crate) fn fractional_bytes_warning(at: &FieldCursor<'_>) -> Option<String> {
     let amount = Quantity::from_json(at.value).ok().filter(|amount| !amount.is_whole())?;
     let shown = amount.to_string();
     Some(format!("{}: fractional byte value {shown:?} is invalid, must be an integer", at.field))
 }
 
-/// The member of a map, with its key in brackets.
-pub(crate) fn keyed<'a>(map: &At<'a>, key: &str) -> At<'a> {
-    At::new(map.value.get(key), map.field.key(key))
+/// Returns a cursor at a map entry, with the key in brackets in its path.
+pub(crate) fn keyed<'a>(map: &FieldCursor<'a>, key: &str) -> FieldCursor<'a> {
+    FieldCursor::new(map.value.get(key), map.field.key(key))
 }
 
-fn warnings(metadata: &At<'_>, spec: &At<'_>, is_template: bool) -> Vec<String> {
+fn warnings(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, is_template: bool) -> Vec<String> {
     let mut all = Vec::new();
     for (key, at) in spec.get("nodeSelector").members() {
-        all.extend(deprecated_label(key).map(|why| format!("{}: {why}", at.field)));
+        all.extend(deprecated_label(key).map(|detail| format!("{}: {detail}", at.field)));
     }
-    let near = spec.get("affinity").get("nodeAffinity");
-    let required = near.get("requiredDuringSchedulingIgnoredDuringExecution").get("nodeSelectorTerms");
+    let node_affinity = spec.get("affinity").get("nodeAffinity");
+    let required =
+        node_affinity.get("requiredDuringSchedulingIgnoredDuringExecution").get("nodeSelectorTerms");
     all.extend(required.items().flat_map(|term| node_term(&term, false)));
-    let preferred = near.get("preferredDuringSchedulingIgnoredDuringExecution");
+    let preferred = node_affinity.get("preferredDuringSchedulingIgnoredDuringExecution");
     all.extend(preferred.items().flat_map(|term| node_term(&term.get("preference"), true)));
     for constraint in spec.get("topologySpreadConstraints").items() {
         let key = constraint.get("topologyKey");
-        all.extend(deprecated_label(key.text()).map(|why| format!("{}: {} is {why}", key.field, key.text())));
+        all.extend(
+            deprecated_label(key.text()).map(|detail| format!("{}: {} is {detail}", key.field, key.text())),
+        );
         all.extend(selects_nothing(&constraint));
     }
-    let notes = metadata.get("annotations");
-    for (key, why) in [
+    let pod_annotations = metadata.get("annotations");
+    for (key, detail) in [
         (
             "scheduler.alpha.kubernetes.io/critical-pod",
             "non-functional in v1.16+; use the \"priorityClassName\" field instead",
@@ -110,13 +119,13 @@ fn warnings(metadata: &At<'_>, spec: &At<'_>, is_template: bool) -> Vec<String> 
             "non-functional in v1.11+; use the \"sysctls\" field instead",
         ),
     ] {
-        if notes.get(key).is_set() {
-            all.push(format!("{}: {why}", notes.field.key(key)));
+        if pod_annotations.get(key).is_set() {
+            all.push(format!("{}: {detail}", pod_annotations.field.key(key)));
         }
     }
     all.extend(volume_warnings::volumes(&spec.get("volumes")));
-    all.extend(twice(&spec.get("hostAliases"), "ip"));
-    all.extend(twice(&spec.get("imagePullSecrets"), "name"));
+    all.extend(duplicate_warnings(&spec.get("hostAliases"), "ip"));
+    all.extend(duplicate_warnings(&spec.get("imagePullSecrets"), "name"));
     for name in spec.get("imagePullSecrets").items().map(|secret| secret.get("name")) {
         if name.is_empty() {
             all.push(format!("{}: invalid empty name \"\"", name.field));
@@ -124,14 +133,16 @@ fn warnings(metadata: &At<'_>, spec: &At<'_>, is_template: bool) -> Vec<String> 
     }
     let overhead = spec.get("overhead");
     all.extend(
-        ["memory", "ephemeral-storage"].iter().filter_map(|name| whole_bytes(&keyed(&overhead, name))),
+        ["memory", "ephemeral-storage"]
+            .iter()
+            .filter_map(|name| fractional_bytes_warning(&keyed(&overhead, name))),
     );
     let pod = spec.get("securityContext");
-    let old_seccomp = |key: &str, context: &At<'_>| {
-        (notes.get(key).is_set() && !context.get("seccompProfile").is_set()).then(|| {
+    let old_seccomp = |key: &str, context: &FieldCursor<'_>| {
+        (pod_annotations.get(key).is_set() && !context.get("seccompProfile").is_set()).then(|| {
             format!(
                 "{}: non-functional in v1.27+; use the \"seccompProfile\" field instead",
-                notes.field.key(key)
+                pod_annotations.field.key(key)
             )
         })
     };
@@ -139,27 +150,27 @@ fn warnings(metadata: &At<'_>, spec: &At<'_>, is_template: bool) -> Vec<String> 
     for container in all_containers(spec) {
         let (context, name) = (container.get("securityContext"), container.get("name").text());
         all.extend(old_seccomp(&format!("{SECCOMP_CONTAINER}{name}"), &context));
-        // Of pods it is said where the field is filled from the annotation.
+        // For pods, this warning is added by the pod strategy, which fills the field from the annotation.
         let key = format!("{APP_ARMOR}{name}");
-        let given = notes.get(&key);
+        let given = pod_annotations.get(&key);
         if is_template && given.is_set() && !context.get("appArmorProfile").is_set() {
             let of_pod = pod.get("appArmorProfile");
             if !of_pod.is_set() || app_armor_profile(given.text()).as_ref() != Some(of_pod.value) {
-                all.push(replaced_app_armor(&notes.field.key(&key)));
+                all.push(replaced_app_armor(&pod_annotations.field.key(&key)));
             }
         }
         let resources = container.get("resources");
         for name in ["memory", "ephemeral-storage"] {
             let amounts = ["limits", "requests"].map(|kind| keyed(&resources.get(kind), name));
-            all.extend(amounts.iter().filter_map(whole_bytes));
+            all.extend(amounts.iter().filter_map(fractional_bytes_warning));
         }
         all.extend(hidden_variables(&container.get("env")));
     }
     all.extend(ports(spec));
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.number() < 0 {
-        let why = "must be >= 0; negative values are invalid and will be treated as 1";
-        all.push(format!("{}: {why}", grace.field));
+        let detail = "must be >= 0; negative values are invalid and will be treated as 1";
+        all.push(format!("{}: {detail}", grace.field));
     }
     for kind in ["podAffinity", "podAntiAffinity"].map(|kind| spec.get("affinity").get(kind)) {
         let required = kind.get("requiredDuringSchedulingIgnoredDuringExecution");
@@ -173,17 +184,17 @@ fn warnings(metadata: &At<'_>, spec: &At<'_>, is_template: bool) -> Vec<String> 
     all
 }
 
-pub(crate) fn replaced_app_armor(field: &Field) -> String {
+pub(crate) fn replaced_app_armor(field: &FieldPath) -> String {
     format!("{field}: deprecated since v1.30; use the \"appArmorProfile\" field instead")
 }
 
-fn selects_nothing(term: &At<'_>) -> Option<String> {
+fn selects_nothing(term: &FieldCursor<'_>) -> Option<String> {
     let selector = term.get("labelSelector");
-    let why = "a null labelSelector results in matching no pod";
-    (!selector.is_set()).then(|| format!("{}: {why}", selector.field))
+    let detail = "a null labelSelector results in matching no pod";
+    (!selector.is_set()).then(|| format!("{}: {detail}", selector.field))
 }
 
-fn twice(list: &At<'_>, name: &str) -> Vec<String> {
+fn duplicate_warnings(list: &FieldCursor<'_>, name: &str) -> Vec<String> {
     let mut seen = HashSet::new();
     let all = list.items().map(|item| item.get(name));
     all.filter(|at| !seen.insert(at.text()))
@@ -191,8 +202,8 @@ fn twice(list: &At<'_>, name: &str) -> Vec<String> {
         .collect()
 }
 
-/// A variable may build on an earlier one of its name; anything else hides it.
-fn hidden_variables(variables: &At<'_>) -> Vec<String> {
+/// Warns about a variable that hides an earlier one of the same name, unless it extends the earlier value.
+fn hidden_variables(variables: &FieldCursor<'_>) -> Vec<String> {
     let mut seen = HashSet::new();
     let mut all = Vec::new();
     for variable in variables.items() {
@@ -211,16 +222,17 @@ fn hidden_variables(variables: &At<'_>) -> Vec<String> {
     all
 }
 
-/// Each port with all that came before it.
-fn ports(spec: &At<'_>) -> Vec<String> {
-    /// Ports looked at, and things said of them: every pair of ten thousand would be worth a remark.
+/// Warns about duplicate or overlapping ports by comparing each with all earlier ones.
+fn ports(spec: &FieldCursor<'_>) -> Vec<String> {
+    /// Limits on the ports compared and the warnings returned. Ten thousand ports could produce a warning for
+    /// every pair.
     const MAX_PORTS: usize = 1000;
-    const MAX_SAID: usize = 100;
+    const MAX_WARNINGS: usize = 100;
     let mut all = Vec::new();
     let every =
         || all_containers(spec).flat_map(|container| container.get("ports").items().collect::<Vec<_>>());
-    type OnHost<'a> = (&'a str, i64, Field);
-    let mut known: HashMap<(i64, &str), Vec<OnHost<'_>>> = HashMap::new();
+    type HostBinding<'a> = (&'a str, i64, FieldPath);
+    let mut known: HashMap<(i64, &str), Vec<HostBinding<'_>>> = HashMap::new();
     for port in every().take(MAX_PORTS) {
         let (ip, number) = (port.get("hostIP").text(), port.get("hostPort").number());
         let (target, protocol) = (port.get("containerPort").number(), port.get("protocol").text());
@@ -233,7 +245,7 @@ fn ports(spec: &At<'_>) -> Vec<String> {
         }
         let others = known.entry((target, protocol)).or_default();
         for (other_ip, other_number, other) in others.iter() {
-            let what = if (ip, number) == (*other_ip, *other_number) {
+            let problem = if (ip, number) == (*other_ip, *other_number) {
                 "duplicate"
             } else if number == 0 || *other_number == 0 {
                 "overlapping"
@@ -242,14 +254,14 @@ fn ports(spec: &At<'_>) -> Vec<String> {
             } else {
                 continue;
             };
-            all.push(format!("{}: {what} port definition with {other}", port.field));
-            if all.len() >= MAX_SAID {
+            all.push(format!("{}: {problem} port definition with {other}", port.field));
+            if all.len() >= MAX_WARNINGS {
                 return all;
             }
         }
         others.push((ip, number, port.field));
     }
-    let mut named: HashMap<&str, Field> = HashMap::new();
+    let mut named: HashMap<&str, FieldPath> = HashMap::new();
     for port in every() {
         let name = port.get("name").text();
         match named.get(name) {

@@ -1,14 +1,18 @@
-//! Amounts of CPU, memory and the like: what they may be called, and how limits and requests go together.
+//! Validates compute resources such as CPU and memory: their names, their quantities, and how requests relate
+//! to limits.
+//!
+//! Upstream: `validateResourceRequirements` and related functions in
+//! `pkg/apis/core/validation/validation.go`.
 
 use std::collections::BTreeSet;
 
-use api_machinery::{Field, Quantity, shortened};
+use api_machinery::{FieldPath, Quantity, truncate_text};
 use serde_json::Value;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::names;
 
-/// Everything that can be counted without a domain in front of it, by quotas for the most part.
+/// The resource names that need no domain prefix. Most of them are used by quotas.
 const STANDARD: [&str; 20] = [
     "configmaps",
     "cpu",
@@ -31,7 +35,7 @@ const STANDARD: [&str; 20] = [
     "services.nodeports",
     "storage",
 ];
-/// Of those, the ones that come in whole numbers.
+/// The standard resources that must be integers.
 const COUNTS: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -44,16 +48,16 @@ const COUNTS: [&str; 9] = [
     "services.nodeports",
 ];
 
-const HUGE: &str = "hugepages-";
+const HUGEPAGES_PREFIX: &str = "hugepages-";
 
-/// Of Kubernetes itself rather than of somebody's domain.
+/// Returns true if Kubernetes itself defines the resource.
 pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// More of it may be promised than there is.
+/// Returns true if the resource can be overcommitted, so that a request may be below its limit.
 pub(crate) fn may_overcommit(name: &str) -> bool {
-    is_native(name) && !name.starts_with(HUGE)
+    is_native(name) && !name.starts_with(HUGEPAGES_PREFIX)
 }
 
 fn is_extended(name: &str) -> bool {
@@ -61,25 +65,26 @@ fn is_extended(name: &str) -> bool {
     !is_native(name) && !name.starts_with("requests.") && in_quotas().is_empty()
 }
 
-/// Standard, or with a domain.
-pub(crate) fn name(name: &str, field: &Field, errors: &mut Errors) -> bool {
+/// Checks that a resource name is standard or has a domain. Returns true if it is valid.
+pub(crate) fn name(name: &str, field: &FieldPath, errors: &mut ErrorList) -> bool {
     let reasons = names::qualified_name(name);
-    let standard =
-        STANDARD.contains(&name) || name.starts_with(HUGE) || name.starts_with("requests.hugepages-");
-    let mut fine = reasons.is_empty();
-    errors.extend(reasons.into_iter().map(|why| field.invalid(name, why)));
-    if fine && !name.contains('/') && !standard {
+    let standard = STANDARD.contains(&name)
+        || name.starts_with(HUGEPAGES_PREFIX)
+        || name.starts_with("requests.hugepages-");
+    let mut valid = reasons.is_empty();
+    errors.extend(reasons.into_iter().map(|detail| field.invalid(name, detail)));
+    if valid && !name.contains('/') && !standard {
         errors.push(field.invalid(name, "must be a standard resource type or fully qualified"));
-        fine = false;
+        valid = false;
     }
-    fine
+    valid
 }
 
-/// What a container can ask for.
-pub(crate) fn container_name(name: &str, field: &Field, errors: &mut Errors) {
+/// Validates a resource name in a container.
+pub(crate) fn container_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
     self::name(name, field, errors);
     if !name.contains('/') {
-        if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !name.starts_with(HUGE) {
+        if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !name.starts_with(HUGEPAGES_PREFIX) {
             errors.push(field.invalid(name, "must be a standard resource for containers"));
         }
     } else if !is_native(name) && !is_extended(name) {
@@ -87,32 +92,32 @@ pub(crate) fn container_name(name: &str, field: &Field, errors: &mut Errors) {
     }
 }
 
-/// What a pod can ask for as a whole.
-fn pod_name(name: &str, field: &Field, errors: &mut Errors) {
-    if self::name(name, field, errors) && !for_whole_pods(name) {
-        errors.push(field.not_supported(name, &["cpu", HUGE, "memory"]));
+/// Validates a resource name in pod-level resources.
+fn pod_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
+    if self::name(name, field, errors) && !is_pod_level_resource(name) {
+        errors.push(field.not_supported(name, &["cpu", HUGEPAGES_PREFIX, "memory"]));
     }
 }
 
-pub(crate) fn for_whole_pods(name: &str) -> bool {
-    matches!(name, "cpu" | "memory") || name.starts_with(HUGE)
+pub(crate) fn is_pod_level_resource(name: &str) -> bool {
+    matches!(name, "cpu" | "memory") || name.starts_with(HUGEPAGES_PREFIX)
 }
 
-pub(crate) fn is_of_quotas(name: &str) -> bool {
-    let huge = name.starts_with(HUGE) || name.starts_with("requests.hugepages-");
+pub(crate) fn is_standard_quota_resource(name: &str) -> bool {
+    let huge = name.starts_with(HUGEPAGES_PREFIX) || name.starts_with("requests.hugepages-");
     huge || (STANDARD.contains(&name) && name != "storage")
 }
 
-/// What a quota can limit.
-pub(crate) fn quota_name(name: &str, field: &Field, errors: &mut Errors) {
+/// Validates a resource name in a quota.
+pub(crate) fn quota_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
     self::name(name, field, errors);
-    if !name.contains('/') && !is_of_quotas(name) {
+    if !name.contains('/') && !is_standard_quota_resource(name) {
         errors.push(field.invalid(name, "must be a standard resource for quota"));
     }
 }
 
-/// Not negative, and whole where there are no parts of a thing.
-pub(crate) fn amount(name: &str, at: &At<'_>, errors: &mut Errors) {
+/// Checks that a quantity is not negative, and is an integer if the resource is indivisible.
+pub(crate) fn amount(name: &str, at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let Ok(amount) = Quantity::from_json(at.value) else { return };
     if amount.is_negative() {
         errors.push(at.invalid("must be greater than or equal to 0"));
@@ -122,9 +127,9 @@ pub(crate) fn amount(name: &str, at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Huge pages come in pages.
-fn huge_amount(name: &str, at: &At<'_>, errors: &mut Errors) {
-    let Some(size) = name.strip_prefix(HUGE) else { return };
+/// Checks that a huge page quantity is a multiple of the page size.
+fn huge_amount(name: &str, at: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let Some(size) = name.strip_prefix(HUGEPAGES_PREFIX) else { return };
     let Ok(amount) = Quantity::from_json(at.value) else { return };
     let size = Quantity::parse(size).ok().filter(Quantity::is_whole).map_or(0, |size| size.value());
     if size <= 0 || amount.value() % size != 0 {
@@ -132,13 +137,13 @@ fn huge_amount(name: &str, at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `resources` of a container; `claims` are the names of its pod's resource claims.
-pub(crate) fn of_container(at: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors) {
+/// Validates a container's `resources`. `claims` holds the names of its pod's resource claims.
+pub(crate) fn validate_container(at: &FieldCursor<'_>, claims: &BTreeSet<&str>, errors: &mut ErrorList) {
     requirements(at, container_name, claims, errors);
 }
 
-/// `resources` of a pod, against those of its containers.
-pub(crate) fn of_pod(spec: &At<'_>, errors: &mut Errors) {
+/// Validates a pod's `resources` against those of its containers.
+pub(crate) fn validate_pod(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let at = spec.get("resources");
     if !at.is_set() {
         return;
@@ -152,16 +157,17 @@ pub(crate) fn of_pod(spec: &At<'_>, errors: &mut Errors) {
     for (name, sum) in aggregated(spec.value, "requests") {
         let whole = at.get("requests").get(&name);
         if Quantity::from_json(whole.value).is_ok_and(|whole| whole < sum) {
-            let why = format!("must be greater than or equal to aggregate container requests of {sum}");
-            errors.push(at.get("requests").field.key(&name).invalid(whole.value.clone(), why));
+            let detail = format!("must be greater than or equal to aggregate container requests of {sum}");
+            errors.push(at.get("requests").field.key(&name).invalid(whole.value.clone(), detail));
         }
     }
-    for (name, sum) in aggregated(spec.value, "limits").into_iter().filter(|(name, _)| name.starts_with(HUGE))
+    for (name, sum) in
+        aggregated(spec.value, "limits").into_iter().filter(|(name, _)| name.starts_with(HUGEPAGES_PREFIX))
     {
         let whole = at.get("limits").get(&name);
         if Quantity::from_json(whole.value).is_ok_and(|whole| whole < sum) {
-            let why = format!("must be greater than or equal to aggregate container limits of {sum}");
-            errors.push(at.get("limits").field.key(&name).invalid(whole.value.clone(), why));
+            let detail = format!("must be greater than or equal to aggregate container limits of {sum}");
+            errors.push(at.get("limits").field.key(&name).invalid(whole.value.clone(), detail));
         }
     }
     for (index, container) in spec.get("containers").items().enumerate() {
@@ -171,18 +177,18 @@ pub(crate) fn of_pod(spec: &At<'_>, errors: &mut Errors) {
                 && own > whole
             {
                 let field = at.field.child("containers").index(index).key(name).child("limits");
-                let why = format!("must be less than or equal to pod limits of {whole}");
-                errors.push(field.invalid(limit.value.clone(), why));
+                let detail = format!("must be less than or equal to pod limits of {whole}");
+                errors.push(field.invalid(limit.value.clone(), detail));
             }
         }
     }
 }
 
 fn requirements(
-    at: &At<'_>,
-    check_name: fn(&str, &Field, &mut Errors),
+    at: &FieldCursor<'_>,
+    check_name: fn(&str, &FieldPath, &mut ErrorList),
     claims: &BTreeSet<&str>,
-    errors: &mut Errors,
+    errors: &mut ErrorList,
 ) {
     let (limits, requests) = (at.get("limits"), at.get("requests"));
     let (mut huge, mut other) = (false, false);
@@ -190,19 +196,19 @@ fn requirements(
         check_name(name, &amount.field, errors);
         self::amount(name, &amount, errors);
         huge_amount(name, &amount, errors);
-        huge |= name.starts_with(HUGE);
+        huge |= name.starts_with(HUGEPAGES_PREFIX);
         other |= matches!(name, "cpu" | "memory");
     }
     for (name, amount) in requests.members() {
         let Ok(request) = Quantity::from_json(amount.value) else { continue };
         match Quantity::from_json(limits.get(name).value) {
             Ok(limit) if request != limit && !may_overcommit(name) => {
-                let why = format!("must be equal to {name} limit of {limit}");
-                errors.push(requests.field.invalid(amount.value.clone(), why));
+                let detail = format!("must be equal to {name} limit of {limit}");
+                errors.push(requests.field.invalid(amount.value.clone(), detail));
             }
             Ok(limit) if request > limit => {
-                let why = format!("must be less than or equal to {name} limit of {limit}");
-                errors.push(requests.field.invalid(amount.value.clone(), why));
+                let detail = format!("must be less than or equal to {name} limit of {limit}");
+                errors.push(requests.field.invalid(amount.value.clone(), detail));
             }
             Err(_) if !may_overcommit(name) => {
                 errors.push(limits.field.required("Limit must be set for non overcommitable resources"));
@@ -216,7 +222,7 @@ fn requirements(
     claim_names(&at.get("claims"), claims, errors);
 }
 
-fn claim_names(at: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
+fn claim_names(at: &FieldCursor<'_>, known: &BTreeSet<&str>, errors: &mut ErrorList) {
     let all = || {
         let all: Vec<&str> = known.iter().copied().collect();
         if all.is_empty() { " which is empty".to_owned() } else { format!(": {}", all.join(", ")) }
@@ -234,13 +240,13 @@ fn claim_names(at: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
         } else {
             let mut key = name.to_owned();
             if !request.is_empty() {
-                request.reasons(errors, names::dns_label(request.text()));
+                request.report_invalid(errors, names::dns_label(request.text()));
                 key = format!("{name}/{}", request.text());
             }
             if seen.contains(&key) {
                 errors.push(claim.field.duplicate(key.as_str()));
             } else if request.is_empty() {
-                // All of a claim, after a part of it.
+                // Using a whole claim after one of its requests is a duplicate.
                 let start = format!("{name}/");
                 if seen.range(start.clone()..).next().is_some_and(|one| one.starts_with(&start)) {
                     errors.push(claim.field.duplicate(name));
@@ -250,18 +256,19 @@ fn claim_names(at: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
         }
         if !known.contains(name) {
             let mut error = claim.field.not_found(name);
-            let which = which.get_or_insert_with(|| shortened(&all(), 1024).into_owned());
+            let which = which.get_or_insert_with(|| truncate_text(&all(), 1024).into_owned());
             error.detail = format!("must be one of the names in pod.spec.resourceClaims{which}");
             errors.push(error);
         }
     }
 }
 
-/// What the containers of a pod's spec come to at their highest: all that run beside one another, or an init
-/// container with those that were started before it and stay.
+/// Returns the peak total of the containers' `requests` or `limits`, as selected by `kind`. That is the
+/// larger of all regular containers with all sidecars, and any init container with the sidecars started
+/// before it.
 pub(crate) fn aggregated(spec: &Value, kind: &str) -> Vec<(String, Quantity)> {
-    type Sums = std::collections::BTreeMap<String, Quantity>;
-    fn add(sums: &mut Sums, container: &Value, kind: &str) {
+    type ResourceTotals = std::collections::BTreeMap<String, Quantity>;
+    fn add(sums: &mut ResourceTotals, container: &Value, kind: &str) {
         let amounts = container["resources"][kind].as_object().into_iter().flatten();
         for (name, amount) in amounts.filter_map(|(name, one)| Some((name, Quantity::from_json(one).ok()?))) {
             let sum = sums.get(name).map_or(amount, |sum| sum.plus(amount));
@@ -269,24 +276,25 @@ pub(crate) fn aggregated(spec: &Value, kind: &str) -> Vec<(String, Quantity)> {
         }
     }
     let list = |name: &str| spec[name].as_array().map_or(&[][..], Vec::as_slice);
-    let (mut running, mut staying, mut most) = (Sums::new(), Sums::new(), Sums::new());
+    let (mut running, mut sidecars, mut init_peak) =
+        (ResourceTotals::new(), ResourceTotals::new(), ResourceTotals::new());
     list("containers").iter().for_each(|container| add(&mut running, container, kind));
     for container in list("initContainers") {
         if container["restartPolicy"] == "Always" {
             add(&mut running, container, kind);
-            add(&mut staying, container, kind);
+            add(&mut sidecars, container, kind);
             continue;
         }
-        let mut own = Sums::new();
+        let mut own = ResourceTotals::new();
         add(&mut own, container, kind);
         for (name, amount) in own {
-            let amount = staying.get(&name).map_or(amount, |staying| staying.plus(amount));
-            if most.get(&name).is_none_or(|before| amount > *before) {
-                most.insert(name, amount);
+            let amount = sidecars.get(&name).map_or(amount, |sidecars| sidecars.plus(amount));
+            if init_peak.get(&name).is_none_or(|before| amount > *before) {
+                init_peak.insert(name, amount);
             }
         }
     }
-    for (name, amount) in most {
+    for (name, amount) in init_peak {
         if running.get(&name).is_none_or(|before| amount > *before) {
             running.insert(name, amount);
         }

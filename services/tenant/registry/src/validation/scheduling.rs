@@ -1,33 +1,36 @@
-//! What a pod's spec tells the scheduler: tolerations, affinities, spread.
+//! Validates a pod's scheduling constraints: tolerations, affinities and topology spread.
 //!
-//! Upstream bounds none of it. Here the scheduler shares its process with those of other clusters, and compares each
-//! term and toleration with all nodes, all pods and each other.
+//! Upstream does not limit their number. Roadstead does, because the scheduler shares its process with other
+//! clusters and compares each term and toleration with all nodes, all pods and each other.
+//!
+//! Upstream: `ValidateTolerations`, `validateAffinity` and `validateTopologySpreadConstraints` in
+//! `pkg/apis/core/validation/validation.go`.
 
 use std::collections::{HashMap, HashSet};
 
-use super::at::{At, Errors, few};
+use super::cursor::{ErrorList, FieldCursor, items_up_to};
 use super::{names, selector};
 
-/// Terms of one kind, and labels that one refers to.
+/// Maximum number of terms of one kind, and of label keys in one term.
 const MAX_TERMS: usize = 100;
-/// Tolerations, and what a node asks to be tolerated.
+/// Maximum number of tolerations on a pod and of taints on a node.
 pub(crate) const MAX_TAINTS: usize = 250;
 
-pub(crate) fn validate(spec: &At<'_>, errors: &mut Errors) {
+pub(crate) fn validate(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     affinity(&spec.get("affinity"), errors);
     spread(&spec.get("topologySpreadConstraints"), errors);
     tolerations(&spec.get("tolerations"), errors);
 }
 
-pub(crate) fn tolerations(tolerations: &At<'_>, errors: &mut Errors) {
-    few(tolerations, MAX_TAINTS, errors).iter().for_each(|one| toleration(one, errors));
+pub(crate) fn tolerations(tolerations: &FieldCursor<'_>, errors: &mut ErrorList) {
+    items_up_to(tolerations, MAX_TAINTS, errors).iter().for_each(|one| toleration(one, errors));
 }
 
-pub(crate) fn toleration(toleration: &At<'_>, errors: &mut Errors) {
+pub(crate) fn toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (key, operator) = (toleration.get("key"), toleration.get("operator"));
     let (value, effect) = (toleration.get("value"), toleration.get("effect"));
     if !key.is_empty() {
-        key.reasons(errors, names::qualified_name(key.text()));
+        key.report_invalid(errors, names::qualified_name(key.text()));
     } else if operator.text() != "Exists" {
         errors.push(operator.invalid(
             "operator must be Exists when `key` is empty, which means \"match all values and all keys\"",
@@ -37,7 +40,7 @@ pub(crate) fn toleration(toleration: &At<'_>, errors: &mut Errors) {
         errors.push(effect.invalid("effect must be 'NoExecute' when `tolerationSeconds` is set"));
     }
     let wrong = match operator.text() {
-        "Equal" | "" => Some(names::label_value(value.text()).join(";")).filter(|why| !why.is_empty()),
+        "Equal" | "" => Some(names::label_value(value.text()).join(";")).filter(|detail| !detail.is_empty()),
         "Exists" if !value.is_empty() => Some("value must be empty when `operator` is 'Exists'".to_owned()),
         "Exists" => None,
         "Lt" | "Gt" => {
@@ -49,8 +52,8 @@ pub(crate) fn toleration(toleration: &At<'_>, errors: &mut Errors) {
             None
         }
     };
-    // Said of the operator, whatever the value is.
-    errors.extend(wrong.map(|why| operator.field.invalid(value.text(), why)));
+    // Upstream reports an invalid value on the `operator` field.
+    errors.extend(wrong.map(|detail| operator.field.invalid(value.text(), detail)));
     if !effect.is_empty() {
         effect.one_of(errors, &EFFECTS);
     }
@@ -58,35 +61,40 @@ pub(crate) fn toleration(toleration: &At<'_>, errors: &mut Errors) {
 
 pub(crate) const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-fn affinity(affinity: &At<'_>, errors: &mut Errors) {
+fn affinity(affinity: &FieldCursor<'_>, errors: &mut ErrorList) {
     let node = affinity.get("nodeAffinity");
     let required = node.get("requiredDuringSchedulingIgnoredDuringExecution");
     if required.is_set() {
         node_selector(&required, errors);
     }
-    for preferred in few(&node.get("preferredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors) {
+    for preferred in
+        items_up_to(&node.get("preferredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors)
+    {
         weight(&preferred.get("weight"), errors);
         node_term(&preferred.get("preference"), false, errors);
     }
     for kind in ["podAffinity", "podAntiAffinity"] {
         let at = affinity.get(kind);
-        for term in few(&at.get("requiredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors) {
+        for term in items_up_to(&at.get("requiredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors)
+        {
             pod_term(&term, errors);
         }
-        for preferred in few(&at.get("preferredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors) {
+        for preferred in
+            items_up_to(&at.get("preferredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors)
+        {
             weight(&preferred.get("weight"), errors);
             pod_term(&preferred.get("podAffinityTerm"), errors);
         }
     }
 }
 
-fn weight(at: &At<'_>, errors: &mut Errors) {
+fn weight(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !(1..=100).contains(&at.number()) {
         errors.push(at.invalid_number("must be in the range 1-100"));
     }
 }
 
-pub(crate) fn node_selector(at: &At<'_>, errors: &mut Errors) {
+pub(crate) fn node_selector(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let terms = at.get("nodeSelectorTerms");
     if terms.is_empty() {
         errors.push(terms.required("must have at least one node selector term"));
@@ -94,8 +102,9 @@ pub(crate) fn node_selector(at: &At<'_>, errors: &mut Errors) {
     terms.items().for_each(|term| node_term(&term, true, errors));
 }
 
-/// Values that no label can have are only refused where the term must be met.
-fn node_term(term: &At<'_>, with_values: bool, errors: &mut Errors) {
+/// Validates a node selector term. `with_values` also rejects invalid label values, and is only set for
+/// required terms.
+fn node_term(term: &FieldCursor<'_>, with_values: bool, errors: &mut ErrorList) {
     for expression in term.get("matchExpressions").items() {
         let (key, operator) = (expression.get("key"), expression.get("operator"));
         let values = expression.get("values");
@@ -107,21 +116,21 @@ fn node_term(term: &At<'_>, with_values: bool, errors: &mut Errors) {
             }
             "Exists" | "DoesNotExist" => {
                 if !values.is_empty() {
-                    let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-                    errors.push(values.forbidden(why));
+                    let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+                    errors.push(values.forbidden(detail));
                 }
             }
             "Gt" | "Lt" => {
                 if values.len() != 1 {
-                    let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-                    errors.push(values.required(why));
+                    let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+                    errors.push(values.required(detail));
                 }
             }
             _ => errors.push(operator.invalid("not a valid selector operator")),
         }
-        key.reasons(errors, names::qualified_name(key.text()));
+        key.report_invalid(errors, names::qualified_name(key.text()));
         for value in values.items().filter(|_| with_values) {
-            value.reasons(errors, names::label_value(value.text()));
+            value.report_invalid(errors, names::label_value(value.text()));
         }
     }
     for field in term.get("matchFields").items() {
@@ -138,44 +147,44 @@ fn node_term(term: &At<'_>, with_values: bool, errors: &mut Errors) {
             continue;
         }
         for value in values.items() {
-            value.reasons(errors, names::dns_subdomain(value.text()));
+            value.report_invalid(errors, names::dns_subdomain(value.text()));
         }
     }
 }
 
-fn pod_term(term: &At<'_>, errors: &mut Errors) {
+fn pod_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
     for at in ["labelSelector", "namespaceSelector"].map(|name| term.get(name)) {
         errors.extend(selector::validate(Some(at.value).filter(|_| at.is_set()), &at.field));
     }
     for name in term.get("namespaces").items().map(|namespace| namespace.text()) {
         let field = term.field.child("namespace");
-        errors.extend(names::dns_label(name).into_iter().map(|why| field.invalid(name, why)));
+        errors.extend(names::dns_label(name).into_iter().map(|detail| field.invalid(name, detail)));
     }
     label_keys(term, errors);
     let key = term.get("topologyKey");
     if key.is_empty() {
         errors.push(key.required("can not be empty"));
     }
-    key.reasons(errors, names::qualified_name(key.text()));
+    key.report_invalid(errors, names::qualified_name(key.text()));
 }
 
-/// `matchLabelKeys` and `mismatchLabelKeys`, which become part of the selector beside them.
-fn label_keys(term: &At<'_>, errors: &mut Errors) {
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`, which are merged into the term's selector.
+fn label_keys(term: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (same, other) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
     let selector = term.get("labelSelector");
     for list in [&same, &other] {
         if !list.is_empty() && !selector.is_set() {
             errors.push(list.forbidden("must not be specified when labelSelector is not set"));
         } else {
-            let keys = few(list, MAX_TERMS, errors);
-            keys.iter().for_each(|key| key.reasons(errors, names::qualified_name(key.text())));
+            let keys = items_up_to(list, MAX_TERMS, errors);
+            keys.iter().for_each(|key| key.report_invalid(errors, names::qualified_name(key.text())));
         }
     }
     let mut places = HashMap::new();
     for (place, key) in same.items().enumerate() {
         places.entry(key.text()).or_insert(place);
     }
-    // Once merged a key is in the selector once; twice means that its author had put it there as well.
+    // After merging, each key is in the selector once. A second occurrence means that the user also added it.
     let mut chosen: HashSet<&str> = selector.get("matchLabels").members().map(|(key, _)| key).collect();
     for key in selector.get("matchExpressions").items().map(|one| one.get("key").text()) {
         if let Some(place) = places.get(key).filter(|_| chosen.contains(key)) {
@@ -190,8 +199,8 @@ fn label_keys(term: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn spread(constraints: &At<'_>, errors: &mut Errors) {
-    let all = few(constraints, MAX_TERMS, errors);
+fn spread(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let all = items_up_to(constraints, MAX_TERMS, errors);
     for (index, constraint) in all.iter().enumerate() {
         let (skew, key) = (constraint.get("maxSkew"), constraint.get("topologyKey"));
         let (action, domains) = (constraint.get("whenUnsatisfiable"), constraint.get("minDomains"));
@@ -204,10 +213,10 @@ fn spread(constraints: &At<'_>, errors: &mut Errors) {
         if !matches!(action.text(), "DoNotSchedule" | "ScheduleAnyway") {
             errors.push(action.unsupported(&["DoNotSchedule", "ScheduleAnyway"]));
         }
-        let what = |one: &At<'_>| {
+        let identity = |one: &FieldCursor<'_>| {
             (one.get("topologyKey").text().to_owned(), one.get("whenUnsatisfiable").text().to_owned())
         };
-        if all[index + 1..].iter().any(|other| what(other) == what(constraint)) {
+        if all[index + 1..].iter().any(|other| identity(other) == identity(constraint)) {
             let field = constraint.field.child("{topologyKey, whenUnsatisfiable}");
             errors.push(field.duplicate(format!("{{{}, {}}}", key.text(), action.text())));
         }
@@ -216,8 +225,8 @@ fn spread(constraints: &At<'_>, errors: &mut Errors) {
                 errors.push(domains.invalid_number("must be greater than zero"));
             }
             if action.text() != "DoNotSchedule" {
-                let why = "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not";
-                errors.push(domains.invalid(format!("{why} {}", action.text())));
+                let detail = "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not";
+                errors.push(domains.invalid(format!("{detail} {}", action.text())));
             }
         }
         for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {

@@ -1,17 +1,19 @@
-//! Whose rights a pod and its containers have, and what keeps them in bounds. Paths are upstream's, which has
-//! some fields of the pod inside its security context.
+//! Validates the security settings of a pod and its containers. The field paths are upstream's, whose
+//! internal type has some pod fields inside the security context.
+//!
+//! Upstream: `ValidateSecurityContext` and related functions in `pkg/apis/core/validation/validation.go`.
 
 use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::{names, volume_sources};
 
 const PROFILES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
 
-/// `spec.securityContext`, and what upstream keeps there.
-pub(crate) fn pod(spec: &At<'_>, errors: &mut Errors) {
+/// Validates `spec.securityContext` and the pod fields that upstream keeps in it.
+pub(crate) fn pod(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let context = spec.get("securityContext");
     if !context.is_set() {
         return;
@@ -21,8 +23,8 @@ pub(crate) fn pod(spec: &At<'_>, errors: &mut Errors) {
     }
     context.get("supplementalGroups").items().for_each(|group| user_id(&group, errors));
     if spec.get("shareProcessNamespace").flag() && spec.get("hostPID").flag() {
-        let why = "ShareProcessNamespace and HostPID cannot both be enabled";
-        errors.push(context.field.child("shareProcessNamespace").invalid(true, why));
+        let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
+        errors.push(context.field.child("shareProcessNamespace").invalid(true, detail));
     }
     sysctls(&context.get("sysctls"), spec, errors);
     context.get("fsGroupChangePolicy").one_of(errors, &["Always", "OnRootMismatch"]);
@@ -33,8 +35,8 @@ pub(crate) fn pod(spec: &At<'_>, errors: &mut Errors) {
     context.get("seLinuxChangePolicy").one_of(errors, &["Recursive"]);
 }
 
-/// Users of their own within the pod need namespaces of their own.
-pub(crate) fn host_users(spec: &At<'_>, errors: &mut Errors) {
+/// Checks that a pod with its own user namespace uses no host namespaces or volume devices.
+pub(crate) fn host_users(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     if spec.get("hostUsers").value != &Value::Bool(false) {
         return;
     }
@@ -50,13 +52,13 @@ pub(crate) fn host_users(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// In the order in which upstream visits them.
-pub(crate) fn all_containers<'a>(spec: &At<'a>) -> impl Iterator<Item = At<'a>> + use<'a> {
+/// Iterates over all containers in the order in which upstream visits them.
+pub(crate) fn all_containers<'a>(spec: &FieldCursor<'a>) -> impl Iterator<Item = FieldCursor<'a>> + use<'a> {
     let lists = ["initContainers", "containers", "ephemeralContainers"].map(|name| spec.get(name));
     lists.into_iter().flat_map(|list| list.items().collect::<Vec<_>>())
 }
 
-fn sysctls(list: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+fn sysctls(list: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     const SHAPE: &str = "must have at most 253 characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";
     let mut seen = HashSet::new();
     for name in list.items().map(|sysctl| sysctl.get("name")) {
@@ -91,13 +93,13 @@ fn is_sysctl(name: &str) -> bool {
     name.len() <= 253 && name.split(['.', '/']).all(part)
 }
 
-fn user_id(at: &At<'_>, errors: &mut Errors) {
+fn user_id(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if at.is_set() {
         at.within(errors, 0, i64::from(i32::MAX));
     }
 }
 
-fn seccomp(profile: &At<'_>, errors: &mut Errors) {
+fn seccomp(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !profile.is_set() {
         return;
     }
@@ -111,14 +113,14 @@ fn seccomp(profile: &At<'_>, errors: &mut Errors) {
         ("Localhost", true) => volume_sources::relative_path(&file, errors),
         ("Localhost", false) => errors.push(file.required("must be set when seccomp type is Localhost")),
         (_, true) => {
-            let why = "can only be set when seccomp type is Localhost";
-            errors.push(file.field.invalid(profile.value.clone(), why));
+            let detail = "can only be set when seccomp type is Localhost";
+            errors.push(file.field.invalid(profile.value.clone(), detail));
         }
         (_, false) => {}
     }
 }
 
-fn app_armor(profile: &At<'_>, errors: &mut Errors) {
+fn app_armor(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MAX_NAME: usize = 4095;
     const UNSET: &str = "must be set when AppArmor type is Localhost";
     if !profile.is_set() {
@@ -147,8 +149,8 @@ fn app_armor(profile: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `securityContext` of a container; `spec` is its pod's.
-pub(crate) fn container(context: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+/// Validates a container's `securityContext`. `spec` is the pod's spec.
+pub(crate) fn container(context: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !context.is_set() {
         return;
     }
@@ -162,23 +164,24 @@ pub(crate) fn container(context: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     seccomp(&context.get("seccompProfile"), errors);
     if context.get("allowPrivilegeEscalation").value == &Value::Bool(false) {
         if context.get("privileged").flag() {
-            let why = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
-            errors.push(context.invalid(why));
+            let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
+            errors.push(context.invalid(detail));
         }
         let mut added = context.get("capabilities").get("add").items();
         if added.any(|one| one.text() == "CAP_SYS_ADMIN") {
-            let why = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
-            errors.push(context.invalid(why));
+            let detail =
+                "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
+            errors.push(context.invalid(detail));
         }
     }
     windows_options(&context.get("windowsOptions"), errors);
     app_armor(&context.get("appArmorProfile"), errors);
 }
 
-// ---- the other system ----
+// ---- operating systems and Windows ----
 
-/// What a pod that says its operating system may not say.
-pub(crate) fn operating_system(spec: &At<'_>, errors: &mut Errors) {
+/// Forbids the fields that do not apply to the operating system in `spec.os`.
+pub(crate) fn operating_system(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let os = spec.get("os");
     if !os.is_set() {
         return;
@@ -194,13 +197,13 @@ pub(crate) fn operating_system(spec: &At<'_>, errors: &mut Errors) {
             }
         }
         "windows" => {
-            const WHY: &str = "cannot be set for a windows pod";
+            const DETAIL: &str = "cannot be set for a windows pod";
             for name in ["hostUsers", "shareProcessNamespace"] {
-                spec.get(name).forbid(errors, WHY);
+                spec.get(name).forbid(errors, DETAIL);
             }
             for at in [spec.get("hostPID"), spec.get("hostIPC")] {
                 if at.flag() {
-                    errors.push(at.forbidden(WHY));
+                    errors.push(at.forbidden(DETAIL));
                 }
             }
             for name in [
@@ -216,7 +219,7 @@ pub(crate) fn operating_system(spec: &At<'_>, errors: &mut Errors) {
                 "supplementalGroupsPolicy",
                 "seLinuxChangePolicy",
             ] {
-                context.get(name).forbid(errors, WHY);
+                context.get(name).forbid(errors, DETAIL);
             }
             for context in all_containers(spec).map(|container| container.get("securityContext")) {
                 for name in [
@@ -231,7 +234,7 @@ pub(crate) fn operating_system(spec: &At<'_>, errors: &mut Errors) {
                     "runAsUser",
                     "runAsGroup",
                 ] {
-                    context.get(name).forbid(errors, WHY);
+                    context.get(name).forbid(errors, DETAIL);
                 }
             }
         }
@@ -239,9 +242,10 @@ pub(crate) fn operating_system(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Processes of the host itself: all containers or none, and in its network.
-pub(crate) fn host_processes(spec: &At<'_>, errors: &mut Errors) {
-    let flag = |context: &At<'_>| context.get("windowsOptions").get("hostProcess").value.as_bool();
+/// Checks that either all containers or none are Windows host processes, and that such a pod uses the host
+/// network.
+pub(crate) fn host_processes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let flag = |context: &FieldCursor<'_>| context.get("windowsOptions").get("hostProcess").value.as_bool();
     let of_pod = flag(&spec.get("securityContext"));
     let (mut all, mut of_host) = (0, 0);
     for context in all_containers(spec).map(|container| container.get("securityContext")) {
@@ -249,8 +253,8 @@ pub(crate) fn host_processes(spec: &At<'_>, errors: &mut Errors) {
         if let (Some(pod), Some(own)) = (of_pod, own)
             && pod != own
         {
-            let why = format!("pod hostProcess value must be identical if both are specified, was {pod}");
-            errors.push(context.get("windowsOptions").get("hostProcess").invalid(why));
+            let detail = format!("pod hostProcess value must be identical if both are specified, was {pod}");
+            errors.push(context.get("windowsOptions").get("hostProcess").invalid(detail));
         }
         all += 1;
         of_host += usize::from(own.or(of_pod) == Some(true));
@@ -259,23 +263,23 @@ pub(crate) fn host_processes(spec: &At<'_>, errors: &mut Errors) {
         return;
     }
     if of_host != all {
-        let why =
+        let detail =
             "If pod contains any hostProcess containers then all containers must be HostProcess containers";
-        errors.push(spec.field.invalid("", why));
+        errors.push(spec.field.invalid("", detail));
     }
     if !spec.get("hostNetwork").flag() {
-        let why = "hostNetwork must be true if pod contains any hostProcess containers";
-        errors.push(spec.field.child("hostNetwork").invalid(false, why));
+        let detail = "hostNetwork must be true if pod contains any hostProcess containers";
+        errors.push(spec.field.child("hostNetwork").invalid(false, detail));
     }
 }
 
-fn windows_options(options: &At<'_>, errors: &mut Errors) {
+fn windows_options(options: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MAX_SPEC_KIB: usize = 64;
     const MAX_DOMAIN: usize = 256;
     const MAX_USER: usize = 104;
     let (name, credentials) = (options.get("gmsaCredentialSpecName"), options.get("gmsaCredentialSpec"));
     if name.is_set() {
-        name.reasons(errors, names::dns_subdomain(name.text()));
+        name.report_invalid(errors, names::dns_subdomain(name.text()));
     }
     if credentials.is_set() && credentials.is_empty() {
         errors.push(credentials.invalid("gmsaCredentialSpec cannot be an empty string"));
@@ -286,38 +290,38 @@ fn windows_options(options: &At<'_>, errors: &mut Errors) {
     if !at.is_set() {
         return;
     }
-    let mut say = |why: &str| errors.push(at.invalid(format!("runAsUserName{why}")));
+    let mut reject = |detail: &str| errors.push(at.invalid(format!("runAsUserName{detail}")));
     let parts: Vec<&str> = at.text().split('\\').collect();
     let (domain, user) = match parts[..] {
-        _ if at.is_empty() => return say(" cannot be an empty string"),
+        _ if at.is_empty() => return reject(" cannot be an empty string"),
         _ if at.text().contains(|c: char| c.is_ascii_control()) => {
-            return say(" cannot contain control characters");
+            return reject(" cannot contain control characters");
         }
         [user] => (None, user),
         [domain, user] => (Some(domain), user),
-        _ => return say(" cannot contain more than one backslash"),
+        _ => return reject(" cannot contain more than one backslash"),
     };
     if let Some(domain) = domain {
         if domain.len() >= MAX_DOMAIN {
-            say(&format!("'s Domain length must be under {MAX_DOMAIN} characters"));
+            reject(&format!("'s Domain length must be under {MAX_DOMAIN} characters"));
         }
         let net_bios = (1..=15).contains(&domain.chars().count())
             && !domain.starts_with('.')
             && !domain.contains(['\\', '/', ':', '*', '?', '"', '<', '>', '|']);
         let host = domain.to_lowercase().split('.').all(|part| names::dns_label(part).is_empty());
         if !net_bios && !host {
-            say("'s Domain doesn't match the NetBios nor the DNS format");
+            reject("'s Domain doesn't match the NetBios nor the DNS format");
         }
     }
     if user.is_empty() {
-        say("'s User cannot be empty");
+        reject("'s User cannot be empty");
     } else if user.len() > MAX_USER {
-        say(&format!("'s User length must not be longer than {MAX_USER} characters"));
+        reject(&format!("'s User length must not be longer than {MAX_USER} characters"));
     }
     if !user.is_empty() && user.chars().all(|c| matches!(c, '.' | ' ')) {
-        say("'s User cannot contain only periods or spaces");
+        reject("'s User cannot contain only periods or spaces");
     }
     if user.contains(['"', '/', '\\', ':', ';', '|', '=', ',', '+', '*', '?', '<', '>', '@', '[', ']']) {
-        say("'s User cannot contain the following characters: \"/\\:;|=,+*?<>@[]");
+        reject("'s User cannot contain the following characters: \"/\\:;|=,+*?<>@[]");
     }
 }

@@ -1,16 +1,18 @@
-//! `metav1.LabelSelector`: checking, matching and printing.
+//! Validates, matches and formats a `metav1.LabelSelector`.
 //!
-//! Old kinds (ReplicationController, Service) select by a plain map; it is told apart by having neither
-//! `matchLabels` nor `matchExpressions`, which are no valid values there since they are no strings.
+//! Older kinds (ReplicationController, Service) use a plain map. It is recognized by having neither
+//! `matchLabels` nor `matchExpressions`, whose values would not be valid in a map of strings.
+//!
+//! Upstream: `apimachinery/pkg/apis/meta/v1/{validation/validation.go,helpers.go}`.
 
 use std::collections::BTreeMap;
 
-use api_machinery::{Field, FieldError};
+use api_machinery::{FieldError, FieldPath};
 use serde_json::Value;
 
 use super::names;
 
-pub(crate) fn validate(selector: Option<&Value>, field: &Field) -> Vec<FieldError> {
+pub(crate) fn validate(selector: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let Some(selector) = selector else { return errors };
     errors.extend(super::meta::labels(selector.get("matchLabels"), &field.child("matchLabels")));
@@ -31,10 +33,12 @@ pub(crate) fn validate(selector: Option<&Value>, field: &Field) -> Vec<FieldErro
             other => errors.push(field.child("operator").invalid(other, "not a valid selector operator")),
         }
         let reasons = names::qualified_name(text("key"));
-        errors.extend(reasons.into_iter().map(|why| field.child("key").invalid(text("key"), why)));
+        errors.extend(reasons.into_iter().map(|detail| field.child("key").invalid(text("key"), detail)));
         for (at, value) in values.into_iter().enumerate() {
             let reasons = names::label_value(value);
-            errors.extend(reasons.into_iter().map(|why| field.child("values").index(at).invalid(value, why)));
+            errors.extend(
+                reasons.into_iter().map(|detail| field.child("values").index(at).invalid(value, detail)),
+            );
         }
     }
     errors
@@ -63,13 +67,13 @@ pub(crate) fn matches(selector: &Value, labels: &BTreeMap<String, String>) -> bo
                 Some("NotIn") => value.is_none_or(|value| !values.contains(&value)),
                 Some("Exists") => value.is_some(),
                 Some("DoesNotExist") => value.is_none(),
-                // An operator nobody validated selects nothing.
+                // An invalid operator matches nothing.
                 _ => false,
             }
         })
 }
 
-/// `a=b,c in (d,e)`, requirements by key: the query form, as a Scale's status shows it.
+/// Formats a selector in query form, sorted by key, as in a Scale's status: `a=b,c in (d,e)`.
 pub(crate) fn selector_text(selector: &Value) -> String {
     let Some(map) = selector.as_object() else { return String::new() };
     let old_form = !map.contains_key("matchLabels") && !map.contains_key("matchExpressions");

@@ -1,4 +1,6 @@
-//! Time zones by name.
+//! Validates time zone names.
+//!
+//! Upstream: `validateTimeZone` in `pkg/apis/batch/validation/validation.go`.
 
 pub(crate) fn check(name: &str) -> Vec<String> {
     let unknown = || format!("unknown time zone {name}");
@@ -19,7 +21,7 @@ pub(crate) fn check(name: &str) -> Vec<String> {
         let mut all = vec![
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones".to_owned(),
         ];
-        // Go knows the place, spelt so.
+        // Go recognizes `Local` only with this exact spelling.
         all.extend((name != "Local").then(unknown));
         return all;
     }
@@ -31,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_have_zones_and_paths_have_none() {
+    fn accepts_only_iana_time_zones() {
         for (name, found) in [
             ("Europe/Berlin", 0),
             ("UTC", 0),

@@ -1,28 +1,31 @@
-//! Where the content of a volume comes from, for pods' volumes and PersistentVolumes alike.
+//! Validates the volume sources that pod volumes and PersistentVolumes share.
+//!
+//! Upstream: `validateVolumeSource` and `ValidatePersistentVolumeSpec` in
+//! `pkg/apis/core/validation/validation.go`.
 
-use super::at::{At, Errors};
+use super::cursor::{ErrorList, FieldCursor};
 use super::names;
 
-/// Whose source it is: PersistentVolumes name the namespaces of what they refer to.
+/// The object that a source belongs to. In a PersistentVolume, references also need a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Of<'a> {
+pub(crate) enum SourceOwner<'a> {
     Pod { volume: &'a str },
     Persistent { volume: &'a str },
 }
 
-/// Of the kinds in `order`, the first one that is set. More than one is an error, and so is none.
-pub(crate) fn only<'a>(
-    volume: &At<'a>,
+/// Returns the first source in `order` that is set. Reports an error unless exactly one is set.
+pub(crate) fn single_source<'a>(
+    volume: &FieldCursor<'a>,
     order: &[&'static str],
-    errors: &mut Errors,
-) -> Option<(&'static str, At<'a>)> {
+    errors: &mut ErrorList,
+) -> Option<(&'static str, FieldCursor<'a>)> {
     let mut set = order.iter().map(|kind| (*kind, volume.get(kind))).filter(|(_, at)| at.is_set());
     let first = set.next();
     if first.is_none() {
         errors.push(volume.required("must specify a volume type"));
     }
     for (kind, _) in set {
-        // Two of them are misspelt upstream.
+        // Upstream misspells two of the names in this error.
         let shown = match kind {
             "cephfs" => "cephFS",
             "downwardAPI" => "downwarAPI",
@@ -33,10 +36,10 @@ pub(crate) fn only<'a>(
     first
 }
 
-/// The kinds that pods and PersistentVolumes share.
-pub(crate) fn source(kind: &str, at: &At<'_>, of: Of<'_>, errors: &mut Errors) {
-    let persistent = matches!(of, Of::Persistent { .. });
-    let need = |names: &[&str], errors: &mut Errors| {
+/// Validates a source of a kind that pods and PersistentVolumes share.
+pub(crate) fn source(kind: &str, at: &FieldCursor<'_>, owner: SourceOwner<'_>, errors: &mut ErrorList) {
+    let persistent = matches!(owner, SourceOwner::Persistent { .. });
+    let need = |names: &[&str], errors: &mut ErrorList| {
         for name in names {
             at.get(name).require(errors);
         }
@@ -54,9 +57,10 @@ pub(crate) fn source(kind: &str, at: &At<'_>, of: Of<'_>, errors: &mut Errors) {
                 "gcePersistentDisk" => ("pdName", "persistentDisk"),
                 _ => ("volumeID", kind),
             };
-            // Upstream calls the first of them by another name.
+            // Upstream's errors call `gcePersistentDisk` `persistentDisk`.
             let parent = at.field.as_str().strip_suffix(kind).unwrap_or_default();
-            let at = At::new(Some(at.value), api_machinery::Field::new(&format!("{parent}{shown}")));
+            let at =
+                FieldCursor::new(Some(at.value), api_machinery::FieldPath::new(&format!("{parent}{shown}")));
             at.get(name).require(errors);
             let partition = at.get("partition");
             if !(0..=255).contains(&partition.number()) {
@@ -70,15 +74,15 @@ pub(crate) fn source(kind: &str, at: &At<'_>, of: Of<'_>, errors: &mut Errors) {
                 errors.push(path.invalid("must be an absolute path"));
             }
         }
-        "iscsi" => iscsi(at, of, errors),
+        "iscsi" => iscsi(at, owner, errors),
         "glusterfs" => {
             need(&["endpoints", "path"], errors);
             let namespace = at.get("endpointsNamespace");
             if namespace.is_set() && namespace.is_empty() {
-                let why = "if the endpointnamespace is set, it must be a valid namespace name";
-                errors.push(namespace.invalid(why));
+                let detail = "if the endpointnamespace is set, it must be a valid namespace name";
+                errors.push(namespace.invalid(detail));
             } else if namespace.is_set() {
-                namespace.reasons(errors, names::dns_label(namespace.text()));
+                namespace.report_invalid(errors, names::dns_label(namespace.text()));
             }
         }
         "flocker" => flocker(at, errors),
@@ -106,11 +110,11 @@ pub(crate) fn source(kind: &str, at: &At<'_>, of: Of<'_>, errors: &mut Errors) {
         "storageos" => {
             let name = at.get("volumeName");
             if name.require(errors) {
-                name.reasons(errors, names::dns_label(name.text()));
+                name.report_invalid(errors, names::dns_label(name.text()));
             }
             let namespace = at.get("volumeNamespace");
             if !namespace.is_empty() {
-                namespace.reasons(errors, names::dns_label(namespace.text()));
+                namespace.report_invalid(errors, names::dns_label(namespace.text()));
             }
             secret(&at.get("secretRef"), persistent, errors);
         }
@@ -124,18 +128,18 @@ pub(crate) fn source(kind: &str, at: &At<'_>, of: Of<'_>, errors: &mut Errors) {
     }
 }
 
-/// Names of CSI drivers.
-fn driver_name(at: &At<'_>, errors: &mut Errors) {
+/// Validates the name of a CSI driver.
+fn driver_name(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !at.require(errors) {
         return;
     }
     if at.text().len() > 63 {
         errors.push(at.field.too_long(63));
     }
-    at.reasons(errors, names::dns_subdomain(&at.text().to_lowercase()));
+    at.report_invalid(errors, names::dns_subdomain(&at.text().to_lowercase()));
 }
 
-fn secret(at: &At<'_>, with_namespace: bool, errors: &mut Errors) {
+fn secret(at: &FieldCursor<'_>, with_namespace: bool, errors: &mut ErrorList) {
     if at.is_set() {
         at.get("name").require(errors);
         if with_namespace {
@@ -144,7 +148,7 @@ fn secret(at: &At<'_>, with_namespace: bool, errors: &mut Errors) {
     }
 }
 
-fn host_path(at: &At<'_>, errors: &mut Errors) {
+fn host_path(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let path = at.get("path");
     if !path.require(errors) {
         return;
@@ -155,21 +159,21 @@ fn host_path(at: &At<'_>, errors: &mut Errors) {
     at.get("type").one_of(errors, &kinds);
 }
 
-fn iscsi(at: &At<'_>, of: Of<'_>, errors: &mut Errors) {
+fn iscsi(at: &FieldCursor<'_>, owner: SourceOwner<'_>, errors: &mut ErrorList) {
     const TOO_LONG: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if iscsi.initiatorName is specified.";
     let (portal, initiator) = (at.get("targetPortal"), at.get("initiatorName"));
     portal.require(errors);
-    let (Of::Pod { volume } | Of::Persistent { volume }) = of;
+    let (SourceOwner::Pod { volume } | SourceOwner::Persistent { volume }) = owner;
     if initiator.is_set() && volume.len() + 1 + portal.text().len() > 64 {
-        errors.push(match of {
-            Of::Pod { .. } => {
+        errors.push(match owner {
+            SourceOwner::Pod { .. } => {
                 let parent = at.field.as_str().strip_suffix("iscsi").unwrap_or_default();
-                api_machinery::Field::new(&format!("{parent}name")).invalid(volume, TOO_LONG)
+                api_machinery::FieldPath::new(&format!("{parent}name")).invalid(volume, TOO_LONG)
             }
-            Of::Persistent { .. } => at.field.child("targetportal").invalid(portal.text(), TOO_LONG),
+            SourceOwner::Persistent { .. } => at.field.child("targetportal").invalid(portal.text(), TOO_LONG),
         });
     }
-    let begun = if matches!(of, Of::Pod { .. }) {
+    let begun = if matches!(owner, SourceOwner::Pod { .. }) {
         "must be valid format starting with iqn, eui, or naa"
     } else {
         "must be valid format"
@@ -181,23 +185,24 @@ fn iscsi(at: &At<'_>, of: Of<'_>, errors: &mut Errors) {
     };
     let iqn = at.get("iqn");
     if iqn.require(errors) {
-        errors.extend(check(iqn.text()).map(|why| iqn.invalid(why)));
+        errors.extend(check(iqn.text()).map(|detail| iqn.invalid(detail)));
     }
     at.get("lun").within(errors, 0, 255);
     let authenticates = at.get("chapAuthDiscovery").flag() || at.get("chapAuthSession").flag();
     if authenticates && !at.get("secretRef").is_set() {
         errors.push(at.get("secretRef").required(""));
     }
-    if matches!(of, Of::Persistent { .. }) {
+    if matches!(owner, SourceOwner::Persistent { .. }) {
         secret(&at.get("secretRef"), false, errors);
     }
     if initiator.is_set() {
         let field = at.field.child("initiatorname");
-        errors.extend(check(initiator.text()).map(|why| field.invalid(initiator.text(), why)));
+        errors.extend(check(initiator.text()).map(|detail| field.invalid(initiator.text(), detail)));
     }
 }
 
-/// `iqn.2015-02.example.com:name`, or `eui.` and `naa.` with a number of letters and digits.
+/// Returns true for a name like `iqn.2015-02.example.com:name`, or `eui.` or `naa.` followed by 16 or 32
+/// letters and digits.
 fn iscsi_name(name: &str) -> bool {
     let exactly = |rest: &str, length: usize| {
         rest.len() == length + 1 && rest[1..].bytes().all(|b| b.is_ascii_alphanumeric())
@@ -222,7 +227,7 @@ fn iscsi_name(name: &str) -> bool {
         && !target.contains(char::is_whitespace)
 }
 
-fn flocker(at: &At<'_>, errors: &mut Errors) {
+fn flocker(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (name, uuid) = (at.get("datasetName"), at.get("datasetUUID"));
     match (name.is_empty(), uuid.is_empty()) {
         (true, true) => errors.push(at.required("one of datasetName and datasetUUID is required")),
@@ -236,7 +241,7 @@ fn flocker(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn quobyte(at: &At<'_>, errors: &mut Errors) {
+fn quobyte(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
     let registry = at.get("registry");
     if registry.is_empty() {
@@ -244,13 +249,13 @@ fn quobyte(at: &At<'_>, errors: &mut Errors) {
     } else if at.get("tenant").text().len() >= 65 {
         errors.push(at.get("tenant").required("must be a UUID and may not exceed a length of 64 characters"));
     } else {
-        let alone = registry.text().split(',').any(|pair| !pair.contains(':'));
-        errors.extend(alone.then(|| registry.invalid(PAIRS)));
+        let missing_port = registry.text().split(',').any(|pair| !pair.contains(':'));
+        errors.extend(missing_port.then(|| registry.invalid(PAIRS)));
     }
     at.get("volume").require(errors);
 }
 
-fn fibre_channel(at: &At<'_>, errors: &mut Errors) {
+fn fibre_channel(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (targets, ids, lun) = (at.get("targetWWNs"), at.get("wwids"), at.get("lun"));
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => {
@@ -270,7 +275,7 @@ fn fibre_channel(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn flex(at: &At<'_>, errors: &mut Errors) {
+fn flex(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     at.get("driver").require(errors);
     for (key, option) in at.get("options").members() {
         let domain = format!(".{}", key.split_once('/').map_or(key, |(domain, _)| domain).to_lowercase());
@@ -280,7 +285,7 @@ fn flex(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn azure_disk(at: &At<'_>, errors: &mut Errors) {
+fn azure_disk(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MANAGED: &str =
         "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
     const BLOB: &str = "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
@@ -298,22 +303,23 @@ fn azure_disk(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn no_back_steps(path: &At<'_>, errors: &mut Errors) {
+pub(crate) fn no_back_steps(path: &FieldCursor<'_>, errors: &mut ErrorList) {
     if path.text().split('/').any(|part| part == "..") {
         errors.push(path.invalid("must not contain '..'"));
     }
 }
 
-/// Below some folder, and staying there.
-pub(crate) fn relative_path(path: &At<'_>, errors: &mut Errors) {
+/// Checks that a path is relative and does not leave its directory.
+pub(crate) fn relative_path(path: &FieldCursor<'_>, errors: &mut ErrorList) {
     if path.text().starts_with('/') {
         errors.push(path.invalid("must be a relative path"));
     }
     no_back_steps(path, errors);
 }
 
-/// Where a key is written: names with two dots in front are what the kubelet swaps folders with.
-pub(crate) fn file_path(path: &At<'_>, errors: &mut Errors) {
+/// Validates the file path of a key. It may not start with `..`, because the kubelet uses such names to swap
+/// directories atomically.
+pub(crate) fn file_path(path: &FieldCursor<'_>, errors: &mut ErrorList) {
     relative_path(path, errors);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
         errors.push(path.invalid("must not start with '..'"));
@@ -325,8 +331,8 @@ mod tests {
     use super::iscsi_name;
 
     #[test]
-    fn names_of_targets() {
-        for (name, fine) in [
+    fn validates_iscsi_names() {
+        for (name, valid) in [
             ("iqn.2015-02.example.com:test", true),
             ("iqn.2015-02.example.com:a:b", true),
             ("iqn.2015-02.example.com", false),
@@ -338,7 +344,7 @@ mod tests {
             ("naa.é", false),
             ("naa", false),
         ] {
-            assert_eq!(iscsi_name(name), fine, "{name}");
+            assert_eq!(iscsi_name(name), valid, "{name}");
         }
     }
 }

@@ -1,14 +1,16 @@
-//! What is worth a remark about volumes: kinds that are gone, and files that are written over one another.
+//! Warnings about volumes: deprecated sources and overlapping file paths.
+//!
+//! Upstream: `pkg/api/pod/warnings.go` and `pkg/api/persistentvolumeclaim/util.go`.
 
-use api_machinery::shortened;
+use api_machinery::truncate_text;
 
-use super::at::At;
-use super::pod_warnings::{keyed, whole_bytes};
+use super::cursor::FieldCursor;
+use super::pod_warnings::{fractional_bytes_warning, keyed};
 
-pub(crate) fn volumes(volumes: &At<'_>) -> Vec<String> {
+pub(crate) fn volumes(volumes: &FieldCursor<'_>) -> Vec<String> {
     let mut all = Vec::new();
     for volume in volumes.items() {
-        for (kind, shown, why) in [
+        for (kind, shown, detail) in [
             ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
             ("gitRepo", "gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
             ("scaleIO", "scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -20,7 +22,7 @@ pub(crate) fn volumes(volumes: &At<'_>) -> Vec<String> {
             ("rbd", "rbd", "deprecated in v1.28, non-functional in v1.31+"),
         ] {
             if volume.get(kind).is_set() {
-                all.push(format!("{}: {why}", volume.field.child(shown)));
+                all.push(format!("{}: {detail}", volume.field.child(shown)));
             }
         }
         all.extend(claim_spec(&volume.get("ephemeral").get("volumeClaimTemplate").get("spec")));
@@ -29,22 +31,22 @@ pub(crate) fn volumes(volumes: &At<'_>) -> Vec<String> {
     all
 }
 
-/// Also of claims themselves.
-pub(crate) fn claim_spec(spec: &At<'_>) -> Vec<String> {
+/// Returns the warnings for the spec of a claim or claim template.
+pub(crate) fn claim_spec(spec: &FieldCursor<'_>) -> Vec<String> {
     let resources = spec.get("resources");
     let sizes = ["requests", "limits"].map(|kind| keyed(&resources.get(kind), "storage"));
-    sizes.iter().filter_map(whole_bytes).collect()
+    sizes.iter().filter_map(fractional_bytes_warning).collect()
 }
 
-/// A path within a volume, and what writes there, if several things do.
-struct Place<'a> {
+/// A path in a volume, with its source if the volume has several.
+struct VolumePath<'a> {
     path: &'a str,
     source: String,
 }
 
-impl std::fmt::Display for Place<'_> {
+impl std::fmt::Display for VolumePath<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let path = shortened(self.path, 1024);
+        let path = truncate_text(self.path, 1024);
         match &*self.source {
             "" => write!(f, "{path:?}"),
             source => write!(f, "{path:?} ({source})"),
@@ -52,17 +54,19 @@ impl std::fmt::Display for Place<'_> {
     }
 }
 
-fn overlaps(volume: &At<'_>) -> Vec<String> {
+fn overlaps(volume: &FieldCursor<'_>) -> Vec<String> {
     let name = volume.get("name").text();
     let projected = volume.get("projected");
-    let mut said = Vec::new();
-    let mut say = |what: &str, places: &[Place<'_>]| {
+    let mut warnings = Vec::new();
+    let mut warn = |description: &str, places: &[VolumePath<'_>]| {
         let found = collisions(places).into_iter();
-        said.extend(found.map(|found| format!("volume {name:?} ({what}): overlapping paths: {found}")));
+        warnings.extend(
+            found.map(|found| format!("volume {name:?} ({description}): overlapping paths: {found}")),
+        );
     };
     for (kind, named) in [("configMap", "name"), ("secret", "secretName"), ("downwardAPI", "")] {
         let at = volume.get(kind);
-        say(&described(kind, at.get(named).text()), &items(&at, ""));
+        warn(&described(kind, at.get(named).text()), &items(&at, ""));
     }
     let mut places = Vec::new();
     let mut empty = 0;
@@ -76,15 +80,15 @@ fn overlaps(volume: &At<'_>) -> Vec<String> {
         if let Some((kind, at)) = with_items {
             places.extend(items(at, &described(kind, at.get("name").text())));
         } else if token.is_set() {
-            places.push(Place {
+            places.push(VolumePath {
                 path: token.text().trim_end_matches('/'),
                 source: "ServiceAccountToken".to_owned(),
             });
         }
     }
-    say("Projected", &places);
-    said.extend((0..empty).map(|_| format!("volume {name:?} (Projected) has no sources provided")));
-    said
+    warn("Projected", &places);
+    warnings.extend((0..empty).map(|_| format!("volume {name:?} (Projected) has no sources provided")));
+    warnings
 }
 
 fn described(kind: &str, name: &str) -> String {
@@ -95,25 +99,26 @@ fn described(kind: &str, name: &str) -> String {
     }
 }
 
-fn items<'a>(source: &At<'a>, what: &str) -> Vec<Place<'a>> {
+fn items<'a>(source: &FieldCursor<'a>, description: &str) -> Vec<VolumePath<'a>> {
     let paths = source.get("items").items().map(|item| item.get("path").text().trim_end_matches('/'));
-    paths.map(|path| Place { path, source: what.to_owned() }).collect()
+    paths.map(|path| VolumePath { path, source: description.to_owned() }).collect()
 }
 
-/// Each with all that came before it: the same path, or one within the other.
-fn collisions(places: &[Place<'_>]) -> Vec<String> {
-    /// Places looked at, and pairs told; a volume of tens of thousands of files is not worth the time.
-    const MAX_PLACES: usize = 1000;
-    const MAX_SAID: usize = 100;
+/// Finds paths that equal or contain one another by comparing each with all earlier ones.
+fn collisions(places: &[VolumePath<'_>]) -> Vec<String> {
+    /// Limits on the paths compared and the pairs reported, because a volume can have tens of thousands of
+    /// files.
+    const MAX_PATHS: usize = 1000;
+    const MAX_WARNINGS: usize = 100;
     let within = |one: &str, other: &str| {
         one.strip_prefix(other).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     let mut all = Vec::new();
-    for (at, place) in places.iter().take(MAX_PLACES).enumerate().filter(|(_, place)| !place.path.is_empty())
-    {
+    for (at, place) in places.iter().take(MAX_PATHS).enumerate().filter(|(_, place)| !place.path.is_empty()) {
         let others = places[..at].iter().filter(|other| !other.path.is_empty());
-        let meets = |other: &&Place<'_>| within(other.path, place.path) || within(place.path, other.path);
-        let room = MAX_SAID - all.len();
+        let meets =
+            |other: &&VolumePath<'_>| within(other.path, place.path) || within(place.path, other.path);
+        let room = MAX_WARNINGS - all.len();
         all.extend(others.filter(meets).take(room).map(|other| format!("{place} with {other}")));
     }
     all

@@ -1,22 +1,27 @@
-//! Volumes of a pod, and where its containers mount them.
+//! Validates a pod's volumes and its containers' mounts.
+//!
+//! Upstream: `ValidateVolumes`, `ValidateVolumeMounts` and `ValidateVolumeDevices` in
+//! `pkg/apis/core/validation/validation.go`.
 
 use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-use super::at::{At, Errors, few};
-use super::pod::Of;
+use super::cursor::{ErrorList, FieldCursor, items_up_to};
+use super::pod::SpecOwner;
 use super::volume_sources::{self as sources, file_path, no_back_steps, relative_path};
 use super::{containers, meta, names};
 use crate::kinds::storage::claim_spec;
 
-/// The bound is ours: the scheduler compares them with those of all pods on a node.
+/// Maximum number of volumes. This limit is not upstream's. The scheduler compares them with the volumes of
+/// all pods on a node.
 const MAX_VOLUMES: usize = 1000;
 
-/// Volumes that are as they should be, by name: others are treated as missing where they are mounted.
-pub(crate) type Known<'a> = BTreeMap<&'a str, At<'a>>;
+/// The valid volumes by name. A mount of an invalid volume is reported as not found.
+pub(crate) type ValidVolumes<'a> = BTreeMap<&'a str, FieldCursor<'a>>;
 
-/// Whichever comes first counts; the others are too many.
+/// The volume sources in upstream's order. The first one that is set is validated, and any others are
+/// forbidden.
 const SOURCES: [&str; 30] = [
     "emptyDir",
     "hostPath",
@@ -53,20 +58,24 @@ const SOURCES: [&str; 30] = [
 const DOWNWARD_FIELDS: [&str; 5] =
     ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
 
-pub(crate) fn validate<'a>(volumes: &At<'a>, of: Of<'_>, errors: &mut Errors) -> Known<'a> {
-    let mut known = Known::new();
-    let volumes = few(volumes, MAX_VOLUMES, errors);
+pub(crate) fn validate<'a>(
+    volumes: &FieldCursor<'a>,
+    owner: SpecOwner<'_>,
+    errors: &mut ErrorList,
+) -> ValidVolumes<'a> {
+    let mut known = ValidVolumes::new();
+    let volumes = items_up_to(volumes, MAX_VOLUMES, errors);
     let made: HashSet<String> = volumes
         .iter()
-        .filter(|volume| volume.get("ephemeral").is_set() && !of.pod_name().is_empty())
-        .map(|volume| format!("{}-{}", of.pod_name(), volume.get("name").text()))
+        .filter(|volume| volume.get("ephemeral").is_set() && !owner.pod_name().is_empty())
+        .map(|volume| format!("{}-{}", owner.pod_name(), volume.get("name").text()))
         .collect();
     for volume in &volumes {
         let before = errors.len();
         let name = volume.get("name");
-        source(volume, of, errors);
+        source(volume, owner, errors);
         if name.require(errors) {
-            name.reasons(errors, names::dns_label(name.text()));
+            name.report_invalid(errors, names::dns_label(name.text()));
         }
         if known.contains_key(name.text()) {
             errors.push(name.duplicate());
@@ -82,15 +91,15 @@ pub(crate) fn validate<'a>(volumes: &At<'a>, of: Of<'_>, errors: &mut Errors) ->
     known
 }
 
-fn source(volume: &At<'_>, of: Of<'_>, errors: &mut Errors) {
-    let Some((kind, at)) = sources::only(volume, &SOURCES, errors) else { return };
+fn source(volume: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
+    let Some((kind, at)) = sources::single_source(volume, &SOURCES, errors) else { return };
     let name = volume.get("name");
     match kind {
         "emptyDir" => {
             let limit = api_machinery::Quantity::from_json(at.get("sizeLimit").value);
             if limit.is_ok_and(|limit| limit.is_negative()) {
-                let why = "SizeLimit field must be a valid resource quantity";
-                errors.push(at.get("sizeLimit").forbidden(why));
+                let detail = "SizeLimit field must be a valid resource quantity";
+                errors.push(at.get("sizeLimit").forbidden(detail));
             }
         }
         "gitRepo" => {
@@ -124,35 +133,35 @@ fn source(volume: &At<'_>, of: Of<'_>, errors: &mut Errors) {
             } else {
                 errors.push(template.required(""));
             }
-            if !of.pod_name().is_empty() && !name.is_empty() {
-                let claim = format!("{}-{}", of.pod_name(), name.text());
+            if !owner.pod_name().is_empty() && !name.is_empty() {
+                let claim = format!("{}-{}", owner.pod_name(), name.text());
                 let reasons = names::dns_subdomain(&claim);
-                name.reasons(
+                name.report_invalid(
                     errors,
-                    reasons.iter().map(|why| format!("PVC name {claim:?}: {why}")).collect(),
+                    reasons.iter().map(|detail| format!("PVC name {claim:?}: {detail}")).collect(),
                 );
             }
         }
         "image" => {
-            if matches!(of, Of::Pod(_)) {
+            if matches!(owner, SpecOwner::Pod(_)) {
                 at.get("reference").require(errors);
             }
             at.get("pullPolicy").must_be_one_of(errors, &containers::PULL_POLICIES);
         }
         "csi" => {
-            sources::source(kind, &at, sources::Of::Pod { volume: name.text() }, errors);
+            sources::source(kind, &at, sources::SourceOwner::Pod { volume: name.text() }, errors);
             let secret = at.get("nodePublishSecretRef");
             if secret.is_set() && secret.get("name").require(errors) {
                 let name = secret.get("name").text();
                 let reasons = names::dns_subdomain(name).into_iter();
-                errors.extend(reasons.map(|why| at.field.child("name").invalid(name, why)));
+                errors.extend(reasons.map(|detail| at.field.child("name").invalid(name, detail)));
             }
         }
-        _ => sources::source(kind, &at, sources::Of::Pod { volume: name.text() }, errors),
+        _ => sources::source(kind, &at, sources::SourceOwner::Pod { volume: name.text() }, errors),
     }
 }
 
-fn projected(at: &At<'_>, errors: &mut Errors) {
+fn projected(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     const KINDS: [&str; 4] = ["configMap", "downwardAPI", "secret", "serviceAccountToken"];
     mode(&at.get("defaultMode"), errors);
     let mut paths = HashSet::new();
@@ -190,8 +199,8 @@ fn projected(at: &At<'_>, errors: &mut Errors) {
             if seconds.number() > 1 << 32 {
                 errors.push(seconds.invalid_number("may not specify a duration larger than 2^32 seconds"));
             }
-            // Said of the volume rather than of the source.
-            let path = At::new(Some(token.get("path").value), at.field.child("path"));
+            // Upstream reports this on the volume instead of the source.
+            let path = FieldCursor::new(Some(token.get("path").value), at.field.child("path"));
             if path.require(errors) {
                 file_path(&path, errors);
             }
@@ -202,22 +211,22 @@ fn projected(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn mode(at: &At<'_>, errors: &mut Errors) {
+fn mode(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !(0..=0o777).contains(&at.number()) {
         errors.push(at.invalid("must be a number between 0 and 0777 (octal), both inclusive"));
     }
 }
 
-fn key_path(item: &At<'_>, errors: &mut Errors) {
+fn key_path(item: &FieldCursor<'_>, errors: &mut ErrorList) {
     item.get("key").require(errors);
     item.get("path").require(errors);
     file_path(&item.get("path"), errors);
     mode(&item.get("mode"), errors);
 }
 
-/// What is wrong with a file is said of the `volume`.
-fn downward_file(item: &At<'_>, volume: &At<'_>, errors: &mut Errors) {
-    let item = At::new(Some(item.value), volume.field.clone());
+/// Validates a downward API file. As upstream, errors are reported on `volume`.
+fn downward_file(item: &FieldCursor<'_>, volume: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let item = FieldCursor::new(Some(item.value), volume.field.clone());
     item.get("path").require(errors);
     file_path(&item.get("path"), errors);
     let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
@@ -227,16 +236,16 @@ fn downward_file(item: &At<'_>, volume: &At<'_>, errors: &mut Errors) {
         (true, both) => {
             containers::field_ref(&field, &DOWNWARD_FIELDS, errors);
             if both {
-                let why = "fieldRef and resourceFieldRef can not be specified simultaneously";
-                errors.push(item.field.invalid("resource", why));
+                let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
+                errors.push(item.field.invalid("resource", detail));
             }
         }
     }
     mode(&item.get("mode"), errors);
 }
 
-/// Where a container has its volumes, as folders and as devices.
-pub(crate) fn mounts(container: &At<'_>, known: &Known<'_>, errors: &mut Errors) {
+/// Validates a container's volume mounts and volume devices.
+pub(crate) fn mounts(container: &FieldCursor<'_>, known: &ValidVolumes<'_>, errors: &mut ErrorList) {
     let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
     let (mounted, mounted_at) = (mounts.texts("name"), mounts.texts("mountPath"));
     let (given, given_at) = (devices.texts("name"), devices.texts("devicePath"));
@@ -257,14 +266,14 @@ pub(crate) fn mounts(container: &At<'_>, known: &Known<'_>, errors: &mut Errors)
         if given_at.contains(path.text()) {
             errors.push(path.invalid("must not already exist as a path in volumeDevices"));
         }
-        // What follows is said of the list.
-        let of_list = |name: &str| At::new(mount.value.get(name), mounts.field.child(name));
+        // Upstream reports the following errors on the list instead of the item.
+        let of_list = |name: &str| FieldCursor::new(mount.value.get(name), mounts.field.child(name));
         let (sub, expression) = (of_list("subPath"), of_list("subPathExpr"));
         relative_path(&sub, errors);
         if !expression.is_empty() {
             if !sub.is_empty() {
-                let why = "subPathExpr and subPath are mutually exclusive";
-                errors.push(mount.get("subPathExpr").invalid(why));
+                let detail = "subPathExpr and subPath are mutually exclusive";
+                errors.push(mount.get("subPathExpr").invalid(detail));
             }
             relative_path(&expression, errors);
         }
@@ -272,8 +281,8 @@ pub(crate) fn mounts(container: &At<'_>, known: &Known<'_>, errors: &mut Errors)
         propagation.one_of(errors, &["Bidirectional", "HostToContainer", "None"]);
         let privileged = container.get("securityContext").get("privileged").value == &Value::Bool(true);
         if propagation.text() == "Bidirectional" && !privileged {
-            let why = "Bidirectional mount propagation is available only to privileged containers";
-            errors.push(propagation.forbidden(why));
+            let detail = "Bidirectional mount propagation is available only to privileged containers";
+            errors.push(propagation.forbidden(detail));
         }
         let recursive = of_list("recursiveReadOnly");
         recursive.one_of(errors, &["Disabled", "Enabled", "IfPossible"]);
@@ -282,8 +291,8 @@ pub(crate) fn mounts(container: &At<'_>, known: &Known<'_>, errors: &mut Errors)
                 errors.push(recursive.forbidden("may only be specified when readOnly is true"));
             }
             if !matches!(propagation.text(), "" | "None") {
-                let why = "may only be specified when mountPropagation is None or not specified";
-                errors.push(recursive.forbidden(why));
+                let detail = "may only be specified when mountPropagation is None or not specified";
+                errors.push(recursive.forbidden(detail));
             }
         }
     }
@@ -298,8 +307,8 @@ pub(crate) fn mounts(container: &At<'_>, known: &Known<'_>, errors: &mut Errors)
             None => errors.push(name.field.not_found(name.text())),
             Some(volume) => {
                 if !volume.get("persistentVolumeClaim").is_set() && !volume.get("ephemeral").is_set() {
-                    let why = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
-                    errors.push(name.invalid(why));
+                    let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
+                    errors.push(name.invalid(detail));
                 }
             }
         }

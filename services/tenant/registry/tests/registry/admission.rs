@@ -1,14 +1,14 @@
-//! The default admission chain, through the registry.
+//! Tests the default admission chain through the registry.
 
 use std::sync::Arc;
 
-use crate::support::{Cluster, cluster_with};
+use crate::support::{TestCluster, cluster_with};
 use api_machinery::Document;
 use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, UserInfo};
-use tenant_registry::Context;
+use tenant_registry::RequestContext;
 
-async fn cluster() -> Cluster {
+async fn cluster() -> TestCluster {
     let cluster = cluster_with(Arc::new(tenant_admission::default_chain())).await;
     for namespace in ["default", "kube-system"] {
         cluster
@@ -27,7 +27,7 @@ fn pod(name: &str, change: impl FnOnce(&mut Document)) -> Value {
 }
 
 #[tokio::test]
-async fn a_pod_gets_what_the_cluster_gives_it() {
+async fn admission_fills_in_pod_defaults() {
     let cluster = cluster().await;
     let made = cluster.create("pods", pod("p", |_| {})).await.unwrap();
     assert_eq!(made.get_str("spec.serviceAccountName"), Some("default"));
@@ -41,7 +41,7 @@ async fn a_pod_gets_what_the_cluster_gives_it() {
     let tolerated: Vec<&str> =
         made.get_array("spec.tolerations").iter().map(|one| one["key"].as_str().unwrap()).collect();
     assert_eq!(tolerated, ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"]);
-    // Writing it back as it came changes nothing.
+    // Writing the pod back unchanged is a no-op.
     let again = cluster.update("pods", made.clone()).await.unwrap();
     assert_eq!(again.resource_version(), made.resource_version());
     let declined = cluster
@@ -57,9 +57,9 @@ async fn a_pod_gets_what_the_cluster_gives_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals() {
+async fn admission_rejections_match_upstream() {
     let cluster = cluster().await;
-    for (of, value, code, wanted) in [
+    for (resource, value, code, expected) in [
         (
             "pods",
             pod("p", |pod| pod.set("metadata.namespace", "nowhere")),
@@ -85,9 +85,9 @@ async fn refusals() {
             "error looking up service account kube-public/default",
         ),
     ] {
-        let status = cluster.create(of, value).await.unwrap_err();
+        let status = cluster.create(resource, value).await.unwrap_err();
         assert_eq!(status.code, code, "{status}");
-        assert!(status.message.contains(wanted), "{status}");
+        assert!(status.message.contains(expected), "{status}");
     }
     let status = cluster.delete("namespaces", "kube-system", DeleteOptions::default()).await.unwrap_err();
     assert_eq!(status.message, "namespaces \"kube-system\" is forbidden: this namespace may not be deleted");
@@ -103,7 +103,7 @@ async fn refusals() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_quota_is_never_overdrawn() {
+async fn concurrent_creates_never_exceed_quota() {
     let cluster = Arc::new(cluster().await);
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"configmaps": "5", "pods": "1", "requests.cpu": "1"}}});
     let mut quota = cluster.create("resourcequotas", quota).await.unwrap();
@@ -169,7 +169,7 @@ async fn limit_ranges_fill_and_bound() {
 }
 
 #[tokio::test]
-async fn namespaces_say_how_privileged_their_pods_may_be() {
+async fn pod_security_labels_are_enforced() {
     let cluster = cluster().await;
     let labels = json!({"pod-security.kubernetes.io/enforce": "baseline", "pod-security.kubernetes.io/warn": "restricted"});
     cluster.create("namespaces", json!({"metadata": {"name": "safe", "labels": labels}})).await.unwrap();
@@ -200,12 +200,15 @@ async fn namespaces_say_how_privileged_their_pods_may_be() {
 }
 
 #[tokio::test]
-async fn kubelets_touch_what_is_theirs() {
+async fn node_restriction_limits_kubelets() {
     let cluster = cluster().await;
     let mut user = UserInfo::component("system:node:n1");
     user.groups.push("system:nodes".to_owned());
-    let kubelet =
-        Cluster { registry: cluster.registry.clone(), clock: cluster.clock.clone(), ctx: Context::of(user) };
+    let kubelet = TestCluster {
+        registry: cluster.registry.clone(),
+        clock: cluster.clock.clone(),
+        ctx: RequestContext::for_user(user),
+    };
     let node = |name: &str, label: &str| json!({"metadata": {"name": name, "labels": {label: "x"}}, "status": {"capacity": {"cpu": "2"}}});
     let made = kubelet.create("nodes", node("n1", "kubernetes.io/hostname")).await.unwrap();
     assert_eq!(made.get_array("spec.taints")[0]["key"], "node.kubernetes.io/not-ready");
@@ -237,7 +240,7 @@ async fn kubelets_touch_what_is_theirs() {
 }
 
 #[tokio::test]
-async fn claims_are_protected_and_classed() {
+async fn claims_get_default_class_and_protection_finalizer() {
     let cluster = cluster().await;
     let class = json!({"metadata": {"name": "fast", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
         "provisioner": "example.com/disk"});
@@ -253,7 +256,7 @@ async fn claims_are_protected_and_classed() {
 }
 
 #[tokio::test]
-async fn a_bound_pod_is_told_its_zone() {
+async fn binding_copies_zone_label_to_pod() {
     let cluster = cluster().await;
     let node =
         json!({"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a", "other": "x"}}});
@@ -273,19 +276,19 @@ async fn a_bound_pod_is_told_its_zone() {
 }
 
 #[tokio::test]
-async fn what_others_use_is_protected() {
+async fn storage_objects_get_protection_finalizers() {
     let cluster = cluster().await;
     let volume = json!({"metadata": {"name": "a"}, "spec": {"capacity": {"storage": "1Gi"},
         "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/data"}}});
     let claim = json!({"metadata": {"name": "a"}, "spec": {"accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": "1Gi"}}}});
     let class = json!({"metadata": {"name": "a"}, "driverName": "csi.example.com", "parameters": {"a": "b"}});
-    for (of, value, finalizer) in [
+    for (resource, value, finalizer) in [
         ("persistentvolumes", volume, "kubernetes.io/pv-protection"),
         ("persistentvolumeclaims", claim, "kubernetes.io/pvc-protection"),
         ("storage.k8s.io/v1/volumeattributesclasses", class, "kubernetes.io/vac-protection"),
     ] {
-        let made = cluster.create(of, value).await.unwrap();
-        assert_eq!(made.finalizers(), [finalizer], "{of}");
+        let made = cluster.create(resource, value).await.unwrap();
+        assert_eq!(made.finalizers(), [finalizer], "{resource}");
     }
 }

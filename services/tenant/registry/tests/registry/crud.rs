@@ -1,10 +1,10 @@
-//! Create, read, update, patch, delete: what every kind shares.
+//! Tests the create, get, update, patch and delete behavior that all kinds share.
 
-use crate::support::{Cluster, cluster, doc};
+use crate::support::{TestCluster, cluster, doc};
 use api_machinery::Document;
 use serde_json::{Value, json};
-use tenant_client::{DeleteOptions, Patch, Propagation};
-use tenant_registry::{Context, FieldValidation};
+use tenant_client::{DeleteOptions, PatchRequest, PropagationPolicy};
+use tenant_registry::{FieldValidation, RequestContext};
 
 fn map(name: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"k": "v"}})
@@ -15,7 +15,7 @@ fn pod(name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_created_object_is_stamped_and_found() {
+async fn create_sets_system_fields() {
     let cluster = cluster().await;
     let created = cluster.create("configmaps", map("a")).await.unwrap();
     assert_eq!(created.namespace(), "default");
@@ -30,7 +30,7 @@ async fn a_created_object_is_stamped_and_found() {
 }
 
 #[tokio::test]
-async fn refusals_read_as_upstreams() {
+async fn create_errors_match_upstream() {
     let cluster = cluster().await;
     cluster.create("configmaps", map("a")).await.unwrap();
     for (value, code, message) in [
@@ -67,8 +67,8 @@ async fn refusals_read_as_upstreams() {
     let status = cluster.get("configmaps", "default/none").await.unwrap_err();
     assert_eq!((status.code, status.message.as_str()), (404, "configmaps \"none\" not found"));
     let elsewhere = doc(json!({"metadata": {"name": "c", "namespace": "y"}}));
-    let of = crate::support::gvr("configmaps");
-    let status = cluster.registry.create(&cluster.ctx, &of, Some("x"), elsewhere).await.unwrap_err();
+    let resource = crate::support::gvr("configmaps");
+    let status = cluster.registry.create(&cluster.ctx, &resource, Some("x"), elsewhere).await.unwrap_err();
     assert_eq!(
         status.message,
         "the namespace of the provided object does not match the namespace sent on the request"
@@ -87,7 +87,7 @@ async fn generated_names_differ() {
 }
 
 #[tokio::test]
-async fn a_stale_revision_is_a_conflict_and_none_overwrites() {
+async fn stale_resource_version_conflicts_and_missing_one_overwrites() {
     let cluster = cluster().await;
     let first = cluster.create("configmaps", map("a")).await.unwrap();
     let mut second = first.clone();
@@ -104,7 +104,7 @@ async fn a_stale_revision_is_a_conflict_and_none_overwrites() {
     stale.remove("metadata.resourceVersion");
     let third = cluster.update("configmaps", stale.clone()).await.unwrap();
     assert_ne!(third.resource_version(), second.resource_version());
-    // What changes nothing makes no revision.
+    // A no-op update creates no revision.
     let again = cluster.update("configmaps", stale).await.unwrap();
     assert_eq!(again.resource_version(), third.resource_version());
     let mut other = third.clone();
@@ -113,7 +113,7 @@ async fn a_stale_revision_is_a_conflict_and_none_overwrites() {
 }
 
 #[tokio::test]
-async fn a_status_leaves_a_daemon_sets_count_of_templates_alone() {
+async fn status_update_keeps_daemon_set_template_generation() {
     let cluster = cluster().await;
     let set = json!({"metadata": {"name": "agent"},
         "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}},
@@ -130,31 +130,33 @@ async fn a_status_leaves_a_daemon_sets_count_of_templates_alone() {
 }
 
 #[tokio::test]
-async fn an_update_does_not_delete() {
+async fn update_cannot_set_deletion_fields() {
     let cluster = cluster().await;
     cluster.create("configmaps", map("a")).await.unwrap();
-    for (said, refused) in [
+    for (metadata, refused) in [
         (json!({"deletionTimestamp": "2020-01-01T00:00:00Z"}), Some("metadata.deletionTimestamp")),
         (json!({"deletionGracePeriodSeconds": 5}), Some("metadata.deletionGracePeriodSeconds")),
         (json!({"deletionTimestamp": null, "creationTimestamp": "2020-01-01T00:00:00Z"}), None),
     ] {
-        let patched = cluster.patch("configmaps", "default/a", Patch::Merge(json!({"metadata": said}))).await;
-        let why = patched.err().map(|status| (status.code, status.message));
-        let wanted = refused.map(|field| (422, format!("{field}: Invalid value: ")));
-        match (&why, &wanted) {
-            (Some((code, message)), Some((wanted, part))) => {
+        let patched = cluster
+            .patch("configmaps", "default/a", PatchRequest::Merge(json!({"metadata": metadata})))
+            .await;
+        let detail = patched.err().map(|status| (status.code, status.message));
+        let expected = refused.map(|field| (422, format!("{field}: Invalid value: ")));
+        match (&detail, &expected) {
+            (Some((code, message)), Some((expected, part))) => {
                 assert!(
-                    code == wanted && message.contains(part) && message.ends_with("field is immutable"),
-                    "{why:?}"
+                    code == expected && message.contains(part) && message.ends_with("field is immutable"),
+                    "{detail:?}"
                 );
             }
-            _ => assert_eq!(why, None, "{said}"),
+            _ => assert_eq!(detail, None, "{metadata}"),
         }
     }
 }
 
 #[tokio::test]
-async fn status_and_spec_keep_to_themselves() {
+async fn spec_and_status_are_updated_separately() {
     let cluster = cluster().await;
     let deployment = json!({"metadata": {"name": "web"}, "status": {"replicas": 9},
         "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}},
@@ -174,7 +176,7 @@ async fn status_and_spec_keep_to_themselves() {
     assert_eq!(status.get_i64("spec.replicas"), Some(3));
     assert_eq!((status.generation(), status.get_i64("status.replicas")), (2, Some(3)));
     let scale = doc(json!({"metadata": {"name": "web"}, "spec": {"replicas": 5}}));
-    let scale = cluster.sub("apps/v1/deployments", "scale", scale).await.unwrap();
+    let scale = cluster.update_subresource("apps/v1/deployments", "scale", scale).await.unwrap();
     assert_eq!((scale.kind(), scale.get_i64("spec.replicas")), ("Scale", Some(5)));
     assert_eq!(scale.get_str("status.selector"), Some("a=b"));
     assert_eq!(cluster.get("apps/v1/deployments", "default/web").await.unwrap().generation(), 3);
@@ -184,15 +186,18 @@ async fn status_and_spec_keep_to_themselves() {
 async fn patches_of_every_type() {
     let cluster = cluster().await;
     cluster.create("configmaps", map("a")).await.unwrap();
-    for (patch, wanted) in [
-        (Patch::Merge(json!({"data": {"k": null, "m": "1"}})), json!({"m": "1"})),
-        (Patch::Json(json!([{"op": "add", "path": "/data/j", "value": "2"}])), json!({"j": "2", "m": "1"})),
-        (Patch::Strategic(json!({"data": {"s": "3", "j": null}})), json!({"m": "1", "s": "3"})),
+    for (patch, expected) in [
+        (PatchRequest::Merge(json!({"data": {"k": null, "m": "1"}})), json!({"m": "1"})),
+        (
+            PatchRequest::Json(json!([{"op": "add", "path": "/data/j", "value": "2"}])),
+            json!({"j": "2", "m": "1"}),
+        ),
+        (PatchRequest::Strategic(json!({"data": {"s": "3", "j": null}})), json!({"m": "1", "s": "3"})),
     ] {
         let patched = cluster.patch("configmaps", "default/a", patch).await.unwrap();
-        assert_eq!(patched.get("data"), Some(&wanted));
+        assert_eq!(patched.get("data"), Some(&expected));
     }
-    let apply = |data: Value, manager: &str, force| Patch::Apply {
+    let apply = |data: Value, manager: &str, force| PatchRequest::Apply {
         document: json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": data}),
         manager: manager.to_owned(),
         force,
@@ -203,8 +208,8 @@ async fn patches_of_every_type() {
     let applied =
         cluster.patch("configmaps", "default/a", apply(json!({"s": "4"}), "ssa", true)).await.unwrap();
     assert_eq!(applied.get("data"), Some(&json!({"m": "1", "s": "4"})));
-    // Applying what is missing creates it.
-    let new = Patch::Apply {
+    // An apply creates a missing object.
+    let new = PatchRequest::Apply {
         document: json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "n"}, "data": {"x": "y"}}),
         manager: "ssa".to_owned(),
         force: false,
@@ -213,20 +218,20 @@ async fn patches_of_every_type() {
     assert_eq!(made.get_array("metadata.managedFields")[0]["operation"], "Apply");
     let again = cluster.patch("configmaps", "default/n", new).await.unwrap();
     assert_eq!(again.resource_version(), made.resource_version());
-    let stale = Patch::Merge(json!({"metadata": {"resourceVersion": "1"}, "data": {"z": "1"}}));
+    let stale = PatchRequest::Merge(json!({"metadata": {"resourceVersion": "1"}, "data": {"z": "1"}}));
     assert_eq!(cluster.patch("configmaps", "default/a", stale).await.unwrap_err().code, 409);
-    let strict = Context { field_validation: FieldValidation::Strict, ..cluster.ctx.clone() };
-    let unknown = Patch::Merge(json!({"dta": {}}));
-    let of = crate::support::gvr("configmaps");
-    let asked = cluster.registry.patch(&strict, &of, Some("default"), "a", &unknown);
-    let status = asked.await.unwrap_err();
+    let strict = RequestContext { field_validation: FieldValidation::Strict, ..cluster.ctx.clone() };
+    let unknown = PatchRequest::Merge(json!({"dta": {}}));
+    let resource = crate::support::gvr("configmaps");
+    let patching = cluster.registry.patch(&strict, &resource, Some("default"), "a", &unknown);
+    let status = patching.await.unwrap_err();
     assert!(status.message.contains("strict decoding error: unknown field \"dta\""), "{status}");
 }
 
 #[tokio::test]
 async fn dry_runs_store_nothing() {
     let cluster = cluster().await;
-    let dry = Cluster { ctx: Context { dry_run: true, ..cluster.ctx.clone() }, ..cluster };
+    let dry = TestCluster { ctx: RequestContext { dry_run: true, ..cluster.ctx.clone() }, ..cluster };
     let before = dry.registry.group().space().revision();
     let made = dry.create("configmaps", map("a")).await.unwrap();
     assert_eq!((made.name(), made.get("metadata.resourceVersion")), ("a", None));
@@ -257,16 +262,16 @@ async fn deleting_waits_for_finalizers() {
 #[tokio::test]
 async fn propagation_becomes_finalizers() {
     let cluster = cluster().await;
-    for (propagation, wanted) in [
-        (Some(Propagation::Orphan), Some(json!(["orphan"]))),
-        (Some(Propagation::Foreground), Some(json!(["foregroundDeletion"]))),
-        (Some(Propagation::Background), None),
+    for (propagation, expected) in [
+        (Some(PropagationPolicy::Orphan), Some(json!(["orphan"]))),
+        (Some(PropagationPolicy::Foreground), Some(json!(["foregroundDeletion"]))),
+        (Some(PropagationPolicy::Background), None),
         (None, None),
     ] {
         cluster.create("configmaps", map("a")).await.unwrap();
         let options = DeleteOptions { propagation, ..DeleteOptions::default() };
         let left = cluster.delete("configmaps", "default/a", options).await.unwrap();
-        assert_eq!(left.as_ref().and_then(|left| left.get("metadata.finalizers")), wanted.as_ref());
+        assert_eq!(left.as_ref().and_then(|left| left.get("metadata.finalizers")), expected.as_ref());
         if let Some(mut left) = left {
             left.metadata_mut().remove("finalizers");
             cluster.update("configmaps", left).await.unwrap();
@@ -279,13 +284,13 @@ async fn propagation_becomes_finalizers() {
 }
 
 #[tokio::test]
-async fn pods_leave_with_grace() {
+async fn scheduled_pods_are_deleted_gracefully() {
     let cluster = cluster().await;
     let made = cluster.create("pods", pod("p")).await.unwrap();
     assert_eq!(made.get_str("status.phase"), Some("Pending"));
     assert_eq!(made.get_str("status.qosClass"), Some("BestEffort"));
     assert_eq!(made.generation(), 1);
-    // Not scheduled: gone at once.
+    // An unscheduled pod is removed immediately.
     assert!(cluster.delete("pods", "default/p", DeleteOptions::default()).await.unwrap().is_none());
 
     cluster.create("pods", pod("p")).await.unwrap();
@@ -319,7 +324,7 @@ async fn pods_leave_with_grace() {
 }
 
 #[tokio::test]
-async fn namespaces_end_when_finalized() {
+async fn namespace_is_removed_after_finalize() {
     let cluster = cluster().await;
     cluster.create("namespaces", json!({"metadata": {"name": "blue"}})).await.unwrap();
     let ending = cluster.delete("namespaces", "blue", DeleteOptions::default()).await.unwrap().unwrap();
@@ -327,7 +332,7 @@ async fn namespaces_end_when_finalized() {
     assert!(ending.is_deleting());
     let mut empty = ending;
     empty.remove("spec.finalizers");
-    cluster.sub("namespaces", "finalize", empty).await.unwrap();
+    cluster.update_subresource("namespaces", "finalize", empty).await.unwrap();
     assert_eq!(cluster.get("namespaces", "blue").await.unwrap_err().code, 404);
 }
 
@@ -372,7 +377,7 @@ async fn evictions_respect_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_apply_makes_anew_what_a_delete_took_away() {
+async fn apply_recreates_concurrently_deleted_object() {
     let cluster = std::sync::Arc::new(cluster().await);
     let deleting = {
         let cluster = cluster.clone();
@@ -388,7 +393,7 @@ async fn an_apply_makes_anew_what_a_delete_took_away() {
         tokio::spawn(async move {
             for round in 0..100 {
                 let applied = cluster
-                    .patch("configmaps", "default/a", Patch::Apply {
+                    .patch("configmaps", "default/a", PatchRequest::Apply {
                         document: json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"},
                             "data": {format!("x{number}"): format!("{round}")}}),
                         manager: format!("m{number}"),
@@ -406,7 +411,7 @@ async fn an_apply_makes_anew_what_a_delete_took_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn patches_at_once_all_count() {
+async fn concurrent_patches_are_all_applied() {
     let cluster = std::sync::Arc::new(cluster().await);
     cluster.create("configmaps", map("a")).await.unwrap();
     let deployment = json!({"metadata": {"name": "web"}, "spec": {"selector": {"matchLabels": {"a": "b"}},
@@ -416,13 +421,13 @@ async fn patches_at_once_all_count() {
     for at in 0..30 {
         let cluster = cluster.clone();
         patching.spawn(async move {
-            let patch = Patch::Merge(json!({"data": {format!("k{at}"): "v"}}));
+            let patch = PatchRequest::Merge(json!({"data": {format!("k{at}"): "v"}}));
             cluster.patch("configmaps", "default/a", patch).await.unwrap();
-            let scale = Patch::Merge(json!({"spec": {"replicas": at}}));
-            let of = crate::support::gvr("apps/v1/deployments");
+            let scale = PatchRequest::Merge(json!({"spec": {"replicas": at}}));
+            let resource = crate::support::gvr("apps/v1/deployments");
             let scaled = cluster.registry.patch_subresource(
                 &cluster.ctx,
-                &of,
+                &resource,
                 Some("default"),
                 "web",
                 "scale",
@@ -437,7 +442,7 @@ async fn patches_at_once_all_count() {
 }
 
 #[tokio::test]
-async fn an_ip_address_is_named_by_what_it_holds() {
+async fn ip_address_name_must_be_canonical() {
     let cluster = cluster().await;
     for (name, refused) in [
         ("255.255.255.255", None),
@@ -449,18 +454,18 @@ async fn an_ip_address_is_named_by_what_it_holds() {
         let value =
             json!({"metadata": {"name": name}, "spec": {"parentRef": {"resource": "r", "name": "n"}}});
         let made = cluster.create("networking.k8s.io/v1/ipaddresses", value).await;
-        let wanted = refused.map(|why| {
-            format!("IPAddress.networking.k8s.io {name:?} is invalid: metadata.name: Invalid value: {name:?}: {why}")
+        let expected = refused.map(|detail| {
+            format!("IPAddress.networking.k8s.io {name:?} is invalid: metadata.name: Invalid value: {name:?}: {detail}")
         });
-        assert_eq!(made.err().map(|status| status.message), wanted);
+        assert_eq!(made.err().map(|status| status.message), expected);
     }
 }
 
 #[tokio::test]
-async fn device_requests_ask_for_one_device_and_keep_to_it() {
+async fn device_requests_are_defaulted_and_immutable() {
     let cluster = cluster().await;
     let claim = |request: Value| json!({"metadata": {"generateName": "c-"}, "spec": {"devices": {"requests": [request]}}});
-    for (request, wanted) in [
+    for (request, expected) in [
         (
             json!({"name": "r", "exactly": {"deviceClassName": "gpu"}}),
             Ok(
@@ -487,11 +492,11 @@ async fn device_requests_ask_for_one_device_and_keep_to_it() {
         ),
     ] {
         let made = cluster.create("resource.k8s.io/v1/resourceclaims", claim(request)).await;
-        match wanted {
-            Ok(wanted) => assert_eq!(made.unwrap().get_array("spec.devices.requests"), [wanted]),
-            Err(why) => {
+        match expected {
+            Ok(expected) => assert_eq!(made.unwrap().get_array("spec.devices.requests"), [expected]),
+            Err(detail) => {
                 let message = made.unwrap_err().message;
-                assert!(message.ends_with(why), "{message}");
+                assert!(message.ends_with(detail), "{message}");
             }
         }
     }
@@ -508,20 +513,20 @@ async fn device_requests_ask_for_one_device_and_keep_to_it() {
 async fn labels_and_annotations_change_along_with_some_subresources() {
     let cluster = cluster().await;
     let request = json!({"metadata": {"name": "a"},
-        "spec": {"request": crate::words::REQUEST, "signerName": "example.com/s", "usages": ["client auth"]}});
+        "spec": {"request": crate::messages::REQUEST, "signerName": "example.com/s", "usages": ["client auth"]}});
     cluster.create("certificates.k8s.io/v1/certificatesigningrequests", request).await.unwrap();
     cluster.create("namespaces", json!({"metadata": {"name": "a"}})).await.unwrap();
     let conditions = json!([{"type": "Approved", "status": "True", "reason": "r"}]);
-    for (of, subresource, path, part) in [
+    for (resource, subresource, path, part) in [
         ("certificates.k8s.io/v1/certificatesigningrequests", "approval", "status.conditions", conditions),
         ("namespaces", "finalize", "spec.finalizers", json!(["example.com/wait"])),
     ] {
-        let mut object = cluster.get(of, "a").await.unwrap();
+        let mut object = cluster.get(resource, "a").await.unwrap();
         object.set("metadata.annotations", json!({"x": "y"}));
         object.set(path, part);
-        let put = cluster.sub(of, subresource, object).await.unwrap();
+        let put = cluster.update_subresource(resource, subresource, object).await.unwrap();
         let seen = put.get("metadata.annotations") == Some(&json!({"x": "y"}));
-        assert_eq!((seen, put.get_array(path).len()), (true, 1), "{of}/{subresource}");
-        assert_eq!(cluster.get(of, "a").await.unwrap(), put, "{of}/{subresource}");
+        assert_eq!((seen, put.get_array(path).len()), (true, 1), "{resource}/{subresource}");
+        assert_eq!(cluster.get(resource, "a").await.unwrap(), put, "{resource}/{subresource}");
     }
 }

@@ -1,17 +1,17 @@
-//! Custom resources, from their definition to the end of it.
+//! Tests custom resources, from the creation of their CRD to its deletion.
 
 use api_machinery::{Document, FieldSelector};
 use serde_json::{Value, json};
-use tenant_client::{DeleteOptions, Patch};
-use tenant_outbound::{Connection, Destination, Limits, Outbound, OutboundError};
-use tenant_registry::{Context, FieldValidation, ListOptions, WatchItem, WatchOptions};
+use tenant_client::{DeleteOptions, PatchRequest};
+use tenant_outbound::{CallLimits, Destination, Outbound, OutboundConnection, OutboundError};
+use tenant_registry::{FieldValidation, ListOptions, RequestContext, WatchItem, WatchOptions};
 
 use crate::support::*;
 
 const DEFINITIONS: &str = "apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "example.com/v1/widgets";
 
-/// A definition of widgets in `version`s.
+/// Returns a CRD for widgets with the given versions.
 fn definition(versions: Vec<Value>) -> Value {
     json!({"metadata": {"name": "widgets.example.com"}, "spec": {
         "group": "example.com", "scope": "Namespaced",
@@ -39,8 +39,8 @@ fn widget(name: &str, spec: Value) -> Value {
     json!({"metadata": {"name": name}, "spec": spec})
 }
 
-impl Cluster {
-    /// Makes the definition and plays the controller that establishes it.
+impl TestCluster {
+    /// Creates the CRD and establishes it, as the controller would.
     async fn define(&self, definition: Value) -> Document {
         let made = self.create(DEFINITIONS, definition).await.unwrap();
         self.establish(made).await
@@ -62,12 +62,12 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn a_definition_makes_a_resource() {
+async fn established_crd_serves_its_resource() {
     let cluster = cluster().await;
     let refused = cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap_err();
     assert_eq!(refused.code, 404);
     let made = cluster.create(DEFINITIONS, definition(vec![version("v1", true, spec())])).await.unwrap();
-    for (path, wanted) in [
+    for (path, expected) in [
         ("spec.names.singular", json!("widget")),
         ("spec.names.listKind", json!("WidgetList")),
         ("spec.conversion", json!({"strategy": "None"})),
@@ -77,7 +77,7 @@ async fn a_definition_makes_a_resource() {
         ),
         ("metadata.generation", json!(1)),
     ] {
-        assert_eq!(made.get(path), Some(&wanted), "{path}");
+        assert_eq!(made.get(path), Some(&expected), "{path}");
     }
     let mut without = made.clone();
     without.remove("status");
@@ -100,7 +100,7 @@ async fn a_definition_makes_a_resource() {
 }
 
 #[tokio::test]
-async fn writes_read_as_upstreams() {
+async fn write_errors_match_upstream() {
     let cluster = cluster().await;
     cluster.define(definition(vec![version("v1", true, spec())])).await;
     let made = cluster.create(WIDGETS, widget("a", json!({"replicas": 1}))).await.unwrap();
@@ -113,7 +113,7 @@ async fn writes_read_as_upstreams() {
         "widgets.example.com \"a\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update"
     );
 
-    // Without a subresource a status is content like any other.
+    // Without a status subresource, the status is treated like any other field.
     let mut changed = made.clone();
     changed.set("status.ready", true);
     let changed = cluster.update(WIDGETS, changed).await.unwrap();
@@ -122,7 +122,7 @@ async fn writes_read_as_upstreams() {
     labelled.set("metadata.labels.a", "b");
     assert_eq!(cluster.update(WIDGETS, labelled).await.unwrap().generation(), 2);
 
-    for (spec, wanted) in [
+    for (spec, expected) in [
         (
             json!({"replicas": -1}),
             "spec.replicas: Invalid value: -1: spec.replicas in body should be greater than or equal to 0",
@@ -139,9 +139,9 @@ async fn writes_read_as_upstreams() {
     ] {
         let refused = cluster.create(WIDGETS, widget("b", spec)).await.unwrap_err();
         assert_eq!(refused.code, 422);
-        assert!(refused.message.contains(wanted), "{}", refused.message);
+        assert!(refused.message.contains(expected), "{}", refused.message);
     }
-    // Any name is a finalizer's; a warning says which are better.
+    // A finalizer without a domain is accepted with a warning.
     let mut held = widget("held", json!({}));
     held["metadata"]["finalizers"] = json!(["mine"]);
     cluster.create(WIDGETS, held).await.unwrap();
@@ -154,7 +154,7 @@ async fn writes_read_as_upstreams() {
 }
 
 #[tokio::test]
-async fn an_object_has_a_size_it_may_have() {
+async fn object_size_limit_is_enforced() {
     let cluster = cluster().await;
     let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     cluster.define(definition(vec![version("v1", true, open)])).await;
@@ -165,27 +165,27 @@ async fn an_object_has_a_size_it_may_have() {
         (refused.code, refused.reason, refused.message.as_str()),
         (500, None, "etcdserver: request is too large")
     );
-    // What is there can't grow beyond it, and can always go.
-    let more = Patch::Merge(json!({"spec": {"more": "x".repeat(2_000)}}));
+    // An existing object cannot grow past the limit, but can always be deleted.
+    let more = PatchRequest::Merge(json!({"spec": {"more": "x".repeat(2_000)}}));
     assert_eq!(cluster.patch(WIDGETS, "default/fits", more).await.unwrap_err().code, 500);
     cluster.delete(WIDGETS, "default/fits", DeleteOptions::default()).await.unwrap();
 
-    // The names of 15,000 fields that somebody owns are not what makes an object too large.
+    // If the managed fields for 15,000 fields make the object too large, they are dropped.
     let fields: serde_json::Map<String, Value> =
         (0..15_000).map(|n| (format!("field-{n:05}-{}", "y".repeat(20)), json!(n))).collect();
     let made = cluster.create(WIDGETS, widget("owned", json!({"in": {"a": fields}}))).await.unwrap();
     assert!(!made.get_array("metadata.managedFields").is_empty());
-    let grown = Patch::Merge(json!({"spec": {"text": "x".repeat(700_000)}}));
+    let grown = PatchRequest::Merge(json!({"spec": {"text": "x".repeat(700_000)}}));
     let grown = cluster.patch(WIDGETS, "default/owned", grown).await.unwrap();
     assert!(grown.get_array("metadata.managedFields").is_empty());
 
-    // A built-in one counts as the protobuf that upstream stores, where a line's end is one byte.
+    // A built-in object is measured as protobuf, as upstream stores it, where a newline is one byte.
     let map = |bytes: usize| json!({"metadata": {"name": "lines"}, "data": {"k": "\n".repeat(bytes)}});
     cluster.create("configmaps", map(1_048_000)).await.unwrap();
 }
 
 #[tokio::test]
-async fn status_and_scale_are_subresources_when_asked_for() {
+async fn status_and_scale_subresources_follow_the_crd() {
     let cluster = cluster().await;
     let subresources = json!({"status": {}, "scale": {"specReplicasPath": ".spec.replicas",
         "statusReplicasPath": ".status.count", "labelSelectorPath": ".status.selector"}});
@@ -210,27 +210,27 @@ async fn status_and_scale_are_subresources_when_asked_for() {
     let changed = cluster.update(WIDGETS, changed).await.unwrap();
     assert_eq!((changed.generation(), changed.get("status.count")), (2, Some(&json!(1))));
 
-    let of = gvr(WIDGETS);
+    let resource = gvr(WIDGETS);
     let scale = cluster
         .registry
-        .get_subresource(&cluster.ctx, &of, Some("default"), "a", "scale", &Default::default())
+        .get_subresource(&cluster.ctx, &resource, Some("default"), "a", "scale", &Default::default())
         .await
         .unwrap();
-    let tenant_registry::Output::Document(mut scale) = scale else { panic!("a view") };
+    let tenant_registry::RegistryResponse::Document(mut scale) = scale else { panic!("a view") };
     assert_eq!(scale.get("spec"), Some(&json!({"replicas": 3})));
     assert_eq!(scale.get("status"), Some(&json!({"replicas": 1, "selector": "app=a"})));
     scale.set("spec.replicas", 5);
-    let scaled = cluster.sub(WIDGETS, "scale", scale.clone()).await.unwrap();
+    let scaled = cluster.update_subresource(WIDGETS, "scale", scale.clone()).await.unwrap();
     assert_eq!(scaled.get("spec.replicas"), Some(&json!(5)));
     let now = cluster.get(WIDGETS, "default/a").await.unwrap();
     assert_eq!((now.generation(), now.get("spec.replicas")), (3, Some(&json!(5))));
     scale.set("spec.replicas", -1);
     scale.metadata_mut().remove("resourceVersion");
-    assert_eq!(cluster.sub(WIDGETS, "scale", scale).await.unwrap_err().code, 422);
+    assert_eq!(cluster.update_subresource(WIDGETS, "scale", scale).await.unwrap_err().code, 422);
 }
 
 #[tokio::test]
-async fn what_is_stored_reads_through_the_schema_of_today() {
+async fn stored_objects_are_read_with_the_current_schema() {
     let cluster = cluster().await;
     cluster.define(definition(vec![version("v1", true, spec())])).await;
     cluster.create(WIDGETS, widget("a", json!({"replicas": 1}))).await.unwrap();
@@ -245,14 +245,14 @@ async fn what_is_stored_reads_through_the_schema_of_today() {
     let read = cluster.get(WIDGETS, "default/a").await.unwrap();
     assert_eq!(read.get("spec"), Some(&json!({"color": "blue", "shape": "round"})));
     let listed = cluster.list(WIDGETS, None, &ListOptions::default()).await.unwrap();
-    assert_eq!(open(&listed.items[0]).get("spec"), read.get("spec"));
-    // A write of the same brings the store up to date, and is no new generation: the client changed nothing.
+    assert_eq!(to_document(&listed.items[0]).get("spec"), read.get("spec"));
+    // Writing the object back does not increment the generation, because the client changed nothing.
     let written = cluster.update(WIDGETS, read.clone()).await.unwrap();
     assert_eq!((written.generation(), written.get("spec")), (1, read.get("spec")));
 }
 
 #[tokio::test]
-async fn versions_show_one_object() {
+async fn all_versions_serve_the_same_object() {
     let cluster = cluster().await;
     let other = json!({"type": "object", "properties": {"replicas": {"type": "integer"}}});
     cluster.define(definition(vec![version("v1", true, spec()), version("v2", false, other)])).await;
@@ -264,7 +264,7 @@ async fn versions_show_one_object() {
     assert_eq!(made.get("spec"), Some(&json!({"replicas": 2})));
     assert_eq!(cluster.get(WIDGETS, "default/b").await.unwrap().get("spec.color"), Some(&json!("blue")));
 
-    // The storage version moves; what was stored before is found as before.
+    // After the storage version changes, existing objects are still readable.
     cluster
         .redefine(|definition| {
             let mut versions = definition.get_array("spec.versions").to_vec();
@@ -281,7 +281,7 @@ async fn versions_show_one_object() {
     assert_eq!(written.get("spec.replicas"), Some(&json!(1)));
     assert_eq!(cluster.list(SECOND, None, &ListOptions::default()).await.unwrap().items.len(), 2);
 
-    // One that is no longer served is not found by clients, though it is still stored.
+    // A version that is no longer served is not found, even if it is the storage version.
     cluster
         .redefine(|definition| {
             let mut versions = definition.get_array("spec.versions").to_vec();
@@ -294,7 +294,7 @@ async fn versions_show_one_object() {
 }
 
 #[tokio::test]
-async fn defaults_are_for_what_is_sent() {
+async fn defaults_apply_only_to_submitted_fields() {
     let cluster = cluster().await;
     let part = |more: Value| json!({"type": "object", "properties": {"c": more}});
     let schema = |name: &str, storage: bool, text: Value| {
@@ -308,7 +308,7 @@ async fn defaults_are_for_what_is_sent() {
     cluster.define(definition(vec![plain, filled])).await;
     const SECOND: &str = "example.com/v2/widgets";
     cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap();
-    // Nothing is filled in for those who only read, nor in what a status may not touch.
+    // The requested version's defaults are not applied on read, nor to the spec in a status update.
     let mut read = cluster.get(SECOND, "default/a").await.unwrap();
     assert_eq!(read.get("spec"), Some(&json!({})));
     read.set("status", json!({}));
@@ -319,16 +319,17 @@ async fn defaults_are_for_what_is_sent() {
 }
 
 #[tokio::test]
-async fn patches_know_the_schema() {
+async fn patches_use_the_crd_schema() {
     let cluster = cluster().await;
     cluster.define(definition(vec![version("v1", true, spec())])).await;
     cluster.create(WIDGETS, widget("a", json!({"parts": [{"name": "x", "size": 1}]}))).await.unwrap();
-    let merged =
-        cluster.patch(WIDGETS, "default/a", Patch::Merge(json!({"spec": {"replicas": 4, "odd": 1}}))).await;
+    let merged = cluster
+        .patch(WIDGETS, "default/a", PatchRequest::Merge(json!({"spec": {"replicas": 4, "odd": 1}})))
+        .await;
     assert_eq!(merged.unwrap().get("spec.replicas"), Some(&json!(4)));
     assert_eq!(cluster.ctx.warnings.take(), ["unknown field \"spec.odd\""]);
-    let strict = Context { field_validation: FieldValidation::Strict, ..cluster.ctx.clone() };
-    let patch = Patch::Json(json!([{"op": "add", "path": "/spec/odd", "value": 1}]));
+    let strict = RequestContext { field_validation: FieldValidation::Strict, ..cluster.ctx.clone() };
+    let patch = PatchRequest::Json(json!([{"op": "add", "path": "/spec/odd", "value": 1}]));
     let refused =
         cluster.registry.patch(&strict, &gvr(WIDGETS), Some("default"), "a", &patch).await.unwrap_err();
     assert!(
@@ -337,7 +338,7 @@ async fn patches_know_the_schema() {
         refused.message
     );
 
-    let apply = |manager: &str, spec: Value, force| Patch::Apply {
+    let apply = |manager: &str, spec: Value, force| PatchRequest::Apply {
         document: json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "a"}, "spec": spec}),
         manager: manager.to_owned(),
         force,
@@ -358,21 +359,21 @@ async fn patches_know_the_schema() {
         .patch(WIDGETS, "default/a", apply("bob", json!({"parts": [{"name": "y", "size": 3}]}), true))
         .await;
     assert_eq!(forced.unwrap().pointer("/spec/parts/1/size"), Some(&json!(3)));
-    let missing = cluster.patch(WIDGETS, "default/new", Patch::Apply {
+    let missing = cluster.patch(WIDGETS, "default/new", PatchRequest::Apply {
         document: json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "new"}, "spec": {}}),
         manager: "ann".to_owned(), force: false }).await;
     assert_eq!(missing.unwrap().get("spec.color"), Some(&json!("blue")));
 }
 
 #[tokio::test]
-async fn fields_that_the_definition_names_select() {
+async fn selectable_fields_work_in_field_selectors() {
     let cluster = cluster().await;
     let fields = json!([{"jsonPath": ".spec.color"}]);
     cluster.define(definition(vec![with(version("v1", true, spec()), "selectableFields", fields)])).await;
     for (name, color) in [("a", "red"), ("b", "blue"), ("c", "red")] {
         cluster.create(WIDGETS, widget(name, json!({"color": color}))).await.unwrap();
     }
-    for (selector, wanted) in [
+    for (selector, expected) in [
         ("spec.color=red", Ok("a c")),
         ("spec.color!=red", Ok("b")),
         ("spec.color=red,metadata.name=c", Ok("c")),
@@ -383,57 +384,58 @@ async fn fields_that_the_definition_names_select() {
         let got = cluster.list(WIDGETS, None, &options).await.map_err(|status| status.code).map(|list| {
             list.items.iter().map(|item| item.header.name.to_string()).collect::<Vec<String>>().join(" ")
         });
-        assert_eq!(got, wanted.map(str::to_owned), "{selector}");
+        assert_eq!(got, expected.map(str::to_owned), "{selector}");
     }
 }
 
 #[tokio::test]
-async fn the_end_of_a_definition_ends_what_depends_on_it() {
+async fn crd_deletion_blocks_creates_and_ends_watches() {
     let cluster = cluster().await;
     cluster.define(definition(vec![version("v1", true, spec())])).await;
     cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap();
     let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr(WIDGETS), None, &options).await.unwrap();
-    let mut seen = Vec::new();
+    let mut events = Vec::new();
     let mut note = |item: WatchItem| match item {
         WatchItem::Change { change, object, .. } => {
-            seen.push(format!("{} {}", change.as_str(), object.header.name))
+            events.push(format!("{} {}", change.as_str(), object.header.name))
         }
-        WatchItem::Bookmark { .. } => seen.push("BOOKMARK".to_owned()),
+        WatchItem::Bookmark { .. } => events.push("BOOKMARK".to_owned()),
     };
     note(watch.next().await.unwrap().unwrap());
 
-    let waits = cluster.delete(DEFINITIONS, "widgets.example.com", DeleteOptions::default()).await.unwrap();
-    let mut waits = waits.expect("the CRD is kept until its objects are deleted");
-    assert_eq!(waits.finalizers(), ["customresourcecleanup.apiextensions.k8s.io"]);
-    assert_eq!(waits.pointer("/status/conditions/2/reason"), Some(&json!("InstanceDeletionPending")));
+    let terminating =
+        cluster.delete(DEFINITIONS, "widgets.example.com", DeleteOptions::default()).await.unwrap();
+    let mut terminating = terminating.expect("the CRD is kept until its objects are deleted");
+    assert_eq!(terminating.finalizers(), ["customresourcecleanup.apiextensions.k8s.io"]);
+    assert_eq!(terminating.pointer("/status/conditions/2/reason"), Some(&json!("InstanceDeletionPending")));
     let refused = cluster.create(WIDGETS, widget("late", json!({}))).await.unwrap_err();
     assert_eq!(refused.code, 403);
     assert!(refused.message.contains("create not allowed while custom resource definition is terminating"));
 
-    // The watch hears of everything before the definition goes.
+    // The watch receives all events from before the CRD is removed.
     cluster.delete(WIDGETS, "default/a", DeleteOptions::default()).await.unwrap();
-    waits.metadata_mut().remove("finalizers");
-    waits.metadata_mut().remove("resourceVersion");
+    terminating.metadata_mut().remove("finalizers");
+    terminating.metadata_mut().remove("resourceVersion");
     let current = cluster.get(DEFINITIONS, "widgets.example.com").await.unwrap();
-    waits.set("metadata.resourceVersion", current.resource_version());
-    cluster.status(DEFINITIONS, waits).await.unwrap();
+    terminating.set("metadata.resourceVersion", current.resource_version());
+    cluster.status(DEFINITIONS, terminating).await.unwrap();
     assert_eq!(cluster.get(DEFINITIONS, "widgets.example.com").await.unwrap_err().code, 404);
     while let Some(item) = watch.next().await {
         note(item.unwrap());
     }
-    assert_eq!(seen, ["ADDED a", "DELETED a"]);
+    assert_eq!(events, ["ADDED a", "DELETED a"]);
     assert_eq!(cluster.create(WIDGETS, widget("b", json!({}))).await.unwrap_err().code, 404);
-    assert!(cluster.registry.catalogue().is_empty());
+    assert!(cluster.registry.crd_catalog().is_empty());
 }
 
 #[tokio::test]
-async fn a_watch_ends_when_its_definition_says_something_else() {
+async fn watch_ends_when_crd_spec_changes() {
     let cluster = cluster().await;
     let made = cluster.define(definition(vec![version("v1", true, spec())])).await;
     let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr(WIDGETS), None, &options).await.unwrap();
-    // What is said about the definition is nothing to it.
+    // Changes to the CRD's metadata and status do not end the watch.
     let mut labelled = made;
     labelled.set("metadata.labels.a", "b");
     let labelled = cluster.update(DEFINITIONS, labelled).await.unwrap();
@@ -450,33 +452,34 @@ async fn a_watch_ends_when_its_definition_says_something_else() {
     assert!(watch.next().await.is_none());
 }
 
-/// Turns `hostPort` of v1 into `host` and `port` of v2 and back, and counts how often it is asked.
+/// A conversion webhook that converts between `hostPort` in v1 and `host` and `port` in v2, and counts its
+/// calls.
 #[derive(Default)]
-struct Converter {
+struct FakeConversionWebhook {
     calls: std::sync::atomic::AtomicUsize,
     broken: std::sync::atomic::AtomicBool,
 }
 
 #[async_trait::async_trait]
-impl Outbound for Converter {
+impl Outbound for FakeConversionWebhook {
     async fn call(
         &self,
         to: &Destination,
         request: http::Request<bytes::Bytes>,
-        _limits: Limits,
+        _limits: CallLimits,
     ) -> Result<http::Response<bytes::Bytes>, OutboundError> {
         use std::sync::atomic::Ordering;
         self.calls.fetch_add(1, Ordering::Relaxed);
         tokio::task::yield_now().await;
         assert_eq!((to.base(), request.uri().path()), ("https://convert.example.com".to_owned(), "/now"));
         let review: Value = serde_json::from_slice(request.body()).unwrap();
-        let wanted = review["request"]["desiredAPIVersion"].as_str().unwrap();
+        let desired_version = review["request"]["desiredAPIVersion"].as_str().unwrap();
         let objects = review["request"]["objects"].as_array().unwrap().iter().map(|object| {
             let mut object = object.clone();
-            assert_ne!(object["apiVersion"], wanted, "only objects in another version are sent");
-            object["apiVersion"] = wanted.into();
+            assert_ne!(object["apiVersion"], desired_version, "only objects in another version are sent");
+            object["apiVersion"] = desired_version.into();
             let members = object.as_object_mut().unwrap();
-            if wanted == "example.com/v2" {
+            if desired_version == "example.com/v2" {
                 let both = members.remove("hostPort").unwrap_or_default();
                 let (host, port) = both.as_str().unwrap_or_default().split_once(':').unwrap_or_default();
                 members.insert("host".to_owned(), host.into());
@@ -494,21 +497,25 @@ impl Outbound for Converter {
             true => json!({"status": "Failure", "message": "not today"}),
             false => json!({"status": "Success"}),
         };
-        let answer = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "ConversionReview",
+        let response = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "ConversionReview",
             "response": {"uid": review["request"]["uid"], "result": result, "convertedObjects": objects}});
-        Ok(http::Response::new(answer.to_string().into()))
+        Ok(http::Response::new(response.to_string().into()))
     }
-    async fn connect(&self, _: &Destination, _: std::time::Duration) -> Result<Connection, OutboundError> {
+    async fn connect(
+        &self,
+        _: &Destination,
+        _: std::time::Duration,
+    ) -> Result<OutboundConnection, OutboundError> {
         Err(OutboundError::Busy)
     }
 }
 
 #[tokio::test]
-async fn a_webhook_converts() {
+async fn conversion_webhook_converts_reads_writes_and_watches() {
     use std::sync::atomic::Ordering;
     let cluster = cluster().await;
-    let converter = std::sync::Arc::new(Converter::default());
-    cluster.registry.call_through(converter.clone());
+    let converter = std::sync::Arc::new(FakeConversionWebhook::default());
+    cluster.registry.set_outbound(converter.clone());
     let version = |name: &str, storage: bool, fields: &[&str]| {
         let properties: serde_json::Map<String, Value> =
             fields.iter().map(|field| ((*field).to_owned(), json!({"type": "string"}))).collect();
@@ -524,7 +531,7 @@ async fn a_webhook_converts() {
     cluster.define(definition).await;
     const SECOND: &str = "example.com/v2/widgets";
 
-    // Written in one version, stored and found in another.
+    // The object is written in one version, and stored and read in another.
     let made =
         cluster.create(SECOND, json!({"metadata": {"name": "a"}, "host": "h1", "port": "80"})).await.unwrap();
     assert_eq!((made.get_str("host"), made.get_str("port")), (Some("h1"), Some("80")));
@@ -537,7 +544,7 @@ async fn a_webhook_converts() {
             .unwrap();
     }
     let before = converter.calls.load(Ordering::Relaxed);
-    for (of, selector, wanted) in [
+    for (resource, selector, expected) in [
         (SECOND, "", "a b c"),
         (SECOND, "host=h1", "a b"),
         (SECOND, "host=h1,port=80", "a"),
@@ -545,28 +552,28 @@ async fn a_webhook_converts() {
     ] {
         let options =
             ListOptions { fields: FieldSelector::parse(selector).unwrap(), ..ListOptions::default() };
-        let list = cluster.list(of, None, &options).await.unwrap();
+        let list = cluster.list(resource, None, &options).await.unwrap();
         let names: Vec<&str> = list.items.iter().map(|item| &*item.header.name).collect();
-        assert_eq!(names.join(" "), wanted, "{of} {selector}");
+        assert_eq!(names.join(" "), expected, "{resource} {selector}");
     }
     assert_eq!(converter.calls.load(Ordering::Relaxed) - before, 3, "one call for a list");
 
-    // A watch sees objects enter and leave by what they look like in its version.
+    // Watch selectors are evaluated on the objects in the watch's version.
     let options = WatchOptions {
         fields: FieldSelector::parse("host=h1").unwrap(),
         resource_version: "0".to_owned(),
         ..WatchOptions::default()
     };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr(SECOND), None, &options).await.unwrap();
-    let moved = Patch::Merge(json!({"hostPort": "h9:80"}));
+    let moved = PatchRequest::Merge(json!({"hostPort": "h9:80"}));
     cluster.patch(WIDGETS, "default/a", moved).await.unwrap();
-    cluster.patch(SECOND, "default/c", Patch::Merge(json!({"host": "h1"}))).await.unwrap();
+    cluster.patch(SECOND, "default/c", PatchRequest::Merge(json!({"host": "h1"}))).await.unwrap();
     cluster.delete(SECOND, "default/b", DeleteOptions::default()).await.unwrap();
-    let mut seen = Vec::new();
-    while seen.len() < 5 {
+    let mut events = Vec::new();
+    while events.len() < 5 {
         if let WatchItem::Change { change, object, .. } = watch.next().await.unwrap().unwrap() {
             let host = object.field("host").unwrap_or_default();
-            seen.push(format!(
+            events.push(format!(
                 "{} {} {}",
                 change.as_str(),
                 object.header.name,
@@ -574,9 +581,9 @@ async fn a_webhook_converts() {
             ));
         }
     }
-    assert_eq!(seen, ["ADDED a h1", "ADDED b h1", "DELETED a h1", "ADDED c h1", "DELETED b h1"]);
+    assert_eq!(events, ["ADDED a h1", "ADDED b h1", "DELETED a h1", "ADDED c h1", "DELETED b h1"]);
 
-    // Whoever stops waiting while the webhook is asked finds the event when they come back.
+    // Canceling `next` during a webhook call does not lose the event.
     cluster.create(WIDGETS, json!({"metadata": {"name": "d"}, "hostPort": "h1:1"})).await.unwrap();
     assert!(futures::FutureExt::now_or_never(watch.next()).is_none());
     assert!(watch.bookmark().is_none(), "it would overtake the event");

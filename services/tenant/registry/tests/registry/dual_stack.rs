@@ -1,23 +1,24 @@
-//! Services of two IP families (KEP-563).
+//! Tests dual-stack Services (KEP-563).
 //!
-//! A row's spec is words: `Single`, `Prefer` or `Require`; families; addresses; `field=text`; `-field` for null.
-//! What it comes to is policy, families and addresses, of which a drawn one is `*`; or the end of the refusal.
+//! Each row describes a spec with these tokens: `Single`, `Prefer` or `Require`; families; addresses;
+//! `field=text`; and `-field` for null. The expected result is the policy, families and addresses, with `*`
+//! for a randomly allocated address, or else the end of the error message.
 
 use std::collections::BTreeSet;
 
 use api_machinery::{Document, Status};
 use serde_json::{Value, json};
-use tenant_client::{DeleteOptions, Patch};
+use tenant_client::{DeleteOptions, PatchRequest};
 use tenant_registry::ListOptions;
 
-use crate::support::{Cluster, cluster, dual_stack_cluster};
+use crate::support::{TestCluster, cluster, dual_stack_cluster};
 
 const CIDRS: &str = "networking.k8s.io/v1/servicecidrs";
 
 #[tokio::test]
-async fn a_new_service_gets_the_families_it_asks_for() {
+async fn new_service_gets_the_requested_families() {
     let cluster = dual_stack_cluster().await;
-    for (asked, wanted) in [
+    for (requested, expected) in [
         ("", "SingleStack IPv4 *"),
         ("IPv6", "SingleStack IPv6 *"),
         ("clusterIP=fd52:10:96::7", "SingleStack IPv6 fd52:10:96::7"),
@@ -35,16 +36,16 @@ async fn a_new_service_gets_the_families_it_asks_for() {
         ("Require 10.96.0.7 fd00::7", "The range of valid IPs is fd52:10:96::/112"),
         ("Require fd52:10:96::7 10.96.0.1", "provided IP is already allocated"),
     ] {
-        check(&cluster, asked, create(&cluster, "s", asked).await, wanted).await;
+        check(&cluster, requested, create(&cluster, "s", requested).await, expected).await;
     }
 }
 
 #[tokio::test]
-async fn the_second_family_comes_and_goes_and_the_first_stays() {
+async fn secondary_family_can_change_but_primary_cannot() {
     let cluster = dual_stack_cluster().await;
     let (both, unchanged) =
         ("Require 10.96.0.7 fd52:10:96::7", "RequireDualStack IPv4 IPv6 10.96.0.7 fd52:10:96::7");
-    for (first, change, wanted) in [
+    for (first, change, expected) in [
         ("10.96.0.7", "Prefer", "PreferDualStack IPv4 IPv6 10.96.0.7 *"),
         ("fd52:10:96::7", "Require", "RequireDualStack IPv6 IPv4 fd52:10:96::7 *"),
         ("10.96.0.7", both, unchanged),
@@ -69,14 +70,14 @@ async fn the_second_family_comes_and_goes_and_the_first_stays() {
         ("None Require", "Single", "SingleStack IPv4 None"),
     ] {
         create(&cluster, "s", first).await.unwrap();
-        let patch = Patch::Merge(json!({"spec": spec(json!({}), change)}));
+        let patch = PatchRequest::Merge(json!({"spec": spec(json!({}), change)}));
         let changed = cluster.patch("services", "default/s", patch).await;
-        check(&cluster, &format!("{first}, then {change}"), changed, wanted).await;
+        check(&cluster, &format!("{first}, then {change}"), changed, expected).await;
     }
 }
 
 #[tokio::test]
-async fn an_address_is_one_however_it_is_written() {
+async fn address_spellings_share_one_allocation() {
     let cluster = dual_stack_cluster().await;
     create(&cluster, "a", "FD52:10:96:0::7").await.unwrap();
     let refused = create(&cluster, "b", "fd52:10:96::7").await.unwrap_err();
@@ -87,25 +88,25 @@ async fn an_address_is_one_however_it_is_written() {
 async fn a_service_cidr_does_not_make_a_cluster_dual_stack() {
     let cluster = cluster().await;
     let both = json!({"spec": {"cidrs": ["10.96.0.0/16", "fd00::/112"]}});
-    cluster.patch(CIDRS, "kubernetes", Patch::Merge(both)).await.unwrap();
-    for (asked, wanted) in [
+    cluster.patch(CIDRS, "kubernetes", PatchRequest::Merge(both)).await.unwrap();
+    for (requested, expected) in [
         ("Prefer", "PreferDualStack IPv4 *"),
         ("Require", "this cluster is not configured for dual-stack services"),
         ("fd00::7", "IPv6 is not configured on this cluster"),
         ("Prefer 10.96.0.7 fd00::7", "IPv6 is not configured on this cluster"),
     ] {
-        check(&cluster, asked, create(&cluster, "s", asked).await, wanted).await;
+        check(&cluster, requested, create(&cluster, "s", requested).await, expected).await;
     }
 }
 
-async fn create(cluster: &Cluster, name: &str, words: &str) -> Result<Document, Status> {
-    let spec = spec(json!({"ports": [{"port": 80}], "selector": {"a": "b"}}), words);
+async fn create(cluster: &TestCluster, name: &str, tokens: &str) -> Result<Document, Status> {
+    let spec = spec(json!({"ports": [{"port": 80}], "selector": {"a": "b"}}), tokens);
     cluster.create("services", json!({"metadata": {"name": name}, "spec": spec})).await
 }
 
-fn spec(mut spec: Value, words: &str) -> Value {
+fn spec(mut spec: Value, tokens: &str) -> Value {
     let (mut families, mut addresses) = (Vec::new(), Vec::new());
-    for word in words.split_whitespace() {
+    for word in tokens.split_whitespace() {
         match (word, word.split_once('=')) {
             (_, Some((field, text))) => spec[field] = text.into(),
             ("Single", _) => spec["ipFamilyPolicy"] = "SingleStack".into(),
@@ -124,25 +125,26 @@ fn spec(mut spec: Value, words: &str) -> Value {
     spec
 }
 
-/// Also that exactly the addresses of the Service `s` are held, and none once it is deleted.
-async fn check(cluster: &Cluster, row: &str, outcome: Result<Document, Status>, wanted: &str) {
+/// Checks the outcome. Also checks that exactly the addresses of Service `s` are allocated, and none after it
+/// is deleted.
+async fn check(cluster: &TestCluster, row: &str, outcome: Result<Document, Status>, expected: &str) {
     let stored = cluster.get("services", "default/s").await.unwrap_or_default();
     let texts = |path| stored.get_array(path).iter().filter_map(Value::as_str);
     if let Err(status) = outcome {
-        assert!(status.code == 422 && status.message.ends_with(wanted), "{row}: {status}");
+        assert!(status.code == 422 && status.message.ends_with(expected), "{row}: {status}");
     } else {
-        let mut said = vec![stored.get_str("spec.ipFamilyPolicy").unwrap_or("nothing")];
-        said.extend(texts("spec.ipFamilies"));
-        said.extend(texts("spec.clusterIPs").map(|ip| if row.contains(ip) { ip } else { "*" }));
-        assert_eq!(said.join(" "), wanted, "{row}");
+        let mut actual = vec![stored.get_str("spec.ipFamilyPolicy").unwrap_or("nothing")];
+        actual.extend(texts("spec.ipFamilies"));
+        actual.extend(texts("spec.clusterIPs").map(|ip| if row.contains(ip) { ip } else { "*" }));
+        assert_eq!(actual.join(" "), expected, "{row}");
     }
     let own = texts("spec.clusterIPs").filter(|ip| *ip != "None").map(str::to_owned).collect();
-    assert_eq!(held(cluster).await, own, "{row}");
+    assert_eq!(allocated_addresses(cluster).await, own, "{row}");
     let _ = cluster.delete("services", "default/s", DeleteOptions::default()).await;
-    assert_eq!(held(cluster).await, BTreeSet::new(), "{row}");
+    assert_eq!(allocated_addresses(cluster).await, BTreeSet::new(), "{row}");
 }
 
-async fn held(cluster: &Cluster) -> BTreeSet<String> {
+async fn allocated_addresses(cluster: &TestCluster) -> BTreeSet<String> {
     let all = cluster.list("networking.k8s.io/v1/ipaddresses", None, &ListOptions::default()).await.unwrap();
     all.items.iter().map(|one| one.header.name.to_string()).filter(|ip| ip != "10.96.0.1").collect()
 }

@@ -1,55 +1,56 @@
-//! Webhook configurations and policies: what is wrong with them is said when they are written.
+//! Tests the validation of webhook configurations and admission policies.
 
-use crate::support::{Cluster, cluster};
+use crate::support::{TestCluster, cluster};
 use serde_json::{Value, json};
 
 const VALIDATING: &str = "admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 const MUTATING: &str = "admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
 const POLICIES: &str = "admissionregistration.k8s.io/v1/validatingadmissionpolicies";
 const BINDINGS: &str = "admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
-const CHANGES: &str = "admissionregistration.k8s.io/v1/mutatingadmissionpolicies";
-const CHANGE_BINDINGS: &str = "admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings";
+const MUTATING_POLICIES: &str = "admissionregistration.k8s.io/v1/mutatingadmissionpolicies";
+const MUTATING_BINDINGS: &str = "admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings";
 
-/// A valid object of each kind, to be spoilt in one place.
-fn sample(of: &str) -> Value {
+/// Returns a valid object of the resource. Each test makes one field invalid.
+fn sample(resource: &str) -> Value {
     let rule = json!({"operations": ["CREATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]});
     let hook = json!({"name": "a.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": [rule],
         "clientConfig": {"service": {"name": "s", "namespace": "n"}}});
-    let mut sample = match of {
+    let mut sample = match resource {
         VALIDATING | MUTATING => json!({"webhooks": [hook]}),
         POLICIES => {
             json!({"spec": {"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "true"}]}})
         }
-        CHANGES => {
+        MUTATING_POLICIES => {
             json!({"spec": {"reinvocationPolicy": "Never", "matchConstraints": {"resourceRules": [rule]}, "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": "[JSONPatch{op: 'remove', path: '/spec/paused'}]"}}]}})
         }
         BINDINGS => json!({"spec": {"policyName": "p", "validationActions": ["Deny"]}}),
-        CHANGE_BINDINGS => json!({"spec": {"policyName": "p"}}),
-        _ => panic!("no sample of {of}"),
+        MUTATING_BINDINGS => json!({"spec": {"policyName": "p"}}),
+        _ => panic!("no sample of {resource}"),
     };
     sample["metadata"] = json!({"name": "a"});
     sample
 }
 
-/// Everything that is wrong with the sample when `pointer` (or what it ends in, if that is new) is `value`.
-async fn check(cluster: &Cluster, of: &str, pointer: &str, value: Value, wanted: &str) {
-    let mut sample = sample(of);
+/// Sets `pointer` in the sample to `value`, adding the field if needed, and compares the validation errors
+/// with `expected`.
+async fn check(cluster: &TestCluster, resource: &str, pointer: &str, value: Value, expected: &str) {
+    let mut sample = sample(resource);
     let (parent, last) = pointer.rsplit_once('/').unwrap();
     let parent = sample.pointer_mut(parent).unwrap_or_else(|| panic!("{pointer}"));
     match last.parse::<usize>() {
         Ok(at) => parent[at] = value.clone(),
         Err(_) => parent[last] = value.clone(),
     }
-    let got = match cluster.create(of, sample).await {
+    let got = match cluster.create(resource, sample).await {
         Ok(made) => {
-            cluster.delete(of, made.name(), Default::default()).await.unwrap();
+            cluster.delete(resource, made.name(), Default::default()).await.unwrap();
             String::new()
         }
         Err(status) => {
             status.message.split_once(" is invalid: ").unwrap_or(("", &status.message)).1.to_owned()
         }
     };
-    assert_eq!(got, wanted, "{of} with {pointer} = {value}");
+    assert_eq!(got, expected, "{resource} with {pointer} = {value}");
 }
 
 #[tokio::test]
@@ -58,7 +59,7 @@ async fn webhook_configurations() {
     let hook = "/webhooks/0";
     let at = |path: &str| format!("{hook}/{path}");
     let form = "; desired format: https://host[/path]";
-    for (pointer, value, wanted) in [
+    for (pointer, value, expected) in [
         (at("name"), json!(""), "webhooks[0].name: Required value".to_owned()),
         (
             at("name"),
@@ -112,7 +113,7 @@ async fn webhook_configurations() {
         (
             at("clientConfig"),
             json!({"service": {"name": "", "namespace": "n", "port": 0, "path": "/a//b"}}),
-            // Upstream has name and namespace the wrong way round.
+            // Upstream swaps `name` and `namespace` in this error.
             "[webhooks[0].clientConfig.service.namespace: Required value, webhooks[0].clientConfig.service.port: Invalid value: 0: port is not valid: must be between 1 and 65535, inclusive, webhooks[0].clientConfig.service.path: Invalid value: \"/a//b\": segment[1] may not be empty]".to_owned(),
         ),
         (
@@ -136,20 +137,20 @@ async fn webhook_configurations() {
             "[webhooks[0].matchConditions[0].expression: Invalid value: \"object.x ==\": compilation failed: ERROR: <input>:1:12: Syntax error: mismatched input '<EOF>' expecting {'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}\n | object.x ==\n | ...........^, webhooks[0].matchConditions[1].expression: Invalid value: \"1\": must evaluate to bool but got int, webhooks[0].matchConditions[1].name: Duplicate value: \"a\", webhooks[0].matchConditions[2].name: Required value]".to_owned(),
         ),
     ] {
-        for of in [VALIDATING, MUTATING] {
-            check(&cluster, of, &pointer, value.clone(), &wanted).await;
+        for resource in [VALIDATING, MUTATING] {
+            check(&cluster, resource, &pointer, value.clone(), &expected).await;
         }
     }
     let two = json!([sample(MUTATING)["webhooks"][0], sample(MUTATING)["webhooks"][0]]);
     check(&cluster, MUTATING, "/webhooks", two, "webhooks[1].name: Duplicate value: \"a.example.com\"").await;
-    let wanted = "webhooks[0].reinvocationPolicy: Unsupported value: \"Always\": supported values: \"IfNeeded\", \"Never\"";
-    check(&cluster, MUTATING, &at("reinvocationPolicy"), json!("Always"), wanted).await;
+    let expected = "webhooks[0].reinvocationPolicy: Unsupported value: \"Always\": supported values: \"IfNeeded\", \"Never\"";
+    check(&cluster, MUTATING, &at("reinvocationPolicy"), json!("Always"), expected).await;
 }
 
 #[tokio::test]
 async fn policies_and_bindings() {
     let cluster = cluster().await;
-    for (of, pointer, value, wanted) in [
+    for (resource, pointer, value, expected) in [
         (
             POLICIES,
             "/spec/paramKind",
@@ -194,27 +195,32 @@ async fn policies_and_bindings() {
             "[spec.auditAnnotations[0].key: Invalid value: \"a/a b\": name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]'), spec.auditAnnotations[1].valueExpression: Invalid value: \"1\": must evaluate to one of [string null_type] but got int, spec.auditAnnotations[2].key: Duplicate value: \"k\"]",
         ),
         (
-            CHANGES,
+            MUTATING_POLICIES,
             "/spec/matchConstraints/resourceRules/0/operations",
             json!(["CREATE", "DELETE"]),
             "spec.matchConstraints.resourceRules.operations: Unsupported value: \"DELETE\": supported values: \"*\", \"CONNECT\", \"CREATE\", \"UPDATE\"",
         ),
-        (CHANGES, "/spec/matchConstraints/resourceRules/0/operations", json!(["CONNECT"]), ""),
-        (CHANGES, "/spec/reinvocationPolicy", json!(null), "spec.reinvocationPolicy: Required value"),
+        (MUTATING_POLICIES, "/spec/matchConstraints/resourceRules/0/operations", json!(["CONNECT"]), ""),
         (
-            CHANGES,
+            MUTATING_POLICIES,
+            "/spec/reinvocationPolicy",
+            json!(null),
+            "spec.reinvocationPolicy: Required value",
+        ),
+        (
+            MUTATING_POLICIES,
             "/spec/mutations",
             json!([{"patchType": "JSONPatch", "jsonPatch": {"expression": "variables.x"}}, {"patchType": "JSONPatch", "jsonPatch": {"expression": "[]"}}]),
             "[spec.mutations[0].jsonPatch.expression: Invalid value: \"variables.x\": compilation failed: ERROR: <input>:1:10: undefined field 'x'\n | variables.x\n | .........^, spec.mutations[1].jsonPatch.expression: Invalid value: \"[]\": must evaluate to list(JSONPatch) but got list(dyn)]",
         ),
         (
-            CHANGES,
+            MUTATING_POLICIES,
             "/spec/mutations",
             json!([]),
             "spec.mutations: Required value: mutations must contain at least one item",
         ),
         (
-            CHANGES,
+            MUTATING_POLICIES,
             "/spec/mutations",
             json!([{"patchType": "JSONPatch"}, {"patchType": "Merge"}, {"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": " 1 "}, "jsonPatch": {"expression": "[]"}}]),
             "[spec.mutations[0].jsonPatch: Required value: must be specified when patchType is JSONPatch, spec.mutations[1].patchType: Unsupported value: \"Merge\": supported values: \"ApplyConfiguration\", \"JSONPatch\", spec.mutations[2].applyConfiguration.expression: Invalid value: \"1\": must evaluate to Object but got int, spec.mutations[2].jsonPatch: Invalid value: \"{jsonPatch}\": must not be specified when patchType is ApplyConfiguration]",
@@ -238,19 +244,19 @@ async fn policies_and_bindings() {
             "[spec.paramRef.name: Invalid value: \"a/b\": may not contain '/', spec.paramRef.name: Forbidden: name and selector are mutually exclusive, spec.paramRef.selector: Forbidden: name and selector are mutually exclusive, spec.paramRef.parameterNotFoundAction: Unsupported value: \"Wait\": supported values: \"Deny\", \"Allow\"]",
         ),
         (
-            CHANGE_BINDINGS,
+            MUTATING_BINDINGS,
             "/spec/paramRef",
             json!({}),
             "[spec.paramRef: Required value: one of name or selector must be specified, spec.paramRef.parameterNotFoundAction: Required value]",
         ),
-        (CHANGE_BINDINGS, "/spec/policyName", json!(""), "spec.policyName: Required value"),
+        (MUTATING_BINDINGS, "/spec/policyName", json!(""), "spec.policyName: Required value"),
     ] {
-        check(&cluster, of, pointer, value, wanted).await;
+        check(&cluster, resource, pointer, value, expected).await;
     }
 }
 
 #[tokio::test]
-async fn conditions_that_were_stored_stay_good_and_some_names_are_warned_of() {
+async fn policy_name_warning_generation_and_status_validation() {
     let cluster = cluster().await;
     let mut named = sample(POLICIES);
     named["metadata"]["name"] = json!("a.static.k8s.io");

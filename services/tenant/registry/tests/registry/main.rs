@@ -1,10 +1,12 @@
-//! The registry over an in-memory group: one binary, a file for each part of its behaviour.
+//! Integration tests of the registry on an in-memory Raft group, with one module per area.
 
 mod admission;
+mod admission_inputs;
 mod crud;
 mod custom;
 mod dual_stack;
 mod extension;
+mod messages;
 mod pods;
 mod reads;
 mod recorded;
@@ -12,5 +14,3 @@ mod rules;
 mod services;
 mod sizes;
 mod support;
-mod witness;
-mod words;

@@ -1,4 +1,4 @@
-//! What a pod may say, and what may change once it is there.
+//! Tests the defaults, validation and update rules of pods.
 
 use crate::support::{cluster, doc};
 use api_machinery::Document;
@@ -22,7 +22,7 @@ fn container(extra: Value) -> Value {
 #[tokio::test]
 async fn specs_are_checked_as_upstream_checks_them() {
     let cluster = cluster().await;
-    for (path, value, wanted) in [
+    for (path, value, expected) in [
         ("spec.containers", json!([]), "spec.containers: Required value"),
         ("spec.containers", json!([{"name": "c"}]), "spec.containers[0].image: Required value"),
         (
@@ -130,7 +130,7 @@ async fn specs_are_checked_as_upstream_checks_them() {
     ] {
         let status = cluster.create("pods", pod(|pod| pod.set(path, value.clone()))).await.unwrap_err();
         assert_eq!(status.code, 422, "{path} {value}: {status}");
-        assert!(status.message.contains(wanted), "{path} {value}: {status}");
+        assert!(status.message.contains(expected), "{path} {value}: {status}");
     }
     let status = cluster
         .create(
@@ -144,7 +144,7 @@ async fn specs_are_checked_as_upstream_checks_them() {
 }
 
 #[tokio::test]
-async fn defaults_read_as_upstreams() {
+async fn pod_defaults_match_upstream() {
     let cluster = cluster().await;
     let given = pod(|pod| {
         pod.set(
@@ -173,10 +173,10 @@ async fn defaults_read_as_upstreams() {
 }
 
 #[tokio::test]
-async fn little_of_a_pod_may_change() {
+async fn only_allowed_pod_fields_can_change() {
     let cluster = cluster().await;
     let made = cluster.create("pods", pod(|_| {})).await.unwrap();
-    for (path, value, wanted) in [
+    for (path, value, expected) in [
         ("metadata.labels", json!({"a": "b"}), None),
         ("spec.activeDeadlineSeconds", json!(60), None),
         ("spec.tolerations", json!([{"key": "k", "operator": "Exists"}]), None),
@@ -191,9 +191,9 @@ async fn little_of_a_pod_may_change() {
         let mut now = cluster.get("pods", "default/p").await.unwrap();
         now.set(path, value);
         let got = cluster.update("pods", now).await.map(|_| ()).map_err(|status| status.message);
-        match wanted {
+        match expected {
             None => assert_eq!(got, Ok(()), "{path}"),
-            Some(wanted) => assert!(got.clone().unwrap_err().contains(wanted), "{path}: {got:?}"),
+            Some(expected) => assert!(got.clone().unwrap_err().contains(expected), "{path}: {got:?}"),
         }
     }
     let mut now = cluster.get("pods", "default/p").await.unwrap();
@@ -205,18 +205,18 @@ async fn little_of_a_pod_may_change() {
 
     let mut debug = now.clone();
     debug.set("spec.ephemeralContainers", json!([{"name": "d", "image": "sh"}]));
-    let debug = cluster.sub("pods", "ephemeralcontainers", debug).await.unwrap();
+    let debug = cluster.update_subresource("pods", "ephemeralcontainers", debug).await.unwrap();
     assert_eq!(debug.get_array("spec.ephemeralContainers")[0]["imagePullPolicy"], "Always");
-    let mut gone = debug.clone();
-    gone.remove("spec.ephemeralContainers");
-    let status = cluster.sub("pods", "ephemeralcontainers", gone).await.unwrap_err();
+    let mut removed = debug.clone();
+    removed.remove("spec.ephemeralContainers");
+    let status = cluster.update_subresource("pods", "ephemeralcontainers", removed).await.unwrap_err();
     assert!(status.message.contains("existing ephemeral containers \"d\" may not be removed"), "{status}");
 }
 
 #[tokio::test]
-async fn other_kinds_have_their_rules() {
+async fn other_kinds_are_validated_and_defaulted() {
     let cluster = cluster().await;
-    for (of, value, wanted) in [
+    for (resource, value, expected) in [
         (
             "secrets",
             json!({"metadata": {"name": "s"}, "type": "kubernetes.io/tls", "data": {"tls.crt": ""}}),
@@ -279,9 +279,9 @@ async fn other_kinds_have_their_rules() {
             "spec.accessModes: Required value: at least 1 access mode is required",
         ),
     ] {
-        let status = cluster.create(of, value).await.unwrap_err();
-        assert_eq!(status.code, 422, "{of}: {status}");
-        assert!(status.message.contains(wanted), "{of}: {status}");
+        let status = cluster.create(resource, value).await.unwrap_err();
+        assert_eq!(status.code, 422, "{resource}: {status}");
+        assert!(status.message.contains(expected), "{resource}: {status}");
     }
     let job = json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": {"restartPolicy": "Never",
         "containers": [{"name": "c", "image": "x"}]}}}});

@@ -1,12 +1,12 @@
 //! Lists and watches: selectors, pages, revisions.
 
-use crate::support::{Cluster, cluster, gvr};
+use crate::support::{TestCluster, cluster, gvr};
 use api_machinery::{FieldSelector, LabelSelector};
 use serde_json::json;
 use tenant_client::DeleteOptions;
 use tenant_registry::{ListOptions, WatchItem, WatchOptions};
 
-async fn fill(cluster: &Cluster) {
+async fn fill(cluster: &TestCluster) {
     for (name, app) in [("a", "web"), ("b", "web"), ("c", "api"), ("d", "api"), ("e", "web")] {
         let value = json!({"metadata": {"name": name, "labels": {"app": app}}});
         cluster.create("configmaps", value).await.unwrap();
@@ -17,15 +17,15 @@ async fn fill(cluster: &Cluster) {
         .unwrap();
 }
 
-fn names(list: &tenant_registry::List) -> String {
+fn names(list: &tenant_registry::ObjectList) -> String {
     list.items.iter().map(|item| &*item.header.name).collect::<Vec<_>>().join(" ")
 }
 
 #[tokio::test]
-async fn selectors_select() {
+async fn label_and_field_selectors_filter_lists() {
     let cluster = cluster().await;
     fill(&cluster).await;
-    for (namespace, labels, fields, wanted) in [
+    for (namespace, labels, fields, expected) in [
         (Some("default"), "", "", Ok("a b c d e")),
         (Some("default"), "app=web", "", Ok("a b e")),
         (Some("default"), "app=web", "metadata.name=b", Ok("b")),
@@ -45,12 +45,12 @@ async fn selectors_select() {
         };
         let got = cluster.list("configmaps", namespace, &options).await;
         let got = got.map(|list| names(&list)).map_err(|status| status.message);
-        assert_eq!(got, wanted.map(str::to_owned).map_err(str::to_owned), "{labels:?} {fields:?}");
+        assert_eq!(got, expected.map(str::to_owned).map_err(str::to_owned), "{labels:?} {fields:?}");
     }
 }
 
 #[tokio::test]
-async fn pages_are_of_one_moment() {
+async fn pages_come_from_one_snapshot() {
     let cluster = cluster().await;
     fill(&cluster).await;
     let page =
@@ -76,13 +76,13 @@ async fn pages_are_of_one_moment() {
 }
 
 #[tokio::test]
-async fn revisions_mean_what_the_docs_say() {
+async fn resource_version_semantics_match_upstream() {
     let cluster = cluster().await;
     fill(&cluster).await;
     let now = cluster.registry.group().space().revision().0;
     cluster.delete("configmaps", "default/a", DeleteOptions::default()).await.unwrap();
     let at = now.to_string();
-    for (version, matched, wanted) in [
+    for (version, matched, expected) in [
         ("", "", Ok("b c d e")),
         ("0", "", Ok("b c d e")),
         (at.as_str(), "", Ok("b c d e")),
@@ -101,12 +101,12 @@ async fn revisions_mean_what_the_docs_say() {
         };
         let got = cluster.list("configmaps", Some("default"), &options).await;
         let got = got.map(|list| names(&list)).map_err(|status| status.code);
-        assert_eq!(got, wanted.map(str::to_owned), "{version:?} {matched:?}");
+        assert_eq!(got, expected.map(str::to_owned), "{version:?} {matched:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revision_from_the_future_is_not_waited_for_forever() {
+async fn future_revision_times_out() {
     let cluster = cluster().await;
     let options = ListOptions { resource_version: "999999".to_owned(), ..ListOptions::default() };
     let status = cluster.list("configmaps", None, &options).await.unwrap_err();
@@ -114,7 +114,7 @@ async fn a_revision_from_the_future_is_not_waited_for_forever() {
     assert!(status.message.contains("Too large resource version: 999999"), "{status}");
 }
 
-fn told(item: Option<Result<WatchItem, api_machinery::Status>>) -> String {
+fn describe(item: Option<Result<WatchItem, api_machinery::Status>>) -> String {
     match item {
         None => "end".to_owned(),
         Some(Err(status)) => format!("{}", status.code),
@@ -138,8 +138,8 @@ async fn watchers_see_objects_enter_and_leave_their_selection() {
     };
     let mut watch =
         cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), Some("default"), &options).await.unwrap();
-    for wanted in ["ADDED a", "ADDED b", "ADDED e", "BOOKMARK true"] {
-        assert_eq!(told(watch.next().await), wanted);
+    for expected in ["ADDED a", "ADDED b", "ADDED e", "BOOKMARK true"] {
+        assert_eq!(describe(watch.next().await), expected);
     }
     let label = |object: &mut api_machinery::Document, app: &str| object.set("metadata.labels.app", app);
     let mut a = cluster.get("configmaps", "default/a").await.unwrap();
@@ -151,27 +151,27 @@ async fn watchers_see_objects_enter_and_leave_their_selection() {
     cluster.update("configmaps", a).await.unwrap();
     cluster.create("configmaps", json!({"metadata": {"name": "other"}})).await.unwrap();
     cluster.delete("configmaps", "default/a", DeleteOptions::default()).await.unwrap();
-    for wanted in ["MODIFIED a", "DELETED a", "ADDED a", "DELETED a"] {
-        assert_eq!(told(watch.next().await), wanted);
+    for expected in ["MODIFIED a", "DELETED a", "ADDED a", "DELETED a"] {
+        assert_eq!(describe(watch.next().await), expected);
     }
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_from_a_list() {
+async fn watch_resumes_from_list_revision() {
     let cluster = cluster().await;
     fill(&cluster).await;
     let list = cluster.list("configmaps", None, &ListOptions::default()).await.unwrap();
     cluster.create("configmaps", json!({"metadata": {"name": "late"}})).await.unwrap();
     let options = WatchOptions { resource_version: list.revision.to_string(), ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), None, &options).await.unwrap();
-    assert_eq!(told(watch.next().await), "ADDED late");
+    assert_eq!(describe(watch.next().await), "ADDED late");
     let wrong = WatchOptions { resource_version_match: "Exact".to_owned(), ..WatchOptions::default() };
     let refused = cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), None, &wrong).await;
     assert_eq!(refused.err().map(|status| status.code), Some(422));
 }
 
 #[tokio::test]
-async fn events_have_two_faces() {
+async fn events_are_served_in_both_api_groups() {
     let cluster = cluster().await;
     let event = json!({"metadata": {"name": "e"}, "regarding": {"kind": "Pod", "name": "p", "namespace": "default"},
         "note": "hello", "reason": "Started", "type": "Normal", "action": "Start", "eventTime": "2026-11-30T21:00:00.000000Z",
@@ -191,11 +191,14 @@ async fn events_have_two_faces() {
 }
 
 #[tokio::test]
-async fn what_history_forgot_is_gone() {
-    // One event is all that is kept.
-    let limits = store_mvcc::Limits { ring_bytes: 1, ..store_mvcc::Limits::default() };
-    let cluster =
-        crate::support::cluster_of(std::sync::Arc::new(tenant_admission::Chain::default()), limits).await;
+async fn compacted_revisions_return_410() {
+    // The ring buffer keeps only one event.
+    let limits = store_mvcc::KeySpaceLimits { ring_bytes: 1, ..store_mvcc::KeySpaceLimits::default() };
+    let cluster = crate::support::cluster_with_limits(
+        std::sync::Arc::new(tenant_admission::AdmissionChain::default()),
+        limits,
+    )
+    .await;
     fill(&cluster).await;
     let page =
         |token: &str| ListOptions { limit: 2, continue_token: token.to_owned(), ..ListOptions::default() };
@@ -204,9 +207,9 @@ async fn what_history_forgot_is_gone() {
         cluster.create("configmaps", json!({"metadata": {"name": name}})).await.unwrap();
     }
     let token = first.continue_token.as_deref().unwrap();
-    let gone = cluster.list("configmaps", Some("default"), &page(token)).await.unwrap_err();
-    assert_eq!((gone.code, gone.reason), (410, Some(api_machinery::Reason::Expired)));
-    let body = serde_json::to_value(&gone).unwrap();
+    let expired = cluster.list("configmaps", Some("default"), &page(token)).await.unwrap_err();
+    assert_eq!((expired.code, expired.reason), (410, Some(api_machinery::StatusReason::Expired)));
+    let body = serde_json::to_value(&expired).unwrap();
     let fresh = body["metadata"]["continue"].as_str().expect("a continue token").to_owned();
     let rest = ListOptions { continue_token: fresh, ..ListOptions::default() };
     assert_eq!(names(&cluster.list("configmaps", Some("default"), &rest).await.unwrap()), "c d e x y z");
@@ -225,10 +228,10 @@ async fn what_history_forgot_is_gone() {
 }
 
 #[tokio::test]
-async fn a_continue_token_ends_with_its_history_even_where_nothing_changed() {
-    let history_ms = store_mvcc::Limits::default().history_ms;
-    // Milliseconds between the first page and the second, and what the second answers.
-    for (pause_ms, answer) in [(history_ms, Ok("c d")), (history_ms + 1, Err(410))] {
+async fn continue_token_expires_even_without_writes() {
+    let history_ms = store_mvcc::KeySpaceLimits::default().history_ms;
+    // Columns: the milliseconds between the two pages, and the expected second page.
+    for (pause_ms, expected) in [(history_ms, Ok("c d")), (history_ms + 1, Err(410))] {
         let cluster = cluster().await;
         fill(&cluster).await;
         let page = |token: &str| ListOptions {
@@ -240,18 +243,18 @@ async fn a_continue_token_ends_with_its_history_even_where_nothing_changed() {
         cluster.clock.advance(std::time::Duration::from_millis(pause_ms.unsigned_abs()));
         let token = first.continue_token.unwrap();
         let second = cluster.list("configmaps", Some("default"), &page(&token)).await;
-        let seen = second.as_ref().map(names).map_err(|refused| refused.code);
-        assert_eq!(seen, answer.map(str::to_owned), "after {pause_ms} ms");
+        let actual = second.as_ref().map(names).map_err(|refused| refused.code);
+        assert_eq!(actual, expected.map(str::to_owned), "after {pause_ms} ms");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn bookmarks_come_while_others_keep_the_collection_busy() {
+async fn bookmarks_are_sent_while_all_events_are_filtered_out() {
     let cluster = cluster().await;
     let labels = LabelSelector::parse("app=none").unwrap();
     let options = WatchOptions { labels, allow_bookmarks: true, ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), None, &options).await.unwrap();
-    assert_eq!(told(watch.next().await), "BOOKMARK true");
+    assert_eq!(describe(watch.next().await), "BOOKMARK true");
     let others = async {
         for number in 0..10 {
             cluster.create("configmaps", json!({"metadata": {"name": format!("c{number}")}})).await.unwrap();
@@ -267,7 +270,7 @@ async fn bookmarks_come_while_others_keep_the_collection_busy() {
 }
 
 #[tokio::test]
-async fn leases_have_managers_like_everything_else() {
+async fn leases_have_managed_fields() {
     let cluster = cluster().await;
     let lease = json!({"metadata": {"name": "a"}, "spec": {"holderIdentity": "me"}});
     let made = cluster.create("coordination.k8s.io/v1/leases", lease).await.unwrap();

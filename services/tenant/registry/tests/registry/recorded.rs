@@ -1,33 +1,35 @@
-//! Rules as rows of text: what a server of upstream's answers to the same requests.
+//! Compares our responses with those recorded from an upstream API server for the same requests.
 //!
-//! `recorded/*.txt` hold sections. `== v1/pods` and a valid object open one; each row after it makes a fresh
-//! object of that, sends one request and lists the answer:
+//! The files `recorded/*.txt` consist of sections. A section starts with a line such as `== v1/pods` and a
+//! valid object. Each row after it makes a fresh copy of that object, sends one request and lists the
+//! response:
 //!
 //! ```text
-//! update spec.hostNetwork = true       also `create`, `status` or the name of another subresource
+//! update spec.hostNetwork = true       also `create`, `status` or another subresource
 //! and metadata.labels[a] = "b"         more changes in the same request
-//!   ! spec: Forbidden: pod updates…    a cause of the refusal
+//!   ! spec: Forbidden: pod updates…    a cause of the error
 //!   ? …                                a warning
-//!   metadata.generation = 2            what reads otherwise than it was sent; `-` for what is gone
+//!   metadata.generation = 2            a field that differs from the request; `-` if removed
 //! then status status.phase = "Failed"  the next request for the same object
 //! ```
 //!
-//! An empty answer says that the object is taken as it is. What the first row of a section answers is not
-//! repeated by others but updates: it is the defaults. Names, UIDs and what is drawn at random are shown
-//! as `NAME`, `UID` and `SOME`, and of structs that were refused only that they were.
+//! An empty response means that the object was accepted unchanged. The first row of a section shows the
+//! defaults, which later rows omit unless they are updates. Names, UIDs and random values appear as `NAME`,
+//! `UID` and `SOME`. The contents of rejected structs are omitted.
 
 use std::fmt::Write as _;
 
 use api_machinery::{Document, Status};
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, cluster, doc};
+use crate::support::{TestCluster, cluster, doc};
 
-/// Chosen by the server when nobody asks for a certain one.
-const DRAWN: [&str; 5] = ["TransitionTime", "clusterIP", "clusterIPs[0]", "nodePort", "healthCheckNodePort"];
+/// Fields whose values the server chooses if the client sets none.
+const GENERATED_FIELDS: [&str; 5] =
+    ["TransitionTime", "clusterIP", "clusterIPs[0]", "nodePort", "healthCheckNodePort"];
 
-/// Told apart by nobody: the server's own, and what the URL says.
-const SERVERS: [&str; 7] = [
+/// Fields that are not compared, because the server or the URL sets them.
+const IGNORED_FIELDS: [&str; 7] = [
     "apiVersion",
     "kind",
     "metadata.namespace",
@@ -38,7 +40,7 @@ const SERVERS: [&str; 7] = [
 ];
 
 #[tokio::test]
-async fn answers_are_upstreams() {
+async fn responses_match_upstream_recordings() {
     let mut failures = String::new();
     for (file, text) in [
         ("config", include_str!("recorded/config.txt")),
@@ -49,7 +51,7 @@ async fn answers_are_upstreams() {
         ("storage", include_str!("recorded/storage.txt")),
         ("workloads", include_str!("recorded/workloads.txt")),
     ] {
-        let got = answered(text).await;
+        let got = replay(text).await;
         if got != text {
             let patch = lines_that_differ(text, &got);
             write!(failures, "recorded/{file}.txt\n{patch}\n").unwrap();
@@ -58,11 +60,11 @@ async fn answers_are_upstreams() {
     assert!(failures.is_empty(), "- upstream, + ours\n{failures}");
 }
 
-/// The same file with our answers.
-async fn answered(text: &str) -> String {
+/// Replays a recording and returns the same file with our responses.
+async fn replay(text: &str) -> String {
     let cluster = cluster().await;
     let mut out = String::new();
-    let (mut of, mut sample) = (String::new(), json!({}));
+    let (mut resource, mut sample) = (String::new(), json!({}));
     let (mut now, mut usual) = (None, None);
     let mut lines = text.lines().peekable();
     let mut count = 0;
@@ -72,14 +74,14 @@ async fn answered(text: &str) -> String {
         }
         writeln!(out, "{line}").unwrap();
         if let Some(kind) = line.strip_prefix("== ") {
-            of = kind.to_owned();
+            resource = kind.to_owned();
             let mut object = String::new();
             while let Some(line) = lines.next_if(|line| !line.is_empty()) {
                 writeln!(out, "{line}").unwrap();
                 object.push_str(line);
             }
             usual = None;
-            sample = serde_json::from_str(&object).unwrap_or_else(|why| panic!("{why}: {object}"));
+            sample = serde_json::from_str(&object).unwrap_or_else(|error| panic!("{error}: {object}"));
             continue;
         }
         if line.is_empty() || line.starts_with('#') {
@@ -96,58 +98,64 @@ async fn answered(text: &str) -> String {
             count += 1;
             let mut fresh = sample.clone();
             set(&mut fresh, "metadata.name", json!(format!("sample-{count}")));
-            now = Some(if verb == "create" { fresh } else { made(&cluster, &of, fresh).await });
+            now =
+                Some(if verb == "create" { fresh } else { create_sample(&cluster, &resource, fresh).await });
         }
         let mut sent = now.clone().expect("a previous object to continue with");
         for (path, value) in changes {
             set(&mut sent, path, value);
         }
         cluster.ctx.warnings.take();
-        let answer = ask(&cluster, &of, verb, sent.clone()).await;
+        let response = send_request(&cluster, &resource, verb, sent.clone()).await;
         let name = sent["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let mut said: Vec<String> = match &answer {
+        let mut actual: Vec<String> = match &response {
             Ok(object) => {
                 let mut found = Vec::new();
                 differences("", Some(&sent), Some(&object.clone().into_value()), &mut found);
                 found
             }
-            Err(status) => refusal(status),
+            Err(status) => error_lines(status),
         };
-        said.extend(cluster.ctx.warnings.take().into_iter().map(|warning| format!("? {warning}")));
-        let uid = answer.as_ref().map_or_else(
+        actual.extend(cluster.ctx.warnings.take().into_iter().map(|warning| format!("? {warning}")));
+        let uid = response.as_ref().map_or_else(
             |_| sent["metadata"]["uid"].as_str().unwrap_or("no uid").to_owned(),
             |object| object.uid().to_owned(),
         );
-        said.iter_mut().for_each(|line| *line = line.replace(&name, "NAME").replace(&uid, "UID"));
+        actual.iter_mut().for_each(|line| *line = line.replace(&name, "NAME").replace(&uid, "UID"));
         match &usual {
-            None => usual = Some(if verb == "create" { said.clone() } else { Vec::new() }),
+            None => usual = Some(if verb == "create" { actual.clone() } else { Vec::new() }),
             Some(_) if verb == "update" => {}
-            Some(usual) => said.retain(|line| !usual.contains(line)),
+            Some(usual) => actual.retain(|line| !usual.contains(line)),
         }
-        for line in said {
+        for line in actual {
             writeln!(out, "  {line}").unwrap();
         }
-        if let Ok(object) = answer {
+        if let Ok(object) = response {
             now = Some(object.into_value());
         }
     }
     out
 }
 
-async fn made(cluster: &Cluster, of: &str, sample: Value) -> Value {
-    let made = cluster.create(of, sample.clone()).await;
-    made.unwrap_or_else(|status| panic!("{of} {sample}: {status}")).into_value()
+async fn create_sample(cluster: &TestCluster, resource: &str, sample: Value) -> Value {
+    let made = cluster.create(resource, sample.clone()).await;
+    made.unwrap_or_else(|status| panic!("{resource} {sample}: {status}")).into_value()
 }
 
-async fn ask(cluster: &Cluster, of: &str, verb: &str, object: Value) -> Result<Document, Status> {
+async fn send_request(
+    cluster: &TestCluster,
+    resource: &str,
+    verb: &str,
+    object: Value,
+) -> Result<Document, Status> {
     match verb {
-        "create" => cluster.create(of, object).await,
-        "update" => cluster.update(of, doc(object)).await,
-        part => cluster.sub(of, part, doc(object)).await,
+        "create" => cluster.create(resource, object).await,
+        "update" => cluster.update(resource, doc(object)).await,
+        part => cluster.update_subresource(resource, part, doc(object)).await,
     }
 }
 
-fn refusal(status: &Status) -> Vec<String> {
+fn error_lines(status: &Status) -> Vec<String> {
     let causes = status.details.iter().flat_map(|details| &details.causes);
     let mut causes: Vec<String> =
         causes.map(|cause| format!("! {}: {}", cause.field, without_structs(&cause.message))).collect();
@@ -159,8 +167,8 @@ fn refusal(status: &Status) -> Vec<String> {
     causes
 }
 
-/// `Invalid value: {"name":"x"}: why` as `Invalid value: {}: why`: upstream shows fields of its own there, and in
-/// the lines that may follow the first.
+/// Rewrites `Invalid value: {"name":"x"}: detail` to `Invalid value: {}: detail` and drops further lines,
+/// because upstream prints its internal fields there.
 fn without_structs(message: &str) -> String {
     let message = message.lines().next().unwrap_or_default();
     let Some(start) = message.find(" value: ").map(|at| at + " value: ".len()) else {
@@ -175,14 +183,14 @@ fn without_structs(message: &str) -> String {
     }
 }
 
-/// `PATH = JSON`
+/// Parses a change of the form `PATH = JSON`.
 fn change(text: &str) -> Option<(&str, Value)> {
     let (path, value) = text.split_once(" = ")?;
-    let value = serde_json::from_str(value).unwrap_or_else(|why| panic!("{why}: {text}"));
+    let value = serde_json::from_str(value).unwrap_or_else(|error| panic!("{error}: {text}"));
     Some((path, value))
 }
 
-/// `spec.ports[0].port`, `metadata.labels[a.b/c]`
+/// Sets a path such as `spec.ports[0].port` or `metadata.labels[a.b/c]`.
 fn set(object: &mut Value, path: &str, value: Value) {
     let mut at = object;
     let mut rest = path;
@@ -205,14 +213,14 @@ fn set(object: &mut Value, path: &str, value: Value) {
     *at = value;
 }
 
-/// What reads otherwise than it was sent.
+/// Collects the fields of the response that differ from the request.
 fn differences(path: &str, sent: Option<&Value>, got: Option<&Value>, found: &mut Vec<String>) {
-    if SERVERS.contains(&path) {
+    if IGNORED_FIELDS.contains(&path) {
         return;
     }
     match (sent, got) {
         (sent, got) if sent == got => {}
-        (sent, got) if says_nothing(sent) && says_nothing(got) => {}
+        (sent, got) if is_null_or_empty(sent) && is_null_or_empty(got) => {}
         (Some(Value::Object(sent)), Some(Value::Object(got))) => {
             let mut names: Vec<&String> = sent.keys().chain(got.keys()).collect();
             names.sort();
@@ -242,7 +250,7 @@ fn differences(path: &str, sent: Option<&Value>, got: Option<&Value>, found: &mu
                 differences(&format!("{path}[{at}]"), None, Some(got), found);
             }
         }
-        (None | Some(Value::Null), Some(_)) if DRAWN.iter().any(|name| path.ends_with(name)) => {
+        (None | Some(Value::Null), Some(_)) if GENERATED_FIELDS.iter().any(|name| path.ends_with(name)) => {
             found.push(format!("{path} = SOME"));
         }
         (_, Some(got)) => found.push(format!("{path} = {got}")),
@@ -251,33 +259,33 @@ fn differences(path: &str, sent: Option<&Value>, got: Option<&Value>, found: &mu
     }
 }
 
-/// Upstream writes null where a list that it always writes is empty.
-fn says_nothing(value: Option<&Value>) -> bool {
+/// Returns true for a missing value, null or an empty list. Upstream serializes some empty lists as null.
+fn is_null_or_empty(value: Option<&Value>) -> bool {
     value.is_none_or(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
 }
 
-/// Rows whose answers differ, each with the request it answers.
-fn lines_that_differ(wanted: &str, got: &str) -> String {
+/// Formats the rows whose responses differ, each with its request.
+fn lines_that_differ(expected: &str, got: &str) -> String {
     let mut out = String::new();
     let rows = |text: &str| -> Vec<(String, Vec<String>)> {
         let mut rows: Vec<(String, Vec<String>)> = Vec::new();
         for line in text.lines() {
             match (line.starts_with("  "), rows.last_mut()) {
-                (true, Some((_, answer))) => answer.push(line.trim().to_owned()),
+                (true, Some((_, response))) => response.push(line.trim().to_owned()),
                 _ => rows.push((line.to_owned(), Vec::new())),
             }
         }
         rows
     };
-    for ((request, wanted), (_, got)) in rows(wanted).into_iter().zip(rows(got)) {
-        if wanted == got {
+    for ((request, expected), (_, got)) in rows(expected).into_iter().zip(rows(got)) {
+        if expected == got {
             continue;
         }
         writeln!(out, "{request}").unwrap();
-        for line in wanted.iter().filter(|line| !got.contains(line)) {
+        for line in expected.iter().filter(|line| !got.contains(line)) {
             writeln!(out, "  - {line}").unwrap();
         }
-        for line in got.iter().filter(|line| !wanted.contains(line)) {
+        for line in got.iter().filter(|line| !expected.contains(line)) {
             writeln!(out, "  + {line}").unwrap();
         }
     }

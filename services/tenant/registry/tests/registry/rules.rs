@@ -1,4 +1,4 @@
-//! A row per rule of the less frequent kinds: what is refused on creation, and what may not change later.
+//! Table tests for the less common kinds: creation rules, immutable fields and warnings.
 
 use crate::support::{cluster, doc};
 use serde_json::{Value, json};
@@ -17,10 +17,10 @@ const CIDRS: &str = "networking.k8s.io/v1/servicecidrs";
 const SCALERS: &str = "autoscaling/v2/horizontalpodautoscalers";
 const JOBS: &str = "batch/v1/jobs";
 
-/// A valid object of each kind, to be spoilt in one place.
-fn sample(of: &str) -> Value {
+/// Returns a valid object of the resource. Each test makes one field invalid.
+fn sample(resource: &str) -> Value {
     let pod = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "web"}]}});
-    let mut sample = match of {
+    let mut sample = match resource {
         CSI_DRIVERS => json!({"spec": {}}),
         CSI_NODES => {
             json!({"spec": {"drivers": [{"name": "csi.example.com", "nodeID": "n1", "topologyKeys": ["zone"]}]}})
@@ -44,14 +44,14 @@ fn sample(of: &str) -> Value {
             json!({"spec": {"maxReplicas": 3, "scaleTargetRef": {"kind": "Deployment", "name": "web", "apiVersion": "apps/v1"}}})
         }
         JOBS => json!({"spec": {"template": pod, "completionMode": "Indexed", "completions": 3}}),
-        _ => panic!("no sample of {of}"),
+        _ => panic!("no sample of {resource}"),
     };
     sample["metadata"] = json!({"name": "a"});
     sample
 }
 
 #[tokio::test]
-async fn a_rule_each() {
+async fn invalid_fields_are_rejected_on_create() {
     let cluster = cluster().await;
     let rows = [
         (
@@ -281,23 +281,23 @@ async fn a_rule_each() {
         (JOBS, "spec.managedBy", json!("me"), "must be a domain-prefixed path"),
         (JOBS, "metadata.name", json!("a".repeat(62)), "will not able to create pod with invalid DNS label"),
     ];
-    for (of, path, value, wanted) in rows {
-        let mut object = doc(sample(of));
+    for (resource, path, value, expected) in rows {
+        let mut object = doc(sample(resource));
         object.set(path, value.clone());
-        match cluster.create(of, object.into_value()).await {
+        match cluster.create(resource, object.into_value()).await {
             Err(status) => {
-                assert_eq!(status.code, 422, "{of} {path} {value}: {status}");
-                assert!(status.message.contains(wanted), "{of} {path} {value}: {status}");
+                assert_eq!(status.code, 422, "{resource} {path} {value}: {status}");
+                assert!(status.message.contains(expected), "{resource} {path} {value}: {status}");
             }
-            Ok(_) => panic!("{of} {path} {value} was accepted"),
+            Ok(_) => panic!("{resource} {path} {value} was accepted"),
         }
     }
 }
 
 #[tokio::test]
-async fn what_stays() {
+async fn immutable_fields_cannot_change() {
     let cluster = cluster().await;
-    for (of, path, value, wanted) in [
+    for (resource, path, value, expected) in [
         (
             CSI_DRIVERS,
             "spec.attachRequired",
@@ -359,24 +359,26 @@ async fn what_stays() {
         (CIDRS, "spec.cidrs", json!(["10.7.0.0/16", "fd00::/112"]), None),
         (SCALERS, "spec.maxReplicas", json!(4), None),
     ] {
-        let mut sample = sample(of);
+        let mut sample = sample(resource);
         sample["metadata"] = json!({"generateName": "a-"});
-        let mut made = cluster.create(of, sample).await.unwrap();
+        let mut made = cluster.create(resource, sample).await.unwrap();
         made.set(path, value.clone());
-        let refused = cluster.update(of, made).await.err().map(|status| status.message);
-        match (wanted, refused) {
+        let refused = cluster.update(resource, made).await.err().map(|status| status.message);
+        match (expected, refused) {
             (None, None) => {}
-            (Some(wanted), Some(message)) if message.contains(wanted) => {}
-            (wanted, message) => panic!("{of} {path} {value}: expected {wanted:?}, got {message:?}"),
+            (Some(expected), Some(message)) if message.contains(expected) => {}
+            (expected, message) => {
+                panic!("{resource} {path} {value}: expected {expected:?}, got {message:?}")
+            }
         }
     }
 }
 
 #[tokio::test]
-async fn who_may_be_put_without_a_version_or_before_it_exists() {
+async fn create_on_update_and_unconditional_update_depend_on_kind() {
     let cluster = cluster().await;
     let services = json!({"metadata": {"name": "a"}, "spec": {"ports": [{"port": 80}]}});
-    for (of, value, creates, blind) in [
+    for (resource, value, creates, unconditional) in [
         ("services", services, true, true),
         ("endpoints", json!({"metadata": {"name": "a"}}), true, true),
         ("limitranges", json!({"metadata": {"name": "a"}, "spec": {"limits": []}}), true, true),
@@ -387,22 +389,26 @@ async fn who_may_be_put_without_a_version_or_before_it_exists() {
         (CLASSES, sample(CLASSES), false, true),
         (INGRESS_CLASSES, sample(INGRESS_CLASSES), false, true),
     ] {
-        assert_eq!(cluster.update(of, doc(value.clone())).await.is_ok(), creates, "{of} creates");
+        assert_eq!(cluster.update(resource, doc(value.clone())).await.is_ok(), creates, "{resource} creates");
         if !creates {
-            cluster.create(of, value.clone()).await.unwrap();
+            cluster.create(resource, value.clone()).await.unwrap();
         }
         let mut again = doc(value);
         again.set("metadata.labels", json!({"x": "y"}));
-        assert_eq!(cluster.update(of, again).await.is_ok(), blind, "{of} without a version");
+        assert_eq!(
+            cluster.update(resource, again).await.is_ok(),
+            unconditional,
+            "{resource} without a version"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_job_that_rests_may_be_placed_anew() {
+async fn suspended_job_may_change_scheduling_fields() {
     let cluster = cluster().await;
     let container = |extra: Value| json!([{"name": "c", "image": "web", "resources": extra}]);
     let more = json!({"requests": {"cpu": "1"}});
-    for (suspended, started, marked, path, value, taken) in [
+    for (suspended, started, marked, path, value, accepted) in [
         (true, false, false, "nodeSelector", json!({"a": "b"}), true),
         (true, false, false, "containers", container(more.clone()), true),
         (true, false, false, "containers", json!([{"name": "c", "image": "other"}]), false),
@@ -434,7 +440,7 @@ async fn a_job_that_rests_may_be_placed_anew() {
         }
         let mut spec = made.get("spec.template.spec").cloned().unwrap();
         match (path, &value) {
-            // Defaulted members stay as they are.
+            // Keep the defaulted fields.
             ("containers", Value::Array(given)) => {
                 for (name, value) in given[0].as_object().unwrap() {
                     spec["containers"][0][name] = value.clone();
@@ -444,15 +450,15 @@ async fn a_job_that_rests_may_be_placed_anew() {
         }
         made.set("spec.template.spec", spec);
         let refused = cluster.update(JOBS, made).await.err().map(|status| status.message);
-        assert_eq!(refused.is_none(), taken, "{suspended} {started} {marked} {path} {value}: {refused:?}");
-        assert!(refused.is_none_or(|why| why.contains("field is immutable")));
+        assert_eq!(refused.is_none(), accepted, "{suspended} {started} {marked} {path} {value}: {refused:?}");
+        assert!(refused.is_none_or(|error| error.contains("field is immutable")));
     }
 }
 
 #[tokio::test]
-async fn an_indexed_job_grows_in_step() {
+async fn indexed_job_completions_change_only_with_parallelism() {
     let cluster = cluster().await;
-    for (completions, parallelism, wanted) in [
+    for (completions, parallelism, expected) in [
         (4, 4, None),
         (3, 2, None),
         (
@@ -467,16 +473,18 @@ async fn an_indexed_job_grows_in_step() {
         made.set("spec.completions", completions);
         made.set("spec.parallelism", parallelism);
         let refused = cluster.update(JOBS, made).await.err().map(|status| status.message);
-        match (wanted, refused) {
+        match (expected, refused) {
             (None, None) => {}
-            (Some(wanted), Some(message)) if message.ends_with(wanted) => {}
-            (wanted, refused) => panic!("{completions} {parallelism}: expected {wanted:?}, got {refused:?}"),
+            (Some(expected), Some(message)) if message.ends_with(expected) => {}
+            (expected, refused) => {
+                panic!("{completions} {parallelism}: expected {expected:?}, got {refused:?}")
+            }
         }
     }
 }
 
 #[tokio::test]
-async fn what_is_warned_of() {
+async fn warnings_match_upstream() {
     let cluster = cluster().await;
     let pod = json!({"spec": {"containers": [{"name": "c", "image": "web"}],
         "nodeSelector": {"failure-domain.beta.kubernetes.io/zone": "a"}}});
@@ -499,7 +507,7 @@ async fn what_is_warned_of() {
     let near = json!({"spec": {"containers": [{"name": "c", "image": "web"}], "affinity": {"nodeAffinity":
         {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions":
             [{"key": "beta.kubernetes.io/os", "operator": "Exists"}]}]}}}}});
-    for (of, name, value, wanted) in [
+    for (resource, name, value, expected) in [
         (
             "pods",
             "l",
@@ -572,8 +580,8 @@ async fn what_is_warned_of() {
         let mut value = doc(value);
         value.set("metadata.name", name);
         cluster.ctx.warnings.take();
-        cluster.create(of, value.into_value()).await.unwrap();
-        let wanted: &[&str] = if wanted.is_empty() { &[] } else { &[wanted] };
-        assert_eq!(cluster.ctx.warnings.take(), wanted, "{of} {name}");
+        cluster.create(resource, value.into_value()).await.unwrap();
+        let expected: &[&str] = if expected.is_empty() { &[] } else { &[expected] };
+        assert_eq!(cluster.ctx.warnings.take(), expected, "{resource} {name}");
     }
 }

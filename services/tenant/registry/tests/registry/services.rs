@@ -1,8 +1,8 @@
-//! Services: what they get, keep and give back.
+//! Tests the allocation and release of Service addresses and node ports.
 
 use crate::support::cluster;
 use serde_json::{Value, json};
-use tenant_client::{DeleteOptions, Patch};
+use tenant_client::{DeleteOptions, PatchRequest};
 use tenant_registry::ListOptions;
 
 fn service(name: &str, spec: Value) -> Value {
@@ -38,14 +38,15 @@ async fn a_service_gets_an_address_of_its_own() {
         cluster.create("services", service("o", json!({"clusterIP": "192.168.1.1"}))).await.unwrap_err();
     assert!(outside.message.contains("the provided IP is not in the valid range"), "{outside}");
 
-    // A PUT without the address keeps it; another address is refused.
+    // A PUT without the address keeps it. Changing the address is rejected.
     let mut again = made.clone();
     again.remove("spec.clusterIP");
     again.remove("spec.clusterIPs");
     again.set("spec.ports", json!([{"port": 81}]));
-    let kept = cluster.update("services", again).await.unwrap();
-    assert_eq!(kept.get_str("spec.clusterIP"), Some(&*ip));
-    let moved = Patch::Merge(json!({"spec": {"clusterIP": "10.96.0.77", "clusterIPs": ["10.96.0.77"]}}));
+    let updated = cluster.update("services", again).await.unwrap();
+    assert_eq!(updated.get_str("spec.clusterIP"), Some(&*ip));
+    let moved =
+        PatchRequest::Merge(json!({"spec": {"clusterIP": "10.96.0.77", "clusterIPs": ["10.96.0.77"]}}));
     let status = cluster.patch("services", "default/web", moved).await.unwrap_err();
     assert!(status.message.contains("may not change once set"), "{status}");
 
@@ -54,9 +55,9 @@ async fn a_service_gets_an_address_of_its_own() {
 }
 
 #[tokio::test]
-async fn services_of_every_sort() {
+async fn service_types_are_defaulted_and_validated() {
     let cluster = cluster().await;
-    for (spec, path, wanted) in [
+    for (spec, path, expected) in [
         (json!({"clusterIP": "None"}), "spec.clusterIP", json!("None")),
         (json!({"clusterIP": "None"}), "spec.ipFamilyPolicy", json!("RequireDualStack")),
         (json!({"clusterIP": "None", "selector": {"a": "b"}}), "spec.ipFamilies", json!(["IPv4"])),
@@ -70,10 +71,10 @@ async fn services_of_every_sort() {
         (json!({"type": "LoadBalancer"}), "spec.allocateLoadBalancerNodePorts", json!(true)),
     ] {
         let made = cluster.create("services", service("s", spec.clone())).await.unwrap();
-        assert_eq!(made.get(path).cloned().unwrap_or_default(), wanted, "{spec}");
+        assert_eq!(made.get(path).cloned().unwrap_or_default(), expected, "{spec}");
         cluster.delete("services", "default/s", DeleteOptions::default()).await.unwrap();
     }
-    for (spec, wanted) in [
+    for (spec, expected) in [
         (json!({"type": "Gateway"}), "spec.type: Unsupported value: \"Gateway\""),
         (json!({"type": "ExternalName"}), "spec.externalName: Required value"),
         (
@@ -96,7 +97,7 @@ async fn services_of_every_sort() {
         ),
     ] {
         let status = cluster.create("services", service("s", spec.clone())).await.unwrap_err();
-        assert!(status.message.contains(wanted), "{spec}: {status}");
+        assert!(status.message.contains(expected), "{spec}: {status}");
         assert_eq!(status.code, 422);
     }
 }
@@ -115,8 +116,8 @@ async fn node_ports_are_held_by_one_service() {
     let free = cluster.create("services", service("c", json!({"type": "NodePort"}))).await.unwrap();
     let port = free.get_array("spec.ports")[0]["nodePort"].as_i64().unwrap();
     assert!((30000..=32767).contains(&port) && port != 30080);
-    // Becoming a ClusterIP Service gives the port back.
-    let back = Patch::Strategic(json!({"spec": {"type": "ClusterIP"}}));
+    // Changing the type to ClusterIP releases the port.
+    let back = PatchRequest::Strategic(json!({"spec": {"type": "ClusterIP"}}));
     let back = cluster.patch("services", "default/a", back).await.unwrap();
     assert_eq!(back.get_array("spec.ports")[0].get("nodePort"), None);
     assert_eq!(back.get("spec.externalTrafficPolicy"), None);
@@ -124,7 +125,7 @@ async fn node_ports_are_held_by_one_service() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn nobody_shares_an_address_however_many_ask_at_once() {
+async fn concurrent_services_get_distinct_addresses_and_ports() {
     let cluster = std::sync::Arc::new(cluster().await);
     let mut asking = tokio::task::JoinSet::new();
     for at in 0..60 {
@@ -144,9 +145,9 @@ async fn nobody_shares_an_address_however_many_ask_at_once() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_has_what_every_cluster_has() {
+async fn bootstrap_objects_exist_and_are_valid() {
     let cluster = cluster().await;
-    for (of, name) in [
+    for (resource, name) in [
         ("namespaces", "default"),
         ("namespaces", "kube-system"),
         ("namespaces", "kube-public"),
@@ -161,18 +162,18 @@ async fn a_new_cluster_has_what_every_cluster_has() {
         ("flowcontrol.apiserver.k8s.io/v1/flowschemas", "catch-all"),
         ("flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations", "exempt"),
     ] {
-        let found = cluster.get(of, name).await.unwrap();
-        // What bootstrap writes must pass as if a client had written it.
+        let found = cluster.get(resource, name).await.unwrap();
+        // Bootstrap objects must pass the same validation as client writes.
         let mut again = found.clone();
         again.set("metadata.labels.touched", "yes");
-        cluster.update(of, again).await.unwrap_or_else(|status| panic!("{of} {name}: {status}"));
+        cluster.update(resource, again).await.unwrap_or_else(|status| panic!("{resource} {name}: {status}"));
     }
 }
 
 #[tokio::test]
-async fn a_cluster_begins_with_one_small_command() {
-    use tenant_registry::bootstrap::{Options, command};
-    let options = || Options {
+async fn bootstrap_command_shares_bodies_and_is_fast() {
+    use tenant_registry::bootstrap::{BootstrapOptions, command};
+    let options = || BootstrapOptions {
         now: "2026-11-30T21:00:00Z".parse().unwrap(),
         keys: vec![("ca.crt", bytes::Bytes::from_static(b"x"))],
         client_ca_pem: "ca".to_owned(),
@@ -181,22 +182,22 @@ async fn a_cluster_begins_with_one_small_command() {
         dual_stack: false,
     };
     let (first, second) = (command(&options()).unwrap(), command(&options()).unwrap());
-    let shared = |command: &store_mvcc::Command| {
+    let shared = |command: &store_mvcc::WriteCommand| {
         let bodies = command.ops.iter().filter_map(|op| match op {
-            store_mvcc::Op::Put { value, shared: true, .. } => Some(value.body.clone()),
+            store_mvcc::WriteOp::Put { value, shared: true, .. } => Some(value.body.clone()),
             _ => None,
         });
         bodies.collect::<Vec<_>>()
     };
     let (one, two) = (shared(&first), shared(&second));
     assert!(one.len() > 20);
-    // The very same bytes, not equal ones: encoded once per process.
+    // The pointers are equal, which shows that the bodies are encoded once per process.
     assert!(one.iter().zip(&two).all(|(a, b)| a.as_ptr() == b.as_ptr()));
     let began = std::time::Instant::now();
     for _ in 0..100 {
         command(&options()).unwrap();
     }
     let each = began.elapsed() / 100;
-    // A few milliseconds are promised for a cluster; an unoptimised build under load gets some slack.
+    // The target is a few milliseconds per cluster. The bound allows for an unoptimized build under load.
     assert!(each < std::time::Duration::from_millis(50), "{each:?}");
 }

@@ -1,5 +1,5 @@
-//! Bodies of an allowed size, made to cost as much as they can: others share the process, so each is answered
-//! soon, and in few words.
+//! Tests bodies that are within the size limit but as expensive as possible. Other clusters share the
+//! process, so each must get a quick response of bounded size.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ fn pod(container: Value, spec: Value) -> Value {
 }
 
 #[tokio::test]
-async fn what_is_long_costs_no_more_than_it_is_long() {
+async fn large_bodies_have_bounded_time_and_response_size() {
     let cluster = cluster().await;
     let topologies =
         json!({"metadata": {"name": "a"}, "provisioner": "x.io", "allowedTopologies": many(json!({}))});
@@ -36,8 +36,9 @@ async fn what_is_long_costs_no_more_than_it_is_long() {
         (1..MANY).map(|n| (format!("hugepages-{n}"), "1".into())).collect();
     let quota =
         json!({"metadata": {"name": "a"}, "spec": {"hard": pages, "scopes": many(json!("BestEffort"))}});
-    let words = many(json!("a"));
-    let device = json!({"name": "d", "bindingConditions": words, "bindingFailureConditions": words});
+    let conditions = many(json!("a"));
+    let device =
+        json!({"name": "d", "bindingConditions": conditions, "bindingFailureConditions": conditions});
     let slice = json!({"metadata": {"name": "a"}, "spec": {"driver": "x.io", "devices": [device]}});
     let privileged =
         json!({"allowPrivilegeEscalation": false, "capabilities": {"add": many(json!("CAP_SYS_ADMIN"))}});
@@ -49,7 +50,7 @@ async fn what_is_long_costs_no_more_than_it_is_long() {
     let term = json!({"topologyKey": "zone"});
     let terms =
         |kind: &str| json!({kind: {"requiredDuringSchedulingIgnoredDuringExecution": many(term.clone())}});
-    for (of, object) in [
+    for (resource, object) in [
         ("storage.k8s.io/v1/storageclasses", topologies),
         ("resourcequotas", quota),
         ("resource.k8s.io/v1/resourceslices", slice),
@@ -62,9 +63,10 @@ async fn what_is_long_costs_no_more_than_it_is_long() {
         ("pods", pod(json!({}), json!({"affinity": terms("podAntiAffinity")}))),
     ] {
         let begun = Instant::now();
-        let told = cluster.create(of, object).await.err().map_or(0, |refusal| refusal.message.len());
-        assert!(begun.elapsed() < Duration::from_secs(20), "{of}: {:?}", begun.elapsed());
-        assert!(told < 32 << 20, "{of}: a response of {told} bytes");
+        let error_bytes =
+            cluster.create(resource, object).await.err().map_or(0, |refusal| refusal.message.len());
+        assert!(begun.elapsed() < Duration::from_secs(20), "{resource}: {:?}", begun.elapsed());
+        assert!(error_bytes < 32 << 20, "{resource}: a response of {error_bytes} bytes");
     }
     let refusal =
         cluster.create("pods", pod(json!({}), json!({"containers": vec![json!({}); 50_001]}))).await;

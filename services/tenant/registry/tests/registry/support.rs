@@ -1,49 +1,57 @@
-//! One in-memory cluster to ask, and short words for asking.
+//! An in-memory test cluster with helpers for sending requests.
 
 use std::sync::Arc;
 
 use api_machinery::{Document, Gvr, Object, Status};
 use base_clock::ManualClock;
 use serde_json::Value;
-use store_mvcc::Limits;
-use store_raft::Group;
-use tenant_admission::{Admission, Chain};
-use tenant_client::{Access, Authorizer, Decision, DeleteOptions, Patch, UserInfo};
-use tenant_registry::{Context, Deleted, GetOptions, List, ListOptions, Output, Registry, bootstrap};
+use store_mvcc::KeySpaceLimits;
+use store_raft::RaftGroup;
+use tenant_admission::{AdmissionChain, AdmissionPlugin};
+use tenant_client::{
+    AuthorizationDecision, Authorizer, DeleteOptions, PatchRequest, RequestAttributes, UserInfo,
+};
+use tenant_registry::{
+    DeleteOutcome, GetOptions, ListOptions, ObjectList, Registry, RegistryResponse, RequestContext, bootstrap,
+};
 
-pub struct Cluster {
+pub struct TestCluster {
     pub registry: Arc<Registry>,
     pub clock: Arc<ManualClock>,
-    pub ctx: Context,
+    pub ctx: RequestContext,
 }
 
-struct Everything;
-impl Authorizer for Everything {
-    fn decide(&self, _user: &UserInfo, _access: &Access) -> Decision {
-        Decision::Allow { reason: "test".to_owned() }
+struct AllowAll;
+impl Authorizer for AllowAll {
+    fn authorize(&self, _user: &UserInfo, _access: &RequestAttributes) -> AuthorizationDecision {
+        AuthorizationDecision::Allow { reason: "test".to_owned() }
     }
 }
 
-pub async fn cluster() -> Cluster {
-    cluster_with(Arc::new(Chain::default())).await
+pub async fn cluster() -> TestCluster {
+    cluster_with(Arc::new(AdmissionChain::default())).await
 }
 
-pub async fn cluster_with(admission: Arc<dyn Admission>) -> Cluster {
-    cluster_of(admission, Limits::default()).await
+pub async fn cluster_with(admission: Arc<dyn AdmissionPlugin>) -> TestCluster {
+    cluster_with_limits(admission, KeySpaceLimits::default()).await
 }
 
-pub async fn cluster_of(admission: Arc<dyn Admission>, limits: Limits) -> Cluster {
+pub async fn cluster_with_limits(admission: Arc<dyn AdmissionPlugin>, limits: KeySpaceLimits) -> TestCluster {
     bootstrapped(admission, limits, false).await
 }
 
-pub async fn dual_stack_cluster() -> Cluster {
-    bootstrapped(Arc::new(Chain::default()), Limits::default(), true).await
+pub async fn dual_stack_cluster() -> TestCluster {
+    bootstrapped(Arc::new(AdmissionChain::default()), KeySpaceLimits::default(), true).await
 }
 
-async fn bootstrapped(admission: Arc<dyn Admission>, limits: Limits, dual_stack: bool) -> Cluster {
+async fn bootstrapped(
+    admission: Arc<dyn AdmissionPlugin>,
+    limits: KeySpaceLimits,
+    dual_stack: bool,
+) -> TestCluster {
     let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().unwrap());
-    let group = Group::in_memory(limits);
-    let first = bootstrap::command(&bootstrap::Options {
+    let group = RaftGroup::in_memory(limits);
+    let first = bootstrap::command(&bootstrap::BootstrapOptions {
         now: "2026-11-30T21:00:00Z".parse().unwrap(),
         keys: Vec::new(),
         client_ca_pem: "ca".to_owned(),
@@ -53,11 +61,11 @@ async fn bootstrapped(admission: Arc<dyn Admission>, limits: Limits, dual_stack:
     })
     .unwrap();
     group.write(first).await.unwrap();
-    let registry = Registry::new(group, admission, Arc::new(Everything), clock.clone());
+    let registry = Registry::new(group, admission, Arc::new(AllowAll), clock.clone());
     let mut user = UserInfo::component("tester");
     user.groups.push(UserInfo::MASTERS.to_owned());
-    let ctx = Context { field_manager: "tester".to_owned(), ..Context::of(user) };
-    Cluster { registry, clock, ctx }
+    let ctx = RequestContext { field_manager: "tester".to_owned(), ..RequestContext::for_user(user) };
+    TestCluster { registry, clock, ctx }
 }
 
 pub fn gvr(text: &str) -> Gvr {
@@ -74,82 +82,90 @@ pub fn doc(value: Value) -> Document {
     Document::from_value(value).expect("an object")
 }
 
-/// With apiVersion-less metadata, as a document.
-pub fn open(object: &Object) -> Document {
+/// Converts an object to a document.
+pub fn to_document(object: &Object) -> Document {
     object.to_document().unwrap()
 }
 
-impl Cluster {
-    /// Where the object goes, by what its resource is at the moment.
-    fn namespace(&self, of: &str, object: &Document) -> Result<Option<String>, Status> {
-        let namespaced = self.registry.resource(&gvr(of))?.namespaced;
+impl TestCluster {
+    /// Returns the namespace for a request about `object`, or `None` if the resource is cluster-scoped.
+    fn namespace(&self, resource: &str, object: &Document) -> Result<Option<String>, Status> {
+        let namespaced = self.registry.resource(&gvr(resource))?.namespaced;
         let given = object.namespace();
         Ok(namespaced.then(|| if given.is_empty() { "default".to_owned() } else { given.to_owned() }))
     }
-    pub async fn create(&self, of: &str, value: Value) -> Result<Document, Status> {
+    pub async fn create(&self, resource: &str, value: Value) -> Result<Document, Status> {
         let object = doc(value);
-        let namespace = self.namespace(of, &object)?;
-        let created = self.registry.create(&self.ctx, &gvr(of), namespace.as_deref(), object).await?;
-        Ok(open(&created.object))
+        let namespace = self.namespace(resource, &object)?;
+        let created = self.registry.create(&self.ctx, &gvr(resource), namespace.as_deref(), object).await?;
+        Ok(to_document(&created.object))
     }
-    pub async fn update(&self, of: &str, object: Document) -> Result<Document, Status> {
-        let (namespace, name) = (self.namespace(of, &object)?, object.name().to_owned());
-        let written = self.registry.update(&self.ctx, &gvr(of), namespace.as_deref(), &name, object).await?;
-        Ok(open(&written.object))
+    pub async fn update(&self, resource: &str, object: Document) -> Result<Document, Status> {
+        let (namespace, name) = (self.namespace(resource, &object)?, object.name().to_owned());
+        let written =
+            self.registry.update(&self.ctx, &gvr(resource), namespace.as_deref(), &name, object).await?;
+        Ok(to_document(&written.object))
     }
-    pub async fn get(&self, of: &str, name: &str) -> Result<Document, Status> {
+    pub async fn get(&self, resource: &str, name: &str) -> Result<Document, Status> {
         let (namespace, name) = split(name);
         let options = GetOptions::default();
-        Ok(open(&*self.registry.get(&self.ctx, &gvr(of), namespace, name, &options).await?))
+        Ok(to_document(&*self.registry.get(&self.ctx, &gvr(resource), namespace, name, &options).await?))
     }
     pub async fn list(
         &self,
-        of: &str,
+        resource: &str,
         namespace: Option<&str>,
         options: &ListOptions,
-    ) -> Result<List, Status> {
-        self.registry.list(&self.ctx, &gvr(of), namespace, options).await
+    ) -> Result<ObjectList, Status> {
+        self.registry.list(&self.ctx, &gvr(resource), namespace, options).await
     }
-    pub async fn patch(&self, of: &str, name: &str, patch: Patch) -> Result<Document, Status> {
+    pub async fn patch(&self, resource: &str, name: &str, patch: PatchRequest) -> Result<Document, Status> {
         let (namespace, name) = split(name);
         let ctx = match &patch {
-            Patch::Apply { manager, .. } => Context { field_manager: manager.clone(), ..self.ctx.clone() },
+            PatchRequest::Apply { manager, .. } => {
+                RequestContext { field_manager: manager.clone(), ..self.ctx.clone() }
+            }
             _ => self.ctx.clone(),
         };
-        let written = self.registry.patch(&ctx, &gvr(of), namespace, name, &patch).await?;
-        Ok(open(&written.object))
+        let written = self.registry.patch(&ctx, &gvr(resource), namespace, name, &patch).await?;
+        Ok(to_document(&written.object))
     }
-    pub async fn status(&self, of: &str, object: Document) -> Result<Document, Status> {
-        self.sub(of, "status", object).await
+    pub async fn status(&self, resource: &str, object: Document) -> Result<Document, Status> {
+        self.update_subresource(resource, "status", object).await
     }
-    pub async fn sub(&self, of: &str, subresource: &str, object: Document) -> Result<Document, Status> {
-        let (namespace, name) = (self.namespace(of, &object)?, object.name().to_owned());
-        let of = gvr(of);
+    pub async fn update_subresource(
+        &self,
+        resource: &str,
+        subresource: &str,
+        object: Document,
+    ) -> Result<Document, Status> {
+        let (namespace, name) = (self.namespace(resource, &object)?, object.name().to_owned());
+        let resource = gvr(resource);
         let put = self.registry.update_subresource(
             &self.ctx,
-            &of,
+            &resource,
             namespace.as_deref(),
             &name,
             subresource,
             object,
         );
         match put.await? {
-            Output::Object(object) => Ok(open(&object)),
-            Output::Document(document) => Ok(document),
-            Output::Status(status) => Err(*status),
+            RegistryResponse::Object(object) => Ok(to_document(&object)),
+            RegistryResponse::Document(document) => Ok(document),
+            RegistryResponse::Status(status) => Err(*status),
         }
     }
-    /// `gone`, or the object that still waits.
+    /// Returns `None` if the object was removed, or the object if its removal is pending.
     pub async fn delete(
         &self,
-        of: &str,
+        resource: &str,
         name: &str,
         options: DeleteOptions,
     ) -> Result<Option<Document>, Status> {
         let (namespace, name) = split(name);
-        match self.registry.delete(&self.ctx, &gvr(of), namespace, name, &options).await? {
-            Deleted::Gone(_) => Ok(None),
-            Deleted::Pending(object) => Ok(Some(open(&object))),
+        match self.registry.delete(&self.ctx, &gvr(resource), namespace, name, &options).await? {
+            DeleteOutcome::Removed(_) => Ok(None),
+            DeleteOutcome::Pending(object) => Ok(Some(to_document(&object))),
         }
     }
 }

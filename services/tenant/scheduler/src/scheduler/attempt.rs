@@ -1,249 +1,259 @@
-//! One attempt for one pod: from the queue to its binding, or to the word why there is none.
+//! One scheduling attempt for one pod: from the queue to its binding, or to the report of why it is
+//! unschedulable.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_placement::{
-    Change, DeviceKind, Placement, Plugin, PodInfo, Preemption, Profile, Stored, Unschedulable, is_gated,
-    place, preempt,
+    ClusterEvent, DeviceKind, FitError, PodInfo, PreemptionCandidate, ScheduleResult, SchedulerPlugin,
+    SchedulerProfile, StorageKind, is_gated, preempt, schedule_pod,
 };
-use api_reconcile::{EventText, Regarding};
+use api_reconcile::{EventText, InvolvedObject};
 use base_clock::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::{Scheduler, WRITES_AT_ONCE};
-use crate::sources::Of;
-use crate::waiting::{Key, News};
+use super::{MAX_CONCURRENT_WRITES, Scheduler};
+use crate::informers::WatchedResource;
+use crate::queue::{ObjectKey, ReportChange};
 use crate::writes::{
-    Preparation, SCHEDULER_ERROR, UNSCHEDULABLE, Written, bind, clear_nomination, deallocate, evict,
-    prepare_and_bind, tell,
+    PreBindOptions, SCHEDULER_ERROR, UNSCHEDULABLE, WriteOutcome, bind, clear_nomination, deallocate, evict,
+    prepare_and_bind, write_unscheduled_condition,
 };
 
 impl Scheduler {
-    pub(super) fn may_decide(&self) -> bool {
-        self.sources.are_listed() && self.writes.len() < WRITES_AT_ONCE
+    pub(super) fn may_schedule(&self) -> bool {
+        self.informers.all_synced() && self.writes.len() < MAX_CONCURRENT_WRITES
     }
 
-    /// False when there is nothing to decide now.
-    pub(super) async fn decide_next(&mut self) -> bool {
+    /// Attempts the next pod in the queue. Returns false if no pod can be attempted now.
+    pub(super) async fn schedule_next(&mut self) -> bool {
         let now = self.clock.monotonic();
-        let Some((key, pod)) = self.may_decide().then(|| self.waiting.pop(now)).flatten() else {
+        let Some((key, pod)) = self.may_schedule().then(|| self.queue.pop(now)).flatten() else {
             return false;
         };
         if self.configuration.profile(&pod.scheduler).is_none() {
             self.nominate(&key, "");
-            self.waiting.hold(&key);
-        } else if let Some(telling) = self.telling.get_mut(&key) {
-            telling.deferred = Some(pod);
-        } else if !self.knows_enough(&pod) {
-            self.waiting.put_back(&key);
-        } else if pod.device_claims.is_empty() && pod.needs.claims.is_empty() {
-            self.decide_about(key, &pod, now);
+            self.queue.hold(&key);
+        } else if let Some(status_writes) = self.status_writes.get_mut(&key) {
+            status_writes.deferred = Some(pod);
+        } else if !self.ensure_informers(&pod) {
+            self.queue.put_back(&key);
+        } else if pod.device_claims.is_empty() && pod.requirements.claims.is_empty() {
+            self.schedule_one(key, &pod, now);
         } else {
-            // A search for devices or volumes may take a second, and cannot yield.
-            base_turns::aside(|| self.decide_about(key, &pod, now)).await;
+            // A search for devices or volumes can take a second and cannot yield, so offload it.
+            base_turns::offload(|| self.schedule_one(key, &pod, now)).await;
         }
         true
     }
 
-    /// What only some pods need is watched from the first of them on.
-    fn knows_enough(&mut self, pod: &PodInfo) -> bool {
+    /// Starts the informers that this pod needs, and returns true if all of them have synced. Informers that
+    /// only some pods need start with the first such pod.
+    fn ensure_informers(&mut self, pod: &PodInfo) -> bool {
         let mut needed = Vec::new();
         if pod.spreads_by_default() {
-            needed.push(Of::Services);
-            needed.extend(pod.owner.as_ref().and_then(|(kind, _)| Of::kind(kind)));
+            needed.push(WatchedResource::Services);
+            needed.extend(pod.owner.as_ref().and_then(|(kind, _)| WatchedResource::from_owner_kind(kind)));
         }
-        if !pod.needs.claims.is_empty() {
-            needed.extend(Stored::ALL.map(Of::Storage));
+        if !pod.requirements.claims.is_empty() {
+            needed.extend(StorageKind::ALL.map(WatchedResource::Storage));
         }
         if !pod.device_claims.is_empty() {
-            needed.extend(DeviceKind::ALL.map(Of::Devices));
+            needed.extend(DeviceKind::ALL.map(WatchedResource::Devices));
         }
         let mut known = true;
-        for of in needed {
-            // Each is asked for, so that all of them are on their way at once.
-            known &= self.sources.want(&self.api, of);
+        for source in needed {
+            // Do not short-circuit, so that all informers start concurrently.
+            known &= self.informers.ensure_started(&self.api, source);
         }
         known
     }
 
-    fn decide_about(&mut self, key: Key, pod: &Arc<PodInfo>, now: Duration) {
+    fn schedule_one(&mut self, key: ObjectKey, pod: &Arc<PodInfo>, now: Duration) {
         self.renew_lease();
         let Some(profile) = self.configuration.profile(&pod.scheduler) else { return };
         self.decisions = self.decisions.wrapping_add(1);
         let cluster = &mut self.state.cluster;
         if is_gated(pod, cluster, profile) {
-            return self.waiting.park(&key, [Plugin::DynamicResources].into_iter().collect(), now);
+            return self.queue.park(&key, [SchedulerPlugin::DynamicResources].into_iter().collect(), now);
         }
-        let mut why = match place(pod, cluster, profile, self.decisions) {
+        let mut diagnosis = match schedule_pod(pod, cluster, profile, self.decisions) {
             Ok(placement) => {
-                let Profile { volumes_timeout, devices_timeout, .. } = *profile;
-                self.withdraw(&key, &placement.node);
+                let SchedulerProfile { volumes_timeout, devices_timeout, .. } = *profile;
+                self.remove_nomination(&key, &placement.node);
                 self.state.assume(&key, pod, &placement);
                 let (api, pod) = (self.api.clone(), pod.clone());
                 if placement.volumes.is_empty() && placement.claims.is_empty() {
                     return self.writes.push(bind(api, key, pod, placement).boxed());
                 }
-                let how = Preparation { volumes_timeout, devices_timeout, now: rfc3339(self.clock.now()) };
-                return self.preparing.push(prepare_and_bind(api, key, pod, placement, how).boxed());
+                let options =
+                    PreBindOptions { volumes_timeout, devices_timeout, now: rfc3339(self.clock.now()) };
+                return self.pre_binds.push(prepare_and_bind(api, key, pod, placement, options).boxed());
             }
-            Err(why) => why,
+            Err(diagnosis) => diagnosis,
         };
-        if why.may_preempt() && !self.sources.want(&self.api, Of::Budgets) {
-            self.waiting.put_back(&key);
+        if diagnosis.may_preempt() && !self.informers.ensure_started(&self.api, WatchedResource::Budgets) {
+            self.queue.put_back(&key);
             return;
         }
-        let found = preempt(pod, cluster, profile, &mut why, self.decisions);
-        if let Some(claim) = why.deallocate.take() {
-            self.write_about(&key, deallocate(self.api.clone(), pod.clone(), claim).boxed());
+        let found = preempt(pod, cluster, profile, &mut diagnosis, self.decisions);
+        if let Some(claim) = diagnosis.deallocate.take() {
+            self.start_status_write(&key, deallocate(self.api.clone(), pod.clone(), claim).boxed());
         }
-        self.refuse(key, pod, &why, found, now);
+        self.handle_unschedulable(key, pod, &diagnosis, found, now);
     }
 
-    fn refuse(
+    fn handle_unschedulable(
         &mut self,
-        key: Key,
+        key: ObjectKey,
         pod: &Arc<PodInfo>,
-        why: &Unschedulable,
-        found: Option<Preemption>,
+        diagnosis: &FitError,
+        found: Option<PreemptionCandidate>,
         now: Duration,
     ) {
         let nominated = match &found {
             Some(found) => Some(found.node.as_str()),
-            None if pod.nominated.is_empty() || why.is_expected => None,
+            None if pod.nominated.is_empty() || diagnosis.is_waiting_for_victims => None,
             None => Some(""),
         };
         if let Some(node) = nominated {
             self.nominate(&key, node);
         }
-        self.waiting.park(&key, why.by, now);
-        // Each victim that leaves is a reason to look, and none to write that the others are still there.
-        if !why.is_expected {
-            let reason = if why.error.is_some() { SCHEDULER_ERROR } else { UNSCHEDULABLE };
-            self.report(&key, pod, reason, why.to_string(), nominated);
+        self.queue.park(&key, diagnosis.rejected_by, now);
+        // Each removed victim triggers a retry. Do not report a failure while the other victims are still
+        // terminating.
+        if !diagnosis.is_waiting_for_victims {
+            let reason = if diagnosis.error.is_some() { SCHEDULER_ERROR } else { UNSCHEDULABLE };
+            self.report(&key, pod, reason, diagnosis.to_string(), nominated);
         }
         let Some(found) = found else { return };
         for below in self.state.cluster.nominees_below(&found.node, pod.priority()) {
             let key = key_of(&below);
             self.nominate(&key, "");
-            self.waiting.hurry(&key);
-            self.write_about(&key, clear_nomination(self.api.clone(), below).boxed());
+            self.queue.activate(&key);
+            self.start_status_write(&key, clear_nomination(self.api.clone(), below).boxed());
         }
         for victim in found.victims.into_iter().filter(|victim| !victim.is_deleting) {
-            let what = format!("Preempted by pod {} on node {}", pod.uid, victim.node);
-            let text = EventText::normal("Preempted", what).action("Preempting");
-            self.record(regarding(&victim), &pod.scheduler, text);
-            self.state.expect_to_leave(&victim, true);
+            let message = format!("Preempted by pod {} on node {}", pod.uid, victim.node);
+            let text = EventText::normal("Preempted", message).action("Preempting");
+            self.record(involved_object(&victim), &pod.scheduler, text);
+            self.state.set_victim(&victim, true);
             let now = rfc3339(self.clock.now());
             self.writes
                 .push(evict(self.api.clone(), victim, key.clone(), pod.scheduler.clone(), now).boxed());
         }
     }
 
-    /// By an Event and the pod's condition, as far as it is news.
+    /// Reports a scheduling failure through an Event and the pod's condition, unless it was already reported.
     fn report(
         &mut self,
-        key: &Key,
+        key: &ObjectKey,
         pod: &Arc<PodInfo>,
         reason: &'static str,
         message: String,
         nominated: Option<&str>,
     ) {
-        let news = self.waiting.tell(key, &message, self.clock.monotonic());
-        if news != News::None {
+        let change = self.queue.record_failure(key, &message, self.clock.monotonic());
+        if change != ReportChange::Unchanged {
             let text = EventText::warning("FailedScheduling", message.clone()).action("Scheduling");
-            self.record(regarding(pod), &pod.scheduler, text);
+            self.record(involved_object(pod), &pod.scheduler, text);
         }
-        if matches!(news, News::First | News::Other) || nominated.is_some() {
-            let since = (news == News::First).then(|| rfc3339(self.clock.now()));
+        if matches!(change, ReportChange::First | ReportChange::Changed) || nominated.is_some() {
+            let since = (change == ReportChange::First).then(|| rfc3339(self.clock.now()));
             let node = nominated.map(str::to_owned);
-            self.write_about(key, tell(self.api.clone(), pod.clone(), reason, message, node, since).boxed());
+            self.start_status_write(
+                key,
+                write_unscheduled_condition(self.api.clone(), pod.clone(), reason, message, node, since)
+                    .boxed(),
+            );
         }
     }
-    /// A write that ends in [`Written::Told`].
-    fn write_about(&mut self, key: &Key, write: BoxFuture<'static, Written>) {
-        self.telling.entry(key.clone()).or_default().writes += 1;
+    /// Starts a write that ends in [`WriteOutcome::StatusWritten`].
+    fn start_status_write(&mut self, key: &ObjectKey, write: BoxFuture<'static, WriteOutcome>) {
+        self.status_writes.entry(key.clone()).or_default().writes += 1;
         self.writes.push(write);
     }
 
-    /// No room is kept for the pod any more; unless it goes `to` that very node, others may have it.
-    pub(super) fn withdraw(&mut self, key: &Key, to: &str) {
-        if let Some(nominee) = self.state.withdraw(key).filter(|nominee| nominee.node != to) {
-            self.wake(&Change::PodGone(&nominee));
+    /// Removes the pod's nomination. Unless the pod is assigned `to` the nominated node, other pods are
+    /// requeued for the freed room.
+    pub(super) fn remove_nomination(&mut self, key: &ObjectKey, to: &str) {
+        if let Some(nominee) = self.state.remove_nomination(key).filter(|nominee| nominee.node != to) {
+            self.requeue_for(&ClusterEvent::PodDeleted(&nominee));
         }
     }
-    /// Room is made for the pod on `node`; on none when that is empty.
-    pub(super) fn nominate(&mut self, key: &Key, node: &str) {
-        self.withdraw(key, node);
-        let pod = self.waiting.nominate(key, node);
+    /// Nominates the pod for `node`, or clears its nomination if `node` is empty.
+    pub(super) fn nominate(&mut self, key: &ObjectKey, node: &str) {
+        self.remove_nomination(key, node);
+        let pod = self.queue.nominate(key, node);
         if let Some(pod) = pod.filter(|_| !node.is_empty()) {
             self.state.nominate(key, pod, node);
         }
     }
 
-    pub(super) fn written(&mut self, written: Written) {
+    pub(super) fn handle_write_outcome(&mut self, outcome: WriteOutcome) {
         let now = self.clock.monotonic();
-        match written {
-            Written::Bound { key, pod, placement, claims, result } => {
-                if self.state.cluster.devices.settle(&pod.uid, &placement.claims, claims) {
-                    self.wake(&Change::Devices);
+        match outcome {
+            WriteOutcome::Bound { key, pod, placement, claims, result } => {
+                if self.state.cluster.devices.finish_assumption(&pod.uid, &placement.claims, claims) {
+                    self.requeue_for(&ClusterEvent::Devices);
                 }
                 match result {
                     Ok(()) => {
-                        let what = format!("Successfully assigned {}/{} to {}", key.0, key.1, placement.node);
-                        let text = EventText::normal("Scheduled", what).action("Binding");
-                        self.record(regarding(&pod), &pod.scheduler, text);
+                        let message =
+                            format!("Successfully assigned {}/{} to {}", key.0, key.1, placement.node);
+                        let text = EventText::normal("Scheduled", message).action("Binding");
+                        self.record(involved_object(&pod), &pod.scheduler, text);
                     }
-                    Err(why) => self.unreserve(&key, &pod, placement, why),
+                    Err(error) => self.unreserve(&key, &pod, placement, error),
                 }
             }
-            Written::Evicted { victim, by, result } => {
+            WriteOutcome::Evicted { victim, by, result } => {
                 if let Err(status) = result {
                     tracing::info!(pod = %victim.name, %status, "failed to delete preemption victim");
-                    self.state.expect_to_leave(&victim, false);
-                    self.waiting.start_over(&by, now);
+                    self.state.set_victim(&victim, false);
+                    self.queue.start_over(&by, now);
                 }
             }
-            Written::Told { pod, result } => {
+            WriteOutcome::StatusWritten { pod, result } => {
                 let key = key_of(&pod);
                 if let Err(status) = result {
                     tracing::debug!(pod = %pod.name, %status, "failed to write pod scheduling status");
-                    self.waiting.start_over(&key, now);
+                    self.queue.start_over(&key, now);
                 }
-                let Some(mut telling) = self.telling.remove(&key) else { return };
-                telling.writes -= 1;
-                if telling.writes > 0 {
-                    self.telling.insert(key, telling);
-                } else if telling.deferred.is_some_and(|pod| self.waiting.has(&key, &pod)) {
-                    self.waiting.put_back(&key);
+                let Some(mut status_writes) = self.status_writes.remove(&key) else { return };
+                status_writes.writes -= 1;
+                if status_writes.writes > 0 {
+                    self.status_writes.insert(key, status_writes);
+                } else if status_writes.deferred.is_some_and(|pod| self.queue.contains(&key, &pod)) {
+                    self.queue.put_back(&key);
                 }
             }
         }
     }
 
-    /// The pod was not bound: what it had taken is free, and it comes again after its backoff.
-    fn unreserve(&mut self, key: &Key, pod: &Arc<PodInfo>, placement: Placement, why: String) {
-        tracing::debug!(pod = %pod.name, node = placement.node, why, "failed to bind pod");
+    /// Handles a failed binding: frees the pod's assumed resources and retries it after its backoff.
+    fn unreserve(&mut self, key: &ObjectKey, pod: &Arc<PodInfo>, placement: ScheduleResult, error: String) {
+        tracing::debug!(pod = %pod.name, node = placement.node, error, "failed to bind pod");
         self.state.forget(key, pod, &placement);
         if !placement.volumes.is_empty() {
-            self.wake(&Change::Storage);
+            self.requeue_for(&ClusterEvent::Storage);
         }
-        self.wake(&Change::PodGone(&PodInfo { node: placement.node, ..(**pod).clone() }));
-        if self.waiting.has(key, pod) {
+        self.requeue_for(&ClusterEvent::PodDeleted(&PodInfo { node: placement.node, ..(**pod).clone() }));
+        if self.queue.contains(key, pod) {
             self.nominate(key, "");
-            self.waiting.retry(key, self.clock.monotonic());
-            self.report(key, pod, SCHEDULER_ERROR, why, Some(""));
+            self.queue.retry(key, self.clock.monotonic());
+            self.report(key, pod, SCHEDULER_ERROR, error, Some(""));
         }
     }
 }
 
-fn key_of(pod: &PodInfo) -> Key {
+fn key_of(pod: &PodInfo) -> ObjectKey {
     (pod.namespace.as_str().into(), pod.name.as_str().into())
 }
 
-fn regarding(pod: &PodInfo) -> Regarding {
-    Regarding {
+fn involved_object(pod: &PodInfo) -> InvolvedObject {
+    InvolvedObject {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
         namespace: Some(pod.namespace.clone()),

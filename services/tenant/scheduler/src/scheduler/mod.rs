@@ -1,83 +1,86 @@
-//! The loop: `intake` takes in what is watched, `attempt` decides about one pod and follows its writes.
+//! The scheduler's main loop. `event_handlers` applies watch events, and `attempt` schedules one pod and
+//! handles the results of its writes.
 
 mod attempt;
-mod intake;
+mod event_handlers;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_placement::{Configuration, PodInfo};
-use api_reconcile::{Backoff, EventText, Regarding};
+use api_placement::{PodInfo, SchedulerConfiguration};
+use api_reconcile::{Backoff, EventText, InvolvedObject};
 use base_clock::SharedClock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use tenant_client::{Recorder, SharedApi, lease};
+use tenant_client::{EventRecorder, SharedApi, lease};
 use tokio_util::sync::CancellationToken;
 
-use crate::sources::{Of, Sources};
-use crate::state::State;
-use crate::waiting::{Key, Waiting};
-use crate::writes::Written;
+use crate::informers::{InformerSet, WatchedResource};
+use crate::queue::{ObjectKey, SchedulingQueue};
+use crate::state::SchedulerState;
+use crate::writes::WriteOutcome;
 
-/// The name its Lease and Events carry.
+/// The component name used in the Lease and in Events.
 const SCHEDULER: &str = "kube-scheduler";
-/// Bindings and status writes under way at a time: 3,000 a second even if a commit takes 80 ms.
-const WRITES_AT_ONCE: usize = 256;
-/// How long each part of a round may go on before others get their turn: thousands of clusters share the process.
-const TAKING_IN: Duration = Duration::from_millis(3);
-const DECIDING: Duration = Duration::from_millis(5);
-const RECORDING: Duration = Duration::from_millis(1);
+/// Maximum concurrent bindings and status writes. This allows 3,000 per second even if a commit takes 80 ms.
+const MAX_CONCURRENT_WRITES: usize = 256;
+/// The time slice of each phase of a round. They are short because thousands of clusters share the process.
+const WATCH_TIME_SLICE: Duration = Duration::from_millis(3);
+const SCHEDULING_TIME_SLICE: Duration = Duration::from_millis(5);
+const RECORDING_TIME_SLICE: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone)]
-pub struct Config {
-    /// Who leads, for the Lease in kube-system.
+pub struct SchedulerOptions {
+    /// The leader's identity, written to the Lease in `kube-system`.
     pub holder: String,
 }
 
+/// The pod scheduler of one cluster. Start it with [`Scheduler::run`].
 pub struct Scheduler {
     api: SharedApi,
     clock: SharedClock,
     holder: String,
-    configuration: Configuration,
-    sources: Sources,
-    state: State,
-    waiting: Waiting,
-    writes: FuturesUnordered<BoxFuture<'static, Written>>,
-    /// Pods whose status is being written. No binding may overtake that, or "unschedulable" would be the last word.
-    telling: HashMap<Key, Telling>,
-    /// Pods that wait for their volumes or devices, which may take minutes.
-    preparing: FuturesUnordered<BoxFuture<'static, Written>>,
-    recorder: Recorder,
+    configuration: SchedulerConfiguration,
+    informers: InformerSet,
+    state: SchedulerState,
+    queue: SchedulingQueue,
+    writes: FuturesUnordered<BoxFuture<'static, WriteOutcome>>,
+    /// Pods with a status write in progress. A binding must wait for it, or a late "unschedulable" condition
+    /// would overwrite the result.
+    status_writes: HashMap<ObjectKey, PendingStatusWrites>,
+    /// Pre-bind steps that wait for volumes or devices, which can take minutes.
+    pre_binds: FuturesUnordered<BoxFuture<'static, WriteOutcome>>,
+    recorder: EventRecorder,
     lease_write: Option<BoxFuture<'static, ()>>,
     lease_renewed: Option<Duration>,
     decisions: u64,
 }
 
 #[derive(Default)]
-struct Telling {
+struct PendingStatusWrites {
     writes: usize,
-    /// The pod, if its turn came meanwhile.
+    /// The pod, if it was popped from the queue while its status was being written.
     deferred: Option<Arc<PodInfo>>,
 }
 
 impl Scheduler {
-    /// Runs until `stop`, as `system:kube-scheduler`, whose access `api` is. Start it with leadership, stop it
-    /// with its loss.
-    pub async fn run(api: SharedApi, clock: SharedClock, config: Config, stop: CancellationToken) {
+    /// Runs the scheduler until `stop` is canceled. `api` must act as `system:kube-scheduler`. Start it when
+    /// this replica becomes the Raft leader, and stop it when leadership is lost.
+    pub async fn run(api: SharedApi, clock: SharedClock, config: SchedulerOptions, stop: CancellationToken) {
         let mut scheduler = Scheduler {
             api,
             clock,
             holder: config.holder,
-            configuration: Configuration::default(),
-            sources: Sources::default(),
-            state: State::default(),
-            waiting: Waiting::new(Backoff::SCHEDULER),
-            telling: HashMap::new(),
+            configuration: SchedulerConfiguration::default(),
+            informers: InformerSet::default(),
+            state: SchedulerState::default(),
+            queue: SchedulingQueue::new(Backoff::SCHEDULER),
+            status_writes: HashMap::new(),
             writes: FuturesUnordered::new(),
-            preparing: FuturesUnordered::new(),
-            recorder: Recorder::default(),
+            pre_binds: FuturesUnordered::new(),
+            recorder: EventRecorder::default(),
             lease_write: None,
             lease_renewed: None,
             decisions: 0,
@@ -86,17 +89,22 @@ impl Scheduler {
     }
 
     async fn serve(&mut self, stop: &CancellationToken) {
-        for of in [Of::Configuration, Of::Nodes, Of::Namespaces, Of::Pods] {
-            self.sources.want(&self.api, of);
+        for source in [
+            WatchedResource::Configuration,
+            WatchedResource::Nodes,
+            WatchedResource::Namespaces,
+            WatchedResource::Pods,
+        ] {
+            self.informers.ensure_started(&self.api, source);
         }
         self.renew_lease();
         loop {
             self.round().await;
-            // Something is always ready under load, so that nothing below would ever give way.
+            // Under load a branch below is always ready, so the loop would never yield otherwise.
             tokio::task::yield_now().await;
             let now = self.clock.monotonic();
-            let wake_at = if self.waiting.has_ready() { Some(now) } else { self.waiting.next_at() };
-            let wake_at = wake_at.filter(|_| self.may_decide());
+            let wake_at = if self.queue.has_ready() { Some(now) } else { self.queue.next_at() };
+            let wake_at = wake_at.filter(|_| self.may_schedule());
             let sleep = async {
                 match wake_at {
                     Some(at) if at <= now => {}
@@ -108,51 +116,52 @@ impl Scheduler {
                 biased;
                 () = stop.cancelled() => return,
                 () = wait_for(&mut self.lease_write), if self.lease_write.is_some() => self.lease_write = None,
-                Some((of, signal)) = self.sources.next() => self.take_in(of, signal).await,
-                Some(written) = self.writes.next(), if !self.writes.is_empty() => self.written(written),
-                Some(written) = self.preparing.next(), if !self.preparing.is_empty() => self.written(written),
+                Some((source, event)) = self.informers.next() => self.handle_informer_event(source, event).await,
+                Some(outcome) = self.writes.next(), if !self.writes.is_empty() => self.handle_write_outcome(outcome),
+                Some(outcome) = self.pre_binds.next(), if !self.pre_binds.is_empty() => self.handle_write_outcome(outcome),
                 () = self.recorder.next(), if !self.recorder.is_idle() => {}
                 () = sleep => {}
             }
         }
     }
 
-    /// Some of everything that can be done at once, so that no kind of work starves another.
+    /// Does a slice of each kind of ready work, so that none starves another.
     ///
-    /// Time bounds it, not Tokio's budget of 128 operations, which would hide answers that are there.
+    /// The slices are limited by time. Tokio's budget of 128 operations is bypassed, because it would hide
+    /// results that are ready.
     async fn round(&mut self) {
-        let until = self.clock.monotonic() + TAKING_IN;
+        let until = self.clock.monotonic() + WATCH_TIME_SLICE;
         while self.clock.monotonic() < until
-            && let Some(Some((of, signal))) = at_once(self.sources.next())
+            && let Some(Some((source, event))) = poll_once(self.informers.next())
         {
-            self.take_in(of, signal).await;
+            self.handle_informer_event(source, event).await;
         }
-        let until = self.clock.monotonic() + DECIDING;
+        let until = self.clock.monotonic() + SCHEDULING_TIME_SLICE;
         loop {
-            // The API server is in this process: most of a write's work is done by its first poll, here.
-            let written = at_once(self.writes.next()).flatten();
-            match written.or_else(|| at_once(self.preparing.next()).flatten()) {
-                Some(written) => self.written(written),
-                None if self.decide_next().await => {}
+            // The API server is in this process, so the first poll here does most of a write's work.
+            let outcome = poll_once(self.writes.next()).flatten();
+            match outcome.or_else(|| poll_once(self.pre_binds.next()).flatten()) {
+                Some(outcome) => self.handle_write_outcome(outcome),
+                None if self.schedule_next().await => {}
                 None => break,
             }
             if self.clock.monotonic() >= until {
                 break;
             }
         }
-        let until = self.clock.monotonic() + RECORDING;
-        while at_once(self.recorder.next()).is_some() && self.clock.monotonic() < until {}
+        let until = self.clock.monotonic() + RECORDING_TIME_SLICE;
+        while poll_once(self.recorder.next()).is_some() && self.clock.monotonic() < until {}
     }
 
-    /// As the profile that the pod asked for.
-    fn record(&mut self, regarding: Regarding, profile: &str, text: EventText) {
+    /// Records an Event with the pod's profile name as its source.
+    fn record(&mut self, regarding: InvolvedObject, profile: &str, text: EventText) {
         let now = (self.clock.now(), self.clock.monotonic());
         self.recorder.record(&self.api, profile, regarding, text, now);
     }
 
     fn renew_lease(&mut self) {
         let now = self.clock.monotonic();
-        let due = self.lease_renewed.is_none_or(|at| now.saturating_sub(at) >= lease::RENEW);
+        let due = self.lease_renewed.is_none_or(|at| now.saturating_sub(at) >= lease::RENEW_INTERVAL);
         if due && self.lease_write.is_none() {
             let first = self.lease_renewed.is_none();
             self.lease_renewed = Some(now);
@@ -162,7 +171,7 @@ impl Scheduler {
     }
 }
 
-fn at_once<F: Future>(future: F) -> Option<F::Output> {
+fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     tokio::task::unconstrained(future).now_or_never()
 }
 

@@ -1,4 +1,4 @@
-//! What is written for pods with ResourceClaims, and taken back.
+//! Tests of how the scheduler allocates, reserves and releases ResourceClaims.
 
 use super::*;
 
@@ -21,11 +21,11 @@ fn claim(api: &FakeApi, name: &str) {
     let spec = json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "any"}}]}});
     api.put(&CLAIMS, json!({"metadata": {"name": name, "namespace": "d"}, "spec": spec}));
 }
-fn user(api: &FakeApi, name: &str, claim: &str) {
+fn pod_with_claim(api: &FakeApi, name: &str, claim: &str) {
     let spec = json!({"containers": [], "resourceClaims": [{"name": "c", "resourceClaimName": claim}]});
     api.put(&PODS, json!({"metadata": {"name": name, "namespace": "d"}, "spec": spec}));
 }
-/// The pool of its device, and how many it is reserved for.
+/// Returns the pool of the claim's device and the number of its consumers.
 fn state(api: &FakeApi, claim: &str) -> String {
     let status = &api.read(&CLAIMS, "d", claim).unwrap()["status"];
     let pool = status["allocation"]["devices"]["results"][0]["pool"].as_str().unwrap_or("nothing");
@@ -39,33 +39,33 @@ async fn pods_share_a_claim_and_others_wait_for_its_device() {
     node_with(&api, "n1", json!({"name": "gpu"}));
     api.fail_next("patch", "resourceclaims", Status::stale(&CLAIMS, "shared"));
     for (name, claim) in [("a", "shared"), ("b", "shared"), ("c", "own")] {
-        user(&api, name, claim);
+        pod_with_claim(&api, name, claim);
     }
     claim(&api, "shared");
-    until("both are bound", || node_of(&api, "a") == "n1" && node_of(&api, "b") == "n1").await;
+    wait_until("both are bound", || node_of(&api, "a") == "n1" && node_of(&api, "b") == "n1").await;
     assert_eq!(state(&api, "shared"), "n1 for 2");
-    assert_eq!(told(&api, "c"), ": ", "no condition is set before its claim exists");
+    assert_eq!(condition_text(&api, "c"), ": ", "no condition is set before its claim exists");
     claim(&api, "own");
-    until("the third pod is reported unschedulable", || {
-        told(&api, "c").contains("2 cannot allocate all claims")
+    wait_until("the third pod is reported unschedulable", || {
+        condition_text(&api, "c").contains("2 cannot allocate all claims")
     })
     .await;
     api.remove(&CLAIMS, "d", "shared");
-    until("it gets the device", || node_of(&api, "c") == "n1").await;
+    wait_until("it gets the device", || node_of(&api, "c") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_moves_when_its_node_goes_before_the_pod_is_bound() {
+async fn claim_is_reallocated_if_its_node_is_deleted_before_binding() {
     let (api, _stop) = start();
     node_with(&api, "n1", json!({"name": "gpu"}));
     api.fail_next("bind", "pods", Status::internal("not now"));
     claim(&api, "c");
-    user(&api, "a", "c");
-    until("the binding has failed", || told(&api, "a").starts_with("SchedulerError")).await;
+    pod_with_claim(&api, "a", "c");
+    wait_until("the binding has failed", || condition_text(&api, "a").starts_with("SchedulerError")).await;
     assert_eq!(state(&api, "c"), "n1 for 1");
     api.remove(&NODES, "", "n1");
     node_with(&api, "n2", json!({"name": "gpu"}));
-    until("it is bound elsewhere", || node_of(&api, "a") == "n2").await;
+    wait_until("it is bound elsewhere", || node_of(&api, "a") == "n2").await;
     assert_eq!(state(&api, "c"), "n2 for 1");
 }
 
@@ -77,23 +77,26 @@ async fn a_pod_is_bound_only_once_its_device_is_attached() {
         "n1",
         json!({"name": "gpu", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Broken"]}),
     );
-    let driver_says = |what: &str| {
-        let condition = json!({"type": what, "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+    let set_device_condition = |condition_type: &str| {
+        let condition =
+            json!({"type": condition_type, "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"});
         let mut claim = api.read(&CLAIMS, "d", "c").unwrap();
         claim["status"]["devices"] =
             json!([{"driver": "x.io", "pool": "n1", "device": "gpu", "conditions": [condition]}]);
         api.put(&CLAIMS, claim);
     };
     claim(&api, "c");
-    user(&api, "a", "c");
-    until("it is allocated", || state(&api, "c") == "n1 for 1").await;
+    pod_with_claim(&api, "a", "c");
+    wait_until("it is allocated", || state(&api, "c") == "n1 for 1").await;
     assert_eq!(api.read(&PODS, "d", "a").unwrap()["status"]["nominatedNodeName"], "n1");
-    driver_says("Broken");
-    until("the failure is reported", || told(&api, "a").ends_with("binding failed: device gpu is Broken"))
-        .await;
+    set_device_condition("Broken");
+    wait_until("the failure is reported", || {
+        condition_text(&api, "a").ends_with("binding failed: device gpu is Broken")
+    })
+    .await;
     assert_eq!(state(&api, "c"), "nothing for 0");
     tokio::time::sleep(std::time::Duration::from_secs(700)).await;
-    assert!(told(&api, "a").ends_with("device binding timeout") && node_of(&api, "a").is_empty());
-    driver_says("Attached");
-    until("it is bound", || node_of(&api, "a") == "n1").await;
+    assert!(condition_text(&api, "a").ends_with("device binding timeout") && node_of(&api, "a").is_empty());
+    set_device_condition("Attached");
+    wait_until("it is bound", || node_of(&api, "a") == "n1").await;
 }

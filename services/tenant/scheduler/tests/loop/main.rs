@@ -1,13 +1,13 @@
-//! The scheduler against a cluster in memory.
+//! Tests of the scheduler against the in-memory fake API.
 
 mod devices;
 
 use std::sync::Arc;
 
-use api_machinery::{Gvr, Reason, Status};
+use api_machinery::{Gvr, Status, StatusReason};
 use serde_json::{Value, json};
-use tenant_client::fake::{FakeApi, TokioClock, until};
-use tenant_scheduler::{Config, Scheduler};
+use tenant_client::fake::{FakeApi, TokioClock, wait_until};
+use tenant_scheduler::{Scheduler, SchedulerOptions};
 use tokio_util::sync::CancellationToken;
 
 const PODS: Gvr = Gvr::core("pods");
@@ -18,7 +18,7 @@ fn start() -> (FakeApi, CancellationToken) {
     let clock = TokioClock::shared();
     let api = FakeApi::new(clock.clone());
     let stop = CancellationToken::new();
-    let config = Config { holder: "cell-1".to_owned() };
+    let config = SchedulerOptions { holder: "cell-1".to_owned() };
     tokio::spawn(Scheduler::run(Arc::new(api.clone()), clock, config, stop.clone()));
     (api, stop)
 }
@@ -44,8 +44,8 @@ fn node_of(api: &FakeApi, name: &str) -> String {
 fn is_deleting(api: &FakeApi, name: &str) -> bool {
     !api.read(&PODS, "d", name).unwrap()["metadata"]["deletionTimestamp"].is_null()
 }
-/// Reason and message of its condition.
-fn told(api: &FakeApi, name: &str) -> String {
+/// Returns the reason and message of the pod's first condition.
+fn condition_text(api: &FakeApi, name: &str) -> String {
     let condition = &api.read(&PODS, "d", name).unwrap()["status"]["conditions"][0];
     ["reason", "message"].map(|part| condition[part].as_str().unwrap_or_default()).join(": ")
 }
@@ -59,26 +59,26 @@ fn reasons(api: &FakeApi) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pods_are_bound_and_told() {
+async fn binds_pods_and_reports_failures() {
     let (api, _stop) = start();
     node(&api, "n1", "4");
     for at in 0..4 {
         pod(&api, &format!("p{at}"), "1", 0);
     }
-    until("four pods are bound", || (0..4).all(|at| node_of(&api, &format!("p{at}")) == "n1")).await;
+    wait_until("four pods are bound", || (0..4).all(|at| node_of(&api, &format!("p{at}")) == "n1")).await;
     pod(&api, "late", "1", 0);
-    until("the fifth pod is reported unschedulable", || {
+    wait_until("the fifth pod is reported unschedulable", || {
         let pod = api.read(&PODS, "d", "late").unwrap();
-        let why = "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: \
+        let expected = "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: \
             0/1 nodes are available: 1 No preemption victims found for incoming pod.";
-        pod["status"]["conditions"][0]["message"] == why
+        pod["status"]["conditions"][0]["message"] == expected
     })
     .await;
-    until("events are written", || reasons(&api) == ["FailedScheduling", "Scheduled"]).await;
+    wait_until("events are written", || reasons(&api) == ["FailedScheduling", "Scheduled"]).await;
     node(&api, "n2", "1");
-    until("a new node is used", || node_of(&api, "late") == "n2").await;
+    wait_until("a new node is used", || node_of(&api, "late") == "n2").await;
     let lease = Gvr::new("coordination.k8s.io", "v1", "leases");
-    until("the Lease names the leader", || {
+    wait_until("the Lease names the leader", || {
         api.read(&lease, "kube-system", "kube-scheduler")
             .is_some_and(|lease| lease["spec"]["holderIdentity"] == "cell-1")
     })
@@ -86,55 +86,55 @@ async fn pods_are_bound_and_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_waits_for_room_and_gets_it() {
+async fn pending_pod_is_bound_when_capacity_is_freed() {
     let (api, _stop) = start();
     node(&api, "n1", "1");
     pod(&api, "a", "1", 0);
-    until("the first is bound", || node_of(&api, "a") == "n1").await;
+    wait_until("the first is bound", || node_of(&api, "a") == "n1").await;
     pod(&api, "b", "1", 0);
-    until("the second waits", || reasons(&api).contains(&"FailedScheduling".to_owned())).await;
+    wait_until("the second waits", || reasons(&api).contains(&"FailedScheduling".to_owned())).await;
     api.remove(&PODS, "d", "a");
-    until("it gets the room", || node_of(&api, "b") == "n1").await;
+    wait_until("it gets the room", || node_of(&api, "b") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_binding_is_tried_again() {
+async fn retries_a_failed_binding() {
     let (api, _stop) = start();
-    api.fail_next("bind", "pods", Status::failure(500, Reason::InternalError, "not now"));
+    api.fail_next("bind", "pods", Status::failure(500, StatusReason::InternalError, "not now"));
     node(&api, "n1", "1");
     pod(&api, "a", "1", 0);
-    let why = "SchedulerError: running Bind plugin \"DefaultBinder\": not now";
-    until("the failure is reported", || told(&api, "a") == why).await;
-    until("it is bound in the end", || node_of(&api, "a") == "n1").await;
+    let expected = "SchedulerError: running Bind plugin \"DefaultBinder\": not now";
+    wait_until("the failure is reported", || condition_text(&api, "a") == expected).await;
+    wait_until("it is bound in the end", || node_of(&api, "a") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_important_pod_takes_the_place_of_a_lesser_one() {
+async fn preempts_a_lower_priority_pod() {
     let (api, _stop) = start();
     node(&api, "n1", "1");
     pod(&api, "lesser", "1", 0);
-    until("the lesser is bound", || node_of(&api, "lesser") == "n1").await;
+    wait_until("the lesser is bound", || node_of(&api, "lesser") == "n1").await;
     pod(&api, "greater", "1", 1000);
-    until("the lesser is deleted", || {
+    wait_until("the lesser is deleted", || {
         let lesser = api.read(&PODS, "d", "lesser").unwrap();
         !lesser["metadata"]["deletionTimestamp"].is_null()
     })
     .await;
     assert_eq!(api.read(&PODS, "d", "greater").unwrap()["status"]["nominatedNodeName"], "n1");
     api.remove(&PODS, "d", "lesser");
-    until("the greater is bound", || node_of(&api, "greater") == "n1").await;
+    wait_until("the greater is bound", || node_of(&api, "greater") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_watch_costs_time_not_truth() {
+async fn relists_after_watch_expires() {
     let (api, _stop) = start();
     node(&api, "n1", "2");
     pod(&api, "a", "1", 0);
-    until("bound", || node_of(&api, "a") == "n1").await;
+    wait_until("bound", || node_of(&api, "a") == "n1").await;
     api.fail_next("watch", "pods", Status::expired("compacted"));
     api.compact();
     pod(&api, "b", "1", 0);
-    until("bound after a relist", || node_of(&api, "b") == "n1").await;
+    wait_until("bound after a relist", || node_of(&api, "b") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -142,9 +142,9 @@ async fn an_idle_scheduler_writes_nothing() {
     let (api, _stop) = start();
     node(&api, "n1", "2");
     pod(&api, "a", "1", 0);
-    until("bound", || node_of(&api, "a") == "n1").await;
+    wait_until("bound", || node_of(&api, "a") == "n1").await;
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
-    api.forget_writes();
+    api.clear_writes();
     tokio::time::sleep(std::time::Duration::from_secs(3600)).await;
     assert_eq!(api.writes(), Vec::<String>::new());
 }
@@ -153,11 +153,11 @@ async fn an_idle_scheduler_writes_nothing() {
 async fn profiles_come_from_a_config_map() {
     let (api, _stop) = start();
     node(&api, "n1", "4");
-    let asks = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "mine", "namespace": "d"},
+    let pending = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "mine", "namespace": "d"},
         "spec": {"schedulerName": "mine", "containers": []}, "status": {"phase": "Pending"}});
-    api.put(&PODS, asks);
+    api.put(&PODS, pending);
     pod(&api, "plain", "1", 0);
-    until("the known profile is served", || node_of(&api, "plain") == "n1").await;
+    wait_until("the known profile is served", || node_of(&api, "plain") == "n1").await;
     assert_eq!(node_of(&api, "mine"), "", "no profile has that name");
     let give = |text: &str| {
         let meta = json!({"name": "kube-scheduler", "namespace": "kube-system"});
@@ -166,7 +166,7 @@ async fn profiles_come_from_a_config_map() {
         api.put(&Gvr::core("configmaps"), map);
     };
     give("apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\nprofiles: 7\n");
-    until("the invalid configuration is reported", || {
+    wait_until("the invalid configuration is reported", || {
         reasons(&api).contains(&"InvalidConfiguration".to_owned())
     })
     .await;
@@ -174,13 +174,13 @@ async fn profiles_come_from_a_config_map() {
         "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n",
         "profiles:\n- schedulerName: default-scheduler\n- schedulerName: mine\n"
     ));
-    until("the new profile is served", || node_of(&api, "mine") == "n1").await;
+    wait_until("the new profile is served", || node_of(&api, "mine") == "n1").await;
     pod(&api, "later", "1", 0);
-    until("so is the old one", || node_of(&api, "later") == "n1").await;
+    wait_until("so is the old one", || node_of(&api, "later") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_waits_for_the_volume_that_is_made_where_it_goes() {
+async fn binds_pod_after_its_volume_is_provisioned() {
     let (api, _stop) = start();
     node(&api, "n1", "4");
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "c"},
@@ -194,21 +194,21 @@ async fn a_pod_waits_for_the_volume_that_is_made_where_it_goes() {
     };
     api.put(&claims, claim(json!({}), ""));
     let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});
-    let asks = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db", "namespace": "d"},
+    let pending = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db", "namespace": "d"},
         "spec": {"containers": [], "volumes": [volume]}, "status": {"phase": "Pending"}});
-    api.put(&PODS, asks);
+    api.put(&PODS, pending);
     let selected = "volume.kubernetes.io/selected-node";
-    until("the claim has the selected node", || {
+    wait_until("the claim has the selected node", || {
         api.read(&claims, "d", "data").unwrap()["metadata"]["annotations"][selected] == "n1"
     })
     .await;
     assert_eq!(node_of(&api, "db"), "", "not before the volume is there");
     api.put(&claims, claim(json!({selected: "n1", "pv.kubernetes.io/bind-completed": "yes"}), "v1"));
-    until("the pod follows", || node_of(&api, "db") == "n1").await;
+    wait_until("the pod follows", || node_of(&api, "db") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gated_pod_is_left_alone_until_its_gates_are_gone() {
+async fn gated_pod_is_scheduled_after_gates_are_removed() {
     let (api, _stop) = start();
     node(&api, "n1", "4");
     let gated = |gates: Value| {
@@ -217,42 +217,42 @@ async fn a_gated_pod_is_left_alone_until_its_gates_are_gone() {
     };
     api.put(&PODS, gated(json!([{"name": "x.io/wait"}])));
     pod(&api, "other", "1", 0);
-    until("another is bound", || node_of(&api, "other") == "n1").await;
+    wait_until("another is bound", || node_of(&api, "other") == "n1").await;
     assert_eq!(node_of(&api, "g"), "");
     api.put(&PODS, gated(json!([])));
-    until("it is bound", || node_of(&api, "g") == "n1").await;
+    wait_until("it is bound", || node_of(&api, "g") == "n1").await;
 }
 
 /// Time is paused: it passes only while the scheduler waits for a timer.
 #[tokio::test(start_paused = true)]
-async fn preemptors_follow_their_victims_without_a_backoff() {
+async fn preemptors_are_bound_without_backoff() {
     let (api, _stop) = start();
     let names = |of: &'static str| (0..5).map(move |at| format!("{of}{at}"));
     names("n").for_each(|name| node(&api, &name, "1"));
     names("low").for_each(|name| pod(&api, &name, "1", 0));
-    until("the nodes are full", || names("low").all(|name| !node_of(&api, &name).is_empty())).await;
+    wait_until("the nodes are full", || names("low").all(|name| !node_of(&api, &name).is_empty())).await;
     let began = tokio::time::Instant::now();
     names("high").for_each(|name| pod(&api, &name, "1", 9));
     for name in names("low") {
-        until("the victim is terminating", || is_deleting(&api, &name)).await;
+        wait_until("the victim is terminating", || is_deleting(&api, &name)).await;
         api.remove(&PODS, "d", &name);
     }
-    until("all have a node", || names("high").all(|name| !node_of(&api, &name).is_empty())).await;
+    wait_until("all have a node", || names("high").all(|name| !node_of(&api, &name).is_empty())).await;
     assert_eq!(began.elapsed().as_secs(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_that_was_kept_for_a_deleted_pod_goes_to_another() {
+async fn deleting_a_nominated_pod_frees_its_capacity() {
     let (api, _stop) = start();
     node(&api, "n1", "2");
     pod(&api, "victim", "1", 0);
-    until("the first is bound", || node_of(&api, "victim") == "n1").await;
+    wait_until("the first is bound", || node_of(&api, "victim") == "n1").await;
     pod(&api, "greater", "2", 9);
-    until("the victim is terminating", || is_deleting(&api, "victim")).await;
+    wait_until("the victim is terminating", || is_deleting(&api, "victim")).await;
     pod(&api, "small", "1", 0);
-    until("the small one waits", || told(&api, "small").contains("Insufficient cpu")).await;
+    wait_until("the small one waits", || condition_text(&api, "small").contains("Insufficient cpu")).await;
     let began = tokio::time::Instant::now();
     api.remove(&PODS, "d", "greater");
-    until("it gets the room", || node_of(&api, "small") == "n1").await;
+    wait_until("it gets the room", || node_of(&api, "small") == "n1").await;
     assert_eq!(began.elapsed().as_secs(), 0);
 }

@@ -1,7 +1,7 @@
-//! Carries out one step of a pod's plan.
+//! Executes one action of a pod's plan.
 //!
-//! [`execute`] is true when the world changed and should be looked at again at once. Failures go into the worker's
-//! memory with a time to try again, and into an event: they are part of what the next plan sees.
+//! [`execute`] returns true if state changed and the worker should observe again immediately. A failure is
+//! recorded as an Event, and in the worker's state with a retry time, where the next plan sees it.
 
 mod hooks;
 mod pull;
@@ -17,131 +17,157 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use kube::Api;
 use kube::api::{DeleteParams, Preconditions};
 
-use crate::events::Kind;
-use crate::lifecycle::backoff::{Backoff, MOUNTS};
-use crate::lifecycle::memory::{Trouble, VolumesState};
-use crate::lifecycle::observed::Observed;
-use crate::lifecycle::plan::Action;
-use crate::lifecycle::worker::Worker;
-use crate::pod::{PodExt, Role};
-use crate::shared::Shared;
-use crate::translate::container::chain;
+use crate::context::KubeletContext;
+use crate::events::EventType;
+use crate::lifecycle::backoff::{MOUNTS, RetryBackoff};
+use crate::lifecycle::observed::ObservedPod;
+use crate::lifecycle::plan::PodSyncAction;
+use crate::lifecycle::worker::PodWorker;
+use crate::lifecycle::worker_state::{RetryableFailure, VolumesState};
+use crate::pod::{ContainerRole, PodExt};
+use crate::translate::container::error_chain;
 
-/// Content of volumes is looked at this often; upstream's order of magnitude.
-const REFRESH_S: i64 = 60;
+/// Interval between refreshes of volume content, in seconds. Similar to upstream's.
+const VOLUME_REFRESH_INTERVAL_S: i64 = 60;
 
-/// A refresh that takes longer is left to the next: an API server that hangs must not keep containers from restarting.
-const REFRESH_WITHIN: Duration = Duration::from_secs(15);
+/// A slower refresh is abandoned until the next one, so that a hung API server does not block container
+/// restarts.
+const VOLUME_REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// After a failure of sandboxes and starts.
-const RETRY_S: i64 = 2;
+/// Delay before a failed sandbox creation, container start or resize is retried, in seconds.
+const RETRY_DELAY_S: i64 = 2;
 
-/// A deletion that was confirmed and has no effect yet is confirmed again.
-const CONFIRM_AGAIN: Duration = Duration::from_secs(5);
+/// Interval at which the final deletion of a pod is repeated while the pod still exists.
+const DELETE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-pub async fn execute(worker: &mut Worker, pod: &Arc<Pod>, seen: &Observed, action: &Action) -> bool {
-    let shared = worker.shared.clone();
-    let container = |id: &str| seen.containers.iter().find(|one| one.id == id);
+pub async fn execute(
+    worker: &mut PodWorker,
+    pod: &Arc<Pod>,
+    observed: &ObservedPod,
+    action: &PodSyncAction,
+) -> bool {
+    let kubelet = worker.kubelet.clone();
+    let container = |id: &str| observed.containers.iter().find(|one| one.id == id);
     match action {
-        Action::MountVolumes => mount_volumes(worker, pod).await,
-        Action::CreateSandbox { attempt } => sandbox::create(worker, pod, seen, *attempt).await,
-        Action::StopSandbox { id } => sandbox::stop(worker, pod, id).await,
-        Action::RemoveSandbox { id } => {
-            logged(pod, "failed to remove old sandbox", shared.cri.remove_pod_sandbox(id).await)
+        PodSyncAction::MountVolumes => mount_volumes(worker, pod).await,
+        PodSyncAction::CreateSandbox { attempt } => sandbox::create(worker, pod, observed, *attempt).await,
+        PodSyncAction::StopSandbox { id } => sandbox::stop(worker, pod, id).await,
+        PodSyncAction::RemoveSandbox { id } => {
+            log_on_error(pod, "failed to remove old sandbox", kubelet.cri.remove_pod_sandbox(id).await)
         }
-        Action::Start { name, attempt, after } => {
-            start::start(worker, pod, seen, name, *attempt, *after).await;
+        PodSyncAction::Start { name, attempt, after } => {
+            start::start(worker, pod, observed, name, *attempt, *after).await;
             true
         }
-        Action::PreStop { id } => container(id).map(|one| hooks::pre_stop(worker, pod, seen, one)).is_some(),
-        Action::Stop { id, grace_s, why, replace } => {
-            worker.memory.lock().replaced.extend(replace.then(|| id.clone()));
-            container(id).inspect(|one| hooks::stop(worker, pod, seen, one, *grace_s, why)).is_some()
+        PodSyncAction::PreStop { id } => {
+            container(id).map(|one| hooks::pre_stop(worker, pod, observed, one)).is_some()
         }
-        Action::Resize => {
-            resize::resize(worker, pod, seen).await;
+        PodSyncAction::Stop { id, grace_s, reason, replace } => {
+            worker.state.lock().replaced.extend(replace.then(|| id.clone()));
+            container(id).inspect(|one| hooks::stop(worker, pod, observed, one, *grace_s, reason)).is_some()
+        }
+        PodSyncAction::Resize => {
+            resize::resize(worker, pod, observed).await;
             true
         }
-        Action::RemoveContainer { id } => {
+        PodSyncAction::RemoveContainer { id } => {
             if let Some(one) = container(id) {
-                // Otherwise it goes with the pod's folder.
-                let _ = std::fs::remove_file(start::message_file(&shared, pod, &one.name, one.attempt));
+                // If this fails, the file is removed with the pod's directory.
+                let _ = std::fs::remove_file(start::message_file(&kubelet, pod, &one.name, one.attempt));
             }
-            logged(pod, "failed to remove old container", shared.cri.remove_container(id).await)
+            log_on_error(pod, "failed to remove old container", kubelet.cri.remove_container(id).await)
         }
-        Action::Release => sandbox::stop_all(worker, pod, seen).await && release(worker, pod).await,
-        Action::ConfirmDeletion => {
+        PodSyncAction::Release => {
+            sandbox::stop_all(worker, pod, observed).await && release(worker, pod).await
+        }
+        PodSyncAction::ConfirmDeletion => {
             confirm_deletion(worker, pod).await;
             false
         }
     }
 }
 
-/// Removes just this pod's document from the cluster, without a grace period.
-pub async fn delete_now(shared: &Shared, pod: &Pod) -> Result<(), kube::Error> {
+/// Deletes this pod (matched by UID) from the API without a grace period.
+pub async fn delete_now(kubelet: &KubeletContext, pod: &Pod) -> Result<(), kube::Error> {
     let only_this = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
-    let how = DeleteParams::default().grace_period(0).preconditions(only_this);
-    match Api::<Pod>::namespaced(shared.config.client.clone(), pod.namespace()).delete(pod.name(), &how).await
+    let params = DeleteParams::default().grace_period(0).preconditions(only_this);
+    match Api::<Pod>::namespaced(kubelet.config.client.clone(), pod.namespace())
+        .delete(pod.name(), &params)
+        .await
     {
-        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
-        answer => answer.map(drop),
+        Err(kube::Error::Api(response)) if matches!(response.code, 404 | 409) => Ok(()),
+        response => response.map(drop),
     }
 }
 
-/// `spec.containers{main}`: how events name a container.
-pub fn field(pod: &Pod, name: &str) -> Option<String> {
-    let roles = pod.roles();
+/// Returns the field path that identifies a container in Events, such as `spec.containers{main}`.
+pub fn container_field_path(pod: &Pod, name: &str) -> Option<String> {
+    let roles = pod.all_containers();
     let (role, _) = roles.iter().find(|(_, container)| container.name == name)?;
     let list = match role {
-        Role::Init | Role::Sidecar => "initContainers",
-        Role::Main => "containers",
-        Role::Ephemeral => "ephemeralContainers",
+        ContainerRole::Init | ContainerRole::Sidecar => "initContainers",
+        ContainerRole::Main => "containers",
+        ContainerRole::Ephemeral => "ephemeralContainers",
     };
     Some(format!("spec.{list}{{{name}}}"))
 }
 
-fn logged<E: std::error::Error>(pod: &Pod, what: &str, result: Result<(), E>) -> bool {
+fn log_on_error<E: std::error::Error>(pod: &Pod, message: &str, result: Result<(), E>) -> bool {
     if let Err(error) = &result {
-        tracing::warn!(pod = pod.name(), namespace = pod.namespace(), error = chain(error), "{what}");
+        tracing::warn!(
+            pod = pod.name(),
+            namespace = pod.namespace(),
+            error = error_chain(error),
+            "{message}"
+        );
     }
     result.is_ok()
 }
 
-fn trouble(reason: &str, message: impl Into<String>, now: Timestamp, pause_s: i64) -> Trouble {
-    let until = now + SignedDuration::from_secs(pause_s);
-    Trouble { reason: reason.to_owned(), message: message.into(), at: now, until }
+fn retry_after(reason: &str, message: impl Into<String>, now: Timestamp, delay_s: i64) -> RetryableFailure {
+    let until = now + SignedDuration::from_secs(delay_s);
+    RetryableFailure { reason: reason.to_owned(), message: message.into(), at: now, until }
 }
 
-async fn mount_volumes(worker: &mut Worker, pod: &Arc<Pod>) -> bool {
-    let shared = worker.shared.clone();
-    let now = shared.config.clock.now();
-    let was_ready = matches!(worker.memory.lock().volumes, VolumesState::Ready { .. });
-    let set_up = async { shared.volumes.set_up(pod, &*shared.cluster, now).await.map(drop) };
+async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
+    let kubelet = worker.kubelet.clone();
+    let now = kubelet.config.clock.now();
+    let was_ready = matches!(worker.state.lock().volumes, VolumesState::Ready { .. });
+    let set_up = async { kubelet.volumes.set_up(pod, &*kubelet.cluster, now).await.map(drop) };
     let result = match was_ready {
-        true => tokio::time::timeout(REFRESH_WITHIN, set_up).await.unwrap_or(Ok(())),
+        true => tokio::time::timeout(VOLUME_REFRESH_TIMEOUT, set_up).await.unwrap_or(Ok(())),
         false => set_up.await,
     };
-    let refresh_at = has_content(pod).then(|| now + SignedDuration::from_secs(REFRESH_S));
-    let mut memory = worker.memory.lock();
+    let refresh_at = has_content(pod).then(|| now + SignedDuration::from_secs(VOLUME_REFRESH_INTERVAL_S));
+    let mut worker_state = worker.state.lock();
     match result {
         Ok(_) => {
-            memory.volumes = VolumesState::Ready { refresh_at };
+            worker_state.volumes = VolumesState::Ready { refresh_at };
             true
         }
         Err(errors) => {
             for error in &errors.0 {
-                shared.events.pod(pod, None, Kind::Warning, "FailedMount", node_volumes::whole(error));
+                kubelet.events.pod(
+                    pod,
+                    None,
+                    EventType::Warning,
+                    "FailedMount",
+                    node_volumes::format_with_source(error),
+                );
             }
-            let backoff = match &memory.volumes {
+            let backoff = match &worker_state.volumes {
                 VolumesState::Failed { backoff, .. } => backoff.next(now),
-                _ => Backoff::of(MOUNTS).next(now),
+                _ => RetryBackoff::new(MOUNTS).next(now),
             };
-            memory.volumes = match was_ready {
+            worker_state.volumes = match was_ready {
                 true => VolumesState::Ready { refresh_at },
                 false => {
-                    let until = now + backoff.pause();
+                    let until = now + backoff.delay();
                     let (reason, message) = ("FailedMount".to_owned(), errors.to_string());
-                    VolumesState::Failed { trouble: Trouble { reason, message, at: now, until }, backoff }
+                    VolumesState::Failed {
+                        failure: RetryableFailure { reason, message, at: now, until },
+                        backoff,
+                    }
                 }
             };
             false
@@ -149,37 +175,39 @@ async fn mount_volumes(worker: &mut Worker, pod: &Arc<Pod>) -> bool {
     }
 }
 
-/// The pod has a volume whose content can change.
+/// Returns true if the pod has a volume whose content can change.
 fn has_content(pod: &Pod) -> bool {
     let changes = |volume: &Volume| volume.empty_dir.is_none() && volume.host_path.is_none();
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(changes)
 }
 
-async fn release(worker: &mut Worker, pod: &Arc<Pod>) -> bool {
-    let shared = worker.shared.clone();
+async fn release(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
+    let kubelet = worker.kubelet.clone();
     let released = async {
-        // A driver that is away must not keep an evicted pod's files on the disk.
-        let unprepared = shared.hardware.drivers.unprepare(pod.uid()).await;
-        shared.volumes.release(pod.uid()).await?;
+        // An unreachable driver must not prevent an evicted pod's files from being removed.
+        let unprepared = kubelet.hardware.drivers.unprepare(pod.uid()).await;
+        kubelet.volumes.release(pod.uid()).await?;
         unprepared.map_err(std::io::Error::other)?;
         let pod = pod.clone();
-        tokio::task::spawn_blocking(move || shared.cgroups.remove(&pod).and_then(|()| shared.weigh_classes()))
-            .await?
+        tokio::task::spawn_blocking(move || {
+            kubelet.cgroups.remove(&pod).and_then(|()| kubelet.update_qos_weights())
+        })
+        .await?
     };
-    let done = logged(pod, "failed to release claims, volumes or cgroup; will retry", released.await);
-    let mut memory = worker.memory.lock();
-    memory.released = done;
-    memory.volumes = VolumesState::Missing;
+    let done = log_on_error(pod, "failed to release claims, volumes or cgroup; will retry", released.await);
+    let mut worker_state = worker.state.lock();
+    worker_state.released = done;
+    worker_state.volumes = VolumesState::Missing;
     done
 }
 
-/// Tells the API server the pod's last status, and then that the document may go.
-async fn confirm_deletion(worker: &mut Worker, pod: &Pod) {
-    let now = worker.shared.config.clock.monotonic();
-    if worker.deletion_asked.is_none_or(|asked| asked + CONFIRM_AGAIN <= now)
-        && worker.status.flush(CONFIRM_AGAIN).await
+/// Reports the pod's final status, then deletes the Pod object.
+async fn confirm_deletion(worker: &mut PodWorker, pod: &Pod) {
+    let now = worker.kubelet.config.clock.monotonic();
+    if worker.deletion_requested_at.is_none_or(|asked| asked + DELETE_RETRY_INTERVAL <= now)
+        && worker.status.flush(DELETE_RETRY_INTERVAL).await
     {
-        worker.deletion_asked = Some(now);
-        logged(pod, "failed to delete Pod object; will retry", delete_now(&worker.shared, pod).await);
+        worker.deletion_requested_at = Some(now);
+        log_on_error(pod, "failed to delete Pod object; will retry", delete_now(&worker.kubelet, pod).await);
     }
 }

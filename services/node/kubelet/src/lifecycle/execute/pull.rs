@@ -1,93 +1,100 @@
-//! Gets the images that one start needs: the container's own, and those of volumes that are not mounted yet.
+//! Pulls the images needed to start a container: its own, and those of image volumes that are not mounted
+//! yet.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use node_runtime::cri::Image;
 
-use super::{field, trouble};
-use crate::events::Kind;
-use crate::images::{self, Presence, Wanted};
-use crate::lifecycle::backoff::Backoff;
-use crate::lifecycle::memory::ImageState;
-use crate::lifecycle::worker::Worker;
-use crate::shared::Shared;
+use super::{container_field_path, retry_after};
+use crate::context::KubeletContext;
+use crate::events::EventType;
+use crate::images::{self, ImagePresence, ImageRequest};
+use crate::lifecycle::backoff::RetryBackoff;
+use crate::lifecycle::worker::PodWorker;
+use crate::lifecycle::worker_state::ImageState;
 
-/// The images in the order of `wanted`, if all are here. Otherwise the worker's memory says why not, under the
-/// container's name, and pulls are under way where they may be.
+/// Returns the images in the order of `requests` if all are present. Otherwise starts the pulls that the
+/// policy allows, records the state under the container's name, and returns `None`.
 pub async fn ensure(
-    worker: &mut Worker,
+    worker: &mut PodWorker,
     pod: &Arc<Pod>,
     name: &str,
-    wanted: &[Wanted],
+    requests: &[ImageRequest],
 ) -> Option<Vec<Image>> {
-    let shared = worker.shared.clone();
-    let (pulled, backoff) = match worker.memory.lock().images.get(name) {
-        Some(ImageState::Pulled { images }) => (images.clone(), Backoff::default()),
+    let kubelet = worker.kubelet.clone();
+    let (pulled, backoff) = match worker.state.lock().images.get(name) {
+        Some(ImageState::Pulled { images }) => (images.clone(), RetryBackoff::default()),
         Some(ImageState::Failed { backoff, .. }) => (Vec::new(), *backoff),
-        Some(ImageState::Pulling) | None => (Vec::new(), Backoff::default()),
+        Some(ImageState::Pulling) | None => (Vec::new(), RetryBackoff::default()),
     };
-    let (mut here, mut missing) = (Vec::new(), Vec::new());
-    for one in wanted {
-        let presence = images::presence(&shared, pod, one, pulled.contains(&one.reference)).await;
-        match presence.unwrap_or_else(|error| Presence::Refused("ImageInspectError", error.message)) {
-            Presence::Here(image) => here.push(*image),
-            Presence::MustPull => missing.push(one.reference.clone()),
-            Presence::Refused(reason, message) => {
+    let (mut present, mut missing) = (Vec::new(), Vec::new());
+    for one in requests {
+        let presence = images::check_presence(&kubelet, pod, one, pulled.contains(&one.reference)).await;
+        match presence.unwrap_or_else(|error| ImagePresence::Rejected("ImageInspectError", error.message)) {
+            ImagePresence::Present(image) => present.push(*image),
+            ImagePresence::MustPull => missing.push(one.reference.clone()),
+            ImagePresence::Rejected(reason, message) => {
                 let event = if reason == "ErrImageNeverPull" { reason } else { "InspectFailed" };
-                shared.events.pod(pod, field(pod, name), Kind::Warning, event, &message);
-                // No registry was troubled, so the pause does not grow: the image may be imported any moment.
+                kubelet.events.pod(pod, container_field_path(pod, name), EventType::Warning, event, &message);
+                // No registry was contacted, so the delay does not grow. The image may be imported at any
+                // time.
                 worker
-                    .memory
+                    .state
                     .lock()
                     .images
-                    .insert(name.to_owned(), failed(&shared, reason, message, Backoff::default()));
+                    .insert(name.to_owned(), failed(&kubelet, reason, message, RetryBackoff::default()));
                 return None;
             }
         }
     }
     if missing.is_empty() {
-        for one in wanted.iter().filter(|one| !pulled.contains(&one.reference)) {
+        for one in requests.iter().filter(|one| !pulled.contains(&one.reference)) {
             let message = format!(
                 "Container image \"{}\" already present on machine and can be accessed by the pod",
                 one.reference
             );
-            shared.events.pod(pod, field(pod, name), Kind::Normal, "Pulled", message);
+            kubelet.events.pod(pod, container_field_path(pod, name), EventType::Normal, "Pulled", message);
         }
-        return Some(here);
+        return Some(present);
     }
-    worker.memory.lock().images.insert(name.to_owned(), ImageState::Pulling);
-    let (memory, pod, container) = (worker.memory.clone(), pod.clone(), name.to_owned());
-    let task = worker.beside(async move {
-        let pulls = missing.iter().map(|image| pull(&shared, &pod, &container, image));
+    worker.state.lock().images.insert(name.to_owned(), ImageState::Pulling);
+    let (worker_state, pod, container) = (worker.state.clone(), pod.clone(), name.to_owned());
+    let task = worker.spawn_background(async move {
+        let pulls = missing.iter().map(|image| pull(&kubelet, &pod, &container, image));
         let state = match futures::future::join_all(pulls).await.into_iter().find_map(Result::err) {
             None => ImageState::Pulled { images: [pulled, missing].concat() },
-            Some(message) => failed(&shared, "ErrImagePull", message, backoff),
+            Some(message) => failed(&kubelet, "ErrImagePull", message, backoff),
         };
-        memory.lock().images.insert(container, state);
+        worker_state.lock().images.insert(container, state);
     });
     worker.pulls.insert(name.to_owned(), task);
     None
 }
 
-async fn pull(shared: &Shared, pod: &Pod, container: &str, image: &str) -> Result<(), String> {
-    let tell =
-        |kind, reason, message: String| shared.events.pod(pod, field(pod, container), kind, reason, message);
-    tell(Kind::Normal, "Pulling", format!("Pulling image \"{image}\""));
-    let _turn = shared.pulls.acquire().await;
-    let started = shared.config.clock.monotonic();
-    images::pull(shared, pod, image).await.inspect_err(|message| {
-        tell(Kind::Warning, "Failed", format!("Failed to pull image \"{image}\": {message}"));
-        tell(Kind::Warning, "Failed", "Error: ErrImagePull".to_owned());
-        tell(Kind::Normal, "BackOff", format!("Back-off pulling image \"{image}\""));
+async fn pull(kubelet: &KubeletContext, pod: &Pod, container: &str, image: &str) -> Result<(), String> {
+    let record_event = |kind, reason, message: String| {
+        kubelet.events.pod(pod, container_field_path(pod, container), kind, reason, message)
+    };
+    record_event(EventType::Normal, "Pulling", format!("Pulling image \"{image}\""));
+    let _permit = kubelet.pulls.acquire().await;
+    let started = kubelet.config.clock.monotonic();
+    images::pull(kubelet, pod, image).await.inspect_err(|message| {
+        record_event(EventType::Warning, "Failed", format!("Failed to pull image \"{image}\": {message}"));
+        record_event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
+        record_event(EventType::Normal, "BackOff", format!("Back-off pulling image \"{image}\""));
     })?;
-    let took_ms = (shared.config.clock.monotonic() - started).as_millis();
-    tell(Kind::Normal, "Pulled", format!("Successfully pulled image \"{image}\" in {took_ms}ms"));
+    let took_ms = (kubelet.config.clock.monotonic() - started).as_millis();
+    record_event(
+        EventType::Normal,
+        "Pulled",
+        format!("Successfully pulled image \"{image}\" in {took_ms}ms"),
+    );
     Ok(())
 }
 
-fn failed(shared: &Shared, reason: &str, message: String, backoff: Backoff) -> ImageState {
-    let now = shared.config.clock.now();
+fn failed(kubelet: &KubeletContext, reason: &str, message: String, backoff: RetryBackoff) -> ImageState {
+    let now = kubelet.config.clock.now();
     let backoff = backoff.next(now);
-    ImageState::Failed { trouble: trouble(reason, message, now, backoff.pause().as_secs()), backoff }
+    ImageState::Failed { failure: retry_after(reason, message, now, backoff.delay().as_secs()), backoff }
 }

@@ -1,65 +1,69 @@
-//! Gives running containers and their pod's cgroup the resources that were allocated.
+//! Applies allocated resources to running containers and to their pod's cgroup (in-place resize).
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{RETRY_S, trouble};
-use crate::events::Kind;
+use super::{RETRY_DELAY_S, retry_after};
+use crate::events::EventType;
 use crate::hardware;
-use crate::lifecycle::observed::Observed;
-use crate::lifecycle::worker::Worker;
+use crate::lifecycle::observed::ObservedPod;
+use crate::lifecycle::worker::PodWorker;
 use crate::pod::PodExt;
 use crate::resources::amounts::{self, pod_level};
 use crate::resources::qos;
 
-pub async fn resize(worker: &Worker, pod: &Pod, seen: &Observed) {
-    let outcome = actuate(worker, pod, seen).await;
-    let (shared, mut memory) = (&worker.shared, worker.memory.lock());
+pub async fn resize(worker: &PodWorker, pod: &Pod, observed: &ObservedPod) {
+    let outcome = actuate(worker, pod, observed).await;
+    let (kubelet, mut worker_state) = (&worker.kubelet, worker.state.lock());
     match outcome {
         Ok(()) => {
-            shared.events.pod(pod, None, Kind::Normal, "ResizeCompleted", "Pod resize completed");
-            memory.resize_in_progress = None;
-            memory.given_to_pod = pod_level(pod).cloned();
+            kubelet.events.pod(pod, None, EventType::Normal, "ResizeCompleted", "Pod resize completed");
+            worker_state.resize_in_progress = None;
+            worker_state.applied_pod_resources = pod_level(pod).cloned();
         }
         Err(message) => {
-            shared.events.pod(
+            kubelet.events.pod(
                 pod,
                 None,
-                Kind::Warning,
+                EventType::Warning,
                 "ResizeError",
                 format!("Pod resize error: {message}"),
             );
-            memory.resize_in_progress.get_or_insert_default().trouble =
-                Some(trouble("Error", message, shared.config.clock.now(), RETRY_S));
+            worker_state.resize_in_progress.get_or_insert_default().failure =
+                Some(retry_after("Error", message, kubelet.config.clock.now(), RETRY_DELAY_S));
         }
     }
 }
 
-/// At no moment may a container's limit be above its pod's. Each step may be repeated.
-async fn actuate(worker: &Worker, pod: &Pod, seen: &Observed) -> Result<(), String> {
-    let (shared, cgroups) = (&worker.shared, &worker.shared.cgroups);
-    cgroups.widen(pod).map_err(|error| error.to_string())?;
-    // A limit below what is in use would call the OOM killer.
-    let has_room = |whose: &str, id: &str, limit: i64| match cgroups.memory_in_use(pod, id) {
+/// Applies the resize so that no container's limit ever exceeds its pod's. Every step is idempotent.
+async fn actuate(worker: &PodWorker, pod: &Pod, observed: &ObservedPod) -> Result<(), String> {
+    let (kubelet, cgroups) = (&worker.kubelet, &worker.kubelet.cgroups);
+    cgroups.raise_limits(pod).map_err(|error| error.to_string())?;
+    // A limit below the current usage would trigger the OOM killer.
+    let check_memory_limit = |subject: &str, id: &str, limit: i64| match cgroups.memory_in_use(pod, id) {
         Some(used) if (1..used).contains(&limit) => Err(format!(
-            "cannot decrease memory limits: attempting to set {whose} memory limit ({limit}) below current usage"
+            "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below current usage"
         )),
         _ => Ok(()),
     };
-    has_room("pod", "", amounts::pod_limits(pod).get("memory").map_or(0, |limit| limit.value()))?;
+    check_memory_limit("pod", "", amounts::pod_limits(pod).get("memory").map_or(0, |limit| limit.value()))?;
     let containers: Vec<_> = pod.containers().collect();
     for (_, container) in containers {
-        let Some(one) = seen.latest(&container.name).filter(|one| one.is_running()) else { continue };
-        let mut wanted = qos::container_resources(pod, container, shared.host(pod));
-        if shared.hardware.has_own_cpus(pod.uid(), &container.name) {
-            wanted.cpu_quota = hardware::NO_QUOTA;
+        let Some(one) = observed.latest(&container.name).filter(|one| one.is_running()) else { continue };
+        let mut desired = qos::container_resources(pod, container, kubelet.host_resources(pod));
+        if kubelet.hardware.has_exclusive_cpus(pod.uid(), &container.name) {
+            desired.cpu_quota = hardware::NO_QUOTA;
         }
-        has_room(&format!("container \"{}\"", one.name), &one.id, wanted.memory_limit_in_bytes)?;
-        shared.cri.update_container_resources(&one.id, wanted).await.map_err(|error| error.message)?;
-        worker.memory.lock().given.insert(one.id.clone(), container.resources.clone().unwrap_or_default());
+        check_memory_limit(&format!("container \"{}\"", one.name), &one.id, desired.memory_limit_in_bytes)?;
+        kubelet.cri.update_container_resources(&one.id, desired).await.map_err(|error| error.message)?;
+        worker
+            .state
+            .lock()
+            .applied_resources
+            .insert(one.id.clone(), container.resources.clone().unwrap_or_default());
     }
     cgroups
-        .hold(pod)
-        .and_then(|()| hardware::hold_pod(shared, pod))
-        .and_then(|()| shared.weigh_classes())
+        .apply_limits(pod)
+        .and_then(|()| hardware::apply_pod_limits(kubelet, pod))
+        .and_then(|()| kubelet.update_qos_weights())
         .map_err(|error| error.to_string())
 }

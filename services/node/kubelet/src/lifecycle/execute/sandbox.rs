@@ -1,31 +1,31 @@
-//! Makes and stops a pod's sandbox.
+//! Creates and stops a pod's sandbox.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
 use node_runtime::cri::{PodSandboxConfig, UserNamespace};
 
-use super::{RETRY_S, logged, trouble};
-use crate::events::Kind;
+use super::{RETRY_DELAY_S, log_on_error, retry_after};
+use crate::context::KubeletContext;
+use crate::events::EventType;
 use crate::images;
-use crate::lifecycle::observed::Observed;
-use crate::lifecycle::worker::Worker;
+use crate::lifecycle::observed::ObservedPod;
+use crate::lifecycle::worker::PodWorker;
 use crate::pod::PodExt;
-use crate::shared::Shared;
-use crate::translate::container::chain;
+use crate::translate::container::error_chain;
 use crate::translate::{bandwidth, sandbox, user_namespaces};
 
-pub async fn create(worker: &mut Worker, pod: &Pod, seen: &Observed, attempt: u32) -> bool {
-    if !stop_all(worker, pod, seen).await {
+pub async fn create(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod, attempt: u32) -> bool {
+    if !stop_all(worker, pod, observed).await {
         return false;
     }
-    let shared = &worker.shared;
+    let kubelet = &worker.kubelet;
     if attempt > 0 {
         let message = "Pod sandbox changed, it will be killed and re-created.";
-        shared.events.pod(pod, None, Kind::Normal, "SandboxChanged", message);
+        kubelet.events.pod(pod, None, EventType::Normal, "SandboxChanged", message);
     }
-    let outcome = match Box::pin(shared.hardware.drivers.prepare(pod)).await {
-        Ok(()) => run(shared, pod, attempt)
+    let outcome = match Box::pin(kubelet.hardware.drivers.prepare(pod)).await {
+        Ok(()) => run(kubelet, pod, attempt)
             .await
             .map_err(|cause| ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {cause}"))),
         Err(cause) => {
@@ -33,25 +33,26 @@ pub async fn create(worker: &mut Worker, pod: &Pod, seen: &Observed, attempt: u3
         }
     };
     let failure = outcome.err().map(|(reason, message)| {
-        shared.events.pod(pod, None, Kind::Warning, reason, &message);
-        trouble(reason, message, shared.config.clock.now(), RETRY_S)
+        kubelet.events.pod(pod, None, EventType::Warning, reason, &message);
+        retry_after(reason, message, kubelet.config.clock.now(), RETRY_DELAY_S)
     });
-    worker.memory.lock().sandbox_trouble = failure;
+    worker.state.lock().sandbox_failure = failure;
     true
 }
 
-pub async fn stop(worker: &mut Worker, pod: &Pod, id: &str) -> bool {
-    let stopped = logged(pod, "failed to stop sandbox", worker.shared.cri.stop_pod_sandbox(id).await);
+pub async fn stop(worker: &mut PodWorker, pod: &Pod, id: &str) -> bool {
+    let stopped = log_on_error(pod, "failed to stop sandbox", worker.kubelet.cri.stop_pod_sandbox(id).await);
     if stopped {
-        worker.memory.lock().stopped_sandboxes.insert(id.to_owned());
+        worker.state.lock().stopped_sandboxes.insert(id.to_owned());
     }
     stopped
 }
 
-/// A sandbox that died by itself looks like one that was stopped, but still holds its address and its host ports.
-pub async fn stop_all(worker: &mut Worker, pod: &Pod, seen: &Observed) -> bool {
-    for sandbox in &seen.sandboxes {
-        let is_stopped = worker.memory.lock().stopped_sandboxes.contains(&sandbox.id);
+/// Stops all sandboxes of the pod. A sandbox that crashed looks like a stopped one, but still holds its
+/// address and host ports.
+pub async fn stop_all(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod) -> bool {
+    for sandbox in &observed.sandboxes {
+        let is_stopped = worker.state.lock().stopped_sandboxes.contains(&sandbox.id);
         if !is_stopped && !stop(worker, pod, &sandbox.id).await {
             return false;
         }
@@ -59,51 +60,63 @@ pub async fn stop_all(worker: &mut Worker, pod: &Pod, seen: &Observed) -> bool {
     true
 }
 
-/// What the runtime is told of the sandbox, when it is made and again with each container.
-pub fn config(shared: &Shared, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig, String> {
-    let mut config =
-        sandbox::config(pod, attempt, &shared.cgroups.pod_path(pod), users(shared, pod)?, &shared.around);
-    config.labels.extend(images::volume::of(shared, pod).iter().map(|volume| volume.view.label()));
+/// Returns the sandbox configuration, which the runtime needs to create the sandbox and each of its
+/// containers.
+pub fn config(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig, String> {
+    let mut config = sandbox::config(
+        pod,
+        attempt,
+        &kubelet.cgroups.pod_path(pod),
+        user_namespace(kubelet, pod)?,
+        &kubelet.sandbox_settings,
+    );
+    config
+        .labels
+        .extend(images::volume::image_volumes(kubelet, pod).iter().map(|volume| volume.view.label()));
     Ok(config)
 }
 
-/// The pod's user namespace, if it asks for one.
-pub fn users(shared: &Shared, pod: &Pod) -> Result<Option<UserNamespace>, String> {
-    has_own_users(pod).then(|| user_namespaces::of(&shared.volumes.pod_folder(pod.uid()))).transpose()
+/// Returns the pod's user namespace, if it requests one.
+pub fn user_namespace(kubelet: &KubeletContext, pod: &Pod) -> Result<Option<UserNamespace>, String> {
+    uses_user_namespace(pod)
+        .then(|| user_namespaces::get_or_allocate(&kubelet.volumes.pod_dir(pod.uid())))
+        .transpose()
 }
 
-fn has_own_users(pod: &Pod) -> bool {
+fn uses_user_namespace(pod: &Pod) -> bool {
     pod.spec().is_some_and(|spec| spec.host_users == Some(false))
 }
 
-async fn run(shared: &Shared, pod: &Pod, attempt: u32) -> Result<(), String> {
-    let handler = handler(shared, pod).await?;
-    // An old runtime would pass over the request, and the pod's root would be the machine's.
-    if has_own_users(pod) && !shared.runtime.user_namespaces.contains(&handler) {
+async fn run(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Result<(), String> {
+    let handler = runtime_handler(kubelet, pod).await?;
+    // An old runtime would ignore the request, and root in the pod would be root on the host.
+    if uses_user_namespace(pod) && !kubelet.runtime.user_namespaces.contains(&handler) {
         return Err(format!(
             "RuntimeClass handler \"{handler}\" does not support user namespaces, which need containerd 2"
         ));
     }
-    let _turn = shared.sandbox_starts.acquire().await;
-    let made =
-        shared.cgroups.make(pod, shared.config.pods.pod_pids_limit).and_then(|()| shared.weigh_classes());
+    let _permit = kubelet.sandbox_starts.acquire().await;
+    let made = kubelet
+        .cgroups
+        .create(pod, kubelet.config.pods.pod_pids_limit)
+        .and_then(|()| kubelet.update_qos_weights());
     made.map_err(|error| format!("failed to create the pod's cgroup: {error}"))?;
-    let logs = sandbox::log_folder(&shared.around.logs, pod);
+    let logs = sandbox::log_dir(&kubelet.sandbox_settings.logs, pod);
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
-    let mut config = config(shared, pod, attempt)?;
+    let mut config = config(kubelet, pod, attempt)?;
     if !pod.is_host_network() {
-        bandwidth::normalise(&mut config.annotations)?;
+        bandwidth::normalize(&mut config.annotations)?;
     }
-    shared.cri.run_pod_sandbox(config, &handler).await.map(drop).map_err(|error| error.message)
+    kubelet.cri.run_pod_sandbox(config, &handler).await.map(drop).map_err(|error| error.message)
 }
 
-/// Of the pod's RuntimeClass; empty for the default.
-async fn handler(shared: &Shared, pod: &Pod) -> Result<String, String> {
+/// Returns the handler of the pod's RuntimeClass, or an empty string for the default.
+async fn runtime_handler(kubelet: &KubeletContext, pod: &Pod) -> Result<String, String> {
     let name = pod.spec().and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(String::new()) };
-    let class = Api::<RuntimeClass>::all(shared.config.client.clone())
+    let class = Api::<RuntimeClass>::all(kubelet.config.client.clone())
         .get_opt(name)
         .await
-        .map_err(|error| chain(&error))?;
+        .map_err(|error| error_chain(&error))?;
     class.map(|class| class.handler).ok_or_else(|| format!("runtimeclass.node.k8s.io \"{name}\" not found"))
 }

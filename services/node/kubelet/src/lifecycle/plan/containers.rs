@@ -1,114 +1,123 @@
-//! The containers of a pod whose sandbox stands: which to start, in what order, and which to replace.
+//! Plans the containers of a pod that has a ready sandbox: which to start, in which order, and which to
+//! restart.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 
-use super::{Action, Planner, is_started};
-use crate::lifecycle::memory::{Hook, ImageState, Trouble};
-use crate::lifecycle::observed::{Sandbox, Seen, State};
+use super::{PodPlanner, PodSyncAction, is_started};
+use crate::lifecycle::observed::{ObservedContainer, ObservedSandbox, ObservedState};
 use crate::lifecycle::restart;
-use crate::pod::{PodExt, Role, container_statuses, mark};
+use crate::lifecycle::worker_state::{HookState, ImageState, RetryableFailure};
+use crate::pod::{ContainerRole, PodExt, container_statuses, spec_hash};
 use crate::resources::resize::needs_restart;
 
-/// How long a failure has its moment in the status before the back-off, or the next try, takes its place.
-const ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(2);
+/// Time for which an error is shown in the status before the backoff or the next attempt replaces it.
+const ERROR_DISPLAY_TIME: SignedDuration = SignedDuration::from_secs(2);
 
-impl Planner<'_> {
-    pub(super) fn containers(&mut self, sandbox: &Sandbox) {
-        let Planner { pod, seen, memory, .. } = *self;
-        let run = restart::current_run(pod, seen);
-        if seen.running().any(|one| one.run < run) {
-            for one in seen.running() {
+impl PodPlanner<'_> {
+    pub(super) fn containers(&mut self, sandbox: &ObservedSandbox) {
+        let PodPlanner { pod, observed, worker_state, .. } = *self;
+        let run = restart::current_run(pod, observed);
+        if observed.running().any(|one| one.run < run) {
+            for one in observed.running() {
                 self.stop(one, 0, "Restarting all containers".to_owned(), false);
             }
             return;
         }
         self.resize();
-        let here = |name: &str| seen.latest(name).filter(|one| one.sandbox == sandbox.id && one.run == run);
-        let initialised =
-            pod.containers().any(|(role, main)| role == Role::Main && here(&main.name).is_some());
-        // Those further down the list wait for an init container, a sidecar's start or a postStart hook.
-        let mut held = false;
-        for (role, container) in &pod.roles() {
+        let here =
+            |name: &str| observed.latest(name).filter(|one| one.sandbox == sandbox.id && one.run == run);
+        let initialized =
+            pod.containers().any(|(role, main)| role == ContainerRole::Main && here(&main.name).is_some());
+        // Later containers are blocked by an init container, a starting sidecar or a postStart hook.
+        let mut blocked = false;
+        for (role, container) in &pod.all_containers() {
             let latest = here(&container.name);
             let running = latest.filter(|one| one.is_running());
-            let is_through =
-                || latest.is_some() && restart::final_code(pod, *role, container, seen, memory) == Some(0);
+            let has_succeeded = || {
+                latest.is_some()
+                    && restart::final_code(pod, *role, container, observed, worker_state) == Some(0)
+            };
             match (role, running) {
-                // Never held: a pod that is stuck is what one wants to debug.
-                (Role::Ephemeral, None) => self.start(*role, container, sandbox),
-                (Role::Ephemeral, Some(_)) => {}
-                (Role::Init, _) if initialised || is_through() => {}
+                // Ephemeral containers are never blocked, because they are used to debug stuck pods.
+                (ContainerRole::Ephemeral, None) => self.start(*role, container, sandbox),
+                (ContainerRole::Ephemeral, Some(_)) => {}
+                (ContainerRole::Init, _) if initialized || has_succeeded() => {}
                 (_, Some(one)) => {
                     self.keep_or_replace(container, one);
-                    held |= *role == Role::Init
-                        || memory.hooks.get(&one.id) == Some(&Hook::Running)
-                        || (*role == Role::Sidecar && !initialised && !is_started(container, one, memory));
+                    blocked |= *role == ContainerRole::Init
+                        || worker_state.hooks.get(&one.id) == Some(&HookState::Running)
+                        || (*role == ContainerRole::Sidecar
+                            && !initialized
+                            && !is_started(container, one, worker_state));
                 }
-                (_, None) if held => {}
+                (_, None) if blocked => {}
                 (_, None) => {
                     let before = self.plan.actions.len();
                     self.start(*role, container, sandbox);
                     let has_hook =
                         container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some());
-                    held = (*role != Role::Main && !initialised)
+                    blocked = (*role != ContainerRole::Main && !initialized)
                         || (has_hook && self.plan.actions.len() > before);
                 }
             }
         }
     }
 
-    /// After those containers have ended that take a resize only by a restart, and before they start again.
+    /// Plans a resize after the containers that need a restart for it have exited, and before they start
+    /// again.
     fn resize(&mut self) {
-        let Some(resize) = &self.memory.resize_in_progress else { return };
-        if let Some(trouble) = resize.trouble.as_ref().filter(|trouble| self.now < trouble.until) {
-            self.plan.again(trouble.until);
+        let Some(resize) = &self.worker_state.resize_in_progress else { return };
+        if let Some(failure) = resize.failure.as_ref().filter(|failure| self.now < failure.until) {
+            self.plan.resync_by(failure.until);
         } else if !self.pod.containers().any(|(_, container)| self.restarts_to_resize(container)) {
-            self.plan.actions.push(Action::Resize);
+            self.plan.actions.push(PodSyncAction::Resize);
         }
     }
 
     fn restarts_to_resize(&self, container: &Container) -> bool {
-        let running = self.seen.latest(&container.name).filter(|one| one.is_running());
+        let running = self.observed.latest(&container.name).filter(|one| one.is_running());
         running
-            .and_then(|one| self.memory.given.get(&one.id))
-            .is_some_and(|given| needs_restart(container, given))
+            .and_then(|one| self.worker_state.applied_resources.get(&one.id))
+            .is_some_and(|applied| needs_restart(container, applied))
     }
 
-    fn keep_or_replace(&mut self, container: &Container, one: &Seen) {
+    fn keep_or_replace(&mut self, container: &Container, one: &ObservedContainer) {
         let pod = self.pod;
-        let probed = self.memory.probes.get(&one.id).copied().unwrap_or_default();
+        let probed = self.worker_state.probes.get(&one.id).copied().unwrap_or_default();
         let grace_of = |probe: &Option<Probe>| probe.as_ref()?.termination_grace_period_seconds;
-        // Unhealthy is a failure, even if the container answers its stop signal with a 0.
+        // A failed probe counts as a failure, even if the container exits with 0 on the stop signal.
         let on_failure = restart::policy(pod, container) != "Never";
-        let (why, grace_s, replace) = if let Some(Hook::Failed(_)) = self.memory.hooks.get(&one.id) {
-            return self.stop(one, pod.grace_s(), "FailedPostStartHook".to_owned(), false);
-        } else if one.mark != mark(container) {
-            ("definition changed", None, true)
-        } else if probed.startup == Some(false) {
-            ("failed startup probe", grace_of(&container.startup_probe), on_failure)
-        } else if probed.liveness == Some(false) {
-            ("failed liveness probe", grace_of(&container.liveness_probe), on_failure)
-        } else if self.restarts_to_resize(container) {
-            ("resize requires restart", None, true)
-        } else {
-            return;
-        };
-        let why = format!("Container {} {why}{}", one.name, if replace { ", will be restarted" } else { "" });
-        self.stop(one, grace_s.unwrap_or(pod.grace_s()), why, replace);
+        let (reason, grace_s, replace) =
+            if let Some(HookState::Failed(_)) = self.worker_state.hooks.get(&one.id) {
+                return self.stop(one, pod.grace_s(), "FailedPostStartHook".to_owned(), false);
+            } else if one.spec_hash != spec_hash(container) {
+                ("definition changed", None, true)
+            } else if probed.startup == Some(false) {
+                ("failed startup probe", grace_of(&container.startup_probe), on_failure)
+            } else if probed.liveness == Some(false) {
+                ("failed liveness probe", grace_of(&container.liveness_probe), on_failure)
+            } else if self.restarts_to_resize(container) {
+                ("resize requires restart", None, true)
+            } else {
+                return;
+            };
+        let reason =
+            format!("Container {} {reason}{}", one.name, if replace { ", will be restarted" } else { "" });
+        self.stop(one, grace_s.unwrap_or(pod.grace_s()), reason, replace);
     }
 
-    fn start(&mut self, role: Role, container: &Container, sandbox: &Sandbox) {
-        let Planner { pod, seen, memory, .. } = *self;
+    fn start(&mut self, role: ContainerRole, container: &Container, sandbox: &ObservedSandbox) {
+        let PodPlanner { pod, observed, worker_state, .. } = *self;
         let name = &container.name;
-        let latest = seen.latest(name);
+        let latest = observed.latest(name);
         match latest.map(|one| (one, &one.state)) {
-            Some((one, State::Unknown)) => {
-                // It may have run. Told to stop, the runtime makes up its mind that it has ended, and that end
-                // decides on a restart and explains it in `lastState`.
+            Some((one, ObservedState::Unknown)) => {
+                // It may have run. A stop makes the runtime mark it as exited. That exit then determines the
+                // restart and appears in `lastState`.
                 return self.stop(one, 0, format!("Container {name} is in an unknown state"), false);
             }
-            Some((one, State::Running { .. })) => {
+            Some((one, ObservedState::Running { .. })) => {
                 return self.stop(
                     one,
                     pod.grace_s(),
@@ -116,66 +125,74 @@ impl Planner<'_> {
                     false,
                 );
             }
-            Some((one, State::Created)) => {
-                self.plan.actions.push(Action::RemoveContainer { id: one.id.clone() });
+            Some((one, ObservedState::Created)) => {
+                self.plan.actions.push(PodSyncAction::RemoveContainer { id: one.id.clone() });
             }
-            Some((_, State::Exited(_))) | None => {}
+            Some((_, ObservedState::Exited(_))) | None => {}
         }
-        // An init container that is asked for again is wanted for a new sandbox, whatever its end was.
-        if role != Role::Init && restart::final_code(pod, role, container, seen, memory).is_some() {
+        // An init container only gets here again for a new sandbox, so it reruns regardless of its exit code.
+        if role != ContainerRole::Init
+            && restart::final_code(pod, role, container, observed, worker_state).is_some()
+        {
             return;
         }
         if let Some((reason, message, until)) =
-            self.obstacle(container, latest.filter(|one| one.sandbox == sandbox.id))
+            self.waiting_reason(container, latest.filter(|one| one.sandbox == sandbox.id))
         {
             self.plan.waiting.insert(name.clone(), (reason, message));
-            return self.plan.again(until);
+            return self.plan.resync_by(until);
         }
-        if memory.images.get(name) == Some(&ImageState::Pulling) {
+        if worker_state.images.get(name) == Some(&ImageState::Pulling) {
             return;
         }
         let attempt = match latest {
-            // It never ran: the number is still free.
-            Some(one) if one.state == State::Created => one.attempt,
+            // It never ran, so its attempt number is reused.
+            Some(one) if one.state == ObservedState::Created => one.attempt,
             Some(one) => one.attempt + 1,
-            None => attempts_told(pod, name),
+            None => attempts_from_status(pod, name),
         };
-        let after = latest.and_then(Seen::exit).map(|exit| exit.finished);
-        self.plan.actions.push(Action::Start { name: name.clone(), attempt, after });
+        let after = latest.and_then(ObservedContainer::exit).map(|exit| exit.finished);
+        self.plan.actions.push(PodSyncAction::Start { name: name.clone(), attempt, after });
     }
 
-    /// Why the container must wait: reason, message, and until when that is so.
-    fn obstacle(&self, container: &Container, latest: Option<&Seen>) -> Option<(String, String, Timestamp)> {
-        let Planner { pod, memory, now, .. } = *self;
+    /// Returns the reason and message for which the container must wait, and until when.
+    fn waiting_reason(
+        &self,
+        container: &Container,
+        latest: Option<&ObservedContainer>,
+    ) -> Option<(String, String, Timestamp)> {
+        let PodPlanner { pod, worker_state, now, .. } = *self;
         let name = &container.name;
         if let Some((one, exit)) = latest.and_then(|one| Some((one, one.exit()?))) {
-            let backoff = memory.restarts.get(name).copied().unwrap_or_default();
+            let backoff = worker_state.restarts.get(name).copied().unwrap_or_default();
             if let Some(until) = backoff.wait_until(exit.finished, now) {
-                let whose = format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid());
-                let pause = human(backoff.pause());
-                let mut message = format!("back-off {pause} restarting failed container={name} pod={whose}");
-                // Neither the container's log nor its exit code tells of the hook.
-                if let Some(Hook::Failed(why)) = memory.hooks.get(&one.id) {
-                    message += &format!(": PostStartHookError: {why}");
+                let pod_id = format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid());
+                let pause = format_go_duration(backoff.delay());
+                let mut message = format!("back-off {pause} restarting failed container={name} pod={pod_id}");
+                // Neither the container's log nor its exit code shows that the hook failed.
+                if let Some(HookState::Failed(hook_error)) = worker_state.hooks.get(&one.id) {
+                    message += &format!(": PostStartHookError: {hook_error}");
                 }
                 return Some(("CrashLoopBackOff".to_owned(), message, until));
             }
-            let shown = exit.finished..exit.finished + ERROR_SHOWN;
-            if let Some(Hook::Failed(message)) = memory.hooks.get(&one.id).filter(|_| shown.contains(&now)) {
+            let shown = exit.finished..exit.finished + ERROR_DISPLAY_TIME;
+            if let Some(HookState::Failed(message)) =
+                worker_state.hooks.get(&one.id).filter(|_| shown.contains(&now))
+            {
                 return Some(("PostStartHookError".to_owned(), message.clone(), shown.end));
             }
         }
-        let of_image = match memory.images.get(name) {
-            Some(ImageState::Failed { trouble, .. }) => Some(trouble),
+        let image_failure = match worker_state.images.get(name) {
+            Some(ImageState::Failed { failure, .. }) => Some(failure),
             Some(ImageState::Pulling | ImageState::Pulled { .. }) | None => None,
         };
-        let Trouble { reason, message, at, until } = of_image
+        let RetryableFailure { reason, message, at, until } = image_failure
             .into_iter()
-            .chain(memory.failed_starts.get(name))
-            .find(|trouble| now < trouble.until)?
+            .chain(worker_state.failed_starts.get(name))
+            .find(|failure| now < failure.until)?
             .clone();
         Some(match reason.as_str() {
-            "ErrImagePull" if now < at + ERROR_SHOWN => (reason, message, at + ERROR_SHOWN),
+            "ErrImagePull" if now < at + ERROR_DISPLAY_TIME => (reason, message, at + ERROR_DISPLAY_TIME),
             "ErrImagePull" => {
                 let image = container.image.as_deref().unwrap_or_default();
                 (
@@ -189,15 +206,17 @@ impl Planner<'_> {
     }
 }
 
-/// Starts that the API server knows of and the runtime doesn't: a node that was swept empty counts on.
-fn attempts_told(pod: &Pod, name: &str) -> u32 {
-    let told = pod.status.iter().flat_map(container_statuses).find(|one| one.name == name);
-    told.filter(|one| one.container_id.is_some() || one.restart_count > 0)
+/// Returns the number of starts recorded in the pod's status, so that the count continues after the runtime
+/// has lost its containers.
+fn attempts_from_status(pod: &Pod, name: &str) -> u32 {
+    let reported = pod.status.iter().flat_map(container_statuses).find(|one| one.name == name);
+    reported
+        .filter(|one| one.container_id.is_some() || one.restart_count > 0)
         .map_or(0, |one| u32::try_from(one.restart_count).unwrap_or(0) + 1)
 }
 
-/// `10s`, `1m20s`, `5m0s`: as Go prints durations.
-fn human(duration: SignedDuration) -> String {
+/// Formats a duration as Go does: `10s`, `1m20s`, `5m0s`.
+fn format_go_duration(duration: SignedDuration) -> String {
     let s = duration.as_secs();
     if s < 60 { format!("{s}s") } else { format!("{}m{}s", s / 60, s % 60) }
 }

@@ -1,6 +1,6 @@
-//! Probes and hooks: questions that a node asks a container.
+//! Executes probes and lifecycle hooks.
 //!
-//! Here are the ways to ask once; [`schedule`] keeps asking as a probe says.
+//! This module runs a handler once. [`schedule`] runs probes periodically.
 
 pub mod schedule;
 
@@ -15,23 +15,23 @@ use k8s_openapi::api::core::v1::{
     Container, ExecAction, GRPCAction, HTTPGetAction, Pod, Probe, TCPSocketAction,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use node_runtime::Cri;
+use node_runtime::CriClient;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::observed::Observed;
-use crate::shared::Shared;
+use super::observed::ObservedPod;
+use crate::context::KubeletContext;
 use crate::translate::env::expand;
 
-/// How much of an answer is read; upstream's limit for probes.
-const BODY_BYTES: usize = 10 << 10;
+/// Maximum size of the output or response body that is read. Matches upstream's limit for probes.
+const MAX_BODY_BYTES: usize = 10 << 10;
 
-/// Redirects within the same host that are followed.
-const REDIRECTS: usize = 10;
+/// Maximum number of redirects to follow. Only redirects to the same host are followed.
+const MAX_REDIRECTS: usize = 10;
 
-/// One of the ways to ask.
+/// The action of a probe or lifecycle hook.
 #[derive(Debug, Clone)]
-pub enum Question {
+pub enum ProbeHandler {
     Exec(ExecAction),
     Http(HTTPGetAction),
     Tcp(TCPSocketAction),
@@ -39,144 +39,171 @@ pub enum Question {
     Sleep(Duration),
 }
 
-impl Question {
-    /// A command may name those variables of `container` whose values are in the spec.
-    fn of_probe(probe: &Probe, container: &Container) -> Option<Question> {
+impl ProbeHandler {
+    /// Returns the probe's handler. An exec command may refer to variables of `container` that have literal
+    /// values in the spec.
+    fn from_probe(probe: &Probe, container: &Container) -> Option<ProbeHandler> {
         if let Some(exec) = &probe.exec {
             let value_of =
                 |name: &str| container.env.iter().flatten().rfind(|one| one.name == name)?.value.clone();
             let command = exec.command.iter().flatten().map(|word| expand(word, &value_of)).collect();
-            Some(Question::Exec(ExecAction { command: Some(command) }))
+            Some(ProbeHandler::Exec(ExecAction { command: Some(command) }))
         } else if let Some(http) = &probe.http_get {
-            Some(Question::Http(http.clone()))
+            Some(ProbeHandler::Http(http.clone()))
         } else if let Some(tcp) = &probe.tcp_socket {
-            Some(Question::Tcp(tcp.clone()))
+            Some(ProbeHandler::Tcp(tcp.clone()))
         } else {
-            probe.grpc.clone().map(Question::Grpc)
+            probe.grpc.clone().map(ProbeHandler::Grpc)
         }
     }
 
-    pub fn of_hook(hook: &k8s_openapi::api::core::v1::LifecycleHandler) -> Option<Question> {
+    pub fn from_hook(hook: &k8s_openapi::api::core::v1::LifecycleHandler) -> Option<ProbeHandler> {
         if let Some(exec) = &hook.exec {
-            Some(Question::Exec(exec.clone()))
+            Some(ProbeHandler::Exec(exec.clone()))
         } else if let Some(http) = &hook.http_get {
-            Some(Question::Http(http.clone()))
+            Some(ProbeHandler::Http(http.clone()))
         } else if let Some(sleep) = &hook.sleep {
-            Some(Question::Sleep(Duration::from_secs(sleep.seconds.max(0).unsigned_abs())))
+            Some(ProbeHandler::Sleep(Duration::from_secs(sleep.seconds.max(0).unsigned_abs())))
         } else {
-            hook.tcp_socket.clone().map(Question::Tcp)
+            hook.tcp_socket.clone().map(ProbeHandler::Tcp)
         }
     }
 }
 
-/// Whom to ask.
+/// The container that a probe or hook runs against.
 #[derive(Debug, Clone)]
-pub struct Whom {
-    pub cri: Cri,
+pub struct ProbeTarget {
+    pub cri: CriClient,
     pub container_id: String,
     pub container: Container,
-    /// The pod's address, for questions that name no host.
+    /// The pod's address, used if the handler names no host.
     pub ip: String,
 }
 
-impl Whom {
-    /// The container `id` of a pod.
-    pub fn new(shared: &Shared, pod: &Pod, seen: &Observed, container: &Container, id: &str) -> Whom {
-        let ip = shared.pod_ips(pod, seen).into_iter().next().unwrap_or_default();
-        Whom { cri: shared.cri.clone(), container_id: id.to_owned(), container: container.clone(), ip }
+impl ProbeTarget {
+    /// Creates the target for the pod's container `id`.
+    pub fn new(
+        kubelet: &KubeletContext,
+        pod: &Pod,
+        observed: &ObservedPod,
+        container: &Container,
+        id: &str,
+    ) -> ProbeTarget {
+        let ip = kubelet.pod_ips(pod, observed).into_iter().next().unwrap_or_default();
+        ProbeTarget {
+            cri: kubelet.cri.clone(),
+            container_id: id.to_owned(),
+            container: container.clone(),
+            ip,
+        }
     }
 }
 
-/// Why there was no yes, in upstream's words where they are known to be read.
-enum Refusal {
-    No(String),
-    /// The runtime is away or could not run the command, which says nothing of the container's health.
-    NotAsked(String),
+/// The reason a probe did not succeed. Uses upstream's wording where clients are known to depend on it.
+enum ProbeError {
+    Failed(String),
+    /// The runtime is unreachable or could not run the command, so the container's health is unknown.
+    Unknown(String),
 }
 
-/// Runs a hook. One by HTTP is delivered once there is an answer, whatever its status.
-pub async fn run_hook(whom: &Whom, question: &Question, timeout: Duration) -> Result<(), String> {
-    match question {
-        Question::Http(http) => within(timeout, ask_http(whom, http, "kube-lifecycle/1.36")).await.map(drop),
-        other => ask(whom, other, timeout).await.map_err(|(Refusal::No(why) | Refusal::NotAsked(why))| why),
+/// Runs a lifecycle hook. An HTTP hook succeeds on any response, regardless of its status.
+pub async fn run_hook(target: &ProbeTarget, handler: &ProbeHandler, timeout: Duration) -> Result<(), String> {
+    match handler {
+        ProbeHandler::Http(http) => {
+            with_timeout(timeout, run_http(target, http, "kube-lifecycle/1.36")).await.map(drop)
+        }
+        other => run_handler(target, other, timeout)
+            .await
+            .map_err(|(ProbeError::Failed(reason) | ProbeError::Unknown(reason))| reason),
     }
 }
 
-async fn ask(whom: &Whom, question: &Question, timeout: Duration) -> Result<(), Refusal> {
-    let answer = match question {
-        Question::Exec(exec) => return ask_exec(whom, exec, timeout).await,
-        Question::Http(http) => match within(timeout, ask_http(whom, http, "kube-probe/1.36")).await {
-            Ok(200..=399) => Ok(()),
-            Ok(code) => Err(format!("HTTP probe failed with statuscode: {code}")),
-            Err(why) => Err(why),
-        },
-        Question::Tcp(tcp) => within(timeout, ask_tcp(whom, tcp)).await,
-        Question::Grpc(grpc) => within(timeout, ask_grpc(whom, grpc, timeout)).await,
-        Question::Sleep(pause) => {
+async fn run_handler(
+    target: &ProbeTarget,
+    handler: &ProbeHandler,
+    timeout: Duration,
+) -> Result<(), ProbeError> {
+    let response = match handler {
+        ProbeHandler::Exec(exec) => return run_exec(target, exec, timeout).await,
+        ProbeHandler::Http(http) => {
+            match with_timeout(timeout, run_http(target, http, "kube-probe/1.36")).await {
+                Ok(200..=399) => Ok(()),
+                Ok(code) => Err(format!("HTTP probe failed with statuscode: {code}")),
+                Err(reason) => Err(reason),
+            }
+        }
+        ProbeHandler::Tcp(tcp) => with_timeout(timeout, run_tcp(target, tcp)).await,
+        ProbeHandler::Grpc(grpc) => with_timeout(timeout, run_grpc(target, grpc, timeout)).await,
+        ProbeHandler::Sleep(pause) => {
             tokio::time::sleep(*pause).await;
             Ok(())
         }
     };
-    answer.map_err(Refusal::No)
+    response.map_err(ProbeError::Failed)
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     timeout: Duration,
-    question: impl Future<Output = Result<T, String>>,
+    call: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
-    match tokio::time::timeout(timeout, question).await {
-        Ok(answer) => answer,
+    match tokio::time::timeout(timeout, call).await {
+        Ok(response) => response,
         Err(_) => Err(format!("context deadline exceeded: no response within {} s", timeout.as_secs())),
     }
 }
 
-async fn ask_exec(whom: &Whom, exec: &ExecAction, timeout: Duration) -> Result<(), Refusal> {
+async fn run_exec(target: &ProbeTarget, exec: &ExecAction, timeout: Duration) -> Result<(), ProbeError> {
     let command = exec.command.clone().unwrap_or_default();
-    match whom.cri.exec_sync(&whom.container_id, command.clone(), timeout).await {
-        Ok(answer) if answer.exit_code == 0 => Ok(()),
-        Ok(answer) => {
-            let said = [answer.stdout, answer.stderr].concat();
-            Err(Refusal::No(String::from_utf8_lossy(&said[..said.len().min(BODY_BYTES)]).into_owned()))
+    match target.cri.exec_sync(&target.container_id, command.clone(), timeout).await {
+        Ok(response) if response.exit_code == 0 => Ok(()),
+        Ok(response) => {
+            let output = [response.stdout, response.stderr].concat();
+            Err(ProbeError::Failed(
+                String::from_utf8_lossy(&output[..output.len().min(MAX_BODY_BYTES)]).into_owned(),
+            ))
         }
-        // The runtime's word that the command was late, unlike ours that the runtime is.
+        // The runtime reports that the command timed out. A timeout of the CRI call itself is handled below.
         Err(error) if error.code == tonic::Code::DeadlineExceeded && error.message.contains("timeout") => {
-            Err(Refusal::No(format!(
+            Err(ProbeError::Failed(format!(
                 "command timed out: {:?} timed out after {}s",
                 command.join(" "),
                 timeout.as_secs()
             )))
         }
-        Err(error) => Err(Refusal::NotAsked(error.message)),
+        Err(error) => Err(ProbeError::Unknown(error.message)),
     }
 }
 
-async fn ask_tcp(whom: &Whom, tcp: &TCPSocketAction) -> Result<(), String> {
-    let host = tcp.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&whom.ip);
-    let port = port(&tcp.port, &whom.container)?;
+async fn run_tcp(target: &ProbeTarget, tcp: &TCPSocketAction) -> Result<(), String> {
+    let host = tcp.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.ip);
+    let port = port(&tcp.port, &target.container)?;
     dial(host, port).await.map(drop)
 }
 
-/// The status of the last answer.
-async fn ask_http(whom: &Whom, http: &HTTPGetAction, agent: &'static str) -> Result<u16, String> {
-    let host = http.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&whom.ip);
+/// Sends the request, follows redirects, and returns the status of the last response.
+async fn run_http(target: &ProbeTarget, http: &HTTPGetAction, agent: &'static str) -> Result<u16, String> {
+    let host = http.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.ip);
     let scheme = http.scheme.as_deref().unwrap_or("http").to_lowercase();
     let path = http.path.as_deref().unwrap_or_default().trim_start_matches('/').replace(' ', "%20");
-    let url = format!("{scheme}://{}:{}/{path}", bracketed(host), port(&http.port, &whom.container)?);
+    let url = format!("{scheme}://{}:{}/{path}", bracketed(host), port(&http.port, &target.container)?);
     let mut url: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
     let headers = headers(http, agent).map_err(|error| error.to_string())?;
-    for _ in 0..=REDIRECTS {
+    for _ in 0..=MAX_REDIRECTS {
         let (status, location) =
-            get(host, &url, headers.clone()).await.map_err(|why| format!("Get \"{url}\": {why}"))?;
-        // A redirect elsewhere counts as an answer: the node asks nobody but the pod.
-        match location.filter(|_| status.is_redirection()).and_then(|location| redirected(&url, &location)) {
+            get(host, &url, headers.clone()).await.map_err(|reason| format!("Get \"{url}\": {reason}"))?;
+        // A redirect to another host counts as the final response, because the kubelet only contacts the pod.
+        match location
+            .filter(|_| status.is_redirection())
+            .and_then(|location| same_host_redirect(&url, &location))
+        {
             Some(next) => url = next,
             None => return Ok(status.as_u16()),
         }
     }
-    Err(format!("stopped after {REDIRECTS} redirects"))
+    Err(format!("stopped after {MAX_REDIRECTS} redirects"))
 }
 
-/// Those that the pod names, and defaults for others; an empty value takes a default away.
+/// Returns the headers from the spec, plus defaults. An empty value removes a default header.
 fn headers(http: &HTTPGetAction, agent: &'static str) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     for header in http.http_headers.iter().flatten() {
@@ -190,8 +217,8 @@ fn headers(http: &HTTPGetAction, agent: &'static str) -> Result<HeaderMap, http:
     Ok(headers)
 }
 
-/// Where a redirect leads, if that is on the same host.
-fn redirected(from: &Uri, location: &str) -> Option<Uri> {
+/// Returns the target of a redirect, if it is on the same host.
+fn same_host_redirect(from: &Uri, location: &str) -> Option<Uri> {
     let (scheme, authority) = (from.scheme()?, from.authority()?);
     let next = if location.starts_with("//") {
         format!("{scheme}:{location}")
@@ -209,8 +236,8 @@ fn bracketed(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+trait ProbeStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ProbeStream for T {}
 
 async fn get(
     host: &str,
@@ -219,9 +246,9 @@ async fn get(
 ) -> Result<(http::StatusCode, Option<String>), String> {
     let https = url.scheme_str() == Some("https");
     let tcp = dial(host, url.port_u16().unwrap_or(if https { 443 } else { 80 })).await?;
-    let stream: Box<dyn Stream> =
-        if https { Box::new(untrusting_tls(tcp, host).await?) } else { Box::new(tcp) };
-    let text = |error: &dyn std::error::Error| crate::translate::container::chain(error);
+    let stream: Box<dyn ProbeStream> =
+        if https { Box::new(connect_tls_unverified(tcp, host).await?) } else { Box::new(tcp) };
+    let text = |error: &dyn std::error::Error| crate::translate::container::error_chain(error);
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| text(&error))?;
     let connection = tokio::spawn(connection);
@@ -230,11 +257,12 @@ async fn get(
         .header("host", url.authority().map_or(host, |authority| authority.as_str()));
     let mut request = request.body(Empty::<bytes::Bytes>::new()).map_err(|error| text(&error))?;
     request.headers_mut().extend(headers);
-    let answer = sender.send_request(request).await.map_err(|error| text(&error))?;
-    let status = answer.status();
-    let location = answer.headers().get("location").and_then(|value| value.to_str().ok()).map(str::to_owned);
-    // Read, not judged: a body that never ends is cut, and the status already decided.
-    let _ = Limited::new(answer.into_body(), BODY_BYTES).collect().await;
+    let response = sender.send_request(request).await.map_err(|error| text(&error))?;
+    let status = response.status();
+    let location =
+        response.headers().get("location").and_then(|value| value.to_str().ok()).map(str::to_owned);
+    // The status decides the result. The body is read up to a limit and ignored.
+    let _ = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
     drop(abort);
     Ok((status, location))
 }
@@ -255,7 +283,7 @@ async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
     stream.map_err(|error| format!("dial tcp {host}:{port}: connect: {error}"))
 }
 
-async fn untrusting_tls(
+async fn connect_tls_unverified(
     tcp: TcpStream,
     host: &str,
 ) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
@@ -266,10 +294,11 @@ async fn untrusting_tls(
         .with_no_client_auth();
     let name = rustls::pki_types::ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    connector.connect(name, tcp).await.map_err(|error| crate::translate::container::chain(&error))
+    connector.connect(name, tcp).await.map_err(|error| crate::translate::container::error_chain(&error))
 }
 
-/// Probes ask whether somebody answers, not who: a pod's certificate is signed by nobody we know.
+/// Accepts any certificate. Probes check that a server responds, not its identity, and no known CA signs a
+/// pod's certificate.
 #[derive(Debug)]
 struct AnyCertificate;
 
@@ -305,7 +334,7 @@ impl rustls::client::danger::ServerCertVerifier for AnyCertificate {
     }
 }
 
-/// `grpc.health.v1`, by hand: two messages of one field each.
+/// Handwritten messages of `grpc.health.v1`, which have one field each.
 #[derive(Clone, PartialEq, prost::Message)]
 struct HealthCheckRequest {
     #[prost(string, tag = "1")]
@@ -318,9 +347,9 @@ struct HealthCheckResponse {
 }
 const SERVING: i32 = 1;
 
-async fn ask_grpc(whom: &Whom, grpc: &GRPCAction, timeout: Duration) -> Result<(), String> {
-    let host = bracketed(&whom.ip);
-    let text = |error: &dyn std::error::Error| crate::translate::container::chain(error);
+async fn run_grpc(target: &ProbeTarget, grpc: &GRPCAction, timeout: Duration) -> Result<(), String> {
+    let host = bracketed(&target.ip);
+    let text = |error: &dyn std::error::Error| crate::translate::container::error_chain(error);
     let endpoint = tonic::transport::Endpoint::try_from(format!("http://{host}:{}", grpc.port));
     let channel = endpoint.map_err(|error| text(&error))?.connect_timeout(timeout).connect().await;
     let channel = channel.map_err(|error| format!("timeout: failed to connect service: {}", text(&error)))?;
@@ -329,17 +358,17 @@ async fn ask_grpc(whom: &Whom, grpc: &GRPCAction, timeout: Duration) -> Result<(
     let request = HealthCheckRequest { service: grpc.service.clone().unwrap_or_default() };
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let codec = tonic_prost::ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
-    let answer = client.unary(tonic::Request::new(request), path, codec).await;
-    match answer.map(|answer| answer.into_inner().status) {
+    let response = client.unary(tonic::Request::new(request), path, codec).await;
+    match response.map(|response| response.into_inner().status) {
         Ok(SERVING) => Ok(()),
         Ok(other) => Err(format!("service unhealthy (responded with {other})")),
         Err(status) => Err(format!("error: health rpc failed: {}", status.message())),
     }
 }
 
-/// A port by number or by the name that the container gave it.
-fn port(wanted: &IntOrString, container: &Container) -> Result<u16, String> {
-    let number = match wanted {
+/// Resolves a port number or the name of a container port.
+fn port(reference: &IntOrString, container: &Container) -> Result<u16, String> {
+    let number = match reference {
         IntOrString::Int(number) => Some(*number),
         IntOrString::String(name) => {
             let named = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
@@ -365,7 +394,7 @@ mod tests {
             ("not a url at all", None),
         ] {
             assert_eq!(
-                redirected(&Uri::from_static("http://10.0.0.1:81/a/b"), location),
+                same_host_redirect(&Uri::from_static("http://10.0.0.1:81/a/b"), location),
                 path.map(Uri::from_static),
                 "{location}"
             );

@@ -1,20 +1,20 @@
-//! When probes are asked, and what their answers come to. What follows from a verdict is the plan's business.
+//! Runs probes periodically and applies their thresholds. The plan decides how to act on a result.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, Probe};
 
-use super::{Question, Refusal, Whom, ask};
-use crate::events::Kind;
-use crate::lifecycle::execute::field;
-use crate::lifecycle::observed::{Observed, State};
-use crate::lifecycle::plan::{is_ending, is_started};
-use crate::lifecycle::worker::Worker;
+use super::{ProbeError, ProbeHandler, ProbeTarget, run_handler};
+use crate::events::EventType;
+use crate::lifecycle::execute::container_field_path;
+use crate::lifecycle::observed::{ObservedPod, ObservedState};
+use crate::lifecycle::plan::{is_started, is_terminating};
+use crate::lifecycle::worker::PodWorker;
 use crate::pod::PodExt;
 
-/// The first pause between the extra questions to a container that is coming up; it doubles.
-const EAGER_PAUSE: Duration = Duration::from_millis(100);
+/// Initial interval of the extra probes of a starting container. It doubles after each attempt.
+const INITIAL_FAST_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ProbeKind {
@@ -23,70 +23,82 @@ pub enum ProbeKind {
     Readiness,
 }
 
-/// Starts and ends probers, so that exactly those containers are asked whose answer matters.
-pub fn keep_probing(worker: &mut Worker, pod: &Arc<Pod>, seen: &Observed) {
-    let mut wanted = Vec::new();
-    let memory = worker.memory.lock();
-    let ending = is_ending(pod, seen, &memory);
+/// Starts and stops prober tasks, so that exactly the probes whose results are needed are running.
+pub fn sync_probers(worker: &mut PodWorker, pod: &Arc<Pod>, observed: &ObservedPod) {
+    let mut desired = Vec::new();
+    let worker_state = worker.state.lock();
+    let terminating = is_terminating(pod, observed, &worker_state);
     for (_, container) in pod.containers() {
-        let Some(one) = seen.latest(&container.name) else { continue };
-        let State::Running { started: since } = one.state else { continue };
-        let stays = !ending && !memory.stopping.contains_key(&one.id);
-        let started = is_started(container, one, &memory);
+        let Some(one) = observed.latest(&container.name) else { continue };
+        let ObservedState::Running { started: since } = one.state else { continue };
+        let stays = !terminating && !worker_state.stopping.contains_key(&one.id);
+        let started = is_started(container, one, &worker_state);
         for (kind, probe, due) in [
-            (ProbeKind::Startup, &container.startup_probe, stays && !started && memory.is_past_hook(&one.id)),
+            (
+                ProbeKind::Startup,
+                &container.startup_probe,
+                stays && !started && worker_state.is_post_start_done(&one.id),
+            ),
             (ProbeKind::Liveness, &container.liveness_probe, stays && started),
             (ProbeKind::Readiness, &container.readiness_probe, started),
         ] {
-            wanted.extend(
+            desired.extend(
                 probe.as_ref().filter(|_| due).map(|probe| ((one.id.clone(), kind), container, probe, since)),
             );
         }
     }
-    drop(memory);
-    for (_, prober) in worker.probers.extract_if(|key, _| wanted.iter().all(|(one, ..)| one != key)) {
+    drop(worker_state);
+    for (_, prober) in worker.probers.extract_if(|key, _| desired.iter().all(|(one, ..)| one != key)) {
         prober.abort();
     }
-    wanted.retain(|(key, ..)| !worker.probers.contains_key(key));
-    for (key, container, probe, since) in wanted {
+    desired.retain(|(key, ..)| !worker.probers.contains_key(key));
+    for (key, container, probe, since) in desired {
         let (id, kind) = key.clone();
-        let whom = Whom::new(&worker.shared, pod, seen, container, &id);
-        // At least: the start is known to the second only.
-        let age_s = worker.shared.config.clock.now().duration_since(since).as_secs() - 1;
+        let target = ProbeTarget::new(&worker.kubelet, pod, observed, container, &id);
+        // A lower bound, because the start time has a precision of one second.
+        let age_s = worker.kubelet.config.clock.now().duration_since(since).as_secs() - 1;
         let delay_s = i64::from(probe.initial_delay_seconds.unwrap_or(0)) - age_s.max(0);
-        let (memory, nudge) = (worker.memory.clone(), worker.nudge.clone());
-        let tell = move |verdict: bool| {
-            let mut memory = memory.lock();
-            let probed = memory.probes.entry(id.clone()).or_default();
+        let (worker_state, wake) = (worker.state.clone(), worker.wake.clone());
+        let on_result = move |verdict: bool| {
+            let mut worker_state = worker_state.lock();
+            let probed = worker_state.probes.entry(id.clone()).or_default();
             let known = match kind {
                 ProbeKind::Startup => &mut probed.startup,
                 ProbeKind::Liveness => &mut probed.liveness,
                 ProbeKind::Readiness => &mut probed.readiness,
             };
             if known.replace(verdict) != Some(verdict) {
-                nudge.notify_one();
+                wake.notify_one();
             }
         };
-        let (events, pod, about) = (worker.shared.events.clone(), pod.clone(), field(pod, &container.name));
-        let warn = move |what: String| {
-            events.pod(&pod, about.clone(), Kind::Warning, "Unhealthy", format!("{kind:?} probe {what}"))
+        let (events, pod, field_path) =
+            (worker.kubelet.events.clone(), pod.clone(), container_field_path(pod, &container.name));
+        let warn = move |message: String| {
+            events.pod(
+                &pod,
+                field_path.clone(),
+                EventType::Warning,
+                "Unhealthy",
+                format!("{kind:?} probe {message}"),
+            )
         };
         let delay = Duration::from_secs(u64::try_from(delay_s).unwrap_or(0));
-        let prober = worker.beside(run(whom, kind, probe.clone(), delay, tell, warn));
+        let prober = worker.spawn_background(run(target, kind, probe.clone(), delay, on_result, warn));
         worker.probers.insert(key, prober);
     }
 }
 
-/// Asks as often as `probe` says; `tell` hears every verdict, `warn` every single failure.
+/// Runs `probe` periodically. Calls `on_result` whenever a threshold is reached, and `warn` for every
+/// failure.
 async fn run(
-    whom: Whom,
+    target: ProbeTarget,
     kind: ProbeKind,
     probe: Probe,
     delay: Duration,
-    tell: impl Fn(bool),
+    on_result: impl Fn(bool),
     warn: impl Fn(String),
 ) {
-    let Some(question) = Question::of_probe(&probe, &whom.container) else { return };
+    let Some(handler) = ProbeHandler::from_probe(&probe, &target.container) else { return };
     let or = |value: Option<i32>, default: u32| {
         value.filter(|value| *value > 0).map_or(default, i32::unsigned_abs)
     };
@@ -96,54 +108,55 @@ async fn run(
     tokio::time::sleep(delay).await;
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // The first question comes within milliseconds of the start, when few programs listen yet. So the first period is
-    // one of grace: a no does not count, and where a yes is awaited it is asked for at short intervals.
+    // The first probe runs within milliseconds of the start, when few programs are listening yet. Failures in
+    // the first period therefore do not count, and startup and readiness probes are repeated at short
+    // intervals.
     if delay.is_zero() && successes == 1 {
         ticks.reset();
-        let mut pause = EAGER_PAUSE;
-        while kind != ProbeKind::Liveness && pause < period {
-            if Box::pin(ask(&whom, &question, timeout)).await.is_ok() {
-                tell(true);
+        let mut interval = INITIAL_FAST_PROBE_INTERVAL;
+        while kind != ProbeKind::Liveness && interval < period {
+            if Box::pin(run_handler(&target, &handler, timeout)).await.is_ok() {
+                on_result(true);
                 break;
             }
-            tokio::time::sleep(pause / 2).await;
-            pause *= 2;
+            tokio::time::sleep(interval / 2).await;
+            interval *= 2;
         }
     }
-    let mut tally = Tally::default();
+    let mut counter = ThresholdCounter::default();
     loop {
         ticks.tick().await;
-        let answer = Box::pin(ask(&whom, &question, timeout)).await;
-        match &answer {
+        let result = Box::pin(run_handler(&target, &handler, timeout)).await;
+        match &result {
             Ok(()) => {}
-            Err(Refusal::No(reason)) => warn(format!("failed: {reason}")),
-            Err(Refusal::NotAsked(reason)) => {
+            Err(ProbeError::Failed(reason)) => warn(format!("failed: {reason}")),
+            Err(ProbeError::Unknown(reason)) => {
                 warn(format!("errored and resulted in unknown state: {reason}"));
                 continue;
             }
         }
-        let Some(verdict) = tally.count(answer.is_ok(), successes, failures) else { continue };
-        tell(verdict);
+        let Some(verdict) = counter.count(result.is_ok(), successes, failures) else { continue };
+        on_result(verdict);
         if !verdict && kind != ProbeKind::Readiness {
             return;
         }
     }
 }
 
-/// Counts answers up to the thresholds.
+/// Counts consecutive probe results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Tally {
+struct ThresholdCounter {
     last: Option<bool>,
-    row: u32,
+    consecutive: u32,
 }
 
-impl Tally {
-    /// Takes one answer; gives the verdict once there have been enough of its kind in a row.
-    fn count(&mut self, fine: bool, successes: u32, failures: u32) -> Option<bool> {
-        self.row = if self.last == Some(fine) { self.row.saturating_add(1) } else { 1 };
-        self.last = Some(fine);
-        let enough = if fine { successes.max(1) } else { failures.max(1) };
-        (self.row >= enough).then_some(fine)
+impl ThresholdCounter {
+    /// Records one result, and returns it once its threshold of consecutive results is reached.
+    fn count(&mut self, success: bool, successes: u32, failures: u32) -> Option<bool> {
+        self.consecutive = if self.last == Some(success) { self.consecutive.saturating_add(1) } else { 1 };
+        self.last = Some(success);
+        let enough = if success { successes.max(1) } else { failures.max(1) };
+        (self.consecutive >= enough).then_some(success)
     }
 }
 
@@ -152,24 +165,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_need_enough_answers_in_a_row() {
-        for (successes, failures, answers, verdicts) in [
+    fn result_requires_enough_consecutive_outcomes() {
+        for (successes, failures, outcomes, verdicts) in [
             (1, 3, "fff", "--f"),
             (1, 3, "ffsff", "--s--"),
             (2, 1, "sfss", "-f-s"),
             (1, 1, "sf", "sf"),
             (0, 0, "fs", "fs"),
         ] {
-            let mut tally = Tally::default();
-            let found: String = answers
+            let mut counter = ThresholdCounter::default();
+            let found: String = outcomes
                 .chars()
-                .map(|answer| match tally.count(answer == 's', successes, failures) {
+                .map(|outcome| match counter.count(outcome == 's', successes, failures) {
                     Some(true) => 's',
                     Some(false) => 'f',
                     None => '-',
                 })
                 .collect();
-            assert_eq!(found, verdicts, "{answers}");
+            assert_eq!(found, verdicts, "{outcomes}");
         }
     }
 }

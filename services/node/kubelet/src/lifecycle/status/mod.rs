@@ -1,7 +1,7 @@
-//! A pod's status: phase, conditions and containers, in upstream's words.
+//! Computes a pod's status (phase, conditions and container statuses) with upstream's reasons and messages.
 //!
-//! [`status`] is pure. It starts from the status in the document, because conditions of other writers
-//! (the scheduler's, readiness gates') must survive and transitions keep their times.
+//! [`status`] is pure. It starts from the Pod's current status, to preserve conditions of other writers (the
+//! scheduler, readiness gates) and transition times.
 
 pub mod conditions;
 pub mod writer;
@@ -14,65 +14,78 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::lifecycle::memory::{Hook, Memory};
-use crate::lifecycle::observed::{Exit, Observed, Seen, State};
-use crate::lifecycle::plan::{Plan, is_ending, is_started};
-use crate::lifecycle::{recall, restart};
-use crate::pod::{PodExt, Role, container_statuses};
+use crate::lifecycle::observed::{ContainerExit, ObservedContainer, ObservedPod, ObservedState};
+use crate::lifecycle::plan::{PodSyncPlan, is_started, is_terminating};
+use crate::lifecycle::worker_state::{HookState, WorkerState};
+use crate::lifecycle::{recovery, restart};
+use crate::pod::{ContainerRole, PodExt, container_statuses};
 use crate::resources::amounts;
 use crate::resources::qos::qos_class;
 
-/// What a status needs to know beside the pod.
+/// Inputs of the status that do not come from the pod.
 #[derive(Debug, Clone)]
-pub struct Facts {
+pub struct StatusContext {
     pub host_ips: Vec<String>,
     pub now: Timestamp,
 }
 
-pub fn status(pod: &Pod, seen: &Observed, memory: &Memory, plan: &Plan, facts: &Facts) -> PodStatus {
+pub fn status(
+    pod: &Pod,
+    observed: &ObservedPod,
+    worker_state: &WorkerState,
+    plan: &PodSyncPlan,
+    context: &StatusContext,
+) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
-    let start_time = old.start_time.clone().or_else(|| Some(Time(seconds(facts.now))));
-    let reason = memory.end.as_ref().map(|end| end.reason.clone()).or(old.reason.clone());
-    let message = memory.end.as_ref().map(|end| end.message.clone()).or(old.message.clone());
+    let start_time = old.start_time.clone().or_else(|| Some(Time(truncate_to_seconds(context.now))));
+    let reason = worker_state.termination.as_ref().map(|end| end.reason.clone()).or(old.reason.clone());
+    let message = worker_state.termination.as_ref().map(|end| end.message.clone()).or(old.message.clone());
     let observed_generation = pod.metadata.generation;
-    // A pod that was refused has no containers to tell of.
-    if (memory.end.is_some() || pod.is_terminal())
+    // A rejected pod has no container statuses.
+    if (worker_state.termination.is_some() || pod.is_terminal())
         && old.container_statuses.is_none()
-        && seen.sandboxes.is_empty()
+        && observed.sandboxes.is_empty()
     {
         let phase = if pod.is_terminal() { old.phase.clone() } else { Some("Failed".to_owned()) };
         return PodStatus { phase, reason, message, observed_generation, start_time, ..old };
     }
-    let roles = pod.roles();
-    let sandbox = seen.sandboxes.first();
+    let roles = pod.all_containers();
+    let sandbox = observed.sandboxes.first();
     let ready_sandbox = sandbox.filter(|one| one.ready && (pod.is_host_network() || !one.ips.is_empty()));
     let ips = match ready_sandbox {
-        _ if pod.is_host_network() => facts.host_ips.clone(),
+        _ if pod.is_host_network() => context.host_ips.clone(),
         Some(one) => one.ips.clone(),
-        // A pod that ended keeps the address it had.
+        // A terminated pod keeps its last address.
         None => old.pod_ips.iter().flatten().map(|known| known.ip.clone()).collect(),
     };
 
-    let initialised = is_initialised(&roles, seen, memory);
-    let sides =
-        Sides { pod, seen, memory, plan, initialised, ending: is_ending(pod, seen, memory), old: &old };
-    let of = |wanted: &[Role]| -> Vec<ContainerStatus> {
-        let mine = roles.iter().filter(|(role, _)| wanted.contains(role));
-        mine.map(|(role, container)| sides.container(*role, container)).collect()
+    let initialized = is_initialized(&roles, observed, worker_state);
+    let builder = StatusBuilder {
+        pod,
+        observed,
+        worker_state,
+        plan,
+        initialized,
+        terminating: is_terminating(pod, observed, worker_state),
+        old: &old,
     };
-    let init_statuses = of(&[Role::Init, Role::Sidecar]);
-    let main_statuses = of(&[Role::Main]);
-    let ephemeral_statuses = of(&[Role::Ephemeral]);
+    let statuses_for = |selected_roles: &[ContainerRole]| -> Vec<ContainerStatus> {
+        let mine = roles.iter().filter(|(role, _)| selected_roles.contains(role));
+        mine.map(|(role, container)| builder.container(*role, container)).collect()
+    };
+    let init_statuses = statuses_for(&[ContainerRole::Init, ContainerRole::Sidecar]);
+    let main_statuses = statuses_for(&[ContainerRole::Main]);
+    let ephemeral_statuses = statuses_for(&[ContainerRole::Ephemeral]);
 
-    let phase = sides.phase(&main_statuses).to_owned();
+    let phase = builder.phase(&main_statuses).to_owned();
     let [requests, limits] =
-        [amounts::pod_requests(pod), amounts::pod_limits(pod)].map(|all| amounts::print(&all));
+        [amounts::pod_requests(pod), amounts::pod_limits(pod)].map(|all| amounts::to_resource_list(&all));
     let mut status = PodStatus {
         conditions: None,
         container_statuses: Some(main_statuses).filter(|list| !list.is_empty()),
         ephemeral_container_statuses: Some(ephemeral_statuses).filter(|list| !list.is_empty()),
-        host_ip: facts.host_ips.first().cloned(),
-        host_ips: Some(facts.host_ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect()),
+        host_ip: context.host_ips.first().cloned(),
+        host_ips: Some(context.host_ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect()),
         init_container_statuses: Some(init_statuses).filter(|list| !list.is_empty()),
         message,
         observed_generation,
@@ -82,100 +95,120 @@ pub fn status(pod: &Pod, seen: &Observed, memory: &Memory, plan: &Plan, facts: &
             .filter(|ips: &Vec<_>| !ips.is_empty()),
         qos_class: old.qos_class.clone().or_else(|| Some(qos_class(pod).to_owned())),
         reason,
-        resources: memory
-            .given_to_pod
+        resources: worker_state
+            .applied_pod_resources
             .clone()
             .or_else(|| Some(ResourceRequirements { requests: requests.clone(), limits, claims: None })),
         allocated_resources: requests,
         start_time,
         ..old.clone()
     };
-    status.conditions = Some(sides.conditions(&status, ready_sandbox.is_some(), facts.now));
+    status.conditions = Some(builder.conditions(&status, ready_sandbox.is_some(), context.now));
     status
 }
 
-/// What the kubelet last `told`, with what others have written into the document since.
-pub fn merged(document: &Pod, told: &PodStatus) -> PodStatus {
+/// Merges the kubelet's last `reported` status with the fields that other writers have since set in
+/// `document`.
+pub fn merged(document: &Pod, reported: &PodStatus) -> PodStatus {
     let theirs = document.status.clone().unwrap_or_default();
     let mut conditions = theirs.conditions.unwrap_or_default();
-    conditions.retain(|one| !conditions::is_ours(one));
-    conditions.extend(told.conditions.iter().flatten().filter(|one| conditions::is_ours(one)).cloned());
-    // Whoever declared the pod over may have replaced it already.
-    let phase = if document.is_terminal() { theirs.phase } else { told.phase.clone() };
+    conditions.retain(|one| !conditions::is_kubelet_owned(one));
+    conditions.extend(
+        reported.conditions.iter().flatten().filter(|one| conditions::is_kubelet_owned(one)).cloned(),
+    );
+    // Keep a terminal phase set by another writer, because the pod may already have been replaced.
+    let phase = if document.is_terminal() { theirs.phase } else { reported.phase.clone() };
     PodStatus {
         phase,
         conditions: Some(conditions),
         reason: theirs.reason,
         message: theirs.message,
-        ..told.clone()
+        ..reported.clone()
     }
 }
 
-/// Every init container is through, every sidecar started.
-fn is_initialised(roles: &[(Role, Container)], seen: &Observed, memory: &Memory) -> bool {
-    let main_exists = roles.iter().any(|(role, one)| *role == Role::Main && seen.latest(&one.name).is_some());
-    let through = |(role, one): &(Role, Container)| match role {
-        Role::Init => seen.latest(&one.name).and_then(Seen::exit).is_some_and(|exit| exit.code == 0),
-        Role::Sidecar => seen.latest(&one.name).is_some_and(|latest| is_started(one, latest, memory)),
-        Role::Main | Role::Ephemeral => true,
+/// Returns true if all init containers have succeeded and all sidecars have started, or a main container
+/// exists.
+fn is_initialized(
+    roles: &[(ContainerRole, Container)],
+    observed: &ObservedPod,
+    worker_state: &WorkerState,
+) -> bool {
+    let main_exists =
+        roles.iter().any(|(role, one)| *role == ContainerRole::Main && observed.latest(&one.name).is_some());
+    let through = |(role, one): &(ContainerRole, Container)| match role {
+        ContainerRole::Init => {
+            observed.latest(&one.name).and_then(ObservedContainer::exit).is_some_and(|exit| exit.code == 0)
+        }
+        ContainerRole::Sidecar => {
+            observed.latest(&one.name).is_some_and(|latest| is_started(one, latest, worker_state))
+        }
+        ContainerRole::Main | ContainerRole::Ephemeral => true,
     };
     main_exists || roles.iter().all(through)
 }
 
-struct Sides<'a> {
+struct StatusBuilder<'a> {
     pod: &'a Pod,
-    seen: &'a Observed,
-    memory: &'a Memory,
-    plan: &'a Plan,
-    initialised: bool,
-    ending: bool,
+    observed: &'a ObservedPod,
+    worker_state: &'a WorkerState,
+    plan: &'a PodSyncPlan,
+    initialized: bool,
+    terminating: bool,
     old: &'a PodStatus,
 }
 
-impl Sides<'_> {
-    fn container(&self, role: Role, container: &Container) -> ContainerStatus {
+impl StatusBuilder<'_> {
+    fn container(&self, role: ContainerRole, container: &Container) -> ContainerStatus {
         let name = &container.name;
-        let latest = self.seen.latest(name);
-        let previous_exit = self.seen.all(name).skip(1).find_map(|one| one.exit().map(|exit| (one, exit)));
+        let latest = self.observed.latest(name);
+        let previous_exit =
+            self.observed.all(name).skip(1).find_map(|one| one.exit().map(|exit| (one, exit)));
         let waiting = self.plan.waiting.get(name);
         let old = container_statuses(self.old).find(|one| one.name == *name);
 
         let (state, last) = match latest.map(|one| (one, &one.state)) {
-            Some((one, State::Running { .. })) if self.memory.hooks.get(&one.id) == Some(&Hook::Running) => {
+            Some((one, ObservedState::Running { .. }))
+                if self.worker_state.hooks.get(&one.id) == Some(&HookState::Running) =>
+            {
                 (self.waiting(None), previous_exit)
             }
-            Some((_, State::Running { started })) => (running(*started), previous_exit),
-            Some((one, State::Exited(exit))) if waiting.is_none() && !self.is_replaced(role, one) => {
+            Some((_, ObservedState::Running { started })) => (running(*started), previous_exit),
+            Some((one, ObservedState::Exited(exit))) if waiting.is_none() && !self.is_replaced(role, one) => {
                 (terminated(one, exit), previous_exit)
             }
-            Some((one, State::Exited(exit))) => (self.waiting(waiting), Some((one, exit))),
-            _ if self.has_ended() && self.initialised => (never_seen(), previous_exit),
-            Some((_, State::Created | State::Unknown)) | None => (self.waiting(waiting), previous_exit),
+            Some((one, ObservedState::Exited(exit))) => (self.waiting(waiting), Some((one, exit))),
+            _ if self.has_terminated() && self.initialized => (unknown_terminated_state(), previous_exit),
+            Some((_, ObservedState::Created | ObservedState::Unknown)) | None => {
+                (self.waiting(waiting), previous_exit)
+            }
         };
-        // What the runtime no longer knows, the document still does.
+        // If the runtime no longer has the previous container, keep the last state from the old status.
         let last_state = match last {
             Some((one, exit)) => Some(terminated(one, exit)),
             None => old.and_then(|old| old.last_state.clone()).filter(|state| state.terminated.is_some()),
         };
-        // A pod that ended long ago may have lost its containers: its last word stands.
+        // A terminal pod may have lost its containers. Keep their last reported status.
         if let Some(old) = old.filter(|_| latest.is_none() && self.pod.is_terminal()) {
             return old.clone();
         }
-        let started = latest.is_some_and(|one| is_started(container, one, self.memory));
+        let started = latest.is_some_and(|one| is_started(container, one, self.worker_state));
         let ready = match role {
-            Role::Init => latest.and_then(Seen::exit).is_some_and(|exit| exit.code == 0),
-            Role::Ephemeral => false,
-            Role::Main | Role::Sidecar => {
+            ContainerRole::Init => {
+                latest.and_then(ObservedContainer::exit).is_some_and(|exit| exit.code == 0)
+            }
+            ContainerRole::Ephemeral => false,
+            ContainerRole::Main | ContainerRole::Sidecar => {
                 let probed =
-                    latest.and_then(|one| self.memory.probes.get(&one.id)).copied().unwrap_or_default();
+                    latest.and_then(|one| self.worker_state.probes.get(&one.id)).copied().unwrap_or_default();
                 started && (container.readiness_probe.is_none() || probed.readiness == Some(true))
             }
         };
-        let given = latest.and_then(|one| self.memory.given.get(&one.id));
+        let applied = latest.and_then(|one| self.worker_state.applied_resources.get(&one.id));
         ContainerStatus {
             allocated_resources: container.resources.as_ref().and_then(|set| set.requests.clone()),
             container_id: latest
-                .filter(|one| one.state != State::Created)
+                .filter(|one| one.state != ObservedState::Created)
                 .map(|one| format!("containerd://{}", one.id)),
             image: latest
                 .map(|one| one.image.clone())
@@ -185,12 +218,16 @@ impl Sides<'_> {
             last_state: Some(last_state.unwrap_or_default()),
             name: name.clone(),
             ready,
-            resources: Some(given.or(container.resources.as_ref()).cloned().unwrap_or_default()),
+            resources: Some(applied.or(container.resources.as_ref()).cloned().unwrap_or_default()),
             restart_count: latest.map_or_else(
                 || old.map_or(0, |old| old.restart_count),
                 |one| i32::try_from(one.attempt).unwrap_or(i32::MAX),
             ),
-            started: Some(if role == Role::Init { latest.is_some_and(Seen::is_running) } else { started }),
+            started: Some(if role == ContainerRole::Init {
+                latest.is_some_and(ObservedContainer::is_running)
+            } else {
+                started
+            }),
             state: Some(state),
             user: latest.and_then(|one| one.user.clone()).map(|user| ContainerUser { linux: Some(user) }),
             volume_mounts: container
@@ -201,18 +238,20 @@ impl Sides<'_> {
         }
     }
 
-    /// It starts again although its policy may not say so. The API server would hold it to an end that it was told.
-    fn is_replaced(&self, role: Role, one: &Seen) -> bool {
+    /// Returns true if the container will restart although its policy may not say so. Its exit must not be
+    /// reported, because the API server would treat it as final.
+    fn is_replaced(&self, role: ContainerRole, one: &ObservedContainer) -> bool {
         let is_of_earlier_run =
-            role != Role::Ephemeral && one.run < restart::current_run(self.pod, self.seen);
-        !self.ending && (is_of_earlier_run || self.memory.replaced.contains(&one.id))
+            role != ContainerRole::Ephemeral && one.run < restart::current_run(self.pod, self.observed);
+        !self.terminating && (is_of_earlier_run || self.worker_state.replaced.contains(&one.id))
     }
 
-    fn has_ended(&self) -> bool {
-        self.ending && self.seen.running().next().is_none()
+    fn has_terminated(&self) -> bool {
+        self.terminating && self.observed.running().next().is_none()
     }
 
-    /// A final one only when nothing runs any more, sidecars included: it tells others that the pod's room is free.
+    /// Returns the phase. It is terminal only when no container runs, including sidecars, because that
+    /// signals that the pod's resources are free.
     fn phase(&self, mains: &[ContainerStatus]) -> &str {
         let has_run = |main: &ContainerStatus| {
             [&main.state, &main.last_state]
@@ -220,22 +259,30 @@ impl Sides<'_> {
                 .flatten()
                 .any(|state| state.running.is_some() || state.terminated.is_some())
         };
-        let went_well = |main: &ContainerStatus| {
-            self.seen.latest(&main.name).and_then(Seen::exit).is_some_and(|exit| exit.code == 0)
+        let succeeded = |main: &ContainerStatus| {
+            self.observed
+                .latest(&main.name)
+                .and_then(ObservedContainer::exit)
+                .is_some_and(|exit| exit.code == 0)
         };
         match self.old.phase.as_deref() {
             Some(last @ ("Succeeded" | "Failed")) => last,
-            _ if self.has_ended() && self.memory.end.is_none() && mains.iter().all(went_well) => "Succeeded",
-            _ if self.has_ended() => "Failed",
+            _ if self.has_terminated()
+                && self.worker_state.termination.is_none()
+                && mains.iter().all(succeeded) =>
+            {
+                "Succeeded"
+            }
+            _ if self.has_terminated() => "Failed",
             _ if mains.iter().all(has_run) => "Running",
             _ => "Pending",
         }
     }
 
-    fn waiting(&self, why: Option<&(String, String)>) -> ContainerState {
-        let has_inits = self.pod.containers().any(|(role, _)| role != Role::Main);
+    fn waiting(&self, waiting: Option<&(String, String)>) -> ContainerState {
+        let has_inits = self.pod.containers().any(|(role, _)| role != ContainerRole::Main);
         let default = if has_inits { "PodInitializing" } else { "ContainerCreating" };
-        let (reason, message) = match why {
+        let (reason, message) = match waiting {
             Some((reason, message)) => {
                 (reason.clone(), Some(message.clone()).filter(|text| !text.is_empty()))
             }
@@ -255,7 +302,7 @@ fn running(started: Timestamp) -> ContainerState {
     }
 }
 
-fn terminated(one: &Seen, exit: &Exit) -> ContainerState {
+fn terminated(one: &ObservedContainer, exit: &ContainerExit) -> ContainerState {
     let terminated = ContainerStateTerminated {
         container_id: Some(format!("containerd://{}", one.id)),
         exit_code: exit.code,
@@ -268,12 +315,12 @@ fn terminated(one: &Seen, exit: &Exit) -> ContainerState {
     ContainerState { terminated: Some(terminated), ..Default::default() }
 }
 
-/// Of a container whose pod ended before it ran.
-fn never_seen() -> ContainerState {
+/// Returns the state of a container whose pod terminated before it ran.
+fn unknown_terminated_state() -> ContainerState {
     let terminated = ContainerStateTerminated {
-        exit_code: recall::UNKNOWN_CODE,
-        reason: Some(recall::UNKNOWN.to_owned()),
-        message: Some(recall::UNKNOWN_MESSAGE.to_owned()),
+        exit_code: recovery::UNKNOWN_CODE,
+        reason: Some(recovery::UNKNOWN_REASON.to_owned()),
+        message: Some(recovery::UNKNOWN_MESSAGE.to_owned()),
         ..Default::default()
     };
     ContainerState { terminated: Some(terminated), ..Default::default() }
@@ -291,8 +338,8 @@ fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
     }
 }
 
-/// The API's times have no fractions.
-pub fn seconds(at: Timestamp) -> Timestamp {
+/// Truncates a time to whole seconds, the precision of the API.
+pub fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
 

@@ -1,47 +1,52 @@
-//! What the cluster is told of a pod.
+//! Tests of the status that is reported for a pod.
 
 use super::*;
-use crate::lifecycle::observed::Sandbox;
+use crate::lifecycle::observed::ObservedSandbox;
 use crate::lifecycle::plan::plan;
-use crate::pod::mark;
+use crate::pod::spec_hash;
 use serde_json::{Value, json};
 
 fn at(s: i64) -> Timestamp {
     Timestamp::from_second(s).unwrap()
 }
 
-struct Case {
+struct StatusFixture {
     pod: Pod,
-    seen: Observed,
-    memory: Memory,
+    observed: ObservedPod,
+    worker_state: WorkerState,
 }
 
-fn case(spec: Value) -> Case {
+fn case(spec: Value) -> StatusFixture {
     let pod = json!({ "metadata": { "name": "web", "namespace": "blue", "uid": "u1", "generation": 3 }, "spec": spec });
-    let sandbox =
-        Sandbox { id: "s0".into(), attempt: 0, ready: true, created_ns: 1, ips: vec!["10.244.0.2".into()] };
-    Case {
+    let sandbox = ObservedSandbox {
+        id: "s0".into(),
+        attempt: 0,
+        ready: true,
+        created_ns: 1,
+        ips: vec!["10.244.0.2".into()],
+    };
+    StatusFixture {
         pod: serde_json::from_value(pod).unwrap(),
-        seen: Observed { sandboxes: vec![sandbox], containers: vec![] },
-        memory: Memory {
-            volumes: crate::lifecycle::memory::VolumesState::Ready { refresh_at: None },
-            ..Memory::default()
+        observed: ObservedPod { sandboxes: vec![sandbox], containers: vec![] },
+        worker_state: WorkerState {
+            volumes: crate::lifecycle::worker_state::VolumesState::Ready { refresh_at: None },
+            ..WorkerState::default()
         },
     }
 }
 
-impl Case {
-    fn has(mut self, name: &str, attempt: u32, state: State) -> Case {
-        let container = self.pod.roles().into_iter().find(|(_, one)| one.name == name).unwrap().1;
-        self.seen.containers.insert(
+impl StatusFixture {
+    fn has(mut self, name: &str, attempt: u32, state: ObservedState) -> StatusFixture {
+        let container = self.pod.all_containers().into_iter().find(|(_, one)| one.name == name).unwrap().1;
+        self.observed.containers.insert(
             0,
-            Seen {
+            ObservedContainer {
                 id: format!("{name}-{attempt}"),
                 name: name.into(),
                 sandbox: "s0".into(),
                 attempt,
                 run: 0,
-                mark: mark(&container),
+                spec_hash: spec_hash(&container),
                 image: "roadstead.local/demo:1".into(),
                 image_ref: "sha256:1".into(),
                 user: None,
@@ -51,28 +56,28 @@ impl Case {
         );
         self
     }
-    fn runs(self, name: &str) -> Case {
-        self.has(name, 0, State::Running { started: at(50) })
+    fn runs(self, name: &str) -> StatusFixture {
+        self.has(name, 0, ObservedState::Running { started: at(50) })
     }
-    fn exited(self, name: &str, code: i32) -> Case {
-        let exit = Exit {
+    fn exited(self, name: &str, code: i32) -> StatusFixture {
+        let exit = ContainerExit {
             started: Some(at(50)),
             finished: at(90),
             code,
             reason: "Error".into(),
             message: "bye".into(),
         };
-        self.has(name, 0, State::Exited(exit))
+        self.has(name, 0, ObservedState::Exited(exit))
     }
-    fn tell(&self) -> PodStatus {
-        let plan = plan(&self.pod, &self.seen, &self.memory, at(100));
-        let facts = Facts { host_ips: vec!["192.0.2.1".into()], now: at(100) };
-        status(&self.pod, &self.seen, &self.memory, &plan, &facts)
+    fn compute_status(&self) -> PodStatus {
+        let plan = plan(&self.pod, &self.observed, &self.worker_state, at(100));
+        let context = StatusContext { host_ips: vec!["192.0.2.1".into()], now: at(100) };
+        status(&self.pod, &self.observed, &self.worker_state, &plan, &context)
     }
 
     /// `phase | conditions that are not True | name:state:ready`
     fn check(self, expected: &str) {
-        let status = self.tell();
+        let status = self.compute_status();
         let conditions = status.conditions.clone().unwrap_or_default();
         let not_true: Vec<String> =
             conditions.iter().filter(|one| one.status != "True").map(|one| one.type_.clone()).collect();
@@ -106,7 +111,7 @@ impl Case {
 fn phases_and_conditions_follow_the_containers() {
     let plain = |policy: &str| json!({ "restartPolicy": policy, "containers": [{ "name": "main" }] });
     let mut fresh = case(plain("Always"));
-    fresh.seen.sandboxes.clear();
+    fresh.observed.sandboxes.clear();
     fresh.check("Pending | PodReadyToStartContainers Ready ContainersReady | main:ContainerCreating:false");
     case(plain("Always")).check("Pending | Ready ContainersReady | main:ContainerCreating:false");
     case(plain("Always")).runs("main").check("Running |  | main:running:true");
@@ -118,8 +123,8 @@ fn phases_and_conditions_follow_the_containers() {
 
     case(plain("Always")).exited("main", 1).check("Running | Ready ContainersReady | main:ended(1):false");
     let mut crashing = case(plain("Always")).exited("main", 1);
-    let failing = crate::lifecycle::backoff::Backoff::default().next(at(70)).next(at(80));
-    crashing.memory.restarts.insert("main".into(), failing);
+    let failing = crate::lifecycle::backoff::RetryBackoff::default().next(at(70)).next(at(80));
+    crashing.worker_state.restarts.insert("main".into(), failing);
     crashing.check("Running | Ready ContainersReady | main:CrashLoopBackOff:false");
 
     let inits = json!({ "restartPolicy": "Never", "initContainers": [{ "name": "a" }], "containers": [{ "name": "main" }] });
@@ -140,9 +145,9 @@ fn probes_and_gates_decide_on_readiness() {
     let spec = json!({ "containers": [{ "name": "main", "readinessProbe": {} }] });
     case(spec.clone()).runs("main").check("Running | Ready ContainersReady | main:running:false");
     let mut probed = case(spec).runs("main");
-    probed.memory.probes.insert(
+    probed.worker_state.probes.insert(
         "main-0".into(),
-        crate::lifecycle::memory::Probed { readiness: Some(true), ..Default::default() },
+        crate::lifecycle::worker_state::ProbeResults { readiness: Some(true), ..Default::default() },
     );
     probed.check("Running |  | main:running:true");
 
@@ -164,16 +169,18 @@ fn a_deleted_pod_ends_in_a_final_phase() {
         let mut ended =
             case(json!({ "restartPolicy": policy, "containers": [{ "name": "main" }] })).exited("main", code);
         ended.pod.metadata.deletion_timestamp = Some(Time(at(80)));
-        ended.seen.sandboxes[0].ready = false;
-        assert_eq!(ended.tell().phase.as_deref(), Some(phase), "{policy} {code}");
+        ended.observed.sandboxes[0].ready = false;
+        assert_eq!(ended.compute_status().phase.as_deref(), Some(phase), "{policy} {code}");
     }
 }
 
 #[test]
-fn details_are_what_upstream_says() {
+fn status_fields_match_upstream() {
     let spec = json!({ "containers": [{ "name": "main", "image": "roadstead.local/demo:1", "resources": { "requests": { "cpu": "100m" } } }] });
-    let status =
-        case(spec.clone()).exited("main", 1).has("main", 1, State::Running { started: at(95) }).tell();
+    let status = case(spec.clone())
+        .exited("main", 1)
+        .has("main", 1, ObservedState::Running { started: at(95) })
+        .compute_status();
     let found = serde_json::to_value(&status).unwrap();
     for (path, expected) in [
         ("/podIP", json!("10.244.0.2")),
@@ -194,7 +201,7 @@ fn details_are_what_upstream_says() {
     ] {
         assert_eq!(found.pointer(path), Some(&expected), "{path}");
     }
-    // A condition keeps the moment it changed, and others' conditions are left alone.
+    // An unchanged condition keeps its transition time, and conditions of other writers are preserved.
     let mut again = case(spec).runs("main");
     again.pod.status = Some(
         serde_json::from_value(json!({ "conditions": [
@@ -204,19 +211,19 @@ fn details_are_what_upstream_says() {
     ] }))
         .unwrap(),
     );
-    let conditions = again.tell().conditions.unwrap();
-    let moment = |kind: &str| {
+    let conditions = again.compute_status().conditions.unwrap();
+    let transition_time = |kind: &str| {
         conditions.iter().find(|one| one.type_ == kind).and_then(|one| one.last_transition_time.clone())
     };
-    assert_eq!(moment("Ready"), Some(Time(at(7))));
-    assert_eq!(moment("PodScheduled"), Some(Time(at(5))));
-    assert_eq!(moment("ContainersReady"), Some(Time(at(100))));
+    assert_eq!(transition_time("Ready"), Some(Time(at(7))));
+    assert_eq!(transition_time("PodScheduled"), Some(Time(at(5))));
+    assert_eq!(transition_time("ContainersReady"), Some(Time(at(100))));
     assert!(conditions.iter().any(|one| one.type_ == "DisruptionTarget"));
 }
 
 #[test]
-fn a_lost_container_ended_for_an_unknown_reason() {
-    let told = json!({ "phase": "Running", "containerStatuses": [{
+fn lost_container_is_terminated_with_unknown_status() {
+    let reported = json!({ "phase": "Running", "containerStatuses": [{
         "name": "main", "image": "i", "imageID": "sha256:1", "ready": true, "restartCount": 2,
         "containerID": "containerd://c2", "state": { "running": { "startedAt": "2026-11-30T21:00:00Z" } },
         "lastState": {},
@@ -224,22 +231,26 @@ fn a_lost_container_ended_for_an_unknown_reason() {
     for (policy, phase) in [("Never", "Failed"), ("Always", "Running")] {
         let mut case =
             case(json!({ "restartPolicy": policy, "containers": [{ "name": "main", "image": "i" }] }));
-        case.pod.status = Some(serde_json::from_value(told.clone()).unwrap());
-        crate::lifecycle::recall::recall(&mut case.seen, case.pod.status.as_ref().unwrap(), at(100));
-        let status = case.tell();
+        case.pod.status = Some(serde_json::from_value(reported.clone()).unwrap());
+        crate::lifecycle::recovery::recover_lost_containers(
+            &mut case.observed,
+            case.pod.status.as_ref().unwrap(),
+            at(100),
+        );
+        let status = case.compute_status();
         let main = &status.container_statuses.as_ref().unwrap()[0];
         let ended = main.state.as_ref().unwrap().terminated.as_ref().expect("the container is terminated");
         assert_eq!((ended.exit_code, ended.reason.as_deref()), (137, Some("ContainerStatusUnknown")));
         assert_eq!((status.phase.as_deref(), main.restart_count), (Some(phase), 2), "{policy}");
-        // The next look, at what was just told, finds the same.
-        let mut again = Observed { sandboxes: case.seen.sandboxes.clone(), containers: vec![] };
-        crate::lifecycle::recall::recall(&mut again, &status, at(200));
+        // The next sync, based on the status just reported, gives the same result.
+        let mut again = ObservedPod { sandboxes: case.observed.sandboxes.clone(), containers: vec![] };
+        crate::lifecycle::recovery::recover_lost_containers(&mut again, &status, at(200));
         assert_eq!(again.containers[0].exit().map(|exit| exit.finished), Some(at(100)), "{policy}");
     }
 }
 
 #[test]
-fn a_pod_is_over_when_its_sidecars_are_however_they_end() {
+fn pod_succeeds_after_sidecars_exit_with_any_code() {
     let spec = json!({ "restartPolicy": "Never",
         "initContainers": [{ "name": "side", "restartPolicy": "Always" }], "containers": [{ "name": "main" }] });
     let done = || case(spec.clone()).exited("main", 0);
@@ -250,22 +261,23 @@ fn a_pod_is_over_when_its_sidecars_are_however_they_end() {
 }
 
 #[test]
-fn an_eviction_outlives_the_kubelet_that_began_it() {
-    use crate::lifecycle::memory::End;
+fn eviction_survives_kubelet_restart() {
+    use crate::lifecycle::worker_state::PodTermination;
     let spec = json!({ "containers": [{ "name": "main" }] });
     let mut first = case(spec.clone()).runs("main");
-    first.memory.end = Some(End { disruption: true, ..End::new("Preempting", "for another") });
+    first.worker_state.termination =
+        Some(PodTermination { disruption: true, ..PodTermination::new("Preempting", "for another") });
     let mut second = case(spec).exited("main", 0);
-    second.pod.status = Some(first.tell());
-    recall::adopt(&second.pod, &second.seen, &mut second.memory);
-    assert_eq!(second.memory.end, first.memory.end);
+    second.pod.status = Some(first.compute_status());
+    recovery::adopt(&second.pod, &second.observed, &mut second.worker_state);
+    assert_eq!(second.worker_state.termination, first.worker_state.termination);
     second.check("Failed | Ready ContainersReady | main:ended(0):false");
 }
 
 #[test]
-fn a_container_that_is_replaced_is_never_said_to_have_ended() {
+fn restarting_container_is_never_reported_as_terminated() {
     let mut changed =
         case(json!({ "restartPolicy": "Never", "containers": [{ "name": "main" }] })).exited("main", 0);
-    changed.memory.replaced.insert("main-0".into());
+    changed.worker_state.replaced.insert("main-0".into());
     changed.check("Running | Ready ContainersReady | main:ContainerCreating:false");
 }

@@ -1,8 +1,10 @@
-//! Brings a pod's status to the API server, off the worker's way.
+//! Writes a pod's status to the API server in the background.
 //!
-//! Only the newest status matters: what was overtaken while the API server was busy is never sent. What is sent is
-//! the difference to what the API server has, so the kubelet also takes back what others wrote in its place, such as
-//! the `Ready: False` of a node that was cut off for a while.
+//! Only the newest status is sent; older ones that are superseded while a write is in progress are skipped.
+//! The patch is the difference from the API server's copy, so the kubelet also reverts changes that others
+//! made to its fields, such as `Ready: False` after the node was unreachable.
+//!
+//! Upstream: `pkg/kubelet/status/status_manager.go`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +16,20 @@ use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::conditions::is_ours;
+use super::conditions::is_kubelet_owned;
 use crate::pod::PodExt;
-use crate::translate::container::chain;
+use crate::translate::container::error_chain;
 
-/// Between two attempts while the API server is away, times the failures so far up to [`SLOWEST`].
-const RETRY_AFTER: Duration = Duration::from_millis(500);
-const SLOWEST: u32 = 10;
+/// Base delay between attempts. It is multiplied by the number of consecutive failures, up to
+/// [`MAX_BACKOFF_FACTOR`].
+const RETRY_BASE_DELAY: Duration = Duration::from_millis(500);
+const MAX_BACKOFF_FACTOR: u32 = 10;
 
-/// A connection that died without a word must not hold a status back for minutes.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// Timeout of one write, so that a silently dropped connection does not delay a status for minutes.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The fields that the kubelet owns, but for conditions.
-const OURS: [&str; 14] = [
+/// The status fields that the kubelet owns, except conditions.
+const KUBELET_FIELDS: [&str; 14] = [
     "phase",
     "reason",
     "message",
@@ -43,29 +46,29 @@ const OURS: [&str; 14] = [
     "resources",
 ];
 
-/// The document to write to as it was last seen, and its status; `None` when there is nothing left to write.
-type Due = Option<Arc<(Arc<Pod>, PodStatus)>>;
+/// The last observed Pod and the status to write to it. `None` if no write is pending.
+type PendingStatus = Option<Arc<(Arc<Pod>, PodStatus)>>;
 
 pub struct StatusWriter {
-    due: watch::Sender<Due>,
+    pending: watch::Sender<PendingStatus>,
     task: AbortHandle,
 }
 
 impl StatusWriter {
-    /// For one pod; it writes until it is dropped.
+    /// Starts a writer for one pod. It runs until it is dropped.
     pub fn start(client: kube::Client) -> StatusWriter {
-        let due = watch::Sender::new(None);
-        StatusWriter { task: tokio::spawn(keep_writing(client, due.clone())).abort_handle(), due }
+        let pending = watch::Sender::new(None);
+        StatusWriter { task: tokio::spawn(write_loop(client, pending.clone())).abort_handle(), pending }
     }
 
-    /// Sees to it that `document` comes to have `status`.
+    /// Schedules a write of `status` to `document`, replacing any pending write.
     pub fn set(&self, document: Arc<Pod>, status: PodStatus) {
-        self.due.send_replace(Some(Arc::new((document, status))));
+        self.pending.send_replace(Some(Arc::new((document, status))));
     }
 
-    /// Waits until the newest status has been taken, `patience` at most. False: it has not.
-    pub async fn flush(&self, patience: Duration) -> bool {
-        tokio::time::timeout(patience, self.due.subscribe().wait_for(Option::is_none)).await.is_ok()
+    /// Waits at most `timeout` for the newest status to be written. Returns false on timeout.
+    pub async fn flush(&self, timeout: Duration) -> bool {
+        tokio::time::timeout(timeout, self.pending.subscribe().wait_for(Option::is_none)).await.is_ok()
     }
 }
 
@@ -75,16 +78,17 @@ impl Drop for StatusWriter {
     }
 }
 
-async fn keep_writing(client: kube::Client, due: watch::Sender<Due>) {
-    let (mut news, mut stored, mut failures) = (due.subscribe(), Stored::default(), 0);
+async fn write_loop(client: kube::Client, pending: watch::Sender<PendingStatus>) {
+    let (mut updates, mut stored, mut failures) = (pending.subscribe(), ServerStatus::default(), 0);
     loop {
-        let Ok(Some(job)) = news.wait_for(Option::is_some).await.map(|job| job.clone()) else { return };
+        let Ok(Some(job)) = updates.wait_for(Option::is_some).await.map(|job| job.clone()) else { return };
         let (pod, status) = &*job;
-        // Boxed, since a request takes kilobytes that an idle pod should not keep.
+        // Boxed, because the request future takes kilobytes that an idle pod should not hold.
         match Box::pin(stored.write(&client, pod, status)).await {
             Ok(()) => {
                 failures = 0;
-                due.send_if_modified(|newest| newest.take_if(|newest| Arc::ptr_eq(newest, &job)).is_some());
+                pending
+                    .send_if_modified(|newest| newest.take_if(|newest| Arc::ptr_eq(newest, &job)).is_some());
             }
             Err(error) => {
                 if failures == 0 {
@@ -95,73 +99,76 @@ async fn keep_writing(client: kube::Client, due: watch::Sender<Due>) {
                         "failed to update pod status; retrying"
                     );
                 }
-                failures = SLOWEST.min(failures + 1);
-                tokio::time::sleep(RETRY_AFTER * failures).await;
+                failures = MAX_BACKOFF_FACTOR.min(failures + 1);
+                tokio::time::sleep(RETRY_BASE_DELAY * failures).await;
             }
         }
     }
 }
 
-/// What the API server has, by its last answer or by the watch, whichever is newer.
+/// The API server's copy of the status, from the last response or the watch, whichever is newer.
 #[derive(Default)]
-struct Stored {
+struct ServerStatus {
     revision: u128,
-    /// Of the document that the watch last showed.
+    /// The revision that the watch last delivered.
     watched: u128,
     status: PodStatus,
-    /// The patch that led to this. If it is due again, the API server keeps something in its own way.
+    /// The last patch sent. If the same patch is computed again, the API server stores some field
+    /// differently, and the patch is not resent.
     sent: String,
 }
 
-impl Stored {
+impl ServerStatus {
     async fn write(&mut self, client: &kube::Client, pod: &Pod, status: &PodStatus) -> Result<(), String> {
         let revision = |pod: &Pod| {
             pod.metadata.resource_version.as_ref().and_then(|text| text.parse().ok()).unwrap_or(0)
         };
         // A watch goes backwards when the cluster was restored from a backup.
         if !(self.watched..=self.revision).contains(&revision(pod)) {
-            *self = Stored {
+            *self = ServerStatus {
                 revision: revision(pod),
                 status: pod.status.clone().unwrap_or_default(),
-                ..Stored::default()
+                ..ServerStatus::default()
             };
         }
         self.watched = revision(pod);
-        let changes = difference(&self.status, status);
+        let changes = status_patch(&self.status, status);
         let patch = json!({ "metadata": { "uid": pod.uid() }, "status": changes });
         let text = patch.to_string();
         if changes.is_empty() || text == self.sent {
             return Ok(());
         }
         let pods = Api::<Pod>::namespaced(client.clone(), pod.namespace());
-        let (how, patch) = (PatchParams::default(), Patch::Strategic(patch));
-        let answer = tokio::time::timeout(ANSWER_WITHIN, pods.patch_status(pod.name(), &how, &patch)).await;
-        match answer.map_err(|late| late.to_string())? {
-            Ok(answer) => {
-                (self.revision, self.status) = (revision(&answer), answer.status.unwrap_or_default())
+        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+        let response =
+            tokio::time::timeout(WRITE_TIMEOUT, pods.patch_status(pod.name(), &params, &patch)).await;
+        match response.map_err(|late| late.to_string())? {
+            Ok(response) => {
+                (self.revision, self.status) = (revision(&response), response.status.unwrap_or_default())
             }
-            // Deleted meanwhile, another pod of that name, or a status that no repeating makes valid.
-            Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409 | 422) => {
+            // The pod was deleted or replaced, or the status is invalid. Retrying would not help.
+            Err(kube::Error::Api(response)) if matches!(response.code, 404 | 409 | 422) => {
                 tracing::info!(
                     pod = pod.name(),
                     namespace = pod.namespace(),
-                    why = answer.message,
+                    why = response.message,
                     "dropping pod status that the API server rejected"
                 );
             }
-            Err(error) => return Err(chain(&error)),
+            Err(error) => return Err(error_chain(&error)),
         }
         self.sent = text;
         Ok(())
     }
 }
 
-/// The strategic merge patch from `old` to `new`, in what is the kubelet's.
-fn difference(old: &PodStatus, new: &PodStatus) -> Map<String, Value> {
+/// Returns the strategic merge patch from `old` to `new` for the fields that the kubelet owns.
+fn status_patch(old: &PodStatus, new: &PodStatus) -> Map<String, Value> {
     let (was, is) = (json!(old), json!(new));
-    let changed = OURS.into_iter().filter(|field| !is[field].is_null() && is[field] != was[field]);
+    let changed = KUBELET_FIELDS.into_iter().filter(|field| !is[field].is_null() && is[field] != was[field]);
     let mut changes: Map<_, _> = changed.map(|field| (field.to_owned(), is[field].clone())).collect();
-    // Addresses are merged by their value: without the directive an old one would stay beside the new.
+    // Address lists are merged by value. Without this directive, an old address would remain next to the new
+    // one.
     for field in ["podIPs", "hostIPs"].into_iter().filter(|field| !was[field].is_null()) {
         if let Some(Value::Array(list)) = changes.get_mut(field) {
             list.push(json!({ "$patch": "replace" }));
@@ -180,10 +187,10 @@ fn difference(old: &PodStatus, new: &PodStatus) -> Map<String, Value> {
     changes
 }
 
-/// Conditions are merged by type and field by field: what is to go must be named.
+/// Conditions are merged by type and then by field, so removals must be explicit.
 fn condition_changes(old: &[PodCondition], new: &[PodCondition]) -> Vec<Value> {
     let mut changes = Vec::new();
-    for one in new.iter().filter(|one| is_ours(one) && !old.contains(one)) {
+    for one in new.iter().filter(|one| is_kubelet_owned(one) && !old.contains(one)) {
         let (mut change, before) = (json!(one), json!(old.iter().find(|old| old.type_ == one.type_)));
         for field in ["reason", "message", "lastProbeTime"] {
             if change[field].is_null() && !before[field].is_null() {
@@ -192,8 +199,9 @@ fn condition_changes(old: &[PodCondition], new: &[PodCondition]) -> Vec<Value> {
         }
         changes.push(change);
     }
-    let gone = old.iter().filter(|old| is_ours(old) && new.iter().all(|one| one.type_ != old.type_));
-    changes.extend(gone.map(|old| json!({ "type": old.type_, "$patch": "delete" })));
+    let removed =
+        old.iter().filter(|old| is_kubelet_owned(old) && new.iter().all(|one| one.type_ != old.type_));
+    changes.extend(removed.map(|old| json!({ "type": old.type_, "$patch": "delete" })));
     changes
 }
 
@@ -202,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_patch_takes_back_what_is_no_longer_so_and_leaves_others_alone() {
+    fn patch_removes_stale_fields_and_keeps_foreign_conditions() {
         let status = |conditions: Value| {
             serde_json::from_value(json!({ "phase": "Running", "conditions": conditions })).unwrap()
         };
@@ -214,9 +222,9 @@ mod tests {
         let new = status(
             json!([{ "type": "Ready", "status": "True" }, { "type": "example.org/gate", "status": "False" }]),
         );
-        assert!(difference(&old, &old).is_empty());
+        assert!(status_patch(&old, &old).is_empty());
         assert_eq!(
-            difference(&old, &new)["conditions"],
+            status_patch(&old, &new)["conditions"],
             json!([{ "type": "Ready", "status": "True", "reason": null }, { "type": "PodResizePending", "$patch": "delete" }])
         );
     }

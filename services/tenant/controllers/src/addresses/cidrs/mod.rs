@@ -1,4 +1,7 @@
-//! Marks a ServiceCIDR Ready, and keeps a deleted one while it has addresses in use that no other one covers.
+//! Marks ServiceCIDRs as Ready, and blocks the deletion of one while it contains allocated addresses that no
+//! other ServiceCIDR covers.
+//!
+//! Upstream: `pkg/controller/servicecidrs`.
 
 #[cfg(test)]
 mod tests;
@@ -8,71 +11,79 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api_machinery::Object;
-use api_reconcile::Plan;
+use api_reconcile::ReconcilePlan;
 use ipnet::IpNet;
 
 use super::is_allocated;
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::draft::Draft;
-use crate::world::World;
+use crate::draft::ObjectDraft;
+use crate::pending_work::TimerKind;
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// From the deletion until every replica has stopped allocating from the range: upstream's.
+/// Time after deletion for every replica to stop allocating from the range. Same value as upstream.
 const GRACE_SECONDS: i64 = 10;
 
 #[derive(Default)]
-pub struct ServiceCidrs {
-    /// The ranges of those that stay.
-    live: BTreeMap<Key, Vec<IpNet>>,
-    terminating: BTreeSet<Key>,
+pub struct ServiceCidrController {
+    /// The ranges of the ServiceCIDRs that are not being deleted.
+    live: BTreeMap<ObjectKey, Vec<IpNet>>,
+    terminating: BTreeSet<ObjectKey>,
 }
 
-impl Controller for ServiceCidrs {
+impl Controller for ServiceCidrController {
     fn name(&self) -> &'static str {
         "service-cidrs-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SERVICE_CIDRS, res::IP_ADDRESSES]
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
-    /// Each of them is held against all addresses.
-    fn takes_long(&self) -> bool {
+    /// Each terminating ServiceCIDR is checked against all IP addresses.
+    fn is_cpu_intensive(&self) -> bool {
         !self.terminating.is_empty()
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let mut may_free = change.kind == ChangeKind::Gone;
-        if change.of == res::SERVICE_CIDRS {
-            let key = Key::of(change.of, change.object);
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let mut may_free = change.kind == ChangeKind::Deleted;
+        if change.resource == res::SERVICE_CIDRS {
+            let key = ObjectKey::for_object(change.resource, change.object);
             self.live.remove(&key);
             self.terminating.remove(&key);
-            let Some(cidr) = world.at(&key) else { return };
+            let Some(cidr) = cache.get_by_key(&key) else { return };
             may_free = cidr.header.deleting_since.is_none();
             if may_free {
                 self.live.insert(key.clone(), ranges(cidr));
             } else {
                 self.terminating.insert(key.clone());
             }
-            wake(key);
+            enqueue(key);
         }
         if may_free {
-            self.terminating.iter().cloned().for_each(wake);
+            self.terminating.iter().cloned().for_each(enqueue);
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let mut plan = Plan::nothing();
-        let Some(mut cidr) = Draft::at(world, key) else { return plan };
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::empty();
+        let Some(mut cidr) = ObjectDraft::load(cache, key) else { return plan };
         let deleting_since = cidr.object.header.deleting_since;
         let (ready, reason, message) = match deleting_since {
-            None if cidr.set_finalizer(FINALIZER, true) => return Plan::of(vec![cidr.update()]),
+            None if cidr.set_finalizer(FINALIZER, true) => {
+                return ReconcilePlan::from_actions(vec![cidr.update()]);
+            }
             None => ("True", "", "Kubernetes Service CIDR is ready"),
-            Some(_) if self.is_needed(world, cidr.object) => (
+            Some(_) if self.is_needed(cache, cidr.object) => (
                 "False",
                 "Terminating",
                 "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR",
@@ -80,7 +91,7 @@ impl Controller for ServiceCidrs {
             Some(since) => {
                 let left = GRACE_SECONDS - convert::seconds_between(since, now.wall);
                 if left > 0 {
-                    plan.again(Duration::from_secs(left.unsigned_abs()));
+                    plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
                 } else if cidr.set_finalizer(FINALIZER, false) {
                     plan.push(cidr.update());
                 }
@@ -88,7 +99,7 @@ impl Controller for ServiceCidrs {
             }
         };
         let mut conditions = cidr.get_array("status.conditions").to_vec();
-        if convert::condition(&conditions, "Ready").is_none_or(|known| known["status"] != ready) {
+        if convert::condition(&conditions, "Ready").is_none_or(|existing| existing["status"] != ready) {
             convert::set_condition(&mut conditions, "Ready", ready, reason, message, now.wall, false);
             cidr.set("status.conditions", conditions);
             plan.push(cidr.update_status());
@@ -97,17 +108,17 @@ impl Controller for ServiceCidrs {
     }
 }
 
-impl ServiceCidrs {
-    fn is_needed(&self, world: &World, cidr: &Object) -> bool {
+impl ServiceCidrController {
+    fn is_needed(&self, cache: &InformerCache, cidr: &Object) -> bool {
         let own = ranges(cidr);
         let others: HashSet<&IpNet> = self.live.values().flatten().collect();
         let is_covered = |ip: IpAddr| {
-            let mut around = std::iter::successors(Some(IpNet::from(ip)), IpNet::supernet);
-            around.any(|range| others.contains(&range) && allocates(&range, ip))
+            let mut supernets = std::iter::successors(Some(IpNet::from(ip)), IpNet::supernet);
+            supernets.any(|range| others.contains(&range) && is_allocatable(&range, ip))
         };
-        let used = world.all(res::IP_ADDRESSES).filter(|address| is_allocated(address));
+        let used = cache.all(res::IP_ADDRESSES).filter(|address| is_allocated(address));
         used.filter_map(|address| address.header.name.parse().ok())
-            .any(|ip| own.iter().any(|range| allocates(range, ip)) && !is_covered(ip))
+            .any(|ip| own.iter().any(|range| is_allocatable(range, ip)) && !is_covered(ip))
     }
 }
 
@@ -116,7 +127,8 @@ fn ranges(cidr: &Object) -> Vec<IpNet> {
     all.as_array().into_iter().flatten().filter_map(|range| range.as_str()?.parse().ok()).collect()
 }
 
-/// Neither the network's address nor, in IPv4, that for broadcasts is given out.
-fn allocates(range: &IpNet, ip: IpAddr) -> bool {
+/// Returns true if `ip` can be allocated from `range`. The network address and the IPv4 broadcast address
+/// cannot.
+fn is_allocatable(range: &IpNet, ip: IpAddr) -> bool {
     range.contains(&ip) && ip != range.network() && (ip.is_ipv6() || ip != range.broadcast())
 }

@@ -1,7 +1,7 @@
-//! Restores the IPAddress of a Service, and deletes one that no Service holds.
+//! Recreates missing IPAddresses of Services, and deletes IPAddresses that no Service uses.
 //!
-//! The two are written together, so they differ only when somebody has edited IPAddresses. Without the first repair
-//! an address could be given out twice.
+//! A Service and its IPAddresses are written together, so they only disagree after a user has edited
+//! IPAddresses. If a missing IPAddress were not recreated, the address could be allocated twice.
 
 #[cfg(test)]
 mod tests;
@@ -11,80 +11,90 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api_machinery::Object;
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::json;
 
 use super::{ALLOCATOR, MANAGED_BY, is_allocated};
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::cluster::endpoint::API_SERVER;
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::draft::{Draft, create};
-use crate::references::References;
-use crate::world::World;
+use crate::draft::{ObjectDraft, create};
+use crate::references::ReferenceIndex;
 
-/// The two watches show one write at different moments; a difference counts once it has lasted this long.
+/// The two watches deliver the same write at different times, so a mismatch is repaired only after it has
+/// lasted this long.
 const WATCH_LAG: Duration = Duration::from_secs(1);
-/// Freeing an address in error is the worse mistake, and there is no hurry: upstream's minute.
+/// Time before an unused IPAddress is deleted. Freeing an address by mistake is worse than leaking it for a
+/// while. Same value as upstream.
 const LEAKED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub struct AddressRepair {
-    /// By address.
-    services: References,
-    /// By address.
-    differs_since: BTreeMap<Key, Duration>,
+pub struct IpAddressRepairController {
+    /// The Services that use each address.
+    services: ReferenceIndex,
+    /// Monotonic time at which the mismatch was first observed, by address.
+    mismatch_since: BTreeMap<ObjectKey, Duration>,
 }
 
-impl Controller for AddressRepair {
+impl Controller for IpAddressRepairController {
     fn name(&self) -> &'static str {
         API_SERVER
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "ipallocator-repair-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SERVICES, res::IP_ADDRESSES]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        match change.of {
-            res::SERVICES => self.services.follow(change, addresses_of).into_iter().for_each(wake),
-            _ => wake(Key::of(change.of, change.object)),
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        match change.resource {
+            res::SERVICES => self.services.update(change, addresses_of).into_iter().for_each(enqueue),
+            _ => enqueue(ObjectKey::for_object(change.resource, change.object)),
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let since = self.differs_since.remove(key).unwrap_or(now.mono);
-        let (patience, actions) = match (self.services.to(key).next(), world.at(key)) {
-            (Some(service), None) => (WATCH_LAG, restore(world, &key.name, &service)),
-            (None, Some(address)) if is_allocated(address) && !world.is_deleting(address) => {
-                (LEAKED_AFTER, vec![Action::Delete(convert::deletion(world, key.of, address))])
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let since = self.mismatch_since.remove(key).unwrap_or(now.mono);
+        let (delay, actions) = match (self.services.referrers(key).next(), cache.get_by_key(key)) {
+            (Some(service), None) => (WATCH_LAG, restore(cache, &key.name, &service)),
+            (None, Some(address)) if is_allocated(address) && !cache.is_deleting(address) => {
+                (LEAKED_AFTER, vec![ReconcileAction::Delete(convert::deletion(cache, key.resource, address))])
             }
-            _ => return Plan::nothing(),
+            _ => return ReconcilePlan::empty(),
         };
-        self.differs_since.insert(key.clone(), since);
-        // The short wait comes first in either case: a timer keeps the cluster awake, and mostly the watch just lags.
-        match [since + WATCH_LAG, since + patience].into_iter().find(|due| now.mono < *due) {
-            Some(due) => Plan::after(due - now.mono),
-            None => Plan::of(actions),
+        self.mismatch_since.insert(key.clone(), since);
+        // Always use the short delay first: a timer keeps the cluster active, and usually the watch is only
+        // lagging.
+        match [since + WATCH_LAG, since + delay].into_iter().find(|due| now.mono < *due) {
+            Some(due) => ReconcilePlan::after(due - now.mono),
+            None => ReconcilePlan::from_actions(actions),
         }
     }
 }
 
-fn addresses_of(service: &Object) -> Vec<Key> {
+fn addresses_of(service: &Object) -> Vec<ObjectKey> {
     let all = service.field("spec.clusterIPs").unwrap_or_default();
     let ips = all.as_array().into_iter().flatten().filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok());
-    ips.map(|ip| Key::new(res::IP_ADDRESSES, "", &ip.to_string())).collect()
+    ips.map(|ip| ObjectKey::new(res::IP_ADDRESSES, "", &ip.to_string())).collect()
 }
 
-fn restore(world: &World, ip: &str, service: &Key) -> Vec<Action> {
+fn restore(cache: &InformerCache, ip: &str, service: &ObjectKey) -> Vec<ReconcileAction> {
     let family = if ip.contains(':') { "IPv6" } else { "IPv4" };
     let address = json!({
         "metadata": {"name": ip, "labels": {"ipaddress.kubernetes.io/ip-family": family, MANAGED_BY: ALLOCATOR}},
         "spec": {"parentRef": {"resource": "services", "namespace": service.namespace, "name": service.name}},
     });
     let message = format!("Cluster IP [{family}]: {ip} is not allocated; repairing");
-    let event = Draft::at(world, service).map(|service| service.warning("ClusterIPNotAllocated", message));
-    [create(world, res::IP_ADDRESSES, address)].into_iter().chain(event).collect()
+    let event = ObjectDraft::load(cache, service)
+        .map(|service| service.warning_event("ClusterIPNotAllocated", message));
+    [create(cache, res::IP_ADDRESSES, address)].into_iter().chain(event).collect()
 }

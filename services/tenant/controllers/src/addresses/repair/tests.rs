@@ -1,10 +1,10 @@
 use serde_json::json;
 
 use super::*;
-use crate::scene::Scene;
+use crate::test_fixture::ControllerFixture;
 
 #[test]
-fn a_difference_is_repaired_once_it_has_lasted() {
+fn repairs_mismatch_after_delay() {
     const IP: &str = "10.0.0.5";
     for (has_service, manager, rounds) in [
         (true, Some(ALLOCATOR), [""; 4]),
@@ -20,19 +20,23 @@ fn a_difference_is_repaired_once_it_has_lasted() {
         ),
         (false, Some("somebody"), [""; 4]),
     ] {
-        let mut scene = Scene::new(AddressRepair::default());
-        scene.refuse("create", res::IP_ADDRESSES);
-        scene.put(
+        let mut fixture = ControllerFixture::new(IpAddressRepairController::default());
+        fixture.reject_next("create", res::IP_ADDRESSES);
+        fixture.put(
             res::SERVICES,
             "web",
             json!({"spec": {"clusterIPs": [if has_service { IP } else { "None" }]}}),
         );
         if let Some(manager) = manager {
-            scene.put(res::IP_ADDRESSES, IP, json!({"metadata": {"labels": {MANAGED_BY: manager}}}));
+            fixture.put(res::IP_ADDRESSES, IP, json!({"metadata": {"labels": {MANAGED_BY: manager}}}));
         }
-        for (seconds, wanted) in [0, 1, 58, 1].into_iter().zip(rounds) {
-            scene.advance(seconds);
-            assert_eq!(scene.round_unseen(res::IP_ADDRESSES, IP), wanted, "{has_service} {manager:?}");
+        for (seconds, expected) in [0, 1, 58, 1].into_iter().zip(rounds) {
+            fixture.advance(seconds);
+            assert_eq!(
+                fixture.reconcile_without_sync(res::IP_ADDRESSES, IP),
+                expected,
+                "{has_service} {manager:?}"
+            );
         }
     }
 }

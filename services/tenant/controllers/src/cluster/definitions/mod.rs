@@ -1,36 +1,38 @@
-//! CustomResourceDefinitions: whether their names are free, when they are served, and what goes with them.
+//! Controllers for CustomResourceDefinitions: name conflicts, establishment and deletion.
 //!
-//! [`Names`] decides which names a definition gets and establishes it in the same breath: in this API server
-//! what is established is served, so there is nothing to wait for between the two. [`Cleanup`] deletes a deleted
-//! definition's objects and then lets go of it.
+//! [`CrdNamingController`] accepts a CRD's names and establishes it in the same write. This API server serves
+//! a CRD as soon as it is established, so there is nothing to wait for between the two steps.
+//! [`CrdFinalizerController`] deletes the objects of a deleted CRD and then removes its finalizer.
 //!
-//! Facts: `apiextensions-apiserver/pkg/controller/{status,establish,apiapproval,finalizer}`. The condition
-//! NonStructuralSchema is not kept: validation lets no such definition in any more.
+//! Upstream: `apiextensions-apiserver/pkg/controller/{status,establish,apiapproval,finalizer}`.
+//!
+//! Not here: the NonStructuralSchema condition, because validation rejects such CRDs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use api_machinery::{Document, Gvk, Gvr, Object};
-use api_reconcile::{Action, Plan};
-use api_structural::Approval;
+use api_reconcile::{ReconcileAction, ReconcilePlan};
+use api_structural::ApprovalState;
 use base_clock::Timestamp;
 use serde_json::{Value, json};
 
 use super::endpoint::API_SERVER;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert::{self, condition, set_condition};
-use crate::world::World;
 
-const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// How soon to look again while objects wait for their finalizers.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// Interval between checks while custom resources wait for their finalizers.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a definition serves, as the other controllers come to watch it: `None` while it serves nothing.
-pub(crate) fn served(definition: &Object) -> Option<(Gvr, Gvk, bool)> {
+/// Returns the resource, kind and `namespaced` flag under which the controllers watch a CRD's objects. `None`
+/// if the CRD is not established.
+pub(crate) fn served_resource(definition: &Object) -> Option<(Gvr, Gvk, bool)> {
     let document = outline(definition)?;
     let conditions = document.get_array("status.conditions");
-    condition(conditions, "Established").filter(|one| one["status"] == "True")?;
+    condition(conditions, "Established").filter(|item| item["status"] == "True")?;
     let text = |path: &str| document.get_str(path).filter(|text| !text.is_empty()).map(str::to_owned);
     let (group, version) = (text("spec.group")?, storage_version(&document)?);
     let (plural, kind) = (text("status.acceptedNames.plural")?, text("status.acceptedNames.kind")?);
@@ -40,81 +42,87 @@ pub(crate) fn served(definition: &Object) -> Option<(Gvr, Gvk, bool)> {
 }
 
 fn storage_version(definition: &Document) -> Option<String> {
-    let stored = definition.get_array("spec.versions").iter().find(|one| one["storage"] == true)?;
+    let stored = definition.get_array("spec.versions").iter().find(|item| item["storage"] == true)?;
     stored["name"].as_str().map(str::to_owned)
 }
 
-/// The definition without its schemas, which are nearly all of it.
+/// Parses the CRD without its schemas, which make up nearly all of its size.
 fn outline(definition: &Object) -> Option<Document> {
-    api_structural::outline(definition.body()).map(Document)
+    api_structural::parse_without_schemas(definition.body()).map(Document)
 }
 
-fn opened(world: &World, object: &Object) -> Option<Document> {
-    convert::document(world.catalog().get(res::DEFINITIONS), object)
+fn full_document(cache: &InformerCache, object: &Object) -> Option<Document> {
+    convert::document(cache.catalog().get(res::DEFINITIONS), object)
 }
 
-fn status_update(world: &World, object: Document) -> Action {
-    let of = world.catalog().get(res::DEFINITIONS).gvr.clone();
-    Action::Update { of, subresource: Some("status"), object }
+fn status_update(cache: &InformerCache, object: Document) -> ReconcileAction {
+    let resource = cache.catalog().get(res::DEFINITIONS).gvr.clone();
+    ReconcileAction::Update { gvr: resource, subresource: Some("status"), object }
 }
 
-/// Remembers what every definition has been given: a group may have hundreds, large ones, and each that comes asks for
-/// the names of all others.
+/// Accepts or rejects the names of CRDs. It caches every CRD's accepted names, because a group may have
+/// hundreds of large CRDs and each new one is checked against all others.
 #[derive(Default)]
-pub struct Names {
-    /// By group and name of the definition.
-    given: HashMap<Box<str>, BTreeMap<Box<str>, Given>>,
+pub struct CrdNamingController {
+    /// Accepted names by API group and CRD name.
+    accepted: HashMap<Box<str>, BTreeMap<Box<str>, AcceptedNames>>,
 }
 
-/// Names that a definition has been given.
+/// The names that have been accepted for one CRD.
 #[derive(Debug, Default, PartialEq)]
-struct Given {
+struct AcceptedNames {
     resources: BTreeSet<String>,
     kinds: BTreeSet<String>,
-    /// It asked for others that were taken.
-    waits: bool,
+    /// True if the CRD requested other names that were already in use.
+    has_conflict: bool,
 }
 
-impl Controller for Names {
+impl Controller for CrdNamingController {
     fn name(&self) -> &'static str {
         API_SERVER
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::DEFINITIONS]
     }
-    /// One at a time: two definitions that ask for the same name must not both find it free.
+    /// Use one worker, so that two CRDs that request the same name cannot both find it free.
     fn workers(&self) -> usize {
         1
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let (name, group) = (&change.object.header.name, group_of(change.object).unwrap_or_default());
-        let all = self.given.entry(group.into()).or_default();
+        let all = self.accepted.entry(group.into()).or_default();
         let before = all.remove(name);
-        if change.kind != ChangeKind::Gone {
-            wake(Key::of(res::DEFINITIONS, change.object));
-            all.insert(name.clone(), Given::to(change.object));
+        if change.kind != ChangeKind::Deleted {
+            enqueue(ObjectKey::for_object(res::DEFINITIONS, change.object));
+            all.insert(name.clone(), AcceptedNames::from_crd(change.object));
         }
         // Names may have become free.
         if before.as_ref() != all.get(name) {
-            let waiting = all.iter().filter(|(_, given)| given.waits);
-            waiting.for_each(|(name, _)| wake(Key::new(res::DEFINITIONS, "", name)));
+            let waiting = all.iter().filter(|(_, given)| given.has_conflict);
+            waiting.for_each(|(name, _)| enqueue(ObjectKey::new(res::DEFINITIONS, "", name)));
         }
         if all.is_empty() {
-            self.given.remove(group);
+            self.accepted.remove(group);
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(object) = world.at(key) else { return Plan::nothing() };
-        let Some(mut outline) = outline(object) else { return Plan::nothing() };
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let Some(object) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
+        let Some(mut outline) = outline(object) else { return ReconcilePlan::empty() };
         let taken = self.taken_by_others(object);
-        if !decide(&mut outline, &taken, now.wall) {
-            return Plan::nothing();
+        if !update_names_and_conditions(&mut outline, &taken, now.wall) {
+            return ReconcilePlan::empty();
         }
-        let Some(mut document) = opened(world, object) else { return Plan::nothing() };
+        let Some(mut document) = full_document(cache, object) else { return ReconcilePlan::empty() };
         document.set("status", outline.get("status").cloned().unwrap_or_default());
-        Plan::of(vec![status_update(world, document)])
+        ReconcilePlan::from_actions(vec![status_update(cache, document)])
     }
 }
 
@@ -123,11 +131,11 @@ fn group_of(definition: &Object) -> Option<&str> {
     definition.header.name.split_once('.').map(|(_, group)| group)
 }
 
-impl Names {
-    /// What other definitions of its group have been given.
-    fn taken_by_others(&self, this: &Object) -> Taken<'_> {
-        let mut taken = Taken::default();
-        let group = group_of(this).and_then(|group| self.given.get(group));
+impl CrdNamingController {
+    /// Returns the accepted names of the other CRDs in the same group.
+    fn taken_by_others(&self, this: &Object) -> NamesInUse<'_> {
+        let mut taken = NamesInUse::default();
+        let group = group_of(this).and_then(|group| self.accepted.get(group));
         let others = group.into_iter().flatten().filter(|(name, _)| **name != this.header.name);
         for (_, given) in others {
             taken.resources.extend(given.resources.iter().map(String::as_str));
@@ -137,67 +145,68 @@ impl Names {
     }
 }
 
-impl Given {
-    fn to(definition: &Object) -> Given {
+impl AcceptedNames {
+    fn from_crd(definition: &Object) -> AcceptedNames {
         let status = definition.field("status").unwrap_or_default();
         let names = &status["acceptedNames"];
         let text = |field: &str| names[field].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         let short = names["shortNames"].as_array().into_iter().flatten();
         let short = short.filter_map(Value::as_str).map(str::to_owned);
         let conditions = status["conditions"].as_array().map_or(&[][..], Vec::as_slice);
-        Given {
+        AcceptedNames {
             resources: [text("plural"), text("singular")].into_iter().flatten().chain(short).collect(),
             kinds: [text("kind"), text("listKind")].into_iter().flatten().collect(),
-            waits: condition(conditions, "NamesAccepted").is_some_and(|one| one["status"] == "False"),
+            has_conflict: condition(conditions, "NamesAccepted")
+                .is_some_and(|item| item["status"] == "False"),
         }
     }
 }
 
 #[derive(Default)]
-struct Taken<'a> {
+struct NamesInUse<'a> {
     resources: BTreeSet<&'a str>,
     kinds: BTreeSet<&'a str>,
 }
 
-/// Brings accepted names and conditions up to date. True when that changed anything.
-fn decide(definition: &mut Document, taken: &Taken<'_>, now: Timestamp) -> bool {
-    let wanted = definition.get("spec.names").cloned().unwrap_or_default();
+/// Updates the accepted names and the conditions. Returns true if anything changed.
+fn update_names_and_conditions(definition: &mut Document, taken: &NamesInUse<'_>, now: Timestamp) -> bool {
+    let requested_names = definition.get("spec.names").cloned().unwrap_or_default();
     let before = definition.get("status.acceptedNames").cloned().unwrap_or_else(|| json!({}));
-    let (names, problem) = accept(&wanted, &before, taken);
+    let (names, problem) = accept_names(&requested_names, &before, taken);
     let mut changed = false;
     if names != before {
         definition.set("status.acceptedNames", names);
         changed = true;
     }
     let mut conditions = definition.get_array("status.conditions").to_vec();
-    let mut say = |kind: &str, status: &str, reason: &str, message: &str| {
+    let mut report = |kind: &str, status: &str, reason: &str, message: &str| {
         changed |= set_condition(&mut conditions, kind, status, reason, message, now, false);
     };
     match &problem {
-        None => say("NamesAccepted", "True", "NoConflicts", "no conflicts found"),
-        Some((reason, message)) => say("NamesAccepted", "False", reason, message),
+        None => report("NamesAccepted", "True", "NoConflicts", "no conflicts found"),
+        Some((reason, message)) => report("NamesAccepted", "False", reason, message),
     }
     let status_of = |definition: &Document, kind: &str| {
         let conditions = definition.get_array("status.conditions");
-        condition(conditions, kind).and_then(|one| one["status"].as_str().map(str::to_owned))
+        condition(conditions, kind).and_then(|item| item["status"].as_str().map(str::to_owned))
     };
     let established = status_of(definition, "Established");
-    // Once established it stays so, whatever becomes of its names.
+    // An established CRD stays established, even if its names conflict later.
     if established.as_deref() != Some("True") {
         if problem.is_some() {
             if established.is_none() {
-                say("Established", "False", "NotAccepted", "not all names are accepted");
+                report("Established", "False", "NotAccepted", "not all names are accepted");
             }
         } else if has_bad_ca(definition) {
             let message = "The conversion webhook CABundle is invalid";
-            say("Established", "False", "InvalidCABundle", message);
+            report("Established", "False", "InvalidCABundle", message);
         } else {
             let message = "the initial names have been accepted";
-            say("Established", "True", "InitialNamesAccepted", message);
+            report("Established", "True", "InitialNamesAccepted", message);
         }
     }
     if let Some((status, reason, message)) = approval(definition) {
-        say("KubernetesAPIApprovalPolicyConformant", status, reason, &message);
+        report("KubernetesAPIApprovalPolicyConformant", status, reason, &message);
     }
     if changed {
         definition.set("status.conditions", conditions);
@@ -205,8 +214,12 @@ fn decide(definition: &mut Document, taken: &Taken<'_>, now: Timestamp) -> bool 
     changed
 }
 
-/// The names a definition gets, and what is in the way of the others.
-fn accept(wanted: &Value, before: &Value, taken: &Taken<'_>) -> (Value, Option<(&'static str, String)>) {
+/// Returns the accepted names, and the reason and message of a conflict if there is one.
+fn accept_names(
+    requested_names: &Value,
+    before: &Value,
+    taken: &NamesInUse<'_>,
+) -> (Value, Option<(&'static str, String)>) {
     let mut names = before.clone();
     let mut problem = None;
     let rows: [(&str, &BTreeSet<&str>, &'static str); 4] = [
@@ -217,39 +230,40 @@ fn accept(wanted: &Value, before: &Value, taken: &Taken<'_>) -> (Value, Option<(
     ];
     let in_use = |name: &str| format!("{name:?} is already in use");
     for (field, taken, reason) in rows {
-        let (asked, has) = (wanted[field].as_str().unwrap_or_default(), before[field].as_str());
-        if has != Some(asked) && taken.contains(asked) {
-            problem = Some((reason, in_use(asked)));
-        } else if wanted[field].is_string() {
-            names[field] = wanted[field].clone();
+        let (requested, has) = (requested_names[field].as_str().unwrap_or_default(), before[field].as_str());
+        if has != Some(requested) && taken.contains(requested) {
+            problem = Some((reason, in_use(requested)));
+        } else if requested_names[field].is_string() {
+            names[field] = requested_names[field].clone();
         }
-        // Upstream looks at short names between the two pairs, and the last problem is the one it shows.
+        // Upstream checks short names between the resource names and the kinds, and reports the last
+        // conflict.
         if field == "singular" {
             let list = |names: &Value| names["shortNames"].as_array().cloned().unwrap_or_default();
-            let known = list(before);
-            let refused: Vec<String> = list(wanted)
+            let existing = list(before);
+            let refused: Vec<String> = list(requested_names)
                 .iter()
-                .filter(|name| !known.contains(name))
+                .filter(|name| !existing.contains(name))
                 .filter_map(Value::as_str)
                 .filter(|name| taken.contains(name))
                 .map(in_use)
                 .collect();
             if refused.is_empty() {
-                put(&mut names, "shortNames", wanted.get("shortNames"));
+                set_list(&mut names, "shortNames", requested_names.get("shortNames"));
             } else {
                 let message = match &refused[..] {
-                    [one] => one.clone(),
+                    [item] => item.clone(),
                     several => format!("[{}]", several.join(", ")),
                 };
                 problem = Some(("ShortNamesConflict", message));
             }
         }
     }
-    put(&mut names, "categories", wanted.get("categories"));
+    set_list(&mut names, "categories", requested_names.get("categories"));
     (names, problem)
 }
 
-fn put(names: &mut Value, field: &str, value: Option<&Value>) {
+fn set_list(names: &mut Value, field: &str, value: Option<&Value>) {
     let Some(names) = names.as_object_mut() else { return };
     match value.filter(|value| value.as_array().is_some_and(|list| !list.is_empty())) {
         Some(value) => names.insert(field.to_owned(), value.clone()),
@@ -257,7 +271,7 @@ fn put(names: &mut Value, field: &str, value: Option<&Value>) {
     };
 }
 
-/// A CA bundle that is there and is no PEM.
+/// Returns true if the conversion webhook has a CA bundle that is not PEM.
 fn has_bad_ca(definition: &Document) -> bool {
     use base64::Engine;
     let Some(bundle) = definition.get_str("spec.conversion.webhook.clientConfig.caBundle") else {
@@ -267,104 +281,126 @@ fn has_bad_ca(definition: &Document) -> bool {
     !bundle.is_empty() && !bytes.windows(27).any(|part| part == b"-----BEGIN CERTIFICATE-----")
 }
 
-/// The community's groups are for what the community has agreed on.
+/// Returns the API approval condition (status, reason, message) for CRDs in groups that the Kubernetes
+/// community reserves.
 fn approval(definition: &Document) -> Option<(&'static str, &'static str, String)> {
     if !api_structural::is_protected_group(definition.get_str("spec.group").unwrap_or_default()) {
         return None;
     }
-    let (state, why) = api_structural::approval_state(&Value::Object(definition.0.clone()));
+    let (state, message) = api_structural::approval_state(&Value::Object(definition.0.clone()));
     let (status, reason) = match state {
-        Approval::Given => ("True", "ApprovedAnnotation"),
-        Approval::Bypassed => ("False", "UnapprovedAnnotation"),
-        Approval::Missing => ("False", "MissingAnnotation"),
-        Approval::Invalid => ("False", "InvalidAnnotation"),
+        ApprovalState::Approved => ("True", "ApprovedAnnotation"),
+        ApprovalState::Bypassed => ("False", "UnapprovedAnnotation"),
+        ApprovalState::Missing => ("False", "MissingAnnotation"),
+        ApprovalState::Invalid => ("False", "InvalidAnnotation"),
     };
-    Some((status, reason, why))
+    Some((status, reason, message))
 }
 
 #[derive(Default)]
-pub struct Cleanup {
-    /// How many objects are left, and what stood in the way of deleting them, since the API was last asked.
-    heard: HashMap<Key, (usize, Option<String>)>,
+pub struct CrdFinalizerController {
+    /// Result of the last purge: the number of remaining objects, and the deletion error if there was one.
+    purge_results: HashMap<ObjectKey, (usize, Option<String>)>,
 }
 
-impl Controller for Cleanup {
+impl Controller for CrdFinalizerController {
     fn name(&self) -> &'static str {
         API_SERVER
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::DEFINITIONS]
     }
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let key = Key::of(res::DEFINITIONS, change.object);
-        if change.kind == ChangeKind::Gone {
-            self.heard.remove(&key);
-        } else if is_waiting(change.object) {
-            wake(key);
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let key = ObjectKey::for_object(res::DEFINITIONS, change.object);
+        if change.kind == ChangeKind::Deleted {
+            self.purge_results.remove(&key);
+        } else if awaits_cleanup(change.object) {
+            enqueue(key);
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let heard = self.heard.remove(key);
-        let Some(object) = world.at(key).filter(|object| is_waiting(object)) else { return Plan::nothing() };
-        let Some(mut document) = opened(world, object) else { return Plan::nothing() };
-        let Some((gvr, ..)) = served(object) else {
-            let why = ("NeverEstablished", "resource was never established");
-            terminating(&mut document, "False", why.0, why.1, now.wall);
-            return let_go(world, document);
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let purge_result = self.purge_results.remove(key);
+        let Some(object) = cache.get_by_key(key).filter(|object| awaits_cleanup(object)) else {
+            return ReconcilePlan::empty();
         };
-        match heard {
+        let Some(mut document) = full_document(cache, object) else { return ReconcilePlan::empty() };
+        let Some((gvr, ..)) = served_resource(object) else {
+            let message = ("NeverEstablished", "resource was never established");
+            set_terminating_condition(&mut document, "False", message.0, message.1, now.wall);
+            return remove_finalizer(cache, document);
+        };
+        match purge_result {
             None => {
-                let why = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
-                let mut plan = Plan::nothing();
-                if terminating(&mut document, "True", why.0, why.1, now.wall) {
-                    plan.push(status_update(world, document));
+                let message = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
+                let mut plan = ReconcilePlan::empty();
+                if set_terminating_condition(&mut document, "True", message.0, message.1, now.wall) {
+                    plan.push(status_update(cache, document));
                 }
-                plan.push(Action::Purge { of: gvr, namespace: String::new() });
+                plan.push(ReconcileAction::Purge { gvr, namespace: String::new() });
                 plan
             }
             Some((_, Some(error))) => {
-                let why = format!("could not issue all deletes: {error}");
-                let mut plan = Plan::nothing();
-                if terminating(&mut document, "True", "InstanceDeletionFailed", &why, now.wall) {
-                    plan.push(status_update(world, document));
+                let message = format!("could not issue all deletes: {error}");
+                let mut plan = ReconcilePlan::empty();
+                if set_terminating_condition(
+                    &mut document,
+                    "True",
+                    "InstanceDeletionFailed",
+                    &message,
+                    now.wall,
+                ) {
+                    plan.push(status_update(cache, document));
                 }
-                plan.again(ASK_AGAIN);
+                plan.requeue_within(RECHECK_INTERVAL);
                 plan
             }
             Some((0, None)) => {
-                let why = ("InstanceDeletionCompleted", "removed all instances");
-                terminating(&mut document, "False", why.0, why.1, now.wall);
-                let_go(world, document)
+                let message = ("InstanceDeletionCompleted", "removed all instances");
+                set_terminating_condition(&mut document, "False", message.0, message.1, now.wall);
+                remove_finalizer(cache, document)
             }
-            Some(_) => Plan { actions: Vec::new(), again_after: Some(ASK_AGAIN) },
+            Some(_) => ReconcilePlan { actions: Vec::new(), requeue_after: Some(RECHECK_INTERVAL) },
         }
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        if let News::Purged { left, error, .. } = news {
-            self.heard.insert(key.clone(), (*left, error.clone()));
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        if let ActionResult::Purged { remaining: left, error, .. } = result {
+            self.purge_results.insert(key.clone(), (*left, error.clone()));
         }
     }
 }
 
-fn is_waiting(object: &Object) -> bool {
-    object.header.deleting_since.is_some() && object.header.finalizers.iter().any(|one| &**one == CLEANUP)
+fn awaits_cleanup(object: &Object) -> bool {
+    object.header.deleting_since.is_some()
+        && object.header.finalizers.iter().any(|item| &**item == CLEANUP_FINALIZER)
 }
 
-fn terminating(definition: &mut Document, status: &str, reason: &str, message: &str, now: Timestamp) -> bool {
+fn set_terminating_condition(
+    definition: &mut Document,
+    status: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) -> bool {
     let mut conditions = definition.get_array("status.conditions").to_vec();
     let changed = set_condition(&mut conditions, "Terminating", status, reason, message, now, false);
     definition.set("status.conditions", conditions);
     changed
 }
 
-/// Without its finalizer the definition is gone with this write.
-fn let_go(world: &World, mut definition: Document) -> Plan {
-    let kept = definition.finalizers().into_iter().filter(|one| *one != CLEANUP);
-    let kept: Vec<Value> = kept.map(Value::from).collect();
-    definition.set("metadata.finalizers", kept);
-    Plan::of(vec![status_update(world, definition)])
+/// Removes the cleanup finalizer. This write completes the deletion of the CRD.
+fn remove_finalizer(cache: &InformerCache, mut definition: Document) -> ReconcilePlan {
+    let remaining = definition.finalizers().into_iter().filter(|item| *item != CLEANUP_FINALIZER);
+    let remaining: Vec<Value> = remaining.map(Value::from).collect();
+    definition.set("metadata.finalizers", remaining);
+    ReconcilePlan::from_actions(vec![status_update(cache, definition)])
 }
 
 #[cfg(test)]
@@ -372,35 +408,35 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::catalog::Catalog;
+    use crate::catalog::ResourceCatalog;
 
     fn definition(names: Value, accepted: Value) -> Document {
         let value = json!({"metadata": {"name": "widgets.example.com"},
             "spec": {"group": "example.com", "names": names}, "status": {"acceptedNames": accepted}});
         Document::from_value(value).unwrap()
     }
-    fn shown(definition: &Document) -> Vec<String> {
+    fn format_conditions(definition: &Document) -> Vec<String> {
         let conditions = definition.get_array("status.conditions").iter();
         conditions
-            .map(|one| {
-                let text = |field: &str| one[field].as_str().unwrap_or_default();
+            .map(|item| {
+                let text = |field: &str| item[field].as_str().unwrap_or_default();
                 format!("{}={} {}: {}", text("type"), text("status"), text("reason"), text("message"))
             })
             .collect()
     }
 
     #[test]
-    fn names_are_given_to_the_first_who_asks() {
+    fn first_crd_to_request_a_name_gets_it() {
         let all = json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList",
             "shortNames": ["w", "wd"]});
         let free = [
             "NamesAccepted=True NoConflicts: no conflicts found",
             "Established=True InitialNamesAccepted: the initial names have been accepted",
         ];
-        for (resources, kinds, accepted, wanted) in [
+        for (resources, kinds, accepted, expected) in [
             (vec![], vec![], json!({}), free.to_vec()),
             (vec!["gadgets"], vec!["Gadget"], json!({}), free.to_vec()),
-            // Its own already.
+            // The names are already accepted for this CRD.
             (vec![], vec![], all.clone(), free.to_vec()),
             (
                 vec!["widget"],
@@ -432,52 +468,52 @@ mod tests {
         ] {
             let mut document = definition(all.clone(), accepted);
             let taken =
-                Taken { resources: resources.into_iter().collect(), kinds: kinds.into_iter().collect() };
-            assert!(decide(&mut document, &taken, Timestamp::UNIX_EPOCH));
-            assert_eq!(shown(&document), wanted);
+                NamesInUse { resources: resources.into_iter().collect(), kinds: kinds.into_iter().collect() };
+            assert!(update_names_and_conditions(&mut document, &taken, Timestamp::UNIX_EPOCH));
+            assert_eq!(format_conditions(&document), expected);
             let accepted = document.get("status.acceptedNames") == Some(&all);
-            assert_eq!(accepted, wanted == free, "{wanted:?}");
+            assert_eq!(accepted, expected == free, "{expected:?}");
             assert!(
-                !decide(&mut document, &taken, Timestamp::UNIX_EPOCH),
+                !update_names_and_conditions(&mut document, &taken, Timestamp::UNIX_EPOCH),
                 "a second pass must change nothing"
             );
         }
     }
 
     #[test]
-    fn who_waits_for_a_name_hears_when_one_may_be_free() {
+    fn enqueues_conflicting_crd_when_a_name_may_be_free() {
         let made = |name: &str, plural: &str, accepted: &str| {
             let value = json!({"metadata": {"name": name, "uid": uuid::Uuid::new_v4().to_string(), "resourceVersion": "1"},
                 "status": {"acceptedNames": {"plural": plural, "kind": ""}, "conditions": [{"type": "NamesAccepted", "status": accepted}]}});
             Arc::new(Object::from_document(&Document::from_value(value).unwrap()).unwrap())
         };
-        let world = World::new(Arc::new(Catalog::known()));
-        let now = Now { wall: Timestamp::UNIX_EPOCH, mono: Duration::ZERO };
-        let mut names = Names::default();
-        // Who is woken, and how many names are taken then for the second.
-        for (kind, name, plural, accepted, wanted, taken) in [
-            (ChangeKind::Seen, "a.x.io", "", "", "a.x.io", 0),
-            (ChangeKind::Seen, "b.x.io", "", "False", "b.x.io b.x.io", 0),
-            (ChangeKind::Changed, "a.x.io", "as", "True", "a.x.io b.x.io", 1),
-            (ChangeKind::Changed, "a.x.io", "as", "True", "a.x.io", 1),
-            (ChangeKind::Seen, "c.y.io", "cs", "True", "c.y.io", 1),
-            (ChangeKind::Gone, "c.y.io", "cs", "True", "", 1),
-            (ChangeKind::Gone, "a.x.io", "as", "True", "b.x.io", 0),
+        let cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        let now = ClockReading { wall: Timestamp::UNIX_EPOCH, mono: Duration::ZERO };
+        let mut names = CrdNamingController::default();
+        // The last two columns: the enqueued keys, and the number of names that are unavailable to `b.x.io`.
+        for (kind, name, plural, accepted, expected, taken) in [
+            (ChangeKind::Added, "a.x.io", "", "", "a.x.io", 0),
+            (ChangeKind::Added, "b.x.io", "", "False", "b.x.io b.x.io", 0),
+            (ChangeKind::Modified, "a.x.io", "as", "True", "a.x.io b.x.io", 1),
+            (ChangeKind::Modified, "a.x.io", "as", "True", "a.x.io", 1),
+            (ChangeKind::Added, "c.y.io", "cs", "True", "c.y.io", 1),
+            (ChangeKind::Deleted, "c.y.io", "cs", "True", "", 1),
+            (ChangeKind::Deleted, "a.x.io", "as", "True", "b.x.io", 0),
         ] {
             let object = &made(name, plural, accepted);
-            let mut woken = Vec::new();
-            let change = Change { of: res::DEFINITIONS, kind, object, old: None };
-            names.concerns(&world, &change, now, &mut |key| woken.push(key.name.to_string()));
+            let mut enqueued = Vec::new();
+            let change = ObjectChange { resource: res::DEFINITIONS, kind, object, old: None };
+            names.keys_for_event(&cache, &change, now, &mut |key| enqueued.push(key.name.to_string()));
             let found = names.taken_by_others(&made("b.x.io", "", "")).resources.len();
-            assert_eq!((woken.join(" ").as_str(), found), (wanted, taken), "{kind:?} {name}");
+            assert_eq!((enqueued.join(" ").as_str(), found), (expected, taken), "{kind:?} {name}");
         }
-        assert_eq!(names.given.len(), 1);
+        assert_eq!(names.accepted.len(), 1);
     }
 
     #[test]
     fn community_groups_need_approval() {
         const APPROVED: &str = "api-approved.kubernetes.io";
-        for (group, annotation, wanted) in [
+        for (group, annotation, expected) in [
             ("example.com", "", None),
             ("ak8s.io", "", None),
             ("x.k8s.io", "", Some("MissingAnnotation")),
@@ -487,8 +523,8 @@ mod tests {
         ] {
             let value =
                 json!({"metadata": {"annotations": {(APPROVED): annotation}}, "spec": {"group": group}});
-            let got = approval(&Document::from_value(value).unwrap()).map(|(_, reason, _)| reason);
-            assert_eq!(got, wanted, "{group} {annotation}");
+            let actual = approval(&Document::from_value(value).unwrap()).map(|(_, reason, _)| reason);
+            assert_eq!(actual, expected, "{group} {annotation}");
         }
     }
 }

@@ -1,35 +1,35 @@
-//! The Service `kubernetes` with its ends, made again when somebody deletes it: `kubectl delete all --all`
-//! does, and every client inside the cluster depends on it. The first ones come with the cluster.
+//! Recreates the Service `kubernetes` and its endpoints after deletion. `kubectl delete all --all` deletes
+//! it, and every in-cluster client depends on it. The initial objects are created with the cluster.
 
 use std::net::Ipv4Addr;
 
 use api_machinery::Document;
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
-use crate::world::World;
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 
 const NAME: &str = "kubernetes";
 const NAMESPACE: &str = "default";
 
-/// Whose hand writes; see [`crate::identity`].
+/// The controller name for writes that upstream's API server makes itself. See [`crate::identity`].
 pub(crate) const API_SERVER: &str = "apiserver";
 
-pub struct ApiService {
+pub struct KubernetesServiceController {
     address: Ipv4Addr,
-    end: (Ipv4Addr, u16),
+    endpoint: (Ipv4Addr, u16),
 }
 
-impl ApiService {
-    /// `address` is the Service's, `end` where it leads.
-    pub fn new(address: Ipv4Addr, end: (Ipv4Addr, u16)) -> ApiService {
-        ApiService { address, end }
+impl KubernetesServiceController {
+    /// `address` is the Service's cluster IP. `endpoint` is the IP address and port of the API server.
+    pub fn new(address: Ipv4Addr, endpoint: (Ipv4Addr, u16)) -> KubernetesServiceController {
+        KubernetesServiceController { address, endpoint }
     }
 
-    fn parts(&self) -> [(ResourceId, Value); 3] {
-        let (end, port) = self.end;
+    fn desired_objects(&self) -> [(ResourceId, Value); 3] {
+        let (endpoint, port) = self.endpoint;
         [
             (
                 res::SERVICES,
@@ -45,7 +45,7 @@ impl ApiService {
                 json!({"apiVersion": "v1", "kind": "Endpoints",
                     "metadata": {"name": NAME, "namespace": NAMESPACE,
                         "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-                    "subsets": [{"addresses": [{"ip": end}],
+                    "subsets": [{"addresses": [{"ip": endpoint}],
                         "ports": [{"name": "https", "port": port, "protocol": "TCP"}]}]}),
             ),
             (
@@ -54,41 +54,50 @@ impl ApiService {
                     "metadata": {"name": NAME, "namespace": NAMESPACE,
                         "labels": {"kubernetes.io/service-name": NAME}},
                     "addressType": "IPv4",
-                    "endpoints": [{"addresses": [end], "conditions": {"ready": true}}],
+                    "endpoints": [{"addresses": [endpoint], "conditions": {"ready": true}}],
                     "ports": [{"name": "https", "port": port, "protocol": "TCP"}]}),
             ),
         ]
     }
 }
 
-impl Controller for ApiService {
+impl Controller for KubernetesServiceController {
     fn name(&self) -> &'static str {
         API_SERVER
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::NAMESPACES, res::SERVICES, res::ENDPOINTS, res::SLICES]
     }
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let header = &change.object.header;
-        let ours = match change.of {
+        let ours = match change.resource {
             res::NAMESPACES => &*header.name == NAMESPACE,
             _ => &*header.name == NAME && header.namespace.as_deref() == Some(NAMESPACE),
         };
         if ours {
-            wake(Key::new(res::NAMESPACES, "", NAMESPACE));
+            enqueue(ObjectKey::new(res::NAMESPACES, "", NAMESPACE));
         }
     }
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        if world.at(key).is_none() {
-            return Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        if cache.get_by_key(key).is_none() {
+            return ReconcilePlan::empty();
         }
-        let missing = self.parts().into_iter().filter(|(of, _)| world.get(*of, NAMESPACE, NAME).is_none());
-        let creations = missing.filter_map(|(of, value)| {
+        let missing = self
+            .desired_objects()
+            .into_iter()
+            .filter(|(resource, _)| cache.get(*resource, NAMESPACE, NAME).is_none());
+        let creations = missing.filter_map(|(resource, value)| {
             let object = Document::from_value(value)?;
-            let of = world.catalog().get(of).gvr.clone();
-            Some(Action::Create { of, namespace: Some(NAMESPACE.to_owned()), object })
+            let resource = cache.catalog().get(resource).gvr.clone();
+            Some(ReconcileAction::Create { gvr: resource, namespace: Some(NAMESPACE.to_owned()), object })
         });
-        Plan::of(creations.collect())
+        ReconcilePlan::from_actions(creations.collect())
     }
 }
 

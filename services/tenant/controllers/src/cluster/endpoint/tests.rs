@@ -1,13 +1,18 @@
 use super::*;
-use crate::scene::Scene;
+use crate::test_fixture::ControllerFixture;
 
 #[test]
-fn only_what_is_missing_is_made() {
-    let mut scene =
-        Scene::new(ApiService::new(Ipv4Addr::new(10, 96, 0, 1), (Ipv4Addr::new(192, 0, 2, 1), 6443)));
-    scene.put(res::NAMESPACES, NAMESPACE, json!({}));
-    scene.refuse("create", res::SLICES);
-    assert!(scene.round(res::NAMESPACES, NAMESPACE).ends_with("failed 403"));
-    assert_eq!(scene.round_unseen(res::NAMESPACES, NAMESPACE), "create endpointslices kubernetes");
-    assert_eq!(scene.round_unseen(res::NAMESPACES, NAMESPACE), "");
+fn creates_only_missing_objects() {
+    let mut fixture = ControllerFixture::new(KubernetesServiceController::new(
+        Ipv4Addr::new(10, 96, 0, 1),
+        (Ipv4Addr::new(192, 0, 2, 1), 6443),
+    ));
+    fixture.put(res::NAMESPACES, NAMESPACE, json!({}));
+    fixture.reject_next("create", res::SLICES);
+    assert!(fixture.reconcile(res::NAMESPACES, NAMESPACE).ends_with("failed 403"));
+    assert_eq!(
+        fixture.reconcile_without_sync(res::NAMESPACES, NAMESPACE),
+        "create endpointslices kubernetes"
+    );
+    assert_eq!(fixture.reconcile_without_sync(res::NAMESPACES, NAMESPACE), "");
 }

@@ -1,52 +1,58 @@
-//! The garbage collector: what goes away with what.
+//! The garbage collector, which deletes objects based on their owner references.
 //!
-//! An object whose owners are all gone is deleted; one deleted *in the foreground* waits for its dependents;
-//! one deleted *orphaning* lets go of them first. That an owner is gone is believed only when the API says
-//! so: the world may lag, and a wrong guess deletes somebody's data.
+//! An object is deleted when none of its owners exists. An owner deleted with *foreground* propagation waits
+//! for its dependents. With *orphan* propagation, the references to it are removed from its dependents first.
+//! An owner counts as absent only after the API has confirmed it, because the cache may lag and a mistake
+//! would delete user data.
+//!
+//! Upstream: `pkg/controller/garbagecollector`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Object, OwnerReference, Status};
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::cache::InformerCache;
 use crate::catalog::ResourceId;
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
-/// Owners known to be gone for good: uids never come back. Bounded, since forgetting costs one request.
-const REMEMBERED: usize = 512;
-/// A reference may say anything, at any length; what no object can be called is not remembered.
-const LONGEST_NAME: usize = 253;
-/// How long a deletion in the foreground waits for custom resources that cannot be listed, as upstream.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Maximum number of cached absent owners. Entries never become stale, because UIDs are not reused. Evicting
+/// one costs only one request.
+const MAX_ABSENT_OWNERS: usize = 512;
+/// Owner references can have any length. One with a part longer than the longest valid object name is not
+/// cached.
+const MAX_NAME_LEN: usize = 253;
+/// Maximum time that a foreground deletion waits for custom resources that cannot be listed. Same value as
+/// upstream.
+const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct GarbageCollector {
-    absent: HashSet<Absent>,
-    /// Answers for one object's next round, by owner uid. There is an entry from the question on, and whatever makes
-    /// the answers doubtful meanwhile removes it.
-    answers: HashMap<Key, Answers>,
+    absent: HashSet<AbsentOwnerKey>,
+    /// Owner lookup results for each object's next reconcile, by owner UID. An entry is created with the
+    /// request, and removed by any change that could make the results stale.
+    owner_lookups: HashMap<ObjectKey, OwnerStates>,
 }
 
-type Answers = HashMap<String, Owner>;
+type OwnerStates = HashMap<String, OwnerState>;
 
-/// Namespace and the whole reference. By uid alone, a reference with a wrong name would condemn the real owner's
-/// dependents.
-type Absent = [String; 5];
+/// The namespace and the complete owner reference. If only the UID were used, a reference with a wrong name
+/// would cause the real owner's dependents to be deleted.
+type AbsentOwnerKey = [String; 5];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Owner {
-    Solid,
-    Gone,
+enum OwnerState {
+    Present,
+    Absent,
     /// Being deleted in the foreground.
-    Waits,
+    WaitingForDependents,
     Unknown,
 }
 
@@ -54,128 +60,153 @@ impl Controller for GarbageCollector {
     fn name(&self) -> &'static str {
         "generic-garbage-collector"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "garbage-collector-controller"
     }
-    /// Everything.
+    /// The garbage collector receives changes to all resources and checks itself that they are synced.
     fn resources(&self) -> &'static [ResourceId] {
         &[]
     }
-    /// A round is one delete, and as many share one sync of the log.
+    /// Each reconcile is one delete, and concurrent deletes share one sync of the log.
     fn workers(&self) -> usize {
         64
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let header = &change.object.header;
-        let begins_to_wait = is_waiting(change.object) && !change.old.is_some_and(|old| is_waiting(old));
-        if change.kind == ChangeKind::Gone || begins_to_wait {
-            for (key, _) in world.owned_by(&header.uid) {
-                self.answers.remove(key);
-                wake(key.clone());
+        let begins_to_wait = is_deleting_in_foreground(change.object)
+            && !change.old.is_some_and(|old| is_deleting_in_foreground(old));
+        if change.kind == ChangeKind::Deleted || begins_to_wait {
+            for (key, _) in cache.owned_by(&header.uid) {
+                self.owner_lookups.remove(key);
+                enqueue(key.clone());
             }
         }
-        if change.kind == ChangeKind::Gone {
-            wake_waiting_owners(world, change.object, wake);
+        if change.kind == ChangeKind::Deleted {
+            enqueue_deleting_owners(cache, change.object, enqueue);
             return;
         }
-        let news = change.old.is_none_or(|old| {
+        let is_relevant = change.old.is_none_or(|old| {
             old.header.owners != header.owners
                 || old.header.deleting_since.is_some() != header.deleting_since.is_some()
                 || old.header.finalizers != header.finalizers
         });
-        if !news {
+        if !is_relevant {
             return;
         }
-        let waits =
-            header.deleting_since.is_some() && (has(change.object, FOREGROUND) || has(change.object, ORPHAN));
+        let waits = header.deleting_since.is_some()
+            && (has_finalizer(change.object, FOREGROUND) || has_finalizer(change.object, ORPHAN));
         if waits || !header.owners.is_empty() {
-            let key = Key::of(change.of, change.object);
-            self.answers.remove(&key);
-            wake(key);
+            let key = ObjectKey::for_object(change.resource, change.object);
+            self.owner_lookups.remove(&key);
+            enqueue(key);
         }
-        // An owner that waits for this object may wait for it no longer.
+        // An owner that was waiting for this object may now be unblocked.
         if let Some(old) = change.old {
-            wake_waiting_owners(world, old, wake);
+            enqueue_deleting_owners(cache, old, enqueue);
         }
-        wake_waiting_owners(world, change.object, wake);
+        enqueue_deleting_owners(cache, change.object, enqueue);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let answers = self.answers.remove(key).unwrap_or_default();
-        let Some(object) = world.at(key) else { return Plan::nothing() };
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let results = self.owner_lookups.remove(key).unwrap_or_default();
+        let Some(object) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
         let Some(since) = object.header.deleting_since else {
-            if world.is_deleting(object) || object.header.owners.is_empty() {
-                return Plan::nothing();
+            if cache.is_deleting(object) || object.header.owners.is_empty() {
+                return ReconcilePlan::empty();
             }
-            return self.judge(world, key, object, &answers);
+            return self.reconcile_dependent(cache, key, object, &results);
         };
-        let orphans = has(object, ORPHAN);
-        if !orphans && !has(object, FOREGROUND) {
-            return Plan::nothing();
+        let orphans = has_finalizer(object, ORPHAN);
+        if !orphans && !has_finalizer(object, FOREGROUND) {
+            return ReconcilePlan::empty();
         }
-        // Dependents not seen yet would be overlooked; but an aggregated server that is dead holds up nobody.
-        let mut own = world.catalog().ids().filter(|id| !world.catalog().get(*id).is_elsewhere());
-        if let Some(unlisted) = own.find(|id| !world.is_synced(*id)) {
-            if now.wall.duration_since(since).unsigned_abs() < PATIENCE {
-                return Plan::after(Duration::from_secs(1));
+        // Wait for the initial lists, or dependents could be missed. Aggregated servers are excluded, so that
+        // an unavailable one blocks nothing.
+        let mut own = cache.catalog().ids().filter(|id| !cache.catalog().get(*id).is_aggregated());
+        if let Some(unlisted) = own.find(|id| !cache.is_synced(*id)) {
+            if now.wall.duration_since(since).unsigned_abs() < CACHE_SYNC_TIMEOUT {
+                return ReconcilePlan::after(Duration::from_secs(1));
             }
-            // One that is overlooked is collected later. After an orphaning deletion, that would be data lost.
+            // A missed dependent is collected later. That is fine for foreground deletion, but it would be
+            // data loss for orphan deletion.
             if orphans {
-                let resource = world.catalog().get(unlisted).gvr.group_resource();
+                let resource = cache.catalog().get(unlisted).gvr.group_resource();
                 let text = format!(
                     "dependents cannot be orphaned until {resource} can be listed: check its conversion webhook"
                 );
-                let about = convert::regarding(&world.catalog().get(key.of).gvk, object);
-                let warning = Action::Event(about, EventText::warning("FailedToOrphan", text));
-                return Plan { actions: vec![warning], again_after: Some(PATIENCE) };
+                let about = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
+                let warning = ReconcileAction::Event(about, EventText::warning("FailedToOrphan", text));
+                return ReconcilePlan { actions: vec![warning], requeue_after: Some(CACHE_SYNC_TIMEOUT) };
             }
         }
-        if orphans { self.let_go(world, key, object) } else { self.foreground(world, key, object) }
+        if orphans {
+            self.plan_orphan_deletion(cache, key, object)
+        } else {
+            self.plan_foreground_deletion(cache, key, object)
+        }
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        if let (News::Verified { uid, exists, waits_for_dependents }, Some(answers)) =
-            (news, self.answers.get_mut(key))
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        if let (ActionResult::Verified { uid, exists, waits_for_dependents }, Some(results)) =
+            (result, self.owner_lookups.get_mut(key))
         {
-            let present = if *waits_for_dependents { Owner::Waits } else { Owner::Solid };
-            // Two references may share a uid; it is gone only if neither was found.
-            let owner = answers.entry(uid.clone()).or_insert(Owner::Gone);
-            if *exists && *owner == Owner::Gone {
+            let present =
+                if *waits_for_dependents { OwnerState::WaitingForDependents } else { OwnerState::Present };
+            // Two references may share a UID. The owner is absent only if neither was found.
+            let owner = results.entry(uid.clone()).or_insert(OwnerState::Absent);
+            if *exists && *owner == OwnerState::Absent {
                 *owner = present;
             }
         }
     }
-    fn failed(&mut self, key: &Key, _status: &Status) {
-        self.answers.remove(key);
+    fn on_error(&mut self, key: &ObjectKey, _status: &Status) {
+        self.owner_lookups.remove(key);
     }
 }
 
 impl GarbageCollector {
-    /// Whether anybody still owns the object, and what follows.
-    fn judge(&mut self, world: &World, key: &Key, object: &Arc<Object>, answers: &Answers) -> Plan {
-        let mut plan = Plan::nothing();
-        let (mut solid, mut gone, mut waiting) = (0, Vec::new(), Vec::new());
+    /// Checks the object's owners. Plans to delete the object if none exists, or else to remove its dangling
+    /// references.
+    fn reconcile_dependent(
+        &mut self,
+        cache: &InformerCache,
+        key: &ObjectKey,
+        object: &Arc<Object>,
+        results: &OwnerStates,
+    ) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::empty();
+        let (mut present, mut absent, mut waiting) = (0, Vec::new(), Vec::new());
         let mut unknown = false;
         for reference in &object.header.owners {
-            match self.look_up(world, key, reference, answers) {
-                Owner::Solid => solid += 1,
-                Owner::Gone => gone.push(reference.uid.as_str()),
-                Owner::Waits => waiting.push(reference.uid.as_str()),
-                Owner::Unknown => {
+            match self.look_up(cache, key, reference, results) {
+                OwnerState::Present => present += 1,
+                OwnerState::Absent => absent.push(reference.uid.as_str()),
+                OwnerState::WaitingForDependents => waiting.push(reference.uid.as_str()),
+                OwnerState::Unknown => {
                     unknown = true;
-                    if let Some(action) = verify(world, key, reference) {
-                        self.answers.entry(key.clone()).or_insert_with(|| answers.clone());
+                    if let Some(action) = verify(cache, key, reference) {
+                        self.owner_lookups.entry(key.clone()).or_insert_with(|| results.clone());
                         plan.push(action);
-                    } else if world.catalog().by_kind(&reference.api_version, &reference.kind).is_some() {
+                    } else if cache.catalog().by_kind(&reference.api_version, &reference.kind).is_some() {
                         let OwnerReference { api_version, kind, name, uid, .. } = reference;
                         let owner = format!("[{api_version}/{kind}, namespace: , name: {name}, uid: {uid}]");
                         let text = format!("ownerRef {owner} does not exist in namespace \"\"");
-                        let about = convert::regarding(&world.catalog().get(key.of).gvk, object);
-                        plan.push(Action::Event(about, EventText::warning("OwnerRefInvalidNamespace", text)));
+                        let about = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
+                        plan.push(ReconcileAction::Event(
+                            about,
+                            EventText::warning("OwnerRefInvalidNamespace", text),
+                        ));
                     } else {
-                        // A kind this cluster doesn't serve (now): nothing is deleted on a guess.
-                        plan.again(Duration::from_secs(300));
+                        // The cluster does not currently serve this kind, so the owner cannot be checked. Do
+                        // not delete the object.
+                        plan.requeue_within(Duration::from_secs(300));
                     }
                 }
             }
@@ -183,41 +214,51 @@ impl GarbageCollector {
         if unknown {
             return plan;
         }
-        if solid > 0 {
-            let dropped: Vec<&str> = gone.into_iter().chain(waiting).collect();
+        if present > 0 {
+            let dropped: Vec<&str> = absent.into_iter().chain(waiting).collect();
             if !dropped.is_empty() {
-                plan.push(drop_owners(world, key.of, object, &dropped));
+                plan.push(drop_owners(cache, key.resource, object, &dropped));
             }
             return plan;
         }
-        let has_dependents = world.owned_by(&object.header.uid).next().is_some();
-        let mut deletion = convert::deletion(world, key.of, object);
+        let has_dependents = cache.owned_by(&object.header.uid).next().is_some();
+        let mut deletion = convert::deletion(cache, key.resource, object);
         deletion.resource_version = Some(object.header.revision.to_string());
         deletion.propagation = Some(if !waiting.is_empty() && has_dependents {
             "Foreground"
-        } else if has(object, ORPHAN) {
+        } else if has_finalizer(object, ORPHAN) {
             "Orphan"
-        } else if has(object, FOREGROUND) {
+        } else if has_finalizer(object, FOREGROUND) {
             "Foreground"
         } else {
             "Background"
         });
-        plan.push(Action::Delete(deletion));
+        plan.push(ReconcileAction::Delete(deletion));
         plan
     }
 
-    fn look_up(&mut self, world: &World, key: &Key, reference: &OwnerReference, answers: &Answers) -> Owner {
-        if let Some(owner) = world.owner(&key.namespace, reference) {
-            return if is_waiting(owner) { Owner::Waits } else { Owner::Solid };
+    fn look_up(
+        &mut self,
+        cache: &InformerCache,
+        key: &ObjectKey,
+        reference: &OwnerReference,
+        results: &OwnerStates,
+    ) -> OwnerState {
+        if let Some(owner) = cache.owner(&key.namespace, reference) {
+            return if is_deleting_in_foreground(owner) {
+                OwnerState::WaitingForDependents
+            } else {
+                OwnerState::Present
+            };
         }
         let OwnerReference { api_version, kind, name, uid, .. } = reference.clone();
         let absent = [key.namespace.to_string(), api_version, kind, name, uid];
         if self.absent.contains(&absent) {
-            return Owner::Gone;
+            return OwnerState::Absent;
         }
-        let owner = answers.get(&reference.uid).copied().unwrap_or(Owner::Unknown);
-        if owner == Owner::Gone && absent.iter().all(|part| part.len() <= LONGEST_NAME) {
-            if self.absent.len() >= REMEMBERED {
+        let owner = results.get(&reference.uid).copied().unwrap_or(OwnerState::Unknown);
+        if owner == OwnerState::Absent && absent.iter().all(|part| part.len() <= MAX_NAME_LEN) {
+            if self.absent.len() >= MAX_ABSENT_OWNERS {
                 self.absent.clear();
             }
             self.absent.insert(absent);
@@ -225,56 +266,72 @@ impl GarbageCollector {
         owner
     }
 
-    /// The dependents are deleted in rounds of their own.
-    fn foreground(&self, world: &World, key: &Key, object: &Arc<Object>) -> Plan {
-        let mut plan = Plan::nothing();
+    /// Plans a foreground deletion. The dependents are deleted when their own keys are reconciled.
+    fn plan_foreground_deletion(
+        &self,
+        cache: &InformerCache,
+        key: &ObjectKey,
+        object: &Arc<Object>,
+    ) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::empty();
         let uid = object.header.uid.to_string();
         let mut blocked = false;
-        for (dependent_key, dependent) in world.owned_by(&object.header.uid) {
+        for (dependent_key, dependent) in cache.owned_by(&object.header.uid) {
             let blocks = blocks(dependent, &object.header.uid);
             blocked |= blocks;
-            // Owners in a ring would wait for each other for ever: one of them lets go.
-            if blocks && is_waiting(dependent) && waits_for(world, dependent, &object.header.uid) {
-                plan.push(stop_blocking(world, dependent_key.of, dependent, &uid));
+            // Owners in a cycle would wait for each other forever, so unblock one of them.
+            if blocks
+                && is_deleting_in_foreground(dependent)
+                && waits_for(cache, dependent, &object.header.uid)
+            {
+                plan.push(stop_blocking(cache, dependent_key.resource, dependent, &uid));
             }
         }
         if !blocked {
-            plan.push(drop_finalizer(world, key, object, FOREGROUND));
+            plan.push(drop_finalizer(cache, key, object, FOREGROUND));
         }
         plan
     }
 
-    fn let_go(&self, world: &World, key: &Key, object: &Arc<Object>) -> Plan {
+    fn plan_orphan_deletion(
+        &self,
+        cache: &InformerCache,
+        key: &ObjectKey,
+        object: &Arc<Object>,
+    ) -> ReconcilePlan {
         let uid = object.header.uid.to_string();
-        let dependents = world.owned_by(&object.header.uid);
-        let mut plan = Plan::nothing();
-        plan.each(dependents.map(|(key, dependent)| drop_owners(world, key.of, dependent, &[uid.as_str()])));
-        plan.push(drop_finalizer(world, key, object, ORPHAN));
+        let dependents = cache.owned_by(&object.header.uid);
+        let mut plan = ReconcilePlan::empty();
+        plan.push_concurrent(
+            dependents.map(|(key, dependent)| drop_owners(cache, key.resource, dependent, &[uid.as_str()])),
+        );
+        plan.push(drop_finalizer(cache, key, object, ORPHAN));
         plan
     }
 }
 
-fn is_waiting(object: &Object) -> bool {
-    object.header.deleting_since.is_some() && has(object, FOREGROUND)
+fn is_deleting_in_foreground(object: &Object) -> bool {
+    object.header.deleting_since.is_some() && has_finalizer(object, FOREGROUND)
 }
 
-fn has(object: &Object, finalizer: &str) -> bool {
-    object.header.finalizers.iter().any(|one| &**one == finalizer)
+fn has_finalizer(object: &Object, finalizer: &str) -> bool {
+    object.header.finalizers.iter().any(|item| &**item == finalizer)
 }
 
-/// Whether the foreground deletion of `object` waits for the one with `uid`, directly or through others.
-fn waits_for(world: &World, object: &Object, uid: &Uuid) -> bool {
-    let mut seen = HashSet::new();
+/// Returns true if the foreground deletion of `object` waits, directly or indirectly, for the object with
+/// `uid`.
+fn waits_for(cache: &InformerCache, object: &Object, uid: &Uuid) -> bool {
+    let mut visited = HashSet::new();
     let mut next = vec![object.header.uid];
     while let Some(owner) = next.pop() {
-        for (_, dependent) in world.owned_by(&owner) {
+        for (_, dependent) in cache.owned_by(&owner) {
             if !blocks(dependent, &owner) || dependent.header.deleting_since.is_none() {
                 continue;
             }
             if dependent.header.uid == *uid {
                 return true;
             }
-            if has(dependent, FOREGROUND) && seen.insert(dependent.header.uid) {
+            if has_finalizer(dependent, FOREGROUND) && visited.insert(dependent.header.uid) {
                 next.push(dependent.header.uid);
             }
         }
@@ -288,42 +345,49 @@ fn blocks(dependent: &Object, owner: &Uuid) -> bool {
     owners.any(|owner| owner.uid == uid && owner.block_owner_deletion == Some(true))
 }
 
-fn wake_waiting_owners(world: &World, object: &Object, wake: &mut dyn FnMut(Key)) {
+fn enqueue_deleting_owners(cache: &InformerCache, object: &Object, enqueue: &mut dyn FnMut(ObjectKey)) {
     let namespace = object.header.namespace.as_deref().unwrap_or_default();
     for reference in &object.header.owners {
-        let Some(of) = world.catalog().by_kind(&reference.api_version, &reference.kind) else { continue };
-        if let Some(owner) = world.owner(namespace, reference)
+        let Some(resource) = cache.catalog().by_kind(&reference.api_version, &reference.kind) else {
+            continue;
+        };
+        if let Some(owner) = cache.owner(namespace, reference)
             && owner.header.deleting_since.is_some()
         {
-            wake(Key::of(of, owner));
+            enqueue(ObjectKey::for_object(resource, owner));
         }
     }
 }
 
-fn verify(world: &World, key: &Key, reference: &OwnerReference) -> Option<Action> {
-    let of = world.catalog().by_kind(&reference.api_version, &reference.kind)?;
-    let resource = world.catalog().get(of);
-    // A cluster-wide object cannot have an owner in a namespace; nobody could say which one is meant.
+fn verify(cache: &InformerCache, key: &ObjectKey, reference: &OwnerReference) -> Option<ReconcileAction> {
+    let id = cache.catalog().by_kind(&reference.api_version, &reference.kind)?;
+    let resource = cache.catalog().get(id);
+    // A cluster-scoped object cannot have a namespaced owner, because the namespace would be unknown.
     if resource.namespaced && key.namespace.is_empty() {
         return None;
     }
-    Some(Action::Verify {
-        of: resource.gvr.clone(),
+    Some(ReconcileAction::CheckExists {
+        gvr: resource.gvr.clone(),
         namespace: resource.namespaced.then(|| key.namespace.to_string()),
         name: reference.name.clone(),
         uid: reference.uid.clone(),
     })
 }
 
-fn drop_owners(world: &World, of: ResourceId, object: &Object, uids: &[&str]) -> Action {
+fn drop_owners(
+    cache: &InformerCache,
+    resource: ResourceId,
+    object: &Object,
+    uids: &[&str],
+) -> ReconcileAction {
     let uids: HashSet<&str> = uids.iter().copied().collect();
-    let kept = object.header.owners.iter().filter(|owner| !uids.contains(owner.uid.as_str()));
-    let kept: Vec<Value> = kept.map(|owner| json!(owner)).collect();
-    patch(world, of, object, "ownerReferences", kept)
+    let remaining = object.header.owners.iter().filter(|owner| !uids.contains(owner.uid.as_str()));
+    let remaining: Vec<Value> = remaining.map(|owner| json!(owner)).collect();
+    patch(cache, resource, object, "ownerReferences", remaining)
 }
 
-/// `object` stays owned by `uid`, which need not wait for it any longer.
-fn stop_blocking(world: &World, of: ResourceId, object: &Object, uid: &str) -> Action {
+/// Sets `blockOwnerDeletion` to false in the object's reference to the owner `uid`.
+fn stop_blocking(cache: &InformerCache, resource: ResourceId, object: &Object, uid: &str) -> ReconcileAction {
     let owners = object.header.owners.iter().map(|owner| {
         let mut owner = json!(owner);
         if owner["uid"] == uid {
@@ -331,17 +395,28 @@ fn stop_blocking(world: &World, of: ResourceId, object: &Object, uid: &str) -> A
         }
         owner
     });
-    patch(world, of, object, "ownerReferences", owners.collect())
+    patch(cache, resource, object, "ownerReferences", owners.collect())
 }
 
-fn drop_finalizer(world: &World, key: &Key, object: &Object, finalizer: &str) -> Action {
-    let kept = object.header.finalizers.iter().filter(|one| &***one != finalizer);
-    let kept: Vec<Value> = kept.map(|one| json!(one)).collect();
-    patch(world, key.of, object, "finalizers", kept)
+fn drop_finalizer(
+    cache: &InformerCache,
+    key: &ObjectKey,
+    object: &Object,
+    finalizer: &str,
+) -> ReconcileAction {
+    let remaining = object.header.finalizers.iter().filter(|item| &***item != finalizer);
+    let remaining: Vec<Value> = remaining.map(|item| json!(item)).collect();
+    patch(cache, key.resource, object, "finalizers", remaining)
 }
 
-fn patch(world: &World, of: ResourceId, object: &Object, field: &str, list: Vec<Value>) -> Action {
-    convert::patch_metadata(world, of, object, json!({field: list}))
+fn patch(
+    cache: &InformerCache,
+    resource: ResourceId,
+    object: &Object,
+    field: &str,
+    list: Vec<Value>,
+) -> ReconcileAction {
+    convert::patch_metadata(cache, resource, object, json!({field: list}))
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! Moves custom objects to their definition's storage version, and then takes the others off `storedVersions`.
+//! Migrates custom objects to their CRD's storage version, and then removes the other versions from
+//! `storedVersions`.
 //!
-//! This is the work of KEP-4192, whose API 1.36 does not serve by default. It is asked for by the annotation
-//! `roadstead.dev/migrate-storage: "true"` on the definition and never done unasked: a conversion may lose fields, and
-//! the old version may be the owner's way back.
+//! This does the work of KEP-4192, whose API Kubernetes 1.36 does not serve by default. It runs only if the
+//! CRD has the annotation `roadstead.dev/migrate-storage: "true"`, because a conversion may lose fields and
+//! the user may need the old version for a rollback.
 
 #[cfg(test)]
 mod tests;
@@ -11,28 +12,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api_machinery::{Gvr, Status};
-use api_reconcile::{Action, PatchKind, Plan};
+use api_reconcile::{PatchKind, ReconcileAction, ReconcilePlan};
 use serde_json::json;
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
-use crate::draft::Draft;
-use crate::references::mentions;
-use crate::world::World;
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::draft::ObjectDraft;
+use crate::references::body_contains;
 
-const MIGRATE: &str = "roadstead.dev/migrate-storage";
-/// Longer than a request may take: none that would still store the former version is under way after it.
-const SETTLE: Duration = Duration::from_secs(70);
+const MIGRATE_ANNOTATION: &str = "roadstead.dev/migrate-storage";
+/// Delay before a migration starts. It exceeds the request timeout, so no request that would store the old
+/// version is still in flight.
+const MIGRATION_DELAY: Duration = Duration::from_secs(70);
 
 #[derive(Default)]
-pub struct StorageMigration {
-    /// By definition: its revision, and when that was first seen.
-    seen: BTreeMap<Key, (u64, Duration)>,
-    /// By definition: why the last attempt failed.
-    failures: BTreeMap<Key, String>,
+pub struct StorageMigrationController {
+    /// The revision of each CRD, and when that revision was first observed.
+    observed: BTreeMap<ObjectKey, (u64, Duration)>,
+    /// The error of the last failed attempt, by CRD.
+    failures: BTreeMap<ObjectKey, String>,
 }
 
-impl Controller for StorageMigration {
+impl Controller for StorageMigrationController {
     fn name(&self) -> &'static str {
         "storage-version-migrator-controller"
     }
@@ -43,57 +45,63 @@ impl Controller for StorageMigration {
         1
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if mentions(change.object, MIGRATE) {
-            wake(Key::of(change.of, change.object));
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if body_contains(change.object, MIGRATE_ANNOTATION) {
+            enqueue(ObjectKey::for_object(change.resource, change.object));
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let (seen, failure) = (self.seen.remove(key), self.failures.remove(key));
-        let mut plan = Plan::nothing();
-        let Some(definition) = Draft::at(world, key) else { return plan };
-        let Some(of) = target(&definition) else { return plan };
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let (observed, failure) = (self.observed.remove(key), self.failures.remove(key));
+        let mut plan = ReconcilePlan::empty();
+        let Some(definition) = ObjectDraft::load(cache, key) else { return plan };
+        let Some(gvr) = target(&definition) else { return plan };
         let revision = definition.object.header.revision;
-        // After a failure the wait begins anew, since each attempt goes through all objects.
-        let since =
-            seen.filter(|(seen, _)| *seen == revision && failure.is_none()).map_or(now.mono, |(_, at)| at);
-        self.seen.insert(key.clone(), (revision, since));
-        plan.actions.extend(failure.map(|why| definition.warning("StorageVersionMigrationFailed", why)));
-        if now.mono < since + SETTLE {
-            plan.again(since + SETTLE - now.mono);
+        // Restart the delay after a failure, because each attempt rewrites all objects.
+        let since = observed
+            .filter(|(observed, _)| *observed == revision && failure.is_none())
+            .map_or(now.mono, |(_, at)| at);
+        self.observed.insert(key.clone(), (revision, since));
+        plan.actions
+            .extend(failure.map(|reason| definition.warning_event("StorageVersionMigrationFailed", reason)));
+        if now.mono < since + MIGRATION_DELAY {
+            plan.requeue_within(since + MIGRATION_DELAY - now.mono);
             return plan;
         }
-        plan.push(Action::Rewrite { of: of.clone() });
-        // At this revision only: the storage version may have changed while objects were written.
-        plan.push(Action::Patch {
-            of: world.catalog().get(key.of).gvr.clone(),
+        plan.push(ReconcileAction::Rewrite { gvr: gvr.clone() });
+        // Patch only this revision: the storage version may have changed while the objects were rewritten.
+        plan.push(ReconcileAction::Patch {
+            gvr: cache.catalog().get(key.resource).gvr.clone(),
             subresource: Some("status"),
             namespace: None,
             name: key.name.to_string(),
             kind: PatchKind::Merge,
-            patch: json!({"metadata": {"resourceVersion": revision.to_string()}, "status": {"storedVersions": [of.version]}}),
+            patch: json!({"metadata": {"resourceVersion": revision.to_string()}, "status": {"storedVersions": [gvr.version]}}),
         });
-        plan.push(
-            definition.normal(
-                "StorageVersionMigrationSucceeded",
-                format!("all objects are stored as {}", of.version),
-            ),
-        );
+        plan.push(definition.normal_event(
+            "StorageVersionMigrationSucceeded",
+            format!("all objects are stored as {}", gvr.version),
+        ));
         plan
     }
 
-    fn failed(&mut self, key: &Key, status: &Status) {
+    fn on_error(&mut self, key: &ObjectKey, status: &Status) {
         self.failures.insert(key.clone(), status.message.clone());
     }
 }
 
-/// The resource in its storage version, if a migration is asked for and there is something to migrate.
-fn target(definition: &Draft<'_>) -> Option<Gvr> {
+/// Returns the resource in its storage version if a migration is requested and other versions are stored.
+fn target(definition: &ObjectDraft<'_>) -> Option<Gvr> {
     let storage = definition.get_array("spec.versions").iter().find(|version| version["storage"] == true)?;
     let version = storage["name"].as_str()?;
     let (plural, group) = definition.name().split_once('.')?;
-    let is_due = definition.annotation(MIGRATE) == Some("true")
+    let is_due = definition.annotation(MIGRATE_ANNOTATION) == Some("true")
         && !definition.is_deleting()
         && definition.get_array("status.storedVersions").iter().any(|stored| stored != version);
     is_due.then(|| Gvr {

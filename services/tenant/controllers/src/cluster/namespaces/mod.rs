@@ -1,51 +1,51 @@
-//! Deletes what is in a namespace that is being deleted, and then lets go of it.
+//! Deletes the contents of a terminating namespace, and then removes its finalizer.
 //!
-//! Pods first: nothing else is touched while one is left, so that what a pod's end needs is still there.
-//! What is in a namespace is asked of the API each time, never taken from memory: a namespace must not go
-//! while anything is left in it. That goes for aggregated APIs too: while one does not say what it has, no
-//! namespace is known to be empty.
+//! Pods are deleted first. Nothing else is deleted while a pod remains, because pods may need other objects
+//! to shut down. The contents are always read from the API and never from the cache, so that a namespace is
+//! never removed while it contains objects. This includes aggregated APIs: while discovery of one fails, no
+//! namespace counts as empty.
 //!
-//! Facts: upstream's `pkg/controller/namespace/deletion`.
+//! Upstream: `pkg/controller/namespace/deletion`.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr};
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use base_clock::Timestamp;
 use serde_json::{Value, json};
-use tenant_client::{Elsewhere, ServedElsewhere};
+use tenant_client::{AggregatedApis, AggregatedResource};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
 const FINALIZER: &str = "kubernetes";
-/// How long to wait for what takes its time, if nothing tells before.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+/// Interval between checks of a namespace that is not yet empty, unless a watch event triggers one earlier.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub struct Namespaces {
-    /// What the API said about the content of each, since it was last asked.
-    heard: HashMap<Key, Heard>,
+pub struct NamespaceController {
+    /// The results of the latest discovery and purge actions, by namespace.
+    progress: HashMap<ObjectKey, DeletionProgress>,
 }
 
 #[derive(Default)]
-struct Heard {
-    elsewhere: Elsewhere,
-    purged: Vec<Purged>,
+struct DeletionProgress {
+    aggregated: AggregatedApis,
+    purged: Vec<PurgeResult>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Purged {
+struct PurgeResult {
     resource: String,
-    left: usize,
+    remaining: usize,
     finalizers: Vec<String>,
     error: Option<String>,
 }
 
-impl Controller for Namespaces {
+impl Controller for NamespaceController {
     fn name(&self) -> &'static str {
         "namespace-controller"
     }
@@ -53,90 +53,105 @@ impl Controller for Namespaces {
         &[res::NAMESPACES, res::PODS]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == res::NAMESPACES {
-            if change.object.header.deleting_since.is_some() || change.kind == ChangeKind::Gone {
-                wake(Key::of(res::NAMESPACES, change.object));
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == res::NAMESPACES {
+            if change.object.header.deleting_since.is_some() || change.kind == ChangeKind::Deleted {
+                enqueue(ObjectKey::for_object(res::NAMESPACES, change.object));
             }
-        } else if change.kind == ChangeKind::Gone {
+        } else if change.kind == ChangeKind::Deleted {
             let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-            if world.get(res::NAMESPACES, "", namespace).is_some_and(|one| world.is_deleting(one))
-                && world.within(res::PODS, namespace).next().is_none()
+            if cache.get(res::NAMESPACES, "", namespace).is_some_and(|item| cache.is_deleting(item))
+                && cache.in_namespace(res::PODS, namespace).next().is_none()
             {
-                wake(Key::new(res::NAMESPACES, "", namespace));
+                enqueue(ObjectKey::new(res::NAMESPACES, "", namespace));
             }
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let heard = self.heard.remove(key).unwrap_or_default();
-        let Some(object) = world.at(key) else { return Plan::nothing() };
-        let resource = world.catalog().get(res::NAMESPACES);
-        let Some(mut document) = convert::document(resource, object) else { return Plan::nothing() };
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let progress = self.progress.remove(key).unwrap_or_default();
+        let Some(object) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
+        let resource = cache.catalog().get(res::NAMESPACES);
+        let Some(mut document) = convert::document(resource, object) else { return ReconcilePlan::empty() };
         if object.header.deleting_since.is_none() {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         }
         let finalizers = document.get_array("spec.finalizers").to_vec();
-        if !finalizers.iter().any(|one| one == FINALIZER) {
-            return Plan::nothing();
+        if !finalizers.iter().any(|item| item == FINALIZER) {
+            return ReconcilePlan::empty();
         }
-        let pods = world.catalog().get(res::PODS).gvr.group_resource();
-        let settled = |purged: &Purged| purged.left == 0 && purged.error.is_none();
-        if heard.purged.is_empty() {
-            return Plan::of(vec![Action::Discover, purge(world, res::PODS, key)]);
+        let pods = cache.catalog().get(res::PODS).gvr.group_resource();
+        let settled = |purged: &PurgeResult| purged.remaining == 0 && purged.error.is_none();
+        if progress.purged.is_empty() {
+            return ReconcilePlan::from_actions(vec![
+                ReconcileAction::Discover,
+                purge(cache, res::PODS, key),
+            ]);
         }
-        if heard.purged.iter().all(settled) && heard.purged.iter().all(|purged| purged.resource == pods) {
-            let own = world.catalog().ids().filter(|id| {
-                let resource = world.catalog().get(*id);
-                *id != res::PODS && resource.namespaced && resource.collectable && !resource.is_elsewhere()
+        if progress.purged.iter().all(settled) && progress.purged.iter().all(|purged| purged.resource == pods)
+        {
+            let own = cache.catalog().ids().filter(|id| {
+                let resource = cache.catalog().get(*id);
+                *id != res::PODS && resource.namespaced && resource.collectable && !resource.is_aggregated()
             });
-            let mut plan = Plan::of(own.map(|id| purge(world, id, key)).collect());
-            // Not in the catalog, since nobody watches them.
-            plan.push(Action::Purge { of: Gvr::core("events"), namespace: key.name.to_string() });
-            let deletable =
-                |one: &&ServedElsewhere| one.namespaced && one.verbs.iter().any(|verb| verb == "delete");
-            for one in heard.elsewhere.served.iter().filter(deletable) {
-                plan.push(Action::Purge { of: one.gvr.clone(), namespace: key.name.to_string() });
+            let mut plan = ReconcilePlan::from_actions(own.map(|id| purge(cache, id, key)).collect());
+            // Events are not in the catalog, because no controller watches them.
+            plan.push(ReconcileAction::Purge { gvr: Gvr::core("events"), namespace: key.name.to_string() });
+            let deletable = |item: &&AggregatedResource| {
+                item.namespaced && item.verbs.iter().any(|verb| verb == "delete")
+            };
+            for item in progress.aggregated.served.iter().filter(deletable) {
+                plan.push(ReconcileAction::Purge { gvr: item.gvr.clone(), namespace: key.name.to_string() });
             }
-            self.heard.insert(key.clone(), Heard { purged: Vec::new(), ..heard });
+            self.progress.insert(key.clone(), DeletionProgress { purged: Vec::new(), ..progress });
             return plan;
         }
-        let mut plan = Plan::nothing();
+        let mut plan = ReconcilePlan::empty();
         let mut reported = document.clone();
-        let news = report(&mut reported, &heard, now.wall);
-        let status =
-            Action::Update { of: resource.gvr.clone(), subresource: Some("status"), object: reported };
-        if heard.purged.iter().all(settled) && heard.elsewhere.silent.is_empty() {
-            let kept: Vec<Value> = finalizers.into_iter().filter(|one| one != FINALIZER).collect();
-            // Whoever else holds it will want to know that this is not the reason.
-            if !kept.is_empty() && news {
+        let status_changed = update_conditions(&mut reported, &progress, now.wall);
+        let status = ReconcileAction::Update {
+            gvr: resource.gvr.clone(),
+            subresource: Some("status"),
+            object: reported,
+        };
+        if progress.purged.iter().all(settled) && progress.aggregated.unavailable.is_empty() {
+            let remaining: Vec<Value> = finalizers.into_iter().filter(|item| item != FINALIZER).collect();
+            // Other finalizers remain. Update the status first, to show that the contents no longer block the
+            // deletion.
+            if !remaining.is_empty() && status_changed {
                 plan.push(status);
                 return plan;
             }
-            document.set("spec.finalizers", kept);
-            plan.push(Action::Update {
-                of: resource.gvr.clone(),
+            document.set("spec.finalizers", remaining);
+            plan.push(ReconcileAction::Update {
+                gvr: resource.gvr.clone(),
                 subresource: Some("finalize"),
                 object: document,
             });
             return plan;
         }
-        plan.again(ASK_AGAIN);
-        if news {
+        plan.requeue_within(RECHECK_INTERVAL);
+        if status_changed {
             plan.push(status);
         }
         plan
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        match news {
-            News::Discovered(elsewhere) => {
-                self.heard.entry(key.clone()).or_default().elsewhere = elsewhere.clone();
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        match result {
+            ActionResult::Discovered(aggregated) => {
+                self.progress.entry(key.clone()).or_default().aggregated = aggregated.clone();
             }
-            News::Purged { resource, left, finalizers, error } => {
-                self.heard.entry(key.clone()).or_default().purged.push(Purged {
+            ActionResult::Purged { resource, remaining: left, finalizers, error } => {
+                self.progress.entry(key.clone()).or_default().purged.push(PurgeResult {
                     resource: resource.clone(),
-                    left: *left,
+                    remaining: *left,
                     finalizers: finalizers.clone(),
                     error: error.clone(),
                 });
@@ -146,60 +161,60 @@ impl Controller for Namespaces {
     }
 
     fn workers(&self) -> usize {
-        // Test suites delete hundreds at once; each mostly waits.
+        // Test suites delete hundreds of namespaces at once, and each reconcile mostly waits.
         10
     }
 }
 
-fn purge(world: &World, of: ResourceId, key: &Key) -> Action {
-    Action::Purge { of: world.catalog().get(of).gvr.clone(), namespace: key.name.to_string() }
+fn purge(cache: &InformerCache, resource: ResourceId, key: &ObjectKey) -> ReconcileAction {
+    ReconcileAction::Purge { gvr: cache.catalog().get(resource).gvr.clone(), namespace: key.name.to_string() }
 }
 
-/// The conditions that say what a deletion waits for. True when they are news.
-fn report(document: &mut Document, heard: &Heard, now: Timestamp) -> bool {
+/// Sets the conditions that show why the deletion is blocked. Returns true if the status changed.
+fn update_conditions(document: &mut Document, progress: &DeletionProgress, now: Timestamp) -> bool {
     let mut conditions = document.get_array("status.conditions").to_vec();
-    let Heard { elsewhere, purged } = heard;
-    let mut errors: Vec<&str> = purged.iter().filter_map(|one| one.error.as_deref()).collect();
+    let DeletionProgress { aggregated, purged } = progress;
+    let mut errors: Vec<&str> = purged.iter().filter_map(|item| item.error.as_deref()).collect();
     errors.sort_unstable();
-    let left = purged.iter().filter(|one| one.left > 0);
+    let left = purged.iter().filter(|item| item.remaining > 0);
     let mut left: Vec<String> = left
-        .map(|one| {
+        .map(|item| {
             // `<resource>.<group>`, whose group may be empty.
-            let dot = if one.resource.contains('.') { "" } else { "." };
-            format!("{}{dot} has {} resource instances", one.resource, one.left)
+            let dot = if item.resource.contains('.') { "" } else { "." };
+            format!("{}{dot} has {} resource instances", item.resource, item.remaining)
         })
         .collect();
     left.sort();
     let mut finalizers: std::collections::BTreeMap<&str, usize> = Default::default();
-    for finalizer in purged.iter().flat_map(|one| &one.finalizers) {
+    for finalizer in purged.iter().flat_map(|item| &item.finalizers) {
         *finalizers.entry(finalizer).or_default() += 1;
     }
     let finalizers: Vec<String> =
         finalizers.iter().map(|(name, count)| format!("{name} in {count} resource instances")).collect();
     let mut changed = false;
-    let mut say = |kind: &str, bad: bool, reason: (&str, &str), message: String| {
+    let mut report = |kind: &str, bad: bool, reason: (&str, &str), message: String| {
         let (status, reason) = if bad { ("True", reason.0) } else { ("False", reason.1) };
         changed |= convert::set_condition(&mut conditions, kind, status, reason, &message, now, false);
     };
-    let words = |bad: bool, text: String, good: &str| if bad { text } else { good.to_owned() };
-    let mut silent: Vec<String> = elsewhere
-        .silent
+    let choose_message = |bad: bool, text: String, good: &str| if bad { text } else { good.to_owned() };
+    let mut undiscovered: Vec<String> = aggregated
+        .unavailable
         .iter()
         .map(|version| format!("{version}: stale GroupVersion discovery: {version}"))
         .collect();
-    silent.sort();
+    undiscovered.sort();
     let text = format!(
         "Discovery failed for some groups, {} failing: unable to retrieve the complete list of server APIs: {}",
-        silent.len(),
-        silent.join(", ")
+        undiscovered.len(),
+        undiscovered.join(", ")
     );
-    say(
+    report(
         "NamespaceDeletionDiscoveryFailure",
-        !silent.is_empty(),
+        !undiscovered.is_empty(),
         ("DiscoveryFailed", "ResourcesDiscovered"),
-        words(!silent.is_empty(), text, "All resources successfully discovered"),
+        choose_message(!undiscovered.is_empty(), text, "All resources successfully discovered"),
     );
-    say(
+    report(
         "NamespaceDeletionGroupVersionParsingFailure",
         false,
         ("GroupVersionParsingFailed", "ParsedGroupVersions"),
@@ -209,25 +224,25 @@ fn report(document: &mut Document, heard: &Heard, now: Timestamp) -> bool {
     let text =
         format!("Failed to delete all resource types, {} remaining: {}", errors.len(), errors.join(", "));
     let good = "All content successfully deleted, may be waiting on finalization";
-    say(
+    report(
         "NamespaceDeletionContentFailure",
         failed,
         ("ContentDeletionFailed", "ContentDeleted"),
-        words(failed, text, good),
+        choose_message(failed, text, good),
     );
     let text = format!("Some resources are remaining: {}", left.join(", "));
-    say(
+    report(
         "NamespaceContentRemaining",
         !left.is_empty(),
         ("SomeResourcesRemain", "ContentRemoved"),
-        words(!left.is_empty(), text, "All content successfully removed"),
+        choose_message(!left.is_empty(), text, "All content successfully removed"),
     );
     let text = format!("Some content in the namespace has finalizers remaining: {}", finalizers.join(", "));
-    say(
+    report(
         "NamespaceFinalizersRemaining",
         !finalizers.is_empty(),
         ("SomeFinalizersRemain", "ContentHasNoFinalizers"),
-        words(!finalizers.is_empty(), text, "All content-preserving finalizers finished"),
+        choose_message(!finalizers.is_empty(), text, "All content-preserving finalizers finished"),
     );
     document.set("status.conditions", conditions);
     if document.get_str("status.phase") != Some("Terminating") {

@@ -1,49 +1,50 @@
 use super::*;
-use tenant_client::Propagation;
+use tenant_client::PropagationPolicy;
 
 use crate::catalog::res::{NAMESPACES, PODS, SECRETS};
-use crate::scene::Scene;
+use crate::test_fixture::ControllerFixture;
 
-fn scene() -> Scene<Namespaces> {
-    let mut scene = Scene::new(Namespaces::default());
-    scene.put(NAMESPACES, "d", json!({"spec": {"finalizers": [FINALIZER]}}));
-    scene.delete(NAMESPACES, "d", Propagation::Background);
-    scene.put_unseen(SECRETS, "s", json!({}));
-    scene
+fn setup() -> ControllerFixture<NamespaceController> {
+    let mut fixture = ControllerFixture::new(NamespaceController::default());
+    fixture.put(NAMESPACES, "d", json!({"spec": {"finalizers": [FINALIZER]}}));
+    fixture.delete(NAMESPACES, "d", PropagationPolicy::Background);
+    fixture.put_without_sync(SECRETS, "s", json!({}));
+    fixture
 }
 
 #[test]
-fn pods_go_first_and_all_else_after_the_last() {
-    let (mut scene, events) = (scene(), Gvr::core("events"));
-    scene.api.put(&events, json!({"metadata": {"namespace": "d", "name": "e"}}));
-    scene.put(PODS, "p", json!({"spec": {"nodeName": "n"}}));
-    scene.settle();
-    let wanted = "True SomeResourcesRemain: Some resources are remaining: pods. has 1 resource instances";
-    assert_eq!(scene.condition_of(NAMESPACES, "d", "NamespaceContentRemaining"), wanted);
-    assert!(scene.read(SECRETS, "s").is_object());
-    scene.remove(PODS, "p");
-    scene.settle();
+fn deletes_pods_before_other_objects() {
+    let (mut fixture, events) = (setup(), Gvr::core("events"));
+    fixture.api.put(&events, json!({"metadata": {"namespace": "d", "name": "e"}}));
+    fixture.put(PODS, "p", json!({"spec": {"nodeName": "n"}}));
+    fixture.reconcile_until_idle();
+    let expected = "True SomeResourcesRemain: Some resources are remaining: pods. has 1 resource instances";
+    assert_eq!(fixture.condition_of(NAMESPACES, "d", "NamespaceContentRemaining"), expected);
+    assert!(fixture.read(SECRETS, "s").is_object());
+    fixture.remove(PODS, "p");
+    fixture.reconcile_until_idle();
     assert!(
-        scene.names(NAMESPACES).is_empty()
-            && scene.read(SECRETS, "s").is_null()
-            && scene.api.all(&events).is_empty()
+        fixture.names(NAMESPACES).is_empty()
+            && fixture.read(SECRETS, "s").is_null()
+            && fixture.api.all(&events).is_empty()
     );
 }
 
 #[test]
-fn a_namespace_stays_through_a_refusal_and_a_conflict() {
-    let mut scene = scene();
-    let third =
-        |scene: &mut Scene<Namespaces>| [(); 3].map(|()| scene.round_unseen(NAMESPACES, "d"))[2].clone();
-    scene.refuse("delete", SECRETS);
-    assert_eq!(third(&mut scene), "update namespaces/status d, again in 5s");
+fn keeps_namespace_after_rejected_delete_and_conflict() {
+    let mut fixture = setup();
+    let third = |fixture: &mut ControllerFixture<NamespaceController>| {
+        [(); 3].map(|()| fixture.reconcile_without_sync(NAMESPACES, "d"))[2].clone()
+    };
+    fixture.reject_next("delete", SECRETS);
+    assert_eq!(third(&mut fixture), "update namespaces/status d, again in 5s");
     assert!(
-        scene
+        fixture
             .condition_of(NAMESPACES, "d", "NamespaceDeletionContentFailure")
             .ends_with("1 remaining: refused")
     );
-    scene.edit_unseen(NAMESPACES, "d", json!({}));
-    assert_eq!(third(&mut scene), "update namespaces/finalize d, failed 409");
-    scene.settle();
-    assert!(scene.names(NAMESPACES).is_empty());
+    fixture.edit_without_sync(NAMESPACES, "d", json!({}));
+    assert_eq!(third(&mut fixture), "update namespaces/finalize d, failed 409");
+    fixture.reconcile_until_idle();
+    assert!(fixture.names(NAMESPACES).is_empty());
 }

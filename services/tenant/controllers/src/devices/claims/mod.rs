@@ -1,10 +1,12 @@
-//! Makes the ResourceClaims that pods ask for by template, and gives back what finished pods held.
+//! Creates ResourceClaims from the templates that pods refer to, and releases the claims of finished pods.
 //!
-//! A key is a pod (make its claims, name them in its status, reserve them if it came to its node without a
-//! scheduler) or a claim (strike pods that are done from `reservedFor`, deallocate, lift the finalizer, delete).
-//! Every write to a claim names its version: the scheduler may be handing it to the next pod.
+//! For a pod key, the controller creates the pod's claims, records them in its status, and reserves them if
+//! the pod was bound without a scheduler. For a claim key, it removes finished pods from `reservedFor`,
+//! deallocates, removes the finalizer and deletes the claim. Every write to a claim is conditional on its
+//! `resourceVersion`, because the scheduler may be reserving it for another pod.
 //!
-//! Source: <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>.
+//! Upstream: `pkg/controller/resourceclaim`;
+//! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>.
 
 #[cfg(test)]
 mod tests;
@@ -14,169 +16,186 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, EventText, PatchKind, Plan};
+use api_reconcile::{EventText, PatchKind, ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
 use super::list;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
-/// Set by the scheduler: the allocation is its own, and ends with the last reservation.
+/// Set by the scheduler on claims that it allocated. Such an allocation ends with the last reservation.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// Which entry of its pod a claim was made for.
-const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";
-const NOT_CREATED: &str = "FailedResourceClaimCreation";
-/// What the API allows in `status.reservedFor`.
-const USERS_PER_CLAIM: usize = 256;
-/// Claims made for one pod in one round: each is a copy of a template that may have a megabyte.
-const CREATES_PER_ROUND: usize = 16;
-/// Until the next look at a pod that the API has and the watch has not shown.
+/// Annotation that names the entry of the pod's `spec.resourceClaims` for which a claim was created.
+const POD_CLAIM_NAME_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
+const CREATION_FAILED_REASON: &str = "FailedResourceClaimCreation";
+/// The API's limit on entries in `status.reservedFor`.
+const MAX_RESERVATIONS: usize = 256;
+/// Maximum claims created for one pod in one reconcile. Each is a copy of a template, which can be a megabyte
+/// in size.
+const MAX_CREATES_PER_RECONCILE: usize = 16;
+/// Retry delay for a pod that exists in the API but is not yet in the cache.
 const WATCH_LAG: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub struct ResourceClaims {
-    /// Claims and templates with the names of the pods that refer to them.
-    users: BTreeSet<(Key, Arc<str>)>,
-    /// By claim: whether the API has the pod with this uid. For one round.
-    verified: BTreeMap<Key, BTreeMap<String, bool>>,
-    /// Claims whose last change took their allocation. Any other with the finalizer alone is about to get one.
-    deallocated: BTreeSet<Key>,
+pub struct ResourceClaimController {
+    /// Pairs of a claim or template and the name of a pod that refers to it.
+    users: BTreeSet<(ObjectKey, Arc<str>)>,
+    /// Results of pod existence checks, by claim and pod UID. Used for one reconcile only.
+    verified: BTreeMap<ObjectKey, BTreeMap<String, bool>>,
+    /// Claims whose last change removed their allocation. Any other unallocated claim with the finalizer is
+    /// about to be allocated.
+    deallocated: BTreeSet<ObjectKey>,
 }
 
-impl Controller for ResourceClaims {
+impl Controller for ResourceClaimController {
     fn name(&self) -> &'static str {
         "resource-claim-controller"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "resource_claim"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::PODS, res::RESOURCE_CLAIMS, res::CLAIM_TEMPLATES]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let is_there = change.kind != ChangeKind::Gone;
-        if change.of == res::PODS {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let exists = change.kind != ChangeKind::Deleted;
+        if change.resource == res::PODS {
             let before = change.old.map(|old| (old, false));
-            for (pod, is_there) in before.into_iter().chain([(change.object, is_there)]) {
-                self.follow(pod, is_there, wake);
+            for (pod, exists) in before.into_iter().chain([(change.object, exists)]) {
+                self.index_pod(pod, exists, enqueue);
             }
             return;
         }
-        let key = Key::of(change.of, change.object);
+        let key = ObjectKey::for_object(change.resource, change.object);
         let users = self.users.range((key.clone(), Arc::from(""))..).take_while(|(used, _)| *used == key);
         let owner = change.object.controller().filter(|owner| owner.kind == "Pod");
         for pod in users.map(|(_, pod)| &**pod).chain(owner.map(|owner| owner.name.as_str())) {
-            wake(Key::new(res::PODS, &key.namespace, pod));
+            enqueue(ObjectKey::new(res::PODS, &key.namespace, pod));
         }
-        if change.of == res::RESOURCE_CLAIMS {
-            if is_there && change.old.is_some_and(|old| is_allocated(old)) && !is_allocated(change.object) {
+        if change.resource == res::RESOURCE_CLAIMS {
+            if exists && change.old.is_some_and(|old| is_allocated(old)) && !is_allocated(change.object) {
                 self.deallocated.insert(key.clone());
             } else {
                 self.deallocated.remove(&key);
             }
-            wake(key);
+            enqueue(key);
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
         let verified = self.verified.remove(key).unwrap_or_default();
-        match world.at(key) {
-            None => Plan::nothing(),
-            Some(pod) if key.of == res::PODS => plan_pod(world, key, pod),
-            Some(claim) => plan_claim(world, key, claim, &verified, self.deallocated.contains(key)),
+        match cache.get_by_key(key) {
+            None => ReconcilePlan::empty(),
+            Some(pod) if key.resource == res::PODS => plan_pod(cache, key, pod),
+            Some(claim) => plan_claim(cache, key, claim, &verified, self.deallocated.contains(key)),
         }
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        if let News::Verified { uid, exists, .. } = news {
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        if let ActionResult::Verified { uid, exists, .. } = result {
             self.verified.entry(key.clone()).or_default().insert(uid.clone(), *exists);
         }
     }
 }
 
-impl ResourceClaims {
-    fn follow(&mut self, pod: &Object, is_there: bool, wake: &mut dyn FnMut(Key)) {
-        for Entry { claim, template, .. } in entries(pod) {
-            let key = Key::of(res::PODS, pod);
-            let claim = claim.map(|name| Key::new(res::RESOURCE_CLAIMS, &key.namespace, &name));
-            let template = template.map(|name| Key::new(res::CLAIM_TEMPLATES, &key.namespace, &name));
+impl ResourceClaimController {
+    fn index_pod(&mut self, pod: &Object, exists: bool, enqueue: &mut dyn FnMut(ObjectKey)) {
+        for PodClaimEntry { claim, template, .. } in entries(pod) {
+            let key = ObjectKey::for_object(res::PODS, pod);
+            let claim = claim.map(|name| ObjectKey::new(res::RESOURCE_CLAIMS, &key.namespace, &name));
+            let template = template.map(|name| ObjectKey::new(res::CLAIM_TEMPLATES, &key.namespace, &name));
             for used in claim.clone().into_iter().chain(template) {
-                match is_there {
+                match exists {
                     true => self.users.insert((used, key.name.clone())),
                     false => self.users.remove(&(used, key.name.clone())),
                 };
             }
-            claim.into_iter().chain([key]).for_each(&mut *wake);
+            claim.into_iter().chain([key]).for_each(&mut *enqueue);
         }
     }
 }
 
-/// One of a pod's `spec.resourceClaims`.
-struct Entry {
+/// An entry of a pod's `spec.resourceClaims`.
+struct PodClaimEntry {
     name: String,
-    /// As named by the spec, or by the status once it is made.
+    /// The claim's name from the spec, or from the status once the claim has been created from a template.
     claim: Option<String>,
     template: Option<String>,
 }
 
-/// The names of a pod's claims.
+/// Returns the names of a pod's claims.
 pub(super) fn used_by(pod: &Object) -> impl Iterator<Item = String> {
     entries(pod).into_iter().filter_map(|entry| entry.claim)
 }
 
-fn entries(pod: &Object) -> Vec<Entry> {
-    // Asked of every pod at every change, and hardly any has claims.
+fn entries(pod: &Object) -> Vec<PodClaimEntry> {
+    // Fast path: this runs on every pod change, and few pods have claims.
     if memchr::memmem::find(pod.body(), b"\"resourceClaims\"").is_none() {
         return Vec::new();
     }
     let text = |value: &Value| value.as_str().map(str::to_owned);
-    let made = list(pod, "status.resourceClaimStatuses");
-    let made: BTreeMap<_, _> = made.iter().map(|one| (one["name"].as_str(), one)).collect();
-    let entry = |one: &Value| {
-        let claim = match (text(&one["resourceClaimName"]), made.get(&one["name"].as_str())) {
-            // A status without a name says that no claim is needed.
-            (None, Some(made)) => Some(text(&made["resourceClaimName"])?),
+    let created = list(pod, "status.resourceClaimStatuses");
+    let created: BTreeMap<_, _> = created.iter().map(|item| (item["name"].as_str(), item)).collect();
+    let entry = |item: &Value| {
+        let claim = match (text(&item["resourceClaimName"]), created.get(&item["name"].as_str())) {
+            // A status entry without a name means that no claim is needed.
+            (None, Some(created)) => Some(text(&created["resourceClaimName"])?),
             (named, _) => named,
         };
-        Some(Entry { name: text(&one["name"])?, claim, template: text(&one["resourceClaimTemplateName"]) })
+        Some(PodClaimEntry {
+            name: text(&item["name"])?,
+            claim,
+            template: text(&item["resourceClaimTemplateName"]),
+        })
     };
     list(pod, "spec.resourceClaims").iter().filter_map(entry).collect()
 }
 
-fn plan_pod(world: &World, key: &Key, pod: &Object) -> Plan {
-    let mut plan = Plan::nothing();
-    if world.is_deleting(pod) || is_done(world, pod) {
+fn plan_pod(cache: &InformerCache, key: &ObjectKey, pod: &Object) -> ReconcilePlan {
+    let mut plan = ReconcilePlan::empty();
+    if cache.is_deleting(pod) || is_done(cache, pod) {
         return plan;
     }
-    let about = convert::regarding(&world.catalog().get(res::PODS).gvk, pod);
-    let own = world.controlled_by(res::RESOURCE_CLAIMS, &key.namespace, &pod.header.uid).into_iter();
+    let regarding = convert::regarding(&cache.catalog().get(res::PODS).gvk, pod);
+    let own = cache.controlled_by(res::RESOURCE_CLAIMS, &key.namespace, &pod.header.uid).into_iter();
     let entries = entries(pod);
-    // Should a webhook take the annotation off, no claim would be known again and more be made without end.
-    let most = (2 * entries.len()).saturating_sub(own.len()).min(CREATES_PER_ROUND);
+    // Limit the total. If a webhook removed the annotation, existing claims would not be recognized and new
+    // ones would be created forever.
+    let max_creates = (2 * entries.len()).saturating_sub(own.len()).min(MAX_CREATES_PER_RECONCILE);
     let own: BTreeMap<String, &str> =
         own.filter_map(|claim| Some((entry_of(claim)?, &*claim.header.name))).collect();
     let (mut statuses, mut creates, mut usable) = (Vec::new(), Vec::new(), BTreeMap::new());
-    for Entry { name, claim, template } in entries {
-        let claim = claim.and_then(|name| world.get(res::RESOURCE_CLAIMS, &key.namespace, &name));
-        // Somebody else's claim under the name of its own is none.
+    for PodClaimEntry { name, claim, template } in entries {
+        let claim = claim.and_then(|name| cache.get(res::RESOURCE_CLAIMS, &key.namespace, &name));
+        // Ignore a claim that has the expected name but is not controlled by this pod.
         let claim = claim.filter(|claim| template.is_none() || is_controlled(claim, pod));
-        let failed = |why: &str| EventText::warning(NOT_CREATED, format!("PodResourceClaim {name}: {why}"));
+        let failed = |reason: &str| {
+            EventText::warning(CREATION_FAILED_REASON, format!("PodResourceClaim {name}: {reason}"))
+        };
         match (claim, template, own.get(&name)) {
             (Some(claim), ..) => drop(usable.insert(&claim.header.name, claim)),
-            (None, Some(_), Some(made)) => statuses.push(json!({"name": name, "resourceClaimName": made})),
-            (None, Some(template), None) if creates.len() < most => {
-                creates.push(match world.get(res::CLAIM_TEMPLATES, &key.namespace, &template) {
+            (None, Some(_), Some(created)) => {
+                statuses.push(json!({"name": name, "resourceClaimName": created}))
+            }
+            (None, Some(template), None) if creates.len() < max_creates => {
+                creates.push(match cache.get(res::CLAIM_TEMPLATES, &key.namespace, &template) {
                     Some(template) => {
-                        create(world, pod, &name, template).reported(&about, None, failed("create ResourceClaim: "))
+                        create(cache, pod, &name, template).with_events(&regarding, None, failed("create ResourceClaim: "))
                     }
                     None => {
-                        let why = format!(
+                        let reason = format!(
                             "resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io {template:?} not found"
                         );
-                        Action::Event(about.clone(), failed(&why))
+                        ReconcileAction::Event(regarding.clone(), failed(&reason))
                     }
                 });
             }
@@ -185,20 +204,20 @@ fn plan_pod(world: &World, key: &Key, pod: &Object) -> Plan {
     }
     if !statuses.is_empty() {
         let mut all = list(pod, "status.resourceClaimStatuses");
-        let renewed: BTreeSet<_> = statuses.iter().map(|one| one["name"].as_str()).collect();
-        all.retain(|one| !renewed.contains(&one["name"].as_str()));
+        let renewed: BTreeSet<_> = statuses.iter().map(|item| item["name"].as_str()).collect();
+        all.retain(|item| !renewed.contains(&item["name"].as_str()));
         all.extend(statuses);
-        plan.push(patch(world, res::PODS, pod, json!({"status": {"resourceClaimStatuses": all}})));
+        plan.push(patch(cache, res::PODS, pod, json!({"status": {"resourceClaimStatuses": all}})));
     }
     plan.actions.extend(creates);
-    if world.node_of(pod).is_some() {
-        plan.actions.extend(usable.values().filter_map(|claim| reserve(world, pod, claim)));
+    if cache.node_of(pod).is_some() {
+        plan.actions.extend(usable.values().filter_map(|claim| reserve(cache, pod, claim)));
     }
     plan
 }
 
-fn create(world: &World, pod: &Object, entry: &str, template: &Object) -> Action {
-    let resource = world.catalog().get(res::RESOURCE_CLAIMS);
+fn create(cache: &InformerCache, pod: &Object, entry: &str, template: &Object) -> ReconcileAction {
+    let resource = cache.catalog().get(res::RESOURCE_CLAIMS);
     let mut template = template.field("spec").unwrap_or_default();
     let mut claim = Document::default();
     claim.set("apiVersion", resource.gvk.api_version());
@@ -209,95 +228,103 @@ fn create(world: &World, pod: &Object, entry: &str, template: &Object) -> Action
             claim.metadata_mut().insert(part.to_owned(), given.clone());
         }
     }
-    claim.object_mut("metadata.annotations").insert(ENTRY.to_owned(), json!(entry));
-    claim.set("metadata.generateName", prefix(&pod.header.name, entry));
-    let owner = convert::controller_reference(&world.catalog().get(res::PODS).gvk, pod);
+    claim.object_mut("metadata.annotations").insert(POD_CLAIM_NAME_ANNOTATION.to_owned(), json!(entry));
+    claim.set("metadata.generateName", generate_name_prefix(&pod.header.name, entry));
+    let owner = convert::controller_reference(&cache.catalog().get(res::PODS).gvk, pod);
     claim.set("metadata.ownerReferences", json!([owner]));
     let namespace = pod.header.namespace.as_deref().map(str::to_owned);
-    Action::Create { of: resource.gvr.clone(), namespace, object: claim }
+    ReconcileAction::Create { gvr: resource.gvr.clone(), namespace, object: claim }
 }
 
-/// The API keeps 58 characters of it: long names are cut in proportion, so that something of both is left.
-fn prefix(pod: &str, entry: &str) -> String {
-    const ROOM: usize = 56;
-    let kept = pod.len() * ROOM / (pod.len() + entry.len()).max(ROOM);
+/// Returns the `generateName` for a claim. The API keeps only 58 characters, so long names are shortened
+/// proportionally to keep part of each.
+fn generate_name_prefix(pod: &str, entry: &str) -> String {
+    const MAX_LEN: usize = 56;
+    let kept = pod.len() * MAX_LEN / (pod.len() + entry.len()).max(MAX_LEN);
     let pod = pod.get(..kept.max(1)).unwrap_or(pod).trim_end_matches('.');
-    format!("{pod}-{entry:.rest$}-", rest = ROOM.saturating_sub(pod.len()))
+    format!("{pod}-{entry:.rest$}-", rest = MAX_LEN.saturating_sub(pod.len()))
 }
 
-/// A kubelet starts no pod that its claims are not reserved for.
-fn reserve(world: &World, pod: &Object, claim: &Object) -> Option<Action> {
+/// Reserves the claim for the pod if possible. The kubelet starts a pod only after its claims are reserved
+/// for it.
+fn reserve(cache: &InformerCache, pod: &Object, claim: &Object) -> Option<ReconcileAction> {
     let (mut users, uid) = (list(claim, "status.reservedFor"), pod.header.uid.to_string());
-    let is_open = is_allocated(claim) && !world.is_deleting(claim) && users.len() < USERS_PER_CLAIM;
+    let is_open = is_allocated(claim) && !cache.is_deleting(claim) && users.len() < MAX_RESERVATIONS;
     if !is_open || users.iter().any(|user| user["uid"] == uid) {
         return None;
     }
     users.push(json!({"resource": "pods", "name": pod.header.name, "uid": uid}));
-    Some(patch(world, res::RESOURCE_CLAIMS, claim, json!({"status": {"reservedFor": users}})))
+    Some(patch(cache, res::RESOURCE_CLAIMS, claim, json!({"status": {"reservedFor": users}})))
 }
 
 fn plan_claim(
-    world: &World,
-    key: &Key,
+    cache: &InformerCache,
+    key: &ObjectKey,
     claim: &Object,
     verified: &BTreeMap<String, bool>,
     was_deallocated: bool,
-) -> Plan {
-    let known = |name: &str, uid: &str| {
-        world.get(res::PODS, &key.namespace, name).filter(|pod| pod.header.uid.to_string() == uid)
+) -> ReconcilePlan {
+    let cached_pod = |name: &str, uid: &str| {
+        cache.get(res::PODS, &key.namespace, name).filter(|pod| pod.header.uid.to_string() == uid)
     };
-    let (mut plan, users) = (Plan::nothing(), list(claim, "status.reservedFor"));
-    let (mut staying, mut questions, mut is_sure) = (Vec::new(), Vec::new(), true);
+    let (mut plan, users) = (ReconcilePlan::empty(), list(claim, "status.reservedFor"));
+    let (mut remaining, mut lookups, mut all_verified) = (Vec::new(), Vec::new(), true);
     for user in &users {
         let [group, resource, name, uid] =
             ["apiGroup", "resource", "name", "uid"].map(|part| user[part].as_str().unwrap_or_default());
-        let stays = match known(name, uid) {
+        let stays = match cached_pod(name, uid) {
             _ if (group, resource) != ("", "pods") => true,
-            Some(pod) => !is_done(world, pod),
-            // The watch of pods may be behind that of claims: only the API can say that a pod is gone.
+            Some(pod) => !is_done(cache, pod),
+            // The pod watch may lag behind the claim watch, so only the API can confirm that a pod no longer
+            // exists.
             None => {
-                let (of, namespace) =
-                    (world.catalog().get(res::PODS).gvr.clone(), Some(key.namespace.to_string()));
-                questions.push(Action::Verify { of, namespace, name: name.to_owned(), uid: uid.to_owned() });
-                is_sure &= verified.contains_key(uid);
+                let (gvr, namespace) =
+                    (cache.catalog().get(res::PODS).gvr.clone(), Some(key.namespace.to_string()));
+                lookups.push(ReconcileAction::CheckExists {
+                    gvr,
+                    namespace,
+                    name: name.to_owned(),
+                    uid: uid.to_owned(),
+                });
+                all_verified &= verified.contains_key(uid);
                 let exists = verified.get(uid) == Some(&true);
                 if exists {
-                    plan.again(WATCH_LAG);
+                    plan.requeue_within(WATCH_LAG);
                 }
                 exists
             }
         };
-        staying.extend(stays.then_some(user));
+        remaining.extend(stays.then_some(user));
     }
-    if !is_sure {
-        return Plan::of(questions);
+    if !all_verified {
+        return ReconcilePlan::from_actions(lookups);
     }
     let others: Vec<&str> =
-        claim.header.finalizers.iter().map(|one| &**one).filter(|one| *one != FINALIZER).collect();
-    let is_ours_to_free = staying.is_empty() && others.len() < claim.header.finalizers.len();
-    let (some_left, is_deleting) = (staying.len() < users.len(), world.is_deleting(claim));
-    let write = |change: Value| patch(world, res::RESOURCE_CLAIMS, claim, change);
+        claim.header.finalizers.iter().map(|item| &**item).filter(|item| *item != FINALIZER).collect();
+    let is_ours_to_free = remaining.is_empty() && others.len() < claim.header.finalizers.len();
+    let (some_left, is_deleting) = (remaining.len() < users.len(), cache.is_deleting(claim));
+    let write = |change: Value| patch(cache, res::RESOURCE_CLAIMS, claim, change);
     if is_ours_to_free && is_allocated(claim) && (some_left || is_deleting) {
         plan.push(write(json!({"status": {"reservedFor": null, "allocation": null, "devices": null}})));
     } else if some_left {
-        plan.push(write(json!({"status": {"reservedFor": staying}})));
+        plan.push(write(json!({"status": {"reservedFor": remaining}})));
     } else if is_ours_to_free && (was_deallocated || is_deleting) {
         plan.push(write(json!({"metadata": {"finalizers": others}})));
-    } else if staying.is_empty() && !is_deleting && entry_of(claim).is_some() {
-        // That of a pod that is gone is the garbage collector's.
-        let owner = claim.controller().and_then(|owner| known(&owner.name, &owner.uid));
-        if owner.is_some_and(|pod| is_done(world, pod)) {
-            plan.push(Action::Delete(convert::deletion(world, res::RESOURCE_CLAIMS, claim)));
+    } else if remaining.is_empty() && !is_deleting && entry_of(claim).is_some() {
+        // If the owning pod no longer exists, the garbage collector deletes the claim.
+        let owner = claim.controller().and_then(|owner| cached_pod(&owner.name, &owner.uid));
+        if owner.is_some_and(|pod| is_done(cache, pod)) {
+            plan.push(ReconcileAction::Delete(convert::deletion(cache, res::RESOURCE_CLAIMS, claim)));
         }
     }
     plan
 }
 
-/// None of its containers runs, or ever will. Only the stored pod counts: one that somebody here has just asked
-/// to be deleted may have been bound a moment before.
-fn is_done(world: &World, pod: &Object) -> bool {
+/// Returns true if none of the pod's containers is running or will ever run. Uses only the stored pod,
+/// because a pod whose deletion a controller has just requested may have been bound a moment earlier.
+fn is_done(cache: &InformerCache, pod: &Object) -> bool {
     pod.field("status.phase").is_some_and(|phase| phase == "Succeeded" || phase == "Failed")
-        || (pod.header.deleting_since.is_some() && world.node_of(pod).is_none())
+        || (pod.header.deleting_since.is_some() && cache.node_of(pod).is_none())
 }
 fn is_allocated(claim: &Object) -> bool {
     claim.field("status.allocation").is_some_and(|allocation| allocation.is_object())
@@ -306,14 +333,15 @@ fn is_controlled(claim: &Object, pod: &Object) -> bool {
     claim.controller().is_some_and(|owner| owner.uid == pod.header.uid.to_string())
 }
 fn entry_of(claim: &Object) -> Option<String> {
-    claim.field("metadata.annotations")?[ENTRY].as_str().map(str::to_owned)
+    claim.field("metadata.annotations")?[POD_CLAIM_NAME_ANNOTATION].as_str().map(str::to_owned)
 }
 
-/// Of this very version; to the status, if that is what it changes.
-fn patch(world: &World, of: ResourceId, object: &Object, mut patch: Value) -> Action {
+/// Returns a merge patch that is conditional on the object's `resourceVersion`. It targets the status
+/// subresource if it contains `status`.
+fn patch(cache: &InformerCache, resource: ResourceId, object: &Object, mut patch: Value) -> ReconcileAction {
     patch["metadata"]["resourceVersion"] = json!(object.header.revision.to_string());
-    Action::Patch {
-        of: world.catalog().get(of).gvr.clone(),
+    ReconcileAction::Patch {
+        gvr: cache.catalog().get(resource).gvr.clone(),
         subresource: patch.get("status").map(|_| "status"),
         namespace: object.header.namespace.as_deref().map(str::to_owned),
         name: object.header.name.to_string(),

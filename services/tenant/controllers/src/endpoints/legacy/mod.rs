@@ -1,32 +1,34 @@
-//! Endpoints, the older form: one object per Service, cut off at a thousand addresses.
+//! Maintains the legacy Endpoints object of each Service, truncated to 1,000 addresses.
+//!
+//! Upstream: `pkg/controller/endpoint`.
 
 use std::collections::{BTreeMap, HashMap};
 
 use api_machinery::Document;
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
-use super::{Backend, Selectors, ServiceSpec, backends, is_family};
+use super::{ServiceBackend, ServiceSelectors, ServiceSpec, backends, is_family};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-const MOST: usize = 1000;
+const MAX_ADDRESSES: usize = 1000;
 
 #[derive(Default)]
-pub struct LegacyEndpoints {
-    selectors: Selectors,
-    /// The Endpoints that each Service had when it was deleted.
-    left_behind: HashMap<Key, Uuid>,
+pub struct EndpointsController {
+    selectors: ServiceSelectors,
+    /// The UID of the Endpoints object that each Service had when it was deleted.
+    left_behind: HashMap<ObjectKey, Uuid>,
 }
 
-impl Controller for LegacyEndpoints {
+impl Controller for EndpointsController {
     fn name(&self) -> &'static str {
         "endpoint-controller"
     }
@@ -34,49 +36,58 @@ impl Controller for LegacyEndpoints {
         &[res::SERVICES, res::PODS, res::ENDPOINTS]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == res::ENDPOINTS {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == res::ENDPOINTS {
             let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-            wake(Key::new(res::SERVICES, namespace, &change.object.header.name));
+            enqueue(ObjectKey::new(res::SERVICES, namespace, &change.object.header.name));
             return;
         }
-        if change.of == res::SERVICES && change.kind == ChangeKind::Gone {
-            let key = Key::of(res::SERVICES, change.object);
-            let known = world.get(res::ENDPOINTS, &key.namespace, &key.name);
-            if let Some(known) = known.filter(|known| known.header.revision < change.object.header.revision) {
-                self.left_behind.insert(key, known.header.uid);
+        if change.resource == res::SERVICES && change.kind == ChangeKind::Deleted {
+            let key = ObjectKey::for_object(res::SERVICES, change.object);
+            let existing = cache.get(res::ENDPOINTS, &key.namespace, &key.name);
+            if let Some(existing) =
+                existing.filter(|existing| existing.header.revision < change.object.header.revision)
+            {
+                self.left_behind.insert(key, existing.header.uid);
             }
         }
-        self.selectors.concerns(change, wake);
+        self.selectors.keys_for_event(change, enqueue);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let known = world.get(res::ENDPOINTS, &key.namespace, &key.name);
-        if known.is_none() || world.at(key).is_some() {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let existing = cache.get(res::ENDPOINTS, &key.namespace, &key.name);
+        if existing.is_none() || cache.get_by_key(key).is_some() {
             self.left_behind.remove(key);
         }
-        let Some(service) = world.at(key) else {
-            // Hand-made ones may be waiting for a Service that is yet to come.
-            let ours = known.filter(|known| !world.is_deleting(known)).filter(|known| {
-                known.header.labels.contains_key(MANAGED_BY)
-                    || self.left_behind.get(key) == Some(&known.header.uid)
+        let Some(service) = cache.get_by_key(key) else {
+            // Keep user-managed Endpoints: their Service may not have been created yet.
+            let ours = existing.filter(|existing| !cache.is_deleting(existing)).filter(|existing| {
+                existing.header.labels.contains_key(MANAGED_BY)
+                    || self.left_behind.get(key) == Some(&existing.header.uid)
             });
-            let delete = ours.map(|known| Action::Delete(convert::deletion(world, res::ENDPOINTS, known)));
-            return Plan::of(delete.into_iter().collect());
+            let delete = ours
+                .map(|existing| ReconcileAction::Delete(convert::deletion(cache, res::ENDPOINTS, existing)));
+            return ReconcilePlan::from_actions(delete.into_iter().collect());
         };
-        let spec = ServiceSpec::of(service);
-        if world.is_deleting(service) {
-            return Plan::nothing();
+        let spec = ServiceSpec::from_service(service);
+        if cache.is_deleting(service) {
+            return ReconcilePlan::empty();
         }
-        let mut backends = match backends(world, service, &spec) {
+        let mut backends = match backends(cache, service, &spec) {
             Ok(backends) => backends,
             Err(instead) => return instead,
         };
         backends.retain(|backend| spec.publish_not_ready_addresses || !backend.terminating);
-        let over = backends.len() > MOST;
+        let over = backends.len() > MAX_ADDRESSES;
         if over {
             backends.sort_by_key(|backend| !backend.ready);
-            backends.truncate(MOST);
+            backends.truncate(MAX_ADDRESSES);
         }
         let subsets = subsets(&backends, &spec);
         let mut labels: Map<String, Value> =
@@ -86,11 +97,11 @@ impl Controller for LegacyEndpoints {
         if spec.is_headless() {
             labels.insert(HEADLESS.to_owned(), json!(""));
         }
-        let resource = world.catalog().get(res::ENDPOINTS);
-        let of = resource.gvr.clone();
-        let mut document = match known.map(|known| convert::document(resource, known)) {
+        let resource = cache.catalog().get(res::ENDPOINTS);
+        let gvr = resource.gvr.clone();
+        let mut document = match existing.map(|existing| convert::document(resource, existing)) {
             Some(Some(document)) => document,
-            Some(None) => return Plan::nothing(),
+            Some(None) => return ReconcilePlan::empty(),
             None => Document::from_value(json!({
                 "apiVersion": "v1", "kind": "Endpoints",
                 "metadata": {"name": &*key.name, "namespace": &*key.namespace},
@@ -100,8 +111,8 @@ impl Controller for LegacyEndpoints {
         let same = document.get_array("subsets") == subsets
             && document.get("metadata.labels").and_then(Value::as_object) == Some(&labels)
             && document.annotation(OVER_CAPACITY).is_some() == over;
-        if known.is_some() && same {
-            return Plan::nothing();
+        if existing.is_some() && same {
+            return ReconcilePlan::empty();
         }
         document.set("metadata.labels", labels);
         document.set("subsets", subsets);
@@ -114,12 +125,14 @@ impl Controller for LegacyEndpoints {
         if annotations.is_empty() {
             document.remove("metadata.annotations");
         }
-        let action = match known {
-            Some(_) => Action::Update { of, subresource: None, object: document },
-            None => Action::Create { of, namespace: Some(key.namespace.to_string()), object: document },
+        let action = match existing {
+            Some(_) => ReconcileAction::Update { gvr, subresource: None, object: document },
+            None => {
+                ReconcileAction::Create { gvr, namespace: Some(key.namespace.to_string()), object: document }
+            }
         };
         let name = format!("{}/{}", key.namespace, key.name);
-        let failed = match known {
+        let failed = match existing {
             Some(_) => {
                 EventText::warning("FailedToUpdateEndpoint", format!("Failed to update endpoint {name}: "))
             }
@@ -128,21 +141,21 @@ impl Controller for LegacyEndpoints {
                 format!("Failed to create endpoint for service {name}: "),
             ),
         };
-        let about = match known {
-            Some(known) => convert::regarding(&resource.gvk, known),
-            None => convert::regarding(&world.catalog().get(res::SERVICES).gvk, service),
+        let regarding = match existing {
+            Some(existing) => convert::regarding(&resource.gvk, existing),
+            None => convert::regarding(&cache.catalog().get(res::SERVICES).gvk, service),
         };
-        Plan::of(vec![action.reported(&about, None, failed)])
+        ReconcilePlan::from_actions(vec![action.with_events(&regarding, None, failed)])
     }
 }
 
-/// Ports, addresses that are ready, and those that are not.
-type Group = (Vec<Value>, Vec<Value>, Vec<Value>);
+/// Ports, ready addresses and not-ready addresses.
+type SubsetParts = (Vec<Value>, Vec<Value>, Vec<Value>);
 
-fn subsets(backends: &[Backend], spec: &ServiceSpec) -> Vec<Value> {
+fn subsets(backends: &[ServiceBackend], spec: &ServiceSpec) -> Vec<Value> {
     let families = spec.families();
     let family = families.first().copied().unwrap_or("IPv4");
-    let mut groups: BTreeMap<String, Group> = BTreeMap::new();
+    let mut groups: BTreeMap<String, SubsetParts> = BTreeMap::new();
     for backend in backends {
         let Some(ip) = backend.ips.iter().find(|ip| is_family(ip, family)) else { continue };
         let mut address = json!({"ip": ip, "targetRef": backend.target});
@@ -154,7 +167,7 @@ fn subsets(backends: &[Backend], spec: &ServiceSpec) -> Vec<Value> {
         }
         let mut ports = backend.ports.list.clone();
         for port in &mut ports {
-            // Here an empty name is left out, in slices it is written.
+            // Endpoints omit an empty port name, whereas EndpointSlices include it.
             if port["name"] == ""
                 && let Some(port) = port.as_object_mut()
             {

@@ -3,27 +3,27 @@ use crate::catalog::res::{ENDPOINTS, PODS, SERVICES};
 use crate::endpoints::fixtures::service;
 
 #[test]
-fn endpoints_follow_their_pods_and_go_with_their_service() {
-    let mut scene = service(LegacyEndpoints::default(), 2);
-    scene.put(ENDPOINTS, "early", json!({}));
-    scene.settle();
-    scene.edit(PODS, "p1", json!({"status": {"conditions": []}}));
-    scene.assert_written_once(SERVICES, "web", (ENDPOINTS, "web"), "update endpoints web");
-    let subset = &scene.read(ENDPOINTS, "web")["subsets"][0];
+fn endpoints_track_pods_and_are_deleted_with_service() {
+    let mut fixture = service(EndpointsController::default(), 2);
+    fixture.put(ENDPOINTS, "early", json!({}));
+    fixture.reconcile_until_idle();
+    fixture.edit(PODS, "p1", json!({"status": {"conditions": []}}));
+    fixture.assert_written_once(SERVICES, "web", (ENDPOINTS, "web"), "update endpoints web");
+    let subset = &fixture.read(ENDPOINTS, "web")["subsets"][0];
     assert_eq!(
         [&subset["addresses"][0]["ip"], &subset["notReadyAddresses"][0]["ip"]],
         ["10.0.0.0", "10.0.0.1"]
     );
-    assert_eq!(scene.events, ["FailedToUpdateEndpoint: Failed to update endpoint d/web: refused"]);
-    scene.remove(SERVICES, "web");
-    scene.settle();
+    assert_eq!(fixture.events, ["FailedToUpdateEndpoint: Failed to update endpoint d/web: refused"]);
+    fixture.remove(SERVICES, "web");
+    fixture.reconcile_until_idle();
     assert_eq!(
-        scene.names(ENDPOINTS),
+        fixture.names(ENDPOINTS),
         ["early"],
         "user-managed Endpoints may be created before their Service"
     );
-    scene.put(SERVICES, "early", json!({}));
-    scene.remove(SERVICES, "early");
-    scene.settle();
-    assert!(scene.names(ENDPOINTS).is_empty());
+    fixture.put(SERVICES, "early", json!({}));
+    fixture.remove(SERVICES, "early");
+    fixture.reconcile_until_idle();
+    assert!(fixture.names(ENDPOINTS).is_empty());
 }

@@ -1,35 +1,37 @@
-//! Mirrors hand-made Endpoints into EndpointSlices, which is all that proxies read.
+//! Mirrors user-managed Endpoints to EndpointSlices, because Service proxies read only slices.
 //!
-//! Only of Services without a selector; what the Endpoints controller writes, `slices` has written too.
+//! Only Services without a selector are mirrored. For the others, `slices` already writes EndpointSlices.
+//!
+//! Upstream: `pkg/controller/endpointslicemirroring`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Map, Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
 use super::slices::{MANAGED_BY, SERVICE_NAME, same_ports};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-/// Annotations that speak of the Endpoints object itself.
+const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
+const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
+/// Annotations that describe the Endpoints object itself and are not mirrored.
 const OWN_ANNOTATIONS: [&str; 2] =
     ["endpoints.kubernetes.io/last-change-trigger-time", "kubectl.kubernetes.io/last-applied-configuration"];
-/// Addresses mirrored of one subset, as upstream; also what one slice may hold.
-const MOST: usize = 1000;
+/// Maximum addresses mirrored per subset, as upstream. This is also the API's limit for one slice.
+const MAX_ADDRESSES: usize = 1000;
 
 #[derive(Default)]
-pub struct Mirror;
+pub struct EndpointSliceMirroringController;
 
-impl Controller for Mirror {
+impl Controller for EndpointSliceMirroringController {
     fn name(&self) -> &'static str {
         "endpointslicemirroring-controller"
     }
@@ -37,47 +39,55 @@ impl Controller for Mirror {
         &[res::ENDPOINTS, res::SERVICES, res::SLICES]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let header = &change.object.header;
         let namespace = header.namespace.as_deref().unwrap_or_default();
-        match change.of {
+        match change.resource {
             // A Service and its Endpoints share their name.
-            res::ENDPOINTS | res::SERVICES => wake(Key::new(res::ENDPOINTS, namespace, &header.name)),
+            res::ENDPOINTS | res::SERVICES => {
+                enqueue(ObjectKey::new(res::ENDPOINTS, namespace, &header.name))
+            }
             _ => {
                 if is_mirror(change.object)
                     && let Some(service) = header.labels.get(SERVICE_NAME)
                 {
-                    wake(Key::new(res::ENDPOINTS, namespace, service));
+                    enqueue(ObjectKey::new(res::ENDPOINTS, namespace, service));
                 }
             }
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let mut mirrors: Vec<&Arc<Object>> = world
-            .within(res::SLICES, &key.namespace)
-            .filter(|slice| is_mirror(slice) && !world.is_deleting(slice))
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let mut mirrors: Vec<&Arc<Object>> = cache
+            .in_namespace(res::SLICES, &key.namespace)
+            .filter(|slice| is_mirror(slice) && !cache.is_deleting(slice))
             .filter(|slice| slice.header.labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name))
             .collect();
-        let source = world.at(key).filter(|endpoints| {
-            let service = world.get(res::SERVICES, &key.namespace, &key.name);
+        let source = cache.get_by_key(key).filter(|endpoints| {
+            let service = cache.get(res::SERVICES, &key.namespace, &key.name);
             let unselected = service.is_some_and(|service| {
                 convert::map_selector(service.field("spec.selector").as_ref()).is_none()
             });
-            unselected && !world.is_deleting(endpoints) && wants_mirror(endpoints)
+            unselected && !cache.is_deleting(endpoints) && should_mirror(endpoints)
         });
-        let mut plan = Plan::nothing();
+        let mut plan = ReconcilePlan::empty();
         if let Some(endpoints) = source {
-            for wanted in wanted_slices(endpoints) {
-                let found = mirrors.iter().position(|slice| wanted.fits(slice));
+            for desired in desired_slices(endpoints) {
+                let found = mirrors.iter().position(|slice| desired.matches(slice));
                 match found.map(|at| mirrors.swap_remove(at)) {
-                    Some(slice) => plan.actions.extend(wanted.update(world, endpoints, slice)),
-                    None => plan.push(wanted.create(world, endpoints)),
+                    Some(slice) => plan.actions.extend(desired.update(cache, endpoints, slice)),
+                    None => plan.push(desired.create(cache, endpoints)),
                 }
             }
         }
         for slice in mirrors {
-            plan.push(Action::Delete(convert::deletion(world, res::SLICES, slice)));
+            plan.push(ReconcileAction::Delete(convert::deletion(cache, res::SLICES, slice)));
         }
         plan
     }
@@ -87,21 +97,22 @@ fn is_mirror(slice: &Object) -> bool {
     slice.header.labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER)
 }
 
-fn wants_mirror(endpoints: &Object) -> bool {
-    let skipped = endpoints.header.labels.get(SKIP).is_some_and(|value| value == "true");
+fn should_mirror(endpoints: &Object) -> bool {
+    let skipped = endpoints.header.labels.get(SKIP_MIRROR_LABEL).is_some_and(|value| value == "true");
     let annotations = endpoints.field("metadata.annotations").unwrap_or_default();
-    !skipped && annotations.get(LEADER).is_none()
+    !skipped && annotations.get(LEADER_ANNOTATION).is_none()
 }
 
-struct Wanted {
+struct DesiredSlice {
     family: &'static str,
     ports: Vec<Value>,
     endpoints: Vec<Value>,
 }
 
-/// One slice for each family and set of ports; an empty one where there is nothing, which says so.
-fn wanted_slices(endpoints: &Object) -> Vec<Wanted> {
-    let mut groups: BTreeMap<(&'static str, String), Wanted> = BTreeMap::new();
+/// Returns one slice per address family and set of ports, or one empty placeholder slice if there are no
+/// addresses.
+fn desired_slices(endpoints: &Object) -> Vec<DesiredSlice> {
+    let mut groups: BTreeMap<(&'static str, String), DesiredSlice> = BTreeMap::new();
     let subsets = endpoints.field("subsets").unwrap_or_default();
     for subset in subsets.as_array().into_iter().flatten() {
         let ports: Vec<Value> = subset["ports"].as_array().into_iter().flatten().map(slice_port).collect();
@@ -110,58 +121,64 @@ fn wanted_slices(endpoints: &Object) -> Vec<Wanted> {
             subset[list].as_array().into_iter().flatten().map(move |address| (address, ready))
         });
         let mut families: BTreeMap<&'static str, Vec<Value>> = BTreeMap::new();
-        for (family, endpoint) in addresses.take(MOST).filter_map(|(address, ready)| endpoint(address, ready))
+        for (family, endpoint) in
+            addresses.take(MAX_ADDRESSES).filter_map(|(address, ready)| endpoint(address, ready))
         {
             families.entry(family).or_default().push(endpoint);
         }
         for (family, endpoints) in families {
-            let group = groups.entry((family, json!(ports).to_string())).or_insert_with(|| Wanted {
+            let group = groups.entry((family, json!(ports).to_string())).or_insert_with(|| DesiredSlice {
                 family,
                 ports: ports.clone(),
                 endpoints: Vec::new(),
             });
-            let room = MOST - group.endpoints.len();
+            let room = MAX_ADDRESSES - group.endpoints.len();
             group.endpoints.extend(endpoints.into_iter().take(room));
         }
     }
     if groups.is_empty() {
-        return vec![Wanted { family: "IPv4", ports: Vec::new(), endpoints: Vec::new() }];
+        return vec![DesiredSlice { family: "IPv4", ports: Vec::new(), endpoints: Vec::new() }];
     }
     groups.into_values().collect()
 }
 
 fn slice_port(port: &Value) -> Value {
-    let mut made = json!({
+    let mut converted = json!({
         "name": port["name"].as_str().unwrap_or_default(),
         "port": port["port"],
         "protocol": port["protocol"].as_str().unwrap_or("TCP"),
     });
     if let Some(protocol) = port["appProtocol"].as_str() {
-        made["appProtocol"] = json!(protocol);
+        converted["appProtocol"] = json!(protocol);
     }
-    made
+    converted
 }
 
 fn endpoint(address: &Value, ready: bool) -> Option<(&'static str, Value)> {
     let ip: IpAddr = address["ip"].as_str()?.parse().ok()?;
-    let mut made = json!({"addresses": [ip.to_string()], "conditions": {"ready": ready}});
+    let mut converted = json!({"addresses": [ip.to_string()], "conditions": {"ready": ready}});
     for name in ["targetRef", "nodeName", "hostname"] {
         if let Some(value) = address.get(name).filter(|value| *value != "" && !value.is_null()) {
-            made[name] = value.clone();
+            converted[name] = value.clone();
         }
     }
-    Some((if ip.is_ipv6() { "IPv6" } else { "IPv4" }, made))
+    Some((if ip.is_ipv6() { "IPv6" } else { "IPv4" }, converted))
 }
 
-impl Wanted {
-    fn fits(&self, slice: &Object) -> bool {
+impl DesiredSlice {
+    fn matches(&self, slice: &Object) -> bool {
         let ports = slice.field("ports").unwrap_or_default();
         slice.field("addressType").is_some_and(|family| family == self.family)
             && same_ports(ports.as_array().map_or(&[][..], Vec::as_slice), &self.ports)
     }
 
-    fn update(&self, world: &World, endpoints: &Object, slice: &Arc<Object>) -> Option<Action> {
-        let resource = world.catalog().get(res::SLICES);
+    fn update(
+        &self,
+        cache: &InformerCache,
+        endpoints: &Object,
+        slice: &Arc<Object>,
+    ) -> Option<ReconcileAction> {
+        let resource = cache.catalog().get(res::SLICES);
         let mut document = convert::document(resource, slice)?;
         let (labels, annotations) = labels_and_annotations(endpoints);
         let same = document.get_array("endpoints") == self.endpoints
@@ -173,11 +190,11 @@ impl Wanted {
         document.set("metadata.labels", labels);
         document.set("metadata.annotations", annotations);
         document.set("endpoints", self.endpoints.clone());
-        Some(Action::Update { of: resource.gvr.clone(), subresource: None, object: document })
+        Some(ReconcileAction::Update { gvr: resource.gvr.clone(), subresource: None, object: document })
     }
 
-    fn create(&self, world: &World, endpoints: &Object) -> Action {
-        let gvk = &world.catalog().get(res::ENDPOINTS).gvk;
+    fn create(&self, cache: &InformerCache, endpoints: &Object) -> ReconcileAction {
+        let gvk = &cache.catalog().get(res::ENDPOINTS).gvk;
         let namespace = endpoints.header.namespace.as_deref().unwrap_or_default();
         let (labels, annotations) = labels_and_annotations(endpoints);
         let value = json!({
@@ -189,8 +206,8 @@ impl Wanted {
             },
             "addressType": self.family, "endpoints": self.endpoints, "ports": self.ports,
         });
-        Action::Create {
-            of: world.catalog().get(res::SLICES).gvr.clone(),
+        ReconcileAction::Create {
+            gvr: cache.catalog().get(res::SLICES).gvr.clone(),
             namespace: Some(namespace.to_owned()),
             object: Document::from_value(value).unwrap_or_default(),
         }

@@ -1,14 +1,15 @@
-//! Tells nodes which addresses are pods with which labels, so that they can enforce NetworkPolicies.
+//! Publishes the addresses and labels of pods to nodes, so that nodes can enforce NetworkPolicies.
 //!
-//! A node may not read the pods of other nodes, and should not: their specs hold far more than a policy asks
-//! for. So pods that no policy can tell apart (same namespace, labels and named ports) are published together, as
-//! an EndpointSlice of no Service, which nodes watch anyway. The slices lie in kube-system, where the owners of
-//! other namespaces cannot forge them. They grow with pods and not with policies, and without a policy there are none.
+//! A node is not allowed to read the pods of other nodes, whose specs contain far more than a policy needs.
+//! Instead, pods that no policy can distinguish (same namespace, labels and named ports) are published
+//! together in an EndpointSlice without a Service. Nodes watch EndpointSlices anyway. The slices are in
+//! kube-system, where users of other namespaces cannot forge them. Their size depends on the number of pods
+//! and not of policies, and none exist while there is no policy.
 //!
-//! A definition of the administrator's policies (KEP-2091) counts as a policy, and has an empty slice of its own
-//! name, by which nodes learn that there is such a kind to watch.
+//! A CRD for admin network policies (KEP-2091) counts as a policy. It also gets an empty slice with the CRD's
+//! name, which signals to nodes that they must watch that kind.
 //!
-//! Not here: what policies mean (`node-policy`).
+//! Not here: policy evaluation (`node-policy`).
 
 #[cfg(test)]
 mod tests;
@@ -17,15 +18,15 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::slices::MANAGED_BY;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
 const NAMESPACE: &str = "kube-system";
 const MANAGER: &str = "network-policy.roadstead.dev";
@@ -36,27 +37,28 @@ const ADMIN_DEFINITIONS: [&str; 2] = [
 ];
 /// kube-proxy does not watch slices with this label.
 const HEADLESS: &str = "service.kubernetes.io/headless";
-/// What one slice may hold.
-const ENDPOINTS_MAX: usize = 1000;
-/// A pod with more labels and ports than this is nobody's peer on other nodes: each of them would have to hold it.
-const IDENTITY_BYTES_MAX: usize = 32 << 10;
+/// The API's limit on endpoints in one slice.
+const MAX_ENDPOINTS: usize = 1000;
+/// Maximum size of a pod's labels and ports. A larger pod is not published as a peer, because every node
+/// would have to store it.
+const MAX_IDENTITY_BYTES: usize = 32 << 10;
 
-/// Pods as they were seen, by the slice they belong in; nothing while the cluster has no policy.
+/// Groups the observed pods by the slice that they belong to. Holds no state while the cluster has no policy.
 #[derive(Default)]
-pub struct PolicyPeers {
+pub struct PolicyPeerController {
     active: bool,
-    pods: HashMap<Key, Vec<(String, IpAddr)>>,
-    groups: HashMap<String, Group>,
+    pods: HashMap<ObjectKey, Vec<(String, IpAddr)>>,
+    groups: HashMap<String, PeerGroup>,
 }
 
 #[derive(Default)]
-struct Group {
+struct PeerGroup {
     identity: String,
-    /// An address may be there twice, while one pod hands it to the next.
+    /// An address can appear twice while it moves from one pod to another.
     addresses: Vec<IpAddr>,
 }
 
-impl Controller for PolicyPeers {
+impl Controller for PolicyPeerController {
     fn name(&self) -> &'static str {
         "endpointslice-controller"
     }
@@ -64,37 +66,47 @@ impl Controller for PolicyPeers {
         &[res::NETWORK_POLICIES, res::DEFINITIONS, res::PODS, res::SLICES]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let mut wake = |name: &str| wake(Key::new(res::SLICES, NAMESPACE, name));
-        let wanted = world.count(res::NETWORK_POLICIES) > 0
-            || ADMIN_DEFINITIONS.iter().any(|name| is_defined(world, name));
-        if wanted && !self.active {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let mut enqueue = |name: &str| enqueue(ObjectKey::new(res::SLICES, NAMESPACE, name));
+        let has_policies = cache.count(res::NETWORK_POLICIES) > 0
+            || ADMIN_DEFINITIONS.iter().any(|name| has_admin_policy_crd(cache, name));
+        if has_policies && !self.active {
             self.active = true;
-            world.all(res::PODS).for_each(|pod| self.place(pod, read(pod), &mut wake));
-        } else if self.active && !wanted {
-            std::mem::take(self).groups.keys().for_each(|name| wake(name));
+            cache.all(res::PODS).for_each(|pod| self.regroup(pod, peer_identity(pod), &mut enqueue));
+        } else if self.active && !has_policies {
+            std::mem::take(self).groups.keys().for_each(|name| enqueue(name));
         }
         let object = change.object;
-        if change.of == res::PODS && self.active {
-            self.place(object, read(object).filter(|_| change.kind != ChangeKind::Gone), &mut wake);
-        } else if change.of == res::SLICES
-            && [Some(object), change.old].into_iter().flatten().any(|slice| is_ours(slice))
+        if change.resource == res::PODS && self.active {
+            self.regroup(
+                object,
+                peer_identity(object).filter(|_| change.kind != ChangeKind::Deleted),
+                &mut enqueue,
+            );
+        } else if change.resource == res::SLICES
+            && [Some(object), change.old].into_iter().flatten().any(|slice| is_peer_slice(slice))
         {
-            wake(&object.header.name);
+            enqueue(&object.header.name);
         }
-        if change.of == res::DEFINITIONS && ADMIN_DEFINITIONS.contains(&&*object.header.name) {
-            wake(&object.header.name);
+        if change.resource == res::DEFINITIONS && ADMIN_DEFINITIONS.contains(&&*object.header.name) {
+            enqueue(&object.header.name);
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let resource = world.catalog().get(res::SLICES);
-        let of = resource.gvr.clone();
-        let sign = is_defined(world, &key.name).then(Group::default);
-        let action = match (self.groups.get(&*key.name).or(sign.as_ref()), world.at(key)) {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let resource = cache.catalog().get(res::SLICES);
+        let gvr = resource.gvr.clone();
+        let marker = has_admin_policy_crd(cache, &key.name).then(PeerGroup::default);
+        let action = match (self.groups.get(&*key.name).or(marker.as_ref()), cache.get_by_key(key)) {
             (None, slice) => slice
-                .filter(|slice| is_ours(slice) && !world.is_deleting(slice))
-                .map(|slice| Action::Delete(convert::deletion(world, res::SLICES, slice))),
+                .filter(|slice| is_peer_slice(slice) && !cache.is_deleting(slice))
+                .map(|slice| ReconcileAction::Delete(convert::deletion(cache, res::SLICES, slice))),
             (Some(group), None) => {
                 let family = if group.addresses.iter().any(IpAddr::is_ipv6) { "IPv6" } else { "IPv4" };
                 let empty = json!({
@@ -102,23 +114,32 @@ impl Controller for PolicyPeers {
                     "metadata": {"namespace": NAMESPACE, "name": *key.name},
                 });
                 let filled = Document::from_value(empty).and_then(|slice| group.fill(slice));
-                filled.map(|object| Action::Create { of, namespace: Some(NAMESPACE.to_owned()), object })
+                filled.map(|object| ReconcileAction::Create {
+                    gvr,
+                    namespace: Some(NAMESPACE.to_owned()),
+                    object,
+                })
             }
             (Some(group), Some(slice)) => convert::document(resource, slice)
                 .and_then(|slice| group.fill(slice))
-                .map(|object| Action::Update { of, subresource: None, object }),
+                .map(|object| ReconcileAction::Update { gvr, subresource: None, object }),
         };
-        let mut plan = Plan::nothing();
+        let mut plan = ReconcilePlan::empty();
         plan.actions.extend(action);
         plan
     }
 }
 
-impl PolicyPeers {
-    /// Takes `pod` out of its groups and puts it into those of what it is `now`.
-    fn place(&mut self, pod: &Object, now: Option<(String, Vec<IpAddr>)>, wake: &mut dyn FnMut(&str)) {
-        let key = Key::of(res::PODS, pod);
-        let (identity, addresses) = now.unwrap_or_default();
+impl PolicyPeerController {
+    /// Removes `pod` from its old groups and adds it to the groups for its `current` identity and addresses.
+    fn regroup(
+        &mut self,
+        pod: &Object,
+        current: Option<(String, Vec<IpAddr>)>,
+        enqueue: &mut dyn FnMut(&str),
+    ) {
+        let key = ObjectKey::for_object(res::PODS, pod);
+        let (identity, addresses) = current.unwrap_or_default();
         let before = self.pods.get(&key).into_iter().flatten();
         let before =
             before.map(|(name, address)| (self.groups.get(name).map(|group| &group.identity), address));
@@ -127,15 +148,15 @@ impl PolicyPeers {
         }
         for (name, address) in self.pods.remove(&key).unwrap_or_default() {
             let Some(group) = self.groups.get_mut(&name) else { continue };
-            if let Some(at) = group.addresses.iter().position(|one| *one == address) {
+            if let Some(at) = group.addresses.iter().position(|item| *item == address) {
                 group.addresses.swap_remove(at);
             }
             if group.addresses.is_empty() {
                 self.groups.remove(&name);
             }
-            wake(&name);
+            enqueue(&name);
         }
-        // Long enough that nobody finds labels whose slice is that of somebody else's.
+        // 128 bits make it infeasible to find labels that collide with the slice of other pods.
         let hash = digest(&SHA256, identity.as_bytes())
             .as_ref()
             .first_chunk()
@@ -145,22 +166,23 @@ impl PolicyPeers {
             let mut names =
                 (0..=self.groups.len()).map(|part| format!("policy-peers-{hash:032x}-v{version}-{part}"));
             let has_room = |name: &String| {
-                self.groups.get(name).is_none_or(|group| group.addresses.len() < ENDPOINTS_MAX)
+                self.groups.get(name).is_none_or(|group| group.addresses.len() < MAX_ENDPOINTS)
             };
             let Some(name) = names.find(has_room) else { continue };
-            let empty = || Group { identity: identity.clone(), addresses: Vec::new() };
+            let empty = || PeerGroup { identity: identity.clone(), addresses: Vec::new() };
             self.groups.entry(name.clone()).or_insert_with(empty).addresses.push(address);
-            wake(&name);
+            enqueue(&name);
             self.pods.entry(key.clone()).or_default().push((name, address));
         }
     }
 }
 
-impl Group {
-    /// `slice` as it should be; `None` if it is. Labels and annotations of others stay.
+impl PeerGroup {
+    /// Returns the updated `slice`, or `None` if it is already up to date. Unrelated labels and annotations
+    /// are preserved.
     fn fill(&self, mut slice: Document) -> Option<Document> {
         let addresses: BTreeSet<String> = self.addresses.iter().map(IpAddr::to_string).collect();
-        let listed = slice.get_array("endpoints").iter().filter_map(|one| one["addresses"][0].as_str());
+        let listed = slice.get_array("endpoints").iter().filter_map(|item| item["addresses"][0].as_str());
         let mut changed = !listed.eq(addresses.iter().map(String::as_str));
         slice.set(
             "endpoints",
@@ -179,33 +201,33 @@ impl Group {
     }
 }
 
-/// Whether `name` is the definition of one of the administrator's kinds, and the cluster has it.
-fn is_defined(world: &World, name: &str) -> bool {
-    world.count(res::DEFINITIONS) > 0
+/// Returns true if `name` is an admin network policy CRD that exists in the cluster.
+fn has_admin_policy_crd(cache: &InformerCache, name: &str) -> bool {
+    cache.count(res::DEFINITIONS) > 0
         && ADMIN_DEFINITIONS.contains(&name)
-        && world.at(&Key::new(res::DEFINITIONS, "", name)).is_some()
+        && cache.get_by_key(&ObjectKey::new(res::DEFINITIONS, "", name)).is_some()
 }
 
-fn is_ours(slice: &Object) -> bool {
+fn is_peer_slice(slice: &Object) -> bool {
     slice.header.namespace.as_deref() == Some(NAMESPACE)
         && slice.header.labels.get(MANAGED_BY) == Some(MANAGER)
 }
 
-/// Identity and addresses of a pod that has a network of its own, and has not ended.
-fn read(pod: &Object) -> Option<(String, Vec<IpAddr>)> {
+/// Returns the identity and addresses of a pod, unless it uses the host network or has terminated.
+fn peer_identity(pod: &Object) -> Option<(String, Vec<IpAddr>)> {
     let body: Value = serde_json::from_slice(pod.body()).ok()?;
     let (spec, status) = (&body["spec"], &body["status"]);
     if spec["hostNetwork"] == true || status["phase"] == "Succeeded" || status["phase"] == "Failed" {
         return None;
     }
-    let sidecars = items(&spec["initContainers"]).filter(|one| one["restartPolicy"] == "Always");
-    let ports = items(&spec["containers"]).chain(sidecars).flat_map(|one| items(&one["ports"]));
+    let sidecars = items(&spec["initContainers"]).filter(|item| item["restartPolicy"] == "Always");
+    let ports = items(&spec["containers"]).chain(sidecars).flat_map(|item| items(&item["ports"]));
     let ports: Vec<&Value> = ports.filter(|port| port["name"].is_string()).collect();
     let identity =
         json!({"namespace": pod.header.namespace, "labels": pod.header.labels.to_map(), "ports": ports})
             .to_string();
-    let addresses = items(&status["podIPs"]).filter_map(|one| one["ip"].as_str()?.parse().ok());
-    (identity.len() <= IDENTITY_BYTES_MAX).then(|| (identity, addresses.collect()))
+    let addresses = items(&status["podIPs"]).filter_map(|item| item["ip"].as_str()?.parse().ok());
+    (identity.len() <= MAX_IDENTITY_BYTES).then(|| (identity, addresses.collect()))
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

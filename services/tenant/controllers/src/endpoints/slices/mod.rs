@@ -1,105 +1,116 @@
-//! EndpointSlices.
+//! Maintains the EndpointSlices of Services with a selector.
+//!
+//! Upstream: `pkg/controller/endpointslice`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde_json::{Map, Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
-use super::hints::{Hints, Topology};
-use super::{Backend, Ports, Selectors, ServiceSpec, backends, is_family};
+use super::hints::{HintMode, TopologyCache};
+use super::{EndpointPorts, ServiceBackend, ServiceSelectors, ServiceSpec, backends, is_family};
 
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
-/// Endpoints in one slice, as upstream: a change of one pod rewrites at most this much.
-pub(super) const MOST: usize = 100;
+/// Maximum endpoints per slice, as upstream. It bounds how much is rewritten when one pod changes.
+pub(super) const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 
 #[derive(Default)]
-pub struct Slices {
-    selectors: Selectors,
-    topology: Topology,
+pub struct EndpointSliceController {
+    selectors: ServiceSelectors,
+    topology: TopologyCache,
 }
 
-impl Controller for Slices {
+impl Controller for EndpointSliceController {
     fn name(&self) -> &'static str {
         "endpointslice-controller"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "endpoint-slice-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SERVICES, res::PODS, res::SLICES, res::NODES]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == res::SLICES {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == res::SLICES {
             let labels = &change.object.header.labels;
             if labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER)
                 && let Some(service) = labels.get(SERVICE_NAME)
             {
                 let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-                wake(Key::new(res::SERVICES, namespace, service));
+                enqueue(ObjectKey::new(res::SERVICES, namespace, service));
             }
             return;
         }
-        self.topology.concerns(world, change, wake);
-        self.selectors.concerns(change, wake);
+        self.topology.keys_for_event(cache, change, enqueue);
+        self.selectors.keys_for_event(change, enqueue);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let Some(service) = world.at(key) else { return Plan::nothing() };
-        if world.is_deleting(service) {
-            return Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let Some(service) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
+        if cache.is_deleting(service) {
+            return ReconcilePlan::empty();
         }
-        let spec = ServiceSpec::of(service);
-        let backends = match backends(world, service, &spec) {
+        let spec = ServiceSpec::from_service(service);
+        let backends = match backends(cache, service, &spec) {
             Ok(backends) => backends,
             Err(instead) => return instead,
         };
-        let mut existing: Vec<Slice> = Vec::new();
-        for object in world.within(res::SLICES, &key.namespace) {
+        let mut existing: Vec<ExistingSlice> = Vec::new();
+        for object in cache.in_namespace(res::SLICES, &key.namespace) {
             let labels = &object.header.labels;
             let ours = labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name)
                 && labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
-            // Those of an earlier Service of this name are the garbage collector's.
+            // The garbage collector deletes the slices of an earlier Service with the same name.
             let is_stale =
-                object.controller().is_some_and(|owner| world.owner(&key.namespace, owner).is_none());
-            if ours && !is_stale && !world.is_deleting(object) {
-                existing.extend(Slice::read(world, object));
+                object.controller().is_some_and(|owner| cache.owner(&key.namespace, owner).is_none());
+            if ours && !is_stale && !cache.is_deleting(object) {
+                existing.extend(ExistingSlice::read(cache, object));
             }
         }
-        let mut plan = Plan::nothing();
+        let mut plan = ReconcilePlan::empty();
         let labels = labels(service, &spec);
-        let hints = self.topology.hints(world, service);
+        let hints = self.topology.hints(cache, service);
         let families = spec.families();
         for family in &families {
-            let (mine, rest): (Vec<Slice>, Vec<Slice>) =
+            let (mine, rest): (Vec<ExistingSlice>, Vec<ExistingSlice>) =
                 existing.into_iter().partition(|slice| slice.family == **family);
             existing = rest;
-            reconcile(world, service, &spec, family, &labels, &backends, &hints, mine, &mut plan);
+            reconcile(cache, service, &spec, family, &labels, &backends, &hints, mine, &mut plan);
         }
         // Slices of a family the Service no longer has.
         for slice in existing {
-            plan.push(Action::Delete(convert::deletion(world, res::SLICES, &slice.object)));
+            plan.push(ReconcileAction::Delete(convert::deletion(cache, res::SLICES, &slice.object)));
         }
-        let about = convert::regarding(&world.catalog().get(res::SERVICES).gvk, service);
+        let regarding = convert::regarding(&cache.catalog().get(res::SERVICES).gvk, service);
         let text = format!("Error updating Endpoint Slices for Service {}/{}: ", key.namespace, key.name);
         let failed = EventText::warning("FailedToUpdateEndpointSlices", text);
-        plan.actions =
-            plan.actions.into_iter().map(|action| action.reported(&about, None, failed.clone())).collect();
+        plan.actions = plan
+            .actions
+            .into_iter()
+            .map(|action| action.with_events(&regarding, None, failed.clone()))
+            .collect();
         plan
     }
 }
 
-struct Slice {
+struct ExistingSlice {
     object: Arc<Object>,
     document: Document,
     family: String,
@@ -107,10 +118,10 @@ struct Slice {
     endpoints: Vec<Value>,
 }
 
-impl Slice {
-    fn read(world: &World, object: &Arc<Object>) -> Option<Slice> {
-        let document = convert::document(world.catalog().get(res::SLICES), object)?;
-        Some(Slice {
+impl ExistingSlice {
+    fn read(cache: &InformerCache, object: &Arc<Object>) -> Option<ExistingSlice> {
+        let document = convert::document(cache.catalog().get(res::SLICES), object)?;
+        Some(ExistingSlice {
             family: document.get_str("addressType").unwrap_or_default().to_owned(),
             ports: document.get_array("ports").to_vec(),
             endpoints: document.get_array("endpoints").to_vec(),
@@ -120,37 +131,37 @@ impl Slice {
     }
 }
 
-/// What makes an endpoint the same one with other conditions.
+/// Returns a key that identifies an endpoint regardless of its conditions.
 fn identity(endpoint: &Value) -> String {
     format!("{} {}", endpoint["targetRef"]["uid"].as_str().unwrap_or_default(), endpoint["addresses"][0])
 }
 
 #[allow(clippy::too_many_arguments)]
 fn reconcile(
-    world: &World,
+    cache: &InformerCache,
     service: &Arc<Object>,
     spec: &ServiceSpec,
     family: &str,
     labels: &Map<String, Value>,
-    backends: &[Backend],
-    hints: &Hints<'_>,
-    existing: Vec<Slice>,
-    plan: &mut Plan,
+    backends: &[ServiceBackend],
+    hints: &HintMode<'_>,
+    existing: Vec<ExistingSlice>,
+    plan: &mut ReconcilePlan,
 ) {
-    // Pods may answer the same name on different ports; each set of ports has slices of its own.
-    let mut wanted: BTreeMap<String, (Vec<Value>, BTreeMap<String, Value>)> = BTreeMap::new();
+    // Pods may resolve a named port to different numbers. Each set of ports needs its own slices.
+    let mut desired: BTreeMap<String, (Vec<Value>, BTreeMap<String, Value>)> = BTreeMap::new();
     for backend in backends {
         if let Some(endpoint) = endpoints(backend, spec, family) {
-            let Ports { list, text } = &*backend.ports;
-            let group = wanted.entry(text.clone()).or_insert_with(|| (list.clone(), BTreeMap::new()));
+            let EndpointPorts { list, text } = &*backend.ports;
+            let group = desired.entry(text.clone()).or_insert_with(|| (list.clone(), BTreeMap::new()));
             group.1.insert(identity(&endpoint), endpoint);
         }
     }
-    hints.apply(wanted.values_mut().flat_map(|(_, group)| group.values_mut()));
-    let mut spare: Vec<Slice> = Vec::new();
-    let mut kept: Vec<(Slice, Vec<Value>)> = Vec::new();
+    hints.apply(desired.values_mut().flat_map(|(_, group)| group.values_mut()));
+    let mut spare: Vec<ExistingSlice> = Vec::new();
+    let mut kept: Vec<(ExistingSlice, Vec<Value>)> = Vec::new();
     for slice in existing {
-        let group = wanted.values_mut().find(|(ports, _)| same_ports(ports, &slice.ports));
+        let group = desired.values_mut().find(|(ports, _)| same_ports(ports, &slice.ports));
         let Some((_, group)) = group else {
             spare.push(slice);
             continue;
@@ -160,47 +171,48 @@ fn reconcile(
         kept.push((slice, endpoints));
     }
     let mut fresh: Vec<(Vec<Value>, Vec<Value>)> = Vec::new();
-    for (ports, group) in wanted.into_values() {
+    for (ports, group) in desired.into_values() {
         let mut rest: Vec<Value> = group.into_values().collect();
         for (slice, endpoints) in &mut kept {
             if same_ports(&ports, &slice.ports) {
-                let room = MOST.saturating_sub(endpoints.len()).min(rest.len());
+                let room = MAX_ENDPOINTS_PER_SLICE.saturating_sub(endpoints.len()).min(rest.len());
                 endpoints.extend(rest.drain(..room));
             }
         }
         while !rest.is_empty() {
-            let more = rest.split_off(rest.len().min(MOST));
+            let more = rest.split_off(rest.len().min(MAX_ENDPOINTS_PER_SLICE));
             fresh.push((ports.clone(), rest));
             rest = more;
         }
     }
-    // A Service without endpoints keeps one empty slice: it says "none", where no slice says nothing.
-    let mut nothing = kept.iter().all(|(_, endpoints)| endpoints.is_empty()) && fresh.is_empty();
+    // A Service without endpoints keeps one empty slice, so that clients can distinguish "no endpoints" from
+    // "not yet reconciled".
+    let mut needs_placeholder = kept.iter().all(|(_, endpoints)| endpoints.is_empty()) && fresh.is_empty();
     for (slice, endpoints) in kept {
-        if endpoints.is_empty() && !nothing {
+        if endpoints.is_empty() && !needs_placeholder {
             spare.push(slice);
         } else {
-            nothing = false;
+            needs_placeholder = false;
             let ports = slice.ports.clone();
-            update(world, slice, labels, ports, endpoints, plan);
+            update(cache, slice, labels, ports, endpoints, plan);
         }
     }
-    if nothing {
+    if needs_placeholder {
         fresh.push((Vec::new(), Vec::new()));
     }
     let mut spare = spare.into_iter();
     for (ports, endpoints) in fresh {
         match spare.next() {
-            Some(slice) => update(world, slice, labels, ports, endpoints, plan),
-            None => plan.push(create(world, service, family, labels, ports, endpoints)),
+            Some(slice) => update(cache, slice, labels, ports, endpoints, plan),
+            None => plan.push(create(cache, service, family, labels, ports, endpoints)),
         }
     }
     for slice in spare {
-        plan.push(Action::Delete(convert::deletion(world, res::SLICES, &slice.object)));
+        plan.push(ReconcileAction::Delete(convert::deletion(cache, res::SLICES, &slice.object)));
     }
 }
 
-fn endpoints(backend: &Backend, spec: &ServiceSpec, family: &str) -> Option<Value> {
+fn endpoints(backend: &ServiceBackend, spec: &ServiceSpec, family: &str) -> Option<Value> {
     let ip = backend.ips.iter().find(|ip| is_family(ip, family))?;
     let ready = spec.publish_not_ready_addresses || (backend.ready && !backend.terminating);
     let mut endpoint = json!({
@@ -220,7 +232,7 @@ fn endpoints(backend: &Backend, spec: &ServiceSpec, family: &str) -> Option<Valu
     Some(endpoint)
 }
 
-/// In any order.
+/// Compares two port lists, ignoring order.
 pub(super) fn same_ports(a: &[Value], b: &[Value]) -> bool {
     let same = || {
         let b: HashSet<&Value> = b.iter().collect();
@@ -245,34 +257,34 @@ fn labels(service: &Object, spec: &ServiceSpec) -> Map<String, Value> {
 }
 
 fn update(
-    world: &World,
-    slice: Slice,
+    cache: &InformerCache,
+    slice: ExistingSlice,
     labels: &Map<String, Value>,
     ports: Vec<Value>,
     endpoints: Vec<Value>,
-    plan: &mut Plan,
+    plan: &mut ReconcilePlan,
 ) {
-    let known = slice.document.get("metadata.labels").and_then(Value::as_object);
-    if known == Some(labels) && slice.endpoints == endpoints && same_ports(&slice.ports, &ports) {
+    let existing = slice.document.get("metadata.labels").and_then(Value::as_object);
+    if existing == Some(labels) && slice.endpoints == endpoints && same_ports(&slice.ports, &ports) {
         return;
     }
     let mut document = slice.document;
     document.set("metadata.labels", labels.clone());
     document.set("endpoints", endpoints);
     document.set("ports", ports);
-    let of = world.catalog().get(res::SLICES).gvr.clone();
-    plan.push(Action::Update { of, subresource: None, object: document });
+    let gvr = cache.catalog().get(res::SLICES).gvr.clone();
+    plan.push(ReconcileAction::Update { gvr, subresource: None, object: document });
 }
 
 fn create(
-    world: &World,
+    cache: &InformerCache,
     service: &Object,
     family: &str,
     labels: &Map<String, Value>,
     ports: Vec<Value>,
     endpoints: Vec<Value>,
-) -> Action {
-    let gvk = &world.catalog().get(res::SERVICES).gvk;
+) -> ReconcileAction {
+    let gvk = &cache.catalog().get(res::SERVICES).gvk;
     let namespace = service.header.namespace.as_deref().unwrap_or_default();
     let value = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
@@ -282,8 +294,8 @@ fn create(
         },
         "addressType": family, "endpoints": endpoints, "ports": ports,
     });
-    Action::Create {
-        of: world.catalog().get(res::SLICES).gvr.clone(),
+    ReconcileAction::Create {
+        gvr: cache.catalog().get(res::SLICES).gvr.clone(),
         namespace: Some(namespace.to_owned()),
         object: Document::from_value(value).unwrap_or_default(),
     }

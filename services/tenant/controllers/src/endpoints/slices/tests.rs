@@ -1,49 +1,52 @@
 use super::*;
 use crate::catalog::res::{PODS, SERVICES, SLICES};
 use crate::endpoints::fixtures::service;
-use crate::scene::at;
+use crate::test_fixture::timestamp_at;
 
 #[test]
 fn a_change_of_one_pod_rewrites_one_slice() {
-    let mut scene = service(Slices::default(), 101);
-    assert_eq!(scene.round_unseen(SERVICES, "web"), "create endpointslices, create endpointslices");
-    assert_eq!(scene.round_unseen(SERVICES, "web"), "");
-    scene.edit(PODS, "p100", json!({"metadata": {"deletionTimestamp": at(30)}}));
-    let last = &scene.names(SLICES)[1];
-    scene.assert_written_once(SERVICES, "web", (SLICES, last), &format!("update endpointslices {last}"));
-    let slice = scene.read(SLICES, last);
+    let mut fixture = service(EndpointSliceController::default(), 101);
+    assert_eq!(
+        fixture.reconcile_without_sync(SERVICES, "web"),
+        "create endpointslices, create endpointslices"
+    );
+    assert_eq!(fixture.reconcile_without_sync(SERVICES, "web"), "");
+    fixture.edit(PODS, "p100", json!({"metadata": {"deletionTimestamp": timestamp_at(30)}}));
+    let last = &fixture.names(SLICES)[1];
+    fixture.assert_written_once(SERVICES, "web", (SLICES, last), &format!("update endpointslices {last}"));
+    let slice = fixture.read(SLICES, last);
     assert_eq!(
         slice["endpoints"][0]["conditions"],
         json!({"ready": false, "serving": true, "terminating": true})
     );
     assert_eq!(slice["ports"][0]["port"], 8080);
     assert_eq!(
-        scene.events,
+        fixture.events,
         ["FailedToUpdateEndpointSlices: Error updating Endpoint Slices for Service d/web: refused"]
     );
 }
 
 #[test]
-fn a_namesake_gets_slices_of_its_own() {
-    let mut scene = service(Slices::default(), 1);
-    scene.settle();
-    let spec = scene.read(SERVICES, "web")["spec"].clone();
-    scene.remove(SERVICES, "web");
-    scene.put(SERVICES, "web", json!({"spec": spec}));
-    assert_eq!(scene.round(SERVICES, "web"), "create endpointslices");
+fn recreated_service_gets_new_slices() {
+    let mut fixture = service(EndpointSliceController::default(), 1);
+    fixture.reconcile_until_idle();
+    let spec = fixture.read(SERVICES, "web")["spec"].clone();
+    fixture.remove(SERVICES, "web");
+    fixture.put(SERVICES, "web", json!({"spec": spec}));
+    assert_eq!(fixture.reconcile(SERVICES, "web"), "create endpointslices");
 }
 
 #[test]
-fn small_objects_cannot_ask_for_huge_slices() {
-    let mut scene = service(Slices::default(), 50);
+fn rejects_service_whose_slices_would_be_too_large() {
+    let mut fixture = service(EndpointSliceController::default(), 50);
     let labels: Map<_, _> = (0..2_000).map(|at| (format!("l{at}"), json!("x".repeat(60)))).collect();
-    scene.edit(SERVICES, "web", json!({"metadata": {"labels": labels}}));
-    assert_eq!(scene.round(SERVICES, "web"), "create endpointslices");
+    fixture.edit(SERVICES, "web", json!({"metadata": {"labels": labels}}));
+    assert_eq!(fixture.reconcile(SERVICES, "web"), "create endpointslices");
     for at in 0..50 {
         let containers = json!([{"ports": [{"name": "http", "containerPort": 1 + at}]}]);
-        scene.edit(PODS, &format!("p{at}"), json!({"spec": {"containers": containers}}));
+        fixture.edit(PODS, &format!("p{at}"), json!({"spec": {"containers": containers}}));
     }
-    scene.round(SERVICES, "web");
-    assert_eq!(scene.names(SLICES).len(), 1);
-    scene.assert_said("FailedToUpdateEndpoint: its endpoints would be too large");
+    fixture.reconcile(SERVICES, "web");
+    assert_eq!(fixture.names(SLICES).len(), 1);
+    fixture.assert_event("FailedToUpdateEndpoint: its endpoints would be too large");
 }

@@ -1,39 +1,39 @@
 use super::*;
 use crate::catalog::res::{NODES, PODS};
-use crate::scene::Scene;
+use crate::test_fixture::ControllerFixture;
 
-/// A pod that has just come to a node that was tainted long ago.
-fn scene(seconds: Value) -> Scene<TaintEviction> {
-    let mut scene = Scene::new(TaintEviction::default());
-    scene.put(NODES, "n", json!({"spec": {"taints": [{"key": "x", "effect": "NoExecute"}]}}));
-    scene.advance(1000);
+/// Creates a new pod on a node that was tainted long before.
+fn setup(seconds: Value) -> ControllerFixture<TaintEvictionController> {
+    let mut fixture = ControllerFixture::new(TaintEvictionController::default());
+    fixture.put(NODES, "n", json!({"spec": {"taints": [{"key": "x", "effect": "NoExecute"}]}}));
+    fixture.advance(1000);
     let toleration = json!({"operator": "Exists", "tolerationSeconds": seconds});
-    scene.put(PODS, "p", json!({"spec": {"nodeName": "n", "tolerations": [toleration]}}));
-    scene.settle();
-    scene
+    fixture.put(PODS, "p", json!({"spec": {"nodeName": "n", "tolerations": [toleration]}}));
+    fixture.reconcile_until_idle();
+    fixture
 }
 
 #[test]
-fn a_pod_goes_once_when_its_own_time_is_up() {
-    let mut scene = scene(json!(30));
-    scene.advance(29);
-    assert_eq!(scene.round(PODS, "p"), "again in 1s");
-    scene.advance(1);
-    scene.edit_unseen(PODS, "p", json!({}));
-    assert_eq!(scene.round(PODS, "p"), "patch pods/status p, delete pods p, failed 409");
-    scene.refuse("delete", PODS);
-    assert_eq!(scene.round(PODS, "p"), "patch pods/status p, delete pods p, failed 403");
-    assert_eq!(scene.round_unseen(PODS, "p"), "delete pods p");
-    assert_eq!(scene.round_unseen(PODS, "p"), "");
-    assert!(scene.condition_of(PODS, "p", "DisruptionTarget").starts_with("True DeletionByTaintManager"));
+fn evicts_pod_once_when_its_toleration_expires() {
+    let mut fixture = setup(json!(30));
+    fixture.advance(29);
+    assert_eq!(fixture.reconcile(PODS, "p"), "again in 1s");
+    fixture.advance(1);
+    fixture.edit_without_sync(PODS, "p", json!({}));
+    assert_eq!(fixture.reconcile(PODS, "p"), "patch pods/status p, delete pods p, failed 409");
+    fixture.reject_next("delete", PODS);
+    assert_eq!(fixture.reconcile(PODS, "p"), "patch pods/status p, delete pods p, failed 403");
+    assert_eq!(fixture.reconcile_without_sync(PODS, "p"), "delete pods p");
+    assert_eq!(fixture.reconcile_without_sync(PODS, "p"), "");
+    assert!(fixture.condition_of(PODS, "p", "DisruptionTarget").starts_with("True DeletionByTaintManager"));
 }
 
 #[test]
-fn a_pod_stays_if_it_tolerates_for_ever_or_the_taint_goes() {
-    assert_eq!(scene(Value::Null).round(PODS, "p"), "");
-    let mut scene = scene(json!(30));
-    scene.advance(30);
-    scene.edit(NODES, "n", json!({"spec": null}));
-    scene.settle();
-    assert_eq!(scene.events, ["TaintManagerEviction: Cancelling deletion of Pod d/p"]);
+fn keeps_pod_if_toleration_is_unlimited_or_taint_is_removed() {
+    assert_eq!(setup(Value::Null).reconcile(PODS, "p"), "");
+    let mut fixture = setup(json!(30));
+    fixture.advance(30);
+    fixture.edit(NODES, "n", json!({"spec": null}));
+    fixture.reconcile_until_idle();
+    assert_eq!(fixture.events, ["TaintManagerEviction: Cancelling deletion of Pod d/p"]);
 }

@@ -1,9 +1,13 @@
-//! Notices nodes that fell silent, and taints those that are unwell; `eviction` then moves their pods.
+//! Detects nodes that have stopped sending heartbeats, and taints unhealthy nodes. `eviction` then deletes
+//! their pods.
 //!
-//! Silence is time on this process's monotonic clock since *this* leader last saw the node's Lease (or
-//! status) change; what the Lease says about time is not believed. So a new leader, a woken cluster or a
-//! jumping clock gives every node a fresh grace period, and so do a stall of this process and a lost quorum, during
-//! which nobody could be heard. How fast nodes are given up is in `zones`.
+//! The grace period is measured on this process's monotonic clock, from when *this* leader last observed a
+//! change to the node's Lease or status. The timestamps in the Lease are not trusted. A new leader or a
+//! resumed cluster therefore gives every node a new grace period, and a clock jump cannot expire one. The
+//! period also restarts after a stall of this process or a loss of quorum, when no heartbeat could be
+//! received. `zones` limits the eviction rate.
+//!
+//! Upstream: `pkg/controller/nodelifecycle`.
 
 mod zones;
 
@@ -12,171 +16,200 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object, Status};
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use base_clock::{Timestamp, rfc3339};
 use serde_json::{Value, json};
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
+use crate::pending_work::TimerKind;
 
 use super::taints;
-use zones::{Health, Zones};
+use zones::{NodeHealth, ZoneEvictionLimiter};
 
-/// Upstream's node-monitor-grace-period, rounded to what its documentation promises.
-const GRACE: Duration = Duration::from_secs(40);
-/// A node that is unwell is looked at again this often: what is done about it depends on the others.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
-/// A look that comes this much too late shows that the process was stopped or overloaded.
-const STALL: Duration = Duration::from_secs(5);
+/// Time without a heartbeat after which a node is unreachable. This is upstream's
+/// `node-monitor-grace-period`, rounded to the documented value.
+const NODE_GRACE_PERIOD: Duration = Duration::from_secs(40);
+/// Interval between checks of an unhealthy node, whose handling depends on the health of the other nodes.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A check that runs this much too late indicates that the process was paused or overloaded.
+const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub struct NodeLifecycle {
-    nodes: HashMap<Arc<str>, Seen>,
-    zones: Zones,
-    /// No silence before this counts.
-    listening_since: Duration,
-    /// The store has refused a write since the last look.
-    is_deaf: bool,
+pub struct NodeLifecycleController {
+    nodes: HashMap<Arc<str>, NodeObservation>,
+    zones: ZoneEvictionLimiter,
+    /// No grace period starts before this time.
+    monitoring_since: Duration,
+    /// True if the store has rejected a write since the last reconcile.
+    store_unavailable: bool,
 }
 
-struct Seen {
-    heard: Duration,
-    /// By the condition Ready.
-    health: Health,
+struct NodeObservation {
+    last_heartbeat_at: Duration,
+    /// Derived from the Ready condition.
+    health: NodeHealth,
     heartbeat: Option<Timestamp>,
-    /// It has stopped being ready, and its pods have not all been told.
-    has_fallen: bool,
+    /// True if the node has stopped being ready and some of its pods are not yet marked not ready.
+    must_mark_pods: bool,
 }
 
-impl Controller for NodeLifecycle {
+impl Controller for NodeLifecycleController {
     fn name(&self) -> &'static str {
         "node-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::NODES, res::LEASES, res::PODS]
     }
-    /// Thousands of nodes join, or fall silent, together.
+    /// Thousands of nodes can join or become unreachable at the same time.
     fn workers(&self) -> usize {
         32
     }
-    fn timers(&self, world: &World, _now: Now) -> Timers {
-        let has_pods = |node: &str| world.pods_on(node).any(|pod| !world.is_deleting(pod));
-        let waits = self.nodes.iter().any(|(node, seen)| seen.health != Health::Ready && has_pods(node));
-        if waits { Timers::InMemory } else { Timers::Heartbeats }
+    fn timer_kind(&self, cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        let has_pods = |node: &str| cache.pods_on(node).any(|pod| !cache.is_deleting(pod));
+        let waits =
+            self.nodes.iter().any(|(node, observed)| observed.health != NodeHealth::Ready && has_pods(node));
+        if waits { TimerKind::InMemory } else { TimerKind::Heartbeats }
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let header = &change.object.header;
-        match (change.of, change.kind) {
-            (res::NODES, ChangeKind::Gone) => drop(self.nodes.remove(&*header.name)),
+        match (change.resource, change.kind) {
+            (res::NODES, ChangeKind::Deleted) => drop(self.nodes.remove(&*header.name)),
             (res::NODES, _) => {
                 let (health, heartbeat) = readiness(change.object);
-                let fresh = Seen { heard: now.mono, health, heartbeat, has_fallen: false };
-                let seen = self.nodes.entry((*header.name).into()).or_insert(fresh);
-                let is_back = seen.health == Health::Silent && health != Health::Silent;
-                let heard = if is_back || seen.heartbeat != heartbeat { now.mono } else { seen.heard };
-                let has_fallen = health != Health::Ready && (seen.has_fallen || seen.health == Health::Ready);
-                *seen = Seen { heard, health, heartbeat, has_fallen };
-                wake(Key::of(res::NODES, change.object));
+                let fresh =
+                    NodeObservation { last_heartbeat_at: now.mono, health, heartbeat, must_mark_pods: false };
+                let observed = self.nodes.entry((*header.name).into()).or_insert(fresh);
+                let is_back = observed.health == NodeHealth::Unreachable && health != NodeHealth::Unreachable;
+                let last_heartbeat_at = if is_back || observed.heartbeat != heartbeat {
+                    now.mono
+                } else {
+                    observed.last_heartbeat_at
+                };
+                let must_mark_pods = health != NodeHealth::Ready
+                    && (observed.must_mark_pods || observed.health == NodeHealth::Ready);
+                *observed = NodeObservation { last_heartbeat_at, health, heartbeat, must_mark_pods };
+                enqueue(ObjectKey::for_object(res::NODES, change.object));
             }
-            // The usual renewal ends here: no plan, no wake-up.
-            (res::LEASES, ChangeKind::Seen | ChangeKind::Changed)
+            // A normal Lease renewal only updates the time. It does not enqueue the node.
+            (res::LEASES, ChangeKind::Added | ChangeKind::Modified)
                 if header.namespace.as_deref() == Some("kube-node-lease") =>
             {
-                if let Some(seen) = self.nodes.get_mut(&*header.name) {
-                    seen.heard = now.mono;
+                if let Some(observed) = self.nodes.get_mut(&*header.name) {
+                    observed.last_heartbeat_at = now.mono;
                 }
             }
             _ => {}
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let (Some((object, node)), Some(seen)) = (convert::open(world, key), self.nodes.get_mut(&key.name))
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let (Some((object, node)), Some(observed)) =
+            (convert::get_with_document(cache, key), self.nodes.get_mut(&key.name))
         else {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         };
-        let health = seen.health;
-        let is_late = now.mono > seen.heard.max(self.listening_since) + GRACE + STALL;
-        if std::mem::take(&mut self.is_deaf) || (is_late && health != Health::Silent) {
-            self.listening_since = now.mono;
+        let health = observed.health;
+        let is_late = now.mono
+            > observed.last_heartbeat_at.max(self.monitoring_since) + NODE_GRACE_PERIOD + STALL_THRESHOLD;
+        if std::mem::take(&mut self.store_unavailable) || (is_late && health != NodeHealth::Unreachable) {
+            self.monitoring_since = now.mono;
         }
-        let left = (seen.heard.max(self.listening_since) + GRACE).saturating_sub(now.mono);
-        if left.is_zero() && health != Health::Silent {
-            let status = json!({"status": {"conditions": unknown(&node, now.wall)}});
+        let left = (observed.last_heartbeat_at.max(self.monitoring_since) + NODE_GRACE_PERIOD)
+            .saturating_sub(now.mono);
+        if left.is_zero() && health != NodeHealth::Unreachable {
+            let status = json!({"status": {"conditions": unknown_conditions(&node, now.wall)}});
             let text =
                 EventText::normal("NodeNotReady", format!("Node {} status is now: NodeNotReady", key.name));
-            return Plan::of(vec![
-                convert::patch(world, res::NODES, object, Some("status"), status),
-                Action::Event(convert::regarding(&world.catalog().get(res::NODES).gvk, object), text),
+            return ReconcilePlan::from_actions(vec![
+                convert::patch(cache, res::NODES, object, Some("status"), status),
+                ReconcileAction::Event(
+                    convert::regarding(&cache.catalog().get(res::NODES).gvk, object),
+                    text,
+                ),
             ]);
         }
-        let mut plan = Plan::after(match health {
-            Health::Ready => left,
-            Health::NotReady => left.min(LOOK_AGAIN),
-            Health::Silent => LOOK_AGAIN,
+        let mut plan = ReconcilePlan::after(match health {
+            NodeHealth::Ready => left,
+            NodeHealth::NotReady => left.min(RECHECK_INTERVAL),
+            NodeHealth::Unreachable => RECHECK_INTERVAL,
         });
         let mut marks = Vec::new();
-        if seen.has_fallen || left.is_zero() {
-            let ready = world.pods_on(&key.name).filter(|pod| world.state(pod).ready);
-            marks.extend(ready.map(|pod| unready(world, pod, now.wall)));
-            seen.has_fallen &= !marks.is_empty();
+        if observed.must_mark_pods || left.is_zero() {
+            let ready = cache.pods_on(&key.name).filter(|pod| cache.pod_state(pod).ready);
+            marks.extend(ready.map(|pod| mark_not_ready(cache, pod, now.wall)));
+            observed.must_mark_pods &= !marks.is_empty();
         }
-        let may_evict = health != Health::Ready && self.may_evict(world, object, &node, now);
-        let known = node.get_array("spec.taints").to_vec();
-        let wanted = taints::wanted(&node.into_value(), may_evict, now.wall);
-        if wanted != known {
-            plan.push(convert::patch(world, res::NODES, object, None, json!({"spec": {"taints": wanted}})));
+        let may_evict = health != NodeHealth::Ready && self.may_evict(cache, object, &node, now);
+        let existing = node.get_array("spec.taints").to_vec();
+        let desired = taints::desired_taints(&node.into_value(), may_evict, now.wall);
+        if desired != existing {
+            plan.push(convert::patch(cache, res::NODES, object, None, json!({"spec": {"taints": desired}})));
         }
-        plan.each(marks);
+        plan.push_concurrent(marks);
         plan
     }
 
-    fn failed(&mut self, _key: &Key, status: &Status) {
-        // Where we cannot write, no node could renew its Lease.
-        self.is_deaf |= matches!(status.code, 503 | 504 | 507);
+    fn on_error(&mut self, _key: &ObjectKey, status: &Status) {
+        // If the controller cannot write, nodes cannot renew their Leases either.
+        self.store_unavailable |= matches!(status.code, 503 | 504 | 507);
     }
 }
 
-impl NodeLifecycle {
-    fn may_evict(&mut self, world: &World, object: &Object, node: &Document, now: Now) -> bool {
-        // Nodes that were cut off together reach the end of their grace one by one; by half of it they can be told.
+impl NodeLifecycleController {
+    fn may_evict(
+        &mut self,
+        cache: &InformerCache,
+        object: &Object,
+        node: &Document,
+        now: ClockReading,
+    ) -> bool {
+        // Nodes that were disconnected together reach the end of their grace periods at different times.
+        // Count them as unreachable after half of it.
         let health = |node: &Object| match self.nodes.get(&*node.header.name) {
-            Some(seen) if now.mono.saturating_sub(seen.heard) < GRACE / 2 => seen.health,
-            _ => Health::Silent,
+            Some(observed) if now.mono.saturating_sub(observed.last_heartbeat_at) < NODE_GRACE_PERIOD / 2 => {
+                observed.health
+            }
+            _ => NodeHealth::Unreachable,
         };
-        self.zones.count(now.mono, world.all(res::NODES).map(|node| (&**node, health(node))));
+        self.zones.count(now.mono, cache.all(res::NODES).map(|node| (&**node, health(node))));
         let is_tainted = node.get_array("spec.taints").iter().any(taints::is_for_eviction);
         !self.zones.is_outage() && (is_tainted || self.zones.admit(object, now.mono))
     }
 }
 
-fn readiness(node: &Object) -> (Health, Option<Timestamp>) {
+fn readiness(node: &Object) -> (NodeHealth, Option<Timestamp>) {
     let conditions = node.field("status.conditions").unwrap_or_default();
     let ready =
         conditions.as_array().and_then(|all| convert::condition(all, "Ready")).unwrap_or(&Value::Null);
     let health = match ready["status"].as_str() {
-        Some("True") => Health::Ready,
-        Some("Unknown") => Health::Silent,
-        _ => Health::NotReady,
+        Some("True") => NodeHealth::Ready,
+        Some("Unknown") => NodeHealth::Unreachable,
+        _ => NodeHealth::NotReady,
     };
     (health, convert::time(ready.get("lastHeartbeatTime")))
 }
 
-/// The node's conditions, with those that its kubelet reports made unknown.
-fn unknown(node: &Document, now: Timestamp) -> Vec<Value> {
+/// Returns the node's conditions with the kubelet-reported ones set to Unknown.
+fn unknown_conditions(node: &Document, now: Timestamp) -> Vec<Value> {
     let mut conditions = node.get_array("status.conditions").to_vec();
     for kind in ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"] {
         match conditions.iter_mut().find(|condition| condition["type"] == kind) {
-            Some(known) if known["status"] == "Unknown" => {}
-            Some(known) => {
-                known["status"] = json!("Unknown");
-                known["reason"] = json!("NodeStatusUnknown");
-                known["message"] = json!("Kubelet stopped posting node status.");
-                known["lastTransitionTime"] = json!(rfc3339(now));
+            Some(existing) if existing["status"] == "Unknown" => {}
+            Some(existing) => {
+                existing["status"] = json!("Unknown");
+                existing["reason"] = json!("NodeStatusUnknown");
+                existing["message"] = json!("Kubelet stopped posting node status.");
+                existing["lastTransitionTime"] = json!(rfc3339(now));
             }
             None => conditions.push(json!({
                 "type": kind, "status": "Unknown", "reason": "NodeStatusNeverUpdated",
@@ -187,11 +220,11 @@ fn unknown(node: &Document, now: Timestamp) -> Vec<Value> {
     conditions
 }
 
-/// Nothing is known to answer on such a node: its pods leave the endpoints.
-fn unready(world: &World, pod: &Object, now: Timestamp) -> Action {
+/// Marks a pod on an unhealthy node as not ready, which removes it from Service endpoints.
+fn mark_not_ready(cache: &InformerCache, pod: &Object, now: Timestamp) -> ReconcileAction {
     let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": rfc3339(now)});
-    convert::patch_pod_status(world, pod, json!({"conditions": [condition]})).reported(
-        &convert::regarding(&world.catalog().get(res::PODS).gvk, pod),
+    convert::patch_pod_status(cache, pod, json!({"conditions": [condition]})).with_events(
+        &convert::regarding(&cache.catalog().get(res::PODS).gvk, pod),
         Some(EventText::warning("NodeNotReady", "Node is not ready")),
         EventText::warning("NodeNotReady", "Node is not ready; failed to mark the pod as not ready: "),
     )

@@ -1,84 +1,88 @@
-//! How fast nodes are tainted for eviction, by the state of their zone.
+//! Limits the rate at which nodes are tainted for eviction, based on the health of their zone.
 //!
-//! Rates and thresholds are upstream's defaults ("Rate limits on eviction" in the Nodes concept page). One rule is
-//! ours: when most nodes of the cluster are silent at once, the fault is more likely the provider's, and nothing is
-//! evicted however large the cluster.
+//! Rates and thresholds are upstream's defaults ("Rate limits on eviction" in the Nodes concept page). One
+//! rule differs from upstream: if most nodes of the cluster are unreachable at once, the fault is probably on
+//! the operator's side, so nothing is evicted regardless of cluster size.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use api_machinery::Object;
 
-/// Between two nodes of a zone that is healthy, or down altogether.
-const USUAL_PACE: Duration = Duration::from_secs(10);
-/// The same in a large zone that is mostly unhealthy; in a small one there is no eviction then.
-const SLOW_PACE: Duration = Duration::from_secs(100);
-const LARGE: usize = 50;
+/// Time between two node evictions in a zone that is healthy or fully down.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
+/// Time between two node evictions in a large, mostly unhealthy zone. A small zone in that state has no
+/// evictions.
+const SECONDARY_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
+const LARGE_ZONE_THRESHOLD: usize = 50;
 const UNHEALTHY_PERCENT: usize = 55;
-/// A count goes through all nodes, so thousands of unhealthy ones share one.
-const COUNT_LASTS: Duration = Duration::from_secs(1);
+/// Time for which zone counts are reused. Counting visits all nodes, so it must not run once per unhealthy
+/// node.
+const COUNT_TTL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Health {
+pub(super) enum NodeHealth {
     Ready,
     NotReady,
-    Silent,
+    Unreachable,
 }
 
 #[derive(Default)]
-pub(super) struct Zones {
-    zones: HashMap<String, Zone>,
+pub(super) struct ZoneEvictionLimiter {
+    zones: HashMap<String, ZoneState>,
     is_outage: bool,
     counted: Option<Duration>,
 }
 
 #[derive(Default)]
-struct Zone {
+struct ZoneState {
     nodes: usize,
     unhealthy: usize,
-    /// The node that was admitted last, and when.
+    /// The last node that was admitted for eviction, and when.
     last: Option<(Box<str>, Duration)>,
 }
 
-impl Zones {
-    pub fn count<'a>(&mut self, now: Duration, nodes: impl Iterator<Item = (&'a Object, Health)>) {
-        if self.counted.is_some_and(|at| now < at + COUNT_LASTS) {
+impl ZoneEvictionLimiter {
+    pub fn count<'a>(&mut self, now: Duration, nodes: impl Iterator<Item = (&'a Object, NodeHealth)>) {
+        if self.counted.is_some_and(|at| now < at + COUNT_TTL) {
             return;
         }
         self.counted = Some(now);
         let mut before = std::mem::take(&mut self.zones);
-        let (mut all, mut ready, mut silent) = (0, 0, 0);
+        let (mut all, mut ready, mut unreachable) = (0, 0, 0);
         for (node, health) in nodes {
-            let fresh = |name: &String| Zone {
+            let fresh = |name: &String| ZoneState {
                 last: before.remove(name).and_then(|zone| zone.last),
-                ..Zone::default()
+                ..ZoneState::default()
             };
             let zone = self.zones.entry(zone_of(node)).or_insert_with_key(fresh);
             if !node.header.labels.contains_key("node.kubernetes.io/exclude-disruption") {
                 zone.nodes += 1;
-                zone.unhealthy += usize::from(health != Health::Ready);
+                zone.unhealthy += usize::from(health != NodeHealth::Ready);
                 all += 1;
-                ready += usize::from(health == Health::Ready);
-                silent += usize::from(health == Health::Silent);
+                ready += usize::from(health == NodeHealth::Ready);
+                unreachable += usize::from(health == NodeHealth::Unreachable);
             }
         }
-        self.is_outage = (all > 0 && ready == 0) || is_most(silent, all);
+        self.is_outage = (all > 0 && ready == 0) || exceeds_threshold(unreachable, all);
     }
 
-    /// No node is tainted for eviction, and those that were are so no longer.
+    /// Returns true during a cluster-wide outage. No eviction taints are then added, and existing ones are
+    /// removed.
     pub fn is_outage(&self) -> bool {
         self.is_outage
     }
 
-    /// Whether it is this node's turn. It stays its turn until the next one's, should the write have to be repeated.
+    /// Returns true if the rate limit allows this node to be tainted. The node stays admitted until the next
+    /// one is, so that a failed write can be retried.
     pub fn admit(&mut self, node: &Object, now: Duration) -> bool {
         let Some(zone) = self.zones.get_mut(&zone_of(node)) else { return false };
-        let pace = match zone.unhealthy < zone.nodes && is_most(zone.unhealthy, zone.nodes) {
-            false => USUAL_PACE,
-            true if zone.nodes > LARGE => SLOW_PACE,
+        let interval = match zone.unhealthy < zone.nodes && exceeds_threshold(zone.unhealthy, zone.nodes) {
+            false => EVICTION_INTERVAL,
+            true if zone.nodes > LARGE_ZONE_THRESHOLD => SECONDARY_EVICTION_INTERVAL,
             true => return false,
         };
-        if let Some((last, _)) = zone.last.as_ref().filter(|(_, at)| now < *at + pace) {
+        if let Some((last, _)) = zone.last.as_ref().filter(|(_, at)| now < *at + interval) {
             return *last == node.header.name;
         }
         zone.last = Some((node.header.name.clone(), now));
@@ -86,8 +90,9 @@ impl Zones {
     }
 }
 
-/// Two of three are a fault of those two.
-fn is_most(some: usize, all: usize) -> bool {
+/// Returns true if `some` reaches the unhealthy threshold. Two nodes or fewer always count as individual
+/// failures.
+fn exceeds_threshold(some: usize, all: usize) -> bool {
     some > 2 && some * 100 >= all * UNHEALTHY_PERCENT
 }
 

@@ -1,43 +1,44 @@
-//! Removes pods that no kubelet will ever report the end of, and ended pods when there are too many.
+//! Deletes pods whose termination no kubelet will report, and terminated pods above a threshold.
 //!
-//! Source: "Garbage collection of Pods" in the Pod Lifecycle concept page; KEP-2268 for nodes that are out of service.
+//! Upstream: `pkg/controller/podgc`; "Garbage collection of Pods" in the Pod Lifecycle concept page; KEP-2268
+//! for out-of-service nodes.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use api_machinery::Object;
-use api_reconcile::{Action, Deletion, Plan};
+use api_reconcile::{DeleteRequest, ReconcileAction, ReconcilePlan};
 use base_clock::rfc3339;
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::workloads::pods::BURST;
-use crate::world::World;
+use crate::workloads::pods::BURST_REPLICAS;
 
-/// A node that registers anew within this keeps its pods, as upstream.
+/// A deleted node that registers again within this time keeps its pods, as upstream.
 const QUARANTINE: Duration = Duration::from_secs(40);
 /// Upstream's `--terminated-pod-gc-threshold`.
-const MOST_ENDED: usize = 12_500;
+const MAX_TERMINATED_PODS: usize = 12_500;
 
-pub struct PodCollector {
-    orphaned_since: HashMap<Key, Duration>,
+pub struct PodGcController {
+    orphaned_since: HashMap<ObjectKey, Duration>,
     out_of_service: HashSet<Box<str>>,
-    most_ended: usize,
+    max_terminated: usize,
 }
 
-impl Default for PodCollector {
-    fn default() -> PodCollector {
-        PodCollector {
+impl Default for PodGcController {
+    fn default() -> PodGcController {
+        PodGcController {
             orphaned_since: HashMap::new(),
             out_of_service: HashSet::new(),
-            most_ended: MOST_ENDED,
+            max_terminated: MAX_TERMINATED_PODS,
         }
     }
 }
 
-impl Controller for PodCollector {
+impl Controller for PodGcController {
     fn name(&self) -> &'static str {
         "pod-garbage-collector"
     }
@@ -45,77 +46,84 @@ impl Controller for PodCollector {
         &[res::PODS, res::NODES]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let header = &change.object.header;
-        if change.of == res::NODES {
+        if change.resource == res::NODES {
             self.out_of_service.remove(&header.name);
-            if change.kind != ChangeKind::Gone && is_out_of_service(change.object) {
+            if change.kind != ChangeKind::Deleted && is_out_of_service(change.object) {
                 self.out_of_service.insert(header.name.clone());
-            } else if change.kind == ChangeKind::Changed {
+            } else if change.kind == ChangeKind::Modified {
                 return;
             }
-            world.pods_on(&header.name).for_each(|pod| wake(Key::of(res::PODS, pod)));
-        } else if change.kind == ChangeKind::Gone {
-            self.orphaned_since.remove(&Key::of(res::PODS, change.object));
+            cache.pods_on(&header.name).for_each(|pod| enqueue(ObjectKey::for_object(res::PODS, pod)));
+        } else if change.kind == ChangeKind::Deleted {
+            self.orphaned_since.remove(&ObjectKey::for_object(res::PODS, change.object));
         } else {
-            if is_orphan(world, change.object) || self.is_stuck(world, change.object) {
-                wake(Key::of(res::PODS, change.object));
+            if is_orphan(cache, change.object) || self.is_stuck(cache, change.object) {
+                enqueue(ObjectKey::for_object(res::PODS, change.object));
             }
-            if world.count(res::PODS) > self.most_ended {
-                // The key without a name stands for all ended pods.
-                wake(Key::new(res::PODS, "", ""));
+            if cache.count(res::PODS) > self.max_terminated {
+                // The key with an empty name represents all terminated pods.
+                enqueue(ObjectKey::new(res::PODS, "", ""));
             }
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let mut plan = Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::empty();
         if key.name.is_empty() {
-            let ended =
-                world.all(res::PODS).filter(|pod| world.state(pod).is_over() && !world.is_deleting(pod));
-            let mut ended: Vec<_> = ended.collect();
-            let surplus = ended.len().saturating_sub(self.most_ended).min(BURST);
-            ended.sort_by_cached_key(|pod| (!world.state(pod).evicted, pod.header.created));
-            plan.each(ended[..surplus].iter().map(|pod| remove(world, pod)));
+            let terminated = cache
+                .all(res::PODS)
+                .filter(|pod| cache.pod_state(pod).is_terminated() && !cache.is_deleting(pod));
+            let mut terminated: Vec<_> = terminated.collect();
+            let surplus = terminated.len().saturating_sub(self.max_terminated).min(BURST_REPLICAS);
+            terminated.sort_by_cached_key(|pod| (!cache.pod_state(pod).evicted, pod.header.created));
+            plan.push_concurrent(terminated[..surplus].iter().map(|pod| force_delete(cache, pod)));
             return plan;
         }
-        let Some(pod) = world.at(key) else { return plan };
+        let Some(pod) = cache.get_by_key(key) else { return plan };
         let mut status = json!({"phase": "Failed"});
-        if is_orphan(world, pod) {
+        if is_orphan(cache, pod) {
             let until = *self.orphaned_since.entry(key.clone()).or_insert(now.mono) + QUARANTINE;
             if until > now.mono {
-                return Plan::after(until - now.mono);
+                return ReconcilePlan::after(until - now.mono);
             }
             status["conditions"] = json!([{"type": "DisruptionTarget", "status": "True", "reason": "DeletionByPodGC",
                 "message": "PodGC: node no longer exists", "lastTransitionTime": rfc3339(now.wall)}]);
         } else {
             self.orphaned_since.remove(key);
-            if !self.is_stuck(world, pod) {
+            if !self.is_stuck(cache, pod) {
                 return plan;
             }
         }
-        if !world.state(pod).is_over() {
-            // Whoever waits for the pod's end (a Job) must see that it did not succeed.
-            plan.push(convert::patch_pod_status(world, pod, status));
+        if !cache.pod_state(pod).is_terminated() {
+            // A controller that waits for the pod, such as a Job, must observe that it failed.
+            plan.push(convert::patch_pod_status(cache, pod, status));
         } else if pod.field("metadata.deletionGracePeriodSeconds").is_some_and(|seconds| seconds == 0) {
-            // Asked for already: it waits for its finalizers.
+            // Force deletion was already requested. The pod is waiting for its finalizers.
             return plan;
         }
-        plan.push(remove(world, pod));
+        plan.push(force_delete(cache, pod));
         plan
     }
 }
 
-impl PodCollector {
-    /// It is being deleted, and has no kubelet to finish that.
-    fn is_stuck(&self, world: &World, pod: &Object) -> bool {
+impl PodGcController {
+    /// Returns true if the pod is terminating and has no kubelet to complete the deletion.
+    fn is_stuck(&self, cache: &InformerCache, pod: &Object) -> bool {
         pod.header.deleting_since.is_some()
-            && world.node_of(pod).is_none_or(|node| self.out_of_service.contains(&**node))
+            && cache.node_of(pod).is_none_or(|node| self.out_of_service.contains(&**node))
     }
 }
 
-fn is_orphan(world: &World, pod: &Object) -> bool {
-    world.node_of(pod).is_some_and(|node| world.get(res::NODES, "", node).is_none())
+fn is_orphan(cache: &InformerCache, pod: &Object) -> bool {
+    cache.node_of(pod).is_some_and(|node| cache.get(res::NODES, "", node).is_none())
 }
 
 fn is_out_of_service(node: &Object) -> bool {
@@ -123,11 +131,14 @@ fn is_out_of_service(node: &Object) -> bool {
         node.field(path).iter().filter_map(Value::as_array).flatten().any(is)
     };
     any("spec.taints", |taint| taint["key"] == "node.kubernetes.io/out-of-service")
-        && !any("status.conditions", |one| one["type"] == "Ready" && one["status"] == "True")
+        && !any("status.conditions", |item| item["type"] == "Ready" && item["status"] == "True")
 }
 
-fn remove(world: &World, pod: &Object) -> Action {
-    Action::Delete(Deletion { grace_period_seconds: Some(0), ..convert::deletion(world, res::PODS, pod) })
+fn force_delete(cache: &InformerCache, pod: &Object) -> ReconcileAction {
+    ReconcileAction::Delete(DeleteRequest {
+        grace_period_seconds: Some(0),
+        ..convert::deletion(cache, res::PODS, pod)
+    })
 }
 
 #[cfg(test)]

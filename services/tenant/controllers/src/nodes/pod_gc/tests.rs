@@ -1,53 +1,62 @@
 use super::*;
 use crate::catalog::res::{NODES, PODS};
-use crate::scene::{Scene, at};
+use crate::test_fixture::{ControllerFixture, timestamp_at};
 
 #[test]
 fn a_pod_outlives_its_node_by_the_quarantine() {
-    let mut scene = Scene::new(PodCollector::default());
-    scene.put(PODS, "p", json!({"spec": {"nodeName": "n"}}));
-    assert_eq!(scene.round(PODS, "p"), "again in 40s");
-    scene.advance(39);
-    scene.put(NODES, "n", json!({}));
-    scene.settle();
-    scene.remove(NODES, "n");
-    assert_eq!(scene.round(PODS, "p"), "again in 40s", "the quarantine restarts because the node returned");
-    scene.advance(40);
-    scene.edit_unseen(PODS, "p", json!({}));
-    assert_eq!(scene.round(PODS, "p"), "patch pods/status p, delete pods p, failed 409");
-    scene.refuse("delete", PODS);
-    assert!(scene.round_unseen(PODS, "p").ends_with("failed 403"));
+    let mut fixture = ControllerFixture::new(PodGcController::default());
+    fixture.put(PODS, "p", json!({"spec": {"nodeName": "n"}}));
+    assert_eq!(fixture.reconcile(PODS, "p"), "again in 40s");
+    fixture.advance(39);
+    fixture.put(NODES, "n", json!({}));
+    fixture.reconcile_until_idle();
+    fixture.remove(NODES, "n");
     assert_eq!(
-        scene.condition_of(PODS, "p", "DisruptionTarget"),
+        fixture.reconcile(PODS, "p"),
+        "again in 40s",
+        "the quarantine restarts because the node returned"
+    );
+    fixture.advance(40);
+    fixture.edit_without_sync(PODS, "p", json!({}));
+    assert_eq!(fixture.reconcile(PODS, "p"), "patch pods/status p, delete pods p, failed 409");
+    fixture.reject_next("delete", PODS);
+    assert!(fixture.reconcile_without_sync(PODS, "p").ends_with("failed 403"));
+    assert_eq!(
+        fixture.condition_of(PODS, "p", "DisruptionTarget"),
         "True DeletionByPodGC: PodGC: node no longer exists"
     );
-    assert_eq!(scene.round(PODS, "p"), "delete pods p");
+    assert_eq!(fixture.reconcile(PODS, "p"), "delete pods p");
 }
 
 #[test]
-fn a_deletion_is_finished_only_where_no_kubelet_will() {
+fn force_deletes_terminating_pod_only_without_kubelet() {
     let out = "node.kubernetes.io/out-of-service";
     for (node, taint, ready, left) in
         [("n", out, "Unknown", 0), ("n", out, "True", 1), ("n", "x", "Unknown", 1), ("", "x", "True", 0)]
     {
-        let mut scene = Scene::new(PodCollector::default());
-        scene.put(PODS, "p", json!({"metadata": {"deletionTimestamp": at(0)}, "spec": {"nodeName": node}}));
+        let mut fixture = ControllerFixture::new(PodGcController::default());
+        fixture.put(
+            PODS,
+            "p",
+            json!({"metadata": {"deletionTimestamp": timestamp_at(0)}, "spec": {"nodeName": node}}),
+        );
         let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
-        scene.put(NODES, "n", json!({"spec": {"taints": [{"key": taint}]}, "status": status}));
-        scene.settle();
-        assert_eq!(scene.names(PODS).len(), left, "{node} {taint} {ready}");
+        fixture.put(NODES, "n", json!({"spec": {"taints": [{"key": taint}]}, "status": status}));
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.names(PODS).len(), left, "{node} {taint} {ready}");
     }
 }
 
 #[test]
-fn of_too_many_ended_pods_the_evicted_and_the_oldest_go() {
-    let mut scene = Scene::new(PodCollector { most_ended: 1, ..PodCollector::default() });
+fn deletes_evicted_and_oldest_terminated_pods_first() {
+    let mut fixture =
+        ControllerFixture::new(PodGcController { max_terminated: 1, ..PodGcController::default() });
     for (name, phase, reason) in
         [("d", "Running", ""), ("c", "Failed", ""), ("b", "Succeeded", ""), ("a", "Failed", "Evicted")]
     {
-        scene.put(PODS, name, json!({"status": {"phase": phase, "reason": reason}}));
-        scene.advance(1);
+        fixture.put(PODS, name, json!({"status": {"phase": phase, "reason": reason}}));
+        fixture.advance(1);
     }
-    scene.settle();
-    assert_eq!(scene.names(PODS), ["b", "d"]);
+    fixture.reconcile_until_idle();
+    assert_eq!(fixture.names(PODS), ["b", "d"]);
 }

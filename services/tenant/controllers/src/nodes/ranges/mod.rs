@@ -1,47 +1,52 @@
-//! Gives each node its block of pod addresses (node IPAM); in a dual-stack cluster one of each family, or none.
+//! Allocates a pod CIDR to each node (node IPAM). In a dual-stack cluster, a node gets a CIDR of both
+//! families or none.
+//!
+//! Upstream: `pkg/controller/nodeipam`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use api_machinery::Object;
-use api_reconcile::{Action, EventText, PatchKind, Plan};
+use api_reconcile::{EventText, PatchKind, ReconcileAction, ReconcilePlan};
 use ipnet::IpNet;
 use serde_json::json;
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
-/// Every cluster's pod ranges, which nodes know too, and the prefix of a node's block: 256 blocks in each family.
+/// The pod range of every cluster, which nodes also know, and the prefix length of a node's CIDR. Each family
+/// has room for 256 nodes.
 const IPV4: (IpNet, u8) = (IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16), 24);
 const IPV6: (IpNet, u8) =
     (IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd52, 0x10, 0x244, 0, 0, 0, 0, 0)), 56), 64);
 
-pub struct PodRanges {
+pub struct NodeIpamController {
     cidrs: Vec<(IpNet, u8)>,
-    /// What each node has or was offered: a write that seemed to fail may have been applied.
-    taken: HashMap<Arc<str>, Vec<IpNet>>,
-    /// Nodes for which nothing was left.
-    waiting: BTreeSet<Key>,
+    /// The CIDRs assigned to each node. Attempted assignments are included, because a write that reported
+    /// failure may have been applied.
+    allocated: HashMap<Arc<str>, Vec<IpNet>>,
+    /// Nodes for which no CIDR was available.
+    waiting: BTreeSet<ObjectKey>,
 }
 
-impl PodRanges {
-    /// With the ranges that every cluster has.
-    pub fn of_cluster(dual_stack: bool) -> PodRanges {
-        PodRanges::new(if dual_stack { vec![IPV4, IPV6] } else { vec![IPV4] })
+impl NodeIpamController {
+    /// Creates the controller with the default pod ranges.
+    pub fn with_default_ranges(dual_stack: bool) -> NodeIpamController {
+        NodeIpamController::new(if dual_stack { vec![IPV4, IPV6] } else { vec![IPV4] })
     }
 
-    /// For each family, its range and the prefix length of a node's block. A block that doesn't fit into its range
-    /// leaves none to give.
-    fn new(cidrs: Vec<(IpNet, u8)>) -> PodRanges {
-        PodRanges { cidrs, taken: HashMap::new(), waiting: BTreeSet::new() }
+    /// `cidrs` holds each family's range and the prefix length of a node's CIDR. If that CIDR is larger than
+    /// the range, nothing can be allocated.
+    fn new(cidrs: Vec<(IpNet, u8)>) -> NodeIpamController {
+        NodeIpamController { cidrs, allocated: HashMap::new(), waiting: BTreeSet::new() }
     }
 
-    /// The first free block of each range. Nodes may come with ranges of their own, of any size.
-    fn free(&self) -> Option<Vec<IpNet>> {
-        let mut taken: Vec<&IpNet> = self.taken.values().flatten().collect();
+    /// Returns the first free CIDR of each range. Nodes may register with their own CIDRs of any size.
+    fn next_free(&self) -> Option<Vec<IpNet>> {
+        let mut taken: Vec<&IpNet> = self.allocated.values().flatten().collect();
         taken.sort_unstable_by_key(|range| range.network());
         let first_free = |(cidr, bits): &(IpNet, u8)| {
             let mut taken = taken.iter().peekable();
@@ -54,49 +59,58 @@ impl PodRanges {
     }
 }
 
-impl Controller for PodRanges {
+impl Controller for NodeIpamController {
     fn name(&self) -> &'static str {
         "node-controller"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "cidrAllocator"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::NODES]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let key = Key::of(res::NODES, change.object);
-        if change.kind == ChangeKind::Gone {
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let key = ObjectKey::for_object(res::NODES, change.object);
+        if change.kind == ChangeKind::Deleted {
             self.waiting.remove(&key);
-            if self.taken.remove(&key.name).is_some() {
-                std::mem::take(&mut self.waiting).into_iter().for_each(wake);
+            if self.allocated.remove(&key.name).is_some() {
+                std::mem::take(&mut self.waiting).into_iter().for_each(enqueue);
             }
         } else if let Some(ranges) = ranges_of(change.object) {
-            self.taken.insert(key.name, ranges);
+            self.allocated.insert(key.name, ranges);
         } else if !self.waiting.contains(&key) {
-            wake(key);
+            enqueue(key);
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let Some(node) = world.at(key) else { return Plan::nothing() };
-        if node.field("spec.podCIDR").is_some_and(|range| range != "") || world.is_deleting(node) {
-            return Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let Some(node) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
+        if node.field("spec.podCIDR").is_some_and(|range| range != "") || cache.is_deleting(node) {
+            return ReconcilePlan::empty();
         }
-        let resource = world.catalog().get(res::NODES);
-        let Some(ranges) = self.taken.get(&key.name).cloned().or_else(|| self.free()) else {
+        let resource = cache.catalog().get(res::NODES);
+        let Some(ranges) = self.allocated.get(&key.name).cloned().or_else(|| self.next_free()) else {
             self.waiting.insert(key.clone());
             let text = EventText::normal(
                 "CIDRNotAvailable",
                 format!("Node {} status is now: CIDRNotAvailable", key.name),
             );
-            return Plan::of(vec![Action::Event(convert::regarding(&resource.gvk, node), text)]);
+            return ReconcilePlan::from_actions(vec![ReconcileAction::Event(
+                convert::regarding(&resource.gvk, node),
+                text,
+            )]);
         };
         let blocks: Vec<String> = ranges.iter().map(IpNet::to_string).collect();
-        self.taken.insert(key.name.clone(), ranges);
-        Plan::of(vec![Action::Patch {
-            of: resource.gvr.clone(),
+        self.allocated.insert(key.name.clone(), ranges);
+        ReconcilePlan::from_actions(vec![ReconcileAction::Patch {
+            gvr: resource.gvr.clone(),
             subresource: None,
             namespace: None,
             name: key.name.to_string(),
@@ -107,10 +121,10 @@ impl Controller for PodRanges {
     }
 }
 
-/// `None` for a node that has none yet.
+/// Returns the node's pod CIDRs, or `None` if it has none yet.
 fn ranges_of(node: &Object) -> Option<Vec<IpNet>> {
     let all = node.field("spec.podCIDRs").unwrap_or_else(|| json!([node.field("spec.podCIDR")]));
-    let ranges: Vec<IpNet> = all.as_array()?.iter().filter_map(|one| one.as_str()?.parse().ok()).collect();
+    let ranges: Vec<IpNet> = all.as_array()?.iter().filter_map(|item| item.as_str()?.parse().ok()).collect();
     (!ranges.is_empty()).then_some(ranges)
 }
 

@@ -1,55 +1,58 @@
-//! PodDisruptionBudgets: how many pods may be evicted now.
+//! Computes the status of PodDisruptionBudgets: how many pods may currently be evicted.
 //!
-//! The API server spends what is written here; so it is written only from what is known, and zero when the
-//! wanted number cannot be known. Also here, as upstream: a pod's condition DisruptionTarget is taken back when the
-//! deletion that it announced never comes (KEP-3329).
+//! The API server grants evictions based on this status, so it allows zero disruptions if the expected pod
+//! count cannot be determined. As upstream, this controller also resets a pod's DisruptionTarget condition if
+//! the announced deletion never happens (KEP-3329).
+//!
+//! Upstream: `pkg/controller/disruption`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use base_clock::rfc3339;
 use serde_json::{Map, Value, json};
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::workloads::pods::Pod;
-use crate::world::World;
+use crate::pending_work::TimerKind;
+use crate::workloads::pods::WorkloadPod;
 
-/// A disruption that was granted and never happened is forgotten after this.
-const GRANT_SECONDS: i64 = 120;
-/// No watch tells when the scale of a custom resource changes, or can be read again.
-const ASK_AGAIN: Duration = Duration::from_secs(30);
-/// Resources whose scale is in the world.
-const SCALED: [ResourceId; 4] =
+/// Time after which a granted disruption that never happened expires.
+const DISRUPTION_TIMEOUT_SECONDS: i64 = 120;
+/// Polling interval for the scale of custom resources. No watch reports when it changes or becomes readable
+/// again.
+const SCALE_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Resources whose scale can be read from the cache.
+const CACHED_SCALE_RESOURCES: [ResourceId; 4] =
     [res::REPLICA_SETS, res::REPLICATION_CONTROLLERS, res::STATEFUL_SETS, res::DEPLOYMENTS];
 
 #[derive(Default)]
-pub struct Budgets {
-    scales: HashMap<Key, Scales>,
+pub struct DisruptionController {
+    scales: HashMap<ObjectKey, ScaleResponses>,
 }
 
-/// By path, as the API just answered; for one round.
-type Scales = HashMap<String, Result<Value, String>>;
+/// The latest scale responses by request path. Used for one reconcile only.
+type ScaleResponses = HashMap<String, Result<Value, String>>;
 
-/// Why the number of pods that there should be is not known.
-enum Unknown {
-    Ask(Vec<Action>),
+/// The reason why the expected pod count is not available.
+enum ExpectedCountError {
+    NeedsScaleReads(Vec<ReconcileAction>),
     Failed(String),
 }
 
-impl Controller for Budgets {
+impl Controller for DisruptionController {
     fn name(&self) -> &'static str {
         "disruption-controller"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "controllermanager"
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[
@@ -61,46 +64,66 @@ impl Controller for Budgets {
             res::DEPLOYMENTS,
         ]
     }
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
         let header = &change.object.header;
         let is_rescaled = change.old.is_none_or(|old| old.header.generation != header.generation);
-        if change.of == res::BUDGETS {
-            wake(Key::of(res::BUDGETS, change.object));
-        } else if change.of == res::PODS {
-            if world.state(change.object).disrupted_since.is_some() {
-                wake(Key::of(res::PODS, change.object));
+        if change.resource == res::BUDGETS {
+            enqueue(ObjectKey::for_object(res::BUDGETS, change.object));
+        } else if change.resource == res::PODS {
+            if cache.pod_state(change.object).disrupted_since.is_some() {
+                enqueue(ObjectKey::for_object(res::PODS, change.object));
             }
             for pod in change.old.into_iter().chain([change.object]) {
-                world.selecting(res::BUDGETS, pod).for_each(|budget| wake(Key::of(res::BUDGETS, budget)));
+                cache
+                    .selecting(res::BUDGETS, pod)
+                    .for_each(|budget| enqueue(ObjectKey::for_object(res::BUDGETS, budget)));
             }
-        } else if is_rescaled || change.kind == ChangeKind::Gone {
-            let budgets = world.within(res::BUDGETS, header.namespace.as_deref().unwrap_or_default());
-            budgets.for_each(|budget| wake(Key::of(res::BUDGETS, budget)));
+        } else if is_rescaled || change.kind == ChangeKind::Deleted {
+            let budgets = cache.in_namespace(res::BUDGETS, header.namespace.as_deref().unwrap_or_default());
+            budgets.for_each(|budget| enqueue(ObjectKey::for_object(res::BUDGETS, budget)));
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        if key.of == res::PODS {
-            return world.at(key).and_then(|pod| take_back(world, pod, now)).unwrap_or_default();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        if key.resource == res::PODS {
+            return cache
+                .get_by_key(key)
+                .and_then(|pod| reset_stale_disruption_target(cache, pod, now))
+                .unwrap_or_default();
         }
         let scales = self.scales.remove(key).unwrap_or_default();
-        let Some((object, budget)) = convert::open(world, key) else { return Plan::nothing() };
+        let Some((object, budget)) = convert::get_with_document(cache, key) else {
+            return ReconcilePlan::empty();
+        };
         let selected =
-            world.selector(object).map(|selector| world.select(res::PODS, &key.namespace, selector));
-        let pods = Pod::all(world, selected.into_iter().flatten().collect());
-        let mut plan = if scales.is_empty() { Plan::nothing() } else { Plan::after(ASK_AGAIN) };
+            cache.selector(object).map(|selector| cache.select(res::PODS, &key.namespace, selector));
+        let pods = WorkloadPod::all(cache, selected.into_iter().flatten().collect());
+        let mut plan = if scales.is_empty() {
+            ReconcilePlan::empty()
+        } else {
+            ReconcilePlan::after(SCALE_POLL_INTERVAL)
+        };
         let mut status = budget.status().cloned().unwrap_or(json!({}));
         let mut note = pods.is_empty().then(|| EventText::normal("NoPods", "No matching pods found"));
-        let (allowed, reason, message) = match wanted(world, &budget, &pods, &scales, &mut note) {
-            Err(Unknown::Ask(questions)) => return Plan::of(questions),
-            Err(Unknown::Failed(why)) => {
-                let text = format!("Failed to calculate the number of expected pods: {why}");
+        let (allowed, reason, message) = match expected_and_desired(cache, &budget, &pods, &scales, &mut note)
+        {
+            Err(ExpectedCountError::NeedsScaleReads(requests)) => {
+                return ReconcilePlan::from_actions(requests);
+            }
+            Err(ExpectedCountError::Failed(error)) => {
+                let text = format!("Failed to calculate the number of expected pods: {error}");
                 note = Some(EventText::warning("CalculateExpectedPodCountFailed", text));
-                (0, "SyncFailed", why)
+                (0, "SyncFailed", error)
             }
             Ok((expected, desired)) => {
-                let granted = grants(world, &budget, now, &mut plan);
-                let is_healthy = |pod: &&Pod<'_>| {
+                let granted = pending_disruptions(cache, &budget, now, &mut plan);
+                let is_healthy = |pod: &&WorkloadPod<'_>| {
                     pod.state.ready && !pod.deleting && !granted.contains_key(&*pod.object.header.name)
                 };
                 let healthy = pods.iter().filter(is_healthy).count() as i64;
@@ -125,21 +148,21 @@ impl Controller for Budgets {
             now.wall,
             false,
         );
-        for condition in conditions.iter_mut().filter(|one| one["type"] == "DisruptionAllowed") {
+        for condition in conditions.iter_mut().filter(|item| item["type"] == "DisruptionAllowed") {
             condition["observedGeneration"] = json!(budget.generation());
         }
         status["conditions"] = Value::Array(conditions);
-        if let Some(write) = convert::write_status(world, key.of, &budget, status) {
-            let about = convert::regarding(&world.catalog().get(key.of).gvk, object);
+        if let Some(write) = convert::write_status(cache, key.resource, &budget, status) {
+            let regarding = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
             plan.push(write);
-            plan.actions.extend(note.map(|text| Action::Event(about, text)));
+            plan.actions.extend(note.map(|text| ReconcileAction::Event(regarding, text)));
         }
         plan
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        if let News::Read { path, answer } = news {
-            let scale = match answer {
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        if let ActionResult::Read { path, response } = result {
+            let scale = match response {
                 Ok(bytes) => serde_json::from_slice(bytes).map_err(|cause| cause.to_string()),
                 Err(status) => Err(status.message.clone()),
             };
@@ -148,17 +171,20 @@ impl Controller for Budgets {
     }
 }
 
-/// How many pods there should be, and how many of them healthy.
-fn wanted(
-    world: &World,
+/// Returns the expected number of pods and the number that must be healthy.
+fn expected_and_desired(
+    cache: &InformerCache,
     budget: &Document,
-    pods: &[Pod<'_>],
-    scales: &Scales,
+    pods: &[WorkloadPod<'_>],
+    scales: &ScaleResponses,
     note: &mut Option<EventText>,
-) -> Result<(i64, i64), Unknown> {
-    let (most, least) = (budget.get("spec.maxUnavailable"), budget.get("spec.minAvailable"));
-    if most.is_none() && !least.is_some_and(Value::is_string) {
-        return Ok(least.and_then(Value::as_i64).map_or((0, 0), |least| (pods.len() as i64, least)));
+) -> Result<(i64, i64), ExpectedCountError> {
+    let (max_unavailable, min_available) =
+        (budget.get("spec.maxUnavailable"), budget.get("spec.minAvailable"));
+    if max_unavailable.is_none() && !min_available.is_some_and(Value::is_string) {
+        return Ok(min_available
+            .and_then(Value::as_i64)
+            .map_or((0, 0), |min_available| (pods.len() as i64, min_available)));
     }
     if pods.iter().any(|pod| pod.object.controller().is_none()) {
         let text = format!(
@@ -169,35 +195,50 @@ fn wanted(
         );
         *note = Some(EventText::warning("UnmanagedPods", text));
     }
-    let expected = expected(world, budget.namespace(), pods, scales)?;
+    let expected = expected_scale(cache, budget.namespace(), pods, scales)?;
     let share = |value| convert::int_or_percent(value, expected, true);
-    Ok((expected, share(most).map(|most| (expected - most).max(0)).or(share(least)).unwrap_or(expected)))
+    Ok((
+        expected,
+        share(max_unavailable)
+            .map(|max_unavailable| (expected - max_unavailable).max(0))
+            .or(share(min_available))
+            .unwrap_or(expected),
+    ))
 }
 
-/// The sum of the scales of the pods' controllers.
-fn expected(world: &World, namespace: &str, pods: &[Pod<'_>], scales: &Scales) -> Result<i64, Unknown> {
+/// Returns the sum of the scales of the pods' controllers.
+fn expected_scale(
+    cache: &InformerCache,
+    namespace: &str,
+    pods: &[WorkloadPod<'_>],
+    scales: &ScaleResponses,
+) -> Result<i64, ExpectedCountError> {
     let owners =
         pods.iter().filter_map(|pod| pod.object.controller().map(|owner| (&owner.uid, (owner, pod))));
     let (mut sizes, mut paths) = (BTreeMap::new(), Vec::new());
     for (mut owner, pod) in owners.collect::<BTreeMap<_, _>>().into_values() {
-        let nobody = || Unknown::Failed(format!("found no controllers for pod {:?}", pod.object.header.name));
-        // A deployment's scale counts, not that of its ReplicaSets, which sum to more during a rollout.
-        let above = world.owner(namespace, owner).and_then(|set| set.controller());
-        if let Some(above) = above.filter(|above| owner.kind == "ReplicaSet" && above.kind == "Deployment") {
-            owner = above;
+        let no_controller = || {
+            ExpectedCountError::Failed(format!("found no controllers for pod {:?}", pod.object.header.name))
+        };
+        // Use the Deployment's scale. The scales of its ReplicaSets add up to more during a rollout.
+        let parent = cache.owner(namespace, owner).and_then(|set| set.controller());
+        if let Some(parent) =
+            parent.filter(|parent| owner.kind == "ReplicaSet" && parent.kind == "Deployment")
+        {
+            owner = parent;
         }
-        let of = world.catalog().by_kind(&owner.api_version, &owner.kind).ok_or_else(nobody)?;
-        let gvr = &world.catalog().get(of).gvr;
-        let replicas = if SCALED.contains(&of) {
-            world.owner(namespace, owner).ok_or_else(nobody)?.field("spec.replicas")
+        let resource = cache.catalog().by_kind(&owner.api_version, &owner.kind).ok_or_else(no_controller)?;
+        let gvr = &cache.catalog().get(resource).gvr;
+        let replicas = if CACHED_SCALE_RESOURCES.contains(&resource) {
+            cache.owner(namespace, owner).ok_or_else(no_controller)?.field("spec.replicas")
         } else if ["", "apps", "batch"].contains(&&*gvr.group) {
-            return Err(Unknown::Failed(format!(
+            return Err(ExpectedCountError::Failed(format!(
                 "{} does not implement the scale subresource",
                 gvr.group_resource()
             )));
         } else if owner.name.contains(['/', '?', '%', '#']) {
-            // Whoever made the pod chose this name, and must not choose the path with it.
-            return Err(nobody());
+            // The pod's creator controls this name, and must not be able to change the request path with it.
+            return Err(no_controller());
         } else {
             let path = format!(
                 "/apis/{}/namespaces/{namespace}/{}/{}/scale",
@@ -205,12 +246,12 @@ fn expected(world: &World, namespace: &str, pods: &[Pod<'_>], scales: &Scales) -
                 gvr.resource,
                 owner.name
             );
-            let answer = scales.get(&path);
+            let response = scales.get(&path);
             paths.push(path);
-            match answer {
-                Some(Ok(scale)) if scale["metadata"]["uid"] != owner.uid => return Err(nobody()),
+            match response {
+                Some(Ok(scale)) if scale["metadata"]["uid"] != owner.uid => return Err(no_controller()),
                 Some(Ok(scale)) => Some(scale["spec"]["replicas"].clone()),
-                Some(Err(why)) => return Err(Unknown::Failed(why.clone())),
+                Some(Err(reason)) => return Err(ExpectedCountError::Failed(reason.clone())),
                 None => None,
             }
         };
@@ -220,48 +261,60 @@ fn expected(world: &World, namespace: &str, pods: &[Pod<'_>], scales: &Scales) -
         );
     }
     if paths.iter().any(|path| !scales.contains_key(path)) {
-        return Err(Unknown::Ask(paths.into_iter().map(|path| Action::Read { path }).collect()));
+        return Err(ExpectedCountError::NeedsScaleReads(
+            paths.into_iter().map(|path| ReconcileAction::Read { path }).collect(),
+        ));
     }
     Ok(sizes.values().sum())
 }
 
-/// What stays of `status.disruptedPods`: evictions that were granted, and may still come.
-fn grants(world: &World, budget: &Document, now: Now, plan: &mut Plan) -> Map<String, Value> {
+/// Returns the entries of `status.disruptedPods` to keep: granted evictions that may still happen.
+fn pending_disruptions(
+    cache: &InformerCache,
+    budget: &Document,
+    now: ClockReading,
+    plan: &mut ReconcilePlan,
+) -> Map<String, Value> {
     let mut granted =
         budget.get("status.disruptedPods").and_then(Value::as_object).cloned().unwrap_or_default();
     granted.retain(|name, since| {
-        let pod = world.get(res::PODS, budget.namespace(), name).filter(|pod| !world.is_deleting(pod));
+        let pod = cache.get(res::PODS, budget.namespace(), name).filter(|pod| !cache.is_deleting(pod));
         let (Some(pod), Some(since)) = (pod, convert::time(Some(since))) else { return false };
-        let left = GRANT_SECONDS - convert::seconds_between(since, now.wall);
+        let left = DISRUPTION_TIMEOUT_SECONDS - convert::seconds_between(since, now.wall);
         if left > 0 {
-            plan.again(Duration::from_secs(left.unsigned_abs()));
+            plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
         } else {
             let text = format!(
                 "Pod was expected by PDB {}/{} to be deleted but it wasn't",
                 budget.namespace(),
                 budget.name()
             );
-            let about = convert::regarding(&world.catalog().get(res::PODS).gvk, pod);
-            plan.push(Action::Event(about, EventText::warning("NotDeleted", text)));
+            let regarding = convert::regarding(&cache.catalog().get(res::PODS).gvk, pod);
+            plan.push(ReconcileAction::Event(regarding, EventText::warning("NotDeleted", text)));
         }
         left > 0
     });
     granted
 }
 
-fn take_back(world: &World, pod: &Object, now: Now) -> Option<Plan> {
-    let state = Some(world.state(pod)).filter(|state| !state.is_over() && !world.is_deleting(pod))?;
-    let left = GRANT_SECONDS - convert::seconds_between(state.disrupted_since?, now.wall);
+fn reset_stale_disruption_target(
+    cache: &InformerCache,
+    pod: &Object,
+    now: ClockReading,
+) -> Option<ReconcilePlan> {
+    let state =
+        Some(cache.pod_state(pod)).filter(|state| !state.is_terminated() && !cache.is_deleting(pod))?;
+    let left = DISRUPTION_TIMEOUT_SECONDS - convert::seconds_between(state.disrupted_since?, now.wall);
     if left > 0 {
-        return Some(Plan::after(Duration::from_secs(left.unsigned_abs())));
+        return Some(ReconcilePlan::after(Duration::from_secs(left.unsigned_abs())));
     }
-    let pod = convert::document(world.catalog().get(res::PODS), pod)?;
+    let pod = convert::document(cache.catalog().get(res::PODS), pod)?;
     let mut status = pod.status()?.clone();
     let condition =
-        status["conditions"].as_array_mut()?.iter_mut().find(|one| one["type"] == "DisruptionTarget")?;
+        status["conditions"].as_array_mut()?.iter_mut().find(|item| item["type"] == "DisruptionTarget")?;
     *condition =
         json!({"type": "DisruptionTarget", "status": "False", "lastTransitionTime": rfc3339(now.wall)});
-    Some(Plan::of(vec![convert::write_status(world, res::PODS, &pod, status)?]))
+    Some(ReconcilePlan::from_actions(vec![convert::write_status(cache, res::PODS, &pod, status)?]))
 }
 
 #[cfg(test)]

@@ -1,122 +1,141 @@
-//! ResourceQuotas: what a namespace uses of what it may.
+//! Recomputes the usage in the status of ResourceQuotas.
 //!
-//! Admission adds to `used` as objects are made; this recounts, so that what is deleted is given back. It counts
-//! what the API lists *after* the quota was read, and writes only if the quota is still that one. A count from the
-//! watches could miss a pod whose charge it has seen, and hand out its share a second time.
+//! Admission adds to `used` when objects are created. This controller recounts, which releases the usage of
+//! deleted objects. It counts from API lists made *after* reading the quota, and writes only if the quota has
+//! not changed since. A count from the cache could miss a pod that admission has already charged, and so
+//! allow its share to be used twice.
+//!
+//! Upstream: `pkg/controller/resourcequota`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use api_machinery::{Quantity, Status};
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Map, Value, json};
 
-use crate::agenda::Timers;
-use crate::catalog::{Catalog, ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::cache::InformerCache;
+use crate::catalog::{ResourceCatalog, ResourceId, res};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::workloads::pods::burst;
-use crate::world::World;
+use crate::pending_work::TimerKind;
+use crate::workloads::pods::burst_limit;
 
-/// The pause after a count, for each object counted: some ten times what counting it takes.
-const REST_PER_OBJECT: Duration = Duration::from_micros(300);
+/// Cooldown after a count, per object counted. It is about ten times the cost of counting an object.
+const COOLDOWN_PER_OBJECT: Duration = Duration::from_micros(300);
 
 #[derive(Default)]
-pub struct Quotas {
-    counts: HashMap<Key, Count>,
-    resting_until: HashMap<Key, Duration>,
+pub struct ResourceQuotaController {
+    counts: HashMap<ObjectKey, QuotaCount>,
+    cooldown_until: HashMap<ObjectKey, Duration>,
 }
 
 #[derive(Default)]
-struct Count {
-    /// Of the quota when it was asked for.
+struct QuotaCount {
+    /// The quota's revision when the count started.
     revision: u64,
     used: BTreeMap<String, Quantity>,
     objects: usize,
-    /// Not asked about yet. Each question carries the quota, so a large one takes several rounds.
-    left: BTreeSet<ResourceId>,
-    /// Something changed meanwhile, so another has to follow.
+    /// Resources that have not been counted yet. Each request holds a copy of the quota, so a large quota
+    /// takes several reconciles.
+    pending: BTreeSet<ResourceId>,
+    /// True if an object changed during the count, so that another count must follow.
     is_outdated: bool,
 }
 
-impl Controller for Quotas {
+impl Controller for ResourceQuotaController {
     fn name(&self) -> &'static str {
         "resourcequota-controller"
     }
-    /// Everything can be counted; kinds without a quota in their namespace are passed over below.
+    /// Receives changes to all resources, because any can be counted. Changes in namespaces without a quota
+    /// are skipped below.
     fn resources(&self) -> &'static [ResourceId] {
         &[]
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == res::QUOTAS {
-            wake(Key::of(res::QUOTAS, change.object));
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == res::QUOTAS {
+            enqueue(ObjectKey::for_object(res::QUOTAS, change.object));
         }
-        if world.count(res::QUOTAS) == 0 {
+        if cache.count(res::QUOTAS) == 0 {
             return;
         }
-        if change.of == res::DEFINITIONS {
-            world.all(res::QUOTAS).for_each(|quota| wake(Key::of(res::QUOTAS, quota)));
+        if change.resource == res::DEFINITIONS {
+            cache.all(res::QUOTAS).for_each(|quota| enqueue(ObjectKey::for_object(res::QUOTAS, quota)));
         }
         let Some(namespace) = change.object.header.namespace.as_deref() else { return };
-        // Numbers of objects change with their coming and going; amounts only where there are amounts.
-        if change.kind == ChangeKind::Changed && ![res::PODS, res::SERVICES, res::CLAIMS].contains(&change.of)
+        // Object counts change only on creation and deletion. Updates matter only for kinds whose contents
+        // are charged.
+        if change.kind == ChangeKind::Modified
+            && ![res::PODS, res::SERVICES, res::CLAIMS].contains(&change.resource)
         {
             return;
         }
-        for quota in world.within(res::QUOTAS, namespace) {
-            let key = Key::of(res::QUOTAS, quota);
+        for quota in cache.in_namespace(res::QUOTAS, namespace) {
+            let key = ObjectKey::for_object(res::QUOTAS, quota);
             if let Some(count) = self.counts.get_mut(&key) {
                 count.is_outdated = true;
             }
-            wake(key);
+            enqueue(key);
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let count = self.counts.remove(key);
-        let resource = world.catalog().get(res::QUOTAS);
-        let Some(object) = world.at(key) else {
-            self.resting_until.remove(key);
-            return Plan::nothing();
+        let resource = cache.catalog().get(res::QUOTAS);
+        let Some(object) = cache.get_by_key(key) else {
+            self.cooldown_until.remove(key);
+            return ReconcilePlan::empty();
         };
-        let Some(mut quota) = convert::document(resource, object) else { return Plan::nothing() };
+        let Some(mut quota) = convert::document(resource, object) else { return ReconcilePlan::empty() };
         let hard = quota.get("spec.hard").and_then(Value::as_object).cloned().unwrap_or_default();
         let counted: Vec<(&String, ResourceId)> =
-            hard.keys().filter_map(|name| Some((name, resource_of(world.catalog(), name)?))).collect();
+            hard.keys().filter_map(|name| Some((name, resource_of(cache.catalog(), name)?))).collect();
         if count.is_none()
             && !counted.is_empty()
-            && let Some(until) = self.resting_until.get(key).filter(|until| **until > now.mono)
+            && let Some(until) = self.cooldown_until.get(key).filter(|until| **until > now.mono)
         {
-            return Plan::after(*until - now.mono);
+            return ReconcilePlan::after(*until - now.mono);
         }
-        let mut count = count.unwrap_or_else(|| Count {
+        let mut count = count.unwrap_or_else(|| QuotaCount {
             revision: object.header.revision,
-            left: counted.iter().map(|(_, of)| *of).collect(),
-            ..Count::default()
+            pending: counted.iter().map(|(_, id)| *id).collect(),
+            ..QuotaCount::default()
         });
-        if !count.left.is_empty() && count.revision == object.header.revision {
-            let ask = |of| Action::Count { of: world.catalog().get(of).gvr.clone(), quota: quota.clone() };
-            let questions =
-                std::iter::from_fn(|| count.left.pop_first()).take(burst(object)).map(ask).collect();
+        if !count.pending.is_empty() && count.revision == object.header.revision {
+            let count_action = |id| ReconcileAction::CountQuotaUsage {
+                gvr: cache.catalog().get(id).gvr.clone(),
+                quota: quota.clone(),
+            };
+            let requests = std::iter::from_fn(|| count.pending.pop_first())
+                .take(burst_limit(object))
+                .map(count_action)
+                .collect();
             self.counts.insert(key.clone(), count);
-            return Plan::of(questions);
+            return ReconcilePlan::from_actions(requests);
         }
-        let rest = REST_PER_OBJECT.saturating_mul(u32::try_from(count.objects).unwrap_or(u32::MAX));
-        self.resting_until.insert(key.clone(), now.mono + rest);
+        let cooldown = COOLDOWN_PER_OBJECT.saturating_mul(u32::try_from(count.objects).unwrap_or(u32::MAX));
+        self.cooldown_until.insert(key.clone(), now.mono + cooldown);
         if count.revision != object.header.revision {
-            return Plan::after(rest);
+            return ReconcilePlan::after(cooldown);
         }
-        let mut plan = if count.is_outdated { Plan::after(rest) } else { Plan::nothing() };
+        let mut plan =
+            if count.is_outdated { ReconcilePlan::after(cooldown) } else { ReconcilePlan::empty() };
         let amount = |name: &String| json!(count.used.get(name).copied().unwrap_or_default().to_string());
         let used: Map<String, Value> =
             counted.iter().map(|(name, _)| ((*name).clone(), amount(name))).collect();
         if !same_amounts(quota.get("status.hard"), &hard) || !same_amounts(quota.get("status.used"), &used) {
             quota.set("status", json!({"hard": hard, "used": used}));
-            plan.push(Action::Update {
-                of: resource.gvr.clone(),
+            plan.push(ReconcileAction::Update {
+                gvr: resource.gvr.clone(),
                 subresource: Some("status"),
                 object: quota,
             });
@@ -124,20 +143,20 @@ impl Controller for Quotas {
         plan
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        if let (News::Counted { used, objects }, Some(count)) = (news, self.counts.get_mut(key)) {
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        if let (ActionResult::Counted { used, objects }, Some(count)) = (result, self.counts.get_mut(key)) {
             count.used.extend(used.clone());
             count.objects += objects;
         }
     }
-    /// Half a count is none.
-    fn failed(&mut self, key: &Key, _status: &Status) {
+    /// Discards the partial count.
+    fn on_error(&mut self, key: &ObjectKey, _status: &Status) {
         self.counts.remove(key);
     }
 }
 
-/// The resource whose objects use what a quota calls `name`.
-fn resource_of(catalog: &Catalog, name: &str) -> Option<ResourceId> {
+/// Returns the resource whose objects are charged to the quota entry `name`.
+fn resource_of(catalog: &ResourceCatalog, name: &str) -> Option<ResourceId> {
     let resource = match name {
         "cpu" | "memory" | "ephemeral-storage" => "pods",
         "services.nodeports" | "services.loadbalancers" => "services",
@@ -149,17 +168,17 @@ fn resource_of(catalog: &Catalog, name: &str) -> Option<ResourceId> {
     };
     let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
     catalog.ids().find(|id| {
-        let known = catalog.get(*id);
-        known.namespaced && known.gvr.resource == plural && known.gvr.group == group
+        let existing = catalog.get(*id);
+        existing.namespaced && existing.gvr.resource == plural && existing.gvr.group == group
     })
 }
 
-/// Admission may have written the same amount in another form.
-fn same_amounts(known: Option<&Value>, wanted: &Map<String, Value>) -> bool {
-    let Some(known) = known.and_then(Value::as_object) else { return wanted.is_empty() };
+/// Compares quantities by value, because admission may have written the same amount in another format.
+fn same_amounts(existing: Option<&Value>, desired: &Map<String, Value>) -> bool {
+    let Some(existing) = existing.and_then(Value::as_object) else { return desired.is_empty() };
     let read = |amount: &Value| Quantity::from_json(amount).ok();
-    known.len() == wanted.len()
-        && wanted.iter().all(|(name, amount)| known.get(name).and_then(read) == read(amount))
+    existing.len() == desired.len()
+        && desired.iter().all(|(name, amount)| existing.get(name).and_then(read) == read(amount))
 }
 
 #[cfg(test)]

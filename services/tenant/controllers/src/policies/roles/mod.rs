@@ -1,71 +1,85 @@
-//! ClusterRoles that are the sum of others.
+//! Fills in the rules of ClusterRoles that have an `aggregationRule`.
+//!
+//! Upstream: `pkg/controller/clusterroleaggregation`.
 
 use std::collections::HashSet;
 
 use api_machinery::Object;
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::Value;
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
 #[derive(Default)]
-pub struct AggregatedRoles;
+pub struct ClusterRoleAggregationController;
 
-fn is_sum(role: &Object) -> bool {
+fn has_aggregation_rule(role: &Object) -> bool {
     role.field("aggregationRule").is_some_and(|rule| !rule.is_null())
 }
 
-impl Controller for AggregatedRoles {
+impl Controller for ClusterRoleAggregationController {
     fn name(&self) -> &'static str {
         "clusterrole-aggregation-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::CLUSTER_ROLES]
     }
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let labelled =
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let labeled =
             |role: &Object| role.header.labels.keys().any(|key| key != "kubernetes.io/bootstrapping");
-        if labelled(change.object) || change.old.is_some_and(|old| labelled(old)) {
-            world
+        if labeled(change.object) || change.old.is_some_and(|old| labeled(old)) {
+            cache
                 .all(res::CLUSTER_ROLES)
-                .filter(|role| is_sum(role))
-                .for_each(|role| wake(Key::of(res::CLUSTER_ROLES, role)));
+                .filter(|role| has_aggregation_rule(role))
+                .for_each(|role| enqueue(ObjectKey::for_object(res::CLUSTER_ROLES, role)));
         }
-        if is_sum(change.object) {
-            wake(Key::of(res::CLUSTER_ROLES, change.object));
+        if has_aggregation_rule(change.object) {
+            enqueue(ObjectKey::for_object(res::CLUSTER_ROLES, change.object));
         }
     }
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let Some(role) = world.at(key).filter(|role| is_sum(role) && !world.is_deleting(role)) else {
-            return Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let Some(role) =
+            cache.get_by_key(key).filter(|role| has_aggregation_rule(role) && !cache.is_deleting(role))
+        else {
+            return ReconcilePlan::empty();
         };
-        let resource = world.catalog().get(res::CLUSTER_ROLES);
-        let Some(mut document) = convert::document(resource, role) else { return Plan::nothing() };
+        let resource = cache.catalog().get(res::CLUSTER_ROLES);
+        let Some(mut document) = convert::document(resource, role) else { return ReconcilePlan::empty() };
         let selectors = document.get_array("aggregationRule.clusterRoleSelectors");
-        let selectors: Vec<_> = selectors.iter().filter_map(|one| convert::selector(Some(one))).collect();
-        let (mut rules, mut known): (Vec<Value>, HashSet<Value>) = Default::default();
+        let selectors: Vec<_> = selectors.iter().filter_map(|item| convert::selector(Some(item))).collect();
+        let (mut rules, mut existing): (Vec<Value>, HashSet<Value>) = Default::default();
         for selector in &selectors {
-            for other in world.select(res::CLUSTER_ROLES, "", selector) {
+            for other in cache.select(res::CLUSTER_ROLES, "", selector) {
                 if other.header.name == role.header.name {
                     continue;
                 }
                 for rule in
                     other.field("rules").and_then(|rules| rules.as_array().cloned()).unwrap_or_default()
                 {
-                    if known.insert(rule.clone()) {
+                    if existing.insert(rule.clone()) {
                         rules.push(rule);
                     }
                 }
             }
         }
         if document.get_array("rules") == rules {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         }
         document.set("rules", rules);
-        Plan::of(vec![Action::Update { of: resource.gvr.clone(), subresource: None, object: document }])
+        ReconcilePlan::from_actions(vec![ReconcileAction::Update {
+            gvr: resource.gvr.clone(),
+            subresource: None,
+            object: document,
+        }])
     }
 }
 

@@ -1,65 +1,73 @@
-//! What the types of a ValidatingAdmissionPolicy's objects show to be wrong with it, in its status.
+//! Type-checks the expressions of ValidatingAdmissionPolicies and reports the warnings in their status.
+//!
+//! Upstream: `pkg/controller/validatingadmissionpolicystatus`.
 
 use api_machinery::Document;
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::json;
-use tenant_admission::policy::{Custom, expression_warnings};
+use tenant_admission::policy::{CrdQuery, expression_warnings};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
 #[derive(Default)]
-pub struct PolicyTypes;
+pub struct PolicyStatusController;
 
-impl Controller for PolicyTypes {
+impl Controller for PolicyStatusController {
     fn name(&self) -> &'static str {
         "validatingadmissionpolicy-status-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
-        // What the cluster defined itself has types as well.
+        // CRDs provide the types of custom resources.
         &[res::VALIDATING_POLICIES, res::DEFINITIONS]
     }
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == res::VALIDATING_POLICIES {
-            wake(Key::of(change.of, change.object));
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == res::VALIDATING_POLICIES {
+            enqueue(ObjectKey::for_object(change.resource, change.object));
         }
     }
     /// Every expression is compiled for every type.
-    fn takes_long(&self) -> bool {
+    fn is_cpu_intensive(&self) -> bool {
         true
     }
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let Some(policy) = world.at(key).filter(|policy| !world.is_deleting(policy)) else {
-            return Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let Some(policy) = cache.get_by_key(key).filter(|policy| !cache.is_deleting(policy)) else {
+            return ReconcilePlan::empty();
         };
-        let resource = world.catalog().get(res::VALIDATING_POLICIES);
-        let Some(mut document) = convert::document(resource, policy) else { return Plan::nothing() };
+        let resource = cache.catalog().get(res::VALIDATING_POLICIES);
+        let Some(mut document) = convert::document(resource, policy) else { return ReconcilePlan::empty() };
         if document.get_i64("status.observedGeneration").unwrap_or(0) >= document.generation() {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         }
-        let definitions = |group: &str, wanted: Custom<'_>| -> Option<Document> {
-            let catalog = world.catalog();
-            let plural = match wanted {
-                Custom::Resource(plural) => plural,
-                Custom::Kind(kind) => {
+        let definitions = |group: &str, lookup: CrdQuery<'_>| -> Option<Document> {
+            let catalog = cache.catalog();
+            let plural = match lookup {
+                CrdQuery::Resource(plural) => plural,
+                CrdQuery::Kind(kind) => {
                     let id = catalog.by_kind(&format!("{group}/v1"), kind)?;
                     &*catalog.get(id).gvr.resource
                 }
             };
             let name = format!("{plural}.{group}");
-            world.at(&Key::new(res::DEFINITIONS, "", &name))?.to_document().ok()
+            cache.get_by_key(&ObjectKey::new(res::DEFINITIONS, "", &name))?.to_document().ok()
         };
         let warnings = expression_warnings(&document, &definitions);
         document.set("status.observedGeneration", document.generation());
-        // There even if empty: that is how a client knows that the check was made.
+        // Always set the field, even if it is empty, so that clients know that the check has run.
         document.set("status.typeChecking", json!({}));
         if !warnings.is_empty() {
             document.set("status.typeChecking.expressionWarnings", warnings);
         }
-        Plan::of(vec![Action::Update {
-            of: resource.gvr.clone(),
+        ReconcilePlan::from_actions(vec![ReconcileAction::Update {
+            gvr: resource.gvr.clone(),
             subresource: Some("status"),
             object: document,
         }])

@@ -1,25 +1,25 @@
 use super::*;
 use crate::catalog::res::VALIDATING_POLICIES as POLICIES;
-use crate::scene::Scene;
+use crate::test_fixture::ControllerFixture;
 
 #[test]
 fn each_generation_is_checked_once() {
-    let mut scene = Scene::new(PolicyTypes);
+    let mut fixture = ControllerFixture::new(PolicyStatusController);
     let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]});
-    scene.put(POLICIES, "p", json!({"spec": {"matchConstraints": {"resourceRules": [rule]}}}));
-    for (expression, wanted) in
+    fixture.put(POLICIES, "p", json!({"spec": {"matchConstraints": {"resourceRules": [rule]}}}));
+    for (expression, expected) in
         [("object.spec.nonsense > 1", json!("spec.validations[0].expression")), ("true", json!(null))]
     {
-        scene.edit(POLICIES, "p", json!({"spec": {"validations": [{"expression": expression}]}}));
-        scene.assert_written_once(
+        fixture.edit(POLICIES, "p", json!({"spec": {"validations": [{"expression": expression}]}}));
+        fixture.assert_written_once(
             POLICIES,
             "p",
             (POLICIES, "p"),
             "update validatingadmissionpolicies/status p",
         );
         assert_eq!(
-            scene.read(POLICIES, "p")["status"]["typeChecking"]["expressionWarnings"][0]["fieldRef"],
-            wanted
+            fixture.read(POLICIES, "p")["status"]["typeChecking"]["expressionWarnings"][0]["fieldRef"],
+            expected
         );
     }
 }

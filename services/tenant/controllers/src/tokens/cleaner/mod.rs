@@ -1,26 +1,29 @@
-//! Invalidates a token that its account lists in `secrets` after a year without use, and deletes it after another.
+//! Invalidates a token in a ServiceAccount's `secrets` list after a year without use, and deletes it after
+//! another year.
 //!
-//! Those are the tokens that releases before 1.24 made unasked, and that come along with imported workloads. One that
-//! is not listed, or that a pod refers to, is never touched. Use has been recorded for as long as a cluster has had
-//! such tokens, so upstream's ConfigMap that says since when is not needed.
+//! Releases before 1.24 created such tokens automatically, and they arrive with imported workloads. A token
+//! that is not listed, or that a pod refers to, is never changed. Token use is tracked from a cluster's
+//! creation, so upstream's ConfigMap with the start date of tracking is not needed.
+//!
+//! Upstream: `pkg/controller/serviceaccount/legacy_serviceaccount_token_cleaner.go`.
 
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
-use api_reconcile::{Action, Deletion, PatchKind, Plan};
+use api_reconcile::{DeleteRequest, PatchKind, ReconcileAction, ReconcilePlan};
 use base_clock::Timestamp;
 use serde_json::json;
 
-use super::{account_of, wake_secrets};
-use crate::agenda::Timers;
+use super::{account_of, enqueue_secrets};
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::draft::Draft;
-use crate::references::{References, mentions};
-use crate::world::World;
+use crate::draft::ObjectDraft;
+use crate::pending_work::TimerKind;
+use crate::references::{ReferenceIndex, body_contains};
 
 const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
@@ -30,8 +33,8 @@ const PERIOD_SECONDS: i64 = 365 * DAY_SECONDS;
 
 #[derive(Default)]
 pub struct LegacyTokenCleaner {
-    /// By account.
-    secrets: References,
+    /// Token Secrets by ServiceAccount.
+    secrets: ReferenceIndex,
 }
 
 impl Controller for LegacyTokenCleaner {
@@ -41,27 +44,33 @@ impl Controller for LegacyTokenCleaner {
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SECRETS, res::SERVICE_ACCOUNTS, res::PODS]
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        wake_secrets(&mut self.secrets, change, wake);
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        enqueue_secrets(&mut self.secrets, change, enqueue);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(secret) = world.at(key).filter(|secret| !world.is_deleting(secret)) else {
-            return Plan::nothing();
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let Some(secret) = cache.get_by_key(key).filter(|secret| !cache.is_deleting(secret)) else {
+            return ReconcilePlan::empty();
         };
-        let account = account_of(secret).and_then(|account| Draft::at(world, &account));
+        let account = account_of(secret).and_then(|account| ObjectDraft::load(cache, &account));
         if !account
-            .is_some_and(|account| account.get_array("secrets").iter().any(|one| one["name"] == *key.name))
+            .is_some_and(|account| account.get_array("secrets").iter().any(|item| item["name"] == *key.name))
         {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         }
-        let wait = |seconds: i64| Plan {
+        let wait = |seconds: i64| ReconcilePlan {
             actions: Vec::new(),
-            again_after: Some(Duration::from_secs(seconds.min(PERIOD_SECONDS).unsigned_abs())),
+            requeue_after: Some(Duration::from_secs(seconds.min(PERIOD_SECONDS).unsigned_abs())),
         };
         let end_of_day = |label: &str| {
             let start: Timestamp = format!("{}T00:00:00Z", secret.header.labels.get(label)?).parse().ok()?;
@@ -76,21 +85,22 @@ impl Controller for LegacyTokenCleaner {
         if left > 0 {
             return wait(left);
         }
-        // By its name in any field: a pod has a dozen ways to refer to a Secret, and a false match only keeps it.
+        // Search for the name in any field. A pod has many ways to refer to a Secret, and a false match only
+        // keeps the token.
         let quoted = format!("\"{}\"", key.name);
-        if world.within(res::PODS, &key.namespace).any(|pod| mentions(pod, &quoted)) {
+        if cache.in_namespace(res::PODS, &key.namespace).any(|pod| body_contains(pod, &quoted)) {
             return wait(DAY_SECONDS);
         }
-        // At this revision only, since a use changes it.
+        // Write only at this revision, because using the token changes it.
         let resource_version = Some(secret.header.revision.to_string());
         let today = now.wall.strftime("%F").to_string();
-        Plan::of(vec![match invalid_since {
-            Some(_) => Action::Delete(Deletion {
+        ReconcilePlan::from_actions(vec![match invalid_since {
+            Some(_) => ReconcileAction::Delete(DeleteRequest {
                 resource_version,
-                ..convert::deletion(world, res::SECRETS, secret)
+                ..convert::deletion(cache, res::SECRETS, secret)
             }),
-            None => Action::Patch {
-                of: world.catalog().get(res::SECRETS).gvr.clone(),
+            None => ReconcileAction::Patch {
+                gvr: cache.catalog().get(res::SECRETS).gvr.clone(),
                 subresource: None,
                 namespace: Some(key.namespace.to_string()),
                 name: key.name.to_string(),

@@ -1,21 +1,21 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::scene::{Scene, at};
+use crate::test_fixture::{ControllerFixture, timestamp_at};
 
-/// On 2027-01-15 at 08:00, with a token of some years.
-fn scene(labels: Value) -> Scene<LegacyTokenCleaner> {
-    let mut scene = Scene::new(LegacyTokenCleaner::default());
-    scene.put(res::SERVICE_ACCOUNTS, "robot", json!({"secrets": [{"name": "s"}]}));
-    let metadata = json!({"creationTimestamp": at(-3 * PERIOD_SECONDS), "labels": labels,
+/// Creates a three-year-old token. The current time is 2027-01-15 08:00.
+fn setup(labels: Value) -> ControllerFixture<LegacyTokenCleaner> {
+    let mut fixture = ControllerFixture::new(LegacyTokenCleaner::default());
+    fixture.put(res::SERVICE_ACCOUNTS, "robot", json!({"secrets": [{"name": "s"}]}));
+    let metadata = json!({"creationTimestamp": timestamp_at(-3 * PERIOD_SECONDS), "labels": labels,
         "annotations": {crate::tokens::ACCOUNT_NAME: "robot"}});
-    scene.put(res::SECRETS, "s", json!({"type": crate::tokens::TYPE, "metadata": metadata}));
-    scene
+    fixture.put(res::SECRETS, "s", json!({"type": crate::tokens::TOKEN_SECRET_TYPE, "metadata": metadata}));
+    fixture
 }
 
 #[test]
 fn a_token_is_invalidated_after_a_year_and_deleted_after_another() {
-    for (labels, wanted) in [
+    for (labels, expected) in [
         (json!({}), "patch secrets s"),
         (json!({LAST_USED: "2026-01-15"}), "again in 57600s"),
         (json!({LAST_USED: "2026-01-14"}), "patch secrets s"),
@@ -24,18 +24,18 @@ fn a_token_is_invalidated_after_a_year_and_deleted_after_another() {
         (json!({INVALID_SINCE: "2025-01-01", LAST_USED: "2026-01-15"}), "again in 57600s"),
         (json!({INVALID_SINCE: "nonsense"}), "patch secrets s"),
     ] {
-        assert_eq!(scene(labels.clone()).round(res::SECRETS, "s"), wanted, "{labels}");
+        assert_eq!(setup(labels.clone()).reconcile(res::SECRETS, "s"), expected, "{labels}");
     }
 }
 
 #[test]
 fn a_token_that_is_used_mounted_or_not_listed_stays() {
-    let mut used = scene(json!({}));
-    used.edit_unseen(res::SECRETS, "s", json!({"metadata": {"labels": {LAST_USED: "2027-01-15"}}}));
-    assert_eq!(used.round(res::SECRETS, "s"), "patch secrets s, failed 409");
-    let mut scene = scene(json!({}));
-    scene.put(res::PODS, "p", json!({"spec": {"volumes": [{"secret": {"secretName": "s"}}]}}));
-    assert_eq!(scene.round(res::SECRETS, "s"), "again in 86400s");
-    scene.put(res::SERVICE_ACCOUNTS, "robot", json!({}));
-    assert_eq!(scene.round(res::SECRETS, "s"), "");
+    let mut used = setup(json!({}));
+    used.edit_without_sync(res::SECRETS, "s", json!({"metadata": {"labels": {LAST_USED: "2027-01-15"}}}));
+    assert_eq!(used.reconcile(res::SECRETS, "s"), "patch secrets s, failed 409");
+    let mut fixture = setup(json!({}));
+    fixture.put(res::PODS, "p", json!({"spec": {"volumes": [{"secret": {"secretName": "s"}}]}}));
+    assert_eq!(fixture.reconcile(res::SECRETS, "s"), "again in 86400s");
+    fixture.put(res::SERVICE_ACCOUNTS, "robot", json!({}));
+    assert_eq!(fixture.reconcile(res::SECRETS, "s"), "");
 }

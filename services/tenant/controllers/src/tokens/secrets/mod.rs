@@ -1,4 +1,7 @@
-//! Gives a Secret of type `kubernetes.io/service-account-token` its token, and deletes it with its account.
+//! Populates Secrets of type `kubernetes.io/service-account-token`, and deletes them when their
+//! ServiceAccount is deleted.
+//!
+//! Upstream: `pkg/controller/serviceaccount/tokens_controller.go`.
 
 #[cfg(test)]
 mod tests;
@@ -7,107 +10,118 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::Header;
-use api_reconcile::{Action, Deletion, Plan};
+use api_machinery::ObjectHeader;
+use api_reconcile::{DeleteRequest, ReconcileAction, ReconcilePlan};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::Value;
 
-use super::{ACCOUNT_UID, account_of, wake_secrets};
+use super::{ACCOUNT_UID, account_of, enqueue_secrets};
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
+use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::draft::Draft;
-use crate::references::References;
-use crate::supervisor::WATCHER;
-use crate::world::World;
+use crate::draft::ObjectDraft;
+use crate::references::ReferenceIndex;
+use crate::supervisor::CONTROLLER_MANAGER;
 
-/// Signs the token of a ServiceAccount for the Secret of the given name. The key stays behind it.
-pub type TokenSigner = Arc<dyn Fn(&Header, &str) -> Option<String> + Send + Sync>;
+/// Signs a token for a ServiceAccount, given its header and the name of the Secret. Returns `None` on
+/// failure. The controllers never have access to the signing key.
+pub type TokenSigner = Arc<dyn Fn(&ObjectHeader, &str) -> Option<String> + Send + Sync>;
 
-/// When the API has an account that the watch has not shown, or gave no answer.
-const ASK_AGAIN: Duration = Duration::from_secs(10);
+/// Retry delay if the ServiceAccount exists in the API but not in the cache, or if the lookup failed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-pub struct TokenSecrets {
+pub struct TokenSecretController {
     signer: Option<TokenSigner>,
     root_ca_pem: String,
-    /// By account.
-    secrets: References,
-    /// By Secret: what the API said of its account. Used once.
-    answers: BTreeMap<Key, News>,
-    /// By Secret that is gone: the account that may still list it.
-    deleted: BTreeMap<Key, Key>,
+    /// Token Secrets by ServiceAccount.
+    secrets: ReferenceIndex,
+    /// The result of the ServiceAccount lookup, by Secret. Used for one reconcile only.
+    lookups: BTreeMap<ObjectKey, ActionResult>,
+    /// For each deleted Secret, the ServiceAccount that may still list it.
+    deleted: BTreeMap<ObjectKey, ObjectKey>,
 }
 
-impl Controller for TokenSecrets {
-    /// Upstream's runs as the controller manager itself.
+impl Controller for TokenSecretController {
+    /// Upstream's token controller also runs with the controller manager's own identity.
     fn name(&self) -> &'static str {
-        WATCHER
+        CONTROLLER_MANAGER
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SECRETS, res::SERVICE_ACCOUNTS]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if let (res::SECRETS, ChangeKind::Gone, Some(secret)) = (change.of, change.kind, change.old) {
-            self.deleted.extend(account_of(secret).map(|account| (Key::of(res::SECRETS, secret), account)));
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if let (res::SECRETS, ChangeKind::Deleted, Some(secret)) = (change.resource, change.kind, change.old)
+        {
+            self.deleted.extend(
+                account_of(secret).map(|account| (ObjectKey::for_object(res::SECRETS, secret), account)),
+            );
         }
-        wake_secrets(&mut self.secrets, change, wake);
+        enqueue_secrets(&mut self.secrets, change, enqueue);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let (answer, listed_by) = (self.answers.remove(key), self.deleted.remove(key));
-        let Some(secret) = Draft::at(world, key) else {
-            return Plan::of(
-                listed_by.and_then(|account| unlist(world, &account, &key.name)).into_iter().collect(),
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let (response, listed_by) = (self.lookups.remove(key), self.deleted.remove(key));
+        let Some(secret) = ObjectDraft::load(cache, key) else {
+            return ReconcilePlan::from_actions(
+                listed_by.and_then(|account| unlist(cache, &account, &key.name)).into_iter().collect(),
             );
         };
-        let Some(account) = account_of(secret.object).filter(|_| !world.is_deleting(secret.object)) else {
-            return Plan::nothing();
+        let Some(account) = account_of(secret.object).filter(|_| !cache.is_deleting(secret.object)) else {
+            return ReconcilePlan::empty();
         };
-        let is_meant = |uid: &str| ["", uid].contains(&secret.annotation(ACCOUNT_UID).unwrap_or_default());
-        if let Some(account) = world.at(&account).filter(|account| is_meant(&account.header.uid.to_string()))
+        let uid_matches = |uid: &str| ["", uid].contains(&secret.annotation(ACCOUNT_UID).unwrap_or_default());
+        if let Some(account) =
+            cache.get_by_key(&account).filter(|account| uid_matches(&account.header.uid.to_string()))
         {
-            return Plan::of(self.fill(secret, &account.header).into_iter().collect());
+            return ReconcilePlan::from_actions(self.fill(secret, &account.header).into_iter().collect());
         }
-        // The account may be too new for the watch.
-        let wanted = format!(
+        // The ServiceAccount may be too new to be in the cache.
+        let account_path = format!(
             "/api/v1/namespaces/{}/serviceaccounts/{}",
             key.namespace,
             convert::escape(&account.name)
         );
-        let is_gone = match answer {
-            Some(News::Read { path, answer }) if path == wanted => match answer {
+        let is_deleted = match response {
+            Some(ActionResult::Read { path, response }) if path == account_path => match response {
                 Ok(json) => {
                     let account: Value = serde_json::from_slice(&json).unwrap_or_default();
-                    account["metadata"]["uid"].as_str().is_some_and(|uid| !is_meant(uid))
+                    account["metadata"]["uid"].as_str().is_some_and(|uid| !uid_matches(uid))
                 }
                 Err(status) => status.is_not_found(),
             },
-            _ => return Plan::of(vec![Action::Read { path: wanted }]),
+            _ => return ReconcilePlan::from_actions(vec![ReconcileAction::Read { path: account_path }]),
         };
-        if !is_gone {
-            return Plan::after(ASK_AGAIN);
+        if !is_deleted {
+            return ReconcilePlan::after(RECHECK_INTERVAL);
         }
         let resource_version = Some(secret.resource_version().to_owned());
-        Plan::of(vec![Action::Delete(Deletion {
+        ReconcilePlan::from_actions(vec![ReconcileAction::Delete(DeleteRequest {
             resource_version,
-            ..convert::deletion(world, res::SECRETS, secret.object)
+            ..convert::deletion(cache, res::SECRETS, secret.object)
         })])
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        self.answers.insert(key.clone(), news.clone());
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        self.lookups.insert(key.clone(), result.clone());
     }
 }
 
-impl TokenSecrets {
-    pub fn new(signer: Option<TokenSigner>, root_ca_pem: &str) -> TokenSecrets {
-        let (secrets, answers, deleted) = Default::default();
-        TokenSecrets { signer, root_ca_pem: root_ca_pem.to_owned(), secrets, answers, deleted }
+impl TokenSecretController {
+    pub fn new(signer: Option<TokenSigner>, root_ca_pem: &str) -> TokenSecretController {
+        let (secrets, lookups, deleted) = Default::default();
+        TokenSecretController { signer, root_ca_pem: root_ca_pem.to_owned(), secrets, lookups, deleted }
     }
 
-    fn fill(&self, mut secret: Draft<'_>, account: &Header) -> Option<Action> {
+    fn fill(&self, mut secret: ObjectDraft<'_>, account: &ObjectHeader) -> Option<ReconcileAction> {
         let before = secret.get("data").cloned();
         if secret.text("data.token").is_empty() {
             let token = self.signer.as_ref()?(account, secret.name())?;
@@ -122,10 +136,11 @@ impl TokenSecrets {
     }
 }
 
-/// Takes a deleted token off its account's `secrets`. Tried once: a name that stays there does no harm.
-fn unlist(world: &World, account: &Key, secret: &str) -> Option<Action> {
-    let mut account = Draft::at(world, account)?;
+/// Removes a deleted token from its ServiceAccount's `secrets`. This is not retried, because a stale name is
+/// harmless.
+fn unlist(cache: &InformerCache, account: &ObjectKey, secret: &str) -> Option<ReconcileAction> {
+    let mut account = ObjectDraft::load(cache, account)?;
     let listed = account.get_mut("secrets")?.as_array_mut()?;
-    listed.remove(listed.iter().position(|one| one["name"] == secret)?);
+    listed.remove(listed.iter().position(|item| item["name"] == secret)?);
     Some(account.update())
 }

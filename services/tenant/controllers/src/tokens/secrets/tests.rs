@@ -1,50 +1,50 @@
 use serde_json::json;
 
 use super::*;
-use crate::scene::Scene;
+use crate::test_fixture::ControllerFixture;
 
-fn scene() -> Scene<TokenSecrets> {
+fn setup() -> ControllerFixture<TokenSecretController> {
     let signer: TokenSigner = Arc::new(|account, secret| Some(format!("{} in {secret}", account.name)));
-    let mut scene = Scene::new(TokenSecrets::new(Some(signer), "PEM"));
-    scene.put(res::SERVICE_ACCOUNTS, "robot", json!({"secrets": [{"name": "s"}, {"name": "other"}]}));
-    let secret = json!({"type": crate::tokens::TYPE, "metadata": {"annotations": {crate::tokens::ACCOUNT_NAME: "robot"}}});
-    scene.put(res::SECRETS, "s", secret);
-    scene
+    let mut fixture = ControllerFixture::new(TokenSecretController::new(Some(signer), "PEM"));
+    fixture.put(res::SERVICE_ACCOUNTS, "robot", json!({"secrets": [{"name": "s"}, {"name": "other"}]}));
+    let secret = json!({"type": crate::tokens::TOKEN_SECRET_TYPE, "metadata": {"annotations": {crate::tokens::ACCOUNT_NAME: "robot"}}});
+    fixture.put(res::SECRETS, "s", secret);
+    fixture
 }
 
 #[test]
-fn a_secret_is_filled_once_and_unlisted_when_it_goes() {
-    let mut scene = scene();
-    scene.edit_unseen(res::SECRETS, "s", json!({"data": {"ca.crt": "b2xk"}}));
-    for wanted in ["update secrets s, failed 409", "update secrets s", ""] {
-        assert_eq!(scene.round(res::SECRETS, "s"), wanted);
+fn populates_secret_once_and_unlists_it_on_deletion() {
+    let mut fixture = setup();
+    fixture.edit_without_sync(res::SECRETS, "s", json!({"data": {"ca.crt": "b2xk"}}));
+    for expected in ["update secrets s, failed 409", "update secrets s", ""] {
+        assert_eq!(fixture.reconcile(res::SECRETS, "s"), expected);
     }
     for (key, text) in [("token", "robot in s"), ("namespace", "d"), ("ca.crt", "PEM")] {
-        assert_eq!(scene.read(res::SECRETS, "s")["data"][key], BASE64.encode(text));
+        assert_eq!(fixture.read(res::SECRETS, "s")["data"][key], BASE64.encode(text));
     }
-    scene.remove(res::SECRETS, "s");
-    scene.settle();
-    assert_eq!(scene.read(res::SERVICE_ACCOUNTS, "robot")["secrets"], json!([{"name": "other"}]));
+    fixture.remove(res::SECRETS, "s");
+    fixture.reconcile_until_idle();
+    assert_eq!(fixture.read(res::SERVICE_ACCOUNTS, "robot")["secrets"], json!([{"name": "other"}]));
 }
 
 #[test]
-fn a_secret_goes_only_when_the_api_says_that_its_account_has() {
+fn deletes_secret_only_when_api_confirms_account_is_deleted() {
     use api_machinery::Status;
-    for (answer, wanted) in [
+    for (response, expected) in [
         (Err(Status::no_route()), "delete secrets s"),
         (Ok("namesake"), "delete secrets s"),
         (Ok("unseen"), "again in 10s"),
         (Err(Status::unavailable("no leader")), "again in 10s"),
     ] {
-        let mut scene = scene();
-        scene.edit(res::SECRETS, "s", json!({"metadata": {"annotations": {ACCOUNT_UID: "unseen"}}}));
-        assert_eq!(scene.round(res::SECRETS, "s"), "read");
-        let answer = answer.map(|uid| json!({"metadata": {"uid": uid}}).to_string().into_bytes().into());
-        let news = News::Read {
+        let mut fixture = setup();
+        fixture.edit(res::SECRETS, "s", json!({"metadata": {"annotations": {ACCOUNT_UID: "unseen"}}}));
+        assert_eq!(fixture.reconcile(res::SECRETS, "s"), "read");
+        let response = response.map(|uid| json!({"metadata": {"uid": uid}}).to_string().into_bytes().into());
+        let result = ActionResult::Read {
             path: "/api/v1/namespaces/d/serviceaccounts/robot".into(),
-            answer: answer.map_err(Box::new),
+            response: response.map_err(Box::new),
         };
-        scene.controller.learn(&scene.key(res::SECRETS, "s"), &news);
-        assert_eq!(scene.round(res::SECRETS, "s"), wanted);
+        fixture.controller.on_result(&fixture.key(res::SECRETS, "s"), &result);
+        assert_eq!(fixture.reconcile(res::SECRETS, "s"), expected);
     }
 }

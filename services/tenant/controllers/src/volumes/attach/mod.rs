@@ -1,10 +1,12 @@
 //! Attaches CSI volumes to the nodes of their pods, and detaches them when it is safe.
 //!
-//! A VolumeAttachment asks the driver's attacher; `status.volumesAttached` of the Node tells the kubelet, which says
-//! in `status.volumesInUse` what it may have mounted. The key is a *device*, `kubernetes.io/csi/<driver>^<handle>`,
-//! since several PersistentVolumes may name one. This file finds what is known of a device, `plan` decides.
+//! A VolumeAttachment requests the attachment from the driver's attacher. The Node's `status.volumesAttached`
+//! informs the kubelet, which reports possibly mounted volumes in `status.volumesInUse`. The work queue key
+//! is a *device*, `kubernetes.io/csi/<driver>^<handle>`, because several PersistentVolumes may refer to the
+//! same one. This file collects the observed state of a device, and `plan` decides on the actions.
 //!
-//! Source: the CSI design proposal; KEP-2268 (non-graceful node shutdown).
+//! Upstream: `pkg/controller/volume/attachdetach`; the CSI design proposal; KEP-2268 (non-graceful node
+//! shutdown).
 
 mod plan;
 #[cfg(test)]
@@ -15,37 +17,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::Object;
-use api_reconcile::Plan;
+use api_reconcile::ReconcilePlan;
 
 use super::{ClaimUse, claim_of, claims_of};
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
-use crate::draft::Draft;
-use crate::references::{References, mentions, named_at};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::draft::ObjectDraft;
+use crate::references::{ReferenceIndex, body_contains, key_from_field};
 use crate::workloads::pods::PodView;
-use crate::world::World;
-use plan::{Demand, Device};
+use plan::{CsiDevice, DesiredAttachment};
 
-const CSI: &str = "kubernetes.io/csi/";
+const CSI_DEVICE_PREFIX: &str = "kubernetes.io/csi/";
 
-/// By node: since when no pod there needs the device.
-type Unwanted = BTreeMap<Arc<str>, Duration>;
+/// For each node, the time since which no pod on it needs the device.
+type UnusedSince = BTreeMap<Arc<str>, Duration>;
 
 #[derive(Default)]
-pub struct AttachDetach {
-    /// By claim.
-    pods: References,
-    /// By device.
-    volumes: References,
-    /// By volume.
-    attachments: References,
-    /// By the devices that their status lists.
-    nodes: References,
-    /// By device.
-    unwanted: BTreeMap<Key, Unwanted>,
+pub struct AttachDetachController {
+    /// Pods by claim.
+    pods: ReferenceIndex,
+    /// PersistentVolumes by device.
+    volumes: ReferenceIndex,
+    /// VolumeAttachments by PersistentVolume.
+    attachments: ReferenceIndex,
+    /// Nodes by the devices that their status lists.
+    nodes: ReferenceIndex,
+    /// Attachments that are no longer needed, by device.
+    unused_since: BTreeMap<ObjectKey, UnusedSince>,
 }
 
-impl Controller for AttachDetach {
+impl Controller for AttachDetachController {
     fn name(&self) -> &'static str {
         "attachdetach-controller"
     }
@@ -53,92 +55,108 @@ impl Controller for AttachDetach {
         &[res::PODS, res::CLAIMS, res::VOLUMES, res::NODES, res::ATTACHMENTS, res::CSI_DRIVERS]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let of_volume = |volume: Key| device_of(world.at(&volume)?);
-        let of_claim = |claim: &Object| of_volume(named_at(claim, "spec.volumeName", res::VOLUMES)?);
-        let of_claim_at = |claim: Key| of_claim(world.at(&claim)?);
-        match change.of {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let volume_device = |volume: ObjectKey| device_of(cache.get_by_key(&volume)?);
+        let claim_device =
+            |claim: &Object| volume_device(key_from_field(claim, "spec.volumeName", res::VOLUMES)?);
+        let claim_key_device = |claim: ObjectKey| claim_device(cache.get_by_key(&claim)?);
+        match change.resource {
             res::PODS => {
-                self.pods.follow(change, claims_of).into_iter().filter_map(of_claim_at).for_each(wake)
+                self.pods.update(change, claims_of).into_iter().filter_map(claim_key_device).for_each(enqueue)
             }
-            res::CLAIMS => of_claim(change.object).into_iter().for_each(wake),
-            res::VOLUMES => self.volumes.follow(change, device_of).into_iter().for_each(wake),
+            res::CLAIMS => claim_device(change.object).into_iter().for_each(enqueue),
+            res::VOLUMES => self.volumes.update(change, device_of).into_iter().for_each(enqueue),
             res::ATTACHMENTS => {
-                let source = |one: &Object| named_at(one, "spec.source.persistentVolumeName", res::VOLUMES);
-                self.attachments.follow(change, source).into_iter().filter_map(of_volume).for_each(wake);
+                let source =
+                    |item: &Object| key_from_field(item, "spec.source.persistentVolumeName", res::VOLUMES);
+                self.attachments
+                    .update(change, source)
+                    .into_iter()
+                    .filter_map(volume_device)
+                    .for_each(enqueue);
             }
             res::NODES => {
-                self.nodes.follow(change, devices_on).into_iter().for_each(&mut *wake);
+                self.nodes.update(change, devices_on).into_iter().for_each(&mut *enqueue);
                 if self.volumes.targets().next().is_some() {
-                    let claims = world.pods_on(&change.object.header.name).flat_map(|pod| claims_of(pod));
-                    claims.filter_map(of_claim_at).for_each(wake);
+                    let claims = cache.pods_on(&change.object.header.name).flat_map(|pod| claims_of(pod));
+                    claims.filter_map(claim_key_device).for_each(enqueue);
                 }
             }
-            _ => self.volumes.targets().for_each(wake),
+            _ => self.volumes.targets().for_each(enqueue),
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let before = self.unwanted.remove(key).unwrap_or_default();
-        let Some(device) = self.observe(world, key) else { return Plan::nothing() };
-        let (plan, unwanted) = device.plan(world, &before, now.mono);
-        if !unwanted.is_empty() {
-            self.unwanted.insert(key.clone(), unwanted);
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let before = self.unused_since.remove(key).unwrap_or_default();
+        let Some(device) = self.observe(cache, key) else { return ReconcilePlan::empty() };
+        let (plan, unused_since) = device.plan(cache, &before, now.mono);
+        if !unused_since.is_empty() {
+            self.unused_since.insert(key.clone(), unused_since);
         }
         plan
     }
 }
 
-impl AttachDetach {
-    fn observe<'a>(&self, world: &World, key: &'a Key) -> Option<Device<'a>> {
-        let (driver, handle) = key.name.strip_prefix(CSI)?.split_once('^')?;
-        let needs_attachment = world
+impl AttachDetachController {
+    fn observe<'a>(&self, cache: &InformerCache, key: &'a ObjectKey) -> Option<CsiDevice<'a>> {
+        let (driver, handle) = key.name.strip_prefix(CSI_DEVICE_PREFIX)?.split_once('^')?;
+        let needs_attachment = cache
             .get(res::CSI_DRIVERS, "", driver)
             .and_then(|driver| driver.field("spec.attachRequired"))
             .is_none_or(|required| required != false);
-        let mut nodes: BTreeMap<Arc<str>, Option<Demand>> =
-            self.nodes.to(key).map(|node| (node.name, None)).collect();
-        for at in self.volumes.to(key) {
-            let attachments = self.attachments.to(&at);
-            for node in attachments.filter_map(|one| named_at(world.at(&one)?, "spec.nodeName", res::NODES)) {
+        let mut nodes: BTreeMap<Arc<str>, Option<DesiredAttachment>> =
+            self.nodes.referrers(key).map(|node| (node.name, None)).collect();
+        for at in self.volumes.referrers(key) {
+            let attachments = self.attachments.referrers(&at);
+            for node in attachments
+                .filter_map(|item| key_from_field(cache.get_by_key(&item)?, "spec.nodeName", res::NODES))
+            {
                 nodes.entry(node.name).or_default();
             }
-            let Some(volume) = Draft::at(world, &at).filter(|_| needs_attachment) else { continue };
+            let Some(volume) = ObjectDraft::load(cache, &at).filter(|_| needs_attachment) else { continue };
             let modes = volume.get_array("spec.accessModes");
             let is_shared = modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
-            for (node, pod) in self.users(world, &volume).unwrap_or_default() {
-                let demand = || Demand { volume: at.name.clone(), is_shared, pods: Vec::new() };
-                nodes.entry(node).or_default().get_or_insert_with(demand).pods.push(pod);
+            for (node, pod) in self.users(cache, &volume).unwrap_or_default() {
+                let desired = || DesiredAttachment { volume: at.name.clone(), is_shared, pods: Vec::new() };
+                nodes.entry(node).or_default().get_or_insert_with(desired).pods.push(pod);
             }
         }
-        Some(Device { name: &key.name, driver, handle, nodes })
+        Some(CsiDevice { name: &key.name, driver, handle, nodes })
     }
 
-    /// The pods that need a volume now, each after its node.
-    fn users(&self, world: &World, volume: &Draft<'_>) -> Option<Vec<(Arc<str>, Key)>> {
+    /// Returns the pods that currently need a volume, as (node, pod) pairs.
+    fn users(&self, cache: &InformerCache, volume: &ObjectDraft<'_>) -> Option<Vec<(Arc<str>, ObjectKey)>> {
         let at = claim_of(volume.object)?;
-        let claim = Draft::at(world, &at).filter(|claim| {
+        let claim = ObjectDraft::load(cache, &at).filter(|claim| {
             claim.uid() == volume.text("spec.claimRef.uid") && claim.text("spec.volumeName") == volume.name()
         })?;
-        let users = self.pods.to(&at).filter_map(|key| {
-            let pod = world.at(&key).filter(|pod| !PodView::of(pod).is_over())?;
-            let uses = ClaimUse::all(pod).iter().any(|used| used.means(pod, claim.object));
-            Some((world.node_of(pod).filter(|_| uses)?.clone(), key))
+        let users = self.pods.referrers(&at).filter_map(|key| {
+            let pod = cache.get_by_key(&key).filter(|pod| !PodView::from_object(pod).is_terminated())?;
+            let uses = ClaimUse::all(pod).iter().any(|used| used.refers_to(pod, claim.object));
+            Some((cache.node_of(pod).filter(|_| uses)?.clone(), key))
         });
         Some(users.collect())
     }
 }
 
-fn device_of(volume: &Object) -> Option<Key> {
+fn device_of(volume: &Object) -> Option<ObjectKey> {
     let csi = volume.field("spec.csi")?;
-    let name = format!("{CSI}{}^{}", csi["driver"].as_str()?, csi["volumeHandle"].as_str()?);
-    Some(Key::new(res::ATTACHMENTS, "", &name))
+    let name = format!("{CSI_DEVICE_PREFIX}{}^{}", csi["driver"].as_str()?, csi["volumeHandle"].as_str()?);
+    Some(ObjectKey::new(res::ATTACHMENTS, "", &name))
 }
 
-/// What a Node lists as attached or in use.
-fn devices_on(node: &Object) -> Vec<Key> {
-    let Some(status) = mentions(node, CSI).then(|| node.field("status")).flatten() else { return Vec::new() };
+/// Returns the devices that a Node lists as attached or in use.
+fn devices_on(node: &Object) -> Vec<ObjectKey> {
+    let Some(status) = body_contains(node, CSI_DEVICE_PREFIX).then(|| node.field("status")).flatten() else {
+        return Vec::new();
+    };
     let list = |name: &str| status[name].as_array().into_iter().flatten();
-    let names = list("volumesAttached").map(|one| &one["name"]).chain(list("volumesInUse"));
-    names.filter_map(|name| Some(Key::new(res::ATTACHMENTS, "", name.as_str()?))).collect()
+    let names = list("volumesAttached").map(|item| &item["name"]).chain(list("volumesInUse"));
+    names.filter_map(|name| Some(ObjectKey::new(res::ATTACHMENTS, "", name.as_str()?))).collect()
 }

@@ -1,120 +1,131 @@
-//! What to do about one device, node by node.
+//! Plans the attach and detach actions for one device on each node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::json;
 
-use super::Unwanted;
+use super::UnusedSince;
+use crate::cache::InformerCache;
 use crate::catalog::res;
-use crate::controller::Key;
+use crate::controller::ObjectKey;
 use crate::convert;
-use crate::draft::{Draft, create};
-use crate::world::World;
+use crate::draft::{ObjectDraft, create};
 
-/// A kubelet without it attaches its volumes itself.
-const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+/// Node annotation. Without it, the kubelet attaches its volumes itself.
+const CONTROLLER_MANAGED_ANNOTATION: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-const ATTACHED: &str = "status.volumesAttached";
-/// How long a node that is not Ready, or gone, may keep a device that it may have mounted: upstream's.
+const VOLUMES_ATTACHED_PATH: &str = "status.volumesAttached";
+/// Time before a possibly mounted device is force-detached from a node that is not Ready or was deleted. Same
+/// value as upstream.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(360);
-/// Pods that one Event names.
-const PODS_NAMED: usize = 10;
+/// Maximum number of pod names in one Event.
+const MAX_PODS_PER_EVENT: usize = 10;
 
-pub(super) struct Device<'a> {
+pub(super) struct CsiDevice<'a> {
     pub name: &'a str,
     pub driver: &'a str,
     pub handle: &'a str,
-    /// Every node that needs it, has it or lists it.
-    pub nodes: BTreeMap<Arc<str>, Option<Demand>>,
+    /// Every node that needs the device, has an attachment for it, or lists it in its status.
+    pub nodes: BTreeMap<Arc<str>, Option<DesiredAttachment>>,
 }
 
-/// Why a node needs a device.
-pub(super) struct Demand {
+/// The volume and pods for which a node needs a device.
+pub(super) struct DesiredAttachment {
     pub volume: Arc<str>,
-    /// The volume's access modes allow several nodes.
+    /// True if the volume's access modes allow attaching it to several nodes.
     pub is_shared: bool,
-    pub pods: Vec<Key>,
+    pub pods: Vec<ObjectKey>,
 }
 
-impl Device<'_> {
-    /// The plan, and `before` brought up to date.
-    pub fn plan(&self, world: &World, before: &Unwanted, now: Duration) -> (Plan, Unwanted) {
-        let (mut plan, mut unwanted) = (Plan::nothing(), Unwanted::new());
-        // An attachment counts until it is gone: only then has the driver detached.
-        let mut holder = self.nodes.keys().find(|node| self.attachment(world, node).is_some());
-        for (name, demand) in &self.nodes {
-            let node = Draft::named(world, res::NODES, name);
-            if node.as_ref().is_some_and(|node| node.annotation(MANAGED).is_none()) {
+impl CsiDevice<'_> {
+    /// Returns the plan and the updated version of `before`.
+    pub fn plan(
+        &self,
+        cache: &InformerCache,
+        before: &UnusedSince,
+        now: Duration,
+    ) -> (ReconcilePlan, UnusedSince) {
+        let (mut plan, mut unused_since) = (ReconcilePlan::empty(), UnusedSince::new());
+        // A terminating attachment still counts. The driver has detached only when the object is removed.
+        let mut holder = self.nodes.keys().find(|node| self.attachment(cache, node).is_some());
+        for (name, desired) in &self.nodes {
+            let node = ObjectDraft::load_by_name(cache, res::NODES, name);
+            if node.as_ref().is_some_and(|node| node.annotation(CONTROLLER_MANAGED_ANNOTATION).is_none()) {
                 continue;
             }
-            let attachment = self.attachment(world, name);
+            let attachment = self.attachment(cache, name);
             let exists = attachment.is_some();
-            match (attachment.filter(|one| !world.is_deleting(one.object)), demand, node) {
-                (Some(attachment), Some(demand), Some(node)) => {
-                    plan.actions.extend(self.report(world, &attachment, demand, node));
+            match (attachment.filter(|item| !cache.is_deleting(item.object)), desired, node) {
+                (Some(attachment), Some(desired), Some(node)) => {
+                    plan.actions.extend(self.report(cache, &attachment, desired, node));
                 }
                 (Some(attachment), _, node) => {
                     let since = before.get(name).copied().unwrap_or(now);
-                    unwanted.insert(name.clone(), since);
-                    self.detach(world, &attachment, node, now.saturating_sub(since), &mut plan);
+                    unused_since.insert(name.clone(), since);
+                    self.detach(cache, &attachment, node, now.saturating_sub(since), &mut plan);
                 }
-                (None, demand, Some(mut node)) => {
-                    if self.list(&mut node, false) {
+                (None, desired, Some(mut node)) => {
+                    if self.set_attached(&mut node, false) {
                         plan.push(node.update_status());
                     }
-                    let Some(demand) = demand.as_ref().filter(|_| !exists) else { continue };
-                    if let Some(holder) = holder.filter(|_| !demand.is_shared) {
-                        plan.actions.extend(demand.tell(world, |pod| self.refusal(demand, holder, pod)));
+                    let Some(desired) = desired.as_ref().filter(|_| !exists) else { continue };
+                    if let Some(holder) = holder.filter(|_| !desired.is_shared) {
+                        plan.actions.extend(
+                            desired.pod_events(cache, |pod| self.multi_attach_event(desired, holder, pod)),
+                        );
                         continue;
                     }
                     holder = Some(name);
                     let attachment = json!({
                         "metadata": {"name": self.attachment_name(name)},
-                        "spec": {"attacher": self.driver, "nodeName": name, "source": {"persistentVolumeName": demand.volume}},
+                        "spec": {"attacher": self.driver, "nodeName": name, "source": {"persistentVolumeName": desired.volume}},
                     });
-                    plan.push(create(world, res::ATTACHMENTS, attachment));
+                    plan.push(create(cache, res::ATTACHMENTS, attachment));
                 }
                 (None, _, None) => {}
             }
         }
-        (plan, unwanted)
+        (plan, unused_since)
     }
 
-    /// Passes on what the attacher says, to the kubelet and to people.
+    /// Propagates the attacher's result to the Node status and to Events on the pods.
     fn report(
         &self,
-        world: &World,
-        attachment: &Draft<'_>,
-        demand: &Demand,
-        mut node: Draft<'_>,
-    ) -> Vec<Action> {
+        cache: &InformerCache,
+        attachment: &ObjectDraft<'_>,
+        desired: &DesiredAttachment,
+        mut node: ObjectDraft<'_>,
+    ) -> Vec<ReconcileAction> {
         let is_attached = attachment.get("status.attached").is_some_and(|attached| attached == true);
-        let (volume, mut actions) = (&demand.volume, Vec::new());
-        if self.list(&mut node, is_attached) {
+        let (volume, mut actions) = (&desired.volume, Vec::new());
+        if self.set_attached(&mut node, is_attached) {
             actions.push(node.update_status());
             if is_attached {
                 let message = format!("AttachVolume.Attach succeeded for volume {volume:?} ");
-                actions.extend(demand.tell(world, |pod| pod.normal("SuccessfulAttachVolume", &message)));
+                actions.extend(
+                    desired.pod_events(cache, |pod| pod.normal_event("SuccessfulAttachVolume", &message)),
+                );
             }
         }
-        if let Some(why) = attachment.get_str("status.attachError.message").filter(|_| !is_attached) {
-            let message = format!("AttachVolume.Attach failed for volume {volume:?} : {why}");
-            actions.extend(demand.tell(world, |pod| pod.warning("FailedAttachVolume", &message)));
+        if let Some(reason) = attachment.get_str("status.attachError.message").filter(|_| !is_attached) {
+            let message = format!("AttachVolume.Attach failed for volume {volume:?} : {reason}");
+            actions
+                .extend(desired.pod_events(cache, |pod| pod.warning_event("FailedAttachVolume", &message)));
         }
         actions
     }
 
     fn detach(
         &self,
-        world: &World,
-        attachment: &Draft<'_>,
-        node: Option<Draft<'_>>,
+        cache: &InformerCache,
+        attachment: &ObjectDraft<'_>,
+        node: Option<ObjectDraft<'_>>,
         waited: Duration,
-        plan: &mut Plan,
+        plan: &mut ReconcilePlan,
     ) {
         let may_be_mounted = node.as_ref().is_none_or(|node| {
             node.get_array("status.volumesInUse").iter().any(|used| used == self.name)
@@ -128,55 +139,69 @@ impl Device<'_> {
                 return;
             }
             if waited < UNMOUNT_TIMEOUT {
-                return plan.again(UNMOUNT_TIMEOUT - waited);
+                return plan.requeue_within(UNMOUNT_TIMEOUT - waited);
             }
         }
-        // Written even if nothing changes: it fails if the kubelet has taken the device into use since.
+        // Write the status even if it is unchanged. The write conflicts if the kubelet has started using the
+        // device in the meantime.
         if let Some(mut node) = node {
-            self.list(&mut node, false);
+            self.set_attached(&mut node, false);
             plan.push(node.update_status());
         }
-        plan.push(Action::Delete(convert::deletion(world, res::ATTACHMENTS, attachment.object)));
+        plan.push(ReconcileAction::Delete(convert::deletion(cache, res::ATTACHMENTS, attachment.object)));
     }
 
-    /// Why `pod` waits. Pods of other namespaces are not its business, and are only counted.
-    fn refusal(&self, demand: &Demand, holder: &str, pod: &Draft<'_>) -> Action {
+    /// Returns the Multi-Attach Event for `pod`. Pods in other namespaces are only counted, so that their
+    /// names are not disclosed.
+    fn multi_attach_event(
+        &self,
+        desired: &DesiredAttachment,
+        holder: &str,
+        pod: &ObjectDraft<'_>,
+    ) -> ReconcileAction {
         let users = self.nodes.get(holder).and_then(Option::as_ref).map_or(&[][..], |held| &held.pods);
-        let near = users.iter().take(PODS_NAMED).filter(|user| *user.namespace == *pod.namespace());
-        let near: Vec<&str> = near.map(|user| &*user.name).collect();
-        let why = match (users.len(), near.len()) {
+        let same_namespace =
+            users.iter().take(MAX_PODS_PER_EVENT).filter(|user| *user.namespace == *pod.namespace());
+        let same_namespace: Vec<&str> = same_namespace.map(|user| &*user.name).collect();
+        let reason = match (users.len(), same_namespace.len()) {
             (0, _) => "exclusively attached to one node and can't be attached to another".to_owned(),
             (count, 0) => format!("used by {count} pod(s) in different namespaces"),
-            _ => format!("used by pod(s) {}", near.join(", ")),
+            _ => format!("used by pod(s) {}", same_namespace.join(", ")),
         };
-        let message = format!("Multi-Attach error for volume {:?} Volume is already {why}", demand.volume);
-        pod.warning("FailedAttachVolume", message)
+        let message =
+            format!("Multi-Attach error for volume {:?} Volume is already {reason}", desired.volume);
+        pod.warning_event("FailedAttachVolume", message)
     }
 
-    /// Puts the device on the node's list of what is attached, or takes it off. Whether that changed anything.
-    fn list(&self, node: &mut Draft<'_>, is_attached: bool) -> bool {
-        let mut listed = node.get_array(ATTACHED).to_vec();
-        if listed.iter().any(|one| one["name"] == self.name) == is_attached {
+    /// Adds the device to the node's `volumesAttached`, or removes it. Returns true if the node changed.
+    fn set_attached(&self, node: &mut ObjectDraft<'_>, is_attached: bool) -> bool {
+        let mut listed = node.get_array(VOLUMES_ATTACHED_PATH).to_vec();
+        if listed.iter().any(|item| item["name"] == self.name) == is_attached {
             return false;
         }
-        listed.retain(|one| one["name"] != self.name);
+        listed.retain(|item| item["name"] != self.name);
         listed.extend(is_attached.then(|| json!({"name": self.name, "devicePath": ""})));
-        node.set(ATTACHED, listed);
+        node.set(VOLUMES_ATTACHED_PATH, listed);
         true
     }
 
-    fn attachment<'w>(&self, world: &'w World, node: &str) -> Option<Draft<'w>> {
-        Draft::named(world, res::ATTACHMENTS, &self.attachment_name(node))
+    fn attachment<'w>(&self, cache: &'w InformerCache, node: &str) -> Option<ObjectDraft<'w>> {
+        ObjectDraft::load_by_name(cache, res::ATTACHMENTS, &self.attachment_name(node))
     }
 
-    /// Kubelets compute the same name. Attachments of any other are not this controller's.
+    /// Returns the VolumeAttachment name, which kubelets compute in the same way. This controller ignores
+    /// attachments with other names.
     fn attachment_name(&self, node: &str) -> String {
         format!("csi-{}", hex::encode(digest(&SHA256, [self.handle, self.driver, node].concat().as_bytes())))
     }
 }
 
-impl Demand {
-    fn tell(&self, world: &World, event: impl Fn(&Draft<'_>) -> Action) -> Vec<Action> {
-        self.pods.iter().filter_map(|pod| Some(event(&Draft::at(world, pod)?))).collect()
+impl DesiredAttachment {
+    fn pod_events(
+        &self,
+        cache: &InformerCache,
+        event: impl Fn(&ObjectDraft<'_>) -> ReconcileAction,
+    ) -> Vec<ReconcileAction> {
+        self.pods.iter().filter_map(|pod| Some(event(&ObjectDraft::load(cache, pod)?))).collect()
     }
 }

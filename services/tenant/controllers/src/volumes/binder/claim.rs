@@ -1,77 +1,90 @@
-//! The next step for a claim.
+//! Plans the next binding step for a claim.
 
 use std::cmp::Reverse;
 
-use api_reconcile::Action;
+use api_reconcile::ReconcileAction;
 
-use super::matching::Terms;
+use super::matching::VolumeProperties;
 use super::volume::enter_phase;
-use super::{BIND_COMPLETED, BOUND_BY_CONTROLLER, Binder};
+use super::{BIND_COMPLETED, BOUND_BY_CONTROLLER, PersistentVolumeBinder};
+use crate::cache::InformerCache;
 use crate::catalog::res;
-use crate::controller::Key;
+use crate::controller::ObjectKey;
 use crate::convert;
-use crate::draft::Draft;
+use crate::draft::ObjectDraft;
 use crate::volumes::{IS_DEFAULT_CLASS, SELECTED_NODE, STORAGE_PROVISIONER, claim_reference, class_of};
-use crate::world::World;
 
-/// Pods that an Event names.
-const PODS_NAMED: usize = 10;
+/// Maximum number of pod names in one Event.
+const MAX_PODS_PER_EVENT: usize = 10;
 
-impl Binder {
-    pub(super) fn plan_claim(&self, world: &World, key: &Key, claim: Draft<'_>) -> Vec<Action> {
+impl PersistentVolumeBinder {
+    pub(super) fn plan_claim(
+        &self,
+        cache: &InformerCache,
+        key: &ObjectKey,
+        claim: ObjectDraft<'_>,
+    ) -> Vec<ReconcileAction> {
         let name = claim.text("spec.volumeName").to_owned();
-        let volume = Draft::named(world, res::VOLUMES, &name);
+        let volume = ObjectDraft::load_by_name(cache, res::VOLUMES, &name);
         if claim.annotation(BIND_COMPLETED).is_some() {
-            return keep_bound(claim, volume);
+            return sync_bound_claim(claim, volume);
         }
         match volume {
             _ if claim.is_deleting() => Vec::new(),
-            None if name.is_empty() => self.find_volume(world, key, claim),
+            None if name.is_empty() => self.find_volume(cache, key, claim),
             None => Vec::new(),
             Some(volume) if is_reserved_for(&volume, &claim) => bind(claim, volume),
             Some(volume) if volume.get("spec.claimRef").is_some() => {
-                vec![
-                    claim.warning(
-                        "FailedBinding",
-                        format!("volume {name:?} already bound to a different claim."),
-                    ),
-                ]
+                vec![claim.warning_event(
+                    "FailedBinding",
+                    format!("volume {name:?} already bound to a different claim."),
+                )]
             }
             Some(volume) => {
-                let why = match Terms::of_volume(&volume).mismatch(&Terms::of_claim(&claim)) {
+                let message = match VolumeProperties::from_volume(&volume)
+                    .mismatch(&VolumeProperties::from_claim(&claim))
+                {
                     _ if volume.is_deleting() => format!("the volume is marked for deletion {name:?}"),
-                    Some(why) => why.to_owned(),
+                    Some(message) => message.to_owned(),
                     None => return bind(claim, volume),
                 };
-                vec![
-                    claim.warning(
-                        "VolumeMismatch",
-                        format!("Cannot bind to requested volume {name:?}: {why}"),
-                    ),
-                ]
+                vec![claim.warning_event(
+                    "VolumeMismatch",
+                    format!("Cannot bind to requested volume {name:?}: {message}"),
+                )]
             }
         }
     }
 
-    fn find_volume(&self, world: &World, key: &Key, mut claim: Draft<'_>) -> Vec<Action> {
-        let asked = Terms::of_claim(&claim);
-        let class = Draft::named(world, res::STORAGE_CLASSES, &asked.class);
-        // Then the scheduler chooses, by reserving a volume or by selecting a node.
+    fn find_volume(
+        &self,
+        cache: &InformerCache,
+        key: &ObjectKey,
+        mut claim: ObjectDraft<'_>,
+    ) -> Vec<ReconcileAction> {
+        let requested = VolumeProperties::from_claim(&claim);
+        let class = ObjectDraft::load_by_name(cache, res::STORAGE_CLASSES, &requested.class);
+        // With delayed binding, the scheduler chooses by reserving a volume or selecting a node.
         let is_delayed =
             class.as_ref().is_some_and(|class| class.text("volumeBindingMode") == "WaitForFirstConsumer");
-        let reserved = self.volumes.to(key).filter_map(|volume| Draft::at(world, &volume)).find(|volume| {
-            // A reservation goes before class and selector.
-            let mut offer = Terms::of_volume(volume);
-            offer.class.clone_from(&asked.class);
-            is_reserved_for(volume, &claim) && !volume.is_deleting() && offer.mismatch(&asked).is_none()
-        });
+        let reserved =
+            self.volumes.referrers(key).filter_map(|volume| ObjectDraft::load(cache, &volume)).find(
+                |volume| {
+                    // A reservation takes precedence over the class and the selector.
+                    let mut offer = VolumeProperties::from_volume(volume);
+                    offer.class.clone_from(&requested.class);
+                    is_reserved_for(volume, &claim)
+                        && !volume.is_deleting()
+                        && offer.mismatch(&requested).is_none()
+                },
+            );
         if let Some(volume) =
-            reserved.or_else(|| if is_delayed { None } else { self.best(world, &claim, &asked) })
+            reserved.or_else(|| if is_delayed { None } else { self.best_match(cache, &claim, &requested) })
         {
             return bind(claim, volume);
         }
         if class_of(&claim).is_none()
-            && let Some(default) = default_class(world)
+            && let Some(default) = default_class(cache)
         {
             claim.set("spec.storageClassName", default);
             return vec![claim.update()];
@@ -80,50 +93,63 @@ impl Binder {
             Some(_) if is_delayed && claim.annotation(SELECTED_NODE).is_none() => {
                 self.wait_for_pod(key, &claim)
             }
-            Some(class) => ask_provisioner(claim, class.text("provisioner")),
-            None if asked.class.is_empty() => {
-                let why = "no persistent volumes available for this claim and no storage class is set";
-                claim.normal("FailedBinding", why)
+            Some(class) => request_provisioning(claim, class.text("provisioner")),
+            None if requested.class.is_empty() => {
+                let message = "no persistent volumes available for this claim and no storage class is set";
+                claim.normal_event("FailedBinding", message)
             }
-            None => claim.warning(
+            None => claim.warning_event(
                 "ProvisioningFailed",
-                format!("storageclass.storage.k8s.io {:?} not found", asked.class),
+                format!("storageclass.storage.k8s.io {:?} not found", requested.class),
             ),
         }]
     }
 
-    fn best<'a>(&self, world: &'a World, claim: &Draft<'_>, asked: &Terms) -> Option<Draft<'a>> {
+    fn best_match<'a>(
+        &self,
+        cache: &'a InformerCache,
+        claim: &ObjectDraft<'_>,
+        requested: &VolumeProperties,
+    ) -> Option<ObjectDraft<'a>> {
         let selector = convert::selector(claim.get("spec.selector"));
-        let is_selected = |key: &Key| {
-            selector
-                .as_ref()
-                .is_none_or(|selector| world.at(key).is_some_and(|one| selector.matches(&one.header.labels)))
+        let is_selected = |key: &ObjectKey| {
+            selector.as_ref().is_none_or(|selector| {
+                cache.get_by_key(key).is_some_and(|item| selector.matches(&item.header.labels))
+            })
         };
-        let fitting =
-            self.available.iter().filter(|(key, offer)| offer.mismatch(asked).is_none() && is_selected(key));
-        Draft::at(world, fitting.min_by_key(|(_, offer)| offer.generosity())?.0)
+        let fitting = self
+            .available
+            .iter()
+            .filter(|(key, offer)| offer.mismatch(requested).is_none() && is_selected(key));
+        ObjectDraft::load(cache, fitting.min_by_key(|(_, offer)| offer.best_fit_key())?.0)
     }
 
-    fn wait_for_pod(&self, key: &Key, claim: &Draft<'_>) -> Action {
-        let pods: Vec<_> = self.unscheduled.to(key).take(PODS_NAMED).map(|pod| pod.name).collect();
+    fn wait_for_pod(&self, key: &ObjectKey, claim: &ObjectDraft<'_>) -> ReconcileAction {
+        let pods: Vec<_> =
+            self.unscheduled.referrers(key).take(MAX_PODS_PER_EVENT).map(|pod| pod.name).collect();
         if pods.is_empty() {
-            return claim
-                .normal("WaitForFirstConsumer", "waiting for first consumer to be created before binding");
+            return claim.normal_event(
+                "WaitForFirstConsumer",
+                "waiting for first consumer to be created before binding",
+            );
         }
         let noun = if pods.len() == 1 { "pod" } else { "pods" };
-        claim.normal("WaitForPodScheduled", format!("waiting for {noun} {} to be scheduled", pods.join(",")))
+        claim.normal_event(
+            "WaitForPodScheduled",
+            format!("waiting for {noun} {} to be scheduled", pods.join(",")),
+        )
     }
 }
 
-fn is_reserved_for(volume: &Draft<'_>, claim: &Draft<'_>) -> bool {
+fn is_reserved_for(volume: &ObjectDraft<'_>, claim: &ObjectDraft<'_>) -> bool {
     volume.text("spec.claimRef.namespace") == claim.namespace()
         && volume.text("spec.claimRef.name") == claim.name()
         && ["", claim.uid()].contains(&volume.text("spec.claimRef.uid"))
 }
 
-/// The newest of those that say they are, as admission chooses.
-fn default_class(world: &World) -> Option<&str> {
-    let defaults = world.all(res::STORAGE_CLASSES).filter(|class| {
+/// Returns the newest StorageClass that is marked as default, the same one that admission chooses.
+fn default_class(cache: &InformerCache) -> Option<&str> {
+    let defaults = cache.all(res::STORAGE_CLASSES).filter(|class| {
         let annotations = class.field("metadata.annotations").unwrap_or_default();
         [IS_DEFAULT_CLASS, "storageclass.beta.kubernetes.io/is-default-class"]
             .iter()
@@ -132,9 +158,10 @@ fn default_class(world: &World) -> Option<&str> {
     defaults.min_by_key(|class| Reverse(class.header.created)).map(|class| &*class.header.name)
 }
 
-fn ask_provisioner(mut claim: Draft<'_>, provisioner: &str) -> Action {
+fn request_provisioning(mut claim: ObjectDraft<'_>, provisioner: &str) -> ReconcileAction {
     if provisioner.starts_with("kubernetes.io/") {
-        return claim.warning("ProvisioningFailed", format!("no volume plugin matched name: {provisioner}"));
+        return claim
+            .warning_event("ProvisioningFailed", format!("no volume plugin matched name: {provisioner}"));
     }
     if claim.annotation(STORAGE_PROVISIONER) != Some(provisioner) {
         claim.annotate(STORAGE_PROVISIONER, provisioner);
@@ -146,11 +173,11 @@ fn ask_provisioner(mut claim: Draft<'_>, provisioner: &str) -> Action {
          system administrator. If volume creation is delayed, please verify that the provisioner is running and \
          correctly registered."
     );
-    claim.normal("ExternalProvisioning", message)
+    claim.normal_event("ExternalProvisioning", message)
 }
 
-/// For a claim that has been bound: mends the binding, or says that it is lost.
-fn keep_bound(mut claim: Draft<'_>, volume: Option<Draft<'_>>) -> Vec<Action> {
+/// Reconciles a claim that has been bound: repairs the binding, or marks the claim as Lost.
+fn sync_bound_claim(mut claim: ObjectDraft<'_>, volume: Option<ObjectDraft<'_>>) -> Vec<ReconcileAction> {
     let (reason, message) = match volume {
         Some(volume) if volume.get("spec.claimRef").is_none() || is_reserved_for(&volume, &claim) => {
             return bind(claim, volume);
@@ -168,11 +195,11 @@ fn keep_bound(mut claim: Draft<'_>, volume: Option<Draft<'_>>) -> Vec<Action> {
     for field in ["status.accessModes", "status.capacity", "status.currentVolumeAttributesClassName"] {
         claim.remove(field);
     }
-    vec![claim.update_status(), claim.warning(reason, message)]
+    vec![claim.update_status(), claim.warning_event(reason, message)]
 }
 
-/// The first of a binding's four writes that has not been made.
-fn bind(mut claim: Draft<'_>, mut volume: Draft<'_>) -> Vec<Action> {
+/// Returns the first of a binding's four writes that has not been made yet.
+fn bind(mut claim: ObjectDraft<'_>, mut volume: ObjectDraft<'_>) -> Vec<ReconcileAction> {
     if volume.text("spec.claimRef.uid") != claim.uid() {
         if volume.get("spec.claimRef").is_none() {
             volume.annotate(BOUND_BY_CONTROLLER, "yes");
@@ -193,7 +220,8 @@ fn bind(mut claim: Draft<'_>, mut volume: Draft<'_>) -> Vec<Action> {
     }
     let before = claim.status().cloned();
     let mut copied = vec![("spec.accessModes", "status.accessModes")];
-    // From then on these two are the resizer's, which knows when the file system has followed.
+    // After binding, the resizer owns these two fields, because it knows when the file system has been
+    // resized.
     if claim.text("status.phase") != "Bound" {
         copied.push(("spec.capacity", "status.capacity"));
         copied.push(("spec.volumeAttributesClassName", "status.currentVolumeAttributesClassName"));

@@ -1,14 +1,14 @@
-//! Whether a volume is what a claim asks for.
+//! Checks whether a volume satisfies a claim.
 
 use std::collections::BTreeSet;
 
 use api_machinery::Quantity;
 
-use crate::draft::Draft;
-use crate::volumes::{REQUESTED, class_of};
+use crate::draft::ObjectDraft;
+use crate::volumes::{REQUESTED_STORAGE_PATH, class_of};
 
-/// What a claim asks for, or a volume offers.
-pub(super) struct Terms {
+/// The properties that a claim requests or a volume provides.
+pub(super) struct VolumeProperties {
     pub class: String,
     pub is_block: bool,
     size: Quantity,
@@ -16,34 +16,36 @@ pub(super) struct Terms {
     access_modes: BTreeSet<String>,
 }
 
-impl Terms {
-    pub fn of_claim(claim: &Draft<'_>) -> Terms {
-        Terms::read(claim, REQUESTED)
+impl VolumeProperties {
+    pub fn from_claim(claim: &ObjectDraft<'_>) -> VolumeProperties {
+        VolumeProperties::read(claim, REQUESTED_STORAGE_PATH)
     }
-    pub fn of_volume(volume: &Draft<'_>) -> Terms {
-        Terms::read(volume, "spec.capacity.storage")
+    pub fn from_volume(volume: &ObjectDraft<'_>) -> VolumeProperties {
+        VolumeProperties::read(volume, "spec.capacity.storage")
     }
 
-    /// Why this offer does not do for what is `asked`, in upstream's words.
-    pub fn mismatch(&self, asked: &Terms) -> Option<&'static str> {
+    /// Returns the reason, in upstream's wording, why this volume does not satisfy `requested`. `None` if it
+    /// does.
+    pub fn mismatch(&self, requested: &VolumeProperties) -> Option<&'static str> {
         let checks = [
-            (self.size >= asked.size, "requested PV is too small"),
-            (self.class == asked.class, "storageClassName does not match"),
-            (self.attributes_class == asked.attributes_class, "volumeAttributesClassName does not match"),
-            (self.is_block == asked.is_block, "incompatible volumeMode"),
-            (self.access_modes.is_superset(&asked.access_modes), "incompatible accessMode"),
+            (self.size >= requested.size, "requested PV is too small"),
+            (self.class == requested.class, "storageClassName does not match"),
+            (self.attributes_class == requested.attributes_class, "volumeAttributesClassName does not match"),
+            (self.is_block == requested.is_block, "incompatible volumeMode"),
+            (self.access_modes.is_superset(&requested.access_modes), "incompatible accessMode"),
         ];
-        checks.into_iter().find(|(holds, _)| !holds).map(|(_, why)| why)
+        checks.into_iter().find(|(holds, _)| !holds).map(|(_, message)| message)
     }
 
-    /// Orders offers, the least generous first: the others are left for claims that need them.
-    pub fn generosity(&self) -> (usize, Quantity) {
+    /// Returns a sort key that prefers fewer access modes and then smaller sizes, which leaves the other
+    /// volumes for claims that need them.
+    pub fn best_fit_key(&self) -> (usize, Quantity) {
         (self.access_modes.len(), self.size)
     }
 
-    fn read(object: &Draft<'_>, size: &str) -> Terms {
+    fn read(object: &ObjectDraft<'_>, size: &str) -> VolumeProperties {
         let modes = object.get_array("spec.accessModes").iter();
-        Terms {
+        VolumeProperties {
             class: class_of(object).unwrap_or_default().to_owned(),
             is_block: object.text("spec.volumeMode") == "Block",
             size: object.quantity(size),

@@ -1,11 +1,16 @@
-//! Binds claims to volumes, asks provisioners for new ones, and releases a volume when its claim is gone.
+//! Binds claims to volumes, requests new volumes from provisioners, and releases a volume when its claim is
+//! deleted.
 //!
-//! A binding is two references, written without a transaction: first the volume's `claimRef`, whose revision decides
-//! between rivals, then the claim's `volumeName`. A round makes one write, and that write wakes the next round, so
-//! a failover in between is nothing special. `claim` and `volume` plan for each side, `matching` says what fits.
+//! A binding consists of two references that are written without a transaction: first the volume's
+//! `claimRef`, where optimistic concurrency decides between competing claims, and then the claim's
+//! `volumeName`. Each reconcile makes one write, which triggers the next reconcile, so a failover in between
+//! needs no special handling. `claim` and `volume` plan for each side, and `matching` decides whether a
+//! volume satisfies a claim.
 //!
-//! Source: "Persistent Volumes" in the Kubernetes documentation; KEP-3333 (retroactive default class).
-//! Not here: making and deleting storage (provisioners), the deprecated reclaim policy Recycle.
+//! Upstream: `pkg/controller/volume/persistentvolume`; "Persistent Volumes" in the Kubernetes documentation;
+//! KEP-3333 (retroactive default class).
+//!
+//! Not here: creating and deleting storage (provisioners); the deprecated reclaim policy Recycle.
 
 mod claim;
 mod matching;
@@ -15,98 +20,110 @@ mod volume;
 
 use std::collections::BTreeMap;
 
-use api_reconcile::Plan;
+use api_reconcile::ReconcilePlan;
 
 use super::{claim_of, claims_of};
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, News, Now};
-use crate::draft::Draft;
-use crate::references::{References, named_at};
-use crate::world::World;
-use matching::Terms;
+use crate::controller::{ActionResult, ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::draft::ObjectDraft;
+use crate::references::{ReferenceIndex, key_from_field};
+use matching::VolumeProperties;
 
-/// On a claim: it has been bound, so that a missing volume is a loss.
+/// Claim annotation: the claim has been bound, so a missing volume means that the claim is Lost.
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// On either side: the reference is not the user's.
+/// Claim or volume annotation: the reference was set by the controller and not by the user.
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 
 #[derive(Default)]
-pub struct Binder {
+pub struct PersistentVolumeBinder {
     /// Volumes by `claimRef`.
-    volumes: References,
+    volumes: ReferenceIndex,
     /// Claims by `volumeName`.
-    claims: References,
+    claims: ReferenceIndex,
     /// Pods without a node, by claim.
-    unscheduled: References,
-    /// Claims that name no volume.
-    unbound: BTreeMap<Key, Terms>,
-    /// Volumes that any claim may have.
-    available: BTreeMap<Key, Terms>,
-    /// By volume: the uid of a claim that the API was asked about, and whether it exists. Used once.
-    verified: BTreeMap<Key, (String, bool)>,
+    unscheduled: ReferenceIndex,
+    /// Claims without a `volumeName`.
+    unbound: BTreeMap<ObjectKey, VolumeProperties>,
+    /// Volumes that are available to any claim.
+    available: BTreeMap<ObjectKey, VolumeProperties>,
+    /// The result of a claim existence check (UID, exists), by volume. Used for one reconcile only.
+    verified: BTreeMap<ObjectKey, (String, bool)>,
 }
 
-impl Controller for Binder {
+impl Controller for PersistentVolumeBinder {
     fn name(&self) -> &'static str {
         "persistent-volume-binder"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "persistentvolume-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::CLAIMS, res::VOLUMES, res::STORAGE_CLASSES, res::PODS]
     }
-    /// Claims that are planned side by side would all choose the same volume.
+    /// Use one worker, because concurrently planned claims would all choose the same volume.
     fn workers(&self) -> usize {
         1
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        match change.of {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        match change.resource {
             res::CLAIMS => {
-                let key = Key::of(change.of, change.object);
-                self.claims.follow(change, |claim| named_at(claim, "spec.volumeName", res::VOLUMES));
-                match Draft::at(world, &key).filter(|claim| claim.text("spec.volumeName").is_empty()) {
-                    Some(claim) => self.unbound.insert(key.clone(), Terms::of_claim(&claim)),
+                let key = ObjectKey::for_object(change.resource, change.object);
+                self.claims.update(change, |claim| key_from_field(claim, "spec.volumeName", res::VOLUMES));
+                match ObjectDraft::load(cache, &key).filter(|claim| claim.text("spec.volumeName").is_empty())
+                {
+                    Some(claim) => self.unbound.insert(key.clone(), VolumeProperties::from_claim(&claim)),
                     None => self.unbound.remove(&key),
                 };
-                self.volumes.to(&key).chain([key]).for_each(wake);
+                self.volumes.referrers(&key).chain([key]).for_each(enqueue);
             }
             res::VOLUMES => {
-                let key = Key::of(change.of, change.object);
+                let key = ObjectKey::for_object(change.resource, change.object);
                 self.available.remove(&key);
-                if let Some(volume) = Draft::at(world, &key).filter(volume::is_available) {
-                    let offer = Terms::of_volume(&volume);
-                    let served = self.unbound.iter().filter(|(_, asked)| offer.mismatch(asked).is_none());
-                    served.for_each(|(claim, _)| wake(claim.clone()));
+                if let Some(volume) = ObjectDraft::load(cache, &key).filter(volume::is_available) {
+                    let offer = VolumeProperties::from_volume(&volume);
+                    let served =
+                        self.unbound.iter().filter(|(_, requested)| offer.mismatch(requested).is_none());
+                    served.for_each(|(claim, _)| enqueue(claim.clone()));
                     self.available.insert(key.clone(), offer);
                 }
-                let claims = self.volumes.follow(change, claim_of).into_iter().chain(self.claims.to(&key));
-                claims.chain([key]).for_each(wake);
+                let claims =
+                    self.volumes.update(change, claim_of).into_iter().chain(self.claims.referrers(&key));
+                claims.chain([key]).for_each(enqueue);
             }
-            res::STORAGE_CLASSES => self.unbound.keys().cloned().for_each(wake),
+            res::STORAGE_CLASSES => self.unbound.keys().cloned().for_each(enqueue),
             _ => {
-                let named = self.unscheduled.follow(change, |pod| {
+                let named = self.unscheduled.update(change, |pod| {
                     let claims = claims_of(pod);
-                    let waits = !claims.is_empty() && named_at(pod, "spec.nodeName", res::NODES).is_none();
+                    let waits =
+                        !claims.is_empty() && key_from_field(pod, "spec.nodeName", res::NODES).is_none();
                     if waits { claims } else { Vec::new() }
                 });
-                named.into_iter().filter(|claim| self.unbound.contains_key(claim)).for_each(wake);
+                named.into_iter().filter(|claim| self.unbound.contains_key(claim)).for_each(enqueue);
             }
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
         let verified = self.verified.remove(key);
-        match Draft::at(world, key) {
-            None => Plan::nothing(),
-            Some(claim) if key.of == res::CLAIMS => Plan::of(self.plan_claim(world, key, claim)),
-            Some(volume) => volume::plan(world, volume, verified),
+        match ObjectDraft::load(cache, key) {
+            None => ReconcilePlan::empty(),
+            Some(claim) if key.resource == res::CLAIMS => {
+                ReconcilePlan::from_actions(self.plan_claim(cache, key, claim))
+            }
+            Some(volume) => volume::plan(cache, volume, verified),
         }
     }
 
-    fn learn(&mut self, key: &Key, news: &News) {
-        if let News::Verified { uid, exists, .. } = news {
+    fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
+        if let ActionResult::Verified { uid, exists, .. } = result {
             self.verified.insert(key.clone(), (uid.clone(), *exists));
         }
     }

@@ -1,71 +1,81 @@
-//! Makes the claims of generic ephemeral volumes (KEP-1698). The pod owns them, so the garbage collector ends them.
+//! Creates the claims of generic ephemeral volumes (KEP-1698). The pod owns them, so the garbage collector
+//! deletes them with it.
+//!
+//! Upstream: `pkg/controller/volume/ephemeral`.
 
 #[cfg(test)]
 mod tests;
 
 use api_machinery::Object;
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde_json::json;
 
 use super::ClaimUse;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 use crate::draft::create;
-use crate::references::References;
-use crate::world::World;
+use crate::references::ReferenceIndex;
 
 #[derive(Default)]
-pub struct EphemeralVolumes {
+pub struct EphemeralVolumeController {
     /// Pods, by the claims of their ephemeral volumes.
-    pods: References,
+    pods: ReferenceIndex,
 }
 
-impl Controller for EphemeralVolumes {
+impl Controller for EphemeralVolumeController {
     fn name(&self) -> &'static str {
         "ephemeral-volume-controller"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "ephemeral_volume"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::PODS, res::CLAIMS]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        // A pod's volumes never change, and of a claim only its existence matters.
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        // A pod's volumes are immutable, and only the existence of a claim matters.
         let is_same = change.old.is_some_and(|old| old.header.uid == change.object.header.uid);
-        if change.kind == ChangeKind::Changed && is_same {
+        if change.kind == ChangeKind::Modified && is_same {
             return;
         }
         let claims = |pod: &Object| {
             ClaimUse::all(pod).into_iter().filter_map(|used| used.template.and(Some(used.claim)))
         };
-        if change.of == res::CLAIMS {
-            self.pods.to(&Key::of(res::CLAIMS, change.object)).for_each(wake);
-        } else if !self.pods.follow(change, claims).is_empty() {
-            wake(Key::of(res::PODS, change.object));
+        if change.resource == res::CLAIMS {
+            self.pods.referrers(&ObjectKey::for_object(res::CLAIMS, change.object)).for_each(enqueue);
+        } else if !self.pods.update(change, claims).is_empty() {
+            enqueue(ObjectKey::for_object(res::PODS, change.object));
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let mut plan = Plan::nothing();
-        let Some(pod) = world.at(key).filter(|pod| !world.is_deleting(pod)) else { return plan };
-        let gvk = &world.catalog().get(res::PODS).gvk;
-        let about = convert::regarding(gvk, pod);
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::empty();
+        let Some(pod) = cache.get_by_key(key).filter(|pod| !cache.is_deleting(pod)) else { return plan };
+        let gvk = &cache.catalog().get(res::PODS).gvk;
+        let regarding = convert::regarding(gvk, pod);
         for used in ClaimUse::all(pod) {
             let Some(template) = &used.template else { continue };
-            let Key { namespace, name, .. } = &used.claim;
+            let ObjectKey { namespace, name, .. } = &used.claim;
             let volume = &name[key.name.len() + 1..];
-            let warning =
-                |why| EventText::warning("FailedBinding", format!("ephemeral volume {volume}: {why}"));
-            match world.at(&used.claim) {
-                Some(claim) if used.means(pod, claim) => {}
+            let warning = |message| {
+                EventText::warning("FailedBinding", format!("ephemeral volume {volume}: {message}"))
+            };
+            match cache.get_by_key(&used.claim) {
+                Some(claim) if used.refers_to(pod, claim) => {}
                 Some(_) => {
                     let pod = format!("{namespace}/{}", key.name);
-                    let why =
+                    let message =
                         format!("PVC {namespace}/{name} was not created for pod {pod} (pod is not owner)");
-                    plan.push(Action::Event(about.clone(), warning(why)));
+                    plan.push(ReconcileAction::Event(regarding.clone(), warning(message)));
                 }
                 None => {
                     let owner = convert::controller_reference(gvk, pod);
@@ -77,8 +87,8 @@ impl Controller for EphemeralVolumes {
                         }
                     }
                     let claim =
-                        create(world, res::CLAIMS, json!({"metadata": metadata, "spec": template["spec"]}));
-                    plan.push(claim.reported(&about, None, warning(format!("create PVC {name}: "))));
+                        create(cache, res::CLAIMS, json!({"metadata": metadata, "spec": template["spec"]}));
+                    plan.push(claim.with_events(&regarding, None, warning(format!("create PVC {name}: "))));
                 }
             }
         }

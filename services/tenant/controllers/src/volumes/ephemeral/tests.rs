@@ -1,47 +1,48 @@
 use serde_json::json;
 
 use super::*;
-use crate::scene::{Scene, at};
+use crate::test_fixture::{ControllerFixture, timestamp_at};
 
-fn scene() -> Scene<EphemeralVolumes> {
-    let mut scene = Scene::new(EphemeralVolumes::default());
+fn setup() -> ControllerFixture<EphemeralVolumeController> {
+    let mut fixture = ControllerFixture::new(EphemeralVolumeController::default());
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"storageClassName": "fast"}});
-    scene.put(
+    fixture.put(
         res::PODS,
         "p",
         json!({"spec": {"volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]}}),
     );
-    scene
+    fixture
 }
 
 #[test]
-fn a_pod_gets_its_claim_once_and_hears_of_a_refusal() {
-    let mut scene = scene();
-    scene.refuse("create", res::CLAIMS);
-    for wanted in ["create persistentvolumeclaims p-v, failed 403", "create persistentvolumeclaims p-v", ""] {
-        assert_eq!(scene.round_unseen(res::PODS, "p"), wanted);
+fn creates_claim_once_and_reports_rejection() {
+    let mut fixture = setup();
+    fixture.reject_next("create", res::CLAIMS);
+    for expected in ["create persistentvolumeclaims p-v, failed 403", "create persistentvolumeclaims p-v", ""]
+    {
+        assert_eq!(fixture.reconcile_without_sync(res::PODS, "p"), expected);
     }
-    assert_eq!(scene.events, ["FailedBinding: ephemeral volume v: create PVC p-v: refused"]);
-    let claim = scene.read(res::CLAIMS, "p-v");
-    assert_eq!(claim["metadata"]["ownerReferences"], scene.owned_by(res::PODS, "p"));
+    assert_eq!(fixture.events, ["FailedBinding: ephemeral volume v: create PVC p-v: refused"]);
+    let claim = fixture.read(res::CLAIMS, "p-v");
+    assert_eq!(claim["metadata"]["ownerReferences"], fixture.owner_references(res::PODS, "p"));
     assert_eq!([&claim["metadata"]["labels"]["a"], &claim["spec"]["storageClassName"]], ["b", "fast"]);
 }
 
 #[test]
-fn a_claim_of_somebody_else_is_not_taken_over() {
-    let mut scene = scene();
-    scene.put_unseen(res::CLAIMS, "p-v", json!({}));
-    scene.round(res::PODS, "p");
-    scene.settle();
-    assert!(scene.events[0].ends_with("PVC d/p-v was not created for pod d/p (pod is not owner)"));
-    scene.remove(res::CLAIMS, "p-v");
-    scene.settle();
-    assert_eq!(scene.names(res::CLAIMS), ["p-v"]);
+fn does_not_adopt_unrelated_claim() {
+    let mut fixture = setup();
+    fixture.put_without_sync(res::CLAIMS, "p-v", json!({}));
+    fixture.reconcile(res::PODS, "p");
+    fixture.reconcile_until_idle();
+    assert!(fixture.events[0].ends_with("PVC d/p-v was not created for pod d/p (pod is not owner)"));
+    fixture.remove(res::CLAIMS, "p-v");
+    fixture.reconcile_until_idle();
+    assert_eq!(fixture.names(res::CLAIMS), ["p-v"]);
 }
 
 #[test]
-fn a_pod_that_is_being_deleted_gets_none() {
-    let mut scene = scene();
-    scene.edit(res::PODS, "p", json!({"metadata": {"deletionTimestamp": at(0)}}));
-    assert_eq!(scene.round(res::PODS, "p"), "");
+fn terminating_pod_gets_no_claim() {
+    let mut fixture = setup();
+    fixture.edit(res::PODS, "p", json!({"metadata": {"deletionTimestamp": timestamp_at(0)}}));
+    assert_eq!(fixture.reconcile(res::PODS, "p"), "");
 }

@@ -1,57 +1,75 @@
-//! Says that a claim which asks for more than it has waits for its driver's resizer (KEP-284).
+//! Records an Event when a claim requests more than its capacity and waits for its driver's resizer
+//! (KEP-284).
 //!
-//! That is all that is left of this controller since volumes are CSI's. `local_path` grows its own.
+//! CSI drivers perform the resize, so this controller has nothing else to do. `local_path` expands its own
+//! volumes.
+//!
+//! Upstream: `pkg/controller/volume/expand`.
 
 #[cfg(test)]
 mod tests;
 
-use api_reconcile::Plan;
+use api_reconcile::ReconcilePlan;
 
-use super::{PROVISIONED_BY, REQUESTED, bound_volume, local_path};
+use super::{PROVISIONED_BY, REQUESTED_STORAGE_PATH, bound_volume, local_path};
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
-use crate::draft::Draft;
-use crate::world::World;
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::draft::ObjectDraft;
 
-pub struct Expansion;
+pub struct ExpandController;
 
-impl Controller for Expansion {
+impl Controller for ExpandController {
     fn name(&self) -> &'static str {
         "expand-controller"
     }
-    fn source(&self) -> &'static str {
+    fn event_source(&self) -> &'static str {
         "volume_expand"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::CLAIMS, res::VOLUMES]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == res::CLAIMS
-            && change.old.is_none_or(|old| old.field(REQUESTED) != change.object.field(REQUESTED))
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == res::CLAIMS
+            && change.old.is_none_or(|old| {
+                old.field(REQUESTED_STORAGE_PATH) != change.object.field(REQUESTED_STORAGE_PATH)
+            })
         {
-            wake(Key::of(res::CLAIMS, change.object));
+            enqueue(ObjectKey::for_object(res::CLAIMS, change.object));
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let mut plan = Plan::nothing();
-        if let Some(claim) = Draft::at(world, key)
-            && let Some(volume) = outgrown(world, &claim)
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::empty();
+        if let Some(claim) = ObjectDraft::load(cache, key)
+            && let Some(volume) = volume_to_expand(cache, &claim)
             && volume.annotation(PROVISIONED_BY) != Some(local_path::PROVISIONER)
         {
             plan.push(
-                claim.normal("ExternalExpanding", "waiting for an external controller to expand this PVC"),
+                claim.normal_event(
+                    "ExternalExpanding",
+                    "waiting for an external controller to expand this PVC",
+                ),
             );
         }
         plan
     }
 }
 
-/// The volume of a claim that asks for more than it has.
-pub(super) fn outgrown<'a>(world: &'a World, claim: &Draft<'_>) -> Option<Draft<'a>> {
-    if claim.quantity(REQUESTED) > claim.quantity("status.capacity.storage") {
-        bound_volume(world, claim)
+/// Returns the bound volume of a claim that requests more than its current capacity.
+pub(super) fn volume_to_expand<'a>(
+    cache: &'a InformerCache,
+    claim: &ObjectDraft<'_>,
+) -> Option<ObjectDraft<'a>> {
+    if claim.quantity(REQUESTED_STORAGE_PATH) > claim.quantity("status.capacity.storage") {
+        bound_volume(cache, claim)
     } else {
         None
     }

@@ -1,10 +1,11 @@
-//! The built-in provisioner: a claim becomes a directory on the node of its first pod.
+//! The built-in provisioner, which backs a claim with a directory on the node of its first pod.
 //!
-//! It keeps to the protocol of external provisioners, so binder and scheduler know nothing of it. The volume is a
-//! `hostPath` that the kubelet makes when it first mounts it; `reclaim` has it removed. The StorageClass is made with
-//! the first claim that needs it, so that clusters without claims have no object more.
+//! It follows the external provisioner protocol, so the binder and the scheduler have no special code for it.
+//! The volume is a `hostPath` that the kubelet creates on first mount, and `reclaim` requests its removal.
+//! The StorageClass is created for the first claim that needs it, so clusters without claims have no extra
+//! object.
 //!
-//! Not here: enforcing sizes, snapshots, clones, block devices.
+//! Not here: size enforcement, snapshots, clones, block devices.
 
 mod reclaim;
 #[cfg(test)]
@@ -14,41 +15,42 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api_machinery::Object;
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
 use super::{
-    IS_DEFAULT_CLASS, PROVISIONED_BY, REQUESTED, SELECTED_NODE, STORAGE_PROVISIONER, claim_of,
+    IS_DEFAULT_CLASS, PROVISIONED_BY, REQUESTED_STORAGE_PATH, SELECTED_NODE, STORAGE_PROVISIONER, claim_of,
     claim_reference, class_of, expansion,
 };
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::draft::{Draft, create};
-use crate::references::{References, mentions};
-use crate::world::World;
+use crate::draft::{ObjectDraft, create};
+use crate::references::{ReferenceIndex, body_contains};
 
-/// Also the finalizer of its volumes.
+/// The provisioner name, which is also the finalizer on its volumes.
 pub(super) const PROVISIONER: &str = "roadstead.dev/local-path";
-const CLASS: &str = "local-path";
-/// On a volume: the node that has its directory.
-const NODE: &str = "roadstead.dev/node";
+const STORAGE_CLASS: &str = "local-path";
+/// Volume annotation: the node that holds the volume's directory.
+const NODE_ANNOTATION: &str = "roadstead.dev/node";
 const ROOT: &str = "/var/lib/roadstead/local-path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Age of a claim before the class is made for it: the same manifest may bring a class or a volume of its own.
-const CLASS_AFTER_SECONDS: i64 = 3;
+/// Minimum age of a claim before the StorageClass is created for it. The same manifest may also create its
+/// own class or volume.
+const CLASS_CREATION_DELAY_SECONDS: i64 = 3;
 
 #[derive(Default)]
-pub struct LocalPath {
-    /// Its volumes, by node.
-    volumes: References,
-    /// The same, by claim.
-    claimed: References,
-    /// By volume: since when its node is seen to have failed to remove it.
-    failed_at: BTreeMap<Key, Duration>,
+pub struct LocalPathProvisioner {
+    /// This provisioner's volumes by node.
+    volumes: ReferenceIndex,
+    /// This provisioner's volumes by claim.
+    claimed: ReferenceIndex,
+    /// For each volume, when its node was first observed to have failed to remove it.
+    failed_at: BTreeMap<ObjectKey, Duration>,
 }
 
-impl Controller for LocalPath {
+impl Controller for LocalPathProvisioner {
     fn name(&self) -> &'static str {
         "local-path-provisioner"
     }
@@ -56,39 +58,47 @@ impl Controller for LocalPath {
         &[res::CLAIMS, res::VOLUMES, res::STORAGE_CLASSES, res::NODES]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        let key = Key::of(change.of, change.object);
-        match change.of {
-            res::CLAIMS => self.claimed.to(&key).chain([key]).for_each(wake),
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let key = ObjectKey::for_object(change.resource, change.object);
+        match change.resource {
+            res::CLAIMS => self.claimed.referrers(&key).chain([key]).for_each(enqueue),
             res::STORAGE_CLASSES => {
-                let unbound = world.all(res::CLAIMS).filter(|claim| !mentions(claim, "\"volumeName\""));
-                unbound.for_each(|claim| wake(Key::of(res::CLAIMS, claim)));
+                let unbound = cache.all(res::CLAIMS).filter(|claim| !body_contains(claim, "\"volumeName\""));
+                unbound.for_each(|claim| enqueue(ObjectKey::for_object(res::CLAIMS, claim)));
             }
             res::VOLUMES => {
-                self.claimed.follow(change, |volume| node_of(volume).and_then(|_| claim_of(volume)));
-                let nodes = self.volumes.follow(change, node_of);
+                self.claimed.update(change, |volume| node_of(volume).and_then(|_| claim_of(volume)));
+                let nodes = self.volumes.update(change, node_of);
                 if !nodes.is_empty() {
-                    nodes.into_iter().chain(claim_of(change.object)).chain([key]).for_each(wake);
+                    nodes.into_iter().chain(claim_of(change.object)).chain([key]).for_each(enqueue);
                 }
             }
             _ => {
                 let mut versions = change.old.into_iter().chain([change.object]);
-                if change.kind == ChangeKind::Gone || versions.any(|node| mentions(node, reclaim::REQUEST)) {
-                    self.volumes.to(&key).chain([key]).for_each(wake);
+                if change.kind == ChangeKind::Deleted
+                    || versions.any(|node| body_contains(node, reclaim::REQUEST_PREFIX))
+                {
+                    self.volumes.referrers(&key).chain([key]).for_each(enqueue);
                 }
             }
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let failed_at = self.failed_at.remove(key).unwrap_or(now.mono);
-        let Some(object) = Draft::at(world, key) else { return Plan::nothing() };
-        match key.of {
-            res::CLAIMS => plan_claim(world, object, now),
-            res::NODES => reclaim::tidy(world, &object),
+        let Some(object) = ObjectDraft::load(cache, key) else { return ReconcilePlan::empty() };
+        match key.resource {
+            res::CLAIMS => plan_claim(cache, object, now),
+            res::NODES => reclaim::prune_requests(cache, &object),
             _ => {
-                let plan = reclaim::plan(world, object, now.mono.saturating_sub(failed_at));
-                if plan.again_after.is_some() {
+                let plan = reclaim::plan(cache, object, now.mono.saturating_sub(failed_at));
+                if plan.requeue_after.is_some() {
                     self.failed_at.insert(key.clone(), failed_at);
                 }
                 plan
@@ -97,63 +107,63 @@ impl Controller for LocalPath {
     }
 }
 
-/// The node of a volume that is this provisioner's.
-fn node_of(volume: &Object) -> Option<Key> {
+/// Returns the node of a volume, or `None` if this provisioner did not create it.
+fn node_of(volume: &Object) -> Option<ObjectKey> {
     let annotations =
         volume.field("metadata.annotations").filter(|all| all[PROVISIONED_BY] == PROVISIONER)?;
-    Some(Key::new(res::NODES, "", annotations[NODE].as_str()?))
+    Some(ObjectKey::new(res::NODES, "", annotations[NODE_ANNOTATION].as_str()?))
 }
 
-fn plan_claim(world: &World, claim: Draft<'_>, now: Now) -> Plan {
+fn plan_claim(cache: &InformerCache, claim: ObjectDraft<'_>, now: ClockReading) -> ReconcilePlan {
     if claim.is_deleting() {
-        return Plan::nothing();
+        return ReconcilePlan::empty();
     }
     if !claim.text("spec.volumeName").is_empty() {
-        return Plan::of(expand(world, claim).into_iter().flatten().collect());
+        return ReconcilePlan::from_actions(expand(cache, claim).into_iter().flatten().collect());
     }
-    let has_no_class = world.count(res::STORAGE_CLASSES) == 0;
+    let has_no_class = cache.count(res::STORAGE_CLASSES) == 0;
     let needs_class = match class_of(&claim) {
-        Some(name) => name == CLASS && world.get(res::STORAGE_CLASSES, "", CLASS).is_none(),
-        // Whoever has made a class or a volume manages storage themselves.
-        None => has_no_class && world.count(res::VOLUMES) == 0,
+        Some(name) => name == STORAGE_CLASS && cache.get(res::STORAGE_CLASSES, "", STORAGE_CLASS).is_none(),
+        // A user who has created a class or a volume manages storage themselves.
+        None => has_no_class && cache.count(res::VOLUMES) == 0,
     };
     if !needs_class {
-        return Plan::of(provision(world, claim));
+        return ReconcilePlan::from_actions(provision(cache, claim));
     }
-    let left = CLASS_AFTER_SECONDS - convert::seconds_between(claim.object.header.created, now.wall);
+    let left = CLASS_CREATION_DELAY_SECONDS - convert::seconds_between(claim.object.header.created, now.wall);
     if left > 0 {
-        return Plan::after(Duration::from_secs(left.unsigned_abs()));
+        return ReconcilePlan::after(Duration::from_secs(left.unsigned_abs()));
     }
     let class = json!({
-        "metadata": {"name": CLASS, "annotations": {IS_DEFAULT_CLASS: has_no_class.to_string()}},
+        "metadata": {"name": STORAGE_CLASS, "annotations": {IS_DEFAULT_CLASS: has_no_class.to_string()}},
         "provisioner": PROVISIONER, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     });
-    Plan::of(vec![create(world, res::STORAGE_CLASSES, class)])
+    ReconcilePlan::from_actions(vec![create(cache, res::STORAGE_CLASSES, class)])
 }
 
-fn provision(world: &World, mut claim: Draft<'_>) -> Vec<Action> {
+fn provision(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Vec<ReconcileAction> {
     let name = format!("pvc-{}", claim.uid());
-    // Whoever may make claims can write the annotation, so the class has to agree.
-    let class = Draft::named(world, res::STORAGE_CLASSES, class_of(&claim).unwrap_or_default());
+    // Any user who can create claims can set the annotation, so check the class too.
+    let class = ObjectDraft::load_by_name(cache, res::STORAGE_CLASSES, class_of(&claim).unwrap_or_default());
     let Some(class) = class.filter(|class| class.text("provisioner") == PROVISIONER) else {
         return Vec::new();
     };
     if claim.annotation(STORAGE_PROVISIONER) != Some(PROVISIONER)
-        || world.get(res::VOLUMES, "", &name).is_some()
+        || cache.get(res::VOLUMES, "", &name).is_some()
     {
         return Vec::new();
     }
-    let refuse = |why: &str| {
-        let message = format!("failed to provision volume with StorageClass {:?}: {why}", class.name());
-        vec![claim.warning("ProvisioningFailed", message)]
+    let refuse = |cause: &str| {
+        let message = format!("failed to provision volume with StorageClass {:?}: {cause}", class.name());
+        vec![claim.warning_event("ProvisioningFailed", message)]
     };
-    if let Some(why) = unsupported(&claim, &class) {
-        return refuse(why);
+    if let Some(cause) = unsupported(&claim, &class) {
+        return refuse(cause);
     }
     let Some(selected) = claim.annotation(SELECTED_NODE) else { return Vec::new() };
-    let Some(node) = world.get(res::NODES, "", selected) else {
-        // This tells the scheduler to choose again.
+    let Some(node) = cache.get(res::NODES, "", selected) else {
+        // Removing the annotation makes the scheduler select another node.
         claim.remove_annotation(SELECTED_NODE);
         return vec![claim.update()];
     };
@@ -163,11 +173,11 @@ fn provision(world: &World, mut claim: Draft<'_>) -> Vec<Action> {
     let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [hostname]}]});
     let volume = json!({
         "metadata": {
-            "name": name, "annotations": {PROVISIONED_BY: PROVISIONER, NODE: selected}, "finalizers": [PROVISIONER],
+            "name": name, "annotations": {PROVISIONED_BY: PROVISIONER, NODE_ANNOTATION: selected}, "finalizers": [PROVISIONER],
         },
         "spec": {
             "accessModes": claim.get("spec.accessModes"),
-            "capacity": {"storage": claim.get(REQUESTED)},
+            "capacity": {"storage": claim.get(REQUESTED_STORAGE_PATH)},
             "claimRef": claim_reference(&claim),
             "hostPath": {"path": format!("{ROOT}/{name}"), "type": "DirectoryOrCreate"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
@@ -175,11 +185,11 @@ fn provision(world: &World, mut claim: Draft<'_>) -> Vec<Action> {
             "storageClassName": class.name(),
         },
     });
-    let done = claim.normal("ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
-    vec![create(world, res::VOLUMES, volume), done]
+    let done = claim.normal_event("ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
+    vec![create(cache, res::VOLUMES, volume), done]
 }
 
-fn unsupported(claim: &Draft<'_>, class: &Draft<'_>) -> Option<&'static str> {
+fn unsupported(claim: &ObjectDraft<'_>, class: &ObjectDraft<'_>) -> Option<&'static str> {
     let has = |path: &str| claim.get(path).is_some_and(Value::is_object);
     let is_shared = |mode: &Value| mode == "ReadWriteMany" || mode == "ReadOnlyMany";
     let checks = [
@@ -199,18 +209,19 @@ fn unsupported(claim: &Draft<'_>, class: &Draft<'_>) -> Option<&'static str> {
             "a VolumeAttributesClass is not supported",
         ),
     ];
-    checks.into_iter().find(|(fails, _)| *fails).map(|(_, why)| why)
+    checks.into_iter().find(|(fails, _)| *fails).map(|(_, message)| message)
 }
 
-/// A directory has no size, so growing it is writing the new one down.
-fn expand(world: &World, mut claim: Draft<'_>) -> Option<[Action; 3]> {
-    let mut volume = expansion::outgrown(world, &claim).filter(|volume| node_of(volume.object).is_some())?;
-    let size = claim.quantity(REQUESTED).to_string();
+/// Expands a volume. A directory has no size limit, so this only records the new size.
+fn expand(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Option<[ReconcileAction; 3]> {
+    let mut volume =
+        expansion::volume_to_expand(cache, &claim).filter(|volume| node_of(volume.object).is_some())?;
+    let size = claim.quantity(REQUESTED_STORAGE_PATH).to_string();
     volume.set("spec.capacity.storage", size.as_str());
     claim.set("status.capacity.storage", size);
     Some([
         volume.update(),
         claim.update_status(),
-        claim.normal("VolumeResizeSuccessful", "Resize volume succeeded"),
+        claim.normal_event("VolumeResizeSuccessful", "Resize volume succeeded"),
     ])
 }

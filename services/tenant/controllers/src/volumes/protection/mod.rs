@@ -1,152 +1,166 @@
-//! Keeps a claim, a volume or a VolumeAttributesClass from vanishing while it is in use: lifts its finalizer
-//! once it is being deleted and nobody needs it, and puts the finalizer on where it is missing.
+//! Blocks the deletion of a claim, volume or VolumeAttributesClass while it is in use. Adds the protection
+//! finalizer where it is missing, and removes it once the object is terminating and unused.
+//!
+//! Upstream: `pkg/controller/volume/{pvcprotection,pvprotection,vacprotection}`.
 
 #[cfg(test)]
 mod tests;
 
 use api_machinery::Object;
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 
 use super::{ClaimUse, claims_of};
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
 
-/// What is protected.
+/// The kind of object that a controller instance protects.
 #[derive(Debug, Clone, Copy)]
-enum Guarded {
-    /// By pods that are on a node.
+enum ProtectedKind {
+    /// In use while a scheduled pod refers to it.
     Claims,
-    /// By the claim it is bound to.
+    /// In use while it is bound to a claim.
     Volumes,
-    /// By claims and volumes that name it.
+    /// In use while a claim or volume refers to it.
     AttributesClasses,
 }
 
-pub struct Protection(Guarded);
+pub struct StorageProtectionController(ProtectedKind);
 
-impl Protection {
-    pub fn of_claims() -> Protection {
-        Protection(Guarded::Claims)
+impl StorageProtectionController {
+    pub fn for_claims() -> StorageProtectionController {
+        StorageProtectionController(ProtectedKind::Claims)
     }
-    pub fn of_volumes() -> Protection {
-        Protection(Guarded::Volumes)
+    pub fn for_volumes() -> StorageProtectionController {
+        StorageProtectionController(ProtectedKind::Volumes)
     }
-    pub fn of_attributes_classes() -> Protection {
-        Protection(Guarded::AttributesClasses)
+    pub fn for_attributes_classes() -> StorageProtectionController {
+        StorageProtectionController(ProtectedKind::AttributesClasses)
     }
 
-    fn guarded(&self) -> ResourceId {
+    fn protected_resource(&self) -> ResourceId {
         match self.0 {
-            Guarded::Claims => res::CLAIMS,
-            Guarded::Volumes => res::VOLUMES,
-            Guarded::AttributesClasses => res::ATTRIBUTES_CLASSES,
+            ProtectedKind::Claims => res::CLAIMS,
+            ProtectedKind::Volumes => res::VOLUMES,
+            ProtectedKind::AttributesClasses => res::ATTRIBUTES_CLASSES,
         }
     }
     fn finalizer(&self) -> &'static str {
         match self.0 {
-            Guarded::Claims => "kubernetes.io/pvc-protection",
-            Guarded::Volumes => "kubernetes.io/pv-protection",
-            Guarded::AttributesClasses => "kubernetes.io/vac-protection",
+            ProtectedKind::Claims => "kubernetes.io/pvc-protection",
+            ProtectedKind::Volumes => "kubernetes.io/pv-protection",
+            ProtectedKind::AttributesClasses => "kubernetes.io/vac-protection",
         }
     }
-    fn in_use(&self, world: &World, object: &Object) -> bool {
+    fn in_use(&self, cache: &InformerCache, object: &Object) -> bool {
         let name = &*object.header.name;
         match self.0 {
-            Guarded::Claims => {
+            ProtectedKind::Claims => {
                 let namespace = object.header.namespace.as_deref().unwrap_or_default();
-                // A kubelet starts no pod whose claim is being deleted, so only pods on a node count.
-                world
-                    .within(res::PODS, namespace)
-                    .filter(|pod| world.node_of(pod).is_some())
-                    .any(|pod| holds(pod, object))
+                // A kubelet does not start a pod whose claim is terminating, so only scheduled pods count.
+                cache
+                    .in_namespace(res::PODS, namespace)
+                    .filter(|pod| cache.node_of(pod).is_some())
+                    .any(|pod| blocks_deletion(pod, object))
             }
-            Guarded::Volumes => object.field("status.phase").is_some_and(|phase| phase == "Bound"),
-            Guarded::AttributesClasses => [res::CLAIMS, res::VOLUMES]
+            ProtectedKind::Volumes => object.field("status.phase").is_some_and(|phase| phase == "Bound"),
+            ProtectedKind::AttributesClasses => [res::CLAIMS, res::VOLUMES]
                 .into_iter()
-                .flat_map(|of| world.all(of))
+                .flat_map(|resource| cache.all(resource))
                 .any(|user| classes_of(user).iter().any(|class| class == name)),
         }
     }
 }
 
-impl Controller for Protection {
+impl Controller for StorageProtectionController {
     fn name(&self) -> &'static str {
         match self.0 {
-            Guarded::Claims => "pvc-protection-controller",
-            Guarded::Volumes => "pv-protection-controller",
-            Guarded::AttributesClasses => "volumeattributesclass-protection-controller",
+            ProtectedKind::Claims => "pvc-protection-controller",
+            ProtectedKind::Volumes => "pv-protection-controller",
+            ProtectedKind::AttributesClasses => "volumeattributesclass-protection-controller",
         }
     }
     fn resources(&self) -> &'static [ResourceId] {
         match self.0 {
-            Guarded::Claims => &[res::CLAIMS, res::PODS],
-            Guarded::Volumes => &[res::VOLUMES],
-            Guarded::AttributesClasses => &[res::ATTRIBUTES_CLASSES, res::CLAIMS, res::VOLUMES],
+            ProtectedKind::Claims => &[res::CLAIMS, res::PODS],
+            ProtectedKind::Volumes => &[res::VOLUMES],
+            ProtectedKind::AttributesClasses => &[res::ATTRIBUTES_CLASSES, res::CLAIMS, res::VOLUMES],
         }
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of == self.guarded() {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource == self.protected_resource() {
             let header = &change.object.header;
-            let protected = header.finalizers.iter().any(|one| &**one == self.finalizer());
-            if change.kind != ChangeKind::Gone && protected == header.deleting_since.is_some() {
-                wake(Key::of(change.of, change.object));
+            let protected = header.finalizers.iter().any(|item| &**item == self.finalizer());
+            if change.kind != ChangeKind::Deleted && protected == header.deleting_since.is_some() {
+                enqueue(ObjectKey::for_object(change.resource, change.object));
             }
             return;
         }
-        if world.count(self.guarded()) == 0 {
+        if cache.count(self.protected_resource()) == 0 {
             return;
         }
-        // Who used something may use it no longer, by going or by changing.
-        let users = change.old.into_iter().chain((change.kind == ChangeKind::Gone).then_some(change.object));
+        // A deleted or modified object may no longer use the objects that it referred to.
+        let users =
+            change.old.into_iter().chain((change.kind == ChangeKind::Deleted).then_some(change.object));
         for user in users {
             let used = match self.0 {
-                Guarded::Claims => claims_of(user),
-                Guarded::Volumes => continue,
-                Guarded::AttributesClasses => {
-                    classes_of(user).iter().map(|name| Key::new(self.guarded(), "", name)).collect()
-                }
+                ProtectedKind::Claims => claims_of(user),
+                ProtectedKind::Volumes => continue,
+                ProtectedKind::AttributesClasses => classes_of(user)
+                    .iter()
+                    .map(|name| ObjectKey::new(self.protected_resource(), "", name))
+                    .collect(),
             };
             for key in used {
-                if world.at(&key).is_some_and(|object| object.header.deleting_since.is_some()) {
-                    wake(key);
+                if cache.get_by_key(&key).is_some_and(|object| object.header.deleting_since.is_some()) {
+                    enqueue(key);
                 }
             }
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let Some(object) = world.at(key) else { return Plan::nothing() };
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let Some(object) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
         let deleting = object.header.deleting_since.is_some();
-        let mut finalizers: Vec<&str> = object.header.finalizers.iter().map(|one| &**one).collect();
+        let mut finalizers: Vec<&str> = object.header.finalizers.iter().map(|item| &**item).collect();
         let protected = finalizers.contains(&self.finalizer());
-        if protected != deleting || (deleting && self.in_use(world, object)) {
-            return Plan::nothing();
+        if protected != deleting || (deleting && self.in_use(cache, object)) {
+            return ReconcilePlan::empty();
         }
         if deleting {
-            finalizers.retain(|one| *one != self.finalizer());
+            finalizers.retain(|item| *item != self.finalizer());
         } else {
             finalizers.push(self.finalizer());
         }
-        let resource = world.catalog().get(key.of);
-        let Some(mut document) = convert::document(resource, object) else { return Plan::nothing() };
+        let resource = cache.catalog().get(key.resource);
+        let Some(mut document) = convert::document(resource, object) else { return ReconcilePlan::empty() };
         document.set("metadata.finalizers", serde_json::json!(finalizers));
-        Plan::of(vec![Action::Update { of: resource.gvr.clone(), subresource: None, object: document }])
+        ReconcilePlan::from_actions(vec![ReconcileAction::Update {
+            gvr: resource.gvr.clone(),
+            subresource: None,
+            object: document,
+        }])
     }
 }
 
-/// Whether a pod keeps a claim. One that has been shut down lets go of those of its ephemeral volumes: deleted in the
-/// foreground, it waits for them.
-fn holds(pod: &Object, claim: &Object) -> bool {
+/// Returns true if the pod blocks the claim's deletion. A pod that has shut down does not block the claims of
+/// its ephemeral volumes, because with foreground deletion it waits for them.
+fn blocks_deletion(pod: &Object, claim: &Object) -> bool {
     let is_shut_down = || pod.field("metadata.deletionGracePeriodSeconds").is_some_and(|left| left == 0);
     ClaimUse::all(pod)
         .iter()
-        .any(|used| used.means(pod, claim) && !(used.template.is_some() && is_shut_down()))
+        .any(|used| used.refers_to(pod, claim) && !(used.template.is_some() && is_shut_down()))
 }
 
-/// Names of the attributes classes a claim or a volume has, wants, or is on its way to.
+/// Returns the names of the requested, current and target VolumeAttributesClass of a claim or volume.
 fn classes_of(user: &Object) -> Vec<String> {
     let paths = [
         "spec.volumeAttributesClassName",

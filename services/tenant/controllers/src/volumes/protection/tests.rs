@@ -1,10 +1,10 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::scene::{Scene, at, merged};
+use crate::test_fixture::{ControllerFixture, merged, timestamp_at};
 
 fn deleting(finalizer: &str) -> Value {
-    json!({"metadata": {"deletionTimestamp": at(0), "finalizers": [finalizer]}})
+    json!({"metadata": {"deletionTimestamp": timestamp_at(0), "finalizers": [finalizer]}})
 }
 
 #[test]
@@ -18,34 +18,33 @@ fn a_claim_stays_for_pods_that_may_have_mounted_it() {
         (&ephemeral, "n1", true, 0, false),
         (&ephemeral, "n1", false, 30, false),
     ] {
-        let mut scene = Scene::new(Protection::of_claims());
+        let mut fixture = ControllerFixture::new(StorageProtectionController::for_claims());
         let pod = json!({"metadata": {"deletionGracePeriodSeconds": grace}, "spec": {"nodeName": node, "volumes": [volume]}});
-        scene.put(res::PODS, "p", pod.clone());
-        let owners =
-            json!({"metadata": {"ownerReferences": is_owner.then(|| scene.owned_by(res::PODS, "p"))}});
-        scene.put(res::CLAIMS, "p-v", merged(deleting("kubernetes.io/pvc-protection"), owners));
-        scene.settle();
-        assert_eq!(scene.read(res::CLAIMS, "p-v").is_object(), stays, "{pod}");
+        fixture.put(res::PODS, "p", pod.clone());
+        let owners = json!({"metadata": {"ownerReferences": is_owner.then(|| fixture.owner_references(res::PODS, "p"))}});
+        fixture.put(res::CLAIMS, "p-v", merged(deleting("kubernetes.io/pvc-protection"), owners));
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.read(res::CLAIMS, "p-v").is_object(), stays, "{pod}");
     }
 }
 
 #[test]
 fn a_volume_that_was_bound_meanwhile_stays() {
-    let mut scene = Scene::new(Protection::of_volumes());
-    scene.put(res::VOLUMES, "v", deleting("kubernetes.io/pv-protection"));
-    scene.edit_unseen(res::VOLUMES, "v", json!({"status": {"phase": "Bound"}}));
-    assert_eq!(scene.round(res::VOLUMES, "v"), "update persistentvolumes v, failed 409");
-    assert_eq!(scene.round(res::VOLUMES, "v"), "");
+    let mut fixture = ControllerFixture::new(StorageProtectionController::for_volumes());
+    fixture.put(res::VOLUMES, "v", deleting("kubernetes.io/pv-protection"));
+    fixture.edit_without_sync(res::VOLUMES, "v", json!({"status": {"phase": "Bound"}}));
+    assert_eq!(fixture.reconcile(res::VOLUMES, "v"), "update persistentvolumes v, failed 409");
+    assert_eq!(fixture.reconcile(res::VOLUMES, "v"), "");
 }
 
 #[test]
-fn an_attributes_class_stays_until_no_claim_is_on_its_way_from_it() {
-    let mut scene = Scene::new(Protection::of_attributes_classes());
-    scene.put(res::ATTRIBUTES_CLASSES, "old", deleting("kubernetes.io/vac-protection"));
-    scene.refuse("update", res::ATTRIBUTES_CLASSES);
+fn keeps_attributes_class_while_a_claim_still_uses_it() {
+    let mut fixture = ControllerFixture::new(StorageProtectionController::for_attributes_classes());
+    fixture.put(res::ATTRIBUTES_CLASSES, "old", deleting("kubernetes.io/vac-protection"));
+    fixture.reject_next("update", res::ATTRIBUTES_CLASSES);
     for current in ["old", "new"] {
-        scene.put(res::CLAIMS, "c", json!({"status": {"currentVolumeAttributesClassName": current}}));
-        scene.settle();
-        assert_eq!(scene.read(res::ATTRIBUTES_CLASSES, "old").is_object(), current == "old");
+        fixture.put(res::CLAIMS, "c", json!({"status": {"currentVolumeAttributesClassName": current}}));
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.read(res::ATTRIBUTES_CLASSES, "old").is_object(), current == "old");
     }
 }

@@ -1,104 +1,118 @@
-//! CronJobs: a Job at each time of a schedule.
+//! The CronJob controller, which creates a Job for each scheduled time.
 //!
-//! A Job is named after its time, so no time is run twice whatever is repeated. Of times that were missed, the last
-//! one is run. Sources: the CronJob concept page, KEP-3140 (time zones).
+//! A Job's name is derived from its scheduled time, so a retry never runs the same time twice. If several
+//! times were missed, only the latest is run.
+//!
+//! Upstream: `pkg/controller/cronjob`; the CronJob concept page; KEP-3140 (time zones).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Document, Object, Schedule};
-use api_reconcile::{Action, EventText, Plan, Regarding};
+use api_machinery::{CronSchedule, Document, Object};
+use api_reconcile::{EventText, InvolvedObject, ReconcileAction, ReconcilePlan};
 use base_clock::{Timestamp, rfc3339};
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
+use crate::pending_work::TimerKind;
 
-use super::job::finished;
+use super::job::terminal_condition;
 use super::owners;
 
-/// More missed times than this are worth a warning, as upstream.
-const MANY_MISSED: usize = 100;
+/// More missed start times than this cause a warning Event, as upstream.
+const MISSED_WARNING_THRESHOLD: usize = 100;
 
 #[derive(Default)]
-pub struct CronJobs;
+pub struct CronJobController;
 
-impl Controller for CronJobs {
+impl Controller for CronJobController {
     fn name(&self) -> &'static str {
         "cronjob-controller"
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::CRON_JOBS, res::JOBS]
     }
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        owners::wake(world, change, res::CRON_JOBS, wake);
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        owners::enqueue_owners(cache, change, res::CRON_JOBS, enqueue);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some((object, cron)) = convert::open(world, key).filter(|(cron, _)| !world.is_deleting(cron))
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let Some((object, cron)) =
+            convert::get_with_document(cache, key).filter(|(cron, _)| !cache.is_deleting(cron))
         else {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         };
-        let jobs = world.controlled_by(res::JOBS, &key.namespace, &object.header.uid).into_iter();
-        // One that is being deleted in the foreground still has pods; one that we deleted ourselves is as good as gone.
-        let jobs = jobs.filter(|job| job.header.deleting_since.is_some() || !world.is_deleting(job));
-        let jobs = jobs.map(|job| (job, finished(job).map(|(how, _)| how))).collect();
-        let about = convert::regarding(&world.catalog().get(key.of).gvk, object);
-        let round = Round { world, object, cron, about, jobs };
-        // The books first: a Job that cannot be made must not hold them up.
-        let mut plan = round.keep_books();
-        if plan.is_nothing() && round.cron.get("spec.suspend") != Some(&Value::Bool(true)) {
-            let warning = round.start(now.wall, &mut plan).err();
-            plan.actions.extend(warning.map(|text| round.event(text)));
+        let jobs = cache.controlled_by(res::JOBS, &key.namespace, &object.header.uid).into_iter();
+        // A Job in foreground deletion still has pods and counts. One that this controller has just deleted
+        // does not.
+        let jobs = jobs.filter(|job| job.header.deleting_since.is_some() || !cache.is_deleting(job));
+        let jobs = jobs.map(|job| (job, terminal_condition(job).map(|(condition, _)| condition))).collect();
+        let regarding = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
+        let sync = CronJobSync { cache, object, cron, regarding, jobs };
+        // Update the status first, so that a Job that cannot be created does not block it.
+        let mut plan = sync.update_status();
+        if plan.has_no_actions() && sync.cron.get("spec.suspend") != Some(&Value::Bool(true)) {
+            let warning = sync.start(now.wall, &mut plan).err();
+            plan.actions.extend(warning.map(|text| sync.event(text)));
         }
-        round.tidy(&mut plan);
+        sync.prune_history(&mut plan);
         plan
     }
 }
 
-struct Round<'a> {
-    world: &'a World,
+struct CronJobSync<'a> {
+    cache: &'a InformerCache,
     object: &'a Object,
     cron: Document,
-    about: Regarding,
-    /// With the condition they have ended with.
+    regarding: InvolvedObject,
+    /// The CronJob's Jobs, each with the type of its terminal condition if it has finished.
     jobs: Vec<(&'a Arc<Object>, Option<&'static str>)>,
 }
 
-impl Round<'_> {
-    /// `status.active` and `status.lastSuccessfulTime`.
-    fn keep_books(&self) -> Plan {
+impl CronJobSync<'_> {
+    /// Updates `status.active` and `status.lastSuccessfulTime`.
+    fn update_status(&self) -> ReconcilePlan {
         let mut status = self.cron.status().cloned().unwrap_or(json!({}));
         let listed = self.cron.get_array("status.active");
-        let active = self.ended(None).map(|job| {
+        let active = self.jobs_with_condition(None).map(|job| {
             let uid = job.header.uid.to_string();
-            listed.iter().find(|known| known["uid"] == uid).cloned().unwrap_or_else(|| {
+            listed.iter().find(|existing| existing["uid"] == uid).cloned().unwrap_or_else(|| {
                 json!({"apiVersion": "batch/v1", "kind": "Job", "name": job.header.name, "uid": uid,
                     "namespace": job.header.namespace, "resourceVersion": job.header.revision.to_string()})
             })
         });
         convert::set_unless_empty(&mut status, "active", active.collect::<Value>());
         let times = self
-            .ended(Some("Complete"))
+            .jobs_with_condition(Some("Complete"))
             .map(|job| convert::time(job.field("status.completionTime").as_ref()));
         if let Some(last) = times.max().flatten().max(convert::time(status.get("lastSuccessfulTime"))) {
             status["lastSuccessfulTime"] = json!(rfc3339(last));
         }
-        let mut plan =
-            Plan::of(Vec::from_iter(convert::write_status(self.world, res::CRON_JOBS, &self.cron, status)));
-        for name in listed.iter().filter_map(|known| known["name"].as_str()) {
+        let mut plan = ReconcilePlan::from_actions(Vec::from_iter(convert::write_status(
+            self.cache,
+            res::CRON_JOBS,
+            &self.cron,
+            status,
+        )));
+        for name in listed.iter().filter_map(|existing| existing["name"].as_str()) {
             plan.push(self.event(match self.jobs.iter().find(|(job, _)| *job.header.name == *name) {
                 Some((_, None)) => continue,
-                Some((_, Some(how))) => EventText::normal(
+                Some((_, Some(condition))) => EventText::normal(
                     "SawCompletedJob",
-                    format!("Saw completed job: {name}, condition: {how}"),
+                    format!("Saw completed job: {name}, condition: {condition}"),
                 ),
                 None => EventText::normal("MissingJob", format!("Active job went missing: {name}")),
             }));
@@ -106,11 +120,11 @@ impl Round<'_> {
         plan
     }
 
-    /// Starts the Job that is due, if one is. `Err` says why not.
-    fn start(&self, now: Timestamp, plan: &mut Plan) -> Result<(), EventText> {
+    /// Starts the Job that is due, if any. The error is an Event that explains why it was not started.
+    fn start(&self, now: Timestamp, plan: &mut ReconcilePlan) -> Result<(), EventText> {
         let text = self.cron.get_str("spec.schedule").unwrap_or_default();
-        let schedule = Schedule::parse(text).map_err(|why| {
-            EventText::warning("UnparseableSchedule", format!("unparseable schedule: {text:?} : {why}"))
+        let schedule = CronSchedule::parse(text).map_err(|message| {
+            EventText::warning("UnparseableSchedule", format!("unparseable schedule: {text:?} : {message}"))
         })?;
         let zone = self.cron.get_str("spec.timeZone").map_or(Ok(TimeZone::UTC), |name| {
             let text = format!("invalid timeZone: {name:?}: unknown time zone {name}");
@@ -122,12 +136,12 @@ impl Round<'_> {
         let next = schedule.next(due.unwrap_or(since), &zone).ok_or_else(|| {
             EventText::warning("InvalidSchedule", format!("invalid schedule: {text} : there is no such day"))
         })?;
-        plan.again(next.duration_since(now).unsigned_abs().max(Duration::from_millis(1)));
+        plan.requeue_within(next.duration_since(now).unsigned_abs().max(Duration::from_millis(1)));
         let Some(due) = due else { return Ok(()) };
 
         let name = format!("{}-{}", self.cron.name(), due.as_second() / 60);
         let mut status = self.cron.status().cloned().unwrap_or(json!({}));
-        if self.world.get(res::JOBS, self.cron.namespace(), &name).is_none() {
+        if self.cache.get(res::JOBS, self.cron.namespace(), &name).is_none() {
             let deadline = self.cron.get_i64("spec.startingDeadlineSeconds");
             if deadline.is_some_and(|seconds| convert::seconds_between(due, now) > seconds) {
                 let text = format!(
@@ -137,65 +151,71 @@ impl Round<'_> {
                 return Err(EventText::warning("MissSchedule", text));
             }
             let times = std::iter::successors(Some(since), |at| schedule.next(*at, &zone));
-            if deadline.is_none() && times.take_while(|at| *at < due).nth(MANY_MISSED).is_some() {
+            if deadline.is_none() && times.take_while(|at| *at < due).nth(MISSED_WARNING_THRESHOLD).is_some()
+            {
                 let text = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
                 plan.push(self.event(EventText::warning("TooManyMissedTimes", text)));
             }
             match self.cron.get_str("spec.concurrencyPolicy") {
-                Some("Forbid") if self.ended(None).next().is_some() => {
+                Some("Forbid") if self.jobs_with_condition(None).next().is_some() => {
                     let text = "Not starting job because prior execution is running and concurrency policy is Forbid";
                     return Err(EventText::normal("JobAlreadyActive", text));
                 }
                 Some("Replace") => {
-                    plan.each(self.ended(None).map(|job| self.delete(job)));
+                    plan.push_concurrent(self.jobs_with_condition(None).map(|job| self.delete(job)));
                     convert::set_unless_empty(&mut status, "active", Value::Null);
                 }
                 _ => {}
             }
-            plan.push(convert::create(self.world, res::JOBS, self.make_job(&name, due, &zone)).reported(
-                &self.about,
+            plan.push(convert::create(self.cache, res::JOBS, self.make_job(&name, due, &zone)).with_events(
+                &self.regarding,
                 Some(EventText::normal("SuccessfulCreate", format!("Created job {name}"))),
                 EventText::warning("FailedCreate", "Error creating job: "),
             ));
         }
         status["lastScheduleTime"] = json!(rfc3339(due));
-        plan.actions.extend(convert::write_status(self.world, res::CRON_JOBS, &self.cron, status));
+        plan.actions.extend(convert::write_status(self.cache, res::CRON_JOBS, &self.cron, status));
         Ok(())
     }
 
-    /// Finished Jobs beyond the history limits go, the oldest first.
-    fn tidy(&self, plan: &mut Plan) {
+    /// Deletes the oldest finished Jobs beyond the history limits.
+    fn prune_history(&self, plan: &mut ReconcilePlan) {
         let recorded = convert::time(self.cron.get("status.lastScheduleTime")).map(|at| at.as_second() / 60);
-        // Until its time is in the status, a Job is the only proof that it has run.
+        // Until a Job's time is recorded in the status, the Job itself is the only record that this time has
+        // run.
         let is_recorded = |job: &&Object| {
             let minute =
                 job.header.name.strip_prefix(self.cron.name()).and_then(|rest| rest.strip_prefix('-'));
             let minute = minute.and_then(|text| text.parse::<i64>().ok());
             minute.filter(|minute| *minute <= job.header.created.as_second() / 60) <= recorded
         };
-        for (how, field, usual) in
+        for (condition, field, default_limit) in
             [("Complete", "spec.successfulJobsHistoryLimit", 3), ("Failed", "spec.failedJobsHistoryLimit", 1)]
         {
-            let limit = usize::try_from(self.cron.get_i64(field).unwrap_or(usual)).unwrap_or(0);
-            let mut jobs: Vec<&Object> =
-                self.ended(Some(how)).filter(|job| !self.world.is_deleting(job)).collect();
+            let limit = usize::try_from(self.cron.get_i64(field).unwrap_or(default_limit)).unwrap_or(0);
+            let mut jobs: Vec<&Object> = self
+                .jobs_with_condition(Some(condition))
+                .filter(|job| !self.cache.is_deleting(job))
+                .collect();
             jobs.sort_by_key(|job| job.header.created);
-            plan.each(jobs.into_iter().rev().skip(limit).filter(is_recorded).map(|job| self.delete(job)));
+            plan.push_concurrent(
+                jobs.into_iter().rev().skip(limit).filter(is_recorded).map(|job| self.delete(job)),
+            );
         }
     }
 
-    fn ended(&self, how: Option<&'static str>) -> impl Iterator<Item = &Object> {
-        self.jobs.iter().filter(move |(_, ended)| *ended == how).map(|(job, _)| &***job)
+    fn jobs_with_condition(&self, condition: Option<&'static str>) -> impl Iterator<Item = &Object> {
+        self.jobs.iter().filter(move |(_, ended)| *ended == condition).map(|(job, _)| &***job)
     }
-    fn event(&self, text: EventText) -> Action {
-        Action::Event(self.about.clone(), text)
+    fn event(&self, text: EventText) -> ReconcileAction {
+        ReconcileAction::Event(self.regarding.clone(), text)
     }
-    fn delete(&self, job: &Object) -> Action {
-        let mut deletion = convert::deletion(self.world, res::JOBS, job);
+    fn delete(&self, job: &Object) -> ReconcileAction {
+        let mut deletion = convert::deletion(self.cache, res::JOBS, job);
         deletion.propagation = Some("Background");
         let done = EventText::normal("SuccessfulDelete", format!("Deleted job {}", job.header.name));
-        Action::Delete(deletion).reported(
-            &self.about,
+        ReconcileAction::Delete(deletion).with_events(
+            &self.regarding,
             Some(done),
             EventText::warning("FailedDelete", "Deleted job: "),
         )
@@ -213,7 +233,7 @@ impl Round<'_> {
             .insert("batch.kubernetes.io/cronjob-scheduled-timestamp".to_owned(), json!(local));
         job.set("metadata.name", name);
         job.set("metadata.namespace", self.cron.namespace());
-        let gvk = &self.world.catalog().get(res::CRON_JOBS).gvk;
+        let gvk = &self.cache.catalog().get(res::CRON_JOBS).gvk;
         job.set("metadata.ownerReferences", vec![convert::controller_reference(gvk, self.object)]);
         job
     }

@@ -1,25 +1,26 @@
 use super::*;
 use crate::catalog::res::{CRON_JOBS, JOBS};
-use crate::scene::{Scene, at, merged};
+use crate::test_fixture::{ControllerFixture, merged, timestamp_at};
 
-fn scene(spec: Value) -> Scene<CronJobs> {
-    let mut scene = Scene::new(CronJobs);
-    scene.put(CRON_JOBS, "c", json!({"spec": merged(json!({"schedule": "* * * * *"}), spec)}));
-    scene
+fn setup(spec: Value) -> ControllerFixture<CronJobController> {
+    let mut fixture = ControllerFixture::new(CronJobController);
+    fixture.put(CRON_JOBS, "c", json!({"spec": merged(json!({"schedule": "* * * * *"}), spec)}));
+    fixture
 }
 
-/// The minutes since the start for which there are Jobs.
-fn after(scene: &mut Scene<CronJobs>, seconds: u64) -> Vec<i64> {
-    scene.advance(seconds);
-    scene.round(CRON_JOBS, "c");
-    scene.settle();
-    scene.names(JOBS).iter().map(|name| name[2..].parse::<i64>().unwrap() - 30_000_000).collect()
+/// Advances the clock and reconciles. Returns the scheduled times of the existing Jobs, in minutes since the
+/// start.
+fn jobs_after(fixture: &mut ControllerFixture<CronJobController>, seconds: u64) -> Vec<i64> {
+    fixture.advance(seconds);
+    fixture.reconcile(CRON_JOBS, "c");
+    fixture.reconcile_until_idle();
+    fixture.names(JOBS).iter().map(|name| name[2..].parse::<i64>().unwrap() - 30_000_000).collect()
 }
 
 #[test]
 fn jobs_start_when_they_are_due_and_allowed() {
     let berlin = || json!({"schedule": "5 9 * * *", "timeZone": "Europe/Berlin"});
-    for (spec, waits, wanted, event) in [
+    for (spec, waits, expected, event) in [
         (json!({}), [59, 0], &[][..], None),
         (json!({}), [60, 60], &[1, 2], Some("SuccessfulCreate: Created job c-30000001")),
         (json!({}), [0, 200 * 60], &[200], Some("TooManyMissedTimes")),
@@ -53,37 +54,38 @@ fn jobs_start_when_they_are_due_and_allowed() {
             Some("UnknownTimeZone: invalid timeZone: \"Mars/Gale\""),
         ),
     ] {
-        let mut scene = scene(spec.clone());
-        assert_eq!(waits.map(|seconds| after(&mut scene, seconds))[1], wanted, "{spec}");
-        event.into_iter().for_each(|event| scene.assert_said(event));
+        let mut fixture = setup(spec.clone());
+        assert_eq!(waits.map(|seconds| jobs_after(&mut fixture, seconds))[1], expected, "{spec}");
+        event.into_iter().for_each(|event| fixture.assert_event(event));
     }
 }
 
 #[test]
-fn a_time_is_run_once_despite_refusal_conflict_and_a_stale_cache() {
-    let mut scene = scene(json!({"successfulJobsHistoryLimit": 0}));
-    scene.advance(60);
-    scene.refuse("create", JOBS);
-    assert!(scene.round(CRON_JOBS, "c").ends_with("again in 60s, failed 403"));
-    scene.assert_said("FailedCreate: Error creating job: refused");
-    scene.edit_unseen(CRON_JOBS, "c", json!({}));
-    assert!(scene.round_unseen(CRON_JOBS, "c").ends_with("failed 409"));
-    assert_eq!(scene.round(CRON_JOBS, "c"), "update cronjobs/status c, failed 409");
-    scene.round(CRON_JOBS, "c");
-    let done = json!({"completionTime": at(60), "conditions": [{"type": "Complete", "status": "True"}]});
-    scene.edit(JOBS, "c-30000001", json!({"status": done}));
-    assert!(after(&mut scene, 1).is_empty());
+fn runs_each_time_once_despite_rejection_conflict_and_stale_cache() {
+    let mut fixture = setup(json!({"successfulJobsHistoryLimit": 0}));
+    fixture.advance(60);
+    fixture.reject_next("create", JOBS);
+    assert!(fixture.reconcile(CRON_JOBS, "c").ends_with("again in 60s, failed 403"));
+    fixture.assert_event("FailedCreate: Error creating job: refused");
+    fixture.edit_without_sync(CRON_JOBS, "c", json!({}));
+    assert!(fixture.reconcile_without_sync(CRON_JOBS, "c").ends_with("failed 409"));
+    assert_eq!(fixture.reconcile(CRON_JOBS, "c"), "update cronjobs/status c, failed 409");
+    fixture.reconcile(CRON_JOBS, "c");
+    let done =
+        json!({"completionTime": timestamp_at(60), "conditions": [{"type": "Complete", "status": "True"}]});
+    fixture.edit(JOBS, "c-30000001", json!({"status": done}));
+    assert!(jobs_after(&mut fixture, 1).is_empty());
     assert_eq!(
-        scene.read(CRON_JOBS, "c")["status"],
-        json!({"lastScheduleTime": at(60), "lastSuccessfulTime": at(60)})
+        fixture.read(CRON_JOBS, "c")["status"],
+        json!({"lastScheduleTime": timestamp_at(60), "lastSuccessfulTime": timestamp_at(60)})
     );
-    scene.assert_said("SawCompletedJob: Saw completed job: c-30000001, condition: Complete");
+    fixture.assert_event("SawCompletedJob: Saw completed job: c-30000001, condition: Complete");
 }
 
 #[test]
 fn a_clock_that_went_back_runs_nothing_again() {
-    let mut scene = scene(json!({}));
-    scene.edit(CRON_JOBS, "c", json!({"status": {"lastScheduleTime": at(120)}}));
-    assert!(after(&mut scene, 179).is_empty());
-    assert_eq!(after(&mut scene, 1), [3]);
+    let mut fixture = setup(json!({}));
+    fixture.edit(CRON_JOBS, "c", json!({"status": {"lastScheduleTime": timestamp_at(120)}}));
+    assert!(jobs_after(&mut fixture, 179).is_empty());
+    assert_eq!(jobs_after(&mut fixture, 1), [3]);
 }

@@ -1,9 +1,11 @@
-//! Deployments.
+//! The Deployment controller.
 //!
-//! [`Deployments::plan`] is one round: find the ReplicaSet that has the template, make it if there is none,
-//! move replicas towards it, say how far it is. A round does one kind of write and is followed by another,
-//! since its own writes wake it. The arithmetic is in `rollout`, what is read of a ReplicaSet in `sets`, what
-//! is reported in `status`.
+//! [`DeploymentController::plan`] is one reconcile: find the ReplicaSet with the current template, create it
+//! if it is missing, move replicas to it, and report progress. Each reconcile makes one kind of write, which
+//! triggers the next reconcile. `rollout` computes the replica counts, `sets` reads ReplicaSets, and `status`
+//! computes the status.
+//!
+//! Upstream: `pkg/controller/deployment`.
 
 mod rollback;
 mod rollout;
@@ -15,29 +17,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object, Status};
-use api_reconcile::{Action, EventText, Plan, Regarding};
+use api_reconcile::{EventText, InvolvedObject, ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::runner::is_refusal;
-use crate::world::World;
+use crate::runner::is_reportable;
 
-use super::pods::{MOMENT, is_brand_new};
+use super::pods::{RECREATE_DELAY, is_just_created};
 use super::{hash, owners};
-use rollout::{Limits, Size};
-use sets::{HASH_LABEL, REVISION, Set};
+use rollout::{ReplicaSetSize, RolloutLimits};
+use sets::{HASH_LABEL, REVISION, ReplicaSetView};
 
 #[derive(Default)]
-pub struct Deployments {
-    /// Why the ReplicaSet could not be made, for the condition Progressing.
-    failures: HashMap<Key, String>,
+pub struct DeploymentController {
+    /// The error from creating the new ReplicaSet, for the Progressing condition.
+    failures: HashMap<ObjectKey, String>,
 }
 
 const RESOURCES: &[ResourceId] = &[res::DEPLOYMENTS, res::REPLICA_SETS, res::PODS];
 
-impl Controller for Deployments {
+impl Controller for DeploymentController {
     fn name(&self) -> &'static str {
         "deployment-controller"
     }
@@ -45,69 +47,82 @@ impl Controller for Deployments {
         RESOURCES
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        match change.of {
-            res::DEPLOYMENTS | res::REPLICA_SETS => owners::wake(world, change, res::DEPLOYMENTS, wake),
-            // Only a Recreate rollout waits for pods to be gone.
-            res::PODS if change.kind == ChangeKind::Gone || world.state(change.object).is_over() => {
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        match change.resource {
+            res::DEPLOYMENTS | res::REPLICA_SETS => {
+                owners::enqueue_owners(cache, change, res::DEPLOYMENTS, enqueue)
+            }
+            // Pod changes matter only to a Recreate rollout, which waits for old pods to terminate.
+            res::PODS
+                if change.kind == ChangeKind::Deleted || cache.pod_state(change.object).is_terminated() =>
+            {
                 let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-                let set = change.object.controller().and_then(|owner| world.owner(namespace, owner));
+                let set = change.object.controller().and_then(|owner| cache.owner(namespace, owner));
                 if let Some(owner) = set.and_then(|set| set.controller())
                     && owner.kind == "Deployment"
                 {
-                    wake(Key::new(res::DEPLOYMENTS, namespace, &owner.name));
+                    enqueue(ObjectKey::new(res::DEPLOYMENTS, namespace, &owner.name));
                 }
             }
             _ => {}
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some((object, document)) = convert::open(world, key) else {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let Some((object, document)) = convert::get_with_document(cache, key) else {
             self.failures.remove(key);
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         };
-        let mut sets: Vec<Set> =
-            match owners::claim(world, (key.of, object), res::REPLICA_SETS, |_| true, now) {
-                Ok(claimed) => claimed.into_iter().filter_map(|set| Set::read(world, set)).collect(),
+        let mut sets: Vec<ReplicaSetView> =
+            match owners::claim(cache, (key.resource, object), res::REPLICA_SETS, |_| true, now) {
+                Ok(claimed) => {
+                    claimed.into_iter().filter_map(|set| ReplicaSetView::read(cache, set)).collect()
+                }
                 Err(first) => return first,
             };
         sets.sort_by_key(|set| set.created);
         let template = document.get("spec.template").unwrap_or(&Value::Null);
         let new = sets.iter().position(|set| set.has_template(template));
         let failure = self.failures.get(key).cloned();
-        let mut round = Round { world, object, document, sets, new, now, plan: Plan::nothing(), failure };
-        round.run();
-        if round.new_set().is_some() {
+        let mut sync =
+            DeploymentSync { cache, object, document, sets, new, now, plan: ReconcilePlan::empty(), failure };
+        sync.run();
+        if sync.new_set().is_some() {
             self.failures.remove(key);
         }
-        round.plan
+        sync.plan
     }
 
-    fn failed(&mut self, key: &Key, status: &Status) {
-        if is_refusal(status) {
+    fn on_error(&mut self, key: &ObjectKey, status: &Status) {
+        if is_reportable(status) {
             self.failures.entry(key.clone()).or_insert_with(|| status.message.clone());
         }
     }
 }
 
-struct Round<'a> {
-    world: &'a World,
+struct DeploymentSync<'a> {
+    cache: &'a InformerCache,
     object: &'a Arc<Object>,
     document: Document,
-    /// Oldest first.
-    sets: Vec<Set>,
-    /// Which of them has the template.
+    /// The Deployment's ReplicaSets, oldest first.
+    sets: Vec<ReplicaSetView>,
+    /// The index in `sets` of the ReplicaSet with the current template.
     new: Option<usize>,
-    now: Now,
-    plan: Plan,
+    now: ClockReading,
+    plan: ReconcilePlan,
     failure: Option<String>,
 }
 
-impl Round<'_> {
+impl DeploymentSync<'_> {
     fn run(&mut self) {
-        if self.world.is_deleting(self.object) {
-            self.report(false);
+        if self.cache.is_deleting(self.object) {
+            self.sync_status(false);
             return;
         }
         if self.mark_paused() {
@@ -116,42 +131,43 @@ impl Round<'_> {
         if !self.is_paused() && self.roll_back() {
             return;
         }
-        if self.keep_revision() {
+        if self.sync_revision() {
             return;
         }
         if self.is_paused() || self.is_scaling() {
             self.scale();
-            if self.is_paused() && self.plan.is_nothing() {
+            if self.is_paused() && self.plan.has_no_actions() {
                 self.clean_up();
             }
-            self.report(false);
+            self.sync_status(false);
             return;
         }
-        // The limits are about pods, and a set's counts say nothing of those until it has seen its last change.
-        if !self.sets.iter().all(Set::is_observed) {
+        // The limits apply to pods, and a ReplicaSet's counts are not reliable until it has observed its
+        // latest spec.
+        if !self.sets.iter().all(ReplicaSetView::is_observed) {
             if self.new.is_some() {
-                self.report(true);
+                self.sync_status(true);
             }
             return;
         }
         if self.document.get_str("spec.strategy.type") == Some("Recreate") {
             self.recreate();
         } else {
-            self.roll();
+            self.rolling_update();
         }
     }
 
-    fn roll(&mut self) {
-        if self.make_new_set() {
+    fn rolling_update(&mut self) {
+        if self.ensure_new_set() {
             return;
         }
         let (new, old) = self.sizes();
         let Some(new) = new else { return };
         let limits = self.limits();
         let mut moved = Vec::new();
-        let wanted = rollout::new_size(&limits, &new, &old);
-        if wanted != new.replicas {
-            moved.push((new.name.clone(), wanted));
+        let desired = rollout::new_size(&limits, &new, &old);
+        if desired != new.replicas {
+            moved.push((new.name.clone(), desired));
         } else {
             moved = rollout::shrink_old(&limits, &new, &old);
         }
@@ -164,21 +180,21 @@ impl Round<'_> {
             self.old_sets().filter(|set| set.replicas > 0).map(|set| (set.name.clone(), 0)).collect();
         if !old.is_empty() {
             self.resize(old);
-            self.report(true);
+            self.sync_status(true);
             return;
         }
-        if self.old_pods_run() {
-            self.report(true);
+        if self.has_running_old_pods() {
+            self.sync_status(true);
             return;
         }
-        if self.make_new_set() {
+        if self.ensure_new_set() {
             return;
         }
-        let wanted = self.replicas();
+        let desired = self.replicas();
         if let Some(new) = self.new_set()
-            && new.replicas != wanted
+            && new.replicas != desired
         {
-            let moved = vec![(new.name.clone(), wanted)];
+            let moved = vec![(new.name.clone(), desired)];
             self.resize(moved);
         }
         self.finish();
@@ -188,7 +204,7 @@ impl Round<'_> {
         if status::is_complete(&self.document, &self.counts()) {
             self.clean_up();
         }
-        self.report(true);
+        self.sync_status(true);
     }
 
     // ---- reading ----
@@ -202,44 +218,45 @@ impl Round<'_> {
     fn template(&self) -> Value {
         self.document.get("spec.template").cloned().unwrap_or(json!({}))
     }
-    fn new_set(&self) -> Option<&Set> {
+    fn new_set(&self) -> Option<&ReplicaSetView> {
         self.sets.get(self.new?)
     }
-    fn old_sets(&self) -> impl Iterator<Item = &Set> {
+    fn old_sets(&self) -> impl Iterator<Item = &ReplicaSetView> {
         let new = self.new_set().map(|set| set.name.clone());
         self.sets.iter().filter(move |set| Some(&set.name) != new.as_ref())
     }
-    fn sizes(&self) -> (Option<Size>, Vec<Size>) {
-        (self.new_set().map(Set::size), self.old_sets().map(Set::size).collect())
+    fn sizes(&self) -> (Option<ReplicaSetSize>, Vec<ReplicaSetSize>) {
+        (self.new_set().map(ReplicaSetView::size), self.old_sets().map(ReplicaSetView::size).collect())
     }
-    fn limits(&self) -> Limits {
-        Limits::of(&self.document)
+    fn limits(&self) -> RolloutLimits {
+        RolloutLimits::from_deployment(&self.document)
     }
-    fn counts(&self) -> status::Counts {
-        status::Counts::of(&self.sets, self.new_set())
+    fn counts(&self) -> status::ReplicaCounts {
+        status::ReplicaCounts::from_sets(&self.sets, self.new_set())
     }
-    /// Somebody changed `replicas` since the sets were sized.
+    /// Returns true if `replicas` has changed since the ReplicaSets were last scaled.
     fn is_scaling(&self) -> bool {
-        let wanted = self.replicas();
+        let replicas = self.replicas();
         let mut active = self.sets.iter().filter(|set| set.replicas > 0);
-        active.any(|set| set.desired().is_some_and(|desired| desired != wanted))
+        active.any(|set| set.desired().is_some_and(|desired| desired != replicas))
     }
-    fn old_pods_run(&self) -> bool {
+    fn has_running_old_pods(&self) -> bool {
         self.old_sets().any(|set| {
-            let pods = self.world.controlled_by(res::PODS, self.document.namespace(), &set.uid);
-            pods.into_iter().any(|pod| !self.world.state(pod).is_over())
+            let pods = self.cache.controlled_by(res::PODS, self.document.namespace(), &set.uid);
+            pods.into_iter().any(|pod| !self.cache.pod_state(pod).is_terminated())
         })
     }
 
     // ---- writing ----
 
-    /// Paused and resumed deployments say so, so that no deadline runs while nothing may move.
+    /// Records a pause or resume in the Progressing condition, so that the deadline does not run while
+    /// paused. Returns true if it planned a write.
     fn mark_paused(&mut self) -> bool {
         if !status::has_deadline(&self.document) {
             return false;
         }
-        let known = convert::condition(self.document.get_array("status.conditions"), "Progressing");
-        let reason = known.and_then(|known| known["reason"].as_str()).unwrap_or_default();
+        let existing = convert::condition(self.document.get_array("status.conditions"), "Progressing");
+        let reason = existing.and_then(|existing| existing["reason"].as_str()).unwrap_or_default();
         if reason == "ProgressDeadlineExceeded" {
             return false;
         }
@@ -249,15 +266,15 @@ impl Round<'_> {
             (false, "DeploymentPaused") => ("DeploymentResumed", "Deployment is resumed"),
             (false, _) => return false,
         };
-        self.progress("Unknown", reason, message);
+        self.set_progressing("Unknown", reason, message);
         self.write_status();
         true
     }
 
-    /// Revision annotations of the current ReplicaSet and, after it, the deployment. True when a write is
-    /// needed first.
-    fn keep_revision(&mut self) -> bool {
-        let last = self.old_sets().map(Set::revision).max().unwrap_or(0);
+    /// Updates the revision annotation of the new ReplicaSet, and then that of the Deployment. Returns true
+    /// if it planned a write that must complete first.
+    fn sync_revision(&mut self) -> bool {
+        let last = self.old_sets().map(ReplicaSetView::revision).max().unwrap_or(0);
         let min_ready = self.document.get_i64("spec.minReadySeconds").unwrap_or(0);
         let Some(new) = self.new_set() else { return false };
         let mut written = new.document.clone();
@@ -272,18 +289,19 @@ impl Round<'_> {
         }
         let revision = new.revision();
         let found = format!("Found new replica set {:?}", new.name);
-        let is_unsaid =
+        let lacks_condition =
             convert::condition(self.document.get_array("status.conditions"), "Progressing").is_none();
-        let changed =
-            self.note_revision(revision) | (is_unsaid && self.progress("True", "FoundNewReplicaSet", &found));
+        let changed = self.set_revision(revision)
+            | (lacks_condition && self.set_progressing("True", "FoundNewReplicaSet", &found));
         if changed {
             self.write_status();
         }
         changed
     }
 
-    /// Written with the status: a change of annotations that comes the other way is a new generation.
-    fn note_revision(&mut self, revision: i64) -> bool {
+    /// Sets the revision annotation, to be written with the status. Changing annotations through the main
+    /// resource would increment the generation.
+    fn set_revision(&mut self, revision: i64) -> bool {
         let revision = revision.to_string();
         let changed = self.document.annotation(REVISION) != Some(&revision);
         if changed {
@@ -292,8 +310,8 @@ impl Round<'_> {
         changed
     }
 
-    /// True when the ReplicaSet is only being made now.
-    fn make_new_set(&mut self) -> bool {
+    /// Creates the new ReplicaSet if it is missing. Returns false if it already exists.
+    fn ensure_new_set(&mut self) -> bool {
         if self.new_set().is_some() {
             return false;
         }
@@ -301,11 +319,12 @@ impl Round<'_> {
         let mut template = self.template();
         let hash = hash::template(&template, collisions);
         let name = format!("{:.room$}-{hash}", self.document.name(), room = 252 - hash.len());
-        // Its name is taken by a ReplicaSet with another template or owner: hash again.
-        if let Some(taken) = self.world.get(res::REPLICA_SETS, self.document.namespace(), &name) {
-            // A webhook may be rewriting each one we make.
-            if is_brand_new(taken, self.now) {
-                self.plan.again(MOMENT);
+        // A ReplicaSet with another template or owner has this name. Increment the collision count to get a
+        // new hash.
+        if let Some(taken) = self.cache.get(res::REPLICA_SETS, self.document.namespace(), &name) {
+            // Wait first, because a webhook may be modifying every ReplicaSet that this controller creates.
+            if is_just_created(taken, self.now) {
+                self.plan.requeue_within(RECREATE_DELAY);
             } else {
                 self.document.set("status.collisionCount", collisions.unwrap_or(0) + 1);
                 self.write_status();
@@ -316,16 +335,16 @@ impl Round<'_> {
             "ReplicaSetCreateError",
             format!("Failed to create new replica set {name:?}: "),
         );
-        if let Some(why) = self.failure.take()
-            && self.progress("False", refused.reason, &format!("{}{why}", refused.message))
+        if let Some(reason) = self.failure.take()
+            && self.set_progressing("False", refused.reason, &format!("{}{reason}", refused.message))
         {
             self.write_status();
             return true;
         }
-        let last = self.sets.iter().map(Set::revision).max().unwrap_or(0);
+        let last = self.sets.iter().map(ReplicaSetView::revision).max().unwrap_or(0);
         let (_, old) = self.sizes();
         let limits = self.limits();
-        let fresh = Size { name: name.clone(), ..Size::default() };
+        let fresh = ReplicaSetSize { name: name.clone(), ..ReplicaSetSize::default() };
         let replicas = if self.document.get_str("spec.strategy.type") == Some("Recreate") {
             self.replicas()
         } else {
@@ -335,7 +354,7 @@ impl Round<'_> {
         let labels = template["metadata"]["labels"].clone();
         let mut selector = self.document.get("spec.selector").cloned().unwrap_or(json!({}));
         set_label(&mut selector, &["matchLabels"], &hash);
-        let gvk = &self.world.catalog().get(res::DEPLOYMENTS).gvk;
+        let gvk = &self.cache.catalog().get(res::DEPLOYMENTS).gvk;
         let value = json!({
             "apiVersion": "apps/v1", "kind": "ReplicaSet",
             "metadata": {
@@ -348,28 +367,30 @@ impl Round<'_> {
             },
         });
         let Some(mut set) = Document::from_value(value) else { return true };
-        if let Some(warning) = owners::refuse_stray(self.world, (res::DEPLOYMENTS, self.object), &set) {
+        if let Some(warning) =
+            owners::selector_mismatch_event(self.cache, (res::DEPLOYMENTS, self.object), &set)
+        {
             self.plan.push(warning);
             return true;
         }
         sets::annotate(&self.document, &mut set, last + 1, false);
-        sets::note_size(&mut set, self.replicas(), limits.most());
-        self.plan.push(convert::create(self.world, res::REPLICA_SETS, set).reported(
-            &self.about(),
+        sets::set_replica_annotations(&mut set, self.replicas(), limits.max_replicas());
+        self.plan.push(convert::create(self.cache, res::REPLICA_SETS, set).with_events(
+            &self.regarding(),
             None,
             refused,
         ));
         if replicas > 0 {
-            self.say_scaled(&name, 0, replicas);
+            self.record_scaled_event(&name, 0, replicas);
         }
         let created = format!("Created new replica set {name:?}");
-        if self.note_revision(last + 1) | self.progress("True", "NewReplicaSetCreated", &created) {
+        if self.set_revision(last + 1) | self.set_progressing("True", "NewReplicaSetCreated", &created) {
             self.write_status();
         }
         true
     }
 
-    /// Paused or rescaled: what is there grows or shrinks in proportion.
+    /// Scales the existing ReplicaSets proportionally. Used while paused and after `replicas` has changed.
     fn scale(&mut self) {
         let (new, old) = self.sizes();
         let rolling = self.document.get_str("spec.strategy.type") != Some("Recreate");
@@ -380,16 +401,18 @@ impl Round<'_> {
         self.resize_all(moved, false);
     }
 
-    /// `notes`: sets that keep their size note the new total all the same.
-    fn resize_all(&mut self, moved: Vec<(String, i64)>, notes: bool) {
-        let (wanted, most) = (self.replicas(), self.limits().most());
+    /// If `always_annotate` is true, ReplicaSets whose size is unchanged also get the new total in their
+    /// annotations.
+    fn resize_all(&mut self, moved: Vec<(String, i64)>, always_annotate: bool) {
+        let (desired, max) = (self.replicas(), self.limits().max_replicas());
         let mut sizes: HashMap<String, i64> = moved.into_iter().collect();
         let mut writes = Vec::new();
         for set in &self.sets {
             let size = sizes.remove(&set.name).unwrap_or(set.replicas);
             let mut written = set.document.clone();
-            let noted = (notes || size != set.replicas) && sets::note_size(&mut written, wanted, most);
-            if size != set.replicas || (noted && (set.replicas > 0 || size > 0)) {
+            let annotated = (always_annotate || size != set.replicas)
+                && sets::set_replica_annotations(&mut written, desired, max);
+            if size != set.replicas || (annotated && (set.replicas > 0 || size > 0)) {
                 written.set("spec.replicas", size);
                 writes.push((written, set.name.clone(), set.replicas, size));
             }
@@ -397,45 +420,46 @@ impl Round<'_> {
         for (written, name, from, to) in writes {
             self.update_set(written);
             if from != to {
-                self.say_scaled(&name, from, to);
+                self.record_scaled_event(&name, from, to);
             }
         }
     }
 
     fn update_set(&mut self, set: Document) {
-        let of = self.world.catalog().get(res::REPLICA_SETS).gvr.clone();
-        self.plan.push(Action::Update { of, subresource: None, object: set });
+        let gvr = self.cache.catalog().get(res::REPLICA_SETS).gvr.clone();
+        self.plan.push(ReconcileAction::Update { gvr, subresource: None, object: set });
     }
 
-    fn say_scaled(&mut self, name: &str, from: i64, to: i64) {
+    fn record_scaled_event(&mut self, name: &str, from: i64, to: i64) {
         let direction = if to > from { "up" } else { "down" };
         let message = format!("Scaled {direction} replica set {name} from {from} to {to}");
-        self.plan.push(Action::Event(self.about(), EventText::normal("ScalingReplicaSet", message)));
+        self.plan
+            .push(ReconcileAction::Event(self.regarding(), EventText::normal("ScalingReplicaSet", message)));
     }
 
-    /// Old ReplicaSets beyond the history limit go.
+    /// Deletes old ReplicaSets beyond the history limit.
     fn clean_up(&mut self) {
         let Some(limit) = self.document.get_i64("spec.revisionHistoryLimit") else { return };
-        let mut old: Vec<&Set> = self.old_sets().filter(|set| !set.is_deleting).collect();
+        let mut old: Vec<&ReplicaSetView> = self.old_sets().filter(|set| !set.is_deleting).collect();
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
         old.sort_by_key(|set| set.revision());
-        let goners: Vec<_> = old[..surplus]
+        let deletions: Vec<_> = old[..surplus]
             .iter()
             .filter(|set| set.replicas == 0 && set.status_replicas == 0 && set.is_observed())
-            .filter_map(|set| self.world.get(res::REPLICA_SETS, self.document.namespace(), &set.name))
-            .map(|set| convert::deletion(self.world, res::REPLICA_SETS, set))
+            .filter_map(|set| self.cache.get(res::REPLICA_SETS, self.document.namespace(), &set.name))
+            .map(|set| convert::deletion(self.cache, res::REPLICA_SETS, set))
             .collect();
-        self.plan.actions.extend(goners.into_iter().map(Action::Delete));
+        self.plan.actions.extend(deletions.into_iter().map(ReconcileAction::Delete));
     }
 
-    /// Status; with `progress`, the deadline too.
-    fn report(&mut self, progress: bool) {
+    /// Updates the status. If `progress` is true, also checks the progress deadline.
+    fn sync_status(&mut self, progress: bool) {
         let counts = self.counts();
         let new = self.new_set().map(|set| set.name.clone());
         let (status, again) =
-            status::report(&self.document, &counts, new.as_deref(), progress, self.now.wall);
+            status::compute_status(&self.document, &counts, new.as_deref(), progress, self.now.wall);
         if let Some(seconds) = again {
-            self.plan.again(Duration::from_secs(seconds));
+            self.plan.requeue_within(Duration::from_secs(seconds));
         }
         if self.document.get("status") != Some(&status) {
             self.document.set("status", status);
@@ -443,8 +467,9 @@ impl Round<'_> {
         }
     }
 
-    /// Sets the condition Progressing, which only a deployment with a deadline has. True when that is news.
-    fn progress(&mut self, state: &str, reason: &str, message: &str) -> bool {
+    /// Sets the Progressing condition if the Deployment has a deadline. Returns true if the condition
+    /// changed.
+    fn set_progressing(&mut self, state: &str, reason: &str, message: &str) -> bool {
         let mut conditions = self.document.get_array("status.conditions").to_vec();
         let changed = status::has_deadline(&self.document)
             && convert::set_condition(
@@ -462,13 +487,17 @@ impl Round<'_> {
         changed
     }
 
-    fn about(&self) -> Regarding {
-        convert::regarding(&self.world.catalog().get(res::DEPLOYMENTS).gvk, self.object)
+    fn regarding(&self) -> InvolvedObject {
+        convert::regarding(&self.cache.catalog().get(res::DEPLOYMENTS).gvk, self.object)
     }
 
     fn write_status(&mut self) {
-        let of = self.world.catalog().get(res::DEPLOYMENTS).gvr.clone();
-        self.plan.push(Action::Update { of, subresource: Some("status"), object: self.document.clone() });
+        let gvr = self.cache.catalog().get(res::DEPLOYMENTS).gvr.clone();
+        self.plan.push(ReconcileAction::Update {
+            gvr,
+            subresource: Some("status"),
+            object: self.document.clone(),
+        });
     }
 }
 

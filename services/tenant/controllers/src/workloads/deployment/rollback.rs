@@ -1,24 +1,28 @@
-//! Rolling back by annotation, which is what `spec.rollbackTo` of the first API versions became.
+//! Rollback by annotation, which replaced `spec.rollbackTo` of the early API versions.
 //!
-//! `kubectl rollout undo` needs none of this: it patches the template itself.
+//! `kubectl rollout undo` does not use this. It patches the template itself.
 
-use api_reconcile::{Action, EventText};
+use api_reconcile::{EventText, ReconcileAction};
 
 use crate::catalog::res;
 
-use super::Round;
-use super::sets::{HASH_LABEL, NOT_COPIED, ROLLBACK_TO, Set};
+use super::DeploymentSync;
+use super::sets::{HASH_LABEL, NOT_COPIED, ROLLBACK_TO, ReplicaSetView};
 
-impl Round<'_> {
-    /// True when it was asked for. Revision 0 is the one before the present one.
+impl DeploymentSync<'_> {
+    /// Returns true if a rollback was requested. Revision 0 means the previous revision.
     pub(super) fn roll_back(&mut self) -> bool {
-        let Some(Ok(asked)) = self.document.annotation(ROLLBACK_TO).map(str::parse::<i64>) else {
+        let Some(Ok(requested)) = self.document.annotation(ROLLBACK_TO).map(str::parse::<i64>) else {
             return false;
         };
-        let revision = if asked == 0 { self.old_sets().map(Set::revision).max() } else { Some(asked) };
+        let revision = if requested == 0 {
+            self.old_sets().map(ReplicaSetView::revision).max()
+        } else {
+            Some(requested)
+        };
         let (mut object, name) = (self.document.clone(), self.document.name());
         let text = match self.sets.iter().position(|set| Some(set.revision()) == revision) {
-            None if asked == 0 => {
+            None if requested == 0 => {
                 EventText::warning("DeploymentRollbackRevisionNotFound", "Unable to find last revision.")
             }
             None => EventText::warning(
@@ -44,9 +48,9 @@ impl Round<'_> {
             }
         };
         object.object_mut("metadata.annotations").remove(ROLLBACK_TO);
-        let of = self.world.catalog().get(res::DEPLOYMENTS).gvr.clone();
-        self.plan.push(Action::Update { of, subresource: None, object });
-        self.plan.push(Action::Event(self.about(), text));
+        let gvr = self.cache.catalog().get(res::DEPLOYMENTS).gvr.clone();
+        self.plan.push(ReconcileAction::Update { gvr, subresource: None, object });
+        self.plan.push(ReconcileAction::Event(self.regarding(), text));
         true
     }
 }

@@ -1,86 +1,93 @@
-//! The arithmetic of a rollout: how many replicas each ReplicaSet should have.
+//! Pure functions that compute the replica count of each ReplicaSet during a rollout.
 //!
-//! Numbers in, numbers out. The rules are upstream's: never more than `replicas + maxSurge` pods, never
-//! fewer than `replicas - maxUnavailable` available ones, unhealthy old pods first.
+//! The rules are upstream's: at most `replicas + maxSurge` pods, at least `replicas - maxUnavailable`
+//! available pods, and unhealthy old pods are removed first.
+//!
+//! Upstream: `pkg/controller/deployment/{rolling,sync}.go`.
 
 use api_machinery::Document;
 
 use crate::convert::int_or_percent;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct ReplicaSetSize {
     pub name: String,
     pub replicas: i64,
     pub available: i64,
-    /// Pods beyond `replicas` that it has yet to delete.
+    /// Pods above `replicas` that the ReplicaSet has not deleted yet.
     pub surplus: i64,
     pub created: i64,
-    /// What the deployment wanted when this was last sized, and the most there could be then.
+    /// The Deployment's desired replicas when this ReplicaSet was last scaled. `max_replicas` is that plus
+    /// the surge.
     pub desired: Option<i64>,
-    pub most: Option<i64>,
+    pub max_replicas: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Limits {
+pub(super) struct RolloutLimits {
     pub replicas: i64,
     pub surge: i64,
     pub unavailable: i64,
 }
 
-impl Limits {
-    pub fn of(deployment: &Document) -> Limits {
+impl RolloutLimits {
+    pub fn from_deployment(deployment: &Document) -> RolloutLimits {
         let replicas = deployment.get_i64("spec.replicas").unwrap_or(1);
         if deployment.get_str("spec.strategy.type") == Some("Recreate") {
-            return Limits { replicas, surge: 0, unavailable: 0 };
+            return RolloutLimits { replicas, surge: 0, unavailable: 0 };
         }
-        let of = |field: &str, up: bool| {
+        let resolve = |field: &str, up: bool| {
             let value = deployment.get(&format!("spec.strategy.rollingUpdate.{field}"));
             int_or_percent(value, replicas, up).unwrap_or(0).max(0)
         };
-        let (surge, mut unavailable) = (of("maxSurge", true), of("maxUnavailable", false));
-        // Rounding may leave no room at all to move in; one pod's worth is the least.
+        let (surge, mut unavailable) = (resolve("maxSurge", true), resolve("maxUnavailable", false));
+        // If both round to zero, the rollout could not progress, so allow one unavailable pod.
         if surge == 0 && unavailable == 0 {
             unavailable = 1;
         }
-        Limits { replicas, surge, unavailable: unavailable.min(replicas.max(1)) }
+        RolloutLimits { replicas, surge, unavailable: unavailable.min(replicas.max(1)) }
     }
-    pub fn most(&self) -> i64 {
+    pub fn max_replicas(&self) -> i64 {
         self.replicas + self.surge
     }
 }
 
-/// The size the new set may grow (or must shrink) to now.
-pub(super) fn new_size(limits: &Limits, new: &Size, old: &[Size]) -> i64 {
+/// Returns the size to which the new ReplicaSet can be scaled now.
+pub(super) fn new_size(limits: &RolloutLimits, new: &ReplicaSetSize, old: &[ReplicaSetSize]) -> i64 {
     if new.replicas >= limits.replicas {
         return limits.replicas;
     }
     let total = new.replicas + old.iter().map(|set| set.replicas + set.surplus).sum::<i64>();
-    let room = limits.most() - total;
+    let room = limits.max_replicas() - total;
     if room <= 0 {
         return new.replicas;
     }
     new.replicas + room.min(limits.replicas - new.replicas)
 }
 
-/// The old sets that may shrink now, and to what.
-pub(super) fn shrink_old(limits: &Limits, new: &Size, old: &[Size]) -> Vec<(String, i64)> {
+/// Returns the old ReplicaSets that can be scaled down now, with their new sizes.
+pub(super) fn shrink_old(
+    limits: &RolloutLimits,
+    new: &ReplicaSetSize,
+    old: &[ReplicaSetSize],
+) -> Vec<(String, i64)> {
     let total = new.replicas + old.iter().map(|set| set.replicas).sum::<i64>();
-    let least = limits.replicas - limits.unavailable;
+    let min_available = limits.replicas - limits.unavailable;
     let new_unavailable = new.replicas - new.available;
-    let mut budget = total - least - new_unavailable;
+    let mut budget = total - min_available - new_unavailable;
     if budget <= 0 {
         return Vec::new();
     }
-    let mut sizes: Vec<Size> = old.to_vec();
+    let mut sizes: Vec<ReplicaSetSize> = old.to_vec();
     sizes.sort_by(|a, b| (a.created, &a.name).cmp(&(b.created, &b.name)));
-    // Pods that serve nobody go first: they cost no availability.
+    // Remove unavailable pods first, because that does not reduce availability.
     for set in &mut sizes {
-        let sick = (set.replicas - set.available).clamp(0, budget);
-        set.replicas -= sick;
-        budget -= sick;
+        let unhealthy = (set.replicas - set.available).clamp(0, budget);
+        set.replicas -= unhealthy;
+        budget -= unhealthy;
     }
     let available = new.available + old.iter().map(|set| set.available).sum::<i64>();
-    let mut spare = available - least;
+    let mut spare = available - min_available;
     for set in &mut sizes {
         if spare <= 0 {
             break;
@@ -97,24 +104,24 @@ pub(super) fn shrink_old(limits: &Limits, new: &Size, old: &[Size]) -> Vec<(Stri
         .collect()
 }
 
-/// Sizes after somebody changed `replicas`, or while the deployment is paused: the whole grows or shrinks and
-/// every set keeps its share.
+/// Returns the sizes after a change of `replicas` or while the Deployment is paused. The total changes, and
+/// each ReplicaSet keeps its proportion.
 pub(super) fn proportional(
-    limits: &Limits,
+    limits: &RolloutLimits,
     rolling: bool,
-    new: Option<&Size>,
-    old: &[Size],
+    new: Option<&ReplicaSetSize>,
+    old: &[ReplicaSetSize],
 ) -> Vec<(String, i64)> {
-    let active: Vec<&Size> = old.iter().chain(new).filter(|set| set.replicas > 0).collect();
+    let active: Vec<&ReplicaSetSize> = old.iter().chain(new).filter(|set| set.replicas > 0).collect();
     let only = match active.as_slice() {
         [] => new.or_else(|| old.iter().max_by_key(|set| set.created)),
-        [one] => Some(*one),
+        [item] => Some(*item),
         _ => None,
     };
     if let Some(only) = only {
         return vec![(only.name.clone(), limits.replicas)];
     }
-    // The rollout is over, and the leftovers with it.
+    // The rollout is complete, so scale the old ReplicaSets to zero.
     let saturated = new.is_some_and(|new| {
         new.replicas == limits.replicas
             && new.available == limits.replicas
@@ -127,10 +134,11 @@ pub(super) fn proportional(
         return Vec::new();
     }
     let total: i64 = active.iter().map(|set| set.replicas).sum();
-    let allowed = if limits.replicas > 0 { limits.most() } else { 0 };
+    let allowed = if limits.replicas > 0 { limits.max_replicas() } else { 0 };
     let to_add = allowed - total;
     let mut order = active;
-    // The biggest takes what rounding leaves; growth favours newer sets, shrinking older ones.
+    // The largest ReplicaSet gets the rounding remainder. Among equal sizes, scale newer ones up first and
+    // older ones down first.
     order.sort_by_key(|set| {
         (
             std::cmp::Reverse(set.replicas),
@@ -151,15 +159,15 @@ pub(super) fn proportional(
     sizes
 }
 
-fn share(limits: &Limits, set: &Size, to_add: i64, added: i64) -> i64 {
+fn share(limits: &RolloutLimits, set: &ReplicaSetSize, to_add: i64, added: i64) -> i64 {
     if to_add == 0 || to_add == added {
         return 0;
     }
     let fraction = if limits.replicas == 0 {
         -set.replicas
     } else {
-        let before = set.most.filter(|most| *most > 0).unwrap_or(set.replicas.max(1));
-        let exact = set.replicas as f64 * limits.most() as f64 / before as f64;
+        let before = set.max_replicas.filter(|max| *max > 0).unwrap_or(set.replicas.max(1));
+        let exact = set.replicas as f64 * limits.max_replicas() as f64 / before as f64;
         exact.round() as i64 - set.replicas
     };
     if to_add > 0 { fraction.min(to_add - added) } else { fraction.max(to_add - added) }
@@ -170,16 +178,16 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn size(name: &str, replicas: i64, available: i64) -> Size {
-        Size { name: name.to_owned(), replicas, available, ..Size::default() }
+    fn size(name: &str, replicas: i64, available: i64) -> ReplicaSetSize {
+        ReplicaSetSize { name: name.to_owned(), replicas, available, ..ReplicaSetSize::default() }
     }
-    fn limits(replicas: i64, surge: i64, unavailable: i64) -> Limits {
-        Limits { replicas, surge, unavailable }
+    fn limits(replicas: i64, surge: i64, unavailable: i64) -> RolloutLimits {
+        RolloutLimits { replicas, surge, unavailable }
     }
 
     #[test]
-    fn limits_round_in_favour_of_moving() {
-        for (replicas, surge, unavailable, wanted) in [
+    fn limits_round_so_that_rollout_can_progress() {
+        for (replicas, surge, unavailable, expected) in [
             (10, json!("25%"), json!("25%"), (3, 2)),
             (1, json!("25%"), json!("25%"), (1, 0)),
             (10, json!(0), json!("1%"), (0, 1)),
@@ -188,14 +196,14 @@ mod tests {
         ] {
             let deployment = json!({"spec": {"replicas": replicas, "strategy": {"type": "RollingUpdate",
                 "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}}});
-            let got = Limits::of(&Document::from_value(deployment).unwrap());
-            assert_eq!((got.surge, got.unavailable), wanted, "{replicas} {surge} {unavailable}");
+            let actual = RolloutLimits::from_deployment(&Document::from_value(deployment).unwrap());
+            assert_eq!((actual.surge, actual.unavailable), expected, "{replicas} {surge} {unavailable}");
         }
     }
 
     #[test]
-    fn the_new_set_grows_into_the_room_there_is() {
-        for (limits, new, old, wanted) in [
+    fn new_set_grows_up_to_the_surge_limit() {
+        for (limits, new, old, expected) in [
             (limits(10, 3, 2), size("n", 0, 0), vec![size("o", 10, 10)], 3),
             (limits(10, 3, 2), size("n", 3, 0), vec![size("o", 8, 8)], 5),
             (limits(10, 0, 2), size("n", 0, 0), vec![size("o", 10, 10)], 0),
@@ -203,13 +211,13 @@ mod tests {
             (limits(5, 3, 2), size("n", 9, 9), vec![], 5),
             (limits(3, 1, 0), size("n", 0, 0), vec![], 3),
         ] {
-            assert_eq!(new_size(&limits, &new, &old), wanted, "{limits:?} {new:?} {old:?}");
+            assert_eq!(new_size(&limits, &new, &old), expected, "{limits:?} {new:?} {old:?}");
         }
     }
 
     #[test]
     fn old_sets_shrink_only_as_far_as_availability_allows() {
-        for (limits, new, old, wanted) in [
+        for (limits, new, old, expected) in [
             (limits(10, 3, 2), size("n", 3, 0), vec![size("o", 10, 10)], vec![("o", 8)]),
             (limits(10, 3, 2), size("n", 3, 3), vec![size("o", 8, 8)], vec![("o", 5)]),
             (limits(10, 3, 2), size("n", 5, 0), vec![size("o", 8, 8)], vec![]),
@@ -218,8 +226,8 @@ mod tests {
             (limits(3, 1, 0), size("n", 3, 3), vec![size("o", 1, 1)], vec![("o", 0)]),
             (limits(3, 1, 0), size("n", 1, 0), vec![size("o", 3, 3)], vec![]),
         ] {
-            let wanted: Vec<(String, i64)> = wanted.into_iter().map(|(n, s)| (n.to_owned(), s)).collect();
-            assert_eq!(shrink_old(&limits, &new, &old), wanted, "{limits:?} {new:?} {old:?}");
+            let expected: Vec<(String, i64)> = expected.into_iter().map(|(n, s)| (n.to_owned(), s)).collect();
+            assert_eq!(shrink_old(&limits, &new, &old), expected, "{limits:?} {new:?} {old:?}");
         }
     }
 
@@ -248,21 +256,22 @@ mod tests {
     }
 
     #[test]
-    fn rescaling_keeps_the_shares() {
-        let with = |name: &str, replicas: i64, created: i64, most: i64| Size {
-            most: Some(most),
+    fn rescaling_keeps_proportions() {
+        let with = |name: &str, replicas: i64, created: i64, max: i64| ReplicaSetSize {
+            max_replicas: Some(max),
             created,
             ..size(name, replicas, replicas)
         };
-        for (limits, new, old, wanted) in [
-            // 10 to 15 in the middle of a rollout, 13 to 18 in all: 5 and 8 become 7 and 11.
+        for (limits, new, old, expected) in [
+            // Scaling from 10 to 15 during a rollout raises the total from 13 to 18, so 5 and 8 become 7 and
+            // 11.
             (limits(15, 3, 2), with("n", 5, 2, 13), vec![with("o", 8, 1, 13)], vec![("o", 11), ("n", 7)]),
             (limits(0, 3, 2), with("n", 5, 2, 13), vec![with("o", 8, 1, 13)], vec![("o", 0), ("n", 0)]),
             (limits(5, 0, 2), with("n", 0, 2, 10), vec![with("o", 8, 1, 10)], vec![("o", 5)]),
             (limits(5, 0, 2), with("n", 0, 2, 10), vec![with("o", 0, 1, 10)], vec![("n", 5)]),
         ] {
-            let wanted: Vec<(String, i64)> = wanted.into_iter().map(|(n, s)| (n.to_owned(), s)).collect();
-            assert_eq!(proportional(&limits, true, Some(&new), &old), wanted, "{limits:?}");
+            let expected: Vec<(String, i64)> = expected.into_iter().map(|(n, s)| (n.to_owned(), s)).collect();
+            assert_eq!(proportional(&limits, true, Some(&new), &old), expected, "{limits:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a deployment reads of its ReplicaSets, and the annotations it keeps on them.
+//! Reads a Deployment's ReplicaSets and maintains their annotations.
 
 use std::sync::Arc;
 
@@ -7,24 +7,30 @@ use base_clock::Timestamp;
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
+use crate::cache::InformerCache;
 use crate::catalog::res;
 use crate::convert;
 use crate::workloads::hash;
-use crate::world::World;
 
-use super::rollout::Size;
+use super::rollout::ReplicaSetSize;
 
 pub(super) const HASH_LABEL: &str = "pod-template-hash";
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
 pub(super) const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";
-const HISTORY: &str = "deployment.kubernetes.io/revision-history";
-const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-const MOST: &str = "deployment.kubernetes.io/max-replicas";
-/// What a ReplicaSet does not take over from its deployment.
-pub(super) const NOT_COPIED: &[&str] =
-    &["kubectl.kubernetes.io/last-applied-configuration", ROLLBACK_TO, REVISION, HISTORY, DESIRED, MOST];
+const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
+const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
+const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
+/// Annotations that are not copied from a Deployment to its ReplicaSets.
+pub(super) const NOT_COPIED: &[&str] = &[
+    "kubectl.kubernetes.io/last-applied-configuration",
+    ROLLBACK_TO,
+    REVISION,
+    REVISION_HISTORY,
+    DESIRED_REPLICAS,
+    MAX_REPLICAS,
+];
 
-pub(super) struct Set {
+pub(super) struct ReplicaSetView {
     pub name: String,
     pub uid: Uuid,
     pub created: Timestamp,
@@ -37,11 +43,11 @@ pub(super) struct Set {
     pub document: Document,
 }
 
-impl Set {
-    pub fn read(world: &World, object: &Arc<Object>) -> Option<Set> {
-        let document = convert::document(world.catalog().get(res::REPLICA_SETS), object)?;
+impl ReplicaSetView {
+    pub fn read(cache: &InformerCache, object: &Arc<Object>) -> Option<ReplicaSetView> {
+        let document = convert::document(cache.catalog().get(res::REPLICA_SETS), object)?;
         let count = |path: &str| document.get_i64(path).unwrap_or(0);
-        Some(Set {
+        Some(ReplicaSetView {
             name: object.header.name.to_string(),
             uid: object.header.uid,
             created: object.header.created,
@@ -50,40 +56,40 @@ impl Set {
             ready: count("status.readyReplicas"),
             available: count("status.availableReplicas"),
             terminating: count("status.terminatingReplicas"),
-            is_deleting: world.is_deleting(object),
+            is_deleting: cache.is_deleting(object),
             document,
         })
     }
-    pub fn size(&self) -> Size {
-        Size {
+    pub fn size(&self) -> ReplicaSetSize {
+        ReplicaSetSize {
             name: self.name.clone(),
             replicas: self.replicas,
-            // Its status may still count pods that it has been told to delete.
+            // The status may still count pods that the ReplicaSet is about to delete.
             available: self.available.min(self.replicas),
             surplus: (self.status_replicas - self.replicas).max(0),
             created: self.created.as_second(),
             desired: self.desired(),
-            most: self.annotated(MOST),
+            max_replicas: self.annotated(MAX_REPLICAS),
         }
     }
-    /// Made from this template, but for the label that names its hash.
+    /// Returns true if the ReplicaSet has this template, ignoring the hash label.
     pub fn has_template(&self, template: &Value) -> bool {
         let mut own = self.document.get("spec.template").cloned().unwrap_or(Value::Null);
         let mut other = template.clone();
-        for one in [&mut own, &mut other] {
-            if let Some(labels) = one.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
+        for item in [&mut own, &mut other] {
+            if let Some(labels) = item.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
                 labels.remove(HASH_LABEL);
             }
         }
-        hash::same(&own, &other)
+        hash::semantically_equal(&own, &other)
     }
     pub fn revision(&self) -> i64 {
         let revision = self.document.annotation(REVISION).and_then(|text| text.parse().ok());
-        // There has to be a next one.
+        // Exclude `i64::MAX`, so that the next revision does not overflow.
         revision.filter(|revision| (0..i64::MAX).contains(revision)).unwrap_or(0)
     }
     pub fn desired(&self) -> Option<i64> {
-        self.annotated(DESIRED)
+        self.annotated(DESIRED_REPLICAS)
     }
     pub fn is_observed(&self) -> bool {
         self.document.generation() <= self.document.get_i64("status.observedGeneration").unwrap_or(0)
@@ -96,8 +102,8 @@ impl Set {
     }
 }
 
-/// Brings the ReplicaSet's annotations in line with its deployment's, and raises its revision. True when
-/// that changed anything.
+/// Copies the Deployment's annotations to the ReplicaSet and raises its revision. Returns true if anything
+/// changed.
 pub(super) fn annotate(deployment: &Document, set: &mut Document, revision: i64, exists: bool) -> bool {
     let before = set.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
     let mut after = before.clone();
@@ -111,7 +117,7 @@ pub(super) fn annotate(deployment: &Document, set: &mut Document, revision: i64,
     if old.parse().unwrap_or(0) < revision {
         after.insert(REVISION.to_owned(), json!(revision.to_string()));
         if exists && !old.is_empty() {
-            after.insert(HISTORY.to_owned(), json!(longer_history(&before, old)));
+            after.insert(REVISION_HISTORY.to_owned(), json!(append_history(&before, old)));
         }
     }
     let changed = after != before;
@@ -121,15 +127,16 @@ pub(super) fn annotate(deployment: &Document, set: &mut Document, revision: i64,
     changed
 }
 
-/// Past revisions, oldest dropped first when the list gets long.
-fn longer_history(annotations: &Map<String, Value>, revision: &str) -> String {
-    const MOST_BYTES: usize = 2000;
-    let mut history = annotations.get(HISTORY).and_then(Value::as_str).unwrap_or_default().to_owned();
+/// Appends `revision` to the revision history, and drops the oldest entries if it gets too long.
+fn append_history(annotations: &Map<String, Value>, revision: &str) -> String {
+    const MAX_BYTES: usize = 2000;
+    let mut history =
+        annotations.get(REVISION_HISTORY).and_then(Value::as_str).unwrap_or_default().to_owned();
     if !history.is_empty() {
         history.push(',');
     }
     history.push_str(revision);
-    while history.len() > MOST_BYTES {
+    while history.len() > MAX_BYTES {
         match history.split_once(',') {
             Some((_, rest)) => history = rest.to_owned(),
             None => break,
@@ -138,10 +145,11 @@ fn longer_history(annotations: &Map<String, Value>, revision: &str) -> String {
     history
 }
 
-/// Notes on the ReplicaSet what the whole deployment wanted when it was sized. True when that is news.
-pub(super) fn note_size(set: &mut Document, desired: i64, most: i64) -> bool {
+/// Records the Deployment's desired and maximum replicas in the ReplicaSet's annotations. Returns true if
+/// they changed.
+pub(super) fn set_replica_annotations(set: &mut Document, desired: i64, max: i64) -> bool {
     let mut changed = false;
-    for (name, value) in [(DESIRED, desired), (MOST, most)] {
+    for (name, value) in [(DESIRED_REPLICAS, desired), (MAX_REPLICAS, max)] {
         let value = value.to_string();
         if set.annotation(name) != Some(&value) {
             set.object_mut("metadata.annotations").insert(name.to_owned(), json!(value));
@@ -162,10 +170,10 @@ mod tests {
             "note": "x", "kubectl.kubernetes.io/last-applied-configuration": "{}", REVISION: "3"}}}));
         let mut set = document(json!({"metadata": {"annotations": {REVISION: "1", "own": "y"}}}));
         assert!(annotate(&deployment, &mut set, 4, true));
-        let wanted = json!({"note": "x", "own": "y", REVISION: "4", HISTORY: "1"});
-        assert_eq!(set.get("metadata.annotations"), Some(&wanted));
+        let expected = json!({"note": "x", "own": "y", REVISION: "4", REVISION_HISTORY: "1"});
+        assert_eq!(set.get("metadata.annotations"), Some(&expected));
         assert!(!annotate(&deployment, &mut set, 4, true), "nothing left to do");
         assert!(annotate(&deployment, &mut set, 6, true));
-        assert_eq!(set.annotation(HISTORY), Some("1,4"));
+        assert_eq!(set.annotation(REVISION_HISTORY), Some("1,4"));
     }
 }

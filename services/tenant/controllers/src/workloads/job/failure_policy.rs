@@ -1,47 +1,48 @@
-//! `spec.podFailurePolicy`: what one pod's failure means for its Job.
+//! Evaluates `spec.podFailurePolicy`, which determines how a pod's failure affects its Job.
 
 use serde_json::Value;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum FailurePolicyAction {
     Count,
-    /// As if the pod had never been.
+    /// The failure does not count toward any limit.
     Ignore,
-    /// No further try of its index.
+    /// The pod's index is not retried.
     FailIndex,
     FailJob {
         message: String,
     },
 }
 
-/// The first rule that matches decides. `pod` is `<namespace>/<name>`, `status` the pod's.
-pub(crate) fn verdict(policy: &Value, pod: &str, status: &Value) -> Verdict {
+/// Returns the action of the first matching rule. `pod` is `<namespace>/<name>`, and `status` is the pod's
+/// status.
+pub(crate) fn evaluate(policy: &Value, pod: &str, status: &Value) -> FailurePolicyAction {
     let rules = policy["rules"].as_array().into_iter().flatten();
     for (at, rule) in rules.enumerate() {
         let action = rule["action"].as_str().unwrap_or_default();
         let codes = &rule["onExitCodes"];
-        let why = if codes.is_object() {
-            exited_with(codes, status).map(|(container, code)| {
+        let matched = if codes.is_object() {
+            match_exit_codes(codes, status).map(|(container, code)| {
                 format!("Container {container} for pod {pod} failed with exit code {code} matching {action} rule at index {at}")
             })
         } else {
-            condition_of(&rule["onPodConditions"], status)
+            match_conditions(&rule["onPodConditions"], status)
                 .map(|kind| format!("Pod {pod} has condition {kind} matching {action} rule at index {at}"))
         };
-        let Some(message) = why else { continue };
+        let Some(message) = matched else { continue };
         match action {
-            "Ignore" => return Verdict::Ignore,
-            "FailJob" => return Verdict::FailJob { message },
-            "FailIndex" => return Verdict::FailIndex,
-            "Count" => return Verdict::Count,
+            "Ignore" => return FailurePolicyAction::Ignore,
+            "FailJob" => return FailurePolicyAction::FailJob { message },
+            "FailIndex" => return FailurePolicyAction::FailIndex,
+            "Count" => return FailurePolicyAction::Count,
             _ => {}
         }
     }
-    Verdict::Count
+    FailurePolicyAction::Count
 }
 
-/// The container whose end the rule is about, and its exit code.
-fn exited_with<'a>(rule: &Value, status: &'a Value) -> Option<(&'a str, i64)> {
+/// Returns the name and exit code of the first container that matches an `onExitCodes` rule.
+fn match_exit_codes<'a>(rule: &Value, status: &'a Value) -> Option<(&'a str, i64)> {
     let values: Vec<i64> =
         rule["values"].as_array().into_iter().flatten().filter_map(Value::as_i64).collect();
     let within = rule["operator"] == "In";
@@ -50,7 +51,7 @@ fn exited_with<'a>(rule: &Value, status: &'a Value) -> Option<(&'a str, i64)> {
         .flat_map(|list| status[list].as_array().into_iter().flatten());
     for container in containers {
         let name = container["name"].as_str().unwrap_or_default();
-        if rule["containerName"].as_str().is_some_and(|wanted| wanted != name) {
+        if rule["containerName"].as_str().is_some_and(|required| required != name) {
             continue;
         }
         match container["state"]["terminated"]["exitCode"].as_i64() {
@@ -61,7 +62,7 @@ fn exited_with<'a>(rule: &Value, status: &'a Value) -> Option<(&'a str, i64)> {
     None
 }
 
-fn condition_of<'a>(patterns: &Value, status: &'a Value) -> Option<&'a str> {
+fn match_conditions<'a>(patterns: &Value, status: &'a Value) -> Option<&'a str> {
     let patterns = patterns.as_array()?;
     status["conditions"].as_array()?.iter().find_map(|condition| {
         let fits = |pattern: &Value| {
@@ -83,34 +84,34 @@ mod tests {
         let condition = json!({"onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
         let ended = |code: i64| json!({"containerStatuses": [{"name": "c", "state": {"terminated": {"exitCode": code}}}]});
         let disrupted = json!({"conditions": [{"type": "DisruptionTarget", "status": "True"}]});
-        let told = |text: &str| Verdict::FailJob { message: text.to_owned() };
-        for (rule, action, status, wanted) in [
+        let fail_job = |text: &str| FailurePolicyAction::FailJob { message: text.to_owned() };
+        for (rule, action, status, expected) in [
             (
                 exit("In", json!([1, 42]), Value::Null),
                 "FailJob",
                 ended(42),
-                told("Container c for pod d/p failed with exit code 42 matching FailJob rule at index 1"),
+                fail_job("Container c for pod d/p failed with exit code 42 matching FailJob rule at index 1"),
             ),
-            (exit("In", json!([1]), Value::Null), "Ignore", ended(1), Verdict::Ignore),
-            (exit("In", json!([1]), Value::Null), "Ignore", ended(2), Verdict::Count),
-            (exit("NotIn", json!([1]), Value::Null), "Ignore", ended(2), Verdict::Ignore),
-            (exit("NotIn", json!([1]), Value::Null), "Ignore", ended(0), Verdict::Count),
-            (exit("In", json!([1]), json!("other")), "Ignore", ended(1), Verdict::Count),
+            (exit("In", json!([1]), Value::Null), "Ignore", ended(1), FailurePolicyAction::Ignore),
+            (exit("In", json!([1]), Value::Null), "Ignore", ended(2), FailurePolicyAction::Count),
+            (exit("NotIn", json!([1]), Value::Null), "Ignore", ended(2), FailurePolicyAction::Ignore),
+            (exit("NotIn", json!([1]), Value::Null), "Ignore", ended(0), FailurePolicyAction::Count),
+            (exit("In", json!([1]), json!("other")), "Ignore", ended(1), FailurePolicyAction::Count),
             (
                 condition.clone(),
                 "FailJob",
                 disrupted.clone(),
-                told("Pod d/p has condition DisruptionTarget matching FailJob rule at index 1"),
+                fail_job("Pod d/p has condition DisruptionTarget matching FailJob rule at index 1"),
             ),
-            (condition.clone(), "Ignore", ended(1), Verdict::Count),
-            (condition, "Count", disrupted, Verdict::Count),
+            (condition.clone(), "Ignore", ended(1), FailurePolicyAction::Count),
+            (condition, "Count", disrupted, FailurePolicyAction::Count),
         ] {
             let mut rule = rule;
             rule["action"] = json!(action);
-            // A rule that matches nothing comes first.
+            // The first rule never matches.
             let policy = json!({"rules": [
                 {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [99]}}, rule]});
-            assert_eq!(verdict(&policy, "d/p", &status), wanted, "{policy}");
+            assert_eq!(evaluate(&policy, "d/p", &status), expected, "{policy}");
         }
     }
 }

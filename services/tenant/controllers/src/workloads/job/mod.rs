@@ -1,11 +1,12 @@
-//! Jobs: pods that run to an end, once or many times.
+//! The Job controller, which runs pods to completion.
 //!
-//! A round adds up the pods that have ended (`tally`), decides from that whether the Job has (`outcome`), and starts
-//! or stops pods (`resize`). A pod is counted exactly once, though anybody may delete it at any time: its uid is
-//! written into the status, then its finalizer is taken off, then it is counted. Each step survives a crash behind it.
+//! A reconcile counts the finished pods (`tally`), decides whether the Job has finished (`outcome`), and
+//! creates or deletes pods (`resize`). Each pod is counted exactly once, even though it can be deleted at any
+//! time: first its UID is written to the status, then its finalizer is removed, and then it is counted. A
+//! crash after any step is safe.
 //!
-//! Sources: KEP-2307 (tracking), 2214 (indexes), 3329 (pod failure policy), 3850 (backoff per index), 3998 (success
-//! policy), 3939 (replacement policy), 4368 (`managedBy`).
+//! Upstream: `pkg/controller/job`; KEP-2307 (tracking), 2214 (indexes), 3329 (pod failure policy), 3850
+//! (backoff per index), 3998 (success policy), 3939 (replacement policy), 4368 (`managedBy`).
 
 mod failure_policy;
 mod indexes;
@@ -17,71 +18,80 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, EventText, Plan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use base_clock::{Timestamp, rfc3339};
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert::{self, set_count};
-use crate::world::World;
 
 use super::owners;
-use super::pods::{self, BURST, Pod};
-use resize::Failures;
-use tally::Tally;
+use super::pods::{self, BURST_REPLICAS, WorkloadPod};
+use resize::FailureBackoff;
+use tally::PodTally;
 
 pub(super) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
-/// A pod that is stopped because fewer are wanted has not failed, so it loses its finalizer before it is deleted. It
-/// gets this label in the same write: after a crash in between, it would otherwise run on uncounted.
-const STOPPING: &str = "roadstead.dev/job-stopping";
+/// Label for a pod that is being removed by a scale-down. Such a pod has not failed, so its finalizer is
+/// removed before it is deleted. The label is set in the same write, or a crash before the deletion would
+/// leave the pod running untracked.
+const STOPPING_LABEL: &str = "roadstead.dev/job-stopping";
 
 #[derive(Default)]
-pub struct Jobs {
-    failures: HashMap<Key, Failures>,
+pub struct JobController {
+    failures: HashMap<ObjectKey, FailureBackoff>,
 }
 
-impl Controller for Jobs {
+impl Controller for JobController {
     fn name(&self) -> &'static str {
         "job-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::JOBS, res::PODS]
     }
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        owners::wake(world, change, res::JOBS, wake);
-        if change.of == res::PODS && is_abandoned(world, change.object) {
-            wake(Key::of(res::PODS, change.object));
-        } else if change.of == res::JOBS && change.kind == ChangeKind::Gone {
-            let key = Key::of(res::JOBS, change.object);
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        owners::enqueue_owners(cache, change, res::JOBS, enqueue);
+        if change.resource == res::PODS && is_abandoned(cache, change.object) {
+            enqueue(ObjectKey::for_object(res::PODS, change.object));
+        } else if change.resource == res::JOBS && change.kind == ChangeKind::Deleted {
+            let key = ObjectKey::for_object(res::JOBS, change.object);
             self.failures.remove(&key);
-            let pods = world.controlled_by(res::PODS, &key.namespace, &change.object.header.uid);
-            pods.into_iter().for_each(|pod| wake(Key::of(res::PODS, pod)));
+            let pods = cache.controlled_by(res::PODS, &key.namespace, &change.object.header.uid);
+            pods.into_iter().for_each(|pod| enqueue(ObjectKey::for_object(res::PODS, pod)));
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let mut plan = Plan::nothing();
-        if key.of == res::PODS {
-            plan.each(world.at(key).filter(|pod| is_abandoned(world, pod)).map(|pod| untrack(world, pod)));
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::empty();
+        if key.resource == res::PODS {
+            plan.push_concurrent(
+                cache.get_by_key(key).filter(|pod| is_abandoned(cache, pod)).map(|pod| untrack(cache, pod)),
+            );
             return plan;
         }
-        let Some((object, document)) = convert::open(world, key) else { return plan };
+        let Some((object, document)) = convert::get_with_document(cache, key) else { return plan };
         if document.get_str("spec.managedBy").is_some_and(|by| by != "kubernetes.io/job-controller") {
             return plan;
         }
-        if world.is_deleting(object) || finished(object).is_some() {
+        if cache.is_deleting(object) || terminal_condition(object).is_some() {
             self.failures.remove(key);
-            let tracked = world
+            let tracked = cache
                 .controlled_by(res::PODS, &key.namespace, &object.header.uid)
                 .into_iter()
                 .filter(|pod| is_tracked(pod));
-            plan.each(tracked.take(BURST).map(|pod| untrack(world, pod)));
+            plan.push_concurrent(tracked.take(BURST_REPLICAS).map(|pod| untrack(cache, pod)));
             return plan;
         }
-        match owners::claim(world, (res::JOBS, object), res::PODS, |_| true, now) {
+        match owners::claim(cache, (res::JOBS, object), res::PODS, |_| true, now) {
             Ok(claimed) => {
-                let job = Job { world, object, document, pods: Pod::all(world, claimed), now };
+                let job = JobSync { cache, object, document, pods: WorkloadPod::all(cache, claimed), now };
                 job.plan(self.failures.entry(key.clone()).or_default())
             }
             Err(first) => first,
@@ -89,40 +99,41 @@ impl Controller for Jobs {
     }
 }
 
-/// The type of the condition that a Job has ended with, and since when.
-pub(super) fn finished(job: &Object) -> Option<(&'static str, Option<Timestamp>)> {
+/// Returns the type and time of the Job's terminal condition, if it has finished.
+pub(super) fn terminal_condition(job: &Object) -> Option<(&'static str, Option<Timestamp>)> {
     let conditions = job.field("status.conditions")?;
     ["Complete", "Failed"].into_iter().find_map(|kind| {
-        let found = convert::condition(conditions.as_array()?, kind).filter(|one| one["status"] == "True")?;
+        let found =
+            convert::condition(conditions.as_array()?, kind).filter(|item| item["status"] == "True")?;
         Some((kind, convert::time(found.get("lastTransitionTime"))))
     })
 }
 
-/// One Job as a round finds it.
-struct Job<'a> {
-    world: &'a World,
+/// The observed state of one Job during a reconcile.
+struct JobSync<'a> {
+    cache: &'a InformerCache,
     object: &'a Object,
     document: Document,
-    pods: Vec<Pod<'a>>,
-    now: Now,
+    pods: Vec<WorkloadPod<'a>>,
+    now: ClockReading,
 }
 
-impl Job<'_> {
-    fn plan(&self, failures: &mut Failures) -> Plan {
-        let is_stopping = |pod: &Pod<'_>| {
-            !pod.deleting && !is_tracked(pod.object) && pod.object.header.labels.contains_key(STOPPING)
+impl JobSync<'_> {
+    fn plan(&self, failures: &mut FailureBackoff) -> ReconcilePlan {
+        let is_stopping = |pod: &WorkloadPod<'_>| {
+            !pod.deleting && !is_tracked(pod.object) && pod.object.header.labels.contains_key(STOPPING_LABEL)
         };
-        let stopping: Vec<Pod<'_>> = self.pods.iter().copied().filter(is_stopping).collect();
-        if let Some(deletes) = pods::resize(self.world, (res::JOBS, self.object), Vec::new(), &stopping) {
-            return Plan::of(vec![deletes]);
+        let stopping: Vec<WorkloadPod<'_>> = self.pods.iter().copied().filter(is_stopping).collect();
+        if let Some(deletes) = pods::resize(self.cache, (res::JOBS, self.object), Vec::new(), &stopping) {
+            return ReconcilePlan::from_actions(vec![deletes]);
         }
         let mut status = self.document.status().cloned().unwrap_or(json!({}));
-        let (mut plan, mut event) = (Plan::nothing(), None);
-        let tally = Tally::of(self);
+        let (mut plan, mut event) = (ReconcilePlan::empty(), None);
+        let tally = PodTally::from_job(self);
         failures.observe(&tally, self.now);
-        let outcome = outcome::of(self, &tally);
+        let outcome = outcome::evaluate(self, &tally);
         let released = tally.record(self, outcome.as_ref(), &mut status);
-        let active: Vec<Pod<'_>> = self.pods.iter().copied().filter(Pod::is_active).collect();
+        let active: Vec<WorkloadPod<'_>> = self.pods.iter().copied().filter(WorkloadPod::is_active).collect();
         set_count(&mut status, "active", active.len() as i64, false);
         status["ready"] = json!(active.iter().filter(|pod| pod.state.ready).count());
         status["terminating"] = json!(self.pods.iter().filter(|pod| pod.is_terminating()).count());
@@ -133,10 +144,10 @@ impl Job<'_> {
         let (mut creates, mut deletes) = (Vec::new(), active);
         if let Some(outcome) = &outcome {
             let (interim, last) = outcome.conditions();
-            self.say(&mut status, interim, "True", outcome.reason, &outcome.message);
-            // The end is told when nothing runs any more and everything is counted.
-            if self.pods.iter().all(|pod| pod.state.is_over() && !is_tracked(pod.object)) {
-                self.say(&mut status, last, "True", outcome.reason, &outcome.message);
+            self.set_condition(&mut status, interim, "True", outcome.reason, &outcome.message);
+            // Set the terminal condition only when all pods have terminated and been counted.
+            if self.pods.iter().all(|pod| pod.state.is_terminated() && !is_tracked(pod.object)) {
+                self.set_condition(&mut status, last, "True", outcome.reason, &outcome.message);
                 event = Some(if outcome.is_success {
                     status["completionTime"] = json!(rfc3339(self.now.wall));
                     EventText::normal("Completed", "Job completed")
@@ -144,59 +155,61 @@ impl Job<'_> {
                     EventText::warning(outcome.reason, &outcome.message)
                 });
             }
-            deletes.truncate(BURST);
+            deletes.truncate(BURST_REPLICAS);
         } else {
-            event = self.note_suspension(&mut status);
+            event = self.sync_suspension(&mut status);
             if let Some(left) = self.seconds_left() {
-                plan.again(Duration::from_secs(left.unsigned_abs()));
+                plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
             }
             (creates, deletes) = self.resize(&tally, failures, deletes, &mut plan);
         }
-        // The status comes first: it is what makes counting safe.
-        plan.actions.extend(convert::write_status(self.world, res::JOBS, &self.document, status));
-        let about = convert::regarding(&self.world.catalog().get(res::JOBS).gvk, self.object);
-        plan.actions.extend(event.map(|text| Action::Event(about, text)));
-        plan.each(released.iter().map(|pod| untrack(self.world, pod.object)));
-        plan.each(deletes.iter().filter(|_| outcome.is_none()).map(|pod| stop(self.world, pod.object)));
-        plan.actions.extend(pods::resize(self.world, (res::JOBS, self.object), creates, &deletes));
+        // Write the status before removing finalizers, so that no pod is missed in the count.
+        plan.actions.extend(convert::write_status(self.cache, res::JOBS, &self.document, status));
+        let regarding = convert::regarding(&self.cache.catalog().get(res::JOBS).gvk, self.object);
+        plan.actions.extend(event.map(|text| ReconcileAction::Event(regarding, text)));
+        plan.push_concurrent(released.iter().map(|pod| untrack(self.cache, pod.object)));
+        plan.push_concurrent(
+            deletes.iter().filter(|_| outcome.is_none()).map(|pod| stop(self.cache, pod.object)),
+        );
+        plan.actions.extend(pods::resize(self.cache, (res::JOBS, self.object), creates, &deletes));
         plan
     }
 
-    fn note_suspension(&self, status: &mut Value) -> Option<EventText> {
+    fn sync_suspension(&self, status: &mut Value) -> Option<EventText> {
         match (self.is_suspended(), self.condition("Suspended").is_some()) {
             (true, false) => {
-                self.say(status, "Suspended", "True", "JobSuspended", "Job suspended");
+                self.set_condition(status, "Suspended", "True", "JobSuspended", "Job suspended");
                 convert::set_unless_empty(status, "startTime", Value::Null);
                 Some(EventText::normal("Suspended", "Job suspended"))
             }
             (false, true) => {
-                self.say(status, "Suspended", "False", "JobResumed", "Job resumed");
+                self.set_condition(status, "Suspended", "False", "JobResumed", "Job resumed");
                 Some(EventText::normal("Resumed", "Job resumed"))
             }
             _ => None,
         }
     }
 
-    fn say(&self, status: &mut Value, kind: &str, state: &str, reason: &str, message: &str) {
+    fn set_condition(&self, status: &mut Value, kind: &str, state: &str, reason: &str, message: &str) {
         let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
-        if convert::condition(&conditions, kind).is_none_or(|known| known["status"] != state) {
+        if convert::condition(&conditions, kind).is_none_or(|existing| existing["status"] != state) {
             let at = rfc3339(self.now.wall);
-            conditions.retain(|one| one["type"] != kind);
+            conditions.retain(|item| item["type"] != kind);
             conditions.push(json!({"type": kind, "status": state, "reason": reason, "message": message,
                 "lastProbeTime": at, "lastTransitionTime": at}));
             status["conditions"] = Value::Array(conditions);
         }
     }
 
-    /// If it is true.
+    /// Returns the condition if its status is True.
     fn condition(&self, kind: &str) -> Option<&Value> {
         convert::condition(self.document.get_array("status.conditions"), kind)
-            .filter(|one| one["status"] == "True")
+            .filter(|item| item["status"] == "True")
     }
     fn completions(&self) -> Option<i64> {
         self.document.get_i64("spec.completions")
     }
-    /// How many indexes there are, if pods have one.
+    /// Returns the number of completion indexes, or `None` if the Job is not Indexed.
     fn indexes(&self) -> Option<i64> {
         self.completions().filter(|_| self.document.get_str("spec.completionMode") == Some("Indexed"))
     }
@@ -206,12 +219,13 @@ impl Job<'_> {
     fn is_suspended(&self) -> bool {
         self.document.get("spec.suspend") == Some(&Value::Bool(true))
     }
-    /// Whether a pod that is being deleted is neither failed nor replaced before it has ended.
+    /// Returns true if a terminating pod is neither counted as failed nor replaced until it has fully
+    /// terminated.
     fn awaits_termination(&self) -> bool {
         self.document.get("spec.podFailurePolicy").is_some()
             || self.document.get_str("spec.podReplacementPolicy") == Some("Failed")
     }
-    /// Since the last resumption.
+    /// Returns the time of the Job's start or latest resume.
     fn started(&self) -> Option<Timestamp> {
         convert::time(self.document.get("status.startTime")).filter(|_| self.condition("Suspended").is_none())
     }
@@ -227,29 +241,29 @@ impl Job<'_> {
 }
 
 fn is_tracked(pod: &Object) -> bool {
-    pod.header.finalizers.iter().any(|one| &**one == FINALIZER)
+    pod.header.finalizers.iter().any(|item| &**item == FINALIZER)
 }
 
-/// It has the finalizer, and no Job that would take it off.
-fn is_abandoned(world: &World, pod: &Object) -> bool {
+/// Returns true if the pod has the tracking finalizer but no Job that would remove it.
+fn is_abandoned(cache: &InformerCache, pod: &Object) -> bool {
     let namespace = pod.header.namespace.as_deref().unwrap_or_default();
     is_tracked(pod)
         && pod.controller().is_none_or(|owner| {
-            owner.kind == "Job" && owner.api_version == "batch/v1" && world.owner(namespace, owner).is_none()
+            owner.kind == "Job" && owner.api_version == "batch/v1" && cache.owner(namespace, owner).is_none()
         })
 }
 
-fn untrack(world: &World, pod: &Object) -> Action {
-    convert::patch_metadata(world, res::PODS, pod, json!({"finalizers": other_finalizers(pod)}))
+fn untrack(cache: &InformerCache, pod: &Object) -> ReconcileAction {
+    convert::patch_metadata(cache, res::PODS, pod, json!({"finalizers": other_finalizers(pod)}))
 }
 
-fn stop(world: &World, pod: &Object) -> Action {
-    let metadata = json!({"finalizers": other_finalizers(pod), "labels": {STOPPING: "true"}});
-    convert::patch_metadata(world, res::PODS, pod, metadata)
+fn stop(cache: &InformerCache, pod: &Object) -> ReconcileAction {
+    let metadata = json!({"finalizers": other_finalizers(pod), "labels": {STOPPING_LABEL: "true"}});
+    convert::patch_metadata(cache, res::PODS, pod, metadata)
 }
 
 fn other_finalizers(pod: &Object) -> Vec<&str> {
-    pod.header.finalizers.iter().map(|one| &**one).filter(|one| *one != FINALIZER).collect()
+    pod.header.finalizers.iter().map(|item| &**item).filter(|item| *item != FINALIZER).collect()
 }
 
 #[cfg(test)]

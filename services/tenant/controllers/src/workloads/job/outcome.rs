@@ -1,12 +1,12 @@
-//! Whether a Job has come to an end, one way or the other.
+//! Decides whether a Job has succeeded or failed.
 
 use serde_json::Value;
 
-use crate::workloads::pods::Pod;
+use crate::workloads::pods::WorkloadPod;
 
-use super::Job;
-use super::indexes::Indexes;
-use super::tally::Tally;
+use super::JobSync;
+use super::indexes::IndexRanges;
+use super::tally::PodTally;
 
 const COMPLETIONS: &str = "CompletionsReached";
 const SUCCESS_POLICY: &str = "SuccessPolicy";
@@ -16,21 +16,23 @@ const DEADLINE: &str = "DeadlineExceeded";
 const MAX_FAILED_INDEXES: &str = "MaxFailedIndexesExceeded";
 const FAILED_INDEXES: &str = "FailedIndexes";
 
-pub(super) struct Outcome {
+pub(super) struct JobOutcome {
     pub is_success: bool,
     pub reason: &'static str,
     pub message: String,
 }
 
-impl Outcome {
-    /// The condition that is set at once, and the one that is set when the last pod has ended.
+impl JobOutcome {
+    /// Returns the interim condition, which is set immediately, and the terminal condition, which is set
+    /// after the last pod has terminated.
     pub fn conditions(&self) -> (&'static str, &'static str) {
         if self.is_success { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") }
     }
 }
 
-/// What was decided before stands; after that, failure goes before success.
-pub(super) fn of(job: &Job<'_>, tally: &Tally<'_>) -> Option<Outcome> {
+/// Returns the Job's outcome, if it has one. An outcome that is already in the status is final. Otherwise
+/// failure takes precedence over success.
+pub(super) fn evaluate(job: &JobSync<'_>, tally: &PodTally<'_>) -> Option<JobOutcome> {
     let failures = [BACKOFF_LIMIT, FAILURE_POLICY, DEADLINE, MAX_FAILED_INDEXES, FAILED_INDEXES];
     let decided = |kind: &str, reasons: &[&'static str]| {
         let condition = job.condition(kind)?;
@@ -42,24 +44,24 @@ pub(super) fn of(job: &Job<'_>, tally: &Tally<'_>) -> Option<Outcome> {
         .or_else(|| decided("FailureTarget", &failures))
         .or_else(|| failure(job, tally))
         .or_else(|| success(job, tally))?;
-    Some(Outcome { is_success: !failures.contains(&reason), reason, message })
+    Some(JobOutcome { is_success: !failures.contains(&reason), reason, message })
 }
 
-fn failure(job: &Job<'_>, tally: &Tally<'_>) -> Option<(&'static str, String)> {
+fn failure(job: &JobSync<'_>, tally: &PodTally<'_>) -> Option<(&'static str, String)> {
     let limit = job.document.get_i64("spec.backoffLimit").unwrap_or(6);
     let restarts: i64 =
-        job.pods.iter().filter(|pod| !pod.state.is_over()).map(|pod| pod.state.restarts).sum();
+        job.pods.iter().filter(|pod| !pod.state.is_terminated()).map(|pod| pod.state.restarts).sum();
     let restarts_count = job.document.get_str("spec.template.spec.restartPolicy") == Some("OnFailure");
-    let lost = tally.failed_indexes.len();
-    let (reason, message) = if let Some(message) = &tally.fatal {
+    let failed_indexes = tally.failed_indexes.len();
+    let (reason, message) = if let Some(message) = &tally.policy_failure {
         (FAILURE_POLICY, message.as_str())
     } else if tally.failed > limit || (restarts_count && restarts >= limit.max(1)) {
         (BACKOFF_LIMIT, "Job has reached the specified backoff limit")
     } else if job.seconds_left().is_some_and(|left| left <= 0) {
         (DEADLINE, "Job was active longer than specified deadline")
-    } else if job.document.get_i64("spec.maxFailedIndexes").is_some_and(|most| lost > most) {
+    } else if job.document.get_i64("spec.maxFailedIndexes").is_some_and(|max| failed_indexes > max) {
         (MAX_FAILED_INDEXES, "Job has exceeded the specified maximal number of failed indexes")
-    } else if lost > 0 && Some(lost + tally.succeeded) >= job.indexes() {
+    } else if failed_indexes > 0 && Some(failed_indexes + tally.succeeded) >= job.indexes() {
         (FAILED_INDEXES, "Job has failed indexes")
     } else {
         return None;
@@ -67,18 +69,19 @@ fn failure(job: &Job<'_>, tally: &Tally<'_>) -> Option<(&'static str, String)> {
     Some((reason, message.to_owned()))
 }
 
-fn success(job: &Job<'_>, tally: &Tally<'_>) -> Option<(&'static str, String)> {
+fn success(job: &JobSync<'_>, tally: &PodTally<'_>) -> Option<(&'static str, String)> {
     let is_met = |rule: &Value| {
         let count = rule["succeededCount"].as_i64();
         let Some(text) = rule["succeededIndexes"].as_str() else {
             return count.is_some_and(|count| tally.succeeded >= count.max(1));
         };
-        let required = Indexes::parse(text, job.indexes().unwrap_or(0));
-        required.shared_with(&tally.completed_indexes) >= count.unwrap_or(required.len()).max(1)
+        let required = IndexRanges::parse(text, job.indexes().unwrap_or(0));
+        required.intersection_len(&tally.completed_indexes) >= count.unwrap_or(required.len()).max(1)
     };
     if let Some(at) = job.document.get_array("spec.successPolicy.rules").iter().position(is_met) {
         return Some((SUCCESS_POLICY, format!("Matched rules at index {at}")));
     }
-    let is_done = tally.succeeded >= job.completions().unwrap_or(1) && !job.pods.iter().any(Pod::is_active);
+    let is_done =
+        tally.succeeded >= job.completions().unwrap_or(1) && !job.pods.iter().any(WorkloadPod::is_active);
     is_done.then(|| (COMPLETIONS, "Reached expected number of succeeded pods".to_owned()))
 }

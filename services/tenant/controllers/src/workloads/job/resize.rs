@@ -1,77 +1,85 @@
-//! Which pods a running Job starts and stops.
+//! Decides which pods a running Job creates and deletes.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use api_machinery::Document;
-use api_reconcile::{Backoff, Plan};
+use api_reconcile::{Backoff, ReconcilePlan};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::catalog::res;
-use crate::controller::Now;
-use crate::workloads::pods::{self, BURST, Pod};
+use crate::controller::ClockReading;
+use crate::workloads::pods::{self, BURST_REPLICAS, WorkloadPod};
 
-use super::tally::{FAILURES, Fate, IGNORED, Retry, Tally};
-use super::{FINALIZER, Job, is_tracked};
+use super::tally::{INDEX_FAILURE_COUNT, INDEX_IGNORED_FAILURE_COUNT, IndexRetry, PodResult, PodTally};
+use super::{FINALIZER, JobSync, is_tracked};
 
-const INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// Between a pod's failure and its successor, doubling; as upstream.
-const PATIENCE: Backoff = Backoff { first: Duration::from_secs(10), most: Duration::from_secs(600) };
+const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
+/// Exponential backoff between a pod's failure and its replacement. Same values as upstream.
+const POD_FAILURE_BACKOFF: Backoff =
+    Backoff { initial: Duration::from_secs(10), max: Duration::from_secs(600) };
 
-/// When this leader saw pods end: a node's clock has no say in a backoff.
+/// Records when this leader observed pods finish, so that the backoff does not depend on node clocks.
 #[derive(Default)]
-pub(super) struct Failures {
-    /// Of pods that still have the finalizer, so that a round that is repeated adds nothing.
-    ended: HashMap<Uuid, Duration>,
-    in_a_row: u32,
+pub(super) struct FailureBackoff {
+    /// Finish times of the pods that still have the finalizer, so that a repeated reconcile does not count
+    /// them again.
+    finished_at: HashMap<Uuid, Duration>,
+    consecutive_failures: u32,
     last: Duration,
 }
 
-impl Failures {
-    pub fn observe(&mut self, tally: &Tally<'_>, now: Now) {
-        let before = std::mem::take(&mut self.ended);
-        for (pod, fate) in tally.tracked.iter().filter(|(_, fate)| *fate != Fate::Open) {
-            let known = before.get(&pod.object.header.uid);
-            self.ended.insert(pod.object.header.uid, known.copied().unwrap_or(now.mono));
-            if known.is_none() {
-                self.in_a_row = if *fate == Fate::Succeeded { 0 } else { self.in_a_row.saturating_add(1) };
+impl FailureBackoff {
+    pub fn observe(&mut self, tally: &PodTally<'_>, now: ClockReading) {
+        let before = std::mem::take(&mut self.finished_at);
+        for (pod, pod_result) in
+            tally.tracked.iter().filter(|(_, pod_result)| *pod_result != PodResult::Unfinished)
+        {
+            let existing = before.get(&pod.object.header.uid);
+            self.finished_at.insert(pod.object.header.uid, existing.copied().unwrap_or(now.mono));
+            if existing.is_none() {
+                self.consecutive_failures = if *pod_result == PodResult::Succeeded {
+                    0
+                } else {
+                    self.consecutive_failures.saturating_add(1)
+                };
                 self.last = now.mono;
             }
         }
     }
 
-    fn next_try(&self, retry: &Retry<'_>) -> Duration {
-        let ended = self.ended.get(&retry.pod.object.header.uid).copied().unwrap_or_default();
-        ended + PATIENCE.after(u32::try_from(retry.failures + retry.ignored).unwrap_or(u32::MAX))
+    fn next_try(&self, retry: &IndexRetry<'_>) -> Duration {
+        let ended = self.finished_at.get(&retry.pod.object.header.uid).copied().unwrap_or_default();
+        ended + POD_FAILURE_BACKOFF.after(u32::try_from(retry.failures + retry.ignored).unwrap_or(u32::MAX))
     }
 }
 
-impl<'a> Job<'a> {
-    /// The pods to create, and those of `active` to delete; never both.
+impl<'a> JobSync<'a> {
+    /// Returns the pods to create and the `active` pods to delete. At most one of the two lists is non-empty.
     pub(super) fn resize(
         &self,
-        tally: &Tally<'a>,
-        failures: &Failures,
-        mut active: Vec<Pod<'a>>,
-        plan: &mut Plan,
-    ) -> (Vec<Document>, Vec<Pod<'a>>) {
+        tally: &PodTally<'a>,
+        failures: &FailureBackoff,
+        mut active: Vec<WorkloadPod<'a>>,
+        plan: &mut ReconcilePlan,
+    ) -> (Vec<Document>, Vec<WorkloadPod<'a>>) {
         let parallelism = self.document.get_i64("spec.parallelism").unwrap_or(1);
-        let wanted = match self.completions() {
+        let desired = match self.completions() {
             _ if self.is_suspended() => 0,
             Some(completions) => parallelism.min(completions - tally.succeeded),
             None if tally.succeeded > 0 => active.len() as i64,
             None => parallelism,
         };
-        let (wanted, indexes) = (usize::try_from(wanted).unwrap_or(0), self.indexes());
-        active.sort_by_cached_key(|pod| (is_tracked(pod.object), pod.usefulness(0, self.now)));
+        let (desired, indexes) = (usize::try_from(desired).unwrap_or(0), self.indexes());
+        active.sort_by_cached_key(|pod| (is_tracked(pod.object), pod.deletion_rank(0, self.now)));
         let (mut taken, mut running, mut deletes) = (HashSet::new(), 0, Vec::new());
         for pod in active.into_iter().rev() {
             let fits =
                 indexes.is_none_or(|end| pod.state.index.is_some_and(|at| at < end && taken.insert(at)));
-            if fits && running < wanted {
+            if fits && running < desired {
                 running += 1;
-            } else if deletes.len() < BURST {
+            } else if deletes.len() < BURST_REPLICAS {
                 deletes.push(pod);
             }
         }
@@ -79,55 +87,57 @@ impl<'a> Job<'a> {
             running += 1;
             taken.extend(pod.state.index);
         }
-        let missing = wanted.saturating_sub(running).min(pods::burst(self.object));
-        let mut is_time = |at: Duration| {
+        let missing = desired.saturating_sub(running).min(pods::burst_limit(self.object));
+        let mut is_due = |at: Duration| {
             if at > self.now.mono {
-                plan.again(at - self.now.mono);
+                plan.requeue_within(at - self.now.mono);
             }
             at <= self.now.mono
         };
-        let next_try = failures.last + PATIENCE.after(failures.in_a_row);
-        if !deletes.is_empty() || missing == 0 || (self.limit_per_index().is_none() && !is_time(next_try)) {
+        let next_try = failures.last + POD_FAILURE_BACKOFF.after(failures.consecutive_failures);
+        if !deletes.is_empty() || missing == 0 || (self.limit_per_index().is_none() && !is_due(next_try)) {
             return (Vec::new(), deletes);
         }
         let Some(end) = indexes else { return (vec![self.make_pod(); missing], deletes) };
-        let over = tally.completed_indexes.union(&tally.failed_indexes);
-        let open = over.gaps(end).filter(|index| !taken.contains(index)).take(missing);
+        let finished = tally.completed_indexes.union(&tally.failed_indexes);
+        let open = finished.gaps(end).filter(|index| !taken.contains(index)).take(missing);
         let due = open
-            .filter(|index| tally.retries.get(index).is_none_or(|retry| is_time(failures.next_try(retry))));
+            .filter(|index| tally.retries.get(index).is_none_or(|retry| is_due(failures.next_try(retry))));
         (due.map(|index| self.make_indexed_pod(index, tally.retries.get(&index))).collect(), deletes)
     }
 
     fn make_pod(&self) -> Document {
-        let gvk = &self.world.catalog().get(res::JOBS).gvk;
+        let gvk = &self.cache.catalog().get(res::JOBS).gvk;
         let mut pod = pods::from_template(self.document.get("spec.template"), gvk, self.object);
-        let others = pod.finalizers().into_iter().filter(|one| *one != FINALIZER);
+        let others = pod.finalizers().into_iter().filter(|item| *item != FINALIZER);
         let finalizers: Value = others.chain([FINALIZER]).collect();
         pod.set("metadata.finalizers", finalizers);
         pod
     }
 
-    fn make_indexed_pod(&self, index: i64, retry: Option<&Retry<'_>>) -> Document {
+    fn make_indexed_pod(&self, index: i64, retry: Option<&IndexRetry<'_>>) -> Document {
         let (mut pod, name, text) = (self.make_pod(), self.document.name(), index.to_string());
-        // The API keeps 58 characters of a prefix, and the index has to be among them.
+        // The API keeps 58 characters of `generateName`, and they must include the index.
         pod.set("metadata.generateName", format!("{name:.room$}-{index}-", room = 56 - text.len()));
         pod.set("spec.hostname", format!("{name}-{index}"));
-        pod.object_mut("metadata.labels").insert(INDEX.to_owned(), json!(text));
+        pod.object_mut("metadata.labels").insert(COMPLETION_INDEX.to_owned(), json!(text));
         let annotations = pod.object_mut("metadata.annotations");
-        annotations.insert(INDEX.to_owned(), json!(text));
+        annotations.insert(COMPLETION_INDEX.to_owned(), json!(text));
         if self.limit_per_index().is_some() {
-            annotations
-                .insert(FAILURES.to_owned(), json!(retry.map_or(0, |retry| retry.failures).to_string()));
+            annotations.insert(
+                INDEX_FAILURE_COUNT.to_owned(),
+                json!(retry.map_or(0, |retry| retry.failures).to_string()),
+            );
         }
         if let Some(retry) = retry.filter(|retry| retry.ignored > 0) {
-            annotations.insert(IGNORED.to_owned(), json!(retry.ignored.to_string()));
+            annotations.insert(INDEX_IGNORED_FAILURE_COUNT.to_owned(), json!(retry.ignored.to_string()));
         }
         let variable = json!({"name": "JOB_COMPLETION_INDEX",
-            "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": format!("metadata.labels['{INDEX}']")}}});
+            "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": format!("metadata.labels['{COMPLETION_INDEX}']")}}});
         for list in ["spec.containers", "spec.initContainers"] {
             for container in pod.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
                 let mut env = container["env"].as_array().cloned().unwrap_or_default();
-                if env.iter().all(|one| one["name"] != variable["name"]) {
+                if env.iter().all(|item| item["name"] != variable["name"]) {
                     env.push(variable.clone());
                     container["env"] = Value::Array(env);
                 }

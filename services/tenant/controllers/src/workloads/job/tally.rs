@@ -1,97 +1,100 @@
-//! What the pods of a Job add up to, and how that gets into its status.
+//! Counts the finished pods of a Job and records the counts in its status.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
 use crate::convert::{set_count, set_unless_empty};
-use crate::workloads::pods::{BURST, Phase, Pod};
+use crate::workloads::pods::{BURST_REPLICAS, PodPhase, WorkloadPod};
 
-use super::failure_policy::{Verdict, verdict};
-use super::indexes::Indexes;
-use super::outcome::Outcome;
-use super::{Job, is_tracked};
+use super::failure_policy::{FailurePolicyAction, evaluate};
+use super::indexes::IndexRanges;
+use super::outcome::JobOutcome;
+use super::{JobSync, is_tracked};
 
-/// How many pods of its index failed before this one: those that counted, and those that a policy ignored.
-pub(super) const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-pub(super) const IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
+/// Pod annotations with the number of earlier failures of the same index: those that counted, and those that
+/// a policy ignored.
+pub(super) const INDEX_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
+pub(super) const INDEX_IGNORED_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
-/// The status so far, together with the pods that have ended since.
-pub(super) struct Tally<'a> {
+/// The counts in the Job's status, plus the pods that have finished since it was written.
+pub(super) struct PodTally<'a> {
     pub succeeded: i64,
     pub failed: i64,
-    pub completed_indexes: Indexes,
-    pub failed_indexes: Indexes,
-    /// Why the pod failure policy fails the Job.
-    pub fatal: Option<String>,
-    /// Indexes to be tried again under a limit per index. Their last pod keeps its finalizer until it has a
-    /// successor, since its annotations are the only record of the tries.
-    pub retries: BTreeMap<i64, Retry<'a>>,
+    pub completed_indexes: IndexRanges,
+    pub failed_indexes: IndexRanges,
+    /// The failure message if the pod failure policy fails the Job.
+    pub policy_failure: Option<String>,
+    /// Indexes to retry under `backoffLimitPerIndex`. The last pod of each keeps its finalizer until it is
+    /// replaced, because its annotations are the only record of the attempts.
+    pub retries: BTreeMap<i64, IndexRetry<'a>>,
     /// Every pod that has the finalizer.
-    pub tracked: Vec<(Pod<'a>, Fate)>,
-    ledgers: [Ledger; 2],
+    pub tracked: Vec<(WorkloadPod<'a>, PodResult)>,
+    counters: [TerminatedCounter; 2],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
-    Open,
+pub(super) enum PodResult {
+    Unfinished,
     Succeeded,
     Failed,
-    /// It ended, and counts as neither.
+    /// The pod finished but counts as neither succeeded nor failed.
     Ignored,
 }
 
-/// The numbers include the pod's own failure.
-pub(super) struct Retry<'a> {
-    pub pod: Pod<'a>,
+/// The last failed pod of an index. The counts include this pod's failure.
+pub(super) struct IndexRetry<'a> {
+    pub pod: WorkloadPod<'a>,
     pub failures: i64,
     pub ignored: i64,
 }
 
 /// `status.succeeded` or `status.failed`, with its list in `uncountedTerminatedPods`.
 #[derive(Clone)]
-struct Ledger {
+struct TerminatedCounter {
     field: &'static str,
     count: i64,
     uncounted: BTreeSet<String>,
 }
 
-impl Ledger {
-    /// A pod that was written down and has lost its finalizer since counts now.
-    fn read(job: &Job<'_>, field: &'static str, tracked: &HashSet<String>) -> Ledger {
+impl TerminatedCounter {
+    /// Reads the counter from the status. Listed pods whose finalizer has since been removed are added to the
+    /// count.
+    fn read(job: &JobSync<'_>, field: &'static str, tracked: &HashSet<String>) -> TerminatedCounter {
         let listed = job.document.get_array(&format!("status.uncountedTerminatedPods.{field}"));
         let uncounted: BTreeSet<String> =
             listed.iter().filter_map(|uid| tracked.get(uid.as_str()?).cloned()).collect();
         let count = job.document.get_i64(&format!("status.{field}")).unwrap_or(0);
-        Ledger { field, count: count + (listed.len() - uncounted.len()) as i64, uncounted }
+        TerminatedCounter { field, count: count + (listed.len() - uncounted.len()) as i64, uncounted }
     }
 }
 
-impl<'a> Tally<'a> {
-    pub fn of(job: &Job<'a>) -> Tally<'a> {
+impl<'a> PodTally<'a> {
+    pub fn from_job(job: &JobSync<'a>) -> PodTally<'a> {
         let tracked = || job.pods.iter().filter(|pod| is_tracked(pod.object));
         let uids = tracked().map(|pod| pod.object.header.uid.to_string()).collect();
-        let ledgers = ["succeeded", "failed"].map(|field| Ledger::read(job, field, &uids));
-        let indexes =
-            |path| Indexes::parse(job.document.get_str(path).unwrap_or_default(), job.indexes().unwrap_or(0));
-        let mut tally = Tally {
-            succeeded: ledgers[0].count,
-            failed: ledgers[1].count,
+        let counters = ["succeeded", "failed"].map(|field| TerminatedCounter::read(job, field, &uids));
+        let indexes = |path| {
+            IndexRanges::parse(job.document.get_str(path).unwrap_or_default(), job.indexes().unwrap_or(0))
+        };
+        let mut tally = PodTally {
+            succeeded: counters[0].count,
+            failed: counters[1].count,
             completed_indexes: indexes("status.completedIndexes"),
             failed_indexes: indexes("status.failedIndexes"),
-            fatal: None,
+            policy_failure: None,
             retries: BTreeMap::new(),
             tracked: Vec::new(),
-            ledgers,
+            counters,
         };
         for &pod in tracked() {
-            let fate = tally.add(job, pod);
-            tally.succeeded += i64::from(fate == Fate::Succeeded);
-            tally.failed += i64::from(fate == Fate::Failed);
-            tally.tracked.push((pod, fate));
+            let pod_result = tally.add(job, pod);
+            tally.succeeded += i64::from(pod_result == PodResult::Succeeded);
+            tally.failed += i64::from(pod_result == PodResult::Failed);
+            tally.tracked.push((pod, pod_result));
         }
         if job.indexes().is_some() {
-            // An index may be done twice by a race; it is one completion.
+            // A race can complete an index twice, which counts as one completion.
             tally.succeeded = tally.completed_indexes.len();
         }
         for index in job.pods.iter().filter(|pod| pod.is_active()).filter_map(|pod| pod.state.index) {
@@ -103,68 +106,75 @@ impl<'a> Tally<'a> {
         tally
     }
 
-    fn add(&mut self, job: &Job<'a>, pod: Pod<'a>) -> Fate {
-        // What was written down stands, whatever has become of the pod since.
-        if self.ledgers[1].uncounted.contains(&pod.object.header.uid.to_string()) {
-            return Fate::Failed;
+    fn add(&mut self, job: &JobSync<'a>, pod: WorkloadPod<'a>) -> PodResult {
+        // A failure that is recorded in the status is final, regardless of the pod's later state.
+        if self.counters[1].uncounted.contains(&pod.object.header.uid.to_string()) {
+            return PodResult::Failed;
         }
         if pod.is_active() || (pod.is_terminating() && job.awaits_termination()) {
-            return Fate::Open;
+            return PodResult::Unfinished;
         }
         let index = pod.state.index.filter(|index| Some(*index) < job.indexes());
         if index.is_none() && job.indexes().is_some() {
-            return Fate::Ignored;
+            return PodResult::Ignored;
         }
-        if pod.state.phase == Phase::Succeeded {
+        if pod.state.phase == PodPhase::Succeeded {
             if let Some(index) = index.filter(|index| !self.failed_indexes.contains(*index)) {
                 self.completed_indexes.insert(index);
             }
-            return Fate::Succeeded;
+            return PodResult::Succeeded;
         }
-        let verdict = job.document.get("spec.podFailurePolicy").map_or(Verdict::Count, |policy| {
-            let name = format!("{}/{}", job.document.namespace(), pod.object.header.name);
-            verdict(policy, &name, &pod.object.field("status").unwrap_or_default())
-        });
-        let counts = verdict != Verdict::Ignore;
+        let decision =
+            job.document.get("spec.podFailurePolicy").map_or(FailurePolicyAction::Count, |policy| {
+                let name = format!("{}/{}", job.document.namespace(), pod.object.header.name);
+                evaluate(policy, &name, &pod.object.field("status").unwrap_or_default())
+            });
+        let counts = decision != FailurePolicyAction::Ignore;
         let index = index.filter(|index| !self.completed_indexes.contains(*index));
         if let (Some(index), Some(limit)) = (index, job.limit_per_index()) {
             let annotations = pod.object.field("metadata.annotations").unwrap_or_default();
             let number = |name: &str| annotations[name].as_str().and_then(|text| text.parse::<u32>().ok());
-            let failures = number(FAILURES).map_or(0, i64::from) + i64::from(counts);
-            let ignored = number(IGNORED).map_or(0, i64::from) + i64::from(!counts);
-            if failures > limit || verdict == Verdict::FailIndex {
+            let failures = number(INDEX_FAILURE_COUNT).map_or(0, i64::from) + i64::from(counts);
+            let ignored = number(INDEX_IGNORED_FAILURE_COUNT).map_or(0, i64::from) + i64::from(!counts);
+            if failures > limit || decision == FailurePolicyAction::FailIndex {
                 self.failed_indexes.insert(index);
             } else if self
                 .retries
                 .get(&index)
-                .is_none_or(|known| known.failures + known.ignored < failures + ignored)
+                .is_none_or(|existing| existing.failures + existing.ignored < failures + ignored)
             {
-                self.retries.insert(index, Retry { pod, failures, ignored });
+                self.retries.insert(index, IndexRetry { pod, failures, ignored });
             }
         }
-        if let Verdict::FailJob { message } = verdict {
-            self.fatal.get_or_insert(message);
+        if let FailurePolicyAction::FailJob { message } = decision {
+            self.policy_failure.get_or_insert(message);
         }
-        if counts { Fate::Failed } else { Fate::Ignored }
+        if counts { PodResult::Failed } else { PodResult::Ignored }
     }
 
-    /// Writes the counts into `status`. Returns the pods that may lose their finalizer once that is stored.
-    pub fn record(&self, job: &Job<'a>, outcome: Option<&Outcome>, status: &mut Value) -> Vec<Pod<'a>> {
-        let [mut successes, mut failures] = self.ledgers.clone();
-        let is_held = |pod: &Pod<'_>| {
+    /// Writes the counts into `status`. Returns the pods whose finalizer can be removed once that status is
+    /// stored.
+    pub fn record(
+        &self,
+        job: &JobSync<'a>,
+        outcome: Option<&JobOutcome>,
+        status: &mut Value,
+    ) -> Vec<WorkloadPod<'a>> {
+        let [mut successes, mut failures] = self.counters.clone();
+        let is_held = |pod: &WorkloadPod<'_>| {
             let retry = pod.state.index.and_then(|index| self.retries.get(&index));
             retry.is_some_and(|retry| retry.pod.object.header.uid == pod.object.header.uid)
         };
-        let due = self
-            .tracked
-            .iter()
-            .filter(|(pod, fate)| outcome.is_some() || (*fate != Fate::Open && !is_held(pod)));
+        let due = self.tracked.iter().filter(|(pod, pod_result)| {
+            outcome.is_some() || (*pod_result != PodResult::Unfinished && !is_held(pod))
+        });
         let mut released = Vec::new();
-        for (pod, fate) in due.take(BURST) {
-            let is_cut_off = *fate == Fate::Open && outcome.is_some_and(|outcome| !outcome.is_success);
-            if *fate == Fate::Failed || is_cut_off {
+        for (pod, pod_result) in due.take(BURST_REPLICAS) {
+            let is_cut_off =
+                *pod_result == PodResult::Unfinished && outcome.is_some_and(|outcome| !outcome.is_success);
+            if *pod_result == PodResult::Failed || is_cut_off {
                 failures.uncounted.insert(pod.object.header.uid.to_string());
-            } else if *fate == Fate::Succeeded && job.indexes().is_none() {
+            } else if *pod_result == PodResult::Succeeded && job.indexes().is_none() {
                 successes.uncounted.insert(pod.object.header.uid.to_string());
             }
             released.push(*pod);
@@ -177,7 +187,7 @@ impl<'a> Tally<'a> {
             status["failedIndexes"] = json!(self.failed_indexes.to_string());
         }
         status["uncountedTerminatedPods"] = json!({});
-        for Ledger { field, count, uncounted } in [successes, failures] {
+        for TerminatedCounter { field, count, uncounted } in [successes, failures] {
             set_count(status, field, count, false);
             set_unless_empty(&mut status["uncountedTerminatedPods"], field, json!(uncounted));
         }

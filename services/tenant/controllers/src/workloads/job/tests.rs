@@ -1,42 +1,43 @@
 use super::*;
-use tenant_client::Propagation;
+use tenant_client::PropagationPolicy;
 
 use crate::catalog::res::{JOBS, PODS};
-use crate::scene::{Scene, merged};
+use crate::test_fixture::{ControllerFixture, merged};
 
-fn scene(spec: Value) -> Scene<Jobs> {
-    let mut scene = Scene::with_workload(
-        Jobs::default(),
+fn setup(spec: Value) -> ControllerFixture<JobController> {
+    let mut fixture = ControllerFixture::with_workload(
+        JobController::default(),
         JOBS,
         merged(json!({"completions": 3, "parallelism": 3}), spec),
     );
-    scene.run_pods();
-    scene
+    fixture.run_pods();
+    fixture
 }
-fn indexed(spec: Value) -> Scene<Jobs> {
-    scene(merged(json!({"completionMode": "Indexed"}), spec))
+fn indexed(spec: Value) -> ControllerFixture<JobController> {
+    setup(merged(json!({"completionMode": "Indexed"}), spec))
 }
-fn status(scene: &Scene<Jobs>) -> Value {
-    scene.read(JOBS, "web")["status"].clone()
+fn status(fixture: &ControllerFixture<JobController>) -> Value {
+    fixture.read(JOBS, "web")["status"].clone()
 }
-fn pass(scene: &mut Scene<Jobs>, seconds: u64) {
-    scene.settle();
-    scene.advance(seconds);
-    scene.round(JOBS, "web");
-    scene.run_pods();
+fn run_for(fixture: &mut ControllerFixture<JobController>, seconds: u64) {
+    fixture.reconcile_until_idle();
+    fixture.advance(seconds);
+    fixture.reconcile(JOBS, "web");
+    fixture.run_pods();
 }
-fn end_index(scene: &mut Scene<Jobs>, index: i64, code: i64) {
-    let pod = scene.active_pods().into_iter().find(|name| name.starts_with(&format!("web-{index}-")));
-    scene.end_pod(&pod.expect("the index has an active pod"), code);
+fn end_index(fixture: &mut ControllerFixture<JobController>, index: i64, code: i64) {
+    let pod = fixture.active_pods().into_iter().find(|name| name.starts_with(&format!("web-{index}-")));
+    fixture.terminate_pod(&pod.expect("the index has an active pod"), code);
 }
 
 #[test]
-fn a_job_ends_as_its_policies_say() {
+fn job_outcome_follows_its_policies() {
     let on_42 = |action| json!({"podFailurePolicy": {"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [42]}}]}});
     let per_index = |limit, more| merged(json!({"backoffLimitPerIndex": limit}), more);
     let success = |rule| json!({"successPolicy": {"rules": [{"succeededCount": 3}, rule]}});
     let matched = "SuccessPolicy: Matched rules at index 1";
-    // Indexes with their exit codes, the reason, and succeeded, failed, completedIndexes, failedIndexes.
+    // Columns: spec, (index, exit code) of finishing pods, expected reason, expected [succeeded, failed,
+    // completedIndexes, failedIndexes].
     for (spec, ends, reason, counts) in [
         (json!({}), &[(0, 1), (0, 0), (1, 0), (2, 0)][..], "CompletionsReached", json!([3, 1, "0-2", null])),
         (json!({"backoffLimit": 0}), &[(0, 0), (1, 1)], "BackoffLimitExceeded", json!([1, 2, "0", null])),
@@ -90,108 +91,110 @@ fn a_job_ends_as_its_policies_say() {
             json!([2, null, "0,1", null]),
         ),
     ] {
-        let mut scene = indexed(spec.clone());
+        let mut fixture = indexed(spec.clone());
         for (index, code) in ends {
-            end_index(&mut scene, *index, *code);
-            pass(&mut scene, 600);
+            end_index(&mut fixture, *index, *code);
+            run_for(&mut fixture, 600);
         }
-        let end = ["Complete", "Failed"].map(|kind| scene.condition_of(JOBS, "web", kind)).concat();
+        let end = ["Complete", "Failed"].map(|kind| fixture.condition_of(JOBS, "web", kind)).concat();
         assert!(end.starts_with(&format!("True {reason}")), "{spec}: {end}");
         let found = ["succeeded", "failed", "completedIndexes", "failedIndexes"]
-            .map(|field| status(&scene)[field].clone());
+            .map(|field| status(&fixture)[field].clone());
         assert_eq!(json!(found), counts, "{spec}");
-        assert!(scene.world.all(PODS).all(|pod| !is_tracked(pod)));
+        assert!(fixture.cache.all(PODS).all(|pod| !is_tracked(pod)));
     }
 }
 
 #[test]
 fn a_pod_is_counted_once_whichever_step_fails() {
-    let mut scene = scene(json!({}));
-    let pod = scene.names(PODS).remove(0);
-    scene.end_pod(&pod, 0);
-    scene.delete(PODS, &pod, Propagation::Background);
+    let mut fixture = setup(json!({}));
+    let pod = fixture.names(PODS).remove(0);
+    fixture.terminate_pod(&pod, 0);
+    fixture.delete(PODS, &pod, PropagationPolicy::Background);
     let both = format!("update jobs/status web, patch pods {pod}");
-    scene.edit_unseen(JOBS, "web", json!({}));
-    assert_eq!(scene.round(JOBS, "web"), format!("{both}, failed 409"));
-    scene.refuse("patch", PODS);
-    assert_eq!(scene.round(JOBS, "web"), format!("{both}, failed 403"));
-    scene.controller = Jobs::default();
-    scene.round_unseen(JOBS, "web");
-    scene.round_unseen(JOBS, "web");
-    scene.settle();
-    assert_eq!((&status(&scene)["succeeded"], scene.names(PODS).len()), (&json!(1), 2));
+    fixture.edit_without_sync(JOBS, "web", json!({}));
+    assert_eq!(fixture.reconcile(JOBS, "web"), format!("{both}, failed 409"));
+    fixture.reject_next("patch", PODS);
+    assert_eq!(fixture.reconcile(JOBS, "web"), format!("{both}, failed 403"));
+    fixture.controller = JobController::default();
+    fixture.reconcile_without_sync(JOBS, "web");
+    fixture.reconcile_without_sync(JOBS, "web");
+    fixture.reconcile_until_idle();
+    assert_eq!((&status(&fixture)["succeeded"], fixture.names(PODS).len()), (&json!(1), 2));
 }
 
 #[test]
 fn backoff_doubles_for_the_job_or_for_each_index() {
     for (spec, waits) in [(json!({}), [10, 20, 40]), (json!({"backoffLimitPerIndex": 5}), [10, 20, 10])] {
-        let mut scene = indexed(spec);
+        let mut fixture = indexed(spec);
         for (index, wait) in [0, 0, 1].into_iter().zip(waits) {
-            end_index(&mut scene, index, 1);
-            scene.refuse("update", JOBS);
-            pass(&mut scene, wait - 1);
-            assert_eq!(scene.active_pods().len(), 2);
-            pass(&mut scene, 1);
-            assert_eq!(scene.active_pods().len(), 3);
+            end_index(&mut fixture, index, 1);
+            fixture.reject_next("update", JOBS);
+            run_for(&mut fixture, wait - 1);
+            assert_eq!(fixture.active_pods().len(), 2);
+            run_for(&mut fixture, 1);
+            assert_eq!(fixture.active_pods().len(), 3);
         }
     }
 }
 
 #[test]
-fn suspension_fails_no_pod_and_starts_the_deadline_anew() {
-    let mut scene = scene(json!({"backoffLimit": 0, "activeDeadlineSeconds": 30}));
+fn suspension_fails_no_pod_and_restarts_the_deadline() {
+    let mut fixture = setup(json!({"backoffLimit": 0, "activeDeadlineSeconds": 30}));
     for (suspend, seconds, pods) in [(false, 29, 3), (true, 600, 0), (false, 29, 3), (false, 1, 0)] {
-        assert_eq!(status(&scene)["failed"], Value::Null);
-        scene.edit(JOBS, "web", json!({"spec": {"suspend": suspend}}));
-        pass(&mut scene, seconds);
-        assert_eq!(scene.names(PODS).len(), pods);
+        assert_eq!(status(&fixture)["failed"], Value::Null);
+        fixture.edit(JOBS, "web", json!({"spec": {"suspend": suspend}}));
+        run_for(&mut fixture, seconds);
+        assert_eq!(fixture.names(PODS).len(), pods);
     }
-    scene.assert_said("DeadlineExceeded: Job was active longer than specified deadline");
+    fixture.assert_event("DeadlineExceeded: Job was active longer than specified deadline");
 }
 
 #[test]
-fn a_terminating_pod_is_replaced_as_the_policy_says() {
+fn terminating_pod_is_replaced_according_to_policy() {
     for (policy, active) in [("TerminatingOrFailed", 3), ("Failed", 2)] {
-        let mut scene = scene(json!({"podReplacementPolicy": policy}));
-        scene.delete(PODS, &scene.names(PODS)[0], Propagation::Background);
-        pass(&mut scene, 10);
-        assert_eq!(scene.active_pods().len(), active, "{policy}");
+        let mut fixture = setup(json!({"podReplacementPolicy": policy}));
+        fixture.delete(PODS, &fixture.names(PODS)[0], PropagationPolicy::Background);
+        run_for(&mut fixture, 10);
+        assert_eq!(fixture.active_pods().len(), active, "{policy}");
     }
 }
 
 #[test]
-fn indexes_beyond_a_smaller_size_stop_and_count_no_more() {
-    let mut scene = indexed(json!({}));
-    end_index(&mut scene, 2, 0);
-    scene.settle();
-    scene.edit(JOBS, "web", json!({"spec": {"completions": 1, "parallelism": 1}}));
-    scene.run_pods();
-    assert!(matches!(&scene.active_pods()[..], [pod] if pod.starts_with("web-0-")));
-    assert_eq!([&status(&scene)["succeeded"], &status(&scene)["failed"]], [&Value::Null; 2]);
+fn scale_down_stops_and_discounts_higher_indexes() {
+    let mut fixture = indexed(json!({}));
+    end_index(&mut fixture, 2, 0);
+    fixture.reconcile_until_idle();
+    fixture.edit(JOBS, "web", json!({"spec": {"completions": 1, "parallelism": 1}}));
+    fixture.run_pods();
+    assert!(matches!(&fixture.active_pods()[..], [pod] if pod.starts_with("web-0-")));
+    assert_eq!([&status(&fixture)["succeeded"], &status(&fixture)["failed"]], [&Value::Null; 2]);
 }
 
 #[test]
 fn no_finalizer_outlives_its_job() {
-    for propagation in [Propagation::Background, Propagation::Foreground, Propagation::Orphan] {
-        let mut scene = scene(json!({}));
-        scene.delete(JOBS, "web", propagation);
-        scene.settle();
-        assert_eq!(scene.world.all(PODS).filter(|pod| !is_tracked(pod)).count(), 3);
+    for propagation in
+        [PropagationPolicy::Background, PropagationPolicy::Foreground, PropagationPolicy::Orphan]
+    {
+        let mut fixture = setup(json!({}));
+        fixture.delete(JOBS, "web", propagation);
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.cache.all(PODS).filter(|pod| !is_tracked(pod)).count(), 3);
     }
 }
 
 #[test]
 fn a_job_that_is_managed_by_another_is_left_alone() {
-    assert!(scene(json!({"managedBy": "kueue.x-k8s.io/multikueue"})).api.writes().is_empty());
+    assert!(setup(json!({"managedBy": "kueue.x-k8s.io/multikueue"})).api.writes().is_empty());
 }
 
 #[test]
-fn a_stop_that_was_interrupted_leaves_no_pod_uncounted() {
-    let mut scene = scene(json!({}));
-    scene.edit(JOBS, "web", json!({"spec": {"suspend": true}}));
-    scene.refuse("delete", PODS);
-    assert!(scene.round(JOBS, "web").ends_with("delete 3 pods, failed 403"));
-    scene.edit(JOBS, "web", json!({"spec": {"suspend": false}}));
-    scene.run_pods();
-    assert_eq!(scene.world.all(PODS).map(|pod| is_tracked(pod)).collect::<Vec<_>>(), [true; 3]);
+fn interrupted_scale_down_leaves_no_untracked_pod() {
+    let mut fixture = setup(json!({}));
+    fixture.edit(JOBS, "web", json!({"spec": {"suspend": true}}));
+    fixture.reject_next("delete", PODS);
+    assert!(fixture.reconcile(JOBS, "web").ends_with("delete 3 pods, failed 403"));
+    fixture.edit(JOBS, "web", json!({"spec": {"suspend": false}}));
+    fixture.run_pods();
+    assert_eq!(fixture.cache.all(PODS).map(|pod| is_tracked(pod)).collect::<Vec<_>>(), [true; 3]);
 }

@@ -1,8 +1,11 @@
-//! StatefulSets: pods with names that last, in order.
+//! The StatefulSet controller, which manages ordered pods with stable names.
 //!
-//! A round fills the wanted ordinals from below, removes the others from above, and replaces pods of an old template
-//! from above; unless pods are managed in parallel, each step waits for all before it. What becomes of a pod's claims
-//! is in `claims`. Sources: the StatefulSet concept page, KEP-961 (`maxUnavailable`), KEP-3335 (start ordinal).
+//! A reconcile creates missing ordinals in ascending order, and then deletes surplus ordinals and replaces
+//! outdated pods in descending order. Unless the pod management policy is Parallel, each step waits for all
+//! earlier ones. `claims` manages the pods' PersistentVolumeClaims.
+//!
+//! Upstream: `pkg/controller/statefulset`; the StatefulSet concept page; KEP-961 (`maxUnavailable`); KEP-3335
+//! (start ordinal).
 
 mod claims;
 
@@ -10,27 +13,28 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, EventText, Plan, Regarding};
+use api_reconcile::{EventText, InvolvedObject, ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert::{self, set_count};
-use crate::world::World;
 
 use super::owners;
-use super::pods::{self, BURST, MOMENT, Phase, Pod};
-use super::revisions::{HASH, History, Revision};
+use super::pods::{self, BURST_REPLICAS, PodPhase, RECREATE_DELAY, WorkloadPod};
+use super::revisions::{REVISION_HASH_LABEL, RevisionHistory, TemplateRevision};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// Every round looks up each of them for each pod. Machines attach fewer disks than this.
-const CLAIM_TEMPLATES: usize = 128;
+/// Maximum `volumeClaimTemplates`, because every reconcile looks up each claim of each pod. No machine
+/// attaches this many disks.
+const MAX_CLAIM_TEMPLATES: usize = 128;
 
 #[derive(Default)]
-pub struct StatefulSets;
+pub struct StatefulSetController;
 
-impl Controller for StatefulSets {
+impl Controller for StatefulSetController {
     fn name(&self) -> &'static str {
         "statefulset-controller"
     }
@@ -38,123 +42,136 @@ impl Controller for StatefulSets {
         &[res::STATEFUL_SETS, res::PODS, res::REVISIONS, res::CLAIMS]
     }
 
-    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.of != res::CLAIMS {
-            owners::wake(world, change, res::STATEFUL_SETS, wake);
+    fn keys_for_event(
+        &mut self,
+        cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.resource != res::CLAIMS {
+            owners::enqueue_owners(cache, change, res::STATEFUL_SETS, enqueue);
         }
-        // A set also waits for names to become free, whoever had them.
-        if change.of == res::CLAIMS || (change.of == res::PODS && change.kind == ChangeKind::Gone) {
+        // A StatefulSet may be waiting for a pod or claim name to become free, even if it did not own the
+        // object.
+        if change.resource == res::CLAIMS
+            || (change.resource == res::PODS && change.kind == ChangeKind::Deleted)
+        {
             let header = &change.object.header;
             let stem = header.name.rsplit_once('-').map_or("", |(stem, _)| stem);
-            let sets = world.within(res::STATEFUL_SETS, header.namespace.as_deref().unwrap_or_default());
+            let sets =
+                cache.in_namespace(res::STATEFUL_SETS, header.namespace.as_deref().unwrap_or_default());
             sets.filter(|set| stem.ends_with(&*set.header.name))
-                .for_each(|set| wake(Key::of(res::STATEFUL_SETS, set)));
+                .for_each(|set| enqueue(ObjectKey::for_object(res::STATEFUL_SETS, set)));
         }
     }
 
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        plan(world, key, now).unwrap_or_else(|first| first)
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        plan(cache, key, now).unwrap_or_else(|first| first)
     }
 }
 
-/// `Err` is what has to be done before there can be a plan for pods.
-fn plan(world: &World, key: &Key, now: Now) -> Result<Plan, Plan> {
-    let (object, set) = convert::open(world, key).ok_or_else(Plan::nothing)?;
+/// Plans the pods. `Err` holds a plan that must be executed first, such as adopting pods or creating a
+/// revision.
+fn plan(cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> Result<ReconcilePlan, ReconcilePlan> {
+    let (object, set) = convert::get_with_document(cache, key).ok_or_else(ReconcilePlan::empty)?;
     let ordinal = |pod: &Object| -> Option<i64> {
         let text = pod.header.name.strip_prefix(&*key.name)?.strip_prefix('-')?;
         text.parse::<u32>().ok().filter(|number| number.to_string() == text).map(i64::from)
     };
-    let claimed = owners::claim(world, (key.of, object), res::PODS, |pod| ordinal(pod).is_some(), now)?;
-    let pods = Pod::all(world, claimed);
-    let history = History::of(world, (key.of, object), &set, now)?;
-    let (update, mut plan) = (&history.newest, Plan::nothing());
+    let claimed = owners::claim(cache, (key.resource, object), res::PODS, |pod| ordinal(pod).is_some(), now)?;
+    let pods = WorkloadPod::all(cache, claimed);
+    let history = RevisionHistory::load(cache, (key.resource, object), &set, now)?;
+    let (update, mut plan) = (&history.newest, ReconcilePlan::empty());
     let current =
         set.get_str("status.currentRevision").and_then(|name| history.named(name)).unwrap_or(update);
     let min_ready = set.get_i64("spec.minReadySeconds").unwrap_or(0);
     let members = pods.iter().filter_map(|pod| {
         let available =
-            pod.state.phase == Phase::Running && pod.state.is_available(min_ready, now, &mut plan);
-        Some((ordinal(pod.object)?, Member { pod: *pod, available }))
+            pod.state.phase == PodPhase::Running && pod.state.is_available(min_ready, now, &mut plan);
+        Some((ordinal(pod.object)?, StatefulPod { pod: *pod, available }))
     });
     let first = set.get_i64("spec.ordinals.start").unwrap_or(0);
-    let round = Round {
-        world,
+    let sync = StatefulSetSync {
+        cache,
         object,
-        about: convert::regarding(&world.catalog().get(key.of).gvk, object),
-        wanted: first..first + set.get_i64("spec.replicas").unwrap_or(1).max(0),
+        regarding: convert::regarding(&cache.catalog().get(key.resource).gvk, object),
+        desired: first..first + set.get_i64("spec.replicas").unwrap_or(1).max(0),
         ordered: set.get_str("spec.podManagementPolicy") != Some("Parallel"),
         members: members.collect(),
         set: &set,
         current,
         update,
     };
-    plan.actions.extend(convert::write_status(world, key.of, &set, round.status()));
-    if !world.is_deleting(object) {
-        round.run(now, &mut plan);
-        plan.each(history.surplus(world, &set, &pods, &current.name));
+    plan.actions.extend(convert::write_status(cache, key.resource, &set, sync.status()));
+    if !cache.is_deleting(object) {
+        sync.run(now, &mut plan);
+        plan.push_concurrent(history.prune(cache, &set, &pods, &current.name));
     }
     Ok(plan)
 }
 
-struct Member<'a> {
-    pod: Pod<'a>,
+struct StatefulPod<'a> {
+    pod: WorkloadPod<'a>,
     available: bool,
 }
 
-impl Member<'_> {
+impl StatefulPod<'_> {
     fn is_healthy(&self) -> bool {
         self.available && !self.pod.deleting
     }
-    fn is_of(&self, revision: &Revision) -> bool {
-        self.pod.object.header.labels.get(HASH) == Some(&revision.label)
+    fn has_revision(&self, revision: &TemplateRevision) -> bool {
+        self.pod.object.header.labels.get(REVISION_HASH_LABEL) == Some(&revision.label)
     }
 }
 
-struct Round<'a> {
-    world: &'a World,
+struct StatefulSetSync<'a> {
+    cache: &'a InformerCache,
     object: &'a Object,
     set: &'a Document,
-    about: Regarding,
-    wanted: Range<i64>,
+    regarding: InvolvedObject,
+    desired: Range<i64>,
     ordered: bool,
-    members: BTreeMap<i64, Member<'a>>,
-    current: &'a Revision,
-    update: &'a Revision,
+    members: BTreeMap<i64, StatefulPod<'a>>,
+    current: &'a TemplateRevision,
+    update: &'a TemplateRevision,
 }
 
-impl Round<'_> {
-    fn run(&self, now: Now, plan: &mut Plan) {
-        if self.set.get_array("spec.volumeClaimTemplates").len() > CLAIM_TEMPLATES {
-            let why = format!("a StatefulSet may have at most {CLAIM_TEMPLATES} volumeClaimTemplates");
-            plan.push(self.cannot_create(self.wanted.start, &why));
+impl StatefulSetSync<'_> {
+    fn run(&self, now: ClockReading, plan: &mut ReconcilePlan) {
+        if self.set.get_array("spec.volumeClaimTemplates").len() > MAX_CLAIM_TEMPLATES {
+            let reason = format!("a StatefulSet may have at most {MAX_CLAIM_TEMPLATES} volumeClaimTemplates");
+            plan.push(self.cannot_create(self.desired.start, &reason));
             return;
         }
-        // Before any pod goes: its claims' owners decide whether they go with it.
-        self.retain_claims(plan);
-        let is_whole = self.fill(now, plan);
-        if self.ordered && !is_whole {
+        // Update the claims' owners before deleting any pod, because they determine whether the claims are
+        // deleted with it.
+        self.apply_retention_policy(plan);
+        let all_healthy = self.scale_up(now, plan);
+        if self.ordered && !all_healthy {
             return;
         }
-        let is_exact = self.shrink(plan);
-        if (is_exact || !self.ordered) && self.is_rolling() {
-            self.roll(plan);
+        let no_surplus = self.scale_down(plan);
+        if (no_surplus || !self.ordered) && self.is_rolling() {
+            self.rolling_update(plan);
         }
     }
 
-    /// True when every wanted pod is healthy.
-    fn fill(&self, now: Now, plan: &mut Plan) -> bool {
+    /// Creates missing pods and claims. Returns true if every desired pod is healthy.
+    fn scale_up(&self, now: ClockReading, plan: &mut ReconcilePlan) -> bool {
         let (mut claims, mut writes) = (Vec::new(), Vec::new());
-        // A claim carries the set's selector, and a pod below the partition a template that the set no longer has.
-        let most = pods::burst(self.object);
-        let (mut is_whole, mut room) = (true, most.min(pods::burst(&self.current.object)));
-        for at in self.wanted.clone() {
+        // Limit by both sizes: each claim copies the set's selector, and a pod below the partition uses a
+        // template that is no longer in the set.
+        let max = pods::burst_limit(self.object);
+        let (mut all_healthy, mut room) = (true, max.min(pods::burst_limit(&self.current.object)));
+        for at in self.desired.clone() {
             let member = self.members.get(&at);
             match member.map(|member| member.pod) {
                 None => {
                     room -= 1;
                     let is_free =
-                        self.world.get(res::PODS, self.set.namespace(), &self.pod_name(at)).is_none();
-                    match self.dying_claim(at) {
+                        self.cache.get(res::PODS, self.set.namespace(), &self.pod_name(at)).is_none();
+                    match self.terminating_claim(at) {
                         Some(claim) => {
                             plan.push(self.cannot_create(at, &format!("pvc {claim} is being deleted")))
                         }
@@ -164,120 +181,133 @@ impl Round<'_> {
                         )),
                         None => {
                             let mut missing = self.missing_claims(at);
-                            claims.extend(missing.by_ref().take(most - claims.len()));
+                            claims.extend(missing.by_ref().take(max - claims.len()));
                             if missing.next().is_some() {
-                                is_whole = false;
+                                all_healthy = false;
                                 break;
                             }
-                            let create = convert::create(self.world, res::PODS, self.make_pod(at));
+                            let create = convert::create(self.cache, res::PODS, self.make_pod(at));
                             writes.push(self.reported(create, at, "SuccessfulCreate", "FailedCreate"));
                         }
                     }
                 }
                 Some(pod) if pod.deleting => {}
-                Some(pod) if pod.state.is_over() && pods::is_brand_new(pod.object, now) => plan.again(MOMENT),
-                // Its name can be used again only once it is gone.
-                Some(pod) if pod.state.is_over() => writes.push(self.delete(at)),
+                Some(pod) if pod.state.is_terminated() && pods::is_just_created(pod.object, now) => {
+                    plan.requeue_within(RECREATE_DELAY)
+                }
+                // The pod's name can be reused only after it is deleted.
+                Some(pod) if pod.state.is_terminated() => writes.push(self.delete(at)),
                 Some(pod) => {
-                    if pod.state.phase == Phase::Pending {
-                        claims.extend(self.missing_claims(at).take(most - claims.len()));
+                    if pod.state.phase == PodPhase::Pending {
+                        claims.extend(self.missing_claims(at).take(max - claims.len()));
                     }
                     if pod.object.header.labels.get(POD_NAME) != Some(&pod.object.header.name) {
                         let labels =
                             json!({"labels": {POD_NAME: self.pod_name(at), POD_INDEX: at.to_string()}});
-                        let patch = convert::patch_metadata(self.world, res::PODS, pod.object, labels);
+                        let patch = convert::patch_metadata(self.cache, res::PODS, pod.object, labels);
                         writes.push(self.reported(patch, at, "SuccessfulUpdate", "FailedUpdate"));
                     }
                 }
             }
-            is_whole &= member.is_some_and(Member::is_healthy);
-            if room == 0 || (self.ordered && !is_whole) {
+            all_healthy &= member.is_some_and(StatefulPod::is_healthy);
+            if room == 0 || (self.ordered && !all_healthy) {
                 break;
             }
         }
-        plan.each(claims);
-        plan.each(writes);
-        is_whole
+        plan.push_concurrent(claims);
+        plan.push_concurrent(writes);
+        all_healthy
     }
 
-    /// Pods beyond the wanted ones go, the highest first. True when there is none.
-    fn shrink(&self, plan: &mut Plan) -> bool {
-        let condemned: Vec<_> = self.members.iter().filter(|(at, _)| !self.wanted.contains(at)).collect();
+    /// Deletes pods outside the desired ordinals, highest first. Returns true if there are none.
+    fn scale_down(&self, plan: &mut ReconcilePlan) -> bool {
+        let condemned: Vec<_> = self.members.iter().filter(|(at, _)| !self.desired.contains(at)).collect();
         let Some(((at, last), lower)) = condemned.split_last() else { return true };
         if !self.ordered {
             let living = condemned.iter().rev().filter(|(_, member)| !member.pod.deleting);
-            plan.each(living.take(BURST).map(|(at, _)| self.delete(**at)));
-        } else if !last.pod.deleting && (last.is_healthy() || lower.iter().all(|(_, one)| one.is_healthy())) {
+            plan.push_concurrent(living.take(BURST_REPLICAS).map(|(at, _)| self.delete(**at)));
+        } else if !last.pod.deleting && (last.is_healthy() || lower.iter().all(|(_, item)| item.is_healthy()))
+        {
             plan.push(self.delete(**at));
         }
         false
     }
 
-    /// Pods of an old template go from above, while fewer than `maxUnavailable` are missing. Replacing one that is
-    /// unavailable anyway costs nothing, so a broken template can be rolled back.
-    fn roll(&self, plan: &mut Plan) {
-        let replicas = self.wanted.end - self.wanted.start;
-        let most = self.set.get("spec.updateStrategy.rollingUpdate.maxUnavailable");
-        let most = convert::int_or_percent(most, replicas, false).unwrap_or(1).max(1);
-        let healthy = self.members.range(self.wanted.clone()).filter(|(_, one)| one.is_healthy()).count();
-        let (mut spare, mut places) = (most - (replicas - healthy as i64), most.min(BURST as i64));
+    /// Deletes outdated pods, highest first, while fewer than `maxUnavailable` are unavailable. Replacing a
+    /// pod that is already unavailable uses no budget, so a broken template can be rolled back.
+    fn rolling_update(&self, plan: &mut ReconcilePlan) {
+        let replicas = self.desired.end - self.desired.start;
+        let max = self.set.get("spec.updateStrategy.rollingUpdate.maxUnavailable");
+        let max = convert::int_or_percent(max, replicas, false).unwrap_or(1).max(1);
+        let healthy = self.members.range(self.desired.clone()).filter(|(_, item)| item.is_healthy()).count();
+        let (mut spare, mut slots) = (max - (replicas - healthy as i64), max.min(BURST_REPLICAS as i64));
         let mut deletes = Vec::new();
-        for at in (self.partition()..self.wanted.end).rev() {
+        for at in (self.partition()..self.desired.end).rev() {
             match self.members.get(&at).filter(|member| member.pod.is_active()) {
-                Some(member) if member.is_of(self.update) => places -= i64::from(!member.is_healthy()),
+                Some(member) if member.has_revision(self.update) => slots -= i64::from(!member.is_healthy()),
                 Some(member) if member.is_healthy() && spare <= 0 => {}
                 Some(member) => {
                     spare -= i64::from(member.is_healthy());
-                    places -= 1;
+                    slots -= 1;
                     deletes.push(self.delete(at));
                 }
-                None => places -= 1,
+                None => slots -= 1,
             }
-            if places == 0 {
+            if slots == 0 {
                 break;
             }
         }
-        plan.each(deletes);
+        plan.push_concurrent(deletes);
     }
 
     fn is_rolling(&self) -> bool {
         self.set.get_str("spec.updateStrategy.type") != Some("OnDelete")
     }
-    /// Below this ordinal the old template lives on.
+    /// Returns the ordinal below which pods keep the old template.
     fn partition(&self) -> i64 {
-        self.wanted.start + self.set.get_i64("spec.updateStrategy.rollingUpdate.partition").unwrap_or(0)
+        self.desired.start + self.set.get_i64("spec.updateStrategy.rollingUpdate.partition").unwrap_or(0)
     }
     fn pod_name(&self, at: i64) -> String {
         format!("{}-{at}", self.set.name())
     }
 
-    fn delete(&self, at: i64) -> Action {
-        let deletion = convert::deletion(self.world, res::PODS, self.members[&at].pod.object);
-        self.reported(Action::Delete(deletion), at, "SuccessfulDelete", "FailedDelete")
+    fn delete(&self, at: i64) -> ReconcileAction {
+        let deletion = convert::deletion(self.cache, res::PODS, self.members[&at].pod.object);
+        self.reported(ReconcileAction::Delete(deletion), at, "SuccessfulDelete", "FailedDelete")
     }
-    fn reported(&self, action: Action, at: i64, done: &'static str, failed: &'static str) -> Action {
+    fn reported(
+        &self,
+        action: ReconcileAction,
+        at: i64,
+        done: &'static str,
+        failed: &'static str,
+    ) -> ReconcileAction {
         let verb = failed.trim_start_matches("Failed");
-        let what = format!("{verb} Pod {} in StatefulSet {}", self.pod_name(at), self.set.name());
-        let done = EventText::normal(done, format!("{what} successful"));
-        action.reported(&self.about, Some(done), EventText::warning(failed, format!("{what} failed error: ")))
+        let subject = format!("{verb} Pod {} in StatefulSet {}", self.pod_name(at), self.set.name());
+        let done = EventText::normal(done, format!("{subject} successful"));
+        action.with_events(
+            &self.regarding,
+            Some(done),
+            EventText::warning(failed, format!("{subject} failed error: ")),
+        )
     }
-    fn cannot_create(&self, at: i64, why: &str) -> Action {
+    fn cannot_create(&self, at: i64, reason: &str) -> ReconcileAction {
         let text = format!(
-            "Create Pod {} in StatefulSet {} failed error: {why}",
+            "Create Pod {} in StatefulSet {} failed error: {reason}",
             self.pod_name(at),
             self.set.name()
         );
-        Action::Event(self.about.clone(), EventText::warning("FailedCreate", text))
+        ReconcileAction::Event(self.regarding.clone(), EventText::warning("FailedCreate", text))
     }
 
     fn make_pod(&self, at: i64) -> Document {
         let revision = if at < self.partition() { self.current } else { self.update };
-        let gvk = &self.world.catalog().get(res::STATEFUL_SETS).gvk;
+        let gvk = &self.cache.catalog().get(res::STATEFUL_SETS).gvk;
         let (mut pod, name) =
             (pods::from_template(Some(revision.template()), gvk, self.object), self.pod_name(at));
         pod.set("metadata.name", name.clone());
         let labels = pod.object_mut("metadata.labels");
-        labels.insert(HASH.to_owned(), json!(revision.label));
+        labels.insert(REVISION_HASH_LABEL.to_owned(), json!(revision.label));
         labels.insert(POD_NAME.to_owned(), json!(name));
         labels.insert(POD_INDEX.to_owned(), json!(at.to_string()));
         pod.set("spec.hostname", name);
@@ -290,29 +320,32 @@ impl Round<'_> {
             .collect();
         if !volumes.is_empty() {
             let mut own = pod.get_array("spec.volumes").to_vec();
-            own.retain(|one| volumes.iter().all(|claimed| claimed["name"] != one["name"]));
+            own.retain(|item| volumes.iter().all(|claimed| claimed["name"] != item["name"]));
             volumes.extend(own);
             pod.set("spec.volumes", volumes);
         }
         pod
     }
 
-    /// As upstream, a pod that is being deleted is still a replica, but of no revision.
+    /// Computes the status. As upstream, a terminating pod counts as a replica but not toward any revision.
     fn status(&self) -> Value {
-        let count =
-            |is: &dyn Fn(&Member<'_>) -> bool| self.members.values().filter(|one| is(one)).count() as i64;
-        let of = |revision: &Revision| count(&|member| !member.pod.deleting && member.is_of(revision));
-        let ready = count(&|member| member.pod.state.phase == Phase::Running && member.pod.state.ready);
-        let (replicas, updated) = (count(&|_| true), of(self.update));
+        let count = |is: &dyn Fn(&StatefulPod<'_>) -> bool| {
+            self.members.values().filter(|item| is(item)).count() as i64
+        };
+        let count_revision = |revision: &TemplateRevision| {
+            count(&|member| !member.pod.deleting && member.has_revision(revision))
+        };
+        let ready = count(&|member| member.pod.state.phase == PodPhase::Running && member.pod.state.ready);
+        let (replicas, updated) = (count(&|_| true), count_revision(self.update));
         let complete =
-            self.is_rolling() && [replicas, ready, updated] == [self.wanted.end - self.wanted.start; 3];
+            self.is_rolling() && [replicas, ready, updated] == [self.desired.end - self.desired.start; 3];
         let current = if complete { self.update } else { self.current };
         let mut status = self.set.status().cloned().unwrap_or(json!({}));
         set_count(&mut status, "replicas", replicas, true);
         set_count(&mut status, "readyReplicas", ready, false);
         set_count(&mut status, "availableReplicas", count(&|member| member.available), true);
         set_count(&mut status, "updatedReplicas", updated, false);
-        set_count(&mut status, "currentReplicas", of(current), false);
+        set_count(&mut status, "currentReplicas", count_revision(current), false);
         set_count(&mut status, "observedGeneration", self.set.generation(), false);
         set_count(
             &mut status,

@@ -1,48 +1,58 @@
-//! Removes finished Jobs that ask for it.
+//! Deletes finished Jobs after `ttlSecondsAfterFinished`.
+//!
+//! Upstream: `pkg/controller/ttlafterfinished`.
 
 use std::time::Duration;
 
-use api_reconcile::{Action, Plan};
+use api_reconcile::{ReconcileAction, ReconcilePlan};
 
-use crate::agenda::Timers;
+use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::world::World;
+use crate::pending_work::TimerKind;
 
 #[derive(Default)]
-pub struct FinishedJobs;
+pub struct TtlAfterFinishedController;
 
-impl Controller for FinishedJobs {
+impl Controller for TtlAfterFinishedController {
     fn name(&self) -> &'static str {
         "ttl-after-finished-controller"
     }
-    fn timers(&self, _world: &World, _now: Now) -> Timers {
-        Timers::Stored
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::JOBS]
     }
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        if change.kind != ChangeKind::Gone {
-            wake(Key::of(res::JOBS, change.object));
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        if change.kind != ChangeKind::Deleted {
+            enqueue(ObjectKey::for_object(res::JOBS, change.object));
         }
     }
-    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(job) = world.at(key).filter(|job| !world.is_deleting(job)) else { return Plan::nothing() };
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let Some(job) = cache.get_by_key(key).filter(|job| !cache.is_deleting(job)) else {
+            return ReconcilePlan::empty();
+        };
         let Some(seconds) = job.field("spec.ttlSecondsAfterFinished").and_then(|seconds| seconds.as_i64())
         else {
-            return Plan::nothing();
+            return ReconcilePlan::empty();
         };
-        let Some((_, Some(at))) = super::job::finished(job) else { return Plan::nothing() };
+        let Some((_, Some(at))) = super::job::terminal_condition(job) else { return ReconcilePlan::empty() };
         let left = seconds - convert::seconds_between(at, now.wall);
         if left > 0 {
-            return Plan::after(Duration::from_secs(left.unsigned_abs()));
+            return ReconcilePlan::after(Duration::from_secs(left.unsigned_abs()));
         }
-        let mut deletion = convert::deletion(world, res::JOBS, job);
+        let mut deletion = convert::deletion(cache, res::JOBS, job);
         deletion.propagation = Some("Foreground");
         deletion.resource_version = Some(job.header.revision.to_string());
-        Plan::of(vec![Action::Delete(deletion)])
+        ReconcilePlan::from_actions(vec![ReconcileAction::Delete(deletion)])
     }
 }
 

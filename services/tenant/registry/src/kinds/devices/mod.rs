@@ -1,9 +1,11 @@
-//! `resource.k8s.io`: device classes, claims and their templates. Rules as in upstream's
-//! `pkg/apis/resource/validation`, with the gates that are on in 1.36.
+//! The strategies of DeviceClasses, ResourceClaims and ResourceClaimTemplates (`resource.k8s.io`), with the
+//! feature gates that are enabled in 1.36.
 //!
-//! What drivers say they have is in `slices`, what a claim was given in `allocation`.
+//! ResourceSlices are in `slices`, and the status of a claim is in `allocation`.
 //!
-//! Not here: allocation itself, which is a scheduler's.
+//! Not here: allocating devices, which a scheduler does.
+//!
+//! Upstream: `pkg/registry/resource/*/strategy.go` and `pkg/apis/resource/validation/validation.go`.
 
 mod allocation;
 mod slices;
@@ -11,18 +13,18 @@ mod slices;
 use std::collections::HashSet;
 
 use api_cel::Type;
-use api_machinery::{Document, Field, Gvr};
+use api_machinery::{Document, FieldPath, Gvr};
 use serde_json::{Map, Value};
 
-pub(crate) use self::slices::Slices;
+pub(crate) use self::slices::ResourceSliceStrategy;
 use super::csi::driver_name;
-use super::pod_defaults::{items, text};
+use super::pod_defaults::{default_string, objects_mut};
 use crate::metadata;
-use crate::strategy::{Generation, Moment, Strategy, Write};
-use crate::validation::at::{At, Errors, few};
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope};
+use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
 use crate::validation::{meta, names};
 
-/// Requests in one claim and what it refers to them in, alternatives in one request, and so on.
+/// Upstream's size limits. `MAX_REQUESTS` limits both a claim's requests and the lists that refer to them.
 const MAX_REQUESTS: usize = 32;
 const MAX_ALTERNATIVES: usize = 8;
 const MAX_SELECTORS: usize = 32;
@@ -33,60 +35,62 @@ const MAX_EXPRESSION_BYTES: usize = 10 << 10;
 const MAX_EXPRESSION_COST: u64 = 1_000_000;
 
 const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "None"];
-/// On a namespace whose claims may reach devices that others use.
+/// The namespace label that allows claims to request admin access to devices that are in use by others.
 const ADMIN_ACCESS: &str = "resource.kubernetes.io/admin-access";
 
-pub(crate) struct Claims;
+pub(crate) struct ResourceClaimStrategy;
 
-impl Strategy for Claims {
-    fn returns_deleted(&self) -> bool {
+impl Strategy for ResourceClaimStrategy {
+    fn return_deleted_object(&self) -> bool {
         true
     }
     fn defaults(&self, new: &mut Document) {
         default_requests(new.get_mut("spec.devices"));
     }
-    fn prepare_for_status_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
-        metadata::keep_but_managers(new, old);
-        allocation::forget_given_back(new, old);
+    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        metadata::reset_metadata_for_status(new, old);
+        allocation::drop_deallocated_device_status(new, old);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        check_claim(&At::top(new, "spec").get("devices"), &mut errors);
+        check_claim(&FieldCursor::top(new, "spec").get("devices"), &mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
-        same_spec(new, old)
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        validate_spec_unchanged(new, old)
     }
-    fn validate_status_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         allocation::check(new, old)
     }
-    fn validate_within(
+    fn validate_in_context(
         &self,
-        moment: &Moment<'_>,
+        write_ctx: &WriteContext<'_>,
         new: &Document,
         old: Option<&Document>,
-        write: Write,
-    ) -> Errors {
+        write: WriteScope,
+    ) -> ErrorList {
         match (write, old) {
-            (Write::Object, None) => admin_access(moment, new, &At::top(new, "spec").get("devices")),
-            (Write::Status, Some(old)) => allocation::authorize(moment, new, old),
+            (WriteScope::Object, None) => {
+                admin_access(write_ctx, new, &FieldCursor::top(new, "spec").get("devices"))
+            }
+            (WriteScope::Status, Some(old)) => allocation::authorize(write_ctx, new, old),
             _ => Vec::new(),
         }
     }
 }
 
-pub(crate) struct Templates;
+pub(crate) struct ResourceClaimTemplateStrategy;
 
-impl Strategy for Templates {
-    fn returns_deleted(&self) -> bool {
+impl Strategy for ResourceClaimTemplateStrategy {
+    fn return_deleted_object(&self) -> bool {
         true
     }
     fn defaults(&self, new: &mut Document) {
         default_requests(new.get_mut("spec.spec.devices"));
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let metadata = At::top(new, "spec").get("metadata");
+        let metadata = FieldCursor::top(new, "spec").get("metadata");
         let (annotations, labels) = (metadata.get("annotations"), metadata.get("labels"));
         errors.extend(meta::annotations(Some(annotations.value), &annotations.field));
         errors.extend(meta::labels(Some(labels.value), &labels.field));
@@ -95,40 +99,40 @@ impl Strategy for Templates {
                 errors.push(metadata.get(name).forbidden("cannot be set"));
             }
         }
-        check_claim(&At::top(new, "spec").get("spec").get("devices"), &mut errors);
+        check_claim(&FieldCursor::top(new, "spec").get("spec").get("devices"), &mut errors);
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
-        same_spec(new, old)
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        validate_spec_unchanged(new, old)
     }
-    fn validate_within(
+    fn validate_in_context(
         &self,
-        moment: &Moment<'_>,
+        write_ctx: &WriteContext<'_>,
         new: &Document,
         old: Option<&Document>,
-        _write: Write,
-    ) -> Errors {
+        _write: WriteScope,
+    ) -> ErrorList {
         match old {
-            None => admin_access(moment, new, &At::top(new, "spec").get("spec").get("devices")),
+            None => admin_access(write_ctx, new, &FieldCursor::top(new, "spec").get("spec").get("devices")),
             Some(_) => Vec::new(),
         }
     }
 }
 
-pub(crate) struct Classes;
+pub(crate) struct DeviceClassStrategy;
 
-impl Strategy for Classes {
-    fn returns_deleted(&self) -> bool {
+impl Strategy for DeviceClassStrategy {
+    fn return_deleted_object(&self) -> bool {
         true
     }
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let spec = At::top(new, "spec");
+        let spec = FieldCursor::top(new, "spec");
         check_selectors(&spec.get("selectors"), &mut errors);
-        for config in few(&spec.get("config"), MAX_CONFIGS, &mut errors) {
+        for config in items_up_to(&spec.get("config"), MAX_CONFIGS, &mut errors) {
             check_opaque(&config.get("opaque"), &mut errors);
         }
         let resource = spec.get("extendedResourceName");
@@ -139,11 +143,12 @@ impl Strategy for Classes {
     }
 }
 
-fn same_spec(new: &Document, old: &Document) -> Errors {
-    meta::immutable(new.0.get("spec"), old.0.get("spec"), &Field::new("spec")).into_iter().collect()
+fn validate_spec_unchanged(new: &Document, old: &Document) -> ErrorList {
+    meta::immutable(new.0.get("spec"), old.0.get("spec"), &FieldPath::new("spec")).into_iter().collect()
 }
 
-/// Of somebody's domain, and short enough for a quota to name it.
+/// Returns true if `name` has a non-Kubernetes domain and is still a valid name with the quota prefix
+/// `requests.`.
 fn is_extended_resource(name: &str) -> bool {
     let is_native = !name.contains('/') || name.contains("kubernetes.io/");
     !is_native
@@ -153,21 +158,21 @@ fn is_extended_resource(name: &str) -> bool {
 
 // ---- defaults ----
 
-/// Exactly one device, unless the request says otherwise.
+/// Defaults each request to exactly one device.
 fn default_requests(devices: Option<&mut Value>) {
     let Some(Value::Object(devices)) = devices else { return };
-    for request in items(devices.get_mut("requests")) {
+    for request in objects_mut(devices.get_mut("requests")) {
         if let Some(Value::Object(exactly)) = request.get_mut("exactly") {
             default_count(exactly);
         }
-        for alternative in items(request.get_mut("firstAvailable")) {
+        for alternative in objects_mut(request.get_mut("firstAvailable")) {
             default_count(alternative);
         }
     }
 }
 
 fn default_count(request: &mut Map<String, Value>) {
-    text(request, "allocationMode", "ExactCount");
+    default_string(request, "allocationMode", "ExactCount");
     let counts = request.get("allocationMode").and_then(Value::as_str) == Some("ExactCount");
     if counts && request.get("count").and_then(Value::as_i64).unwrap_or(0) == 0 {
         request.insert("count".to_owned(), 1.into());
@@ -176,15 +181,15 @@ fn default_count(request: &mut Map<String, Value>) {
 
 // ---- lists ----
 
-/// [`few`], none of which has another's key.
-fn distinct<'a>(
-    list: &At<'a>,
+/// Validates a list with at most `max` items and unique keys, and runs `check` on each item.
+fn validate_set<'a>(
+    list: &FieldCursor<'a>,
     max: usize,
-    key: impl Fn(&At<'a>) -> String,
-    errors: &mut Errors,
-    mut check: impl FnMut(&At<'a>, &mut Errors),
+    key: impl Fn(&FieldCursor<'a>) -> String,
+    errors: &mut ErrorList,
+    mut check: impl FnMut(&FieldCursor<'a>, &mut ErrorList),
 ) {
-    let all = few(list, max, errors);
+    let all = items_up_to(list, max, errors);
     all.iter().for_each(|one| check(one, errors));
     let mut seen = HashSet::new();
     for one in &all {
@@ -195,20 +200,20 @@ fn distinct<'a>(
     }
 }
 
-fn name_of(at: &At<'_>) -> String {
+fn name_of(at: &FieldCursor<'_>) -> String {
     at.get("name").text().to_owned()
 }
 
-fn text_of(at: &At<'_>) -> String {
+fn text_of(at: &FieldCursor<'_>) -> String {
     at.text().to_owned()
 }
 
-fn label(at: &At<'_>, errors: &mut Errors) {
-    at.reasons(errors, names::dns_label(at.text()));
+fn label(at: &FieldCursor<'_>, errors: &mut ErrorList) {
+    at.report_invalid(errors, names::dns_label(at.text()));
 }
 
-/// Subdomains with slashes between them.
-fn pool_name(at: &At<'_>, errors: &mut Errors) {
+/// Validates a pool name: DNS subdomains separated by slashes.
+fn pool_name(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !at.require(errors) {
         return;
     }
@@ -216,18 +221,18 @@ fn pool_name(at: &At<'_>, errors: &mut Errors) {
         errors.push(at.field.too_long(253));
     }
     for part in at.text().split('/') {
-        errors.extend(names::dns_subdomain(part).into_iter().map(|why| at.field.invalid(part, why)));
+        errors.extend(names::dns_subdomain(part).into_iter().map(|detail| at.field.invalid(part, detail)));
     }
 }
 
 // ---- claims ----
 
-fn check_claim(devices: &At<'_>, errors: &mut Errors) {
-    let known = RequestNames::of(devices);
-    distinct(&devices.get("requests"), MAX_REQUESTS, name_of, errors, |request, errors| {
+fn check_claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let known = RequestNames::from_devices(devices);
+    validate_set(&devices.get("requests"), MAX_REQUESTS, name_of, errors, |request, errors| {
         check_request(request, errors);
     });
-    for constraint in few(&devices.get("constraints"), MAX_CONSTRAINTS, errors) {
+    for constraint in items_up_to(&devices.get("constraints"), MAX_CONSTRAINTS, errors) {
         known.check_all(&constraint.get("requests"), errors);
         let (same, different) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
         if same.is_set() {
@@ -240,17 +245,17 @@ fn check_claim(devices: &At<'_>, errors: &mut Errors) {
             ));
         }
     }
-    for config in few(&devices.get("config"), MAX_CONFIGS, errors) {
+    for config in items_up_to(&devices.get("config"), MAX_CONFIGS, errors) {
         known.check_all(&config.get("requests"), errors);
         check_opaque(&config.get("opaque"), errors);
     }
 }
 
-/// What a claim's other parts may call its requests: `request`, or `request/alternative`.
+/// The names by which other parts of a claim may refer to its requests: `request` or `request/alternative`.
 struct RequestNames<'a>(HashSet<(&'a str, &'a str)>);
 
 impl<'a> RequestNames<'a> {
-    fn of(devices: &At<'a>) -> RequestNames<'a> {
+    fn from_devices(devices: &FieldCursor<'a>) -> RequestNames<'a> {
         let mut all = HashSet::new();
         for request in devices.get("requests").items() {
             let name = request.get("name").text();
@@ -259,27 +264,27 @@ impl<'a> RequestNames<'a> {
         }
         RequestNames(all)
     }
-    fn check_all(&self, names: &At<'_>, errors: &mut Errors) {
-        distinct(names, MAX_REQUESTS, text_of, errors, |name, errors| self.check(name, errors));
+    fn check_all(&self, names: &FieldCursor<'_>, errors: &mut ErrorList) {
+        validate_set(names, MAX_REQUESTS, text_of, errors, |name, errors| self.check(name, errors));
     }
-    fn check(&self, name: &At<'_>, errors: &mut Errors) {
-        const WHY: &str = "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
+    fn check(&self, name: &FieldCursor<'_>, errors: &mut ErrorList) {
+        const DETAIL: &str = "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
         let (request, alternative) = name.text().split_once('/').unwrap_or((name.text(), ""));
         if alternative.contains('/') {
-            errors.push(name.invalid(WHY));
+            errors.push(name.invalid(DETAIL));
             return;
         }
         for part in name.text().split('/') {
-            errors.extend(names::dns_label(part).into_iter().map(|why| name.field.invalid(part, why)));
+            errors.extend(names::dns_label(part).into_iter().map(|detail| name.field.invalid(part, detail)));
         }
         let is_whole = !name.text().ends_with('/');
         if !is_whole || !self.0.contains(&(request, alternative)) {
-            errors.push(name.invalid(WHY));
+            errors.push(name.invalid(DETAIL));
         }
     }
 }
 
-fn check_request(request: &At<'_>, errors: &mut Errors) {
+fn check_request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
     label(&request.get("name"), errors);
     let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
     match (exactly.is_set(), !alternatives.is_empty()) {
@@ -290,18 +295,18 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
             Value::Null,
             "exactly one of `exactly` or `firstAvailable` is required, but multiple fields are set",
         )),
-        (true, false) => check_wanted(&exactly, errors),
-        (false, true) => distinct(&alternatives, MAX_ALTERNATIVES, name_of, errors, |one, errors| {
+        (true, false) => check_device_request(&exactly, errors),
+        (false, true) => validate_set(&alternatives, MAX_ALTERNATIVES, name_of, errors, |one, errors| {
             label(&one.get("name"), errors);
-            check_wanted(one, errors);
+            check_device_request(one, errors);
         }),
     }
 }
 
-fn check_wanted(request: &At<'_>, errors: &mut Errors) {
+fn check_device_request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
     let class = request.get("deviceClassName");
     if class.require(errors) {
-        class.reasons(errors, names::dns_subdomain(class.text()));
+        class.report_invalid(errors, names::dns_subdomain(class.text()));
     }
     check_selectors(&request.get("selectors"), errors);
     let (mode, count) = (request.get("allocationMode"), request.get("count"));
@@ -319,14 +324,14 @@ fn check_wanted(request: &At<'_>, errors: &mut Errors) {
         let (key, operator) = (toleration.get("key"), toleration.get("operator"));
         let (value, effect) = (toleration.get("value"), toleration.get("effect"));
         if !key.is_empty() {
-            key.reasons(errors, names::qualified_name(key.text()));
+            key.report_invalid(errors, names::qualified_name(key.text()));
         }
         match operator.text() {
             "Exists" if !value.is_empty() => {
                 errors.push(value.invalid("must be empty for operator `Exists`"));
             }
             "Exists" => {}
-            "Equal" => value.reasons(errors, names::label_value(value.text())),
+            "Equal" => value.report_invalid(errors, names::label_value(value.text())),
             _ => operator.must_be_one_of(errors, &["Equal", "Exists"]),
         }
         if !effect.is_empty() {
@@ -335,8 +340,8 @@ fn check_wanted(request: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
-    for selector in few(selectors, MAX_SELECTORS, errors) {
+fn check_selectors(selectors: &FieldCursor<'_>, errors: &mut ErrorList) {
+    for selector in items_up_to(selectors, MAX_SELECTORS, errors) {
         let cel = selector.get("cel");
         if !cel.is_set() {
             errors.push(cel.required(""));
@@ -349,12 +354,12 @@ fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
         }
         match api_cel::compile(&api_cel::device::ENV, expression.text()) {
             Err(issues) => {
-                let why = format!("compilation failed: {}", api_cel::render(&issues));
-                errors.push(expression.field.invalid(expression.text(), why));
+                let detail = format!("compilation failed: {}", api_cel::join_issues(&issues));
+                errors.push(expression.field.invalid(expression.text(), detail));
             }
             Ok(program) if !matches!(program.output(), Type::Bool | Type::Dyn) => {
-                let why = format!("must evaluate to bool or the unknown type, not {}", program.output());
-                errors.push(expression.field.invalid(expression.text(), why));
+                let detail = format!("must evaluate to bool or the unknown type, not {}", program.output());
+                errors.push(expression.field.invalid(expression.text(), detail));
             }
             Ok(program) if program.cost().max > MAX_EXPRESSION_COST => {
                 errors.push(expression.forbidden("too complex, exceeds cost limit"));
@@ -364,7 +369,7 @@ fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_opaque(opaque: &At<'_>, errors: &mut Errors) {
+fn check_opaque(opaque: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !opaque.is_set() {
         errors.push(opaque.required(""));
         return;
@@ -373,8 +378,8 @@ fn check_opaque(opaque: &At<'_>, errors: &mut Errors) {
     check_data(&opaque.get("parameters"), errors);
 }
 
-/// An object of whatever form its reader wants.
-fn check_data(data: &At<'_>, errors: &mut Errors) {
+/// Validates opaque data: any JSON object within the size limit.
+fn check_data(data: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !data.is_set() {
         errors.push(data.required(""));
     } else if data.value.to_string().len() > MAX_PARAMETER_BYTES {
@@ -384,25 +389,25 @@ fn check_data(data: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `domain/identifier`
-fn full_name(at: &At<'_>, errors: &mut Errors) {
-    qualified(at, at.text(), errors);
+/// Validates a fully qualified name: `domain/identifier`.
+fn full_name(at: &FieldCursor<'_>, errors: &mut ErrorList) {
+    check_qualified_name(at, at.text(), errors);
     if !at.text().contains('/') {
         errors.push(at.invalid("a fully qualified name must be a domain and a name separated by a slash"));
     }
 }
 
-/// `identifier`, of the driver's own domain, or `domain/identifier`.
-fn qualified(at: &At<'_>, name: &str, errors: &mut Errors) {
+/// Validates `domain/identifier`, or a plain `identifier` in the driver's own domain.
+fn check_qualified_name(at: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
     let mut identifier = |id: &str| {
-        const WHY: &str = "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')";
+        const DETAIL: &str = "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')";
         if id.len() > 32 {
             errors.push(at.field.too_long(32));
         }
         let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
         let begins = id.bytes().next().is_some_and(|b| word(b) && !b.is_ascii_digit());
         if !begins || !id.bytes().all(word) {
-            errors.push(at.field.invalid(id, WHY));
+            errors.push(at.field.invalid(id, DETAIL));
         }
     };
     match name.split('/').collect::<Vec<_>>()[..] {
@@ -416,36 +421,36 @@ fn qualified(at: &At<'_>, name: &str, errors: &mut Errors) {
             if domain.is_empty() {
                 errors.push(at.field.invalid("", "the domain must not be empty"));
             } else {
-                driver_name(&At { value: &Value::from(domain), field: at.field.clone() }, errors);
+                driver_name(&FieldCursor { value: &Value::from(domain), field: at.field.clone() }, errors);
             }
         }
-        // More slashes than one pass upstream.
+        // Upstream accepts names with more than one slash.
         _ => {}
     }
 }
 
-/// Who takes part in what others use must live in a namespace that says so.
-fn admin_access(moment: &Moment<'_>, new: &Document, devices: &At<'_>) -> Errors {
-    let wants = |request: &At<'_>| request.get("exactly").get("adminAccess").flag();
+/// Checks that a claim that requests admin access is in a namespace labeled to allow it.
+fn admin_access(write_ctx: &WriteContext<'_>, new: &Document, devices: &FieldCursor<'_>) -> ErrorList {
+    let wants = |request: &FieldCursor<'_>| request.get("exactly").get("adminAccess").flag();
     let Some(at) = devices.get("requests").items().position(|request| wants(&request)) else {
         return Vec::new();
     };
-    // Upstream's path is that of claims, also in templates.
-    let field = Field::new("spec.devices.requests").index(at).child("adminAccess");
-    admin_namespace(moment, new, &field)
+    // Upstream uses the claim's field path for templates too.
+    let field = FieldPath::new("spec.devices.requests").index(at).child("adminAccess");
+    admin_namespace(write_ctx, new, &field)
 }
 
-fn admin_namespace(moment: &Moment<'_>, new: &Document, field: &Field) -> Errors {
+fn admin_namespace(write_ctx: &WriteContext<'_>, new: &Document, field: &FieldPath) -> ErrorList {
     const NAMESPACES: Gvr = Gvr::core("namespaces");
-    let namespace = moment.lookup.get(&NAMESPACES, None, new.namespace());
+    let namespace = write_ctx.lookup.get(&NAMESPACES, None, new.namespace());
     let is_for_admins = namespace.is_some_and(|namespace| {
         namespace.header.labels.get(ADMIN_ACCESS).is_some_and(|value| value == "true")
     });
     if is_for_admins {
         return Vec::new();
     }
-    let why = format!(
+    let detail = format!(
         "admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace"
     );
-    vec![field.forbidden(why)]
+    vec![field.forbidden(detail)]
 }

@@ -1,22 +1,25 @@
-//! ResourceSlices: what a driver says it has.
+//! The strategy of ResourceSlices, in which drivers publish their devices.
+//!
+//! Upstream: `pkg/registry/resource/resourceslice/strategy.go` and
+//! `pkg/apis/resource/validation/validation.go`.
 
 use std::cmp::Ordering;
 
-use api_machinery::{Document, Field, Quantity};
+use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::Value;
 
 use super::allocation::binding_conditions;
-use super::{EFFECTS, distinct, few, label, name_of, pool_name, qualified};
+use super::{EFFECTS, check_qualified_name, items_up_to, label, name_of, pool_name, validate_set};
 use crate::kinds::csi::driver_name;
-use crate::kinds::pod_defaults::items;
-use crate::strategy::{Generation, Moment, Strategy};
-use crate::validation::at::{At, Errors};
+use crate::kinds::pod_defaults::objects_mut;
+use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
+use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names, scheduling};
 
-/// Attributes and capacities of a device together, in one domain or in many.
+/// Maximum number of attributes and capacities of one device, across all domains.
 pub(super) const MAX_ATTRIBUTES: usize = 32;
 const MAX_DEVICES: usize = 128;
-/// Of devices with taints or shared counters, which are larger.
+/// The lower device limit that applies if any device has taints or consumes shared counters.
 const MAX_LARGE_DEVICES: usize = 64;
 const MAX_COUNTER_SETS: usize = 8;
 const MAX_COUNTERS: usize = 32;
@@ -25,25 +28,25 @@ const MAX_TAINTS: usize = 16;
 const MAX_CHOICES: usize = 10;
 const MAX_VALUE_BYTES: usize = 64;
 
-pub(crate) struct Slices;
+pub(crate) struct ResourceSliceStrategy;
 
-impl Strategy for Slices {
-    fn returns_deleted(&self) -> bool {
+impl Strategy for ResourceSliceStrategy {
+    fn return_deleted_object(&self) -> bool {
         true
     }
-    fn generation(&self) -> Generation {
-        Generation::OnSpec
+    fn generation_policy(&self) -> GenerationPolicy {
+        GenerationPolicy::OnSpec
     }
-    fn prepare_for_create(&self, moment: &Moment<'_>, new: &mut Document) {
-        date_taints(new, moment);
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
+        default_taint_times(new, write_ctx);
     }
-    fn prepare_for_update(&self, moment: &Moment<'_>, new: &mut Document, _old: &Document) {
-        date_taints(new, moment);
+    fn prepare_for_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
+        default_taint_times(new, write_ctx);
     }
-    fn validate(&self, new: &Document) -> Errors {
+    fn validate(&self, new: &Document) -> ErrorList {
         check(new, None)
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Errors {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         check(new, Some(old))
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
@@ -55,21 +58,21 @@ impl Strategy for Slices {
             "spec.driver: driver names should be lowercase; {driver:?} contains uppercase characters"
         )]
     }
-    fn selectable(&self) -> &'static [&'static str] {
+    fn selectable_fields(&self) -> &'static [&'static str] {
         &["spec.nodeName", "spec.driver"]
     }
 }
 
-fn date_taints(new: &mut Document, moment: &Moment<'_>) {
-    for device in items(new.get_mut("spec.devices")) {
-        for taint in items(device.get_mut("taints")) {
-            taint.entry("timeAdded").or_insert_with(|| base_clock::rfc3339(moment.now).into());
+fn default_taint_times(new: &mut Document, write_ctx: &WriteContext<'_>) {
+    for device in objects_mut(new.get_mut("spec.devices")) {
+        for taint in objects_mut(device.get_mut("taints")) {
+            taint.entry("timeAdded").or_insert_with(|| base_clock::rfc3339(write_ctx.now).into());
         }
     }
 }
 
-fn check(new: &Document, old: Option<&Document>) -> Errors {
-    let spec = At::top(new, "spec");
+fn check(new: &Document, old: Option<&Document>) -> ErrorList {
+    let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     driver_name(&spec.get("driver"), &mut errors);
     let pool = spec.get("pool");
@@ -83,10 +86,11 @@ fn check(new: &Document, old: Option<&Document>) -> Errors {
     }
     if let Some(old) = old {
         for path in ["spec.pool.name", "spec.driver", "spec.nodeName"] {
-            errors.extend(meta::immutable(new.get(path), old.get(path), &Field::new(path)));
+            errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)));
         }
     }
-    let mut set = nodes(&spec, "must be either unset or set to a non-empty string", &mut errors);
+    let mut set =
+        check_node_selection(&spec, "must be either unset or set to a non-empty string", &mut errors);
     let terms = spec.get("nodeSelector").get("nodeSelectorTerms");
     if spec.get("nodeSelector").is_set() && terms.len() != 1 {
         errors.push(terms.invalid("must have exactly one node selector term"));
@@ -104,16 +108,17 @@ fn check(new: &Document, old: Option<&Document>) -> Errors {
     if counters.is_set() && devices.is_set() {
         errors.push(spec.field.invalid("", "only one of `sharedCounters` or `devices` is allowed"));
     }
-    let is_large =
-        |device: At<'_>| !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty();
-    let most = if devices.items().any(is_large) { MAX_LARGE_DEVICES } else { MAX_DEVICES };
-    let before = old.map(|old| At::top(old, "spec").get("devices"));
-    distinct(&devices, most, name_of, &mut errors, |device, errors| {
+    let is_large = |device: FieldCursor<'_>| {
+        !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
+    };
+    let max_devices = if devices.items().any(is_large) { MAX_LARGE_DEVICES } else { MAX_DEVICES };
+    let before = old.map(|old| FieldCursor::top(old, "spec").get("devices"));
+    validate_set(&devices, max_devices, name_of, &mut errors, |device, errors| {
         let name = device.get("name").text();
         let same = before.as_ref().and_then(|all| all.items().find(|one| one.get("name").text() == name));
         check_device(device, same.as_ref(), each.flag(), errors);
     });
-    distinct(&counters, MAX_COUNTER_SETS, name_of, &mut errors, |set, errors| {
+    validate_set(&counters, MAX_COUNTER_SETS, name_of, &mut errors, |set, errors| {
         let name = set.get("name");
         if name.require(errors) {
             label(&name, errors);
@@ -123,15 +128,19 @@ fn check(new: &Document, old: Option<&Document>) -> Errors {
     errors
 }
 
-/// Which of the ways to name nodes are used.
-fn nodes(of: &At<'_>, no_name: &str, errors: &mut Errors) -> Vec<&'static str> {
-    let (name, selector, all) = (of.get("nodeName"), of.get("nodeSelector"), of.get("allNodes"));
+/// Validates the node selection fields and returns the names of those that are set.
+fn check_node_selection(
+    parent: &FieldCursor<'_>,
+    no_name: &str,
+    errors: &mut ErrorList,
+) -> Vec<&'static str> {
+    let (name, selector, all) = (parent.get("nodeName"), parent.get("nodeSelector"), parent.get("allNodes"));
     let mut set = Vec::new();
     if name.is_set() && name.is_empty() {
         errors.push(name.invalid(no_name));
     } else if name.is_set() {
         set.push("`nodeName`");
-        name.reasons(errors, names::dns_subdomain(name.text()));
+        name.report_invalid(errors, names::dns_subdomain(name.text()));
     }
     if selector.is_set() {
         set.push("`nodeSelector`");
@@ -145,7 +154,7 @@ fn nodes(of: &At<'_>, no_name: &str, errors: &mut Errors) -> Vec<&'static str> {
     set
 }
 
-fn one_of(at: &At<'_>, set: &[&str], none: &str, several: &str, errors: &mut Errors) {
+fn one_of(at: &FieldCursor<'_>, set: &[&str], none: &str, several: &str, errors: &mut ErrorList) {
     match set {
         [] => errors.push(at.required(none)),
         [_] => {}
@@ -153,21 +162,27 @@ fn one_of(at: &At<'_>, set: &[&str], none: &str, several: &str, errors: &mut Err
     }
 }
 
-fn check_device(device: &At<'_>, before: Option<&At<'_>>, names_nodes: bool, errors: &mut Errors) {
+fn check_device(
+    device: &FieldCursor<'_>,
+    before: Option<&FieldCursor<'_>>,
+    names_nodes: bool,
+    errors: &mut ErrorList,
+) {
     label(&device.get("name"), errors);
     let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
     let together = attributes.members().count() + capacity.members().count();
     if together > MAX_ATTRIBUTES {
-        let why = format!("the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES}");
-        errors.push(device.field.invalid(together, why));
+        let detail =
+            format!("the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES}");
+        errors.push(device.field.invalid(together, detail));
     }
     for (name, attribute) in attributes.members() {
-        qualified(&attributes, name, errors);
+        check_qualified_name(&attributes, name, errors);
         check_attribute(&attribute, errors);
     }
     let is_shared = device.get("allowMultipleAllocations").flag();
     for (name, amount) in capacity.members() {
-        qualified(&capacity, name, errors);
+        check_qualified_name(&capacity, name, errors);
         let policy = amount.get("requestPolicy");
         if policy.is_set() && !is_shared {
             errors.push(policy.forbidden("allowMultipleAllocations must be true"));
@@ -177,15 +192,15 @@ fn check_device(device: &At<'_>, before: Option<&At<'_>>, names_nodes: bool, err
     }
     let taints = device.get("taints");
     if before.is_none_or(|before| before.get("taints").value != taints.value) {
-        for taint in few(&taints, MAX_TAINTS, errors) {
+        for taint in items_up_to(&taints, MAX_TAINTS, errors) {
             let (key, value) = (taint.get("key"), taint.get("value"));
-            key.reasons(errors, names::qualified_name(key.text()));
-            value.reasons(errors, names::label_value(value.text()));
+            key.report_invalid(errors, names::qualified_name(key.text()));
+            value.report_invalid(errors, names::label_value(value.text()));
             taint.get("effect").must_be_one_of(errors, &EFFECTS);
         }
     }
-    let set_of = |one: &At<'_>| one.get("counterSet").text().to_owned();
-    distinct(&device.get("consumesCounters"), MAX_CONSUMPTIONS, set_of, errors, |one, errors| {
+    let set_of = |one: &FieldCursor<'_>| one.get("counterSet").text().to_owned();
+    validate_set(&device.get("consumesCounters"), MAX_CONSUMPTIONS, set_of, errors, |one, errors| {
         let set = one.get("counterSet");
         if set.require(errors) {
             label(&set, errors);
@@ -194,7 +209,7 @@ fn check_device(device: &At<'_>, before: Option<&At<'_>>, names_nodes: bool, err
     });
     if names_nodes {
         const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
-        let set = nodes(device, "must not be empty", errors);
+        let set = check_node_selection(device, "must not be empty", errors);
         one_of(device, &set, ONE, ONE, errors);
     } else if ["nodeName", "nodeSelector", "allNodes"].iter().any(|name| device.get(name).is_set()) {
         errors.push(device.field.invalid(Value::Null, "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec"));
@@ -202,7 +217,7 @@ fn check_device(device: &At<'_>, before: Option<&At<'_>>, names_nodes: bool, err
     binding_conditions(device, errors);
 }
 
-fn check_counters(counters: &At<'_>, errors: &mut Errors) {
+fn check_counters(counters: &FieldCursor<'_>, errors: &mut ErrorList) {
     let number = counters.members().count();
     if number == 0 {
         errors.push(counters.required(""));
@@ -210,12 +225,14 @@ fn check_counters(counters: &At<'_>, errors: &mut Errors) {
         errors.push(counters.field.too_many(number, MAX_COUNTERS));
     } else {
         for (name, _) in counters.members() {
-            errors.extend(names::dns_label(name).into_iter().map(|why| counters.field.invalid(name, why)));
+            errors.extend(
+                names::dns_label(name).into_iter().map(|detail| counters.field.invalid(name, detail)),
+            );
         }
     }
 }
 
-fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
+fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut ErrorList) {
     const ONE: &str = "exactly one value must be specified";
     let (text, version) = (attribute.get("string"), attribute.get("version"));
     if version.is_set() && !is_semantic_version(version.text()) {
@@ -246,10 +263,11 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `1.2.3-rc.1+build`
+/// Returns true for a semantic version such as `1.2.3-rc.1+build`.
 fn is_semantic_version(text: &str) -> bool {
     let (rest, build) = text.split_once('+').map_or((text, None), |(rest, build)| (rest, Some(build)));
-    let (core, early) = rest.split_once('-').map_or((rest, None), |(core, early)| (core, Some(early)));
+    let (core, prerelease) =
+        rest.split_once('-').map_or((rest, None), |(core, prerelease)| (core, Some(prerelease)));
     let number = |part: &str| {
         !part.is_empty()
             && part.bytes().all(|b| b.is_ascii_digit())
@@ -259,12 +277,12 @@ fn is_semantic_version(text: &str) -> bool {
     let is_early = |part: &str| word(part) && (number(part) || !part.bytes().all(|b| b.is_ascii_digit()));
     core.split('.').count() == 3
         && core.split('.').all(number)
-        && early.is_none_or(|early| early.split('.').all(is_early))
+        && prerelease.is_none_or(|prerelease| prerelease.split('.').all(is_early))
         && build.is_none_or(|build| build.split('.').all(word))
 }
 
-/// How much of a capacity one request may have: some amounts, or a range with steps.
-fn check_policy(policy: &At<'_>, capacity: &At<'_>, errors: &mut Errors) {
+/// Validates a capacity's request policy: either a list of amounts or a range with a step.
+fn check_policy(policy: &FieldCursor<'_>, capacity: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (values, range) = (policy.get("validValues"), policy.get("validRange"));
     let default = policy.get("default");
     let kind = match (!values.is_empty(), range.is_set()) {
@@ -276,7 +294,7 @@ fn check_policy(policy: &At<'_>, capacity: &At<'_>, errors: &mut Errors) {
         (false, true) => "validRange",
         (false, false) => return,
     };
-    let amount = |at: &At<'_>| Quantity::from_json(at.value).ok().filter(|_| at.is_set());
+    let amount = |at: &FieldCursor<'_>| Quantity::from_json(at.value).ok().filter(|_| at.is_set());
     let capacity = amount(capacity).unwrap_or(Quantity::ZERO);
     let Some(default) = amount(&default) else {
         errors.push(default.required(&format!("required when {kind} is defined")));
@@ -289,40 +307,41 @@ fn check_policy(policy: &At<'_>, capacity: &At<'_>, errors: &mut Errors) {
     let amounts: Vec<Quantity> = values.items().filter_map(|one| amount(&one)).collect();
     for (at, pair) in amounts.windows(2).enumerate() {
         if pair[0] > pair[1] {
-            let why = "values must be sorted in ascending order";
-            errors.push(values.field.index(at + 1).invalid(pair[1].to_string(), why));
+            let detail = "values must be sorted in ascending order";
+            errors.push(values.field.index(at + 1).invalid(pair[1].to_string(), detail));
         }
     }
-    let key = |one: &At<'_>| amount(one).map_or(0, |amount| amount.value()).to_string();
-    distinct(&values, MAX_CHOICES, key, errors, |one, errors| {
+    let key = |one: &FieldCursor<'_>| amount(one).map_or(0, |amount| amount.value()).to_string();
+    validate_set(&values, MAX_CHOICES, key, errors, |one, errors| {
         if amount(one).is_some_and(|amount| amount > capacity) {
             errors.push(one.invalid(format!("option is larger than capacity value: {capacity}")));
         }
     });
     if !amounts.contains(&default) {
-        let why = "default value is not valid according to the requestPolicy";
-        errors.push(values.field.invalid(default.to_string(), why));
+        let detail = "default value is not valid according to the requestPolicy";
+        errors.push(values.field.invalid(default.to_string(), detail));
     }
 }
 
-fn check_range(range: &At<'_>, default: Quantity, capacity: Quantity, errors: &mut Errors) {
-    let amount = |at: &At<'_>| Quantity::from_json(at.value).ok().filter(|_| at.is_set());
-    let [least, most, step] = ["min", "max", "step"].map(|name| range.get(name));
-    let Some(min) = amount(&least) else {
-        errors.push(least.required("required when validRange is defined"));
+fn check_range(range: &FieldCursor<'_>, default: Quantity, capacity: Quantity, errors: &mut ErrorList) {
+    let amount = |at: &FieldCursor<'_>| Quantity::from_json(at.value).ok().filter(|_| at.is_set());
+    let [min_field, max_field, step] = ["min", "max", "step"].map(|name| range.get(name));
+    let Some(min) = amount(&min_field) else {
+        errors.push(min_field.required("required when validRange is defined"));
         return;
     };
-    let mut ordered = |low: Quantity, high: Quantity, at: &At<'_>, shown: Quantity, why: String| {
-        if low.cmp(&high) == Ordering::Greater {
-            errors.push(at.field.invalid(shown.to_string(), why));
-        }
-    };
-    ordered(min, capacity, &least, min, format!("min is larger than capacity value: {capacity}"));
-    ordered(min, default, &least, default, format!("default is less than min: {min}"));
-    if let Some(max) = amount(&most) {
-        ordered(min, max, &most, min, format!("min is larger than max: {max}"));
-        ordered(max, capacity, &most, max, format!("max is larger than capacity value: {capacity}"));
-        ordered(default, max, &most, default, format!("default is more than max: {max}"));
+    let mut ordered =
+        |low: Quantity, high: Quantity, at: &FieldCursor<'_>, shown: Quantity, detail: String| {
+            if low.cmp(&high) == Ordering::Greater {
+                errors.push(at.field.invalid(shown.to_string(), detail));
+            }
+        };
+    ordered(min, capacity, &min_field, min, format!("min is larger than capacity value: {capacity}"));
+    ordered(min, default, &min_field, default, format!("default is less than min: {min}"));
+    if let Some(max) = amount(&max_field) {
+        ordered(min, max, &max_field, min, format!("min is larger than max: {max}"));
+        ordered(max, capacity, &max_field, max, format!("max is larger than capacity value: {capacity}"));
+        ordered(default, max, &max_field, default, format!("default is more than max: {max}"));
     }
     let Some(stride) = amount(&step) else { return };
     let first = min.plus(stride);
@@ -333,12 +352,12 @@ fn check_range(range: &At<'_>, default: Quantity, capacity: Quantity, errors: &m
         stride,
         format!("one step {first} is larger than capacity value: {capacity}"),
     );
-    for value in [Some(default), amount(&most)].into_iter().flatten() {
+    for value in [Some(default), amount(&max_field)].into_iter().flatten() {
         let over = value.value().wrapping_sub(min.value()).checked_rem(stride.value());
-        // No step at all reaches nothing; upstream would divide by it.
+        // A zero step is reported as an error. Upstream would divide by it.
         if over != Some(0) {
-            let why = format!("value is not a multiple of a given step ({stride}) from ({min})");
-            errors.push(step.field.invalid(value.to_string(), why));
+            let detail = format!("value is not a multiple of a given step ({stride}) from ({min})");
+            errors.push(step.field.invalid(value.to_string(), detail));
         }
     }
 }
@@ -349,7 +368,7 @@ mod tests {
 
     #[test]
     fn versions_are_semantic() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("1.2.3", true),
             ("1.2.3-rc.1+build.5", true),
             ("1.2.3+01", true),
@@ -360,7 +379,7 @@ mod tests {
             ("1.2.3+", false),
             ("v1.2.3", false),
         ] {
-            assert_eq!(is_semantic_version(text), wanted, "{text}");
+            assert_eq!(is_semantic_version(text), expected, "{text}");
         }
     }
 }

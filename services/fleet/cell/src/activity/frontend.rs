@@ -1,0 +1,127 @@
+//! Client connections, which survive hibernation. Each request looks up the open cluster or its hibernation
+//! stub again.
+
+use std::sync::Arc;
+
+use api_machinery::Status;
+use base_ids::TenantId;
+use base_turns::TenantShare;
+use tenant_apiserver::{PeerCertificates, Request, Response, error_response, hold_while_streaming};
+use tenant_auth::RequestCredentials;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+
+use super::UsageGuard;
+use super::wake::ClusterLookup;
+use crate::CellState;
+use crate::hosted::{HostedCluster, revocations};
+
+/// State shared by a cluster's connections in every activity state.
+#[derive(Clone)]
+pub(crate) struct ClusterFrontend {
+    pub(crate) share: TenantShare,
+    /// Closes the connections when the cluster leaves this cell or the cell stops.
+    pub(crate) stop: CancellationToken,
+}
+
+/// Returns the TLS configuration for a handshake with the cluster, or `None` if this cell does not serve it.
+pub(crate) async fn tls(
+    shared: &Arc<CellState>,
+    id: TenantId,
+) -> Option<(Arc<rustls::ServerConfig>, ClusterFrontend)> {
+    let hosted = match shared.find(id)? {
+        ClusterLookup::Open(hosted) => hosted,
+        ClusterLookup::Hibernated(hibernated_cluster) => {
+            match shared.load_stub(id, &hibernated_cluster).await {
+                Some(loaded) => return Some((loaded.tls.clone(), hibernated_cluster.frontend.clone())),
+                // Without a stub, only the open cluster can authenticate the client. It writes a new stub when it
+                // hibernates again.
+                None => shared.get_or_wake(id).await.ok()??,
+            }
+        }
+    };
+    Some((hosted.plane().tls_config(), hosted.frontend.clone()))
+}
+
+impl ClusterFrontend {
+    /// Serves one connection after its TLS handshake, until it closes.
+    pub(crate) async fn serve<S>(
+        self,
+        shared: Arc<CellState>,
+        id: TenantId,
+        stream: S,
+        peer: PeerCertificates,
+    ) where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let handler = move |request| handle_request(shared.clone(), id, peer.clone(), request);
+        tenant_apiserver::serve_connection(id, stream, &self.share, self.stop, handler).await;
+    }
+}
+
+async fn handle_request(
+    shared: Arc<CellState>,
+    id: TenantId,
+    peer: PeerCertificates,
+    mut request: Request,
+) -> Response {
+    let (hosted, mut in_use) = match shared.enter(id) {
+        Some(entered) => entered,
+        // Boxed because this path is rare, and its state would otherwise enlarge every request's future.
+        None => match Box::pin(wake_for(&shared, id, &peer, &mut request)).await {
+            Ok(entered) => entered,
+            Err(response) => return *response,
+        },
+    };
+    in_use.set_resets_idle_time(false);
+    if let Some(reason) = hosted.manual_hibernation_reason() {
+        let reason = hosted.plane().authenticates(&peer, &request).then_some(reason);
+        return error_response(&request, &hibernated_status(reason));
+    }
+    let is_anonymous = RequestCredentials { peer_certificates: &peer, headers: request.headers() }.is_empty();
+    let response = hosted.plane().handle_request(peer, request).await;
+    // 400 and 401 are returned before authentication, so they do not count as use.
+    if is_anonymous || matches!(response.status().as_u16(), 400 | 401) {
+        return response;
+    }
+    in_use.set_resets_idle_time(true);
+    hold_while_streaming(response, in_use)
+}
+
+/// Wakes the cluster if the request is allowed to. Otherwise returns the response to send.
+async fn wake_for(
+    shared: &Arc<CellState>,
+    id: TenantId,
+    peer: &PeerCertificates,
+    request: &mut Request,
+) -> Result<(Arc<HostedCluster>, UsageGuard), Box<Response>> {
+    if shared.cluster(id).is_some() {
+        // The cluster is being closed. Wait until its stub has been written.
+        drop(shared.cluster_lock(id).lock().await);
+    }
+    if let Some(ClusterLookup::Hibernated(hibernated_cluster)) = shared.find(id)
+        && let Some(loaded) = shared.load_stub(id, &hibernated_cluster).await
+        && let Some(assignment) = shared.assignments.get(id)
+    {
+        let is_known = loaded.stub.authenticates(peer, request, revocations(&assignment), shared.clock.now());
+        if let Some(reason) = assignment.hibernated {
+            return Err(Box::new(error_response(request, &hibernated_status(is_known.then_some(reason)))));
+        }
+        if !is_known {
+            return Err(Box::new(loaded.stub.handle_unauthenticated(peer, request)));
+        }
+    }
+    // The cause of a failure appears in the cell's log and in its report.
+    let entered = shared.wake_and_enter(id).await.ok().flatten();
+    let unavailable =
+        || Status::unavailable("the cluster is temporarily not served by this cell").retry_after(1);
+    entered.ok_or_else(|| Box::new(error_response(request, &unavailable())))
+}
+
+/// Builds the 503 for a manually hibernated cluster. It has no `Retry-After`, because waiting does not help.
+/// Pass `reason` only for authenticated clients.
+fn hibernated_status(reason: Option<String>) -> Status {
+    let detail =
+        reason.filter(|reason| !reason.is_empty()).map(|reason| format!(" ({reason})")).unwrap_or_default();
+    Status::unavailable(format!("the cluster is hibernated{detail}; run `roadstead cluster wake` to wake it"))
+}

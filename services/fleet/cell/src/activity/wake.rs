@@ -1,0 +1,333 @@
+//! Tracks the cell's hibernated clusters and wakes them for a client, a manager request, a peer or a timer.
+//!
+//! A cluster moves between open and hibernated under its cluster lock. It is inserted into one map before it
+//! is removed from the other.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use base_ids::{CellId, TenantId};
+use base_turns::TenantShare;
+use bytes::Bytes;
+use fleet_rpc::ClusterReport;
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use tenant_apiserver::HibernationStub;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::{ClusterFrontend, UsageGuard, WAKE_LEAD_MS};
+use crate::hosted::HostedCluster;
+use crate::{CellState, ClusterAssignment, MAX_CONCURRENT_OPENS, ReplicaError};
+
+/// Interval between checks for due timers.
+const TIMER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay between attempts to wake a cluster for its timer.
+const TIMER_RETRY_MS: i64 = 30_000;
+/// Maximum number of timer wakes in the wake queue, so that a client never waits behind a thousand CronJobs
+/// that are due at midnight.
+const MAX_CONCURRENT_TIMER_WAKES: usize = MAX_CONCURRENT_OPENS / 2;
+/// Time that a decrypted stub stays cached. Repeated connection attempts cause at most one KMS call in this
+/// period.
+const STUB_CACHE_TTL: Duration = Duration::from_secs(60);
+/// Time that a peer's message waits for a wake. It occupies a slot on a connection that all clusters share,
+/// and its sender retries.
+const PEER_WAKE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// All hibernated clusters of a cell.
+pub(crate) struct HibernatedClusters {
+    /// A `BTreeMap`, because it releases memory as it shrinks.
+    all: RwLock<BTreeMap<TenantId, Arc<HibernatedCluster>>>,
+    /// Limits concurrent wakes and serves them in arrival order.
+    queue: Semaphore,
+    /// Limits concurrent stub decryptions. It is separate from `queue` because unauthenticated clients can
+    /// trigger decryptions.
+    decryptions: Semaphore,
+}
+
+/// The in-memory state of a hibernated cluster.
+pub(crate) struct HibernatedCluster {
+    pub(super) frontend: ClusterFrontend,
+    summary: StubSummary,
+    wake_at_ms: AtomicI64,
+    loaded: Mutex<Option<Arc<LoadedStub>>>,
+}
+
+/// The unencrypted part of a hibernation stub.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct StubSummary {
+    /// Time of the next timer, in milliseconds since the Unix epoch.
+    pub(super) due_ms: i64,
+    pub(super) revision: u64,
+    pub(super) bytes: u64,
+    pub(super) keys: u64,
+}
+
+/// A decrypted hibernation stub with its TLS configuration.
+pub(super) struct LoadedStub {
+    pub(super) stub: HibernationStub,
+    pub(super) tls: Arc<rustls::ServerConfig>,
+    loaded_at: Instant,
+}
+
+pub(super) enum ClusterLookup {
+    Open(Arc<HostedCluster>),
+    Hibernated(Arc<HibernatedCluster>),
+}
+
+impl HibernatedClusters {
+    pub(crate) fn new() -> HibernatedClusters {
+        let (queue, decryptions) =
+            (Semaphore::new(MAX_CONCURRENT_OPENS), Semaphore::new(MAX_CONCURRENT_OPENS));
+        HibernatedClusters { all: RwLock::default(), queue, decryptions }
+    }
+
+    pub(super) fn insert(&self, id: TenantId, front: ClusterFrontend, summary: StubSummary) {
+        let wake_at_ms = AtomicI64::new(summary.due_ms.saturating_sub(WAKE_LEAD_MS));
+        self.all.write().insert(
+            id,
+            Arc::new(HibernatedCluster { frontend: front, summary, wake_at_ms, loaded: Mutex::default() }),
+        );
+    }
+
+    /// Removes a cluster that leaves this cell. Its connections close and it can no longer be woken.
+    pub(crate) fn remove(&self, id: TenantId) {
+        if let Some(hibernated_cluster) = self.all.write().remove(&id) {
+            hibernated_cluster.frontend.stop.cancel();
+        }
+    }
+
+    pub(crate) fn ids(&self) -> Vec<TenantId> {
+        self.all.read().keys().copied().collect()
+    }
+}
+
+impl CellState {
+    /// Returns the cluster, waking it if it is hibernated, or `None` if this cell does not serve it. It stays
+    /// open for at least a second, or longer with [`HostedCluster::keep_awake`]. A manually hibernated
+    /// cluster is opened too, but it neither serves clients nor runs controllers.
+    pub(crate) async fn get_or_wake(
+        self: &Arc<Self>,
+        id: TenantId,
+    ) -> Result<Option<Arc<HostedCluster>>, ReplicaError> {
+        Ok(self.wake_and_enter(id).await?.map(|(hosted, _)| hosted))
+    }
+
+    /// Like `get_or_wake`, for a caller that holds the cluster lock.
+    pub(crate) async fn get_or_wake_locked(
+        &self,
+        id: TenantId,
+    ) -> Result<Option<Arc<HostedCluster>>, ReplicaError> {
+        match (self.find(id), self.assignments.get(id)) {
+            (Some(ClusterLookup::Open(hosted)), _) => Ok(Some(hosted)),
+            (Some(ClusterLookup::Hibernated(_)), Some(assignment)) => {
+                let _permit = self.hibernated.queue.acquire().await;
+                let opened = self.open(ClusterAssignment { may_create: false, ..assignment }).await;
+                if let Err(error) = &opened {
+                    tracing::error!(tenant = %id, error = error as &dyn std::error::Error, "failed to wake cluster");
+                }
+                // From now on, treat it like a cluster that was found damaged at startup.
+                if self.damaged.read().contains_key(&id) {
+                    self.hibernated.remove(id);
+                }
+                opened.map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    pub(crate) fn is_hibernated(&self, id: TenantId) -> bool {
+        matches!(self.find(id), Some(ClusterLookup::Hibernated(_)))
+    }
+
+    /// Registers the cluster as hibernated if it has a stub. Called at startup.
+    pub(crate) fn resume_hibernation(&self, assignment: &ClusterAssignment) {
+        let id = assignment.cluster;
+        let summary = self.host.stub_summary(id).and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let Some(summary) = summary else { return };
+        assignment.replicas.iter().for_each(|replica| self.register_peer(replica));
+        self.hibernated.insert(id, self.frontend_for(id), summary);
+    }
+
+    /// Returns the frontend for a cluster that is being opened: the one from its hibernation, or a new one.
+    pub(crate) fn frontend_for(&self, id: TenantId) -> ClusterFrontend {
+        match self.hibernated.all.read().get(&id) {
+            Some(hibernated_cluster) => hibernated_cluster.frontend.clone(),
+            None => ClusterFrontend { share: TenantShare::new(), stop: self.tasks.stopping().child_token() },
+        }
+    }
+
+    /// Clears the hibernation state of a cluster that has been opened and added to `clusters`.
+    pub(crate) fn clear_hibernation(&self, id: TenantId) {
+        let was_hibernated = self.hibernated.all.write().remove(&id).is_some();
+        // After a failed wake, only the stub is left.
+        if was_hibernated || self.host.stub_summary(id).is_some() {
+            tracing::debug!(tenant = %id, "woken");
+            drop(self.host.remove_stub(id));
+        }
+    }
+
+    /// Stores an assignment that does not require waking a hibernated cluster, and returns the cluster's CA.
+    /// Returns `None` in all other cases. This matters because removing a member updates all clusters of the
+    /// organization at once.
+    pub(crate) async fn assign_hibernated(
+        &self,
+        assignment: &ClusterAssignment,
+    ) -> Result<Option<String>, ReplicaError> {
+        let id = assignment.cluster;
+        let Some(ClusterLookup::Hibernated(hibernated_cluster)) = self.find(id) else { return Ok(None) };
+        let Some(loaded) = self.load_stub(id, &hibernated_cluster).await else { return Ok(None) };
+        let cluster_lock = self.cluster_lock(id);
+        let _guard = cluster_lock.lock().await;
+        let Some(known) = self.assignments.get(id).filter(|_| self.is_hibernated(id)) else {
+            return Ok(None);
+        };
+        if assignment.generation > known.generation {
+            if needs_wake(known, assignment) {
+                return Ok(None);
+            }
+            self.assignments.put(assignment).await?;
+        }
+        Ok(Some(loaded.stub.ca_pem().to_owned()))
+    }
+
+    /// Handles a Raft message from another cell. Wakes the cluster if that cell has a replica of it.
+    pub(crate) async fn receive(self: &Arc<Self>, id: TenantId, from: CellId, message: &[u8]) -> Bytes {
+        let is_peer =
+            |assignment: ClusterAssignment| assignment.replicas.iter().any(|replica| replica.cell == from);
+        let _in_use = match self.enter(id) {
+            None if self.assignments.get(id).is_some_and(is_peer) => {
+                let woken = tokio::time::timeout(PEER_WAKE_TIMEOUT, self.wake_and_enter(id)).await;
+                // If the wake fails, the store responds that the group is closed.
+                woken.ok().and_then(Result::ok).flatten()
+            }
+            entered => entered,
+        };
+        self.host.receive(id, from, message).await
+    }
+
+    /// Returns the IDs of the idle and the hibernated clusters as concatenated UUID bytes, the format of the
+    /// `Health` response.
+    pub(crate) fn idle_and_hibernated(&self) -> (Bytes, Bytes) {
+        let id_if_idle = |hosted: &Arc<HostedCluster>| hosted.idle.lock().map(|_| hosted.id());
+        let mut idle: Vec<TenantId> = self.clusters.read().values().filter_map(id_if_idle).collect();
+        idle.sort_unstable();
+        let encode = |ids: Vec<TenantId>| ids.iter().flat_map(|id| *id.as_uuid().as_bytes()).collect();
+        (encode(idle), encode(self.hibernated.ids()))
+    }
+
+    /// Returns reports for the hibernated clusters in `only`, or for all of them if `only` is empty. The
+    /// figures date from when each cluster was closed.
+    pub(crate) fn hibernated_reports(&self, only: &HashSet<String>) -> Vec<ClusterReport> {
+        let report = |id| {
+            let ClusterLookup::Hibernated(hibernated_cluster) = self.find(id)? else { return None };
+            Some(ClusterReport {
+                cluster_id: id.to_string(),
+                revision: hibernated_cluster.summary.revision,
+                store_bytes: hibernated_cluster.summary.bytes,
+                store_keys: hibernated_cluster.summary.keys,
+                generation: self.assignments.get(id)?.generation,
+                ..ClusterReport::default()
+            })
+        };
+        let named = only.iter().filter_map(|id| id.parse().ok());
+        let selected = if only.is_empty() { self.hibernated.ids() } else { named.collect() };
+        selected.into_iter().filter(|id| !self.damaged.read().contains_key(id)).filter_map(report).collect()
+    }
+
+    pub(super) fn find(&self, id: TenantId) -> Option<ClusterLookup> {
+        let open = || self.cluster(id).map(ClusterLookup::Open);
+        let hibernated = || self.hibernated.all.read().get(&id).cloned().map(ClusterLookup::Hibernated);
+        // The cluster may have woken between the first two lookups.
+        open().or_else(hibernated).or_else(open)
+    }
+
+    /// Returns the cluster if it is open, with a guard that keeps it open.
+    pub(super) fn enter(&self, id: TenantId) -> Option<(Arc<HostedCluster>, UsageGuard)> {
+        let hosted = self.cluster(id)?;
+        let in_use = hosted.keep_awake()?;
+        Some((hosted, in_use))
+    }
+
+    pub(super) async fn wake_and_enter(
+        self: &Arc<Self>,
+        id: TenantId,
+    ) -> Result<Option<(Arc<HostedCluster>, UsageGuard)>, ReplicaError> {
+        let entered = self.enter(id);
+        // Do not wait for a cluster that is still being created: it holds its lock until its peers respond.
+        if entered.is_some() || self.find(id).is_none() {
+            return Ok(entered);
+        }
+        let shared = self.clone();
+        // Run in a separate task, so that the wake completes even if the caller is canceled.
+        let waking = tokio::spawn(async move {
+            let cluster_lock = shared.cluster_lock(id);
+            let _guard = cluster_lock.lock().await;
+            shared.get_or_wake_locked(id).await.map(|_| shared.enter(id))
+        });
+        waking.await.map_err(|_| store_raft::HostError::Closed)?
+    }
+
+    /// Returns the decrypted stub, or `None` if it is unreadable or the cluster is no longer hibernated.
+    pub(super) async fn load_stub(
+        &self,
+        id: TenantId,
+        hibernated_cluster: &HibernatedCluster,
+    ) -> Option<Arc<LoadedStub>> {
+        let cached = || hibernated_cluster.loaded.lock().clone();
+        if let Some(loaded) = cached() {
+            return Some(loaded);
+        }
+        // The data key must not be read while the cluster is being removed.
+        let cluster_lock = self.cluster_lock(id);
+        let _guard = cluster_lock.lock().await;
+        if cached().is_none() {
+            let _permit = self.hibernated.decryptions.acquire().await;
+            let header: HibernationStub = serde_json::from_slice(&self.host.stub_secret(id).await?).ok()?;
+            let loaded =
+                LoadedStub { tls: header.tls_config().ok()?, stub: header, loaded_at: Instant::now() };
+            *hibernated_cluster.loaded.lock() = Some(Arc::new(loaded));
+        }
+        cached()
+    }
+}
+
+/// Returns true if the assignments differ in a field that the stub contains or that a control loop acts on.
+fn needs_wake(known: ClusterAssignment, new: &ClusterAssignment) -> bool {
+    let harmless = ClusterAssignment {
+        name: new.name.clone(),
+        generation: new.generation,
+        revocations: new.revocations.clone(),
+        may_create: new.may_create,
+        hibernated: new.hibernated.clone().or(known.hibernated.clone()),
+        ..known
+    };
+    harmless != *new
+}
+
+/// Wakes clusters whose controllers have a due timer. One task serves the whole cell. Never returns.
+pub(crate) async fn run_timers(shared: Arc<CellState>) {
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_TIMER_WAKES));
+    loop {
+        tokio::time::sleep(TIMER_CHECK_INTERVAL).await;
+        let now_ms = shared.clock.now().as_millisecond();
+        let mut due = Vec::new();
+        for (id, hibernated_cluster) in shared.hibernated.all.read().iter() {
+            hibernated_cluster.loaded.lock().take_if(|loaded| loaded.loaded_at.elapsed() > STUB_CACHE_TTL);
+            if hibernated_cluster.wake_at_ms.load(Ordering::Relaxed) <= now_ms {
+                hibernated_cluster.wake_at_ms.store(now_ms + TIMER_RETRY_MS, Ordering::Relaxed);
+                due.push(*id);
+            }
+        }
+        for id in due {
+            let (permit, cell) = (permits.clone().acquire_owned().await, shared.clone());
+            shared.tasks.spawn(async move {
+                // `get_or_wake` logs its own failures.
+                let _ = cell.get_or_wake(id).await;
+                drop(permit);
+            });
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Handlers for the manager's backup requests. Any cell can handle them for any cluster, except for restores.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use base_ids::TenantId;
+use fleet_rpc::archive_point::Which;
+use fleet_rpc::restore_cluster_request::Action;
+use fleet_rpc::{
+    ArchivePoint, ArchiveWindow, ArchivedState, ListRestorePointsResponse, RestoreClusterRequest,
+    RestoreClusterResponse,
+};
+use store_archive::{RestorePoint, RestoreWindow, TimedRevision};
+use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
+use tonic::{Code, Status};
+
+use super::RestoreError;
+use super::restore::{self, RestoreKind};
+use crate::CellState;
+use crate::hosted::HostedCluster;
+
+/// Lists the restore points currently in the backup. It neither flushes nor wakes the cluster, so users can
+/// see how far the backup lags.
+pub(crate) async fn list(cell: &CellState, id: TenantId) -> Result<ListRestorePointsResponse, Status> {
+    let backups = &cell.backups;
+    let windows = backups.run_blocking(&backups.flushes, move |archive| archive.windows(id)).await?;
+    let window = |range: RestoreWindow| ArchiveWindow {
+        first: Some(state(0, range.first)),
+        last: Some(state(0, range.last)),
+    };
+    let hosted = cell.cluster(id);
+    Ok(ListRestorePointsResponse {
+        windows: windows.into_iter().map(window).collect(),
+        failing: hosted.as_ref().is_some_and(|hosted| hosted.backup.schedule.lock().failing),
+        incomplete: hosted.as_ref().is_some_and(|hosted| restore::is_incomplete(hosted.group().space())),
+        restoring: hosted.is_some_and(|hosted| hosted.backup.gate.is_restoring(hosted.group().space())),
+    })
+}
+
+/// Reads the complete state at `requested` to verify its integrity, and returns the point that it resolves
+/// to.
+pub(crate) async fn verify(
+    cell: &Arc<CellState>,
+    id: TenantId,
+    requested: Option<ArchivePoint>,
+    for_fork: bool,
+) -> Result<ArchivedState, Status> {
+    // If the cluster cannot be opened, only its backup is available.
+    let hosted = cell.get_or_wake(id).await.ok().flatten();
+    let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
+    let past = cell.backups.read(id, hosted.as_deref(), point(requested)).await?;
+    let (found, now) = (state(past.generation, past.at), cell.clock.now());
+    let check =
+        move || if for_fork { restore::check_fork(&past, KeySpaceLimits::DEFAULT, now) } else { Ok(()) };
+    tokio::task::spawn_blocking(check).await.map_err(|_| RestoreError::Interrupted)??;
+    Ok(found)
+}
+
+pub(crate) async fn restore(
+    cell: &CellState,
+    hosted: Arc<HostedCluster>,
+    request: RestoreClusterRequest,
+) -> Result<RestoreClusterResponse, Status> {
+    let kind = match request.action.ok_or_else(|| Status::invalid_argument("action is required"))? {
+        Action::InPlace(action) => RestoreKind::Restore { with_rbac: action.with_rbac },
+        Action::ForkOf(id) => RestoreKind::Fork {
+            source: id.parse().map_err(|_| Status::invalid_argument("invalid source cluster ID"))?,
+            may_raise_quota: request.may_raise_quota,
+        },
+        Action::Undelete(object) => {
+            let key = tenant_restore::object_key(&object.resource, object.namespace.as_deref(), &object.name);
+            let StoreKey { collection, name } = key.map_err(RestoreError::from)?;
+            RestoreKind::Undelete { collection, name }
+        }
+    };
+    let (backups, point) = (cell.backups.clone(), point(request.point));
+    // Run in a separate task: a large restore outlasts the manager's request timeout.
+    let job = tokio::spawn(async move {
+        let _awake = hosted.keep_awake();
+        restore::start(&backups, &hosted, request.request_id, kind, point).await.map_err(Status::from)
+    });
+    let job = job.await.map_err(|_| RestoreError::Interrupted)??;
+    Ok(RestoreClusterResponse {
+        state: Some(ArchivedState { generation: job.generation, revision: job.revision, unix_ms: job.at_ms }),
+        previous_revision: job.previous_revision,
+        written: job.written,
+        deleted: job.deleted,
+        rbac_withheld: job.rbac_withheld,
+    })
+}
+
+/// Deletes the cluster's backup. Returns false if backups are disabled.
+pub(crate) async fn destroy(cell: &CellState, id: TenantId) -> Result<bool, Status> {
+    match cell.backups.run_blocking(&cell.backups.flushes, move |archive| archive.destroy(id)).await {
+        Ok(()) => Ok(true),
+        Err(RestoreError::Disabled) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn point(requested: Option<ArchivePoint>) -> RestorePoint {
+    match requested.and_then(|requested| requested.which) {
+        None => RestorePoint::Latest,
+        Some(Which::Revision(revision)) => RestorePoint::Revision(Revision(revision)),
+        Some(Which::UnixMs(at_ms)) => RestorePoint::Time(at_ms),
+        Some(Which::Exact(state)) => {
+            RestorePoint::Exact { generation: state.generation, revision: Revision(state.revision) }
+        }
+    }
+}
+
+fn state(generation: u64, at: TimedRevision) -> ArchivedState {
+    ArchivedState { generation, revision: at.revision.0, unix_ms: at.at_ms }
+}
+
+impl From<RestoreError> for Status {
+    fn from(error: RestoreError) -> Status {
+        let code = match &error {
+            RestoreError::NotLeader => return Status::failed_precondition(error.to_string()),
+            RestoreError::Store(_) | RestoreError::Interrupted => Code::Unavailable,
+            error if error.is_transient() => Code::Aborted,
+            _ => Code::OutOfRange,
+        };
+        tracing::warn!(error = &error as &dyn Error, "failed to handle backup request");
+        Status::new(code, error.to_string())
+    }
+}

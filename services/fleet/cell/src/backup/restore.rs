@@ -1,0 +1,576 @@
+//! Writes a past state into a cluster. Runs on the Raft leader.
+//!
+//! Nothing is written until the past state has been read, authenticated and planned. A plan that fits into
+//! one command is atomic. A longer plan records a pending job in its first command and removes it in its
+//! last, so that the next leader can finish it after a crash. The controllers are stopped until then
+//! ([`RestoreGate`]), because they would garbage-collect objects whose owners are not restored yet. A job
+//! that cannot be finished is abandoned after [`GIVE_UP_AFTER`].
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use base_clock::Timestamp;
+use base_ids::TenantId;
+use serde::{Deserialize, Serialize};
+use store_archive::{BackupBacklog, RestorePoint, RestoredState};
+use store_mvcc::{
+    ApplyError, EntryMap, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StorageQuota, StoreKey,
+    StoredValue, Term, WriteCommand, WriteOp,
+};
+use store_raft::{RaftGroup, WriteError};
+use tenant_restore::{RestorePlan, UndeleteError};
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use super::{BackupService, RestoreError};
+use crate::hosted::HostedCluster;
+
+/// Keys of the unfinished job and of the last finished job. The API does not expose this collection.
+static PENDING: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_restore", "pending"));
+static FINISHED: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_restore", "finished"));
+/// This key exists from the time a job is abandoned until the next in-place restore.
+static INCOMPLETE: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_restore", "incomplete"));
+
+/// Approximate limit on the bytes that one command writes and replaces. Its events must fit into a
+/// collection's ring buffer; otherwise the backup would have a gap at a point that users may want to restore.
+const MAX_COMMAND_BYTES: usize = 2 << 20;
+/// Extra bytes charged for each operation, because the ring buffers also limit the number of events.
+const OP_OVERHEAD_BYTES: usize = 256;
+/// A generous estimate of the quota used by the job's own entry.
+const JOB_BYTES: i64 = 2048;
+/// Upper bound for the headroom given to a fork whose quota is raised. It equals the largest quota that the
+/// manager sets.
+const MAX_QUOTA_BYTES: u64 = 1 << 30;
+/// Maximum number of times a job is planned when client writes conflict with it.
+const MAX_PLAN_ATTEMPTS: u32 = 5;
+/// Poll interval of a leader whose control loops are waiting for a restore.
+const GATE_POLL: Duration = Duration::from_secs(1);
+/// Time that the controllers wait for a job that cannot be finished. It lets the operator restore a key,
+/// raise a quota or request another restore before the controllers act on a partial state.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
+
+/// The type of restore requested.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum RestoreKind {
+    Restore {
+        with_rbac: bool,
+    },
+    Fork {
+        source: TenantId,
+        #[serde(default)]
+        may_raise_quota: bool,
+    },
+    Undelete {
+        collection: Arc<str>,
+        name: Arc<str>,
+    },
+}
+
+/// A restore job as recorded in the cluster's store.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct RestoreJob {
+    /// The manager's request ID. Repeating a request with the same ID has no further effect.
+    request: String,
+    kind: RestoreKind,
+    pub(super) generation: u64,
+    pub(super) revision: u64,
+    pub(super) at_ms: i64,
+    /// The cluster's revision before the first command. Restoring to it undoes this job.
+    pub(super) previous_revision: u64,
+    pub(super) written: u64,
+    pub(super) deleted: u64,
+    pub(super) rbac_withheld: u64,
+}
+
+/// Prevents the leader's control loops from running during a restore.
+#[derive(Default)]
+pub(crate) struct RestoreGate {
+    /// Allows one restore at a time. Holds the ID of the last request that failed with a permanent error, and
+    /// the time of its first failure.
+    restore_lock: Mutex<Option<(String, Instant)>>,
+    loops: watch::Sender<LoopState>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum LoopState {
+    #[default]
+    Allowed,
+    StopRequested,
+    Stopped,
+}
+
+/// Allows the control loops to run again when dropped.
+struct ClosedGateGuard<'a>(&'a RestoreGate);
+
+impl RestoreGate {
+    /// Returns true if the leader's control loops may run.
+    pub(crate) fn is_open(&self, space: &KeySpace) -> bool {
+        *self.loops.borrow() == LoopState::Allowed && !is_pending(space)
+    }
+
+    /// Waits until [`RestoreGate::is_open`] may differ from `was_open`. By passing false, the caller confirms
+    /// that it has stopped the loops.
+    pub(crate) async fn changed(&self, was_open: bool) {
+        let mut loops = self.loops.subscribe();
+        if was_open {
+            let _ = loops.wait_for(|loops| *loops != LoopState::Allowed).await;
+            return;
+        }
+        self.loops.send_if_modified(|loops| {
+            let requested = *loops == LoopState::StopRequested;
+            if requested {
+                *loops = LoopState::Stopped;
+            }
+            requested
+        });
+        // Also poll: a job can end with a write whose response was lost, and that sends no notification.
+        let _ = tokio::time::timeout(GATE_POLL, loops.changed()).await;
+    }
+
+    /// Returns true if a restore is running or waiting to be resumed.
+    pub(super) fn is_restoring(&self, space: &KeySpace) -> bool {
+        self.restore_lock.try_lock().is_err() || is_pending(space)
+    }
+
+    /// Returns true if a job is unfinished and no task is working on it.
+    pub(super) fn is_abandoned(&self, space: &KeySpace) -> bool {
+        is_pending(space) && self.restore_lock.try_lock().is_ok()
+    }
+
+    async fn close(&self) -> Result<ClosedGateGuard<'_>, RestoreError> {
+        let (closed, mut loops) = (ClosedGateGuard(self), self.loops.subscribe());
+        self.loops.send_replace(LoopState::StopRequested);
+        let stopped = loops.wait_for(|loops| *loops == LoopState::Stopped);
+        // A cluster that is being closed never confirms the stop.
+        match tokio::time::timeout(crate::STOP_TIMEOUT, stopped).await {
+            Ok(_) => Ok(closed),
+            Err(_) => Err(RestoreError::Interrupted),
+        }
+    }
+}
+
+impl Drop for ClosedGateGuard<'_> {
+    fn drop(&mut self) {
+        self.0.loops.send_replace(LoopState::Allowed);
+    }
+}
+
+/// Executes a restore request. An undelete ignores `point` and finds the right one itself.
+pub(super) async fn start(
+    backups: &BackupService,
+    hosted: &HostedCluster,
+    request: String,
+    kind: RestoreKind,
+    point: RestorePoint,
+) -> Result<RestoreJob, RestoreError> {
+    let _guard = hosted.backup.gate.restore_lock.lock().await;
+    let term = confirm_leadership(hosted).await?;
+    let (id, space) = (hosted.id(), hosted.group().space());
+    if let Some(job) = stored(space, &FINISHED).filter(|job| job.request == request) {
+        return Ok(job);
+    }
+    if let Some(job) = stored(space, &PENDING).filter(|job| job.request == request) {
+        return finish(backups, hosted, term, job).await;
+    }
+    let past = match &kind {
+        RestoreKind::Fork { source, .. } => backups.read(*source, None, point).await?,
+        // A restore replaces an unfinished job, so it is the way to recover from a job that cannot be
+        // finished.
+        RestoreKind::Restore { .. } => {
+            // Back up the current state before overwriting it.
+            backups.flush(hosted).await?;
+            backups.read(id, None, point).await?
+        }
+        RestoreKind::Undelete { .. } if is_pending(space) => return Err(RestoreError::Unfinished),
+        RestoreKind::Undelete { collection, name } => {
+            backups.flush(hosted).await?;
+            before_deletion(backups, id, StoreKey::new(collection.clone(), name.clone())).await?
+        }
+    };
+    let job = RestoreJob {
+        request,
+        kind,
+        generation: past.generation,
+        revision: past.at.revision.0,
+        at_ms: past.at.at_ms,
+        previous_revision: 0,
+        written: 0,
+        deleted: 0,
+        rbac_withheld: 0,
+    };
+    apply(backups, hosted, term, job, past).await
+}
+
+/// Finishes the job that a crash or a leader change interrupted, if there is one.
+pub(super) async fn resume(backups: &BackupService, hosted: &HostedCluster) -> Result<(), RestoreError> {
+    let space = hosted.group().space();
+    if !is_pending(space) {
+        return Ok(());
+    }
+    let Ok(mut stuck) = hosted.backup.gate.restore_lock.try_lock() else { return Ok(()) };
+    let term = confirm_leadership(hosted).await?;
+    let Some(job) = stored(space, &PENDING) else { return Ok(()) };
+    tracing::warn!(tenant = %hosted.id(), revision = job.revision, "finishing an interrupted restore");
+    let request = job.request.clone();
+    stuck.take_if(|(earlier, _)| *earlier != request);
+    let outcome = finish(backups, hosted, term, job).await.map(drop);
+    if let Err(error) = &outcome
+        && !error.is_transient()
+    {
+        let (_, since) = stuck.get_or_insert((request, Instant::now()));
+        if since.elapsed() >= GIVE_UP_AFTER {
+            tracing::error!(tenant = %hosted.id(), %error, "failed to finish restore; abandoning it with a partial state");
+            give_up(hosted.group(), term, backups.clock.now()).await?;
+        }
+    }
+    outcome
+}
+
+/// Abandons the unfinished job, if any, so that the leader's control loops run again. The write shrinks the
+/// store, so the quota cannot reject it.
+pub(crate) async fn give_up(group: &RaftGroup, term: Term, now: Timestamp) -> Result<(), WriteError> {
+    if !is_pending(group.space()) {
+        return Ok(());
+    }
+    let ops = vec![delete(&PENDING), put(&INCOMPLETE, Vec::new())];
+    group
+        .write(WriteCommand {
+            ops,
+            fence: Some(term),
+            at_ms: now.as_millisecond(),
+            ..WriteCommand::default()
+        })
+        .await
+        .map(drop)
+}
+
+/// Returns true if a job was abandoned and no later restore has replaced it.
+pub(super) fn is_incomplete(space: &KeySpace) -> bool {
+    space.get(&INCOMPLETE).is_some()
+}
+
+/// Rejects a fork of `past` that would exceed the quota of a new cluster with `limits`. The new cluster's
+/// bootstrap objects are not counted.
+pub(super) fn check_fork(
+    past: &RestoredState,
+    limits: KeySpaceLimits,
+    now: Timestamp,
+) -> Result<(), RestoreError> {
+    let plan = tenant_restore::fork(&EntryMap::default(), &past.entries, now);
+    let fits = larger_quota(&KeySpace::new(limits), &plan).is_none();
+    if fits { Ok(()) } else { Err(RestoreError::TooLargeToFork) }
+}
+
+async fn finish(
+    backups: &BackupService,
+    hosted: &HostedCluster,
+    term: Term,
+    job: RestoreJob,
+) -> Result<RestoreJob, RestoreError> {
+    let source = if let RestoreKind::Fork { source, .. } = job.kind {
+        source
+    } else {
+        // Clients have kept writing since the interruption. Back up those writes before overwriting them.
+        backups.flush(hosted).await?;
+        hosted.id()
+    };
+    let point = RestorePoint::Exact { generation: job.generation, revision: Revision(job.revision) };
+    let past = backups.read(source, None, point).await?;
+    apply(backups, hosted, term, job, past).await
+}
+
+/// Waits until this replica has applied all acknowledged writes, and returns the term in which it is the
+/// leader.
+async fn confirm_leadership(hosted: &HostedCluster) -> Result<Term, RestoreError> {
+    if hosted.manual_hibernation_reason().is_some() {
+        return Err(RestoreError::Hibernated);
+    }
+    hosted.group().read_index().await?;
+    let mut leadership = hosted.group().leadership();
+    // A newly created or woken replica receives the leadership notification shortly after it becomes leader.
+    let leading = tokio::time::timeout(super::POLL_INTERVAL, leadership.wait_for(Option::is_some)).await;
+    leading.ok().and_then(|term| *term.ok()?).ok_or(RestoreError::NotLeader)
+}
+
+async fn before_deletion(
+    backups: &BackupService,
+    id: TenantId,
+    root: StoreKey,
+) -> Result<RestoredState, RestoreError> {
+    let key = root.clone();
+    let found = backups.run_blocking(&backups.reads, move |archive| {
+        archive.last_point_with_entry(id, &key, tenant_restore::is_live)
+    });
+    let point = found.await?.ok_or(UndeleteError::NotInBackup(root))?;
+    backups.read(id, None, point).await
+}
+
+async fn apply(
+    backups: &BackupService,
+    hosted: &HostedCluster,
+    term: Term,
+    mut job: RestoreJob,
+    past: RestoredState,
+) -> Result<RestoreJob, RestoreError> {
+    let _closed = hosted.backup.gate.close().await?;
+    let (past, mut plans) = (Arc::new(past), 0);
+    loop {
+        plans += 1;
+        let now = backups.clock.now();
+        let (kind, space, past) = (job.kind.clone(), hosted.group().space().clone(), past.clone());
+        let plan = tokio::task::spawn_blocking(move || plan(&kind, &space, &past, now));
+        let plan = plan.await.map_err(|_| RestoreError::Interrupted)??;
+        job.rbac_withheld = plan.rbac_withheld as u64;
+        ensure_quota(hosted.group(), term, &job.kind, &plan, now).await?;
+        match write(hosted.group(), &hosted.backup.backlog, term, &mut job, plan.ops, now).await {
+            Err(WriteError::Rejected(ApplyError::Conflict { .. })) if plans < MAX_PLAN_ATTEMPTS => {}
+            Err(error) => return Err(error.into()),
+            Ok(()) => {
+                tracing::info!(tenant = %hosted.id(), ?job, "restored");
+                return Ok(job);
+            }
+        }
+    }
+}
+
+fn plan(
+    kind: &RestoreKind,
+    space: &KeySpace,
+    past: &RestoredState,
+    now: Timestamp,
+) -> Result<RestorePlan, RestoreError> {
+    let current = space.entries();
+    Ok(match kind {
+        RestoreKind::Restore { with_rbac } => {
+            tenant_restore::restore(&current, &past.entries, *with_rbac, now)
+        }
+        RestoreKind::Fork { .. } => tenant_restore::fork(&current, &past.entries, now),
+        RestoreKind::Undelete { collection, name } => {
+            let root = StoreKey::new(collection.clone(), name.clone());
+            if !is_pending(space) {
+                tenant_restore::check_undelete(&current, &past.entries, &root)?;
+            }
+            tenant_restore::undelete(&current, &past.entries, &root, now)?
+        }
+    })
+}
+
+/// Rejects a plan that exceeds the cluster's quota, or raises the quota if the job is allowed to.
+async fn ensure_quota(
+    group: &RaftGroup,
+    term: Term,
+    kind: &RestoreKind,
+    plan: &RestorePlan,
+    now: Timestamp,
+) -> Result<(), RestoreError> {
+    let Some(quota) = larger_quota(group.space(), plan) else { return Ok(()) };
+    if !matches!(kind, RestoreKind::Fork { may_raise_quota: true, .. }) {
+        return Err(RestoreError::OverQuota);
+    }
+    let ops = vec![quota.to_op()];
+    group
+        .write(WriteCommand {
+            ops,
+            fence: Some(term),
+            at_ms: now.as_millisecond(),
+            ..WriteCommand::default()
+        })
+        .await?;
+    Ok(())
+}
+
+/// Returns `None` if `plan` fits the quota. Otherwise returns the required quota plus 25%, so that the
+/// cluster does not start with an alarm.
+fn larger_quota(space: &KeySpace, plan: &RestorePlan) -> Option<StorageQuota> {
+    let enough = |quota: u64, needed: u64| {
+        if needed <= quota { quota } else { (needed + needed / 4).min(MAX_QUOTA_BYTES).max(needed) }
+    };
+    let (usage, quota) = (space.usage(), space.quota());
+    let larger = StorageQuota {
+        bytes: enough(quota.bytes, usage.bytes.saturating_add_signed(plan.growth_bytes + JOB_BYTES)),
+        // The job record and the raised quota take one key each.
+        keys: enough(quota.keys, usage.keys.saturating_add_signed(plan.growth_keys + 2)),
+    };
+    (larger != quota).then_some(larger)
+}
+
+/// Commits `ops` in batches, each together with the job's progress. All batches have the same timestamp, so
+/// no point in time falls between them.
+async fn write(
+    group: &RaftGroup,
+    backlog: &BackupBacklog,
+    term: Term,
+    job: &mut RestoreJob,
+    ops: Vec<WriteOp>,
+    now: Timestamp,
+) -> Result<(), WriteError> {
+    // Record the undo point only after planning: clients keep writing, and an undo must bring back everything
+    // that the plan deletes.
+    if job.written + job.deleted == 0 {
+        job.previous_revision = group.space().revision().0;
+    }
+    let mut rest = ops.into_iter();
+    loop {
+        let (mut ops, mut bytes, mut next) = (Vec::new(), 0, job.clone());
+        while bytes < MAX_COMMAND_BYTES
+            && let Some(op) = rest.next()
+        {
+            let replaced = group.space().get(op.key());
+            bytes += OP_OVERHEAD_BYTES + op.size_bytes() + replaced.map_or(0, |entry| entry.value.len());
+            match op {
+                WriteOp::Put { .. } => next.written += 1,
+                WriteOp::Delete { .. } => next.deleted += 1,
+            }
+            ops.push(op);
+        }
+        let is_last = rest.as_slice().is_empty();
+        let (key, other): (&StoreKey, &StoreKey) =
+            if is_last { (&FINISHED, &PENDING) } else { (&PENDING, &FINISHED) };
+        ops.extend([
+            put(key, serde_json::to_vec(&next).expect("a restore job serializes to JSON")),
+            delete(other),
+        ]);
+        if is_last && matches!(job.kind, RestoreKind::Restore { .. }) {
+            ops.push(delete(&INCOMPLETE));
+        }
+        group
+            .write(WriteCommand {
+                ops,
+                fence: Some(term),
+                at_ms: now.as_millisecond(),
+                ..WriteCommand::default()
+            })
+            .await?;
+        // Collect now: this loop writes faster than the cell's backup timer polls.
+        backlog.collect(group.space());
+        *job = next;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+fn put(key: &StoreKey, body: Vec<u8>) -> WriteOp {
+    let value = StoredValue { body: body.into(), ..StoredValue::default() };
+    WriteOp::Put { key: key.clone(), value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
+}
+
+fn delete(key: &StoreKey) -> WriteOp {
+    WriteOp::Delete { key: key.clone(), expect: KeyPrecondition::Any }
+}
+
+fn is_pending(space: &KeySpace) -> bool {
+    space.get(&PENDING).is_some()
+}
+
+fn stored(space: &KeySpace, key: &StoreKey) -> Option<RestoreJob> {
+    serde_json::from_slice(&space.get(key)?.value.body).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use store_archive::TimedRevision;
+
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
+    fn cluster(limits: KeySpaceLimits) -> (RaftGroup, Term, BackupBacklog) {
+        let group =
+            RaftGroup::in_memory_with(KeySpace::from_entries(limits, Revision(1), EntryMap::default()));
+        let term = group.leader_term().unwrap();
+        (group, term, BackupBacklog::new(tenant_restore::is_backed_up))
+    }
+
+    fn job(kind: RestoreKind) -> RestoreJob {
+        RestoreJob {
+            request: String::new(),
+            kind,
+            generation: 0,
+            revision: 0,
+            at_ms: 0,
+            previous_revision: 0,
+            written: 0,
+            deleted: 0,
+            rbac_withheld: 0,
+        }
+    }
+
+    fn thing(number: usize) -> StoreKey {
+        StoreKey::new("things", number.to_string())
+    }
+
+    /// Creates an object as a client would and returns the new revision.
+    async fn create(group: &RaftGroup, number: usize) -> u64 {
+        let ops = vec![put(&thing(number), vec![0; 1000])];
+        group.write(WriteCommand { ops, ..WriteCommand::default() }).await.unwrap();
+        group.space().revision().0
+    }
+
+    #[tokio::test]
+    async fn only_operator_fork_raises_quota_and_only_when_needed() {
+        let (source, ..) = cluster(KeySpaceLimits::DEFAULT);
+        for number in 0..100 {
+            create(&source, number).await;
+        }
+        let at = TimedRevision { revision: source.space().revision(), at_ms: 0 };
+        let past = RestoredState { generation: 0, at, entries: source.space().entries() };
+        for (limits, fits) in [
+            (KeySpaceLimits::DEFAULT, true),
+            (KeySpaceLimits { quota_bytes: 50_000, ..KeySpaceLimits::DEFAULT }, false),
+            (KeySpaceLimits { quota_keys: 50, ..KeySpaceLimits::DEFAULT }, false),
+        ] {
+            assert_eq!(matches!(check_fork(&past, limits, NOW), Err(RestoreError::TooLargeToFork)), !fits);
+            let (group, term, backlog) = cluster(limits);
+            let (space, default) = (group.space(), group.space().quota());
+            let [tenant_fork, operator_fork] = [false, true]
+                .map(|may_raise_quota| RestoreKind::Fork { source: TenantId::generate(), may_raise_quota });
+            let plan = plan(&tenant_fork, space, &past, NOW).unwrap();
+            let result = ensure_quota(&group, term, &tenant_fork, &plan, NOW).await;
+            assert_eq!((matches!(result, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
+
+            ensure_quota(&group, term, &operator_fork, &plan, NOW).await.unwrap();
+            write(&group, &backlog, term, &mut job(operator_fork), plan.ops, NOW).await.unwrap();
+            assert_eq!(space.snapshot("things").entries.len(), 100);
+            assert_eq!((space.quota() == default, space.alarms()), (fits, Default::default()));
+        }
+    }
+
+    #[test]
+    fn quota_headroom_is_capped_at_max_quota() {
+        for (state_mib, quota_mib) in [(511, None), (600, Some(750)), (1000, Some(1024)), (1050, Some(1050))]
+        {
+            let plan = RestorePlan { growth_bytes: state_mib << 20, ..RestorePlan::default() };
+            let quota = larger_quota(&KeySpace::new(KeySpaceLimits::DEFAULT), &plan);
+            assert_eq!(quota.map(|quota| quota.bytes >> 20), quota_mib);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_undo_point_follows_clients_until_the_first_command_is_committed() {
+        let (group, term, backlog) = cluster(KeySpaceLimits::DEFAULT);
+        let mut job = job(RestoreKind::Restore { with_rbac: false });
+        let conflict = || WriteOp::Delete { key: thing(0), expect: KeyPrecondition::At(Revision(1)) };
+        create(&group, 0).await;
+        write(&group, &backlog, term, &mut job, vec![conflict()], NOW).await.unwrap_err();
+        let late = create(&group, 1).await;
+        let two_commands = vec![delete(&thing(1)), put(&thing(2), vec![0; MAX_COMMAND_BYTES]), conflict()];
+        write(&group, &backlog, term, &mut job, two_commands, NOW).await.unwrap_err();
+        let mut job = stored(group.space(), &PENDING).unwrap();
+        write(&group, &backlog, term, &mut job, vec![delete(&thing(0))], NOW).await.unwrap();
+        assert_eq!(stored(group.space(), &FINISHED).unwrap().previous_revision, late);
+    }
+
+    #[tokio::test]
+    async fn giving_up_opens_the_gate_even_over_quota_but_only_for_the_leader() {
+        let (gate, (group, term, _)) = (RestoreGate::default(), cluster(KeySpaceLimits::DEFAULT));
+        for op in [put(&PENDING, vec![0; 100]), StorageQuota { bytes: 1, keys: 1 }.to_op()] {
+            group.write(WriteCommand { ops: vec![op], ..WriteCommand::default() }).await.unwrap();
+        }
+        give_up(&group, Term(term.0 + 1), Timestamp::UNIX_EPOCH).await.unwrap_err();
+        assert!(!gate.is_open(group.space()));
+        give_up(&group, term, Timestamp::UNIX_EPOCH).await.unwrap();
+        assert!(gate.is_open(group.space()) && is_incomplete(group.space()));
+    }
+}

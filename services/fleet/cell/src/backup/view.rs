@@ -1,0 +1,198 @@
+//! Serves a past revision from a temporary in-memory API server for as long as it is being read.
+//!
+//! Not here: authorization and filtering of history requests (`tenant-apiserver`).
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use api_machinery::Status;
+use async_trait::async_trait;
+use base_ids::TenantId;
+use base_net::tasks::TaskGroup;
+use parking_lot::Mutex;
+use store_archive::RestorePoint;
+use store_mvcc::{KeySpace, KeySpaceLimits, Revision};
+use store_raft::RaftGroup;
+use tenant_apiserver::{
+    ControlPlane, HISTORY_PREFIX, MountedService, Request, Response, hold_while_streaming, with_stall_timeout,
+};
+use tenant_client::UserInfo;
+use tenant_outbound::EgressDialer;
+use tokio::time::Instant;
+
+use super::{BackupService, RestoreError};
+use crate::CellState;
+use crate::hosted::HostedCluster;
+
+/// Maximum number of views per cell, whether loading, in use or cached. Each holds a whole cluster in memory.
+const MAX_VIEWS: usize = 4;
+/// Maximum number of views per cluster: enough to compare two revisions while leaving room for other
+/// clusters.
+const MAX_VIEWS_PER_CLUSTER: usize = 2;
+/// Retry delay for a rejected request. Most list responses finish within this time.
+const RETRY_AFTER_SECONDS: u32 = 1;
+/// Time that an unused view stays cached: longer than a user's usual pause between two commands.
+const VIEW_TTL: Duration = Duration::from_secs(60);
+
+/// The views of all clusters of a cell, least recently used first.
+#[derive(Default)]
+pub(super) struct ViewCache(Mutex<Vec<CachedView>>);
+
+struct CachedView {
+    key: (TenantId, Revision),
+    permit: ViewSlot,
+    last_used: Instant,
+}
+
+/// A slot in the view cache, which holds the control plane once it is loaded. It is not evicted while a
+/// request holds it.
+type ViewSlot = Arc<OnceLock<Arc<ControlPlane>>>;
+
+impl CachedView {
+    fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.permit) > 1
+    }
+}
+
+impl ViewCache {
+    pub(super) fn expire(&self, now: Instant) {
+        self.0.lock().retain(|view| view.is_in_use() || now < view.last_used + VIEW_TTL);
+    }
+
+    /// Returns the slot for a revision, evicting an unused view if necessary. Returns `None` if no view can
+    /// be evicted.
+    fn acquire(&self, key: (TenantId, Revision)) -> Option<ViewSlot> {
+        let mut views = self.0.lock();
+        let permit = if let Some(index) = views.iter().position(|view| view.key == key) {
+            views.remove(index).permit
+        } else {
+            let is_own = |view: &CachedView| view.key.0 == key.0;
+            let at_cluster_limit = views.iter().filter(|view| is_own(view)).count() >= MAX_VIEWS_PER_CLUSTER;
+            if at_cluster_limit || views.len() >= MAX_VIEWS {
+                let unused =
+                    views.iter().position(|view| !view.is_in_use() && (is_own(view) || !at_cluster_limit))?;
+                views.remove(unused);
+            }
+            ViewSlot::default()
+        };
+        views.push(CachedView { key, permit: permit.clone(), last_used: Instant::now() });
+        Some(permit)
+    }
+}
+
+/// Serves `/history/` on a cluster's port and delegates all other paths to the next mount.
+pub(crate) struct HistoryMount<M> {
+    next: M,
+    archiver: Arc<BackupService>,
+    egress: Arc<EgressDialer>,
+    hosted: Arc<OnceLock<Weak<HostedCluster>>>,
+    /// Allows one backup read per cluster at a time. A client sends its first requests concurrently, and
+    /// other clusters need reads too.
+    loading: tokio::sync::Mutex<()>,
+}
+
+impl<M> HistoryMount<M> {
+    /// The caller sets `hosted` once the cluster that owns this mount exists.
+    pub(crate) fn new(
+        cell: &CellState,
+        hosted: Arc<OnceLock<Weak<HostedCluster>>>,
+        next: M,
+    ) -> HistoryMount<M> {
+        let (backups, egress) = (cell.backups.clone(), cell.egress.clone());
+        HistoryMount { next, archiver: backups, egress, hosted, loading: tokio::sync::Mutex::default() }
+    }
+
+    /// Returns the view of `revision` and stores its slot in `held`. The caller must keep the slot for as
+    /// long as it uses data from the view.
+    async fn view(
+        &self,
+        hosted: &HostedCluster,
+        revision: Revision,
+        held: &OnceLock<ViewSlot>,
+    ) -> Result<Arc<ControlPlane>, Status> {
+        let _loading = self.loading.lock().await;
+        let permit = self.archiver.views.acquire((hosted.id(), revision)).ok_or_else(|| {
+            Status::too_many_requests("too many past revisions are being read at once", RETRY_AFTER_SECONDS)
+        })?;
+        let permit = held.get_or_init(|| permit);
+        if let Some(plane) = permit.get() {
+            return Ok(plane.clone());
+        }
+        let plane = self.load(hosted, revision).await?;
+        Ok(permit.get_or_init(|| plane).clone())
+    }
+
+    async fn load(&self, hosted: &HostedCluster, revision: Revision) -> Result<Arc<ControlPlane>, Status> {
+        let refuse = |error: RestoreError| match error.is_transient() {
+            true => Status::unavailable(error.to_string()),
+            false => Status::gone(error.to_string()),
+        };
+        let backups = &self.archiver;
+        let mut past = backups
+            .read(hosted.id(), Some(hosted), RestorePoint::Revision(revision))
+            .await
+            .map_err(refuse)?;
+        let space = backups.run_blocking(&backups.reads, move |_| {
+            past.entries.retain(|_, entry| tenant_restore::is_viewable(entry));
+            Ok(KeySpace::from_entries(KeySpaceLimits::default(), revision, past.entries))
+        });
+        let plane = ControlPlane::start(tenant_apiserver::ControlPlaneConfig {
+            tenant: hosted.id(),
+            group: RaftGroup::in_memory_with(space.await.map_err(refuse)?),
+            pki: hosted.plane().pki().clone(),
+            clock: backups.clock.clone(),
+            dialer: None,
+            egress: self.egress.clone(),
+            mount: None,
+            dns_names: Vec::new(),
+            ip_addresses: Vec::new(),
+            tasks: TaskGroup::new(),
+        });
+        plane.map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+#[async_trait]
+impl<M: MountedService> MountedService for HistoryMount<M> {
+    fn claims(&self, path: &str) -> bool {
+        path.starts_with(HISTORY_PREFIX) || self.next.claims(path)
+    }
+
+    async fn serve(&self, user: UserInfo, request: Request) -> Response {
+        let is_history = request.uri().path().starts_with(HISTORY_PREFIX);
+        match self.hosted.get().filter(|_| is_history).and_then(Weak::upgrade) {
+            Some(hosted) => {
+                let held = OnceLock::new();
+                let view = |revision| self.view(&hosted, revision, &held);
+                let response = hosted.plane().serve_history(user, request, view).await;
+                match held.into_inner() {
+                    Some(permit) => hold_while_streaming(response, permit).map(with_stall_timeout),
+                    None => response,
+                }
+            }
+            None => self.next.serve(user, request).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn views_that_are_being_read_count_for_their_cluster_and_their_cell() {
+        let (views, [red, blue, green]) = (ViewCache::default(), [(); 3].map(|()| TenantId::generate()));
+        let acquire = |tenant, revision| views.acquire((tenant, Revision(revision)));
+        let reds = [1, 2].map(|revision| acquire(red, revision).unwrap());
+        assert!(acquire(red, 3).is_none());
+        assert!(Arc::ptr_eq(&acquire(red, 1).unwrap(), &reds[0]), "readers of one revision share it");
+        let blues = [1, 2].map(|revision| acquire(blue, revision).unwrap());
+        views.expire(Instant::now() + 2 * VIEW_TTL);
+        assert!(acquire(green, 1).is_none());
+        drop(blues);
+        assert!(acquire(red, 3).is_none() && acquire(green, 1).is_some());
+        drop(reds);
+        assert!(acquire(red, 3).is_some());
+        assert_eq!(views.0.lock().len(), MAX_VIEWS);
+    }
+}

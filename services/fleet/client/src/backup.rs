@@ -1,0 +1,56 @@
+//! Backup endpoints: restore points, restores, forks and undeletes.
+
+use base_ids::Slug;
+use fleet_model::ClusterRef;
+use fleet_model::backup::{
+    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreTarget, Restored, Undelete,
+};
+
+use crate::lifecycle::cluster_path;
+use crate::{ClientError, ManagerClient, encode_segment};
+
+type Result<T> = std::result::Result<T, ClientError>;
+
+impl ManagerClient {
+    /// Lists the time ranges that the cluster's backup covers.
+    pub async fn restore_points(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<RestorePoints> {
+        self.get(&format!("{}/restore-points", cluster_path(org, cluster))).await
+    }
+    /// Resolves `point` to a state in the backup, after reading all of it to verify its integrity.
+    pub async fn restore_point(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        point: RestoreTarget,
+    ) -> Result<RestorePoint> {
+        self.get(&format!(
+            "{}/restore-points/{}",
+            cluster_path(org, cluster),
+            encode_segment(&point.to_string())
+        ))
+        .await
+    }
+    /// Restores the cluster in place. The restore is complete and durable when this returns.
+    pub async fn restore(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &RestoreCluster,
+    ) -> Result<Restored> {
+        self.post(&format!("{}/restore", cluster_path(org, cluster)), Some(request)).await
+    }
+    /// Restores a deleted object. The change is complete and durable when this returns.
+    pub async fn undelete(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &Undelete,
+    ) -> Result<Restored> {
+        self.post(&format!("{}/undelete", cluster_path(org, cluster)), Some(request)).await
+    }
+    /// Creates a new cluster from a backup. Like any new cluster, a large fork may still be `creating` when
+    /// this returns.
+    pub async fn fork(&self, org: &Slug, request: &CreateFork) -> Result<Fork> {
+        self.post(&format!("/api/v1/organizations/{org}/forks"), Some(request)).await
+    }
+}

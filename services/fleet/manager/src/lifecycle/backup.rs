@@ -1,0 +1,84 @@
+//! The role of backups in a cluster's lifecycle: a fork is filled from one before it becomes ready, and
+//! deleting a cluster deletes its backup.
+
+use fleet_model::Cluster;
+use fleet_rpc::archive_point::Which;
+use fleet_rpc::cell_client::CellClient;
+use fleet_rpc::restore_cluster_request::Action;
+use fleet_rpc::{ArchivePoint, DestroyArchiveRequest, RestoreClusterRequest, RestoreClusterResponse};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use super::driver::DriveError;
+use crate::{ManagerState, replicas};
+
+/// If the cluster is a fork, fills it from its source's backup. Idempotent.
+pub(super) async fn fill(state: &ManagerState, cluster: &Cluster) -> Result<(), DriveError> {
+    let Some(origin) = state.db.origin(cluster.id).await? else { return Ok(()) };
+    let request = RestoreClusterRequest {
+        cluster_id: cluster.id.to_string(),
+        request_id: cluster.id.to_string(),
+        point: Some(ArchivePoint { which: Some(Which::Exact(origin.state)) }),
+        action: Some(Action::ForkOf(origin.source.to_string())),
+        may_raise_quota: origin.by_operator,
+    };
+    restore(state, cluster, &request).await.map(drop)
+}
+
+/// Deletes the cluster's backup. Call it only when no replica is left that could write to it. Returns false
+/// if backups are disabled.
+pub(super) async fn destroy(state: &ManagerState, cluster: &Cluster) -> Result<bool, DriveError> {
+    let response = call_any_cell(state, cluster, |mut cell| async move {
+        cell.destroy_archive(DestroyArchiveRequest { cluster_id: cluster.id.to_string() }).await
+    });
+    Ok(response.await?.destroyed)
+}
+
+/// Sends `request` to the cluster's leader.
+pub(crate) async fn restore(
+    state: &ManagerState,
+    cluster: &Cluster,
+    request: &RestoreClusterRequest,
+) -> Result<RestoreClusterResponse, DriveError> {
+    let response =
+        replicas::call_one(
+            state,
+            cluster,
+            |mut cell| async move { cell.restore_cluster(request.clone()).await },
+        );
+    response.await.map_err(classify_error)
+}
+
+/// Calls the cluster's own cells, which have its latest changes, and falls back to another cell if they are
+/// unavailable.
+pub(crate) async fn call_any_cell<T, F>(
+    state: &ManagerState,
+    cluster: &Cluster,
+    call: impl Fn(CellClient<Channel>) -> F,
+) -> Result<T, DriveError>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    let failure = match replicas::call_one(state, cluster, &call).await.map_err(classify_error) {
+        Err(failure @ (DriveError::Cell(_) | DriveError::NoCell)) => failure,
+        response => return response,
+    };
+    let cells = state.db.cells().await?;
+    let other =
+        cells.iter().find(|cell| !cluster.cells.contains(&cell.id) && state.observed.is_reachable(cell.id));
+    let response = call(state.cells.client(other.ok_or(failure)?)?).await;
+    response.map(Response::into_inner).map_err(|status| classify_error(DriveError::Cell(status)))
+}
+
+/// Converts the status codes whose messages are meant for the tenant (`archive.proto`).
+fn classify_error(error: DriveError) -> DriveError {
+    match error {
+        DriveError::Cell(status) if matches!(status.code(), Code::OutOfRange | Code::Aborted) => {
+            DriveError::Backup {
+                message: status.message().to_owned(),
+                transient: status.code() == Code::Aborted,
+            }
+        }
+        other => other,
+    }
+}

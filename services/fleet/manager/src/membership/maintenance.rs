@@ -1,0 +1,140 @@
+//! Periodic replica maintenance: balances leaders over cells, deletes stale replicas, and records groups that
+//! the operator has recovered by force.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_ids::{CellId, TenantId};
+use fleet_model::Cluster;
+use fleet_model::membership::{CellState, ClusterReplicas, LeaderTransfer, balance};
+use fleet_rpc::{
+    DestroyArchiveRequest, ListRecoveredRequest, RemoveReplicaRequest, TransferLeadershipRequest,
+};
+use futures::stream::{self, StreamExt};
+
+use super::change::client;
+use crate::db::{CellRow, DbError, StaleReplica};
+use crate::lifecycle::driver::DriveError;
+use crate::{ManagerState, routing};
+
+/// Interval between rounds: long enough to observe the previous round's leadership transfers.
+const ROUND_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum number of concurrent calls. It is small because every new leader starts its controllers.
+const CONCURRENCY: usize = 8;
+/// Time after which a round's plan is out of date.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) async fn run(state: Arc<ManagerState>) {
+    loop {
+        tokio::time::sleep(ROUND_INTERVAL).await;
+        if let Ok(Err(error)) = tokio::time::timeout(ROUND_TIMEOUT, round(&state)).await {
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to run replica maintenance");
+        }
+    }
+}
+
+async fn round(state: &ManagerState) -> Result<(), DbError> {
+    let cells = state.db.cells().await?;
+    for cell in &cells {
+        if state.observed.is_reachable(cell.id) {
+            record_recoveries(state, &cells, cell.id).await?;
+        }
+    }
+    tokio::try_join!(remove_stale(state, None), balance_leaders(state, &cells)).map(drop)
+}
+
+async fn balance_leaders(state: &ManagerState, cells: &[CellRow]) -> Result<(), DbError> {
+    let placements = state.db.replicated_placements().await?.into_iter();
+    let clusters: Vec<_> = placements
+        .map(|one| {
+            (one.cluster, ClusterReplicas { leader: state.observed.leader(one.cluster), ..one.replicas })
+        })
+        .collect();
+    let transfer = |LeaderTransfer { cluster, from, to }| async move {
+        let Ok(mut leader) = client(state, cells, from) else { return };
+        let request = TransferLeadershipRequest { cluster_id: cluster.to_string(), cell_id: to.to_string() };
+        if let Err(status) = leader.transfer_leadership(request).await {
+            tracing::debug!(tenant = %cluster, %status, "failed to transfer leadership");
+        }
+    };
+    stream::iter(balance(&clusters, &super::fleet(state, cells)))
+        .for_each_concurrent(CONCURRENCY, transfer)
+        .await;
+    Ok(())
+}
+
+/// Deletes stale replicas on reachable cells, for one cluster or for all.
+pub(super) async fn remove_stale(state: &ManagerState, only: Option<TenantId>) -> Result<(), DbError> {
+    let mut stale = state.db.stale_replicas(only).await?;
+    stale.retain(|one| state.observed.is_reachable(one.cell));
+    let cells = &state.db.cells().await?;
+    let remove = |one: StaleReplica| async move {
+        if let Err(error) = remove_one(state, cells, one).await {
+            tracing::info!(tenant = %one.cluster, cell = %one.cell, %error, "failed to delete stale replica; will retry");
+        }
+    };
+    stream::iter(stale).for_each_concurrent(CONCURRENCY, remove).await;
+    Ok(())
+}
+
+async fn remove_one(state: &ManagerState, cells: &[CellRow], stale: StaleReplica) -> Result<(), DriveError> {
+    let request =
+        RemoveReplicaRequest { cluster_id: stale.cluster.to_string(), generation: stale.generation };
+    client(state, cells, stale.cell)?.remove_replica(request).await.map_err(DriveError::Cell)?;
+    // A replica that outlived its cluster's deletion may have started a new backup when its cell returned.
+    if state.db.cluster_row(stale.cluster).await?.is_none() {
+        let cell = cells.iter().find(|cell| cell.id == stale.cell).ok_or(DriveError::NoCell)?;
+        let request = DestroyArchiveRequest { cluster_id: stale.cluster.to_string() };
+        state.cells.client(cell)?.destroy_archive(request).await.map_err(DriveError::Cell)?;
+    }
+    Ok(state.db.delete_stale_replica(stale).await?)
+}
+
+/// Returns the cells that the operator has marked as lost and that are unreachable.
+pub(crate) fn lost_cells(state: &ManagerState, cells: &[CellRow]) -> Vec<CellId> {
+    let is_lost = |cell: &&CellRow| cell.state == CellState::Lost && !state.observed.is_reachable(cell.id);
+    cells.iter().filter(is_lost).map(|cell| cell.id).collect()
+}
+
+/// Prepares a deletion's receipt: deletes stale replicas, and marks replicas on lost cells as stale so that
+/// the receipt does not list them as deleted. Returns true if that removed a cell from the cluster.
+pub(crate) async fn before_removal(state: &ManagerState, cluster: &Cluster) -> Result<bool, DriveError> {
+    let cells = state.db.cells().await?;
+    let lost = lost_cells(state, &cells);
+    for stale in state.db.stale_replicas(Some(cluster.id)).await? {
+        if !lost.contains(&stale.cell) {
+            remove_one(state, &cells, stale).await?;
+        }
+    }
+    let lost_cell = cluster.cells.iter().find(|cell| lost.contains(cell));
+    if let Some(cell) = lost_cell {
+        state.db.mark_replica_stale(cluster.id, *cell).await?;
+    }
+    Ok(lost_cell.is_some())
+}
+
+/// Makes `cell` the only replica of each cluster that was recovered by force there. If two cells were
+/// recovered at the same epoch, the first to report wins. A replica that was already stale never wins.
+pub(crate) async fn record_recoveries(
+    state: &ManagerState,
+    cells: &[CellRow],
+    cell: CellId,
+) -> Result<(), DbError> {
+    let Ok(mut client) = client(state, cells, cell) else { return Ok(()) };
+    let Ok(response) = client.list_recovered(ListRecoveredRequest {}).await else { return Ok(()) };
+    for (cluster, epoch) in response.into_inner().epochs {
+        let Ok(cluster) = cluster.parse::<TenantId>() else { continue };
+        let Some(placement) = state.db.placement(cluster).await? else { continue };
+        let is_replica =
+            placement.replicas.staying().contains(&cell) || placement.replicas.leaving.contains(&cell);
+        if epoch > placement.epoch
+            && is_replica
+            && state.db.record_recovery(&placement, cell, epoch, state.now()).await?
+        {
+            tracing::warn!(tenant = %cluster, %cell, epoch, "cluster was recovered by force and continues from one replica");
+            routing::publish_one(state, cluster).await?;
+            state.memberships.wake.notify_one();
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,41 @@
+//! Activity states, which describe how much of a cluster's control plane is running.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The activity state of a cluster. An unused cluster becomes idle and then hibernates. It becomes active
+/// again on use, transparently to its clients.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Temperature {
+    #[default]
+    Active,
+    /// Idle: only heartbeats are being written. The cluster serves requests, and its controllers restart on
+    /// the next other write.
+    #[serde(rename = "dozing")]
+    Idle,
+    /// The cluster is unloaded from memory. The next authenticated request wakes it, unless it was hibernated
+    /// manually.
+    Hibernated,
+}
+
+impl Temperature {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Temperature::Active => "active",
+            Temperature::Idle => "dozing",
+            Temperature::Hibernated => "hibernated",
+        }
+    }
+}
+
+/// A manual hibernation. The cluster's API rejects requests until the cluster is woken. Its pods keep
+/// running.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Hibernation {
+    /// The reason that clients see in the 503 response, in at most 200 characters.
+    #[serde(default)]
+    #[schema(max_length = 200, pattern = "^[^\\x00-\\x1f\\x7f-\\x9f]*$")]
+    pub reason: String,
+}

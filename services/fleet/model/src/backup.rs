@@ -1,0 +1,160 @@
+//! Types for backups: restore points, restores, forks and undeletes.
+
+use std::fmt;
+use std::str::FromStr;
+
+use base_ids::Slug;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::Cluster;
+
+/// Selects a state in a cluster's backup. Its text form is `latest`, a revision, or an RFC 3339 time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum RestoreTarget {
+    #[default]
+    Latest,
+    /// Any `resourceVersion` of the cluster.
+    Revision(u64),
+    Time(Timestamp),
+}
+
+/// A state of a cluster that its backup contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RestorePoint {
+    pub revision: u64,
+    /// Time of the last change in this state.
+    #[schema(value_type = String, format = "date-time")]
+    pub time: Timestamp,
+}
+
+/// A continuous range of a backup. Any revision or time from `first` to `last` can be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RestoreWindow {
+    pub first: RestorePoint,
+    pub last: RestorePoint,
+}
+
+/// The contents of a cluster's backup. Changes from the last few seconds may not be listed yet, but can also
+/// be restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RestorePoints {
+    /// The restorable ranges, oldest first. There are several if the history has gaps.
+    pub windows: Vec<RestoreWindow>,
+    /// True if new changes currently cannot be backed up.
+    pub failing: bool,
+    /// True if a restore is in progress.
+    pub restoring: bool,
+    /// True if a restore could not finish and left a partial state. Run another restore to repair it. Always
+    /// false for a hibernated cluster.
+    #[serde(default)]
+    pub incomplete: bool,
+}
+
+/// Request to restore a cluster to an earlier state. Nodes, tokens and keys are not changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreCluster {
+    /// The state to restore: `latest`, a revision, or an RFC 3339 time.
+    #[schema(value_type = String, example = "2026-01-02T15:04:05Z")]
+    pub point: RestoreTarget,
+    /// Also restore RBAC roles and bindings. This can bring back permissions that were removed since.
+    #[serde(default)]
+    pub with_rbac: bool,
+}
+
+/// Request to restore a deleted object, together with the objects that it contained or owned.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Undelete {
+    /// The resource type, as in kubectl. Use `PLURAL.GROUP` for a custom resource.
+    pub resource: String,
+    /// The object's namespace. Defaults to `default`, but is required for a namespaced custom resource.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    pub name: String,
+}
+
+/// The result of a restore or an undelete.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Restored {
+    pub point: RestorePoint,
+    /// The cluster's revision before the change. Restore to it to undo the change.
+    pub previous_revision: u64,
+    pub written: u64,
+    pub deleted: u64,
+    /// Number of RBAC roles and bindings that differ from the restored state but were left unchanged.
+    pub rbac_withheld: u64,
+}
+
+/// Request to create a cluster with the objects of another. The fork has its own CA and keys. It does not
+/// include the source's nodes, node pools, tokens, webhooks or cloud resources.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateFork {
+    /// Name or ID of a cluster in the same organization. Only its backup needs to be available.
+    pub source: String,
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub name: Slug,
+    /// The state to copy: `latest` (the default), a revision, or an RFC 3339 time.
+    #[serde(default)]
+    #[schema(value_type = String, example = "latest")]
+    pub point: RestoreTarget,
+    /// Number of control plane replicas: 1 (the default), 3 or 5.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
+    pub replicas: Option<u8>,
+}
+
+/// A new cluster and the state of the source from which it was created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Fork {
+    pub cluster: Cluster,
+    pub point: RestorePoint,
+}
+
+impl FromStr for RestoreTarget {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<RestoreTarget, String> {
+        if text == "latest" {
+            return Ok(RestoreTarget::Latest);
+        }
+        let parsed =
+            text.parse().map(RestoreTarget::Revision).or_else(|_| text.parse().map(RestoreTarget::Time));
+        parsed.map_err(|_| {
+            "a point must be `latest`, a revision, or a time such as 2026-01-02T15:04:05Z".to_owned()
+        })
+    }
+}
+
+impl fmt::Display for RestoreTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RestoreTarget::Latest => f.write_str("latest"),
+            RestoreTarget::Revision(revision) => revision.fmt(f),
+            RestoreTarget::Time(time) => time.fmt(f),
+        }
+    }
+}
+
+impl TryFrom<String> for RestoreTarget {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<RestoreTarget, String> {
+        text.parse()
+    }
+}
+
+impl From<RestoreTarget> for String {
+    fn from(point: RestoreTarget) -> String {
+        point.to_string()
+    }
+}
+
+impl fmt::Display for RestorePoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "revision {} ({})", self.revision, self.time)
+    }
+}

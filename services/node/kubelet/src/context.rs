@@ -1,0 +1,87 @@
+//! The state and clients shared by all tasks of a kubelet.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use base_net::tasks::TaskGroup;
+use k8s_openapi::api::core::v1::Pod;
+use node_runtime::{CriClient, RuntimeFeatures};
+use node_volumes::VolumeManager;
+use tokio::sync::Semaphore;
+
+use crate::admission::ledger::AllocationLedger;
+use crate::cluster::ClusterCache;
+use crate::config::{KubeletConfig, SwapBehavior};
+use crate::events::EventRecorder;
+use crate::eviction::PressureWatch;
+use crate::gc::images::UnusedImages;
+use crate::hardware::HardwareManager;
+use crate::images::access::ImageAccess;
+use crate::images::providers::CredentialProvider;
+use crate::lifecycle::observed::ObservedPod;
+use crate::pod::PodExt;
+use crate::resources::cgroups::CgroupManager;
+use crate::resources::qos::HostResources;
+use crate::stats::StatsState;
+use crate::translate::sandbox::SandboxSettings;
+
+pub struct KubeletContext {
+    pub config: KubeletConfig,
+    pub cri: CriClient,
+    pub cluster: Arc<ClusterCache>,
+    pub events: EventRecorder,
+    pub volumes: VolumeManager,
+    pub csi: Arc<node_csi::CsiManager>,
+    pub hardware: Arc<HardwareManager>,
+    pub cgroups: CgroupManager,
+    pub pressure: PressureWatch,
+    pub stats: StatsState,
+    pub unused_images: parking_lot::Mutex<UnusedImages>,
+    pub sandbox_settings: SandboxSettings,
+    pub tasks: TaskGroup,
+    pub runtime: RuntimeFeatures,
+    pub ledger: AllocationLedger,
+    pub image_access: ImageAccess,
+    pub credential_providers: Vec<CredentialProvider>,
+    /// Limit the number of concurrent image pulls and sandbox creations.
+    pub pulls: Semaphore,
+    pub sandbox_starts: Semaphore,
+}
+
+/// Maximum number of concurrent sandbox creations. More would only compete for CPU and hit containerd's own
+/// timeouts.
+pub const MAX_CONCURRENT_SANDBOX_STARTS: usize = 16;
+
+impl KubeletContext {
+    /// Returns the pod's current IP addresses.
+    pub fn pod_ips(&self, pod: &Pod, observed: &ObservedPod) -> Vec<String> {
+        if pod.is_host_network() {
+            return self.host_ips();
+        }
+        observed.sandboxes.first().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
+    }
+
+    /// Returns the node properties that container resources depend on. The pod's cgroup must exist.
+    pub fn host_resources(&self, pod: &Pod) -> HostResources {
+        let swap_bytes = match self.config.pods.swap_behavior {
+            SwapBehavior::NoSwap => 0,
+            SwapBehavior::LimitedSwap => {
+                nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.swap_total())
+            }
+        };
+        HostResources {
+            memory_bytes: self.config.capacity.memory_bytes,
+            cgroup_v2: self.cgroups.is_v2(),
+            swap_bytes: self.cgroups.limits_swap(pod).then_some(swap_bytes),
+        }
+    }
+
+    /// Updates the CPU weights of the QoS cgroups for the node's current pods.
+    pub fn update_qos_weights(&self) -> std::io::Result<()> {
+        self.cgroups.set_qos_weights(self.ledger.burstable_cpu_millis())
+    }
+
+    pub fn host_ips(&self) -> Vec<String> {
+        self.config.node_ips.iter().map(IpAddr::to_string).collect()
+    }
+}

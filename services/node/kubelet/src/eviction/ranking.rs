@@ -1,0 +1,132 @@
+//! Pure functions that choose pods to evict, for node pressure or for exceeding their own storage limits.
+
+use std::cmp::Reverse;
+
+use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use node_volumes::quantity;
+
+use crate::pod::PodExt;
+use crate::resources::amounts;
+use crate::stats::disk::PodDisk;
+
+/// A pod's usage of the resource that is low.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PodUsage {
+    pub priority: i32,
+    pub used: u64,
+    /// `None` for resources that cannot be requested: inodes and processes.
+    pub requested: Option<u64>,
+}
+
+impl PodUsage {
+    /// Returns a sort key; the lowest is evicted first. Orders by whether usage exceeds the request, then by
+    /// priority, then by the largest excess.
+    pub fn rank(self) -> impl Ord {
+        let within_request = self.requested.is_some_and(|requested| self.used <= requested);
+        (
+            within_request,
+            self.priority,
+            Reverse(i128::from(self.used) - i128::from(self.requested.unwrap_or(0))),
+        )
+    }
+}
+
+/// Returns true if the pod has a limit that [`exceeded_limit`] checks. The disk usage of other pods is not
+/// measured.
+pub fn has_storage_limit(pod: &Pod) -> bool {
+    pod.containers().any(|(_, one)| storage_limit(one).is_some()) || size_limits(pod).next().is_some()
+}
+
+/// Returns upstream's message for the first local ephemeral storage limit that the pod exceeds.
+pub fn exceeded_limit(pod: &Pod, disk: &PodDisk) -> Option<String> {
+    for (name, limit) in size_limits(pod) {
+        if disk.empty_dirs.get(name).is_some_and(|used| used.bytes > bytes(limit)) {
+            return Some(format!("Usage of EmptyDir volume {name:?} exceeds the limit {:?}. ", limit.0));
+        }
+    }
+    let limit = amounts::peak(pod, amounts::limits).remove("ephemeral-storage")?;
+    if disk.total().bytes > limit.value().unsigned_abs() {
+        return Some(format!(
+            "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
+        ));
+    }
+    pod.containers().find_map(|(_, container)| {
+        let name = &container.name;
+        let (limit, used) = (storage_limit(container)?, disk.containers.get(name)?);
+        (used.rootfs.bytes + used.logs.bytes > bytes(limit))
+            .then(|| format!("Container {name} exceeded its local ephemeral storage limit {:?}. ", limit.0))
+    })
+}
+
+/// Formats an amount with the largest binary suffix that represents it exactly.
+pub fn format_binary(amount: u64) -> String {
+    let steps = if amount == 0 { 0 } else { (amount.trailing_zeros() as usize / 10).min(4) };
+    format!("{}{}", amount >> (10 * steps), ["", "Ki", "Mi", "Gi", "Ti"][steps])
+}
+
+fn storage_limit(container: &Container) -> Option<&Quantity> {
+    container.resources.as_ref()?.limits.as_ref()?.get("ephemeral-storage").filter(|limit| bytes(limit) > 0)
+}
+
+fn size_limits(pod: &Pod) -> impl Iterator<Item = (&String, &Quantity)> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let limits = volumes.filter_map(|one| Some((&one.name, one.empty_dir.as_ref()?.size_limit.as_ref()?)));
+    limits.filter(|(_, limit)| bytes(limit) > 0)
+}
+
+fn bytes(limit: &Quantity) -> u64 {
+    quantity::value(limit).map_or(0, i64::unsigned_abs)
+}
+
+#[cfg(test)]
+mod tests {
+    use node_volumes::DiskUsage;
+    use serde_json::json;
+
+    use super::*;
+    use crate::stats::disk::ContainerDisk;
+
+    #[test]
+    fn pods_are_ranked_by_request_priority_and_excess() {
+        let rank = |(priority, used, requested)| PodUsage { priority, used, requested }.rank();
+        for (reason, first, second) in [
+            ("over its request", (100, 11, Some(10)), (0, 900, Some(900))),
+            ("lower priority", (0, 11, Some(10)), (100, 900, Some(10))),
+            ("further over its request", (0, 50, Some(0)), (0, 900, Some(890))),
+            ("nearer to its request", (0, 9, Some(10)), (0, 100, Some(900))),
+            ("lower priority, of processes", (0, 0, None), (1, 900, None)),
+            ("more processes", (0, 900, None), (0, 2, None)),
+        ] {
+            assert!(rank(first) < rank(second), "{reason}");
+        }
+    }
+
+    #[test]
+    fn detects_exceeded_storage_limits() {
+        let container =
+            |name: &str| json!({ "name": name, "resources": { "limits": { "ephemeral-storage": "10Mi" } } });
+        let volumes = json!([{ "name": "v", "emptyDir": { "sizeLimit": "15Mi" } }]);
+        let pod = json!({ "spec": { "containers": [container("a"), container("b")], "volumes": volumes } });
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        assert!(has_storage_limit(&pod) && !has_storage_limit(&Pod::default()));
+        for (rootfs, logs, volume, expected) in [
+            (5, 5, 10, None),
+            (0, 0, 16, Some("Usage of EmptyDir volume \"v\" exceeds the limit \"15Mi\". ")),
+            (
+                6,
+                0,
+                15,
+                Some("Pod ephemeral local storage usage exceeds the total limit of containers 20Mi. "),
+            ),
+            (6, 5, 0, Some("Container a exceeded its local ephemeral storage limit \"10Mi\". ")),
+        ] {
+            let [rootfs, logs, volume] =
+                [rootfs, logs, volume].map(|mib: u64| DiskUsage { bytes: mib << 20, inodes: 1 });
+            let containers = [("a".to_owned(), ContainerDisk { rootfs, logs })].into();
+            let disk =
+                PodDisk { containers, empty_dirs: [("v".to_owned(), volume)].into(), ..PodDisk::default() };
+            assert_eq!(exceeded_limit(&pod, &disk).as_deref(), expected);
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Recovers state from a pod's status: the state of an earlier kubelet ([`adopt`]), and containers that the
+//! runtime has lost ([`recover_lost_containers`]).
+//!
+//! A runtime loses its containers if its directory is emptied or the machine comes back without them. The
+//! pod's status is then the only record that they ran. Without it, a pod that must run once would run twice,
+//! and restart counts would start from zero. [`recover_lost_containers`] adds such containers to the observed
+//! state as exited, and `plan` and `status` treat them like any other exit.
+//!
+//! Upstream's counterpart is `convertToAPIContainerStatuses` in `pkg/kubelet/kubelet_pods.go`.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
+
+use crate::lifecycle::observed::{ContainerExit, ObservedContainer, ObservedPod, ObservedState};
+use crate::lifecycle::status::conditions::is_disruption;
+use crate::lifecycle::worker_state::{PodTermination, WorkerState};
+use crate::pod::{PodExt, container_statuses};
+use crate::resources::amounts::pod_level;
+use crate::resources::resize::ResizeInProgress;
+
+/// Upstream's reason, message and exit code for a container whose exit was not observed.
+pub const UNKNOWN_REASON: &str = "ContainerStatusUnknown";
+pub const UNKNOWN_MESSAGE: &str = "The container could not be located when the pod was terminated";
+pub const UNKNOWN_CODE: i32 = 137;
+
+/// The scheme of container ids in a status.
+pub const CONTAINER_ID_PREFIX: &str = "containerd://";
+
+/// Initializes a new worker's state from the pod's status. A pod must not become unready only because it has
+/// not been probed yet, or resume running in the middle of an eviction.
+pub fn adopt(pod: &Pod, observed: &ObservedPod, worker_state: &mut WorkerState) {
+    worker_state.applied_pod_resources = pod_level(pod).cloned();
+    for (_, container) in pod.containers() {
+        if let Some(one) = observed.latest(&container.name) {
+            worker_state
+                .applied_resources
+                .insert(one.id.clone(), container.resources.clone().unwrap_or_default());
+        }
+    }
+    let Some(status) = &pod.status else { return };
+    for one in container_statuses(status) {
+        let Some(id) = one.container_id.as_deref().and_then(|id| id.strip_prefix(CONTAINER_ID_PREFIX)) else {
+            continue;
+        };
+        let probed = worker_state.probes.entry(id.to_owned()).or_default();
+        probed.startup = one.started.filter(|started| *started);
+        probed.readiness = one.ready.then_some(true);
+    }
+    let conditions = status.conditions.as_deref().unwrap_or_default();
+    let resize = conditions.iter().find(|one| one.type_ == "PodResizeInProgress");
+    worker_state.resize_in_progress =
+        resize.map(|one| ResizeInProgress { generation: one.observed_generation, failure: None });
+    let disruption = conditions.iter().any(is_disruption);
+    if let Some(reason) = status.reason.as_ref().filter(|reason| disruption || *reason == "Evicted") {
+        worker_state.termination.get_or_insert(PodTermination {
+            disruption,
+            ..PodTermination::new(reason, status.message.clone().unwrap_or_default())
+        });
+    }
+}
+
+/// Adds an exited container to `observed` for each container that is in `reported` but missing from the
+/// runtime.
+pub fn recover_lost_containers(observed: &mut ObservedPod, reported: &PodStatus, now: Timestamp) {
+    for one in container_statuses(reported) {
+        if observed.latest(&one.name).is_none()
+            && let Some(ended) = exited_from_status(one, now)
+        {
+            observed.containers.push(ended);
+        }
+    }
+}
+
+/// Converts a reported status to an exited container. Returns `None` if it never ran.
+fn exited_from_status(one: &ContainerStatus, now: Timestamp) -> Option<ObservedContainer> {
+    let id = one.container_id.as_deref()?.strip_prefix(CONTAINER_ID_PREFIX)?.to_owned();
+    let state = one.state.clone().unwrap_or_default();
+    let exit = match (state.terminated, state.running) {
+        (Some(ended), _) => exit_from_terminated(ended, now),
+        (None, Some(running)) => ContainerExit {
+            started: running.started_at.map(|at| at.0),
+            finished: now,
+            code: UNKNOWN_CODE,
+            reason: UNKNOWN_REASON.to_owned(),
+            message: UNKNOWN_MESSAGE.to_owned(),
+        },
+        // The container is waiting for a restart.
+        (None, None) => exit_from_terminated(one.last_state.clone()?.terminated?, now),
+    };
+    Some(ObservedContainer {
+        id,
+        name: one.name.clone(),
+        // It belongs to no usable sandbox.
+        sandbox: String::new(),
+        attempt: u32::try_from(one.restart_count).unwrap_or(0),
+        run: 0,
+        spec_hash: String::new(),
+        image: one.image.clone(),
+        image_ref: one.image_id.clone(),
+        user: None,
+        created_ns: 0,
+        state: ObservedState::Exited(exit),
+    })
+}
+
+fn exit_from_terminated(ended: ContainerStateTerminated, now: Timestamp) -> ContainerExit {
+    ContainerExit {
+        started: ended.started_at.map(|at| at.0),
+        finished: ended.finished_at.map_or(now, |at| at.0),
+        code: ended.exit_code,
+        reason: ended.reason.unwrap_or_default(),
+        message: ended.message.unwrap_or_default(),
+    }
+}

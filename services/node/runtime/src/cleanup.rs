@@ -1,0 +1,242 @@
+//! Cleans up after a node agent that was killed.
+//!
+//! containerd, shims and containers keep running when the agent is killed. [`clean_up_runtime`] finds them by
+//! the socket they serve or report to, kills them by PID, and unmounts everything under the node's
+//! directories. While the node runs, [`kill_stray_shims`] kills shims that containerd has lost track of.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::CriClient;
+
+/// Interval between scans for stray shims. A shim must be found twice, because a sandbox that is being
+/// created is not listed either.
+const STRAY_SCAN_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Maximum time to wait for a killed containerd to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Kills every process left by the containerd at `socket`, and unmounts everything below `dirs`.
+///
+/// Also kills that containerd if it is still running. Returns the number of processes killed.
+///
+/// # Errors
+/// Fails if `/proc` cannot be read. A mount that cannot be removed is only logged.
+pub async fn clean_up_runtime(socket: &Path, dirs: &[&Path]) -> io::Result<usize> {
+    // Kill containerd first, or it would clean up after the shims concurrently.
+    let mut killed = kill_daemons(socket).await?;
+    // A container's processes are children of its shim. Kill them first, because they cannot be found once
+    // the shim has exited.
+    for (shim, _) in find_shims(socket)? {
+        for child in children_of(shim)? {
+            killed += usize::from(kill(child, Signal::SIGKILL).is_ok());
+        }
+        killed += usize::from(kill(shim, Signal::SIGKILL).is_ok());
+    }
+    if killed > 0 {
+        // Mounts stay busy until the last process has exited.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    for dir in dirs {
+        unmount_below(dir)?;
+    }
+    Ok(killed)
+}
+
+/// Periodically kills shims that have neither a sandbox nor a child process. containerd 1.6 leaks one when
+/// the creation of a sandbox is interrupted just after its shim has started.
+pub(crate) async fn kill_stray_shims(socket: PathBuf) {
+    let Ok(cri) = CriClient::connect(&socket) else { return };
+    let mut suspects = Vec::new();
+    loop {
+        tokio::time::sleep(STRAY_SCAN_INTERVAL).await;
+        let Ok(sandboxes) = cri.list_pod_sandboxes(HashMap::new()).await else { continue };
+        let strays = stray_shims(&socket, |id| sandboxes.iter().any(|one| one.id == id)).unwrap_or_default();
+        for (shim, sandbox) in strays.iter().filter(|stray| suspects.contains(*stray)) {
+            let killed = kill(*shim, Signal::SIGKILL).is_ok();
+            tracing::info!(pid = %shim, sandbox, killed, "killing a shim that has no sandbox");
+        }
+        suspects = strays;
+    }
+}
+
+fn stray_shims(socket: &Path, is_sandbox: impl Fn(&str) -> bool) -> io::Result<Vec<(Pid, String)>> {
+    let mut shims = find_shims(socket)?;
+    shims
+        .retain(|(shim, id)| !is_sandbox(id) && children_of(*shim).is_ok_and(|children| children.is_empty()));
+    Ok(shims)
+}
+
+/// Kills the containerd processes that serve `socket` and returns their number. Containers keep running.
+/// Waits for the processes to exit, because they hold the database lock.
+pub(crate) async fn kill_daemons(socket: &Path) -> io::Result<usize> {
+    let daemons = find_daemons(socket)?;
+    for daemon in &daemons {
+        if let Err(cause) = kill(*daemon, Signal::SIGKILL) {
+            tracing::debug!(pid = %daemon, %cause, "containerd has already exited");
+        }
+    }
+    let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
+    while !find_daemons(socket)?.is_empty() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(daemons.len())
+}
+
+/// Unmounts everything below `dir`, deepest first.
+pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
+    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
+    for point in mounts_below(&table, dir) {
+        if let Err(cause) = nix::mount::umount2(point.as_str(), nix::mount::MntFlags::MNT_DETACH) {
+            tracing::warn!(mount = point, %cause, "failed to unmount leftover mount");
+        }
+    }
+    Ok(())
+}
+
+/// Returns the mount points below `dir` in a mountinfo table, most recent first.
+fn mounts_below(table: &str, dir: &Path) -> Vec<String> {
+    let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape);
+    let mut below: Vec<String> =
+        points.filter(|point| Path::new(point) != dir && Path::new(point).starts_with(dir)).collect();
+    below.reverse();
+    below
+}
+
+/// Decodes the octal escapes that mountinfo uses for whitespace and backslashes.
+fn unescape(field: &str) -> String {
+    let mut plain = field.to_owned();
+    for (escaped, character) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
+        plain = plain.replace(escaped, character);
+    }
+    plain
+}
+
+/// Finds containerd processes whose configuration file names `socket`. Zombies are skipped because they have
+/// no command line.
+fn find_daemons(socket: &Path) -> io::Result<Vec<Pid>> {
+    let mut daemons = Vec::new();
+    for pid in processes()? {
+        let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let Some(file) = config_path(&command) else { continue };
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        if serves(&text, socket) {
+            daemons.push(pid);
+        }
+    }
+    Ok(daemons)
+}
+
+/// Returns the configuration file named on a containerd command line.
+fn config_path(command: &[u8]) -> Option<&Path> {
+    let mut args = command.split(|byte| *byte == 0);
+    let name = Path::new(std::str::from_utf8(args.next()?).ok()?);
+    name.ends_with("containerd").then_some(())?;
+    args.find(|word| *word == b"--config")?;
+    Some(Path::new(std::str::from_utf8(args.next()?).ok()?))
+}
+
+fn serves(configuration: &str, socket: &Path) -> bool {
+    let line = format!("address = {}", serde_json::Value::from(socket.display().to_string()));
+    configuration.lines().any(|have| have.trim() == line)
+}
+
+/// Returns the PID and sandbox ID of each shim that reports to `socket`.
+fn find_shims(socket: &Path) -> io::Result<Vec<(Pid, String)>> {
+    let address = socket.display().to_string();
+    let mut shims = Vec::new();
+    for pid in processes()? {
+        let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
+        let is_shim = arguments.first().is_some_and(|name| name.ends_with(b"containerd-shim-runc-v2"));
+        let after = |flag: &[u8]| arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
+        if is_shim && after(b"-address") == Some(address.as_bytes()) {
+            shims.push((pid, String::from_utf8_lossy(after(b"-id").unwrap_or_default()).into_owned()));
+        }
+    }
+    Ok(shims)
+}
+
+fn children_of(parent: Pid) -> io::Result<Vec<Pid>> {
+    let mut children = Vec::new();
+    for pid in processes()? {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        // The process name, in parentheses, may itself contain spaces and parentheses.
+        let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace());
+        let ppid = fields.and_then(|mut fields| fields.nth(1)).and_then(|ppid| ppid.parse().ok());
+        if ppid == Some(parent.as_raw()) {
+            children.push(pid);
+        }
+    }
+    Ok(children)
+}
+
+fn processes() -> io::Result<Vec<Pid>> {
+    let entries = std::fs::read_dir("/proc")?;
+    let names = entries.filter_map(Result::ok).map(|entry| entry.file_name());
+    Ok(names.filter_map(|name| name.to_str()?.parse().ok()).map(Pid::from_raw).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn identifies_containerd_by_its_config_file() {
+        for (command, file) in [
+            (&b"containerd\0--config\0/d/c.toml\0"[..], Some("/d/c.toml")),
+            (b"/usr/bin/containerd\0--config\0/d/c.toml\0", Some("/d/c.toml")),
+            (b"/usr/bin/containerd\0", None),
+            (b"containerd\0--config\0", Some("")),
+            (b"containerd-shim-runc-v2\0--config\0/d/c.toml\0", None),
+            (b"vi\0--config\0/d/c.toml\0", None),
+            (b"", None),
+        ] {
+            assert_eq!(config_path(command), file.map(Path::new), "{}", String::from_utf8_lossy(command));
+        }
+        let text = "[grpc]\n  address = \"/run/n1/c.sock\"\n";
+        assert!(serves(text, Path::new("/run/n1/c.sock")));
+        assert!(!serves(text, Path::new("/run/n1/c")));
+        assert!(!serves("", Path::new("/run/n1/c.sock")));
+    }
+
+    #[test]
+    fn a_shim_is_stray_without_sandbox_and_process() {
+        use std::io::Read;
+        use std::os::unix::process::CommandExt;
+        use std::process::{Command, Stdio};
+        let socket = format!("/run/{}.sock", std::process::id());
+        let (idle, busy) = ("echo; read end", "/bin/sh -c 'echo; read end'; true");
+        let rows = [
+            ("lost", idle, &*socket),
+            ("known", idle, &socket),
+            ("busy", busy, &socket),
+            ("other", idle, "/x"),
+        ];
+        let mut shims = rows.map(|(id, script, address)| {
+            let mut shim = Command::new("/bin/sh");
+            shim.arg0("containerd-shim-runc-v2").args(["-c", script, "sh", "-id", id, "-address", address]);
+            let mut shim = shim.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            shim.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            shim
+        });
+        let strays = stray_shims(Path::new(&socket), |id| id == "known").unwrap();
+        shims.iter_mut().for_each(|shim| drop(shim.wait()));
+        assert_eq!(strays.into_iter().map(|(_, id)| id).collect::<Vec<_>>(), ["lost"]);
+    }
+
+    #[test]
+    fn mounts_below_lists_deepest_first_and_skips_siblings() {
+        let table = "22 1 0:1 / / rw - ext4 /dev/vda rw\n\
+                     30 22 0:2 / /run/n1 rw - tmpfs tmpfs rw\n\
+                     31 30 0:3 / /run/n1/a\\040b rw - tmpfs tmpfs rw\n\
+                     32 31 0:4 / /run/n1/a\\040b/c rw - tmpfs tmpfs rw\n\
+                     33 22 0:5 / /run/n10/x rw - tmpfs tmpfs rw\n";
+        assert_eq!(mounts_below(table, Path::new("/run/n1")), ["/run/n1/a b/c", "/run/n1/a b"]);
+    }
+}

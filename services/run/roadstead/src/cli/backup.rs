@@ -1,0 +1,104 @@
+//! Command-line definitions for backups: subcommands of `roadstead cluster` and options of `roadstead up`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use base_ids::Slug;
+use clap::{Args, Subcommand};
+use fleet_model::ClusterRef;
+use fleet_model::backup::RestoreTarget;
+
+use super::verbs::{OrgArgs, OutputArgs, WaitArgs, parse_duration, parse_replicas};
+
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// List the revisions and times that a cluster can be restored to
+    RestorePoints {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        #[command(flatten)]
+        of: OrgArgs,
+        #[command(flatten)]
+        shown: OutputArgs,
+    },
+    /// Restore a cluster to an earlier state. Nodes, tokens and keys are not changed
+    Restore {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// State to restore: a revision, or a time such as 2026-01-02T15:04:05Z
+        #[arg(long, value_name = "POINT")]
+        to: RestoreTarget,
+        /// Also restore RBAC roles and bindings, including permissions that were revoked since
+        #[arg(long)]
+        with_rbac: bool,
+        #[command(flatten)]
+        of: OrgArgs,
+        #[command(flatten)]
+        shown: OutputArgs,
+    },
+    /// Create a cluster from another cluster's backup, with new keys and without its nodes, tokens and
+    /// webhooks
+    Fork {
+        /// Name or ID of the source cluster
+        source: ClusterRef,
+        /// Name of the new cluster
+        name: Slug,
+        /// State to copy: a revision, or a time such as 2026-01-02T15:04:05Z
+        #[arg(long, default_value = "latest", value_name = "POINT")]
+        at: RestoreTarget,
+        /// Number of control plane replicas: 1, 3 or 5
+        #[arg(long, value_parser = parse_replicas)]
+        replicas: Option<u8>,
+        #[command(flatten)]
+        of: OrgArgs,
+        #[command(flatten)]
+        wait: WaitArgs,
+        #[command(flatten)]
+        shown: OutputArgs,
+    },
+    /// Restore a deleted namespace or object, with the objects that it contained or owned
+    Undelete {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// Resource type, as in kubectl. Use PLURAL.GROUP for a custom resource
+        resource: String,
+        /// Name of the deleted object
+        name: String,
+        /// Namespace of the deleted object
+        #[arg(short, long)]
+        namespace: Option<String>,
+        #[command(flatten)]
+        of: OrgArgs,
+        #[command(flatten)]
+        shown: OutputArgs,
+    },
+    /// Print a kubeconfig for a read-only view of an earlier state of a cluster
+    View {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// State to view: a revision, or a time such as 2026-01-02T15:04:05Z
+        #[arg(long, value_name = "POINT")]
+        at: RestoreTarget,
+        #[command(flatten)]
+        of: OrgArgs,
+    },
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupArgs {
+    /// Existing directory for cluster backups, preferably on another disk. Backups stop when less than 512
+    /// MiB is free. Saved for later starts. Default: inside --data
+    #[arg(long, env = "ROADSTEAD_ARCHIVE", value_name = "DIR")]
+    pub archive: Option<PathBuf>,
+    /// File with the backup key, which is required to read backups. Created if missing, and replaced by a KMS
+    /// plug-in if there is one. Saved for later starts. Default: next to the key-encryption key
+    #[arg(long, env = "ROADSTEAD_ARCHIVE_KEY", value_name = "FILE")]
+    pub archive_key: Option<PathBuf>,
+    /// Retention period of backups, such as 12h or 30d. Saved for later starts. Default: 7d
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+    pub archive_retention: Option<Duration>,
+    /// Disable backups, and with them restore, fork and undelete. Existing backups are neither pruned nor
+    /// deleted
+    #[arg(long, conflicts_with_all = ["archive", "archive_key", "archive_retention"])]
+    pub no_archive: bool,
+}

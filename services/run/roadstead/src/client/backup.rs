@@ -1,0 +1,102 @@
+//! `roadstead cluster restore-points|restore|fork|undelete|view`.
+
+use anyhow::{Context, Result};
+use fleet_model::backup::{CreateFork, Fork, RestoreCluster, RestoreWindow, Restored, Undelete};
+
+use super::output::{TableColumns, print_list, print_one, print_raw, print_stderr};
+use super::{FleetSession, wait};
+use crate::cli::BackupCommand;
+
+const WINDOWS: TableColumns<RestoreWindow> = TableColumns {
+    names: &["FROM", "TO", "FIRST-REVISION", "LAST-REVISION"],
+    row: |RestoreWindow { first, last }| {
+        vec![
+            first.time.to_string(),
+            last.time.to_string(),
+            first.revision.to_string(),
+            last.revision.to_string(),
+        ]
+    },
+};
+
+const RESTORED: TableColumns<Restored> = TableColumns {
+    names: &["AS-OF", "REVISION", "WRITTEN", "DELETED", "PREVIOUS-REVISION"],
+    row: |done| {
+        let numbers = [done.point.revision, done.written, done.deleted, done.previous_revision];
+        [done.point.time.to_string()].into_iter().chain(numbers.iter().map(u64::to_string)).collect()
+    },
+};
+
+const FORKS: TableColumns<Fork> = TableColumns {
+    names: &["NAME", "STATE", "ID", "AS-OF", "REVISION"],
+    row: |Fork { cluster, point }| {
+        vec![
+            cluster.name.to_string(),
+            cluster.state.as_str().to_owned(),
+            cluster.id.to_string(),
+            point.time.to_string(),
+            point.revision.to_string(),
+        ]
+    },
+};
+
+pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupCommand) -> Result<()> {
+    let client = &fleet.client;
+    match command {
+        BackupCommand::RestorePoints { cluster, of, shown } => {
+            let points = client.restore_points(&fleet.org(&of)?, &cluster).await?;
+            if points.failing {
+                print_stderr("new changes currently cannot be backed up; see the log of the cluster's cell");
+            }
+            if points.incomplete {
+                print_stderr(
+                    "incomplete: a restore could not finish and left a partial state; run the restore again",
+                );
+            }
+            if points.restoring {
+                print_stderr("restoring: a restore is in progress");
+            }
+            print_list(shown.output, &points.windows, &WINDOWS)
+        }
+        BackupCommand::Restore { cluster, to, with_rbac, of, shown } => {
+            let done =
+                client.restore(&fleet.org(&of)?, &cluster, &RestoreCluster { point: to, with_rbac }).await?;
+            if done.rbac_withheld > 0 {
+                print_stderr(&format!(
+                    "roles and bindings not restored: {}; use --with-rbac to restore them",
+                    done.rbac_withheld
+                ));
+            }
+            print_one(shown.output, &done, &RESTORED)
+        }
+        BackupCommand::Fork { source, name, at, replicas, of, wait, shown } => {
+            let org = fleet.org(&of)?;
+            let request = CreateFork { source: source.to_string(), name, point: at, replicas };
+            let mut fork = client.fork(&org, &request).await?;
+            if let Some(id) = fork.cluster.operation.filter(|_| wait.wait) {
+                wait::with_progress(client, &org, id, wait.timeout).await?;
+                fork.cluster = client.cluster(&org, fork.cluster.id).await?;
+            }
+            print_one(shown.output, &fork, &FORKS)
+        }
+        BackupCommand::Undelete { cluster, resource, name, namespace, of, shown } => {
+            let request = Undelete { resource, namespace, name };
+            print_one(shown.output, &client.undelete(&fleet.org(&of)?, &cluster, &request).await?, &RESTORED)
+        }
+        BackupCommand::View { cluster, at, of } => {
+            let org = fleet.org(&of)?;
+            let point = client.restore_point(&org, &cluster, at).await?;
+            let created = client.kubeconfig(&org, &cluster).await?;
+            let mut kubeconfig: serde_json::Value = serde_yaml::from_str(&created.kubeconfig)?;
+            let server = kubeconfig
+                .pointer_mut("/clusters/0/cluster/server")
+                .context("the kubeconfig has no server")?;
+            *server = format!("{}/history/{}", server.as_str().unwrap_or_default(), point.revision).into();
+            print_raw(&serde_yaml::to_string(&kubeconfig)?)?;
+            print_stderr(&format!(
+                "this kubeconfig shows {point}; its certificate is yours and also works for the live cluster"
+            ));
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Compresses, encrypts and authenticates one tenant's backup objects.
+//!
+//! The tenant's backup key is stored as a separate object, wrapped by the fleet's key-encryption key. It is
+//! independent of the replicas' data keys, which are lost together with their disks. The cipher is
+//! AES-256-GCM-SIV with random nonces. The tenant, format and object name are authenticated with each object,
+//! so that one object cannot be substituted for another.
+
+use std::io;
+
+use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use base_ids::TenantId;
+use parking_lot::Mutex;
+use store_raft::UnwrappedKey;
+
+use crate::manifest::BackupManifest;
+use crate::{BackupError, BackupStore, ObjectStore, PutCondition};
+
+pub(crate) const KEY_OBJECT: &str = "key";
+const MANIFEST_OBJECT: &str = "manifest";
+const FORMAT: u8 = 1;
+
+/// A tenant's part of the object store, together with its backup key.
+pub(crate) struct EncryptedStore<'a> {
+    objects: &'a dyn ObjectStore,
+    tenant: TenantId,
+    key: RandomizedNonceKey,
+    /// The encrypted manifest as it was read. A commit replaces it by compare-and-swap.
+    version: Option<Vec<u8>>,
+}
+
+/// Caches a writer's backup key, wrapped and in plaintext, so that a flush needs no KMS call and works during
+/// a KMS outage.
+#[derive(Default)]
+pub(crate) struct KeyCache(Mutex<Option<(Vec<u8>, Vec<u8>)>>);
+
+impl BackupStore {
+    /// Checks which key-encryption key is currently the newest. Call it before [`BackupStore::rewrap`].
+    pub fn refresh_keys(&self) -> Result<(), BackupError> {
+        self.key_provider.refresh().map_err(BackupError::KeyService)
+    }
+
+    /// Ensures that the tenant's backup key, if there is one, is wrapped by the newest key-encryption key.
+    pub fn rewrap(&self, tenant: TenantId) -> Result<(), BackupError> {
+        while let Some(wrapped) =
+            self.objects.get(tenant, KEY_OBJECT).map_err(BackupError::from_object_store)?
+            && let UnwrappedKey { key, stale: true } = self.unwrap_key(tenant, &wrapped)?
+        {
+            let fresh = self.key_provider.wrap(tenant, &key).map_err(BackupError::KeyService)?;
+            if self
+                .objects
+                .put(tenant, KEY_OBJECT, &fresh, PutCondition::Matches(&wrapped))
+                .map_err(BackupError::from_object_store)?
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a tenant's backup. Returns `None` if the tenant has none.
+    pub(crate) fn open(
+        &self,
+        tenant: TenantId,
+    ) -> Result<Option<(EncryptedStore<'_>, BackupManifest)>, BackupError> {
+        self.open_with(tenant, &KeyCache::default())
+    }
+
+    fn open_with(
+        &self,
+        tenant: TenantId,
+        cache: &KeyCache,
+    ) -> Result<Option<(EncryptedStore<'_>, BackupManifest)>, BackupError> {
+        let get = |name| self.objects.get(tenant, name).map_err(BackupError::from_object_store);
+        // Read the manifest first, because the key is written first.
+        let (version, wrapped) = match (get(MANIFEST_OBJECT)?, get(KEY_OBJECT)?) {
+            (None, None) => return Ok(None),
+            (Some(_), None) => return Err(BackupError::damaged(KEY_OBJECT, "is missing")),
+            (version, Some(wrapped)) => (version, wrapped),
+        };
+        let cached = cache.0.lock().clone().filter(|(cached, _)| *cached == wrapped);
+        let key = match cached {
+            Some((_, key)) => key,
+            None => self.unwrap_key(tenant, &wrapped)?.key,
+        };
+        *cache.0.lock() = Some((wrapped, key.clone()));
+        let key = RandomizedNonceKey::new(&AES_256_GCM_SIV, &key)
+            .map_err(|_| BackupError::damaged(KEY_OBJECT, "is not a valid key"))?;
+        let store = EncryptedStore { objects: &*self.objects, tenant, key, version };
+        let manifest = match &store.version {
+            Some(bytes) => BackupManifest::decode(&store.decrypt(MANIFEST_OBJECT, bytes.clone())?)
+                .map_err(|_| BackupError::damaged(MANIFEST_OBJECT, "cannot be decoded"))?,
+            // An empty manifest is committed before any data is written, so that the loss of a manifest is
+            // detected.
+            None if store.list()?.iter().all(|name| name == KEY_OBJECT || name == MANIFEST_OBJECT) => {
+                BackupManifest::default()
+            }
+            None => return Err(BackupError::damaged(MANIFEST_OBJECT, "is missing")),
+        };
+        Ok(Some((store, manifest)))
+    }
+
+    /// Opens a tenant's backup, creating the key and an empty manifest if they do not exist.
+    pub(crate) fn open_or_create(
+        &self,
+        tenant: TenantId,
+        cache: &KeyCache,
+    ) -> Result<(EncryptedStore<'_>, BackupManifest), BackupError> {
+        let (mut store, manifest) = match self.open_with(tenant, cache)? {
+            Some(found) => found,
+            None => {
+                let mut key = [0; 32];
+                aws_lc_rs::rand::fill(&mut key).map_err(random_error)?;
+                let wrapped = self.key_provider.wrap(tenant, &key).map_err(BackupError::KeyService)?;
+                // If another replica created a key first, use that key.
+                self.objects
+                    .put(tenant, KEY_OBJECT, &wrapped, PutCondition::Absent)
+                    .map_err(BackupError::from_object_store)?;
+                self.open_with(tenant, cache)?.ok_or(BackupError::Conflict)?
+            }
+        };
+        if store.version.is_none() {
+            store.commit(&manifest)?;
+        }
+        Ok((store, manifest))
+    }
+
+    fn unwrap_key(&self, tenant: TenantId, wrapped: &[u8]) -> Result<UnwrappedKey, BackupError> {
+        self.key_provider.unwrap(tenant, wrapped).map_err(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData => BackupError::UnknownKey(error),
+            _ => BackupError::KeyService(error),
+        })
+    }
+}
+
+impl EncryptedStore<'_> {
+    /// Reads and decrypts an object that the manifest references. A missing object counts as damage.
+    pub(crate) fn get(&self, name: &str) -> Result<Vec<u8>, BackupError> {
+        let found = self.objects.get(self.tenant, name).map_err(BackupError::from_object_store)?;
+        self.decrypt(name, found.ok_or_else(|| BackupError::damaged(name, "is missing"))?)
+    }
+
+    pub(crate) fn put(&self, name: &str, plaintext: &[u8]) -> Result<(), BackupError> {
+        let encrypted = self.encrypt(name, plaintext)?;
+        self.objects
+            .put(self.tenant, name, &encrypted, PutCondition::Any)
+            .map(drop)
+            .map_err(BackupError::from_object_store)
+    }
+
+    /// Replaces the manifest. Fails with `Conflict` if another writer has replaced it since it was read.
+    pub(crate) fn commit(&mut self, manifest: &BackupManifest) -> Result<(), BackupError> {
+        let encrypted = self.encrypt(MANIFEST_OBJECT, &manifest.encode())?;
+        let condition = self.version.as_deref().map_or(PutCondition::Absent, PutCondition::Matches);
+        if !self
+            .objects
+            .put(self.tenant, MANIFEST_OBJECT, &encrypted, condition)
+            .map_err(BackupError::from_object_store)?
+        {
+            return Err(BackupError::Conflict);
+        }
+        self.version = Some(encrypted);
+        Ok(())
+    }
+
+    pub(crate) fn list(&self) -> Result<Vec<String>, BackupError> {
+        self.objects.list(self.tenant).map_err(BackupError::from_object_store)
+    }
+
+    pub(crate) fn delete(&self, name: &str) -> Result<(), BackupError> {
+        self.objects.delete(self.tenant, name).map_err(BackupError::from_object_store)
+    }
+
+    /// Compresses and encrypts an object. The layout is `format, nonce, ciphertext, tag`.
+    fn encrypt(&self, name: &str, plaintext: &[u8]) -> Result<Vec<u8>, BackupError> {
+        let mut bytes = lz4_flex::compress_prepend_size(plaintext);
+        let nonce = self
+            .key
+            .seal_in_place_append_tag(self.associated_data(name), &mut bytes)
+            .map_err(random_error)?;
+        Ok([&[FORMAT][..], &nonce.as_ref()[..], &bytes[..]].concat())
+    }
+
+    fn decrypt(&self, name: &str, mut encrypted: Vec<u8>) -> Result<Vec<u8>, BackupError> {
+        let altered = || BackupError::damaged(name, "was altered or truncated");
+        let (head, bytes) = encrypted.split_at_mut_checked(1 + NONCE_LEN).ok_or_else(altered)?;
+        if head[0] != FORMAT {
+            return Err(BackupError::Format { object: name.to_owned(), found: head[0] });
+        }
+        let nonce = Nonce::try_assume_unique_for_key(&head[1..]).map_err(|_| altered())?;
+        let compressed =
+            self.key.open_in_place(nonce, self.associated_data(name), bytes).map_err(|_| altered())?;
+        lz4_flex::decompress_size_prepended(compressed).map_err(|_| altered())
+    }
+
+    fn associated_data(&self, name: &str) -> Aad<String> {
+        Aad::from(format!("{FORMAT}/{}/{name}", self.tenant))
+    }
+}
+
+fn random_error(_: aws_lc_rs::error::Unspecified) -> BackupError {
+    BackupError::KeyService(io::Error::other("failed to generate random bytes"))
+}

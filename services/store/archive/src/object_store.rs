@@ -1,0 +1,41 @@
+//! The object store interface that backups need. It requires no more than S3 and similar services offer.
+
+use std::{fmt, io};
+
+use base_ids::TenantId;
+
+/// The precondition of a put on the current content of the object.
+#[derive(Clone, Copy, Debug)]
+pub enum PutCondition<'a> {
+    Any,
+    /// `If-None-Match: *`
+    Absent,
+    /// `If-Match`, expressed as the content that was read.
+    Matches(&'a [u8]),
+}
+
+/// Stores named objects under one prefix per tenant. All calls block.
+///
+/// # Errors
+/// A full store fails with [`io::ErrorKind::StorageFull`]. An unreachable store must fail, and must never
+/// report that an object is absent.
+pub trait ObjectStore: fmt::Debug + Send + Sync {
+    /// Returns the content of an object, or `None` if it does not exist.
+    fn get(&self, tenant: TenantId, name: &str) -> io::Result<Option<Vec<u8>>>;
+    /// Writes an object atomically. The write is durable when the call returns. Returns false if `condition`
+    /// did not hold.
+    fn put(
+        &self,
+        tenant: TenantId,
+        name: &str,
+        bytes: &[u8],
+        condition: PutCondition<'_>,
+    ) -> io::Result<bool>;
+    /// Returns the names of a tenant's objects, in any order.
+    fn list(&self, tenant: TenantId) -> io::Result<Vec<String>>;
+    /// Deletes an object. Succeeds if the object does not exist.
+    fn delete(&self, tenant: TenantId, name: &str) -> io::Result<()>;
+    /// Deletes all of a tenant's objects. The object named `secret` is erased first, as thoroughly as the
+    /// store allows.
+    fn destroy(&self, tenant: TenantId, secret: &str) -> io::Result<()>;
+}

@@ -1,0 +1,116 @@
+//! Key-encryption keys stored in a file.
+//!
+//! The file has one key per line, as 64 hexadecimal digits. The first key is used for wrapping. The others
+//! only unwrap older data keys, which are rewrapped when their cluster is next opened. To replace a key, add
+//! the new one as the first line, rewrap all data keys ([`crate::RaftHost::rewrap_key`]), and remove the old
+//! one.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use base_ids::TenantId;
+use parking_lot::RwLock;
+
+use crate::{KeyProvider, UnwrappedKey};
+
+/// A [`KeyProvider`] whose keys are in a local file.
+pub struct KeyFile {
+    path: PathBuf,
+    keys: RwLock<Vec<RandomizedNonceKey>>,
+}
+
+impl std::fmt::Debug for KeyFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "KeyFile({}, {} keys)", self.path.display(), self.keys.read().len())
+    }
+}
+
+impl KeyFile {
+    /// Reads the keys from `path`.
+    ///
+    /// # Errors
+    /// `InvalidData` if the file is empty or a line is not a key.
+    pub fn read(path: &Path) -> io::Result<KeyFile> {
+        let invalid_line = |line: usize| {
+            let text = format!("line {} is not a key of 64 hexadecimal digits", line + 1);
+            io::Error::new(io::ErrorKind::InvalidData, text)
+        };
+        let mut keys = Vec::new();
+        for (number, line) in std::fs::read_to_string(path)?.lines().enumerate() {
+            let key = hex::decode(line.trim()).map_err(|_| invalid_line(number))?;
+            keys.push(RandomizedNonceKey::new(&AES_256_GCM_SIV, &key).map_err(|_| invalid_line(number))?);
+        }
+        if keys.is_empty() {
+            return Err(invalid_line(0));
+        }
+        Ok(KeyFile { path: path.to_owned(), keys: RwLock::new(keys) })
+    }
+
+    /// Creates the file with a new random key. It is durable on return. Fails if the file exists.
+    pub fn create(path: &Path) -> io::Result<KeyFile> {
+        let mut key = [0; 32];
+        aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("failed to generate random bytes"))?;
+        let temp_path = path.with_extension("unfinished");
+        let mut file =
+            OpenOptions::new().mode(0o600).write(true).create(true).truncate(true).open(&temp_path)?;
+        writeln!(file, "{}", hex::encode(key))?;
+        file.sync_all()?;
+        std::fs::hard_link(&temp_path, path)?;
+        std::fs::remove_file(&temp_path)?;
+        if let Some(directory) = path.parent() {
+            std::fs::File::open(directory)?.sync_all()?;
+        }
+        KeyFile::read(path)
+    }
+}
+
+impl KeyProvider for KeyFile {
+    fn wrap(&self, tenant: TenantId, key: &[u8]) -> io::Result<Vec<u8>> {
+        let mut wrapped = key.to_vec();
+        let nonce = self.keys.read()[0]
+            .seal_in_place_append_tag(Aad::from(tenant.as_uuid().as_bytes()), &mut wrapped);
+        let nonce = nonce.map_err(|_| io::Error::other("failed to generate random bytes"))?;
+        wrapped.extend_from_slice(nonce.as_ref());
+        Ok(wrapped)
+    }
+
+    fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+        self.unwrap_with_loaded_keys(tenant, wrapped).or_else(|unknown| {
+            // The key may have been added to the file since it was read. If the file is unreadable, return
+            // the first error.
+            self.refresh().map_err(|_| unknown)?;
+            self.unwrap_with_loaded_keys(tenant, wrapped)
+        })
+    }
+
+    fn refresh(&self) -> io::Result<()> {
+        let named =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", self.path.display()));
+        *self.keys.write() = KeyFile::read(&self.path).map_err(named)?.keys.into_inner();
+        Ok(())
+    }
+}
+
+impl KeyFile {
+    fn unwrap_with_loaded_keys(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+        let unknown = || {
+            let text = format!("the data key is wrapped by a key that is not in {}", self.path.display());
+            io::Error::new(io::ErrorKind::PermissionDenied, text)
+        };
+        let (ciphertext, nonce) =
+            wrapped.split_at_checked(wrapped.len().wrapping_sub(NONCE_LEN)).ok_or_else(unknown)?;
+        for (index, key) in self.keys.read().iter().enumerate() {
+            let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| unknown())?;
+            let mut bytes = ciphertext.to_vec();
+            if let Ok(plaintext) =
+                key.open_in_place(nonce, Aad::from(tenant.as_uuid().as_bytes()), &mut bytes)
+            {
+                return Ok(UnwrappedKey { key: plaintext.to_vec(), stale: index > 0 });
+            }
+        }
+        Err(unknown())
+    }
+}

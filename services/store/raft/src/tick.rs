@@ -1,0 +1,172 @@
+//! The host's tick loop, which decides which groups to check and when.
+//!
+//! Groups have no timers, so the host checks whether the leader is alive, a membership change is incomplete,
+//! or a checkpoint is due. Checking a thousand quiet groups twenty times per second took a tenth of a CPU. A
+//! tick therefore visits only groups that are marked dirty, and visits all groups when a cell that one
+//! depends on changes its status.
+//!
+//! Not here: the decisions (`peers`), and elections (`election`).
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base_ids::{CellId, TenantId};
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::RaftHost;
+use crate::member::{RETRY_PAUSE, Raft, RaftMember};
+use crate::message::PeerRequest;
+use crate::peers::DetectorAction;
+use crate::transport::{PeerStatus, PeerTransport};
+
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between ticks that visit all groups, for conditions that depend only on time: an old log or a
+/// stalled snapshot.
+const FULL_TICK_INTERVAL: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The groups whose Raft instance is open. The host's periodic tasks visit only these, so suspended groups
+/// cost nothing.
+#[derive(Default)]
+pub(crate) struct ActiveGroups {
+    /// A count per tenant, because a closing member may overlap with its successor.
+    open: Mutex<HashMap<TenantId, u32>>,
+    dirty: Mutex<HashSet<TenantId>>,
+    reopen_count: AtomicU64,
+}
+
+impl ActiveGroups {
+    pub(crate) fn tenants(&self) -> Vec<TenantId> {
+        self.open.lock().keys().copied().collect()
+    }
+
+    pub(crate) fn mark_opened(&self, tenant: TenantId) {
+        *self.open.lock().entry(tenant).or_default() += 1;
+    }
+
+    pub(crate) fn mark_closed(&self, tenant: TenantId) {
+        let mut open = self.open.lock();
+        match open.get_mut(&tenant) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(open.remove(&tenant)),
+        }
+    }
+
+    pub(crate) fn record_reopen(&self) {
+        self.reopen_count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn reopen_count(&self) -> u64 {
+        self.reopen_count.load(Ordering::Relaxed)
+    }
+
+    /// Schedules the group for the next tick.
+    pub(crate) fn mark_dirty(&self, tenant: TenantId) {
+        self.dirty.lock().insert(tenant);
+    }
+}
+
+/// The cell statuses on which the decision to skip groups was based.
+type AssumedStatuses = HashSet<(CellId, PeerStatus)>;
+
+/// Runs the tick loop until the host is dropped.
+pub(crate) async fn run(
+    host: Weak<RaftHost>,
+    active_groups: Arc<ActiveGroups>,
+    transport: Arc<dyn PeerTransport>,
+) {
+    let mut rounds = tokio::time::interval(TICK_INTERVAL);
+    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut assumed, mut next_full) = (AssumedStatuses::new(), Instant::now());
+    loop {
+        rounds.tick().await;
+        let Some(host) = host.upgrade() else { return };
+        let (now, mut due) = (Instant::now(), std::mem::take(&mut *active_groups.dirty.lock()));
+        if now >= next_full || assumed.iter().any(|(cell, status)| transport.peer_status(*cell) != *status) {
+            assumed.clear();
+            next_full = now + FULL_TICK_INTERVAL;
+            due.extend(active_groups.tenants());
+        }
+        for member in due.into_iter().filter_map(|tenant| host.opened(tenant)) {
+            member.tick(now, &*transport, &mut assumed);
+        }
+    }
+}
+
+impl RaftMember {
+    /// Checks this group once. It does not count as a use of Raft, or the instance would never be suspended.
+    fn tick(self: &Arc<Self>, now: Instant, transport: &dyn PeerTransport, assumed: &mut AssumedStatuses) {
+        // The campaign marks the group dirty when it ends.
+        if self.campaigning.try_lock().is_err() {
+            return;
+        }
+        let Some(open) = self.peek() else { return };
+        // Any storage error stops Raft, even a temporary one such as a full disk during a snapshot.
+        if open.raft.metrics().borrow_watched().running_state.is_err() {
+            if now >= open.started + RETRY_PAUSE {
+                self.discard(&open);
+                let member = self.clone();
+                tokio::spawn(async move { member.open().await.map(drop) });
+            }
+            return self.mark_dirty();
+        }
+        self.checkpoint_if_due();
+        let leads = self.leader_term().is_some();
+        if (leads && self.replica.is_sole_voter()) || self.is_removed() {
+            return;
+        }
+        if leads {
+            self.repair_membership_if_needed(&open.raft);
+        }
+        self.resume_replication(&open.raft, transport, assumed);
+        self.discard_stalled_snapshot(now);
+        self.check_leader(&open.raft, now, assumed);
+    }
+
+    fn check_leader(self: &Arc<Self>, raft: &Raft, now: Instant, assumed: &mut AssumedStatuses) {
+        let view = self.view(raft);
+        let leader = view.leader.map(|(_, leader)| leader).filter(|leader| *leader != view.me);
+        match self.failure_detector.step(view, now) {
+            DetectorAction::Nothing => {
+                let cell = leader.and_then(|leader| self.replica.cell_of(leader));
+                return assumed.extend(cell.map(|cell| (cell, view.leader_status)));
+            }
+            DetectorAction::Wait => {}
+            DetectorAction::Campaign => {
+                let member = self.clone();
+                tokio::spawn(async move {
+                    member.campaign().await;
+                    member.mark_dirty();
+                });
+            }
+            DetectorAction::Probe => {
+                let member = self.clone();
+                tokio::spawn(async move {
+                    // `call_peer` records the response in the failure detector. A late response is ignored.
+                    tokio::time::timeout(PROBE_TIMEOUT, member.call_peer(leader?, PeerRequest::ReadIndex))
+                        .await
+                        .ok()
+                });
+            }
+        }
+        self.mark_dirty();
+    }
+
+    /// Resets the replication backoff for replicas whose cells are up again.
+    fn resume_replication(&self, raft: &Raft, transport: &dyn PeerTransport, assumed: &mut AssumedStatuses) {
+        self.failure_detector.absent.lock().retain(|&replica, &mut cell| {
+            let is_down = transport.peer_status(cell) == PeerStatus::Down;
+            if is_down {
+                assumed.insert((cell, PeerStatus::Down));
+            } else {
+                let raft = raft.clone();
+                tokio::spawn(async move { raft.trigger().reset_backoff([replica]).await });
+            }
+            is_down && self.replica.cell_of(replica).is_some()
+        });
+    }
+}

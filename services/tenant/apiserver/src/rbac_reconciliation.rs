@@ -1,0 +1,88 @@
+//! RBAC reconciliation: updates the default roles and bindings of clusters created by an earlier version.
+//!
+//! A new cluster gets them in its bootstrap command. Whenever a replica becomes leader, it compares them with
+//! the current defaults. It adds missing permissions and removes those that Roadstead's own components no
+//! longer need.
+//!
+//! Not here: the decision how to update each object (`tenant_auth::policy`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::{Document, Gvr, Status};
+use store_mvcc::Term;
+use tenant_auth::policy::{self, RbacReconciliation};
+use tenant_client::{CreateOptions, DeleteOptions, SharedApi};
+use tenant_registry::bootstrap;
+
+use crate::plane::ControlPlane;
+
+/// Delay before the first retry. A write that was rejected because the term ended would fail again, but by
+/// then the caller has dropped the future.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
+/// Maximum delay between retries. It is long because reconciliation fails permanently, and logs every
+/// attempt, if the owner has deleted `kube-public`.
+const MAX_BACKOFF: Duration = Duration::from_secs(3600);
+
+/// Reconciles the default RBAC roles and bindings, retrying with exponential backoff until all are up to
+/// date.
+///
+/// Run it on the leader and drop the future when leadership ends. Writes are rejected in any Raft term other
+/// than `term`.
+pub async fn reconcile_rbac(plane: Arc<ControlPlane>, term: Term) {
+    let api = plane.system_client(term);
+    let mut backoff = INITIAL_BACKOFF;
+    while !reconcile_all(&plane, &api).await {
+        tokio::time::sleep(backoff).await;
+        backoff = (2 * backoff).min(MAX_BACKOFF);
+    }
+}
+
+/// Makes one pass over all default objects. Returns false if a retry is needed.
+async fn reconcile_all(plane: &ControlPlane, api: &SharedApi) -> bool {
+    let changed =
+        match bootstrap::outdated_defaults(plane.registry().group().space(), policy::default_objects()) {
+            Ok(changed) => changed,
+            Err(cause) => {
+                tracing::error!(error = %cause, "failed to compare the default roles");
+                return true;
+            }
+        };
+    let mut done = true;
+    // Continue after a failure so that the other objects are still reconciled.
+    for (gvr, desired) in changed.into_iter().filter(|(_, desired)| policy::is_reconciled(desired)) {
+        if let Err(status) = reconcile_object(api, gvr, desired).await {
+            let name = desired.name();
+            tracing::warn!(tenant = %plane.tenant(), resource = %gvr, name, error = %status, "failed to reconcile a default role or binding");
+            done = false;
+        }
+    }
+    done
+}
+
+async fn reconcile_object(api: &SharedApi, gvr: &Gvr, desired: &Document) -> Result<(), Status> {
+    let namespace = Some(desired.namespace()).filter(|namespace| !namespace.is_empty());
+    let existing = match api.get(gvr, namespace, desired.name()).await {
+        Ok(existing) => existing,
+        Err(status) if status.is_not_found() => return create(api, gvr, desired).await,
+        Err(status) => return Err(status),
+    };
+    let mut document = existing.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
+    document.set("apiVersion", desired.api_version());
+    document.set("kind", desired.kind());
+    match policy::reconcile_object(&document, desired) {
+        RbacReconciliation::Keep => Ok(()),
+        RbacReconciliation::Update(renewed) => api.update(gvr, None, *renewed).await.map(drop),
+        RbacReconciliation::Replace => {
+            let options = DeleteOptions { uid: Some(document.uid().to_owned()), ..DeleteOptions::default() };
+            api.delete(gvr, namespace, desired.name(), options).await?;
+            create(api, gvr, desired).await
+        }
+    }
+}
+
+async fn create(api: &SharedApi, gvr: &Gvr, desired: &Document) -> Result<(), Status> {
+    let namespace = Some(desired.namespace().to_owned()).filter(|namespace| !namespace.is_empty());
+    let options = CreateOptions { namespace, subresource: None };
+    api.create(gvr, desired.clone(), options).await.map(drop)
+}

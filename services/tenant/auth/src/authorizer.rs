@@ -1,0 +1,109 @@
+//! The authorizer chain and the wording of its 403 errors.
+
+use std::sync::Arc;
+
+use api_machinery::{Gvr, Status, StatusDetails, StatusReason};
+use store_mvcc::KeySpace;
+use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
+
+use crate::node::NodeAuthorizer;
+use crate::rbac::RbacAuthorizer;
+
+/// The authorizer chain of one cluster. It allows everything for `system:masters`, then consults the node
+/// authorizer, then RBAC. Cloning is cheap.
+#[derive(Debug, Clone)]
+pub struct ClusterAuthorizer {
+    node: Arc<NodeAuthorizer>,
+    rbac: Arc<RbacAuthorizer>,
+}
+
+impl ClusterAuthorizer {
+    /// Creates an authorizer that reads `key_space` and follows its changes.
+    pub fn new(key_space: Arc<KeySpace>) -> ClusterAuthorizer {
+        ClusterAuthorizer {
+            node: Arc::new(NodeAuthorizer::new(key_space.clone())),
+            rbac: Arc::new(RbacAuthorizer::new(key_space)),
+        }
+    }
+    pub fn rbac(&self) -> &Arc<RbacAuthorizer> {
+        &self.rbac
+    }
+
+    /// Authorizes a request.
+    ///
+    /// # Errors
+    /// Returns the `Forbidden` (403) status for the client if `access` is not allowed.
+    pub fn require(&self, user: &UserInfo, access: &RequestAttributes) -> Result<(), Status> {
+        require(self, user, access)
+    }
+}
+
+impl Authorizer for ClusterAuthorizer {
+    fn authorize(&self, user: &UserInfo, access: &RequestAttributes) -> AuthorizationDecision {
+        if user.is_in_group(UserInfo::MASTERS) {
+            return AuthorizationDecision::Allow { reason: String::new() };
+        }
+        // Join the reasons of authorizers without an opinion with newlines, as upstream's union authorizer
+        // does.
+        let node = match self.node.authorize(user, access) {
+            AuthorizationDecision::NoOpinion { reason } => reason,
+            decided => return decided,
+        };
+        match self.rbac.authorize(user, access) {
+            AuthorizationDecision::NoOpinion { reason } if !node.is_empty() && !reason.is_empty() => {
+                AuthorizationDecision::NoOpinion { reason: format!("{node}\n{reason}") }
+            }
+            AuthorizationDecision::NoOpinion { reason } if reason.is_empty() => {
+                AuthorizationDecision::NoOpinion { reason: node }
+            }
+            decided => decided,
+        }
+    }
+}
+
+/// Returns the `Forbidden` (403) status for the client if `authorizer` does not allow `access`.
+pub(crate) fn require(
+    authorizer: &dyn Authorizer,
+    user: &UserInfo,
+    access: &RequestAttributes,
+) -> Result<(), Status> {
+    match authorizer.authorize(user, access) {
+        AuthorizationDecision::Allow { .. } => Ok(()),
+        AuthorizationDecision::NoOpinion { reason } | AuthorizationDecision::Deny { reason } => {
+            Err(forbidden(user, access, &reason))
+        }
+    }
+}
+
+/// Returns the `Forbidden` (403) status for `access`, with upstream's wording.
+pub fn forbidden(user: &UserInfo, access: &RequestAttributes, reason: &str) -> Status {
+    let because = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    match &access.target {
+        AuthorizationTarget::Path(path) => {
+            let message =
+                format!("forbidden: User {:?} cannot {} path {path:?}{because}", user.name, access.verb);
+            let mut status = Status::failure(403, StatusReason::Forbidden, message);
+            status.details = Some(StatusDetails::default());
+            status
+        }
+        AuthorizationTarget::Resource { group, version, resource, subresource, namespace, name } => {
+            let full =
+                if subresource.is_empty() { resource.clone() } else { format!("{resource}/{subresource}") };
+            let scope = if namespace.is_empty() {
+                "at the cluster scope".to_owned()
+            } else {
+                format!("in the namespace {namespace:?}")
+            };
+            let gvr = Gvr {
+                group: group.clone().into(),
+                version: version.clone().into(),
+                resource: resource.clone().into(),
+            };
+            let detail = format!(
+                "User {:?} cannot {} resource {full:?} in API group {group:?} {scope}{because}",
+                user.name, access.verb
+            );
+            Status::forbidden(&gvr, name, &detail)
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Reconciles a default role or binding that differs from the current default.
+//!
+//! Upstream's objects are only extended (`component-helpers/auth/rbac/reconciliation`), because anything
+//! beyond the defaults was added by the cluster owner. The objects for Roadstead's components are
+//! overwritten, because an earlier version may have granted more.
+//!
+//! Not here: objects that belong to the cluster owner once created. They are never reconciled.
+
+use api_machinery::Document;
+use serde_json::Value;
+
+use super::{AUTO_UPDATE, BOOTSTRAPPING};
+use crate::rbac::{PolicyRule, uncovered_rules};
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum RbacReconciliation {
+    /// The object is up to date, or its owner disabled automatic updates.
+    Keep,
+    Update(Box<Document>),
+    /// The binding refers to another role. `roleRef` is immutable, so the binding must be deleted and created
+    /// again.
+    Replace,
+}
+
+/// Returns true if the default object `desired` is reconciled in existing clusters.
+pub fn is_reconciled(desired: &Document) -> bool {
+    desired.annotation(AUTO_UPDATE).is_some()
+}
+
+/// Compares an existing default role or binding with the `desired` one, and returns the change to make.
+pub fn reconcile_object(existing: &Document, desired: &Document) -> RbacReconciliation {
+    if existing.annotation(AUTO_UPDATE) == Some("false") {
+        return RbacReconciliation::Keep;
+    }
+    if existing.get("roleRef") != desired.get("roleRef") {
+        return RbacReconciliation::Replace;
+    }
+    let mut updated = existing.clone();
+    for path in ["metadata.annotations", "metadata.labels"] {
+        for (key, value) in desired.get(path).and_then(Value::as_object).into_iter().flatten() {
+            updated.object_mut(path).entry(key).or_insert_with(|| value.clone());
+        }
+    }
+    let is_upstreams = desired.label(BOOTSTRAPPING).is_some();
+    let lists: &[&str] = match desired.get("aggregationRule") {
+        // The aggregation controller fills in the rules.
+        Some(_) => &["aggregationRule.clusterRoleSelectors"],
+        None => &["rules", "subjects"],
+    };
+    for path in lists {
+        let (current, defaults) = (existing.get_array(path), desired.get_array(path));
+        let missing = match *path {
+            "rules" => missing_rules(current, defaults),
+            _ => defaults.iter().filter(|one| !current.contains(one)).cloned().collect(),
+        };
+        if !is_upstreams && current != defaults {
+            updated.set(path, defaults);
+        } else if is_upstreams && !missing.is_empty() {
+            updated.set(path, [current, &missing].concat());
+        }
+    }
+    if desired.get("aggregationRule").is_none() {
+        updated.remove("aggregationRule");
+    }
+    if updated == *existing {
+        RbacReconciliation::Keep
+    } else {
+        RbacReconciliation::Update(Box::new(updated))
+    }
+}
+
+fn missing_rules(current: &[Value], defaults: &[Value]) -> Vec<Value> {
+    // A malformed rule grants nothing.
+    let rules = |all: &[Value]| -> Vec<PolicyRule> {
+        all.iter().filter_map(|rule| serde_json::from_value(rule.clone()).ok()).collect()
+    };
+    let missing = uncovered_rules(rules(current).iter(), &rules(defaults));
+    missing.iter().filter_map(|rule| serde_json::to_value(rule).ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn reconciles_differences_from_the_default() {
+        let read = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]});
+        let list = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["list"]});
+        let both = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]});
+        let other = json!({"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]});
+        let (ann, bob) = (json!({"kind": "User", "name": "ann"}), json!({"kind": "User", "name": "bob"}));
+        let (one, two) =
+            (json!({"kind": "ClusterRole", "name": "a"}), json!({"kind": "ClusterRole", "name": "b"}));
+        let selects = |name: &str| json!({"clusterRoleSelectors": [{"matchLabels": {"to": name}}]});
+        let rows = [
+            (
+                "as it should be",
+                json!({"rules": [read]}),
+                json!({"rules": [read]}),
+                json!("keep"),
+                json!("keep"),
+            ),
+            (
+                "too little",
+                json!({"rules": [read]}),
+                json!({"rules": [both]}),
+                json!({"rules": [read, list]}),
+                json!({"rules": [both]}),
+            ),
+            (
+                "too much",
+                json!({"rules": [both, other]}),
+                json!({"rules": [read]}),
+                json!("keep"),
+                json!({"rules": [read]}),
+            ),
+            (
+                "nothing",
+                json!({}),
+                json!({"rules": [read]}),
+                json!({"rules": [read]}),
+                json!({"rules": [read]}),
+            ),
+            (
+                "aggregated rules belong to the controller",
+                json!({"rules": [other], "aggregationRule": selects("x")}),
+                json!({"rules": [read], "aggregationRule": selects("x")}),
+                json!("keep"),
+                json!("keep"),
+            ),
+            (
+                "not yet aggregated",
+                json!({"rules": [other]}),
+                json!({"aggregationRule": selects("x")}),
+                json!({"rules": [other], "aggregationRule": selects("x")}),
+                json!({"rules": [other], "aggregationRule": selects("x")}),
+            ),
+            (
+                "no longer aggregated",
+                json!({"rules": [read], "aggregationRule": selects("x")}),
+                json!({"rules": [read]}),
+                json!({"rules": [read]}),
+                json!({"rules": [read]}),
+            ),
+            (
+                "a subject more",
+                json!({"roleRef": one, "subjects": [ann, bob]}),
+                json!({"roleRef": one, "subjects": [ann]}),
+                json!("keep"),
+                json!({"roleRef": one, "subjects": [ann]}),
+            ),
+            (
+                "another subject",
+                json!({"roleRef": one, "subjects": [bob]}),
+                json!({"roleRef": one, "subjects": [ann]}),
+                json!({"roleRef": one, "subjects": [bob, ann]}),
+                json!({"roleRef": one, "subjects": [ann]}),
+            ),
+            (
+                "another role",
+                json!({"roleRef": two}),
+                json!({"roleRef": one}),
+                json!("replace"),
+                json!("replace"),
+            ),
+        ];
+        for (case, existing, desired, upstreams, ours) in rows {
+            for (label, expected) in [(Some("rbac-defaults"), upstreams), (None, ours)] {
+                let with = |mut value: Value, update: &str| {
+                    value["metadata"] = json!({"name": "x", "annotations": {AUTO_UPDATE: update}});
+                    if let Some(label) = label {
+                        value["metadata"]["labels"] = json!({BOOTSTRAPPING: label});
+                    }
+                    Document::from_value(value).expect("an object")
+                };
+                let desired = with(desired.clone(), "true");
+                let expected = match expected.as_str() {
+                    Some("keep") => RbacReconciliation::Keep,
+                    Some(_) => RbacReconciliation::Replace,
+                    None => RbacReconciliation::Update(Box::new(with(expected, "true"))),
+                };
+                assert_eq!(
+                    reconcile_object(&with(existing.clone(), "true"), &desired),
+                    expected,
+                    "{case}, {label:?}"
+                );
+                let opted_out = reconcile_object(&with(existing.clone(), "false"), &desired);
+                assert_eq!(opted_out, RbacReconciliation::Keep, "{case}: autoupdate is false");
+            }
+        }
+    }
+}

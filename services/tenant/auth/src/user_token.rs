@@ -1,0 +1,163 @@
+//! Short-lived tokens with which the manager's proxy acts for a signed-in user.
+//!
+//! They are JWTs signed with the cluster's service account key, because every replica has that key. They have
+//! their own issuer and audience. A verifier of service account tokens, inside the cluster or outside with
+//! the published key set, therefore never accepts one, and a service account token is never accepted as a
+//! user. The tokens depend on no stored object. A removed user is rejected through the revocations that the
+//! manager sends to the cluster (`revocations.rs`).
+//!
+//! Not here: deciding which users get a token (the manager), and sessions.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tenant_client::UserInfo;
+
+use crate::token::{LEEWAY_SECONDS, TokenError, TokenIssuer, TokenKeys};
+
+/// The issuer of user tokens. It differs from the service account issuer of every cluster.
+const USER_TOKEN_ISSUER: &str = "https://people.roadstead.local";
+
+/// The audience of user tokens, which only the cluster's API server accepts.
+const USER_TOKEN_AUDIENCE: &str = "roadstead:apiserver";
+
+/// Maximum lifetime of a user token. It is short because no stored object can invalidate the token.
+pub const MAX_USER_TOKEN_SECONDS: i64 = 3600;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct UserClaims {
+    aud: String,
+    exp: i64,
+    iat: i64,
+    iss: String,
+    jti: String,
+    groups: Vec<String>,
+    sub: String,
+}
+
+/// Issues a token for `user` in `groups`, and returns it with its expiration time.
+///
+/// `seconds` is the lifetime, clamped to between 1 and [`MAX_USER_TOKEN_SECONDS`].
+///
+/// # Errors
+/// Rejects empty names and names that start with `system:`. The exception is the group `system:masters`,
+/// which represents the administrator role.
+pub fn issue_user_token(
+    issuer: &TokenIssuer,
+    user: &str,
+    groups: &[String],
+    now: Timestamp,
+    seconds: i64,
+) -> Result<(String, Timestamp), TokenError> {
+    let reserved = |name: &str| name.is_empty() || name.starts_with("system:") && name != UserInfo::MASTERS;
+    if reserved(user) || user == UserInfo::MASTERS {
+        return Err(TokenError::Invalid(format!(
+            "{user:?} is not a valid user name: it is empty or reserved"
+        )));
+    }
+    if let Some(group) = groups.iter().find(|group| reserved(group)) {
+        return Err(TokenError::Invalid(format!(
+            "{group:?} is not a valid group name: it is empty or reserved"
+        )));
+    }
+    let expires_at = now.as_second().saturating_add(seconds.clamp(1, MAX_USER_TOKEN_SECONDS));
+    let claims = UserClaims {
+        aud: USER_TOKEN_AUDIENCE.to_owned(),
+        exp: expires_at,
+        iat: now.as_second(),
+        iss: USER_TOKEN_ISSUER.to_owned(),
+        jti: uuid::Uuid::new_v4().to_string(),
+        groups: groups.to_vec(),
+        sub: user.to_owned(),
+    };
+    let token = issuer.sign_claims(&claims)?;
+    Ok((token, Timestamp::from_second(expires_at).unwrap_or(Timestamp::MAX)))
+}
+
+/// Returns the token's user and its issue time in Unix seconds. Returns [`TokenError::Foreign`] if it has
+/// another issuer.
+pub(crate) fn authenticate(
+    keys: &TokenKeys,
+    token: &str,
+    now: Timestamp,
+) -> Result<(UserInfo, i64), TokenError> {
+    let payload = keys.verified_payload(token, USER_TOKEN_ISSUER)?;
+    let invalid = |reason: &str| TokenError::Invalid(reason.to_owned());
+    let claims: UserClaims =
+        serde_json::from_slice(&payload).map_err(|_| invalid("the token has unreadable claims"))?;
+    if claims.aud != USER_TOKEN_AUDIENCE {
+        return Err(invalid("the token is for another audience"));
+    }
+    if now.as_second() >= claims.exp {
+        return Err(invalid("the token has expired"));
+    }
+    if now.as_second() < claims.iat.saturating_sub(LEEWAY_SECONDS) {
+        return Err(invalid("the token is issued in the future"));
+    }
+    let mut user = UserInfo { name: claims.sub, groups: claims.groups, ..UserInfo::default() };
+    user.groups.push(UserInfo::AUTHENTICATED.to_owned());
+    user.extra
+        .insert("authentication.kubernetes.io/credential-id".to_owned(), vec![format!("JTI={}", claims.jti)]);
+    Ok((user, claims.iat))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::token::{ISSUER, ObjectRef, TokenBinding, TokenClaims};
+
+    fn at(seconds: i64) -> Timestamp {
+        let start: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
+        start + jiff::SignedDuration::from_secs(seconds)
+    }
+
+    #[test]
+    fn token_is_valid_only_in_its_lifetime_and_cluster() {
+        let (issuer, other) = (TokenIssuer::generate().unwrap(), TokenIssuer::generate().unwrap());
+        let groups = [UserInfo::MASTERS.to_owned()];
+        let (token, expires_at) = issue_user_token(&issuer, "ada@example.com", &groups, at(0), 600).unwrap();
+        assert_eq!(expires_at, at(600));
+        let (user, issued) = authenticate(issuer.keys(), &token, at(1)).unwrap();
+        assert_eq!(issued, at(0).as_second());
+        assert_eq!((user.name.as_str(), user.is_in_group(UserInfo::MASTERS)), ("ada@example.com", true));
+        assert!(user.is_in_group(UserInfo::AUTHENTICATED));
+        for (row, keys, when) in [
+            ("expired", issuer.keys(), 600),
+            ("issued in the future", issuer.keys(), -120),
+            ("another cluster", other.keys(), 1),
+        ] {
+            assert!(matches!(authenticate(keys, &token, at(when)), Err(TokenError::Invalid(_))), "{row}");
+        }
+        let (long, expires_at) = issue_user_token(&issuer, "ada", &[], at(0), i64::MAX).unwrap();
+        assert_eq!(expires_at, at(MAX_USER_TOKEN_SECONDS));
+        assert!(authenticate(issuer.keys(), &long, at(MAX_USER_TOKEN_SECONDS)).is_err());
+    }
+
+    #[test]
+    fn user_and_service_account_tokens_are_not_interchangeable() {
+        let issuer = TokenIssuer::generate().unwrap();
+        let (person, _) = issue_user_token(&issuer, "ada", &[], at(0), 600).unwrap();
+        assert_eq!(issuer.keys().verify(&person), Err(TokenError::Foreign));
+        let account = ObjectRef { name: "web".to_owned(), uid: "u".to_owned() };
+        let claims =
+            TokenClaims::new("blue", account, TokenBinding::Nothing, vec![ISSUER.to_owned()], at(0), 600);
+        let account = issuer.sign(&claims).unwrap();
+        assert_eq!(authenticate(issuer.keys(), &account, at(1)), Err(TokenError::Foreign));
+    }
+
+    #[test]
+    fn rejects_reserved_names() {
+        let issuer = TokenIssuer::generate().unwrap();
+        for (user, group, is_valid) in [
+            ("ada", "roadstead:viewers", true),
+            ("token:abc", UserInfo::MASTERS, true),
+            ("", "x", false),
+            ("system:admin", "x", false),
+            (UserInfo::MASTERS, "x", false),
+            ("ada", "system:nodes", false),
+            ("ada", "", false),
+        ] {
+            let made = issue_user_token(&issuer, user, &[group.to_owned()], at(0), 60);
+            assert_eq!(made.is_ok(), is_valid, "{user} {group}");
+        }
+    }
+}

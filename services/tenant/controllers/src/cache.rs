@@ -1,0 +1,430 @@
+//! The informer cache that all controllers of one tenant share.
+//!
+//! It holds a map of shared objects per resource, and two indexes: objects by owner and pods by node. Only
+//! headers, selectors and pod state are parsed.
+//!
+//! The controllers' own writes are applied immediately ([`InformerCache::record_write`],
+//! [`InformerCache::record_delete`]), before the watch delivers them. The controllers therefore do not need
+//! upstream's expectations. Revisions order the two sources: a late write response never overwrites a newer
+//! watch event.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use api_machinery::{LabelSelector, Object};
+use uuid::Uuid;
+
+use crate::catalog::{ResourceCatalog, ResourceId, res};
+use crate::controller::ObjectKey;
+use crate::convert;
+use crate::workloads::pods::{PodState, PodView};
+
+/// The observed objects of one cluster.
+///
+/// It contains only the objects that pass their resource's cache filter, and can lag behind the API. Methods
+/// take an empty namespace for cluster-scoped objects.
+#[derive(Debug)]
+pub struct InformerCache {
+    catalog: Arc<ResourceCatalog>,
+    stores: Vec<ResourceStore>,
+    owned: HashMap<Uuid, BTreeMap<ObjectKey, Arc<Object>>>,
+    pods_on: BTreeMap<Arc<str>, BTreeSet<PodName>>,
+    /// The state and node name of each pod.
+    pods: HashMap<Uuid, (PodState, Option<Arc<str>>)>,
+    selectors: HashMap<Uuid, LabelSelector>,
+    /// Objects whose deletion the API has accepted but no watch has delivered yet.
+    pending_deletes: HashSet<Uuid>,
+}
+
+/// Namespace and name.
+type PodName = (Arc<str>, Arc<str>);
+
+#[derive(Debug, Default)]
+struct ResourceStore {
+    objects: BTreeMap<(Box<str>, Box<str>), Arc<Object>>,
+    /// The latest revision that the watch has delivered.
+    observed_revision: u64,
+    synced: bool,
+}
+
+impl InformerCache {
+    pub fn new(catalog: Arc<ResourceCatalog>) -> InformerCache {
+        let stores = (0..catalog.len()).map(|_| ResourceStore::default()).collect();
+        InformerCache {
+            catalog,
+            stores,
+            owned: HashMap::new(),
+            pods_on: BTreeMap::new(),
+            pods: HashMap::new(),
+            selectors: HashMap::new(),
+            pending_deletes: HashSet::new(),
+        }
+    }
+
+    // ---- reading ----
+
+    pub fn catalog(&self) -> &ResourceCatalog {
+        &self.catalog
+    }
+    /// Returns true if the initial list of the resource has completed.
+    pub fn is_synced(&self, resource: ResourceId) -> bool {
+        self.store(resource).synced
+    }
+    /// Returns the latest revision that the watch has delivered.
+    #[cfg(test)]
+    pub(crate) fn observed_revision(&self, resource: ResourceId) -> u64 {
+        self.store(resource).observed_revision
+    }
+    pub fn get(&self, resource: ResourceId, namespace: &str, name: &str) -> Option<&Arc<Object>> {
+        self.store(resource).objects.get(&(namespace.into(), name.into()))
+    }
+    pub fn get_by_key(&self, key: &ObjectKey) -> Option<&Arc<Object>> {
+        self.get(key.resource, &key.namespace, &key.name)
+    }
+    pub fn all(&self, resource: ResourceId) -> impl Iterator<Item = &Arc<Object>> {
+        self.store(resource).objects.values()
+    }
+    pub fn count(&self, resource: ResourceId) -> usize {
+        self.store(resource).objects.len()
+    }
+    /// Returns the objects of one resource in a namespace, ordered by name.
+    pub fn in_namespace<'a>(
+        &'a self,
+        resource: ResourceId,
+        namespace: &str,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        let from: (Box<str>, Box<str>) = (namespace.into(), "".into());
+        let namespace = from.0.clone();
+        self.store(resource)
+            .objects
+            .range(from..)
+            .take_while(move |((at, _), _)| *at == namespace)
+            .map(|(_, object)| object)
+    }
+    pub fn select<'a>(
+        &'a self,
+        resource: ResourceId,
+        namespace: &str,
+        selector: &'a LabelSelector,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        self.in_namespace(resource, namespace).filter(move |object| selector.matches(&object.header.labels))
+    }
+    /// Returns all objects that have `owner` in their owner references.
+    pub fn owned_by(&self, owner: &Uuid) -> impl Iterator<Item = (&ObjectKey, &Arc<Object>)> {
+        self.owned.get(owner).into_iter().flatten()
+    }
+    /// Returns the objects of one resource that `owner` controls. Only `namespace` is searched, because
+    /// objects in other namespaces could also refer to its UID.
+    pub fn controlled_by(&self, resource: ResourceId, namespace: &str, owner: &Uuid) -> Vec<&Arc<Object>> {
+        let text = owner.to_string();
+        self.owned_by(owner)
+            .filter(|(key, object)| {
+                key.resource == resource
+                    && *key.namespace == *namespace
+                    && object.controller().is_some_and(|controller| controller.uid == text)
+            })
+            .map(|(_, object)| object)
+            .collect()
+    }
+    pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Object>> {
+        let names = self.pods_on.get(node).into_iter().flatten();
+        names.filter_map(|(namespace, name)| self.get(res::PODS, namespace, name))
+    }
+    pub fn node_of(&self, pod: &Object) -> Option<&Arc<str>> {
+        self.pods.get(&pod.header.uid)?.1.as_ref()
+    }
+    /// Returns the state of the latest cached version of a pod.
+    pub(crate) fn pod_state(&self, pod: &Object) -> PodState {
+        self.pods.get(&pod.header.uid).map(|(state, _)| *state).unwrap_or_default()
+    }
+    /// Returns the parsed selector of a workload or disruption budget.
+    pub fn selector(&self, object: &Object) -> Option<&LabelSelector> {
+        self.selectors.get(&object.header.uid)
+    }
+    /// Returns the workloads or disruption budgets of one resource whose selector matches `object`.
+    pub fn selecting<'a>(
+        &'a self,
+        resource: ResourceId,
+        object: &'a Object,
+    ) -> impl Iterator<Item = &'a Arc<Object>> {
+        let candidates = self.in_namespace(resource, object.header.namespace.as_deref().unwrap_or_default());
+        candidates.filter(|item| {
+            self.selector(item).is_some_and(|selector| selector.matches(&object.header.labels))
+        })
+    }
+    /// Returns true if the object is being deleted, including by a controller's delete that the watch has not
+    /// delivered yet.
+    pub fn is_deleting(&self, object: &Object) -> bool {
+        object.header.deleting_since.is_some() || self.pending_deletes.contains(&object.header.uid)
+    }
+    /// Resolves an owner reference by kind and name. Returns `None` if the object is not cached or has
+    /// another UID.
+    pub fn owner(&self, namespace: &str, reference: &api_machinery::OwnerReference) -> Option<&Arc<Object>> {
+        let resource = self.catalog.by_kind(&reference.api_version, &reference.kind)?;
+        let namespace = if self.catalog.get(resource).namespaced { namespace } else { "" };
+        let found = self.get(resource, namespace, &reference.name)?;
+        (found.header.uid.to_string() == reference.uid).then_some(found)
+    }
+
+    // ---- updating ----
+
+    /// Replaces the catalog after the set of served resources has changed.
+    pub(crate) fn set_catalog(&mut self, catalog: Arc<ResourceCatalog>) {
+        self.stores.resize_with(catalog.len(), ResourceStore::default);
+        self.catalog = catalog;
+    }
+
+    /// Removes a resource that is no longer served. Returns its cached objects.
+    pub(crate) fn remove_resource(&mut self, resource: ResourceId) -> Vec<Arc<Object>> {
+        let removed: Vec<Arc<Object>> = self.store(resource).objects.values().cloned().collect();
+        for object in &removed {
+            self.remove(resource, object);
+            self.pending_deletes.remove(&object.header.uid);
+        }
+        self.stores[usize::from(resource.0)] = ResourceStore::default();
+        removed
+    }
+
+    /// Handles a new list. Removes and returns the cached objects that are missing from it. The caller must
+    /// also pass each listed object to `observe`.
+    pub(crate) fn observe_list(
+        &mut self,
+        resource: ResourceId,
+        revision: u64,
+        items: &[Arc<Object>],
+    ) -> Vec<Arc<Object>> {
+        let present: HashSet<Uuid> = items.iter().map(|object| object.header.uid).collect();
+        let store = &self.stores[usize::from(resource.0)];
+        let removed: Vec<Arc<Object>> = store
+            .objects
+            .values()
+            // Keep objects that a controller wrote after the list's revision.
+            .filter(|object| !present.contains(&object.header.uid) && object.header.revision <= revision)
+            .cloned()
+            .collect();
+        for object in &removed {
+            self.remove(resource, object);
+            self.pending_deletes.remove(&object.header.uid);
+        }
+        self.stores[usize::from(resource.0)].observed_revision = revision;
+        self.stores[usize::from(resource.0)].synced = true;
+        removed
+    }
+
+    /// Stores an object from a list or watch. Returns `None` if the cache already has this or a newer
+    /// version, and otherwise `Some` of the previously cached version, if any.
+    #[allow(clippy::option_option)]
+    pub(crate) fn observe(
+        &mut self,
+        resource: ResourceId,
+        object: &Arc<Object>,
+    ) -> Option<Option<Arc<Object>>> {
+        let store = &mut self.stores[usize::from(resource.0)];
+        store.observed_revision = store.observed_revision.max(object.header.revision);
+        self.insert(resource, object)
+    }
+
+    /// Stores an object from the response to a controller's write. Returns the same as
+    /// [`InformerCache::observe`].
+    #[allow(clippy::option_option)]
+    pub(crate) fn record_write(
+        &mut self,
+        resource: ResourceId,
+        object: &Arc<Object>,
+    ) -> Option<Option<Arc<Object>>> {
+        if object.header.revision <= self.store(resource).observed_revision {
+            return None;
+        }
+        self.insert(resource, object)
+    }
+
+    /// Handles a deletion event from a watch. Returns the object that was removed from the cache.
+    pub(crate) fn observe_deletion(
+        &mut self,
+        resource: ResourceId,
+        object: &Arc<Object>,
+    ) -> Option<Arc<Object>> {
+        let store = &mut self.stores[usize::from(resource.0)];
+        store.observed_revision = store.observed_revision.max(object.header.revision);
+        self.pending_deletes.remove(&object.header.uid);
+        let existing = store.objects.get(&name_of(object))?;
+        // Keep a newer object with the same name.
+        if existing.header.uid != object.header.uid {
+            return None;
+        }
+        let existing = existing.clone();
+        self.remove(resource, &existing);
+        Some(existing)
+    }
+
+    /// Handles a bookmark: the watch has delivered all events up to `revision`.
+    pub(crate) fn observe_bookmark(&mut self, resource: ResourceId, revision: u64) {
+        let store = &mut self.stores[usize::from(resource.0)];
+        store.observed_revision = store.observed_revision.max(revision);
+    }
+
+    /// Records that the API has accepted a controller's delete.
+    pub(crate) fn record_delete(&mut self, resource: ResourceId, namespace: &str, name: &str, uid: &str) {
+        let Ok(uid) = Uuid::parse_str(uid) else { return };
+        let existing = self.get(resource, namespace, name);
+        if existing
+            .is_some_and(|existing| existing.header.uid == uid && existing.header.deleting_since.is_none())
+        {
+            self.pending_deletes.insert(uid);
+        }
+    }
+
+    #[allow(clippy::option_option)]
+    fn insert(&mut self, resource: ResourceId, object: &Arc<Object>) -> Option<Option<Arc<Object>>> {
+        let name = name_of(object);
+        let existing = self.store(resource).objects.get(&name).cloned();
+        if existing.as_ref().is_some_and(|existing| existing.header.revision >= object.header.revision) {
+            return None;
+        }
+        if object.header.deleting_since.is_some() {
+            self.pending_deletes.remove(&object.header.uid);
+        }
+        if let Some(existing) = &existing {
+            self.remove(resource, existing);
+        }
+        if !self.catalog.should_cache(resource, object) {
+            return Some(existing);
+        }
+        let key = ObjectKey::for_object(resource, object);
+        for owner in &object.header.owners {
+            if let Ok(uid) = Uuid::parse_str(&owner.uid) {
+                self.owned.entry(uid).or_default().insert(key.clone(), object.clone());
+            }
+        }
+        if resource == res::PODS {
+            let view = PodView::from_object(object);
+            let node = Some(view.node()).filter(|node| !node.is_empty()).map(|node| {
+                let entry = self.pods_on.entry(node.into());
+                let shared = entry.key().clone();
+                entry.or_default().insert((key.namespace, key.name));
+                shared
+            });
+            self.pods.insert(object.header.uid, (PodState::from_view(&view), node));
+        } else if let Some(selector) = selector_of(resource, object) {
+            self.selectors.insert(object.header.uid, selector);
+        }
+        self.stores[usize::from(resource.0)].objects.insert(name, object.clone());
+        Some(existing)
+    }
+
+    fn remove(&mut self, resource: ResourceId, object: &Arc<Object>) {
+        self.stores[usize::from(resource.0)].objects.remove(&name_of(object));
+        let key = ObjectKey::for_object(resource, object);
+        for owner in &object.header.owners {
+            let Ok(uid) = Uuid::parse_str(&owner.uid) else { continue };
+            if let Some(keys) = self.owned.get_mut(&uid) {
+                keys.remove(&key);
+                if keys.is_empty() {
+                    self.owned.remove(&uid);
+                }
+            }
+        }
+        self.selectors.remove(&object.header.uid);
+        if resource == res::PODS
+            && let Some((_, Some(node))) = self.pods.remove(&object.header.uid)
+            && let Some(pods) = self.pods_on.get_mut(&node)
+        {
+            pods.remove(&(key.namespace, key.name));
+            if pods.is_empty() {
+                self.pods_on.remove(&node);
+            }
+        }
+    }
+
+    fn store(&self, resource: ResourceId) -> &ResourceStore {
+        &self.stores[usize::from(resource.0)]
+    }
+}
+
+fn name_of(object: &Object) -> (Box<str>, Box<str>) {
+    (object.header.namespace.clone().unwrap_or_default(), object.header.name.clone())
+}
+
+fn selector_of(resource: ResourceId, object: &Object) -> Option<LabelSelector> {
+    match resource {
+        res::REPLICATION_CONTROLLERS => convert::map_selector(object.field("spec.selector").as_ref()),
+        res::DEPLOYMENTS
+        | res::REPLICA_SETS
+        | res::STATEFUL_SETS
+        | res::DAEMON_SETS
+        | res::JOBS
+        | res::BUDGETS => convert::selector(object.field("spec.selector").as_ref()),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::res::PODS;
+    use api_machinery::Document;
+    use serde_json::json;
+
+    fn pod(name: &str, uid: u8, revision: u64, node: &str, owner: u8) -> Arc<Object> {
+        let value = json!({
+            "apiVersion": "v1",
+            "metadata": {
+                "name": name, "namespace": "d", "uid": Uuid::from_bytes([uid; 16]).to_string(),
+                "resourceVersion": revision.to_string(),
+                "ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "controller": true,
+                    "uid": Uuid::from_bytes([owner; 16]).to_string()}],
+            },
+            "spec": {"nodeName": node},
+        });
+        Arc::new(Object::from_document(&Document::from_value(value).unwrap()).unwrap())
+    }
+    fn names(cache: &InformerCache) -> Vec<String> {
+        cache.all(PODS).map(|pod| format!("{}@{}", pod.header.name, pod.header.revision)).collect()
+    }
+
+    #[test]
+    fn our_own_writes_count_until_the_watch_has_caught_up() {
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        assert!(cache.observe_list(PODS, 10, &[]).is_empty());
+        assert!(cache.record_write(PODS, &pod("a", 1, 12, "", 9)).is_some());
+        assert_eq!(names(&cache), ["a@12"]);
+        assert!(cache.observe(PODS, &pod("a", 1, 12, "", 9)).is_none(), "this version is already cached");
+        assert!(cache.observe(PODS, &pod("a", 1, 14, "n1", 9)).is_some());
+        assert!(cache.observe_deletion(PODS, &pod("a", 1, 15, "n1", 9)).is_some());
+        assert!(
+            cache.record_write(PODS, &pod("a", 1, 13, "", 9)).is_none(),
+            "a late write response is ignored"
+        );
+        assert_eq!(names(&cache), Vec::<String>::new());
+        assert_eq!(cache.pods_on("n1").count(), 0);
+    }
+
+    #[test]
+    fn indexes_follow_their_objects() {
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        cache.observe_list(PODS, 1, &[]);
+        cache.observe(PODS, &pod("a", 1, 2, "n1", 9));
+        cache.observe(PODS, &pod("b", 2, 3, "n1", 8));
+        let owner = |byte: u8| Uuid::from_bytes([byte; 16]);
+        assert_eq!(cache.pods_on("n1").count(), 2);
+        assert_eq!(cache.controlled_by(PODS, "d", &owner(9)).len(), 1);
+        cache.observe(PODS, &pod("a", 1, 4, "n2", 8));
+        assert_eq!(cache.pods_on("n1").count(), 1);
+        assert_eq!(cache.controlled_by(PODS, "d", &owner(9)).len(), 0);
+        assert_eq!(cache.controlled_by(PODS, "d", &owner(8)).len(), 2);
+        cache.record_delete(PODS, "d", "a", &owner(1).to_string());
+        assert!(cache.is_deleting(&pod("a", 1, 4, "n2", 8)));
+        let removed = cache.observe_list(PODS, 9, &[]);
+        assert_eq!(removed.len(), 2);
+        assert_eq!(cache.owned.len(), 0);
+    }
+
+    #[test]
+    fn deletion_event_does_not_remove_newer_object_with_same_name() {
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        cache.observe_list(PODS, 1, &[]);
+        cache.record_write(PODS, &pod("a", 2, 7, "", 9));
+        assert!(cache.observe_deletion(PODS, &pod("a", 1, 6, "", 9)).is_none());
+        assert_eq!(names(&cache), ["a@7"]);
+    }
+}

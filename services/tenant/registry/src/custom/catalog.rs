@@ -1,0 +1,134 @@
+//! The catalog of a cluster's custom resources.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use api_machinery::Gvk;
+use store_mvcc::{CollectionSnapshot, MemoSlot, Revision};
+
+use super::CRD_COLLECTION;
+use super::definition::{CustomResource, ParsedCrd};
+use crate::registry::Registry;
+use crate::resource::ResourceHandle;
+
+/// The custom resources that a cluster's CRDs define, at one snapshot of the CRD collection.
+pub struct CrdCatalog {
+    /// The snapshot that this catalog was built from.
+    source: CollectionSnapshot,
+    /// By name, which is `<plural>.<group>`.
+    definitions: BTreeMap<Arc<str>, (Revision, Arc<ParsedCrd>)>,
+    served: Vec<Arc<CustomResource>>,
+    memo: MemoSlot,
+}
+
+/// The catalog shared by all clusters without CRDs, which is most of them.
+static EMPTY_CATALOG: LazyLock<Arc<CrdCatalog>> = LazyLock::new(|| Arc::new(CrdCatalog::new_empty()));
+
+impl CrdCatalog {
+    fn new_empty() -> CrdCatalog {
+        CrdCatalog {
+            source: CollectionSnapshot { revision: Revision(0), entries: Default::default() },
+            definitions: BTreeMap::new(),
+            served: Vec::new(),
+            memo: MemoSlot::default(),
+        }
+    }
+    pub(crate) fn empty() -> Arc<CrdCatalog> {
+        EMPTY_CATALOG.clone()
+    }
+
+    /// Finds a resource by its URL segments, with one lookup by name. The result may be a version that is not
+    /// served (see [`CustomResource::is_served`]).
+    pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<ResourceHandle> {
+        if self.definitions.is_empty() {
+            return None;
+        }
+        let (_, definition) = self.definitions.get(&*format!("{plural}.{group}"))?;
+        let found = definition.resources().iter().find(|one| one.info().gvr.version == version)?;
+        Some(found.clone().into())
+    }
+
+    /// The resource whose objects have this kind.
+    pub fn by_kind(&self, gvk: &Gvk) -> Option<ResourceHandle> {
+        self.served.iter().find(|one| one.info().gvk == *gvk).map(|one| one.clone().into())
+    }
+
+    /// Returns all served resources in all versions, sorted by group and resource as in discovery.
+    pub fn served(&self) -> &[Arc<CustomResource>] {
+        &self.served
+    }
+    pub fn is_empty(&self) -> bool {
+        self.served.is_empty()
+    }
+
+    /// A cache for documents that are derived from this catalog and have the same lifetime.
+    pub fn memo(&self) -> &MemoSlot {
+        &self.memo
+    }
+
+    fn is_built_from(&self, state: &CollectionSnapshot) -> bool {
+        self.source.entries.ptr_eq(&state.entries)
+    }
+
+    /// Builds the catalog for `state`, reusing the definitions that have not changed since `self`.
+    fn rebuild(&self, state: CollectionSnapshot) -> CrdCatalog {
+        let mut definitions = BTreeMap::new();
+        for entry in state.range("", None) {
+            let name = &entry.key.name;
+            let before = self.definitions.get(name);
+            let definition = match before {
+                Some((revision, definition)) if *revision == entry.modified => definition.clone(),
+                _ => match ParsedCrd::read(entry, before.map(|(_, definition)| &**definition)) {
+                    Ok(definition) => Arc::new(definition),
+                    // Skip an unreadable CRD so that the others still work. The read error is logged for the
+                    // operator.
+                    Err(_) => continue,
+                },
+            };
+            definitions.insert(name.clone(), (entry.modified, definition));
+        }
+        let all = definitions.values().flat_map(|(_, definition)| definition.resources());
+        let mut served: Vec<Arc<CustomResource>> = all.filter(|one| one.is_served()).cloned().collect();
+        served.sort_by(|a, b| {
+            let key = |one: &CustomResource| (one.info().gvr.group.clone(), one.info().gvr.resource.clone());
+            key(a).cmp(&key(b))
+        });
+        CrdCatalog { source: state, definitions, served, memo: MemoSlot::default() }
+    }
+}
+
+impl Registry {
+    /// Returns the cluster's custom resources as of this replica's applied state, rebuilding the catalog if a
+    /// CRD has changed.
+    pub fn crd_catalog(&self) -> Arc<CrdCatalog> {
+        let state = self.group.space().snapshot(CRD_COLLECTION);
+        let known = self.catalog.load_full();
+        if known.is_built_from(&state) {
+            return known;
+        }
+        let _guard = self.catalog_rebuild_lock.lock();
+        // Check again: the previous lock holder may have rebuilt it, and the CRDs may have changed meanwhile.
+        let state = self.group.space().snapshot(CRD_COLLECTION);
+        let known = self.catalog.load_full();
+        if known.is_built_from(&state) {
+            return known;
+        }
+        let next =
+            if state.entries.is_empty() { CrdCatalog::empty() } else { Arc::new(known.rebuild(state)) };
+        self.catalog.store(next.clone());
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_catalog_matches_any_empty_snapshot() {
+        let catalog = CrdCatalog::empty();
+        let empty = CollectionSnapshot { revision: Revision(9), entries: Default::default() };
+        assert!(catalog.is_built_from(&empty) && catalog.is_empty());
+        assert!(catalog.find("example.com", "v1", "widgets").is_none());
+    }
+}
